@@ -19,10 +19,13 @@ func (b *Backups) Begin(ctx context.Context, without ...string) (*almanacv1.Back
 	return response, nil
 }
 
-// Chunk returns records of a range as of the moment.
+// Chunk returns records of a range as of the moment. A busy node lets the call wait, so that its other clients go first.
 func (b *Backups) Chunk(ctx context.Context, r *almanacv1.BackupsChunkRequest) (*almanacv1.BackupsChunkResponse, error) {
 	response := new(almanacv1.BackupsChunkResponse)
-	if err := b.c.unary(ctx, repeatable, almanacv1.Backups_Chunk_FullMethodName, r, response); err != nil {
+	b.c.followSoon()
+	// The call goes to the node that has the records. It is not repeated while it waits, as reads are: that node would read them again.
+	a := attempts{c: b.c, kind: harmless, to: Node(r.GetNodeId()), key: []byte{}}
+	if err := a.unary(ctx, almanacv1.Backups_Chunk_FullMethodName, r, response); err != nil {
 		return nil, err
 	}
 	return response, nil

@@ -414,17 +414,23 @@ func (p Position) proto() *almanacv1.Position {
 
 // unary makes a unary call and repeats it where that is safe.
 func (c *Client) unary(ctx context.Context, k safety, method string, request, response proto.Message) error {
+	a := attempts{c: c, kind: k}
+	return a.unary(ctx, method, request, response)
+}
+
+// unary makes the attempts of a unary call.
+func (a *attempts) unary(ctx context.Context, method string, request, response proto.Message) error {
 	if e := checkText(request); e != nil {
 		return e
 	}
-	ctx, cancel := c.withTimeout(ctx)
+	ctx, cancel := a.c.withTimeout(ctx)
 	defer cancel()
-	a := attempts{c: c, kind: k, began: time.Now()}
+	a.began = time.Now()
 	for {
 		s, e := a.reach(ctx, a.server())
 		switch {
 		case e != nil:
-		case k == repeatable:
+		case a.kind == repeatable:
 			e = a.askUnary(ctx, s, method, request, response)
 		default:
 			e = s.unary(ctx, method, request, response)
