@@ -110,7 +110,7 @@ func Open(place string) (*Archive, error) {
 			return nil, err
 		}
 	}
-	packer, err := zstd.NewWriter(nil, zstd.WithEncoderLevel(zstd.SpeedFastest))
+	packer, err := zstd.NewWriter(nil, zstd.WithEncoderLevel(zstd.SpeedFastest), zstd.WithEncoderCRC(false)) // chunks have their SHA-256
 	if err != nil {
 		return nil, err
 	}

@@ -102,7 +102,7 @@ func (s *Saving) Known(r uint64, from []byte) (c Chunk, sum []byte) {
 // Put stores the records of a range from a key on as a chunk.
 func (s *Saving) Put(ctx context.Context, r uint64, from, records []byte) (Chunk, error) {
 	sum := sha256.Sum256(records)
-	packed := s.packer.EncodeAll(records, nil)
+	packed := s.packer.EncodeAll(records, make([]byte, 0, s.packer.MaxEncodedSize(len(records))))
 	c := Chunk{Backup: s.name, Sum: hex.EncodeToString(sum[:]), From: from, Bytes: len(records), Stored: int64(len(packed))}
 	if err := s.files.write(ctx, c.path(), packed); err != nil {
 		return c, err
