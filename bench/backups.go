@@ -24,7 +24,7 @@ func pauseMeasure(ranges int) measure {
 		}
 		defer closeAll(keys.Stores)
 		keys.Op = load.Put
-		saver, err := c.savings(ctx, false)
+		saver, err := c.savings(ctx)
 		if err != nil {
 			return nil, err
 		}
@@ -44,45 +44,20 @@ func pauseMeasure(ranges int) measure {
 	}}
 }
 
-// beside has one backup after another made, and read to the end, while a measure runs.
-func beside(m measure) measure {
-	alone := m.run
-	m.name += ", during backups"
-	m.run = func(ctx context.Context, b *bench, c *cluster) (figures, error) {
-		saver, err := c.savings(ctx, true)
-		if err != nil {
-			return nil, err
-		}
-		began := time.Now()
-		f, err := alone(ctx, b, c)
-		lasted := time.Since(began)
-		pauses, failed := saver.stop()
-		if err == nil {
-			err = failed
-		}
-		if err == nil {
-			f["backups"], f["saved"] = float64(len(pauses)), float64(saver.bytes)/lasted.Seconds()
-		}
-		return f, err
-	}
-	return m
-}
-
-// savings makes one backup after another.
+// savings finds the moment of one backup after another.
 type savings struct {
 	client *client.Client
 	cancel context.CancelFunc
 	over   chan struct{}
 	pauses sample // in seconds
-	bytes  int    // of records that were read
 	err    error
 }
 
-// restBetween is the pause between two backups that only look for their moment.
+// restBetween is the pause between two of them.
 const restBetween = 50 * time.Millisecond
 
-// savings begins to make backups. If they are whole, their records are read, too.
-func (c *cluster) savings(ctx context.Context, whole bool) (*savings, error) {
+// savings begins to look for moments.
+func (c *cluster) savings(ctx context.Context) (*savings, error) {
 	a, err := client.Open(ctx, client.Options{Endpoints: c.endpoints})
 	if err != nil {
 		return nil, err
@@ -92,9 +67,8 @@ func (c *cluster) savings(ctx context.Context, whole bool) (*savings, error) {
 	go func() {
 		defer close(s.over)
 		for ctx.Err() == nil && s.err == nil {
-			if s.err = s.save(ctx, whole); !whole {
-				pause(ctx, restBetween)
-			}
+			s.err = s.save(ctx)
+			pause(ctx, restBetween)
 		}
 		if ctx.Err() != nil {
 			s.err = nil
@@ -111,7 +85,7 @@ func (s *savings) stop() (sample, error) {
 	return s.pauses, s.err
 }
 
-func (s *savings) save(ctx context.Context, whole bool) error {
+func (s *savings) save(ctx context.Context) error {
 	m, err := s.client.Backups.Begin(ctx)
 	if err != nil {
 		return err
@@ -121,17 +95,6 @@ func (s *savings) save(ctx context.Context, whole bool) error {
 	for _, r := range m.GetRanges() {
 		if !slices.Contains(end.NodeIds, r.GetNodeId()) {
 			end.NodeIds = append(end.NodeIds, r.GetNodeId())
-		}
-		ask := &almanacv1.BackupsChunkRequest{Id: m.GetId(), NodeId: r.GetNodeId(), RangeId: r.GetRangeId()}
-		for whole {
-			chunk, err := s.client.Backups.Chunk(ctx, ask)
-			if err != nil {
-				return err
-			}
-			s.bytes += len(chunk.GetRecords())
-			if ask.From = chunk.GetNext(); len(ask.From) == 0 {
-				break
-			}
 		}
 	}
 	return s.client.Backups.End(ctx, end)

@@ -273,14 +273,12 @@ func (p *plan) backups() {
 
 	ph = phase{name: "during backups"}
 	for _, work := range []struct {
-		title      string
-		alone, too measure
-	}{
-		{"put, 64 clients, ", putMeasure(almanac, ownAPI, everywhere, 64), putMeasure(almanac, ownAPI, everywhere, 64)},
-		{"publish one at a time, 64 clients, ", publishMeasure(64, 1, "raft"), publishing("publish-too", 64, 1, "raft", false)}, // topics of their own
-	} {
-		alone, ours := ph.add(work.alone), ph.add(beside(work.too))
-		p.row("backup", work.title+"during backups against without", perSecond, ours.as("rate"), alone.as("rate"), ratioAtLeast(0.85))
+		title string
+		measure
+	}{{"put, 64 clients, ", putsBesideBackups()}, {"publish one at a time, 64 clients, ", publishesBesideBackups()}} {
+		ours := ph.add(work.measure)
+		p.row("backup", work.title+"during backups against without", perSecond, ours.as("during"), ours.as("alone"), ratioAtLeast(0.85))
+		p.row("backup", work.title+"stored by the backups meanwhile", bytesPerSecond, ours.as("saved"), ref{}, noTarget)
 	}
 	p.phases = append(p.phases, ph)
 

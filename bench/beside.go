@@ -1,0 +1,137 @@
+package main
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"io/fs"
+	"math/rand/v2"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"strings"
+	"sync/atomic"
+	"time"
+
+	"github.com/almanacdb/almanac/client"
+	"github.com/almanacdb/almanac/internal/lab/load"
+)
+
+// putsBesideBackups measures what backups cost 64 clients that put keys.
+func putsBesideBackups() measure {
+	return measure{system: almanac, name: "puts beside backups", run: func(ctx context.Context, b *bench, c *cluster) (figures, error) {
+		keys, err := c.keys(ctx, ownAPI, everywhere, policy{})
+		if err != nil {
+			return nil, err
+		}
+		defer closeAll(keys.Stores)
+		keys.Op = load.Put
+		return b.besideBackups(ctx, c, keys.Request)
+	}}
+}
+
+// publishesBesideBackups measures what they cost 64 clients that publish one event at a time.
+func publishesBesideBackups() measure {
+	return measure{system: almanac, name: "publishes beside backups", run: func(ctx context.Context, b *bench, c *cluster) (figures, error) {
+		events, done, err := c.topic(ctx, "beside-backups", client.TopicOptions{})
+		if err != nil {
+			return nil, err
+		}
+		defer done()
+		return b.besideBackups(ctx, c, events.Publish(load.AtOnce))
+	}}
+}
+
+const (
+	// backupWindow is how long a load runs with backups, and then without. Each kind of window gets four times -duration in all, because the
+	// rates differ less than the moods of a machine.
+	backupWindow = 4 * time.Second
+	// savedKeys are so many keys of 1 KiB that every node has something to read throughout a window.
+	savedKeys = 150_000
+)
+
+// besideBackups runs one load, with "almanac backup create" beside it in every other window. So both rates come from the same data and the
+// same machine. The command runs here too, and writes to the disk of the nodes.
+func (b *bench) besideBackups(ctx context.Context, c *cluster, request func(int) load.Request) (figures, error) {
+	if err := c.fillEachNode(ctx); err != nil {
+		return nil, err
+	}
+	var ops atomic.Int64
+	l := load.Load{Clients: 64, Batch: 1, Seed: 1, Request: func(i int) load.Request {
+		send := request(i)
+		return func(ctx context.Context, random *rand.Rand, n int) (int, error) {
+			did, err := send(ctx, random, n)
+			ops.Add(int64(did))
+			return did, err
+		}
+	}}
+	running, stop := context.WithCancel(ctx)
+	defer stop()
+	tally := make(chan load.Tally, 1)
+	go func() {
+		t, _ := l.Run(running, io.Discard) // its error is that it was stopped
+		tally <- t
+	}()
+	rate := func(while func()) float64 {
+		before, began := ops.Load(), time.Now()
+		while()
+		return float64(ops.Load()-before) / time.Since(began).Seconds()
+	}
+	pause(ctx, b.warmup)
+	var alone, during, saved float64
+	var err error
+	to, pairs := filepath.Join(c.dir, "backups"), float64(max(1, 4*b.duration/backupWindow))
+	for n := 0.0; n < pairs && err == nil; n++ {
+		alone += rate(func() { pause(ctx, backupWindow/2) }) / 2 // on both sides, in case the load becomes slower as its data grows
+		during += rate(func() { err = b.backUp(ctx, c, to) })
+		alone += rate(func() { pause(ctx, backupWindow/2) }) / 2
+		saved += bytesIn(to) / backupWindow.Seconds()
+		err = errors.Join(err, os.RemoveAll(to), ctx.Err())
+	}
+	stop()
+	switch t := <-tally; {
+	case err != nil:
+		return nil, err
+	case t.Errors+t.Refused > 0 || saved == 0:
+		return nil, fmt.Errorf("%.0f bytes were saved, %d operations refused and %d failed, the first one: %v", saved, t.Refused, t.Errors, t.FirstError)
+	}
+	return figures{"alone": alone / pairs, "during": during / pairs, "saved": saved / pairs}, nil
+}
+
+// fillEachNode writes the savedKeys, unless they are there, in as many ranges as there are nodes.
+func (c *cluster) fillEachNode(ctx context.Context) error {
+	keys, err := c.keys(ctx, ownAPI, everywhere, policy{protocol: "raft", replicas: nodes, ranges: nodes, keys: savedKeys})
+	if err != nil {
+		return err
+	}
+	defer closeAll(keys.Stores)
+	keys.Op, keys.Values = load.Scan, load.NewFiller(1, 1<<10)
+	return keys.Fill(ctx, 64, 1, io.Discard)
+}
+
+// backUp makes backups for the time of a window, and interrupts the last one. Each has a directory of its own, so it sends everything.
+func (b *bench) backUp(ctx context.Context, c *cluster, below string) error {
+	ctx, cancel := context.WithTimeout(ctx, backupWindow)
+	defer cancel()
+	for n := 0; ctx.Err() == nil; n++ {
+		to := filepath.Join(below, fmt.Sprint(n))
+		command := exec.CommandContext(ctx, b.programs.almanac, "backup", "create", to, "--endpoints", strings.Join(c.endpoints, ","))
+		command.Cancel = func() error { return command.Process.Signal(os.Interrupt) } // so that nodes drop their snapshots
+		if said, err := command.CombinedOutput(); err != nil && ctx.Err() == nil {
+			return fmt.Errorf("backup create: %w: %s", err, said)
+		}
+	}
+	return nil
+}
+
+// bytesIn returns the size of all files below a directory.
+func bytesIn(dir string) (bytes float64) {
+	_ = filepath.Walk(dir, func(_ string, info fs.FileInfo, err error) error {
+		if err == nil && !info.IsDir() {
+			bytes += float64(info.Size())
+		}
+		return err
+	})
+	return bytes
+}
