@@ -461,7 +461,9 @@ type BackupsChunkRequest struct {
 	// BackupsChunkResponse.next of the chunk before; empty for the first one.
 	From []byte `protobuf:"bytes,4,opt,name=from,proto3" json:"from,omitempty"`
 	// SHA-256 of the records that an earlier backup had from there on. If they are still the same, they are not sent.
-	Known         []byte `protobuf:"bytes,5,opt,name=known,proto3" json:"known,omitempty"`
+	Known []byte `protobuf:"bytes,5,opt,name=known,proto3" json:"known,omitempty"`
+	// The node answers at once. Otherwise it lets the call wait, the longer the busier its machine is, so that its other clients go first.
+	Hurry         bool `protobuf:"varint,6,opt,name=hurry,proto3" json:"hurry,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -529,6 +531,13 @@ func (x *BackupsChunkRequest) GetKnown() []byte {
 		return x.Known
 	}
 	return nil
+}
+
+func (x *BackupsChunkRequest) GetHurry() bool {
+	if x != nil {
+		return x.Hurry
+	}
+	return false
 }
 
 // BackupsChunkResponse has records.
@@ -993,13 +1002,14 @@ const file_almanac_v1_backups_proto_rawDesc = "" +
 	" \x03(\v2\x15.almanac.v1.BackupGapR\x04gaps\"9\n" +
 	"\tBackupGap\x12\x14\n" +
 	"\x05after\x18\x01 \x01(\x04R\x05after\x12\x16\n" +
-	"\x06before\x18\x02 \x01(\x04R\x06before\"\x83\x01\n" +
+	"\x06before\x18\x02 \x01(\x04R\x06before\"\x99\x01\n" +
 	"\x13BackupsChunkRequest\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x17\n" +
 	"\anode_id\x18\x02 \x01(\x04R\x06nodeId\x12\x19\n" +
 	"\brange_id\x18\x03 \x01(\x04R\arangeId\x12\x12\n" +
 	"\x04from\x18\x04 \x01(\fR\x04from\x12\x14\n" +
-	"\x05known\x18\x05 \x01(\fR\x05known\"X\n" +
+	"\x05known\x18\x05 \x01(\fR\x05known\x12\x14\n" +
+	"\x05hurry\x18\x06 \x01(\bR\x05hurry\"X\n" +
 	"\x14BackupsChunkResponse\x12\x18\n" +
 	"\arecords\x18\x01 \x01(\fR\arecords\x12\x12\n" +
 	"\x04next\x18\x02 \x01(\fR\x04next\x12\x12\n" +

@@ -30,7 +30,7 @@ func NewCommand(a *cli.App) *cobra.Command {
 }
 
 func newCreateCommand(a *cli.App) *cobra.Command {
-	var without []string
+	var s saving
 	cmd := &cobra.Command{
 		Use:   "create TO",
 		Short: "Save all keys and events as of one moment",
@@ -39,7 +39,8 @@ all nodes had lost their power at that moment: everything that was answered befo
 began is there, and nothing that began after it ended.
 
 Writes wait for the moment, for some milliseconds. What the last backup there has already is not
-sent again.
+sent again. Clients go first, so nodes on busy machines give their records slowly, unless you say
+--hurry.
 
 If a range has lost its majority, there is no such moment. --without leaves out the keyspace or
 topic that it belongs to, so that the rest can be saved.`,
@@ -50,21 +51,22 @@ topic that it belongs to, so that the rest can be saved.`,
 			if err != nil {
 				return err
 			}
-			return a.With(cmd.Context(), func(c *client.Client) error { return create(cmd.Context(), a, c, to, without) })
+			return a.With(cmd.Context(), func(c *client.Client) error { return s.create(cmd.Context(), a, c, to) })
 		},
 	}
-	cmd.Flags().StringArrayVar(&without, "without", nil, "leave out the keyspace and the topic of this name; may be repeated")
+	cmd.Flags().StringArrayVar(&s.without, "without", nil, "leave out the keyspace and the topic of this name; may be repeated")
+	cmd.Flags().BoolVar(&s.hurry, "hurry", false, "read as fast as the nodes can, even if that slows their clients down")
 	return cmd
 }
 
 // create makes a backup.
-func create(ctx context.Context, a *cli.App, c *client.Client, to *archive.Archive, without []string) error {
+func (s *saving) create(ctx context.Context, a *cli.App, c *client.Client, to *archive.Archive) error {
 	now := time.Now()
 	into, err := to.Begin(ctx, archive.Name(now, uint16(rand.Uint32())), now)
 	if err != nil {
 		return err
 	}
-	s := saving{client: c, to: into, without: without, meter: cli.NewMeter(a)}
+	s.client, s.to, s.meter = c, into, cli.NewMeter(a)
 	for try := 1; ; try++ {
 		err = s.moment(ctx)
 		s.meter.Clear()
@@ -94,6 +96,7 @@ type saving struct {
 	client   *client.Client
 	to       *archive.Saving
 	without  []string
+	hurry    bool
 	manifest archive.Manifest
 	pause    int64 // in ms
 	meter    interface {
@@ -163,7 +166,7 @@ func (s *saving) save(ctx context.Context, m *almanacv1.BackupsBeginResponse, i 
 		}
 		return nil
 	}
-	ask := &almanacv1.BackupsChunkRequest{Id: m.GetId(), NodeId: from.GetNodeId(), RangeId: r.ID}
+	ask := &almanacv1.BackupsChunkRequest{Id: m.GetId(), NodeId: from.GetNodeId(), RangeId: r.ID, Hurry: s.hurry}
 	for {
 		chunk, sum := s.to.Known(r.ID, ask.From)
 		ask.Known = sum

@@ -6,6 +6,7 @@ package backups
 import (
 	"bytes"
 	"crypto/sha256"
+	"encoding/binary"
 	"slices"
 	"sync"
 	"time"
@@ -29,6 +30,8 @@ type Options struct {
 	Peers  *peer.Peers
 	// After runs work that may block, after a time and off the caller's goroutine.
 	After func(time.Duration, func())
+	// Spare returns how many processors were idle lately.
+	Spare func() float64
 }
 
 // Store is a node's set of replicas, as far as backups need it.
@@ -43,10 +46,10 @@ type Store interface {
 type Backups struct {
 	opts  Options
 	store Store
+	pace  pace
 
 	mu      sync.Mutex
 	made    map[uint64]*backup // by number
-	rests   clock.Mono         // the node has read enough until then
 	reading sync.WaitGroup     // questions under way
 	buffers sync.Pool          // of *[]byte, for records on their way into an answer
 }
@@ -216,20 +219,29 @@ func (b *Backups) read(_ base.NodeID, c *wire.Call, done peer.Done) {
 		done(nil, err)
 		return
 	}
-	b.opts.After(b.rest(), func() {
+	var rest time.Duration
+	if !m.Hurry {
+		rest = b.pace.rest(b.opts.Clock.Mono())
+	}
+	b.opts.After(rest, func() {
 		defer b.leave(made)
 		began := b.opts.Clock.Mono()
-		body, err := b.records(made.snapshot, c.Range, &m)
-		b.tire(began)
+		body, same, err := b.records(made.snapshot, c.Range, &m)
+		now := b.opts.Clock.Mono()
+		work := now.Sub(began)
+		if !same {
+			work *= sentCost
+		}
+		b.pace.tire(now, work, b.opts.Spare())
 		done(body, err)
 	})
 }
 
-// records returns the answer to a question for records of a range.
-func (b *Backups) records(from engine.Snapshot, r base.RangeID, m *wire.BackupRead) ([]byte, error) {
+// records returns the answer to a question for records of a range, and whether the caller has them already.
+func (b *Backups) records(from engine.Snapshot, r base.RangeID, m *wire.BackupRead) (body []byte, same bool, err error) {
 	st, err := statestore.StateIn(from, r)
 	if err != nil {
-		return nil, err
+		return nil, false, err
 	}
 	buf, _ := b.buffers.Get().(*[]byte)
 	if buf == nil {
@@ -238,7 +250,7 @@ func (b *Backups) records(from engine.Snapshot, r base.RangeID, m *wire.BackupRe
 	defer b.buffers.Put(buf)
 	var found wire.BackupRecords
 	if found.Records, found.Next, err = statestore.ReadRecords(*buf, from, st.Descriptor.Span, m.From, int(m.Bytes)); err != nil {
-		return nil, err
+		return nil, false, err
 	}
 	*buf = found.Records
 	if len(m.Known) > 0 {
@@ -246,34 +258,7 @@ func (b *Backups) records(from engine.Snapshot, r base.RangeID, m *wire.BackupRe
 			found.Records, found.Same = nil, true
 		}
 	}
-	return found.Append(nil), nil
-}
-
-const (
-	// restFactor is how many times as long as it has read for backups a node rests then, so that clients hardly notice. While they keep the
-	// processors busy, reading takes longer, and so does the rest.
-	restFactor = 4
-	// Short rests are taken together, because a timer rings later than that.
-	shortestRest = 5 * time.Millisecond
-	longestRest  = 250 * time.Millisecond
-)
-
-// rest returns for how long the node rests before it reads again.
-func (b *Backups) rest() time.Duration {
-	b.mu.Lock()
-	defer b.mu.Unlock()
-	if left := b.rests.Sub(b.opts.Clock.Mono()); left >= shortestRest {
-		return left
-	}
-	return 0
-}
-
-// tire has the node rest, because it has read since began.
-func (b *Backups) tire(began clock.Mono) {
-	now := b.opts.Clock.Mono()
-	b.mu.Lock()
-	defer b.mu.Unlock()
-	b.rests = min(max(b.rests, now).Add(restFactor*now.Sub(began)), now.Add(longestRest))
+	return found.Append(make([]byte, 0, len(found.Records)+len(found.Next)+2*binary.MaxVarintLen64)), found.Same, nil
 }
 
 // end drops what the node has for a backup, and lets its ranges go on if they are still held.

@@ -1,6 +1,7 @@
 package backups
 
 import (
+	"crypto/sha256"
 	"testing"
 	"time"
 
@@ -29,7 +30,8 @@ func (s *slow) NewIter(lower, upper []byte) (storage.Iterator, error) {
 	return s.Snapshot.NewIter(lower, upper)
 }
 
-// Who reads for a backup leaves most of the time to clients, and the more, the longer it takes. But no caller waits in vain.
+// A node that reads for a backup leaves time to its clients: the more, the longer reading takes and the fewer processors are idle. But no
+// caller waits in vain, and one that hurries does not wait at all.
 func TestANodeRestsBetweenReads(t *testing.T) {
 	const r = 7
 	e := engine.NewMem(engine.MemOptions{})
@@ -44,28 +46,41 @@ func TestANodeRestsBetweenReads(t *testing.T) {
 	now := clock.NewManual(1)
 	from := &slow{e.NewSnapshot(), now, 0}
 	var rested time.Duration
-	b := &Backups{made: map[uint64]*backup{1: {snapshot: from}}, opts: Options{Clock: now, After: func(d time.Duration, f func()) {
+	var spare float64
+	b := &Backups{made: map[uint64]*backup{1: {snapshot: from}}, opts: Options{Clock: now, Spare: func() float64 { return spare }, After: func(d time.Duration, f func()) {
 		rested = d
 		now.Advance(d)
 		f()
 	}}}
-	for _, step := range []struct{ takes, pause, want time.Duration }{
-		{10 * time.Millisecond, 0, 0},
-		{time.Millisecond, 0, 40 * time.Millisecond},
-		{time.Millisecond, 0, 0},
-		{time.Minute, time.Millisecond, 6 * time.Millisecond}, // some of the time has passed before the caller asked again
-		{0, 0, longestRest},
-		{0, 0, 0},
+	const ms = time.Millisecond
+	nothing := sha256.Sum256(nil)
+	for i, step := range []struct {
+		pause, want time.Duration // before the read
+		takes       time.Duration
+		spare       float64
+		ask         wire.BackupRead
+	}{
+		{takes: 10 * ms, spare: 8},
+		{want: 20 * ms, takes: 2 * ms, spare: 1},
+		{takes: 2 * ms, spare: 1}, // short rests are taken together
+		{pause: ms, want: 5 * ms, takes: ms, spare: 0.5},
+		{want: 126*ms + ms/2, takes: ms},
+		{want: 500 * ms, takes: ms, ask: wire.BackupRead{Known: nothing[:]}}, // nothing is sent
+		{want: 100 * ms, takes: time.Minute},
+		{ask: wire.BackupRead{Hurry: true}},
+		{want: longestRest},
+		{},
 	} {
 		now.Advance(step.pause)
-		from.takes = step.takes
-		b.read(0, &wire.Call{Range: r, Body: (&wire.BackupRead{Backup: 1, Bytes: 100}).Append(nil)}, func(_ []byte, err error) {
+		from.takes, spare = step.takes, step.spare
+		step.ask.Backup, step.ask.Bytes = 1, 100
+		b.read(0, &wire.Call{Range: r, Body: step.ask.Append(nil)}, func(_ []byte, err error) {
 			if err != nil {
 				t.Error(err)
 			}
 		})
-		if rested != step.want {
-			t.Errorf("before a read of %v the node rested for %v, not %v", step.takes, rested, step.want)
+		if rested.Round(time.Microsecond) != step.want {
+			t.Errorf("before read %d the node rested for %v, not %v", i, rested, step.want)
 		}
 	}
 }

@@ -74,6 +74,8 @@ type Options struct {
 	// After runs work that may block, after a time and off the caller's goroutine. The default starts a
 	// goroutine. A simulator runs what has no time to wait in place.
 	After func(time.Duration, func())
+	// Spare returns how many processors were idle lately. Backups slow down if there is less than one. Nil: there always is one.
+	Spare func() float64
 	// Fatal is called when the node can't go on: it must stop (S6).
 	Fatal func(error)
 	// LogDamaged is called instead when a replica found its log damaged or its end lost,
@@ -117,6 +119,9 @@ func (o *Options) setDefaults() {
 	}
 	if o.After == nil {
 		o.After = after
+	}
+	if o.Spare == nil {
+		o.Spare = func() float64 { return 1 }
 	}
 	o.Collect.setDefaults()
 	if plant.On(plant.PauseIgnored) {
@@ -200,7 +205,7 @@ func Open(o Options) (*Store, error) {
 		Node: o.Node, Clock: o.Clock, States: s.state, Peers: o.Peers, Transport: o.Transport, Memory: o.Snapshots,
 		After: o.After, Logger: o.Logger, Observe: o.Observe,
 	}, holder{s})
-	s.backups = backups.New(backups.Options{Node: o.Node, Clock: o.Clock, Engine: o.Engine, Peers: o.Peers, After: o.After}, s)
+	s.backups = backups.New(backups.Options{Node: o.Node, Clock: o.Clock, Engine: o.Engine, Peers: o.Peers, After: o.After, Spare: o.Spare}, s)
 	s.commits = host.NewCommitter(o.Transport, o.Fatal)
 	s.tries = make([]mvcc.Tries, 1+o.Workers)
 	for range s.tries {

@@ -112,7 +112,7 @@ func ownerOf(m *almanacv1.BackupOwner) (o backups.Owner, err error) {
 
 // Chunk implements almanacv1.BackupsServer.
 func (s *backupsServer) Chunk(ctx context.Context, r *almanacv1.BackupsChunkRequest) (*almanacv1.BackupsChunkResponse, error) {
-	ask := &wire.BackupRead{Backup: r.Id, From: r.From, Bytes: chunkBytes, Known: r.Known}
+	ask := &wire.BackupRead{Backup: r.Id, From: r.From, Bytes: chunkBytes, Known: r.Known, Hurry: r.Hurry}
 	c, err := s.backups.Read(ctx, base.NodeID(r.NodeId), base.RangeID(r.RangeId), ask)
 	return &almanacv1.BackupsChunkResponse{Records: c.Records, Next: c.Next, Same: c.Same}, s.status(err)
 }

@@ -123,18 +123,19 @@ type BackupRead struct {
 	From   []byte
 	Bytes  uint32
 	Known  []byte // SHA-256 of records that need not be sent
+	Hurry  bool   // the node does not rest for its clients' sake
 }
 
 // Append implements Body.
 func (x *BackupRead) Append(b []byte) []byte {
 	b = binary.AppendUvarint(codec.AppendBytes(binary.AppendUvarint(b, x.Backup), x.From), uint64(x.Bytes))
-	return codec.AppendBytes(b, x.Known)
+	return codec.AppendBool(codec.AppendBytes(b, x.Known), x.Hurry)
 }
 
 // Decode implements Body.
 func (x *BackupRead) Decode(b []byte) error {
 	d := codec.NewReader(b)
-	x.Backup, x.From, x.Bytes, x.Known = d.Uvarint(), d.Bytes(), d.Uint32(), d.Bytes()
+	x.Backup, x.From, x.Bytes, x.Known, x.Hurry = d.Uvarint(), d.Bytes(), d.Uint32(), d.Bytes(), d.Bool()
 	return d.End("BackupRead")
 }
 

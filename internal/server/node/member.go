@@ -265,6 +265,7 @@ func (m *member) openStore(id *formation.Identity) (err error) {
 		Recover:     func(h *base.Holder) { m.txns.Recover(h) },
 		Decide:      func(r base.RangeID) { m.txns.Decide(r) },
 		SystemNodes: func() []base.NodeID { return systemNodes(m.systemRange()) },
+		Spare:       newProcessors().Spare,
 		Fatal:       n.failure.set,
 		LogDamaged:  func(err error) { s.damaged("log", unreadable(s.dir.Log(), err)) },
 	})

@@ -42,7 +42,7 @@ func TestASecondBackupSendsLittle(t *testing.T) {
 	}
 	backup := func() (bytes, sent int) {
 		t.Helper()
-		a := c.cli("backup", "create", dir, "-o", "json")
+		a := c.cli("backup", "create", dir, "--hurry", "-o", "json")
 		var r struct{ Bytes, SentBytes int }
 		if err := json.Unmarshal([]byte(strings.ReplaceAll(a.out, "sent_bytes", "SentBytes")), &r); a.code != 0 || err != nil {
 			t.Fatal(a, err)
