@@ -106,8 +106,6 @@ func (r *Router) FreshTimestamp(ctx context.Context) (base.Timestamp, error) {
 // Compact raises a keyspace's history horizon, to a fresh timestamp if at is 0. It returns that timestamp once every range of
 // the keyspace has applied the horizon, and a record says so (K8). After a failure it may be repeated.
 func (r *Router) Compact(ctx context.Context, ks base.KeyspaceID, at base.Timestamp) (base.Timestamp, error) {
-	ctx, cancel := r.Bound(ctx)
-	defer cancel()
 	fresh, err := r.FreshTimestamp(ctx)
 	if err != nil {
 		return 0, err
@@ -142,6 +140,8 @@ func (r *Router) Compact(ctx context.Context, ks base.KeyspaceID, at base.Timest
 // horizon returns the lowest horizon of the ranges that hold a span, or one that is not above at: policies raise that of each range
 // by itself.
 func (r *Router) horizon(ctx context.Context, span base.Span, at base.Timestamp) (lowest base.Timestamp, err error) {
+	ctx, cancel := r.Bound(ctx)
+	defer cancel()
 	parts, err := r.cut(ctx, span)
 	for i := 0; i < len(parts) && err == nil && (i == 0 || lowest > at); i++ {
 		var reply wire.ReadReply

@@ -112,6 +112,27 @@ func TestCompactionOverRanges(t *testing.T) {
 	}
 }
 
+// A command for each of many ranges may take longer than one request, as long as each range answers in time.
+func TestEachRangeHasItsOwnTime(t *testing.T) {
+	t.Parallel()
+	const timeout = 2 * time.Second
+	c := routertest.New(t, letters()...)
+	r := c.Impatient(timeout)
+	now, err := r.FreshTimestamp(t.Context())
+	if err != nil {
+		t.Fatal(err)
+	}
+	all, asked := keys.KeyspaceSpan(base.DefaultKeyspace), 0
+	err = r.ProposeEach(t.Context(), all, command.Header{Kind: command.KindSetHorizon, Time: now}, true, func(part base.Span) any {
+		asked++
+		<-time.After(timeout / time.Duration(len(c.Ranges)-1)) // as a distant node would
+		return &command.SetHorizon{Span: part, Horizon: now}
+	})
+	if err != nil || asked < len(c.Ranges) {
+		t.Errorf("after %d of %d ranges: %v", asked, len(c.Ranges), err)
+	}
+}
+
 // The policy of a keyspace raises the horizon of each range by itself. A compaction to a time below all of them would free nothing, so
 // it is refused, with the time at which history begins (K8).
 func TestCompactionBelowWhatAPolicyGaveUp(t *testing.T) {

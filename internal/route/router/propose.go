@@ -111,9 +111,8 @@ func (r *Router) Propose(ctx context.Context, span base.Span, h command.Header, 
 
 // ProposeEach has a command ordered by each range that holds a part of a span, one after another.
 // body makes the command for the part in one range. Repeatable commands do no harm when done twice.
+// The router's timeout holds for each range, because there may be thousands.
 func (r *Router) ProposeEach(ctx context.Context, span base.Span, h command.Header, repeatable bool, body func(part base.Span) any) error {
-	ctx, cancel := r.Bound(ctx)
-	defer cancel()
 	for len(span.End) == 0 || bytes.Compare(span.Start, span.End) < 0 {
 		each := &Request{Span: base.PointSpan(span.Start), Writes: true, Repeatable: repeatable}
 		var end []byte
@@ -128,7 +127,7 @@ func (r *Router) ProposeEach(ctx context.Context, span base.Span, h command.Head
 				q.Answer(res.Outcome(err))
 			})
 		})
-		if err := r.Do(ctx, each); err != nil {
+		if err := r.do(ctx, each); err != nil {
 			return err
 		}
 		if len(end) == 0 || h.Kind == command.KindSetHorizon && plant.On(plant.CompactionHalf) {

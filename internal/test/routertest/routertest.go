@@ -206,6 +206,12 @@ func (c *Cluster) start(t testing.TB, id base.NodeID, system base.RangeDescripto
 	})
 }
 
+// Impatient returns another router of the first node, with a timeout of its own.
+func (c *Cluster) Impatient(timeout time.Duration) *router.Router {
+	system := *c.stores[0].Replica(base.SystemRange).Descriptor
+	return router.New(router.Options{Store: c.stores[0], Peers: c.peers[0], System: func() base.RangeDescriptor { return system }, Timeout: timeout})
+}
+
 // Backups returns the backups of the first node.
 func (c *Cluster) Backups() *backups.Backups {
 	return backups.New(backups.Options{Router: c.Routers[0], Store: c.stores[0], Peers: c.peers[0], Number: rand.Uint64})
