@@ -162,7 +162,7 @@ func (s *clusterServer) Split(ctx context.Context, r *almanacv1.SplitRequest) (*
 	if err != nil {
 		return nil, s.status(err)
 	}
-	reply, err := s.splitAt(ctx, key, d)
+	reply, err := s.catalogue.AskPlacement(ctx, &wire.PlacementRequest{Split: &wire.Split{Key: key, SpanEpoch: d.SpanEpoch}})
 	if err != nil {
 		return nil, s.status(err)
 	}
@@ -180,11 +180,6 @@ func (s *Server) rangeAt(ctx context.Context, key []byte) (d base.RangeDescripto
 		d = list[0]
 	}
 	return d, err
-}
-
-// splitAt splits d, the range that owns a logical key, there.
-func (s *Server) splitAt(ctx context.Context, key []byte, d base.RangeDescriptor) (*wire.PlacementReply, error) {
-	return s.catalogue.AskPlacement(ctx, &wire.PlacementRequest{Split: &wire.Split{Key: key, SpanEpoch: d.SpanEpoch}})
 }
 
 // splitKey returns the first logical key of the range that a split should make.

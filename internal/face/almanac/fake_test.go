@@ -249,6 +249,13 @@ func (r *routes) AskPlacement(_ context.Context, ask *wire.PlacementRequest) (*w
 	return &wire.PlacementReply{Reports: r.reports, Operators: r.operators, Settings: r.settings, Problems: r.problems}, r.broken
 }
 
+func (r *routes) SplitAt(_ context.Context, keys [][]byte) error {
+	for _, key := range keys {
+		r.split = &wire.Split{Key: key}
+	}
+	return r.broken
+}
+
 // view is what placement would know.
 func (r *routes) view() *plan.View {
 	v := plan.NewView(0, 100)

@@ -85,23 +85,14 @@ func (s *keyspacesServer) Alter(ctx context.Context, r *almanacv1.KeyspacesAlter
 	if err != nil {
 		return nil, s.status(err)
 	}
-	for _, cut := range cuts {
-		if err := s.startRange(ctx, keys.User(reply.Keyspace.ID, cut)); err != nil {
-			return nil, s.status(err)
-		}
+	for i, cut := range cuts {
+		cuts[i] = keys.User(reply.Keyspace.ID, cut)
+	}
+	if err := s.catalogue.SplitAt(ctx, slices.CompactFunc(cuts, bytes.Equal)); err != nil {
+		return nil, s.status(err)
 	}
 	k, err := s.describe(ctx, r.Name)
 	return &almanacv1.KeyspacesAlterResponse{Keyspace: k}, s.status(err)
-}
-
-// startRange splits a range, unless one starts at the key already.
-func (s *Server) startRange(ctx context.Context, key []byte) error {
-	d, err := s.rangeAt(ctx, key)
-	if err != nil || bytes.Equal(d.Span.Start, key) {
-		return err
-	}
-	_, err = s.splitAt(ctx, key, d)
-	return err
 }
 
 // Describe implements almanacv1.KeyspacesServer.

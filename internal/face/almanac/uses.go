@@ -116,6 +116,8 @@ type Catalogue interface {
 	Ranges(ctx context.Context, in base.Span, limit int64) ([]base.RangeDescriptor, error)
 	Keyspaces(ctx context.Context) ([]catalogue.Keyspace, error)
 	AskPlacement(ctx context.Context, req *wire.PlacementRequest) (*wire.PlacementReply, error)
+	// SplitAt has a range start at each of some logical keys, which are in order.
+	SplitAt(ctx context.Context, keys [][]byte) error
 	FreshTimestamp(ctx context.Context) (base.Timestamp, error)
 	// Access returns who may do what.
 	Access(ctx context.Context) (*access.Book, error)

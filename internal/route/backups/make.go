@@ -1,10 +1,8 @@
 package backups
 
 import (
-	"bytes"
 	"context"
 	"fmt"
-	"slices"
 
 	"github.com/almanacdb/almanac/internal/machine/catalogue"
 	"github.com/almanacdb/almanac/internal/machine/command"
@@ -31,7 +29,7 @@ func (b *Backups) Make(ctx context.Context, t *Target, resumes bool) (err error)
 		}
 	}
 	if err == nil {
-		err = b.cut(ctx, t)
+		err = b.opts.Router.SplitAt(ctx, t.cuts())
 	}
 	if err != nil {
 		return err
@@ -101,7 +99,8 @@ func (b *Backups) makeKeyspace(ctx context.Context, t *Target, at place) (*catal
 		return reply.Keyspace, nil
 	}
 	ask := &wire.CreateKeyspace{Name: t.Name + whileRestored, Protocol: k.Protocol, Replicas: at.replicas, SplitBytes: &k.SplitBytes, IfNotExists: true, Domains: at.Domains, History: &k.History}
-	for i := 1; i < len(t.Parts) && i <= catalogue.MaxCuts; i++ {
+	every := 1 + (len(t.Parts)-1)/(catalogue.MaxCuts+1) // if there are too many for one request, splits make those in between
+	for i := every; i < len(t.Parts); i += every {
 		ask.Cuts = append(ask.Cuts, t.Parts[i].Start)
 	}
 	if err := ask.Check(); err != nil {
@@ -129,18 +128,14 @@ func (b *Backups) makeTopic(ctx context.Context, to *Target, at place) (*catalog
 	return reply.Topic, nil
 }
 
-// cut has ranges of a target begin where they began in the backup, as far as they don't.
-func (b *Backups) cut(ctx context.Context, t *Target) error {
-	ranges, err := b.opts.Router.Ranges(ctx, catalogue.RangesOf(t.span()), 0)
-	for i := 1; i < len(t.Parts) && err == nil; i++ {
+// cuts returns the logical keys at which ranges of a target began in the backup, but for the first one.
+func (t *Target) cuts() (list [][]byte) {
+	for i := 1; i < len(t.Parts); i++ {
 		key := keys.User(base.KeyspaceID(t.ID), t.Parts[i].Start)
 		if t.Owner.Topic != nil {
 			key = keys.Partition(base.PartitionID{Topic: base.TopicID(t.ID), Partition: t.Parts[i].From})
 		}
-		in := slices.IndexFunc(ranges, func(d base.RangeDescriptor) bool { return d.Span.ContainsKey(key) })
-		if in >= 0 && !bytes.Equal(ranges[in].Span.Start, key) {
-			_, err = b.opts.Router.AskPlacement(ctx, &wire.PlacementRequest{Split: &wire.Split{Key: key, SpanEpoch: ranges[in].SpanEpoch}})
-		}
+		list = append(list, key)
 	}
-	return err
+	return list
 }
