@@ -66,7 +66,7 @@ func (s *saving) create(ctx context.Context, a *cli.App, c *client.Client, to *a
 	if err != nil {
 		return err
 	}
-	s.client, s.to, s.meter = c, into, cli.NewMeter(a)
+	s.app, s.client, s.to, s.meter = a, c, into, cli.NewMeter(a)
 	for try := 1; ; try++ {
 		err = s.moment(ctx)
 		s.meter.Clear()
@@ -93,6 +93,7 @@ func (e lost) Unwrap() error { return e.error }
 
 // saving is a backup that is being made.
 type saving struct {
+	app      *cli.App
 	client   *client.Client
 	to       *archive.Saving
 	without  []string
@@ -108,9 +109,19 @@ type saving struct {
 	bytes uint64 // of records
 }
 
+// allTries is about how long a node looks for a moment if none of its tries finds one.
+const allTries = 3 * time.Minute
+
+// begin finds a moment.
+func (s *saving) begin(ctx context.Context) (*almanacv1.BackupsBeginResponse, error) {
+	ctx, cancel := s.app.Allow(ctx, allTries)
+	defer cancel()
+	return s.client.Backups.Begin(ctx, s.without...)
+}
+
 // moment saves the cluster as of one moment.
 func (s *saving) moment(ctx context.Context) error {
-	m, err := s.client.Backups.Begin(ctx, s.without...)
+	m, err := s.begin(ctx)
 	if err != nil {
 		return err
 	}

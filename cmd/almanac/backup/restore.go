@@ -62,7 +62,7 @@ it has left, which is called NAME (being restored).`,
 				return err
 			}
 			return a.With(cmd.Context(), func(c *client.Client) error {
-				w := &restoring{client: c, from: from, backup: m, targets: targets, users: r.users, resume: r.resume, meter: cli.NewMeter(a)}
+				w := &restoring{app: a, client: c, from: from, backup: m, targets: targets, users: r.users, resume: r.resume, meter: cli.NewMeter(a)}
 				if err := w.check(cmd.Context()); err != nil {
 					return err
 				}
@@ -73,11 +73,13 @@ it has left, which is called NAME (being restored).`,
 						return cli.Halfway(err, "run the command again; with --resume it goes on where it has stopped")
 					}
 				}
-				if err := a.List(results(m, targets)); err != nil || r.dry {
+				if err := a.List(results(m, targets)); err != nil {
 					return err
 				}
-				w.notes(a.Err)
-				return w.groups(cmd.Context(), a)
+				if w.notes(); r.dry {
+					return nil
+				}
+				return w.groups(cmd.Context())
 			})
 		},
 	}
@@ -95,6 +97,7 @@ it has left, which is called NAME (being restored).`,
 type target struct {
 	*almanacv1.BackupTarget
 	owner *archive.Owner
+	parts []*archive.Range
 }
 
 func (t *target) what() string {
@@ -128,14 +131,15 @@ func (r *restore) targets(m *archive.Manifest) (list []target, err error) {
 		t := &almanacv1.BackupTarget{Name: name, Revision: m.Revision, Owner: &almanacv1.BackupOwner{
 			Keyspace: o.Keyspace, Topic: o.Topic, Id: o.ID, Record: o.Record, Groups: o.Groups, Made: o.Made,
 		}}
-		for _, part := range m.Of(o) {
+		parts := m.Of(o)
+		for _, part := range parts {
 			r := &almanacv1.BackupRange{Horizon: part.Horizon, Start: part.Start, Partition: part.Partition}
 			for _, g := range part.Gaps {
 				r.Gaps = append(r.Gaps, &almanacv1.BackupGap{After: g.After, Before: g.Before})
 			}
 			t.Ranges = append(t.Ranges, r)
 		}
-		list = append(list, target{t, o})
+		list = append(list, target{t, o, parts})
 	}
 	if len(r.keyspaces)+len(r.topics) == 0 {
 		for i := range m.Owners {
@@ -180,7 +184,7 @@ func results(m *archive.Manifest, targets []target) []*cli.Record {
 	list := make([]*cli.Record, len(targets))
 	for i := range targets {
 		t, bytes := &targets[i], uint64(0)
-		for _, r := range m.Of(t.owner) {
+		for _, r := range t.parts {
 			for _, c := range r.Chunks {
 				bytes += uint64(c.Bytes)
 			}

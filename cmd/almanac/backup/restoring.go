@@ -3,9 +3,9 @@ package backup
 import (
 	"context"
 	"fmt"
-	"io"
 	"strings"
 	"sync"
+	"time"
 	"unicode"
 
 	"golang.org/x/sync/errgroup"
@@ -18,6 +18,7 @@ import (
 
 // restoring is a restore under way.
 type restoring struct {
+	app     *cli.App
 	client  *client.Client
 	from    *archive.Archive
 	backup  *archive.Manifest
@@ -30,14 +31,31 @@ type restoring struct {
 		Show(n uint64, what string)
 		Clear()
 	}
+	made  uint64 // targets
 	bytes uint64 // that are there again
 }
 
-// atOnce is how many chunks are under way at the same time.
-const atOnce = 8
+const (
+	// atOnce is how many targets are made at the same time, and how many chunks are under way.
+	atOnce = 8
+	// perRange is the time that a step gets for each range that it is about, on top of the usual one.
+	perRange = 200 * time.Millisecond
+)
 
 func (w *restoring) step(targets ...*almanacv1.BackupTarget) *almanacv1.BackupsLoadRequest {
 	return &almanacv1.BackupsLoadRequest{Revision: w.backup.Revision, Resume: w.resume, Targets: targets}
+}
+
+// do does a step. There may be thousands of ranges to make or to open.
+func (w *restoring) do(ctx context.Context, step *almanacv1.BackupsLoadRequest) ([]*almanacv1.BackupTarget, error) {
+	ranges := 0
+	for _, t := range step.Targets {
+		ranges += len(t.Ranges)
+	}
+	ctx, cancel := w.app.Allow(ctx, time.Duration(ranges)*perRange)
+	defer cancel()
+	done, err := w.client.Backups.Load(ctx, step)
+	return done.GetTargets(), err
 }
 
 func (w *restoring) all() (list []*almanacv1.BackupTarget) {
@@ -53,21 +71,24 @@ func (w *restoring) check(ctx context.Context) error {
 	if ask.Check = true; w.users {
 		ask.Users, ask.Roles = w.backup.Users, w.backup.Roles
 	}
-	_, err := w.client.Backups.Load(ctx, ask)
+	checked, err := w.do(ctx, ask)
+	for i := range min(len(checked), len(w.targets)) {
+		w.targets[i].Note = checked[i].GetNote()
+	}
 	return err
 }
 
 // run restores the targets.
 func (w *restoring) run(ctx context.Context) error {
-	for i := range w.targets {
-		t := &w.targets[i]
-		made, err := w.client.Backups.Load(ctx, w.step(t.BackupTarget))
-		if err != nil {
-			return fmt.Errorf("%s %s: %w", t.what(), cli.Printable([]byte(t.Name)), err)
-		}
-		is := made.GetTargets()[0]
-		t.Id, t.Restore, t.Note = is.GetId(), is.GetRestore(), is.GetNote()
+	making, shared := errgroup.WithContext(ctx)
+	making.SetLimit(atOnce)
+	for i := 0; i < len(w.targets) && shared.Err() == nil; i++ {
+		making.Go(func() error { return w.make(shared, &w.targets[i]) })
 	}
+	if err := making.Wait(); err != nil {
+		return err
+	}
+	w.meter.Clear()
 	if err := w.keyspaces(ctx); err != nil {
 		return err
 	}
@@ -77,14 +98,28 @@ func (w *restoring) run(ctx context.Context) error {
 	if w.users { // before the names: an interrupted restore can be resumed until everything has its name
 		people := w.step()
 		people.Users, people.Roles = w.backup.Users, w.backup.Roles
-		if _, err := w.client.Backups.Load(ctx, people); err != nil {
+		if _, err := w.do(ctx, people); err != nil {
 			return err
 		}
 	}
 	open := w.step(w.all()...)
 	open.Open = true
-	_, err := w.client.Backups.Load(ctx, open)
+	_, err := w.do(ctx, open)
 	return err
+}
+
+// make makes an empty keyspace or topic for a target.
+func (w *restoring) make(ctx context.Context, t *target) error {
+	made, err := w.do(ctx, w.step(t.BackupTarget))
+	if err != nil {
+		return fmt.Errorf("%s %s: %w", t.what(), cli.Printable([]byte(t.Name)), err)
+	}
+	t.Id, t.Restore, t.Note = made[0].GetId(), made[0].GetRestore(), made[0].GetNote()
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	w.made++
+	w.meter.Show(w.made, fmt.Sprintf("of %d keyspaces and topics made", len(w.targets)))
+	return nil
 }
 
 // load brings all records, those of several ranges and chunks at the same time.
@@ -95,7 +130,7 @@ func (w *restoring) load(ctx context.Context) error {
 		more = false
 		for j := range w.targets {
 			t := &w.targets[j]
-			for _, r := range w.backup.Of(t.owner) {
+			for _, r := range t.parts {
 				if i < len(r.Chunks) {
 					more = true
 					work.Go(func() error { return w.chunk(ctx, t, &r.Chunks[i]) })
@@ -117,7 +152,7 @@ func (w *restoring) chunk(ctx context.Context, t *target, c *archive.Chunk) erro
 		Owner: &almanacv1.BackupOwner{Keyspace: t.Owner.Keyspace, Topic: t.Owner.Topic, Id: t.Owner.Id, Record: t.Owner.Record},
 	})
 	ask.Records = records
-	if _, err := w.client.Backups.Load(ctx, ask); err != nil {
+	if _, err := w.do(ctx, ask); err != nil {
 		return err
 	}
 	w.mu.Lock()
@@ -128,16 +163,16 @@ func (w *restoring) chunk(ctx context.Context, t *target, c *archive.Chunk) erro
 }
 
 // notes says what is not as it was.
-func (w *restoring) notes(to io.Writer) {
+func (w *restoring) notes() {
 	for _, t := range w.targets {
 		if t.Note != "" {
-			fmt.Fprintf(to, "%s; to change that: almanac %s alter %s\n", t.Note, t.what(), quoted(t.Name))
+			fmt.Fprintf(w.app.Err, "%s; to change that: almanac %s alter %s\n", t.Note, t.what(), quoted(t.Name))
 		}
 	}
 }
 
 // groups shows how many events each restored group would get now, and how to go on.
-func (w *restoring) groups(ctx context.Context, a *cli.App) error {
+func (w *restoring) groups(ctx context.Context) error {
 	var list []*cli.Record
 	for i := range w.targets {
 		t := &w.targets[i]
@@ -167,7 +202,7 @@ func (w *restoring) groups(ctx context.Context, a *cli.App) error {
 	if len(list) == 0 {
 		return nil
 	}
-	return a.List(list)
+	return w.app.List(list)
 }
 
 // quoted returns a name as a shell takes it.

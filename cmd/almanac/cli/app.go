@@ -139,6 +139,14 @@ func (a *App) Options(endpoints []string) client.Options {
 	return o
 }
 
+// Allow gives a request more time than usual, unless the user has given --request-timeout.
+func (a *App) Allow(ctx context.Context, more time.Duration) (context.Context, context.CancelFunc) {
+	if a.patient {
+		more = 0
+	}
+	return context.WithTimeout(ctx, a.Timeout+more)
+}
+
 // With calls f with a client and closes the client.
 func (a *App) With(ctx context.Context, f func(*client.Client) error) error {
 	c, err := a.Open(ctx)

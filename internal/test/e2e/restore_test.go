@@ -5,11 +5,13 @@ import (
 	"net/http"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 	"testing"
 	"time"
 
 	"github.com/almanacdb/almanac/internal/test/fakes3"
+	"github.com/almanacdb/almanac/internal/test/proctest"
 )
 
 // A keyspace comes back as of any moment that its history holds, and keeps the gaps of all its restores.
@@ -88,6 +90,49 @@ func TestDefaultComesBackWithItsPolicy(t *testing.T) {
 		t.Errorf("the policy is %s, not %s", got, want)
 	}
 	if out := other.ok("kv", "get", "", "--prefix"); !strings.Contains(out, "26") || !strings.Contains(out, "a ") {
+		t.Error(out)
+	}
+}
+
+// Keyspaces with more ranges than one request may cut come back in one go, beside many topics, and are cut as they were.
+func TestRestoreOfManyRanges(t *testing.T) {
+	c, dir := start(t, 1), filepath.Join(t.TempDir(), "backups")
+	cuts := func(from, to int) string {
+		var list []string
+		for i := from; i < to; i++ {
+			list = append(list, fmt.Sprintf("k%04d", i))
+		}
+		return strings.Join(list, ",")
+	}
+	c.ok("keyspace", "alter", "default", "--split-at", cuts(0, 601))
+	c.ok("keyspace", "create", "large", "--split-at", cuts(0, 1000))
+	c.ok("keyspace", "alter", "large", "--split-at", cuts(990, 1050))
+	c.ok("kv", "put", "k1040", "v", "--keyspace", "large")
+	for i := range 20 {
+		c.ok("topic", "create", fmt.Sprint("t", i))
+	}
+	starts := func(c *cluster) (all []string) {
+		for _, name := range []string{"default", "large"} {
+			ranges, err := c.Client.Cluster.Ranges(proctest.Within(t, 10*time.Second), name, "")
+			if err != nil {
+				t.Fatal(err)
+			}
+			for _, r := range ranges {
+				all = append(all, name+" "+string(r.GetStart()))
+			}
+		}
+		return all
+	}
+	want := starts(c)
+	c.ok("backup", "create", dir)
+	c.Kill(c.Nodes[0], "all nodes are lost")
+
+	other := start(t, 1)
+	other.ok("restore", dir)
+	if got := starts(other); len(want) != 602+1051 || !slices.Equal(got, want) {
+		t.Errorf("%d ranges came back as %d, or begin elsewhere", len(want), len(got))
+	}
+	if out := other.ok("kv", "get", "k1040", "--keyspace", "large", "--value-only") + other.ok("topic", "list"); !strings.HasPrefix(out, "v") || !strings.Contains(out, "t19 ") {
 		t.Error(out)
 	}
 }
