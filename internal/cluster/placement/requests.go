@@ -132,6 +132,8 @@ func (t *term) request(r *request, from base.NodeID, body []byte) error {
 		return t.owners.changeAccess(r, ask.ChangeAccess)
 	case ask.OpenRestored != nil:
 		return t.owners.openRestored(r, ask.OpenRestored.Owners)
+	case ask.Fits != nil:
+		return t.owners.fits(r, ask.Fits)
 	case ask.Register != nil:
 		return t.register(r, *ask.Register)
 	}

@@ -8,6 +8,18 @@ import (
 	"github.com/almanacdb/almanac/internal/words/fault"
 )
 
+// fits says whether the cluster has the nodes for a keyspace or topic at some place.
+func (t *owners) fits(r *request, at *wire.Place) error {
+	if !t.complete(r) {
+		return nil
+	}
+	_, err := t.view.Hosts(at.Replicas, at.Domains, t.now)
+	if err == nil {
+		r.answer(&wire.PlacementReply{}, nil)
+	}
+	return err
+}
+
 // openRestored gives restored keyspaces and topics their names, in one write. Until then they have names that say what they are, so nobody
 // takes half of one for the whole.
 func (t *owners) openRestored(r *request, list []wire.Restored) error {

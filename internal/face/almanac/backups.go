@@ -145,6 +145,7 @@ func (s *backupsServer) Load(ctx context.Context, r *almanacv1.BackupsLoadReques
 	case r.Check:
 		for i := 0; i < len(targets) && err == nil; i++ {
 			err = s.backups.Check(ctx, &targets[i], r.Resume)
+			r.Targets[i].Note = targets[i].Note()
 		}
 	case r.Open:
 		err = s.backups.Open(ctx, targets)
@@ -152,7 +153,7 @@ func (s *backupsServer) Load(ctx context.Context, r *almanacv1.BackupsLoadReques
 		err = fault.New(fault.Invalid, "a step that opens nothing has one target, not %d", len(targets))
 	case targets[0].ID == 0:
 		err = s.backups.Make(ctx, &targets[0], r.Resume)
-		r.Targets[0].Id, r.Targets[0].Restore, r.Targets[0].Note = targets[0].ID, uint64(targets[0].Restore.Name), targets[0].Note
+		r.Targets[0].Id, r.Targets[0].Restore, r.Targets[0].Note = targets[0].ID, uint64(targets[0].Restore.Name), targets[0].Note()
 	default:
 		err = s.backups.Load(ctx, &targets[0], r.Records, r.Resume)
 	}

@@ -171,6 +171,12 @@ func (x *BackupEnd) Decode(b []byte) error {
 	return d.End("BackupEnd")
 }
 
+// Place says where the ranges of a keyspace or topic are. The zero Place is the default of a cluster.
+type Place struct {
+	Replicas int
+	catalogue.Domains
+}
+
 // OpenRestored gives restored keyspaces and topics the names under which users find them, all at once.
 type OpenRestored struct{ Owners []Restored }
 

@@ -67,7 +67,7 @@ func bodyGens() map[string]*rapid.Generator[Body] {
 }
 
 var placementGen = rapid.Custom(func(t *rapid.T) Body {
-	switch rapid.IntRange(adminCreateTopic, adminOpenRestored).Draw(t, "request") {
+	switch rapid.IntRange(adminCreateTopic, adminFits).Draw(t, "request") {
 	case adminCreateTopic:
 		return &PlacementRequest{CreateTopic: new(rapid.Make[CreateTopic]().Draw(t, "topic"))}
 	case adminDeleteTopic:
@@ -115,6 +115,8 @@ var placementGen = rapid.Custom(func(t *rapid.T) Body {
 		return &PlacementRequest{ChangeAccess: &change}
 	case adminOpenRestored:
 		return &PlacementRequest{OpenRestored: new(rapid.Make[OpenRestored]().Draw(t, "restored"))}
+	case adminFits:
+		return &PlacementRequest{Fits: new(rapid.Make[Place]().Draw(t, "place"))}
 	case adminChainOrder:
 		order := rapid.Make[plan.ChainOrder]().Draw(t, "order")
 		if order.Do = plan.ChainVerb(rapid.IntRange(int(plan.ReorderChain), int(plan.ShortenChain)).Draw(t, "verb")); order.Do != plan.ReorderChain {

@@ -44,11 +44,12 @@ type PlacementRequest struct {
 	Problems       bool
 	ChangeAccess   *ChangeAccess
 	OpenRestored   *OpenRestored
+	Fits           *Place // fails as invalid if the cluster lacks nodes for it
 }
 
 // Reads says whether the request changes nothing.
 func (x *PlacementRequest) Reads() bool {
-	return x.Reports || x.Survey || x.Problems || x.Operators || x.Settings || x.Chains || x.Chain != 0
+	return x.Reports || x.Survey || x.Problems || x.Operators || x.Settings || x.Chains || x.Chain != 0 || x.Fits != nil
 }
 
 // Newer says what in the request only nodes from a feature level on can read; level 0 if all can.
@@ -58,7 +59,7 @@ func (x *PlacementRequest) Newer() (what string, level uint32) {
 		return "keyspaces that give up old versions by themselves", command.HistoryLevel
 	case x.ChangeAccess != nil:
 		return "users and rights", command.AccessLevel
-	case x.OpenRestored != nil:
+	case x.OpenRestored != nil || x.Fits != nil:
 		return "backups", command.LoadLevel
 	}
 	return "", 0
@@ -267,6 +268,7 @@ const (
 	adminChainOrder
 	adminChangeAccess
 	adminOpenRestored
+	adminFits
 )
 
 // Append implements Body. It panics if x is empty.
@@ -330,6 +332,8 @@ func (x *PlacementRequest) Append(b []byte) []byte {
 		return x.ChangeAccess.append(append(b, adminChangeAccess))
 	case x.OpenRestored != nil:
 		return codec.AppendList(append(b, adminOpenRestored), x.OpenRestored.Owners, appendRestored)
+	case x.Fits != nil:
+		return catalogue.AppendDomains(binary.AppendVarint(append(b, adminFits), int64(x.Fits.Replicas)), &x.Fits.Domains)
 	}
 	invariant.Violated("a request to placement has one field set")
 	return b
@@ -384,6 +388,9 @@ func (x *PlacementRequest) Decode(b []byte) error {
 		x.ChangeAccess = readChangeAccess(&d)
 	case adminOpenRestored:
 		x.OpenRestored = &OpenRestored{Owners: codec.List(&d, 5, readRestored)}
+	case adminFits:
+		x.Fits = &Place{Replicas: int(d.Varint())}
+		catalogue.ReadDomains(&d, &x.Fits.Domains)
 	case adminOperators:
 		x.Operators = true
 	case adminSettings:

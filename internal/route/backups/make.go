@@ -21,42 +21,47 @@ func (b *Backups) Make(ctx context.Context, t *Target, resumes bool) (err error)
 	if t.Restore.Name, err = b.opts.Router.FreshTimestamp(ctx); err != nil {
 		return err
 	}
-	was := t.Owner.place()
-	is, err := b.makeAt(ctx, t, was)
-	if fault.KindOf(err) == fault.Invalid { // perhaps this cluster has too few nodes
-		if other, failure := b.makeAt(ctx, t, place{}); failure == nil {
-			is, err = other, nil
-		}
-	}
-	if err == nil {
+	if t.place, err = b.makeAt(ctx, t, t.place); err == nil {
 		err = b.opts.Router.SplitAt(ctx, t.cuts())
 	}
 	if err != nil {
 		return err
 	}
-	if is != was {
-		t.Note = fmt.Sprintf("%s %q had %v, for which this cluster lacks nodes, so it has %v", t.Owner.what(), t.Name, was, is)
-	}
 	return b.load(ctx, t, t.span(), &command.Load{Begins: true, Resumes: resumes})
 }
 
-// place says where the ranges of an owner are. The zero place is the default of a cluster.
-type place struct {
-	replicas int
-	catalogue.Domains
-}
-
-func (o *Owner) place() place {
-	if o.Topic != nil {
-		return place{o.Topic.Replicas, o.Topic.Domains}
+// fit gives a target the place that its owner had, or the default if this cluster lacks nodes for that.
+func (b *Backups) fit(ctx context.Context, t *Target) error {
+	if t.place = t.Owner.place(); t.place == (wire.Place{}) {
+		return nil
 	}
-	return place{o.Keyspace.Replicas, o.Keyspace.Domains}
+	_, err := b.opts.Router.AskPlacement(ctx, &wire.PlacementRequest{Fits: &t.place})
+	if fault.KindOf(err) == fault.Invalid {
+		t.place, err = wire.Place{}, nil
+	}
+	return err
 }
 
-func (p place) String() string {
+// Note tells users what is not as it was, after Check or Make; empty if all is.
+func (t *Target) Note() string {
+	was := t.Owner.place()
+	if t.place == was {
+		return ""
+	}
+	return fmt.Sprintf("%s %q had %s, for which this cluster lacks nodes, so it gets %s", t.Owner.what(), t.Name, inWords(was), inWords(t.place))
+}
+
+func (o *Owner) place() wire.Place {
+	if o.Topic != nil {
+		return wire.Place{Replicas: o.Topic.Replicas, Domains: o.Topic.Domains}
+	}
+	return wire.Place{Replicas: o.Keyspace.Replicas, Domains: o.Keyspace.Domains}
+}
+
+func inWords(p wire.Place) string {
 	text := "the default number of replicas"
-	if p.replicas > 0 {
-		text = fmt.Sprintf("%d replicas", p.replicas)
+	if p.Replicas > 0 {
+		text = fmt.Sprintf("%d replicas", p.Replicas)
 	}
 	if p.In != "" {
 		text += " in " + p.In
@@ -68,7 +73,7 @@ func (p place) String() string {
 }
 
 // makeAt makes the keyspace or topic of a target at a place, and returns where it is if an interrupted restore has made it.
-func (b *Backups) makeAt(ctx context.Context, t *Target, at place) (place, error) {
+func (b *Backups) makeAt(ctx context.Context, t *Target, at wire.Place) (wire.Place, error) {
 	if t.Owner.Topic != nil {
 		topic, err := b.makeTopic(ctx, t, at)
 		if err != nil {
@@ -85,11 +90,11 @@ func (b *Backups) makeAt(ctx context.Context, t *Target, at place) (place, error
 	return (&Owner{Keyspace: k}).place(), nil
 }
 
-func (b *Backups) makeKeyspace(ctx context.Context, t *Target, at place) (*catalogue.Keyspace, error) {
+func (b *Backups) makeKeyspace(ctx context.Context, t *Target, at wire.Place) (*catalogue.Keyspace, error) {
 	k := t.Owner.Keyspace
 	if isDefault(k, t.Name) { // the first Load looks again whether it is empty
 		policy := &wire.AlterKeyspace{
-			Name: k.Name, Protocol: k.Protocol, Replicas: &at.replicas, SplitBytes: &k.SplitBytes,
+			Name: k.Name, Protocol: k.Protocol, Replicas: &at.Replicas, SplitBytes: &k.SplitBytes,
 			DomainChange: wire.DomainChange{In: &at.In, LeadersIn: &at.LeadersIn}, History: &k.History,
 		}
 		reply, err := b.opts.Router.AskPlacement(ctx, &wire.PlacementRequest{AlterKeyspace: policy})
@@ -98,7 +103,7 @@ func (b *Backups) makeKeyspace(ctx context.Context, t *Target, at place) (*catal
 		}
 		return reply.Keyspace, nil
 	}
-	ask := &wire.CreateKeyspace{Name: t.Name + whileRestored, Protocol: k.Protocol, Replicas: at.replicas, SplitBytes: &k.SplitBytes, IfNotExists: true, Domains: at.Domains, History: &k.History}
+	ask := &wire.CreateKeyspace{Name: t.Name + whileRestored, Protocol: k.Protocol, Replicas: at.Replicas, SplitBytes: &k.SplitBytes, IfNotExists: true, Domains: at.Domains, History: &k.History}
 	every := 1 + (len(t.Parts)-1)/(catalogue.MaxCuts+1) // if there are too many for one request, splits make those in between
 	for i := every; i < len(t.Parts); i += every {
 		ask.Cuts = append(ask.Cuts, t.Parts[i].Start)
@@ -113,9 +118,9 @@ func (b *Backups) makeKeyspace(ctx context.Context, t *Target, at place) (*catal
 	return reply.Keyspace, nil
 }
 
-func (b *Backups) makeTopic(ctx context.Context, to *Target, at place) (*catalogue.Topic, error) {
+func (b *Backups) makeTopic(ctx context.Context, to *Target, at wire.Place) (*catalogue.Topic, error) {
 	t := to.Owner.Topic
-	ask := wire.CreateTopic{Name: to.Name + whileRestored, Partitions: t.Partitions, Protocol: t.Protocol, Replicas: at.replicas, IfNotExists: true, Domains: at.Domains, Limits: t.Limits}
+	ask := wire.CreateTopic{Name: to.Name + whileRestored, Partitions: t.Partitions, Protocol: t.Protocol, Replicas: at.Replicas, IfNotExists: true, Domains: at.Domains, Limits: t.Limits}
 	ask.Limits.Version = 0
 	reply, err := b.opts.Events.CreateTopic(ctx, ask)
 	if err != nil {

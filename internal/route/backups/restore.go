@@ -91,9 +91,10 @@ type Target struct {
 	ID      uint64 // of the new keyspace or topic
 	Restore command.Restore
 	Parts   []Part // in the order of their keys; those that load records have none
-	Note    string // tells users what is not as it was
 	// Keyspaces are those that guards of a topic's events look at, by their ids in the backup, with their present ones.
 	Keyspaces map[uint64]uint64
+
+	place wire.Place // that it gets
 }
 
 // Part is a range that the owner had in the backup, with what it lacked.
@@ -169,6 +170,9 @@ func (b *Backups) Check(ctx context.Context, t *Target, resumes bool) error {
 		early := time.Duration(from.Millis()+leads-now.Millis()) * time.Millisecond
 		return fault.New(fault.FutureRevision, "the backup is from revision %d, which this cluster reaches in %v: it is at %d", from, early.Round(time.Second), now).
 			WithRemedy("if the clocks of the nodes are late, set them right; if not, restore an earlier backup, or wait")
+	}
+	if err := b.fit(ctx, t); err != nil {
+		return err
 	}
 	there, err := b.there(ctx, t)
 	blocks := "exists already"

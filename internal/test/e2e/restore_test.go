@@ -137,7 +137,7 @@ func TestRestoreOfManyRanges(t *testing.T) {
 	}
 }
 
-// A single node is enough for what three nodes had, and the restore says what it has changed.
+// A single node is enough for what three nodes had, and the restore says what it changes, also beforehand.
 func TestRestoreIntoASmallerCluster(t *testing.T) {
 	t.Parallel()
 	c, dir := start(t, 3), filepath.Join(t.TempDir(), "backups")
@@ -149,17 +149,22 @@ func TestRestoreIntoASmallerCluster(t *testing.T) {
 	c.ok("backup", "create", dir)
 
 	other := start(t, 1)
-	a := other.cli("restore", dir)
-	if a.code != 0 {
-		t.Fatal(a.err)
-	}
-	for _, what := range []string{`keyspace "default"`, `keyspace "orders"`, `topic "mails"`} {
-		if !strings.Contains(a.err, what+" had 3 replicas, for which this cluster lacks nodes, so it has the default number of replicas") {
-			t.Errorf("it does not say so of %s: %s", what, a.err)
+	for _, flags := range [][]string{{"--dry-run"}, nil} {
+		a := other.cli(append([]string{"restore", dir}, flags...)...)
+		if a.code != 0 {
+			t.Fatal(a.err)
+		}
+		for _, what := range []string{`keyspace "default"`, `keyspace "orders"`, `topic "mails"`} {
+			if !strings.Contains(a.err, what+" had 3 replicas, for which this cluster lacks nodes, so it gets the default number of replicas") {
+				t.Errorf("%q does not say so of %s: %s", flags, what, a.err)
+			}
+		}
+		if strings.Contains(a.err, "notes") {
+			t.Errorf("%q names one that is as it was: %s", flags, a.err)
 		}
 	}
-	if strings.Contains(a.err, "notes") {
-		t.Errorf("one that is as it was is named: %s", a.err)
+	if a := c.cli("restore", dir, "--keyspace", "orders=again", "--dry-run"); a.code != 0 || a.err != "" {
+		t.Errorf("where there are enough nodes: %s", a.err)
 	}
 	if out := other.ok("kv", "get", "k", "--keyspace", "orders"); !strings.Contains(out, "v") {
 		t.Error(out)
