@@ -138,7 +138,7 @@ func (a *Archive) Get(ctx context.Context, c *Chunk) ([]byte, error) {
 	records, err := a.opener.DecodeAll(packed, nil)
 	if sum := sha256.Sum256(records); err != nil || hex.EncodeToString(sum[:]) != c.Sum {
 		return nil, fault.New(fault.Corrupt, "chunk %s of the backup has changed since it was written", c.path()).
-			WithRemedy("restore an earlier backup; almanac backup verify says which are whole")
+			WithRemedy("restore an earlier backup; almanac backup verify says which are whole; move that file away, so that new backups do not build on it")
 	}
 	return records, nil
 }

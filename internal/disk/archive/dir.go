@@ -6,6 +6,7 @@ import (
 	"io/fs"
 	"os"
 	"path/filepath"
+	"runtime"
 	"strings"
 	"syscall"
 
@@ -23,7 +24,7 @@ func (d *dir) write(_ context.Context, name string, data []byte) error {
 
 func (d *dir) replace(name string, data []byte) error {
 	for _, folder := range []string{d.at(chunks), filepath.Dir(d.at(name))} {
-		if err := os.MkdirAll(folder, 0o700); err != nil {
+		if err := makeDir(folder); err != nil {
 			return err
 		}
 	}
@@ -45,12 +46,37 @@ func (d *dir) replace(name string, data []byte) error {
 	return syncDir(filepath.Dir(d.at(name)))
 }
 
+// makeDir makes a directory with those above it, durably.
+func makeDir(path string) error {
+	above := filepath.Dir(path)
+	err := os.Mkdir(path, 0o700)
+	if errors.Is(err, fs.ErrNotExist) && above != path {
+		if err = makeDir(above); err == nil {
+			err = os.Mkdir(path, 0o700)
+		}
+	}
+	switch {
+	case errors.Is(err, fs.ErrExist):
+		return nil
+	case err != nil:
+		return err
+	}
+	return syncDir(above)
+}
+
+// syncDir makes the names in a directory durable, where that is possible: Windows and some network file systems sync only files.
 func syncDir(path string) error {
+	if runtime.GOOS == "windows" {
+		return nil
+	}
 	d, err := os.Open(path)
 	if err != nil {
 		return err
 	}
-	return errors.Join(d.Sync(), d.Close())
+	if err = d.Sync(); errors.Is(err, errors.ErrUnsupported) || errors.Is(err, syscall.EINVAL) {
+		err = nil
+	}
+	return errors.Join(err, d.Close())
 }
 
 func (d *dir) read(_ context.Context, name string) ([]byte, error) {
