@@ -278,8 +278,8 @@ func (b *Backups) use(number uint64) (*backup, error) {
 	defer b.mu.Unlock()
 	made := b.made[number]
 	if made == nil {
-		return nil, fault.New(fault.NotFound, "node %d has no snapshot for this backup any more", b.opts.Node).
-			WithRemedy("make a new backup")
+		return nil, fault.New(fault.NotFound, "node %d has no snapshot for this backup any more: it has restarted, its disk has run low, or nobody asked for a minute",
+			b.opts.Node).WithRemedy("make a new backup")
 	}
 	made.readers++
 	made.used = b.opts.Clock.Mono()
@@ -319,20 +319,26 @@ func (b *Backups) drop(number uint64) {
 }
 
 // Tidy drops the snapshots that nobody has asked for lately.
-func (b *Backups) Tidy() { b.dropAll(b.opts.Clock.Lately().Add(-keptFor)) }
+func (b *Backups) Tidy() {
+	before := b.opts.Clock.Lately().Add(-keptFor)
+	b.dropIf(func(made *backup) bool { return made.used <= before && made.readers == 0 })
+}
+
+// DropAll drops all snapshots, so that the engine can free what was deleted since they were taken. Their backups look for another moment.
+func (b *Backups) DropAll() { b.dropIf(func(*backup) bool { return true }) }
 
 // Close closes all snapshots once nobody reads them. Then the engine can be closed.
 func (b *Backups) Close() {
-	b.dropAll(b.opts.Clock.Mono())
+	b.DropAll()
 	b.reading.Wait()
-	b.dropAll(b.opts.Clock.Mono())
+	b.DropAll()
 }
 
-func (b *Backups) dropAll(before clock.Mono) {
+func (b *Backups) dropIf(goes func(*backup) bool) {
 	b.mu.Lock()
 	var old []uint64
 	for number, made := range b.made {
-		if made.used <= before && made.readers == 0 {
+		if goes(made) {
 			old = append(old, number)
 		}
 	}

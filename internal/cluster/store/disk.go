@@ -19,6 +19,7 @@ import (
 type Disk struct {
 	node    base.NodeID
 	observe *observe.Listener
+	free    func()                      // gives up space that is only kept for backups
 	scarce  atomic.Pointer[fault.Error] // nil while there is space to spare
 	full    atomic.Bool                 // followers stand still
 }
@@ -31,10 +32,14 @@ func (d *Disk) Set(c plan.Capacity) {
 			d.node, c.DiskFree>>20, c.Reserve()>>20).
 			WithRemedy("free space on that disk, or delete what is not needed; writes go on by themselves after that")
 	}
-	if old := d.scarce.Swap(f); (old == nil) != (f == nil) {
+	full := c.Scarce() && c.DiskFree < c.Reserve()/2
+	old, wasFull := d.scarce.Swap(f), d.full.Swap(full)
+	if (old == nil) != (f == nil) {
 		d.observe.DiskScarce(observe.Space{Scarce: f != nil, Free: c.DiskFree, Reserve: c.Reserve()})
 	}
-	d.full.Store(c.Scarce() && c.DiskFree < c.Reserve()/2)
+	if old == nil && f != nil || full && !wasFull { // only then, so that a node without space can still be saved
+		d.free()
+	}
 }
 
 // Scarce returns an error while new data of a range finds no space.

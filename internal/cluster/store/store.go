@@ -206,6 +206,7 @@ func Open(o Options) (*Store, error) {
 		After: o.After, Logger: o.Logger, Observe: o.Observe,
 	}, holder{s})
 	s.backups = backups.New(backups.Options{Node: o.Node, Clock: o.Clock, Engine: o.Engine, Peers: o.Peers, After: o.After, Spare: o.Spare}, s)
+	s.disk.free = s.backups.DropAll
 	s.commits = host.NewCommitter(o.Transport, o.Fatal)
 	s.tries = make([]mvcc.Tries, 1+o.Workers)
 	for range s.tries {
