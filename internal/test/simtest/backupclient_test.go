@@ -158,7 +158,7 @@ type deed struct {
 // memory is how long ago deeds may be that backups are compared with.
 const memory = 10 * time.Second
 
-// judge judges the backup, and some of them once more as clients of a cluster find it that was restored from them.
+// judge judges the backup, and once more as clients find it in a cluster that was restored from it.
 func (c *backupClient) judge() {
 	w, at := c.w, c.moment.At
 	w.count.Backups++
@@ -173,13 +173,10 @@ func (c *backupClient) judge() {
 		w.load.shots = append(w.load.shots, shot)
 	}
 	w.load.deeds = slices.DeleteFunc(w.load.deeds, func(d *deed) bool { return d.call < c.began.Add(-memory) })
-	if c.compare(); w.count.Backups%restored == 1 && len(w.broken) == 0 {
+	if c.compare(); len(w.broken) == 0 {
 		c.comeBack(shot)
 	}
 }
-
-// restored says of how many backups one is restored.
-const restored = 10
 
 // compare checks that the backup has all that was done before it began, nothing that began after it ended, and nothing without what was
 // done before that.

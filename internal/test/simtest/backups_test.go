@@ -35,8 +35,8 @@ func TestBackups(t *testing.T) {
 		report(t, cfg, res)
 	}
 	t.Logf("%d backups, %d of them restored, and %d that could not be read to the end", sum.Backups, sum.Restores, sum.BackupsLost)
-	if sum.Restores == 0 {
-		t.Error("no backup was restored")
+	if sum.Restores == 0 || sum.Restores != sum.Backups {
+		t.Error("not each backup was restored")
 	}
 }
 
