@@ -8,6 +8,7 @@ import (
 	"math/rand/v2"
 	"net/http"
 	"os/exec"
+	"slices"
 	"strconv"
 	"strings"
 	"sync"
@@ -16,6 +17,7 @@ import (
 	"time"
 
 	"github.com/almanacdb/almanac/client"
+	"github.com/almanacdb/almanac/internal/disk/archive"
 	"github.com/almanacdb/almanac/internal/lab/localcluster"
 	"github.com/almanacdb/almanac/internal/test/fakes3"
 	"github.com/almanacdb/almanac/internal/test/proctest"
@@ -46,14 +48,7 @@ func TestBackupsFailAtEachStep(t *testing.T) {
 		strike func()
 	}{
 		{aNodeIsKilled, false, func() { c.Kill(busiest, "amid a backup") }},
-		{"the store is away", false, func() {
-			var refused atomic.Int64
-			store.Spoil(func(http.ResponseWriter, *http.Request) {
-				if refused.Add(1) <= 5 {
-					panic(http.ErrAbortHandler)
-				}
-			})
-		}},
+		{"the store is away", false, func() { awayForAWhile(store) }},
 		{"the command is killed", true, func() { _ = command.Process.Kill() }},
 		{"others make and prune backups", false, func() {
 			for _, args := range [][]string{{"backup", "create", place}, {"backup", "prune", place, "--keep", "0s"}} {
@@ -115,6 +110,113 @@ func TestBackupsFailAtEachStep(t *testing.T) {
 			t.Errorf("after step %d: %s", i+1, a.err)
 		}
 		clients.comeBack(place, answered, i)
+	}
+}
+
+// awayForAWhile has a store drop its next requests.
+func awayForAWhile(store *fakes3.Store) {
+	var refused atomic.Int64
+	store.Spoil(func(http.ResponseWriter, *http.Request) {
+		if refused.Add(1) <= 5 {
+			panic(http.ErrAbortHandler)
+		}
+	})
+}
+
+// While clients write, the command, a node or the store fails at each step of a restore. If that ends the command, the same one with --resume
+// does the rest. Then every key is as it was at the moment of the backup.
+func TestRestoresFailAtEachStep(t *testing.T) {
+	needE2E(t)
+	store := fakes3.New(t)
+	const place = "s3://" + fakes3.Bucket + "/load"
+	c := start(t, 3)
+	clients := startClients(t, c)
+	proctest.Until(t, 20*time.Second, "a transaction", func(context.Context) string {
+		if clients.answered.Load() == 0 {
+			return "none was answered"
+		}
+		return ""
+	})
+	answered := clients.answered.Load()
+	c.ok("backup", "create", place, "--hurry")
+	from, err := archive.Open(place)
+	if err != nil {
+		t.Fatal(err)
+	}
+	backup, err := from.Read(t.Context(), "")
+	if err != nil {
+		t.Fatal(err)
+	}
+	keys := func(keyspace string) string {
+		return c.ok("kv", "get", "", "--prefix", "--keyspace", keyspace, "--rev", fmt.Sprint(backup.Revision), "-o", "json")
+	}
+	want := keys("load")
+	if n := strings.Count(want, `"key"`); n < 500 {
+		t.Fatalf("there are only %d keys", n)
+	}
+
+	// A step begins some time after the store has got a request: the manifest is read before anything is made, and everything is opened behind
+	// the last chunk.
+	steps := []struct {
+		name, path string
+		nth        int
+		after      time.Duration
+	}{
+		{"making", "/load/backups/", 1, 100 * time.Millisecond},
+		{"loading", "/load/chunks/", 2, 0},
+		{"opening", "/load/chunks/", len(slices.Collect(backup.Chunks())), 30 * time.Millisecond},
+	}
+	var command *exec.Cmd
+	var victim *localcluster.Node
+	faults := []struct {
+		name   string
+		strike func()
+	}{
+		{"the command is killed", func() { _ = command.Process.Kill() }},
+		{"the store is away", func() { awayForAWhile(store) }},
+		{"a node is killed", func() { c.Kill(victim, "amid a restore") }},
+	}
+	for i, step := range steps {
+		for j, f := range faults {
+			n := i*len(faults) + j
+			keyspace, topic := fmt.Sprint("load", n), fmt.Sprint("jobs", n)
+			args := []string{"restore", place, "--keyspace", "load=" + keyspace, "--topic", "jobs=" + topic}
+			victim = c.Nodes[(i+j)%len(c.Nodes)]
+			var said strings.Builder
+			command = exec.CommandContext(proctest.Within(t, 2*time.Minute), binary, append(args, "--endpoints", c.Endpoints())...)
+			command.Stderr = &said
+			var requests atomic.Int64
+			reached := make(chan struct{})
+			store.Spoil(func(_ http.ResponseWriter, r *http.Request) {
+				if strings.Contains(r.URL.Path, step.path) && requests.Add(1) == int64(step.nth) {
+					close(reached)
+				}
+			})
+			if err := command.Start(); err != nil {
+				t.Fatal(err)
+			}
+			select {
+			case <-reached:
+			case <-proctest.Within(t, time.Minute).Done():
+				t.Fatalf("the restore does not come to %s", step.name)
+			}
+			proctest.Pause(t.Context(), step.after)
+			f.strike()
+			err := command.Wait()
+			store.Spoil(nil)
+			t.Logf("%s %s while %s: %v %s", proctest.Clock(), f.name, step.name, err, said.String())
+			if !victim.Running() {
+				c.Restart(victim)
+				c.Healthy(len(c.Nodes))
+			}
+			if err != nil {
+				c.ok(append(args, "--resume")...)
+			}
+			if keys(keyspace) != want {
+				t.Errorf("%s while %s, and the keys are not those of the backup", f.name, step.name)
+			}
+			clients.judge(keyspace, topic, answered)
+		}
 	}
 }
 
@@ -213,6 +315,12 @@ func (l *clients) comeBack(place string, answered int64, i int) {
 		l.t.Error(a.err)
 		return
 	}
+	l.judge(keyspace, topic, answered)
+}
+
+// judge looks whether what was restored has whole transactions, and at least so many. Then it deletes that.
+func (l *clients) judge(keyspace, topic string, answered int64) {
+	l.t.Helper()
 	ctx := proctest.Within(l.t, 10*time.Second)
 	number := func(key string) uint64 {
 		kv, err := l.Client.WithKeyspace(keyspace).Get(ctx, []byte(key))
