@@ -19,6 +19,7 @@ import (
 	"github.com/almanacdb/almanac/cmd/almanac/cli"
 	"github.com/almanacdb/almanac/internal/disk/certs"
 	"github.com/almanacdb/almanac/internal/lab/localcluster"
+	"github.com/almanacdb/almanac/internal/words/fault"
 )
 
 // demoTimeout limits the tour, which normally takes about half of that time.
@@ -160,7 +161,7 @@ func (d *demo) tour(ctx context.Context) error {
 	almanac := callable(d.binary, os.TempDir())
 	d.say("  export ALMANAC_ENDPOINTS=%s", d.cluster.Endpoints())
 	if d.secure {
-		d.say("  export ALMANAC_CERTS=%s", quoted(d.Certs))
+		d.say("  export ALMANAC_CERTS=%s", fault.Word(d.Certs))
 	}
 	d.say("  %s kv put hello world", almanac)
 	d.say("  %s kv get hello", almanac)
@@ -184,7 +185,7 @@ func callable(binary, temporary string) string {
 			binary = "." + string(filepath.Separator) + below
 		}
 	}
-	return quoted(binary)
+	return fault.Word(binary)
 }
 
 func sameFile(a, b string) bool {
@@ -194,14 +195,6 @@ func sameFile(a, b string) bool {
 	}
 	y, err := os.Stat(b)
 	return err == nil && os.SameFile(x, y)
-}
-
-// quoted returns a path as a shell needs it.
-func quoted(path string) string {
-	if strings.ContainsAny(path, " \t\n'\"\\$&;()<>|*?[]#~`!") {
-		return "'" + strings.ReplaceAll(path, "'", `'\''`) + "'"
-	}
-	return path
 }
 
 // form starts the processes and forms a cluster of them.

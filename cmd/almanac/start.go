@@ -19,6 +19,7 @@ import (
 	"github.com/almanacdb/almanac/internal/server/config"
 	"github.com/almanacdb/almanac/internal/server/logging"
 	"github.com/almanacdb/almanac/internal/server/node"
+	"github.com/almanacdb/almanac/internal/words/fault"
 )
 
 // stopTimeout limits the orderly part of stopping, in which the node hands over its leaderships
@@ -75,7 +76,7 @@ func start(ctx context.Context, a *cli.App, c *config.Config) error {
 	fmt.Fprintf(a.Err, "almanac %s: clients at %s, peers at %s, HTTP at %s://%s, data in %s\n",
 		version, n.Address(), n.PeerAddress(), scheme, n.HTTPAddress(), n.DataDir())
 	if root := n.RootCerts(); root != "" {
-		fmt.Fprintf(a.Err, "connections are encrypted; to use the cluster as root: almanac kv put hello world --certs %s --endpoints %s\n", quoted(root), n.Address())
+		fmt.Fprintf(a.Err, "connections are encrypted; to use the cluster as root: almanac kv put hello world --certs %s --endpoints %s\n", fault.Word(root), n.Address())
 	}
 	var failed error
 	select {

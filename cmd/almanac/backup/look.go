@@ -51,7 +51,7 @@ func newVerifyCommand(a *cli.App) *cobra.Command {
 				return nil
 			})
 			if err == nil && whole == 0 {
-				err = fault.New(fault.NotFound, "there is no backup in %s", args[0]).WithRemedy("make one: almanac backup create %s", args[0])
+				err = fault.New(fault.NotFound, "there is no backup in %s", args[0]).WithRemedy("make one: almanac backup create %s", fault.Word(args[0]))
 			}
 			return err
 		},

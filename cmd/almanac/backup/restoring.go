@@ -3,10 +3,8 @@ package backup
 import (
 	"context"
 	"fmt"
-	"strings"
 	"sync"
 	"time"
-	"unicode"
 
 	"golang.org/x/sync/errgroup"
 
@@ -14,6 +12,7 @@ import (
 	"github.com/almanacdb/almanac/client"
 	"github.com/almanacdb/almanac/cmd/almanac/cli"
 	"github.com/almanacdb/almanac/internal/disk/archive"
+	"github.com/almanacdb/almanac/internal/words/fault"
 )
 
 // restoring is a restore under way.
@@ -166,7 +165,7 @@ func (w *restoring) chunk(ctx context.Context, t *target, c *archive.Chunk) erro
 func (w *restoring) notes() {
 	for _, t := range w.targets {
 		if t.Note != "" {
-			fmt.Fprintf(w.app.Err, "%s; to change that: almanac %s alter %s\n", t.Note, t.what(), quoted(t.Name))
+			fmt.Fprintf(w.app.Err, "%s; to change that: almanac %s alter %s\n", t.Note, t.what(), fault.Word(t.Name))
 		}
 	}
 }
@@ -194,7 +193,7 @@ func (w *restoring) groups(ctx context.Context) error {
 					more = "+"
 				}
 			}
-			of := quoted(t.Name) + " --group " + quoted(g.GetName())
+			of := fault.Word(t.Name) + " --group " + fault.Word(g.GetName())
 			list = append(list, (&cli.Record{}).Str("topic", t.Name).Str("group", g.GetName()).Num("due", int64(due)).Shown(fmt.Sprint(due, more)).
 				Str("resume", "almanac group resume "+of).Named("paused; to let them come").Str("skip", "almanac group reset "+of+" --to latest").Named("to skip them first"))
 		}
@@ -203,14 +202,4 @@ func (w *restoring) groups(ctx context.Context) error {
 		return nil
 	}
 	return w.app.List(list)
-}
-
-// quoted returns a name as a shell takes it.
-func quoted(name string) string {
-	if strings.ContainsFunc(name, func(r rune) bool {
-		return !unicode.IsLetter(r) && !unicode.IsDigit(r) && !strings.ContainsRune("-_./:", r)
-	}) {
-		return "'" + strings.ReplaceAll(name, "'", `'\''`) + "'"
-	}
-	return name
 }

@@ -171,13 +171,13 @@ func (a *Archive) Read(ctx context.Context, name string) (*Manifest, error) {
 			return nil, err
 		}
 		if len(all) == 0 {
-			return nil, fault.New(fault.NotFound, "there is no backup in %s", a.place).WithRemedy("make one: almanac backup create %s", a.place)
+			return nil, fault.New(fault.NotFound, "there is no backup in %s", a.place).WithRemedy("make one: almanac backup create %s", fault.Word(a.place))
 		}
 		name = all[len(all)-1]
 	}
 	text, err := a.files.read(ctx, manifests+name+".json")
 	if errors.Is(err, fs.ErrNotExist) {
-		return nil, fault.New(fault.NotFound, "there is no backup %q in %s", name, a.place).WithRemedy("see almanac backup list %s", a.place)
+		return nil, fault.New(fault.NotFound, "there is no backup %q in %s", name, a.place).WithRemedy("see almanac backup list %s", fault.Word(a.place))
 	}
 	if err != nil {
 		return nil, err

@@ -128,7 +128,7 @@ func (d *dir) explained(err error) error {
 	case errors.Is(err, fs.ErrPermission), errors.Is(err, syscall.EROFS):
 		return fault.Wrap(fault.PermissionDenied, err, "no access to %s", d.path).WithRemedy("run the command as a user who may read and write there")
 	case errors.Is(err, syscall.ENOSPC), errors.Is(err, syscall.EDQUOT):
-		return fault.Wrap(fault.DiskFull, err, "no space left in %s", d.path).WithRemedy("make room in %s: almanac backup prune %s --keep 30d", d.path, d.path)
+		return fault.Wrap(fault.DiskFull, err, "no space left in %s", d.path).WithRemedy("make room in %s: almanac backup prune %s --keep 30d", d.path, fault.Word(d.path))
 	case errors.Is(err, syscall.ENOTDIR):
 		return fault.Wrap(fault.Invalid, err, "%s is no directory", d.path).WithRemedy("name one; it need not exist yet")
 	}

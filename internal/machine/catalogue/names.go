@@ -46,12 +46,12 @@ func CheckName(what, name string) error {
 
 // UnknownKeyspace is the error of a keyspace that does not exist.
 func UnknownKeyspace(name string) *fault.Error {
-	return fault.New(fault.NotFound, "keyspace %q does not exist", name).WithRemedy("create it: almanac keyspace create %s", name)
+	return fault.New(fault.NotFound, "keyspace %q does not exist", name).WithRemedy("create it: almanac keyspace create %s", fault.Word(name))
 }
 
 // UnknownTopic is the error of a topic that does not exist.
 func UnknownTopic(name string) *fault.Error {
-	return fault.New(fault.NotFound, "topic %q does not exist", name).WithRemedy("create it: almanac topic create %s", name)
+	return fault.New(fault.NotFound, "topic %q does not exist", name).WithRemedy("create it: almanac topic create %s", fault.Word(name))
 }
 
 const (

@@ -115,7 +115,7 @@ func (b *Backups) Explain(ctx context.Context, err error) error {
 	for i := range owners {
 		o := &owners[i]
 		if slices.ContainsFunc(ranges, func(d base.RangeDescriptor) bool { return d.Range == why.Range && o.Span().Contains(d.Span) }) {
-			return why.WithRemedy("see `almanac cluster ranges`, and try again; --without %s saves all but %s %q", o.Name(), o.what(), o.Name())
+			return why.WithRemedy("see `almanac cluster ranges`, and try again; --without %s saves all but %s %q", fault.Word(o.Name()), o.what(), o.Name())
 		}
 	}
 	return err

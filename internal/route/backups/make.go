@@ -128,7 +128,7 @@ func (b *Backups) makeTopic(ctx context.Context, to *Target, at wire.Place) (*ca
 	}
 	if reply.Topic.Partitions != t.Partitions {
 		return nil, fault.New(fault.AlreadyExists, "an earlier restore of topic %q was interrupted, and had %d partitions, not %d", to.Name, reply.Topic.Partitions, t.Partitions).
-			WithRemedy("delete what it left: almanac topic delete '%s'", ask.Name)
+			WithRemedy("delete what it left: almanac topic delete %s", fault.Word(ask.Name))
 	}
 	return reply.Topic, nil
 }

@@ -188,7 +188,7 @@ func (b *Backups) Check(ctx context.Context, t *Target, resumes bool) error {
 		}
 	}
 	return fault.New(fault.AlreadyExists, "%s %q %s", o.what(), name, blocks).
-		WithRemedy("restore that of the backup under another name: --%s %s=NAME; if a restore was interrupted, go on with --resume", o.what(), o.Name())
+		WithRemedy("restore that of the backup under another name: --%s %s=NAME; if a restore was interrupted, go on with --resume", o.what(), fault.Word(o.Name()))
 }
 
 // there returns the id of what has a target's name already; 0 if there is nothing. The default keyspace counts once it has keys.

@@ -79,7 +79,7 @@ func (g *Gateway) group(ctx context.Context, t *catalogue.Topic, name string) (c
 		group, err = g.complete(ctx, t, group)
 	}
 	if err == nil && (!ok || group.Deleted) {
-		err = fault.New(fault.NotFound, "topic %q has no group %q", t.Name, name).WithRemedy("see `almanac group list %s`", t.Name)
+		err = fault.New(fault.NotFound, "topic %q has no group %q", t.Name, name).WithRemedy("see `almanac group list %s`", fault.Word(t.Name))
 	}
 	return group, err
 }
