@@ -7,6 +7,7 @@ import (
 	"bytes"
 	"crypto/sha256"
 	"encoding/binary"
+	"fmt"
 	"slices"
 	"sync"
 	"time"
@@ -100,7 +101,7 @@ func (b *Backups) hold(_ base.NodeID, c *wire.Call, done peer.Done) {
 	each(len(held.Ranges), func(i int, one func(error)) {
 		r := &held.Ranges[i]
 		b.store.Ask(r.Range, &replica.Hold{Backup: m.Backup, Last: last, Until: until, Done: func(span base.Span, err error) {
-			if r.Span = span; err != nil {
+			if r.Span, r.Why = span, ""; err != nil {
 				r.Why = fault.As(err).Text
 			}
 			one(nil)
@@ -113,7 +114,11 @@ func (b *Backups) ordered(without []base.Span) *wire.BackupHeld {
 	all := new(wire.BackupHeld)
 	for _, v := range b.store.Replicas() {
 		if v.Serving && !wire.Within(without, v.Descriptor) {
-			all.Ranges = append(all.Ranges, wire.HeldRange{Range: v.Descriptor.Range, Span: v.Descriptor.Span})
+			r := wire.HeldRange{Range: v.Descriptor.Range, Span: v.Descriptor.Span}
+			if v.Loading { // no hold would be of use
+				r.Why = fmt.Sprintf("range %d is being restored from a backup", r.Range)
+			}
+			all.Ranges = append(all.Ranges, r)
 		}
 	}
 	return all

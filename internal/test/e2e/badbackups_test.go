@@ -57,6 +57,26 @@ func TestABackupOfWhatIsLost(t *testing.T) {
 	fails("range 1 has no leader with a majority") // the error is another one if its leader still had a lease
 }
 
+// Half of the default keyspace cannot be saved, and the command says so soon, and how to save the rest.
+func TestABackupAmidARestore(t *testing.T) {
+	t.Parallel()
+	c := start(t, 1)
+	dir := filepath.Join(t.TempDir(), "backups")
+	c.ok("kv", "put", "k", "v")
+	c.ok("backup", "create", dir)
+	c.ok("kv", "del", "k")
+	if err := os.RemoveAll(filepath.Join(dir, "chunks")); err != nil {
+		t.Fatal(err)
+	}
+	if a := c.cli("restore", dir); a.code == 0 {
+		t.Fatal("the restore does without its chunks")
+	}
+	if a := c.cli("backup", "create", dir); a.code == 0 || !strings.Contains(a.err, "is being restored") || !strings.Contains(a.err, "--without default ") {
+		t.Errorf("%s%s", a.out, a.err)
+	}
+	c.ok("backup", "create", dir, "--without", "default")
+}
+
 // A cluster whose clocks are behind those of the backup's would give later writes lower revisions. So it takes nothing of it, and nothing of
 // a format that it does not know.
 func TestABackupFromTheFuture(t *testing.T) {
