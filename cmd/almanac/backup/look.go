@@ -19,7 +19,10 @@ func newListCommand(a *cli.App) *cobra.Command {
 		Example: "almanac backup list /mnt/backups",
 		Args:    cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {
-			_, err := show(cmd.Context(), a, args[0], func(*archive.Archive, *archive.Manifest) error { return nil })
+			n, err := show(cmd.Context(), a, args[0], func(*archive.Archive, *archive.Manifest) error { return nil })
+			if err == nil && n == 0 && !a.JSON() {
+				fmt.Fprintf(a.Err, "there is no backup in %s\n", args[0])
+			}
 			return err
 		},
 	}

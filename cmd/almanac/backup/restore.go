@@ -50,7 +50,7 @@ it has left, which is called NAME (being restored).`,
 			if err != nil {
 				return err
 			}
-			m, err := from.Read(cmd.Context(), r.backup)
+			m, err := from.Read(cmd.Context(), strings.TrimSuffix(r.backup, ".json")) // as its file is called
 			if err != nil {
 				return err
 			}
@@ -149,10 +149,9 @@ func (r *restore) targets(m *archive.Manifest) (list []target, err error) {
 	}
 	pick := func(asked []string, what string, name func(*archive.Owner) string) error {
 		for _, ask := range asked {
-			old, renamed, given := strings.Cut(ask, "=")
-			if !given {
-				renamed = old
-			}
+			old, renamed := rename(ask, func(some string) bool {
+				return slices.ContainsFunc(m.Owners, func(o archive.Owner) bool { return name(&o) == some })
+			})
 			if slices.ContainsFunc(list, func(t target) bool { return t.what() == what && t.Name == renamed }) {
 				return cli.Usagef("two %ss cannot both be called %q", what, renamed)
 			}
@@ -177,6 +176,18 @@ func (r *restore) targets(m *archive.Manifest) (list []target, err error) {
 		return nil, err
 	}
 	return list, pick(r.topics, "topic", func(o *archive.Owner) string { return o.Topic })
+}
+
+// rename reads OLD or OLD=NEW. Names may have a = too, so OLD is the longest one that is known.
+func rename(ask string, known func(string) bool) (old, renamed string) {
+	if known(ask) || !strings.Contains(ask, "=") {
+		return ask, ask
+	}
+	at := strings.LastIndexByte(ask, '=')
+	for !known(ask[:at]) && strings.Contains(ask[:at], "=") {
+		at = strings.LastIndexByte(ask[:at], '=')
+	}
+	return ask[:at], ask[at+1:]
 }
 
 // results shows what was restored, or would be.

@@ -14,6 +14,8 @@ import (
 	"io/fs"
 	"iter"
 	"net/url"
+	"os"
+	"path/filepath"
 	"slices"
 	"strings"
 	"time"
@@ -99,6 +101,13 @@ type Archive struct {
 func Open(place string) (*Archive, error) {
 	if place == "" { // as a variable that nobody has set
 		return nil, fault.New(fault.Invalid, "no place for backups is named").WithRemedy("name a directory, or s3://BUCKET/PREFIX")
+	}
+	if below, ok := strings.CutPrefix(place+"/", "~/"); ok { // no shell has read it: it was in quotes, or in a unit of systemd
+		home, err := os.UserHomeDir()
+		if err != nil {
+			return nil, fault.Wrap(fault.Invalid, err, "nobody knows where %s is", place).WithRemedy("write the whole path")
+		}
+		place = filepath.Join(home, below)
 	}
 	var at files = &dir{place}
 	if strings.Contains(place, "://") || strings.HasPrefix(place, "s3:") {

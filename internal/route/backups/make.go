@@ -103,7 +103,7 @@ func (b *Backups) makeKeyspace(ctx context.Context, t *Target, at wire.Place) (*
 		}
 		return reply.Keyspace, nil
 	}
-	ask := &wire.CreateKeyspace{Name: t.Name + whileRestored, Protocol: k.Protocol, Replicas: at.Replicas, SplitBytes: &k.SplitBytes, IfNotExists: true, Domains: at.Domains, History: &k.History}
+	ask := &wire.CreateKeyspace{Name: t.interim(), Protocol: k.Protocol, Replicas: at.Replicas, SplitBytes: &k.SplitBytes, IfNotExists: true, Domains: at.Domains, History: &k.History}
 	every := 1 + (len(t.Parts)-1)/(catalogue.MaxCuts+1) // if there are too many for one request, splits make those in between
 	for i := every; i < len(t.Parts); i += every {
 		ask.Cuts = append(ask.Cuts, t.Parts[i].Start)
@@ -120,7 +120,7 @@ func (b *Backups) makeKeyspace(ctx context.Context, t *Target, at wire.Place) (*
 
 func (b *Backups) makeTopic(ctx context.Context, to *Target, at wire.Place) (*catalogue.Topic, error) {
 	t := to.Owner.Topic
-	ask := wire.CreateTopic{Name: to.Name + whileRestored, Partitions: t.Partitions, Protocol: t.Protocol, Replicas: at.Replicas, IfNotExists: true, Domains: at.Domains, Limits: t.Limits}
+	ask := wire.CreateTopic{Name: to.interim(), Partitions: t.Partitions, Protocol: t.Protocol, Replicas: at.Replicas, IfNotExists: true, Domains: at.Domains, Limits: t.Limits}
 	ask.Limits.Version = 0
 	reply, err := b.opts.Events.CreateTopic(ctx, ask)
 	if err != nil {

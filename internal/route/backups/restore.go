@@ -6,7 +6,10 @@ import (
 	"context"
 	"fmt"
 	"slices"
+	"strings"
 	"time"
+
+	"github.com/cespare/xxhash/v2"
 
 	"github.com/almanacdb/almanac/internal/machine/access"
 	"github.com/almanacdb/almanac/internal/machine/catalogue"
@@ -145,6 +148,16 @@ func (t *Target) checkTime() error {
 
 // whileRestored stands behind the name of a keyspace or topic while it is being restored.
 const whileRestored = " (being restored)"
+
+// interim returns the name that a target has until it is opened. If that would be too long, a hash stands for the end of its own.
+func (t *Target) interim() string {
+	name := t.Name
+	if room := catalogue.MaxNameLength - len(whileRestored); len(name) > room {
+		hash := fmt.Sprintf("~%016x", xxhash.Sum64String(name))
+		name = strings.ToValidUTF8(name[:room-len(hash)], "") + hash
+	}
+	return name + whileRestored
+}
 
 // Check says why a target cannot be restored; nil if it can. If it resumes a restore that has ended, it gives the target its id.
 func (b *Backups) Check(ctx context.Context, t *Target, resumes bool) error {

@@ -280,6 +280,37 @@ func TestRestoreOfBadBackups(t *testing.T) {
 	}
 }
 
+// Whatever a keyspace or topic may be called, it can be restored. A place is found as people write it.
+func TestRestoreOfOddNames(t *testing.T) {
+	needE2E(t)
+	home := t.TempDir()
+	t.Setenv("HOME", home)
+	c := start(t, 1)
+	long := strings.Repeat("ü", 127)
+	for _, name := range []string{"a", "a=b", long + "1", long + "2"} {
+		c.ok("keyspace", "create", name)
+		c.ok("kv", "put", "k", name, "--keyspace", name)
+	}
+	c.ok("topic", "create", long)
+	if a := c.cli("backup", "list", "~/my backups"); a.code != 0 || a.out != "" || !strings.Contains(a.err, "there is no backup in") {
+		t.Errorf("a place without backups: %s%s", a.out, a.err)
+	}
+	c.ok("backup", "create", "~/my backups")
+	files, err := os.ReadDir(filepath.Join(home, "my backups", "backups"))
+	if err != nil || len(files) != 1 {
+		t.Fatal(files, err)
+	}
+	other := start(t, 1)
+	other.ok("restore", "~/my backups", "--backup", files[0].Name(), "--topic", long,
+		"--keyspace", long+"1", "--keyspace", long+"2", "--keyspace", "a=b", "--keyspace", "a=b=c", "--keyspace", "a=x=y")
+	for name, was := range map[string]string{long + "1": long + "1", long + "2": long + "2", "a=b": "a=b", "c": "a=b", "x=y": "a"} {
+		if out := other.ok("kv", "get", "k", "--keyspace", name, "--value-only"); strings.TrimSpace(out) != was {
+			t.Errorf("%s has the keys of %s", name, out)
+		}
+	}
+	other.ok("event", "publish", long, "hello")
+}
+
 // A restore that was interrupted shows nothing, and goes on or begins anew.
 func TestInterruptedRestore(t *testing.T) {
 	t.Parallel()
