@@ -1,6 +1,7 @@
 package main
 
 import (
+	"cmp"
 	"context"
 	"encoding/json"
 	"fmt"
@@ -16,6 +17,7 @@ import (
 const (
 	restoredKeys   = 1 << 20 // with values of 1 KiB, two and two the same
 	restoredEvents = 1_000_000
+	putsMeanwhile  = 500 // a second
 )
 
 // restoreMeasure makes a backup of many keys and events, and restores it in a new cluster, with the commands that users have.
@@ -45,8 +47,35 @@ func restoreMeasure() measure {
 		if _, err := output(ctx, "", b.programs.almanac, "restore", to, "--keyspace", "default=again", "--topic", "restored", "--endpoints", strings.Join(fresh.endpoints, ",")); err != nil {
 			return nil, err
 		}
-		return figures{"bytes": backup.Bytes, "saved": backup.Bytes / took.Seconds(), "restored": backup.Bytes / time.Since(began).Seconds()}, nil
+		restored := backup.Bytes / time.Since(began).Seconds()
+		puts, err := b.putsBesideRestore(ctx, fresh, to)
+		if err != nil {
+			return nil, err
+		}
+		return figures{
+			"bytes": backup.Bytes, "saved": backup.Bytes / took.Seconds(), "restored": restored, "p50": puts.Quantile(50).Seconds(), "p99": puts.Quantile(99).Seconds(),
+		}, nil
 	}}
+}
+
+// putsBesideRestore puts keys while the topic of a backup is restored once more, as after somebody has dropped it.
+func (b *bench) putsBesideRestore(ctx context.Context, c *cluster, from string) (load.Tally, error) {
+	keys, err := c.keys(ctx, ownAPI, everywhere, policy{})
+	if err != nil {
+		return load.Tally{}, err
+	}
+	defer closeAll(keys.Stores)
+	keys.Op = load.Put
+	restoring, done := context.WithCancelCause(ctx)
+	go func() {
+		_, err := output(ctx, "", b.programs.almanac, "restore", from, "--topic", "restored=again", "--endpoints", strings.Join(c.endpoints, ","))
+		done(cmp.Or(err, io.EOF))
+	}()
+	t, _ := load.Load{Clients: 64, Batch: 1, Rate: putsMeanwhile, Seed: 1, Request: keys.Request}.Run(restoring, io.Discard)
+	if err := context.Cause(restoring); err != io.EOF {
+		return t, err
+	}
+	return t, t.FirstError
 }
 
 // fill writes the keys and events.

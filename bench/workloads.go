@@ -287,5 +287,8 @@ func (p *plan) backups() {
 	title = fmt.Sprintf("%s keys of 1 KiB and %s events: ", thousands(restoredKeys), thousands(restoredEvents))
 	p.row("restore", title+"backup", bytesPerSecond, ours.as("saved"), ref{}, noTarget)
 	p.row("restore", title+"restore", bytesPerSecond, ours.as("restored"), ref{}, atLeast(30e6))
+	title = fmt.Sprintf("%d puts a second while these events are restored, ", putsMeanwhile)
+	p.row("restore", title+"p50", seconds, ours.as("p50"), ref{}, noTarget)
+	p.row("restore", title+"p99", seconds, ours.as("p99"), ref{}, noTarget)
 	p.phases = append(p.phases, ph)
 }

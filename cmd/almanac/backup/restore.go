@@ -22,6 +22,7 @@ type restore struct {
 	at                string
 	users             bool
 	resume, dry       bool
+	hurry             bool
 }
 
 // NewRestoreCommand returns almanac restore.
@@ -62,7 +63,7 @@ it has left, which is called NAME (being restored).`,
 				return err
 			}
 			return a.With(cmd.Context(), func(c *client.Client) error {
-				w := &restoring{app: a, client: c, from: from, backup: m, targets: targets, users: r.users, resume: r.resume, meter: cli.NewMeter(a)}
+				w := &restoring{app: a, client: c, from: from, backup: m, targets: targets, users: r.users, resume: r.resume, hurry: r.hurry, meter: cli.NewMeter(a)}
 				if err := w.check(cmd.Context()); err != nil {
 					return err
 				}
@@ -89,6 +90,7 @@ it has left, which is called NAME (being restored).`,
 	cmd.Flags().StringVar(&r.at, "at", "", "restore keyspaces as of this time or revision, which is before the backup")
 	cmd.Flags().BoolVar(&r.users, "users", false, "bring back users too, with their roles and passwords, but no tokens; root stays as he is")
 	cmd.Flags().BoolVar(&r.resume, "resume", false, "go on with a restore of the same that was interrupted")
+	cmd.Flags().BoolVar(&r.hurry, "hurry", false, "send more at a time; for a cluster that has no other clients, which would wait")
 	cmd.Flags().BoolVar(&r.dry, "dry-run", false, "only look whether it can be restored, and show what would be")
 	return cmd
 }

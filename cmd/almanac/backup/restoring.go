@@ -24,6 +24,7 @@ type restoring struct {
 	targets []target
 	users   bool
 	resume  bool
+	hurry   bool
 
 	mu    sync.Mutex
 	meter interface {
@@ -37,6 +38,9 @@ type restoring struct {
 const (
 	// atOnce is how many targets are made at the same time, and how many chunks are under way.
 	atOnce = 8
+	// gently is how many of these chunks the cluster gets at the same time, unless the restore hurries. The workers of nodes store them one after
+	// another, and the requests of other clients wait behind them.
+	gently = 2
 	// perRange is the time that a step gets for each range that it is about, on top of the usual one.
 	perRange = 200 * time.Millisecond
 )
@@ -125,6 +129,10 @@ func (w *restoring) make(ctx context.Context, t *target) error {
 func (w *restoring) load(ctx context.Context) error {
 	work, ctx := errgroup.WithContext(ctx)
 	work.SetLimit(atOnce)
+	places := make(chan struct{}, gently)
+	if w.hurry {
+		places = make(chan struct{}, atOnce)
+	}
 	for i, more := 0, true; more && ctx.Err() == nil; i++ { // the i-th chunk of each range, so that all nodes have work
 		more = false
 		for j := range w.targets {
@@ -132,7 +140,7 @@ func (w *restoring) load(ctx context.Context) error {
 			for _, r := range t.parts {
 				if i < len(r.Chunks) {
 					more = true
-					work.Go(func() error { return w.chunk(ctx, t, &r.Chunks[i]) })
+					work.Go(func() error { return w.chunk(ctx, t, &r.Chunks[i], places) })
 				}
 			}
 		}
@@ -140,8 +148,8 @@ func (w *restoring) load(ctx context.Context) error {
 	return work.Wait()
 }
 
-// chunk brings the records of a chunk.
-func (w *restoring) chunk(ctx context.Context, t *target, c *archive.Chunk) error {
+// chunk brings the records of a chunk. It takes one of the places while the cluster works on them.
+func (w *restoring) chunk(ctx context.Context, t *target, c *archive.Chunk, places chan struct{}) error {
 	records, err := w.from.Get(ctx, c)
 	if err != nil {
 		return err
@@ -151,7 +159,9 @@ func (w *restoring) chunk(ctx context.Context, t *target, c *archive.Chunk) erro
 		Owner: &almanacv1.BackupOwner{Keyspace: t.Owner.Keyspace, Topic: t.Owner.Topic, Id: t.Owner.Id, Record: t.Owner.Record},
 	})
 	ask.Records = records
-	if _, err := w.do(ctx, ask); err != nil {
+	places <- struct{}{}
+	_, err = w.do(ctx, ask)
+	if <-places; err != nil {
 		return err
 	}
 	w.mu.Lock()
