@@ -45,7 +45,7 @@ func publishesBesideBackups() measure {
 
 const (
 	// backupWindow is how long a load runs with backups, and then without. Each kind of window gets four times -duration in all, because the
-	// rates differ less than the moods of a machine.
+	// rate of a shared machine varies more from second to second than backups change it.
 	backupWindow = 4 * time.Second
 	// savedKeys are so many keys of 1 KiB that every node has something to read throughout a window.
 	savedKeys = 150_000
