@@ -23,7 +23,7 @@ func (b *Backups) Begin(ctx context.Context, without ...string) (*almanacv1.Back
 func (b *Backups) Chunk(ctx context.Context, r *almanacv1.BackupsChunkRequest) (*almanacv1.BackupsChunkResponse, error) {
 	response := new(almanacv1.BackupsChunkResponse)
 	b.c.followSoon()
-	// The call goes to the node that has the records. It is not repeated while it waits, as reads are: that node would read them again.
+	// The call goes to the node that has the records. Unlike a read it is not sent again while it waits, or that node would read them twice.
 	a := attempts{c: b.c, kind: harmless, to: Node(r.GetNodeId()), key: []byte{}}
 	if err := a.unary(ctx, almanacv1.Backups_Chunk_FullMethodName, r, response); err != nil {
 		return nil, err

@@ -117,7 +117,7 @@ func (s *saving) begin(ctx context.Context) (*almanacv1.BackupsBeginResponse, er
 	ctx, cancel := s.app.Allow(ctx, allTries)
 	defer cancel()
 	notice := time.AfterFunc(15*time.Second, func() {
-		fmt.Fprintln(s.app.Err, "there was no moment yet at which all ranges were still; the tries go on for up to three minutes")
+		fmt.Fprintln(s.app.Err, "there was no moment yet at which all ranges were still; the node goes on looking for one")
 	})
 	defer notice.Stop()
 	return s.client.Backups.Begin(ctx, s.without...)
