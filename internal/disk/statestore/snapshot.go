@@ -7,7 +7,6 @@ import (
 
 	"github.com/almanacdb/almanac/internal/disk/engine"
 	"github.com/almanacdb/almanac/internal/machine/command"
-	"github.com/almanacdb/almanac/internal/machine/storage"
 	"github.com/almanacdb/almanac/internal/words/base"
 	"github.com/almanacdb/almanac/internal/words/fault"
 	"github.com/almanacdb/almanac/internal/words/keys"
@@ -43,10 +42,8 @@ type SnapshotReader struct {
 	limit int
 
 	seq      uint32
-	family   int // index into keys.SpanFamilies; everything is read when it reaches the end
-	it       storage.Iterator
-	from     []byte // start of the next range delete
-	upper    []byte // end of the family's span
+	family   int    // index into keys.SpanFamilies; everything is read when it reaches the end
+	from     []byte // where the next file goes on in the family; nil: at its start
 	finished bool
 }
 
@@ -116,39 +113,35 @@ func (r *SnapshotReader) joins() (bool, error) {
 }
 
 // fill adds the rest of the current family to the file. If the file becomes full first, it
-// returns true, and the iterator is at the next record.
+// returns true. No iterator stays open from file to file: it would keep the engine's memtables in memory
+// after their flush, for as long as the snapshot is on its way.
 func (r *SnapshotReader) fill(w engine.SSTWriter) (full bool, err error) {
-	if r.it == nil {
-		r.from, r.upper = keys.FamilySpan(keys.SpanFamilies[r.family], r.span)
-		if r.it, err = r.snap.NewIter(r.from, r.upper); err != nil {
-			return false, err
-		}
-		r.it.First()
+	lower, upper := keys.FamilySpan(keys.SpanFamilies[r.family], r.span)
+	if r.from != nil {
+		lower, r.from = r.from, nil
 	}
-	for ; r.it.Valid(); r.it.Next() {
+	it, err := r.snap.NewIter(lower, upper)
+	if err != nil {
+		return false, err
+	}
+	defer it.Close()
+	for ok := it.First(); ok; ok = it.Next() {
 		if w.Size() >= r.limit {
-			next := bytes.Clone(r.it.Key())
-			err := w.DeleteRange(r.from, next)
-			r.from = next
-			return true, err
+			r.from = bytes.Clone(it.Key())
+			return true, w.DeleteRange(lower, r.from)
 		}
-		v, err := r.it.Value()
+		v, err := it.Value()
 		if err != nil {
 			return false, err
 		}
-		if err := w.Set(r.it.Key(), v); err != nil {
+		if err := w.Set(it.Key(), v); err != nil {
 			return false, err
 		}
 	}
-	if err := r.it.Error(); err != nil {
+	if err := it.Error(); err != nil {
 		return false, err
 	}
-	if err := w.DeleteRange(r.from, r.upper); err != nil {
-		return false, err
-	}
-	err = r.it.Close()
-	r.it = nil
-	return false, err
+	return false, w.DeleteRange(lower, upper)
 }
 
 func (r *SnapshotReader) finish(w engine.SSTWriter) (File, error) {
@@ -164,10 +157,6 @@ func (r *SnapshotReader) finish(w engine.SSTWriter) (File, error) {
 // Close releases the snapshot.
 func (r *SnapshotReader) Close() error {
 	r.finished = true
-	if r.it != nil {
-		r.it.Close()
-		r.it = nil
-	}
 	return r.snap.Close()
 }
 

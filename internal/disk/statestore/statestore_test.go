@@ -270,6 +270,53 @@ func (w recordingWriter) DeleteRange(lower, upper []byte) error {
 	return w.SSTWriter.DeleteRange(lower, upper)
 }
 
+// counter counts the open iterators of an engine's snapshots.
+type counter struct {
+	engine.Engine
+	open int
+}
+
+func (c *counter) NewSnapshot() engine.Snapshot { return countedSnapshot{c.Engine.NewSnapshot(), c} }
+
+type countedSnapshot struct {
+	engine.Snapshot
+	c *counter
+}
+
+func (s countedSnapshot) NewIter(lower, upper []byte) (storage.Iterator, error) {
+	it, err := s.Snapshot.NewIter(lower, upper)
+	s.c.open++
+	return countedIter{it, s.c}, err
+}
+
+type countedIter struct {
+	storage.Iterator
+	c *counter
+}
+
+func (it countedIter) Close() error {
+	it.c.open--
+	return it.Iterator.Close()
+}
+
+// A snapshot may be on its way for minutes. An iterator would keep the memtables of its time, and no share of the memory counts those.
+func TestNoIteratorStaysOpenBetweenFiles(t *testing.T) {
+	e := &counter{Engine: engine.NewMem(engine.MemOptions{})}
+	fill(t, e, "x", 30)
+	write(t, e, func(b engine.Batch) { b.Set(keys.RangeState(7), state(7, 1, 1)) })
+	r, err := New(e).ReadSnapshot(7)
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer r.Close()
+	r.limit = 500
+	for f := (File{}); !f.Last; {
+		if f, err = r.Next(); err != nil || e.open != 0 {
+			t.Fatalf("file %d: %d iterators are open, %v", f.Seq, e.open, err)
+		}
+	}
+}
+
 func TestRangeDeletesCoverTheSpanOnce(t *testing.T) {
 	e := engine.NewMem(engine.MemOptions{})
 	fill(t, e, "x", 30)
