@@ -41,13 +41,6 @@ func (m *Message) Refuse(error) {}
 func (m *Message) Deadline() clock.Mono { return 0 }
 
 func (m *Message) deliver(r *Replica, now clock.Mono) {
-	size := 0
-	for i := range m.Entries {
-		size += m.Entries[i].Size()
-	}
-	if size > 0 && !r.unsaved.take(size) {
-		return // as if it got lost
-	}
 	if err := step(r, now, effect.Message(*m)); err != nil {
 		r.opts.Logger.Debug("replication message refused", "range", r.id, "from", m.From, "err", err)
 	}

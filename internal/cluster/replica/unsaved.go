@@ -3,7 +3,9 @@ package replica
 import (
 	"slices"
 
+	"github.com/almanacdb/almanac/internal/machine/effect"
 	"github.com/almanacdb/almanac/internal/network/admission"
+	"github.com/almanacdb/almanac/internal/words/clock"
 )
 
 // unsaved counts the entries that came to a replica and that its log has not saved yet: proposals,
@@ -13,6 +15,34 @@ type unsaved struct {
 	share  *admission.Pool
 	coming int   // bytes that no save contains yet
 	saving []int // bytes in each save under way, oldest first
+}
+
+// Arrive returns the item for a message from another replica. Its entries take their room in the share now, because they may wait long
+// for a worker that waits for the disk. False says that there is none: the message counts as lost. The share is that of Options.Unsaved.
+func Arrive(m *effect.Message, share *admission.Pool) (Item, bool) {
+	if len(m.Entries) == 0 {
+		return (*Message)(m), true
+	}
+	size := 0
+	for i := range m.Entries {
+		size += m.Entries[i].Size()
+	}
+	return &arrival{(*Message)(m), share, size}, share.Take(size)
+}
+
+// arrival is a message whose entries have room in the share.
+type arrival struct {
+	*Message
+	share *admission.Pool
+	size  int
+}
+
+// Refuse implements Item.
+func (a *arrival) Refuse(error) { a.share.Put(a.size) }
+
+func (a *arrival) deliver(r *Replica, now clock.Mono) {
+	r.unsaved.coming += a.size
+	a.Message.deliver(r, now)
 }
 
 // take returns false if there is no room for n bytes.

@@ -3,6 +3,7 @@ package replica
 import (
 	"testing"
 
+	"github.com/almanacdb/almanac/internal/machine/effect"
 	"github.com/almanacdb/almanac/internal/network/admission"
 	"github.com/almanacdb/almanac/internal/words/base"
 	"github.com/almanacdb/almanac/internal/words/fault"
@@ -39,11 +40,16 @@ func TestUnsavedEntriesAreBounded(t *testing.T) {
 		t.Errorf("%d bytes are taken for %d writes", pool.Used(), begun)
 	}
 	// An append has no room either. It counts as lost, and the machine does not see it.
-	appended := &Message{Range: userRange, Entries: []base.Entry{{Index: 99, Term: 9, Data: make([]byte, 400)}}}
-	if g.turn(appended); g.m.stepped != 0 {
+	arrive := func(m *effect.Message) {
+		if item, ok := Arrive(m, pool); ok {
+			g.turn(item)
+		}
+	}
+	appended := &effect.Message{Range: userRange, Entries: []base.Entry{{Index: 99, Term: 9, Data: make([]byte, 400)}}}
+	if arrive(appended); g.m.stepped != 0 {
 		t.Error("an append got through")
 	}
-	if g.turn(&Message{Range: userRange}); g.m.stepped != 1 {
+	if arrive(&effect.Message{Range: userRange}); g.m.stepped != 1 {
 		t.Error("a message without entries did not get through")
 	}
 	for len(g.r.unsaved.saving) > 0 {
@@ -52,7 +58,7 @@ func TestUnsavedEntriesAreBounded(t *testing.T) {
 	if pool.Used() != 0 {
 		t.Errorf("%d bytes are still taken once all is saved", pool.Used())
 	}
-	if g.turn(appended); g.m.stepped != 2 {
+	if arrive(appended); g.m.stepped != 2 {
 		t.Error("an append did not get through once there was room")
 	}
 	if o := write(); o.kind() == fault.Busy {

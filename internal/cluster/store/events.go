@@ -125,19 +125,15 @@ func (h handlers) readEvents(_ base.NodeID, c *wire.Call, done peer.Done) {
 			done(nil, h.store.redirect(err, c.Range, ask.Span()))
 			return
 		}
-		h.store.opts.After(0, func() {
-			call := h.store.opts.Reads.Begin()
-			defer call.Leave()
-			if err := call.Hold(2 * timeline.MaxPageBytes); err != nil { // as it is read, and encoded
-				done(nil, err)
-				return
+		h.answerRead(c, ask.Scans(), done, func(room func(int) error) ([]byte, error) {
+			if err := room(2 * timeline.MaxPageBytes); err != nil { // as it is read, and encoded
+				return nil, err
 			}
 			reply, err := h.store.ReadEvents(c.Range, ask)
 			if err != nil {
-				done(nil, err)
-				return
+				return nil, err
 			}
-			done(reply.Append(nil), nil)
+			return reply.Append(nil), nil
 		})
 	})
 }

@@ -58,8 +58,15 @@ func (h handlers) replicated(m *effect.Message) {
 	if len(m.Entries) > 0 && h.store.disk.Full(m.Range) {
 		return
 	}
-	if err := h.store.Post(m.Range, (*replica.Message)(m)); fault.KindOf(err) == fault.RangeNotFound {
-		h.notHere(m)
+	item, ok := replica.Arrive(m, h.store.unsaved(m.Range))
+	if !ok {
+		return
+	}
+	if err := h.store.Post(m.Range, item); err != nil {
+		item.Refuse(err)
+		if fault.KindOf(err) == fault.RangeNotFound {
+			h.notHere(m)
+		}
 	}
 }
 
@@ -97,15 +104,12 @@ func (h handlers) read(_ base.NodeID, c *wire.Call, done peer.Done) {
 			done(nil, err)
 			return
 		}
-		h.store.opts.After(0, func() {
-			call := h.store.opts.Reads.Begin()
-			defer call.Leave()
-			reply, err := h.store.Serve(call.Hold, c.Range, &m, at, path)
+		h.answerRead(c, m.Scans(), done, func(room func(int) error) ([]byte, error) {
+			reply, err := h.store.Serve(room, c.Range, &m, at, path)
 			if err != nil {
-				done(nil, err)
-				return
+				return nil, err
 			}
-			done(reply.Append(nil), nil)
+			return reply.Append(nil), nil
 		})
 	}
 	if v != nil {

@@ -6,6 +6,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/almanacdb/almanac/internal/cluster/host"
 	"github.com/almanacdb/almanac/internal/cluster/peer"
 	"github.com/almanacdb/almanac/internal/cluster/replica"
 	"github.com/almanacdb/almanac/internal/disk/engine"
@@ -38,6 +39,8 @@ type stillNode struct {
 	in    []packet
 	// stalled says that the disk stands still.
 	stalled bool
+	// stuck says that the workers take no turns, as when the state store makes writes wait.
+	stuck bool
 }
 
 // Send implements transport.Transport.
@@ -123,7 +126,7 @@ func (n *stillNode) run() (busy bool) {
 		n.peers.Receive(p.from, msgs)
 	}
 	for _, w := range n.store.Workers() {
-		for w.Pending() || w.NextWake() <= n.c.clock.Mono() {
+		for !n.stuck && (w.Pending() || w.NextWake() <= n.c.clock.Mono()) {
 			w.Turn()
 			busy = true
 		}
@@ -190,13 +193,7 @@ func TestLogsOfManyRangesShareMemory(t *testing.T) {
 			if d.Topic == 0 || v.Leader == slow.id {
 				continue
 			}
-			part, _ := keys.DecodePartition(d.Span.Start)
-			env, err := command.Encode(command.Header{Kind: command.KindPublish, SpanEpoch: 1}, &timeline.Publish{Batches: []timeline.Batch{
-				{Partition: part, Events: []timeline.NewEvent{{Payload: make([]byte, size)}}}}})
-			if err != nil {
-				t.Fatal(err)
-			}
-			c.nodes[v.Leader-1].store.Propose(0, d.Range, env, 0, func(_ command.Result, err error) {
+			c.nodes[v.Leader-1].store.Propose(0, d.Range, publishEnvelope(t, d, size), 0, func(_ command.Result, err error) {
 				if err != nil {
 					refused++
 				} else {
@@ -227,5 +224,53 @@ func TestLogsOfManyRangesShareMemory(t *testing.T) {
 	}
 	if unsaved.Used() != 0 || recent.Used() > 16<<10 { // the system range is never idle
 		t.Errorf("idle ranges hold %d unsaved bytes and %d recent ones", unsaved.Used(), recent.Used())
+	}
+}
+
+// publishEnvelope returns a command that publishes an event of a size in a range.
+func publishEnvelope(t *testing.T, d *base.RangeDescriptor, size int) []byte {
+	part, _ := keys.DecodePartition(d.Span.Start)
+	env, err := command.Encode(command.Header{Kind: command.KindPublish, SpanEpoch: 1}, &timeline.Publish{Batches: []timeline.Batch{
+		{Partition: part, Events: []timeline.NewEvent{{Payload: make([]byte, size)}}}}})
+	if err != nil {
+		t.Fatal(err)
+	}
+	return env
+}
+
+// Entries that wait for a worker count as unsaved, so a node whose workers are stuck does not pile up what the leaders of its ranges send.
+func TestEntriesDoNotPileUpBeforeAWorker(t *testing.T) {
+	const ranges, size = 60, 1 << 20
+	unsaved := admission.NewPool(4 << 20)
+	c := newStill(t, ranges, func(o *Options) {
+		if o.Node == 3 {
+			o.Unsaved = unsaved
+		}
+	})
+	slow := c.nodes[2]
+	slow.stuck = true
+	for _, v := range c.nodes[0].store.Replicas() {
+		if d := v.Descriptor; d.Topic != 0 && v.Leader != slow.id {
+			c.nodes[v.Leader-1].store.Propose(0, d.Range, publishEnvelope(t, d, size), 0, func(command.Result, error) {})
+		}
+	}
+	c.pass(100 * time.Millisecond)
+	if used := unsaved.Used(); used < unsaved.Limit()/2 || used > unsaved.Limit() {
+		t.Errorf("%d bytes wait, in a share of %d", used, unsaved.Limit())
+	}
+	slow.stuck = false
+	c.pass(10 * time.Second)
+	for _, v := range c.nodes[0].store.Replicas() {
+		if w := slow.store.Replica(v.Descriptor.Range); w.Applied.Index < v.Applied.Index {
+			t.Errorf("range %d: applied %d, and %d at the slow node", v.Descriptor.Range, v.Applied.Index, w.Applied.Index)
+		}
+	}
+	// Entries that no replica takes keep no room: those of a range that is not here, and those that wait when their replica goes.
+	entries := []base.Entry{{Index: 99, Term: 9, Data: make([]byte, size)}}
+	handlers{slow.store, slow.peers}.replicated(&effect.Message{Range: 999, Entries: entries})
+	slow.store.worker(10).Do(func(w *host.Worker) { w.Remove(10) })
+	handlers{slow.store, slow.peers}.replicated(&effect.Message{Range: 10, Entries: entries})
+	if slow.run(); unsaved.Used() != 0 {
+		t.Errorf("%d bytes are taken in the end", unsaved.Used())
 	}
 }

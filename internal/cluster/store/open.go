@@ -9,6 +9,7 @@ import (
 	"github.com/almanacdb/almanac/internal/cluster/replica"
 	"github.com/almanacdb/almanac/internal/machine/command"
 	"github.com/almanacdb/almanac/internal/machine/effect"
+	"github.com/almanacdb/almanac/internal/network/admission"
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/words/base"
 	"github.com/almanacdb/almanac/internal/words/fault"
@@ -36,14 +37,20 @@ func (s *Store) newReplica(st *command.State, hs effect.HardState, restarted boo
 	o := replica.Options{
 		State: st, Node: s.opts.Node, Machine: m, Log: s.opts.Log.Log(d.Range), Engine: s.opts.Engine, Env: env{s}, Lives: &s.lives, Lease: s.lease.of(d.Range), Steady: s.opts.Steady,
 		Dispatch: s.opts.Dispatch, Features: &s.features, Tries: &s.tries[home(d.Range, len(s.tries))], Logger: s.opts.Logger, Observe: s.opts.Observe, KeepEntries: cmp.Or(s.opts.KeepEntries, keepEntries(s.spans.count())),
-		MaxQueued: s.opts.Limits.MaxQueued,
+		MaxQueued: s.opts.Limits.MaxQueued, Unsaved: s.unsaved(d.Range),
 	}
-	if d.Range != base.SystemRange {
-		o.Unsaved = s.opts.Unsaved
-	} else {
+	if d.Range == base.SystemRange {
 		o.Oracle = oracle.New(s.opts.Oracle)
 	}
 	return replica.New(o), nil
+}
+
+// unsaved returns the share in which the entries of a range take room until they are saved.
+func (s *Store) unsaved(r base.RangeID) *admission.Pool {
+	if r == base.SystemRange {
+		return nil
+	}
+	return s.opts.Unsaved
 }
 
 // keepEntries returns how many applied entries the next log keeps for slow followers. The log store holds the place of each in memory, so

@@ -7,9 +7,12 @@ package store
 import (
 	"cmp"
 	"log/slog"
+	"math"
 	"slices"
 	"sync/atomic"
 	"time"
+
+	"golang.org/x/sync/semaphore"
 
 	"github.com/almanacdb/almanac/internal/cluster/backups"
 	"github.com/almanacdb/almanac/internal/cluster/dispatch"
@@ -102,6 +105,7 @@ type Limits struct {
 	Mailbox   int // items that wait for a worker; see host.Options
 	MaxQueued int // requests that wait in a range; see replica.Options
 	HeadBytes int // newest versions of keys kept in memory; see engine.WithHeads
+	Scans     int // reads of many keys or events that run at a time; 0: any number. See BeginScan
 }
 
 // ElectionTimeout is the least time without a leader's word before an election.
@@ -164,6 +168,7 @@ type Store struct {
 	features replica.Features
 	lease    lease
 	reads    reads
+	scans    *semaphore.Weighted
 
 	spans  spanTable
 	early  early
@@ -188,6 +193,7 @@ func Open(o Options) (*Store, error) {
 		begun: o.Clock.Mono(),
 		early: early{ranges: make(map[base.RangeID]earlyMessage)},
 		lease: lease{steady: o.Steady},
+		scans: semaphore.NewWeighted(int64(cmp.Or(o.Limits.Scans, math.MaxInt))),
 	}
 	s.lives.Store = s
 	s.old = collector{s: s, last: make(map[base.RangeID]passed)}

@@ -44,6 +44,9 @@ type EventReadReply struct {
 	Resets  []timeline.ResetEffect // the answer to Reset, like Status
 }
 
+// Scans says whether the question is about many events.
+func (x *EventRead) Scans() bool { return x.List != nil || x.Count != nil || x.Letters != nil }
+
 // Span returns the smallest span that holds the keys of the partitions.
 func (x *EventRead) Span() base.Span {
 	key := func(p base.Partition) []byte { return keys.Partition(base.PartitionID{Topic: x.Topic, Partition: p}) }

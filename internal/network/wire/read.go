@@ -36,6 +36,11 @@ func (x *ReadRequest) Spans() []base.Span {
 	return spans
 }
 
+// Scans says whether the request may look at any number of keys or versions.
+func (x *ReadRequest) Scans() bool {
+	return slices.ContainsFunc(x.Reads, func(r Read) bool { return !r.Span.IsPoint() || r.Options.History })
+}
+
 // Read is one range read. Span is of logical keys.
 type Read struct {
 	Span    base.Span

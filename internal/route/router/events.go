@@ -60,12 +60,24 @@ func (r *Router) ReadEvents(ctx context.Context, ask *wire.EventRead) (*wire.Eve
 					q.judge(err)
 					return
 				}
-				answer(r.store.ReadEvents(id, ask))
+				answer(r.serveEvents(q, ask))
 			})
 		})
 	})
 	err := r.Do(ctx, q)
 	return reply, err
+}
+
+// serveEvents reads the local replica.
+func (r *Router) serveEvents(q *Request, ask *wire.EventRead) (*wire.EventReadReply, error) {
+	if ask.Scans() {
+		end, err := r.store.BeginScan(q.ctx, q.route.Desc.Range, q.Left())
+		if err != nil {
+			return nil, err
+		}
+		defer end()
+	}
+	return r.store.ReadEvents(q.route.Desc.Range, ask)
 }
 
 // exactly is the most time that a count may take which looks at every event.

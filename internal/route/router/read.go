@@ -158,9 +158,22 @@ func (t *reading) orphaned() bool {
 // here reads the local replica once a barrier allows it. The caller's goroutine does so if it waits.
 func (t *reading) here(at base.Timestamp, err error) {
 	if err == nil {
-		t.reply, err = t.router.store.Serve(admission.Room(t.ctx), t.route.Desc.Range, &t.ask, at, t.path)
+		t.reply, err = t.serve(at)
 	}
 	t.read(err)
+}
+
+// serve reads the local replica. A read that was begun must not wait for other scans. It need not: such reads share few goroutines.
+func (t *reading) serve(at base.Timestamp) (wire.ReadReply, error) {
+	s, id := t.router.store, t.route.Desc.Range
+	if t.steps != nil && t.ask.Scans() {
+		end, err := s.BeginScan(t.ctx, id, t.Left())
+		if err != nil {
+			return wire.ReadReply{}, err
+		}
+		defer end()
+	}
+	return s.Serve(admission.Room(t.ctx), id, &t.ask, at, t.path)
 }
 
 // read judges the answer.

@@ -256,7 +256,7 @@ func (m *member) openStore(id *formation.Identity) (err error) {
 		Logger:      o.Logger,
 		Observe:     n.listener,
 		Dispatch:    dispatch.Options{Memory: n.memory.handout, TimerResolution: o.TimerResolution},
-		Limits:      store.Limits{HeadBytes: int(n.memory.heads)},
+		Limits:      store.Limits{HeadBytes: int(n.memory.heads), Scans: n.memory.scans},
 		Machines:    store.Machines{base.ProtocolRaft: n.raft, base.ProtocolChain: n.chain},
 		Proposals:   n.memory.proposals,
 		Unsaved:     n.memory.unsaved,
@@ -281,7 +281,7 @@ func (n *Node) raft(s effect.Start) (replica.Machine, error) {
 
 // chain makes the machine of a replica whose range replicates by a chain.
 func (n *Node) chain(s effect.Start) (replica.Machine, error) {
-	return chain.New(chain.Options{Start: s})
+	return chain.New(chain.Options{Start: s, MaxInflightBytes: int(n.memory.inflight)})
 }
 
 // systemRange returns the newest descriptor of the system range that this node knows.

@@ -29,17 +29,17 @@ import (
 //	streams        M/32    open streams of clients, 32 KiB each                   busy
 //	snapshots      M/16    snapshots on their way to other nodes, 6 MiB each      tried again later
 //	queues         M/64    messages to one peer, in each of three classes         dropped, sent again
-//	unsaved        M/32    entries of all ranges that the log store has not       busy; replication waits
-//	                       saved yet
+//	unsaved        M/32    entries of all ranges from their arrival until the     busy; replication waits
+//	                       log store has saved them
 //	logs           M/64    recent entries of all ranges, 1 MiB of each at most    read from the log store
 //	handout        M/64    events that members have or that are to be tried       groups go on with one
 //	                       again, 256 bytes each                                  event at a time
 //	heads          M/32    newest versions of keys that were used last            read from the state store
 //
-// The rest, about a sixth, is for copies on their way and for garbage before it is collected. The
-// node does not count it. Go's own memory limit is 7/8 M, because Go exceeds it while many requests
-// come at once, less the part that C holds if the binary was built with cgo. The program itself,
-// about 26 MiB of mapped file, comes on top.
+// The rest, about a sixth, is for copies on their way, for what the state store holds for scans, and for
+// garbage before it is collected. The node does not count it. Go's own memory limit is 7/8 M, because Go
+// exceeds it while many requests come at once, less the part that C holds if the binary was built with cgo.
+// The program itself, about 26 MiB of mapped file, comes on top.
 type memory struct {
 	budget    int64
 	cache     int64
@@ -55,6 +55,7 @@ type memory struct {
 	handout   *admission.Pool
 	inflight  int64 // of one range, to one follower; they lie in its queue
 	heads     int64
+	scans     int // that run at a time
 }
 
 // memtables is the size of the state store's memtables, and how many of them may be in memory before
@@ -64,12 +65,15 @@ type memtables struct {
 	count int
 }
 
+// scanBudget is how much of the budget allows one more scan at a time. A scan of values of 512 KiB holds a few MiB while it runs.
+const scanBudget = 64 << 20
+
 func shareOut(m int64) *memory {
 	return &memory{
 		budget: m, cache: m / 4, memtables: memtables{min(m/32, 32<<20), 3},
 		requests: admission.NewPool(m / 8), proposals: admission.NewPool(m / 16),
 		pushed: admission.NewPool(m / 16), streams: admission.NewPool(m / 32), snapshots: admission.NewPool(m / 16),
-		queue: m / 64, inflight: max(min(m/64, 16<<20), 1<<20), heads: m / 32,
+		queue: m / 64, inflight: max(min(m/64, 16<<20), 1<<20), heads: m / 32, scans: max(int(m/scanBudget), 2),
 		unsaved: admission.NewPool(m / 32), recent: admission.NewPool(m / 64), handout: admission.NewPool(m / 64),
 	}
 }

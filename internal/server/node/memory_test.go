@@ -1,6 +1,13 @@
 package node
 
-import "testing"
+import (
+	"context"
+	"testing"
+	"time"
+
+	"github.com/almanacdb/almanac/client"
+	"github.com/almanacdb/almanac/internal/words/base"
+)
 
 // A node that holds little lets garbage pile up to its room, but never to more than eight times what is live; one that holds much to as
 // much as that.
@@ -11,6 +18,52 @@ func TestGarbageIsCollectedByWhatIsLive(t *testing.T) {
 	} {
 		if got := gcPercent(uint64(test.live*mib), uint64(test.room*mib)); got != test.percent {
 			t.Errorf("with %d MiB live and room for %d: %d %%, want %d %%", test.live, test.room, got, test.percent)
+		}
+	}
+}
+
+// Invariant 10: a small node runs two scans at a time, of keys or of events. Others wait for them. Reads of one key do not.
+func TestScansWaitForEachOther(t *testing.T) {
+	t.Parallel()
+	n := start(t, testOptions(t.TempDir()))
+	c := connect(t, n)
+	put(t, c, "k", "v")
+	if _, err := c.Events.CreateTopic(within(t, 20*time.Second), "t", client.TopicOptions{Partitions: 1}); err != nil {
+		t.Fatal(err)
+	}
+	scans := map[string]func(context.Context) error{
+		"keys": func(ctx context.Context) error {
+			_, err := c.KV.Range(ctx, client.Prefix([]byte("k")), client.RangeOptions{CountOnly: true})
+			return err
+		},
+		"events": func(ctx context.Context) error {
+			for _, err := range c.Events.List(ctx, "t", client.EventFilter{}, 0) {
+				return err
+			}
+			return nil
+		},
+	}
+	var ends []func()
+	for range 2 {
+		end, err := memberOf(n).store.BeginScan(t.Context(), base.DefaultRange, time.Minute)
+		if err != nil {
+			t.Fatal(err)
+		}
+		ends = append(ends, end)
+	}
+	defer ends[0]()
+	wantValue(t, c, "k", "v")
+	for what, scan := range scans {
+		ctx, cancel := context.WithTimeout(t.Context(), 300*time.Millisecond)
+		if scan(ctx) == nil {
+			t.Errorf("a third scan ran, of %s", what)
+		}
+		cancel()
+	}
+	time.AfterFunc(100*time.Millisecond, ends[1])
+	for what, scan := range scans {
+		if err := scan(within(t, 20*time.Second)); err != nil {
+			t.Errorf("%s, once another scan has ended: %v", what, err)
 		}
 	}
 }
