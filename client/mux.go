@@ -328,7 +328,7 @@ func (m *mux) receive() {
 
 // fail ends the stream and all its calls. A call that was never given to the stream fails as
 // not sent. So does an unanswered call if the server is stopping, because a stopping server
-// answers every call that it has accepted. The outcome of all other calls is unknown.
+// answers every call that it has accepted, and if the server had no room for the stream. The outcome of all other calls is unknown.
 func (m *mux) fail(e *Error) {
 	m.cancel()
 	m.mu.Lock()
@@ -338,15 +338,14 @@ func (m *mux) fail(e *Error) {
 	}
 	m.err = e
 	close(m.ended)
+	refused := e.Reason == ReasonUninitialized || e.Reason == ReasonBusy && m.heard == 0
 	for id, f := range m.flying {
 		delete(m.flying, id)
 		c := *e
-		c.notSent = f.frame > m.sent || e.Reason == reasonStopped || e.Reason == ReasonUninitialized
+		c.notSent = f.frame > m.sent || e.Reason == reasonStopped || refused
 		c.lost = !c.notSent
-		switch c.Reason {
-		case ReasonClosed, ReasonUnimplemented, ReasonUninitialized: // nothing was done
-		default: // the error of the stream says nothing about a single call
-			c.Reason = ReasonUnavailable
+		if !refused && c.Reason != ReasonClosed && c.Reason != ReasonUnimplemented {
+			c.Reason = ReasonUnavailable // the error of the stream says nothing about a single call
 		}
 		f.err = &c
 		f.done <- struct{}{}

@@ -67,3 +67,22 @@ func TestScansWaitForEachOther(t *testing.T) {
 		}
 	}
 }
+
+// A node that has no room for another client's stream has done nothing of what the client sent on it. So that is no reason to doubt.
+func TestAClientWithoutRoomForItsStreamHearsBusy(t *testing.T) {
+	t.Parallel()
+	n := start(t, testOptions(t.TempDir()))
+	put(t, connect(t, n), "k", "v")
+	n.memory.streams.Hold(int(n.memory.streams.Limit()))
+	c, err := client.Open(t.Context(), client.Options{Endpoints: []string{n.Address()}, RetryFor: -1})
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer c.Close()
+	for range 20 {
+		_, err = c.KV.Put(within(t, 20*time.Second), []byte("k"), nil)
+		wantReason(t, "put", err, client.ReasonBusy)
+		_, err = c.KV.Get(within(t, 20*time.Second), []byte("k"))
+		wantReason(t, "get", err, client.ReasonBusy)
+	}
+}
