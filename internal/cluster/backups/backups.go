@@ -254,7 +254,7 @@ func (b *Backups) records(from engine.Snapshot, r base.RangeID, m *wire.BackupRe
 	}
 	defer b.buffers.Put(buf)
 	var found wire.BackupRecords
-	if found.Records, found.Next, err = statestore.ReadRecords(*buf, from, st.Descriptor.Span, m.From, int(m.Bytes)); err != nil {
+	if found.Records, found.Next, err = statestore.ReadRecords(*buf, from, st, m.From, int(m.Bytes)); err != nil {
 		return nil, false, err
 	}
 	*buf = found.Records

@@ -2,6 +2,7 @@ package statestore
 
 import (
 	"bytes"
+	"cmp"
 	"fmt"
 	"math"
 
@@ -9,6 +10,7 @@ import (
 
 	"github.com/almanacdb/almanac/internal/disk/engine"
 	"github.com/almanacdb/almanac/internal/machine/command"
+	"github.com/almanacdb/almanac/internal/machine/mvcc"
 	"github.com/almanacdb/almanac/internal/machine/storage"
 	"github.com/almanacdb/almanac/internal/words/base"
 	"github.com/almanacdb/almanac/internal/words/fault"
@@ -27,36 +29,37 @@ func StateIn(from storage.Reader, r base.RangeID) (*command.State, error) {
 	return command.DecodeState(record)
 }
 
-// ReadRecords returns the records of a span that a backup has, as command.Load takes them, from a key on. next is the key of the record
+// ReadRecords returns the records of a range that a backup has, as command.Load takes them, from a key on. next is the key of the record
 // behind them; nil if there is none. They have size bytes on average. Where they end depends on nothing but the last record, so that later
 // backups cut unchanged records at the same places. They use the memory of buf, as far as it goes.
-func ReadRecords(buf []byte, r storage.Reader, span base.Span, from []byte, size int) (records, next []byte, err error) {
+//
+// Versions that may be collected are left out. Each replica deletes them in its own time, and all are to give the same records. st has no locks.
+func ReadRecords(buf []byte, r storage.Reader, st *command.State, from []byte, size int) (records, next []byte, err error) {
 	records = buf[:0]
 	for _, f := range keys.LastingFamilies {
-		lower, upper := keys.FamilySpan(f, span)
+		lower, upper := keys.FamilySpan(f, st.Descriptor.Span)
 		if bytes.Compare(from, upper) >= 0 {
 			continue
 		}
 		if bytes.Compare(from, lower) > 0 {
 			lower = from
 		}
-		if records, next, err = readFamily(r, records, lower, upper, size); err != nil || next != nil {
+		it, err := r.NewIter(lower, upper)
+		if err != nil {
+			return records, nil, err
+		}
+		if f == keys.FamilyVersion {
+			it = mvcc.Lasting(it, command.Collectable(st.Horizon, st.Clock))
+		}
+		records, next, err = readFamily(it, records, size)
+		if err = cmp.Or(err, it.Close()); err != nil || next != nil {
 			return records, next, err
 		}
 	}
 	return records, nil, nil
 }
 
-func readFamily(r storage.Reader, records, lower, upper []byte, size int) (_, next []byte, err error) {
-	it, err := r.NewIter(lower, upper)
-	if err != nil {
-		return records, nil, err
-	}
-	defer func() {
-		if e := it.Close(); err == nil {
-			err = e
-		}
-	}()
+func readFamily(it storage.Iterator, records []byte, size int) (_, next []byte, err error) {
 	ends := false
 	for ok := it.First(); ok; ok = it.Next() {
 		if ends {

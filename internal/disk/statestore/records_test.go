@@ -2,13 +2,69 @@ package statestore
 
 import (
 	"bytes"
+	"cmp"
 	"fmt"
 	"testing"
 
 	"github.com/almanacdb/almanac/internal/disk/engine"
+	"github.com/almanacdb/almanac/internal/machine/command"
+	"github.com/almanacdb/almanac/internal/machine/mvcc"
 	"github.com/almanacdb/almanac/internal/words/base"
 	"github.com/almanacdb/almanac/internal/words/keys"
 )
+
+func wholeKeyspace() *command.State {
+	return &command.State{Descriptor: base.RangeDescriptor{Span: keys.KeyspaceSpan(base.DefaultKeyspace)}}
+}
+
+// A replica that has collected old versions gives the same records as one that has not, wherever they are cut.
+func TestReplicasGiveTheSameRecords(t *testing.T) {
+	forEachEngine(t, func(t *testing.T, open func() *disk) {
+		e, st := open(), wholeKeyspace()
+		for at := range base.Timestamp(600) {
+			op := mvcc.Op{Kind: mvcc.OpPut, Span: base.PointSpan(keys.User(base.DefaultKeyspace, fmt.Append(nil, at*at%101))), Value: []byte("v")}
+			if at%3 == 0 {
+				op.Kind, op.Value = mvcc.OpDelete, nil
+			}
+			b := e.NewBatch(true)
+			_, _, err := mvcc.Apply(b, mvcc.OneOp(op), mvcc.Commit{At: at + 1})
+			if err = cmp.Or(err, b.Commit(false)); err != nil {
+				t.Fatal(err)
+			}
+		}
+		read := func(size int) (all []byte) {
+			for from := []byte(nil); ; {
+				records, next, err := ReadRecords(nil, e, st, from, size)
+				if err != nil {
+					t.Fatal(err)
+				}
+				if all, from = append(all, records...), next; next == nil {
+					return all
+				}
+			}
+		}
+		everything := read(1 << 20)
+		st.Horizon, st.Clock = 500, base.TimestampAt(1e9)
+		whole, cut := read(1<<20), read(1)
+		walk, err := mvcc.Collect(e, st.Descriptor.Span, st.Horizon)
+		if err != nil {
+			t.Fatal(err)
+		}
+		garbage, _, err := walk.Next(1 << 20)
+		if err = cmp.Or(err, walk.Close()); err != nil {
+			t.Fatal(err)
+		}
+		write(t, e, func(b engine.Batch) {
+			for _, key := range garbage.Keys {
+				b.Delete(key)
+			}
+		})
+		st.Horizon = 0
+		if left := read(1 << 20); !bytes.Equal(whole, left) || !bytes.Equal(cut, left) || len(left) > len(everything)/2 {
+			t.Errorf("of %d bytes %d are left, and before there were %d, or %d in small parts", len(everything), len(left), len(whole), len(cut))
+		}
+	})
+}
 
 // Records are cut into parts of about the size that was asked for, and a new record moves no cut but those beside it.
 func TestCuts(t *testing.T) {
@@ -16,7 +72,7 @@ func TestCuts(t *testing.T) {
 	put := func(i int) {
 		t.Helper()
 		b := e.NewBatch(false)
-		key := keys.AppendPrefix(nil, keys.LastingFamilies[0], keys.User(base.DefaultKeyspace, fmt.Appendf(nil, "k%06d", i)))
+		key := keys.AppendVersion(nil, keys.User(base.DefaultKeyspace, fmt.Appendf(nil, "k%06d", i)), 1)
 		if err := b.Set(key, bytes.Repeat([]byte("v"), 50+i%100)); err != nil {
 			t.Fatal(err)
 		}
@@ -28,7 +84,7 @@ func TestCuts(t *testing.T) {
 	cut := func() (parts map[string]bool, total int) {
 		parts = make(map[string]bool)
 		for from := []byte(nil); ; {
-			records, next, err := ReadRecords(nil, e, keys.KeyspaceSpan(base.DefaultKeyspace), from, size)
+			records, next, err := ReadRecords(nil, e, wholeKeyspace(), from, size)
 			if err != nil || len(records) > (largest+1)*size {
 				t.Fatalf("%d bytes, %v", len(records), err)
 			}

@@ -2,6 +2,7 @@ package mvcc
 
 import (
 	"bytes"
+	"cmp"
 
 	"github.com/almanacdb/almanac/internal/machine/storage"
 	"github.com/almanacdb/almanac/internal/words/base"
@@ -126,6 +127,56 @@ func (c *Collection) look(g *Garbage) error {
 func (g *Garbage) add(key []byte, size int64) {
 	g.Keys = append(g.Keys, key)
 	g.Bytes += size
+}
+
+// Lasting returns an iterator over those versions of another one that a Collection with this limit leaves. Only First and Next may move it. Its
+// lower bound is that of a key, or such a version.
+func Lasting(versions storage.Iterator, limit base.Timestamp) storage.Iterator {
+	return &lasting{Iterator: versions, limit: limit}
+}
+
+type lasting struct {
+	storage.Iterator
+	limit  base.Timestamp
+	covers bool // this version is at or below the limit, so the others of its key are garbage
+	err    error
+}
+
+// First implements storage.Iterator.
+func (l *lasting) First() bool { return l.settle(l.Iterator.First()) }
+
+// Next implements storage.Iterator.
+func (l *lasting) Next() bool {
+	if l.covers {
+		return l.settle(l.NextPrefix())
+	}
+	return l.settle(l.Iterator.Next())
+}
+
+// Error implements storage.Iterator.
+func (l *lasting) Error() error { return cmp.Or(l.err, l.Iterator.Error()) }
+
+// settle passes tombstones that are garbage, with the versions below them.
+func (l *lasting) settle(ok bool) bool {
+	for ; ok; ok = l.NextPrefix() {
+		at, err := keys.VersionTimestamp(l.Key()[keys.Split(l.Key()):])
+		if err != nil {
+			l.err = fault.Wrap(fault.Corrupt, err, "a version's key does not parse")
+			return false
+		}
+		if l.covers = at <= l.limit; !l.covers {
+			return true
+		}
+		var value []byte
+		if value, l.err = l.Value(); l.err != nil {
+			return false
+		}
+		var live bool
+		if live, l.err = decodeVersion(value, at, new(KeyValue)); live || l.err != nil {
+			return l.err == nil
+		}
+	}
+	return false
 }
 
 // OldBytes returns the bytes of the old versions in a span: of those that a newer one has replaced, and of tombstones. A version

@@ -1,15 +1,17 @@
 package mvcc
 
 import (
+	"slices"
 	"testing"
 
 	"pgregory.net/rapid"
 
 	"github.com/almanacdb/almanac/internal/words/base"
+	"github.com/almanacdb/almanac/internal/words/keys"
 )
 
 // Whatever the history, and wherever a crash ends a pass, all reads at or above the limit give the answer that they would have given
-// without a collection, and so do all later transactions. A whole pass leaves nothing that a second one would find.
+// without a collection, and so do all later transactions. A whole pass leaves nothing that a second one would find, and just what Lasting shows.
 func TestCollectionChangesNoRead(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		v, m := newView(), model{}
@@ -47,12 +49,36 @@ func TestCollectionChangesNoRead(t *testing.T) {
 			}
 			limit = base.Timestamp(rapid.Uint64Range(uint64(limit), uint64(at)).Draw(t, "limit"))
 			crash := rapid.IntRange(0, 10).Draw(t, "crash") // after so many batches; 0: never
+			lasts := versions(t, v, limit)
 			if pass(t, v, limit, crash, func(g Garbage) { old -= g.Bytes; same("amid a pass") }) {
 				pass(t, v, limit, 0, func(Garbage) { t.Fatal("a second pass finds garbage") })
+				if left := versions(t, v, 0); !slices.Equal(left, lasts) {
+					t.Fatalf("a pass has left %q, and %q were to last", left, lasts)
+				}
+			}
+			if now := versions(t, v, limit); !slices.Equal(now, lasts) {
+				t.Fatalf("%q were to last before the pass, and %q after it", lasts, now)
 			}
 		}
 		same("in the end")
 	})
+}
+
+// versions returns the keys of the versions that last with a limit.
+func versions(t *rapid.T, v *strictView, limit base.Timestamp) (list []string) {
+	all, err := v.NewIter(keys.FamilySpan(keys.FamilyVersion, span("", "")))
+	if err != nil {
+		t.Fatal(err)
+	}
+	it := Lasting(all, limit)
+	defer it.Close()
+	for ok := it.First(); ok; ok = it.Next() {
+		list = append(list, string(it.Key()))
+	}
+	if err := it.Error(); err != nil {
+		t.Fatal(err)
+	}
+	return list
 }
 
 // pass collects what it can up to a limit, and tells of each batch of deletes. It returns false if it ends before, after so many.
