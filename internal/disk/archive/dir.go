@@ -10,6 +10,7 @@ import (
 	"strings"
 	"syscall"
 
+	"github.com/almanacdb/almanac/internal/disk/datadir"
 	"github.com/almanacdb/almanac/internal/words/fault"
 )
 
@@ -24,7 +25,7 @@ func (d *dir) write(_ context.Context, name string, data []byte) error {
 
 func (d *dir) replace(name string, data []byte) error {
 	for _, folder := range []string{d.at(chunks), filepath.Dir(d.at(name))} {
-		if err := makeDir(folder); err != nil {
+		if err := datadir.MakeDir(folder, 0o700, syncDir); err != nil {
 			return err
 		}
 	}
@@ -46,37 +47,16 @@ func (d *dir) replace(name string, data []byte) error {
 	return syncDir(filepath.Dir(d.at(name)))
 }
 
-// makeDir makes a directory with those above it, durably.
-func makeDir(path string) error {
-	above := filepath.Dir(path)
-	err := os.Mkdir(path, 0o700)
-	if errors.Is(err, fs.ErrNotExist) && above != path {
-		if err = makeDir(above); err == nil {
-			err = os.Mkdir(path, 0o700)
-		}
-	}
-	switch {
-	case errors.Is(err, fs.ErrExist):
-		return nil
-	case err != nil:
-		return err
-	}
-	return syncDir(above)
-}
-
 // syncDir makes the names in a directory durable, where that is possible: Windows and some network file systems sync only files.
 func syncDir(path string) error {
 	if runtime.GOOS == "windows" {
 		return nil
 	}
-	d, err := os.Open(path)
-	if err != nil {
-		return err
+	err := datadir.SyncDir(path)
+	if errors.Is(err, errors.ErrUnsupported) || errors.Is(err, syscall.EINVAL) {
+		return nil
 	}
-	if err = d.Sync(); errors.Is(err, errors.ErrUnsupported) || errors.Is(err, syscall.EINVAL) {
-		err = nil
-	}
-	return errors.Join(err, d.Close())
+	return err
 }
 
 func (d *dir) read(_ context.Context, name string) ([]byte, error) {

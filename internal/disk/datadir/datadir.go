@@ -100,41 +100,6 @@ func ioFault(err error, format string, args ...any) error {
 	return f
 }
 
-// makeDir creates the directory and its missing parents, all of them durably.
-func makeDir(path string) error {
-	fi, err := os.Stat(path)
-	switch {
-	case err == nil && fi.IsDir():
-		return nil
-	case err == nil || errors.Is(err, syscall.ENOTDIR):
-		return fault.New(fault.Invalid, "data directory %s: it, or something above it, is not a directory", path).
-			WithRemedy("name a directory, or a path that does not exist yet")
-	case !errors.Is(err, os.ErrNotExist):
-		return ioFault(err, "data directory %s", path)
-	}
-	parent := filepath.Dir(path)
-	if err := makeDir(parent); err != nil {
-		return err
-	}
-	if err := os.Mkdir(path, 0o750); err != nil && !errors.Is(err, os.ErrExist) {
-		return ioFault(err, "cannot create data directory %s", path).(*fault.Error).
-			WithRemedy("check that this user may write to %s", parent)
-	}
-	return syncDir(parent)
-}
-
-func syncDir(path string) error {
-	f, err := os.Open(path)
-	if err == nil {
-		err = f.Sync()
-		f.Close()
-	}
-	if err != nil {
-		return ioFault(err, "cannot sync directory %s", path)
-	}
-	return nil
-}
-
 func (d *Dir) takeLock() error {
 	if err := d.refuseForeign(); err != nil {
 		return err

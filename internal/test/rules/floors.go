@@ -49,6 +49,7 @@ var beside = map[string][]string{
 	"disk/statestore": {"engine"},
 	"disk/datadir":    {"engine"},
 	"disk/certs":      {"datadir"},
+	"disk/archive":    {"datadir"},
 
 	"network/transport": {"wire"},
 	"network/seal":      {"transport"},

@@ -1,0 +1,22 @@
+package datadir
+
+import (
+	"path/filepath"
+	"slices"
+	"testing"
+)
+
+// A new directory is durable only once the one above it is synced.
+func TestEachNewDirectoryIsSynced(t *testing.T) {
+	top := t.TempDir()
+	for _, want := range [][]string{{top, filepath.Join(top, "a"), filepath.Join(top, "a", "b")}, nil} { // the second time it is there
+		var synced []string
+		err := MakeDir(filepath.Join(top, "a", "b", "c"), 0o700, func(dir string) error {
+			synced = append(synced, dir)
+			return SyncDir(dir)
+		})
+		if err != nil || !slices.Equal(synced, want) {
+			t.Errorf("synced %v, want %v: %v", synced, want, err)
+		}
+	}
+}
