@@ -158,7 +158,7 @@ func (s *clusterServer) Split(ctx context.Context, r *almanacv1.SplitRequest) (*
 	if err != nil {
 		return nil, s.status(err)
 	}
-	d, err := s.rangeAt(ctx, key)
+	d, err := s.catalogue.RangeAt(ctx, key)
 	if err != nil {
 		return nil, s.status(err)
 	}
@@ -171,15 +171,6 @@ func (s *clusterServer) Split(ctx context.Context, r *almanacv1.SplitRequest) (*
 		start = strconv.AppendUint(nil, uint64(r.Partition), 10)
 	}
 	return &almanacv1.SplitResponse{RangeId: uint64(reply.Halves[0]), NewRangeId: uint64(reply.Halves[1]), Start: start}, nil
-}
-
-// rangeAt returns the range that owns a logical key. Its id is 0 if none does.
-func (s *Server) rangeAt(ctx context.Context, key []byte) (d base.RangeDescriptor, err error) {
-	list, err := s.catalogue.Ranges(ctx, catalogue.RangesAfter(key), 1)
-	if len(list) > 0 && list[0].Span.ContainsKey(key) {
-		d = list[0]
-	}
-	return d, err
 }
 
 // splitKey returns the first logical key of the range that a split should make.

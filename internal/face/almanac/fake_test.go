@@ -174,6 +174,15 @@ func (r *routes) Ranges(_ context.Context, in base.Span, limit int64) (list []ba
 	return list, r.broken
 }
 
+func (r *routes) RangeAt(_ context.Context, key []byte) (base.RangeDescriptor, error) {
+	for _, d := range r.ranges {
+		if d.Span.ContainsKey(key) {
+			return d, r.broken
+		}
+	}
+	return base.RangeDescriptor{}, r.broken
+}
+
 func (r *routes) Access(context.Context) (*access.Book, error) {
 	if r.book == nil {
 		return access.NewBook(access.Rules{}, nil, nil, nil), r.broken

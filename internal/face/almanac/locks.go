@@ -195,7 +195,7 @@ func (k *looks) explain(l *heldLock) error {
 	primary := k.at(l.Attempt, l.Primary)
 	l.primary, l.state = primary.Range, [...]string{"beginning", "prepared", "committed", "aborted"}[min(primary.State, twophase.Aborted)]
 	if primary.Range == 0 {
-		d, err := k.s.rangeAt(k.ctx, l.Primary)
+		d, err := k.s.catalogue.RangeAt(k.ctx, l.Primary)
 		if err != nil {
 			return err
 		}
@@ -207,7 +207,7 @@ func (k *looks) explain(l *heldLock) error {
 		if l.held < locksLast || k.at(l.Attempt, part.First).Range != 0 {
 			continue
 		}
-		d, err := k.s.rangeAt(k.ctx, part.First)
+		d, err := k.s.catalogue.RangeAt(k.ctx, part.First)
 		if err != nil {
 			return err
 		}

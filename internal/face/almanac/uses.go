@@ -114,6 +114,7 @@ type Future interface {
 // Catalogue is the part of the router that the Cluster service uses.
 type Catalogue interface {
 	Ranges(ctx context.Context, in base.Span, limit int64) ([]base.RangeDescriptor, error)
+	RangeAt(ctx context.Context, key []byte) (base.RangeDescriptor, error)
 	Keyspaces(ctx context.Context) ([]catalogue.Keyspace, error)
 	AskPlacement(ctx context.Context, req *wire.PlacementRequest) (*wire.PlacementReply, error)
 	// SplitAt has a range start at each of some logical keys, which are in order.

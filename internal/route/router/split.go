@@ -7,6 +7,7 @@ import (
 
 	"github.com/almanacdb/almanac/internal/machine/catalogue"
 	"github.com/almanacdb/almanac/internal/network/wire"
+	"github.com/almanacdb/almanac/internal/words/base"
 )
 
 // SplitAt has a range start at each of some logical keys, which are in order. After a failure it may be repeated.
@@ -25,17 +26,19 @@ func (r *Router) SplitAt(ctx context.Context, keys [][]byte) error {
 
 // splitAt splits a range, unless one starts at the key already.
 func (r *Router) splitAt(ctx context.Context, key []byte) error {
-	list, err := r.Ranges(ctx, catalogue.RangesAfter(key), 1)
-	if err != nil {
+	d, err := r.RangeAt(ctx, key)
+	if err != nil || bytes.Equal(d.Span.Start, key) {
 		return err
 	}
-	ask := &wire.Split{Key: key}
-	if len(list) > 0 && list[0].Span.ContainsKey(key) { // else placement says what is wrong
-		if bytes.Equal(list[0].Span.Start, key) {
-			return nil
-		}
-		ask.SpanEpoch = list[0].SpanEpoch
-	}
-	_, err = r.AskPlacement(ctx, &wire.PlacementRequest{Split: ask})
+	_, err = r.AskPlacement(ctx, &wire.PlacementRequest{Split: &wire.Split{Key: key, SpanEpoch: d.SpanEpoch}}) // if there is no range, placement says why
 	return err
+}
+
+// RangeAt returns the range that owns a logical key, by the catalogue. Its id is 0 if none does.
+func (r *Router) RangeAt(ctx context.Context, key []byte) (d base.RangeDescriptor, err error) {
+	list, err := r.Ranges(ctx, catalogue.RangesAfter(key), 1)
+	if len(list) > 0 && list[0].Span.ContainsKey(key) {
+		d = list[0]
+	}
+	return d, err
 }
