@@ -1,0 +1,117 @@
+package backup
+
+import (
+	"context"
+	"io"
+	"strings"
+	"sync"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/spf13/cobra"
+	"google.golang.org/grpc"
+
+	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+	"github.com/almanacdb/almanac/client"
+	"github.com/almanacdb/almanac/client/clienttest"
+	"github.com/almanacdb/almanac/cmd/almanac/cli"
+)
+
+// chunks is how many the keyspace of a cluster has.
+const chunks = 3 * atOnce
+
+// cluster answers the calls of backups and restores for one keyspace, and notes how it is asked.
+type cluster struct {
+	moment time.Duration // how long it takes to find one
+
+	mu                     sync.Mutex
+	hurried                int // chunks that were asked for in a hurry
+	loading, most, records int // chunks that are being loaded, at most so many at once, and in all
+}
+
+func (c *cluster) answer(ctx context.Context, _ string, request, response any, _ *grpc.ClientConn, _ grpc.UnaryInvoker, _ ...grpc.CallOption) error {
+	switch r := response.(type) {
+	case *almanacv1.BackupsBeginResponse:
+		select {
+		case <-time.After(c.moment):
+		case <-ctx.Done():
+			return ctx.Err()
+		}
+		r.Revision, r.Owners = 1, []*almanacv1.BackupOwner{{Keyspace: "k", Id: 5}}
+		r.Ranges = []*almanacv1.BackupRange{{RangeId: 7, NodeId: 1, KeyspaceId: 5}}
+	case *almanacv1.BackupsChunkResponse:
+		ask := request.(*almanacv1.BackupsChunkRequest)
+		if r.Records = append([]byte("x"), ask.From...); len(r.Records) < chunks {
+			r.Next = r.Records
+		}
+		if ask.Hurry {
+			c.hurried++
+		}
+	case *almanacv1.BackupsLoadResponse:
+		ask := request.(*almanacv1.BackupsLoadRequest)
+		if r.Targets = ask.Targets; len(ask.Records) > 0 {
+			c.count(1)
+			<-time.After(time.Second)
+			c.count(-1)
+		}
+	}
+	return nil
+}
+
+func (c *cluster) count(n int) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.loading, c.records = c.loading+n, c.records+max(0, n)
+	c.most = max(c.most, c.loading)
+}
+
+// run runs a command line, and returns what it said if it failed.
+func (c *cluster) run(t *testing.T, args ...string) (failure string) {
+	node := clienttest.Start()
+	defer node.Stop()
+	var said strings.Builder
+	a := &cli.App{Out: io.Discard, Err: &said, Dial: func(ctx context.Context, o client.Options) (*client.Client, error) {
+		o.DialOptions = append(o.DialOptions, clienttest.Network{"a:1": node}.DialOption(), grpc.WithChainUnaryInterceptor(c.answer))
+		return client.Open(ctx, o)
+	}}
+	root := &cobra.Command{Use: "almanac", SilenceErrors: true, SilenceUsage: true}
+	root.AddCommand(NewCommand(a), NewRestoreCommand(a))
+	a.Flags(root)
+	if a.Run(t.Context(), root, append(args, "--endpoints=a:1")) != 0 {
+		return "failed: " + said.String()
+	}
+	return ""
+}
+
+// Backups and restores leave the nodes time for other clients, unless they hurry.
+func TestHurry(t *testing.T) {
+	for _, test := range []struct {
+		flag          string
+		hurried, most int
+	}{{"--hurry=false", 0, gently}, {"--hurry", chunks, atOnce}} {
+		synctest.Test(t, func(t *testing.T) {
+			var c cluster
+			dir := t.TempDir()
+			if failure := c.run(t, "backup", "create", dir, test.flag); failure != "" || c.hurried != test.hurried {
+				t.Fatalf("%s: %d chunks were asked for in a hurry; %s", test.flag, c.hurried, failure)
+			}
+			if failure := c.run(t, "restore", dir, test.flag); failure != "" || c.most != test.most || c.records != chunks {
+				t.Errorf("%s: %d chunks were loaded, up to %d at once; %s", test.flag, c.records, c.most, failure)
+			}
+		})
+	}
+}
+
+// A node's ten tries take longer than a request may. The command waits for them, unless its user has set a limit.
+func TestTheCommandWaitsForAMoment(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := cluster{moment: 170 * time.Second}
+		if failure := c.run(t, "backup", "create", t.TempDir()); failure != "" {
+			t.Error(failure)
+		}
+		if c.run(t, "backup", "create", t.TempDir(), "--request-timeout=1m") == "" {
+			t.Error("it waited for longer than it was allowed to")
+		}
+	})
+}
