@@ -42,3 +42,14 @@ func TestPutsShareTheirMemory(t *testing.T) {
 		t.Errorf("a put allocates %.0f objects", allocated)
 	}
 }
+
+// An answer for another node is encoded into memory of its size, and not copied as it grows.
+func TestALargeAnswerIsEncodedAtOnce(t *testing.T) {
+	kvs := make([]KeyValue, 100)
+	for i := range kvs {
+		kvs[i] = KeyValue{Key: []byte("key"), Value: make([]byte, 64<<10), CreateRevision: 1 << 60, ModRevision: 1 << 60, Version: 1000}
+	}
+	if n := testing.AllocsPerRun(3, func() { AppendKeyValues(nil, kvs) }); n > 2 {
+		t.Errorf("%v allocations", n)
+	}
+}

@@ -2,6 +2,7 @@ package mvcc
 
 import (
 	"encoding/binary"
+	"slices"
 
 	"github.com/almanacdb/almanac/internal/words/base"
 	"github.com/almanacdb/almanac/internal/words/codec"
@@ -96,6 +97,11 @@ func ReadRangeResult(r *codec.Reader, res *RangeResult) {
 
 // AppendKeyValues appends versions of keys.
 func AppendKeyValues(b []byte, kvs []KeyValue) []byte {
+	size := 0
+	for i := range kvs {
+		size += len(kvs[i].Key) + len(kvs[i].Value) + 4*binary.MaxVarintLen64 // the numbers are seldom longer
+	}
+	b = slices.Grow(b, size) // else a large answer would be copied many times
 	return codec.AppendList(b, kvs, func(b []byte, kv *KeyValue) []byte {
 		b = codec.AppendBytes(codec.AppendBytes(b, kv.Key), kv.Value)
 		b = codec.AppendNumbers(b, uint64(kv.CreateRevision), uint64(kv.ModRevision))
