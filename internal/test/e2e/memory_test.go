@@ -26,8 +26,8 @@ import (
 // overhead is how much memory a node may use beyond --memory. The program itself takes about 26
 // MiB, mapped from its file. Arriving messages are not counted, and large values create garbage
 // faster than it is collected, above all while other programs have the processors: we have seen
-// a leader of large values 107 MiB above its budget. docs/MEMORY.md says so.
-const overhead = 128 << 20
+// a leader of large values 43 MiB above its budget.
+const overhead = 96 << 20
 
 // Invariant 10: nodes stay within their memory budget whatever clients ask for. They refuse
 // requests without room as busy or too large, and work normally afterwards.
