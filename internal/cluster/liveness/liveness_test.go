@@ -69,11 +69,16 @@ func newNode(t *testing.T, ranges int) *node {
 func (n *node) pass(d time.Duration) {
 	for ; d > 0; d -= 50 * time.Millisecond {
 		n.clock.Advance(50 * time.Millisecond)
-		for _, w := range n.Store.Workers() {
-			for w.Pending() || w.NextWake() <= n.clock.Mono() {
-				w.Turn()
-				n.Store.Committer().Commit()
-			}
+		n.work()
+	}
+}
+
+// work does what the node can do now.
+func (n *node) work() {
+	for _, w := range n.Store.Workers() {
+		for w.Pending() || w.NextWake() <= n.clock.Mono() {
+			w.Turn()
+			n.Store.Committer().Commit()
 		}
 	}
 }
@@ -93,6 +98,7 @@ func (n *node) advance(t *testing.T, id base.RangeID) {
 	n.pass(time.Second)
 }
 
+// remove removes a replica. The clock stands meanwhile: else the machine would decide how much time passes.
 func (n *node) remove(t *testing.T, id base.RangeID) {
 	t.Helper()
 	done := make(chan error)
@@ -105,7 +111,7 @@ func (n *node) remove(t *testing.T, id base.RangeID) {
 			}
 			return
 		default:
-			n.pass(50 * time.Millisecond)
+			n.work()
 		}
 	}
 }
