@@ -55,6 +55,9 @@ type resetter struct {
 	leader leaders
 	part   base.Partition
 	done   int // partitions that were reset for the last time
+
+	replayed base.Partition // of the last replay
+	within   uint64         // the group's generation there before that replay
 }
 
 func (c *resetter) idle() bool { return c.done == partitions }
@@ -86,6 +89,10 @@ func (c *resetter) create() {
 func (c *resetter) next() {
 	w := c.w
 	c.part = base.Partition(w.rng.IntN(partitions))
+	// A reset whose outcome was unknown may take effect after the replay that followed it, for example if its gateway was paused.
+	if len(w.load.restless.again) > 0 && c.generation(c.replayed) > c.within {
+		clear(w.load.restless.again)
+	}
 	switch {
 	case len(w.load.restless.again) > 0: // it gets them before the next reset
 		w.after(50*time.Millisecond, c.next)
@@ -102,6 +109,21 @@ func (c *resetter) next() {
 		}
 		c.reset(to, func(error) { w.after(w.between(200*time.Millisecond, 4*time.Second), c.next) })
 	}
+}
+
+// generation returns the highest generation of the group that a replica has in a partition.
+func (c *resetter) generation(p base.Partition) (highest uint64) {
+	for _, n := range c.w.nodes {
+		if !n.up {
+			continue
+		}
+		g, _, err := timeline.ReadGroup(n.state, partition(p), restless)
+		if err != nil {
+			c.w.violated("node %d cannot read the restless group: %v", n.id, err)
+		}
+		highest = max(highest, g.Generation)
+	}
+	return highest
 }
 
 // last has the group begin anew in each partition.
@@ -155,6 +177,7 @@ func (c *resetter) settled(most int) (old []knownEvent) {
 
 func (c *resetter) replay() {
 	w, id := c.w, partition(c.part)
+	c.replayed, c.within = c.part, c.generation(c.part)
 	body := &timeline.Letters{Partition: id, Group: restless}
 	events := c.settled(1 + w.rng.IntN(5))
 	for _, e := range events {
