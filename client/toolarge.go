@@ -1,0 +1,19 @@
+package client
+
+import "fmt"
+
+// nodeMessageBytes is the size above which a node's gRPC server drops a message unread.
+const nodeMessageBytes = 32 << 20
+
+// explainTooLarge rewrites gRPC's error for a request that a node dropped unread. That error names
+// the limit of the transport, but a request just below it would still exceed the node's own limits.
+func (e *Error) explainTooLarge() {
+	var size, limit int
+	_, err := fmt.Sscanf(e.Message, "grpc: received message larger than max (%d vs. %d)", &size, &limit)
+	if err != nil || limit != nodeMessageBytes {
+		return
+	}
+	e.Message = fmt.Sprintf("a request of %d bytes is too large: by default, a node accepts "+
+		"requests of 16 MiB (--max-batch) and event payloads of 4 MiB (--max-payload)", size)
+	e.Remedy = "split the request, or store large data elsewhere and send a reference to it"
+}
