@@ -1,0 +1,55 @@
+package datadir
+
+import (
+	"os"
+	"path/filepath"
+	"regexp"
+	"strings"
+
+	"github.com/almanacdb/almanac/internal/words/fault"
+)
+
+var (
+	// shellSyntax matches ~user, $VAR, ${VAR}, $(command), `command`, %VAR% and enclosing quotes.
+	shellSyntax = regexp.MustCompile(`^~[^/]*|\$[A-Za-z_]\w*|\$[{(][^})]*[})]?|` + "`.*`" + `|%[A-Za-z_]\w{2,}%|` +
+		`^["'“‘].*["'”’]$`)
+	// remotePath matches a URL, user@host:path, host:/path and \\host\share.
+	remotePath = regexp.MustCompile(`^[^/]*@[^/]*:|^[^/]+:[/\\]|^\\\\`)
+	// hostPrefix matches host:path, which scp, rsync and rclone also read as a remote location.
+	hostPrefix = regexp.MustCompile(`^[\w.-]+:`)
+	// timeOfDay matches a name such as backup-12:30, whose colon does not end a host name.
+	timeOfDay = regexp.MustCompile(`^([^/:]*[^/:.\d])?\d*\d\d:[0-5]\d(\D|$)`)
+)
+
+// LocalPath checks a path that a user has given, and returns the path to open. It expands a leading
+// ~/, because no shell reads a configuration file or a service definition. It rejects all other
+// shell syntax and remote locations, which would silently become local files with those names.
+//
+// A path that exists literally is returned unchanged, because it may hold data, unless it can only
+// mean a remote location. The empty path is returned unchanged too.
+func LocalPath(path string) (string, error) {
+	hasVolume := filepath.VolumeName(path) != "" // On Windows, C:\dir and \\host\share are ordinary paths.
+	_, err := os.Lstat(path)
+	exists := err == nil
+	hasHost := hostPrefix.MatchString(path) && !timeOfDay.MatchString(path)
+	if !hasVolume && (remotePath.MatchString(path) || hasHost && !exists) {
+		return "", fault.New(fault.Invalid, "%q is a remote location, not a path on this machine", path).
+			WithRemedy("mount it and use the mount point; for a local path with this name, write %s", fault.Word("./"+path))
+	}
+	if exists {
+		return path, nil
+	}
+	if path == "~" || strings.HasPrefix(filepath.ToSlash(path), "~/") {
+		home, err := os.UserHomeDir()
+		if err != nil || !filepath.IsAbs(home) {
+			return "", fault.New(fault.Invalid, "cannot expand ~ in %q: the home directory is unknown", path).
+				WithRemedy("write the full path")
+		}
+		return LocalPath(filepath.Join(home, path[1:]))
+	}
+	if syntax := shellSyntax.FindString(path); syntax != "" {
+		return "", fault.New(fault.Invalid, "the path %q contains %s, which only a shell interprets", path, syntax).
+			WithRemedy("write the full path without variables or quotes; if the name is meant literally, create it first")
+	}
+	return path, nil
+}
