@@ -39,6 +39,8 @@ type Manifest struct {
 	Ranges   []Range   `json:"ranges"`
 	Users    [][]byte  `json:"users,omitempty"` // and roles, as in the API
 	Roles    [][]byte  `json:"roles,omitempty"`
+	// Omitted lists the keyspaces and topics that the backup excludes, by name and, if known, ID.
+	Omitted []Owner `json:"omitted,omitempty"`
 }
 
 // Owner is a keyspace or a topic. The name of the other one is empty. Record and Groups are as in the API.
@@ -49,6 +51,8 @@ type Owner struct {
 	Record   []byte   `json:"record"`
 	Groups   [][]byte `json:"groups,omitempty"`
 	Made     uint64   `json:"made,omitempty"`
+	// FormerIDs are the IDs that a restored keyspace had in earlier clusters.
+	FormerIDs []uint64 `json:"former_ids,omitempty"`
 }
 
 // Range has the chunks of a range, in the order of their records. Index and Term are those of the last entry of its log: while that is the
@@ -139,7 +143,7 @@ func Name(at time.Time, number uint16) string {
 func (a *Archive) Get(ctx context.Context, c *Chunk) ([]byte, error) {
 	packed, err := a.files.read(ctx, c.path())
 	if errors.Is(err, fs.ErrNotExist) {
-		return nil, fault.New(fault.NotFound, "the backup lacks its chunk %s", c.path()).WithRemedy("restore an earlier backup; almanac backup verify says which are whole")
+		return nil, missingChunk(c)
 	}
 	if err != nil {
 		return nil, err
@@ -150,6 +154,26 @@ func (a *Archive) Get(ctx context.Context, c *Chunk) ([]byte, error) {
 			WithRemedy("restore an earlier backup; almanac backup verify says which are whole; move that file away, so that new backups do not build on it")
 	}
 	return records, nil
+}
+
+// CheckChunks returns an error if the file of a chunk is missing. It does not read the files.
+func (a *Archive) CheckChunks(ctx context.Context, list []*Chunk) error {
+	files, err := a.files.list(ctx, chunks)
+	if err != nil {
+		return err
+	}
+	stored := sizes(files)
+	for _, c := range list {
+		if _, ok := stored[c.path()]; !ok {
+			return missingChunk(c)
+		}
+	}
+	return nil
+}
+
+func missingChunk(c *Chunk) error {
+	return fault.New(fault.NotFound, "the backup lacks its chunk %s", c.path()).
+		WithRemedy("restore an earlier backup; almanac backup verify lists the intact ones")
 }
 
 // encode returns a manifest as a line of JSON, with its SHA-256 on the next line.
