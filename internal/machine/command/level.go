@@ -5,7 +5,7 @@ import "github.com/almanacdb/almanac/internal/words/fault"
 // Level is the highest feature level that this version knows (K10). A version that brings a kind of
 // command, or changes what one means, raises it and puts the new level into the row of that kind. So no
 // replica meets a command that others understand and it does not.
-const Level = 3
+const Level = 4
 
 // ChainLevel is the feature level from which on all nodes can hold replicas of chains.
 const ChainLevel = 2
@@ -45,6 +45,17 @@ const GuardLevel = 3
 
 // LoadLevel is the feature level from which on all nodes know ranges that are restored from backups.
 const LoadLevel = 3
+
+// CancelIfPendingLevel is the feature level from which all nodes support transactions that cancel
+// an event only if it is pending.
+const CancelIfPendingLevel = 4
+
+// ChangedLevel is the feature level from which all nodes support mvcc.RangeOptions.Changed.
+const ChangedLevel = 4
+
+// TraceLevel is the feature level from which all nodes support mvcc.Write.Trace, and every gateway
+// looks for other attempts of a one-shot transaction before it commits one.
+const TraceLevel = 4
 
 // Level returns the feature level that a range must have before its log may hold a command of this kind. all is the one that
 // all nodes support: if a later level changed what the command does, the range gets that first, as soon as it can.
