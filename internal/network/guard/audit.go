@@ -2,16 +2,11 @@ package guard
 
 import (
 	"context"
-	"encoding/json"
-	"fmt"
 	"net/netip"
 	"slices"
-	"strings"
 
 	"google.golang.org/grpc/peer"
-	"google.golang.org/protobuf/encoding/protojson"
 	"google.golang.org/protobuf/proto"
-	"google.golang.org/protobuf/reflect/protoreflect"
 
 	"github.com/almanacdb/almanac/internal/disk/audit"
 	"github.com/almanacdb/almanac/internal/machine/access"
@@ -32,17 +27,45 @@ func (g *Guard) refused(ctx context.Context, method string, needs []access.Grant
 	g.opts.Audit.Add(e)
 }
 
-// used tells the audit of a call that was made, with this result, if it needs the right to manage or administer something.
-func (g *Guard) used(ctx context.Context, method string, needs []access.Grant, request any, err error) {
-	if g.opts.Audit == nil || !slices.ContainsFunc(needs, func(n access.Grant) bool { return n.Action == access.Manage || n.Action == access.Admin }) {
+// AuditedCall is an authorized call that gets a line in the audit log when it ends.
+type AuditedCall struct {
+	log   *audit.Log
+	entry audit.Entry
+}
+
+// BeginAudit identifies the caller of an authorized call. It must run before the call, which may
+// revoke the caller's own credentials. It returns nil unless the call needs manage or admin.
+func (g *Guard) BeginAudit(ctx context.Context, method string, needs []access.Grant) *AuditedCall {
+	if g.opts.Audit == nil || !Audited(needs) {
+		return nil
+	}
+	return &AuditedCall{g.opts.Audit, g.entry(ctx, method, audit.Done)}
+}
+
+// Audited reports whether the audit log records the authorized calls that need these grants.
+func Audited(needs []access.Grant) bool {
+	return slices.ContainsFunc(needs, func(n access.Grant) bool {
+		return n.Action == access.Manage || n.Action == access.Admin
+	})
+}
+
+// End records the result of the call and the allowed fields of its request. It does nothing if c
+// is nil.
+func (c *AuditedCall) End(request any, allowed AuditFields, err error) {
+	if c == nil {
 		return
 	}
-	e := g.entry(ctx, method, audit.Done)
 	if err != nil {
-		e.Outcome = audit.Failed
+		c.entry.Outcome = audit.Failed
 	}
-	e.Request = said(request)
-	g.opts.Audit.Add(e)
+	if m, ok := request.(proto.Message); ok {
+		c.entry.Request = allowed.encode(m)
+	}
+	c.log.Add(c.entry)
+}
+
+func (g *Guard) used(ctx context.Context, method string, needs []access.Grant, request any, err error) {
+	g.BeginAudit(ctx, method, needs).End(request, nil, err)
 }
 
 // LoggedIn tells the audit that somebody has shown a password. err says why it does not prove the user; nil if it does.
@@ -72,7 +95,7 @@ func (g *Guard) entry(ctx context.Context, method, outcome string) audit.Entry {
 	if c, err := g.Who(ctx); err == nil {
 		e.User, e.Proof = c.User, c.Proof
 	} else {
-		e.Proof = "unknown token"
+		e.User, e.Proof = rejectedCredentials(visitorOf(ctx))
 	}
 	if p, ok := peer.FromContext(ctx); ok {
 		if from, err := netip.ParseAddrPort(p.Addr.String()); err == nil {
@@ -82,33 +105,14 @@ func (g *Guard) entry(ctx context.Context, method, outcome string) audit.Entry {
 	return e
 }
 
-// longest is how many bytes of a request the audit has.
-const longest = 64 << 10
-
-// said returns what a request says, as JSON, but for passwords.
-func said(request any) string {
-	m, ok := request.(proto.Message)
-	if !ok {
-		return ""
+// rejectedCredentials describes credentials that do not authenticate their caller. Only a
+// certificate still identifies a user then, because the handshake has verified it.
+func rejectedCredentials(v *visitor) (user, proof string) {
+	switch {
+	case v.token == "":
+		return v.name, "certificate"
+	case isLogin(v.token):
+		return "", "invalid login"
 	}
-	m = proto.Clone(m)
-	hide(m.ProtoReflect())
-	b, err := protojson.MarshalOptions{UseProtoNames: true}.Marshal(m)
-	if err != nil || len(b) > longest {
-		b, _ = json.Marshal(fmt.Sprintf("%d bytes", proto.Size(m)))
-	}
-	return string(b)
-}
-
-// hide takes passwords out of a message. Requests have no other secrets: nodes make the tokens, so only answers have them.
-func hide(m protoreflect.Message) {
-	m.Range(func(f protoreflect.FieldDescriptor, v protoreflect.Value) bool {
-		switch {
-		case strings.Contains(strings.ToLower(string(f.Name())), "password"):
-			m.Clear(f)
-		case f.Message() != nil && !f.IsList() && !f.IsMap():
-			hide(v.Message())
-		}
-		return true
-	})
+	return "", "unknown token"
 }

@@ -1,0 +1,46 @@
+// Package printable escapes the characters that could change how a terminal or a log viewer
+// displays the text around them.
+package printable
+
+import (
+	"fmt"
+	"io"
+	"unicode"
+	"unicode/utf8"
+)
+
+// JSON returns encoded JSON in which DEL, the C1 controls, the bidirectional controls and the line
+// and paragraph separators are \u escapes. JSON encoders escape only the C0 controls. The other
+// characters can occur only inside strings, so the result decodes to the same value. JSON returns
+// its argument if there is nothing to escape.
+func JSON(encoded []byte) []byte {
+	var escaped []byte
+	copied := 0
+	for i := 0; i < len(encoded); {
+		if encoded[i] < unicode.MaxASCII {
+			i++
+			continue
+		}
+		r, size := utf8.DecodeRune(encoded[i:])
+		if unicode.In(r, unicode.Cc, unicode.Bidi_Control, unicode.Zl, unicode.Zp) {
+			escaped = fmt.Appendf(append(escaped, encoded[copied:i]...), `\u%04x`, r)
+			copied = i + size
+		}
+		i += size
+	}
+	if escaped == nil {
+		return encoded
+	}
+	return append(escaped, encoded[copied:]...)
+}
+
+// JSONWriter applies JSON to each write. A write must not end in the middle of a character.
+type JSONWriter struct{ To io.Writer }
+
+// Write implements io.Writer.
+func (w JSONWriter) Write(encoded []byte) (int, error) {
+	if _, err := w.To.Write(JSON(encoded)); err != nil {
+		return 0, err
+	}
+	return len(encoded), nil
+}
