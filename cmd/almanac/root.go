@@ -55,6 +55,7 @@ unless --tz names a zone or an offset stands behind it: "9:00 +0530". A date wit
 meanings (01/02/2027) is refused, and so is a time that does not exist or comes twice
 because clocks change. Where only the past can be meant, monday is the last one.
 Durations are written like 90m, 1d12h, 2w, 100ms; a day is 24 hours.
+Sizes are written like 512MiB, 256Mi or 512m (powers of 1024), or like 1GB or 1G (of 1000).
 
 If no node answers, a command gives up after 3 seconds, or after --request-timeout if you
 give it.

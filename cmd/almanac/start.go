@@ -65,6 +65,9 @@ func start(ctx context.Context, a *cli.App, c *config.Config) error {
 	lines.Tell(func(lost uint64) {
 		o.Logger.Warn("log lines were dropped, because nobody read them in time", "lines", lost)
 	})
+	for _, warning := range c.Warnings {
+		o.Logger.Warn(warning)
+	}
 	n, err := node.Start(o)
 	if err != nil {
 		return err

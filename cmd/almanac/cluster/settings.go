@@ -1,6 +1,7 @@
 package cluster
 
 import (
+	"slices"
 	"strconv"
 	"strings"
 
@@ -38,14 +39,19 @@ func settingRecord(s *almanacv1.Setting) *cli.Record {
 	return (&cli.Record{}).Str("name", s.GetName()).Str("value", s.GetValue()).Str("default", s.GetDefault()).Str("meaning", s.GetMeaning())
 }
 
-// settingText returns a value as nodes take it: a size as a number of MiB, a duration in Go's form, and a word in small letters.
-func settingText(value string) string {
+// sizeSettings are the settings that nodes accept in MiB.
+var sizeSettings = []string{"snapshot-rate", "split-size"}
+
+// settingText converts the value of a setting to the form that nodes accept: a size to MiB, rounded
+// up, a duration to Go's notation, and a word to lowercase. The name decides whether 10m is a size.
+func settingText(name, value string) string {
 	value = strings.TrimSpace(value)
 	if _, err := strconv.ParseFloat(value, 64); err == nil {
 		return value
 	}
-	if size, err := config.ParseBytes(value); err == nil && size%(1<<20) == 0 {
-		return strconv.FormatInt(size>>20, 10)
+	size, err := config.ParseBytes(value)
+	if err == nil && slices.Contains(sizeSettings, name) && (size == 0 || size >= 1<<20) {
+		return strconv.FormatInt((size+1<<20-1)>>20, 10)
 	}
 	if span, err := config.ParseSpan(value); err == nil {
 		return span.String()
@@ -61,7 +67,8 @@ func newSetCommand(a *cli.App) *cobra.Command {
 		Args:    cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			return a.With(cmd.Context(), func(c *client.Client) error {
-				s, err := c.Cluster.Set(cmd.Context(), strings.TrimSpace(args[0]), settingText(args[1]))
+				name := strings.TrimSpace(args[0])
+				s, err := c.Cluster.Set(cmd.Context(), name, settingText(name, args[1]))
 				if err != nil {
 					return err
 				}

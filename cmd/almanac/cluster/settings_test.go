@@ -6,9 +6,17 @@ import (
 
 // Settings and keys are understood as people write them.
 func TestValuesForNodes(t *testing.T) {
-	for value, want := range map[string]string{"128MiB": "128", "1 GiB": "1024", "96": "96", "0": "0", "1d": "24h0m0s", "10m": "10m0s", " ON": "on", "1000B": "1000b"} {
-		if got := settingText(value); got != want {
-			t.Errorf("a node is told %q for %q", got, value)
+	for name, values := range map[string]map[string]string{
+		"split-size": {
+			"128MiB": "128", "1 GiB": "1024", "96": "96", "0": "0", "1000B": "1000b", "256Mi": "256", "64m": "64", "1G": "954",
+		},
+		"down-after": {"1d": "24h0m0s", "10m": "10m0s"},
+		"balance":    {" ON": "on"},
+	} {
+		for value, want := range values {
+			if got := settingText(name, value); got != want {
+				t.Errorf("%s %q is sent as %q, want %q", name, value, got, want)
+			}
 		}
 	}
 	p := policy{at: []string{"g", " p", ""}}

@@ -5,21 +5,19 @@ package config
 
 import (
 	"cmp"
-	"fmt"
+	"io/fs"
 	"log/slog"
 	"os"
 	"strconv"
 	"strings"
 	"time"
-	"unicode/utf8"
 
-	"github.com/knadh/koanf/parsers/yaml"
 	"github.com/knadh/koanf/providers/env/v2"
-	"github.com/knadh/koanf/providers/file"
 	"github.com/knadh/koanf/providers/posflag"
 	"github.com/knadh/koanf/v2"
 	"github.com/spf13/pflag"
 
+	"github.com/almanacdb/almanac/internal/disk/datadir"
 	"github.com/almanacdb/almanac/internal/network/transport"
 	"github.com/almanacdb/almanac/internal/server/node"
 	"github.com/almanacdb/almanac/internal/words/base"
@@ -31,6 +29,8 @@ type Config struct {
 	Node      node.Options
 	LogLevel  slog.Level
 	LogFormat string
+	// Warnings describe settings that are valid but risky. The caller logs them.
+	Warnings []string
 }
 
 const envPrefix = "ALMANAC_"
@@ -48,7 +48,8 @@ func Flags(f *pflag.FlagSet) {
 	f.StringSlice("join", nil, "peer addresses of members, or of all nodes that are to form a cluster")
 	f.String("peer-transport", "tcp", "what carries messages to other nodes: tcp, grpc or http")
 	f.String("locality", "", "where the node is, by up to 4 labels, the outermost first: region=eu,zone=a")
-	f.String("memory", "2GiB", "memory that the process should stay within, at least 128MiB")
+	f.String("memory", "2GiB", "memory that the process should stay within, at least 128MiB; "+
+		"in a container, the default is at most three quarters of the container's limit")
 	f.String("certs", "", "directory with ca.crt, tls.crt and tls.key: encrypt all connections. Without it, a node that other machines reach uses the directory certs in --data-dir")
 	f.Bool("insecure", false, "take connections without encryption, also from other machines; with --certs, take both kinds")
 	f.String("audit", "", "file for a line of JSON about each refusal, each login, and each call that manages or administers something")
@@ -74,29 +75,42 @@ func span(f *pflag.FlagSet, name string, value time.Duration, usage string) {
 }
 
 // Load reads the settings. f must have the flags of Flags and must be parsed.
-func Load(f *pflag.FlagSet) (*Config, error) {
+func Load(f *pflag.FlagSet) (*Config, error) { return loadOn(os.DirFS("/"), f) }
+
+// loadOn is Load on a machine whose /proc and /sys are below root.
+func loadOn(root fs.FS, f *pflag.FlagSet) (*Config, error) {
 	k := koanf.New(".")
 	path, _ := f.GetString("config")
 	if path = cmp.Or(strings.TrimSpace(path), Getenv("ALMANAC_CONFIG")); path != "" {
-		if err := k.Load(file.Provider(path), yaml.Parser()); err != nil {
-			return nil, fault.Wrap(fault.Invalid, err, "configuration file %s", path).WithRemedy("%s", mending(path))
+		values, err := readFile(path, f)
+		if err != nil {
+			return nil, prefixed(err, "configuration file "+path)
 		}
-		if err := unknown(k, f, path); err != nil {
-			return nil, err
-		}
-		for name, value := range k.All() {
-			if value == nil { // the file names the setting and gives no value
-				k.Delete(name)
+		for name, value := range values {
+			if err := k.Set(name, value); err != nil {
+				return nil, fault.Wrap(fault.Invalid, err, "configuration file %s", path)
 			}
 		}
 	}
 	if err := k.Load(env.Provider(".", env.Opt{Prefix: envPrefix, TransformFunc: fromEnv}), nil); err != nil {
 		return nil, fault.Wrap(fault.Invalid, err, "environment")
 	}
+	explicitMemory := k.Exists("memory") || f.Changed("memory")
 	if err := k.Load(posflag.Provider(f, ".", k), nil); err != nil {
 		return nil, fault.Wrap(fault.Invalid, err, "flags")
 	}
-	return build(k)
+	c, err := build(k)
+	if err != nil {
+		return nil, err
+	}
+	c.fitMemory(cgroupMemoryLimit(root), explicitMemory)
+	return c, nil
+}
+
+// prefixed names the source of an error, and keeps its kind and its remedy.
+func prefixed(err error, source string) error {
+	f := fault.As(err)
+	return fault.Wrap(f.Kind, err, "%s", source).WithRemedy("%s", f.Remedy)
 }
 
 // Getenv returns the value of a variable. Files of variables add to it what no value is meant to have: blanks, the carriage return of
@@ -121,34 +135,6 @@ func fromEnv(key, value string) (string, any) {
 	return strings.ReplaceAll(strings.ToLower(strings.TrimPrefix(key, envPrefix)), "_", "-"), value
 }
 
-// mending says how to mend a file that cannot be read. YAML takes neither tabs at the beginning of a line nor no-break spaces for
-// blanks, and nobody sees them.
-func mending(path string) string {
-	text, _ := os.ReadFile(path) // if it cannot be read, the error says so
-	for i, line := range strings.Split(string(text), "\n") {
-		switch {
-		case strings.HasPrefix(strings.TrimLeft(line, " "), "\t"):
-			return fmt.Sprintf("line %d begins with a tab: use spaces", i+1)
-		case strings.Contains(line, "\u00a0"):
-			return fmt.Sprintf("line %d has a no-break space: type a normal one", i+1)
-		case !utf8.ValidString(line) && !strings.Contains(line, "\x00"): // as UTF-16 has
-			return "save the file as UTF-8"
-		}
-	}
-	return "name a YAML file with settings named as the flags are"
-}
-
-// unknown returns an error if the file has a setting without a flag. It is probably misspelt.
-func unknown(k *koanf.Koanf, f *pflag.FlagSet, path string) error {
-	for _, name := range k.Keys() {
-		if f.Lookup(name) == nil || name == "config" {
-			return fault.New(fault.Invalid, "configuration file %s: there is no setting %q", path, name).
-				WithRemedy("see `almanac start --help`")
-		}
-	}
-	return nil
-}
-
 // settings reads typed values. It keeps the first error.
 type settings struct {
 	k   *koanf.Koanf
@@ -169,8 +155,15 @@ func setting[T any](s *settings, name string, parse func(string) (T, error), rem
 func (s *settings) bytes(name string) int64 {
 	v, err := ParseBytes(s.text(name))
 	if err != nil && s.err == nil {
-		f := fault.As(err)
-		s.err = fault.Wrap(f.Kind, err, "--%s", name).WithRemedy("%s", f.Remedy)
+		s.err = prefixed(err, "--"+name)
+	}
+	return v
+}
+
+func (s *settings) path(name string) string {
+	v, err := datadir.LocalPath(s.text(name))
+	if err != nil && s.err == nil {
+		s.err = prefixed(err, "--"+name)
 	}
 	return v
 }
@@ -184,15 +177,15 @@ func build(k *koanf.Koanf) (*Config, error) {
 	c := &Config{
 		LogFormat: strings.ToLower(s.text("log-format")),
 		Node: node.Options{
-			DataDir: s.text("data-dir"), Listen: s.text("listen"), Peer: s.text("peer"), HTTP: s.text("http"),
+			DataDir: s.path("data-dir"), Listen: s.text("listen"), Peer: s.text("peer"), HTTP: s.text("http"),
 			Advertise: s.text("advertise"), AdvertisePeer: s.text("advertise-peer"), Join: list(k, "join"),
 			HTTPAPI:         setting(s, "http-api", strconv.ParseBool, "use true or false"),
 			PeerTransport:   transport.Carrier(s.text("peer-transport")),
 			Locality:        base.Locality(strings.Join(list(k, "locality"), ",")),
 			Memory:          s.bytes("memory"),
-			Certs:           s.text("certs"),
+			Certs:           s.path("certs"),
 			Insecure:        setting(s, "insecure", strconv.ParseBool, "use true or false"),
-			Audit:           s.text("audit"),
+			Audit:           s.path("audit"),
 			MaxClockOffset:  s.duration("max-clock-offset"),
 			RoundsOnly:      !setting(s, "leases", strconv.ParseBool, "use true or false"),
 			DownAfter:       s.duration("down-after"),

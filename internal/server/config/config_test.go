@@ -7,6 +7,7 @@ import (
 	"slices"
 	"strings"
 	"testing"
+	"testing/fstest"
 	"time"
 
 	"github.com/spf13/pflag"
@@ -17,6 +18,12 @@ import (
 
 // load reads settings from the text of a file, the environment and flags.
 func load(t *testing.T, file string, env map[string]string, args ...string) (*Config, error) {
+	t.Helper()
+	return loadWith(t, fstest.MapFS{}, file, env, args...)
+}
+
+// loadWith is load on a machine with the given /proc and /sys.
+func loadWith(t *testing.T, root fstest.MapFS, file string, env map[string]string, args ...string) (*Config, error) {
 	t.Helper()
 	for name, value := range env {
 		t.Setenv(name, value)
@@ -33,7 +40,7 @@ func load(t *testing.T, file string, env map[string]string, args ...string) (*Co
 	if err := f.Parse(args); err != nil {
 		t.Fatal(err)
 	}
-	return Load(f)
+	return loadOn(root, f)
 }
 
 func TestDefaults(t *testing.T) {
@@ -165,12 +172,15 @@ func TestParseBytes(t *testing.T) {
 	for s, want := range map[string]int64{
 		"0": 0, "1": 1, "17B": 17, "1KB": 1000, "1KiB": 1024, "512MiB": 512 << 20, "2GiB": 2 << 30, "2 GiB": 2 << 30,
 		"1.5GiB": 3 << 29, "1TB": 1e12, "1TiB": 1 << 40, "3MB": 3e6, "3GB": 3e9, "4194304TiB": 1 << 62,
+		"256Mi": 256 << 20, "2Gi": 2 << 30, "4Ki": 4096, "1G": 1e9, "129M": 129e6, "129e6": 129e6, // Kubernetes
+		"512m": 512 << 20, "2g": 2 << 30, "1.5gb": 3 << 29, "64k": 64 << 10, "17b": 17, // Docker
+		"1gib": 1 << 30, "1GIB": 1 << 30, "1kB": 1000,
 	} {
 		if got, err := ParseBytes(s); err != nil || got != want {
 			t.Errorf("%q is %d, %v; not %d", s, got, err, want)
 		}
 	}
-	for _, s := range []string{"", "GiB", "-1", "-1GiB", "1gib", "1G", "lots", "1 2", "NaN", "NaNGiB", "Inf", "InfB", "1e400", "4194305TiB", "1GiBB"} {
+	for _, s := range []string{"", "GiB", "-1", "-1GiB", "1iB", "1Gii", "1X", "1,5G", "m", "lots", "1 2", "NaN", "NaNGiB", "Inf", "InfB", "1e400", "4194305TiB", "1GiBB"} {
 		if got, err := ParseBytes(s); fault.KindOf(err) != fault.Invalid {
 			t.Errorf("%q is %d, %v", s, got, err)
 		}

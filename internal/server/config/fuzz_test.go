@@ -42,6 +42,17 @@ func FuzzParseSpan(f *testing.F) {
 	})
 }
 
+func FuzzParseDocument(f *testing.F) {
+	for _, s := range []string{"a: 1\n---\nb: 2\n", "---\n...\n---\n", "a: &x [*x]\n<<: {b: 1}\n", "? [a]\n: 1\n"} {
+		f.Add([]byte(s))
+	}
+	f.Fuzz(func(t *testing.T, text []byte) {
+		if _, err := parseDocument(text); err != nil && fault.As(err).Remedy == "" {
+			t.Errorf("%q: %v has no remedy", text, err)
+		}
+	})
+}
+
 // Every configuration file is read or refused with advice.
 func FuzzLoad(f *testing.F) {
 	for _, s := range []string{

@@ -3,6 +3,7 @@ package config
 import (
 	"math"
 	"regexp"
+	"slices"
 	"strconv"
 	"strings"
 	"time"
@@ -10,20 +11,22 @@ import (
 	"github.com/almanacdb/almanac/internal/words/fault"
 )
 
-// ParseBytes parses a size such as 512MiB, 2GiB, 1GB or 1000000.
+// sizeUnit matches the unit at the end of a size: the prefix, and the i that makes it binary.
+var sizeUnit = regexp.MustCompile(`(?:([KMGTkmgt])([Ii])?[Bb]?|[Bb])$`)
+
+// ParseBytes parses a size such as 512MiB, 1GB or 1000000. It also accepts the notations of
+// Kubernetes (256Mi, 1G) and Docker (512m, 2gb). A unit is a power of 1024 if it has an i or, as in
+// Docker, is all lowercase. Any other unit is a power of 1000.
 func ParseBytes(s string) (int64, error) {
-	units := []struct {
-		suffix string
-		size   int64
-	}{
-		{"KiB", 1 << 10}, {"MiB", 1 << 20}, {"GiB", 1 << 30}, {"TiB", 1 << 40},
-		{"KB", 1e3}, {"MB", 1e6}, {"GB", 1e9}, {"TB", 1e12}, {"B", 1},
-	}
 	number, size := strings.TrimSpace(s), int64(1)
-	for _, u := range units {
-		if strings.HasSuffix(number, u.suffix) {
-			number, size = strings.TrimSpace(strings.TrimSuffix(number, u.suffix)), u.size
-			break
+	if unit := sizeUnit.FindStringSubmatch(number); unit != nil {
+		number = strings.TrimSpace(strings.TrimSuffix(number, unit[0]))
+		step := int64(1000)
+		if unit[2] != "" || unit[0] == strings.ToLower(unit[0]) {
+			step = 1024
+		}
+		for range slices.Index([]string{"", "k", "m", "g", "t"}, strings.ToLower(unit[1])) {
+			size *= step
 		}
 	}
 	f, err := strconv.ParseFloat(number, 64)

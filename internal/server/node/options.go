@@ -64,10 +64,10 @@ type Options struct {
 	Storage func(store string, o *engine.Options)
 }
 
-// Limits on the memory budget: a node can't work with less; no machine has more, and shares
-// of the budget could overflow.
 const (
-	minMemory = 128 << 20
+	// MinMemory is the smallest memory budget with which a node works.
+	MinMemory = 128 << 20
+	// maxMemory is more than any machine has. Shares of a larger budget could overflow.
 	maxMemory = 1 << 50
 )
 
@@ -106,9 +106,9 @@ func (o *Options) Validate() error {
 	if o.DataDir == "" {
 		return fault.New(fault.Invalid, "no data directory was given").WithRemedy("pass --data-dir")
 	}
-	if o.Memory < minMemory || o.Memory > maxMemory {
+	if o.Memory < MinMemory || o.Memory > maxMemory {
 		return fault.New(fault.Invalid, "--memory of %d bytes is out of bounds", o.Memory).
-			WithRemedy("give the node at least %dMiB, and no more than the machine has", minMemory>>20)
+			WithRemedy("give the node at least %dMiB, and no more than the machine has", MinMemory>>20)
 	}
 	if o.MetricsGroups < 0 || o.MetricsGroups > 10_000 {
 		return fault.New(fault.Invalid, "--metrics-groups of %d is out of bounds", o.MetricsGroups).WithRemedy("give a number from 0 to 10,000")

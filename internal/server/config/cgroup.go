@@ -1,0 +1,68 @@
+package config
+
+import (
+	"fmt"
+	"io/fs"
+	"path"
+	"slices"
+	"strconv"
+	"strings"
+
+	"github.com/almanacdb/almanac/internal/server/node"
+)
+
+// fitMemory adapts the default memory budget to the cgroup's limit, which is 0 if there is none. It
+// leaves a quarter of the limit for the program itself and for the kernel's buffers. It never
+// changes an explicit budget, and it warns about a budget that does not fit.
+func (c *Config) fitMemory(limit int64, explicit bool) {
+	if limit == 0 {
+		return
+	}
+	fitting := limit / 4 * 3
+	if !explicit {
+		c.Node.Memory = max(min(c.Node.Memory, fitting), node.MinMemory)
+	}
+	const risk = "the kernel may kill the node under load"
+	switch {
+	case fitting < node.MinMemory:
+		c.Warnings = append(c.Warnings, fmt.Sprintf(
+			"the container's (cgroup's) memory limit of %d MiB is too low: %s; raise it to at least %d MiB",
+			limit>>20, risk, (c.Node.Memory/3*4)>>20+1))
+	case c.Node.Memory > limit:
+		c.Warnings = append(c.Warnings, fmt.Sprintf(
+			"--memory of %d MiB exceeds the container's (cgroup's) memory limit of %d MiB: %s; "+
+				"raise the limit, or omit --memory", c.Node.Memory>>20, limit>>20, risk))
+	}
+}
+
+// cgroupMemoryLimit returns the lowest memory limit of this process's cgroup and its ancestors, in
+// bytes, or 0 if there is none. It supports cgroup v1 and v2. root is the root of the file system.
+func cgroupMemoryLimit(root fs.FS) (lowest int64) {
+	membership, _ := fs.ReadFile(root, "proc/self/cgroup") // Only Linux has this file.
+	for line := range strings.Lines(string(membership)) {
+		fields := strings.SplitN(strings.TrimSpace(line), ":", 3) // hierarchy ID, controllers, path
+		if len(fields) < 3 {
+			continue
+		}
+		mount, file := "sys/fs/cgroup", "memory.max"
+		if slices.Contains(strings.Split(fields[1], ","), "memory") {
+			mount, file = "sys/fs/cgroup/memory", "memory.limit_in_bytes"
+		} else if fields[1] != "" {
+			continue
+		}
+		// A container without a cgroup namespace sees the host's path, but has its own cgroup mounted
+		// as the root. The walk to the root finds that limit too.
+		for dir := path.Clean("/" + fields[2]); ; dir = path.Dir(dir) {
+			text, _ := fs.ReadFile(root, path.Join(mount, dir, file))
+			// Without a limit, v2 reports "max", and v1 reports a number just below 2^63.
+			limit, err := strconv.ParseInt(strings.TrimSpace(string(text)), 10, 64)
+			if err == nil && limit > 0 && limit < 1<<62 && (lowest == 0 || limit < lowest) {
+				lowest = limit
+			}
+			if dir == "/" {
+				break
+			}
+		}
+	}
+	return lowest
+}

@@ -1,0 +1,159 @@
+package config
+
+import (
+	"bytes"
+	"errors"
+	"fmt"
+	"io"
+	"maps"
+	"os"
+	"regexp"
+	"slices"
+	"strings"
+	"unicode/utf8"
+
+	"github.com/spf13/pflag"
+	"go.yaml.in/yaml/v3"
+
+	"github.com/almanacdb/almanac/internal/disk/datadir"
+	"github.com/almanacdb/almanac/internal/words/fault"
+)
+
+// pathSettings are the settings whose values are paths.
+var pathSettings = []string{"data-dir", "certs", "audit"}
+
+// InputPath returns the path to open for a file that the user wants read. It differs from
+// datadir.LocalPath in accepting every file that exists, because reading creates nothing.
+func InputPath(path string) (string, error) {
+	if _, err := os.Stat(path); err == nil {
+		return path, nil
+	}
+	return datadir.LocalPath(path)
+}
+
+// readFile returns the settings in a YAML file, each as a string or a list of strings.
+func readFile(path string, flags *pflag.FlagSet) (map[string]any, error) {
+	path, err := InputPath(path)
+	if err != nil {
+		return nil, err
+	}
+	text, err := os.ReadFile(path)
+	if err != nil {
+		return nil, syntaxError(nil, err)
+	}
+	nodes, err := parseDocument(text)
+	if err != nil {
+		return nil, err
+	}
+	values := make(map[string]any)
+	for _, name := range slices.Sorted(maps.Keys(nodes)) {
+		n, flag := nodes[name], flags.Lookup(name)
+		if flag == nil || name == "config" {
+			if n.Kind == yaml.MappingNode && len(n.Content) > 0 {
+				name += "." + n.Content[0].Value
+			}
+			return nil, fault.New(fault.Invalid, "there is no setting %q", name).WithRemedy("see `almanac start --help`")
+		}
+		value, err := settingValue(name, &n)
+		if err != nil {
+			return nil, err
+		}
+		if value != nil {
+			values[name] = value
+		}
+	}
+	return values, nil
+}
+
+// parseDocument returns the top-level entries of the only YAML document in text that is not empty.
+// It does not merge several documents, because they may be alternatives, such as one for each node.
+func parseDocument(text []byte) (map[string]yaml.Node, error) {
+	var nodes map[string]yaml.Node
+	for decoder := yaml.NewDecoder(bytes.NewReader(text)); ; {
+		var document yaml.Node
+		if err := decoder.Decode(&document); errors.Is(err, io.EOF) {
+			return nodes, nil
+		} else if err != nil {
+			return nil, syntaxError(text, err)
+		}
+		switch top := document.Content[0]; {
+		case top.ShortTag() == "!!null":
+		case len(nodes) > 0:
+			return nil, fault.New(fault.Invalid, "line %d starts a second YAML document", document.Line).
+				WithRemedy("remove the --- between the settings, or move each document to its own file")
+		case top.Kind != yaml.MappingNode:
+			return nil, syntaxError(text, fmt.Errorf("line %d is not a setting of the form NAME: VALUE", top.Line))
+		default:
+			if err := top.Decode(&nodes); err != nil {
+				return nil, syntaxError(text, err)
+			}
+		}
+	}
+}
+
+// leadingZero matches an integer that YAML would read as octal.
+var leadingZero = regexp.MustCompile(`^0\d+$`)
+
+// settingValue returns the value of a setting, or nil if the file leaves it empty.
+func settingValue(name string, n *yaml.Node) (any, error) {
+	if n.Kind == yaml.AliasNode {
+		n = n.Alias
+	}
+	if n.Kind == yaml.SequenceNode && (name == "join" || name == "locality") {
+		var items []string
+		if n.Decode(&items) != nil {
+			return nil, fault.New(fault.Invalid, "line %d: each item of %s must be a single value", n.Line, name).
+				WithRemedy("write items like host:7401 or region=eu, without a space after a colon")
+		}
+		return items, nil
+	}
+	var typed any
+	if n.Kind != yaml.ScalarNode || n.Decode(&typed) != nil {
+		return nil, fault.New(fault.Invalid, "line %d: %s must be a single value", n.Line, name).
+			WithRemedy("write it like %s: VALUE, and quote a value that starts with a bracket or a brace", name)
+	}
+	switch {
+	case typed == nil:
+		return nil, nil
+	case slices.Contains(pathSettings, name):
+		return n.Value, checkTypedPath(name, n, typed)
+	case leadingZero.MatchString(n.Value):
+		return n.Value, nil
+	}
+	return fmt.Sprint(typed), nil // YAML has more notations for numbers than the flags, such as 10_000.
+}
+
+// checkTypedPath checks a path that YAML reads as another type, such as 007 or true. Earlier releases
+// used the converted value, 7. A node whose data is there must not start on an empty directory.
+func checkTypedPath(name string, n *yaml.Node, typed any) error {
+	converted := fmt.Sprint(typed)
+	if _, err := os.Lstat(n.Value); err == nil {
+		return nil
+	}
+	if _, isBool := typed.(bool); isBool {
+		return fault.New(fault.Invalid, "line %d: %s must be a path, not %s", n.Line, name, n.Value).
+			WithRemedy("give a path, or remove the setting")
+	}
+	if _, err := os.Lstat(converted); err == nil {
+		return fault.New(fault.Invalid, "line %d: %s is %s, which does not exist, but %q exists, and earlier releases used it",
+			n.Line, name, n.Value, converted).WithRemedy("write the path that you mean in quotes: %q or %q", converted, n.Value)
+	}
+	return nil
+}
+
+// syntaxError adds a remedy to the error for an unreadable file. It looks for characters that YAML
+// rejects and that editors do not show.
+func syntaxError(text []byte, err error) error {
+	f := fault.New(fault.Invalid, "%v", err)
+	for i, line := range strings.Split(string(text), "\n") {
+		switch {
+		case strings.HasPrefix(strings.TrimLeft(line, " "), "\t"):
+			return f.WithRemedy("line %d begins with a tab: use spaces", i+1)
+		case strings.Contains(line, "\u00a0"):
+			return f.WithRemedy("line %d has a no-break space: type a normal one", i+1)
+		case !utf8.ValidString(line) && !strings.Contains(line, "\x00"): // UTF-16 has NUL bytes and is accepted.
+			return f.WithRemedy("save the file as UTF-8")
+		}
+	}
+	return f.WithRemedy("name a YAML file with settings named as the flags are")
+}
