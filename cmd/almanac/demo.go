@@ -18,6 +18,7 @@ import (
 	"github.com/almanacdb/almanac/client"
 	"github.com/almanacdb/almanac/cmd/almanac/cli"
 	"github.com/almanacdb/almanac/internal/disk/certs"
+	"github.com/almanacdb/almanac/internal/disk/datadir"
 	"github.com/almanacdb/almanac/internal/lab/localcluster"
 	"github.com/almanacdb/almanac/internal/words/fault"
 )
@@ -67,6 +68,10 @@ func (d *demo) run(ctx context.Context) error {
 	if d.nodes < 1 || d.nodes > 9 {
 		return cli.Usagef("--nodes is 1 to 9, not %d", d.nodes)
 	}
+	var err error
+	if d.dir, err = datadir.LocalPath(d.dir); err != nil {
+		return cli.Usage(fmt.Errorf("--data-dir: %w", err), "")
+	}
 	if d.dir == "" {
 		dir, err := os.MkdirTemp("", "almanac-demo-")
 		if err != nil {
@@ -75,7 +80,6 @@ func (d *demo) run(ctx context.Context) error {
 		defer os.RemoveAll(dir)
 		d.dir = dir
 	}
-	var err error
 	if d.binary, err = os.Executable(); err != nil {
 		return err
 	}

@@ -14,6 +14,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/almanacdb/almanac/client"
+	"github.com/almanacdb/almanac/internal/disk/datadir"
 	"github.com/almanacdb/almanac/internal/server/config"
 )
 
@@ -54,6 +55,10 @@ func (a *App) Flags(root *cobra.Command) {
 		}
 		if a.Timeout <= 0 {
 			return Usagef("--request-timeout is above 0")
+		}
+		var err error
+		if a.Certs, err = datadir.LocalPath(a.Certs); err != nil {
+			return Usage(fmt.Errorf("--certs: %w", err), "")
 		}
 		return a.prove(cmd)
 	}

@@ -12,6 +12,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/almanacdb/almanac/client"
+	"github.com/almanacdb/almanac/internal/server/config"
 )
 
 // YesFlag adds the flag --yes, with which a command does not ask.
@@ -53,13 +54,16 @@ func (a *App) interactive() bool {
 	return a.Terminal || IsTerminal(a.In) && IsTerminal(a.Err)
 }
 
-// Content returns the value of an argument or of --file. The argument - means stdin.
+// Content returns the value of an argument or of --file. For both, - means stdin.
 func (a *App) Content(arg, file, what string) (b []byte, err error) {
 	switch {
-	case file != "":
-		b, err = os.ReadFile(file)
-	case arg == "-":
+	case file == "-", file == "" && arg == "-":
 		b, err = io.ReadAll(a.In)
+	case file != "":
+		if file, err = config.InputPath(file); err != nil {
+			return nil, Usage(fmt.Errorf("reading the %s: %w", what, err), "")
+		}
+		b, err = os.ReadFile(file)
 	default:
 		return []byte(arg), nil
 	}

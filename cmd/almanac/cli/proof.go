@@ -35,6 +35,8 @@ const fileWithToken = "name a file with the token that `almanac token add` or `a
 func (a *App) prove(cmd *cobra.Command) (err error) {
 	p := &a.proof
 	switch {
+	case cmd.CommandPath() == "almanac login" && p.user == "": // It needs no token, and may be replacing the token file.
+		return nil
 	case p.user != "" && cmd.Flags().Changed("token-file"):
 		return Usage(errors.New("--user and --token-file are both given"), "a token says who you are; leave out one of them")
 	case p.user != "":
@@ -43,11 +45,19 @@ func (a *App) prove(cmd *cobra.Command) (err error) {
 	case p.passwordFile != "":
 		return Usage(errors.New("--password-file is given without --user"), "name the user: --user NAME")
 	case p.tokenFile != "":
-		text, err := os.ReadFile(p.tokenFile)
+		path, err := config.InputPath(p.tokenFile)
+		if err != nil {
+			return Usage(fmt.Errorf("--token-file: %w", err), "")
+		}
+		b, err := os.ReadFile(path)
 		if err != nil {
 			return Usage(err, fileWithToken)
 		}
-		words := strings.Fields(string(text))
+		text, err := DecodeText(b)
+		if err != nil {
+			return Usage(fmt.Errorf("%s: %w", p.tokenFile, err), fileWithToken)
+		}
+		words := strings.Fields(text)
 		if len(words) != 1 {
 			return Usage(fmt.Errorf("%s has %d words, and a token is one", p.tokenFile, len(words)), fileWithToken)
 		}
@@ -67,11 +77,15 @@ func (a *App) ReadPassword(ctx context.Context, file, what string) (string, erro
 		defer fmt.Fprintln(a.Err)
 		return ask(ctx, in)
 	}
-	if file == "-" {
-		file = ""
+	b, err := a.Content("", file, "password")
+	if err != nil {
+		return "", err
 	}
-	b, err := a.Content("-", file, "password")
-	return strings.TrimRight(string(b), "\r\n"), err // editors end a file with a new line
+	text, err := DecodeText(b)
+	if err != nil {
+		return "", Usage(fmt.Errorf("reading the %s: %w", what, err), "save the file as UTF-8")
+	}
+	return strings.TrimRight(text, "\r\n"), nil // Editors end a file with a newline.
 }
 
 // ask reads a line that the terminal does not show. If ctx ends, the terminal is again as it was.

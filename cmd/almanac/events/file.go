@@ -38,6 +38,10 @@ func openEvents(name string, stdin io.Reader) (*eventFile, io.Closer, error) {
 		f, err := readEvents(stdin)
 		return f, io.NopCloser(nil), err
 	}
+	name, err := config.InputPath(name)
+	if err != nil {
+		return nil, nil, cli.Usage(fmt.Errorf("--file: %w", err), "")
+	}
 	from, err := os.Open(name)
 	if err != nil {
 		return nil, nil, cli.Usage(err, "name a file that this user may read, or - for stdin")
@@ -65,13 +69,8 @@ func readEvents(from io.Reader) (*eventFile, error) {
 			return nil, cli.Usage(fmt.Errorf("the file is packed with %s", p.by), "unpack it: "+p.unpack+" FILE | almanac event publish TOPIC --file -")
 		}
 	}
-	// JSON begins with a character of ASCII. So in UTF-16 one of the first two bytes is 0, unless there is a byte-order mark.
-	order := unicode.LittleEndian
-	switch {
-	case begin[0] == 0xff && begin[1] == 0xfe, begin[1] == 0:
-	case begin[0] == 0xfe && begin[1] == 0xff, begin[0] == 0:
-		order = unicode.BigEndian
-	default:
+	order, isUTF16 := cli.UTF16Order(begin)
+	if !isUTF16 {
 		return f, nil
 	}
 	f.text = bufio.NewReaderSize(unicode.UTF16(order, unicode.UseBOM).NewDecoder().Reader(f.raw), 1<<20)
@@ -110,11 +109,11 @@ type eventLine struct {
 	ID            string            `json:"id"`
 	Key           string            `json:"key"`
 	At            *dueText          `json:"at"`
-	In            string            `json:"in"`
+	In            *string           `json:"in"`
 	Headers       map[string]string `json:"headers"`
 	Replace       bool              `json:"replace"`
 	ExpectLast    *int64            `json:"expect_last"`
-	OnlyIf        string            `json:"only_if"`
+	OnlyIf        *string           `json:"only_if"`
 }
 
 // dueText is a due time: text as for --at, or a number of milliseconds since 1970.
@@ -208,15 +207,15 @@ func parseEvent(line []byte, pattern *client.NewEvent, zone *time.Location, keys
 		return e, err
 	case l.Payload != "" && l.PayloadBase64 != nil:
 		return e, errors.New("payload and payload_base64 exclude one another")
-	case l.At != nil && l.In != "":
+	case l.At != nil && l.In != nil && *l.In != "":
 		return e, errors.New("at and in exclude one another")
 	case l.At != nil:
 		if e.Due, err = cli.ParseDue(string(*l.At), time.Now(), zone); err != nil {
 			return e, err
 		}
-	case l.In != "":
-		if e.Delay, err = config.ParseSpan(l.In); err != nil || e.Delay < 0 {
-			return e, fmt.Errorf("in is %q; use a duration like 90m", l.In)
+	case l.In != nil:
+		if e.Delay, err = config.ParseSpan(*l.In); err != nil || e.Delay < 0 {
+			return e, fmt.Errorf("in is %q; use a duration like 90m", *l.In)
 		}
 	}
 	e.MessageID, e.OrderingKey, e.Payload = l.ID, []byte(l.Key), []byte(l.Payload)
@@ -230,8 +229,11 @@ func parseEvent(line []byte, pattern *client.NewEvent, zone *time.Location, keys
 	if l.ExpectLast != nil {
 		e.ExpectLast = l.ExpectLast
 	}
-	if l.OnlyIf != "" {
-		if e.OnlyIf, err = keys.ParseGuard(l.OnlyIf, keyspace); err != nil {
+	if l.OnlyIf != nil {
+		if strings.TrimSpace(*l.OnlyIf) == "" { // An unset variable must not silently remove the guard.
+			return e, cli.Usage(errors.New("only_if is empty"), "write a condition, or omit only_if or set it to null")
+		}
+		if e.OnlyIf, err = keys.ParseGuard(*l.OnlyIf, keyspace); err != nil {
 			return e, fmt.Errorf("only_if: %w", err)
 		}
 	}

@@ -1,0 +1,40 @@
+package cli
+
+import (
+	"bytes"
+	"errors"
+	"unicode/utf8"
+
+	"golang.org/x/text/encoding/unicode"
+)
+
+// DecodeText returns the content of a text file as UTF-8 without a byte-order mark. It also reads
+// UTF-16, which Windows PowerShell writes for > and Notepad calls "Unicode".
+func DecodeText(b []byte) (string, error) {
+	if order, ok := UTF16Order(b); ok {
+		decoded, err := unicode.UTF16(order, unicode.UseBOM).NewDecoder().Bytes(b)
+		if err != nil || len(b)%2 != 0 {
+			return "", errNotText
+		}
+		b = decoded
+	}
+	if !utf8.Valid(b) {
+		return "", errNotText
+	}
+	return string(bytes.TrimPrefix(b, []byte("\ufeff"))), nil
+}
+
+var errNotText = errors.New("the text is neither UTF-8 nor UTF-16")
+
+// UTF16Order reports whether a text that starts with these bytes is UTF-16, and in which byte order.
+// Without a byte-order mark, it recognizes UTF-16 by the zero byte of a first Latin character.
+func UTF16Order(start []byte) (unicode.Endianness, bool) {
+	switch {
+	case len(start) < 2:
+	case start[0] == 0xff && start[1] == 0xfe, start[1] == 0:
+		return unicode.LittleEndian, true
+	case start[0] == 0xfe && start[1] == 0xff, start[0] == 0:
+		return unicode.BigEndian, true
+	}
+	return unicode.LittleEndian, false
+}
