@@ -17,24 +17,52 @@ const (
 	piece = 64 << 10
 )
 
-// body reads the body of the request. The call takes memory for it as it comes.
+// byteOrderMark starts the UTF-8 files of some Windows editors.
+var byteOrderMark = []byte("\ufeff")
+
+// body reads a body that encodes a request. The encoding may be larger than the request itself.
 func (x *exchange) body() ([]byte, error) {
-	tooLarge := fault.New(fault.TooLarge, "the body is larger than %d MiB", maxBody>>20).WithRemedy("split the request")
+	return x.bodyUpTo(maxBody, func() error {
+		return fault.New(fault.TooLarge, "the request is above the limit of %d bytes", x.opts.RequestBytes).
+			WithRemedy("split the request")
+	})
+}
+
+// content reads a body that is a value or a payload, as kind specifies, of at most limit bytes.
+func (x *exchange) content(kind string, limit int) ([]byte, error) {
+	return x.bodyUpTo(int64(limit), func() error {
+		return fault.New(fault.TooLarge, "the %s is above the limit of %d bytes", kind, limit).
+			WithRemedy("split the %s, or store it elsewhere and send a reference to it", kind)
+	})
+}
+
+// bodyUpTo reads a body of at most limit bytes, and reserves memory for it as it arrives. It reads
+// and discards a larger body, up to maxBody, because many clients miss a response that arrives
+// while they are still sending.
+func (x *exchange) bodyUpTo(limit int64, tooLarge func() error) ([]byte, error) {
 	size := x.r.ContentLength // -1 if it is unknown
 	if size > maxBody {
-		return nil, tooLarge
+		return nil, tooLarge()
 	}
 	var b bytes.Buffer
-	b.Grow(int(max(size, 0)) + bytes.MinRead)
-	for {
+	if size <= limit {
+		b.Grow(int(max(size, 0)) + bytes.MinRead)
+	}
+	for read := int64(0); ; {
 		_ = x.control.SetReadDeadline(time.Now().Add(x.opts.Patience))
-		n, err := io.CopyN(&b, x.r.Body, piece)
-		if full := x.memory.Hold(int(n)); full != nil {
-			return nil, full
+		keep, to := max(size, read) <= limit, io.Discard
+		if keep {
+			to = &b
+		}
+		n, err := io.CopyN(to, x.r.Body, piece)
+		if read += n; keep && read <= limit {
+			if full := x.memory.Hold(int(n)); full != nil {
+				return nil, full
+			}
 		}
 		switch {
-		case b.Len() > maxBody:
-			return nil, tooLarge
+		case read > maxBody, err != nil && max(size, read) > limit:
+			return nil, tooLarge()
 		case errors.Is(err, io.EOF):
 			_ = x.control.SetReadDeadline(time.Time{})
 			return b.Bytes(), nil

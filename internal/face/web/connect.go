@@ -1,6 +1,7 @@
 package web
 
 import (
+	"bytes"
 	"context"
 	"encoding/base64"
 	"encoding/json"
@@ -21,7 +22,7 @@ var codecs = map[string]struct {
 	marshal   func(proto.Message) ([]byte, error)
 	unmarshal func([]byte, proto.Message) error
 }{
-	"application/json":  {marshalLine, protojson.Unmarshal},
+	"application/json":  {marshalLine, unmarshalJSON},
 	"application/proto": {proto.Marshal, proto.Unmarshal},
 }
 
@@ -29,6 +30,11 @@ var codecs = map[string]struct {
 func marshalLine(m proto.Message) ([]byte, error) {
 	b, err := protojson.Marshal(m)
 	return append(b, '\n'), err
+}
+
+// unmarshalJSON decodes a message, and ignores a byte-order mark before it.
+func unmarshalJSON(b []byte, m proto.Message) error {
+	return protojson.Unmarshal(bytes.TrimPrefix(b, byteOrderMark), m)
 }
 
 // connect answers a call of Connect's protocol: https://connectrpc.com/docs/protocol

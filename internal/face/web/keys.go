@@ -2,6 +2,7 @@ package web
 
 import (
 	"encoding/json"
+	"errors"
 	"maps"
 	"net/http"
 	"net/url"
@@ -122,7 +123,7 @@ func (x *exchange) put(keyspace string, key []byte) error {
 	if err != nil {
 		return err
 	}
-	if q.Value, err = x.body(); err != nil {
+	if q.Value, err = x.content("value", x.opts.RequestBytes); err != nil {
 		return err
 	}
 	reply, err := x.call(almanacv1.KV_Put_FullMethodName, with(q))
@@ -193,7 +194,10 @@ func (x *exchange) parameters(read map[string]func(string) error) error {
 		case len(given[name]) > 1:
 			return fault.New(fault.Invalid, "the parameter %s is given %d times", name, len(given[name])).WithRemedy("give it once")
 		}
-		if err := set(given[name][0]); err != nil {
+		var explained *fault.Error
+		if err := set(given[name][0]); errors.As(err, &explained) {
+			return err
+		} else if err != nil {
 			return wrongValue("parameter "+name, given[name][0], name)
 		}
 	}

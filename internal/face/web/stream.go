@@ -37,6 +37,7 @@ func (x *exchange) follow(method string, fill func(proto.Message) error, encode 
 	defer leave()
 	x.w.Header().Set("Content-Type", x.form)
 	x.w.Header().Set("Cache-Control", "no-store")
+	x.w.Header().Set("X-Accel-Buffering", "no") // Otherwise nginx holds messages back until its buffer is full.
 	return x.stream(method, fill, func(m proto.Message) error {
 		b, err := encode(m)
 		if err != nil {
@@ -48,6 +49,13 @@ func (x *exchange) follow(method string, fill func(proto.Message) error, encode 
 		x.began = true // also with nothing to write: the client sees that the stream is open
 		return x.control.Flush()
 	})
+}
+
+// proxied reports whether the request seems to have passed a reverse proxy. By default, nginx adds
+// no header, but it uses HTTP/1.0.
+func (x *exchange) proxied() bool {
+	h := x.r.Header
+	return !x.r.ProtoAtLeast(1, 1) || h.Get("X-Forwarded-For") != "" || h.Get("Forwarded") != "" || h.Get("Via") != ""
 }
 
 // message encodes a message of Connect's protocol.

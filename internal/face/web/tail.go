@@ -31,7 +31,8 @@ func (x *exchange) tail(topic string) error {
 		"after": after,
 		"from_ms": func(v string) (err error) {
 			q.Filter.FromMs, err = strconv.ParseInt(v, 10, 64)
-			return err
+			// Smaller numbers, such as 1, are the usual way to start with the oldest event.
+			return cmp.Or(err, checkMillis("from_ms", q.Filter.FromMs, minEpochSeconds))
 		},
 		"count": func(v string) error {
 			n, err := strconv.ParseUint(v, 10, 32)
@@ -64,6 +65,10 @@ func (x *exchange) tail(topic string) error {
 		}
 		if x.form == eventsType && len(piece.GetEvents()) == 0 { // it only moves the id on
 			b.WriteByte('\n')
+		}
+		if b.Len() == 0 && x.began && x.proxied() {
+			// A proxy closes an idle stream, nginx after 60 s. JSON allows spaces before the next event.
+			b.WriteByte(' ')
 		}
 		return b.Bytes(), nil
 	})

@@ -68,7 +68,7 @@ func (x *exchange) publish(topic string) error {
 	if err != nil {
 		return err
 	}
-	if e.Payload, err = x.body(); err != nil {
+	if e.Payload, err = x.content("payload", min(x.opts.PayloadBytes, x.opts.RequestBytes)); err != nil {
 		return err
 	}
 	reply, err := x.call(almanacv1.Events_Publish_FullMethodName, with(&almanacv1.PublishRequest{Topic: topic, Events: []*almanacv1.NewEvent{e}}))
@@ -125,8 +125,25 @@ func delay(v string) (ms int64, err error) {
 // instant reads a time, in milliseconds since 1970. A node does not know the time zone of its clients, so the time must have an offset.
 func instant(v string) (ms int64, err error) {
 	if ms, err = strconv.ParseInt(v, 10, 64); err == nil {
-		return ms, nil
+		return ms, checkMillis("at", ms, 1)
 	}
-	t, err := time.Parse(time.RFC3339, v)
+	// A URL turns the + of an offset into a space unless the client has percent-encoded it.
+	t, err := time.Parse(time.RFC3339, strings.Replace(v, " ", "+", 1))
 	return t.UnixMilli(), err
+}
+
+// Read as milliseconds since 1970, these numbers are times in 1970 and 1973. Read as seconds, they
+// are times in 2001 and 5138.
+const (
+	minEpochSeconds = 1e9
+	maxEpochSeconds = 1e11
+)
+
+// checkMillis rejects a time, from least upward, that is so small that it must be in seconds.
+func checkMillis(parameter string, ms, least int64) error {
+	if ms < least || ms >= maxEpochSeconds {
+		return nil
+	}
+	return fault.New(fault.Invalid, "the parameter %s must be in milliseconds since 1970, and %d is in the year %d",
+		parameter, ms, time.UnixMilli(ms).UTC().Year()).WithRemedy("multiply seconds since 1970 by 1000")
 }

@@ -134,11 +134,11 @@ func TestGroups(t *testing.T) {
 		t.Errorf("it asks for %v, want %v", f.received, want)
 	}
 	// A broken line costs only itself, and its answer names it.
-	lines := `{"id":"x1"}` + "\n\n" + `{"id":` + "\n" + `{"id":"x1","error":"no","delay_ms":5}` + "\n" + `{"id":"x1","dely_ms":5}` + "\n" + `{"id":"x1"} {"id":"x1"}` + "\n\xff\n" + `{"id":"y"}`
+	lines := `{"id":"x1"}` + "\n\n" + `{"id":` + "\n" + `{"id":"x1","error":"no","delay_ms":5}` + "\n" + `{"id":"x1","dely_ms":5}` + "\n" + `{"id":"x1"} x` + "\n\xff\n" + `{"id":"y"}`
 	a := do(t, s, "POST", "/v1/topics/t/groups/g/acks", lines)
 	for i, want := range []string{
-		`{"line":1,"id":"x1","outcome":"done"}`, `{"line":3,"error":"line 3 is no ack`, `{"line":4,"id":"x1","outcome":"done"}`,
-		`{"line":5,"error":"line 5 is no ack`, `{"line":6,"error":"line 6 is no ack`, `{"line":7,"error":"line 7 is no ack`, `{"line":8,"error":"no such id","reason":"invalid_argument"`,
+		`{"line":1,"id":"x1","outcome":"done"}`, `{"line":3,"error":"line 3 is not an ack`, `{"line":4,"id":"x1","outcome":"done"}`,
+		`{"line":5,"error":"line 5 is not an ack`, `{"line":6,"error":"line 6 is not an ack`, `{"line":7,"error":"line 7 is not an ack`, `{"line":8,"error":"no such id","reason":"invalid_argument"`,
 	} {
 		if got := strings.Split(a.body, "\n"); i >= len(got) || !strings.HasPrefix(got[i], want) {
 			t.Errorf("line %d of the answer is not %s:\n%s", i, want, a.body)

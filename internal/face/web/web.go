@@ -6,6 +6,7 @@
 package web
 
 import (
+	"cmp"
 	"context"
 	"net"
 	"net/http"
@@ -38,9 +39,14 @@ type Options struct {
 	// Local says that only this machine reaches the server. The server then refuses requests that
 	// name another host: a web page would make them if its own name began to point here.
 	Local bool
+	// Authenticates reports whether access control is enabled. Nil means that it is not.
+	Authenticates func() bool
 	// Streams is how many calls may answer with a stream at the same time. Each keeps a connection for
 	// as long as it lasts, and other requests need some too.
 	Streams int
+	// RequestBytes and PayloadBytes are the limits that the services enforce for a request and for
+	// an event's payload. The server does not keep a body that exceeds them. 0 means maxBody.
+	RequestBytes, PayloadBytes int
 	// Patience is how long a client may send nothing of its request, or take nothing of its answer.
 	Patience time.Duration
 }
@@ -72,6 +78,7 @@ type stream struct {
 
 // New returns a server without services.
 func New(o Options) *Server {
+	o.RequestBytes, o.PayloadBytes = cmp.Or(o.RequestBytes, maxBody), cmp.Or(o.PayloadBytes, maxBody)
 	s := &Server{opts: o, calls: make(map[string]call), streams: make(map[string]stream), browsers: http.NewCrossOriginProtection()}
 	s.ending, s.end = context.WithCancel(context.Background())
 	return s
@@ -170,21 +177,32 @@ func (x *exchange) admitted(serve func() error) error {
 	return serve()
 }
 
-// fromProgram refuses what a web page may have a browser on this machine do.
+// fromProgram rejects cross-site requests and DNS rebinding, by which a web page could make a
+// browser on this machine call the API.
 func (s *Server) fromProgram(r *http.Request) error {
-	if err := s.browsers.Check(r); err != nil {
+	public := *r // as the browser sent it; a page cannot set this header in a cross-site request
+	if forwarded, _, _ := strings.Cut(r.Header.Get("X-Forwarded-Host"), ","); forwarded != "" {
+		public.Host = strings.TrimSpace(forwarded)
+	}
+	if err := s.browsers.Check(&public); err != nil {
 		return refusal{http.StatusForbidden, fault.Wrap(fault.Invalid, err, "a page of another site makes this request").
-			WithRemedy("call the API from a program, not from a page")}
+			WithRemedy("call the API from a program, not from a page; a reverse proxy must pass on the Host header")}
 	}
 	host, _, err := net.SplitHostPort(r.Host)
 	if err != nil {
 		host = strings.Trim(r.Host, "[]")
 	}
-	if s.opts.Local && host != "localhost" && net.ParseIP(host) == nil {
+	switch {
+	case !s.opts.Local || host == "localhost" || net.ParseIP(host) != nil:
+		return nil
+	case s.opts.Authenticates == nil || !s.opts.Authenticates():
 		return refusal{http.StatusForbidden, fault.New(fault.Invalid, "the request is for the host %q, and only this machine reaches the node", host).
-			WithRemedy("use localhost or an address in the URL")}
+			WithRemedy("use localhost or an address in the URL; behind a reverse proxy, run `almanac access on` first")}
+	case r.URL.Path == loginPath || guard.Token(guard.WithHeader(r.Context(), r.Header)) != "":
+		return nil // a reverse proxy has passed on the Host header; a rebinding page has no valid token
 	}
-	return nil
+	return fault.New(fault.Unauthenticated, "a request for the host %q requires a token", host).
+		WithRemedy("log in, or send the header Authorization: Bearer TOKEN")
 }
 
 // call makes a unary call. fill fills in the request.

@@ -256,7 +256,7 @@ func TestMemory(t *testing.T) {
 	r := httptest.NewRequest("PUT", "/v1/kv/default/k", io.LimitReader(zeros{}, maxBody+1)) // of unknown length
 	w := httptest.NewRecorder()
 	newServer(&store{}, Options{}).ServeHTTP(w, r)
-	answer{w.Result(), w.Body.String()}.wants(t, 413, "34 MiB")
+	answer{w.Result(), w.Body.String()}.wants(t, 413, "35651584")
 }
 
 type zeros struct{}

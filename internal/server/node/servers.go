@@ -57,7 +57,10 @@ func newServers(m *member) *servers {
 		},
 	})
 	s.gateway.Register(admitting(s.gateway.Status))
-	s.web = n.newWeb(web.Options{Node: n.self.Identity().Node, Intake: intake, Status: s.gateway.Status})
+	s.web = n.newWeb(web.Options{
+		Node: n.self.Identity().Node, Intake: intake, Status: s.gateway.Status,
+		RequestBytes: s.gateway.Limits().RequestBytes, PayloadBytes: s.gateway.Limits().PayloadBytes,
+	})
 	s.gateway.Register(s.web)
 	etcd.New(m.txns.Keys(), etcdStatus{m}, etcd.Options{Guard: m.guard, Access: s.gateway, Timeout: -1, MaxKey: l.KeyBytes, MaxRequest: l.EtcdBytes}).Register(admitting(etcd.StatusOf))
 	healthpb.RegisterHealthServer(s.client, s.health)
@@ -114,6 +117,7 @@ func (w *waiting) stop() {
 // newWeb returns a server of the API over HTTP, still without services.
 func (n *Node) newWeb(o web.Options) *web.Server {
 	o.Unary, o.Local, o.Streams, o.Patience = n.admin.Unary, n.ports.HTTP.Local(), n.ports.HTTP.Limit()/2, n.opts.ClientPatience
+	o.Authenticates = n.admin.Judges
 	return web.New(o)
 }
 

@@ -88,7 +88,7 @@ func TestHTTPRequestsAboveTheLimits(t *testing.T) {
 		{"a longer key", strings.Repeat("k", 4<<10+1), 1, 413, "4096"},
 		{"a value of almost 16 MiB", "k", 16<<20 - 100, 204, ""},
 		{"a larger value", "k", 16 << 20, 413, "16777216"},
-		{"a larger body", "k", 40 << 20, 413, "34 MiB"},
+		{"a larger body", "k", 40 << 20, 413, "16777216"},
 	} {
 		r, err := http.NewRequestWithContext(t.Context(), http.MethodPut, "http://"+n.HTTP+"/v1/kv/default/"+tt.key, bytes.NewReader(make([]byte, tt.value)))
 		if err != nil {
