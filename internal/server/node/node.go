@@ -11,6 +11,7 @@ import (
 	"net"
 	"net/http"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"google.golang.org/grpc"
@@ -42,6 +43,9 @@ type Node struct {
 	stores    stores
 	self      *formation.Self
 	formation *formation.Formation
+
+	// certProblems describes what the last check found wrong with the certificate files.
+	certProblems atomic.Pointer[[]string]
 
 	cancel  context.CancelFunc
 	work    sync.WaitGroup
