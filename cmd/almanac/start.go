@@ -20,6 +20,7 @@ import (
 	"github.com/almanacdb/almanac/internal/server/logging"
 	"github.com/almanacdb/almanac/internal/server/node"
 	"github.com/almanacdb/almanac/internal/words/fault"
+	"github.com/almanacdb/almanac/internal/words/printable"
 )
 
 // stopTimeout limits the orderly part of stopping, in which the node hands over its leaderships
@@ -112,7 +113,7 @@ const lastWords = time.Second
 func logHandler(to io.Writer, c *config.Config) slog.Handler {
 	o := &slog.HandlerOptions{Level: c.LogLevel}
 	if strings.EqualFold(c.LogFormat, "json") {
-		return slog.NewJSONHandler(to, o)
+		return slog.NewJSONHandler(printable.JSONWriter{To: to}, o)
 	}
 	return slog.NewTextHandler(to, o)
 }

@@ -16,6 +16,7 @@ import (
 	"github.com/almanacdb/almanac/client"
 	"github.com/almanacdb/almanac/internal/disk/datadir"
 	"github.com/almanacdb/almanac/internal/server/config"
+	"github.com/almanacdb/almanac/internal/words/printable"
 )
 
 // App is what the commands of a run share: where they read and write, and how they reach the cluster.
@@ -119,7 +120,7 @@ func (a *App) tellTrying(addresses []string) {
 	a.trying.Do(func() {
 		if a.JSON() {
 			line, _ := json.Marshal(map[string][]string{"trying": addresses}) // encoding strings never fails
-			fmt.Fprintf(a.Err, "%s\n", line)
+			fmt.Fprintf(a.Err, "%s\n", printable.JSON(line))
 			return
 		}
 		fmt.Fprintf(a.Err, "trying %s ...\n", strings.Join(addresses, ", "))

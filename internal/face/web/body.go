@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/almanacdb/almanac/internal/words/fault"
+	"github.com/almanacdb/almanac/internal/words/printable"
 )
 
 const (
@@ -74,6 +75,9 @@ func (x *exchange) bodyUpTo(limit int64, tooLarge func() error) ([]byte, error) 
 
 // answer sends the whole body of an answer.
 func (x *exchange) answer(contentType string, status int, body []byte) {
+	if contentType == "application/json" || contentType == linesType {
+		body = printable.JSON(body)
+	}
 	h := x.w.Header()
 	h.Set("Content-Type", contentType)
 	h.Set("Content-Length", strconv.Itoa(len(body)))

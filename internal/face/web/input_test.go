@@ -3,6 +3,7 @@ package web
 import (
 	"io"
 	"net/http/httptest"
+	"strings"
 	"testing"
 
 	"google.golang.org/grpc"
@@ -34,10 +35,11 @@ func TestConnectIgnoresByteOrderMark(t *testing.T) {
 // quietTopic sends two heartbeats and an event.
 type quietTopic struct {
 	almanacv1.UnimplementedEventsServer
+	payload string
 }
 
-func (quietTopic) Replay(_ *almanacv1.EventsReplayRequest, to grpc.ServerStreamingServer[almanacv1.EventsReplayResponse]) error {
-	for _, events := range [][]*almanacv1.StoredEvent{nil, nil, {{}}} {
+func (q quietTopic) Replay(_ *almanacv1.EventsReplayRequest, to grpc.ServerStreamingServer[almanacv1.EventsReplayResponse]) error {
+	for _, events := range [][]*almanacv1.StoredEvent{nil, nil, {{Payload: []byte(q.payload)}}} {
 		if err := to.Send(&almanacv1.EventsReplayResponse{Events: events}); err != nil {
 			return err
 		}
@@ -90,4 +92,28 @@ func TestOversizedBodiesNameTheirOwnLimit(t *testing.T) {
 			}
 		}
 	}
+}
+
+// controlKeys lists a key and a value with control characters.
+type controlKeys struct{ store }
+
+func (*controlKeys) Scan(_ *almanacv1.ScanRequest, to grpc.ServerStreamingServer[almanacv1.ScanResponse]) error {
+	kv := &almanacv1.KeyValue{Key: []byte("\u009b"), Value: []byte("\u202e")}
+	return to.Send(&almanacv1.ScanResponse{Kvs: []*almanacv1.KeyValue{kv}})
+}
+
+func TestJSONResponsesEscapeControlCharacters(t *testing.T) {
+	const controls = "\u009b\u202e"
+	s := newServer(&store{}, Options{Streams: 1})
+	almanacv1.RegisterKVServer(s, &controlKeys{store{values: map[string]string{"k": controls}}})
+	almanacv1.RegisterEventsServer(s, quietTopic{payload: controls})
+	for _, a := range []answer{
+		do(t, s, "GET", "/v1/kv/default/", ""), do(t, s, "GET", "/v1/kv/default/?limit=1", ""),
+		do(t, s, "GET", "/v1/topics/t/tail", ""), do(t, s, "POST", "/%C2%9B%E2%80%AE", ""),
+	} {
+		if strings.ContainsAny(a.body, controls) || !strings.Contains(a.body, `\u202e`) {
+			t.Errorf("%q", a.body)
+		}
+	}
+	do(t, s, "GET", "/v1/kv/default/k", "").wants(t, 200, controls) // A raw value is not JSON.
 }

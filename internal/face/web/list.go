@@ -10,6 +10,7 @@ import (
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/internal/words/base"
+	"github.com/almanacdb/almanac/internal/words/printable"
 )
 
 // list answers with the keys of a keyspace, one JSON object a line, as of one revision.
@@ -42,11 +43,11 @@ func (x *exchange) list(keyspace string) error {
 				return err
 			}
 			if sent++; sent == limit {
-				_, _ = x.Write(lines.Bytes()) // if it fails, the client is gone
+				_, _ = x.Write(printable.JSON(lines.Bytes())) // if it fails, the client is gone
 				return errEnough
 			}
 		}
-		_, err := x.Write(lines.Bytes())
+		_, err := x.Write(printable.JSON(lines.Bytes()))
 		return err
 	})
 }

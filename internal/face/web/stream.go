@@ -10,6 +10,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/almanacdb/almanac/internal/words/fault"
+	"github.com/almanacdb/almanac/internal/words/printable"
 )
 
 // The forms of a stream, by media type: a JSON object a line, or server-sent events.
@@ -77,6 +78,7 @@ func (x *exchange) stay() (leave func(), err error) {
 
 // framed returns a line of JSON as the client reads it.
 func (x *exchange) framed(event string, line []byte) []byte {
+	line = printable.JSON(line)
 	if x.form != eventsType {
 		return line
 	}
