@@ -13,15 +13,13 @@ import (
 	"fmt"
 	"io/fs"
 	"iter"
-	"net/url"
-	"os"
-	"path/filepath"
 	"slices"
 	"strings"
 	"time"
 
 	"github.com/klauspost/compress/zstd"
 
+	"github.com/almanacdb/almanac/internal/disk/datadir"
 	"github.com/almanacdb/almanac/internal/words/fault"
 )
 
@@ -41,6 +39,8 @@ type Manifest struct {
 	Roles    [][]byte  `json:"roles,omitempty"`
 	// Omitted lists the keyspaces and topics that the backup excludes, by name and, if known, ID.
 	Omitted []Owner `json:"omitted,omitempty"`
+	// Complete is set if the backup excludes nothing. Older manifests have neither field.
+	Complete bool `json:"complete,omitempty"`
 }
 
 // Owner is a keyspace or a topic. The name of the other one is empty. Record and Groups are as in the API.
@@ -53,6 +53,14 @@ type Owner struct {
 	Made     uint64   `json:"made,omitempty"`
 	// FormerIDs are the IDs that a restored keyspace had in earlier clusters.
 	FormerIDs []uint64 `json:"former_ids,omitempty"`
+}
+
+// String returns the kind and the name, for messages.
+func (o *Owner) String() string {
+	if o.Topic != "" {
+		return fmt.Sprintf("topic %q", o.Topic)
+	}
+	return fmt.Sprintf("keyspace %q", o.Keyspace)
 }
 
 // Range has the chunks of a range, in the order of their records. Index and Term are those of the last entry of its log: while that is the
@@ -103,25 +111,9 @@ type Archive struct {
 
 // Open returns the archive in a directory, which need not exist yet, or in S3 at s3://BUCKET/PREFIX.
 func Open(place string) (*Archive, error) {
-	if place == "" { // as a variable that nobody has set
-		return nil, fault.New(fault.Invalid, "no place for backups is named").WithRemedy("name a directory, or s3://BUCKET/PREFIX")
-	}
-	if below, ok := strings.CutPrefix(place+"/", "~/"); ok { // no shell has read it: it was in quotes, or in a unit of systemd
-		home, err := os.UserHomeDir()
-		if err != nil {
-			return nil, fault.Wrap(fault.Invalid, err, "nobody knows where %s is", place).WithRemedy("write the whole path")
-		}
-		place = filepath.Join(home, below)
-	}
-	var at files = &dir{place}
-	if strings.Contains(place, "://") || strings.HasPrefix(place, "s3:") {
-		u, err := url.Parse(place)
-		if err != nil || u.Scheme != "s3" {
-			return nil, fault.New(fault.Invalid, "%q is neither a directory nor a place in S3", place).WithRemedy("write s3://BUCKET/PREFIX")
-		}
-		if at, err = openBucket(u); err != nil {
-			return nil, err
-		}
+	at, err := openFiles(place)
+	if err != nil {
+		return nil, err
 	}
 	packer, err := zstd.NewWriter(nil, zstd.WithEncoderLevel(zstd.SpeedFastest), zstd.WithEncoderCRC(false)) // chunks have their SHA-256
 	if err != nil {
@@ -129,6 +121,20 @@ func Open(place string) (*Archive, error) {
 	}
 	opener, err := zstd.NewReader(nil, zstd.WithDecoderMaxMemory(maxChunk))
 	return &Archive{place: place, files: at, packer: packer, opener: opener}, err
+}
+
+func openFiles(place string) (files, error) {
+	const remedy = "name a directory on this machine, or s3://BUCKET/PREFIX"
+	switch {
+	case strings.TrimSpace(place) == "": // This is typically an unset variable.
+		return nil, fault.New(fault.Invalid, "the backup location is empty").WithRemedy(remedy)
+	case strings.HasPrefix(strings.ToLower(place), "s3:"):
+		return openBucket(place)
+	case strings.Contains(place, "://"):
+		return nil, fault.New(fault.Invalid, "%q is neither a directory nor an S3 location", place).WithRemedy(remedy)
+	}
+	path, err := datadir.LocalPath(place)
+	return &dir{path}, err
 }
 
 // maxChunk bounds the records of a chunk, so that a damaged one takes no more memory. A record can be as large as a request.
@@ -158,7 +164,7 @@ func (a *Archive) Get(ctx context.Context, c *Chunk) ([]byte, error) {
 
 // CheckChunks returns an error if the file of a chunk is missing. It does not read the files.
 func (a *Archive) CheckChunks(ctx context.Context, list []*Chunk) error {
-	files, err := a.files.list(ctx, chunks)
+	files, err := a.ownFiles(ctx, chunks)
 	if err != nil {
 		return err
 	}
@@ -183,30 +189,28 @@ func encode(m *Manifest) []byte {
 	return append(append(text, '\n'), hex.EncodeToString(sum[:])+"\n"...)
 }
 
-// List returns the names of all backups, the oldest first.
+// List returns the names of all backups in lexical order. Entries has their true order.
 func (a *Archive) List(ctx context.Context) ([]string, error) {
-	files, err := a.files.list(ctx, manifests)
+	files, err := a.ownFiles(ctx, manifests)
 	var names []string
 	for _, f := range files {
-		if name, ok := strings.CutSuffix(strings.TrimPrefix(f.name, manifests), ".json"); ok {
-			names = append(names, name)
-		}
+		names = append(names, backupName(f))
 	}
 	slices.Sort(names)
 	return names, err
 }
 
-// Read returns the manifest of a backup; that of the last one if the name is empty.
+// Read returns the manifest of a backup, or that of the latest backup if the name is empty.
 func (a *Archive) Read(ctx context.Context, name string) (*Manifest, error) {
 	if name == "" {
-		all, err := a.List(ctx)
+		entries, err := a.Entries(ctx)
 		if err != nil {
 			return nil, err
 		}
-		if len(all) == 0 {
-			return nil, fault.New(fault.NotFound, "there is no backup in %s", a.place).WithRemedy("make one: almanac backup create %s", fault.Word(a.place))
+		if len(entries) == 0 {
+			return nil, a.noBackup()
 		}
-		name = all[len(all)-1]
+		name = entries[len(entries)-1].Name
 	}
 	text, err := a.files.read(ctx, manifests+name+".json")
 	if errors.Is(err, fs.ErrNotExist) {
@@ -216,6 +220,11 @@ func (a *Archive) Read(ctx context.Context, name string) (*Manifest, error) {
 		return nil, err
 	}
 	return decode(name, text)
+}
+
+func (a *Archive) noBackup() error {
+	return fault.New(fault.NotFound, "there is no backup in %s", a.place).
+		WithRemedy("check the location, or create a backup: almanac backup create %s", fault.Word(a.place))
 }
 
 func decode(name string, text []byte) (*Manifest, error) {
@@ -239,6 +248,9 @@ func decode(name string, text []byte) (*Manifest, error) {
 	}
 	return m, nil
 }
+
+// OmissionsKnown reports whether the manifest records what the backup excludes.
+func (m *Manifest) OmissionsKnown() bool { return m.Complete || len(m.Omitted) > 0 }
 
 // Chunks returns the chunks of all ranges.
 func (m *Manifest) Chunks() iter.Seq[*Chunk] {

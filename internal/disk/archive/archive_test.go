@@ -21,7 +21,7 @@ func made(t testing.TB) (*Archive, string, *Manifest) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	m := &Manifest{Name: "b1", Revision: 7, Made: time.Unix(0, 0).UTC(), Owners: []Owner{{Topic: "t", ID: 3, Record: []byte{1}, Groups: [][]byte{{2}}}, {Keyspace: "k", ID: 3}}}
+	m := &Manifest{Name: b1, Revision: 7, Made: time.Unix(0, 0).UTC(), Owners: []Owner{{Topic: "t", ID: 3, Record: []byte{1}, Groups: [][]byte{{2}}}, {Keyspace: "k", ID: 3}}}
 	s, err := a.Begin(t.Context(), m.Name, m.Made)
 	must(t, err)
 	for _, r := range []Range{{ID: 9, Topic: 3}, {ID: 10, Keyspace: 3}} {
@@ -86,18 +86,18 @@ func TestDamage(t *testing.T) {
 		})
 	}
 	a, path, m := made(t)
-	file := filepath.Join(path, "backups", "b1.json")
+	file := filepath.Join(path, "backups", b1+".json")
 	text, err := os.ReadFile(file)
 	must(t, err)
 	must(t, os.WriteFile(file, bytes.Replace(text, []byte(`"revision":7`), []byte(`"revision":8`), 1), 0o600))
-	if _, err := a.Read(t.Context(), "b1"); fault.KindOf(err) != fault.Corrupt {
+	if _, err := a.Read(t.Context(), b1); fault.KindOf(err) != fault.Corrupt {
 		t.Errorf("a changed manifest: %v", err)
 	}
-	if _, err := a.Read(t.Context(), "b2"); fault.KindOf(err) != fault.NotFound {
+	if _, err := a.Read(t.Context(), b2); fault.KindOf(err) != fault.NotFound {
 		t.Errorf("no such backup: %v", err)
 	}
 	later := encode(&Manifest{Format: Format + 1, Name: m.Name})
-	if _, err := decode("b1", later); fault.KindOf(err) != fault.Unimplemented {
+	if _, err := decode(b1, later); fault.KindOf(err) != fault.Unimplemented {
 		t.Errorf("a later format: %v", err)
 	}
 }
@@ -116,7 +116,7 @@ func TestDirFails(t *testing.T) {
 	}
 	a, err := Open(filepath.Join(os.DevNull, "backups"))
 	must(t, err)
-	if _, err := a.Begin(t.Context(), "b1", time.Now()); fault.KindOf(err) != fault.Invalid {
+	if _, err := a.Begin(t.Context(), b1, time.Now()); fault.KindOf(err) != fault.Invalid {
 		t.Errorf("got %v", err)
 	}
 }
@@ -135,7 +135,7 @@ func FuzzManifest(f *testing.F) {
 	m.Ranges[0].Chunks[0].Backup = "../.."
 	f.Add(encode(m))
 	f.Fuzz(func(t *testing.T, text []byte) {
-		m, err := decode("b1", text)
+		m, err := decode(b1, text)
 		if err != nil {
 			return
 		}

@@ -5,9 +5,9 @@ import (
 	"errors"
 	"io/fs"
 	"os"
+	"path"
 	"path/filepath"
 	"runtime"
-	"strings"
 	"syscall"
 
 	"github.com/almanacdb/almanac/internal/disk/datadir"
@@ -67,32 +67,40 @@ func (d *dir) read(_ context.Context, name string) ([]byte, error) {
 	return data, d.explained(err)
 }
 
+// list follows symbolic links as read does, so that both see the same files. It does not enter
+// folders of other programs, which may be unreadable.
 func (d *dir) list(ctx context.Context, folder string) (all []file, err error) {
-	err = filepath.WalkDir(d.at(folder), func(path string, entry fs.DirEntry, err error) error {
-		if err != nil || !entry.Type().IsRegular() {
-			return err
-		}
-		info, err := entry.Info()
-		if errors.Is(err, fs.ErrNotExist) { // it went meanwhile
-			return nil
-		}
-		if err != nil {
-			return err
-		}
-		name, err := filepath.Rel(d.path, path)
-		all = append(all, file{filepath.ToSlash(name), info.Size(), info.ModTime()})
-		return errors.Join(err, ctx.Err())
-	})
-	if errors.Is(err, fs.ErrNotExist) {
-		return nil, nil
+	entries, err := os.ReadDir(d.at(folder))
+	if err != nil && !errors.Is(err, fs.ErrNotExist) {
+		return nil, d.explained(err)
 	}
-	return all, d.explained(err)
+	for _, entry := range entries {
+		name := folder + entry.Name()
+		info, err := os.Stat(d.at(name))
+		switch {
+		case errors.Is(err, fs.ErrNotExist): // Another process has just removed it.
+		case err != nil:
+			if ownFile.MatchString(name) || chunkFolder.MatchString(name) {
+				return nil, d.explained(err)
+			}
+		case info.Mode().IsRegular():
+			all = append(all, file{name, info.Size(), info.ModTime()})
+		case info.IsDir() && chunkFolder.MatchString(name):
+			below, err := d.list(ctx, name+"/")
+			if err != nil {
+				return nil, err
+			}
+			all = append(all, below...)
+		}
+	}
+	return all, ctx.Err()
 }
 
 func (d *dir) remove(_ context.Context, name string) error {
 	err := os.Remove(d.at(name))
-	if strings.HasPrefix(name, chunks) {
-		_ = os.Remove(filepath.Dir(d.at(name))) // fails unless it was the last one of a backup
+	if folder := path.Dir(name); chunkFolder.MatchString(folder) {
+		// Rmdir fails unless the folder is empty. os.Remove would also delete a symbolic link to it.
+		_ = syscall.Rmdir(d.at(folder))
 	}
 	if errors.Is(err, fs.ErrNotExist) {
 		return nil

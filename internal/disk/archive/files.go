@@ -2,6 +2,10 @@ package archive
 
 import (
 	"context"
+	"path"
+	"regexp"
+	"slices"
+	"strings"
 	"time"
 )
 
@@ -11,7 +15,7 @@ type files interface {
 	write(ctx context.Context, name string, data []byte) error
 	// read fails with fs.ErrNotExist if there is no such file.
 	read(ctx context.Context, name string) ([]byte, error)
-	// list returns all files whose names begin with a folder, which ends with a slash.
+	// list returns at least the archive's own files in a folder, whose name ends with a slash.
 	list(ctx context.Context, folder string) ([]file, error)
 	// remove removes a file, if it is there.
 	remove(ctx context.Context, name string) error
@@ -22,3 +26,25 @@ type file struct {
 	bytes   int64
 	changed time.Time
 }
+
+// namePattern matches the results of Name.
+const namePattern = `\d{8}-\d{6}-\d{3}-[0-9a-f]{4}`
+
+var (
+	// ownFile matches every file that an archive writes. A location may hold other files too.
+	ownFile = regexp.MustCompile(`^((` + manifests + `|` + drafts + `)` + namePattern + `\.json|` +
+		chunks + `(` + namePattern + `/[0-9a-f]{64}\.zst|\.new-\d+))$`)
+	// chunkFolder matches the folder that holds the chunks that one backup has uploaded.
+	chunkFolder = regexp.MustCompile(`^` + chunks + namePattern + `$`)
+)
+
+func (f file) isOwn() bool { return ownFile.MatchString(f.name) }
+
+// ownFiles lists the files in a folder that an archive has written.
+func (a *Archive) ownFiles(ctx context.Context, folder string) ([]file, error) {
+	all, err := a.files.list(ctx, folder)
+	return slices.DeleteFunc(all, func(f file) bool { return !f.isOwn() }), err
+}
+
+// backupName returns the name of the backup that a manifest or a draft describes.
+func backupName(f file) string { return strings.TrimSuffix(path.Base(f.name), ".json") }

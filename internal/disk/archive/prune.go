@@ -3,42 +3,53 @@ package archive
 import (
 	"context"
 	"errors"
+	"fmt"
 	"io/fs"
+	"path"
 	"slices"
-	"strings"
 	"time"
 
+	"github.com/almanacdb/almanac/internal/words/base"
 	"github.com/almanacdb/almanac/internal/words/fault"
 	"github.com/almanacdb/almanac/internal/words/plant"
 )
 
-// Pruned is what Prune has deleted.
+// Pruned is the result of Prune.
 type Pruned struct {
-	Backups []string
-	Bytes   uint64 // of files
+	Backups []string // the deleted backups
+	Bytes   uint64   // the size of the deleted chunks
+	Spared  []Spared
 }
 
-// Prune deletes the backups from before a moment, and files that no backup has needed for a week. The last whole backup stays, however old it
-// is, and so does what is later.
-func (a *Archive) Prune(ctx context.Context, before, now time.Time) (done Pruned, err error) {
-	p := pruning{Archive: a, now: now, read: make(map[string]bool), needed: make(map[string]bool)}
-	if p.spare, err = a.files.list(ctx, chunks); err != nil {
+// Spared is an expired backup that Prune has kept, because no later backup replaces it.
+type Spared struct{ Name, Reason string }
+
+// Prune deletes the backups from before the cutoff that a later backup replaces, and the chunks
+// that no backup needs and that are a week old. It deletes only files that an archive has written,
+// and nothing in a location without backups.
+func (a *Archive) Prune(ctx context.Context, cutoff, now time.Time) (done Pruned, err error) {
+	p := pruning{
+		Archive: a, now: now,
+		needed: make(map[string]bool), checked: make(map[string]error),
+	}
+	if p.candidates, err = a.ownFiles(ctx, chunks); err != nil {
 		return done, err
 	}
-	old, err := p.choose(ctx, before)
+	obsolete, err := p.choose(ctx, cutoff)
 	if err != nil {
 		return done, err
 	}
-	for _, name := range old {
+	done.Spared = p.spared
+	for _, name := range obsolete {
 		if err := a.files.remove(ctx, manifests+name+".json"); err != nil {
 			return done, err
 		}
 		done.Backups = append(done.Backups, name)
 	}
-	if err := p.lookAgain(ctx); err != nil {
+	if err := p.markNeeded(ctx); err != nil {
 		return done, err
 	}
-	for _, f := range p.spare {
+	for _, f := range p.candidates {
 		if p.needed[f.name] || now.Sub(f.changed) <= unnamed {
 			continue
 		}
@@ -52,45 +63,121 @@ func (a *Archive) Prune(ctx context.Context, before, now time.Time) (done Pruned
 
 type pruning struct {
 	*Archive
-	now    time.Time
-	spare  []file          // deleted if nobody needs them
-	read   map[string]bool // backups
-	needed map[string]bool // files
+	now        time.Time
+	candidates []file           // deleted unless a backup needs them
+	needed     map[string]bool  // by file name
+	checked    map[string]error // the results of reading chunks, by file name
+	spared     []Spared
 }
 
-// choose returns the backups to delete, and notes what the others need.
-func (p *pruning) choose(ctx context.Context, before time.Time) (old []string, err error) {
-	names, err := p.List(ctx)
+// choose returns the backups to delete, the newest first.
+func (p *pruning) choose(ctx context.Context, cutoff time.Time) (obsolete []string, err error) {
+	entries, err := p.Entries(ctx)
 	if err != nil {
 		return nil, err
 	}
-	there, whole := sizes(p.spare), false
-	for _, name := range slices.Backward(names) {
-		m, err := p.Read(ctx, name)
-		if fault.KindOf(err) == fault.NotFound { // somebody else has deleted it
+	if len(entries) == 0 { // The location may be wrong, or its manifests may be unreachable.
+		return nil, p.noBackup()
+	}
+	kept := make(map[string][]Entry) // by cluster, the newest first
+	for _, e := range slices.Backward(entries) {
+		if e.Err != nil {
+			return nil, unreadable(manifests+e.Name+".json", e.Err)
+		}
+		m := e.Manifest
+		// The revision is the cluster's time, so one clock that was behind does not expire a backup.
+		if m.Made.Before(cutoff) && base.Timestamp(m.Revision).Millis() <= cutoff.UnixMilli() {
+			reason, err := p.reasonToKeep(ctx, e, kept[m.Cluster])
+			if err != nil {
+				return nil, err
+			}
+			if reason == "" {
+				obsolete = append(obsolete, e.Name)
+				continue
+			}
+			p.spared = append(p.spared, Spared{e.Name, reason})
+		}
+		kept[m.Cluster] = append(kept[m.Cluster], e)
+	}
+	return obsolete, nil
+}
+
+// reasonToKeep explains why none of the later backups replaces an old one. It returns the empty
+// string if one does. It tries the oldest of them first, which shares the most chunks.
+func (p *pruning) reasonToKeep(ctx context.Context, old Entry, later []Entry) (reason string, err error) {
+	reason = "it is the latest backup of cluster " + old.Manifest.Cluster
+	for _, e := range slices.Backward(later) {
+		if o := lacks(e.Manifest, old.Manifest); o != nil {
+			reason = fmt.Sprintf("the later backup %s does not contain %s", e.Name, o)
 			continue
+		}
+		switch err := p.checkNewChunks(ctx, e.Name, old.Name); fault.KindOf(err) {
+		case 0:
+			return "", nil
+		case fault.Corrupt, fault.NotFound:
+			reason = fmt.Sprintf("the later backup %s is not intact: %v; run almanac backup verify", e.Name, err)
+		default:
+			return "", err
+		}
+	}
+	return reason, nil
+}
+
+// lacks returns a keyspace or topic that a later backup omits and an old one does not, or nil. If
+// the later one does not record its omissions, a deleted keyspace or topic counts as omitted.
+func lacks(later, old *Manifest) *Owner {
+	if old.Complete && len(later.Omitted) > 0 {
+		return &later.Omitted[0]
+	}
+	for i := range old.Owners {
+		o := &old.Owners[i]
+		same := func(other Owner) bool { return other.Keyspace == o.Keyspace && other.Topic == o.Topic }
+		if slices.ContainsFunc(later.Omitted, same) || !later.OmissionsKnown() && !slices.ContainsFunc(later.Owners, same) {
+			return o
+		}
+	}
+	return nil
+}
+
+// checkNewChunks reads the chunks of a later backup that an old one does not share. If a shared
+// chunk is corrupt, the old backup is no better.
+func (p *pruning) checkNewChunks(ctx context.Context, later, old string) error {
+	m, err := p.Read(ctx, old)
+	if fault.KindOf(err) == fault.NotFound { // A concurrent prune has deleted it.
+		return nil
+	}
+	if err != nil {
+		return err
+	}
+	shared := make(map[string]bool)
+	for c := range m.Chunks() {
+		shared[c.path()] = true
+	}
+	if m, err = p.Read(ctx, later); err != nil {
+		return err
+	}
+	for c := range m.Chunks() {
+		if shared[c.path()] {
+			continue
+		}
+		err, known := p.checked[c.path()]
+		if !known {
+			_, err = p.Get(ctx, c)
+			p.checked[c.path()] = err
 		}
 		if err != nil {
-			return nil, unsure(name, err)
+			return err
 		}
-		if p.read[name] = true; whole && m.Made.Before(before) {
-			old = append(old, name)
-			continue
-		}
-		p.need(m)
-		whole = whole || !slices.ContainsFunc(slices.Collect(m.Chunks()), func(c *Chunk) bool { return there[c.path()] != c.Stored })
 	}
-	return old, nil
+	return nil
 }
 
-func (p *pruning) need(m *Manifest) {
-	for c := range m.Chunks() {
-		p.needed[c.path()] = true
-	}
-}
+// maxRenamedManifest is the size of the largest foreign file that is read as a possible manifest.
+const maxRenamedManifest = 256 << 20
 
-// lookAgain notes what backups need that were made meanwhile. They may build on one that was deleted; see Saving.Finish.
-func (p *pruning) lookAgain(ctx context.Context) error {
+// markNeeded marks the chunks of all remaining backups, including those that were created during
+// the prune. Those may build on a backup that was just deleted; see Saving.Finish.
+func (p *pruning) markNeeded(ctx context.Context) error {
 	for _, folder := range []string{drafts, manifests} { // in this order, because a draft becomes a backup
 		if plant.On(plant.PrunedInUse) && folder == drafts {
 			continue
@@ -100,36 +187,48 @@ func (p *pruning) lookAgain(ctx context.Context) error {
 			return err
 		}
 		for _, f := range files {
-			name := strings.TrimSuffix(strings.TrimPrefix(f.name, folder), ".json")
 			switch {
-			case folder == drafts && p.now.Sub(f.changed) > unnamed: // nobody goes on with it
-				p.spare = append(p.spare, f)
-				continue
-			case folder == manifests && p.read[name]:
-				continue
+			case f.isOwn() && folder == drafts && p.now.Sub(f.changed) > unnamed: // Its backup was abandoned.
+				p.candidates = append(p.candidates, f)
+			case f.isOwn():
+				if err := p.markChunks(ctx, f); err != nil {
+					return unreadable(f.name, err)
+				}
+			case path.Dir(f.name)+"/" == manifests && path.Ext(f.name) == ".json" && f.bytes <= maxRenamedManifest:
+				// A manifest that a user has renamed can still be restored by name, so it keeps its chunks.
+				err := p.markChunks(ctx, f)
+				if kind := fault.KindOf(err); err != nil && kind != fault.Corrupt && kind != fault.PermissionDenied {
+					return err
+				}
 			}
-			text, err := p.files.read(ctx, f.name)
-			if errors.Is(err, fs.ErrNotExist) {
-				continue
-			}
-			if err != nil {
-				return err
-			}
-			m, err := decode(name, text)
-			if err != nil {
-				return unsure(name, err)
-			}
-			p.need(m)
 		}
 	}
 	return nil
 }
 
-// unsure is the error of a manifest that cannot be read, so that nobody knows what it needs.
-func unsure(name string, err error) error {
+func (p *pruning) markChunks(ctx context.Context, manifest file) error {
+	text, err := p.files.read(ctx, manifest.name)
+	if errors.Is(err, fs.ErrNotExist) {
+		return nil
+	}
+	if err != nil {
+		return err
+	}
+	m, err := decode(backupName(manifest), text)
+	if err != nil {
+		return err
+	}
+	for c := range m.Chunks() {
+		p.needed[c.path()] = true
+	}
+	return nil
+}
+
+// unreadable returns the error for a manifest whose chunks are unknown.
+func unreadable(name string, err error) error {
 	if fault.KindOf(err) != fault.Corrupt {
 		return err
 	}
 	return fault.Wrap(fault.Corrupt, err, "nothing is pruned while it is unknown what a backup needs").
-		WithRemedy("delete %s%s.json there, and try again", manifests, name)
+		WithRemedy("delete %s there, and try again", name)
 }

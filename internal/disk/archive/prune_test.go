@@ -13,6 +13,11 @@ import (
 
 const day = 24 * time.Hour
 
+// These are names of backups, in ascending order.
+var b1, b2, b3, b4, b5 = nthName(1), nthName(2), nthName(3), nthName(4), nthName(5)
+
+func nthName(n uint16) string { return Name(time.Unix(0, 0), n) }
+
 // saved makes a backup of one range whose chunks have these letters, and sends only what the last backup has not.
 func saved(t *testing.T, a *Archive, name string, at time.Time, letters string) *Saving {
 	t.Helper()
@@ -94,24 +99,24 @@ func opened(t *testing.T) (*Archive, string) {
 // A backup stores what the last one has not, and that is all.
 func TestABackupBuildsOnTheLastOne(t *testing.T) {
 	a, path := opened(t)
-	saved(t, a, "b1", time.Now(), "abc")
-	saved(t, a, "b2", time.Now(), "axc")
+	saved(t, a, b1, time.Now(), "abc")
+	saved(t, a, b2, time.Now(), "axc")
 	if got := chunkFiles(t, path); len(got) != 4 {
 		t.Errorf("there are %q", got)
 	}
-	whole(t, a, "b1", "abc")
-	whole(t, a, "b2", "axc")
+	whole(t, a, b1, "abc")
+	whole(t, a, b2, "axc")
 
 	// A chunk that was damaged since is not taken for one that is there.
 	must(t, os.Truncate(chunkFiles(t, path)[0], 3))
-	saved(t, a, "b3", time.Now(), "axc")
-	whole(t, a, "b3", "axc")
+	saved(t, a, b3, time.Now(), "axc")
+	whole(t, a, b3, "axc")
 }
 
 // A range without new entries is as it was, unless it belongs to another cluster.
 func TestUnchangedRanges(t *testing.T) {
 	a, path := opened(t)
-	s, err := a.Begin(t.Context(), "b1", time.Now())
+	s, err := a.Begin(t.Context(), b1, time.Now())
 	must(t, err)
 	r := chunked(t, s, "ab")
 	r.Index, r.Term = 5, 2
@@ -119,7 +124,7 @@ func TestUnchangedRanges(t *testing.T) {
 		t.Fatal(err)
 	}
 	same := func(cluster string, r Range) bool {
-		s, err := a.Begin(t.Context(), "b2", time.Now())
+		s, err := a.Begin(t.Context(), b2, time.Now())
 		must(t, err)
 		_, ok := s.Same(cluster, r)
 		return ok
@@ -141,47 +146,47 @@ func TestUnchangedRanges(t *testing.T) {
 func TestPrune(t *testing.T) {
 	a, path := opened(t)
 	now := time.Now()
-	saved(t, a, "b1", now.Add(-50*day), "abc")
-	saved(t, a, "b2", now.Add(-40*day), "axc")
-	saved(t, a, "b3", now.Add(-10*day), "axy")
-	if _, err := a.Begin(t.Context(), "b4", now); err != nil {
+	saved(t, a, b1, now.Add(-50*day), "abc")
+	saved(t, a, b2, now.Add(-40*day), "axc")
+	saved(t, a, b3, now.Add(-10*day), "axy")
+	if _, err := a.Begin(t.Context(), b4, now); err != nil {
 		t.Fatal(err)
 	}
 	done, err := a.Prune(t.Context(), now.Add(-30*day), now)
 	must(t, err)
-	if !slices.Equal(done.Backups, []string{"b2", "b1"}) || done.Bytes > 0 || len(chunkFiles(t, path)) != 5 {
+	if !slices.Equal(done.Backups, []string{b2, b1}) || done.Bytes > 0 || len(chunkFiles(t, path)) != 5 {
 		t.Errorf("pruned %+v, and there are %q", done, chunkFiles(t, path))
 	}
 	aged(t, path, 8*day)
 	if done, err = a.Prune(t.Context(), now.Add(-30*day), now); err != nil || done.Bytes == 0 || len(chunkFiles(t, path)) != 3 {
 		t.Errorf("pruned %+v, %v, and there are %q", done, err, chunkFiles(t, path))
 	}
-	whole(t, a, "b3", "axy")
+	whole(t, a, b3, "axy")
 
 	// The last whole backup stays, whatever its age, and half a one does not count as such.
-	saved(t, a, "b5", now.Add(-9*day), "zzz")
-	must(t, os.Remove(filepath.Join(path, "chunks", "b5", filepath.Base(chunkFiles(t, path)[3]))))
+	saved(t, a, b5, now.Add(-9*day), "zzz")
+	must(t, os.Remove(filepath.Join(path, "chunks", b5, filepath.Base(chunkFiles(t, path)[3]))))
 	if done, err = a.Prune(t.Context(), now, now); err != nil || len(done.Backups) > 0 {
 		t.Errorf("pruned %+v, %v", done, err)
 	}
-	whole(t, a, "b3", "axy")
+	whole(t, a, b3, "axy")
 }
 
 // Nothing is deleted while it is unknown what a backup needs.
 func TestPruneWithoutAManifest(t *testing.T) {
 	a, path := opened(t)
 	now := time.Now()
-	saved(t, a, "b1", now.Add(-50*day), "abc")
-	saved(t, a, "b2", now, "abc")
+	saved(t, a, b1, now.Add(-50*day), "abc")
+	saved(t, a, b2, now, "abc")
 	for name, test := range map[string]struct {
 		text []byte
 		kind fault.Kind
 	}{"damaged": {[]byte("{}\n"), fault.Corrupt}, "later": {encode(&Manifest{Format: Format + 1}), fault.Unimplemented}} {
-		must(t, os.WriteFile(filepath.Join(path, "backups", "b3.json"), test.text, 0o600))
+		must(t, os.WriteFile(filepath.Join(path, "backups", b3+".json"), test.text, 0o600))
 		if _, err := a.Prune(t.Context(), now, now); fault.KindOf(err) != test.kind {
 			t.Errorf("%s: %v", name, err)
 		}
-		whole(t, a, "b1", "abc")
+		whole(t, a, b1, "abc")
 	}
 }
 
@@ -190,23 +195,23 @@ func TestPruneDuringABackup(t *testing.T) {
 	for when := range 3 {
 		a, path := opened(t)
 		now := time.Now()
-		saved(t, a, "b1", now.Add(-50*day), "abc")
-		saved(t, a, "b2", now.Add(-40*day), "abx")
+		saved(t, a, b1, now.Add(-50*day), "abc")
+		saved(t, a, b2, now.Add(-40*day), "abx")
 		aged(t, path, 40*day)
 		prune := func() {
 			if _, err := a.Prune(t.Context(), now.Add(-30*day), now); err != nil {
 				t.Fatal(err)
 			}
 		}
-		s, err := a.Begin(t.Context(), "b4", now)
+		s, err := a.Begin(t.Context(), b4, now)
 		must(t, err)
-		saved(t, a, "b3", now, "qqq") // a second backup, so that the prune may delete what the first builds on
+		saved(t, a, b3, now, "qqq") // a second backup, so that the prune may delete what the first builds on
 		if when == 0 {
 			prune()
 		}
 		m := &Manifest{Made: now, Ranges: []Range{chunked(t, s, "aby")}}
 		a.files = &before{a.files, func(name string) {
-			if when == 1 && name == "drafts/b4.json" || when == 2 && name == "backups/b4.json" {
+			if when == 1 && name == "drafts/"+b4+".json" || when == 2 && name == "backups/"+b4+".json" {
 				prune()
 			}
 		}}
@@ -216,7 +221,7 @@ func TestPruneDuringABackup(t *testing.T) {
 		if !done && !finished(t, s, now, "aby") {
 			t.Fatal("it does not end")
 		}
-		whole(t, a, "b4", "aby")
-		whole(t, a, "b3", "qqq")
+		whole(t, a, b4, "aby")
+		whole(t, a, b3, "qqq")
 	}
 }

@@ -2,15 +2,15 @@ package archive
 
 import (
 	"bytes"
-	"cmp"
 	"context"
+	"crypto/tls"
 	"errors"
 	"fmt"
 	"io"
 	"io/fs"
 	"net/http"
 	"net/url"
-	"os"
+	"slices"
 	"strings"
 	"sync/atomic"
 	"time"
@@ -19,48 +19,83 @@ import (
 	"github.com/minio/minio-go/v7/pkg/credentials"
 	"github.com/minio/minio-go/v7/pkg/s3utils"
 
+	"github.com/almanacdb/almanac/internal/disk/datadir"
 	"github.com/almanacdb/almanac/internal/words/fault"
 )
 
 // bucket has the files of an archive in a bucket of S3, or of a store that speaks its protocol.
 type bucket struct {
-	client  *minio.Client
-	name    string
-	prefix  string // with a slash at its end, or empty
-	server  string
-	reached atomic.Bool
+	name        string
+	prefix      string // with a slash at its end, or empty
+	server      *url.URL
+	credentials *credentials.Credentials
+	transport   *http.Transport
+	client      atomic.Pointer[minio.Client] // replaced if the store reports another region
+	reached     atomic.Bool
 }
 
-// openBucket opens s3://BUCKET/PREFIX. The environment says where the store is.
-func openBucket(place *url.URL) (*bucket, error) {
-	name, prefix := place.Host, strings.Trim(place.Path, "/")
-	option := place.Query().Get("credentials")
-	if name == "" || place.RawQuery != "" && (option != "machine" || len(place.Query()) > 1) {
-		return nil, fault.New(fault.Invalid, "%s does not name a place in S3", place).WithRemedy("write s3://BUCKET/PREFIX; the only option is ?credentials=machine")
+// openBucket opens s3://BUCKET/PREFIX. The environment and the AWS profile specify the store.
+func openBucket(place string) (*bucket, error) {
+	u, err := url.Parse(strings.ReplaceAll(place, "#", "%23")) // In S3, # is an ordinary character.
+	if err == nil && u.User != nil {
+		return nil, fault.New(fault.Invalid, "an S3 location must not contain credentials").
+			WithRemedy("write s3://BUCKET/PREFIX, and set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY")
 	}
-	if err := s3utils.CheckValidBucketName(name); err != nil {
-		return nil, fault.Wrap(fault.Invalid, err, "%q cannot be a bucket", name).WithRemedy("write s3://BUCKET/PREFIX")
+	if err != nil || u.Host == "" || u.RawQuery != "" && u.RawQuery != "credentials=machine" {
+		return nil, fault.New(fault.Invalid, "%q is not a valid S3 location", place).
+			WithRemedy("write s3://BUCKET/PREFIX, with %%25 for %% and %%3F for ?; the only option is ?credentials=machine")
 	}
-	if prefix != "" {
-		prefix += "/"
+	if err := s3utils.CheckValidBucketName(u.Host); err != nil {
+		return nil, fault.Wrap(fault.Invalid, err, "%q cannot be a bucket", u.Host).WithRemedy("write s3://BUCKET/PREFIX")
 	}
-	server := cmp.Or(os.Getenv("AWS_ENDPOINT_URL_S3"), os.Getenv("AWS_ENDPOINT_URL"), "https://s3.amazonaws.com")
-	at, err := url.Parse(server)
-	if err != nil || at.Host == "" || at.Scheme != "http" && at.Scheme != "https" {
-		return nil, fault.New(fault.Invalid, "%q is not the address of a store", server).WithRemedy("set AWS_ENDPOINT_URL to something like https://storage.example.com")
+	b := &bucket{name: u.Host, prefix: strings.Trim(u.Path, "/")}
+	if b.prefix != "" {
+		b.prefix += "/"
 	}
-	who := credentials.NewChainCredentials(providers(option == "machine"))
-	if keys, err := who.GetWithContext(nil); err != nil || keys.SignerType.IsAnonymous() {
+	config, err := loadS3Config()
+	if err != nil {
+		return nil, err
+	}
+	b.server = config.endpoint
+	if b.transport, err = config.transport(); err != nil {
+		return nil, err
+	}
+	b.credentials = credentials.NewChainCredentials(providers(u.RawQuery != ""))
+	if keys, err := b.credentials.GetWithContext(nil); err != nil || keys.SignerType.IsAnonymous() {
 		return nil, fault.Wrap(fault.Unauthenticated, err, "there are no credentials for %s", place).
-			WithRemedy("set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or AWS_PROFILE; ?credentials=machine asks the cloud for those of this machine")
+			WithRemedy("set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or AWS_PROFILE; " +
+				"?credentials=machine asks the cloud for those of this machine")
 	}
-	client, err := minio.New(at.Host, &minio.Options{
-		Creds: who, Secure: at.Scheme == "https", Region: cmp.Or(os.Getenv("AWS_REGION"), os.Getenv("AWS_DEFAULT_REGION")), MaxRetries: 1, // because again does that
+	return b, b.useRegion(config.region)
+}
+
+// useRegion signs all later requests for a region. The client discovers the region if it is empty.
+func (b *bucket) useRegion(region string) error {
+	client, err := minio.New(b.server.Host, &minio.Options{
+		Creds: b.credentials, Secure: b.server.Scheme == "https", Region: region,
+		Transport: stallDetector{b.transport}, MaxRetries: 1, // The method retry does the retrying.
 	})
 	if err != nil {
-		return nil, fault.Wrap(fault.Invalid, err, "%s does not name a place in S3", place)
+		return fault.Wrap(fault.Invalid, err, "%s is not a valid S3 endpoint", b.server)
 	}
-	return &bucket{client: client, name: name, prefix: prefix, server: server}, nil
+	b.client.Store(client)
+	return nil
+}
+
+// checkPrefix rejects a prefix under which a backup could get lost. Some stores normalize keys on
+// upload but not in listings, and a variable that no shell has expanded names the wrong location.
+func (b *bucket) checkPrefix() error {
+	if syntax := datadir.ShellSyntax("/" + b.prefix); syntax != "" {
+		return fault.New(fault.Invalid, "the S3 prefix %q contains %s, which only a shell interprets", b.prefix, syntax).
+			WithRemedy("write the prefix without variables")
+	}
+	for segment := range strings.SplitSeq(strings.TrimSuffix(b.prefix, "/"), "/") {
+		if segment == "" && b.prefix != "" || segment == "." || segment == ".." || strings.Contains(segment, `\`) {
+			return fault.New(fault.Invalid, `the S3 prefix %q must not contain //, \, or a segment . or ..`, b.prefix).
+				WithRemedy("separate names by single slashes; an unset variable can leave a name empty")
+		}
+	}
+	return nil
 }
 
 // providers returns where credentials come from, the first one first. Only users who want it have the cloud asked for those of the machine.
@@ -72,16 +107,16 @@ func providers(machine bool) []credentials.Provider {
 }
 
 func (b *bucket) write(ctx context.Context, name string, data []byte) error {
-	return b.again(ctx, func() error {
+	return b.retry(ctx, func(client *minio.Client) error {
 		o := minio.PutObjectOptions{SendContentMd5: true, DisableMultipart: true} // so it is there as a whole, or not at all
-		_, err := b.client.PutObject(ctx, b.name, b.prefix+name, bytes.NewReader(data), int64(len(data)), o)
+		_, err := client.PutObject(ctx, b.name, b.prefix+name, bytes.NewReader(data), int64(len(data)), o)
 		return err
 	})
 }
 
 func (b *bucket) read(ctx context.Context, name string) (data []byte, err error) {
-	err = b.again(ctx, func() error {
-		object, err := b.client.GetObject(ctx, b.name, b.prefix+name, minio.GetObjectOptions{})
+	err = b.retry(ctx, func(client *minio.Client) error {
+		object, err := client.GetObject(ctx, b.name, b.prefix+name, minio.GetObjectOptions{})
 		if err != nil {
 			return err
 		}
@@ -92,9 +127,9 @@ func (b *bucket) read(ctx context.Context, name string) (data []byte, err error)
 }
 
 func (b *bucket) list(ctx context.Context, folder string) (all []file, err error) {
-	err = b.again(ctx, func() error {
+	err = b.retry(ctx, func(client *minio.Client) error {
 		all = nil
-		for o := range b.client.ListObjectsIter(ctx, b.name, minio.ListObjectsOptions{Prefix: b.prefix + folder, Recursive: true}) {
+		for o := range client.ListObjectsIter(ctx, b.name, minio.ListObjectsOptions{Prefix: b.prefix + folder, Recursive: true}) {
 			if o.Err != nil {
 				return o.Err
 			}
@@ -102,56 +137,93 @@ func (b *bucket) list(ctx context.Context, folder string) (all []file, err error
 		}
 		return ctx.Err()
 	})
+	// A prefix that already holds backups evidently works in this store, so it stays usable.
+	if err == nil && folder == manifests && !slices.ContainsFunc(all, file.isOwn) {
+		err = b.checkPrefix()
+	}
 	return all, err
 }
 
 func (b *bucket) remove(ctx context.Context, name string) error {
-	return b.again(ctx, func() error {
-		return b.client.RemoveObject(ctx, b.name, b.prefix+name, minio.RemoveObjectOptions{})
+	return b.retry(ctx, func(client *minio.Client) error {
+		return client.RemoveObject(ctx, b.name, b.prefix+name, minio.RemoveObjectOptions{})
 	})
 }
 
-// A store that has answered before gets time to come back. One that may not exist is asked a few times.
 const (
-	patience   = time.Minute
-	firstTries = 4
+	// retryTimeout is how long a request is retried after its first failure.
+	retryTimeout = time.Minute
+	// maxFirstAttempts limits the attempts until the store has responded, as it may not exist.
+	maxFirstAttempts = 4
 )
 
-// again asks the store until it answers, with pauses in between.
-func (b *bucket) again(ctx context.Context, ask func() error) error {
-	var over <-chan time.Time
-	pause := 100 * time.Millisecond
-	for try := 1; ; try++ {
-		err := ask()
-		if err == nil {
+// retry sends a request until it succeeds or fails permanently, with exponential backoff.
+func (b *bucket) retry(ctx context.Context, request func(*minio.Client) error) error {
+	var expired <-chan time.Time
+	delay, redirected := 100*time.Millisecond, false
+	for attempt := 1; ; attempt++ {
+		err := request(b.client.Load())
+		var response minio.ErrorResponse
+		errors.As(err, &response)
+		if err == nil || isThrottled(response) {
 			b.reached.Store(true)
+		}
+		if err == nil {
 			return nil
 		}
-		if ctx.Err() != nil || !passing(err) || try >= firstTries && !b.reached.Load() {
+		// A profile's region need not be that of the bucket. The AWS CLI also follows the store's hint.
+		if isWrongRegion(response) && !redirected {
+			if err := b.useRegion(response.Region); err != nil {
+				return err
+			}
+			redirected = true
+			continue
+		}
+		if ctx.Err() != nil || !isTransient(err) || attempt >= maxFirstAttempts && !b.reached.Load() {
 			return b.explained(ctx, err)
 		}
-		if over == nil {
-			over = time.After(patience)
+		if expired == nil {
+			expired = time.After(retryTimeout)
 		}
 		select {
-		case <-over:
+		case <-expired:
 			return b.explained(ctx, err)
 		case <-ctx.Done():
 			return ctx.Err()
-		case <-time.After(pause):
-			pause = min(2*pause, 2*time.Second)
+		case <-time.After(delay):
+			delay = min(2*delay, 2*time.Second)
 		}
 	}
 }
 
-// passing says whether the same request may succeed later.
-func passing(err error) bool {
-	var answer minio.ErrorResponse
-	if !errors.As(err, &answer) {
-		return true // the connection was lost
+// isTransient reports whether the same request may succeed later.
+func isTransient(err error) bool {
+	var response minio.ErrorResponse
+	if !errors.As(err, &response) {
+		return !isUntrusted(err) // Otherwise the connection failed or stalled.
 	}
-	return answer.StatusCode >= http.StatusInternalServerError && !isFull(answer) || answer.StatusCode == http.StatusTooManyRequests
+	switch response.Code {
+	case "RequestTimeout", "RequestError", "InternalError", "IncompleteBody", "OperationAborted":
+		return true
+	}
+	const statusClientClosedRequest = 499 // nginx's status for a connection that was lost
+	status := response.StatusCode
+	return isThrottled(response) || status == http.StatusRequestTimeout || status == statusClientClosedRequest ||
+		status >= http.StatusInternalServerError && !isFull(response)
 }
+
+func isThrottled(response minio.ErrorResponse) bool {
+	return response.StatusCode == http.StatusTooManyRequests || response.Code == "RequestLimitExceeded" ||
+		strings.HasPrefix(response.Code, "SlowDown") || strings.Contains(response.Code, "Throttl")
+}
+
+func isWrongRegion(response minio.ErrorResponse) bool {
+	return response.Region != "" && (response.StatusCode == http.StatusMovedPermanently ||
+		response.Code == minio.AuthorizationHeaderMalformed || response.Code == minio.InvalidRegion ||
+		response.Code == "IllegalLocationConstraintException")
+}
+
+func isUntrusted(err error) bool { return errors.As(err, new(*tls.CertificateVerificationError)) }
 
 func isFull(answer minio.ErrorResponse) bool {
 	return answer.StatusCode == http.StatusInsufficientStorage || answer.Code == "XMinioStorageFull" || strings.Contains(answer.Code, "Quota")
@@ -173,7 +245,15 @@ func (b *bucket) explained(ctx context.Context, err error) error {
 			WithRemedy("look at the credentials, and whether they may list, read, write and delete there")
 	case isFull(answer):
 		return fault.Wrap(fault.DiskFull, err, "no space left in bucket %q at %s", b.name, b.server).WithRemedy("make room there; almanac backup prune deletes old backups")
-	case passing(err):
+	case strings.HasPrefix(answer.Code, "ExpiredToken"):
+		return fault.Wrap(fault.Unauthenticated, err, "the credentials for %s have expired", b.server).
+			WithRemedy("renew them, and run the command again")
+	case isUntrusted(err):
+		return fault.Wrap(fault.Unavailable, err, "the certificate of %s is not trusted", b.server).
+			WithRemedy("check the endpoint's host name, or set AWS_CA_BUNDLE to a file with the certificate of its CA")
+	case isThrottled(answer):
+		return fault.Wrap(fault.Unavailable, err, "%s keeps throttling requests", b.server).WithRemedy("retry later")
+	case isTransient(err):
 		return fault.Wrap(fault.Unavailable, err, "%s does not answer", b.server).WithRemedy("look at AWS_ENDPOINT_URL and the network, and try again")
 	}
 	return fault.Wrap(fault.Invalid, err, "%s refuses a request", b.server)

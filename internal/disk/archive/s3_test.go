@@ -29,18 +29,18 @@ func inS3(t *testing.T) (*Archive, *fakes3.Store) {
 func TestS3(t *testing.T) {
 	a, _ := inS3(t)
 	now := time.Now()
-	saved(t, a, "b1", now.Add(-50*day), "abc")
-	saved(t, a, "b2", now, "axc")
-	whole(t, a, "b1", "abc")
-	whole(t, a, "b2", "axc")
-	if _, err := a.Read(t.Context(), "b3"); fault.KindOf(err) != fault.NotFound {
+	saved(t, a, b1, now.Add(-50*day), "abc")
+	saved(t, a, b2, now, "axc")
+	whole(t, a, b1, "abc")
+	whole(t, a, b2, "axc")
+	if _, err := a.Read(t.Context(), b3); fault.KindOf(err) != fault.NotFound {
 		t.Errorf("no such backup: %v", err)
 	}
 	done, err := a.Prune(t.Context(), now.Add(-30*day), now.Add(8*day))
 	if err != nil || len(done.Backups) != 1 || done.Bytes == 0 {
 		t.Errorf("pruned %+v, %v", done, err)
 	}
-	whole(t, a, "b2", "axc")
+	whole(t, a, b2, "axc")
 	if names, err := a.List(t.Context()); err != nil || len(names) != 1 {
 		t.Errorf("there are %q, %v", names, err)
 	}
@@ -66,9 +66,9 @@ func TestS3Fails(t *testing.T) {
 			panic(http.ErrAbortHandler)
 		}
 	})
-	saved(t, a, "b1", time.Now(), "abc")
-	saved(t, a, "b2", time.Now(), "axc")
-	whole(t, a, "b2", "axc")
+	saved(t, a, b1, time.Now(), "abc")
+	saved(t, a, b2, time.Now(), "axc")
+	whole(t, a, b2, "axc")
 }
 
 // Whatever a user can do about an error is said.
@@ -87,12 +87,12 @@ func TestS3Refuses(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			a, store := inS3(t)
 			store.Spoil(func(w http.ResponseWriter, _ *http.Request) { fakes3.Refuse(w, test.status, test.code) })
-			_, err := a.Begin(t.Context(), "b1", time.Now())
+			_, err := a.Begin(t.Context(), b1, time.Now())
 			if fault.KindOf(err) != test.kind || !strings.Contains(err.Error(), store.Server.URL) || fault.As(err).Remedy == "" {
 				t.Errorf("got %v", err)
 			}
 			store.Spoil(nil)
-			s, err := a.Begin(t.Context(), "b1", time.Now())
+			s, err := a.Begin(t.Context(), b1, time.Now())
 			must(t, err)
 			if test.kind == fault.Unavailable {
 				return // a store that has answered before gets a minute
@@ -108,7 +108,7 @@ func TestS3Refuses(t *testing.T) {
 // Whoever interrupts a command does not wait for the store.
 func TestS3Interrupted(t *testing.T) {
 	a, store := inS3(t)
-	s, err := a.Begin(t.Context(), "b1", time.Now())
+	s, err := a.Begin(t.Context(), b1, time.Now())
 	must(t, err)
 	ctx, interrupt := context.WithCancel(t.Context())
 	store.Spoil(func(http.ResponseWriter, *http.Request) {

@@ -23,6 +23,8 @@ type Saving struct {
 	of    string           // the last backup's cluster
 	same  map[uint64]Range // its ranges
 
+	clusters []string // the clusters that had backups in the archive at the start
+
 	mu    sync.Mutex       // guards the rest
 	known map[string]Chunk // by their beginnings
 	sent  uint64
@@ -34,11 +36,13 @@ const unnamed = 7 * 24 * time.Hour
 // Begin begins to make a backup.
 func (a *Archive) Begin(ctx context.Context, name string, now time.Time) (*Saving, error) {
 	s := &Saving{Archive: a, name: name, began: now, same: make(map[uint64]Range), known: make(map[string]Chunk)}
-	names, err := a.List(ctx)
-	if err != nil || len(names) == 0 {
+	entries, err := a.Entries(ctx)
+	if err != nil || len(entries) == 0 {
 		return s, err
 	}
-	last, err := a.Read(ctx, names[len(names)-1])
+	s.clusters = Clusters(entries)
+	latest := entries[len(entries)-1].Name
+	last, err := a.Read(ctx, latest)
 	switch fault.KindOf(err) {
 	case 0:
 	case fault.Corrupt, fault.Unimplemented, fault.NotFound: // this one has to do without it
@@ -46,12 +50,12 @@ func (a *Archive) Begin(ctx context.Context, name string, now time.Time) (*Savin
 	default:
 		return nil, err
 	}
-	files, err := a.files.list(ctx, chunks)
+	files, err := a.ownFiles(ctx, chunks)
 	if err != nil {
 		return nil, err
 	}
 	there := sizes(files)
-	s.base, s.of = last.Name, last.Cluster
+	s.base, s.of = latest, last.Cluster
 	for _, r := range last.Ranges {
 		whole := true
 		for _, c := range r.Chunks {
@@ -66,6 +70,11 @@ func (a *Archive) Begin(ctx context.Context, name string, now time.Time) (*Savin
 		}
 	}
 	return s, nil
+}
+
+// OtherClusters returns the clusters, except the given one, that have backups in the archive.
+func (s *Saving) OtherClusters(cluster string) []string {
+	return slices.DeleteFunc(slices.Clone(s.clusters), func(c string) bool { return c == cluster })
 }
 
 func sizes(files []file) map[string]int64 {
@@ -128,7 +137,7 @@ func (s *Saving) Finish(ctx context.Context, m *Manifest, now time.Time) (bool, 
 		return false, fault.New(fault.Deadline, "the backup has taken more than a week, and chunks of it may have been pruned").
 			WithRemedy("make another one, from a machine that is nearer to the store")
 	}
-	m.Format, m.Name = Format, s.name
+	m.Format, m.Name, m.Complete = Format, s.name, len(m.Omitted) == 0
 	text := encode(m)
 	file := m.Name + ".json"
 	// The draft comes first. Prune deletes backups first, and then looks what the others need: it finds the draft, or the last backup is gone here.

@@ -21,6 +21,9 @@ var (
 	timeOfDay = regexp.MustCompile(`^([^/:]*[^/:.\d])?\d*\d\d:[0-5]\d(\D|$)`)
 )
 
+// ShellSyntax returns the first part of a path that only a shell interprets, or the empty string.
+func ShellSyntax(path string) string { return shellSyntax.FindString(path) }
+
 // LocalPath checks a path that a user has given, and returns the path to open. It expands a leading
 // ~/, because no shell reads a configuration file or a service definition. It rejects all other
 // shell syntax and remote locations, which would silently become local files with those names.
@@ -47,7 +50,7 @@ func LocalPath(path string) (string, error) {
 		}
 		return LocalPath(filepath.Join(home, path[1:]))
 	}
-	if syntax := shellSyntax.FindString(path); syntax != "" {
+	if syntax := ShellSyntax(path); syntax != "" {
 		return "", fault.New(fault.Invalid, "the path %q contains %s, which only a shell interprets", path, syntax).
 			WithRemedy("write the full path without variables or quotes; if the name is meant literally, create it first")
 	}

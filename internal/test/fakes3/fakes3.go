@@ -4,6 +4,7 @@ package fakes3
 import (
 	"net/http"
 	"net/http/httptest"
+	"os"
 	"sync/atomic"
 	"testing"
 
@@ -42,6 +43,9 @@ func New(t testing.TB) *Store {
 	for name, value := range map[string]string{
 		"AWS_ENDPOINT_URL_S3": "", "AWS_ENDPOINT_URL": s.Server.URL, "AWS_REGION": "us-east-1",
 		"AWS_ACCESS_KEY_ID": "somebody", "AWS_SECRET_ACCESS_KEY": "a secret", "AWS_SESSION_TOKEN": "",
+		// The developer's own AWS settings must not redirect a test.
+		"AWS_CONFIG_FILE": os.DevNull, "AWS_SHARED_CREDENTIALS_FILE": os.DevNull, "AWS_PROFILE": "",
+		"AWS_DEFAULT_REGION": "", "AWS_CA_BUNDLE": "", "AWS_IGNORE_CONFIGURED_ENDPOINT_URLS": "",
 	} {
 		t.Setenv(name, value)
 	}

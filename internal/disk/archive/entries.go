@@ -1,0 +1,83 @@
+package archive
+
+import (
+	"cmp"
+	"context"
+	"slices"
+
+	"golang.org/x/sync/errgroup"
+
+	"github.com/almanacdb/almanac/internal/words/fault"
+)
+
+// Entry summarizes a backup.
+type Entry struct {
+	Name     string
+	Manifest *Manifest // without its ranges, which can be large; nil if Err is set
+	Bytes    uint64    // the size of the backup's records
+	Err      error     // set if the manifest is corrupt or has a newer format
+
+	revision uint64 // the sort key
+}
+
+// maxManifestReads limits the manifests that are read concurrently.
+const maxManifestReads = 8
+
+// Entries returns all backups, the oldest first. It orders them by revision, because a name only
+// reflects the clock of the machine that ran the command. A backup whose manifest is unusable
+// follows all backups with lower names, so that it is not mistaken for an old one.
+func (a *Archive) Entries(ctx context.Context) ([]Entry, error) {
+	names, err := a.List(ctx)
+	if err != nil {
+		return nil, err
+	}
+	entries := make([]Entry, len(names))
+	readers, ctx := errgroup.WithContext(ctx)
+	readers.SetLimit(maxManifestReads)
+	for i, name := range names {
+		readers.Go(func() error {
+			m, err := a.Read(ctx, name)
+			switch fault.KindOf(err) {
+			case 0:
+				entries[i] = summarize(name, m)
+			case fault.Corrupt, fault.Unimplemented:
+				entries[i] = Entry{Name: name, Err: err}
+			case fault.NotFound: // A concurrent prune has deleted it.
+			default:
+				return err
+			}
+			return nil
+		})
+	}
+	if err := readers.Wait(); err != nil {
+		return nil, err
+	}
+	entries = slices.DeleteFunc(entries, func(e Entry) bool { return e.Name == "" })
+	highest := uint64(0)
+	for i := range entries {
+		if highest = max(highest, entries[i].revision); entries[i].Err != nil {
+			entries[i].revision = highest
+		}
+	}
+	slices.SortStableFunc(entries, func(x, y Entry) int { return cmp.Compare(x.revision, y.revision) })
+	return entries, nil
+}
+
+func summarize(name string, m *Manifest) Entry {
+	e := Entry{Name: name, Manifest: m, revision: m.Revision}
+	for c := range m.Chunks() {
+		e.Bytes += uint64(c.Bytes)
+	}
+	m.Ranges = nil
+	return e
+}
+
+// Clusters returns the IDs of the clusters that the backups belong to, each once.
+func Clusters(entries []Entry) (ids []string) {
+	for _, e := range entries {
+		if e.Err == nil && !slices.Contains(ids, e.Manifest.Cluster) {
+			ids = append(ids, e.Manifest.Cluster)
+		}
+	}
+	return ids
+}

@@ -1,0 +1,63 @@
+package archive
+
+import (
+	"context"
+	"errors"
+	"io"
+	"net/http"
+	"time"
+)
+
+// stallTimeout is how long a request may make no progress. A deadline for the whole request would
+// instead fail large transfers on slow links.
+const stallTimeout = time.Minute
+
+var errStalled = errors.New("the connection transferred no data for a minute")
+
+// stallDetector is an HTTP transport that aborts a request with errStalled if it makes no progress
+// while it sends its body, waits for the response or reads it.
+type stallDetector struct{ next http.RoundTripper }
+
+// RoundTrip implements http.RoundTripper.
+func (d stallDetector) RoundTrip(request *http.Request) (*http.Response, error) {
+	ctx, cancel := context.WithCancelCause(request.Context())
+	timer := time.AfterFunc(stallTimeout, func() { cancel(errStalled) })
+	finish := func() {
+		timer.Stop()
+		cancel(nil)
+	}
+	request = request.WithContext(ctx)
+	if request.Body != nil && request.Body != http.NoBody {
+		request.Body = &watchedBody{request.Body, timer, func() {}}
+	}
+	response, err := d.next.RoundTrip(request)
+	if err != nil {
+		finish()
+		return nil, err
+	}
+	timer.Reset(stallTimeout)
+	response.Body = &watchedBody{response.Body, timer, finish}
+	return response, nil
+}
+
+// watchedBody restarts a timer whenever data passes.
+type watchedBody struct {
+	body    io.ReadCloser
+	timer   *time.Timer
+	onClose func()
+}
+
+// Read implements io.Reader.
+func (b *watchedBody) Read(p []byte) (int, error) {
+	n, err := b.body.Read(p)
+	if n > 0 {
+		b.timer.Reset(stallTimeout)
+	}
+	return n, err
+}
+
+// Close implements io.Closer.
+func (b *watchedBody) Close() error {
+	defer b.onClose()
+	return b.body.Close()
+}
