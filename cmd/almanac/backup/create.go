@@ -8,6 +8,7 @@ import (
 	"maps"
 	"math/rand/v2"
 	"slices"
+	"strings"
 	"sync"
 	"time"
 
@@ -78,9 +79,34 @@ func (s *saving) create(ctx context.Context, a *cli.App, c *client.Client, to *a
 	if err != nil {
 		return err
 	}
+	s.warn()
 	r := (&cli.Record{}).Str("backup", s.manifest.Name).Revision("revision", s.manifest.Revision).Num("pause_ms", s.pause)
 	r.Num("bytes", int64(s.bytes)).As("size", cli.ByteCount(s.bytes)).Num("sent_bytes", int64(into.Sent())).As("sent", cli.ByteCount(into.Sent()))
 	return a.List([]*cli.Record{r})
+}
+
+// warn reports what a later restore from this location might not expect.
+func (s *saving) warn() {
+	if others := s.to.OtherClusters(s.manifest.Cluster); len(others) > 0 {
+		fmt.Fprintf(s.app.Err, "warning: this backup is of cluster %s, but the location also holds backups of %s; "+
+			"restore will need --backup NAME, so give each cluster its own location\n",
+			s.manifest.Cluster, cli.Printable([]byte(strings.Join(others, ", "))))
+	}
+	for i := range s.manifest.Omitted {
+		if o := &s.manifest.Omitted[i]; !slices.Contains(s.without, o.Keyspace+o.Topic) {
+			fmt.Fprintf(s.app.Err, "warning: the backup omits %s\n", o)
+		}
+	}
+}
+
+// omissions returns the keyspaces and topics that the backup excludes.
+func (s *saving) omissions(m *almanacv1.BackupsBeginResponse) (list []archive.Owner) {
+	if len(list) == 0 { // An older node does not report them, and a name may be of either kind.
+		for _, name := range s.without {
+			list = append(list, archive.Owner{Keyspace: name}, archive.Owner{Topic: name})
+		}
+	}
+	return list
 }
 
 // tries is how many moments a backup saves at most, if nodes lose them.
@@ -140,9 +166,13 @@ func (s *saving) moment(ctx context.Context) error {
 	s.pause = int64(m.GetPauseMs())
 	s.manifest = archive.Manifest{
 		Cluster: m.GetClusterId(), Revision: m.GetRevision(), Made: time.Now().UTC().Truncate(time.Second), Users: m.GetUsers(), Roles: m.GetRoles(),
+		Omitted: s.omissions(m),
 	}
 	for _, o := range m.GetOwners() {
-		s.manifest.Owners = append(s.manifest.Owners, archive.Owner{Keyspace: o.GetKeyspace(), Topic: o.GetTopic(), ID: o.GetId(), Record: o.GetRecord(), Groups: o.GetGroups(), Made: o.GetMade()})
+		s.manifest.Owners = append(s.manifest.Owners, archive.Owner{
+			Keyspace: o.GetKeyspace(), Topic: o.GetTopic(), ID: o.GetId(), Record: o.GetRecord(), Groups: o.GetGroups(),
+			Made: o.GetMade(),
+		})
 	}
 	for whole := false; !whole && err == nil; {
 		s.bytes, s.manifest.Ranges = 0, make([]archive.Range, len(m.GetRanges()))

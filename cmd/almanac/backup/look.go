@@ -1,9 +1,12 @@
 package backup
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
+	"slices"
+	"strings"
 
 	"github.com/spf13/cobra"
 
@@ -19,7 +22,7 @@ func newListCommand(a *cli.App) *cobra.Command {
 		Example: "almanac backup list /mnt/backups",
 		Args:    cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {
-			n, err := show(cmd.Context(), a, args[0], func(*archive.Archive, *archive.Manifest) error { return nil })
+			n, err := show(cmd.Context(), a, args[0], func(*archive.Archive, string) error { return nil })
 			if err == nil && n == 0 && !a.JSON() {
 				fmt.Fprintf(a.Err, "there is no backup in %s\n", args[0])
 			}
@@ -37,8 +40,12 @@ func newVerifyCommand(a *cli.App) *cobra.Command {
 		RunE: func(cmd *cobra.Command, args []string) error {
 			meter, bytes := cli.NewMeter(a), uint64(0)
 			read := make(map[string]error) // by chunk, because backups share them
-			whole, err := show(cmd.Context(), a, args[0], func(from *archive.Archive, m *archive.Manifest) error {
+			whole, err := show(cmd.Context(), a, args[0], func(from *archive.Archive, name string) error {
 				defer meter.Clear()
+				m, err := from.Read(cmd.Context(), name)
+				if err != nil {
+					return err
+				}
 				for c := range m.Chunks() {
 					err, known := read[c.Backup+c.Sum]
 					if !known {
@@ -62,36 +69,36 @@ func newVerifyCommand(a *cli.App) *cobra.Command {
 }
 
 // show lists the backups that pass a check, and returns their number. The error names all others.
-func show(ctx context.Context, a *cli.App, place string, check func(*archive.Archive, *archive.Manifest) error) (int, error) {
+func show(ctx context.Context, a *cli.App, place string, check func(from *archive.Archive, name string) error) (int, error) {
 	from, err := archive.Open(place)
 	if err != nil {
 		return 0, err
 	}
-	names, err := from.List(ctx)
+	entries, err := from.Entries(ctx)
 	if err != nil {
 		return 0, err
 	}
 	var good []*cli.Record
 	var bad []error
-	for _, name := range names {
-		m, err := from.Read(ctx, name)
+	for _, e := range entries {
+		err := e.Err
 		if err == nil {
-			err = check(from, m)
+			err = check(from, e.Name)
 		}
 		if ctx.Err() != nil {
 			return 0, ctx.Err()
 		}
 		if err != nil {
-			bad = append(bad, fmt.Errorf("backup %s: %w", name, err))
+			bad = append(bad, fmt.Errorf("backup %s: %w", e.Name, err))
 			continue
 		}
-		good = append(good, record(m))
+		good = append(good, record(e))
 	}
 	return len(good), errors.Join(a.List(good), errors.Join(bad...))
 }
 
-func record(m *archive.Manifest) *cli.Record {
-	keyspaces, topics, bytes := 0, 0, uint64(0)
+func record(e archive.Entry) *cli.Record {
+	m, keyspaces, topics := e.Manifest, 0, 0
 	for _, o := range m.Owners {
 		if o.Topic == "" {
 			keyspaces++
@@ -99,9 +106,19 @@ func record(m *archive.Manifest) *cli.Record {
 			topics++
 		}
 	}
-	for c := range m.Chunks() {
-		bytes += uint64(c.Bytes)
+	r := (&cli.Record{}).Str("backup", e.Name).Revision("revision", m.Revision)
+	r.Num("keyspaces", int64(keyspaces)).Num("topics", int64(topics))
+	r.Num("bytes", int64(e.Bytes)).As("size", cli.ByteCount(e.Bytes)).Str("cluster", m.Cluster)
+
+	var omitted []string
+	for _, o := range m.Omitted {
+		omitted = append(omitted, o.Keyspace+o.Topic)
 	}
-	r := (&cli.Record{}).Str("backup", m.Name).Revision("revision", m.Revision)
-	return r.Num("keyspaces", int64(keyspaces)).Num("topics", int64(topics)).Num("bytes", int64(bytes)).As("size", cli.ByteCount(bytes))
+	slices.Sort(omitted)
+	omitted = slices.Compact(omitted) // --without excludes the keyspace and the topic of a name.
+	text := cmp.Or(cli.Printable([]byte(strings.Join(omitted, ", "))), "none")
+	if !m.OmissionsKnown() {
+		text = "unknown"
+	}
+	return r.Column("omitted", text, (&cli.Record{}).Texts("omitted", omitted, "").Flag("complete", m.Complete))
 }

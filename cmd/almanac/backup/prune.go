@@ -2,50 +2,64 @@ package backup
 
 import (
 	"errors"
+	"fmt"
 	"time"
 
 	"github.com/spf13/cobra"
 
 	"github.com/almanacdb/almanac/cmd/almanac/cli"
 	"github.com/almanacdb/almanac/internal/disk/archive"
-	"github.com/almanacdb/almanac/internal/words/fault"
 )
 
 func newPruneCommand(a *cli.App) *cobra.Command {
-	var keep time.Duration
+	var keep retention
+	var yes bool
 	cmd := &cobra.Command{
 		Use:   "prune FROM --keep 30d",
 		Short: "Delete old backups, and what only they need",
-		Long: `Delete the backups that are older than you say. The last whole backup stays, however old it is.
-Files that no backup needs any more go once they are a week old, so that a backup which is
-being made can still build on them.`,
+		Long: `Delete the backups that are older than --keep, such as 36h, 30d, 2w, 6mo or 1y. A month counts as
+31 days and a year as 366. The unit m means minutes.
+
+An old backup is deleted only if a later backup of the same cluster replaces it: one that is intact
+and omits nothing that the old one has. The newest complete backup of each cluster therefore stays,
+whatever its age. To check this, prune reads the chunks in which the two backups differ.
+
+Chunks that no backup needs are deleted once they are a week old, because a backup in progress may
+still use them. Files that Almanac did not write are never deleted.`,
 		Example: "almanac backup prune /mnt/backups --keep 30d",
 		Args:    cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if !cmd.Flags().Changed("keep") {
 				return cli.Usage(errors.New("--keep is missing"), "say how old backups may become: --keep 30d")
 			}
-			if keep < 0 {
-				return cli.Usagef("--keep %s is negative", cli.SpanText(keep))
+			if keep.duration < 0 {
+				return cli.Usagef("--keep must not be negative")
 			}
 			from, err := archive.Open(args[0])
 			if err != nil {
 				return err
 			}
+			if keep.mayMeanMonths {
+				doing := fmt.Sprintf("deleting backups older than %s (for months, write mo)", &keep)
+				if err := a.Confirm(yes, false, doing); err != nil {
+					return err
+				}
+			}
 			now := time.Now()
-			pruned, err := from.Prune(cmd.Context(), now.Add(-keep), now)
+			cutoff := now.Add(-keep.duration)
+			fmt.Fprintf(a.Err, "retention is %s: pruning backups from before %s\n", &keep, cutoff.Format(time.RFC3339))
+			pruned, err := from.Prune(cmd.Context(), cutoff, now)
 			if err != nil {
 				return err
 			}
-			if len(pruned.Backups) == 0 && pruned.Bytes == 0 {
-				if _, err := from.Read(cmd.Context(), ""); fault.KindOf(err) == fault.NotFound { // the place may be the wrong one
-					return err
-				}
+			for _, spared := range pruned.Spared {
+				fmt.Fprintf(a.Err, "kept backup %s: %s\n", spared.Name, cli.Printable([]byte(spared.Reason)))
 			}
 			r := (&cli.Record{}).Num("backups", int64(len(pruned.Backups))).Num("bytes", int64(pruned.Bytes)).As("freed", cli.ByteCount(pruned.Bytes))
 			return a.List([]*cli.Record{r})
 		},
 	}
-	cli.SpanVar(cmd.Flags(), &keep, "keep", 0, "how old backups may become, for example 30d")
+	cmd.Flags().Var(&keep, "keep", "how old backups may become, for example 30d, 6mo or 1y")
+	cli.YesFlag(cmd, &yes)
 	return cmd
 }

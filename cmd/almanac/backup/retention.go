@@ -1,0 +1,70 @@
+package backup
+
+import (
+	"fmt"
+	"regexp"
+	"strconv"
+	"strings"
+	"time"
+
+	"github.com/almanacdb/almanac/internal/server/config"
+	"github.com/almanacdb/almanac/internal/words/fault"
+)
+
+// retention is the value of --keep: a duration that may also have months and years.
+type retention struct {
+	duration      time.Duration
+	mayMeanMonths bool // set for a value such as 6m, which other backup tools read as months
+}
+
+// calendarDays has the longest length of each unit, so that prune never keeps less than was meant.
+var calendarDays = map[string]float64{"mo": 31, "month": 31, "y": 366, "yr": 366, "year": 366}
+
+var (
+	numberWithUnit = regexp.MustCompile(`([0-9.]+) ?([a-zA-Z]+)`)
+	fewMinutes     = regexp.MustCompile(`^\s*([1-9]|1[0-9]|2[0-4]) ?m\s*$`)
+)
+
+// Set implements pflag.Value.
+func (r *retention) Set(text string) error {
+	inDays := numberWithUnit.ReplaceAllStringFunc(text, func(part string) string {
+		match := numberWithUnit.FindStringSubmatch(part)
+		n, err := strconv.ParseFloat(match[1], 64)
+		days := calendarDays[strings.TrimSuffix(strings.ToLower(match[2]), "s")]
+		if err != nil || days == 0 {
+			return part
+		}
+		return strconv.FormatFloat(n*days, 'f', -1, 64) + "d"
+	})
+	duration, err := config.ParseSpan(inDays)
+	if err != nil {
+		return fault.New(fault.Invalid, "%q is not a duration", text).WithRemedy("write it like 36h, 30d, 2w, 6mo or 1y")
+	}
+	*r = retention{duration, fewMinutes.MatchString(text)}
+	return nil
+}
+
+// String implements pflag.Value. It spells the units out, as in "1 day 12 hours".
+func (r *retention) String() string {
+	var parts []string
+	rest := r.duration
+	for _, unit := range []struct {
+		name string
+		size time.Duration
+	}{{"day", 24 * time.Hour}, {"hour", time.Hour}, {"minute", time.Minute}, {"second", time.Second}} {
+		switch n := int64(rest / unit.size); {
+		case n == 1:
+			parts = append(parts, "1 "+unit.name)
+		case n > 1:
+			parts = append(parts, fmt.Sprintf("%d %ss", n, unit.name))
+		}
+		rest %= unit.size
+	}
+	if len(parts) == 0 {
+		return "0" // The help omits this default.
+	}
+	return strings.Join(parts, " ")
+}
+
+// Type implements pflag.Value.
+func (r *retention) Type() string { return "duration" }
