@@ -11,6 +11,7 @@ import (
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/internal/machine/catalogue"
 	"github.com/almanacdb/almanac/internal/machine/plan"
+	"github.com/almanacdb/almanac/internal/machine/timeline"
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/words/base"
 	"github.com/almanacdb/almanac/internal/words/fault"
@@ -22,13 +23,28 @@ const statusTimeout = 2 * time.Second
 
 // Status implements almanacv1.ClusterServer.
 func (s *clusterServer) Status(ctx context.Context, _ *almanacv1.StatusRequest) (*almanacv1.StatusResponse, error) {
-	resp, _, _ := s.look(ctx)
-	return resp, nil
+	state := s.inspect(ctx)
+	for _, p := range state.groupProblems() {
+		state.status.Problems = append(state.status.Problems, p.Text)
+	}
+	return state.status, nil
 }
 
-// look returns the state of the cluster, its problems with what they name, and the survey on which all rests; nil if the catalogue can't
-// be read.
-func (s *clusterServer) look(ctx context.Context) (*almanacv1.StatusResponse, []wire.Problem, *survey) {
+// inspection is the state of the cluster. Status and Overview are both made from one, so that they
+// name the same problems.
+type inspection struct {
+	status   *almanacv1.StatusResponse
+	problems []wire.Problem // of nodes and ranges; status has their texts
+	found    *survey        // nil if the catalogue cannot be read; then the fields below are empty
+
+	figures []*wire.Figures // by the index in found.nodes; nil for a node that is down or failed
+	failed  []error         // by the same index
+	lags    map[groupName]timeline.Backlog
+	groups  []*almanacv1.GroupOverview // that are furthest behind
+}
+
+// inspect collects the state of the cluster within statusTimeout.
+func (s *clusterServer) inspect(ctx context.Context) *inspection {
 	ctx, cancel := context.WithTimeout(ctx, statusTimeout)
 	defer cancel()
 	var revision base.Timestamp
@@ -48,6 +64,8 @@ func (s *clusterServer) look(ctx context.Context) (*almanacv1.StatusResponse, []
 		ClusterId: s.cluster.String(), Revision: uint64(revision), Node: nodeStatus(s.node),
 		OracleNodeId: uint64(s.node.OracleNode()),
 	}
+	state := &inspection{status: resp}
+	var groups sync.WaitGroup
 	var problems []wire.Problem
 	resp.Oracle, problems = oracleState(s.node.OracleNode(), stampErr)
 	if viewErr != nil {
@@ -59,6 +77,8 @@ func (s *clusterServer) look(ctx context.Context) (*almanacv1.StatusResponse, []
 		problems = append(append(problems, wire.Problem{Text: text}), lostRanges(lostSystem(s.node.Status()))...)
 		found = nil
 	} else {
+		state.found = found
+		groups.Go(func() { s.inspectGroups(ctx, state) })
 		problems = slices.Concat(problems, found.judge(resp), unmended.Problems, s.oldLocks(ctx, found.nodes))
 	}
 	problems = append(problems, s.ownProblems(ctx, found)...)
@@ -66,7 +86,9 @@ func (s *clusterServer) look(ctx context.Context) (*almanacv1.StatusResponse, []
 		problems[i].Text = strings.ToValidUTF8(problems[i].Text, "\uFFFD")
 		resp.Problems = append(resp.Problems, problems[i].Text)
 	}
-	return resp, problems, found
+	groups.Wait()
+	state.problems = problems
+	return state
 }
 
 // ownProblems asks each node what it finds wrong with itself; only this one if found is nil. It leaves out nodes that don't answer: they

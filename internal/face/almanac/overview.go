@@ -87,7 +87,8 @@ func (s *clusterServer) Overview(ctx context.Context, _ *almanacv1.OverviewReque
 // overview makes an overview, and says how long it should last at least. o.mu is held.
 func (s *clusterServer) overview(ctx context.Context, o *overviews) (*almanacv1.OverviewResponse, time.Duration) {
 	begun := s.now()
-	status, problems, found := s.look(ctx)
+	state := s.inspect(ctx)
+	status, problems, found := state.status, state.problems, state.found
 	rest := surveyRest * s.now().Sub(begun)
 	resp := &almanacv1.OverviewResponse{MadeMs: s.node.OracleTime(), Status: status}
 	for i := range first(problems, overviewProblems) {
@@ -110,9 +111,9 @@ func (s *clusterServer) overview(ctx context.Context, o *overviews) (*almanacv1.
 	}
 	ctx, cancel := context.WithTimeout(ctx, statusTimeout)
 	defer cancel()
-	lags := s.measure(ctx, o, found, resp)
-	s.furthest(ctx, lags, resp)
-	if err := s.countTopics(ctx, o, found, lags, resp); err != nil {
+	resp.Groups, resp.Problems = state.groups, append(resp.Problems, state.groupProblems()...)
+	o.addNodes(state, resp)
+	if err := s.countTopics(ctx, o, found, state.lags, resp); err != nil {
 		resp.Missing = append(resp.Missing, "topics are missing: "+sentence(err))
 	}
 	return resp, rest
@@ -129,17 +130,44 @@ func sentence(err error) string {
 // groupName names a group.
 type groupName struct{ topic, group string }
 
-// measure asks the nodes what they do, and returns how far groups are behind.
-func (s *clusterServer) measure(ctx context.Context, o *overviews, found *survey, resp *almanacv1.OverviewResponse) map[groupName]timeline.Backlog {
-	told, failed := make([]*wire.Figures, len(found.nodes)), make([]error, len(found.nodes))
+// inspectGroups asks the nodes for their statistics, and finds the groups that are furthest behind.
+func (s *clusterServer) inspectGroups(ctx context.Context, state *inspection) {
+	nodes := state.found.nodes
+	state.figures, state.failed = make([]*wire.Figures, len(nodes)), make([]error, len(nodes))
 	var asked sync.WaitGroup
-	for i := range found.nodes {
-		if found.nodes[i].Alive {
-			asked.Go(func() { told[i], failed[i] = s.node.Figures(ctx, found.nodes[i].Node.Node) })
+	for i := range nodes {
+		if !nodes[i].Alive {
+			continue
 		}
+		asked.Go(func() {
+			if f, err := s.node.Figures(ctx, nodes[i].Node.Node); err != nil {
+				state.failed[i] = err
+			} else {
+				state.figures[i] = f
+			}
+		})
 	}
 	asked.Wait()
-	known, lags, end := make(map[base.NodeID]*wire.Figures), make(map[groupName]timeline.Backlog), int64(0)
+	state.lags = make(map[groupName]timeline.Backlog)
+	for _, f := range state.figures {
+		if f == nil {
+			continue
+		}
+		for _, g := range f.Groups {
+			if g.Group != "" {
+				sum := state.lags[groupName{g.Topic, g.Group}]
+				sum.Add(timeline.Backlog{Lag: g.Lag, Retrying: g.Retrying, Dead: g.Dead, OldestMS: g.OldestMS})
+				state.lags[groupName{g.Topic, g.Group}] = sum
+			}
+		}
+	}
+	state.groups = s.furthest(ctx, state.lags)
+}
+
+// addNodes adds the nodes and their charts to an overview. o.mu is held.
+func (o *overviews) addNodes(state *inspection, resp *almanacv1.OverviewResponse) {
+	found, told, failed := state.found, state.figures, state.failed
+	known, end := make(map[base.NodeID]*wire.Figures), int64(0)
 	var silent []base.NodeID
 	var why error // of one of them
 	for i := range found.nodes {
@@ -149,7 +177,7 @@ func (s *clusterServer) measure(ctx context.Context, o *overviews, found *survey
 		if failed[i] != nil {
 			silent, why = append(silent, id), failed[i]
 		}
-		if f == nil || failed[i] != nil {
+		if f == nil {
 			if old := o.figures[id]; old != nil {
 				known[id] = old
 			}
@@ -158,11 +186,6 @@ func (s *clusterServer) measure(ctx context.Context, o *overviews, found *survey
 		known[id], end, n.Now = f, max(end, f.Step), latest(f)
 		for _, g := range f.Groups {
 			n.Waiting += g.Lag
-			if g.Group != "" {
-				sum := lags[groupName{g.Topic, g.Group}]
-				sum.Add(timeline.Backlog{Lag: g.Lag, Retrying: g.Retrying, Dead: g.Dead, OldestMS: g.OldestMS})
-				lags[groupName{g.Topic, g.Group}] = sum
-			}
 		}
 	}
 	if why != nil {
@@ -177,23 +200,22 @@ func (s *clusterServer) measure(ctx context.Context, o *overviews, found *survey
 		slices.SortFunc(resp.Nodes, byID)
 	}
 	o.figures, resp.Series = known, charts(known, end)
-	return lags
 }
 
-// furthest finds the groups that are furthest behind, and those among them that need a person.
-func (s *clusterServer) furthest(ctx context.Context, lags map[groupName]timeline.Backlog, resp *almanacv1.OverviewResponse) {
+// furthest returns the groups that are furthest behind, with their states.
+func (s *clusterServer) furthest(ctx context.Context, lags map[groupName]timeline.Backlog) (groups []*almanacv1.GroupOverview) {
 	for name, b := range lags {
 		if b.Lag > 0 {
-			resp.Groups = append(resp.Groups, &almanacv1.GroupOverview{Topic: name.topic, Group: name.group, Lag: b.Lag, OldestMs: b.OldestMS, Retrying: b.Retrying, Dead: b.Dead})
+			groups = append(groups, &almanacv1.GroupOverview{Topic: name.topic, Group: name.group, Lag: b.Lag, OldestMs: b.OldestMS, Retrying: b.Retrying, Dead: b.Dead})
 		}
 	}
-	slices.SortFunc(resp.Groups, func(a, b *almanacv1.GroupOverview) int {
+	slices.SortFunc(groups, func(a, b *almanacv1.GroupOverview) int {
 		return cmp.Or(cmp.Compare(a.OldestMs, b.OldestMs), cmp.Compare(a.Topic, b.Topic), cmp.Compare(a.Group, b.Group))
 	})
-	resp.Groups = resp.Groups[:min(overviewGroups, len(resp.Groups))]
+	groups = groups[:min(overviewGroups, len(groups))]
 	var asks errgroup.Group
 	asks.SetLimit(overviewAsks)
-	for _, g := range resp.Groups {
+	for _, g := range groups {
 		asks.Go(func() error {
 			if _, parts, err := s.groups.Describe(ctx, g.Topic, g.Group); err == nil { // else its state is not known
 				for i := range parts {
@@ -204,13 +226,19 @@ func (s *clusterServer) furthest(ctx context.Context, lags map[groupName]timelin
 		})
 	}
 	_ = asks.Wait()
-	for _, g := range resp.Groups {
+	return groups
+}
+
+// groupProblems describes the groups that have events waiting and make no progress.
+func (state *inspection) groupProblems() (problems []*almanacv1.Problem) {
+	for _, g := range state.groups {
 		if why := hindrances[g.State]; why != "" {
-			resp.Problems = append(resp.Problems, &almanacv1.Problem{
+			problems = append(problems, &almanacv1.Problem{
 				Text: fmt.Sprintf("group %s of topic %s %s", g.Group, g.Topic, why), Topic: g.Topic, Group: g.Group,
 			})
 		}
 	}
+	return problems
 }
 
 // hindrances say why a group gets no further.
