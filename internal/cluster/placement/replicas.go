@@ -9,6 +9,7 @@ import (
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/words/base"
 	"github.com/almanacdb/almanac/internal/words/clock"
+	"github.com/almanacdb/almanac/internal/words/fault"
 	"github.com/almanacdb/almanac/internal/words/plant"
 )
 
@@ -137,7 +138,7 @@ func (c *counter) add(ok bool) {
 // these replicas campaigns: the first in the descriptor, if it is there in time.
 func (t *term) create(d *base.RangeDescriptor, asOf base.Timestamp) {
 	order := func(to base.NodeID, campaign bool, done func(error)) {
-		t.call(to, wire.MethodReplicaCreate, d.Range, &wire.ReplicaCreate{Descriptor: *d, Campaign: campaign, AsOf: asOf}, replicaTimeout, done)
+		t.createOn(to, &wire.ReplicaCreate{Descriptor: *d, Campaign: campaign, AsOf: asOf}, t.now.Add(replicaTimeout), done)
 	}
 	first := d.Replicas[0].Node
 	var have []base.NodeID
@@ -165,6 +166,18 @@ func (t *term) create(d *base.RangeDescriptor, asOf base.Timestamp) {
 			stand()
 		})
 	}
+}
+
+// createOn asks one node to create a replica. A node is busy while it creates the same replica on
+// the order in a heartbeat response. That is no failure, so createOn asks again until a deadline.
+func (t *term) createOn(to base.NodeID, order *wire.ReplicaCreate, until clock.Mono, done func(error)) {
+	t.call(to, wire.MethodReplicaCreate, order.Descriptor.Range, order, replicaTimeout, func(err error) {
+		if fault.KindOf(err) == fault.Busy && t.now < until {
+			t.after(againAfter, func() { t.createOn(to, order, until, done) })
+			return
+		}
+		done(err)
+	})
 }
 
 // ask calls all replicas of a range side by side, each again a moment after it failed, until
