@@ -19,6 +19,9 @@ const (
 	Lasts = 3 * time.Second
 	// most is the largest number of turns that a range has or that wait there.
 	most = 1000
+	// seniority is how much earlier than a transaction a write must have begun to ignore its
+	// reservation. It allows for the error in the time that clients put into request ids.
+	seniority = time.Second
 )
 
 // Ask is what a transaction wants a turn for.
@@ -163,11 +166,21 @@ func (t *Turns) Allow(now clock.Mono, request base.RequestID, writes []base.Span
 		first = t.lost[i].First
 	}
 	for i := range t.had {
-		if h := &t.had[i]; h.Request != request && h.until > now && !(first != base.RequestID{} && byAge(first, h.First) < 0) && slices.ContainsFunc(writes, func(s base.Span) bool { return touches(h.Spans, s) }) {
+		h := &t.had[i]
+		if h.Request == request || h.until <= now || Older(first, h.First) || senior(request, h.First) {
+			continue
+		}
+		if overlap(h.Spans, writes) {
 			return fault.New(fault.Locked, "a transaction that was refused before has the turn on these keys").WithRemedy("try again")
 		}
 	}
 	return nil
+}
+
+// senior reports whether a write began long before a transaction. Such a write is not blocked, or a
+// queue of reservations that never empties would starve all writes that reserve nothing.
+func senior(write, first base.RequestID) bool {
+	return write != base.RequestID{} && first.Since().Millis()-write.Since().Millis() > seniority.Milliseconds()
 }
 
 // touches says whether a span overlaps one of a list, which is in order.
