@@ -80,13 +80,25 @@ func prewriteGrows(body any) bool {
 	return putsAny(w.Writes) || slices.ContainsFunc(w.Items, func(it timeline.Item) bool { return it.Publish != nil || it.Move != nil })
 }
 
+// Kinds of write. On disk; never renumber.
+const (
+	writePut = iota
+	writeDelete
+	writeTrace // from TraceLevel on
+)
+
 // keyWrites appends writes of single keys, at least one.
 func (p *parts) keyWrites(writes []mvcc.Write) {
 	for i := range writes {
 		w := &writes[i]
 		p.writes = append(p.writes, base.PointSpan(w.Key))
-		if p.body = codec.AppendBool(p.body, w.Delete); !w.Delete {
-			p.body = codec.AppendBytes(p.body, w.Value)
+		switch {
+		case w.Trace:
+			p.body = append(p.body, writeTrace)
+		case w.Delete:
+			p.body = append(p.body, writeDelete)
+		default:
+			p.body = codec.AppendBytes(append(p.body, writePut), w.Value)
 		}
 	}
 }
@@ -101,9 +113,12 @@ func (d *bodyDecoder) keyWrites() (writes []mvcc.Write) {
 		if !key.IsPoint() {
 			d.Fail("it writes a span instead of a key")
 		}
-		w := mvcc.Write{Key: key.Start, Delete: d.Bool()}
-		if !w.Delete {
+		kind := d.Byte()
+		w := mvcc.Write{Key: key.Start, Delete: kind == writeDelete, Trace: kind == writeTrace}
+		if kind == writePut {
 			w.Value = d.Bytes()
+		} else if kind > writeTrace {
+			d.Fail("a write has the unknown kind %d", kind)
 		}
 		writes = append(writes, w)
 	}

@@ -40,5 +40,5 @@ func applyUpdate(a application, u *mvcc.Update) (res Result, err error) {
 func updatePuts(body any) bool { return putsAny(body.(*mvcc.Update).Writes) }
 
 func putsAny(writes []mvcc.Write) bool {
-	return slices.ContainsFunc(writes, func(w mvcc.Write) bool { return !w.Delete })
+	return slices.ContainsFunc(writes, func(w mvcc.Write) bool { return !w.Delete && !w.Trace })
 }

@@ -19,15 +19,20 @@ type Lock struct {
 	base.Holder
 	Value  []byte
 	Delete bool
+	Trace  bool // see Write
 }
 
 // Flags of a lock. On disk; never renumber.
-const lockDeletes = 1
+const (
+	lockDeletes = 1 << iota
+	lockTraces
+)
 
 func appendLock(b []byte, l *Lock) []byte {
 	holder := l.Holder
 	holder.Key = nil // the record stands under it
-	return append(codec.AppendHolder(append(b, codec.Flag(lockDeletes, l.Delete)), &holder), l.Value...)
+	b = append(b, codec.Flag(lockDeletes, l.Delete)|codec.Flag(lockTraces, l.Trace))
+	return append(codec.AppendHolder(b, &holder), l.Value...)
 }
 
 // decodeLock reads the record of a lock, which l aliases.
@@ -35,8 +40,8 @@ func decodeLock(b []byte, l *Lock) error {
 	r := codec.NewReader(b)
 	flags := r.Byte()
 	r.Holder(&l.Holder)
-	l.Delete, l.Value = flags&lockDeletes != 0, r.Take(uint64(r.Len()))
-	if flags&^lockDeletes != 0 || l.Delete && len(l.Value) > 0 || l.Key != nil {
+	l.Delete, l.Trace, l.Value = flags == lockDeletes, flags == lockTraces, r.Take(uint64(r.Len()))
+	if flags > lockTraces || flags != 0 && len(l.Value) > 0 || l.Key != nil {
 		r.Fail("it has flags %#x, the key %q and %d bytes of a value", flags, l.Key, len(l.Value))
 	}
 	return r.End("a lock")
@@ -135,7 +140,7 @@ func LockUpdate(v storage.View, u *Update, by base.Holder, c Commit) error {
 	for i := range u.Writes {
 		w := &u.Writes[i]
 		a.key = keys.AppendPrefix(a.key[:0], keys.FamilyLock, w.Key)
-		a.val = appendLock(a.val[:0], &Lock{Holder: by, Value: w.Value, Delete: w.Delete})
+		a.val = appendLock(a.val[:0], &Lock{Holder: by, Value: w.Value, Delete: w.Delete, Trace: w.Trace})
 		if err := v.Set(a.key, a.val); err != nil {
 			return err
 		}
@@ -183,5 +188,5 @@ func take(v storage.View, l *Lock, c Commit) error {
 	}
 	a := c.applier(v)
 	defer a.end()
-	return a.setOrDelete(&Write{Key: l.Key, Value: l.Value, Delete: l.Delete})
+	return a.setOrDelete(&Write{Key: l.Key, Value: l.Value, Delete: l.Delete, Trace: l.Trace})
 }

@@ -161,6 +161,10 @@ type RangeOptions struct {
 	// Writer asks only for a key in the span that this request wrote. The answer has that key and the revision at which it did,
 	// or nothing. Commands never have this option.
 	Writer base.RequestID
+	// Changed asks only for the first key in the span that has a version between MinMod and At,
+	// tombstones included. The result has that key and the timestamp of the version, or nothing.
+	// Commands never have this option.
+	Changed bool
 	// Revision filters; 0 means no bound. They apply before Limit and do not change
 	// Count, as in etcd.
 	MinMod, MaxMod, MinCreate, MaxCreate base.Timestamp

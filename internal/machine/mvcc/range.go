@@ -19,17 +19,23 @@ import (
 // room's error. Other errors are of storage, or fault.Corrupt.
 func Range(r storage.Reader, span base.Span, o RangeOptions, room func(bytes int) error) (RangeResult, error) {
 	rd := reader{r: r, room: room}
-	if o.History {
+	switch {
+	case o.History:
 		return rd.history(span.Start, &o)
-	}
-	if o.Writer != (base.RequestID{}) {
-		key, at, err := rd.writtenBy(span, o.Writer)
-		if key == nil || err != nil {
-			return RangeResult{}, err
-		}
-		return RangeResult{KVs: []KeyValue{{Key: key, ModRevision: at}}, Count: 1}, nil
+	case o.Writer != (base.RequestID{}):
+		return oneVersion(rd.writtenBy(span, o.Writer))
+	case o.Changed:
+		return oneVersion(rd.changed(span, max(o.MinMod, 1)-1, cmp.Or(o.At, base.MaxTimestamp)))
 	}
 	return rd.rangeRead(span, &o)
+}
+
+// oneVersion returns the result of a search for a version. A nil key means that there is none.
+func oneVersion(key []byte, at base.Timestamp, err error) (RangeResult, error) {
+	if key == nil || err != nil {
+		return RangeResult{}, err
+	}
+	return RangeResult{KVs: []KeyValue{{Key: key, ModRevision: at}}, Count: 1}, nil
 }
 
 // keyBytes is about the memory that a key in an answer takes besides its bytes.

@@ -124,10 +124,14 @@ func (r *reader) writtenBy(span base.Span, id base.RequestID) (key []byte, at ba
 // leaveTrace writes the first key that the transaction may write once more, as it is, in the name
 // of the request.
 func (a *applier) leaveTrace(txn *Txn) error {
-	key := txn.firstWrite()
-	if key == nil {
-		return nil
+	if key := txn.FirstWrite(); key != nil {
+		return a.trace(key)
 	}
+	return nil
+}
+
+// trace writes a key once more, as it is, in the name of the request.
+func (a *applier) trace(key []byte) error {
 	kv, size, err := a.read.get(key, a.At, true)
 	if err != nil {
 		return err
@@ -142,8 +146,8 @@ func (a *applier) leaveTrace(txn *Txn) error {
 	return a.set(a.key, a.val, size)
 }
 
-// firstWrite returns the first key that a transaction may write; nil if it only reads.
-func (t *Txn) firstWrite() (key []byte) {
+// FirstWrite returns the first key that a transaction may write; nil if it only reads.
+func (t *Txn) FirstWrite() (key []byte) {
 	t.Any(func(op *Op) bool {
 		if op.Kind == OpPut || op.Kind == OpDelete && !empty(op.Span) {
 			key = op.Span.Start

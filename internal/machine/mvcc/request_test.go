@@ -34,7 +34,7 @@ func (q *request) try(m model, at base.Timestamp, again bool) model {
 	if q.want == nil {
 		after = m
 	}
-	q.settled = q.txn.firstWrite() != nil && (again || !reflect.DeepEqual(after, m))
+	q.settled = q.txn.FirstWrite() != nil && (again || !reflect.DeepEqual(after, m))
 	return after
 }
 

@@ -22,6 +22,8 @@ type Write struct {
 	Key    []byte
 	Value  []byte
 	Delete bool
+	// Trace leaves the key as it is, and only records that the request was executed (K10).
+	Trace bool
 }
 
 // ApplyUpdate does an update at its commit timestamp and returns that, or the one at which an earlier try did it.
@@ -72,13 +74,12 @@ func (a *applier) admit(u *Update) error {
 		}
 	}
 	for _, span := range u.Reads {
-		key, at, err := a.read.changed(span, u.Snapshot)
+		key, at, err := a.read.changed(span, u.Snapshot, base.MaxTimestamp)
 		if err != nil {
 			return err
 		}
 		if key != nil && !plant.On(plant.ReadsUnchecked) {
-			return fault.New(fault.Conflict, "key %q was written at revision %d, after the transaction had read it at %d",
-				keys.UserKey(key), uint64(at), uint64(u.Snapshot)).WithRemedy("read it again and decide anew")
+			return Conflict(key, at, u.Snapshot)
 		}
 	}
 	if plant.On(plant.LocksLast) {
@@ -87,8 +88,17 @@ func (a *applier) admit(u *Update) error {
 	return nil
 }
 
+// Conflict returns the error of a transaction that read a key at a snapshot before it changed.
+func Conflict(key []byte, changed, snapshot base.Timestamp) error {
+	return fault.New(fault.Conflict, "key %q was written at revision %d, after the transaction had read it at %d",
+		keys.UserKey(key), uint64(changed), uint64(snapshot)).WithRemedy("read it again and decide anew")
+}
+
 // setOrDelete does one write of an update.
 func (a *applier) setOrDelete(w *Write) error {
+	if w.Trace {
+		return a.trace(w.Key)
+	}
 	if !w.Delete {
 		return a.put(&Op{Kind: OpPut, Span: base.PointSpan(w.Key), Value: w.Value}, &OpResult{})
 	}
@@ -104,17 +114,18 @@ func (a *applier) setOrDelete(w *Write) error {
 func (u *Update) Outdated(r storage.Reader) (bool, error) {
 	in := reader{r: r}
 	for _, span := range u.Reads {
-		if key, _, err := in.changed(span, u.Snapshot); key != nil || err != nil {
+		if key, _, err := in.changed(span, u.Snapshot, base.MaxTimestamp); key != nil || err != nil {
 			return true, err
 		}
 	}
 	return false, nil
 }
 
-// changed returns a key of a span that has a version above a timestamp, and when it was written; nil if there is none.
-func (r *reader) changed(span base.Span, since base.Timestamp) (key []byte, at base.Timestamp, err error) {
+// changed returns the first key of a span that has a version in (since, upTo], tombstones
+// included, and the timestamp of that version. The key is nil if there is none.
+func (r *reader) changed(span base.Span, since, upTo base.Timestamp) (key []byte, at base.Timestamp, err error) {
 	if span.IsPoint() {
-		suffix, _, it, err := r.find(span.Start, base.MaxTimestamp)
+		suffix, _, it, err := r.find(span.Start, upTo)
 		if err == nil && suffix != nil {
 			at, err = keys.VersionTimestamp(suffix)
 		}
@@ -134,7 +145,7 @@ func (r *reader) changed(span base.Span, since base.Timestamp) (key []byte, at b
 		return nil, 0, err
 	}
 	defer closeIter(it, &err)
-	for ok := it.First(); ok; ok = it.NextPrefix() {
+	for ok := it.First(); ok; {
 		_, logical, suffix, err := keys.Decode(it.Key())
 		if err == nil {
 			at, err = keys.VersionTimestamp(suffix)
@@ -142,8 +153,14 @@ func (r *reader) changed(span base.Span, since base.Timestamp) (key []byte, at b
 		if err != nil {
 			return nil, 0, fault.Wrap(fault.Corrupt, err, "a version's key does not parse")
 		}
-		if at > since {
+		switch {
+		case at > upTo: // the seek finds an older version of this key, or the next key
+			r.buf = keys.AppendVersion(r.buf[:0], logical, upTo)
+			ok = it.SeekGE(r.buf)
+		case at > since:
 			return bytes.Clone(logical), at, nil // it may be a part of the iterator's key
+		default:
+			ok = it.NextPrefix()
 		}
 	}
 	return nil, 0, it.Error()

@@ -30,13 +30,6 @@ type Message struct {
 	step step
 }
 
-// Check finds out whether keys of spans have changed after a snapshot, up to a timestamp. No answer but an error says that
-// they have (Conflict), or that nobody can tell any more (Compacted).
-type Check struct {
-	Reads        []base.Span
-	Snapshot, At base.Timestamp
-}
-
 // step is what a machine waits for.
 type step uint8
 

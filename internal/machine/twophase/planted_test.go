@@ -24,6 +24,7 @@ func TestPlanted(t *testing.T) {
 		plant.NotFoundIsFinal, plant.LocksLast, plant.ResetKeepsAcks,
 
 		plant.ResolveUntold, plant.LockLeavesTrace, plant.MarkedHandedOut, plant.ResetLeavesMarks, plant.ReadsUnchecked, plant.RequestsForgotten,
+		plant.TombstonesUnchecked,
 	} {
 		plant.Set(bug)
 		if broken, _ := take(0, 200_000); len(broken) == 0 {

@@ -239,7 +239,7 @@ func (w *world) failed(q *request, v twophase.Verdict) {
 	if fault.KindOf(v.Why) == fault.ItemRefused {
 		w.refusedItem(q, fault.As(v.Why))
 	}
-	if v.Final || !q.doubt && fault.KindOf(v.Why) == fault.NotFound {
+	if v.Ends(q.doubt) {
 		w.tell(q, 0)
 		return
 	}

@@ -80,6 +80,9 @@ func (w *world) judge() {
 			if was := before(k, at); was != v {
 				w.fail("%s read %s as %q at %d, and it was %q when it committed at %d", q.name, k, v, q.snapshot/tick, was, at/tick)
 			}
+			if slices.ContainsFunc(history[k], func(v version) bool { return q.snapshot < v.at && v.at < at }) {
+				w.fail("%s committed although %s has a version after its snapshot", q.name, k)
+			}
 		}
 		for _, o := range w.requests {
 			if o.over && o.at != 0 && o.end < q.start && o.at >= at {

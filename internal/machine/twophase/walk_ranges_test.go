@@ -1,7 +1,7 @@
 package twophase_test
 
 import (
-	"slices"
+	"cmp"
 
 	"github.com/almanacdb/almanac/internal/machine/command"
 	"github.com/almanacdb/almanac/internal/machine/mvcc"
@@ -72,96 +72,87 @@ func (w *world) apply(r *span, h command.Header, body any) command.Result {
 
 // deliver does what a machine of a transaction wants done.
 func (w *world) deliver(m twophase.Message, by base.Try, done func(twophase.Answer, error)) {
-	one := func(res command.Result, err error) {
-		switch _, prepares := m.Body.(*twophase.Prewrite); {
-		case err != nil && prepares:
-			done(twophase.Answer{}, err)
-		case err != nil: // a range that was deleted answers as if it had aborted
-			done(twophase.Answer{Record: twophase.Record{State: twophase.Aborted}}, nil)
-		case res.Refusal != nil:
-			done(twophase.Answer{}, res.Refusal)
-		default:
-			done(res.Answers[0], nil)
-		}
-	}
 	switch b := m.Body.(type) {
 	case *twophase.Prewrite:
-		w.order(b.Anchor(), command.KindPrewrite, by, func(*span) any { return b }, one)
+		w.order(b.Anchor(), command.KindPrewrite, by, func(*span) any { return b }, func(res command.Result, err error) {
+			if err := res.Outcome(err); err != nil {
+				done(twophase.Answer{}, err)
+				return
+			}
+			done(twophase.AnswerOf(res.Answers, nil))
+		})
 	case *twophase.Probe:
-		w.order(b.Anchor, command.KindProbe, by, func(*span) any { return b }, one)
+		w.order(b.Anchor, command.KindProbe, by, func(*span) any { return b }, func(res command.Result, err error) {
+			done(twophase.AnswerOf(res.Answers, res.Outcome(err)))
+		})
 	case *twophase.Outcome:
-		w.resolve(*b, m.Decides, one)
+		w.resolve(*b, m.Decides, done)
 	case *twophase.Check:
-		w.check(b, 0, 0, done)
+		w.check(b, b.Reads, done)
 	}
 }
 
 // resolve brings an outcome to the ranges that hold its span, one after another.
-func (w *world) resolve(o twophase.Outcome, decides bool, done func(command.Result, error)) {
+func (w *world) resolve(o twophase.Outcome, decides bool, done func(twophase.Answer, error)) {
 	var rest []base.Span
-	first := o.Anchor
-	if first == nil {
-		first = o.Spans[0].Start
-	}
-	w.order(first, command.KindResolve, base.Try{}, func(r *span) any {
-		own, mine := o, r.state.Descriptor.Span
-		own.Spans = slices.Clone(o.Spans)
-		for i, s := range own.Spans {
-			if !mine.Contains(s) {
-				own.Spans[i].End, rest = mine.End, append(rest, base.Span{Start: mine.End, End: s.End})
-			}
-		}
+	w.order(o.First(), command.KindResolve, base.Try{}, func(r *span) any {
+		var own twophase.Outcome
+		own, rest = o.Within(r.state.Descriptor.Span)
 		return &twophase.Resolve{Outcomes: []twophase.Outcome{own}}
 	}, func(res command.Result, err error) {
-		if err == nil && res.Refusal == nil && len(rest) > 0 && !(decides && (res.Answers[0].State == twophase.Committed) != (o.Committed != 0)) {
-			next := o
-			next.Anchor, next.Spans = nil, rest
-			w.fly(func() {
-				if !w.chance(20) { // else its sender is dead
-					w.resolve(next, false, func(command.Result, error) { done(res, nil) })
-				}
-			})
+		a, err := twophase.AnswerOf(res.Answers, res.Outcome(err))
+		next, more := o.Next(rest, decides, a)
+		if err != nil || !more {
+			done(a, err)
 			return
 		}
-		done(res, err)
+		w.fly(func() {
+			if !w.chance(20) { // else its sender is dead
+				w.resolve(next, false, func(_ twophase.Answer, err error) { done(a, err) })
+			}
+		})
 	})
 }
 
-// check looks whether keys were written after a snapshot.
-func (w *world) check(c *twophase.Check, read, char int, done func(twophase.Answer, error)) {
-	for ; read < len(c.Reads); read, char = read+1, 0 {
-		for ; char < len(all); char++ {
-			k := point(all[char : char+1])
-			if !c.Reads[read].ContainsKey(k.Start) {
-				continue
-			}
-			r := w.owner(k.Start)
-			if r.gone {
-				done(twophase.Answer{}, errGone)
-				return
-			}
-			r.promised = max(r.promised, c.At)
-			if err := mvcc.Locked(w.view, []base.Span{k}, c.At); err != nil {
-				if w.chance(3) || w.calm { // it has locks itself, so it does not wait for long
-					done(twophase.Answer{}, err)
-					return
-				}
-				w.fly(func() { w.check(c, read, char, done) })
-				return
-			}
-			if c.Snapshot < r.state.Horizon {
-				done(twophase.Answer{}, fault.New(fault.Compacted, "below the horizon"))
-				return
-			}
-			for _, v := range w.written(all[char : char+1]) {
-				if v.at > c.Snapshot && v.at <= c.At {
-					done(twophase.Answer{}, fault.New(fault.Conflict, "written meanwhile"))
-					return
-				}
-			}
+// check runs the queries of a check for the remaining spans. Each is one key, so one range has it.
+func (w *world) check(c *twophase.Check, left []base.Span, done func(twophase.Answer, error)) {
+	for ; len(left) > 0; left = left[1:] {
+		r := w.owner(left[0].Start)
+		if r.gone {
+			done(twophase.Answer{}, errGone)
+			return
+		}
+		r.promised = max(r.promised, c.At)
+		now, then := c.Queries(left[0], false)
+		a, errNow := w.query(r, now, c.At)
+		b, errThen := w.query(r, then, c.At)
+		err := cmp.Or(errNow, errThen)
+		if fault.KindOf(err) == fault.Locked && !w.chance(3) && !w.calm { // it has locks itself, so it does not wait for long
+			w.fly(func() { w.check(c, left, done) })
+			return
+		}
+		if err == nil {
+			err = c.Verify(left[0], a, b)
+		}
+		if err != nil {
+			done(twophase.Answer{}, err)
+			return
 		}
 	}
 	done(twophase.Answer{}, nil)
+}
+
+// query reads a range at a timestamp, or at the one that the operation names.
+func (w *world) query(r *span, op mvcc.Op, at base.Timestamp) (mvcc.RangeResult, error) {
+	op.Range.At = cmp.Or(op.Range.At, at)
+	err := cmp.Or(
+		mvcc.Locked(w.view, []base.Span{op.Span}, op.Range.At),
+		mvcc.CheckAt(op.Range.At, r.state.Horizon, base.MaxTimestamp),
+	)
+	if err != nil {
+		return mvcc.RangeResult{}, err
+	}
+	return mvcc.Range(w.view, op.Span, op.Range, nil)
 }
 
 // disturb lets something happen to a range.

@@ -95,7 +95,8 @@ func (x *ReadRequest) Append(b []byte) []byte {
 		for i := range x.Reads {
 			o := &x.Reads[i].Options
 			some := o.Writer != (base.RequestID{})
-			if b = append(b, codec.Flag(ofHistory, o.History)|codec.Flag(ofWriter, some)); some {
+			b = append(b, codec.Flag(ofHistory, o.History)|codec.Flag(ofWriter, some)|codec.Flag(ofChanged, o.Changed))
+			if some {
 				b = codec.AppendRequest(b, o.Writer)
 			}
 		}
@@ -107,9 +108,12 @@ func (x *ReadRequest) Append(b []byte) []byte {
 const (
 	ofHistory = 1 << iota
 	ofWriter
+	ofChanged // from command.ChangedLevel on
 )
 
-func asksVersions(r Read) bool { return r.Options.History || r.Options.Writer != (base.RequestID{}) }
+func asksVersions(r Read) bool {
+	return r.Options.History || r.Options.Changed || r.Options.Writer != (base.RequestID{})
+}
 
 // Decode implements Body.
 func (x *ReadRequest) Decode(b []byte) error {
@@ -126,10 +130,10 @@ func (x *ReadRequest) Decode(b []byte) error {
 	if d.Len() > 0 {
 		for i := range x.Reads {
 			o, flags := &x.Reads[i].Options, d.Byte()
-			if o.History = flags&ofHistory != 0; flags&ofWriter != 0 {
+			if o.History, o.Changed = flags&ofHistory != 0, flags&ofChanged != 0; flags&ofWriter != 0 {
 				o.Writer = d.Request()
 			}
-			if flags >= ofWriter<<1 || flags&ofWriter != 0 && o.Writer == (base.RequestID{}) {
+			if flags >= ofChanged<<1 || flags&ofWriter != 0 && o.Writer == (base.RequestID{}) {
 				d.Fail("a read has flags %#x, and looks for the request %v", flags, o.Writer)
 			}
 		}

@@ -12,7 +12,6 @@ import (
 	"github.com/almanacdb/almanac/internal/route/router"
 	"github.com/almanacdb/almanac/internal/words/base"
 	"github.com/almanacdb/almanac/internal/words/fault"
-	"github.com/almanacdb/almanac/internal/words/keys"
 )
 
 // machine is a Coordinator or a Recovery.
@@ -58,33 +57,17 @@ func (t *Transactions) send(m twophase.Message, by base.Try, done func(twophase.
 				done(twophase.Answer{Never: !o.mayWork(err)}, err)
 				return
 			}
-			done(answer(res, nil))
+			done(twophase.AnswerOf(res.Answers, nil))
 		})
 	case *twophase.Probe:
 		o := t.order(b.Anchor, messageTime, command.Header{Kind: command.KindProbe}, func(*router.Route) any { return b })
-		o.begin(func(res command.Result, err error) { done(answer(res, err)) })
+		o.begin(func(res command.Result, err error) { done(twophase.AnswerOf(res.Answers, err)) })
 	case *twophase.Outcome:
 		t.resolve(&ending{Outcome: *b, decides: m.Decides, lazy: m.Lazy, done: done})
 	case *twophase.Check:
 		t.check(b, done)
 	}
 }
-
-// answer returns the answer in a result. A range that was deleted answers as if it had aborted the attempt.
-func answer(res command.Result, err error) (twophase.Answer, error) {
-	switch {
-	case gone(err):
-		return twophase.Answer{Record: twophase.Record{State: twophase.Aborted}}, nil
-	case err != nil:
-		return twophase.Answer{}, err
-	case len(res.Answers) != 1:
-		return twophase.Answer{}, fault.New(fault.Corrupt, "a range gave %d answers to a question about a transaction", len(res.Answers))
-	}
-	return res.Answers[0], nil
-}
-
-// gone says that no range holds the keys any more. One that is still there names itself.
-func gone(err error) bool { return fault.KindOf(err) == fault.NotFound && fault.As(err).Range == 0 }
 
 // lookUp has the router find the range of a key.
 func (t *Transactions) lookUp(key []byte, done func(error)) {
@@ -157,8 +140,7 @@ func hull(writes []mvcc.Write) base.Span {
 	return base.Span{Start: writes[0].Key, End: base.PointSpan(writes[len(writes)-1].Key).End}
 }
 
-// check finds out whether spans have changed between two timestamps. It compares what there is at both: whatever came and went
-// between them makes no difference.
+// check validates the reads of a transaction in all their ranges at once.
 func (t *Transactions) check(c *twophase.Check, done func(twophase.Answer, error)) {
 	asks := t.asks(c)
 	var mu sync.Mutex
@@ -182,10 +164,10 @@ func (t *Transactions) check(c *twophase.Check, done func(twophase.Answer, error
 	}
 }
 
-// asks returns the reads of a check for each range. Each span is read twice: the first read finds a key that has another version at the
-// end, and both count the keys.
+// asks returns the queries of a check, grouped by range.
 func (t *Transactions) asks(c *twophase.Check) (asks []wire.ReadRequest) {
 	at := make(map[base.RangeID]int) // in asks
+	legacy := t.store.Level() < command.ChangedLevel
 	for _, left := range c.Reads {
 		for more := true; more; {
 			part, id := left, base.RangeID(0)
@@ -202,30 +184,19 @@ func (t *Transactions) asks(c *twophase.Check) (asks []wire.ReadRequest) {
 				i, at[id] = len(asks), len(asks)
 				asks = append(asks, wire.ReadRequest{At: c.At})
 			}
+			now, then := c.Queries(part, legacy)
 			asks[i].Reads = append(asks[i].Reads,
-				wire.Read{Span: part, Options: mvcc.RangeOptions{MinMod: c.Snapshot + 1, Limit: 1, KeysOnly: true}},
-				wire.Read{Span: part, Options: mvcc.RangeOptions{At: c.Snapshot, CountOnly: true}})
+				wire.Read{Span: now.Span, Options: now.Range}, wire.Read{Span: then.Span, Options: then.Range})
 		}
 	}
 	return asks
 }
 
-// changed returns a Conflict if the reads of asks say that a span has changed.
+// changed returns a Conflict if the reply to one of asks shows that a span has changed.
 func changed(c *twophase.Check, ask wire.ReadRequest, reply wire.ReadReply) error {
 	for i := 0; i < len(reply.Results); i += 2 {
-		then, now := reply.Results[i+1], reply.Results[i]
-		if len(now.KVs) > 0 {
-			kv := &now.KVs[0]
-			return fault.New(fault.Conflict, "key %q was written at revision %d, after the transaction had read it at %d",
-				keys.UserKey(kv.Key), uint64(kv.ModRevision), uint64(c.Snapshot)).WithRemedy("read it again and decide anew")
-		}
-		if now.Count != then.Count {
-			what := "a key from %q on was deleted"
-			if ask.Reads[i].Span.IsPoint() {
-				what = "key %q was deleted"
-			}
-			return fault.New(fault.Conflict, what+" after the transaction had read it at revision %d",
-				keys.UserKey(ask.Reads[i].Span.Start), uint64(c.Snapshot)).WithRemedy("read it again and decide anew")
+		if err := c.Verify(ask.Reads[i].Span, reply.Results[i], reply.Results[i+1]); err != nil {
+			return err
 		}
 	}
 	return nil

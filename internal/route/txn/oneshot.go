@@ -31,7 +31,7 @@ func (t *Transactions) Txn(ctx context.Context, by base.Try, txn *mvcc.Txn) (*mv
 	by.Again = by.Again || fault.KindOf(err) == fault.UnknownOutcome
 	ctx, cancel := t.router.Bound(ctx)
 	defer cancel()
-	return OneShot(ctx, here{t}, by, txn)
+	return t.OneShot(ctx, here{t}, by, txn)
 }
 
 // Ranges is what a transaction that a node evaluates needs of the ranges that have its keys. The simulator has its own.
@@ -42,6 +42,8 @@ type Ranges interface {
 	Keyspaces(ctx context.Context) ([]catalogue.Keyspace, error)
 	// Update does an update of keys and events, and returns its commit timestamp.
 	Update(ctx context.Context, by base.Try, u *mvcc.Update, items []timeline.Item) (base.Timestamp, error)
+	// Reserve waits until other transactions may no longer write the spans of a turn.
+	Reserve(ctx context.Context, turn *Turn) error
 	// Pause waits before the next evaluation. It returns false if no time is left.
 	Pause(ctx context.Context, d time.Duration) bool
 }
@@ -72,67 +74,162 @@ func (h here) Pause(ctx context.Context, d time.Duration) bool {
 	}
 }
 
-// OneShot does a transaction of compares and operations whose keys are in several ranges. It evaluates the transaction at a snapshot, and
-// commits the writes that it finds if nothing has changed on which they rest. Otherwise it evaluates anew.
+// OneShot executes a transaction of compares and operations whose keys are in several ranges. It
+// evaluates the transaction at a snapshot, and commits the resulting writes if nothing that it read
+// has changed. Otherwise it evaluates the transaction again.
 //
-// A later try of the request must not do so: the first one may have taken effect, or may still do so with other writes. It only looks for
-// a version that names the request, and then answers as of that.
-func OneShot(ctx context.Context, r Ranges, by base.Try, txn *mvcc.Txn) (*mvcc.TxnResult, base.Timestamp, error) {
-	if by.Again && !plant.On(plant.TriesAnew) {
-		return earlier(ctx, r, by.Request, txn)
+// The request takes effect once, however many gateways execute it (K10). DESIGN.md explains why.
+func (t *Transactions) OneShot(ctx context.Context, r Ranges, by base.Try, txn *mvcc.Txn) (*mvcc.TxnResult, base.Timestamp, error) {
+	by.Again = by.Again && txn.FirstWrite() != nil
+	x := &oneShot{r: r, ctx: ctx, by: by, txn: txn, legacy: t.store.Level() < command.TraceLevel}
+	var retry bool
+	err := t.contend(ctx, r, by.Request, func() (touched []base.Span, _ bool, err error) {
+		touched, retry, err = x.attempt()
+		return touched, retry, err
+	})
+	if retry {
+		err = fault.Wrap(fault.Busy, err, "other transactions kept changing the keys that this one reads").
+			WithRemedy("retry the transaction")
 	}
-	for pause := 2 * time.Millisecond; ; pause = min(2*pause, maxPause) {
-		s := &snapshot{r: r, ctx: ctx}
-		e, u, err := s.evaluate(txn)
-		switch {
-		case err == nil && len(u.Writes) > 0:
-			u.Snapshot = s.at
-			var at base.Timestamp
-			if at, err = r.Update(ctx, by, u, nil); err == nil {
-				s.at = at
-				return s.answer(e, at-1)
-			}
-			if k := fault.KindOf(err); k != fault.Conflict && k != fault.Compacted {
-				return nil, 0, err
-			}
-		case err == nil:
-			var res *mvcc.TxnResult
-			var at base.Timestamp
-			if res, at, err = s.answer(e, 0); err == nil || !s.passed {
-				return res, at, err
-			}
-		case !s.passed:
-			return nil, 0, err
-		}
-		if !r.Pause(ctx, pause) {
-			return nil, 0, fault.Wrap(fault.Busy, err, "others kept changing what the transaction depends on, so nothing was done").
-				WithRemedy("try it again")
+	if err != nil && by.Again && !x.found && fault.KindOf(err) != fault.UnknownOutcome {
+		err = fault.Wrap(fault.UnknownOutcome, err, "an earlier attempt of the transaction may have taken effect").
+			WithRemedy("retry with the same request id, or read the keys that it writes")
+	}
+	return x.result, x.at, err
+}
+
+// oneShot is one execution of a one-shot transaction.
+type oneShot struct {
+	r      Ranges
+	ctx    context.Context
+	by     base.Try
+	txn    *mvcc.Txn
+	legacy bool // other gateways may commit an attempt without looking for this one
+
+	found  bool // the request has taken effect, so an error is true for all its attempts
+	result *mvcc.TxnResult
+	at     base.Timestamp
+}
+
+// attempt evaluates the transaction at a fresh snapshot and commits it. See contend for its results.
+func (x *oneShot) attempt() (touched []base.Span, retry bool, err error) {
+	s := &snapshot{r: x.r, ctx: x.ctx}
+	if !plant.On(plant.TriesAnew) {
+		s.search = searches(x.txn, x.by.Request)
+	}
+	if x.by.Again { // by itself, because the transaction's own reads may fail
+		if _, err = s.read(nil); err == nil && x.legacy {
+			err = fault.New(fault.Unavailable, "retries over several ranges need this version on all nodes")
 		}
 	}
+	var e *mvcc.Evaluation
+	var u *mvcc.Update
+	if err == nil {
+		e, u, err = s.evaluate(x.txn)
+	}
+	switch {
+	case s.executed != 0:
+		return nil, false, x.replay(s.executed)
+	case s.failed || err != nil && (x.legacy || !x.by.Again):
+		return nil, s.passed, err
+	case err == nil && len(u.Writes) > 0:
+	case x.by.Again && !plant.On(plant.TraceOmitted):
+		// The client will learn that nothing was written, so a delayed attempt must not write either.
+		u = &mvcc.Update{Reads: base.Union(s.spans), Writes: []mvcc.Write{{Key: x.txn.FirstWrite(), Trace: true}}}
+	case err != nil:
+		return nil, false, err
+	default:
+		x.result, x.at, err = s.answer(e, 0)
+		return nil, s.passed, err
+	}
+	u.Snapshot = s.at
+	at, err := x.r.Update(x.ctx, x.by, u, nil)
+	switch {
+	case conflicts(err):
+		touched = slices.Clone(u.Reads)
+		for i := range u.Writes {
+			touched = append(touched, base.PointSpan(u.Writes[i].Key))
+		}
+		return touched, true, err
+	case err != nil:
+		return nil, false, err
+	case x.by.Again: // the ranges may have found an earlier attempt, which took another branch
+		return nil, false, x.replay(at)
+	}
+	s.at = at
+	x.result, x.at, err = s.answer(e, at-1)
+	return nil, false, err
+}
+
+// replay computes the result of the attempt that took effect at a timestamp, on whichever gateway.
+func (x *oneShot) replay(at base.Timestamp) error {
+	x.found = true
+	s := &snapshot{r: x.r, ctx: x.ctx, at: at - 1}
+	e, _, err := s.evaluate(x.txn)
+	switch {
+	case s.failed:
+		return lost(err, at)
+	case err != nil: // that attempt was rejected, and left only a trace
+		return err
+	}
+	s.at = at
+	x.result, x.at, err = s.answer(e, at-1)
+	return err
+}
+
+// searches returns reads that find a version written by a request, in all that any branch may write.
+func searches(txn *mvcc.Txn, id base.RequestID) (ops []mvcc.Op) {
+	txn.Any(func(op *mvcc.Op) bool {
+		if op.Kind == mvcc.OpPut || op.Kind == mvcc.OpDelete {
+			ops = append(ops, mvcc.Op{Kind: mvcc.OpRange, Span: op.Span, Range: mvcc.RangeOptions{Writer: id}})
+		}
+		return false
+	})
+	return ops
 }
 
 // snapshot reads keys at one timestamp: a fresh one, unless it has one already.
 type snapshot struct {
-	r      Ranges
-	ctx    context.Context
-	at     base.Timestamp
-	passed bool // by the horizon of history
+	r   Ranges
+	ctx context.Context
+	at  base.Timestamp
+	// search is sent with the first read, which saves a round trip. If it finds a version, executed is
+	// the timestamp of that version, and the read fails with errExecuted.
+	search   []mvcc.Op
+	executed base.Timestamp
+
+	spans  []base.Span // that were read at the snapshot
+	failed bool        // a read failed
+	passed bool        // it failed because the GC threshold passed the snapshot
 }
+
+var errExecuted = errors.New("another attempt of the request has taken effect")
 
 func (s *snapshot) read(ops []mvcc.Op) ([]mvcc.RangeResult, error) {
 	for i := range ops {
-		if own := ops[i].Range.At; s.at != 0 && own > s.at {
+		switch own := ops[i].Range.At; {
+		case own == 0:
+			s.spans = append(s.spans, ops[i].Span)
+		case s.at != 0 && own > s.at:
+			s.failed = true
 			return nil, fault.New(fault.FutureRevision, "revision %d is above the transaction's own, %d", uint64(own), uint64(s.at)).
 				WithRemedy("use a revision that a read or write returned")
 		}
 	}
-	results, at, err := s.r.Range(s.ctx, ops, s.at)
+	results, at, err := s.r.Range(s.ctx, slices.Concat(ops, s.search), s.at)
 	if err != nil {
+		s.failed = true
 		s.passed = fault.KindOf(err) == fault.Compacted && !slices.ContainsFunc(ops, func(op mvcc.Op) bool { return op.Range.At != 0 })
 		return nil, err
 	}
-	s.at = at
-	return results, nil
+	s.at, s.search = at, nil
+	for _, found := range results[len(ops):] {
+		if len(found.KVs) > 0 {
+			s.executed = found.KVs[0].ModRevision
+			return nil, errExecuted
+		}
+	}
+	return results[:len(ops)], nil
 }
 
 // evaluate finds out what a transaction does, and what it writes.
@@ -142,6 +239,7 @@ func (s *snapshot) evaluate(txn *mvcc.Txn) (*mvcc.Evaluation, *mvcc.Update, erro
 		return nil, nil, err
 	}
 	u, err := e.Update(s.read)
+	s.search = nil // if nothing was read, all attempts write the same keys, and the ranges deduplicate them
 	return e, u, err
 }
 
@@ -163,35 +261,4 @@ func (s *snapshot) answer(e *mvcc.Evaluation, before base.Timestamp) (*mvcc.TxnR
 func lost(why error, at base.Timestamp) error {
 	return fault.Wrap(fault.UnknownOutcome, why, "the transaction was done at revision %d, and its answer is lost", uint64(at)).
 		WithRemedy("read at that revision what you need of it")
-}
-
-// earlier answers a later try of a request: as the try that took effect would have been answered, whoever made it.
-func earlier(ctx context.Context, r Ranges, id base.RequestID, txn *mvcc.Txn) (*mvcc.TxnResult, base.Timestamp, error) {
-	var looks []mvcc.Op
-	txn.Any(func(op *mvcc.Op) bool {
-		if op.Kind == mvcc.OpPut || op.Kind == mvcc.OpDelete {
-			looks = append(looks, mvcc.Op{Kind: mvcc.OpRange, Span: op.Span, Range: mvcc.RangeOptions{Writer: id}})
-		}
-		return false
-	})
-	found, _, err := r.Range(ctx, looks, 0)
-	if err != nil {
-		return nil, 0, fault.Wrap(fault.UnknownOutcome, err, "nobody can tell whether an earlier try of the transaction was done").
-			WithRemedy("try it again with the same request id, or read what it should have written")
-	}
-	for i := range found {
-		if len(found[i].KVs) == 0 {
-			continue
-		}
-		at := found[i].KVs[0].ModRevision
-		s := &snapshot{r: r, ctx: ctx, at: at - 1}
-		e, _, err := s.evaluate(txn)
-		if err != nil {
-			return nil, 0, lost(err, at)
-		}
-		s.at = at
-		return s.answer(e, at-1)
-	}
-	return nil, 0, fault.New(fault.UnknownOutcome, "no earlier try of the transaction was done yet, and one may still be under way").
-		WithRemedy("try it again with the same request id, or read what it should have written")
 }

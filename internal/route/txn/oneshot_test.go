@@ -43,6 +43,10 @@ func (r *raced) Update(ctx context.Context, by base.Try, u *mvcc.Update, items [
 	return r.Txns[0].Update(ctx, by, u, items)
 }
 
+func (r *raced) Reserve(ctx context.Context, turn *txn.Turn) error {
+	return r.Txns[0].Reserve(ctx, turn)
+}
+
 func (r *raced) Pause(ctx context.Context, _ time.Duration) bool { return ctx.Err() == nil }
 
 // A delete over several ranges deletes what is there when it takes effect, and not what it found first.
@@ -90,13 +94,12 @@ func TestASnapshotThatIsForgotten(t *testing.T) {
 	if !f.Routers[0].NameRequest(&by.Request) {
 		t.Fatal("the node knows no time")
 	}
-	if res, _, err := txn.OneShot(t.Context(), f, by, ask); err != nil || res.Succeeded || len(res.Ops) != 1 || !f.lost {
+	if res, _, err := f.Txns[0].OneShot(t.Context(), f, by, ask); err != nil || res.Succeeded || len(res.Ops) != 1 || !f.lost {
 		t.Errorf("%+v, %v", res, err)
 	}
 }
 
-// A later try gets the answer that the first one got, although the keys have changed since. If no try was done, nobody can tell whether one
-// is still under way.
+// A later try gets the answer that the first one got, although the keys have changed since.
 func TestALaterTryIsNotEvaluatedAnew(t *testing.T) {
 	c := routertest.New(t, "m")
 	if _, _, err := c.Txns[0].Txn(t.Context(), base.Try{}, mvcc.OneOp(set("a", "1"))); err != nil {
@@ -122,11 +125,6 @@ func TestALaterTryIsNotEvaluatedAnew(t *testing.T) {
 	again, when, err := c.Txns[1].Txn(t.Context(), by, move)
 	if err != nil || when != at || !again.Succeeded || string(again.Ops[2].Range.KVs[0].Value) != "2" {
 		t.Errorf("the later try: %+v at %v, %v; the first one was at %v", again, when, err, at)
-	}
-	by = base.Try{Again: true}
-	c.Routers[1].NameRequest(&by.Request)
-	if _, _, err := c.Txns[1].Txn(t.Context(), by, move); fault.KindOf(err) != fault.UnknownOutcome {
-		t.Errorf("a later try of what was never done: %v", err)
 	}
 }
 
@@ -160,5 +158,5 @@ func txnOneShot(t *testing.T, r *raced, x *mvcc.Txn) (*mvcc.TxnResult, base.Time
 	if !r.Routers[0].NameRequest(&by.Request) {
 		t.Fatal("the node knows no time")
 	}
-	return txn.OneShot(t.Context(), r, by, x)
+	return r.Txns[0].OneShot(t.Context(), r, by, x)
 }

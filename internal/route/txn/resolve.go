@@ -30,14 +30,6 @@ type ending struct {
 	rest    []base.Span // behind the range that gets the outcome now
 }
 
-// first returns the key that says which range gets the outcome next.
-func (e *ending) first() []byte {
-	if e.Anchor != nil {
-		return e.Anchor
-	}
-	return e.Spans[0].Start
-}
-
 // resolve brings an outcome to its ranges.
 func (t *Transactions) resolve(e *ending) {
 	if e.Last {
@@ -50,7 +42,7 @@ func (t *Transactions) resolve(e *ending) {
 
 // share has an outcome go with the next command to its range.
 func (t *Transactions) share(e *ending) {
-	rt, ok := t.router.Known(e.first())
+	rt, ok := t.router.Known(e.First())
 	if !ok {
 		t.end([]*ending{e}, func() {}) // the router looks
 		return
@@ -71,21 +63,23 @@ func (t *Transactions) endNext(to base.RangeID) {
 func (t *Transactions) end(list []*ending, over func()) {
 	var sent, others []*ending
 	lazy := !slices.ContainsFunc(list, func(e *ending) bool { return !e.lazy })
-	o := t.order(list[0].first(), messageTime, command.Header{Kind: command.KindResolve, Lazy: lazy}, func(rt *router.Route) any {
+	o := t.order(list[0].First(), messageTime, command.Header{Kind: command.KindResolve, Lazy: lazy}, func(rt *router.Route) any {
 		sent, others = nil, nil
 		all := &twophase.Resolve{}
 		for _, e := range list {
-			if !rt.Desc.Span.ContainsKey(e.first()) {
+			if !rt.Desc.Span.ContainsKey(e.First()) {
 				others = append(others, e)
 				continue
 			}
-			sent, all.Outcomes = append(sent, e), append(all.Outcomes, e.part(rt.Desc.Span))
+			var own twophase.Outcome
+			own, e.rest = e.Within(rt.Desc.Span)
+			sent, all.Outcomes = append(sent, e), append(all.Outcomes, own)
 		}
 		return all
 	})
 	o.begin(func(res command.Result, err error) {
 		over()
-		if sent == nil || gone(err) { // only the range of the first was looked for
+		if sent == nil || twophase.Gone(err) { // only the range of the first was looked for
 			sent, others = list[:1], list[1:]
 		}
 		if err == nil && len(res.Answers) != len(sent) {
@@ -104,29 +98,14 @@ func (t *Transactions) end(list []*ending, over func()) {
 	})
 }
 
-// part returns the outcome for a range, and notes which spans are behind it.
-func (e *ending) part(in base.Span) twophase.Outcome {
-	out := e.Outcome
-	out.Spans, e.rest = nil, nil
-	for _, span := range e.Spans {
-		if in.Contains(span) {
-			out.Spans = append(out.Spans, span)
-			continue
-		}
-		out.Spans = append(out.Spans, base.Span{Start: span.Start, End: in.End})
-		e.rest = append(e.rest, base.Span{Start: in.End, End: span.End})
-	}
-	return out
-}
-
 // ended takes the answer of a range, and goes on with the next one.
 func (t *Transactions) ended(e *ending, res command.Result, err error) {
-	a, err := answer(res, err)
-	if err != nil || len(e.rest) == 0 || e.decides && (a.State == twophase.Committed) != (e.Committed != 0) {
+	a, err := twophase.AnswerOf(res.Answers, err)
+	rest, more := e.Next(e.rest, e.decides, a)
+	if err != nil || !more {
 		e.done(a, err)
 		return
 	}
-	next := &ending{Outcome: e.Outcome, lazy: e.lazy, done: func(_ twophase.Answer, err error) { e.done(a, err) }}
-	next.Anchor, next.Spans = nil, e.rest
+	next := &ending{Outcome: rest, lazy: e.lazy, done: func(_ twophase.Answer, err error) { e.done(a, err) }}
 	t.run.Background(func() { t.share(next) })
 }

@@ -3,6 +3,7 @@ package txn
 import (
 	"bytes"
 	"context"
+	"time"
 
 	"github.com/almanacdb/almanac/internal/machine/twophase"
 	"github.com/almanacdb/almanac/internal/network/wire"
@@ -26,8 +27,7 @@ type Turn struct {
 func (t *Transactions) Turn(ctx context.Context, turn *Turn) (base.Timestamp, error) {
 	ctx, cancel := t.router.Bound(ctx)
 	defer cancel()
-	// All transactions ask the ranges in the order of their keys.
-	if err := t.eachOrderer(ctx, turn, func(in []base.Span) []base.Span { return in }); err != nil {
+	if err := t.Reserve(ctx, turn); err != nil {
 		return 0, err
 	}
 	at, err := t.router.FreshTimestamp(ctx)
@@ -45,31 +45,93 @@ func (t *Transactions) Turn(ctx context.Context, turn *Turn) (base.Timestamp, er
 	}
 }
 
-// EndTurn gives back what a transaction has the turn on.
-func (t *Transactions) EndTurn(ctx context.Context, turn *Turn) error {
-	ctx, cancel := t.router.Bound(ctx)
-	defer cancel()
-	return t.eachOrderer(ctx, turn, func([]base.Span) []base.Span { return nil })
+// Reserve waits until the transaction has reserved all its spans.
+func (t *Transactions) Reserve(ctx context.Context, turn *Turn) error {
+	return t.awaitTurn(ctx, turn, false)
 }
 
-// eachOrderer asks the orderers of all ranges that hold the spans, one after another, for what ask makes of the spans in their range.
-func (t *Transactions) eachOrderer(ctx context.Context, turn *Turn, ask func(in []base.Span) []base.Span) error {
-	for left := base.Union(turn.Spans); len(left) > 0; {
-		var rest []base.Span
-		q := &router.Request{Span: base.PointSpan(left[0].Start), Repeatable: true}
-		q.Task = router.Try(func(q *router.Request) {
-			var in []base.Span
-			in, rest = cut(left, q.Route().Desc.Span.End)
-			m := wire.Turn{First: turn.First, Request: turn.Request, Spans: ask(in)}
-			t.router.Call(q, wire.MethodTurn, m.Append(nil), func(_ []byte, err error) { q.Answer(err) })
-		})
-		if err := t.router.Do(ctx, q); err != nil {
-			return err
-		}
-		left = rest
-	}
-	return nil
+// EndTurn releases the reservations of a transaction.
+func (t *Transactions) EndTurn(ctx context.Context, turn *Turn) error {
+	return t.awaitTurn(ctx, turn, true)
 }
+
+func (t *Transactions) awaitTurn(ctx context.Context, turn *Turn, release bool) error {
+	ctx, cancel := t.router.Bound(ctx)
+	defer cancel()
+	until, _ := ctx.Deadline()
+	over := make(chan error, 1)
+	t.beginTurn(ctx, time.Until(until), turn, release, func(err error) { over <- err })
+	select {
+	case err := <-over:
+		return err
+	case <-ctx.Done():
+		return unreserved(ctx)
+	}
+}
+
+func unreserved(ctx context.Context) error {
+	if ctx.Err() == context.Canceled {
+		return fault.Wrap(fault.Cancelled, ctx.Err(), "the caller went away")
+	}
+	return fault.Wrap(fault.Deadline, ctx.Err(), "the leaders of the transaction's keys did not respond in time").
+		WithRemedy("retry the transaction")
+}
+
+// BeginReserve is Reserve without waiting. It calls done once, on a goroutine that must not block.
+func (t *Transactions) BeginReserve(timeout time.Duration, turn *Turn, done func(error)) {
+	t.beginTurn(context.Background(), timeout, turn, false, done)
+}
+
+// beginTurn reserves or releases spans at the leaders of their ranges, one range after another. All
+// transactions use key order.
+func (t *Transactions) beginTurn(ctx context.Context, timeout time.Duration, turn *Turn, release bool, done func(error)) {
+	deadline := t.store.Clock().Mono().Add(timeout)
+	var next func(left []base.Span)
+	next = func(left []base.Span) {
+		timeout := deadline.Sub(t.store.Clock().Mono())
+		switch {
+		case len(left) == 0:
+			done(nil)
+			return
+		case timeout <= 0 || ctx.Err() != nil:
+			done(unreserved(ctx))
+			return
+		}
+		q := &turnRequest{router: t.router, turn: turn, spans: left, release: release}
+		q.Task, q.Span, q.Repeatable = q, base.PointSpan(left[0].Start), true
+		q.done = func(err error) {
+			if err != nil {
+				done(err)
+				return
+			}
+			t.run.Background(func() { next(q.rest) }) // this goroutine may be a worker's
+		}
+		t.router.Begin(ctx, max(timeout, router.ShortestBegun), &q.Request)
+	}
+	next(base.Union(turn.Spans))
+}
+
+// turnRequest reserves or releases those spans that are in the range of the first one.
+type turnRequest struct {
+	router.Request
+	router      *router.Router
+	turn        *Turn
+	spans, rest []base.Span // rest is in later ranges
+	release     bool
+	done        func(error)
+}
+
+// Send implements router.Task.
+func (r *turnRequest) Send(q *router.Request) {
+	m := wire.Turn{First: r.turn.First, Request: r.turn.Request}
+	if m.Spans, r.rest = cut(r.spans, q.Route().Desc.Span.End); r.release {
+		m.Spans = nil
+	}
+	r.router.Call(q, wire.MethodTurn, m.Append(nil), func(_ []byte, err error) { q.Answer(err) })
+}
+
+// Done implements router.Task.
+func (r *turnRequest) Done(err error) { r.done(err) }
 
 // cut returns the parts of spans below a key and from it on. An empty key stands behind all others.
 func cut(spans []base.Span, at []byte) (below, from []base.Span) {

@@ -58,6 +58,7 @@ type Transactions struct {
 	recoveries map[base.Attempt]struct{} // under way
 	own        map[base.Attempt]struct{} // that this node coordinates
 	deciding   map[base.RangeID]bool     // see Decide
+	stalled    map[base.RangeID]error    // why guards of a range were last postponed
 }
 
 // New returns the transactions of a node.
@@ -68,6 +69,7 @@ func New(o Options) *Transactions {
 	t := &Transactions{
 		tell: o.Observe, router: o.Router, store: o.Store, peers: o.Peers, run: o.Router.Runtime(), number: o.Number, wait: o.Waiting,
 		recoveries: make(map[base.Attempt]struct{}), own: make(map[base.Attempt]struct{}), deciding: make(map[base.RangeID]bool),
+		stalled: make(map[base.RangeID]error),
 	}
 	if t.wait == nil {
 		t.wait = func(work func(Ranges)) { go work(here{t}) }
@@ -350,7 +352,7 @@ func (x *transaction) failed(v twophase.Verdict) {
 	x.attempts++
 	x.tries, x.last, x.doubt = false, v.Why, x.doubt || v.Doubt
 	why := fault.As(v.Why)
-	final := v.Final || !x.doubt && (why.Kind == fault.NotFound || why.Kind == fault.TooLarge)
+	final := v.Ends(x.doubt)
 	x.mu.Unlock()
 	if final {
 		x.done(0, v.Why)

@@ -2,10 +2,13 @@ package node
 
 import (
 	"context"
+	"fmt"
+	"slices"
 	"sync"
 	"time"
 
 	"github.com/almanacdb/almanac/internal/cluster/peer"
+	"github.com/almanacdb/almanac/internal/machine/catalogue"
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/route/events"
 	"github.com/almanacdb/almanac/internal/words/base"
@@ -29,6 +32,8 @@ const (
 	figuresGroups = 200
 	// figuresWait is how long this node waits for those of another one.
 	figuresWait = time.Second
+	// guardsOverdue is how long after its event fell due an undecided guard becomes a problem.
+	guardsOverdue = 10 * time.Second
 )
 
 func newFigures(m *member) *figures {
@@ -45,9 +50,28 @@ func newFigures(m *member) *figures {
 		done(m.node.admin.GroupHour(ask).Append(nil), nil)
 	})
 	m.peers.Handle(wire.MethodProblems, func(_ base.NodeID, _ *wire.Call, done peer.Done) {
-		done((&wire.Problems{Texts: m.problems()}).Append(nil), nil)
+		f.telling.Go(func() { done((&wire.Problems{Texts: append(m.problems(), m.undecidedGuards()...)}).Append(nil), nil) })
 	})
 	return f
+}
+
+// undecidedGuards describes the overdue guards in the ranges that this node leads.
+func (m *member) undecidedGuards() (problems []string) {
+	list := m.txns.Undecided(guardsOverdue)
+	if len(list) == 0 {
+		return nil
+	}
+	ctx, cancel := context.WithTimeout(context.Background(), figuresWait/2)
+	defer cancel()
+	topics, _ := m.events.Topics(ctx) // without the catalogue, the problems name topics by ID
+	for _, u := range list {
+		name := fmt.Sprintf("#%d", u.Topic)
+		if i := slices.IndexFunc(topics, func(t catalogue.Topic) bool { return t.ID == u.Topic }); i >= 0 {
+			name = topics[i].Name
+		}
+		problems = append(problems, u.Describe(name))
+	}
+	return problems
 }
 
 // sample adds to the charts of this node until ctx ends.

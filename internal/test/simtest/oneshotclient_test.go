@@ -7,7 +7,6 @@ import (
 	"time"
 
 	"github.com/almanacdb/almanac/internal/machine/mvcc"
-	"github.com/almanacdb/almanac/internal/route/txn"
 	"github.com/almanacdb/almanac/internal/test/lincheck"
 	"github.com/almanacdb/almanac/internal/words/base"
 	"github.com/almanacdb/almanac/internal/words/clock"
@@ -149,7 +148,7 @@ func (c *oneShotClient) do(t *oneShot) {
 	}
 	w := c.w
 	within(w, w.anyNode(), func(s *waiting) (a answered, err error) {
-		a.res, a.at, err = txn.OneShot(context.Background(), s, t.by, t.Txn)
+		a.res, a.at, err = s.txns.OneShot(context.Background(), s, t.by, t.Txn)
 		return a, err
 	}, func(a answered, err error) {
 		unknown := fault.KindOf(err) == fault.UnknownOutcome

@@ -139,6 +139,17 @@ func (s *waiting) Update(_ context.Context, by base.Try, u *mvcc.Update, items [
 	return at, err
 }
 
+// Reserve implements txn.Ranges.
+func (s *waiting) Reserve(_ context.Context, turn *txn.Turn) (err error) {
+	s.await(func(resume func()) {
+		s.txns.BeginReserve(routerTime, turn, func(e error) {
+			err = e
+			resume()
+		})
+	})
+	return err
+}
+
 // Pause implements txn.Ranges.
 func (s *waiting) Pause(_ context.Context, d time.Duration) bool {
 	s.await(func(resume func()) { s.afterFunc(d, resume) })

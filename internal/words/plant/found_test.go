@@ -87,6 +87,9 @@ func TestPlanted(t *testing.T) {
 		{ResetKeepsAcks, "machine/timeline", "TestAResetVoidsAcksUnderWay"},
 		{DeletesUnchecked, "route/txn", "TestADeleteMissesNoKeyThatCame"},
 		{TriesAnew, "route/txn", "TestALaterTryIsNotEvaluatedAnew"},
+		{TraceOmitted, "route/txn", "TestOneShotFirstAttemptYieldsToConcurrentRetry"},
+		{TombstonesUnchecked, "route/txn", "TestUpdateConflictIsFinal"},
+		{NeverReserves, "route/txn", "TestDecideFinishesOnBusyKey"},
 	}
 	programs := t.TempDir()
 	build := []string{"test", "-c", "-tags", "plant", "-o", programs + "/"}

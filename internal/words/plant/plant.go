@@ -193,4 +193,6 @@ const (
 	WholePassesLocks                  // K11: an update in one range takes no notice of locks
 	PartForgotten                     // K10: a part is prepared although an earlier attempt of the request took effect
 	PartUnchecked                     // K11: a part is prepared although somebody has written what it had read
+	TombstonesUnchecked               // K10: the validation of reads misses a key that was created and deleted again
+	NeverReserves                     // K11: a node retries a transaction that it evaluates without reserving its keys
 )

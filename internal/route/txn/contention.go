@@ -1,0 +1,51 @@
+package txn
+
+import (
+	"context"
+	"time"
+
+	"github.com/almanacdb/almanac/internal/words/base"
+	"github.com/almanacdb/almanac/internal/words/fault"
+	"github.com/almanacdb/almanac/internal/words/plant"
+)
+
+const (
+	// reserveAfter is the number of conflicts after which a node reserves the keys of a transaction
+	// that it evaluates. Clients use the same number.
+	reserveAfter = 2
+	// firstPause is the first delay of an exponential backoff that ends at maxPause.
+	firstPause = 2 * time.Millisecond
+)
+
+// contend runs a transaction that this node evaluates, and retries it after conflicts until ctx
+// ends. It returns the error of the last attempt. attempt returns the spans that it read or wrote
+// if it conflicted, and retry is set.
+//
+// Retrying alone makes no progress on keys that are written more often than an attempt takes, so
+// contend reserves them. id names the reservation. An attempt that writes keys must commit with it.
+func (t *Transactions) contend(
+	ctx context.Context, r Ranges, id base.RequestID, attempt func() (touched []base.Span, retry bool, err error),
+) error {
+	turn, asked := &Turn{First: id, Request: id}, false
+	for failures, pause := 1, firstPause; ; failures, pause = failures+1, min(2*pause, maxPause) {
+		touched, retry, err := attempt()
+		if retry {
+			turn = &Turn{First: id, Request: id, Spans: base.Union(append(touched, turn.Spans...))}
+			reserve := failures >= reserveAfter && len(turn.Spans) > 0 && !plant.On(plant.NeverReserves)
+			asked = asked || reserve
+			if reserve && r.Reserve(ctx, turn) == nil || r.Pause(ctx, pause) {
+				continue
+			}
+		}
+		if asked { // if the release is lost, the reservations expire
+			t.beginTurn(context.Background(), messageTime, turn, true, func(error) {})
+		}
+		return err
+	}
+}
+
+// conflicts reports whether a commit failed only because its snapshot is out of date.
+func conflicts(err error) bool {
+	kind := fault.KindOf(err)
+	return kind == fault.Conflict || kind == fault.Compacted
+}
