@@ -1,6 +1,8 @@
 package client
 
 import (
+	"bytes"
+	"cmp"
 	"context"
 	"crypto/tls"
 	"crypto/x509"
@@ -9,7 +11,9 @@ import (
 	"net"
 	"os"
 	"path/filepath"
+	"slices"
 	"syscall"
+	"unicode"
 
 	"google.golang.org/grpc/credentials"
 )
@@ -96,7 +100,7 @@ func alertOf(err error) error {
 }
 
 func tlsConfig(dir string) (*tls.Config, error) {
-	authorities, err := os.ReadFile(filepath.Join(dir, authorityFile))
+	authorities, err := readPEM(dir, authorityFile)
 	if err != nil {
 		return nil, err
 	}
@@ -104,17 +108,26 @@ func tlsConfig(dir string) (*tls.Config, error) {
 	if !c.RootCAs.AppendCertsFromPEM(authorities) {
 		return nil, errors.New(authorityFile + " has no certificate")
 	}
-	pair, err := tls.LoadX509KeyPair(filepath.Join(dir, pairFile), filepath.Join(dir, pairKeyFile))
-	if errors.Is(err, fs.ErrNotExist) && !exists(dir, pairFile) && !exists(dir, pairKeyFile) {
-		return c, nil // something else may prove who the program is
+	cert, certErr := readPEM(dir, pairFile)
+	key, keyErr := readPEM(dir, pairKeyFile)
+	if errors.Is(certErr, fs.ErrNotExist) && errors.Is(keyErr, fs.ErrNotExist) {
+		return c, nil // a token or a password may authenticate the client
 	}
+	if err := cmp.Or(certErr, keyErr); err != nil {
+		return nil, err
+	}
+	pair, err := tls.X509KeyPair(cert, key)
 	c.Certificates = []tls.Certificate{pair}
 	return c, err
 }
 
-func exists(dir, name string) bool {
-	_, err := os.Stat(filepath.Join(dir, name))
-	return err == nil
+// readPEM reads a PEM file as a node does. PEM is ASCII, so dropping all other bytes and all zero
+// bytes removes byte order marks and converts UTF-16. It also separates blocks that were
+// concatenated without a line end.
+func readPEM(dir, name string) ([]byte, error) {
+	text, err := os.ReadFile(filepath.Join(dir, name))
+	text = slices.DeleteFunc(text, func(c byte) bool { return c == 0 || c > unicode.MaxASCII })
+	return bytes.ReplaceAll(text, []byte("----------BEGIN"), []byte("-----\n-----BEGIN")), err
 }
 
 // explain adds to e why no connection with TLS came about; false if that has nothing to do with certificates.

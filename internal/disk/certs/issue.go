@@ -1,6 +1,7 @@
 package certs
 
 import (
+	"crypto"
 	"crypto/ecdsa"
 	"crypto/elliptic"
 	"crypto/rand"
@@ -11,6 +12,8 @@ import (
 	"net/netip"
 	"os"
 	"path/filepath"
+	"regexp"
+	"slices"
 	"time"
 
 	"github.com/almanacdb/almanac/internal/disk/datadir"
@@ -46,27 +49,72 @@ func (d Dir) NewAuthority() error {
 	if err != nil {
 		return err
 	}
-	return d.write(file{authorityKeyFile, text}, file{authorityFile, cert})
+	return d.write(file{authorityKeyFile, text}, file{authorityFile, string(certificatePEM(cert.Raw))})
 }
 
 // NewNode has the CA make a certificate for a node, which others reach at these hosts, and puts it with ca.crt into the directory to.
 func (d Dir) NewNode(to string, hosts ...string) error {
+	for _, host := range hosts {
+		if _, err := netip.ParseAddr(host); err != nil && !hostName.MatchString(host) {
+			return fault.New(fault.Invalid, "%q is not a host name or an IP address", host).
+				WithRemedy("pass each host as its own argument, without a scheme, a port or brackets")
+		}
+	}
+	return d.issueNode(to, hosts)
+}
+
+// hostName matches the DNS names that a certificate can have, wildcards included.
+var hostName = regexp.MustCompile(`^(\*\.)?\w[\w-]*(\.\w[\w-]*)*\.?$`)
+
+func (d Dir) issueNode(to string, hosts []string) error {
 	return d.issue(to, Node, hosts, x509.ExtKeyUsageServerAuth, x509.ExtKeyUsageClientAuth)
 }
 
-// KeepNode sees that the directory has a certificate for its node, with the CA of ca.key. It makes a new one if the last one ends soon,
-// comes from another CA, or lacks one of the hosts.
+// KeepNode ensures that the directory has a certificate for its node from the CA of ca.key. It
+// issues a new one if the current one is invalid, expires soon, lacks one of the hosts, or comes
+// from another CA. The exception is a certificate that was installed in place of the node's own.
+// KeepNode leaves that one alone, and returns an error because it cannot renew it.
 func (d Dir) KeepNode(hosts ...string) error {
-	ca, _, err := d.authority()
+	ca, err := d.issuer()
 	if err != nil {
 		return err
 	}
-	if set, err := d.Load(); err == nil && set.Is(Node, hosts) && set.Pair.Leaf.CheckSignatureFrom(ca) == nil {
-		if ends := set.Pair.Leaf.NotAfter; ends.Sub(d.Now()) > renewBefore || !ends.Before(ca.NotAfter) {
+	if d.hasReplacement(ca) {
+		return fault.New(fault.Invalid, "%s comes from another CA than %s, so the node does not renew it",
+			filepath.Join(d.Path, pairFile), authorityKeyFile).
+			WithRemedy("replace %s with the key of that CA, or delete it", authorityKeyFile)
+	}
+	if set, err := d.Load(); err == nil && set.Is(Node, hosts) && d.comesFrom(ca) {
+		if ends := set.Pair.Leaf.NotAfter; ends.Sub(d.Now()) > renewBefore || !ends.Before(ca.cert.NotAfter) {
 			return nil
 		}
 	}
-	return d.NewNode(d.Path, hosts...)
+	return d.issueNode(d.Path, hosts)
+}
+
+// comesFrom reports whether ca signed the certificate in tls.crt, or an intermediate CA in there.
+func (d Dir) comesFrom(ca *issuer) bool {
+	chain, _ := Read(filepath.Join(d.Path, pairFile)) // an unreadable file comes from no CA
+	return slices.ContainsFunc(chain, func(c *x509.Certificate) bool { return c.CheckSignatureFrom(ca.cert) == nil })
+}
+
+// hasReplacement reports whether tls.crt has an unexpired certificate of another CA that was
+// installed after ca.key. A CA rotation can bring a node either a new ca.key or a new certificate.
+// The two files then disagree, and only their modification times show which one is the new one.
+func (d Dir) hasReplacement(ca *issuer) bool {
+	chain, err := Read(filepath.Join(d.Path, pairFile))
+	if err != nil || d.Now().After(chain[0].NotAfter) || d.comesFrom(ca) || d.newer(authorityKeyFile, pairFile) {
+		return false
+	}
+	// If its CA is not in ca.crt, that was either removed, or is still to be added.
+	return ca.trusted.Verify(chain, d.Now()) == nil || d.newer(pairFile, authorityFile)
+}
+
+// newer reports whether file a was modified after file b.
+func (d Dir) newer(a, b string) bool {
+	x, errA := os.Stat(filepath.Join(d.Path, a))
+	y, errB := os.Stat(filepath.Join(d.Path, b))
+	return errA == nil && errB == nil && x.ModTime().After(y.ModTime())
 }
 
 // NewUser has the CA make a certificate for a user, and puts it with ca.crt into the directory to.
@@ -78,12 +126,17 @@ func (d Dir) NewUser(to, name string) error {
 }
 
 func (d Dir) issue(to, name string, hosts []string, uses ...x509.ExtKeyUsage) error {
-	ca, signer, err := d.authority()
+	ca, err := d.issuer()
 	if err != nil {
 		return err
 	}
+	elsewhere := filepath.Clean(to) != filepath.Clean(d.Path)
+	if old, err := Read(filepath.Join(to, pairFile)); elsewhere && err == nil && old[0].Subject.CommonName != name {
+		return fault.New(fault.AlreadyExists, "%s already has the certificate of %q", to, old[0].Subject.CommonName).
+			WithRemedy("move that directory away first")
+	}
 	now := d.Now()
-	if err := counts(ca, filepath.Join(d.Path, authorityFile), now); err != nil {
+	if err := counts(ca.cert, filepath.Join(d.Path, authorityFile), now); err != nil {
 		return err // what it signs now would not count either
 	}
 	key, text, err := newKey()
@@ -95,8 +148,8 @@ func (d Dir) issue(to, name string, hosts []string, uses ...x509.ExtKeyUsage) er
 		NotBefore: now.Add(-early), NotAfter: now.AddDate(pairYears, 0, 0),
 		KeyUsage: x509.KeyUsageDigitalSignature, ExtKeyUsage: uses, BasicConstraintsValid: true,
 	}
-	if c.NotAfter.After(ca.NotAfter) {
-		c.NotAfter = ca.NotAfter
+	if c.NotAfter.After(ca.cert.NotAfter) {
+		c.NotAfter = ca.cert.NotAfter
 	}
 	for _, host := range hosts {
 		if ip, err := netip.ParseAddr(host); err == nil {
@@ -105,12 +158,22 @@ func (d Dir) issue(to, name string, hosts []string, uses ...x509.ExtKeyUsage) er
 			c.DNSNames = append(c.DNSNames, host)
 		}
 	}
-	cert, err := sign(c, ca, &key.PublicKey, signer)
-	if err != nil {
-		return err
+	cert, err := sign(c, ca.cert, &key.PublicKey, ca.key)
+	if err == nil { // another tool's CA may have constraints, and a working certificate must not be lost to them
+		err = ca.trusted.Verify([]*x509.Certificate{cert}, now)
 	}
-	files := []file{{pairKeyFile, text}, {pairFile, cert}}
-	if filepath.Clean(to) != filepath.Clean(d.Path) {
+	if err != nil {
+		return fault.Wrap(fault.Invalid, err, "the CA of %s cannot issue this certificate",
+			filepath.Join(d.Path, authorityKeyFile)).
+			WithRemedy("use a CA that may sign for these names; on a node that is given its certificate, delete %s",
+				authorityKeyFile)
+	}
+	chain := certificatePEM(cert.Raw)
+	for _, intermediate := range ca.intermediates() {
+		chain = append(chain, certificatePEM(intermediate.Raw)...)
+	}
+	files := []file{{pairKeyFile, text}, {pairFile, string(chain)}}
+	if elsewhere {
 		authorities, err := d.read(authorityFile)
 		if err != nil {
 			return err
@@ -163,13 +226,16 @@ func Made(c *x509.Certificate) time.Time {
 	return c.NotBefore
 }
 
-func sign(c, by *x509.Certificate, public *ecdsa.PublicKey, signer *ecdsa.PrivateKey) (text string, err error) {
+func sign(c, by *x509.Certificate, public *ecdsa.PublicKey, signer crypto.Signer) (*x509.Certificate, error) {
 	random, err := rand.Int(rand.Reader, new(big.Int).Lsh(big.NewInt(1), serialRandom))
 	if err != nil {
-		return "", err
+		return nil, err
 	}
 	made := big.NewInt(c.NotBefore.Add(early).UnixMilli())
 	c.SerialNumber = random.Add(random, made.Lsh(made, serialRandom))
 	b, err := x509.CreateCertificate(rand.Reader, c, by, public, signer)
-	return string(pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: b})), err
+	if err != nil {
+		return nil, err
+	}
+	return x509.ParseCertificate(b)
 }

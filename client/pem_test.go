@@ -1,0 +1,58 @@
+package client
+
+import (
+	"errors"
+	"os"
+	"path/filepath"
+	"strings"
+	"testing"
+	"time"
+
+	"golang.org/x/text/encoding"
+	"golang.org/x/text/encoding/unicode"
+
+	"github.com/almanacdb/almanac/internal/disk/certs"
+)
+
+// Clients and nodes have separate readers, which must accept the same files.
+func TestCertificateFilesFromWindowsAreAccepted(t *testing.T) {
+	for name, e := range map[string]encoding.Encoding{
+		"UTF-8 with a byte order mark": unicode.UTF8BOM,
+		"UTF-16 LE":                    unicode.UTF16(unicode.LittleEndian, unicode.UseBOM),
+		"UTF-16 BE":                    unicode.UTF16(unicode.BigEndian, unicode.UseBOM),
+	} {
+		d, other := certs.Dir{Path: t.TempDir(), Now: time.Now}, certs.Dir{Path: t.TempDir(), Now: time.Now}
+		if err := errors.Join(d.NewAuthority(), d.NewUser(d.Path, "ann"), other.NewAuthority()); err != nil {
+			t.Fatal(err)
+		}
+		saved := func(dir certs.Dir, file string) string { // with CRLF, and without a final line end
+			plain, err := os.ReadFile(filepath.Join(dir.Path, file))
+			if err != nil {
+				t.Fatal(err)
+			}
+			text, err := e.NewEncoder().String(strings.ReplaceAll(strings.TrimSpace(string(plain)), "\n", "\r\n"))
+			if err != nil {
+				t.Fatal(err)
+			}
+			return text
+		}
+		for file, text := range map[string]string{
+			"ca.crt": saved(other, "ca.crt") + saved(d, "ca.crt"), "ca.key": saved(d, "ca.key"),
+			"tls.crt": saved(d, "tls.crt"), "tls.key": saved(d, "tls.key"),
+		} {
+			if err := os.WriteFile(filepath.Join(d.Path, file), []byte(text), 0o600); err != nil {
+				t.Fatal(err)
+			}
+		}
+		set, err := d.Load()
+		if err != nil || len(set.Authorities) != 2 {
+			t.Fatalf("%s: a node does not read both CAs: %v", name, err)
+		}
+		if c, err := tlsConfig(d.Path); err != nil || len(c.Certificates) != 1 || !c.RootCAs.Equal(set.Pool()) {
+			t.Errorf("%s: a client does not read the same: %v", name, err)
+		}
+		if err := d.NewUser(t.TempDir(), "bob"); err != nil {
+			t.Errorf("%s: the CA cannot issue: %v", name, err)
+		}
+	}
+}
