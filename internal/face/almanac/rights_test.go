@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"slices"
+	"strings"
 	"testing"
 	"time"
 
@@ -27,7 +28,7 @@ import (
 // granting returns a guard under which everybody has some grants.
 func granting(t *testing.T, grants ...string) *guard.Guard {
 	t.Helper()
-	list, err := access.ParseAll(grants)
+	list, err := access.ParseAll(strings.Fields(strings.Join(grants, " ")))
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -102,7 +102,10 @@ func TestBadGrants(t *testing.T) {
 		"manage:shop/a":    "managed as a whole",
 		"admin:shop":       "on the whole cluster",
 		"drop:shop/*":      "begins with no action",
-		"":                 "begins with no action",
+		"":                 "is empty",
+		"manage:/*":        "names no keyspace",
+		"read:*/*":         "no wildcards",
+		"see:shop/*":       "begins with no action",
 		":a":               "begins with no action",
 		"subscribe:":       "not on what",
 	} {
@@ -118,6 +121,8 @@ func FuzzParse(f *testing.F) {
 	f.Add("read:shop/orders/*")
 	f.Add("write:shop/[a%2C,m)")
 	f.Add("publish:%FF*")
+	f.Add("manage:a%2F*")
+	f.Add("read:a%2Fb/*")
 	f.Fuzz(func(t *testing.T, text string) {
 		g, err := Parse(text)
 		if err != nil {
@@ -127,7 +132,7 @@ func FuzzParse(f *testing.F) {
 		if err != nil || compare(again, g) != 0 {
 			t.Errorf("%q is %v, which is %v, %v", text, g, again, err)
 		}
-		if list, err := ParseAll([]string{g.String() + " view", "view"}); err != nil || len(list) > 2 || !slices.ContainsFunc(list, func(x Grant) bool { return compare(x, g) == 0 }) {
+		if list, err := ParseAll([]string{g.String(), "view", "view"}); err != nil || len(list) > 2 || !slices.ContainsFunc(list, func(x Grant) bool { return compare(x, g) == 0 }) {
 			t.Errorf("%v with view: %v, %v", g, list, err)
 		}
 	})

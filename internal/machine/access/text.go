@@ -16,13 +16,18 @@ import (
 // publish:mail-*, view. Characters that have a meaning there, and bytes that can't be printed, are percent-encoded as in a URL.
 func (g Grant) String() string {
 	switch {
+	case g.Action == See: // it cannot be granted, and view is the grant that includes it without revealing data
+		return View.String()
 	case g.Action.onCluster():
 		return g.Action.String()
 	case g.Keyspace == "":
-		return g.Action.String() + ":" + pattern(g.Span)
+		return g.Action.String() + ":" + escapeSlashes(pattern(g.Span))
 	}
-	return g.Action.String() + ":" + escape([]byte(g.Keyspace)) + "/" + pattern(g.Span)
+	return g.Action.String() + ":" + escapeSlashes(escape([]byte(g.Keyspace))) + "/" + pattern(g.Span)
 }
+
+// escapeSlashes keeps a slash in a name from being read as the end of a keyspace's name.
+func escapeSlashes(name string) string { return strings.ReplaceAll(name, "/", "%2F") }
 
 func pattern(s base.Span) string {
 	switch {
@@ -75,6 +80,19 @@ func unescape(s string) ([]byte, error) {
 	return b, nil
 }
 
+// exampleGrants is the remedy for a grant whose intent is unclear.
+const exampleGrants = "write it like read:shop/orders/*, publish:mail or manage:shop/*"
+
+// suggest returns a remedy that proposes a grant, provided that its keys are written correctly.
+func suggest(a Action, keyspace, keys, meaning string) string {
+	_, badName := unescape(keyspace)
+	if _, badKeys := span(keys); badName != nil || badKeys != nil {
+		return exampleGrants
+	}
+	grant := a.String() + ":" + keyspace + "/" + keys
+	return "write " + strings.ReplaceAll(grant, " ", "%20") + " " + meaning
+}
+
 // Parse reads a grant that is written as String writes it.
 func Parse(text string) (Grant, error) {
 	verb, on, some := strings.Cut(text, ":")
@@ -83,7 +101,9 @@ func Parse(text string) (Grant, error) {
 		return Grant{}, fault.New(fault.Invalid, "%q is no grant: %s", text, why).WithRemedy("%s", remedy)
 	}
 	switch {
-	case g.Action == 0 || g.Action == See:
+	case text == "":
+		return refuse(exampleGrants, "it is empty")
+	case g.Action == 0 || g.Action >= See:
 		return refuse("use read, write, publish, subscribe, manage, view or admin", "it begins with no action")
 	case g.Action.onCluster():
 		if some {
@@ -91,18 +111,26 @@ func Parse(text string) (Grant, error) {
 		}
 		return g, nil
 	case on == "":
-		return refuse("write it like read:shop/orders/*, publish:mail or manage:shop/*", "it says not on what")
+		return refuse(exampleGrants, "it says not on what")
 	}
 	keyspace, keys, slash := strings.Cut(on, "/")
 	switch {
-	case g.Action.onKeys() && !slash:
-		return refuse("write "+text+"/* for all keys of that keyspace", "it names a keyspace and no keys")
-	case g.Action.onKeys() && keyspace == "":
-		return refuse("write "+verb+":default/"+keys+" for the default keyspace", "it names no keyspace")
-	case g.Action == Manage && slash && keys != "*":
-		return refuse("write "+verb+":"+keyspace+"/*", "a keyspace is managed as a whole")
 	case g.Action != Manage && !g.Action.onKeys() && slash:
 		return refuse("write it like "+verb+":mail or "+verb+":mail-*", "topics have no slash in their names")
+	case g.Action.onKeys() && !slash && strings.ContainsAny(on, special[1:]):
+		return refuse(suggest(g.Action, "default", on, "for the keyspace default; each keyspace needs its own grant"),
+			"it names no keyspace")
+	case g.Action.onKeys() && !slash:
+		return refuse(suggest(g.Action, on, "*", "for all keys of that keyspace"), "it names a keyspace and no keys")
+	case g.Action.onKeys() && keyspace == "":
+		return refuse(suggest(g.Action, "default", on, "for the keyspace default, if the keys begin with a slash"),
+			"it names no keyspace")
+	case slash && keyspace == "": // the grant would be on topics
+		return refuse(suggest(g.Action, "default", "*", "for the keyspace default"), "it names no keyspace")
+	case slash && strings.Contains(keyspace, "*"):
+		return refuse("use one grant for each keyspace, like "+verb+":shop/*", "keyspace names take no wildcards")
+	case g.Action == Manage && slash && keys != "*":
+		return refuse(suggest(Manage, keyspace, "*", "to manage all of it"), "a keyspace is managed as a whole")
 	case slash:
 		name, err := unescape(keyspace)
 		if err != nil {
@@ -147,17 +175,22 @@ func span(text string) (base.Span, error) {
 	return base.PointSpan(key), nil
 }
 
-// ParseAll reads grants, each of which may stand in a list with spaces between them.
+// ParseAll reads one grant from each text. It rejects white space, which could be part of a key or
+// separate two grants: "read:shop/site admin" must never grant admin.
 func ParseAll(texts []string) ([]Grant, error) {
 	var grants []Grant
 	for _, text := range texts {
-		for _, one := range strings.Fields(text) {
-			g, err := Parse(one)
-			if err != nil {
-				return nil, err
-			}
-			grants = append(grants, g)
+		if i := strings.IndexFunc(text, unicode.IsSpace); i >= 0 {
+			space, _ := utf8.DecodeRuneInString(text[i:])
+			return nil, fault.New(fault.Invalid, "the grant %q contains white space", text).
+				WithRemedy("pass each grant separately; if %q is part of a key or name, write it as %s",
+					space, escape([]byte(string(space))))
 		}
+		g, err := Parse(text)
+		if err != nil {
+			return nil, err
+		}
+		grants = append(grants, g)
 	}
 	return Sorted(grants), nil
 }
