@@ -12,6 +12,7 @@ import (
 
 	"github.com/almanacdb/almanac/client"
 	"github.com/almanacdb/almanac/internal/words/fault"
+	"github.com/almanacdb/almanac/internal/words/printable"
 )
 
 // Exit codes.
@@ -100,7 +101,7 @@ func (a *App) report(cmd *cobra.Command, err error, asJSON bool) {
 			f.Remedy = strings.TrimPrefix(f.Remedy+"; "+strings.Join(f.manual, "; "), "; ")
 		}
 		line, _ := json.Marshal(f) // encoding strings never fails
-		fmt.Fprintf(a.Err, "%s\n", line)
+		fmt.Fprintf(a.Err, "%s\n", printable.JSON(line))
 		return
 	}
 	fmt.Fprintf(a.Err, "error: %s (%s)\n", f.Error, f.Reason)

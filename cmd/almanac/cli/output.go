@@ -20,6 +20,7 @@ import (
 	"github.com/charmbracelet/x/term"
 
 	"github.com/almanacdb/almanac/client"
+	"github.com/almanacdb/almanac/internal/words/printable"
 )
 
 // Record is a result: named values in a fixed order. It is printed as a JSON object or as a row
@@ -183,7 +184,7 @@ func jsonString(s string) string {
 	e := json.NewEncoder(&b)
 	e.SetEscapeHTML(false)
 	_ = e.Encode(s) // encoding a string never fails
-	return strings.TrimSuffix(b.String(), "\n")
+	return strings.TrimSuffix(string(printable.JSON(b.Bytes())), "\n")
 }
 
 // Printable returns v unchanged if a terminal can show it safely, and quotes it otherwise.

@@ -5,8 +5,11 @@ package audit
 import (
 	"encoding/json"
 	"io"
+	"strings"
 	"sync"
 	"time"
+
+	"github.com/almanacdb/almanac/internal/words/printable"
 )
 
 // The outcomes of calls.
@@ -27,6 +30,9 @@ type Entry struct {
 	Outcome string `json:"outcome,omitempty"`
 }
 
+// size returns how many bytes of the entry its caller has chosen.
+func (e *Entry) size() int { return len(e.User) + len(e.Method) + len(e.Needs) + len(e.Request) }
+
 // line is an entry as the file has it.
 type line struct {
 	Time string `json:"time"`
@@ -41,6 +47,8 @@ const (
 	mostKinds = 1000
 	// mostBytes limits each text in an entry that a caller chooses.
 	mostBytes = 4 << 10
+	// maxFailureBytes limits the memory of the failures that are kept to count their repetitions.
+	maxFailureBytes = 8 << 20
 )
 
 // Log is an audit. It is safe for concurrent use.
@@ -50,6 +58,7 @@ type Log struct {
 
 	mu     sync.Mutex
 	failed map[Entry]int // how often each failure has come again since Repeat
+	bytes  int           // the size of the keys of failed
 }
 
 // New returns an audit that writes its lines to out.
@@ -59,8 +68,8 @@ func New(out io.Writer, now func() time.Time) *Log {
 
 // Add adds a call. One that failed like another before gets no line before Repeat.
 func (l *Log) Add(e Entry) {
-	for _, text := range [...]*string{&e.User, &e.Needs} {
-		*text = (*text)[:min(len(*text), mostBytes)]
+	for _, text := range [...]*string{&e.User, &e.Method, &e.Needs} {
+		*text = strings.Clone((*text)[:min(len(*text), mostBytes)]) // a slice would keep the whole text in memory
 	}
 	if e.Outcome == Done || l.first(e) {
 		l.write(line{Entry: e})
@@ -72,8 +81,9 @@ func (l *Log) first(e Entry) bool {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	_, again := l.failed[e]
-	if !again && len(l.failed) < mostKinds {
+	if !again && len(l.failed) < mostKinds && l.bytes+e.size() <= maxFailureBytes {
 		l.failed[e] = 0
+		l.bytes += e.size()
 		return true
 	}
 	if !again { // what is not in a line of its own is at least counted
@@ -90,6 +100,7 @@ func (l *Log) Repeat() {
 	for e, times := range l.failed {
 		if times == 0 {
 			delete(l.failed, e)
+			l.bytes -= e.size()
 			continue
 		}
 		again[e], l.failed[e] = times, 0
@@ -112,5 +123,5 @@ func (l *Log) write(x line) {
 	if err != nil {
 		return // Request is JSON, and all else encodes
 	}
-	_, _ = l.out.Write(append(b, '\n')) // it counts what it cannot write
+	_, _ = l.out.Write(append(printable.JSON(b), '\n')) // it counts what it cannot write
 }
