@@ -1643,7 +1643,7 @@ type NewEvent struct {
 	// has none. The topic needs a key index. It cannot be used with replace.
 	ExpectLast *int64 `protobuf:"varint,8,opt,name=expect_last,json=expectLast,proto3,oneof" json:"expect_last,omitempty"`
 	// Groups get the event only if this holds when the event is due. Until that is decided, the event can be cancelled
-	// and moved. Publishing needs the right to read these keys.
+	// and moved. Publishing and rescheduling require permission to read these keys.
 	OnlyIf        *Guard `protobuf:"bytes,9,opt,name=only_if,json=onlyIf,proto3" json:"only_if,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -3556,6 +3556,7 @@ type StoredEvent struct {
 	// Bytes that it takes in its partition.
 	Size uint64 `protobuf:"varint,9,opt,name=size,proto3" json:"size,omitempty"`
 	// Its guard, if it has one. That of a deleted keyspace is named by the keyspace's number.
+	// The guard is present but empty if the caller may not read all of its keys.
 	OnlyIf *Guard `protobuf:"bytes,10,opt,name=only_if,json=onlyIf,proto3" json:"only_if,omitempty"`
 	// The revision at which the guard was evaluated; 0 means not yet.
 	Decided       uint64 `protobuf:"varint,11,opt,name=decided,proto3" json:"decided,omitempty"`

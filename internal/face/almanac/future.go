@@ -282,6 +282,9 @@ func (s *eventsServer) Reschedule(ctx context.Context, r *almanacv1.EventsResche
 
 func (s *Server) reschedule(ctx context.Context, r *almanacv1.EventsRescheduleRequest) (*almanacv1.EventsRescheduleResponse, error) {
 	ref, to, err := s.moved(r)
+	if err == nil {
+		err = s.authorizeMove(ctx, almanacv1.Events_Reschedule_FullMethodName, r.Topic, &ref)
+	}
 	if err != nil {
 		return nil, err
 	}

@@ -3,11 +3,14 @@ package almanac
 import (
 	"context"
 	"fmt"
+	"slices"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/internal/machine/access"
 	"github.com/almanacdb/almanac/internal/machine/mvcc"
 	"github.com/almanacdb/almanac/internal/machine/timeline"
+	"github.com/almanacdb/almanac/internal/network/guard"
+	"github.com/almanacdb/almanac/internal/route/events"
 	"github.com/almanacdb/almanac/internal/words/base"
 	"github.com/almanacdb/almanac/internal/words/fault"
 	"github.com/almanacdb/almanac/internal/words/keys"
@@ -53,7 +56,8 @@ func publishing(r *almanacv1.PublishRequest) ([]access.Grant, error) {
 	return grants, nil
 }
 
-// storedEvents describes events with their guards.
+// storedEvents describes events with their guards. A guard contains keys and values, so it is empty
+// unless the caller may read all of its keys.
 func (s *Server) storedEvents(ctx context.Context, found ...timeline.Listed) ([]*almanacv1.StoredEvent, error) {
 	list, names := make([]*almanacv1.StoredEvent, len(found)), make(map[base.KeyspaceID]string)
 	for i := range found {
@@ -70,12 +74,55 @@ func (s *Server) storedEvents(ctx context.Context, found ...timeline.Listed) ([]
 				return nil, err
 			}
 		}
-		list[i].OnlyIf, list[i].Decided = &almanacv1.Guard{Keyspace: names[g.Keyspace]}, uint64(found[i].Decided)
+		list[i].OnlyIf, list[i].Decided = &almanacv1.Guard{}, uint64(found[i].Decided)
+		denied := func(need access.Grant) bool { return !s.guard.May(ctx, need) }
+		if slices.ContainsFunc(readNeeds(names[g.Keyspace], g.Compares), denied) {
+			continue
+		}
+		list[i].OnlyIf.Keyspace = names[g.Keyspace]
 		for j := range g.Compares {
 			list[i].OnlyIf.Compares = append(list[i].OnlyIf.Compares, compared(&g.Compares[j]))
 		}
 	}
 	return list, nil
+}
+
+// readNeeds returns the grants that are needed to read the keys of a stored guard.
+func readNeeds(keyspace string, compares []mvcc.Compare) []access.Grant {
+	needs := make([]access.Grant, len(compares))
+	for i := range compares {
+		span := base.Span{Start: keys.UserKey(compares[i].Span.Start), End: keys.UserKey(compares[i].Span.End)}
+		needs[i] = access.OnKeys(access.Read, keyspace, span)
+	}
+	return needs
+}
+
+// authorizeMove denies rescheduling an event to a caller who may not read the keys of its guard. A
+// move chooses when the guard is evaluated, so it needs what publishing the guard needs. method is
+// for the audit log.
+func (s *Server) authorizeMove(ctx context.Context, method, topic string, ref *events.Ref) error {
+	if s.guard.Open() {
+		return nil
+	}
+	found, err := s.future.Find(ctx, topic, ref)
+	if err != nil || found == nil || len(found.OnlyIf) == 0 {
+		return err
+	}
+	g, err := mvcc.DecodeGuard(found.OnlyIf)
+	if err != nil {
+		return err
+	}
+	keyspace, err := s.nameOf(ctx, g.Keyspace)
+	if err != nil {
+		return err
+	}
+	err = s.guard.Judge(ctx, method, guard.Always(readNeeds(keyspace, g.Compares)...), nil)
+	if kind := fault.KindOf(err); kind == fault.PermissionDenied || kind == fault.Unauthenticated {
+		// The original error names the missing grant, and with it a key of the guard.
+		return fault.New(kind, "rescheduling this event requires permission to read the keys of its guard").
+			WithRemedy("ask an administrator for that permission, or publish a replacement for the event")
+	}
+	return err
 }
 
 // nameOf returns the name of a keyspace. One that was deleted has only its number.

@@ -108,7 +108,7 @@ const loadEvent = every(async () => {
     el('h2', {}, el('bdi', {}, named(e))),
     el('p', {}, `${date(due)} ${year(due)} ${exact(due)} UTC`, el('br'), el('span', { class: 'quiet' }, e.state === 'EVENT_STATE_CANCELLED' ? 'cancelled' : e.state === 'EVENT_STATE_SKIPPED' ? 'skipped' : pending ? 'in ' + span(due - now()) : span(now() - due) + ' ago')),
     e.orderingKey || e.headers?.length || e.onlyIf ? el('dl', { class: 'facts' }, ...(e.orderingKey ? fact('Key', bytes(read(e.orderingKey, payload))) : []),
-      ...(e.onlyIf ? fact('Only if', bytes(e.onlyIf.compares.map(condition).join(' and '))) : []),
+      ...(e.onlyIf ? fact('Only if', e.onlyIf.compares ? bytes(e.onlyIf.compares.map(condition).join(' and ')) : 'a condition on keys that you may not read') : []),
       ...(e.headers ?? []).flatMap(h => fact(el('bdi', {}, visible(h.name)), bytes(read(h.value, payload))))) : '',
     el('pre', { dir: 'auto', tabindex: 0, 'aria-label': 'Payload' }, pretty(read(e.payload, payload)) || 'no payload'),
     el('div', {}, el('h3', {}, 'In its groups'), groups.length
