@@ -6,6 +6,7 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+	"google.golang.org/grpc/peer"
 
 	"github.com/almanacdb/almanac/internal/words/base"
 )
@@ -26,18 +27,29 @@ func (s *clusterServer) MemberList(ctx context.Context, r *pb.MemberListRequest)
 	}
 	resp := &pb.MemberListResponse{Header: s.header(0), Members: make([]*pb.Member, len(nodes))}
 	for i := range nodes {
-		resp.Members[i] = member(&nodes[i])
+		resp.Members[i] = member(&nodes[i], scheme(ctx))
 	}
 	return resp, nil
 }
 
-func member(n *base.NodeDescriptor) *pb.Member {
+// scheme returns the beginning of the URLs by which the caller reaches nodes. etcd's clients decide
+// by the scheme whether they use TLS.
+func scheme(ctx context.Context) string {
+	if p, ok := peer.FromContext(ctx); ok {
+		if c, ok := p.Addr.(interface{ Encrypted() bool }); ok && c.Encrypted() {
+			return "https://"
+		}
+	}
+	return "http://"
+}
+
+func member(n *base.NodeDescriptor, scheme string) *pb.Member {
 	m := &pb.Member{ID: uint64(n.Node), Name: "node-" + strconv.FormatUint(uint64(n.Node), 10)}
 	if n.Peer != "" {
-		m.PeerURLs = []string{"http://" + n.Peer}
+		m.PeerURLs = []string{scheme + n.Peer}
 	}
 	if n.Address != "" {
-		m.ClientURLs = []string{"http://" + n.Address}
+		m.ClientURLs = []string{scheme + n.Address}
 	}
 	return m
 }

@@ -38,10 +38,11 @@ func (s *kvServer) in(ctx context.Context) (*kvServer, error) {
 	return &kvServer{Server: &server}, nil
 }
 
-// chosen returns the keyspace that the caller has chosen.
+// chosen returns the keyspace that the caller has chosen. An empty header means the default one,
+// and the name is never empty: a grant without a keyspace is on topics.
 func (s *Server) chosen(ctx context.Context) (id base.KeyspaceID, name string, err error) {
 	names := metadata.ValueFromIncomingContext(ctx, keyspaceHeader)
-	if len(names) == 0 {
+	if len(names) == 0 || names[0] == "" {
 		return s.keyspace, "default", nil
 	}
 	bounded, cancel := s.within(ctx)
@@ -53,10 +54,10 @@ func (s *Server) chosen(ctx context.Context) (id base.KeyspaceID, name string, e
 		id, err = s.keys.Keyspace(bounded, name)
 	}
 	if f := fault.As(err); err != nil && f.Kind == fault.NotFound { // etcd's own error is about a key
-		return 0, "", status.Error(codes.NotFound, sentence(f))
+		return 0, name, status.Error(codes.NotFound, sentence(f))
 	}
 	if err != nil {
-		return 0, "", StatusOf(ctx, err)
+		return 0, name, StatusOf(ctx, err)
 	}
 	return id, name, nil
 }

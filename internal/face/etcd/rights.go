@@ -23,7 +23,7 @@ func (s *Server) rules() map[string]guard.Rule {
 		pb.KV_DeleteRange_FullMethodName: s.onKeys,
 		pb.KV_Txn_FullMethodName:         s.onKeys,
 		pb.KV_Compact_FullMethodName: func(ctx context.Context, _ any) ([]access.Grant, error) {
-			_, name, err := s.chosen(ctx)
+			name, err := s.keyspaceToAuthorize(ctx)
 			return []access.Grant{access.OnKeyspace(access.Manage, name)}, err
 		},
 		pb.Cluster_MemberList_FullMethodName: viewing,
@@ -75,9 +75,19 @@ func (s *Server) unlessOwn(ctx context.Context, request any) ([]access.Grant, er
 	return []access.Grant{access.OnCluster(access.Admin)}, nil
 }
 
+// keyspaceToAuthorize returns the name of the keyspace that the caller has chosen. A caller who may
+// not see that keyspace gets no error from the lookup and is then denied, whether it exists or not.
+func (s *Server) keyspaceToAuthorize(ctx context.Context) (string, error) {
+	_, name, err := s.chosen(ctx)
+	if err != nil && !s.guard.May(ctx, access.OnKeyspace(access.See, name)) {
+		return name, nil
+	}
+	return name, err
+}
+
 // onKeys returns what a request needs on the keys of the keyspace that the caller has chosen.
 func (s *Server) onKeys(ctx context.Context, request any) ([]access.Grant, error) {
-	_, name, err := s.chosen(ctx)
+	name, err := s.keyspaceToAuthorize(ctx)
 	if err != nil {
 		return nil, err
 	}
