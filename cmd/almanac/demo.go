@@ -65,12 +65,12 @@ type demo struct {
 }
 
 func (d *demo) run(ctx context.Context) error {
-	if d.nodes < 1 || d.nodes > 9 {
-		return cli.Usagef("--nodes is 1 to 9, not %d", d.nodes)
-	}
 	var err error
 	if d.dir, err = datadir.LocalPath(d.dir); err != nil {
 		return cli.Usage(fmt.Errorf("--data-dir: %w", err), "")
+	}
+	if d.nodes < 1 || d.nodes > 9 {
+		return cli.Usagef("--nodes is 1 to 9, not %d", d.nodes)
 	}
 	if d.dir == "" {
 		dir, err := os.MkdirTemp("", "almanac-demo-")

@@ -13,7 +13,9 @@ func TestCommandsCreateNothingForUnexpandedOrRemotePaths(t *testing.T) {
 	t.Chdir(t.TempDir())
 	for _, path := range []string{"$HOME/x", "keeper@host:/srv"} {
 		for _, args := range [][]string{
-			{"cert", "ca", "--certs", path}, {"demo", "--exit", "--data-dir", path}, {"start", "--data-dir", path},
+			{"cert", "ca", "--certs", path},
+			// The invalid flags keep these commands from starting nodes if they accept the path.
+			{"demo", "--nodes", "0", "--data-dir", path}, {"start", "--memory", "1", "--data-dir", path},
 			{"kv", "put", "k", "--file", path}, {"event", "publish", "t", "--file", path},
 		} {
 			if r := s.run(args...); r.code != cli.ExitUsage || !strings.Contains(r.err, `"`+path+`"`) {
