@@ -23,7 +23,7 @@ type Surveys struct {
 
 	mu     sync.Mutex
 	ranges map[base.RangeID]surveyed
-	names  map[base.GroupID]groupName // of the groups that Backlogs returned last
+	names  map[groupKey]groupName // of the groups that Backlogs returned last
 }
 
 type surveyed struct {
@@ -31,6 +31,12 @@ type surveyed struct {
 	topic   base.TopicID
 	applied uint64 // index of the range's last entry by then, at least
 	at      clock.Mono
+}
+
+// groupKey identifies a group. Its id alone does not: a restored topic keeps the ids of its groups.
+type groupKey struct {
+	topic base.TopicID
+	group base.GroupID
 }
 
 type groupName struct{ topic, group string }
@@ -64,16 +70,16 @@ func (s *Surveys) Backlogs(ctx context.Context, most int) (pending uint64, group
 	defer s.mu.Unlock()
 	s.survey()
 	type total struct {
-		id    base.GroupID
-		topic base.TopicID
+		id groupKey
 		timeline.Backlog
 	}
-	sums := map[base.GroupID]*total{}
+	sums := map[groupKey]*total{}
 	for _, r := range s.ranges {
 		pending += r.Pending
-		for id, one := range r.Groups {
+		for group, one := range r.Groups {
+			id := groupKey{r.topic, group}
 			if sums[id] == nil {
-				sums[id] = &total{id: id, topic: r.topic}
+				sums[id] = &total{id: id}
 			}
 			sums[id].Add(one)
 		}
@@ -82,10 +88,12 @@ func (s *Surveys) Backlogs(ctx context.Context, most int) (pending uint64, group
 	for _, t := range sums {
 		list = append(list, t)
 	}
-	slices.SortFunc(list, func(x, y *total) int { return cmp.Or(cmp.Compare(y.Lag, x.Lag), cmp.Compare(x.id, y.id)) })
-	wanted := map[base.GroupID]base.TopicID{}
+	slices.SortFunc(list, func(x, y *total) int {
+		return cmp.Or(cmp.Compare(y.Lag, x.Lag), cmp.Compare(x.id.group, y.id.group), cmp.Compare(x.id.topic, y.id.topic))
+	})
+	wanted := map[groupKey]bool{}
 	for _, t := range list[:min(most, len(list))] {
-		wanted[t.id] = t.topic
+		wanted[t.id] = true
 	}
 	s.name(ctx, wanted)
 	others, seen := Backlog{}, map[groupName]bool{}
@@ -132,15 +140,15 @@ func (s *Surveys) survey() {
 }
 
 // name finds the names of groups and forgets those of all others. s.mu is held.
-func (s *Surveys) name(ctx context.Context, wanted map[base.GroupID]base.TopicID) {
+func (s *Surveys) name(ctx context.Context, wanted map[groupKey]bool) {
 	ctx, cancel := context.WithTimeout(ctx, namingTime)
 	defer cancel()
-	names, unknown := map[base.GroupID]groupName{}, map[base.TopicID]bool{}
-	for id, topic := range wanted {
+	names, unknown := map[groupKey]groupName{}, map[base.TopicID]bool{}
+	for id := range wanted {
 		if n, ok := s.names[id]; ok {
 			names[id] = n
 		} else {
-			unknown[topic] = true
+			unknown[id.topic] = true
 		}
 	}
 	s.names = names
@@ -155,8 +163,8 @@ func (s *Surveys) name(ctx context.Context, wanted map[base.GroupID]base.TopicID
 		var groups []catalogue.Group
 		groups, err = router.Records(ctx, s.gateway.router, &catalogue.GroupTable, catalogue.GroupsSpan(t.ID), false)
 		for _, g := range groups {
-			if _, ok := wanted[g.ID]; ok {
-				names[g.ID] = groupName{t.Name, g.Name}
+			if id := (groupKey{t.ID, g.ID}); wanted[id] {
+				names[id] = groupName{t.Name, g.Name}
 			}
 		}
 	}
