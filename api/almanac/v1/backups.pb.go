@@ -85,7 +85,10 @@ type BackupsBeginResponse struct {
 	// Users with their grants and the hashes of their passwords, as the cluster keeps them. Tokens are not among them.
 	Users [][]byte `protobuf:"bytes,7,rep,name=users,proto3" json:"users,omitempty"`
 	// Roles, as the cluster keeps them.
-	Roles         [][]byte `protobuf:"bytes,8,rep,name=roles,proto3" json:"roles,omitempty"`
+	Roles [][]byte `protobuf:"bytes,8,rep,name=roles,proto3" json:"roles,omitempty"`
+	// The keyspaces and topics that the backup omits: those that the request excluded, and those
+	// that are being restored.
+	Omitted       []*BackupOwner `protobuf:"bytes,9,rep,name=omitted,proto3" json:"omitted,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -176,6 +179,13 @@ func (x *BackupsBeginResponse) GetRoles() [][]byte {
 	return nil
 }
 
+func (x *BackupsBeginResponse) GetOmitted() []*BackupOwner {
+	if x != nil {
+		return x.Omitted
+	}
+	return nil
+}
+
 // BackupOwner is a keyspace or a topic in a backup.
 type BackupOwner struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -190,7 +200,10 @@ type BackupOwner struct {
 	// Consumer groups of the topic, as the cluster keeps them.
 	Groups [][]byte `protobuf:"bytes,5,rep,name=groups,proto3" json:"groups,omitempty"`
 	// The revision at which a keyspace got its name.
-	Made          uint64 `protobuf:"varint,6,opt,name=made,proto3" json:"made,omitempty"`
+	Made uint64 `protobuf:"varint,6,opt,name=made,proto3" json:"made,omitempty"`
+	// The ids of deleted keyspaces that this keyspace was restored in place of. Guards that name one
+	// of them read this keyspace.
+	FormerIds     []uint64 `protobuf:"varint,7,rep,packed,name=former_ids,json=formerIds,proto3" json:"former_ids,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -265,6 +278,13 @@ func (x *BackupOwner) GetMade() uint64 {
 		return x.Made
 	}
 	return 0
+}
+
+func (x *BackupOwner) GetFormerIds() []uint64 {
+	if x != nil {
+		return x.FormerIds
+	}
+	return nil
 }
 
 // BackupRange is a range at the moment of a backup.
@@ -699,7 +719,7 @@ func (*BackupsEndResponse) Descriptor() ([]byte, []int) {
 // BackupTarget is where a keyspace or topic is restored.
 type BackupTarget struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// What is restored, without the groups in requests that load records.
+	// What is restored. Requests that load records may omit the groups: see has_groups.
 	Owner *BackupOwner `protobuf:"bytes,1,opt,name=owner,proto3" json:"owner,omitempty"`
 	// The name that it gets.
 	Name string `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"`
@@ -712,10 +732,18 @@ type BackupTarget struct {
 	// Its ranges in the backup. Requests that load records leave them out.
 	Ranges []*BackupRange `protobuf:"bytes,6,rep,name=ranges,proto3" json:"ranges,omitempty"`
 	// Of a topic: the keyspaces that guards of its events look at, by their ids in the backup, with their ids now. Those that are
-	// missing here count as deleted.
+	// missing here count as deleted. Send the same map when creating the target and when loading it.
 	Keyspaces map[uint64]uint64 `protobuf:"bytes,7,rep,name=keyspaces,proto3" json:"keyspaces,omitempty" protobuf_key:"varint,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"`
 	// Says in words what is not as it was, because this cluster has too few nodes for it.
-	Note          string `protobuf:"bytes,8,opt,name=note,proto3" json:"note,omitempty"`
+	Note string `protobuf:"bytes,8,opt,name=note,proto3" json:"note,omitempty"`
+	// In a request that loads records: owner.groups lists all groups of the topic, so the server
+	// drops the records of any other group.
+	HasGroups bool `protobuf:"varint,9,opt,name=has_groups,json=hasGroups,proto3" json:"has_groups,omitempty"`
+	// In a response: an earlier run already completed this target, so there is nothing to load.
+	Complete bool `protobuf:"varint,10,opt,name=complete,proto3" json:"complete,omitempty"`
+	// In the response to a check: the revision of the last write to the history that restoring this
+	// target erases, or 0 if it erases none. Only the keyspace "default" can have such a history.
+	ErasesUntil   uint64 `protobuf:"varint,11,opt,name=erases_until,json=erasesUntil,proto3" json:"erases_until,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -806,6 +834,27 @@ func (x *BackupTarget) GetNote() string {
 	return ""
 }
 
+func (x *BackupTarget) GetHasGroups() bool {
+	if x != nil {
+		return x.HasGroups
+	}
+	return false
+}
+
+func (x *BackupTarget) GetComplete() bool {
+	if x != nil {
+		return x.Complete
+	}
+	return false
+}
+
+func (x *BackupTarget) GetErasesUntil() uint64 {
+	if x != nil {
+		return x.ErasesUntil
+	}
+	return 0
+}
+
 // BackupsLoadRequest is a step of a restore.
 type BackupsLoadRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -813,7 +862,8 @@ type BackupsLoadRequest struct {
 	Revision uint64 `protobuf:"varint,1,opt,name=revision,proto3" json:"revision,omitempty"`
 	// What the step is about. To make a target, leave out its id.
 	Targets []*BackupTarget `protobuf:"bytes,2,rep,name=targets,proto3" json:"targets,omitempty"`
-	// Records of the only target, from a chunk.
+	// Records of the only target, from a chunk. A chunk may be split between records; its parts
+	// must then be loaded in order.
 	Records []byte `protobuf:"bytes,3,opt,name=records,proto3" json:"records,omitempty"`
 	// Opens all targets. All their records are there.
 	Open bool `protobuf:"varint,4,opt,name=open,proto3" json:"open,omitempty"`
@@ -824,7 +874,11 @@ type BackupsLoadRequest struct {
 	// Users from a backup. Those that are there already must be the same, but for root, who stays as he is.
 	Users [][]byte `protobuf:"bytes,7,rep,name=users,proto3" json:"users,omitempty"`
 	// Roles from a backup. Those that are there already must be the same.
-	Roles         [][]byte `protobuf:"bytes,8,rep,name=roles,proto3" json:"roles,omitempty"`
+	Roles [][]byte `protobuf:"bytes,8,rep,name=roles,proto3" json:"roles,omitempty"`
+	// The id of the cluster that the backup was taken from.
+	ClusterId string `protobuf:"bytes,9,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"`
+	// Aborts all unfinished restores. All other fields are ignored.
+	Abort         bool `protobuf:"varint,10,opt,name=abort,proto3" json:"abort,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -915,11 +969,27 @@ func (x *BackupsLoadRequest) GetRoles() [][]byte {
 	return nil
 }
 
+func (x *BackupsLoadRequest) GetClusterId() string {
+	if x != nil {
+		return x.ClusterId
+	}
+	return ""
+}
+
+func (x *BackupsLoadRequest) GetAbort() bool {
+	if x != nil {
+		return x.Abort
+	}
+	return false
+}
+
 // BackupsLoadResponse answers a step.
 type BackupsLoadResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The targets, with their ids.
-	Targets       []*BackupTarget `protobuf:"bytes,1,rep,name=targets,proto3" json:"targets,omitempty"`
+	Targets []*BackupTarget `protobuf:"bytes,1,rep,name=targets,proto3" json:"targets,omitempty"`
+	// The result of a request to abort. Servers that cannot abort a restore leave it unset.
+	Aborted       *BackupsAborted `protobuf:"bytes,2,opt,name=aborted,proto3" json:"aborted,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -961,6 +1031,59 @@ func (x *BackupsLoadResponse) GetTargets() []*BackupTarget {
 	return nil
 }
 
+func (x *BackupsLoadResponse) GetAborted() *BackupsAborted {
+	if x != nil {
+		return x.Aborted
+	}
+	return nil
+}
+
+// BackupsAborted is the result of aborting unfinished restores.
+type BackupsAborted struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The keyspaces and topics whose partially restored data was discarded.
+	Owners        []*BackupOwner `protobuf:"bytes,1,rep,name=owners,proto3" json:"owners,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *BackupsAborted) Reset() {
+	*x = BackupsAborted{}
+	mi := &file_almanac_v1_backups_proto_msgTypes[12]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *BackupsAborted) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*BackupsAborted) ProtoMessage() {}
+
+func (x *BackupsAborted) ProtoReflect() protoreflect.Message {
+	mi := &file_almanac_v1_backups_proto_msgTypes[12]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use BackupsAborted.ProtoReflect.Descriptor instead.
+func (*BackupsAborted) Descriptor() ([]byte, []int) {
+	return file_almanac_v1_backups_proto_rawDescGZIP(), []int{12}
+}
+
+func (x *BackupsAborted) GetOwners() []*BackupOwner {
+	if x != nil {
+		return x.Owners
+	}
+	return nil
+}
+
 var File_almanac_v1_backups_proto protoreflect.FileDescriptor
 
 const file_almanac_v1_backups_proto_rawDesc = "" +
@@ -968,7 +1091,7 @@ const file_almanac_v1_backups_proto_rawDesc = "" +
 	"\x18almanac/v1/backups.proto\x12\n" +
 	"almanac.v1\"/\n" +
 	"\x13BackupsBeginRequest\x12\x18\n" +
-	"\awithout\x18\x01 \x03(\tR\awithout\"\x8a\x02\n" +
+	"\awithout\x18\x01 \x03(\tR\awithout\"\xbd\x02\n" +
 	"\x14BackupsBeginResponse\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x1a\n" +
 	"\brevision\x18\x02 \x01(\x04R\brevision\x12\x19\n" +
@@ -978,14 +1101,17 @@ const file_almanac_v1_backups_proto_rawDesc = "" +
 	"\n" +
 	"cluster_id\x18\x06 \x01(\tR\tclusterId\x12\x14\n" +
 	"\x05users\x18\a \x03(\fR\x05users\x12\x14\n" +
-	"\x05roles\x18\b \x03(\fR\x05roles\"\x93\x01\n" +
+	"\x05roles\x18\b \x03(\fR\x05roles\x121\n" +
+	"\aomitted\x18\t \x03(\v2\x17.almanac.v1.BackupOwnerR\aomitted\"\xb2\x01\n" +
 	"\vBackupOwner\x12\x1a\n" +
 	"\bkeyspace\x18\x01 \x01(\tR\bkeyspace\x12\x14\n" +
 	"\x05topic\x18\x02 \x01(\tR\x05topic\x12\x0e\n" +
 	"\x02id\x18\x03 \x01(\x04R\x02id\x12\x16\n" +
 	"\x06record\x18\x04 \x01(\fR\x06record\x12\x16\n" +
 	"\x06groups\x18\x05 \x03(\fR\x06groups\x12\x12\n" +
-	"\x04made\x18\x06 \x01(\x04R\x04made\"\xb2\x02\n" +
+	"\x04made\x18\x06 \x01(\x04R\x04made\x12\x1d\n" +
+	"\n" +
+	"former_ids\x18\a \x03(\x04R\tformerIds\"\xb2\x02\n" +
 	"\vBackupRange\x12\x19\n" +
 	"\brange_id\x18\x01 \x01(\x04R\arangeId\x12\x17\n" +
 	"\anode_id\x18\x02 \x01(\x04R\x06nodeId\x12\x1f\n" +
@@ -1017,7 +1143,7 @@ const file_almanac_v1_backups_proto_rawDesc = "" +
 	"\x11BackupsEndRequest\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x19\n" +
 	"\bnode_ids\x18\x02 \x03(\x04R\anodeIds\"\x14\n" +
-	"\x12BackupsEndResponse\"\xe1\x02\n" +
+	"\x12BackupsEndResponse\"\xbf\x03\n" +
 	"\fBackupTarget\x12-\n" +
 	"\x05owner\x18\x01 \x01(\v2\x17.almanac.v1.BackupOwnerR\x05owner\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x0e\n" +
@@ -1026,10 +1152,15 @@ const file_almanac_v1_backups_proto_rawDesc = "" +
 	"\brevision\x18\x05 \x01(\x04R\brevision\x12/\n" +
 	"\x06ranges\x18\x06 \x03(\v2\x17.almanac.v1.BackupRangeR\x06ranges\x12E\n" +
 	"\tkeyspaces\x18\a \x03(\v2'.almanac.v1.BackupTarget.KeyspacesEntryR\tkeyspaces\x12\x12\n" +
-	"\x04note\x18\b \x01(\tR\x04note\x1a<\n" +
+	"\x04note\x18\b \x01(\tR\x04note\x12\x1d\n" +
+	"\n" +
+	"has_groups\x18\t \x01(\bR\thasGroups\x12\x1a\n" +
+	"\bcomplete\x18\n" +
+	" \x01(\bR\bcomplete\x12!\n" +
+	"\ferases_until\x18\v \x01(\x04R\verasesUntil\x1a<\n" +
 	"\x0eKeyspacesEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\x04R\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\x04R\x05value:\x028\x01\"\xec\x01\n" +
+	"\x05value\x18\x02 \x01(\x04R\x05value:\x028\x01\"\xa1\x02\n" +
 	"\x12BackupsLoadRequest\x12\x1a\n" +
 	"\brevision\x18\x01 \x01(\x04R\brevision\x122\n" +
 	"\atargets\x18\x02 \x03(\v2\x18.almanac.v1.BackupTargetR\atargets\x12\x18\n" +
@@ -1038,9 +1169,16 @@ const file_almanac_v1_backups_proto_rawDesc = "" +
 	"\x06resume\x18\x05 \x01(\bR\x06resume\x12\x14\n" +
 	"\x05check\x18\x06 \x01(\bR\x05check\x12\x14\n" +
 	"\x05users\x18\a \x03(\fR\x05users\x12\x14\n" +
-	"\x05roles\x18\b \x03(\fR\x05roles\"I\n" +
+	"\x05roles\x18\b \x03(\fR\x05roles\x12\x1d\n" +
+	"\n" +
+	"cluster_id\x18\t \x01(\tR\tclusterId\x12\x14\n" +
+	"\x05abort\x18\n" +
+	" \x01(\bR\x05abort\"\x7f\n" +
 	"\x13BackupsLoadResponse\x122\n" +
-	"\atargets\x18\x01 \x03(\v2\x18.almanac.v1.BackupTargetR\atargets2\xb0\x02\n" +
+	"\atargets\x18\x01 \x03(\v2\x18.almanac.v1.BackupTargetR\atargets\x124\n" +
+	"\aaborted\x18\x02 \x01(\v2\x1a.almanac.v1.BackupsAbortedR\aaborted\"A\n" +
+	"\x0eBackupsAborted\x12/\n" +
+	"\x06owners\x18\x01 \x03(\v2\x17.almanac.v1.BackupOwnerR\x06owners2\xb0\x02\n" +
 	"\aBackups\x12J\n" +
 	"\x05Begin\x12\x1f.almanac.v1.BackupsBeginRequest\x1a .almanac.v1.BackupsBeginResponse\x12J\n" +
 	"\x05Chunk\x12\x1f.almanac.v1.BackupsChunkRequest\x1a .almanac.v1.BackupsChunkResponse\x12D\n" +
@@ -1059,7 +1197,7 @@ func file_almanac_v1_backups_proto_rawDescGZIP() []byte {
 	return file_almanac_v1_backups_proto_rawDescData
 }
 
-var file_almanac_v1_backups_proto_msgTypes = make([]protoimpl.MessageInfo, 13)
+var file_almanac_v1_backups_proto_msgTypes = make([]protoimpl.MessageInfo, 14)
 var file_almanac_v1_backups_proto_goTypes = []any{
 	(*BackupsBeginRequest)(nil),  // 0: almanac.v1.BackupsBeginRequest
 	(*BackupsBeginResponse)(nil), // 1: almanac.v1.BackupsBeginResponse
@@ -1073,30 +1211,34 @@ var file_almanac_v1_backups_proto_goTypes = []any{
 	(*BackupTarget)(nil),         // 9: almanac.v1.BackupTarget
 	(*BackupsLoadRequest)(nil),   // 10: almanac.v1.BackupsLoadRequest
 	(*BackupsLoadResponse)(nil),  // 11: almanac.v1.BackupsLoadResponse
-	nil,                          // 12: almanac.v1.BackupTarget.KeyspacesEntry
+	(*BackupsAborted)(nil),       // 12: almanac.v1.BackupsAborted
+	nil,                          // 13: almanac.v1.BackupTarget.KeyspacesEntry
 }
 var file_almanac_v1_backups_proto_depIdxs = []int32{
 	2,  // 0: almanac.v1.BackupsBeginResponse.owners:type_name -> almanac.v1.BackupOwner
 	3,  // 1: almanac.v1.BackupsBeginResponse.ranges:type_name -> almanac.v1.BackupRange
-	4,  // 2: almanac.v1.BackupRange.gaps:type_name -> almanac.v1.BackupGap
-	2,  // 3: almanac.v1.BackupTarget.owner:type_name -> almanac.v1.BackupOwner
-	3,  // 4: almanac.v1.BackupTarget.ranges:type_name -> almanac.v1.BackupRange
-	12, // 5: almanac.v1.BackupTarget.keyspaces:type_name -> almanac.v1.BackupTarget.KeyspacesEntry
-	9,  // 6: almanac.v1.BackupsLoadRequest.targets:type_name -> almanac.v1.BackupTarget
-	9,  // 7: almanac.v1.BackupsLoadResponse.targets:type_name -> almanac.v1.BackupTarget
-	0,  // 8: almanac.v1.Backups.Begin:input_type -> almanac.v1.BackupsBeginRequest
-	5,  // 9: almanac.v1.Backups.Chunk:input_type -> almanac.v1.BackupsChunkRequest
-	7,  // 10: almanac.v1.Backups.End:input_type -> almanac.v1.BackupsEndRequest
-	10, // 11: almanac.v1.Backups.Load:input_type -> almanac.v1.BackupsLoadRequest
-	1,  // 12: almanac.v1.Backups.Begin:output_type -> almanac.v1.BackupsBeginResponse
-	6,  // 13: almanac.v1.Backups.Chunk:output_type -> almanac.v1.BackupsChunkResponse
-	8,  // 14: almanac.v1.Backups.End:output_type -> almanac.v1.BackupsEndResponse
-	11, // 15: almanac.v1.Backups.Load:output_type -> almanac.v1.BackupsLoadResponse
-	12, // [12:16] is the sub-list for method output_type
-	8,  // [8:12] is the sub-list for method input_type
-	8,  // [8:8] is the sub-list for extension type_name
-	8,  // [8:8] is the sub-list for extension extendee
-	0,  // [0:8] is the sub-list for field type_name
+	2,  // 2: almanac.v1.BackupsBeginResponse.omitted:type_name -> almanac.v1.BackupOwner
+	4,  // 3: almanac.v1.BackupRange.gaps:type_name -> almanac.v1.BackupGap
+	2,  // 4: almanac.v1.BackupTarget.owner:type_name -> almanac.v1.BackupOwner
+	3,  // 5: almanac.v1.BackupTarget.ranges:type_name -> almanac.v1.BackupRange
+	13, // 6: almanac.v1.BackupTarget.keyspaces:type_name -> almanac.v1.BackupTarget.KeyspacesEntry
+	9,  // 7: almanac.v1.BackupsLoadRequest.targets:type_name -> almanac.v1.BackupTarget
+	9,  // 8: almanac.v1.BackupsLoadResponse.targets:type_name -> almanac.v1.BackupTarget
+	12, // 9: almanac.v1.BackupsLoadResponse.aborted:type_name -> almanac.v1.BackupsAborted
+	2,  // 10: almanac.v1.BackupsAborted.owners:type_name -> almanac.v1.BackupOwner
+	0,  // 11: almanac.v1.Backups.Begin:input_type -> almanac.v1.BackupsBeginRequest
+	5,  // 12: almanac.v1.Backups.Chunk:input_type -> almanac.v1.BackupsChunkRequest
+	7,  // 13: almanac.v1.Backups.End:input_type -> almanac.v1.BackupsEndRequest
+	10, // 14: almanac.v1.Backups.Load:input_type -> almanac.v1.BackupsLoadRequest
+	1,  // 15: almanac.v1.Backups.Begin:output_type -> almanac.v1.BackupsBeginResponse
+	6,  // 16: almanac.v1.Backups.Chunk:output_type -> almanac.v1.BackupsChunkResponse
+	8,  // 17: almanac.v1.Backups.End:output_type -> almanac.v1.BackupsEndResponse
+	11, // 18: almanac.v1.Backups.Load:output_type -> almanac.v1.BackupsLoadResponse
+	15, // [15:19] is the sub-list for method output_type
+	11, // [11:15] is the sub-list for method input_type
+	11, // [11:11] is the sub-list for extension type_name
+	11, // [11:11] is the sub-list for extension extendee
+	0,  // [0:11] is the sub-list for field type_name
 }
 
 func init() { file_almanac_v1_backups_proto_init() }
@@ -1110,7 +1252,7 @@ func file_almanac_v1_backups_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_almanac_v1_backups_proto_rawDesc), len(file_almanac_v1_backups_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   13,
+			NumMessages:   14,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -81,6 +81,7 @@ func (t *owners) deletion(order catalogue.Deletion) *deletion {
 	if topic := t.view.Catalogue.Topic(order.Topic); topic != nil {
 		d.what, d.reply, d.whole = fmt.Sprintf("topic %q", topic.Name), &wire.PlacementReply{Topic: topic}, topic.Span()
 		d.records = []base.Span{base.PointSpan(catalogue.TopicKey(topic.Name)), catalogue.GroupsSpan(topic.ID)}
+		d.records = append(d.records, base.PointSpan(catalogue.OriginKey(0, topic.ID)))
 	} else if k := t.view.Catalogue.Keyspace(order.Keyspace); k != nil {
 		d.what, d.reply, d.whole = fmt.Sprintf("keyspace %q", k.Name), &wire.PlacementReply{Keyspace: k}, keys.KeyspaceSpan(k.ID)
 		d.records = []base.Span{base.PointSpan(catalogue.KeyspaceKey(k.Name)), base.PointSpan(catalogue.HorizonKey(k.ID))}

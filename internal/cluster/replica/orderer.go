@@ -155,7 +155,8 @@ func (r *Replica) notReady(Item) *fault.Error {
 	case r.status.Successor != 0:
 		return fault.New(fault.Deadline, "range %d is being handed over to another replica", r.id).OnRange(r.id)
 	case r.state.Restoring():
-		return fault.New(fault.Deadline, "range %d is being restored from a backup", r.id).OnRange(r.id)
+		return fault.New(fault.Deadline, "range %d is being restored from a backup", r.id).OnRange(r.id).
+			WithRemedy(command.RestoringRemedy)
 	case r.holds():
 		return fault.New(fault.Deadline, "range %d is held for a backup", r.id).OnRange(r.id)
 	}

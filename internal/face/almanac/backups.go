@@ -51,7 +51,9 @@ func (s *backupsServer) Begin(ctx context.Context, r *almanacv1.BackupsBeginRequ
 	}
 	for i := range owners {
 		o := &owners[i]
-		if !slices.ContainsFunc(without, func(s base.Span) bool { return s.Contains(o.Span()) }) {
+		if slices.ContainsFunc(without, func(s base.Span) bool { return s.Contains(o.Span()) }) {
+			resp.Omitted = append(resp.Omitted, ownerMessage(o))
+		} else {
 			resp.Owners = append(resp.Owners, ownerMessage(o))
 		}
 	}
@@ -82,7 +84,11 @@ func rangeMessage(r *backups.Range) *almanacv1.BackupRange {
 
 func ownerMessage(o *backups.Owner) *almanacv1.BackupOwner {
 	if k := o.Keyspace; k != nil {
-		return &almanacv1.BackupOwner{Keyspace: k.Name, Id: uint64(k.ID), Record: catalogue.KeyspaceTable.Encode(k), Made: uint64(o.Made)}
+		m := &almanacv1.BackupOwner{Keyspace: k.Name, Id: uint64(k.ID), Record: catalogue.KeyspaceTable.Encode(k), Made: uint64(o.Made)}
+		for _, id := range o.Former {
+			m.FormerIds = append(m.FormerIds, uint64(id))
+		}
+		return m
 	}
 	m := &almanacv1.BackupOwner{Topic: o.Topic.Name, Id: uint64(o.Topic.ID), Record: catalogue.TopicTable.Encode(o.Topic)}
 	for i := range o.Groups {
@@ -135,6 +141,7 @@ func (s *backupsServer) Load(ctx context.Context, r *almanacv1.BackupsLoadReques
 		if targets[i], err = targetOf(m, base.Timestamp(r.Revision)); err != nil {
 			return nil, s.status(err)
 		}
+		targets[i].SameCluster = r.ClusterId == s.cluster.String()
 	}
 	var err error
 	if len(r.Users)+len(r.Roles) > 0 {
@@ -145,7 +152,7 @@ func (s *backupsServer) Load(ctx context.Context, r *almanacv1.BackupsLoadReques
 	case r.Check:
 		for i := 0; i < len(targets) && err == nil; i++ {
 			err = s.backups.Check(ctx, &targets[i], r.Resume)
-			r.Targets[i].Note = targets[i].Note()
+			describeTarget(r.Targets[i], &targets[i])
 		}
 	case r.Open:
 		err = s.backups.Open(ctx, targets)
@@ -153,7 +160,8 @@ func (s *backupsServer) Load(ctx context.Context, r *almanacv1.BackupsLoadReques
 		err = fault.New(fault.Invalid, "a step that opens nothing has one target, not %d", len(targets))
 	case targets[0].ID == 0:
 		err = s.backups.Make(ctx, &targets[0], r.Resume)
-		r.Targets[0].Id, r.Targets[0].Restore, r.Targets[0].Note = targets[0].ID, uint64(targets[0].Restore.Name), targets[0].Note()
+		r.Targets[0].Id, r.Targets[0].Restore = targets[0].ID, uint64(targets[0].Restore.Name)
+		describeTarget(r.Targets[0], &targets[0])
 	default:
 		err = s.backups.Load(ctx, &targets[0], r.Records, r.Resume)
 	}
@@ -166,9 +174,14 @@ func (s *backupsServer) Load(ctx context.Context, r *almanacv1.BackupsLoadReques
 	return &almanacv1.BackupsLoadResponse{Targets: r.Targets}, nil
 }
 
+// describeTarget copies the findings of a check into a response.
+func describeTarget(m *almanacv1.BackupTarget, t *backups.Target) {
+	m.Note, m.Complete, m.ErasesUntil = t.Note(), t.Complete, uint64(t.ErasesUntil)
+}
+
 // targetOf returns a target in a backup of a moment.
 func targetOf(m *almanacv1.BackupTarget, from base.Timestamp) (t backups.Target, err error) {
-	t.Name, t.ID, t.Keyspaces = m.Name, m.Id, m.Keyspaces
+	t.Name, t.ID, t.Keyspaces, t.HasGroups = m.Name, m.Id, m.Keyspaces, m.HasGroups
 	t.Restore = command.Restore{Name: base.Timestamp(m.Restore), Backup: from, Until: base.Timestamp(m.Revision)}
 	for _, r := range m.Ranges {
 		p := backups.Part{Start: r.Start, From: base.Partition(r.Partition), Horizon: base.Timestamp(r.Horizon)}

@@ -106,6 +106,7 @@ func FuzzDecode(f *testing.F) {
 	seed(f, &UserTable)
 	seed(f, &RoleTable)
 	seed(f, &TokenTable)
+	seed(f, &OriginTable)
 	f.Fuzz(func(t *testing.T, b []byte) {
 		roundTrip(t, &ClusterTable, b)
 		roundTrip(t, &CounterTable, b)
@@ -123,6 +124,7 @@ func FuzzDecode(f *testing.F) {
 		roundTrip(t, &UserTable, b)
 		roundTrip(t, &RoleTable, b)
 		roundTrip(t, &TokenTable, b)
+		roundTrip(t, &OriginTable, b)
 	})
 }
 

@@ -122,6 +122,16 @@ func (a *application) begin(l *Load) error {
 	return nil
 }
 
+// RestoringRemedy is the remedy for a request that fails because its range is being restored.
+const RestoringRemedy = "wait for the restore to finish; if it failed, run it again, or run: almanac restore --abort"
+
+// loadGrows reports whether a Load needs disk space. Aborting a restore, which begins and opens in
+// one command, must work on a full disk.
+func loadGrows(body any) bool {
+	l := body.(*Load)
+	return !l.Begins || !l.Opens || len(l.Records) > 0
+}
+
 // Restoring says whether the range is part of a restore that is under way.
 func (st *State) Restoring() bool { return st.Loading != (Restore{}) }
 

@@ -49,12 +49,6 @@ func ReadOnlyIf(r *codec.Reader, e *Event) {
 	}
 }
 
-// GuardOf returns the guard in the value of an event, as a part of that; nil if it has none.
-func GuardOf(value []byte) ([]byte, error) {
-	e, err := decodeEvent(base.Position{}, value)
-	return e.OnlyIf, err
-}
-
 // flags returns the flags of a new event.
 func (e *NewEvent) flags() Flags {
 	if len(e.OnlyIf) > 0 {

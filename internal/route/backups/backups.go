@@ -7,7 +7,6 @@ import (
 	"context"
 	"errors"
 	"slices"
-	"strings"
 	"sync"
 	"time"
 
@@ -97,11 +96,21 @@ func (b *Backups) Without(ctx context.Context, names []string) (list []base.Span
 		}
 	}
 	for i := range owners {
-		if name := owners[i].Name(); strings.HasSuffix(name, whileRestored) || slices.Contains(names, name) {
-			list = append(list, owners[i].Span())
+		if o := &owners[i]; slices.Contains(names, o.Name()) || b.beingRestored(ctx, o) {
+			list = append(list, o.Span())
 		}
 	}
 	return list, nil
+}
+
+// beingRestored reports whether o is, or may be about to become, the target of a restore. It is
+// false for a keyspace or topic that has an interim name but holds a user's data.
+func (b *Backups) beingRestored(ctx context.Context, o *Owner) bool {
+	if !o.hasInterimName() {
+		return false
+	}
+	c, err := b.inspect(ctx, o)
+	return err != nil || c.partial(o) || c.lastWrite == 0
 }
 
 // Explain has an error of Begin name what its range belongs to, so that the caller can leave that out.
@@ -210,17 +219,8 @@ func (t *try) ranges(done func([]base.RangeDescriptor, base.Timestamp, error)) {
 // orderers finds out which nodes order the ranges. No write waits yet, so nodes that are down or frozen do no harm. Once all ranges have an
 // orderer, nobody waits for the other nodes.
 func (t *try) orderers() {
-	var nodes []base.NodeID
-	for _, d := range t.known {
-		for _, r := range d.Replicas {
-			if !slices.Contains(nodes, r.Node) {
-				nodes = append(nodes, r.Node)
-			}
-		}
-	}
-	slices.Sort(nodes)
 	var ordered []wire.HeldRange
-	t.ask(nodes, wire.MethodBackupHold, &wire.BackupHold{Backup: t.moment.Number, Without: t.without}, t.last, func(from base.NodeID, body []byte) error {
+	t.ask(nodesOf(t.known), wire.MethodBackupHold, &wire.BackupHold{Backup: t.moment.Number, Without: t.without}, t.last, func(from base.NodeID, body []byte) error {
 		var all wire.BackupHeld
 		err := all.Decode(body)
 		if len(all.Ranges) > 0 {
@@ -237,6 +237,19 @@ func (t *try) orderers() {
 		}
 		t.hold()
 	})
+}
+
+// nodesOf returns the nodes that have a replica of any of the ranges, in ascending order.
+func nodesOf(ranges []base.RangeDescriptor) (nodes []base.NodeID) {
+	for i := range ranges {
+		for _, r := range ranges[i].Replicas {
+			if !slices.Contains(nodes, r.Node) {
+				nodes = append(nodes, r.Node)
+			}
+		}
+	}
+	slices.Sort(nodes)
+	return nodes
 }
 
 // hold has these nodes hold their ranges, until all are still.

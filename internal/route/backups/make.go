@@ -12,10 +12,14 @@ import (
 	"github.com/almanacdb/almanac/internal/words/keys"
 )
 
-// Make makes an empty keyspace or topic for a target, and gives that its id. What an interrupted restore has left there goes, unless this one
-// resumes it.
+// Make creates an empty keyspace or topic for a target, and sets the target's id. It keeps the data
+// of an interrupted restore only if it resumes, and that restore was loading the same data.
 func (b *Backups) Make(ctx context.Context, t *Target, resumes bool) (err error) {
-	if err = b.Check(ctx, t, resumes); err != nil || t.ID != 0 {
+	if err = b.Check(ctx, t, resumes); err != nil || t.Complete {
+		return err
+	}
+	earlier, err := b.prepare(ctx, t, resumes)
+	if err != nil {
 		return err
 	}
 	if t.Restore.Name, err = b.opts.Router.FreshTimestamp(ctx); err != nil {
@@ -27,7 +31,48 @@ func (b *Backups) Make(ctx context.Context, t *Target, resumes bool) (err error)
 	if err != nil {
 		return err
 	}
-	return b.load(ctx, t, t.span(), &command.Load{Begins: true, Resumes: resumes})
+	if err := b.load(ctx, t, t.span(), 0, &command.Load{Begins: true, Resumes: earlier != nil}); err != nil {
+		return err
+	}
+	origins := []catalogue.Origin{t.origin()}
+	if earlier != nil {
+		origins[0].Opened = earlier.Opened // some ranges may be open already
+	}
+	if k := t.Owner.Keyspace; k != nil && t.SameCluster && k.Name == t.Name && !isDefault(k, t.Name) {
+		// The keyspace in the backup was deleted, and guards in live topics may contain its id.
+		origins = append(origins, catalogue.Origin{Keyspace: k.ID, Name: k.Name})
+	}
+	return b.record(ctx, origins...)
+}
+
+// prepare returns the origin of the interrupted restore that a target resumes, or nil if the target
+// starts from the beginning. It deletes what a restore of other data has left under the interim
+// name, because that has another policy and other ranges too.
+func (b *Backups) prepare(ctx context.Context, t *Target, resumes bool) (*catalogue.Origin, error) {
+	name := t.interim()
+	if isDefault(t.Owner.Keyspace, t.Name) {
+		name = t.Name
+	}
+	o, err := b.find(ctx, &t.Owner, name)
+	if o == nil {
+		return nil, err
+	}
+	c, err := b.inspect(ctx, o)
+	if err != nil {
+		return nil, err
+	}
+	want := t.origin()
+	same := c.origin.Source == want.Source && c.origin.Guards == want.Guards
+	switch {
+	case name != t.Name && !c.partial(o) && c.lastWrite > 0:
+		return nil, fault.New(fault.AlreadyExists, "%s %q already exists, and the restore needs that name", o.what(), name).
+			WithRemedy("restore under another name: --%s %s=NAME", o.what(), fault.Word(t.Owner.Name()))
+	case same && resumes:
+		return &c.origin, nil
+	case name == t.Name || same && c.origin.Opened == 0:
+		return nil, nil // the first Load empties the ranges
+	}
+	return nil, b.delete(ctx, o)
 }
 
 // fit gives a target the place that its owner had, or the default if this cluster lacks nodes for that.
@@ -127,8 +172,8 @@ func (b *Backups) makeTopic(ctx context.Context, to *Target, at wire.Place) (*ca
 		return nil, err
 	}
 	if reply.Topic.Partitions != t.Partitions {
-		return nil, fault.New(fault.AlreadyExists, "an earlier restore of topic %q was interrupted, and had %d partitions, not %d", to.Name, reply.Topic.Partitions, t.Partitions).
-			WithRemedy("delete what it left: almanac topic delete %s", fault.Word(ask.Name))
+		return nil, fault.New(fault.Conflict, "another restore of topic %q is in progress", to.Name).
+			WithRemedy("wait until it has finished, or restore under another name")
 	}
 	return reply.Topic, nil
 }

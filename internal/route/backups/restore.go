@@ -4,7 +4,9 @@ import (
 	"bytes"
 	"cmp"
 	"context"
+	"encoding/binary"
 	"fmt"
+	"maps"
 	"slices"
 	"strings"
 	"time"
@@ -17,7 +19,6 @@ import (
 	"github.com/almanacdb/almanac/internal/machine/mvcc"
 	"github.com/almanacdb/almanac/internal/machine/timeline"
 	"github.com/almanacdb/almanac/internal/network/wire"
-	"github.com/almanacdb/almanac/internal/route/router"
 	"github.com/almanacdb/almanac/internal/words/base"
 	"github.com/almanacdb/almanac/internal/words/fault"
 	"github.com/almanacdb/almanac/internal/words/keys"
@@ -30,6 +31,7 @@ type Owner struct {
 	Topic    *catalogue.Topic
 	Groups   []catalogue.Group // of the topic
 	Made     base.Timestamp    // when the record of a keyspace was made
+	Former   []base.KeyspaceID // the deleted keyspaces whose guards read this one
 }
 
 // Span returns the span of an owner's records.
@@ -57,12 +59,19 @@ func (b *Backups) Access(ctx context.Context, at base.Timestamp) (*access.Book, 
 
 // Catalogue returns the keyspaces and topics as of a moment, without the one that holds the catalogue.
 func (b *Backups) Catalogue(ctx context.Context, at base.Timestamp) (list []Owner, err error) {
-	reply, err := b.opts.Router.Read(ctx, wire.ReadRequest{At: at, Reads: []wire.Read{{Span: catalogue.KeyspacesSpan()}, {Span: catalogue.TopicsSpan()}, {Span: catalogue.AllGroupsSpan()}}})
+	reply, err := b.opts.Router.Read(ctx, wire.ReadRequest{At: at, Reads: []wire.Read{
+		{Span: catalogue.KeyspaceOriginsSpan()},
+		{Span: catalogue.KeyspacesSpan()}, {Span: catalogue.TopicsSpan()}, {Span: catalogue.AllGroupsSpan()},
+	}})
+	if err != nil {
+		return nil, err
+	}
+	origins, err := mvcc.DecodeValues(reply.Results[0].KVs, catalogue.OriginTable.Decode)
 	if err != nil {
 		return nil, err
 	}
 	all, made := catalogue.NewMemory(), make(map[string]base.Timestamp)
-	for _, table := range reply.Results {
+	for _, table := range reply.Results[1:] {
 		for _, kv := range table.KVs {
 			if err := all.Put(kv.Key, kv.Value); err != nil {
 				return nil, err
@@ -70,9 +79,17 @@ func (b *Backups) Catalogue(ctx context.Context, at base.Timestamp) (list []Owne
 			made[string(kv.Key)] = kv.CreateRevision
 		}
 	}
+	var existing []catalogue.Keyspace
+	for _, k := range all.Keyspaces.All() {
+		existing = append(existing, *k)
+	}
+	successors, former := catalogue.Successors(existing, origins), make(map[base.KeyspaceID][]base.KeyspaceID)
+	for _, id := range slices.Sorted(maps.Keys(successors)) {
+		former[successors[id]] = append(former[successors[id]], id)
+	}
 	for _, k := range all.Keyspaces.All() {
 		if k.ID != base.SystemKeyspace {
-			list = append(list, Owner{Keyspace: k, Made: made[string(catalogue.KeyspaceKey(k.Name))]})
+			list = append(list, Owner{Keyspace: k, Made: made[string(catalogue.KeyspaceKey(k.Name))], Former: former[k.ID]})
 		}
 	}
 	for _, t := range all.Topics.All() {
@@ -96,8 +113,31 @@ type Target struct {
 	Parts   []Part // in the order of their keys; those that load records have none
 	// Keyspaces are those that guards of a topic's events look at, by their ids in the backup, with their present ones.
 	Keyspaces map[uint64]uint64
+	// HasGroups is set if Owner.Groups is complete. Earlier clients omit it when they load records.
+	HasGroups bool
+	// SameCluster is set if the backup was taken from this cluster, so its ids are valid here.
+	SameCluster bool
+
+	// Check sets Complete if an earlier run has completed the target.
+	Complete bool
+	// Check sets ErasesUntil to the last write in the history that the restore erases, if any.
+	ErasesUntil base.Timestamp
 
 	place wire.Place // that it gets
+}
+
+// origin returns the record that says where the target's data comes from.
+func (t *Target) origin() catalogue.Origin {
+	keyspace, topic := t.Owner.ids()
+	source := catalogue.Source{Backup: t.Restore.Backup, Until: t.Restore.Until, ID: uint64(keyspace) + uint64(topic)}
+	if t.Owner.Topic == nil {
+		return catalogue.Origin{Keyspace: base.KeyspaceID(t.ID), Name: t.Name, Source: source}
+	}
+	var ids []byte
+	for _, old := range slices.Sorted(maps.Keys(t.Keyspaces)) {
+		ids = binary.AppendUvarint(binary.AppendUvarint(ids, old), t.Keyspaces[old])
+	}
+	return catalogue.Origin{Topic: base.TopicID(t.ID), Name: t.Name, Source: source, Guards: xxhash.Sum64(ids)}
 }
 
 // Part is a range that the owner had in the backup, with what it lacked.
@@ -161,7 +201,6 @@ func (t *Target) interim() string {
 
 // Check says why a target cannot be restored; nil if it can. If it resumes a restore that has ended, it gives the target its id.
 func (b *Backups) Check(ctx context.Context, t *Target, resumes bool) error {
-	o, name := t.Owner, t.Name
 	if err := t.checkTime(); err != nil {
 		return err
 	}
@@ -187,51 +226,47 @@ func (b *Backups) Check(ctx context.Context, t *Target, resumes bool) error {
 	if err := b.fit(ctx, t); err != nil {
 		return err
 	}
-	there, err := b.there(ctx, t)
-	blocks := "exists already"
-	switch {
-	case err != nil || there == 0:
+	return b.checkName(ctx, t, resumes)
+}
+
+// checkName returns an error if the target's name belongs to data that the restore must not
+// replace, and must not report as restored either.
+func (b *Backups) checkName(ctx context.Context, t *Target, resumes bool) error {
+	o, err := b.find(ctx, &t.Owner, t.Name)
+	if o == nil {
 		return err
-	case resumes && b.restored(ctx, t, there):
-		t.ID = there
-		return nil
-	case isDefault(o.Keyspace, name):
-		if blocks = "has keys"; resumes { // some of its ranges have opened, and each knows what it has
-			return nil
-		}
 	}
-	return fault.New(fault.AlreadyExists, "%s %q %s", o.what(), name, blocks).
-		WithRemedy("restore that of the backup under another name: --%s %s=NAME; if a restore was interrupted, go on with --resume", o.what(), fault.Word(o.Name()))
-}
-
-// there returns the id of what has a target's name already; 0 if there is nothing. The default keyspace counts once it has keys.
-func (b *Backups) there(ctx context.Context, t *Target) (uint64, error) {
-	if t.Owner.Topic != nil {
-		topic, _, err := router.Record(ctx, b.opts.Router, &catalogue.TopicTable, catalogue.TopicKey(t.Name))
-		return uint64(topic.ID), err
+	otherName := fmt.Sprintf("restore it under another name: --%s %s=NAME", o.what(), fault.Word(t.Owner.Name()))
+	inPlace, problem := isDefault(t.Owner.Keyspace, t.Name), "exists already"
+	if inPlace {
+		problem = "has keys"
 	}
-	if !isDefault(t.Owner.Keyspace, t.Name) {
-		k, _, err := router.Record(ctx, b.opts.Router, &catalogue.KeyspaceTable, catalogue.KeyspaceKey(t.Name))
-		return uint64(k.ID), err
-	}
-	read := wire.Read{Span: keys.KeyspaceSpan(base.DefaultKeyspace), Options: mvcc.RangeOptions{Limit: 1, KeysOnly: true}}
-	reply, err := b.opts.Router.Read(ctx, wire.ReadRequest{Newest: true, Reads: []wire.Read{read}})
+	c, err := b.inspect(ctx, o)
 	switch {
-	case fault.KindOf(err) == fault.Unavailable: // a restore was interrupted there
-		return 0, nil
-	case err != nil || len(reply.Results[0].KVs) == 0:
-		return 0, err
+	case err != nil:
+		return err
+	case inPlace && !c.hasKeys:
+		if c.modified() && (c.lastWrite > t.Restore.Until || !t.SameCluster) {
+			t.ErasesUntil = c.lastWrite
+		}
+		return nil
+	case c.origin.Source != t.origin().Source:
+		if resumes {
+			problem += ", and was not restored from this " + o.what() + " of this backup"
+		}
+		return fault.New(fault.AlreadyExists, "%s %q %s", o.what(), t.Name, problem).WithRemedy("%s", otherName)
+	case o.Topic == nil && c.modified():
+		return fault.New(fault.AlreadyExists, "keyspace %q %s: it was restored from this backup, but has been written since",
+			t.Name, problem).WithRemedy("%s; or leave it out, by naming the rest with --keyspace and --topic", otherName)
+	case !resumes:
+		return fault.New(fault.AlreadyExists, "%s %q %s", o.what(), t.Name, problem).
+			WithRemedy("%s; if the restore was interrupted, continue it with --resume", otherName)
 	}
-	return uint64(base.DefaultKeyspace), nil
-}
-
-// restored says whether a keyspace or topic has all that a target is to have, because an earlier restore of the same has ended.
-func (b *Backups) restored(ctx context.Context, t *Target, id uint64) bool {
-	span := keys.KeyspaceSpan(base.KeyspaceID(id))
-	if t.Owner.Topic != nil {
-		span = keys.PartitionSpan(base.TopicID(id), 0, 1) // it got its name once all had theirs
+	if t.Complete = len(c.loading) == 0; t.Complete {
+		keyspace, topic := o.ids()
+		t.ID = uint64(keyspace) + uint64(topic)
 	}
-	return b.load(ctx, t, span, &command.Load{Resumes: true}) == nil
+	return nil
 }
 
 // isDefault says whether a keyspace is restored as the default one, which is always there.
@@ -249,16 +284,9 @@ func (t *Target) span() base.Span {
 	return keys.KeyspaceSpan(base.KeyspaceID(t.ID))
 }
 
-// load has each range of a span load its part.
-func (b *Backups) load(ctx context.Context, t *Target, span base.Span, l *command.Load) error {
-	h := command.Header{Kind: command.KindLoad}
-	if l.Opens {
-		now, err := b.opts.Router.FreshTimestamp(ctx)
-		if err != nil {
-			return err
-		}
-		h.Time = now
-	}
+// load has each range of a span load its part. If the ranges open, they do so at the timestamp at.
+func (b *Backups) load(ctx context.Context, t *Target, span base.Span, at base.Timestamp, l *command.Load) error {
+	h := command.Header{Kind: command.KindLoad, Time: at}
 	return b.opts.Router.ProposeEach(ctx, span, h, true, func(part base.Span) any {
 		own := *l
 		own.Restore, own.Span = t.Restore, part
@@ -299,12 +327,12 @@ func (b *Backups) Load(ctx context.Context, t *Target, packed []byte, resumes bo
 				some = make([]byte, 0, len(packed)+len(packed)/8)
 			}
 			for i := range records {
-				if !part.ContainsKey(records[i].Logical) {
-					continue
-				}
-				some = command.AppendRecord(some, records[i].Key, records[i].Value)
-				if looks { // a command came as a whole, or not at all
-					break
+				switch r := &records[i]; {
+				case !part.ContainsKey(r.Logical):
+				case looks: // the parts of a chunk load in order, so the last key proves the others
+					some = command.AppendRecord(some[:0], r.Key, nil)
+				default:
+					some = command.AppendRecord(some, r.Key, r.Value)
 				}
 			}
 			return &command.Load{Restore: t.Restore, Span: part, Resumes: looks, Records: command.Pack(some)}
@@ -330,10 +358,10 @@ func (t *Target) own(r command.Record) (_ command.Record, wanted bool, err error
 			p.Topic = base.TopicID(t.ID)
 			r.Logical = keys.Partition(p)
 		}
-		if err == nil && f == keys.FamilyTimeline {
-			err = t.moveGuard(r.Value)
+		if err == nil {
+			err = timeline.EditGuard(f, suffix, r.Value, func(g []byte, _ bool) { mvcc.MoveGuard(g, t.keyspaceFor) })
 		}
-		wanted = true
+		wanted = t.keepsGroup(timeline.GroupOf(f, suffix, r.Value))
 	} else {
 		var at base.Timestamp
 		if at, err = keys.VersionTimestamp(suffix); err == nil {
@@ -345,13 +373,21 @@ func (t *Target) own(r command.Record) (_ command.Record, wanted bool, err error
 	return r, wanted, err
 }
 
-// moveGuard has the guard of an event, if it has one, look at the keyspace that has taken the place of its own.
-func (t *Target) moveGuard(event []byte) error {
-	guard, err := timeline.GuardOf(event)
-	if len(guard) > 0 {
-		mvcc.MoveGuard(guard, func(old base.KeyspaceID) base.KeyspaceID { return base.KeyspaceID(t.Keyspaces[uint64(old)]) })
+// keepsGroup reports whether the target gets the records of a group; 0 stands for no group. The
+// records of deleted groups are dropped: this cluster may assign their ids to new groups, and the
+// cursor of a half-deleted group would hold back retention permanently.
+func (t *Target) keepsGroup(id base.GroupID, tombstone bool) bool {
+	listed := func(g catalogue.Group) bool { return g.ID == id }
+	return id == 0 || !tombstone && (!t.HasGroups || slices.ContainsFunc(t.Owner.Groups, listed))
+}
+
+// keyspaceFor translates the keyspace id in a guard of the backup. 0 means a deleted keyspace.
+func (t *Target) keyspaceFor(old base.KeyspaceID) base.KeyspaceID {
+	id, mapped := t.Keyspaces[uint64(old)]
+	if !mapped && (t.SameCluster || catalogue.IsNameRef(old)) {
+		return old
 	}
-	return err
+	return base.KeyspaceID(id)
 }
 
 // Open lets users see what was restored.
@@ -359,14 +395,30 @@ func (b *Backups) Open(ctx context.Context, targets []Target) error {
 	open := &wire.OpenRestored{}
 	for i := range targets {
 		t := &targets[i]
-		horizon, gaps := t.lacks()
-		if err := b.load(ctx, t, t.span(), &command.Load{Opens: true, Horizon: horizon, Gaps: gaps}); err != nil {
+		if err := b.openRanges(ctx, t); err != nil {
 			return fmt.Errorf("cannot open what was restored for %q: %w", t.Name, err)
 		}
 		open.Owners = append(open.Owners, t.restored())
 	}
 	_, err := b.opts.Router.AskPlacement(ctx, &wire.PlacementRequest{OpenRestored: open})
 	return err
+}
+
+// openRanges opens the ranges of a target. It records the time first, so that a later run can tell
+// the writes of clients from the restore, even if this run is interrupted between two ranges.
+func (b *Backups) openRanges(ctx context.Context, t *Target) (err error) {
+	if t.Restore.Name == 0 { // Make found it complete
+		return nil
+	}
+	origin := t.origin()
+	if origin.Opened, err = b.opts.Router.FreshTimestamp(ctx); err != nil {
+		return err
+	}
+	if err := b.record(ctx, origin); err != nil {
+		return err
+	}
+	horizon, gaps := t.lacks()
+	return b.load(ctx, t, t.span(), origin.Opened, &command.Load{Opens: true, Horizon: horizon, Gaps: gaps})
 }
 
 // restored says what placement is to give its name. Groups come back paused: they would get events again that they acked after the backup.

@@ -1,8 +1,11 @@
 package backups
 
 import (
+	"cmp"
+	"slices"
 	"testing"
 
+	"github.com/almanacdb/almanac/internal/disk/engine"
 	"github.com/almanacdb/almanac/internal/machine/catalogue"
 	"github.com/almanacdb/almanac/internal/machine/command"
 	"github.com/almanacdb/almanac/internal/machine/mvcc"
@@ -65,11 +68,19 @@ func TestTargets(t *testing.T) {
 	}
 }
 
-// The guards of restored events look at the keyspaces that took the places of theirs. One that is not there any more has no id.
-func TestGuardsAreRestored(t *testing.T) {
-	target := Target{Owner: Owner{Topic: &catalogue.Topic{ID: 7, Name: "mails", Partitions: 2}}, ID: 9, Keyspaces: map[uint64]uint64{4: 1 << 40}}
-	for old, want := range map[base.KeyspaceID]base.KeyspaceID{4: 1 << 40, 5: 0} {
-		g := mvcc.Guard{Keyspace: old, Compares: []mvcc.Compare{{Span: base.PointSpan(keys.User(old, []byte("paid")))}}}
+// Guards get the ids of the keyspaces that took the places of theirs. An id without a translation
+// is that of a deleted keyspace, unless it is still valid in this cluster.
+func TestTargetTranslatesKeyspacesOfGuards(t *testing.T) {
+	byName := catalogue.NameRef("orders")
+	for _, test := range []struct {
+		old, want   base.KeyspaceID
+		sameCluster bool
+	}{{4, 1 << 40, false}, {4, 1 << 40, true}, {5, 0, false}, {5, 5, true}, {byName, byName, false}} {
+		target := Target{
+			Owner: Owner{Topic: &catalogue.Topic{ID: 7, Name: "mails", Partitions: 2}}, ID: 9,
+			Keyspaces: map[uint64]uint64{4: 1 << 40}, SameCluster: test.sameCluster,
+		}
+		g := mvcc.Guard{Keyspace: test.old, Compares: []mvcc.Compare{{Span: base.PointSpan(keys.User(test.old, []byte("paid")))}}}
 		var event command.Record
 		in := timeline.NewImport(base.PartitionID{Topic: 7}, 1, 0, func(key, value []byte) error { event = command.Record{Key: key, Value: value}; return nil })
 		at := base.Position{DueMS: 5}
@@ -81,12 +92,45 @@ func TestGuardsAreRestored(t *testing.T) {
 		if err != nil || len(r.Value) != size {
 			t.Fatalf("%d bytes became %d, %v", size, len(r.Value), err)
 		}
-		guard, err := timeline.GuardOf(r.Value)
-		if err != nil {
+		var guard []byte
+		if err := timeline.EditGuard(keys.FamilyTimeline, nil, r.Value, func(g []byte, _ bool) { guard = g }); err != nil {
 			t.Fatal(err)
 		}
-		if now, err := mvcc.DecodeGuard(guard); err != nil || now.Keyspace != want || string(keys.UserKey(now.Compares[0].Span.Start)) != "paid" {
-			t.Errorf("a guard on keyspace %d is %+v, %v", old, now, err)
+		now, err := mvcc.DecodeGuard(guard)
+		if err != nil || now.Keyspace != test.want || string(keys.UserKey(now.Compares[0].Span.Start)) != "paid" {
+			t.Errorf("%+v: the guard is %+v, %v", test, now, err)
+		}
+	}
+}
+
+// Group 1 is live and group 2 is deleted. Group 3 was being deleted: it has a cursor, but the backup
+// does not list it.
+func TestTargetDropsRecordsOfDeletedGroups(t *testing.T) {
+	store := engine.NewMem(engine.MemOptions{})
+	view := store.NewBatch(true)
+	partitions := []base.PartitionID{{Topic: 7}}
+	for id := range base.GroupID(3) {
+		create := &timeline.CreateGroup{Group: id + 1, Start: timeline.Start{Rule: timeline.StartEarliest}, Partitions: partitions}
+		if err := timeline.ApplyCreateGroup(view, 1, create); err != nil {
+			t.Fatal(err)
+		}
+	}
+	err := timeline.ApplyChangeGroup(view, 1, &timeline.ChangeGroup{Group: 2, Delete: true, Partitions: partitions})
+	if err = cmp.Or(err, view.Commit(false)); err != nil {
+		t.Fatal(err)
+	}
+	owner := Owner{Topic: &catalogue.Topic{ID: 7, Partitions: 1}, Groups: []catalogue.Group{{ID: 1}}}
+	lower, upper := keys.FamilySpan(keys.FamilyGroup, owner.Span())
+	for hasGroups, want := range map[bool][]bool{true: {true, false, false}, false: {true, false, true}} {
+		target := Target{Owner: owner, ID: 9, HasGroups: hasGroups}
+		var kept []bool
+		err := store.Scan(lower, upper, func(key, value []byte) error {
+			_, wanted, err := target.own(command.Record{Key: key, Value: value})
+			kept = append(kept, wanted)
+			return err
+		})
+		if err != nil || !slices.Equal(kept, want) {
+			t.Errorf("HasGroups %v: kept %v, %v; want %v", hasGroups, kept, err, want)
 		}
 	}
 }

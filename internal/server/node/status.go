@@ -2,10 +2,12 @@ package node
 
 import (
 	"context"
+	"fmt"
 	"time"
 
 	gateway "github.com/almanacdb/almanac/internal/face/almanac"
 	"github.com/almanacdb/almanac/internal/face/etcd"
+	"github.com/almanacdb/almanac/internal/machine/command"
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/words/base"
 )
@@ -26,7 +28,17 @@ func (s status) Status() gateway.NodeStatus {
 }
 
 // problems are what this node finds wrong with itself.
-func (m *member) problems() []string { return m.node.warnings(m.node.now()) }
+func (m *member) problems() []string {
+	list := m.node.warnings(m.node.now())
+	for _, v := range m.store.Replicas() {
+		// Other keyspaces have an interim name during a restore, so no client depends on them.
+		if v.Serving && v.Loading && v.Descriptor.Keyspace == base.DefaultKeyspace {
+			return append(list, fmt.Sprintf("range %d of the keyspace default is unavailable because it is being restored: %s",
+				v.Descriptor.Range, command.RestoringRemedy))
+		}
+	}
+	return list
+}
 
 // Problems implements the gateway's Node.
 func (s status) Problems(ctx context.Context, of base.NodeID) ([]string, error) {

@@ -1,0 +1,67 @@
+package backups
+
+import (
+	"context"
+	"fmt"
+
+	"github.com/almanacdb/almanac/internal/machine/catalogue"
+	"github.com/almanacdb/almanac/internal/machine/command"
+	"github.com/almanacdb/almanac/internal/network/wire"
+	"github.com/almanacdb/almanac/internal/words/base"
+)
+
+// Abort discards the data of all unfinished restores, and returns the affected keyspaces and
+// topics. It deletes those that a restore created, and reopens the default keyspace.
+func (b *Backups) Abort(ctx context.Context) (aborted []Owner, err error) {
+	owners, err := b.Catalogue(ctx, 0)
+	if err != nil {
+		return nil, err
+	}
+	for i := range owners {
+		o := &owners[i]
+		discard := func(*contents) error { return b.delete(ctx, o) }
+		if isDefault(o.Keyspace, o.Name()) {
+			discard = func(c *contents) error { return b.reopen(ctx, o.Keyspace, c) }
+		} else if !o.hasInterimName() {
+			continue
+		}
+		c, err := b.inspect(ctx, o)
+		if err == nil && c.partial(o) {
+			aborted, err = append(aborted, *o), discard(c)
+		}
+		if err != nil {
+			return nil, fmt.Errorf("cannot abort the restore of %s %q: %w", o.what(), o.Name(), err)
+		}
+	}
+	return aborted, nil
+}
+
+// delete deletes a keyspace or topic.
+func (b *Backups) delete(ctx context.Context, o *Owner) error {
+	if o.Topic != nil {
+		return b.opts.Events.DeleteTopic(ctx, o.Topic.Name)
+	}
+	request := &wire.PlacementRequest{DeleteKeyspace: &wire.DeleteKeyspace{Name: o.Keyspace.Name}}
+	_, err := b.opts.Router.AskPlacement(ctx, request)
+	return err
+}
+
+// reopen empties and opens the loading ranges of a keyspace, by restoring nothing into each in one
+// command. Its other ranges keep their keys, because clients may have written them.
+func (b *Backups) reopen(ctx context.Context, k *catalogue.Keyspace, c *contents) error {
+	name, err := b.opts.Router.FreshTimestamp(ctx)
+	if err != nil {
+		return err
+	}
+	nothing := &Target{Restore: command.Restore{Name: name}}
+	for _, span := range base.Union(c.loading) {
+		if err := b.load(ctx, nothing, span, name, &command.Load{Begins: true, Opens: true}); err != nil {
+			return err
+		}
+	}
+	origin := catalogue.Origin{Keyspace: k.ID, Name: k.Name}
+	if c.lastWrite == 0 { // otherwise the keyspace has a history, which the next restore must report
+		origin.Opened = name
+	}
+	return b.record(ctx, origin)
+}
