@@ -1,30 +1,185 @@
 package backup
 
-import "context"
+import (
+	"context"
+	"maps"
+	"slices"
 
-// keyspaces finds out at which keyspaces the guards of events look from now on: at those that are restored with them, or else at those that have
-// the names.
-func (w *restoring) keyspaces(ctx context.Context) error {
-	now := make(map[string]uint64)
-	there, err := w.client.Keyspaces.List(ctx)
-	for _, k := range there {
-		now[k.GetName()] = k.GetKeyspaceId()
+	"github.com/almanacdb/almanac/client"
+	"github.com/almanacdb/almanac/internal/disk/archive"
+	"github.com/almanacdb/almanac/internal/machine/catalogue"
+	"github.com/almanacdb/almanac/internal/machine/command"
+	"github.com/almanacdb/almanac/internal/machine/mvcc"
+	"github.com/almanacdb/almanac/internal/machine/timeline"
+	"github.com/almanacdb/almanac/internal/words/base"
+	"github.com/almanacdb/almanac/internal/words/fault"
+	"github.com/almanacdb/almanac/internal/words/keys"
+)
+
+// Guards contain the id of their keyspace, so a restore translates it. A guard reads the keyspace
+// that is restored together with its topic, or else the cluster's keyspace of the same name. If
+// there is neither, it gets a reference to the name, and waits until such a keyspace exists.
+
+// guardedKeyspace is a keyspace of the backed-up cluster, and its counterpart in this cluster.
+type guardedKeyspace struct {
+	owner    *archive.Owner
+	restored *target // nil if the keyspace is not restored now
+	existing uint64  // id of the cluster's keyspace of the same name; 0 if there is none
+}
+
+// id returns the id that restored guards get. The targets must have been created.
+func (k *guardedKeyspace) id() uint64 {
+	switch {
+	case k.restored != nil:
+		return k.restored.Id
+	case k.existing != 0:
+		return k.existing
 	}
-	ids := make(map[uint64]uint64)
-	for i := range w.backup.Owners {
-		if o := &w.backup.Owners[i]; o.Keyspace != "" && now[o.Keyspace] != 0 {
-			ids[o.ID] = now[o.Keyspace]
+	return uint64(catalogue.NameRef(k.owner.Keyspace))
+}
+
+// guardedKeyspaces returns the keyspaces that the backup knows, by each id that a guard may contain.
+func (w *restoring) guardedKeyspaces(ctx context.Context) (map[uint64]*guardedKeyspace, error) {
+	list, err := w.client.Keyspaces.List(ctx)
+	if err != nil {
+		return nil, err
+	}
+	existing := make(map[string]uint64)
+	for _, k := range list {
+		existing[k.GetName()] = k.GetKeyspaceId()
+	}
+	byID := make(map[uint64]*guardedKeyspace)
+	for _, o := range slices.Concat(w.backup.Owners, w.backup.Omitted) {
+		if o.Keyspace == "" || o.ID == 0 {
+			continue
+		}
+		k := &guardedKeyspace{owner: &o, existing: existing[o.Keyspace]}
+		for i := range w.targets {
+			// Of several copies, the one that keeps its name takes precedence.
+			if t := &w.targets[i]; t.owner.Keyspace == o.Keyspace && (k.restored == nil || t.Name == o.Keyspace) {
+				k.restored = t
+			}
+		}
+		for _, id := range append([]uint64{o.ID, uint64(catalogue.NameRef(o.Keyspace))}, o.FormerIDs...) {
+			byID[id] = k
 		}
 	}
-	for i := range w.targets {
-		if t := &w.targets[i]; t.owner.Topic == "" {
-			ids[t.owner.ID] = t.Id
-		}
+	return byID, nil
+}
+
+// mapKeyspaces gives each topic the translation of keyspace ids for its guards.
+func (w *restoring) mapKeyspaces() {
+	ids := make(map[uint64]uint64, len(w.keyspaces))
+	for old, k := range w.keyspaces {
+		ids[old] = k.id()
 	}
 	for i := range w.targets {
 		if t := &w.targets[i]; t.owner.Topic != "" {
 			t.Keyspaces = ids
 		}
 	}
-	return err
+}
+
+// checkGuards warns about undecided guards that will not read the keyspace that they read before.
+func (w *restoring) checkGuards(ctx context.Context) (err error) {
+	if w.keyspaces, err = w.guardedKeyspaces(ctx); err != nil {
+		return err
+	}
+	for i := range w.targets {
+		t := &w.targets[i]
+		if t.owner.Topic == "" || t.Complete {
+			continue
+		}
+		used := make(map[uint64]bool)
+		for _, r := range t.parts {
+			if err := w.scanGuards(ctx, r, used); err != nil {
+				return err
+			}
+		}
+		for _, id := range slices.Sorted(maps.Keys(used)) {
+			if err := w.checkGuarded(ctx, t, id); err != nil {
+				return err
+			}
+		}
+	}
+	return nil
+}
+
+// checkGuarded checks one keyspace that undecided guards of a topic read.
+func (w *restoring) checkGuarded(ctx context.Context, topic *target, id uint64) error {
+	switch k := w.keyspaces[id]; {
+	case k == nil && catalogue.IsNameRef(base.KeyspaceID(id)):
+		w.warn("guards in topic %q were waiting for their keyspace to be restored, and wait until it exists", topic.Name)
+	case k == nil:
+		same, err := w.sameCluster(ctx)
+		if err == nil && !same {
+			w.warn("guards in topic %q read a keyspace that was deleted before the backup or excluded from it; "+
+				"they are evaluated as if it had no keys", topic.Name)
+		}
+		return err
+	case k.restored != nil && k.restored.Name != k.owner.Keyspace:
+		w.warn("guards in topic %q read the restored keyspace %q in place of %q", topic.Name, k.restored.Name, k.owner.Keyspace)
+	case k.restored != nil:
+	case k.existing == 0:
+		w.warn("guards in topic %q read keyspace %q, which does not exist; their events wait until you restore it "+
+			"(--keyspace %[3]s) or create it", topic.Name, k.owner.Keyspace, fault.Word(k.owner.Keyspace))
+	case k.existing == uint64(base.DefaultKeyspace):
+		return w.checkDefault(ctx, topic, k.owner)
+	}
+	return nil
+}
+
+// checkDefault rejects a topic whose guards would read the empty default keyspace of a new cluster.
+// That keyspace always exists, so they could not wait for it.
+func (w *restoring) checkDefault(ctx context.Context, topic *target, k *archive.Owner) error {
+	if !slices.ContainsFunc(w.backup.Of(k), func(r *archive.Range) bool { return len(r.Chunks) > 0 }) {
+		return nil
+	}
+	if same, err := w.sameCluster(ctx); same || err != nil {
+		return err
+	}
+	for _, err := range w.client.WithKeyspace(k.Keyspace).Scan(ctx, client.Prefix(nil), client.ScanOptions{KeysOnly: true}) {
+		return err // nil if the keyspace has a key
+	}
+	return fault.New(fault.Invalid, "guards in topic %q read the keyspace %q, which is empty in this cluster, "+
+		"so the wrong events would be delivered", topic.Name, k.Keyspace).
+		WithRemedy("restore both together: add --keyspace %s", k.Keyspace)
+}
+
+// sameCluster reports whether the backup was taken from the cluster that it is restored into.
+func (w *restoring) sameCluster(ctx context.Context) (bool, error) {
+	status, err := w.client.Cluster.Status(ctx)
+	return status.GetClusterId() == w.backup.Cluster, err
+}
+
+// scanGuards adds the keyspaces that undecided guards in a range of a topic read to used.
+func (w *restoring) scanGuards(ctx context.Context, r *archive.Range, used map[uint64]bool) error {
+	// The index of undecided guards is the last family of a range, so for most ranges the last
+	// chunk shows that there are none.
+	indexed := false
+	for i := range slices.Backward(r.Chunks) {
+		chunk, err := w.from.Get(ctx, &r.Chunks[i])
+		if err != nil {
+			return err
+		}
+		records, err := command.Records(chunk)
+		if err != nil {
+			return err
+		}
+		for _, record := range records {
+			family, _, suffix, _ := keys.Decode(record.Key) // Records has validated the key
+			indexed = indexed || family == keys.FamilyGuard
+			if err := timeline.EditGuard(family, suffix, record.Value, func(guard []byte, decided bool) {
+				if g, err := mvcc.DecodeGuard(guard); err == nil && !decided {
+					used[uint64(g.Keyspace)] = true
+				}
+			}); err != nil {
+				return err
+			}
+		}
+		if !indexed {
+			break
+		}
+	}
+	return nil
 }

@@ -2,6 +2,7 @@ package backup
 
 import (
 	"cmp"
+	"context"
 	"errors"
 	"fmt"
 	"slices"
@@ -23,6 +24,7 @@ type restore struct {
 	users             bool
 	resume, dry       bool
 	hurry             bool
+	abort, yes        bool
 }
 
 // NewRestoreCommand returns almanac restore.
@@ -41,58 +43,97 @@ they may have had events after that moment which they would now get again.
 With --at, keyspaces come back as they were earlier. Topics have no such history, and come back as
 of the backup.
 
-If a restore was interrupted, run it again: it begins anew, or goes on with --resume. Or delete what
-it has left, which is called NAME (being restored).`,
+Restoring into default erases its history of deleted keys. The command warns first if that history
+has changes that the backup lacks, and asks for confirmation on a terminal.
+
+If a restore was interrupted, run it again: it starts over, or continues with --resume. To abandon
+it, run "almanac restore --abort" without FROM. That deletes the keyspaces and topics named
+"NAME (being restored)" and makes default usable again.`,
 		Example: "almanac restore /mnt/backups\nalmanac restore /mnt/backups --topic reminders\nalmanac restore /mnt/backups --keyspace orders=orders-before\n" +
-			"almanac restore /mnt/backups --keyspace orders=orders-before --at 'yesterday 17:00'",
-		Args: cli.CheckArgs,
+			"almanac restore /mnt/backups --keyspace orders=orders-before --at 'yesterday 17:00'\nalmanac restore --abort",
+		Args: r.checkArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {
-			from, err := archive.Open(args[0])
-			if err != nil {
+			if !r.abort {
+				return r.run(cmd.Context(), a, args[0])
+			}
+			if err := a.Confirm(r.yes, false, "aborting all unfinished restores"); err != nil {
 				return err
 			}
-			m, err := from.Read(cmd.Context(), strings.TrimSuffix(r.backup, ".json")) // as its file is called
-			if err != nil {
-				return err
-			}
-			targets, err := r.targets(m)
-			if err == nil && r.at != "" {
-				err = asOf(targets, r.at)
-			}
-			if err != nil {
-				return err
-			}
-			return a.With(cmd.Context(), func(c *client.Client) error {
-				w := &restoring{app: a, client: c, from: from, backup: m, targets: targets, users: r.users, resume: r.resume, hurry: r.hurry, meter: cli.NewMeter(a)}
-				if err := w.check(cmd.Context()); err != nil {
-					return err
-				}
-				if !r.dry {
-					err := w.run(cmd.Context())
-					w.meter.Clear()
-					if err != nil {
-						return cli.Halfway(err, "run the command again; with --resume it goes on where it has stopped")
-					}
-				}
-				if err := a.List(results(m, targets)); err != nil {
-					return err
-				}
-				if w.notes(); r.dry {
-					return nil
-				}
-				return w.groups(cmd.Context())
-			})
+			return a.With(cmd.Context(), func(c *client.Client) error { return abortRestores(cmd.Context(), a, c) })
 		},
 	}
-	cmd.Flags().StringVar(&r.backup, "backup", "", "name of the backup (default: the last one)")
+	cmd.Flags().StringVar(&r.backup, "backup", "", "name of the backup (default: the latest, if all are of one cluster)")
 	cmd.Flags().StringArrayVar(&r.keyspaces, "keyspace", nil, "restore only this keyspace, or K=NEW to give it another name; may be repeated")
 	cmd.Flags().StringArrayVar(&r.topics, "topic", nil, "restore only this topic, or T=NEW to give it another name; may be repeated")
 	cmd.Flags().StringVar(&r.at, "at", "", "restore keyspaces as of this time or revision, which is before the backup")
 	cmd.Flags().BoolVar(&r.users, "users", false, "bring back users too, with their roles and passwords, but no tokens; root stays as he is")
-	cmd.Flags().BoolVar(&r.resume, "resume", false, "go on with a restore of the same that was interrupted")
+	cmd.Flags().BoolVar(&r.resume, "resume", false, "continue an interrupted restore of the same data")
 	cmd.Flags().BoolVar(&r.hurry, "hurry", false, "send more at a time; for a cluster that has no other clients, which would wait")
-	cmd.Flags().BoolVar(&r.dry, "dry-run", false, "only look whether it can be restored, and show what would be")
+	cmd.Flags().BoolVar(&r.dry, "dry-run", false, "check the cluster and read the backup, but change nothing")
+	cmd.Flags().BoolVar(&r.abort, "abort", false, "discard the data of all unfinished restores; takes no FROM")
+	cli.YesFlag(cmd, &r.yes)
 	return cmd
+}
+
+// checkArgs rejects anything beside --abort that would suggest a narrower or harmless effect.
+func (r *restore) checkArgs(cmd *cobra.Command, args []string) error {
+	if !r.abort {
+		return cli.CheckArgs(cmd, args)
+	}
+	restoreFlags := []string{"backup", "keyspace", "topic", "at", "users", "resume", "hurry", "dry-run"}
+	if len(args) > 0 || slices.ContainsFunc(restoreFlags, cmd.Flags().Changed) {
+		return cli.Usage(errors.New("--abort discards all unfinished restores, and takes neither FROM nor a restore's flags"),
+			"run: almanac restore --abort")
+	}
+	return nil
+}
+
+// run restores from the backups at a location.
+func (r *restore) run(ctx context.Context, a *cli.App, location string) error {
+	from, err := archive.Open(location)
+	if err != nil {
+		return err
+	}
+	m, err := chooseBackup(ctx, from, r.backup)
+	if err != nil {
+		return err
+	}
+	targets, err := r.targets(m)
+	if err == nil && r.at != "" {
+		err = asOf(targets, r.at)
+	}
+	if err != nil {
+		return err
+	}
+	return a.With(ctx, func(c *client.Client) error {
+		w := &restoring{
+			app: a, client: c, from: from, backup: m, targets: targets,
+			users: r.users, resume: r.resume, hurry: r.hurry, meter: cli.NewMeter(a),
+		}
+		if err := w.check(ctx, r.dry); err != nil {
+			return err
+		}
+		if len(r.keyspaces)+len(r.topics) == 0 {
+			w.warnOmitted()
+		}
+		if err := w.confirmErasure(r.yes || r.dry); err != nil {
+			return err
+		}
+		if !r.dry {
+			err := w.run(ctx)
+			w.meter.Clear()
+			if err != nil {
+				return cli.Halfway(err, "run the command again with --resume to continue, or abandon it: almanac restore --abort")
+			}
+		}
+		if err := a.List(results(m, targets)); err != nil {
+			return err
+		}
+		if w.notes(); r.dry {
+			return nil
+		}
+		return w.groups(ctx)
+	})
 }
 
 // target is a keyspace or topic that is restored.
@@ -130,7 +171,7 @@ func asOf(targets []target, when string) error {
 // targets returns what is restored, and under which names.
 func (r *restore) targets(m *archive.Manifest) (list []target, err error) {
 	add := func(o *archive.Owner, name string) {
-		t := &almanacv1.BackupTarget{Name: name, Revision: m.Revision, Owner: &almanacv1.BackupOwner{
+		t := &almanacv1.BackupTarget{Name: name, Revision: m.Revision, HasGroups: true, Owner: &almanacv1.BackupOwner{
 			Keyspace: o.Keyspace, Topic: o.Topic, Id: o.ID, Record: o.Record, Groups: o.Groups, Made: o.Made,
 		}}
 		parts := m.Of(o)

@@ -1,8 +1,10 @@
 package backup
 
 import (
+	"cmp"
 	"context"
 	"fmt"
+	"slices"
 	"sync"
 	"time"
 
@@ -12,6 +14,7 @@ import (
 	"github.com/almanacdb/almanac/client"
 	"github.com/almanacdb/almanac/cmd/almanac/cli"
 	"github.com/almanacdb/almanac/internal/disk/archive"
+	"github.com/almanacdb/almanac/internal/machine/command"
 	"github.com/almanacdb/almanac/internal/words/fault"
 )
 
@@ -25,6 +28,8 @@ type restoring struct {
 	users   bool
 	resume  bool
 	hurry   bool
+
+	keyspaces map[uint64]*guardedKeyspace // by the ids that guards in the backup contain
 
 	mu    sync.Mutex
 	meter interface {
@@ -46,7 +51,9 @@ const (
 )
 
 func (w *restoring) step(targets ...*almanacv1.BackupTarget) *almanacv1.BackupsLoadRequest {
-	return &almanacv1.BackupsLoadRequest{Revision: w.backup.Revision, Resume: w.resume, Targets: targets}
+	return &almanacv1.BackupsLoadRequest{
+		Revision: w.backup.Revision, ClusterId: w.backup.Cluster, Resume: w.resume, Targets: targets,
+	}
 }
 
 // do does a step. There may be thousands of ranges to make or to open.
@@ -68,33 +75,16 @@ func (w *restoring) all() (list []*almanacv1.BackupTarget) {
 	return list
 }
 
-// check looks whether everything can be restored, before anything is.
-func (w *restoring) check(ctx context.Context) error {
-	ask := w.step(w.all()...)
-	if ask.Check = true; w.users {
-		ask.Users, ask.Roles = w.backup.Users, w.backup.Roles
-	}
-	checked, err := w.do(ctx, ask)
-	for i := range min(len(checked), len(w.targets)) {
-		w.targets[i].Note = checked[i].GetNote()
-	}
-	return err
-}
-
 // run restores the targets.
 func (w *restoring) run(ctx context.Context) error {
-	making, shared := errgroup.WithContext(ctx)
-	making.SetLimit(atOnce)
-	for i := 0; i < len(w.targets) && shared.Err() == nil; i++ {
-		making.Go(func() error { return w.make(shared, &w.targets[i]) })
+	if err := w.makeAll(ctx, "keyspace"); err != nil {
+		return err
 	}
-	if err := making.Wait(); err != nil {
+	w.mapKeyspaces()
+	if err := w.makeAll(ctx, "topic"); err != nil {
 		return err
 	}
 	w.meter.Clear()
-	if err := w.keyspaces(ctx); err != nil {
-		return err
-	}
 	if err := w.load(ctx); err != nil {
 		return err
 	}
@@ -111,6 +101,18 @@ func (w *restoring) run(ctx context.Context) error {
 	return err
 }
 
+// makeAll creates all targets of one kind.
+func (w *restoring) makeAll(ctx context.Context, kind string) error {
+	making, ctx := errgroup.WithContext(ctx)
+	making.SetLimit(atOnce)
+	for i := range w.targets {
+		if t := &w.targets[i]; t.what() == kind {
+			making.Go(func() error { return w.make(ctx, t) })
+		}
+	}
+	return making.Wait()
+}
+
 // make makes an empty keyspace or topic for a target.
 func (w *restoring) make(ctx context.Context, t *target) error {
 	made, err := w.do(ctx, w.step(t.BackupTarget))
@@ -118,6 +120,7 @@ func (w *restoring) make(ctx context.Context, t *target) error {
 		return fmt.Errorf("%s %s: %w", t.what(), cli.Printable([]byte(t.Name)), err)
 	}
 	t.Id, t.Restore, t.Note = made[0].GetId(), made[0].GetRestore(), made[0].GetNote()
+	t.Complete = made[0].GetComplete()
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	w.made++
@@ -126,8 +129,8 @@ func (w *restoring) make(ctx context.Context, t *target) error {
 }
 
 // load brings all records, those of several ranges and chunks at the same time.
-func (w *restoring) load(ctx context.Context) error {
-	work, ctx := errgroup.WithContext(ctx)
+func (w *restoring) load(caller context.Context) error {
+	work, ctx := errgroup.WithContext(caller)
 	work.SetLimit(atOnce)
 	places := make(chan struct{}, gently)
 	if w.hurry {
@@ -138,14 +141,14 @@ func (w *restoring) load(ctx context.Context) error {
 		for j := range w.targets {
 			t := &w.targets[j]
 			for _, r := range t.parts {
-				if i < len(r.Chunks) {
+				if i < len(r.Chunks) && !t.Complete {
 					more = true
 					work.Go(func() error { return w.chunk(ctx, t, &r.Chunks[i], places) })
 				}
 			}
 		}
 	}
-	return work.Wait()
+	return cmp.Or(work.Wait(), caller.Err()) // the loop also ends when the caller's context does
 }
 
 // chunk brings the records of a chunk. It takes one of the places while the cluster works on them.
@@ -154,13 +157,8 @@ func (w *restoring) chunk(ctx context.Context, t *target, c *archive.Chunk, plac
 	if err != nil {
 		return err
 	}
-	ask := w.step(&almanacv1.BackupTarget{
-		Name: t.Name, Id: t.Id, Restore: t.Restore, Revision: t.Revision, Keyspaces: t.Keyspaces,
-		Owner: &almanacv1.BackupOwner{Keyspace: t.Owner.Keyspace, Topic: t.Owner.Topic, Id: t.Owner.Id, Record: t.Owner.Record},
-	})
-	ask.Records = records
 	places <- struct{}{}
-	_, err = w.do(ctx, ask)
+	err = w.send(ctx, t, records)
 	if <-places; err != nil {
 		return err
 	}
@@ -171,10 +169,44 @@ func (w *restoring) chunk(ctx context.Context, t *target, c *archive.Chunk, plac
 	return nil
 }
 
+// send loads records. If they are too large for one request to the node, it splits them.
+func (w *restoring) send(ctx context.Context, t *target, records []byte) error {
+	request := w.step(&almanacv1.BackupTarget{
+		Name: t.Name, Id: t.Id, Restore: t.Restore, Revision: t.Revision,
+		Owner: t.Owner, HasGroups: t.HasGroups, Keyspaces: t.Keyspaces,
+	})
+	request.Records = records
+	_, tooLarge := w.do(ctx, request)
+	if client.ReasonOf(tooLarge) != client.ReasonTooLarge {
+		return tooLarge
+	}
+	list, err := command.Records(records)
+	if err != nil {
+		return err
+	}
+	if len(list) < 2 {
+		return fault.New(fault.TooLarge, "%s %q has a record of %s, which is too large for the node: %v",
+			t.what(), t.Name, cli.ByteCount(uint64(len(records))), tooLarge).WithRemedy("restart the nodes with more --memory")
+	}
+	// The halves go in order, because a resumed restore checks only the last record of a request.
+	for half := range slices.Chunk(list, (len(list)+1)/2) {
+		var part []byte
+		for _, r := range half {
+			part = command.AppendRecord(part, r.Key, r.Value)
+		}
+		if err := w.send(ctx, t, part); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
 // notes says what is not as it was.
 func (w *restoring) notes() {
 	for _, t := range w.targets {
-		if t.Note != "" {
+		if t.Complete {
+			fmt.Fprintf(w.app.Err, "%s %q was already restored by an earlier run, and stays as it is\n", t.what(), t.Name)
+		} else if t.Note != "" {
 			fmt.Fprintf(w.app.Err, "%s; to change that: almanac %s alter %s\n", t.Note, t.what(), fault.Word(t.Name))
 		}
 	}
@@ -193,6 +225,9 @@ func (w *restoring) groups(ctx context.Context) error {
 			return err
 		}
 		for _, g := range groups {
+			if !g.GetPolicy().GetPaused() { // it was resumed after an earlier run
+				continue
+			}
 			known, err := w.client.Groups.Describe(ctx, t.Name, g.GetName())
 			if err != nil {
 				return err

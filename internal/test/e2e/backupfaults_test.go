@@ -155,6 +155,13 @@ func TestRestoresFailAtEachStep(t *testing.T) {
 		t.Fatalf("there are only %d keys", n)
 	}
 
+	checked := 0 // the restore first reads the last chunk of each range of a topic, for its guards
+	for _, r := range backup.Ranges {
+		if r.Topic != 0 && len(r.Chunks) > 0 {
+			checked++
+		}
+	}
+
 	// A step begins some time after the store has got a request: the manifest is read before anything is made, and everything is opened behind
 	// the last chunk.
 	steps := []struct {
@@ -163,8 +170,8 @@ func TestRestoresFailAtEachStep(t *testing.T) {
 		after      time.Duration
 	}{
 		{"making", "/load/backups/", 1, 100 * time.Millisecond},
-		{"loading", "/load/chunks/", 2, 0},
-		{"opening", "/load/chunks/", len(slices.Collect(backup.Chunks())), 30 * time.Millisecond},
+		{"loading", "/load/chunks/", checked + 2, 0},
+		{"opening", "/load/chunks/", checked + len(slices.Collect(backup.Chunks())), 30 * time.Millisecond},
 	}
 	var command *exec.Cmd
 	var victim *localcluster.Node

@@ -65,11 +65,9 @@ func TestABackupAmidARestore(t *testing.T) {
 	c.ok("kv", "put", "k", "v")
 	c.ok("backup", "create", dir)
 	c.ok("kv", "del", "k")
-	if err := os.RemoveAll(filepath.Join(dir, "chunks")); err != nil {
-		t.Fatal(err)
-	}
+	corrupt(t, chunkFiles(t, dir)...)
 	if a := c.cli("restore", dir); a.code == 0 {
-		t.Fatal("the restore does without its chunks")
+		t.Fatal("the restore succeeds with corrupt chunks")
 	}
 	if a := c.cli("backup", "create", dir); a.code == 0 || !strings.Contains(a.err, "is being restored") || !strings.Contains(a.err, "--without default ") {
 		t.Errorf("%s%s", a.out, a.err)

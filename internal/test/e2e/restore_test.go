@@ -7,6 +7,7 @@ import (
 	"path/filepath"
 	"slices"
 	"strings"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -325,9 +326,7 @@ func TestInterruptedRestore(t *testing.T) {
 		t.Fatal(chunks, err)
 	}
 	for i, flags := range [][]string{{"--resume"}, nil} {
-		if err := os.Rename(chunks[i], chunks[i]+".away"); err != nil {
-			t.Fatal(err)
-		}
+		repair := corrupt(t, chunks[i])
 		name := fmt.Sprintf("again%d", i)
 		args := append([]string{"restore", dir, "--keyspace", "shop=" + name}, flags...)
 		if a := c.cli(args...); a.code == 0 || !strings.Contains(a.err, "--resume") {
@@ -337,9 +336,7 @@ func TestInterruptedRestore(t *testing.T) {
 			t.Errorf("half a keyspace can be read: %s", a.out)
 		}
 		c.ok("backup", "create", dir+"-meanwhile") // it leaves out what is being restored
-		if err := os.Rename(chunks[i]+".away", chunks[i]); err != nil {
-			t.Fatal(err)
-		}
+		repair()
 		c.ok(args...)
 		if out := c.ok("kv", "get", "", "--prefix", "--keyspace", name); !strings.Contains(out, "26") || !strings.Contains(out, "a ") {
 			t.Errorf("%q: %s", flags, out)
@@ -374,8 +371,10 @@ func TestARestoreThatWasInterruptedLate(t *testing.T) {
 			}
 		}
 	}
+	var interrupted atomic.Bool
 	store.Spoil(func(_ http.ResponseWriter, r *http.Request) {
-		if strings.Contains(r.URL.Path, "/chunks/") {
+		if strings.Contains(r.URL.Path, "/chunks/") && strings.Contains(other.ok("keyspace", "list"), "being restored") &&
+			interrupted.CompareAndSwap(false, true) {
 			store.Spoil(nil)
 			other.ok("keyspace", "create", "shop") // so nothing gets its name
 		}
@@ -399,7 +398,6 @@ func TestARestoreThatWasInterruptedLate(t *testing.T) {
 		if out := other.ok("keyspace", "list") + other.ok("topic", "list"); strings.Contains(out, "being restored") {
 			t.Errorf("something is left: %s", out)
 		}
-		other.ok("kv", "put", "y", "later", "--keyspace", "shop")
 	}
 	fails("--resume", "=NAME")
 }

@@ -1,0 +1,41 @@
+package backup
+
+import (
+	"context"
+	"fmt"
+	"time"
+
+	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+	"github.com/almanacdb/almanac/client"
+	"github.com/almanacdb/almanac/cmd/almanac/cli"
+	"github.com/almanacdb/almanac/internal/words/fault"
+)
+
+// abortTimeout is the extra time for an abort, which deletes keyspaces and topics one by one.
+const abortTimeout = 10 * time.Minute
+
+// abortRestores discards the data of all unfinished restores.
+func abortRestores(ctx context.Context, a *cli.App, c *client.Client) error {
+	ctx, cancel := a.Allow(ctx, abortTimeout)
+	defer cancel()
+	response, err := c.Backups.Load(ctx, &almanacv1.BackupsLoadRequest{Abort: true})
+	if err != nil {
+		return err
+	}
+	if response.GetAborted() == nil {
+		return fault.New(fault.Unimplemented, "the node runs a version that cannot abort a restore").
+			WithRemedy("upgrade all nodes, or run the restore again until it succeeds")
+	}
+	var list []*cli.Record
+	for _, o := range response.GetAborted().GetOwners() {
+		kind := "keyspace"
+		if o.GetTopic() != "" {
+			kind = "topic"
+		}
+		list = append(list, (&cli.Record{}).Str("kind", kind).Str("discarded", o.GetKeyspace()+o.GetTopic()))
+	}
+	if len(list) == 0 {
+		fmt.Fprintln(a.Err, "there is no unfinished restore")
+	}
+	return a.List(list)
+}

@@ -1,0 +1,120 @@
+package backup
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"strings"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+
+	"github.com/almanacdb/almanac/cmd/almanac/cli"
+	"github.com/almanacdb/almanac/internal/disk/archive"
+	"github.com/almanacdb/almanac/internal/words/base"
+	"github.com/almanacdb/almanac/internal/words/fault"
+)
+
+// chooseBackup returns the backup with a name or, without a name, the latest one. There is no latest
+// one among the backups of several clusters: the newest may be that of the new, empty cluster.
+func chooseBackup(ctx context.Context, from *archive.Archive, name string) (*archive.Manifest, error) {
+	m, err := from.Read(ctx, strings.TrimSuffix(name, ".json")) // the name of its file is accepted too
+	if err != nil || name != "" {
+		return m, err
+	}
+	names, err := from.List(ctx)
+	if err != nil {
+		return nil, err
+	}
+	seen := make(map[string]bool)
+	var choices []string
+	for _, name := range slices.Backward(names) {
+		other, err := from.Read(ctx, name)
+		switch kind := fault.KindOf(err); {
+		case kind == fault.NotFound || kind == fault.Corrupt || kind == fault.Unimplemented:
+			// It cannot be restored, so it is no candidate.
+		case err != nil:
+			return nil, err
+		case !seen[other.Cluster]:
+			seen[other.Cluster] = true
+			choices = append(choices, fmt.Sprintf("--backup %s (cluster %s)", name, cli.Printable([]byte(other.Cluster))))
+		}
+	}
+	if len(choices) > 1 {
+		return nil, cli.Usage(fmt.Errorf("the location holds backups of %d clusters, so you must name the backup", len(choices)),
+			"the latest of each cluster is "+strings.Join(choices, ", ")+"; almanac backup list shows all")
+	}
+	return m, nil
+}
+
+// check verifies that everything can be restored, before anything is changed. A dry run also reads
+// all chunks.
+func (w *restoring) check(ctx context.Context, dry bool) error {
+	request := w.step(w.all()...)
+	if request.Check = true; w.users {
+		request.Users, request.Roles = w.backup.Users, w.backup.Roles
+	}
+	checked, err := w.do(ctx, request)
+	if err != nil {
+		return err
+	}
+	for i := range min(len(checked), len(w.targets)) {
+		t := &w.targets[i]
+		t.Note, t.Complete, t.ErasesUntil = checked[i].GetNote(), checked[i].GetComplete(), checked[i].GetErasesUntil()
+	}
+	if err := w.checkChunks(ctx, dry); err != nil {
+		return err
+	}
+	return w.checkGuards(ctx)
+}
+
+// checkChunks verifies that the chunks to load exist and, if read is set, that they are intact.
+func (w *restoring) checkChunks(ctx context.Context, read bool) error {
+	var needed []*archive.Chunk
+	for _, t := range w.targets {
+		for _, r := range t.parts {
+			for i := 0; i < len(r.Chunks) && !t.Complete; i++ {
+				needed = append(needed, &r.Chunks[i])
+			}
+		}
+	}
+	if err := w.from.CheckChunks(ctx, needed); err != nil || !read {
+		return err
+	}
+	reads, ctx := errgroup.WithContext(ctx)
+	reads.SetLimit(atOnce)
+	for _, c := range needed {
+		reads.Go(func() error {
+			_, err := w.from.Get(ctx, c)
+			return err
+		})
+	}
+	return reads.Wait()
+}
+
+// confirmErasure warns if the restore erases a history that the backup does not contain, and asks
+// for confirmation on a terminal.
+func (w *restoring) confirmErasure(skipPrompt bool) error {
+	for _, t := range w.targets {
+		if t.ErasesUntil == 0 {
+			continue
+		}
+		last := time.UnixMilli(base.Timestamp(t.ErasesUntil).Millis()).UTC().Format(time.RFC3339)
+		w.warn("the restore erases the history of keyspace %q, which has changes that the backup lacks (the last at %s); "+
+			"to keep it, restore under another name: --keyspace %s=NAME", t.Name, last, fault.Word(t.Name))
+		return w.app.Confirm(skipPrompt, false, "erasing this history")
+	}
+	return nil
+}
+
+// warnOmitted names the keyspaces and topics that a restore of the entire backup does not bring back.
+func (w *restoring) warnOmitted() {
+	for i := range w.backup.Omitted {
+		o := &w.backup.Omitted[i]
+		w.warn("%q was excluded from backup %s, so it is not restored", o.Keyspace+o.Topic, w.backup.Name)
+	}
+}
+
+func (w *restoring) warn(format string, args ...any) {
+	fmt.Fprintf(w.app.Err, "warning: %s\n", fmt.Sprintf(format, args...))
+}
