@@ -29,11 +29,11 @@ type prover struct {
 
 // proving adds the proof to a call through conn.
 func (p *prover) proving(ctx context.Context, method string, conn *grpc.ClientConn) (context.Context, error) {
+	if method == almanacv1.Access_Login_FullMethodName { // earlier releases reject a login that carries an expired token
+		return ctx, nil
+	}
 	token := p.token
 	if p.user != "" {
-		if method == almanacv1.Access_Login_FullMethodName {
-			return ctx, nil
-		}
 		var err error
 		if token, err = p.loggedIn(ctx, conn); err != nil {
 			return ctx, err

@@ -1,6 +1,7 @@
 package access
 
 import (
+	"errors"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -21,6 +22,9 @@ terminal. Other commands take the token with --token-file.`,
 		Example: "almanac login ann\nalmanac login ann --password-file password --for 8h",
 		Args:    cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {
+			if lasts != 0 && lasts < time.Second { // a login's expiry is in whole seconds
+				return cli.Usage(errors.New("--for must be at least 1s"), "use a lifetime from 1s to 8h")
+			}
 			password, err := a.ReadPassword(cmd.Context(), file, "password of "+args[0])
 			if err != nil {
 				return err

@@ -2,6 +2,7 @@ package access
 
 import (
 	"context"
+	"errors"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -40,11 +41,9 @@ func newUserAddCommand(a *cli.App) *cobra.Command {
 		Args:    cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			r := &almanacv1.CreateUserRequest{User: &almanacv1.User{Name: args[0], Grants: args[1:], Roles: roles}}
-			if file != "" {
-				var err error
-				if r.Password, err = a.ReadPassword(cmd.Context(), file, "password"); err != nil {
-					return err
-				}
+			var err error
+			if r.Password, err = readNewPassword(a, cmd, file); err != nil {
+				return err
 			}
 			return a.With(cmd.Context(), func(c *client.Client) error {
 				r, err := c.Access.CreateUser(cmd.Context(), r)
@@ -73,15 +72,15 @@ func newUserAlterCommand(a *cli.App) *cobra.Command {
 		Args:    cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			r.Name, r.Grants = args[0], args[1:]
-			if file != "" {
-				password, err := a.ReadPassword(cmd.Context(), file, "password")
-				if err != nil {
-					return err
-				}
-				r.Password = &password
+			if noPassword && cmd.Flags().Changed(newPasswordFile) {
+				return cli.Usage(errors.New("--new-password-file and --no-password are both given"), "leave out one of them")
 			}
-			if noPassword {
-				r.Password = new(string)
+			password, err := readNewPassword(a, cmd, file)
+			if err != nil {
+				return err
+			}
+			if noPassword || password != "" {
+				r.Password = &password
 			}
 			return a.With(cmd.Context(), func(c *client.Client) error {
 				now, err := c.Access.AlterUser(cmd.Context(), r)
@@ -102,9 +101,28 @@ func newUserAlterCommand(a *cli.App) *cobra.Command {
 	return cmd
 }
 
+const newPasswordFile = "new-password-file"
+
+// readNewPassword returns the password that --new-password-file names, or "" without that flag. It
+// rejects an empty password, because to the API that means no password.
+func readNewPassword(a *cli.App, cmd *cobra.Command, file string) (string, error) {
+	if !cmd.Flags().Changed(newPasswordFile) {
+		return "", nil
+	}
+	if file == "" {
+		return "", cli.Usage(errors.New("--new-password-file must not be empty"), "name a file, or - for stdin")
+	}
+	password, err := a.ReadPassword(cmd.Context(), file, "password")
+	if err == nil && password == "" {
+		err = cli.Usage(errors.New("the new password is empty"),
+			"supply a password; to remove one, run almanac user alter USER --no-password")
+	}
+	return password, err
+}
+
 // newPasswordFlag adds the flag for the password that a user gets. --password-file is that of the caller.
 func newPasswordFlag(cmd *cobra.Command, file *string) {
-	cmd.Flags().StringVar(file, "new-password-file", "", "give him the password in this file, or on stdin if it is -")
+	cmd.Flags().StringVar(file, newPasswordFile, "", "give him the password in this file, or on stdin if it is -")
 }
 
 // removeFlag adds the flag for grants to take away. Spans contain commas, so each grant needs a flag.
@@ -205,6 +223,9 @@ and over HTTP it stands in a header: "Authorization: Bearer TOKEN".
 		Args:    cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			t := &almanacv1.Token{Name: args[0], User: args[1], Grants: args[2:]}
+			if lasts < 0 {
+				return cli.Usage(errors.New("--for must not be negative"), "leave it out for a token that never expires")
+			}
 			if lasts > 0 {
 				t.EndMs = time.Now().Add(lasts).UnixMilli()
 			}

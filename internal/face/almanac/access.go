@@ -76,6 +76,9 @@ func (s *Server) ChangeAccess(ctx context.Context, f func(*access.Book, *wire.Ch
 		book.AsOfMS = cmp.Or(s.node.OracleTime(), s.now().UnixMilli())
 		to := &wire.ChangeAccess{Rules: book.Rules}
 		to.Rules.Changes++
+		if len(to.Rules.Secrets) == 0 { // so that all nodes know it by the time they know a password
+			to.Rules.Secrets = []access.Secret{newSecret(book.AsOfMS)}
+		}
 		err = f(book, to)
 		if err == nil {
 			err = s.keeps(ctx, book, to)
@@ -158,10 +161,10 @@ func (s *accessServer) AlterUser(ctx context.Context, r *almanacv1.AlterUserRequ
 		}
 	}
 	pending, err := s.change(ctx, func(b *access.Book, to *wire.ChangeAccess) (err error) {
-		if b.Users[r.Name] == nil {
+		var exists bool
+		if u, exists = b.User(r.Name); !exists {
 			return unknown("user", r.Name)
 		}
-		u = *b.Users[r.Name]
 		if u.Grants, err = changed(u.Grants, r.Grants, r.RemoveGrants); err != nil {
 			return err
 		}
@@ -207,7 +210,7 @@ func sorted(names []string) []string { return slices.Compact(slices.Sorted(slice
 // DeleteUser implements almanacv1.AccessServer.
 func (s *accessServer) DeleteUser(ctx context.Context, r *almanacv1.DeleteUserRequest) (*almanacv1.DeleteUserResponse, error) {
 	pending, err := s.change(ctx, func(b *access.Book, to *wire.ChangeAccess) error {
-		if b.Users[r.Name] == nil {
+		if _, exists := b.User(r.Name); !exists {
 			return unknown("user", r.Name)
 		}
 		to.DeleteUser(b, r.Name)
@@ -317,7 +320,7 @@ func (s *accessServer) CreateToken(ctx context.Context, r *almanacv1.CreateToken
 		return nil, s.status(err)
 	}
 	pending, err := s.change(ctx, func(b *access.Book, to *wire.ChangeAccess) error {
-		if t.User != access.Root && b.Users[t.User] == nil {
+		if _, exists := b.User(t.User); !exists {
 			return unknown("user", t.User)
 		}
 		return to.AddToken(b, t)

@@ -14,14 +14,17 @@ import (
 	"github.com/almanacdb/almanac/internal/words/base"
 )
 
-// addAccess adds users and roles as of a moment to a backup. Tokens, and the secrets that sign some of them, stay where they are.
+// addAccess adds the users and roles at a timestamp to a backup. It includes deleted users, whose
+// records revoke their certificates. It omits tokens and the secrets that sign logins.
 func (s *backupsServer) addAccess(ctx context.Context, at base.Timestamp, to *almanacv1.BackupsBeginResponse) error {
 	book, err := s.backups.Access(ctx, at)
 	if err != nil {
 		return err
 	}
-	for _, name := range slices.Sorted(maps.Keys(book.Users)) {
-		to.Users = append(to.Users, catalogue.UserTable.Encode(book.Users[name]))
+	for _, users := range [...]map[string]*access.User{book.Users, book.Former} {
+		for _, name := range slices.Sorted(maps.Keys(users)) {
+			to.Users = append(to.Users, catalogue.UserTable.Encode(users[name]))
+		}
 	}
 	for _, name := range slices.Sorted(maps.Keys(book.Roles)) {
 		to.Roles = append(to.Roles, catalogue.RoleTable.Encode(book.Roles[name]))
@@ -29,8 +32,8 @@ func (s *backupsServer) addAccess(ctx context.Context, at base.Timestamp, to *al
 	return nil
 }
 
-// restoreAccess makes the users and roles in a backup, all at once, or only looks whether it could. Those that are there already must be the
-// same, so that a restore can be run again. But root stays as he is: he runs the restore, and his password may be another one now.
+// restoreAccess creates the users and roles of a backup in one change, or only checks that it could.
+// Those that already exist must be identical, so that a restore can be run again.
 func (s *backupsServer) restoreAccess(ctx context.Context, r *almanacv1.BackupsLoadRequest) error {
 	var users []access.User
 	var roles []access.Role
@@ -57,18 +60,7 @@ func (s *backupsServer) restoreAccess(ctx context.Context, r *almanacv1.BackupsL
 				return err
 			}
 		}
-		for _, u := range users {
-			if had := b.Users[u.Name]; had != nil {
-				u.Since, u.SinceMS = had.Since, had.SinceMS
-				if u.Name == access.Root || bytes.Equal(catalogue.UserTable.Encode(had), catalogue.UserTable.Encode(&u)) {
-					continue
-				}
-			}
-			if err := to.AddUser(b, &u); err != nil {
-				return err
-			}
-		}
-		return nil
+		return restoreUsers(b, to, users)
 	}
 	if !r.Check {
 		_, err := s.ChangeAccess(ctx, add)
@@ -78,5 +70,44 @@ func (s *backupsServer) restoreAccess(ctx context.Context, r *almanacv1.BackupsL
 	if err != nil {
 		return err
 	}
-	return add(book, &wire.ChangeAccess{Rules: book.Rules})
+	to := &wire.ChangeAccess{Rules: book.Rules}
+	to.Rules.Changes++
+	if err := add(book, to); err != nil {
+		return err
+	}
+	return s.keeps(ctx, book, to)
+}
+
+// restoreUsers adds the users of a backup to a change. It never changes root, who belongs to the
+// target cluster. Of two revocations for one name, the later one applies.
+func restoreUsers(b *access.Book, to *wire.ChangeAccess, users []access.User) error {
+	var deleted []*access.User
+	for _, u := range users {
+		had := b.Users[u.Name]
+		switch {
+		case u.Name == access.Root:
+		case had != nil && (u.Deleted || sameUser(*had, u)):
+			if u.SinceMS > had.SinceMS {
+				revoked := *had
+				revoked.SinceMS = u.SinceMS
+				to.PutUser(&revoked)
+			}
+		case u.Deleted:
+			if was := b.Former[u.Name]; was == nil || u.SinceMS > was.SinceMS {
+				deleted = append(deleted, &u)
+			}
+		default:
+			if err := to.AddUser(b, &u); err != nil {
+				return err
+			}
+		}
+	}
+	to.PutDeleted(b, deleted...)
+	return nil
+}
+
+// sameUser reports whether two records are equal apart from their revocations.
+func sameUser(a, b access.User) bool {
+	b.Since, b.SinceMS = a.Since, a.SinceMS
+	return bytes.Equal(catalogue.UserTable.Encode(&a), catalogue.UserTable.Encode(&b))
 }

@@ -1,6 +1,7 @@
 package almanac
 
 import (
+	"cmp"
 	"context"
 	"crypto/rand"
 	"net"
@@ -24,6 +25,13 @@ const (
 	loginMost  = 8 * time.Hour
 	// secretLasts is how long a secret signs logins. What it has signed ends long before the second secret after it.
 	secretLasts = 24 * time.Hour
+
+	// renewTimeout bounds how long a login waits for a new secret. Placement would otherwise wait up to
+	// a minute for a node that is down.
+	renewTimeout = 1500 * time.Millisecond
+
+	// maxPasswordBytes is bcrypt's limit. It ignores further bytes when it compares.
+	maxPasswordBytes = 72
 
 	// After a wrong password, the same user must wait at the same address: a second, then twice as long each time.
 	firstPause, longestPause = time.Second, time.Minute
@@ -72,8 +80,8 @@ func (s *Server) HashPassword(ctx context.Context, password string) ([]byte, err
 }
 
 func (p *passwords) hash(ctx context.Context, password string) ([]byte, error) {
-	if len(password) > 72 {
-		return nil, fault.New(fault.TooLarge, "the password has %d bytes", len(password)).WithRemedy("use one of up to 72")
+	if len(password) > maxPasswordBytes {
+		return nil, fault.New(fault.TooLarge, "the password has %d bytes", len(password)).WithRemedy("use one of up to %d", maxPasswordBytes)
 	}
 	done, err := p.turn(ctx)
 	if err != nil {
@@ -98,6 +106,9 @@ func (p *passwords) paused(by attempt, now time.Time) error {
 
 // check says whether a password is that of a user. u is nil if there is no such user.
 func (p *passwords) check(ctx context.Context, u *access.User, by attempt, password string, now time.Time) error {
+	if len(by.user) > access.MaxNameBytes { // no user has such a name, and pauses would keep it in memory
+		return wrongPassword(by.user)
+	}
 	if err := p.paused(by, now); err != nil {
 		return err
 	}
@@ -113,7 +124,7 @@ func (p *passwords) check(ctx context.Context, u *access.User, by attempt, passw
 	if u != nil && len(u.Password) > 0 {
 		hash = u.Password
 	}
-	wrong := bcrypt.CompareHashAndPassword(hash, []byte(password)) != nil
+	wrong := bcrypt.CompareHashAndPassword(hash, []byte(password)) != nil || len(password) > maxPasswordBytes
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if !wrong {
@@ -130,18 +141,20 @@ func (p *passwords) check(ctx context.Context, u *access.User, by attempt, passw
 	}
 	next := min(max(2*last, firstPause), longestPause)
 	p.pauses[by] = pause{until: now.Add(next), next: next}
-	return fault.New(fault.Unauthenticated, "there is no user %.100q with this password", by.user).WithRemedy("check the name and the password")
+	return wrongPassword(by.user)
+}
+
+func wrongPassword(user string) error {
+	return fault.New(fault.Unauthenticated, "there is no user %.100q with this password", user).WithRemedy("check the name and the password")
 }
 
 // Login implements almanacv1.AccessServer.
 func (s *accessServer) Login(ctx context.Context, r *almanacv1.LoginRequest) (*almanacv1.LoginResponse, error) {
-	lasts := loginLasts
-	if r.LastsMs != 0 {
-		lasts = time.Duration(r.LastsMs) * time.Millisecond
+	if r.LastsMs < 0 || r.LastsMs > loginMost.Milliseconds() { // checked in ms: a Duration can overflow
+		return nil, s.status(fault.New(fault.Invalid, "a login can't last for %d ms", r.LastsMs).
+			WithRemedy("ask for a positive lifetime of up to %v", loginMost))
 	}
-	if lasts < 0 || lasts > loginMost {
-		return nil, s.status(fault.New(fault.Invalid, "a login can't last for %v", lasts).WithRemedy("ask for up to %v", loginMost))
-	}
+	lasts := cmp.Or(time.Duration(r.LastsMs)*time.Millisecond, loginLasts)
 	proof, err := s.LogIn(ctx, r.User, r.Password, lasts)
 	return &almanacv1.LoginResponse{Token: proof, LastsMs: lasts.Milliseconds()}, s.status(err)
 }
@@ -163,7 +176,7 @@ func (s *Server) LogIn(ctx context.Context, user, password string, lasts time.Du
 }
 
 func (s *Server) logIn(ctx context.Context, user, password string, lasts time.Duration) (string, error) {
-	book, err := s.catalogue.Access(ctx)
+	book, err := s.loginRecords(ctx, user)
 	if err != nil {
 		return "", err
 	}
@@ -174,28 +187,51 @@ func (s *Server) logIn(ctx context.Context, user, password string, lasts time.Du
 	if err := s.passwords.check(ctx, book.Users[user], by, password, s.now()); err != nil {
 		return "", err
 	}
-	now := max(s.node.OracleTime(), 1)
-	for len(book.Rules.Secrets) == 0 || now-book.Rules.Secrets[0].MadeMS > secretLasts.Milliseconds() {
-		if book, err = s.renewSecret(ctx, book, now); err != nil {
-			return "", err
-		}
-		if book.Users[user] == nil { // deleted meanwhile
-			return "", fault.New(fault.Unauthenticated, "there is no user %.100q", user)
-		}
+	now := cmp.Or(s.node.OracleTime(), s.now().UnixMilli())
+	checked := *book // the token must end with the password that was checked, even if that has just changed
+	if checked.Rules.Secrets, err = s.loginSecrets(ctx, book.Rules, now); err != nil {
+		return "", err
 	}
-	return guard.Sign(book, user, now, lasts)
+	return guard.Sign(&checked, user, now, lasts)
 }
 
-// renewSecret makes a new secret for logins, and returns the records with it, or with what somebody else has changed.
-func (s *Server) renewSecret(ctx context.Context, b *access.Book, now int64) (*access.Book, error) {
-	secret := access.Secret{MadeMS: now}
-	_, _ = rand.Read(secret.Key[:]) // never fails
-	to := &wire.ChangeAccess{Rules: b.Rules}
-	to.Rules.Changes++
-	to.Rules.Secrets = append([]access.Secret{secret}, b.Rules.Secrets...)
-	to.Rules.Secrets = to.Rules.Secrets[:min(len(to.Rules.Secrets), access.MaxSecrets)]
-	if _, err := s.catalogue.AskPlacement(ctx, &wire.PlacementRequest{ChangeAccess: to}); err != nil && fault.KindOf(err) != fault.Conflict {
-		return nil, err
+// loginRecords returns the records against which to check a password. While access control is enabled,
+// it uses the node's own copy: root can then log in without a quorum, and an unauthenticated caller
+// cannot make the cluster read all records.
+func (s *Server) loginRecords(ctx context.Context, user string) (*access.Book, error) {
+	if s.guard.Open() {
+		return s.catalogue.Access(ctx)
 	}
-	return s.catalogue.Access(ctx)
+	return s.guard.Records(ctx, user)
+}
+
+// loginSecrets returns the secrets for guard.Sign, and adds a new one to the cluster's if that is due.
+// The old secret signs until all nodes know the new one, so a renewal that fails does no harm: the
+// next login tries again.
+func (s *Server) loginSecrets(ctx context.Context, rules access.Rules, now int64) ([]access.Secret, error) {
+	old := rules.Secrets
+	if len(old) > 0 && now-old[0].MadeMS <= secretLasts.Milliseconds() {
+		return old, nil
+	}
+	to := &wire.ChangeAccess{Rules: rules}
+	to.Rules.Changes++
+	to.Rules.Secrets = append([]access.Secret{newSecret(now)}, old[:min(len(old), access.MaxSecrets-1)]...)
+	renewing, cancel := context.WithTimeout(ctx, renewTimeout)
+	defer cancel()
+	_, err := s.catalogue.AskPlacement(renewing, &wire.PlacementRequest{ChangeAccess: to})
+	if len(old) > 0 {
+		return old, nil
+	}
+	// An earlier release stored the passwords, and this is the cluster's first login.
+	if err == nil {
+		return to.Rules.Secrets, nil
+	}
+	return nil, fault.New(fault.Unavailable, "the cluster has no secret for signing logins yet: %v", err).
+		WithRemedy("try again in a moment")
+}
+
+func newSecret(nowMS int64) access.Secret {
+	secret := access.Secret{MadeMS: nowMS}
+	_, _ = rand.Read(secret.Key[:]) // never fails
+	return secret
 }

@@ -7,6 +7,7 @@ import (
 	"time"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+	"github.com/almanacdb/almanac/internal/machine/access"
 	"github.com/almanacdb/almanac/internal/machine/timeline"
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/route/events"
@@ -102,7 +103,11 @@ func (x *receivers) end() {
 
 // Receive implements almanacv1.EventsServer.
 func (s *eventsServer) Receive(ctx context.Context, r *almanacv1.ReceiveRequest) (*almanacv1.ReceiveResponse, error) {
+	ctx, done := s.guard.Watch(ctx, almanacv1.Events_Receive_FullMethodName, access.OnTopic(access.Subscribe, r.GetTopic()))
 	resp, err := s.receive(ctx, r)
+	if denied := done(); denied != nil { // events that were already taken are redelivered after their ack deadline
+		return nil, s.status(denied)
+	}
 	return resp, s.status(err)
 }
 

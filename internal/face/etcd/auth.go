@@ -232,7 +232,7 @@ func (s *authServer) UserAdd(ctx context.Context, r *pb.AuthUserAddRequest) (*pb
 		return nil, StatusOf(ctx, err)
 	}
 	header, err := s.change(ctx, func(b *access.Book, to *wire.ChangeAccess) error {
-		if b.Users[u.Name] != nil {
+		if b.Taken(u.Name) {
 			return rpctypes.ErrGRPCUserAlreadyExist
 		}
 		return to.AddUser(b, u)

@@ -2,8 +2,10 @@ package web
 
 import (
 	"net/http"
+	"strings"
 	"time"
 
+	"google.golang.org/grpc/peer"
 	"google.golang.org/protobuf/encoding/protojson"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
@@ -24,6 +26,7 @@ func (x *exchange) login() error {
 		return err
 	}
 	c := http.Cookie{Name: guard.SessionCookie, Path: "/", HttpOnly: true, SameSite: http.SameSiteStrictMode, MaxAge: -1}
+	c.Secure = overTLS(x.r)
 	if x.r.Method == http.MethodPost {
 		body, err := x.body()
 		if err != nil {
@@ -43,4 +46,20 @@ func (x *exchange) login() error {
 	http.SetCookie(x.w, &c)
 	x.w.WriteHeader(http.StatusNoContent)
 	return nil
+}
+
+// overTLS reports whether the browser uses TLS, to this node or to a reverse proxy in front of it. The
+// headers need no trust: a false one only restricts the sender's own cookie.
+func overTLS(r *http.Request) bool {
+	if p, ok := peer.FromContext(r.Context()); ok {
+		if c, ok := p.Addr.(interface{ Encrypted() bool }); ok && c.Encrypted() {
+			return true
+		}
+	}
+	first := func(header string) string { // each further proxy appends an element
+		element, _, _ := strings.Cut(r.Header.Get(header), ",")
+		return strings.ToLower(strings.Trim(strings.ReplaceAll(element, `"`, ""), " "))
+	}
+	return strings.HasPrefix(first("Origin"), "https://") || first("X-Forwarded-Proto") == "https" ||
+		strings.Contains(first("Forwarded"), "proto=https")
 }

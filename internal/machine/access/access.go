@@ -100,6 +100,9 @@ func (r *Rights) add(a Action, keyspace string, s base.Span) {
 	r.spans[a][keyspace] = append(r.spans[a][keyspace], s)
 }
 
+// empty reports whether the rights allow nothing. Every grant implies either View or See.
+func (r *Rights) empty() bool { return !r.all && !r.views && len(r.spans[See]) == 0 }
+
 // Allow says whether the rights cover all that a call needs.
 func (r *Rights) Allow(need Grant) bool {
 	if r.all || r.views && (need.Action == View || need.Action == See) {

@@ -141,6 +141,41 @@ func NewBook(rules Rules, users []*User, roles []*Role, tokens []*Token) *Book {
 	return b
 }
 
+// User returns a copy of a user's record, or false if there is no such user. Root always exists:
+// without a stored record it has no password and no roles, and its revocations remain in force.
+func (b *Book) User(name string) (User, bool) {
+	if u := b.Users[name]; u != nil {
+		return *u, true
+	}
+	if name != Root {
+		return User{}, false
+	}
+	root := User{Name: Root}
+	if was := b.Former[Root]; was != nil {
+		root.Since, root.SinceMS = was.Since, was.SinceMS
+	}
+	return root, true
+}
+
+// Taken reports whether adding a user of this name would overwrite another. A record of root that
+// holds only revocations is equivalent to none.
+func (b *Book) Taken(name string) bool {
+	u := b.Users[name]
+	return u != nil && (name != Root || len(u.Password) > 0 || len(u.Roles) > 0)
+}
+
+// RootOnly returns the records that are needed to authenticate root.
+func (b *Book) RootOnly() *Book {
+	root, _ := b.User(Root)
+	var tokens []*Token
+	for _, t := range b.Tokens {
+		if t.User == Root {
+			tokens = append(tokens, t)
+		}
+	}
+	return NewBook(b.Rules, []*User{&root}, nil, tokens)
+}
+
 // Rights returns what a user may do. A user without a record may do nothing, but root everything.
 func (b *Book) Rights(user string) *Rights {
 	if user == Root {
@@ -190,7 +225,7 @@ func (b *Book) Bearer(hash [32]byte) (*Token, error) {
 	if t == nil {
 		return nil, fault.New(fault.Unauthenticated, "the token is unknown")
 	}
-	if u := b.Users[t.User]; u == nil && t.User != Root || u != nil && t.Made < u.Since && !plant.On(plant.TokenOutlivesUser) {
+	if u, ok := b.User(t.User); !ok || t.Made < u.Since && !plant.On(plant.TokenOutlivesUser) {
 		return nil, fault.New(fault.Unauthenticated, "the token's user was deleted, or all his tokens were revoked")
 	}
 	return t, nil
@@ -222,6 +257,16 @@ func (c *Caller) May(needs ...Grant) error {
 		}
 	}
 	return nil
+}
+
+// Admitted returns an error if the caller is a stranger: it has no credentials, and the user
+// anonymous has no grants.
+func (c *Caller) Admitted() error {
+	if c.User != Anonymous || !c.Rights.empty() {
+		return nil
+	}
+	return fault.New(fault.Unauthenticated, "the call requires an authenticated user").
+		WithRemedy("send a token: --token-file FILE, or the header Authorization: Bearer TOKEN")
 }
 
 // Part is Rights.Part for what the caller may do.

@@ -3,7 +3,9 @@
 package guard
 
 import (
+	"cmp"
 	"context"
+	"errors"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -25,6 +27,9 @@ type Options struct {
 	Lasts time.Duration
 	// Closed says that access was on when this node last heard of it. Calls wait until the node hears of it again.
 	Closed bool
+	// Encrypted is set if the node accepts TLS connections. While access control is disabled, such a
+	// connection must have a client certificate.
+	Encrypted bool
 	// Audit hears of refusals, logins and changes. Nil: there is none.
 	Audit *audit.Log
 }
@@ -33,9 +38,9 @@ type Options struct {
 type Guard struct {
 	opts    Options
 	open    atomic.Bool   // everybody may do everything
-	known   chan struct{} // closed once this node has heard of the rights
+	known   chan struct{} // closed once rights has records, complete or root's only
 	rights  atomic.Pointer[rights]
-	streams openStreams
+	watches watchSet
 }
 
 // rights are what this node knows about who may do what.
@@ -43,6 +48,8 @@ type rights struct {
 	book    *access.Book
 	until   atomic.Int64 // a clock.Mono: from then on only root's rights count
 	callers sync.Map     // *access.Caller, by what proves him
+	// rootOnly is set if book holds only root's records, which were saved before the node restarted.
+	rootOnly bool
 }
 
 // New returns a guard that lets everybody do everything until Install, unless o says that it is closed.
@@ -58,11 +65,30 @@ func New(o Options) *Guard {
 
 // Known says whether this node has heard of the rights, and which change of them it goes by.
 func (g *Guard) Known() (change uint64, known bool) {
+	if !g.hasRecords() {
+		return 0, false
+	}
+	r := g.rights.Load()
+	return r.book.Rules.Changes, !r.rootOnly
+}
+
+// hasRecords reports whether calls can be checked without waiting for records.
+func (g *Guard) hasRecords() bool {
 	select {
 	case <-g.known:
-		return g.rights.Load().book.Rules.Changes, true
+		return true
 	default:
-		return 0, false
+		return false
+	}
+}
+
+// InstallRoot lets root in, by the result of access.Book.RootOnly, on a restarted node that cannot
+// reach a quorum. It does nothing if the guard already has records. It must not run concurrently
+// with Install.
+func (g *Guard) InstallRoot(b *access.Book) {
+	if !g.hasRecords() {
+		g.rights.Store(&rights{book: b, rootOnly: true})
+		close(g.known)
 	}
 }
 
@@ -72,7 +98,7 @@ func (g *Guard) Install(b *access.Book, asked clock.Mono) {
 	r.until.Store(int64(asked.Add(g.opts.Lasts)))
 	g.rights.Store(r)
 	g.open.Store(!b.Rules.On)
-	if _, known := g.Known(); !known {
+	if !g.hasRecords() {
 		close(g.known)
 	}
 	g.JudgeStreams()
@@ -80,7 +106,7 @@ func (g *Guard) Install(b *access.Book, asked clock.Mono) {
 
 // Confirm says that the rights of a change were the latest ones after the time asked.
 func (g *Guard) Confirm(change uint64, asked clock.Mono) {
-	if r := g.rights.Load(); r.book.Rules.Changes == change {
+	if r := g.rights.Load(); r.book.Rules.Changes == change && !r.rootOnly {
 		r.until.Store(int64(asked.Add(g.opts.Lasts)))
 	}
 }
@@ -114,10 +140,10 @@ type foundKey struct{}
 
 // Found returns a context for calls that have arrived together, so that the guard finds out only once who makes them.
 func (g *Guard) Found(ctx context.Context) context.Context {
-	if g.open.Load() {
+	c, err := g.Caller(ctx)
+	if c == nil && err == nil && !g.opts.Encrypted {
 		return ctx
 	}
-	c, err := g.Caller(ctx)
 	return context.WithValue(ctx, foundKey{}, &found{c, err})
 }
 
@@ -127,19 +153,14 @@ func (g *Guard) Caller(ctx context.Context) (*access.Caller, error) {
 		return f.caller, f.err
 	}
 	if g.open.Load() {
-		return nil, nil
+		return nil, g.requireCertificate(ctx)
 	}
-	if _, known := g.Known(); !known { // asked first, because to wait takes a lock that all calls would share
-		select {
-		case <-g.known:
-		case <-ctx.Done():
-			return nil, fault.New(fault.Unavailable, "this node has started and not heard yet who may do what").
-				WithRemedy("try again in a moment; if it stays so, see that a majority of the nodes runs")
-		}
+	r, err := g.await(ctx)
+	if err != nil {
+		return nil, err
 	}
-	r := g.rights.Load()
 	if !r.book.Rules.On {
-		return nil, nil
+		return nil, g.requireCertificate(ctx)
 	}
 	v := visitorOf(ctx)
 	if last := v.last.Load(); last != nil && last.by == r {
@@ -147,10 +168,46 @@ func (g *Guard) Caller(ctx context.Context) (*access.Caller, error) {
 	}
 	c, err := g.who(r, v)
 	if err != nil {
-		return nil, err
+		return nil, cmp.Or(g.stale(r), err) // newer records may know the credentials
 	}
 	v.last.Store(&judged{r, c})
 	return c, g.valid(r, c)
+}
+
+// await returns the records, and waits for them if the node has just started.
+func (g *Guard) await(ctx context.Context) (*rights, error) {
+	if !g.hasRecords() { // checked first, because waiting takes a lock that all calls would share
+		select {
+		case <-g.known:
+		case <-ctx.Done():
+			return nil, fault.New(fault.Unavailable, "this node has started and not heard yet who may do what").
+				WithRemedy("try again in a moment; if it stays so, see that a majority of the nodes runs")
+		}
+	}
+	return g.rights.Load(), nil
+}
+
+// Records returns the records against which this node checks the credentials of a user. It needs no
+// quorum. The caller must not change them.
+func (g *Guard) Records(ctx context.Context, user string) (*access.Book, error) {
+	r, err := g.await(ctx)
+	if err == nil && user != access.Root {
+		err = g.stale(r)
+	}
+	if err != nil {
+		return nil, err
+	}
+	return r.book, nil
+}
+
+// requireCertificate rejects a TLS connection without a client certificate. While access control is
+// disabled, the handshake does that, but the connection may date from when it was enabled.
+func (g *Guard) requireCertificate(ctx context.Context) error {
+	if !g.opts.Encrypted || !lacksCertificate(ctx) {
+		return nil
+	}
+	return fault.New(fault.Unauthenticated, "access control is disabled, so this node requires a client certificate").
+		WithRemedy("connect with a user's certificate: --certs DIR")
 }
 
 // valid refuses callers whose proof has ended, and all but root if this node has not heard of the rights for too long.
@@ -158,7 +215,15 @@ func (g *Guard) valid(r *rights, c *access.Caller) error {
 	if c.EndMS != 0 && g.opts.OracleMS() >= c.EndMS {
 		return fault.New(fault.Unauthenticated, "the proof of user %s has ended", c.User).WithRemedy("use a new token")
 	}
-	if c.User != access.Root && g.opts.Mono() >= clock.Mono(r.until.Load()) && !plant.On(plant.RightsStale) {
+	if c.User == access.Root {
+		return nil
+	}
+	return g.stale(r)
+}
+
+// stale returns an error if the records may have changed without this node's knowledge.
+func (g *Guard) stale(r *rights) error {
+	if r.rootOnly || g.opts.Mono() >= clock.Mono(r.until.Load()) && !plant.On(plant.RightsStale) {
 		return fault.New(fault.Unavailable, "this node has not heard for too long who may do what").
 			WithRemedy("see that a majority of the nodes runs: almanac cluster status; until then only root can use it")
 	}
@@ -167,28 +232,34 @@ func (g *Guard) valid(r *rights, c *access.Caller) error {
 
 // Judge returns why a call may not be made; nil if it may. method is for the audit.
 func (g *Guard) Judge(ctx context.Context, method string, rule Rule, request any) error {
+	if g.open.Load() && g.requireCertificate(ctx) == nil {
+		return nil
+	}
 	_, err := g.judge(ctx, method, rule, request)
 	return err
 }
 
 // judge is Judge. It also returns what the call needs, unless nobody wants to know that.
 func (g *Guard) judge(ctx context.Context, method string, rule Rule, request any) (needs []access.Grant, err error) {
-	c, err := g.Caller(ctx)
-	if err != nil {
-		g.refused(ctx, method, nil, err)
-		return nil, err
-	}
-	if c == nil && g.opts.Audit == nil {
+	c, rejected := g.Caller(ctx)
+	if c == nil && rejected == nil && g.opts.Audit == nil {
 		return nil, nil
 	}
 	needs, err = rule(ctx, request)
-	if c == nil {
+	switch {
+	case errors.Is(err, errPublic):
+		return nil, nil
+	case rejected != nil:
+		g.refused(ctx, method, nil, rejected)
+		return nil, rejected
+	case c == nil:
 		return needs, nil // the call itself will say what is wrong with the request
-	}
-	if err == nil {
+	case errors.Is(err, errAuthenticated):
+		err = c.Admitted()
+	case err == nil:
 		err = c.May(needs...)
-		g.refused(ctx, method, needs, err)
 	}
+	g.refused(ctx, method, needs, err)
 	return needs, err
 }
 

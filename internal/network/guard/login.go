@@ -30,6 +30,10 @@ func mark(hash []byte) string {
 	return hex.EncodeToString(sum[:8])
 }
 
+// secretDelay is how long the previous secret still signs after a new one was added. By then every node
+// either knows the new one or has stopped serving users.
+const secretDelay = 5 * time.Minute
+
 // Sign returns a proof that a user has logged in with the present password. It counts for some time.
 func Sign(b *access.Book, user string, nowMS int64, lasts time.Duration) (string, error) {
 	now := time.UnixMilli(nowMS)
@@ -38,6 +42,9 @@ func Sign(b *access.Book, user string, nowMS int64, lasts time.Duration) (string
 		Made:             b.Rules.Changes, Password: mark(b.Users[user].Password),
 	})
 	secret := &b.Rules.Secrets[0]
+	if len(b.Rules.Secrets) > 1 && nowMS-secret.MadeMS < secretDelay.Milliseconds() {
+		secret = &b.Rules.Secrets[1]
+	}
 	t.Header["kid"] = strconv.FormatInt(secret.MadeMS, 10)
 	return t.SignedString(secret.Key[:])
 }

@@ -2,7 +2,7 @@ package guard
 
 import (
 	"context"
-	"sync"
+	"errors"
 
 	"google.golang.org/grpc"
 
@@ -22,6 +22,21 @@ func Needs[R any](f func(R) ([]access.Grant, error)) Rule {
 func Always(grants ...access.Grant) Rule {
 	return func(context.Context, any) ([]access.Grant, error) { return grants, nil }
 }
+
+// Public and Authenticated state their requirements with these values, because no grant expresses
+// them. The guard never returns them to a caller.
+var (
+	errPublic        = errors.New("the call needs no credentials")
+	errAuthenticated = errors.New("the call needs valid credentials")
+)
+
+// Public is the rule of unary calls that need no credentials and ignore invalid ones. A client that
+// logs in again may still send its expired token.
+func Public(context.Context, any) ([]access.Grant, error) { return nil, errPublic }
+
+// Authenticated is the rule of calls that need no particular grant, but are closed to strangers. See
+// access.Caller.Admitted.
+func Authenticated(context.Context, any) ([]access.Grant, error) { return nil, errAuthenticated }
 
 // Registrar registers services whose calls a guard judges.
 type Registrar struct {
@@ -79,14 +94,11 @@ func (r *Registrar) unary(method string, handle grpc.MethodHandler) grpc.MethodH
 func (r *Registrar) stream(method string, handle grpc.StreamHandler) grpc.StreamHandler {
 	rule := r.rule(method)
 	return func(service any, s grpc.ServerStream) error {
-		ctx, end := context.WithCancelCause(context.WithValue(s.Context(), visitorKey{}, visitorOf(s.Context())))
-		defer end(nil)
-		opened := &stream{ServerStream: s, registrar: r, method: method, rule: rule, ctx: ctx, end: end}
-		r.Guard.streams.add(opened)
-		defer r.Guard.streams.remove(opened)
-		err := handle(service, opened)
-		if err != nil && opened.refused() != nil {
-			return r.Status(s.Context(), opened.refused())
+		w := r.Guard.newWatch(s.Context(), method)
+		defer w.close()
+		err := handle(service, &stream{ServerStream: s, registrar: r, rule: rule, watch: w})
+		if err != nil && w.refused() != nil {
+			return r.Status(s.Context(), w.refused())
 		}
 		return err
 	}
@@ -96,19 +108,13 @@ func (r *Registrar) stream(method string, handle grpc.StreamHandler) grpc.Stream
 type stream struct {
 	grpc.ServerStream
 	registrar *Registrar
-	method    string
 	rule      Rule
-	ctx       context.Context
-	end       context.CancelCauseFunc
+	watch     *watch
 	opened    bool // the first message has come. Only RecvMsg uses it
-
-	mu      sync.Mutex
-	needs   []access.Grant
-	refusal error
 }
 
 // Context implements grpc.ServerStream.
-func (s *stream) Context() context.Context { return s.ctx }
+func (s *stream) Context() context.Context { return s.watch.ctx }
 
 // RecvMsg implements grpc.ServerStream.
 func (s *stream) RecvMsg(m any) error {
@@ -117,70 +123,10 @@ func (s *stream) RecvMsg(m any) error {
 	}
 	if !s.opened {
 		s.opened = true
-		needs, err := s.rule(s.ctx, m)
-		s.mu.Lock()
-		s.needs, s.refusal = needs, err
-		s.mu.Unlock()
-		s.judge()
+		s.watch.require(s.rule(s.watch.ctx, m))
 	}
-	if err := s.refused(); err != nil {
-		return s.registrar.Status(s.ctx, err)
+	if err := s.watch.refused(); err != nil {
+		return s.registrar.Status(s.watch.ctx, err)
 	}
 	return nil
-}
-
-// judge ends the stream if its caller may not have it any more.
-func (s *stream) judge() {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	if s.refusal == nil && len(s.needs) > 0 { // else it has calls that are judged by themselves, or shows only what the caller may see
-		s.refusal = s.registrar.Guard.allow(s.ctx, s.needs)
-		s.registrar.Guard.refused(s.ctx, s.method, s.needs, s.refusal)
-	}
-	if s.refusal != nil {
-		s.end(s.refusal)
-	}
-}
-
-func (s *stream) refused() error {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	return s.refusal
-}
-
-// openStreams are the streams that clients have open.
-type openStreams struct {
-	mu  sync.Mutex
-	all map[*stream]struct{}
-}
-
-func (o *openStreams) add(s *stream) {
-	o.mu.Lock()
-	defer o.mu.Unlock()
-	if o.all == nil {
-		o.all = make(map[*stream]struct{})
-	}
-	o.all[s] = struct{}{}
-}
-
-func (o *openStreams) remove(s *stream) {
-	o.mu.Lock()
-	defer o.mu.Unlock()
-	delete(o.all, s)
-}
-
-// JudgeStreams ends the streams whose callers may not have them any more. Call it from time to time: proofs end, too.
-func (g *Guard) JudgeStreams() {
-	if g.Open() {
-		return
-	}
-	g.streams.mu.Lock()
-	all := make([]*stream, 0, len(g.streams.all))
-	for s := range g.streams.all {
-		all = append(all, s)
-	}
-	g.streams.mu.Unlock()
-	for _, s := range all {
-		s.judge()
-	}
 }

@@ -36,6 +36,19 @@ type named interface {
 	CertificateMade() time.Time
 }
 
+// lacksCertificate reports whether a call arrived on a TLS connection without a client certificate.
+func lacksCertificate(ctx context.Context) bool {
+	p, ok := peer.FromContext(ctx)
+	if !ok {
+		return false
+	}
+	c, ok := p.Addr.(interface {
+		named
+		Encrypted() bool
+	})
+	return ok && c.Encrypted() && c.CertificateMade().IsZero()
+}
+
 // visitorOf returns the visitor who makes a call. A stream remembers him for the calls in it.
 func visitorOf(ctx context.Context) *visitor {
 	if v, ok := ctx.Value(visitorKey{}).(*visitor); ok {
@@ -54,14 +67,23 @@ func visitorOf(ctx context.Context) *visitor {
 func Token(ctx context.Context) string {
 	for _, header := range [...]string{"authorization", "token"} {
 		if values := metadata.ValueFromIncomingContext(ctx, header); len(values) > 0 {
-			kind, token, two := strings.Cut(values[0], " ")
-			if !two {
-				return kind
-			}
-			if strings.EqualFold(kind, "bearer") {
-				return strings.TrimSpace(token)
+			if token := bearer(values[0]); token != "" {
+				return token
 			}
 		}
+	}
+	return ""
+}
+
+// bearer returns the token in a header's value. It returns "" for another scheme, such as the Basic
+// credentials that a browser sends to a reverse proxy.
+func bearer(value string) string {
+	scheme, token, two := strings.Cut(value, " ")
+	switch {
+	case !two:
+		return scheme
+	case strings.EqualFold(scheme, "bearer"):
+		return strings.TrimSpace(token)
 	}
 	return ""
 }
@@ -69,7 +91,7 @@ func Token(ctx context.Context) string {
 // WithHeader returns a context with the proof that a request over HTTP shows.
 func WithHeader(ctx context.Context, h http.Header) context.Context {
 	proof := h.Get("Authorization")
-	if c, err := (&http.Request{Header: h}).Cookie(SessionCookie); proof == "" && err == nil {
+	if c, err := (&http.Request{Header: h}).Cookie(SessionCookie); bearer(proof) == "" && err == nil {
 		proof = "Bearer " + c.Value
 	}
 	if proof == "" {

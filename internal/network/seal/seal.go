@@ -65,6 +65,8 @@ type Conn struct {
 	*tls.Conn
 	seal *Seal
 	by   *certs.Set // what the proof was checked with. mu of seal guards it
+	// expires is when the other end's certificate chain expires; zero if it has shown none.
+	expires time.Time
 }
 
 // Close implements net.Conn.
@@ -184,10 +186,11 @@ func (s *Seal) config(set *certs.Set, protocol string) *tls.Config {
 }
 
 func (s *Seal) shake(ctx context.Context, by *certs.Set, t *tls.Conn) (*Conn, error) {
-	c := &Conn{t, s, by}
+	c := &Conn{Conn: t, seal: s, by: by}
 	if err := t.HandshakeContext(ctx); err != nil {
 		return nil, err
 	}
+	c.expires = expiry(t.ConnectionState().VerifiedChains)
 	s.mu.Lock()
 	s.open[c] = struct{}{}
 	s.mu.Unlock()

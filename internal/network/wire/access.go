@@ -27,11 +27,18 @@ type ChangeAccess struct {
 	Delete [][]byte // keys of records
 }
 
-// AddUser makes a user. Proofs that were made for somebody else of that name before don't count.
+// AddUser creates a user. Credentials that were issued to an earlier user of that name stay invalid.
+// Root exists without a record, so adding one neither revokes nor revives its credentials.
 func (x *ChangeAccess) AddUser(b *access.Book, u *access.User) error {
+	if u.Name == access.Root && !b.Taken(u.Name) {
+		was, _ := b.User(u.Name)
+		u.Since, u.SinceMS = was.Since, was.SinceMS
+		x.PutUser(u)
+		return nil
+	}
 	u.Since = x.Rules.Changes
 	if was := b.Former[u.Name]; was != nil {
-		u.SinceMS = was.SinceMS
+		u.SinceMS = max(u.SinceMS, was.SinceMS)
 	}
 	x.PutUser(u)
 	return room(b.Users, "user", u.Name)
@@ -71,25 +78,44 @@ func (x *ChangeAccess) PutRole(r *access.Role) {
 	x.Put = append(x.Put, catalogue.Record{Key: catalogue.RoleKey(r.Name), Value: catalogue.RoleTable.Encode(r)})
 }
 
-// DeleteUser deletes a user, and ends the tokens and certificates that prove him. Those of root prove him without a record.
+// DeleteUser deletes a user with its tokens, and revokes its certificates. Root loses only its
+// password and roles: its valid credentials stay valid, and its revoked ones stay revoked.
 func (x *ChangeAccess) DeleteUser(b *access.Book, name string) {
+	u, _ := b.User(name)
 	former := access.User{Name: name, SinceMS: b.AsOfMS, Deleted: true}
 	if name == access.Root {
-		former.SinceMS = b.Users[name].SinceMS // what was revoked stays so
+		former.Since, former.SinceMS = u.Since, u.SinceMS
 	}
 	if former.SinceMS != 0 {
-		x.PutUser(&former)
+		x.PutDeleted(b, &former)
 	} else {
 		x.Delete = append(x.Delete, catalogue.UserKey(name))
 	}
-	if len(b.Former) >= access.MaxUsers {
-		first := slices.MinFunc(slices.Collect(maps.Values(b.Former)), func(a, b *access.User) int { return cmp.Compare(a.SinceMS, b.SinceMS) })
-		x.Delete = append(x.Delete, catalogue.UserKey(first.Name))
-	}
 	for _, t := range b.Tokens {
-		if t.User == name && name != access.Root {
+		if t.User == name && (name != access.Root || t.Made < u.Since) {
 			x.Delete = append(x.Delete, catalogue.TokenKey(t.Name))
 		}
+	}
+}
+
+// PutDeleted stores the records of deleted users, and drops the oldest such records beyond
+// access.MaxUsers. It never drops root's, nor one that this change has already replaced.
+func (x *ChangeAccess) PutDeleted(b *access.Book, users ...*access.User) {
+	replaced := make(map[string]bool)
+	for _, r := range x.Put {
+		replaced[string(r.Key)] = true
+	}
+	all := maps.Clone(b.Former)
+	for _, u := range users {
+		all[u.Name] = u
+		x.PutUser(u)
+	}
+	maps.DeleteFunc(all, func(name string, _ *access.User) bool {
+		return name == access.Root || replaced[string(catalogue.UserKey(name))]
+	})
+	oldestFirst := slices.SortedFunc(maps.Values(all), func(a, b *access.User) int { return cmp.Compare(a.SinceMS, b.SinceMS) })
+	for _, u := range oldestFirst[:max(0, len(all)-access.MaxUsers)] {
+		x.Delete = append(x.Delete, catalogue.UserKey(u.Name))
 	}
 }
 

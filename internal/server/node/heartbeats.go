@@ -18,14 +18,20 @@ import (
 // that placement hears a thousand a second at most.
 const heartbeatEvery = 300 * time.Millisecond
 
+// savedRootDelay is how long a restarted node waits for the current access records before it
+// authenticates root by the saved ones, which lack the revocations made while the node was down.
+const savedRootDelay = 4 * time.Second
+
 // heartbeats report a member to placement, and make the changes that placement answers with.
 type heartbeats struct {
 	*member
 	reporter liveness.Reporter
+	started  clock.Mono
+	fellBack bool // fallBackToRoot has run
 }
 
 func newHeartbeats(m *member) *heartbeats {
-	h := &heartbeats{member: m}
+	h := &heartbeats{member: m, started: m.clock.Mono()}
 	h.reporter = liveness.Reporter{Store: m.store, Node: m.node.self.Descriptor, Locality: m.node.opts.Locality, Capacity: h.capacity}
 	return h
 }
@@ -67,7 +73,13 @@ func (h *heartbeats) beat(ctx context.Context) error {
 			h.node.opts.Logger.Warn("cannot read who may do what", "err", err)
 		}
 	}
+	if err != nil {
+		h.fallBackToRoot()
+	}
 	h.guard.JudgeStreams()
+	if h.node.seal != nil {
+		h.node.seal.CloseExpired()
+	}
 	if err := errors.Join(err, h.node.self.Remember(h.directory.List(), &system)); err != nil {
 		return err
 	}
@@ -92,6 +104,9 @@ func (h *heartbeats) heed(ctx context.Context, change uint64, asked clock.Mono) 
 		return err
 	}
 	if book.Rules.On { // before anybody relies on it: a restart must not forget it
+		if err := h.node.self.SaveRoot(book); err != nil { // a full disk must not delay a revocation
+			h.node.opts.Logger.Warn("cannot save root's credentials; after a restart, root will need a quorum", "err", err)
+		}
 		err = h.node.self.SetClosed(true)
 	}
 	if err == nil {
@@ -101,6 +116,21 @@ func (h *heartbeats) heed(ctx context.Context, change uint64, asked clock.Mono) 
 		err = h.node.self.SetClosed(false)
 	}
 	return err
+}
+
+// fallBackToRoot lets root use a restarted node that cannot reach placement, as root can use a node
+// that lost contact while running.
+func (h *heartbeats) fallBackToRoot() {
+	if _, known := h.guard.Known(); known || h.fellBack || h.clock.Mono().Sub(h.started) < savedRootDelay {
+		return
+	}
+	h.fellBack = true
+	book, err := h.node.self.SavedRoot()
+	if err != nil {
+		h.node.opts.Logger.Warn("cannot authenticate root without a quorum", "err", err)
+	} else if book != nil {
+		h.guard.InstallRoot(book)
+	}
 }
 
 // expelled ends the process, because the node was removed from its cluster. If it has no replicas

@@ -92,7 +92,7 @@ func newMember(n *Node) (m *member, err error) {
 	m.backups = backups.New(backups.Options{Router: m.router, Store: m.store, Peers: m.peers, Events: m.events, Number: rand.Uint64})
 	m.guard = guard.New(guard.Options{
 		Mono: m.clock.Mono, OracleMS: func() int64 { return cmp.Or(m.store.Stamps().OracleTime(), m.clock.WallMS()) },
-		Lasts: wire.RightsLast * 9 / 10, Closed: id.Closed, Audit: n.audit.log,
+		Lasts: wire.RightsLast * 9 / 10, Closed: id.Closed, Encrypted: n.seal != nil, Audit: n.audit.log,
 	})
 	m.figures = newFigures(m)
 	m.servers = newServers(m)

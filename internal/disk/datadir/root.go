@@ -1,0 +1,43 @@
+package datadir
+
+import (
+	"encoding/binary"
+	"errors"
+	"hash/crc32"
+	"os"
+	"path/filepath"
+
+	"github.com/almanacdb/almanac/internal/words/fault"
+)
+
+// rootFile holds a record and its CRC32C.
+const rootFile = "ROOT"
+
+// SaveRoot durably stores the record by which the node authenticates root after a restart. If that
+// fails, it removes the previous record, which may accept revoked credentials.
+func (d *Dir) SaveRoot(record []byte) error {
+	path := filepath.Join(d.path, rootFile)
+	sum := binary.BigEndian.AppendUint32(nil, crc32.Checksum(record, castagnoli))
+	err := Replace(path, string(record)+string(sum), 0o600)
+	if err != nil {
+		if removal := os.Remove(path); !errors.Is(removal, os.ErrNotExist) {
+			err = errors.Join(err, removal)
+		}
+	}
+	return err
+}
+
+// Root returns the record of SaveRoot. ok is false if there is none.
+func (d *Dir) Root() (record []byte, ok bool, err error) {
+	text, ok, err := d.readFile(rootFile)
+	if err != nil || !ok {
+		return nil, false, err
+	}
+	end := max(0, len(text)-crc32.Size)
+	record = []byte(text[:end])
+	if text[end:] != string(binary.BigEndian.AppendUint32(nil, crc32.Checksum(record, castagnoli))) {
+		return nil, false, fault.New(fault.Corrupt, "data directory %s: its %s file is corrupt", d.path, rootFile).
+			WithRemedy("the node rewrites it as soon as it reaches a quorum")
+	}
+	return record, true, nil
+}
