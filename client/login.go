@@ -89,15 +89,48 @@ func (p *prover) ended(e *Error) bool {
 	}
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	return time.Since(p.began) > time.Minute
+	return p.refusal == nil && time.Since(p.began) > time.Minute
 }
 
 // heard forgets a login that a node no longer accepts, so that the next call logs in again.
 func (p *prover) heard(method string, err error) error {
 	if p.user != "" && method != almanacv1.Access_Login_FullMethodName && status.Code(err) == codes.Unauthenticated {
-		p.mu.Lock()
-		p.login = ""
-		p.mu.Unlock()
+		p.forget()
 	}
 	return err
+}
+
+func (p *prover) forget() {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	p.login = ""
+}
+
+// watch applies heard to the error that ends a stream.
+func (p *prover) watch(method string, s grpc.ClientStream) grpc.ClientStream {
+	if p.user == "" {
+		return s
+	}
+	return &loginStream{s, p, method}
+}
+
+// loginStream is a stream that was opened with a login.
+type loginStream struct {
+	grpc.ClientStream
+	prover *prover
+	method string
+}
+
+// RecvMsg implements grpc.ClientStream.
+func (s *loginStream) RecvMsg(m any) error {
+	return s.prover.heard(s.method, s.ClientStream.RecvMsg(m))
+}
+
+// loginRejected replaces the shared stream after the node has rejected the login that it was opened
+// with. The calls in flight on it get a minute to finish.
+func (s *server) loginRejected(m *mux) {
+	if s.prover.user != "" && s.mux.CompareAndSwap(m, nil) {
+		s.prover.forget()
+		time.AfterFunc(time.Minute, func() { m.fail(errClosed("the stream of an earlier login")) })
+	}
 }

@@ -66,6 +66,7 @@ type Server struct {
 	member   atomic.Value                 // a Member; nothing until the node belongs to a cluster
 	api      atomic.Pointer[http.Handler] // nil until SetAPI
 	guard    atomic.Pointer[guard.Guard]  // nil until SetGuard
+	withheld atomic.Bool                  // see Withhold
 	stopping atomic.Bool
 	registry *prometheus.Registry
 	metrics  *metrics
@@ -113,6 +114,10 @@ func (s *Server) SetAPI(h http.Handler) { s.api.Store(&h) }
 // SetGuard says who decides who may see metrics and profiles. Before, everybody may.
 func (s *Server) SetGuard(g *guard.Guard) { s.guard.Store(g) }
 
+// Withhold rejects requests for metrics and profiles until SetGuard. It is for a node that starts in a
+// cluster with access control.
+func (s *Server) Withhold() { s.withheld.Store(true) }
+
 // Judges says whether rights are looked at.
 func (s *Server) Judges() bool {
 	g := s.guard.Load()
@@ -122,18 +127,32 @@ func (s *Server) Judges() bool {
 // guarded answers only callers who have a grant.
 func (s *Server) guarded(need access.Grant, answer http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		if g := s.guard.Load(); g != nil {
-			if err := g.Judge(guard.WithHeader(r.Context(), r.Header), r.URL.Path, guard.Always(need), nil); err != nil {
-				code := http.StatusForbidden
-				if fault.KindOf(err) == fault.Unauthenticated {
-					code = http.StatusUnauthorized
-				}
-				say(w, code, failure(err))
+		switch g := s.guard.Load(); {
+		case g != nil:
+			ctx := guard.WithHeader(r.Context(), r.Header)
+			if err := g.Judge(ctx, r.URL.Path, guard.Always(need), nil); err != nil {
+				say(w, deniedStatus(err), explain(err))
 				return
 			}
+			g.BeginAudit(ctx, r.URL.Path, []access.Grant{need}).End(nil, nil, nil)
+		case s.withheld.Load():
+			say(w, http.StatusServiceUnavailable, "this node is starting and cannot check credentials yet")
+			return
 		}
 		answer.ServeHTTP(w, r)
 	})
+}
+
+// deniedStatus returns the HTTP status for an error of the guard.
+func deniedStatus(err error) int {
+	switch fault.KindOf(err) {
+	case fault.Unauthenticated:
+		return http.StatusUnauthorized
+	case fault.Unavailable:
+		return http.StatusServiceUnavailable
+	default:
+		return http.StatusForbidden
+	}
 }
 
 // Stopping says that the node is shutting down. It is then alive but not ready, so that load

@@ -252,8 +252,12 @@ type Caller struct {
 // May says why the caller lacks one of some grants; nil if he has them all.
 func (c *Caller) May(needs ...Grant) error {
 	for _, need := range needs {
-		if !c.Rights.Allow(need) || c.Only != nil && !c.Only.Allow(need) {
+		if !c.Rights.Allow(need) {
 			return Denied(c.User, need)
+		}
+		if c.Only != nil && !c.Only.Allow(need) {
+			return fault.New(fault.PermissionDenied, "user %s may not do this with this token; it needs %v", c.User, need).
+				WithRemedy("use a token that has that grant, or one that is not limited to grants: almanac token add")
 		}
 	}
 	return nil

@@ -44,6 +44,8 @@ type Registrar struct {
 	Guard *Guard
 	// Rules has the rule of every method, by its full name.
 	Rules map[string]Rule
+	// AuditFields has the request fields that the audit log may record, by the full name of the method.
+	AuditFields map[string]AuditFields
 	// Status converts a fault into the status of a call.
 	Status func(context.Context, error) error
 }
@@ -71,7 +73,7 @@ func (r *Registrar) rule(method string) Rule {
 }
 
 func (r *Registrar) unary(method string, handle grpc.MethodHandler) grpc.MethodHandler {
-	rule := r.rule(method)
+	rule, fields := r.rule(method), r.AuditFields[method]
 	return func(service any, ctx context.Context, receive func(any) error, around grpc.UnaryServerInterceptor) (any, error) {
 		return handle(service, ctx, receive, func(ctx context.Context, request any, info *grpc.UnaryServerInfo, do grpc.UnaryHandler) (any, error) {
 			judged := func(ctx context.Context, request any) (any, error) {
@@ -79,8 +81,9 @@ func (r *Registrar) unary(method string, handle grpc.MethodHandler) grpc.MethodH
 				if err != nil {
 					return nil, r.Status(ctx, err)
 				}
+				audited := r.Guard.BeginAudit(ctx, method, needs)
 				answer, err := do(ctx, request)
-				r.Guard.used(ctx, method, needs, request, err)
+				audited.End(request, fields, err)
 				return answer, err
 			}
 			if around == nil {

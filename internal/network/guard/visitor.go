@@ -103,11 +103,14 @@ func WithHeader(ctx context.Context, h http.Header) context.Context {
 // SessionCookie is the name of the cookie in which a browser has the proof of a login.
 const SessionCookie = "almanac-session"
 
+// credentials is the key of a cached caller. At most one field is set.
+type credentials struct{ token, name string }
+
 // who returns who a visitor is: a token counts first, then a certificate.
 func (g *Guard) who(r *rights, v *visitor) (*access.Caller, error) {
-	proof := v.name
+	proof := credentials{name: v.name}
 	if v.token != "" {
-		proof = "token " + v.token
+		proof = credentials{token: v.token}
 	}
 	if isLogin(v.token) {
 		return g.loggedIn(r.book, v.token)
