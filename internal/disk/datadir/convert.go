@@ -4,7 +4,12 @@ import (
 	"errors"
 	"os"
 	"path/filepath"
+	"regexp"
+	"slices"
 	"strconv"
+	"strings"
+
+	"github.com/almanacdb/almanac/internal/words/fault"
 )
 
 const (
@@ -23,35 +28,90 @@ const (
 // OldLog returns where the log store was before format 9.
 func (d *Dir) OldLog() string { return filepath.Join(d.path, "log") }
 
-// HasOldLog says whether only the log store has to be converted. Then ReplaceLog must be called before anything else reads the stores. Damage
-// to FORMAT changes nothing of that.
-func (d *Dir) HasOldLog() bool { return exists(d.OldLog()) && !exists(d.Log()) }
+// pebbleFile matches the names of the entries in the directory of a Pebble store.
+var pebbleFile = regexp.MustCompile(`^(\d{6,}\.(log|sst)|(MANIFEST|OPTIONS)-\d+|marker\.[a-z-]+\.\d+\..+|LOCK|staging)$`)
 
-// ReplaceLog puts a directory that has all of OldLog durably in the place of Log, and removes OldLog. A crash may interrupt it at any point: the
-// next Open finishes it, or the directory has its old log.
+// isPebbleStore reports whether a directory holds a Pebble store, intact or not. An empty mount
+// point does not, nor does a directory in which an operator keeps log files.
+func isPebbleStore(path string) bool {
+	entries, _ := os.ReadDir(path)
+	return slices.ContainsFunc(entries, func(e os.DirEntry) bool {
+		return strings.HasPrefix(e.Name(), "MANIFEST-") || strings.HasPrefix(e.Name(), "marker.manifest.")
+	})
+}
+
+// HasOldLog reports whether OldLog holds a log store of format 8 or earlier.
+func (d *Dir) HasOldLog() bool { return isPebbleStore(d.OldLog()) }
+
+// checkOldLog fails if the directory has a state store, but the log store of its format is absent.
+// Converting it would produce an empty log, which would later hide the real one.
+func (d *Dir) checkOldLog() error {
+	if d.format > withOldLog || d.HasOldLog() || exists(d.Log()) || !exists(d.State()) {
+		return nil
+	}
+	return fault.New(fault.Corrupt, "data directory %s has format %d, but its log store %s is missing", d.path, d.format, d.OldLog()).
+		WithRemedy("mount or copy the log store there, then start the node again")
+}
+
+// Upgrade raises FORMAT to the current format, so that earlier releases reject the directory. Call
+// it before the journal is opened. It fails with Corrupt, and changes nothing, if the log store
+// that still has to be converted is missing.
+func (d *Dir) Upgrade() error {
+	if err := d.checkOldLog(); err != nil || d.format == Format {
+		return err
+	}
+	if err := d.writeFormat(); err != nil {
+		return err
+	}
+	d.format = Format
+	return nil
+}
+
+// ReplaceLog makes from, a durable copy of OldLog, the journal. The caller has checked that the
+// existing journal, if any, holds no records. After a crash the directory has either the complete
+// copy or a journal without records, and then the next start converts OldLog again.
+//
+// This is the only place that deletes the old log store, because only here is it known to be obsolete.
 func (d *Dir) ReplaceLog(from string) error {
+	if err := d.Upgrade(); err != nil {
+		return err
+	}
+	if err := removeFiles(d.Log(), journalFile); err != nil {
+		return err
+	}
 	if err := os.Rename(from, d.Log()); err != nil {
 		return ioFault(err, "cannot rename %s", from)
 	}
 	if err := syncDir(d.path); err != nil {
 		return err
 	}
-	return d.replaceLog()
+	return removeFiles(d.OldLog(), pebbleFile)
 }
 
-// replaceLog finishes ReplaceLog. FORMAT comes first, so that no release opens the directory that would miss the old log.
-func (d *Dir) replaceLog() error {
-	if d.HasOldLog() {
+var (
+	journalFile = regexp.MustCompile(`^(\d{9}\.log|spare|HEAD)$`)
+	ownFile     = regexp.MustCompile(`^(` + lockFile + `|` + formatFile + `)$`)
+)
+
+// removeFiles removes the matching files of a directory, and the directory if that empties it.
+func removeFiles(dir string, names *regexp.Regexp) error {
+	entries, err := os.ReadDir(dir)
+	if errors.Is(err, os.ErrNotExist) {
 		return nil
 	}
-	if d.format != Format {
-		if err := d.writeFormat(); err != nil {
-			return err
+	foreign := false
+	for _, e := range entries {
+		if names.MatchString(e.Name()) {
+			err = errors.Join(err, os.Remove(filepath.Join(dir, e.Name())))
+		} else {
+			foreign = true
 		}
-		d.format = Format
 	}
-	if err := os.RemoveAll(d.OldLog()); err != nil {
-		return ioFault(err, "cannot remove %s", d.OldLog())
+	if err != nil {
+		return ioFault(err, "cannot remove the obsolete files in %s", dir)
+	}
+	if !foreign {
+		_ = os.Remove(dir) // This fails for a mount point, which may stay.
 	}
 	return nil
 }
@@ -68,7 +128,15 @@ func (d *Dir) Outdated() bool { return d.format == First }
 // old ones stay, as a directory of their own that their release can open. A crash may interrupt Convert at any point: the next
 // Open finishes it, or leaves the directory outdated.
 func (d *Dir) Convert(write func(to *Dir) error) error {
+	if err := d.checkOldLog(); err != nil {
+		return err
+	}
 	path := filepath.Join(d.path, convertingDir)
+	if exists(path) {
+		if err := (&Dir{path: path}).refuseForeign(); err != nil {
+			return fault.As(err).WithRemedy("move %s elsewhere: the conversion needs this name", path)
+		}
+	}
 	if err := os.RemoveAll(path); err != nil {
 		return ioFault(err, "cannot remove %s", path)
 	}
@@ -96,10 +164,11 @@ func (d *Dir) Former() string { return filepath.Join(d.path, formerDir+strconv.I
 // of both.
 func (d *Dir) takeOver() error {
 	from := filepath.Join(d.path, convertedDir)
-	if _, err := os.Stat(from); errors.Is(err, os.ErrNotExist) {
+	former := &Dir{path: d.Former()}
+	// A directory of this name is the result of Convert only if a conversion is in progress.
+	if !exists(filepath.Join(from, formatFile)) || !d.Outdated() && !exists(former.path) {
 		return nil
 	}
-	former := &Dir{path: d.Former()}
 	if err := makeDir(former.path); err != nil {
 		return err
 	}
@@ -125,8 +194,8 @@ func (d *Dir) takeOver() error {
 		}
 	}
 	d.format = Format
-	if err := os.RemoveAll(from); err != nil {
-		return ioFault(err, "cannot remove %s", from)
+	if err := removeFiles(from, ownFile); err != nil {
+		return err
 	}
 	return syncDir(d.path)
 }

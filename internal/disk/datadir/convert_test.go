@@ -5,6 +5,9 @@ import (
 	"os"
 	"path/filepath"
 	"testing"
+	"time"
+
+	"github.com/almanacdb/almanac/internal/words/fault"
 )
 
 // outdated makes a directory of the first format, whose stores and identity say "old".
@@ -16,7 +19,8 @@ func outdated(t *testing.T) string {
 	if err := os.Rename(d.Log(), d.OldLog()); err != nil {
 		t.Fatal(err)
 	}
-	if err := errors.Join(d.SaveIdentity([]byte("old")), d.writeFile(formatFile, formatText(First))); err != nil {
+	manifest := d.writeFile("log/MANIFEST-000001", "old")
+	if err := errors.Join(manifest, d.SaveIdentity([]byte("old")), d.writeFile(formatFile, formatText(First))); err != nil {
 		t.Fatal(err)
 	}
 	return path
@@ -105,44 +109,63 @@ func TestConvertGoesOnAfterACrash(t *testing.T) {
 	}
 }
 
-// The stores and the identity of format 8 stay, but for the log store. A crash may come between any two steps, and a bit of FORMAT may change.
+// ReplaceLog deletes the files of the old log store, and nothing else in its directory.
 func TestReplaceLog(t *testing.T) {
-	for _, format := range []uint64{withOldLog, Format} {
-		for steps := range 4 {
-			path := outdated(t)
-			if err := (&Dir{path: path}).writeFile(formatFile, formatText(format)); err != nil {
-				t.Fatal(err)
-			}
-			d := open(t, path)
-			if d.Outdated() || !d.HasOldLog() {
-				t.Fatal("the directory should have an old log")
-			}
-			from := filepath.Join(path, "copy")
-			err := errors.Join(os.Mkdir(from, 0o750), os.WriteFile(filepath.Join(from, "file"), []byte("old"), 0o600))
-			if steps > 0 {
-				err = errors.Join(err, os.Rename(from, d.Log()))
-			}
-			if steps > 1 {
-				err = errors.Join(err, d.writeFormat())
-			}
-			if steps > 2 {
-				err = errors.Join(err, os.RemoveAll(d.OldLog()))
-			}
-			if err != nil {
-				t.Fatal(err)
-			}
-			d.Close()
-			d = open(t, path)
-			if steps == 0 {
-				isWhole(t, path, "old", format)
-				if err := d.ReplaceLog(from); err != nil {
-					t.Fatal(err)
-				}
-			}
-			if d.HasOldLog() || exists(d.OldLog()) {
-				t.Errorf("after %d steps the old log is still there", steps)
-			}
-			isWhole(t, path, "old", Format)
+	path := outdated(t)
+	if err := (&Dir{path: path}).writeFile(formatFile, formatText(withOldLog)); err != nil {
+		t.Fatal(err)
+	}
+	d := open(t, path)
+	if d.Outdated() || !d.HasOldLog() {
+		t.Fatal("the directory should have an old log")
+	}
+	isWhole(t, path, "old", withOldLog)
+	from := filepath.Join(path, "copy")
+	if err := errors.Join(os.Mkdir(from, 0o750), d.writeFile("copy/file", "old"), d.ReplaceLog(from)); err != nil {
+		t.Fatal(err)
+	}
+	if d.HasOldLog() || !exists(filepath.Join(d.OldLog(), "file")) {
+		t.Error("the old log store should be gone, and the other file in its directory should remain")
+	}
+	isWhole(t, path, "old", Format)
+}
+
+func TestConvertRejectsMissingLogStore(t *testing.T) {
+	path := outdated(t)
+	d := open(t, path)
+	away := filepath.Join(t.TempDir(), "log")
+	if err := os.Rename(d.OldLog(), away); err != nil {
+		t.Fatal(err)
+	}
+	if err := d.Convert(writeNew(t)); fault.KindOf(err) != fault.Corrupt {
+		t.Errorf("got %v, want a corruption error", err)
+	}
+	if err := os.Rename(away, d.OldLog()); err != nil {
+		t.Fatal(err)
+	}
+	isWhole(t, path, "old", First)
+}
+
+// An operator's directories survive a start and a repair, even if earlier formats used their names.
+func TestDirKeepsForeignDirectories(t *testing.T) {
+	path := t.TempDir()
+	d := open(t, path)
+	fill(t, d, "data")
+	names := []string{"log", convertedDir, convertingDir}
+	for _, name := range names {
+		if err := errors.Join(os.Mkdir(filepath.Join(path, name), 0o750), d.writeFile(name+"/audit.json", "kept")); err != nil {
+			t.Fatal(err)
+		}
+	}
+	d.Close()
+	d = open(t, path)
+	if err := errors.Join(d.Upgrade(), d.MarkDamaged("a file is corrupt", time.Now())); err != nil {
+		t.Fatal(err)
+	}
+	setAside(t, d)
+	for _, name := range names {
+		if !exists(filepath.Join(path, name, "audit.json")) {
+			t.Errorf("%s/audit.json is gone", name)
 		}
 	}
 }

@@ -83,7 +83,11 @@ func (d *Dir) SetAside(now time.Time) (aside []string, err error) {
 			return nil, err
 		}
 	}
-	for _, store := range []string{d.OldLog(), d.Log(), d.State()} {
+	stores := []string{d.Log(), d.State()}
+	if d.HasOldLog() {
+		stores = append([]string{d.OldLog()}, stores...)
+	}
+	for _, store := range stores {
 		to := store + asideWord + at
 		switch err := os.Rename(store, to); {
 		case err == nil:
@@ -92,7 +96,7 @@ func (d *Dir) SetAside(now time.Time) (aside []string, err error) {
 			return nil, ioFault(err, "cannot set %s aside", store)
 		}
 	}
-	return aside, errors.Join(syncDir(d.path), d.replaceLog())
+	return aside, syncDir(d.path)
 }
 
 // Renewed removes the record of MarkDamaged durably.

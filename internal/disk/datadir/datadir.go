@@ -67,9 +67,6 @@ func Open(path string) (*Dir, error) {
 	if err == nil {
 		err = d.takeOver()
 	}
-	if err == nil && !d.Outdated() {
-		err = d.replaceLog()
-	}
 	if err != nil {
 		d.Close()
 		return nil, err
@@ -162,7 +159,7 @@ func (d *Dir) checkFormat() error {
 	case n > Format:
 		return fault.New(fault.Unimplemented, "data directory %s has format %d, says its FORMAT file; this binary knows up to %d", d.path, n, Format).
 			WithRemedy("start the version of Almanac that last used it, or a newer one; if none has that format the file is damaged: copy another node's")
-	case n < Format && n != First && n != withOldLog:
+	case n < withOldLog && n != First:
 		return fault.New(fault.Unimplemented, "data directory %s has format %d, says its FORMAT file, which no release of Almanac wrote", d.path, n).
 			WithRemedy("start the build of Almanac that wrote it, or give the node an empty --data-dir: it gets replicas from the others")
 	}

@@ -9,6 +9,44 @@ import (
 	"github.com/almanacdb/almanac/internal/words/fault"
 )
 
+// upgradeLog brings the log store of an earlier release to the current format.
+func (s *stores) upgradeLog() error {
+	if !s.dir.HasOldLog() {
+		return s.dir.Upgrade()
+	}
+	used, err := s.journalInUse()
+	if err != nil {
+		return err
+	}
+	if !used {
+		return s.convertLog()
+	}
+	s.logger.Warn("the data directory contains a log store of an earlier release, which is not used", "directory", s.dir.OldLog(),
+		"remedy", "remove it once `almanac cluster status` reports no problems")
+	return nil
+}
+
+// journalInUse reports whether the journal holds any record. An empty journal is no evidence of a
+// conversion: the release with data format 9 created one when the old log store was not mounted.
+func (s *stores) journalInUse() (bool, error) {
+	if _, err := os.Stat(s.dir.Log()); errors.Is(err, os.ErrNotExist) {
+		return false, nil
+	}
+	if err := s.dir.Upgrade(); err != nil {
+		return false, err
+	}
+	journal, err := engine.OpenJournal(s.dir.Log(), s.options("log"))
+	if err != nil {
+		return false, err
+	}
+	found := errors.New("found a record")
+	err = journal.Scan(nil, nil, func(_, _ []byte) error { return found })
+	if errors.Is(err, found) {
+		return true, journal.Close()
+	}
+	return false, errors.Join(err, journal.Close())
+}
+
 // convertLog copies the log store of a data directory of format 8 to a journal. If it is interrupted, the next start does it anew.
 func (s *stores) convertLog() error {
 	old, fresh, began := s.dir.OldLog(), s.dir.Log()+".new", time.Now()

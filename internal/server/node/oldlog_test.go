@@ -66,3 +66,63 @@ func TestOldLogIsConverted(t *testing.T) {
 		t.Error("damage in the old log store was not noticed")
 	}
 }
+
+// A start without the old log store, for example before its disk is mounted, must not prevent the
+// conversion at a later start.
+func TestOldLogSurvivesStartWithoutIt(t *testing.T) {
+	t.Parallel()
+	for name, meanwhile := range map[string]func(t *testing.T, o Options){
+		"absent": func(t *testing.T, o Options) { wantNoStart(t, o) },
+		"empty mount point": func(t *testing.T, o Options) {
+			if err := os.Mkdir(filepath.Join(o.DataDir, "log"), 0o750); err != nil {
+				t.Fatal(err)
+			}
+			wantNoStart(t, o)
+			if err := os.Remove(filepath.Join(o.DataDir, "log")); err != nil {
+				t.Fatal(err)
+			}
+		},
+		"empty journal of the last release": func(t *testing.T, o Options) {
+			j, err := engine.OpenJournal(filepath.Join(o.DataDir, "journal"), engine.Options{})
+			if err != nil {
+				t.Fatal(err)
+			}
+			format := []byte("almanac data directory, format 9\n")
+			if err := errors.Join(j.Close(), os.WriteFile(filepath.Join(o.DataDir, "FORMAT"), format, 0o600)); err != nil {
+				t.Fatal(err)
+			}
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			o := testOptions(t.TempDir())
+			n := start(t, o)
+			put(t, connect(t, n), "k", "v")
+			stop(n)
+			downgrade(t, o.DataDir)
+			log, away := filepath.Join(o.DataDir, "log"), filepath.Join(t.TempDir(), "log")
+			if err := os.Rename(log, away); err != nil {
+				t.Fatal(err)
+			}
+			meanwhile(t, o)
+			if err := os.Rename(away, log); err != nil {
+				t.Fatal(err)
+			}
+			wantValue(t, connect(t, start(t, o)), "k", "v")
+		})
+	}
+}
+
+// wantNoStart checks that a node reports the missing log store and leaves the format unchanged.
+func wantNoStart(t *testing.T, o Options) {
+	t.Helper()
+	n, err := Start(o)
+	if err == nil {
+		stop(n)
+	}
+	if err == nil || !strings.Contains(err.Error(), filepath.Join(o.DataDir, "log")+" is missing") {
+		t.Errorf("got %v, want an error that names the missing log store", err)
+	}
+	if format, err := os.ReadFile(filepath.Join(o.DataDir, "FORMAT")); !strings.HasSuffix(string(format), " 8\n") {
+		t.Errorf("FORMAT is %q, %v", format, err)
+	}
+}

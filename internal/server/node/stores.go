@@ -51,10 +51,8 @@ func (s *stores) try() (err error) {
 			err = s.damage
 		}
 	}()
-	if s.dir.HasOldLog() {
-		if err := s.convertLog(); err != nil {
-			return err
-		}
+	if err := s.upgradeLog(); err != nil {
+		return err
 	}
 	if s.logs, err = engine.OpenJournal(s.dir.Log(), s.options("log")); err != nil {
 		return err
