@@ -20,13 +20,13 @@ import (
 // goes up.
 //
 // Raise it with every change that a binary of the format before would misread, and have every
-// released format converted: 1 and 8 so far (convert.go). A
+// released format converted: 1, 8 and 9 so far (convert.go). A
 // record begins with a format version of its own, so one whose reader still knows the version before
 // can stay as it is.
 //
 // A command in a log is no matter of this version: new ones wait for the range's feature level
 // (K10).
-const Format = 9
+const Format = 10
 
 const (
 	lockFile   = "LOCK"

@@ -25,11 +25,15 @@ type Journal struct {
 
 	writing sync.Mutex // held while a commit is written; guards these:
 	head    *part      // takes the commits
+	writer  vfs.File   // of head
+	salt    uint32     // of head
 	room    int64      // size of head's file; what has no commits yet is zeros, or what the file had before
 	synced  int64      // so much of head is durable
 	first   uint32     // number of the oldest part that is needed
 	full    int64      // size at which a part takes no more commits
 	failed  error      // why nothing can be written any more: after a failure nobody knows what is on disk (S6)
+
+	headFile vfs.File // see headName
 
 	out, zeros []byte // what files are given, because a vfs.File may change what it writes
 
@@ -46,11 +50,11 @@ type Journal struct {
 // part is a file of the journal.
 type part struct {
 	number  uint32
-	file    vfs.File
-	size    int64 // of its commits
-	live    int64 // bytes of it that places refers to
-	readers int   // while there are some, the file stays
-	gone    bool  // nothing refers to it any more
+	file    vfs.File // read-only
+	size    int64    // of its commits
+	live    int64    // bytes of it that places refers to
+	readers int      // while there are some, the file stays
+	gone    bool     // nothing refers to it any more
 }
 
 // weight is what a key and its value count.
@@ -65,10 +69,7 @@ func OpenJournal(dir string, opts Options) (KV, error) {
 	j.fs, j.fsCloser = watchedFS(opts)
 	err := j.fs.MkdirAll(dir, 0o750)
 	if err == nil {
-		err = j.load()
-	}
-	if err == nil {
-		err = j.begin()
+		err = j.open()
 	}
 	if err == nil {
 		err = j.syncDir(j.fs.PathDir(dir))
@@ -161,7 +162,7 @@ func (j *Journal) Close() error {
 		return nil
 	}
 	if j.failed == nil && j.sync() == nil {
-		_, _ = j.append(nothing()) // its header says that all before it was durable, so damage there will not look like the end
+		_ = j.saveHead() // so that corruption of the last commit will not look like a torn write
 	}
 	j.failed = errJournalClosed
 	j.mu.Lock()
@@ -175,8 +176,15 @@ func (j *Journal) Close() error {
 
 func (j *Journal) closeFiles() error {
 	var err error
+	files := []vfs.File{j.writer, j.headFile}
 	for _, p := range j.parts {
-		if e := p.file.Close(); err == nil {
+		files = append(files, p.file)
+	}
+	for _, f := range files {
+		if f == nil {
+			continue
+		}
+		if e := f.Close(); err == nil {
 			err = mapErr(e)
 		}
 	}

@@ -10,7 +10,7 @@ import (
 
 // These are the writes in a frame, on disk for ever. Each is followed by byte strings with their lengths.
 const (
-	writeBegin       = 1 // the first one of a part: the format of what follows, and where the part before it ends
+	writeBegin       = 1 // the only write in the first frame of a part: see partStart
 	writeSet         = 2 // key, value
 	writeDelete      = 3 // key
 	writeDeleteRange = 4 // lower, upper
@@ -123,9 +123,6 @@ func (j *Journal) apply(p *part, at int64, writes []byte) error {
 	r := codec.NewReader(writes)
 	for r.Len() > 0 && !r.Failed() {
 		switch write := r.Byte(); write {
-		case writeBegin:
-			r.Uvarint()
-			r.Uvarint()
 		case writeNothing:
 		case writeSet:
 			key, value := r.Bytes(), r.Bytes()

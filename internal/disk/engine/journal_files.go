@@ -1,10 +1,12 @@
 package engine
 
 import (
+	"crypto/rand"
 	"encoding/binary"
 	"errors"
 	"fmt"
 	"hash/crc32"
+	"os"
 	"slices"
 	"strconv"
 	"strings"
@@ -15,17 +17,24 @@ import (
 	"github.com/almanacdb/almanac/internal/words/fault"
 )
 
-// A part is a file of frames, one for each commit. A frame is a header and the commit's writes. The header has six numbers of 4 bytes:
+// A part is a file of frames, one for each commit. A frame is a header followed by the commit's
+// writes. The header has six numbers of 4 bytes:
 //
 //	CRC32C of what follows | length of the writes | number of the part | offset of the frame
-//	| up to where the part was durable when the frame was written | number of the oldest part that was needed then
+//	| durable length of the part when the frame was written | number of the oldest needed part
 //
-// After the last frame come zeros, or what the file had as an earlier part: that has another number. Only what was not durable can be cut by
-// a power cut. So a frame that is broken is the end of the journal, or damage if a later one says that it had been durable. A part
-// begins once the one before it is durable, and says how long that is.
+// The first frame of a part holds the format, the length of the previous part, and a random salt.
+// The salt is the initial value of the checksum of all later frames. Files are recycled, so the
+// last frame is followed by zeros or by stale data, which includes values that clients chose.
+// Without the salt, such a value could pass for a frame. Parts of format 1 have no salt.
+//
+// A power cut can only tear data that was not durable. A broken frame is therefore the end of the
+// journal, unless a later frame or the head file shows that it had been durable: then it is
+// corrupt. A part begins only after the previous one is durable.
 const (
-	headerBytes   = 24
-	journalFormat = 1
+	headerBytes    = 24
+	journalFormat  = 2
+	unsaltedFormat = 1
 
 	partBytes = 4 << 20
 	// spareName is the file of a part that is gone, for the next one to use.
@@ -35,16 +44,16 @@ const (
 
 type header struct{ length, number, offset, synced, first uint32 }
 
-// seal fills in the header of a frame.
-func (h header) seal(frame []byte) {
+// seal fills in the header of a frame. The salt of a part's first frame is 0.
+func (h header) seal(frame []byte, salt uint32) {
 	for i, n := range []uint32{h.length, h.number, h.offset, h.synced, h.first} {
 		binary.BigEndian.PutUint32(frame[4+4*i:], n)
 	}
-	binary.BigEndian.PutUint32(frame, crc32.Checksum(frame[4:], castagnoli))
+	binary.BigEndian.PutUint32(frame, crc32.Update(salt, castagnoli, frame[4:]))
 }
 
 // frameAt returns the frame at an offset of a part. ok is false if there is none, or a broken one.
-func frameAt(file []byte, number uint32, at int) (h header, writes []byte, ok bool) {
+func frameAt(file []byte, number, salt uint32, at int) (h header, writes []byte, ok bool) {
 	if len(file)-at < headerBytes {
 		return h, nil, false
 	}
@@ -56,30 +65,73 @@ func frameAt(file []byte, number uint32, at int) (h header, writes []byte, ok bo
 		return h, nil, false
 	}
 	end := headerBytes + int(h.length)
-	return h, b[headerBytes:end], crc32.Checksum(b[4:end], castagnoli) == binary.BigEndian.Uint32(b)
+	return h, b[headerBytes:end], crc32.Update(salt, castagnoli, b[4:end]) == binary.BigEndian.Uint32(b)
 }
 
-// readFrames calls visit for each frame of a part, and returns where they end. It fails if that is not where they ended.
-func readFrames(file []byte, number uint32, visit func(at int, h header, writes []byte) error) (end int, err error) {
-	for {
-		h, writes, ok := frameAt(file, number, end)
-		if !ok {
-			break
-		}
-		if err := visit(end, h, writes); err != nil {
-			return end, err
-		}
-		end += headerBytes + len(writes)
+// partStart is the content of a part's first frame.
+type partStart struct {
+	previousSize int64
+	salt         uint32
+}
+
+func (s partStart) frame() []byte {
+	frame := append(make([]byte, headerBytes, 64), writeBegin)
+	return codec.AppendNumbers(frame, journalFormat, uint64(s.previousSize), uint64(s.salt))
+}
+
+func readPartStart(writes []byte) (s partStart, err error) {
+	r := codec.NewReader(writes)
+	if r.Byte() != writeBegin {
+		return s, fault.New(fault.Corrupt, "its first frame is not the start of a file")
 	}
-	for at := end + 1; at < len(file)-headerBytes; at++ {
+	format := r.Uvarint()
+	if format != journalFormat && format != unsaltedFormat && !r.Failed() {
+		return s, codec.UnknownFormat(byte(format), journalFormat, "the journal")
+	}
+	if s.previousSize = int64(r.Uvarint()); format != unsaltedFormat {
+		s.salt = r.Uint32()
+	}
+	return s, r.End("the start of a file")
+}
+
+// partContent summarizes the frames of a part.
+type partContent struct {
+	partStart
+	size  int64  // of all frames; 0 if the first one is missing or broken
+	first uint32 // the oldest needed part, according to the last frame
+}
+
+// readFrames calls visit, unless it is nil, with the writes of each frame after the first one.
+func readFrames(file []byte, number uint32, visit func(at int64, writes []byte) error) (c partContent, err error) {
+	for {
+		h, writes, ok := frameAt(file, number, c.salt, int(c.size))
+		switch {
+		case !ok:
+			return c, nil
+		case c.size == 0:
+			c.partStart, err = readPartStart(writes)
+		case visit != nil:
+			err = visit(c.size+headerBytes, writes)
+		}
+		if err != nil {
+			return c, err
+		}
+		c.first = h.first
+		c.size += int64(headerBytes + len(writes))
+	}
+}
+
+// checkTail fails if a frame after the readable ones shows that more of the part had been durable.
+func checkTail(file []byte, number uint32, c partContent) error {
+	for at := int(c.size) + 1; at < len(file)-headerBytes; at++ {
 		if binary.BigEndian.Uint32(file[at+8:]) != number { // quick: nearly always
 			continue
 		}
-		if h, _, ok := frameAt(file, number, at); ok && int(h.synced) > end {
-			return end, fault.New(fault.Corrupt, "a commit at %d is broken", end)
+		if h, _, ok := frameAt(file, number, c.salt, at); ok && int64(h.synced) > c.size {
+			return fault.New(fault.Corrupt, "a commit at %d is broken", c.size)
 		}
 	}
-	return end, nil
+	return nil
 }
 
 func (j *Journal) path(number uint32) string {
@@ -95,7 +147,7 @@ func (j *Journal) numbers() ([]uint32, error) {
 	var list []uint32
 	for _, name := range names {
 		text, ok := strings.CutSuffix(name, partSuffix)
-		if n, err := strconv.ParseUint(text, 10, 32); ok && err == nil {
+		if n, err := strconv.ParseUint(text, 10, 32); ok && err == nil && j.fs.PathBase(j.path(uint32(n))) == name {
 			list = append(list, uint32(n))
 		}
 	}
@@ -119,137 +171,74 @@ func readAll(f vfs.File) ([]byte, error) {
 	return b, err
 }
 
-// load reads what the journal has. Nobody else knows it yet.
-func (j *Journal) load() error {
-	numbers, err := j.numbers()
-	if err != nil || len(numbers) == 0 {
-		return err
-	}
-	first, last, err := j.extent(numbers)
+func (j *Journal) readFile(path string) ([]byte, error) {
+	f, err := j.fs.Open(path)
 	if err != nil {
-		return err
+		return nil, err
 	}
-	for _, n := range numbers {
-		if n < first || n > last {
-			if err := j.fs.Remove(j.path(n)); err != nil {
-				return err
-			}
-		}
-	}
-	before := int64(-1) // the size of the part before; negative: the first one may come after any
-	for n := first; n != last+1; n++ {
-		if !slices.Contains(numbers, n) {
-			return fault.New(fault.Corrupt, "file %s is missing", j.path(n))
-		}
-		if before, err = j.loadPart(n, before); err != nil {
-			return err
-		}
-	}
-	j.first = first
-	return nil
+	defer f.Close()
+	return readAll(f)
 }
 
-// extent returns the numbers of the first part that is needed and of the last one that was begun; that is less if there is none.
-func (j *Journal) extent(numbers []uint32) (first, last uint32, err error) {
-	for i := len(numbers) - 1; i >= max(0, len(numbers)-2); i-- {
-		last = numbers[i]
-		f, err := j.fs.Open(j.path(last))
-		if err != nil {
-			return 0, 0, err
-		}
-		file, err := readAll(f)
-		f.Close()
-		if err != nil {
-			return 0, 0, err
-		}
-		end, err := readFrames(file, last, func(_ int, h header, _ []byte) error {
-			first = h.first
-			return nil
-		})
-		if err != nil {
-			return 0, 0, damaged(j.path(last), err)
-		}
-		if end > 0 {
-			return first, last, nil
-		}
-		// A power cut came while it was begun. Before that, the part before it was durable.
+// openForWrite renames the file old to path, which may be the same, and opens it with its content
+// intact. If there is no such file, it creates path. The journal avoids OpenReadWrite, because the
+// check for slow operations does not cover files that are opened that way.
+func (j *Journal) openForWrite(old, path string) (vfs.File, error) {
+	f, err := j.fs.ReuseForWrite(old, path, vfs.WriteCategoryUnspecified)
+	if errors.Is(err, os.ErrNotExist) {
+		return j.fs.Create(path, vfs.WriteCategoryUnspecified)
 	}
-	if len(numbers) > 1 {
-		return 0, 0, fault.New(fault.Corrupt, "files %s and %s are damaged", j.path(last), j.path(numbers[len(numbers)-1]))
-	}
-	return last + 1, last, nil
+	return f, err
 }
 
-// loadPart reads a part and returns its size. It is told the size of the part before.
-func (j *Journal) loadPart(number uint32, before int64) (int64, error) {
-	path := j.path(number)
-	f, err := j.fs.OpenReadWrite(path, vfs.WriteCategoryUnspecified)
-	if err != nil {
-		return 0, err
-	}
-	p := &part{number: number, file: f}
-	j.parts, j.head = append(j.parts, p), p
-	file, err := readAll(f)
-	if err != nil {
-		return 0, err
-	}
-	end, err := readFrames(file, number, func(at int, _ header, writes []byte) error {
-		if at == 0 {
-			r := codec.NewReader(writes)
-			if r.Byte() != writeBegin {
-				return fault.New(fault.Corrupt, "it has no beginning")
-			}
-			if format := r.Uvarint(); format != journalFormat && !r.Failed() {
-				return codec.UnknownFormat(byte(format), journalFormat, "the journal")
-			}
-			if size := r.Uvarint(); before >= 0 && int64(size) != before {
-				return fault.New(fault.Corrupt, "the file before it ends at %d, and ended at %d", before, size)
-			}
-		}
-		return j.apply(p, int64(at)+headerBytes, writes)
-	})
-	if err != nil {
-		return 0, damaged(path, err)
-	}
-	p.size = int64(end)
-	return p.size, nil
-}
-
-// begin begins the next part. First it makes the one before it durable, also what the process before this one may have left in the machine's
-// memory alone.
+// begin begins the next part. It first makes the previous part durable, including data that an
+// earlier process left in the page cache.
 func (j *Journal) begin() error {
-	p, before := &part{number: 1}, int64(0)
+	p, start := &part{number: 1}, partStart{}
 	if j.head == nil {
 		j.first = p.number
 	} else {
 		if err := j.sync(); err != nil {
 			return err
 		}
-		p.number, before = j.head.number+1, j.head.size
+		p.number, start.previousSize = j.head.number+1, j.head.size
 	}
-	path, spare := j.path(p.number), j.fs.PathJoin(j.dir, spareName)
-	var err error
-	if j.room = 0; j.fs.Rename(spare, path) == nil {
-		if p.file, err = j.fs.OpenReadWrite(path, vfs.WriteCategoryUnspecified); err == nil {
-			var info vfs.FileInfo
-			if info, err = p.file.Stat(); err == nil {
-				j.room = info.Size()
-			}
-		}
-	} else {
-		p.file, err = j.fs.Create(path, vfs.WriteCategoryUnspecified)
-	}
+	path := j.path(p.number)
+	w, err := j.openForWrite(j.fs.PathJoin(j.dir, spareName), path)
 	if err != nil {
+		return err
+	}
+	if j.writer, w = w, j.writer; w != nil {
+		if err := w.Close(); err != nil {
+			return err
+		}
+	}
+	info, err := j.writer.Stat()
+	if err != nil {
+		return err
+	}
+	if p.file, err = j.fs.Open(path); err != nil {
 		return err
 	}
 	j.mu.Lock()
 	j.parts = append(j.parts, p)
 	j.mu.Unlock()
-	j.head, j.synced = p, 0
-	if _, err := j.append(codec.AppendNumbers(append(make([]byte, headerBytes, 64), writeBegin), journalFormat, uint64(before))); err != nil {
+	j.head, j.room, j.synced, j.salt = p, info.Size(), 0, 0
+	start.salt = randomSalt()
+	if _, err := j.append(start.frame()); err != nil {
 		return err
 	}
-	return errors.Join(j.sync(), j.syncDir(j.dir))
+	j.salt = start.salt
+	if err := errors.Join(j.sync(), j.syncDir(j.dir)); err != nil {
+		return err
+	}
+	return j.saveHead()
+}
+
+func randomSalt() uint32 {
+	var b [4]byte
+	rand.Read(b[:])
+	return binary.BigEndian.Uint32(b[:])
 }
 
 func (j *Journal) syncDir(path string) error {
@@ -268,7 +257,7 @@ func (j *Journal) fill(from int64) {
 		j.zeros = make([]byte, zeroBytes)
 	}
 	clear(j.zeros)
-	if n, err := j.head.file.WriteAt(j.zeros[:min(from, zeroBytes)], from); err == nil { // else syncs take longer, and nothing is lost
+	if n, err := j.writer.WriteAt(j.zeros[:min(from, zeroBytes)], from); err == nil { // else syncs take longer, and nothing is lost
 		j.room = from + int64(n)
 	}
 }
@@ -283,14 +272,14 @@ func (j *Journal) append(frame []byte) (at int64, err error) {
 		}
 	}
 	p := j.head
-	header{uint32(len(frame) - headerBytes), p.number, uint32(p.size), uint32(j.synced), j.first}.seal(frame)
+	header{uint32(len(frame) - headerBytes), p.number, uint32(p.size), uint32(j.synced), j.first}.seal(frame, j.salt)
 	if next := p.size + int64(len(frame)); next > j.room {
 		j.fill(next)
 	}
 	for rest := frame; len(rest) > 0; {
 		n := min(len(rest), pieceBytes)
 		j.out = append(j.out[:0], rest[:n]...)
-		if _, err := p.file.Write(j.out); err != nil {
+		if _, err := j.writer.Write(j.out); err != nil {
 			return 0, err
 		}
 		rest = rest[n:]
@@ -305,7 +294,7 @@ func (j *Journal) sync() error {
 	if j.synced == j.head.size {
 		return nil
 	}
-	if err := j.head.file.SyncData(); err != nil {
+	if err := j.writer.SyncData(); err != nil {
 		return err
 	}
 	j.synced = j.head.size

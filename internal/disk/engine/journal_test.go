@@ -32,6 +32,9 @@ type failer interface {
 func openTestJournal(t failer, fs vfs.FS, o Options) *Journal {
 	t.Helper()
 	o.FS = fs
+	if mem, ok := fs.(*vfs.MemFS); ok {
+		o.FS = faultfs.Cloneable(mem)
+	}
 	j, err := OpenJournal("log", o)
 	if err != nil {
 		t.Fatal(err)
@@ -305,8 +308,8 @@ func TestJournalNoticesDamage(t *testing.T) {
 	if found < 1000 {
 		t.Errorf("only %d bytes matter", found)
 	}
-	// So is a file that is missing, but for the last: without it the disk is as it was earlier.
-	for _, name := range names[:len(names)-1] {
+	// So is a file that is missing.
+	for _, name := range names {
 		damaged := vfs.NewMem()
 		for _, n := range names {
 			if n != name {

@@ -12,6 +12,7 @@ import (
 
 	"github.com/almanacdb/almanac/internal/disk/engine"
 	"github.com/almanacdb/almanac/internal/machine/effect"
+	"github.com/almanacdb/almanac/internal/test/faultfs"
 	"github.com/almanacdb/almanac/internal/words/base"
 	"github.com/almanacdb/almanac/internal/words/fault"
 )
@@ -326,7 +327,7 @@ func TestModel(t *testing.T) {
 		testModel(t, func() (engine.KV, func() engine.KV) {
 			fs := vfs.NewCrashableMem()
 			openFS := func() engine.KV {
-				e, err := engine.OpenJournal("log", engine.Options{FS: fs, PartBytes: 4000})
+				e, err := engine.OpenJournal("log", engine.Options{FS: faultfs.Cloneable(fs), PartBytes: 4000})
 				if err != nil {
 					t.Fatal(err)
 				}

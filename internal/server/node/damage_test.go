@@ -93,6 +93,7 @@ var fileKinds = []fileKind{
 	{pattern: "state/*.sst", want: all(either), reason: unread, prepare: flush},
 	{pattern: "state/staging/*", want: all(unharmed), prepare: stageFile, reason: "a start removes it: its snapshot is sent again"},
 	{pattern: "*.damaged-*/*", want: all(unharmed), reason: "nothing reads what was set aside"},
+	{pattern: "journal/HEAD", want: all(unharmed), reason: "it only serves to detect the loss of other files, and is rewritten"},
 }
 
 // disk is what a node's stores are on, until it is gone.

@@ -147,7 +147,7 @@ func TestDamagedFormat(t *testing.T) {
 		kind    fault.Kind
 	}{
 		"newer":   {format(strconv.Itoa(datadir.Format + 1)), fault.Unimplemented},
-		"older":   {format(strconv.Itoa(datadir.Format - 2)), fault.Unimplemented},
+		"older":   {format("7"), fault.Unimplemented},
 		"first":   {format(strconv.Itoa(datadir.First)), fault.Corrupt}, // it asks for a conversion of what is no old data
 		"huge":    {format("99999999999999999999"), fault.Corrupt},
 		"empty":   {"", fault.Corrupt},
@@ -195,9 +195,6 @@ func TestDamagedFiles(t *testing.T) {
 			continue
 		}
 		for _, how := range []string{"flip", "flip", "flip", "cut", "zero", "remove"} {
-			if strings.HasPrefix(pattern, "journal/") && how != "flip" {
-				continue // a log may end early, see TestTornLog
-			}
 			name := list[r.IntN(len(list))]
 			t.Run(name+" "+how, func(t *testing.T) {
 				copied := copyDir(t, dir)

@@ -22,3 +22,7 @@ func (f *faulty) ReuseForWrite(oldname, newname string, category vfs.DiskWriteCa
 	}
 	return f.OpenReadWrite(newname, category)
 }
+
+// Cloneable returns a view of fs that may be used concurrently with CrashClone. The ReuseForWrite
+// of MemFS takes a read lock twice, and so can deadlock with it.
+func Cloneable(fs *vfs.MemFS) vfs.FS { return Wrap(fs, func(errorfs.Op) error { return nil }) }

@@ -1,0 +1,167 @@
+package engine
+
+import (
+	"errors"
+	"os"
+	"slices"
+
+	"github.com/almanacdb/almanac/internal/words/fault"
+)
+
+// headName is the file that records the newest part and a length up to which it is durable. No
+// part refers to its successor, so without this record a journal that lost its newest file would
+// look like an intact, older journal.
+//
+// The record is a frame header with the part number headNumber. It is a lower bound that is only
+// written after the data it describes is durable. A missing or torn record therefore loses nothing,
+// and the journal opens without it.
+const (
+	headName   = "HEAD"
+	headNumber = 0
+)
+
+// durableEnd is a position up to which the journal was durable. The zero value means unknown.
+type durableEnd struct {
+	part uint32
+	size int64
+}
+
+// saveHead records the durable end of the journal in the head file.
+func (j *Journal) saveHead() error {
+	record := make([]byte, headerBytes)
+	header{number: headNumber, synced: uint32(j.synced), first: j.head.number}.seal(record, 0)
+	if _, err := j.headFile.WriteAt(record, 0); err != nil {
+		return err
+	}
+	return j.headFile.SyncData()
+}
+
+func (j *Journal) loadHead() (durableEnd, error) {
+	record, err := j.readFile(j.fs.PathJoin(j.dir, headName))
+	if err != nil && !errors.Is(err, os.ErrNotExist) {
+		return durableEnd{}, err
+	}
+	if h, _, ok := frameAt(record, headNumber, 0, 0); ok {
+		return durableEnd{part: h.first, size: int64(h.synced)}, nil
+	}
+	return durableEnd{}, nil
+}
+
+// open reads the existing parts, begins a new one, and removes obsolete files. It changes nothing
+// in a journal that is corrupt.
+func (j *Journal) open() error {
+	numbers, err := j.numbers()
+	if err != nil {
+		return err
+	}
+	if err := j.load(numbers); err != nil {
+		return err
+	}
+	if j.head != nil {
+		path := j.path(j.head.number)
+		if j.writer, err = j.openForWrite(path, path); err != nil {
+			return err
+		}
+	}
+	path := j.fs.PathJoin(j.dir, headName)
+	if j.headFile, err = j.openForWrite(path, path); err != nil {
+		return err
+	}
+	if err := j.begin(); err != nil {
+		return err
+	}
+	// The frame that made these parts obsolete may have been in the page cache only. It is durable
+	// now that begin has synced it.
+	for _, n := range numbers {
+		if n < j.first {
+			if err := j.fs.Remove(j.path(n)); err != nil {
+				return err
+			}
+		}
+	}
+	return nil
+}
+
+// load builds the index from the parts that are still needed.
+func (j *Journal) load(numbers []uint32) error {
+	durable, err := j.loadHead()
+	if err != nil {
+		return err
+	}
+	if durable.part != 0 && (len(numbers) == 0 || slices.Max(numbers) < durable.part) {
+		return fault.New(fault.Corrupt, "file %s is missing", j.path(durable.part))
+	}
+	first, last, err := j.extent(numbers, durable)
+	if err != nil || last == 0 {
+		return err
+	}
+	for n := first; n <= last; n++ {
+		if _, found := slices.BinarySearch(numbers, n); !found {
+			return fault.New(fault.Corrupt, "file %s is missing", j.path(n))
+		}
+		if err := j.loadPart(n); err != nil {
+			return err
+		}
+	}
+	j.first = first
+	return nil
+}
+
+// extent returns the numbers of the oldest needed part and of the newest part that was begun. Both
+// are 0 if the journal is empty.
+func (j *Journal) extent(numbers []uint32, durable durableEnd) (first, last uint32, err error) {
+	for i, n := range slices.Backward(numbers) {
+		file, err := j.readFile(j.path(n))
+		if err != nil {
+			return 0, 0, err
+		}
+		c, err := readFrames(file, n, nil)
+		switch {
+		case err != nil:
+		case n == durable.part && c.size < durable.size:
+			err = fault.New(fault.Corrupt, "its commits end at %d, but were durable up to %d", c.size, durable.size)
+		case c.size > 0 || durable.part == 0:
+			// Without a first frame the salt is unknown, and only a journal of format 1, which has
+			// no head file, can be searched for later frames.
+			err = checkTail(file, n, c)
+		}
+		if err != nil {
+			return 0, 0, damaged(j.path(n), err)
+		}
+		if c.size > 0 {
+			return c.first, n, nil
+		}
+		// A power cut can interrupt the start of the newest part, whose predecessor is durable.
+		if i < len(numbers)-1 || n > 1 && !slices.Contains(numbers, n-1) {
+			return 0, 0, damaged(j.path(n), fault.New(fault.Corrupt, "its first frame is broken"))
+		}
+	}
+	return 0, 0, nil
+}
+
+// loadPart adds the part that follows the ones already loaded.
+func (j *Journal) loadPart(number uint32) error {
+	path := j.path(number)
+	f, err := j.fs.Open(path)
+	if err != nil {
+		return err
+	}
+	p, previous := &part{number: number, file: f}, j.head
+	j.parts, j.head = append(j.parts, p), p
+	file, err := readAll(f)
+	if err != nil {
+		return err
+	}
+	c, err := readFrames(file, number, func(at int64, writes []byte) error { return j.apply(p, at, writes) })
+	switch {
+	case err != nil:
+		return damaged(path, err)
+	case c.size == 0:
+		return damaged(path, fault.New(fault.Corrupt, "its first frame is broken"))
+	case previous != nil && previous.size != c.previousSize:
+		err = fault.New(fault.Corrupt, "its commits end at %d, but were durable up to %d", previous.size, c.previousSize)
+		return damaged(j.path(previous.number), err)
+	}
+	p.size = c.size
+	return nil
+}
