@@ -18,7 +18,7 @@ import (
 
 // Collect says when and how old versions of keys are collected. The zero value works; a simulator collects more often.
 type Collect struct {
-	Every time.Duration // between two looks for a range that is worth a pass; default 10 s
+	Every time.Duration // between the starts of two rounds over all ranges; default 10 s
 	Least int64         // bytes of old versions that are worth a pass; default 1 MiB
 	Looks int           // versions that a step looks at; default 1024
 	Piece int64         // bytes of versions after which a pass frees the disk space of what it has deleted; default 64 MiB
@@ -41,7 +41,8 @@ type collector struct {
 	mu     sync.Mutex // held during a step
 	closed bool
 	looked clock.Mono
-	pass   *pass // nil: none is under way
+	pass   *pass          // nil: none is under way
+	queue  []base.RangeID // ranges that the current round has yet to consider
 	last   map[base.RangeID]passed
 }
 
@@ -63,7 +64,8 @@ type pass struct {
 	old   int64      // bytes of the old versions in earlier pieces
 }
 
-// look begins a pass over a range that is worth it, unless one is under way or the last look was a moment ago.
+// look begins a round over all ranges, unless one is in progress or the last one began recently.
+// Each range gets at most one pass per round, so ranges with many writes cannot starve the others.
 func (c *collector) look() {
 	if !c.mu.TryLock() {
 		return
@@ -74,9 +76,24 @@ func (c *collector) look() {
 		return
 	}
 	c.looked = now
+	maps.DeleteFunc(c.last, func(r base.RangeID, _ passed) bool { return c.s.spans.get(r) == nil })
 	for _, rep := range c.s.spans.all() {
-		v := rep.Visible()
-		if v.Descriptor.Topic == 0 && v.Next == 0 && c.worthIt(now, rep, v) {
+		if rep.Visible().Descriptor.Topic == 0 {
+			c.queue = append(c.queue, rep.Range())
+		}
+	}
+	c.beginNextPass()
+}
+
+// beginNextPass begins a pass over the next range of the round that is worth one, if there is any.
+func (c *collector) beginNextPass() {
+	now := c.s.opts.Clock.Lately()
+	for len(c.queue) > 0 {
+		rep := c.s.spans.get(c.queue[0])
+		if c.queue = c.queue[1:]; rep == nil {
+			continue
+		}
+		if v := rep.Visible(); v.Next == 0 && c.worthIt(now, rep, v) {
 			c.pass = &pass{of: v, limit: c.limit(now, v), left: v.Descriptor.Span}
 			c.s.opts.After(c.s.opts.Collect.Pause, func() { c.step(nil) })
 			return
@@ -157,10 +174,10 @@ func (c *collector) step(err error) {
 	if err != nil {
 		c.s.opts.Logger.Debug("cannot collect the old versions of a range", "range", p.of.Descriptor.Range, "err", err)
 	} else {
-		maps.DeleteFunc(c.last, func(r base.RangeID, _ passed) bool { return c.s.spans.get(r) == nil })
 		c.last[p.of.Descriptor.Range] = passed{p.limit, p.of.Clock, c.s.opts.Clock.Lately()}
 	}
 	c.end()
+	c.beginNextPass()
 }
 
 // walk looks at some versions and mails the garbage among them to the replica. The next step follows.

@@ -4,6 +4,7 @@ import (
 	"errors"
 	"fmt"
 	"math/rand/v2"
+	"slices"
 	"testing"
 	"time"
 
@@ -28,14 +29,19 @@ func keepHistory(t *testing.T, d time.Duration) {
 // compact raises the horizon of the default keyspace's only range.
 func (c *cluster) compact(at base.Timestamp) {
 	c.t.Helper()
-	body := &command.SetHorizon{Span: keys.KeyspaceSpan(base.DefaultKeyspace), Horizon: at}
-	env, err := command.Encode(command.Header{Kind: command.KindSetHorizon, SpanEpoch: 1}, body)
+	c.compactRange(descriptor(base.DefaultRange, base.DefaultKeyspace), at)
+}
+
+func (c *cluster) compactRange(d base.RangeDescriptor, at base.Timestamp) {
+	c.t.Helper()
+	body := &command.SetHorizon{Span: d.Span, Horizon: at}
+	env, err := command.Encode(command.Header{Kind: command.KindSetHorizon, SpanEpoch: d.SpanEpoch}, body)
 	if err != nil {
 		c.t.Fatal(err)
 	}
-	s := c.leader(base.DefaultRange).store
+	s := c.leader(d.Range).store
 	res, err := await(c.t, func(done func(command.Result, error)) {
-		s.Propose(0, base.DefaultRange, env, s.opts.Clock.Mono().Add(patience), done)
+		s.Propose(0, d.Range, env, s.opts.Clock.Mono().Add(patience), done)
 	})
 	if err != nil || res.Refusal != nil {
 		c.t.Fatalf("%v, %v", err, res.Refusal)
@@ -256,4 +262,44 @@ func TestVersionsStayAboveTheOldestLock(t *testing.T) {
 	if got := new(collector).limit(0, v); got != v.Horizon {
 		t.Errorf("without a lock, versions up to %v go", got)
 	}
+}
+
+// One round visits every range. The first range, which always has new garbage under steady writes,
+// must not keep the others from being collected.
+func TestCollectorVisitsEveryRangeInOneRound(t *testing.T) {
+	keepHistory(t, time.Millisecond)
+	c := newCluster(t, 1, func(o *Options) { o.Collect = Collect{Every: 24 * time.Hour, Least: 1} })
+	c.found()
+	s := c.members[0].store
+	c.split("m", 10)
+	c.split("t", 11)
+	names := []string{"a", "m", "t"}
+	for _, k := range names {
+		c.put(k, "old")
+		d := c.owner(k)
+		c.compactRange(d, c.put(k, "new"))
+	}
+	for _, k := range names {
+		until(t, "the range's clock to pass its old version", func() bool {
+			c.put(k+" later", "")
+			v := s.Replica(c.owner(k).Range)
+			return s.old.limit(0, v) == v.Horizon
+		})
+	}
+	until(t, "the collector to be idle", func() bool {
+		s.old.mu.Lock()
+		defer s.old.mu.Unlock()
+		if s.old.pass != nil {
+			return false
+		}
+		s.old.looked = 0 // Exactly one more round is due.
+		return true
+	})
+	until(t, "the old versions of all ranges to be collected", func() bool {
+		s.Learn(Cluster{Level: command.Level})
+		return !slices.ContainsFunc(names, func(k string) bool {
+			old, err := mvcc.OldBytes(c.members[0].state, base.PointSpan(key(k)))
+			return err != nil || old > 0
+		})
+	})
 }
