@@ -28,8 +28,8 @@ func (i *Import) Event(e *Event) error {
 	return i.set(i.p.idKey(in, e.MessageID), appendID(nil, &takenID{freeMS: e.Position.DueMS, located: located{e.Position, e.Handle}}))
 }
 
-// Group writes the record of a group.
-func (i *Import) Group(g *Group) error { return i.set(i.p.groupKey(g.Group), appendGroup(nil, g)) }
-
 // Close writes the record of the partition.
 func (i *Import) Close() error { return i.set(i.p.metaKey(), appendMeta(nil, &i.meta)) }
+
+// EncodeGroup returns the record of an imported group.
+func EncodeGroup(g *Group) []byte { return appendGroup(nil, g) }

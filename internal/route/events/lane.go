@@ -192,6 +192,7 @@ const reopenAfter = 100 * time.Millisecond
 
 // run keeps a session open until ctx ends or the topic is deleted.
 func (l *lane) run(ctx context.Context) {
+	restored := false
 	for ctx.Err() == nil {
 		err := l.openSession(ctx)
 		if err == nil {
@@ -204,6 +205,9 @@ func (l *lane) run(ctx context.Context) {
 		if gone := l.sub.gateway.topicGone(ctx, &l.sub.topic, err); fault.KindOf(gone) == fault.NotFound && gone != err {
 			l.sub.fail(gone)
 			return
+		} else if fault.KindOf(err) == fault.NotFound && !restored {
+			// A deleted group leaves a tombstone in each partition, so this cannot bring it back.
+			restored = l.sub.gateway.restoreCursors(ctx, &l.sub.topic, l.sub.group) == nil
 		} else if fault.KindOf(err) == fault.NotFound {
 			l.sub.fail(fault.New(fault.NotFound, "group %q was deleted", l.sub.group.Name).WithRemedy("subscribe again to make a new one"))
 			return

@@ -152,27 +152,38 @@ func (g Groups) Describe(ctx context.Context, topic, name string) (group catalog
 		if group, err = g.group(ctx, t, name); err != nil {
 			return err
 		}
-		parts = nil
-		var mu sync.Mutex
-		err := g.eachPart(ctx, t, wholeTopic(t), func(p part) error {
-			ask := &wire.EventRead{Topic: t.ID, From: p.from, To: p.to, Status: group.ID}
-			reply, err := g.router.ReadEvents(ctx, ask)
-			if err != nil {
-				return err
-			}
-			members, err := g.router.HandOuts(ctx, ask)
-			if err != nil {
-				return err
-			}
-			mu.Lock()
-			defer mu.Unlock()
-			for _, s := range reply.Status {
-				parts = append(parts, Progress{s, members.Partitions[s.Partition-p.from]})
-			}
-			return nil
-		})
-		slices.SortFunc(parts, func(a, b Progress) int { return cmp.Compare(a.Partition, b.Partition) })
+		if parts, err = g.progress(ctx, t, group.ID); err != nil || len(parts) == int(t.Partitions) {
+			return err
+		}
+		if err := g.restoreCursors(ctx, t, group); err != nil {
+			return err
+		}
+		parts, err = g.progress(ctx, t, group.ID)
 		return err
 	})
 	return group, parts, err
+}
+
+// progress returns the progress of a group in each partition that has its cursor.
+func (g Groups) progress(ctx context.Context, t *catalogue.Topic, group base.GroupID) (parts []Progress, err error) {
+	var mu sync.Mutex
+	err = g.eachPart(ctx, t, wholeTopic(t), func(p part) error {
+		ask := &wire.EventRead{Topic: t.ID, From: p.from, To: p.to, Status: group}
+		reply, err := g.router.ReadEvents(ctx, ask)
+		if err != nil {
+			return err
+		}
+		members, err := g.router.HandOuts(ctx, ask)
+		if err != nil {
+			return err
+		}
+		mu.Lock()
+		defer mu.Unlock()
+		for _, s := range reply.Status {
+			parts = append(parts, Progress{s, members.Partitions[s.Partition-p.from]})
+		}
+		return nil
+	})
+	slices.SortFunc(parts, func(a, b Progress) int { return cmp.Compare(a.Partition, b.Partition) })
+	return parts, err
 }

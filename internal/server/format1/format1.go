@@ -244,7 +244,8 @@ func (c *converter) versions(span base.Span) error {
 
 // partitions converts the events and groups of a range.
 func (c *converter) partitions(st *command.State) error {
-	return c.family(keys.FamilyPartition, st.Descriptor.Span, func(_, logical, _, value []byte) error {
+	span := st.Descriptor.Span
+	err := c.family(keys.FamilyPartition, span, func(_, logical, _, value []byte) error {
 		id, err := keys.DecodePartition(logical)
 		if err != nil {
 			return err
@@ -262,16 +263,23 @@ func (c *converter) partitions(st *command.State) error {
 			}
 			return to.Event(&e)
 		})
-		groups := c.family(keys.FamilyGroup, own, func(_, _, suffix, value []byte) error {
-			g, err := decodeGroup(suffix, value)
-			if err != nil {
-				return err
-			}
-			return to.Group(&g)
-		})
-		acked := c.family(keys.FamilyAcked, own, func(key, _, _, value []byte) error { return c.set(key, value) })
-		return errors.Join(events, groups, acked, to.Close())
+		return errors.Join(events, to.Close())
 	})
+	if err != nil {
+		return err
+	}
+	// A partition has a record only after its first event, but it has the cursors of groups before.
+	err = c.family(keys.FamilyGroup, span, func(key, _, suffix, value []byte) error {
+		g, err := decodeGroup(suffix, value)
+		if err != nil {
+			return err
+		}
+		return c.set(key, timeline.EncodeGroup(&g))
+	})
+	if err != nil {
+		return err
+	}
+	return c.family(keys.FamilyAcked, span, func(key, _, _, value []byte) error { return c.set(key, value) })
 }
 
 // family calls fn with each key of a span in a family.
