@@ -114,7 +114,9 @@ func (c *Client) follow(ctx context.Context) {
 				close(c.requests.old)
 				return
 			}
-			c.leave(s)
+			if e.Reason != ReasonUnauthenticated { // expired credentials are no failure of the node
+				c.leave(s)
+			}
 		}
 		if time.Since(began) > lastingStream {
 			n = 0

@@ -81,7 +81,7 @@ var rules = map[string]guard.Rule{
 	}),
 	almanacv1.KV_Stream_FullMethodName: guard.Always(), // each call in it is judged by its own rule
 
-	almanacv1.Transactions_Begin_FullMethodName: guard.Always(), // it tells the time
+	almanacv1.Transactions_Begin_FullMethodName: guard.Authenticated,
 	almanacv1.Transactions_Turn_FullMethodName: guard.Needs(func(r *almanacv1.TurnRequest) (all []access.Grant, err error) {
 		for _, span := range r.GetSpans() { // others have to wait, as for a write
 			grants, err := needsOf(span.GetKeyspace()).add(access.Write, span)
@@ -189,11 +189,11 @@ var rules = map[string]guard.Rule{
 	almanacv1.Cluster_Operators_FullMethodName:      viewing,
 	almanacv1.Cluster_Chains_FullMethodName:         viewing,
 	almanacv1.Cluster_Settings_FullMethodName:       viewing,
-	almanacv1.Cluster_Locks_FullMethodName:          viewing,        // keys that the caller may not read are left out
-	almanacv1.Cluster_Routes_FullMethodName:         guard.Always(), // the answer has only those that the caller may read
+	almanacv1.Cluster_Locks_FullMethodName:          viewing, // keys that the caller may not read are left out
+	almanacv1.Cluster_Routes_FullMethodName:         followingRoutes,
 
 	almanacv1.Access_WhoAmI_FullMethodName:      guard.Always(),
-	almanacv1.Access_Login_FullMethodName:       guard.Always(),
+	almanacv1.Access_Login_FullMethodName:       guard.Public,
 	almanacv1.Access_Check_FullMethodName:       administering,
 	almanacv1.Access_Set_FullMethodName:         administering,
 	almanacv1.Access_CreateUser_FullMethodName:  administering,
@@ -216,6 +216,15 @@ var (
 		return []access.Grant{access.OnTopic(access.Subscribe, r.GetSelect().GetTopic())}, nil
 	})
 )
+
+// followingRoutes is the rule of Routes. The response has the addresses of all nodes, but only the
+// ranges that the caller may see. A request that names a keyspace reveals whether it exists.
+func followingRoutes(ctx context.Context, request any) ([]access.Grant, error) {
+	if name := request.(*almanacv1.RoutesRequest).GetKeyspace(); name != "" {
+		return []access.Grant{access.OnKeyspace(access.See, name)}, nil
+	}
+	return guard.Authenticated(ctx, request)
+}
 
 // keyNeeds collects what a request needs on the keys of a keyspace.
 type keyNeeds struct {
@@ -287,9 +296,6 @@ func tooDeep() error {
 
 // judge judges a call that has come within a stream.
 func (s *Server) judge(ctx context.Context, method string, request any) error {
-	if s.guard.Open() {
-		return nil
-	}
 	return s.guard.Judge(ctx, method, rules[method], request)
 }
 

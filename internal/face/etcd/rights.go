@@ -26,11 +26,11 @@ func (s *Server) rules() map[string]guard.Rule {
 			name, err := s.keyspaceToAuthorize(ctx)
 			return []access.Grant{access.OnKeyspace(access.Manage, name)}, err
 		},
-		pb.Cluster_MemberList_FullMethodName: viewing,
+		pb.Cluster_MemberList_FullMethodName: guard.Authenticated, // etcd's clients sync their endpoints with it
 		pb.Maintenance_Status_FullMethodName: viewing,
 		pb.Maintenance_Alarm_FullMethodName:  viewing,
 
-		pb.Auth_Authenticate_FullMethodName: guard.Always(),
+		pb.Auth_Authenticate_FullMethodName: guard.Public,
 		pb.Auth_UserGet_FullMethodName:      s.unlessOwn,
 		pb.Auth_RoleGet_FullMethodName:      s.unlessOwn,
 	}
