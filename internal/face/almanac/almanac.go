@@ -172,7 +172,8 @@ func errStopping() error { return fault.New(fault.Stopped, "the node is shutting
 
 // Register adds every service of the API to r.
 func (s *Server) Register(r grpc.ServiceRegistrar) {
-	r = fitting{&guard.Registrar{ServiceRegistrar: r, Guard: s.guard, Rules: rules, Status: s.Status}, s.status}
+	r = &guard.Registrar{ServiceRegistrar: r, Guard: s.guard, Rules: rules, AuditFields: auditFields, Status: s.Status}
+	r = fitting{r, s.status}
 	almanacv1.RegisterKVServer(r, &kvServer{Server: s})
 	almanacv1.RegisterTransactionsServer(r, &transactionsServer{Server: s})
 	almanacv1.RegisterEventsServer(r, &eventsServer{Server: s})

@@ -56,7 +56,7 @@ func (u *Uninitialized) Register(r grpc.ServiceRegistrar) {
 	for i := range cluster.Streams {
 		cluster.Streams[i].Handler = func(any, grpc.ServerStream) error { return u.refusal() }
 	}
-	r = &guard.Registrar{ServiceRegistrar: r, Guard: u.Guard, Rules: rules, Status: u.Status}
+	r = &guard.Registrar{ServiceRegistrar: r, Guard: u.Guard, Rules: rules, AuditFields: auditFields, Status: u.Status}
 	r.RegisterService(&cluster, &lonelyCluster{u: u})
 }
 

@@ -86,7 +86,7 @@ func New(k Keys, n Node, o Options) *Server {
 
 // Register adds every service of the etcd API to r.
 func (s *Server) Register(r grpc.ServiceRegistrar) {
-	r = &guard.Registrar{ServiceRegistrar: r, Guard: s.guard, Rules: s.rules(), Status: StatusOf}
+	r = &guard.Registrar{ServiceRegistrar: r, Guard: s.guard, Rules: s.rules(), AuditFields: auditFields, Status: StatusOf}
 	register(r, pb.KV_ServiceDesc, &kvServer{Server: s})
 	register(r, pb.Cluster_ServiceDesc, &clusterServer{Server: s})
 	register(r, pb.Maintenance_ServiceDesc, &maintenanceServer{Server: s})

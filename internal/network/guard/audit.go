@@ -64,10 +64,6 @@ func (c *AuditedCall) End(request any, allowed AuditFields, err error) {
 	c.log.Add(c.entry)
 }
 
-func (g *Guard) used(ctx context.Context, method string, needs []access.Grant, request any, err error) {
-	g.BeginAudit(ctx, method, needs).End(request, nil, err)
-}
-
 // LoggedIn tells the audit that somebody has shown a password. err says why it does not prove the user; nil if it does.
 func (g *Guard) LoggedIn(ctx context.Context, method, user string, err error) {
 	if g.opts.Audit == nil {
