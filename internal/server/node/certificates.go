@@ -81,13 +81,12 @@ func (n *Node) encrypt() error {
 			return err
 		}
 	}
-	if err := n.renew(dir); err != nil {
-		return err
-	}
+	renewErr := n.renew(dir) // it only prevents the start if the node has no valid certificate
 	s, err := seal.New(dir, n.opts.Insecure)
 	if err != nil {
-		return err
+		return cmp.Or(renewErr, err)
 	}
+	n.reportCerts(renewErr)
 	s.Judges = n.admin.Judges
 	n.ports.Seal(s)
 	n.seal, n.dial = s, s.Dial
@@ -136,19 +135,9 @@ const lookEvery = 10 * time.Second
 
 // followCerts has the node go by what its operator changes about certificates, until ctx ends.
 func (n *Node) followCerts(ctx context.Context) {
-	var told string // the last failure
 	var warned []string
 	every(ctx, lookEvery, func() {
-		err := n.renew(n.certs())
-		if err == nil {
-			err = n.seal.Look()
-		}
-		if err == nil {
-			told = ""
-		} else if err.Error() != told {
-			told = err.Error()
-			n.opts.Logger.Warn("the certificates stay as they were", "err", err, "remedy", fault.As(err).Remedy)
-		}
+		n.reloadCerts()
 		warnings := n.warnings(n.now())
 		for _, w := range warnings {
 			if !slices.Contains(warned, w) {
@@ -159,6 +148,30 @@ func (n *Node) followCerts(ctx context.Context) {
 	})
 }
 
+// reloadCerts renews the node's certificate if necessary, and applies the files. It applies them
+// even if the renewal fails, because ca.crt may have revoked a CA.
+func (n *Node) reloadCerts() {
+	renewErr := n.renew(n.certs())
+	n.reportCerts(renewErr, n.seal.Look())
+}
+
+// reportCerts replaces the problems with certificate files that the log and cluster status report.
+func (n *Node) reportCerts(errs ...error) {
+	var problems []string
+	for _, err := range errs {
+		if err == nil {
+			continue
+		}
+		text := fmt.Sprintf("the node at %s has a problem with its certificate files: %v", n.PeerAddress(), err)
+		if remedy := fault.As(err).Remedy; remedy != "" {
+			text += "; " + remedy
+		}
+		problems = append(problems, text)
+	}
+	problems = slices.Compact(problems) // an unreadable ca.crt fails both steps
+	n.certProblems.Store(&problems)
+}
+
 // warnBefore is how long before its end a certificate is a problem that people hear of.
 const warnBefore = 30 * 24 * time.Hour
 
@@ -167,8 +180,12 @@ func (n *Node) warnings(now time.Time) (list []string) {
 	if n.seal == nil {
 		return nil
 	}
+	if problems := n.certProblems.Load(); problems != nil {
+		list = append(list, *problems...)
+	}
 	if n.seal.Ends().Sub(now) <= warnBefore {
-		list = append(list, fmt.Sprintf("the certificate of the node at %s ends on %s: give it a new one, made by almanac cert node",
+		list = append(list, fmt.Sprintf(
+			"the certificate of the node at %s, or its CA, expires on %s: give the node a new one with almanac cert node",
 			n.PeerAddress(), n.seal.Ends().Format(time.DateOnly)))
 	}
 	if n.opts.Insecure {
