@@ -52,7 +52,8 @@ func New(dir certs.Dir, both bool) (*Seal, error) {
 		return nil, err
 	}
 	if name := set.Pair.Leaf.Subject.CommonName; name != certs.Node {
-		return nil, fault.New(fault.Invalid, "the certificate in %s is one of the user %s, not of a node", dir.Path, name).
+		return nil, fault.New(fault.Invalid, "the certificate in %s has the common name %q; a node's must be %q",
+			dir.Path, name, certs.Node).
 			WithRemedy("make one with `almanac cert node`")
 	}
 	s := &Seal{Both: both, dir: dir, open: make(map[*Conn]struct{})}
@@ -197,16 +198,12 @@ func (s *Seal) shake(ctx context.Context, by *certs.Set, t *tls.Conn) (*Conn, er
 	return c, nil
 }
 
-// Look reads the files again, and closes connections whose other end no longer has a certificate of a CA in ca.crt. If
-// a file is wrong, all stays as it is.
+// Look rereads the files, and closes the connections whose other end no longer has a certificate of a CA
+// in ca.crt. It follows ca.crt even if the node's own certificate is unusable, in which case it keeps the
+// previous certificate and returns the error.
 func (s *Seal) Look() error {
-	set, err := s.dir.Load()
-	if err != nil {
-		return err
-	}
-	if last := s.set.Load(); set.Equal(last) {
-		set = last // a connection that began while they changed is still to be checked
-	}
+	set, err := s.dir.Reload(s.set.Load())
+	now := s.dir.Now()
 	s.set.Store(set)
 	var gone []*Conn
 	s.mu.Lock()
@@ -215,7 +212,7 @@ func (s *Seal) Look() error {
 			continue
 		}
 		c.by = set
-		if chain := c.ConnectionState().PeerCertificates; len(chain) > 0 && set.Verify(chain, chain[0].NotBefore) != nil {
+		if chain := c.ConnectionState().PeerCertificates; len(chain) > 0 && set.Verify(chain, now) != nil {
 			gone = append(gone, c)
 		}
 	}
@@ -223,8 +220,8 @@ func (s *Seal) Look() error {
 	for _, c := range gone {
 		_ = c.NetConn().Close()
 	}
-	return nil
+	return err
 }
 
-// Ends returns when the node's certificate ends.
-func (s *Seal) Ends() time.Time { return s.set.Load().Pair.Leaf.NotAfter }
+// Ends returns the earliest expiry in the node's certificate chain.
+func (s *Seal) Ends() time.Time { return s.set.Load().NotAfter }
