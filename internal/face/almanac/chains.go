@@ -85,6 +85,9 @@ func (s *clusterServer) ChangeChain(ctx context.Context, r *almanacv1.ChangeChai
 		return nil, s.status(err)
 	}
 	now, err := s.Chains(ctx, &almanacv1.ChainsRequest{RangeId: r.RangeId})
+	if err != nil && !r.DryRun {
+		return nil, s.status(fault.Partial(err, "the chain may have been changed, but cannot be described", "see `almanac cluster chains`"))
+	}
 	if err != nil {
 		return nil, err
 	}

@@ -41,6 +41,9 @@ func (s *keyspacesServer) Create(ctx context.Context, r *almanacv1.KeyspacesCrea
 		return nil, s.status(err)
 	}
 	k, err := s.describe(ctx, r.Name)
+	if made.Created {
+		err = fault.Partial(err, "the keyspace was created, but cannot be described", "see `almanac keyspace list`")
+	}
 	return &almanacv1.KeyspacesCreateResponse{Keyspace: k, Created: made.Created, Pending: made.Pending}, s.status(err)
 }
 
@@ -89,9 +92,10 @@ func (s *keyspacesServer) Alter(ctx context.Context, r *almanacv1.KeyspacesAlter
 		cuts[i] = keys.User(reply.Keyspace.ID, cut)
 	}
 	if err := s.catalogue.SplitAt(ctx, slices.CompactFunc(cuts, bytes.Equal)); err != nil {
-		return nil, s.status(err)
+		return nil, s.status(fault.Partial(err, "the keyspace was changed, but not all its ranges were split", "repeat the change"))
 	}
 	k, err := s.describe(ctx, r.Name)
+	err = fault.Partial(err, "the keyspace was changed, but cannot be described", "see `almanac keyspace list`")
 	return &almanacv1.KeyspacesAlterResponse{Keyspace: k}, s.status(err)
 }
 

@@ -3,6 +3,7 @@ package events
 import (
 	"context"
 	"slices"
+	"sync/atomic"
 
 	"golang.org/x/sync/errgroup"
 
@@ -10,6 +11,7 @@ import (
 	"github.com/almanacdb/almanac/internal/machine/command"
 	"github.com/almanacdb/almanac/internal/machine/timeline"
 	"github.com/almanacdb/almanac/internal/words/base"
+	"github.com/almanacdb/almanac/internal/words/fault"
 	"github.com/almanacdb/almanac/internal/words/keys"
 )
 
@@ -22,10 +24,11 @@ type Changed struct {
 // cancelsAtOnce is how many events one command cancels at most.
 const cancelsAtOnce = 1000
 
-// Cancel takes back events of a topic, and answers for each, in order. After an error some may be cancelled; to
-// repeat it does no harm.
+// Cancel takes back events of a topic, and answers for each, in order. After UnknownOutcome some may be
+// cancelled; to repeat it does no harm.
 func (g *Gateway) Cancel(ctx context.Context, topic string, refs []Ref) ([]Changed, error) {
 	results := make([]Changed, len(refs))
+	var partial atomic.Bool // a command took effect, or may have
 	err := g.onTopic(ctx, topic, func(t *catalogue.Topic) error {
 		indexes := make([]int, len(refs)) // by partition
 		for i := range refs {
@@ -44,11 +47,20 @@ func (g *Gateway) Cancel(ctx context.Context, topic string, refs []Ref) ([]Chang
 				to++
 			}
 			some := indexes[from:to]
-			cancels.Go(func() error { return g.cancel(ctx, base.PartitionID{Topic: t.ID, Partition: p}, refs, some, results) })
+			cancels.Go(func() error {
+				err := g.cancel(ctx, base.PartitionID{Topic: t.ID, Partition: p}, refs, some, results)
+				if err == nil || fault.KindOf(err) == fault.UnknownOutcome {
+					partial.Store(true)
+				}
+				return err
+			})
 			from = to
 		}
 		return cancels.Wait()
 	})
+	if partial.Load() {
+		err = fault.Partial(err, "some of the events may be cancelled", "repeat the cancel")
+	}
 	return results, err
 }
 

@@ -65,7 +65,7 @@ func (p *publishPart) Done(err error) { p.done(err) }
 func (p *publishPart) tell(results []Published, failed error) {
 	for i := range p.events {
 		to := &results[p.events[i].index]
-		if failed != nil && (p.results == nil || fault.KindOf(failed) != fault.Locked) { // else each event has its own answer
+		if failed != nil && !p.decided(i, failed) {
 			to.Err = failed
 		} else {
 			to.Published = p.results[i]
@@ -74,6 +74,21 @@ func (p *publishPart) tell(results []Published, failed error) {
 			}
 		}
 	}
+}
+
+// decided reports whether event i of a part that failed has a result of its own. An attempt that
+// met a lock in one partition has published the events of the others, whatever became of its retry.
+func (p *publishPart) decided(i int, failed error) bool {
+	switch kind := fault.KindOf(failed); {
+	case p.results == nil:
+		return false
+	case kind == fault.Locked:
+		return true
+	case kind == fault.NotFound:
+		return false // the topic is gone with its events
+	}
+	refusal := p.results[i].Refusal
+	return refusal == nil || refusal.Kind != fault.Locked
 }
 
 // sharer is a request that shares commands with others.

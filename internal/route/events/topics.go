@@ -189,7 +189,8 @@ func (g *Gateway) AlterTopic(ctx context.Context, req wire.AlterTopic) (catalogu
 		return catalogue.Topic{}, err
 	}
 	err = g.spreadLimits(ctx, reply.Topic)
-	return *reply.Topic, err
+	return *reply.Topic, fault.Partial(err, "the topic was changed, but some of its ranges do not have the new limits yet",
+		"see `almanac cluster status`: the ranges get the limits when they are available again")
 }
 
 // spreadLimits tells the ranges of a topic its limits, if some may not know them yet. Nobody publishes to a

@@ -131,10 +131,10 @@ func (r *Router) Compact(ctx context.Context, ks base.KeyspaceID, at base.Timest
 	err = r.ProposeEach(ctx, keys.KeyspaceSpan(ks), raise, true, func(part base.Span) any {
 		return &command.SetHorizon{Span: part, Horizon: at}
 	})
-	if err != nil {
-		return fresh, err
+	if err == nil {
+		err = r.raise(ctx, key, known, at)
 	}
-	return fresh, r.raise(ctx, key, known, at)
+	return fresh, fault.Partial(err, "the history of some ranges may be compacted", "repeat the compaction")
 }
 
 // horizon returns the lowest horizon of the ranges that hold a span, or one that is not above at: policies raise that of each range
