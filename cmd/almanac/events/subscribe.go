@@ -21,7 +21,8 @@ type subscribeFlags struct {
 	group   string
 	count   int
 	timeout time.Duration
-	refuse  bool // nack the events
+	exec    string // the shell command that handles each event; empty to print the events
+	refuse  bool   // nack the events
 	nack    client.NackOptions
 	start   *almanacv1.GroupStart
 	limits  policyFlags
@@ -33,10 +34,21 @@ func newEventSubscribeCommand(a *cli.App) *cobra.Command {
 	var start string
 	cmd := &cobra.Command{
 		Use:   "subscribe TOPIC --group GROUP",
-		Short: "Print due events as a member of a group, and ack them",
+		Short: "Print due events as a member of a group, or run a command for each",
 		Long: `Print each event that is delivered, then ack it. A line says topic and partition, position,
 due time, how late the event came, and its payload. The command returns when its acks are
 committed; what was delivered to it and not printed goes back to the group at once.
+
+Do not pipe this output into a worker. An event is acked as soon as it is written to the
+pipe, so a worker that dies loses the events that it has not handled yet. Use --exec.
+
+--exec runs a shell command for each event, one at a time, with the payload on stdin. Exit
+status 0 acks the event. Any other status nacks it, with the last line of stderr as its
+error. The ack deadline is extended while the command runs, and --timeout or a signal lets
+it finish. If the shell cannot run the command and none has succeeded yet, subscribe stops.
+The environment has ALMANAC_EVENT_TOPIC, _GROUP, _PARTITION, _POSITION, _ID, _KEY, _DUE_MS,
+_ATTEMPT, _FAILURES and _REPLAYED. The header trace-id is ALMANAC_EVENT_HEADER_TRACE_ID. A
+value with a zero byte is in base64, in a variable whose name ends in _BASE64.
 
 If there is no such group, it begins now: at the earliest event kept or where --start says,
 and with the policy that the other flags say. A group that exists goes on where it is, and
@@ -45,8 +57,9 @@ must have that policy.
 With --nack the command refuses the events instead. The group gets them again after a
 pause; an event that fails too often goes to the group's dead letters, with --give-up at
 once.`,
-		Example: "almanac event subscribe reminders --group me --count 1",
-		Args:    cli.CheckArgs,
+		Example: `almanac event subscribe reminders --group me --count 1
+almanac event subscribe jobs --group workers --exec ./handle-job`,
+		Args: cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			switch {
 			case f.group == "":
@@ -55,10 +68,17 @@ once.`,
 				return cli.Usagef("--count is at least 1")
 			case cmd.Flags().Changed("timeout") && f.timeout <= 0:
 				return cli.Usagef("--timeout is above 0")
-			case !f.refuse && f.nack != client.NackOptions{}:
-				return cli.Usagef("--nack-delay, --give-up and --error go with --nack")
+			case f.refuse && cmd.Flags().Changed("exec"):
+				return cli.Usagef("--nack and --exec cannot be combined: the command's exit status decides")
+			case !f.refuse && !cmd.Flags().Changed("exec") && f.nack != client.NackOptions{}:
+				return cli.Usagef("--nack-delay, --give-up and --error go with --nack or --exec")
 			case f.nack.Delay < 0:
 				return cli.Usagef("--nack-delay is not negative")
+			}
+			if cmd.Flags().Changed("exec") {
+				if err := checkCommand(f.exec); err != nil {
+					return err
+				}
 			}
 			var err error
 			if f.start, err = parseStart(start); err != nil {
@@ -78,10 +98,11 @@ once.`,
 	cli.SpanVar(flags, &f.timeout, "timeout", 0, "return after this time; with fewer events than --count the exit code is 3")
 	flags.StringVar(&start, "start", "earliest", "where a new group starts: earliest, latest, a time, or with one partition a position")
 	f.limits.add(flags)
+	flags.StringVar(&f.exec, "exec", "", "shell command to run for each event, with the payload on stdin; exit status 0 acks")
 	flags.BoolVar(&f.refuse, "nack", false, "refuse the events instead of acking them")
-	cli.SpanVar(flags, &f.nack.Delay, "nack-delay", 0, "with --nack: pause before the next delivery (default: as the group's policy says)")
-	flags.BoolVar(&f.nack.GiveUp, "give-up", false, "with --nack: put the events into the dead letters at once")
-	flags.StringVar(&f.nack.Error, "error", "", "with --nack: why, for who looks at the dead letters")
+	cli.SpanVar(flags, &f.nack.Delay, "nack-delay", 0, "with --nack or --exec: pause before the next delivery (default: as the group's policy says)")
+	flags.BoolVar(&f.nack.GiveUp, "give-up", false, "with --nack or --exec: put the events into the dead letters at once")
+	flags.StringVar(&f.nack.Error, "error", "", "with --nack or --exec: why, for who looks at the dead letters")
 	return cmd
 }
 
@@ -102,7 +123,12 @@ func (f *subscribeFlags) subscribe(ctx context.Context, a *cli.App, c *client.Cl
 	if err != nil {
 		return err
 	}
-	received, err := f.drain(timed, a, s)
+	var received int
+	if f.exec != "" {
+		received, err = f.execute(ctx, timed, a, s)
+	} else {
+		received, err = f.drain(timed, a, s)
+	}
 	// The command's context may have ended, but the acks must still be committed.
 	patience := max(a.Timeout, time.Second)
 	if ctx.Err() != nil {
@@ -144,6 +170,9 @@ func (f *subscribeFlags) subscribe(ctx context.Context, a *cli.App, c *client.Cl
 // first makes one that starts elsewhere.
 func (f *subscribeFlags) join(ctx context.Context, c *client.Client, topic string, warn io.Writer) (*client.Subscription, error) {
 	o := client.SubscribeOptions{Topic: topic, Group: f.group, Prefetch: min(f.count, publishEvents), Policy: f.policy}
+	if f.exec != "" {
+		o.Prefetch = 1 // events that wait behind a slow command could go to other members
+	}
 	switch f.start.GetRule() {
 	case almanacv1.StartRule_START_RULE_LATEST:
 		o.Start = client.Latest

@@ -1,0 +1,197 @@
+package events
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"encoding/base64"
+	"errors"
+	"fmt"
+	"io"
+	"os"
+	"os/exec"
+	"slices"
+	"strconv"
+	"strings"
+	"time"
+
+	"github.com/almanacdb/almanac/client"
+	"github.com/almanacdb/almanac/cmd/almanac/cli"
+)
+
+const (
+	// envPrefix starts the names of the variables that describe an event to the command of --exec.
+	envPrefix = "ALMANAC_EVENT_"
+	// extendInterval is how often the deadline of an event is extended while its command runs.
+	extendInterval = 10 * time.Second
+	// pipeTimeout limits the wait for background processes that inherited the pipes of a command.
+	pipeTimeout = time.Second
+	// maxStderrBytes is how much of a command's last output to stderr is kept for a nack.
+	maxStderrBytes = 512
+)
+
+// execute runs the command of --exec for one event after another. It ends after f.count events, or
+// when timed ends, but it always lets a running command finish. ctx ends at a signal.
+func (f *subscribeFlags) execute(ctx, timed context.Context, a *cli.App, s *client.Subscription) (received int, _ error) {
+	succeeded := false
+	for ; (f.count == 0 || received < f.count) && timed.Err() == nil; received++ {
+		e, err := s.Next(timed)
+		if err != nil {
+			return received, err
+		}
+		stop := keepInFlight(s, e)
+		status, failure, err := f.runCommand(a, e)
+		stop()
+		switch {
+		case err != nil:
+			return received, err
+		case status == 0:
+			succeeded, err = true, s.Ack(e)
+		case ctx.Err() != nil:
+			return received, nil // the signal probably ended the command too, which is no failure of the event
+		default:
+			err = f.nackFailure(a, s, e, failure)
+		}
+		if err != nil {
+			return received, err
+		}
+		if cannotRun(status) && !succeeded { // a typo must not send the whole topic to the dead letters
+			return received, &client.Error{
+				Reason: client.ReasonInvalid, Message: "the shell cannot run the command of --exec: " + failure,
+				Remedy: "check that the program exists and is executable; outside PATH, give its path, such as ./handle",
+			}
+		}
+	}
+	return received, nil
+}
+
+// keepInFlight extends the deadline of an event until the caller calls stop. It starts at once,
+// because the group's own deadline may be shorter than extendInterval.
+func keepInFlight(s *client.Subscription, e *client.Event) (stop func()) {
+	ctx, cancel := context.WithCancel(context.Background())
+	done := make(chan struct{})
+	go func() {
+		defer close(done)
+		ticker := time.NewTicker(extendInterval)
+		defer ticker.Stop()
+		for {
+			_ = s.Extend(3*extendInterval, e) // if the subscription has ended, the ack reports that
+			select {
+			case <-ticker.C:
+			case <-ctx.Done():
+				return
+			}
+		}
+	}()
+	return func() {
+		cancel()
+		<-done
+	}
+}
+
+// runCommand runs the command for an event. It returns the exit status, which is -1 after a signal,
+// and a description of a failure. An error means that no event can be handled.
+func (f *subscribeFlags) runCommand(a *cli.App, e *client.Event) (status int, failure string, _ error) {
+	stdout, stderr := &commandOutput{to: a.Out}, &commandOutput{to: a.Err}
+	cmd := shellCommand(f.exec)
+	cmd.Env, cmd.WaitDelay = eventEnv(os.Environ(), f.group, e), pipeTimeout
+	cmd.Stdin, cmd.Stdout, cmd.Stderr = bytes.NewReader(e.Payload), stdout, stderr
+	err := cmd.Run()
+	switch {
+	case cmd.ProcessState == nil && tooLarge(err):
+		return -1, "the headers of the event are too large for environment variables", nil
+	case cmd.ProcessState == nil:
+		return 0, "", &client.Error{
+			Reason: client.ReasonInvalid, Message: "cannot start the shell for --exec: " + err.Error(),
+			Remedy: "run almanac on a machine or in an image that has a shell",
+		}
+	case stdout.err != nil:
+		return 0, "", stdout.err
+	}
+	failure = cmd.ProcessState.String()
+	tail := bytes.TrimSpace(stderr.tail)
+	if line := tail[bytes.LastIndexByte(tail, '\n')+1:]; len(line) > 0 {
+		failure += ": " + strings.ToValidUTF8(string(line), "\uFFFD")
+	}
+	return cmd.ProcessState.ExitCode(), failure, nil
+}
+
+// nackFailure nacks an event whose command failed, and reports that on stderr.
+func (f *subscribeFlags) nackFailure(a *cli.App, s *client.Subscription, e *client.Event, failure string) error {
+	o := f.nack
+	o.Error = cmp.Or(o.Error, failure)
+	if err := s.Nack(o, e); err != nil {
+		return err
+	}
+	record := (&cli.Record{}).Str("topic", e.Topic).Num("partition", int64(e.Partition))
+	record.Str("position", e.Position.String()).Str("id", e.MessageID).Str("nacked", failure)
+	text := fmt.Sprintf("nacked %s/%d %s%s: %s",
+		e.Topic, e.Partition, e.Position, names(e.MessageID, e.OrderingKey), cli.Printable([]byte(failure)))
+	return a.Emit(a.Err, record, text)
+}
+
+// commandOutput forwards the output of a command, and keeps its end and the first write error.
+type commandOutput struct {
+	to   io.Writer
+	tail []byte
+	err  error
+}
+
+// Write implements io.Writer.
+func (o *commandOutput) Write(p []byte) (int, error) {
+	o.tail = append(o.tail, p[max(0, len(p)-maxStderrBytes):]...)
+	o.tail = o.tail[max(0, len(o.tail)-maxStderrBytes):]
+	if o.err == nil {
+		_, o.err = o.to.Write(p)
+	}
+	return len(p), nil // a broken pipe would fail the command, and with it an innocent event
+}
+
+// eventEnv returns the inherited environment with the metadata of an event.
+func eventEnv(inherited []string, group string, e *client.Event) []string {
+	env := slices.DeleteFunc(inherited, func(v string) bool { return strings.HasPrefix(v, envPrefix) })
+	set := func(name, value string) {
+		if strings.ContainsRune(value, 0) { // no variable can hold it
+			name, value = name+"_BASE64", base64.StdEncoding.EncodeToString([]byte(value))
+		}
+		env = append(env, envPrefix+name+"="+value)
+	}
+	set("TOPIC", e.Topic)
+	set("GROUP", group)
+	set("PARTITION", fmt.Sprint(e.Partition))
+	set("POSITION", e.Position.String())
+	set("ID", e.MessageID)
+	set("KEY", string(e.OrderingKey))
+	set("DUE_MS", fmt.Sprint(e.Position.DueMS))
+	set("ATTEMPT", fmt.Sprint(e.Attempt))
+	set("FAILURES", fmt.Sprint(e.Failures))
+	set("REPLAYED", strconv.FormatBool(e.Replayed))
+	for _, h := range e.Headers {
+		set("HEADER_"+strings.Map(envRune, h.Name), string(h.Value))
+	}
+	return env
+}
+
+// envRune maps a character of a header's name to one that shells accept in a variable's name.
+func envRune(r rune) rune {
+	switch {
+	case 'a' <= r && r <= 'z':
+		return r - 'a' + 'A'
+	case 'A' <= r && r <= 'Z', '0' <= r && r <= '9':
+		return r
+	}
+	return '_'
+}
+
+// checkCommand rejects a command that would fail for every event.
+func checkCommand(command string) error {
+	if strings.TrimSpace(command) == "" {
+		return cli.Usagef("--exec must not be empty")
+	}
+	if cmd := syntaxCheck(command); cmd != nil {
+		if out, err := cmd.CombinedOutput(); errors.As(err, new(*exec.ExitError)) {
+			return cli.Usagef("--exec is not a valid shell command: %s", bytes.TrimSpace(out))
+		}
+	}
+	return nil
+}

@@ -1,0 +1,22 @@
+package events
+
+import (
+	"os/exec"
+	"syscall"
+)
+
+func shellCommand(command string) *exec.Cmd {
+	cmd := exec.Command("cmd")
+	// cmd.exe does not parse its arguments by the rules with which package exec would quote them.
+	cmd.SysProcAttr = &syscall.SysProcAttr{CmdLine: `cmd /d /s /c "` + command + `"`}
+	return cmd
+}
+
+// syntaxCheck returns nil, because cmd.exe cannot parse a command without running it.
+func syntaxCheck(string) *exec.Cmd { return nil }
+
+// cannotRun reports whether an exit status means that a program was not found.
+func cannotRun(status int) bool { return status == 9009 }
+
+// tooLarge returns false, because Windows does not limit the size of an environment.
+func tooLarge(error) bool { return false }

@@ -1,0 +1,83 @@
+//go:build !windows
+
+package main
+
+import (
+	"context"
+	"io"
+	"strings"
+	"testing"
+
+	"github.com/almanacdb/almanac/cmd/almanac/cli"
+)
+
+func execShell(t *testing.T, payloads ...string) *shell {
+	s := newShell(t)
+	s.ok("topic", "create", "t", "--partitions", "1")
+	for _, p := range payloads {
+		s.ok("event", "publish", "t", p, "--id", p)
+	}
+	return s
+}
+
+func (s *shell) subscribe(args ...string) result {
+	return s.run(append([]string{"event", "subscribe", "t", "--group", "g"}, args...)...)
+}
+
+func TestSubscribeExecPassesPayloadAndMetadata(t *testing.T) {
+	t.Setenv("ALMANAC_EVENT_HEADER_STALE", "of an outer worker")
+	s := execShell(t)
+	s.input(`{"payload":"$(a b)\n","id":"i","key":"k\u0000","headers":{"trace-id":"7"}}`, "event", "publish", "t", "--file", "-")
+	r := s.subscribe("--count", "1", "--exec", `cat; env | grep ^ALMANAC_EVENT_ | grep -v -e POSITION= -e DUE_MS= | cut -c15- | sort`)
+	s.want(r.out, "$(a b)\nATTEMPT=1\nFAILURES=0\nGROUP=g\nHEADER_TRACE_ID=7\nID=i\nKEY_BASE64=awA=\nPARTITION=0\nREPLAYED=false\nTOPIC=t\n")
+	if got := s.ok("event", "get", "t", "--id", "i", "--key", "k\x00"); r.code != cli.ExitDone || !strings.Contains(got, "acked") {
+		t.Errorf("%+v, and the event is %s", r, got)
+	}
+}
+
+func TestSubscribeExecNacksFailures(t *testing.T) {
+	s := execShell(t, "good", "bad", "killed", "missing", "later")
+	r := s.subscribe("--count", "4", "--give-up", "--exec",
+		`case $(cat) in bad) echo first >&2; echo cannot parse >&2; exit 3;; killed) kill -9 $$;; missing) exit 127;; esac`)
+	if r.code != cli.ExitDone || r.out != "" || strings.Count(r.err, "nacked t/0") != 3 {
+		t.Errorf("%+v", r)
+	}
+	dead := s.ok("dlq", "list", "t", "--group", "g", "-o", "json")
+	if strings.Count(dead, "\n") != 3 || !strings.Contains(dead, `"exit status 3: cannot parse"`) || !strings.Contains(dead, `"signal: killed"`) {
+		t.Errorf("the dead letters are %s", dead)
+	}
+	s.want(s.subscribe("--count", "1", "--exec", "cat").out, "later")
+}
+
+func TestSubscribeExecStopsAtUnusableCommand(t *testing.T) {
+	s := execShell(t, "a", "b")
+	for _, args := range [][]string{{"--exec", " "}, {"--exec", "echo 'open"}, {"--exec", "true", "--nack"}} {
+		if r := s.subscribe(args...); r.code != cli.ExitUsage {
+			t.Errorf("%q: %+v", args, r)
+		}
+	}
+	r := s.subscribe("--count", "2", "--nack-delay", "1h", "--exec", "./no-such-program")
+	if r.code != cli.ExitError || !strings.Contains(r.err, "cannot run the command") {
+		t.Errorf("%+v", r)
+	}
+	s.want(s.subscribe("--count", "1", "--exec", "cat").out, "b")
+}
+
+// interrupter interrupts a command as soon as it writes.
+type interrupter struct{ interrupt func() }
+
+func (i interrupter) Write(p []byte) (int, error) {
+	i.interrupt()
+	return len(p), nil
+}
+
+func TestSubscribeExecDoesNotNackAfterInterrupt(t *testing.T) {
+	s := execShell(t, "a")
+	ctx, cancel := context.WithCancel(t.Context())
+	defer cancel()
+	args := []string{"event", "subscribe", "t", "--group", "g", "--give-up", "--exec", "echo; exit 130"}
+	if code := run(ctx, s.app("", interrupter{cancel}, io.Discard), args); code != cli.ExitDone {
+		t.Errorf("exit code %d", code)
+	}
+	s.want(s.ok("dlq", "list", "t", "--group", "g", "-o", "json"), "")
+}
