@@ -32,7 +32,7 @@ func (a *Access) WhoAmI(ctx context.Context) (*almanacv1.WhoAmIResponse, error) 
 // Login returns a token that proves a user, if the password is his, and how long it counts: as long as asked for, or an hour if lasts is 0.
 // Options.User does this by itself.
 func (a *Access) Login(ctx context.Context, user, password string, lasts time.Duration) (token string, counts time.Duration, err error) {
-	r, err := call[almanacv1.LoginResponse](ctx, a, harmless, almanacv1.Access_Login_FullMethodName,
+	r, err := call[almanacv1.LoginResponse](ctx, a, unhedged, almanacv1.Access_Login_FullMethodName,
 		&almanacv1.LoginRequest{User: user, Password: password, LastsMs: lasts.Milliseconds()})
 	return r.GetToken(), time.Duration(r.GetLastsMs()) * time.Millisecond, err
 }

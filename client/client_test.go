@@ -279,7 +279,7 @@ func TestLeavesNodeThatHangs(t *testing.T) {
 		ctx, cancel := context.WithTimeout(t.Context(), 20*time.Millisecond)
 		defer cancel()
 		_, err := c.KV.Put(ctx, []byte("k"), nil)
-		wantReason(t, err, ReasonDeadline)
+		wantReason(t, err, ReasonUnknownOutcome)
 		must[uint64](t)(c.KV.Put(t.Context(), []byte("k"), nil))
 	})
 }
@@ -355,14 +355,14 @@ func TestDeadlineOfWrite(t *testing.T) {
 		ctx, cancel := context.WithTimeout(t.Context(), 20*time.Millisecond)
 		defer cancel()
 		_, err := c.KV.Put(ctx, []byte("slow"), nil)
-		wantReason(t, err, ReasonDeadline)
+		wantReason(t, err, ReasonUnknownOutcome)
 		var e *Error
 		if errors.As(err, &e); e.Remedy == "" {
 			t.Error("no remedy")
 		}
 		c.opts.Timeout = 20 * time.Millisecond // the same with the client's own time limit
 		_, err = c.KV.Put(t.Context(), []byte("slow"), nil)
-		wantReason(t, err, ReasonDeadline)
+		wantReason(t, err, ReasonUnknownOutcome)
 		c.opts.Timeout = time.Minute
 		close(release)
 		for range 10 {
@@ -412,8 +412,12 @@ func TestDeadlineTellsTheFailureBefore(t *testing.T) {
 			ctx, cancel := context.WithTimeout(t.Context(), 100*time.Millisecond)
 			err := call(ctx)
 			cancel()
+			want := ReasonDeadline
+			if name == "put" || name == "create" || name == "publish" {
+				want = ReasonUnknownOutcome // the second attempt is in flight
+			}
 			var e *Error
-			if !errors.As(err, &e) || e.Reason != ReasonDeadline || !strings.HasPrefix(e.Remedy, "remedy of uninitialized") || e.Message != "the deadline passed; before that: not formed" {
+			if !errors.As(err, &e) || e.Reason != want || !strings.HasPrefix(e.Remedy, "remedy of uninitialized") || e.Message != "the deadline passed; before that: not formed" {
 				t.Errorf("%s: got %+v", name, e)
 			}
 		}
@@ -487,7 +491,7 @@ func TestClose(t *testing.T) {
 	if err := c.Close(); err != nil {
 		t.Fatal(err)
 	}
-	wantReason(t, <-failed, ReasonClosed)
+	wantReason(t, <-failed, ReasonUnknownOutcome)
 	_, err := c.KV.Get(t.Context(), []byte("k"))
 	wantReason(t, err, ReasonClosed)
 }

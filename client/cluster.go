@@ -37,10 +37,13 @@ func (k *Cluster) here(ctx context.Context, method string, request, response pro
 	if e == nil {
 		e = s.unary(ctx, method, request, response)
 	}
-	if e != nil {
-		return e
+	if e == nil {
+		return nil
 	}
-	return nil
+	if e = admitDoubt(e); e.ambiguous() {
+		return unknownOutcome(e, e)
+	}
+	return e
 }
 
 // Status returns the state of the cluster and of the node that answers.

@@ -37,8 +37,8 @@ func TestErrorsUnwrapToTheContexts(t *testing.T) {
 			nothing bool   // nothing listens at the address
 		}{
 			{name: "a read that gets no answer", call: get, reason: ReasonDeadline, faults: silent},
-			{name: "a write that gets no answer", call: put, reason: ReasonDeadline, faults: silent},
-			{name: "a publish that gets no answer", call: publish, reason: ReasonDeadline, faults: silent},
+			{name: "a write that gets no answer", call: put, reason: ReasonUnknownOutcome, faults: silent},
+			{name: "a publish that gets no answer", call: publish, reason: ReasonUnknownOutcome, faults: silent},
 			{name: "a unary call that gets no answer", call: list, reason: ReasonDeadline, faults: func(s *clienttest.Server) faults {
 				return faults{Unary: func(string, any) error { <-s.Stopped(); return nil }}
 			}},
@@ -64,9 +64,11 @@ func TestErrorsUnwrapToTheContexts(t *testing.T) {
 				ctx, cancel := context.WithTimeout(t.Context(), 50*time.Millisecond)
 				want, reason := context.DeadlineExceeded, test.reason
 				if cancelled {
-					want, reason = context.Canceled, ReasonCancelled
+					if want = context.Canceled; reason == ReasonDeadline {
+						reason = ReasonCancelled
+					}
 					ctx, cancel = context.WithCancel(t.Context())
-					time.AfterFunc(20*time.Millisecond, cancel)
+					time.AfterFunc(20500*time.Microsecond, cancel) // within a pause, not at the start of an attempt
 				}
 				err := test.call(ctx, c)
 				if !errors.Is(err, want) || ReasonOf(err) != reason {

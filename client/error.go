@@ -124,6 +124,7 @@ func fromStatus(err error) *Error {
 		e.Message = fromContext(e.ended).Message
 	}
 	e.Remedy = remedyOf(e.Reason)
+	e.explainTooLarge()
 	return e
 }
 

@@ -261,6 +261,8 @@ func (e *Events) publish(ctx context.Context, topic string, atomic bool, events 
 		}
 		if failure == nil {
 			failure = settle(results, response.GetResults(), func(e *Error) { e.blameDeadline(a.began, deadline) })
+		} else if lost := admitDoubt(failure); lost.ambiguous() {
+			doubtRest(results, unknownOutcome(lost, lost))
 		}
 		if failure == nil {
 			break
@@ -269,12 +271,7 @@ func (e *Events) publish(ctx context.Context, topic string, atomic bool, events 
 			return results, failRest(results, e)
 		}
 	}
-	for i := range results {
-		if results[i].Err != nil {
-			return results, results[i].Err
-		}
-	}
-	return results, nil
+	return results, firstError(results)
 }
 
 // errPending stands for an answer that is still to come.
@@ -283,19 +280,45 @@ var errPending = &Error{Reason: ReasonUnavailable}
 // pending says whether another attempt may publish the event.
 func (p *Published) pending() bool { return p.Err != nil && repeatable.mayRepeat(p.Err) }
 
-// failRest stores e for the events that are pending, and returns the error of the first event that
-// failed.
-func failRest(results []Published, e *Error) error {
-	var first error = e
-	for i := len(results) - 1; i >= 0; i-- {
-		if results[i].pending() {
-			results[i].Err = e
-		}
-		if results[i].Err != nil {
-			first = results[i].Err
+// open reports whether the event's partition has not decided it yet. Each attempt carries all
+// events, so it may publish an open one even if that is not the reason for the attempt.
+func (p *Published) open() bool {
+	return p.Err != nil && (p.Outcome == 0 || p.pending())
+}
+
+// doubtRest stores e, which has ReasonUnknownOutcome, for the events that are open.
+func doubtRest(results []Published, e *Error) {
+	for i := range results {
+		if results[i].open() {
+			results[i].Outcome, results[i].Err = 0, e
 		}
 	}
-	return first
+}
+
+// failRest stores e for the events that are pending or whose outcome is unknown, and returns the
+// error of the first event that failed.
+func failRest(results []Published, e *Error) error {
+	for i := range results {
+		switch p := &results[i]; {
+		case p.open() && p.Err.ambiguous() && !e.final():
+			p.Err = unknownOutcome(p.Err, e)
+		case p.pending():
+			p.Err = e
+		}
+	}
+	if err := firstError(results); err != nil {
+		return err
+	}
+	return e
+}
+
+func firstError(results []Published) error {
+	for i := range results {
+		if results[i].Err != nil {
+			return results[i].Err
+		}
+	}
+	return nil
 }
 
 // Publishes larger than manyBytes use a call of their own. On the shared stream they would
@@ -356,17 +379,20 @@ func eventBytes(e *almanacv1.NewEvent) int {
 	return n
 }
 
-// settle stores the answers to those events that are pending. If some are pending still, it returns
+// settle stores the answers to those events that are open. If some are pending still, it returns
 // why.
 func settle(results []Published, answers []*almanacv1.Published, check func(*Error)) (why *Error) {
 	if len(answers) != len(results) {
-		return &Error{Reason: ReasonUnknownOutcome, Message: "the server answered for another number of events"}
+		why = &Error{Reason: ReasonUnknownOutcome, Message: "the server answered for another number of events"}
+		doubtRest(results, why)
+		return why
 	}
 	for i, p := range answers {
 		to := &results[i]
-		if !to.pending() {
+		if !to.open() {
 			continue
 		}
+		before := to.Err
 		*to = Published{Partition: p.GetPartition(), Outcome: PublishOutcome(p.GetOutcome()), LastSequence: p.GetLastSequence()}
 		if p.GetError() == nil {
 			to.Position, to.Handle, to.Duplicate = position(p.GetPosition()), position(p.GetHandle()), p.GetDuplicate()
@@ -376,6 +402,9 @@ func settle(results []Published, answers []*almanacv1.Published, check func(*Err
 		check(to.Err)
 		if to.pending() && (why == nil || to.Err.Reason == ReasonUnknownOutcome) {
 			why = to.Err
+		}
+		if before.ambiguous() && to.open() && !to.Err.final() { // this error is about this attempt only
+			to.Outcome, to.Err = 0, unknownOutcome(before, to.Err)
 		}
 	}
 	return why
@@ -447,6 +476,10 @@ func (a *attempts) unary(ctx context.Context, method string, request, response p
 // unary makes one attempt. If it fails, the error says whether the request may have reached the
 // server.
 func (s *server) unary(ctx context.Context, method string, request, response any) *Error {
+	deadline, _ := ctx.Deadline()
+	if e := expired(ctx, remaining(deadline)); e != nil {
+		return e
+	}
 	var to peer.Peer // gRPC sets it once it has chosen a connection for the call
 	err := s.conn.Invoke(ctx, method, request, response, grpc.Peer(&to))
 	if err == nil {

@@ -226,7 +226,7 @@ func TestFlushWaits(t *testing.T) {
 		ctx, cancel := context.WithTimeout(t.Context(), 10*time.Millisecond)
 		defer cancel()
 		err := s.Flush(ctx)
-		wantReason(t, err, ReasonDeadline)
+		wantReason(t, err, ReasonUnknownOutcome)
 		if !strings.Contains(err.Error(), "1 acks were not confirmed") {
 			t.Errorf("got %v", err)
 		}

@@ -6,6 +6,8 @@ import (
 	"strings"
 	"time"
 
+	"google.golang.org/protobuf/proto"
+
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 )
 
@@ -50,6 +52,8 @@ type StoredEvent struct {
 	Size        uint64 // bytes that it takes in its partition
 	OnlyIf      Guard  // see NewEvent; the guard of a deleted keyspace names that by its number
 	Decided     uint64 // the revision at which OnlyIf was evaluated; 0: not yet
+	// OnlyIfHidden is set if the event has a guard on keys that the caller may not read. OnlyIf is then empty.
+	OnlyIfHidden bool
 }
 
 func storedEvent(e *almanacv1.StoredEvent) StoredEvent {
@@ -57,6 +61,7 @@ func storedEvent(e *almanacv1.StoredEvent) StoredEvent {
 		Partition: e.GetPartition(), Position: position(e.GetPosition()), Handle: position(e.GetHandle()), State: EventDue,
 		MessageID: e.GetMessageId(), OrderingKey: e.GetOrderingKey(), Payload: e.GetPayload(), Size: e.GetSize(),
 		OnlyIf: guard(e.GetOnlyIf()), Decided: e.GetDecided(),
+		OnlyIfHidden: e.GetOnlyIf() != nil && len(e.GetOnlyIf().GetCompares()) == 0,
 	}
 	switch e.GetState() {
 	case almanacv1.EventState_EVENT_STATE_PENDING:
@@ -131,8 +136,9 @@ func (f *EventFilter) proto() *almanacv1.EventFilter {
 // few of them in memory. If a node fails, the list goes on at another one. If it ends early, its last pair has the error.
 // Without a deadline in ctx it may take any time.
 func (e *Events) List(ctx context.Context, topic string, f EventFilter, limit int) iter.Seq2[StoredEvent, error] {
+	filter := proto.CloneOf(f.proto()) // the caller may reuse its buffers while the list is read
 	return func(yield func(StoredEvent, error) bool) {
-		r := &almanacv1.EventsListRequest{Topic: topic, Filter: f.proto(), Limit: uint32(max(limit, 0))}
+		r := &almanacv1.EventsListRequest{Topic: topic, Filter: filter, Limit: uint32(max(limit, 0))}
 		if e := checkText(r); e != nil {
 			yield(StoredEvent{}, e)
 			return
@@ -287,7 +293,11 @@ func (e *Events) CancelWhere(ctx context.Context, topic string, f EventFilter, o
 	if e := checkText(r); e != nil {
 		return total, e
 	}
-	failed := e.c.resume(ctx, harmless, func(s *server) (bool, *Error) {
+	kind := harmless
+	if o.DryRun {
+		kind = repeatable
+	}
+	failed := e.c.resume(ctx, kind, func(s *server) (bool, *Error) {
 		before := total
 		err := s.cancelWhere(ctx, r, &total, o.Progress)
 		return total != before, err

@@ -34,11 +34,15 @@ func (a *attempts) ask(ctx context.Context, s *server, m *mux, deadline time.Tim
 			return nil, e
 		}
 	}
+	left := remaining(deadline)
+	if e := expired(ctx, left); e != nil {
+		return nil, e
+	}
 	if a.to == Auto && a.id == nil {
 		s.pace.reads.Add(1)
 		defer s.pace.end(time.Now())
 	}
-	f, e := m.begin(remaining(deadline), call)
+	f, e := m.begin(left, call)
 	if e != nil {
 		return nil, e
 	}

@@ -1,6 +1,7 @@
 package client
 
 import (
+	"bytes"
 	"context"
 	"sync"
 	"time"
@@ -24,23 +25,23 @@ type KeyValue struct {
 	Lease          int64  // 0 means none
 }
 
-// Span selects keys. Create it with Key, Prefix, Between or From.
+// Span selects keys. Create it with Key, Prefix, Between or From, which copy their arguments.
 type Span struct {
 	key, end      []byte
 	prefix, toEnd bool
 }
 
 // Key selects one key.
-func Key(key []byte) Span { return Span{key: key} }
+func Key(key []byte) Span { return Span{key: bytes.Clone(key)} }
 
 // Prefix selects all keys that start with prefix. An empty prefix selects all keys.
-func Prefix(prefix []byte) Span { return Span{key: prefix, prefix: true} }
+func Prefix(prefix []byte) Span { return Span{key: bytes.Clone(prefix), prefix: true} }
 
 // Between selects the keys from start up to end, without end itself.
-func Between(start, end []byte) Span { return Span{key: start, end: end} }
+func Between(start, end []byte) Span { return Span{key: bytes.Clone(start), end: bytes.Clone(end)} }
 
 // From selects start and all keys after it.
-func From(start []byte) Span { return Span{key: start, toEnd: true} }
+func From(start []byte) Span { return Span{key: bytes.Clone(start), toEnd: true} }
 
 // RangeOptions refine a range read.
 type RangeOptions struct {
@@ -218,6 +219,7 @@ func (kv *KV) roundTrip(ctx context.Context, id *almanacv1.RequestId, to ReadSou
 				return reply, nil
 			}
 		}
+		a.reserves = call.GetTurn() != nil
 		a.began = deadline.Add(-time.Duration(call.TimeoutMs) * time.Millisecond)
 		if e = a.again(ctx, s, e); e != nil {
 			return nil, e

@@ -108,13 +108,16 @@ func openMux(s *server) (*mux, *Error) {
 	return m, nil
 }
 
-// remaining returns the time until a deadline, which is more than 0. It returns 0 if there is
+// overdue is the result of remaining for a deadline that has passed.
+const overdue = time.Nanosecond
+
+// remaining returns the time until a deadline, which is at least overdue. It returns 0 if there is
 // no deadline.
 func remaining(deadline time.Time) time.Duration {
 	if deadline.IsZero() {
 		return 0
 	}
-	return max(1, time.Until(deadline))
+	return max(overdue, time.Until(deadline))
 }
 
 // begin sends a call. left is the time for the call; 0 means no limit. begin encodes the call

@@ -195,9 +195,13 @@ func (p *Publisher) take(l *publisherLane) (batch []publishing) {
 }
 
 // Flush waits until the outcome of each event so far is known, and returns the first failure since the last Flush.
+// If ctx ends first, it fails with ReasonUnknownOutcome.
 func (p *Publisher) Flush(ctx context.Context) error {
 	if err := p.until(ctx, func() bool { return p.held == 0 && p.untold == 0 }); err != nil {
-		return err
+		return &Error{
+			Reason: ReasonUnknownOutcome, Message: err.Error() + " while events were still being published",
+			Remedy: "call Flush again: the Publisher continues in the background", cause: err,
+		}
 	}
 	defer p.mu.Unlock()
 	err := p.failed

@@ -19,6 +19,8 @@ type safety uint8
 const (
 	// repeatable calls are reads, and writes that have a name (request.go).
 	repeatable safety = iota
+	// unhedged calls change nothing, but are too expensive to send again while an attempt is in flight.
+	unhedged
 	// harmless calls are writes without a name that may be done twice, one after the other.
 	harmless
 	// changes have no name. The client repeats them only if it is certain that nothing was done.
@@ -68,6 +70,29 @@ type attempts struct {
 	lost  time.Time  // since when no server can be reached; zero if one can
 	told  bool       // tell has been called
 	alone bool       // use only one server
+	// reserves is set if id names a transaction's reservation, which writes nothing.
+	reserves bool
+}
+
+// writes reports whether the call may change the state of the cluster.
+func (a *attempts) writes() bool {
+	return a.id != nil && !a.reserves || a.kind == harmless || a.kind == changes
+}
+
+// expired returns the error of a call that must not be sent because its context is done or its
+// deadline has passed, and otherwise nil. left is the result of remaining. The deadline counts by
+// itself because the timer of a context fires a little later.
+func expired(ctx context.Context, left time.Duration) *Error {
+	err := ctx.Err()
+	if err == nil && left == overdue {
+		err = context.DeadlineExceeded
+	}
+	if err == nil {
+		return nil
+	}
+	e := fromContext(err)
+	e.notSent, e.ended, e.cause = true, err, nil // a cause would count against the server
+	return e
 }
 
 // resume makes attempts of a call that goes on where the last one failed, until one returns nil. further says that
@@ -97,9 +122,16 @@ func streamed[Request, Response any](
 	ctx context.Context, call func(context.Context, *Request, ...grpc.CallOption) (grpc.ServerStreamingClient[Response], error), r *Request,
 	take func(*Response) (more bool),
 ) (got bool, e *Error) {
+	deadline, _ := ctx.Deadline()
+	if e := expired(ctx, remaining(deadline)); e != nil {
+		return false, e
+	}
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	stream, err := call(ctx, r)
+	if err != nil {
+		return false, fromStatus(err) // the stream was not opened, so no server has the request
+	}
 	for err == nil {
 		var piece *Response
 		switch piece, err = stream.Recv(); {
@@ -111,7 +143,9 @@ func streamed[Request, Response any](
 			got = true
 		}
 	}
-	return got, fromStatus(err)
+	e = fromStatus(err)
+	e.lost = e.cause != nil // errors of servers carry details, so this one is gRPC's
+	return got, e
 }
 
 // counted makes attempts of a call that goes on where the last one failed. attempt calls told with the number of events that it has
@@ -156,24 +190,19 @@ func (a *attempts) server() *server {
 // again decides what happens after a failure. To repeat the call it waits for a while and
 // returns nil. Otherwise it returns the error for the caller.
 func (a *attempts) again(ctx context.Context, from *server, e *Error) *Error {
-	if a.id != nil || a.kind == changes {
+	if a.id != nil || a.writes() {
 		e = admitDoubt(e)
 	}
 	if a.id != nil && e.Reason == ReasonUnknownOutcome {
-		a.id.Again, a.doubt = true, e
+		a.id.Again = true
 	}
-	passes := repeatable.mayRepeat(e)
-	e = a.pause(ctx, from, e)
-	switch {
-	case e == nil || a.doubt == nil:
-		return e
-	case e.Reason == ReasonDeadline || e.Reason == ReasonCancelled:
-		e.Remedy = a.doubt.Remedy
-		return e
-	case !passes:
-		return e // holds for all attempts
+	if a.writes() && e.ambiguous() {
+		a.doubt = e
 	}
-	return a.doubt
+	if e = a.pause(ctx, from, e); e == nil || a.doubt == nil || e.final() {
+		return e
+	}
+	return unknownOutcome(a.doubt, e)
 }
 
 // last says whether no attempt may follow this one.
@@ -187,12 +216,8 @@ func (a *attempts) pause(ctx context.Context, from *server, e *Error) *Error {
 	if errors.Is(e.cause, context.DeadlineExceeded) { // the node may hang, so later calls go elsewhere
 		a.c.leave(from)
 	}
-	if e.Reason == ReasonDeadline && (e.Remedy == "" || e.Remedy == remedyDoubt) && a.why != nil {
-		told := gaveUp(context.DeadlineExceeded, a.why) // time ended during an attempt, and the one before knows more
-		if e.Remedy != "" {
-			told.Remedy = strings.TrimPrefix(told.Remedy+"; "+e.Remedy, "; ")
-		}
-		return told
+	if e.Reason == ReasonDeadline && e.Remedy == "" && a.why != nil {
+		return gaveUp(context.DeadlineExceeded, a.why) // time ended during an attempt, and the one before knows more
 	}
 	if !a.kind.mayRepeat(e) || a.c.opts.RetryFor < 0 {
 		return e
@@ -229,24 +254,55 @@ func (a *attempts) pause(ctx context.Context, from *server, e *Error) *Error {
 
 const remedyDoubt = "the write may or may not have been done: read before repeating it"
 
-// admitDoubt changes the error of a write to ReasonUnknownOutcome if the write may have been
-// done.
+// admitDoubt changes the error of a write to ReasonUnknownOutcome if its connection was lost after
+// it was sent.
 func admitDoubt(e *Error) *Error {
-	if e.notSent {
+	if e.notSent || !e.lost || e.Reason != ReasonUnavailable && e.Reason != ReasonInternal && e.Reason != ReasonClosed {
 		return e
 	}
-	switch {
-	case e.lost && (e.Reason == ReasonUnavailable || e.Reason == ReasonInternal):
-		return &Error{
-			Reason:  ReasonUnknownOutcome,
-			Message: "the connection was lost before the answer came: " + e.Message,
-			Remedy:  remedyDoubt,
-			cause:   e,
-		}
-	case e.Reason == ReasonDeadline || e.Reason == ReasonCancelled:
-		if e.Remedy == "" {
-			e.Remedy = remedyDoubt
-		}
+	return &Error{
+		Reason:  ReasonUnknownOutcome,
+		Message: "the connection was lost before the answer came: " + e.Message,
+		Remedy:  remedyDoubt,
+		cause:   e,
+	}
+}
+
+// ambiguous reports whether a write whose attempt failed with e may have taken effect, or may still
+// do so. That includes an attempt that the client stopped waiting for. A server that responds with
+// ReasonDeadline knows that it wrote nothing, and its error has no cause.
+func (e *Error) ambiguous() bool {
+	stopped := (e.Reason == ReasonDeadline || e.Reason == ReasonCancelled) && e.cause != nil
+	return e.Reason == ReasonUnknownOutcome || stopped && !e.notSent
+}
+
+// final reports whether e also holds for the earlier attempts of a write. Most errors do not: a
+// token may have expired since, a keyspace may have been deleted, or another node may be busy.
+func (e *Error) final() bool {
+	switch e.Reason {
+	case ReasonCompareFailed, ReasonConflict, ReasonItemRefused, ReasonCompacted, "future_revision":
+		return true // the range decided, after it had looked for the earlier attempts
+	case ReasonInvalid:
+		return !e.unreachable // all attempts carry the same request
+	}
+	return false
+}
+
+// unknownOutcome returns the error of a write that ended with last, after an attempt whose outcome
+// is unknown because of doubt. errors.Is finds the end of the context if last has it.
+func unknownOutcome(doubt, last *Error) *Error {
+	if last.Reason == ReasonUnknownOutcome {
+		return last
+	}
+	e := &Error{Reason: ReasonUnknownOutcome, Message: last.Message, Remedy: remedyDoubt, cause: last}
+	if !strings.Contains(last.Message, doubt.Message) && doubt.Reason == ReasonUnknownOutcome {
+		e.Message = doubt.Message + "; after that: " + last.Message
+	}
+	if doubt.Reason == ReasonUnknownOutcome && doubt.Remedy != "" {
+		e.Remedy = doubt.Remedy
+	}
+	if last.Remedy != "" && last.Remedy != e.Remedy {
+		e.Remedy = last.Remedy + "; " + e.Remedy
 	}
 	return e
 }

@@ -6,6 +6,8 @@ import (
 	"sync"
 	"time"
 
+	"google.golang.org/protobuf/proto"
+
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 )
 
@@ -106,6 +108,8 @@ type Subscription struct {
 	err       *Error // why the subscription ended; nil while it lives or if the caller closed it
 	trouble   *Error // why there is no stream now
 	notice    *Error // why the server delivers nothing, since the last delivery
+
+	unfinished [][]*Event // batches that Consume took and left behind when it returned or panicked
 }
 
 // settling is an ack or a nack of one event.
@@ -131,6 +135,7 @@ func (e *Events) Subscribe(ctx context.Context, o SubscribeOptions) (*Subscripti
 	if e := checkText(&almanacv1.SubscribeOpen{Topic: o.Topic, Group: o.Group}); e != nil {
 		return nil, e
 	}
+	o.Policy = proto.CloneOf(o.Policy) // every reconnect sends it again
 	life, cancel := context.WithCancel(context.Background())
 	s := &Subscription{
 		c: e.c, options: o, cancel: cancel,
@@ -301,7 +306,9 @@ func (s *Subscription) Flush(ctx context.Context) error {
 				return err
 			}
 		case <-ctx.Done():
-			return gaveUp(ctx.Err(), s.unconfirmed())
+			if e := s.unconfirmed(); e != nil {
+				return unknownOutcome(e, gaveUp(ctx.Err(), e))
+			}
 		}
 	}
 }
@@ -338,7 +345,7 @@ func (s *Subscription) Close(ctx context.Context) error {
 	<-s.done
 	if e := s.unconfirmed(); e != nil {
 		if ctx.Err() != nil {
-			return gaveUp(ctx.Err(), e)
+			return unknownOutcome(e, gaveUp(ctx.Err(), e))
 		}
 		return e
 	}

@@ -210,7 +210,8 @@ func withoutMajority(t *testing.T, address string) {
 					t.Errorf("it took %v", took)
 				}
 				names := strings.Contains(o.Error, "range ")
-				if o.code == 0 || names && o.Remedy == "" || !names && (o.Reason != string(client.ReasonDeadline) || tries == 5) {
+				late := o.Reason == string(client.ReasonDeadline) || o.Reason == string(client.ReasonUnknownOutcome) && o.code == 3
+				if o.code == 0 || names && o.Remedy == "" || !names && (!late || tries == 5) {
 					t.Errorf("exit %d: %s", o.code, o.stderr)
 				}
 				if names || t.Failed() {

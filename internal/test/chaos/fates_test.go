@@ -127,7 +127,9 @@ func (l *eventLoad) move(ctx context.Context, c *client.Client, e client.NewEven
 	switch {
 	case err != nil:
 		_ = l.because("move", err)
-		l.recorder.Attempted(lincheck.Attempt{EventID: id, DueMS: due.UnixMilli()})
+		if !proctest.SurelyNotDone(err) {
+			l.recorder.Attempted(lincheck.Attempt{EventID: id, DueMS: due.UnixMilli()})
+		}
 	case answer.Answer == client.AnswerMoved:
 		l.recorder.Published(lincheck.Publish{
 			EventID: id, Partition: base.Partition(answer.Partition), Acked: l.recorder.Now(),

@@ -59,7 +59,7 @@ func (s *liar) Put(ctx context.Context, key, value string) error {
 	}
 	err := s.Store.Put(ctx, key, value)
 	if err == nil && s.now("refusal of a write that was done") {
-		return &client.Error{Reason: client.ReasonUnavailable, Message: "planted"}
+		return &client.Error{Reason: client.ReasonDeadline, Message: "planted"}
 	}
 	return err
 }

@@ -135,13 +135,14 @@ func (s Almanac) Range(ctx context.Context, prefix string) (map[string]string, e
 func (s Almanac) Refused(err error) bool { return SurelyNotDone(err) }
 
 // SurelyNotDone says whether the error of our own client means that a write was not done and
-// never will be.
+// never will be. Every reason promises that, except an unknown outcome, a bug and corruption. The
+// checkers rely on the promise, so they report a write that took effect in spite of it.
 func SurelyNotDone(err error) bool {
 	switch client.ReasonOf(err) {
-	case client.ReasonNotLeader, client.ReasonBusy, client.ReasonUninitialized, client.ReasonUnavailable, "stopped":
-		return true
+	case "", client.ReasonUnknownOutcome, client.ReasonInternal, "corrupt":
+		return false
 	}
-	return false
+	return true
 }
 
 // Etcd is a Store that uses etcd's API.
