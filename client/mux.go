@@ -35,6 +35,7 @@ type mux struct {
 	stream   grpc.ClientStream
 	cancel   context.CancelFunc
 	requests *requests
+	server   *server
 	pace     *pace         // of the server
 	wake     chan struct{} // has a token if frames wait
 	ended    chan struct{} // closed once err is set
@@ -100,7 +101,7 @@ func openMux(s *server) (*mux, *Error) {
 		return nil, e
 	}
 	m := &mux{
-		stream: stream, cancel: cancel, requests: s.requests, pace: &s.pace,
+		stream: stream, cancel: cancel, requests: s.requests, server: s, pace: &s.pace,
 		wake: make(chan struct{}, 1), ended: make(chan struct{}), flying: make(map[uint64]*flight),
 	}
 	go m.send(ctx)
@@ -177,7 +178,11 @@ func (m *mux) outcome(f *flight) (*almanacv1.StreamReply, *Error) {
 		return nil, err
 	}
 	if e := reply.GetError(); e != nil {
-		return nil, fromProto(e)
+		rejected := fromProto(e)
+		if rejected.Reason == ReasonUnauthenticated {
+			m.server.loginRejected(m)
+		}
+		return nil, rejected
 	}
 	return reply, nil
 }
