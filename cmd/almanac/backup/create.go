@@ -101,6 +101,9 @@ func (s *saving) warn() {
 
 // omissions returns the keyspaces and topics that the backup excludes.
 func (s *saving) omissions(m *almanacv1.BackupsBeginResponse) (list []archive.Owner) {
+	for _, o := range m.GetOmitted() {
+		list = append(list, archive.Owner{Keyspace: o.GetKeyspace(), Topic: o.GetTopic(), ID: o.GetId()})
+	}
 	if len(list) == 0 { // An older node does not report them, and a name may be of either kind.
 		for _, name := range s.without {
 			list = append(list, archive.Owner{Keyspace: name}, archive.Owner{Topic: name})
@@ -171,7 +174,7 @@ func (s *saving) moment(ctx context.Context) error {
 	for _, o := range m.GetOwners() {
 		s.manifest.Owners = append(s.manifest.Owners, archive.Owner{
 			Keyspace: o.GetKeyspace(), Topic: o.GetTopic(), ID: o.GetId(), Record: o.GetRecord(), Groups: o.GetGroups(),
-			Made: o.GetMade(),
+			Made: o.GetMade(), FormerIDs: o.GetFormerIds(),
 		})
 	}
 	for whole := false; !whole && err == nil; {
