@@ -18,33 +18,29 @@ import (
 // chooseBackup returns the backup with a name or, without a name, the latest one. There is no latest
 // one among the backups of several clusters: the newest may be that of the new, empty cluster.
 func chooseBackup(ctx context.Context, from *archive.Archive, name string) (*archive.Manifest, error) {
-	m, err := from.Read(ctx, strings.TrimSuffix(name, ".json")) // the name of its file is accepted too
-	if err != nil || name != "" {
-		return m, err
+	if name != "" {
+		return from.Read(ctx, strings.TrimSuffix(name, ".json")) // the name of its file is accepted too
 	}
-	names, err := from.List(ctx)
+	entries, err := from.Entries(ctx)
 	if err != nil {
 		return nil, err
 	}
-	seen := make(map[string]bool)
-	var choices []string
-	for _, name := range slices.Backward(names) {
-		other, err := from.Read(ctx, name)
-		switch kind := fault.KindOf(err); {
-		case kind == fault.NotFound || kind == fault.Corrupt || kind == fault.Unimplemented:
-			// It cannot be restored, so it is no candidate.
-		case err != nil:
-			return nil, err
-		case !seen[other.Cluster]:
-			seen[other.Cluster] = true
-			choices = append(choices, fmt.Sprintf("--backup %s (cluster %s)", name, cli.Printable([]byte(other.Cluster))))
+	clusters := archive.Clusters(entries)
+	if len(clusters) < 2 {
+		if len(entries) > 0 {
+			name = entries[len(entries)-1].Name
+		}
+		return from.Read(ctx, name) // without a name, it reports that there is no backup
+	}
+	choices := make([]string, len(clusters))
+	for _, e := range entries {
+		if e.Err == nil {
+			id := e.Manifest.Cluster
+			choices[slices.Index(clusters, id)] = fmt.Sprintf("--backup %s (cluster %s)", e.Name, cli.Printable([]byte(id)))
 		}
 	}
-	if len(choices) > 1 {
-		return nil, cli.Usage(fmt.Errorf("the location holds backups of %d clusters, so you must name the backup", len(choices)),
-			"the latest of each cluster is "+strings.Join(choices, ", ")+"; almanac backup list shows all")
-	}
-	return m, nil
+	return nil, cli.Usage(fmt.Errorf("the location holds backups of %d clusters, so you must name the backup", len(clusters)),
+		"add the latest of one cluster: "+strings.Join(choices, " or ")+"; almanac backup list shows all")
 }
 
 // check verifies that everything can be restored, before anything is changed. A dry run also reads
