@@ -344,7 +344,7 @@ func checkSpan(r spanned) error {
 		}
 	}
 	switch {
-	case max(len(r.GetKey()), len(r.GetEnd())) > maxKey:
+	case max(boundSize(r.GetKey()), boundSize(r.GetEnd())) > maxKey:
 		return StatusError(codes.ResourceExhausted, "too_large", "a key is above the limit of 4096 bytes")
 	case ways > 1:
 		return invalid("of end, prefix and to_end more than one is set")
@@ -408,3 +408,6 @@ func (k keyspace) delete(r *almanacv1.DeleteRequest, revision uint64) *almanacv1
 	}
 	return out
 }
+
+// boundSize is the size of a span's bound without the zero byte that makes it the successor of a key.
+func boundSize(bound []byte) int { return len(bytes.TrimSuffix(bound, []byte{0})) }

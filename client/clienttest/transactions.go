@@ -1,6 +1,7 @@
 package clienttest
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 
@@ -51,6 +52,9 @@ func checkCommit(r *almanacv1.CommitRequest, newest uint64) error {
 	}
 	seen := map[string]bool{}
 	for _, item := range r.GetItems() {
+		if item.GetIfPending() && item.GetCancel() == nil {
+			return invalid("an item of a transaction sets if_pending and is not a cancel")
+		}
 		put, del := item.GetPut(), item.GetDelete()
 		if put == nil && del == nil {
 			if item.GetPublish().GetRequestId() != nil {
@@ -58,7 +62,8 @@ func checkCommit(r *almanacv1.CommitRequest, newest uint64) error {
 			}
 			continue
 		}
-		keyspace, key := put.GetKeyspace()+del.GetKeyspace(), string(put.GetKey())+string(del.GetKey())
+		keyspace := cmp.Or(put.GetKeyspace(), del.GetKeyspace(), "default")
+		key := string(put.GetKey()) + string(del.GetKey())
 		switch {
 		case put.GetIfAbsent() || put.GetIfRevision() != 0 || put.GetPrevKv() || del.GetPrevKv() || put.GetRequestId() != nil || del.GetRequestId() != nil:
 			return invalid("a condition, a request id or the previous version is asked for in an item of a transaction")

@@ -32,6 +32,9 @@ func (s *Server) acts(item *almanacv1.TxnItem) (list []act, err error) {
 		}, func() { t.publish(e, partition, false) }})
 	}
 	for _, ref := range cancel.GetEvents() {
+		if item.GetIfPending() && t.pending(ref) != "" {
+			continue
+		}
 		list = append(list, act{func() string { return t.pending(ref) }, func() { t.cancel(ref) }})
 	}
 	if move != nil {

@@ -259,7 +259,10 @@ type GetRequest struct {
 	// The node whose replica must serve the read. It fails if the node has none that serves reads. 0 means any.
 	FromNodeId uint64 `protobuf:"varint,7,opt,name=from_node_id,json=fromNodeId,proto3" json:"from_node_id,omitempty"`
 	// The answer says how the read was served.
-	Explain       bool `protobuf:"varint,8,opt,name=explain,proto3" json:"explain,omitempty"`
+	Explain bool `protobuf:"varint,8,opt,name=explain,proto3" json:"explain,omitempty"`
+	// With a revision: fail with the reason "conflict" if the keyspace was created after it. Set it in
+	// the reads of a transaction, so that they notice a keyspace that was deleted and recreated.
+	SameKeyspace  bool `protobuf:"varint,9,opt,name=same_keyspace,json=sameKeyspace,proto3" json:"same_keyspace,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -346,6 +349,13 @@ func (x *GetRequest) GetFromNodeId() uint64 {
 func (x *GetRequest) GetExplain() bool {
 	if x != nil {
 		return x.Explain
+	}
+	return false
+}
+
+func (x *GetRequest) GetSameKeyspace() bool {
+	if x != nil {
+		return x.SameKeyspace
 	}
 	return false
 }
@@ -977,7 +987,10 @@ type ScanRequest struct {
 	// Begin with the last key.
 	Reverse bool `protobuf:"varint,6,opt,name=reverse,proto3" json:"reverse,omitempty"`
 	// About how many bytes a response has: 0 means 256 KiB, and the most is 4 MiB.
-	ChunkBytes    uint32 `protobuf:"varint,7,opt,name=chunk_bytes,json=chunkBytes,proto3" json:"chunk_bytes,omitempty"`
+	ChunkBytes uint32 `protobuf:"varint,7,opt,name=chunk_bytes,json=chunkBytes,proto3" json:"chunk_bytes,omitempty"`
+	// With a revision: fail with the reason "conflict" if the keyspace was created after it. Set it in
+	// the scans of a transaction, and when resuming a scan.
+	SameKeyspace  bool `protobuf:"varint,8,opt,name=same_keyspace,json=sameKeyspace,proto3" json:"same_keyspace,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1059,6 +1072,13 @@ func (x *ScanRequest) GetChunkBytes() uint32 {
 		return x.ChunkBytes
 	}
 	return 0
+}
+
+func (x *ScanRequest) GetSameKeyspace() bool {
+	if x != nil {
+		return x.SameKeyspace
+	}
+	return false
 }
 
 // ScanResponse is a chunk of the keys of a span.
@@ -2006,7 +2026,10 @@ type TxnItem struct {
 	//	*TxnItem_Cancel
 	//	*TxnItem_Reschedule
 	//	*TxnItem_Ack
-	Item          isTxnItem_Item `protobuf_oneof:"item"`
+	Item isTxnItem_Item `protobuf_oneof:"item"`
+	// With cancel: events that are due, were cancelled or do not exist stay as they are, and the
+	// transaction commits. It has no effect until all nodes of the cluster support it.
+	IfPending     bool `protobuf:"varint,7,opt,name=if_pending,json=ifPending,proto3" json:"if_pending,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2100,6 +2123,13 @@ func (x *TxnItem) GetAck() *TxnAck {
 		}
 	}
 	return nil
+}
+
+func (x *TxnItem) GetIfPending() bool {
+	if x != nil {
+		return x.IfPending
+	}
+	return false
 }
 
 type isTxnItem_Item interface {
@@ -2965,7 +2995,7 @@ const file_almanac_v1_kv_proto_rawDesc = "" +
 	"\x0fcreate_revision\x18\x03 \x01(\x04R\x0ecreateRevision\x12!\n" +
 	"\fmod_revision\x18\x04 \x01(\x04R\vmodRevision\x12\x18\n" +
 	"\aversion\x18\x05 \x01(\x03R\aversion\x12\x14\n" +
-	"\x05lease\x18\x06 \x01(\x03R\x05lease\"\xa7\x02\n" +
+	"\x05lease\x18\x06 \x01(\x03R\x05lease\"\xcc\x02\n" +
 	"\n" +
 	"GetRequest\x12\x1a\n" +
 	"\bkeyspace\x18\x01 \x01(\tR\bkeyspace\x12\x10\n" +
@@ -2976,7 +3006,8 @@ const file_almanac_v1_kv_proto_rawDesc = "" +
 	"\x13max_versions_behind\x18\x06 \x01(\rR\x11maxVersionsBehind\x12 \n" +
 	"\ffrom_node_id\x18\a \x01(\x04R\n" +
 	"fromNodeId\x12\x18\n" +
-	"\aexplain\x18\b \x01(\bR\aexplain\"\xf7\x01\n" +
+	"\aexplain\x18\b \x01(\bR\aexplain\x12#\n" +
+	"\rsame_keyspace\x18\t \x01(\bR\fsameKeyspace\"\xf7\x01\n" +
 	"\bReadInfo\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12(\n" +
 	"\x04path\x18\x02 \x01(\x0e2\x14.almanac.v1.ReadPathR\x04path\x129\n" +
@@ -3027,7 +3058,7 @@ const file_almanac_v1_kv_proto_rawDesc = "" +
 	"\x05count\x18\x02 \x01(\x03R\x05count\x12\x12\n" +
 	"\x04more\x18\x03 \x01(\bR\x04more\x12\x1a\n" +
 	"\brevision\x18\x04 \x01(\x04R\brevision\x12(\n" +
-	"\x04info\x18\x05 \x01(\v2\x14.almanac.v1.ReadInfoR\x04info\"\xc5\x01\n" +
+	"\x04info\x18\x05 \x01(\v2\x14.almanac.v1.ReadInfoR\x04info\"\xea\x01\n" +
 	"\vScanRequest\x12\x1a\n" +
 	"\bkeyspace\x18\x01 \x01(\tR\bkeyspace\x12\x14\n" +
 	"\x05start\x18\x02 \x01(\fR\x05start\x12\x10\n" +
@@ -3036,7 +3067,8 @@ const file_almanac_v1_kv_proto_rawDesc = "" +
 	"\tkeys_only\x18\x05 \x01(\bR\bkeysOnly\x12\x18\n" +
 	"\areverse\x18\x06 \x01(\bR\areverse\x12\x1f\n" +
 	"\vchunk_bytes\x18\a \x01(\rR\n" +
-	"chunkBytes\"R\n" +
+	"chunkBytes\x12#\n" +
+	"\rsame_keyspace\x18\b \x01(\bR\fsameKeyspace\"R\n" +
 	"\fScanResponse\x12\x1a\n" +
 	"\brevision\x18\x01 \x01(\x04R\brevision\x12&\n" +
 	"\x03kvs\x18\x02 \x03(\v2\x14.almanac.v1.KeyValueR\x03kvs\"\xf3\x01\n" +
@@ -3100,7 +3132,7 @@ const file_almanac_v1_kv_proto_rawDesc = "" +
 	"request_id\x18\x01 \x01(\v2\x15.almanac.v1.RequestIdR\trequestId\x12\x1a\n" +
 	"\bsnapshot\x18\x02 \x01(\x04R\bsnapshot\x12.\n" +
 	"\x05reads\x18\x03 \x03(\v2\x18.almanac.v1.RangeRequestR\x05reads\x12)\n" +
-	"\x05items\x18\x04 \x03(\v2\x13.almanac.v1.TxnItemR\x05items\"\xd4\x02\n" +
+	"\x05items\x18\x04 \x03(\v2\x13.almanac.v1.TxnItemR\x05items\"\xf3\x02\n" +
 	"\aTxnItem\x12*\n" +
 	"\x03put\x18\x01 \x01(\v2\x16.almanac.v1.PutRequestH\x00R\x03put\x123\n" +
 	"\x06delete\x18\x02 \x01(\v2\x19.almanac.v1.DeleteRequestH\x00R\x06delete\x126\n" +
@@ -3109,7 +3141,9 @@ const file_almanac_v1_kv_proto_rawDesc = "" +
 	"\n" +
 	"reschedule\x18\x05 \x01(\v2#.almanac.v1.EventsRescheduleRequestH\x00R\n" +
 	"reschedule\x12&\n" +
-	"\x03ack\x18\x06 \x01(\v2\x12.almanac.v1.TxnAckH\x00R\x03ackB\x06\n" +
+	"\x03ack\x18\x06 \x01(\v2\x12.almanac.v1.TxnAckH\x00R\x03ack\x12\x1d\n" +
+	"\n" +
+	"if_pending\x18\a \x01(\bR\tifPendingB\x06\n" +
 	"\x04item\"Y\n" +
 	"\x06TxnAck\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x14\n" +

@@ -35,7 +35,7 @@ func (s *Server) act(ctx context.Context, number int, item *almanacv1.TxnItem) (
 		a.Act = events.Act{Topic: r.GetTopic(), Publish: b.Events, Partition: r.Partition}
 		a.name = func(n uint8) string { return almanacv1.PublishOutcome(n).String() }
 	case *almanacv1.TxnItem_Cancel:
-		a.Topic, a.name = o.Cancel.GetTopic(), eventAnswer
+		a.Topic, a.name, a.IfPending = o.Cancel.GetTopic(), eventAnswer, item.GetIfPending()
 		a.Cancel, err = s.cancelled(o.Cancel)
 	case *almanacv1.TxnItem_Reschedule:
 		a.Topic, a.name, a.Move = o.Reschedule.GetTopic(), eventAnswer, new(events.Ref)

@@ -49,11 +49,14 @@ type spanned interface {
 
 // span returns the logical span that a request selects.
 func (s space) span(r spanned) (base.Span, error) {
-	if err := s.checkKeySize(r.GetKey()); err != nil {
-		return base.Span{}, err
-	}
-	if err := s.checkKeySize(r.GetEnd()); err != nil {
-		return base.Span{}, err
+	for _, bound := range [...][]byte{r.GetKey(), r.GetEnd()} {
+		// The bound just after a key is that key with a zero byte appended, even for the longest key.
+		if len(bound) == s.limits.KeyBytes+1 && bound[len(bound)-1] == 0 {
+			continue
+		}
+		if err := s.checkKeySize(bound); err != nil {
+			return base.Span{}, err
+		}
 	}
 	in, err := selected(r)
 	if err != nil {

@@ -22,6 +22,28 @@ func (s *Server) in(ctx context.Context, name string) (space, error) {
 	return space{s, id}, err
 }
 
+// inAt is in for a read that must find the keyspace that had the name at a snapshot. It fails with a
+// conflict if the keyspace is newer. With snapshot 0 any keyspace matches.
+func (s *Server) inAt(ctx context.Context, name string, snapshot uint64) (space, error) {
+	id, since, err := s.keys.KeyspaceSince(ctx, name)
+	if err == nil && snapshot != 0 && uint64(since) > snapshot {
+		err = fault.New(fault.Conflict, "keyspace %q was created at revision %d, after the snapshot at revision %d",
+			name, uint64(since), snapshot).WithRemedy("start again with a new snapshot")
+	}
+	return space{s, id}, err
+}
+
+// snapshotOf returns the revision at which the keyspace of a read must have existed, or 0.
+func snapshotOf(r interface {
+	GetRevision() uint64
+	GetSameKeyspace() bool
+}) uint64 {
+	if !r.GetSameKeyspace() {
+		return 0
+	}
+	return r.GetRevision()
+}
+
 func (s space) point(key []byte) base.Span { return base.PointSpan(keys.User(s.id, key)) }
 
 func (s space) rangeOp(r *almanacv1.RangeRequest) (mvcc.Op, error) {

@@ -218,6 +218,11 @@ func (r *routes) KnownKeyspace(name string) (base.KeyspaceID, bool) {
 	return base.DefaultKeyspace, name == "" || name == "default"
 }
 
+func (r *routes) KeyspaceSince(ctx context.Context, name string) (base.KeyspaceID, base.Timestamp, error) {
+	id, err := r.Keyspace(ctx, name)
+	return id, 0, err
+}
+
 func (r *routes) Keyspace(_ context.Context, name string) (base.KeyspaceID, error) {
 	if id, ok := r.KnownKeyspace(name); ok {
 		return id, nil

@@ -50,7 +50,7 @@ func (s *kvServer) Txn(ctx context.Context, r *almanacv1.TxnRequest) (*almanacv1
 }
 
 func (s *kvServer) get(ctx context.Context, r *almanacv1.GetRequest) (*almanacv1.GetResponse, error) {
-	in, err := s.in(ctx, r.Keyspace)
+	in, err := s.inAt(ctx, r.Keyspace, snapshotOf(r))
 	if err != nil {
 		return nil, err
 	}

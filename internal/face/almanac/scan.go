@@ -127,7 +127,7 @@ func appendKeyValue(b []byte, field protowire.Number, kv *mvcc.KeyValue) []byte 
 }
 
 func (s *kvServer) scanSpan(ctx context.Context, r *almanacv1.ScanRequest) (base.Span, error) {
-	in, err := s.in(ctx, r.Keyspace)
+	in, err := s.inAt(ctx, r.Keyspace, snapshotOf(r))
 	if err != nil {
 		return base.Span{}, err
 	}

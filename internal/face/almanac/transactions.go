@@ -44,6 +44,12 @@ func (s *Server) update(ctx context.Context, r *almanacv1.CommitRequest) (*alman
 		return nil, err
 	}
 	u, acts, err := s.updateOf(ctx, r)
+	if kind := fault.KindOf(err); by.Again && (kind == fault.Conflict || kind == fault.NotFound) {
+		// An earlier attempt may have committed before the keyspace was deleted. After a conflict the
+		// client would run its transaction a second time.
+		return nil, fault.Wrap(fault.UnknownOutcome, err, "an earlier attempt of the transaction may have committed").
+			WithRemedy("read what it should have written")
+	}
 	if err != nil {
 		return nil, err
 	}
@@ -73,12 +79,16 @@ func (s *Server) updateOf(ctx context.Context, r *almanacv1.CommitRequest) (*mvc
 	}
 	u := &mvcc.Update{Snapshot: base.Timestamp(r.Snapshot)}
 	var err error
-	if u.Reads, err = s.spans(ctx, r.Reads); err != nil {
+	if u.Reads, err = s.readSet(ctx, r.Reads, u.Snapshot); err != nil {
 		return nil, nil, err
 	}
 	var acts []act
 	things := 0
 	for i, item := range r.Items {
+		if item.GetIfPending() && item.GetCancel() == nil {
+			return nil, nil, fault.New(fault.Invalid, "item %d of the transaction sets if_pending and is not a cancel", i).
+				WithRemedy("set if_pending only together with cancel")
+		}
 		switch item.GetItem().(type) {
 		case *almanacv1.TxnItem_Put, *almanacv1.TxnItem_Delete:
 			w, err := s.write(ctx, item)
@@ -105,9 +115,16 @@ func (s *Server) updateOf(ctx context.Context, r *almanacv1.CommitRequest) (*mvc
 
 // spans returns the logical spans that requests select.
 func (s *Server) spans(ctx context.Context, all []*almanacv1.RangeRequest) ([]base.Span, error) {
+	return s.readSet(ctx, all, 0)
+}
+
+// readSet returns the logical spans that a transaction has read at a snapshot. It fails with a
+// conflict if one of their keyspaces was recreated since, because validation would then check keys
+// other than those that were read.
+func (s *Server) readSet(ctx context.Context, all []*almanacv1.RangeRequest, snapshot base.Timestamp) ([]base.Span, error) {
 	list := make([]base.Span, len(all))
 	for i, r := range all {
-		in, err := s.in(ctx, r.GetKeyspace())
+		in, err := s.inAt(ctx, r.GetKeyspace(), uint64(snapshot))
 		if err == nil {
 			list[i], err = in.span(r)
 		}

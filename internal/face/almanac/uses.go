@@ -22,6 +22,8 @@ import (
 type Keys interface {
 	// Keyspace returns the id of a keyspace by name. An empty name means the default one.
 	Keyspace(ctx context.Context, name string) (base.KeyspaceID, error)
+	// KeyspaceSince is Keyspace, and also returns when the keyspace got its name.
+	KeyspaceSince(ctx context.Context, name string) (base.KeyspaceID, base.Timestamp, error)
 	// KnownKeyspace is Keyspace without waiting; ok is false if this node must ask for the id.
 	KnownKeyspace(name string) (id base.KeyspaceID, ok bool)
 	// KeyspaceName returns the name of a keyspace, or "" if this node does not remember it.

@@ -392,7 +392,7 @@ func drawItem(t *rapid.T) timeline.Item {
 		e := drawEvent(t)
 		it.Publish = &e
 	case 1:
-		it.Cancel = &ref
+		it.Cancel, it.IfPending = &ref, rapid.Bool().Draw(t, "if pending")
 	case 2:
 		it.Move = &timeline.Move{Partition: it.Partition, Event: ref, DueMS: rapid.Int64().Draw(t, "move to")}
 	case 3:

@@ -68,8 +68,10 @@ var kinds = [...]kind{
 	KindAdvance: withoutBody(kind{name: "advance", raises: true, own: true}),
 	KindTxn: withBody(kind{name: "transaction", stamped: true, raises: true, gated: true, grows: puts},
 		encodeTxn, decodeTxn, applyTxn),
-	KindUpdate: withBody(kind{name: "update", stamped: true, raises: true, gated: true, level: UpdateLevel, grows: updatePuts},
-		encodeUpdate, decodeUpdate, applyUpdate),
+	KindUpdate: withBody(kind{
+		name: "update", stamped: true, raises: true, gated: true, grows: updatePuts,
+		level: UpdateLevel, changed: TraceLevel,
+	}, encodeUpdate, decodeUpdate, applyUpdate),
 	KindPublish: withBody(kind{name: "publish", stamped: true, raises: true, gated: true, changed: timeline.Level, grows: always},
 		encodePublish, decodePublish, applyPublish),
 	KindSettle: withBody(kind{name: "settling of deliveries", raises: true, own: true},
@@ -98,8 +100,10 @@ var kinds = [...]kind{
 	KindMove: withBody(kind{name: "move", stamped: true, raises: true, gated: true, grows: always},
 		encodeMove, decodeMove, applyMove),
 	// No part waits at the gate of its range, because another one may hold locks already: the coordinator takes a place for the attempt.
-	KindPrewrite: withBody(kind{name: "preparation of a transaction", stamped: true, raises: true, level: TwophaseLevel, grows: prewriteGrows},
-		encodePrewrite, decodePrewrite, applyPrewrite),
+	KindPrewrite: withBody(kind{
+		name: "preparation of a transaction", stamped: true, raises: true, grows: prewriteGrows,
+		level: TwophaseLevel, changed: CancelIfPendingLevel,
+	}, encodePrewrite, decodePrewrite, applyPrewrite),
 	KindResolve: withBody(kind{name: "outcome of transactions", unlocks: true, level: TwophaseLevel}, encodeResolve, decodeResolve, applyResolve),
 	KindProbe:   withBody(kind{name: "question about a transaction", unlocks: true, level: TwophaseLevel}, encodeProbe, decodeProbe, applyProbe),
 	KindSweepAttempts: withBody(kind{name: "sweep of transactions", raises: true, own: true, level: TwophaseLevel},

@@ -17,6 +17,9 @@ type Item struct {
 	Move      *Move     // a pending event; the partition in here does not matter
 	Ack       *Ack
 	Decide    *Decision
+	// IfPending makes a Cancel do nothing, instead of rejecting the transaction, if its event is not
+	// pending. The message id is still marked, so the event cannot be published before the commit.
+	IfPending bool
 }
 
 // Ack says that a group is done with one delivery.
@@ -82,6 +85,8 @@ const (
 	itemMove    = 3
 	itemAck     = 4
 	itemDecide  = 5
+
+	itemCancelIfPending = 6
 )
 
 // AppendItem appends an item without its partition, as it stands in records and commands.
@@ -90,6 +95,8 @@ func AppendItem(b []byte, it *Item) []byte {
 	switch {
 	case it.Publish != nil:
 		return AppendNewEvent(append(b, itemPublish), it.Publish)
+	case it.Cancel != nil && it.IfPending:
+		return AppendRef(append(b, itemCancelIfPending), it.Cancel)
 	case it.Cancel != nil:
 		return AppendRef(append(b, itemCancel), it.Cancel)
 	case it.Move != nil:
@@ -109,8 +116,8 @@ func ReadItem(r *codec.Reader, p base.PartitionID, it *Item) {
 	case itemPublish:
 		it.Publish = new(NewEvent)
 		ReadNewEvent(r, it.Publish)
-	case itemCancel:
-		it.Cancel = new(Ref)
+	case itemCancel, itemCancelIfPending:
+		it.Cancel, it.IfPending = new(Ref), kind == itemCancelIfPending
 		ReadRef(r, it.Cancel)
 	case itemMove:
 		it.Move = &Move{Partition: p}

@@ -136,6 +136,9 @@ func (t *Preparation) look(p *partition, it *Item) (a about, err error) {
 	ev, err := decodeEvent(pos, value)
 	name(ev.MessageID, ev.OrderingKey)
 	a.event, a.open = pos, ev.open(t.clock.Millis())
+	if it.IfPending && ev.Flags&FlagCancelled != 0 {
+		a.open = false
+	}
 	return a, err
 }
 
@@ -206,7 +209,7 @@ func (t *Preparation) judge(p *partition, items []Item) (*fault.Error, error) {
 			f, err = a.refusePublish(it)
 		case it.Decide != nil:
 			f, err = a.refuseDecision(it)
-		case it.Ack == nil:
+		case it.Ack == nil && !it.IfPending:
 			f, err = a.refuseChange(it)
 		}
 		if f != nil || err != nil {
@@ -340,7 +343,7 @@ func (t *Preparation) Mark(by base.Holder) (records uint64, err error) {
 			at := about[i].event
 			in.items[i].Item, marks = items[i], append(marks, about[i].marks...)
 			if !about[i].open {
-				continue // a replacement comes too late, so it is a new event
+				continue // a late replacement is a new event, and a late cancel does nothing
 			}
 			in.items[i].at = at
 			if !plant.On(plant.EventsUnmarked) {

@@ -4,6 +4,7 @@ import (
 	"context"
 
 	"github.com/almanacdb/almanac/internal/machine/catalogue"
+	"github.com/almanacdb/almanac/internal/machine/command"
 	"github.com/almanacdb/almanac/internal/machine/timeline"
 	"github.com/almanacdb/almanac/internal/words/base"
 )
@@ -14,6 +15,7 @@ type Act struct {
 	Publish   []timeline.NewEvent
 	Partition *uint32 // see Batch
 	Cancel    []Ref
+	IfPending bool // of Cancel; see timeline.Item
 	Move      *Ref
 	To        timeline.Move // where Move goes; it names neither event nor partition
 	Group     string        // of Ack
@@ -109,13 +111,15 @@ func (g *Gateway) items(ctx context.Context, by base.RequestID, topics map[strin
 				items = append(items, timeline.Item{Partition: in(ack.Partition), Ack: &ack.Ack})
 			}
 		default:
+			// Older replicas cannot decode the flag. Without it a cancel does the same or fails.
+			ifPending := a.IfPending && g.store.Level() >= command.CancelIfPendingLevel
 			for i := range a.Cancel {
 				ref := &a.Cancel[i]
 				p, err := ref.partition(t)
 				if err != nil {
 					return nil, err
 				}
-				items = append(items, timeline.Item{Partition: in(p), Cancel: &ref.Ref})
+				items = append(items, timeline.Item{Partition: in(p), Cancel: &ref.Ref, IfPending: ifPending})
 			}
 		}
 	}

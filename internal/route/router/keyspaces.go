@@ -5,6 +5,8 @@ import (
 	"sync"
 
 	"github.com/almanacdb/almanac/internal/machine/catalogue"
+	"github.com/almanacdb/almanac/internal/machine/mvcc"
+	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/words/base"
 	"github.com/almanacdb/almanac/internal/words/fault"
 )
@@ -16,7 +18,13 @@ type names struct {
 
 	mu     sync.RWMutex
 	asOf   base.Timestamp // when the catalogue last changed, as far as this node knows
-	byName map[string]base.KeyspaceID
+	byName map[string]namedKeyspace
+}
+
+// namedKeyspace is the keyspace that has a name.
+type namedKeyspace struct {
+	id    base.KeyspaceID
+	since base.Timestamp // when it got the name
 }
 
 // renew forgets all if the catalogue has changed.
@@ -24,20 +32,25 @@ func (c *names) renew(asOf base.Timestamp) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if asOf > c.asOf || c.byName == nil {
-		c.asOf, c.byName = max(asOf, c.asOf), make(map[string]base.KeyspaceID)
+		c.asOf, c.byName = max(asOf, c.asOf), make(map[string]namedKeyspace)
 	}
 }
 
 // KnownKeyspace returns the id of a keyspace if this node remembers it. An empty name means the default
 // keyspace.
 func (c *names) KnownKeyspace(name string) (base.KeyspaceID, bool) {
+	k, ok := c.cached(name)
+	return k.id, ok
+}
+
+func (c *names) cached(name string) (namedKeyspace, bool) {
 	if name == "" || name == "default" {
-		return base.DefaultKeyspace, true
+		return namedKeyspace{id: base.DefaultKeyspace}, true
 	}
 	c.mu.RLock()
 	defer c.mu.RUnlock()
-	id, ok := c.byName[name]
-	return id, ok
+	k, ok := c.byName[name]
+	return k, ok
 }
 
 // KeyspaceName returns the name of a keyspace, or "" if this node does not remember it.
@@ -51,7 +64,7 @@ func (c *names) KeyspaceName(id base.KeyspaceID) string {
 	c.mu.RLock()
 	defer c.mu.RUnlock()
 	for name, known := range c.byName {
-		if known == id {
+		if known.id == id {
 			return name
 		}
 	}
@@ -60,46 +73,58 @@ func (c *names) KeyspaceName(id base.KeyspaceID) string {
 
 // Keyspace returns the id of a keyspace that users may read and write.
 func (c *names) Keyspace(ctx context.Context, name string) (base.KeyspaceID, error) {
-	if id, ok := c.KnownKeyspace(name); ok {
-		return id, nil
+	id, _, err := c.KeyspaceSince(ctx, name)
+	return id, err
+}
+
+// KeyspaceSince is Keyspace, and also returns when the keyspace got its name. At earlier timestamps
+// the name meant another keyspace, or none.
+func (c *names) KeyspaceSince(ctx context.Context, name string) (base.KeyspaceID, base.Timestamp, error) {
+	if k, ok := c.cached(name); ok {
+		return k.id, k.since, nil
 	}
 	if err := catalogue.CheckName("keyspace", name); err != nil {
-		return 0, err
+		return 0, 0, err
 	}
-	c.mu.RLock()
-	asOf := c.asOf
-	c.mu.RUnlock()
-	k, ok, err := Record(ctx, c.router, &catalogue.KeyspaceTable, catalogue.KeyspaceKey(name))
+	list, kvs, err := c.load(ctx, base.PointSpan(catalogue.KeyspaceKey(name)), false)
 	switch {
 	case err != nil:
-		return 0, err
-	case !ok:
-		return 0, catalogue.UnknownKeyspace(name)
-	case k.ID == base.SystemKeyspace:
-		return 0, fault.New(fault.Invalid, "the keyspace %q holds the catalogue, which only Almanac reads and writes", name).
+		return 0, 0, err
+	case len(list) == 0:
+		return 0, 0, catalogue.UnknownKeyspace(name)
+	case list[0].ID == base.SystemKeyspace:
+		return 0, 0, fault.New(fault.Invalid, "the keyspace %q holds the catalogue, which only Almanac reads and writes", name).
 			WithRemedy("use another keyspace: almanac keyspace list")
 	}
-	c.remember(asOf, k)
-	return k.ID, nil
+	return list[0].ID, kvs[0].CreateRevision, nil
 }
 
 // Keyspaces returns all keyspaces, by name.
 func (c *names) Keyspaces(ctx context.Context) ([]catalogue.Keyspace, error) {
-	c.mu.RLock()
-	asOf := c.asOf
-	c.mu.RUnlock()
-	all, err := Records(ctx, c.router, &catalogue.KeyspaceTable, catalogue.KeyspacesSpan(), true)
-	c.remember(asOf, all...)
+	all, _, err := c.load(ctx, catalogue.KeyspacesSpan(), true)
 	return all, err
 }
 
-// remember keeps the ids of keyspaces that users may read and write, unless the catalogue has changed since.
-func (c *names) remember(asOf base.Timestamp, list ...catalogue.Keyspace) {
+// load reads keyspaces and their records from the catalogue. It caches those that users may read and
+// write, unless the catalogue changes meanwhile.
+func (c *names) load(ctx context.Context, span base.Span, some bool) ([]catalogue.Keyspace, []mvcc.KeyValue, error) {
+	c.mu.RLock()
+	asOf := c.asOf
+	c.mu.RUnlock()
+	kvs, err := c.router.encodedRecords(ctx, wire.Read{Span: span}, some)
+	if err != nil {
+		return nil, nil, err
+	}
+	list, err := mvcc.DecodeValues(kvs, catalogue.KeyspaceTable.Decode)
+	if err != nil {
+		return nil, nil, err
+	}
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	for i := range list {
 		if asOf == c.asOf && list[i].ID != base.SystemKeyspace {
-			c.byName[list[i].Name] = list[i].ID
+			c.byName[list[i].Name] = namedKeyspace{list[i].ID, kvs[i].CreateRevision}
 		}
 	}
+	return list, kvs, nil
 }

@@ -28,12 +28,21 @@ func Records[T any](ctx context.Context, r *Router, table *catalogue.Table[T], s
 }
 
 func records[T any](ctx context.Context, r *Router, table *catalogue.Table[T], read wire.Read, some bool) ([]T, error) {
+	kvs, err := r.encodedRecords(ctx, read, some)
+	if err != nil {
+		return nil, err
+	}
+	return mvcc.DecodeValues(kvs, table.Decode)
+}
+
+// encodedRecords reads records of the catalogue with their revisions. See Records.
+func (r *Router) encodedRecords(ctx context.Context, read wire.Read, some bool) ([]mvcc.KeyValue, error) {
 	t := newReading(wire.ReadRequest{Newest: true, Reads: []wire.Read{read}})
 	t.some = some
 	if err := r.do(ctx, &t.Request); err != nil {
 		return nil, reason(err)
 	}
-	return mvcc.DecodeValues(t.reply.Results[0].KVs, table.Decode)
+	return t.reply.Results[0].KVs, nil
 }
 
 // reason returns the error behind a missed deadline if it tells the user what to do.
