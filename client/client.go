@@ -2,7 +2,8 @@
 // events, and shows the state of the cluster.
 //
 // Many goroutines may use a Client and everything that it returns at once. Every error is an
-// *Error.
+// *Error. The caller may reuse a slice once the function that received it has returned, except with
+// [Publisher.Publish], and owns the slices in every result.
 //
 // The client repeats calls after every failure that may pass, through another node if need be. A
 // write takes effect once, even if a node died with its answer: each write has a name, by which
@@ -58,7 +59,7 @@ type Options struct {
 	// means no limit. It does not apply to subscriptions.
 	Timeout time.Duration
 	// RetryFor limits how long the client repeats a call. 0 means 10 s, and a negative value
-	// turns retries off.
+	// turns retries off. For the calls of [Client.Update], 0 means until the context ends.
 	RetryFor time.Duration
 	// ConnectFor limits how long a call looks for a node that answers. 0 means the same as
 	// RetryFor, or 10 s if retries are off.
@@ -96,6 +97,7 @@ type Client struct {
 	Backups     *Backups
 
 	opts      Options
+	chosen    retryLimits
 	requests  *requests
 	routes    routes
 	spread    spread
@@ -117,6 +119,8 @@ func Open(ctx context.Context, opts Options) (*Client, error) {
 	if err := ctx.Err(); err != nil {
 		return nil, fromContext(err)
 	}
+	chosen := retryLimits{opts.RetryFor, opts.ConnectFor}
+	opts.Endpoints, opts.DialOptions = slices.Clone(opts.Endpoints), slices.Clone(opts.DialOptions)
 	if len(opts.Endpoints) == 0 {
 		opts.Endpoints = []string{DefaultEndpoint}
 	}
@@ -136,7 +140,7 @@ func Open(ctx context.Context, opts Options) (*Client, error) {
 		opts.pause = jitteredPause
 	}
 	opts.prover = &prover{token: opts.Token, user: opts.User, password: opts.Password}
-	c := &Client{opts: opts, requests: newRequests(), servers: make(map[string]*server)}
+	c := &Client{opts: opts, chosen: chosen, requests: newRequests(), servers: make(map[string]*server)}
 	c.ctx, c.end = context.WithCancel(context.Background())
 	c.KV, c.Events, c.Cluster, c.Keyspaces = &KV{c: c}, &Events{c: c}, &Cluster{c: c}, &Keyspaces{c: c}
 	c.Groups, c.DeadLetters = &Groups{c: c}, &DeadLetters{c: c}

@@ -1,6 +1,7 @@
 package client
 
 import (
+	"bytes"
 	"context"
 	"iter"
 	"time"
@@ -17,6 +18,7 @@ type KeyVersion struct {
 
 // History returns the versions of a key, the newest first, as long as its keyspace keeps them. Deletes are versions too.
 func (kv *KV) History(ctx context.Context, key []byte) iter.Seq2[KeyVersion, error] {
+	key = bytes.Clone(key)
 	return func(yield func(KeyVersion, error) bool) {
 		r := &almanacv1.HistoryRequest{Keyspace: kv.keyspace, Key: key, Limit: 20} // most callers want a few
 		for {
@@ -27,7 +29,7 @@ func (kv *KV) History(ctx context.Context, key []byte) iter.Seq2[KeyVersion, err
 			}
 			for _, v := range response.GetVersions() {
 				r.BeforeRevision = v.GetRevision()
-				x := KeyVersion{KeyValue: KeyValue{Key: key, ModRevision: v.GetRevision()}, Deleted: v.GetDeleted(), Written: time.UnixMilli(v.GetWrittenMs())}
+				x := KeyVersion{KeyValue: KeyValue{Key: bytes.Clone(key), ModRevision: v.GetRevision()}, Deleted: v.GetDeleted(), Written: time.UnixMilli(v.GetWrittenMs())}
 				if !x.Deleted {
 					x.KeyValue = keyValue(v.GetKv())
 				}

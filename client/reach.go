@@ -36,7 +36,7 @@ func (a *attempts) reach(ctx context.Context, first *server) (*server, *Error) {
 	if !a.alone {
 		candidates = a.c.from(first)
 	}
-	within, cancel := context.WithDeadline(ctx, a.lost.Add(a.c.opts.ConnectFor))
+	within, cancel := context.WithDeadline(ctx, a.lost.Add(a.c.connectFor(ctx)))
 	defer cancel()
 	next := time.NewTimer(0) // rings when the next candidate may start
 	defer next.Stop()

@@ -11,6 +11,7 @@ import (
 type ReadOption struct {
 	consistency almanacv1.Consistency
 	revision    uint64
+	snapshot    bool  // revision is the snapshot of a transaction
 	staleness   int64 // in milliseconds
 	behind      uint32
 	from        ReadSource
@@ -20,6 +21,13 @@ type ReadOption struct {
 // At reads the exact state at a revision.
 func At(revision uint64) ReadOption {
 	return ReadOption{consistency: almanacv1.Consistency_CONSISTENCY_AT, revision: revision}
+}
+
+// atSnapshot reads at the snapshot of a transaction. The read conflicts if its keyspace is newer.
+func atSnapshot(revision uint64) ReadOption {
+	o := At(revision)
+	o.snapshot = true
+	return o
 }
 
 // Bounded reads a state that was the newest at most d before the read came; d is 1 ms to 1 h. Many such reads cost less than
@@ -89,6 +97,7 @@ func together(options []ReadOption) (all ReadOption) {
 			all.from = o.from
 		case o.consistency != 0:
 			all.consistency, all.revision, all.staleness, all.behind = o.consistency, o.revision, o.staleness, o.behind
+			all.snapshot = o.snapshot
 		}
 	}
 	return all

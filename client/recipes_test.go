@@ -53,6 +53,7 @@ func pay(ctx context.Context, c *client.Client, id string) error {
 			return errors.New("order " + id + " is not open")
 		}
 		tx.Put(order.Key, []byte("paid"))
+		tx.CancelIfPending("timeouts", client.EventRef{MessageID: "pay/" + id})
 		return nil
 	})
 	return err
@@ -150,7 +151,7 @@ func TestRecipes(t *testing.T) {
 				}
 			}()
 		}
-		for _, id := range []string{"1", "2", "3"} {
+		for _, id := range []string{"1", "2", "3", "4"} {
 			if err := order(ctx, c, id); err != nil {
 				t.Error(err)
 			}
@@ -158,19 +159,25 @@ func TestRecipes(t *testing.T) {
 		if err := pay(ctx, c, "2"); err != nil {
 			t.Error(err)
 		}
+		if _, err := c.KV.Delete(ctx, client.Key([]byte("orders/4"))); err != nil {
+			t.Error(err)
+		}
 		<-time.After(2 * time.Hour)
 		if err := pay(ctx, c, "3"); err == nil {
 			t.Error("a payment came too late, and was taken")
 		}
-		for id, want := range map[string]client.EventState{"pay/1": client.EventDue, "pay/2": client.EventSkipped} {
+		for id, want := range map[string]client.EventState{"pay/1": client.EventDue, "pay/4": client.EventSkipped} {
 			if e, _, err := c.Events.Get(ctx, "timeouts", client.EventRef{MessageID: id}); err != nil || e.State != want || e.Decided == 0 {
 				t.Errorf("timeout %s is %+v, %v", id, e, err)
 			}
 		}
+		if e, _, err := c.Events.Get(ctx, "timeouts", client.EventRef{MessageID: "pay/2"}); client.ReasonOf(err) != client.ReasonNotFound {
+			t.Errorf("the timeout of the paid order is %+v, %v", e, err)
+		}
 		is("orders/1", "given up")
 		is("orders/2", "paid")
 		is("orders/3", "given up")
-		is("totals/orders", "3")
+		is("totals/orders", "4")
 		stop()
 		for _, sub := range subscriptions {
 			if err := sub.Close(t.Context()); err != nil {

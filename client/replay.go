@@ -1,9 +1,12 @@
 package client
 
 import (
+	"bytes"
 	"context"
 	"iter"
 	"time"
+
+	"google.golang.org/protobuf/proto"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 )
@@ -43,7 +46,7 @@ func (o *ReplayOptions) proto(topic string) *almanacv1.EventsReplayRequest {
 		r.Position = o.From.proto()
 	}
 	if o.Token != nil {
-		r.Token = *o.Token
+		r.Token = bytes.Clone(*o.Token)
 	}
 	return r
 }
@@ -52,8 +55,10 @@ func (o *ReplayOptions) proto(topic string) *almanacv1.EventsReplayRequest {
 // again. It holds only a few events in memory. If a node fails, the replay goes on at another one. If it ends early, its last
 // pair has the error. Without a deadline in ctx it may take any time.
 func (e *Events) Replay(ctx context.Context, topic string, o ReplayOptions) iter.Seq2[StoredEvent, error] {
+	filter := proto.CloneOf(o.proto(topic).GetFilter())
 	return func(yield func(StoredEvent, error) bool) {
 		r := o.proto(topic)
+		r.Filter = filter
 		if e := checkText(r); e != nil {
 			yield(StoredEvent{}, e)
 			return
@@ -61,7 +66,7 @@ func (e *Events) Replay(ctx context.Context, topic string, o ReplayOptions) iter
 		failed := e.c.resume(ctx, repeatable, func(s *server) (bool, *Error) {
 			further, e := s.replay(ctx, r, o.tell, yield)
 			if o.Token != nil {
-				*o.Token = r.Token
+				*o.Token = bytes.Clone(r.Token)
 			}
 			return further, e
 		})
@@ -102,7 +107,7 @@ func (g *Groups) Replay(ctx context.Context, topic, group string, o ReplayOption
 			o.tell(piece.GetGoneMs())
 			r.Token = piece.GetToken()
 			if o.Token != nil {
-				*o.Token = r.Token
+				*o.Token = bytes.Clone(r.Token)
 			}
 			told(piece.GetDone())
 			return len(r.Token) > 0

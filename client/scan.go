@@ -24,8 +24,15 @@ type ScanOptions struct {
 // memory, so the span may have any size. If a node fails, the scan goes on at another one. If it
 // ends early, its last pair has the error. Without a deadline in ctx it may take any time.
 func (kv *KV) Scan(ctx context.Context, span Span, o ScanOptions) iter.Seq2[KeyValue, error] {
+	return kv.scan(ctx, span, o, false)
+}
+
+// scan is Scan. With snapshot, o.Revision is the snapshot of a transaction.
+func (kv *KV) scan(ctx context.Context, span Span, o ScanOptions, snapshot bool) iter.Seq2[KeyValue, error] {
 	return func(yield func(KeyValue, error) bool) {
-		r := &almanacv1.ScanRequest{Keyspace: kv.keyspace, Revision: o.Revision, KeysOnly: o.KeysOnly, Reverse: o.Reverse}
+		r := &almanacv1.ScanRequest{
+			Keyspace: kv.keyspace, Revision: o.Revision, KeysOnly: o.KeysOnly, Reverse: o.Reverse, SameKeyspace: snapshot,
+		}
 		r.Start, r.End = span.bounds()
 		e := kv.c.resume(ctx, repeatable, func(s *server) (bool, *Error) {
 			found, e := s.scan(ctx, r, yield)
@@ -50,18 +57,21 @@ func (s *server) scan(ctx context.Context, r *almanacv1.ScanRequest, yield func(
 		if err = stream.RecvMsg(&c); err != nil {
 			break
 		}
-		r.Revision = c.revision
-		for _, kv := range c.kvs {
-			if !yield(kv, nil) {
-				return true, nil
-			}
+		if r.Revision == 0 {
+			// A resumed scan must not continue in a keyspace that has taken over the name.
+			r.Revision, r.SameKeyspace = c.revision, true
 		}
-		if n := len(c.kvs); n > 0 {
+		if n := len(c.kvs); n > 0 { // before yield, which may change the keys
 			found = true
 			if last := c.kvs[n-1].Key; r.Reverse {
 				r.End = bytes.Clone(last)
 			} else {
 				r.Start = append(bytes.Clone(last), 0)
+			}
+		}
+		for _, kv := range c.kvs {
+			if !yield(kv, nil) {
+				return true, nil
 			}
 		}
 	}

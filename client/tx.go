@@ -29,6 +29,7 @@ type transaction struct {
 	acts     []txAct  // what is to be done to events
 	holds    []func() // end the extension of deadlines
 	wrong    *Error   // why it can't be committed; nil if it can
+	readErr  error    // of the last read that failed
 	ended    bool
 
 	request *almanacv1.RequestId      // with which it commits
@@ -41,15 +42,23 @@ type txKey struct{ keyspace, key string }
 // Update calls f to read keys, to decide, and to say what to do to keys and events. Then it does all of that at once, and returns the
 // revision. It is as if nobody else had done anything between the first read and the last write.
 //
-// If somebody has changed what f had read, Update calls f again, until the context ends. So f may run several times, and must have no
-// effects but those of the Tx. If f returns an error, nothing is done, and Update returns that error.
+// If another writer changes what f has read, Update calls f again, until the context ends. So f may
+// run several times, and must have no effects but those of the Tx. If f returns an error, or the
+// context ends before f returns, Update writes nothing and returns that error.
+//
+// The reads and the commit are also retried until the context ends, unless [Options] sets RetryFor
+// or ConnectFor. Options.Timeout limits the whole Update if the context has no deadline.
 //
 // The keys may be in any keyspaces, see [Tx.WithKeyspace], and the events in any topics.
 func (c *Client) Update(ctx context.Context, f func(*Tx) error) (revision uint64, err error) {
 	ctx, cancel := c.withTimeout(ctx)
 	defer cancel()
+	return c.update(ctx, f)
+}
+
+// update is Update without a default timeout for the whole transaction. Each call still has one.
+func (c *Client) update(ctx context.Context, f func(*Tx) error) (uint64, error) {
 	var last *transaction
-	defer func() { last.endTurn() }()
 	for n := 0; ; n++ {
 		t := &transaction{c: c, known: map[txKey]bool{}, writes: map[txKey]*almanacv1.TxnItem{}, request: &almanacv1.RequestId{}}
 		if last != nil {
@@ -59,14 +68,7 @@ func (c *Client) Update(ctx context.Context, f func(*Tx) error) (revision uint64
 			_ = t.takeTurn(ctx, last.touched()) // if this fails, the transaction competes as before
 		}
 		last = t
-		err := f(&Tx{transaction: t})
-		t.ended = true
-		if err == nil {
-			revision, err = t.commit(ctx)
-		}
-		for _, stop := range t.holds {
-			stop()
-		}
+		revision, err := t.run(ctx, f)
 		if r := ReasonOf(err); r != ReasonConflict && r != ReasonCompacted {
 			return revision, err
 		}
@@ -76,6 +78,22 @@ func (c *Client) Update(ctx context.Context, f func(*Tx) error) (revision uint64
 	}
 }
 
+// run makes one attempt: it calls f and commits. Even if f panics, it releases the reservation and
+// stops extending the deadlines of acked events.
+func (t *transaction) run(ctx context.Context, f func(*Tx) error) (uint64, error) {
+	defer func() {
+		t.ended = true
+		for _, stop := range t.holds {
+			stop()
+		}
+		t.endTurn()
+	}()
+	if err := f(&Tx{transaction: t}); err != nil {
+		return 0, err
+	}
+	return t.commit(ctx)
+}
+
 // Revision returns a revision that includes every write acknowledged before the call. Reads with [At] this revision agree, at whichever
 // node.
 func (c *Client) Revision(ctx context.Context) (uint64, error) {
@@ -83,8 +101,14 @@ func (c *Client) Revision(ctx context.Context) (uint64, error) {
 	return reply.GetBegin().GetSnapshot(), err
 }
 
-// WithKeyspace returns the same transaction for the keys of another keyspace. An empty name means the default keyspace.
-func (tx *Tx) WithKeyspace(name string) *Tx { return &Tx{tx.transaction, name} }
+// WithKeyspace returns the same transaction for the keys of another keyspace, and for the guards of
+// the events that it publishes. An empty name means the default keyspace.
+func (tx *Tx) WithKeyspace(name string) *Tx {
+	if name == "default" {
+		name = "" // the read and write sets must know each keyspace by one name
+	}
+	return &Tx{tx.transaction, name}
+}
 
 // Get returns a key as the transaction sees it; nil if it does not exist. What the transaction has written itself has no revisions yet.
 func (tx *Tx) Get(ctx context.Context, key []byte) (*KeyValue, error) {
@@ -96,18 +120,22 @@ func (tx *Tx) Get(ctx context.Context, key []byte) (*KeyValue, error) {
 		return written(w), nil
 	}
 	kv, err := tx.read(ctx, key)
-	if err == nil && !tx.known[k] {
+	if err != nil {
+		tx.readErr = err
+		return nil, err
+	}
+	if !tx.known[k] {
 		tx.known[k] = true
 		tx.reads = append(tx.reads, &almanacv1.RangeRequest{Keyspace: tx.keyspace, Key: bytes.Clone(key)})
 	}
-	return kv, err
+	return kv, nil
 }
 
 // read reads a key at the transaction's snapshot. The first read also chooses that, which spares a question.
 func (tx *Tx) read(ctx context.Context, key []byte) (*KeyValue, error) {
-	kv := tx.c.WithKeyspace(tx.keyspace)
+	ctx, kv := transactional(ctx), tx.c.WithKeyspace(tx.keyspace)
 	if tx.snapshot != 0 {
-		return kv.Get(ctx, key, At(tx.snapshot))
+		return kv.Get(ctx, key, atSnapshot(tx.snapshot))
 	}
 	res, err := kv.Txn(ctx, Txn{Then: []Op{OpRange(Key(key), RangeOptions{})}})
 	if err != nil {
@@ -122,6 +150,9 @@ func (tx *Tx) read(ctx context.Context, key []byte) (*KeyValue, error) {
 
 // Scan returns all keys of a span as the transaction sees them, in order. o.Revision must be 0. If it ends early, its last pair has the
 // error.
+//
+// The loop may write keys. The scan returns a key with the value that it has when the scan reaches
+// it, and skips deleted keys. It does not return keys that the loop creates, so it always ends.
 func (tx *Tx) Scan(ctx context.Context, span Span, o ScanOptions) iter.Seq2[KeyValue, error] {
 	return func(yield func(KeyValue, error) bool) {
 		if o.Revision != 0 {
@@ -132,7 +163,8 @@ func (tx *Tx) Scan(ctx context.Context, span Span, o ScanOptions) iter.Seq2[KeyV
 			yield(KeyValue{}, err)
 			return
 		}
-		o.Revision = tx.snapshot
+		at := o
+		at.Revision = tx.snapshot
 		start, end := span.bounds()
 		own, behind := tx.within(start, end), func(a, b string) bool { return a > b }
 		if o.Reverse {
@@ -141,39 +173,46 @@ func (tx *Tx) Scan(ctx context.Context, span Span, o ScanOptions) iter.Seq2[KeyV
 		}
 		read := &almanacv1.RangeRequest{Keyspace: tx.keyspace, Key: start, End: end, ToEnd: len(end) == 0}
 		tx.reads = append(tx.reads, read)
-		give := func(kv KeyValue) bool {
-			if yield(kv, nil) {
+		give := func(key string, kv *KeyValue) bool {
+			if w := tx.writes[txKey{tx.keyspace, key}]; w != nil {
+				if kv = written(w); kv == nil {
+					return true
+				}
+				if o.KeysOnly {
+					kv.Value = nil
+				}
+			}
+			if yield(*kv, nil) {
 				return true
 			}
 			if o.Reverse { // the rest was not read
-				read.Key = bytes.Clone(kv.Key)
+				read.Key = []byte(key)
 			} else {
-				read.End, read.ToEnd = append(bytes.Clone(kv.Key), 0), false
+				read.End, read.ToEnd = append([]byte(key), 0), false
 			}
 			return false
 		}
-		giveOwn := func(until *KeyValue) bool {
-			for len(own) > 0 && (until == nil || !behind(own[0], string(until.Key))) {
-				kv := written(tx.writes[txKey{tx.keyspace, own[0]}])
-				if own = own[1:]; kv != nil && !give(*kv) {
-					return false
-				}
-			}
-			return true
-		}
-		for kv, err := range tx.c.WithKeyspace(tx.keyspace).Scan(ctx, span, o) {
+		for kv, err := range tx.c.WithKeyspace(tx.keyspace).scan(transactional(ctx), span, at, true) {
 			if err != nil {
+				tx.readErr = err
 				yield(KeyValue{}, err)
 				return
 			}
-			if !giveOwn(&kv) {
-				return
+			key := string(kv.Key)
+			for ; len(own) > 0 && !behind(own[0], key); own = own[1:] {
+				if own[0] != key && !give(own[0], nil) {
+					return
+				}
 			}
-			if tx.writes[txKey{tx.keyspace, string(kv.Key)}] == nil && !give(kv) {
+			if !give(key, &kv) {
 				return
 			}
 		}
-		giveOwn(nil)
+		for _, key := range own {
+			if !give(key, nil) {
+				return
+			}
+		}
 	}
 }
 
@@ -194,7 +233,7 @@ func (tx *Tx) Delete(ctx context.Context, span Span) error {
 		if err != nil {
 			return err
 		}
-		found = append(found, bytes.Clone(kv.Key))
+		found = append(found, kv.Key)
 	}
 	for _, key := range found {
 		if err := tx.delete(key); err != nil {
@@ -227,10 +266,10 @@ func (tx *Tx) within(start, end []byte) (own []string) {
 	return own
 }
 
-// written returns what a transaction writes to a key; nil if it deletes it.
+// written returns a copy of what a transaction writes to a key; nil if it deletes it.
 func written(w *almanacv1.TxnItem) *KeyValue {
 	if put := w.GetPut(); put != nil {
-		return &KeyValue{Key: put.GetKey(), Value: put.GetValue()}
+		return &KeyValue{Key: bytes.Clone(put.GetKey()), Value: bytes.Clone(put.GetValue())}
 	}
 	return nil
 }
@@ -241,7 +280,9 @@ func (t *transaction) begin(ctx context.Context) (err error) {
 		return errClosed("the transaction")
 	}
 	if t.snapshot == 0 {
-		t.snapshot, err = t.c.Revision(ctx)
+		if t.snapshot, err = t.c.Revision(transactional(ctx)); err != nil {
+			t.readErr = err
+		}
 	}
 	return err
 }
@@ -253,6 +294,9 @@ func (t *transaction) commit(ctx context.Context) (uint64, error) {
 	}
 	if len(t.writes)+len(t.acts) == 0 {
 		return t.snapshot, nil
+	}
+	if err := ctx.Err(); err != nil {
+		return 0, fromContext(err)
 	}
 	order := slices.SortedFunc(maps.Keys(t.writes), func(a, b txKey) int {
 		if c := strings.Compare(a.keyspace, b.keyspace); c != 0 {
@@ -274,7 +318,8 @@ func (t *transaction) commit(ctx context.Context) (uint64, error) {
 	if len(order) > 0 {
 		first = order[0]
 	}
-	reply, err := t.c.WithKeyspace(first.keyspace).roundTrip(ctx, r.RequestId, Leader, []byte(first.key), &almanacv1.StreamCall{Request: &almanacv1.StreamCall_Commit{Commit: r}})
+	call := &almanacv1.StreamCall{Request: &almanacv1.StreamCall_Commit{Commit: r}}
+	reply, err := t.c.WithKeyspace(first.keyspace).roundTrip(transactional(ctx), r.RequestId, Leader, []byte(first.key), call)
 	if err != nil {
 		return 0, err
 	}

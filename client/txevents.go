@@ -3,6 +3,7 @@ package client
 import (
 	"context"
 	"fmt"
+	"slices"
 	"strings"
 	"time"
 
@@ -13,7 +14,7 @@ import (
 
 // Refusal says which event made a transaction impossible.
 type Refusal struct {
-	Call         int    // of Publish, Cancel, Reschedule or Ack, from 0; calls without events don't count
+	Call         int    // of Publish, Cancel, CancelIfPending, Reschedule or Ack, from 0; calls without events don't count
 	Event        int    // of the call, from 0
 	Answer       string // of the plain call: a PublishOutcome, an EventAnswer, or for an ack "already", "not_found" or "expired"
 	Reason       Reason // why the topic does not take a published or moved event; else empty
@@ -41,24 +42,41 @@ type txAct struct {
 }
 
 // Publish publishes events with the transaction. To cancel one later, give it a MessageID. If the id is taken, the event counts as
-// published. The transaction keeps copies.
+// published. The transaction keeps copies. A guard that names no keyspace is evaluated in the
+// keyspace of tx.
 //
 // As of all methods that change events, you need not look at the error: Update returns it too, except after the transaction has ended.
 func (tx *Tx) Publish(topic string, events ...NewEvent) error {
 	r := &almanacv1.PublishRequest{Topic: topic, Events: make([]*almanacv1.NewEvent, len(events))}
 	for i := range events {
 		r.Events[i] = events[i].proto()
+		if g := r.Events[i].GetOnlyIf(); g != nil && g.GetKeyspace() == "" {
+			g.Keyspace = tx.keyspace
+		}
 	}
 	return tx.act(len(events), checkEvents(r), txAct{item: &almanacv1.TxnItem{Item: &almanacv1.TxnItem_Publish{Publish: r}}})
 }
 
-// Cancel takes back events with the transaction. If one is not pending any more, Update fails with ReasonItemRefused.
-func (tx *Tx) Cancel(topic string, refs ...EventRef) error {
+// Cancel cancels events with the transaction. If one is not pending, Update fails with
+// ReasonItemRefused. Use it if the transaction must not commit once the event is due.
+func (tx *Tx) Cancel(topic string, refs ...EventRef) error { return tx.cancel(topic, refs, false) }
+
+// CancelIfPending cancels those of the events that are pending when the transaction commits. The
+// transaction also commits if an event is already due, was cancelled or does not exist. An event that
+// is due is still delivered.
+//
+// Until all nodes of the cluster support it, CancelIfPending behaves like [Tx.Cancel].
+func (tx *Tx) CancelIfPending(topic string, refs ...EventRef) error {
+	return tx.cancel(topic, refs, true)
+}
+
+func (tx *Tx) cancel(topic string, refs []EventRef, ifPending bool) error {
 	r := &almanacv1.EventsCancelRequest{Topic: topic, Events: make([]*almanacv1.EventRef, len(refs))}
 	for i := range refs {
 		r.Events[i] = refs[i].proto()
 	}
-	return tx.act(len(refs), checkText(r), txAct{item: &almanacv1.TxnItem{Item: &almanacv1.TxnItem_Cancel{Cancel: r}}})
+	item := &almanacv1.TxnItem{Item: &almanacv1.TxnItem_Cancel{Cancel: r}, IfPending: ifPending}
+	return tx.act(len(refs), checkText(r), txAct{item: item})
 }
 
 // Reschedule moves a pending event with the transaction, as [Events.Reschedule] does. If the event is not pending any more, Update fails
@@ -71,6 +89,7 @@ func (tx *Tx) Reschedule(topic string, ref EventRef, to NewEvent) error {
 // Ack acks events of a subscription with the transaction, and extends their deadlines until it ends. If somebody else has settled one,
 // Update fails with ReasonItemRefused. [Events.Consume] does all that by itself.
 func (tx *Tx) Ack(s *Subscription, events ...*Event) error {
+	events = slices.Clone(events)
 	r := &almanacv1.TxnAck{Topic: s.options.Topic, Group: s.options.Group}
 	wrong := s.toAck(r, events)
 	err := tx.act(len(events), wrong, txAct{item: &almanacv1.TxnItem{Item: &almanacv1.TxnItem_Ack{Ack: r}}, from: s, acked: events})

@@ -1,6 +1,7 @@
 package client
 
 import (
+	"bytes"
 	"context"
 	"strconv"
 	"strings"
@@ -44,7 +45,8 @@ func CompareModified(key []byte, r Relation, revision uint64) Compare {
 // exist.
 func CompareValue(key []byte, r Relation, value []byte) Compare {
 	return Compare{&almanacv1.Compare{
-		Key: key, Target: almanacv1.Compare_TARGET_VALUE, Relation: almanacv1.Compare_Relation(r), Value: value,
+		Key: bytes.Clone(key), Value: bytes.Clone(value),
+		Target: almanacv1.Compare_TARGET_VALUE, Relation: almanacv1.Compare_Relation(r),
 	}}
 }
 
@@ -74,7 +76,8 @@ func (c Compare) String() string {
 // word returns a key as a word of a script, in quotes if it needs them.
 func word(key []byte) string {
 	text := string(key)
-	if quoted := strconv.Quote(text); text == "" || quoted != `"`+text+`"` || strings.ContainsAny(text, " #") {
+	quoted := strconv.Quote(text)
+	if text == "" || quoted != `"`+text+`"` || strings.ContainsAny(text, " #'`‘’‚‛“”„‟«»‹›") {
 		return quoted
 	}
 	return text
@@ -82,7 +85,7 @@ func word(key []byte) string {
 
 // Guard is a condition on keys that an event carries. It holds if all its compares do.
 type Guard struct {
-	Keyspace string // empty means the default keyspace
+	Keyspace string // empty means the default keyspace, or in [Tx.Publish] the keyspace of the Tx
 	Compares []Compare
 }
 
@@ -115,7 +118,7 @@ func guard(from *almanacv1.Guard) (g Guard) {
 }
 
 func compareNumber(t almanacv1.Compare_Target, key []byte, r Relation, n int64) Compare {
-	return Compare{&almanacv1.Compare{Key: key, Target: t, Relation: almanacv1.Compare_Relation(r), Number: n}}
+	return Compare{&almanacv1.Compare{Key: bytes.Clone(key), Target: t, Relation: almanacv1.Compare_Relation(r), Number: n}}
 }
 
 // Op is an operation of a transaction.
@@ -128,7 +131,8 @@ func OpRange(span Span, options RangeOptions) Op {
 
 // OpPut writes a key.
 func OpPut(key, value []byte) Op {
-	return Op{&almanacv1.Op{Op: &almanacv1.Op_Put{Put: &almanacv1.PutRequest{Key: key, Value: value}}}}
+	put := &almanacv1.PutRequest{Key: bytes.Clone(key), Value: bytes.Clone(value)}
+	return Op{&almanacv1.Op{Op: &almanacv1.Op_Put{Put: put}}}
 }
 
 // OpDelete deletes the keys of a span.

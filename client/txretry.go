@@ -1,0 +1,39 @@
+package client
+
+import (
+	"context"
+	"time"
+)
+
+// retryLimits are the values of Options.RetryFor and Options.ConnectFor that the program chose. Zero
+// means that it left the default.
+type retryLimits struct{ retryFor, connectFor time.Duration }
+
+type transactionalKey struct{}
+
+// transactional marks the context of a call that is part of a transaction. The default retry limits
+// do not apply to such a call, because Update continues until its context ends.
+func transactional(ctx context.Context) context.Context {
+	return context.WithValue(ctx, transactionalKey{}, true)
+}
+
+// retryFor returns how long the client retries a call with this context.
+func (c *Client) retryFor(ctx context.Context) time.Duration {
+	return c.retryLimit(ctx, c.opts.RetryFor, c.chosen.retryFor != 0)
+}
+
+// connectFor returns how long a call with this context looks for a reachable node.
+func (c *Client) connectFor(ctx context.Context) time.Duration {
+	return c.retryLimit(ctx, c.opts.ConnectFor, c.chosen.connectFor > 0 || c.chosen.retryFor != 0)
+}
+
+func (c *Client) retryLimit(ctx context.Context, limit time.Duration, chosen bool) time.Duration {
+	const unlimited = 100 * 365 * 24 * time.Hour
+	if chosen || ctx.Value(transactionalKey{}) == nil {
+		return limit
+	}
+	if _, bounded := ctx.Deadline(); bounded || c.opts.Timeout < 0 {
+		return unlimited
+	}
+	return c.opts.Timeout // a scan has no default timeout that would end its retries
+}
