@@ -49,7 +49,7 @@ func (d *demo) pay(ctx context.Context, c *client.Client, order int) error {
 		if err := tx.Publish(demoReceipts, client.NewEvent{MessageID: fmt.Sprintf("order-%d", order), Payload: []byte("thank you")}); err != nil {
 			return err
 		}
-		return tx.Cancel(demoTopic, client.EventRef{MessageID: fmt.Sprintf("pay-%d", order)})
+		return tx.CancelIfPending(demoTopic, client.EventRef{MessageID: fmt.Sprintf("pay-%d", order)})
 	})
 	return err
 }

@@ -51,6 +51,8 @@ any milliseconds that have passed, mean now.
 
 --only-if names a condition on keys, in the words of "almanac txn". When the event is due,
 groups get it only if the condition holds. Until then it can be cancelled and moved.
+Values compare as bytes, not as numbers. For a missing key no comparison of a value holds,
+not even !=; test for it with absent.
 
 --file reads many events from a file, or from stdin with -, each as a JSON object on a
 line of its own: payload or payload_base64, id, key, at or in, headers, replace,

@@ -8,10 +8,14 @@ import (
 // A guard is printed as it can be written.
 func TestParseGuard(t *testing.T) {
 	for text, want := range map[string]string{
-		"orders/17 value = open":                       `orders/17 value = "open"`,
-		`"a b" VALUE != "x\n" and c mod > 7`:           `"a b" value != "x\n" and c mod > 7`,
-		"a exists and b absent and c version < 3":      "a exists and b absent and c version < 3",
-		"a version = 0 and a create = 9 # that is all": "a absent and a create = 9",
+		"orders/17 value = open":                        `orders/17 value = "open"`,
+		`"a b" VALUE != "x\n" and c mod > 7`:            `"a b" value != "x\n" and c mod > 7`,
+		`'a b' value = '{"n":"\n"} #1' #2`:              `"a b" value = "{\"n\":\"\\n\"} #1"`,
+		`a value = '' and b value = '@c'`:               `a value = "" and b value = "@c"`,
+		`a value = it's and b value = it’s`:             `a value = "it's" and b value = "it’s"`,
+		"\"'a\" exists and '“b' exists and '`c' exists": "\"'a\" exists and \"“b\" exists and \"`c\" exists",
+		"a exists and b absent and c version < 3":       "a exists and b absent and c version < 3",
+		"a version = 0 and a create = 9 # that is all":  "a absent and a create = 9",
 	} {
 		g, err := ParseGuard(text, "shop")
 		if err != nil || g.String() != want || g.Keyspace != "shop" {
@@ -25,6 +29,7 @@ func TestParseGuard(t *testing.T) {
 		"":                      "column 1: the key is missing",
 		"a":                     "column 2: exists, absent, value, version, create or mod is missing",
 		"a exists b exists":     `column 10: between two comparisons stands and, not "b"`,
+		"a value = „open“":      "column 11: „ is a curly quote",
 		"a exists and":          "column 13: the key is missing",
 		"a value = x\nb exists": "one line",
 	} {

@@ -39,13 +39,13 @@ func (p *parser) publish() error {
 	return p.onceEvent(topic.text, o)
 }
 
-// cancel takes TOPIC, and options that name an event.
+// cancel takes TOPIC, options that name an event, and optionally "if pending".
 func (p *parser) cancel() error {
 	topic, err := p.next("the topic")
 	if err != nil {
 		return err
 	}
-	o, err := p.options("id", "key")
+	o, err := p.options("id", "key", "if")
 	if err != nil {
 		return err
 	}
@@ -53,7 +53,14 @@ func (p *parser) cancel() error {
 	if err != nil {
 		return err
 	}
-	p.addEvent(func(tx *client.Tx) error { return tx.Cancel(topic.text, ref) })
+	cancel := (*client.Tx).Cancel
+	if condition, ok := o["if"]; ok {
+		if !strings.EqualFold(condition.text, "pending") {
+			return fmt.Errorf("column %d: the only condition of a cancel is \"if pending\", not %q", condition.column, condition.text)
+		}
+		cancel = (*client.Tx).CancelIfPending
+	}
+	p.addEvent(func(tx *client.Tx) error { return cancel(tx, topic.text, ref) })
 	return p.onceEvent(topic.text, o)
 }
 

@@ -2,6 +2,7 @@ package keys
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -24,8 +25,15 @@ type condition func(context.Context, *client.Tx) (holds bool, err error)
 // step is a statement that does something. do returns what it read, if it reads.
 type step struct {
 	line  int
-	event bool // it changes an event
+	event bool  // it changes an event
+	wipes *wipe // set if it deletes keys up to the end of a keyspace
 	do    func(context.Context, *client.Tx) ([]client.KeyValue, error)
+}
+
+// wipe is a delete without an upper bound. An unset shell variable is enough to write one by mistake.
+type wipe struct {
+	keyspace string
+	from     string // the first key; empty if every key is deleted
 }
 
 // parse reads a script. keyspace is that of the statements before the first `in`.
@@ -79,28 +87,61 @@ func (p *parser) wrong(format string, args ...any) error {
 	return fmt.Errorf("column %d: %s", column, fmt.Sprintf(format, args...))
 }
 
-// split cuts a line into words, which are bare or in Go's quotes. A comment begins with a word that begins with #.
+// curlyQuotes are the quotes that word processors substitute for straight ones.
+const curlyQuotes = "‘’‚‛“”„‟«»‹›"
+
+// split cuts a line into words, which are bare or quoted. A word that begins with # starts a comment.
 func (p *parser) split(line string) error {
 	p.words, p.end = p.words[:0], utf8.RuneCountInString(line)+1
 	for rest := line; ; {
 		rest = strings.TrimLeft(rest, " \t")
-		w := word{column: p.end - utf8.RuneCountInString(rest)}
-		if rest == "" || rest[0] == '#' {
+		column := p.end - utf8.RuneCountInString(rest)
+		if rest == "" {
 			return nil
 		}
-		n := strings.IndexAny(rest+" ", " \t")
-		if w.text = rest[:n]; rest[0] == '"' || rest[0] == '`' {
-			quoted, err := strconv.QuotedPrefix(rest)
-			if err != nil {
-				return fmt.Errorf("column %d: a word in quotes does not end, or has a \\ before what needs none", w.column)
+		if rest[0] == '#' {
+			// In `put door Gate #5`, the number is more likely part of the value than a comment.
+			if n := len(p.words); n > 1 && !p.words[n-1].quoted && len(rest) > 1 && '0' <= rest[1] && rest[1] <= '9' {
+				return fmt.Errorf("column %d: # before a digit is ambiguous; put the whole value in quotes, "+
+					"or start a comment with # and a space", column)
 			}
-			n, w.quoted = len(quoted), true
-			if w.text, _ = strconv.Unquote(quoted); n < len(rest) && !strings.ContainsRune(" \t", rune(rest[n])) {
-				return fmt.Errorf("column %d: a space is missing after the quotes", w.column+utf8.RuneCountInString(quoted))
-			}
+			return nil
 		}
+		w, n, err := firstWord(rest)
+		if err != nil {
+			return fmt.Errorf("column %d: %w", column, err)
+		}
+		if n < len(rest) && rest[n] != ' ' && rest[n] != '\t' {
+			return fmt.Errorf("column %d: a space is missing after the quotes", column+utf8.RuneCountInString(rest[:n]))
+		}
+		w.column = column
 		p.words, rest = append(p.words, w), rest[n:]
 	}
+}
+
+// firstWord returns the word with which text begins, and its length in text. Double quotes have Go's
+// escapes. Single quotes and backquotes have none.
+func firstWord(text string) (w word, n int, err error) {
+	switch first, _ := utf8.DecodeRuneInString(text); {
+	case first == '"' || first == '`':
+		quoted, err := strconv.QuotedPrefix(text)
+		if err != nil {
+			return w, 0, errors.New("a word in quotes does not end, or has a \\ before what needs none")
+		}
+		w.text, _ = strconv.Unquote(quoted)
+		n, w.quoted = len(quoted), true
+	case first == '\'':
+		if w.text, _, w.quoted = strings.Cut(text[1:], "'"); !w.quoted {
+			return w, 0, errors.New("a word in quotes does not end; put a word that begins with ' in double quotes")
+		}
+		n = len(w.text) + 2
+	case strings.ContainsRune(curlyQuotes, first):
+		return w, 0, fmt.Errorf(`%c is a curly quote; use straight quotes (" or '), also around a word that begins with it`, first)
+	default:
+		n = strings.IndexAny(text+" ", " \t")
+		w.text = text[:n]
+	}
+	return w, n, nil
 }
 
 // once refuses a statement that changes what another one has changed before. Most likely one of them has a typing error.
@@ -116,6 +157,15 @@ func (p *parser) once(column int, what, of string) error {
 	}
 	p.changed[what] = p.line
 	return nil
+}
+
+// onceKey rejects a second change of a key, by whichever name the script calls the default keyspace.
+func (p *parser) onceKey(column int, key string) error {
+	keyspace := p.keyspace
+	if keyspace == "default" {
+		keyspace = ""
+	}
+	return p.once(column, fmt.Sprintf("key %q", key), keyspace)
 }
 
 // next takes the next word; what says what it should be.
@@ -156,31 +206,31 @@ func (p *parser) value() ([]byte, error) {
 	return []byte(w.text), err
 }
 
-// span takes KEY, KEY to END or KEY prefix.
-func (p *parser) span() (client.Span, error) {
+// span takes KEY, KEY to END or KEY prefix. unbounded reports that the span has no upper bound.
+func (p *parser) span() (_ client.Span, unbounded bool, _ error) {
 	if len(p.words) > 1 && p.words[0].text == "" && strings.EqualFold(p.words[1].text, "prefix") {
 		p.words = p.words[2:]
-		return client.Prefix(nil), nil
+		return client.Prefix(nil), true, nil
 	}
 	key, err := p.key()
 	if err != nil || len(p.words) == 0 {
-		return client.Key(key), err
+		return client.Key(key), false, err
 	}
 	w, _ := p.next("")
 	switch strings.ToLower(w.text) {
 	case "prefix":
-		return client.Prefix(key), nil
+		return client.Prefix(key), false, nil
 	case "to":
 		end, err := p.next("the end")
 		if err == nil && end.text != "" && end.text <= string(key) {
-			return client.Span{}, fmt.Errorf("column %d: the end is not behind the first key", end.column)
+			return client.Span{}, false, fmt.Errorf("column %d: the end is not behind the first key", end.column)
 		}
 		if end.text == "" {
-			return client.From(key), err
+			return client.From(key), true, err
 		}
-		return client.Between(key, []byte(end.text)), err
+		return client.Between(key, []byte(end.text)), false, err
 	}
-	return client.Span{}, fmt.Errorf("column %d: behind the key stands %q instead of prefix or to END", w.column, w.text)
+	return client.Span{}, false, fmt.Errorf("column %d: behind the key stands %q instead of prefix or to END", w.column, w.text)
 }
 
 // statement adds the statement of a line to s.
@@ -219,20 +269,27 @@ func (p *parser) statement(s *script) error {
 		p.add(func(_ context.Context, tx *client.Tx) ([]client.KeyValue, error) {
 			return nil, tx.WithKeyspace(keyspace).Put(key, value)
 		})
-		return p.once(column, fmt.Sprintf("key %q", key), keyspace)
+		return p.onceKey(column, string(key))
 	case "del":
 		if len(p.words) == 1 && p.words[0].text != "" {
-			if err := p.once(column, fmt.Sprintf("key %q", p.words[0].text), keyspace); err != nil {
+			if err := p.onceKey(column, p.words[0].text); err != nil {
 				return err
 			}
 		}
-		span, err := p.span()
-		p.add(func(ctx context.Context, tx *client.Tx) ([]client.KeyValue, error) {
+		words := p.words
+		span, unbounded, err := p.span()
+		if err != nil {
+			return err
+		}
+		del := step{line: p.line, do: func(ctx context.Context, tx *client.Tx) ([]client.KeyValue, error) {
 			return nil, tx.WithKeyspace(keyspace).Delete(ctx, span)
-		})
-		return err
+		}}
+		if unbounded {
+			del.wipes = &wipe{keyspace: cmp.Or(keyspace, "default"), from: words[0].text}
+		}
+		*p.into = append(*p.into, del)
 	case "get":
-		span, err := p.span()
+		span, _, err := p.span()
 		p.add(func(ctx context.Context, tx *client.Tx) (found []client.KeyValue, err error) {
 			found = []client.KeyValue{}
 			for kv, err := range tx.WithKeyspace(keyspace).Scan(ctx, span, client.ScanOptions{}) {

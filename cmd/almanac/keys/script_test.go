@@ -148,6 +148,14 @@ func TestScriptsThatAreWrong(t *testing.T) {
 		"put a b\nput a c":        "line 2, column 5: line 1 changes key \"a\" already",
 		"in x\nput a b\ndel a":    "line 3, column 5: line 2 changes key \"a\" of x already",
 
+		"put a 'b":                   "line 1, column 7: a word in quotes does not end",
+		"put a 'it''s'":              "line 1, column 11: a space is missing",
+		"put a “open”":               "line 1, column 7: “ is a curly quote",
+		"if ‘a’ exists\nget a":       "line 1, column 4: ‘ is a curly quote",
+		"put a Gate #5":              "line 1, column 12: # before a digit is ambiguous",
+		"cancel t id a if due":       "line 1, column 18: the only condition of a cancel",
+		"put a b\nin default\ndel a": "line 3, column 5: line 1 changes key \"a\" already",
+
 		"publish t p id a\ncancel t id a": "line 2, column 13: line 1 changes event \"a\" of t already",
 	} {
 		if _, err := parse([]byte(text), ""); err == nil || !strings.Contains(err.Error(), want) {
