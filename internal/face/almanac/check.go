@@ -63,7 +63,7 @@ func (s space) span(r spanned) (base.Span, error) {
 		return base.Span{}, err
 	}
 	if in.IsPoint() {
-		return s.point(in.Start), nil
+		return s.point(in.Start), s.checkKeySize(in.Start)
 	}
 	return keys.UserSpan(s.id, in.Start, in.End), nil
 }

@@ -150,7 +150,7 @@ func TestSpans(t *testing.T) {
 		{&almanacv1.RangeRequest{Key: []byte("b"), End: []byte("c"), Prefix: true}, fault.Invalid},
 		{&almanacv1.RangeRequest{Key: []byte("b"), ToEnd: true, Prefix: true}, fault.Invalid},
 		{&almanacv1.RangeRequest{Key: long}, fault.TooLarge},
-		{&almanacv1.RangeRequest{Key: []byte("b"), End: long}, fault.TooLarge},
+		{&almanacv1.RangeRequest{Key: []byte("b"), End: append(long, 0)}, fault.TooLarge},
 	} {
 		if _, err := s.span(c.r); fault.KindOf(err) != c.want {
 			t.Errorf("%v: got %v, want %s", c.r, err, c.want)

@@ -9,7 +9,7 @@ import (
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials/insecure"
-	"google.golang.org/grpc/status"
+	grpcstatus "google.golang.org/grpc/status"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/client"
@@ -135,7 +135,7 @@ func TestCommitRetryInRecreatedKeyspaceHasUnknownOutcome(t *testing.T) {
 	recreateKeyspace(t, c, "shop")
 	r.RequestId.Again = true
 	_, err = transactions.Commit(ctx, r)
-	details := status.Convert(err).Details()
+	details := grpcstatus.Convert(err).Details()
 	if len(details) == 0 || details[0].(*almanacv1.ErrorDetail).GetReason() != string(client.ReasonUnknownOutcome) {
 		t.Errorf("the retry returned %v", err)
 	}
