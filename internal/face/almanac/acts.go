@@ -40,6 +40,9 @@ func (s *Server) act(ctx context.Context, number int, item *almanacv1.TxnItem) (
 	case *almanacv1.TxnItem_Reschedule:
 		a.Topic, a.name, a.Move = o.Reschedule.GetTopic(), eventAnswer, new(events.Ref)
 		*a.Move, a.To, err = s.moved(o.Reschedule)
+		if err == nil {
+			err = s.authorizeMove(ctx, almanacv1.Transactions_Commit_FullMethodName, a.Topic, a.Move)
+		}
 	case *almanacv1.TxnItem_Ack:
 		a.Topic, a.Group = o.Ack.GetTopic(), o.Ack.GetGroup()
 		a.name = func(n uint8) string { return outcomeOf[timeline.Outcome(n)].String() }
