@@ -288,7 +288,11 @@ func newServer(address string, requests *requests, opts Options) (*server, error
 			if err != nil {
 				return nil, err
 			}
-			return open(telling(ctx, o), d, conn, method, o...)
+			stream, err := open(telling(ctx, o), d, conn, method, o...)
+			if err != nil {
+				return nil, err
+			}
+			return opts.prover.watch(method, stream), nil
 		}),
 		grpc.WithDisableServiceConfig(),
 		grpc.WithDisableRetry(), // the client itself decides what to repeat
