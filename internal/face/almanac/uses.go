@@ -88,6 +88,7 @@ type Backups interface {
 	Make(ctx context.Context, t *backups.Target, resumes bool) error
 	Load(ctx context.Context, t *backups.Target, records []byte, resumes bool) error
 	Open(ctx context.Context, targets []backups.Target) error
+	Abort(ctx context.Context) ([]backups.Owner, error)
 }
 
 // Topics is the part of Events that makes, finds and changes topics.

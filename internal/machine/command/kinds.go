@@ -108,7 +108,7 @@ var kinds = [...]kind{
 	KindProbe:   withBody(kind{name: "question about a transaction", unlocks: true, level: TwophaseLevel}, encodeProbe, decodeProbe, applyProbe),
 	KindSweepAttempts: withBody(kind{name: "sweep of transactions", raises: true, own: true, level: TwophaseLevel},
 		encodeNothing[twophase.Sweep], decodeNothing[twophase.Sweep], applySweepAttempts),
-	KindLoad:  withBody(kind{name: "restored records", raises: true, loads: true, level: LoadLevel, grows: always}, encodeLoad, decodeLoad, applyLoad),
+	KindLoad:  withBody(kind{name: "restored records", raises: true, loads: true, level: LoadLevel, grows: loadGrows}, encodeLoad, decodeLoad, applyLoad),
 	KindClose: withBody(kind{name: "closing", loads: true, level: TwophaseLevel}, encodeNothing[twophase.Close], decodeNothing[twophase.Close], applyClose),
 }
 
