@@ -140,6 +140,9 @@ func (g *Gateway) eachRange(ctx context.Context, t *catalogue.Topic, whole part,
 	return sleep(ctx, replica.MaxLeadMS*time.Millisecond)
 }
 
+// remedyIncomplete is the remedy for a change of a group that has not reached all partitions.
+const remedyIncomplete = "see `almanac cluster status`: the next use of the group completes the change"
+
 // change writes a change into a group's record and brings it to all partitions.
 func (g Groups) change(ctx context.Context, t *catalogue.Topic, group catalogue.Group) (catalogue.Group, error) {
 	group.Policy.Version++
@@ -148,7 +151,8 @@ func (g Groups) change(ctx context.Context, t *catalogue.Topic, group catalogue.
 	if err != nil {
 		return group, err
 	}
-	return g.complete(ctx, t, *reply.Group)
+	group, err = g.complete(ctx, t, *reply.Group)
+	return group, fault.Partial(err, "the group was changed, but some partitions do not have the change yet", remedyIncomplete)
 }
 
 // Create makes a group. It fails with AlreadyExists if there is one.
@@ -157,6 +161,9 @@ func (g Groups) Create(ctx context.Context, topic, name string, as NewGroup) (gr
 		made := false
 		if group, made, err = g.EnsureGroup(ctx, t, name, as); err == nil && !made {
 			return fault.New(fault.AlreadyExists, "topic %q has a group %q", topic, name).WithRemedy("change it with `almanac group alter`")
+		}
+		if made {
+			return fault.Partial(err, "the group was created, but some partitions do not have it yet", remedyIncomplete)
 		}
 		return err
 	})
@@ -235,9 +242,10 @@ func (g Groups) Reset(
 		}
 		// The range's clock may stand still, so the command brings a time to judge the new place by.
 		h := command.Header{Kind: command.KindChangeGroup, Timed: true}
-		return g.eachRange(ctx, t, whole, func(partitions []base.PartitionID) (command.Header, any) {
+		err = g.eachRange(ctx, t, whole, func(partitions []base.PartitionID) (command.Header, any) {
 			return h, &timeline.ChangeGroup{Group: group.ID, To: to, Partitions: partitions}
 		})
+		return fault.Partial(err, "the group may be reset in some partitions", "repeat the reset")
 	})
 	slices.SortFunc(effects, func(a, b timeline.ResetEffect) int { return cmp.Compare(a.Partition, b.Partition) })
 	return effects, err
