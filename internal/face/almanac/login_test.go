@@ -78,3 +78,20 @@ func TestAPasswordHas72BytesAtMost(t *testing.T) {
 		}
 	}
 }
+
+func TestPasswordCheckRejectsOversizedInput(t *testing.T) {
+	password := strings.Repeat("x", 72)
+	hash, err := bcrypt.GenerateFromPassword([]byte(password), bcrypt.MinCost)
+	if err != nil {
+		t.Fatal(err)
+	}
+	p, now := newPasswords(), time.Unix(1000, 0)
+	err = p.check(t.Context(), nil, attempt{strings.Repeat("n", access.MaxNameBytes+1), "here"}, "wrong", now)
+	if fault.KindOf(err) != fault.Unauthenticated || len(p.pauses) > 0 {
+		t.Errorf("a long name: %v, and %d names are kept", err, len(p.pauses))
+	}
+	err = p.check(t.Context(), &access.User{Name: "ann", Password: hash}, attempt{"ann", "here"}, password+"more", now)
+	if fault.KindOf(err) != fault.Unauthenticated {
+		t.Errorf("the password with a suffix: %v", err)
+	}
+}
