@@ -6,7 +6,7 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
-	"google.golang.org/grpc/peer"
+	grpcpeer "google.golang.org/grpc/peer"
 
 	"github.com/almanacdb/almanac/internal/words/base"
 )
@@ -35,7 +35,7 @@ func (s *clusterServer) MemberList(ctx context.Context, r *pb.MemberListRequest)
 // scheme returns the beginning of the URLs by which the caller reaches nodes. etcd's clients decide
 // by the scheme whether they use TLS.
 func scheme(ctx context.Context) string {
-	if p, ok := peer.FromContext(ctx); ok {
+	if p, ok := grpcpeer.FromContext(ctx); ok {
 		if c, ok := p.Addr.(interface{ Encrypted() bool }); ok && c.Encrypted() {
 			return "https://"
 		}
