@@ -131,6 +131,9 @@ func (n *Node) open() (err error) {
 // begin serves: as a member if the node has an identity or makes a cluster of itself, else
 // waiting to be formed into one.
 func (n *Node) begin(ctx context.Context) error {
+	if id := n.self.Identity(); id != nil && id.Closed {
+		n.admin.Withhold() // Metrics and profiles need credentials, which the node cannot check yet.
+	}
 	// Health and metrics are there from the first moment to the last.
 	http := n.ports.HTTP.Listener()
 	n.work.Go(func() { _ = n.admin.HTTPServer().Serve(http) }) // ends when the server is closed
