@@ -52,7 +52,6 @@ func TestUpdateConflictIsFinal(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			c := routertest.New(t, "m")
 			snapshot, _ := read(t, c, 0, 0, "frozen", "payout")
-			read(t, c, 1, 0, "frozen", "payout")
 			first, retry := newRequest(t, c)
 			u := &mvcc.Update{Snapshot: snapshot, Reads: []base.Span{span}, Writes: []mvcc.Write{put("payout", "40")}}
 			do(t, c, set("frozen", "1"))
@@ -67,6 +66,15 @@ func TestUpdateConflictIsFinal(t *testing.T) {
 				t.Errorf("the transaction wrote %q after its conflict", kv.Value)
 			}
 		})
+	}
+}
+
+func TestUpdateRetriesOnGatewayWithoutRoutes(t *testing.T) {
+	c := routertest.New(t, "m")
+	_, retry := newRequest(t, c)
+	u := &mvcc.Update{Writes: []mvcc.Write{put("a", "1"), put("z", "1")}}
+	if _, err := c.Txns[1].Update(t.Context(), retry, u, nil); err != nil {
+		t.Error(err)
 	}
 }
 

@@ -7,6 +7,7 @@ import (
 	"bytes"
 	"cmp"
 	"context"
+	"errors"
 	"slices"
 	"sync"
 	"sync/atomic"
@@ -113,6 +114,10 @@ func (t *Transactions) Update(ctx context.Context, by base.Try, u *mvcc.Update, 
 	if g, unknown := x.group(); len(items) == 0 && (g.alone || unknown != nil) {
 		at, err = t.router.Update(ctx, by, u)
 		several = fault.KindOf(err) == fault.CrossRange
+		// After an attempt with an unknown outcome, only the same request id makes it safe to continue.
+		if err != nil && !several && by.Request != (base.RequestID{}) && errors.Is(err, fault.New(fault.CrossRange, "")) {
+			several, x.by.Again, x.doubt = true, true, true
+		}
 	}
 	if several {
 		at, err = x.update(ctx)
