@@ -77,6 +77,8 @@ type decider struct {
 	dueMS  int64 // later events belong to the next pass
 	batch  int   // the most events in the next transaction
 
+	successors map[base.KeyspaceID]base.KeyspaceID // of deleted keyspaces; see followRestores
+
 	// These guards wait for the next pass.
 	unreadable []base.Span      // all that look at these keys
 	failing    map[string]bool  // all with one of these encodings
@@ -176,6 +178,7 @@ func (d *decider) next() (list []guarded, err error) {
 			d.note(err)
 			return true
 		}
+		g = d.redirect(g)
 		unreadable := func(c mvcc.Compare) bool { return slices.ContainsFunc(d.unreadable, c.Span.Overlaps) }
 		if slices.ContainsFunc(g.Compares, unreadable) {
 			return true
@@ -220,6 +223,8 @@ func (u *Undecided) Describe(topic string) string {
 	switch f := fault.As(u.Cause); {
 	case f == nil:
 		return text + ": the node decides guards more slowly than they fall due"
+	case f == errAwaitsKeyspace:
+		return text + ": the topic was restored without the keyspace that these guards read; restore or create that keyspace"
 	case f.Kind == fault.Locked:
 		return text + ": an unfinished transaction has locked the events or their keys"
 	case f.Range != 0 && (f.Kind == fault.Deadline || f.Kind == fault.Unavailable):
@@ -325,7 +330,10 @@ func (d *decider) gone(ctx context.Context, list []guarded) (map[base.KeyspaceID
 	for i := range all {
 		delete(gone, all[i].ID)
 	}
-	return gone, err
+	if err != nil || len(gone) == 0 {
+		return gone, err
+	}
+	return gone, d.followRestores(ctx, list, gone)
 }
 
 func keyspaceOf(span base.Span) base.KeyspaceID {

@@ -1,0 +1,44 @@
+package txn
+
+import (
+	"context"
+
+	"github.com/almanacdb/almanac/internal/machine/catalogue"
+	"github.com/almanacdb/almanac/internal/machine/mvcc"
+	"github.com/almanacdb/almanac/internal/words/base"
+	"github.com/almanacdb/almanac/internal/words/fault"
+	"github.com/almanacdb/almanac/internal/words/keys"
+)
+
+// followRestores redirects the guards whose keyspace is gone to the keyspace that was restored in
+// its place. It fails if a guard has to wait for such a keyspace, and postpones those guards.
+func (d *decider) followRestores(ctx context.Context, list []guarded, gone map[base.KeyspaceID]bool) (err error) {
+	if d.successors, err = d.router.Successors(ctx); err != nil {
+		return err
+	}
+	for i := range list {
+		list[i].Guard = d.redirect(list[i].Guard)
+	}
+	for id := range gone {
+		if catalogue.IsNameRef(id) && d.successors[id] == 0 {
+			d.unreadable = append(d.unreadable, keys.KeyspaceSpan(id))
+			err = errAwaitsKeyspace
+		}
+	}
+	return err
+}
+
+// errAwaitsKeyspace is the cause of guards that were restored before their keyspace.
+var errAwaitsKeyspace = fault.New(fault.NotFound, "the keyspace of restored guards does not exist yet")
+
+// redirect returns the guard on the successor of its keyspace, if this pass knows of one.
+func (d *decider) redirect(g *mvcc.Guard) *mvcc.Guard {
+	successor, ok := d.successors[g.Keyspace]
+	if !ok {
+		return g
+	}
+	encoded := g.Append(nil)
+	mvcc.MoveGuard(encoded, func(base.KeyspaceID) base.KeyspaceID { return successor })
+	moved, _ := mvcc.DecodeGuard(encoded) // g was decoded from the same bytes, apart from the id
+	return moved
+}
