@@ -14,6 +14,9 @@ import (
 
 var rewrite = flag.Bool("rewrite", false, "write testdata/commands.txt anew")
 
+// level4 are the fields that feature level 4 added. They have encodings of their own below.
+var level4 = []string{"Write.Trace"}
+
 // Logs and state records keep the form in which they were written.
 func TestCommandsAreAsEver(t *testing.T) {
 	st := new(State)
@@ -29,7 +32,7 @@ func TestCommandsAreAsEver(t *testing.T) {
 		}).Example(0)
 		if body != nil {
 			body = reflect.New(reflect.TypeOf(body).Elem()).Interface()
-			fuzztest.Fill(body)
+			fuzztest.Fill(body, level4...)
 		}
 		if k == KindTxn {
 			put := mvcc.Op{Kind: mvcc.OpPut, Span: base.PointSpan([]byte("k")), Value: []byte("v")}
@@ -37,5 +40,7 @@ func TestCommandsAreAsEver(t *testing.T) {
 		}
 		encodings[kinds[k].name] = mustEncode(t, Header{Kind: k, SpanEpoch: 1, Stamp: 2, Time: 3}, body)
 	}
+	trace := &mvcc.Update{Writes: []mvcc.Write{{Key: []byte("k"), Trace: true}}}
+	encodings["update with a trace"] = mustEncode(t, Header{Kind: KindUpdate, SpanEpoch: 1, Stamp: 2, Time: 3}, trace)
 	fuzztest.Golden(t, "testdata/commands.txt", "raise the directory's format version if a released version wrote it; then run this test with -rewrite", *rewrite, encodings)
 }

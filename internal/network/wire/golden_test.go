@@ -5,10 +5,14 @@ import (
 	"reflect"
 	"testing"
 
+	"github.com/almanacdb/almanac/internal/machine/mvcc"
 	"github.com/almanacdb/almanac/internal/test/fuzztest"
 )
 
 var rewrite = flag.Bool("rewrite", false, "write testdata/bodies.txt anew")
+
+// level4 are the fields that feature level 4 added. They have encodings of their own below.
+var level4 = []string{"RangeOptions.Changed"}
 
 // What nodes say to each other has the same form in all that speak one version of the peer protocol.
 func TestBodiesAreAsEver(t *testing.T) {
@@ -16,7 +20,7 @@ func TestBodiesAreAsEver(t *testing.T) {
 	for name, gen := range bodyGens() {
 		b := fresh(gen.Example(0))
 		if name != "PlacementRequest" {
-			fuzztest.Fill(b)
+			fuzztest.Fill(b, level4...)
 			encodings[name] = b.Append(nil)
 			continue
 		}
@@ -29,6 +33,8 @@ func TestBodiesAreAsEver(t *testing.T) {
 			}
 		}
 	}
+	changed := &ReadRequest{Reads: []Read{{Options: mvcc.RangeOptions{Changed: true, MinMod: 2}}}}
+	encodings["ReadRequest.Changed"] = changed.Append(nil)
 	fuzztest.Golden(t, "testdata/bodies.txt", "raise protocolVersion in internal/network/transport if a released version speaks it; then run this test with -rewrite", *rewrite, encodings)
 }
 

@@ -11,12 +11,14 @@ import (
 )
 
 // Fill sets every exported field below a pointer to a value of its own, always the same one. Slices get one element.
-func Fill(x any) {
+// It skips the fields in except, which are named like "Write.Trace". That keeps the encodings of
+// released versions in a golden file when a later feature level adds a field.
+func Fill(x any, except ...string) {
 	n := uint8(0)
-	fill(reflect.ValueOf(x).Elem(), &n, 0)
+	fill(reflect.ValueOf(x).Elem(), &n, 0, except)
 }
 
-func fill(v reflect.Value, n *uint8, depth int) {
+func fill(v reflect.Value, n *uint8, depth int, except []string) {
 	*n = *n%100 + 1
 	switch v.Kind() {
 	case reflect.Bool:
@@ -29,20 +31,20 @@ func fill(v reflect.Value, n *uint8, depth int) {
 		v.SetString(fmt.Sprint("s", *n))
 	case reflect.Slice:
 		v.Set(reflect.MakeSlice(v.Type(), 1, 1))
-		fill(v.Index(0), n, depth)
+		fill(v.Index(0), n, depth, except)
 	case reflect.Array:
 		for i := range v.Len() {
-			fill(v.Index(i), n, depth)
+			fill(v.Index(i), n, depth, except)
 		}
 	case reflect.Pointer:
 		if depth < 4 {
 			v.Set(reflect.New(v.Type().Elem()))
-			fill(v.Elem(), n, depth+1)
+			fill(v.Elem(), n, depth+1, except)
 		}
 	case reflect.Struct:
 		for i := range v.NumField() {
-			if v.Type().Field(i).IsExported() {
-				fill(v.Field(i), n, depth)
+			if f := v.Type().Field(i); f.IsExported() && !slices.Contains(except, v.Type().Name()+"."+f.Name) {
+				fill(v.Field(i), n, depth, except)
 			}
 		}
 	}
