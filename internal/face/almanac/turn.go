@@ -55,7 +55,7 @@ func (s *Server) turnOf(ctx context.Context, r *almanacv1.TurnRequest) (*txn.Tur
 	}
 	turn := &txn.Turn{First: first.Request, Request: by.Request, Snapshot: base.Timestamp(r.GetSnapshot())}
 	if turn.Spans, err = s.spans(ctx, r.GetSpans()); err == nil {
-		turn.Reads, err = s.spans(ctx, r.GetReads())
+		turn.Reads, err = s.readSet(ctx, r.GetReads(), turn.Snapshot)
 	}
 	return turn, err
 }
