@@ -344,7 +344,7 @@ func checkSpan(r spanned) error {
 		}
 	}
 	switch {
-	case max(boundSize(r.GetKey()), boundSize(r.GetEnd())) > maxKey:
+	case max(boundSize(r.GetKey()), boundSize(r.GetEnd())) > maxKey, ways == 0 && len(r.GetKey()) > maxKey:
 		return StatusError(codes.ResourceExhausted, "too_large", "a key is above the limit of 4096 bytes")
 	case ways > 1:
 		return invalid("of end, prefix and to_end more than one is set")
