@@ -1,7 +1,6 @@
 package keys
 
 import (
-	"bytes"
 	"cmp"
 	"context"
 	"errors"
@@ -12,6 +11,7 @@ import (
 	"unicode/utf8"
 
 	"github.com/almanacdb/almanac/client"
+	"github.com/almanacdb/almanac/cmd/almanac/cli"
 )
 
 // script is a transaction as people write it, one statement a line.
@@ -37,14 +37,14 @@ type wipe struct {
 }
 
 // parse reads a script. keyspace is that of the statements before the first `in`.
-func parse(text []byte, keyspace string) (*script, error) {
-	text = bytes.TrimPrefix(text, []byte("\ufeff"))
-	if !utf8.Valid(text) {
+func parse(content []byte, keyspace string) (*script, error) {
+	text, err := cli.DecodeText(content)
+	if err != nil {
 		return nil, errors.New("the script is not UTF-8 text; write other bytes as \"\\xff\"")
 	}
 	s, p := &script{}, parser{keyspace: keyspace}
 	p.into = &s.then
-	for i, line := range strings.Split(strings.NewReplacer("\r\n", "\n", "\r", "\n").Replace(string(text)), "\n") {
+	for i, line := range strings.Split(strings.NewReplacer("\r\n", "\n", "\r", "\n").Replace(text), "\n") {
 		p.line = i + 1
 		err := p.split(line)
 		if err == nil && len(p.words) > 0 {

@@ -7,6 +7,7 @@ import (
 	"testing"
 	"time"
 
+	"golang.org/x/text/encoding/unicode"
 	"google.golang.org/grpc"
 
 	"github.com/almanacdb/almanac/client"
@@ -32,8 +33,13 @@ func TestScripts(t *testing.T) {
 		t.Fatal(err)
 	}
 	pay := "IF orders/17 value = open\nif orders/17 version < 2 # once\nput orders/17 \"paid\\n\"\nPut `receipts/17`  @" + file + "\n\nin shop\nput a 1\nin \"\"\nget orders/ prefix\nelse\nget orders/17"
+	utf16, err := unicode.UTF16(unicode.LittleEndian, unicode.UseBOM).NewEncoder().String(pay)
+	if err != nil {
+		t.Fatal(err)
+	}
 	for name, text := range map[string]string{
-		"plain": pay, "of Windows": "\ufeff" + strings.ReplaceAll(pay, "\n", "\r\n"), "of old": strings.ReplaceAll(pay, "\n", "\r"), "indented": "  " + strings.ReplaceAll(pay, "\n", "  \n\t"),
+		"UTF-16": utf16,
+		"plain":  pay, "of Windows": "\ufeff" + strings.ReplaceAll(pay, "\n", "\r\n"), "of old": strings.ReplaceAll(pay, "\n", "\r"), "indented": "  " + strings.ReplaceAll(pay, "\n", "  \n\t"),
 	} {
 		c := open(t)
 		if _, err := c.KV.Put(t.Context(), []byte("orders/17"), []byte("open")); err != nil {
