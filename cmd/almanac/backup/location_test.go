@@ -27,7 +27,9 @@ type backupSource struct {
 func (s backupSource) backup(t *testing.T, args ...string) (stdout, stderr string, code int) {
 	node := clienttest.Start()
 	defer node.Stop()
-	respond := func(_ context.Context, _ string, _, response any, _ *grpc.ClientConn, _ grpc.UnaryInvoker, _ ...grpc.CallOption) error {
+	respond := func(
+		_ context.Context, _ string, _, response any, _ *grpc.ClientConn, _ grpc.UnaryInvoker, _ ...grpc.CallOption,
+	) error {
 		if r, ok := response.(*almanacv1.BackupsBeginResponse); ok {
 			r.ClusterId, r.Omitted = s.id, s.omitted
 		}
@@ -36,7 +38,8 @@ func (s backupSource) backup(t *testing.T, args ...string) (stdout, stderr strin
 	var out, errOut strings.Builder
 	a := &cli.App{In: strings.NewReader(s.typed), Terminal: s.typed != "", Out: &out, Err: &errOut}
 	a.Dial = func(ctx context.Context, o client.Options) (*client.Client, error) {
-		o.DialOptions = append(o.DialOptions, clienttest.Network{"a:1": node}.DialOption(), grpc.WithChainUnaryInterceptor(respond))
+		o.DialOptions = append(o.DialOptions, clienttest.Network{"a:1": node}.DialOption(),
+			grpc.WithChainUnaryInterceptor(respond))
 		return client.Open(ctx, o)
 	}
 	root := &cobra.Command{Use: "almanac", SilenceErrors: true, SilenceUsage: true}

@@ -68,8 +68,8 @@ func newVerifyCommand(a *cli.App) *cobra.Command {
 	}
 }
 
-// show lists the backups that pass a check, and returns their number. The error names all others.
-func show(ctx context.Context, a *cli.App, place string, check func(from *archive.Archive, name string) error) (int, error) {
+// show lists the backups whose names pass a check, and returns their number. The error names all others.
+func show(ctx context.Context, a *cli.App, place string, check func(*archive.Archive, string) error) (int, error) {
 	from, err := archive.Open(place)
 	if err != nil {
 		return 0, err

@@ -55,7 +55,9 @@ func checkForeignFilesAreIgnored(t *testing.T, a *Archive) {
 func TestPruneDeletesLeftoversOfInterruptedBackups(t *testing.T) {
 	a, path := opened(t)
 	saved(t, a, b1, time.Now(), "a")
-	leftovers := []string{"chunks/.new-123", "drafts/" + b2 + ".json", "chunks/" + b2 + "/" + strings.Repeat("0", 64) + ".zst"}
+	leftovers := []string{
+		"chunks/.new-123", "drafts/" + b2 + ".json", "chunks/" + b2 + "/" + strings.Repeat("0", 64) + ".zst",
+	}
 	for _, name := range leftovers {
 		must(t, a.files.write(t.Context(), name, []byte("partial")))
 	}
@@ -110,7 +112,8 @@ func TestPruneKeepsChunksOfRenamedManifest(t *testing.T) {
 
 func TestOpenRejectsRemoteAndUnexpandedLocations(t *testing.T) {
 	t.Chdir(t.TempDir())
-	for _, place := range []string{" ", "keeper@localhost:/srv", "b2:pail:db", `\\localhost\share`, "$HOME/db", "~keeper"} {
+	places := []string{" ", "keeper@localhost:/srv", "b2:pail:db", `\\localhost\share`, "$HOME/db", "~keeper"}
+	for _, place := range places {
 		if _, err := Open(place); fault.KindOf(err) != fault.Invalid {
 			t.Errorf("Open(%q) = %v", place, err)
 		}

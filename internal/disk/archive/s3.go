@@ -129,7 +129,8 @@ func (b *bucket) read(ctx context.Context, name string) (data []byte, err error)
 func (b *bucket) list(ctx context.Context, folder string) (all []file, err error) {
 	err = b.retry(ctx, func(client *minio.Client) error {
 		all = nil
-		for o := range client.ListObjectsIter(ctx, b.name, minio.ListObjectsOptions{Prefix: b.prefix + folder, Recursive: true}) {
+		options := minio.ListObjectsOptions{Prefix: b.prefix + folder, Recursive: true}
+		for o := range client.ListObjectsIter(ctx, b.name, options) {
 			if o.Err != nil {
 				return o.Err
 			}

@@ -114,7 +114,8 @@ func TestS3TrustsCABundle(t *testing.T) {
 		t.Errorf("with an invalid bundle: %v", err)
 	}
 
-	setFile(t, "AWS_CA_BUNDLE", string(pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: server.Certificate().Raw})))
+	bundle := pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: server.Certificate().Raw})
+	setFile(t, "AWS_CA_BUNDLE", string(bundle))
 	a, err = Open(place)
 	must(t, err)
 	saved(t, a, b1, time.Now(), "abc")

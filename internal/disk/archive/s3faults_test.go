@@ -113,7 +113,8 @@ func TestS3CompletesSlowTransfers(t *testing.T) {
 
 func TestS3RetriesThrottlingAndTimeouts(t *testing.T) {
 	for code, test := range map[string]struct{ status, times int }{
-		"RequestTimeout": {400, 2}, "IncompleteBody": {400, 2}, "OperationAborted": {409, 2}, "408": {408, 2}, "499": {499, 2},
+		"RequestTimeout": {400, 2}, "IncompleteBody": {400, 2}, "OperationAborted": {409, 2},
+		"408": {408, 2}, "499": {499, 2},
 		// A store that throttles exists, so even its first request is retried for the full time.
 		"Throttling": {400, 10}, "RequestThrottled": {403, 10}, "RequestLimitExceeded": {400, 10}, "SlowDown": {503, 10},
 	} {
@@ -174,7 +175,8 @@ func TestS3KeepsPrefixesApart(t *testing.T) {
 }
 
 func checkPrefixesAreDistinct(t *testing.T, bucket string) {
-	for _, prefix := range []string{"", "team", "team#1", "team#2", "team/1/", "a b", "a+b", "größe", "100%25", "a&b=c;d"} {
+	prefixes := []string{"", "team", "team#1", "team#2", "team/1/", "a b", "a+b", "größe", "100%25", "a&b=c;d"}
+	for _, prefix := range prefixes {
 		a, err := Open("s3://" + bucket + "/" + prefix)
 		must(t, err)
 		if names, err := a.List(t.Context()); err != nil || len(names) != 0 {

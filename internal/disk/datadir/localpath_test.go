@@ -60,7 +60,9 @@ func TestLocalPathRejectsShellSyntaxAndRemoteLocations(t *testing.T) {
 // Earlier releases created such directories, and a node must still find its data there.
 func TestLocalPathKeepsExistingPaths(t *testing.T) {
 	t.Chdir(t.TempDir())
-	for path, kept := range map[string]bool{"~/db": true, "$HOME/db": true, "node:1": true, "keeper@localhost:/srv": false} {
+	for path, kept := range map[string]bool{
+		"~/db": true, "$HOME/db": true, "node:1": true, "keeper@localhost:/srv": false,
+	} {
 		if err := os.MkdirAll(path, 0o700); err != nil {
 			t.Fatal(err)
 		}
