@@ -2,59 +2,232 @@ package client
 
 import (
 	"context"
+	"errors"
 	"slices"
 	"strings"
 )
 
-// Consume lets f handle the events of a subscription, up to limit at a time, until ctx ends. Then it returns nil. It returns an error if the
-// subscription ends before.
+// ConsumeOptions are the settings of [Events.ConsumeWith].
+type ConsumeOptions struct {
+	// Limit is the maximum number of events in a batch. 0 means 1.
+	Limit int
+	// OnError, if set, is called for each batch that fails, on the goroutine that consumes. It is not
+	// called for conflicts, or for events that another member has settled.
+	OnError func(ConsumeFailure)
+}
+
+// ConsumeFailure describes a batch whose transaction failed.
+type ConsumeFailure struct {
+	Err    error    // of the function, or of the commit
+	Events []*Event // the batch
+	// Nacked reports that the batch was a single event, which is now nacked with Err. Otherwise
+	// Consume retries the events, and the failure does not count against them.
+	Nacked bool
+}
+
+// Consume calls f with batches of up to limit events of a subscription, until ctx ends. Then it
+// returns nil. It returns an error if the subscription ends before that.
 //
-// Consume acks the events in the transaction that f gets. So what f does with its Tx happens once for each event, whatever fails, and all
-// other effects of f happen at least once: f may run several times for the same events. Those that another member has settled meanwhile are
-// left out the next time.
+// Consume acks the events in the transaction that f gets. So the effects of f on its Tx happen
+// exactly once for each event, and all its other effects at least once: f may run several times for
+// the same events. Events that another member has settled meanwhile are left out the next time.
 //
-// If f returns an error, none of the events is done, and Consume nacks them all: the group gets them again after a pause, or they go to its
-// dead letters if they have failed too often. Consume does the same if the cluster refuses what f wants to do.
+// If f returns an error, or the cluster rejects the transaction, Consume bisects the batch and calls
+// f with each half. It nacks only an event that fails alone. The group gets that event again after a
+// delay, or moves it to its dead letters if it has failed too often.
+//
+// A temporary error of the cluster, such as a range without a quorum or a full disk, is no failure of
+// an event. Consume keeps the batch and retries it until ctx ends. Options.Timeout limits each call to
+// the cluster, and does not limit f.
+//
+// A panic in f reaches the caller, and counts as an error of f. If the caller recovers, the next call
+// of Consume continues with the halves of the batch.
+//
+// Use [Events.ConsumeWith] to log or count these errors.
 func (e *Events) Consume(ctx context.Context, s *Subscription, limit int, f func(*Tx, []*Event) error) error {
-	for {
-		events, err := s.NextBatch(ctx, limit)
-		if err == nil {
-			err = e.c.consume(ctx, s, events, f)
+	return e.ConsumeWith(ctx, s, ConsumeOptions{Limit: limit}, f)
+}
+
+// ConsumeWith is [Events.Consume] with options.
+func (e *Events) ConsumeWith(ctx context.Context, s *Subscription, o ConsumeOptions, f func(*Tx, []*Event) error) error {
+	k := &consumer{c: e.c, s: s, f: f, onError: o.OnError, batches: s.takeUnfinished()}
+	defer func() { s.keepUnfinished(k.batches) }()
+	for ctx.Err() == nil {
+		var err error
+		if len(k.batches) > 0 {
+			err = k.step(ctx)
+		} else {
+			var events []*Event
+			events, err = s.NextBatch(ctx, o.Limit)
+			k.push(events)
 		}
-		if ctx.Err() != nil {
-			return nil // what is not done returns to the group when the subscription is closed
-		}
-		if err != nil {
+		if err != nil && ctx.Err() == nil {
 			return err
 		}
 	}
+	return nil // unfinished events return to the group when the subscription is closed
 }
 
-// consume has f handle some events. It returns an error if the subscription is over.
-func (c *Client) consume(ctx context.Context, s *Subscription, events []*Event, f func(*Tx, []*Event) error) error {
-	for n := 0; len(events) > 0 && ctx.Err() == nil; n++ {
-		var own error
-		_, err := c.Update(ctx, func(tx *Tx) error {
-			if own = tx.Ack(s, events...); own == nil {
-				own = f(tx, slices.Clone(events))
-			}
-			return own
-		})
-		if err == nil {
-			return nil
-		}
-		failure := fromStatus(err)
-		switch r := failure.Refused; {
-		case own == nil && r != nil && r.Call == 0: // an ack
-			s.release(false, events[r.Event])
-			events = slices.Delete(slices.Clone(events), r.Event, r.Event+1)
-		case own == nil && passes(failure):
-			if e := sleep(ctx, c.opts.pause(n), failure); e != nil {
-				return e
-			}
-		case ctx.Err() == nil:
-			return s.Nack(NackOptions{Error: strings.ToValidUTF8(err.Error(), "\uFFFD")}, events...)
-		}
+// consumer is the state of one call of Consume.
+type consumer struct {
+	c       *Client
+	s       *Subscription
+	f       func(*Tx, []*Event) error
+	onError func(ConsumeFailure)
+	batches [][]*Event // a stack of the events that were taken and are not settled yet
+	retries int        // number of consecutive temporary errors
+}
+
+// push makes events the next batch.
+func (k *consumer) push(events []*Event) {
+	if len(events) > 0 {
+		k.batches = append(k.batches, events)
 	}
+}
+
+// bisect makes the halves of events the next batches, in their order.
+func (k *consumer) bisect(events []*Event) {
+	k.push(events[len(events)/2:])
+	k.push(events[:len(events)/2])
+}
+
+// step runs one transaction for the next batch. It returns an error if Consume cannot continue.
+func (k *consumer) step(ctx context.Context) error {
+	last := len(k.batches) - 1
+	events, err := k.s.stillHeld(k.batches[last])
+	if k.batches = k.batches[:last]; err != nil || len(events) == 0 {
+		return err
+	}
+	// The batches that wait, and this one between its attempts, must not miss their deadlines.
+	waiting, _ := k.s.stillHeld(slices.Concat(k.batches...))
+	stop := k.s.hold(append(waiting, events...))
+	defer stop()
+
+	returned := false
+	defer func() {
+		if !returned {
+			_ = k.fail(events, errPanicked) // the next call notices a subscription that has ended
+		}
+	}()
+	var own, readErr error
+	_, err = k.c.update(ctx, func(tx *Tx) error {
+		if own = tx.Ack(k.s, events...); own == nil {
+			own = k.f(tx, slices.Clone(events))
+		}
+		readErr = tx.readErr
+		return own
+	})
+	returned = true
+
+	var rejection *Error
+	switch {
+	case err == nil:
+		k.retries = 0
+		return nil
+	case ctx.Err() != nil:
+		k.push(events)
+		return nil
+	case own == nil && errors.As(err, &rejection) && rejection.Refused != nil && rejection.Refused.Call == 0:
+		// The cluster names only the first ack that it rejects, and the others may be stale too.
+		k.bisect(k.dropSettled(ctx, events, rejection.Refused.Event))
+		return nil
+	case outage(err) || own != nil && outage(readErr): // f may hide the reason of a read's error
+		k.push(events)
+		k.report(ConsumeFailure{Err: err, Events: events})
+		k.retries++
+		_ = sleep(ctx, k.c.opts.pause(k.retries-1), nil) // the caller checks ctx
+		return nil
+	}
+	return k.fail(events, err)
+}
+
+var errPanicked = errors.New("the function of Consume panicked")
+
+// outage reports whether err is due to the state of the cluster and not to the events of a batch.
+func outage(err error) bool {
+	var e *Error
+	if !errors.As(err, &e) || e == nil {
+		return false
+	}
+	reason := e.Reason
+	if e.Refused != nil {
+		reason = e.Refused.Reason
+	}
+	switch reason {
+	case ReasonUnknownOutcome, ReasonDiskFull, "quota_exceeded", "rate_limited":
+		return true
+	case ReasonUnauthenticated:
+		return true // the client logs in again, or else the subscription ends too
+	}
+	return passes(e)
+}
+
+// fail nacks a single event that failed with err, and bisects a larger batch.
+func (k *consumer) fail(events []*Event, err error) error {
+	if len(events) > 1 {
+		k.bisect(events)
+	} else if err := k.s.Nack(NackOptions{Error: strings.ToValidUTF8(err.Error(), "\uFFFD")}, events...); err != nil {
+		return err
+	}
+	k.report(ConsumeFailure{Err: err, Events: events, Nacked: len(events) == 1})
 	return nil
+}
+
+func (k *consumer) report(f ConsumeFailure) {
+	if k.onError != nil {
+		f.Events = slices.Clone(f.Events)
+		k.onError(f)
+	}
+}
+
+// dropSettled releases the event whose ack was rejected, and returns the events to retry. A member
+// that took over acks whole runs of events, so dropSettled also releases the following ones as long
+// as the group has acked them. One lookup costs less than another call of the function.
+func (k *consumer) dropSettled(ctx context.Context, events []*Event, rejected int) []*Event {
+	settled := map[*Event]bool{}
+	for i := range events {
+		e := events[(rejected+i)%len(events)]
+		if i > 0 && !k.acked(ctx, e) {
+			break
+		}
+		settled[e] = true
+		k.s.release(false, e)
+	}
+	return slices.DeleteFunc(slices.Clone(events), func(e *Event) bool { return settled[e] })
+}
+
+// acked reports whether the group is known to have acked an event.
+func (k *consumer) acked(ctx context.Context, e *Event) bool {
+	if e.Replayed {
+		return false // the group had settled it before this delivery
+	}
+	_, groups, _ := k.c.Events.Get(ctx, e.Topic, EventRef{Partition: e.Partition, Handle: e.Position})
+	return slices.ContainsFunc(groups, func(g EventGroup) bool { return g.Group == e.group && g.State == "acked" })
+}
+
+// stillHeld returns those events that the application has not settled, and that were not delivered
+// again after a missed deadline. It returns an error if the subscription has ended.
+func (s *Subscription) stillHeld(events []*Event) ([]*Event, error) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return slices.DeleteFunc(slices.Clone(events), func(e *Event) bool {
+		d := s.inbox.held[e.id()]
+		return d == nil || &d.event != e
+	}), s.over()
+}
+
+// keepUnfinished stores batches for the next call of Consume. Their deadlines are not extended
+// meanwhile, so the group gets them again if there is no such call.
+func (s *Subscription) keepUnfinished(batches [][]*Event) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.unfinished = append(s.unfinished, batches...)
+}
+
+// takeUnfinished returns the batches that keepUnfinished has stored.
+func (s *Subscription) takeUnfinished() (batches [][]*Event) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	batches, s.unfinished = s.unfinished, nil
+	return batches
 }
