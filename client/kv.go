@@ -103,7 +103,7 @@ func (kv *KV) Get(ctx context.Context, key []byte, options ...ReadOption) (*KeyV
 	o := together(options)
 	g := getCalls.Get().(*getCall)
 	r := &g.request
-	r.Keyspace, r.Key = kv.keyspace, key
+	r.Keyspace, r.Key, r.SameKeyspace = kv.keyspace, key, o.snapshot
 	r.Consistency, r.Revision, r.MaxStalenessMs, r.MaxVersionsBehind = o.consistency, o.revision, o.staleness, o.behind
 	r.FromNodeId, r.Explain = o.from.node(), o.info != nil
 	reply, err := kv.roundTrip(ctx, nil, o.source(), key, &g.call)

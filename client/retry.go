@@ -225,7 +225,7 @@ func (a *attempts) pause(ctx context.Context, from *server, e *Error) *Error {
 	a.why = e
 	now := time.Now()
 	if a.n == 0 {
-		a.until = now.Add(a.c.opts.RetryFor)
+		a.until = now.Add(a.c.retryFor(ctx))
 	}
 	pause := a.c.opts.pause(a.n)
 	a.n++
@@ -239,7 +239,7 @@ func (a *attempts) pause(ctx context.Context, from *server, e *Error) *Error {
 	a.next = hint
 	until := a.until
 	if e.unreachable {
-		if by := a.lost.Add(a.c.opts.ConnectFor); by.Before(until) {
+		if by := a.lost.Add(a.c.connectFor(ctx)); by.Before(until) {
 			until = by
 		}
 		if now.Add(pause).After(a.lost.Add(quietFor)) {
