@@ -53,7 +53,7 @@ func (g *Gateway) Transact(ctx context.Context, by base.RequestID, acts []Act, c
 	for {
 		items, err := g.items(ctx, by, topics, acts)
 		if err == nil {
-			err = commit(items)
+			err = commitDistinct(items, commit)
 		}
 		if err == nil || !perhapsGone(err) {
 			return err

@@ -1,0 +1,43 @@
+package events_test
+
+import (
+	"testing"
+
+	"github.com/almanacdb/almanac/internal/machine/timeline"
+	"github.com/almanacdb/almanac/internal/network/wire"
+	"github.com/almanacdb/almanac/internal/route/events"
+	"github.com/almanacdb/almanac/internal/words/base"
+	"github.com/almanacdb/almanac/internal/words/fault"
+	"github.com/almanacdb/almanac/internal/words/keys"
+)
+
+// These changes reach the catalogue first and the ranges of the topic afterwards. With the range
+// down, they have taken effect all the same.
+func TestChangeThatMissesARangeHasUnknownOutcome(t *testing.T) {
+	inWorld(t, 3, 1, func(t *testing.T, w *world) {
+		w.well()
+		topic := w.at(1).create(t, wire.CreateTopic{Name: "t", Partitions: 1, Replicas: 1}).Topic
+		ctx, cancel := w.at(1).router.Bound(t.Context())
+		defer cancel()
+		route, err := w.at(1).router.Lookup(ctx, keys.Partition(base.PartitionID{Topic: topic.ID}))
+		if err != nil {
+			t.Fatal(err)
+		}
+		holder := route.Desc.Replicas[0].Node
+		g := events.Groups{Gateway: w.at(holder%3 + 1).events}
+		earliest := events.NewGroup{Start: timeline.Start{Rule: timeline.StartEarliest}}
+		if _, err := g.Create(t.Context(), "t", "deleted", earliest); err != nil {
+			t.Fatal(err)
+		}
+		w.nodes[holder-1].kill()
+
+		_, created := g.Create(t.Context(), "t", "new", earliest)
+		deleted := g.Delete(t.Context(), "t", "deleted")
+		_, limited := g.AlterTopic(t.Context(), wire.AlterTopic{Name: "t", LimitsChange: wire.LimitsChange{QuotaBytes: new(uint64(1 << 30))}})
+		for name, err := range map[string]error{"create": created, "delete": deleted, "alter topic": limited} {
+			if fault.KindOf(err) != fault.UnknownOutcome {
+				t.Errorf("%s: %s: %v", name, fault.KindOf(err), err)
+			}
+		}
+	})
+}
