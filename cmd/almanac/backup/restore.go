@@ -66,7 +66,7 @@ it, run "almanac restore --abort" without FROM. That deletes the keyspaces and t
 	cmd.Flags().StringArrayVar(&r.keyspaces, "keyspace", nil, "restore only this keyspace, or K=NEW to give it another name; may be repeated")
 	cmd.Flags().StringArrayVar(&r.topics, "topic", nil, "restore only this topic, or T=NEW to give it another name; may be repeated")
 	cmd.Flags().StringVar(&r.at, "at", "", "restore keyspaces as of this time or revision, which is before the backup")
-	cmd.Flags().BoolVar(&r.users, "users", false, "bring back users too, with their roles and passwords, but no tokens; root stays as he is")
+	cmd.Flags().BoolVar(&r.users, "users", false, "also restore users, roles and passwords, but no tokens; root is never changed")
 	cmd.Flags().BoolVar(&r.resume, "resume", false, "continue an interrupted restore of the same data")
 	cmd.Flags().BoolVar(&r.hurry, "hurry", false, "send more at a time; for a cluster that has no other clients, which would wait")
 	cmd.Flags().BoolVar(&r.dry, "dry-run", false, "check the cluster and read the backup, but change nothing")

@@ -135,6 +135,9 @@ func (s *backupsServer) End(_ context.Context, r *almanacv1.BackupsEndRequest) (
 
 // Load implements almanacv1.BackupsServer.
 func (s *backupsServer) Load(ctx context.Context, r *almanacv1.BackupsLoadRequest) (*almanacv1.BackupsLoadResponse, error) {
+	if r.Abort {
+		return s.abort(ctx)
+	}
 	targets := make([]backups.Target, len(r.Targets))
 	for i, m := range r.Targets {
 		var err error
@@ -177,6 +180,19 @@ func (s *backupsServer) Load(ctx context.Context, r *almanacv1.BackupsLoadReques
 // describeTarget copies the findings of a check into a response.
 func describeTarget(m *almanacv1.BackupTarget, t *backups.Target) {
 	m.Note, m.Complete, m.ErasesUntil = t.Note(), t.Complete, uint64(t.ErasesUntil)
+}
+
+// abort discards the data of all unfinished restores.
+func (s *backupsServer) abort(ctx context.Context) (*almanacv1.BackupsLoadResponse, error) {
+	owners, err := s.backups.Abort(ctx)
+	if err != nil {
+		return nil, s.status(err)
+	}
+	aborted := &almanacv1.BackupsAborted{}
+	for i := range owners {
+		aborted.Owners = append(aborted.Owners, ownerMessage(&owners[i]))
+	}
+	return &almanacv1.BackupsLoadResponse{Aborted: aborted}, nil
 }
 
 // targetOf returns a target in a backup of a moment.

@@ -7,6 +7,8 @@ import (
 	"path/filepath"
 	"strings"
 	"testing"
+
+	"github.com/almanacdb/almanac/internal/disk/archive"
 )
 
 // corrupt overwrites files, so that a restore fails only when it loads them. It returns the function
@@ -72,13 +74,16 @@ func TestResumeDiscardsInterruptedRestoreOfOtherData(t *testing.T) {
 	c.ok("kv", "put", "a", "1", "--keyspace", "orders")
 	c.ok("kv", "put", "z", "1", "--keyspace", "orders")
 	dir := c.backUp()
-	for _, file := range chunkFiles(t, dir) { // whichever fails, the other range may have been loaded
-		repair := corrupt(t, file)
-		if c.cli("restore", dir, "--keyspace", "orders=mixed", "--dry-run").code != 0 {
-			c.rejects("--resume", "restore", dir, "--keyspace", "orders=mixed", "--resume")
+	var last archive.Chunk // of orders; the chunk before it may load
+	change(t, dir, func(m *archive.Manifest) {
+		for _, r := range m.Ranges {
+			if string(r.Start) == "m" {
+				last = r.Chunks[0]
+			}
 		}
-		repair()
-	}
+	})
+	corrupt(t, filepath.Join(dir, "chunks", last.Backup, last.Sum+".zst"))
+	c.rejects("--resume", "restore", dir, "--keyspace", "orders=mixed")
 	c.ok("restore", dir, "--keyspace", "carts=mixed", "--resume")
 	if out := c.ok("kv", "scan", "--keyspace", "mixed", "--keys-only"); strings.TrimSpace(out) != "cart" {
 		t.Errorf("the keys are %q, want only those of carts", out)
