@@ -50,6 +50,9 @@ func (p *Proposal) deliver(r *Replica, now clock.Mono) {
 	o := r.ordering(p)
 	switch {
 	case o == nil:
+	case r.state.Restoring() && !h.Kind.Loads():
+		// A restore can outlast any deadline, and a write that timed out here would have an unknown outcome.
+		p.Refuse(command.RestoringError(r.id))
 	case r.holds() && !r.passes(h.Kind):
 		if !o.refusesPart(p) {
 			r.hold(p)

@@ -114,8 +114,7 @@ func (s *Store) evaluate(room func(bytes int) error, r base.RangeID, reads []wir
 		return wire.ReadReply{}, host.NotHere(r)
 	}
 	if v.Loading {
-		return wire.ReadReply{}, fault.New(fault.Unavailable, "range %d is being restored from a backup", r).OnRange(r).
-			WithRemedy(command.RestoringRemedy)
+		return wire.ReadReply{}, command.RestoringError(r)
 	}
 	reply := wire.ReadReply{At: at, Horizon: v.Horizon, Results: make([]mvcc.RangeResult, len(reads))}
 	if at == 0 {

@@ -60,7 +60,7 @@ func Apply(v storage.View, st *State, env []byte, l Local) (Result, error) {
 	}
 	k := c.Kind.row()
 	if st.Restoring() && !k.loads && !plant.On(plant.OpenedEarly) {
-		return refuse(st, fault.New(fault.Unavailable, "range %d is being restored from a backup", st.Descriptor.Range).WithRemedy(RestoringRemedy)), nil
+		return refuse(st, RestoringError(st.Descriptor.Range)), nil
 	}
 	if k.raises {
 		st.Clock = max(st.Clock, c.Stamp, c.Time)

@@ -125,6 +125,11 @@ func (a *application) begin(l *Load) error {
 // RestoringRemedy is the remedy for a request that fails because its range is being restored.
 const RestoringRemedy = "wait for the restore to finish; if it failed, run it again, or run: almanac restore --abort"
 
+// RestoringError returns the error of a request to a range that is being restored.
+func RestoringError(r base.RangeID) *fault.Error {
+	return fault.New(fault.Unavailable, "range %d is being restored from a backup", r).OnRange(r).WithRemedy(RestoringRemedy)
+}
+
 // loadGrows reports whether a Load needs disk space. Aborting a restore, which begins and opens in
 // one command, must work on a full disk.
 func loadGrows(body any) bool {

@@ -7,6 +7,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/almanacdb/almanac/internal/machine/command"
 	"github.com/almanacdb/almanac/internal/words/base"
 	"github.com/almanacdb/almanac/internal/words/clock"
 	"github.com/almanacdb/almanac/internal/words/fault"
@@ -489,6 +490,8 @@ func outOfTime(ctx context.Context, id base.RangeID, last error) error {
 	switch why := fault.KindOf(last); {
 	case held(last):
 		return last
+	case why == fault.Unavailable && fault.As(last).Remedy == command.RestoringRemedy:
+		return fault.Wrap(fault.Deadline, last, "the request timed out").OnRange(id).WithRemedy(command.RestoringRemedy)
 	case id == 0:
 		f = fault.New(fault.Deadline, "the range could not be looked up in time")
 	case last != nil && (why == fault.NotLeader || why == fault.Unavailable):
