@@ -15,7 +15,7 @@ import (
 var rewrite = flag.Bool("rewrite", false, "write testdata/commands.txt anew")
 
 // level4 are the fields that feature level 4 added. They have encodings of their own below.
-var level4 = []string{"Write.Trace"}
+var level4 = []string{"Write.Trace", "Item.IfPending"}
 
 // Logs and state records keep the form in which they were written.
 func TestCommandsAreAsEver(t *testing.T) {
