@@ -218,6 +218,8 @@ func storedRecord(topic string, e *client.StoredEvent) *cli.Record {
 	r.Headers(e.Headers).Bytes("payload", e.Payload)
 	if len(e.OnlyIf.Compares) > 0 {
 		r.Str("only_if", e.OnlyIf.String()).Str("keyspace", e.OnlyIf.Keyspace).Num("decided", int64(e.Decided))
+	} else if e.OnlyIfHidden {
+		r.Flag("only_if_hidden", true).Num("decided", int64(e.Decided))
 	}
 	return r
 }
@@ -230,6 +232,8 @@ func storedText(topic string, e *client.StoredEvent, zone *time.Location) string
 	text += names(e.MessageID, e.OrderingKey)
 	if len(e.OnlyIf.Compares) > 0 {
 		text += " only if " + cli.Printable([]byte(e.OnlyIf.String()))
+	} else if e.OnlyIfHidden {
+		text += " only if (hidden)"
 	}
 	return text + " " + cli.Printable(e.Payload)
 }
