@@ -3,6 +3,7 @@ package golden
 import (
 	"context"
 	"encoding/json"
+	"errors"
 	"fmt"
 	"slices"
 	"strings"
@@ -45,7 +46,7 @@ func (a *asker) everything(ctx context.Context) {
 		a.t.Fatal(err)
 	}
 	for _, k := range keyspaces {
-		k.Bytes = 0 // an estimate of what is on disk
+		k.Bytes, k.OldBytes = 0, 0 // estimates of what is on disk
 		a.note("keyspace %s", text(k))
 		if k.GetName() != "system" {
 			a.keys(ctx, k.GetName())
@@ -265,4 +266,38 @@ func (a *asker) format1(ctx context.Context) {
 	slices.Sort(a.published)
 	a.lines = append(a.lines, a.published...)
 	a.deliveries(ctx, members)
+}
+
+// remaining notes the events that the first group of the topic "sparse" has not acked.
+func (a *asker) remaining(ctx context.Context) {
+	a.deliveries(ctx, []member{{"sparse", sparseGroups[0]}})
+}
+
+// format9 also asks for guards, users, roles and tokens.
+func (a *asker) format9(ctx context.Context) {
+	a.everything(ctx)
+	for e, err := range a.c.Events.List(ctx, "guarded", client.EventFilter{All: true}, 0) {
+		if err != nil {
+			a.t.Fatal(err)
+		}
+		a.note("event %d %s only if %s in %q, decided at %d", e.Partition, e.Position, e.OnlyIf, e.OnlyIf.Keyspace, e.Decided)
+	}
+	users, usersErr := a.c.Access.ListUsers(ctx)
+	roles, rolesErr := a.c.Access.ListRoles(ctx)
+	tokens, tokensErr := a.c.Access.ListTokens(ctx)
+	_, _, loginErr := a.c.Access.Login(ctx, "ann", annsPassword, time.Minute)
+	if err := errors.Join(usersErr, rolesErr, tokensErr, loginErr); err != nil {
+		a.t.Fatal(err)
+	}
+	for _, u := range users {
+		if u.GetName() != "root" { // Root exists with or without a record.
+			a.note("user %s", text(u))
+		}
+	}
+	for _, r := range roles {
+		a.note("role %s", text(r))
+	}
+	for _, token := range tokens {
+		a.note("token %s", text(token))
+	}
 }

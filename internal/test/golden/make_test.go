@@ -2,10 +2,12 @@ package golden
 
 import (
 	"context"
+	"errors"
 	"flag"
 	"fmt"
 	"os"
 	"path/filepath"
+	"slices"
 	"strconv"
 	"strings"
 	"testing"
@@ -23,17 +25,30 @@ import (
 
 var remake = flag.Bool("make", false, "write testdata anew")
 
-// release is a released version of Almanac.
+// release is a set of data directories that a released version of Almanac wrote.
 type release struct {
 	name   string
 	commit string
 	story  func(*story)
 	ask    func(*asker, context.Context)
+	// from, if set, replaces story and ask: this release only opened the directories of that name.
+	from string
 }
 
 var releases = []release{
-	{"2026-11-28", "2a9c0dc", (*story).format1, (*asker).format1},
-	{"2026-12-20", "12568b1", (*story).format8, (*asker).everything},
+	{name: "2026-11-28", commit: "2a9c0dc", story: (*story).format1, ask: (*asker).format1},
+	{name: "2026-11-28-sparse", commit: "2a9c0dc", story: (*story).emptyPartitions, ask: (*asker).remaining},
+	{name: "2026-12-20", commit: "12568b1", story: (*story).format8, ask: (*asker).everything},
+	{name: "2026-12-25", commit: "e2b8bb57", story: (*story).format9, ask: (*asker).format9},
+	{name: "2026-12-25-converted", commit: "e2b8bb57", from: "2026-11-28-sparse"},
+}
+
+// origin returns the release that wrote the data and the expected results.
+func (r release) origin() release {
+	if i := slices.IndexFunc(releases, func(o release) bool { return o.name == r.from }); i >= 0 {
+		return releases[i]
+	}
+	return r
 }
 
 // far is when pending events fall due. No test runs then.
@@ -45,10 +60,12 @@ func TestMake(t *testing.T) {
 		t.Skip("only with -make")
 	}
 	for _, r := range releases {
-		program := proctest.BuildRelease(t, r.commit)
-		for _, nodes := range []int{1, 3} {
-			t.Run(fmt.Sprintf("%s-%d", r.name, nodes), func(t *testing.T) { r.record(t, program, nodes) })
-		}
+		t.Run(r.name, func(t *testing.T) {
+			program := proctest.BuildRelease(t, r.commit)
+			for _, nodes := range []int{1, 3} {
+				t.Run(fmt.Sprint(nodes), func(t *testing.T) { r.record(t, program, nodes) })
+			}
+		})
 	}
 }
 
@@ -57,28 +74,45 @@ func (r *release) record(t *testing.T, program string, nodes int) {
 	if c.Moved {
 		t.Fatalf("ports from %d are taken", basePort)
 	}
+	if r.from != "" {
+		for i, n := range c.Nodes {
+			unpack(t, archive(r.from, nodes, i), n.Dir)
+		}
+		restart(t, c)
+		r.store(t, c)
+		return
+	}
 	c.Form()
 	plain := almanacv1.NewEventsClient(connect(t, c.Nodes[0].Address))
 	s := &story{t: t, c: c.Client, plain: plain, etcd: proctest.NewEtcdClient(t, strings.Split(c.Endpoints(), ",")...), nodes: nodes}
 	r.story(s)
 	c.Healthy(nodes)
-	c.StopAll(within(t))
-	for i, n := range c.Nodes {
-		if err := n.Ended(); err != nil {
-			t.Fatalf("node %d was not stopped in good order: %v\n%s", n.Index, err, n.LogTail(2000))
-		}
-		pack(t, n.Dir, archive(r.name, nodes, i))
-	}
-	if err := c.StartAll(); err != nil {
-		t.Fatal(err)
-	}
-	c.Answering(c.Nodes...)
-	c.Healthy(nodes)
+	r.store(t, c)
+	restart(t, c)
 	a := &asker{t: t, c: c.Client, plain: plain, published: s.published, silence: s.silence}
 	r.ask(a, within(t))
 	if err := os.WriteFile(answers(r.name, nodes), []byte(strings.Join(a.lines, "\n")+"\n"), 0o644); err != nil {
 		t.Fatal(err)
 	}
+}
+
+// store stops the nodes and packs their directories.
+func (r *release) store(t *testing.T, c *proctest.Cluster) {
+	c.StopAll(within(t))
+	for i, n := range c.Nodes {
+		if err := n.Ended(); err != nil {
+			t.Fatalf("node %d did not shut down cleanly: %v\n%s", n.Index, err, n.LogTail(2000))
+		}
+		pack(t, n.Dir, archive(r.name, len(c.Nodes), i))
+	}
+}
+
+func restart(t *testing.T, c *proctest.Cluster) {
+	if err := c.StartAll(); err != nil {
+		t.Fatal(err)
+	}
+	c.Answering(c.Nodes...)
+	c.Healthy(len(c.Nodes))
 }
 
 // story fills a cluster with all kinds of data.
@@ -226,6 +260,75 @@ func (s *story) format1() {
 	s.silence = 25 * time.Second
 	s.end()
 }
+
+// sparseGroups are the groups of the topic "sparse", which all start at the latest event.
+var sparseGroups = []string{"subscribed", "described", "altered", "reset"}
+
+// emptyPartitions leaves groups with unacked events in a topic of format 1 whose other partitions
+// never had an event.
+func (s *story) emptyPartitions() {
+	_, err := s.c.Events.CreateTopic(s.ctx(), "sparse", client.TopicOptions{Partitions: 8})
+	s.must(err)
+	publish := func(i int) {
+		e := &almanacv1.NewEvent{Payload: fmt.Appendf(nil, "event %d", i), OrderingKey: fmt.Appendf(nil, "key %d", i%2)}
+		_, err := s.plain.Publish(s.ctx(), &almanacv1.PublishRequest{Topic: "sparse", Events: []*almanacv1.NewEvent{e}})
+		s.must(err)
+	}
+	for _, group := range sparseGroups {
+		sub, err := s.c.Events.Subscribe(s.ctx(), client.SubscribeOptions{Topic: "sparse", Group: group, Start: client.Latest})
+		s.must(err)
+		s.must(sub.Close(s.ctx()))
+	}
+	for i := range 5 {
+		publish(i)
+	}
+	sub, events := s.subscribe("sparse", sparseGroups[0], 5)
+	s.must(sub.Ack(events[:3]...))
+	s.must(sub.Close(s.ctx()))
+	s.silence = 3 * time.Second
+}
+
+// format9 adds transactions over several ranges, guards and users.
+func (s *story) format9() {
+	s.format8()
+	_, err := s.c.Events.CreateTopic(s.ctx(), "guarded", client.TopicOptions{Partitions: 2})
+	s.must(err)
+	_, err = s.c.Groups.Create(s.ctx(), &almanacv1.GroupsCreateRequest{Topic: "guarded", Group: "shared"})
+	s.must(err)
+	revision, err := s.c.Update(s.ctx(), func(tx *client.Tx) error {
+		parts := tx.WithKeyspace("parts")
+		err := errors.Join(parts.Put([]byte("a"), []byte("open")), parts.Put([]byte("z"), []byte("paid")))
+		for _, key := range []string{"a", "z"} {
+			for _, due := range []time.Time{{}, far} {
+				e := event("if "+key+" is open", key)
+				e.Due = due
+				e.OnlyIf = client.Guard{Keyspace: "parts", Compares: []client.Compare{client.CompareValue([]byte(key), client.Equal, []byte("open"))}}
+				err = errors.Join(err, tx.Publish("guarded", e))
+			}
+		}
+		return err
+	})
+	s.must(err)
+	s.wrote(revision)
+	proctest.Until(s.t, time.Minute, "the due guards to be decided", func(ctx context.Context) string {
+		for e, err := range s.c.Events.List(ctx, "guarded", client.EventFilter{All: true}, 0) {
+			if err != nil || e.Decided == 0 && e.Position.DueMS != far.UnixMilli() {
+				return fmt.Sprint(e, err)
+			}
+		}
+		return ""
+	})
+	_, err = s.c.Access.CreateRole(s.ctx(), &almanacv1.CreateRoleRequest{Role: &almanacv1.Role{Name: "staff", Grants: []string{"read:parts/*"}}})
+	s.must(err)
+	ann := &almanacv1.User{Name: "ann", Grants: []string{"publish:by-*"}, Roles: []string{"staff"}}
+	_, err = s.c.Access.CreateUser(s.ctx(), &almanacv1.CreateUserRequest{User: ann, Password: annsPassword})
+	s.must(err)
+	_, err = s.c.Access.CreateToken(s.ctx(), &almanacv1.CreateTokenRequest{Token: &almanacv1.Token{Name: "billing", User: "ann"}})
+	s.must(err)
+	s.end()
+}
+
+const annsPassword = "correct horse"
 
 func (s *story) format8() {
 	chain := uint32(s.nodes)

@@ -9,6 +9,7 @@ import (
 	"io"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -31,26 +32,30 @@ func within(t *testing.T) context.Context {
 	return ctx
 }
 
-// TestOpen opens the directories of every release with today's nodes, which must answer as that release did.
+// TestOpen opens the directories of every release with today's nodes, which must return the
+// same results as that release did, and then accept writes.
 func TestOpen(t *testing.T) {
 	for _, r := range releases {
 		for _, nodes := range []int{1, 3} {
 			t.Run(fmt.Sprintf("%s-%d", r.name, nodes), func(t *testing.T) {
 				t.Parallel()
-				want, err := os.ReadFile(answers(r.name, nodes))
+				want, err := os.ReadFile(answers(r.origin().name, nodes))
 				if err != nil {
 					t.Fatal(err)
 				}
 				a := open(t, r.name, nodes)
-				r.ask(a, within(t))
+				r.origin().ask(a, within(t))
 				proctest.Until(t, 10*time.Second, "all nodes and replicas", func(ctx context.Context) string {
 					s, err := a.c.Cluster.Status(ctx)
-					if err != nil || int(s.GetNodesAlive()) != nodes || len(s.GetProblems()) > 0 {
+					// The stored groups have a backlog and no subscribers, on purpose.
+					problems := slices.DeleteFunc(s.GetProblems(), func(p string) bool { return strings.HasPrefix(p, "group ") })
+					if err != nil || int(s.GetNodesAlive()) != nodes || len(problems) > 0 {
 						return fmt.Sprint(s, err)
 					}
 					return ""
 				})
 				compare(t, strings.Split(strings.TrimSuffix(string(want), "\n"), "\n"), a.lines)
+				use(t, a.c)
 			})
 		}
 	}
