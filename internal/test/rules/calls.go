@@ -102,6 +102,7 @@ var outsideAllowed = map[string]string{
 	"internal/disk/archive os":                "the disk floor opens files",
 	"internal/disk/archive syscall":           "to know a full disk by its error",
 	"internal/disk/certs crypto/rand":         "keys are random",
+	"internal/disk/engine crypto/rand":        "clients must not be able to predict the salt of the journal",
 	"internal/network/seal net":               "it encrypts connections",
 }
 
