@@ -110,8 +110,12 @@ func (s *Server) keeps(ctx context.Context, book *access.Book, to *wire.ChangeAc
 	if root := after.Users[access.Root]; !book.Rules.On && root != nil && len(root.Password) > 0 {
 		return nil
 	}
-	return fault.New(fault.PermissionDenied, "once this is done, who makes the call could not take it back").
-		WithRemedy("prove by something that lasts that you may administer the cluster: almanac token add roots root >FILE, then --token-file FILE")
+	remedy := "prove by something that lasts that you may administer the cluster: almanac token add roots root >FILE, then --token-file FILE"
+	was, _ := book.User(access.Root)
+	if root, _ := after.User(access.Root); root.Since != was.Since { // it would revoke a new token too
+		remedy = "authenticate with a password (--user root), or as another user that has admin"
+	}
+	return fault.New(fault.PermissionDenied, "once this is done, who makes the call could not take it back").WithRemedy("%s", remedy)
 }
 
 func unknown(what, name string) error {
