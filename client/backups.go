@@ -24,7 +24,7 @@ func (b *Backups) Chunk(ctx context.Context, r *almanacv1.BackupsChunkRequest) (
 	response := new(almanacv1.BackupsChunkResponse)
 	b.c.followSoon()
 	// The call goes to the node that has the records. Unlike a read it is not sent again while it waits, or that node would read them twice.
-	a := attempts{c: b.c, kind: harmless, to: Node(r.GetNodeId()), key: []byte{}}
+	a := attempts{c: b.c, kind: unhedged, to: Node(r.GetNodeId()), key: []byte{}}
 	if err := a.unary(ctx, almanacv1.Backups_Chunk_FullMethodName, r, response); err != nil {
 		return nil, err
 	}
