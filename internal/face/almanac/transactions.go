@@ -45,10 +45,7 @@ func (s *Server) update(ctx context.Context, r *almanacv1.CommitRequest) (*alman
 	}
 	u, acts, err := s.updateOf(ctx, r)
 	if kind := fault.KindOf(err); by.Again && (kind == fault.Conflict || kind == fault.NotFound) {
-		// An earlier attempt may have committed before the keyspace was deleted. After a conflict the
-		// client would run its transaction a second time.
-		return nil, fault.Wrap(fault.UnknownOutcome, err, "an earlier attempt of the transaction may have committed").
-			WithRemedy("read what it should have written")
+		return nil, undecidable(err)
 	}
 	if err != nil {
 		return nil, err
@@ -66,7 +63,19 @@ func (s *Server) update(ctx context.Context, r *almanacv1.CommitRequest) (*alman
 	for i := range acts {
 		all[i] = acts[i].Act
 	}
-	return resp, refused(acts, s.events.Transact(ctx, by.Request, all, commit))
+	err = s.events.Transact(ctx, by.Request, all, commit)
+	if by.Again && fault.KindOf(err) == fault.NotFound {
+		return nil, undecidable(err)
+	}
+	return resp, refused(acts, err)
+}
+
+// undecidable is the error of a retried commit whose keyspace, topic or group was deleted. An earlier
+// attempt may have committed before that, so the client must neither run the transaction again nor
+// conclude that nothing was written.
+func undecidable(cause error) error {
+	return fault.Wrap(fault.UnknownOutcome, cause, "an earlier attempt of the transaction may have committed").
+		WithRemedy("read what it should have written")
 }
 
 // updateOf converts a transaction: what it does to keys, and to events.

@@ -108,8 +108,8 @@ func TestUpdateConflictsWithRecreatedKeyspace(t *testing.T) {
 	}
 }
 
-// A conflict would make the client repeat a transaction that has committed.
-func TestCommitRetryInRecreatedKeyspaceHasUnknownOutcome(t *testing.T) {
+// Any other error would tell the client that a committed transaction has written nothing.
+func TestCommitRetryAfterDeletionHasUnknownOutcome(t *testing.T) {
 	n, c := startForTransactions(t)
 	ctx := within(t, time.Minute)
 	conn, err := grpc.NewClient(n.Address(), grpc.WithTransportCredentials(insecure.NewCredentials()))
@@ -118,26 +118,37 @@ func TestCommitRetryInRecreatedKeyspaceHasUnknownOutcome(t *testing.T) {
 	}
 	defer func() { _ = conn.Close() }()
 	recreateKeyspace(t, c, "shop")
-	snapshot, err := c.Revision(ctx)
-	if err != nil {
+	if _, err := c.Events.CreateTopic(ctx, "t", client.TopicOptions{Partitions: 1}); err != nil {
 		t.Fatal(err)
 	}
-	r := &almanacv1.CommitRequest{
-		RequestId: &almanacv1.RequestId{ClientId: 1, Number: uint64(base.Timestamp(snapshot).Millis()) << 20},
-		Snapshot:  snapshot,
-		Reads:     []*almanacv1.RangeRequest{{Keyspace: "shop", Key: []byte("k")}},
-		Items:     []*almanacv1.TxnItem{{Item: &almanacv1.TxnItem_Put{Put: &almanacv1.PutRequest{Key: []byte("k")}}}},
-	}
-	transactions := almanacv1.NewTransactionsClient(conn)
-	if _, err := transactions.Commit(ctx, r); err != nil {
-		t.Fatal(err)
-	}
-	recreateKeyspace(t, c, "shop")
-	r.RequestId.Again = true
-	_, err = transactions.Commit(ctx, r)
-	details := grpcstatus.Convert(err).Details()
-	if len(details) == 0 || details[0].(*almanacv1.ErrorDetail).GetReason() != string(client.ReasonUnknownOutcome) {
-		t.Errorf("the retry returned %v", err)
+	for _, remove := range []func() error{
+		func() error { recreateKeyspace(t, c, "shop"); return nil },
+		func() error { return c.Events.DeleteTopic(ctx, "t") },
+	} {
+		snapshot, err := c.Revision(ctx)
+		if err != nil {
+			t.Fatal(err)
+		}
+		publish := &almanacv1.PublishRequest{Topic: "t", Events: []*almanacv1.NewEvent{{}}}
+		r := &almanacv1.CommitRequest{
+			RequestId: &almanacv1.RequestId{ClientId: snapshot, Number: uint64(base.Timestamp(snapshot).Millis()) << 20},
+			Snapshot:  snapshot,
+			Reads:     []*almanacv1.RangeRequest{{Keyspace: "shop", Key: []byte("k")}},
+			Items:     []*almanacv1.TxnItem{{Item: &almanacv1.TxnItem_Publish{Publish: publish}}},
+		}
+		transactions := almanacv1.NewTransactionsClient(conn)
+		if _, err := transactions.Commit(ctx, r); err != nil {
+			t.Fatal(err)
+		}
+		if err := remove(); err != nil {
+			t.Fatal(err)
+		}
+		r.RequestId.Again = true
+		_, err = transactions.Commit(ctx, r)
+		details := grpcstatus.Convert(err).Details()
+		if len(details) == 0 || details[0].(*almanacv1.ErrorDetail).GetReason() != string(client.ReasonUnknownOutcome) {
+			t.Errorf("the retry returned %v", err)
+		}
 	}
 }
 
