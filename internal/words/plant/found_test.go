@@ -86,7 +86,7 @@ func TestPlanted(t *testing.T) {
 		{AttemptsUnmarked, "machine/timeline", "TestRequestsAreMarked"},
 		{ResetKeepsAcks, "machine/timeline", "TestAResetVoidsAcksUnderWay"},
 		{DeletesUnchecked, "route/txn", "TestADeleteMissesNoKeyThatCame"},
-		{TriesAnew, "route/txn", "TestALaterTryIsNotEvaluatedAnew"},
+		{TriesAnew, "route/txn", "TestTxnExecutesRetryOfLostRequestOnce"},
 		{TraceOmitted, "route/txn", "TestOneShotFirstAttemptYieldsToConcurrentRetry"},
 		{TombstonesUnchecked, "route/txn", "TestUpdateConflictIsFinal"},
 		{NeverReserves, "route/txn", "TestDecideFinishesOnBusyKey"},
