@@ -13,7 +13,7 @@ import (
 )
 
 // release is the commit of the last release, from which every cluster can be upgraded.
-const release = "12568b1"
+const release = "e2b8bb57"
 
 // TestUpgrade upgrades the nodes of a cluster one after the other, as docs/OPERATING.md says, while clients read, write, publish and
 // subscribe. Old and new nodes lead in turn, and old and new ones follow them. Nothing may fail, and the histories must be correct.
@@ -56,7 +56,7 @@ func TestUpgrade(t *testing.T) {
 		c.progress(keys, 500)
 		c.delivers(events, 100)
 		c.lifeOfATopic(fmt.Sprintf("between-%d", i))
-		c.overviewLacks(n, len(c.Nodes)-1-i)
+		c.completeOverview(n)
 		t.Logf("%s node %d runs the new version: longest gap between acknowledged writes %v", proctest.Clock(), n.Index, keys.takeGap().Round(time.Millisecond))
 	}
 	stop()
@@ -67,9 +67,8 @@ func TestUpgrade(t *testing.T) {
 	c.judge(keys, events, leave, ended)
 }
 
-// overviewLacks waits until the overview of a node says in one sentence that it lacks what so many nodes do, because these run the
-// release, and has all else.
-func (c *cluster) overviewLacks(at *localcluster.Node, nodes int) {
+// completeOverview waits until the overview at a node has the figures of all nodes, old and new.
+func (c *cluster) completeOverview(at *localcluster.Node) {
 	c.t.Helper()
 	one := c.NewClient(client.Options{Endpoints: []string{at.Address}})
 	proctest.Until(c.t, 20*time.Second, "the overview", func(ctx context.Context) string {
@@ -77,7 +76,7 @@ func (c *cluster) overviewLacks(at *localcluster.Node, nodes int) {
 		if err != nil {
 			return err.Error()
 		}
-		if len(r.GetMissing()) != min(nodes, 1) || len(r.GetNodes()) != len(c.Nodes) || len(r.GetTopics()) == 0 {
+		if len(r.GetMissing()) > 0 || len(r.GetNodes()) != len(c.Nodes) || len(r.GetTopics()) == 0 {
 			return r.String()
 		}
 		return ""

@@ -7,12 +7,14 @@ import (
 	"context"
 	_ "embed" // for session
 	"encoding/json"
+	"errors"
 	"fmt"
 	"io"
 	"maps"
 	"net/http"
 	"os"
 	"os/exec"
+	"path/filepath"
 	"regexp"
 	"slices"
 	"strings"
@@ -149,7 +151,8 @@ func Answers(ctx context.Context, commands, node Program, dir string) (l List, e
 	if err != nil {
 		return nil, err
 	}
-	addresses := strings.NewReplacer("FIRST-PEER", first.Peer, "FIRST", first.Address, "SECOND", second.Address)
+	files := filepath.Join(dir, "files")
+	addresses := strings.NewReplacer("FIRST-PEER", first.Peer, "FIRST", first.Address, "SECOND", second.Address, "FILES", files)
 	for line := range strings.Lines(session) {
 		line = strings.TrimSpace(line)
 		words := make(map[string]bool)
@@ -159,6 +162,12 @@ func Answers(ctx context.Context, commands, node Program, dir string) (l List, e
 			continue
 		case method == "start":
 			if err := start(second); err != nil {
+				return nil, err
+			}
+		case method == "write":
+			name, text, _ := strings.Cut(rest, " ")
+			text = strings.ReplaceAll(text, "; ", "\n") + "\n"
+			if err := errors.Join(os.MkdirAll(files, 0o700), os.WriteFile(filepath.Join(files, name), []byte(text), 0o600)); err != nil {
 				return nil, err
 			}
 		case method == strings.ToUpper(method):
@@ -201,7 +210,10 @@ func request(ctx context.Context, method, url, body string, words map[string]boo
 			words[name] = true
 		}
 	}
-	fields(string(answer), words)
+	// The overview omits measurements that are zero, so its fields vary. The protobuf check covers them.
+	if !strings.HasSuffix(url, "/v1/overview") {
+		fields(string(answer), words)
+	}
 	return err
 }
 
