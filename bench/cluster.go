@@ -44,8 +44,8 @@ func buildAgainst(ctx context.Context, root, commit, dir string) (programs, erro
 	}{
 		{root, []string{"git", "clone", "--quiet", "--shared", "--no-checkout", ".", then}},
 		{then, []string{"git", "checkout", "--quiet", "--detach", commit}},
-		{then, []string{"env", "CGO_ENABLED=0", "go", "build", "-o", p.earlier, "./cmd/almanac"}},
-		{root, []string{"env", "CGO_ENABLED=0", "go", "build", "-o", p.almanac, "./cmd/almanac"}},
+		{then, []string{"env", "CGO_ENABLED=0", "go", "build", "-trimpath", "-o", p.earlier, "./cmd/almanac"}},
+		{root, []string{"env", "CGO_ENABLED=0", "go", "build", "-trimpath", "-o", p.almanac, "./cmd/almanac"}},
 	} {
 		if _, err := output(ctx, step.dir, step.args[0], step.args[1:]...); err != nil {
 			return p, err
@@ -60,7 +60,7 @@ func build(ctx context.Context, root, dir string) (programs, error) {
 	p := programs{
 		almanac: filepath.Join(dir, "almanac"), etcd: filepath.Join(dir, "etcd"), nats: filepath.Join(dir, "nats-server"),
 	}
-	if _, err := output(ctx, root, "env", "CGO_ENABLED=0", "go", "build", "-o", p.almanac, "./cmd/almanac"); err != nil {
+	if _, err := output(ctx, root, "env", "CGO_ENABLED=0", "go", "build", "-trimpath", "-o", p.almanac, "./cmd/almanac"); err != nil {
 		return p, err
 	}
 	if peers := os.Getenv("ALMANAC_PEERS"); peers != "" { // they were built before

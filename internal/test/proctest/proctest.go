@@ -14,11 +14,11 @@ import (
 	"time"
 )
 
-// Build builds the almanac binary in dir, with the given flags of go build, and returns its
-// path.
+// Build builds the almanac binary in dir, with the given flags of go build, and returns its path.
+// With -trimpath, builds in different checkouts share the build cache.
 func Build(dir string, flags ...string) (string, error) {
 	binary := filepath.Join(dir, "almanac")
-	args := append([]string{"build", "-o", binary}, flags...)
+	args := append([]string{"build", "-trimpath", "-o", binary}, flags...)
 	build := exec.Command("go", append(args, "github.com/almanacdb/almanac/cmd/almanac")...)
 	build.Env = append(os.Environ(), "CGO_ENABLED=0") // as in README.md: Go's memory limit then covers all memory
 	build.Stdout, build.Stderr = os.Stderr, os.Stderr
@@ -36,7 +36,7 @@ func BuildRelease(t *testing.T, commit string) (program string) {
 	for _, step := range [][]string{
 		{"git", "clone", "--quiet", "--shared", "--no-checkout", "../../..", dir + "/src"},
 		{"git", "-C", dir + "/src", "checkout", "--quiet", commit},
-		{"env", "CGO_ENABLED=0", "go", "build", "-C", dir + "/src", "-o", program, "./cmd/almanac"},
+		{"env", "CGO_ENABLED=0", "go", "build", "-C", dir + "/src", "-trimpath", "-o", program, "./cmd/almanac"},
 	} {
 		if out, err := exec.Command(step[0], step[1:]...).CombinedOutput(); err != nil {
 			t.Fatalf("%s: %v\n%s\nThis test needs the history of the repository.", strings.Join(step, " "), err, out)

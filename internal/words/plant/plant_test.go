@@ -88,7 +88,7 @@ func TestOrdinaryBinaryHasNoPlants(t *testing.T) {
 	}
 	binary := filepath.Join(t.TempDir(), "almanac")
 	build := exec.Command("go", "build", "-o", binary, "./cmd/almanac")
-	build.Dir, build.Env = root, append(os.Environ(), "GOFLAGS=-trimpath")
+	build.Dir, build.Env = root, append(os.Environ(), "GOFLAGS=-trimpath", "CGO_ENABLED=0")
 	if out, err := build.CombinedOutput(); err != nil {
 		t.Fatalf("%v\n%s", err, out)
 	}
