@@ -22,6 +22,7 @@ import (
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/client"
 	"github.com/almanacdb/almanac/internal/lab/localcluster"
+	"github.com/almanacdb/almanac/internal/test/poll"
 	"github.com/almanacdb/almanac/internal/test/proctest"
 )
 
@@ -68,7 +69,7 @@ func open(t *testing.T, path string, n *localcluster.Node) *window {
 	if os.Geteuid() == 0 {
 		options = append(options, chromedp.NoSandbox)
 	}
-	ctx, cancel := chromedp.NewExecAllocator(proctest.Within(t, 3*time.Minute), options...)
+	ctx, cancel := chromedp.NewExecAllocator(poll.Context(t, 3*time.Minute), options...)
 	t.Cleanup(cancel)
 	w := &window{t: t, node: n}
 	w.ctx, cancel = chromedp.NewContext(ctx, chromedp.WithListener(func(e any) {
@@ -120,7 +121,7 @@ func (w *window) goTo(path string) {
 // until waits until an expression is true in the page.
 func (w *window) until(expression string) {
 	w.t.Helper()
-	proctest.Until(w.t, 20*time.Second, expression, func(context.Context) string {
+	poll.Until(w.t, 20*time.Second, expression, func(context.Context) string {
 		// While another page opens, there may be none.
 		if ok, err := chromedp.Run(w.ctx, chromedp.Evaluate[bool](expression)); err != nil {
 			return err.Error()
@@ -187,7 +188,7 @@ var keyPath = "/ui/keys?key=" + url.QueryEscape("folder/"+hostileName)
 // keys looks for a key and at its past.
 func (w *window) keys(api *client.Client) {
 	w.t.Helper()
-	ctx := proctest.Within(w.t, time.Minute)
+	ctx := poll.Context(w.t, time.Minute)
 	var revisions []uint64
 	for _, value := range []string{`{"balance":100,"name":"Ada"}`, `{"balance":90,"name":"` + hostileName[:27] + `"}`} {
 		revision, err := api.KV.Put(ctx, []byte("folder/"+hostileName), []byte(value))
@@ -245,7 +246,7 @@ func (w *window) group(api *client.Client) {
 	w.shows("#problems", "Nobody subscribes. 1 event waits.")
 
 	// Events that a member gives up are there with their errors.
-	ctx := proctest.Within(w.t, time.Minute)
+	ctx := poll.Context(w.t, time.Minute)
 	if _, err := api.Events.Publish(ctx, hostileName, client.NewEvent{Payload: []byte(hostileText), MessageID: "<b>second"}); err != nil {
 		w.t.Fatal(err)
 	}
@@ -306,7 +307,7 @@ func (w *window) group(api *client.Client) {
 // again has a group get an event a second time that it has handled.
 func (w *window) again(api *client.Client) {
 	w.t.Helper()
-	ctx := proctest.Within(w.t, time.Minute)
+	ctx := poll.Context(w.t, time.Minute)
 	member, err := api.Events.Subscribe(ctx, client.SubscribeOptions{Topic: hostileName, Group: "once more"})
 	if err != nil {
 		w.t.Fatal(err)
@@ -365,7 +366,7 @@ func TestDashboard(t *testing.T) {
 	browser := installed(t)
 	c := cluster(t)
 	w := open(t, browser, c.Nodes[0])
-	ctx := proctest.Within(t, time.Minute)
+	ctx := poll.Context(t, time.Minute)
 
 	// An empty cluster says how to begin.
 	w.do("the window", chromedp.EmulateViewport(1280, 900))

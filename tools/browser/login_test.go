@@ -8,14 +8,14 @@ import (
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/client"
-	"github.com/almanacdb/almanac/internal/test/proctest"
+	"github.com/almanacdb/almanac/internal/test/poll"
 )
 
 // Once access is on, the dashboard shows nothing before somebody has logged in.
 func TestLogin(t *testing.T) {
 	browser := installed(t)
 	c := cluster(t)
-	ctx := proctest.Within(t, time.Minute)
+	ctx := poll.Context(t, time.Minute)
 	if _, err := c.Client.Access.CreateUser(ctx, &almanacv1.CreateUserRequest{User: &almanacv1.User{Name: "root"}, Password: "secret"}); err != nil {
 		t.Fatal(err)
 	}

@@ -20,7 +20,7 @@ import (
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/client"
-	"github.com/almanacdb/almanac/internal/test/proctest"
+	"github.com/almanacdb/almanac/internal/test/poll"
 )
 
 var work = flag.Duration("work", 0, "how long the cluster of TestPictures works before the pictures are made")
@@ -72,7 +72,7 @@ func TestPictures(t *testing.T) {
 		t.Skip("the flag -work is not set")
 	}
 	browser, c := installed(t), cluster(t)
-	api, ctx := c.NewClient(client.Options{}), proctest.Within(t, *work+5*time.Minute)
+	api, ctx := c.NewClient(client.Options{}), poll.Context(t, *work+5*time.Minute)
 	rng := rand.New(rand.NewPCG(1, 2))
 	for _, k := range kinds {
 		if _, err := api.Events.CreateTopic(ctx, k.topic, client.TopicOptions{Partitions: 4}); err != nil {

@@ -16,6 +16,7 @@ import (
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/client"
+	"github.com/almanacdb/almanac/internal/test/poll"
 	"github.com/almanacdb/almanac/internal/test/proctest"
 )
 
@@ -32,7 +33,7 @@ func TestSize(t *testing.T) {
 		t.Skip("the flag -pending is not set")
 	}
 	browser, c := installed(t), cluster(t)
-	api, ctx := c.NewClient(client.Options{}), proctest.Within(t, 20*time.Minute)
+	api, ctx := c.NewClient(client.Options{}), poll.Context(t, 20*time.Minute)
 	var all sync.WaitGroup
 	var made atomic.Int64
 	for range 16 {

@@ -8,6 +8,7 @@ import (
 	"github.com/almanacdb/almanac/internal/machine/access"
 	"github.com/almanacdb/almanac/internal/machine/catalogue"
 	"github.com/almanacdb/almanac/internal/network/wire"
+	"github.com/almanacdb/almanac/internal/test/poll"
 	"github.com/almanacdb/almanac/internal/words/fault"
 )
 
@@ -24,7 +25,7 @@ func TestRightsAreInForceWhenAcknowledged(t *testing.T) {
 	p := lead(t)
 	answer := p.doFor(20*time.Second, changes(1))
 	written := func() bool { return in(p, func() bool { return p.term.view.Catalogue.Users.Len() == 1 }) }
-	until(t, "the user's record", written)
+	poll.True(t, "the user's record", written)
 	confirmed, answered := make(chan struct{}), make(chan struct{})
 	go func() {
 		defer close(answered)

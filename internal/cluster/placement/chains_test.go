@@ -9,6 +9,7 @@ import (
 	"github.com/almanacdb/almanac/internal/machine/effect"
 	"github.com/almanacdb/almanac/internal/machine/plan"
 	"github.com/almanacdb/almanac/internal/network/wire"
+	"github.com/almanacdb/almanac/internal/test/poll"
 	"github.com/almanacdb/almanac/internal/words/base"
 	"github.com/almanacdb/almanac/internal/words/clock"
 	"github.com/almanacdb/almanac/internal/words/fault"
@@ -66,16 +67,16 @@ func TestChains(t *testing.T) {
 	}
 	hear()
 	created := p.doFor(20*time.Second, &wire.PlacementRequest{CreateKeyspace: &wire.CreateKeyspace{Name: "k", Protocol: base.ProtocolChain, Replicas: 3}})
-	until(t, "a record", func() bool { return record().ConfigEpoch == base.FirstEpoch })
+	poll.True(t, "a record", func() bool { return record().ConfigEpoch == base.FirstEpoch })
 	chain := record().Replicas
 	for _, r := range chain {
 		reports[r.Node] = plan.Replica{Replica: r.Replica, ConfigEpoch: base.FirstEpoch} // they have restarted
 	}
-	until(t, "a record in which they take part again", func() bool { return hear() == 0 && record().ConfigEpoch == base.FirstEpoch+1 })
+	poll.True(t, "a record in which they take part again", func() bool { return hear() == 0 && record().ConfigEpoch == base.FirstEpoch+1 })
 	if d := record(); d.Term != base.FirstEpoch+1 || d.Replicas[2].Role != base.RoleServing {
 		t.Errorf("%+v", d)
 	}
-	until(t, "the record at its nodes", func() bool {
+	poll.True(t, "the record at its nodes", func() bool {
 		n := 0
 		for _, c := range w.calls(wire.MethodReplicaCreate) {
 			var m wire.ReplicaCreate
@@ -92,7 +93,7 @@ func TestChains(t *testing.T) {
 		t.Errorf("%d nodes get leases", n)
 	}
 	order := []base.NodeID{chain[1].Node, chain[0].Node, chain[2].Node}
-	until(t, "another order", func() bool {
+	poll.True(t, "another order", func() bool {
 		hear()
 		reply, err := p.do(&wire.PlacementRequest{ChainOrder: &plan.ChainOrder{Range: id, Do: plan.ReorderChain, Nodes: order}})
 		return err == nil && reply.Chains[0].Epoch == base.FirstEpoch+2 && reply.Chains[0].Members[0].Node == order[0]
@@ -115,12 +116,12 @@ func TestChains(t *testing.T) {
 			reports[r.Node] = blames
 		}
 	}
-	until(t, "a question to the one that holds up others", func() bool {
+	poll.True(t, "a question to the one that holds up others", func() bool {
 		hear()
 		asked := w.calls(wire.MethodFence)
 		return len(asked) > 0 && asked[0].to == last.Node
 	})
-	until(t, "a record without it, although it reports and does not answer", func() bool {
+	poll.True(t, "a record without it, although it reports and does not answer", func() bool {
 		hear()
 		d := record()
 		return d.ConfigEpoch == base.FirstEpoch+3 && d.Replicas[2].Replica == last.Replica && d.Replicas[2].Role == base.RoleOut
@@ -139,7 +140,7 @@ func TestChains(t *testing.T) {
 func TestOneChangeAtATime(t *testing.T) {
 	p := leadOver(t, &swallow{})
 	p.doFor(20*time.Second, &wire.PlacementRequest{CreateKeyspace: &wire.CreateKeyspace{Name: "k", Protocol: base.ProtocolChain, Replicas: 1}})
-	until(t, "a record", func() bool { return in(p, func() bool { return p.term.view.Catalogue.Range(3) != nil }) })
+	poll.True(t, "a record", func() bool { return in(p, func() bool { return p.term.view.Catalogue.Range(3) != nil }) })
 	written := make(chan error, 1)
 	free := in(p, func() bool {
 		d := p.term.view.Catalogue.Range(3)
@@ -180,7 +181,7 @@ func TestLooksThatRequestsWaitFor(t *testing.T) {
 		}
 		return term.looks.due
 	})
-	until(t, "a look", func() bool { return in(p, func() bool { return p.term.looks.last >= due }) })
+	poll.True(t, "a look", func() bool { return in(p, func() bool { return p.term.looks.last >= due }) })
 }
 
 // While a cluster is upgraded, a node of the earlier version does not read which ranges its lease leaves out. So it gets none.

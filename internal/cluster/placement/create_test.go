@@ -9,6 +9,7 @@ import (
 	"github.com/almanacdb/almanac/internal/cluster/peer"
 	"github.com/almanacdb/almanac/internal/cluster/replica"
 	"github.com/almanacdb/almanac/internal/network/wire"
+	"github.com/almanacdb/almanac/internal/test/poll"
 	"github.com/almanacdb/almanac/internal/words/base"
 	"github.com/almanacdb/almanac/internal/words/fault"
 )
@@ -35,7 +36,7 @@ func TestCreateTopicRetriesBusyNodeWithoutWarning(t *testing.T) {
 	})
 	p.Start()
 	t.Cleanup(p.Close)
-	until(t, "a leader that knows the catalogue", func() bool {
+	poll.True(t, "a leader that knows the catalogue", func() bool {
 		return in(p, func() bool { return p.term != nil && p.term.ready })
 	})
 	p.beat(1)

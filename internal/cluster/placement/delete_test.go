@@ -11,6 +11,7 @@ import (
 	"github.com/almanacdb/almanac/internal/machine/timeline"
 	"github.com/almanacdb/almanac/internal/machine/twophase"
 	"github.com/almanacdb/almanac/internal/network/wire"
+	"github.com/almanacdb/almanac/internal/test/poll"
 	"github.com/almanacdb/almanac/internal/words/base"
 	"github.com/almanacdb/almanac/internal/words/fault"
 	"github.com/almanacdb/almanac/internal/words/keys"
@@ -41,7 +42,7 @@ func TestNothingIsAcknowledgedAfterADeletion(t *testing.T) {
 		t.Run(protocol.String(), func(t *testing.T) {
 			t.Parallel()
 			p := lead(t)
-			until(t, "the level at which there are chains", func() bool { return p.opts.Store.Replica(base.SystemRange).Level >= command.ChainLevel })
+			poll.True(t, "the level at which there are chains", func() bool { return p.opts.Store.Replica(base.SystemRange).Level >= command.ChainLevel })
 			for _, req := range []*wire.PlacementRequest{
 				{CreateTopic: &wire.CreateTopic{Name: "t", Partitions: 4, Protocol: protocol}},
 				{CreateKeyspace: &wire.CreateKeyspace{Name: "k", Protocol: protocol}},
@@ -68,7 +69,7 @@ func TestNothingIsAcknowledgedAfterADeletion(t *testing.T) {
 				if _, err := p.propose(t, x.owns, command.Header{Kind: command.KindSplit, SpanEpoch: 1}, &command.Split{Key: x.key, Right: x.splitOff, ConfigEpoch: epoch}); err != nil {
 					t.Fatal(err)
 				}
-				until(t, "a leader of the range that was split off", func() bool { v := p.opts.Store.Replica(x.splitOff); return v != nil && v.Serving })
+				poll.True(t, "a leader of the range that was split off", func() bool { v := p.opts.Store.Replica(x.splitOff); return v != nil && v.Serving })
 				if _, err := p.propose(t, x.splitOff, command.Header{Kind: x.kind, SpanEpoch: 2}, x.late); err != nil {
 					t.Fatal(err)
 				}
@@ -108,8 +109,8 @@ func TestADeletionGoesOnAtTheNextPlacement(t *testing.T) {
 		p.term.end(notReady())
 		return true
 	})
-	until(t, "the next placement", func() bool { return in(p, func() bool { return p.term != nil && p.term.ready }) })
-	until(t, "a catalogue without the topic", func() bool {
+	poll.True(t, "the next placement", func() bool { return in(p, func() bool { return p.term != nil && p.term.ready }) })
+	poll.True(t, "a catalogue without the topic", func() bool {
 		report()
 		return in(p, func() bool { return p.term.view.Catalogue.Topics.Get(catalogue.TopicKey("t")) == nil })
 	})
@@ -184,7 +185,7 @@ func TestADeletionWaitsForAChainThatHasLostAMember(t *testing.T) {
 // transactions and stays.
 func TestADeletionWaitsForTransactions(t *testing.T) {
 	p := lead(t)
-	until(t, "the level at which transactions span ranges", func() bool { return p.opts.Store.Replica(base.SystemRange).Level >= command.TwophaseLevel })
+	poll.True(t, "the level at which transactions span ranges", func() bool { return p.opts.Store.Replica(base.SystemRange).Level >= command.TwophaseLevel })
 	reply, err := p.do(&wire.PlacementRequest{CreateKeyspace: &wire.CreateKeyspace{Name: "k", Protocol: base.ProtocolRaft}})
 	if err != nil || reply.Pending != "" {
 		t.Fatalf("%+v, %v", reply, err)
@@ -231,7 +232,7 @@ func TestADeletionWaitsForTransactions(t *testing.T) {
 				_, err := p.do(x.deletion)
 				deleted <- err
 			}()
-			until(t, "the range to close", func() bool { v := p.opts.Store.Replica(owns); return v == nil || v.Closing })
+			poll.True(t, "the range to close", func() bool { v := p.opts.Store.Replica(owns); return v == nil || v.Closing })
 			if _, err := prepare(8); fault.KindOf(err) != fault.Locked && fault.KindOf(err) != fault.NotFound {
 				t.Errorf("a new transaction: %v", err)
 			}
@@ -244,7 +245,7 @@ func TestADeletionWaitsForTransactions(t *testing.T) {
 			if err := <-deleted; err != nil && fault.KindOf(err) != fault.UnknownOutcome { // it may take longer than its caller waits
 				t.Errorf("the deletion: %v", err)
 			}
-			until(t, "a catalogue without it", func() bool { return in(p, func() bool { return !x.record(p.term.view.Catalogue) }) })
+			poll.True(t, "a catalogue without it", func() bool { return in(p, func() bool { return !x.record(p.term.view.Catalogue) }) })
 		})
 	}
 }

@@ -7,6 +7,7 @@ import (
 
 	"github.com/almanacdb/almanac/internal/machine/catalogue"
 	"github.com/almanacdb/almanac/internal/network/wire"
+	"github.com/almanacdb/almanac/internal/test/poll"
 	"github.com/almanacdb/almanac/internal/words/base"
 	"github.com/almanacdb/almanac/internal/words/fault"
 )
@@ -92,7 +93,7 @@ func TestDeletedNamesAreForgotten(t *testing.T) {
 	answered := make(chan error, 1)
 	deleted := p.doFor(20*time.Second, &wire.PlacementRequest{DeleteKeyspace: &wire.DeleteKeyspace{Name: "k"}})
 	go func() { _, err := deleted(); answered <- err }()
-	until(t, "a catalogue without the keyspace", report)
+	poll.True(t, "a catalogue without the keyspace", report)
 	select {
 	case err := <-answered:
 		t.Fatalf("it was answered before node 1 knew: %v", err)

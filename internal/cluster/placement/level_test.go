@@ -9,6 +9,7 @@ import (
 	"github.com/almanacdb/almanac/internal/machine/command"
 	"github.com/almanacdb/almanac/internal/machine/mvcc"
 	"github.com/almanacdb/almanac/internal/network/wire"
+	"github.com/almanacdb/almanac/internal/test/poll"
 	"github.com/almanacdb/almanac/internal/words/base"
 	"github.com/almanacdb/almanac/internal/words/fault"
 )
@@ -34,7 +35,7 @@ func TestSupported(t *testing.T) {
 // There are chains once all nodes run a version that knows them. From then on older versions are told that they are too old.
 func TestChainsWaitForNewVersions(t *testing.T) {
 	p := found(t, nowhere{})
-	until(t, "a leader", func() bool {
+	poll.True(t, "a leader", func() bool {
 		v := p.opts.Store.Replica(base.SystemRange)
 		return v != nil && v.Serving
 	})
@@ -51,7 +52,7 @@ func TestChainsWaitForNewVersions(t *testing.T) {
 	}
 	p.Start()
 	t.Cleanup(p.Close)
-	until(t, "a leader that knows the catalogue", func() bool { return in(p, func() bool { return p.term != nil && p.term.ready }) })
+	poll.True(t, "a leader that knows the catalogue", func() bool { return in(p, func() bool { return p.term != nil && p.term.ready }) })
 	ask := func(req *wire.PlacementRequest) func() (*wire.PlacementReply, error) {
 		p.beat(1)
 		p.beat(old.Node)
@@ -70,7 +71,7 @@ func TestChainsWaitForNewVersions(t *testing.T) {
 		}
 	}
 	ask(&wire.PlacementRequest{CreateKeyspace: &wire.CreateKeyspace{Name: "plain", Protocol: base.ProtocolRaft}})
-	until(t, "a keyspace that old nodes can read", func() bool {
+	poll.True(t, "a keyspace that old nodes can read", func() bool {
 		k := in(p, func() *catalogue.Keyspace { return p.term.view.Catalogue.Keyspaces.Get(catalogue.KeyspaceKey("plain")) })
 		return k != nil && k.History == catalogue.HistoryForever
 	})
@@ -97,7 +98,7 @@ func TestChainsWaitForNewVersions(t *testing.T) {
 	for _, req := range requests {
 		ask(req)
 	}
-	until(t, "a keyspace and a topic of chains", func() bool {
+	poll.True(t, "a keyspace and a topic of chains", func() bool {
 		return in(p, func() bool {
 			c := p.term.view.Catalogue
 			return c.Keyspaces.Get(catalogue.KeyspaceKey("k")) != nil && c.Topics.Get(catalogue.TopicKey("t")) != nil
@@ -106,7 +107,7 @@ func TestChainsWaitForNewVersions(t *testing.T) {
 	// Etcd's clients meet no boundary, unless somebody wants that.
 	upgraded.Level = command.Level
 	hear(upgraded)
-	until(t, "the level of this version", func() bool { return p.opts.Store.Replica(base.SystemRange).Level == command.Level })
+	poll.True(t, "the level of this version", func() bool { return p.opts.Store.Replica(base.SystemRange).Level == command.Level })
 	if n := in(p, func() uint64 { return p.term.view.Catalogue.Keyspace(base.DefaultKeyspace).SplitBytes }); n != 0 {
 		t.Errorf("after an upgrade, the keyspace default splits above %d bytes", n)
 	}
@@ -118,7 +119,7 @@ func TestChainsWaitForNewVersions(t *testing.T) {
 // In a new cluster the keyspace default splits by itself, like all others.
 func TestDefaultSplitsInNewClusters(t *testing.T) {
 	p := lead(t)
-	until(t, "a keyspace default that splits by itself", func() bool {
+	poll.True(t, "a keyspace default that splits by itself", func() bool {
 		return in(p, func() bool {
 			return p.term.view.Catalogue.Keyspace(base.DefaultKeyspace).SplitBytes == catalogue.DefaultSplitBytes
 		})

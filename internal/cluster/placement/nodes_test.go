@@ -7,6 +7,7 @@ import (
 	"github.com/almanacdb/almanac/internal/machine/catalogue"
 	"github.com/almanacdb/almanac/internal/machine/plan"
 	"github.com/almanacdb/almanac/internal/network/wire"
+	"github.com/almanacdb/almanac/internal/test/poll"
 	"github.com/almanacdb/almanac/internal/words/base"
 	"github.com/almanacdb/almanac/internal/words/fault"
 )
@@ -172,5 +173,5 @@ func TestMoves(t *testing.T) {
 	if _, err := p.do(&wire.PlacementRequest{NodeOrder: &wire.NodeOrder{Node: 2, Do: wire.DrainNode}}); err != nil {
 		t.Fatal(err)
 	}
-	until(t, "the end of a move to a drained node", func() bool { return len(operators()) == 0 })
+	poll.True(t, "the end of a move to a drained node", func() bool { return len(operators()) == 0 })
 }

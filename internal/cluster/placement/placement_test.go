@@ -21,6 +21,7 @@ import (
 	"github.com/almanacdb/almanac/internal/machine/raft"
 	"github.com/almanacdb/almanac/internal/network/transport"
 	"github.com/almanacdb/almanac/internal/network/wire"
+	"github.com/almanacdb/almanac/internal/test/poll"
 	"github.com/almanacdb/almanac/internal/words/base"
 	"github.com/almanacdb/almanac/internal/words/clock"
 	"github.com/almanacdb/almanac/internal/words/fault"
@@ -69,28 +70,13 @@ func (w *swallow) calls(m wire.Method) (list []sent) {
 // lead returns the placement of a cluster of one node, which runs and has read the catalogue.
 func lead(t *testing.T) *Placement { return leadOver(t, nowhere{}) }
 
-// until polls; what says what was waited for.
-func until(t *testing.T, what string, ok func() bool) {
-	t.Helper()
-	poll := time.NewTicker(2 * time.Millisecond)
-	defer poll.Stop()
-	end := time.After(time.Minute)
-	for !ok() {
-		select {
-		case <-poll.C:
-		case <-end:
-			t.Fatalf("there was not: %s", what)
-		}
-	}
-}
-
 // leadOver is lead with a transport to other nodes.
 func leadOver(t *testing.T, to transport.Transport) *Placement {
 	t.Helper()
 	p := found(t, to)
 	p.Start()
 	t.Cleanup(p.Close)
-	until(t, "a leader that knows the catalogue", func() bool { return in(p, func() bool { return p.term != nil && p.term.ready }) })
+	poll.True(t, "a leader that knows the catalogue", func() bool { return in(p, func() bool { return p.term != nil && p.term.ready }) })
 	p.beat(1)
 	return p
 }
@@ -367,7 +353,7 @@ func TestHeartbeatsAreDifferences(t *testing.T) {
 	if nodes := hear(r.Report()).Nodes; len(nodes) != 2 {
 		t.Errorf("after another node joined: %+v", nodes)
 	}
-	until(t, "a heartbeat without a change", func() bool {
+	poll.True(t, "a heartbeat without a change", func() bool {
 		h := r.Report()
 		return !hear(h).Resend && !h.Full && len(h.Replicas) == 0 && len(h.Append(nil)) < 100
 	})

@@ -10,6 +10,7 @@ import (
 	"github.com/almanacdb/almanac/internal/machine/command"
 	"github.com/almanacdb/almanac/internal/machine/plan"
 	"github.com/almanacdb/almanac/internal/network/wire"
+	"github.com/almanacdb/almanac/internal/test/poll"
 	"github.com/almanacdb/almanac/internal/words/base"
 	"github.com/almanacdb/almanac/internal/words/fault"
 	"github.com/almanacdb/almanac/internal/words/keys"
@@ -124,7 +125,7 @@ func TestCatalogueFollowsOrderers(t *testing.T) {
 		}
 	}
 	split(base.DefaultRange, userKey("m"), 100)
-	until(t, "both halves in the catalogue", func() bool {
+	poll.True(t, "both halves in the catalogue", func() bool {
 		report()
 		return p.owner(userKey("z")).Range == 100 && p.owner(userKey("a")).SpanEpoch == 2
 	})
@@ -132,7 +133,7 @@ func TestCatalogueFollowsOrderers(t *testing.T) {
 	if _, err := p.do(&wire.PlacementRequest{DeleteTopic: &wire.DeleteTopic{Name: "t"}}); err != nil {
 		t.Fatal(err)
 	}
-	until(t, "the end of both halves", func() bool {
+	poll.True(t, "the end of both halves", func() bool {
 		report()
 		return p.opts.Store.Replica(3) == nil && p.opts.Store.Replica(101) == nil
 	})
@@ -146,7 +147,7 @@ func TestALonelyReplicaOfADeletedTopicGoes(t *testing.T) {
 	d := catalogue.NewRange(101, keys.PartitionSpan(9, 2, 4), 0, 9, []base.NodeID{1, 2, 3})
 	d.SpanEpoch = 2
 	number, described := uint64(0), []base.RangeDescriptor(nil)
-	until(t, "an order to remove the replica", func() bool {
+	poll.True(t, "an order to remove the replica", func() bool {
 		reply := in(p, func() *wire.HeartbeatReply {
 			number++
 			return p.term.hear(2, &wire.Heartbeat{Number: number, Full: number == 1, Replicas: []plan.Replica{lonely}, Described: described})

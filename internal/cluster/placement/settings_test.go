@@ -6,6 +6,7 @@ import (
 
 	"github.com/almanacdb/almanac/internal/machine/catalogue"
 	"github.com/almanacdb/almanac/internal/network/wire"
+	"github.com/almanacdb/almanac/internal/test/poll"
 	"github.com/almanacdb/almanac/internal/words/fault"
 )
 
@@ -24,7 +25,7 @@ func TestSettingsStay(t *testing.T) {
 		t.Error("the setting does not hold at once")
 	}
 	in(p, func() bool { p.term.end(notReady()); return true })
-	until(t, "the setting in a later term", func() bool { return in(p, holds) })
+	poll.True(t, "the setting in a later term", func() bool { return in(p, holds) })
 	r, err = p.do(&wire.PlacementRequest{Settings: true})
 	if err != nil || r.Settings[1].Value != "1h0m0s" || r.Settings[1].Default != "5m0s" {
 		t.Errorf("%+v, %v", r, err)

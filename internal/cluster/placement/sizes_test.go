@@ -9,6 +9,7 @@ import (
 	"github.com/almanacdb/almanac/internal/machine/command"
 	"github.com/almanacdb/almanac/internal/machine/timeline"
 	"github.com/almanacdb/almanac/internal/network/wire"
+	"github.com/almanacdb/almanac/internal/test/poll"
 	"github.com/almanacdb/almanac/internal/words/base"
 	"github.com/almanacdb/almanac/internal/words/keys"
 )
@@ -46,7 +47,7 @@ func TestRangesSplitBySize(t *testing.T) {
 	if err := <-published; err != nil {
 		t.Fatal(err)
 	}
-	until(t, "a partition that can't be split", func() bool {
+	poll.True(t, "a partition that can't be split", func() bool {
 		report()
 		reply, err := p.do(&wire.PlacementRequest{Problems: true})
 		return err == nil && len(reply.Problems) == 1 && strings.Contains(reply.Problems[0].Text, "belong to one partition")
@@ -73,7 +74,7 @@ func TestRangesSplitBySize(t *testing.T) {
 // Whoever keeps the keyspace default whole, as an earlier version did, hears that it has grown.
 func TestALargeDefaultIsNamed(t *testing.T) {
 	p := lead(t)
-	until(t, "the level of this version", func() bool { return p.opts.Store.Replica(base.SystemRange).Level == command.Level })
+	poll.True(t, "the level of this version", func() bool { return p.opts.Store.Replica(base.SystemRange).Level == command.Level })
 	report := reports(t, p)
 	named := func() bool {
 		report()

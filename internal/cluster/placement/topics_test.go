@@ -10,6 +10,7 @@ import (
 	"github.com/almanacdb/almanac/internal/machine/command"
 	"github.com/almanacdb/almanac/internal/machine/mvcc"
 	"github.com/almanacdb/almanac/internal/network/wire"
+	"github.com/almanacdb/almanac/internal/test/poll"
 	"github.com/almanacdb/almanac/internal/words/base"
 	"github.com/almanacdb/almanac/internal/words/fault"
 )
@@ -26,7 +27,7 @@ func stuck(t *testing.T, p *Placement, timeout time.Duration) (ended func() (*wi
 		p.beat(r.Node)
 	}
 	ended = p.doFor(timeout, &wire.PlacementRequest{CreateTopic: &wire.CreateTopic{Name: "stuck", Partitions: 3, Replicas: 3}})
-	until(t, "the topic's record", func() bool {
+	poll.True(t, "the topic's record", func() bool {
 		return in(p, func() bool { return p.term.view.Catalogue.Topics.Get(catalogue.TopicKey("stuck")) != nil })
 	})
 	return ended
@@ -91,7 +92,7 @@ func TestADeletionWaitsForEachRange(t *testing.T) {
 			t.Errorf("removing a node that only the deleted topic needs: %v", err)
 		}
 	}
-	until(t, "an end of the deletion", func() bool {
+	poll.True(t, "an end of the deletion", func() bool {
 		_, err := p.do(deletion)
 		return fault.KindOf(err) == fault.NotFound
 	})
@@ -104,7 +105,7 @@ func TestADeletionWaitsForEachRange(t *testing.T) {
 // Requests behind a write that takes long hear in time that nothing was done for them.
 func TestChangeThatGetsNoTurnWasNotMade(t *testing.T) {
 	p := lead(t)
-	until(t, "the last change that a new cluster makes by itself", func() bool { return p.opts.Store.Replica(base.SystemRange).Level == command.Level })
+	poll.True(t, "the last change that a new cluster makes by itself", func() bool { return p.opts.Store.Replica(base.SystemRange).Level == command.Level })
 	hold := func(writing bool) {
 		in(p, func() bool {
 			p.term.writing = writing
@@ -150,7 +151,7 @@ func TestOvertakenPlacementChangesNothing(t *testing.T) {
 	if id, err := register("c:1"); fault.KindOf(err) != fault.NotLeader {
 		t.Errorf("node %d, %v", id, err)
 	}
-	until(t, "a new term", func() bool {
+	poll.True(t, "a new term", func() bool {
 		id, err := register("b:1")
 		if err == nil && id != 7 {
 			t.Errorf("node %d", id)
@@ -166,7 +167,7 @@ func TestOvertakenPlacementChangesNothing(t *testing.T) {
 // tells nobody that there are none.
 func TestNothingIsChosenBeforeTheCatalogueIsRead(t *testing.T) {
 	p := found(t, nowhere{})
-	until(t, "a leader", func() bool {
+	poll.True(t, "a leader", func() bool {
 		v := p.opts.Store.Replica(base.SystemRange)
 		return v != nil && v.Serving
 	})
@@ -212,12 +213,12 @@ func TestReplicasAreAskedForSideBySide(t *testing.T) {
 		slices.Sort(nodes)
 		return nodes
 	}
-	until(t, "calls to both other nodes", func() bool { return slices.Equal(asked(false), []base.NodeID{2, 3}) })
+	poll.True(t, "calls to both other nodes", func() bool { return slices.Equal(asked(false), []base.NodeID{2, 3}) })
 	for _, s := range net.calls(wire.MethodReplicaCreate) {
 		if s.to == 3 {
 			p.opts.Peers.Receive(3, []wire.Message{{Reply: &wire.Reply{ID: s.call.ID}}})
 		}
 	}
 	// Node 2, which is to lead, never answers.
-	until(t, "a node that stands", func() bool { return slices.Equal(asked(true), []base.NodeID{3}) })
+	poll.True(t, "a node that stands", func() bool { return slices.Equal(asked(true), []base.NodeID{3}) })
 }

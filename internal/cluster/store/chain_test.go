@@ -10,6 +10,7 @@ import (
 	"github.com/almanacdb/almanac/internal/machine/chain"
 	"github.com/almanacdb/almanac/internal/machine/effect"
 	"github.com/almanacdb/almanac/internal/network/wire"
+	"github.com/almanacdb/almanac/internal/test/poll"
 	"github.com/almanacdb/almanac/internal/words/base"
 	"github.com/almanacdb/almanac/internal/words/keys"
 )
@@ -61,7 +62,7 @@ func (c *chained) write(stays bool, roles ...base.Role) {
 // effective waits until a replica has applied the last record.
 func (c *chained) effective(m *member) {
 	c.t.Helper()
-	until(c.t, fmt.Sprintf("node %d in epoch %d", m.id, c.record.ConfigEpoch), func() bool {
+	poll.True(c.t, fmt.Sprintf("node %d in epoch %d", m.id, c.record.ConfigEpoch), func() bool {
 		return m.store.Replica(c.record.Range).Descriptor.ConfigEpoch == c.record.ConfigEpoch
 	})
 }
@@ -70,7 +71,7 @@ func (c *chained) effective(m *member) {
 func (m *member) latest(k string, clean bool) (value string) {
 	t, span, id := m.c.t, base.PointSpan(key(k)), m.c.owner(k).Range
 	t.Helper()
-	until(t, fmt.Sprintf("a read at node %d", m.id), func() bool {
+	poll.True(t, fmt.Sprintf("a read at node %d", m.id), func() bool {
 		var err error
 		if clean {
 			m.store.Learn(Cluster{Lease: &Lease{Sent: m.Mono(), Until: m.Mono().Add(time.Minute)}})
@@ -173,11 +174,11 @@ func TestLeavingAChain(t *testing.T) {
 	}
 	c.write(true, base.RoleServing, base.RoleOut, base.RoleServing)
 	c.put("a", "2")
-	until(t, "nobody to need the node", func() bool { return leaves.store.HandOver(0) == 0 })
+	poll.True(t, "nobody to need the node", func() bool { return leaves.store.HandOver(0) == 0 })
 	alone := c.members[0]
 	c.write(true, base.RoleServing, base.RoleOut, base.RoleOut)
 	c.effective(alone)
-	until(t, "the last one to end without a successor", func() bool { return alone.store.HandOver(0) == 0 })
+	poll.True(t, "the last one to end without a successor", func() bool { return alone.store.HandOver(0) == 0 })
 }
 
 // Placement stays on a node that stops until the node's replicas have left their chains, or a while has passed: the next placement would
@@ -194,7 +195,7 @@ func TestPlacementStaysUntilChainsAreLeft(t *testing.T) {
 		}
 	}
 	attempt := oraclePrepares
-	until(t, "placement to move in the end", func() bool {
+	poll.True(t, "placement to move in the end", func() bool {
 		attempt++
 		leaves.store.HandOver(attempt)
 		return !leaves.store.Replica(base.SystemRange).Orderer
@@ -266,7 +267,7 @@ func TestAChainSplits(t *testing.T) {
 	for _, k := range []string{"a", "z"} {
 		c.record = c.owner(k)
 		for _, m := range c.members {
-			until(t, "the replica of a split that is applied again", func() bool { return m.store.Replica(c.record.Range) != nil })
+			poll.True(t, "the replica of a split that is applied again", func() bool { return m.store.Replica(c.record.Range) != nil })
 			if p := m.store.Replica(c.record.Range).Place; p.Active || p.Epoch != c.record.ConfigEpoch {
 				t.Errorf("range %d on node %d goes on by itself: %+v", c.record.Range, m.id, p)
 			}

@@ -18,6 +18,7 @@ import (
 	"github.com/almanacdb/almanac/internal/machine/raft"
 	"github.com/almanacdb/almanac/internal/network/transport"
 	"github.com/almanacdb/almanac/internal/network/wire"
+	"github.com/almanacdb/almanac/internal/test/poll"
 	"github.com/almanacdb/almanac/internal/words/base"
 	"github.com/almanacdb/almanac/internal/words/clock"
 	"github.com/almanacdb/almanac/internal/words/fault"
@@ -235,26 +236,10 @@ func (c *cluster) found() {
 	c.create(descriptor(base.DefaultRange, base.DefaultKeyspace, c.ids()...))
 }
 
-// until polls; what says what was waited for.
-func until(t *testing.T, what string, ok func() bool) {
-	t.Helper()
-	poll := time.NewTicker(2 * time.Millisecond)
-	defer poll.Stop()
-	end := time.NewTimer(patience)
-	defer end.Stop()
-	for !ok() {
-		select {
-		case <-poll.C:
-		case <-end.C:
-			t.Fatalf("in %v there was not: %s", patience, what)
-		}
-	}
-}
-
 // leader waits until a living node serves a range.
 func (c *cluster) leader(r base.RangeID) (found *member) {
 	c.t.Helper()
-	until(c.t, fmt.Sprintf("a leader of range %d", r), func() bool {
+	poll.True(c.t, fmt.Sprintf("a leader of range %d", r), func() bool {
 		for _, m := range c.members {
 			if m.store == nil {
 				continue
@@ -340,7 +325,7 @@ func (m *member) propose(k, v string, within time.Duration) (command.Result, err
 func (c *cluster) put(k, v string) base.Timestamp {
 	c.t.Helper()
 	var res command.Result
-	until(c.t, "a put", func() bool {
+	poll.True(c.t, "a put", func() bool {
 		var err error
 		res, err = c.leader(c.owner(k).Range).propose(k, v, patience)
 		if err == nil && res.Refusal != nil {
@@ -389,7 +374,7 @@ func (m *member) wants(k, value string) {
 	t := m.c.t
 	t.Helper()
 	var got string
-	until(t, "a read", func() (ok bool) {
+	poll.True(t, "a read", func() (ok bool) {
 		var err error
 		got, _, err = m.read(k)
 		return err == nil
@@ -402,7 +387,7 @@ func (m *member) wants(k, value string) {
 // stamps fetches n timestamps at a node, until it gets them.
 func (m *member) stamps(n int) (first base.Timestamp) {
 	m.c.t.Helper()
-	until(m.c.t, "a timestamp", func() bool {
+	poll.True(m.c.t, "a timestamp", func() bool {
 		var err error
 		first, err = await(m.c.t, func(done func(base.Timestamp, error)) { m.store.Stamps().FetchStamps(n, done) })
 		return err == nil

@@ -15,6 +15,7 @@ import (
 	"github.com/almanacdb/almanac/internal/machine/command"
 	"github.com/almanacdb/almanac/internal/machine/mvcc"
 	"github.com/almanacdb/almanac/internal/network/wire"
+	"github.com/almanacdb/almanac/internal/test/poll"
 	"github.com/almanacdb/almanac/internal/words/base"
 	"github.com/almanacdb/almanac/internal/words/keys"
 )
@@ -65,7 +66,7 @@ func TestOldVersionsGo(t *testing.T) {
 		m.store.old.mu.Unlock()
 	}
 	for _, m := range c.members {
-		until(t, "the end of all old versions", func() bool {
+		poll.True(t, "the end of all old versions", func() bool {
 			for _, m := range c.members { // the leader may have to raise the clock
 				m.store.Learn(Cluster{Level: command.Level})
 			}
@@ -93,7 +94,7 @@ func TestOldVersionsAreCounted(t *testing.T) {
 	}
 	counted := func(r base.RangeID) {
 		t.Helper()
-		until(t, "a count", func() bool {
+		poll.True(t, "a count", func() bool {
 			m.store.Learn(Cluster{Level: command.Level})
 			return m.store.Replica(r).OldCounted
 		})
@@ -139,7 +140,7 @@ func TestPowerCutsAmidCollections(t *testing.T) {
 		last = max(last, c.remove("k0"))
 		c.compact(last)
 		before := m.store.Replica(base.DefaultRange).Old
-		until(t, "a part of a pass", func() bool {
+		poll.True(t, "a part of a pass", func() bool {
 			m.store.Learn(Cluster{Level: command.Level})
 			return m.store.Replica(base.DefaultRange).Old <= before*int64(round%4)/4
 		})
@@ -154,7 +155,7 @@ func TestPowerCutsAmidCollections(t *testing.T) {
 			m.wants(fmt.Sprint("k", i), want)
 		}
 	}
-	until(t, "the end of all old versions", func() bool {
+	poll.True(t, "the end of all old versions", func() bool {
 		m.store.Learn(Cluster{Level: command.Level})
 		old, err := mvcc.OldBytes(m.state, keys.KeyspaceSpan(base.DefaultKeyspace))
 		return err == nil && old == 0 && m.store.Replica(base.DefaultRange).Old == 0
@@ -200,7 +201,7 @@ func TestAKeyThatIsOverwrittenForEverStaysSmall(t *testing.T) {
 		_, _ = random.Read(value)
 		if last := c.put("k", string(value)); i%10 == 0 {
 			c.compact(last)
-			until(t, "few old versions", func() bool {
+			poll.True(t, "few old versions", func() bool {
 				c.members[0].store.Learn(Cluster{Level: command.Level})
 				return c.members[0].store.Replica(base.DefaultRange).Old < 3<<20
 			})
@@ -243,8 +244,8 @@ func TestAReplicaCollectsByItsOwnClock(t *testing.T) {
 	last := c.put("a", "1")
 	c.compact(last)
 	for _, m := range c.members {
-		until(t, "the horizon", func() bool { return m.store.Replica(base.DefaultRange).Horizon == last })
-		until(t, "a time of the oracle", func() bool { return m.stamps(1) > last })
+		poll.True(t, "the horizon", func() bool { return m.store.Replica(base.DefaultRange).Horizon == last })
+		poll.True(t, "a time of the oracle", func() bool { return m.stamps(1) > last })
 		v := m.store.Replica(base.DefaultRange)
 		if limit := m.store.old.limit(m.Mono().Add(time.Hour), v); limit >= last {
 			t.Errorf("node %d is at %v, and would collect up to %v", m.id, v.Clock, limit)
@@ -280,13 +281,13 @@ func TestCollectorVisitsEveryRangeInOneRound(t *testing.T) {
 		c.compactRange(d, c.put(k, "new"))
 	}
 	for _, k := range names {
-		until(t, "the range's clock to pass its old version", func() bool {
+		poll.True(t, "the range's clock to pass its old version", func() bool {
 			c.put(k+" later", "")
 			v := s.Replica(c.owner(k).Range)
 			return s.old.limit(0, v) == v.Horizon
 		})
 	}
-	until(t, "the collector to be idle", func() bool {
+	poll.True(t, "the collector to be idle", func() bool {
 		s.old.mu.Lock()
 		defer s.old.mu.Unlock()
 		if s.old.pass != nil {
@@ -295,7 +296,7 @@ func TestCollectorVisitsEveryRangeInOneRound(t *testing.T) {
 		s.old.looked = 0 // Exactly one more round is due.
 		return true
 	})
-	until(t, "the old versions of all ranges to be collected", func() bool {
+	poll.True(t, "the old versions of all ranges to be collected", func() bool {
 		s.Learn(Cluster{Level: command.Level})
 		return !slices.ContainsFunc(names, func(k string) bool {
 			old, err := mvcc.OldBytes(c.members[0].state, base.PointSpan(key(k)))

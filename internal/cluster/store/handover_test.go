@@ -7,6 +7,7 @@ import (
 	"testing"
 
 	"github.com/almanacdb/almanac/internal/machine/command"
+	"github.com/almanacdb/almanac/internal/test/poll"
 	"github.com/almanacdb/almanac/internal/words/base"
 	"github.com/almanacdb/almanac/internal/words/fault"
 )
@@ -42,9 +43,9 @@ func TestHandOver(t *testing.T) {
 			}
 		})
 	}
-	until(t, "writes", func() bool { mu.Lock(); defer mu.Unlock(); return done > 100 })
+	poll.True(t, "writes", func() bool { mu.Lock(); defer mu.Unlock(); return done > 100 })
 	attempt := 0
-	until(t, "successors", func() bool { attempt++; return leaves.store.HandOver(attempt-1) == 0 })
+	poll.True(t, "successors", func() bool { attempt++; return leaves.store.HandOver(attempt-1) == 0 })
 	for _, v := range leaves.store.Replicas() {
 		if v.Orderer || v.Leader == 0 || v.Leader == leaves.id || v.Unanswered > 0 {
 			t.Errorf("range %d still needs the node: %+v", v.Descriptor.Range, v)
@@ -76,7 +77,7 @@ func TestARestartedReplicaIsNotAskedToTakeOver(t *testing.T) {
 	other.start()
 	c.put("a", "1")
 	to, _ := leader.store.Replica(base.DefaultRange).Descriptor.ReplicaOn(other.id)
-	until(t, "the restarted replica to take over", func() bool {
+	poll.True(t, "the restarted replica to take over", func() bool {
 		leader.store.TransferOrderer(base.DefaultRange, to.Replica)
 		if _, err := leader.propose("a", "2", patience); err != nil && fault.KindOf(err) != fault.NotLeader {
 			t.Fatalf("a write was answered: %v", err)

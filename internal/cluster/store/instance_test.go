@@ -8,6 +8,7 @@ import (
 
 	"github.com/almanacdb/almanac/internal/disk/engine"
 	"github.com/almanacdb/almanac/internal/disk/logstore"
+	"github.com/almanacdb/almanac/internal/test/poll"
 	"github.com/almanacdb/almanac/internal/words/base"
 	"github.com/almanacdb/almanac/internal/words/fault"
 )
@@ -35,7 +36,7 @@ func TestALostReplicaIsReplaced(t *testing.T) {
 	}
 	c.put("a", "2")
 	c.members[1].crash()
-	until(t, "an election that nobody wins", func() bool {
+	poll.True(t, "an election that nobody wins", func() bool {
 		v := c.members[2].store.Replica(base.DefaultRange)
 		return v.Leader == 0 && !v.Orderer
 	})
@@ -52,13 +53,13 @@ func TestALostReplicaIsReplaced(t *testing.T) {
 		c.changeMembers(r, func(list []base.ReplicaDescriptor) []base.ReplicaDescriptor {
 			return append(list, base.ReplicaDescriptor{Node: 1, Instance: lost.instance, Replica: 4, Role: base.RoleLearner})
 		})
-		until(t, "a new replica", func() bool { return lost.store.Replica(r) != nil })
+		poll.True(t, "a new replica", func() bool { return lost.store.Replica(r) != nil })
 		c.changeMembers(r, func(list []base.ReplicaDescriptor) []base.ReplicaDescriptor {
 			i := slices.IndexFunc(list, func(d base.ReplicaDescriptor) bool { return d.Node == 1 })
 			list[i].Role = base.RoleIncoming
 			return list
 		})
-		until(t, "the end of the joint configuration at all members", func() bool { // who does not know of it still counts on the old ones
+		poll.True(t, "the end of the joint configuration at all members", func() bool { // who does not know of it still counts on the old ones
 			return !slices.ContainsFunc(c.members, func(m *member) bool {
 				d := m.store.Replica(r).Descriptor
 				return len(d.Replicas) != 3 || slices.ContainsFunc(d.Replicas, func(m base.ReplicaDescriptor) bool { return m.Role != base.RoleVoter })

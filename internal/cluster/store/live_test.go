@@ -4,6 +4,7 @@ import (
 	"testing"
 
 	"github.com/almanacdb/almanac/internal/machine/command"
+	"github.com/almanacdb/almanac/internal/test/poll"
 	"github.com/almanacdb/almanac/internal/words/base"
 	"github.com/almanacdb/almanac/internal/words/keys"
 )
@@ -34,7 +35,7 @@ func TestLiveBytesAreCountedAfterARestore(t *testing.T) {
 		t.Error("they are being counted already")
 	}
 	load(&command.Load{Opens: true}, command.Header{Time: m.stamps(1)})
-	until(t, "the number of live bytes", func() bool {
+	poll.True(t, "the number of live bytes", func() bool {
 		m.store.Size(base.DefaultRange)
 		return m.store.Replica(base.DefaultRange).Counted
 	})

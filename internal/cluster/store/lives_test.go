@@ -8,6 +8,7 @@ import (
 	"github.com/almanacdb/almanac/internal/disk/engine"
 	"github.com/almanacdb/almanac/internal/machine/effect"
 	"github.com/almanacdb/almanac/internal/network/wire"
+	"github.com/almanacdb/almanac/internal/test/poll"
 	"github.com/almanacdb/almanac/internal/words/base"
 	"github.com/almanacdb/almanac/internal/words/fault"
 )
@@ -23,7 +24,7 @@ func (c *chained) seal(to base.Protocol, members ...*member) {
 		})
 		return err
 	}
-	until(c.t, "the end of the log", func() bool {
+	poll.True(c.t, "the end of the log", func() bool {
 		for _, m := range c.members {
 			if m.store != nil && m.store.Replica(base.DefaultRange).Serving && seal(m) == nil {
 				return true
@@ -32,7 +33,7 @@ func (c *chained) seal(to base.Protocol, members ...*member) {
 		return false
 	})
 	for _, m := range members {
-		until(c.t, fmt.Sprintf("node %d at the end", m.id), func() bool { return m.store.Replica(base.DefaultRange).Next == to })
+		poll.True(c.t, fmt.Sprintf("node %d at the end", m.id), func() bool { return m.store.Replica(base.DefaultRange).Next == to })
 	}
 }
 
@@ -103,7 +104,7 @@ func TestAChangeOfProtocolSurvivesPowerCuts(t *testing.T) {
 			}
 			c.succeed(to, c.members...)
 			for _, m := range c.members {
-				until(t, "the next life", func() bool { return m.store.Replica(base.DefaultRange).Descriptor.Protocol == to })
+				poll.True(t, "the next life", func() bool { return m.store.Replica(base.DefaultRange).Descriptor.Protocol == to })
 				m.crash()
 				m.start()
 				if v := m.store.Replica(base.DefaultRange); v.Descriptor.Protocol != to || v.Next != 0 {
@@ -156,5 +157,5 @@ func TestAChangeOfProtocolWaitsForSpace(t *testing.T) {
 		t.Error("a node says that it has reached the end of the log for good, and has not saved that")
 	}
 	disk.full.Store(false)
-	until(t, "the end of the log on the last node", func() bool { return m.store.Replica(base.DefaultRange).Next != 0 })
+	poll.True(t, "the end of the log on the last node", func() bool { return m.store.Replica(base.DefaultRange).Next != 0 })
 }

@@ -6,6 +6,7 @@ import (
 	"testing"
 
 	"github.com/almanacdb/almanac/internal/disk/engine"
+	"github.com/almanacdb/almanac/internal/test/poll"
 	"github.com/almanacdb/almanac/internal/words/base"
 	"github.com/almanacdb/almanac/internal/words/keys"
 )
@@ -85,7 +86,7 @@ func TestACrashWhileASnapshotShrinksARange(t *testing.T) {
 			late.log, late.state = log, state
 			late.start()
 			c.isolate(late.id, false)
-			until(t, "the new range's replica", func() bool { return late.store.Replica(10) != nil })
+			poll.True(t, "the new range's replica", func() bool { return late.store.Replica(10) != nil })
 			late.wants("z", "1")
 			late.wants("swept", "")
 			_, found, err := late.state.Get(keys.AppendVersion(nil, key("swept"), 1))

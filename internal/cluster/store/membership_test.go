@@ -8,13 +8,14 @@ import (
 
 	"github.com/almanacdb/almanac/internal/machine/effect"
 	"github.com/almanacdb/almanac/internal/network/wire"
+	"github.com/almanacdb/almanac/internal/test/poll"
 	"github.com/almanacdb/almanac/internal/words/base"
 )
 
 // changeMembers has the leader of a range change its members, and waits until that is done.
 func (c *cluster) changeMembers(r base.RangeID, to func([]base.ReplicaDescriptor) []base.ReplicaDescriptor) {
 	c.t.Helper()
-	until(c.t, "a change of members", func() bool {
+	poll.True(c.t, "a change of members", func() bool {
 		l := c.leader(r)
 		d := l.store.Replica(r).Descriptor
 		change := effect.Change{Epoch: d.ConfigEpoch, Members: to(slices.Clone(d.Replicas))}
@@ -35,7 +36,7 @@ func TestAReplicaMoves(t *testing.T) {
 	}
 	learner := base.ReplicaDescriptor{Node: 4, Replica: 4, Role: base.RoleLearner}
 	c.changeMembers(base.DefaultRange, func(list []base.ReplicaDescriptor) []base.ReplicaDescriptor { return append(list, learner) })
-	until(t, "the learner's state", func() bool {
+	poll.True(t, "the learner's state", func() bool {
 		v := c.members[3].store.Replica(base.DefaultRange)
 		return v != nil && v.Applied.Index >= c.leader(base.DefaultRange).store.Replica(base.DefaultRange).Commit
 	})
@@ -43,7 +44,7 @@ func TestAReplicaMoves(t *testing.T) {
 		list[0].Role, list[3].Role = base.RoleOutgoing, base.RoleIncoming
 		return list
 	})
-	until(t, "the end of the joint configuration at all members", func() bool { // before it, nobody destroys a replica (R8)
+	poll.True(t, "the end of the joint configuration at all members", func() bool { // before it, nobody destroys a replica (R8)
 		return !slices.ContainsFunc(c.members[1:], func(m *member) bool {
 			d := m.store.Replica(base.DefaultRange).Descriptor
 			return d.ConfigEpoch != 4 || len(d.Replicas) != 3

@@ -10,6 +10,7 @@ import (
 	"github.com/almanacdb/almanac/internal/machine/command"
 	"github.com/almanacdb/almanac/internal/machine/storage"
 	"github.com/almanacdb/almanac/internal/network/wire"
+	"github.com/almanacdb/almanac/internal/test/poll"
 	"github.com/almanacdb/almanac/internal/words/base"
 	"github.com/almanacdb/almanac/internal/words/fault"
 	"github.com/almanacdb/almanac/internal/words/keys"
@@ -90,7 +91,7 @@ func TestBoundedReadsNeedNobodyForAWhile(t *testing.T) {
 	if path(time.Hour) != 0 {
 		t.Error("a follower serves a read although it never asked what is committed")
 	}
-	until(t, "a barrier", func() bool {
+	poll.True(t, "a barrier", func() bool {
 		_, err := await(t, func(done func(base.Timestamp, error)) {
 			m.store.Allow(base.DefaultRange, leader.id, replica.Barrier{Newest: true, Until: m.Mono().Add(patience)}, done)
 		})

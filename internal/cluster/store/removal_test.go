@@ -8,6 +8,7 @@ import (
 
 	"github.com/almanacdb/almanac/internal/disk/engine"
 	"github.com/almanacdb/almanac/internal/disk/logstore"
+	"github.com/almanacdb/almanac/internal/test/poll"
 	"github.com/almanacdb/almanac/internal/words/base"
 	"github.com/almanacdb/almanac/internal/words/fault"
 	"github.com/almanacdb/almanac/internal/words/keys"
@@ -107,7 +108,7 @@ func (c *cluster) cuts(survive func(int) int) *powerCut {
 // removes returns a function that removes the node's replica of a range, as soon as that may be.
 func (m *member) removes(r base.RangeID) func() error {
 	return func() (err error) {
-		until(m.c.t, "a removal", func() bool {
+		poll.True(m.c.t, "a removal", func() bool {
 			err = m.store.RemoveReplica(r, base.ReplicaID(m.id))
 			return fault.KindOf(err) != fault.Busy
 		})

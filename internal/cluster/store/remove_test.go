@@ -9,6 +9,7 @@ import (
 	"github.com/almanacdb/almanac/internal/disk/engine"
 	"github.com/almanacdb/almanac/internal/disk/logstore"
 	"github.com/almanacdb/almanac/internal/machine/command"
+	"github.com/almanacdb/almanac/internal/test/poll"
 	"github.com/almanacdb/almanac/internal/words/base"
 	"github.com/almanacdb/almanac/internal/words/fault"
 )
@@ -69,7 +70,7 @@ func TestAReplicaIsErasedAfterItsLastSave(t *testing.T) {
 	if err := <-write; fault.KindOf(err) != fault.UnknownOutcome {
 		t.Errorf("the write that was under way was answered %v", err)
 	}
-	until(t, "the committer at rest", func() bool { return !s.Committer().Pending() })
+	poll.True(t, "the committer at rest", func() bool { return !s.Committer().Pending() })
 	prefix := binary.BigEndian.AppendUint64([]byte{3}, uint64(base.DefaultRange))
 	it, err := g.NewIter(prefix, binary.BigEndian.AppendUint64([]byte{3}, uint64(base.DefaultRange)+1))
 	if err != nil {

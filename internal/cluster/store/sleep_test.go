@@ -5,6 +5,7 @@ import (
 	"time"
 
 	"github.com/almanacdb/almanac/internal/network/wire"
+	"github.com/almanacdb/almanac/internal/test/poll"
 	"github.com/almanacdb/almanac/internal/words/base"
 	"github.com/almanacdb/almanac/internal/words/fault"
 )
@@ -24,7 +25,7 @@ func TestALeaderThatWakesServesNothingUnderItsOldLease(t *testing.T) {
 	c.found()
 	c.put("a", "1")
 	m := c.leader(base.DefaultRange)
-	until(t, "a leader with a lease", func() bool {
+	poll.True(t, "a leader with a lease", func() bool {
 		m = c.leader(base.DefaultRange)
 		return m.newest(time.Second) == nil
 	})

@@ -7,6 +7,7 @@ import (
 	"github.com/almanacdb/almanac/internal/cluster/replica"
 	"github.com/almanacdb/almanac/internal/machine/command"
 	"github.com/almanacdb/almanac/internal/machine/effect"
+	"github.com/almanacdb/almanac/internal/test/poll"
 	"github.com/almanacdb/almanac/internal/words/base"
 	"github.com/almanacdb/almanac/internal/words/fault"
 )
@@ -14,7 +15,7 @@ import (
 // split splits the range that owns a key there, and waits until the new range serves.
 func (c *cluster) split(k string, right base.RangeID) {
 	c.t.Helper()
-	until(c.t, "a split", func() bool {
+	poll.True(c.t, "a split", func() bool {
 		d := c.owner(k)
 		if d.Range == right {
 			return true
@@ -92,7 +93,7 @@ func TestASplitWithinASnapshot(t *testing.T) {
 		}
 	})
 	c.isolate(late.id, false)
-	until(t, "the new range's replica", func() bool { return late.store.Replica(10) != nil })
+	poll.True(t, "the new range's replica", func() bool { return late.store.Replica(10) != nil })
 	late.wants("z", "1")
 	c.put("z", "2")
 	late.wants("z", "2")
@@ -176,7 +177,7 @@ func TestASplitWithinASnapshotAndNoLeader(t *testing.T) {
 			m.stop()
 		}
 	}
-	until(t, "the end of the new range's leader", func() bool { return !left.store.Replica(10).Serving })
+	poll.True(t, "the end of the new range's leader", func() bool { return !left.store.Replica(10).Serving })
 	c.isolate(late.id, false)
 	late.wants("z", "1")
 	c.put("z", "2")

@@ -13,6 +13,7 @@ import (
 	"github.com/almanacdb/almanac/internal/machine/command"
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/test/leaktest"
+	"github.com/almanacdb/almanac/internal/test/poll"
 	"github.com/almanacdb/almanac/internal/words/base"
 	"github.com/almanacdb/almanac/internal/words/fault"
 	"github.com/almanacdb/almanac/internal/words/keys"
@@ -60,7 +61,7 @@ func TestThreeNodes(t *testing.T) {
 		if m == leader {
 			continue
 		}
-		until(t, "word of the leader", func() bool { return m.store.Replica(base.DefaultRange).Leader == leader.id })
+		poll.True(t, "word of the leader", func() bool { return m.store.Replica(base.DefaultRange).Leader == leader.id })
 		_, err := m.propose("x", "y", time.Second)
 		if f := fault.As(err); f == nil || f.Kind != fault.NotLeader || f.Leader != leader.id || f.Range != base.DefaultRange {
 			t.Errorf("a follower answers %+v", f)
@@ -382,7 +383,7 @@ func (c *cluster) leaveBehind(meanwhile func()) *member {
 	c.isolate(late.id, true)
 	missed := late.store.Replica(base.DefaultRange).Last
 	meanwhile()
-	until(c.t, "a truncated log", func() bool {
+	poll.True(c.t, "a truncated log", func() bool {
 		l := c.leader(base.DefaultRange)
 		if err := l.state.Flush(); err != nil {
 			c.t.Fatal(err)
@@ -406,7 +407,7 @@ func TestSnapshotToALaggingFollower(t *testing.T) {
 		}
 	})
 	c.isolate(late.id, false)
-	until(t, "a follower that caught up", func() bool {
+	poll.True(t, "a follower that caught up", func() bool {
 		v, l := late.store.Replica(base.DefaultRange), c.leader(base.DefaultRange).store.Replica(base.DefaultRange)
 		return v.Applied.Index >= l.Applied.Index
 	})
@@ -458,7 +459,7 @@ func TestAppendedAndNotCommittedIsUnknown(t *testing.T) {
 	c := newCluster(t, 2, nil)
 	c.create(descriptor(base.SystemRange, base.SystemKeyspace, 1))
 	c.create(descriptor(base.DefaultRange, base.DefaultKeyspace, 1, 2))
-	until(t, "a put at node 1", func() bool {
+	poll.True(t, "a put at node 1", func() bool {
 		_, err := c.members[0].propose("a", "1", patience)
 		return err == nil
 	})
@@ -485,7 +486,7 @@ func TestCloseAnswersWaiters(t *testing.T) {
 	c := newCluster(t, 2, nil)
 	c.create(descriptor(base.SystemRange, base.SystemKeyspace, 1))
 	c.create(descriptor(base.DefaultRange, base.DefaultKeyspace, 1, 2))
-	until(t, "a put at node 1", func() bool {
+	poll.True(t, "a put at node 1", func() bool {
 		_, err := c.members[0].propose("a", "1", patience)
 		return err == nil
 	})
@@ -496,7 +497,7 @@ func TestCloseAnswersWaiters(t *testing.T) {
 	for range 2 {
 		m.store.Propose(0, base.DefaultRange, putEnvelope(t, "a", "2"), 0, func(_ command.Result, err error) { errs <- err })
 	}
-	until(t, "two appended writes", func() bool { return m.store.Replica(base.DefaultRange).Last == last+2 })
+	poll.True(t, "two appended writes", func() bool { return m.store.Replica(base.DefaultRange).Last == last+2 })
 	m.stop()
 	for range 2 {
 		if err := <-errs; fault.KindOf(err) != fault.UnknownOutcome {

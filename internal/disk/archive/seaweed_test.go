@@ -15,7 +15,7 @@ import (
 	"github.com/minio/minio-go/v7"
 
 	"github.com/almanacdb/almanac/internal/test/fakes3"
-	"github.com/almanacdb/almanac/internal/test/proctest"
+	"github.com/almanacdb/almanac/internal/test/poll"
 	"github.com/almanacdb/almanac/internal/words/fault"
 )
 
@@ -55,7 +55,7 @@ func startSeaweedFS(t *testing.T, bucketName string) {
 
 	b, err := openBucket("s3://" + bucketName)
 	must(t, err)
-	proctest.Until(t, 2*time.Minute, "SeaweedFS to create a bucket", func(ctx context.Context) string {
+	poll.Until(t, 2*time.Minute, "SeaweedFS to create a bucket", func(ctx context.Context) string {
 		err := b.client.Load().MakeBucket(ctx, bucketName, minio.MakeBucketOptions{})
 		if err != nil && minio.ToErrorResponse(err).Code != minio.BucketAlreadyOwnedByYou {
 			return err.Error()

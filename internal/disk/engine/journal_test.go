@@ -12,13 +12,13 @@ import (
 	"sync/atomic"
 	"syscall"
 	"testing"
-	"time"
 
 	"github.com/cockroachdb/pebble/v2/vfs"
 	"github.com/cockroachdb/pebble/v2/vfs/errorfs"
 	"pgregory.net/rapid"
 
 	"github.com/almanacdb/almanac/internal/test/faultfs"
+	"github.com/almanacdb/almanac/internal/test/poll"
 	"github.com/almanacdb/almanac/internal/words/fault"
 )
 
@@ -237,11 +237,7 @@ func TestJournalGivesFilesBack(t *testing.T) {
 		defer j.mu.Unlock()
 		return j.excess()
 	}
-	look := time.NewTicker(time.Millisecond)
-	defer look.Stop()
-	for excess() { // the test's time limit ends it
-		<-look.C
-	}
+	poll.True(t, "the journal to free its excess space", func() bool { return !excess() })
 	if v, ok, err := j.Get([]byte("a")); string(v) != "old" || !ok || err != nil {
 		t.Errorf("the old record is %q, %v, %v", v, ok, err)
 	}

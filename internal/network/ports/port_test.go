@@ -1,6 +1,7 @@
 package ports
 
 import (
+	"context"
 	"errors"
 	"fmt"
 	"io"
@@ -11,6 +12,7 @@ import (
 	"time"
 
 	"github.com/almanacdb/almanac/internal/disk/engine"
+	"github.com/almanacdb/almanac/internal/test/poll"
 	"github.com/almanacdb/almanac/internal/words/observe"
 )
 
@@ -30,7 +32,7 @@ func (l *told) hear(c observe.Connections) {
 // wait waits for a count of connections.
 func (l *told) wait(t *testing.T, want observe.Connections) {
 	t.Helper()
-	eventually(t, fmt.Sprintf("%+v", want), func() error {
+	poll.Until(t, 3*time.Second, fmt.Sprintf("%+v", want), func(context.Context) error {
 		l.mu.Lock()
 		defer l.mu.Unlock()
 		if l.last != want {
@@ -38,22 +40,6 @@ func (l *told) wait(t *testing.T, want observe.Connections) {
 		}
 		return nil
 	})
-}
-
-// eventually tries f until it succeeds.
-func eventually(t *testing.T, what string, f func() error) {
-	t.Helper()
-	tick := time.NewTicker(10 * time.Millisecond)
-	defer tick.Stop()
-	for end := time.Now().Add(20 * time.Second); ; <-tick.C {
-		err := f()
-		if err == nil {
-			return
-		}
-		if time.Now().After(end) {
-			t.Fatalf("%s: %v", what, err)
-		}
-	}
 }
 
 // bind returns a port that takes limit connections.
@@ -132,7 +118,7 @@ func TestQuietConnectionMakesRoom(t *testing.T) {
 		t.Fatal("not served")
 	}
 	first, second := dialTo(t, addr), dialTo(t, addr)
-	eventually(t, "three are open", func() error {
+	poll.Until(t, 3*time.Second, "three are open", func(context.Context) error {
 		if n := l.count(); n != 3 {
 			return fmt.Errorf("%d are", n)
 		}
@@ -162,7 +148,7 @@ func TestConnectionsAboveTheLimitAreRefused(t *testing.T) {
 	_ = ended(t, dialTo(t, addr))
 	log.wait(t, observe.Connections{Port: "client", Refused: 2, Open: 2, Limit: 2})
 	_ = one.Close()
-	eventually(t, "a closed one makes room", func() error {
+	poll.Until(t, 3*time.Second, "a closed one makes room", func(context.Context) error {
 		if !echoes(dialTo(t, addr)) {
 			return errors.New("refused")
 		}

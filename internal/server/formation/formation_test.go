@@ -23,6 +23,7 @@ import (
 	"github.com/almanacdb/almanac/internal/machine/command"
 	"github.com/almanacdb/almanac/internal/network/transport"
 	"github.com/almanacdb/almanac/internal/test/leaktest"
+	"github.com/almanacdb/almanac/internal/test/poll"
 	"github.com/almanacdb/almanac/internal/words/base"
 	"github.com/almanacdb/almanac/internal/words/fault"
 )
@@ -149,21 +150,13 @@ func (x *process) serve() {
 	})
 }
 
-// within bounds what a test waits for. A quiet machine needs no longer than d, a busy one several times as long.
-func within(t *testing.T, d time.Duration) context.Context {
-	t.Helper()
-	ctx, cancel := context.WithTimeout(t.Context(), 6*d)
-	t.Cleanup(cancel)
-	return ctx
-}
-
 // members waits until every process belongs to the cluster.
 func members(t *testing.T, cluster base.ClusterID, list ...*process) {
 	t.Helper()
 	for _, x := range list {
 		select {
 		case <-x.self.Joined():
-		case <-within(t, 20*time.Second).Done():
+		case <-poll.Context(t, 20*time.Second).Done():
 			t.Fatalf("node %s has no identity", x.address())
 		}
 		if got := x.self.Identity().Bootstrap.Cluster; got != cluster {
@@ -201,7 +194,7 @@ func TestDeciderThatCrashesBeforeItOffersKeepsItsDecision(t *testing.T) {
 	}
 
 	first, second, third := three[0].start(t), three[1].start(t), three[2].start(t)
-	if _, _, err := third.Init(within(t, 20*time.Second)); err != nil {
+	if _, _, err := third.Init(poll.Context(t, 20*time.Second)); err != nil {
 		t.Fatal(err)
 	}
 	members(t, b.Cluster, first, second, third)
@@ -209,7 +202,7 @@ func TestDeciderThatCrashesBeforeItOffersKeepsItsDecision(t *testing.T) {
 
 func TestInitNamesTheDeciderThatDoesNotAnswer(t *testing.T) {
 	three := places(t, 3)
-	_, _, err := three[1].start(t).Init(within(t, 20*time.Second))
+	_, _, err := three[1].start(t).Init(poll.Context(t, 20*time.Second))
 	if f := wantFault(t, err, fault.Unavailable); !strings.Contains(f.Text, three[0].listen) {
 		t.Errorf("%q does not name %s", f.Text, three[0].listen)
 	}
@@ -226,7 +219,7 @@ func TestMemberOfAnotherClusterRefusesOffers(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	_, err = call[struct{}](within(t, 5*time.Second), transport.Dial, member.address(), "Offer", membership{Node: 2, Bootstrap: b})
+	_, err = call[struct{}](poll.Context(t, 5*time.Second), transport.Dial, member.address(), "Offer", membership{Node: 2, Bootstrap: b})
 	f := wantFault(t, err, fault.WrongCluster)
 	cluster := member.self.Identity().Bootstrap.Cluster
 	if cluster == b.Cluster || !strings.Contains(f.Text, cluster.String()) {
@@ -262,14 +255,14 @@ func TestOffersThatDoNotAddUpAreRefused(t *testing.T) {
 		"odd numbers":     {Node: 1, Bootstrap: unnumbered},
 	} {
 		t.Run(name, func(t *testing.T) {
-			_, err := call[struct{}](within(t, 5*time.Second), transport.Dial, x.address(), "Offer", offer)
+			_, err := call[struct{}](poll.Context(t, 5*time.Second), transport.Dial, x.address(), "Offer", offer)
 			wantFault(t, err, fault.Invalid)
 			if x.self.Identity() != nil {
 				t.Fatal("the offer was accepted")
 			}
 		})
 	}
-	if _, err := call[struct{}](within(t, 5*time.Second), transport.Dial, x.address(), "Offer", membership{Node: 1, Bootstrap: sound}); err != nil {
+	if _, err := call[struct{}](poll.Context(t, 5*time.Second), transport.Dial, x.address(), "Offer", membership{Node: 1, Bootstrap: sound}); err != nil {
 		t.Fatal(err)
 	}
 }
@@ -280,7 +273,7 @@ func TestNodesUnderOtherAddressesAreRefused(t *testing.T) {
 		p := places(t, 1)[0]
 		_, port, _ := strings.Cut(p.listen, ":")
 		p.joins = append(p.joins, "localhost:"+port)
-		_, _, err := p.start(t).Init(within(t, 20*time.Second))
+		_, _, err := p.start(t).Init(poll.Context(t, 20*time.Second))
 		wantFault(t, err, fault.Invalid)
 	})
 	t.Run("another", func(t *testing.T) {
@@ -288,7 +281,7 @@ func TestNodesUnderOtherAddressesAreRefused(t *testing.T) {
 		_, port, _ := strings.Cut(p.listen, ":")
 		// This name sorts first, so the node would ask itself for ever.
 		p.joins, p.advertise = []string{p.listen}, "localhost:"+port
-		_, _, err := p.start(t).Init(within(t, 20*time.Second))
+		_, _, err := p.start(t).Init(poll.Context(t, 20*time.Second))
 		wantFault(t, err, fault.Invalid)
 	})
 }
@@ -305,7 +298,7 @@ func TestRegisteringNeedsAddresses(t *testing.T) {
 		return 7, nil, nil
 	}, Level: func() uint32 { return 0 }})
 	for _, d := range []base.NodeDescriptor{{}, {Peer: "127.0.0.1:1"}, {Address: "127.0.0.1:1"}} {
-		_, err := call[membership](within(t, 10*time.Second), transport.Dial, x.address(), "Register", d)
+		_, err := call[membership](poll.Context(t, 10*time.Second), transport.Dial, x.address(), "Register", d)
 		wantFault(t, err, fault.Invalid)
 	}
 }
@@ -320,10 +313,10 @@ func TestOldVersionsGetNoPlace(t *testing.T) {
 	}
 	member.level = command.Level + 1
 	member.serve()
-	_, err := call[membership](within(t, 10*time.Second), transport.Dial, member.address(), "Register", base.NodeDescriptor{Address: "127.0.0.1:1", Peer: "127.0.0.1:2"})
+	_, err := call[membership](poll.Context(t, 10*time.Second), transport.Dial, member.address(), "Register", base.NodeDescriptor{Address: "127.0.0.1:1", Peer: "127.0.0.1:2"})
 	wantFault(t, err, fault.Unimplemented)
 	self := NewSelf(base.NodeDescriptor{Address: "127.0.0.1:1", Peer: "127.0.0.1:2"}, slog.New(slog.DiscardHandler))
-	err = New(self, []string{member.address()}, transport.Dial, slog.New(slog.DiscardHandler)).Wait(within(t, 10*time.Second))
+	err = New(self, []string{member.address()}, transport.Dial, slog.New(slog.DiscardHandler)).Wait(poll.Context(t, 10*time.Second))
 	wantFault(t, err, fault.Unimplemented)
 	if self.Identity() != nil {
 		t.Error("the node has a place")

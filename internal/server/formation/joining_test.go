@@ -13,6 +13,7 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/almanacdb/almanac/internal/network/transport"
+	"github.com/almanacdb/almanac/internal/test/poll"
 	"github.com/almanacdb/almanac/internal/words/base"
 )
 
@@ -30,7 +31,7 @@ func TestWaitingNodeSaysWhatIsWrongWithJoin(t *testing.T) {
 	logged, log := io.Pipe()
 	logger := slog.New(slog.NewTextHandler(log, nil))
 	self := NewSelf(base.NodeDescriptor{Address: "127.0.0.1:1", Peer: "127.0.0.1:2"}, logger)
-	ctx, cancel := context.WithCancel(within(t, 20*time.Second))
+	ctx, cancel := context.WithCancel(poll.Context(t, 20*time.Second))
 	ended := make(chan struct{})
 	go func() {
 		New(self, []string{client.Addr().String(), nobody}, transport.Dial, logger).Wait(ctx)

@@ -8,6 +8,7 @@ import (
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/client"
+	"github.com/almanacdb/almanac/internal/test/poll"
 )
 
 // showing returns a client that shows a token; none if that is empty.
@@ -48,7 +49,7 @@ func TestRightsHoldOverEachWayIn(t *testing.T) {
 	o := testOptions(t.TempDir())
 	o.HTTPAPI = true
 	n := start(t, o)
-	ctx := within(t, time.Minute)
+	ctx := poll.Context(t, time.Minute)
 	anybody := connect(t, n)
 	put(t, anybody, "a/1", "one")
 	put(t, anybody, "b/1", "two")

@@ -15,6 +15,7 @@ import (
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/client"
+	"github.com/almanacdb/almanac/internal/test/poll"
 )
 
 // The audit names refusals, logins and changes, whichever way they came in, and nothing that is secret or allowed to read and write.
@@ -23,7 +24,7 @@ func TestAudit(t *testing.T) {
 	o := testOptions(t.TempDir())
 	o.HTTPAPI, o.Audit = true, filepath.Join(t.TempDir(), "audit")
 	n := start(t, o)
-	ctx := within(t, time.Minute)
+	ctx := poll.Context(t, time.Minute)
 	anybody := connect(t, n)
 	put(t, anybody, "a", "some value")
 	for _, u := range []*almanacv1.CreateUserRequest{

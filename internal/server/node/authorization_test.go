@@ -21,6 +21,7 @@ import (
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/internal/disk/certs"
+	"github.com/almanacdb/almanac/internal/test/poll"
 )
 
 // securedNode is a node with access control and an audit log, and a connection to it.
@@ -36,7 +37,7 @@ func startSecured(t *testing.T, users map[string][]string) *securedNode {
 	t.Helper()
 	o := testOptions(t.TempDir())
 	o.Audit = filepath.Join(t.TempDir(), "audit")
-	s := &securedNode{Node: start(t, o), ctx: within(t, time.Minute), secrets: make(map[string]string)}
+	s := &securedNode{Node: start(t, o), ctx: poll.Context(t, time.Minute), secrets: make(map[string]string)}
 	var err error
 	if s.conn, err = grpc.NewClient(s.Address(), grpc.WithTransportCredentials(insecure.NewCredentials())); err != nil {
 		t.Fatal(err)
@@ -200,7 +201,7 @@ func TestMemberListWorksForUserWithoutGrantsOverTLS(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer conn.Close()
-	list, err := pb.NewClusterClient(conn).MemberList(within(t, time.Minute), &pb.MemberListRequest{})
+	list, err := pb.NewClusterClient(conn).MemberList(poll.Context(t, time.Minute), &pb.MemberListRequest{})
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/almanacdb/almanac/internal/machine/catalogue"
+	"github.com/almanacdb/almanac/internal/test/poll"
 	"github.com/almanacdb/almanac/internal/words/base"
 )
 
@@ -16,7 +17,7 @@ func TestAFounderThatIsAwayKeepsItsPlace(t *testing.T) {
 	t.Parallel()
 	options := joined(t, 3)
 	nodes := startAll(t, options[:2])
-	if _, _, err := nodes[0].formation.Init(within(t, 20*time.Second)); err != nil {
+	if _, _, err := nodes[0].formation.Init(poll.Context(t, 20*time.Second)); err != nil {
 		t.Fatal(err)
 	}
 	put(t, connect(t, nodes...), "a", "1")
@@ -35,7 +36,7 @@ func TestAFounderThatIsAwayKeepsItsPlace(t *testing.T) {
 		t.Errorf("it came as node %d", id)
 	}
 	whole(t, nodes[2])
-	eventually(t, "the first node is not needed", func(context.Context) error {
+	poll.Until(t, 20*time.Second, "the first node is not needed", func(context.Context) error {
 		if v := memberOf(nodes[1]).store.Replica(base.SystemRange); v == nil || len(v.Descriptor.Replicas) != 3 {
 			return errors.New("not yet")
 		}

@@ -19,6 +19,7 @@ import (
 	"github.com/almanacdb/almanac/internal/disk/certs"
 	"github.com/almanacdb/almanac/internal/network/ports"
 	"github.com/almanacdb/almanac/internal/server/formation"
+	"github.com/almanacdb/almanac/internal/test/poll"
 	"github.com/almanacdb/almanac/internal/words/base"
 	"github.com/almanacdb/almanac/internal/words/fault"
 	"github.com/almanacdb/almanac/internal/words/observe"
@@ -101,16 +102,16 @@ func TestEncryptedCluster(t *testing.T) {
 		t.Fatal(err)
 	}
 	ann := connectAs(t, annsCerts, nodes...)
-	_, err := ann.Cluster.Init(within(t, 20*time.Second))
+	_, err := ann.Cluster.Init(poll.Context(t, 20*time.Second))
 	wantReason(t, "a user forms the cluster", err, denied)
-	eventually(t, "init", func(ctx context.Context) error {
+	poll.Until(t, 20*time.Second, "init", func(ctx context.Context) error {
 		_, err := root.Cluster.Init(ctx)
 		return err
 	})
 	put(t, root, "a", "1")
 	wantValue(t, root, "a", "1")
 	for _, n := range nodes { // access is on from the first moment
-		_, err := connectAs(t, annsCerts, n).KV.Get(within(t, 20*time.Second), []byte("a"))
+		_, err := connectAs(t, annsCerts, n).KV.Get(poll.Context(t, 20*time.Second), []byte("a"))
 		wantReason(t, "a user without a grant reads", err, denied)
 	}
 	for who, x := range map[string]struct{ dir, says string }{
@@ -119,7 +120,7 @@ func TestEncryptedCluster(t *testing.T) {
 		"a node":                {nodes[0].opts.Certs, "refuses the certificate"},
 		"one with no directory": {"nowhere", "cannot be used"},
 	} {
-		_, err := connectAs(t, x.dir, nodes[0]).KV.Get(within(t, 10*time.Second), []byte("a"))
+		_, err := connectAs(t, x.dir, nodes[0]).KV.Get(poll.Context(t, 10*time.Second), []byte("a"))
 		if err == nil || !strings.Contains(err.Error(), x.says) || !strings.Contains(err.(*client.Error).Remedy, "--certs") {
 			t.Errorf("%s gets %v", who, err)
 		}
@@ -181,7 +182,7 @@ func writes(t *testing.T, c *client.Client) (end func()) {
 				return
 			default:
 			}
-			if _, err := c.KV.Put(within(t, time.Minute), []byte("load"), []byte(fmt.Sprint(n))); err != nil {
+			if _, err := c.KV.Put(poll.Context(t, time.Minute), []byte("load"), []byte(fmt.Sprint(n))); err != nil {
 				t.Errorf("a write failed: %v", err)
 				<-done
 				return
@@ -202,7 +203,7 @@ func TestANewAuthorityUnderLoad(t *testing.T) {
 	}
 	user := filepath.Join(before.Path, certs.Root)
 	root := connectAs(t, user, nodes...)
-	eventually(t, "init", func(ctx context.Context) error {
+	poll.Until(t, 20*time.Second, "init", func(ctx context.Context) error {
 		_, err := root.Cluster.Init(ctx)
 		return err
 	})
@@ -241,13 +242,13 @@ func TestANewAuthorityUnderLoad(t *testing.T) {
 		step.user()
 		for _, n := range nodes {
 			step.node(n.opts.Certs)
-			eventually(t, step.what, func(context.Context) error { return errors.Join(n.renew(n.certs()), n.seal.Look()) }) // the node does so every 10 s
+			poll.Until(t, 20*time.Second, step.what, func(context.Context) error { return errors.Join(n.renew(n.certs()), n.seal.Look()) }) // the node does so every 10 s
 		}
 		put(t, root, "a", step.what)
 	}
 	end()
 	wantValue(t, connectAs(t, filepath.Join(after.Path, certs.Root), nodes...), "a", "only the new authority counts")
-	if _, err := connectAs(t, filepath.Join(newAuthority(t).Path, certs.Root), nodes...).KV.Get(within(t, 5*time.Second), []byte("a")); err == nil {
+	if _, err := connectAs(t, filepath.Join(newAuthority(t).Path, certs.Root), nodes...).KV.Get(poll.Context(t, 5*time.Second), []byte("a")); err == nil {
 		t.Error("a certificate of another authority counts")
 	}
 }
@@ -264,7 +265,7 @@ func TestAnOpenClusterCloses(t *testing.T) {
 		nodes[i] = start(t, options[i])
 	}
 	plain := connect(t, nodes...)
-	eventually(t, "init", func(ctx context.Context) error {
+	poll.Until(t, 20*time.Second, "init", func(ctx context.Context) error {
 		_, err := plain.Cluster.Init(ctx)
 		return err
 	})
@@ -285,7 +286,7 @@ func TestAnOpenClusterCloses(t *testing.T) {
 			put(t, root, "a", fmt.Sprint(step.insecure, i))
 		}
 		end()
-		eventually(t, fmt.Sprintf("each node names all nodes that take clear text, with insecure = %v", step.insecure), func(ctx context.Context) error {
+		poll.Until(t, 20*time.Second, fmt.Sprintf("each node names all nodes that take clear text, with insecure = %v", step.insecure), func(ctx context.Context) error {
 			for _, n := range nodes {
 				st, err := connectAs(t, filepath.Join(ca.Path, certs.Root), n).Cluster.Status(ctx)
 				if err != nil {
@@ -304,7 +305,7 @@ func TestAnOpenClusterCloses(t *testing.T) {
 			wantValue(t, c, "a", fmt.Sprint(step.insecure, 2))
 		}
 	}
-	if _, err := plain.KV.Get(within(t, 5*time.Second), []byte("a")); err == nil {
+	if _, err := plain.KV.Get(poll.Context(t, 5*time.Second), []byte("a")); err == nil {
 		t.Error("a closed cluster answers a client without certificates")
 	}
 }
@@ -339,7 +340,7 @@ func TestAStrangerDoesNotJoin(t *testing.T) {
 		n := start(t, o)
 		select {
 		case <-told:
-		case <-within(t, 10*time.Second).Done():
+		case <-poll.Context(t, 10*time.Second).Done():
 			t.Errorf("%s: the log does not say %q", what, x.says)
 		}
 		stop(n)
@@ -357,7 +358,7 @@ func TestCertificatesAreRevoked(t *testing.T) {
 	o := testOptions(t.TempDir())
 	o.Certs = given(t, ca)
 	n := start(t, o)
-	ctx := within(t, time.Minute)
+	ctx := poll.Context(t, time.Minute)
 	root := connectAs(t, filepath.Join(ca.Path, certs.Root), n)
 	put(t, root, "a", "one")
 	add := func() {

@@ -26,6 +26,7 @@ import (
 	"github.com/almanacdb/almanac/internal/disk/certs"
 	"github.com/almanacdb/almanac/internal/machine/access"
 	"github.com/almanacdb/almanac/internal/network/wire"
+	"github.com/almanacdb/almanac/internal/test/poll"
 )
 
 // secured is a node with access control enabled, and a client of the administrator "ops".
@@ -41,7 +42,7 @@ func startSecured(t *testing.T) *secured {
 	t.Helper()
 	o := testOptions(t.TempDir())
 	o.HTTPAPI = true
-	s := &secured{Node: start(t, o), t: t, ctx: within(t, time.Minute)}
+	s := &secured{Node: start(t, o), t: t, ctx: poll.Context(t, time.Minute)}
 	s.ops = connect(t, s.Node)
 	put(t, s.ops, "a", "one")
 	s.addUser("ann", "pens", "read:default/*", "subscribe:mail")
@@ -56,7 +57,7 @@ func startWithTLS(t *testing.T, ca certs.Dir) *secured {
 	t.Helper()
 	o := testOptions(t.TempDir())
 	o.HTTPAPI, o.Certs = true, given(t, ca)
-	s := &secured{Node: start(t, o), t: t, ctx: within(t, time.Minute)}
+	s := &secured{Node: start(t, o), t: t, ctx: poll.Context(t, time.Minute)}
 	s.ops = connectAs(t, filepath.Join(ca.Path, certs.Root), s.Node)
 	put(t, s.ops, "a", "one")
 	return s
@@ -272,7 +273,7 @@ func TestReceiveEndsWhenUserIsDeleted(t *testing.T) {
 		_, err := almanacv1.NewEventsClient(conn).Receive(ann, &almanacv1.ReceiveRequest{Topic: "mail", Group: "g", WaitMs: &wait})
 		received <- err
 	}()
-	eventually(t, "the call creates its group", func(context.Context) error {
+	poll.Until(t, 20*time.Second, "the call creates its group", func(context.Context) error {
 		_, err := almanacv1.NewGroupsClient(conn).Describe(ops, &almanacv1.GroupsDescribeRequest{Topic: "mail", Group: "g"})
 		return err
 	})
@@ -290,8 +291,8 @@ func TestAuthenticationDuringOutage(t *testing.T) {
 	for _, o := range options {
 		nodes = append(nodes, start(t, o))
 	}
-	s := &secured{Node: nodes[0], t: t, ctx: within(t, time.Minute), ops: connect(t, nodes...)}
-	eventually(t, "a cluster", func(ctx context.Context) error {
+	s := &secured{Node: nodes[0], t: t, ctx: poll.Context(t, time.Minute), ops: connect(t, nodes...)}
+	poll.Until(t, 20*time.Second, "a cluster", func(ctx context.Context) error {
 		_, err := s.ops.Cluster.Init(ctx)
 		return err
 	})
@@ -320,7 +321,7 @@ func TestAuthenticationDuringOutage(t *testing.T) {
 
 	stop(nodes[1])
 	stop(nodes[0])
-	s.Node, s.ctx = start(t, options[0]), within(t, 10*time.Second)
+	s.Node, s.ctx = start(t, options[0]), poll.Context(t, 10*time.Second)
 	for _, x := range []struct {
 		name, token string
 		want        int
@@ -337,7 +338,7 @@ func TestAuthenticationDuringOutage(t *testing.T) {
 	s.must(s.open(client.Options{User: "root", Password: "secret"}).Access.WhoAmI(s.ctx))
 
 	start(t, options[1])
-	eventually(t, "ann is served once there is a quorum", func(ctx context.Context) error {
+	poll.Until(t, 20*time.Second, "ann is served once there is a quorum", func(ctx context.Context) error {
 		_, err := almanacv1.NewAccessClient(s.dial()).WhoAmI(metadata.AppendToOutgoingContext(ctx, "token", ann), &almanacv1.WhoAmIRequest{})
 		return err
 	})

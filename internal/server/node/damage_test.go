@@ -26,6 +26,7 @@ import (
 	"github.com/almanacdb/almanac/internal/disk/datadir"
 	"github.com/almanacdb/almanac/internal/disk/engine"
 	"github.com/almanacdb/almanac/internal/test/faultfs"
+	"github.com/almanacdb/almanac/internal/test/poll"
 	"github.com/almanacdb/almanac/internal/words/fault"
 )
 
@@ -179,7 +180,7 @@ func (v *victims) holds(t *testing.T, i int) (failed error) {
 	}
 	defer c.Close()
 	for _, key := range v.keys {
-		eventually(t, key, func(ctx context.Context) error {
+		poll.Until(t, 20*time.Second, key, func(ctx context.Context) error {
 			select {
 			case failed = <-n.Failed():
 				return nil

@@ -8,25 +8,26 @@ import (
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/client"
+	"github.com/almanacdb/almanac/internal/test/poll"
 )
 
 // Any node shows what all nodes do, and which groups are behind on them.
 func TestOverviewOfAllNodes(t *testing.T) {
 	t.Parallel()
 	nodes, c := chained(t)
-	if _, err := c.Events.CreateTopic(within(t, 20*time.Second), "calls", client.TopicOptions{Partitions: 6}); err != nil {
+	if _, err := c.Events.CreateTopic(poll.Context(t, 20*time.Second), "calls", client.TopicOptions{Partitions: 6}); err != nil {
 		t.Fatal(err)
 	}
-	if _, err := c.Groups.Create(within(t, 20*time.Second), &almanacv1.GroupsCreateRequest{Topic: "calls", Group: "me"}); err != nil {
+	if _, err := c.Groups.Create(poll.Context(t, 20*time.Second), &almanacv1.GroupsCreateRequest{Topic: "calls", Group: "me"}); err != nil {
 		t.Fatal(err)
 	}
 	due := make([]client.NewEvent, 30)
-	if _, err := c.Events.Publish(within(t, 20*time.Second), "calls", due...); err != nil {
+	if _, err := c.Events.Publish(poll.Context(t, 20*time.Second), "calls", due...); err != nil {
 		t.Fatal(err)
 	}
 	for _, n := range nodes {
 		one := connect(t, n)
-		eventually(t, "the whole overview", func(ctx context.Context) error {
+		poll.Until(t, 20*time.Second, "the whole overview", func(ctx context.Context) error {
 			r, err := one.Cluster.Overview(ctx)
 			if err != nil {
 				return err

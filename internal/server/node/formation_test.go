@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/almanacdb/almanac/client"
+	"github.com/almanacdb/almanac/internal/test/poll"
 	"github.com/almanacdb/almanac/internal/words/base"
 	"github.com/almanacdb/almanac/internal/words/fault"
 )
@@ -30,7 +31,7 @@ func members(t *testing.T, nodes []*Node) base.ClusterID {
 	for _, n := range nodes {
 		select {
 		case <-n.self.Joined():
-		case <-within(t, 20*time.Second).Done():
+		case <-poll.Context(t, 20*time.Second).Done():
 			t.Fatalf("node %s has no identity", n.PeerAddress())
 		}
 		id := n.self.Identity()
@@ -54,7 +55,7 @@ func TestInitOnAllNodesAtOnceFormsOneCluster(t *testing.T) {
 	var wg sync.WaitGroup
 	for _, n := range nodes {
 		wg.Go(func() {
-			if _, _, err := n.formation.Init(within(t, 20*time.Second)); err != nil {
+			if _, _, err := n.formation.Init(poll.Context(t, 20*time.Second)); err != nil {
 				t.Error(err)
 			}
 		})
@@ -74,13 +75,13 @@ func TestInitWithoutAMajorityFailsAndMayBeRepeated(t *testing.T) {
 	t.Parallel()
 	options := joined(t, 3)
 	nodes := startAll(t, options[:1])
-	_, _, err := nodes[0].formation.Init(within(t, 20*time.Second))
+	_, _, err := nodes[0].formation.Init(poll.Context(t, 20*time.Second))
 	wantFault(t, err, fault.Unavailable)
 	if nodes[0].self.Identity() != nil {
 		t.Fatal("a node decided without a majority")
 	}
 	nodes = append(nodes, startAll(t, options[1:2])...)
-	if _, _, err := nodes[0].formation.Init(within(t, 20*time.Second)); err != nil {
+	if _, _, err := nodes[0].formation.Init(poll.Context(t, 20*time.Second)); err != nil {
 		t.Fatal(err)
 	}
 	put(t, connect(t, nodes...), "a", "1")
@@ -118,7 +119,7 @@ func TestWaitingNodeIsToldToJoin(t *testing.T) {
 	waiting, empty := start(t, joined(t, 1)[0]), start(t, joined(t, 1)[0])
 	c := connect(t, waiting)
 	join := func(peers ...string) (string, uint64, error) {
-		r, err := c.Cluster.Join(within(t, 20*time.Second), peers)
+		r, err := c.Cluster.Join(poll.Context(t, 20*time.Second), peers)
 		return r.GetClusterId(), r.GetNodeId(), err
 	}
 	for _, wrong := range []struct {
@@ -151,7 +152,7 @@ func TestWaitingNodeSaysWhatToDo(t *testing.T) {
 	n := start(t, joined(t, 2)[0])
 	command := "almanac init --endpoints " + n.Address()
 	c := connect(t, n)
-	eventually(t, "an error that tells to run "+command, func(ctx context.Context) error {
+	poll.Until(t, 20*time.Second, "an error that tells to run "+command, func(ctx context.Context) error {
 		ctx, cancel := context.WithTimeout(ctx, 300*time.Millisecond)
 		defer cancel()
 		_, err := c.KV.Get(ctx, []byte("a"))
@@ -160,7 +161,7 @@ func TestWaitingNodeSaysWhatToDo(t *testing.T) {
 		}
 		return fmt.Errorf("it says %v", err)
 	})
-	st, err := c.Cluster.Status(within(t, 5*time.Second))
+	st, err := c.Cluster.Status(poll.Context(t, 5*time.Second))
 	if err != nil || len(st.Problems) != 1 || !strings.Contains(st.Problems[0], command) {
 		t.Errorf("status %v %v does not tell to run %s", st, err, command)
 	}

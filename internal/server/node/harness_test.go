@@ -15,6 +15,7 @@ import (
 	"github.com/almanacdb/almanac/client"
 	"github.com/almanacdb/almanac/internal/lab/localcluster"
 	"github.com/almanacdb/almanac/internal/test/leaktest"
+	"github.com/almanacdb/almanac/internal/test/poll"
 	"github.com/almanacdb/almanac/internal/words/fault"
 )
 
@@ -89,36 +90,6 @@ func joined(t *testing.T, n int) []Options {
 	return list
 }
 
-// slower is how much longer than on a quiet machine everything may take.
-const slower = 6
-
-// within bounds what a test waits for. On a quiet machine it takes no longer than d.
-func within(t *testing.T, d time.Duration) context.Context {
-	t.Helper()
-	ctx, cancel := context.WithTimeout(t.Context(), slower*d)
-	t.Cleanup(cancel)
-	return ctx
-}
-
-// eventually tries f until it succeeds.
-func eventually(t *testing.T, what string, f func(ctx context.Context) error) {
-	t.Helper()
-	ctx := within(t, 20*time.Second)
-	tick := time.NewTicker(20 * time.Millisecond)
-	defer tick.Stop()
-	for {
-		err := f(ctx)
-		if err == nil {
-			return
-		}
-		select {
-		case <-ctx.Done():
-			t.Fatalf("%s: %v", what, err)
-		case <-tick.C:
-		}
-	}
-}
-
 func connect(t *testing.T, nodes ...*Node) *client.Client {
 	t.Helper()
 	var o client.Options
@@ -136,7 +107,7 @@ func connect(t *testing.T, nodes ...*Node) *client.Client {
 func put(t *testing.T, c *client.Client, key, value string) {
 	t.Helper()
 	// The outcome of a write may be unknown, after the death of a node or on a slow machine. It can be repeated.
-	eventually(t, "put "+key, func(ctx context.Context) error {
+	poll.Until(t, 20*time.Second, "put "+key, func(ctx context.Context) error {
 		_, err := c.KV.Put(ctx, []byte(key), []byte(value))
 		return err
 	})
@@ -144,7 +115,7 @@ func put(t *testing.T, c *client.Client, key, value string) {
 
 func wantValue(t *testing.T, c *client.Client, key, value string) {
 	t.Helper()
-	kv, err := c.KV.Get(within(t, 20*time.Second), []byte(key))
+	kv, err := c.KV.Get(poll.Context(t, 20*time.Second), []byte(key))
 	if err != nil || kv == nil || string(kv.Value) != value {
 		t.Fatalf("get %s: %v %v, want %q", key, kv, err, value)
 	}
@@ -173,12 +144,12 @@ func chained(t *testing.T, adjust ...func(*Options)) ([]*Node, *client.Client) {
 		}
 	}
 	nodes := startAll(t, options)
-	if _, _, err := nodes[0].formation.Init(within(t, 20*time.Second)); err != nil {
+	if _, _, err := nodes[0].formation.Init(poll.Context(t, 20*time.Second)); err != nil {
 		t.Fatal(err)
 	}
 	members(t, nodes)
 	c := connect(t, nodes...)
-	eventually(t, "the keyspace k", func(ctx context.Context) error {
+	poll.Until(t, 20*time.Second, "the keyspace k", func(ctx context.Context) error {
 		_, err := c.Keyspaces.Create(ctx, &almanacv1.KeyspacesCreateRequest{Name: "k", Protocol: "chain", IfNotExists: true})
 		return err
 	})

@@ -10,13 +10,14 @@ import (
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/client"
+	"github.com/almanacdb/almanac/internal/test/poll"
 	"github.com/almanacdb/almanac/internal/words/base"
 )
 
 // A compaction ends the history of one keyspace, in all its ranges, at the revision that it names.
 func TestCompactKeyspace(t *testing.T) {
 	c := connect(t, start(t, testOptions(t.TempDir())))
-	ctx := within(t, 20*time.Second)
+	ctx := poll.Context(t, 20*time.Second)
 	if _, err := c.Keyspaces.Create(ctx, &almanacv1.KeyspacesCreateRequest{Name: "k", SplitAt: [][]byte{[]byte("m")}}); err != nil {
 		t.Fatal(err)
 	}
@@ -80,7 +81,7 @@ func TestCompactKeyspace(t *testing.T) {
 // etcd's clients keeps all.
 func TestHistoryPolicy(t *testing.T) {
 	c := connect(t, start(t, testOptions(t.TempDir())))
-	ctx := within(t, 20*time.Second)
+	ctx := poll.Context(t, 20*time.Second)
 	kept := map[string]int64{"auto": -1, "hour": 3_600_000, "forever": 0}
 	for name, ms := range kept {
 		r := &almanacv1.KeyspacesCreateRequest{Name: name}
@@ -108,7 +109,7 @@ func TestHistoryPolicy(t *testing.T) {
 		return client.ReasonOf(err)
 	}
 	const day = 24 * time.Hour
-	eventually(t, "two horizons", func(context.Context) error {
+	poll.Until(t, 20*time.Second, "two horizons", func(context.Context) error {
 		if auto, hour := ago("auto", day+time.Hour), ago("hour", 2*time.Hour); auto != "compacted" || hour != "compacted" {
 			return fmt.Errorf("%q and %q", auto, hour)
 		}
@@ -125,7 +126,7 @@ func TestHistoryPolicy(t *testing.T) {
 			t.Errorf("%s lost a version: %v", x.keyspace, err)
 		}
 	}
-	eventually(t, "the size of old versions", func(ctx context.Context) error { // which heartbeats tell
+	poll.Until(t, 20*time.Second, "the size of old versions", func(ctx context.Context) error { // which heartbeats tell
 		list, err := c.Keyspaces.List(ctx)
 		for _, k := range list {
 			if want, ours := kept[k.GetName()]; ours && (k.GetHistoryMs() != want || k.GetOldBytes() < 5*300<<10) {
@@ -149,7 +150,7 @@ func TestHistoryPolicy(t *testing.T) {
 	if k, err := c.Keyspaces.Alter(ctx, &almanacv1.KeyspacesAlterRequest{Name: "default", HistoryMs: new(int64(600_000))}); err != nil || k.GetHistoryMs() != 600_000 {
 		t.Errorf("%v, %v", k, err)
 	}
-	eventually(t, "a horizon of the default keyspace", func(context.Context) error {
+	poll.Until(t, 20*time.Second, "a horizon of the default keyspace", func(context.Context) error {
 		if why := ago("default", time.Hour); why != "compacted" {
 			return fmt.Errorf("%q", why)
 		}

@@ -10,6 +10,9 @@ import (
 	"regexp"
 	"strings"
 	"testing"
+	"time"
+
+	"github.com/almanacdb/almanac/internal/test/poll"
 )
 
 // The examples of docs/HTTP.md work, and print at least what the document shows.
@@ -116,7 +119,7 @@ func TestHTTPOfAWaitingNode(t *testing.T) {
 	if _, err := connect(t, n).Cluster.Init(t.Context()); err != nil {
 		t.Fatal(err)
 	}
-	eventually(t, "a member takes keys", func(ctx context.Context) error {
+	poll.Until(t, 20*time.Second, "a member takes keys", func(ctx context.Context) error {
 		code, body, err := ask(ctx, n, "PUT", "/v1/kv/default/k")
 		if err == nil && code != 204 {
 			err = fmt.Errorf("%d %s", code, body)

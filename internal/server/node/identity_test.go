@@ -9,6 +9,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/almanacdb/almanac/internal/test/poll"
 	"github.com/almanacdb/almanac/internal/words/fault"
 )
 
@@ -87,7 +88,7 @@ func failed(t *testing.T, n *Node) *fault.Error {
 	case err := <-n.Failed():
 		stop(n)
 		return wantFault(t, err, fault.Invalid)
-	case <-within(t, 30*time.Second).Done():
+	case <-poll.Context(t, 30*time.Second).Done():
 		t.Fatal("the node goes on")
 		return nil
 	}
@@ -105,7 +106,7 @@ func TestAnOldCopyOfADataDirectoryIsRefused(t *testing.T) {
 		nodes[2] = start(t, options[2])
 		whole(t, nodes[2])
 		put(t, c, "b", "2")
-		eventually(t, "the others know of its restart", func(context.Context) error {
+		poll.Until(t, 20*time.Second, "the others know of its restart", func(context.Context) error {
 			for _, n := range nodes[:2] {
 				if known := n.self.Identity().Known; len(known) != 3 || known[2].Incarnation != nodes[2].self.Descriptor().Incarnation {
 					return errors.New("not yet")
@@ -145,7 +146,7 @@ func TestACopiedDataDirectoryRunsOnce(t *testing.T) {
 	second.Listen, second.Peer = addresses[0], addresses[1]
 	nodes[2] = start(t, options[2])
 	put(t, c, "a", "1")
-	eventually(t, "the others know of its restart", func(context.Context) error {
+	poll.Until(t, 20*time.Second, "the others know of its restart", func(context.Context) error {
 		for _, n := range nodes[:2] { // one that does not may take the copy for the node
 			if known := memberOf(n).directory.List(); known[2].Incarnation != nodes[2].self.Descriptor().Incarnation {
 				return errors.New("not yet")
@@ -183,7 +184,7 @@ func TestNodesThatMovedFindOneAnother(t *testing.T) {
 	}
 	nodes[1], nodes[2] = start(t, options[1]), start(t, options[2])
 	put(t, connect(t, nodes[1]), "b", "2")
-	eventually(t, "the catalogue follows", func(ctx context.Context) error {
+	poll.Until(t, 20*time.Second, "the catalogue follows", func(ctx context.Context) error {
 		list, err := connect(t, nodes[0]).Cluster.Nodes(ctx)
 		if err != nil {
 			return err
@@ -215,7 +216,7 @@ func TestNodesFormAClusterByName(t *testing.T) {
 		}
 	}
 	nodes := startAll(t, options)
-	if _, _, err := nodes[1].formation.Init(within(t, 20*time.Second)); err != nil {
+	if _, _, err := nodes[1].formation.Init(poll.Context(t, 20*time.Second)); err != nil {
 		t.Fatal(err)
 	}
 	members(t, nodes)

@@ -10,6 +10,7 @@ import (
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/client"
+	"github.com/almanacdb/almanac/internal/test/poll"
 )
 
 // A key's history has each write of it, deletes too, as far back as its keyspace keeps them, also through a node without a replica.
@@ -17,7 +18,7 @@ func TestHistoryOfAKey(t *testing.T) {
 	t.Parallel()
 	_, nodes := three(t)
 	c := connect(t, nodes...)
-	ctx := within(t, time.Minute)
+	ctx := poll.Context(t, time.Minute)
 	if _, err := c.Keyspaces.Create(ctx, &almanacv1.KeyspacesCreateRequest{Name: "one", Replicas: 1}); err != nil {
 		t.Fatal(err)
 	}
@@ -63,7 +64,7 @@ func TestHistoryOfAKeyOverHTTP(t *testing.T) {
 	o := testOptions(t.TempDir())
 	o.HTTPAPI = true
 	n := start(t, o)
-	ctx := within(t, time.Minute)
+	ctx := poll.Context(t, time.Minute)
 	for _, method := range []string{http.MethodPut, http.MethodPut, http.MethodDelete} {
 		if status, body, err := ask(ctx, n, method, "/v1/kv/default/k"); err != nil || status != http.StatusNoContent {
 			t.Fatal(status, body, err)

@@ -17,6 +17,7 @@ import (
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/client"
+	"github.com/almanacdb/almanac/internal/test/poll"
 )
 
 // gRPC's clients take messages of 4 MiB, unless their program raises that. So keys and events that fit into such messages reach
@@ -27,18 +28,18 @@ func TestAnswersAreCutForClientsWithDefaults(t *testing.T) {
 	o.Memory = 1 << 30 // for large chunks
 	n := start(t, o)
 	c, conn := connect(t, n), rawConnection(t, n.Address())
-	if _, err := c.Events.CreateTopic(within(t, 20*time.Second), "t", client.TopicOptions{Partitions: 2}); err != nil {
+	if _, err := c.Events.CreateTopic(poll.Context(t, 20*time.Second), "t", client.TopicOptions{Partitions: 2}); err != nil {
 		t.Fatal(err)
 	}
 	const size = 4<<20 - 1<<10
 	for i, size := range []int{200 << 10, size, size} {
 		put(t, c, string(rune('a'+i)), strings.Repeat("x", size))
 		e := client.NewEvent{Payload: make([]byte, size), Due: time.Now().Add(time.Hour)}
-		if _, err := c.Events.Publish(within(t, 20*time.Second), "t", e); err != nil {
+		if _, err := c.Events.Publish(poll.Context(t, 20*time.Second), "t", e); err != nil {
 			t.Fatal(err)
 		}
 	}
-	scan, err := almanacv1.NewKVClient(conn).Scan(within(t, 20*time.Second), &almanacv1.ScanRequest{ChunkBytes: 4 << 20})
+	scan, err := almanacv1.NewKVClient(conn).Scan(poll.Context(t, 20*time.Second), &almanacv1.ScanRequest{ChunkBytes: 4 << 20})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -51,7 +52,7 @@ func TestAnswersAreCutForClientsWithDefaults(t *testing.T) {
 	if keys != 3 || !errors.Is(err, io.EOF) {
 		t.Errorf("a scan returned %d of 3 keys, then %v", keys, err)
 	}
-	list, err := almanacv1.NewEventsClient(conn).List(within(t, 20*time.Second), &almanacv1.EventsListRequest{Topic: "t"})
+	list, err := almanacv1.NewEventsClient(conn).List(poll.Context(t, 20*time.Second), &almanacv1.EventsListRequest{Topic: "t"})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -71,7 +72,7 @@ func TestAnEventThatIsTooLargeForItsClient(t *testing.T) {
 	t.Parallel()
 	n := start(t, testOptions(t.TempDir()))
 	c := connect(t, n)
-	ctx := within(t, 60*time.Second)
+	ctx := poll.Context(t, 60*time.Second)
 	if _, err := c.Events.CreateTopic(ctx, "t", client.TopicOptions{Partitions: 1}); err != nil {
 		t.Fatal(err)
 	}
@@ -157,7 +158,7 @@ func TestAnAnswerThatIsTooLargeForItsClient(t *testing.T) {
 	put(t, c, "large", strings.Repeat("x", 5<<20))
 	put(t, c, "small", "x")
 	kv := almanacv1.NewKVClient(rawConnection(t, n.Address()))
-	ctx := metadata.AppendToOutgoingContext(within(t, 20*time.Second), "almanac-max-receive-bytes", "4194304")
+	ctx := metadata.AppendToOutgoingContext(poll.Context(t, 20*time.Second), "almanac-max-receive-bytes", "4194304")
 	_, err := kv.Get(ctx, &almanacv1.GetRequest{Key: []byte("large")})
 	if s := grpcstatus.Convert(err); s.Code() != codes.ResourceExhausted || len(s.Details()) != 1 ||
 		!strings.Contains(s.Details()[0].(*almanacv1.ErrorDetail).Remedy, "maximum size of a received message") {

@@ -13,6 +13,7 @@ import (
 	"github.com/almanacdb/almanac/client"
 	"github.com/almanacdb/almanac/internal/disk/engine"
 	"github.com/almanacdb/almanac/internal/test/faultfs"
+	"github.com/almanacdb/almanac/internal/test/poll"
 )
 
 var slowSync = flag.Duration("slow-sync", 400*time.Millisecond, "how long each sync takes while events fall due")
@@ -35,7 +36,7 @@ func TestE2SlowSyncsDelayEventsOnce(t *testing.T) {
 	}
 	c := connect(t, start(t, o))
 	t.Cleanup(func() { takes.Store(0) })
-	ctx := within(t, time.Minute)
+	ctx := poll.Context(t, time.Minute)
 	if _, err := c.Events.CreateTopic(ctx, "t", client.TopicOptions{Partitions: 1}); err != nil {
 		t.Fatal(err)
 	}

@@ -5,6 +5,8 @@ import (
 	"fmt"
 	"testing"
 	"time"
+
+	"github.com/almanacdb/almanac/internal/test/poll"
 )
 
 // A node that stops goes on reporting until placement has taken its replicas out of their chains. So nobody waits for the end of
@@ -14,7 +16,7 @@ func TestANodeThatStopsLeavesItsChains(t *testing.T) {
 	nodes, c := chained(t)
 	leaves := memberOf(nodes[1])
 	nodes[1].cancel() // as Stop begins
-	eventually(t, "the chain goes on without a node that stops", func(ctx context.Context) error {
+	poll.Until(t, 20*time.Second, "the chain goes on without a node that stops", func(ctx context.Context) error {
 		leaves.handOver(ctx)
 		chains, err := c.Cluster.Chains(ctx, 0, "k", "")
 		if err != nil {
@@ -32,7 +34,7 @@ func TestANodeThatStopsLeavesItsChains(t *testing.T) {
 	if at, _ := bounded.Deadline(); time.Until(at) > handsOver+answersLast {
 		t.Errorf("requests may take %v and hold up the end of the node", time.Until(at))
 	}
-	if _, err := c.WithKeyspace("k").Put(within(t, 20*time.Second), []byte("a"), []byte("1")); err != nil {
+	if _, err := c.WithKeyspace("k").Put(poll.Context(t, 20*time.Second), []byte("a"), []byte("1")); err != nil {
 		t.Error(err)
 	}
 }

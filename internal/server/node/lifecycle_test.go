@@ -18,6 +18,7 @@ import (
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/client"
+	"github.com/almanacdb/almanac/internal/test/poll"
 	"github.com/almanacdb/almanac/internal/words/fault"
 )
 
@@ -93,7 +94,7 @@ func TestEventsWaitForCoarseTimers(t *testing.T) {
 	t.Parallel()
 	o := testOptions(t.TempDir())
 	o.TimerResolution = time.Second
-	c, ctx := connect(t, start(t, o)), within(t, time.Minute)
+	c, ctx := connect(t, start(t, o)), poll.Context(t, time.Minute)
 	if _, err := c.Events.CreateTopic(ctx, "t", client.TopicOptions{Partitions: 1}); err != nil {
 		t.Fatal(err)
 	}
@@ -136,7 +137,7 @@ func TestAdvertisedAddressesAreToldToOthers(t *testing.T) {
 		t.Errorf("the node's address is %s", n.Address())
 	}
 	c := connect(t, n)
-	eventually(t, "the node is listed under what it advertises", func(ctx context.Context) error {
+	poll.Until(t, 20*time.Second, "the node is listed under what it advertises", func(ctx context.Context) error {
 		list, err := c.Cluster.Nodes(ctx)
 		if err == nil && (len(list) != 1 || list[0].Address != o.Advertise || list[0].PeerAddress != o.AdvertisePeer) {
 			err = fmt.Errorf("nodes %v", list)
@@ -149,7 +150,7 @@ func TestNodeIsFoundAgainAfterItsPortsChanged(t *testing.T) {
 	t.Parallel()
 	options := joined(t, 3)
 	nodes := startAll(t, options)
-	if _, _, err := nodes[0].formation.Init(within(t, 20*time.Second)); err != nil {
+	if _, _, err := nodes[0].formation.Init(poll.Context(t, 20*time.Second)); err != nil {
 		t.Fatal(err)
 	}
 	members(t, nodes)
@@ -159,7 +160,7 @@ func TestNodeIsFoundAgainAfterItsPortsChanged(t *testing.T) {
 	nodes[2] = start(t, options[2])
 	moved := nodes[2].self.Identity().Node
 	for _, n := range nodes[:2] {
-		eventually(t, "the others learn the new address", func(context.Context) error {
+		poll.Until(t, 20*time.Second, "the others learn the new address", func(context.Context) error {
 			if r := memberOf(n); r != nil {
 				if addr, _ := r.directory.Peer(moved); addr == options[2].Peer {
 					return nil
@@ -225,14 +226,14 @@ func TestStopOfAWaitingNode(t *testing.T) {
 func TestHealthChecksAgree(t *testing.T) {
 	t.Parallel()
 	nodes := startAll(t, joined(t, 3))
-	if _, _, err := nodes[0].formation.Init(within(t, 20*time.Second)); err != nil {
+	if _, _, err := nodes[0].formation.Init(poll.Context(t, 20*time.Second)); err != nil {
 		t.Fatal(err)
 	}
 	members(t, nodes)
 	health := healthpb.NewHealthClient(rawConnection(t, nodes[0].Address()))
 	is := func(want healthpb.HealthCheckResponse_ServingStatus) {
 		t.Helper()
-		eventually(t, want.String(), func(ctx context.Context) error {
+		poll.Until(t, 20*time.Second, want.String(), func(ctx context.Context) error {
 			got, err := health.Check(ctx, &healthpb.HealthCheckRequest{})
 			if err == nil && got.Status != want {
 				err = errors.New(got.Status.String())
@@ -265,13 +266,13 @@ func TestAStoppingNodeRefusesConnections(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	gently, ended := within(t, time.Minute), make(chan struct{})
+	gently, ended := poll.Context(t, time.Minute), make(chan struct{})
 	stopped.Store(n, true)
 	go func() {
 		n.Stop(gently)
 		close(ended)
 	}()
-	eventually(t, "a new connection is refused", func(ctx context.Context) error {
+	poll.Until(t, 20*time.Second, "a new connection is refused", func(ctx context.Context) error {
 		var d net.Dialer
 		c, err := d.DialContext(ctx, "tcp", n.Address())
 		switch {

@@ -14,6 +14,7 @@ import (
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/client"
+	"github.com/almanacdb/almanac/internal/test/poll"
 )
 
 // A password opens the node to our client, to a browser and to etcd's clients, and to nobody who guesses.
@@ -22,7 +23,7 @@ func TestPasswords(t *testing.T) {
 	o := testOptions(t.TempDir())
 	o.HTTPAPI = true
 	n := start(t, o)
-	ctx := within(t, time.Minute)
+	ctx := poll.Context(t, time.Minute)
 	anybody := connect(t, n)
 	put(t, anybody, "a", "one")
 	for _, u := range []*almanacv1.CreateUserRequest{

@@ -13,6 +13,7 @@ import (
 
 	"github.com/almanacdb/almanac/client"
 	"github.com/almanacdb/almanac/internal/machine/catalogue"
+	"github.com/almanacdb/almanac/internal/test/poll"
 	"github.com/almanacdb/almanac/internal/words/base"
 )
 
@@ -25,11 +26,11 @@ func TestMembersOverHTTP(t *testing.T) {
 		options[i].HTTPAPI = true
 	}
 	nodes := startAll(t, options)
-	if _, _, err := nodes[0].formation.Init(within(t, 20*time.Second)); err != nil {
+	if _, _, err := nodes[0].formation.Init(poll.Context(t, 20*time.Second)); err != nil {
 		t.Fatal(err)
 	}
 	members(t, nodes)
-	eventually(t, "a topic", func(ctx context.Context) error {
+	poll.Until(t, 20*time.Second, "a topic", func(ctx context.Context) error {
 		_, err := connect(t, nodes...).Events.CreateTopic(ctx, "t", client.TopicOptions{Partitions: 2, IfNotExists: true})
 		return err
 	})
@@ -38,13 +39,13 @@ func TestMembersOverHTTP(t *testing.T) {
 	for i := range events {
 		id := fmt.Sprint("m", i)
 		missing[id] = true
-		eventually(t, "event "+id, func(ctx context.Context) error { // a later try does nothing more
+		poll.Until(t, 20*time.Second, "event "+id, func(ctx context.Context) error { // a later try does nothing more
 			_, err := say(ctx, nodes[i%3], "POST", fmt.Sprintf("events?id=%s&in=%dms", id, i%3*1500), "p")
 			return err
 		})
 	}
 	alive, round := nodes, 0
-	eventually(t, "every event is acked", func(ctx context.Context) error {
+	poll.Until(t, 20*time.Second, "every event is acked", func(ctx context.Context) error {
 		if round++; round == 5 {
 			lead := leaderOf(t, alive, "t")
 			stop(nodes[lead])
@@ -94,7 +95,7 @@ func TestMembersOverHTTP(t *testing.T) {
 // leaderOf returns the index of the node that leads the first range of a topic.
 func leaderOf(t *testing.T, nodes []*Node, topic string) (lead int) {
 	t.Helper()
-	eventually(t, "the topic has a leader", func(ctx context.Context) error {
+	poll.Until(t, 20*time.Second, "the topic has a leader", func(ctx context.Context) error {
 		found, err := memberOf(nodes[0]).router.Ranges(ctx, catalogue.RangesSpan(), 0)
 		if err != nil {
 			return err

@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/almanacdb/almanac/client"
+	"github.com/almanacdb/almanac/internal/test/poll"
 	"github.com/almanacdb/almanac/internal/words/base"
 )
 
@@ -28,7 +29,7 @@ func TestScansWaitForEachOther(t *testing.T) {
 	n := start(t, testOptions(t.TempDir()))
 	c := connect(t, n)
 	put(t, c, "k", "v")
-	if _, err := c.Events.CreateTopic(within(t, 20*time.Second), "t", client.TopicOptions{Partitions: 1}); err != nil {
+	if _, err := c.Events.CreateTopic(poll.Context(t, 20*time.Second), "t", client.TopicOptions{Partitions: 1}); err != nil {
 		t.Fatal(err)
 	}
 	scans := map[string]func(context.Context) error{
@@ -62,7 +63,7 @@ func TestScansWaitForEachOther(t *testing.T) {
 	}
 	time.AfterFunc(100*time.Millisecond, ends[1])
 	for what, scan := range scans {
-		if err := scan(within(t, 20*time.Second)); err != nil {
+		if err := scan(poll.Context(t, 20*time.Second)); err != nil {
 			t.Errorf("%s, once another scan has ended: %v", what, err)
 		}
 	}
@@ -80,9 +81,9 @@ func TestAClientWithoutRoomForItsStreamHearsBusy(t *testing.T) {
 	}
 	defer c.Close()
 	for range 20 {
-		_, err = c.KV.Put(within(t, 20*time.Second), []byte("k"), nil)
+		_, err = c.KV.Put(poll.Context(t, 20*time.Second), []byte("k"), nil)
 		wantReason(t, "put", err, client.ReasonBusy)
-		_, err = c.KV.Get(within(t, 20*time.Second), []byte("k"))
+		_, err = c.KV.Get(poll.Context(t, 20*time.Second), []byte("k"))
 		wantReason(t, "get", err, client.ReasonBusy)
 	}
 }

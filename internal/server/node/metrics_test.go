@@ -9,6 +9,7 @@ import (
 	"time"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+	"github.com/almanacdb/almanac/internal/test/poll"
 )
 
 // shown sums up a series over nodes, as their metrics show it.
@@ -32,12 +33,12 @@ func TestMetricsOfChains(t *testing.T) {
 	t.Parallel()
 	nodes, c := chained(t)
 	k := c.WithKeyspace("k")
-	if _, err := k.Put(within(t, 20*time.Second), []byte("a"), []byte("1")); err != nil {
+	if _, err := k.Put(poll.Context(t, 20*time.Second), []byte("a"), []byte("1")); err != nil {
 		t.Fatal(err)
 	}
 	const clean, leases = `almanac_reads_total{path="clean"}`, "almanac_chain_lease_seconds"
 	before := shown(t, nodes, clean)
-	eventually(t, "a read that asks nobody", func(ctx context.Context) error {
+	poll.Until(t, 20*time.Second, "a read that asks nobody", func(ctx context.Context) error {
 		if _, err := k.Get(ctx, []byte("a")); err != nil {
 			return err
 		}
@@ -46,13 +47,13 @@ func TestMetricsOfChains(t *testing.T) {
 		}
 		return nil
 	})
-	eventually(t, "three replicas that serve", func(context.Context) error {
+	poll.Until(t, 20*time.Second, "three replicas that serve", func(context.Context) error {
 		if n := shown(t, nodes, `almanac_chain_replicas{role="serving"}`); n != 3 {
 			return fmt.Errorf("%v do", n)
 		}
 		return nil
 	})
-	chains, err := c.Cluster.Chains(within(t, 20*time.Second), 0, "k", "")
+	chains, err := c.Cluster.Chains(poll.Context(t, 20*time.Second), 0, "k", "")
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -60,7 +61,7 @@ func TestMetricsOfChains(t *testing.T) {
 	for _, m := range chains[0].GetMembers() {
 		order = append([]uint64{m.GetNodeId()}, order...)
 	}
-	eventually(t, "another order", func(ctx context.Context) error {
+	poll.Until(t, 20*time.Second, "another order", func(ctx context.Context) error {
 		_, err := c.Cluster.ChangeChain(ctx, &almanacv1.ChangeChainRequest{
 			RangeId: chains[0].GetRangeId(), Change: &almanacv1.ChangeChainRequest_Reorder{Reorder: &almanacv1.ChainOrder{NodeIds: order}},
 		})

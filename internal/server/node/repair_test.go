@@ -18,6 +18,7 @@ import (
 	"github.com/almanacdb/almanac/internal/machine/catalogue"
 	"github.com/almanacdb/almanac/internal/server/formation"
 	"github.com/almanacdb/almanac/internal/test/faultfs"
+	"github.com/almanacdb/almanac/internal/test/poll"
 	"github.com/almanacdb/almanac/internal/words/base"
 	"github.com/almanacdb/almanac/internal/words/fault"
 )
@@ -30,7 +31,7 @@ func three(t *testing.T) ([]Options, []*Node) {
 		options[i].Listen = addr
 	}
 	nodes := startAll(t, options)
-	if _, _, err := nodes[0].formation.Init(within(t, 20*time.Second)); err != nil {
+	if _, _, err := nodes[0].formation.Init(poll.Context(t, 20*time.Second)); err != nil {
 		t.Fatal(err)
 	}
 	members(t, nodes)
@@ -78,7 +79,7 @@ func crash(t *testing.T, n *Node, dir string) {
 // whole waits until a node has a voting replica of every range.
 func whole(t *testing.T, n *Node) {
 	t.Helper()
-	eventually(t, "the node is whole", func(ctx context.Context) error { return missing(ctx, n) })
+	poll.Until(t, 20*time.Second, "the node is whole", func(ctx context.Context) error { return missing(ctx, n) })
 }
 
 // missing says which replica a node has yet to get; nil if it has one of every range.
@@ -106,7 +107,7 @@ func missing(ctx context.Context, n *Node) error {
 // localValue reads a key from a node's own replica.
 func localValue(t *testing.T, n *Node, key string) string {
 	t.Helper()
-	kv, err := connect(t, n).KV.Get(within(t, 20*time.Second), []byte(key), client.Local())
+	kv, err := connect(t, n).KV.Get(poll.Context(t, 20*time.Second), []byte(key), client.Local())
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -132,7 +133,7 @@ func TestDamagedNodeGetsNewReplicas(t *testing.T) {
 	options, nodes := three(t)
 	c := connect(t, nodes...)
 
-	if _, err := c.Events.CreateTopic(within(t, 20*time.Second), "t", client.TopicOptions{IfNotExists: true, Partitions: 4}); err != nil {
+	if _, err := c.Events.CreateTopic(poll.Context(t, 20*time.Second), "t", client.TopicOptions{IfNotExists: true, Partitions: 4}); err != nil {
 		t.Fatal(err)
 	}
 	nodesEnd := t // whose end stops the nodes
@@ -194,7 +195,7 @@ func TestLostReplicasAreNamed(t *testing.T) {
 		}
 	}
 	says := func(n *Node, want string) {
-		eventually(t, want, func(ctx context.Context) error {
+		poll.Until(t, 20*time.Second, want, func(ctx context.Context) error {
 			st, err := connect(t, n).Cluster.Status(ctx)
 			if text := strings.Join(st.GetProblems(), "\n"); err != nil || !strings.Contains(text, want) {
 				return fmt.Errorf("status: %s, %v", text, err)
@@ -242,7 +243,7 @@ func TestLostEndOfALogIsRepaired(t *testing.T) {
 	c := connect(t, nodes...)
 	put(t, c, "a", "1")
 	follower := -1
-	eventually(t, "a node leads nothing", func(context.Context) error {
+	poll.Until(t, 20*time.Second, "a node leads nothing", func(context.Context) error {
 		follower = slices.IndexFunc(nodes, func(n *Node) bool {
 			m := memberOf(n) // nil: not part of the cluster yet
 			return m != nil && !slices.ContainsFunc(m.store.Replicas(), func(v *replica.Visible) bool { return v.Orderer || v.Leader == 0 })
@@ -256,7 +257,7 @@ func TestLostEndOfALogIsRepaired(t *testing.T) {
 		put(t, c, fmt.Sprint(i), strings.Repeat("x", 300))
 	}
 	dir := options[follower].DataDir
-	eventually(t, "it holds them", func(context.Context) error {
+	poll.Until(t, 20*time.Second, "it holds them", func(context.Context) error {
 		if v := localValue(t, nodes[follower], "19"); v == "" {
 			return errors.New("not yet")
 		}
@@ -277,7 +278,7 @@ func TestLostEndOfALogIsRepaired(t *testing.T) {
 	n := start(t, options[follower])
 	select {
 	case err = <-n.Failed():
-	case <-within(t, 20*time.Second).Done():
+	case <-poll.Context(t, 20*time.Second).Done():
 		t.Fatal("the node goes on")
 	}
 	if f := wantFault(t, err, fault.Corrupt); !strings.Contains(f.Error(), "the log's end is lost") || !strings.Contains(f.Error(), filepath.Join(dir, "journal")) {

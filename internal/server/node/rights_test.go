@@ -6,6 +6,7 @@ import (
 	"time"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+	"github.com/almanacdb/almanac/internal/test/poll"
 )
 
 // What is acknowledged holds on every node at once.
@@ -16,9 +17,9 @@ func TestRightsChangeOnAllNodes(t *testing.T) {
 	for _, o := range options {
 		nodes = append(nodes, start(t, o))
 	}
-	ctx := within(t, 40*time.Second)
+	ctx := poll.Context(t, 40*time.Second)
 	anybody := connect(t, nodes...)
-	eventually(t, "a cluster", func(ctx context.Context) error {
+	poll.Until(t, 20*time.Second, "a cluster", func(ctx context.Context) error {
 		_, err := anybody.Cluster.Init(ctx)
 		return err
 	})

@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/almanacdb/almanac/internal/disk/certs"
+	"github.com/almanacdb/almanac/internal/test/poll"
 )
 
 // copyFiles copies files from one directory to another.
@@ -57,7 +58,7 @@ func TestRemovedCAIsDistrustedDespiteOtherCertificateProblems(t *testing.T) {
 	}
 	wantProblems := func(want ...string) {
 		t.Helper()
-		status, err := connectAs(t, newRoot, n).Cluster.Status(within(t, time.Minute))
+		status, err := connectAs(t, newRoot, n).Cluster.Status(poll.Context(t, time.Minute))
 		if err != nil {
 			t.Fatal(err)
 		}

@@ -19,6 +19,7 @@ import (
 
 	"github.com/almanacdb/almanac/internal/disk/engine"
 	"github.com/almanacdb/almanac/internal/test/faultfs"
+	"github.com/almanacdb/almanac/internal/test/poll"
 	"github.com/almanacdb/almanac/internal/words/fault"
 )
 
@@ -63,7 +64,7 @@ func TestNodeStopsWhenItsLogCannotBeSynced(t *testing.T) {
 		if !errors.Is(err, syscall.EIO) {
 			t.Errorf("the node stops because of %v", err)
 		}
-	case <-within(t, 10*time.Second).Done():
+	case <-poll.Context(t, 10*time.Second).Done():
 		t.Fatal("the node goes on")
 	}
 	resp, err := http.Get("http://" + n.HTTPAddress() + "/readyz")
@@ -83,7 +84,7 @@ func TestNodeStopsWhenItsLogCannotBeSynced(t *testing.T) {
 
 	o.Storage = nil
 	c = connect(t, start(t, o))
-	kv, err := c.KV.Get(within(t, 20*time.Second), []byte("a"))
+	kv, err := c.KV.Get(poll.Context(t, 20*time.Second), []byte("a"))
 	if err != nil || kv == nil || string(kv.Value) != "kept" && string(kv.Value) != "lost" {
 		t.Errorf("after the restart: %v %v", kv, err)
 	}
@@ -146,12 +147,12 @@ func TestNodeStopsWhenAReadFindsDamage(t *testing.T) {
 	if err == nil {
 		t.Cleanup(func() { stop(n) })
 		c = connect(t, n)
-		if kv, err := c.KV.Get(within(t, 10*time.Second), []byte("a")); err == nil {
+		if kv, err := c.KV.Get(poll.Context(t, 10*time.Second), []byte("a")); err == nil {
 			t.Errorf("served %.40q", kv.Value)
 		}
 		select {
 		case err = <-n.Failed():
-		case <-within(t, 10*time.Second).Done():
+		case <-poll.Context(t, 10*time.Second).Done():
 			t.Fatal("the node goes on")
 		}
 	}

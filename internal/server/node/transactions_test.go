@@ -15,6 +15,7 @@ import (
 	"github.com/almanacdb/almanac/client"
 	"github.com/almanacdb/almanac/client/clienttest"
 	"github.com/almanacdb/almanac/internal/machine/command"
+	"github.com/almanacdb/almanac/internal/test/poll"
 	"github.com/almanacdb/almanac/internal/words/base"
 )
 
@@ -24,7 +25,7 @@ func startForTransactions(t *testing.T) (*Node, *client.Client) {
 	n := start(t, testOptions(t.TempDir()))
 	c := connect(t, n)
 	put(t, c, "ready", "")
-	eventually(t, "feature level", func(context.Context) error {
+	poll.Until(t, 20*time.Second, "feature level", func(context.Context) error {
 		if memberOf(n).store.Level() < command.Level {
 			return errors.New("not raised yet")
 		}
@@ -54,7 +55,7 @@ func nodeAndFake(t *testing.T, test func(*testing.T, *client.Client)) {
 
 func recreateKeyspace(t *testing.T, c *client.Client, name string) {
 	t.Helper()
-	ctx := within(t, 20*time.Second)
+	ctx := poll.Context(t, 20*time.Second)
 	if err := c.Keyspaces.Delete(ctx, name); err != nil && client.ReasonOf(err) != client.ReasonNotFound {
 		t.Fatal(err)
 	}
@@ -66,7 +67,7 @@ func recreateKeyspace(t *testing.T, c *client.Client, name string) {
 // Whatever a transaction does next, it must not combine the old keyspace with the new one.
 func TestUpdateConflictsWithRecreatedKeyspace(t *testing.T) {
 	_, c := startForTransactions(t)
-	ctx, key := within(t, time.Minute), []byte("balance")
+	ctx, key := poll.Context(t, time.Minute), []byte("balance")
 	for name, next := range map[string]func(*client.Tx) error{
 		"write":           func(tx *client.Tx) error { return tx.Put(key, []byte("60")) },
 		"write elsewhere": func(tx *client.Tx) error { return tx.WithKeyspace("").Put(key, []byte("40")) },
@@ -111,7 +112,7 @@ func TestUpdateConflictsWithRecreatedKeyspace(t *testing.T) {
 // Any other error would tell the client that a committed transaction has written nothing.
 func TestCommitRetryAfterDeletionHasUnknownOutcome(t *testing.T) {
 	n, c := startForTransactions(t)
-	ctx := within(t, time.Minute)
+	ctx := poll.Context(t, time.Minute)
 	conn, err := grpc.NewClient(n.Address(), grpc.WithTransportCredentials(insecure.NewCredentials()))
 	if err != nil {
 		t.Fatal(err)
@@ -154,7 +155,7 @@ func TestCommitRetryAfterDeletionHasUnknownOutcome(t *testing.T) {
 
 func TestUpdateScansAndLocksLongestKey(t *testing.T) {
 	nodeAndFake(t, func(t *testing.T, c *client.Client) {
-		ctx, longest := within(t, 20*time.Second), bytes.Repeat([]byte("z"), 4096)
+		ctx, longest := poll.Context(t, 20*time.Second), bytes.Repeat([]byte("z"), 4096)
 		put(t, c, string(longest), "v")
 		_, err := c.Update(ctx, func(tx *client.Tx) error {
 			if err := tx.LockForUpdate(ctx, client.Key(longest)); err != nil {
@@ -185,7 +186,7 @@ func TestUpdateScansAndLocksLongestKey(t *testing.T) {
 
 func TestUpdateCancelsIfPending(t *testing.T) {
 	nodeAndFake(t, func(t *testing.T, c *client.Client) {
-		ctx := within(t, 20*time.Second)
+		ctx := poll.Context(t, 20*time.Second)
 		if _, err := c.Events.CreateTopic(ctx, "t", client.TopicOptions{Partitions: 1}); err != nil {
 			t.Fatal(err)
 		}

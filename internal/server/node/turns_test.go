@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/almanacdb/almanac/client"
+	"github.com/almanacdb/almanac/internal/test/poll"
 )
 
 // A transaction that reads 2,000 keys is done soon, although 32 writers change them all the time.
@@ -34,7 +35,7 @@ func TestALargeTransactionGetsItsTurn(t *testing.T) {
 		})
 	}
 	for round := range 5 {
-		ctx := within(t, 10*time.Second)
+		ctx := poll.Context(t, 10*time.Second)
 		tries, began := 0, time.Now()
 		if _, err := c.Update(ctx, func(tx *client.Tx) error {
 			tries++
@@ -60,7 +61,7 @@ func TestLockForUpdate(t *testing.T) {
 	n := start(t, testOptions(t.TempDir()))
 	defer stop(n)
 	c := connect(t, n)
-	ctx := within(t, time.Minute)
+	ctx := poll.Context(t, time.Minute)
 	counter := client.Key([]byte("counter"))
 	const clients, each = 8, 10
 	var failed atomic.Int64

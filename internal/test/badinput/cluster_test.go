@@ -17,28 +17,14 @@ import (
 	"github.com/almanacdb/almanac/internal/machine/effect"
 	"github.com/almanacdb/almanac/internal/network/transport"
 	"github.com/almanacdb/almanac/internal/network/wire"
+	"github.com/almanacdb/almanac/internal/test/poll"
 	"github.com/almanacdb/almanac/internal/words/base"
 )
 
 // awaitLog waits until the log of a node contains a text.
 func awaitLog(t *testing.T, n *localcluster.Node, says string) {
 	t.Helper()
-	await(t, says, func() bool { return strings.Contains(n.LogTail(1<<20), says) })
-}
-
-func await(t *testing.T, what string, done func() bool) {
-	t.Helper()
-	ctx, cancel := context.WithTimeout(t.Context(), 3*time.Minute)
-	defer cancel()
-	tick := time.NewTicker(50 * time.Millisecond)
-	defer tick.Stop()
-	for !done() {
-		select {
-		case <-ctx.Done():
-			t.Fatalf("waited in vain: %s", what)
-		case <-tick.C:
-		}
-	}
+	poll.True(t, says, func() bool { return strings.Contains(n.LogTail(1<<20), says) })
 }
 
 // A node with data stays in its cluster if --join names another one, and its log says so.
@@ -150,7 +136,7 @@ func TestNonsenseFromAPeer(t *testing.T) {
 		}
 		g.Send(1, transport.ClassReplication, wire.Message{Replication: m})
 	}
-	await(t, "the node has received it", func() bool { return received(t, n) > 2000 })
+	poll.True(t, "the node has received it", func() bool { return received(t, n) > 2000 })
 	unharmed(t, n, s)
 }
 

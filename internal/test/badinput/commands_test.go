@@ -4,6 +4,8 @@ import (
 	"strings"
 	"sync"
 	"testing"
+
+	"github.com/almanacdb/almanac/internal/test/poll"
 )
 
 // Exit codes.
@@ -193,7 +195,7 @@ func TestEveryCommandSaysHowToFormTheCluster(t *testing.T) {
 	if err := n.Start(); err != nil {
 		t.Fatal(err)
 	}
-	await(t, "the node answers", n.Answers)
+	poll.True(t, "the node answers", n.Answers)
 	s := shell{n.Address}
 	command := "almanac init --endpoints " + n.Address
 	var all sync.WaitGroup // at once, because each tries until its time is over

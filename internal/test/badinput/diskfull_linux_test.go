@@ -16,6 +16,7 @@ import (
 
 	"github.com/almanacdb/almanac/client"
 	"github.com/almanacdb/almanac/internal/lab/localcluster"
+	"github.com/almanacdb/almanac/internal/test/poll"
 	"github.com/almanacdb/almanac/internal/words/base"
 )
 
@@ -117,7 +118,7 @@ func TestDiskWithoutSpaceToSpare(t *testing.T) {
 	s.ok(t, "topic", "create", "t")
 	cl := connect(t, client.Options{RetryFor: time.Second}, n.Address)
 	release := ballast(t, disks[0], 25)
-	await(t, "writes are refused", func() bool {
+	poll.True(t, "writes are refused", func() bool {
 		_, err := cl.KV.Put(t.Context(), []byte("k"), []byte("1"))
 		return client.ReasonOf(err) == client.ReasonDiskFull
 	})
@@ -127,7 +128,7 @@ func TestDiskWithoutSpaceToSpare(t *testing.T) {
 	s.refused(t, exitError, "disk_full", "free space", "", "event", "publish", "t", "x")
 	s.ok(t, "kv", "del", "needless")
 	unharmed(t, n, s)
-	await(t, "cluster status says so", func() bool { return strings.Contains(s.ok(t, "cluster", "status"), "no space to spare") })
+	poll.True(t, "cluster status says so", func() bool { return strings.Contains(s.ok(t, "cluster", "status"), "no space to spare") })
 	for path, says := range map[string]string{"/healthz": "in reserve", "/metrics": "almanac_node_disk_scarce 1"} {
 		resp, err := http.Get("http://" + n.HTTP + path)
 		if err != nil {
@@ -144,7 +145,7 @@ func TestDiskWithoutSpaceToSpare(t *testing.T) {
 	}
 	pid := n.PID()
 	release()
-	await(t, "writes go on", func() bool {
+	poll.True(t, "writes go on", func() bool {
 		_, err := cl.KV.Put(t.Context(), []byte("k"), []byte("2"))
 		return err == nil
 	})
@@ -179,7 +180,7 @@ func TestNodeFillsItsDisk(t *testing.T) {
 	unharmed(t, n, shell{n.Address})
 	pid := n.PID()
 	grow[0](512)
-	await(t, "writes go on", func() bool {
+	poll.True(t, "writes go on", func() bool {
 		_, err := cl.KV.Put(t.Context(), []byte("after"), []byte("1"))
 		return err == nil
 	})
@@ -231,7 +232,7 @@ func TestDiskFull(t *testing.T) {
 		t.Fatal(err)
 	}
 	began := time.Now()
-	await(t, "the start ends well or badly", func() bool { return !n.Running() || time.Since(began) > 2*time.Second })
+	poll.True(t, "the start ends well or badly", func() bool { return !n.Running() || time.Since(began) > 2*time.Second })
 	if kv, err := cl.KV.Get(t.Context(), []byte("witness")); err == nil && (kv == nil || string(kv.Value) != "unharmed") {
 		t.Error("a wrong value was read")
 	}
@@ -243,7 +244,7 @@ func TestDiskFull(t *testing.T) {
 	if err := n.Start(); err != nil {
 		t.Fatal(err)
 	}
-	await(t, "it serves", n.Answers)
+	poll.True(t, "it serves", n.Answers)
 	if !n.Running() {
 		t.Fatalf("with space again: %s", n.LogTail(2000))
 	}
@@ -266,17 +267,17 @@ func TestOneFullDiskOfThree(t *testing.T) {
 	s.ok(t, "kv", "put", "witness", "unharmed")
 	cl := connect(t, client.Options{}, strings.Split(c.Endpoints(), ",")...)
 	leader := -1
-	await(t, "the leader is known", func() bool {
+	poll.True(t, "the leader is known", func() bool {
 		leader = leaderOf(t, c, cl, base.DefaultRange)
 		return leader >= 0
 	})
 	release := ballast(t, disks[leader], 10) // less than half of the reserve
 	began := time.Now()
-	await(t, "another node leads", func() bool {
+	poll.True(t, "another node leads", func() bool {
 		now := leaderOf(t, c, cl, base.DefaultRange)
 		return now >= 0 && now != leader
 	})
-	await(t, "writes go on", func() bool {
+	poll.True(t, "writes go on", func() bool {
 		_, err := cl.KV.Put(t.Context(), []byte("meanwhile"), []byte("1"))
 		return err == nil
 	})
@@ -290,14 +291,14 @@ func TestOneFullDiskOfThree(t *testing.T) {
 	if out := full.ok(t, "kv", "get", "meanwhile"); !strings.Contains(out, "1") {
 		t.Errorf("through the full node: %s", out)
 	}
-	await(t, "cluster status says so", func() bool { return strings.Contains(s.ok(t, "cluster", "status"), "no space to spare") })
+	poll.True(t, "cluster status says so", func() bool { return strings.Contains(s.ok(t, "cluster", "status"), "no space to spare") })
 	for i, n := range c.Nodes {
 		if !n.Running() {
 			t.Errorf("node %d is gone: %s", i+1, n.LogTail(4096))
 		}
 	}
 	release()
-	await(t, "the node is well again", func() bool { return !strings.Contains(s.ok(t, "cluster", "status"), "no space to spare") })
+	poll.True(t, "the node is well again", func() bool { return !strings.Contains(s.ok(t, "cluster", "status"), "no space to spare") })
 	// The node has the data that was written meanwhile, so another node may fail.
 	c.Nodes[(leader+1)%3].Kill()
 	full.ok(t, "kv", "put", "after", "1")

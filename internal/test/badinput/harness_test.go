@@ -18,6 +18,7 @@ import (
 	"github.com/almanacdb/almanac/client"
 	"github.com/almanacdb/almanac/internal/lab/localcluster"
 	"github.com/almanacdb/almanac/internal/server/node"
+	"github.com/almanacdb/almanac/internal/test/poll"
 )
 
 // binary builds the almanac binary once.
@@ -178,7 +179,7 @@ func only(t *testing.T, c *localcluster.Cluster) (*localcluster.Node, shell) {
 	if err := c.StartAll(); err != nil {
 		t.Fatal(err)
 	}
-	await(t, "the node answers", c.Nodes[0].Answers)
+	poll.True(t, "the node answers", c.Nodes[0].Answers)
 	s := shell{c.Endpoints()}
 	s.ok(t, "kv", "put", "witness", "unharmed")
 	return c.Nodes[0], s

@@ -13,6 +13,7 @@ import (
 
 	"github.com/almanacdb/almanac/client"
 	"github.com/almanacdb/almanac/internal/lab/localcluster"
+	"github.com/almanacdb/almanac/internal/test/poll"
 )
 
 // stuck runs a node whose stderr is a full pipe. unread is the end that nobody reads.
@@ -59,7 +60,7 @@ func stuck(t *testing.T) (cmd *exec.Cmd, address string, unread *os.File) {
 func serves(t *testing.T, address string) {
 	t.Helper()
 	c := connect(t, client.Options{}, address)
-	await(t, "the node serves", func() bool {
+	poll.True(t, "the node serves", func() bool {
 		_, err := c.KV.Put(t.Context(), []byte("k"), []byte("v"))
 		return err == nil
 	})

@@ -22,6 +22,7 @@ import (
 	"github.com/almanacdb/almanac/client"
 	"github.com/almanacdb/almanac/internal/lab/localcluster"
 	"github.com/almanacdb/almanac/internal/server/node"
+	"github.com/almanacdb/almanac/internal/test/poll"
 )
 
 // small runs a node with 128 MiB of memory as a process.
@@ -176,9 +177,9 @@ func TestUnreadStreamsAreClosed(t *testing.T) {
 	fill(t, connect(t, client.Options{}, n.Address()), 200)
 	conn := plain(t, n.Address())
 	sub := subscribeUnread(t, conn, "unread")
-	await(t, "the subscription's end", func() bool { return l.has("it took nothing of a stream") && l.has("closed=1") })
+	poll.True(t, "the subscription's end", func() bool { return l.has("it took nothing of a stream") && l.has("closed=1") })
 	stream := rangesUnread(t, plain(t, n.Address()))
-	await(t, "the KV stream's end", func() bool { return l.has("closed=2") && l.has("address=127.0.0.1:") })
+	poll.True(t, "the KV stream's end", func() bool { return l.has("closed=2") && l.has("address=127.0.0.1:") })
 	drained := make(chan error, 2)
 	go func() { drained <- drain(sub) }()
 	go func() { drained <- drain(stream) }()
@@ -239,7 +240,7 @@ func TestCallsThatGoNoFurther(t *testing.T) {
 			}
 		}
 	}
-	await(t, "the log tells", func() bool {
+	poll.True(t, "the log tells", func() bool {
 		return l.has("it sent no message for a call that it began") && l.has("it took nothing of an answer")
 	})
 }

@@ -17,6 +17,7 @@ import (
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/client"
+	"github.com/almanacdb/almanac/internal/test/poll"
 	"github.com/almanacdb/almanac/internal/test/proctest"
 )
 
@@ -71,7 +72,7 @@ type Bank struct {
 func Open(t *testing.T, c *client.Client, topic string) *Bank {
 	t.Helper()
 	b := &Bank{topic: topic, transfers: map[string]outcome{}, orders: map[string]outcome{}, cancelled: map[string]outcome{}, failures: map[string]int{}}
-	ctx := proctest.Within(t, 30*time.Second)
+	ctx := poll.Context(t, 30*time.Second)
 	half := account(accounts / 2).key()
 	_, err := c.Events.CreateTopic(ctx, topic, client.TopicOptions{Partitions: 4, Protocol: *proctest.Protocol})
 	_, failed := c.Keyspaces.Create(ctx, &almanacv1.KeyspacesCreateRequest{

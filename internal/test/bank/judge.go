@@ -11,6 +11,7 @@ import (
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/client"
+	"github.com/almanacdb/almanac/internal/test/poll"
 	"github.com/almanacdb/almanac/internal/test/proctest"
 )
 
@@ -29,14 +30,14 @@ func (b *Bank) Judge(t *testing.T, c *client.Client) []string {
 	wrong, doubted := b.wrong, b.doubted
 	b.mu.Unlock()
 	proctest.Pause(t.Context(), time.Until(doubted.Add(late)))
-	proctest.Until(t, 20*time.Second, "the end of all locks", func(ctx context.Context) string {
+	poll.Until(t, 20*time.Second, "the end of all locks", func(ctx context.Context) string {
 		r, err := c.Cluster.Locks(ctx, &almanacv1.LocksRequest{})
 		if err != nil || r.GetTotal() > 0 || len(r.GetMissingNodeIds()) > 0 {
 			return fmt.Sprintf("%v, %v", r, err)
 		}
 		return ""
 	})
-	ctx := proctest.Within(t, time.Minute)
+	ctx := poll.Context(t, time.Minute)
 	changes, err := history(ctx, c)
 	if err != nil {
 		t.Fatal(err)

@@ -15,6 +15,7 @@ import (
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/client"
 	"github.com/almanacdb/almanac/internal/lab/localcluster"
+	"github.com/almanacdb/almanac/internal/test/poll"
 	"github.com/almanacdb/almanac/internal/test/proctest"
 	"github.com/almanacdb/almanac/internal/words/base"
 )
@@ -34,7 +35,7 @@ var places = []role{head, middle, tail}
 // member waits until all replicas of the chain serve, and returns the node at a place.
 func (c *chaos) member(place int) (n *localcluster.Node) {
 	c.t.Helper()
-	proctest.Until(c.t, recovery, "a whole chain", func(ctx context.Context) string {
+	poll.Until(c.t, recovery, "a whole chain", func(ctx context.Context) string {
 		ctx, cancel := context.WithTimeout(ctx, callTimeout)
 		defer cancel()
 		list, err := c.Client.Cluster.Chains(ctx, 0, chained, "")
@@ -117,7 +118,7 @@ func TestChain(t *testing.T) {
 	c := newChaos(t, *nodes)
 	t.Logf("seed %d, %d nodes; the same schedule again: ALMANAC_CHAOS=1 go test ./internal/test/chaos -run 'TestChain$' -v -timeout 0 -seed %d -nodes %d -duration %v",
 		*seed, *nodes, *seed, *nodes, *duration)
-	if _, err := c.Client.Keyspaces.Create(proctest.Within(t, 20*time.Second), &almanacv1.KeyspacesCreateRequest{Name: chained, Protocol: "chain", IfNotExists: true}); err != nil {
+	if _, err := c.Client.Keyspaces.Create(poll.Context(t, 20*time.Second), &almanacv1.KeyspacesCreateRequest{Name: chained, Protocol: "chain", IfNotExists: true}); err != nil {
 		t.Fatal(err)
 	}
 	store := func(endpoints ...string) proctest.Store {

@@ -17,6 +17,7 @@ import (
 
 	"github.com/almanacdb/almanac/client"
 	"github.com/almanacdb/almanac/internal/lab/localcluster"
+	"github.com/almanacdb/almanac/internal/test/poll"
 	"github.com/almanacdb/almanac/internal/test/proctest"
 	"github.com/almanacdb/almanac/internal/words/base"
 )
@@ -141,7 +142,7 @@ func (c *chaos) victim(who role) *localcluster.Node {
 	case orderer:
 		return c.Leader(base.DefaultRange)
 	case handsOut:
-		ranges, err := c.Client.Cluster.Ranges(proctest.Within(c.t, 20*time.Second), "", topic)
+		ranges, err := c.Client.Cluster.Ranges(poll.Context(c.t, 20*time.Second), "", topic)
 		if err != nil || len(ranges) == 0 {
 			c.t.Fatalf("%d ranges of the topic, %v", len(ranges), err)
 		}
@@ -158,7 +159,7 @@ func (c *chaos) victim(who role) *localcluster.Node {
 
 // nodeID returns the id of a node in its cluster.
 func (c *chaos) nodeID(n *localcluster.Node) uint64 {
-	list, err := c.Client.Cluster.Nodes(proctest.Within(c.t, 20*time.Second))
+	list, err := c.Client.Cluster.Nodes(poll.Context(c.t, 20*time.Second))
 	if err != nil {
 		c.t.Fatal(err)
 	}
@@ -316,7 +317,7 @@ func (c *chaos) serving() {
 	for _, n := range c.Nodes {
 		store, key := c.alone[n.Index-1], fmt.Sprintf("serving/%d", n.Index)
 		value := time.Now().String()
-		proctest.Until(c.t, recovery, fmt.Sprintf("node %d to serve", n.Index), func(ctx context.Context) string {
+		poll.Until(c.t, recovery, fmt.Sprintf("node %d to serve", n.Index), func(ctx context.Context) string {
 			ctx, cancel := context.WithTimeout(ctx, callTimeout)
 			defer cancel()
 			if err := store.Put(ctx, key, value); err != nil {
@@ -343,7 +344,7 @@ func (c *chaos) healed(when string) {
 	done, events := c.done(), deliveries()
 	began := time.Now()
 	c.pause(window)
-	proctest.Until(c.t, recovery, "progress "+when, func(context.Context) string {
+	poll.Until(c.t, recovery, "progress "+when, func(context.Context) string {
 		done, delivered := float64(c.done()-done), float64(deliveries()-events)
 		enough := done >= minPerSecond*window.Seconds() && (c.events == nil || delivered >= minDeliveries*window.Seconds())
 		return missing(enough, fmt.Sprintf("%.0f operations and %.0f deliveries since %v", done, delivered, time.Since(began)))

@@ -19,6 +19,7 @@ import (
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/client"
+	"github.com/almanacdb/almanac/internal/test/poll"
 	"github.com/almanacdb/almanac/internal/test/proctest"
 )
 
@@ -94,7 +95,7 @@ func TestConsumers(t *testing.T) {
 		if batch = append(batch, client.NewEvent{Payload: fmt.Append(nil, n)}); len(batch) < cap(batch) && n < *transactions-1 {
 			continue
 		}
-		results, err := c.Client.Events.Publish(proctest.Within(t, 20*time.Second), topic, batch...)
+		results, err := c.Client.Events.Publish(poll.Context(t, 20*time.Second), topic, batch...)
 		for _, r := range results {
 			if r.Err != nil {
 				err = errors.Join(err, r.Err)
@@ -123,13 +124,13 @@ func TestConsumers(t *testing.T) {
 			}
 		})
 	}
-	proctest.Until(t, recovery, "the first deaths", func(context.Context) string { return missing(deaths.Load() > consumers, "not yet") })
+	poll.Until(t, recovery, "the first deaths", func(context.Context) string { return missing(deaths.Load() > consumers, "not yet") })
 	proof, err := kill(handsOut, time.Second).strike(c)
 	if err != nil {
 		t.Fatal(err)
 	}
 	t.Logf("%s %s", proctest.Clock(), proof)
-	proctest.Until(t, 5*time.Minute, "the group to settle everything", func(ctx context.Context) string {
+	poll.Until(t, 5*time.Minute, "the group to settle everything", func(ctx context.Context) string {
 		r, err := c.Client.Groups.Describe(ctx, topic, consuming)
 		if err != nil {
 			return err.Error()

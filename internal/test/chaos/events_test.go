@@ -15,6 +15,7 @@ import (
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/client"
 	"github.com/almanacdb/almanac/internal/test/lincheck"
+	"github.com/almanacdb/almanac/internal/test/poll"
 	"github.com/almanacdb/almanac/internal/test/proctest"
 	"github.com/almanacdb/almanac/internal/words/base"
 )
@@ -58,7 +59,7 @@ type eventLoad struct {
 
 func newEventLoad(t *testing.T, c *client.Client, topic string) *eventLoad {
 	t.Helper()
-	if _, err := c.Events.CreateTopic(proctest.Within(t, 20*time.Second), topic, client.TopicOptions{IfNotExists: true, Partitions: 6, Protocol: *proctest.Protocol}); err != nil {
+	if _, err := c.Events.CreateTopic(poll.Context(t, 20*time.Second), topic, client.TopicOptions{IfNotExists: true, Partitions: 6, Protocol: *proctest.Protocol}); err != nil {
 		t.Fatal(err)
 	}
 	l := &eventLoad{
@@ -67,7 +68,7 @@ func newEventLoad(t *testing.T, c *client.Client, topic string) *eventLoad {
 	}
 	for g, name := range groups { // each group must get the events that fall due after its creation
 		r := &almanacv1.GroupsCreateRequest{Topic: topic, Group: name, Policy: policy(g)}
-		proctest.Until(t, 20*time.Second, "group "+name, func(ctx context.Context) string { // placement may move a leader meanwhile
+		poll.Until(t, 20*time.Second, "group "+name, func(ctx context.Context) string { // placement may move a leader meanwhile
 			if _, err := c.Groups.Create(ctx, r); err != nil && client.ReasonOf(err) != client.ReasonAlreadyExists {
 				return err.Error()
 			}
@@ -306,8 +307,8 @@ func (l *eventLoad) owes(id string) bool { return l.published[id] && l.got[id] !
 // finish waits until each group has got everything, and all poisonous events are dead letters.
 func (l *eventLoad) finish(t *testing.T, c *client.Client) {
 	t.Helper()
-	proctest.Until(t, time.Minute+time.Duration(*scheduled)*time.Millisecond, "every acknowledged event of "+l.topic, l.owed)
-	proctest.Until(t, time.Minute, "the dead letters of "+l.topic, func(ctx context.Context) string { return l.buried(ctx, c) })
+	poll.Until(t, time.Minute+time.Duration(*scheduled)*time.Millisecond, "every acknowledged event of "+l.topic, l.owed)
+	poll.Until(t, time.Minute, "the dead letters of "+l.topic, func(ctx context.Context) string { return l.buried(ctx, c) })
 }
 
 // judge returns what is wrong with the history. Call it when all published events had enough

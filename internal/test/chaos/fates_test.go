@@ -13,6 +13,7 @@ import (
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/client"
 	"github.com/almanacdb/almanac/internal/test/lincheck"
+	"github.com/almanacdb/almanac/internal/test/poll"
 	"github.com/almanacdb/almanac/internal/test/proctest"
 	"github.com/almanacdb/almanac/internal/words/base"
 )
@@ -176,7 +177,7 @@ func (l *eventLoad) stillPending(t *testing.T, c *client.Client) {
 	l.mu.Lock()
 	want := len(l.published)
 	l.mu.Unlock()
-	got, err := c.Events.Count(proctest.Within(t, 20*time.Second), l.topic, client.EventFilter{}, client.CountOptions{Exact: true})
+	got, err := c.Events.Count(poll.Context(t, 20*time.Second), l.topic, client.EventFilter{}, client.CountOptions{Exact: true})
 	switch {
 	case err != nil:
 		t.Fatal(err)

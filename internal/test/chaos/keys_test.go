@@ -15,6 +15,7 @@ import (
 
 	"github.com/almanacdb/almanac/client"
 	"github.com/almanacdb/almanac/internal/test/lincheck"
+	"github.com/almanacdb/almanac/internal/test/poll"
 	"github.com/almanacdb/almanac/internal/test/proctest"
 )
 
@@ -294,11 +295,11 @@ func (l *keyLoad) readAll(t *testing.T, s proctest.Store) {
 	t.Helper()
 	w := &worker{keyLoad: l, store: s, client: int(l.lastClient.Add(1))}
 	for g := range l.generation.Load() + 1 {
-		proctest.Until(t, 20*time.Second, "a last read of all registers", func(ctx context.Context) string {
+		poll.Until(t, 20*time.Second, "a last read of all registers", func(ctx context.Context) string {
 			return missing(w.list(ctx, s, g), "not answered")
 		})
 		for i := range twins {
-			proctest.Until(t, 20*time.Second, "a last read of a pair", func(ctx context.Context) string {
+			poll.Until(t, 20*time.Second, "a last read of a pair", func(ctx context.Context) string {
 				_, _, ok := w.readPair(ctx, s, l.pair(g, i))
 				return missing(ok, "not answered")
 			})

@@ -21,7 +21,7 @@ import (
 
 	"github.com/almanacdb/almanac/internal/lab/localcluster"
 	"github.com/almanacdb/almanac/internal/test/chaos/wallclock"
-	"github.com/almanacdb/almanac/internal/test/proctest"
+	"github.com/almanacdb/almanac/internal/test/poll"
 	"github.com/almanacdb/almanac/internal/words/base"
 )
 
@@ -140,7 +140,7 @@ func killAll() stroke {
 // terminateAll stops all nodes at the same time, so that the last ones have no majority to hand anything to.
 func terminateAll() stroke {
 	return stroke{"SIGTERM", "SIGTERM to all nodes at once", func(c *chaos) (string, error) {
-		ctx, began := proctest.Within(c.t, 30*time.Second), time.Now()
+		ctx, began := poll.Context(c.t, 30*time.Second), time.Now()
 		ended := make([]error, len(c.Nodes))
 		var all sync.WaitGroup
 		for i, n := range c.Nodes {
@@ -158,7 +158,7 @@ func terminate(who role, down time.Duration) stroke {
 	return stroke{"SIGTERM", fmt.Sprintf("SIGTERM to %s, down for %v", who, down), func(c *chaos) (string, error) {
 		n := c.victim(who)
 		pid, began := n.PID(), time.Now()
-		if err := n.Stop(proctest.Within(c.t, 20*time.Second)); err != nil {
+		if err := n.Stop(poll.Context(c.t, 20*time.Second)); err != nil {
 			return "", fmt.Errorf("node %d after SIGTERM: %w", n.Index, err)
 		}
 		proof := fmt.Sprintf("node %d, pid %d, exited with 0 after %v", n.Index, pid, time.Since(began).Round(time.Millisecond))

@@ -18,6 +18,7 @@ import (
 
 	"github.com/almanacdb/almanac/client"
 	"github.com/almanacdb/almanac/internal/lab/localcluster"
+	"github.com/almanacdb/almanac/internal/test/poll"
 	"github.com/almanacdb/almanac/internal/test/proctest"
 )
 
@@ -96,7 +97,7 @@ func TestPlantedLiesAreFound(t *testing.T) {
 				load.Go(func() { l.work(ctx, s, i) })
 			}
 			proctest.Pause(ctx, 2*time.Second)
-			proctest.Until(t, 30*time.Second, "the judgement", func(context.Context) string {
+			poll.Until(t, 30*time.Second, "the judgement", func(context.Context) string {
 				return expect(l.judge(t.TempDir()), tc.says)
 			})
 			stop()
@@ -139,11 +140,11 @@ func TestPlantedLiesAreFound(t *testing.T) {
 			}
 			l.publish(publishing, c.Client, 0)
 			if tc.lie == "" {
-				proctest.Until(t, 30*time.Second, "every event", l.owed)
+				poll.Until(t, 30*time.Second, "every event", l.owed)
 				leave()
 				members.Wait()
 			}
-			proctest.Until(t, 30*time.Second, "the judgement", func(context.Context) string {
+			poll.Until(t, 30*time.Second, "the judgement", func(context.Context) string {
 				_, wrong := l.judge()
 				return expect(wrong, tc.says)
 			})
@@ -256,7 +257,7 @@ func TestKilledRunLeavesNothing(t *testing.T) {
 	}
 	_ = cmd.Process.Kill()
 	_ = cmd.Wait()
-	proctest.Until(t, 10*time.Second, "the nodes to end", func(context.Context) string {
+	poll.Until(t, 10*time.Second, "the nodes to end", func(context.Context) string {
 		for _, pid := range pids {
 			if _, err := os.Stat(fmt.Sprintf("/proc/%d", pid)); err == nil {
 				return fmt.Sprintf("process %d lives on", pid)

@@ -12,6 +12,7 @@ import (
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/client"
+	"github.com/almanacdb/almanac/internal/test/poll"
 	"github.com/almanacdb/almanac/internal/test/proctest"
 	"github.com/almanacdb/almanac/internal/words/base"
 )
@@ -43,14 +44,14 @@ func (r *reader) work(ctx context.Context, began time.Time, kv *client.KV) {
 // the rest, but not from clients. Once the change is acknowledged, no node allows a read that begins, also when the frozen one goes on.
 func TestRightsTakenAway(t *testing.T) {
 	c := newChaos(t, 5)
-	ctx := proctest.Within(t, time.Minute)
+	ctx := poll.Context(t, time.Minute)
 	if _, err := c.Client.KV.Put(ctx, []byte("a"), []byte("1")); err != nil {
 		t.Fatal(err)
 	}
 	if _, err := c.Client.Keyspaces.Alter(ctx, &almanacv1.KeyspacesAlterRequest{Name: "default", Replicas: new(uint32(len(c.Nodes)))}); err != nil {
 		t.Fatal(err)
 	}
-	proctest.Until(t, 30*time.Second, "a replica of the key on every node", func(ctx context.Context) string {
+	poll.Until(t, 30*time.Second, "a replica of the key on every node", func(ctx context.Context) string {
 		ranges, err := c.Client.Cluster.Ranges(ctx, "default", "")
 		return missing(err == nil && len(ranges) == 1 && len(ranges[0].GetReplicas()) == len(c.Nodes), "it is not there yet")
 	})
@@ -82,7 +83,7 @@ func TestRightsTakenAway(t *testing.T) {
 		work.Go(func() { readers[i].work(reading, began, kv) })
 	}
 	each := func(what string, of []*reader, count func(*reader) int64) {
-		proctest.Until(t, 20*time.Second, what, func(context.Context) string {
+		poll.Until(t, 20*time.Second, what, func(context.Context) string {
 			return missing(!slices.ContainsFunc(of, func(r *reader) bool { return count(r) == 0 }), "a node has none")
 		})
 	}

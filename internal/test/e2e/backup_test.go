@@ -13,7 +13,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/almanacdb/almanac/internal/test/fakes3"
-	"github.com/almanacdb/almanac/internal/test/proctest"
+	"github.com/almanacdb/almanac/internal/test/poll"
 )
 
 var backupKeys = flag.Int("backup-keys", 5_000, "keys of 4 KiB that TestASecondBackupSendsLittle saves")
@@ -22,7 +22,7 @@ var backupKeys = flag.Int("backup-keys", 5_000, "keys of 4 KiB that TestASecondB
 func TestASecondBackupSendsLittle(t *testing.T) {
 	t.Parallel()
 	c := start(t, 1)
-	dir, ctx := filepath.Join(t.TempDir(), "backups"), proctest.Within(t, 2*time.Minute)
+	dir, ctx := filepath.Join(t.TempDir(), "backups"), poll.Context(t, 2*time.Minute)
 	random := rand.NewChaCha8([32]byte{})
 	put := func(from, to, step int) {
 		t.Helper()

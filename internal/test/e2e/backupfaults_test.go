@@ -20,6 +20,7 @@ import (
 	"github.com/almanacdb/almanac/internal/disk/archive"
 	"github.com/almanacdb/almanac/internal/lab/localcluster"
 	"github.com/almanacdb/almanac/internal/test/fakes3"
+	"github.com/almanacdb/almanac/internal/test/poll"
 	"github.com/almanacdb/almanac/internal/test/proctest"
 )
 
@@ -72,7 +73,7 @@ func TestBackupsFailAtEachStep(t *testing.T) {
 			busiest = clients.busiest()
 			tried = true
 			before := clients.answered.Load()
-			command = exec.CommandContext(proctest.Within(t, time.Minute), binary, "--endpoints", c.Endpoints(), "backup", "create", place)
+			command = exec.CommandContext(poll.Context(t, time.Minute), binary, "--endpoints", c.Endpoints(), "backup", "create", place)
 			var errOut strings.Builder
 			command.Stderr = &errOut
 			var struck sync.Once
@@ -131,7 +132,7 @@ func TestRestoresFailAtEachStep(t *testing.T) {
 	const place = "s3://" + fakes3.Bucket + "/load"
 	c := start(t, 3)
 	clients := startClients(t, c)
-	proctest.Until(t, 20*time.Second, "a transaction", func(context.Context) string {
+	poll.Until(t, 20*time.Second, "a transaction", func(context.Context) string {
 		if clients.answered.Load() == 0 {
 			return "none was answered"
 		}
@@ -190,7 +191,7 @@ func TestRestoresFailAtEachStep(t *testing.T) {
 			args := []string{"restore", place, "--keyspace", "load=" + keyspace, "--topic", "jobs=" + topic}
 			victim = c.Nodes[(i+j)%len(c.Nodes)]
 			var said strings.Builder
-			command = exec.CommandContext(proctest.Within(t, 2*time.Minute), binary, append(args, "--endpoints", c.Endpoints())...)
+			command = exec.CommandContext(poll.Context(t, 2*time.Minute), binary, append(args, "--endpoints", c.Endpoints())...)
 			command.Stderr = &said
 			var requests atomic.Int64
 			reached := make(chan struct{})
@@ -204,7 +205,7 @@ func TestRestoresFailAtEachStep(t *testing.T) {
 			}
 			select {
 			case <-reached:
-			case <-proctest.Within(t, time.Minute).Done():
+			case <-poll.Context(t, time.Minute).Done():
 				t.Fatalf("the restore does not come to %s", step.name)
 			}
 			proctest.Pause(t.Context(), step.after)
@@ -285,7 +286,7 @@ func startClients(t *testing.T, c *cluster) *clients {
 // busiest returns the node that leads the most ranges to which the clients write. There are more of them than nodes.
 func (l *clients) busiest() (most *localcluster.Node) {
 	l.t.Helper()
-	proctest.Until(l.t, 20*time.Second, "leaders of all ranges", func(ctx context.Context) string {
+	poll.Until(l.t, 20*time.Second, "leaders of all ranges", func(ctx context.Context) string {
 		nodes, err := l.Client.Cluster.Nodes(ctx)
 		if err != nil {
 			return err.Error()
@@ -328,7 +329,7 @@ func (l *clients) comeBack(place string, answered int64, i int) {
 // judge looks whether what was restored has whole transactions, and at least so many. Then it deletes that.
 func (l *clients) judge(keyspace, topic string, answered int64) {
 	l.t.Helper()
-	ctx := proctest.Within(l.t, 10*time.Second)
+	ctx := poll.Context(l.t, 10*time.Second)
 	number := func(key string) uint64 {
 		kv, err := l.Client.WithKeyspace(keyspace).Get(ctx, []byte(key))
 		if err != nil || kv == nil {

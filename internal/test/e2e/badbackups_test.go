@@ -14,7 +14,7 @@ import (
 
 	"github.com/almanacdb/almanac/internal/disk/archive"
 	"github.com/almanacdb/almanac/internal/test/fakes3"
-	"github.com/almanacdb/almanac/internal/test/proctest"
+	"github.com/almanacdb/almanac/internal/test/poll"
 	"github.com/almanacdb/almanac/internal/words/base"
 )
 
@@ -37,7 +37,7 @@ func TestABackupOfWhatIsLost(t *testing.T) {
 		}
 	}
 	c.ok("keyspace", "create", "carts", "--replicas", "1")
-	carts, err := c.Client.Cluster.Ranges(proctest.Within(t, 10*time.Second), "carts", "")
+	carts, err := c.Client.Cluster.Ranges(poll.Context(t, 10*time.Second), "carts", "")
 	if err != nil || len(carts) != 1 {
 		t.Fatal(carts, err)
 	}

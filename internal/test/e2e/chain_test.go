@@ -8,7 +8,7 @@ import (
 	"time"
 
 	"github.com/almanacdb/almanac/internal/lab/localcluster"
-	"github.com/almanacdb/almanac/internal/test/proctest"
+	"github.com/almanacdb/almanac/internal/test/poll"
 )
 
 // TestChain kills each member of a chain in turn, and then all of them at once. The chain goes on without the one, takes it
@@ -132,7 +132,7 @@ func TestTailAndMiddleDie(t *testing.T) {
 // path returns the nodes whose replicas of a keyspace's only chain serve, from head to tail.
 func (c *cluster) path(keyspace string) (path []*localcluster.Node) {
 	c.t.Helper()
-	ctx := proctest.Within(c.t, 20*time.Second)
+	ctx := poll.Context(c.t, 20*time.Second)
 	chains, err := c.Client.Cluster.Chains(ctx, 0, keyspace, "")
 	if err != nil || len(chains) != 1 {
 		c.t.Fatalf("%d chains, %v", len(chains), err)
@@ -154,7 +154,7 @@ func (c *cluster) path(keyspace string) (path []*localcluster.Node) {
 // whole waits until each range of a keyspace or topic has all its replicas again, with all data.
 func (c *cluster) whole(keyspace, topic string) {
 	c.t.Helper()
-	proctest.Until(c.t, 2*time.Minute, "whole ranges", func(ctx context.Context) string {
+	poll.Until(c.t, 2*time.Minute, "whole ranges", func(ctx context.Context) string {
 		ranges, err := c.Client.Cluster.Ranges(ctx, keyspace, topic)
 		if err != nil {
 			return err.Error()

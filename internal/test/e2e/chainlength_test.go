@@ -1,6 +1,7 @@
 package e2e
 
 import (
+	"context"
 	"encoding/json"
 	"fmt"
 	"slices"
@@ -8,7 +9,7 @@ import (
 	"time"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
-	"github.com/almanacdb/almanac/internal/test/proctest"
+	"github.com/almanacdb/almanac/internal/test/poll"
 )
 
 // TestChainLength gives a chain one more replica, at its head, and takes it away again, while a client writes.
@@ -27,7 +28,7 @@ func TestChainLength(t *testing.T) {
 	if a := c.cli("keyspace", "create", "k", "--protocol", "chain", "--replicas", "3"); a.code != 0 {
 		t.Fatal(a.err)
 	}
-	ctx := proctest.Within(t, 3*time.Minute)
+	ctx := poll.Context(t, 3*time.Minute)
 	chains, err := c.Client.Cluster.Chains(ctx, 0, "k", "")
 	if err != nil {
 		t.Fatal(err)
@@ -70,14 +71,12 @@ func TestChainLength(t *testing.T) {
 	if err := <-writes; err != nil {
 		t.Errorf("a write failed: %v", err)
 	}
-	again := time.NewTicker(100 * time.Millisecond)
-	defer again.Stop()
-	for serves := false; !serves; <-again.C {
+	poll.Until(t, time.Minute, "a chain of two serving members", func(ctx context.Context) string {
 		now, err := c.Client.Cluster.Chains(ctx, chains[0].GetRangeId(), "", "")
-		serves = err == nil && now[0].State == "serving" && len(now[0].Members) == 2 && now[0].TargetReplicas == 2 &&
-			!slices.ContainsFunc(now[0].Members, func(m *almanacv1.ChainMember) bool { return m.GetWhy() != "" })
-		if ctx.Err() != nil {
-			t.Fatalf("the chain finds no rest: %v, %v", now, err)
+		if err != nil || now[0].State != "serving" || len(now[0].Members) != 2 || now[0].TargetReplicas != 2 ||
+			slices.ContainsFunc(now[0].Members, func(m *almanacv1.ChainMember) bool { return m.GetWhy() != "" }) {
+			return fmt.Sprint(now, err)
 		}
-	}
+		return ""
+	})
 }

@@ -19,7 +19,7 @@ import (
 	"github.com/almanacdb/almanac/client"
 	"github.com/almanacdb/almanac/internal/disk/certs"
 	"github.com/almanacdb/almanac/internal/lab/load"
-	"github.com/almanacdb/almanac/internal/test/proctest"
+	"github.com/almanacdb/almanac/internal/test/poll"
 )
 
 // cost is what some requests took.
@@ -170,7 +170,7 @@ func TestCostOfRights(t *testing.T) {
 		var off, on cost
 		for round := range rounds {
 			closed := (round+1)/2%2 == 1 // off, on, on, off, …
-			if _, err := root.Access.Set(proctest.Within(t, 20*time.Second), closed); err != nil {
+			if _, err := root.Access.Set(poll.Context(t, 20*time.Second), closed); err != nil {
 				t.Fatal(err)
 			}
 			of := &off

@@ -17,6 +17,7 @@ import (
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/client"
 	"github.com/almanacdb/almanac/internal/lab/localcluster"
+	"github.com/almanacdb/almanac/internal/test/poll"
 	"github.com/almanacdb/almanac/internal/test/proctest"
 )
 
@@ -27,7 +28,7 @@ import (
 func TestDamagedStoresAreRepaired(t *testing.T) {
 	t.Parallel()
 	c := start(t, 3)
-	if _, err := c.Client.Events.CreateTopic(proctest.Within(t, 20*time.Second), eventTopic, client.TopicOptions{IfNotExists: true, Partitions: 6}); err != nil {
+	if _, err := c.Client.Events.CreateTopic(poll.Context(t, 20*time.Second), eventTopic, client.TopicOptions{IfNotExists: true, Partitions: 6}); err != nil {
 		t.Fatal(err)
 	}
 	c.replicatedOn(1, 2, 3)
@@ -69,7 +70,7 @@ func TestDamagedStoresAreRepaired(t *testing.T) {
 func (c *cluster) damage(n *localcluster.Node, pattern string) {
 	c.t.Helper()
 	var list []string
-	proctest.Until(c.t, 30*time.Second, "a file "+pattern, func(context.Context) string {
+	poll.Until(c.t, 30*time.Second, "a file "+pattern, func(context.Context) string {
 		list, _ = filepath.Glob(filepath.Join(n.Dir, pattern))
 		if len(list) == 0 {
 			return "none yet"
@@ -100,7 +101,7 @@ func (c *cluster) damage(n *localcluster.Node, pattern string) {
 // memberships returns the config epoch of each range.
 func (c *cluster) memberships() map[uint64]uint64 {
 	c.t.Helper()
-	ranges, err := c.Client.Cluster.Ranges(proctest.Within(c.t, 10*time.Second), "", "")
+	ranges, err := c.Client.Cluster.Ranges(poll.Context(c.t, 10*time.Second), "", "")
 	if err != nil {
 		c.t.Fatal(err)
 	}
@@ -118,7 +119,7 @@ func (c *cluster) repaired(n *localcluster.Node, before map[uint64]uint64) {
 	c.t.Helper()
 	began, starts := time.Now(), 1
 	cl := c.NewClient(client.Options{Endpoints: []string{n.Address}, RetryFor: -1})
-	proctest.Until(c.t, time.Minute, fmt.Sprintf("node %d to be repaired", n.Index), func(ctx context.Context) string {
+	poll.Until(c.t, time.Minute, fmt.Sprintf("node %d to be repaired", n.Index), func(ctx context.Context) string {
 		if !n.Running() {
 			starts++
 			c.Restart(n)
@@ -156,7 +157,7 @@ func (c *cluster) repaired(n *localcluster.Node, before map[uint64]uint64) {
 // ready waits until a node is ready.
 func (c *cluster) ready(n *localcluster.Node) {
 	c.t.Helper()
-	proctest.Until(c.t, 30*time.Second, fmt.Sprintf("node %d to be ready", n.Index), func(context.Context) string { return readiness(n) })
+	poll.Until(c.t, 30*time.Second, fmt.Sprintf("node %d to be ready", n.Index), func(context.Context) string { return readiness(n) })
 }
 
 // readiness returns why a node is not ready, or "".
@@ -184,10 +185,10 @@ func (c *cluster) holdsAll(l *keyLoad, n *localcluster.Node) {
 	}
 	l.mu.Unlock()
 	cl := c.NewClient(client.Options{Endpoints: []string{n.Address}})
-	if _, err := cl.KV.Get(proctest.Within(c.t, 20*time.Second), []byte("k0")); err != nil { // after this the node has applied all earlier writes
+	if _, err := cl.KV.Get(poll.Context(c.t, 20*time.Second), []byte("k0")); err != nil { // after this the node has applied all earlier writes
 		c.t.Fatal(err)
 	}
-	r, err := cl.KV.Range(proctest.Within(c.t, 20*time.Second), client.Prefix([]byte("kept/")), client.RangeOptions{}, client.Local())
+	r, err := cl.KV.Range(poll.Context(c.t, 20*time.Second), client.Prefix([]byte("kept/")), client.RangeOptions{}, client.Local())
 	if err != nil {
 		c.t.Fatal(err)
 	}
@@ -210,7 +211,7 @@ func (c *cluster) sameEverywhere() {
 	for _, n := range c.Nodes {
 		clients = append(clients, c.NewClient(client.Options{Endpoints: []string{n.Address}}))
 	}
-	proctest.Until(c.t, time.Minute, "all replicas to be the same", func(ctx context.Context) string {
+	poll.Until(c.t, time.Minute, "all replicas to be the same", func(ctx context.Context) string {
 		var first []client.KeyValue
 		for i, cl := range clients {
 			r, err := cl.KV.Range(ctx, client.Prefix(nil), client.RangeOptions{}, client.Local())

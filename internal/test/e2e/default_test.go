@@ -9,6 +9,7 @@ import (
 
 	clientv3 "go.etcd.io/etcd/client/v3"
 
+	"github.com/almanacdb/almanac/internal/test/poll"
 	"github.com/almanacdb/almanac/internal/test/proctest"
 )
 
@@ -17,19 +18,14 @@ import (
 func TestDefaultSplits(t *testing.T) {
 	t.Parallel()
 	c := start(t, 3)
-	ctx := proctest.Within(t, 2*time.Minute)
-	again := time.NewTicker(100 * time.Millisecond)
-	defer again.Stop()
-	for { // all nodes must have said what they support
+	ctx := poll.Context(t, 2*time.Minute)
+	poll.True(t, "the feature level at which default splits", func() bool {
 		k, err := c.Client.Keyspaces.Describe(ctx, "default")
 		if err != nil {
 			t.Fatal(err)
 		}
-		if k.GetSplitBytes() == 96<<20 {
-			break
-		}
-		<-again.C
-	}
+		return k.GetSplitBytes() == 96<<20
+	})
 	if a := c.cli("keyspace", "alter", "default", "--split-size", "8MiB"); a.code != 0 {
 		t.Fatal(a.err)
 	}

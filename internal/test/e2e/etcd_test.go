@@ -18,6 +18,7 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"github.com/almanacdb/almanac/internal/lab/localcluster"
+	"github.com/almanacdb/almanac/internal/test/poll"
 	"github.com/almanacdb/almanac/internal/test/proctest"
 )
 
@@ -214,7 +215,7 @@ func TestSameAnswersAsEtcd(t *testing.T) {
 			ours.prefix = etcd.prefix
 			failed, errors := 0, 0
 			for n, st := range steps {
-				ctx := proctest.Within(t, 15*time.Second)
+				ctx := poll.Context(t, 15*time.Second)
 				want, got := etcd.do(ctx, st), ours.do(ctx, st)
 				if strings.HasPrefix(want, "error") {
 					errors++
@@ -420,7 +421,7 @@ func TestEtcdctl(t *testing.T) {
 	ctl := func(address, in string, args ...string) answer {
 		return run(t, 30*time.Second, in, program, append([]string{"--command-timeout", "2m", "--dial-timeout", "1m", "--endpoints", address}, args...)...)
 	}
-	proctest.Until(t, 20*time.Second, "etcd to answer", func(context.Context) string {
+	poll.Until(t, 20*time.Second, "etcd to answer", func(context.Context) string {
 		if a := ctl(reference, "", "endpoint", "health"); a.code != 0 {
 			return a.err
 		}
@@ -511,7 +512,7 @@ func errorText(s string) string {
 // endpointStatus waits until all nodes report the same leader and term, and one of them is that leader.
 func (c *cluster) endpointStatus(t *testing.T, program string) {
 	t.Helper()
-	proctest.Until(t, 20*time.Second, "one leader", func(context.Context) string { return c.oneLeader(t, program) })
+	poll.Until(t, 20*time.Second, "one leader", func(context.Context) string { return c.oneLeader(t, program) })
 	for _, args := range []string{"endpoint status -w table", "endpoint health --cluster", "member list -w table", "alarm list"} {
 		if a := run(t, 30*time.Second, "", program, append([]string{"--endpoints", c.Endpoints()}, strings.Fields(args)...)...); a.code != 0 {
 			t.Errorf("etcdctl %s: %+v", args, a)

@@ -12,6 +12,7 @@ import (
 	"github.com/almanacdb/almanac/client"
 	"github.com/almanacdb/almanac/internal/lab/localcluster"
 	"github.com/almanacdb/almanac/internal/test/lincheck"
+	"github.com/almanacdb/almanac/internal/test/poll"
 	"github.com/almanacdb/almanac/internal/test/proctest"
 	"github.com/almanacdb/almanac/internal/words/base"
 )
@@ -277,7 +278,7 @@ func TestEventsUnderKill(t *testing.T) {
 
 func killUnderEvents(t *testing.T, protocol string) {
 	c := start(t, 3)
-	if _, err := c.Client.Events.CreateTopic(proctest.Within(t, 20*time.Second), eventTopic, client.TopicOptions{IfNotExists: true, Partitions: 6, Protocol: protocol}); err != nil {
+	if _, err := c.Client.Events.CreateTopic(poll.Context(t, 20*time.Second), eventTopic, client.TopicOptions{IfNotExists: true, Partitions: 6, Protocol: protocol}); err != nil {
 		t.Fatal(err)
 	}
 	l := newEventLoad(c)
@@ -314,7 +315,7 @@ func killUnderEvents(t *testing.T, protocol string) {
 	}
 	stop()
 	publishers.Wait()
-	proctest.Until(t, 30*time.Second, "every acknowledged event", l.missing)
+	poll.Until(t, 30*time.Second, "every acknowledged event", l.missing)
 	leave()
 	for err := range members {
 		if err != nil {
@@ -329,11 +330,11 @@ func killUnderEvents(t *testing.T, protocol string) {
 // error of each member and is closed at the end.
 func (l *eventLoad) join(ctx context.Context, n int) <-chan error {
 	l.c.t.Helper()
-	first, err := l.c.Client.Events.Subscribe(proctest.Within(l.c.t, 20*time.Second), client.SubscribeOptions{Topic: eventTopic, Group: l.group, Prefetch: 1})
+	first, err := l.c.Client.Events.Subscribe(poll.Context(l.c.t, 20*time.Second), client.SubscribeOptions{Topic: eventTopic, Group: l.group, Prefetch: 1})
 	if err != nil {
 		l.c.t.Fatal(err)
 	}
-	if err := first.Close(proctest.Within(l.c.t, 20*time.Second)); err != nil {
+	if err := first.Close(poll.Context(l.c.t, 20*time.Second)); err != nil {
 		l.c.t.Fatal(err)
 	}
 	ended := make(chan error, n)
@@ -383,7 +384,7 @@ func (l *eventLoad) keepPublishing(ctx context.Context, publisher int) {
 func (c *cluster) delivers(l *eventLoad, n int64) {
 	c.t.Helper()
 	goal := l.total.Load() + n
-	proctest.Until(c.t, 30*time.Second, fmt.Sprintf("%d more deliveries", n), func(context.Context) string {
+	poll.Until(c.t, 30*time.Second, fmt.Sprintf("%d more deliveries", n), func(context.Context) string {
 		if left := goal - l.total.Load(); left > 0 {
 			return fmt.Sprintf("%d are missing", left)
 		}
@@ -395,7 +396,7 @@ func (c *cluster) delivers(l *eventLoad, n int64) {
 // new member gets only an event that is published now.
 func (l *eventLoad) settled(t *testing.T) {
 	t.Helper()
-	ctx := proctest.Within(t, 30*time.Second)
+	ctx := poll.Context(t, 30*time.Second)
 	sub, err := l.c.Client.Events.Subscribe(ctx, client.SubscribeOptions{Topic: eventTopic, Group: l.group})
 	if err != nil {
 		t.Fatal(err)
@@ -432,7 +433,7 @@ func TestPendingEventsSurviveRestart(t *testing.T) {
 	}{
 		{"SIGTERM before they are due", 15 * time.Second, func(c *cluster, first time.Time) {
 			began := time.Now()
-			c.StopAll(proctest.Within(c.t, 20*time.Second))
+			c.StopAll(poll.Context(c.t, 20*time.Second))
 			c.t.Logf("all nodes stopped by SIGTERM in %v, %v before the first event is due",
 				time.Since(began).Round(time.Millisecond), time.Until(first).Round(time.Millisecond))
 		}},
@@ -445,7 +446,7 @@ func TestPendingEventsSurviveRestart(t *testing.T) {
 		t.Run(tc.name, func(t *testing.T) {
 			t.Parallel()
 			c := start(t, 3)
-			ctx := proctest.Within(t, 60*time.Second)
+			ctx := poll.Context(t, 60*time.Second)
 			if _, err := c.Client.Events.CreateTopic(ctx, eventTopic, client.TopicOptions{IfNotExists: true, Partitions: 8}); err != nil {
 				t.Fatal(err)
 			}
@@ -479,7 +480,7 @@ func TestPendingEventsSurviveRestart(t *testing.T) {
 			}
 			c.Healthy(3)
 			t.Logf("well %v after the restart", time.Since(began).Round(time.Millisecond))
-			proctest.Until(t, 60*time.Second, "every event", l.missing)
+			poll.Until(t, 60*time.Second, "every event", l.missing)
 			t.Logf("all delivered %v after the last was due, highest lateness %v",
 				time.Since(first.Add(window)).Round(time.Millisecond), l.takeWorst())
 			leave()

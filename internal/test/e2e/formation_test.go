@@ -13,6 +13,7 @@ import (
 
 	"github.com/almanacdb/almanac/client"
 	"github.com/almanacdb/almanac/internal/lab/localcluster"
+	"github.com/almanacdb/almanac/internal/test/poll"
 	"github.com/almanacdb/almanac/internal/test/proctest"
 )
 
@@ -20,7 +21,7 @@ import (
 // unknown, because the node was killed, put writes again.
 func (c *cluster) put(key, value string) {
 	c.t.Helper()
-	ctx := proctest.Within(c.t, 20*time.Second)
+	ctx := poll.Context(c.t, 20*time.Second)
 	for {
 		_, err := c.Client.KV.Put(ctx, []byte(key), []byte(value))
 		if err == nil {
@@ -38,7 +39,7 @@ func (c *cluster) has(key, value string, nodes ...*localcluster.Node) {
 	c.t.Helper()
 	for _, n := range nodes {
 		cl := c.NewClient(client.Options{Endpoints: []string{n.Address}})
-		kv, err := cl.KV.Get(proctest.Within(c.t, 20*time.Second), []byte(key))
+		kv, err := cl.KV.Get(poll.Context(c.t, 20*time.Second), []byte(key))
 		if err != nil || kv == nil || string(kv.Value) != value {
 			c.t.Errorf("node %d: %s is %v (%v), want %q", n.Index, key, kv, err, value)
 		}
@@ -58,7 +59,7 @@ func TestRestartInAnyOrder(t *testing.T) {
 			how = "kill -9"
 			c.KillAll()
 		} else {
-			c.StopAll(proctest.Within(t, 20*time.Second))
+			c.StopAll(poll.Context(t, 20*time.Second))
 		}
 		for _, n := range c.Nodes {
 			if n.Running() || n.Answers() {
@@ -99,10 +100,10 @@ func TestSingleNode(t *testing.T) {
 	c := start(t, 1)
 	n := c.Nodes[0]
 	c.put("a", "1")
-	if _, err := c.Client.Events.CreateTopic(proctest.Within(t, 10*time.Second), eventTopic, client.TopicOptions{IfNotExists: true}); err != nil {
+	if _, err := c.Client.Events.CreateTopic(poll.Context(t, 10*time.Second), eventTopic, client.TopicOptions{IfNotExists: true}); err != nil {
 		t.Fatal(err)
 	}
-	ctx := proctest.Within(t, 30*time.Second)
+	ctx := poll.Context(t, 30*time.Second)
 	published, err := c.Client.Events.Publish(ctx, eventTopic, client.NewEvent{MessageID: "later", Delay: 4 * time.Second})
 	if err != nil {
 		t.Fatal(err)
@@ -185,7 +186,7 @@ func TestFormation(t *testing.T) {
 
 	c.Restart(late)
 	c.Healthy(3)
-	proctest.Until(t, 20*time.Second, "the late node's replicas", func(ctx context.Context) string {
+	poll.Until(t, 20*time.Second, "the late node's replicas", func(ctx context.Context) string {
 		nodes, err := c.Client.Cluster.Nodes(ctx)
 		if err != nil {
 			return err.Error()
@@ -214,7 +215,7 @@ func TestFormation(t *testing.T) {
 // answers.
 func (c *cluster) initAll(nodes []*localcluster.Node) string {
 	c.t.Helper()
-	ctx := proctest.Within(c.t, 30*time.Second)
+	ctx := poll.Context(c.t, 30*time.Second)
 	var all sync.WaitGroup
 	var mu sync.Mutex
 	seen := map[string]int{}
@@ -256,17 +257,17 @@ func (c *cluster) fourth(cluster string) {
 	c.has("before", "1", n)
 	c.has("after", "2", n)
 	one := c.NewClient(client.Options{Endpoints: []string{n.Address}})
-	s, err := one.Cluster.Status(proctest.Within(c.t, 10*time.Second))
+	s, err := one.Cluster.Status(poll.Context(c.t, 10*time.Second))
 	if err != nil || s.GetClusterId() != cluster || s.GetNode().GetNodeId() != 4 {
 		c.t.Errorf("the fourth node's status: %v, %v", s, err)
 	}
-	if r, err := one.Cluster.Init(proctest.Within(c.t, 10*time.Second)); err != nil || r.GetClusterId() != cluster {
+	if r, err := one.Cluster.Init(poll.Context(c.t, 10*time.Second)); err != nil || r.GetClusterId() != cluster {
 		c.t.Errorf("init at the fourth node: %v, %v", r, err)
 	}
-	if _, err := one.KV.Put(proctest.Within(c.t, 10*time.Second), []byte("through four"), []byte("4")); err != nil {
+	if _, err := one.KV.Put(poll.Context(c.t, 10*time.Second), []byte("through four"), []byte("4")); err != nil {
 		c.t.Error(err)
 	}
-	if _, err := one.Events.CreateTopic(proctest.Within(c.t, 20*time.Second), "four", client.TopicOptions{IfNotExists: true, Partitions: 4, Replicas: 4}); err != nil {
+	if _, err := one.Events.CreateTopic(poll.Context(c.t, 20*time.Second), "four", client.TopicOptions{IfNotExists: true, Partitions: 4, Replicas: 4}); err != nil {
 		c.t.Errorf("a topic with a replica on every node: %v", err)
 	}
 	c.Kill(n, "the fourth")

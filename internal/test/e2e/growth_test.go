@@ -11,28 +11,23 @@ import (
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/client"
-	"github.com/almanacdb/almanac/internal/test/proctest"
+	"github.com/almanacdb/almanac/internal/test/poll"
 )
 
 // replicatedOn waits until every range has its replicas on exactly these nodes, and a leader.
 func (c *cluster) replicatedOn(nodes ...uint64) {
 	c.t.Helper()
 	began := time.Now()
-	ctx := proctest.Within(c.t, time.Minute)
-	again := time.NewTicker(100 * time.Millisecond)
-	defer again.Stop()
-	for ; ; <-again.C {
+	poll.Until(c.t, time.Minute, fmt.Sprint("all ranges to be on nodes ", nodes), func(ctx context.Context) string {
 		ranges, err := c.Client.Cluster.Ranges(ctx, "", "")
-		if ctx.Err() != nil {
-			c.t.Fatalf("the ranges are not on nodes %v: %v, %v", nodes, ranges, err)
-		}
-		if err == nil && len(ranges) > 0 && !slices.ContainsFunc(ranges, func(r *almanacv1.RangeInfo) bool {
+		if err != nil || len(ranges) == 0 || slices.ContainsFunc(ranges, func(r *almanacv1.RangeInfo) bool {
 			return !slices.Equal(slices.Sorted(slices.Values(r.GetReplicas())), nodes) || r.GetLeader() == 0 // a chain has an order of its own
 		}) {
-			c.t.Logf("all %d ranges are on nodes %v after %v", len(ranges), nodes, time.Since(began).Round(time.Millisecond))
-			return
+			return fmt.Sprint(ranges, err)
 		}
-	}
+		return ""
+	})
+	c.t.Logf("all ranges are on nodes %v after %v", nodes, time.Since(began).Round(time.Millisecond))
 }
 
 // TestGrowth starts one node. Two more join it, and then the first one is lost for good. A fourth node
@@ -41,7 +36,7 @@ func TestGrowth(t *testing.T) {
 	t.Parallel()
 	c := layOut(t, 1, "--down-after", "10s")
 	c.Form()
-	ctx := proctest.Within(t, 3*time.Minute)
+	ctx := poll.Context(t, 3*time.Minute)
 	if _, err := c.Client.Events.CreateTopic(ctx, eventTopic, client.TopicOptions{IfNotExists: true, Partitions: 4}); err != nil {
 		t.Fatal(err)
 	}

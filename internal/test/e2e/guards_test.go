@@ -10,7 +10,7 @@ import (
 	"time"
 
 	"github.com/almanacdb/almanac/client"
-	"github.com/almanacdb/almanac/internal/test/proctest"
+	"github.com/almanacdb/almanac/internal/test/poll"
 	"github.com/almanacdb/almanac/internal/words/base"
 )
 
@@ -20,7 +20,7 @@ func TestGuards(t *testing.T) {
 	t.Parallel()
 	const orders = 1000
 	c := start(t, 3)
-	ctx := proctest.Within(t, 3*time.Minute)
+	ctx := poll.Context(t, 3*time.Minute)
 	if a := c.cli("topic", "create", "reminders"); a.code != 0 {
 		t.Fatal(a.err)
 	}
@@ -73,7 +73,7 @@ func TestGuards(t *testing.T) {
 		return e
 	}
 	decided := func(i int) {
-		proctest.Until(t, time.Minute, fmt.Sprintf("the decision about reminder %d", i), func(ctx context.Context) string {
+		poll.Until(t, time.Minute, fmt.Sprintf("the decision about reminder %d", i), func(ctx context.Context) string {
 			if state(ctx, i).Decided == 0 {
 				return "none"
 			}
@@ -109,7 +109,7 @@ func TestGuards(t *testing.T) {
 			wanted[i] = false
 		}
 	}
-	proctest.Until(t, time.Minute, "all reminders that were not skipped", func(context.Context) string {
+	poll.Until(t, time.Minute, "all reminders that were not skipped", func(context.Context) string {
 		mu.Lock()
 		defer mu.Unlock()
 		for i := range orders {

@@ -9,6 +9,7 @@ import (
 
 	"github.com/almanacdb/almanac/client"
 	"github.com/almanacdb/almanac/internal/lab/localcluster"
+	"github.com/almanacdb/almanac/internal/test/poll"
 	"github.com/almanacdb/almanac/internal/test/proctest"
 )
 
@@ -25,7 +26,7 @@ func TestRestartsCostNoErrors(t *testing.T) {
 		rounds      = 2
 	)
 	c := start(t, 3)
-	if _, err := c.Client.Events.CreateTopic(proctest.Within(t, 20*time.Second), eventTopic, client.TopicOptions{IfNotExists: true, Partitions: 6}); err != nil {
+	if _, err := c.Client.Events.CreateTopic(poll.Context(t, 20*time.Second), eventTopic, client.TopicOptions{IfNotExists: true, Partitions: 6}); err != nil {
 		t.Fatal(err)
 	}
 	keys, events := newKeyLoad(), newEventLoad(c)
@@ -78,7 +79,7 @@ func TestRestartsCostNoErrors(t *testing.T) {
 func (c *cluster) judge(keys *keyLoad, events *eventLoad, leave func(), ended <-chan error) {
 	t := c.t
 	t.Helper()
-	proctest.Until(t, 30*time.Second, "every acknowledged event", events.missing)
+	poll.Until(t, 30*time.Second, "every acknowledged event", events.missing)
 	leave()
 	for err := range ended {
 		if err != nil {
@@ -113,7 +114,7 @@ func (c *cluster) restartGently(n *localcluster.Node, keys *keyLoad, events *eve
 // givenBack waits until placement has moved a leader back to a restarted node.
 func (c *cluster) givenBack(n *localcluster.Node) {
 	c.t.Helper()
-	proctest.Until(c.t, 30*time.Second, "a range to be led by the node that came back", func(ctx context.Context) string {
+	poll.Until(c.t, 30*time.Second, "a range to be led by the node that came back", func(ctx context.Context) string {
 		nodes, err := c.Client.Cluster.Nodes(ctx)
 		if err != nil {
 			return err.Error()

@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"github.com/almanacdb/almanac/internal/lab/localcluster"
+	"github.com/almanacdb/almanac/internal/test/poll"
 	"github.com/almanacdb/almanac/internal/test/proctest"
 )
 
@@ -88,7 +89,7 @@ type answer struct {
 // run runs a program until it ends. On a quiet machine that takes no longer than limit.
 func run(t *testing.T, limit time.Duration, in, program string, args ...string) answer {
 	t.Helper()
-	ctx := proctest.Within(t, limit)
+	ctx := poll.Context(t, limit)
 	cmd := exec.CommandContext(ctx, program, args...)
 	cmd.Stdin = strings.NewReader(in)
 	var out, errOut bytes.Buffer

@@ -16,6 +16,7 @@ import (
 	"github.com/almanacdb/almanac/client"
 	"github.com/almanacdb/almanac/internal/lab/localcluster"
 	"github.com/almanacdb/almanac/internal/test/lincheck"
+	"github.com/almanacdb/almanac/internal/test/poll"
 	"github.com/almanacdb/almanac/internal/test/proctest"
 	"github.com/almanacdb/almanac/internal/words/base"
 )
@@ -198,7 +199,7 @@ func TestKeysUnderKill(t *testing.T) {
 func (c *cluster) progress(l *keyLoad, n int64) {
 	c.t.Helper()
 	goal := l.done.Load() + n
-	proctest.Until(c.t, 30*time.Second, fmt.Sprintf("%d more operations", n), func(context.Context) string {
+	poll.Until(c.t, 30*time.Second, fmt.Sprintf("%d more operations", n), func(context.Context) string {
 		if left := goal - l.done.Load(); left > 0 {
 			return fmt.Sprintf("%d are missing", left)
 		}
@@ -278,7 +279,7 @@ func (c *cluster) readBack(l *keyLoad) {
 	c.t.Helper()
 	for _, n := range c.Nodes {
 		cl := c.NewClient(client.Options{Endpoints: []string{n.Address}})
-		r, err := cl.KV.Range(proctest.Within(c.t, 20*time.Second), client.Prefix([]byte("kept/")), client.RangeOptions{})
+		r, err := cl.KV.Range(poll.Context(c.t, 20*time.Second), client.Prefix([]byte("kept/")), client.RangeOptions{})
 		if err != nil {
 			c.t.Fatalf("reading back through node %d: %v", n.Index, err)
 		}

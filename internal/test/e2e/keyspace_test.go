@@ -13,6 +13,7 @@ import (
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/client"
+	"github.com/almanacdb/almanac/internal/test/poll"
 	"github.com/almanacdb/almanac/internal/test/proctest"
 )
 
@@ -28,7 +29,7 @@ func TestKeyspaceGrows(t *testing.T) {
 	}
 	l := newKeyLoad()
 	l.patience = patient
-	ctx, stop := context.WithCancel(proctest.Within(t, 4*time.Minute))
+	ctx, stop := context.WithCancel(poll.Context(t, 4*time.Minute))
 	defer stop()
 	var workers sync.WaitGroup
 	for i := range 2 {
@@ -104,7 +105,7 @@ func TestKeyspaceGrows(t *testing.T) {
 		t.Error("clients noticed the splits")
 	}
 	judgeKeys(t, l)
-	ctx = proctest.Within(t, 2*time.Minute)
+	ctx = poll.Context(t, 2*time.Minute)
 	for w := range writers {
 		for n := 0; n < int(written[w].Load()); n += 37 {
 			if got, err := kv.Get(ctx, key(w, n)); err != nil || got == nil || !bytes.Equal(got.Value, value(w, n)) {
@@ -153,15 +154,13 @@ func (c *cluster) borders(keyspace string, least int) {
 func TestPolicies(t *testing.T) {
 	t.Parallel()
 	c := start(t, 3)
-	ctx := proctest.Within(t, 2*time.Minute)
+	ctx := poll.Context(t, 2*time.Minute)
 	for _, args := range [][]string{{"keyspace", "create", "k", "--replicas", "1", "--ranges", "4"}, {"topic", "create", "t", "--replicas", "1"}} {
 		if a := c.cli(args...); a.code != 0 {
 			t.Fatal(a.err)
 		}
 	}
 	kv := c.Client.WithKeyspace("k")
-	again := time.NewTicker(100 * time.Millisecond)
-	defer again.Stop()
 	for i, want := range []int{3, 1, 3} {
 		if _, err := kv.Put(ctx, fmt.Appendf(nil, "k%d", i), []byte("v")); err != nil {
 			t.Fatal(err)
@@ -171,15 +170,15 @@ func TestPolicies(t *testing.T) {
 				t.Fatal(a.err)
 			}
 		}
-		for met := false; !met; <-again.C {
+		poll.Until(t, time.Minute, fmt.Sprint(want, " replicas of each range"), func(ctx context.Context) string {
 			ranges, err := c.Client.Cluster.Ranges(ctx, "k", "t")
-			if ctx.Err() != nil {
-				t.Fatalf("not all ranges have %d replicas: %v, %v", want, ranges, err)
-			}
-			met = err == nil && !slices.ContainsFunc(ranges, func(r *almanacv1.RangeInfo) bool {
+			if err != nil || slices.ContainsFunc(ranges, func(r *almanacv1.RangeInfo) bool {
 				return len(r.GetReplicas()) != want || len(r.GetLearners()) > 0 || r.GetLeader() == 0
-			})
-		}
+			}) {
+				return fmt.Sprint(ranges, err)
+			}
+			return ""
+		})
 		if got, err := kv.Range(ctx, client.Prefix(nil), client.RangeOptions{}); err != nil || len(got.KVs) != i+1 {
 			t.Errorf("with %d replicas there are %d keys, not %d: %v", want, len(got.KVs), i+1, err)
 		}

@@ -12,6 +12,7 @@ import (
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/client"
+	"github.com/almanacdb/almanac/internal/test/poll"
 	"github.com/almanacdb/almanac/internal/test/proctest"
 )
 
@@ -84,7 +85,7 @@ func TestPutLatency(t *testing.T) {
 		t.Skip("takes some minutes; run with -latency-mib 256 on a machine that does nothing else")
 	}
 	c := start(t, 3)
-	ctx := proctest.Within(t, 9*time.Minute)
+	ctx := poll.Context(t, 9*time.Minute)
 	must := func(err error) {
 		t.Helper()
 		if err != nil {

@@ -20,6 +20,7 @@ import (
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/client"
 	"github.com/almanacdb/almanac/internal/lab/localcluster"
+	"github.com/almanacdb/almanac/internal/test/poll"
 	"github.com/almanacdb/almanac/internal/test/proctest"
 )
 
@@ -64,7 +65,7 @@ func TestMemoryIsHeld(t *testing.T) {
 				}
 			}
 			c.Healthy(len(c.Nodes))
-			if _, err := c.Client.KV.Put(proctest.Within(t, 10*time.Second), []byte("after"), []byte("v")); err != nil {
+			if _, err := c.Client.KV.Put(poll.Context(t, 10*time.Second), []byte("after"), []byte("v")); err != nil {
 				t.Errorf("a put when it is over: %v", err)
 			}
 		})
@@ -148,7 +149,7 @@ func (g *greed) run(d time.Duration, pending int64) {
 	ctx, stop := context.WithCancel(g.t.Context())
 	defer stop()
 	for _, topic := range []string{"pending", "due"} {
-		if _, err := g.c.Client.Events.CreateTopic(proctest.Within(g.t, 10*time.Second), topic, client.TopicOptions{IfNotExists: true}); err != nil {
+		if _, err := g.c.Client.Events.CreateTopic(poll.Context(g.t, 10*time.Second), topic, client.TopicOptions{IfNotExists: true}); err != nil {
 			g.t.Fatal(err)
 		}
 	}
@@ -197,7 +198,7 @@ func (g *greed) run(d time.Duration, pending int64) {
 		return err
 	})
 	proctest.Pause(ctx, d)
-	proctest.Until(g.t, d, fmt.Sprintf("%d pending events", pending), func(context.Context) string {
+	poll.Until(g.t, d, fmt.Sprintf("%d pending events", pending), func(context.Context) string {
 		if n := g.pending.Load(); n < pending {
 			return fmt.Sprintf("there are %d", n)
 		}

@@ -13,6 +13,7 @@ import (
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/client"
+	"github.com/almanacdb/almanac/internal/test/poll"
 	"github.com/almanacdb/almanac/internal/test/proctest"
 )
 
@@ -21,7 +22,7 @@ import (
 func TestNodesLeave(t *testing.T) {
 	t.Parallel()
 	c := start(t, 5)
-	ctx := proctest.Within(t, 2*time.Minute)
+	ctx := poll.Context(t, 2*time.Minute)
 	if _, err := c.Client.Events.CreateTopic(ctx, eventTopic, client.TopicOptions{IfNotExists: true, Partitions: 8}); err != nil {
 		t.Fatal(err)
 	}
@@ -48,7 +49,7 @@ func TestNodesLeave(t *testing.T) {
 	}
 	ended := func(index int, code int) {
 		t.Helper()
-		proctest.Until(t, 20*time.Second, "the process to end", func(context.Context) string {
+		poll.Until(t, 20*time.Second, "the process to end", func(context.Context) string {
 			if c.Nodes[index].Running() {
 				return "it runs"
 			}
@@ -101,7 +102,7 @@ func move(t *testing.T, c *cluster) {
 	t.Helper()
 	var r *almanacv1.RangeInfo
 	var id, node string
-	proctest.Until(t, 20*time.Second, "a replica to move", func(ctx context.Context) string { // placement may be moving one itself
+	poll.Until(t, 20*time.Second, "a replica to move", func(ctx context.Context) string { // placement may be moving one itself
 		ranges, err := c.Client.Cluster.Ranges(ctx, "default", "")
 		if err != nil {
 			return err.Error()

@@ -16,6 +16,7 @@ import (
 	"github.com/almanacdb/almanac/client"
 	"github.com/almanacdb/almanac/internal/lab/load"
 	"github.com/almanacdb/almanac/internal/lab/localcluster"
+	"github.com/almanacdb/almanac/internal/test/poll"
 	"github.com/almanacdb/almanac/internal/test/proctest"
 )
 
@@ -33,7 +34,7 @@ func TestOverload(t *testing.T) {
 	})}
 	c.Form()
 	// Else placement may move a leader, which looks like an election. It may do so right now, and the command fails.
-	proctest.Until(t, 30*time.Second, "placement to move nothing", func(ctx context.Context) string {
+	poll.Until(t, 30*time.Second, "placement to move nothing", func(ctx context.Context) string {
 		if _, err := c.Client.Cluster.Set(ctx, "balance", "off"); err != nil {
 			return err.Error()
 		}
@@ -53,7 +54,7 @@ func TestOverload(t *testing.T) {
 			break
 		}
 	}
-	proctest.Until(t, 10*time.Second, fmt.Sprintf("latency to be as before, %v", quiet), func(context.Context) string {
+	poll.Until(t, 10*time.Second, fmt.Sprintf("latency to be as before, %v", quiet), func(context.Context) string {
 		if now := o.alone(); now > 3*quiet+10*time.Millisecond {
 			return now.String()
 		}
@@ -211,7 +212,7 @@ func (o *overload) nothingLost() {
 	found := make(map[string]bool)
 	for from := []byte("overload/"); ; {
 		span := client.Between(from, []byte("overload0"))
-		r, err := o.c.Client.KV.Range(proctest.Within(o.c.t, 20*time.Second), span, client.RangeOptions{Limit: 5000, KeysOnly: true})
+		r, err := o.c.Client.KV.Range(poll.Context(o.c.t, 20*time.Second), span, client.RangeOptions{Limit: 5000, KeysOnly: true})
 		if err != nil {
 			o.c.t.Fatal(err)
 		}

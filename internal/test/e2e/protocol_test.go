@@ -14,6 +14,7 @@ import (
 	"google.golang.org/grpc/metadata"
 
 	"github.com/almanacdb/almanac/client"
+	"github.com/almanacdb/almanac/internal/test/poll"
 	"github.com/almanacdb/almanac/internal/test/proctest"
 )
 
@@ -70,7 +71,7 @@ func TestChangesOfProtocol(t *testing.T) {
 	if a := c.cli("keyspace", "create", "k", "--ranges", "3"); a.code != 0 {
 		t.Fatal(a.err)
 	}
-	if _, err := c.Client.Events.CreateTopic(proctest.Within(t, 20*time.Second), eventTopic, client.TopicOptions{IfNotExists: true, Partitions: 6}); err != nil {
+	if _, err := c.Client.Events.CreateTopic(poll.Context(t, 20*time.Second), eventTopic, client.TopicOptions{IfNotExists: true, Partitions: 6}); err != nil {
 		t.Fatal(err)
 	}
 	running, stop := context.WithCancel(t.Context())
@@ -125,8 +126,8 @@ func TestChangesOfProtocol(t *testing.T) {
 	}
 	t.Logf("%d writes and as many reads", keys.written.Load())
 	others.published, others.once = events.published, events.once
-	proctest.Until(t, 30*time.Second, "every acknowledged event", events.missing)
-	proctest.Until(t, 30*time.Second, "every acknowledged event in the other group", others.missing)
+	poll.Until(t, 30*time.Second, "every acknowledged event", events.missing)
+	poll.Until(t, 30*time.Second, "every acknowledged event in the other group", others.missing)
 	leave()
 	for _, ended := range members {
 		for err := range ended {

@@ -1,6 +1,7 @@
 package e2e
 
 import (
+	"context"
 	"fmt"
 	"slices"
 	"strings"
@@ -10,7 +11,7 @@ import (
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/client"
 	"github.com/almanacdb/almanac/internal/lab/localcluster"
-	"github.com/almanacdb/almanac/internal/test/proctest"
+	"github.com/almanacdb/almanac/internal/test/poll"
 )
 
 // TestChainRecover loses the only node that has a chain's last writes. A user has the chain go on without them. The node comes
@@ -26,20 +27,18 @@ func TestChainRecover(t *testing.T) {
 		}
 		return strings.TrimSpace(a.out)
 	}
-	ctx := proctest.Within(t, 3*time.Minute)
-	until := func(what string, is func(*almanacv1.Chain) bool) *almanacv1.Chain {
+	ctx := poll.Context(t, 3*time.Minute)
+	until := func(what string, is func(*almanacv1.Chain) bool) (chain *almanacv1.Chain) {
 		t.Helper()
-		again := time.NewTicker(100 * time.Millisecond)
-		defer again.Stop()
-		for ; ; <-again.C {
+		poll.Until(t, 3*time.Minute, what, func(ctx context.Context) string {
 			now, err := c.Client.Cluster.Chains(ctx, 0, "k", "")
-			if err == nil && is(now[0]) {
-				return now[0]
+			if err != nil || !is(now[0]) {
+				return fmt.Sprint(now, err)
 			}
-			if ctx.Err() != nil {
-				t.Fatalf("no %s: %v, %v", what, now, err)
-			}
-		}
+			chain = now[0]
+			return ""
+		})
+		return chain
 	}
 	nodes, err := c.Client.Cluster.Nodes(ctx)
 	if err != nil {

@@ -12,7 +12,7 @@ import (
 	"time"
 
 	"github.com/almanacdb/almanac/internal/test/fakes3"
-	"github.com/almanacdb/almanac/internal/test/proctest"
+	"github.com/almanacdb/almanac/internal/test/poll"
 )
 
 // A keyspace comes back as of any moment that its history holds, and keeps the gaps of all its restores.
@@ -114,7 +114,7 @@ func TestRestoreOfManyRanges(t *testing.T) {
 	}
 	starts := func(c *cluster) (all []string) {
 		for _, name := range []string{"default", "large"} {
-			ranges, err := c.Client.Cluster.Ranges(proctest.Within(t, 10*time.Second), name, "")
+			ranges, err := c.Client.Cluster.Ranges(poll.Context(t, 10*time.Second), name, "")
 			if err != nil {
 				t.Fatal(err)
 			}

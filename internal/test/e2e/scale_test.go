@@ -12,6 +12,7 @@ import (
 	"time"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+	"github.com/almanacdb/almanac/internal/test/poll"
 	"github.com/almanacdb/almanac/internal/test/proctest"
 )
 
@@ -31,7 +32,7 @@ func TestScale(t *testing.T) {
 	const keyspace = "scale"
 	c := layOut(t, 5, "--down-after", "10s")
 	c.Form()
-	ctx := proctest.Within(t, 25*time.Minute)
+	ctx := poll.Context(t, 25*time.Minute)
 	took := func(what string, f func()) {
 		began := time.Now()
 		f()

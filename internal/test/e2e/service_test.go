@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/almanacdb/almanac/client"
+	"github.com/almanacdb/almanac/internal/test/poll"
 	"github.com/almanacdb/almanac/internal/test/proctest"
 	"github.com/almanacdb/almanac/internal/words/base"
 )
@@ -79,7 +80,7 @@ func (c *cluster) stopLeader(r base.RangeID) {
 		c.Restart(n)
 		c.Healthy(3)
 		c.readBack(l)
-		if _, err := c.Client.KV.Delete(proctest.Within(t, 20*time.Second), client.Prefix([]byte("kept/"))); err != nil { // the next round writes them anew
+		if _, err := c.Client.KV.Delete(poll.Context(t, 20*time.Second), client.Prefix([]byte("kept/"))); err != nil { // the next round writes them anew
 			t.Fatal(err)
 		}
 		if gap <= shortGap {
@@ -93,7 +94,7 @@ func (c *cluster) stopLeader(r base.RangeID) {
 
 // subscribeNew creates a topic and subscribes to it with a new group.
 func (c *cluster) subscribeNew(topic string) (*client.Subscription, error) {
-	ctx := proctest.Within(c.t, 20*time.Second)
+	ctx := poll.Context(c.t, 20*time.Second)
 	if _, err := c.Client.Events.CreateTopic(ctx, topic, client.TopicOptions{IfNotExists: true, Partitions: 3}); err != nil {
 		return nil, err
 	}
@@ -155,7 +156,7 @@ func TestLostQuorum(t *testing.T) {
 	t.Logf("cluster status: exit %d after %v: %s%s", status.code, status.took.Round(time.Millisecond), status.out, status.err)
 	began := time.Now()
 	c.Restart(c.Nodes[0])
-	proctest.Until(t, 30*time.Second, "a write with two of three nodes", func(ctx context.Context) string {
+	poll.Until(t, 30*time.Second, "a write with two of three nodes", func(ctx context.Context) string {
 		ctx, cancel := context.WithTimeout(ctx, 5*time.Second)
 		defer cancel()
 		if _, err := c.Client.KV.Put(ctx, []byte("after"), []byte("1")); err != nil {

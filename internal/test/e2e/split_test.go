@@ -8,6 +8,7 @@ import (
 	"testing"
 
 	"github.com/almanacdb/almanac/client"
+	"github.com/almanacdb/almanac/internal/test/poll"
 	"github.com/almanacdb/almanac/internal/test/proctest"
 )
 
@@ -59,7 +60,7 @@ func TestSplitUnderLoad(t *testing.T) {
 	}
 	s := proctest.Almanac{KV: c.NewClient(client.Options{}).KV}
 	for key, value := range l.kept {
-		if got, _, err := s.Get(proctest.Within(t, l.patience), key); err != nil || got != value {
+		if got, _, err := s.Get(poll.Context(t, l.patience), key); err != nil || got != value {
 			t.Errorf("%s is %q, acknowledged was %q: %v", key, got, value, err)
 		}
 	}

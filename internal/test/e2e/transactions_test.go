@@ -14,7 +14,7 @@ import (
 
 	"github.com/almanacdb/almanac/client"
 	"github.com/almanacdb/almanac/internal/lab/load"
-	"github.com/almanacdb/almanac/internal/test/proctest"
+	"github.com/almanacdb/almanac/internal/test/poll"
 )
 
 // TestTransfers moves amounts between keys of two keyspaces, from Go and from the command line, and kills the node that coordinates
@@ -59,7 +59,7 @@ func TestTransfers(t *testing.T) {
 	}
 
 	// All clients of the first node have it coordinate.
-	coordinator, ctx := c.Nodes[0], proctest.Within(t, time.Minute)
+	coordinator, ctx := c.Nodes[0], poll.Context(t, time.Minute)
 	through := c.NewClient(client.Options{Endpoints: []string{coordinator.Address}, Timeout: time.Minute})
 	paid, dead := atomic.Int64{}, make(chan struct{})
 	var payers sync.WaitGroup
@@ -145,7 +145,7 @@ func TestBenchGoesOnWithoutANode(t *testing.T) {
 	go func() {
 		measured <- run(t, time.Minute, "", binary, "--endpoints", c.Endpoints(), "bench", "txn", "--clients", "8", "--keys", "10", "--duration", "1s", "-o", "json")
 	}()
-	proctest.Until(t, 30*time.Second, "the load", func(ctx context.Context) string {
+	poll.Until(t, 30*time.Second, "the load", func(ctx context.Context) string {
 		if kv, err := c.Client.KV.Get(ctx, load.Key(0)); kv == nil || kv.Version < 2 {
 			return fmt.Sprintf("the key is %v, %v", kv, err)
 		}

@@ -9,6 +9,7 @@ import (
 
 	"github.com/almanacdb/almanac/client"
 	"github.com/almanacdb/almanac/internal/lab/localcluster"
+	"github.com/almanacdb/almanac/internal/test/poll"
 	"github.com/almanacdb/almanac/internal/test/proctest"
 )
 
@@ -27,7 +28,7 @@ func TestUpgrade(t *testing.T) {
 	}
 	c.Form()
 	topic := client.TopicOptions{IfNotExists: true, Partitions: 6, Protocol: *proctest.Protocol}
-	if _, err := c.Client.Events.CreateTopic(proctest.Within(t, 20*time.Second), eventTopic, topic); err != nil {
+	if _, err := c.Client.Events.CreateTopic(poll.Context(t, 20*time.Second), eventTopic, topic); err != nil {
 		t.Fatal(err)
 	}
 	keys, events := newKeyLoad(), newEventLoad(c)
@@ -71,7 +72,7 @@ func TestUpgrade(t *testing.T) {
 func (c *cluster) completeOverview(at *localcluster.Node) {
 	c.t.Helper()
 	one := c.NewClient(client.Options{Endpoints: []string{at.Address}})
-	proctest.Until(c.t, 20*time.Second, "the overview", func(ctx context.Context) string {
+	poll.Until(c.t, 20*time.Second, "the overview", func(ctx context.Context) string {
 		r, err := one.Cluster.Overview(ctx)
 		if err != nil {
 			return err.Error()
@@ -86,7 +87,7 @@ func (c *cluster) completeOverview(at *localcluster.Node) {
 // lifeOfATopic has a topic created, used and deleted, and its name used again.
 func (c *cluster) lifeOfATopic(name string) {
 	c.t.Helper()
-	ctx := proctest.Within(c.t, 20*time.Second)
+	ctx := poll.Context(c.t, 20*time.Second)
 	for range 2 {
 		if _, err := c.Client.Events.CreateTopic(ctx, name, client.TopicOptions{IfNotExists: true, Protocol: *proctest.Protocol}); err != nil {
 			c.t.Fatal(err)

@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/almanacdb/almanac/internal/lab/localcluster"
+	"github.com/almanacdb/almanac/internal/test/poll"
 	"github.com/almanacdb/almanac/internal/test/proctest"
 	"github.com/almanacdb/almanac/internal/test/promises"
 )
@@ -28,7 +29,7 @@ func TestOtherVersions(t *testing.T) {
 			t.Fatal(err)
 		}
 		for _, pair := range []struct{ name, commands, nodes string }{{"new", binary, last}, {"old", last, binary}} {
-			answers, err := promises.Answers(proctest.Within(t, time.Minute), promises.Binary(pair.commands), promises.Binary(pair.nodes), t.TempDir())
+			answers, err := promises.Answers(poll.Context(t, time.Minute), promises.Binary(pair.commands), promises.Binary(pair.nodes), t.TempDir())
 			if err != nil {
 				t.Fatal(err)
 			}
@@ -64,14 +65,14 @@ func TestOtherVersions(t *testing.T) {
 			runs(older, program)
 			c.Restart(older)
 			c.says(older, "the cluster uses features of level")
-			if nodes, err := c.Client.Cluster.Nodes(proctest.Within(t, 10*time.Second)); err != nil || len(nodes) != 1 {
+			if nodes, err := c.Client.Cluster.Nodes(poll.Context(t, 10*time.Second)); err != nil || len(nodes) != 1 {
 				t.Errorf("the cluster has the nodes %v, %v", nodes, err)
 			}
 			c.Terminate(c.Nodes[0])
 			runs(c.Nodes[0], program)
 			c.Restart(c.Nodes[0])
 			c.says(c.Nodes[0], "remedy: ")
-			proctest.Until(t, 10*time.Second, "the node to end", func(context.Context) string {
+			poll.Until(t, 10*time.Second, "the node to end", func(context.Context) string {
 				if c.Nodes[0].Running() {
 					return "it runs"
 				}
@@ -96,7 +97,7 @@ func runs(n *localcluster.Node, program string) {
 // says waits until a node's log has a text.
 func (c *cluster) says(n *localcluster.Node, text string) {
 	c.t.Helper()
-	proctest.Until(c.t, 10*time.Second, "node "+strconv.Itoa(n.Index)+" to say "+text, func(context.Context) string {
+	poll.Until(c.t, 10*time.Second, "node "+strconv.Itoa(n.Index)+" to say "+text, func(context.Context) string {
 		if log := n.LogTail(4000); !strings.Contains(log, text) {
 			return "its log ends with: " + log
 		}

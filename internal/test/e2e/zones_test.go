@@ -9,7 +9,7 @@ import (
 	"time"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
-	"github.com/almanacdb/almanac/internal/test/proctest"
+	"github.com/almanacdb/almanac/internal/test/poll"
 )
 
 // TestZones runs four nodes in three zones, of which the first two share one. Each range comes to be in all
@@ -32,7 +32,7 @@ func TestZones(t *testing.T) {
 	}
 	ranges := func(what, keyspace string, ok func(*almanacv1.RangeInfo) bool) {
 		t.Helper()
-		proctest.Until(t, time.Minute, what, func(ctx context.Context) string {
+		poll.Until(t, time.Minute, what, func(ctx context.Context) string {
 			ranges, err := c.Client.Cluster.Ranges(ctx, keyspace, "")
 			if err != nil || len(ranges) == 0 || slices.ContainsFunc(ranges, func(r *almanacv1.RangeInfo) bool { return !ok(r) }) {
 				return fmt.Sprintf("%v, %v", ranges, err)
@@ -76,7 +76,7 @@ func TestZones(t *testing.T) {
 	c.Kill(moved, "to move it")
 	with(moved, "--locality", "region=us,zone=x")
 	c.Restart(moved)
-	proctest.Until(t, 20*time.Second, "the new locality", func(ctx context.Context) string {
+	poll.Until(t, 20*time.Second, "the new locality", func(ctx context.Context) string {
 		nodes, err := c.Client.Cluster.Nodes(ctx)
 		if err != nil || nodes[last].GetLocality() != "region=us,zone=x" {
 			return fmt.Sprint(nodes, err)

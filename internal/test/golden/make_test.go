@@ -20,6 +20,7 @@ import (
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/client"
 	"github.com/almanacdb/almanac/internal/lab/localcluster"
+	"github.com/almanacdb/almanac/internal/test/poll"
 	"github.com/almanacdb/almanac/internal/test/proctest"
 )
 
@@ -90,7 +91,7 @@ func (r *release) record(t *testing.T, program string, nodes int) {
 	r.store(t, c)
 	restart(t, c)
 	a := &asker{t: t, c: c.Client, plain: plain, published: s.published, silence: s.silence}
-	r.ask(a, within(t))
+	r.ask(a, poll.Context(t, 50*time.Second))
 	if err := os.WriteFile(answers(r.name, nodes), []byte(strings.Join(a.lines, "\n")+"\n"), 0o644); err != nil {
 		t.Fatal(err)
 	}
@@ -98,7 +99,7 @@ func (r *release) record(t *testing.T, program string, nodes int) {
 
 // store stops the nodes and packs their directories.
 func (r *release) store(t *testing.T, c *proctest.Cluster) {
-	c.StopAll(within(t))
+	c.StopAll(poll.Context(t, 50*time.Second))
 	for i, n := range c.Nodes {
 		if err := n.Ended(); err != nil {
 			t.Fatalf("node %d did not shut down cleanly: %v\n%s", n.Index, err, n.LogTail(2000))
@@ -127,7 +128,7 @@ type story struct {
 	silence   time.Duration
 }
 
-func (s *story) ctx() context.Context { return within(s.t) }
+func (s *story) ctx() context.Context { return poll.Context(s.t, 50*time.Second) }
 
 func (s *story) must(err error) {
 	s.t.Helper()
@@ -310,7 +311,7 @@ func (s *story) format9() {
 	})
 	s.must(err)
 	s.wrote(revision)
-	proctest.Until(s.t, time.Minute, "the due guards to be decided", func(ctx context.Context) string {
+	poll.Until(s.t, time.Minute, "the due guards to be decided", func(ctx context.Context) string {
 		for e, err := range s.c.Events.List(ctx, "guarded", client.EventFilter{All: true}, 0) {
 			if err != nil || e.Decided == 0 && e.Position.DueMS != far.UnixMilli() {
 				return fmt.Sprint(e, err)

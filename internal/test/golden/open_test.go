@@ -18,19 +18,12 @@ import (
 	"github.com/almanacdb/almanac/client"
 	"github.com/almanacdb/almanac/internal/lab/localcluster"
 	"github.com/almanacdb/almanac/internal/server/node"
-	"github.com/almanacdb/almanac/internal/test/proctest"
+	"github.com/almanacdb/almanac/internal/test/poll"
 )
 
 // basePort is the first port of the clusters that wrote testdata. FreePorts never returns one from there, so nothing
 // answers when today's nodes look for the others where they were.
 const basePort = 8910
-
-// within returns a context for a step of a test.
-func within(t *testing.T) context.Context {
-	ctx, cancel := context.WithTimeout(t.Context(), 5*time.Minute)
-	t.Cleanup(cancel)
-	return ctx
-}
 
 // TestOpen opens the directories of every release with today's nodes, which must return the
 // same results as that release did, and then accept writes.
@@ -44,8 +37,8 @@ func TestOpen(t *testing.T) {
 					t.Fatal(err)
 				}
 				a := open(t, r.name, nodes)
-				r.origin().ask(a, within(t))
-				proctest.Until(t, 10*time.Second, "all nodes and replicas", func(ctx context.Context) string {
+				r.origin().ask(a, poll.Context(t, 50*time.Second))
+				poll.Until(t, 10*time.Second, "all nodes and replicas", func(ctx context.Context) string {
 					s, err := a.c.Cluster.Status(ctx)
 					// The stored groups have a backlog and no subscribers, on purpose.
 					problems := slices.DeleteFunc(s.GetProblems(), func(p string) bool { return strings.HasPrefix(p, "group ") })

@@ -16,6 +16,7 @@ import (
 
 	"github.com/almanacdb/almanac/client"
 	"github.com/almanacdb/almanac/internal/test/fakes3"
+	"github.com/almanacdb/almanac/internal/test/poll"
 	"github.com/almanacdb/almanac/internal/test/proctest"
 )
 
@@ -26,7 +27,7 @@ func (c *cluster) almanac(t *testing.T, args ...string) string {
 	if err != nil {
 		t.Fatal(err)
 	}
-	said, err := exec.CommandContext(proctest.Within(t, time.Minute), program, append(args, "--endpoints", c.Endpoints())...).CombinedOutput()
+	said, err := exec.CommandContext(poll.Context(t, time.Minute), program, append(args, "--endpoints", c.Endpoints())...).CombinedOutput()
 	if err != nil {
 		t.Fatalf("%q: %v: %s", args, err, said)
 	}
@@ -40,7 +41,7 @@ func withChunks(t *testing.T) *cluster {
 	random, value := rand.NewChaCha8([32]byte{}), make([]byte, 128<<10)
 	for i := range 64 {
 		_, _ = random.Read(value)
-		if _, err := c.Client.KV.Put(proctest.Within(t, 10*time.Second), fmt.Appendf(nil, "key/%02d", i), value); err != nil {
+		if _, err := c.Client.KV.Put(poll.Context(t, 10*time.Second), fmt.Appendf(nil, "key/%02d", i), value); err != nil {
 			t.Fatal(err)
 		}
 	}
@@ -67,7 +68,7 @@ func TestADiskRunsLowDuringABackup(t *testing.T) {
 			if err := c.disks[0].leave(56 << 20); err != nil { // of a reserve of 64 MiB
 				t.Error(err)
 			}
-			for ctx := proctest.Within(t, 20*time.Second); proctest.Pause(ctx, 10*time.Millisecond); {
+			for ctx := poll.Context(t, 20*time.Second); proctest.Pause(ctx, 10*time.Millisecond); {
 				if _, err := c.Client.KV.Put(ctx, []byte("later"), []byte("v")); client.ReasonOf(err) == client.ReasonDiskFull {
 					return
 				}

@@ -9,6 +9,7 @@ import (
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/client"
+	"github.com/almanacdb/almanac/internal/test/poll"
 	"github.com/almanacdb/almanac/internal/test/proctest"
 )
 
@@ -33,7 +34,7 @@ func TestAFullDiskOfHistoryFreesItself(t *testing.T) {
 		_, err := one.WithKeyspace(keyspace).Put(ctx, []byte("one"), value)
 		return err
 	}
-	proctest.Until(t, 5*time.Minute, "a full disk", func(ctx context.Context) string {
+	poll.Until(t, 5*time.Minute, "a full disk", func(ctx context.Context) string {
 		for {
 			if err := put(ctx); client.ReasonOf(err) == client.ReasonDiskFull {
 				return ""
@@ -46,7 +47,7 @@ func TestAFullDiskOfHistoryFreesItself(t *testing.T) {
 	t.Logf("%s the disk is full", proctest.Clock())
 	const many = 400 // more than the node can free in other ways
 	done := 0
-	proctest.Until(t, 20*time.Minute, "space", func(ctx context.Context) string {
+	poll.Until(t, 20*time.Minute, "space", func(ctx context.Context) string {
 		for ; done < many; done++ {
 			if err := put(ctx); err != nil {
 				return err.Error()

@@ -14,6 +14,7 @@ import (
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/client"
 	"github.com/almanacdb/almanac/internal/lab/localcluster"
+	"github.com/almanacdb/almanac/internal/test/poll"
 	"github.com/almanacdb/almanac/internal/test/proctest"
 )
 
@@ -246,7 +247,7 @@ func (l *load) lostPuts(t *testing.T, cl *client.Client) (n int, err error) {
 	for round := range l.rounds {
 		for i := range l.c.Nodes {
 			for w := range workers {
-				part, err := proctest.Almanac{KV: cl.WithKeyspace(keyspace)}.Range(proctest.Within(t, 30*time.Second), fmt.Sprintf("power/%d/%d/%d/", round+1, i, w))
+				part, err := proctest.Almanac{KV: cl.WithKeyspace(keyspace)}.Range(poll.Context(t, 30*time.Second), fmt.Sprintf("power/%d/%d/%d/", round+1, i, w))
 				if err != nil {
 					return 0, err
 				}
@@ -270,7 +271,7 @@ func (l *load) lostPuts(t *testing.T, cl *client.Client) (n int, err error) {
 // ranges logs the leader of each range.
 func (l *load) ranges(t *testing.T) {
 	t.Helper()
-	status, err := l.c.Client.Cluster.Ranges(proctest.Within(t, 10*time.Second), "", "")
+	status, err := l.c.Client.Cluster.Ranges(poll.Context(t, 10*time.Second), "", "")
 	if err != nil {
 		t.Log(err)
 	}
@@ -287,7 +288,7 @@ const patience = time.Minute
 // for the time that wait returns, or for 3 s at the beginning, or when wait returns false.
 func (l *load) drain(t *testing.T, group string, wait func() (time.Duration, bool), got func(*client.Event)) {
 	t.Helper()
-	sub, err := l.c.Client.Events.Subscribe(proctest.Within(t, 20*time.Second), client.SubscribeOptions{Topic: topic, Group: group})
+	sub, err := l.c.Client.Events.Subscribe(poll.Context(t, 20*time.Second), client.SubscribeOptions{Topic: topic, Group: group})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -318,7 +319,7 @@ func (l *load) drain(t *testing.T, group string, wait func() (time.Duration, boo
 		}
 		least = 0
 	}
-	if err := sub.Close(proctest.Within(t, 20*time.Second)); err != nil {
+	if err := sub.Close(poll.Context(t, 20*time.Second)); err != nil {
 		t.Fatal(err)
 	}
 }

@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/almanacdb/almanac/client"
+	"github.com/almanacdb/almanac/internal/test/poll"
 	"github.com/almanacdb/almanac/internal/test/proctest"
 )
 
@@ -115,7 +116,7 @@ func noticed(t *testing.T, protocol string) {
 	c.cut(t, 0, 1, 2)
 	l.stop()
 	emptied := false
-	proctest.Until(t, 30*time.Second, "nodes that answer, or ended", func(ctx context.Context) string {
+	poll.Until(t, 30*time.Second, "nodes that answer, or ended", func(ctx context.Context) string {
 		why := c.settled(ctx)
 		if emptied = strings.Contains(why, "this node holds no replica of range 1"); emptied {
 			return ""

@@ -10,6 +10,7 @@ import (
 
 	"github.com/almanacdb/almanac/client"
 	"github.com/almanacdb/almanac/internal/lab/localcluster"
+	"github.com/almanacdb/almanac/internal/test/poll"
 	"github.com/almanacdb/almanac/internal/test/proctest"
 )
 
@@ -46,7 +47,7 @@ func fill(t *testing.T, cl *client.Client, prefix string, stop func(i int) bool)
 func whole(t *testing.T, cl *client.Client, keys []string) {
 	t.Helper()
 	for _, key := range keys {
-		kv, err := cl.KV.Get(proctest.Within(t, 30*time.Second), []byte(key))
+		kv, err := cl.KV.Get(poll.Context(t, 30*time.Second), []byte(key))
 		if err != nil || kv == nil || string(kv.Value) != strings.Repeat(key, 20) {
 			t.Fatalf("%s of %d keys that were acknowledged: %v, %v", key, len(keys), kv, err)
 		}
@@ -69,7 +70,7 @@ func TestFailedSyncOfTheLog(t *testing.T) {
 			if file == nil {
 				t.Fatal("nothing was synced")
 			}
-			proctest.Until(t, 20*time.Second, "the node to stop", func(context.Context) string {
+			poll.Until(t, 20*time.Second, "the node to stop", func(context.Context) string {
 				if n.Running() {
 					return "it runs"
 				}
@@ -105,7 +106,7 @@ func TestFailedSyncOfTheState(t *testing.T) {
 	if file == nil {
 		t.Fatal("nothing was synced")
 	}
-	proctest.Until(t, 20*time.Second, "word of it", func(context.Context) string {
+	poll.Until(t, 20*time.Second, "word of it", func(context.Context) string {
 		if !strings.Contains(n.LogTail(1<<20), filepath.Join(disk.dir, *file)) {
 			return "the log does not name " + *file
 		}

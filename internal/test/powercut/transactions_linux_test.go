@@ -9,7 +9,7 @@ import (
 
 	"github.com/almanacdb/almanac/client"
 	"github.com/almanacdb/almanac/internal/test/bank"
-	"github.com/almanacdb/almanac/internal/test/proctest"
+	"github.com/almanacdb/almanac/internal/test/poll"
 )
 
 // All nodes lose their power at once, amid transactions over several ranges, again and again. Afterwards each of these was done as a whole
@@ -31,7 +31,7 @@ func TestPowerCutsOfTransactions(t *testing.T) {
 	progress := func() {
 		t.Helper()
 		want := b.Done() + 500
-		proctest.Until(t, 30*time.Second, "transactions", func(context.Context) string {
+		poll.Until(t, 30*time.Second, "transactions", func(context.Context) string {
 			if left := want - b.Done(); left > 0 {
 				return fmt.Sprintf("%d are missing: %v", left, b)
 			}

@@ -13,6 +13,7 @@ import (
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/client"
 	"github.com/almanacdb/almanac/internal/lab/localcluster"
+	"github.com/almanacdb/almanac/internal/test/poll"
 	"github.com/almanacdb/almanac/internal/words/base"
 )
 
@@ -69,7 +70,7 @@ func (c *Cluster) Form() {
 	}
 	c.Answering(c.Nodes...)
 	if len(c.Nodes) > 1 {
-		Until(c.t, 20*time.Second, "init", func(ctx context.Context) string {
+		poll.Until(c.t, 20*time.Second, "init", func(ctx context.Context) string {
 			if _, err := c.Client.Cluster.Init(ctx); err != nil {
 				return err.Error()
 			}
@@ -85,7 +86,7 @@ func (c *Cluster) Form() {
 // replicate lets the default keyspace replicate as the flag says.
 func (c *Cluster) replicate() {
 	c.t.Helper()
-	Until(c.t, 30*time.Second, "keys that replicate by "+*Protocol, func(ctx context.Context) string {
+	poll.Until(c.t, 30*time.Second, "keys that replicate by "+*Protocol, func(ctx context.Context) string {
 		r, err := c.Client.Keyspaces.Alter(ctx, &almanacv1.KeyspacesAlterRequest{Name: "default", Protocol: Protocol})
 		if err != nil {
 			return err.Error()
@@ -100,7 +101,7 @@ func (c *Cluster) replicate() {
 // Answering waits until nodes accept connections.
 func (c *Cluster) Answering(nodes ...*localcluster.Node) {
 	c.t.Helper()
-	Until(c.t, 20*time.Second, "nodes to answer", func(context.Context) string {
+	poll.Until(c.t, 20*time.Second, "nodes to answer", func(context.Context) string {
 		for _, n := range nodes {
 			if !n.Running() {
 				c.t.Fatalf("node %d ended: %s", n.Index, n.LogTail(2000))
@@ -117,7 +118,7 @@ func (c *Cluster) Answering(nodes ...*localcluster.Node) {
 // replicas.
 func (c *Cluster) Healthy(alive int) {
 	c.t.Helper()
-	Until(c.t, 30*time.Second, "the cluster to be well", func(ctx context.Context) string {
+	poll.Until(c.t, 30*time.Second, "the cluster to be well", func(ctx context.Context) string {
 		ctx, cancel := context.WithTimeout(ctx, 3*time.Second)
 		defer cancel()
 		s, err := c.Client.Cluster.Status(ctx)
@@ -136,7 +137,7 @@ func (c *Cluster) Healthy(alive int) {
 // Leader waits until the leader of a range is a running node, and returns it.
 func (c *Cluster) Leader(r base.RangeID) (leader *localcluster.Node) {
 	c.t.Helper()
-	Until(c.t, 30*time.Second, fmt.Sprintf("a leader of range %d", r), func(ctx context.Context) string {
+	poll.Until(c.t, 30*time.Second, fmt.Sprintf("a leader of range %d", r), func(ctx context.Context) string {
 		ctx, cancel := context.WithTimeout(ctx, 3*time.Second)
 		defer cancel()
 		nodes, err := c.Client.Cluster.Nodes(ctx)
@@ -189,7 +190,7 @@ func (c *Cluster) Kill(n *localcluster.Node, why string) {
 func (c *Cluster) Terminate(n *localcluster.Node) time.Duration {
 	c.t.Helper()
 	began := time.Now()
-	if err := n.Stop(Within(c.t, 20*time.Second)); err != nil {
+	if err := n.Stop(poll.Context(c.t, 20*time.Second)); err != nil {
 		c.t.Fatalf("node %d after SIGTERM: %v", n.Index, err)
 	}
 	return time.Since(began)

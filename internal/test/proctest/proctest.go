@@ -45,17 +45,6 @@ func BuildRelease(t *testing.T, commit string) (program string) {
 	return program
 }
 
-// slower is how much longer than on a quiet machine everything may take.
-const slower = 6
-
-// Within returns a context that ends at the end of the test, or after much more than the time d, which a quiet machine needs
-// at most.
-func Within(t *testing.T, d time.Duration) context.Context {
-	ctx, cancel := context.WithTimeout(t.Context(), slower*d)
-	t.Cleanup(cancel)
-	return ctx
-}
-
 // Pause waits for d. It returns false if ctx ended.
 func Pause(ctx context.Context, d time.Duration) bool {
 	timer := time.NewTimer(d)
@@ -65,27 +54,6 @@ func Pause(ctx context.Context, d time.Duration) bool {
 		return true
 	case <-ctx.Done():
 		return false
-	}
-}
-
-// Until waits until missing returns "". missing says what the test still waits for. On a quiet machine it takes no longer than limit.
-func Until(t *testing.T, limit time.Duration, what string, missing func(ctx context.Context) string) {
-	t.Helper()
-	limit *= slower
-	ctx, cancel := context.WithTimeout(t.Context(), limit)
-	defer cancel()
-	last := "never asked"
-	for {
-		now := missing(ctx)
-		if now == "" {
-			return
-		}
-		if ctx.Err() == nil || last == "never asked" {
-			last = now
-		}
-		if !Pause(ctx, 50*time.Millisecond) {
-			t.Fatalf("after %v still waiting for %s: %s", limit, what, last)
-		}
 	}
 }
 
