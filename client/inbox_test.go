@@ -5,6 +5,8 @@ import (
 	"time"
 
 	"pgregory.net/rapid"
+
+	"github.com/almanacdb/almanac/internal/test/property"
 )
 
 // inboxModel is a server that respects credits, and an application.
@@ -127,7 +129,7 @@ func (m *inboxModel) Check(t *rapid.T) {
 // With any mix of copies, acks and new streams, the application never gets an event that it
 // works on or has acked, and no credit is lost or doubled.
 func TestInboxModel(t *testing.T) {
-	rapid.Check(t, func(t *rapid.T) {
+	property.Check(t, func(t *rapid.T) {
 		m := newInboxModel(rapid.IntRange(1, 8).Draw(t, "prefetch"))
 		t.Repeat(rapid.StateMachineActions(m))
 	})

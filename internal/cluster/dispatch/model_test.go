@@ -13,6 +13,7 @@ import (
 	"github.com/almanacdb/almanac/internal/machine/timeline"
 	"github.com/almanacdb/almanac/internal/network/admission"
 	"github.com/almanacdb/almanac/internal/network/wire"
+	"github.com/almanacdb/almanac/internal/test/property"
 	"github.com/almanacdb/almanac/internal/words/base"
 	"github.com/almanacdb/almanac/internal/words/clock"
 	"github.com/almanacdb/almanac/internal/words/fault"
@@ -751,7 +752,7 @@ func (m *model) drain() {
 
 // Run a million steps with -rapid.steps=100 -rapid.checks=10000.
 func TestModel(t *testing.T) {
-	rapid.Check(t, func(t *rapid.T) {
+	property.Check(t, func(t *rapid.T) {
 		m := newModel(t)
 		t.Repeat(rapid.StateMachineActions(m))
 		m.drain()

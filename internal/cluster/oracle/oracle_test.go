@@ -9,6 +9,7 @@ import (
 
 	"pgregory.net/rapid"
 
+	"github.com/almanacdb/almanac/internal/test/property"
 	"github.com/almanacdb/almanac/internal/words/base"
 	"github.com/almanacdb/almanac/internal/words/clock"
 	"github.com/almanacdb/almanac/internal/words/fault"
@@ -250,7 +251,7 @@ func (c *cluster) run(d time.Duration, see func()) {
 
 func TestTakeoversWithBadClocks(t *testing.T) {
 	issued := 0
-	rapid.Check(t, func(t *rapid.T) {
+	property.Check(t, func(t *rapid.T) {
 		c := newCluster(t, rapid.SampledFrom([]int{1, 3, 5}).Draw(t, "nodes"))
 		bad := -1
 		if len(c.nodes) > 1 {
@@ -295,7 +296,7 @@ func TestTakeoversWithBadClocks(t *testing.T) {
 // If all clocks are within the offset, a new oracle issues after at most one window plus the
 // time to commit the bound. Its time is then not later than that by more than the offset.
 func TestTakeoverIsLateByAtMostOneWindow(t *testing.T) {
-	rapid.Check(t, func(t *rapid.T) {
+	property.Check(t, func(t *rapid.T) {
 		o := make([]*Oracle, 2)
 		skews := make([]int64, 2)
 		for i := range o {

@@ -12,6 +12,7 @@ import (
 	"github.com/almanacdb/almanac/internal/machine/command"
 	"github.com/almanacdb/almanac/internal/machine/mvcc"
 	"github.com/almanacdb/almanac/internal/network/wire"
+	"github.com/almanacdb/almanac/internal/test/property"
 	"github.com/almanacdb/almanac/internal/words/base"
 	"github.com/almanacdb/almanac/internal/words/fault"
 	"github.com/almanacdb/almanac/internal/words/keys"
@@ -267,7 +268,7 @@ func (w *world) checkReads() {
 }
 
 func TestK3K4RandomEvents(t *testing.T) {
-	rapid.Check(t, func(rt *rapid.T) {
+	property.Check(t, func(rt *rapid.T) {
 		w := &world{rig: newRig(rt, userRange, func(o *Options) { o.MaxQueued = 8 }), t: rt, last: 1000}
 		w.m.lead()
 		for range rapid.IntRange(20, 150).Draw(rt, "steps") {
@@ -297,7 +298,7 @@ func TestK3K4RandomEvents(t *testing.T) {
 // Versions that reads at T saw stay as they were: what a replica's engine shows at T when
 // it has applied up to the mark is what it shows at the end.
 func TestInvariant11AReadAtTGivesTheSameAnswerLater(t *testing.T) {
-	rapid.Check(t, func(rt *rapid.T) {
+	property.Check(t, func(rt *rapid.T) {
 		g := newRig(rt, userRange)
 		g.serve()
 		g.m.lease = true

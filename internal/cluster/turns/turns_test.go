@@ -8,6 +8,7 @@ import (
 
 	"pgregory.net/rapid"
 
+	"github.com/almanacdb/almanac/internal/test/property"
 	"github.com/almanacdb/almanac/internal/words/base"
 	"github.com/almanacdb/almanac/internal/words/clock"
 	"github.com/almanacdb/almanac/internal/words/fault"
@@ -18,7 +19,7 @@ func point(k byte) base.Span { return base.PointSpan([]byte{'a' + k}) }
 // Transactions take turns and wait for others, in any order: only one has the turn on a key, who waits hears so once, nobody waits for a
 // younger one, and when all are over nobody is left.
 func TestTurns(t *testing.T) {
-	rapid.Check(t, func(rt *rapid.T) {
+	property.Check(t, func(rt *rapid.T) {
 		const clients, keys = 5, 6
 		var ts Turns
 		now := clock.Mono(time.Hour)
@@ -100,7 +101,7 @@ func TestTurns(t *testing.T) {
 // Transactions ask several ranges for their turn, one after another, and then write in all of them. All get through although no turn expires:
 // one that lost a turn to an older transaction does not know that, and must not wait for a younger one, which waits for it elsewhere.
 func TestNoCycles(t *testing.T) {
-	rapid.Check(t, func(rt *rapid.T) {
+	property.Check(t, func(rt *rapid.T) {
 		ranges, left := make([]Turns, 2), 4
 		type transaction struct {
 			Ask

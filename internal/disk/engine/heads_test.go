@@ -12,6 +12,7 @@ import (
 
 	"github.com/almanacdb/almanac/internal/machine/mvcc"
 	"github.com/almanacdb/almanac/internal/machine/storage"
+	"github.com/almanacdb/almanac/internal/test/property"
 	"github.com/almanacdb/almanac/internal/words/base"
 	"github.com/almanacdb/almanac/internal/words/keys"
 )
@@ -195,7 +196,7 @@ func (w *headWorld) step(t *rapid.T) {
 // A cached head is always the newest version in the engine or in an open batch, whatever the
 // order of batches, ingests and reads.
 func TestHeadsAreTheNewest(t *testing.T) {
-	rapid.Check(t, func(t *rapid.T) {
+	property.Check(t, func(t *rapid.T) {
 		w := &headWorld{newest: map[string]string{}}
 		w.e = WithHeads(NewMem(MemOptions{}), rapid.SampledFrom([]int{32 * 600, 1 << 20}).Draw(t, "bytes"))
 		for range rapid.IntRange(1, 60).Draw(t, "steps") {

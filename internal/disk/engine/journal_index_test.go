@@ -7,6 +7,8 @@ import (
 	"testing"
 
 	"pgregory.net/rapid"
+
+	"github.com/almanacdb/almanac/internal/test/property"
 )
 
 // TestIndexModel compares an index with a map, and clones with what it was when they were made.
@@ -27,7 +29,7 @@ func TestIndexModel(t *testing.T) {
 		})
 		return got
 	}
-	rapid.Check(t, func(rt *rapid.T) {
+	property.Check(t, func(rt *rapid.T) {
 		x, want, number := newIndex(), map[string]place{}, uint32(0)
 		type clone struct {
 			index

@@ -19,6 +19,7 @@ import (
 
 	"github.com/almanacdb/almanac/internal/test/faultfs"
 	"github.com/almanacdb/almanac/internal/test/poll"
+	"github.com/almanacdb/almanac/internal/test/property"
 	"github.com/almanacdb/almanac/internal/words/fault"
 )
 
@@ -82,7 +83,7 @@ func journalBytes(t failer, fs vfs.FS) (total int64) {
 // TestJournalModel compares a journal with a map, across kills, power cuts that keep any part of what was not synced, and files that go. After
 // a power cut the journal has the first commits, and all those up to the last sync.
 func TestJournalModel(t *testing.T) {
-	rapid.Check(t, func(rt *rapid.T) {
+	property.Check(t, func(rt *rapid.T) {
 		o := Options{PartBytes: int64(rapid.SampledFrom([]int{1, 200, 4000, 1 << 20}).Draw(rt, "part"))}
 		fs := vfs.NewCrashableMem()
 		j := openTestJournal(rt, fs, o)

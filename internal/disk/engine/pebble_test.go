@@ -18,6 +18,7 @@ import (
 	"pgregory.net/rapid"
 
 	"github.com/almanacdb/almanac/internal/test/faultfs"
+	"github.com/almanacdb/almanac/internal/test/property"
 	"github.com/almanacdb/almanac/internal/words/base"
 	"github.com/almanacdb/almanac/internal/words/fault"
 	"github.com/almanacdb/almanac/internal/words/keys"
@@ -48,7 +49,7 @@ func TestComparer(t *testing.T) {
 		}
 		return keys.AppendVersion(nil, logical, base.Timestamp(rapid.Uint64().Draw(t, "ts")))
 	})
-	rapid.Check(t, func(t *rapid.T) {
+	property.Check(t, func(t *rapid.T) {
 		a, b := key.Draw(t, "a"), key.Draw(t, "b")
 		pa, pb := a[:keys.Split(a)], b[:keys.Split(b)]
 		if keys.Split(pa) != len(pa) {

@@ -13,6 +13,7 @@ import (
 	"github.com/almanacdb/almanac/internal/disk/engine"
 	"github.com/almanacdb/almanac/internal/machine/effect"
 	"github.com/almanacdb/almanac/internal/test/faultfs"
+	"github.com/almanacdb/almanac/internal/test/property"
 	"github.com/almanacdb/almanac/internal/words/base"
 	"github.com/almanacdb/almanac/internal/words/fault"
 )
@@ -346,7 +347,7 @@ func TestModel(t *testing.T) {
 }
 
 func testModel(t *testing.T, start func() (engine.KV, func() engine.KV)) {
-	rapid.Check(t, func(rt *rapid.T) {
+	property.Check(t, func(rt *rapid.T) {
 		e, crash := start()
 		s := open(t, e)
 		logs := map[base.RangeID]shadow{}

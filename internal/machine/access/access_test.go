@@ -8,6 +8,7 @@ import (
 
 	"pgregory.net/rapid"
 
+	"github.com/almanacdb/almanac/internal/test/property"
 	"github.com/almanacdb/almanac/internal/words/base"
 	"github.com/almanacdb/almanac/internal/words/fault"
 )
@@ -60,7 +61,7 @@ func checkModel(t *rapid.T) {
 }
 
 // Grants together must cover the whole span of a call.
-func TestGrantsAddUp(t *testing.T) { rapid.Check(t, checkModel) }
+func TestGrantsAddUp(t *testing.T) { property.Check(t, checkModel) }
 
 func FuzzGrantsAddUp(f *testing.F) { f.Fuzz(rapid.MakeFuzz(checkModel)) }
 

@@ -9,6 +9,7 @@ import (
 
 	"github.com/almanacdb/almanac/internal/machine/timeline"
 	"github.com/almanacdb/almanac/internal/test/fuzztest"
+	"github.com/almanacdb/almanac/internal/test/property"
 	"github.com/almanacdb/almanac/internal/words/base"
 	"github.com/almanacdb/almanac/internal/words/fault"
 	"github.com/almanacdb/almanac/internal/words/keys"
@@ -146,11 +147,11 @@ func wantOld[T comparable](t *testing.T, table *Table[T], want T) {
 }
 
 func TestRoundTrip(t *testing.T) {
-	t.Run("topic", rapid.MakeCheck(func(t *rapid.T) { wantBack(t, &TopicTable) }))
-	t.Run("group", rapid.MakeCheck(func(t *rapid.T) { wantBack(t, &GroupTable) }))
-	t.Run("keyspace", rapid.MakeCheck(func(t *rapid.T) { wantBack(t, &KeyspaceTable) }))
-	t.Run("counters", rapid.MakeCheck(func(t *rapid.T) { wantBack(t, &CounterTable) }))
-	t.Run("cluster", rapid.MakeCheck(func(t *rapid.T) { wantBack(t, &ClusterTable) }))
+	t.Run("topic", property.MakeCheck(func(t *rapid.T) { wantBack(t, &TopicTable) }))
+	t.Run("group", property.MakeCheck(func(t *rapid.T) { wantBack(t, &GroupTable) }))
+	t.Run("keyspace", property.MakeCheck(func(t *rapid.T) { wantBack(t, &KeyspaceTable) }))
+	t.Run("counters", property.MakeCheck(func(t *rapid.T) { wantBack(t, &CounterTable) }))
+	t.Run("cluster", property.MakeCheck(func(t *rapid.T) { wantBack(t, &ClusterTable) }))
 }
 
 func wantBack[T any](t *rapid.T, table *Table[T]) {

@@ -7,6 +7,7 @@ import (
 
 	"github.com/almanacdb/almanac/internal/cluster/replica"
 	"github.com/almanacdb/almanac/internal/machine/effect"
+	"github.com/almanacdb/almanac/internal/test/property"
 	"github.com/almanacdb/almanac/internal/words/clock"
 )
 
@@ -14,7 +15,7 @@ var _ replica.Machine = (*Machine)(nil)
 
 func TestBody(t *testing.T) {
 	var e effect.Bodies
-	rapid.Check(t, func(t *rapid.T) {
+	property.Check(t, func(t *rapid.T) {
 		number := rapid.Uint64()
 		b := body{
 			kind: kind(rapid.Byte().Draw(t, "kind")), reply: rapid.Bool().Draw(t, "reply"),

@@ -12,6 +12,7 @@ import (
 	"github.com/almanacdb/almanac/internal/machine/mvcc"
 	"github.com/almanacdb/almanac/internal/machine/storage"
 	"github.com/almanacdb/almanac/internal/machine/timeline"
+	"github.com/almanacdb/almanac/internal/test/property"
 	"github.com/almanacdb/almanac/internal/words/base"
 	"github.com/almanacdb/almanac/internal/words/fault"
 	"github.com/almanacdb/almanac/internal/words/keys"
@@ -375,7 +376,7 @@ func drawRangeCommand(t *rapid.T, now base.Timestamp) []byte {
 // The same log makes the same state to the byte, whether a replica answers or not, and
 // the same refusals; and Apply leaves the envelope as it was.
 func TestReplicasAgree(t *testing.T) {
-	rapid.Check(t, func(t *rapid.T) {
+	property.Check(t, func(t *rapid.T) {
 		v1, v2 := newView(), newView()
 		st1, st2 := newState(), newState()
 		st1.Descriptor.Span, st2.Descriptor.Span = base.Span{}, base.Span{}
@@ -404,7 +405,7 @@ func TestReplicasAgree(t *testing.T) {
 
 // No bytes make Apply panic, nor a damaged command write before it fails.
 func TestApplyTakesAnyBytes(t *testing.T) {
-	rapid.Check(t, func(t *rapid.T) {
+	property.Check(t, func(t *rapid.T) {
 		env := drawRangeCommand(t, 200)
 		env[rapid.IntRange(0, len(env)-1).Draw(t, "at")] ^= 1 << rapid.IntRange(0, 7).Draw(t, "bit")
 		v, st := newView(), newState()

@@ -10,6 +10,7 @@ import (
 
 	"github.com/almanacdb/almanac/internal/machine/mvcc"
 	"github.com/almanacdb/almanac/internal/machine/timeline"
+	"github.com/almanacdb/almanac/internal/test/property"
 	"github.com/almanacdb/almanac/internal/words/base"
 	"github.com/almanacdb/almanac/internal/words/codec"
 	"github.com/almanacdb/almanac/internal/words/fault"
@@ -25,7 +26,7 @@ func mustEncode(t interface{ Fatalf(string, ...any) }, h Header, body any) []byt
 }
 
 func TestCommandRoundTrip(t *testing.T) {
-	rapid.Check(t, func(t *rapid.T) {
+	property.Check(t, func(t *rapid.T) {
 		k := drawKind(t)
 		h, body := drawHeader(t, k), drawBody(t, k)
 		env := mustEncode(t, h, body)
@@ -98,7 +99,7 @@ func TestKeysAreWrittenOnce(t *testing.T) {
 }
 
 func TestPatchInPlace(t *testing.T) {
-	rapid.Check(t, func(t *rapid.T) {
+	property.Check(t, func(t *rapid.T) {
 		k := drawKind(t)
 		h, body := drawHeader(t, k), drawBody(t, k)
 		env := mustEncode(t, h, body)
@@ -190,7 +191,7 @@ func drawState(t *rapid.T) *State {
 }
 
 func TestStateRoundTrip(t *testing.T) {
-	rapid.Check(t, func(t *rapid.T) {
+	property.Check(t, func(t *rapid.T) {
 		want := drawState(t)
 		for tag := range rapid.IntRange(0, 3).Draw(t, "unknown") {
 			want.Unknown = append(want.Unknown, byte(lastTag+1+tag))
@@ -315,7 +316,7 @@ func drawTxnResult(t *rapid.T, depth int) *mvcc.TxnResult {
 }
 
 func TestResultRoundTrip(t *testing.T) {
-	rapid.Check(t, func(t *rapid.T) {
+	property.Check(t, func(t *rapid.T) {
 		want := drawResult(t)
 		got, err := DecodeResult(EncodeResult(nil, want))
 		if err != nil || !reflect.DeepEqual(got, want) {
@@ -339,7 +340,7 @@ func decodeAll(t *rapid.T, b []byte) {
 }
 
 func TestDecodersTakeAnyBytes(t *testing.T) {
-	rapid.Check(t, func(t *rapid.T) {
+	property.Check(t, func(t *rapid.T) {
 		decodeAll(t, rapid.SliceOf(rapid.Byte()).Draw(t, "bytes"))
 		k := drawKind(t)
 		for _, good := range [][]byte{
@@ -358,7 +359,7 @@ func TestDecodersTakeAnyBytes(t *testing.T) {
 
 // A command that is cut short, or longer than it says, is never taken.
 func TestCommandsAreWhole(t *testing.T) {
-	rapid.Check(t, func(t *rapid.T) {
+	property.Check(t, func(t *rapid.T) {
 		k := drawKind(t)
 		h, body := drawHeader(t, k), drawBody(t, k)
 		env := mustEncode(t, h, body)

@@ -12,6 +12,7 @@ import (
 	"github.com/almanacdb/almanac/internal/machine/mvcc"
 	"github.com/almanacdb/almanac/internal/machine/storage"
 	"github.com/almanacdb/almanac/internal/machine/timeline"
+	"github.com/almanacdb/almanac/internal/test/property"
 	"github.com/almanacdb/almanac/internal/words/base"
 	"github.com/almanacdb/almanac/internal/words/keys"
 )
@@ -66,7 +67,7 @@ func TestSplitsChangeNoAnswer(t *testing.T) {
 		"events": {Descriptor: base.RangeDescriptor{Range: 5, SpanEpoch: 1, Topic: 7, Span: keys.PartitionSpan(7, 0, parts)}},
 	}
 	splits := 0
-	rapid.Check(t, func(t *rapid.T) {
+	property.Check(t, func(t *rapid.T) {
 		kind := rapid.SampledFrom([]string{"keys", "events"}).Draw(t, "kind")
 		model, split := newRanges(whole[kind]), newRanges(whole[kind])
 		now := base.TimestampAt(1000)

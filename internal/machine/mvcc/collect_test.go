@@ -6,6 +6,7 @@ import (
 
 	"pgregory.net/rapid"
 
+	"github.com/almanacdb/almanac/internal/test/property"
 	"github.com/almanacdb/almanac/internal/words/base"
 	"github.com/almanacdb/almanac/internal/words/keys"
 )
@@ -13,7 +14,7 @@ import (
 // Whatever the history, and wherever a crash ends a pass, all reads at or above the limit give the answer that they would have given
 // without a collection, and so do all later transactions. A whole pass leaves nothing that a second one would find, and just what Lasting shows.
 func TestCollectionChangesNoRead(t *testing.T) {
-	rapid.Check(t, func(t *rapid.T) {
+	property.Check(t, func(t *rapid.T) {
 		v, m := newView(), model{}
 		at, limit, old := base.Timestamp(0), base.Timestamp(0), int64(0)
 		same := func(when string) {

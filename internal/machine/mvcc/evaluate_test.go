@@ -6,6 +6,7 @@ import (
 
 	"pgregory.net/rapid"
 
+	"github.com/almanacdb/almanac/internal/test/property"
 	"github.com/almanacdb/almanac/internal/words/base"
 	"github.com/almanacdb/almanac/internal/words/fault"
 )
@@ -50,7 +51,7 @@ func outside(v *strictView, txn *Txn, at base.Timestamp) (*TxnResult, error) {
 
 // A transaction that a gateway evaluates has the effects and the answer that it has in a single range.
 func TestEvaluatedOutsideAsInside(t *testing.T) {
-	rapid.Check(t, func(t *rapid.T) {
+	property.Check(t, func(t *rapid.T) {
 		one, several := newView(), newView()
 		at := base.Timestamp(1)
 		for range rapid.IntRange(1, 12).Draw(t, "txns") {

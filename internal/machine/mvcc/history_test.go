@@ -8,13 +8,14 @@ import (
 
 	"pgregory.net/rapid"
 
+	"github.com/almanacdb/almanac/internal/test/property"
 	"github.com/almanacdb/almanac/internal/words/base"
 )
 
 // TestHistoryHasEachWrite compares the versions of a key with what was written. Later tries of requests leave traces, which are no versions, and so
 // are deletes of what was deleted already.
 func TestHistoryHasEachWrite(t *testing.T) {
-	rapid.Check(t, func(t *rapid.T) {
+	property.Check(t, func(t *rapid.T) {
 		v, tries := newView(), new(Tries).Above(0)
 		var want []string // the newest last
 		at := base.TimestampAt(1)

@@ -11,6 +11,7 @@ import (
 
 	"pgregory.net/rapid"
 
+	"github.com/almanacdb/almanac/internal/test/property"
 	"github.com/almanacdb/almanac/internal/words/base"
 	"github.com/almanacdb/almanac/internal/words/fault"
 )
@@ -288,7 +289,7 @@ func show(v any) string {
 // as the naive model; replicas that skip the answer end with the same bytes; and a read
 // at a timestamp gives the same answer for ever (invariant 11).
 func TestHistoriesMatchModel(t *testing.T) {
-	rapid.Check(t, func(t *rapid.T) {
+	property.Check(t, func(t *rapid.T) {
 		v, silent, m := newView(), newView(), model{}
 		type past struct {
 			span base.Span

@@ -7,6 +7,7 @@ import (
 
 	"pgregory.net/rapid"
 
+	"github.com/almanacdb/almanac/internal/test/property"
 	"github.com/almanacdb/almanac/internal/words/base"
 	"github.com/almanacdb/almanac/internal/words/fault"
 )
@@ -44,7 +45,7 @@ func TestRepeatedRequestsMatchModel(t *testing.T) {
 	var steps, repeats, traces, first atomic.Int64
 	defer func(n int) { mostTries = n }(mostTries)
 	mostTries = 4
-	rapid.Check(t, func(t *rapid.T) {
+	property.Check(t, func(t *rapid.T) {
 		v, silent, m := newView(), newView(), model{}
 		tries := new(Tries).Above(0)
 		var list []*request

@@ -7,6 +7,7 @@ import (
 
 	"pgregory.net/rapid"
 
+	"github.com/almanacdb/almanac/internal/test/property"
 	"github.com/almanacdb/almanac/internal/words/base"
 	"github.com/almanacdb/almanac/internal/words/fault"
 	"github.com/almanacdb/almanac/internal/words/keys"
@@ -26,7 +27,7 @@ func TestUpdatesRestOnWhatTheyRead(t *testing.T) {
 		done    base.Timestamp
 		refused bool
 	}
-	rapid.Check(t, func(t *rapid.T) {
+	property.Check(t, func(t *rapid.T) {
 		v, tries := newView(), new(Tries).Above(0)
 		written, values := map[string]base.Timestamp{}, map[string]string{}
 		var list []*tried

@@ -6,12 +6,13 @@ import (
 
 	"pgregory.net/rapid"
 
+	"github.com/almanacdb/almanac/internal/test/property"
 	"github.com/almanacdb/almanac/internal/words/base"
 	"github.com/almanacdb/almanac/internal/words/fault"
 )
 
 func TestVersionRoundTrip(t *testing.T) {
-	rapid.Check(t, func(t *rapid.T) {
+	property.Check(t, func(t *rapid.T) {
 		at := rapid.Uint64Range(1, uint64(base.MaxTimestamp)).Draw(t, "at")
 		mod := rapid.OneOf(rapid.Just(at), rapid.Uint64Range(1, at)).Draw(t, "mod")
 		by := base.RequestID{Client: rapid.Uint64().Draw(t, "client"), Number: rapid.Uint64().Draw(t, "number")}
@@ -61,7 +62,7 @@ func TestVersionDamage(t *testing.T) {
 			t.Errorf("%x: got %v, want a corrupt fault", b, err)
 		}
 	}
-	rapid.Check(t, func(t *rapid.T) {
+	property.Check(t, func(t *rapid.T) {
 		b := rapid.SliceOf(rapid.Byte()).Draw(t, "bytes")
 		if _, err := decodeVersion(b, 1<<40, &kv); err != nil && fault.KindOf(err) != fault.Corrupt {
 			t.Fatal(err)

@@ -6,6 +6,7 @@ import (
 	"pgregory.net/rapid"
 
 	"github.com/almanacdb/almanac/internal/machine/catalogue"
+	"github.com/almanacdb/almanac/internal/test/property"
 	"github.com/almanacdb/almanac/internal/words/base"
 	"github.com/almanacdb/almanac/internal/words/keys"
 )
@@ -59,7 +60,7 @@ func TestAged(t *testing.T) {
 
 // Whatever the state of a range and its disks, a duration is a promise, and auto keeps 10 minutes.
 func TestHistoryIsKept(t *testing.T) {
-	rapid.Check(t, func(r *rapid.T) {
+	property.Check(t, func(r *rapid.T) {
 		h := catalogue.History(rapid.Int64Range(int64(catalogue.LeastHistory), 100*24*hourMS).Draw(r, "history"))
 		least := int64(h)
 		if rapid.Bool().Draw(r, "auto") {

@@ -10,6 +10,7 @@ import (
 	"pgregory.net/rapid"
 
 	"github.com/almanacdb/almanac/internal/machine/effect"
+	"github.com/almanacdb/almanac/internal/test/property"
 	"github.com/almanacdb/almanac/internal/words/base"
 	"github.com/almanacdb/almanac/internal/words/clock"
 	"github.com/almanacdb/almanac/internal/words/fault"
@@ -300,7 +301,7 @@ func TestOptions(t *testing.T) {
 // TestAnyMessage steps messages, sound, mutated and random, and carries out what the
 // machines want done. None may panic.
 func TestAnyMessage(t *testing.T) {
-	rapid.Check(t, func(rt *rapid.T) {
+	property.Check(t, func(rt *rapid.T) {
 		c := newCluster(t, 3, 3).startAll()
 		c.elect(1)
 		for i := range 5 {

@@ -9,6 +9,7 @@ import (
 	"pgregory.net/rapid"
 
 	"github.com/almanacdb/almanac/internal/machine/effect"
+	"github.com/almanacdb/almanac/internal/test/property"
 	"github.com/almanacdb/almanac/internal/words/base"
 )
 
@@ -49,7 +50,7 @@ func alter(m *effect.Message, change func(*body)) {
 
 func TestBody(t *testing.T) {
 	var e effect.Bodies
-	rapid.Check(t, func(t *rapid.T) {
+	property.Check(t, func(t *rapid.T) {
 		b := body{
 			kind: pb.MessageType(rapid.Uint8().Draw(t, "kind")), term: rapid.Uint64().Draw(t, "term"),
 			commit: rapid.Uint64().Draw(t, "commit"), hint: rapid.Uint64().Draw(t, "hint"),

@@ -11,13 +11,14 @@ import (
 	"pgregory.net/rapid"
 
 	"github.com/almanacdb/almanac/internal/machine/effect"
+	"github.com/almanacdb/almanac/internal/test/property"
 	"github.com/almanacdb/almanac/internal/words/base"
 )
 
 // TestStorage compares what upstream sees with the log itself, whatever is in memory,
 // and checks that slices handed out never change.
 func TestStorage(t *testing.T) {
-	rapid.Check(t, func(rt *rapid.T) {
+	property.Check(t, func(rt *rapid.T) {
 		log := &memLog{before: base.LogMark{Index: 10, Term: 1}}
 		s := &storage{log: log, recent: newRecent(nil, rapid.IntRange(0, 2000).Draw(rt, "cache"))}
 		term := uint64(1)

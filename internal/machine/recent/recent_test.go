@@ -5,6 +5,8 @@ import (
 	"testing"
 
 	"pgregory.net/rapid"
+
+	"github.com/almanacdb/almanac/internal/test/property"
 )
 
 // entry has a running number, so that two at the same index differ.
@@ -17,7 +19,7 @@ func newEntries(maxBytes int) Entries[entry] {
 // TestEntries compares the memory with the log itself: what it holds is the log's end, within
 // its bounds, and slices that it returned never change.
 func TestEntries(t *testing.T) {
-	rapid.Check(t, func(rt *rapid.T) {
+	property.Check(t, func(rt *rapid.T) {
 		maxBytes := rapid.IntRange(0, 2000).Draw(rt, "max")
 		r := newEntries(maxBytes)
 		log := make([]entry, 10) // by index; the first ten were there before

@@ -10,6 +10,7 @@ import (
 	"pgregory.net/rapid"
 
 	"github.com/almanacdb/almanac/internal/test/fuzztest"
+	"github.com/almanacdb/almanac/internal/test/property"
 	"github.com/almanacdb/almanac/internal/words/base"
 	"github.com/almanacdb/almanac/internal/words/fault"
 )
@@ -163,7 +164,7 @@ func TestDamagedRecordsAreCorrupt(t *testing.T) {
 }
 
 func TestDecodersTakeAnyBytes(t *testing.T) {
-	rapid.Check(t, func(t *rapid.T) {
+	property.Check(t, func(t *rapid.T) {
 		b := rapid.SliceOfN(rapid.Byte(), 0, 64).Draw(t, "bytes")
 		if len(b) > 0 && rapid.Bool().Draw(t, "known version") {
 			b[0] = 1
@@ -194,7 +195,7 @@ func TestHugeLengthsAllocateNothing(t *testing.T) {
 }
 
 func TestEventRoundTrip(t *testing.T) {
-	rapid.Check(t, func(t *rapid.T) {
+	property.Check(t, func(t *rapid.T) {
 		e := drawEvent(t)
 		revision := base.Timestamp(rapid.Uint64().Draw(t, "revision"))
 		pos := base.Position{
@@ -238,7 +239,7 @@ func TestMovedEvent(t *testing.T) {
 }
 
 func TestGroupRoundTrip(t *testing.T) {
-	rapid.Check(t, func(t *rapid.T) {
+	property.Check(t, func(t *rapid.T) {
 		g := Group{
 			Group:      base.GroupID(rapid.Uint64().Draw(t, "id")),
 			Start:      StartRule(rapid.ByteMin(1).Draw(t, "start")),

@@ -12,6 +12,7 @@ import (
 
 	"github.com/almanacdb/almanac/internal/disk/engine"
 	"github.com/almanacdb/almanac/internal/machine/storage"
+	"github.com/almanacdb/almanac/internal/test/property"
 	"github.com/almanacdb/almanac/internal/words/base"
 	"github.com/almanacdb/almanac/internal/words/fault"
 	"github.com/almanacdb/almanac/internal/words/keys"
@@ -425,7 +426,7 @@ func wantSameEvent(t *rapid.T, got, want Event) {
 // Run a million steps with -rapid.steps=100 -rapid.checks=10000.
 func TestModel(t *testing.T) {
 	manyMilestones(t)
-	rapid.Check(t, func(t *rapid.T) {
+	property.Check(t, func(t *rapid.T) {
 		runModel(t, engine.NewMem(engine.MemOptions{}), 1, "")
 	})
 }
@@ -439,7 +440,7 @@ func TestModelOnPebble(t *testing.T) {
 	}
 	defer e.Close()
 	topic := base.TopicID(0)
-	rapid.Check(t, func(t *rapid.T) {
+	property.Check(t, func(t *rapid.T) {
 		topic++
 		runModel(t, e, topic, "check")
 	})

@@ -1,7 +1,6 @@
 package coalesce
 
 import (
-	"math/rand/v2"
 	"slices"
 	"sync"
 	"sync/atomic"
@@ -118,7 +117,7 @@ func TestEachItemIsSentOnce(t *testing.T) {
 			work.Go(func() {
 				for n := range 500 {
 					if key := g % 2; q.Add(key, item{g, n}) {
-						if rand.IntN(2) == 0 {
+						if (g/2+n)%2 == 0 {
 							send(key)
 						} else {
 							work.Go(func() { send(key) })

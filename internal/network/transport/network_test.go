@@ -9,6 +9,7 @@ import (
 	"pgregory.net/rapid"
 
 	"github.com/almanacdb/almanac/internal/network/wire"
+	"github.com/almanacdb/almanac/internal/test/property"
 	"github.com/almanacdb/almanac/internal/words/base"
 	"github.com/almanacdb/almanac/internal/words/clock"
 )
@@ -234,7 +235,7 @@ func traceOf(seed uint64) (lines []string) {
 }
 
 func TestSameSeedSameTrace(t *testing.T) {
-	rapid.Check(t, func(t *rapid.T) {
+	property.Check(t, func(t *rapid.T) {
 		seed := rapid.Uint64().Draw(t, "seed")
 		if !slices.Equal(traceOf(seed), traceOf(seed)) {
 			t.Fatal("two runs of one seed differ")

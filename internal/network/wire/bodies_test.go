@@ -12,6 +12,7 @@ import (
 	"github.com/almanacdb/almanac/internal/machine/plan"
 	"github.com/almanacdb/almanac/internal/machine/timeline"
 	"github.com/almanacdb/almanac/internal/test/fuzztest"
+	"github.com/almanacdb/almanac/internal/test/property"
 	"github.com/almanacdb/almanac/internal/words/base"
 )
 
@@ -165,7 +166,7 @@ func fresh(b Body) Body { return reflect.New(reflect.TypeOf(b).Elem()).Interface
 
 func TestBodiesRoundTrip(t *testing.T) {
 	for name, gen := range bodyGens() {
-		t.Run(name, rapid.MakeCheck(func(t *rapid.T) {
+		t.Run(name, property.MakeCheck(func(t *rapid.T) {
 			want := gen.Draw(t, "body")
 			b := want.Append([]byte("prefix"))
 			got := fresh(want)
@@ -206,7 +207,7 @@ func TestSessionCloseOfARelease(t *testing.T) {
 
 func TestDamagedBodies(t *testing.T) {
 	for name, gen := range bodyGens() {
-		t.Run(name, rapid.MakeCheck(func(t *rapid.T) {
+		t.Run(name, property.MakeCheck(func(t *rapid.T) {
 			body := gen.Draw(t, "body")
 			whole := body.Append(nil)
 			// Some fields stand at the end because released versions do not send them, so less or more may be a whole message, too.

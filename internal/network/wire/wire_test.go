@@ -10,6 +10,7 @@ import (
 	"pgregory.net/rapid"
 
 	"github.com/almanacdb/almanac/internal/machine/effect"
+	"github.com/almanacdb/almanac/internal/test/property"
 	"github.com/almanacdb/almanac/internal/words/base"
 	"github.com/almanacdb/almanac/internal/words/fault"
 )
@@ -81,7 +82,7 @@ var messageGen = rapid.Custom(func(t *rapid.T) Message {
 })
 
 func TestMessagesRoundTrip(t *testing.T) {
-	rapid.Check(t, func(t *rapid.T) {
+	property.Check(t, func(t *rapid.T) {
 		msgs := rapid.SliceOfN(messageGen, 0, 5).Draw(t, "messages")
 		prefix := bytesGen.Draw(t, "prefix")
 		frame := AppendFrame(prefix[:len(prefix):len(prefix)], msgs)[len(prefix):]
@@ -133,7 +134,7 @@ func wantCorrupt(t *rapid.T, err error) {
 }
 
 func TestDamagedFramesAreCorrupt(t *testing.T) {
-	rapid.Check(t, func(t *rapid.T) {
+	property.Check(t, func(t *rapid.T) {
 		msgs := rapid.SliceOfN(messageGen, 1, 3).Draw(t, "messages")
 		frame := AppendFrame(nil, msgs)
 		bad := mutate(t, frame)
@@ -148,7 +149,7 @@ func TestDamagedFramesAreCorrupt(t *testing.T) {
 
 // The checksum hides the parser from the test above; here it fits the damage.
 func TestParserSurvivesAnyBytes(t *testing.T) {
-	rapid.Check(t, func(t *rapid.T) {
+	property.Check(t, func(t *rapid.T) {
 		var body []byte
 		for range rapid.IntRange(1, 4).Draw(t, "messages") {
 			m := messageGen.Draw(t, "message")

@@ -193,16 +193,30 @@ var sleepsAllowed = map[string]string{}
 
 // Sleeps checks that no test sleeps. A test waits for the event that it needs.
 func Sleeps(t *Tree) []Violation {
+	return t.testsUse("a test sleeps: wait for the event itself", func(f *File, pkg, name string) bool {
+		return pkg == "time" && name == "Sleep" && sleepsAllowed[f.Path] == ""
+	})
+}
+
+// Seeds checks that property tests run through package property, which fixes their seed.
+func Seeds(t *Tree) []Violation {
+	return t.testsUse("a property test has a random seed: use package property", func(f *File, pkg, name string) bool {
+		return pkg == "pgregory.net/rapid" && (name == "Check" || name == "MakeCheck") && f.Dir != "internal/test/property"
+	})
+}
+
+// testsUse reports each use of a forbidden name of another package in test code.
+func (t *Tree) testsUse(message string, forbidden func(f *File, pkg, name string) bool) []Violation {
 	var out []Violation
 	for _, f := range t.Files {
-		if !f.Test && floorOf(f.Dir) != tests || sleepsAllowed[f.Path] != "" {
+		if !f.Test && floorOf(f.Dir) != tests {
 			continue
 		}
 		names := packageNames(f)
 		ast.Inspect(f.AST, func(n ast.Node) bool {
 			if sel, ok := n.(*ast.SelectorExpr); ok {
-				if p, name := selected(names, sel); p == "time" && name == "Sleep" {
-					out = append(out, t.at(n, "a test sleeps: wait for the event itself"))
+				if pkg, name := selected(names, sel); forbidden(f, pkg, name) {
+					out = append(out, t.at(n, "%s", message))
 				}
 			}
 			return true

@@ -70,6 +70,7 @@ func All() []Rule {
 		{"taken from outside", Outside},
 		{"no sudden ends", Ends},
 		{"no sleeping tests", Sleeps},
+		{"property tests are seeded", Seeds},
 		{"decoders are fuzzed", Fuzzed},
 		{"tests leave nothing behind", Leaks},
 		{"package comments", PackageComments},

@@ -118,6 +118,8 @@ func TestPlanted(t *testing.T) {
 
 		{"sleeping test", Sleeps, plant{"internal/server/node/a_test.go": "import \"time\"\nfunc f() { time.Sleep(1) }"}, "sleeps"},
 		{"sleeping test package", Sleeps, plant{"internal/test/simtest/a.go": "import \"time\"\nfunc f() { time.Sleep(1) }"}, "sleeps"},
+		{"unseeded property", Seeds, plant{"internal/words/keys/a_test.go": "import \"pgregory.net/rapid\"\nvar f = rapid.Check"}, "random seed"},
+		{"generator", Seeds, plant{"internal/words/keys/a_test.go": "import \"pgregory.net/rapid\"\nvar f = rapid.Int"}, ""},
 		{"waiting test", Sleeps, plant{"internal/server/node/a_test.go": "import \"time\"\nfunc f() { <-time.After(1) }"}, ""},
 
 		{"decoder", Fuzzed, plant{"internal/network/wire/a.go": "func decodeX(b []byte) {}"}, "decodeX decodes and has no fuzz target"},

@@ -6,6 +6,8 @@ import (
 	"time"
 
 	"pgregory.net/rapid"
+
+	"github.com/almanacdb/almanac/internal/test/property"
 )
 
 const tick = time.Millisecond
@@ -46,7 +48,7 @@ func distances() *rapid.Generator[time.Duration] {
 }
 
 func TestWheelAgainstSortedList(t *testing.T) {
-	rapid.Check(t, func(t *rapid.T) {
+	property.Check(t, func(t *rapid.T) {
 		now := Mono(rapid.Int64Range(0, 1<<40).Draw(t, "start"))
 		w := NewWheel[int](tick, now)
 		m := model{now: uint64(now) / uint64(tick)}
@@ -122,7 +124,7 @@ func TestWheelAgainstSortedList(t *testing.T) {
 // By calling Advance only at NextDeadline, a test reaches any deadline exactly, with at most
 // one call per level.
 func TestWheelNextDeadlineConverges(t *testing.T) {
-	rapid.Check(t, func(t *rapid.T) {
+	property.Check(t, func(t *rapid.T) {
 		start := Mono(rapid.Int64Range(0, 1<<50).Draw(t, "start"))
 		w := NewWheel[int](tick, start)
 		at := start.Add(distances().Draw(t, "in"))

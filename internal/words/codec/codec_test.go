@@ -9,6 +9,7 @@ import (
 	"pgregory.net/rapid"
 
 	"github.com/almanacdb/almanac/internal/test/fuzztest"
+	"github.com/almanacdb/almanac/internal/test/property"
 	"github.com/almanacdb/almanac/internal/words/base"
 	"github.com/almanacdb/almanac/internal/words/fault"
 )
@@ -102,7 +103,7 @@ var allGen = rapid.Custom(func(t *rapid.T) *all {
 
 // What is written is read back, and nothing shorter or longer is taken for it.
 func TestRoundTrip(t *testing.T) {
-	rapid.Check(t, func(t *rapid.T) {
+	property.Check(t, func(t *rapid.T) {
 		want := allGen.Draw(t, "all")
 		b := want.append([]byte("before"))[len("before"):]
 		got, err := read(b)

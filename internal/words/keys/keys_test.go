@@ -7,6 +7,7 @@ import (
 
 	"pgregory.net/rapid"
 
+	"github.com/almanacdb/almanac/internal/test/property"
 	"github.com/almanacdb/almanac/internal/words/base"
 )
 
@@ -21,7 +22,7 @@ func logical() *rapid.Generator[[]byte] {
 func families() *rapid.Generator[Family] { return rapid.SampledFrom(SpanFamilies) }
 
 func TestOrderedNumbers(t *testing.T) {
-	rapid.Check(t, func(t *rapid.T) {
+	property.Check(t, func(t *rapid.T) {
 		n, m := rapid.Uint64().Draw(t, "n"), rapid.Uint64().Draw(t, "m")
 		tail := rapid.SliceOf(rapid.Byte()).Draw(t, "tail")
 		a, b := AppendOrdered(nil, n), AppendOrdered(nil, m)
@@ -43,7 +44,7 @@ func TestOrderedNumbers(t *testing.T) {
 // Physical keys are ordered by logical key, then from the newest version to the oldest. They
 // decode to their parts, and Split returns the part before the suffix.
 func TestVersionKeys(t *testing.T) {
-	rapid.Check(t, func(t *rapid.T) {
+	property.Check(t, func(t *rapid.T) {
 		l1, l2 := logical().Draw(t, "l1"), logical().Draw(t, "l2")
 		t1 := base.Timestamp(rapid.Uint64().Draw(t, "t1"))
 		t2 := base.Timestamp(rapid.Uint64().Draw(t, "t2"))
@@ -78,7 +79,7 @@ func TestVersionKeys(t *testing.T) {
 // The physical span of a family contains exactly the physical keys of a logical span, with any
 // suffix.
 func TestFamilySpanCoversItsKeys(t *testing.T) {
-	rapid.Check(t, func(t *rapid.T) {
+	property.Check(t, func(t *rapid.T) {
 		s := base.Span{Start: logical().Draw(t, "start"), End: logical().Draw(t, "end")}
 		l := logical().Draw(t, "key")
 		switch rapid.IntRange(0, 3).Draw(t, "relate") {
@@ -113,7 +114,7 @@ func TestFamiliesAreInKeyOrder(t *testing.T) {
 // The engine relies on these properties of Split: a prefix sorts before all keys that have it,
 // prefixes have the same order as the keys, and a prefix is its own prefix.
 func TestSplitIsConsistent(t *testing.T) {
-	rapid.Check(t, func(t *rapid.T) {
+	property.Check(t, func(t *rapid.T) {
 		draw := func(label string) []byte {
 			if rapid.Bool().Draw(t, label+" raw") {
 				return rapid.SliceOfN(rapid.SampledFrom([]byte{0, 1, 0x10, 0x21, 0xff}), 0, 12).Draw(t, label)
@@ -133,7 +134,7 @@ func TestSplitIsConsistent(t *testing.T) {
 }
 
 func TestUserKeys(t *testing.T) {
-	rapid.Check(t, func(t *rapid.T) {
+	property.Check(t, func(t *rapid.T) {
 		ks := base.KeyspaceID(rapid.Uint64Max(math.MaxUint64-1).Draw(t, "keyspace"))
 		key, start, end := logical().Draw(t, "key"), logical().Draw(t, "start"), logical().Draw(t, "end")
 		l := User(ks, key)
@@ -155,7 +156,7 @@ func TestUserKeys(t *testing.T) {
 }
 
 func TestPartitionKeys(t *testing.T) {
-	rapid.Check(t, func(t *rapid.T) {
+	property.Check(t, func(t *rapid.T) {
 		draw := func(label string) base.PartitionID {
 			return base.PartitionID{
 				Topic:     base.TopicID(rapid.Uint64Range(0, 300).Draw(t, label+" topic")),
@@ -183,7 +184,7 @@ func TestPartitionKeys(t *testing.T) {
 }
 
 func TestPositions(t *testing.T) {
-	rapid.Check(t, func(t *rapid.T) {
+	property.Check(t, func(t *rapid.T) {
 		draw := func(label string) base.Position {
 			return base.Position{
 				DueMS: rapid.Int64Min(0).Draw(t, label+" due"),
@@ -206,7 +207,7 @@ func TestPositions(t *testing.T) {
 }
 
 func TestRangeState(t *testing.T) {
-	rapid.Check(t, func(t *rapid.T) {
+	property.Check(t, func(t *rapid.T) {
 		r := base.RangeID(rapid.Uint64().Draw(t, "range"))
 		k := RangeState(r)
 		if got, err := DecodeRangeState(k); err != nil || got != r {
@@ -222,7 +223,7 @@ func TestRangeState(t *testing.T) {
 
 // No input makes a decoder panic, and every accepted input encodes to the same bytes.
 func TestDecodersTakeAnyBytes(t *testing.T) {
-	rapid.Check(t, func(t *rapid.T) {
+	property.Check(t, func(t *rapid.T) {
 		b := rapid.OneOf(
 			rapid.SliceOf(rapid.Byte()),
 			rapid.SliceOfN(rapid.SampledFrom([]byte{0, 1, 2, 3, 0x10, 0xff}), 0, 12),

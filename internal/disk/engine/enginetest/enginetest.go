@@ -11,6 +11,7 @@ import (
 	"pgregory.net/rapid"
 
 	"github.com/almanacdb/almanac/internal/disk/engine"
+	"github.com/almanacdb/almanac/internal/test/property"
 	"github.com/almanacdb/almanac/internal/words/fault"
 )
 
@@ -35,7 +36,7 @@ func Run(t *testing.T, open func(t testing.TB, wal bool) *Subject) {
 // testRandom compares an engine with the model, under random batches, ingests, snapshots,
 // iterations, flushes and power cuts.
 func testRandom(t *testing.T, wal bool, open func(testing.TB) *Subject) {
-	rapid.Check(t, func(rt *rapid.T) {
+	property.Check(t, func(rt *rapid.T) {
 		m := &machine{model: &model{visible: world{}, durable: world{}}, s: open(t), wal: wal}
 		rt.Repeat(map[string]func(*rapid.T){
 			"batch":  m.batch,

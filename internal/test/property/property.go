@@ -1,0 +1,29 @@
+// Package property runs property tests with a fixed seed, so that they cannot fail by chance. The
+// flag -rapid.seed, or the variable RAPID_SEED, selects another seed, and 0 selects a fresh one.
+package property
+
+import (
+	"flag"
+	"os"
+	"testing"
+
+	"pgregory.net/rapid"
+)
+
+// This runs before the command line is parsed, so the flag still overrides it.
+func init() {
+	if _, chosen := os.LookupEnv("RAPID_SEED"); !chosen {
+		if err := flag.Set("rapid.seed", "1"); err != nil {
+			panic(err)
+		}
+	}
+}
+
+// Check is rapid.Check. Calling it through this package guarantees that the default seed is set.
+func Check(t rapid.TB, prop func(*rapid.T)) {
+	t.Helper()
+	rapid.Check(t, prop)
+}
+
+// MakeCheck returns a subtest that calls Check.
+func MakeCheck(prop func(*rapid.T)) func(*testing.T) { return rapid.MakeCheck(prop) }
