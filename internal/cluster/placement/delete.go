@@ -38,19 +38,26 @@ type deletion struct {
 	asked   map[base.NodeID]bool // nodes that owe an answer
 }
 
-// drop deletes a topic or keyspace. It answers when no range acknowledges writes any more, or when its time is over. Only one caller at a
-// time waits for a deletion: the next one finds nothing to delete.
+// drop deletes a topic or keyspace. It responds when no range acknowledges writes any more, or when
+// the request's own waiting time is over. Only one caller at a time waits for a deletion, so that the
+// next one finds nothing to delete.
 func (t *owners) drop(r *request, order catalogue.Deletion) {
 	d, begun := t.deletions[order]
 	if !begun {
 		d = t.deletion(order)
+	}
+	until := r.came.Add(r.settles(r.came).Sub(r.came) * 4 / 5)
+	if open := d.open(); d.caller != nil && open != nil && t.now >= until {
+		// Later callers can overtake this one, so its turn may not come in time.
+		r.answer(nil, d.overdue(open))
+		return
 	}
 	splits := func(x *base.RangeDescriptor) bool { return t.splitting[x.Range] }
 	if d.caller != nil || slices.ContainsFunc(d.ranges(), splits) {
 		t.after(againAfter, func() { t.submit(r) })
 		return
 	}
-	d.caller, d.until = r, r.came.Add(r.settles(r.came).Sub(r.came)*4/5) // it may have waited for the caller before it
+	d.caller, d.until = r, until
 	if begun {
 		return
 	}
@@ -137,8 +144,7 @@ func (d *deletion) look() {
 	if d.caller == nil {
 		pause = planEvery
 	} else if d.now >= d.until {
-		d.answer(fault.New(fault.UnknownOutcome, "%s", d.waitsFor(open)).OnRange(open.Range).
-			WithRemedy("start these nodes, and the deletion goes on by itself; remove those that are lost for good: almanac cluster remove NODE"))
+		d.answer(d.overdue(open))
 	}
 	if v := d.opts.Store.Replica(base.SystemRange); v != nil && v.Level >= command.EndLevel { // else it rises in a moment
 		for _, x := range d.ranges() {
@@ -197,6 +203,12 @@ func (d *deletion) over(x *base.RangeDescriptor) bool {
 		at = end
 	}
 	return true
+}
+
+// overdue is the error for a caller whose deletion still waits for a range.
+func (d *deletion) overdue(open *base.RangeDescriptor) error {
+	return fault.New(fault.UnknownOutcome, "%s", d.waitsFor(open)).OnRange(open.Range).
+		WithRemedy("start these nodes, and the deletion continues by itself; remove those that are permanently lost: almanac cluster remove NODE")
 }
 
 // waitsFor says in a user's words that the deletion waits for a range.

@@ -79,3 +79,27 @@ func TestADeletedTopicTakesNothingWhenItsNodesReturn(t *testing.T) {
 		gateways.Wait()
 	})
 }
+
+// Callers that delete the same topic take turns. Those that arrive just before a turn ends must not
+// make an earlier caller wait for their turns as well.
+func TestDeleteTopicRespondsInTimeBesideLaterCallers(t *testing.T) {
+	inWorld(t, 5, 1, func(t *testing.T, w *world) {
+		other, _ := w.withoutMajority()
+		delays := []time.Duration{0, 103 * time.Millisecond}
+		for i := range 30 {
+			delays = append(delays, 3900*time.Millisecond+time.Duration(i)*337*time.Microsecond)
+		}
+		var callers sync.WaitGroup
+		for _, delay := range delays {
+			callers.Go(func() {
+				<-time.After(delay)
+				began := time.Now()
+				err := other.events.DeleteTopic(t.Context(), "t")
+				if took := time.Since(began); took > 5*time.Second || fault.KindOf(err) != fault.UnknownOutcome || fault.As(err).Range == 0 {
+					t.Errorf("the call at %v returned after %v: %v", delay, took, err)
+				}
+			})
+		}
+		callers.Wait()
+	})
+}
