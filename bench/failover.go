@@ -2,6 +2,7 @@ package main
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"hash/fnv"
 	"strconv"
@@ -24,15 +25,19 @@ const (
 // failoverMeasure kills leaders repeatedly. The gap of a failover is the longest time without
 // an acknowledgement that any probe sees. The victims alternate between the leader of the keys
 // and, for Almanac, the leader of the system range, which issues the timestamps of all writes.
-// A node that leads both counts as the latter.
-func failoverMeasure(s system) measure {
-	return measure{system: s, name: "failover", run: func(ctx context.Context, b *bench, c *cluster) (figures, error) {
+// A node that leads both counts as the latter. With graceful, the victims get SIGTERM instead.
+func failoverMeasure(s system, graceful bool) measure {
+	name := "failover"
+	if graceful {
+		name = "graceful stop"
+	}
+	return measure{system: s, name: name, run: func(ctx context.Context, b *bench, c *cluster) (figures, error) {
 		probes, done, err := c.probes(ctx)
 		if err != nil {
 			return nil, err
 		}
 		defer done()
-		k := kills{wanted: b.kills, apart: s == almanac}
+		k := kills{wanted: b.kills, apart: s == almanac, graceful: graceful}
 		for !k.over() {
 			if !pause(ctx, b.settle) {
 				return nil, ctx.Err()
@@ -51,6 +56,7 @@ func failoverMeasure(s system) measure {
 type kills struct {
 	wanted       int  // number for each kind
 	apart        bool // the system range has another leader than the keys
+	graceful     bool // by SIGTERM; otherwise by kill -9
 	done         int
 	keys, system sample // gaps in seconds
 }
@@ -98,7 +104,13 @@ func (c *cluster) failover(ctx context.Context, probes []*probe, k *kills) (gap 
 	if err != nil {
 		return 0, what, err
 	}
-	if err := under(ctx, probes, node.Kill); err != nil {
+	var stopped error
+	fault := node.Kill
+	if k.graceful {
+		fault = func() { stopped = node.Stop(ctx) }
+	}
+	if err := under(ctx, probes, fault); err != nil || stopped != nil {
+		err = errors.Join(err, stopped)
 		return 0, what, err
 	}
 	for _, p := range probes {

@@ -49,6 +49,12 @@ func pressureMeasure(s system, a api) measure {
 		if err != nil {
 			return nil, err
 		}
+		// Requests arrive faster than the system completes them, and 350 ms of work can be in flight.
+		rate := before.PerSecond()
+		open, _, err := b.under(ctx, c, load.Load{Clients: 768 + int(0.35*rate), Rate: overload * rate, Batch: 1, Seed: 1, Request: keys.Request})
+		if err != nil {
+			return nil, err
+		}
 		after, err := under(clients)
 		if err != nil {
 			return nil, err
@@ -59,7 +65,8 @@ func pressureMeasure(s system, a api) measure {
 		}
 		return figures{
 			"clients": float64(clients), "peak": peak, "share": t.PerSecond() / peak, "p99": t.Quantile(99).Seconds(),
-			"refused": float64(t.Refused) / float64(t.Ops+t.Refused+t.Errors),
+			"refused":    float64(t.Refused) / float64(t.Ops+t.Refused+t.Errors),
+			"open share": open.PerSecond() / peak, "recovered": after.PerSecond() / rate,
 		}, nil
 	}}
 }

@@ -143,14 +143,16 @@ func (p *plan) pendingEvents() {
 
 func (p *plan) failovers() {
 	ph := phase{name: "failover", once: true}
-	peer := ph.add(failoverMeasure(etcd))
-	ours := ph.add(failoverMeasure(almanac))
+	peer := ph.add(failoverMeasure(etcd, false))
+	ours := ph.add(failoverMeasure(almanac, false))
+	stopped := ph.add(failoverMeasure(almanac, true))
 	for _, of := range []struct{ name, kind string }{
 		{"the keys' leader, which does not lead the system range,", "keys "}, {"the system range's leader,", "system "},
 	} {
 		title := fmt.Sprintf("kill -9 of %s gap of a writer, ", of.name)
 		p.row("failover", title+"p50", seconds, ours.as(of.kind+"p50"), peer.as("keys p50"), atMost(1.5))
 		p.row("failover", title+"max", seconds, ours.as(of.kind+"max"), peer.as("keys max"), atMost(3))
+		p.row("failover", fmt.Sprintf("SIGTERM to %s gap of a writer, p50", of.name), seconds, stopped.as(of.kind+"p50"), ref{}, atMost(0.6))
 	}
 	p.phases = append(p.phases, ph)
 }
@@ -162,7 +164,9 @@ func (p *plan) pressure() {
 		ours := ph.add(pressureMeasure(almanac, a))
 		title := fmt.Sprintf("puts by %s, %d times the clients that saturate, ", a, overload)
 		p.row("pressure", title+"share of the peak", share, ours.as("share"), peer.as("share"), atLeast(0.8))
-		p.row("pressure", title+"p99", seconds, ours.as("p99"), peer.as("p99"), noTarget)
+		p.row("pressure", title+"p99", seconds, ours.as("p99"), peer.as("p99"), atMost(3))
+		p.row("pressure", title+"share of the peak in an open loop", share, ours.as("open share"), peer.as("open share"), atLeast(1.0/3))
+		p.row("pressure", title+"rate afterwards, as a share of the rate before", share, ours.as("recovered"), peer.as("recovered"), atLeast(0.8))
 		p.row("pressure", title+"refused", share, ours.as("refused"), peer.as("refused"), noTarget)
 	}
 	p.phases = append(p.phases, ph)

@@ -6,6 +6,7 @@ import (
 	"io"
 	"strings"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/almanacdb/almanac/client"
@@ -16,11 +17,7 @@ import (
 // With nothing listening, a command says soon what it tries, and fails within 3 s in our
 // words, unless it is told how long to wait.
 func TestNothingListens(t *testing.T) {
-	ports, err := localcluster.FreePorts(1)
-	if err != nil {
-		t.Fatal(err)
-	}
-	address := fmt.Sprintf("127.0.0.1:%d", ports[0])
+	address := unusedAddress(t)
 	refused := "no node answers at " + address + ": connection refused"
 	for _, test := range []struct {
 		name   string
@@ -41,32 +38,40 @@ func TestNothingListens(t *testing.T) {
 		}},
 	} {
 		t.Run(test.name, func(t *testing.T) {
-			t.Parallel()
-			var out, errOut bytes.Buffer
-			began := time.Now()
-			code := run(t.Context(), &cli.App{In: strings.NewReader(""), Out: &out, Err: &errOut, Dial: client.Open}, append(test.args, "--endpoints", " http://"+address+"/ , "+address))
-			if took := time.Since(began); took > 10*time.Second {
-				t.Errorf("it took %s", took)
-			}
-			if want := strings.Join(test.stderr, "\n") + "\n"; code != test.code || errOut.String() != want || out.Len() != 0 {
-				t.Errorf("exit %d, stderr %q, want %q", code, errOut.String(), want)
-			}
+			synctest.Test(t, func(t *testing.T) {
+				var out, errOut bytes.Buffer
+				began := time.Now()
+				code := run(t.Context(), &cli.App{In: strings.NewReader(""), Out: &out, Err: &errOut, Dial: client.Open}, append(test.args, "--endpoints", " http://"+address+"/ , "+address))
+				if took := time.Since(began); took > 3*time.Second {
+					t.Errorf("it took %s", took)
+				}
+				if want := strings.Join(test.stderr, "\n") + "\n"; code != test.code || errOut.String() != want || out.Len() != 0 {
+					t.Errorf("exit %d, stderr %q, want %q", code, errOut.String(), want)
+				}
+			})
 		})
 	}
 }
 
-// Less time is kept to as well, and the error says what stood in the way.
+// A shorter --request-timeout also limits connecting, and the error still names the cause.
 func TestRequestTimeoutEndsConnecting(t *testing.T) {
-	for tries := 1; ; tries++ { // the machine may stand still once
+	address := unusedAddress(t)
+	synctest.Test(t, func(t *testing.T) {
 		var errOut bytes.Buffer
 		began := time.Now()
-		code := run(t.Context(), &cli.App{In: strings.NewReader(""), Out: io.Discard, Err: &errOut, Dial: client.Open}, []string{"kv", "get", "k", "--request-timeout", "50ms", "--endpoints", "127.0.0.1:1"})
-		took := time.Since(began)
-		if code == cli.ExitDone || !strings.Contains(errOut.String(), "no node answers at 127.0.0.1:1") || took > 2*time.Second && tries == 3 {
-			t.Fatalf("exit %d after %s: %s", code, took, errOut.String())
+		app := &cli.App{In: strings.NewReader(""), Out: io.Discard, Err: &errOut, Dial: client.Open}
+		code := run(t.Context(), app, []string{"kv", "get", "k", "--request-timeout", "50ms", "--endpoints", address})
+		if took := time.Since(began); code == cli.ExitDone || !strings.Contains(errOut.String(), "no node answers at "+address) || took > 50*time.Millisecond {
+			t.Errorf("exit %d after %s: %s", code, took, errOut.String())
 		}
-		if took <= 2*time.Second {
-			return
-		}
+	})
+}
+
+// unusedAddress returns a loopback address on which nothing listens.
+func unusedAddress(t *testing.T) string {
+	ports, err := localcluster.FreePorts(1)
+	if err != nil {
+		t.Fatal(err)
 	}
+	return fmt.Sprintf("127.0.0.1:%d", ports[0])
 }

@@ -4,6 +4,7 @@
 package almanac
 
 import (
+	"cmp"
 	"context"
 	"time"
 
@@ -114,6 +115,9 @@ type Options struct {
 	Intake *admission.Intake
 	// Guard judges calls. If nil, everybody may do everything.
 	Guard *guard.Guard
+	// LargeEventDelay is how long a stream must survive its first large event before the server
+	// assumes that the client accepts such events. The default is one second.
+	LargeEventDelay time.Duration
 }
 
 // Server serves the API on a node that belongs to a cluster. It is safe for concurrent use.
@@ -138,6 +142,8 @@ type Server struct {
 	tails     tails
 	now       func() time.Time // wall clock, to refuse due times that are too far ahead
 
+	largeEventDelay time.Duration
+
 	stopping context.Context // ends when Stop is called
 	stop     context.CancelFunc
 }
@@ -156,6 +162,7 @@ func New(o Options) *Server {
 		s.intake = &admission.Intake{}
 	}
 	s.patience = countsPatience
+	s.largeEventDelay = cmp.Or(o.LargeEventDelay, defaultLargeEventDelay)
 	s.stopping, s.stop = context.WithCancel(context.Background())
 	return s
 }

@@ -25,8 +25,8 @@ type largest struct {
 	refuses *atomic.Bool // the client has ended a stream at a message above that
 }
 
-// proof is how long a stream must live after its first large event: then the client takes such events.
-const proof = time.Second
+// defaultLargeEventDelay is the default of Options.LargeEventDelay.
+const defaultLargeEventDelay = time.Second
 
 // limited is the address of a connection that remembers something for the gateway.
 type limited interface{ Limited() *atomic.Bool }
@@ -60,7 +60,7 @@ func (c *subscriber) sendOne(ctx context.Context, d *wire.Delivery) error {
 	}
 	if err == nil {
 		select {
-		case <-time.After(proof):
+		case <-time.After(c.server.largeEventDelay):
 			c.takes.bytes = math.MaxInt
 			return nil
 		case <-ctx.Done():

@@ -1,6 +1,7 @@
 package events_test
 
 import (
+	"context"
 	"slices"
 	"sync"
 	"sync/atomic"
@@ -101,5 +102,20 @@ func TestDeleteTopicRespondsInTimeBesideLaterCallers(t *testing.T) {
 			})
 		}
 		callers.Wait()
+	})
+}
+
+// A gateway gives up shortly before its caller does, so that the caller learns which range failed.
+func TestPublishNamesRangeBeforeCallersDeadline(t *testing.T) {
+	inWorld(t, 5, 1, func(t *testing.T, w *world) {
+		other, _ := w.withoutMajority()
+		<-time.After(5 * time.Second) // the leader has stepped down
+		ctx, cancel := context.WithTimeout(t.Context(), 2500*time.Millisecond)
+		defer cancel()
+		began := time.Now()
+		err := other.publish(ctx, "t", "x")
+		if took := time.Since(began); err == nil || fault.As(err).Range == 0 || took > 2450*time.Millisecond {
+			t.Errorf("the publish returned after %v: %v", took, err)
+		}
 	})
 }

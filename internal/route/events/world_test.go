@@ -8,6 +8,7 @@ import (
 	"math/rand/v2"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -52,6 +53,7 @@ type world struct {
 	nodes     []*node // by id, from 1
 	ended     chan struct{}
 	work      sync.WaitGroup // the links
+	syncDelay atomic.Int64   // of every sync of a log store, in nanoseconds
 
 	mu     sync.Mutex
 	rand   *rand.Rand
@@ -145,7 +147,7 @@ func (n *node) start() {
 	if n.member != nil {
 		return
 	}
-	logs, err := logstore.Open(n.log)
+	logs, err := logstore.Open(slowLog{n.log, w})
 	if err != nil {
 		w.t.Fatal(err)
 	}

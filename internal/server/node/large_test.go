@@ -4,7 +4,6 @@ import (
 	"bytes"
 	"context"
 	"errors"
-	"fmt"
 	"io"
 	"strings"
 	"testing"
@@ -70,7 +69,9 @@ func TestAnswersAreCutForClientsWithDefaults(t *testing.T) {
 // An event above its client's limit ends one stream. Then the server knows, and other events go on.
 func TestAnEventThatIsTooLargeForItsClient(t *testing.T) {
 	t.Parallel()
-	n := start(t, testOptions(t.TempDir()))
+	o := testOptions(t.TempDir())
+	o.LargeEventDelay = time.Hour // otherwise a slow client would seem to accept the event
+	n := start(t, o)
 	c := connect(t, n)
 	ctx := poll.Context(t, 60*time.Second)
 	if _, err := c.Events.CreateTopic(ctx, "t", client.TopicOptions{Partitions: 1}); err != nil {
@@ -81,27 +82,22 @@ func TestAnEventThatIsTooLargeForItsClient(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	// A client that needs over a second to refuse its first large event seems to take it. On a machine that is so slow, another group
-	// tries again.
-	group, ends := "", 0
-	for tries := 0; ends != 2; tries++ {
-		if tries == 5 {
-			t.Fatalf("two large events ended %d streams, not one", ends-1)
-		}
-		group, ends = fmt.Sprint("g", tries), 0
-		events := almanacv1.NewEventsClient(rawConnection(t, n.Address()))
-		for small := 0; small < 2; {
-			err := takeEvents(ctx, events, group, func(d *almanacv1.Delivery) bool {
-				if int(d.Attempt) > ends+1 { // each stream that ended may have had it
-					t.Errorf("a small event came in attempt %d", d.Attempt)
-				}
-				small++
-				return small < 2
-			})
-			if ends++; err != nil && grpcstatus.Code(err) != codes.ResourceExhausted || ends > 10 {
-				t.Fatal(err)
+	const group = "g"
+	events, ends := almanacv1.NewEventsClient(rawConnection(t, n.Address())), 0
+	for small := 0; small < 2; {
+		err := takeEvents(ctx, events, group, func(d *almanacv1.Delivery) bool {
+			if int(d.Attempt) > ends+1 { // each stream that ended may have had it
+				t.Errorf("a small event came in attempt %d", d.Attempt)
 			}
+			small++
+			return small < 2
+		})
+		if ends++; err != nil && grpcstatus.Code(err) != codes.ResourceExhausted || ends > 10 {
+			t.Fatal(err)
 		}
+	}
+	if ends != 2 {
+		t.Fatalf("two large events ended %d streams, not one", ends-1)
 	}
 	// Another member that takes more gets them. It need not say so, and may break off its streams once it has acked.
 	taker := almanacv1.NewEventsClient(rawConnection(t, n.Address(), grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(8<<20))))

@@ -55,6 +55,8 @@ type Options struct {
 	// ClientPatience is how long a client may stop reading, or leave a call without its
 	// message; default 30 s.
 	ClientPatience time.Duration
+	// LargeEventDelay is the gateway's option of that name; for tests.
+	LargeEventDelay time.Duration
 
 	// Now is the machine's clock, by which the node judges certificates until it knows the oracle's time. Default: time.Now.
 	Now func() time.Time

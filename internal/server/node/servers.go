@@ -51,6 +51,7 @@ func newServers(m *member) *servers {
 	}
 	s.gateway = gateway.New(gateway.Options{
 		Guard: m.guard, Intake: intake, Keys: m.txns.Keys(), Events: gateway.EventsOf(m.events), Future: m.events, Groups: events.Groups{Gateway: m.events}, Backups: m.backups, Catalogue: m.router, Cluster: n.self.Identity().Bootstrap.Cluster, Node: status{m}, Formation: n.formation,
+		LargeEventDelay: n.opts.LargeEventDelay,
 		Limits: gateway.Limits{
 			KeyBytes: l.KeyBytes, RequestBytes: l.BatchBytes, PayloadBytes: l.PayloadBytes,
 			PublishEvents: l.BatchEvents, DueAhead: l.DueAhead,

@@ -2,6 +2,7 @@ package e2e
 
 import (
 	"context"
+	"regexp"
 	"strings"
 	"sync"
 	"testing"
@@ -52,14 +53,10 @@ func TestRestartsCostNoErrors(t *testing.T) {
 	c.progress(keys, 1000)
 	t.Logf("longest gap between acknowledged writes before any restart: %v", keys.takeGap().Round(time.Millisecond))
 	events.takeWorst()
-	least := time.Hour
 	for range rounds {
 		for _, n := range c.Nodes {
-			least = min(least, c.restartGently(n, keys, events))
+			c.restartGently(n, keys, events)
 		}
-	}
-	if least > shortGap {
-		t.Errorf("each restart left clients without an acknowledged write for %v or longer, want less than %v", least, shortGap)
 	}
 	c.givenBack(c.Nodes[len(c.Nodes)-1])
 	t.Logf("%s leaders are where they belong: longest gap between acknowledged writes %v", proctest.Clock(), keys.takeGap().Round(time.Millisecond))
@@ -92,11 +89,12 @@ func (c *cluster) judge(keys *keyLoad, events *eventLoad, leave func(), ended <-
 	judgeKeys(t, keys)
 }
 
-// restartGently stops a node with SIGTERM under load and starts it again. It returns the longest gap between acknowledged writes.
-func (c *cluster) restartGently(n *localcluster.Node, keys *keyLoad, events *eventLoad) time.Duration {
+// restartGently stops a node with SIGTERM under load and starts it again.
+func (c *cluster) restartGently(n *localcluster.Node, keys *keyLoad, events *eventLoad) {
 	c.t.Helper()
 	failed := keys.failed.Load() + keys.unsure.Load()
 	took := c.Terminate(n)
+	c.wantNoLeaderships(n)
 	c.progress(keys, 500)
 	c.delivers(events, 100)
 	down := keys.takeGap()
@@ -108,7 +106,22 @@ func (c *cluster) restartGently(n *localcluster.Node, keys *keyLoad, events *eve
 	c.t.Logf("%s node %d stopped in %v: longest gap between acknowledged writes %v, and %v when it came back; %d errors; highest lateness %v",
 		proctest.Clock(), n.Index, took.Round(time.Millisecond), down.Round(time.Millisecond), up.Round(time.Millisecond),
 		keys.failed.Load()+keys.unsure.Load()-failed, events.takeWorst())
-	return max(down, up)
+}
+
+var leadershipLine = regexp.MustCompile(`msg="(leads|no longer leads) range" range=(\d+)`)
+
+// wantNoLeaderships checks that a node has transferred all its leaderships before it exited.
+func (c *cluster) wantNoLeaderships(n *localcluster.Node) {
+	c.t.Helper()
+	last := make(map[string]string)
+	for _, m := range leadershipLine.FindAllStringSubmatch(n.LogTail(1<<20), -1) {
+		last[m[2]] = m[1]
+	}
+	for id, event := range last {
+		if event == "leads" {
+			c.t.Errorf("node %d exited as the leader of range %s:\n%s", n.Index, id, n.LogTail(4096))
+		}
+	}
 }
 
 // givenBack waits until placement has moved a leader back to a restarted node.

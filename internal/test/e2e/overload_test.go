@@ -6,7 +6,6 @@ import (
 	"fmt"
 	"io"
 	"math/rand/v2"
-	"slices"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -23,10 +22,9 @@ import (
 // overloadMemory is the --memory of each node.
 const overloadMemory = 512 << 20
 
-// Under overload, nodes refuse what they cannot do. They keep most of their peak rate, answer
-// soon, and say in refusals what to do. They lose nothing that was acknowledged, stay within
-// their memory, and cause no election. Afterwards they are as fast as before. The limits are
-// generous, because the test runs on small, shared machines.
+// Overloaded nodes reject requests with a remedy, lose no acknowledged write, stay within their
+// memory budget and keep their leaders. The comparison "pressure" in bench/ has the goals for
+// throughput and latency.
 func TestOverload(t *testing.T) {
 	needE2E(t)
 	c := &cluster{t: t, Cluster: proctest.LayOut(t, localcluster.Options{
@@ -42,24 +40,20 @@ func TestOverload(t *testing.T) {
 	})
 	held := watchMemory(t, c)
 	o := newOverload(c)
-	quiet := o.alone()
-	// Other programs may hold the processors for a moment, which looks like a fault of the nodes. A fault would show each time.
-	for tries := 1; ; tries++ {
-		wrong := o.strain()
-		if len(wrong) == 0 {
-			break
-		}
-		if t.Log(wrong); tries == 3 {
-			t.Errorf("under overload: %v", wrong)
-			break
-		}
+	elections := c.elections()
+	peak := o.run("256 clients", load.Load{Clients: 256, Duration: 2 * time.Second}).PerSecond()
+	o.run("closed loop", load.Load{Clients: 1024, Duration: 4 * time.Second})
+	// With this many requests in flight, the last ones would wait longer than the permitted 250 ms.
+	o.run("open loop", load.Load{Clients: 3*256 + int(0.35*peak), Rate: 4 * peak, Duration: 4 * time.Second})
+	if o.refused.Load() == 0 {
+		t.Error("no request was rejected, so the nodes were not overloaded")
 	}
-	poll.Until(t, 10*time.Second, fmt.Sprintf("latency to be as before, %v", quiet), func(context.Context) string {
-		if now := o.alone(); now > 3*quiet+10*time.Millisecond {
-			return now.String()
-		}
-		return ""
-	})
+	if n := c.elections() - elections; n != 0 {
+		t.Errorf("the overload caused %d elections", n)
+	}
+	for _, cl := range o.clients {
+		poll.Until(t, 10*time.Second, "a put after the overload", func(context.Context) error { return o.put(cl) })
+	}
 	for i, n := range c.Nodes {
 		if peak := held[i].Load(); peak > overloadMemory+overhead {
 			t.Errorf("node %d took %d MiB", n.Index, peak>>20)
@@ -67,35 +61,6 @@ func TestOverload(t *testing.T) {
 	}
 	o.nothingLost()
 	c.Healthy(len(c.Nodes))
-}
-
-// strain puts more load on the nodes than they can bear, and returns what was wrong meanwhile.
-func (o *overload) strain() (wrong []string) {
-	o.c.t.Helper()
-	elections, refused := o.c.elections(), o.refused.Load()
-	var peak float64
-	for _, clients := range []int{64, 128, 256} {
-		peak = max(peak, o.run(fmt.Sprintf("%d clients", clients), load.Load{Clients: clients, Duration: 2 * time.Second}).PerSecond())
-	}
-	closed, late := o.over("closed loop", load.Load{Clients: 1024})
-	// This many requests are outstanding, so the last ones would wait longer than the 250 ms
-	// that are allowed.
-	open, later := o.over("open loop", load.Load{Clients: 3*256 + int(0.35*peak), Rate: 4 * peak})
-	// Other programs may use the machine too, so measure the peak again now.
-	peak = min(peak, o.run("256 clients, afterwards", load.Load{Clients: 256, Duration: 2 * time.Second}).PerSecond())
-	if closed < peak/2 || open < peak/3 { // refusing thousands of requests is work too, for clients and nodes
-		wrong = append(wrong, fmt.Sprintf("of a peak of %.0f puts a second, %.0f are left in a closed loop and %.0f in an open one", peak, closed, open))
-	}
-	if p99 := max(late, later); p99 > 3*time.Second {
-		wrong = append(wrong, fmt.Sprintf("p99 of what was answered is %v", p99))
-	}
-	if o.refused.Load() == refused {
-		wrong = append(wrong, "nothing was refused: that was no overload")
-	}
-	if n := o.c.elections() - elections; n != 0 {
-		wrong = append(wrong, fmt.Sprintf("%d elections", n))
-	}
-	return wrong
 }
 
 // elections returns how often nodes have become leaders of ranges.
@@ -115,7 +80,6 @@ type overload struct {
 
 	mu    sync.Mutex
 	acked []string
-	took  []time.Duration // latencies of the current run
 }
 
 func newOverload(c *cluster) *overload {
@@ -131,7 +95,6 @@ func newOverload(c *cluster) *overload {
 // run runs a load with puts.
 func (o *overload) run(name string, l load.Load) load.Tally {
 	o.c.t.Helper()
-	o.took = o.took[:0]
 	l.Batch = 1
 	l.Request = func(i int) load.Request {
 		cl := o.clients[i%len(o.clients)]
@@ -146,33 +109,22 @@ func (o *overload) run(name string, l load.Load) load.Tally {
 	if err != nil {
 		o.c.t.Fatal(err)
 	}
-	o.c.t.Logf("%s: %.0f puts a second, %d refused, %d errors, p50 %v, p99 %v, from schedule p99 %v",
-		name, tally.PerSecond(), tally.Refused, tally.Errors, o.answered(50), o.answered(99), tally.Quantile(99))
-	return tally
-}
-
-// over runs a load that is too high for the nodes. It returns the puts per second, and the 99th percentile of their latencies.
-func (o *overload) over(name string, l load.Load) (perSecond float64, p99 time.Duration) {
-	o.c.t.Helper()
-	l.Duration = 4 * time.Second
-	tally := o.run(name, l)
+	o.c.t.Logf("%s: %.0f puts a second, %d rejected, p99 %v", name, tally.PerSecond(), tally.Refused, tally.Quantile(99))
 	if tally.Errors > 0 {
-		o.c.t.Errorf("%s: %d failed that were not refused, the first one: %v", name, tally.Errors, tally.FirstError)
+		o.c.t.Errorf("%s: %d puts failed without being rejected, the first with: %v", name, tally.Errors, tally.FirstError)
 	}
-	return tally.PerSecond(), o.answered(99)
+	return tally
 }
 
 func (o *overload) put(cl *client.Client) error {
 	key := fmt.Sprintf("overload/%08d", o.next.Add(1))
 	ctx, cancel := context.WithTimeout(o.c.t.Context(), 10*time.Second)
 	defer cancel()
-	began := time.Now()
 	_, err := cl.KV.Put(ctx, []byte(key), []byte("v"))
-	took := time.Since(began)
 	if err == nil {
 		o.mu.Lock()
 		defer o.mu.Unlock()
-		o.acked, o.took = append(o.acked, key), append(o.took, took)
+		o.acked = append(o.acked, key)
 		return nil
 	}
 	var e *client.Error
@@ -183,28 +135,6 @@ func (o *overload) put(cl *client.Client) error {
 		}
 	}
 	return err
-}
-
-// answered returns the latency that the given percentage of the last run's answers did not
-// exceed.
-func (o *overload) answered(percent int) time.Duration {
-	if len(o.took) == 0 {
-		return 0
-	}
-	slices.Sort(o.took)
-	return o.took[min(len(o.took)*percent/100, len(o.took)-1)]
-}
-
-// alone returns the median latency of a few puts, one after the other.
-func (o *overload) alone() time.Duration {
-	o.took = o.took[:0]
-	for i := range 30 {
-		if err := o.put(o.clients[i%len(o.clients)]); err != nil {
-			o.c.t.Logf("a put with nothing else to do: %v", err)
-			return time.Minute
-		}
-	}
-	return o.answered(50)
 }
 
 // nothingLost reads all acknowledged writes.

@@ -38,8 +38,8 @@ func (c *cluster) putters(ctx context.Context, l *keyLoad) *sync.WaitGroup {
 	return &all
 }
 
-// TestGracefulStop checks that SIGTERM hands leaderships over first, so that clients are served
-// again much sooner than after an election.
+// After SIGTERM a node transfers its leaderships before it exits, so that clients need not wait for
+// an election. The comparison "failover" in bench/ has the goal for the gap between writes.
 func TestGracefulStop(t *testing.T) {
 	c := start(t, 3)
 	sub, err := c.subscribeNew("ticks")
@@ -52,43 +52,29 @@ func TestGracefulStop(t *testing.T) {
 	}
 }
 
-// shortGap is the longest time without an acknowledged write that a change of leader may cost. An election takes up to 2 s. A busy
-// machine can hold up writes for as long, so one short gap among a few is enough.
-const shortGap = 600 * time.Millisecond
-
-// stopLeader stops the leader of a range with SIGTERM and starts it again, until it has found a short gap.
+// stopLeader stops the leader of a range with SIGTERM under load, and starts it again.
 func (c *cluster) stopLeader(r base.RangeID) {
 	t := c.t
 	t.Helper()
-	for try := 1; ; try++ {
-		l := newKeyLoad()
-		ctx, stop := context.WithCancel(t.Context())
-		all := c.putters(ctx, l)
-		c.progress(l, 300)
-		normal := l.takeGap()
-		n := c.Leader(r)
-		took := c.Terminate(n)
-		c.progress(l, 300)
-		gap := l.takeGap()
-		stop()
-		all.Wait()
-		t.Logf("SIGTERM to node %d, which led range %d: longest gap between acknowledged writes %v (%v before), ended in %v; failures: %v",
-			n.Index, r, gap.Round(time.Millisecond), normal.Round(time.Millisecond), took.Round(time.Millisecond), l.reasons)
-		if l.unsure.Load() > 0 {
-			t.Errorf("%d writes of unknown outcome: %v", l.unsure.Load(), l.reasons)
-		}
-		c.Restart(n)
-		c.Healthy(3)
-		c.readBack(l)
-		if _, err := c.Client.KV.Delete(poll.Context(t, 20*time.Second), client.Prefix([]byte("kept/"))); err != nil { // the next round writes them anew
-			t.Fatal(err)
-		}
-		if gap <= shortGap {
-			return
-		}
-		if try == 3 {
-			t.Fatalf("each time there was no acknowledged write for longer than %v", shortGap)
-		}
+	l := newKeyLoad()
+	ctx, stop := context.WithCancel(t.Context())
+	all := c.putters(ctx, l)
+	c.progress(l, 300)
+	n := c.Leader(r)
+	c.Terminate(n)
+	c.wantNoLeaderships(n)
+	c.progress(l, 300)
+	stop()
+	all.Wait()
+	if l.unsure.Load() > 0 {
+		t.Errorf("%d writes of unknown outcome: %v", l.unsure.Load(), l.reasons)
+	}
+	c.Restart(n)
+	c.Healthy(3)
+	c.readBack(l)
+	// The next call writes the same keys.
+	if _, err := c.Client.KV.Delete(poll.Context(t, 20*time.Second), client.Prefix([]byte("kept/"))); err != nil {
+		t.Fatal(err)
 	}
 }
 
@@ -105,7 +91,6 @@ func (c *cluster) subscribeNew(topic string) (*client.Subscription, error) {
 // range without a majority, and everything must work afterwards.
 func TestLostQuorum(t *testing.T) {
 	t.Parallel()
-	const timeout = 2500 * time.Millisecond
 	c := start(t, 3)
 	if a := c.cli("kv", "put", "before", "1"); a.code != 0 {
 		t.Fatalf("%+v", a)
@@ -113,6 +98,7 @@ func TestLostQuorum(t *testing.T) {
 	survivor := c.Nodes[1]
 	c.Kill(c.Nodes[0], "first of two")
 	c.Kill(c.Nodes[2], "second of two")
+	var commands sync.WaitGroup
 	for i, command := range [][]string{
 		{"kv", "put", "during", "1"},
 		{"kv", "get", "before"},
@@ -126,31 +112,9 @@ func TestLostQuorum(t *testing.T) {
 		{"cluster", "ranges"},
 	} {
 		endpoints := []string{survivor.Address, c.Endpoints()}[i%2]
-		args := append([]string{"--endpoints", endpoints, "--request-timeout", timeout.String(), "-o", "json"}, command...)
-		var a answer
-		var f struct{ Error, Reason, Remedy string }
-		for tries := 0; tries < 5 && !strings.Contains(f.Error, "range"); tries++ { // a busy machine may bring the answer too late
-			a = run(t, time.Minute, "", binary, args...)
-			if err := json.Unmarshal([]byte(a.err), &f); err != nil {
-				t.Errorf("%v: stderr is %q", command, a.err)
-			}
-		}
-		t.Logf("%s: exit %d after %v: %s (%s); %s", strings.Join(command, " "), a.code, a.took.Round(time.Millisecond), f.Error, f.Reason, f.Remedy)
-		if a.code == 0 || a.code == 2 {
-			t.Errorf("%v: exit code %d without a majority: %s%s", command, a.code, a.out, a.err)
-		}
-		unsure := f.Reason == string(client.ReasonUnknownOutcome)
-		if a.code == 3 && f.Reason != string(client.ReasonDeadline) && !unsure || a.code == 1 && f.Reason == string(client.ReasonDeadline) {
-			t.Errorf("%v: exit code %d with reason %s", command, a.code, f.Reason)
-		}
-		if a.took > timeout+30*time.Second {
-			t.Errorf("%v took %v with a timeout of %v", command, a.took, timeout)
-		}
-		// A leader that has not noticed yet may have accepted a write.
-		if !strings.Contains(f.Error, "range") || !strings.Contains(f.Error, "majority") && !unsure {
-			t.Errorf("%v does not say which range lacks a majority: %s", command, f.Error)
-		}
+		commands.Go(func() { wantNoQuorum(t, endpoints, command) })
 	}
+	commands.Wait()
 	// Requests that one node can answer alone still work.
 	status := run(t, time.Minute, "", binary, "--endpoints", survivor.Address, "--request-timeout", "5s", "-o", "json", "cluster", "status")
 	t.Logf("cluster status: exit %d after %v: %s%s", status.code, status.took.Round(time.Millisecond), status.out, status.err)
@@ -169,5 +133,27 @@ func TestLostQuorum(t *testing.T) {
 	c.Healthy(3)
 	if a := c.cli("kv", "get", "--value-only", "after"); a.out != "1\n" {
 		t.Errorf("%+v", a)
+	}
+}
+
+// wantNoQuorum runs a command that must fail and name a range without a quorum. The command's timeout
+// is far above the node's own, so the node's error always arrives first.
+func wantNoQuorum(t *testing.T, endpoints string, command []string) {
+	a := run(t, 2*time.Minute, "", binary, append([]string{"--endpoints", endpoints, "--request-timeout", "1m", "-o", "json"}, command...)...)
+	var f struct{ Error, Reason, Remedy string }
+	if err := json.Unmarshal([]byte(a.err), &f); err != nil {
+		t.Errorf("%v: stderr is %q", command, a.err)
+	}
+	t.Logf("%s: exit %d after %v: %s (%s); %s", strings.Join(command, " "), a.code, a.took.Round(time.Millisecond), f.Error, f.Reason, f.Remedy)
+	if a.code == 0 || a.code == 2 {
+		t.Errorf("%v: exit code %d without a quorum: %s%s", command, a.code, a.out, a.err)
+	}
+	unsure := f.Reason == string(client.ReasonUnknownOutcome)
+	if a.code == 3 && f.Reason != string(client.ReasonDeadline) && !unsure || a.code == 1 && f.Reason == string(client.ReasonDeadline) {
+		t.Errorf("%v: exit code %d with reason %s", command, a.code, f.Reason)
+	}
+	// A leader that has not noticed the loss yet may have accepted a write.
+	if !strings.Contains(f.Error, "range") || !strings.Contains(f.Error, "majority") && !unsure {
+		t.Errorf("%v does not name the range without a quorum: %s", command, f.Error)
 	}
 }
