@@ -51,7 +51,7 @@ func TestLongWorkThatIsInterrupted(t *testing.T) {
 	} {
 		for _, s.terminal = range []bool{true, false} {
 			r := s.run(strings.Fields(x.args)...)
-			if r.code != cli.ExitError || r.out != x.done || !strings.Contains(r.err, "remedy: repeat the command") {
+			if r.code != cli.ExitError || r.out != x.done || !strings.Contains(r.err, "repeat the command: it goes on") {
 				t.Errorf("%s: %+v", x.args, r)
 			}
 			if strings.Contains(r.err, "\r"+x.shown) != s.terminal {

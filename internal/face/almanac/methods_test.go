@@ -68,11 +68,13 @@ func TestEveryMethodWantsProof(t *testing.T) {
 		m := methodOf(t, method)
 		request := filled(t, m.Input(), 4)
 		needs, err := rules[method](t.Context(), request)
-		if err != nil {
+		_, public := guard.Public(t.Context(), nil)
+		_, authenticated := guard.Authenticated(t.Context(), nil)
+		if err != nil && err != public && err != authenticated {
 			t.Fatalf("%s: %v", method, err)
 		}
 		if len(needs) == 0 {
-			continue // it shows only what the caller may see, or judges each call in it
+			continue // it needs no grant, shows only what the caller may see, or judges each call in it
 		}
 		half, cut := halves(needs)
 		g.Install(bookOf(needs, half), 1)

@@ -37,8 +37,8 @@ type secured struct {
 	ops *client.Client
 }
 
-// startSecured starts a node without TLS. The user ann has the password "pens".
-func startSecured(t *testing.T) *secured {
+// startWithPasswords starts a node without TLS. The user ann has the password "pens".
+func startWithPasswords(t *testing.T) *secured {
 	t.Helper()
 	o := testOptions(t.TempDir())
 	o.HTTPAPI = true
@@ -128,7 +128,7 @@ const annsLogin = `{"user":"ann","password":"pens"}`
 
 func TestLoginIgnoresRevokedCredentials(t *testing.T) {
 	t.Parallel()
-	s := startSecured(t)
+	s := startWithPasswords(t)
 	old, _, err := s.ops.Access.Login(s.ctx, "ann", "pens", 0)
 	s.must(nil, err)
 	etcd, err := clientv3.New(clientv3.Config{
@@ -154,7 +154,7 @@ func TestLoginIgnoresRevokedCredentials(t *testing.T) {
 // One call may fail, but the client must not keep using the revoked login.
 func TestClientLogsInAgainAfterRevocation(t *testing.T) {
 	t.Parallel()
-	s := startSecured(t)
+	s := startWithPasswords(t)
 	for name, call := range map[string]func(*client.Client) error{
 		"shared stream": func(c *client.Client) error {
 			_, err := c.KV.Get(s.ctx, []byte("a"))
@@ -181,7 +181,7 @@ func TestClientLogsInAgainAfterRevocation(t *testing.T) {
 
 func TestRootTokensDoNotDependOnItsRecord(t *testing.T) {
 	t.Parallel()
-	s := startSecured(t)
+	s := startWithPasswords(t)
 	newToken := func(name string) *client.Client { return showing(t, s.Node, tokenFor(s.ctx, t, s.ops, name, "root")) }
 	wantRevoked := func(when string, c *client.Client) {
 		t.Helper()
@@ -260,7 +260,7 @@ func TestAccessOffRejectsConnectionsWithoutCertificate(t *testing.T) {
 
 func TestReceiveEndsWhenUserIsDeleted(t *testing.T) {
 	t.Parallel()
-	s := startSecured(t)
+	s := startWithPasswords(t)
 	s.must(s.ops.Events.CreateTopic(s.ctx, "mail", client.TopicOptions{Partitions: 1}))
 	conn := s.dial()
 	as := func(user string) context.Context {
@@ -346,7 +346,7 @@ func TestAuthenticationDuringOutage(t *testing.T) {
 
 func TestLoginBehindReverseProxy(t *testing.T) {
 	t.Parallel()
-	s := startSecured(t)
+	s := startWithPasswords(t)
 	s.addUser("anonymous", "", "read:default/a")
 	for _, x := range []struct {
 		name    string
