@@ -22,20 +22,25 @@ var calendarDays = map[string]float64{"mo": 31, "month": 31, "y": 366, "yr": 366
 
 var (
 	numberWithUnit = regexp.MustCompile(`([0-9.]+) ?([a-zA-Z]+)`)
-	fewMinutes     = regexp.MustCompile(`^\s*([1-9]|1[0-9]|2[0-4]) ?m\s*$`)
+	fewMinutes     = regexp.MustCompile(`^\s*([1-9]|1[0-9]|2[0-4]|36|48) ?m\s*$`)
 )
 
 // Set implements pflag.Value.
 func (r *retention) Set(text string) error {
+	var calendar, minutes bool
 	inDays := numberWithUnit.ReplaceAllStringFunc(text, func(part string) string {
 		match := numberWithUnit.FindStringSubmatch(part)
 		n, err := strconv.ParseFloat(match[1], 64)
 		days := calendarDays[strings.TrimSuffix(strings.ToLower(match[2]), "s")]
+		calendar, minutes = calendar || days != 0, minutes || match[2] == "m"
 		if err != nil || days == 0 {
 			return part
 		}
 		return strconv.FormatFloat(n*days, 'f', -1, 64) + "d"
 	})
+	if calendar && minutes {
+		return fault.New(fault.Invalid, "in %q, m would mean minutes", text).WithRemedy("write mo for months, as in 1y6mo")
+	}
 	duration, err := config.ParseSpan(inDays)
 	if err != nil {
 		return fault.New(fault.Invalid, "%q is not a duration", text).WithRemedy("write it like 36h, 30d, 2w, 6mo or 1y")
