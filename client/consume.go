@@ -131,6 +131,8 @@ func (k *consumer) step(ctx context.Context) error {
 		// The cluster names only the first ack that it rejects, and the others may be stale too.
 		k.bisect(k.dropSettled(ctx, events, rejection.Refused.Event))
 		return nil
+	case own == nil && rejectedFor(err) == "quota_exceeded" && len(events) > 1:
+		return k.fail(events, err) // a smaller batch may fit
 	case outage(err) || own != nil && outage(readErr): // f may hide the reason of a read's error
 		k.push(events)
 		k.report(ConsumeFailure{Err: err, Events: events})
@@ -149,17 +151,22 @@ func outage(err error) bool {
 	if !errors.As(err, &e) || e == nil {
 		return false
 	}
-	reason := e.Reason
-	if e.Refused != nil {
-		reason = e.Refused.Reason
-	}
-	switch reason {
+	switch rejectedFor(e) {
 	case ReasonUnknownOutcome, ReasonDiskFull, "quota_exceeded", "rate_limited":
 		return true
 	case ReasonUnauthenticated:
 		return true // the client logs in again, or else the subscription ends too
 	}
 	return passes(e)
+}
+
+// rejectedFor returns the reason of an error, or that of the event for which a commit was rejected.
+func rejectedFor(err error) Reason {
+	var e *Error
+	if errors.As(err, &e) && e.Refused != nil {
+		return e.Refused.Reason
+	}
+	return ReasonOf(err)
 }
 
 // fail nacks a single event that failed with err, and bisects a larger batch.

@@ -224,3 +224,36 @@ func TestConsumeDropsSettledEventsAtOnce(t *testing.T) {
 		}
 	})
 }
+
+func TestConsumeBisectsBatchThatExceedsQuota(t *testing.T) {
+	runConsumeTest(t, 8, func(t *consumeTest) {
+		full := time.Now().Add(10 * time.Second)
+		t.server.Faults.Call = func(call *almanacv1.StreamCall) *almanacv1.StreamReply {
+			if items := len(call.GetCommit().GetItems()); items > 3 || items > 0 && time.Now().Before(full) {
+				return clienttest.ErrorReply(codes.ResourceExhausted, "quota_exceeded", "the topic is full")
+			}
+			return nil
+		}
+		t.consume(ConsumeOptions{Limit: 8}, func(tx *Tx, events []*Event) error { return putEventKeys(tx, events) })
+		t.want(8)
+	})
+}
+
+func TestConsumeRetriesFailedLockDuringOutage(t *testing.T) {
+	runConsumeTest(t, 1, func(t *consumeTest) {
+		end := time.Now().Add(40 * time.Second)
+		t.server.Faults.Call = func(call *almanacv1.StreamCall) *almanacv1.StreamReply {
+			if call.GetTurn() != nil && time.Now().Before(end) {
+				return clienttest.ErrorReply(codes.Unavailable, "unavailable", "the range is down")
+			}
+			return nil
+		}
+		t.consume(ConsumeOptions{}, func(tx *Tx, events []*Event) error {
+			if err := tx.LockForUpdate(t.Context(), Key([]byte("k"))); err != nil {
+				return errors.New("locking failed: " + err.Error())
+			}
+			return putEventKeys(tx, events)
+		})
+		t.want(1)
+	})
+}

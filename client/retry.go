@@ -219,7 +219,7 @@ func (a *attempts) pause(ctx context.Context, from *server, e *Error) *Error {
 	if e.Reason == ReasonDeadline && e.Remedy == "" && a.why != nil {
 		return gaveUp(context.DeadlineExceeded, a.why) // time ended during an attempt, and the one before knows more
 	}
-	if !a.kind.mayRepeat(e) || a.c.opts.RetryFor < 0 {
+	if !a.kind.mayRepeat(e) && !outlastsServer(ctx, e) || a.c.opts.RetryFor < 0 {
 		return e
 	}
 	a.why = e

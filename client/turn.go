@@ -24,7 +24,11 @@ func (tx *Tx) LockForUpdate(ctx context.Context, spans ...Span) error {
 		start, end := s.bounds()
 		list = append(list, &almanacv1.RangeRequest{Keyspace: tx.keyspace, Key: start, End: end, ToEnd: len(end) == 0})
 	}
-	return tx.takeTurn(ctx, list)
+	err := tx.takeTurn(transactional(ctx), list)
+	if err != nil {
+		tx.readErr = err
+	}
+	return err
 }
 
 // takeTurn asks that the transaction may go first.

@@ -37,3 +37,16 @@ func (c *Client) retryLimit(ctx context.Context, limit time.Duration, chosen boo
 	}
 	return c.opts.Timeout // a scan has no default timeout that would end its retries
 }
+
+// minRetryTime is the time that must be left to retry a call that the server gave up on. A server
+// also gives up just before the caller's deadline, and a commit that is retried then would end with
+// an unknown outcome instead of a definite one.
+const minRetryTime = time.Second
+
+// outlastsServer reports whether a call of a transaction has time left after the server's own
+// timeout ended it. The server has then written nothing.
+func outlastsServer(ctx context.Context, e *Error) bool {
+	deadline, bounded := ctx.Deadline()
+	return e.Reason == ReasonDeadline && e.cause == nil && e.ended == nil && ctx.Value(transactionalKey{}) != nil &&
+		ctx.Err() == nil && (!bounded || time.Until(deadline) > minRetryTime)
+}

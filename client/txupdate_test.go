@@ -108,6 +108,12 @@ func TestUpdateRetriesUntilContextEnds(t *testing.T) {
 		{"begin", ReasonUnavailable, 0, ""},
 		{"get", "locked", 0, ""},
 		{"commit", ReasonBusy, 0, ""},
+		{"txn", ReasonDeadline, 0, ""},
+		{"begin", ReasonDeadline, 0, ""},
+		{"get", ReasonDeadline, 0, ""},
+		{"commit", ReasonDeadline, 0, ""},
+		{"turn", ReasonUnavailable, 0, ""},
+		{"turn", ReasonDeadline, 0, ""},
 		{"commit", ReasonUnknownOutcome, 0, ""},
 		{"get", ReasonUnavailable, time.Second, ReasonUnavailable},
 	} {
@@ -129,6 +135,9 @@ func TestUpdateRetriesUntilContextEnds(t *testing.T) {
 			ctx, cancel := context.WithTimeout(t.Context(), time.Hour)
 			defer cancel()
 			_, err := c.Update(ctx, func(tx *Tx) error {
+				if x.call == "turn" {
+					return tx.LockForUpdate(ctx, Prefix(nil))
+				}
 				if x.call == "begin" {
 					return tx.Delete(ctx, Prefix(nil))
 				}
