@@ -5,10 +5,13 @@ package main
 import (
 	"context"
 	"io"
+	"os"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/almanacdb/almanac/cmd/almanac/cli"
+	"github.com/almanacdb/almanac/internal/test/poll"
 )
 
 func execShell(t *testing.T, payloads ...string) *shell {
@@ -56,11 +59,11 @@ func TestSubscribeExecStopsAtUnusableCommand(t *testing.T) {
 			t.Errorf("%q: %+v", args, r)
 		}
 	}
-	r := s.subscribe("--count", "2", "--nack-delay", "1h", "--exec", "./no-such-program")
+	r := s.subscribe("--count", "2", "--give-up", "--exec", "./no-such-program")
 	if r.code != cli.ExitError || !strings.Contains(r.err, "cannot run the command") {
 		t.Errorf("%+v", r)
 	}
-	s.want(s.subscribe("--count", "1", "--exec", "cat").out, "b")
+	s.want(s.ok("dlq", "list", "t", "--group", "g", "-o", "json"), "")
 }
 
 // interrupter interrupts a command as soon as it writes.
@@ -80,4 +83,40 @@ func TestSubscribeExecDoesNotNackAfterInterrupt(t *testing.T) {
 		t.Errorf("exit code %d", code)
 	}
 	s.want(s.ok("dlq", "list", "t", "--group", "g", "-o", "json"), "")
+}
+
+// stallingWriter blocks in its first write for longer than --exec waits for background processes.
+type stallingWriter struct{ written int }
+
+func (w *stallingWriter) Write(p []byte) (int, error) {
+	if w.written == 0 {
+		<-time.After(1500 * time.Millisecond)
+	}
+	w.written += len(p)
+	return len(p), nil
+}
+
+func TestSubscribeExecForwardsAllOutputToSlowReader(t *testing.T) {
+	s, out := execShell(t, "a"), &stallingWriter{}
+	args := []string{"event", "subscribe", "t", "--group", "g", "--count", "1", "--exec", "head -c 50000 /dev/zero"}
+	if code := run(t.Context(), s.app("", out, io.Discard), args); code != cli.ExitDone || out.written != 50000 {
+		t.Errorf("exit code %d after %d of 50000 bytes", code, out.written)
+	}
+}
+
+func TestSubscribeExecLetsBackgroundProcessWrite(t *testing.T) {
+	s, dir := execShell(t, "a"), t.TempDir()
+	t.Setenv("DIR", dir)
+	command := `(until [ -e "$DIR/acked" ]; do sleep 0.05; done; echo late && touch "$DIR/alive") &`
+	args := []string{"event", "subscribe", "t", "--group", "g", "--count", "1", "--exec", command}
+	if code := run(t.Context(), s.app("", io.Discard, io.Discard), args); code != cli.ExitDone {
+		t.Errorf("exit code %d", code)
+	}
+	if err := os.WriteFile(dir+"/acked", nil, 0o600); err != nil {
+		t.Fatal(err)
+	}
+	poll.Until(t, 5*time.Second, "the background process", func(context.Context) error {
+		_, err := os.Stat(dir + "/alive")
+		return err
+	})
 }

@@ -7,7 +7,6 @@ import (
 	"encoding/base64"
 	"errors"
 	"fmt"
-	"io"
 	"os"
 	"os/exec"
 	"slices"
@@ -24,10 +23,6 @@ const (
 	envPrefix = "ALMANAC_EVENT_"
 	// extendInterval is how often the deadline of an event is extended while its command runs.
 	extendInterval = 10 * time.Second
-	// pipeTimeout limits the wait for background processes that inherited the pipes of a command.
-	pipeTimeout = time.Second
-	// maxStderrBytes is how much of a command's last output to stderr is kept for a nack.
-	maxStderrBytes = 512
 )
 
 // execute runs the command of --exec for one event after another. It ends after f.count events, or
@@ -47,6 +42,11 @@ func (f *subscribeFlags) execute(ctx, timed context.Context, a *cli.App, s *clie
 			return received, err
 		case status == 0:
 			succeeded, err = true, s.Ack(e)
+		case cannotRun(status) && !succeeded: // a typo in the command is no failure of the event
+			return received, &client.Error{
+				Reason: client.ReasonInvalid, Message: "the shell cannot run the command of --exec: " + failure,
+				Remedy: "check that the program exists and is executable; outside PATH, give its path, such as ./handle",
+			}
 		case ctx.Err() != nil:
 			return received, nil // the signal probably ended the command too, which is no failure of the event
 		default:
@@ -54,12 +54,6 @@ func (f *subscribeFlags) execute(ctx, timed context.Context, a *cli.App, s *clie
 		}
 		if err != nil {
 			return received, err
-		}
-		if cannotRun(status) && !succeeded { // a typo must not send the whole topic to the dead letters
-			return received, &client.Error{
-				Reason: client.ReasonInvalid, Message: "the shell cannot run the command of --exec: " + failure,
-				Remedy: "check that the program exists and is executable; outside PATH, give its path, such as ./handle",
-			}
 		}
 	}
 	return received, nil
@@ -92,11 +86,19 @@ func keepInFlight(s *client.Subscription, e *client.Event) (stop func()) {
 // runCommand runs the command for an event. It returns the exit status, which is -1 after a signal,
 // and a description of a failure. An error means that no event can be handled.
 func (f *subscribeFlags) runCommand(a *cli.App, e *client.Event) (status int, failure string, _ error) {
-	stdout, stderr := &commandOutput{to: a.Out}, &commandOutput{to: a.Err}
+	exited := make(chan struct{})
+	stdout, outErr := forwardOutput(a.Out, exited)
+	stderr, errErr := forwardOutput(a.Err, exited)
+	if err := errors.Join(outErr, errErr); err != nil {
+		return 0, "", err
+	}
 	cmd := shellCommand(f.exec)
 	cmd.Env, cmd.WaitDelay = eventEnv(os.Environ(), f.group, e), pipeTimeout
-	cmd.Stdin, cmd.Stdout, cmd.Stderr = bytes.NewReader(e.Payload), stdout, stderr
+	cmd.Stdin, cmd.Stdout, cmd.Stderr = bytes.NewReader(e.Payload), stdout.pipe, stderr.pipe
 	err := cmd.Run()
+	close(exited)
+	stdout.wait()
+	stderr.wait()
 	switch {
 	case cmd.ProcessState == nil && tooLarge(err):
 		return -1, "the headers of the event are too large for environment variables", nil
@@ -128,23 +130,6 @@ func (f *subscribeFlags) nackFailure(a *cli.App, s *client.Subscription, e *clie
 	text := fmt.Sprintf("nacked %s/%d %s%s: %s",
 		e.Topic, e.Partition, e.Position, names(e.MessageID, e.OrderingKey), cli.Printable([]byte(failure)))
 	return a.Emit(a.Err, record, text)
-}
-
-// commandOutput forwards the output of a command, and keeps its end and the first write error.
-type commandOutput struct {
-	to   io.Writer
-	tail []byte
-	err  error
-}
-
-// Write implements io.Writer.
-func (o *commandOutput) Write(p []byte) (int, error) {
-	o.tail = append(o.tail, p[max(0, len(p)-maxStderrBytes):]...)
-	o.tail = o.tail[max(0, len(o.tail)-maxStderrBytes):]
-	if o.err == nil {
-		_, o.err = o.to.Write(p)
-	}
-	return len(p), nil // a broken pipe would fail the command, and with it an innocent event
 }
 
 // eventEnv returns the inherited environment with the metadata of an event.

@@ -1,0 +1,104 @@
+package events
+
+import (
+	"io"
+	"os"
+	"time"
+)
+
+const (
+	// pipeTimeout limits the wait for background processes that inherited the pipes of a command.
+	pipeTimeout = time.Second
+	// maxStderrBytes is how much of a command's last output to stderr is kept for a nack.
+	maxStderrBytes = 512
+	// maxPipeBytes exceeds what a pipe can hold, so any later output is that of background processes.
+	maxPipeBytes = 2 << 20
+)
+
+// commandOutput forwards one output stream of the command of --exec. The command does not write to
+// the destination itself, because a broken pipe would then fail it, and with it an innocent event.
+type commandOutput struct {
+	pipe      *os.File // the command writes here
+	forwarded chan struct{}
+
+	// These are valid after wait.
+	tail []byte // the end of the output
+	err  error  // of the first write that failed
+}
+
+// forwardOutput starts to copy a new pipe to w. The caller closes exited when the command has exited.
+func forwardOutput(w io.Writer, exited <-chan struct{}) (*commandOutput, error) {
+	r, pipe, err := os.Pipe()
+	if err != nil {
+		return nil, err
+	}
+	o, chunks := &commandOutput{pipe: pipe, forwarded: make(chan struct{})}, make(chan []byte)
+	go readChunks(r, chunks)
+	go func() {
+		o.forward(w, chunks, exited)
+		close(o.forwarded)
+		for chunk := range chunks { // a background process would die if its pipe were closed
+			_, _ = w.Write(chunk)
+		}
+	}()
+	return o, nil
+}
+
+// wait returns when everything that the command itself wrote has been forwarded.
+func (o *commandOutput) wait() {
+	_ = o.pipe.Close()
+	<-o.forwarded
+}
+
+// forward copies chunks until they end. After the command has exited it waits for more for
+// pipeTimeout in all. Time spent in w does not count, so a slow reader loses nothing.
+func (o *commandOutput) forward(w io.Writer, chunks <-chan []byte, exited <-chan struct{}) {
+	for running := true; running; {
+		select {
+		case chunk, open := <-chunks:
+			if !open {
+				return
+			}
+			o.write(w, chunk)
+		case <-exited:
+			running = false
+		}
+	}
+	for timeLeft, bytesLeft := pipeTimeout, maxPipeBytes; bytesLeft > 0; {
+		began := time.Now()
+		select {
+		case chunk, open := <-chunks:
+			if !open {
+				return
+			}
+			timeLeft, bytesLeft = timeLeft-time.Since(began), bytesLeft-len(chunk)
+			o.write(w, chunk)
+		case <-time.After(timeLeft):
+			return
+		}
+	}
+}
+
+func (o *commandOutput) write(w io.Writer, chunk []byte) {
+	o.tail = append(o.tail, chunk[max(0, len(chunk)-maxStderrBytes):]...)
+	o.tail = o.tail[max(0, len(o.tail)-maxStderrBytes):]
+	if o.err == nil {
+		_, o.err = w.Write(chunk)
+	}
+}
+
+// readChunks sends the contents of r to chunks, and closes both at the end.
+func readChunks(r *os.File, chunks chan<- []byte) {
+	defer close(chunks)
+	defer r.Close()
+	for {
+		chunk := make([]byte, 32<<10)
+		n, err := r.Read(chunk)
+		if n > 0 {
+			chunks <- chunk[:n]
+		}
+		if err != nil {
+			return
+		}
+	}
+}
