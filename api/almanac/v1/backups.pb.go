@@ -743,7 +743,10 @@ type BackupTarget struct {
 	Complete bool `protobuf:"varint,10,opt,name=complete,proto3" json:"complete,omitempty"`
 	// In the response to a check: the revision of the last write to the history that restoring this
 	// target erases, or 0 if it erases none. Only the keyspace "default" can have such a history.
-	ErasesUntil   uint64 `protobuf:"varint,11,opt,name=erases_until,json=erasesUntil,proto3" json:"erases_until,omitempty"`
+	ErasesUntil uint64 `protobuf:"varint,11,opt,name=erases_until,json=erasesUntil,proto3" json:"erases_until,omitempty"`
+	// In the response to a check: all nodes let a restored guard wait for a keyspace that does not
+	// exist yet.
+	GuardsCanWait bool `protobuf:"varint,12,opt,name=guards_can_wait,json=guardsCanWait,proto3" json:"guards_can_wait,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -853,6 +856,13 @@ func (x *BackupTarget) GetErasesUntil() uint64 {
 		return x.ErasesUntil
 	}
 	return 0
+}
+
+func (x *BackupTarget) GetGuardsCanWait() bool {
+	if x != nil {
+		return x.GuardsCanWait
+	}
+	return false
 }
 
 // BackupsLoadRequest is a step of a restore.
@@ -1143,7 +1153,7 @@ const file_almanac_v1_backups_proto_rawDesc = "" +
 	"\x11BackupsEndRequest\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x19\n" +
 	"\bnode_ids\x18\x02 \x03(\x04R\anodeIds\"\x14\n" +
-	"\x12BackupsEndResponse\"\xbf\x03\n" +
+	"\x12BackupsEndResponse\"\xe7\x03\n" +
 	"\fBackupTarget\x12-\n" +
 	"\x05owner\x18\x01 \x01(\v2\x17.almanac.v1.BackupOwnerR\x05owner\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x0e\n" +
@@ -1157,7 +1167,8 @@ const file_almanac_v1_backups_proto_rawDesc = "" +
 	"has_groups\x18\t \x01(\bR\thasGroups\x12\x1a\n" +
 	"\bcomplete\x18\n" +
 	" \x01(\bR\bcomplete\x12!\n" +
-	"\ferases_until\x18\v \x01(\x04R\verasesUntil\x1a<\n" +
+	"\ferases_until\x18\v \x01(\x04R\verasesUntil\x12&\n" +
+	"\x0fguards_can_wait\x18\f \x01(\bR\rguardsCanWait\x1a<\n" +
 	"\x0eKeyspacesEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\x04R\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\x04R\x05value:\x028\x01\"\xa1\x02\n" +

@@ -2,8 +2,10 @@ package backup
 
 import (
 	"context"
+	"fmt"
 	"maps"
 	"slices"
+	"strings"
 
 	"github.com/almanacdb/almanac/client"
 	"github.com/almanacdb/almanac/internal/disk/archive"
@@ -23,6 +25,7 @@ import (
 // guardedKeyspace is a keyspace of the backed-up cluster, and its counterpart in this cluster.
 type guardedKeyspace struct {
 	owner    *archive.Owner
+	omitted  bool    // the backup lacks its keys
 	restored *target // nil if the keyspace is not restored now
 	existing uint64  // id of the cluster's keyspace of the same name; 0 if there is none
 }
@@ -49,11 +52,15 @@ func (w *restoring) guardedKeyspaces(ctx context.Context) (map[uint64]*guardedKe
 		existing[k.GetName()] = k.GetKeyspaceId()
 	}
 	byID := make(map[uint64]*guardedKeyspace)
-	for _, o := range slices.Concat(w.backup.Owners, w.backup.Omitted) {
+	for n, o := range slices.Concat(w.backup.Owners, w.backup.Omitted) {
 		if o.Keyspace == "" || o.ID == 0 {
 			continue
 		}
-		k := &guardedKeyspace{owner: &o, existing: existing[o.Keyspace]}
+		omitted := n >= len(w.backup.Owners)
+		if omitted { // guards must not wait for the interim name of an unfinished restore
+			o.Keyspace = strings.TrimSuffix(o.Keyspace, catalogue.InterimSuffix)
+		}
+		k := &guardedKeyspace{owner: &o, omitted: omitted, existing: existing[o.Keyspace]}
 		for i := range w.targets {
 			// Of several copies, the one that keeps its name takes precedence.
 			if t := &w.targets[i]; t.owner.Keyspace == o.Keyspace && (k.restored == nil || t.Name == o.Keyspace) {
@@ -120,30 +127,45 @@ func (w *restoring) checkGuarded(ctx context.Context, topic *target, id uint64) 
 	case k.restored != nil && k.restored.Name != k.owner.Keyspace:
 		w.warn("guards in topic %q read the restored keyspace %q in place of %q", topic.Name, k.restored.Name, k.owner.Keyspace)
 	case k.restored != nil:
+	case k.existing == 0 && !topic.GuardsCanWait:
+		return fault.New(fault.Invalid, "guards in topic %q read keyspace %q, which does not exist, "+
+			"and not all nodes run a version in which guards can wait for it", topic.Name, k.owner.Keyspace).
+			WithRemedy("restore or create the keyspace first, or upgrade all nodes")
 	case k.existing == 0:
 		w.warn("guards in topic %q read keyspace %q, which does not exist; their events wait until you restore it "+
 			"(--keyspace %[3]s) or create it", topic.Name, k.owner.Keyspace, fault.Word(k.owner.Keyspace))
-	case k.existing == uint64(base.DefaultKeyspace):
-		return w.checkDefault(ctx, topic, k.owner)
+	default:
+		return w.checkFilled(ctx, topic, k)
 	}
 	return nil
 }
 
-// checkDefault rejects a topic whose guards would read the empty default keyspace of a new cluster.
-// That keyspace always exists, so they could not wait for it.
-func (w *restoring) checkDefault(ctx context.Context, topic *target, k *archive.Owner) error {
-	if !slices.ContainsFunc(w.backup.Of(k), func(r *archive.Range) bool { return len(r.Chunks) > 0 }) {
+// checkFilled rejects a topic whose guards would read an empty keyspace in place of one that had keys,
+// or may have had them. Guards only wait for a keyspace that does not exist.
+func (w *restoring) checkFilled(ctx context.Context, topic *target, k *guardedKeyspace) error {
+	name := k.owner.Keyspace
+	if !k.omitted && !slices.ContainsFunc(w.backup.Of(k.owner), func(r *archive.Range) bool { return len(r.Chunks) > 0 }) {
 		return nil
 	}
-	if same, err := w.sameCluster(ctx); same || err != nil {
+	if same, err := w.sameCluster(ctx); same && k.existing == k.owner.ID || err != nil {
 		return err
 	}
-	for _, err := range w.client.WithKeyspace(k.Keyspace).Scan(ctx, client.Prefix(nil), client.ScanOptions{KeysOnly: true}) {
+	for _, err := range w.client.WithKeyspace(name).Scan(ctx, client.Prefix(nil), client.ScanOptions{KeysOnly: true}) {
 		return err // nil if the keyspace has a key
 	}
-	return fault.New(fault.Invalid, "guards in topic %q read the keyspace %q, which is empty in this cluster, "+
-		"so the wrong events would be delivered", topic.Name, k.Keyspace).
-		WithRemedy("restore both together: add --keyspace %s", k.Keyspace)
+	problem := fmt.Sprintf("guards in topic %q read the keyspace %q, which is empty in this cluster, "+
+		"so the wrong events may be delivered", topic.Name, name)
+	remedy := "delete the empty keyspace, and restore both together: add --keyspace " + fault.Word(name)
+	switch {
+	case w.confirmed:
+		w.warn("%s", problem)
+		return nil
+	case k.omitted:
+		remedy = "the backup omits that keyspace, so write its keys first"
+	case k.existing == uint64(base.DefaultKeyspace):
+		remedy = "restore both together: add --keyspace " + name
+	}
+	return fault.New(fault.Invalid, "%s", problem).WithRemedy("%s; or add --yes to restore the topic anyway", remedy)
 }
 
 // sameCluster reports whether the backup was taken from the cluster that it is restored into.

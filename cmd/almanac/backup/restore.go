@@ -108,7 +108,7 @@ func (r *restore) run(ctx context.Context, a *cli.App, location string) error {
 	return a.With(ctx, func(c *client.Client) error {
 		w := &restoring{
 			app: a, client: c, from: from, backup: m, targets: targets,
-			users: r.users, resume: r.resume, hurry: r.hurry, meter: cli.NewMeter(a),
+			users: r.users, resume: r.resume, hurry: r.hurry, confirmed: r.yes, meter: cli.NewMeter(a),
 		}
 		if err := w.check(ctx, r.dry); err != nil {
 			return err

@@ -28,6 +28,8 @@ type restoring struct {
 	users   bool
 	resume  bool
 	hurry   bool
+	// confirmed is set by --yes.
+	confirmed bool
 
 	keyspaces map[uint64]*guardedKeyspace // by the ids that guards in the backup contain
 

@@ -5,6 +5,7 @@ import (
 	"cmp"
 	"fmt"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/almanacdb/almanac/internal/machine/catalogue"
@@ -245,6 +246,11 @@ func (d *deletion) finish() {
 		ops := []mvcc.Op{remove(base.PointSpan(catalogue.DeletionKey(d.order)))}
 		for _, s := range d.records {
 			ops = append(ops, remove(s))
+		}
+		if d.reply != nil && d.reply.Keyspace != nil {
+			// Guards may contain the id, and must find a keyspace that is restored under the name.
+			former := catalogue.Origin{Keyspace: d.order.Keyspace, Name: strings.TrimSuffix(d.reply.Keyspace.Name, catalogue.InterimSuffix)}
+			ops = append(ops, put(catalogue.OriginKey(former.Keyspace, 0), catalogue.OriginTable.Encode(&former)))
 		}
 		ranges := d.ranges()
 		for _, x := range ranges {

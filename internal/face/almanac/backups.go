@@ -180,6 +180,7 @@ func (s *backupsServer) Load(ctx context.Context, r *almanacv1.BackupsLoadReques
 // describeTarget copies the findings of a check into a response.
 func describeTarget(m *almanacv1.BackupTarget, t *backups.Target) {
 	m.Note, m.Complete, m.ErasesUntil = t.Note(), t.Complete, uint64(t.ErasesUntil)
+	m.GuardsCanWait = t.GuardsCanWait
 }
 
 // abort discards the data of all unfinished restores.

@@ -183,6 +183,10 @@ func (r *routes) RangeAt(_ context.Context, key []byte) (base.RangeDescriptor, e
 	return base.RangeDescriptor{}, r.broken
 }
 
+func (r *routes) Successors(context.Context) (map[base.KeyspaceID]base.KeyspaceID, error) {
+	return nil, r.broken
+}
+
 func (r *routes) Access(context.Context) (*access.Book, error) {
 	if r.book == nil {
 		return access.NewBook(access.Rules{}, nil, nil, nil), r.broken

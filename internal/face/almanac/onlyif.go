@@ -1,12 +1,14 @@
 package almanac
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"slices"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/internal/machine/access"
+	"github.com/almanacdb/almanac/internal/machine/catalogue"
 	"github.com/almanacdb/almanac/internal/machine/mvcc"
 	"github.com/almanacdb/almanac/internal/machine/timeline"
 	"github.com/almanacdb/almanac/internal/network/guard"
@@ -77,6 +79,7 @@ func (s *Server) storedEvents(ctx context.Context, found ...timeline.Listed) ([]
 		list[i].OnlyIf, list[i].Decided = &almanacv1.Guard{}, uint64(found[i].Decided)
 		denied := func(need access.Grant) bool { return !s.guard.May(ctx, need) }
 		if slices.ContainsFunc(readNeeds(names[g.Keyspace], g.Compares), denied) {
+			list[i].Size -= min(list[i].Size, uint64(len(found[i].OnlyIf))) // the length of its values is secret too
 			continue
 		}
 		list[i].OnlyIf.Keyspace = names[g.Keyspace]
@@ -125,16 +128,23 @@ func (s *Server) authorizeMove(ctx context.Context, method, topic string, ref *e
 	return err
 }
 
-// nameOf returns the name of a keyspace. One that was deleted has only its number.
+// nameOf returns the name of the keyspace that a guard with this id reads, or else describes the id.
 func (s *Server) nameOf(ctx context.Context, id base.KeyspaceID) (string, error) {
 	if name := s.keys.KeyspaceName(id); name != "" {
 		return name, nil
 	}
+	successors, err := s.catalogue.Successors(ctx)
+	if err != nil {
+		return "", err
+	}
 	all, err := s.catalogue.Keyspaces(ctx)
 	for i := range all {
-		if all[i].ID == id {
+		if all[i].ID == cmp.Or(successors[id], id) {
 			return all[i].Name, nil
 		}
+	}
+	if catalogue.IsNameRef(id) {
+		return "a keyspace that is not restored yet", err
 	}
 	return fmt.Sprintf("deleted keyspace %d", id), err
 }

@@ -119,6 +119,8 @@ type Catalogue interface {
 	Ranges(ctx context.Context, in base.Span, limit int64) ([]base.RangeDescriptor, error)
 	RangeAt(ctx context.Context, key []byte) (base.RangeDescriptor, error)
 	Keyspaces(ctx context.Context) ([]catalogue.Keyspace, error)
+	// Successors maps the ids in guards that no keyspace has to the keyspaces that those guards read.
+	Successors(ctx context.Context) (map[base.KeyspaceID]base.KeyspaceID, error)
 	AskPlacement(ctx context.Context, req *wire.PlacementRequest) (*wire.PlacementReply, error)
 	// SplitAt has a range start at each of some logical keys, which are in order.
 	SplitAt(ctx context.Context, keys [][]byte) error

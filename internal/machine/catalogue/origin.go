@@ -12,8 +12,8 @@ import (
 const tableOrigin = "origin/"
 
 // Origin records the restore that filled a keyspace or topic. Gateways write it, and placement
-// does not read it. The record of a keyspace outlives the keyspace, because guards may still
-// contain its id.
+// does not read it. When placement deletes a keyspace, it leaves a record with only its id and name,
+// because guards may still contain the id.
 type Origin struct {
 	Keyspace base.KeyspaceID // 0 for a topic
 	Topic    base.TopicID    // 0 for a keyspace
@@ -22,6 +22,9 @@ type Origin struct {
 	Guards   uint64         // hash of the keyspace ids that the restore writes into guards
 	Opened   base.Timestamp // when its ranges opened for clients; 0 while they load
 }
+
+// InterimSuffix follows the name of a keyspace or topic until its restore is complete.
+const InterimSuffix = " (being restored)"
 
 // Source identifies the data that a restore loads.
 type Source struct {

@@ -1,6 +1,8 @@
 package command
 
-import "github.com/almanacdb/almanac/internal/words/fault"
+import (
+	"github.com/almanacdb/almanac/internal/words/fault"
+)
 
 // Level is the highest feature level that this version knows (K10). A version that brings a kind of
 // command, or changes what one means, raises it and puts the new level into the row of that kind. So no
@@ -45,6 +47,9 @@ const GuardLevel = 3
 
 // LoadLevel is the feature level from which on all nodes know ranges that are restored from backups.
 const LoadLevel = 3
+
+// NameRefLevel is the feature level from which all nodes resolve catalogue.NameRef in guards.
+const NameRefLevel = 4
 
 // CancelIfPendingLevel is the feature level from which all nodes support transactions that cancel
 // an event only if it is pending.

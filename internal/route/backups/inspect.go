@@ -40,7 +40,7 @@ func (o *Owner) ids() (base.KeyspaceID, base.TopicID) {
 
 // hasInterimName reports whether o is named like an unfinished restore. A user may have chosen such
 // a name too, so the name alone proves nothing.
-func (o *Owner) hasInterimName() bool { return strings.HasSuffix(o.Name(), whileRestored) }
+func (o *Owner) hasInterimName() bool { return strings.HasSuffix(o.Name(), catalogue.InterimSuffix) }
 
 // find returns the existing keyspace or topic with a name, or nil. like selects the kind.
 func (b *Backups) find(ctx context.Context, like *Owner, name string) (*Owner, error) {

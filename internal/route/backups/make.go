@@ -39,7 +39,7 @@ func (b *Backups) Make(ctx context.Context, t *Target, resumes bool) (err error)
 		origins[0].Opened = earlier.Opened // some ranges may be open already
 	}
 	if k := t.Owner.Keyspace; k != nil && t.SameCluster && k.Name == t.Name && !isDefault(k, t.Name) {
-		// The keyspace in the backup was deleted, and guards in live topics may contain its id.
+		// The keyspace in the backup was deleted, and an earlier release left no record of that.
 		origins = append(origins, catalogue.Origin{Keyspace: k.ID, Name: k.Name})
 	}
 	return b.record(ctx, origins...)

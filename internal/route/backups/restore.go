@@ -122,6 +122,8 @@ type Target struct {
 	Complete bool
 	// Check sets ErasesUntil to the last write in the history that the restore erases, if any.
 	ErasesUntil base.Timestamp
+	// Check sets GuardsCanWait if all nodes resolve the name references in guards.
+	GuardsCanWait bool
 
 	place wire.Place // that it gets
 }
@@ -186,17 +188,14 @@ func (t *Target) checkTime() error {
 	return nil
 }
 
-// whileRestored stands behind the name of a keyspace or topic while it is being restored.
-const whileRestored = " (being restored)"
-
 // interim returns the name that a target has until it is opened. If that would be too long, a hash stands for the end of its own.
 func (t *Target) interim() string {
 	name := t.Name
-	if room := catalogue.MaxNameLength - len(whileRestored); len(name) > room {
+	if room := catalogue.MaxNameLength - len(catalogue.InterimSuffix); len(name) > room {
 		hash := fmt.Sprintf("~%016x", xxhash.Sum64String(name))
 		name = strings.ToValidUTF8(name[:room-len(hash)], "") + hash
 	}
-	return name + whileRestored
+	return name + catalogue.InterimSuffix
 }
 
 // Check says why a target cannot be restored; nil if it can. If it resumes a restore that has ended, it gives the target its id.
@@ -223,6 +222,7 @@ func (b *Backups) Check(ctx context.Context, t *Target, resumes bool) error {
 		return fault.New(fault.FutureRevision, "the backup is from revision %d, which this cluster reaches in %v: it is at %d", from, early.Round(time.Second), now).
 			WithRemedy("if the clocks of the nodes are late, set them right; if not, restore an earlier backup, or wait")
 	}
+	t.GuardsCanWait = b.opts.Store.Level() >= command.NameRefLevel
 	if err := b.fit(ctx, t); err != nil {
 		return err
 	}

@@ -1,11 +1,17 @@
 package e2e
 
 import (
+	"context"
 	"io"
 	"net/http"
 	"path/filepath"
 	"strings"
 	"testing"
+	"time"
+
+	"github.com/almanacdb/almanac/internal/lab/localcluster"
+	"github.com/almanacdb/almanac/internal/test/poll"
+	"github.com/almanacdb/almanac/internal/test/proctest"
 )
 
 // rejects runs a command that must fail with a message that contains want.
@@ -113,6 +119,9 @@ func TestRestoredGuardsWaitForTheirKeyspace(t *testing.T) {
 	other.ok("restore", whole, "--keyspace", "orders")
 	other.wantReminder("mail")
 	other.wantReminder("sms")
+	if out := other.ok("event", "get", "mail", "--id", "remind"); !strings.Contains(out, "orders") {
+		t.Errorf("the guard does not name its keyspace:\n%s", out)
+	}
 
 	c.ok("restore", partial, "--topic", "mail=copy") // its keyspace is not in the backup, but still exists
 	c.makeDue("copy")
@@ -140,4 +149,59 @@ func TestGuardsFollowKeyspaceThatWasDeletedAndRestored(t *testing.T) {
 			in.wantReminder(topic)
 		}
 	}
+}
+
+func TestGuardsFollowRecreatedKeyspaceThatWasDeletedAndRestored(t *testing.T) {
+	t.Parallel()
+	c := start(t, 1)
+	c.ok("keyspace", "create", "orders")
+	c.scheduleGuarded("first", "orders")
+	backup := c.backUp()
+	c.ok("keyspace", "delete", "orders", "--yes")
+	c.ok("keyspace", "create", "orders") // no backup knows this id
+	c.scheduleGuarded("second", "orders")
+	c.ok("keyspace", "delete", "orders", "--yes")
+	c.ok("restore", backup, "--keyspace", "orders")
+	c.makeDue("second")
+	c.wantReminder("second")
+}
+
+func TestRestoreRejectsGuardsOnEmptyKeyspace(t *testing.T) {
+	t.Parallel()
+	c := start(t, 1)
+	c.ok("keyspace", "create", "orders")
+	c.scheduleGuarded("mail", "orders")
+	c.scheduleGuarded("plain", "default")
+	whole, partial := c.backUp(), c.backUp("--without", "default")
+
+	other := start(t, 1)
+	other.ok("keyspace", "create", "orders")
+	other.rejects("write its keys first", "restore", partial, "--topic", "plain")
+	other.rejects("delete the empty keyspace", "restore", whole, "--topic", "mail")
+	other.warns("which is empty in this cluster", "restore", whole, "--topic", "mail", "--yes")
+	other.ok("keyspace", "delete", "orders", "--yes")
+	other.ok("restore", whole, "--keyspace", "orders")
+	other.makeDue("mail")
+	other.wantReminder("mail")
+}
+
+func TestRestoreRejectsWaitingGuardsOnPreviousRelease(t *testing.T) {
+	t.Parallel()
+	c := start(t, 1)
+	c.ok("keyspace", "create", "orders")
+	c.scheduleGuarded("mail", "orders")
+	old := &cluster{t: t, Cluster: proctest.LayOut(t, localcluster.Options{
+		Binary: proctest.BuildRelease(t, release), Dir: t.TempDir(), Nodes: 1, Memory: "256MiB",
+	})}
+	old.Form()
+	poll.Until(t, 10*time.Second, "the restore to be rejected", func(context.Context) string {
+		a := run(t, time.Minute, "", binary, "--endpoints", old.Endpoints(), "restore", c.backUp(), "--topic", "mail")
+		if a.code == 0 {
+			t.Fatalf("the restore succeeded: %s", a.err)
+		}
+		if strings.Contains(a.err, "upgrade all nodes") {
+			return ""
+		}
+		return a.err // a new cluster needs a moment to reach the feature level of backups
+	})
 }
