@@ -11,7 +11,7 @@ import (
 // commitDistinct calls commit with one publish for each message ID, because a range takes only one
 // item for an event. A rejected item keeps its index in items.
 func commitDistinct(items []timeline.Item, commit func([]timeline.Item) error) error {
-	redundant := redundantPublishes(items)
+	redundant := redundantItems(items)
 	if len(redundant) == 0 {
 		return commit(items)
 	}
@@ -32,15 +32,24 @@ func commitDistinct(items []timeline.Item, commit func([]timeline.Item) error) e
 	return &rejection
 }
 
-// redundantPublishes returns the indexes of the publishes that have no effect. As in a plain
-// publish, a later event with the same message ID is a duplicate, unless it replaces the earlier one.
-func redundantPublishes(items []timeline.Item) map[int]bool {
+// redundantItems returns the indexes of the items that have no effect. As in a plain publish, a later
+// event with the same message ID is a duplicate, unless it replaces the earlier one. A second cancel
+// if pending finds nothing to cancel.
+func redundantItems(items []timeline.Item) map[int]bool {
 	type name struct {
 		partition base.PartitionID
 		id        string
 	}
 	latest, redundant := map[name]int{}, map[int]bool{}
+	cancelled := map[name]bool{}
 	for i := range items {
+		if c := items[i].Cancel; c != nil && items[i].IfPending && c.MessageID != "" {
+			n := name{items[i].Partition, c.MessageID}
+			if cancelled[n] {
+				redundant[i] = true
+			}
+			cancelled[n] = true
+		}
 		e := items[i].Publish
 		if e == nil || e.MessageID == "" {
 			continue

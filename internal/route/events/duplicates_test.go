@@ -43,3 +43,33 @@ func TestTransactPublishesEachMessageIDOnce(t *testing.T) {
 		}
 	})
 }
+
+func TestTransactCancelsEachMessageIDOnce(t *testing.T) {
+	inWorld(t, 1, 1, func(t *testing.T, w *world) {
+		w.well()
+		m := w.at(1)
+		m.create(t, wire.CreateTopic{Name: "t", Partitions: 1})
+		cancel := events.Act{Topic: "t", Cancel: []events.Ref{{Ref: timeline.Ref{MessageID: "a"}}}, IfPending: true}
+		if err := m.events.Transact(t.Context(), base.RequestID{Client: 1, Number: 1}, []events.Act{cancel, cancel}, timeline.ValidateItems); err != nil {
+			t.Error(err)
+		}
+	})
+}
+
+func TestTransactReportsPublishThatCanNeverFitQuota(t *testing.T) {
+	inWorld(t, 1, 1, func(t *testing.T, w *world) {
+		w.well()
+		m := w.at(1)
+		m.create(t, wire.CreateTopic{Name: "t", Partitions: 1, Limits: base.TopicPolicy{QuotaBytes: 1000}})
+		for size, want := range map[int]fault.Kind{400: fault.QuotaExceeded, 600: fault.TooLarge} {
+			e := timeline.NewEvent{Payload: make([]byte, size)}
+			acts := []events.Act{{Topic: "t", Publish: []timeline.NewEvent{e, e}}}
+			err := m.events.Transact(t.Context(), base.RequestID{Client: 1, Number: 1}, acts, func([]timeline.Item) error {
+				return &fault.Error{Kind: fault.ItemRefused, Item: &fault.Item{Index: 1, Why: fault.QuotaExceeded}}
+			})
+			if f := fault.As(err); f.Item == nil || f.Item.Why != want {
+				t.Errorf("two events of %d bytes: %v, %+v", size, f, f.Item)
+			}
+		}
+	})
+}

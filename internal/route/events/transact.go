@@ -2,11 +2,14 @@ package events
 
 import (
 	"context"
+	"errors"
+	"fmt"
 
 	"github.com/almanacdb/almanac/internal/machine/catalogue"
 	"github.com/almanacdb/almanac/internal/machine/command"
 	"github.com/almanacdb/almanac/internal/machine/timeline"
 	"github.com/almanacdb/almanac/internal/words/base"
+	"github.com/almanacdb/almanac/internal/words/fault"
 )
 
 // Act is what a transaction does to events of one topic. One of Publish, Cancel, Move and Ack is set.
@@ -53,7 +56,7 @@ func (g *Gateway) Transact(ctx context.Context, by base.RequestID, acts []Act, c
 	for {
 		items, err := g.items(ctx, by, topics, acts)
 		if err == nil {
-			err = commitDistinct(items, commit)
+			err = commitDistinct(items, func(items []timeline.Item) error { return g.explainQuota(items, commit(items)) })
 		}
 		if err == nil || !perhapsGone(err) {
 			return err
@@ -124,4 +127,31 @@ func (g *Gateway) items(ctx context.Context, by base.RequestID, topics map[strin
 		}
 	}
 	return items, nil
+}
+
+// explainQuota changes a rejection by a quota to TooLarge if the transaction publishes more to the
+// partition than its whole share. Waiting for free space would not help the caller.
+func (g *Gateway) explainQuota(items []timeline.Item, err error) error {
+	var f *fault.Error
+	if !errors.As(err, &f) || f.Item == nil || f.Item.Why != fault.QuotaExceeded || int(f.Item.Index) >= len(items) {
+		return err
+	}
+	partition, bytes := items[f.Item.Index].Partition, uint64(0)
+	for i := range items {
+		if it := &items[i]; it.Publish != nil && it.Partition == partition {
+			bytes += uint64(it.Publish.Contents())
+		}
+	}
+	topic := g.topics.byID(partition.Topic)
+	policy := topic.Enforced()
+	share := policy.Share(policy.QuotaBytes)
+	if share == 0 || bytes <= share {
+		return err
+	}
+	rejection, item := *f, *f.Item
+	item.Why, rejection.Item = fault.TooLarge, &item
+	rejection.Text = fmt.Sprintf("the transaction publishes %d bytes to partition %d of topic %q, whose share of the quota is %d",
+		bytes, partition.Partition, topic.Name, share)
+	rejection.Remedy = "publish less in one transaction, or raise quota_bytes"
+	return &rejection
 }
