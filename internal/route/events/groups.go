@@ -108,18 +108,6 @@ func (g *Gateway) complete(ctx context.Context, t *catalogue.Topic, group catalo
 	return *reply.Group, nil
 }
 
-// restoreCursors creates the cursor of a complete group in each partition that lacks it, and changes
-// nothing in the others. The release with data format 9 lost the cursors in empty partitions when it
-// converted a directory of format 1. Every event in such a partition was published after the group
-// was created, so the cursor starts at the earliest event, whatever the group's start rule.
-func (g *Gateway) restoreCursors(ctx context.Context, t *catalogue.Topic, group catalogue.Group) error {
-	return g.eachRange(ctx, t, wholeTopic(t), func(partitions []base.PartitionID) (command.Header, any) {
-		return command.Header{Kind: command.KindCreateGroup}, &timeline.CreateGroup{
-			Group: group.ID, Start: timeline.Start{Rule: timeline.StartEarliest}, Policy: group.Policy, Partitions: partitions,
-		}
-	})
-}
-
 // eachRange has a command about a group ordered by each range of some partitions. Their clocks may be ahead of the oracle. It waits
 // until that has caught up, so that a group that begins at the latest event gets all that fall due from then on (E2).
 func (g *Gateway) eachRange(ctx context.Context, t *catalogue.Topic, whole part, body func([]base.PartitionID) (command.Header, any)) error {

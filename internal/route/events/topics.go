@@ -199,6 +199,9 @@ func (g *Gateway) spreadLimits(ctx context.Context, t *catalogue.Topic) error {
 	if t.Known == catalogue.LimitsKnown {
 		return nil
 	}
+	if err := g.protectFromRetention(ctx, t); err != nil {
+		return err
+	}
 	err := g.router.ProposeEach(ctx, t.Span(), command.Header{Kind: command.KindSetPolicy}, true,
 		func(part base.Span) any { return &command.SetPolicy{Span: part, Policy: t.Enforced()} })
 	if err != nil {

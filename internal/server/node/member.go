@@ -127,6 +127,7 @@ func (m *member) start(ctx context.Context) error {
 	n.work.Go(func() { m.figures.sample(ctx) })
 	n.work.Go(func() { n.formation.FindMoved(ctx, h.learn) })
 	n.work.Go(func() { m.servers.sweep(ctx) })
+	n.work.Go(func() { m.events.RestoreLostCursors(ctx) })
 	// Clients come last, because all parts that answer them run now.
 	n.serveOn(m.servers.client, n.ports.Client.Listener())
 	n.serveWeb(m.servers.web)

@@ -1,0 +1,56 @@
+package events
+
+import (
+	"context"
+	"errors"
+	"time"
+
+	"github.com/almanacdb/almanac/internal/machine/catalogue"
+	"github.com/almanacdb/almanac/internal/machine/command"
+	"github.com/almanacdb/almanac/internal/machine/timeline"
+	"github.com/almanacdb/almanac/internal/route/router"
+	"github.com/almanacdb/almanac/internal/words/base"
+)
+
+// restoreCursors creates the cursor of a complete group in each partition that lacks it, and changes
+// nothing in the others. The release with data format 9 lost the cursors in empty partitions when it
+// converted a directory of format 1. Every event in such a partition was published after the group
+// was created, so the cursor starts at the earliest event, whatever the group's start rule.
+func (g *Gateway) restoreCursors(ctx context.Context, t *catalogue.Topic, group catalogue.Group) error {
+	return g.eachRange(ctx, t, wholeTopic(t), func(partitions []base.PartitionID) (command.Header, any) {
+		return command.Header{Kind: command.KindCreateGroup}, &timeline.CreateGroup{
+			Group: group.ID, Start: timeline.Start{Rule: timeline.StartEarliest}, Policy: group.Policy, Partitions: partitions,
+		}
+	})
+}
+
+// protectFromRetention restores the cursors of all groups of a topic that has a retention. Retention
+// only spares the unacked events of a group that has a cursor in their partition.
+func (g *Gateway) protectFromRetention(ctx context.Context, t *catalogue.Topic) error {
+	if t.Limits.RetentionMS == 0 && t.Limits.RetentionBytes == 0 {
+		return nil
+	}
+	groups, err := router.Records(ctx, g.router, &catalogue.GroupTable, catalogue.GroupsSpan(t.ID), false)
+	for i := 0; i < len(groups) && err == nil; i++ {
+		if groups[i].Ready && !groups[i].Deleted {
+			err = g.restoreCursors(ctx, t, groups[i])
+		}
+	}
+	return err
+}
+
+// RestoreLostCursors protects the topics that may come from data format 1 and already have a
+// retention. A node calls it once at startup, and it retries until it succeeds or ctx ends.
+func (g *Gateway) RestoreLostCursors(ctx context.Context) {
+	for pause := 100 * time.Millisecond; ; pause = min(2*pause, time.Minute) {
+		topics, err := g.Topics(ctx)
+		for i := range topics {
+			if topics[i].Limits.DedupWindowMS == base.WhilePending { // the conversion sets this
+				err = errors.Join(err, g.protectFromRetention(ctx, &topics[i]))
+			}
+		}
+		if err == nil || sleep(ctx, pause) != nil {
+			return
+		}
+	}
+}
