@@ -34,6 +34,7 @@ type Journal struct {
 	failed  error      // why nothing can be written any more: after a failure nobody knows what is on disk (S6)
 
 	headFile vfs.File // see headName
+	recorded int64    // the room that headFile records; 0 until it names the newest part
 
 	out, zeros []byte // what files are given, because a vfs.File may change what it writes
 

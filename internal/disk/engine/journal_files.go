@@ -223,7 +223,7 @@ func (j *Journal) begin() error {
 	j.mu.Lock()
 	j.parts = append(j.parts, p)
 	j.mu.Unlock()
-	j.head, j.room, j.synced, j.salt = p, info.Size(), 0, 0
+	j.head, j.room, j.synced, j.salt, j.recorded = p, info.Size(), 0, 0, 0
 	start.salt = randomSalt()
 	if _, err := j.append(start.frame()); err != nil {
 		return err
@@ -298,5 +298,8 @@ func (j *Journal) sync() error {
 		return err
 	}
 	j.synced = j.head.size
+	if j.recorded > 0 && j.room > j.recorded {
+		return j.writeHead()
+	}
 	return nil
 }

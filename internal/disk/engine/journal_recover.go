@@ -1,6 +1,7 @@
 package engine
 
 import (
+	"encoding/binary"
 	"errors"
 	"os"
 	"slices"
@@ -8,13 +9,13 @@ import (
 	"github.com/almanacdb/almanac/internal/words/fault"
 )
 
-// headName is the file that records the newest part and a length up to which it is durable. No
-// part refers to its successor, so without this record a journal that lost its newest file would
-// look like an intact, older journal.
+// headName is the file that records the newest part, a length up to which it is durable, and the size
+// of its file. No part refers to its successor, so without this record a journal that lost its newest
+// file, or the end of it, would look like an intact, older journal.
 //
-// The record is a frame header with the part number headNumber. It is a lower bound that is only
-// written after the data it describes is durable. A missing or torn record therefore loses nothing,
-// and the journal opens without it.
+// The record is a frame with the part number headNumber, whose content is the file size. It holds
+// lower bounds that are only written after the data they describe is durable. A missing or torn record
+// therefore loses nothing, and the journal opens without it.
 const (
 	headName   = "HEAD"
 	headNumber = 0
@@ -22,18 +23,26 @@ const (
 
 // durableEnd is a position up to which the journal was durable. The zero value means unknown.
 type durableEnd struct {
-	part uint32
-	size int64
+	part     uint32
+	size     int64 // of the commits
+	fileSize int64 // includes the space that was allocated for later commits
 }
 
-// saveHead records the durable end of the journal in the head file.
+// saveHead durably records the end of the journal in the head file. The journal must be synced.
 func (j *Journal) saveHead() error {
-	record := make([]byte, headerBytes)
-	header{number: headNumber, synced: uint32(j.synced), first: j.head.number}.seal(record, 0)
-	if _, err := j.headFile.WriteAt(record, 0); err != nil {
+	if err := j.writeHead(); err != nil {
 		return err
 	}
 	return j.headFile.SyncData()
+}
+
+// writeHead is saveHead without a sync, which a commit must not wait for.
+func (j *Journal) writeHead() error {
+	record := binary.BigEndian.AppendUint32(make([]byte, headerBytes), uint32(j.room))
+	header{length: 4, number: headNumber, synced: uint32(j.synced), first: j.head.number}.seal(record, 0)
+	_, err := j.headFile.WriteAt(record, 0)
+	j.recorded = j.room
+	return err
 }
 
 func (j *Journal) loadHead() (durableEnd, error) {
@@ -41,8 +50,8 @@ func (j *Journal) loadHead() (durableEnd, error) {
 	if err != nil && !errors.Is(err, os.ErrNotExist) {
 		return durableEnd{}, err
 	}
-	if h, _, ok := frameAt(record, headNumber, 0, 0); ok {
-		return durableEnd{part: h.first, size: int64(h.synced)}, nil
+	if h, size, ok := frameAt(record, headNumber, 0, 0); ok && len(size) == 4 {
+		return durableEnd{part: h.first, size: int64(h.synced), fileSize: int64(binary.BigEndian.Uint32(size))}, nil
 	}
 	return durableEnd{}, nil
 }
@@ -120,6 +129,8 @@ func (j *Journal) extent(numbers []uint32, durable durableEnd) (first, last uint
 		case err != nil:
 		case n == durable.part && c.size < durable.size:
 			err = fault.New(fault.Corrupt, "its commits end at %d, but were durable up to %d", c.size, durable.size)
+		case n == durable.part && int64(len(file)) < durable.fileSize:
+			err = fault.New(fault.Corrupt, "it was truncated from %d bytes to %d", durable.fileSize, len(file))
 		case c.size > 0 || durable.part == 0:
 			// Without a first frame the salt is unknown, and only a journal of format 1, which has
 			// no head file, can be searched for later frames.

@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"errors"
 	"maps"
+	"math/rand/v2"
 	"slices"
 	"strings"
 	"sync/atomic"
@@ -178,6 +179,31 @@ func TestJournalKeepsForeignFiles(t *testing.T) {
 	for _, name := range foreign {
 		if !slices.Contains(names, name) {
 			t.Errorf("%s is missing from %v (%v)", name, names, err)
+		}
+	}
+}
+
+func TestJournalDetectsTruncationAfterKill(t *testing.T) {
+	fs := vfs.NewCrashableMem()
+	j := openTestJournal(t, fs, Options{})
+	defer j.Close()
+	for _, key := range strings.Split("abcdefg", "") {
+		putSynced(t, j, key, make([]byte, 1000))
+	}
+	newest := j.path(j.head.number)
+	for _, keep := range []int64{100, 2000, j.head.size - 1} {
+		killed := fs.CrashClone(vfs.CrashCloneCfg{UnsyncedDataPercent: 100, RNG: rand.New(rand.NewPCG(1, 1))})
+		content, err := killed.UnsafeGetFileDataBuffer(newest)
+		if err := errors.Join(err, killed.Remove(newest)); err != nil {
+			t.Fatal(err)
+		}
+		putFile(t, killed, killed.PathBase(newest), content[:keep])
+		again, err := OpenJournal("log", Options{FS: killed})
+		if err == nil {
+			again.Close()
+		}
+		if fault.KindOf(err) != fault.Corrupt {
+			t.Errorf("truncated to %d bytes: got %v, want a corruption error", keep, err)
 		}
 	}
 }
