@@ -124,7 +124,8 @@ func (p *passwords) check(ctx context.Context, u *access.User, by attempt, passw
 	if u != nil && len(u.Password) > 0 {
 		hash = u.Password
 	}
-	wrong := bcrypt.CompareHashAndPassword(hash, []byte(password)) != nil || len(password) > maxPasswordBytes
+	// Release 2026-12-25 kept the byte order mark of a password file, which the command line now drops.
+	wrong := !matches(hash, password) && !matches(hash, "\uFEFF"+password)
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if !wrong {
@@ -142,6 +143,11 @@ func (p *passwords) check(ctx context.Context, u *access.User, by attempt, passw
 	next := min(max(2*last, firstPause), longestPause)
 	p.pauses[by] = pause{until: now.Add(next), next: next}
 	return wrongPassword(by.user)
+}
+
+// matches reports whether a password has a hash. bcrypt itself ignores the end of a long password.
+func matches(hash []byte, password string) bool {
+	return bcrypt.CompareHashAndPassword(hash, []byte(password)) == nil && len(password) <= maxPasswordBytes
 }
 
 func wrongPassword(user string) error {

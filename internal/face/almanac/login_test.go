@@ -79,6 +79,17 @@ func TestAPasswordHas72BytesAtMost(t *testing.T) {
 	}
 }
 
+func TestPasswordCheckAcceptsHashWithByteOrderMark(t *testing.T) {
+	p := newPasswords()
+	hash, err := p.hash(t.Context(), "\uFEFFpens")
+	if err != nil {
+		t.Fatal(err)
+	}
+	if err := p.check(t.Context(), &access.User{Password: hash}, attempt{user: "ann"}, "pens", time.Now()); err != nil {
+		t.Error(err)
+	}
+}
+
 func TestPasswordCheckRejectsOversizedInput(t *testing.T) {
 	password := strings.Repeat("x", 72)
 	hash, err := bcrypt.GenerateFromPassword([]byte(password), bcrypt.MinCost)

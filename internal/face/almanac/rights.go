@@ -287,6 +287,9 @@ func (n *keyNeeds) txn(r *almanacv1.TxnRequest, depth int) ([]access.Grant, erro
 			}
 		}
 	}
+	if depth == 1 && len(n.grants) == 0 { // the response still reveals whether the keyspace exists
+		return []access.Grant{access.OnKeyspace(access.See, n.keyspace)}, nil
+	}
 	return n.grants, nil
 }
 

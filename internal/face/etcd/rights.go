@@ -102,6 +102,9 @@ func (s *Server) onKeys(ctx context.Context, request any) ([]access.Grant, error
 	case *pb.TxnRequest:
 		err = n.txn(r, 1)
 	}
+	if len(n.grants) == 0 && name != "default" { // the response still reveals whether the keyspace exists
+		n.grants = []access.Grant{access.OnKeyspace(access.See, name)}
+	}
 	return n.grants, err
 }
 

@@ -152,6 +152,10 @@ func span(text string) (base.Span, error) {
 			return base.Span{}, fault.New(fault.Invalid, "the span %q is not closed", text).
 				WithRemedy("write it like [a,m), from a up to but without m; leave the end empty for none")
 		}
+		if first == "" && end == "" { // as from two shell variables that are not set
+			return base.Span{}, fault.New(fault.Invalid, "the span %q has neither a start nor an end", text).
+				WithRemedy("write * to grant everything")
+		}
 		start, err := unescape(first)
 		if err != nil {
 			return base.Span{}, err

@@ -171,6 +171,10 @@ func TestAnonymousLearnsNoAddressesOrKeyspaceNames(t *testing.T) {
 		in := metadata.AppendToOutgoingContext(s.ctx, "almanac-keyspace", keyspace)
 		_, err := pb.NewKVClient(s.conn).Range(in, &pb.RangeRequest{Key: []byte("a")})
 		wantCode(t, "anonymous reads "+keyspace, err, codes.InvalidArgument) // etcd's "user name is empty"
+		_, err = pb.NewKVClient(s.conn).Txn(in, &pb.TxnRequest{})
+		wantCode(t, "anonymous sends an empty etcd transaction to "+keyspace, err, codes.InvalidArgument)
+		_, err = almanacv1.NewKVClient(s.conn).Txn(s.ctx, &almanacv1.TxnRequest{Keyspace: keyspace})
+		wantCode(t, "anonymous sends an empty transaction to "+keyspace, err, codes.Unauthenticated)
 	}
 	wantCode(t, "root asks for the routes of a missing keyspace", routes(s.as("root"), "missing"), codes.NotFound)
 	wantCode(t, "anonymous asks for all routes", routes(s.ctx, ""), codes.Unauthenticated)
