@@ -57,6 +57,10 @@ func openBucket(place string) (*bucket, error) {
 		return nil, err
 	}
 	b.server = config.endpoint
+	if path := strings.Trim(b.server.Path, "/"); path != "" && path != b.name {
+		return nil, fault.New(fault.Invalid, "the S3 endpoint %s has a path, which is not supported", b.server).
+			WithRemedy("use an endpoint with only a host and a port, and put the bucket and the prefix into the location")
+	}
 	if b.transport, err = config.transport(); err != nil {
 		return nil, err
 	}

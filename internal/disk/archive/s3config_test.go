@@ -121,3 +121,10 @@ func TestS3TrustsCABundle(t *testing.T) {
 	saved(t, a, b1, time.Now(), "abc")
 	whole(t, a, b1, "abc")
 }
+
+func TestS3RejectsEndpointWithPath(t *testing.T) {
+	t.Setenv("AWS_ENDPOINT_URL", fakes3.New(t).Server.URL+"/storage/v1/s3")
+	if _, err := Open(place); err == nil || !strings.Contains(err.Error(), "has a path") {
+		t.Errorf("got %v", err)
+	}
+}
