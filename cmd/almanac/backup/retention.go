@@ -66,7 +66,7 @@ func (r *retention) String() string {
 		rest %= unit.size
 	}
 	if len(parts) == 0 {
-		return "0" // The help omits this default.
+		return "0s"
 	}
 	return strings.Join(parts, " ")
 }
