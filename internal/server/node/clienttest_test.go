@@ -15,6 +15,7 @@ import (
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/client"
 	"github.com/almanacdb/almanac/client/clienttest"
+	"github.com/almanacdb/almanac/internal/test/poll"
 )
 
 // The server for tests of other programs answers their clients like a node, however the topic replicates there.
@@ -84,7 +85,7 @@ func (c *conversation) heard(what string, err error, values ...any) {
 	c.answers = append(c.answers, fmt.Sprintf("%s: %v", what, values))
 }
 
-func (c *conversation) ctx() context.Context { return within(c.T, 30*time.Second) }
+func (c *conversation) ctx() context.Context { return poll.Context(c.T, 30*time.Second) }
 
 func (c *conversation) create(o client.TopicOptions) {
 	c.Helper()
