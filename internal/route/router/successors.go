@@ -4,17 +4,32 @@ import (
 	"context"
 
 	"github.com/almanacdb/almanac/internal/machine/catalogue"
+	"github.com/almanacdb/almanac/internal/machine/mvcc"
 	"github.com/almanacdb/almanac/internal/words/base"
 )
 
 // Successors maps ids that guards may contain, but that no keyspace has, to the keyspaces that
 // those guards read: the ids of deleted keyspaces that were restored, and name references.
 func (r *Router) Successors(ctx context.Context) (map[base.KeyspaceID]base.KeyspaceID, error) {
-	existing, err := r.Keyspaces(ctx)
+	results, _, err := r.Range(ctx, SuccessorReads(), 0, false)
 	if err != nil {
 		return nil, err
 	}
-	origins, err := Records(ctx, r, &catalogue.OriginTable, catalogue.KeyspaceOriginsSpan(), false)
+	return DecodeSuccessors(results)
+}
+
+// SuccessorReads returns the reads of the catalogue that Successors makes at one timestamp.
+func SuccessorReads() []mvcc.Op {
+	return []mvcc.Op{{Kind: mvcc.OpRange, Span: catalogue.KeyspacesSpan()}, {Kind: mvcc.OpRange, Span: catalogue.KeyspaceOriginsSpan()}}
+}
+
+// DecodeSuccessors returns the map of Successors from the results of SuccessorReads.
+func DecodeSuccessors(results []mvcc.RangeResult) (map[base.KeyspaceID]base.KeyspaceID, error) {
+	existing, err := mvcc.DecodeValues(results[0].KVs, catalogue.KeyspaceTable.Decode)
+	if err != nil {
+		return nil, err
+	}
+	origins, err := mvcc.DecodeValues(results[1].KVs, catalogue.OriginTable.Decode)
 	if err != nil {
 		return nil, err
 	}

@@ -5,6 +5,7 @@ import (
 
 	"github.com/almanacdb/almanac/internal/machine/catalogue"
 	"github.com/almanacdb/almanac/internal/machine/mvcc"
+	"github.com/almanacdb/almanac/internal/route/router"
 	"github.com/almanacdb/almanac/internal/words/base"
 	"github.com/almanacdb/almanac/internal/words/fault"
 	"github.com/almanacdb/almanac/internal/words/keys"
@@ -12,8 +13,12 @@ import (
 
 // followRestores redirects the guards whose keyspace is gone to the keyspace that was restored in
 // its place. It fails if a guard has to wait for such a keyspace, and postpones those guards.
-func (d *decider) followRestores(ctx context.Context, list []guarded, gone map[base.KeyspaceID]bool) (err error) {
-	if d.successors, err = d.router.Successors(ctx); err != nil {
+func (d *decider) followRestores(ctx context.Context, list []guarded, gone map[base.KeyspaceID]bool) error {
+	results, _, err := d.ranges.Range(ctx, router.SuccessorReads(), 0)
+	if err != nil {
+		return err
+	}
+	if d.successors, err = router.DecodeSuccessors(results); err != nil {
 		return err
 	}
 	for i := range list {
