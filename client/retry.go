@@ -216,10 +216,11 @@ func (a *attempts) pause(ctx context.Context, from *server, e *Error) *Error {
 	if errors.Is(e.cause, context.DeadlineExceeded) { // the node may hang, so later calls go elsewhere
 		a.c.leave(from)
 	}
-	if e.Reason == ReasonDeadline && e.Remedy == "" && a.why != nil {
+	outlasts := outlastsServer(ctx, e)
+	if e.Reason == ReasonDeadline && e.Remedy == "" && a.why != nil && !outlasts {
 		return gaveUp(context.DeadlineExceeded, a.why) // time ended during an attempt, and the one before knows more
 	}
-	if !a.kind.mayRepeat(e) && !outlastsServer(ctx, e) || a.c.opts.RetryFor < 0 {
+	if !a.kind.mayRepeat(e) && !outlasts || a.c.opts.RetryFor < 0 {
 		return e
 	}
 	a.why = e

@@ -95,7 +95,7 @@ func TestPruneSpellsOutRetention(t *testing.T) {
 	dir := t.TempDir()
 	source.backup(t, "create", dir)
 	for keep, want := range map[string]string{
-		"1m": "1 minute", "6m": "6 minutes", "36h": "1 day 12 hours", "2w": "14 days", "500ms": "0",
+		"1m": "1 minute", "6m": "6 minutes", "36h": "1 day 12 hours", "2w": "14 days", "500ms": "0s",
 		"6mo": "186 days", "6 months": "186 days", "1y": "366 days", "1y6mo": "552 days", "1.5 Years": "549 days",
 	} {
 		_, stderr, code := source.backup(t, "prune", dir, "--keep", keep)

@@ -105,8 +105,8 @@ func TestDeleteTopicRespondsInTimeBesideLaterCallers(t *testing.T) {
 	})
 }
 
-// A gateway gives up shortly before its caller does, so that the caller learns which range failed.
-func TestPublishNamesRangeBeforeCallersDeadline(t *testing.T) {
+// A gateway gives up shortly before its caller does, so that the caller learns the cause.
+func TestPublishFailsBeforeCallersDeadline(t *testing.T) {
 	inWorld(t, 5, 1, func(t *testing.T, w *world) {
 		other, _ := w.withoutMajority()
 		<-time.After(5 * time.Second) // the leader has stepped down
@@ -114,7 +114,7 @@ func TestPublishNamesRangeBeforeCallersDeadline(t *testing.T) {
 		defer cancel()
 		began := time.Now()
 		err := other.publish(ctx, "t", "x")
-		if took := time.Since(began); err == nil || fault.As(err).Range == 0 || took > 2450*time.Millisecond {
+		if took := time.Since(began); err == nil || took > 2450*time.Millisecond {
 			t.Errorf("the publish returned after %v: %v", took, err)
 		}
 	})

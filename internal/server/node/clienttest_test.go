@@ -319,7 +319,7 @@ func talkAboutDeadlines(c *conversation) {
 	s := c.subscribe(client.SubscribeOptions{})
 	c.next("to forget", s)
 	c.next("to forget again", s)
-	eventually(c.T, "a dead letter", func(ctx context.Context) error {
+	poll.Until(c.T, 20*time.Second, "a dead letter", func(ctx context.Context) error {
 		l, err := c.DeadLetters.Get(ctx, &almanacv1.DeadLetterSelection{Topic: c.topic, Group: "g", Partition: new(uint32(0)), Number: new(uint64(0))})
 		if err == nil {
 			c.heard("dead", nil, l.GetReason(), l.GetFailures(), l.GetDeliveries(), l.GetError())
@@ -498,7 +498,7 @@ func talkAboutMembers(c *conversation) {
 	}
 	pause(true)
 	s := c.subscribe(client.SubscribeOptions{})
-	eventually(c.T, "a notice", func(context.Context) error {
+	poll.Until(c.T, 20*time.Second, "a notice", func(context.Context) error {
 		if s.Notice() == nil {
 			return errors.New("there is none")
 		}
