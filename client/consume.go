@@ -133,7 +133,7 @@ func (k *consumer) step(ctx context.Context) error {
 		return nil
 	case own == nil && rejectedFor(err) == "quota_exceeded" && len(events) > 1:
 		return k.fail(events, err) // a smaller batch may fit
-	case outage(err) || own != nil && outage(readErr): // f may hide the reason of a read's error
+	case own == nil && outage(err), own != nil && (outage(readErr) || clusterDown(own)): // f may hide the reason of a read's error
 		k.push(events)
 		k.report(ConsumeFailure{Err: err, Events: events})
 		k.retries++
@@ -158,6 +158,13 @@ func outage(err error) bool {
 		return true // the client logs in again, or else the subscription ends too
 	}
 	return passes(e)
+}
+
+// clusterDown reports whether a call that the function made outside its transaction met an outage. A
+// quota or the credentials of such a call say nothing about the next attempt.
+func clusterDown(err error) bool {
+	reason := rejectedFor(err)
+	return outage(err) && reason != "quota_exceeded" && reason != ReasonUnauthenticated
 }
 
 // rejectedFor returns the reason of an error, or that of the event for which a commit was rejected.

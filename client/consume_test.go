@@ -257,3 +257,18 @@ func TestConsumeRetriesFailedLockDuringOutage(t *testing.T) {
 		t.want(1)
 	})
 }
+
+// The errors come from calls that the function makes outside its transaction.
+func TestConsumeNacksEventWhoseFunctionAlwaysFails(t *testing.T) {
+	for _, reason := range []Reason{ReasonCompacted, ReasonConflict, ReasonUnauthenticated, "quota_exceeded"} {
+		runConsumeTest(t, 2, func(t *consumeTest) {
+			t.consume(ConsumeOptions{}, func(tx *Tx, events []*Event) error {
+				if events[0].MessageID == "0" {
+					return &Error{Reason: reason, Message: "of another call"}
+				}
+				return putEventKeys(tx, events)
+			})
+			t.want(1, "0")
+		})
+	}
+}

@@ -30,6 +30,7 @@ type transaction struct {
 	holds    []func() // end the extension of deadlines
 	wrong    *Error   // why it can't be committed; nil if it can
 	readErr  error    // of the last read that failed
+	failed   bool     // the function returned an error, which need not be the transaction's own
 	ended    bool
 
 	request *almanacv1.RequestId      // with which it commits
@@ -69,13 +70,21 @@ func (c *Client) update(ctx context.Context, f func(*Tx) error) (uint64, error) 
 		}
 		last = t
 		revision, err := t.run(ctx, f)
-		if r := ReasonOf(err); r != ReasonConflict && r != ReasonCompacted {
+		if t.failed && outdated(t.readErr) {
+			err = t.readErr // f may have hidden the reason
+		} else if t.failed || !outdated(err) {
 			return revision, err
 		}
 		if e := sleep(ctx, c.opts.pause(n), fromStatus(err)); e != nil {
 			return 0, e
 		}
 	}
+}
+
+// outdated reports whether a read or a commit failed because the transaction's snapshot is too old.
+func outdated(err error) bool {
+	reason := ReasonOf(err)
+	return reason == ReasonConflict || reason == ReasonCompacted
 }
 
 // run makes one attempt: it calls f and commits. Even if f panics, it releases the reservation and
@@ -89,6 +98,7 @@ func (t *transaction) run(ctx context.Context, f func(*Tx) error) (uint64, error
 		t.endTurn()
 	}()
 	if err := f(&Tx{transaction: t}); err != nil {
+		t.failed = true
 		return 0, err
 	}
 	return t.commit(ctx)
