@@ -82,14 +82,16 @@ func (p *prover) beforeEnd(f func(left time.Duration)) {
 	}
 }
 
-// ended says whether a node has refused a login that it had accepted for a while: it may have ended, and another may be accepted.
-func (p *prover) ended(e *Error) bool {
+// ended reports whether a stream failed because its login has expired or was revoked, so that a new
+// login may be accepted. failures counts the streams that failed just before. If their new logins
+// were rejected too, another one will not help.
+func (p *prover) ended(e *Error, failures int) bool {
 	if e.Reason != ReasonUnauthenticated || p.user == "" {
 		return false
 	}
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	return p.refusal == nil && time.Since(p.began) > time.Minute
+	return p.refusal == nil && (failures < 3 || time.Since(p.began) > time.Minute)
 }
 
 // heard forgets a login that a node no longer accepts, so that the next call logs in again.

@@ -74,7 +74,7 @@ func (s *Subscription) joinedBefore() bool {
 // resume waits before the next stream, or returns the error that ends the subscription.
 func (s *Subscription) resume(ctx context.Context, a *attempts, from *server, e *Error, n int) *Error {
 	broken := e.cause != nil && e.Reason == ReasonInternal // gRPC's own error for a lost stream
-	if !passes(e) && !broken && !s.c.opts.prover.ended(e) {
+	if !passes(e) && !broken && !s.c.opts.prover.ended(e, n) {
 		return e
 	}
 	a.lost = time.Time{} // each stream gets the full time to find a node

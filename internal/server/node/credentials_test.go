@@ -179,6 +179,17 @@ func TestClientLogsInAgainAfterRevocation(t *testing.T) {
 	}
 }
 
+func TestSubscriptionSurvivesEndOfRecentLogin(t *testing.T) {
+	t.Parallel()
+	s := startWithPasswords(t)
+	s.must(s.ops.Events.CreateTopic(s.ctx, "mail", client.TopicOptions{Partitions: 1}))
+	sub, err := s.open(client.Options{User: "ann", Password: "pens"}).Events.Subscribe(s.ctx, client.SubscribeOptions{Topic: "mail", Group: "g"})
+	s.must(nil, err)
+	s.revoke("ann")
+	s.must(s.ops.Events.Publish(s.ctx, "mail", client.NewEvent{}))
+	s.must(sub.Next(s.ctx))
+}
+
 func TestRootTokensDoNotDependOnItsRecord(t *testing.T) {
 	t.Parallel()
 	s := startWithPasswords(t)
