@@ -10,8 +10,8 @@ import (
 
 // commitDistinct calls commit with one publish for each message ID, because a range takes only one
 // item for an event. A rejected item keeps its index in items.
-func commitDistinct(items []timeline.Item, commit func([]timeline.Item) error) error {
-	redundant := redundantItems(items)
+func (g *Gateway) commitDistinct(items []timeline.Item, commit func([]timeline.Item) error) error {
+	redundant := g.redundantItems(items)
 	if len(redundant) == 0 {
 		return commit(items)
 	}
@@ -33,9 +33,12 @@ func commitDistinct(items []timeline.Item, commit func([]timeline.Item) error) e
 }
 
 // redundantItems returns the indexes of the items that have no effect. As in a plain publish, a later
-// event with the same message ID is a duplicate, unless it replaces the earlier one. A second cancel
-// if pending finds nothing to cancel.
-func redundantItems(items []timeline.Item) map[int]bool {
+// event is a duplicate of an earlier one whose message ID is still taken, and replaces one that is
+// still pending. Where a plain publish would deliver both events, both items stay, and the transaction
+// is rejected. A second cancel if pending finds nothing to cancel.
+func (g *Gateway) redundantItems(items []timeline.Item) map[int]bool {
+	pending := func(e *timeline.NewEvent) bool { return e.DelayMS > 0 || e.DueMS > g.store.Stamps().OracleTime() }
+	hasWindow := func(id base.TopicID) bool { return g.topics.byID(id).Limits.DedupWindowMS != base.WhilePending }
 	type name struct {
 		partition base.PartitionID
 		id        string
@@ -57,10 +60,11 @@ func redundantItems(items []timeline.Item) map[int]bool {
 		n := name{items[i].Partition, e.MessageID}
 		before, seen := latest[n]
 		switch {
-		case seen && !e.Replace:
+		case !seen:
+		case !e.Replace && (hasWindow(n.partition.Topic) || pending(items[before].Publish)):
 			redundant[i] = true
 			continue
-		case seen && !items[before].Publish.Expects: // an expectation must not go unchecked
+		case e.Replace && pending(items[before].Publish) && !items[before].Publish.Expects: // an expectation must not go unchecked
 			redundant[before] = true
 		}
 		latest[n] = i

@@ -18,7 +18,7 @@ func TestTransactPublishesEachMessageIDOnce(t *testing.T) {
 		m.create(t, wire.CreateTopic{Name: "t", Partitions: 1})
 		m.create(t, wire.CreateTopic{Name: "other", Partitions: 1})
 		event := func(id, payload string, replace bool) timeline.NewEvent {
-			return timeline.NewEvent{MessageID: id, Payload: []byte(payload), Replace: replace}
+			return timeline.NewEvent{MessageID: id, Payload: []byte(payload), Replace: replace, DelayMS: 1000}
 		}
 		acts := []events.Act{
 			{Topic: "t", Publish: []timeline.NewEvent{event("a", "first", false), event("a", "duplicate", false), event("b", "old", false)}},
@@ -69,6 +69,23 @@ func TestTransactReportsPublishThatCanNeverFitQuota(t *testing.T) {
 			})
 			if f := fault.As(err); f.Item == nil || f.Item.Why != want {
 				t.Errorf("two events of %d bytes: %v, %+v", size, f, f.Item)
+			}
+		}
+	})
+}
+
+// A plain publish delivers both events in these cases, so a transaction must not drop one.
+func TestTransactRejectsSameMessageIDThatIsNoDuplicate(t *testing.T) {
+	inWorld(t, 1, 1, func(t *testing.T, w *world) {
+		w.well()
+		m := w.at(1)
+		m.create(t, wire.CreateTopic{Name: "window", Partitions: 1})
+		m.create(t, wire.CreateTopic{Name: "no window", Partitions: 1, Limits: base.TopicPolicy{DedupWindowMS: base.WhilePending}})
+		for topic, replace := range map[string]bool{"window": true, "no window": false} {
+			acts := []events.Act{{Topic: topic, Publish: []timeline.NewEvent{{MessageID: "a"}, {MessageID: "a", Replace: replace}}}}
+			err := m.events.Transact(t.Context(), base.RequestID{Client: 1, Number: 1}, acts, timeline.ValidateItems)
+			if fault.KindOf(err) != fault.Invalid {
+				t.Errorf("%s: got %v", topic, err)
 			}
 		}
 	})

@@ -56,7 +56,7 @@ func (g *Gateway) Transact(ctx context.Context, by base.RequestID, acts []Act, c
 	for {
 		items, err := g.items(ctx, by, topics, acts)
 		if err == nil {
-			err = commitDistinct(items, func(items []timeline.Item) error { return g.explainQuota(items, commit(items)) })
+			err = g.commitDistinct(items, func(items []timeline.Item) error { return g.explainQuota(items, commit(items)) })
 		}
 		if err == nil || !perhapsGone(err) {
 			return err
