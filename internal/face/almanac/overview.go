@@ -238,6 +238,17 @@ func (state *inspection) groupProblems() (problems []*almanacv1.Problem) {
 			})
 		}
 	}
+	// Stalled groups keep their places among those that are furthest behind, and can hide others.
+	unchecked := -len(state.groups)
+	for _, b := range state.lags {
+		if b.Lag > 0 {
+			unchecked++
+		}
+	}
+	if len(problems) > 0 && unchecked > 0 {
+		problems = append(problems, &almanacv1.Problem{Text: fmt.Sprintf(
+			"of the groups that have events waiting, %d more were not checked; almanac group describe shows the state of each", unchecked)})
+	}
 	return problems
 }
 
