@@ -94,6 +94,12 @@ func (w *restoring) checkGuards(ctx context.Context) (err error) {
 	}
 	for i := range w.targets {
 		t := &w.targets[i]
+		if t.Name == t.owner.Keyspace && t.Name != "default" && !t.Complete && !t.GuardsCanWait {
+			if same, _ := w.sameCluster(ctx); same {
+				w.warn("some nodes run an earlier release, so guards in existing topics will treat keyspace %q as empty "+
+					"until all nodes are upgraded", t.Name)
+			}
+		}
 		if t.owner.Topic == "" || t.Complete {
 			continue
 		}

@@ -5,7 +5,6 @@ import (
 	"cmp"
 	"fmt"
 	"slices"
-	"strings"
 	"time"
 
 	"github.com/almanacdb/almanac/internal/machine/catalogue"
@@ -249,7 +248,7 @@ func (d *deletion) finish() {
 		}
 		if d.reply != nil && d.reply.Keyspace != nil {
 			// Guards may contain the id, and must find a keyspace that is restored under the name.
-			former := catalogue.Origin{Keyspace: d.order.Keyspace, Name: strings.TrimSuffix(d.reply.Keyspace.Name, catalogue.InterimSuffix)}
+			former := catalogue.Origin{Keyspace: d.order.Keyspace, Name: d.reply.Keyspace.Name}
 			ops = append(ops, put(catalogue.OriginKey(former.Keyspace, 0), catalogue.OriginTable.Encode(&former)))
 		}
 		ranges := d.ranges()

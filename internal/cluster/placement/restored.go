@@ -6,6 +6,7 @@ import (
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/words/base"
 	"github.com/almanacdb/almanac/internal/words/fault"
+	"slices"
 )
 
 // fits says whether the cluster has the nodes for a keyspace or topic at some place.
@@ -47,6 +48,12 @@ func (t *owners) openRestored(r *request, list []wire.Restored) error {
 			named := *topic
 			named.Name = o.Name
 			ops = append(ops, put(catalogue.TopicKey(o.Name), catalogue.TopicTable.Encode(&named)))
+			// A group that was created under the interim name has no cursors, and may have a restored group's id.
+			for early := range all.Groups.In(catalogue.GroupsSpan(topic.ID)) {
+				if !slices.ContainsFunc(o.Groups, func(g catalogue.Group) bool { return g.Name == early.Name }) {
+					ops = append(ops, remove(base.PointSpan(catalogue.GroupKey(topic.ID, early.Name))))
+				}
+			}
 			for _, g := range o.Groups {
 				g.Topic = topic.ID
 				c.Group = max(c.Group, g.ID+1) // which is unique only within its topic

@@ -143,7 +143,7 @@ func (s *Server) nameOf(ctx context.Context, id base.KeyspaceID) (string, error)
 			return all[i].Name, nil
 		}
 	}
-	if catalogue.IsNameRef(id) {
+	if catalogue.IsNameRef(cmp.Or(successors[id], id)) {
 		return "a keyspace that is not restored yet", err
 	}
 	return fmt.Sprintf("deleted keyspace %d", id), err

@@ -3,6 +3,7 @@ package catalogue
 import (
 	"crypto/sha256"
 	"encoding/binary"
+	"strings"
 
 	"github.com/almanacdb/almanac/internal/words/base"
 	"github.com/almanacdb/almanac/internal/words/codec"
@@ -72,7 +73,10 @@ func NameRef(name string) base.KeyspaceID {
 func IsNameRef(id base.KeyspaceID) bool { return id&nameRefBit != 0 }
 
 // Successors maps the ids of deleted keyspaces to the existing keyspaces that were restored, or are
-// being restored, under their names.
+// being restored, under their names. origins are in the order of their ids.
+//
+// If the last deleted keyspace of a name was an unfinished restore, its guards keep waiting. Their
+// successor is then any keyspace of that name or, while there is none, the reference to the name.
 func Successors(existing []Keyspace, origins []Origin) map[base.KeyspaceID]base.KeyspaceID {
 	names := make(map[base.KeyspaceID]string, len(existing))
 	for i := range existing {
@@ -86,10 +90,27 @@ func Successors(existing []Keyspace, origins []Origin) map[base.KeyspaceID]base.
 			restored[o.Name] = o.Keyspace
 		}
 	}
+	awaited := make(map[string]bool)
+	for i := range origins {
+		if o := &origins[i]; names[o.Keyspace] == "" {
+			name, unfinished := strings.CutSuffix(o.Name, InterimSuffix)
+			awaited[name] = unfinished
+		}
+	}
+	for i := range existing {
+		if k := &existing[i]; awaited[k.Name] && restored[k.Name] == 0 {
+			restored[k.Name] = k.ID
+		}
+	}
 	successors := make(map[base.KeyspaceID]base.KeyspaceID)
 	for i := range origins {
-		if o := &origins[i]; names[o.Keyspace] == "" && restored[o.Name] != 0 {
-			successors[o.Keyspace] = restored[o.Name]
+		o := &origins[i]
+		switch name := strings.TrimSuffix(o.Name, InterimSuffix); {
+		case names[o.Keyspace] != "":
+		case restored[name] != 0:
+			successors[o.Keyspace] = restored[name]
+		case awaited[name]:
+			successors[o.Keyspace] = NameRef(name)
 		}
 	}
 	return successors

@@ -24,6 +24,23 @@ func TestSuccessorsAreRestoredKeyspacesOfTheSameName(t *testing.T) {
 	}
 }
 
+func TestSuccessorsWaitAfterAbortedRestore(t *testing.T) {
+	aborted := []Origin{{Keyspace: 4, Name: "orders"}, {Keyspace: 5, Name: "orders" + InterimSuffix}}
+	for what, x := range map[string]struct {
+		existing []Keyspace
+		origins  []Origin
+		want     base.KeyspaceID
+	}{
+		"no keyspace of the name":    {nil, aborted, NameRef("orders")},
+		"one was created":            {[]Keyspace{{ID: 6, Name: "orders"}}, aborted, 6},
+		"and deleted on purpose too": {nil, append(aborted[:2:2], Origin{Keyspace: 6, Name: "orders"}), 0},
+	} {
+		if got := Successors(x.existing, x.origins)[4]; got != x.want {
+			t.Errorf("%s: the successor is %d, want %d", what, got, x.want)
+		}
+	}
+}
+
 // Name references are stored in guards.
 func TestNameRefIsStable(t *testing.T) {
 	if id := NameRef("orders"); id != 0x4705a2b6c0348239 || !IsNameRef(id) || IsNameRef(base.DefaultKeyspace) {

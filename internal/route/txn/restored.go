@@ -1,6 +1,7 @@
 package txn
 
 import (
+	"cmp"
 	"context"
 
 	"github.com/almanacdb/almanac/internal/machine/catalogue"
@@ -25,7 +26,7 @@ func (d *decider) followRestores(ctx context.Context, list []guarded, gone map[b
 		list[i].Guard = d.redirect(list[i].Guard)
 	}
 	for id := range gone {
-		if catalogue.IsNameRef(id) && d.successors[id] == 0 {
+		if id = cmp.Or(d.successors[id], id); catalogue.IsNameRef(id) {
 			d.unreadable = append(d.unreadable, keys.KeyspaceSpan(id))
 			err = errAwaitsKeyspace
 		}

@@ -2,8 +2,10 @@ package e2e
 
 import (
 	"context"
+	"errors"
 	"io"
 	"net/http"
+	"os"
 	"path/filepath"
 	"strings"
 	"testing"
@@ -204,4 +206,32 @@ func TestRestoreRejectsWaitingGuardsOnPreviousRelease(t *testing.T) {
 		}
 		return a.err // a new cluster needs a moment to reach the feature level of backups
 	})
+}
+
+func TestGuardsKeepWaitingAfterRestoreIsAborted(t *testing.T) {
+	t.Parallel()
+	c := start(t, 1)
+	c.ok("keyspace", "create", "orders")
+	c.scheduleGuarded("mail", "orders")
+	good, bad := c.backUp(), c.backUp()
+	chunks, _ := filepath.Glob(bad + "/chunks/*/*")
+	for _, path := range chunks {
+		content, err := os.ReadFile(path)
+		if err := errors.Join(err, os.WriteFile(path, make([]byte, len(content)), 0o600)); err != nil {
+			t.Fatal(err)
+		}
+	}
+	c.ok("keyspace", "delete", "orders", "--yes")
+	c.rejects("--at must not be empty", "restore", good, "--keyspace", "orders", "--at", "")
+	c.rejects("chunk", "restore", bad, "--keyspace", "orders")
+	c.ok("restore", "--abort", "--yes")
+	c.makeDue("mail")
+	poll.Until(t, 20*time.Second, "the status to name the waiting guards", func(context.Context) string {
+		if out := c.ok("cluster", "status"); !strings.Contains(out, "restore or create that keyspace") {
+			return out
+		}
+		return ""
+	})
+	c.ok("restore", good, "--keyspace", "orders")
+	c.wantReminder("mail")
 }
