@@ -49,7 +49,12 @@ func (g *Gateway) EnsureGroup(ctx context.Context, t *catalogue.Topic, name stri
 	if err != nil {
 		return group, false, err
 	}
-	group, err = g.complete(ctx, t, *reply.Group)
+	if group, err = g.complete(ctx, t, *reply.Group); err == nil && g.hasDeletedID(ctx, t, group) {
+		group.Deleted = true
+		if _, err = (Groups{g}).change(ctx, t, group); err == nil {
+			return g.EnsureGroup(ctx, t, name, as) // with the next id
+		}
+	}
 	return group, true, err
 }
 

@@ -8,6 +8,7 @@ import (
 	"github.com/almanacdb/almanac/internal/machine/catalogue"
 	"github.com/almanacdb/almanac/internal/machine/command"
 	"github.com/almanacdb/almanac/internal/machine/timeline"
+	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/route/router"
 	"github.com/almanacdb/almanac/internal/words/base"
 )
@@ -53,4 +54,15 @@ func (g *Gateway) RestoreLostCursors(ctx context.Context) {
 			return
 		}
 	}
+}
+
+// hasDeletedID reports whether a new group got no cursor because the partitions know its id as that
+// of a deleted group. Release 2026-12-25 restored such records from other clusters.
+func (g *Gateway) hasDeletedID(ctx context.Context, t *catalogue.Topic, group catalogue.Group) bool {
+	reply, err := g.router.ReadEvents(ctx, &wire.EventRead{Topic: t.ID, From: 0, To: 1, Status: group.ID})
+	if err != nil || len(reply.Status) > 0 {
+		return false
+	}
+	current, err := g.group(ctx, t, group.Name) // another client may have deleted it just now
+	return err == nil && current.ID == group.ID
 }

@@ -5,6 +5,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/almanacdb/almanac/internal/machine/command"
 	"github.com/almanacdb/almanac/internal/machine/timeline"
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/route/events"
@@ -51,4 +52,26 @@ func TestRetentionSparesEventsOfGroupThatLostItsCursor(t *testing.T) {
 			}
 		})
 	}
+}
+
+func TestEnsureGroupSkipsIDsOfDeletedGroups(t *testing.T) {
+	inWorld(t, 1, 1, func(t *testing.T, w *world) {
+		w.well()
+		m := w.at(1)
+		topic := m.create(t, wire.CreateTopic{Name: "t", Partitions: 1}).Topic
+		for id := base.GroupID(1); id <= 2; id++ {
+			err := m.router.ProposeEach(t.Context(), topic.Span(), command.Header{Kind: command.KindChangeGroup}, true, func(base.Span) any {
+				return &timeline.ChangeGroup{Group: id, Delete: true, Partitions: []base.PartitionID{{Topic: topic.ID}}}
+			})
+			if err != nil {
+				t.Fatal(err)
+			}
+		}
+		if err := m.publish(t.Context(), "t", "x"); err != nil {
+			t.Fatal(err)
+		}
+		if got := m.read(t, "t"); !got["x"] {
+			t.Errorf("the new group received %v", got)
+		}
+	})
 }
