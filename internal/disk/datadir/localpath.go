@@ -11,7 +11,7 @@ import (
 
 var (
 	// shellSyntax matches ~user, $VAR, ${VAR}, $(command), `command`, %VAR% and enclosing quotes.
-	shellSyntax = regexp.MustCompile(`^~[^/]*|\$[A-Za-z_]\w*|\$[{(][^})]*[})]?|` + "`.*`" + `|%[A-Za-z_]\w{2,}%|` +
+	shellSyntax = regexp.MustCompile(`^~[^/]*|\$\w+|\$[{(][^})]*[})]?|` + "`.*`" + `|%[A-Za-z_]\w{2,}%|` +
 		`^["'“‘].*["'”’]$`)
 	// remotePath matches a URL, user@host:path, host:/path and \\host\share.
 	remotePath = regexp.MustCompile(`^[^/]*@[^/]*:|^[^/]+:[/\\]|^\\\\`)

@@ -41,7 +41,7 @@ func TestLocalPathRejectsShellSyntaxAndRemoteLocations(t *testing.T) {
 	t.Setenv("HOME", t.TempDir())
 	for cause, paths := range map[string][]string{
 		"shell": {
-			"$HOME/db", "${HOME}/db", "/data/$(POD_NAME)", "/mnt/`date`", "~keeper/db", "~/$USER", `%APPDATA%\db`,
+			"$HOME/db", "$1/db", "${HOME}/db", "/data/$(POD_NAME)", "/mnt/`date`", "~keeper/db", "~/$USER", `%APPDATA%\db`,
 			`"/var/db"`, "'/var/db'", "“/var/db”",
 		},
 		"remote": {
