@@ -354,7 +354,7 @@ func cluster(t *testing.T) *proctest.Cluster {
 	t.Helper()
 	dir := t.TempDir()
 	binary := filepath.Join(dir, "almanac")
-	if out, err := exec.CommandContext(t.Context(), "go", "build", "-C", "../..", "-o", binary, "./cmd/almanac").CombinedOutput(); err != nil {
+	if out, err := exec.CommandContext(t.Context(), "env", "CGO_ENABLED=0", "go", "build", "-C", "../..", "-trimpath", "-o", binary, "./cmd/almanac").CombinedOutput(); err != nil {
 		t.Fatalf("%v: %s", err, out)
 	}
 	c := proctest.LayOut(t, localcluster.Options{Binary: binary, Dir: dir})

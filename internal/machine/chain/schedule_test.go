@@ -1,6 +1,7 @@
 package chain
 
 import (
+	"cmp"
 	"flag"
 	"fmt"
 	"runtime"
@@ -11,11 +12,12 @@ import (
 	"time"
 
 	"github.com/almanacdb/almanac/internal/machine/effect"
+	"github.com/almanacdb/almanac/internal/test/tier"
 	"github.com/almanacdb/almanac/internal/words/base"
 )
 
 var (
-	schedules = flag.Int("schedules", 0, "how many random schedules to run; 0: for a few seconds")
+	schedules = flag.Int("schedules", 0, "how many random schedules to run; 0: as many as the tier has")
 	firstSeed = flag.Uint64("first", 1, "the seed of the first schedule")
 	traced    = flag.Bool("trace", false, "show what happened in the first schedule that fails")
 )
@@ -183,12 +185,7 @@ func run(seed uint64, trace func(string, ...any)) (w *world, wrong string) {
 // All replicas must commit the same, whoever serves must have it, and no read may show less than an earlier
 // one.
 func TestSchedules(t *testing.T) {
-	n, end := uint64(*schedules), time.Now().Add(3*time.Second)
-	if n == 0 {
-		n = 20_000
-	} else {
-		end = end.Add(100 * time.Hour)
-	}
+	n := uint64(cmp.Or(*schedules, tier.Size(1000, 20_000)))
 	var next atomic.Uint64
 	var mu sync.Mutex
 	var total counts
@@ -197,12 +194,9 @@ func TestSchedules(t *testing.T) {
 	for range runtime.GOMAXPROCS(0) {
 		wg.Go(func() {
 			for i := next.Add(1) - 1; i < n && !t.Failed(); i = next.Add(1) - 1 {
-				if i > 200 && time.Now().After(end) {
-					return
-				}
 				w, wrong := run(*firstSeed+i, nil)
 				if wrong != "" {
-					t.Errorf("seed %d: %s", *firstSeed+i, wrong)
+					t.Errorf("%s\nreplay: go test ./internal/machine/chain -run TestSchedules -first %d -schedules 1 -trace", wrong, *firstSeed+i)
 					if *traced {
 						run(*firstSeed+i, t.Logf)
 					}

@@ -161,10 +161,7 @@ func settle(c *cluster) {
 }
 
 func TestRandomSchedules(t *testing.T) {
-	seeds := 30
-	if testing.Short() {
-		seeds = 5
-	}
+	const seeds = 30
 	commands, terms := 0, 0
 	for seed := range seeds {
 		t.Run(fmt.Sprint(seed), func(t *testing.T) {

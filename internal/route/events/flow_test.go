@@ -441,7 +441,7 @@ func TestFlow(t *testing.T) {
 	}
 	for seed := from; seed < from+n; seed++ {
 		if wrong := flow(t, seed); len(wrong) > 0 {
-			t.Errorf("seed %d (-flowseed %d): %s", seed, seed, wrong[0])
+			t.Errorf("%s\nreplay: go test ./internal/route/events -run 'TestFlow$' -flowseed %d", wrong[0], seed)
 		}
 	}
 }

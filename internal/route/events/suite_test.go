@@ -173,6 +173,9 @@ func TestCatalogueUnderFaults(t *testing.T) {
 			for _, problem := range runSuite(t, seed) {
 				t.Error(problem)
 			}
+			if t.Failed() { // the seed fixes the plan, but not the order of goroutines
+				t.Logf("replay: go test ./internal/route/events -run UnderFaults -seed %d -protocol %s -count 20", seed, *protocol)
+			}
 		})
 	}
 }

@@ -27,6 +27,7 @@ import (
 	"github.com/almanacdb/almanac/internal/disk/engine"
 	"github.com/almanacdb/almanac/internal/test/faultfs"
 	"github.com/almanacdb/almanac/internal/test/poll"
+	"github.com/almanacdb/almanac/internal/test/tier"
 	"github.com/almanacdb/almanac/internal/words/fault"
 )
 
@@ -237,9 +238,7 @@ var everyDamage = flag.Bool("every-damage", false, "damage every kind of file in
 // named, and the node comes back from the others while they go on.
 func TestDamageInEveryKindOfFile(t *testing.T) {
 	t.Parallel()
-	if testing.Short() {
-		t.Skip("takes a while")
-	}
+	tier.Long(t)
 	v := &victims{disks: make([]*disk, 3), logs: make([]*said, 3)}
 	v.options, v.nodes = three(t)
 	v.client = connect(t, v.nodes...)

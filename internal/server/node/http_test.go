@@ -13,10 +13,12 @@ import (
 	"time"
 
 	"github.com/almanacdb/almanac/internal/test/poll"
+	"github.com/almanacdb/almanac/internal/test/tier"
 )
 
 // The examples of docs/HTTP.md work, and print at least what the document shows.
 func TestCurlExamples(t *testing.T) {
+	tier.NeedProcesses(t)
 	t.Parallel()
 	if _, err := exec.LookPath("curl"); err != nil {
 		t.Skip("there is no curl")

@@ -15,12 +15,14 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/almanacdb/almanac/client"
+	"github.com/almanacdb/almanac/internal/test/tier"
 )
 
 // The price of a read depends on what it returns. So a node answers a read of keys alone, even
 // if their values would need more memory than one answer may use. This holds for both APIs and
 // every node.
 func TestKeysAloneCostNoValues(t *testing.T) {
+	tier.Long(t)
 	t.Parallel()
 	c := processesWithin(t, "512MiB", 3)
 	if err := c.StartAll(); err != nil {

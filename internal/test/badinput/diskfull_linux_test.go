@@ -17,6 +17,7 @@ import (
 	"github.com/almanacdb/almanac/client"
 	"github.com/almanacdb/almanac/internal/lab/localcluster"
 	"github.com/almanacdb/almanac/internal/test/poll"
+	"github.com/almanacdb/almanac/internal/test/tier"
 	"github.com/almanacdb/almanac/internal/words/base"
 )
 
@@ -254,6 +255,7 @@ func TestDiskFull(t *testing.T) {
 
 // One of three disks is full: leaderships move to the other nodes, and the cluster continues.
 func TestOneFullDiskOfThree(t *testing.T) {
+	tier.Long(t)
 	t.Parallel()
 	c, disks, _ := onDisks(t, 3)
 	if err := c.StartAll(); err != nil {

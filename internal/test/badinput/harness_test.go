@@ -8,7 +8,6 @@ import (
 	"fmt"
 	"os"
 	"os/exec"
-	"path/filepath"
 	"regexp"
 	"strings"
 	"sync"
@@ -19,6 +18,8 @@ import (
 	"github.com/almanacdb/almanac/internal/lab/localcluster"
 	"github.com/almanacdb/almanac/internal/server/node"
 	"github.com/almanacdb/almanac/internal/test/poll"
+	"github.com/almanacdb/almanac/internal/test/proctest"
+	"github.com/almanacdb/almanac/internal/test/tier"
 )
 
 // binary builds the almanac binary once.
@@ -28,15 +29,14 @@ var binary = sync.OnceValues(func() (string, error) {
 		return "", err
 	}
 	built = dir
-	path := filepath.Join(dir, "almanac")
-	out, err := exec.Command("go", "build", "-o", path, "../../../cmd/almanac").CombinedOutput()
-	if err != nil {
-		err = fmt.Errorf("%w: %s", err, out)
-	}
-	return path, err
+	return proctest.Build(dir)
 })
 
 func TestMain(m *testing.M) {
+	if !tier.Processes() {
+		fmt.Println("these tests start other programs: set ALMANAC_E2E=1")
+		return
+	}
 	code := m.Run()
 	if built != "" {
 		os.RemoveAll(built)
@@ -139,9 +139,6 @@ func processes(t *testing.T, nodes int) *localcluster.Cluster {
 
 func processesWithin(t *testing.T, memory string, nodes int) *localcluster.Cluster {
 	t.Helper()
-	if testing.Short() {
-		t.Skip("runs processes")
-	}
 	path, err := binary()
 	if err != nil {
 		t.Fatal(err)

@@ -19,9 +19,6 @@ import (
 // stuck runs a node whose stderr is a full pipe. unread is the end that nobody reads.
 func stuck(t *testing.T) (cmd *exec.Cmd, address string, unread *os.File) {
 	t.Helper()
-	if testing.Short() {
-		t.Skip("runs processes")
-	}
 	path, err := binary()
 	if err != nil {
 		t.Fatal(err)

@@ -14,6 +14,7 @@ import (
 
 	"github.com/almanacdb/almanac/internal/test/fakes3"
 	"github.com/almanacdb/almanac/internal/test/poll"
+	"github.com/almanacdb/almanac/internal/test/tier"
 )
 
 var backupKeys = flag.Int("backup-keys", 5_000, "keys of 4 KiB that TestASecondBackupSendsLittle saves")
@@ -79,7 +80,7 @@ func TestASecondBackupSendsLittle(t *testing.T) {
 
 // A topic that was dropped comes back, and when all nodes are lost, another cluster goes on with what they had.
 func TestBackup(t *testing.T) {
-	needE2E(t)
+	tier.NeedProcesses(t)
 	fakes3.New(t)
 	c := start(t, 3)
 	dir := "s3://" + fakes3.Bucket + "/nightly"

@@ -22,6 +22,7 @@ import (
 	"github.com/almanacdb/almanac/internal/test/fakes3"
 	"github.com/almanacdb/almanac/internal/test/poll"
 	"github.com/almanacdb/almanac/internal/test/proctest"
+	"github.com/almanacdb/almanac/internal/test/tier"
 )
 
 var everyFault = flag.Bool("every-fault", false, "TestBackupsFailAtEachStep has each fault at each step, and not only one")
@@ -29,7 +30,8 @@ var everyFault = flag.Bool("every-fault", false, "TestBackupsFailAtEachStep has 
 // While clients write, the command, a node or the store fails at each step of a backup, or others make and prune backups there. Whatever
 // then counts as a backup is whole: it comes back with all that was answered before it began, and no half of a transaction.
 func TestBackupsFailAtEachStep(t *testing.T) {
-	needE2E(t)
+	tier.Long(t)
+	tier.NeedProcesses(t)
 	store := fakes3.New(t)
 	const place = "s3://" + fakes3.Bucket + "/load"
 	c := start(t, 3)
@@ -127,7 +129,8 @@ func awayForAWhile(store *fakes3.Store) {
 // While clients write, the command, a node or the store fails at each step of a restore. If that ends the command, the same one with --resume
 // does the rest. Then every key is as it was at the moment of the backup.
 func TestRestoresFailAtEachStep(t *testing.T) {
-	needE2E(t)
+	tier.Long(t)
+	tier.NeedProcesses(t)
 	store := fakes3.New(t)
 	const place = "s3://" + fakes3.Bucket + "/load"
 	c := start(t, 3)

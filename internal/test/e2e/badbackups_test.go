@@ -15,6 +15,7 @@ import (
 	"github.com/almanacdb/almanac/internal/disk/archive"
 	"github.com/almanacdb/almanac/internal/test/fakes3"
 	"github.com/almanacdb/almanac/internal/test/poll"
+	"github.com/almanacdb/almanac/internal/test/tier"
 	"github.com/almanacdb/almanac/internal/words/base"
 )
 
@@ -130,7 +131,7 @@ func change(t *testing.T, dir string, how func(*archive.Manifest)) {
 
 // A store that refuses a backup, or has no space for it, ends the command with its reason.
 func TestAStoreThatRefusesBackups(t *testing.T) {
-	needE2E(t)
+	tier.NeedProcesses(t)
 	store := fakes3.New(t)
 	c := start(t, 1)
 	c.ok("kv", "put", "k", "v")

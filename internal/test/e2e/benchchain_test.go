@@ -7,12 +7,14 @@ import (
 	"slices"
 	"strings"
 	"testing"
+
+	"github.com/almanacdb/almanac/internal/test/tier"
 )
 
 // TestBenchChain draws each figure from real clusters. The numbers are not judged, but each must be there.
 func TestBenchChain(t *testing.T) {
 	t.Parallel()
-	needE2E(t)
+	tier.NeedProcesses(t)
 	fields := strings.Fields("at_ms clean clients cpu_us_per_read cpu_us_per_write dirty figure members mode p50_ms p95_ms p99_ms reads_per_s size writes_per_s")
 	for _, test := range []struct {
 		line  string

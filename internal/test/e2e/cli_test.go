@@ -9,6 +9,8 @@ import (
 	"strings"
 	"testing"
 	"time"
+
+	"github.com/almanacdb/almanac/internal/test/tier"
 )
 
 // object is one line of a result.
@@ -595,7 +597,7 @@ func shellCluster(s shell) {
 // TestDemo checks that the tour succeeds.
 func TestDemo(t *testing.T) {
 	t.Parallel()
-	needE2E(t)
+	tier.NeedProcesses(t)
 	for _, args := range [][]string{{"demo", "--exit"}, {"demo", "--exit", "--secure", "--nodes", "1"}} {
 		a := run(t, 3*time.Minute, "", binary, args...)
 		if a.code != 0 {

@@ -19,6 +19,7 @@ import (
 	"github.com/almanacdb/almanac/internal/lab/localcluster"
 	"github.com/almanacdb/almanac/internal/test/poll"
 	"github.com/almanacdb/almanac/internal/test/proctest"
+	"github.com/almanacdb/almanac/internal/test/tier"
 )
 
 // TestDamagedStoresAreRepaired kills a node under load and damages a file of its stores. It
@@ -26,6 +27,7 @@ import (
 // everything that was acknowledged. Then another node is killed, and the repaired one must be
 // part of the majority.
 func TestDamagedStoresAreRepaired(t *testing.T) {
+	tier.Long(t)
 	t.Parallel()
 	c := start(t, 3)
 	if _, err := c.Client.Events.CreateTopic(poll.Context(t, 20*time.Second), eventTopic, client.TopicOptions{IfNotExists: true, Partitions: 6}); err != nil {

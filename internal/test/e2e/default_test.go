@@ -11,11 +11,13 @@ import (
 
 	"github.com/almanacdb/almanac/internal/test/poll"
 	"github.com/almanacdb/almanac/internal/test/proctest"
+	"github.com/almanacdb/almanac/internal/test/tier"
 )
 
 // TestDefaultSplits fills the keyspace default through etcd's API until it splits by itself. Transactions and deletes of etcd's clients go on,
 // also over a border.
 func TestDefaultSplits(t *testing.T) {
+	tier.Long(t)
 	t.Parallel()
 	c := start(t, 3)
 	ctx := poll.Context(t, 2*time.Minute)

@@ -20,12 +20,13 @@ import (
 	"github.com/almanacdb/almanac/internal/lab/localcluster"
 	"github.com/almanacdb/almanac/internal/test/poll"
 	"github.com/almanacdb/almanac/internal/test/proctest"
+	"github.com/almanacdb/almanac/internal/test/tier"
 )
 
 // peerProgram returns the path of a program that tools/peers/build has built.
 func peerProgram(t *testing.T, name string) string {
 	t.Helper()
-	needE2E(t)
+	tier.NeedProcesses(t)
 	dir := os.Getenv("ALMANAC_PEERS")
 	if dir == "" {
 		t.Skip("ALMANAC_PEERS is not set: tools/peers/build DIR builds what it names")

@@ -15,6 +15,7 @@ import (
 	"github.com/almanacdb/almanac/internal/lab/localcluster"
 	"github.com/almanacdb/almanac/internal/test/poll"
 	"github.com/almanacdb/almanac/internal/test/proctest"
+	"github.com/almanacdb/almanac/internal/test/tier"
 )
 
 // put writes a new key through any node, within the time of an election. If the outcome is
@@ -50,6 +51,7 @@ func (c *cluster) has(key, value string, nodes ...*localcluster.Node) {
 // TestRestartInAnyOrder checks that any two nodes serve, however they ended, and that the third
 // can start at any time. A chain may wait for the third, if no other node surely has all data.
 func TestRestartInAnyOrder(t *testing.T) {
+	tier.Long(t)
 	t.Parallel()
 	c := start(t, 3)
 	c.put("round", "0")

@@ -12,6 +12,7 @@ import (
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/client"
 	"github.com/almanacdb/almanac/internal/test/poll"
+	"github.com/almanacdb/almanac/internal/test/tier"
 )
 
 // replicatedOn waits until every range has its replicas on exactly these nodes, and a leader.
@@ -33,6 +34,7 @@ func (c *cluster) replicatedOn(nodes ...uint64) {
 // TestGrowth starts one node. Two more join it, and then the first one is lost for good. A fourth node
 // takes its place. Nobody gives a command for any of that, and clients go on all the time.
 func TestGrowth(t *testing.T) {
+	tier.Long(t)
 	t.Parallel()
 	c := layOut(t, 1, "--down-after", "10s")
 	c.Form()

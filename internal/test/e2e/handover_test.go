@@ -12,6 +12,7 @@ import (
 	"github.com/almanacdb/almanac/internal/lab/localcluster"
 	"github.com/almanacdb/almanac/internal/test/poll"
 	"github.com/almanacdb/almanac/internal/test/proctest"
+	"github.com/almanacdb/almanac/internal/test/tier"
 )
 
 // TestRestartsCostNoErrors restarts nodes six times with SIGTERM, one after another, while
@@ -19,6 +20,7 @@ import (
 // restarted nodes. No call may fail, no subscription may end, and the histories must be
 // correct.
 func TestRestartsCostNoErrors(t *testing.T) {
+	tier.Long(t)
 	const (
 		etcdClients = 24
 		ourClients  = 8

@@ -14,15 +14,14 @@ import (
 	"github.com/almanacdb/almanac/internal/lab/localcluster"
 	"github.com/almanacdb/almanac/internal/test/poll"
 	"github.com/almanacdb/almanac/internal/test/proctest"
+	"github.com/almanacdb/almanac/internal/test/tier"
 )
 
 // binary is the path of the almanac binary, which is built once.
 var binary string
 
-func enabled() bool { return os.Getenv("ALMANAC_E2E") == "1" }
-
 func TestMain(m *testing.M) {
-	if !enabled() {
+	if !tier.Processes() {
 		os.Exit(m.Run()) // every test skips
 	}
 	dir, err := os.MkdirTemp("", "almanac-e2e-")
@@ -40,14 +39,6 @@ func TestMain(m *testing.M) {
 	os.Exit(code)
 }
 
-// needE2E skips the test unless ALMANAC_E2E is set.
-func needE2E(t *testing.T) {
-	t.Helper()
-	if !enabled() {
-		t.Skip("real processes; run with ALMANAC_E2E=1 go test ./internal/test/e2e/ -v -timeout 10m")
-	}
-}
-
 // cluster is a cluster of processes, with a client of all its nodes.
 type cluster struct {
 	*proctest.Cluster
@@ -58,7 +49,7 @@ type cluster struct {
 // layOut prepares a cluster of n nodes but starts none.
 func layOut(t *testing.T, n int, args ...string) *cluster {
 	t.Helper()
-	needE2E(t)
+	tier.NeedProcesses(t)
 	return &cluster{t: t, seen: make(map[string]bool), Cluster: proctest.LayOut(t, localcluster.Options{Binary: binary, Dir: t.TempDir(), Nodes: n, Args: args})}
 }
 

@@ -15,12 +15,14 @@ import (
 	"github.com/almanacdb/almanac/client"
 	"github.com/almanacdb/almanac/internal/test/poll"
 	"github.com/almanacdb/almanac/internal/test/proctest"
+	"github.com/almanacdb/almanac/internal/test/tier"
 )
 
 // TestKeyspaceGrows writes to a keyspace until it has 16 ranges, which it gets by itself. Nobody sees an
 // error that it would not see otherwise, no write is lost, and every scan meanwhile is exact. When the
 // keyspace is deleted, its space is free again.
 func TestKeyspaceGrows(t *testing.T) {
+	tier.Long(t)
 	t.Parallel()
 	const ranges = 16
 	c := start(t, 3)
@@ -152,6 +154,7 @@ func (c *cluster) borders(keyspace string, least int) {
 
 // TestPolicies changes how many replicas the ranges of a keyspace and of a topic have, up and down.
 func TestPolicies(t *testing.T) {
+	tier.Long(t)
 	t.Parallel()
 	c := start(t, 3)
 	ctx := poll.Context(t, 2*time.Minute)

@@ -14,6 +14,7 @@ import (
 	"github.com/almanacdb/almanac/client"
 	"github.com/almanacdb/almanac/internal/test/poll"
 	"github.com/almanacdb/almanac/internal/test/proctest"
+	"github.com/almanacdb/almanac/internal/test/tier"
 )
 
 var latencyMiB = flag.Int("latency-mib", 0, "how much data moves to another node in TestPutLatency; 0 skips it")
@@ -80,7 +81,7 @@ func (l *putLog) report(what string, during []interval) {
 // TestPutLatency has 64 clients put keys while leaders change, a range splits and replicas move. It logs
 // latencies, also of quiet times between, because those depend on the machine.
 func TestPutLatency(t *testing.T) {
-	needE2E(t)
+	tier.NeedProcesses(t)
 	if *latencyMiB == 0 {
 		t.Skip("takes some minutes; run with -latency-mib 256 on a machine that does nothing else")
 	}

@@ -22,6 +22,7 @@ import (
 	"github.com/almanacdb/almanac/internal/lab/localcluster"
 	"github.com/almanacdb/almanac/internal/test/poll"
 	"github.com/almanacdb/almanac/internal/test/proctest"
+	"github.com/almanacdb/almanac/internal/test/tier"
 )
 
 // overhead is how much memory a node may use beyond --memory. The program itself takes about 26
@@ -33,9 +34,10 @@ const overhead = 96 << 20
 // Invariant 10: nodes stay within their memory budget whatever clients ask for. They refuse
 // requests without room as busy or too large, and work normally afterwards.
 func TestMemoryIsHeld(t *testing.T) {
+	tier.Long(t)
 	for _, mib := range []int{128, 512} {
 		t.Run(fmt.Sprintf("%dMiB", mib), func(t *testing.T) {
-			needE2E(t)
+			tier.NeedProcesses(t)
 			if runtime.GOOS != "linux" {
 				t.Skip("reads what the nodes have resident from /proc, which only Linux has")
 			}

@@ -15,11 +15,13 @@ import (
 	"github.com/almanacdb/almanac/client"
 	"github.com/almanacdb/almanac/internal/test/poll"
 	"github.com/almanacdb/almanac/internal/test/proctest"
+	"github.com/almanacdb/almanac/internal/test/tier"
 )
 
 // TestNodesLeave drains a node under load and removes it, has another one leave, and starts the data
 // of a removed one again. Clients see no error.
 func TestNodesLeave(t *testing.T) {
+	tier.Long(t)
 	t.Parallel()
 	c := start(t, 5)
 	ctx := poll.Context(t, 2*time.Minute)

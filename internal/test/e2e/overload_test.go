@@ -17,6 +17,7 @@ import (
 	"github.com/almanacdb/almanac/internal/lab/localcluster"
 	"github.com/almanacdb/almanac/internal/test/poll"
 	"github.com/almanacdb/almanac/internal/test/proctest"
+	"github.com/almanacdb/almanac/internal/test/tier"
 )
 
 // overloadMemory is the --memory of each node.
@@ -26,7 +27,7 @@ const overloadMemory = 512 << 20
 // memory budget and keep their leaders. The comparison "pressure" in bench/ has the goals for
 // throughput and latency.
 func TestOverload(t *testing.T) {
-	needE2E(t)
+	tier.NeedProcesses(t)
 	c := &cluster{t: t, Cluster: proctest.LayOut(t, localcluster.Options{
 		Binary: binary, Dir: t.TempDir(), Nodes: 3, Memory: fmt.Sprintf("%dMiB", overloadMemory>>20),
 	})}

@@ -16,6 +16,7 @@ import (
 	"github.com/almanacdb/almanac/client"
 	"github.com/almanacdb/almanac/internal/test/poll"
 	"github.com/almanacdb/almanac/internal/test/proctest"
+	"github.com/almanacdb/almanac/internal/test/tier"
 )
 
 var (
@@ -66,6 +67,7 @@ func (c *counters) took(d time.Duration) {
 // TestChangesOfProtocol changes a keyspace and a topic from raft to chains and back while clients of both APIs and two groups use them,
 // and once while a node dies. No request fails, no write is lost, and every event comes.
 func TestChangesOfProtocol(t *testing.T) {
+	tier.Long(t)
 	t.Parallel()
 	c := start(t, 3)
 	if a := c.cli("keyspace", "create", "k", "--ranges", "3"); a.code != 0 {

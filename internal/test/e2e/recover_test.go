@@ -12,11 +12,13 @@ import (
 	"github.com/almanacdb/almanac/client"
 	"github.com/almanacdb/almanac/internal/lab/localcluster"
 	"github.com/almanacdb/almanac/internal/test/poll"
+	"github.com/almanacdb/almanac/internal/test/tier"
 )
 
 // TestChainRecover loses the only node that has a chain's last writes. A user has the chain go on without them. The node comes
 // back as an orphan, which serves nothing until the user discards it.
 func TestChainRecover(t *testing.T) {
+	tier.Long(t)
 	t.Parallel()
 	c := start(t, 3)
 	ok := func(args ...string) string {

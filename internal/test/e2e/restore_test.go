@@ -13,6 +13,7 @@ import (
 
 	"github.com/almanacdb/almanac/internal/test/fakes3"
 	"github.com/almanacdb/almanac/internal/test/poll"
+	"github.com/almanacdb/almanac/internal/test/tier"
 )
 
 // A keyspace comes back as of any moment that its history holds, and keeps the gaps of all its restores.
@@ -97,6 +98,7 @@ func TestDefaultComesBackWithItsPolicy(t *testing.T) {
 
 // Keyspaces with more ranges than one request may cut come back in one go, beside many topics, and are cut as they were.
 func TestRestoreOfManyRanges(t *testing.T) {
+	tier.Long(t)
 	c, dir := start(t, 1), filepath.Join(t.TempDir(), "backups")
 	cuts := func(from, to int) string {
 		var list []string
@@ -283,7 +285,7 @@ func TestRestoreOfBadBackups(t *testing.T) {
 
 // Whatever a keyspace or topic may be called, it can be restored. A place is found as people write it.
 func TestRestoreOfOddNames(t *testing.T) {
-	needE2E(t)
+	tier.NeedProcesses(t)
 	home := t.TempDir()
 	t.Setenv("HOME", home)
 	c := start(t, 1)
@@ -347,7 +349,7 @@ func TestInterruptedRestore(t *testing.T) {
 // If everything was there again and only the names were missing, the same command says what to add, and with that all is there. So it is if
 // nobody knows whether the restore had ended.
 func TestARestoreThatWasInterruptedLate(t *testing.T) {
-	needE2E(t)
+	tier.NeedProcesses(t)
 	store := fakes3.New(t)
 	place := "s3://" + fakes3.Bucket + "/late"
 	c := start(t, 1)

@@ -14,6 +14,7 @@ import (
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/internal/test/poll"
 	"github.com/almanacdb/almanac/internal/test/proctest"
+	"github.com/almanacdb/almanac/internal/test/tier"
 )
 
 var (
@@ -25,7 +26,7 @@ var (
 // replace its replicas, and a sixth node gets its share, without a command. Clients write all the time
 // and see no error. At last everything is killed and started again.
 func TestScale(t *testing.T) {
-	needE2E(t)
+	tier.NeedProcesses(t)
 	if *scaleRanges == 0 {
 		t.Skip("takes some minutes; run with -scale-ranges 500 -timeout 30m")
 	}

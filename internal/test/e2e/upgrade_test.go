@@ -11,6 +11,7 @@ import (
 	"github.com/almanacdb/almanac/internal/lab/localcluster"
 	"github.com/almanacdb/almanac/internal/test/poll"
 	"github.com/almanacdb/almanac/internal/test/proctest"
+	"github.com/almanacdb/almanac/internal/test/tier"
 )
 
 // release is the commit of the last release, from which every cluster can be upgraded.
@@ -20,7 +21,7 @@ const release = "e2b8bb57"
 // subscribe. Old and new nodes lead in turn, and old and new ones follow them. Nothing may fail, and the histories must be correct.
 func TestUpgrade(t *testing.T) {
 	t.Parallel()
-	needE2E(t)
+	tier.NeedProcesses(t)
 	before := proctest.BuildRelease(t, release)
 	c := layOut(t, 3)
 	for _, n := range c.Nodes {

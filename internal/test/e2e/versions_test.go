@@ -11,6 +11,7 @@ import (
 	"github.com/almanacdb/almanac/internal/test/poll"
 	"github.com/almanacdb/almanac/internal/test/proctest"
 	"github.com/almanacdb/almanac/internal/test/promises"
+	"github.com/almanacdb/almanac/internal/test/tier"
 )
 
 // first is the commit of the first release. Its nodes can't be in one cluster with later ones.
@@ -19,7 +20,7 @@ const first = "2a9c0dc"
 // TestOtherVersions uses today's program beside those of earlier releases. What can't work together must say so at once.
 func TestOtherVersions(t *testing.T) {
 	t.Parallel()
-	needE2E(t)
+	tier.NeedProcesses(t)
 	last, first := proctest.BuildRelease(t, release), proctest.BuildRelease(t, first)
 
 	// Commands of one version at nodes of the other one answer as both did together.

@@ -11,6 +11,7 @@ import (
 	"github.com/almanacdb/almanac/internal/cluster/replica"
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/route/backups"
+	"github.com/almanacdb/almanac/internal/test/tier"
 	"github.com/almanacdb/almanac/internal/words/base"
 	"github.com/almanacdb/almanac/internal/words/clock"
 	"github.com/almanacdb/almanac/internal/words/fault"
@@ -24,6 +25,7 @@ var (
 // Backups show the cluster as of one moment, under all faults, on raft and on chains, while clients write keys, move amounts between ranges,
 // publish events and ack them, and while ranges split and move.
 func TestBackups(t *testing.T) {
+	tier.Long(t)
 	var sum Counts
 	for i := range *backupSeeds {
 		cfg := Config{

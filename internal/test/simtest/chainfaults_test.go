@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/almanacdb/almanac/internal/network/wire"
+	"github.com/almanacdb/almanac/internal/test/tier"
 	"github.com/almanacdb/almanac/internal/words/base"
 )
 
@@ -126,6 +127,7 @@ var (
 // Members of chains freeze in turn, or their disks hang, and nothing else happens. The others go on each time, and none of them keeps all
 // data alone for long.
 func TestChainsOutliveOneFaultAfterAnother(t *testing.T) {
+	tier.Long(t)
 	for _, focus := range []*focus{freezes, hungDisks} {
 		cfg := Config{Seed: 1, Faults: time.Minute, Nodes: 5, Protocol: base.ProtocolChain, KeysOnly: true, Plant: &Plant{name: "none", focus: focus, placed: true}}
 		report(t, cfg, simulate(t, cfg))

@@ -12,6 +12,7 @@ import (
 	"github.com/almanacdb/almanac/internal/machine/effect"
 	"github.com/almanacdb/almanac/internal/machine/plan"
 	"github.com/almanacdb/almanac/internal/network/wire"
+	"github.com/almanacdb/almanac/internal/test/tier"
 	"github.com/almanacdb/almanac/internal/words/base"
 )
 
@@ -310,6 +311,7 @@ func (s *script) changeChain(a args) (string, error) {
 
 // Chains lose all replicas but one again and again, among all other faults, and no acknowledged write.
 func TestChainsLoseAllButOne(t *testing.T) {
+	tier.Long(t)
 	var sum Counts
 	for seed := uint64(357); sum.Alone < 2; seed++ {
 		if seed == 377 {

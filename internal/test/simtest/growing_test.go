@@ -8,6 +8,7 @@ import (
 
 	"github.com/almanacdb/almanac/internal/machine/effect"
 	"github.com/almanacdb/almanac/internal/network/wire"
+	"github.com/almanacdb/almanac/internal/test/tier"
 	"github.com/almanacdb/almanac/internal/words/base"
 	"github.com/almanacdb/almanac/internal/words/fault"
 )
@@ -250,6 +251,7 @@ func (w *World) order(ask *wire.PlacementRequest, done func(*wire.PlacementReply
 
 // Clusters grow under all faults.
 func TestGrowing(t *testing.T) {
+	tier.Long(t)
 	var sum found
 	for seed := uint64(601); seed <= 610; seed++ {
 		cfg := Config{Seed: seed, Grow: true}

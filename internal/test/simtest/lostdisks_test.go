@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/almanacdb/almanac/internal/disk/engine"
+	"github.com/almanacdb/almanac/internal/test/tier"
 	"github.com/almanacdb/almanac/internal/words/base"
 )
 
@@ -87,6 +88,7 @@ func (w *World) whole() bool {
 
 // Nodes lose their disks repeatedly, among all other faults.
 func TestDisksLost(t *testing.T) {
+	tier.Long(t)
 	var sum Counts
 	for seed := uint64(301); seed <= 310; seed++ {
 		cfg := Config{Seed: seed, Faults: 20 * time.Second, LoseDisks: true}

@@ -11,6 +11,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/almanacdb/almanac/internal/test/tier"
 	"github.com/almanacdb/almanac/internal/words/base"
 	"github.com/almanacdb/almanac/internal/words/plant"
 )
@@ -255,6 +256,7 @@ func (p *Plant) play(t *testing.T, shift uint64) (res Result) {
 // The check that is responsible finds every planted bug within a few seeds, and finds nothing
 // in the same seeds without the bug.
 func TestPlanted(t *testing.T) {
+	tier.Long(t)
 	if *plantSeeds > 0 {
 		plantTable(t, uint64(*plantSeeds))
 		return

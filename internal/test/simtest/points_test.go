@@ -9,6 +9,7 @@ import (
 	"testing/cryptotest"
 	"time"
 
+	"github.com/almanacdb/almanac/internal/test/tier"
 	"github.com/almanacdb/almanac/internal/words/base"
 )
 
@@ -152,6 +153,7 @@ func (w *World) doom(d death, passed *[]string) {
 // A node dies at each of its points in turn, by power loss and by a kill, and starts again. All
 // invariants hold.
 func TestEveryPoint(t *testing.T) {
+	tier.Long(t)
 	if *onePoint != "" {
 		d, err := parseDeath(*onePoint)
 		if err != nil {
@@ -206,6 +208,7 @@ func TestEveryPoint(t *testing.T) {
 // Transactions change several ranges, and a node that coordinates some of them and orders some of their ranges dies at each of its points. Each
 // takes effect whole or not at all, and leaves no lock.
 func TestEveryPointOfATransaction(t *testing.T) {
+	tier.Long(t)
 	if *onePoint != "" {
 		return // TestEveryPoint tries it
 	}

@@ -19,6 +19,7 @@ import (
 	"github.com/almanacdb/almanac/internal/machine/effect"
 	"github.com/almanacdb/almanac/internal/machine/timeline"
 	"github.com/almanacdb/almanac/internal/network/transport"
+	"github.com/almanacdb/almanac/internal/test/tier"
 	"github.com/almanacdb/almanac/internal/words/base"
 )
 
@@ -55,6 +56,7 @@ func TestScenarios(t *testing.T) {
 // TestOrdererDiesBetweenSteps plays each script about events several times. Each time the orderer of the events dies before
 // another command. The output may differ then, but no invariant may be broken.
 func TestOrdererDiesBetweenSteps(t *testing.T) {
+	tier.Long(t)
 	paths, err := filepath.Glob("testdata/*.txt")
 	if err != nil {
 		t.Fatal(err)

@@ -10,6 +10,7 @@ import (
 
 	"github.com/almanacdb/almanac/internal/machine/effect"
 	"github.com/almanacdb/almanac/internal/network/wire"
+	"github.com/almanacdb/almanac/internal/test/tier"
 	"github.com/almanacdb/almanac/internal/words/base"
 )
 
@@ -42,6 +43,7 @@ func (m *nemesis) switchLater() {
 
 // Ranges change from chains to raft and back under load, among all other faults.
 func TestSwitches(t *testing.T) {
+	tier.Long(t)
 	var sum Counts
 	for seed := *first + 360; seed < *first+360+uint64(*switches); seed++ {
 		cfg := Config{Seed: seed, Faults: 30 * time.Second, Protocol: base.ProtocolChain, Switch: true, Transfers: seed%2 == 0}
@@ -83,6 +85,7 @@ func (w *World) goOnBy(p base.Protocol) {
 // Keys change to raft and back, and a node dies at each of its points meanwhile: before each write to its disks and before each
 // message. Every other death is a power loss.
 func TestEveryPointOfAChange(t *testing.T) {
+	tier.Long(t)
 	if *onePoint != "" {
 		return // TestEveryPoint tries it
 	}

@@ -12,6 +12,7 @@ import (
 	"github.com/almanacdb/almanac/internal/machine/mvcc"
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/test/lincheck"
+	"github.com/almanacdb/almanac/internal/test/tier"
 	"github.com/almanacdb/almanac/internal/words/base"
 	"github.com/almanacdb/almanac/internal/words/fault"
 	"github.com/almanacdb/almanac/internal/words/keys"
@@ -233,6 +234,7 @@ func (w *World) leftLocks() (left string) {
 // Transfers between ranges take effect whole and once, under all faults, on raft and on chains. What all accounts have together is the same
 // at every revision, and in the end no lock and no record is left.
 func TestTransfers(t *testing.T) {
+	tier.Long(t)
 	var sum Counts
 	for i := range *transferSeeds {
 		cfg := Config{Seed: *first + 700 + uint64(i), Faults: 20 * time.Second, Transfers: true, Protocol: []base.Protocol{base.ProtocolRaft, base.ProtocolChain}[i%2]}

@@ -15,6 +15,8 @@ import (
 	"runtime"
 	"strings"
 	"testing"
+
+	"github.com/almanacdb/almanac/internal/test/tier"
 )
 
 const root = "../../.."
@@ -79,8 +81,9 @@ func guards(cond ast.Expr) bool {
 // The binary for users contains no planted bug: neither the set of bugs nor a line of code for
 // one.
 func TestOrdinaryBinaryHasNoPlants(t *testing.T) {
-	if runtime.GOOS != "linux" || testing.Short() {
-		t.Skip("builds the binary and reads it as ELF")
+	tier.NeedProcesses(t)
+	if runtime.GOOS != "linux" {
+		t.Skip("reads the binary as ELF")
 	}
 	lines, n := hooks(t)
 	if n < 10 || len(lines) < 3 {

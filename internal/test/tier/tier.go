@@ -1,0 +1,39 @@
+// Package tier decides which tests run, so that a plain "go test ./..." stays short and needs neither
+// root nor other programs. CONTRIBUTING.md describes the tiers.
+package tier
+
+import (
+	"flag"
+	"os"
+	"testing"
+)
+
+// Full reports whether the long suites run, as they do in ".ci/run full".
+func Full() bool { return os.Getenv("ALMANAC_FULL") == "1" }
+
+// Size returns the size of a workload, such as a number of seeds, in this tier.
+func Size(short, full int) int {
+	if Full() {
+		return full
+	}
+	return short
+}
+
+// Long skips a slow test, unless the long suites run or the flag -run has selected it.
+func Long(t testing.TB) {
+	t.Helper()
+	if !Full() && flag.Lookup("test.run").Value.String() == "" {
+		t.Skip("a long test: select it with -run, or set ALMANAC_FULL=1")
+	}
+}
+
+// Processes reports whether tests may build the binary and start other programs.
+func Processes() bool { return os.Getenv("ALMANAC_E2E") == "1" }
+
+// NeedProcesses skips a test that builds the binary or starts other programs, unless those may run.
+func NeedProcesses(t testing.TB) {
+	t.Helper()
+	if !Processes() {
+		t.Skip("starts other programs: set ALMANAC_E2E=1")
+	}
+}
