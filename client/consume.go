@@ -114,10 +114,14 @@ func (k *consumer) step(ctx context.Context) error {
 		if own = tx.Ack(k.s, events...); own == nil {
 			own = k.f(tx, slices.Clone(events))
 		}
-		readErr = tx.readErr
-		return own
+		if readErr = tx.readErr; own != nil {
+			return errFunctionFailed // update would retry a conflict of any other call, without a time limit
+		}
+		return nil
 	})
-	returned = true
+	if returned = true; err == errFunctionFailed {
+		err = own
+	}
 
 	var rejection *Error
 	switch {
@@ -143,7 +147,10 @@ func (k *consumer) step(ctx context.Context) error {
 	return k.fail(events, err)
 }
 
-var errPanicked = errors.New("the function of Consume panicked")
+var (
+	errPanicked       = errors.New("the function of Consume panicked")
+	errFunctionFailed = errors.New("the function of Consume failed")
+)
 
 // outage reports whether err is due to the state of the cluster and not to the events of a batch.
 func outage(err error) bool {

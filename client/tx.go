@@ -30,7 +30,6 @@ type transaction struct {
 	holds    []func() // end the extension of deadlines
 	wrong    *Error   // why it can't be committed; nil if it can
 	readErr  error    // of the last read that failed
-	failed   bool     // the function returned an error, which need not be the transaction's own
 	ended    bool
 
 	request *almanacv1.RequestId      // with which it commits
@@ -70,9 +69,10 @@ func (c *Client) update(ctx context.Context, f func(*Tx) error) (uint64, error) 
 		}
 		last = t
 		revision, err := t.run(ctx, f)
-		if t.failed && outdated(t.readErr) {
+		if err != nil && outdated(t.readErr) {
 			err = t.readErr // f may have hidden the reason
-		} else if t.failed || !outdated(err) {
+		}
+		if !outdated(err) {
 			return revision, err
 		}
 		if e := sleep(ctx, c.opts.pause(n), fromStatus(err)); e != nil {
@@ -98,7 +98,6 @@ func (t *transaction) run(ctx context.Context, f func(*Tx) error) (uint64, error
 		t.endTurn()
 	}()
 	if err := f(&Tx{transaction: t}); err != nil {
-		t.failed = true
 		return 0, err
 	}
 	return t.commit(ctx)

@@ -47,6 +47,6 @@ const minRetryTime = time.Second
 // timeout ended it. The server has then written nothing.
 func outlastsServer(ctx context.Context, e *Error) bool {
 	deadline, bounded := ctx.Deadline()
-	return e.Reason == ReasonDeadline && e.cause == nil && e.ended == nil && ctx.Value(transactionalKey{}) != nil &&
+	return e.Reason == ReasonDeadline && e.cause == nil && ctx.Value(transactionalKey{}) != nil &&
 		ctx.Err() == nil && (!bounded || time.Until(deadline) > minRetryTime)
 }
