@@ -526,7 +526,9 @@ func shellKeyspaces(s shell) {
 func shellCluster(s shell) {
 	status := s.wants(s.do(0, "cluster", "status"), 1, "cluster_id nodes_alive nodes_total ranges ranges_below_target ranges_without_leader "+
 		"oracle oracle_node_id revision revision_str node_id version uptime_ms rss_bytes heap_bytes disk_bytes problems")[0]
-	if status.num("nodes_alive") != 3 || status.num("nodes_total") != 3 || status["oracle"] != "ready" || len(status["problems"].([]any)) != 0 {
+	// Earlier commands have left groups without subscribers.
+	problems := slices.DeleteFunc(slices.Clone(status["problems"].([]any)), func(p any) bool { return strings.HasPrefix(p.(string), "group ") })
+	if status.num("nodes_alive") != 3 || status.num("nodes_total") != 3 || status["oracle"] != "ready" || len(problems) != 0 {
 		s.t.Errorf("status %v", status)
 	}
 	if status.num("rss_bytes") == 0 || status.num("heap_bytes") == 0 || status.num("disk_bytes") == 0 || status["cluster_id"] == "" {
