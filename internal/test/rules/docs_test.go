@@ -182,11 +182,14 @@ func TestLinks(t *testing.T) {
 
 func TestEveryStepOfTheCheckIsDescribed(t *testing.T) {
 	text := section(t, document(t, "docs/TESTING.md"), "Check a change")
-	m := regexp.MustCompile(`steps=\(([a-z0-9 ]+)\)`).FindStringSubmatch(document(t, ".ci/run"))
-	if m == nil {
+	var steps []string
+	for _, m := range regexp.MustCompile(`steps=\(([a-z0-9 ]+)\)`).FindAllStringSubmatch(document(t, ".ci/run"), -1) {
+		steps = append(steps, strings.Fields(m[1])...)
+	}
+	if len(steps) == 0 {
 		t.Fatal(".ci/run names no steps")
 	}
-	for _, step := range strings.Fields(m[1]) {
+	for _, step := range steps {
 		if !strings.Contains(text, "`"+step+"`") {
 			t.Errorf("docs/TESTING.md does not describe the step %s", step)
 		}
