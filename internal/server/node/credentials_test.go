@@ -27,6 +27,7 @@ import (
 	"github.com/almanacdb/almanac/internal/machine/access"
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/test/poll"
+	"github.com/almanacdb/almanac/internal/test/tier"
 )
 
 // secured is a node with access control enabled, and a client of the administrator "ops".
@@ -296,6 +297,7 @@ func TestReceiveEndsWhenUserIsDeleted(t *testing.T) {
 }
 
 func TestAuthenticationDuringOutage(t *testing.T) {
+	tier.Long(t)
 	t.Parallel()
 	options := joined(t, 3)
 	var nodes []*Node

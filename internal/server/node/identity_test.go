@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/almanacdb/almanac/internal/test/poll"
+	"github.com/almanacdb/almanac/internal/test/tier"
 	"github.com/almanacdb/almanac/internal/words/fault"
 )
 
@@ -48,6 +49,7 @@ func copied(t *testing.T, dir string) string {
 // never heard of it: they must not be taken for a majority. With the third it joins as a new node, which
 // takes the place of the old one.
 func TestAnEmptiedNodeIsANewNode(t *testing.T) {
+	tier.Long(t)
 	t.Parallel()
 	options, nodes := three(t)
 	put(t, connect(t, nodes...), "a", "1")

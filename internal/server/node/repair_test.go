@@ -19,6 +19,7 @@ import (
 	"github.com/almanacdb/almanac/internal/server/formation"
 	"github.com/almanacdb/almanac/internal/test/faultfs"
 	"github.com/almanacdb/almanac/internal/test/poll"
+	"github.com/almanacdb/almanac/internal/test/tier"
 	"github.com/almanacdb/almanac/internal/words/base"
 	"github.com/almanacdb/almanac/internal/words/fault"
 )
@@ -129,6 +130,7 @@ func aside(t *testing.T, dir string) []string {
 // A node with a damaged store starts, sets both stores aside, and gets new replicas in place of those
 // that it lost. It is still the node that it was.
 func TestDamagedNodeGetsNewReplicas(t *testing.T) {
+	tier.Long(t)
 	t.Parallel()
 	options, nodes := three(t)
 	c := connect(t, nodes...)
@@ -272,7 +274,8 @@ func TestLostEndOfALogIsRepaired(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if err := os.Truncate(slices.Max(logs), int64(len(bytes.TrimRight(b, "\x00"))/2)); err != nil {
+	clear(b[len(bytes.TrimRight(b, "\x00"))/2:]) // the journal itself would detect a truncation
+	if err := os.WriteFile(slices.Max(logs), b, 0o600); err != nil {
 		t.Fatal(err)
 	}
 	n := start(t, options[follower])

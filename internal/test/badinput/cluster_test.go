@@ -18,6 +18,7 @@ import (
 	"github.com/almanacdb/almanac/internal/network/transport"
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/test/poll"
+	"github.com/almanacdb/almanac/internal/test/tier"
 	"github.com/almanacdb/almanac/internal/words/base"
 )
 
@@ -161,6 +162,7 @@ func received(t *testing.T, n *localcluster.Node) (total float64) {
 
 // Without a majority, requests to a range fail, and the error names the range.
 func TestLostMajority(t *testing.T) {
+	tier.Long(t)
 	t.Parallel()
 	c := processes(t, 3)
 	if err := c.StartAll(); err != nil {
@@ -190,7 +192,7 @@ func withoutMajority(t *testing.T, address string) {
 		t.Run(args, func(t *testing.T) {
 			t.Parallel()
 			// The timeout is far above the node's own, so the node's error always arrives first.
-			o := left.run(t, "", append(strings.Split(args, "|"), "--request-timeout", "1m")...)
+			o := left.run(t, "", append(strings.Split(args, "|"), "--request-timeout", "30s")...)
 			if o.code == 0 || !strings.Contains(o.Error, "range ") || o.Remedy == "" {
 				t.Errorf("exit %d: %s", o.code, o.stderr)
 			}

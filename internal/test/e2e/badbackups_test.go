@@ -22,6 +22,7 @@ import (
 // A backup of a range that has lost its majority ends soon, and says how to save the rest. Without a majority of the system range there is no
 // rest.
 func TestABackupOfWhatIsLost(t *testing.T) {
+	tier.Long(t)
 	t.Parallel()
 	c := start(t, 3)
 	dir := filepath.Join(t.TempDir(), "backups")

@@ -13,6 +13,7 @@ import (
 
 // TestBenchChain draws each figure from real clusters. The numbers are not judged, but each must be there.
 func TestBenchChain(t *testing.T) {
+	tier.Long(t)
 	t.Parallel()
 	tier.NeedProcesses(t)
 	fields := strings.Fields("at_ms clean clients cpu_us_per_read cpu_us_per_write dirty figure members mode p50_ms p95_ms p99_ms reads_per_s size writes_per_s")

@@ -9,6 +9,7 @@ import (
 
 	"github.com/almanacdb/almanac/internal/lab/localcluster"
 	"github.com/almanacdb/almanac/internal/test/poll"
+	"github.com/almanacdb/almanac/internal/test/tier"
 )
 
 // TestChain kills each member of a chain in turn, and then all of them at once. The chain goes on without the one, takes it
@@ -80,6 +81,7 @@ func TestChain(t *testing.T) {
 // TestTailAndMiddleDie tells how a chain of three loses its tail and then its middle: the head goes on alone, and both come back to all
 // that was written meanwhile. Two more nodes keep the majority that decides on members.
 func TestTailAndMiddleDie(t *testing.T) {
+	tier.Long(t)
 	t.Parallel()
 	c := start(t, 5)
 	if a := c.cli("keyspace", "create", "k", "--protocol", "chain", "--replicas", "3"); a.code != 0 {

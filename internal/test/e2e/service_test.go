@@ -139,7 +139,7 @@ func TestLostQuorum(t *testing.T) {
 // wantNoQuorum runs a command that must fail and name a range without a quorum. The command's timeout
 // is far above the node's own, so the node's error always arrives first.
 func wantNoQuorum(t *testing.T, endpoints string, command []string) {
-	a := run(t, 2*time.Minute, "", binary, append([]string{"--endpoints", endpoints, "--request-timeout", "1m", "-o", "json"}, command...)...)
+	a := run(t, 2*time.Minute, "", binary, append([]string{"--endpoints", endpoints, "--request-timeout", "30s", "-o", "json"}, command...)...)
 	var f struct{ Error, Reason, Remedy string }
 	if err := json.Unmarshal([]byte(a.err), &f); err != nil {
 		t.Errorf("%v: stderr is %q", command, a.err)

@@ -15,6 +15,7 @@ import (
 	"github.com/almanacdb/almanac/client"
 	"github.com/almanacdb/almanac/internal/lab/load"
 	"github.com/almanacdb/almanac/internal/test/poll"
+	"github.com/almanacdb/almanac/internal/test/tier"
 )
 
 // TestTransfers moves amounts between keys of two keyspaces, from Go and from the command line, and kills the node that coordinates
@@ -121,6 +122,7 @@ func TestTransfers(t *testing.T) {
 
 // Each shape of transactions can be measured, and the result says what got in their way.
 func TestBenchOfTransactions(t *testing.T) {
+	tier.Long(t)
 	t.Parallel()
 	c := start(t, 1)
 	for _, shape := range []string{"transfer", "hot", "consume"} {

@@ -5,11 +5,14 @@ import (
 	"strings"
 	"testing"
 	"time"
+
+	"github.com/almanacdb/almanac/internal/test/tier"
 )
 
 // TestPeerTransports runs a cluster in which each node sends over another protocol. Each node in turn
 // is killed and comes back. Large values fill many frames.
 func TestPeerTransports(t *testing.T) {
+	tier.Long(t)
 	t.Parallel()
 	c := layOut(t, 3)
 	carriers := []string{"tcp", "grpc", "http"}

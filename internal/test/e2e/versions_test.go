@@ -19,6 +19,7 @@ const first = "2a9c0dc"
 
 // TestOtherVersions uses today's program beside those of earlier releases. What can't work together must say so at once.
 func TestOtherVersions(t *testing.T) {
+	tier.Long(t)
 	t.Parallel()
 	tier.NeedProcesses(t)
 	last, first := proctest.BuildRelease(t, release), proctest.BuildRelease(t, first)
