@@ -122,7 +122,7 @@ func readNewPassword(a *cli.App, cmd *cobra.Command, file string) (string, error
 
 // newPasswordFlag adds the flag for the password that a user gets. --password-file is that of the caller.
 func newPasswordFlag(cmd *cobra.Command, file *string) {
-	cmd.Flags().StringVar(file, newPasswordFile, "", "give him the password in this file, or on stdin if it is -")
+	cmd.Flags().StringVar(file, newPasswordFile, "", "read the new password from this file, or from stdin if it is -")
 }
 
 // removeFlag adds the flag for grants to take away. Spans contain commas, so each grant needs a flag.

@@ -91,7 +91,7 @@ func (a *applier) admit(u *Update) error {
 // Conflict returns the error of a transaction that read a key at a snapshot before it changed.
 func Conflict(key []byte, changed, snapshot base.Timestamp) error {
 	return fault.New(fault.Conflict, "key %q was written at revision %d, after the transaction had read it at %d",
-		keys.UserKey(key), uint64(changed), uint64(snapshot)).WithRemedy("read it again and decide anew")
+		keys.UserKey(key), uint64(changed), uint64(snapshot)).WithRemedy("read the key again, and retry the transaction")
 }
 
 // setOrDelete does one write of an update.
