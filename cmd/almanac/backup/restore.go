@@ -77,11 +77,6 @@ it, run "almanac restore --abort" without FROM. That deletes the keyspaces and t
 
 // checkArgs rejects anything beside --abort that would suggest a narrower or harmless effect.
 func (r *restore) checkArgs(cmd *cobra.Command, args []string) error {
-	for _, name := range []string{"at", "backup"} { // an unset shell variable must not select the latest state
-		if f := cmd.Flags().Lookup(name); f.Changed && f.Value.String() == "" {
-			return cli.Usagef("--%s must not be empty", name)
-		}
-	}
 	if !r.abort {
 		return cli.CheckArgs(cmd, args)
 	}

@@ -8,6 +8,7 @@ import (
 
 	"github.com/almanacdb/almanac/client"
 	"github.com/almanacdb/almanac/cmd/almanac/cli"
+	"github.com/almanacdb/almanac/internal/words/printable"
 )
 
 // NewTxnCommand returns almanac txn.
@@ -99,7 +100,7 @@ func warnOfWipes(a *cli.App, steps []step, committed uint64) {
 			"you can read them with: almanac kv scan --keyspace %[3]s --rev %[4]d", step.line, what, w.keyspace, committed-1)
 		if a.JSON() {
 			line, _ := json.Marshal(map[string]string{"warning": warning}) // encoding strings never fails
-			fmt.Fprintf(a.Err, "%s\n", line)
+			fmt.Fprintf(a.Err, "%s\n", printable.JSON(line))
 			continue
 		}
 		fmt.Fprintf(a.Err, "warning: %s\n", warning)

@@ -1,12 +1,13 @@
 package placement
 
 import (
+	"slices"
+
 	"github.com/almanacdb/almanac/internal/machine/catalogue"
 	"github.com/almanacdb/almanac/internal/machine/mvcc"
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/words/base"
 	"github.com/almanacdb/almanac/internal/words/fault"
-	"slices"
 )
 
 // fits says whether the cluster has the nodes for a keyspace or topic at some place.

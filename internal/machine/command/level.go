@@ -1,8 +1,6 @@
 package command
 
-import (
-	"github.com/almanacdb/almanac/internal/words/fault"
-)
+import "github.com/almanacdb/almanac/internal/words/fault"
 
 // Level is the highest feature level that this version knows (K10). A version that brings a kind of
 // command, or changes what one means, raises it and puts the new level into the row of that kind. So no

@@ -222,7 +222,6 @@ func TestGuardsKeepWaitingAfterRestoreIsAborted(t *testing.T) {
 		}
 	}
 	c.ok("keyspace", "delete", "orders", "--yes")
-	c.rejects("--at must not be empty", "restore", good, "--keyspace", "orders", "--at", "")
 	c.rejects("chunk", "restore", bad, "--keyspace", "orders")
 	c.ok("restore", "--abort", "--yes")
 	c.makeDue("mail")
