@@ -25,11 +25,14 @@ import (
 )
 
 // three forms a cluster of three nodes, whose client addresses stay when they restart.
-func three(t *testing.T) ([]Options, []*Node) {
+func three(t *testing.T, changes ...func(*Options)) ([]Options, []*Node) {
 	t.Helper()
 	options := joined(t, 3)
 	for i, addr := range freeAddresses(t, 3) {
 		options[i].Listen = addr
+		for _, change := range changes {
+			change(&options[i])
+		}
 	}
 	nodes := startAll(t, options)
 	if _, _, err := nodes[0].formation.Init(poll.Context(t, 20*time.Second)); err != nil {
@@ -61,19 +64,20 @@ func damage(t *testing.T, dir, pattern string) {
 	}
 }
 
-// crash stops a node and puts its directory back as a power cut would have left it.
-func crash(t *testing.T, n *Node, dir string) {
+// powerCutImage copies a running node's directory as a power cut would leave it. crash stops the node
+// and replaces the directory with that copy.
+func powerCutImage(t *testing.T, n *Node, dir string) (crash func()) {
 	t.Helper()
 	image := t.TempDir()
 	if err := faultfs.Image(image, dir); err != nil {
 		t.Fatal(err)
 	}
-	stop(n)
-	if err := os.RemoveAll(dir); err != nil {
-		t.Fatal(err)
-	}
-	if err := os.CopyFS(dir, os.DirFS(image)); err != nil {
-		t.Fatal(err)
+	return func() {
+		t.Helper()
+		stop(n)
+		if err := errors.Join(os.RemoveAll(dir), os.CopyFS(dir, os.DirFS(image))); err != nil {
+			t.Fatal(err)
+		}
 	}
 }
 
@@ -146,7 +150,7 @@ func TestDamagedNodeGetsNewReplicas(t *testing.T) {
 			}
 			n := nodes[round]
 			id := n.self.Identity()
-			crash(t, n, options[round].DataDir)
+			powerCutImage(t, n, options[round].DataDir)()
 			put(t, c, fmt.Sprint("without", round), "1")
 			damage(t, options[round].DataDir, pattern)
 			n = start(nodesEnd, options[round])
@@ -241,7 +245,8 @@ func TestDamageAtRunTimeIsRepairedByTheNextStart(t *testing.T) {
 // tells, and the node is repaired.
 func TestLostEndOfALogIsRepaired(t *testing.T) {
 	t.Parallel()
-	options, nodes := three(t)
+	// A new leader would not know what the node has acknowledged, so a busy machine must not cause an election.
+	options, nodes := three(t, func(o *Options) { o.Tick = 200 * time.Millisecond })
 	c := connect(t, nodes...)
 	put(t, c, "a", "1")
 	follower := -1
@@ -255,29 +260,19 @@ func TestLostEndOfALogIsRepaired(t *testing.T) {
 		}
 		return nil
 	})
+	dir := options[follower].DataDir
+	crash := powerCutImage(t, nodes[follower], dir) // the disk acknowledges the next writes and drops them
 	for i := range 20 {
 		put(t, c, fmt.Sprint(i), strings.Repeat("x", 300))
 	}
-	dir := options[follower].DataDir
 	poll.Until(t, 20*time.Second, "it holds them", func(context.Context) error {
 		if v := localValue(t, nodes[follower], "19"); v == "" {
 			return errors.New("not yet")
 		}
 		return nil
 	})
-	crash(t, nodes[follower], dir)
-	logs, err := filepath.Glob(filepath.Join(dir, "journal", "*.log"))
-	if err != nil || len(logs) == 0 {
-		t.Fatal(logs, err)
-	}
-	b, err := os.ReadFile(slices.Max(logs))
-	if err != nil {
-		t.Fatal(err)
-	}
-	clear(b[len(bytes.TrimRight(b, "\x00"))/2:]) // the journal itself would detect a truncation
-	if err := os.WriteFile(slices.Max(logs), b, 0o600); err != nil {
-		t.Fatal(err)
-	}
+	crash()
+	var err error
 	n := start(t, options[follower])
 	select {
 	case err = <-n.Failed():
@@ -359,7 +354,7 @@ func TestLoneNodeIsNotRepaired(t *testing.T) {
 	for i := range 20 {
 		put(t, c, fmt.Sprint(i), strings.Repeat("x", 300))
 	}
-	crash(t, n, o.DataDir)
+	powerCutImage(t, n, o.DataDir)()
 	damage(t, o.DataDir, "journal/*.log")
 	n, err := Start(o)
 	if err == nil {
