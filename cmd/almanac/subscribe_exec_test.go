@@ -59,9 +59,21 @@ func TestSubscribeExecStopsAtUnusableCommand(t *testing.T) {
 			t.Errorf("%q: %+v", args, r)
 		}
 	}
-	r := s.subscribe("--count", "2", "--give-up", "--exec", "./no-such-program")
-	if r.code != cli.ExitError || !strings.Contains(r.err, "cannot run the command") {
-		t.Errorf("%+v", r)
+	for command, want := range map[string]string{
+		"./no-such-program":      "./no-such-program is not found",
+		" no-such-program -v":    "no-such-program is not found",
+		"/dev/null>out":          "/dev/null is not found or not executable",
+		"cat; ./no-such-program": "cannot run the command of --exec: exit status 127",
+	} {
+		if r := s.subscribe("--count", "2", "--give-up", "--exec", command); r.code != cli.ExitError || !strings.Contains(r.err, want) {
+			t.Errorf("%s: %+v", command, r)
+		}
+	}
+	for _, command := range []string{"f () { cat; }; f", "A=1 cat", "2>&1 cat", "if true; then cat; fi", "no-such-program || cat", "cd /; cat"} {
+		s.ok("event", "publish", "t", "more")
+		if r := s.subscribe("--count", "1", "--exec", command); r.code != 0 {
+			t.Errorf("%s: %+v", command, r)
+		}
 	}
 	s.want(s.ok("dlq", "list", "t", "--group", "g", "-o", "json"), "")
 }

@@ -43,10 +43,7 @@ func (f *subscribeFlags) execute(ctx, timed context.Context, a *cli.App, s *clie
 		case status == 0:
 			succeeded, err = true, s.Ack(e)
 		case cannotRun(status) && !succeeded: // a typo in the command is no failure of the event
-			return received, &client.Error{
-				Reason: client.ReasonInvalid, Message: "the shell cannot run the command of --exec: " + failure,
-				Remedy: "check that the program exists and is executable; outside PATH, give its path, such as ./handle",
-			}
+			return received, errCannotRun(failure)
 		case ctx.Err() != nil:
 			return received, nil // the signal probably ended the command too, which is no failure of the event
 		default:
@@ -178,5 +175,17 @@ func checkCommand(command string) error {
 			return cli.Usagef("--exec is not a valid shell command: %s", bytes.TrimSpace(out))
 		}
 	}
+	// An event that returns to the group has used up a delivery, so a supervisor that restarts a
+	// mistyped command would turn good events into dead letters.
+	if program := missingProgram(command); program != "" {
+		return errCannotRun(program + " is not found or not executable")
+	}
 	return nil
+}
+
+func errCannotRun(why string) error {
+	return &client.Error{
+		Reason: client.ReasonInvalid, Message: "the shell cannot run the command of --exec: " + why,
+		Remedy: "check that the program exists and is executable; outside PATH, give its path, such as ./handle",
+	}
 }

@@ -5,6 +5,8 @@ package events
 import (
 	"errors"
 	"os/exec"
+	"regexp"
+	"strings"
 	"syscall"
 )
 
@@ -12,6 +14,26 @@ func shellCommand(command string) *exec.Cmd { return exec.Command("/bin/sh", "-c
 
 // syntaxCheck returns a process that fails if the shell cannot parse a command.
 func syntaxCheck(command string) *exec.Cmd { return exec.Command("/bin/sh", "-n", "-c", command) }
+
+// firstProgram matches a command that starts with a literal word and does not define a function.
+var firstProgram = regexp.MustCompile(`^\s*([\w./+-]+)(?:\s*$|\s+[^\s(]|[;<>|&])`)
+
+// missingProgram returns the program that a command starts with if the shell cannot run it, and
+// otherwise "". A command with a fallback may work without its first program.
+func missingProgram(command string) string {
+	m := firstProgram.FindStringSubmatch(command)
+	if m == nil || strings.Contains(command, "||") || strings.Trim(m[1], "0123456789") == "" { // digits start a redirection
+		return ""
+	}
+	check := `command -v -- "$1"` // also finds keywords and builtins
+	if strings.Contains(m[1], "/") {
+		check = `test -f "$1" && test -x "$1"`
+	}
+	if err := exec.Command("/bin/sh", "-c", check, "sh", m[1]).Run(); errors.As(err, new(*exec.ExitError)) {
+		return m[1]
+	}
+	return ""
+}
 
 // cannotRun reports whether an exit status means that a program is not executable or not found.
 func cannotRun(status int) bool { return status == 126 || status == 127 }

@@ -15,6 +15,9 @@ func shellCommand(command string) *exec.Cmd {
 // syntaxCheck returns nil, because cmd.exe cannot parse a command without running it.
 func syntaxCheck(string) *exec.Cmd { return nil }
 
+// missingProgram returns "", because cmd.exe cannot look up its builtins without running them.
+func missingProgram(string) string { return "" }
+
 // cannotRun reports whether an exit status means that a program was not found.
 func cannotRun(status int) bool { return status == 9009 }
 
