@@ -38,7 +38,8 @@ type ConsumeFailure struct {
 //
 // A temporary error of the cluster, such as a range without a quorum or a full disk, is no failure of
 // an event. Consume keeps the batch and retries it until ctx ends. Options.Timeout limits each call to
-// the cluster, and does not limit f.
+// the cluster, and does not limit f. If f sets a timeout of its own, a call that starts after it has
+// expired is an error of f. A call that times out while it waits for the cluster is a temporary error.
 //
 // A panic in f reaches the caller, and counts as an error of f. If the caller recovers, the next call
 // of Consume continues with the halves of the batch.
@@ -138,7 +139,11 @@ func (k *consumer) step(ctx context.Context) error {
 	case own == nil && rejectedFor(err) == "quota_exceeded" && len(events) > 1:
 		return k.fail(events, err) // a smaller batch may fit
 	case own == nil && outage(err), own != nil && (outage(readErr) || clusterDown(own)): // f may hide the reason of a read's error
-		k.push(events)
+		if errors.Is(readErr, context.DeadlineExceeded) || errors.Is(own, context.DeadlineExceeded) {
+			k.bisect(events) // the batch may be too large for the timeout
+		} else {
+			k.push(events)
+		}
 		k.report(ConsumeFailure{Err: err, Events: events})
 		k.retries++
 		_ = sleep(ctx, k.c.opts.pause(k.retries-1), nil) // the caller checks ctx
@@ -155,7 +160,7 @@ var (
 // outage reports whether err is due to the state of the cluster and not to the events of a batch.
 func outage(err error) bool {
 	var e *Error
-	if !errors.As(err, &e) || e == nil {
+	if !errors.As(err, &e) || e == nil || neverStarted(e) {
 		return false
 	}
 	switch rejectedFor(e) {

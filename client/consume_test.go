@@ -1,6 +1,7 @@
 package client
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -136,7 +137,7 @@ func TestConsumeRetriesDuringOutage(t *testing.T) {
 				}
 				reports := 0
 				o := ConsumeOptions{Limit: 4, OnError: func(f ConsumeFailure) {
-					if reports++; f.Nacked || len(f.Events) != 4 {
+					if reports++; f.Nacked || len(f.Events) != 4 && reason != "deadline_exceeded" {
 						t.Errorf("%s, of reads %v: %+v", reason, reads, f)
 					}
 				}}
@@ -271,4 +272,68 @@ func TestConsumeNacksEventWhoseFunctionAlwaysFails(t *testing.T) {
 			t.want(1, "0")
 		})
 	}
+}
+
+func TestConsumeNacksEventThatOutlastsTimeoutOfFunction(t *testing.T) {
+	for _, inTx := range []bool{true, false} {
+		runConsumeTest(t, 4, func(t *consumeTest) {
+			t.consume(ConsumeOptions{Limit: 4}, func(tx *Tx, events []*Event) (err error) {
+				ctx, cancel := context.WithTimeout(t.Context(), time.Second)
+				defer cancel()
+				if events[0].MessageID == "0" {
+					<-ctx.Done()
+				}
+				if inTx {
+					_, err = tx.Get(ctx, []byte("k"))
+				} else {
+					_, err = t.c.KV.Get(ctx, []byte("k"))
+				}
+				return cmp.Or(err, putEventKeys(tx, events))
+			})
+			t.want(3, "0")
+		})
+	}
+}
+
+// The outage uses up the function's timeout, so that its second read is not sent.
+func TestConsumeRetriesOutageThatOutlastsTimeoutOfFunction(t *testing.T) {
+	runConsumeTest(t, 4, func(t *consumeTest) {
+		end := time.Now().Add(20 * time.Second)
+		t.server.Faults.Call = func(*almanacv1.StreamCall) *almanacv1.StreamReply {
+			if time.Now().Before(end) {
+				return clienttest.ErrorReply(codes.Unavailable, "unavailable", "the range is down")
+			}
+			return nil
+		}
+		t.consume(ConsumeOptions{Limit: 4}, func(tx *Tx, events []*Event) error {
+			ctx, cancel := context.WithTimeout(t.Context(), time.Second)
+			defer cancel()
+			_, _ = tx.Get(ctx, []byte("optional"))
+			_, err := tx.Get(ctx, []byte("k"))
+			return cmp.Or(err, putEventKeys(tx, events))
+		})
+		t.want(4)
+	})
+}
+
+func TestConsumeBisectsBatchThatOutlastsTimeoutOfFunction(t *testing.T) {
+	runConsumeTest(t, 4, func(t *consumeTest) {
+		t.server.Faults.Call = func(call *almanacv1.StreamCall) *almanacv1.StreamReply {
+			if call.GetGet() != nil {
+				<-time.After(400 * time.Millisecond)
+			}
+			return nil
+		}
+		t.consume(ConsumeOptions{Limit: 4}, func(tx *Tx, events []*Event) error {
+			ctx, cancel := context.WithTimeout(t.Context(), 1500*time.Millisecond)
+			defer cancel()
+			for _, e := range events {
+				if _, err := tx.Get(ctx, []byte(e.MessageID)); err != nil {
+					return err
+				}
+			}
+			return putEventKeys(tx, events)
+		})
+		t.want(4)
+	})
 }

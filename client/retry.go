@@ -95,6 +95,12 @@ func expired(ctx context.Context, left time.Duration) *Error {
 	return e
 }
 
+// neverStarted reports whether a call failed because its context had ended before its first attempt.
+func neverStarted(err error) bool {
+	var e *Error
+	return errors.As(err, &e) && e != nil && e.notSent && e.ended != nil && e.before == nil && e.cause == nil
+}
+
 // resume makes attempts of a call that goes on where the last one failed, until one returns nil. further says that
 // an attempt got anywhere.
 func (c *Client) resume(ctx context.Context, k safety, attempt func(*server) (further bool, e *Error)) *Error {

@@ -26,7 +26,7 @@ func (tx *Tx) LockForUpdate(ctx context.Context, spans ...Span) error {
 	}
 	err := tx.takeTurn(transactional(ctx), list)
 	if err != nil {
-		tx.readErr = err
+		tx.readFailed(err)
 	}
 	return err
 }
@@ -59,9 +59,13 @@ func (t *transaction) endTurn() {
 	_, _ = t.c.KV.roundTrip(ctx, t.request, Auto, nil, &almanacv1.StreamCall{Request: &almanacv1.StreamCall_Turn{Turn: r}})
 }
 
-// touched returns what a transaction has read and written.
-func (t *transaction) touched() []*almanacv1.RangeRequest {
+// touched returns what a transaction has read and written. wide adds the unread rest of its scans. That
+// delays more writers, but the next attempt may scan further, for example to the new head of a queue.
+func (t *transaction) touched(wide bool) []*almanacv1.RangeRequest {
 	all := t.reads
+	if wide {
+		all = append(all, t.cut...)
+	}
 	for k := range t.writes {
 		if !t.known[k] {
 			all = append(all, &almanacv1.RangeRequest{Keyspace: k.keyspace, Key: []byte(k.key)})

@@ -9,6 +9,8 @@ import (
 	"slices"
 	"strings"
 
+	"google.golang.org/protobuf/proto"
+
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 )
 
@@ -24,12 +26,13 @@ type transaction struct {
 	c        *Client
 	snapshot uint64 // 0: nothing was read yet
 	reads    []*almanacv1.RangeRequest
-	known    map[txKey]bool // keys among the reads
+	cut      []*almanacv1.RangeRequest // the whole spans of scans that were stopped early
+	known    map[txKey]bool            // keys among the reads
 	writes   map[txKey]*almanacv1.TxnItem
 	acts     []txAct  // what is to be done to events
 	holds    []func() // end the extension of deadlines
 	wrong    *Error   // why it can't be committed; nil if it can
-	readErr  error    // of the last read that failed
+	readErr  error    // of the last read that failed; see readFailed
 	ended    bool
 
 	request *almanacv1.RequestId      // with which it commits
@@ -65,7 +68,7 @@ func (c *Client) update(ctx context.Context, f func(*Tx) error) (uint64, error) 
 			t.first = cmp.Or(last.first, last.request)
 		}
 		if n >= turnAfter {
-			_ = t.takeTurn(ctx, last.touched()) // if this fails, the transaction competes as before
+			_ = t.takeTurn(ctx, last.touched(n > turnAfter)) // if this fails, the transaction competes as before
 		}
 		last = t
 		revision, err := t.run(ctx, f)
@@ -130,7 +133,7 @@ func (tx *Tx) Get(ctx context.Context, key []byte) (*KeyValue, error) {
 	}
 	kv, err := tx.read(ctx, key)
 	if err != nil {
-		tx.readErr = err
+		tx.readFailed(err)
 		return nil, err
 	}
 	if !tx.known[k] {
@@ -194,6 +197,7 @@ func (tx *Tx) Scan(ctx context.Context, span Span, o ScanOptions) iter.Seq2[KeyV
 			if yield(*kv, nil) {
 				return true
 			}
+			tx.cut = append(tx.cut, proto.CloneOf(read))
 			if o.Reverse { // the rest was not read
 				read.Key = []byte(key)
 			} else {
@@ -203,7 +207,7 @@ func (tx *Tx) Scan(ctx context.Context, span Span, o ScanOptions) iter.Seq2[KeyV
 		}
 		for kv, err := range tx.c.WithKeyspace(tx.keyspace).scan(transactional(ctx), span, at, true) {
 			if err != nil {
-				tx.readErr = err
+				tx.readFailed(err)
 				yield(KeyValue{}, err)
 				return
 			}
@@ -283,6 +287,14 @@ func written(w *almanacv1.TxnItem) *KeyValue {
 	return nil
 }
 
+// readFailed records the error of a read. A read that was not even started does not replace an earlier
+// error, which may say where the time went.
+func (t *transaction) readFailed(err error) {
+	if t.readErr == nil || !neverStarted(err) {
+		t.readErr = err
+	}
+}
+
 // begin makes sure that the transaction has a snapshot.
 func (t *transaction) begin(ctx context.Context) (err error) {
 	if t.ended {
@@ -290,7 +302,7 @@ func (t *transaction) begin(ctx context.Context) (err error) {
 	}
 	if t.snapshot == 0 {
 		if t.snapshot, err = t.c.Revision(transactional(ctx)); err != nil {
-			t.readErr = err
+			t.readFailed(err)
 		}
 	}
 	return err

@@ -2,6 +2,8 @@ package node
 
 import (
 	"context"
+	"errors"
+	"fmt"
 	"strconv"
 	"sync"
 	"sync/atomic"
@@ -53,6 +55,43 @@ func TestALargeTransactionGetsItsTurn(t *testing.T) {
 			t.Fatalf("round %d, after %d tries: %v", round, tries, err)
 		}
 		t.Logf("round %d: %d tries, %v", round, tries, time.Since(began).Round(time.Millisecond))
+	}
+}
+
+// Another worker pops the head of a queue during every attempt, unless the head is reserved.
+func TestSlowWorkerGetsToPopQueue(t *testing.T) {
+	t.Parallel()
+	n := start(t, testOptions(t.TempDir()))
+	defer stop(n)
+	c := connect(t, n)
+	const items = 20
+	for i := range items {
+		put(t, c, fmt.Sprintf("q/%02d", i), "")
+	}
+	pop := func(ctx context.Context, meanwhile func()) error {
+		_, err := c.Update(ctx, func(tx *client.Tx) error {
+			for kv, err := range tx.Scan(ctx, client.Prefix([]byte("q/")), client.ScanOptions{}) {
+				if meanwhile(); err != nil {
+					return err
+				}
+				return tx.Delete(ctx, client.Key(kv.Key))
+			}
+			return errors.New("the other worker has emptied the queue")
+		})
+		return err
+	}
+	var others sync.WaitGroup
+	defer others.Wait()
+	ctx := poll.Context(t, time.Minute)
+	if err := pop(ctx, func() {
+		popped, done := context.WithTimeout(ctx, 200*time.Millisecond)
+		others.Go(func() {
+			defer done()
+			_ = pop(ctx, func() {}) // it only matters whether the slow worker succeeds
+		})
+		<-popped.Done()
+	}); err != nil {
+		t.Error(err)
 	}
 }
 
