@@ -327,19 +327,15 @@ const manyBytes = 64 << 10
 
 // publish makes one attempt to publish events of so many bytes.
 func (a *attempts) publish(ctx context.Context, s *server, request *almanacv1.PublishRequest, size int) (*almanacv1.PublishResponse, *Error) {
+	if size > manyBytes {
+		response := new(almanacv1.PublishResponse)
+		return response, a.unaryNamed(ctx, s, almanacv1.Events_Publish_FullMethodName, request, response)
+	}
 	m, err := s.join()
 	if err != nil {
 		return nil, err
 	}
 	deadline, _ := ctx.Deadline()
-	if size > manyBytes {
-		response := new(almanacv1.PublishResponse)
-		err := a.c.requests.name(ctx, deadline, m, request.RequestId)
-		if err == nil {
-			err = s.unary(ctx, almanacv1.Events_Publish_FullMethodName, request, response)
-		}
-		return response, err
-	}
 	call := &almanacv1.StreamCall{Request: &almanacv1.StreamCall_Publish{Publish: request}}
 	reply, err := a.ask(ctx, s, m, deadline, call)
 	if err != nil {
@@ -447,6 +443,25 @@ func (c *Client) unary(ctx context.Context, k safety, method string, request, re
 	return a.unary(ctx, method, request, response)
 }
 
+// unaryOnce makes a unary write that takes effect once. id is the request's empty request ID.
+func (c *Client) unaryOnce(ctx context.Context, id *almanacv1.RequestId, method string, request, response proto.Message) error {
+	a := attempts{c: c, id: id}
+	return a.unary(ctx, method, request, response)
+}
+
+// unaryNamed makes one attempt of a write, and assigns its request ID before the first one.
+func (a *attempts) unaryNamed(ctx context.Context, s *server, method string, request, response proto.Message) *Error {
+	m, err := s.join()
+	if err != nil {
+		return err
+	}
+	deadline, _ := ctx.Deadline()
+	if err := a.c.requests.name(ctx, deadline, m, a.id); err != nil {
+		return err
+	}
+	return s.unary(ctx, method, request, response)
+}
+
 // unary makes the attempts of a unary call.
 func (a *attempts) unary(ctx context.Context, method string, request, response proto.Message) error {
 	if e := checkText(request); e != nil {
@@ -459,6 +474,8 @@ func (a *attempts) unary(ctx context.Context, method string, request, response p
 		s, e := a.reach(ctx, a.server())
 		switch {
 		case e != nil:
+		case a.id != nil:
+			e = a.unaryNamed(ctx, s, method, request, response)
 		case a.kind == repeatable:
 			e = a.askUnary(ctx, s, method, request, response)
 		default:

@@ -197,15 +197,15 @@ func eventChange(c *almanacv1.EventChange) EventChange {
 	return EventChange{Answer: EventAnswer(name), Partition: c.GetPartition(), Position: position(c.GetPosition())}
 }
 
-// Cancel takes back events of a topic; by default at most 10,000 at once. It answers for each, in the same order. Repeating
-// it does no harm. After an error some of the events may be cancelled.
+// Cancel takes back events of a topic; by default at most 10,000 at once. It answers for each, in the same order. The
+// cancel takes effect once, however often the client retries it. After ReasonUnknownOutcome some of the events may be cancelled.
 func (e *Events) Cancel(ctx context.Context, topic string, refs ...EventRef) ([]EventChange, error) {
-	request := &almanacv1.EventsCancelRequest{Topic: topic, Events: make([]*almanacv1.EventRef, len(refs))}
+	request := &almanacv1.EventsCancelRequest{Topic: topic, Events: make([]*almanacv1.EventRef, len(refs)), RequestId: &almanacv1.RequestId{}}
 	for i := range refs {
 		request.Events[i] = refs[i].proto()
 	}
 	response := new(almanacv1.EventsCancelResponse)
-	if err := e.c.unary(ctx, harmless, almanacv1.Events_Cancel_FullMethodName, request, response); err != nil {
+	if err := e.c.unaryOnce(ctx, request.RequestId, almanacv1.Events_Cancel_FullMethodName, request, response); err != nil {
 		return nil, err
 	}
 	changes := make([]EventChange, len(response.GetResults()))
@@ -218,8 +218,9 @@ func (e *Events) Cancel(ctx context.Context, topic string, refs ...EventRef) ([]
 // Reschedule gives a pending event the due time of to: its Due, or its Delay from now, or at once. If to has a payload
 // that is not nil, the event gets that too. The rest of to is ignored.
 func (e *Events) Reschedule(ctx context.Context, topic string, ref EventRef, to NewEvent) (EventChange, error) {
-	response := new(almanacv1.EventsRescheduleResponse)
-	err := e.c.unary(ctx, harmless, almanacv1.Events_Reschedule_FullMethodName, rescheduling(topic, &ref, &to), response)
+	request, response := rescheduling(topic, &ref, &to), new(almanacv1.EventsRescheduleResponse)
+	request.RequestId = &almanacv1.RequestId{}
+	err := e.c.unaryOnce(ctx, request.RequestId, almanacv1.Events_Reschedule_FullMethodName, request, response)
 	return eventChange(response.GetResult()), err
 }
 

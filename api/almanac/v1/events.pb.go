@@ -4107,7 +4107,10 @@ type EventsCancelRequest struct {
 	// The topic, by name.
 	Topic string `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
 	// The events, at most 10,000 by default.
-	Events        []*EventRef `protobuf:"bytes,2,rep,name=events,proto3" json:"events,omitempty"`
+	Events []*EventRef `protobuf:"bytes,2,rep,name=events,proto3" json:"events,omitempty"`
+	// Lets the client retry with the same events in the same order. The cancel then takes effect once, so a delayed attempt does not
+	// affect an event that was published later. It must be unset in a transaction.
+	RequestId     *RequestId `protobuf:"bytes,3,opt,name=request_id,json=requestId,proto3" json:"request_id,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -4152,6 +4155,13 @@ func (x *EventsCancelRequest) GetTopic() string {
 func (x *EventsCancelRequest) GetEvents() []*EventRef {
 	if x != nil {
 		return x.Events
+	}
+	return nil
+}
+
+func (x *EventsCancelRequest) GetRequestId() *RequestId {
+	if x != nil {
+		return x.RequestId
 	}
 	return nil
 }
@@ -4279,7 +4289,9 @@ type EventsRescheduleRequest struct {
 	// Delay, in milliseconds; 0 means none.
 	DelayMs int64 `protobuf:"varint,4,opt,name=delay_ms,json=delayMs,proto3" json:"delay_ms,omitempty"`
 	// The new payload; absent: the event keeps its own.
-	Payload       []byte `protobuf:"bytes,5,opt,name=payload,proto3,oneof" json:"payload,omitempty"`
+	Payload []byte `protobuf:"bytes,5,opt,name=payload,proto3,oneof" json:"payload,omitempty"`
+	// Lets the client retry, as in EventsCancelRequest.
+	RequestId     *RequestId `protobuf:"bytes,6,opt,name=request_id,json=requestId,proto3" json:"request_id,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -4345,6 +4357,13 @@ func (x *EventsRescheduleRequest) GetDelayMs() int64 {
 func (x *EventsRescheduleRequest) GetPayload() []byte {
 	if x != nil {
 		return x.Payload
+	}
+	return nil
+}
+
+func (x *EventsRescheduleRequest) GetRequestId() *RequestId {
+	if x != nil {
+		return x.RequestId
 	}
 	return nil
 }
@@ -5307,22 +5326,26 @@ const file_almanac_v1_events_proto_rawDesc = "" +
 	"\x12EventsListResponse\x12/\n" +
 	"\x06events\x18\x01 \x03(\v2\x17.almanac.v1.StoredEventR\x06events\x12\x14\n" +
 	"\x05token\x18\x02 \x01(\fR\x05token\x12\x17\n" +
-	"\agone_ms\x18\x03 \x01(\x03R\x06goneMs\"Y\n" +
+	"\agone_ms\x18\x03 \x01(\x03R\x06goneMs\"\x8f\x01\n" +
 	"\x13EventsCancelRequest\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12,\n" +
-	"\x06events\x18\x02 \x03(\v2\x14.almanac.v1.EventRefR\x06events\"I\n" +
+	"\x06events\x18\x02 \x03(\v2\x14.almanac.v1.EventRefR\x06events\x124\n" +
+	"\n" +
+	"request_id\x18\x03 \x01(\v2\x15.almanac.v1.RequestIdR\trequestId\"I\n" +
 	"\x14EventsCancelResponse\x121\n" +
 	"\aresults\x18\x01 \x03(\v2\x17.almanac.v1.EventChangeR\aresults\"\x8e\x01\n" +
 	"\vEventChange\x12/\n" +
 	"\x06answer\x18\x01 \x01(\x0e2\x17.almanac.v1.EventAnswerR\x06answer\x12\x1c\n" +
 	"\tpartition\x18\x02 \x01(\rR\tpartition\x120\n" +
-	"\bposition\x18\x03 \x01(\v2\x14.almanac.v1.PositionR\bposition\"\xb8\x01\n" +
+	"\bposition\x18\x03 \x01(\v2\x14.almanac.v1.PositionR\bposition\"\xee\x01\n" +
 	"\x17EventsRescheduleRequest\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12*\n" +
 	"\x05event\x18\x02 \x01(\v2\x14.almanac.v1.EventRefR\x05event\x12\x15\n" +
 	"\x06due_ms\x18\x03 \x01(\x03R\x05dueMs\x12\x19\n" +
 	"\bdelay_ms\x18\x04 \x01(\x03R\adelayMs\x12\x1d\n" +
-	"\apayload\x18\x05 \x01(\fH\x00R\apayload\x88\x01\x01B\n" +
+	"\apayload\x18\x05 \x01(\fH\x00R\apayload\x88\x01\x01\x124\n" +
+	"\n" +
+	"request_id\x18\x06 \x01(\v2\x15.almanac.v1.RequestIdR\trequestIdB\n" +
 	"\n" +
 	"\b_payload\"K\n" +
 	"\x18EventsRescheduleResponse\x12/\n" +
@@ -5595,55 +5618,57 @@ var file_almanac_v1_events_proto_depIdxs = []int32{
 	50, // 54: almanac.v1.EventsListRequest.filter:type_name -> almanac.v1.EventFilter
 	46, // 55: almanac.v1.EventsListResponse.events:type_name -> almanac.v1.StoredEvent
 	45, // 56: almanac.v1.EventsCancelRequest.events:type_name -> almanac.v1.EventRef
-	55, // 57: almanac.v1.EventsCancelResponse.results:type_name -> almanac.v1.EventChange
-	6,  // 58: almanac.v1.EventChange.answer:type_name -> almanac.v1.EventAnswer
-	19, // 59: almanac.v1.EventChange.position:type_name -> almanac.v1.Position
-	45, // 60: almanac.v1.EventsRescheduleRequest.event:type_name -> almanac.v1.EventRef
-	55, // 61: almanac.v1.EventsRescheduleResponse.result:type_name -> almanac.v1.EventChange
-	50, // 62: almanac.v1.EventsCountRequest.filter:type_name -> almanac.v1.EventFilter
-	7,  // 63: almanac.v1.EventsCountRequest.by:type_name -> almanac.v1.EventStep
-	60, // 64: almanac.v1.EventsCountResponse.counts:type_name -> almanac.v1.EventCount
-	50, // 65: almanac.v1.EventsCancelWhereRequest.filter:type_name -> almanac.v1.EventFilter
-	50, // 66: almanac.v1.EventsReplayRequest.filter:type_name -> almanac.v1.EventFilter
-	19, // 67: almanac.v1.EventsReplayRequest.position:type_name -> almanac.v1.Position
-	46, // 68: almanac.v1.EventsReplayResponse.events:type_name -> almanac.v1.StoredEvent
-	9,  // 69: almanac.v1.Events.CreateTopic:input_type -> almanac.v1.CreateTopicRequest
-	11, // 70: almanac.v1.Events.ListTopics:input_type -> almanac.v1.ListTopicsRequest
-	13, // 71: almanac.v1.Events.DescribeTopic:input_type -> almanac.v1.DescribeTopicRequest
-	15, // 72: almanac.v1.Events.AlterTopic:input_type -> almanac.v1.AlterTopicRequest
-	17, // 73: almanac.v1.Events.DeleteTopic:input_type -> almanac.v1.DeleteTopicRequest
-	22, // 74: almanac.v1.Events.Publish:input_type -> almanac.v1.PublishRequest
-	47, // 75: almanac.v1.Events.Get:input_type -> almanac.v1.EventsGetRequest
-	51, // 76: almanac.v1.Events.List:input_type -> almanac.v1.EventsListRequest
-	58, // 77: almanac.v1.Events.Count:input_type -> almanac.v1.EventsCountRequest
-	53, // 78: almanac.v1.Events.Cancel:input_type -> almanac.v1.EventsCancelRequest
-	61, // 79: almanac.v1.Events.CancelWhere:input_type -> almanac.v1.EventsCancelWhereRequest
-	56, // 80: almanac.v1.Events.Reschedule:input_type -> almanac.v1.EventsRescheduleRequest
-	63, // 81: almanac.v1.Events.Replay:input_type -> almanac.v1.EventsReplayRequest
-	25, // 82: almanac.v1.Events.Subscribe:input_type -> almanac.v1.SubscribeRequest
-	38, // 83: almanac.v1.Events.Receive:input_type -> almanac.v1.ReceiveRequest
-	40, // 84: almanac.v1.Events.Settle:input_type -> almanac.v1.SettleRequest
-	10, // 85: almanac.v1.Events.CreateTopic:output_type -> almanac.v1.CreateTopicResponse
-	12, // 86: almanac.v1.Events.ListTopics:output_type -> almanac.v1.ListTopicsResponse
-	14, // 87: almanac.v1.Events.DescribeTopic:output_type -> almanac.v1.DescribeTopicResponse
-	16, // 88: almanac.v1.Events.AlterTopic:output_type -> almanac.v1.AlterTopicResponse
-	18, // 89: almanac.v1.Events.DeleteTopic:output_type -> almanac.v1.DeleteTopicResponse
-	23, // 90: almanac.v1.Events.Publish:output_type -> almanac.v1.PublishResponse
-	48, // 91: almanac.v1.Events.Get:output_type -> almanac.v1.EventsGetResponse
-	52, // 92: almanac.v1.Events.List:output_type -> almanac.v1.EventsListResponse
-	59, // 93: almanac.v1.Events.Count:output_type -> almanac.v1.EventsCountResponse
-	54, // 94: almanac.v1.Events.Cancel:output_type -> almanac.v1.EventsCancelResponse
-	62, // 95: almanac.v1.Events.CancelWhere:output_type -> almanac.v1.EventsCancelWhereResponse
-	57, // 96: almanac.v1.Events.Reschedule:output_type -> almanac.v1.EventsRescheduleResponse
-	64, // 97: almanac.v1.Events.Replay:output_type -> almanac.v1.EventsReplayResponse
-	34, // 98: almanac.v1.Events.Subscribe:output_type -> almanac.v1.SubscribeResponse
-	39, // 99: almanac.v1.Events.Receive:output_type -> almanac.v1.ReceiveResponse
-	42, // 100: almanac.v1.Events.Settle:output_type -> almanac.v1.SettleResponse
-	85, // [85:101] is the sub-list for method output_type
-	69, // [69:85] is the sub-list for method input_type
-	69, // [69:69] is the sub-list for extension type_name
-	69, // [69:69] is the sub-list for extension extendee
-	0,  // [0:69] is the sub-list for field type_name
+	66, // 57: almanac.v1.EventsCancelRequest.request_id:type_name -> almanac.v1.RequestId
+	55, // 58: almanac.v1.EventsCancelResponse.results:type_name -> almanac.v1.EventChange
+	6,  // 59: almanac.v1.EventChange.answer:type_name -> almanac.v1.EventAnswer
+	19, // 60: almanac.v1.EventChange.position:type_name -> almanac.v1.Position
+	45, // 61: almanac.v1.EventsRescheduleRequest.event:type_name -> almanac.v1.EventRef
+	66, // 62: almanac.v1.EventsRescheduleRequest.request_id:type_name -> almanac.v1.RequestId
+	55, // 63: almanac.v1.EventsRescheduleResponse.result:type_name -> almanac.v1.EventChange
+	50, // 64: almanac.v1.EventsCountRequest.filter:type_name -> almanac.v1.EventFilter
+	7,  // 65: almanac.v1.EventsCountRequest.by:type_name -> almanac.v1.EventStep
+	60, // 66: almanac.v1.EventsCountResponse.counts:type_name -> almanac.v1.EventCount
+	50, // 67: almanac.v1.EventsCancelWhereRequest.filter:type_name -> almanac.v1.EventFilter
+	50, // 68: almanac.v1.EventsReplayRequest.filter:type_name -> almanac.v1.EventFilter
+	19, // 69: almanac.v1.EventsReplayRequest.position:type_name -> almanac.v1.Position
+	46, // 70: almanac.v1.EventsReplayResponse.events:type_name -> almanac.v1.StoredEvent
+	9,  // 71: almanac.v1.Events.CreateTopic:input_type -> almanac.v1.CreateTopicRequest
+	11, // 72: almanac.v1.Events.ListTopics:input_type -> almanac.v1.ListTopicsRequest
+	13, // 73: almanac.v1.Events.DescribeTopic:input_type -> almanac.v1.DescribeTopicRequest
+	15, // 74: almanac.v1.Events.AlterTopic:input_type -> almanac.v1.AlterTopicRequest
+	17, // 75: almanac.v1.Events.DeleteTopic:input_type -> almanac.v1.DeleteTopicRequest
+	22, // 76: almanac.v1.Events.Publish:input_type -> almanac.v1.PublishRequest
+	47, // 77: almanac.v1.Events.Get:input_type -> almanac.v1.EventsGetRequest
+	51, // 78: almanac.v1.Events.List:input_type -> almanac.v1.EventsListRequest
+	58, // 79: almanac.v1.Events.Count:input_type -> almanac.v1.EventsCountRequest
+	53, // 80: almanac.v1.Events.Cancel:input_type -> almanac.v1.EventsCancelRequest
+	61, // 81: almanac.v1.Events.CancelWhere:input_type -> almanac.v1.EventsCancelWhereRequest
+	56, // 82: almanac.v1.Events.Reschedule:input_type -> almanac.v1.EventsRescheduleRequest
+	63, // 83: almanac.v1.Events.Replay:input_type -> almanac.v1.EventsReplayRequest
+	25, // 84: almanac.v1.Events.Subscribe:input_type -> almanac.v1.SubscribeRequest
+	38, // 85: almanac.v1.Events.Receive:input_type -> almanac.v1.ReceiveRequest
+	40, // 86: almanac.v1.Events.Settle:input_type -> almanac.v1.SettleRequest
+	10, // 87: almanac.v1.Events.CreateTopic:output_type -> almanac.v1.CreateTopicResponse
+	12, // 88: almanac.v1.Events.ListTopics:output_type -> almanac.v1.ListTopicsResponse
+	14, // 89: almanac.v1.Events.DescribeTopic:output_type -> almanac.v1.DescribeTopicResponse
+	16, // 90: almanac.v1.Events.AlterTopic:output_type -> almanac.v1.AlterTopicResponse
+	18, // 91: almanac.v1.Events.DeleteTopic:output_type -> almanac.v1.DeleteTopicResponse
+	23, // 92: almanac.v1.Events.Publish:output_type -> almanac.v1.PublishResponse
+	48, // 93: almanac.v1.Events.Get:output_type -> almanac.v1.EventsGetResponse
+	52, // 94: almanac.v1.Events.List:output_type -> almanac.v1.EventsListResponse
+	59, // 95: almanac.v1.Events.Count:output_type -> almanac.v1.EventsCountResponse
+	54, // 96: almanac.v1.Events.Cancel:output_type -> almanac.v1.EventsCancelResponse
+	62, // 97: almanac.v1.Events.CancelWhere:output_type -> almanac.v1.EventsCancelWhereResponse
+	57, // 98: almanac.v1.Events.Reschedule:output_type -> almanac.v1.EventsRescheduleResponse
+	64, // 99: almanac.v1.Events.Replay:output_type -> almanac.v1.EventsReplayResponse
+	34, // 100: almanac.v1.Events.Subscribe:output_type -> almanac.v1.SubscribeResponse
+	39, // 101: almanac.v1.Events.Receive:output_type -> almanac.v1.ReceiveResponse
+	42, // 102: almanac.v1.Events.Settle:output_type -> almanac.v1.SettleResponse
+	87, // [87:103] is the sub-list for method output_type
+	71, // [71:87] is the sub-list for method input_type
+	71, // [71:71] is the sub-list for extension type_name
+	71, // [71:71] is the sub-list for extension extendee
+	0,  // [0:71] is the sub-list for field type_name
 }
 
 func init() { file_almanac_v1_events_proto_init() }

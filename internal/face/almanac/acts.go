@@ -1,6 +1,7 @@
 package almanac
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -23,13 +24,13 @@ type act struct {
 
 // act converts an item that is about events.
 func (s *Server) act(ctx context.Context, number int, item *almanacv1.TxnItem) (a act, err error) {
+	if cmp.Or(item.GetPublish().GetRequestId(), item.GetCancel().GetRequestId(), item.GetReschedule().GetRequestId()) != nil {
+		return a, errMisplaced
+	}
 	a.item = number
 	switch o := item.GetItem().(type) {
 	case *almanacv1.TxnItem_Publish:
 		r := o.Publish
-		if r.GetRequestId() != nil {
-			return a, errMisplaced
-		}
 		b := events.Batch{Atomic: true}
 		err = s.newEvents(ctx, r, &b)
 		a.Act = events.Act{Topic: r.GetTopic(), Publish: b.Events, Partition: r.Partition}

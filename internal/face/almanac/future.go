@@ -202,7 +202,11 @@ func (s *Server) cancel(ctx context.Context, r *almanacv1.EventsCancelRequest) (
 	if err != nil {
 		return nil, err
 	}
-	changed, err := s.future.Cancel(ctx, r.Topic, refs)
+	by, err := tryOf(r.RequestId)
+	if err != nil {
+		return nil, err
+	}
+	changed, err := s.future.Cancel(ctx, by.Request, r.Topic, refs)
 	if err != nil {
 		return nil, err
 	}
@@ -288,7 +292,11 @@ func (s *Server) reschedule(ctx context.Context, r *almanacv1.EventsRescheduleRe
 	if err != nil {
 		return nil, err
 	}
-	c, err := s.future.Move(ctx, r.Topic, &ref, to)
+	by, err := tryOf(r.RequestId)
+	if err != nil {
+		return nil, err
+	}
+	c, err := s.future.Move(ctx, by.Request, r.Topic, &ref, to)
 	if err != nil {
 		return nil, err
 	}

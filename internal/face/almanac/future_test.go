@@ -29,7 +29,7 @@ type table struct {
 	steps  []timeline.Step // the answer to it
 }
 
-func (f *table) Cancel(_ context.Context, _ string, refs []events.Ref) ([]events.Changed, error) {
+func (f *table) Cancel(_ context.Context, _ base.RequestID, _ string, refs []events.Ref) ([]events.Changed, error) {
 	f.ref = refs[len(refs)-1]
 	return []events.Changed{{Partition: 3, Changed: timeline.Changed{Answer: timeline.AnswerWithdrawn, Position: f.event.Position}}, {Changed: timeline.Changed{Answer: timeline.AnswerNotFound}}}, nil
 }
@@ -44,7 +44,7 @@ func (f *table) Count(_ context.Context, _ string, c *timeline.Count) ([]timelin
 	return f.steps, nil
 }
 
-func (f *table) Move(_ context.Context, _ string, ref *events.Ref, m timeline.Move) (events.Changed, error) {
+func (f *table) Move(_ context.Context, _ base.RequestID, _ string, ref *events.Ref, m timeline.Move) (events.Changed, error) {
 	f.ref, f.move = *ref, m
 	return events.Changed{Partition: 3, Changed: timeline.Changed{Answer: timeline.AnswerMoved, Position: f.event.Position}}, nil
 }

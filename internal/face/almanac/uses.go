@@ -109,9 +109,9 @@ type Future interface {
 	Replay(ctx context.Context, topic string, from events.Mark, r events.Replay, found func([]timeline.Listed, events.Mark) error) error
 	Follow(ctx context.Context, topic string, from events.Mark, r events.Replay, found func([]timeline.Listed, events.Mark) error) (events.Mark, error)
 	Count(ctx context.Context, topic string, c *timeline.Count) ([]timeline.Step, error)
-	Cancel(ctx context.Context, topic string, refs []events.Ref) ([]events.Changed, error)
+	Cancel(ctx context.Context, id base.RequestID, topic string, refs []events.Ref) ([]events.Changed, error)
 	CancelWhere(ctx context.Context, topic string, from events.Mark, f timeline.Filter, dry bool, told func(events.Cancels, events.Mark) error) error
-	Move(ctx context.Context, topic string, ref *events.Ref, m timeline.Move) (events.Changed, error)
+	Move(ctx context.Context, id base.RequestID, topic string, ref *events.Ref, m timeline.Move) (events.Changed, error)
 }
 
 // Catalogue is the part of the router that the Cluster service uses.

@@ -106,6 +106,9 @@ func fence(st *State, c *Command) *fault.Error {
 		if c.Stamp != 0 {
 			return fault.New(fault.Invalid, "a command of kind %v has a stamp, which this kind does not carry", c.Kind)
 		}
+		if c.Kind == KindCancel { // it has no stamp, and the range's clock removes the records of old requests
+			return expired(c.Request, st.Clock)
+		}
 	case c.Stamp == 0:
 		return fault.New(fault.Invalid, "a command of kind %v has no stamp", c.Kind)
 	case c.Stamp <= st.LastStamp && !plant.On(plant.ApplyUnchecked):

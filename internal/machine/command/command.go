@@ -15,7 +15,7 @@ import (
 type Header struct {
 	Kind      Kind
 	Version   uint8          // of the command's semantics
-	base.Try                 // of a transaction; the parts of a publish have their own in the body
+	base.Try                 // of a transaction, a cancel or a move; the parts of a publish have their own in the body
 	SpanEpoch uint64         // of the range as the proposer knows it; 0 in the orderer's own commands
 	Timed     bool           // the orderer sets Time, from an oracle fetch that began after the command came
 	Lazy      bool           // nobody waits for it, so the orderer may append it a moment later, with another command

@@ -10,6 +10,9 @@ import (
 func encodeCancel(c *timeline.Cancel) (p parts) {
 	p.partition(c.Partition)
 	p.body = codec.AppendList(nil, c.Events, timeline.AppendRef)
+	if c.First != 0 { // nodes below ChangeOnceLevel reject the field
+		p.body = codec.AppendNumbers(p.body, uint64(c.First))
+	}
 	return p
 }
 
@@ -18,15 +21,24 @@ func decodeCancel(d bodyDecoder) (*timeline.Cancel, error) {
 	for i := range c.Events {
 		timeline.ReadRef(&d.Reader, &c.Events[i])
 	}
+	if d.Len() > 0 {
+		if c.First = d.Uint32(); c.First == 0 {
+			d.Fail("the index of the first event is present and 0")
+		}
+	}
 	return c, d.finish()
 }
 
 func applyCancel(a application, c *timeline.Cancel) (res Result, err error) {
 	c.Marked = a.state.Locks > 0
-	res.Changes, err = timeline.ApplyCancel(a.view, a.state.Clock, &a.state.Policy, c)
-	if err == nil && a.Effects != nil {
-		a.Effects.Cancelled = append(a.Effects.Cancelled, Cancelled{c.Partition, res.Changes})
-	}
+	part := timeline.Part{Request: a.Request, First: c.First, Events: uint32(len(c.Events))}
+	res.Changes, err = timeline.ChangeOnce(a.view, c.Partition, part, func() ([]timeline.Changed, error) {
+		changes, err := timeline.ApplyCancel(a.view, a.state.Clock, &a.state.Policy, c)
+		if err == nil && a.Effects != nil {
+			a.Effects.Cancelled = append(a.Effects.Cancelled, Cancelled{c.Partition, changes})
+		}
+		return changes, err
+	})
 	return res, err
 }
 
@@ -42,30 +54,18 @@ func decodeMove(d bodyDecoder) (*timeline.Move, error) {
 	return m, d.finish()
 }
 
-func applyMove(a application, m *timeline.Move) (Result, error) {
+func applyMove(a application, m *timeline.Move) (res Result, err error) {
 	m.Marked = a.state.Locks > 0
-	c, err := timeline.ApplyMove(a.view, a.state.Clock, a.Stamp, &a.state.Policy, m)
-	if err != nil {
-		return Result{}, err
-	}
-	if a.Effects != nil && c.Answer == timeline.AnswerMoved {
-		moved := NewEvents{Partition: m.Partition, Guarded: true} // perhaps
-		moved.add(c.Position.DueMS, a.state.Clock.Millis())
-		a.Effects.Published = append(a.Effects.Published, moved)
-		a.Effects.Released = append(a.Effects.Released, m.Partition) // it may have been due, with a guard
-	}
-	return Result{Changes: []timeline.Changed{c}}, nil
-}
-
-// appendChanges appends the answers of a Cancel or a Move.
-func appendChanges(b []byte, changes []timeline.Changed) []byte {
-	return codec.AppendList(b, changes, func(b []byte, c *timeline.Changed) []byte {
-		return codec.AppendPosition(append(b, byte(c.Answer)), c.Position)
+	part := timeline.Part{Request: a.Request, Events: 1}
+	res.Changes, err = timeline.ChangeOnce(a.view, m.Partition, part, func() ([]timeline.Changed, error) {
+		c, err := timeline.ApplyMove(a.view, a.state.Clock, a.Stamp, &a.state.Policy, m)
+		if err == nil && a.Effects != nil && c.Answer == timeline.AnswerMoved {
+			moved := NewEvents{Partition: m.Partition, Guarded: true} // perhaps
+			moved.add(c.Position.DueMS, a.state.Clock.Millis())
+			a.Effects.Published = append(a.Effects.Published, moved)
+			a.Effects.Released = append(a.Effects.Released, m.Partition) // it may have been due, with a guard
+		}
+		return []timeline.Changed{c}, err
 	})
-}
-
-func readChanges(d *codec.Reader) []timeline.Changed {
-	return codec.List(d, 3, func(d *codec.Reader, c *timeline.Changed) {
-		c.Answer, c.Position = timeline.Answer(d.Byte()), d.Position()
-	})
+	return res, err
 }

@@ -268,7 +268,7 @@ func drawBody(t *rapid.T, k Kind) any {
 	case KindSetPolicy:
 		return &SetPolicy{Span: drawSpan(t), Policy: drawPolicy(t)}
 	case KindCancel:
-		return &timeline.Cancel{Partition: drawPartition(t), Events: several(t, 3, "events", drawRef)}
+		return &timeline.Cancel{Partition: drawPartition(t), Events: several(t, 3, "events", drawRef), First: rapid.Uint32().Draw(t, "first")}
 	case KindSweep:
 		return &timeline.Sweep{Partitions: several(t, 3, "partitions", drawPartition)}
 	case KindMove:

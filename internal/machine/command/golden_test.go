@@ -8,6 +8,7 @@ import (
 	"pgregory.net/rapid"
 
 	"github.com/almanacdb/almanac/internal/machine/mvcc"
+	"github.com/almanacdb/almanac/internal/machine/timeline"
 	"github.com/almanacdb/almanac/internal/test/fuzztest"
 	"github.com/almanacdb/almanac/internal/words/base"
 )
@@ -15,7 +16,7 @@ import (
 var rewrite = flag.Bool("rewrite", false, "write testdata/commands.txt anew")
 
 // level4 are the fields that feature level 4 added. They have encodings of their own below.
-var level4 = []string{"Write.Trace", "Item.IfPending"}
+var level4 = []string{"Write.Trace", "Item.IfPending", "Cancel.First"}
 
 // Logs and state records keep the form in which they were written.
 func TestCommandsAreAsEver(t *testing.T) {
@@ -42,5 +43,7 @@ func TestCommandsAreAsEver(t *testing.T) {
 	}
 	trace := &mvcc.Update{Writes: []mvcc.Write{{Key: []byte("k"), Trace: true}}}
 	encodings["update with a trace"] = mustEncode(t, Header{Kind: KindUpdate, SpanEpoch: 1, Stamp: 2, Time: 3}, trace)
+	part := &timeline.Cancel{Partition: base.PartitionID{Topic: 1}, Events: []timeline.Ref{{MessageID: "a"}}, First: 2}
+	encodings["later part of a cancel"] = mustEncode(t, Header{Kind: KindCancel, SpanEpoch: 1}, part)
 	fuzztest.Golden(t, "testdata/commands.txt", "raise the directory's format version if a released version wrote it; then run this test with -rewrite", *rewrite, encodings)
 }

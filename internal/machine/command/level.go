@@ -1,6 +1,8 @@
 package command
 
-import "github.com/almanacdb/almanac/internal/words/fault"
+import (
+	"github.com/almanacdb/almanac/internal/words/fault"
+)
 
 // Level is the highest feature level that this version knows (K10). A version that brings a kind of
 // command, or changes what one means, raises it and puts the new level into the row of that kind. So no
@@ -52,6 +54,9 @@ const NameRefLevel = 4
 // CancelIfPendingLevel is the feature level from which all nodes support transactions that cancel
 // an event only if it is pending.
 const CancelIfPendingLevel = 4
+
+// ChangeOnceLevel is the feature level from which all nodes accept request IDs on cancels and moves.
+const ChangeOnceLevel = 4
 
 // ChangedLevel is the feature level from which all nodes support mvcc.RangeOptions.Changed.
 const ChangedLevel = 4

@@ -17,13 +17,17 @@ var (
 // untimely returns why a request may not be applied at a stamp; nil if it may. A number that begins
 // with a time above the stamp would hide this try from later ones.
 func untimely(id base.RequestID, stamp base.Timestamp) *fault.Error {
-	first := id.Since()
-	switch {
-	case id == (base.RequestID{}) || first <= stamp && stamp.Millis()-first.Millis() <= RequestWindow.Milliseconds():
-		return nil
-	case first > stamp:
+	if first := id.Since(); first > stamp {
 		return fault.New(fault.Unavailable, "the request's number begins with the time %d ms, and the oracle is at %d ms", first.Millis(), stamp.Millis()).
 			WithRemedy("begin request numbers with a time that a server told")
+	}
+	return expired(id, stamp)
+}
+
+// expired returns an error if the records of a request's earlier attempts may be gone at a time.
+func expired(id base.RequestID, now base.Timestamp) *fault.Error {
+	if id == (base.RequestID{}) || now.Millis()-id.Since().Millis() <= RequestWindow.Milliseconds() {
+		return nil
 	}
 	return fault.New(fault.UnknownOutcome, "the request was first tried more than %v ago, and an earlier try can no longer be found", RequestWindow).
 		WithRemedy("read what it should have written before trying it again with a new number")

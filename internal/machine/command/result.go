@@ -26,7 +26,7 @@ func EncodeResult(b []byte, r *Result) []byte {
 	for _, a := range r.Outcomes {
 		b = append(b, byte(a))
 	}
-	return appendAnswers(appendSplit(appendChanges(b, r.Changes), r.Split), r.Answers)
+	return appendAnswers(appendSplit(timeline.AppendChanges(b, r.Changes), r.Split), r.Answers)
 }
 
 // DecodeResult reads a result that EncodeResult appended. The result aliases b. Errors are
@@ -44,7 +44,7 @@ func DecodeResult(b []byte) (*Result, error) {
 	for i := range r.Outcomes {
 		r.Outcomes[i] = timeline.Outcome(d.Byte())
 	}
-	r.Changes = readChanges(&d)
+	r.Changes = timeline.ReadChanges(&d)
 	r.Split = readSplit(&d)
 	r.Answers = readAnswers(&d)
 	if err := d.End("a result"); err != nil {

@@ -9,7 +9,8 @@ import (
 type Cancel struct {
 	Partition base.PartitionID
 	Events    []Ref
-	Marked    bool // transactions may have marks in the range; it is not in the command
+	First     uint32 // index of the first event in its request; 0 if the command has no request ID
+	Marked    bool   // transactions may have marks in the range; it is not in the command
 }
 
 // Changed says what became of an event that was to be cancelled or moved.

@@ -30,6 +30,8 @@ const (
 	markFormat   = 1
 	guardFormat  = 1
 	endedFormat  = 1
+
+	changesFormat = 1
 )
 
 // appendEvent appends the value of an event: format version, flags, how it has moved, revision, message id,

@@ -118,6 +118,10 @@ func checkRequest(p base.PartitionID, suffix, value []byte, bad error) error {
 		return bad
 	}
 	events, rest, err := keys.DecodeOrdered(rest)
+	if err == nil && len(rest) == 1 && rest[0] == changesSuffix {
+		_, err = decodeChanges(p, events, value)
+		return err
+	}
 	if err != nil || len(rest) > 0 || events > uint64(len(value)) { // an answer takes more than a byte
 		return bad
 	}

@@ -25,8 +25,33 @@ type Changed struct {
 const cancelsAtOnce = 1000
 
 // Cancel takes back events of a topic, and answers for each, in order. After UnknownOutcome some may be
-// cancelled; to repeat it does no harm.
-func (g *Gateway) Cancel(ctx context.Context, topic string, refs []Ref) ([]Changed, error) {
+// cancelled. A retry with the same request ID, which may be zero, returns the results of the first attempt.
+func (g *Gateway) Cancel(ctx context.Context, id base.RequestID, topic string, refs []Ref) ([]Changed, error) {
+	id, err := g.changeID(ctx, id)
+	if err != nil {
+		return nil, err
+	}
+	return g.cancelAll(ctx, id, topic, refs)
+}
+
+// changeID returns the request ID for the commands of a cancel or a move: the client's, or else a new
+// one, because the router retries too. It is zero while some nodes do not support it.
+func (g *Gateway) changeID(ctx context.Context, id base.RequestID) (base.RequestID, error) {
+	if g.store.Level() < command.ChangeOnceLevel {
+		return base.RequestID{}, nil
+	}
+	if g.router.NameRequest(&id) {
+		return id, nil
+	}
+	ctx, cancel := g.router.Bound(ctx)
+	defer cancel()
+	err := g.router.CheckRequest(ctx, id)
+	g.router.NameRequest(&id) // the node knows the time now, unless the check failed
+	return id, err
+}
+
+// cancelAll sends the commands of a cancel to the partitions of its events.
+func (g *Gateway) cancelAll(ctx context.Context, id base.RequestID, topic string, refs []Ref) ([]Changed, error) {
 	results := make([]Changed, len(refs))
 	var partial atomic.Bool // a command took effect, or may have
 	err := g.onTopic(ctx, topic, func(t *catalogue.Topic) error {
@@ -48,7 +73,7 @@ func (g *Gateway) Cancel(ctx context.Context, topic string, refs []Ref) ([]Chang
 			}
 			some := indexes[from:to]
 			cancels.Go(func() error {
-				err := g.cancel(ctx, base.PartitionID{Topic: t.ID, Partition: p}, refs, some, results)
+				err := g.cancel(ctx, id, base.PartitionID{Topic: t.ID, Partition: p}, refs, some, results)
 				if err == nil || fault.KindOf(err) == fault.UnknownOutcome {
 					partial.Store(true)
 				}
@@ -85,7 +110,7 @@ func (g *Gateway) CancelWhere(ctx context.Context, topic string, from Mark, f ti
 		for i := range found {
 			refs[i].Partition, refs[i].Position = found[i].Partition, found[i].Handle // which still names it if it moves meanwhile
 		}
-		changes, err := g.Cancel(ctx, topic, refs)
+		changes, err := g.cancelAll(ctx, base.RequestID{}, topic, refs) // no later event gets the same handle
 		if err != nil {
 			return err
 		}
@@ -105,12 +130,15 @@ func (g *Gateway) CancelWhere(ctx context.Context, topic string, from Mark, f ti
 }
 
 // cancel cancels the events with these indexes, which are all in one partition.
-func (g *Gateway) cancel(ctx context.Context, p base.PartitionID, refs []Ref, indexes []int, results []Changed) error {
+func (g *Gateway) cancel(ctx context.Context, id base.RequestID, p base.PartitionID, refs []Ref, indexes []int, results []Changed) error {
 	body := &timeline.Cancel{Partition: p, Events: make([]timeline.Ref, len(indexes))}
+	if id != (base.RequestID{}) {
+		body.First = uint32(indexes[0])
+	}
 	for n, i := range indexes {
 		body.Events[n] = refs[i].Ref
 	}
-	res, err := g.router.Propose(ctx, base.PointSpan(keys.Partition(p)), command.Header{Kind: command.KindCancel}, body)
+	res, err := g.router.Propose(ctx, base.PointSpan(keys.Partition(p)), command.Header{Kind: command.KindCancel, Try: base.Try{Request: id}}, body)
 	if err != nil {
 		return err
 	}
@@ -121,15 +149,18 @@ func (g *Gateway) cancel(ctx context.Context, p base.PartitionID, refs []Ref, in
 }
 
 // Move gives a pending event of a topic the due time, and the payload, that m says. m names neither event nor
-// partition.
-func (g *Gateway) Move(ctx context.Context, topic string, ref *Ref, m timeline.Move) (c Changed, err error) {
+// partition. id is as for Cancel.
+func (g *Gateway) Move(ctx context.Context, id base.RequestID, topic string, ref *Ref, m timeline.Move) (c Changed, err error) {
+	if id, err = g.changeID(ctx, id); err != nil {
+		return c, err
+	}
 	err = g.onTopic(ctx, topic, func(t *catalogue.Topic) error {
 		p, err := ref.partition(t)
 		if err != nil {
 			return err
 		}
 		m.Partition, m.Event = base.PartitionID{Topic: t.ID, Partition: p}, ref.Ref
-		res, err := g.router.Propose(ctx, base.PointSpan(keys.Partition(m.Partition)), command.Header{Kind: command.KindMove}, &m)
+		res, err := g.router.Propose(ctx, base.PointSpan(keys.Partition(m.Partition)), command.Header{Kind: command.KindMove, Try: base.Try{Request: id}}, &m)
 		if err == nil {
 			c = Changed{p, res.Changes[0]}
 		}

@@ -10,6 +10,7 @@ import (
 	"github.com/almanacdb/almanac/internal/machine/timeline"
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/route/events"
+	"github.com/almanacdb/almanac/internal/words/base"
 	"github.com/almanacdb/almanac/internal/words/fault"
 )
 
@@ -112,7 +113,7 @@ func TestCancelWhereLeavesWhatComesMeanwhile(t *testing.T) {
 		err := m.events.CancelWhere(t.Context(), "t", events.Mark{}, timeline.Filter{States: timeline.Pending}, false, func(n events.Cancels, _ events.Mark) error {
 			if sum, pieces = sum+n.Cancelled, pieces+1; pieces == 1 {
 				publish("new")
-				_, err := m.events.Move(t.Context(), "t", last, timeline.Move{DelayMS: 7_200_000})
+				_, err := m.events.Move(t.Context(), base.RequestID{}, "t", last, timeline.Move{DelayMS: 7_200_000})
 				return err
 			}
 			return nil

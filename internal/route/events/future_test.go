@@ -99,7 +99,7 @@ func TestChanges(t *testing.T) {
 		}
 		count(2500)
 		id := func(s string) events.Ref { return events.Ref{Ref: timeline.Ref{MessageID: s}} }
-		changes, err := w.at(4).events.Cancel(t.Context(), "t", []events.Ref{id("m1"), id("m2"), id("none"), id("m3"), id("m1")})
+		changes, err := w.at(4).events.Cancel(t.Context(), base.RequestID{}, "t", []events.Ref{id("m1"), id("m2"), id("none"), id("m3"), id("m1")})
 		var answers []timeline.Answer
 		for _, c := range changes {
 			answers = append(answers, c.Answer)
@@ -109,7 +109,7 @@ func TestChanges(t *testing.T) {
 		}
 		count(2497)
 		ref := id("m4")
-		if c, err := w.at(3).events.Move(t.Context(), "t", &ref, timeline.Move{DelayMS: 9}); err != nil || c.Answer != timeline.AnswerMoved {
+		if c, err := w.at(3).events.Move(t.Context(), base.RequestID{}, "t", &ref, timeline.Move{DelayMS: 9}); err != nil || c.Answer != timeline.AnswerMoved {
 			t.Errorf("%+v, %v", c, err)
 		}
 		var total events.Cancels

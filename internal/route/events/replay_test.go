@@ -45,7 +45,7 @@ func TestReplay(t *testing.T) {
 			t.Fatal(err)
 		}
 		<-time.After(10 * time.Second)
-		if _, err := w.at(1).events.Cancel(t.Context(), "t", []events.Ref{{Ref: timeline.Ref{MessageID: "m2"}}}); err != nil {
+		if _, err := w.at(1).events.Cancel(t.Context(), base.RequestID{}, "t", []events.Ref{{Ref: timeline.Ref{MessageID: "m2"}}}); err != nil {
 			t.Fatal(err)
 		}
 		m := w.at(4)

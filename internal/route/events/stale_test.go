@@ -145,7 +145,7 @@ func TestAWrongRouteCostsATry(t *testing.T) {
 			return err
 		},
 		"cancel": func(ctx context.Context, m *member, _ base.TopicID, _ string) error {
-			_, err := m.events.Cancel(ctx, "t", []events.Ref{{Ref: timeline.Ref{MessageID: "none"}}, {Partition: 2}, {Partition: 1}})
+			_, err := m.events.Cancel(ctx, base.RequestID{}, "t", []events.Ref{{Ref: timeline.Ref{MessageID: "none"}}, {Partition: 2}, {Partition: 1}})
 			return err
 		},
 		"find": func(ctx context.Context, m *member, _ base.TopicID, _ string) error {

@@ -1,0 +1,70 @@
+package node
+
+import (
+	"context"
+	"fmt"
+	"testing"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	grpcstatus "google.golang.org/grpc/status"
+	"google.golang.org/protobuf/proto"
+
+	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+	"github.com/almanacdb/almanac/client"
+	"github.com/almanacdb/almanac/internal/machine/command"
+	"github.com/almanacdb/almanac/internal/test/poll"
+)
+
+// The first attempt reaches the node after its retry has returned and the event was published.
+func TestDelayedCancelOrRescheduleSparesLaterEvent(t *testing.T) {
+	t.Parallel()
+	n := start(t, testOptions(t.TempDir()))
+	defer stop(n)
+	ctx := poll.Context(t, time.Minute)
+	var delayed func() error
+	delayFirst := func(ctx context.Context, method string, request, response any, cc *grpc.ClientConn, invoke grpc.UnaryInvoker, o ...grpc.CallOption) error {
+		if delayed != nil || method != almanacv1.Events_Cancel_FullMethodName && method != almanacv1.Events_Reschedule_FullMethodName {
+			return invoke(ctx, method, request, response, cc, o...)
+		}
+		sent := proto.Clone(request.(proto.Message))
+		delayed = func() error { return invoke(t.Context(), method, sent, response, cc) }
+		return grpcstatus.Error(codes.Unavailable, "the connection was reset")
+	}
+	c, err := client.Open(ctx, client.Options{Endpoints: []string{n.Address()}, DialOptions: []grpc.DialOption{grpc.WithUnaryInterceptor(delayFirst)}})
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer c.Close()
+	if _, err := c.Events.CreateTopic(ctx, "t", client.TopicOptions{Partitions: 2}); err != nil {
+		t.Fatal(err)
+	}
+	poll.Until(t, time.Minute, "the node supports request IDs on cancels", func(context.Context) error {
+		if level := memberOf(n).store.Level(); level < command.ChangeOnceLevel {
+			return fmt.Errorf("the feature level is %d", level)
+		}
+		return nil
+	})
+	for _, id := range []string{"cancel", "reschedule"} {
+		ref := client.EventRef{MessageID: id}
+		if delayed = nil; id == "cancel" {
+			_, err = c.Events.Cancel(ctx, "t", ref)
+		} else {
+			_, err = c.Events.Reschedule(ctx, "t", ref, client.NewEvent{})
+		}
+		if err != nil {
+			t.Fatal(err)
+		}
+		published, err := c.Events.Publish(ctx, "t", client.NewEvent{MessageID: id, Delay: time.Hour})
+		if err != nil {
+			t.Fatal(err)
+		}
+		if err := delayed(); err != nil {
+			t.Fatal(err)
+		}
+		if got, _, err := c.Events.Get(ctx, "t", ref); err != nil || got.Position != published[0].Position {
+			t.Errorf("after a delayed %s the event is at %v, %v; want %v", id, got.Position, err, published[0].Position)
+		}
+	}
+}
