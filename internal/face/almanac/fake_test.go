@@ -6,6 +6,7 @@ import (
 	"net"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -50,7 +51,7 @@ type routes struct {
 	split     *wire.Split            // the last one that was asked for
 	asked     *wire.PlacementRequest // the last request to placement
 	broken    error                  // error of all calls to the catalogue and placement
-	tried     base.Try               // what the last transaction was a try of
+	tried     atomic.Value           // the base.Try of the last transaction
 	begins    bool                   // reads and transactions can be begun without waiting
 }
 
@@ -74,7 +75,7 @@ func (r *routes) BeginPublish(_ context.Context, _ time.Duration, b events.Batch
 
 func (r *routes) BeginTxn(ctx context.Context, _ time.Duration, by base.Try, txn *mvcc.Txn, done func(*mvcc.TxnResult, base.Timestamp, error)) bool {
 	if r.begins {
-		r.tried = by
+		r.tried.Store(by)
 		done(r.txn(ctx, txn))
 	}
 	return r.begins
@@ -101,7 +102,7 @@ func (r *routes) Range(_ context.Context, ops []mvcc.Op, at base.Timestamp, loca
 }
 
 func (r *routes) Txn(ctx context.Context, by base.Try, txn *mvcc.Txn) (*mvcc.TxnResult, base.Timestamp, error) {
-	r.tried = by
+	r.tried.Store(by)
 	return r.txn(ctx, txn)
 }
 

@@ -225,10 +225,10 @@ func TestRequestIDs(t *testing.T) {
 			return err
 		},
 	} {
-		r.tried = base.Try{}
+		r.tried.Store(base.Try{})
 		want := base.Try{Request: base.RequestID{Client: 7, Number: 8}, Again: true}
-		if err := write(&almanacv1.RequestId{ClientId: 7, Number: 8, Again: true}); err != nil || r.tried != want {
-			t.Errorf("%s: %v, %v", name, r.tried, err)
+		if err := write(&almanacv1.RequestId{ClientId: 7, Number: 8, Again: true}); err != nil || r.tried.Load() != want {
+			t.Errorf("%s: %v, %v", name, r.tried.Load(), err)
 		}
 		wantReason(t, write(&almanacv1.RequestId{Number: 8}), fault.Invalid)
 		wantReason(t, write(&almanacv1.RequestId{ClientId: 7}), fault.Invalid)
