@@ -94,6 +94,13 @@ func (p *prover) ended(e *Error, failures int) bool {
 	return p.refusal == nil && (failures < 3 || time.Since(p.began) > time.Minute)
 }
 
+// rejected reports whether the last login failed because of the password.
+func (p *prover) rejected() bool {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	return p.refusal != nil
+}
+
 // heard forgets a login that a node no longer accepts, so that the next call logs in again.
 func (p *prover) heard(method string, err error) error {
 	if p.user != "" && method != almanacv1.Access_Login_FullMethodName && status.Code(err) == codes.Unauthenticated {

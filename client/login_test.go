@@ -71,3 +71,23 @@ func TestLogins(t *testing.T) {
 		t.Errorf("%d logins", d.logins)
 	}
 }
+
+func TestIdleClientDoesNotRepeatWrongPassword(t *testing.T) {
+	d := &doorkeeper{}
+	c := openService(t, func(s *grpc.Server) { almanacv1.RegisterAccessServer(s, d) })
+	c.following.Do(func() {}) // the test follows the routes itself
+	p := c.opts.prover
+	p.user, p.password = "ann", "wrong"
+	if _, err := c.Access.WhoAmI(t.Context()); ReasonOf(err) != ReasonUnauthenticated {
+		t.Fatal(err)
+	}
+	p.refused = p.refused.Add(-time.Hour)
+	ctx, cancel := context.WithTimeout(t.Context(), 100*time.Millisecond)
+	defer cancel()
+	c.follow(ctx)
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	if d.logins != 1 {
+		t.Errorf("%d logins, want only that of the call", d.logins)
+	}
+}

@@ -103,6 +103,10 @@ func (c *Client) followSoon() {
 // follow keeps the routes up to date until ctx ends.
 func (c *Client) follow(ctx context.Context) {
 	for n := 0; ctx.Err() == nil; n++ {
+		if c.opts.prover.rejected() { // each wrong password also delays the user's other clients on this host
+			_ = sleep(ctx, time.Second, nil)
+			continue
+		}
 		a, began := attempts{c: c, told: true}, time.Now()
 		s, e := a.reach(ctx, c.current())
 		if e == nil {

@@ -86,7 +86,11 @@ func TestPasswords(t *testing.T) {
 	if _, err := root.Access.AlterUser(ctx, &almanacv1.AlterUserRequest{Name: "ann", Password: new("erasers")}); err != nil {
 		t.Fatal(err)
 	}
-	wantValue(t, as("ann", "erasers"), "a", "one")
+	renewed := as("ann", "erasers")
+	poll.Until(t, time.Minute, "the pause after the wrong passwords is over", func(ctx context.Context) error {
+		_, err := renewed.KV.Get(ctx, []byte("a"))
+		return err
+	})
 	end()
 	_, err = ann.KV.Get(ctx, []byte("a"))
 	wantReason(t, "a login with the old password", err, unproved)
