@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"errors"
+	"fmt"
 	"io"
 	"runtime"
 	"time"
@@ -118,6 +119,11 @@ func (s *Subscription) session(ctx context.Context, server *server) *Error {
 		return &Error{Reason: ReasonInternal, Message: "the server did not say that the group was joined"}
 	}
 	s.mu.Lock()
+	s.groupID = cmp.Or(s.groupID, opened.GetGroupId())
+	if id := opened.GetGroupId(); id != 0 && id != s.groupID { // the new group must not get the acks of the old one
+		s.mu.Unlock()
+		return &Error{Reason: ReasonNotFound, Message: fmt.Sprintf("group %q was deleted", s.options.Group), Remedy: "subscribe again to join the new one"}
+	}
 	s.trouble = nil
 	if ms := opened.GetAckTimeoutMs(); ms > 0 {
 		s.inbox.timeout = time.Duration(ms) * time.Millisecond
@@ -303,7 +309,7 @@ func (s *Subscription) event(d *almanacv1.Delivery, now time.Time) Event {
 		Topic: s.options.Topic, Partition: d.GetPartition(), Position: position(d.GetPosition()),
 		MessageID: d.GetMessageId(), OrderingKey: d.GetOrderingKey(), Payload: d.GetPayload(),
 		Attempt: d.GetAttempt(), Replayed: d.GetReplayed(), Failures: d.GetFailures(), ReceivedAt: now,
-		group: s.options.Group, generation: d.GetGeneration(),
+		group: s.options.Group, groupID: s.groupID, generation: d.GetGeneration(),
 	}
 	for _, h := range d.GetHeaders() {
 		e.Headers = append(e.Headers, Header{Name: h.GetName(), Value: h.GetValue()})

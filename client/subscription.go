@@ -51,6 +51,7 @@ type Event struct {
 	ReceivedAt  time.Time // in the time of this machine's clock
 
 	group      string
+	groupID    uint64 // 0 if the node did not report it
 	generation uint64 // of the group
 	taken      uint64 // number of the events that the application had taken before, since the subscription began
 }
@@ -96,6 +97,7 @@ type Subscription struct {
 	unsettled map[eventID]settling // events that the caller acked or nacked and the server has not confirmed
 	waiting   map[ackKey][]Position
 	nacks     []ackBatch          // to be sent
+	groupID   uint64              // of the group that the subscription joined; 0 if no node has reported it
 	extended  []extension         // to be sent
 	flying    map[uint64]ackBatch // by ack id
 	busy      map[ackKey]int      // number of acks in flight

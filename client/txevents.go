@@ -123,9 +123,10 @@ func (s *Subscription) toAck(r *almanacv1.TxnAck, events []*Event) *Error {
 	if s.closing {
 		return errClosed("the subscription")
 	}
+	r.GroupId = s.groupID
 	var last *almanacv1.Ack
 	for i, e := range events {
-		if e.Topic != s.options.Topic || e.group != s.options.Group {
+		if e.Topic != s.options.Topic || e.group != s.options.Group || e.groupID != 0 && s.groupID != 0 && e.groupID != s.groupID {
 			return &Error{
 				Reason: ReasonInvalid, Message: fmt.Sprintf("event %d is not one of the subscription of %s to %s", i, s.options.Group, s.options.Topic),
 				Remedy: "ack events with the subscription that returned them",

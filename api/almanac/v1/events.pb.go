@@ -2825,7 +2825,10 @@ type SubscribeOpened struct {
 	Partitions uint32 `protobuf:"varint,1,opt,name=partitions,proto3" json:"partitions,omitempty"`
 	// Time to ack an event after the application took it, in milliseconds. After that the
 	// event is delivered again, to any member.
-	AckTimeoutMs  uint32 `protobuf:"varint,2,opt,name=ack_timeout_ms,json=ackTimeoutMs,proto3" json:"ack_timeout_ms,omitempty"`
+	AckTimeoutMs uint32 `protobuf:"varint,2,opt,name=ack_timeout_ms,json=ackTimeoutMs,proto3" json:"ack_timeout_ms,omitempty"`
+	// The group's ID. If it differs from that of the client's previous stream, the group was deleted and created again, and the
+	// client must not repeat its acks.
+	GroupId       uint64 `protobuf:"varint,3,opt,name=group_id,json=groupId,proto3" json:"group_id,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2870,6 +2873,13 @@ func (x *SubscribeOpened) GetPartitions() uint32 {
 func (x *SubscribeOpened) GetAckTimeoutMs() uint32 {
 	if x != nil {
 		return x.AckTimeoutMs
+	}
+	return 0
+}
+
+func (x *SubscribeOpened) GetGroupId() uint64 {
+	if x != nil {
+		return x.GroupId
 	}
 	return 0
 }
@@ -5222,12 +5232,13 @@ const file_almanac_v1_events_proto_rawDesc = "" +
 	"ackResults\x12+\n" +
 	"\x06notice\x18\x04 \x01(\v2\x11.almanac.v1.ErrorH\x00R\x06noticeB\n" +
 	"\n" +
-	"\bresponse\"W\n" +
+	"\bresponse\"r\n" +
 	"\x0fSubscribeOpened\x12\x1e\n" +
 	"\n" +
 	"partitions\x18\x01 \x01(\rR\n" +
 	"partitions\x12$\n" +
-	"\x0eack_timeout_ms\x18\x02 \x01(\rR\fackTimeoutMs\":\n" +
+	"\x0eack_timeout_ms\x18\x02 \x01(\rR\fackTimeoutMs\x12\x19\n" +
+	"\bgroup_id\x18\x03 \x01(\x04R\agroupId\":\n" +
 	"\n" +
 	"Deliveries\x12,\n" +
 	"\x06events\x18\x01 \x03(\v2\x14.almanac.v1.DeliveryR\x06events\"\x87\x03\n" +

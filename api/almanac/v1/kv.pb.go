@@ -2186,7 +2186,10 @@ type TxnAck struct {
 	// The group, by name.
 	Group string `protobuf:"bytes,2,opt,name=group,proto3" json:"group,omitempty"`
 	// The deliveries, as a subscriber acknowledges them, by positions. ack_id does not matter.
-	Acks          []*Ack `protobuf:"bytes,3,rep,name=acks,proto3" json:"acks,omitempty"`
+	Acks []*Ack `protobuf:"bytes,3,rep,name=acks,proto3" json:"acks,omitempty"`
+	// The ID of the group that got the deliveries, from SubscribeOpened. If it is set and the name now belongs to another group,
+	// the commit fails with not_found.
+	GroupId       uint64 `protobuf:"varint,4,opt,name=group_id,json=groupId,proto3" json:"group_id,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2240,6 +2243,13 @@ func (x *TxnAck) GetAcks() []*Ack {
 		return x.Acks
 	}
 	return nil
+}
+
+func (x *TxnAck) GetGroupId() uint64 {
+	if x != nil {
+		return x.GroupId
+	}
+	return 0
 }
 
 // CommitResponse answers CommitRequest.
@@ -3144,11 +3154,12 @@ const file_almanac_v1_kv_proto_rawDesc = "" +
 	"\x03ack\x18\x06 \x01(\v2\x12.almanac.v1.TxnAckH\x00R\x03ack\x12\x1d\n" +
 	"\n" +
 	"if_pending\x18\a \x01(\bR\tifPendingB\x06\n" +
-	"\x04item\"Y\n" +
+	"\x04item\"t\n" +
 	"\x06TxnAck\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x14\n" +
 	"\x05group\x18\x02 \x01(\tR\x05group\x12#\n" +
-	"\x04acks\x18\x03 \x03(\v2\x0f.almanac.v1.AckR\x04acks\",\n" +
+	"\x04acks\x18\x03 \x03(\v2\x0f.almanac.v1.AckR\x04acks\x12\x19\n" +
+	"\bgroup_id\x18\x04 \x01(\x04R\agroupId\",\n" +
 	"\x0eCommitResponse\x12\x1a\n" +
 	"\brevision\x18\x01 \x01(\x04R\brevision\"\xfe\x01\n" +
 	"\vTurnRequest\x124\n" +

@@ -45,7 +45,7 @@ func (s *Server) act(ctx context.Context, number int, item *almanacv1.TxnItem) (
 			err = s.authorizeMove(ctx, almanacv1.Transactions_Commit_FullMethodName, a.Topic, a.Move)
 		}
 	case *almanacv1.TxnItem_Ack:
-		a.Topic, a.Group = o.Ack.GetTopic(), o.Ack.GetGroup()
+		a.Topic, a.Group, a.GroupID = o.Ack.GetTopic(), o.Ack.GetGroup(), base.GroupID(o.Ack.GetGroupId())
 		a.name = func(n uint8) string { return outcomeOf[timeline.Outcome(n)].String() }
 		a.Ack, err = acked(o.Ack)
 	default:

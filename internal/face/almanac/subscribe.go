@@ -110,7 +110,7 @@ func (c *subscriber) run(credits uint32) error {
 	topic := c.sub.Topic()
 	err := c.send(&almanacv1.SubscribeResponse{Response: &almanacv1.SubscribeResponse_Opened{
 		Opened: &almanacv1.SubscribeOpened{
-			Partitions: topic.Partitions, AckTimeoutMs: uint32(c.sub.Group().Policy.AckDeadlineMS),
+			Partitions: topic.Partitions, AckTimeoutMs: uint32(c.sub.Group().Policy.AckDeadlineMS), GroupId: uint64(c.sub.Group().ID),
 		},
 	}})
 	var received error // why receiving ended; io.EOF if the client half-closed the stream

@@ -89,6 +89,10 @@ func (g *Gateway) group(ctx context.Context, t *catalogue.Topic, name string) (c
 	return group, err
 }
 
+func groupDeleted(name string) *fault.Error {
+	return fault.New(fault.NotFound, "group %q was deleted", name).WithRemedy("subscribe again to make a new one")
+}
+
 // complete brings a group's last change to all partitions.
 func (g *Gateway) complete(ctx context.Context, t *catalogue.Topic, group catalogue.Group) (catalogue.Group, error) {
 	if group.Ready {

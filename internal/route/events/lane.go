@@ -209,7 +209,7 @@ func (l *lane) run(ctx context.Context) {
 			// A deleted group leaves a tombstone in each partition, so this cannot bring it back.
 			restored = l.sub.gateway.restoreCursors(ctx, &l.sub.topic, l.sub.group) == nil
 		} else if fault.KindOf(err) == fault.NotFound {
-			l.sub.fail(fault.New(fault.NotFound, "group %q was deleted", l.sub.group.Name).WithRemedy("subscribe again to make a new one"))
+			l.sub.fail(groupDeleted(l.sub.group.Name))
 			return
 		}
 		select {

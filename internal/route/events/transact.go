@@ -22,6 +22,7 @@ type Act struct {
 	Move      *Ref
 	To        timeline.Move // where Move goes; it names neither event nor partition
 	Group     string        // of Ack
+	GroupID   base.GroupID  // that Group must have; 0 accepts any
 	Ack       []Acked
 }
 
@@ -105,6 +106,9 @@ func (g *Gateway) items(ctx context.Context, by base.RequestID, topics map[strin
 			group, err := g.group(ctx, t, a.Group)
 			if err != nil {
 				return nil, err
+			}
+			if a.GroupID != 0 && a.GroupID != group.ID {
+				return nil, groupDeleted(a.Group)
 			}
 			for _, ack := range a.Ack {
 				if uint32(ack.Partition) >= t.Partitions {

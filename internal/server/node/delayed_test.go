@@ -2,7 +2,11 @@ package node
 
 import (
 	"context"
+	"errors"
 	"fmt"
+	"net"
+	"strings"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -65,6 +69,67 @@ func TestDelayedCancelOrRescheduleSparesLaterEvent(t *testing.T) {
 		}
 		if got, _, err := c.Events.Get(ctx, "t", ref); err != nil || got.Position != published[0].Position {
 			t.Errorf("after a delayed %s the event is at %v, %v; want %v", id, got.Position, err, published[0].Position)
+		}
+	}
+}
+
+// A member acks an event after its group was deleted and created again.
+func TestAckOfDeletedGroupSparesNewGroup(t *testing.T) {
+	t.Parallel()
+	n, c := startForTransactions(t)
+	ctx := poll.Context(t, time.Minute)
+	check := func(err error) {
+		t.Helper()
+		if err != nil {
+			t.Fatal(err)
+		}
+	}
+	var unreachable atomic.Bool
+	var conn atomic.Pointer[net.Conn]
+	member, err := client.Open(ctx, client.Options{Endpoints: []string{n.Address()}, DialOptions: []grpc.DialOption{
+		grpc.WithContextDialer(func(ctx context.Context, address string) (net.Conn, error) {
+			if unreachable.Load() {
+				return nil, errors.New("the network is down")
+			}
+			dialed, err := new(net.Dialer).DialContext(ctx, "tcp", address)
+			conn.Store(&dialed)
+			return dialed, err
+		}),
+	}})
+	check(err)
+	defer member.Close()
+
+	for _, topic := range []string{"transaction", "reconnect"} {
+		_, err := c.Events.CreateTopic(ctx, topic, client.TopicOptions{Partitions: 1})
+		check(err)
+		_, err = c.Events.Publish(ctx, topic, client.NewEvent{MessageID: "a"})
+		check(err)
+		s, err := member.Events.Subscribe(ctx, client.SubscribeOptions{Topic: topic, Group: "g"})
+		check(err)
+		e, err := s.Next(ctx)
+		check(err)
+		recreate := func() {
+			check(c.Groups.Delete(ctx, topic, "g"))
+			_, err := c.Groups.Create(ctx, &almanacv1.GroupsCreateRequest{Topic: topic, Group: "g"})
+			check(err)
+		}
+		if topic == "transaction" {
+			recreate()
+			_, err = member.Update(ctx, func(tx *client.Tx) error { return tx.Ack(s, e) })
+		} else {
+			unreachable.Store(true)
+			check((*conn.Load()).Close())
+			check(s.Ack(e))
+			recreate()
+			unreachable.Store(false)
+			err = s.Flush(ctx)
+		}
+		if err == nil || !strings.Contains(err.Error(), `group "g" was deleted`) {
+			t.Errorf("%s: the ack returned %v", topic, err)
+		}
+		_ = s.Close(ctx) // it has ended
+		if _, groups, err := c.Events.Get(ctx, topic, client.EventRef{MessageID: "a"}); err != nil || len(groups) != 1 || groups[0].State == "acked" {
+			t.Errorf("%s: the new group has the event as %+v, %v", topic, groups, err)
 		}
 	}
 }
