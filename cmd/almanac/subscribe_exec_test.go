@@ -88,11 +88,14 @@ func (i interrupter) Write(p []byte) (int, error) {
 
 func TestSubscribeExecDoesNotNackAfterInterrupt(t *testing.T) {
 	s := execShell(t, "a")
-	ctx, cancel := context.WithCancel(t.Context())
-	defer cancel()
-	args := []string{"event", "subscribe", "t", "--group", "g", "--give-up", "--exec", "echo; exit 130"}
-	if code := run(ctx, s.app("", interrupter{cancel}, io.Discard), args); code != cli.ExitDone {
-		t.Errorf("exit code %d", code)
+	for _, delay := range []time.Duration{0, 50 * time.Millisecond} { // the command may end first
+		ctx, cancel := context.WithCancel(t.Context())
+		defer cancel()
+		args := []string{"event", "subscribe", "t", "--group", "g", "--give-up", "--count", "1", "--exec", "echo; exit 130"}
+		interrupt := func() { time.AfterFunc(delay, cancel) }
+		if code := run(ctx, s.app("", interrupter{interrupt}, io.Discard), args); code != cli.ExitDone {
+			t.Errorf("exit code %d", code)
+		}
 	}
 	s.want(s.ok("dlq", "list", "t", "--group", "g", "-o", "json"), "")
 }

@@ -44,7 +44,7 @@ func (f *subscribeFlags) execute(ctx, timed context.Context, a *cli.App, s *clie
 			succeeded, err = true, s.Ack(e)
 		case cannotRun(status) && !succeeded: // a typo in the command is no failure of the event
 			return received, errCannotRun(failure)
-		case ctx.Err() != nil:
+		case signalled(ctx, status):
 			return received, nil // the signal probably ended the command too, which is no failure of the event
 		default:
 			err = f.nackFailure(a, s, e, failure)
@@ -54,6 +54,20 @@ func (f *subscribeFlags) execute(ctx, timed context.Context, a *cli.App, s *clie
 		}
 	}
 	return received, nil
+}
+
+// signalled reports whether this process got a signal around the time at which its command failed.
+// A signal for the process group can end the command before it cancels ctx.
+func signalled(ctx context.Context, status int) bool {
+	grace := 20 * time.Millisecond // the command may have caught the signal
+	if status < 0 || status > 128 {
+		grace = time.Second
+	}
+	select {
+	case <-ctx.Done():
+	case <-time.After(grace):
+	}
+	return ctx.Err() != nil
 }
 
 // keepInFlight extends the deadline of an event until the caller calls stop. It starts at once,
