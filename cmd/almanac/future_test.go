@@ -80,6 +80,11 @@ func TestCancelManyCommand(t *testing.T) {
 	s.ok("topic", "create", "t", "--partitions", "1")
 	s.ok("event", "publish", "t", "p", "--in", "1h", "--id", "a", "--count", "3")
 	s.ok("event", "publish", "t", "p", "--in", "1h", "--key", "k")
+	for _, args := range [][]string{{"--id=", "--key=k"}, {"--id-prefix=", "--key=k"}, {"--id-prefix=a-", "--key="}, {"--to=", "--key=k"}} {
+		if r := s.run(append([]string{"event", "cancel", "t"}, args...)...); r.code != cli.ExitUsage || !strings.Contains(r.err, "must not be empty") {
+			t.Errorf("%q: %+v", args, r)
+		}
+	}
 	s.want(s.ok("event", "cancel", "t", "--id-prefix", "a-", "--dry-run", "-o", "json"), `{"cancelled":3,"withdrawn":0,"handed_out":0,"dry_run":true}`+"\n")
 	s.want(s.ok("event", "cancel", "t", "--id-prefix", "a-"), "cancelled 3 events\n")
 	s.want(s.ok("event", "cancel", "t", "--key", "k", "--dry-run"), "1 event would be cancelled\n")

@@ -36,6 +36,11 @@ repeat it: it goes on with the events that are left.`,
 			if f.ref.id != "" || f.ref.position != "" || cmd.Flags().Changed("partition") {
 				return f.cancelOne(cmd, a, args[0])
 			}
+			for _, name := range []string{"id", "at-position", "key", "id-prefix", "from", "to"} {
+				if flag := cmd.Flags().Lookup(name); flag.Changed && flag.Value.String() == "" { // probably an unset shell variable
+					return cli.Usage(fmt.Errorf("--%s must not be empty", name), "give it a value, or omit it to cancel more events")
+				}
+			}
 			return f.cancelMany(cmd, a, args[0])
 		},
 	}
