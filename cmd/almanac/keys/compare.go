@@ -6,6 +6,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"math"
 	"strconv"
 	"strings"
 
@@ -99,7 +100,7 @@ func (c *comparison) compare() client.Compare {
 	case "value":
 		return client.CompareValue(c.key, c.how, c.value)
 	case "version":
-		return client.CompareVersion(c.key, c.how, int64(c.number))
+		return client.CompareVersion(c.key, c.how, int64(min(c.number, math.MaxInt64))) // no key reaches either version
 	case "create":
 		return client.CompareCreated(c.key, c.how, c.number)
 	}

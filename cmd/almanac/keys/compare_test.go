@@ -15,6 +15,7 @@ func TestParseGuard(t *testing.T) {
 		`a value = it's and b value = it’s`:             `a value = "it's" and b value = "it’s"`,
 		"\"'a\" exists and '“b' exists and '`c' exists": "\"'a\" exists and \"“b\" exists and \"`c\" exists",
 		"a exists and b absent and c version < 3":       "a exists and b absent and c version < 3",
+		"a version < 18446744073709551615":              "a version < 9223372036854775807",
 		"a version = 0 and a create = 9 # that is all":  "a absent and a create = 9",
 	} {
 		g, err := ParseGuard(text, "shop")
