@@ -164,7 +164,8 @@ func (tx *Tx) read(ctx context.Context, key []byte) (*KeyValue, error) {
 // error.
 //
 // The loop may write keys. The scan returns a key with the value that it has when the scan reaches
-// it, and skips deleted keys. It does not return keys that the loop creates, so it always ends.
+// it, and skips deleted keys. It does not return keys that the loop creates, so it always ends. A key that the
+// transaction had deleted before the scan is returned if the loop puts it again.
 func (tx *Tx) Scan(ctx context.Context, span Span, o ScanOptions) iter.Seq2[KeyValue, error] {
 	return func(yield func(KeyValue, error) bool) {
 		if o.Revision != 0 {
@@ -268,7 +269,7 @@ func (tx *Tx) write(key []byte, item *almanacv1.TxnItem) error {
 	return nil
 }
 
-// within returns the keys of a span that the transaction writes, in order.
+// within returns the keys of a span that the transaction has put or deleted, in order.
 func (tx *Tx) within(start, end []byte) (own []string) {
 	for k := range tx.writes {
 		if k.keyspace == tx.keyspace && k.key >= string(start) && (len(end) == 0 || k.key < string(end)) {
