@@ -242,9 +242,6 @@ func (p *parser) statement(s *script) error {
 	}
 	switch strings.ToLower(name.text) {
 	case "in":
-		if len(p.words) > 0 && p.words[0].text == "" { // probably an unset shell variable
-			return p.wrong("the keyspace is empty; write default for the default keyspace")
-		}
 		w, err := p.next("the keyspace")
 		p.keyspace = w.text
 		return err

@@ -146,7 +146,6 @@ func TestScriptsThatAreWrong(t *testing.T) {
 		"publish t p id a id b":   "line 1, column 18: here may stand at, in, id, key, only if, each once, not \"id\"",
 		"publish t p id \"\"":     "line 1, column 16: the id is empty",
 		"publish t p in 1m at 9":  "line 1, column 22: at and in exclude one another",
-		"in \"\"\nput a b":        "line 1, column 4: the keyspace is empty",
 		"publish t p in soon":     "line 1, column 16: ",
 		"publish t p at never":    "line 1, column 16: ",
 		"cancel t":                "line 1, column 9: the event's id is missing",
