@@ -91,7 +91,7 @@ func TestSubscribeExecDoesNotNackAfterInterrupt(t *testing.T) {
 	for _, delay := range []time.Duration{0, 50 * time.Millisecond} { // the command may end first
 		ctx, cancel := context.WithCancel(t.Context())
 		defer cancel()
-		args := []string{"event", "subscribe", "t", "--group", "g", "--give-up", "--count", "1", "--exec", "echo; exit 130"}
+		args := []string{"event", "subscribe", "t", "--group", "g", "--give-up", "--exec", "echo; exit 130"}
 		interrupt := func() { time.AfterFunc(delay, cancel) }
 		if code := run(ctx, s.app("", interrupter{interrupt}, io.Discard), args); code != cli.ExitDone {
 			t.Errorf("exit code %d", code)
