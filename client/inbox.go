@@ -1,6 +1,7 @@
 package client
 
 import (
+	"cmp"
 	"time"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
@@ -16,6 +17,9 @@ type delivery struct {
 	dropped bool      // the application has or has acked another delivery of this event, so skip this one
 	place   bool      // it uses one of the stream's credits
 	attempt uint32    // of the latest delivery of this event
+	// extendedBy is the argument of the last Extend, or 0. Extend also moves takenAt, so that the
+	// deadline is always takenAt plus the inbox's timeout.
+	extendedBy time.Duration
 }
 
 // inbox is the queue of deliveries of a stream. The application takes them in the order of
@@ -58,7 +62,7 @@ func (b *inbox) tell() *almanacv1.SubscribeRequest {
 // overdue says whether the application has not acked an event in time. It calls the event
 // overdue a little early, because the server uses another clock.
 func (b *inbox) overdue(d *delivery, now time.Time) bool {
-	return now.Sub(d.takenAt) >= b.timeout-b.timeout/10
+	return now.Sub(d.takenAt) >= b.timeout-min(b.timeout, cmp.Or(d.extendedBy, b.timeout))/10
 }
 
 // expire frees the places of events that the application has not acked in time, because the server gives them to somebody. A late

@@ -105,13 +105,33 @@ func (s *Subscription) Extend(by time.Duration, events ...*Event) error {
 	now := time.Now()
 	for _, e := range events {
 		id := e.id()
-		if d := s.inbox.held[id]; d != nil {
-			d.takenAt = now.Add(by - s.inbox.timeout)
+		if d := s.inbox.held[id]; d != nil && !d.takenAt.IsZero() { // a copy that waits has no deadline yet
+			d.takenAt, d.extendedBy = now.Add(by-s.inbox.timeout), by
 			s.extended = append(s.extended, extension{id, by})
 		}
 	}
 	s.poke()
 	return nil
+}
+
+// AckDeadline returns the time that the group allows for an ack after the application takes an event.
+func (s *Subscription) AckDeadline() time.Duration {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.inbox.timeout
+}
+
+// repeatExtension sends the extended deadline of an event again when a copy of it has arrived, for
+// example after a reconnect. The server gives the copy the group's own deadline. s.mu is held.
+func (s *Subscription) repeatExtension(id eventID, now time.Time) {
+	d := s.inbox.held[id]
+	if d == nil || d.extendedBy == 0 {
+		return
+	}
+	if left := d.takenAt.Add(s.inbox.timeout).Sub(now); left > s.inbox.timeout {
+		s.extended = append(s.extended, extension{id, left})
+		s.poke()
+	}
 }
 
 // extension is a new deadline that the server does not know yet.

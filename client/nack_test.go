@@ -1,6 +1,7 @@
 package client
 
 import (
+	"context"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -97,4 +98,29 @@ func TestExtend(t *testing.T) {
 			t.Fatal(err)
 		}
 	})
+}
+
+// The extension is longer than the group's deadline, or much shorter.
+func TestExtensionSurvivesReconnect(t *testing.T) {
+	for _, deadline := range []time.Duration{time.Second, time.Hour} {
+		synctest.Test(t, func(t *testing.T) {
+			server, c := start(t)
+			server.AckTimeout = deadline
+			s := subscribed(t, c, 1)
+			e := must[*Event](t)(s.Next(t.Context()))
+			if err := s.Extend(time.Minute, e); err != nil || s.AckDeadline() != deadline {
+				t.Fatal(err, s.AckDeadline())
+			}
+			synctest.Wait()
+			server.BreakStreams()
+			ctx, cancel := context.WithTimeout(t.Context(), 30*time.Second)
+			defer cancel()
+			if again, err := s.Next(ctx); err == nil {
+				t.Errorf("deadline %v: the event came again while it was being handled: %+v", deadline, again)
+			}
+			if _, groups, err := c.Events.Get(t.Context(), "t", EventRef{Handle: e.Position}); err != nil || groups[0].Failures != 0 {
+				t.Errorf("deadline %v: %+v, %v; want no failure", deadline, groups, err)
+			}
+		})
+	}
 }

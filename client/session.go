@@ -289,6 +289,9 @@ func (s *Subscription) deliver(events []*almanacv1.Delivery) {
 	for _, e := range events {
 		d := &delivery{event: s.event(e, now)}
 		s.inbox.arrive(d, s.settles(&d.event))
+		if d.dropped {
+			s.repeatExtension(d.event.id(), now)
+		}
 	}
 	s.signal()
 }
