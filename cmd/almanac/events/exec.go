@@ -80,7 +80,7 @@ func keepInFlight(s *client.Subscription, e *client.Event) (stop func()) {
 		ticker := time.NewTicker(extendInterval)
 		defer ticker.Stop()
 		for {
-			_ = s.Extend(3*extendInterval, e) // if the subscription has ended, the ack reports that
+			_ = s.Extend(max(3*extendInterval, s.AckDeadline()), e) // if the subscription has ended, the ack reports that
 			select {
 			case <-ticker.C:
 			case <-ctx.Done():
