@@ -234,9 +234,9 @@ func newDelCommand(a *cli.App) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "del KEY [END]",
 		Short: "Delete a key, the keys from KEY up to END, or those with a prefix",
-		Long: `Delete a key, the keys from KEY up to END, or those with a prefix. To delete all keys,
-with the prefix "" or with "" as KEY and END, asks in a terminal, and needs --yes
-elsewhere.`,
+		Long: `Delete a key, the keys from KEY up to END, or those with a prefix. An empty END deletes
+all keys from KEY to the end of the keyspace. Deleting all keys, with the prefix "" or with
+"" as KEY and END, asks for confirmation in a terminal, and needs --yes elsewhere.`,
 		Example: "almanac kv del users/ada\nalmanac kv del users/ --prefix",
 		Args:    cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {
