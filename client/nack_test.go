@@ -118,8 +118,10 @@ func TestExtensionSurvivesReconnect(t *testing.T) {
 			if again, err := s.Next(ctx); err == nil {
 				t.Errorf("deadline %v: the event came again while it was being handled: %+v", deadline, again)
 			}
-			if _, groups, err := c.Events.Get(t.Context(), "t", EventRef{Handle: e.Position}); err != nil || groups[0].Failures != 0 {
-				t.Errorf("deadline %v: %+v, %v; want no failure", deadline, groups, err)
+			s.mu.Lock()
+			defer s.mu.Unlock()
+			if d := s.inbox.held[e.id()]; d == nil || d.attempt != 2 {
+				t.Errorf("deadline %v: the delivery is %+v; want one more attempt, due to the reconnect", deadline, d)
 			}
 		})
 	}
