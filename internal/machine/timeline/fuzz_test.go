@@ -53,6 +53,7 @@ func FuzzDecodeRecords(f *testing.F) {
 	f.Add(fullDead())
 	f.Add(appendMoved(nil, pos(5, 9)))
 	f.Add(appendCopies(nil, []uint64{3, 300}))
+	f.Add(AppendChanges([]byte{changesFormat}, []Changed{{AnswerMoved, pos(5, 9)}}))
 	f.Fuzz(func(t *testing.T, b []byte) {
 		same := func(again []byte) {
 			t.Helper()
@@ -67,6 +68,10 @@ func FuzzDecodeRecords(f *testing.F) {
 		answers, err := decodeAnswers(testPartition, nil, 1, b)
 		if wantCorrupt(t, err); err == nil {
 			same(appendAnswers(nil, answers))
+		}
+		changes, err := decodeChanges(testPartition, 1, b)
+		if wantCorrupt(t, err); err == nil {
+			same(AppendChanges([]byte{changesFormat}, changes))
 		}
 		id, err := decodeID(testPartition, b)
 		if wantCorrupt(t, err); err == nil {

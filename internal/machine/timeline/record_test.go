@@ -72,6 +72,7 @@ func TestRecordsOfTransactions(t *testing.T) {
 	request := bytes.Clone(p.requestKey(&Part{Request: base.RequestID{Client: 1, Number: 2}})[prefix:])
 	for name, err := range map[string]error{
 		"a committed request":   CheckRecord(testPartition, keys.FamilyRequest, request, appendEnded(nil, 7, nil)),
+		"a cancel":              CheckRecord(testPartition, keys.FamilyRequest, append(bytes.Clone(request), changesSuffix), AppendChanges([]byte{changesFormat}, nil)),
 		"a refused request":     CheckRecord(testPartition, keys.FamilyRequest, request, appendEnded(nil, 0, fault.New(fault.NotFound, "no"))),
 		"an empty publish":      CheckRecord(testPartition, keys.FamilyRequest, request, []byte{1}), // its format, and no answers
 		"an event with a guard": CheckRecord(testPartition, keys.FamilyGuard, p.guardKey(pos(5, 9))[prefix:], []byte{guardFormat}),
