@@ -262,6 +262,10 @@ func TestTornLog(t *testing.T) {
 			t.Fatal(err)
 		}
 		c := connect(t, client.Options{}, n.Address())
+		head, err := os.ReadFile(filepath.Join(copied, "journal", "HEAD")) // it changes only after a write is durable
+		if err != nil {
+			t.Fatal(err)
+		}
 		if _, err := c.KV.Put(t.Context(), []byte("torn"), []byte(strings.Repeat("torn", 1000))); err != nil {
 			t.Fatal(err)
 		}
@@ -277,7 +281,8 @@ func TestTornLog(t *testing.T) {
 		if at < 0 {
 			t.Fatal("the write is not in the log")
 		}
-		if err := os.Truncate(path, int64(at-1000)); err != nil {
+		clear(b[at-1000:]) // the file was allocated before the write, so a power cut does not shorten it
+		if err := errors.Join(os.WriteFile(path, b, 0o600), os.WriteFile(filepath.Join(crashed, "journal", "HEAD"), head, 0o600)); err != nil {
 			t.Fatal(err)
 		}
 		judge(t, crashed, true)
