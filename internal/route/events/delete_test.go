@@ -43,6 +43,14 @@ func (w *world) withoutMajority() (other *member, away []base.NodeID) {
 	return other, away
 }
 
+// needsQuorum skips a test in which a range must stop when it loses two of its three replicas.
+func needsQuorum(t *testing.T) {
+	t.Helper()
+	if *protocol == base.ProtocolChain.String() {
+		t.Skip("a chain continues with a single member")
+	}
+}
+
 // A range has no majority while its topic is deleted. Its nodes return, and hear from placement only later. Once the deletion has
 // succeeded, the range takes no event, also from gateways that have not heard of the deletion. The deletion goes on by itself.
 func TestADeletedTopicTakesNothingWhenItsNodesReturn(t *testing.T) {
@@ -84,6 +92,7 @@ func TestADeletedTopicTakesNothingWhenItsNodesReturn(t *testing.T) {
 // Callers that delete the same topic take turns. Those that arrive just before a turn ends must not
 // make an earlier caller wait for their turns as well.
 func TestDeleteTopicRespondsInTimeBesideLaterCallers(t *testing.T) {
+	needsQuorum(t)
 	inWorld(t, 5, 1, func(t *testing.T, w *world) {
 		other, _ := w.withoutMajority()
 		delays := []time.Duration{0, 103 * time.Millisecond}
@@ -107,6 +116,7 @@ func TestDeleteTopicRespondsInTimeBesideLaterCallers(t *testing.T) {
 
 // A gateway gives up shortly before its caller does, so that the caller learns the cause.
 func TestPublishFailsBeforeCallersDeadline(t *testing.T) {
+	needsQuorum(t)
 	inWorld(t, 5, 1, func(t *testing.T, w *world) {
 		other, _ := w.withoutMajority()
 		<-time.After(5 * time.Second) // the leader has stepped down
