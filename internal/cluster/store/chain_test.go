@@ -174,7 +174,7 @@ func TestLeavingAChain(t *testing.T) {
 	}
 	c.write(true, base.RoleServing, base.RoleOut, base.RoleServing)
 	c.put("a", "2")
-	poll.True(t, "nobody to need the node", func() bool { return leaves.store.HandOver(0) == 0 })
+	poll.True(t, "the node to have no ranges left to hand over", func() bool { return leaves.store.HandOver(0) == 0 })
 	alone := c.members[0]
 	c.write(true, base.RoleServing, base.RoleOut, base.RoleOut)
 	c.effective(alone)

@@ -41,7 +41,7 @@ type collector struct {
 	mu     sync.Mutex // held during a step
 	closed bool
 	looked clock.Mono
-	pass   *pass          // nil: none is under way
+	pass   *pass          // nil if no pass is in progress
 	queue  []base.RangeID // ranges that the current round has yet to consider
 	last   map[base.RangeID]passed
 }

@@ -36,7 +36,7 @@ func TestALostReplicaIsReplaced(t *testing.T) {
 	}
 	c.put("a", "2")
 	c.members[1].crash()
-	poll.True(t, "an election that nobody wins", func() bool {
+	poll.True(t, "an election that ends without a leader", func() bool {
 		v := c.members[2].store.Replica(base.DefaultRange)
 		return v.Leader == 0 && !v.Orderer
 	})

@@ -44,7 +44,7 @@ func TestAReplicaMoves(t *testing.T) {
 		list[0].Role, list[3].Role = base.RoleOutgoing, base.RoleIncoming
 		return list
 	})
-	poll.True(t, "the end of the joint configuration at all members", func() bool { // before it, nobody destroys a replica (R8)
+	poll.True(t, "the end of the joint configuration at all members", func() bool { // a store keeps its replica until then (R8)
 		return !slices.ContainsFunc(c.members[1:], func(m *member) bool {
 			d := m.store.Replica(base.DefaultRange).Descriptor
 			return d.ConfigEpoch != 4 || len(d.Replicas) != 3

@@ -38,7 +38,7 @@ func TestMetricsOfChains(t *testing.T) {
 	}
 	const clean, leases = `almanac_reads_total{path="clean"}`, "almanac_chain_lease_seconds"
 	before := shown(t, nodes, clean)
-	poll.Until(t, 20*time.Second, "a read that asks nobody", func(ctx context.Context) error {
+	poll.Until(t, 20*time.Second, "a read that the node serves without contacting another node", func(ctx context.Context) error {
 		if _, err := k.Get(ctx, []byte("a")); err != nil {
 			return err
 		}

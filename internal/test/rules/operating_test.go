@@ -32,7 +32,7 @@ var limits = [][2]string{
 	{"a locality", "[internal/machine/catalogue.MaxLabels] labels of [internal/machine/catalogue.MaxLabelLength] bytes"},
 	{"a connection", "1,024 streams, and headers of 64 KiB. A node closes one that has sent nothing for 5 s, and sooner if another needs the place"},
 	{"a cluster", "designed for 1,000 nodes, 20,000 replicas on each, and 1,000,000 ranges. " +
-		"The number of nodes is an [extrapolation](SCALE.md#how-far-a-cluster-grows): nobody has run even 100"},
+		"The number of nodes is an [extrapolation](SCALE.md#how-far-a-cluster-grows): we have not run a cluster of even 100 nodes"},
 }
 
 // TestOperatingTables checks that the tables of settings and limits are what the code says.
