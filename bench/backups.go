@@ -8,7 +8,7 @@ import (
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/client"
-	"github.com/almanacdb/almanac/internal/lab/load"
+	"github.com/almanacdb/almanac/internal/harness/workload"
 )
 
 // pauseMeasure has 64 writers put keys beside so many idle ranges, while one backup after another finds its moment. Nobody reads what these
@@ -23,12 +23,12 @@ func pauseMeasure(ranges int) measure {
 			return nil, err
 		}
 		defer closeAll(keys.Stores)
-		keys.Op = load.Put
+		keys.Op = workload.Put
 		saver, err := c.savings(ctx)
 		if err != nil {
 			return nil, err
 		}
-		t, _, err := b.under(ctx, c, load.Load{Clients: 64, Batch: 1, Seed: 1, Request: keys.Request})
+		t, _, err := b.under(ctx, c, workload.Load{Clients: 64, Batch: 1, Seed: 1, Request: keys.Request})
 		pauses, failed := saver.stop()
 		switch {
 		case err != nil:

@@ -15,7 +15,7 @@ import (
 	"time"
 
 	"github.com/almanacdb/almanac/client"
-	"github.com/almanacdb/almanac/internal/lab/load"
+	"github.com/almanacdb/almanac/internal/harness/workload"
 )
 
 // putsBesideBackups measures what backups cost 64 clients that put keys.
@@ -26,7 +26,7 @@ func putsBesideBackups() measure {
 			return nil, err
 		}
 		defer closeAll(keys.Stores)
-		keys.Op = load.Put
+		keys.Op = workload.Put
 		return b.besideBackups(ctx, c, keys.Request)
 	}}
 }
@@ -39,7 +39,7 @@ func publishesBesideBackups() measure {
 			return nil, err
 		}
 		defer done()
-		return b.besideBackups(ctx, c, events.Publish(load.AtOnce))
+		return b.besideBackups(ctx, c, events.Publish(workload.AtOnce))
 	}}
 }
 
@@ -53,12 +53,12 @@ const (
 
 // besideBackups runs one load, with "almanac backup create" beside it in every other window. So both rates come from the same data and the
 // same machine. The command runs here too, and writes to the disk of the nodes.
-func (b *bench) besideBackups(ctx context.Context, c *cluster, request func(int) load.Request) (figures, error) {
+func (b *bench) besideBackups(ctx context.Context, c *cluster, request func(int) workload.Request) (figures, error) {
 	if err := c.fillEachNode(ctx); err != nil {
 		return nil, err
 	}
 	var ops atomic.Int64
-	l := load.Load{Clients: 64, Batch: 1, Seed: 1, Request: func(i int) load.Request {
+	l := workload.Load{Clients: 64, Batch: 1, Seed: 1, Request: func(i int) workload.Request {
 		send := request(i)
 		return func(ctx context.Context, random *rand.Rand, n int) (int, error) {
 			did, err := send(ctx, random, n)
@@ -68,7 +68,7 @@ func (b *bench) besideBackups(ctx context.Context, c *cluster, request func(int)
 	}}
 	running, stop := context.WithCancel(ctx)
 	defer stop()
-	tally := make(chan load.Tally, 1)
+	tally := make(chan workload.Tally, 1)
 	go func() {
 		t, _ := l.Run(running, io.Discard) // its error is that it was stopped
 		tally <- t
@@ -106,7 +106,7 @@ func (c *cluster) fillEachNode(ctx context.Context) error {
 		return err
 	}
 	defer closeAll(keys.Stores)
-	keys.Op, keys.Values = load.Scan, load.NewFiller(1, 1<<10)
+	keys.Op, keys.Values = workload.Scan, workload.NewFiller(1, 1<<10)
 	return keys.Fill(ctx, 64, 1, io.Discard)
 }
 

@@ -9,7 +9,7 @@ import (
 	"strings"
 	"time"
 
-	"github.com/almanacdb/almanac/internal/lab/localcluster"
+	"github.com/almanacdb/almanac/internal/harness/localcluster"
 )
 
 // system is a system that the benchmark compares.

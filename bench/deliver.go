@@ -9,7 +9,7 @@ import (
 	"github.com/nats-io/nats.go/jetstream"
 
 	"github.com/almanacdb/almanac/client"
-	"github.com/almanacdb/almanac/internal/lab/load"
+	"github.com/almanacdb/almanac/internal/harness/workload"
 )
 
 // deliverMembers is the number of clients that share the events.
@@ -29,7 +29,7 @@ func deliverMeasure(s system, publishers, batch int) measure {
 		if err != nil {
 			return nil, err
 		}
-		acked, took, err := deliver(ctx, load.Load{Clients: publishers, Batch: batch, Rate: b.calmly(6_000), Duration: b.duration, Seed: 1})
+		acked, took, err := deliver(ctx, workload.Load{Clients: publishers, Batch: batch, Rate: b.calmly(6_000), Duration: b.duration, Seed: 1})
 		if err != nil {
 			return nil, err
 		}
@@ -53,7 +53,7 @@ func handleMeasure(members, batch int) measure {
 		if err != nil {
 			return nil, err
 		}
-		t, err := events.Handle(ctx, "", load.Load{Clients: members, Batch: batch, Count: handledEvents, Seed: 1}, io.Discard)
+		t, err := events.Handle(ctx, "", workload.Load{Clients: members, Batch: batch, Count: handledEvents, Seed: 1}, io.Discard)
 		if err == nil && (t.Ops == 0 || t.Errors > 0) {
 			err = fmt.Errorf("%d events were handled, and %d not: %w", t.Ops, t.Errors, t.FirstError)
 		}
@@ -65,7 +65,7 @@ func handleMeasure(members, batch int) measure {
 	}}
 }
 
-func (c *cluster) deliverAlmanac(ctx context.Context, l load.Load) (int64, time.Duration, error) {
+func (c *cluster) deliverAlmanac(ctx context.Context, l workload.Load) (int64, time.Duration, error) {
 	events, done, err := c.topic(ctx, "deliver", client.TopicOptions{})
 	if err != nil {
 		return 0, 0, err
@@ -80,7 +80,7 @@ func (c *cluster) deliverAlmanac(ctx context.Context, l load.Load) (int64, time.
 }
 
 // deliverNATS lets as many messages of each publisher be under way as a batch has.
-func (c *cluster) deliverNATS(ctx context.Context, l load.Load) (int64, time.Duration, error) {
+func (c *cluster) deliverNATS(ctx context.Context, l workload.Load) (int64, time.Duration, error) {
 	s, err := c.stream(ctx, jetstream.StreamConfig{Name: "deliver"}, l.Clients+deliverMembers, l.Batch)
 	if err != nil {
 		return 0, 0, err

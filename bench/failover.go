@@ -10,7 +10,7 @@ import (
 	"time"
 
 	"github.com/almanacdb/almanac/client"
-	"github.com/almanacdb/almanac/internal/lab/load"
+	"github.com/almanacdb/almanac/internal/harness/workload"
 )
 
 const (
@@ -246,7 +246,7 @@ func (c *cluster) keyProbe(ctx context.Context, a api, in policy) (*probe, func(
 	}
 	p := &probe{what: "a put"}
 	for _, s := range keys.Stores {
-		p.send = append(p.send, func(ctx context.Context) error { return s.Put(ctx, [][]byte{load.Key(0)}, keys.Values.Value(0)) })
+		p.send = append(p.send, func(ctx context.Context) error { return s.Put(ctx, [][]byte{workload.Key(0)}, keys.Values.Value(0)) })
 	}
 	return p, func() { closeAll(keys.Stores) }, nil
 }

@@ -11,7 +11,7 @@ import (
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/client"
-	"github.com/almanacdb/almanac/internal/lab/load"
+	"github.com/almanacdb/almanac/internal/harness/workload"
 )
 
 // api is the API that clients use.
@@ -51,7 +51,7 @@ func (p policy) String() string {
 // cuts returns the keys at which further ranges start.
 func (p policy) cuts() (at [][]byte) {
 	for i := 1; i < p.ranges; i++ {
-		at = append(at, load.Key(cmp.Or(p.keys, keyCount)*i/p.ranges))
+		at = append(at, workload.Key(cmp.Or(p.keys, keyCount)*i/p.ranges))
 	}
 	return at
 }
@@ -66,14 +66,14 @@ const (
 )
 
 func putMeasure(s system, a api, w where, clients int) measure {
-	return keysMeasure(s, a, w, policy{}, load.Put, clients)
+	return keysMeasure(s, a, w, policy{}, workload.Put, clients)
 }
 
 func getMeasure(s system, a api, w where, clients int) measure {
-	return keysMeasure(s, a, w, policy{}, load.Get, clients)
+	return keysMeasure(s, a, w, policy{}, workload.Get, clients)
 }
 
-func keysMeasure(s system, a api, w where, in policy, op load.Op, clients int) measure {
+func keysMeasure(s system, a api, w where, in policy, op workload.Op, clients int) measure {
 	name := fmt.Sprintf("%s by %s at %s, %d clients", op, a, w, clients)
 	if in.protocol != "" {
 		name += ", " + in.String()
@@ -86,15 +86,15 @@ func keysMeasure(s system, a api, w where, in policy, op load.Op, clients int) m
 				return nil, err
 			}
 			defer closeAll(keys.Stores)
-			if op == load.Get {
+			if op == workload.Get {
 				if err := keys.Fill(ctx, clients, 1, io.Discard); err != nil {
 					return nil, err
 				}
 			}
 			keys.Op = op
-			l := load.Load{Clients: clients, Batch: 1, Seed: 1, Request: keys.Request}
+			l := workload.Load{Clients: clients, Batch: 1, Seed: 1, Request: keys.Request}
 			if clients > 1 { // one alone shows how long it waits
-				l.Rate = b.calmly(map[load.Op]float64{load.Put: 2_500, load.Get: 15_000}[op])
+				l.Rate = b.calmly(map[workload.Op]float64{workload.Put: 2_500, workload.Get: 15_000}[op])
 			}
 			return b.drive(ctx, c, l)
 		},
@@ -116,8 +116,8 @@ func steadyMeasure(in policy, rate float64) measure {
 		if err != nil {
 			return nil, err
 		}
-		keys.Op = load.Get
-		f, err := b.drive(ctx, c, load.Load{Clients: 256, Batch: 1, Rate: rate, Seed: 1, Request: keys.Request})
+		keys.Op = workload.Get
+		f, err := b.drive(ctx, c, workload.Load{Clients: 256, Batch: 1, Rate: rate, Seed: 1, Request: keys.Request})
 		if err != nil {
 			return nil, err
 		}
@@ -127,8 +127,8 @@ func steadyMeasure(in policy, rate float64) measure {
 }
 
 // keys opens the stores for a load on keys, with one connection for each endpoint. It creates the keyspace if need be.
-func (c *cluster) keys(ctx context.Context, a api, w where, in policy) (load.Keys, error) {
-	k := load.Keys{Number: cmp.Or(in.keys, keyCount), Values: load.NewFiller(1, size), Timeout: requestTimeout}
+func (c *cluster) keys(ctx context.Context, a api, w where, in policy) (workload.Keys, error) {
+	k := workload.Keys{Number: cmp.Or(in.keys, keyCount), Values: workload.NewFiller(1, size), Timeout: requestTimeout}
 	keyspace, err := c.keyspace(ctx, in)
 	if err != nil {
 		return k, err
@@ -155,19 +155,19 @@ func (c *cluster) keys(ctx context.Context, a api, w where, in policy) (load.Key
 	return k, nil
 }
 
-func open(ctx context.Context, a api, w where, endpoints []string, keyspace string) (load.Store, error) {
+func open(ctx context.Context, a api, w where, endpoints []string, keyspace string) (workload.Store, error) {
 	if a == etcdAPI {
-		return load.Etcd(ctx, endpoints[0])
+		return workload.Etcd(ctx, endpoints[0])
 	}
 	options := client.Options{Endpoints: endpoints}
 	if w == atGateways {
-		options.DialOptions = []grpc.DialOption{load.OnlyAt(endpoints[0])}
+		options.DialOptions = []grpc.DialOption{workload.OnlyAt(endpoints[0])}
 	}
 	o, err := client.Open(ctx, options)
 	if err != nil {
 		return nil, err
 	}
-	return load.Almanac(o, keyspace), nil
+	return workload.Almanac(o, keyspace), nil
 }
 
 // keyspace creates a keyspace that never splits, if it does not exist, and returns its name.
@@ -186,7 +186,7 @@ func (c *cluster) keyspace(ctx context.Context, p policy) (name string, err erro
 	return p.String(), err
 }
 
-func closeAll(stores []load.Store) {
+func closeAll(stores []workload.Store) {
 	for _, s := range stores {
 		_ = s.Close()
 	}
@@ -195,12 +195,12 @@ func closeAll(stores []load.Store) {
 // keysLeader returns the client address of the node that orders writes of keys.
 func (c *cluster) keysLeader(ctx context.Context, keyspace string) (string, error) {
 	if c.system == etcd {
-		return load.EtcdLeader(ctx, c.endpoints)
+		return workload.EtcdLeader(ctx, c.endpoints)
 	}
 	a, err := client.Open(ctx, client.Options{Endpoints: c.endpoints})
 	if err != nil {
 		return "", err
 	}
 	defer func() { _ = a.Close() }()
-	return load.KeysLeader(ctx, a, keyspace)
+	return workload.KeysLeader(ctx, a, keyspace)
 }

@@ -13,7 +13,7 @@ import (
 	"github.com/nats-io/nats.go/jetstream"
 
 	"github.com/almanacdb/almanac/client"
-	"github.com/almanacdb/almanac/internal/lab/load"
+	"github.com/almanacdb/almanac/internal/harness/workload"
 )
 
 const (
@@ -31,7 +31,7 @@ const (
 // first warms up with fewer events. A topic of Almanac replicates by the protocol.
 func latenessMeasure(s system, protocol string) measure {
 	return measure{system: s, name: "lateness, " + protocol, run: func(ctx context.Context, b *bench, c *cluster) (figures, error) {
-		fire := func(ctx context.Context, name string, count int64, over time.Duration) (load.Fired, error) {
+		fire := func(ctx context.Context, name string, count int64, over time.Duration) (workload.Fired, error) {
 			return c.fireAlmanac(ctx, name+"-"+protocol, count, over, protocol)
 		}
 		if s == nats {
@@ -53,21 +53,21 @@ func latenessMeasure(s system, protocol string) measure {
 	}}
 }
 
-func (c *cluster) fireAlmanac(ctx context.Context, name string, count int64, over time.Duration, protocol string) (load.Fired, error) {
+func (c *cluster) fireAlmanac(ctx context.Context, name string, count int64, over time.Duration, protocol string) (workload.Fired, error) {
 	events, done, err := c.topic(ctx, name, client.TopicOptions{Protocol: protocol})
 	if err != nil {
-		return load.Fired{}, err
+		return workload.Fired{}, err
 	}
 	defer done()
-	return events.Fire(ctx, load.Load{Clients: latePublishers, Batch: 100, Count: count, Seed: 1}, over, io.Discard)
+	return events.Fire(ctx, workload.Load{Clients: latePublishers, Batch: 100, Count: count, Seed: 1}, over, io.Discard)
 }
 
 // fireNATS does the same with scheduled messages. Each begins with its due time. The receiver
 // acks nothing, which is less work than for Almanac.
-func (c *cluster) fireNATS(ctx context.Context, name string, count int64, over time.Duration) (load.Fired, error) {
+func (c *cluster) fireNATS(ctx context.Context, name string, count int64, over time.Duration) (workload.Fired, error) {
 	s, err := c.stream(ctx, jetstream.StreamConfig{Name: name, AllowMsgSchedules: true}, latePublishers, 100)
 	if err != nil {
-		return load.Fired{}, err
+		return workload.Fired{}, err
 	}
 	defer s.close()
 	target := s.subject + "due"
@@ -75,9 +75,9 @@ func (c *cluster) fireNATS(ctx context.Context, name string, count int64, over t
 		FilterSubject: target, AckPolicy: jetstream.AckNonePolicy, MemoryStorage: true,
 	})
 	if err != nil {
-		return load.Fired{}, err
+		return workload.Fired{}, err
 	}
-	late := load.NewLateness()
+	late := workload.NewLateness()
 	all := make(chan struct{})
 	var received atomic.Int64
 	reading, err := consumer.Consume(func(m jetstream.Msg) {
@@ -88,25 +88,25 @@ func (c *cluster) fireNATS(ctx context.Context, name string, count int64, over t
 		}
 	})
 	if err != nil {
-		return load.Fired{}, err
+		return workload.Fired{}, err
 	}
 	defer reading.Stop()
 	start := time.Now().Add(2*time.Second + time.Duration(count)*time.Second/natsSchedulesPerSecond)
-	due := load.FireTimes(start, count, over)
+	due := workload.FireTimes(start, count, over)
 	for n := range count {
 		if err := s.schedule(int(n), due(n), target); err != nil {
-			return load.Fired{}, err
+			return workload.Fired{}, err
 		}
 	}
 	for _, js := range s.js {
 		select {
 		case <-js.PublishAsyncComplete():
 		case <-ctx.Done():
-			return load.Fired{}, ctx.Err()
+			return workload.Fired{}, ctx.Err()
 		}
 	}
 	if behind := time.Since(start); behind > 0 {
-		return load.Fired{}, fmt.Errorf("the last message was scheduled %v after the first one was due", behind)
+		return workload.Fired{}, fmt.Errorf("the last message was scheduled %v after the first one was due", behind)
 	}
 	timeout := time.NewTimer(time.Until(start) + over + 30*time.Second)
 	defer timeout.Stop()
@@ -114,7 +114,7 @@ func (c *cluster) fireNATS(ctx context.Context, name string, count int64, over t
 	case <-all:
 	case <-timeout.C:
 	case <-ctx.Done():
-		return load.Fired{}, ctx.Err()
+		return workload.Fired{}, ctx.Err()
 	}
 	reading.Stop()
 	<-reading.Closed()

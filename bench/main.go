@@ -1,6 +1,6 @@
 // Bench measures Almanac and other systems on this machine, one after the other and with the
 // same load, and prints a table. It defines the comparisons and their goals. Package
-// internal/lab/load makes the load.
+// internal/harness/workload makes the load.
 //
 //	cd bench && go run .                          # everything; takes about an hour
 //	cd bench && go run . -only put,get -repeat 1
@@ -28,7 +28,7 @@ import (
 	"syscall"
 	"time"
 
-	"github.com/almanacdb/almanac/internal/lab/load"
+	"github.com/almanacdb/almanac/internal/harness/workload"
 )
 
 func main() {
@@ -269,7 +269,7 @@ func (b *bench) fail(m *measure, err error) {
 }
 
 // drive measures a load: rate, latencies, and the servers' CPU time for each operation.
-func (b *bench) drive(ctx context.Context, c *cluster, l load.Load) (figures, error) {
+func (b *bench) drive(ctx context.Context, c *cluster, l workload.Load) (figures, error) {
 	t, cpu, err := b.under(ctx, c, l)
 	if err != nil {
 		return nil, err
@@ -284,7 +284,7 @@ func (b *bench) drive(ctx context.Context, c *cluster, l load.Load) (figures, er
 }
 
 // under runs a load with a warm-up. It also returns the servers' CPU time.
-func (b *bench) under(ctx context.Context, c *cluster, l load.Load) (load.Tally, time.Duration, error) {
+func (b *bench) under(ctx context.Context, c *cluster, l workload.Load) (workload.Tally, time.Duration, error) {
 	var cpu time.Duration // at the end of the measured time, less that at its start
 	var failed error
 	l.Warmup, l.Duration = b.warmup, b.duration

@@ -12,7 +12,7 @@ import (
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/client"
-	"github.com/almanacdb/almanac/internal/lab/load"
+	"github.com/almanacdb/almanac/internal/harness/workload"
 )
 
 // chain3 is the policy of a keyspace with chains of three replicas.
@@ -93,13 +93,13 @@ func (c *cluster) newOutage(ctx context.Context) (o *outage, err error) {
 		return o, err
 	}
 	o.ends = append(o.ends, func() { closeAll(keys.Stores) })
-	if err := keys.Stores[0].Put(ctx, [][]byte{load.Key(1)}, keys.Values.Value(0)); err != nil {
+	if err := keys.Stores[0].Put(ctx, [][]byte{workload.Key(1)}, keys.Values.Value(0)); err != nil {
 		return o, err
 	}
 	for i, s := range keys.Stores {
 		get := func(key int) *probe {
 			return &probe{what: fmt.Sprintf("a get at node %d", i+1), send: []func(context.Context) error{
-				func(ctx context.Context) error { return s.Get(ctx, [][]byte{load.Key(key)}) },
+				func(ctx context.Context) error { return s.Get(ctx, [][]byte{workload.Key(key)}) },
 			}}
 		}
 		o.hot, o.reads = append(o.hot, get(0)), append(o.reads, get(1))
@@ -217,13 +217,13 @@ func returnMeasure() measure {
 			return nil, err
 		}
 		defer closeAll(keys.Stores)
-		keys.Op = load.Put
+		keys.Op = workload.Put
 		writing, end := context.WithCancel(ctx)
 		var work sync.WaitGroup
 		defer work.Wait()
 		defer end()
 		work.Go(func() {
-			_, _ = load.Load{Clients: 64, Batch: 1, Rate: 1000, Seed: 1, Request: keys.Request}.Run(writing, io.Discard)
+			_, _ = workload.Load{Clients: 64, Batch: 1, Rate: 1000, Seed: 1, Request: keys.Request}.Run(writing, io.Discard)
 		})
 		node := c.nodes[victim]
 		snapshots := func() int { return strings.Count(node.LogTail(1<<20), "installed a snapshot") }

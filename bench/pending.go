@@ -9,8 +9,8 @@ import (
 	"time"
 
 	"github.com/almanacdb/almanac/client"
-	"github.com/almanacdb/almanac/internal/lab/load"
-	"github.com/almanacdb/almanac/internal/lab/localcluster"
+	"github.com/almanacdb/almanac/internal/harness/localcluster"
+	"github.com/almanacdb/almanac/internal/harness/workload"
 )
 
 // pendingMeasure publishes events that are due in an hour, and measures how much memory they
@@ -28,8 +28,8 @@ func pendingMeasure() measure {
 		if err != nil {
 			return nil, err
 		}
-		t, err := load.Load{
-			Clients: 16, Batch: 500, Count: b.pending, Seed: 1, Request: events.Publish(load.PendTimes(time.Now().Add(time.Hour))),
+		t, err := workload.Load{
+			Clients: 16, Batch: 500, Count: b.pending, Seed: 1, Request: events.Publish(workload.PendTimes(time.Now().Add(time.Hour))),
 		}.Run(ctx, io.Discard)
 		done()
 		if err != nil {

@@ -4,7 +4,7 @@ import (
 	"context"
 	"fmt"
 
-	"github.com/almanacdb/almanac/internal/lab/load"
+	"github.com/almanacdb/almanac/internal/harness/workload"
 )
 
 const (
@@ -27,9 +27,9 @@ func pressureMeasure(s system, a api) measure {
 			return nil, err
 		}
 		defer closeAll(keys.Stores)
-		keys.Op = load.Put
-		under := func(clients int) (load.Tally, error) {
-			t, _, err := b.under(ctx, c, load.Load{Clients: clients, Batch: 1, Seed: 1, Request: keys.Request})
+		keys.Op = workload.Put
+		under := func(clients int) (workload.Tally, error) {
+			t, _, err := b.under(ctx, c, workload.Load{Clients: clients, Batch: 1, Seed: 1, Request: keys.Request})
 			return t, err
 		}
 		var search saturation
@@ -51,7 +51,7 @@ func pressureMeasure(s system, a api) measure {
 		}
 		// Requests arrive faster than the system completes them, and 350 ms of work can be in flight.
 		rate := before.PerSecond()
-		open, _, err := b.under(ctx, c, load.Load{Clients: 768 + int(0.35*rate), Rate: overload * rate, Batch: 1, Seed: 1, Request: keys.Request})
+		open, _, err := b.under(ctx, c, workload.Load{Clients: 768 + int(0.35*rate), Rate: overload * rate, Batch: 1, Seed: 1, Request: keys.Request})
 		if err != nil {
 			return nil, err
 		}

@@ -10,7 +10,7 @@ import (
 	"github.com/nats-io/nats.go/jetstream"
 
 	"github.com/almanacdb/almanac/client"
-	"github.com/almanacdb/almanac/internal/lab/load"
+	"github.com/almanacdb/almanac/internal/harness/workload"
 )
 
 // publishMeasure publishes events that are due at once to a new topic, which replicates by a protocol, with one connection
@@ -38,14 +38,14 @@ func publishing(topic string, clients, batch int, protocol string, ids bool) mea
 			if batch > 1 {
 				rate = b.calmly(12_000)
 			}
-			return b.drive(ctx, c, load.Load{Clients: clients, Batch: batch, Rate: rate, Seed: 1, Request: events.Publish(load.AtOnce)})
+			return b.drive(ctx, c, workload.Load{Clients: clients, Batch: batch, Rate: rate, Seed: 1, Request: events.Publish(workload.AtOnce)})
 		},
 	}
 }
 
 // topic creates a topic, and clients that done closes.
-func (c *cluster) topic(ctx context.Context, name string, o client.TopicOptions) (events *load.Events, done func(), err error) {
-	events = &load.Events{Topic: name, Payloads: load.NewFiller(1, size)}
+func (c *cluster) topic(ctx context.Context, name string, o client.TopicOptions) (events *workload.Events, done func(), err error) {
+	events = &workload.Events{Topic: name, Payloads: workload.NewFiller(1, size)}
 	var opened []*client.Client
 	done = func() {
 		for _, o := range opened {
@@ -82,12 +82,12 @@ type natsStream struct {
 	subject  string
 	conns    []*natsgo.Conn
 	js       []jetstream.JetStream
-	payloads load.Filler
+	payloads workload.Filler
 }
 
 // stream creates a stream. Each connection may have outstanding messages under way.
 func (c *cluster) stream(ctx context.Context, config jetstream.StreamConfig, clients, outstanding int) (*natsStream, error) {
-	s := &natsStream{subject: config.Name + ".", payloads: load.NewFiller(1, size)}
+	s := &natsStream{subject: config.Name + ".", payloads: workload.NewFiller(1, size)}
 	for i := range clients {
 		conn, err := natsgo.Connect(c.endpoints[i%len(c.endpoints)])
 		if err != nil {
@@ -129,7 +129,7 @@ func natsSingles(clients int) measure {
 				return nil, err
 			}
 			defer s.close()
-			return b.drive(ctx, c, load.Load{Clients: clients, Batch: 1, Seed: 1, Request: func(i int) load.Request {
+			return b.drive(ctx, c, workload.Load{Clients: clients, Batch: 1, Seed: 1, Request: func(i int) workload.Request {
 				subject := s.subject + strconv.Itoa(i)
 				return func(ctx context.Context, random *rand.Rand, _ int) (int, error) {
 					ctx, cancel := context.WithTimeout(ctx, requestTimeout)
@@ -154,19 +154,19 @@ func natsBatches(publishers, outstanding int) measure {
 				return nil, err
 			}
 			defer s.close()
-			return b.drive(ctx, c, load.Load{Clients: publishers, Batch: 1, Seed: 1, Request: s.window(outstanding)})
+			return b.drive(ctx, c, workload.Load{Clients: publishers, Batch: 1, Seed: 1, Request: s.window(outstanding)})
 		},
 	}
 }
 
 // window returns requests that publish a message each. If too many are unacknowledged, a
 // request waits for the oldest.
-func (s *natsStream) window(outstanding int) func(int) load.Request {
+func (s *natsStream) window(outstanding int) func(int) workload.Request {
 	unacknowledged := make([]chan jetstream.PubAckFuture, len(s.js))
 	for i := range unacknowledged {
 		unacknowledged[i] = make(chan jetstream.PubAckFuture, outstanding)
 	}
-	return func(i int) load.Request {
+	return func(i int) workload.Request {
 		subject, under := s.subject+strconv.Itoa(i), unacknowledged[i]
 		return func(ctx context.Context, random *rand.Rand, _ int) (int, error) {
 			done := 0

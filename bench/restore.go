@@ -11,7 +11,7 @@ import (
 	"time"
 
 	"github.com/almanacdb/almanac/client"
-	"github.com/almanacdb/almanac/internal/lab/load"
+	"github.com/almanacdb/almanac/internal/harness/workload"
 )
 
 const (
@@ -59,19 +59,19 @@ func restoreMeasure() measure {
 }
 
 // putsBesideRestore puts keys while the topic of a backup is restored once more, as after somebody has dropped it.
-func (b *bench) putsBesideRestore(ctx context.Context, c *cluster, from string) (load.Tally, error) {
+func (b *bench) putsBesideRestore(ctx context.Context, c *cluster, from string) (workload.Tally, error) {
 	keys, err := c.keys(ctx, ownAPI, everywhere, policy{})
 	if err != nil {
-		return load.Tally{}, err
+		return workload.Tally{}, err
 	}
 	defer closeAll(keys.Stores)
-	keys.Op = load.Put
+	keys.Op = workload.Put
 	restoring, done := context.WithCancelCause(ctx)
 	go func() {
 		_, err := output(ctx, "", b.programs.almanac, "restore", from, "--topic", "restored=again", "--endpoints", strings.Join(c.endpoints, ","))
 		done(cmp.Or(err, io.EOF))
 	}()
-	t, _ := load.Load{Clients: 64, Batch: 1, Rate: putsMeanwhile, Seed: 1, Request: keys.Request}.Run(restoring, io.Discard)
+	t, _ := workload.Load{Clients: 64, Batch: 1, Rate: putsMeanwhile, Seed: 1, Request: keys.Request}.Run(restoring, io.Discard)
 	if err := context.Cause(restoring); err != io.EOF {
 		return t, err
 	}
@@ -85,7 +85,7 @@ func (c *cluster) fill(ctx context.Context) error {
 		return err
 	}
 	defer closeAll(keys.Stores)
-	keys.Number, keys.Values = restoredKeys, load.NewFiller(1, 1<<10)
+	keys.Number, keys.Values = restoredKeys, workload.NewFiller(1, 1<<10)
 	if err := keys.Fill(ctx, 64, 2, io.Discard); err != nil {
 		return err
 	}
@@ -94,7 +94,7 @@ func (c *cluster) fill(ctx context.Context) error {
 		return err
 	}
 	defer done()
-	t, err := load.Load{Clients: 16, Batch: 500, Count: restoredEvents, Seed: 1, Request: events.Publish(load.PendTimes(time.Now().Add(time.Hour)))}.Run(ctx, io.Discard)
+	t, err := workload.Load{Clients: 16, Batch: 500, Count: restoredEvents, Seed: 1, Request: events.Publish(workload.PendTimes(time.Now().Add(time.Hour)))}.Run(ctx, io.Discard)
 	if err == nil && t.Ops < restoredEvents {
 		err = fmt.Errorf("%d of %d events were published, the first error: %v", t.Ops, restoredEvents, t.FirstError)
 	}

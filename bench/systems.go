@@ -11,8 +11,8 @@ import (
 	"github.com/nats-io/nats.go/jetstream"
 
 	"github.com/almanacdb/almanac/client"
-	"github.com/almanacdb/almanac/internal/lab/load"
-	"github.com/almanacdb/almanac/internal/lab/localcluster"
+	"github.com/almanacdb/almanac/internal/harness/localcluster"
+	"github.com/almanacdb/almanac/internal/harness/workload"
 )
 
 // These functions set up the systems. Each has three nodes on the loopback address and
@@ -104,7 +104,7 @@ func (c *cluster) layOutEtcd(p programs) error {
 // awaitEtcd waits until every node accepts a write.
 func (c *cluster) awaitEtcd(ctx context.Context) error {
 	for _, e := range c.endpoints {
-		s, err := load.Etcd(ctx, e)
+		s, err := workload.Etcd(ctx, e)
 		if err != nil {
 			return err
 		}

@@ -4,7 +4,7 @@ import (
 	"fmt"
 	"slices"
 
-	"github.com/almanacdb/almanac/internal/lab/load"
+	"github.com/almanacdb/almanac/internal/harness/workload"
 )
 
 // newPlan returns the plan with all workloads and their targets.
@@ -52,8 +52,8 @@ func (p *plan) keys() {
 		}
 	}
 	const ranges, many = 64, 512
-	one := ph.add(keysMeasure(almanac, ownAPI, everywhere, policy{protocol: "raft", replicas: 3, ranges: 1}, load.Put, many))
-	cut := ph.add(keysMeasure(almanac, ownAPI, everywhere, policy{protocol: "raft", replicas: 3, ranges: ranges}, load.Put, many))
+	one := ph.add(keysMeasure(almanac, ownAPI, everywhere, policy{protocol: "raft", replicas: 3, ranges: 1}, workload.Put, many))
+	cut := ph.add(keysMeasure(almanac, ownAPI, everywhere, policy{protocol: "raft", replicas: 3, ranges: ranges}, workload.Put, many))
 	p.row("ranges", fmt.Sprintf("put, our client, %d clients, over %d ranges against one", many, ranges), perSecond, cut.as("rate"), one.as("rate"), ratioAtLeast(0.6))
 	peer := ph.add(putMeasure(etcd, etcdAPI, atLeader, 1))
 	ours := ph.add(putMeasure(almanac, etcdAPI, atLeader, 1))
@@ -73,16 +73,16 @@ func (p *plan) keys() {
 func (p *plan) transactions() {
 	ph := phase{name: "transactions"}
 	two := policy{protocol: "raft", replicas: 3, ranges: 2, keys: calmKeys}
-	peer := ph.add(keysMeasure(etcd, etcdAPI, everywhere, policy{keys: calmKeys}, load.Transfer, 64))
-	ours := ph.add(keysMeasure(almanac, ownAPI, everywhere, two, load.Transfer, 64))
+	peer := ph.add(keysMeasure(etcd, etcdAPI, everywhere, policy{keys: calmKeys}, workload.Transfer, 64))
+	ours := ph.add(keysMeasure(almanac, ownAPI, everywhere, two, workload.Transfer, 64))
 	title := "read and write two keys, ours in two ranges, 64 clients"
 	p.row("txn", title, perSecond, ours.as("rate"), peer.as("rate"), atLeast(1000))
 	p.row("txn", title+", p99", seconds, ours.as("p99"), peer.as("p99"), atMost(0.060))
-	peer = ph.add(keysMeasure(almanac, ownAPI, everywhere, two, load.Put, 1))
-	ours = ph.add(keysMeasure(almanac, ownAPI, everywhere, two, load.Transfer, 1))
+	peer = ph.add(keysMeasure(almanac, ownAPI, everywhere, two, workload.Put, 1))
+	ours = ph.add(keysMeasure(almanac, ownAPI, everywhere, two, workload.Transfer, 1))
 	p.row("txn", "the same, 1 client, against a put, p50", seconds, ours.as("p50"), peer.as("p50"), ratioAtMost(3))
-	peer = ph.add(keysMeasure(etcd, etcdAPI, everywhere, policy{}, load.Contend, 16))
-	ours = ph.add(keysMeasure(almanac, ownAPI, everywhere, two, load.Contend, 16))
+	peer = ph.add(keysMeasure(etcd, etcdAPI, everywhere, policy{}, workload.Contend, 16))
+	ours = ph.add(keysMeasure(almanac, ownAPI, everywhere, two, workload.Contend, 16))
 	p.row("txn", "read and write the same key, 16 clients", perSecond, ours.as("rate"), peer.as("rate"), ratioAtLeast(1))
 	p.row("txn", "the same, the client that did most against the one that did fewest", count, ours.as("uneven"), peer.as("uneven"), atMost(3))
 	ours = ph.add(handleMeasure(16, 100))
@@ -194,19 +194,19 @@ func (p *plan) chains() {
 	const publishers, batch = 30, 100
 	raft := policy{protocol: "raft", replicas: 3}
 	ph := phase{name: "chains"}
-	gets := ph.add(keysMeasure(almanac, ownAPI, asShared, chain3, load.Get, 64))
-	peer := ph.add(keysMeasure(almanac, ownAPI, atGateways, raft, load.Get, 64))
+	gets := ph.add(keysMeasure(almanac, ownAPI, asShared, chain3, workload.Get, 64))
+	peer := ph.add(keysMeasure(almanac, ownAPI, atGateways, raft, workload.Get, 64))
 	p.row("chain", "newest get at all replicas of a chain, against raft at all nodes, 64 clients", perSecond, gets.as("rate"), peer.as("rate"), ratioAtLeast(1.5))
-	peer = ph.add(keysMeasure(almanac, ownAPI, asShared, raft, load.Get, 64))
+	peer = ph.add(keysMeasure(almanac, ownAPI, asShared, raft, workload.Get, 64))
 	p.row("chain", "newest get at all replicas of a chain, against raft at the leader, 64 clients", perSecond, gets.as("rate"), peer.as("rate"), ratioAtLeast(1))
 	const each = 4000
 	peer, ours := ph.add(steadyMeasure(policy{protocol: "chain", replicas: 1}, each)), ph.add(steadyMeasure(chain3, 3*each))
 	title := fmt.Sprintf("server CPU for each get, a chain of 3 against one of 1, %s gets/s for each replica", thousands(each))
 	p.row("chain", title, seconds, ours.as("cpu"), peer.as("cpu"), ratioAtMost(1.1))
 
-	peer, ours = ph.add(keysMeasure(almanac, ownAPI, everywhere, raft, load.Put, 64)), ph.add(keysMeasure(almanac, ownAPI, everywhere, chain3, load.Put, 64))
+	peer, ours = ph.add(keysMeasure(almanac, ownAPI, everywhere, raft, workload.Put, 64)), ph.add(keysMeasure(almanac, ownAPI, everywhere, chain3, workload.Put, 64))
 	p.row("chain", "put, a chain against raft, 64 clients", perSecond, ours.as("rate"), peer.as("rate"), ratioAtLeast(0.8))
-	peer, ours = ph.add(keysMeasure(almanac, ownAPI, everywhere, raft, load.Put, 1)), ph.add(keysMeasure(almanac, ownAPI, everywhere, chain3, load.Put, 1))
+	peer, ours = ph.add(keysMeasure(almanac, ownAPI, everywhere, raft, workload.Put, 1)), ph.add(keysMeasure(almanac, ownAPI, everywhere, chain3, workload.Put, 1))
 	p.row("chain", "put, a chain against raft, 1 client, p50", seconds, ours.as("p50"), peer.as("p50"), ratioAtMost(1.6))
 
 	peer, ours = ph.add(publishMeasure(publishers, batch, "raft")), ph.add(publishMeasure(publishers, batch, "chain"))

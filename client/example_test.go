@@ -11,7 +11,7 @@ import (
 	"github.com/almanacdb/almanac/client"
 )
 
-// README.md shows schedule; internal/test/rules checks that the two are the same.
+// README.md shows schedule; internal/test/lint checks that the two are the same.
 func schedule(ctx context.Context, c *client.Client) error {
 	saved, err := c.KV.Put(ctx, []byte("users/ada"), []byte("balance 100"))
 	if err != nil {

@@ -13,7 +13,7 @@ import (
 	"go.etcd.io/etcd/api/v3/mvccpb"
 	"google.golang.org/grpc"
 
-	"github.com/almanacdb/almanac/internal/lab/load"
+	"github.com/almanacdb/almanac/internal/harness/workload"
 )
 
 // etcdServer answers the requests that bench sends to etcd, and counts them.
@@ -39,12 +39,12 @@ func (s *etcdServer) Range(_ context.Context, r *etcdserverpb.RangeRequest) (*et
 // page returns the next keys of a scan, 40 at a time. Only the first page may be asked for without a revision.
 func (s *etcdServer) page(r *etcdserverpb.RangeRequest) *etcdserverpb.RangeResponse {
 	page := &etcdserverpb.RangeResponse{Header: &etcdserverpb.ResponseHeader{Revision: 7}}
-	if !bytes.Equal(r.Key, load.Key(0)) && r.Revision != 7 {
+	if !bytes.Equal(r.Key, workload.Key(0)) && r.Revision != 7 {
 		return page
 	}
-	for i := 0; bytes.Compare(load.Key(i), r.RangeEnd) < 0 && !page.More; i++ {
-		if page.More = len(page.Kvs) == 40; !page.More && bytes.Compare(load.Key(i), r.Key) >= 0 {
-			page.Kvs = append(page.Kvs, &mvccpb.KeyValue{Key: load.Key(i)})
+	for i := 0; bytes.Compare(workload.Key(i), r.RangeEnd) < 0 && !page.More; i++ {
+		if page.More = len(page.Kvs) == 40; !page.More && bytes.Compare(workload.Key(i), r.Key) >= 0 {
+			page.Kvs = append(page.Kvs, &mvccpb.KeyValue{Key: workload.Key(i)})
 		}
 	}
 	return page

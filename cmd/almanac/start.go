@@ -16,11 +16,11 @@ import (
 	"google.golang.org/grpc/grpclog"
 
 	"github.com/almanacdb/almanac/cmd/almanac/cli"
+	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/core/printable"
 	"github.com/almanacdb/almanac/internal/server/config"
 	"github.com/almanacdb/almanac/internal/server/logging"
 	"github.com/almanacdb/almanac/internal/server/node"
-	"github.com/almanacdb/almanac/internal/words/fault"
-	"github.com/almanacdb/almanac/internal/words/printable"
 )
 
 // stopTimeout limits the orderly part of stopping, in which the node hands over its leaderships

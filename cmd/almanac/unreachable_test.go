@@ -11,7 +11,7 @@ import (
 
 	"github.com/almanacdb/almanac/client"
 	"github.com/almanacdb/almanac/cmd/almanac/cli"
-	"github.com/almanacdb/almanac/internal/lab/localcluster"
+	"github.com/almanacdb/almanac/internal/harness/localcluster"
 )
 
 // With nothing listening, a command says soon what it tries, and fails within 3 s in our

@@ -1,4 +1,4 @@
-// The protocol of chains, as internal/machine/chain, internal/machine/plan and the leases of nodes keep it together. README.md says
+// The protocol of chains, as internal/statemachine/chain, internal/statemachine/allocator and the leases of nodes keep it together. README.md says
 // how to run this, and what it leaves out.
 module chain {
   // A record may stand between the decision to write it and the write, a save between the disk and the word of it, and a

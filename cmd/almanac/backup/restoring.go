@@ -13,9 +13,9 @@ import (
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/client"
 	"github.com/almanacdb/almanac/cmd/almanac/cli"
+	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/disk/archive"
-	"github.com/almanacdb/almanac/internal/machine/command"
-	"github.com/almanacdb/almanac/internal/words/fault"
+	"github.com/almanacdb/almanac/internal/statemachine/command"
 )
 
 // restoring is a restore under way.

@@ -7,8 +7,8 @@ import (
 	"strings"
 	"time"
 
+	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/server/config"
-	"github.com/almanacdb/almanac/internal/words/fault"
 )
 
 // retention is the value of --keep: a duration that may also have months and years.

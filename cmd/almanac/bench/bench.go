@@ -15,7 +15,7 @@ import (
 	"github.com/almanacdb/almanac/client"
 	"github.com/almanacdb/almanac/cmd/almanac/cli"
 	"github.com/almanacdb/almanac/cmd/almanac/keys"
-	"github.com/almanacdb/almanac/internal/lab/load"
+	"github.com/almanacdb/almanac/internal/harness/workload"
 )
 
 // benchFlags are the flags of the bench commands.
@@ -34,7 +34,7 @@ type benchFlags struct {
 	over            time.Duration
 	pending         int64
 	dueIn           time.Duration
-	conflicts       atomic.Int64 // of transactions, see load.Keys
+	conflicts       atomic.Int64 // of transactions, see workload.Keys
 	seed            uint64
 
 	counted bool // --count was given
@@ -146,7 +146,7 @@ func (f *benchFlags) source() client.ReadSource {
 func (f *benchFlags) dial(ctx context.Context, a *cli.App, endpoint string) (*client.Client, error) {
 	o := a.Options([]string{endpoint})
 	if f.target == "all" {
-		o.DialOptions = []grpc.DialOption{load.OnlyAt(o.Endpoints[0])}
+		o.DialOptions = []grpc.DialOption{workload.OnlyAt(o.Endpoints[0])}
 	}
 	return a.Dial(ctx, o)
 }
@@ -200,8 +200,8 @@ func (f *benchFlags) check(work string) error {
 
 // load returns the load that the flags describe. It ends at the count if only --count was
 // given, and otherwise after the duration.
-func (f *benchFlags) load(count int64, request func(client int) load.Request) load.Load {
-	l := load.Load{Clients: f.clients, Batch: f.batch, Rate: f.rate, Seed: f.seed, Count: count, Request: request}
+func (f *benchFlags) load(count int64, request func(client int) workload.Request) workload.Load {
+	l := workload.Load{Clients: f.clients, Batch: f.batch, Rate: f.rate, Seed: f.seed, Count: count, Request: request}
 	if f.timed || !f.counted {
 		l.Duration = f.duration
 	}
@@ -209,7 +209,7 @@ func (f *benchFlags) load(count int64, request func(client int) load.Request) lo
 }
 
 // record returns the fields that every bench reports.
-func (f *benchFlags) record(work string, t load.Tally) *cli.Record {
+func (f *benchFlags) record(work string, t workload.Tally) *cli.Record {
 	r := (&cli.Record{}).Str("work", work)
 	if work != "timer" {
 		r.Str("op", f.op).Named("operation")

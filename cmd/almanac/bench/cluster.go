@@ -18,10 +18,10 @@ import (
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/client"
 	"github.com/almanacdb/almanac/cmd/almanac/cli"
-	"github.com/almanacdb/almanac/internal/lab/load"
-	"github.com/almanacdb/almanac/internal/lab/localcluster"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/harness/localcluster"
+	"github.com/almanacdb/almanac/internal/harness/workload"
 	"github.com/almanacdb/almanac/internal/network/wire"
-	"github.com/almanacdb/almanac/internal/words/base"
 )
 
 // chain is a keyspace of one chain, in a cluster whose nodes all have a replica. Another keyspace replicates by raft, to
@@ -80,7 +80,7 @@ func startChain(ctx context.Context, a *cli.App, flags *chainFlags, n int) (_ *c
 	}
 	for _, node := range c.cluster.Nodes {
 		reader, err := a.Dial(ctx, client.Options{
-			Endpoints: []string{node.Address}, RetryFor: time.Minute, DialOptions: []grpc.DialOption{load.OnlyAt(node.Address)},
+			Endpoints: []string{node.Address}, RetryFor: time.Minute, DialOptions: []grpc.DialOption{workload.OnlyAt(node.Address)},
 		})
 		if err != nil {
 			return nil, err
@@ -139,15 +139,15 @@ func (c *chain) process(ctx context.Context, node uint64) (int, error) {
 }
 
 // everywhere returns a keyspace as each node serves it.
-func (c *chain) everywhere(keyspace string) (stores []load.Store) {
+func (c *chain) everywhere(keyspace string) (stores []workload.Store) {
 	for _, r := range c.readers {
-		stores = append(stores, load.Almanac(r, keyspace))
+		stores = append(stores, workload.Almanac(r, keyspace))
 	}
 	return stores
 }
 
 // atTail returns the chain as its tail serves it.
-func (c *chain) atTail(ctx context.Context) ([]load.Store, error) {
+func (c *chain) atTail(ctx context.Context) ([]workload.Store, error) {
 	now, err := c.state(ctx)
 	if err != nil {
 		return nil, err
@@ -156,29 +156,29 @@ func (c *chain) atTail(ctx context.Context) ([]load.Store, error) {
 	if err != nil {
 		return nil, err
 	}
-	return []load.Store{load.Almanac(c.readers[i], byChain)}, nil
+	return []workload.Store{workload.Almanac(c.readers[i], byChain)}, nil
 }
 
 // writer returns a keyspace for writes, which go to the node that orders them.
-func (c *chain) writer(keyspace string) load.Store { return load.Almanac(c.client, keyspace) }
+func (c *chain) writer(keyspace string) workload.Store { return workload.Almanac(c.client, keyspace) }
 
 // load returns a load on the chain. The number of operations is limited by time alone.
-func (c *chain) load(clients int, request func(int) load.Request) load.Load {
-	return load.Load{Clients: clients, Batch: 1, Duration: c.flags.duration, Seed: c.flags.seed, Request: request}
+func (c *chain) load(clients int, request func(int) workload.Request) workload.Load {
+	return workload.Load{Clients: clients, Batch: 1, Duration: c.flags.duration, Seed: c.flags.seed, Request: request}
 }
 
 // keys returns requests on random ones of n keys.
-func (c *chain) keys(op load.Op, n, size int, stores ...load.Store) func(int) load.Request {
-	return load.Keys{Stores: stores, Op: op, Number: n, Values: load.NewFiller(c.flags.seed, size), Timeout: time.Minute}.Request
+func (c *chain) keys(op workworkload.Op, n, size int, stores ...load.Store) func(int) workload.Request {
+	return workload.Keys{Stores: stores, Op: op, Number: n, Values: workload.NewFiller(c.flags.seed, size), Timeout: time.Minute}.Request
 }
 
 // measure makes loads at the same time. It returns what each did, and the CPU time that all nodes used.
-func (c *chain) measure(ctx context.Context, loads ...load.Load) ([]load.Tally, time.Duration, error) {
+func (c *chain) measure(ctx context.Context, loads ...workload.Load) ([]workload.Tally, time.Duration, error) {
 	before, err := c.cpu(ctx)
 	if err != nil {
 		return nil, 0, err
 	}
-	tallies, errs := make([]load.Tally, len(loads)), make([]error, len(loads))
+	tallies, errs := make([]workload.Tally, len(loads)), make([]error, len(loads))
 	var wg sync.WaitGroup
 	for i, l := range loads {
 		wg.Go(func() { tallies[i], errs[i] = l.Run(ctx, io.Discard) })

@@ -8,12 +8,12 @@ import (
 
 	"github.com/almanacdb/almanac/client"
 	"github.com/almanacdb/almanac/cmd/almanac/cli"
-	"github.com/almanacdb/almanac/internal/lab/load"
+	"github.com/almanacdb/almanac/internal/harness/workload"
 )
 
 // eventBench is a run of bench event or bench timer. It has a topic of its own.
 type eventBench struct {
-	load.Events
+	workload.Events
 	a *cli.App
 	f *benchFlags
 }
@@ -27,7 +27,7 @@ func newEventBench(ctx context.Context, a *cli.App, f *benchFlags) (_ *eventBenc
 	if f.keyed {
 		b.Keys = f.keys
 	}
-	b.Payloads = load.NewFiller(f.seed, max(f.size, 8)) // the first 8 bytes are the event's number
+	b.Payloads = workload.NewFiller(f.seed, max(f.size, 8)) // the first 8 bytes are the event's number
 	defer func() {
 		if err != nil {
 			b.close()
@@ -41,7 +41,7 @@ func newEventBench(ctx context.Context, a *cli.App, f *benchFlags) (_ *eventBenc
 	}
 	endpoints := a.Options(a.Endpoints).Endpoints
 	if f.target == "leader" {
-		leader, err := load.TopicLeader(ctx, b.Subscriber, b.Topic)
+		leader, err := workload.TopicLeader(ctx, b.Subscriber, b.Topic)
 		if err != nil {
 			return nil, err
 		}
@@ -82,8 +82,8 @@ func benchEvent(ctx context.Context, a *cli.App, f *benchFlags) (*cli.Record, er
 	}
 	defer b.close()
 	defer b.remove(ctx)
-	l := f.load(f.count, b.Publish(load.AtOnce))
-	var t load.Tally
+	l := f.load(f.count, b.Publish(workload.AtOnce))
+	var t workload.Tally
 	switch f.op {
 	case "put":
 		t, err = l.Run(ctx, a.Err)
@@ -152,7 +152,7 @@ func (b *eventBench) pend(ctx context.Context) (*cli.Record, error) {
 	if err != nil {
 		return nil, err
 	}
-	l := b.f.load(b.f.pending, b.Publish(load.PendTimes(time.Now().Add(b.f.dueIn))))
+	l := b.f.load(b.f.pending, b.Publish(workload.PendTimes(time.Now().Add(b.f.dueIn))))
 	l.Duration = 0
 	t, err := l.Run(ctx, b.a.Err)
 	if err != nil {

@@ -11,7 +11,7 @@ import (
 	"time"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
-	"github.com/almanacdb/almanac/internal/lab/load"
+	"github.com/almanacdb/almanac/internal/harness/workload"
 )
 
 // sampleEvery is the time between two points of figure failure.
@@ -48,8 +48,8 @@ func (p *pulse) longest() time.Duration {
 }
 
 // counted has a pulse count the requests that succeed.
-func (p *pulse) counted(request func(int) load.Request) func(int) load.Request {
-	return func(i int) load.Request {
+func (p *pulse) counted(request func(int) workload.Request) func(int) workload.Request {
+	return func(i int) workload.Request {
 		send := request(i)
 		return func(ctx context.Context, random *rand.Rand, n int) (int, error) {
 			did, err := send(ctx, random, n)
@@ -84,9 +84,9 @@ func (c *chain) failure(ctx context.Context, size int) ([]*point, error) {
 	var work sync.WaitGroup
 	defer work.Wait()
 	defer end()
-	reads := c.load(c.flags.clients, o.reads.counted(c.keys(load.Get, chainKeys, size, c.everywhere(byChain)...)))
+	reads := c.load(c.flags.clients, o.reads.counted(c.keys(workload.Get, chainKeys, size, c.everywhere(byChain)...)))
 	writes := c.load(c.flags.clients, o.writes.counted(c.compareAndSet(size))) // of other keys, so that reads are clean
-	for _, l := range []load.Load{reads, writes} {
+	for _, l := range []workload.Load{reads, writes} {
 		l.Duration = 0 // until background ends
 		work.Go(func() { _, _ = l.Run(background, c.a.Err) })
 	}

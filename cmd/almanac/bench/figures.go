@@ -11,7 +11,7 @@ import (
 	"time"
 
 	"github.com/almanacdb/almanac/client"
-	"github.com/almanacdb/almanac/internal/lab/load"
+	"github.com/almanacdb/almanac/internal/harness/workload"
 )
 
 const (
@@ -24,19 +24,19 @@ var shares = []float64{0, 0.25, 0.5, 0.75, 1}
 
 // fill writes n keys of a keyspace, so that reads find them.
 func (c *chain) fill(ctx context.Context, keyspace string, n, size int) error {
-	keys := load.Keys{Stores: []load.Store{c.writer(keyspace)}, Number: n, Values: load.NewFiller(c.flags.seed, size), Timeout: time.Minute}
+	keys := workload.Keys{Stores: []workload.Store{c.writer(keyspace)}, Number: n, Values: workload.NewFiller(c.flags.seed, size), Timeout: time.Minute}
 	return keys.Fill(ctx, 4, 100, io.Discard)
 }
 
 // readPoint returns a point of a load that only reads.
-func readPoint(mode string, clients int, t load.Tally, cpu time.Duration) *point {
+func readPoint(mode string, clients int, t workload.Tally, cpu time.Duration) *point {
 	p := newPoint(mode, clients)
 	p.reads, p.readCPU = t.PerSecond(), perOp(cpu, t.Ops)
 	return p.timed(t)
 }
 
 // writePoint returns a point of a load that only writes.
-func writePoint(mode string, clients int, t load.Tally, cpu time.Duration) *point {
+func writePoint(mode string, clients int, t workload.Tally, cpu time.Duration) *point {
 	p := newPoint(mode, clients)
 	p.writes, p.writeCPU = t.PerSecond(), perOp(cpu, t.Ops)
 	return p.timed(t)
@@ -44,7 +44,7 @@ func writePoint(mode string, clients int, t load.Tally, cpu time.Duration) *poin
 
 func perOp(cpu time.Duration, ops int64) float64 { return float64(cpu.Microseconds()) / float64(ops) }
 
-func (p *point) timed(t load.Tally) *point {
+func (p *point) timed(t workload.Tally) *point {
 	ms := func(percent float64) float64 { return float64(t.Quantile(percent).Microseconds()) / 1000 }
 	p.p50, p.p95, p.p99 = ms(50), ms(95), ms(99)
 	return p
@@ -58,15 +58,15 @@ func (c *chain) throughput(ctx context.Context, size int) (points []*point, err 
 	steps := []struct {
 		mode     string
 		keyspace string
-		point    func(string, int, load.Tally, time.Duration) *point
-		request  func(int) load.Request
+		point    func(string, int, workload.Tally, time.Duration) *point
+		request  func(int) workload.Request
 	}{
-		{"craq", byChain, readPoint, c.keys(load.Get, chainKeys, size, c.everywhere(byChain)...)},
-		{"cr", byChain, readPoint, c.keys(load.Get, chainKeys, size, tail...)},
-		{"write", byChain, writePoint, c.keys(load.Put, chainKeys, size, c.writer(byChain))},
+		{"craq", byChain, readPoint, c.keys(workload.Get, chainKeys, size, c.everywhere(byChain)...)},
+		{"cr", byChain, readPoint, c.keys(workload.Get, chainKeys, size, tail...)},
+		{"write", byChain, writePoint, c.keys(workload.Put, chainKeys, size, c.writer(byChain))},
 		{"cas", byChain, writePoint, c.compareAndSet(size)},
-		{"raft", byRaft, readPoint, c.keys(load.Get, chainKeys, size, c.everywhere(byRaft)...)},
-		{"raft write", byRaft, writePoint, c.keys(load.Put, chainKeys, size, c.writer(byRaft))},
+		{"raft", byRaft, readPoint, c.keys(workload.Get, chainKeys, size, c.everywhere(byRaft)...)},
+		{"raft write", byRaft, writePoint, c.keys(workload.Put, chainKeys, size, c.writer(byRaft))},
 	}
 	filled := ""
 	for _, step := range steps {
@@ -90,9 +90,9 @@ func (c *chain) throughput(ctx context.Context, size int) (points []*point, err 
 
 // compareAndSet returns requests that write a key if nobody else did since the last time. Each client has
 // a key of its own.
-func (c *chain) compareAndSet(size int) func(int) load.Request {
-	kv, values := c.client.WithKeyspace(byChain), load.NewFiller(c.flags.seed, size)
-	return func(i int) load.Request {
+func (c *chain) compareAndSet(size int) func(int) workload.Request {
+	kv, values := c.client.WithKeyspace(byChain), workload.NewFiller(c.flags.seed, size)
+	return func(i int) workload.Request {
 		key, last := fmt.Appendf(nil, "cas/%d", i), uint64(0)
 		return func(ctx context.Context, random *rand.Rand, _ int) (int, error) {
 			value := values.Value(random.Int64())
@@ -137,7 +137,7 @@ func (c *chain) mixed(ctx context.Context, size int) (points []*point, err error
 		return nil, err
 	}
 	n := c.flags.clients
-	writes := c.load(n, c.keys(load.Put, hotKeys, size, c.writer(byChain)))
+	writes := c.load(n, c.keys(workload.Put, hotKeys, size, c.writer(byChain)))
 	done, cpu, err := c.measure(ctx, writes)
 	if err != nil {
 		return nil, err
@@ -160,7 +160,7 @@ func (c *chain) mixed(ctx context.Context, size int) (points []*point, err error
 			if mode == "cr" {
 				at = tail
 			}
-			loads := []load.Load{c.load(n, c.keys(load.Get, hotKeys, size, at...)), writes}
+			loads := []workload.Load{c.load(n, c.keys(workload.Get, hotKeys, size, at...)), writes}
 			if share == 0 {
 				loads = loads[:1]
 			}
@@ -210,7 +210,7 @@ func (c *chain) split(ctx context.Context, size int) (points []*point, err error
 		return nil, err
 	}
 	n := c.flags.clients
-	writes := c.load(n, c.keys(load.Put, hotKeys, size, c.writer(byChain)))
+	writes := c.load(n, c.keys(workload.Put, hotKeys, size, c.writer(byChain)))
 	done, _, err := c.measure(ctx, writes)
 	if err != nil {
 		return nil, err
@@ -218,7 +218,7 @@ func (c *chain) split(ctx context.Context, size int) (points []*point, err error
 	most := done[0].PerSecond()
 	for _, share := range shares {
 		var clean, dirty atomic.Int64
-		loads := []load.Load{c.load(n, pathCounted(slices.Delete(slices.Clone(c.readers), tail, tail+1), &clean, &dirty))}
+		loads := []workload.Load{c.load(n, pathCounted(slices.Delete(slices.Clone(c.readers), tail, tail+1), &clean, &dirty))}
 		if writes.Rate = share * most; share == 1 {
 			writes.Rate = 0 // as many as possible
 		}
@@ -240,12 +240,12 @@ func (c *chain) split(ctx context.Context, size int) (points []*point, err error
 }
 
 // pathCounted returns reads of hot keys, which count how they were served.
-func pathCounted(readers []*client.Client, clean, dirty *atomic.Int64) func(int) load.Request {
-	return func(i int) load.Request {
+func pathCounted(readers []*client.Client, clean, dirty *atomic.Int64) func(int) workload.Request {
+	return func(i int) workload.Request {
 		kv := readers[i%len(readers)].WithKeyspace(byChain)
 		return func(ctx context.Context, random *rand.Rand, _ int) (int, error) {
 			var info client.ReadInfo
-			if _, err := kv.Get(ctx, load.Key(random.IntN(hotKeys)), client.Explain(&info)); err != nil {
+			if _, err := kv.Get(ctx, workload.Key(random.IntN(hotKeys)), client.Explain(&info)); err != nil {
 				return 0, err
 			}
 			if info.Path == "clean" {
@@ -274,16 +274,16 @@ func (c *chain) latency(ctx context.Context, size int) (points []*point, err err
 		return nil, err
 	}
 	for _, n := range []int{1, c.flags.clients} {
-		clean := c.load(n, c.keys(load.Get, chainKeys, size, c.everywhere(byChain)...))
-		dirty := c.load(n, c.keys(load.Get, 1, size, c.everywhere(byChain)...))
-		write := c.load(n, c.keys(load.Put, chainKeys, size, c.writer(byChain)))
+		clean := c.load(n, c.keys(workload.Get, chainKeys, size, c.everywhere(byChain)...))
+		dirty := c.load(n, c.keys(workload.Get, 1, size, c.everywhere(byChain)...))
+		write := c.load(n, c.keys(workload.Put, chainKeys, size, c.writer(byChain)))
 		for _, step := range []struct {
 			mode  string
-			loads []load.Load
+			loads []workload.Load
 		}{
-			{"clean read", []load.Load{clean}},
-			{"dirty read", []load.Load{dirty, c.load(1, c.keys(load.Put, 1, size, c.writer(byChain)))}},
-			{"write", []load.Load{write}},
+			{"clean read", []workload.Load{clean}},
+			{"dirty read", []workload.Load{dirty, c.load(1, c.keys(workload.Put, 1, size, c.writer(byChain)))}},
+			{"write", []workload.Load{write}},
 		} {
 			done, _, err := c.measure(ctx, step.loads...)
 			if err != nil {

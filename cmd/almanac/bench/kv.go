@@ -10,7 +10,7 @@ import (
 	"github.com/almanacdb/almanac/client"
 	"github.com/almanacdb/almanac/cmd/almanac/cli"
 	"github.com/almanacdb/almanac/cmd/almanac/keys"
-	"github.com/almanacdb/almanac/internal/lab/load"
+	"github.com/almanacdb/almanac/internal/harness/workload"
 )
 
 func benchKV(ctx context.Context, a *cli.App, f *benchFlags) (*cli.Record, error) {
@@ -25,16 +25,16 @@ func benchKeys(ctx context.Context, a *cli.App, f *benchFlags, work string) (*cl
 	if err != nil {
 		return nil, err
 	}
-	keys := load.Keys{
-		Stores: stores, Op: load.Op(f.op), Number: f.keys, Hot: f.hot, Values: load.NewFiller(f.seed, f.size), Timeout: a.Timeout, Conflicts: &f.conflicts,
+	keys := workload.Keys{
+		Stores: stores, Op: workload.Op(f.op), Number: f.keys, Hot: f.hot, Values: workload.NewFiller(f.seed, f.size), Timeout: a.Timeout, Conflicts: &f.conflicts,
 	}
-	if keys.Op != load.Put {
+	if keys.Op != workload.Put {
 		if err := keys.Fill(ctx, f.clients, f.batch, a.Err); err != nil {
 			return nil, err
 		}
 	}
 	l := f.load(f.count, keys.Request)
-	if keys.Op == load.Scan {
+	if keys.Op == workload.Scan {
 		l.Batch = f.keys
 	}
 	t, err := l.Run(ctx, a.Err)
@@ -118,7 +118,7 @@ func nodeState(ctx context.Context, a *cli.App, address string) (*almanacv1.Node
 
 // benchStores opens the stores that the clients share: one for each endpoint, or one for the
 // leader.
-func benchStores(ctx context.Context, a *cli.App, f *benchFlags) ([]load.Store, error) {
+func benchStores(ctx context.Context, a *cli.App, f *benchFlags) ([]workload.Store, error) {
 	endpoints := a.Options(a.Endpoints).Endpoints
 	read, err := keys.ReadOption(f.consistency)
 	if err != nil {
@@ -132,10 +132,10 @@ func benchStores(ctx context.Context, a *cli.App, f *benchFlags) ([]load.Store, 
 		fmt.Fprintf(a.Err, "the leader is at %s\n", leader)
 		endpoints = []string{leader}
 	}
-	var stores []load.Store
+	var stores []workload.Store
 	for _, endpoint := range endpoints {
 		if f.api == "etcd" {
-			s, err := load.Etcd(ctx, endpoint)
+			s, err := workload.Etcd(ctx, endpoint)
 			if err != nil {
 				return stores, err
 			}
@@ -146,7 +146,7 @@ func benchStores(ctx context.Context, a *cli.App, f *benchFlags) ([]load.Store, 
 		if err != nil {
 			return stores, err
 		}
-		stores = append(stores, load.Almanac(c, a.Keyspace, read, client.ReadFrom(f.source())))
+		stores = append(stores, workload.Almanac(c, a.Keyspace, read, client.ReadFrom(f.source())))
 	}
 	return stores, nil
 }
@@ -154,10 +154,10 @@ func benchStores(ctx context.Context, a *cli.App, f *benchFlags) ([]load.Store, 
 // benchLeader returns the client address of the node that leads the range of user keys.
 func benchLeader(ctx context.Context, a *cli.App, f *benchFlags, endpoints []string) (address string, err error) {
 	if f.api == "etcd" {
-		return load.EtcdLeader(ctx, endpoints)
+		return workload.EtcdLeader(ctx, endpoints)
 	}
 	err = a.With(ctx, func(c *client.Client) error {
-		address, err = load.KeysLeader(ctx, c, a.Keyspace)
+		address, err = workload.KeysLeader(ctx, c, a.Keyspace)
 		return err
 	})
 	return address, err

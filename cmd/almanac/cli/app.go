@@ -14,9 +14,9 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/almanacdb/almanac/client"
+	"github.com/almanacdb/almanac/internal/core/printable"
 	"github.com/almanacdb/almanac/internal/disk/datadir"
 	"github.com/almanacdb/almanac/internal/server/config"
-	"github.com/almanacdb/almanac/internal/words/printable"
 )
 
 // App is what the commands of a run share: where they read and write, and how they reach the cluster.

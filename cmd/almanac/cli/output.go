@@ -20,7 +20,7 @@ import (
 	"github.com/charmbracelet/x/term"
 
 	"github.com/almanacdb/almanac/client"
-	"github.com/almanacdb/almanac/internal/words/printable"
+	"github.com/almanacdb/almanac/internal/core/printable"
 )
 
 // Record is a result: named values in a fixed order. It is printed as a JSON object or as a row

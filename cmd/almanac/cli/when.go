@@ -8,7 +8,7 @@ import (
 	"strings"
 	"time"
 
-	"github.com/almanacdb/almanac/internal/words/base"
+	"github.com/almanacdb/almanac/internal/core/base"
 )
 
 const whenForms = `use RFC 3339, "2026-11-29 09:00", "29.11.2026 9:00", "Nov 29 9am", "09:00", "yesterday 9:00", "tomorrow 9:00", "monday 17:30", or milliseconds since 1970`

@@ -5,7 +5,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/almanacdb/almanac/internal/words/base"
+	"github.com/almanacdb/almanac/internal/core/base"
 )
 
 func zoneOf(t testing.TB, zone string) *time.Location {

@@ -11,7 +11,7 @@ import (
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/client"
 	"github.com/almanacdb/almanac/cmd/almanac/cli"
-	"github.com/almanacdb/almanac/internal/machine/plan"
+	"github.com/almanacdb/almanac/internal/statemachine/allocator"
 )
 
 func newNodesCommand(a *cli.App) *cobra.Command {
@@ -72,7 +72,7 @@ cluster, as it does on an empty directory if its --join names nobody but itself.
 
 // drained shows how far a node is, until it has the state that is waited for. n is its state now, and look
 // returns later ones.
-func drained(ctx context.Context, a *cli.App, w cli.Waiting, n *almanacv1.Node, until plan.State, look func(context.Context) (*almanacv1.Node, error)) error {
+func drained(ctx context.Context, a *cli.App, w cli.Waiting, n *almanacv1.Node, until allocator.State, look func(context.Context) (*almanacv1.Node, error)) error {
 	asked := true // for n
 	remedy := "see almanac cluster nodes; to stop it: almanac cluster undrain " + strconv.FormatUint(n.GetNodeId(), 10)
 	if err := w.Until(ctx, a, remedy, func(ctx context.Context) (string, bool, error) {
@@ -124,7 +124,7 @@ short piece of work on the machine.`,
 		if err != nil {
 			return err
 		}
-		return drained(ctx, a, w, n, plan.Drained, func(ctx context.Context) (*almanacv1.Node, error) { return nodeNow(ctx, c, id) })
+		return drained(ctx, a, w, n, allocator.Drained, func(ctx context.Context) (*almanacv1.Node, error) { return nodeNow(ctx, c, id) })
 	})
 	cmd.Flags().BoolVar(&leaders, "leaders", false, "only its leadership of ranges")
 	w.Flags(cmd)
@@ -138,7 +138,7 @@ func nodeNow(ctx context.Context, c *client.Client, id uint64) (*almanacv1.Node,
 		return nil, err
 	}
 	for _, n := range nodes {
-		if n.GetNodeId() == id && (n.GetState() == string(plan.Draining) || n.GetState() == string(plan.Drained)) {
+		if n.GetNodeId() == id && (n.GetState() == string(allocator.Draining) || n.GetState() == string(allocator.Drained)) {
 			return n, nil
 		}
 	}
@@ -196,7 +196,7 @@ code 0. If you interrupt the command, the node stays drained; the same command g
 					return err
 				}
 				id := n.GetNodeId()
-				return drained(cmd.Context(), a, w, n, plan.Removed, func(ctx context.Context) (*almanacv1.Node, error) { return c.Cluster.Leave(ctx, id) })
+				return drained(cmd.Context(), a, w, n, allocator.Removed, func(ctx context.Context) (*almanacv1.Node, error) { return c.Cluster.Leave(ctx, id) })
 			})
 		},
 	}

@@ -17,7 +17,7 @@ import (
 	"github.com/almanacdb/almanac/client"
 	"github.com/almanacdb/almanac/cmd/almanac/cli"
 	"github.com/almanacdb/almanac/cmd/almanac/keys"
-	"github.com/almanacdb/almanac/internal/machine/timeline"
+	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
 // These are the limits of one publish request. The server allows much more.

@@ -8,7 +8,7 @@ import (
 
 	"github.com/almanacdb/almanac/client"
 	"github.com/almanacdb/almanac/cmd/almanac/cli"
-	"github.com/almanacdb/almanac/internal/words/printable"
+	"github.com/almanacdb/almanac/internal/core/printable"
 )
 
 // NewTxnCommand returns almanac txn.

@@ -12,15 +12,15 @@ import (
 	"sync"
 	"time"
 
-	"github.com/almanacdb/almanac/internal/cluster/peer"
 	"github.com/almanacdb/almanac/internal/cluster/replica"
+	"github.com/almanacdb/almanac/internal/cluster/rpc"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/clock"
+	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/core/plant"
 	"github.com/almanacdb/almanac/internal/disk/engine"
 	"github.com/almanacdb/almanac/internal/disk/statestore"
 	"github.com/almanacdb/almanac/internal/network/wire"
-	"github.com/almanacdb/almanac/internal/words/base"
-	"github.com/almanacdb/almanac/internal/words/clock"
-	"github.com/almanacdb/almanac/internal/words/fault"
-	"github.com/almanacdb/almanac/internal/words/plant"
 )
 
 // Options configure Backups.
@@ -28,7 +28,7 @@ type Options struct {
 	Node   base.NodeID
 	Clock  clock.Clock
 	Engine engine.Engine // of the state store
-	Peers  *peer.Peers
+	Peers  *rpc.Peers
 	// After runs work that may block, after a time and off the caller's goroutine.
 	After func(time.Duration, func())
 	// Spare returns how many processors were idle lately.
@@ -78,7 +78,7 @@ func New(o Options, of Store) *Backups {
 }
 
 // hold holds all ranges that this node orders, and answers when all are still or the hold is over.
-func (b *Backups) hold(_ base.NodeID, c *wire.Call, done peer.Done) {
+func (b *Backups) hold(_ base.NodeID, c *wire.Call, done rpc.Done) {
 	var m wire.BackupHold
 	if err := m.Decode(c.Body); err != nil {
 		done(nil, err)
@@ -148,7 +148,7 @@ func each(n int, do func(i int, one func(error)), done func(error)) {
 }
 
 // take takes a snapshot of the ranges that are held, and lets them go on. It counts only if all holds have lasted until then.
-func (b *Backups) take(_ base.NodeID, c *wire.Call, done peer.Done) {
+func (b *Backups) take(_ base.NodeID, c *wire.Call, done rpc.Done) {
 	var m wire.BackupTake
 	if err := m.Decode(c.Body); err != nil {
 		done(nil, err)
@@ -209,7 +209,7 @@ func (b *Backups) release(number uint64, ranges []base.RangeID, at base.Timestam
 }
 
 // read returns records of the snapshot.
-func (b *Backups) read(_ base.NodeID, c *wire.Call, done peer.Done) {
+func (b *Backups) read(_ base.NodeID, c *wire.Call, done rpc.Done) {
 	var m wire.BackupRead
 	err := m.Decode(c.Body)
 	var made *backup
@@ -267,7 +267,7 @@ func (b *Backups) records(from engine.Snapshot, r base.RangeID, m *wire.BackupRe
 }
 
 // end drops what the node has for a backup, and lets its ranges go on if they are still held.
-func (b *Backups) end(_ base.NodeID, c *wire.Call, done peer.Done) {
+func (b *Backups) end(_ base.NodeID, c *wire.Call, done rpc.Done) {
 	var m wire.BackupEnd
 	if err := m.Decode(c.Body); err != nil {
 		done(nil, err)

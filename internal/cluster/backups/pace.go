@@ -4,7 +4,7 @@ import (
 	"sync"
 	"time"
 
-	"github.com/almanacdb/almanac/internal/words/clock"
+	"github.com/almanacdb/almanac/internal/core/clock"
 )
 
 // pace has a node rest between its reads for backups, so that clients go first. Safe for concurrent use.

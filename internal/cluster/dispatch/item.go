@@ -4,9 +4,9 @@ import (
 	"cmp"
 	"slices"
 
-	"github.com/almanacdb/almanac/internal/machine/timeline"
-	"github.com/almanacdb/almanac/internal/words/base"
-	"github.com/almanacdb/almanac/internal/words/clock"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/clock"
+	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
 // itemBytes is about how much memory an event takes that a lane remembers, with its delivery and its deadline.

@@ -5,8 +5,8 @@ import (
 	"testing"
 	"time"
 
-	"github.com/almanacdb/almanac/internal/machine/timeline"
 	"github.com/almanacdb/almanac/internal/network/wire"
+	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
 // late sends the ack of a delivery whose member may be gone.

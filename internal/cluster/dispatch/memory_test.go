@@ -3,10 +3,10 @@ package dispatch
 import (
 	"testing"
 
-	"github.com/almanacdb/almanac/internal/machine/command"
-	"github.com/almanacdb/almanac/internal/machine/timeline"
 	"github.com/almanacdb/almanac/internal/network/admission"
 	"github.com/almanacdb/almanac/internal/network/wire"
+	"github.com/almanacdb/almanac/internal/statemachine/command"
+	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
 func (f *fixture) handOut(p int) wire.HandOut { return f.d.HandOut(modelParts[p], 1) }

@@ -3,8 +3,8 @@ package dispatch
 import (
 	"slices"
 
-	"github.com/almanacdb/almanac/internal/machine/timeline"
-	"github.com/almanacdb/almanac/internal/words/plant"
+	"github.com/almanacdb/almanac/internal/core/plant"
+	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
 // A lane of an ordered group hands out one event of each ordering key at a time, in their order. The others stand in line.

@@ -1,8 +1,8 @@
 package dispatch
 
 import (
-	"github.com/almanacdb/almanac/internal/machine/timeline"
-	"github.com/almanacdb/almanac/internal/words/plant"
+	"github.com/almanacdb/almanac/internal/core/plant"
+	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
 // The log learns of failures from the orderer: of deliveries that are overdue, of events that were delivered

@@ -9,13 +9,13 @@ import (
 	"time"
 
 	"github.com/almanacdb/almanac/internal/cluster/store"
-	"github.com/almanacdb/almanac/internal/machine/catalogue"
-	"github.com/almanacdb/almanac/internal/machine/command"
-	"github.com/almanacdb/almanac/internal/machine/plan"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/clock"
+	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/network/wire"
-	"github.com/almanacdb/almanac/internal/words/base"
-	"github.com/almanacdb/almanac/internal/words/clock"
-	"github.com/almanacdb/almanac/internal/words/fault"
+	"github.com/almanacdb/almanac/internal/statemachine/allocator"
+	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
+	"github.com/almanacdb/almanac/internal/statemachine/command"
 )
 
 // Reporter makes a node's heartbeats. It belongs to one goroutine.
@@ -23,7 +23,7 @@ type Reporter struct {
 	Store    *store.Store
 	Node     func() base.NodeDescriptor
 	Locality base.Locality
-	Capacity func() plan.Capacity
+	Capacity func() allocator.Capacity
 	Stopping bool // the node ends soon
 
 	describe map[base.RangeID]bool      // ranges that placement wants to know about
@@ -36,7 +36,7 @@ type Reporter struct {
 
 // told is what placement knows of a replica.
 type told struct {
-	plan.Replica
+	allocator.Replica
 	again clock.Handle
 }
 
@@ -59,7 +59,7 @@ func (r *Reporter) Report() *wire.Heartbeat {
 		d := v.Descriptor
 		leader, _ := d.ReplicaOn(v.Leader)
 		size := r.Store.Size(id)
-		now := plan.Replica{
+		now := allocator.Replica{
 			Range: d.Range, Replica: v.Replica, Orderer: v.Serving, Leader: leader.Replica,
 			Term: v.Term, Applied: v.Applied.Index, Commit: v.Commit, Last: v.Last, Bytes: size.Bytes, Live: size.Live,
 			ConfigEpoch: v.Epoch(), SpanEpoch: d.SpanEpoch, NextDueMS: v.NextDueMS, Next: v.Next,
@@ -109,7 +109,7 @@ func (r *Reporter) CarryOut(reply *wire.HeartbeatReply) error {
 	r.knows = reply.AsOf
 	cluster := store.Cluster{Level: reply.Level, SnapshotRate: reply.SnapshotRate}
 	if reply.Lease {
-		cluster.Lease = &store.Lease{Sent: r.sent, Until: r.sent.Add(plan.LeaseLength * 9 / 10), Except: excepted(reply)}
+		cluster.Lease = &store.Lease{Sent: r.sent, Until: r.sent.Add(allocator.LeaseLength * 9 / 10), Except: excepted(reply)}
 	}
 	r.Store.Learn(cluster)
 	r.describe = make(map[base.RangeID]bool)

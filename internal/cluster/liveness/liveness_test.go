@@ -6,21 +6,21 @@ import (
 	"testing"
 	"time"
 
-	"github.com/almanacdb/almanac/internal/cluster/peer"
 	"github.com/almanacdb/almanac/internal/cluster/replica"
+	"github.com/almanacdb/almanac/internal/cluster/rpc"
 	"github.com/almanacdb/almanac/internal/cluster/store"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/clock"
+	"github.com/almanacdb/almanac/internal/core/keys"
 	"github.com/almanacdb/almanac/internal/disk/engine"
 	"github.com/almanacdb/almanac/internal/disk/logstore"
-	"github.com/almanacdb/almanac/internal/machine/chain"
-	"github.com/almanacdb/almanac/internal/machine/command"
-	"github.com/almanacdb/almanac/internal/machine/effect"
-	"github.com/almanacdb/almanac/internal/machine/plan"
-	"github.com/almanacdb/almanac/internal/machine/raft"
 	"github.com/almanacdb/almanac/internal/network/transport"
 	"github.com/almanacdb/almanac/internal/network/wire"
-	"github.com/almanacdb/almanac/internal/words/base"
-	"github.com/almanacdb/almanac/internal/words/clock"
-	"github.com/almanacdb/almanac/internal/words/keys"
+	"github.com/almanacdb/almanac/internal/statemachine/allocator"
+	"github.com/almanacdb/almanac/internal/statemachine/chain"
+	"github.com/almanacdb/almanac/internal/statemachine/command"
+	"github.com/almanacdb/almanac/internal/statemachine/raft"
+	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
 type nowhere struct{}
@@ -41,17 +41,17 @@ func newNode(t *testing.T, ranges int) *node {
 	}
 	n.Store, err = store.Open(store.Options{
 		Machines: store.Machines{
-			base.ProtocolRaft:  func(s effect.Start) (replica.Machine, error) { return raft.New(raft.Options{Start: s}) },
-			base.ProtocolChain: func(s effect.Start) (replica.Machine, error) { return chain.New(chain.Options{Start: s}) },
+			base.ProtocolRaft:  func(s replication.Start) (replica.Machine, error) { return raft.New(raft.Options{Start: s}) },
+			base.ProtocolChain: func(s replication.Start) (replica.Machine, error) { return chain.New(chain.Options{Start: s}) },
 		},
 		Node: 1, Clock: n.clock, Log: logs, Engine: engine.NewMem(engine.MemOptions{}), Transport: nowhere{},
-		Peers:  peer.New(peer.Options{Node: 1, Clock: n.clock, Transport: nowhere{}}),
+		Peers:  rpc.New(rpc.Options{Node: 1, Clock: n.clock, Transport: nowhere{}}),
 		Logger: slog.New(slog.DiscardHandler), Fatal: func(err error) { t.Fatal(err) }, After: func(_ time.Duration, f func()) { f() },
 	})
 	if err != nil {
 		t.Fatal(err)
 	}
-	n.Node, n.Capacity = func() base.NodeDescriptor { return base.NodeDescriptor{Node: 1} }, func() plan.Capacity { return plan.Capacity{} }
+	n.Node, n.Capacity = func() base.NodeDescriptor { return base.NodeDescriptor{Node: 1} }, func() allocator.Capacity { return allocator.Capacity{} }
 	for i := range ranges {
 		d := base.RangeDescriptor{
 			Range: base.RangeID(10 + i), Topic: 1, Span: keys.PartitionSpan(1, base.Partition(i), base.Partition(i+1)), SpanEpoch: 1, ConfigEpoch: 1,
@@ -160,14 +160,14 @@ func TestAReplicaThatBeginsAnEpochSeemsToHaveNoPartInTheOneBefore(t *testing.T) 
 		Range: 10, Topic: 1, Span: keys.PartitionSpan(1, 0, 4), SpanEpoch: 1, ConfigEpoch: base.FirstEpoch, Term: base.FirstEpoch,
 		NextReplica: 2, Protocol: base.ProtocolChain, Replicas: []base.ReplicaDescriptor{{Node: 1, Replica: 1, Role: base.RoleServing}},
 	}
-	says := func(id base.RangeID) plan.Replica {
+	says := func(id base.RangeID) allocator.Replica {
 		n.told = nil
 		for _, r := range n.Report().Replicas {
 			if r.Range == id {
 				return r
 			}
 		}
-		return plan.Replica{}
+		return allocator.Replica{}
 	}
 	// begins has a replica begin and save nothing yet, and then all that it wants to.
 	begins := func(id base.RangeID, epoch uint64) {

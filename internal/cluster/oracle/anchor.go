@@ -4,8 +4,8 @@ import (
 	"slices"
 	"time"
 
-	"github.com/almanacdb/almanac/internal/words/base"
-	"github.com/almanacdb/almanac/internal/words/clock"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/clock"
 )
 
 const never = clock.Mono(1<<63 - 1)

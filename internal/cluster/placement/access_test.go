@@ -5,18 +5,18 @@ import (
 	"testing"
 	"time"
 
-	"github.com/almanacdb/almanac/internal/machine/access"
-	"github.com/almanacdb/almanac/internal/machine/catalogue"
+	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/network/wire"
+	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
+	"github.com/almanacdb/almanac/internal/statemachine/rbac"
 	"github.com/almanacdb/almanac/internal/test/poll"
-	"github.com/almanacdb/almanac/internal/words/fault"
 )
 
 // changes returns a request for a change of who may do what.
 func changes(number uint64) *wire.PlacementRequest {
-	u := &access.User{Name: "ann"}
+	u := &rbac.User{Name: "ann"}
 	return &wire.PlacementRequest{ChangeAccess: &wire.ChangeAccess{
-		Rules: access.Rules{On: true, Changes: number}, Put: []catalogue.Record{{Key: catalogue.UserKey(u.Name), Value: catalogue.UserTable.Encode(u)}},
+		Rules: rbac.Rules{On: true, Changes: number}, Put: []catalogue.Record{{Key: catalogue.UserKey(u.Name), Value: catalogue.UserTable.Encode(u)}},
 	}}
 }
 

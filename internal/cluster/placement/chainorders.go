@@ -3,15 +3,15 @@ package placement
 import (
 	"fmt"
 
-	"github.com/almanacdb/almanac/internal/machine/plan"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/network/wire"
-	"github.com/almanacdb/almanac/internal/words/base"
-	"github.com/almanacdb/almanac/internal/words/fault"
+	"github.com/almanacdb/almanac/internal/statemachine/allocator"
 )
 
 // order changes a chain as a user wants, step by step, and answers once that is done. A change that may lose acknowledged
 // writes needs the user's consent.
-func (t *chains) order(r *request, o *plan.ChainOrder) error {
+func (t *chains) order(r *request, o *allocator.ChainOrder) error {
 	if !t.complete(r) {
 		return nil
 	}
@@ -38,7 +38,7 @@ func (t *chains) order(r *request, o *plan.ChainOrder) error {
 	case !t.begin(step): // until others surely answer no reads any more
 		again(step.Why)
 	default:
-		t.write([]plan.ChainStep{step}, func(err error) {
+		t.write([]allocator.ChainStep{step}, func(err error) {
 			switch {
 			case fault.KindOf(err) == fault.Conflict, err == nil && step.More:
 				again(step.Why)
@@ -55,11 +55,11 @@ func (t *chains) order(r *request, o *plan.ChainOrder) error {
 // show answers with a chain as it is now.
 func (t *chains) show(r *request, id base.RangeID, loses string) {
 	c, err := t.view.Look(t.now).ChainState(id)
-	r.answer(&wire.PlacementReply{Chains: []plan.ChainState{c}, Loses: loses}, err)
+	r.answer(&wire.PlacementReply{Chains: []allocator.ChainState{c}, Loses: loses}, err)
 }
 
 // warn says what a chain would lose. The replica itself knows up to which revision it has all writes.
-func (t *chains) warn(r *request, o *plan.ChainOrder, loses string) {
+func (t *chains) warn(r *request, o *allocator.ChainOrder, loses string) {
 	ask := wire.ReadRequest{Local: true}
 	t.opts.Peers.Call(o.Nodes[0], wire.MethodRead, o.Range, ask.Append(nil), confirmTimeout, func(body []byte, err error) {
 		var has wire.ReadReply

@@ -4,14 +4,14 @@ import (
 	"cmp"
 	"time"
 
-	"github.com/almanacdb/almanac/internal/machine/catalogue"
-	"github.com/almanacdb/almanac/internal/machine/command"
-	"github.com/almanacdb/almanac/internal/machine/mvcc"
-	"github.com/almanacdb/almanac/internal/machine/plan"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/core/observe"
 	"github.com/almanacdb/almanac/internal/network/wire"
-	"github.com/almanacdb/almanac/internal/words/base"
-	"github.com/almanacdb/almanac/internal/words/fault"
-	"github.com/almanacdb/almanac/internal/words/observe"
+	"github.com/almanacdb/almanac/internal/statemachine/allocator"
+	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
+	"github.com/almanacdb/almanac/internal/statemachine/command"
+	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 )
 
 // chains carries out the next steps of ranges that are chains. What a step begins is done, or given up, before the
@@ -25,8 +25,8 @@ const (
 	confirmTimeout = time.Second
 )
 
-func (t *chains) carryOut(steps []plan.ChainStep) {
-	var records []plan.ChainStep
+func (t *chains) carryOut(steps []allocator.ChainStep) {
+	var records []allocator.ChainStep
 	for _, s := range steps {
 		if !t.changing[s.Range] && t.begin(s) {
 			records = append(records, s)
@@ -39,7 +39,7 @@ func (t *chains) carryOut(steps []plan.ChainStep) {
 
 // begin remembers a step, and asks a replica to take no part any more if that is the step. It returns true if the step's record
 // is to be written.
-func (t *chains) begin(s plan.ChainStep) bool {
+func (t *chains) begin(s allocator.ChainStep) bool {
 	past := t.view.Pasts.Of(s.Range)
 	news := past.Why != s.Why
 	past.Decided(s.Chain, s.Decision, t.now)
@@ -67,7 +67,7 @@ func (t *chains) begin(s plan.ChainStep) bool {
 }
 
 // endLogs has orderers end the logs of ranges that should change their protocols. If one does not, the next looks try again.
-func (t *chains) endLogs(list []plan.Ending) {
+func (t *chains) endLogs(list []allocator.Ending) {
 	for _, x := range list {
 		if t.changing[x.Range] || t.splitting[x.Range] || t.sizes.halving[x.Range] {
 			delete(t.view.Passing, x.Range)
@@ -88,7 +88,7 @@ func (t *chains) endLogs(list []plan.Ending) {
 
 // write writes the next records of chains, and then calls done, with an error of kind Conflict if they came too late. Until the
 // outcome is known, no node gets a lease on whose end they rely.
-func (t *chains) write(steps []plan.ChainStep, done func(error)) {
+func (t *chains) write(steps []allocator.ChainStep, done func(error)) {
 	var lapsed []base.ReplicaDescriptor
 	for _, s := range steps {
 		lapsed = append(lapsed, s.Lapsed...)

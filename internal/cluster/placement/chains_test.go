@@ -4,16 +4,16 @@ import (
 	"testing"
 	"time"
 
-	"github.com/almanacdb/almanac/internal/machine/catalogue"
-	"github.com/almanacdb/almanac/internal/machine/command"
-	"github.com/almanacdb/almanac/internal/machine/effect"
-	"github.com/almanacdb/almanac/internal/machine/plan"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/clock"
+	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/core/observe"
 	"github.com/almanacdb/almanac/internal/network/wire"
+	"github.com/almanacdb/almanac/internal/statemachine/allocator"
+	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
+	"github.com/almanacdb/almanac/internal/statemachine/command"
+	"github.com/almanacdb/almanac/internal/statemachine/replication"
 	"github.com/almanacdb/almanac/internal/test/poll"
-	"github.com/almanacdb/almanac/internal/words/base"
-	"github.com/almanacdb/almanac/internal/words/clock"
-	"github.com/almanacdb/almanac/internal/words/fault"
-	"github.com/almanacdb/almanac/internal/words/observe"
 )
 
 // The replicas of a chain that have all restarted go on together. One that holds up its neighbour is asked to take no part, and
@@ -33,13 +33,13 @@ func TestChains(t *testing.T) {
 		return true
 	})
 	const id = 3
-	reports := make(map[base.NodeID]plan.Replica)
+	reports := make(map[base.NodeID]allocator.Replica)
 	hear := func() (leases int) {
 		for n := base.NodeID(1); n <= 3; n++ {
 			h := &wire.Heartbeat{Full: true}
 			if r, ok := reports[n]; ok {
 				r.Range = id
-				h.Replicas = []plan.Replica{r}
+				h.Replicas = []allocator.Replica{r}
 			}
 			answer := make(chan *wire.HeartbeatReply, 1)
 			r := &request{done: func(b []byte, err error) {
@@ -70,7 +70,7 @@ func TestChains(t *testing.T) {
 	poll.True(t, "a record", func() bool { return record().ConfigEpoch == base.FirstEpoch })
 	chain := record().Replicas
 	for _, r := range chain {
-		reports[r.Node] = plan.Replica{Replica: r.Replica, ConfigEpoch: base.FirstEpoch} // they have restarted
+		reports[r.Node] = allocator.Replica{Replica: r.Replica, ConfigEpoch: base.FirstEpoch} // they have restarted
 	}
 	poll.True(t, "a record in which they take part again", func() bool { return hear() == 0 && record().ConfigEpoch == base.FirstEpoch+1 })
 	if d := record(); d.Term != base.FirstEpoch+1 || d.Replicas[2].Role != base.RoleServing {
@@ -87,7 +87,7 @@ func TestChains(t *testing.T) {
 		return n == 2 // and its own, which needs no message
 	})
 	for _, r := range chain {
-		reports[r.Node] = plan.Replica{Replica: r.Replica, ConfigEpoch: base.FirstEpoch + 1, Active: true, Effective: true}
+		reports[r.Node] = allocator.Replica{Replica: r.Replica, ConfigEpoch: base.FirstEpoch + 1, Active: true, Effective: true}
 	}
 	if n := hear(); n != 3 {
 		t.Errorf("%d nodes get leases", n)
@@ -95,10 +95,10 @@ func TestChains(t *testing.T) {
 	order := []base.NodeID{chain[1].Node, chain[0].Node, chain[2].Node}
 	poll.True(t, "another order", func() bool {
 		hear()
-		reply, err := p.do(&wire.PlacementRequest{ChainOrder: &plan.ChainOrder{Range: id, Do: plan.ReorderChain, Nodes: order}})
+		reply, err := p.do(&wire.PlacementRequest{ChainOrder: &allocator.ChainOrder{Range: id, Do: allocator.ReorderChain, Nodes: order}})
 		return err == nil && reply.Chains[0].Epoch == base.FirstEpoch+2 && reply.Chains[0].Members[0].Node == order[0]
 	})
-	if _, err := p.do(&wire.PlacementRequest{ChainOrder: &plan.ChainOrder{Range: id, Do: plan.ReorderChain, Nodes: order[:2]}}); fault.KindOf(err) != fault.Invalid {
+	if _, err := p.do(&wire.PlacementRequest{ChainOrder: &allocator.ChainOrder{Range: id, Do: allocator.ReorderChain, Nodes: order[:2]}}); fault.KindOf(err) != fault.Invalid {
 		t.Errorf("an order without the tail: %v", err)
 	}
 	for n, r := range reports {
@@ -144,12 +144,12 @@ func TestOneChangeAtATime(t *testing.T) {
 	written := make(chan error, 1)
 	free := in(p, func() bool {
 		d := p.term.view.Catalogue.Range(3)
-		next := effect.ConfigurationOf(d)
+		next := replication.ConfigurationOf(d)
 		next.Epoch++
-		step := plan.ChainStep{Range: d.Range, Chain: &plan.Chain{Epoch: d.ConfigEpoch}, Decision: plan.Decision{Record: &next, Why: "a test"}}
+		step := allocator.ChainStep{Range: d.Range, Chain: &allocator.Chain{Epoch: d.ConfigEpoch}, Decision: allocator.Decision{Record: &next, Why: "a test"}}
 		c := &p.term.chains
 		c.begin(step)
-		c.write([]plan.ChainStep{step}, func(err error) { written <- err })
+		c.write([]allocator.ChainStep{step}, func(err error) { written <- err })
 		return !p.term.changing[d.Range]
 	})
 	if free {
@@ -202,7 +202,7 @@ func TestAnEarlierVersionGetsNoLeaseWithExceptions(t *testing.T) {
 		}}
 		node := &catalogue.Node{NodeDescriptor: base.NodeDescriptor{Node: 1, Instance: 7}, Level: x.level}
 		p.box.post(func() {
-			p.term.view.Report(1, true, []plan.Replica{{Range: 9, Replica: 1, Active: true, ConfigEpoch: 1}}, nil)
+			p.term.view.Report(1, true, []allocator.Replica{{Range: 9, Replica: 1, Active: true, ConfigEpoch: 1}}, nil)
 			p.term.chains.lease(r, node, &wire.HeartbeatReply{Except: x.except})
 		})
 		if reply := <-answer; reply.Lease != x.lease || !x.lease && len(reply.Except) > 0 {

@@ -6,12 +6,12 @@ import (
 	"sync/atomic"
 	"testing"
 
-	"github.com/almanacdb/almanac/internal/cluster/peer"
 	"github.com/almanacdb/almanac/internal/cluster/replica"
+	"github.com/almanacdb/almanac/internal/cluster/rpc"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/test/poll"
-	"github.com/almanacdb/almanac/internal/words/base"
-	"github.com/almanacdb/almanac/internal/words/fault"
 )
 
 // A heartbeat response can make a node create the replica just before placement's own call arrives.
@@ -20,7 +20,7 @@ func TestCreateTopicRetriesBusyNodeWithoutWarning(t *testing.T) {
 	var warnings bytes.Buffer // only placement's goroutine uses it
 	p.opts.Logger = slog.New(slog.NewTextHandler(&warnings, &slog.HandlerOptions{Level: slog.LevelWarn}))
 	var calls atomic.Int32
-	p.opts.Peers.Handle(wire.MethodReplicaCreate, func(_ base.NodeID, c *wire.Call, done peer.Done) {
+	p.opts.Peers.Handle(wire.MethodReplicaCreate, func(_ base.NodeID, c *wire.Call, done rpc.Done) {
 		var m wire.ReplicaCreate
 		err := m.Decode(c.Body)
 		switch {

@@ -7,15 +7,15 @@ import (
 	"slices"
 	"time"
 
-	"github.com/almanacdb/almanac/internal/machine/catalogue"
-	"github.com/almanacdb/almanac/internal/machine/command"
-	"github.com/almanacdb/almanac/internal/machine/mvcc"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/clock"
+	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/core/keys"
+	"github.com/almanacdb/almanac/internal/core/plant"
 	"github.com/almanacdb/almanac/internal/network/wire"
-	"github.com/almanacdb/almanac/internal/words/base"
-	"github.com/almanacdb/almanac/internal/words/clock"
-	"github.com/almanacdb/almanac/internal/words/fault"
-	"github.com/almanacdb/almanac/internal/words/keys"
-	"github.com/almanacdb/almanac/internal/words/plant"
+	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
+	"github.com/almanacdb/almanac/internal/statemachine/command"
+	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 )
 
 // A topic or keyspace is deleted in steps. First a record orders the deletion, so that it goes on if placement moves. Its ranges then take

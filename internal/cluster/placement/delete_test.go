@@ -4,17 +4,17 @@ import (
 	"testing"
 	"time"
 
-	"github.com/almanacdb/almanac/internal/machine/catalogue"
-	"github.com/almanacdb/almanac/internal/machine/command"
-	"github.com/almanacdb/almanac/internal/machine/mvcc"
-	"github.com/almanacdb/almanac/internal/machine/plan"
-	"github.com/almanacdb/almanac/internal/machine/timeline"
-	"github.com/almanacdb/almanac/internal/machine/twophase"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/core/keys"
 	"github.com/almanacdb/almanac/internal/network/wire"
+	"github.com/almanacdb/almanac/internal/statemachine/allocator"
+	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
+	"github.com/almanacdb/almanac/internal/statemachine/command"
+	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
+	"github.com/almanacdb/almanac/internal/statemachine/timeline"
+	"github.com/almanacdb/almanac/internal/statemachine/twophase"
 	"github.com/almanacdb/almanac/internal/test/poll"
-	"github.com/almanacdb/almanac/internal/words/base"
-	"github.com/almanacdb/almanac/internal/words/fault"
-	"github.com/almanacdb/almanac/internal/words/keys"
 )
 
 // propose has the local replica order a command, as a gateway does that knows the range.
@@ -168,7 +168,7 @@ func TestCommits(t *testing.T) {
 func TestADeletionWaitsForAChainThatHasLostAMember(t *testing.T) {
 	known := new(catalogue.Memory)
 	known.Counters.Node = 5 // node 4 was removed, and others are not known yet
-	d := &deletion{term: &term{view: &plan.View{Catalogue: known}}}
+	d := &deletion{term: &term{view: &allocator.View{Catalogue: known}}}
 	x := &base.RangeDescriptor{Protocol: base.ProtocolChain, Span: keys.KeyspaceSpan(base.DefaultKeyspace)}
 	for node := base.NodeID(4); node < 7; node++ {
 		x.Replicas = append(x.Replicas, base.ReplicaDescriptor{Node: node, Replica: base.ReplicaID(node), Role: base.RoleServing})

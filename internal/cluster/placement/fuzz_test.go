@@ -5,14 +5,14 @@ import (
 	"testing"
 	"time"
 
-	"github.com/almanacdb/almanac/internal/machine/access"
-	"github.com/almanacdb/almanac/internal/machine/catalogue"
-	"github.com/almanacdb/almanac/internal/machine/plan"
-	"github.com/almanacdb/almanac/internal/machine/timeline"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/core/keys"
 	"github.com/almanacdb/almanac/internal/network/wire"
-	"github.com/almanacdb/almanac/internal/words/base"
-	"github.com/almanacdb/almanac/internal/words/fault"
-	"github.com/almanacdb/almanac/internal/words/keys"
+	"github.com/almanacdb/almanac/internal/statemachine/allocator"
+	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
+	"github.com/almanacdb/almanac/internal/statemachine/rbac"
+	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
 // script is the bytes from which a fuzz target takes its decisions.
@@ -108,7 +108,7 @@ var requests = []func(s *script) *wire.PlacementRequest{
 	func(s *script) *wire.PlacementRequest { return &wire.PlacementRequest{Chains: true, Of: s.records()} },
 	func(s *script) *wire.PlacementRequest { return &wire.PlacementRequest{Chain: base.RangeID(1 + s.id())} },
 	func(s *script) *wire.PlacementRequest {
-		o := &plan.ChainOrder{Range: base.RangeID(s.id()), Do: plan.ChainVerb(s.n(7)), At: uint8(s.n(4)), Loses: s.n(2) > 0, Dry: s.n(2) > 0}
+		o := &allocator.ChainOrder{Range: base.RangeID(s.id()), Do: allocator.ChainVerb(s.n(7)), At: uint8(s.n(4)), Loses: s.n(2) > 0, Dry: s.n(2) > 0}
 		for range s.n(4) {
 			o.Nodes = append(o.Nodes, base.NodeID(s.n(4)))
 		}
@@ -116,7 +116,7 @@ var requests = []func(s *script) *wire.PlacementRequest{
 	},
 	func(*script) *wire.PlacementRequest { return &wire.PlacementRequest{Problems: true} },
 	func(s *script) *wire.PlacementRequest {
-		return &wire.PlacementRequest{ChangeAccess: &wire.ChangeAccess{Rules: access.Rules{On: s.n(2) > 0, Changes: s.id()}, Delete: [][]byte{catalogue.UserKey(s.name()), s.key()}[:s.n(3)]}}
+		return &wire.PlacementRequest{ChangeAccess: &wire.ChangeAccess{Rules: rbac.Rules{On: s.n(2) > 0, Changes: s.id()}, Delete: [][]byte{catalogue.UserKey(s.name()), s.key()}[:s.n(3)]}}
 	},
 }
 

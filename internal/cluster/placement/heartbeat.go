@@ -3,12 +3,12 @@ package placement
 import (
 	"slices"
 
-	"github.com/almanacdb/almanac/internal/machine/catalogue"
-	"github.com/almanacdb/almanac/internal/machine/mvcc"
-	"github.com/almanacdb/almanac/internal/machine/plan"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/network/wire"
-	"github.com/almanacdb/almanac/internal/words/base"
-	"github.com/almanacdb/almanac/internal/words/fault"
+	"github.com/almanacdb/almanac/internal/statemachine/allocator"
+	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
+	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 )
 
 // heartbeat takes a node's report, and keeps the node's record up to date. Only a node whose record
@@ -73,13 +73,13 @@ func (t *term) hear(from base.NodeID, report *wire.Heartbeat) *wire.HeartbeatRep
 	node := t.view.Report(from, report.Full, report.Replicas, report.Gone)
 	node.Heard, node.Knows, node.Capacity = t.now, report.Knows, report.Capacity
 	node.Process, node.Number, node.Stopping = report.Node.Incarnation, report.Number, report.Stopping
-	if slices.ContainsFunc(report.Replicas, func(r plan.Replica) bool { return r.Next != 0 }) {
+	if slices.ContainsFunc(report.Replicas, func(r allocator.Replica) bool { return r.Next != 0 }) {
 		t.looks.at(t.now) // requests wait for the record by which the range goes on
 	}
 	reply.Transfer = t.transfers[from]
 	delete(t.transfers, from)
 	for _, m := range reply.Transfer {
-		t.view.Moved[m.Range] = plan.Moved{To: m.To, At: t.now}
+		t.view.Moved[m.Range] = allocator.Moved{To: m.To, At: t.now}
 	}
 	review := t.view.Review(from, t.now)
 	reply.Create, reply.Describe, reply.Except = review.Create, review.Describe, review.Except

@@ -3,10 +3,10 @@ package placement
 import (
 	"time"
 
-	"github.com/almanacdb/almanac/internal/machine/command"
-	"github.com/almanacdb/almanac/internal/machine/plan"
+	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/network/wire"
-	"github.com/almanacdb/almanac/internal/words/base"
+	"github.com/almanacdb/almanac/internal/statemachine/allocator"
+	"github.com/almanacdb/almanac/internal/statemachine/command"
 )
 
 const (
@@ -32,7 +32,7 @@ func (t *histories) changes(k base.KeyspaceID) bool {
 	return false
 }
 
-func (t *histories) raise(look *plan.Look) {
+func (t *histories) raise(look *allocator.Look) {
 	if t.writing || len(look.Aged(t.opts.Store.Clock().WallMS())) == 0 { // writing: perhaps a policy that keeps more
 		return
 	}

@@ -1,13 +1,13 @@
 package placement
 
 import (
-	"github.com/almanacdb/almanac/internal/machine/catalogue"
-	"github.com/almanacdb/almanac/internal/machine/command"
-	"github.com/almanacdb/almanac/internal/machine/plan"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/core/keys"
 	"github.com/almanacdb/almanac/internal/network/wire"
-	"github.com/almanacdb/almanac/internal/words/base"
-	"github.com/almanacdb/almanac/internal/words/fault"
-	"github.com/almanacdb/almanac/internal/words/keys"
+	"github.com/almanacdb/almanac/internal/statemachine/allocator"
+	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
+	"github.com/almanacdb/almanac/internal/statemachine/command"
 )
 
 // limitedHistory is what command.HistoryLevel brought, in the words of an error.
@@ -50,7 +50,7 @@ func (t *owners) createKeyspace(r *request, ask *wire.CreateKeyspace) error {
 		return err
 	}
 	c := t.view.Catalogue.Counters
-	ranges := plan.Replicating(ask.Protocol, hosts.KeyspaceRanges(ask.Cuts, &c))
+	ranges := allocator.Replicating(ask.Protocol, hosts.KeyspaceRanges(ask.Cuts, &c))
 	k := catalogue.Keyspace{ID: ranges[0].Keyspace, Name: ask.Name, Protocol: ask.Protocol, Replicas: ask.Replicas, SplitBytes: t.view.Split, Domains: ask.Domains, History: history}
 	wire.Change(&k.SplitBytes, ask.SplitBytes)
 	t.addOwner(r, &wire.PlacementReply{Keyspace: &k}, put(catalogue.KeyspaceKey(k.Name), catalogue.KeyspaceTable.Encode(&k)), ranges, &c)

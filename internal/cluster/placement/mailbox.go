@@ -4,7 +4,7 @@ import (
 	"sync"
 	"time"
 
-	"github.com/almanacdb/almanac/internal/words/clock"
+	"github.com/almanacdb/almanac/internal/core/clock"
 )
 
 // maxRequests is how many requests and answers may wait for a turn when another request comes.

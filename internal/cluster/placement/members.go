@@ -3,9 +3,9 @@ package placement
 import (
 	"time"
 
-	"github.com/almanacdb/almanac/internal/machine/plan"
+	"github.com/almanacdb/almanac/internal/core/clock"
 	"github.com/almanacdb/almanac/internal/network/wire"
-	"github.com/almanacdb/almanac/internal/words/clock"
+	"github.com/almanacdb/almanac/internal/statemachine/allocator"
 )
 
 // planEvery is how often placement looks for ranges that should change their members or split. It is as often
@@ -46,7 +46,7 @@ func (t *looks) plan() {
 	t.transfers = look.Leaders()
 	t.changeMembers(look.Members())
 	steps := look.Chains()
-	t.opts.Observe.ChainsUnavailable(plan.Unavailable(steps))
+	t.opts.Observe.ChainsUnavailable(allocator.Unavailable(steps))
 	t.chains.carryOut(append(steps, look.Passages()...))
 	t.chains.endLogs(look.Endings())
 	t.owners.goOn()
@@ -58,7 +58,7 @@ func (t *looks) plan() {
 
 // changeMembers has orderers carry out the next steps of ranges that need other members. A change is
 // void if the range has gone on since, and the next look decides anew.
-func (t *looks) changeMembers(changes []plan.Change) {
+func (t *looks) changeMembers(changes []allocator.Change) {
 	for _, x := range changes {
 		if t.changing[x.Range] {
 			continue

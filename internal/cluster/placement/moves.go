@@ -6,13 +6,13 @@ import (
 	"slices"
 	"time"
 
-	"github.com/almanacdb/almanac/internal/machine/catalogue"
-	"github.com/almanacdb/almanac/internal/machine/mvcc"
-	"github.com/almanacdb/almanac/internal/machine/plan"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/clock"
+	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/network/wire"
-	"github.com/almanacdb/almanac/internal/words/base"
-	"github.com/almanacdb/almanac/internal/words/clock"
-	"github.com/almanacdb/almanac/internal/words/fault"
+	"github.com/almanacdb/almanac/internal/statemachine/allocator"
+	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
+	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 )
 
 // moveAgain is the time between two looks at a range that must settle, or be handed over.
@@ -77,7 +77,7 @@ func (t *operators) cancelMove(r *request, id base.RangeID) error {
 		return t.commit(r, &wire.PlacementReply{}, remove(base.PointSpan(catalogue.MoveKey(id))))
 	}
 	all := t.view.Look(t.now).Operators()
-	i := slices.IndexFunc(all, func(o plan.Operator) bool { return o.Range == id })
+	i := slices.IndexFunc(all, func(o allocator.Operator) bool { return o.Range == id })
 	if i < 0 {
 		return fault.New(fault.NotFound, "there is no operator %d", id).WithRemedy("see almanac cluster operators --all")
 	}
@@ -105,7 +105,7 @@ func (t *operators) endMoves(moves []catalogue.Move, why []string) {
 
 // watched is an operator and its history in this term.
 type watched struct {
-	plan.Operator
+	allocator.Operator
 	began, progressed clock.Mono
 }
 
@@ -113,7 +113,7 @@ type watched struct {
 const stuckAfter = 5 * time.Minute
 
 // watch notes since when there are operators, and when each made progress.
-func (t *operators) watch(all []plan.Operator) {
+func (t *operators) watch(all []allocator.Operator) {
 	known := t.watched
 	t.watched = make(map[base.RangeID]watched)
 	for _, o := range all {
@@ -145,7 +145,7 @@ func (t *operators) unfinished() (list []wire.Problem) {
 	status := t.view.Status(t.now)
 	for _, d := range t.view.Catalogue.Drains.All() {
 		s := status[d.Node]
-		if s.State == plan.Drained {
+		if s.State == allocator.Drained {
 			list = append(list, wire.Problem{Text: fmt.Sprintf("node %d is drained, until you remove or undrain it", d.Node), Nodes: []base.NodeID{d.Node}})
 			continue
 		}
@@ -162,7 +162,7 @@ func (t *operators) unfinished() (list []wire.Problem) {
 }
 
 // stuck says whether an operator has begun and makes no progress.
-func (t *operators) stuck(o plan.Operator) bool {
+func (t *operators) stuck(o allocator.Operator) bool {
 	w, known := t.watched[o.Range]
 	return known && o.Runs && t.now.Sub(w.progressed) > stuckAfter
 }

@@ -4,12 +4,12 @@ import (
 	"testing"
 	"time"
 
-	"github.com/almanacdb/almanac/internal/machine/catalogue"
-	"github.com/almanacdb/almanac/internal/machine/plan"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/network/wire"
+	"github.com/almanacdb/almanac/internal/statemachine/allocator"
+	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 	"github.com/almanacdb/almanac/internal/test/poll"
-	"github.com/almanacdb/almanac/internal/words/base"
-	"github.com/almanacdb/almanac/internal/words/fault"
 )
 
 // A node is drained and removed. What is left of it learns that, and nobody gets its id again.
@@ -23,7 +23,7 @@ func TestNodesLeave(t *testing.T) {
 		}
 		return r.Node
 	}
-	order := func(n base.NodeID, do wire.NodeVerb) (plan.State, error) {
+	order := func(n base.NodeID, do wire.NodeVerb) (allocator.State, error) {
 		t.Helper()
 		wait := p.doFor(20*time.Second, &wire.PlacementRequest{NodeOrder: &wire.NodeOrder{Node: n, Do: do}})
 		p.beat(1)
@@ -39,14 +39,14 @@ func TestNodesLeave(t *testing.T) {
 				return rep.Status.State, nil
 			}
 		}
-		return plan.Removed, nil
+		return allocator.Removed, nil
 	}
 	node := register("b:1")
 	p.beat(node)
 	for _, x := range []struct {
 		do   wire.NodeVerb
-		want plan.State
-	}{{wire.DrainNode, plan.Drained}, {wire.Undrain, plan.Up}, {wire.DrainLeaders, plan.Drained}, {wire.RemoveNode, plan.Removed}, {wire.RemoveNode, plan.Removed}} {
+		want allocator.State
+	}{{wire.DrainNode, allocator.Drained}, {wire.Undrain, allocator.Up}, {wire.DrainLeaders, allocator.Drained}, {wire.RemoveNode, allocator.Removed}, {wire.RemoveNode, allocator.Removed}} {
 		if got, err := order(node, x.do); got != x.want || err != nil {
 			t.Errorf("order %d: the node is %s, %v; want %s", x.do, got, err, x.want)
 		}
@@ -113,7 +113,7 @@ func TestMoves(t *testing.T) {
 	}
 	in(p, func() bool {
 		n := p.term.view.Report(2, true, nil, nil)
-		n.Heard, n.Capacity = p.now.Add(time.Hour), plan.Capacity{DiskTotal: 1 << 40, DiskFree: 1 << 39}
+		n.Heard, n.Capacity = p.now.Add(time.Hour), allocator.Capacity{DiskTotal: 1 << 40, DiskFree: 1 << 39}
 		return true
 	})
 	move := func(r base.RangeID, from, to base.NodeID) error {
@@ -154,7 +154,7 @@ func TestMoves(t *testing.T) {
 		}
 		return r.Operators
 	}
-	if list := operators(); len(list) != 1 || list[0].Range != 2 || list[0].Kind != plan.KindMove || !list[0].Ordered {
+	if list := operators(); len(list) != 1 || list[0].Range != 2 || list[0].Kind != allocator.KindMove || !list[0].Ordered {
 		t.Errorf("operators: %+v", list)
 	}
 	cancel := func() error {

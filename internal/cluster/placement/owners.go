@@ -4,12 +4,12 @@ import (
 	"fmt"
 	"time"
 
-	"github.com/almanacdb/almanac/internal/machine/catalogue"
-	"github.com/almanacdb/almanac/internal/machine/mvcc"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/clock"
+	"github.com/almanacdb/almanac/internal/core/plant"
 	"github.com/almanacdb/almanac/internal/network/wire"
-	"github.com/almanacdb/almanac/internal/words/base"
-	"github.com/almanacdb/almanac/internal/words/clock"
-	"github.com/almanacdb/almanac/internal/words/plant"
+	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
+	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 )
 
 // owners answers requests about topics and keyspaces. They own ranges, which come and go with them.

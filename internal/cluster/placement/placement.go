@@ -12,21 +12,21 @@ import (
 	"log/slog"
 	"time"
 
-	"github.com/almanacdb/almanac/internal/cluster/peer"
+	"github.com/almanacdb/almanac/internal/cluster/rpc"
 	"github.com/almanacdb/almanac/internal/cluster/store"
-	"github.com/almanacdb/almanac/internal/machine/catalogue"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/clock"
+	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/core/observe"
+	"github.com/almanacdb/almanac/internal/core/plant"
 	"github.com/almanacdb/almanac/internal/network/wire"
-	"github.com/almanacdb/almanac/internal/words/base"
-	"github.com/almanacdb/almanac/internal/words/clock"
-	"github.com/almanacdb/almanac/internal/words/fault"
-	"github.com/almanacdb/almanac/internal/words/observe"
-	"github.com/almanacdb/almanac/internal/words/plant"
+	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 )
 
 // Options configure placement.
 type Options struct {
 	Store  *store.Store
-	Peers  *peer.Peers
+	Peers  *rpc.Peers
 	Logger *slog.Logger
 	// Observe is from observe.Join. Default: nobody listens.
 	Observe *observe.Listener

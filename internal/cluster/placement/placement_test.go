@@ -8,24 +8,24 @@ import (
 	"testing"
 	"time"
 
-	"github.com/almanacdb/almanac/internal/cluster/peer"
 	"github.com/almanacdb/almanac/internal/cluster/replica"
+	"github.com/almanacdb/almanac/internal/cluster/rpc"
 	"github.com/almanacdb/almanac/internal/cluster/store"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/clock"
+	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/core/keys"
 	"github.com/almanacdb/almanac/internal/disk/engine"
 	"github.com/almanacdb/almanac/internal/disk/logstore"
-	"github.com/almanacdb/almanac/internal/machine/catalogue"
-	"github.com/almanacdb/almanac/internal/machine/chain"
-	"github.com/almanacdb/almanac/internal/machine/effect"
-	"github.com/almanacdb/almanac/internal/machine/mvcc"
-	"github.com/almanacdb/almanac/internal/machine/plan"
-	"github.com/almanacdb/almanac/internal/machine/raft"
 	"github.com/almanacdb/almanac/internal/network/transport"
 	"github.com/almanacdb/almanac/internal/network/wire"
+	"github.com/almanacdb/almanac/internal/statemachine/allocator"
+	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
+	"github.com/almanacdb/almanac/internal/statemachine/chain"
+	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
+	"github.com/almanacdb/almanac/internal/statemachine/raft"
+	"github.com/almanacdb/almanac/internal/statemachine/replication"
 	"github.com/almanacdb/almanac/internal/test/poll"
-	"github.com/almanacdb/almanac/internal/words/base"
-	"github.com/almanacdb/almanac/internal/words/clock"
-	"github.com/almanacdb/almanac/internal/words/fault"
-	"github.com/almanacdb/almanac/internal/words/keys"
 )
 
 // nowhere is a transport that reaches nobody.
@@ -120,11 +120,11 @@ func found(t *testing.T, to transport.Transport) *Placement {
 	}
 	quiet := slog.New(slog.DiscardHandler)
 	now := clock.NewSystem()
-	peers := peer.New(peer.Options{Node: 1, Clock: now, Transport: to})
+	peers := rpc.New(rpc.Options{Node: 1, Clock: now, Transport: to})
 	s, err := store.Open(store.Options{
 		Machines: store.Machines{
-			base.ProtocolRaft:  func(s effect.Start) (replica.Machine, error) { return raft.New(raft.Options{Start: s}) },
-			base.ProtocolChain: func(s effect.Start) (replica.Machine, error) { return chain.New(chain.Options{Start: s}) },
+			base.ProtocolRaft:  func(s replication.Start) (replica.Machine, error) { return raft.New(raft.Options{Start: s}) },
+			base.ProtocolChain: func(s replication.Start) (replica.Machine, error) { return chain.New(chain.Options{Start: s}) },
 		},
 		Node: 1, Clock: now, Peers: peers, Tick: 10 * time.Millisecond, Log: logs, Engine: engine.NewMem(engine.MemOptions{}),
 		Transport: to, Logger: quiet, Fatal: func(err error) { t.Error(err) },
@@ -148,7 +148,7 @@ func found(t *testing.T, to transport.Transport) *Placement {
 }
 
 // replicas returns what a node has reported, by the ranges' keys. Call it in a turn.
-func (p *Placement) replicas(of base.NodeID) []plan.Replica {
+func (p *Placement) replicas(of base.NodeID) []allocator.Replica {
 	v := p.term.view
 	return v.Replicas(v.Catalogue.Ranges.In(catalogue.RangesSpan()))[of]
 }
@@ -310,7 +310,7 @@ func TestHeartbeatAnswers(t *testing.T) {
 			t.Error(err)
 		}
 		reply := p.term.hear(2, &wire.Heartbeat{Full: true,
-			Replicas: []plan.Replica{{Range: 4, Replica: 2}, {Range: 6, Replica: 2}},
+			Replicas: []allocator.Replica{{Range: 4, Replica: 2}, {Range: 6, Replica: 2}},
 			Removed:  []wire.ReplicaRemove{{Range: 4, Replica: 7}, {Range: 6, Replica: 1}, {Range: 7, Replica: 1}, {Range: 8, Replica: 1}},
 		})
 		p.term.view.Look(p.now) // which finds what the node lacks

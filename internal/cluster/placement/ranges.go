@@ -6,14 +6,14 @@ import (
 	"slices"
 	"time"
 
-	"github.com/almanacdb/almanac/internal/machine/catalogue"
-	"github.com/almanacdb/almanac/internal/machine/command"
-	"github.com/almanacdb/almanac/internal/machine/mvcc"
-	"github.com/almanacdb/almanac/internal/machine/plan"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/core/plant"
 	"github.com/almanacdb/almanac/internal/network/wire"
-	"github.com/almanacdb/almanac/internal/words/base"
-	"github.com/almanacdb/almanac/internal/words/fault"
-	"github.com/almanacdb/almanac/internal/words/plant"
+	"github.com/almanacdb/almanac/internal/statemachine/allocator"
+	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
+	"github.com/almanacdb/almanac/internal/statemachine/command"
+	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 )
 
 // A range's own log is the truth about its span and its replicas. The catalogue follows what
@@ -22,7 +22,7 @@ import (
 // tell takes the word of orderers about their ranges.
 func (t *term) tell(ranges ...base.RangeDescriptor) {
 	for _, d := range ranges {
-		if known := t.view.Told[d.Range]; known == nil || plan.Newer(&d, known) {
+		if known := t.view.Told[d.Range]; known == nil || allocator.Newer(&d, known) {
 			t.view.Told[d.Range] = &d
 		}
 	}
@@ -32,7 +32,7 @@ func (t *term) tell(ranges ...base.RangeDescriptor) {
 func (t *term) follow(done func(error)) {
 	for _, id := range slices.Sorted(maps.Keys(t.view.Told)) {
 		d := t.view.Told[id]
-		if known := t.view.Catalogue.Range(id); known != nil && !plan.Newer(d, known) {
+		if known := t.view.Catalogue.Range(id); known != nil && !allocator.Newer(d, known) {
 			delete(t.view.Told, id)
 			continue
 		}

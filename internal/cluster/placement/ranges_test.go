@@ -6,20 +6,20 @@ import (
 	"time"
 
 	"github.com/almanacdb/almanac/internal/cluster/liveness"
-	"github.com/almanacdb/almanac/internal/machine/catalogue"
-	"github.com/almanacdb/almanac/internal/machine/command"
-	"github.com/almanacdb/almanac/internal/machine/plan"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/core/keys"
 	"github.com/almanacdb/almanac/internal/network/wire"
+	"github.com/almanacdb/almanac/internal/statemachine/allocator"
+	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
+	"github.com/almanacdb/almanac/internal/statemachine/command"
 	"github.com/almanacdb/almanac/internal/test/poll"
-	"github.com/almanacdb/almanac/internal/words/base"
-	"github.com/almanacdb/almanac/internal/words/fault"
-	"github.com/almanacdb/almanac/internal/words/keys"
 )
 
 func reporter(p *Placement) *liveness.Reporter {
 	return &liveness.Reporter{
 		Store: p.opts.Store, Node: func() base.NodeDescriptor { return p.opts.Bootstrap.Nodes[0] },
-		Capacity: func() plan.Capacity { return plan.Capacity{} },
+		Capacity: func() allocator.Capacity { return allocator.Capacity{} },
 	}
 }
 
@@ -143,14 +143,14 @@ func TestCatalogueFollowsOrderers(t *testing.T) {
 // all the same: the other nodes destroyed theirs before they had applied the split.
 func TestALonelyReplicaOfADeletedTopicGoes(t *testing.T) {
 	p := lead(t)
-	lonely := plan.Replica{Range: 101, Replica: 2, SpanEpoch: 2, ConfigEpoch: 1}
+	lonely := allocator.Replica{Range: 101, Replica: 2, SpanEpoch: 2, ConfigEpoch: 1}
 	d := catalogue.NewRange(101, keys.PartitionSpan(9, 2, 4), 0, 9, []base.NodeID{1, 2, 3})
 	d.SpanEpoch = 2
 	number, described := uint64(0), []base.RangeDescriptor(nil)
 	poll.True(t, "an order to remove the replica", func() bool {
 		reply := in(p, func() *wire.HeartbeatReply {
 			number++
-			return p.term.hear(2, &wire.Heartbeat{Number: number, Full: number == 1, Replicas: []plan.Replica{lonely}, Described: described})
+			return p.term.hear(2, &wire.Heartbeat{Number: number, Full: number == 1, Replicas: []allocator.Replica{lonely}, Described: described})
 		})
 		if slices.Contains(reply.Describe, 101) {
 			described = []base.RangeDescriptor{d}

@@ -3,15 +3,15 @@ package placement
 import (
 	"slices"
 
-	"github.com/almanacdb/almanac/internal/cluster/peer"
-	"github.com/almanacdb/almanac/internal/machine/catalogue"
-	"github.com/almanacdb/almanac/internal/machine/command"
-	"github.com/almanacdb/almanac/internal/machine/mvcc"
-	"github.com/almanacdb/almanac/internal/machine/plan"
+	"github.com/almanacdb/almanac/internal/cluster/rpc"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/clock"
+	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/network/wire"
-	"github.com/almanacdb/almanac/internal/words/base"
-	"github.com/almanacdb/almanac/internal/words/clock"
-	"github.com/almanacdb/almanac/internal/words/fault"
+	"github.com/almanacdb/almanac/internal/statemachine/allocator"
+	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
+	"github.com/almanacdb/almanac/internal/statemachine/command"
+	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 )
 
 // request is a heartbeat or a request of a router.
@@ -20,7 +20,7 @@ type request struct {
 	until clock.Mono // when its caller stops waiting; 0: never
 	waits bool       // until the writes before it are done
 	do    func(t *term, r *request)
-	done  peer.Done
+	done  rpc.Done
 }
 
 func (r *request) answer(reply wire.Body, err error) {
@@ -33,7 +33,7 @@ func (r *request) answer(reply wire.Body, err error) {
 
 // handle registers what answers a method. Its requests wait for the writes before them, or not.
 func (p *Placement) handle(m wire.Method, waits bool, do func(t *term, r *request, from base.NodeID, body []byte) error) {
-	p.opts.Peers.Handle(m, func(from base.NodeID, c *wire.Call, done peer.Done) {
+	p.opts.Peers.Handle(m, func(from base.NodeID, c *wire.Call, done rpc.Done) {
 		r := &request{until: p.opts.Peers.Deadline(c), waits: waits, done: done}
 		r.do = func(t *term, r *request) {
 			if err := do(t, r, from, c.Body); err != nil {
@@ -115,7 +115,7 @@ func (t *term) request(r *request, from base.NodeID, body []byte) error {
 	case ask.Chain != 0:
 		c, err := t.view.Look(t.now).ChainState(ask.Chain)
 		if err == nil {
-			r.answer(&wire.PlacementReply{Chains: []plan.ChainState{c}}, nil)
+			r.answer(&wire.PlacementReply{Chains: []allocator.ChainState{c}}, nil)
 		}
 		return err
 	case ask.ChainOrder != nil:

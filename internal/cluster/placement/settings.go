@@ -1,11 +1,11 @@
 package placement
 
 import (
-	"github.com/almanacdb/almanac/internal/machine/catalogue"
-	"github.com/almanacdb/almanac/internal/machine/mvcc"
-	"github.com/almanacdb/almanac/internal/machine/plan"
+	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/network/wire"
-	"github.com/almanacdb/almanac/internal/words/base"
+	"github.com/almanacdb/almanac/internal/statemachine/allocator"
+	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
+	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 )
 
 // arrivals is how many new replicas a node gets at a time, unless a user says otherwise.
@@ -16,8 +16,8 @@ const arrivals = 2
 const snapshotRate = 64 << 20
 
 // settings returns the cluster's settings: those of this process where no user has changed them.
-func (p *Placement) settings(changed []*catalogue.Setting) plan.Settings {
-	s := plan.Settings{DownAfter: p.opts.DownAfter, Split: p.opts.SplitBytes, Arrivals: arrivals, Snapshots: snapshotRate}
+func (p *Placement) settings(changed []*catalogue.Setting) allocator.Settings {
+	s := allocator.Settings{DownAfter: p.opts.DownAfter, Split: p.opts.SplitBytes, Arrivals: arrivals, Snapshots: snapshotRate}
 	for _, x := range changed {
 		if err := s.Set(x.Name, x.Value); err != nil { // another release knows more of them
 			p.opts.Logger.Warn("a setting has no effect", "err", err)

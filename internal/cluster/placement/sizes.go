@@ -6,11 +6,11 @@ import (
 	"slices"
 	"time"
 
-	"github.com/almanacdb/almanac/internal/machine/plan"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/core/keys"
 	"github.com/almanacdb/almanac/internal/network/wire"
-	"github.com/almanacdb/almanac/internal/words/base"
-	"github.com/almanacdb/almanac/internal/words/fault"
-	"github.com/almanacdb/almanac/internal/words/keys"
+	"github.com/almanacdb/almanac/internal/statemachine/allocator"
 )
 
 const (
@@ -37,7 +37,7 @@ type sizes struct {
 
 // splitLarge splits ranges that have grown above the size of their policy. It tries one that can't be
 // split again only once that has grown by a quarter.
-func (t *sizes) splitLarge(ranges []plan.Large) {
+func (t *sizes) splitLarge(ranges []allocator.Large) {
 	for _, d := range ranges {
 		if t.halving[d.Range] || d.Bytes < t.whole[d.Range].bytes*5/4 {
 			continue
@@ -53,7 +53,7 @@ func (t *sizes) splitLarge(ranges []plan.Large) {
 }
 
 // halve splits a range at the key that its orderer's node has found.
-func (t *sizes) halve(d plan.Large, key []byte, err error) {
+func (t *sizes) halve(d allocator.Large, key []byte, err error) {
 	log := t.opts.Logger.With("range", d.Range, "bytes", d.Bytes)
 	r := &request{until: t.now.Add(halveTimeout), waits: true}
 	r.do = func(t *term, r *request) {

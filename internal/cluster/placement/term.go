@@ -4,17 +4,17 @@ import (
 	"slices"
 	"time"
 
-	"github.com/almanacdb/almanac/internal/machine/access"
-	"github.com/almanacdb/almanac/internal/machine/catalogue"
-	"github.com/almanacdb/almanac/internal/machine/command"
-	"github.com/almanacdb/almanac/internal/machine/mvcc"
-	"github.com/almanacdb/almanac/internal/machine/plan"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/clock"
+	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/core/keys"
+	"github.com/almanacdb/almanac/internal/core/plant"
 	"github.com/almanacdb/almanac/internal/network/wire"
-	"github.com/almanacdb/almanac/internal/words/base"
-	"github.com/almanacdb/almanac/internal/words/clock"
-	"github.com/almanacdb/almanac/internal/words/fault"
-	"github.com/almanacdb/almanac/internal/words/keys"
-	"github.com/almanacdb/almanac/internal/words/plant"
+	"github.com/almanacdb/almanac/internal/statemachine/allocator"
+	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
+	"github.com/almanacdb/almanac/internal/statemachine/command"
+	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
+	"github.com/almanacdb/almanac/internal/statemachine/rbac"
 )
 
 // term is what placement knows while this node leads the system range in one term. It reads the
@@ -30,12 +30,12 @@ type term struct {
 	fence     base.Timestamp // when this term wrote the cluster's record
 	asOf      base.Timestamp // when the catalogue last changed
 	nodesAt   base.Timestamp // when a node's record last changed
-	view      *plan.View
+	view      *allocator.View
 	waiting   []*request
-	writing   bool                            // the requests wait for a write
-	changing  map[base.RangeID]bool           // ranges whose orderers were asked to change members
-	splitting map[base.RangeID]bool           // ranges that are being split, until the catalogue has both halves
-	transfers map[base.NodeID][]plan.Transfer // for the next answers to heartbeats
+	writing   bool                                 // the requests wait for a write
+	changing  map[base.RangeID]bool                // ranges whose orderers were asked to change members
+	splitting map[base.RangeID]bool                // ranges that are being split, until the catalogue has both halves
+	transfers map[base.NodeID][]allocator.Transfer // for the next answers to heartbeats
 	rights    map[base.NodeID]rightsOf
 	sweepAt   clock.Mono   // when to look at dropped ranges again
 	swept     base.RangeID // the last one that was looked at
@@ -62,7 +62,7 @@ func notReady() *fault.Error {
 // begin takes over the catalogue. The first leader of the system range writes the first records.
 func (p *Placement) begin(number uint64) {
 	t := &term{
-		Placement: p, number: number, view: plan.NewView(p.now, p.opts.DeadAfter),
+		Placement: p, number: number, view: allocator.NewView(p.now, p.opts.DeadAfter),
 		changing: make(map[base.RangeID]bool), splitting: make(map[base.RangeID]bool), rights: make(map[base.NodeID]rightsOf),
 	}
 	t.looks.term = t
@@ -77,7 +77,7 @@ func (p *Placement) begin(number uint64) {
 		takeOver.Then = append(takeOver.Then, put(r.Key, r.Value))
 	}
 	if p.opts.Closed {
-		takeOver.Then = append(takeOver.Then, put(catalogue.RulesKey(), catalogue.RulesTable.Encode(&access.Rules{On: true, Changes: 1})))
+		takeOver.Then = append(takeOver.Then, put(catalogue.RulesKey(), catalogue.RulesTable.Encode(&rbac.Rules{On: true, Changes: 1})))
 	}
 	takeOver.Else = takeOver.Then[:1]
 	t.propose(takeOver, func(res command.Result, err error) {

@@ -4,11 +4,11 @@ import (
 	"cmp"
 	"time"
 
-	"github.com/almanacdb/almanac/internal/machine/catalogue"
-	"github.com/almanacdb/almanac/internal/machine/plan"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/network/wire"
-	"github.com/almanacdb/almanac/internal/words/base"
-	"github.com/almanacdb/almanac/internal/words/fault"
+	"github.com/almanacdb/almanac/internal/statemachine/allocator"
+	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 )
 
 // createTopic makes a topic with its ranges.
@@ -44,7 +44,7 @@ func (t *owners) createTopic(r *request, ask *wire.CreateTopic) error {
 		topic.Known = catalogue.LimitsUnknown
 	}
 	c.Topic++
-	ranges := plan.Replicating(topic.Protocol, hosts.Ranges(&topic, &c))
+	ranges := allocator.Replicating(topic.Protocol, hosts.Ranges(&topic, &c))
 	t.addOwner(r, &wire.PlacementReply{Topic: &topic}, put(catalogue.TopicKey(topic.Name), catalogue.TopicTable.Encode(&topic)), ranges, &c)
 	return nil
 }

@@ -1,11 +1,11 @@
 package replica
 
 import (
-	"github.com/almanacdb/almanac/internal/machine/effect"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/clock"
+	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/network/wire"
-	"github.com/almanacdb/almanac/internal/words/base"
-	"github.com/almanacdb/almanac/internal/words/clock"
-	"github.com/almanacdb/almanac/internal/words/fault"
+	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
 // SnapshotAsk comes from a replica that never had a state. It forgot no vote and no entry, so the state
@@ -22,7 +22,7 @@ func (q *SnapshotAsk) Refuse(why error) { q.Done(why) }
 func (q *SnapshotAsk) Deadline() clock.Mono { return 0 } // it never waits
 
 func (q *SnapshotAsk) deliver(r *Replica, _ clock.Mono) {
-	config := effect.ConfigurationOf(&r.state.Descriptor)
+	config := replication.ConfigurationOf(&r.state.Descriptor)
 	to, ok := config.Member(q.Replica)
 	if !ok || to.Instance != q.Instance || to.Replica == r.state.Replica {
 		q.Refuse(fault.New(fault.Invalid, "range %d has no other replica %d at that instance", r.id, q.Replica).OnRange(r.id))
@@ -39,9 +39,9 @@ func (q *SnapshotAsk) deliver(r *Replica, _ clock.Mono) {
 // message has no body, so that no machine takes it: the receiver's store alone does. The engine is
 // exactly at the applied mark, as nothing is applied before this returns.
 func (r *Replica) sendState(to base.ReplicaDescriptor) bool {
-	r.snap.sending = r.env.SendSnapshot(effect.Outgoing{Node: to.Node, Message: effect.Message{
+	r.snap.sending = r.env.SendSnapshot(replication.Outgoing{Node: to.Node, Message: replication.Message{
 		Range: r.id, From: r.state.Replica, To: to.Replica, Protocol: r.state.Descriptor.Protocol, Epoch: r.status.Epoch,
-		Snapshot: &effect.SnapshotMeta{Mark: r.state.Applied},
+		Snapshot: &replication.SnapshotMeta{Mark: r.state.Applied},
 	}})
 	return r.snap.sending
 }

@@ -3,9 +3,9 @@ package replica
 import (
 	"fmt"
 
-	"github.com/almanacdb/almanac/internal/machine/timeline"
-	"github.com/almanacdb/almanac/internal/words/base"
-	"github.com/almanacdb/almanac/internal/words/plant"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/plant"
+	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
 // judgeCancels corrects the answers to cancels of events that were due (E8). An event that fell due in this term, and

@@ -5,12 +5,12 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/almanacdb/almanac/internal/machine/command"
-	"github.com/almanacdb/almanac/internal/machine/effect"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/clock"
+	"github.com/almanacdb/almanac/internal/core/plant"
 	"github.com/almanacdb/almanac/internal/network/wire"
-	"github.com/almanacdb/almanac/internal/words/base"
-	"github.com/almanacdb/almanac/internal/words/clock"
-	"github.com/almanacdb/almanac/internal/words/plant"
+	"github.com/almanacdb/almanac/internal/statemachine/command"
+	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
 // Clean says for which keys a replica may serve the newest versions at once, from its store as it is. A replica that
@@ -102,7 +102,7 @@ func (c *Clean) Dirty() int {
 
 // accept notes entries before they are saved, because others may commit them as soon as the save ends. They
 // replace all from the first one's index on.
-func (c *Clean) accept(st *effect.Status, applied uint64, entries []base.Entry) {
+func (c *Clean) accept(st *replication.Status, applied uint64, entries []base.Entry) {
 	s := c.suffix.Load()
 	switch {
 	case !st.Active && s == nil: // always, if the protocol does not serve such reads

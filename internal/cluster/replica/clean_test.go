@@ -4,11 +4,11 @@ import (
 	"testing"
 	"time"
 
-	"github.com/almanacdb/almanac/internal/machine/command"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/clock"
+	"github.com/almanacdb/almanac/internal/core/observe"
 	"github.com/almanacdb/almanac/internal/network/wire"
-	"github.com/almanacdb/almanac/internal/words/base"
-	"github.com/almanacdb/almanac/internal/words/clock"
-	"github.com/almanacdb/almanac/internal/words/observe"
+	"github.com/almanacdb/almanac/internal/statemachine/command"
 )
 
 // clean says whether a key may be read at once.

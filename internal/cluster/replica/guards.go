@@ -1,6 +1,6 @@
 package replica
 
-import "github.com/almanacdb/almanac/internal/machine/timeline"
+import "github.com/almanacdb/almanac/internal/statemachine/timeline"
 
 // guards has the node decide about events that are due and have a guard. The node reads which ones there are, and goes on until none is left.
 type guards struct {

@@ -1,9 +1,9 @@
 package replica
 
 import (
-	"github.com/almanacdb/almanac/internal/machine/effect"
-	"github.com/almanacdb/almanac/internal/words/base"
-	"github.com/almanacdb/almanac/internal/words/clock"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/clock"
+	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
 // A planned change of orderer costs no request an error. The machine hands over only to a
@@ -15,7 +15,7 @@ import (
 type Retire struct{ notice }
 
 func (Retire) deliver(r *Replica, now clock.Mono) {
-	r.machine.Notice(now, effect.Retire{})
+	r.machine.Notice(now, replication.Retire{})
 	if o := r.orderer; o != nil && o.oracle != nil {
 		o.oracle.oracle.Retire(now)
 	}
@@ -29,7 +29,7 @@ type PeerGone struct {
 
 func (p PeerGone) deliver(r *Replica, now clock.Mono) {
 	if rep, ok := r.state.Descriptor.ReplicaOn(p.Node); ok {
-		r.machine.Notice(now, effect.PeerGone{Replica: rep.Replica})
+		r.machine.Notice(now, replication.PeerGone{Replica: rep.Replica})
 	}
 }
 
@@ -51,6 +51,6 @@ func (t Transfer) deliver(r *Replica, now clock.Mono) {
 		o.oracle.leaving = &t
 		return
 	}
-	r.machine.Notice(now, effect.HandOver{To: t.To})
+	r.machine.Notice(now, replication.HandOver{To: t.To})
 	r.status.Successor = r.machine.Status().Successor // from now on writes are held
 }

@@ -5,11 +5,11 @@ import (
 	"testing"
 	"time"
 
-	"github.com/almanacdb/almanac/internal/machine/command"
-	"github.com/almanacdb/almanac/internal/machine/effect"
-	"github.com/almanacdb/almanac/internal/machine/timeline"
-	"github.com/almanacdb/almanac/internal/words/base"
-	"github.com/almanacdb/almanac/internal/words/fault"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/statemachine/command"
+	"github.com/almanacdb/almanac/internal/statemachine/replication"
+	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
 // handingOver has a replica that serves ask another one to take over.
@@ -87,7 +87,7 @@ func TestOneHandoverAtATime(t *testing.T) {
 	g.serve()
 	g.r.Deliver(g.now, Transfer{To: 103})
 	g.r.Deliver(g.now, Transfer{To: 102})
-	if want := []effect.Notice{effect.HandOver{To: 103}}; !slices.Equal(g.m.notices, want) {
+	if want := []replication.Notice{replication.HandOver{To: 103}}; !slices.Equal(g.m.notices, want) {
 		t.Errorf("the machine was told %+v, want %+v", g.m.notices, want)
 	}
 }
@@ -114,7 +114,7 @@ func TestNothingFiresDuringAHandover(t *testing.T) {
 
 func TestAReplicaWhoseNodeStopsTakesNoOrderership(t *testing.T) {
 	g := newRig(t, userRange)
-	if g.turn(Retire{}); !slices.Contains(g.m.notices, effect.Notice(effect.Retire{})) {
+	if g.turn(Retire{}); !slices.Contains(g.m.notices, replication.Notice(replication.Retire{})) {
 		t.Error("it would take over")
 	}
 }

@@ -9,21 +9,21 @@ import (
 	"time"
 
 	"github.com/almanacdb/almanac/internal/cluster/dispatch"
-	"github.com/almanacdb/almanac/internal/cluster/host"
 	"github.com/almanacdb/almanac/internal/cluster/oracle"
+	"github.com/almanacdb/almanac/internal/cluster/scheduler"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/clock"
+	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/core/keys"
+	"github.com/almanacdb/almanac/internal/core/observe"
 	"github.com/almanacdb/almanac/internal/disk/engine"
 	"github.com/almanacdb/almanac/internal/disk/logstore"
 	"github.com/almanacdb/almanac/internal/disk/statestore"
-	"github.com/almanacdb/almanac/internal/machine/command"
-	"github.com/almanacdb/almanac/internal/machine/effect"
-	"github.com/almanacdb/almanac/internal/machine/mvcc"
-	"github.com/almanacdb/almanac/internal/machine/timeline"
 	"github.com/almanacdb/almanac/internal/network/wire"
-	"github.com/almanacdb/almanac/internal/words/base"
-	"github.com/almanacdb/almanac/internal/words/clock"
-	"github.com/almanacdb/almanac/internal/words/fault"
-	"github.com/almanacdb/almanac/internal/words/keys"
-	"github.com/almanacdb/almanac/internal/words/observe"
+	"github.com/almanacdb/almanac/internal/statemachine/command"
+	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
+	"github.com/almanacdb/almanac/internal/statemachine/replication"
+	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
 // firstEntry is where logs begin in these tests: after (10, 5), as in a created range.
@@ -33,7 +33,7 @@ var beforeFirst = base.LogMark{Index: 10, Term: 5}
 // Its log is a plain slice; what it hands out in Ready is what a real one would.
 type fakeMachine struct {
 	self      base.ReplicaID
-	st        effect.Status
+	st        replication.Status
 	entries   []base.Entry // after beforeFirst, or after the installed snapshot
 	before    base.LogMark // the mark that entries follow
 	unsaved   int          // how many at the end are not in a Ready yet
@@ -45,26 +45,26 @@ type fakeMachine struct {
 	begun     clock.Mono // when Confirm last began a round
 	telling   bool       // wants to be told when entries are saved; the test tells
 	busy      error      // what Propose fails with
-	snapshot  *effect.SnapshotMeta
+	snapshot  *replication.SnapshotMeta
 	accept    bool // what Step does with a snapshot
-	early     []effect.Outgoing
-	notices   []effect.Notice // but ticks
-	stepped   int             // messages
+	early     []replication.Outgoing
+	notices   []replication.Notice // but ticks
+	stepped   int                  // messages
 }
 
 var _ Machine = (*fakeMachine)(nil)
 
-func (m *fakeMachine) Notice(_ clock.Mono, n effect.Notice) {
+func (m *fakeMachine) Notice(_ clock.Mono, n replication.Notice) {
 	switch n := n.(type) {
-	case effect.Tick:
+	case replication.Tick:
 		return
-	case effect.HandOver:
+	case replication.HandOver:
 		m.st.Successor = cmp.Or(n.To, 102)
 	}
 	m.notices = append(m.notices, n)
 }
 
-func (m *fakeMachine) Step(_ clock.Mono, msg effect.Message) error {
+func (m *fakeMachine) Step(_ clock.Mono, msg replication.Message) error {
 	m.stepped++
 	if msg.Snapshot != nil && m.accept {
 		m.snapshot = msg.Snapshot
@@ -93,7 +93,7 @@ func (m *fakeMachine) push(t base.EntryType, term uint64, data []byte) base.LogM
 	return base.LogMark{Index: m.st.LastIndex, Term: term}
 }
 
-func (m *fakeMachine) Status() effect.Status {
+func (m *fakeMachine) Status() replication.Status {
 	st := m.st
 	st.Pending = m.unsaved > 0 || m.handed < m.st.Commit || m.snapshot != nil || len(m.early) > 0 || m.asked != 0
 	return st
@@ -101,12 +101,12 @@ func (m *fakeMachine) Status() effect.Status {
 
 func (m *fakeMachine) entry(i uint64) base.Entry { return m.entries[i-m.before.Index-1] }
 
-func (m *fakeMachine) Ready(now clock.Mono) (effect.Ready, bool) {
+func (m *fakeMachine) Ready(now clock.Mono) (replication.Ready, bool) {
 	if !m.Status().Pending {
-		return effect.Ready{}, false
+		return replication.Ready{}, false
 	}
-	rd := effect.Ready{MustSync: true, Snapshot: m.snapshot, Early: m.early}
-	rd.HardState = effect.HardState{Term: m.st.Term, Commit: m.st.Commit}
+	rd := replication.Ready{MustSync: true, Snapshot: m.snapshot, Early: m.early}
+	rd.HardState = replication.HardState{Term: m.st.Term, Commit: m.st.Commit}
 	if s := m.snapshot; s != nil {
 		m.entries, m.unsaved, m.before = nil, 0, s.Mark
 		m.handed, m.st.Commit = s.Mark.Index, s.Mark.Index
@@ -145,16 +145,16 @@ func (m *fakeMachine) Confirm(now, since clock.Mono, byRound bool) bool {
 	return false
 }
 
-func (m *fakeMachine) Reads(now, since clock.Mono) effect.Reads {
+func (m *fakeMachine) Reads(now, since clock.Mono) replication.Reads {
 	switch {
 	case m.st.Orderer && m.handed >= m.st.TermStart && m.Confirm(now, since, false):
-		return effect.Reads{Way: effect.ReadHere, Index: m.handed}
+		return replication.Reads{Way: replication.ReadHere, Index: m.handed}
 	case m.st.Orderer:
-		return effect.Reads{Way: effect.ReadLater}
+		return replication.Reads{Way: replication.ReadLater}
 	case m.st.Leader+m.st.Successor == 0:
-		return effect.Reads{Way: effect.ReadNowhere}
+		return replication.Reads{Way: replication.ReadNowhere}
 	}
-	return effect.Reads{Way: effect.ReadElsewhere, Replica: cmp.Or(m.st.Leader, m.st.Successor)}
+	return replication.Reads{Way: replication.ReadElsewhere, Replica: cmp.Or(m.st.Leader, m.st.Successor)}
 }
 
 // lead makes this replica the orderer of a later term, with that term's no-op appended.
@@ -205,7 +205,7 @@ type fakeEnv struct {
 	anchorAt clock.Mono
 	samples  int
 	outs     []dispatch.Out
-	sent     []effect.Message
+	sent     []replication.Message
 	noRoom   bool // for snapshots
 	fatal    error
 
@@ -237,7 +237,7 @@ func (e *fakeEnv) Changed(_ base.RangeID, serving bool) {
 	}
 }
 
-func (e *fakeEnv) SendSnapshot(out effect.Outgoing) bool {
+func (e *fakeEnv) SendSnapshot(out replication.Outgoing) bool {
 	if !e.noRoom {
 		e.sent = append(e.sent, out.Message)
 	}
@@ -309,7 +309,7 @@ func newRig(t fatals, id base.RangeID, change ...func(*Options)) *rig {
 	g.must(err)
 	g.env = &fakeEnv{state: statestore.New(g.eng)}
 	g.m = &fakeMachine{self: 101, before: beforeFirst, handed: beforeFirst.Index, accept: true}
-	g.m.st = effect.Status{Term: beforeFirst.Term, LastIndex: beforeFirst.Index, LastTerm: beforeFirst.Term,
+	g.m.st = replication.Status{Term: beforeFirst.Term, LastIndex: beforeFirst.Index, LastTerm: beforeFirst.Term,
 		Commit: beforeFirst.Index, Applied: beforeFirst.Index}
 	log := g.logs.Log(id)
 	b := g.logs.NewBatch()
@@ -340,7 +340,7 @@ func (g *rig) must(err error) {
 
 // turn runs a worker's turn with the items in its mailbox, and those that should follow
 // at once.
-func (g *rig) turn(items ...host.Item) {
+func (g *rig) turn(items ...scheduler.Item) {
 	g.t.Helper()
 	g.now = g.now.Add(10 * time.Microsecond)
 	g.sameTime(false, items...)
@@ -353,7 +353,7 @@ func (g *rig) tick(d time.Duration) {
 	g.sameTime(true)
 }
 
-func (g *rig) sameTime(tick bool, items ...host.Item) {
+func (g *rig) sameTime(tick bool, items ...scheduler.Item) {
 	g.t.Helper()
 	for again, n := true, 0; again; n++ {
 		if n > 50 {
@@ -371,13 +371,13 @@ func (g *rig) sameTime(tick bool, items ...host.Item) {
 		if at := g.r.Wake(g.now); at != 0 && at <= g.now {
 			g.r.Poke(g.now)
 		}
-		again = g.save(func(t *host.Turn) { g.r.Collect(g.now, t) }) && g.r.Finish(g.now)
+		again = g.save(func(t *scheduler.Turn) { g.r.Collect(g.now, t) }) && g.r.Finish(g.now)
 	}
 }
 
-func (g *rig) save(collect func(*host.Turn)) bool {
+func (g *rig) save(collect func(*scheduler.Turn)) bool {
 	g.t.Helper()
-	t := &host.Turn{Batch: g.logs.NewBatch()}
+	t := &scheduler.Turn{Batch: g.logs.NewBatch()}
 	collect(t)
 	g.must(t.Batch.Commit(true))
 	return true
@@ -568,6 +568,6 @@ func (f *files) Abort() { f.aborted++ }
 func (g *rig) arrived(mark, announced base.LogMark) (*SnapshotArrived, *files) {
 	f := &files{g: g}
 	st := &command.State{Descriptor: descriptor(g.r.id), Replica: 102, Applied: mark, LastStamp: 900, Clock: 900}
-	return &SnapshotArrived{State: st, Files: f, Message: effect.Message{Range: g.r.id, From: 102, To: 101,
-		Snapshot: &effect.SnapshotMeta{Mark: announced}}}, f
+	return &SnapshotArrived{State: st, Files: f, Message: replication.Message{Range: g.r.id, From: 102, To: 101,
+		Snapshot: &replication.SnapshotMeta{Mark: announced}}}, f
 }

@@ -3,19 +3,19 @@ package replica
 import (
 	"slices"
 
-	"github.com/almanacdb/almanac/internal/cluster/host"
+	"github.com/almanacdb/almanac/internal/cluster/scheduler"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/clock"
+	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/core/plant"
 	"github.com/almanacdb/almanac/internal/disk/logstore"
-	"github.com/almanacdb/almanac/internal/machine/effect"
-	"github.com/almanacdb/almanac/internal/words/base"
-	"github.com/almanacdb/almanac/internal/words/clock"
-	"github.com/almanacdb/almanac/internal/words/fault"
-	"github.com/almanacdb/almanac/internal/words/plant"
+	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
 // Item is mail that a worker hands to its replica: a request, an answer to a request of the
 // replica's own, or news of the node. Refuse answers a request: nothing was done for it.
 type Item interface {
-	host.Item
+	scheduler.Item
 	// Deadline returns when the caller stops waiting; 0: never.
 	Deadline() clock.Mono
 	// deliver is called in a turn of the worker that owns r.
@@ -32,7 +32,7 @@ func (notice) Refuse(error) {}
 func (notice) Deadline() clock.Mono { return 0 }
 
 // Message is a message from another replica of the range.
-type Message effect.Message
+type Message replication.Message
 
 // Refuse implements Item: a message that is lost is sent again.
 func (m *Message) Refuse(error) {}
@@ -41,13 +41,13 @@ func (m *Message) Refuse(error) {}
 func (m *Message) Deadline() clock.Mono { return 0 }
 
 func (m *Message) deliver(r *Replica, now clock.Mono) {
-	if err := step(r, now, effect.Message(*m)); err != nil {
+	if err := step(r, now, replication.Message(*m)); err != nil {
 		r.opts.Logger.Debug("replication message refused", "range", r.id, "from", m.From, "err", err)
 	}
 }
 
 // step gives a replica's machine a message of this life.
-func step(r *Replica, now clock.Mono, m effect.Message) error {
+func step(r *Replica, now clock.Mono, m replication.Message) error {
 	if life := r.opts.Log.Life(); life != nil && m.Epoch < life.Epoch && !plant.On(plant.OldLife) {
 		return fault.New(fault.Conflict, "it is from before the range changed its protocol")
 	}
@@ -57,13 +57,13 @@ func step(r *Replica, now clock.Mono, m effect.Message) error {
 // Campaign asks the replica to order, if no other one does.
 type Campaign struct{ notice }
 
-func (Campaign) deliver(r *Replica, now clock.Mono) { r.machine.Notice(now, effect.Stand{}) }
+func (Campaign) deliver(r *Replica, now clock.Mono) { r.machine.Notice(now, replication.Stand{}) }
 
 // Configure tells the replica of the record of its range.
 type Configure struct {
 	notice
 	Protocol      base.Protocol
-	Configuration effect.Configuration
+	Configuration replication.Configuration
 }
 
 func (c Configure) deliver(r *Replica, now clock.Mono) {
@@ -72,7 +72,7 @@ func (c Configure) deliver(r *Replica, now clock.Mono) {
 		r.life.succeed(&logstore.Life{Protocol: c.Protocol, Configuration: c.Configuration})
 		return
 	}
-	r.machine.Notice(now, effect.Configure{Configuration: c.Configuration})
+	r.machine.Notice(now, replication.Configure{Configuration: c.Configuration})
 }
 
 // Fence asks the replica to take no part in the chain of an epoch, nor in earlier ones. Visible says when that is sure.
@@ -82,7 +82,7 @@ type Fence struct {
 }
 
 func (f Fence) deliver(r *Replica, now clock.Mono) {
-	r.machine.Notice(now, effect.Fence{Epoch: f.Epoch})
+	r.machine.Notice(now, replication.Fence{Epoch: f.Epoch})
 }
 
 // expire refuses the requests whose deadline passed, and returns the others in the same

@@ -3,18 +3,18 @@ package replica
 import (
 	"slices"
 
-	"github.com/almanacdb/almanac/internal/machine/command"
-	"github.com/almanacdb/almanac/internal/machine/effect"
-	"github.com/almanacdb/almanac/internal/words/base"
-	"github.com/almanacdb/almanac/internal/words/clock"
-	"github.com/almanacdb/almanac/internal/words/fault"
-	"github.com/almanacdb/almanac/internal/words/plant"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/clock"
+	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/core/plant"
+	"github.com/almanacdb/almanac/internal/statemachine/command"
+	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
 // ChangeMembers asks a range's orderer to change its members. The answer is nil once the change is
 // applied; until then the change may be void, because another one came before it.
 type ChangeMembers struct {
-	Change effect.Change
+	Change replication.Change
 	Until  clock.Mono  // ends the wait; 0 means never
 	Done   func(error) // called once, on the worker; it must not block
 }
@@ -49,7 +49,7 @@ func (c *ChangeMembers) deliver(r *Replica, _ clock.Mono) {
 // hands over first, and its successor ends it.
 func (o *orderer) settleMembers(now clock.Mono) {
 	d := &o.r.state.Descriptor
-	c := effect.ConfigurationOf(d)
+	c := replication.ConfigurationOf(d)
 	if !c.Joint() || o.r.holds() {
 		return
 	}
@@ -57,13 +57,13 @@ func (o *orderer) settleMembers(now clock.Mono) {
 		Transfer{Prepared: true}.deliver(o.r, now)
 		return
 	}
-	settle := effect.Change{Epoch: c.Epoch, Members: c.Settled()}
+	settle := replication.Change{Epoch: c.Epoch, Members: c.Settled()}
 	_, _ = o.r.machine.Propose(base.EntryConfiguration, settle.Append(nil)) // refused while it is under way
 }
 
 // changeMembers applies a change of members, or refuses it because it is void.
 func (a *applier) changeMembers(e *base.Entry) (command.Result, error) {
-	next, ok, err := effect.Next(&a.r.state.Descriptor, e.Data)
+	next, ok, err := replication.Next(&a.r.state.Descriptor, e.Data)
 	if err != nil {
 		return command.Result{}, err
 	}

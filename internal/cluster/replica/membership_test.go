@@ -6,11 +6,11 @@ import (
 	"testing"
 	"time"
 
-	"github.com/almanacdb/almanac/internal/machine/command"
-	"github.com/almanacdb/almanac/internal/machine/effect"
-	"github.com/almanacdb/almanac/internal/words/base"
-	"github.com/almanacdb/almanac/internal/words/fault"
-	"github.com/almanacdb/almanac/internal/words/keys"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/core/keys"
+	"github.com/almanacdb/almanac/internal/statemachine/command"
+	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
 // change asks for the members of a range with one more, or with other roles.
@@ -21,7 +21,7 @@ func (g *rig) change(more []base.ReplicaDescriptor, roles ...base.Role) (*Change
 		members[i].Role = role
 	}
 	o := new(outcome)
-	return &ChangeMembers{Change: effect.Change{Epoch: d.ConfigEpoch, Members: members}, Done: func(err error) {
+	return &ChangeMembers{Change: replication.Change{Epoch: d.ConfigEpoch, Members: members}, Done: func(err error) {
 		o.done++
 		o.err = err
 	}}, o
@@ -67,8 +67,8 @@ func TestAChainsConfigurationIsApplied(t *testing.T) {
 	members := slices.Clone(g.r.Visible().Descriptor.Replicas)
 	members[2].Role = base.RoleOut
 	members = append(members, base.ReplicaDescriptor{Node: 4, Replica: 104, Role: base.RoleSyncing})
-	now, old := effect.Configuration{Epoch: 8, Term: 6, Members: members}, effect.Configuration{Epoch: 7, Term: 6, Members: members[:1]}
-	for _, c := range []effect.Configuration{now, old} {
+	now, old := replication.Configuration{Epoch: 8, Term: 6, Members: members}, replication.Configuration{Epoch: 7, Term: 6, Members: members[:1]}
+	for _, c := range []replication.Configuration{now, old} {
 		g.m.push(base.EntryConfiguration, g.m.st.Term, c.Append(nil))
 	}
 	g.commit()
@@ -76,7 +76,7 @@ func TestAChainsConfigurationIsApplied(t *testing.T) {
 	g.must(err)
 	st, err := command.DecodeState(record)
 	g.must(err)
-	if d := &st.Descriptor; !reflect.DeepEqual(effect.ConfigurationOf(d), now) || d.NextReplica != 105 || st.Applied.Index != g.m.st.LastIndex {
+	if d := &st.Descriptor; !reflect.DeepEqual(replication.ConfigurationOf(d), now) || d.NextReplica != 105 || st.Applied.Index != g.m.st.LastIndex {
 		t.Errorf("the range is %+v, applied up to %v", d, st.Applied)
 	}
 }

@@ -5,13 +5,13 @@ import (
 	"testing"
 	"time"
 
-	"github.com/almanacdb/almanac/internal/cluster/host"
 	"github.com/almanacdb/almanac/internal/cluster/oracle"
-	"github.com/almanacdb/almanac/internal/machine/command"
-	"github.com/almanacdb/almanac/internal/machine/effect"
-	"github.com/almanacdb/almanac/internal/words/base"
-	"github.com/almanacdb/almanac/internal/words/clock"
-	"github.com/almanacdb/almanac/internal/words/fault"
+	"github.com/almanacdb/almanac/internal/cluster/scheduler"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/clock"
+	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/statemachine/command"
+	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
 const wallMS = 1_700_000_000_000
@@ -25,7 +25,7 @@ func stampRequest(n int) (*StampRequest, *outcome) {
 }
 
 // sampled is the voters' wall clocks.
-func sampled() (items []host.Item) {
+func sampled() (items []scheduler.Item) {
 	for n := range 3 {
 		items = append(items, ClockSample{Node: base.NodeID(n + 1), WallMS: wallMS})
 	}
@@ -238,7 +238,7 @@ func TestTheMachineIsToldThatALeaderIsGone(t *testing.T) {
 	g := newRig(t, base.DefaultRange)
 	g.turn(PeerGone{Node: 2}, PeerGone{Node: 9})
 	rep, _ := g.r.state.Descriptor.ReplicaOn(2)
-	if want := []effect.Notice{effect.PeerGone{Replica: rep.Replica}}; !slices.Equal(g.m.notices, want) {
+	if want := []replication.Notice{replication.PeerGone{Replica: rep.Replica}}; !slices.Equal(g.m.notices, want) {
 		t.Errorf("told of %+v, not of %d alone", g.m.notices, rep.Replica)
 	}
 }

@@ -4,12 +4,12 @@ import (
 	"fmt"
 
 	"github.com/almanacdb/almanac/internal/cluster/dispatch"
-	"github.com/almanacdb/almanac/internal/cluster/turns"
-	"github.com/almanacdb/almanac/internal/machine/command"
-	"github.com/almanacdb/almanac/internal/words/base"
-	"github.com/almanacdb/almanac/internal/words/clock"
-	"github.com/almanacdb/almanac/internal/words/fault"
-	"github.com/almanacdb/almanac/internal/words/observe"
+	"github.com/almanacdb/almanac/internal/cluster/reservation"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/clock"
+	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/core/observe"
+	"github.com/almanacdb/almanac/internal/statemachine/command"
 )
 
 // orderer is all that a replica has only while it orders its range. It is made when the
@@ -35,7 +35,7 @@ type orderer struct {
 	sweeps   sweeps
 	rates    rates
 	origins  origins
-	turns    turns.Turns
+	turns    reservation.Turns
 	parked   []parked             // the oldest first
 	events   *dispatch.Dispatcher // on a topic's range
 	oracle   *oracleRole          // on the system range

@@ -4,8 +4,8 @@ import (
 	"testing"
 	"time"
 
-	"github.com/almanacdb/almanac/internal/words/base"
-	"github.com/almanacdb/almanac/internal/words/clock"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/clock"
 )
 
 // Shares are those of a whole minute with enough writes, for the replicas as they are now.

@@ -8,14 +8,14 @@ import (
 
 	"pgregory.net/rapid"
 
-	"github.com/almanacdb/almanac/internal/cluster/host"
-	"github.com/almanacdb/almanac/internal/machine/command"
-	"github.com/almanacdb/almanac/internal/machine/mvcc"
+	"github.com/almanacdb/almanac/internal/cluster/scheduler"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/core/keys"
 	"github.com/almanacdb/almanac/internal/network/wire"
+	"github.com/almanacdb/almanac/internal/statemachine/command"
+	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 	"github.com/almanacdb/almanac/internal/test/property"
-	"github.com/almanacdb/almanac/internal/words/base"
-	"github.com/almanacdb/almanac/internal/words/fault"
-	"github.com/almanacdb/almanac/internal/words/keys"
 )
 
 // world drives a replica at random, as its group, its clients and the oracle might, and
@@ -55,7 +55,7 @@ func (w *world) deadline() (at time.Duration) {
 	return at
 }
 
-func (w *world) write() host.Item {
+func (w *world) write() scheduler.Item {
 	x := &write{name: fmt.Sprint("k", len(w.writes)), arrived: w.last}
 	p, o := proposal(put(x.name, x.name))
 	x.outcome = o
@@ -76,7 +76,7 @@ func (w *world) write() host.Item {
 	return p
 }
 
-func (w *world) read() host.Item {
+func (w *world) read() scheduler.Item {
 	x := &read{issued: w.last, acked: w.acked, term: w.m.st.Term}
 	var b *Barrier
 	switch rapid.IntRange(0, 2).Draw(w.t, "read") {
@@ -114,7 +114,7 @@ func (w *world) read() host.Item {
 }
 
 // oracle answers one of the asks under way, or fails it.
-func (w *world) oracle() host.Item {
+func (w *world) oracle() scheduler.Item {
 	if len(w.env.asks) == 0 {
 		return nil
 	}
@@ -130,7 +130,7 @@ func (w *world) oracle() host.Item {
 
 // issue answers some asks with timestamps in the order of asking, and mails the answers in
 // any order: what flies long is below what comes first.
-func (w *world) issue() (items []host.Item) {
+func (w *world) issue() (items []scheduler.Item) {
 	for range rapid.IntRange(0, len(w.env.asks)).Draw(w.t, "grants") {
 		if g := w.oracle(); g != nil {
 			items = append(items, g)
@@ -167,7 +167,7 @@ func (w *world) group() {
 
 func (w *world) step() {
 	w.now = w.now.Add(10 * time.Microsecond)
-	var items []host.Item
+	var items []scheduler.Item
 	for range rapid.IntRange(0, 3).Draw(w.t, "items") {
 		switch rapid.IntRange(0, 3).Draw(w.t, "item") {
 		case 0:
@@ -317,7 +317,7 @@ func TestInvariant11AReadAtTGivesTheSameAnswerLater(t *testing.T) {
 		}
 		var views []view
 		for i := range rapid.IntRange(10, 80).Draw(rt, "steps") {
-			var items []host.Item
+			var items []scheduler.Item
 			switch rapid.IntRange(0, 4).Draw(rt, "step") {
 			case 0, 1:
 				p, _ := proposal(put(fmt.Sprint("k", i%3), fmt.Sprint(i)))

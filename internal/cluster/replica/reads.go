@@ -3,12 +3,12 @@ package replica
 import (
 	"slices"
 
-	"github.com/almanacdb/almanac/internal/machine/effect"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/clock"
+	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/core/plant"
 	"github.com/almanacdb/almanac/internal/network/wire"
-	"github.com/almanacdb/almanac/internal/words/base"
-	"github.com/almanacdb/almanac/internal/words/clock"
-	"github.com/almanacdb/almanac/internal/words/fault"
-	"github.com/almanacdb/almanac/internal/words/plant"
+	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
 // Barrier asks up to where a replica must apply before it may serve a linearizable read: the
@@ -70,16 +70,16 @@ func (r *Replica) serveNewest(now clock.Mono, b *Barrier) bool {
 		return false
 	}
 	switch reads := r.machine.Reads(now, b.since); reads.Way {
-	case effect.ReadHere:
+	case replication.ReadHere:
 		b.reply.Mark = base.LogMark{Index: reads.Index, Term: r.status.Term}
 		r.allow(b)
-	case effect.ReadElsewhere, effect.ReadClean:
+	case replication.ReadElsewhere, replication.ReadClean:
 		if r.status.Commits != 0 { // Visible says whom to ask, and it does not lead
 			b.Refuse(r.notLeader())
 			return true
 		}
 		b.Refuse(fault.NotLeaderOf(r.id, r.state.Descriptor.NodeOf(reads.Replica)))
-	case effect.ReadNowhere:
+	case replication.ReadNowhere:
 		b.Refuse(fault.NotLeaderOf(r.id, 0))
 	default:
 		return false
@@ -146,7 +146,7 @@ func (o *orderer) answerReads(now clock.Mono) {
 // allow answers a confirmed barrier, after the entries below it if it asked for that.
 func (r *Replica) allow(b *Barrier) {
 	if !b.Apply { // another replica does
-		r.machine.Notice(b.since, effect.Awaited{Index: b.reply.Mark.Index})
+		r.machine.Notice(b.since, replication.Awaited{Index: b.reply.Mark.Index})
 	}
 	if !b.Apply || r.state.Applied.Index >= b.reply.Mark.Index {
 		b.Done(b.reply, nil)

@@ -12,20 +12,20 @@ import (
 	"sync/atomic"
 
 	"github.com/almanacdb/almanac/internal/cluster/dispatch"
-	"github.com/almanacdb/almanac/internal/cluster/host"
 	"github.com/almanacdb/almanac/internal/cluster/oracle"
+	"github.com/almanacdb/almanac/internal/cluster/scheduler"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/clock"
+	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/core/observe"
+	"github.com/almanacdb/almanac/internal/core/plant"
 	"github.com/almanacdb/almanac/internal/disk/engine"
 	"github.com/almanacdb/almanac/internal/disk/logstore"
-	"github.com/almanacdb/almanac/internal/machine/command"
-	"github.com/almanacdb/almanac/internal/machine/effect"
-	"github.com/almanacdb/almanac/internal/machine/mvcc"
-	"github.com/almanacdb/almanac/internal/machine/twophase"
 	"github.com/almanacdb/almanac/internal/network/admission"
-	"github.com/almanacdb/almanac/internal/words/base"
-	"github.com/almanacdb/almanac/internal/words/clock"
-	"github.com/almanacdb/almanac/internal/words/fault"
-	"github.com/almanacdb/almanac/internal/words/observe"
-	"github.com/almanacdb/almanac/internal/words/plant"
+	"github.com/almanacdb/almanac/internal/statemachine/command"
+	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
+	"github.com/almanacdb/almanac/internal/statemachine/replication"
+	"github.com/almanacdb/almanac/internal/statemachine/twophase"
 )
 
 // Machine keeps the logs of a range's replicas equal, by one protocol; nothing else in this
@@ -33,15 +33,15 @@ import (
 type Machine interface {
 	// Step takes a message of another replica. After an error nothing has changed: the
 	// message is of another configuration epoch, or no sound replica sent it.
-	Step(now clock.Mono, m effect.Message) error
+	Step(now clock.Mono, m replication.Message) error
 	// Notice takes news from the host.
-	Notice(now clock.Mono, n effect.Notice)
+	Notice(now clock.Mono, n replication.Notice)
 	// Propose appends an entry at the orderer and returns where it stands. After an error
 	// (NotLeader, Busy) nothing was appended. The caller must not change data any more.
 	Propose(t base.EntryType, data []byte) (base.LogMark, error)
 	// Ready returns the work that has come up since the last call; false if there is none. The
 	// host may call it again before earlier saves end.
-	Ready(now clock.Mono) (effect.Ready, bool)
+	Ready(now clock.Mono) (replication.Ready, bool)
 	// Saved says that the oldest save under way is durable.
 	Saved(now clock.Mono)
 	// Applied says that the state machine holds everything up to mark. It may come after later
@@ -53,8 +53,8 @@ type Machine interface {
 	// after the next Step.
 	Confirm(now, since clock.Mono, byRound bool) bool
 	// Reads says how this replica serves a read of the newest versions that came at since.
-	Reads(now, since clock.Mono) effect.Reads
-	Status() effect.Status
+	Reads(now, since clock.Mono) replication.Reads
+	Status() replication.Status
 	// Stop returns the memory that the machine took from shares of the node. It is the last call.
 	Stop()
 }
@@ -73,7 +73,7 @@ type Env interface {
 	// SendSnapshot streams a snapshot of the range as of now, then the message; a
 	// SnapshotSent follows. False says that there is no room for another one now, and none
 	// follows. Called within the worker's turn, before it applies anything.
-	SendSnapshot(out effect.Outgoing) bool
+	SendSnapshot(out replication.Outgoing) bool
 	// DurableApplied returns the applied index that a crash would leave.
 	DurableApplied(r base.RangeID) (uint64, error)
 	// ClaimSplit reserves the range that a split of this one makes, on this node and until EndSplit.
@@ -110,7 +110,7 @@ type Options struct {
 	Engine   engine.Engine
 	Env      Env
 	Lives    Lives
-	Lease    func() (sent, until clock.Mono) // see effect.Start
+	Lease    func() (sent, until clock.Mono) // see replication.Start
 	Steady   clock.Steady
 	Oracle   *oracle.Oracle // on the system range, else nil
 	Dispatch dispatch.Options
@@ -127,7 +127,7 @@ type Options struct {
 	MaxQueued int
 }
 
-// Replica implements host.Resident.
+// Replica implements scheduler.Resident.
 type Replica struct {
 	opts       Options
 	id         base.RangeID
@@ -136,7 +136,7 @@ type Replica struct {
 	machine    Machine
 	env        Env
 
-	status  effect.Status
+	status  replication.Status
 	orderer *orderer // while this replica orders and has applied its first entry of the term
 	held    []Item   // requests for an orderer that can't serve yet, or is handing over
 
@@ -162,7 +162,7 @@ type Replica struct {
 	broken bool
 }
 
-var _ host.Resident = (*Replica)(nil)
+var _ scheduler.Resident = (*Replica)(nil)
 
 // New returns a replica. It does nothing until a worker owns it.
 func New(o Options) *Replica {
@@ -180,7 +180,7 @@ func New(o Options) *Replica {
 	return r
 }
 
-// Range implements host.Resident.
+// Range implements scheduler.Resident.
 func (r *Replica) Range() base.RangeID { return r.id }
 
 func (r *Replica) leaderNode() base.NodeID {
@@ -205,8 +205,8 @@ func (r *Replica) fatal(err error) {
 	r.env.Fatal(err)
 }
 
-// Deliver implements host.Resident. It takes Items only.
-func (r *Replica) Deliver(now clock.Mono, item host.Item) bool {
+// Deliver implements scheduler.Resident. It takes Items only.
+func (r *Replica) Deliver(now clock.Mono, item scheduler.Item) bool {
 	if r.broken {
 		item.Refuse(fault.New(fault.Stopped, "the storage of range %d failed on this node", r.id).OnRange(r.id).
 			WithRemedy("see the log of the node"))
@@ -224,14 +224,14 @@ func (r *Replica) stirred() bool {
 		len(r.held)+len(r.newest)+len(r.waits)+len(r.applier.queue) > 0
 }
 
-// Tick implements host.Resident.
+// Tick implements scheduler.Resident.
 func (r *Replica) Tick(now clock.Mono) bool {
 	if r.broken {
 		r.expire(now)
 		return false
 	}
 	r.ticks++
-	r.machine.Notice(now, effect.Tick{})
+	r.machine.Notice(now, replication.Tick{})
 	if r.status.Active { // an idle replica hears in no other way that it may serve reads at once
 		r.status.LeaseAfter = r.life.status().LeaseAfter
 		r.clean.accept(&r.status, r.state.Applied.Index, nil)
@@ -244,7 +244,7 @@ func (r *Replica) Tick(now clock.Mono) bool {
 	return r.stirred()
 }
 
-// Rests implements host.Resident.
+// Rests implements scheduler.Resident.
 func (r *Replica) Rests() bool {
 	return !r.broken && r.machine.Status().Rests && len(r.appended.list) == 0 && !r.trunc.worthIt(r) &&
 		(r.orderer == nil || len(r.orderer.asks.underWay) == 0 && r.book.Empty() && r.orderer.turns.Empty())
@@ -261,7 +261,7 @@ func (r *Replica) expire(now clock.Mono) {
 	}
 }
 
-// Wake implements host.Resident.
+// Wake implements scheduler.Resident.
 func (r *Replica) Wake(now clock.Mono) clock.Mono {
 	if r.broken {
 		return 0
@@ -287,7 +287,7 @@ func earliest(times ...clock.Mono) clock.Mono {
 	return first
 }
 
-// Poke implements host.Resident.
+// Poke implements scheduler.Resident.
 func (r *Replica) Poke(now clock.Mono) {
 	o := r.orderer
 	if o == nil {
@@ -305,8 +305,8 @@ func (r *Replica) Poke(now clock.Mono) {
 	o.firing.ring(now)
 }
 
-// Collect implements host.Resident.
-func (r *Replica) Collect(now clock.Mono, t *host.Turn) {
+// Collect implements scheduler.Resident.
+func (r *Replica) Collect(now clock.Mono, t *scheduler.Turn) {
 	if r.broken {
 		return
 	}
@@ -361,7 +361,7 @@ func (r *Replica) Collect(now clock.Mono, t *host.Turn) {
 	r.send(now, t, &rd)
 }
 
-func (r *Replica) send(now clock.Mono, t *host.Turn, rd *effect.Ready) {
+func (r *Replica) send(now clock.Mono, t *scheduler.Turn, rd *replication.Ready) {
 	for i := range rd.Early {
 		out := &rd.Early[i]
 		if out.Message.Snapshot != nil {
@@ -375,7 +375,7 @@ func (r *Replica) send(now clock.Mono, t *host.Turn, rd *effect.Ready) {
 	}
 }
 
-// Saved implements host.Resident.
+// Saved implements scheduler.Resident.
 func (r *Replica) Saved(now clock.Mono) {
 	r.savesEnded++
 	r.unsaved.end()
@@ -393,7 +393,7 @@ func (r *Replica) Saved(now clock.Mono) {
 	}
 }
 
-// Finish implements host.Resident.
+// Finish implements scheduler.Resident.
 func (r *Replica) Finish(now clock.Mono) bool {
 	if r.broken {
 		return false
@@ -434,7 +434,7 @@ func (r *Replica) noteRole(now clock.Mono) {
 	}
 }
 
-// Stop implements host.Resident.
+// Stop implements scheduler.Resident.
 func (r *Replica) Stop() {
 	why := fault.New(fault.Stopped, "range %d was stopped on this node", r.id).OnRange(r.id)
 	r.stopOrdering(why)

@@ -4,21 +4,21 @@ import (
 	"bytes"
 	"fmt"
 
-	"github.com/almanacdb/almanac/internal/cluster/host"
+	"github.com/almanacdb/almanac/internal/cluster/scheduler"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/clock"
+	"github.com/almanacdb/almanac/internal/core/observe"
+	"github.com/almanacdb/almanac/internal/core/plant"
 	"github.com/almanacdb/almanac/internal/disk/statestore"
-	"github.com/almanacdb/almanac/internal/machine/command"
-	"github.com/almanacdb/almanac/internal/machine/effect"
-	"github.com/almanacdb/almanac/internal/words/base"
-	"github.com/almanacdb/almanac/internal/words/clock"
-	"github.com/almanacdb/almanac/internal/words/observe"
-	"github.com/almanacdb/almanac/internal/words/plant"
+	"github.com/almanacdb/almanac/internal/statemachine/command"
+	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
 // SnapshotArrived hands a received snapshot to its replica: the replication message
 // that announces it, the sender's state record, and the staged files.
 type SnapshotArrived struct {
 	notice
-	Message effect.Message
+	Message replication.Message
 	State   *command.State
 	Files   Installer
 }
@@ -32,7 +32,7 @@ type SnapshotSent struct {
 
 func (s SnapshotSent) deliver(r *Replica, now clock.Mono) {
 	r.snap.sending = false
-	r.machine.Notice(now, effect.SnapshotSent{To: s.To, OK: s.OK})
+	r.machine.Notice(now, replication.SnapshotSent{To: s.To, OK: s.OK})
 }
 
 // snapshots tracks the snapshot under way in either direction.
@@ -48,12 +48,12 @@ func (s *snapshots) drop() {
 	}
 }
 
-func (r *Replica) sendSnapshot(now clock.Mono, out *effect.Outgoing) {
+func (r *Replica) sendSnapshot(now clock.Mono, out *replication.Outgoing) {
 	// The store is exactly at the applied mark here, because a turn collects its messages before
 	// it applies entries.
 	out.Message.Snapshot.Mark = r.state.Applied
 	if r.snap.sending || !r.env.SendSnapshot(*out) {
-		r.machine.Notice(now, effect.SnapshotSent{To: out.Message.To})
+		r.machine.Notice(now, replication.SnapshotSent{To: out.Message.To})
 		return
 	}
 	r.snap.sending = true
@@ -83,7 +83,7 @@ func (s *SnapshotArrived) deliver(r *Replica, now clock.Mono) {
 // install makes a snapshot this replica's state: the files and the state record in one
 // durable ingest, then the log is reset, in the same commit as the turn's entries and
 // before them (S2, S3).
-func (r *Replica) install(t *host.Turn, meta *effect.SnapshotMeta) {
+func (r *Replica) install(t *scheduler.Turn, meta *replication.SnapshotMeta) {
 	s := r.snap.arrived
 	if s == nil || s.Message.Snapshot.Mark != meta.Mark {
 		r.fatal(fmt.Errorf("range %d: the machine took a snapshot at %v that is not here", r.id, meta.Mark))

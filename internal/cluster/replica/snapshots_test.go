@@ -6,13 +6,13 @@ import (
 	"testing"
 	"time"
 
-	"github.com/almanacdb/almanac/internal/cluster/host"
-	"github.com/almanacdb/almanac/internal/machine/command"
-	"github.com/almanacdb/almanac/internal/machine/effect"
-	"github.com/almanacdb/almanac/internal/words/base"
-	"github.com/almanacdb/almanac/internal/words/clock"
-	"github.com/almanacdb/almanac/internal/words/fault"
-	"github.com/almanacdb/almanac/internal/words/keys"
+	"github.com/almanacdb/almanac/internal/cluster/scheduler"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/clock"
+	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/core/keys"
+	"github.com/almanacdb/almanac/internal/statemachine/command"
+	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
 // stored reads the range's state record.
@@ -132,15 +132,15 @@ func TestS1NothingIsTruncatedWhileASnapshotIsSent(t *testing.T) {
 	p, _ := proposal(put("a", "2"))
 	g.turn(p)
 	g.m.commitTo(g.m.st.LastIndex)
-	snap := func(to base.ReplicaID) effect.Outgoing {
-		return effect.Outgoing{Message: effect.Message{Range: userRange, From: 101, To: to, Snapshot: &effect.SnapshotMeta{}}}
+	snap := func(to base.ReplicaID) replication.Outgoing {
+		return replication.Outgoing{Message: replication.Message{Range: userRange, From: 101, To: to, Snapshot: &replication.SnapshotMeta{}}}
 	}
-	g.m.early = []effect.Outgoing{snap(102), snap(103)}
+	g.m.early = []replication.Outgoing{snap(102), snap(103)}
 	g.grant(base.Timestamp(100 + g.m.st.LastIndex)) // with entries that are applied in the same turn
 	if len(g.env.sent) != 1 || g.env.sent[0].Snapshot.Mark != at || g.env.sent[0].To != 102 {
 		t.Fatalf("sent %+v", g.env.sent)
 	}
-	if want := []effect.Notice{effect.SnapshotSent{To: 103}}; !slices.Equal(g.m.notices, want) {
+	if want := []replication.Notice{replication.SnapshotSent{To: 103}}; !slices.Equal(g.m.notices, want) {
 		t.Errorf("the second: %+v", g.m.notices)
 	}
 	g.must(g.eng.Flush())
@@ -154,7 +154,7 @@ func TestS1NothingIsTruncatedWhileASnapshotIsSent(t *testing.T) {
 	for range 9 {
 		g.tick(time.Millisecond)
 	}
-	if log.First() == 11 || g.m.notices[1] != (effect.SnapshotSent{To: 102, OK: true}) {
+	if log.First() == 11 || g.m.notices[1] != (replication.SnapshotSent{To: 102, OK: true}) {
 		t.Errorf("afterwards it begins at %d; reports %+v", log.First(), g.m.notices)
 	}
 }
@@ -172,7 +172,7 @@ func TestS2ASnapshotIsInstalledBeforeTheLogIsReset(t *testing.T) {
 		}
 	}
 	g.r.Deliver(g.now, s)
-	turn := &host.Turn{Batch: g.logs.NewBatch()}
+	turn := &scheduler.Turn{Batch: g.logs.NewBatch()}
 	g.r.Collect(g.now, turn)
 	if f.installed != 1 || log.Truncated() == mark || turn.Batch.Empty() {
 		t.Fatalf("installed %d times; the log is at %v before the turn is saved", f.installed, log.Truncated())

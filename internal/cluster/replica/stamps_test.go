@@ -6,10 +6,10 @@ import (
 	"testing"
 	"time"
 
-	"github.com/almanacdb/almanac/internal/cluster/host"
-	"github.com/almanacdb/almanac/internal/words/base"
-	"github.com/almanacdb/almanac/internal/words/clock"
-	"github.com/almanacdb/almanac/internal/words/fault"
+	"github.com/almanacdb/almanac/internal/cluster/scheduler"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/clock"
+	"github.com/almanacdb/almanac/internal/core/fault"
 )
 
 func TestK3NoStampIsAskedForBeforeTheFirstEntryOfTheTermIsApplied(t *testing.T) {
@@ -416,7 +416,7 @@ func TestQueuesAreBounded(t *testing.T) {
 	g := newRig(t, userRange)
 	g.m.lead()
 	var outs []*outcome
-	add := func(item host.Item, o *outcome) { outs = append(outs, o); g.r.Deliver(g.now, item) }
+	add := func(item scheduler.Item, o *outcome) { outs = append(outs, o); g.r.Deliver(g.now, item) }
 	g.turn()
 	for range 100 { // 64 are held
 		add(proposal(put("a", "1")))

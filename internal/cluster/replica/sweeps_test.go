@@ -4,8 +4,8 @@ import (
 	"testing"
 	"time"
 
-	"github.com/almanacdb/almanac/internal/machine/timeline"
-	"github.com/almanacdb/almanac/internal/words/base"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
 // An old event goes although nothing else happens in its range. After that nothing wakes the range any more.

@@ -1,13 +1,13 @@
 package replica
 
 import (
-	"github.com/almanacdb/almanac/internal/cluster/turns"
-	"github.com/almanacdb/almanac/internal/machine/command"
-	"github.com/almanacdb/almanac/internal/machine/mvcc"
-	"github.com/almanacdb/almanac/internal/machine/twophase"
+	"github.com/almanacdb/almanac/internal/cluster/reservation"
+	"github.com/almanacdb/almanac/internal/core/clock"
+	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/network/wire"
-	"github.com/almanacdb/almanac/internal/words/clock"
-	"github.com/almanacdb/almanac/internal/words/fault"
+	"github.com/almanacdb/almanac/internal/statemachine/command"
+	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
+	"github.com/almanacdb/almanac/internal/statemachine/twophase"
 )
 
 // Turn gives a transaction the turn on keys of the range, or takes it back.
@@ -38,7 +38,7 @@ func (t *Turn) deliver(r *Replica, now clock.Mono) {
 		o.turns.End(now, t.Ask.First)
 		t.Done(nil)
 	} else {
-		o.turns.Take(now, turns.Waiting{Ask: turns.Ask(t.Ask), Until: t.Until, Done: t.Done})
+		o.turns.Take(now, reservation.Waiting{Ask: reservation.Ask(t.Ask), Until: t.Until, Done: t.Done})
 	}
 	o.unpark(now)
 }

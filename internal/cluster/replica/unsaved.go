@@ -3,9 +3,9 @@ package replica
 import (
 	"slices"
 
-	"github.com/almanacdb/almanac/internal/machine/effect"
+	"github.com/almanacdb/almanac/internal/core/clock"
 	"github.com/almanacdb/almanac/internal/network/admission"
-	"github.com/almanacdb/almanac/internal/words/clock"
+	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
 // unsaved counts the entries that came to a replica and that its log has not saved yet: proposals,
@@ -19,7 +19,7 @@ type unsaved struct {
 
 // Arrive returns the item for a message from another replica. Its entries take their room in the share now, because they may wait long
 // for a worker that waits for the disk. False says that there is none: the message counts as lost. The share is that of Options.Unsaved.
-func Arrive(m *effect.Message, share *admission.Pool) (Item, bool) {
+func Arrive(m *replication.Message, share *admission.Pool) (Item, bool) {
 	if len(m.Entries) == 0 {
 		return (*Message)(m), true
 	}

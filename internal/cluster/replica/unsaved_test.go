@@ -3,10 +3,10 @@ package replica
 import (
 	"testing"
 
-	"github.com/almanacdb/almanac/internal/machine/effect"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/network/admission"
-	"github.com/almanacdb/almanac/internal/words/base"
-	"github.com/almanacdb/almanac/internal/words/fault"
+	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
 // TestUnsavedEntriesAreBounded lets entries arrive while the log saves nothing.
@@ -40,16 +40,16 @@ func TestUnsavedEntriesAreBounded(t *testing.T) {
 		t.Errorf("%d bytes are taken for %d writes", pool.Used(), begun)
 	}
 	// An append has no room either. It counts as lost, and the machine does not see it.
-	arrive := func(m *effect.Message) {
+	arrive := func(m *replication.Message) {
 		if item, ok := Arrive(m, pool); ok {
 			g.turn(item)
 		}
 	}
-	appended := &effect.Message{Range: userRange, Entries: []base.Entry{{Index: 99, Term: 9, Data: make([]byte, 400)}}}
+	appended := &replication.Message{Range: userRange, Entries: []base.Entry{{Index: 99, Term: 9, Data: make([]byte, 400)}}}
 	if arrive(appended); g.m.stepped != 0 {
 		t.Error("an append got through")
 	}
-	if arrive(&effect.Message{Range: userRange}); g.m.stepped != 1 {
+	if arrive(&replication.Message{Range: userRange}); g.m.stepped != 1 {
 		t.Error("a message without entries did not get through")
 	}
 	for len(g.r.unsaved.saving) > 0 {

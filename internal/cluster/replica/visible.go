@@ -3,11 +3,11 @@ package replica
 import (
 	"github.com/almanacdb/almanac/internal/cluster/dispatch"
 	"github.com/almanacdb/almanac/internal/cluster/oracle"
-	"github.com/almanacdb/almanac/internal/machine/command"
-	"github.com/almanacdb/almanac/internal/machine/effect"
-	"github.com/almanacdb/almanac/internal/words/base"
-	"github.com/almanacdb/almanac/internal/words/clock"
-	"github.com/almanacdb/almanac/internal/words/plant"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/clock"
+	"github.com/almanacdb/almanac/internal/core/plant"
+	"github.com/almanacdb/almanac/internal/statemachine/command"
+	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
 // Visible describes a replica to other goroutines. It is immutable.
@@ -131,7 +131,7 @@ func (r *Replica) publish() {
 	r.clean.prune(v.Applied.Index)
 	if old != nil {
 		if d := old.Descriptor; d.SpanEpoch != v.Descriptor.SpanEpoch || d.ConfigEpoch != v.Descriptor.ConfigEpoch || r.state.Next != 0 {
-			r.machine.Notice(0, effect.Awaited{Index: v.Applied.Index}) // others have something to do too
+			r.machine.Notice(0, replication.Awaited{Index: v.Applied.Index}) // others have something to do too
 		}
 		r.env.Changed(r.id, old.Serving != v.Serving || old.Next != v.Next || old.Place.Epoch != v.Place.Epoch || old.Place.Active != v.Place.Active || old.Place.Effective != v.Place.Effective)
 	}

@@ -7,12 +7,12 @@ import (
 	"sync"
 
 	"github.com/almanacdb/almanac/internal/cluster/dispatch"
-	"github.com/almanacdb/almanac/internal/cluster/peer"
 	"github.com/almanacdb/almanac/internal/cluster/replica"
+	"github.com/almanacdb/almanac/internal/cluster/rpc"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/network/transport"
 	"github.com/almanacdb/almanac/internal/network/wire"
-	"github.com/almanacdb/almanac/internal/words/base"
-	"github.com/almanacdb/almanac/internal/words/fault"
 )
 
 // Sink takes the deliveries of a hand-out session. Each orderer calls it from one goroutine at
@@ -27,7 +27,7 @@ type Sink interface {
 // Sessions are the hand-out sessions of a node's gateways. Safe for concurrent use.
 type Sessions struct {
 	node      base.NodeID
-	peers     *peer.Peers
+	peers     *rpc.Peers
 	transport transport.Transport
 
 	mu    sync.Mutex
@@ -35,7 +35,7 @@ type Sessions struct {
 }
 
 // New returns the sessions of a node, which take deliveries of other nodes from now on.
-func New(node base.NodeID, p *peer.Peers, t transport.Transport) *Sessions {
+func New(node base.NodeID, p *rpc.Peers, t transport.Transport) *Sessions {
 	s := &Sessions{node: node, peers: p, transport: t, sinks: make(map[uint64]Sink)}
 	p.Handle(wire.MethodSessionEvents, s.deliver)
 	p.Handle(wire.MethodSessionEnd, s.end)
@@ -65,14 +65,14 @@ func (s *Sessions) sink(id uint64) Sink {
 	return s.sinks[id]
 }
 
-func (s *Sessions) deliver(_ base.NodeID, c *wire.Call, _ peer.Done) {
+func (s *Sessions) deliver(_ base.NodeID, c *wire.Call, _ rpc.Done) {
 	var m wire.SessionEvents
 	if sink := s.sink(c.ID); sink != nil && m.Decode(c.Body) == nil {
 		sink.Deliver(m.First, m.Deliveries)
 	}
 }
 
-func (s *Sessions) end(_ base.NodeID, c *wire.Call, _ peer.Done) {
+func (s *Sessions) end(_ base.NodeID, c *wire.Call, _ rpc.Done) {
 	var m wire.SessionEnd
 	if sink := s.sink(c.ID); sink != nil && m.Decode(c.Body) == nil {
 		sink.End(m.Fault)

@@ -4,17 +4,17 @@ import (
 	"testing"
 
 	"github.com/almanacdb/almanac/internal/cluster/dispatch"
-	"github.com/almanacdb/almanac/internal/cluster/peer"
 	"github.com/almanacdb/almanac/internal/cluster/replica"
+	"github.com/almanacdb/almanac/internal/cluster/rpc"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/clock"
+	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/network/transport"
 	"github.com/almanacdb/almanac/internal/network/wire"
-	"github.com/almanacdb/almanac/internal/words/base"
-	"github.com/almanacdb/almanac/internal/words/clock"
-	"github.com/almanacdb/almanac/internal/words/fault"
 )
 
 // line is a transport to one other node; nil: that node is gone.
-type line struct{ to *peer.Peers }
+type line struct{ to *rpc.Peers }
 
 func (l *line) Send(_ base.NodeID, _ transport.Class, msgs ...wire.Message) bool {
 	if l.to != nil {
@@ -36,8 +36,8 @@ func (s *sink) End(*fault.Error)                           { s.ended = true }
 // cannot get there goes back to the orderer.
 func TestDeliveries(t *testing.T) {
 	out := &line{}
-	open := func(node base.NodeID) (*Sessions, *peer.Peers) {
-		p := peer.New(peer.Options{Node: node, Clock: clock.NewManual(1e12), Transport: out})
+	open := func(node base.NodeID) (*Sessions, *rpc.Peers) {
+		p := rpc.New(rpc.Options{Node: node, Clock: clock.NewManual(1e12), Transport: out})
 		return New(node, p, out), p
 	}
 	orderer, _ := open(1)

@@ -4,7 +4,7 @@ import (
 	"sync"
 	"time"
 
-	"github.com/almanacdb/almanac/internal/words/clock"
+	"github.com/almanacdb/almanac/internal/core/clock"
 )
 
 // pace leaves clients their part of the network and the disks. It tells each file how long to wait, so

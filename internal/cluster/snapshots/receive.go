@@ -6,14 +6,14 @@ import (
 	"sync"
 
 	"github.com/almanacdb/almanac/internal/cluster/replica"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/clock"
+	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/core/observe"
 	"github.com/almanacdb/almanac/internal/disk/statestore"
-	"github.com/almanacdb/almanac/internal/machine/command"
-	"github.com/almanacdb/almanac/internal/machine/effect"
 	"github.com/almanacdb/almanac/internal/network/wire"
-	"github.com/almanacdb/almanac/internal/words/base"
-	"github.com/almanacdb/almanac/internal/words/clock"
-	"github.com/almanacdb/almanac/internal/words/fault"
-	"github.com/almanacdb/almanac/internal/words/observe"
+	"github.com/almanacdb/almanac/internal/statemachine/command"
+	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
 // arrivals keeps the snapshots that are being received, one a range.
@@ -168,7 +168,7 @@ func (s *Snapshots) takeFile(from base.NodeID, m *wire.SnapshotFile) error {
 
 // Arrived takes the message that follows the files of a snapshot. It hands the snapshot to the
 // range's replica. If there is none, the replica begins with it.
-func (s *Snapshots) Arrived(m *effect.Message) {
+func (s *Snapshots) Arrived(m *replication.Message) {
 	in := s.incoming.take(m.Range, m.Snapshot.Mark)
 	if in == nil {
 		return // the sender will try again

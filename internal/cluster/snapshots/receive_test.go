@@ -6,14 +6,14 @@ import (
 	"testing"
 	"time"
 
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/core/keys"
 	"github.com/almanacdb/almanac/internal/disk/engine"
 	"github.com/almanacdb/almanac/internal/disk/statestore"
-	"github.com/almanacdb/almanac/internal/machine/command"
-	"github.com/almanacdb/almanac/internal/machine/effect"
 	"github.com/almanacdb/almanac/internal/network/wire"
-	"github.com/almanacdb/almanac/internal/words/base"
-	"github.com/almanacdb/almanac/internal/words/fault"
-	"github.com/almanacdb/almanac/internal/words/keys"
+	"github.com/almanacdb/almanac/internal/statemachine/command"
+	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
 // Two nodes that each take themselves for the orderer may send a snapshot at once: the
@@ -73,8 +73,8 @@ func TestHalfASnapshotIsDeleted(t *testing.T) {
 		if err := b.Commit(false); err != nil {
 			t.Fatal(err)
 		}
-		from.snapshots.Send(effect.Outgoing{Node: 2, Message: effect.Message{
-			Range: ranged, From: 1, To: 2, Snapshot: &effect.SnapshotMeta{Mark: st.Applied},
+		from.snapshots.Send(replication.Outgoing{Node: 2, Message: replication.Message{
+			Range: ranged, From: 1, To: 2, Snapshot: &replication.SnapshotMeta{Mark: st.Applied},
 		}})
 		for len(to.snapshots.incoming.ranges) == 0 || p.calls < 6 {
 			p.step()

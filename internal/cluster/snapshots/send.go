@@ -4,19 +4,19 @@ import (
 	"time"
 
 	"github.com/almanacdb/almanac/internal/cluster/replica"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/core/observe"
 	"github.com/almanacdb/almanac/internal/disk/statestore"
-	"github.com/almanacdb/almanac/internal/machine/effect"
 	"github.com/almanacdb/almanac/internal/network/transport"
 	"github.com/almanacdb/almanac/internal/network/wire"
-	"github.com/almanacdb/almanac/internal/words/base"
-	"github.com/almanacdb/almanac/internal/words/fault"
-	"github.com/almanacdb/almanac/internal/words/observe"
+	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
 // Send sends the range's state as of now, then the message. Files go one at a time, each
 // answered. A replica.SnapshotSent follows. Send returns false if there is no memory for
 // another snapshot now; then none follows.
-func (s *Snapshots) Send(out effect.Outgoing) bool {
+func (s *Snapshots) Send(out replication.Outgoing) bool {
 	m := out.Message
 	if !s.opts.Memory.Take(sendingBytes) {
 		return false
@@ -39,7 +39,7 @@ const sendingBytes = 3 * statestore.FileBytes
 type sending struct {
 	snapshots *Snapshots
 	to        base.NodeID
-	message   effect.Message
+	message   replication.Message
 	reader    *statestore.SnapshotReader
 	id        uint64
 	tries     int // of the file under way
@@ -104,7 +104,7 @@ func (t *sending) finish(err error) {
 }
 
 // ended tells the replica that its snapshot was sent, or was not.
-func (s *Snapshots) ended(m *effect.Message, err error) {
+func (s *Snapshots) ended(m *replication.Message, err error) {
 	s.opts.Observe.SnapshotSent(observe.Snapshot{Range: m.Range, Index: m.Snapshot.Mark.Index, To: m.To, Err: err})
 	s.store.Answer(m.Range, replica.SnapshotSent{To: m.To, OK: err == nil})
 }

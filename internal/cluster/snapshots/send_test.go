@@ -7,18 +7,18 @@ import (
 	"testing"
 	"time"
 
-	"github.com/almanacdb/almanac/internal/cluster/peer"
 	"github.com/almanacdb/almanac/internal/cluster/replica"
+	"github.com/almanacdb/almanac/internal/cluster/rpc"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/clock"
+	"github.com/almanacdb/almanac/internal/core/keys"
+	"github.com/almanacdb/almanac/internal/core/observe"
 	"github.com/almanacdb/almanac/internal/disk/engine"
 	"github.com/almanacdb/almanac/internal/disk/statestore"
-	"github.com/almanacdb/almanac/internal/machine/command"
-	"github.com/almanacdb/almanac/internal/machine/effect"
 	"github.com/almanacdb/almanac/internal/network/transport"
 	"github.com/almanacdb/almanac/internal/network/wire"
-	"github.com/almanacdb/almanac/internal/words/base"
-	"github.com/almanacdb/almanac/internal/words/clock"
-	"github.com/almanacdb/almanac/internal/words/keys"
-	"github.com/almanacdb/almanac/internal/words/observe"
+	"github.com/almanacdb/almanac/internal/statemachine/command"
+	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
 const ranged = base.RangeID(7)
@@ -36,7 +36,7 @@ type half struct {
 	*pair
 	id        base.NodeID
 	engine    *engine.Mem
-	peers     *peer.Peers
+	peers     *rpc.Peers
 	snapshots *Snapshots
 	ended     []bool            // SnapshotSent
 	installed replica.Installer // what a replica began with
@@ -87,7 +87,7 @@ func newPair() *pair {
 	p := &pair{clock: clock.NewManual(1), nodes: make(map[base.NodeID]*half)}
 	for id := base.NodeID(1); id <= 2; id++ {
 		h := &half{pair: p, id: id, engine: engine.NewMem(engine.MemOptions{})}
-		h.peers = peer.New(peer.Options{Node: id, Clock: p.clock, Transport: h})
+		h.peers = rpc.New(rpc.Options{Node: id, Clock: p.clock, Transport: h})
 		h.snapshots = New(Options{
 			Node: id, Clock: p.clock, States: statestore.New(h.engine), Peers: h.peers, Transport: h, After: p.after, Observe: observe.Join(),
 		}, h)
@@ -125,8 +125,8 @@ func TestSnapshotOutlivesLostCalls(t *testing.T) {
 	}
 	from.snapshots.Limit(2 * size)
 	began := p.clock.Mono()
-	from.snapshots.Send(effect.Outgoing{Node: 2, Message: effect.Message{
-		Range: ranged, From: 1, To: 2, Snapshot: &effect.SnapshotMeta{Mark: st.Applied},
+	from.snapshots.Send(replication.Outgoing{Node: 2, Message: replication.Message{
+		Range: ranged, From: 1, To: 2, Snapshot: &replication.SnapshotMeta{Mark: st.Applied},
 	}})
 	for len(p.later) > 0 {
 		p.step()

@@ -8,16 +8,16 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/almanacdb/almanac/internal/cluster/peer"
 	"github.com/almanacdb/almanac/internal/cluster/replica"
+	"github.com/almanacdb/almanac/internal/cluster/rpc"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/clock"
+	"github.com/almanacdb/almanac/internal/core/observe"
 	"github.com/almanacdb/almanac/internal/disk/statestore"
-	"github.com/almanacdb/almanac/internal/machine/command"
 	"github.com/almanacdb/almanac/internal/network/admission"
 	"github.com/almanacdb/almanac/internal/network/transport"
 	"github.com/almanacdb/almanac/internal/network/wire"
-	"github.com/almanacdb/almanac/internal/words/base"
-	"github.com/almanacdb/almanac/internal/words/clock"
-	"github.com/almanacdb/almanac/internal/words/observe"
+	"github.com/almanacdb/almanac/internal/statemachine/command"
 )
 
 // Options configure Snapshots.
@@ -25,7 +25,7 @@ type Options struct {
 	Node      base.NodeID
 	Clock     clock.Clock
 	States    *statestore.Store
-	Peers     *peer.Peers
+	Peers     *rpc.Peers
 	Transport transport.Transport
 	// Memory is the share that snapshots on their way to other nodes take from.
 	Memory *admission.Pool
@@ -68,7 +68,7 @@ const fileTimeout = 30 * time.Second
 func New(o Options, of Store) *Snapshots {
 	s := &Snapshots{opts: o, store: of}
 	s.incoming.ranges = make(map[base.RangeID]*incoming)
-	o.Peers.Handle(wire.MethodSnapshotFile, func(from base.NodeID, c *wire.Call, done peer.Done) {
+	o.Peers.Handle(wire.MethodSnapshotFile, func(from base.NodeID, c *wire.Call, done rpc.Done) {
 		o.After(0, func() {
 			err := s.receive(from, c)
 			o.After(s.received.take(o.Clock.Mono(), len(c.Body)), func() { done(nil, err) })

@@ -7,12 +7,12 @@ import (
 	"time"
 
 	"github.com/almanacdb/almanac/internal/cluster/replica"
-	"github.com/almanacdb/almanac/internal/machine/chain"
-	"github.com/almanacdb/almanac/internal/machine/effect"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/keys"
 	"github.com/almanacdb/almanac/internal/network/wire"
+	"github.com/almanacdb/almanac/internal/statemachine/chain"
+	"github.com/almanacdb/almanac/internal/statemachine/replication"
 	"github.com/almanacdb/almanac/internal/test/poll"
-	"github.com/almanacdb/almanac/internal/words/base"
-	"github.com/almanacdb/almanac/internal/words/keys"
 )
 
 // chained is a cluster with a chain. The test plays placement: it writes records and grants leases.
@@ -29,7 +29,7 @@ func newChain(t *testing.T) *chained {
 func newChainOf(t *testing.T, d base.RangeDescriptor) *chained {
 	c := &chained{record: d, cluster: newCluster(t, 3, func(o *Options) {
 		o.Dispatch.SessionTimeout = time.Hour
-		o.Machines[base.ProtocolChain] = func(s effect.Start) (replica.Machine, error) {
+		o.Machines[base.ProtocolChain] = func(s replication.Start) (replica.Machine, error) {
 			return chain.New(chain.Options{Start: s})
 		}
 	})}
@@ -54,7 +54,7 @@ func (c *chained) write(stays bool, roles ...base.Role) {
 	}
 	for _, m := range c.members {
 		if m.store != nil {
-			_ = m.store.Post(c.record.Range, replica.Configure{Configuration: effect.ConfigurationOf(&c.record)})
+			_ = m.store.Post(c.record.Range, replica.Configure{Configuration: replication.ConfigurationOf(&c.record)})
 		}
 	}
 }

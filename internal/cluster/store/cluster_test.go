@@ -8,21 +8,21 @@ import (
 	"testing"
 	"time"
 
-	"github.com/almanacdb/almanac/internal/cluster/peer"
 	"github.com/almanacdb/almanac/internal/cluster/replica"
+	"github.com/almanacdb/almanac/internal/cluster/rpc"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/clock"
+	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/core/keys"
 	"github.com/almanacdb/almanac/internal/disk/engine"
 	"github.com/almanacdb/almanac/internal/disk/logstore"
-	"github.com/almanacdb/almanac/internal/machine/command"
-	"github.com/almanacdb/almanac/internal/machine/effect"
-	"github.com/almanacdb/almanac/internal/machine/mvcc"
-	"github.com/almanacdb/almanac/internal/machine/raft"
 	"github.com/almanacdb/almanac/internal/network/transport"
 	"github.com/almanacdb/almanac/internal/network/wire"
+	"github.com/almanacdb/almanac/internal/statemachine/command"
+	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
+	"github.com/almanacdb/almanac/internal/statemachine/raft"
+	"github.com/almanacdb/almanac/internal/statemachine/replication"
 	"github.com/almanacdb/almanac/internal/test/poll"
-	"github.com/almanacdb/almanac/internal/words/base"
-	"github.com/almanacdb/almanac/internal/words/clock"
-	"github.com/almanacdb/almanac/internal/words/fault"
-	"github.com/almanacdb/almanac/internal/words/keys"
 )
 
 // patience bounds every wait of a test; it is reached only by one that fails.
@@ -44,7 +44,7 @@ type packet struct {
 type port struct {
 	mesh  *mesh
 	node  base.NodeID
-	peers *peer.Peers
+	peers *rpc.Peers
 	in    chan packet
 	done  chan struct{}
 }
@@ -87,7 +87,7 @@ type member struct {
 	id         base.NodeID
 	log, state *engine.Mem
 	store      *Store
-	peers      *peer.Peers
+	peers      *rpc.Peers
 	port       *port
 	instance   base.InstanceID
 	asleep     atomic.Int64
@@ -153,10 +153,10 @@ func (m *member) open() error {
 		return err
 	}
 	m.port = &port{mesh: m.c.mesh, node: m.id, in: make(chan packet, 65536), done: make(chan struct{})}
-	m.peers = peer.New(peer.Options{Node: m.id, Clock: m, Transport: m.port})
+	m.peers = rpc.New(rpc.Options{Node: m.id, Clock: m, Transport: m.port})
 	m.port.peers = m.peers
 	o := Options{
-		Machines: Machines{base.ProtocolRaft: func(s effect.Start) (replica.Machine, error) { return raft.New(raft.Options{Start: s}) }},
+		Machines: Machines{base.ProtocolRaft: func(s replication.Start) (replica.Machine, error) { return raft.New(raft.Options{Start: s}) }},
 		Node:     m.id, Clock: m, Tick: 20 * time.Millisecond, Log: logs, Engine: m.state, Transport: m.port, Peers: m.peers,
 		Logger: slog.New(slog.DiscardHandler), Fatal: func(err error) { t.Errorf("node %d calls itself broken: %v", m.id, err) },
 		SystemNodes: func() []base.NodeID { return m.c.ids() }, Instance: m.instance,

@@ -3,10 +3,10 @@ package store
 import (
 	"sync/atomic"
 
-	"github.com/almanacdb/almanac/internal/machine/plan"
-	"github.com/almanacdb/almanac/internal/words/base"
-	"github.com/almanacdb/almanac/internal/words/fault"
-	"github.com/almanacdb/almanac/internal/words/observe"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/core/observe"
+	"github.com/almanacdb/almanac/internal/statemachine/allocator"
 )
 
 // Disk knows how much space the node's disk has left. While that is less than the reserve, the
@@ -25,7 +25,7 @@ type Disk struct {
 }
 
 // Set takes the space that the disk has left now.
-func (d *Disk) Set(c plan.Capacity) {
+func (d *Disk) Set(c allocator.Capacity) {
 	var f *fault.Error
 	if c.Scarce() {
 		f = fault.New(fault.DiskFull, "the disk of node %d has %d MiB left and keeps %d MiB in reserve; it takes no new data",

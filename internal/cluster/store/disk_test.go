@@ -4,14 +4,16 @@ import (
 	"testing"
 	"time"
 
-	"github.com/almanacdb/almanac/internal/machine/command"
-	"github.com/almanacdb/almanac/internal/machine/mvcc"
-	"github.com/almanacdb/almanac/internal/machine/plan"
-	"github.com/almanacdb/almanac/internal/words/base"
-	"github.com/almanacdb/almanac/internal/words/fault"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/statemachine/allocator"
+	"github.com/almanacdb/almanac/internal/statemachine/command"
+	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 )
 
-func disk(free uint64) plan.Capacity { return plan.Capacity{DiskTotal: 1 << 30, DiskFree: free} } // 64 MiB are kept
+func disk(free uint64) allocator.Capacity {
+	return allocator.Capacity{DiskTotal: 1 << 30, DiskFree: free}
+} // 64 MiB are kept
 
 func TestLeaderWithoutSpaceTakesNoNewData(t *testing.T) {
 	c := newCluster(t, 3, nil)

@@ -1,19 +1,19 @@
 package store
 
 import (
-	"github.com/almanacdb/almanac/internal/cluster/peer"
 	"github.com/almanacdb/almanac/internal/cluster/replica"
-	"github.com/almanacdb/almanac/internal/machine/command"
-	"github.com/almanacdb/almanac/internal/machine/effect"
-	"github.com/almanacdb/almanac/internal/machine/twophase"
+	"github.com/almanacdb/almanac/internal/cluster/rpc"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/clock"
 	"github.com/almanacdb/almanac/internal/network/wire"
-	"github.com/almanacdb/almanac/internal/words/base"
-	"github.com/almanacdb/almanac/internal/words/clock"
+	"github.com/almanacdb/almanac/internal/statemachine/command"
+	"github.com/almanacdb/almanac/internal/statemachine/replication"
+	"github.com/almanacdb/almanac/internal/statemachine/twophase"
 )
 
 // endRanges ends the logs of the ranges in a span that this node orders, and says which have ended already. Or it closes them, and says which
 // are closed and needed by no transaction. The replicas here tell which ranges there are: placement may not have heard of the last split.
-func (h handlers) endRanges(_ base.NodeID, c *wire.Call, done peer.Done) {
+func (h handlers) endRanges(_ base.NodeID, c *wire.Call, done rpc.Done) {
 	var m wire.EndRanges
 	if err := m.Decode(c.Body); err != nil {
 		done(nil, err)
@@ -32,7 +32,7 @@ func (h handlers) endRanges(_ base.NodeID, c *wire.Call, done peer.Done) {
 			}
 		case v.Serving:
 			h.store.Ask(d.Range, &replica.Seal{
-				Seal:  effect.Seal{To: base.NoProtocol, SpanEpoch: d.SpanEpoch, ConfigEpoch: d.ConfigEpoch},
+				Seal:  replication.Seal{To: base.NoProtocol, SpanEpoch: d.SpanEpoch, ConfigEpoch: d.ConfigEpoch},
 				Until: h.peers.Deadline(c), Done: func(error) {}, // the next question shows it
 			})
 		}

@@ -3,10 +3,10 @@ package store
 import (
 	"github.com/almanacdb/almanac/internal/cluster/dispatch"
 	"github.com/almanacdb/almanac/internal/cluster/replica"
-	"github.com/almanacdb/almanac/internal/machine/effect"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/clock"
 	"github.com/almanacdb/almanac/internal/network/wire"
-	"github.com/almanacdb/almanac/internal/words/base"
-	"github.com/almanacdb/almanac/internal/words/clock"
+	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
 // env is the node as its replicas see it. It implements replica.Env.
@@ -40,7 +40,7 @@ func (e env) SendSession(r base.RangeID, out dispatch.Out) {
 	}
 }
 
-func (e env) SendSnapshot(m effect.Outgoing) bool {
+func (e env) SendSnapshot(m replication.Outgoing) bool {
 	return e.store.snapshots.Send(m)
 }
 

@@ -3,16 +3,16 @@ package store
 import (
 	"cmp"
 
-	"github.com/almanacdb/almanac/internal/cluster/host"
-	"github.com/almanacdb/almanac/internal/cluster/peer"
 	"github.com/almanacdb/almanac/internal/cluster/replica"
-	"github.com/almanacdb/almanac/internal/machine/command"
-	"github.com/almanacdb/almanac/internal/machine/storage"
-	"github.com/almanacdb/almanac/internal/machine/timeline"
+	"github.com/almanacdb/almanac/internal/cluster/rpc"
+	"github.com/almanacdb/almanac/internal/cluster/scheduler"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/core/keys"
 	"github.com/almanacdb/almanac/internal/network/wire"
-	"github.com/almanacdb/almanac/internal/words/base"
-	"github.com/almanacdb/almanac/internal/words/fault"
-	"github.com/almanacdb/almanac/internal/words/keys"
+	"github.com/almanacdb/almanac/internal/statemachine/command"
+	"github.com/almanacdb/almanac/internal/statemachine/storage"
+	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
 // ReadEvents answers a question about events from one snapshot of a local replica, which has applied as far as
@@ -48,7 +48,7 @@ func stateOf(snapshot storage.Reader, r base.RangeID) (*command.State, error) {
 		return nil, err
 	}
 	if !ok {
-		return nil, host.NotHere(r)
+		return nil, scheduler.NotHere(r)
 	}
 	return command.DecodeState(record)
 }
@@ -114,7 +114,7 @@ func readEvents(snapshot storage.Reader, sizes timeline.Sizes, r base.RangeID, a
 }
 
 // readEvents answers a node without a replica.
-func (h handlers) readEvents(_ base.NodeID, c *wire.Call, done peer.Done) {
+func (h handlers) readEvents(_ base.NodeID, c *wire.Call, done rpc.Done) {
 	ask := new(wire.EventRead)
 	if err := ask.Decode(c.Body); err != nil {
 		done(nil, err)

@@ -5,21 +5,21 @@ import (
 	"time"
 
 	"github.com/almanacdb/almanac/internal/cluster/dispatch"
-	"github.com/almanacdb/almanac/internal/cluster/host"
-	"github.com/almanacdb/almanac/internal/cluster/peer"
 	"github.com/almanacdb/almanac/internal/cluster/replica"
-	"github.com/almanacdb/almanac/internal/machine/command"
-	"github.com/almanacdb/almanac/internal/machine/effect"
+	"github.com/almanacdb/almanac/internal/cluster/rpc"
+	"github.com/almanacdb/almanac/internal/cluster/scheduler"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/clock"
+	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/network/wire"
-	"github.com/almanacdb/almanac/internal/words/base"
-	"github.com/almanacdb/almanac/internal/words/clock"
-	"github.com/almanacdb/almanac/internal/words/fault"
+	"github.com/almanacdb/almanac/internal/statemachine/command"
+	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
 // handlers answer calls about this node's replicas.
 type handlers struct {
 	store *Store
-	peers *peer.Peers
+	peers *rpc.Peers
 }
 
 // register makes the handlers answer their methods from now on.
@@ -50,7 +50,7 @@ func (h handlers) register() {
 
 // replicated takes a message of another replica to one of this node. Lost messages are sent
 // again.
-func (h handlers) replicated(m *effect.Message) {
+func (h handlers) replicated(m *replication.Message) {
 	if m.Snapshot != nil {
 		h.store.snapshots.Arrived(m)
 		return
@@ -70,7 +70,7 @@ func (h handlers) replicated(m *effect.Message) {
 	}
 }
 
-func (h handlers) propose(from base.NodeID, c *wire.Call, done peer.Done) {
+func (h handlers) propose(from base.NodeID, c *wire.Call, done rpc.Done) {
 	// A command that does not parse would stop every replica when applied.
 	if _, err := command.Decode(c.Body); err != nil {
 		done(nil, err)
@@ -81,7 +81,7 @@ func (h handlers) propose(from base.NodeID, c *wire.Call, done peer.Done) {
 	})
 }
 
-func (h handlers) barrier(_ base.NodeID, c *wire.Call, done peer.Done) {
+func (h handlers) barrier(_ base.NodeID, c *wire.Call, done rpc.Done) {
 	var m wire.Barrier
 	if err := m.Decode(c.Body); err != nil {
 		done(nil, err)
@@ -92,7 +92,7 @@ func (h handlers) barrier(_ base.NodeID, c *wire.Call, done peer.Done) {
 }
 
 // read serves a whole read for a node without a replica.
-func (h handlers) read(_ base.NodeID, c *wire.Call, done peer.Done) {
+func (h handlers) read(_ base.NodeID, c *wire.Call, done rpc.Done) {
 	var m wire.ReadRequest
 	if err := m.Decode(c.Body); err != nil {
 		done(nil, err)
@@ -124,7 +124,7 @@ func (h handlers) read(_ base.NodeID, c *wire.Call, done peer.Done) {
 	h.store.Allow(c.Range, orderer, replica.Barrier{At: m.At, Newest: m.Newest, Spans: m.Spans(), Until: h.peers.Deadline(c)}, read)
 }
 
-func (h handlers) stamps(_ base.NodeID, c *wire.Call, done peer.Done) {
+func (h handlers) stamps(_ base.NodeID, c *wire.Call, done rpc.Done) {
 	var m wire.Stamps
 	if err := m.Decode(c.Body); err != nil {
 		done(nil, err)
@@ -137,12 +137,12 @@ func (h handlers) stamps(_ base.NodeID, c *wire.Call, done peer.Done) {
 		}})
 }
 
-func (h handlers) clockSample(_ base.NodeID, _ *wire.Call, done peer.Done) {
+func (h handlers) clockSample(_ base.NodeID, _ *wire.Call, done rpc.Done) {
 	m := wire.ClockSampleReply{WallMS: h.store.opts.Clock.WallMS()}
 	done(m.Append(nil), nil)
 }
 
-func (h handlers) create(_ base.NodeID, c *wire.Call, done peer.Done) {
+func (h handlers) create(_ base.NodeID, c *wire.Call, done rpc.Done) {
 	h.store.opts.After(0, func() {
 		var m wire.ReplicaCreate
 		err := m.Decode(c.Body)
@@ -156,7 +156,7 @@ func (h handlers) create(_ base.NodeID, c *wire.Call, done peer.Done) {
 	})
 }
 
-func (h handlers) remove(_ base.NodeID, c *wire.Call, done peer.Done) {
+func (h handlers) remove(_ base.NodeID, c *wire.Call, done rpc.Done) {
 	h.store.opts.After(0, func() {
 		var m wire.ReplicaRemove
 		err := m.Decode(c.Body)
@@ -169,7 +169,7 @@ func (h handlers) remove(_ base.NodeID, c *wire.Call, done peer.Done) {
 
 // fence has a replica take no part in its chain any more, and answers once that is durable. The chain's writes wait for
 // the answer.
-func (h handlers) fence(_ base.NodeID, c *wire.Call, done peer.Done) {
+func (h handlers) fence(_ base.NodeID, c *wire.Call, done rpc.Done) {
 	var m wire.Fence
 	err := m.Decode(c.Body)
 	if err == nil {
@@ -185,10 +185,10 @@ func (h handlers) fence(_ base.NodeID, c *wire.Call, done peer.Done) {
 // fencedAgain is the time between two looks whether a fence is durable.
 const fencedAgain = 2 * time.Millisecond
 
-func (h handlers) awaitFence(id base.RangeID, epoch uint64, until clock.Mono, done peer.Done) {
+func (h handlers) awaitFence(id base.RangeID, epoch uint64, until clock.Mono, done rpc.Done) {
 	switch v := h.store.Replica(id); {
 	case v == nil:
-		done(nil, host.NotHere(id))
+		done(nil, scheduler.NotHere(id))
 	case !v.Place.Active && v.Place.Epoch >= epoch:
 		done(nil, nil)
 	case h.store.Clock().Mono() >= until:
@@ -198,7 +198,7 @@ func (h handlers) awaitFence(id base.RangeID, epoch uint64, until clock.Mono, do
 	}
 }
 
-func (h handlers) changeMembers(_ base.NodeID, c *wire.Call, done peer.Done) {
+func (h handlers) changeMembers(_ base.NodeID, c *wire.Call, done rpc.Done) {
 	item := &replica.ChangeMembers{Until: h.peers.Deadline(c), Done: func(err error) { done(nil, err) }}
 	if err := item.Change.Decode(c.Body); err != nil {
 		done(nil, err)
@@ -207,7 +207,7 @@ func (h handlers) changeMembers(_ base.NodeID, c *wire.Call, done peer.Done) {
 	h.store.Ask(c.Range, item)
 }
 
-func (h handlers) seal(_ base.NodeID, c *wire.Call, done peer.Done) {
+func (h handlers) seal(_ base.NodeID, c *wire.Call, done rpc.Done) {
 	item := &replica.Seal{Until: h.peers.Deadline(c), Done: func(err error) { done(nil, err) }}
 	if err := item.Seal.Decode(c.Body); err != nil {
 		done(nil, err)
@@ -216,16 +216,16 @@ func (h handlers) seal(_ base.NodeID, c *wire.Call, done peer.Done) {
 	h.store.Ask(c.Range, item)
 }
 
-func (h handlers) middle(_ base.NodeID, c *wire.Call, done peer.Done) {
+func (h handlers) middle(_ base.NodeID, c *wire.Call, done rpc.Done) {
 	rep := h.store.spans.get(c.Range)
 	if rep == nil {
-		done(nil, host.NotHere(c.Range))
+		done(nil, scheduler.NotHere(c.Range))
 		return
 	}
 	h.store.opts.After(0, func() { done(rep.Middle()) })
 }
 
-func (h handlers) snapshotAsk(_ base.NodeID, c *wire.Call, done peer.Done) {
+func (h handlers) snapshotAsk(_ base.NodeID, c *wire.Call, done rpc.Done) {
 	item := &replica.SnapshotAsk{Done: func(err error) { done(nil, err) }}
 	if err := item.Decode(c.Body); err != nil {
 		done(nil, err)
@@ -234,7 +234,7 @@ func (h handlers) snapshotAsk(_ base.NodeID, c *wire.Call, done peer.Done) {
 	h.store.Ask(c.Range, item)
 }
 
-func (h handlers) turn(_ base.NodeID, c *wire.Call, done peer.Done) {
+func (h handlers) turn(_ base.NodeID, c *wire.Call, done rpc.Done) {
 	item := &replica.Turn{Until: h.peers.Deadline(c)}
 	item.Done = func(err error) { done(nil, h.store.redirect(err, c.Range, item.Ask.Spans...)) }
 	if err := item.Ask.Decode(c.Body); err != nil {
@@ -244,7 +244,7 @@ func (h handlers) turn(_ base.NodeID, c *wire.Call, done peer.Done) {
 	h.store.Ask(c.Range, item)
 }
 
-func (h handlers) handOuts(_ base.NodeID, c *wire.Call, done peer.Done) {
+func (h handlers) handOuts(_ base.NodeID, c *wire.Call, done rpc.Done) {
 	item := &replica.HandOuts{Until: h.peers.Deadline(c)}
 	item.Done = func(m wire.HandOuts, err error) {
 		if err != nil {
@@ -259,7 +259,7 @@ func (h handlers) handOuts(_ base.NodeID, c *wire.Call, done peer.Done) {
 	h.store.Ask(c.Range, item)
 }
 
-func (h handlers) openSession(from base.NodeID, c *wire.Call, done peer.Done) {
+func (h handlers) openSession(from base.NodeID, c *wire.Call, done rpc.Done) {
 	item := &replica.SessionOpen{Gateway: from}
 	item.Done = func(m wire.SessionOpened, err error) {
 		if err != nil {
@@ -274,7 +274,7 @@ func (h handlers) openSession(from base.NodeID, c *wire.Call, done peer.Done) {
 	h.store.Ask(c.Range, item)
 }
 
-func (h handlers) closeSession(from base.NodeID, c *wire.Call, done peer.Done) {
+func (h handlers) closeSession(from base.NodeID, c *wire.Call, done rpc.Done) {
 	var m wire.SessionClose
 	err := m.Decode(c.Body)
 	if err == nil {

@@ -6,21 +6,21 @@ import (
 	"testing"
 	"time"
 
-	"github.com/almanacdb/almanac/internal/cluster/host"
-	"github.com/almanacdb/almanac/internal/cluster/peer"
 	"github.com/almanacdb/almanac/internal/cluster/replica"
+	"github.com/almanacdb/almanac/internal/cluster/rpc"
+	"github.com/almanacdb/almanac/internal/cluster/scheduler"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/clock"
+	"github.com/almanacdb/almanac/internal/core/keys"
 	"github.com/almanacdb/almanac/internal/disk/engine"
 	"github.com/almanacdb/almanac/internal/disk/logstore"
-	"github.com/almanacdb/almanac/internal/machine/command"
-	"github.com/almanacdb/almanac/internal/machine/effect"
-	"github.com/almanacdb/almanac/internal/machine/raft"
-	"github.com/almanacdb/almanac/internal/machine/timeline"
 	"github.com/almanacdb/almanac/internal/network/admission"
 	"github.com/almanacdb/almanac/internal/network/transport"
 	"github.com/almanacdb/almanac/internal/network/wire"
-	"github.com/almanacdb/almanac/internal/words/base"
-	"github.com/almanacdb/almanac/internal/words/clock"
-	"github.com/almanacdb/almanac/internal/words/keys"
+	"github.com/almanacdb/almanac/internal/statemachine/command"
+	"github.com/almanacdb/almanac/internal/statemachine/raft"
+	"github.com/almanacdb/almanac/internal/statemachine/replication"
+	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
 // still is a cluster of three nodes without goroutines or load, whose time passes when a test
@@ -35,7 +35,7 @@ type stillNode struct {
 	id    base.NodeID
 	logs  *logstore.Store
 	store *Store
-	peers *peer.Peers
+	peers *rpc.Peers
 	in    []packet
 	// stalled says that the disk stands still.
 	stalled bool
@@ -62,9 +62,9 @@ func newStill(t testing.TB, ranges int, opts func(*Options)) *still {
 			t.Fatal(err)
 		}
 		n.logs = logs
-		n.peers = peer.New(peer.Options{Node: n.id, Clock: c.clock, Transport: n})
+		n.peers = rpc.New(rpc.Options{Node: n.id, Clock: c.clock, Transport: n})
 		o := Options{
-			Machines: Machines{base.ProtocolRaft: func(s effect.Start) (replica.Machine, error) { return raft.New(raft.Options{Start: s}) }},
+			Machines: Machines{base.ProtocolRaft: func(s replication.Start) (replica.Machine, error) { return raft.New(raft.Options{Start: s}) }},
 			Node:     n.id, Clock: c.clock, Log: logs, Engine: engine.NewMem(engine.MemOptions{}), Transport: n, Peers: n.peers,
 			Logger: slog.New(slog.DiscardHandler), Fatal: func(err error) { t.Fatal(err) }, After: func(_ time.Duration, f func()) { f() },
 			SystemNodes: func() []base.NodeID { return []base.NodeID{1, 2, 3} },
@@ -180,7 +180,7 @@ func TestLogsOfManyRangesShareMemory(t *testing.T) {
 			return
 		}
 		o.Unsaved = unsaved
-		o.Machines = Machines{base.ProtocolRaft: func(s effect.Start) (replica.Machine, error) {
+		o.Machines = Machines{base.ProtocolRaft: func(s replication.Start) (replica.Machine, error) {
 			return raft.New(raft.Options{Start: s, Cache: recent})
 		}}
 	})
@@ -267,9 +267,9 @@ func TestEntriesDoNotPileUpBeforeAWorker(t *testing.T) {
 	}
 	// Entries that no replica takes keep no room: those of a range that is not here, and those that wait when their replica goes.
 	entries := []base.Entry{{Index: 99, Term: 9, Data: make([]byte, size)}}
-	handlers{slow.store, slow.peers}.replicated(&effect.Message{Range: 999, Entries: entries})
-	slow.store.worker(10).Do(func(w *host.Worker) { w.Remove(10) })
-	handlers{slow.store, slow.peers}.replicated(&effect.Message{Range: 10, Entries: entries})
+	handlers{slow.store, slow.peers}.replicated(&replication.Message{Range: 999, Entries: entries})
+	slow.store.worker(10).Do(func(w *scheduler.Worker) { w.Remove(10) })
+	handlers{slow.store, slow.peers}.replicated(&replication.Message{Range: 10, Entries: entries})
 	if slow.run(); unsaved.Used() != 0 {
 		t.Errorf("%d bytes are taken in the end", unsaved.Used())
 	}

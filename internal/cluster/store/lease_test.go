@@ -4,7 +4,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/almanacdb/almanac/internal/words/clock"
+	"github.com/almanacdb/almanac/internal/core/clock"
 )
 
 // C4: a node that was paused does not know whether its lease is over, and its clock may say that it lasts.

@@ -3,10 +3,10 @@ package store
 import (
 	"testing"
 
-	"github.com/almanacdb/almanac/internal/machine/command"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/keys"
+	"github.com/almanacdb/almanac/internal/statemachine/command"
 	"github.com/almanacdb/almanac/internal/test/poll"
-	"github.com/almanacdb/almanac/internal/words/base"
-	"github.com/almanacdb/almanac/internal/words/keys"
 )
 
 // A range that is being restored refuses to hear how many live bytes it has. So nobody counts them before it opens.

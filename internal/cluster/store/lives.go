@@ -5,10 +5,10 @@ import (
 	"time"
 
 	"github.com/almanacdb/almanac/internal/cluster/replica"
-	"github.com/almanacdb/almanac/internal/machine/command"
-	"github.com/almanacdb/almanac/internal/machine/effect"
-	"github.com/almanacdb/almanac/internal/words/base"
-	"github.com/almanacdb/almanac/internal/words/fault"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/statemachine/command"
+	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
 // lives lets replicas pass from one protocol to the next. It implements replica.Lives.
@@ -37,19 +37,19 @@ func (l *lives) Flush(r base.RangeID) {
 	})
 }
 
-func (l *lives) Machine(st *command.State, hs effect.HardState) (replica.Machine, error) {
+func (l *lives) Machine(st *command.State, hs replication.HardState) (replica.Machine, error) {
 	return l.machine(st, hs, false)
 }
 
 // machine returns the machine of a replica, by the protocol of its range.
-func (l *lives) machine(st *command.State, hs effect.HardState, restarted bool) (replica.Machine, error) {
+func (l *lives) machine(st *command.State, hs replication.HardState, restarted bool) (replica.Machine, error) {
 	d, o := &st.Descriptor, &l.opts
 	newMachine, err := o.Machines.of(d)
 	if err != nil {
 		return nil, err
 	}
-	return newMachine(effect.Start{
-		Range: d.Range, Replica: st.Replica, Config: effect.ConfigurationOf(d),
+	return newMachine(replication.Start{
+		Range: d.Range, Replica: st.Replica, Config: replication.ConfigurationOf(d),
 		HardState: hs, Applied: st.Applied.Index, Log: o.Log.Log(d.Range),
 		Lease: l.lease.of(d.Range), Steady: o.Steady, Tick: o.Tick, ElectionTicks: o.ElectionTicks, Restarted: restarted, Started: l.begun,
 	})

@@ -5,12 +5,12 @@ import (
 	"sync/atomic"
 	"testing"
 
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/disk/engine"
-	"github.com/almanacdb/almanac/internal/machine/effect"
 	"github.com/almanacdb/almanac/internal/network/wire"
+	"github.com/almanacdb/almanac/internal/statemachine/replication"
 	"github.com/almanacdb/almanac/internal/test/poll"
-	"github.com/almanacdb/almanac/internal/words/base"
-	"github.com/almanacdb/almanac/internal/words/fault"
 )
 
 // seal ends the log of the default range, and waits until members say for good that they applied the end.
@@ -18,7 +18,7 @@ func (c *chained) seal(to base.Protocol, members ...*member) {
 	c.t.Helper()
 	seal := func(m *member) error {
 		d := m.store.Replica(base.DefaultRange).Descriptor
-		s := effect.Seal{To: to, SpanEpoch: d.SpanEpoch, ConfigEpoch: d.ConfigEpoch}
+		s := replication.Seal{To: to, SpanEpoch: d.SpanEpoch, ConfigEpoch: d.ConfigEpoch}
 		_, err := await(c.t, func(done func([]byte, error)) {
 			m.peers.Call(m.id, wire.MethodSeal, base.DefaultRange, s.Append(nil), patience, done)
 		})

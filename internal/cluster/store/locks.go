@@ -1,15 +1,15 @@
 package store
 
 import (
-	"github.com/almanacdb/almanac/internal/cluster/peer"
-	"github.com/almanacdb/almanac/internal/machine/mvcc"
-	"github.com/almanacdb/almanac/internal/machine/timeline"
+	"github.com/almanacdb/almanac/internal/cluster/rpc"
+	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/network/wire"
-	"github.com/almanacdb/almanac/internal/words/base"
+	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
+	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
 // locks answers which locks transactions have in the ranges that this node orders.
-func (h handlers) locks(_ base.NodeID, c *wire.Call, done peer.Done) {
+func (h handlers) locks(_ base.NodeID, c *wire.Call, done rpc.Done) {
 	ask := new(wire.LockAsk)
 	if err := ask.Decode(c.Body); err != nil {
 		done(nil, err)
@@ -59,7 +59,7 @@ func (o *oldest) visit(s *Store, d *base.RangeDescriptor, ask *wire.LockAsk) err
 func (o *oldest) cut() { o.List = wire.Oldest(o.List, o.limit) }
 
 // parts answers what the ranges that this node orders know of parts of transactions.
-func (h handlers) parts(_ base.NodeID, c *wire.Call, done peer.Done) {
+func (h handlers) parts(_ base.NodeID, c *wire.Call, done rpc.Done) {
 	ask := new(wire.PartAsk)
 	if err := ask.Decode(c.Body); err != nil {
 		done(nil, err)

@@ -6,10 +6,10 @@ import (
 	"testing"
 	"time"
 
-	"github.com/almanacdb/almanac/internal/machine/effect"
+	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/network/wire"
+	"github.com/almanacdb/almanac/internal/statemachine/replication"
 	"github.com/almanacdb/almanac/internal/test/poll"
-	"github.com/almanacdb/almanac/internal/words/base"
 )
 
 // changeMembers has the leader of a range change its members, and waits until that is done.
@@ -18,7 +18,7 @@ func (c *cluster) changeMembers(r base.RangeID, to func([]base.ReplicaDescriptor
 	poll.True(c.t, "a change of members", func() bool {
 		l := c.leader(r)
 		d := l.store.Replica(r).Descriptor
-		change := effect.Change{Epoch: d.ConfigEpoch, Members: to(slices.Clone(d.Replicas))}
+		change := replication.Change{Epoch: d.ConfigEpoch, Members: to(slices.Clone(d.Replicas))}
 		answer := make(chan error, 1)
 		l.peers.Call(l.id, wire.MethodChangeMembers, r, change.Append(nil), time.Second, func(_ []byte, err error) { answer <- err })
 		return <-answer == nil

@@ -4,31 +4,31 @@ import (
 	"cmp"
 	"slices"
 
-	"github.com/almanacdb/almanac/internal/cluster/host"
 	"github.com/almanacdb/almanac/internal/cluster/oracle"
 	"github.com/almanacdb/almanac/internal/cluster/replica"
-	"github.com/almanacdb/almanac/internal/machine/command"
-	"github.com/almanacdb/almanac/internal/machine/effect"
+	"github.com/almanacdb/almanac/internal/cluster/scheduler"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/core/observe"
+	"github.com/almanacdb/almanac/internal/core/plant"
 	"github.com/almanacdb/almanac/internal/network/admission"
 	"github.com/almanacdb/almanac/internal/network/wire"
-	"github.com/almanacdb/almanac/internal/words/base"
-	"github.com/almanacdb/almanac/internal/words/fault"
-	"github.com/almanacdb/almanac/internal/words/observe"
-	"github.com/almanacdb/almanac/internal/words/plant"
+	"github.com/almanacdb/almanac/internal/statemachine/command"
+	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
 // add makes a replica whose state is saved, and gives it to its worker.
-func (s *Store) add(st *command.State, hs effect.HardState, restarted bool) error {
+func (s *Store) add(st *command.State, hs replication.HardState, restarted bool) error {
 	rep, err := s.newReplica(st, hs, restarted)
 	if err != nil {
 		return err
 	}
 	s.spans.add(rep)
-	s.worker(rep.Range()).Do(func(w *host.Worker) { w.Add(rep) })
+	s.worker(rep.Range()).Do(func(w *scheduler.Worker) { w.Add(rep) })
 	return nil
 }
 
-func (s *Store) newReplica(st *command.State, hs effect.HardState, restarted bool) (*replica.Replica, error) {
+func (s *Store) newReplica(st *command.State, hs replication.HardState, restarted bool) (*replica.Replica, error) {
 	d := &st.Descriptor
 	m, err := s.lives.machine(st, hs, restarted)
 	if err != nil {
@@ -107,7 +107,7 @@ func (s *Store) CreateReplica(d base.RangeDescriptor, asOf base.Timestamp) error
 		return fault.New(fault.Invalid, "the order to create a replica of range %d is older than what this node knows of removed replicas", d.Range).OnRange(d.Range)
 	}
 	st := &command.State{Descriptor: d, Replica: own.Replica, Applied: command.FirstMark, OldEpoch: d.SpanEpoch}
-	hs := effect.HardState{Term: command.FirstMark.Term, Commit: command.FirstMark.Index}
+	hs := replication.HardState{Term: command.FirstMark.Term, Commit: command.FirstMark.Index}
 	log := s.opts.Log.Log(d.Range)
 	b := s.opts.Log.NewBatch()
 	b.SetInitial(log, command.EncodeState(nil, st))
@@ -120,7 +120,7 @@ func (s *Store) CreateReplica(d base.RangeDescriptor, asOf base.Timestamp) error
 		return err
 	}
 	s.opts.Observe.ReplicaCreated(observe.Replica{Range: d.Range, Replica: own.Replica, Index: hs.Commit, Term: hs.Term})
-	if err := s.Post(d.Range, replica.Configure{Protocol: d.Protocol, Configuration: effect.ConfigurationOf(&d)}); err != nil {
+	if err := s.Post(d.Range, replica.Configure{Protocol: d.Protocol, Configuration: replication.ConfigurationOf(&d)}); err != nil {
 		return err
 	}
 	if d.Replicas[0].Node == s.opts.Node {
@@ -133,7 +133,7 @@ func (s *Store) CreateReplica(d base.RangeDescriptor, asOf base.Timestamp) error
 // and installs the next record that comes.
 func (s holder) follow(d *base.RangeDescriptor, own base.ReplicaDescriptor) error {
 	if v := s.Replica(d.Range); v != nil && v.Replica == own.Replica {
-		return s.Post(d.Range, replica.Configure{Protocol: d.Protocol, Configuration: effect.ConfigurationOf(d)})
+		return s.Post(d.Range, replica.Configure{Protocol: d.Protocol, Configuration: replication.ConfigurationOf(d)})
 	}
 	if own.Role != base.RoleSyncing {
 		return fault.New(fault.Invalid, "the chain of range %d has gone on since it was made: a new replica of it needs a snapshot", d.Range).OnRange(d.Range)

@@ -1,20 +1,20 @@
 package store
 
 import (
-	"github.com/almanacdb/almanac/internal/cluster/peer"
 	"github.com/almanacdb/almanac/internal/cluster/replica"
-	"github.com/almanacdb/almanac/internal/machine/command"
+	"github.com/almanacdb/almanac/internal/cluster/rpc"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/clock"
+	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/network/transport"
-	"github.com/almanacdb/almanac/internal/words/base"
-	"github.com/almanacdb/almanac/internal/words/clock"
-	"github.com/almanacdb/almanac/internal/words/fault"
+	"github.com/almanacdb/almanac/internal/statemachine/command"
 )
 
 // Propose asks the local replica of a range to order a command; see replica.Proposal.
 // from is the node through which a client sent it; 0 if no client did. It holds a part of the share for proposals until it is answered.
 func (s *Store) Propose(from base.NodeID, r base.RangeID, env []byte, deadline clock.Mono, done func(command.Result, error)) {
 	if len(env) > maxCommand {
-		done(command.Result{}, peer.TooLarge(len(env)))
+		done(command.Result{}, rpc.TooLarge(len(env)))
 		return
 	}
 	if err := s.disk.Scarce(r); err != nil && command.Grows(env) {

@@ -4,17 +4,17 @@ import (
 	"cmp"
 	"time"
 
-	"github.com/almanacdb/almanac/internal/cluster/host"
 	"github.com/almanacdb/almanac/internal/cluster/replica"
-	"github.com/almanacdb/almanac/internal/machine/command"
-	"github.com/almanacdb/almanac/internal/machine/mvcc"
-	"github.com/almanacdb/almanac/internal/machine/storage"
+	"github.com/almanacdb/almanac/internal/cluster/scheduler"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/clock"
+	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/core/keys"
+	"github.com/almanacdb/almanac/internal/core/plant"
 	"github.com/almanacdb/almanac/internal/network/wire"
-	"github.com/almanacdb/almanac/internal/words/base"
-	"github.com/almanacdb/almanac/internal/words/clock"
-	"github.com/almanacdb/almanac/internal/words/fault"
-	"github.com/almanacdb/almanac/internal/words/keys"
-	"github.com/almanacdb/almanac/internal/words/plant"
+	"github.com/almanacdb/almanac/internal/statemachine/command"
+	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
+	"github.com/almanacdb/almanac/internal/statemachine/storage"
 )
 
 // lagPatience is how long a read waits for a replica that lags, at most. A healthy one hears within a few milliseconds what is committed,
@@ -111,7 +111,7 @@ func (s *Store) readLocal(room func(bytes int) error, r base.RangeID, reads []wi
 func (s *Store) evaluate(room func(bytes int) error, r base.RangeID, reads []wire.Read, at base.Timestamp, local bool) (wire.ReadReply, error) {
 	v := s.Replica(r)
 	if v == nil {
-		return wire.ReadReply{}, host.NotHere(r)
+		return wire.ReadReply{}, scheduler.NotHere(r)
 	}
 	if v.Loading {
 		return wire.ReadReply{}, command.RestoringError(r)
@@ -154,7 +154,7 @@ func (s *Store) evaluate(room func(bytes int) error, r base.RangeID, reads []wir
 	// horizon passed the read (K8).
 	before := v
 	if v = s.Replica(r); v == nil {
-		return wire.ReadReply{}, host.NotHere(r)
+		return wire.ReadReply{}, scheduler.NotHere(r)
 	}
 	if (v.Replica != before.Replica || v.Descriptor.SpanEpoch != before.Descriptor.SpanEpoch) && !plant.On(plant.ReadOvertaken) {
 		return wire.ReadReply{}, fault.New(fault.WrongRange, "the span of range %d changed during the read", r).OnRange(r)
@@ -186,7 +186,7 @@ func (s *Store) passLocks(v *replica.Visible, reads []wire.Read, at base.Timesta
 		var st *command.State
 		record, here, e := snapshot.Get(keys.RangeState(v.Descriptor.Range))
 		if err = e; err == nil && !here {
-			err = host.NotHere(v.Descriptor.Range)
+			err = scheduler.NotHere(v.Descriptor.Range)
 		}
 		if err == nil {
 			st, err = command.DecodeState(record)

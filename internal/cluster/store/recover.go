@@ -6,15 +6,15 @@ import (
 	"maps"
 	"slices"
 
-	"github.com/almanacdb/almanac/internal/cluster/host"
 	"github.com/almanacdb/almanac/internal/cluster/replica"
+	"github.com/almanacdb/almanac/internal/cluster/scheduler"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/core/plant"
 	"github.com/almanacdb/almanac/internal/disk/engine"
 	"github.com/almanacdb/almanac/internal/disk/logstore"
 	"github.com/almanacdb/almanac/internal/disk/statestore"
-	"github.com/almanacdb/almanac/internal/machine/command"
-	"github.com/almanacdb/almanac/internal/words/base"
-	"github.com/almanacdb/almanac/internal/words/fault"
-	"github.com/almanacdb/almanac/internal/words/plant"
+	"github.com/almanacdb/almanac/internal/statemachine/command"
 )
 
 // recover brings back the replicas found in the two stores, and deletes what is left of those that were removed.
@@ -40,7 +40,7 @@ func (s *Store) recover() error {
 			return fmt.Errorf("range %d: %w", id, err)
 		}
 		s.spans.add(rep)
-		s.worker(rep.Range()).Do(func(w *host.Worker) { w.Add(rep) })
+		s.worker(rep.Range()).Do(func(w *scheduler.Worker) { w.Add(rep) })
 	}
 	return nil
 }

@@ -5,16 +5,16 @@ import (
 	"errors"
 	"slices"
 
-	"github.com/almanacdb/almanac/internal/cluster/host"
 	"github.com/almanacdb/almanac/internal/cluster/replica"
+	"github.com/almanacdb/almanac/internal/cluster/scheduler"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/core/observe"
+	"github.com/almanacdb/almanac/internal/core/plant"
 	"github.com/almanacdb/almanac/internal/disk/engine"
 	"github.com/almanacdb/almanac/internal/disk/logstore"
 	"github.com/almanacdb/almanac/internal/disk/statestore"
 	"github.com/almanacdb/almanac/internal/network/wire"
-	"github.com/almanacdb/almanac/internal/words/base"
-	"github.com/almanacdb/almanac/internal/words/fault"
-	"github.com/almanacdb/almanac/internal/words/observe"
-	"github.com/almanacdb/almanac/internal/words/plant"
 )
 
 // A removal (S3) has one moment from which it is final: one synced batch of the log store deletes the replica's log and
@@ -54,7 +54,7 @@ func (s *Store) RemoveReplica(r base.RangeID, id base.ReplicaID) error {
 		ended <- err
 	}
 	// A save after the removal would bring entries back, and the log's handle belongs to the worker until then.
-	if !s.worker(r).Do(func(w *host.Worker) {
+	if !s.worker(r).Do(func(w *scheduler.Worker) {
 		w.Remove(r)
 		w.AfterSaves(func(err error) {
 			if err != nil {

@@ -4,8 +4,8 @@ import (
 	"cmp"
 	"slices"
 
-	"github.com/almanacdb/almanac/internal/words/base"
-	"github.com/almanacdb/almanac/internal/words/fault"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/fault"
 )
 
 // maxRoutes is how many ranges an error names at most. A caller that asked for keys of more ranges

@@ -4,10 +4,10 @@ import (
 	"context"
 	"time"
 
-	"github.com/almanacdb/almanac/internal/cluster/peer"
+	"github.com/almanacdb/almanac/internal/cluster/rpc"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/network/wire"
-	"github.com/almanacdb/almanac/internal/words/base"
-	"github.com/almanacdb/almanac/internal/words/fault"
 )
 
 // BeginScan waits until fewer than Limits.Scans reads of many keys or events run. The caller calls end when it has read. The error is Busy
@@ -32,7 +32,7 @@ func (s *Store) BeginScan(ctx context.Context, r base.RangeID, patience time.Dur
 
 // answerRead answers another node's call with what read returns. It leaves the caller's goroutine. A read that scans waits for at most
 // half of the call's time, so that the other node hears why it failed.
-func (h handlers) answerRead(c *wire.Call, scans bool, done peer.Done, read func(room func(bytes int) error) ([]byte, error)) {
+func (h handlers) answerRead(c *wire.Call, scans bool, done rpc.Done, read func(room func(bytes int) error) ([]byte, error)) {
 	h.store.opts.After(0, func() {
 		if scans {
 			end, err := h.store.BeginScan(context.Background(), c.Range, time.Duration(c.TimeoutMS)*time.Millisecond/2)

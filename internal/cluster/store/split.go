@@ -1,14 +1,14 @@
 package store
 
 import (
-	"github.com/almanacdb/almanac/internal/cluster/host"
 	"github.com/almanacdb/almanac/internal/cluster/replica"
+	"github.com/almanacdb/almanac/internal/cluster/scheduler"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/observe"
+	"github.com/almanacdb/almanac/internal/core/plant"
 	"github.com/almanacdb/almanac/internal/disk/logstore"
-	"github.com/almanacdb/almanac/internal/machine/command"
-	"github.com/almanacdb/almanac/internal/machine/effect"
-	"github.com/almanacdb/almanac/internal/words/base"
-	"github.com/almanacdb/almanac/internal/words/observe"
-	"github.com/almanacdb/almanac/internal/words/plant"
+	"github.com/almanacdb/almanac/internal/statemachine/command"
+	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
 // ClaimSplit implements replica.Env.
@@ -44,7 +44,7 @@ func (e env) EndSplit(right base.RangeID, first *command.State, lead bool) {
 // holds from an earlier life stays: entries and a vote that others rely on.
 func (s *Store) begin(st *command.State, lead bool) {
 	r := st.Descriptor.Range
-	s.worker(r).Do(func(w *host.Worker) {
+	s.worker(r).Do(func(w *scheduler.Worker) {
 		defer s.spans.release(r)
 		if plant.On(plant.SplitForgetsVote) {
 			b := s.opts.Log.NewBatch()
@@ -58,7 +58,7 @@ func (s *Store) begin(st *command.State, lead bool) {
 		}
 		s.spans.add(rep)
 		now := s.opts.Clock.Mono()
-		rep.Deliver(now, replica.Configure{Protocol: st.Descriptor.Protocol, Configuration: effect.ConfigurationOf(&st.Descriptor)})
+		rep.Deliver(now, replica.Configure{Protocol: st.Descriptor.Protocol, Configuration: replication.ConfigurationOf(&st.Descriptor)})
 		if lead { // before requests that are in the mailbox already, so that they wait for the election
 			rep.Deliver(now, replica.Campaign{})
 		}

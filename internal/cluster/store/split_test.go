@@ -5,11 +5,11 @@ import (
 	"testing"
 
 	"github.com/almanacdb/almanac/internal/cluster/replica"
-	"github.com/almanacdb/almanac/internal/machine/command"
-	"github.com/almanacdb/almanac/internal/machine/effect"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/statemachine/command"
+	"github.com/almanacdb/almanac/internal/statemachine/replication"
 	"github.com/almanacdb/almanac/internal/test/poll"
-	"github.com/almanacdb/almanac/internal/words/base"
-	"github.com/almanacdb/almanac/internal/words/fault"
 )
 
 // split splits the range that owns a key there, and waits until the new range serves.
@@ -106,10 +106,10 @@ func TestASplitWithinASnapshot(t *testing.T) {
 // The replay of a split may make a replica that has promised something before the node restarted. So it
 // counts as restarted when the process started, and not as new.
 func TestAReplicaFromASplitCountsAsRestarted(t *testing.T) {
-	starts := make(chan effect.Start, 10)
+	starts := make(chan replication.Start, 10)
 	c := newCluster(t, 1, func(o *Options) {
 		machine := o.Machines[base.ProtocolRaft]
-		o.Machines = Machines{base.ProtocolRaft: func(s effect.Start) (replica.Machine, error) {
+		o.Machines = Machines{base.ProtocolRaft: func(s replication.Start) (replica.Machine, error) {
 			if s.Range == 10 {
 				starts <- s
 			}

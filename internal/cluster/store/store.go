@@ -16,25 +16,25 @@ import (
 
 	"github.com/almanacdb/almanac/internal/cluster/backups"
 	"github.com/almanacdb/almanac/internal/cluster/dispatch"
-	"github.com/almanacdb/almanac/internal/cluster/host"
 	"github.com/almanacdb/almanac/internal/cluster/oracle"
-	"github.com/almanacdb/almanac/internal/cluster/peer"
+	"github.com/almanacdb/almanac/internal/cluster/oracleclient"
 	"github.com/almanacdb/almanac/internal/cluster/replica"
+	"github.com/almanacdb/almanac/internal/cluster/rpc"
+	"github.com/almanacdb/almanac/internal/cluster/scheduler"
 	"github.com/almanacdb/almanac/internal/cluster/sessions"
 	"github.com/almanacdb/almanac/internal/cluster/snapshots"
-	"github.com/almanacdb/almanac/internal/cluster/stamps"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/clock"
+	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/core/observe"
+	"github.com/almanacdb/almanac/internal/core/plant"
 	"github.com/almanacdb/almanac/internal/disk/engine"
 	"github.com/almanacdb/almanac/internal/disk/logstore"
 	"github.com/almanacdb/almanac/internal/disk/statestore"
-	"github.com/almanacdb/almanac/internal/machine/effect"
-	"github.com/almanacdb/almanac/internal/machine/mvcc"
 	"github.com/almanacdb/almanac/internal/network/admission"
 	"github.com/almanacdb/almanac/internal/network/transport"
-	"github.com/almanacdb/almanac/internal/words/base"
-	"github.com/almanacdb/almanac/internal/words/clock"
-	"github.com/almanacdb/almanac/internal/words/fault"
-	"github.com/almanacdb/almanac/internal/words/observe"
-	"github.com/almanacdb/almanac/internal/words/plant"
+	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
+	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
 // Options configure a Store. Tick and ElectionTicks must be the same on every node of a
@@ -50,7 +50,7 @@ type Options struct {
 	Log           *logstore.Store
 	Engine        engine.Engine // of the state store
 	Transport     transport.Transport
-	Peers         *peer.Peers
+	Peers         *rpc.Peers
 	Oracle        oracle.Options
 	Dispatch      dispatch.Options
 	Machines      Machines
@@ -87,11 +87,11 @@ type Options struct {
 }
 
 // Machines makes the machine of a replica, by the protocol of its range.
-type Machines map[base.Protocol]func(effect.Start) (replica.Machine, error)
+type Machines map[base.Protocol]func(replication.Start) (replica.Machine, error)
 
 // of returns the function that makes machines for a range, or an error if this version does not
 // know the range's protocol.
-func (m Machines) of(d *base.RangeDescriptor) (func(effect.Start) (replica.Machine, error), error) {
+func (m Machines) of(d *base.RangeDescriptor) (func(replication.Start) (replica.Machine, error), error) {
 	if newMachine := m[d.Protocol]; newMachine != nil {
 		return newMachine, nil
 	}
@@ -102,7 +102,7 @@ func (m Machines) of(d *base.RangeDescriptor) (func(effect.Start) (replica.Machi
 // Limits bound the memory that a node uses, independent of its data and its load. A field that is 0
 // means the default of the package that it belongs to.
 type Limits struct {
-	Mailbox   int // items that wait for a worker; see host.Options
+	Mailbox   int // items that wait for a worker; see scheduler.Options
 	MaxQueued int // requests that wait in a range; see replica.Options
 	HeadBytes int // newest versions of keys kept in memory; see engine.WithHeads
 	Scans     int // reads of many keys or events that run at a time; 0: any number. See BeginScan
@@ -154,10 +154,10 @@ func after(d time.Duration, f func()) {
 type Store struct {
 	opts      Options
 	state     *statestore.Store
-	workers   []*host.Worker
+	workers   []*scheduler.Worker
 	tries     []mvcc.Tries // of the workers' ranges
-	commits   *host.Committer
-	stamps    *stamps.Fetcher
+	commits   *scheduler.Committer
+	stamps    *oracleclient.Fetcher
 	sessions  *sessions.Sessions
 	snapshots *snapshots.Snapshots
 	backups   *backups.Backups
@@ -197,7 +197,7 @@ func Open(o Options) (*Store, error) {
 	}
 	s.lives.Store = s
 	s.old = collector{s: s, last: make(map[base.RangeID]passed)}
-	s.stamps = stamps.New(stamps.Options{
+	s.stamps = oracleclient.New(oracleclient.Options{
 		Node: o.Node, Clock: o.Clock, Peers: o.Peers, SystemNodes: o.SystemNodes,
 		Leader: func() base.NodeID {
 			if v := s.Replica(base.SystemRange); v != nil {
@@ -213,10 +213,10 @@ func Open(o Options) (*Store, error) {
 	}, holder{s})
 	s.backups = backups.New(backups.Options{Node: o.Node, Clock: o.Clock, Engine: o.Engine, Peers: o.Peers, After: o.After, Spare: o.Spare}, s)
 	s.disk.free = s.backups.DropAll
-	s.commits = host.NewCommitter(o.Transport, o.Fatal)
+	s.commits = scheduler.NewCommitter(o.Transport, o.Fatal)
 	s.tries = make([]mvcc.Tries, 1+o.Workers)
 	for range s.tries {
-		s.workers = append(s.workers, host.NewWorker(host.Options{
+		s.workers = append(s.workers, scheduler.NewWorker(scheduler.Options{
 			Clock: o.Clock, Tick: o.Tick, Log: o.Log, Committer: s.commits, Transport: o.Transport,
 			Mailbox: o.Limits.Mailbox, Fatal: s.panicked,
 		}))
@@ -236,10 +236,10 @@ func (s *Store) Start() {
 }
 
 // Workers returns the workers, for a simulator that runs their turns.
-func (s *Store) Workers() []*host.Worker { return s.workers }
+func (s *Store) Workers() []*scheduler.Worker { return s.workers }
 
 // Committer returns the committer, for a simulator that runs its commits.
-func (s *Store) Committer() *host.Committer { return s.commits }
+func (s *Store) Committer() *scheduler.Committer { return s.commits }
 
 // Cluster is what every node must know of its cluster as a whole.
 type Cluster struct {
@@ -294,7 +294,7 @@ func (s *Store) Node() base.NodeID { return s.opts.Node }
 func (s *Store) Clock() clock.Clock { return s.opts.Clock }
 
 // Stamps returns the fetcher of timestamps that all parts of the node share.
-func (s *Store) Stamps() *stamps.Fetcher { return s.stamps }
+func (s *Store) Stamps() *oracleclient.Fetcher { return s.stamps }
 
 // home returns the number of the worker that owns a range, of so many. The system range has the first to
 // itself: the oracle answers every write and read of the cluster, and must not wait for
@@ -306,12 +306,12 @@ func home(r base.RangeID, workers int) int {
 	return 1 + int(uint64(r)%uint64(workers-1))
 }
 
-func (s *Store) worker(r base.RangeID) *host.Worker { return s.workers[home(r, len(s.workers))] }
+func (s *Store) worker(r base.RangeID) *scheduler.Worker { return s.workers[home(r, len(s.workers))] }
 
 // Post hands an item to a range's replica.
 func (s *Store) Post(r base.RangeID, item replica.Item) error {
 	if !s.spans.takesMail(r) {
-		return host.NotHere(r)
+		return scheduler.NotHere(r)
 	}
 	if !s.worker(r).Post(r, item) {
 		return fault.New(fault.Busy, "range %d has too many messages waiting", r).OnRange(r).

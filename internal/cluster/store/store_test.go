@@ -7,16 +7,16 @@ import (
 	"testing"
 	"time"
 
-	"github.com/almanacdb/almanac/internal/cluster/host"
 	"github.com/almanacdb/almanac/internal/cluster/replica"
+	"github.com/almanacdb/almanac/internal/cluster/scheduler"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/core/keys"
 	"github.com/almanacdb/almanac/internal/disk/logstore"
-	"github.com/almanacdb/almanac/internal/machine/command"
 	"github.com/almanacdb/almanac/internal/network/wire"
+	"github.com/almanacdb/almanac/internal/statemachine/command"
 	"github.com/almanacdb/almanac/internal/test/leaktest"
 	"github.com/almanacdb/almanac/internal/test/poll"
-	"github.com/almanacdb/almanac/internal/words/base"
-	"github.com/almanacdb/almanac/internal/words/fault"
-	"github.com/almanacdb/almanac/internal/words/keys"
 )
 
 func TestSingleNode(t *testing.T) {
@@ -390,7 +390,7 @@ func (c *cluster) leaveBehind(meanwhile func()) *member {
 		}
 		c.put("a", "and more")
 		first := make(chan uint64, 1) // logs are their worker's
-		l.store.worker(base.DefaultRange).Do(func(*host.Worker) { first <- l.store.opts.Log.Log(base.DefaultRange).First() })
+		l.store.worker(base.DefaultRange).Do(func(*scheduler.Worker) { first <- l.store.opts.Log.Log(base.DefaultRange).First() })
 		return <-first > missed+1
 	})
 	return late

@@ -19,8 +19,8 @@ import (
 
 	"github.com/klauspost/compress/zstd"
 
+	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/disk/datadir"
-	"github.com/almanacdb/almanac/internal/words/fault"
 )
 
 // Format is the version of the manifests and chunks that this version writes. It reads all up to there.

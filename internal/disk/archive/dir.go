@@ -10,8 +10,8 @@ import (
 	"runtime"
 	"syscall"
 
+	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/disk/datadir"
-	"github.com/almanacdb/almanac/internal/words/fault"
 )
 
 // dir has the files of an archive in a directory of this machine.

@@ -8,7 +8,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/almanacdb/almanac/internal/words/fault"
+	"github.com/almanacdb/almanac/internal/core/fault"
 )
 
 // foreignFiles lie in the archive's folders, or resemble its files.

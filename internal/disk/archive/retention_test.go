@@ -8,8 +8,8 @@ import (
 	"testing"
 	"time"
 
-	"github.com/almanacdb/almanac/internal/words/base"
-	"github.com/almanacdb/almanac/internal/words/fault"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/fault"
 )
 
 // saveManifest creates a backup from a manifest, with one chunk for each letter.

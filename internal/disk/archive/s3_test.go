@@ -11,8 +11,8 @@ import (
 
 	"github.com/minio/minio-go/v7/pkg/credentials"
 
+	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/test/fakes3"
-	"github.com/almanacdb/almanac/internal/words/fault"
 )
 
 const place = "s3://" + fakes3.Bucket + "/a/b"

@@ -14,8 +14,8 @@ import (
 	"github.com/minio/minio-go/v7"
 	"gopkg.in/ini.v1"
 
+	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/disk/datadir"
-	"github.com/almanacdb/almanac/internal/words/fault"
 )
 
 // s3Config specifies how to reach a store.

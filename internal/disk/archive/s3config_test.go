@@ -12,8 +12,8 @@ import (
 	"testing"
 	"time"
 
+	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/test/fakes3"
-	"github.com/almanacdb/almanac/internal/words/fault"
 )
 
 // setFile writes a file and points an environment variable to it.

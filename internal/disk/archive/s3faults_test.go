@@ -13,8 +13,8 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/test/fakes3"
-	"github.com/almanacdb/almanac/internal/words/fault"
 )
 
 // pipeListener accepts in-memory connections, over which HTTP can run in simulated time.

@@ -10,7 +10,7 @@ import (
 	"sync"
 	"time"
 
-	"github.com/almanacdb/almanac/internal/words/fault"
+	"github.com/almanacdb/almanac/internal/core/fault"
 )
 
 // Saving is a backup that is being made. What the last backup has already is not stored again. Safe for concurrent

@@ -14,9 +14,9 @@ import (
 
 	"github.com/minio/minio-go/v7"
 
+	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/test/fakes3"
 	"github.com/almanacdb/almanac/internal/test/poll"
-	"github.com/almanacdb/almanac/internal/words/fault"
 )
 
 var seaweedPort = flag.Int("seaweed-port", 23600, "the first of four loopback ports for SeaweedFS; gRPC adds 10000")

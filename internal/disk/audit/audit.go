@@ -9,7 +9,7 @@ import (
 	"sync"
 	"time"
 
-	"github.com/almanacdb/almanac/internal/words/printable"
+	"github.com/almanacdb/almanac/internal/core/printable"
 )
 
 // The outcomes of calls.

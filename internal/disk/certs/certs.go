@@ -16,7 +16,7 @@ import (
 	"time"
 	"unicode"
 
-	"github.com/almanacdb/almanac/internal/words/fault"
+	"github.com/almanacdb/almanac/internal/core/fault"
 )
 
 // The files of a directory.

@@ -9,7 +9,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/almanacdb/almanac/internal/words/fault"
+	"github.com/almanacdb/almanac/internal/core/fault"
 )
 
 // at returns a directory with a CA and the certificate of a node that were made at a time.

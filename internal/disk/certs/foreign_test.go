@@ -17,7 +17,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/almanacdb/almanac/internal/words/fault"
+	"github.com/almanacdb/almanac/internal/core/fault"
 )
 
 func must[T any](v T, err error) T {

@@ -16,8 +16,8 @@ import (
 	"slices"
 	"time"
 
+	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/disk/datadir"
-	"github.com/almanacdb/almanac/internal/words/fault"
 )
 
 // How long certificates last. Browsers refuse some that last longer.

@@ -9,7 +9,7 @@ import (
 	"strconv"
 	"strings"
 
-	"github.com/almanacdb/almanac/internal/words/fault"
+	"github.com/almanacdb/almanac/internal/core/fault"
 )
 
 const (

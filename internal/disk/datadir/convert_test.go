@@ -7,7 +7,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/almanacdb/almanac/internal/words/fault"
+	"github.com/almanacdb/almanac/internal/core/fault"
 )
 
 // outdated makes a directory of the first format, whose stores and identity say "old".

@@ -9,7 +9,7 @@ import (
 	"strings"
 	"time"
 
-	"github.com/almanacdb/almanac/internal/words/fault"
+	"github.com/almanacdb/almanac/internal/core/fault"
 )
 
 const (

@@ -11,8 +11,8 @@ import (
 	"strings"
 	"syscall"
 
-	"github.com/almanacdb/almanac/internal/words/base"
-	"github.com/almanacdb/almanac/internal/words/fault"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/fault"
 )
 
 // Format is the version of the data directory's format that this binary reads and writes. It

@@ -7,7 +7,7 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/almanacdb/almanac/internal/words/fault"
+	"github.com/almanacdb/almanac/internal/core/fault"
 )
 
 func mustOpen(t *testing.T, path string) *Dir {

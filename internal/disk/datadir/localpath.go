@@ -6,7 +6,7 @@ import (
 	"regexp"
 	"strings"
 
-	"github.com/almanacdb/almanac/internal/words/fault"
+	"github.com/almanacdb/almanac/internal/core/fault"
 )
 
 var (

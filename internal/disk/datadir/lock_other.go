@@ -7,7 +7,7 @@ import (
 	"os"
 	"runtime"
 
-	"github.com/almanacdb/almanac/internal/words/fault"
+	"github.com/almanacdb/almanac/internal/core/fault"
 )
 
 // runsHere returns an error: nobody has tested on this system what nodes need of a disk.

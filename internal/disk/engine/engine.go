@@ -4,7 +4,7 @@
 // into prefix and suffix that package keys defines.
 package engine
 
-import "github.com/almanacdb/almanac/internal/machine/storage"
+import "github.com/almanacdb/almanac/internal/statemachine/storage"
 
 // KV is what all engines can do, and all that a log store needs: there a synced commit is durable when it returns. Its methods are safe for
 // concurrent use unless a comment says otherwise.

@@ -8,8 +8,8 @@ import (
 
 	"github.com/cockroachdb/pebble/v2/vfs"
 
+	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/test/fuzztest"
-	"github.com/almanacdb/almanac/internal/words/fault"
 )
 
 // Files of snapshots come from other nodes. The test corrects the checksum, so that the fuzzer

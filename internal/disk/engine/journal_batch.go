@@ -3,9 +3,9 @@ package engine
 import (
 	"sync"
 
-	"github.com/almanacdb/almanac/internal/machine/storage"
-	"github.com/almanacdb/almanac/internal/words/codec"
-	"github.com/almanacdb/almanac/internal/words/fault"
+	"github.com/almanacdb/almanac/internal/core/codec"
+	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/statemachine/storage"
 )
 
 // These are the writes in a frame, on disk for ever. Each is followed by byte strings with their lengths.

@@ -6,7 +6,7 @@ import (
 	"os"
 	"slices"
 
-	"github.com/almanacdb/almanac/internal/words/fault"
+	"github.com/almanacdb/almanac/internal/core/fault"
 )
 
 // headName is the file that records the newest part, a length up to which it is durable, and the size

@@ -15,8 +15,8 @@ import (
 	"github.com/cockroachdb/pebble/v2/vfs"
 	"github.com/cockroachdb/pebble/v2/vfs/errorfs"
 
+	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/test/faultfs"
-	"github.com/almanacdb/almanac/internal/words/fault"
 )
 
 func putSynced(t *testing.T, j KV, key string, value []byte) {

@@ -6,8 +6,8 @@ import (
 
 	"github.com/google/btree"
 
-	"github.com/almanacdb/almanac/internal/machine/storage"
-	"github.com/almanacdb/almanac/internal/words/fault"
+	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/statemachine/storage"
 )
 
 // Op is a step of an in-memory engine that can fail.

@@ -3,8 +3,8 @@ package engine
 import (
 	"bytes"
 
-	"github.com/almanacdb/almanac/internal/machine/storage"
-	"github.com/almanacdb/almanac/internal/words/fault"
+	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/statemachine/storage"
 )
 
 // memBatch is a list of writes. An indexed batch also has merged, a tree with the state of

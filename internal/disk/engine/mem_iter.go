@@ -3,8 +3,8 @@ package engine
 import (
 	"bytes"
 
-	"github.com/almanacdb/almanac/internal/words/fault"
-	"github.com/almanacdb/almanac/internal/words/keys"
+	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/core/keys"
 )
 
 // memIter iterates over a tree that nobody writes to. It reads items in chunks of growing size.

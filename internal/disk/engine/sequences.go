@@ -9,7 +9,7 @@ import (
 
 	"github.com/cockroachdb/pebble/v2"
 
-	"github.com/almanacdb/almanac/internal/words/keys"
+	"github.com/almanacdb/almanac/internal/core/keys"
 )
 
 // sequences finds sequences of keys (keys.Sequence) that grow fast, so that each gets sorted

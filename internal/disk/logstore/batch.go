@@ -1,11 +1,11 @@
 package logstore
 
 import (
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/codec"
+	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/disk/engine"
-	"github.com/almanacdb/almanac/internal/machine/effect"
-	"github.com/almanacdb/almanac/internal/words/base"
-	"github.com/almanacdb/almanac/internal/words/codec"
-	"github.com/almanacdb/almanac/internal/words/fault"
+	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
 // Batch collects the writes of one turn to any number of logs. They become durable together.
@@ -96,7 +96,7 @@ func (b *Batch) Append(l *Log, entries []base.Entry) {
 }
 
 // SetHardState writes the hard state of the log.
-func (b *Batch) SetHardState(l *Log, hs effect.HardState) {
+func (b *Batch) SetHardState(l *Log, hs replication.HardState) {
 	m := b.touch(l)
 	b.set(appendRecord(b.key[:0], l.r, recordHard),
 		codec.AppendBytes(appendNumbers(sealed(b.val), hs.Term, hs.Commit), hs.Body))
@@ -104,7 +104,7 @@ func (b *Batch) SetHardState(l *Log, hs effect.HardState) {
 }
 
 // Begin begins a new life of the range. The log is empty, and its next entry is the one after mark.
-func (b *Batch) Begin(l *Log, life *Life, mark base.LogMark, hs effect.HardState) {
+func (b *Batch) Begin(l *Log, life *Life, mark base.LogMark, hs replication.HardState) {
 	b.Reset(l, mark)
 	b.SetHardState(l, hs)
 	b.set(appendRecord(b.key[:0], l.r, recordLife), life.append(sealed(b.val)))

@@ -4,10 +4,10 @@ import (
 	"reflect"
 	"testing"
 
-	"github.com/almanacdb/almanac/internal/machine/effect"
-	"github.com/almanacdb/almanac/internal/words/base"
-	"github.com/almanacdb/almanac/internal/words/codec"
-	"github.com/almanacdb/almanac/internal/words/fault"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/codec"
+	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
 // Every value has a checksum. The test corrects it, so that the fuzzer reaches the parser.
@@ -16,7 +16,7 @@ func FuzzDecodeRecords(f *testing.F) {
 	f.Add(appendEntryKey(nil, 7, 42), entry)
 	f.Add(appendRecord(nil, 7, recordHard), append(appendNumbers(nil, 5, 1<<40), 1, 2))
 	f.Add(appendRecord(nil, 7, recordTruncated), appendNumbers(nil, 9, 3))
-	f.Add(appendRecord(nil, 7, recordLife), (&Life{Protocol: base.ProtocolChain, Configuration: effect.Configuration{Epoch: 300, Term: 7}}).append(nil))
+	f.Add(appendRecord(nil, 7, recordLife), (&Life{Protocol: base.ProtocolChain, Configuration: replication.Configuration{Epoch: 300, Term: 7}}).append(nil))
 	f.Add([]byte{keyNode}, []byte(`{"node":1}`))
 	f.Fuzz(func(t *testing.T, key, body []byte) {
 		if _, err := (&Log{r: 7}).entryIndex(key); err != nil && fault.KindOf(err) != fault.Corrupt {
@@ -38,7 +38,7 @@ func FuzzDecodeRecords(f *testing.F) {
 		}
 		hs, err := decodeHard(7, key, value)
 		if err == nil {
-			var again effect.HardState
+			var again replication.HardState
 			again, err = decodeHard(7, key, seal(key, codec.AppendBytes(appendNumbers(sealed(nil), hs.Term, hs.Commit), hs.Body)))
 			if err != nil || again != hs {
 				t.Errorf("%x is %+v, then %+v, %v", body, hs, again, err)

@@ -4,10 +4,10 @@ import (
 	"encoding/binary"
 	"hash/crc32"
 
-	"github.com/almanacdb/almanac/internal/machine/effect"
-	"github.com/almanacdb/almanac/internal/words/base"
-	"github.com/almanacdb/almanac/internal/words/codec"
-	"github.com/almanacdb/almanac/internal/words/fault"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/codec"
+	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
 // Keys, on disk for ever; numbers are 8 bytes, big-endian:
@@ -125,13 +125,13 @@ func decodeNumbers(r base.RangeID, what string, key, value []byte, ns ...*uint64
 	return nil
 }
 
-func decodeHard(r base.RangeID, key, value []byte) (hs effect.HardState, err error) {
+func decodeHard(r base.RangeID, key, value []byte) (hs replication.HardState, err error) {
 	body, ok := unseal(key, value)
 	if !ok {
 		return hs, corrupt(r, "hard state fails its checksum")
 	}
 	d := codec.NewReader(body)
-	hs = effect.HardState{Term: d.Uvarint(), Commit: d.Uvarint(), Body: string(d.Bytes())}
+	hs = replication.HardState{Term: d.Uvarint(), Commit: d.Uvarint(), Body: string(d.Bytes())}
 	if d.End("hard state") != nil {
 		return hs, corrupt(r, "hard state does not parse")
 	}

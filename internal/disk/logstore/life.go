@@ -1,9 +1,9 @@
 package logstore
 
 import (
-	"github.com/almanacdb/almanac/internal/machine/effect"
-	"github.com/almanacdb/almanac/internal/words/base"
-	"github.com/almanacdb/almanac/internal/words/codec"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/codec"
+	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
 // Life is the time in which one protocol keeps the logs of a range equal. A range that changes its protocol
@@ -14,7 +14,7 @@ import (
 type Life struct {
 	Protocol base.Protocol
 	// Configuration is that with which the life began. Messages of lower epochs belong to earlier lives.
-	effect.Configuration
+	replication.Configuration
 }
 
 func (x *Life) append(b []byte) []byte { return x.Configuration.Append(append(b, byte(x.Protocol))) }

@@ -5,9 +5,9 @@ import (
 	"encoding/binary"
 	"errors"
 
-	"github.com/almanacdb/almanac/internal/machine/effect"
-	"github.com/almanacdb/almanac/internal/words/base"
-	"github.com/almanacdb/almanac/internal/words/fault"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
 // These are the errors of reads outside the log.
@@ -20,7 +20,7 @@ var (
 type meta struct {
 	exists    bool // the store has some record of the range
 	life      *Life
-	hard      effect.HardState
+	hard      replication.HardState
 	truncated base.LogMark
 	last      base.LogMark // the same as truncated if the log is empty
 }
@@ -63,7 +63,7 @@ func (l *Log) LastMark() base.LogMark { return l.now.last }
 func (l *Log) Truncated() base.LogMark { return l.now.truncated }
 
 // HardState returns the saved hard state, or zero if there is none.
-func (l *Log) HardState() effect.HardState { return l.now.hard }
+func (l *Log) HardState() replication.HardState { return l.now.hard }
 
 // Life returns what began when the range last changed its protocol; nil if it never did. The caller must not change it.
 func (l *Log) Life() *Life { return l.now.life }

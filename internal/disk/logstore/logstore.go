@@ -10,9 +10,9 @@ import (
 	"slices"
 	"sync"
 
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/disk/engine"
-	"github.com/almanacdb/almanac/internal/words/base"
-	"github.com/almanacdb/almanac/internal/words/fault"
 )
 
 // Store is the log store of a node. It is safe for concurrent use; see Log and Batch for their

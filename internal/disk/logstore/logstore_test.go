@@ -10,12 +10,12 @@ import (
 	"github.com/cockroachdb/pebble/v2/vfs"
 	"pgregory.net/rapid"
 
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/disk/engine"
-	"github.com/almanacdb/almanac/internal/machine/effect"
+	"github.com/almanacdb/almanac/internal/statemachine/replication"
 	"github.com/almanacdb/almanac/internal/test/faultfs"
 	"github.com/almanacdb/almanac/internal/test/property"
-	"github.com/almanacdb/almanac/internal/words/base"
-	"github.com/almanacdb/almanac/internal/words/fault"
 )
 
 func newMem() *engine.Mem { return engine.NewMem(engine.MemOptions{WAL: true}) }
@@ -142,8 +142,8 @@ func TestHandlesChangeOnlyWithCommit(t *testing.T) {
 	l := s.Log(3)
 	b := s.NewBatch()
 	b.Append(l, entries(1, 3, 1))
-	b.SetHardState(l, effect.HardState{Term: 1, Commit: 2})
-	if l.Last() != 0 || l.Exists() || l.HardState() != (effect.HardState{}) {
+	b.SetHardState(l, replication.HardState{Term: 1, Commit: 2})
+	if l.Last() != 0 || l.Exists() || l.HardState() != (replication.HardState{}) {
 		t.Fatal("the handle ran ahead of the commit")
 	}
 	b.Close()
@@ -235,7 +235,7 @@ func TestDamageIsReported(t *testing.T) {
 	want := entries(1, 3, 1)
 	commit(t, s, func(b *Batch) {
 		b.Append(l, want)
-		b.SetHardState(l, effect.HardState{Term: 1, Body: "2", Commit: 3})
+		b.SetHardState(l, replication.HardState{Term: 1, Body: "2", Commit: 3})
 		b.SetInitial(l, []byte("initial"))
 		b.SetNode([]byte("node"))
 	})
@@ -294,7 +294,7 @@ func TestDamageIsReported(t *testing.T) {
 
 // shadow is the expected content of a log.
 type shadow struct {
-	hard    effect.HardState
+	hard    replication.HardState
 	mark    base.LogMark
 	entries []base.Entry
 }
@@ -357,7 +357,7 @@ func testModel(t *testing.T, start func() (engine.KV, func() engine.KV)) {
 			l, sh := s.Log(r), logs[r]
 			switch rapid.IntRange(0, 7).Draw(rt, "write") {
 			case 0:
-				sh.hard = effect.HardState{Term: draw("term", 0, 9), Body: "2", Commit: draw("commit", 0, 300)}
+				sh.hard = replication.HardState{Term: draw("term", 0, 9), Body: "2", Commit: draw("commit", 0, 300)}
 				b.SetHardState(l, sh.hard)
 			case 1:
 				if len(sh.entries) > 0 {
@@ -416,7 +416,7 @@ func BenchmarkAppend(b *testing.B) {
 		batch := s.NewBatch()
 		for _, l := range logs {
 			batch.Append(l, []base.Entry{{Index: i, Term: 1, Type: base.EntryCommand, Data: data}})
-			batch.SetHardState(l, effect.HardState{Term: 1, Commit: i})
+			batch.SetHardState(l, replication.HardState{Term: 1, Commit: i})
 			if i%256 == 0 {
 				batch.Truncate(l, base.LogMark{Index: i - 64, Term: 1})
 			}

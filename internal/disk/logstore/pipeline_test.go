@@ -4,7 +4,7 @@ import (
 	"errors"
 	"testing"
 
-	"github.com/almanacdb/almanac/internal/words/base"
+	"github.com/almanacdb/almanac/internal/core/base"
 )
 
 // A committer writes a batch before the worker publishes it. As soon as truncated entries may

@@ -1,14 +1,14 @@
 package logstore
 
 import (
-	"github.com/almanacdb/almanac/internal/machine/effect"
-	"github.com/almanacdb/almanac/internal/words/base"
-	"github.com/almanacdb/almanac/internal/words/plant"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/plant"
+	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
 // Recovery is the state with which a replica starts, by rule S4.
 type Recovery struct {
-	HardState effect.HardState
+	HardState replication.HardState
 	// Reset says that the log must first be reset to the applied mark, because its entries are
 	// older than the applied state or differ from it.
 	Reset bool
@@ -25,7 +25,7 @@ type Extent interface {
 // state store has applied, and returns the state to start with. It works after any kind of
 // stop. It fails with fault.Corrupt if entries between the two are missing, or with the error
 // of reading the log.
-func Recover(r base.RangeID, saved effect.HardState, log Extent, applied base.LogMark) (Recovery, error) {
+func Recover(r base.RangeID, saved replication.HardState, log Extent, applied base.LogMark) (Recovery, error) {
 	rec := Recovery{HardState: saved}
 	if applied.Term > saved.Term {
 		rec.HardState.Term, rec.HardState.Body = applied.Term, ""

@@ -3,9 +3,9 @@ package logstore
 import (
 	"testing"
 
-	"github.com/almanacdb/almanac/internal/machine/effect"
-	"github.com/almanacdb/almanac/internal/words/base"
-	"github.com/almanacdb/almanac/internal/words/fault"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
 // extent is a log of terms, the first of which is the truncated mark's.
@@ -28,18 +28,18 @@ func (e extent) Term(i uint64) (uint64, error) {
 }
 
 func TestRecover(t *testing.T) {
-	hs := func(term uint64, body string, commit uint64) effect.HardState {
-		return effect.HardState{Term: term, Body: body, Commit: commit}
+	hs := func(term uint64, body string, commit uint64) replication.HardState {
+		return replication.HardState{Term: term, Body: body, Commit: commit}
 	}
 	mark := func(index, term uint64) base.LogMark { return base.LogMark{Index: index, Term: term} }
 	fresh := extent{0, []uint64{0}}
 	log := extent{3, []uint64{1, 1, 2, 2}} // truncated at 3, holds 4..6
 	for _, tc := range []struct {
 		name    string
-		saved   effect.HardState
+		saved   replication.HardState
 		log     extent
 		applied base.LogMark
-		want    effect.HardState
+		want    replication.HardState
 		reset   bool
 		kind    fault.Kind
 	}{

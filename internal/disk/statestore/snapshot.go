@@ -5,12 +5,12 @@ import (
 	"fmt"
 	"hash/crc32"
 
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/core/keys"
+	"github.com/almanacdb/almanac/internal/core/plant"
 	"github.com/almanacdb/almanac/internal/disk/engine"
-	"github.com/almanacdb/almanac/internal/machine/command"
-	"github.com/almanacdb/almanac/internal/words/base"
-	"github.com/almanacdb/almanac/internal/words/fault"
-	"github.com/almanacdb/almanac/internal/words/keys"
-	"github.com/almanacdb/almanac/internal/words/plant"
+	"github.com/almanacdb/almanac/internal/statemachine/command"
 )
 
 // FileBytes is the size at which a snapshot continues in a new file. A file can be larger by

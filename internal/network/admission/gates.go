@@ -6,8 +6,8 @@ import (
 	"sync"
 	"time"
 
-	"github.com/almanacdb/almanac/internal/words/base"
-	"github.com/almanacdb/almanac/internal/words/fault"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/fault"
 )
 
 // Gates limit how many requests of this node are in each range at the same time. The others

@@ -8,7 +8,7 @@ import (
 	"strings"
 	"syscall"
 
-	"github.com/almanacdb/almanac/internal/words/fault"
+	"github.com/almanacdb/almanac/internal/core/fault"
 )
 
 // CheckAddress checks that the address that a flag gives has the form HOST:PORT. An

@@ -5,7 +5,7 @@ import (
 	"fmt"
 	"io"
 
-	"github.com/almanacdb/almanac/internal/network/seal"
+	"github.com/almanacdb/almanac/internal/network/tlsconn"
 )
 
 // encrypt begins TLS on a connection, if the port has it. It returns why the connection must be closed.
@@ -14,10 +14,10 @@ func (p *Port) encrypt(c *conn) error {
 		return nil
 	}
 	first, ok := c.waits()
-	if !ok || first != seal.Record && p.seal.Both {
+	if !ok || first != tlsconn.Record && p.seal.Both {
 		return nil
 	}
-	if first != seal.Record {
+	if first != tlsconn.Record {
 		c.tellClear()
 		return errors.New("it is not encrypted, as this node demands")
 	}

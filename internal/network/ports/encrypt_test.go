@@ -12,9 +12,9 @@ import (
 	"testing"
 	"time"
 
+	"github.com/almanacdb/almanac/internal/core/observe"
 	"github.com/almanacdb/almanac/internal/disk/certs"
-	"github.com/almanacdb/almanac/internal/network/seal"
-	"github.com/almanacdb/almanac/internal/words/observe"
+	"github.com/almanacdb/almanac/internal/network/tlsconn"
 )
 
 // authority returns a directory with a CA, and the certificates of a node at 127.0.0.1.
@@ -44,7 +44,7 @@ func sealed(t *testing.T, d certs.Dir, both bool) *Ports {
 	if err != nil {
 		t.Fatal(err)
 	}
-	s, err := seal.New(d, both)
+	s, err := tlsconn.New(d, both)
 	if err != nil {
 		t.Fatal(err)
 	}

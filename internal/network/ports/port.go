@@ -11,9 +11,9 @@ import (
 	"syscall"
 	"time"
 
-	"github.com/almanacdb/almanac/internal/network/seal"
+	"github.com/almanacdb/almanac/internal/core/observe"
+	"github.com/almanacdb/almanac/internal/network/tlsconn"
 	"github.com/almanacdb/almanac/internal/network/transport"
-	"github.com/almanacdb/almanac/internal/words/observe"
 )
 
 // speakWithin is how long a connection may take to send its first bytes. Before that, the node
@@ -32,8 +32,8 @@ type Port struct {
 	refusal  []byte // the port sends it on a connection that it refuses
 	listener *observe.Listener
 	tcp      *net.TCPListener
-	seal     *seal.Seal // nil: connections are not encrypted
-	asks     seal.Asks
+	seal     *tlsconn.Seal // nil: connections are not encrypted
+	asks     tlsconn.Asks
 	protocol string // as TLS calls what the port speaks
 
 	mu     sync.Mutex

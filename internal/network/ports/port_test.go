@@ -11,9 +11,9 @@ import (
 	"testing"
 	"time"
 
+	"github.com/almanacdb/almanac/internal/core/observe"
 	"github.com/almanacdb/almanac/internal/disk/engine"
 	"github.com/almanacdb/almanac/internal/test/poll"
-	"github.com/almanacdb/almanac/internal/words/observe"
 )
 
 // told is what a port's listener was told last, and how often.

@@ -9,9 +9,9 @@ import (
 	"errors"
 	"fmt"
 
+	"github.com/almanacdb/almanac/internal/core/observe"
 	"github.com/almanacdb/almanac/internal/disk/engine"
-	"github.com/almanacdb/almanac/internal/network/seal"
-	"github.com/almanacdb/almanac/internal/words/observe"
+	"github.com/almanacdb/almanac/internal/network/tlsconn"
 )
 
 // Options say where a node listens and which addresses it tells others.
@@ -47,12 +47,12 @@ func Open(o Options) (*Ports, error) {
 	}
 	p := &Ports{
 		Client: &Port{
-			name: "client", limit: clients, asks: seal.Users, protocol: "h2",
+			name: "client", limit: clients, asks: tlsconn.Users, protocol: "h2",
 			refusal: goAway(fmt.Sprintf("the node has its %d client connections; close some, or %s", clients, remedy)),
 		},
-		Peer: &Port{name: "peer", limit: peers, asks: seal.Nodes, protocol: "h2", refusal: goAway(fmt.Sprintf("the node has its %d peer connections", peers))},
+		Peer: &Port{name: "peer", limit: peers, asks: tlsconn.Nodes, protocol: "h2", refusal: goAway(fmt.Sprintf("the node has its %d peer connections", peers))},
 		HTTP: &Port{
-			name: "http", limit: web, asks: seal.Anybody, protocol: "http/1.1",
+			name: "http", limit: web, asks: tlsconn.Anybody, protocol: "http/1.1",
 			refusal: []byte("HTTP/1.1 503 Service Unavailable\r\nConnection: close\r\nContent-Length: 24\r\n\r\ntoo many connections now"),
 		},
 	}
@@ -80,7 +80,7 @@ func Open(o Options) (*Ports, error) {
 }
 
 // Seal has all ports encrypt their connections from now on. Call it before they have listeners.
-func (p *Ports) Seal(s *seal.Seal) { p.Client.seal, p.Peer.seal, p.HTTP.seal = s, s, s }
+func (p *Ports) Seal(s *tlsconn.Seal) { p.Client.seal, p.Peer.seal, p.HTTP.seal = s, s, s }
 
 // share divides the files that the stores leave among the connections of the three ports. A tenth is for connections to other nodes.
 func share(spare, asked int) (clients, peers, web int) {

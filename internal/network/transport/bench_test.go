@@ -4,8 +4,8 @@ import (
 	"fmt"
 	"testing"
 
+	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/network/wire"
-	"github.com/almanacdb/almanac/internal/words/base"
 )
 
 // echo answers calls; what it gets back, it counts down.

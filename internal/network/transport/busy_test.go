@@ -6,7 +6,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/almanacdb/almanac/internal/words/base"
+	"github.com/almanacdb/almanac/internal/core/base"
 )
 
 // A peer whose machine answers has as long as Stall says to take a frame.

@@ -5,7 +5,7 @@ import (
 	"io"
 	"net"
 
-	"github.com/almanacdb/almanac/internal/words/fault"
+	"github.com/almanacdb/almanac/internal/core/fault"
 )
 
 // Carrier is the protocol that carries the messages of a link. All carriers use the same

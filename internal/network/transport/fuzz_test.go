@@ -11,8 +11,8 @@ import (
 	"net"
 	"testing"
 
+	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/network/wire"
-	"github.com/almanacdb/almanac/internal/words/base"
 )
 
 // Anyone who reaches the peer port can send a handshake. The test corrects the checksum, so

@@ -15,7 +15,7 @@ import (
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/types/known/wrapperspb"
 
-	"github.com/almanacdb/almanac/internal/words/fault"
+	"github.com/almanacdb/almanac/internal/core/fault"
 )
 
 // Over gRPC, the dialer opens a client stream of google.protobuf.BytesValue. Both nodes send their

@@ -13,7 +13,7 @@ import (
 	"net/http/httputil"
 	"strings"
 
-	"github.com/almanacdb/almanac/internal/words/fault"
+	"github.com/almanacdb/almanac/internal/core/fault"
 )
 
 // Over HTTP, the dialer sends one request without an end:

@@ -7,8 +7,8 @@ import (
 	"net"
 	"time"
 
+	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/network/wire"
-	"github.com/almanacdb/almanac/internal/words/fault"
 )
 
 // link is the outgoing connection to a peer for one class. Its goroutine dials, sends the

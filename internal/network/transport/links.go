@@ -4,8 +4,8 @@ import (
 	"context"
 	"sync"
 
+	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/network/wire"
-	"github.com/almanacdb/almanac/internal/words/base"
 )
 
 // Links sends messages over connections. For each peer and class it dials one connection, which

@@ -7,7 +7,7 @@ import (
 
 	"golang.org/x/sys/unix"
 
-	"github.com/almanacdb/almanac/internal/words/base"
+	"github.com/almanacdb/almanac/internal/core/base"
 )
 
 // A link breaks soon if the peer's kernel acknowledges nothing. Otherwise it would come back late after a cut of the network, because

@@ -3,9 +3,9 @@ package transport
 import (
 	"fmt"
 
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/clock"
 	"github.com/almanacdb/almanac/internal/network/wire"
-	"github.com/almanacdb/almanac/internal/words/base"
-	"github.com/almanacdb/almanac/internal/words/clock"
 )
 
 // TraceKind says what happened to a message in a Network.

@@ -5,8 +5,8 @@
 package transport
 
 import (
+	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/network/wire"
-	"github.com/almanacdb/almanac/internal/words/base"
 )
 
 // Class separates urgent messages from large ones. For each peer, every class has its own queue

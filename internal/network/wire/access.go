@@ -6,11 +6,11 @@ import (
 	"slices"
 	"time"
 
-	"github.com/almanacdb/almanac/internal/machine/access"
-	"github.com/almanacdb/almanac/internal/machine/catalogue"
-	"github.com/almanacdb/almanac/internal/words/base"
-	"github.com/almanacdb/almanac/internal/words/codec"
-	"github.com/almanacdb/almanac/internal/words/fault"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/codec"
+	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
+	"github.com/almanacdb/almanac/internal/statemachine/rbac"
 )
 
 // RightsLast is how long a node goes by the rights that it knows, from a report on whose answer says that they are the latest ones.
@@ -22,15 +22,15 @@ var rightsLast = "1m"
 
 // ChangeAccess changes records that say who may do what, unless others have changed since the caller read them.
 type ChangeAccess struct {
-	Rules  access.Rules // as they will be. Changes is one more than what the caller read
+	Rules  rbac.Rules // as they will be. Changes is one more than what the caller read
 	Put    []catalogue.Record
 	Delete [][]byte // keys of records
 }
 
 // AddUser creates a user. Credentials that were issued to an earlier user of that name stay invalid.
 // Root exists without a record, so adding one neither revokes nor revives its credentials.
-func (x *ChangeAccess) AddUser(b *access.Book, u *access.User) error {
-	if u.Name == access.Root && !b.Taken(u.Name) {
+func (x *ChangeAccess) AddUser(b *rbac.Book, u *rbac.User) error {
+	if u.Name == rbac.Root && !b.Taken(u.Name) {
 		was, _ := b.User(u.Name)
 		u.Since, u.SinceMS = was.Since, was.SinceMS
 		x.PutUser(u)
@@ -45,13 +45,13 @@ func (x *ChangeAccess) AddUser(b *access.Book, u *access.User) error {
 }
 
 // AddRole makes a role.
-func (x *ChangeAccess) AddRole(b *access.Book, r *access.Role) error {
+func (x *ChangeAccess) AddRole(b *rbac.Book, r *rbac.Role) error {
 	x.PutRole(r)
 	return room(b.Roles, "role", r.Name)
 }
 
 // AddToken makes a token.
-func (x *ChangeAccess) AddToken(b *access.Book, t *access.Token) error {
+func (x *ChangeAccess) AddToken(b *rbac.Book, t *rbac.Token) error {
 	t.Made = x.Rules.Changes
 	x.Put = append(x.Put, catalogue.Record{Key: catalogue.TokenKey(t.Name), Value: catalogue.TokenTable.Encode(t)})
 	return room(b.Tokens, "token", t.Name)
@@ -62,28 +62,28 @@ func room[T any](all map[string]*T, what, name string) error {
 	if all[name] != nil {
 		return fault.New(fault.AlreadyExists, "%s %q exists already", what, name).WithRemedy("use another name, or alter or delete that one")
 	}
-	if len(all) >= access.MaxUsers {
+	if len(all) >= rbac.MaxUsers {
 		return fault.New(fault.TooLarge, "there are %d %ss already", len(all), what).WithRemedy("delete some")
 	}
 	return nil
 }
 
 // PutUser makes or changes a user.
-func (x *ChangeAccess) PutUser(u *access.User) {
+func (x *ChangeAccess) PutUser(u *rbac.User) {
 	x.Put = append(x.Put, catalogue.Record{Key: catalogue.UserKey(u.Name), Value: catalogue.UserTable.Encode(u)})
 }
 
 // PutRole makes or changes a role.
-func (x *ChangeAccess) PutRole(r *access.Role) {
+func (x *ChangeAccess) PutRole(r *rbac.Role) {
 	x.Put = append(x.Put, catalogue.Record{Key: catalogue.RoleKey(r.Name), Value: catalogue.RoleTable.Encode(r)})
 }
 
 // DeleteUser deletes a user with its tokens, and revokes its certificates. Root loses only its
 // password and roles: its valid credentials stay valid, and its revoked ones stay revoked.
-func (x *ChangeAccess) DeleteUser(b *access.Book, name string) {
+func (x *ChangeAccess) DeleteUser(b *rbac.Book, name string) {
 	u, _ := b.User(name)
-	former := access.User{Name: name, SinceMS: b.AsOfMS, Deleted: true}
-	if name == access.Root {
+	former := rbac.User{Name: name, SinceMS: b.AsOfMS, Deleted: true}
+	if name == rbac.Root {
 		former.Since, former.SinceMS = u.Since, u.SinceMS
 	}
 	if former.SinceMS != 0 {
@@ -92,15 +92,15 @@ func (x *ChangeAccess) DeleteUser(b *access.Book, name string) {
 		x.Delete = append(x.Delete, catalogue.UserKey(name))
 	}
 	for _, t := range b.Tokens {
-		if t.User == name && (name != access.Root || t.Made < u.Since) {
+		if t.User == name && (name != rbac.Root || t.Made < u.Since) {
 			x.Delete = append(x.Delete, catalogue.TokenKey(t.Name))
 		}
 	}
 }
 
 // PutDeleted stores the records of deleted users, and drops the oldest such records beyond
-// access.MaxUsers. It never drops root's, nor one that this change has already replaced.
-func (x *ChangeAccess) PutDeleted(b *access.Book, users ...*access.User) {
+// rbac.MaxUsers. It never drops root's, nor one that this change has already replaced.
+func (x *ChangeAccess) PutDeleted(b *rbac.Book, users ...*rbac.User) {
 	replaced := make(map[string]bool)
 	for _, r := range x.Put {
 		replaced[string(r.Key)] = true
@@ -110,17 +110,17 @@ func (x *ChangeAccess) PutDeleted(b *access.Book, users ...*access.User) {
 		all[u.Name] = u
 		x.PutUser(u)
 	}
-	maps.DeleteFunc(all, func(name string, _ *access.User) bool {
-		return name == access.Root || replaced[string(catalogue.UserKey(name))]
+	maps.DeleteFunc(all, func(name string, _ *rbac.User) bool {
+		return name == rbac.Root || replaced[string(catalogue.UserKey(name))]
 	})
-	oldestFirst := slices.SortedFunc(maps.Values(all), func(a, b *access.User) int { return cmp.Compare(a.SinceMS, b.SinceMS) })
-	for _, u := range oldestFirst[:max(0, len(all)-access.MaxUsers)] {
+	oldestFirst := slices.SortedFunc(maps.Values(all), func(a, b *rbac.User) int { return cmp.Compare(a.SinceMS, b.SinceMS) })
+	for _, u := range oldestFirst[:max(0, len(all)-rbac.MaxUsers)] {
 		x.Delete = append(x.Delete, catalogue.UserKey(u.Name))
 	}
 }
 
 // DeleteRole deletes a role, and takes it from all users.
-func (x *ChangeAccess) DeleteRole(b *access.Book, name string) {
+func (x *ChangeAccess) DeleteRole(b *rbac.Book, name string) {
 	x.Delete = append(x.Delete, catalogue.RoleKey(name))
 	for _, u := range b.Users {
 		if i := slices.Index(u.Roles, name); i >= 0 {
@@ -132,10 +132,10 @@ func (x *ChangeAccess) DeleteRole(b *access.Book, name string) {
 }
 
 // Of returns what the change makes of the records.
-func (x *ChangeAccess) Of(b *access.Book) (*access.Book, error) {
+func (x *ChangeAccess) Of(b *rbac.Book) (*rbac.Book, error) {
 	m := catalogue.NewMemory()
 	all := []catalogue.Record{{Key: catalogue.RulesKey(), Value: catalogue.RulesTable.Encode(&x.Rules)}}
-	for _, users := range [...]map[string]*access.User{b.Users, b.Former} {
+	for _, users := range [...]map[string]*rbac.User{b.Users, b.Former} {
 		for _, u := range users {
 			all = append(all, catalogue.Record{Key: catalogue.UserKey(u.Name), Value: catalogue.UserTable.Encode(u)})
 		}
@@ -158,7 +158,7 @@ func (x *ChangeAccess) Of(b *access.Book) (*access.Book, error) {
 }
 
 func (x *ChangeAccess) append(b []byte) []byte {
-	b = codec.AppendList(access.AppendRules(b, &x.Rules), x.Put, func(b []byte, r *catalogue.Record) []byte {
+	b = codec.AppendList(rbac.AppendRules(b, &x.Rules), x.Put, func(b []byte, r *catalogue.Record) []byte {
 		return codec.AppendBytes(codec.AppendBytes(b, r.Key), r.Value)
 	})
 	return codec.AppendList(b, x.Delete, func(b []byte, key *[]byte) []byte { return codec.AppendBytes(b, *key) })
@@ -166,7 +166,7 @@ func (x *ChangeAccess) append(b []byte) []byte {
 
 func readChangeAccess(d *codec.Reader) *ChangeAccess {
 	x := &ChangeAccess{}
-	access.ReadRules(d, &x.Rules)
+	rbac.ReadRules(d, &x.Rules)
 	x.Put = codec.List(d, 2, func(d *codec.Reader, r *catalogue.Record) { r.Key, r.Value = d.Bytes(), d.Bytes() })
 	x.Delete = codec.List(d, 1, func(d *codec.Reader, key *[]byte) { *key = d.Bytes() })
 	return x

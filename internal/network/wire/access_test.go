@@ -4,29 +4,29 @@ import (
 	"strconv"
 	"testing"
 
-	"github.com/almanacdb/almanac/internal/machine/access"
-	"github.com/almanacdb/almanac/internal/words/fault"
+	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/statemachine/rbac"
 )
 
 func TestAClusterIsFullOfUsers(t *testing.T) {
-	b := access.NewBook(access.Rules{}, nil, nil, nil)
-	for i := range access.MaxUsers {
-		if err := (&ChangeAccess{}).AddUser(b, &access.User{Name: strconv.Itoa(i)}); err != nil {
+	b := rbac.NewBook(rbac.Rules{}, nil, nil, nil)
+	for i := range rbac.MaxUsers {
+		if err := (&ChangeAccess{}).AddUser(b, &rbac.User{Name: strconv.Itoa(i)}); err != nil {
 			t.Fatal(err)
 		}
-		b.Users[strconv.Itoa(i)] = &access.User{}
+		b.Users[strconv.Itoa(i)] = &rbac.User{}
 	}
-	if err := (&ChangeAccess{}).AddUser(b, &access.User{Name: "ann"}); fault.KindOf(err) != fault.TooLarge {
+	if err := (&ChangeAccess{}).AddUser(b, &rbac.User{Name: "ann"}); fault.KindOf(err) != fault.TooLarge {
 		t.Errorf("one more user: %v", err)
 	}
 }
 
 func TestDeleteUserDropsOldestRevocationButNotRoots(t *testing.T) {
-	users := []*access.User{{Name: "ann"}, {Name: access.Root, SinceMS: 1, Deleted: true}}
-	for i := range access.MaxUsers {
-		users = append(users, &access.User{Name: strconv.Itoa(i), SinceMS: int64(2 + i), Deleted: true})
+	users := []*rbac.User{{Name: "ann"}, {Name: rbac.Root, SinceMS: 1, Deleted: true}}
+	for i := range rbac.MaxUsers {
+		users = append(users, &rbac.User{Name: strconv.Itoa(i), SinceMS: int64(2 + i), Deleted: true})
 	}
-	b := access.NewBook(access.Rules{}, users, nil, nil)
+	b := rbac.NewBook(rbac.Rules{}, users, nil, nil)
 	b.AsOfMS = 1 << 40
 	x := &ChangeAccess{}
 	x.DeleteUser(b, "ann")
@@ -34,7 +34,7 @@ func TestDeleteUserDropsOldestRevocationButNotRoots(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	for name, want := range map[string]bool{access.Root: true, "0": false, "1": true, "ann": true} {
+	for name, want := range map[string]bool{rbac.Root: true, "0": false, "1": true, "ann": true} {
 		if got := after.Former[name] != nil; got != want {
 			t.Errorf("%s is remembered: %v, want %v", name, got, want)
 		}

@@ -3,9 +3,9 @@ package wire
 import (
 	"encoding/binary"
 
-	"github.com/almanacdb/almanac/internal/machine/effect"
-	"github.com/almanacdb/almanac/internal/words/base"
-	"github.com/almanacdb/almanac/internal/words/codec"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/codec"
+	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
 // Body is the body of a Call or a Reply, by method. Append appends the encoding.
@@ -183,7 +183,7 @@ type SnapshotFile struct {
 	ID    uint64 // of the snapshot, chosen by the sender
 	Seq   uint32
 	Last  bool
-	Meta  effect.SnapshotMeta
+	Meta  replication.SnapshotMeta
 	State []byte // the range's state record
 	File  []byte
 	Sum   uint32 // CRC32C of File

@@ -8,12 +8,12 @@ import (
 
 	"pgregory.net/rapid"
 
-	"github.com/almanacdb/almanac/internal/machine/catalogue"
-	"github.com/almanacdb/almanac/internal/machine/plan"
-	"github.com/almanacdb/almanac/internal/machine/timeline"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/statemachine/allocator"
+	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
+	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 	"github.com/almanacdb/almanac/internal/test/fuzztest"
 	"github.com/almanacdb/almanac/internal/test/property"
-	"github.com/almanacdb/almanac/internal/words/base"
 )
 
 // bodyGens makes every kind of body. A new Body belongs here.
@@ -119,8 +119,8 @@ var placementGen = rapid.Custom(func(t *rapid.T) Body {
 	case adminFits:
 		return &PlacementRequest{Fits: new(rapid.Make[Place]().Draw(t, "place"))}
 	case adminChainOrder:
-		order := rapid.Make[plan.ChainOrder]().Draw(t, "order")
-		if order.Do = plan.ChainVerb(rapid.IntRange(int(plan.ReorderChain), int(plan.ShortenChain)).Draw(t, "verb")); order.Do != plan.ReorderChain {
+		order := rapid.Make[allocator.ChainOrder]().Draw(t, "order")
+		if order.Do = allocator.ChainVerb(rapid.IntRange(int(allocator.ReorderChain), int(allocator.ShortenChain)).Draw(t, "verb")); order.Do != allocator.ReorderChain {
 			order.Nodes = []base.NodeID{7}
 		}
 		return &PlacementRequest{ChainOrder: &order}

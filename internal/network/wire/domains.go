@@ -1,8 +1,8 @@
 package wire
 
 import (
-	"github.com/almanacdb/almanac/internal/machine/catalogue"
-	"github.com/almanacdb/almanac/internal/words/codec"
+	"github.com/almanacdb/almanac/internal/core/codec"
+	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 )
 
 // DomainChange changes where the replicas of a keyspace or topic are.

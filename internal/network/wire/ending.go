@@ -1,8 +1,8 @@
 package wire
 
 import (
-	"github.com/almanacdb/almanac/internal/words/base"
-	"github.com/almanacdb/almanac/internal/words/codec"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/codec"
 )
 
 // EndRanges tells a node to end the logs of the ranges that it orders in a span. The topic or keyspace that has the span is being deleted.

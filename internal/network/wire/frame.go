@@ -5,11 +5,11 @@ import (
 	"hash/crc32"
 	"math"
 
-	"github.com/almanacdb/almanac/internal/machine/effect"
-	"github.com/almanacdb/almanac/internal/words/base"
-	"github.com/almanacdb/almanac/internal/words/codec"
-	"github.com/almanacdb/almanac/internal/words/fault"
-	"github.com/almanacdb/almanac/internal/words/invariant"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/codec"
+	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/core/invariant"
+	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
 // A frame is a format version byte, the CRC32C of the messages in little-endian order,
@@ -103,7 +103,7 @@ func AppendMessage(b []byte, m *Message) []byte {
 func decodeMessage(d *codec.Reader) Message {
 	switch tag := d.Byte(); tag {
 	case tagReplication:
-		m := &effect.Message{}
+		m := &replication.Message{}
 		decodeReplication(d, m)
 		return Message{Replication: m}
 	case tagCall:

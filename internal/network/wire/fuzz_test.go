@@ -10,8 +10,8 @@ import (
 
 	"pgregory.net/rapid"
 
+	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/test/fuzztest"
-	"github.com/almanacdb/almanac/internal/words/fault"
 )
 
 // seeds is how many drawn values of a kind each corpus starts with.

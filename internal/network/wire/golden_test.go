@@ -5,7 +5,7 @@ import (
 	"reflect"
 	"testing"
 
-	"github.com/almanacdb/almanac/internal/machine/mvcc"
+	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 	"github.com/almanacdb/almanac/internal/test/fuzztest"
 )
 

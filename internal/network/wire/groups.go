@@ -3,9 +3,9 @@ package wire
 import (
 	"encoding/binary"
 
-	"github.com/almanacdb/almanac/internal/machine/timeline"
-	"github.com/almanacdb/almanac/internal/words/base"
-	"github.com/almanacdb/almanac/internal/words/codec"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/codec"
+	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
 func appendStatus(b []byte, s *timeline.GroupStatus) []byte {

@@ -3,16 +3,16 @@ package wire
 import (
 	"encoding/binary"
 
-	"github.com/almanacdb/almanac/internal/machine/catalogue"
-	"github.com/almanacdb/almanac/internal/machine/plan"
-	"github.com/almanacdb/almanac/internal/words/base"
-	"github.com/almanacdb/almanac/internal/words/codec"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/codec"
+	"github.com/almanacdb/almanac/internal/statemachine/allocator"
+	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 )
 
 // Heartbeat is a node's report about itself to placement (R1).
 type Heartbeat struct {
 	Node     catalogue.Node
-	Capacity plan.Capacity
+	Capacity allocator.Capacity
 	// Knows is the AsOf of the last answer that the node has. It knows the cluster's nodes as they were
 	// then; 0 means that it does not.
 	Knows base.Timestamp
@@ -21,7 +21,7 @@ type Heartbeat struct {
 	// Full says that Replicas lists every replica of the node; else those that changed
 	// since the last heartbeat, and Gone those that are not here any more.
 	Full     bool
-	Replicas []plan.Replica
+	Replicas []allocator.Replica
 	Gone     []base.RangeID
 	// Described are the ranges of HeartbeatReply.Describe, and those that changed and that this node orders.
 	Described []base.RangeDescriptor
@@ -44,7 +44,7 @@ type HeartbeatReply struct {
 	System       base.RangeDescriptor   // the system range, as the catalogue has it
 	Create       []base.RangeDescriptor // ranges of which this node should hold a replica, and newer records of its chains
 	Remove       []ReplicaRemove
-	Transfer     []plan.Transfer
+	Transfer     []allocator.Transfer
 	Describe     []base.RangeID  // ranges that placement does not know, or not as they are now
 	Resend       bool            // placement lacks an earlier heartbeat: the next one must be full
 	AsOf         base.Timestamp  // when the catalogue said so
@@ -52,7 +52,7 @@ type HeartbeatReply struct {
 	Expelled     bool            // the node is no member of the cluster any more
 	Level        uint32          // the feature level that all nodes of the cluster support
 	SnapshotRate uint64          // bytes of snapshots that the node may send, and receive, in a second
-	// Lease says that the node's replicas of chains may answer reads by themselves, for 0.9 × plan.LeaseLength since it
+	// Lease says that the node's replicas of chains may answer reads by themselves, for 0.9 × allocator.LeaseLength since it
 	// sent the report. That does not hold for the ranges of Except, nor for records installed since the report.
 	Lease  bool
 	Except []base.RangeID
@@ -123,7 +123,7 @@ const (
 	flagHistory // only from command.HistoryLevel on
 )
 
-func appendReplica(b []byte, r *plan.Replica) []byte {
+func appendReplica(b []byte, r *allocator.Replica) []byte {
 	flags := byte(0)
 	for i, set := range [...]bool{r.Orderer, r.Active, r.Effective, r.Saved|uint64(r.WaitsFor)|r.WaitedMS|r.EntrySize != 0, r.Writes != base.Shares{}, r.Next != 0, r.Old|uint64(r.Horizon) != 0} {
 		if set {
@@ -148,7 +148,7 @@ func appendReplica(b []byte, r *plan.Replica) []byte {
 	return b
 }
 
-func decodeReplica(d *codec.Reader, r *plan.Replica) {
+func decodeReplica(d *codec.Reader, r *allocator.Replica) {
 	flags := d.Byte()
 	if flags >= flagHistory<<1 {
 		d.Fail("a replica has the unknown flags %#x", flags)
@@ -189,7 +189,7 @@ func (x *HeartbeatReply) Append(b []byte) []byte {
 	b = codec.AppendRange(codec.AppendList(b, x.Nodes, codec.AppendNode), &x.System)
 	b = codec.AppendList(b, x.Create, codec.AppendRange)
 	b = codec.AppendList(b, x.Remove, appendRemove)
-	b = codec.AppendList(b, x.Transfer, func(b []byte, t *plan.Transfer) []byte {
+	b = codec.AppendList(b, x.Transfer, func(b []byte, t *allocator.Transfer) []byte {
 		return codec.AppendNumbers(b, uint64(t.Range), uint64(t.To))
 	})
 	b = codec.AppendBool(codec.AppendList(b, x.Describe, appendRangeID), x.Resend)
@@ -218,7 +218,7 @@ func (x *HeartbeatReply) Decode(b []byte) error {
 	d.Range(&x.System)
 	x.Create = codec.List(&d, codec.MinRange, (*codec.Reader).Range)
 	x.Remove = codec.List(&d, 2, decodeRemove)
-	x.Transfer = codec.List(&d, 2, func(d *codec.Reader, t *plan.Transfer) {
+	x.Transfer = codec.List(&d, 2, func(d *codec.Reader, t *allocator.Transfer) {
 		t.Range = base.RangeID(d.Uvarint())
 		t.To = base.ReplicaID(d.Uvarint())
 	})

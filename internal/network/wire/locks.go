@@ -5,9 +5,9 @@ import (
 	"cmp"
 	"slices"
 
-	"github.com/almanacdb/almanac/internal/machine/twophase"
-	"github.com/almanacdb/almanac/internal/words/base"
-	"github.com/almanacdb/almanac/internal/words/codec"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/codec"
+	"github.com/almanacdb/almanac/internal/statemachine/twophase"
 )
 
 // LockAsk asks a node for the locks of transactions in the ranges that it orders.

@@ -6,14 +6,14 @@ import (
 	"slices"
 	"time"
 
-	"github.com/almanacdb/almanac/internal/machine/catalogue"
-	"github.com/almanacdb/almanac/internal/machine/command"
-	"github.com/almanacdb/almanac/internal/machine/plan"
-	"github.com/almanacdb/almanac/internal/machine/timeline"
-	"github.com/almanacdb/almanac/internal/words/base"
-	"github.com/almanacdb/almanac/internal/words/codec"
-	"github.com/almanacdb/almanac/internal/words/fault"
-	"github.com/almanacdb/almanac/internal/words/invariant"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/codec"
+	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/core/invariant"
+	"github.com/almanacdb/almanac/internal/statemachine/allocator"
+	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
+	"github.com/almanacdb/almanac/internal/statemachine/command"
+	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
 // PlacementRequest is the body of MethodPlacement; exactly one field is set.
@@ -40,7 +40,7 @@ type PlacementRequest struct {
 	Chains         bool
 	Of             base.Span    // records of ranges: Reports also tells of their replicas, Survey sums them up, and Chains lists those that are chains
 	Chain          base.RangeID // the state of this chain
-	ChainOrder     *plan.ChainOrder
+	ChainOrder     *allocator.ChainOrder
 	Problems       bool
 	ChangeAccess   *ChangeAccess
 	OpenRestored   *OpenRestored
@@ -76,12 +76,12 @@ type PlacementReply struct {
 	Node      base.NodeID
 	Nodes     []base.NodeDescriptor
 	Reports   []NodeReport
-	Survey    *plan.Survey
+	Survey    *allocator.Survey
 	Problems  []Problem // what placement can't mend by itself
 	Operators []Operator
-	Settings  []plan.Setting // to Settings, and to Set
+	Settings  []allocator.Setting // to Settings, and to Set
 	Bootstrap *catalogue.Bootstrap
-	Chains    []plan.ChainState
+	Chains    []allocator.ChainState
 	Next      []byte // the record at which the next part of Chains begins; nil: this was the last one
 	Loses     string // what a ChainOrder gives up, in a sentence
 }
@@ -215,7 +215,7 @@ const (
 
 // Operator is an operator with its history.
 type Operator struct {
-	plan.Operator
+	allocator.Operator
 	Age   time.Duration // since this placement leader first saw it
 	Stuck bool          // it has begun and makes no progress
 }
@@ -237,7 +237,7 @@ type NodeReport struct {
 	Node      base.NodeDescriptor
 	Locality  base.Locality
 	Alive     bool
-	Status    plan.Status
+	Status    allocator.Status
 	Heartbeat Heartbeat
 }
 
@@ -429,7 +429,7 @@ func (x *PlacementReply) Append(b []byte) []byte {
 	})
 	b = codec.AppendList(b, x.Problems, func(b []byte, p *Problem) []byte { return codec.AppendBytes(b, p.Text) })
 	b = codec.AppendList(b, x.Operators, appendOperator)
-	b = codec.AppendList(b, x.Settings, func(b []byte, s *plan.Setting) []byte {
+	b = codec.AppendList(b, x.Settings, func(b []byte, s *allocator.Setting) []byte {
 		return codec.AppendBytes(codec.AppendBytes(codec.AppendBytes(codec.AppendBytes(b, s.Name), s.Value), s.Default), s.Meaning)
 	})
 	b = appendOptional(b, x.Survey, appendSurvey)
@@ -506,13 +506,13 @@ func (x *PlacementReply) Decode(b []byte) error {
 	x.Reports = codec.List(&d, 2*codec.MinNode, func(d *codec.Reader, r *NodeReport) {
 		d.Node(&r.Node)
 		r.Locality, r.Alive = base.Locality(d.Text()), d.Bool()
-		r.Status = plan.Status{State: plan.State(d.Text()), Ranges: d.Uint32(), Learners: d.Uint32(), Leaders: d.Uint32(),
+		r.Status = allocator.Status{State: allocator.State(d.Text()), Ranges: d.Uint32(), Learners: d.Uint32(), Leaders: d.Uint32(),
 			Replicas: d.Uint32(), Bytes: d.Uvarint(), Heads: d.Uint32(), Tails: d.Uint32()}
 		r.Heartbeat.read(d)
 	})
 	x.Problems = codec.List(&d, 1, func(d *codec.Reader, p *Problem) { p.Text = d.Text() })
 	x.Operators = codec.List(&d, 9, readOperator)
-	x.Settings = codec.List(&d, 4, func(d *codec.Reader, s *plan.Setting) {
+	x.Settings = codec.List(&d, 4, func(d *codec.Reader, s *allocator.Setting) {
 		s.Name, s.Value, s.Default, s.Meaning = d.Text(), d.Text(), d.Text(), d.Text()
 	})
 	x.Survey = readOptional(&d, readSurvey)

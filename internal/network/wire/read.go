@@ -5,9 +5,9 @@ import (
 	"slices"
 	"time"
 
-	"github.com/almanacdb/almanac/internal/machine/mvcc"
-	"github.com/almanacdb/almanac/internal/words/base"
-	"github.com/almanacdb/almanac/internal/words/codec"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/codec"
+	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 )
 
 // ReadRequest reads one range, all at one timestamp. It says which state the read returns (K7): linearizable, at a

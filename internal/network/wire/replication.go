@@ -3,9 +3,9 @@ package wire
 import (
 	"encoding/binary"
 
-	"github.com/almanacdb/almanac/internal/machine/effect"
-	"github.com/almanacdb/almanac/internal/words/base"
-	"github.com/almanacdb/almanac/internal/words/codec"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/codec"
+	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
 // A replication message begins with its protocol and flags that say which of the optional
@@ -16,7 +16,7 @@ const (
 	knownFlags = 1<<iota - 1
 )
 
-func appendReplication(b []byte, m *effect.Message) []byte {
+func appendReplication(b []byte, m *replication.Message) []byte {
 	flags := codec.Flag(hasEntries, len(m.Entries) != 0) | codec.Flag(hasSnapshot, m.Snapshot != nil)
 	b = append(b, byte(m.Protocol), flags)
 	b = codec.AppendNumbers(b, uint64(m.Range), uint64(m.From), uint64(m.To), m.Epoch, m.Prev.Index, m.Prev.Term)
@@ -30,7 +30,7 @@ func appendReplication(b []byte, m *effect.Message) []byte {
 	return b
 }
 
-func decodeReplication(d *codec.Reader, m *effect.Message) {
+func decodeReplication(d *codec.Reader, m *replication.Message) {
 	m.Protocol = base.Protocol(d.Byte())
 	flags := d.Byte()
 	if flags > knownFlags {
@@ -44,7 +44,7 @@ func decodeReplication(d *codec.Reader, m *effect.Message) {
 	m.Prev = d.Mark()
 	m.Body = d.Bytes()
 	if flags&hasSnapshot != 0 {
-		m.Snapshot = &effect.SnapshotMeta{}
+		m.Snapshot = &replication.SnapshotMeta{}
 		decodeSnapshotMeta(d, m.Snapshot)
 	}
 	if flags&hasEntries != 0 {
@@ -52,7 +52,7 @@ func decodeReplication(d *codec.Reader, m *effect.Message) {
 	}
 }
 
-func replicationSize(m *effect.Message) int {
+func replicationSize(m *replication.Message) int {
 	n := 128 + len(m.Body)
 	for i := range m.Entries {
 		n += 40 + len(m.Entries[i].Data)
@@ -71,7 +71,7 @@ const (
 	entryTypeShift = iota
 )
 
-func appendEntries(b []byte, m *effect.Message) []byte {
+func appendEntries(b []byte, m *replication.Message) []byte {
 	b = binary.AppendUvarint(b, uint64(len(m.Entries)))
 	index, term := m.Prev.Index, m.Prev.Term
 	for i := range m.Entries {
@@ -97,7 +97,7 @@ func appendEntries(b []byte, m *effect.Message) []byte {
 	return b
 }
 
-func decodeEntries(d *codec.Reader, m *effect.Message) {
+func decodeEntries(d *codec.Reader, m *replication.Message) {
 	index, term := m.Prev.Index, m.Prev.Term
 	m.Entries = codec.List(d, 2, func(d *codec.Reader, e *base.Entry) {
 		head := d.Uvarint()
@@ -118,11 +118,11 @@ func decodeEntries(d *codec.Reader, m *effect.Message) {
 	})
 }
 
-func appendSnapshotMeta(b []byte, s *effect.SnapshotMeta) []byte {
+func appendSnapshotMeta(b []byte, s *replication.SnapshotMeta) []byte {
 	return s.Config.Append(codec.AppendMark(b, s.Mark))
 }
 
-func decodeSnapshotMeta(d *codec.Reader, s *effect.SnapshotMeta) {
+func decodeSnapshotMeta(d *codec.Reader, s *replication.SnapshotMeta) {
 	s.Mark = d.Mark()
 	s.Config.Read(d)
 }

@@ -1,8 +1,8 @@
 package wire
 
 import (
-	"github.com/almanacdb/almanac/internal/words/base"
-	"github.com/almanacdb/almanac/internal/words/codec"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/codec"
 )
 
 // Turn asks a range's orderer to let a transaction go first; without spans, it gives back what the transaction had.

@@ -3,14 +3,14 @@
 package wire
 
 import (
-	"github.com/almanacdb/almanac/internal/machine/effect"
-	"github.com/almanacdb/almanac/internal/words/base"
-	"github.com/almanacdb/almanac/internal/words/fault"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
 // Message is one message between nodes; exactly one field is set.
 type Message struct {
-	Replication *effect.Message
+	Replication *replication.Message
 	Call        *Call
 	Reply       *Reply
 }
@@ -51,7 +51,7 @@ const (
 	MethodRead          Method = 9  // body: ReadRequest at an orderer; reply: ReadReply
 	MethodPlacement     Method = 10 // body: PlacementRequest; reply: PlacementReply (placement)
 	MethodSnapshotAsk   Method = 11 // body: SnapshotAsk; reply: empty, and the snapshot follows
-	MethodChangeMembers Method = 12 // body: effect.Change; reply: empty, once it is applied
+	MethodChangeMembers Method = 12 // body: replication.Change; reply: empty, once it is applied
 	MethodMiddle        Method = 13 // no body; reply: the logical key that halves the range's bytes
 	MethodEventRead     Method = 14 // body: EventRead at an orderer; reply: EventReadReply
 	MethodHandOuts      Method = 15 // body: EventRead with Status or Find, at an orderer; reply: HandOuts
@@ -60,7 +60,7 @@ const (
 	MethodSessionEvents Method = 19 // body: SessionEvents; orderer → gateway, ID is the session, no reply
 	MethodSessionEnd    Method = 20 // body: SessionEnd; orderer → gateway, ID is the session, no reply
 	MethodFence         Method = 21 // body: Fence; reply: empty if that is durable already
-	MethodSeal          Method = 22 // body: effect.Seal; reply: empty, once it is applied
+	MethodSeal          Method = 22 // body: replication.Seal; reply: empty, once it is applied
 	MethodEndRanges     Method = 23 // body: EndRanges; reply: RangesEnded at once, so ask again until it has all
 	MethodFigures       Method = 24 // no body; reply: Figures
 	MethodGroupHour     Method = 25 // body: GroupAsk; reply: GroupHour

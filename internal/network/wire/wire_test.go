@@ -9,10 +9,10 @@ import (
 
 	"pgregory.net/rapid"
 
-	"github.com/almanacdb/almanac/internal/machine/effect"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/statemachine/replication"
 	"github.com/almanacdb/almanac/internal/test/property"
-	"github.com/almanacdb/almanac/internal/words/base"
-	"github.com/almanacdb/almanac/internal/words/fault"
 )
 
 // normal makes empty slices nil, in place: the codec does not tell them apart.
@@ -54,7 +54,7 @@ var faultGen = rapid.Custom(func(t *rapid.T) *fault.Error {
 var messageGen = rapid.Custom(func(t *rapid.T) Message {
 	switch rapid.IntRange(1, 3).Draw(t, "message") {
 	case tagReplication:
-		m := rapid.Make[effect.Message]().Draw(t, "replication")
+		m := rapid.Make[replication.Message]().Draw(t, "replication")
 		m.Node = 0 // does not travel: the receiver's node knows it
 		if rapid.Bool().Draw(t, "consecutive") {
 			for i := range m.Entries {
@@ -197,7 +197,7 @@ func TestEmptyMessagePanics(t *testing.T) {
 }
 
 func TestConsecutiveEntriesCostTwoBytesEach(t *testing.T) {
-	m := effect.Message{Range: 9, From: 1, To: 2, Prev: base.LogMark{Index: 1 << 50, Term: 1 << 40}}
+	m := replication.Message{Range: 9, From: 1, To: 2, Prev: base.LogMark{Index: 1 << 50, Term: 1 << 40}}
 	sizeOf := func() int { return len(AppendMessage(nil, &Message{Replication: &m})) }
 	m.Entries = append(m.Entries, base.Entry{Index: m.Prev.Index + 1, Term: m.Prev.Term, Type: base.EntryCommand})
 	one := sizeOf()
@@ -211,7 +211,7 @@ func TestConsecutiveEntriesCostTwoBytesEach(t *testing.T) {
 
 func BenchmarkFrame(b *testing.B) {
 	entry := base.Entry{Term: 7, Type: base.EntryCommand, Data: make([]byte, 256)}
-	m := effect.Message{Range: 9, From: 1, To: 2, Prev: base.LogMark{Index: 1 << 20, Term: 7}, Body: make([]byte, 18)}
+	m := replication.Message{Range: 9, From: 1, To: 2, Prev: base.LogMark{Index: 1 << 20, Term: 7}, Body: make([]byte, 18)}
 	for i := range uint64(8) {
 		entry.Index = m.Prev.Index + 1 + i
 		m.Entries = append(m.Entries, entry)

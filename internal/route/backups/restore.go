@@ -13,16 +13,16 @@ import (
 
 	"github.com/cespare/xxhash/v2"
 
-	"github.com/almanacdb/almanac/internal/machine/access"
-	"github.com/almanacdb/almanac/internal/machine/catalogue"
-	"github.com/almanacdb/almanac/internal/machine/command"
-	"github.com/almanacdb/almanac/internal/machine/mvcc"
-	"github.com/almanacdb/almanac/internal/machine/timeline"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/core/keys"
+	"github.com/almanacdb/almanac/internal/core/plant"
 	"github.com/almanacdb/almanac/internal/network/wire"
-	"github.com/almanacdb/almanac/internal/words/base"
-	"github.com/almanacdb/almanac/internal/words/fault"
-	"github.com/almanacdb/almanac/internal/words/keys"
-	"github.com/almanacdb/almanac/internal/words/plant"
+	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
+	"github.com/almanacdb/almanac/internal/statemachine/command"
+	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
+	"github.com/almanacdb/almanac/internal/statemachine/rbac"
+	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
 // Owner is a keyspace or a topic in a backup; the other one is nil.
@@ -43,7 +43,7 @@ func (o *Owner) Span() base.Span {
 }
 
 // Access returns who may do what, as of a moment.
-func (b *Backups) Access(ctx context.Context, at base.Timestamp) (*access.Book, error) {
+func (b *Backups) Access(ctx context.Context, at base.Timestamp) (*rbac.Book, error) {
 	reply, err := b.opts.Router.Read(ctx, wire.ReadRequest{At: at, Reads: []wire.Read{{Span: catalogue.AccessSpan()}}})
 	if err != nil {
 		return nil, err

@@ -5,14 +5,14 @@ import (
 	"slices"
 	"testing"
 
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/core/keys"
 	"github.com/almanacdb/almanac/internal/disk/engine"
-	"github.com/almanacdb/almanac/internal/machine/catalogue"
-	"github.com/almanacdb/almanac/internal/machine/command"
-	"github.com/almanacdb/almanac/internal/machine/mvcc"
-	"github.com/almanacdb/almanac/internal/machine/timeline"
-	"github.com/almanacdb/almanac/internal/words/base"
-	"github.com/almanacdb/almanac/internal/words/fault"
-	"github.com/almanacdb/almanac/internal/words/keys"
+	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
+	"github.com/almanacdb/almanac/internal/statemachine/command"
+	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
+	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
 // A target says as of when it can come back, takes only its own records, and has its groups paused.

@@ -5,10 +5,10 @@ import (
 	"testing"
 	"time"
 
-	"github.com/almanacdb/almanac/internal/machine/timeline"
+	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/route/events"
-	"github.com/almanacdb/almanac/internal/words/base"
+	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
 // The nodes together know how far each group is behind, and name those that are behind most.

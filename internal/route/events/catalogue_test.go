@@ -7,15 +7,15 @@ import (
 	"testing"
 	"time"
 
-	"github.com/almanacdb/almanac/internal/machine/catalogue"
-	"github.com/almanacdb/almanac/internal/machine/mvcc"
-	"github.com/almanacdb/almanac/internal/machine/plan"
-	"github.com/almanacdb/almanac/internal/machine/timeline"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/core/keys"
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/route/events"
-	"github.com/almanacdb/almanac/internal/words/base"
-	"github.com/almanacdb/almanac/internal/words/fault"
-	"github.com/almanacdb/almanac/internal/words/keys"
+	"github.com/almanacdb/almanac/internal/statemachine/allocator"
+	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
+	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
+	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
 func (m *member) create(t *testing.T, req wire.CreateTopic) *wire.PlacementReply {
@@ -187,7 +187,7 @@ func TestDeletedTopicIsGoneEverywhere(t *testing.T) {
 func TestSilentNodeHoldsUpNoTopic(t *testing.T) {
 	soon := 500 * time.Millisecond
 	if *protocol == base.ProtocolChain.String() {
-		soon += 2 * plan.LeaseLength // a chain goes on without a node once that surely answers no reads
+		soon += 2 * allocator.LeaseLength // a chain goes on without a node once that surely answers no reads
 	}
 	for what, silence := range map[string]func(w *world, id base.NodeID){
 		"frozen": func(w *world, id base.NodeID) { w.freeze(id) },

@@ -3,9 +3,9 @@ package events
 import (
 	"errors"
 
-	"github.com/almanacdb/almanac/internal/machine/timeline"
-	"github.com/almanacdb/almanac/internal/words/base"
-	"github.com/almanacdb/almanac/internal/words/fault"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
 // commitDistinct calls commit with one publish for each message ID, because a range takes only one

@@ -7,19 +7,19 @@ package events
 import (
 	"time"
 
-	"github.com/almanacdb/almanac/internal/cluster/peer"
+	"github.com/almanacdb/almanac/internal/cluster/rpc"
 	"github.com/almanacdb/almanac/internal/cluster/store"
+	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/network/admission"
 	"github.com/almanacdb/almanac/internal/network/coalesce"
 	"github.com/almanacdb/almanac/internal/route/router"
-	"github.com/almanacdb/almanac/internal/words/base"
 )
 
 // Options configure a Gateway.
 type Options struct {
 	Router *router.Router
 	Store  *store.Store
-	Peers  *peer.Peers
+	Peers  *rpc.Peers
 	// Attempt bounds one try to open a hand-out session. Default 1 s.
 	Attempt time.Duration
 	// Deliveries is the share of memory for events that wait for slow subscribers; nil:
@@ -32,7 +32,7 @@ type Gateway struct {
 	opts      Options
 	router    *router.Router
 	store     *store.Store
-	peers     *peer.Peers
+	peers     *rpc.Peers
 	publishes coalesce.Queue[base.RangeID, *publishPart]
 	acks      coalesce.Queue[base.RangeID, *ackPart]
 	choices   choices

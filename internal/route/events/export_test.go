@@ -1,9 +1,9 @@
 package events
 
 import (
-	"github.com/almanacdb/almanac/internal/machine/catalogue"
-	"github.com/almanacdb/almanac/internal/words/base"
-	"github.com/almanacdb/almanac/internal/words/keys"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/keys"
+	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 )
 
 // Join subscribes to a topic that lies in these ranges, of so many partitions each, without

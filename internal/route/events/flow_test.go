@@ -19,25 +19,25 @@ import (
 
 	"github.com/almanacdb/almanac/client"
 	"github.com/almanacdb/almanac/internal/cluster/dispatch"
-	"github.com/almanacdb/almanac/internal/cluster/peer"
 	"github.com/almanacdb/almanac/internal/cluster/replica"
+	"github.com/almanacdb/almanac/internal/cluster/rpc"
 	"github.com/almanacdb/almanac/internal/cluster/store"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/clock"
+	"github.com/almanacdb/almanac/internal/core/plant"
 	"github.com/almanacdb/almanac/internal/disk/engine"
 	"github.com/almanacdb/almanac/internal/disk/logstore"
-	"github.com/almanacdb/almanac/internal/face/almanac"
-	"github.com/almanacdb/almanac/internal/machine/catalogue"
-	"github.com/almanacdb/almanac/internal/machine/command"
-	"github.com/almanacdb/almanac/internal/machine/effect"
-	"github.com/almanacdb/almanac/internal/machine/raft"
-	"github.com/almanacdb/almanac/internal/machine/timeline"
+	"github.com/almanacdb/almanac/internal/gateway/grpcapi"
 	"github.com/almanacdb/almanac/internal/network/admission"
 	"github.com/almanacdb/almanac/internal/network/transport"
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/route/events"
 	"github.com/almanacdb/almanac/internal/route/router"
-	"github.com/almanacdb/almanac/internal/words/base"
-	"github.com/almanacdb/almanac/internal/words/clock"
-	"github.com/almanacdb/almanac/internal/words/plant"
+	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
+	"github.com/almanacdb/almanac/internal/statemachine/command"
+	"github.com/almanacdb/almanac/internal/statemachine/raft"
+	"github.com/almanacdb/almanac/internal/statemachine/replication"
+	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
 // The flow suite runs what hands out events from end to end in one process: dispatchers,
@@ -70,7 +70,7 @@ type flowWorld struct {
 	e       engine.Engine
 	clock   clock.Clock
 	gateway *store.Store
-	peers   *peer.Peers
+	peers   *rpc.Peers
 	events  *events.Gateway
 	pool    *admission.Pool
 	ranges  []base.RangeDescriptor
@@ -214,11 +214,11 @@ func (w *flowWorld) settle(batches []timeline.SettleBatch) []timeline.Outcome {
 
 // faces is what the API asks for.
 type faces struct {
-	almanac.Events
+	grpcapi.Events
 	w *flowWorld
 }
 
-func (f faces) Subscribe(context.Context, string, string, events.NewGroup) (almanac.Subscription, error) {
+func (f faces) Subscribe(context.Context, string, string, events.NewGroup) (grpcapi.Subscription, error) {
 	return f.w.events.Join(flowTopic, theGroup, f.w.ranges, flowPartitions), nil
 }
 
@@ -241,7 +241,7 @@ func (f faces) Settle(_ context.Context, batches []timeline.SettleBatch) ([]time
 }
 
 // gatewayNode is what the face is told about its node.
-type gatewayNode struct{ almanac.Node }
+type gatewayNode struct{ grpcapi.Node }
 
 func (gatewayNode) ClientAddress(base.NodeID) string { return "" }
 
@@ -270,9 +270,9 @@ func newFlow(t *testing.T, seed uint64) *flowWorld {
 	logs, err := logstore.Open(engine.NewMem(engine.MemOptions{WAL: true}))
 	must(err)
 	quiet := slog.New(slog.DiscardHandler)
-	w.peers = peer.New(peer.Options{Node: 1, Clock: w.clock, Transport: w})
+	w.peers = rpc.New(rpc.Options{Node: 1, Clock: w.clock, Transport: w})
 	w.gateway, err = store.Open(store.Options{
-		Machines: store.Machines{base.ProtocolRaft: func(s effect.Start) (replica.Machine, error) { return raft.New(raft.Options{Start: s}) }},
+		Machines: store.Machines{base.ProtocolRaft: func(s replication.Start) (replica.Machine, error) { return raft.New(raft.Options{Start: s}) }},
 		Node:     1, Clock: w.clock, Peers: w.peers, Log: logs, Engine: engine.NewMem(engine.MemOptions{}), Transport: w, Logger: quiet,
 		Fatal: func(err error) { t.Error(err) },
 	})
@@ -383,7 +383,7 @@ func flow(t *testing.T, seed uint64) (wrong []string) {
 			}
 		})
 		server := grpc.NewServer(grpc.KeepaliveEnforcementPolicy(keepalive.EnforcementPolicy{MinTime: 5 * time.Second, PermitWithoutStream: true}))
-		almanac.New(almanac.Options{Events: faces{w: w}, Node: gatewayNode{}}).Register(server)
+		grpcapi.New(grpcapi.Options{Events: faces{w: w}, Node: gatewayNode{}}).Register(server)
 		running.Go(func() { _ = server.Serve(w.conn) })
 
 		w.publish(events)

@@ -8,11 +8,11 @@ import (
 	"time"
 
 	"github.com/almanacdb/almanac/internal/cluster/store"
-	"github.com/almanacdb/almanac/internal/machine/command"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/network/admission"
 	"github.com/almanacdb/almanac/internal/network/wire"
-	"github.com/almanacdb/almanac/internal/words/base"
-	"github.com/almanacdb/almanac/internal/words/fault"
+	"github.com/almanacdb/almanac/internal/statemachine/command"
 )
 
 // subscription returns one over n ranges, whose sessions are open and driven by hand.

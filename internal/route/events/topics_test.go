@@ -3,8 +3,8 @@ package events
 import (
 	"testing"
 
-	"github.com/almanacdb/almanac/internal/machine/catalogue"
-	"github.com/almanacdb/almanac/internal/words/base"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 )
 
 func TestTopicCacheForgets(t *testing.T) {

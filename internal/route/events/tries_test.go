@@ -3,9 +3,9 @@ package events_test
 import (
 	"testing"
 
-	"github.com/almanacdb/almanac/internal/machine/timeline"
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/route/events"
+	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
 // A request that its client tries again through other nodes publishes once, and each try gets the first

@@ -6,10 +6,10 @@ import (
 	"testing"
 	"time"
 
-	"github.com/almanacdb/almanac/internal/machine/timeline"
+	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/route/events"
-	"github.com/almanacdb/almanac/internal/words/base"
+	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
 // receive returns how many deliveries a member of a group gets, at most want, in so long.

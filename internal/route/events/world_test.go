@@ -14,23 +14,23 @@ import (
 	"time"
 
 	"github.com/almanacdb/almanac/internal/cluster/liveness"
-	"github.com/almanacdb/almanac/internal/cluster/peer"
 	"github.com/almanacdb/almanac/internal/cluster/placement"
 	"github.com/almanacdb/almanac/internal/cluster/replica"
+	"github.com/almanacdb/almanac/internal/cluster/rpc"
 	"github.com/almanacdb/almanac/internal/cluster/store"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/clock"
 	"github.com/almanacdb/almanac/internal/disk/engine"
 	"github.com/almanacdb/almanac/internal/disk/logstore"
-	"github.com/almanacdb/almanac/internal/machine/catalogue"
-	"github.com/almanacdb/almanac/internal/machine/chain"
-	"github.com/almanacdb/almanac/internal/machine/effect"
-	"github.com/almanacdb/almanac/internal/machine/plan"
-	"github.com/almanacdb/almanac/internal/machine/raft"
 	"github.com/almanacdb/almanac/internal/network/transport"
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/route/events"
 	"github.com/almanacdb/almanac/internal/route/router"
-	"github.com/almanacdb/almanac/internal/words/base"
-	"github.com/almanacdb/almanac/internal/words/clock"
+	"github.com/almanacdb/almanac/internal/statemachine/allocator"
+	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
+	"github.com/almanacdb/almanac/internal/statemachine/chain"
+	"github.com/almanacdb/almanac/internal/statemachine/raft"
+	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
 var protocol = flag.String("protocol", "raft", "how topics replicate: raft or chain")
@@ -83,7 +83,7 @@ type node struct {
 type member struct {
 	node      *node
 	store     *store.Store
-	peers     *peer.Peers
+	peers     *rpc.Peers
 	placement *placement.Placement
 	router    *router.Router
 	events    *events.Gateway
@@ -154,11 +154,11 @@ func (n *node) start() {
 	quiet, ranges := slog.New(slog.DiscardHandler), w.bootstrap.Ranges()
 	m := &member{node: n}
 	now := bubbleClock{time.Now()}
-	m.peers = peer.New(peer.Options{Node: n.id, Clock: now, Transport: m})
+	m.peers = rpc.New(rpc.Options{Node: n.id, Clock: now, Transport: m})
 	m.store, err = store.Open(store.Options{
 		Machines: store.Machines{
-			base.ProtocolRaft:  func(s effect.Start) (replica.Machine, error) { return raft.New(raft.Options{Start: s}) },
-			base.ProtocolChain: func(s effect.Start) (replica.Machine, error) { return chain.New(chain.Options{Start: s}) },
+			base.ProtocolRaft:  func(s replication.Start) (replica.Machine, error) { return raft.New(raft.Options{Start: s}) },
+			base.ProtocolChain: func(s replication.Start) (replica.Machine, error) { return chain.New(chain.Options{Start: s}) },
 		},
 		Node: n.id, Clock: now, Peers: m.peers, Log: logs, Engine: n.state, Transport: m, Logger: quiet,
 		Fatal:       func(err error) { w.t.Errorf("node %d calls itself broken: %v", n.id, err) },
@@ -314,7 +314,7 @@ func (w *world) carry(way [2]base.NodeID, link chan packet) {
 func (m *member) heartbeats(ctx context.Context) {
 	r := &liveness.Reporter{
 		Store: m.store, Node: func() base.NodeDescriptor { return m.node.world.bootstrap.Nodes[m.node.id-1] },
-		Capacity: func() plan.Capacity { return plan.Capacity{} },
+		Capacity: func() allocator.Capacity { return allocator.Capacity{} },
 	}
 	for ctx.Err() == nil {
 		m.heartbeat(ctx, r)

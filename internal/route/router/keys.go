@@ -7,13 +7,13 @@ import (
 	"slices"
 	"time"
 
-	"github.com/almanacdb/almanac/internal/machine/catalogue"
-	"github.com/almanacdb/almanac/internal/machine/command"
-	"github.com/almanacdb/almanac/internal/machine/mvcc"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/core/keys"
 	"github.com/almanacdb/almanac/internal/network/wire"
-	"github.com/almanacdb/almanac/internal/words/base"
-	"github.com/almanacdb/almanac/internal/words/fault"
-	"github.com/almanacdb/almanac/internal/words/keys"
+	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
+	"github.com/almanacdb/almanac/internal/statemachine/command"
+	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 )
 
 // Range does reads at one timestamp and returns it. A read with its own Range.At is exact at that

@@ -8,18 +8,18 @@ import (
 	"math/rand/v2"
 	"time"
 
-	"github.com/almanacdb/almanac/internal/cluster/peer"
+	"github.com/almanacdb/almanac/internal/cluster/rpc"
 	"github.com/almanacdb/almanac/internal/cluster/store"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/observe"
 	"github.com/almanacdb/almanac/internal/network/admission"
 	"github.com/almanacdb/almanac/internal/network/coalesce"
-	"github.com/almanacdb/almanac/internal/words/base"
-	"github.com/almanacdb/almanac/internal/words/observe"
 )
 
 // Options configure a Router.
 type Options struct {
 	Store *store.Store
-	Peers *peer.Peers
+	Peers *rpc.Peers
 	// System returns the system range's descriptor.
 	System func() base.RangeDescriptor
 	// Timeout bounds a request whose context has no nearer deadline. Default 5 s.
@@ -63,7 +63,7 @@ type Router struct {
 	ending
 	opts     Options
 	store    *store.Store
-	peers    *peer.Peers
+	peers    *rpc.Peers
 	routes   routeCache
 	gates    *admission.Gates
 	barriers coalesce.Queue[barrier, *reading]

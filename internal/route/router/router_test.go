@@ -11,20 +11,20 @@ import (
 	"testing/synctest"
 	"time"
 
-	"github.com/almanacdb/almanac/internal/cluster/peer"
 	"github.com/almanacdb/almanac/internal/cluster/replica"
+	"github.com/almanacdb/almanac/internal/cluster/rpc"
 	"github.com/almanacdb/almanac/internal/cluster/store"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/clock"
+	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/core/keys"
 	"github.com/almanacdb/almanac/internal/disk/engine"
 	"github.com/almanacdb/almanac/internal/disk/logstore"
-	"github.com/almanacdb/almanac/internal/machine/effect"
-	"github.com/almanacdb/almanac/internal/machine/mvcc"
-	"github.com/almanacdb/almanac/internal/machine/raft"
 	"github.com/almanacdb/almanac/internal/network/transport"
 	"github.com/almanacdb/almanac/internal/network/wire"
-	"github.com/almanacdb/almanac/internal/words/base"
-	"github.com/almanacdb/almanac/internal/words/clock"
-	"github.com/almanacdb/almanac/internal/words/fault"
-	"github.com/almanacdb/almanac/internal/words/keys"
+	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
+	"github.com/almanacdb/almanac/internal/statemachine/raft"
+	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
 // wireTap is a transport that keeps the calls sent.
@@ -65,9 +65,9 @@ func newRouter(t *testing.T) (*Router, *wireTap, *clock.Manual) {
 		t.Fatal(err)
 	}
 	tap, hand := &wireTap{}, clock.NewManual(1e12)
-	peers := peer.New(peer.Options{Node: 9, Clock: hand, Transport: tap})
+	peers := rpc.New(rpc.Options{Node: 9, Clock: hand, Transport: tap})
 	s, err := store.Open(store.Options{
-		Machines: store.Machines{base.ProtocolRaft: func(s effect.Start) (replica.Machine, error) { return raft.New(raft.Options{Start: s}) }},
+		Machines: store.Machines{base.ProtocolRaft: func(s replication.Start) (replica.Machine, error) { return raft.New(raft.Options{Start: s}) }},
 		Node:     9, Clock: hand, Peers: peers, Log: logs, Engine: engine.NewMem(engine.MemOptions{}), Transport: tap,
 		Logger: slog.New(slog.DiscardHandler), Fatal: func(err error) { t.Error(err) },
 	})

@@ -5,9 +5,9 @@ import (
 	"context"
 	"math/bits"
 
-	"github.com/almanacdb/almanac/internal/machine/catalogue"
+	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/network/wire"
-	"github.com/almanacdb/almanac/internal/words/base"
+	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 )
 
 // SplitAt has a range start at each of some logical keys, which are in order. After a failure it may be repeated.

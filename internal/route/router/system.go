@@ -4,12 +4,12 @@ import (
 	"context"
 	"time"
 
-	"github.com/almanacdb/almanac/internal/machine/access"
-	"github.com/almanacdb/almanac/internal/machine/catalogue"
-	"github.com/almanacdb/almanac/internal/machine/mvcc"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/network/wire"
-	"github.com/almanacdb/almanac/internal/words/base"
-	"github.com/almanacdb/almanac/internal/words/fault"
+	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
+	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
+	"github.com/almanacdb/almanac/internal/statemachine/rbac"
 )
 
 // Record reads one record of a table; ok is false if there is none.
@@ -63,7 +63,7 @@ func (r *Router) Ranges(ctx context.Context, in base.Span, limit int64) ([]base.
 }
 
 // Access reads who may do what, linearizably.
-func (r *Router) Access(ctx context.Context) (*access.Book, error) {
+func (r *Router) Access(ctx context.Context) (*rbac.Book, error) {
 	t := newReading(wire.ReadRequest{Newest: true, Reads: []wire.Read{{Span: catalogue.AccessSpan()}}})
 	if err := r.do(ctx, &t.Request); err != nil {
 		return nil, reason(err)

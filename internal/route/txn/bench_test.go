@@ -7,12 +7,12 @@ import (
 	"testing"
 	"time"
 
-	"github.com/almanacdb/almanac/internal/machine/command"
-	"github.com/almanacdb/almanac/internal/machine/mvcc"
-	"github.com/almanacdb/almanac/internal/machine/twophase"
+	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/network/wire"
+	"github.com/almanacdb/almanac/internal/statemachine/command"
+	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
+	"github.com/almanacdb/almanac/internal/statemachine/twophase"
 	"github.com/almanacdb/almanac/internal/test/routertest"
-	"github.com/almanacdb/almanac/internal/words/base"
 )
 
 // BenchmarkCoordinatorDied prepares transactions, as a node does that then dies, and reads a key of each at once. It reports how long the

@@ -3,12 +3,12 @@ package txn
 import (
 	"time"
 
-	"github.com/almanacdb/almanac/internal/cluster/peer"
-	"github.com/almanacdb/almanac/internal/machine/twophase"
+	"github.com/almanacdb/almanac/internal/cluster/rpc"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/core/observe"
 	"github.com/almanacdb/almanac/internal/network/wire"
-	"github.com/almanacdb/almanac/internal/words/base"
-	"github.com/almanacdb/almanac/internal/words/fault"
-	"github.com/almanacdb/almanac/internal/words/observe"
+	"github.com/almanacdb/almanac/internal/statemachine/twophase"
 )
 
 const (
@@ -94,7 +94,7 @@ func (t *Transactions) works(on base.Attempt, still bool) {
 }
 
 // coordinates answers another node that has waited for an attempt.
-func (t *Transactions) coordinates(_ base.NodeID, c *wire.Call, done peer.Done) {
+func (t *Transactions) coordinates(_ base.NodeID, c *wire.Call, done rpc.Done) {
 	var ask wire.Coordinates
 	if err := ask.Decode(c.Body); err != nil {
 		done(nil, err)

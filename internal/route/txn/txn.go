@@ -13,27 +13,27 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/almanacdb/almanac/internal/cluster/peer"
+	"github.com/almanacdb/almanac/internal/cluster/rpc"
 	"github.com/almanacdb/almanac/internal/cluster/store"
-	"github.com/almanacdb/almanac/internal/machine/command"
-	"github.com/almanacdb/almanac/internal/machine/mvcc"
-	"github.com/almanacdb/almanac/internal/machine/timeline"
-	"github.com/almanacdb/almanac/internal/machine/twophase"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/clock"
+	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/core/keys"
+	"github.com/almanacdb/almanac/internal/core/observe"
 	"github.com/almanacdb/almanac/internal/network/coalesce"
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/route/router"
-	"github.com/almanacdb/almanac/internal/words/base"
-	"github.com/almanacdb/almanac/internal/words/clock"
-	"github.com/almanacdb/almanac/internal/words/fault"
-	"github.com/almanacdb/almanac/internal/words/keys"
-	"github.com/almanacdb/almanac/internal/words/observe"
+	"github.com/almanacdb/almanac/internal/statemachine/command"
+	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
+	"github.com/almanacdb/almanac/internal/statemachine/timeline"
+	"github.com/almanacdb/almanac/internal/statemachine/twophase"
 )
 
 // Options configure Transactions.
 type Options struct {
 	Router *router.Router
 	Store  *store.Store
-	Peers  *peer.Peers
+	Peers  *rpc.Peers
 	// Number returns 64 random bits, which name an attempt.
 	Number  func() uint64
 	Observe *observe.Listener // nil: nobody listens
@@ -45,7 +45,7 @@ type Options struct {
 type Transactions struct {
 	router *router.Router
 	store  *store.Store
-	peers  *peer.Peers
+	peers  *rpc.Peers
 	run    *router.Runtime
 	number func() uint64
 	tell   *observe.Listener

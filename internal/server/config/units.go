@@ -8,7 +8,7 @@ import (
 	"strings"
 	"time"
 
-	"github.com/almanacdb/almanac/internal/words/fault"
+	"github.com/almanacdb/almanac/internal/core/fault"
 )
 
 // sizeUnit matches the unit at the end of a size: the prefix, and the i that makes it binary.

@@ -13,15 +13,15 @@ import (
 	"log/slog"
 	"time"
 
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/core/keys"
 	"github.com/almanacdb/almanac/internal/disk/datadir"
 	"github.com/almanacdb/almanac/internal/disk/engine"
 	"github.com/almanacdb/almanac/internal/disk/logstore"
-	"github.com/almanacdb/almanac/internal/machine/command"
-	"github.com/almanacdb/almanac/internal/machine/effect"
-	"github.com/almanacdb/almanac/internal/machine/timeline"
-	"github.com/almanacdb/almanac/internal/words/base"
-	"github.com/almanacdb/almanac/internal/words/fault"
-	"github.com/almanacdb/almanac/internal/words/keys"
+	"github.com/almanacdb/almanac/internal/statemachine/command"
+	"github.com/almanacdb/almanac/internal/statemachine/replication"
+	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
 // Convert converts a data directory that is outdated. The old stores stay in a directory of their own.
@@ -217,7 +217,7 @@ func (c *converter) replica(r replica) error {
 	l := c.log.Log(st.Descriptor.Range)
 	b.Reset(l, st.Applied)
 	// A vote counts in its term only, so that of the last one can be forgotten if the term is over.
-	b.SetHardState(l, effect.HardState{Term: r.term + 1, Commit: st.Applied.Index})
+	b.SetHardState(l, replication.HardState{Term: r.term + 1, Commit: st.Applied.Index})
 	if err := b.Commit(true); err != nil {
 		return err
 	}

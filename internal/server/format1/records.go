@@ -7,14 +7,14 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/almanacdb/almanac/internal/machine/catalogue"
-	"github.com/almanacdb/almanac/internal/machine/command"
-	"github.com/almanacdb/almanac/internal/machine/timeline"
-	"github.com/almanacdb/almanac/internal/server/formation"
-	"github.com/almanacdb/almanac/internal/words/base"
-	"github.com/almanacdb/almanac/internal/words/codec"
-	"github.com/almanacdb/almanac/internal/words/fault"
-	"github.com/almanacdb/almanac/internal/words/keys"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/codec"
+	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/core/keys"
+	"github.com/almanacdb/almanac/internal/server/bootstrap"
+	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
+	"github.com/almanacdb/almanac/internal/statemachine/command"
+	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
 // Keys of the log store: keyNode has the node record, keyRange stands before a range's id and the kind of a record. Each value begins
@@ -112,7 +112,7 @@ func completeRange(cluster base.ClusterID, d *base.RangeDescriptor) {
 }
 
 // decodeIdentity reads the node record, as it stands in the log store.
-func decodeIdentity(value []byte) (*formation.Identity, error) {
+func decodeIdentity(value []byte) (*bootstrap.Identity, error) {
 	value, err := unsealed(nodeKey, value)
 	if err != nil {
 		return nil, err
@@ -135,7 +135,7 @@ func decodeIdentity(value []byte) (*formation.Identity, error) {
 			completeNode(cluster, &list[i])
 		}
 	}
-	return &formation.Identity{
+	return &bootstrap.Identity{
 		Node: old.Node, Instance: instanceOf(cluster, old.Node), Directory: 1, Starts: 1,
 		Bootstrap: old.Bootstrap, Founded: old.Founded, Known: old.Known, System: old.Bootstrap.System(),
 	}, nil

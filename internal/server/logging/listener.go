@@ -7,7 +7,7 @@ import (
 
 	"golang.org/x/time/rate"
 
-	"github.com/almanacdb/almanac/internal/words/observe"
+	"github.com/almanacdb/almanac/internal/core/observe"
 )
 
 // Listener returns functions that write a line for each event that a person should know of. Events

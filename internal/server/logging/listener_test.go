@@ -6,7 +6,7 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/almanacdb/almanac/internal/words/observe"
+	"github.com/almanacdb/almanac/internal/core/observe"
 )
 
 // A crowd of connections gets one line for each port, so that it cannot fill the log.

@@ -10,12 +10,12 @@ import (
 	"slices"
 	"time"
 
+	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/disk/certs"
 	"github.com/almanacdb/almanac/internal/disk/datadir"
 	"github.com/almanacdb/almanac/internal/network/ports"
-	"github.com/almanacdb/almanac/internal/network/seal"
+	"github.com/almanacdb/almanac/internal/network/tlsconn"
 	"github.com/almanacdb/almanac/internal/network/transport"
-	"github.com/almanacdb/almanac/internal/words/fault"
 )
 
 // encrypts says whether the node encrypts its connections: if its operator gives it certificates, and if other machines reach it. With
@@ -82,7 +82,7 @@ func (n *Node) encrypt() error {
 		}
 	}
 	renewErr := n.renew(dir) // it only prevents the start if the node has no valid certificate
-	s, err := seal.New(dir, n.opts.Insecure)
+	s, err := tlsconn.New(dir, n.opts.Insecure)
 	if err != nil {
 		return cmp.Or(renewErr, err)
 	}

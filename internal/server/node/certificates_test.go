@@ -16,13 +16,13 @@ import (
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/client"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/core/observe"
 	"github.com/almanacdb/almanac/internal/disk/certs"
 	"github.com/almanacdb/almanac/internal/network/ports"
-	"github.com/almanacdb/almanac/internal/server/formation"
+	"github.com/almanacdb/almanac/internal/server/bootstrap"
 	"github.com/almanacdb/almanac/internal/test/poll"
-	"github.com/almanacdb/almanac/internal/words/base"
-	"github.com/almanacdb/almanac/internal/words/fault"
-	"github.com/almanacdb/almanac/internal/words/observe"
 )
 
 // newAuthority returns a directory with a CA and a certificate of root.
@@ -147,7 +147,7 @@ func TestANodeAloneMakesItsCertificates(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer n.ports.Close()
-	n.self = formation.NewSelf(base.NodeDescriptor{}, n.opts.Logger)
+	n.self = bootstrap.NewSelf(base.NodeDescriptor{}, n.opts.Logger)
 	n.opts.Listen = "0.0.0.0:7400" // the ports listen elsewhere, so that no other machine reaches the test
 	for range 2 {                  // a restart keeps them
 		if err := n.encrypt(); err != nil {

@@ -6,7 +6,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/almanacdb/almanac/internal/words/clock"
+	"github.com/almanacdb/almanac/internal/core/clock"
 )
 
 // The part of the clock that Go keeps stands still while the machine sleeps; the clock does not.

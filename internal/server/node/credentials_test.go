@@ -24,8 +24,8 @@ import (
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/client"
 	"github.com/almanacdb/almanac/internal/disk/certs"
-	"github.com/almanacdb/almanac/internal/machine/access"
 	"github.com/almanacdb/almanac/internal/network/wire"
+	"github.com/almanacdb/almanac/internal/statemachine/rbac"
 	"github.com/almanacdb/almanac/internal/test/poll"
 	"github.com/almanacdb/almanac/internal/test/tier"
 )
@@ -315,8 +315,8 @@ func TestAuthenticationDuringOutage(t *testing.T) {
 	revoked := tokenFor(s.ctx, t, s.ops, "revoked", "root")
 	s.revoke("root")
 	root, ann := tokenFor(s.ctx, t, s.ops, "roots", "root"), tokenFor(s.ctx, t, s.ops, "anns", "ann")
-	s.must(memberOf(s.Node).servers.gateway.ChangeAccess(s.ctx, func(_ *access.Book, to *wire.ChangeAccess) error {
-		to.Rules.On, to.Rules.Secrets = true, []access.Secret{{MadeMS: 1, Key: [32]byte{1}}} // due for renewal
+	s.must(memberOf(s.Node).servers.gateway.ChangeAccess(s.ctx, func(_ *rbac.Book, to *wire.ChangeAccess) error {
+		to.Rules.On, to.Rules.Secrets = true, []rbac.Secret{{MadeMS: 1, Key: [32]byte{1}}} // due for renewal
 		return nil
 	}))
 

@@ -7,11 +7,11 @@ import (
 	"sync"
 	"time"
 
-	"github.com/almanacdb/almanac/internal/cluster/peer"
-	"github.com/almanacdb/almanac/internal/machine/catalogue"
+	"github.com/almanacdb/almanac/internal/cluster/rpc"
+	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/route/events"
-	"github.com/almanacdb/almanac/internal/words/base"
+	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 )
 
 // figures tell other nodes, and this one, what this node does.
@@ -38,10 +38,10 @@ const (
 
 func newFigures(m *member) *figures {
 	f := &figures{member: m, surveys: events.NewSurveys(m.events)}
-	m.peers.Handle(wire.MethodFigures, func(_ base.NodeID, _ *wire.Call, done peer.Done) {
+	m.peers.Handle(wire.MethodFigures, func(_ base.NodeID, _ *wire.Call, done rpc.Done) {
 		f.telling.Go(func() { done(f.tell(), nil) })
 	})
-	m.peers.Handle(wire.MethodGroupHour, func(_ base.NodeID, c *wire.Call, done peer.Done) {
+	m.peers.Handle(wire.MethodGroupHour, func(_ base.NodeID, c *wire.Call, done rpc.Done) {
 		ask := &wire.GroupAsk{}
 		if err := ask.Decode(c.Body); err != nil {
 			done(nil, err)
@@ -49,7 +49,7 @@ func newFigures(m *member) *figures {
 		}
 		done(m.node.admin.GroupHour(ask).Append(nil), nil)
 	})
-	m.peers.Handle(wire.MethodProblems, func(_ base.NodeID, _ *wire.Call, done peer.Done) {
+	m.peers.Handle(wire.MethodProblems, func(_ base.NodeID, _ *wire.Call, done rpc.Done) {
 		f.telling.Go(func() { done((&wire.Problems{Texts: append(m.problems(), m.undecidedGuards()...)}).Append(nil), nil) })
 	})
 	return f

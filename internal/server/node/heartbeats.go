@@ -8,10 +8,10 @@ import (
 	"time"
 
 	"github.com/almanacdb/almanac/internal/cluster/liveness"
-	"github.com/almanacdb/almanac/internal/machine/command"
-	"github.com/almanacdb/almanac/internal/machine/plan"
-	"github.com/almanacdb/almanac/internal/words/base"
-	"github.com/almanacdb/almanac/internal/words/clock"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/clock"
+	"github.com/almanacdb/almanac/internal/statemachine/allocator"
+	"github.com/almanacdb/almanac/internal/statemachine/command"
 )
 
 // heartbeatEvery is the time between heartbeats. In a large cluster it is a millisecond for each node, so
@@ -154,8 +154,8 @@ func (h *heartbeats) learn(nodes []base.NodeDescriptor) {
 	}
 }
 
-func (h *heartbeats) capacity() plan.Capacity {
-	c := plan.Capacity{MemoryLimit: uint64(h.node.opts.Memory), CPUs: uint32(runtime.NumCPU())}
+func (h *heartbeats) capacity() allocator.Capacity {
+	c := allocator.Capacity{MemoryLimit: uint64(h.node.opts.Memory), CPUs: uint32(runtime.NumCPU())}
 	c.DiskTotal, c.DiskFree = h.node.stores.disk()
 	return c
 }

@@ -9,9 +9,9 @@ import (
 	"testing"
 	"time"
 
+	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/test/poll"
 	"github.com/almanacdb/almanac/internal/test/tier"
-	"github.com/almanacdb/almanac/internal/words/fault"
 )
 
 func TestAnotherProcessIsEndedOnlyWhenItLasts(t *testing.T) {

@@ -12,43 +12,43 @@ import (
 
 	"github.com/almanacdb/almanac/internal/cluster/dispatch"
 	"github.com/almanacdb/almanac/internal/cluster/oracle"
-	"github.com/almanacdb/almanac/internal/cluster/peer"
+	"github.com/almanacdb/almanac/internal/cluster/oracleclient"
 	"github.com/almanacdb/almanac/internal/cluster/placement"
 	"github.com/almanacdb/almanac/internal/cluster/replica"
-	"github.com/almanacdb/almanac/internal/cluster/stamps"
+	"github.com/almanacdb/almanac/internal/cluster/rpc"
 	"github.com/almanacdb/almanac/internal/cluster/store"
-	"github.com/almanacdb/almanac/internal/machine/chain"
-	"github.com/almanacdb/almanac/internal/machine/effect"
-	"github.com/almanacdb/almanac/internal/machine/raft"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/clock"
+	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/core/observe"
 	"github.com/almanacdb/almanac/internal/network/admission"
-	"github.com/almanacdb/almanac/internal/network/guard"
+	"github.com/almanacdb/almanac/internal/network/auth"
 	"github.com/almanacdb/almanac/internal/network/transport"
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/route/backups"
 	"github.com/almanacdb/almanac/internal/route/events"
 	"github.com/almanacdb/almanac/internal/route/router"
 	"github.com/almanacdb/almanac/internal/route/txn"
-	"github.com/almanacdb/almanac/internal/server/formation"
-	"github.com/almanacdb/almanac/internal/words/base"
-	"github.com/almanacdb/almanac/internal/words/clock"
-	"github.com/almanacdb/almanac/internal/words/fault"
-	"github.com/almanacdb/almanac/internal/words/observe"
+	"github.com/almanacdb/almanac/internal/server/bootstrap"
+	"github.com/almanacdb/almanac/internal/statemachine/chain"
+	"github.com/almanacdb/almanac/internal/statemachine/raft"
+	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
 // member has the parts of a node that run while it belongs to a cluster.
 type member struct {
 	node      *Node
 	clock     *sleepless
-	directory *formation.Directory
+	directory *bootstrap.Directory
 	transport *transport.Links
-	peers     *peer.Peers
+	peers     *rpc.Peers
 	store     *store.Store
 	placement *placement.Placement
 	router    *router.Router
 	txns      *txn.Transactions
 	events    *events.Gateway
 	backups   *backups.Backups
-	guard     *guard.Guard
+	guard     *auth.Guard
 	figures   *figures
 	servers   *servers
 	stopping  atomic.Bool // placement should take this node's replicas out of their chains
@@ -60,7 +60,7 @@ type member struct {
 func newMember(n *Node) (m *member, err error) {
 	id := n.self.Identity()
 	m = &member{node: n, clock: newClock(), silence: func() {}}
-	m.directory = formation.NewDirectory(id.Bootstrap.Nodes, id.Known, []base.NodeDescriptor{n.self.Descriptor()})
+	m.directory = bootstrap.NewDirectory(id.Bootstrap.Nodes, id.Known, []base.NodeDescriptor{n.self.Descriptor()})
 	// The transport comes first, because the peers and the store send through it.
 	m.transport, err = transport.NewLinks(transport.Options{
 		Self: n.self.Descriptor(), Cluster: id.Bootstrap.Cluster, Dial: n.dial, Resolve: m.directory.Peer, Meet: m.directory.Meet, Handler: receiver{m},
@@ -69,7 +69,7 @@ func newMember(n *Node) (m *member, err error) {
 	if err != nil {
 		return nil, err
 	}
-	m.peers = peer.New(peer.Options{Node: id.Node, Clock: m.clock, Transport: m.transport, Answers: n.memory.requests})
+	m.peers = rpc.New(rpc.Options{Node: id.Node, Clock: m.clock, Transport: m.transport, Answers: n.memory.requests})
 	if err := m.openStore(id); err != nil {
 		m.transport.Close()
 		return nil, err
@@ -90,7 +90,7 @@ func newMember(n *Node) (m *member, err error) {
 	m.txns = txn.New(txn.Options{Router: m.router, Store: m.store, Peers: m.peers, Number: rand.Uint64, Observe: n.listener})
 	m.events = events.New(events.Options{Router: m.router, Store: m.store, Peers: m.peers, Deliveries: n.memory.pushed})
 	m.backups = backups.New(backups.Options{Router: m.router, Store: m.store, Peers: m.peers, Events: m.events, Number: rand.Uint64})
-	m.guard = guard.New(guard.Options{
+	m.guard = auth.New(auth.Options{
 		Mono: m.clock.Mono, OracleMS: func() int64 { return cmp.Or(m.store.Stamps().OracleTime(), m.clock.WallMS()) },
 		Lasts: wire.RightsLast * 9 / 10, Closed: id.Closed, Encrypted: n.seal != nil, Audit: n.audit.log,
 	})
@@ -102,7 +102,7 @@ func newMember(n *Node) (m *member, err error) {
 // start begins to serve.
 func (m *member) start(ctx context.Context) error {
 	n := m.node
-	n.formation.SetMember(&formation.Member{Directory: m.directory, Register: m.register, Level: m.store.Level})
+	n.formation.SetMember(&bootstrap.Member{Directory: m.directory, Register: m.register, Level: m.store.Level})
 	// Messages wait in the workers' mailboxes until the store starts. The other way round,
 	// replicas would ask for votes that cannot arrive.
 	n.serveOn(m.servers.peer, n.ports.Peer.PeerListener(m.transport.Serve))
@@ -116,7 +116,7 @@ func (m *member) start(ctx context.Context) error {
 	n.admin.SetGuard(m.guard)
 	n.admin.SetMember(struct {
 		*store.Store
-		*stamps.Fetcher
+		*oracleclient.Fetcher
 		*events.Surveys
 	}{m.store, m.store.Stamps(), events.NewSurveys(m.events)})
 	h := newHeartbeats(m)
@@ -242,7 +242,7 @@ func (t *twin) lasts(now time.Time) bool {
 }
 
 // openStore opens the store with its replicas.
-func (m *member) openStore(id *formation.Identity) (err error) {
+func (m *member) openStore(id *bootstrap.Identity) (err error) {
 	n := m.node
 	o, s := &n.opts, &n.stores
 	steady := m.clock.Steady
@@ -274,14 +274,14 @@ func (m *member) openStore(id *formation.Identity) (err error) {
 }
 
 // raft makes the machine of a replica whose range replicates by raft.
-func (n *Node) raft(s effect.Start) (replica.Machine, error) {
+func (n *Node) raft(s replication.Start) (replica.Machine, error) {
 	return raft.New(raft.Options{
 		Start: s, Cache: n.memory.recent, MaxInflightBytes: int(n.memory.inflight), Logger: n.opts.Logger,
 	})
 }
 
 // chain makes the machine of a replica whose range replicates by a chain.
-func (n *Node) chain(s effect.Start) (replica.Machine, error) {
+func (n *Node) chain(s replication.Start) (replica.Machine, error) {
 	return chain.New(chain.Options{Start: s, MaxInflightBytes: int(n.memory.inflight)})
 }
 

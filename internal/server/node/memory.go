@@ -8,7 +8,7 @@ import (
 	"time"
 
 	"github.com/almanacdb/almanac/internal/disk/engine"
-	"github.com/almanacdb/almanac/internal/face/admin"
+	"github.com/almanacdb/almanac/internal/gateway/admin"
 	"github.com/almanacdb/almanac/internal/network/admission"
 )
 

@@ -6,8 +6,8 @@ import (
 	"time"
 
 	"github.com/almanacdb/almanac/client"
+	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/test/poll"
-	"github.com/almanacdb/almanac/internal/words/base"
 )
 
 // A node that holds little lets garbage pile up to its room, but never to more than eight times what is live; one that holds much to as

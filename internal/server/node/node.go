@@ -16,15 +16,15 @@ import (
 
 	"google.golang.org/grpc"
 
-	"github.com/almanacdb/almanac/internal/face/admin"
-	"github.com/almanacdb/almanac/internal/face/dashboard"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/core/observe"
+	"github.com/almanacdb/almanac/internal/gateway/admin"
+	"github.com/almanacdb/almanac/internal/gateway/dashboard"
 	"github.com/almanacdb/almanac/internal/network/ports"
-	"github.com/almanacdb/almanac/internal/network/seal"
-	"github.com/almanacdb/almanac/internal/server/formation"
+	"github.com/almanacdb/almanac/internal/network/tlsconn"
+	"github.com/almanacdb/almanac/internal/server/bootstrap"
 	"github.com/almanacdb/almanac/internal/server/logging"
-	"github.com/almanacdb/almanac/internal/words/base"
-	"github.com/almanacdb/almanac/internal/words/fault"
-	"github.com/almanacdb/almanac/internal/words/observe"
 )
 
 // Node is a running process. Safe for concurrent use.
@@ -38,11 +38,11 @@ type Node struct {
 	audit    auditor
 
 	ports     *ports.Ports
-	seal      *seal.Seal     // nil: connections are not encrypted
-	dial      formation.Dial // connects to other nodes
+	seal      *tlsconn.Seal  // nil: connections are not encrypted
+	dial      bootstrap.Dial // connects to other nodes
 	stores    stores
-	self      *formation.Self
-	formation *formation.Formation
+	self      *bootstrap.Self
+	formation *bootstrap.Formation
 
 	// certProblems describes what the last check found wrong with the certificate files.
 	certProblems atomic.Pointer[[]string]
@@ -110,7 +110,7 @@ func (n *Node) open() (err error) {
 			"connections", most, "asked", o.Limits.Connections)
 	}
 	// The stores need Self, which reads its identity in them; Self needs the addresses.
-	n.self = formation.NewSelf(base.NodeDescriptor{
+	n.self = bootstrap.NewSelf(base.NodeDescriptor{
 		Address: n.ports.Client.Address, Peer: n.ports.Peer.Address, HTTP: n.ports.HTTP.Address, Version: o.Version,
 		Incarnation: base.Incarnation{Process: rand.Uint64()},
 	}, o.Logger)
@@ -124,7 +124,7 @@ func (n *Node) open() (err error) {
 	if err := n.encrypt(); err != nil {
 		return err
 	}
-	n.formation = formation.New(n.self, o.Join, n.dial, o.Logger)
+	n.formation = bootstrap.New(n.self, o.Join, n.dial, o.Logger)
 	return nil
 }
 

@@ -5,8 +5,8 @@ import (
 	"os"
 	"time"
 
+	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/disk/engine"
-	"github.com/almanacdb/almanac/internal/words/fault"
 )
 
 // upgradeLog brings the log store of an earlier release to the current format.

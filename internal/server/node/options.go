@@ -5,13 +5,13 @@ import (
 	"log/slog"
 	"time"
 
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/disk/engine"
-	"github.com/almanacdb/almanac/internal/machine/catalogue"
-	"github.com/almanacdb/almanac/internal/machine/plan"
 	"github.com/almanacdb/almanac/internal/network/ports"
 	"github.com/almanacdb/almanac/internal/network/transport"
-	"github.com/almanacdb/almanac/internal/words/base"
-	"github.com/almanacdb/almanac/internal/words/fault"
+	"github.com/almanacdb/almanac/internal/statemachine/allocator"
+	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 )
 
 // Options say how a node runs.
@@ -127,9 +127,9 @@ func (o *Options) Validate() error {
 	if o.MaxClockOffset < 0 {
 		return fault.New(fault.Invalid, "--max-clock-offset %s is negative", o.MaxClockOffset).WithRemedy("use 0 for the default of 500ms")
 	}
-	if o.DownAfter != 0 && o.DownAfter < plan.MinDownAfter {
+	if o.DownAfter != 0 && o.DownAfter < allocator.MinDownAfter {
 		return fault.New(fault.Invalid, "--down-after %s is too short: a node that restarts would lose its replicas", o.DownAfter).
-			WithRemedy("use at least %s", plan.MinDownAfter)
+			WithRemedy("use at least %s", allocator.MinDownAfter)
 	}
 	for _, a := range [...]struct{ flag, addr string }{
 		{"listen", o.Listen}, {"peer", o.Peer}, {"http", o.HTTP}, {"advertise", o.Advertise}, {"advertise-peer", o.AdvertisePeer},

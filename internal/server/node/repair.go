@@ -5,12 +5,12 @@ import (
 	"strings"
 	"time"
 
+	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/core/observe"
 	"github.com/almanacdb/almanac/internal/disk/datadir"
-	"github.com/almanacdb/almanac/internal/machine/catalogue"
+	"github.com/almanacdb/almanac/internal/server/bootstrap"
 	"github.com/almanacdb/almanac/internal/server/format1"
-	"github.com/almanacdb/almanac/internal/server/formation"
-	"github.com/almanacdb/almanac/internal/words/fault"
-	"github.com/almanacdb/almanac/internal/words/observe"
+	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 )
 
 // A damaged store ends the node (S6). The node notes that in its data directory. The next start, which
@@ -68,7 +68,7 @@ func (s *stores) repair(why error) error {
 func (s *stores) setAside(what string) error {
 	aside, err := s.dir.SetAside(time.Now())
 	if err == nil {
-		err = formation.Renew(s.dir)
+		err = bootstrap.Renew(s.dir)
 	}
 	if err == nil {
 		err = s.dir.Renewed()
@@ -85,7 +85,7 @@ func (s *stores) setAside(what string) error {
 // repairable returns nil if other nodes can repair the damage. Otherwise the error says why not.
 func (s *stores) repairable(damage error) error {
 	f := fault.As(damage)
-	id, err := formation.SavedIdentity(s.dir)
+	id, err := bootstrap.SavedIdentity(s.dir)
 	switch {
 	case err != nil:
 		return fault.Wrap(f.Kind, damage, "who this node is cannot be read beside its stores either: %v", err).

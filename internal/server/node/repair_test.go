@@ -14,14 +14,14 @@ import (
 
 	"github.com/almanacdb/almanac/client"
 	"github.com/almanacdb/almanac/internal/cluster/replica"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/disk/datadir"
-	"github.com/almanacdb/almanac/internal/machine/catalogue"
-	"github.com/almanacdb/almanac/internal/server/formation"
+	"github.com/almanacdb/almanac/internal/server/bootstrap"
+	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 	"github.com/almanacdb/almanac/internal/test/faultfs"
 	"github.com/almanacdb/almanac/internal/test/poll"
 	"github.com/almanacdb/almanac/internal/test/tier"
-	"github.com/almanacdb/almanac/internal/words/base"
-	"github.com/almanacdb/almanac/internal/words/fault"
 )
 
 // three forms a cluster of three nodes, whose client addresses stay when they restart.
@@ -321,7 +321,7 @@ func TestRepairable(t *testing.T) {
 		}
 		defer d.Close()
 		b := catalogue.Bootstrap{Cluster: base.ClusterID{1}, Nodes: nodes(tt.founders)}
-		id := &formation.Identity{Node: tt.node, Bootstrap: b, Known: nodes(tt.known), System: b.System()}
+		id := &bootstrap.Identity{Node: tt.node, Bootstrap: b, Known: nodes(tt.known), System: b.System()}
 		if err := d.SaveIdentity(id.Encode()); err != nil {
 			t.Fatal(err)
 		}

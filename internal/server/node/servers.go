@@ -10,22 +10,22 @@ import (
 	"google.golang.org/grpc/keepalive"
 	"google.golang.org/grpc/reflection"
 
-	"github.com/almanacdb/almanac/internal/face/admin"
-	gateway "github.com/almanacdb/almanac/internal/face/almanac"
-	"github.com/almanacdb/almanac/internal/face/etcd"
-	"github.com/almanacdb/almanac/internal/face/web"
-	"github.com/almanacdb/almanac/internal/machine/access"
+	"github.com/almanacdb/almanac/internal/core/clock"
+	"github.com/almanacdb/almanac/internal/core/observe"
+	"github.com/almanacdb/almanac/internal/gateway/admin"
+	"github.com/almanacdb/almanac/internal/gateway/etcd"
+	gateway "github.com/almanacdb/almanac/internal/gateway/grpcapi"
+	"github.com/almanacdb/almanac/internal/gateway/httpapi"
 	"github.com/almanacdb/almanac/internal/network/admission"
-	"github.com/almanacdb/almanac/internal/network/guard"
+	"github.com/almanacdb/almanac/internal/network/auth"
 	"github.com/almanacdb/almanac/internal/route/events"
-	"github.com/almanacdb/almanac/internal/words/clock"
-	"github.com/almanacdb/almanac/internal/words/observe"
+	"github.com/almanacdb/almanac/internal/statemachine/rbac"
 )
 
 // servers are a member's servers, and the services behind them.
 type servers struct {
 	client  *grpc.Server
-	web     *web.Server
+	web     *httpapi.Server
 	peer    *grpc.Server
 	gateway *gateway.Server
 	health  *admin.Checks
@@ -58,7 +58,7 @@ func newServers(m *member) *servers {
 		},
 	})
 	s.gateway.Register(admitting(s.gateway.Status))
-	s.web = n.newWeb(web.Options{
+	s.web = n.newWeb(httpapi.Options{
 		Node: n.self.Identity().Node, Intake: intake, Status: s.gateway.Status,
 		RequestBytes: s.gateway.Limits().RequestBytes, PayloadBytes: s.gateway.Limits().PayloadBytes,
 	})
@@ -81,19 +81,19 @@ func (s *servers) sweep(ctx context.Context) {
 // peers form a cluster.
 type waiting struct {
 	client, peer *grpc.Server
-	web          *web.Server
+	web          *httpapi.Server
 }
 
 func (n *Node) wait() {
 	api := gateway.NewUninitialized(n.formation, n.Address())
-	api.Guard = guard.New(guard.Options{Mono: func() clock.Mono { return 0 }, Lasts: 1, Audit: n.audit.log})
+	api.Guard = auth.New(auth.Options{Mono: func() clock.Mono { return 0 }, Lasts: 1, Audit: n.audit.log})
 	if n.self.FormsClosed { // there are no records yet, and root needs none
-		api.Guard.Install(access.NewBook(access.Rules{On: true}, nil, nil, nil), 0)
+		api.Guard.Install(rbac.NewBook(rbac.Rules{On: true}, nil, nil, nil), 0)
 	}
 	w := &waiting{
 		client: grpc.NewServer(append(clientServerOptions(), grpc.UnknownServiceHandler(api.Refuse))...),
 		peer:   grpc.NewServer(peerServerOptions(n.Address())...),
-		web:    n.newWeb(web.Options{Intake: &admission.Intake{Bytes: n.memory.requests}, Status: api.Status}),
+		web:    n.newWeb(httpapi.Options{Intake: &admission.Intake{Bytes: n.memory.requests}, Status: api.Status}),
 	}
 	api.Register(w.client)
 	api.Register(w.web)
@@ -116,14 +116,14 @@ func (w *waiting) stop() {
 }
 
 // newWeb returns a server of the API over HTTP, still without services.
-func (n *Node) newWeb(o web.Options) *web.Server {
+func (n *Node) newWeb(o httpapi.Options) *httpapi.Server {
 	o.Unary, o.Local, o.Streams, o.Patience = n.admin.Unary, n.ports.HTTP.Local(), n.ports.HTTP.Limit()/2, n.opts.ClientPatience
 	o.Authenticates = n.admin.Judges
-	return web.New(o)
+	return httpapi.New(o)
 }
 
 // serveWeb has a server answer clients at the HTTP address, if they may use the API there.
-func (n *Node) serveWeb(s *web.Server) {
+func (n *Node) serveWeb(s *httpapi.Server) {
 	if n.opts.HTTPAPI {
 		n.admin.SetAPI(s)
 	}

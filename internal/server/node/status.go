@@ -5,11 +5,11 @@ import (
 	"fmt"
 	"time"
 
-	gateway "github.com/almanacdb/almanac/internal/face/almanac"
-	"github.com/almanacdb/almanac/internal/face/etcd"
-	"github.com/almanacdb/almanac/internal/machine/command"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/gateway/etcd"
+	gateway "github.com/almanacdb/almanac/internal/gateway/grpcapi"
 	"github.com/almanacdb/almanac/internal/network/wire"
-	"github.com/almanacdb/almanac/internal/words/base"
+	"github.com/almanacdb/almanac/internal/statemachine/command"
 )
 
 // status tells the public API about this node.

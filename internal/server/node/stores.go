@@ -7,12 +7,12 @@ import (
 	"sync"
 	"time"
 
+	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/core/observe"
 	"github.com/almanacdb/almanac/internal/disk/datadir"
 	"github.com/almanacdb/almanac/internal/disk/engine"
 	"github.com/almanacdb/almanac/internal/disk/logstore"
-	"github.com/almanacdb/almanac/internal/server/formation"
-	"github.com/almanacdb/almanac/internal/words/fault"
-	"github.com/almanacdb/almanac/internal/words/observe"
+	"github.com/almanacdb/almanac/internal/server/bootstrap"
 )
 
 // stores are the data directory and the two stores in it. Neither store is of use without the
@@ -24,7 +24,7 @@ type stores struct {
 	states engine.Engine
 	log    *logstore.Store // in logs
 
-	self     *formation.Self // read from log when it opens
+	self     *bootstrap.Self // read from log when it opens
 	memory   *memory
 	adjust   func(store string, o *engine.Options) // nil: not
 	logger   *slog.Logger

@@ -13,13 +13,13 @@ import (
 	"time"
 
 	"github.com/almanacdb/almanac/client"
-	"github.com/almanacdb/almanac/internal/lab/localcluster"
-	"github.com/almanacdb/almanac/internal/machine/effect"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/harness/localcluster"
 	"github.com/almanacdb/almanac/internal/network/transport"
 	"github.com/almanacdb/almanac/internal/network/wire"
+	"github.com/almanacdb/almanac/internal/statemachine/replication"
 	"github.com/almanacdb/almanac/internal/test/poll"
 	"github.com/almanacdb/almanac/internal/test/tier"
-	"github.com/almanacdb/almanac/internal/words/base"
 )
 
 // awaitLog waits until the log of a node contains a text.
@@ -116,7 +116,7 @@ func TestNonsenseFromAPeer(t *testing.T) {
 			ID: uint64(i), Method: method, Range: base.RangeID(small()), TimeoutMS: uint32(r.IntN(100)), Body: garbage(r),
 		}})
 		term := small()
-		m := &effect.Message{
+		m := &replication.Message{
 			Range: base.RangeID(r.IntN(3)), From: base.ReplicaID(small()), To: 1, Protocol: base.ProtocolRaft, Epoch: 1,
 			Prev: base.LogMark{Index: small(), Term: small()}, Body: []byte{byte(r.IntN(20)), byte(r.IntN(8))},
 		}
@@ -130,8 +130,8 @@ func TestNonsenseFromAPeer(t *testing.T) {
 			m.Entries = []base.Entry{{Index: m.Prev.Index + 1, Term: term, Type: base.EntryType(r.IntN(6)), Data: garbage(r)}}
 		}
 		if r.IntN(5) == 0 {
-			m.Snapshot = &effect.SnapshotMeta{Mark: base.LogMark{Index: small(), Term: small()},
-				Config: effect.Configuration{Epoch: 1, Members: []base.ReplicaDescriptor{
+			m.Snapshot = &replication.SnapshotMeta{Mark: base.LogMark{Index: small(), Term: small()},
+				Config: replication.Configuration{Epoch: 1, Members: []base.ReplicaDescriptor{
 					{Node: 1, Replica: 1, Role: base.RoleVoter}, {Node: 2, Replica: base.ReplicaID(small()), Role: base.RoleVoter},
 				}}}
 		}

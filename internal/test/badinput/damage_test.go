@@ -15,10 +15,10 @@ import (
 	"time"
 
 	"github.com/almanacdb/almanac/client"
+	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/disk/datadir"
 	"github.com/almanacdb/almanac/internal/server/node"
 	"github.com/almanacdb/almanac/internal/test/faultfs"
-	"github.com/almanacdb/almanac/internal/words/fault"
 )
 
 const damageKeys = 300

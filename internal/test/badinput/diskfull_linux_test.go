@@ -15,10 +15,10 @@ import (
 	"time"
 
 	"github.com/almanacdb/almanac/client"
-	"github.com/almanacdb/almanac/internal/lab/localcluster"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/harness/localcluster"
 	"github.com/almanacdb/almanac/internal/test/poll"
 	"github.com/almanacdb/almanac/internal/test/tier"
-	"github.com/almanacdb/almanac/internal/words/base"
 )
 
 // smallDisk mounts a file system of this size. grow makes it larger.

@@ -28,7 +28,7 @@ import (
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/client"
-	"github.com/almanacdb/almanac/internal/lab/localcluster"
+	"github.com/almanacdb/almanac/internal/harness/localcluster"
 )
 
 // hostileGrowth is how many bytes the memory of a frugal node may grow in these tests.

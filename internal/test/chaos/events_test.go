@@ -14,10 +14,10 @@ import (
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/client"
+	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/test/lincheck"
 	"github.com/almanacdb/almanac/internal/test/poll"
 	"github.com/almanacdb/almanac/internal/test/proctest"
-	"github.com/almanacdb/almanac/internal/words/base"
 )
 
 // These are the groups of a topic. Each has a bit in the record of who has got an event.

@@ -12,10 +12,10 @@ import (
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/client"
+	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/test/lincheck"
 	"github.com/almanacdb/almanac/internal/test/poll"
 	"github.com/almanacdb/almanac/internal/test/proctest"
-	"github.com/almanacdb/almanac/internal/words/base"
 )
 
 // fate is what happens to an event besides its delivery. Its message id decides.

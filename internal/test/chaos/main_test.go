@@ -19,8 +19,8 @@ import (
 	"testing"
 	"time"
 
+	"github.com/almanacdb/almanac/internal/core/plant"
 	"github.com/almanacdb/almanac/internal/test/proctest"
-	"github.com/almanacdb/almanac/internal/words/plant"
 )
 
 var (

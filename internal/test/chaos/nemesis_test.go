@@ -19,10 +19,10 @@ import (
 	"syscall"
 	"time"
 
-	"github.com/almanacdb/almanac/internal/lab/localcluster"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/harness/localcluster"
 	"github.com/almanacdb/almanac/internal/test/chaos/wallclock"
 	"github.com/almanacdb/almanac/internal/test/poll"
-	"github.com/almanacdb/almanac/internal/words/base"
 )
 
 // stroke is a planned fault. Strike starts it, waits, ends it, and returns the proof that it

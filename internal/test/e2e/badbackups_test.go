@@ -12,11 +12,11 @@ import (
 	"testing"
 	"time"
 
+	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/disk/archive"
 	"github.com/almanacdb/almanac/internal/test/fakes3"
 	"github.com/almanacdb/almanac/internal/test/poll"
 	"github.com/almanacdb/almanac/internal/test/tier"
-	"github.com/almanacdb/almanac/internal/words/base"
 )
 
 // A backup of a range that has lost its majority ends soon, and says how to save the rest. Without a majority of the system range there is no

@@ -18,7 +18,7 @@ import (
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/client"
 	"github.com/almanacdb/almanac/internal/disk/certs"
-	"github.com/almanacdb/almanac/internal/lab/load"
+	"github.com/almanacdb/almanac/internal/harness/workload"
 	"github.com/almanacdb/almanac/internal/test/poll"
 )
 
@@ -58,9 +58,9 @@ func (c *cluster) measure(lasts time.Duration, seed, clients int, do func(contex
 	c.t.Helper()
 	var requests atomic.Int64
 	before := c.cpu()
-	tally, err := load.Load{
+	tally, err := workload.Load{
 		Clients: clients, Batch: 1, Warmup: lasts / 4, Duration: lasts, Seed: uint64(seed),
-		Request: func(int) load.Request {
+		Request: func(int) workload.Request {
 			return func(ctx context.Context, random *rand.Rand, _ int) (int, error) {
 				requests.Add(1)
 				return 1, do(ctx, random)

@@ -10,8 +10,8 @@ import (
 	"time"
 
 	"github.com/almanacdb/almanac/client"
+	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/test/poll"
-	"github.com/almanacdb/almanac/internal/words/base"
 )
 
 // TestGuards pays orders while reminders of them fall due, and kills the node that decides about these. Exactly those reminders are skipped

@@ -13,8 +13,8 @@ import (
 	"time"
 
 	"github.com/almanacdb/almanac/client"
-	"github.com/almanacdb/almanac/internal/lab/load"
-	"github.com/almanacdb/almanac/internal/lab/localcluster"
+	"github.com/almanacdb/almanac/internal/harness/localcluster"
+	"github.com/almanacdb/almanac/internal/harness/workload"
 	"github.com/almanacdb/almanac/internal/test/poll"
 	"github.com/almanacdb/almanac/internal/test/proctest"
 	"github.com/almanacdb/almanac/internal/test/tier"
@@ -42,10 +42,10 @@ func TestOverload(t *testing.T) {
 	held := watchMemory(t, c)
 	o := newOverload(c)
 	elections := c.elections()
-	peak := o.run("256 clients", load.Load{Clients: 256, Duration: 2 * time.Second}).PerSecond()
-	o.run("closed loop", load.Load{Clients: 1024, Duration: 4 * time.Second})
+	peak := o.run("256 clients", workload.Load{Clients: 256, Duration: 2 * time.Second}).PerSecond()
+	o.run("closed loop", workload.Load{Clients: 1024, Duration: 4 * time.Second})
 	// With this many requests in flight, the last ones would wait longer than the permitted 250 ms.
-	o.run("open loop", load.Load{Clients: 3*256 + int(0.35*peak), Rate: 4 * peak, Duration: 4 * time.Second})
+	o.run("open loop", workload.Load{Clients: 3*256 + int(0.35*peak), Rate: 4 * peak, Duration: 4 * time.Second})
 	if o.refused.Load() == 0 {
 		t.Error("no request was rejected, so the nodes were not overloaded")
 	}
@@ -94,10 +94,10 @@ func newOverload(c *cluster) *overload {
 }
 
 // run runs a load with puts.
-func (o *overload) run(name string, l load.Load) load.Tally {
+func (o *overload) run(name string, l workload.Load) workload.Tally {
 	o.c.t.Helper()
 	l.Batch = 1
-	l.Request = func(i int) load.Request {
+	l.Request = func(i int) workload.Request {
 		cl := o.clients[i%len(o.clients)]
 		return func(_ context.Context, _ *rand.Rand, n int) (int, error) {
 			if err := o.put(cl); err != nil {

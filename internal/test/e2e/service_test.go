@@ -11,9 +11,9 @@ import (
 	"time"
 
 	"github.com/almanacdb/almanac/client"
+	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/test/poll"
 	"github.com/almanacdb/almanac/internal/test/proctest"
-	"github.com/almanacdb/almanac/internal/words/base"
 )
 
 // putters write keys of their own until ctx ends. The first writes go through every node.

@@ -13,7 +13,7 @@ import (
 	"time"
 
 	"github.com/almanacdb/almanac/client"
-	"github.com/almanacdb/almanac/internal/lab/load"
+	"github.com/almanacdb/almanac/internal/harness/workload"
 	"github.com/almanacdb/almanac/internal/test/poll"
 	"github.com/almanacdb/almanac/internal/test/tier"
 )
@@ -148,7 +148,7 @@ func TestBenchGoesOnWithoutANode(t *testing.T) {
 		measured <- run(t, time.Minute, "", binary, "--endpoints", c.Endpoints(), "bench", "txn", "--clients", "8", "--keys", "10", "--duration", "1s", "-o", "json")
 	}()
 	poll.Until(t, 30*time.Second, "the load", func(ctx context.Context) string {
-		if kv, err := c.Client.KV.Get(ctx, load.Key(0)); kv == nil || kv.Version < 2 {
+		if kv, err := c.Client.KV.Get(ctx, workload.Key(0)); kv == nil || kv.Version < 2 {
 			return fmt.Sprintf("the key is %v, %v", kv, err)
 		}
 		return ""

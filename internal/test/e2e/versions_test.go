@@ -7,10 +7,10 @@ import (
 	"testing"
 	"time"
 
-	"github.com/almanacdb/almanac/internal/lab/localcluster"
+	"github.com/almanacdb/almanac/internal/harness/localcluster"
+	"github.com/almanacdb/almanac/internal/test/compat"
 	"github.com/almanacdb/almanac/internal/test/poll"
 	"github.com/almanacdb/almanac/internal/test/proctest"
-	"github.com/almanacdb/almanac/internal/test/promises"
 	"github.com/almanacdb/almanac/internal/test/tier"
 )
 
@@ -26,12 +26,12 @@ func TestOtherVersions(t *testing.T) {
 
 	// Commands of one version at nodes of the other one answer as both did together.
 	t.Run("commands", func(t *testing.T) {
-		before, err := promises.Read("../promises/testdata/commands.txt")
+		before, err := compat.Read("../promises/testdata/commands.txt")
 		if err != nil {
 			t.Fatal(err)
 		}
 		for _, pair := range []struct{ name, commands, nodes string }{{"new", binary, last}, {"old", last, binary}} {
-			answers, err := promises.Answers(poll.Context(t, time.Minute), promises.Binary(pair.commands), promises.Binary(pair.nodes), t.TempDir())
+			answers, err := compat.Answers(poll.Context(t, time.Minute), compat.Binary(pair.commands), compat.Binary(pair.nodes), t.TempDir())
 			if err != nil {
 				t.Fatal(err)
 			}

@@ -5,7 +5,7 @@ import (
 
 	"pgregory.net/rapid"
 
-	"github.com/almanacdb/almanac/internal/words/base"
+	"github.com/almanacdb/almanac/internal/core/base"
 )
 
 // Records lets rapid.MakeCustom draw records that may hold descriptors of ranges.

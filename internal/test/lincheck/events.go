@@ -6,7 +6,7 @@ import (
 	"slices"
 	"time"
 
-	"github.com/almanacdb/almanac/internal/words/base"
+	"github.com/almanacdb/almanac/internal/core/base"
 )
 
 // EventID identifies an event in the records of publishes and deliveries. Message ids must be

@@ -6,7 +6,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/almanacdb/almanac/internal/words/base"
+	"github.com/almanacdb/almanac/internal/core/base"
 )
 
 // history returns a history without violations: ten events of topic t, and two groups, one of

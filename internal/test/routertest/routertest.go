@@ -14,27 +14,27 @@ import (
 	"testing"
 	"time"
 
-	"github.com/almanacdb/almanac/internal/cluster/peer"
 	"github.com/almanacdb/almanac/internal/cluster/replica"
+	"github.com/almanacdb/almanac/internal/cluster/rpc"
 	"github.com/almanacdb/almanac/internal/cluster/store"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/clock"
+	"github.com/almanacdb/almanac/internal/core/keys"
+	"github.com/almanacdb/almanac/internal/core/observe"
 	"github.com/almanacdb/almanac/internal/disk/engine"
 	"github.com/almanacdb/almanac/internal/disk/logstore"
-	"github.com/almanacdb/almanac/internal/machine/catalogue"
-	"github.com/almanacdb/almanac/internal/machine/chain"
-	"github.com/almanacdb/almanac/internal/machine/command"
-	"github.com/almanacdb/almanac/internal/machine/effect"
-	"github.com/almanacdb/almanac/internal/machine/mvcc"
-	"github.com/almanacdb/almanac/internal/machine/plan"
-	"github.com/almanacdb/almanac/internal/machine/raft"
 	"github.com/almanacdb/almanac/internal/network/transport"
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/route/backups"
 	"github.com/almanacdb/almanac/internal/route/router"
 	"github.com/almanacdb/almanac/internal/route/txn"
-	"github.com/almanacdb/almanac/internal/words/base"
-	"github.com/almanacdb/almanac/internal/words/clock"
-	"github.com/almanacdb/almanac/internal/words/keys"
-	"github.com/almanacdb/almanac/internal/words/observe"
+	"github.com/almanacdb/almanac/internal/statemachine/allocator"
+	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
+	"github.com/almanacdb/almanac/internal/statemachine/chain"
+	"github.com/almanacdb/almanac/internal/statemachine/command"
+	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
+	"github.com/almanacdb/almanac/internal/statemachine/raft"
+	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
 var protocol = flag.String("protocol", "raft", "how the keys replicate: raft or chain")
@@ -51,7 +51,7 @@ type Cluster struct {
 
 	level  uint32
 	stores [2]*store.Store
-	peers  [2]*peer.Peers
+	peers  [2]*rpc.Peers
 	delay  atomic.Pointer[delay]
 	logs   [2]sync.RWMutex // who commits to the log of a node reads it
 }
@@ -124,7 +124,7 @@ func NewAt(t testing.TB, level uint32, cuts ...string) *Cluster {
 	keyspace := catalogue.Keyspace{ID: base.DefaultKeyspace, Name: "default", Protocol: base.ProtocolRaft}
 	if *protocol == base.ProtocolChain.String() {
 		keyspace.Protocol = base.ProtocolChain
-		c.Ranges = plan.Replicating(base.ProtocolChain, c.Ranges)
+		c.Ranges = allocator.Replicating(base.ProtocolChain, c.Ranges)
 	}
 	for i := range c.stores {
 		c.start(t, base.NodeID(i+1), system)
@@ -169,11 +169,11 @@ func (c *Cluster) start(t testing.TB, id base.NodeID, system base.RangeDescripto
 		t.Fatal(err)
 	}
 	now, net := clock.NewSystem(), &link{cluster: c, from: id}
-	peers := peer.New(peer.Options{Node: id, Clock: now, Transport: net})
+	peers := rpc.New(rpc.Options{Node: id, Clock: now, Transport: net})
 	s, err := store.Open(store.Options{
 		Machines: store.Machines{
-			base.ProtocolRaft:  func(s effect.Start) (replica.Machine, error) { return raft.New(raft.Options{Start: s}) },
-			base.ProtocolChain: func(s effect.Start) (replica.Machine, error) { return chain.New(chain.Options{Start: s}) },
+			base.ProtocolRaft:  func(s replication.Start) (replica.Machine, error) { return raft.New(raft.Options{Start: s}) },
+			base.ProtocolChain: func(s replication.Start) (replica.Machine, error) { return chain.New(chain.Options{Start: s}) },
 		},
 		Node: id, Clock: now, Tick: 20 * time.Millisecond, Peers: peers, Log: logs, Engine: engine.NewMem(engine.MemOptions{}), Transport: net,
 		Logger: slog.New(slog.DiscardHandler), Fatal: func(err error) { t.Errorf("node %d calls itself broken: %v", id, err) },

@@ -3,8 +3,8 @@ package simtest
 import (
 	"time"
 
+	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/network/wire"
-	"github.com/almanacdb/almanac/internal/words/base"
 )
 
 // holdTime returns how long a message asks a node to hold its ranges for a backup; 0 if it does not.

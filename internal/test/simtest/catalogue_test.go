@@ -8,13 +8,13 @@ import (
 	"github.com/almanacdb/almanac/internal/cluster/liveness"
 	"github.com/almanacdb/almanac/internal/cluster/placement"
 	"github.com/almanacdb/almanac/internal/cluster/replica"
-	"github.com/almanacdb/almanac/internal/machine/catalogue"
-	"github.com/almanacdb/almanac/internal/machine/command"
-	"github.com/almanacdb/almanac/internal/machine/mvcc"
-	"github.com/almanacdb/almanac/internal/machine/plan"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/network/wire"
-	"github.com/almanacdb/almanac/internal/words/base"
-	"github.com/almanacdb/almanac/internal/words/fault"
+	"github.com/almanacdb/almanac/internal/statemachine/allocator"
+	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
+	"github.com/almanacdb/almanac/internal/statemachine/command"
+	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 )
 
 // Placement runs on every node, and every node reports to it. The simulator writes the first records
@@ -34,7 +34,7 @@ func (n *node) openPlacement() {
 	})
 	n.reporter = &liveness.Reporter{
 		Store: n.store, Node: n.descriptor, Locality: n.locality(),
-		Capacity: func() plan.Capacity { return plan.Capacity{} },
+		Capacity: func() allocator.Capacity { return allocator.Capacity{} },
 	}
 }
 

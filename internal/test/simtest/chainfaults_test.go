@@ -5,9 +5,9 @@ import (
 	"testing"
 	"time"
 
+	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/test/tier"
-	"github.com/almanacdb/almanac/internal/words/base"
 )
 
 // These faults meet chains while they change, or wear them down one by one.

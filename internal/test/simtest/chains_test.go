@@ -8,12 +8,12 @@ import (
 	"time"
 
 	"github.com/almanacdb/almanac/internal/cluster/replica"
-	"github.com/almanacdb/almanac/internal/machine/chain"
-	"github.com/almanacdb/almanac/internal/machine/effect"
-	"github.com/almanacdb/almanac/internal/machine/plan"
+	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/network/wire"
+	"github.com/almanacdb/almanac/internal/statemachine/allocator"
+	"github.com/almanacdb/almanac/internal/statemachine/chain"
+	"github.com/almanacdb/almanac/internal/statemachine/replication"
 	"github.com/almanacdb/almanac/internal/test/tier"
-	"github.com/almanacdb/almanac/internal/words/base"
 )
 
 // In every third run, all ranges but that of the system are chains and not groups of raft. Placement writes their records and grants
@@ -273,7 +273,7 @@ func (m *nemesis) lateTurns(n *node) {
 }
 
 // chain returns the machine of a chain's replica. Its limits are those of raft.
-func (w *World) chain(s effect.Start) (replica.Machine, error) {
+func (w *World) chain(s replication.Start) (replica.Machine, error) {
 	return chain.New(chain.Options{
 		Start: s, MaxMessageBytes: w.raft.MaxMessageBytes, MaxInflightMessages: w.raft.MaxInflightMessages,
 		MaxInflightBytes: 4 * w.raft.MaxMessageBytes, MaxUncommittedBytes: 16 * w.raft.MaxMessageBytes,
@@ -294,9 +294,9 @@ func (s *script) changeChain(a args) (string, error) {
 	if err != nil {
 		return "", err
 	}
-	do := map[string]plan.ChainVerb{"recover": plan.RecoverChain, "discard": plan.DiscardChain}[a.at(0)]
-	order := &plan.ChainOrder{Range: s.w.owner(logical("")).Range, Do: do, Nodes: []base.NodeID{n.id}, Loses: true}
-	if do == plan.RecoverChain { // what others applied need not be what the chain applies from now on
+	do := map[string]allocator.ChainVerb{"recover": allocator.RecoverChain, "discard": allocator.DiscardChain}[a.at(0)]
+	order := &allocator.ChainOrder{Range: s.w.owner(logical("")).Range, Do: do, Nodes: []base.NodeID{n.id}, Loses: true}
+	if do == allocator.RecoverChain { // what others applied need not be what the chain applies from now on
 		delete(s.w.watch.entries, order.Range)
 	}
 	var members []string

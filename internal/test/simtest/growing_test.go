@@ -6,11 +6,11 @@ import (
 	"testing"
 	"time"
 
-	"github.com/almanacdb/almanac/internal/machine/effect"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/network/wire"
+	"github.com/almanacdb/almanac/internal/statemachine/replication"
 	"github.com/almanacdb/almanac/internal/test/tier"
-	"github.com/almanacdb/almanac/internal/words/base"
-	"github.com/almanacdb/almanac/internal/words/fault"
 )
 
 // In a growing cluster, ranges split often, their replicas move all the time, and nodes are replaced: a
@@ -30,7 +30,7 @@ func (m *nemesis) moveLater() {
 func (m *nemesis) move() {
 	w := m.w
 	d := w.ranges[w.rng.IntN(len(w.ranges))]
-	change := effect.Change{Epoch: d.ConfigEpoch, Members: slices.Clone(d.Replicas)}
+	change := replication.Change{Epoch: d.ConfigEpoch, Members: slices.Clone(d.Replicas)}
 	if d.Protocol == base.ProtocolChain || slices.ContainsFunc(d.Replicas, func(r base.ReplicaDescriptor) bool { return r.Role.Joint() || w.gone(r) }) {
 		return
 	}

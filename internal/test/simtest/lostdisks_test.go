@@ -5,9 +5,9 @@ import (
 	"testing"
 	"time"
 
+	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/disk/engine"
 	"github.com/almanacdb/almanac/internal/test/tier"
-	"github.com/almanacdb/almanac/internal/words/base"
 )
 
 // A node may lose both disks, unless one of its ranges has lost another replica that was not replaced yet. It starts with empty disks, as another instance, and placement has its replicas replaced. Any

@@ -11,12 +11,12 @@ import (
 	"time"
 
 	"github.com/almanacdb/almanac/internal/cluster/store"
-	"github.com/almanacdb/almanac/internal/machine/command"
-	"github.com/almanacdb/almanac/internal/machine/mvcc"
-	"github.com/almanacdb/almanac/internal/machine/raft"
-	"github.com/almanacdb/almanac/internal/machine/timeline"
-	"github.com/almanacdb/almanac/internal/words/base"
-	"github.com/almanacdb/almanac/internal/words/keys"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/keys"
+	"github.com/almanacdb/almanac/internal/statemachine/command"
+	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
+	"github.com/almanacdb/almanac/internal/statemachine/raft"
+	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
 // A census counts what a process keeps in memory: the elements of every slice and map that its
@@ -26,7 +26,7 @@ type census map[string]int
 
 // holdsNothing lists packages whose values a census ignores: disks and network, because they
 // are not the process's memory, and the simulator itself.
-var holdsNothing = []string{"internal/disk/engine", "internal/test/simtest", "internal/network/transport", "internal/words/clock", "log/slog", "sync", "time",
+var holdsNothing = []string{"internal/disk/engine", "internal/test/simtest", "internal/network/transport", "internal/core/clock", "log/slog", "sync", "time",
 	"google.golang.org/protobuf/internal/impl"}
 
 // takeCensus counts everything that root reaches.

@@ -4,10 +4,10 @@ import (
 	"math/rand/v2"
 	"time"
 
-	"github.com/almanacdb/almanac/internal/machine/effect"
+	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/network/transport"
 	"github.com/almanacdb/almanac/internal/network/wire"
-	"github.com/almanacdb/almanac/internal/words/base"
+	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
 // There are two networks, because classes have different faults. Over TCP no message arrives
@@ -150,7 +150,7 @@ func (p *port) Send(to base.NodeID, class transport.Class, msgs ...wire.Message)
 
 // replicationName returns a name for the type of a replication message, if the type is important. A body of
 // raft's begins with the type.
-func replicationName(m *effect.Message) string {
+func replicationName(m *replication.Message) string {
 	if len(m.Body) == 0 {
 		return ""
 	}

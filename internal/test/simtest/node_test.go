@@ -10,23 +10,23 @@ import (
 	"github.com/almanacdb/almanac/internal/cluster/dispatch"
 	"github.com/almanacdb/almanac/internal/cluster/liveness"
 	"github.com/almanacdb/almanac/internal/cluster/oracle"
-	"github.com/almanacdb/almanac/internal/cluster/peer"
 	"github.com/almanacdb/almanac/internal/cluster/placement"
 	"github.com/almanacdb/almanac/internal/cluster/replica"
+	"github.com/almanacdb/almanac/internal/cluster/rpc"
 	"github.com/almanacdb/almanac/internal/cluster/store"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/clock"
+	"github.com/almanacdb/almanac/internal/core/observe"
 	"github.com/almanacdb/almanac/internal/disk/engine"
 	"github.com/almanacdb/almanac/internal/disk/logstore"
-	"github.com/almanacdb/almanac/internal/machine/command"
-	"github.com/almanacdb/almanac/internal/machine/effect"
-	"github.com/almanacdb/almanac/internal/machine/raft"
 	"github.com/almanacdb/almanac/internal/network/admission"
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/route/router"
 	"github.com/almanacdb/almanac/internal/route/txn"
 	"github.com/almanacdb/almanac/internal/server/logging"
-	"github.com/almanacdb/almanac/internal/words/base"
-	"github.com/almanacdb/almanac/internal/words/clock"
-	"github.com/almanacdb/almanac/internal/words/observe"
+	"github.com/almanacdb/almanac/internal/statemachine/command"
+	"github.com/almanacdb/almanac/internal/statemachine/raft"
+	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
 // These are the timings of every simulated cluster.
@@ -58,7 +58,7 @@ type node struct {
 	slow    time.Duration // more for each commit of the log
 	late    time.Duration // more before each turn of a worker
 	store   *store.Store
-	peers   *peer.Peers
+	peers   *rpc.Peers
 	router  *router.Router
 	txns    *txn.Transactions
 	works   []*waiting
@@ -182,9 +182,9 @@ func (n *node) open() error {
 	}
 	n.logs = logs
 	recent := admission.NewPool(recentShare)
-	n.peers = peer.New(peer.Options{Node: n.id, Clock: &n.clock, Transport: n.net})
+	n.peers = rpc.New(rpc.Options{Node: n.id, Clock: &n.clock, Transport: n.net})
 	st, err := store.Open(store.Options{
-		Machines: store.Machines{base.ProtocolRaft: func(s effect.Start) (replica.Machine, error) {
+		Machines: store.Machines{base.ProtocolRaft: func(s replication.Start) (replica.Machine, error) {
 			o := n.w.raft
 			o.Start, o.Logger, o.Cache = s, n.w.logger(n.id), recent
 			return raft.New(o)

@@ -11,9 +11,9 @@ import (
 	"testing"
 	"time"
 
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/plant"
 	"github.com/almanacdb/almanac/internal/test/tier"
-	"github.com/almanacdb/almanac/internal/words/base"
-	"github.com/almanacdb/almanac/internal/words/plant"
 )
 
 var plantSeeds = flag.Int("plantseeds", 0, "run every planted bug with this many seeds, and print how often it is found")
@@ -103,7 +103,7 @@ var plants = []Plant{
 	{name: "oracle jumps to its bound", rule: "T3", where: "oracle/oracle.go", caught: `early`, bugs: []plant.Bug{plant.OracleJumps}, focus: transfers, nodes: 3},
 	{name: "event lost at a change of leader", rule: "invariant 3", where: "dispatch/lane.go", caught: `did not recover.* for group|lost|invariant 6`, bugs: []plant.Bug{plant.EventsForgotten}},
 	{name: "cancelled event handed out", rule: "invariant 4", where: "dispatch/cancel.go", caught: `invariant 4`, bugs: []plant.Bug{plant.CancelledHandedOut}},
-	{name: "copies of a cancelled event in dead letters", rule: "invariant 4", where: "timeline/copies.go", caught: `invariant 4`, bugs: []plant.Bug{plant.CopiesUncancelled}, letters: true},
+	{name: "copies of a cancelled event in dead letters", rule: "invariant 4", where: "timeline/deadletter_index.go", caught: `invariant 4`, bugs: []plant.Bug{plant.CopiesUncancelled}, letters: true},
 	{name: "withdrawn after the hand-out", rule: "invariant 4", where: "replica/cancel.go", caught: `invariant 4`, bugs: []plant.Bug{plant.WithdrawnBlindly}},
 	{name: "move below the clock", rule: "E3", where: "timeline/check.go", caught: `did not recover.* for group|lost`, bugs: []plant.Bug{plant.MovedBelowClock}},
 	{name: "next of a key while the earlier is to be tried again", rule: "invariant 6", where: "dispatch/order.go", caught: `invariant 6`, bugs: []plant.Bug{plant.KeysOvertake}},
@@ -112,8 +112,8 @@ var plants = []Plant{
 
 	{name: "tombstone collected first", rule: "K8", where: "mvcc/collect.go", caught: lost, bugs: []plant.Bug{plant.TombstoneFirst}, focus: powerLosses, nodes: 3, forgets: true},
 	{name: "trace of a request collected", rule: "K8", where: "command/live.go", caught: lost + `|old bytes`, bugs: []plant.Bug{plant.TraceCollected}, nodes: 3, forgets: true},
-	{name: "collection up to the leader's limit", rule: "K8", where: "store/collect.go", caught: lost + `|old bytes`, bugs: []plant.Bug{plant.LeadersLimit}, nodes: 3, forgets: true},
-	{name: "collection that outlives a snapshot", rule: "K8", where: "replica/collect.go", caught: lost + `|old bytes`, bugs: []plant.Bug{plant.PassOutlivesSnapshot}, focus: pauses, nodes: 3, forgets: true},
+	{name: "collection up to the leader's limit", rule: "K8", where: "store/gc.go", caught: lost + `|old bytes`, bugs: []plant.Bug{plant.LeadersLimit}, nodes: 3, forgets: true},
+	{name: "collection that outlives a snapshot", rule: "K8", where: "replica/gc.go", caught: lost + `|old bytes`, bugs: []plant.Bug{plant.PassOutlivesSnapshot}, focus: pauses, nodes: 3, forgets: true},
 
 	{name: "vote forgotten by a split", rule: "R2", where: "store/split.go", caught: `two orderers|invariant|the log.s end is lost`, bugs: []plant.Bug{plant.SplitForgetsVote}, focus: splits, nodes: 3},
 	{name: "old span accepted", rule: "R2", where: "command/apply.go", caught: `invariant`, bugs: []plant.Bug{plant.SpanUnchecked}, focus: splits, nodes: 3},

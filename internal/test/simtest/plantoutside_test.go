@@ -3,11 +3,11 @@ package simtest
 import (
 	"bytes"
 
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/keys"
 	"github.com/almanacdb/almanac/internal/disk/engine"
-	"github.com/almanacdb/almanac/internal/machine/effect"
 	"github.com/almanacdb/almanac/internal/network/wire"
-	"github.com/almanacdb/almanac/internal/words/base"
-	"github.com/almanacdb/almanac/internal/words/keys"
+	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
 // outside is a bug in the engines, clocks or messages around the product's code.
@@ -127,7 +127,7 @@ func (p *Plant) received(n *node, msgs []wire.Message) []wire.Message {
 }
 
 // swap replaces an entry by the one before it.
-func (p *Plant) swap(n *node, m *effect.Message) {
+func (p *Plant) swap(n *node, m *replication.Message) {
 	e := m.Entries
 	for i := 1; i < len(e); i++ {
 		if e[i].Type == base.EntryCommand && e[i-1].Type == base.EntryCommand && n.w.chance(0.05) {

@@ -9,8 +9,8 @@ import (
 	"testing/cryptotest"
 	"time"
 
+	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/test/tier"
-	"github.com/almanacdb/almanac/internal/words/base"
 )
 
 var (

@@ -16,11 +16,11 @@ import (
 	"github.com/cockroachdb/datadriven"
 
 	"github.com/almanacdb/almanac/internal/cluster/replica"
-	"github.com/almanacdb/almanac/internal/machine/effect"
-	"github.com/almanacdb/almanac/internal/machine/timeline"
+	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/network/transport"
+	"github.com/almanacdb/almanac/internal/statemachine/replication"
+	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 	"github.com/almanacdb/almanac/internal/test/tier"
-	"github.com/almanacdb/almanac/internal/words/base"
 )
 
 var (
@@ -94,7 +94,7 @@ type script struct {
 	shots map[string]*snapshot
 
 	repeated map[string]*repeated
-	kept     []effect.Message // between replicas
+	kept     []replication.Message // between replicas
 	members  int
 	lines    []string // lines of the trace since the last command that printed it
 }

@@ -3,7 +3,7 @@ package simtest
 import (
 	"time"
 
-	"github.com/almanacdb/almanac/internal/words/clock"
+	"github.com/almanacdb/almanac/internal/core/clock"
 )
 
 // Hypervisors pause machines, for snapshots and to move them. Then monotonic time stands still. Mostly the wall clock is right when the

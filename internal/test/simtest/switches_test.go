@@ -8,10 +8,10 @@ import (
 	"testing"
 	"time"
 
-	"github.com/almanacdb/almanac/internal/machine/effect"
+	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/network/wire"
+	"github.com/almanacdb/almanac/internal/statemachine/replication"
 	"github.com/almanacdb/almanac/internal/test/tier"
-	"github.com/almanacdb/almanac/internal/words/base"
 )
 
 var (
@@ -151,7 +151,7 @@ func (s *script) repeatMessages(args) (string, error) {
 	d := s.w.owner(logical(""))
 	for _, m := range s.kept {
 		if to := s.w.node(d.NodeOf(m.To)); to.up {
-			to.receive(d.NodeOf(m.From), []wire.Message{{Replication: new(effect.Message(m))}})
+			to.receive(d.NodeOf(m.From), []wire.Message{{Replication: new(replication.Message(m))}})
 		}
 		s.w.runFor(time.Millisecond)
 	}

@@ -6,10 +6,10 @@ import (
 	"slices"
 
 	"github.com/almanacdb/almanac/internal/cluster/replica"
+	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/disk/logstore"
-	"github.com/almanacdb/almanac/internal/machine/mvcc"
-	"github.com/almanacdb/almanac/internal/machine/timeline"
-	"github.com/almanacdb/almanac/internal/words/base"
+	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
+	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
 // watcher checks every replica after each of its turns.

@@ -9,13 +9,13 @@ import (
 	"time"
 
 	"github.com/almanacdb/almanac/internal/cluster/store"
-	"github.com/almanacdb/almanac/internal/machine/command"
-	"github.com/almanacdb/almanac/internal/machine/plan"
-	"github.com/almanacdb/almanac/internal/machine/raft"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/clock"
 	"github.com/almanacdb/almanac/internal/network/transport"
+	"github.com/almanacdb/almanac/internal/statemachine/allocator"
+	"github.com/almanacdb/almanac/internal/statemachine/command"
+	"github.com/almanacdb/almanac/internal/statemachine/raft"
 	"github.com/almanacdb/almanac/internal/test/lincheck"
-	"github.com/almanacdb/almanac/internal/words/base"
-	"github.com/almanacdb/almanac/internal/words/clock"
 )
 
 // Config says what to simulate.
@@ -210,7 +210,7 @@ func newWorld(cfg Config) *World {
 		w.nodes = append(w.nodes, newNode(w, base.NodeID(i+1)))
 	}
 	if w.ranges = layout(n); w.chained() {
-		plan.Replicating(base.ProtocolChain, w.ranges[1:]) // the system range never is one
+		allocator.Replicating(base.ProtocolChain, w.ranges[1:]) // the system range never is one
 	}
 	return w
 }

@@ -11,14 +11,14 @@ import (
 	"time"
 
 	"github.com/almanacdb/almanac/internal/cluster/replica"
-	"github.com/almanacdb/almanac/internal/machine/effect"
-	"github.com/almanacdb/almanac/internal/words/base"
-	"github.com/almanacdb/almanac/internal/words/clock"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/clock"
+	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
 // Protocol says how to make machines.
 type Protocol struct {
-	New  func(effect.Start) (replica.Machine, error)
+	New  func(replication.Start) (replica.Machine, error)
 	Role base.Role // of every replica, all the time
 }
 
@@ -36,10 +36,10 @@ func Run(t *testing.T, p Protocol) {
 		t.Run(fmt.Sprint(seed), func(t *testing.T) {
 			cryptotest.SetGlobalRandom(t, seed)
 			g := &group{T: t, protocol: p, rng: rand.New(rand.NewPCG(seed, 1)), proposed: make(map[base.LogMark]string)}
-			g.config = effect.Configuration{Epoch: 5}
+			g.config = replication.Configuration{Epoch: 5}
 			for id := base.ReplicaID(1); id <= 3; id++ {
 				g.config.Members = append(g.config.Members, base.ReplicaDescriptor{Replica: id, Node: base.NodeID(id), Role: p.Role})
-				g.peers = append(g.peers, &peer{id: id, applied: first, log: log{term: 5}, hard: effect.HardState{Term: 5, Commit: first}})
+				g.peers = append(g.peers, &peer{id: id, applied: first, log: log{term: 5}, hard: replication.HardState{Term: 5, Commit: first}})
 			}
 			for _, p := range g.peers {
 				g.start(p, false)
@@ -62,7 +62,7 @@ type group struct {
 	protocol Protocol
 	rng      *rand.Rand
 	now      clock.Mono
-	config   effect.Configuration // as placement last wrote it
+	config   replication.Configuration // as placement last wrote it
 	peers    []*peer
 	flights  []flight
 
@@ -74,7 +74,7 @@ type group struct {
 
 type flight struct {
 	at  clock.Mono
-	msg effect.Message
+	msg replication.Message
 }
 
 // peer is a replica with its host. What it applied is durable at once.
@@ -82,8 +82,8 @@ type peer struct {
 	id      base.ReplicaID
 	machine replica.Machine // nil while it is down
 	log     log
-	hard    effect.HardState
-	saves   []effect.Ready
+	hard    replication.HardState
+	saves   []replication.Ready
 	applied uint64
 	mine    map[base.LogMark]bool // proposed since it started
 	asks    []ask
@@ -98,8 +98,8 @@ type ask struct {
 
 func (g *group) start(p *peer, again bool) {
 	p.hard.Commit = max(p.applied, min(p.hard.Commit, p.log.Last()))
-	m, err := g.protocol.New(effect.Start{
-		Range: 1, Replica: p.id, Config: effect.Configuration{Epoch: 5, Members: g.config.Members}, HardState: p.hard, Applied: p.applied,
+	m, err := g.protocol.New(replication.Start{
+		Range: 1, Replica: p.id, Config: replication.Configuration{Epoch: 5, Members: g.config.Members}, HardState: p.hard, Applied: p.applied,
 		Log: &p.log, Tick: tick, ElectionTicks: 10, Restarted: again, Started: g.now,
 	})
 	if err != nil {
@@ -112,10 +112,10 @@ func (g *group) start(p *peer, again bool) {
 func (g *group) configure() {
 	g.config.Epoch++
 	g.config.Term = g.config.Epoch
-	g.notice(effect.Configure{Configuration: g.config})
+	g.notice(replication.Configure{Configuration: g.config})
 }
 
-func (g *group) notice(n effect.Notice) {
+func (g *group) notice(n replication.Notice) {
 	for _, p := range g.peers {
 		if p.machine != nil {
 			p.machine.Notice(g.now, n)
@@ -128,7 +128,7 @@ func (g *group) run(ms int, faults bool) {
 	for i := range ms {
 		g.now = g.now.Add(time.Millisecond)
 		if i%10 == 0 {
-			g.notice(effect.Tick{})
+			g.notice(replication.Tick{})
 		}
 		g.deliver()
 		for _, p := range g.peers {
@@ -202,13 +202,13 @@ func (g *group) answer(p *peer, a ask) bool {
 		return true
 	}
 	reads := m.Reads(g.now, a.since)
-	if reads.Way == effect.ReadHere {
+	if reads.Way == replication.ReadHere {
 		g.reads++
 		if reads.Index < a.must {
 			g.Fatalf("replica %d reads at %d, and %d was answered before", p.id, reads.Index, a.must)
 		}
 	}
-	return reads.Way != effect.ReadLater
+	return reads.Way != replication.ReadLater
 }
 
 func (g *group) apply(p *peer, list []base.Entry) {
@@ -235,7 +235,7 @@ func (g *group) apply(p *peer, list []base.Entry) {
 	}
 }
 
-func (g *group) send(list []effect.Outgoing, faults bool) {
+func (g *group) send(list []replication.Outgoing, faults bool) {
 	for _, out := range list {
 		copies := 1
 		if r := g.rng.IntN(20); faults && r < 2 {
@@ -271,13 +271,13 @@ type log struct {
 	entries []base.Entry
 }
 
-// First implements effect.Log.
+// First implements replication.Log.
 func (l *log) First() uint64 { return first + 1 }
 
-// Last implements effect.Log.
+// Last implements replication.Log.
 func (l *log) Last() uint64 { return first + uint64(len(l.entries)) }
 
-// Term implements effect.Log.
+// Term implements replication.Log.
 func (l *log) Term(i uint64) (uint64, error) {
 	if i == first {
 		return l.term, nil
@@ -285,7 +285,7 @@ func (l *log) Term(i uint64) (uint64, error) {
 	return l.entries[i-first-1].Term, nil
 }
 
-// Entries implements effect.Log.
+// Entries implements replication.Log.
 func (l *log) Entries(lo, hi uint64, _ int) ([]base.Entry, error) {
 	return slices.Clone(l.entries[lo-first-1 : hi-first-1]), nil
 }

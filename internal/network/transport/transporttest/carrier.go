@@ -12,10 +12,10 @@ import (
 	"testing"
 	"time"
 
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/network/transport"
 	"github.com/almanacdb/almanac/internal/network/wire"
-	"github.com/almanacdb/almanac/internal/words/base"
-	"github.com/almanacdb/almanac/internal/words/fault"
 )
 
 // RunCarrier tests a carrier of transport.Links, with Run and beyond.

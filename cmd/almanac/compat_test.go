@@ -1,0 +1,115 @@
+package main
+
+import (
+	"bytes"
+	"context"
+	"flag"
+	"fmt"
+	"os"
+	"path/filepath"
+	"regexp"
+	"runtime"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/spf13/pflag"
+
+	"github.com/almanacdb/almanac/client"
+	"github.com/almanacdb/almanac/cmd/almanac/cli"
+	"github.com/almanacdb/almanac/internal/server/config"
+	"github.com/almanacdb/almanac/internal/test/compat"
+)
+
+var store = flag.String("store", "", "store what this program promises, in place of checking that today's program keeps it")
+
+const promised = "../../internal/test/compat/testdata/commands.txt"
+
+// TestPromises checks that the command line and HTTP still have what they had in the last release.
+func TestPromises(t *testing.T) {
+	if runtime.GOOS == "windows" {
+		t.Skip("nodes don't run on Windows")
+	}
+	program := compat.Program(func(ctx context.Context, args ...string) (string, string, int) {
+		var out, errOut bytes.Buffer
+		exit := run(ctx, &cli.App{In: strings.NewReader(""), Out: &out, Err: &errOut, Dial: client.Open}, args)
+		return out.String(), errOut.String(), exit
+	})
+	if *store != "" {
+		program = compat.Binary(*store)
+	}
+	ctx, cancel := context.WithTimeout(t.Context(), 5*time.Minute)
+	defer cancel()
+	commands := compat.Commands(ctx, program)
+	answers, err := compat.Answers(ctx, program, program, t.TempDir())
+	if err != nil {
+		t.Fatal(err)
+	}
+	now := append(commands, answers...)
+	if *store != "" {
+		for _, line := range commands {
+			name := strings.TrimPrefix(strings.Split(line, "\t")[0], "almanac")
+			if !strings.Contains("\n"+strings.Join(answers, "\n"), "\n"+strings.TrimSpace(name)) {
+				t.Errorf("the session lacks the command%s", name)
+			}
+		}
+		if err := os.WriteFile(promised, []byte(strings.Join(now, "\n")+"\n"), 0o644); err != nil {
+			t.Fatal(err)
+		}
+		return
+	}
+	before, err := compat.Read(promised)
+	if err != nil {
+		t.Fatal(err)
+	}
+	for _, missing := range now.Lacks(before) {
+		t.Errorf("the last release had %s", missing)
+	}
+}
+
+// TestPromisedSettings checks that the environment and the file still set what they set in the last release.
+func TestPromisedSettings(t *testing.T) {
+	before, err := compat.Read(promised)
+	if err != nil {
+		t.Fatal(err)
+	}
+	load := func(args ...string) string {
+		flags := pflag.NewFlagSet("start", pflag.ContinueOnError)
+		config.Flags(flags)
+		if err := flags.Parse(args); err != nil {
+			t.Fatal(err)
+		}
+		c, err := config.Load(flags)
+		return fmt.Sprintf("%+v, %v", c, err)
+	}
+	defaults, found := load(), 0
+	for _, line := range before {
+		if !strings.HasPrefix(line, "almanac start\t") {
+			continue
+		}
+		for _, m := range regexp.MustCompile(`--([a-z-]+)=`).FindAllStringSubmatch(line, -1) {
+			name := m[1]
+			if name == "help" || name == "config" {
+				continue
+			}
+			found++
+			t.Run(name, func(t *testing.T) {
+				file := filepath.Join(t.TempDir(), "settings.yaml")
+				if err := os.WriteFile(file, []byte(name+": '?'\n"), 0o600); err != nil {
+					t.Fatal(err)
+				}
+				if got := load("--config", file); got == defaults || strings.Contains(got, "there is no setting") {
+					t.Errorf("with %s: '?' in the file: %s", name, got)
+				}
+				variable := "ALMANAC_" + strings.ToUpper(strings.ReplaceAll(name, "-", "_"))
+				t.Setenv(variable, "?")
+				if load() == defaults {
+					t.Errorf("%s has no effect", variable)
+				}
+			})
+		}
+	}
+	if found < 20 {
+		t.Errorf("found only %d settings", found)
+	}
+}

@@ -1,0 +1,183 @@
+package oracleclient
+
+import (
+	"maps"
+	"slices"
+	"testing"
+	"time"
+
+	"github.com/almanacdb/almanac/internal/cluster/rpc"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/clock"
+	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/network/transport"
+	"github.com/almanacdb/almanac/internal/network/wire"
+)
+
+// The node that a failure names as the oracle's is asked next, once: it may not know better.
+func TestTheNamedNodeIsAskedNext(t *testing.T) {
+	f := New(Options{
+		Node: 1, Leader: func() base.NodeID { return 0 },
+		SystemNodes: func() []base.NodeID { return []base.NodeID{1, 2, 3} },
+	})
+	var asked []base.NodeID
+	for _, err := range []error{
+		fault.NotLeaderOf(base.SystemRange, 3), fault.NotLeaderOf(base.SystemRange, 0),
+		fault.NotLeaderOf(base.SystemRange, 0), fault.NotLeaderOf(base.SystemRange, 2), fault.NotLeaderOf(base.SystemRange, 2),
+	} {
+		_, _ = f.learn(1, 0, nil, err)
+		asked = append(asked, f.candidate())
+	}
+	if want := []base.NodeID{3, 3, 1, 2, 2}; !slices.Equal(asked, want) {
+		t.Errorf("asked %v, want %v", asked, want)
+	}
+}
+
+// The replica here may have left the range, and then it names an old leader for ever. That costs one failure, not one
+// for each fetch.
+func TestAnOldLeaderIsAskedOnce(t *testing.T) {
+	f := New(Options{
+		Node: 1, Clock: clock.NewManual(0), Leader: func() base.NodeID { return 2 },
+		SystemNodes: func() []base.NodeID { return []base.NodeID{3, 4, 5} },
+	})
+	if to := f.candidate(); to != 2 {
+		t.Fatalf("asks node %d first", to)
+	}
+	_, _ = f.learn(2, 0, nil, fault.NotLeaderOf(base.SystemRange, 3))
+	for range 3 {
+		if to := f.candidate(); to != 3 {
+			t.Errorf("asks node %d, not the oracle's", to)
+		}
+		if _, err := f.learn(3, 0, (&wire.StampsReply{First: 1 << 30}).Append(nil), nil); err != nil {
+			t.Fatal(err)
+		}
+	}
+}
+
+// wires is a transport that keeps the requests for timestamps.
+type wires struct{ calls []*wire.Call }
+
+func (w *wires) Send(_ base.NodeID, _ transport.Class, msgs ...wire.Message) bool {
+	w.calls = append(w.calls, msgs[0].Call)
+	return true
+}
+
+// Each timestamp comes from a fetch that began after its request (K3, T4): requests that come
+// while two fetches are under way share the next one.
+func TestRequestsShareTheNextFetch(t *testing.T) {
+	w, hand := &wires{}, clock.NewManual(1e12)
+	peers := rpc.New(rpc.Options{Node: 1, Clock: hand, Transport: w})
+	f := New(Options{
+		Node: 1, Clock: hand, Peers: peers, Leader: func() base.NodeID { return 2 },
+		SystemNodes: func() []base.NodeID { return nil },
+	})
+	got := make(map[int]base.Timestamp)
+	fetch := func(n int) {
+		f.FetchStamps(n, func(first base.Timestamp, err error) {
+			if err != nil {
+				t.Error(err)
+			}
+			got[n] = first
+		})
+	}
+	answer := func(call int, first base.Timestamp) {
+		body := (&wire.StampsReply{First: first}).Append(nil)
+		peers.Receive(2, []wire.Message{{Reply: &wire.Reply{ID: w.calls[call].ID, Body: body}}})
+	}
+	for n := 1; n <= 4; n++ {
+		fetch(n)
+	}
+	if len(w.calls) != 2 {
+		t.Fatalf("%d fetches are under way", len(w.calls))
+	}
+	answer(1, 200)
+	var m wire.Stamps
+	if err := m.Decode(w.calls[2].Body); err != nil || m.N != 3+4 || len(w.calls) != 3 {
+		t.Fatalf("the next fetch of %d is for %d timestamps, %v", len(w.calls), m.N, err)
+	}
+	answer(0, 100)
+	answer(2, 300)
+	if want := map[int]base.Timestamp{1: 100, 2: 200, 3: 300, 4: 303}; !maps.Equal(got, want) {
+		t.Errorf("got %v, want %v", got, want)
+	}
+}
+
+// An orderer without an oracle time would hand out no failed event again. It only asks for the time that the node knows.
+func TestWhoAsksForTheTimeHasItFetched(t *testing.T) {
+	w, hand := &wires{}, clock.NewManual(1e12)
+	f := New(Options{
+		Node: 1, Clock: hand, Peers: rpc.New(rpc.Options{Node: 1, Clock: hand, Transport: w}),
+		Leader: func() base.NodeID { return 2 }, SystemNodes: func() []base.NodeID { return nil },
+	})
+	if _, _, ok := f.OracleAnchor(); ok || len(w.calls) != 1 {
+		t.Errorf("a new node knows the time: %v; it asked %d times for it", ok, len(w.calls))
+	}
+}
+
+// An answer that took long tells less than an earlier one. But if the oracle is behind what a node knew, another one has taken over.
+func TestTheAnchorThatTellsMostStays(t *testing.T) {
+	hand := clock.NewManual(1e12)
+	f := New(Options{Clock: hand})
+	oracle := func() int64 { return hand.Mono().Sub(0).Milliseconds() }
+	for _, x := range []struct {
+		there, back time.Duration
+		behind      int64
+		want        int64 // how late the node thinks it is, in ms
+	}{
+		{back: 4 * time.Millisecond, want: 4},
+		{want: 0},
+		{there: 3 * time.Millisecond, back: 9 * time.Millisecond, want: 0},
+		{back: time.Millisecond, behind: 50, want: 51},
+	} {
+		began := hand.Mono()
+		hand.Advance(x.there)
+		ms := oracle() - x.behind
+		hand.Advance(x.back)
+		f.anchor(ms, began)
+		if late := oracle() - f.OracleTime(); late < x.want || late > x.want+1 {
+			t.Errorf("after %+v the time is %d ms behind", x, late)
+		}
+	}
+}
+
+// Request ids differ from those of all processes, and begin with a time that the oracle has surely
+// reached, however old the last timestamp is.
+func TestNewRequests(t *testing.T) {
+	w, hand := &wires{}, clock.NewManual(1e12)
+	peers := rpc.New(rpc.Options{Node: 1, Clock: hand, Transport: w})
+	f := New(Options{
+		Node: 1, Clock: hand, Peers: peers, Leader: func() base.NodeID { return 2 },
+		SystemNodes: func() []base.NodeID { return nil },
+	})
+	if id := f.NewRequest(); id != (base.RequestID{}) {
+		t.Errorf("%v was made without a time", id)
+	}
+	if f.NewRequest(); len(w.calls) != 1 {
+		t.Fatalf("a node without a time asks %d times for one", len(w.calls))
+	}
+	seen := base.TimestampAt(5000) + 7
+	peers.Receive(2, []wire.Message{{Reply: &wire.Reply{ID: w.calls[0].ID, Body: (&wire.StampsReply{First: seen}).Append(nil)}}})
+
+	last, start := base.RequestID{}, hand.Mono()
+	for _, after := range []time.Duration{0, 0, time.Millisecond, 9 * time.Second, time.Minute, 0} {
+		hand.Advance(after)
+		id := f.NewRequest()
+		since := id.Since().Millis() - 5000
+		if passed := hand.Mono().Sub(start).Milliseconds(); since > passed || since < passed*99/100-1 {
+			t.Errorf("%d ms after the timestamp the id begins with %d", passed, since)
+		}
+		if id.Client != uint64(seen) || id.Number <= last.Number {
+			t.Errorf("%v follows %v", id, last)
+		}
+		last = id
+	}
+	if len(w.calls) != 2 {
+		t.Errorf("%d fetches: the time must be renewed once, after some seconds", len(w.calls)-1)
+	}
+	// The next oracle is behind: numbers go on from its time, under another name.
+	behind := base.TimestampAt(last.Since().Millis() - 1000)
+	peers.Receive(2, []wire.Message{{Reply: &wire.Reply{ID: w.calls[1].ID, Body: (&wire.StampsReply{First: behind}).Append(nil)}}})
+	if id := f.NewRequest(); id.Since() > behind || id.Client == last.Client {
+		t.Errorf("%v follows %v, and the oracle is at %v", id, last, behind)
+	}
+}

@@ -1,0 +1,102 @@
+package replica
+
+import (
+	"bytes"
+	"sort"
+
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/core/keys"
+)
+
+// Middle returns the key where a split halves the bytes of the range. Keys are divided between
+// logical keys, and a topic between partitions. Middle reads no data, only the engine's estimates. It
+// may take milliseconds, so don't call it in a turn. If almost all bytes belong to one key or
+// partition, it returns an error of kind Invalid.
+func (r *Replica) Middle() ([]byte, error) {
+	d := r.Visible().Descriptor
+	m := &middle{r: r, span: d.Span}
+	total := m.before(d.Span.End)
+	m.half = total / 2
+	m.off = m.half
+	if d.Topic != 0 {
+		m.searchPartitions()
+	} else {
+		m.searchKeys(keys.User(d.Keyspace, nil))
+	}
+	if m.err != nil {
+		return nil, m.err
+	}
+	if m.key == nil || m.off > total*3/8 {
+		what := "key"
+		if d.Topic != 0 {
+			what = "partition"
+		}
+		return nil, fault.New(fault.Invalid, "almost all of the %d MiB in range %d belong to one %s", total>>20, r.id, what).OnRange(r.id)
+	}
+	return m.key, nil
+}
+
+// middle is a search for the key that has half of a range's bytes before it.
+type middle struct {
+	r    *Replica
+	span base.Span
+	half uint64
+	key  []byte // the best one so far
+	off  uint64 // how many bytes it is away from half
+	err  error
+}
+
+// before returns the bytes of the range before a key.
+func (m *middle) before(key []byte) uint64 {
+	n, err := used(m.r.opts.Engine, base.Span{Start: m.span.Start, End: key})
+	if err != nil {
+		m.err = err
+	}
+	return n
+}
+
+// reaches says whether half of the bytes are before a key. It remembers the best key.
+func (m *middle) reaches(key []byte) bool {
+	if bytes.Compare(key, m.span.Start) <= 0 {
+		return false
+	}
+	if bytes.Compare(key, m.span.End) >= 0 {
+		return true
+	}
+	n := m.before(key)
+	if off := max(n, m.half) - min(n, m.half); off < m.off {
+		m.key, m.off = key, off
+	}
+	return n >= m.half
+}
+
+func (m *middle) searchPartitions() {
+	first, err := keys.DecodePartition(m.span.Start)
+	if err != nil {
+		m.err = err
+		return
+	}
+	last, err := keys.DecodePartition(m.span.End)
+	if err != nil {
+		m.err = err
+		return
+	}
+	sort.Search(int(last.Partition-first.Partition), func(i int) bool {
+		return m.reaches(keys.Partition(base.PartitionID{Topic: first.Topic, Partition: first.Partition + base.Partition(i)}))
+	})
+}
+
+// longestMiddle is how long a key may get by which a range is divided. Every node has it in memory.
+const longestMiddle = 512
+
+// searchKeys finds the key byte by byte, so that it gets no longer than necessary.
+func (m *middle) searchKeys(key []byte) {
+	for m.off > m.half/8 && m.err == nil && len(key) < longestMiddle {
+		next := sort.Search(256, func(b int) bool { return m.reaches(append(bytes.Clone(key), byte(b))) })
+		if next == 0 {
+			return // one key has the middle
+		}
+		key = append(key, byte(next-1))
+	}
+}

@@ -1,0 +1,80 @@
+package scheduler
+
+import (
+	"sync"
+
+	"github.com/almanacdb/almanac/internal/core/base"
+)
+
+// mail is an item in the mailbox, either for a replica or for the worker itself.
+type mail struct {
+	rng   base.RangeID
+	item  Item
+	run   func(*Worker) // set if the mail is for the worker
+	saved *save         // set if the mail is from the committer
+	// answer says that the replica has asked for this item.
+	answer bool
+}
+
+// mailbox is the bounded inbox of a worker. Any goroutine may post, and the worker empties it.
+type mailbox struct {
+	mu     sync.Mutex
+	items  []mail
+	spare  []mail
+	limit  int
+	closed bool
+	signal chan struct{} // capacity 1
+}
+
+func newMailbox(limit int) *mailbox {
+	return &mailbox{limit: limit, signal: make(chan struct{}, 1)}
+}
+
+// post adds an item. It returns false if the mailbox is full or closed. It always accepts
+// answers, mail from the committer and mail for the worker itself, because there are few of
+// them.
+func (b *mailbox) post(m mail) bool {
+	b.mu.Lock()
+	if b.closed || (m.run == nil && m.saved == nil && !m.answer && len(b.items) >= b.limit) {
+		b.mu.Unlock()
+		return false
+	}
+	b.items = append(b.items, m)
+	first := len(b.items) == 1
+	b.mu.Unlock()
+	if first {
+		wake(b.signal)
+	}
+	return true
+}
+
+// wake sends a signal, unless one waits already.
+func wake(signal chan struct{}) {
+	select {
+	case signal <- struct{}{}:
+	default:
+	}
+}
+
+// drain returns all items. The slice is valid until the next call.
+func (b *mailbox) drain() []mail {
+	b.mu.Lock()
+	items := b.items
+	b.items = b.spare[:0]
+	b.mu.Unlock()
+	b.spare = items
+	return items
+}
+
+func (b *mailbox) pending() bool {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	return len(b.items) > 0
+}
+
+func (b *mailbox) close() {
+	b.mu.Lock()
+	b.closed = true
+	b.mu.Unlock()
+	wake(b.signal)
+}

@@ -1,0 +1,306 @@
+package store
+
+import (
+	"errors"
+	"fmt"
+	"math/rand/v2"
+	"slices"
+	"testing"
+	"time"
+
+	"github.com/cockroachdb/pebble/v2/vfs"
+
+	"github.com/almanacdb/almanac/internal/cluster/replica"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/keys"
+	"github.com/almanacdb/almanac/internal/disk/engine"
+	"github.com/almanacdb/almanac/internal/network/wire"
+	"github.com/almanacdb/almanac/internal/statemachine/command"
+	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
+	"github.com/almanacdb/almanac/internal/test/poll"
+)
+
+// keepHistory changes for how long all versions are kept. No request may be tried twice then.
+func keepHistory(t *testing.T, d time.Duration) {
+	kept, window := command.HistoryKept, command.RequestWindow
+	command.HistoryKept, command.RequestWindow = d, d-time.Minute
+	t.Cleanup(func() { command.HistoryKept, command.RequestWindow = kept, window })
+}
+
+// compact raises the horizon of the default keyspace's only range.
+func (c *cluster) compact(at base.Timestamp) {
+	c.t.Helper()
+	c.compactRange(descriptor(base.DefaultRange, base.DefaultKeyspace), at)
+}
+
+func (c *cluster) compactRange(d base.RangeDescriptor, at base.Timestamp) {
+	c.t.Helper()
+	body := &command.SetHorizon{Span: d.Span, Horizon: at}
+	env, err := command.Encode(command.Header{Kind: command.KindSetHorizon, SpanEpoch: d.SpanEpoch}, body)
+	if err != nil {
+		c.t.Fatal(err)
+	}
+	s := c.leader(d.Range).store
+	res, err := await(c.t, func(done func(command.Result, error)) {
+		s.Propose(0, d.Range, env, s.opts.Clock.Mono().Add(patience), done)
+	})
+	if err != nil || res.Refusal != nil {
+		c.t.Fatalf("%v, %v", err, res.Refusal)
+	}
+}
+
+// K8: once the horizon has passed old versions, every replica deletes them, also if nobody writes any more.
+func TestOldVersionsGo(t *testing.T) {
+	keepHistory(t, 300*time.Millisecond)
+	c := newCluster(t, 3, func(o *Options) { o.Collect = Collect{Every: time.Millisecond, Least: 1, Looks: 7, Piece: 200} })
+	c.found()
+	var last base.Timestamp
+	for i := range 100 {
+		last = c.put(fmt.Sprint("k", i%5), fmt.Sprint("value ", i))
+	}
+	c.compact(last)
+	span := keys.KeyspaceSpan(base.DefaultKeyspace)
+	for _, m := range c.members { // as if a pass had ended just below the horizon
+		m.store.old.mu.Lock()
+		m.store.old.last[base.DefaultRange] = passed{limit: last - 1, clock: last + base.TimestampAt(time.Hour.Milliseconds())}
+		m.store.old.mu.Unlock()
+	}
+	for _, m := range c.members {
+		poll.True(t, "the end of all old versions", func() bool {
+			for _, m := range c.members { // the leader may have to raise the clock
+				m.store.Learn(Cluster{Level: command.Level})
+			}
+			old, err := mvcc.OldBytes(m.state, span)
+			if err != nil {
+				t.Fatal(err)
+			}
+			v := m.store.Replica(base.DefaultRange)
+			return old == 0 && v.Old == 0 && v.OldCounted
+		})
+		for i := range 5 {
+			m.wants(fmt.Sprint("k", i), fmt.Sprint("value ", 95+i))
+		}
+	}
+}
+
+// Nobody knows how many old versions a range has after a split, or if an earlier release wrote it. A pass counts them, also if none of
+// them can go.
+func TestOldVersionsAreCounted(t *testing.T) {
+	c := newCluster(t, 1, func(o *Options) { o.Collect = Collect{Every: time.Millisecond, Least: 1, Looks: 2, Piece: 20} })
+	c.found()
+	m := c.members[0]
+	for i := range 20 {
+		c.put([]string{"a", "b", "y", "z"}[i%4], fmt.Sprint(i))
+	}
+	counted := func(r base.RangeID) {
+		t.Helper()
+		poll.True(t, "a count", func() bool {
+			m.store.Learn(Cluster{Level: command.Level})
+			return m.store.Replica(r).OldCounted
+		})
+		v := m.store.Replica(r)
+		if old, err := mvcc.OldBytes(m.state, v.Descriptor.Span); err != nil || v.Old != old || old == 0 {
+			t.Errorf("range %d has %d old bytes, %v, and counts %d", r, old, err, v.Old)
+		}
+	}
+	c.split("m", 10)
+	c.leader(10)
+	counted(base.DefaultRange)
+	counted(10)
+	m.stop()
+	record, _, err := m.state.Get(keys.RangeState(10))
+	if err != nil {
+		t.Fatal(err)
+	}
+	st, err := command.DecodeState(record)
+	if err != nil {
+		t.Fatal(err)
+	}
+	st.Old, st.OldEpoch = 0, 0
+	b := m.state.NewBatch(false)
+	if err := errors.Join(b.Set(keys.RangeState(10), command.EncodeState(nil, st)), b.Commit(false)); err != nil {
+		t.Fatal(err)
+	}
+	m.start()
+	c.leader(10)
+	counted(10)
+}
+
+// Whenever the power is cut, the keys are as they were written, deleted ones stay deleted, and the state record knows what is left.
+func TestPowerCutsAmidCollections(t *testing.T) {
+	keepHistory(t, time.Millisecond)
+	c := newCluster(t, 1, func(o *Options) { o.Collect = Collect{Every: time.Millisecond, Least: 1, Looks: 2, Piece: 200} })
+	c.found()
+	m := c.members[0]
+	for round := range 12 {
+		last := base.Timestamp(0)
+		for i := range 20 {
+			last = c.put(fmt.Sprint("k", i%4), fmt.Sprint(round, i))
+		}
+		last = max(last, c.remove("k0"))
+		c.compact(last)
+		before := m.store.Replica(base.DefaultRange).Old
+		poll.True(t, "a part of a pass", func() bool {
+			m.store.Learn(Cluster{Level: command.Level})
+			return m.store.Replica(base.DefaultRange).Old <= before*int64(round%4)/4
+		})
+		if round%2 == 0 {
+			if err := m.state.Flush(); err != nil {
+				t.Fatal(err)
+			}
+		}
+		m.crash()
+		m.start()
+		for i, want := range []string{"", fmt.Sprint(round, 17), fmt.Sprint(round, 18), fmt.Sprint(round, 19)} {
+			m.wants(fmt.Sprint("k", i), want)
+		}
+	}
+	poll.True(t, "the end of all old versions", func() bool {
+		m.store.Learn(Cluster{Level: command.Level})
+		old, err := mvcc.OldBytes(m.state, keys.KeyspaceSpan(base.DefaultKeyspace))
+		return err == nil && old == 0 && m.store.Replica(base.DefaultRange).Old == 0
+	})
+}
+
+// remove deletes a key.
+func (c *cluster) remove(k string) base.Timestamp {
+	c.t.Helper()
+	txn := &mvcc.Txn{Then: []mvcc.Op{{Kind: mvcc.OpDelete, Span: base.PointSpan(key(k))}}}
+	env, err := command.Encode(command.Header{Kind: command.KindTxn, SpanEpoch: 1}, txn)
+	if err != nil {
+		c.t.Fatal(err)
+	}
+	s := c.leader(base.DefaultRange).store
+	res, err := await(c.t, func(done func(command.Result, error)) {
+		s.Propose(0, base.DefaultRange, env, s.opts.Clock.Mono().Add(patience), done)
+	})
+	if err != nil || res.Refusal != nil {
+		c.t.Fatalf("%v, %v", err, res.Refusal)
+	}
+	return res.Stamp
+}
+
+// One key that is overwritten again and again takes little disk space, as long as the horizon follows.
+func TestAKeyThatIsOverwrittenForEverStaysSmall(t *testing.T) {
+	keepHistory(t, time.Millisecond)
+	disk, err := engine.OpenPebble("db", engine.Options{FS: vfs.NewMem(), MemtableBytes: 1 << 20})
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() {
+		if err := disk.Close(); err != nil {
+			t.Error(err)
+		}
+	})
+	c := newCluster(t, 1, func(o *Options) { o.Engine, o.Collect = disk, Collect{Every: time.Millisecond} })
+	c.found()
+	random, most := rand.NewChaCha8([32]byte{}), uint64(0)
+	lower, upper := keys.FamilySpan(keys.FamilyVersion, keys.KeyspaceSpan(base.DefaultKeyspace))
+	value := make([]byte, 64<<10)
+	for i := range 300 { // 19 MB
+		_, _ = random.Read(value)
+		if last := c.put("k", string(value)); i%10 == 0 {
+			c.compact(last)
+			poll.True(t, "few old versions", func() bool {
+				c.members[0].store.Learn(Cluster{Level: command.Level})
+				return c.members[0].store.Replica(base.DefaultRange).Old < 3<<20
+			})
+		}
+		n, err := disk.DiskUsage(lower, upper)
+		if err != nil {
+			t.Fatal(err)
+		}
+		most = max(most, n)
+	}
+	if most > 12<<20 {
+		t.Errorf("one key of 64 KiB took up to %d bytes on disk", most)
+	}
+}
+
+// K8: the newest versions of when a read began may be gone once the horizon has passed them.
+func TestAReadOfNewestVersionsBeginsAnewWhenTheHorizonPassesIt(t *testing.T) {
+	c := newCluster(t, 1, nil)
+	c.found()
+	c.put("a", "1")
+	s, reads := c.members[0].store, 0
+	inner := s.opts.Engine
+	defer func() { s.opts.Engine = inner }()
+	s.opts.Engine = interrupted{inner, func() {
+		if reads++; reads == 1 {
+			c.compact(c.put("a", "2"))
+		}
+	}}
+	reply, err := s.ReadLocal(nil, base.DefaultRange, []wire.Read{{Span: base.PointSpan(key("a"))}}, 0)
+	if err != nil || reads != 2 || string(reply.Results[0].KVs[0].Value) != "2" {
+		t.Errorf("after %d reads: %+v, %v", reads, reply, err)
+	}
+}
+
+// K8: a replica that lags keeps the versions by which the commands that it has yet to apply may find an earlier try of theirs. So it
+// goes by the clock of its own state, whatever the time is.
+func TestAReplicaCollectsByItsOwnClock(t *testing.T) {
+	c := newCluster(t, 3, nil)
+	c.found()
+	last := c.put("a", "1")
+	c.compact(last)
+	for _, m := range c.members {
+		poll.True(t, "the horizon", func() bool { return m.store.Replica(base.DefaultRange).Horizon == last })
+		poll.True(t, "a time of the oracle", func() bool { return m.stamps(1) > last })
+		v := m.store.Replica(base.DefaultRange)
+		if limit := m.store.old.limit(m.Mono().Add(time.Hour), v); limit >= last {
+			t.Errorf("node %d is at %v, and would collect up to %v", m.id, v.Clock, limit)
+		}
+	}
+}
+
+// A transaction that has locks may yet write below the horizon.
+func TestVersionsStayAboveTheOldestLock(t *testing.T) {
+	v := &replica.Visible{Horizon: base.TimestampAt(1000), Clock: base.TimestampAt(1 << 30), Locks: 1, Settled: base.TimestampAt(900)}
+	if got := new(collector).limit(0, v); got != v.Settled {
+		t.Errorf("versions up to %v go", got)
+	}
+	v.Locks, v.Settled = 0, 5 // nothing was written since
+	if got := new(collector).limit(0, v); got != v.Horizon {
+		t.Errorf("without a lock, versions up to %v go", got)
+	}
+}
+
+// One round visits every range. The first range, which always has new garbage under steady writes,
+// must not keep the others from being collected.
+func TestCollectorVisitsEveryRangeInOneRound(t *testing.T) {
+	keepHistory(t, time.Millisecond)
+	c := newCluster(t, 1, func(o *Options) { o.Collect = Collect{Every: 24 * time.Hour, Least: 1} })
+	c.found()
+	s := c.members[0].store
+	c.split("m", 10)
+	c.split("t", 11)
+	names := []string{"a", "m", "t"}
+	for _, k := range names {
+		c.put(k, "old")
+		d := c.owner(k)
+		c.compactRange(d, c.put(k, "new"))
+	}
+	for _, k := range names {
+		poll.True(t, "the range's clock to pass its old version", func() bool {
+			c.put(k+" later", "")
+			v := s.Replica(c.owner(k).Range)
+			return s.old.limit(0, v) == v.Horizon
+		})
+	}
+	poll.True(t, "the collector to be idle", func() bool {
+		s.old.mu.Lock()
+		defer s.old.mu.Unlock()
+		if s.old.pass != nil {
+			return false
+		}
+		s.old.looked = 0 // Exactly one more round is due.
+		return true
+	})
+	poll.True(t, "the old versions of all ranges to be collected", func() bool {
+		s.Learn(Cluster{Level: command.Level})
+		return !slices.ContainsFunc(names, func(k string) bool {
+			old, err := mvcc.OldBytes(c.members[0].state, base.PointSpan(key(k)))
+			return err != nil || old > 0
+		})
+	})
+}

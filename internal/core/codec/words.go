@@ -1,0 +1,255 @@
+package codec
+
+import (
+	"encoding/binary"
+
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/fault"
+)
+
+// AppendSpans appends a list of spans.
+func AppendSpans(b []byte, list []base.Span) []byte {
+	return AppendList(b, list, func(b []byte, s *base.Span) []byte { return AppendSpan(b, *s) })
+}
+
+// Spans reads a list of spans; an empty one is nil.
+func (r *Reader) Spans() []base.Span {
+	return List(r, 2, func(r *Reader, s *base.Span) { *s = r.Span() })
+}
+
+// AppendSpan appends a span: twice the length of its start, plus one if the span is a
+// point, then the start. A point goes on with a zero byte, so that a Reader returns start
+// and end as one slice of its input; another span goes on with its end.
+func AppendSpan(b []byte, s base.Span) []byte {
+	n := uint64(len(s.Start)) << 1
+	if s.IsPoint() {
+		return append(binary.AppendUvarint(b, n|1), s.End...)
+	}
+	return AppendBytes(append(binary.AppendUvarint(b, n), s.Start...), s.End)
+}
+
+// Span reads a span.
+func (r *Reader) Span() base.Span {
+	n := r.Uvarint()
+	if n&1 == 0 {
+		var s base.Span
+		if n > 0 {
+			s.Start = r.Take(n >> 1)
+		}
+		if s.End = r.Bytes(); s.IsPoint() {
+			r.Fail("a span is a point and does not say so")
+		}
+		return s
+	}
+	end := r.Take(n>>1 + 1)
+	if r.err != nil {
+		return base.Span{}
+	}
+	l := len(end) - 1
+	if end[l] != 0 {
+		r.Fail("a span is no point and says that it is one")
+		return base.Span{}
+	}
+	if l == 0 {
+		return base.Span{End: end}
+	}
+	return base.Span{Start: end[:l:l], End: end}
+}
+
+// AppendPosition appends a position.
+func AppendPosition(b []byte, p base.Position) []byte {
+	return binary.AppendUvarint(binary.AppendVarint(b, p.DueMS), p.Seq)
+}
+
+// Position reads a position.
+func (r *Reader) Position() base.Position { return base.Position{DueMS: r.Varint(), Seq: r.Uvarint()} }
+
+// AppendRequest appends the id of a request, in 16 bytes whose order is that of clients, then numbers.
+func AppendRequest(b []byte, id base.RequestID) []byte {
+	return binary.BigEndian.AppendUint64(binary.BigEndian.AppendUint64(b, id.Client), id.Number)
+}
+
+// Request reads the id of a request.
+func (r *Reader) Request() (id base.RequestID) {
+	if b := r.Take(16); b != nil {
+		id = base.RequestID{Client: binary.BigEndian.Uint64(b), Number: binary.BigEndian.Uint64(b[8:])}
+	}
+	return id
+}
+
+// AppendMark appends a log mark.
+func AppendMark(b []byte, m base.LogMark) []byte {
+	return AppendNumbers(b, m.Index, m.Term)
+}
+
+// Mark reads a log mark.
+func (r *Reader) Mark() base.LogMark { return base.LogMark{Index: r.Uvarint(), Term: r.Uvarint()} }
+
+// AppendRange appends a range descriptor. Only that of a chain has a term and a target.
+func AppendRange(b []byte, d *base.RangeDescriptor) []byte {
+	b = AppendSpan(binary.AppendUvarint(b, uint64(d.Range)), d.Span)
+	b = AppendNumbers(b, d.SpanEpoch, d.ConfigEpoch)
+	b = append(b, byte(d.Protocol))
+	b = AppendNumbers(b, uint64(d.Keyspace), uint64(d.Topic))
+	b = binary.AppendUvarint(AppendList(b, d.Replicas, AppendReplica), uint64(d.NextReplica))
+	if d.Protocol == base.ProtocolChain {
+		b = append(binary.AppendUvarint(b, d.Term), d.Target)
+	}
+	return b
+}
+
+// Range reads a range descriptor, which takes at least MinRange bytes. It refuses replicas with roles of another protocol.
+func (r *Reader) Range(d *base.RangeDescriptor) {
+	d.Range = base.RangeID(r.Uvarint())
+	d.Span = r.Span()
+	d.SpanEpoch, d.ConfigEpoch = r.Uvarint(), r.Uvarint()
+	d.Protocol = base.Protocol(r.Byte())
+	d.Keyspace, d.Topic = base.KeyspaceID(r.Uvarint()), base.TopicID(r.Uvarint())
+	d.Replicas, d.NextReplica = List(r, MinReplica, (*Reader).Replica), base.ReplicaID(r.Uvarint())
+	if d.Protocol == base.ProtocolChain {
+		d.Term, d.Target = r.Uvarint(), r.Byte()
+	}
+	for _, m := range d.Replicas {
+		if !d.Protocol.Has(m.Role) {
+			r.Fail("replica %d has role %d, which %s does not know", m.Replica, m.Role, d.Protocol)
+		}
+	}
+}
+
+// AppendReplica appends a replica descriptor.
+func AppendReplica(b []byte, d *base.ReplicaDescriptor) []byte {
+	b = binary.BigEndian.AppendUint64(binary.AppendUvarint(b, uint64(d.Node)), uint64(d.Instance))
+	return append(binary.AppendUvarint(b, uint64(d.Replica)), byte(d.Role))
+}
+
+// Replica reads a replica descriptor, which takes at least MinReplica bytes.
+func (r *Reader) Replica(d *base.ReplicaDescriptor) {
+	d.Node, d.Instance = base.NodeID(r.Uvarint()), r.Instance()
+	d.Replica, d.Role = base.ReplicaID(r.Uvarint()), base.Role(r.Byte())
+}
+
+// The fewest bytes that descriptors take, for List.
+const (
+	MinRange   = 10
+	MinReplica = 11
+	MinNode    = 16
+)
+
+// Instance reads the id of an instance, which takes 8 bytes.
+func (r *Reader) Instance() (id base.InstanceID) {
+	if b := r.Take(8); b != nil {
+		id = base.InstanceID(binary.BigEndian.Uint64(b))
+	}
+	return id
+}
+
+// AppendNode appends a node descriptor.
+func AppendNode(b []byte, n *base.NodeDescriptor) []byte {
+	b = binary.AppendUvarint(b, uint64(n.Node))
+	for _, s := range [...]string{n.Address, n.Peer, n.HTTP, n.Version} {
+		b = AppendBytes(b, s)
+	}
+	b = binary.BigEndian.AppendUint64(b, uint64(n.Instance))
+	return AppendNumbers(b, n.Incarnation.Directory, n.Incarnation.Starts, n.Incarnation.Process)
+}
+
+// Node reads a node descriptor, which takes at least MinNode bytes.
+func (r *Reader) Node(n *base.NodeDescriptor) {
+	n.Node = base.NodeID(r.Uvarint())
+	n.Address, n.Peer, n.HTTP, n.Version = r.Text(), r.Text(), r.Text(), r.Text()
+	n.Instance = r.Instance()
+	n.Incarnation = base.Incarnation{Directory: r.Uvarint(), Starts: r.Uvarint(), Process: r.Uvarint()}
+}
+
+// AppendFault appends an error without its cause; nil is allowed.
+func AppendFault(b []byte, f *fault.Error) []byte {
+	if f == nil {
+		return append(b, 0)
+	}
+	form := byte(1)
+	switch {
+	case f.Holder != nil:
+		form = 2
+	case f.Item != nil:
+		form = 3
+	}
+	b = AppendBytes(append(b, form, byte(f.Kind)), f.Text)
+	b = AppendBytes(b, f.Remedy)
+	b = AppendNumbers(b, uint64(f.Leader), uint64(f.Range))
+	b = binary.AppendVarint(AppendList(b, f.Routes, AppendRange), f.RetryAfterMS)
+	switch form {
+	case 2:
+		b = AppendHolder(b, f.Holder)
+	case 3:
+		b = append(binary.AppendUvarint(b, uint64(f.Item.Index)), f.Item.Answer, byte(f.Item.Why))
+		b = binary.AppendVarint(b, f.Item.LastSeq)
+	}
+	return b
+}
+
+// Fault reads an error; nil if there is none.
+func (r *Reader) Fault() *fault.Error {
+	form := r.Byte() // 2: it has a holder, 3: an item
+	switch {
+	case form == 0:
+		return nil
+	case form > 3:
+		r.Fail("an error has the form %d", form)
+		return nil
+	}
+	f := &fault.Error{
+		Kind: fault.Kind(r.Byte()), Text: r.Text(), Remedy: r.Text(),
+		Leader: base.NodeID(r.Uvarint()), Range: base.RangeID(r.Uvarint()),
+		Routes: List(r, MinRange, (*Reader).Range), RetryAfterMS: r.Varint(),
+	}
+	switch form {
+	case 2:
+		f.Holder = new(base.Holder)
+		r.Holder(f.Holder)
+	case 3:
+		f.Item = &fault.Item{Index: r.Uint32(), Answer: r.Byte(), Why: fault.Kind(r.Byte()), LastSeq: r.Varint()}
+	}
+	return f
+}
+
+// AppendAttempt appends the name of an attempt.
+func AppendAttempt(b []byte, a base.Attempt) []byte {
+	return binary.BigEndian.AppendUint64(binary.BigEndian.AppendUint64(b, uint64(a.Expires)), a.Random)
+}
+
+// Attempt reads the name of an attempt.
+func (r *Reader) Attempt() (a base.Attempt) {
+	if b := r.Take(16); b != nil {
+		a = base.Attempt{Expires: base.Timestamp(binary.BigEndian.Uint64(b)), Random: binary.BigEndian.Uint64(b[8:])}
+	}
+	return a
+}
+
+// AppendHolder appends who has locked a key.
+func AppendHolder(b []byte, h *base.Holder) []byte {
+	b = AppendRequest(AppendBytes(AppendAttempt(b, h.Attempt), h.Primary), h.Request)
+	b = AppendBytes(binary.AppendUvarint(b, uint64(h.At)), h.First)
+	return AppendBytes(AppendBytes(b, h.Last), h.Key)
+}
+
+// Holder reads who has locked a key.
+func (r *Reader) Holder(h *base.Holder) {
+	h.Attempt, h.Primary, h.Request = r.Attempt(), r.Bytes(), r.Request()
+	h.At, h.First, h.Last, h.Key = base.Timestamp(r.Uvarint()), r.Bytes(), r.Bytes(), r.Bytes()
+}
+
+// AppendTopicPolicy appends the policy that the ranges of a topic enforce.
+func AppendTopicPolicy(b []byte, p *base.TopicPolicy) []byte {
+	b = binary.AppendVarint(AppendNumbers(b, p.Version, p.MaxEventBytes), p.MaxHorizonMS)
+	b = AppendBool(binary.AppendVarint(b, p.DedupWindowMS), p.KeyIndex)
+	b = AppendBool(AppendNumbers(binary.AppendVarint(b, p.RetentionMS), p.RetentionBytes), p.RetentionHard)
+	return AppendNumbers(b, p.QuotaBytes, p.RateEvents, p.RateBytes, uint64(p.Partitions))
+}
+
+// TopicPolicy reads the policy that the ranges of a topic enforce.
+func (r *Reader) TopicPolicy(p *base.TopicPolicy) {
+	p.Version, p.MaxEventBytes, p.MaxHorizonMS = r.Uvarint(), r.Uvarint(), r.Varint()
+	p.DedupWindowMS, p.KeyIndex = r.Varint(), r.Bool()
+	p.RetentionMS, p.RetentionBytes, p.RetentionHard = r.Varint(), r.Uvarint(), r.Bool()
+	p.QuotaBytes, p.RateEvents, p.RateBytes, p.Partitions = r.Uvarint(), r.Uvarint(), r.Uvarint(), r.Uint32()
+}

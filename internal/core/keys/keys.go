@@ -1,0 +1,326 @@
+// Package keys encodes every key on disk. A logical key says what a record is about: a system
+// record, a user's key, or a partition of a topic. A physical key is (family, logical key,
+// suffix). Physical keys are ordered by their bytes, so a range owns the same logical span in
+// every family. The encoding is on disk and never changes.
+package keys
+
+import (
+	"bytes"
+	"encoding/binary"
+	"fmt"
+	"slices"
+
+	"github.com/almanacdb/almanac/internal/core/base"
+)
+
+// Family is the first byte of a physical key. It says what kind of record the key has.
+type Family byte
+
+// These are the families. The keys of FamilyRangeState contain a range id; those of all others
+// contain a logical key. † marks families that are reserved for
+// what docs/NEXT.md lists.
+const (
+	FamilyRangeState Family = 0x01 // state record of a range
+	FamilyVersion    Family = 0x10 // versions of keys; the suffix is the inverted timestamp
+	FamilyLock       Family = 0x11 // locks of transactions over several ranges
+	FamilyTxn        Family = 0x12 // what the range knows of them; the suffix is the attempt
+	FamilyPartition  Family = 0x20 // meta record of a partition
+	FamilyTimeline   Family = 0x21 // events; the suffix is the position
+	FamilyMessageID  Family = 0x22 // message ids that are taken; the suffix is level, bucket, id
+	FamilyMoved      Family = 0x23 // first sequence → position of an event that was moved
+	FamilyGroup      Family = 0x24 // consumer groups with their cursors; the suffix is the group id
+	FamilyAcked      Family = 0x25 // acked positions above a cursor; the suffix is group id and position
+	FamilyRetry      Family = 0x26 // events that a group gets again; the suffix is group id and position
+	FamilyDead       Family = 0x27 // dead letters; the suffix is group id and number
+	FamilyIntent     Family = 0x29 // what transactions will do to events, and marks of what they are about
+	FamilyTimer      Family = 0x2a // † timers
+	FamilyRequest    Family = 0x2b // requests that published; the suffix is minute, request, first event, number of events
+	FamilyMilestone  Family = 0x2c // number of the events up to a position below the clock; the suffix is the position
+	FamilyKeyIndex   Family = 0x2d // events by ordering key and sequence, in topics that ask for it
+	FamilyGuard      Family = 0x2e // events whose guard is not decided; the suffix is the position
+)
+
+// SpanFamilies are the families that belong to the logical span of a range, in the order of
+// their keys.
+var SpanFamilies = []Family{
+	FamilyVersion, FamilyLock, FamilyTxn, FamilyPartition, FamilyTimeline, FamilyMessageID,
+	FamilyMoved, FamilyGroup, FamilyAcked, FamilyRetry, FamilyDead,
+	FamilyIntent, FamilyTimer, FamilyRequest, FamilyMilestone, FamilyKeyIndex, FamilyGuard,
+}
+
+// LastingFamilies are the SpanFamilies without those that only say which transactions are under way.
+var LastingFamilies = slices.DeleteFunc(slices.Clone(SpanFamilies), func(f Family) bool {
+	return f == FamilyLock || f == FamilyTxn || f == FamilyIntent
+})
+
+// These are the first bytes of logical keys.
+const (
+	tagKeyspace = 0x02
+	tagTopic    = 0x03
+)
+
+// AppendOrdered appends n as its length in one byte and then the shortest big-endian bytes. The
+// order of these encodings is the order of the numbers.
+func AppendOrdered(b []byte, n uint64) []byte {
+	var buf [8]byte
+	binary.BigEndian.PutUint64(buf[:], n)
+	i := 0
+	for i < 8 && buf[i] == 0 {
+		i++
+	}
+	b = append(b, byte(8-i))
+	return append(b, buf[i:]...)
+}
+
+// DecodeOrdered decodes a number from AppendOrdered and returns the rest of b.
+func DecodeOrdered(b []byte) (n uint64, rest []byte, err error) {
+	if len(b) == 0 || b[0] > 8 || len(b) < 1+int(b[0]) {
+		return 0, nil, fmt.Errorf("ordered number is cut short: %x", b)
+	}
+	l := int(b[0])
+	if l > 0 && b[1] == 0 {
+		return 0, nil, fmt.Errorf("ordered number is not minimal: %x", b)
+	}
+	for _, c := range b[1 : 1+l] {
+		n = n<<8 | uint64(c)
+	}
+	return n, b[1+l:], nil
+}
+
+// User returns the logical key of a key in a keyspace.
+func User(ks base.KeyspaceID, key []byte) []byte {
+	b := make([]byte, 0, 11+len(key))
+	b = AppendOrdered(append(b, tagKeyspace), uint64(ks))
+	return append(b, key...)
+}
+
+// DecodeUser splits a logical key from User. key is a part of logical.
+func DecodeUser(logical []byte) (ks base.KeyspaceID, key []byte, err error) {
+	if len(logical) == 0 || logical[0] != tagKeyspace {
+		return 0, nil, fmt.Errorf("logical key %x is not in a keyspace", logical)
+	}
+	n, rest, err := DecodeOrdered(logical[1:])
+	return base.KeyspaceID(n), rest, err
+}
+
+// UserKey returns the user's key in a logical key from User, as a part of it. Of other keys it returns
+// less.
+func UserKey(logical []byte) []byte {
+	if len(logical) < 2 {
+		return nil
+	}
+	return logical[min(2+int(logical[1]), len(logical)):]
+}
+
+// KeyspaceSpan returns the logical span of a keyspace.
+func KeyspaceSpan(ks base.KeyspaceID) base.Span {
+	start := User(ks, nil)
+	return base.Span{Start: start, End: base.PrefixEnd(start)}
+}
+
+// UserSpan returns the logical span of [start, end) in a keyspace. An empty end means the end
+// of the keyspace.
+func UserSpan(ks base.KeyspaceID, start, end []byte) base.Span {
+	s := base.Span{Start: User(ks, start)}
+	if len(end) == 0 {
+		s.End = KeyspaceSpan(ks).End
+	} else {
+		s.End = User(ks, end)
+	}
+	return s
+}
+
+// Partition returns the logical key of a partition.
+func Partition(p base.PartitionID) []byte { return AppendPartition(make([]byte, 0, PartitionSize), p) }
+
+// PartitionSize is the length of the longest logical key of a partition.
+const PartitionSize = 1 + 9 + 5
+
+// AppendPartition appends the logical key of a partition.
+func AppendPartition(b []byte, p base.PartitionID) []byte {
+	return AppendOrdered(AppendOrdered(append(b, tagTopic), uint64(p.Topic)), uint64(p.Partition))
+}
+
+// DecodePartition decodes a logical key from Partition.
+func DecodePartition(logical []byte) (base.PartitionID, error) {
+	if len(logical) == 0 || logical[0] != tagTopic {
+		return base.PartitionID{}, fmt.Errorf("logical key %x is not a partition", logical)
+	}
+	t, rest, err := DecodeOrdered(logical[1:])
+	if err != nil {
+		return base.PartitionID{}, err
+	}
+	p, rest, err := DecodeOrdered(rest)
+	if err != nil || len(rest) != 0 || p > 1<<32-1 {
+		return base.PartitionID{}, fmt.Errorf("logical key %x is not a partition", logical)
+	}
+	return base.PartitionID{Topic: base.TopicID(t), Partition: base.Partition(p)}, nil
+}
+
+// PartitionSpan returns the logical span of the partitions [from, to) of a topic.
+func PartitionSpan(t base.TopicID, from, to base.Partition) base.Span {
+	return base.Span{
+		Start: Partition(base.PartitionID{Topic: t, Partition: from}),
+		End:   Partition(base.PartitionID{Topic: t, Partition: to}),
+	}
+}
+
+// In a physical key, a byte 0x00 of the logical key becomes 0x00 0xff, and 0x00 0x01 ends the
+// logical key. So the order stays the same, and no logical key is a prefix of another.
+
+func appendEscaped(b, s []byte) []byte {
+	for {
+		i := bytes.IndexByte(s, 0)
+		if i < 0 {
+			return append(b, s...)
+		}
+		b = append(b, s[:i]...)
+		b = append(b, 0, 0xff)
+		s = s[i+1:]
+	}
+}
+
+// spare is the room that a new key gets for escaped bytes and a suffix.
+const spare = 20
+
+// AppendPrefix appends the part of a physical key before its suffix: family, logical key and
+// terminator.
+func AppendPrefix(b []byte, f Family, logical []byte) []byte {
+	b = slices.Grow(b, 1+len(logical)+2+spare) // in one piece, as a rule
+	b = appendEscaped(append(b, byte(f)), logical)
+	return append(b, 0, 1)
+}
+
+// prefixLen returns the length of that part, or -1 if k has no terminator.
+func prefixLen(k []byte) int {
+	for i := 1; i < len(k); {
+		j := bytes.IndexByte(k[i:], 0)
+		if j < 0 || i+j+1 >= len(k) {
+			return -1
+		}
+		i += j
+		if k[i+1] == 1 {
+			return i + 2
+		}
+		i += 2
+	}
+	return -1
+}
+
+// Split returns the length of the part of a physical key that the engine's bloom filters use.
+// For versions this is everything before the suffix, otherwise the whole key.
+func Split(k []byte) int {
+	if len(k) > 0 && Family(k[0]) == FamilyVersion {
+		if n := prefixLen(k); n >= 0 {
+			return n
+		}
+	}
+	return len(k)
+}
+
+// OfOneKey says that all physical keys in [lower, upper) are versions of one key.
+func OfOneKey(lower, upper []byte) bool {
+	if len(lower) == 0 || Family(lower[0]) != FamilyVersion {
+		return false
+	}
+	n := prefixLen(lower)
+	return n > 0 && len(upper) == n && bytes.Equal(lower[:n-1], upper[:n-1]) && upper[n-1] == lower[n-1]+1
+}
+
+// Sequence returns the length of the prefix that a physical key shares with its sequence. A
+// sequence is a group of keys that are mostly written in their order: the events of a
+// partition. It returns 0 if the key belongs to none.
+func Sequence(k []byte) int {
+	if len(k) == 0 || Family(k[0]) != FamilyTimeline {
+		return 0
+	}
+	return max(prefixLen(k), 0)
+}
+
+// Decode splits a physical key of a family in SpanFamilies. suffix is a part of k. logical is a
+// part of k too, unless it contains escaped bytes.
+func Decode(k []byte) (f Family, logical, suffix []byte, err error) {
+	n := prefixLen(k)
+	if n < 0 {
+		return 0, nil, nil, fmt.Errorf("physical key %x has no terminator", k)
+	}
+	esc := k[1 : n-2]
+	if bytes.IndexByte(esc, 0) < 0 {
+		return Family(k[0]), esc, k[n:], nil
+	}
+	logical = make([]byte, 0, len(esc))
+	for i := 0; i < len(esc); i++ {
+		logical = append(logical, esc[i])
+		if esc[i] == 0 {
+			if i+1 >= len(esc) || esc[i+1] != 0xff {
+				return 0, nil, nil, fmt.Errorf("physical key %x is badly escaped", k)
+			}
+			i++
+		}
+	}
+	return Family(k[0]), logical, k[n:], nil
+}
+
+// FamilySpan returns the physical keys [lower, upper) of a logical span in a family.
+func FamilySpan(f Family, s base.Span) (lower, upper []byte) {
+	b := make([]byte, 0, 2+len(s.Start)+len(s.End)+spare)
+	b = appendEscaped(append(b, byte(f)), s.Start)
+	n := len(b)
+	if len(s.End) == 0 {
+		b = append(b, byte(f)+1)
+	} else {
+		b = appendEscaped(append(b, byte(f)), s.End)
+	}
+	return b[:n:n], b[n:]
+}
+
+// AppendVersion appends the physical key of a version. Newer versions come first.
+func AppendVersion(b, logical []byte, ts base.Timestamp) []byte {
+	return AppendVersionSuffix(AppendPrefix(b, FamilyVersion, logical), ts)
+}
+
+// AppendVersionSuffix appends the suffix of a version to a physical prefix.
+func AppendVersionSuffix(b []byte, ts base.Timestamp) []byte {
+	return binary.BigEndian.AppendUint64(b, ^uint64(ts))
+}
+
+// VersionTimestamp decodes the timestamp in the suffix of a version.
+func VersionTimestamp(suffix []byte) (base.Timestamp, error) {
+	if len(suffix) != 8 {
+		return 0, fmt.Errorf("version suffix %x is not 8 bytes", suffix)
+	}
+	return base.Timestamp(^binary.BigEndian.Uint64(suffix)), nil
+}
+
+// AppendPosition appends a position. The order of these encodings is the order of positions.
+func AppendPosition(b []byte, p base.Position) []byte {
+	b = binary.BigEndian.AppendUint64(b, uint64(p.DueMS))
+	return binary.BigEndian.AppendUint64(b, p.Seq)
+}
+
+// DecodePosition decodes a position from AppendPosition and returns the rest of b.
+func DecodePosition(b []byte) (base.Position, []byte, error) {
+	if len(b) < 16 {
+		return base.Position{}, nil, fmt.Errorf("position suffix %x is cut short", b)
+	}
+	return base.Position{
+		DueMS: int64(binary.BigEndian.Uint64(b)),
+		Seq:   binary.BigEndian.Uint64(b[8:]),
+	}, b[16:], nil
+}
+
+// AppendRangeLocal appends a key that contains a range id instead of a logical key.
+func AppendRangeLocal(b []byte, f Family, r base.RangeID) []byte {
+	return binary.BigEndian.AppendUint64(append(b, byte(f)), uint64(r))
+}
+
+// RangeState returns the key of a range's state record.
+func RangeState(r base.RangeID) []byte { return AppendRangeLocal(nil, FamilyRangeState, r) }
+
+// DecodeRangeState decodes the range id in the key of a state record.
+func DecodeRangeState(k []byte) (base.RangeID, error) {
+	if len(k) != 9 || Family(k[0]) != FamilyRangeState {
+		return 0, fmt.Errorf("physical key %x is not a range's state record", k)
+	}
+	return base.RangeID(binary.BigEndian.Uint64(k[1:])), nil
+}

@@ -1,9 +1,0 @@
-package web
-
-import (
-	"testing"
-
-	"github.com/almanacdb/almanac/internal/test/leaktest"
-)
-
-func TestMain(m *testing.M) { leaktest.Main(m) }

@@ -1,0 +1,31 @@
+package admin
+
+import (
+	"strings"
+	"testing"
+
+	"github.com/almanacdb/almanac/internal/cluster/replica"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/fault"
+)
+
+// A node whose replica is far behind is ready as long as reads through it succeed.
+func TestReadyWithAReplicaThatIsFarBehind(t *testing.T) {
+	v := replicaOf(7, 2)
+	v.Clean, v.Applied.Index, v.Term = new(replica.Clean), 100, 3
+	v.Clean.Missed(base.LogMark{Index: 5000, Term: 3})
+	c := newCluster(v)
+	s := New(Options{})
+	s.SetMember(c)
+	if code, body := get(t, s, "/readyz"); code != 200 {
+		t.Errorf("other nodes serve the reads: %d %s", code, body)
+	}
+	c.readable = fault.New(fault.Deadline, "range 7 did not answer in time")
+	if code, body := get(t, s, "/readyz"); code != 503 || !strings.Contains(body, "far behind (1 of 1)") {
+		t.Errorf("nobody serves the reads: %d %s", code, body)
+	}
+	v.Applied.Index = 5000
+	if code, body := get(t, s, "/readyz"); code != 200 {
+		t.Errorf("the replica has caught up: %d %s", code, body)
+	}
+}

@@ -1,0 +1,91 @@
+package admin
+
+import (
+	"flag"
+	"os"
+	"strings"
+	"testing"
+
+	"github.com/almanacdb/almanac/internal/test/lint"
+)
+
+var rewrite = flag.Bool("rewrite", false, "write the tables of docs/METRICS.md anew")
+
+const metricsDoc = "../../../docs/METRICS.md"
+
+// sections are the headings of docs/METRICS.md with the first metric of each.
+var sections = []struct {
+	from  *metric
+	title string
+}{
+	{nodeInfo, "Node"},
+	{rangesHeld, "Ranges"},
+	{readsServed, "Reads and chains"},
+	{oraclePhase, "Oracle"},
+	{sessionsOpen, "Events"},
+	{requestDuration, "Requests"},
+	{transportMessages, "Transport"},
+	{stateBytes, "Stores"},
+}
+
+// tables returns the table of each section.
+func tables() map[string]string {
+	all, next, title := make(map[string]string), sections, ""
+	for _, m := range table {
+		if len(next) > 0 && m == next[0].from {
+			title, next = next[0].title, next[1:]
+			all[title] = "| metric | meaning |\n|---|---|\n"
+		}
+		name, help := m.name, m.help
+		if len(m.labels) > 0 {
+			name += "{" + strings.Join(m.labels, ",") + "}"
+		}
+		if m.kind == histogram {
+			help = "Histogram. " + help
+		}
+		all[title] += lint.Row("`"+name+"`", help)
+	}
+	return all
+}
+
+func TestMetricsDoc(t *testing.T) {
+	page, err := os.ReadFile(metricsDoc)
+	if err != nil {
+		t.Fatal(err)
+	}
+	want := string(page)
+	all := tables()
+	for _, s := range sections {
+		if want, err = lint.InsertTable(want, s.title, all[s.title]); err != nil {
+			t.Fatal(err)
+		}
+	}
+	if *rewrite {
+		if err := os.WriteFile(metricsDoc, []byte(want), 0o644); err != nil {
+			t.Fatal(err)
+		}
+	} else if string(page) != want {
+		t.Errorf("docs/METRICS.md is not what internal/gateway/admin/table.go says; run\n" +
+			"go test ./internal/gateway/admin -run TestMetricsDoc -rewrite")
+	}
+}
+
+// The page must not mention metrics that do not exist.
+func TestMetricsDocNamesKnownMetrics(t *testing.T) {
+	page, err := os.ReadFile(metricsDoc)
+	if err != nil {
+		t.Fatal(err)
+	}
+	for _, word := range strings.FieldsFunc(string(page), func(r rune) bool { return r != '_' && (r < 'a' || r > 'z') }) {
+		if !strings.HasPrefix(word, "almanac_") {
+			continue
+		}
+		known := false
+		for _, m := range table {
+			known = known || m.name == word
+		}
+		if !known {
+			t.Errorf("%s is not in the table", word)
+		}
+	}
+}

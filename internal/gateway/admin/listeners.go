@@ -1,0 +1,130 @@
+package admin
+
+import (
+	"time"
+
+	"github.com/prometheus/client_golang/prometheus"
+
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/observe"
+	"github.com/almanacdb/almanac/internal/network/transport"
+)
+
+// traffic has the counters for one class of messages between nodes.
+type traffic struct {
+	sent, received, sentBytes, receivedBytes, dropped, connects prometheus.Counter
+	connections                                                 prometheus.Gauge
+}
+
+// TransportListener returns functions that count what a transport does. They neither block nor
+// allocate. A caller with its own listener must call them from there.
+func (s *Server) TransportListener() transport.Listener {
+	var counts []traffic // by class
+	m := s.metrics
+	for c := transport.ClassReplication; c <= transport.ClassBulk; c++ {
+		name := c.String()
+		counts = append(counts, traffic{
+			sent: m.counters[transportMessages].WithLabelValues(name, "sent"), received: m.counters[transportMessages].WithLabelValues(name, "received"),
+			sentBytes: m.counters[transportBytes].WithLabelValues(name, "sent"), receivedBytes: m.counters[transportBytes].WithLabelValues(name, "received"),
+			dropped: m.counters[transportDropped].WithLabelValues(name), connects: m.counters[transportConnects].WithLabelValues(name),
+			connections: m.gauges[transportConnections].WithLabelValues(name),
+		})
+	}
+	return transport.Listener{
+		Connected: func(_ base.NodeID, c transport.Class) {
+			counts[c].connects.Inc()
+			counts[c].connections.Inc()
+		},
+		Disconnected: func(_ base.NodeID, c transport.Class, _ error) { counts[c].connections.Dec() },
+		Dropped:      func(_ base.NodeID, c transport.Class, messages int) { counts[c].dropped.Add(float64(messages)) },
+		Sent: func(_ base.NodeID, c transport.Class, messages, bytes int) {
+			counts[c].sent.Add(float64(messages))
+			counts[c].sentBytes.Add(float64(bytes))
+		},
+		Received: func(_ base.NodeID, c transport.Class, messages, bytes int) {
+			counts[c].received.Add(float64(messages))
+			counts[c].receivedBytes.Add(float64(bytes))
+		},
+	}
+}
+
+// Listener returns functions that count what happens in the node. They neither block nor
+// allocate.
+func (s *Server) Listener() observe.Listener {
+	m := s.metrics
+	var busy [observe.Shares]prometheus.Counter
+	for by := range busy {
+		busy[by] = m.counters[requestsRefused].WithLabelValues(observe.Share(by).String())
+	}
+	var refused [observe.Limits]prometheus.Counter
+	for by := range refused {
+		refused[by] = m.counters[eventsRefused].WithLabelValues(observe.Limit(by).String())
+	}
+	var causes [observe.Causes]prometheus.Counter
+	for c := range causes {
+		causes[c] = m.counters[chainChanges].WithLabelValues(observe.Cause(c).String())
+	}
+	var repaired [observe.AllMeans]prometheus.Counter
+	for by := range repaired {
+		repaired[by] = m.counters[repairBytes].WithLabelValues(observe.Means(by).String())
+	}
+	unavailable := m.gauges[chainsUnavailable].WithLabelValues()
+	swept, freed, dropped := m.counters[sweeps].WithLabelValues(), m.counters[retentionFreed].WithLabelValues(), m.counters[eventsDropped].WithLabelValues()
+	collected := m.counters[historyFreed].WithLabelValues()
+	acked, failed, dead := m.counters[eventsSettled].WithLabelValues("acked"), m.counters[eventsSettled].WithLabelValues("failed"), m.counters[eventsSettled].WithLabelValues("dead")
+	var ends [2][observe.Ends]prometheus.Counter
+	var took [2]prometheus.Observer
+	for form, ranges := range []string{"one", "several"} {
+		took[form] = m.histograms[transactionDuration].WithLabelValues(ranges)
+		for e := range observe.Ends {
+			ends[form][e] = m.counters[transactions].WithLabelValues(ranges, e.String())
+		}
+	}
+	var recovered [observe.Recoveries]prometheus.Counter
+	for r := range recovered {
+		recovered[r] = m.counters[transactionRecoveries].WithLabelValues(observe.Recovery(r).String())
+	}
+	attempts, waited := m.histograms[transactionAttempts].WithLabelValues(), m.histograms[lockWait].WithLabelValues()
+	return observe.Listener{
+		Transacted: func(e observe.Transaction) {
+			form := 0
+			if e.Several {
+				form = 1
+			}
+			ends[form][e.End].Inc()
+			attempts.Observe(float64(e.Attempts))
+			if e.End == observe.Committed {
+				took[form].Observe(e.Took.Seconds())
+			}
+		},
+		Recovered: func(r observe.Recovery) { recovered[r].Inc() },
+		Unlocked:  func(d time.Duration) { waited.Observe(d.Seconds()) },
+		Settled: func(e observe.Settled) {
+			acked.Add(float64(e.Acked))
+			failed.Add(float64(e.Failed))
+			dead.Add(float64(e.Dead))
+		},
+		Collected:     func(bytes int64) { collected.Add(float64(bytes)) },
+		EventsRefused: func(e observe.Refused) { refused[e.By].Add(float64(e.Events)) },
+		Swept: func(e observe.Swept) {
+			swept.Inc()
+			freed.Add(float64(e.Bytes))
+			dropped.Add(float64(e.Dropped))
+		},
+		ChainChanged:      func(c observe.Cause) { causes[c].Inc() },
+		ChainsUnavailable: func(n int) { unavailable.Set(float64(n)) },
+		Repaired:          func(r observe.Repair) { repaired[r.By].Add(float64(r.Bytes)) },
+		Busy:              func(by observe.Share) { busy[by].Inc() },
+		WriteStall: func(e observe.Stall) {
+			if e.Stalled {
+				m.counters[storeStalls].WithLabelValues(e.Store).Inc()
+			}
+			m.gauges[storeStalled].WithLabelValues(e.Store).Set(truth(e.Stalled))
+		},
+		DiskSlow:    func(e observe.SlowOperation) { m.counters[storeSlow].WithLabelValues(e.Store).Inc() },
+		DiskFull:    func(store string) { m.counters[storeFull].WithLabelValues(store).Inc() },
+		FlushFailed: func(e observe.StoreError) { m.counters[storeErrors].WithLabelValues(e.Store).Inc() },
+		Damaged:     func(e observe.StoreError) { m.counters[storeCorruptions].WithLabelValues(e.Store).Inc() },
+		Flushed:     func(store string) { m.counters[storeFlushes].WithLabelValues(store).Inc() },
+	}
+}

@@ -1,0 +1,252 @@
+package admin
+
+import (
+	"cmp"
+	"context"
+	"strconv"
+
+	"github.com/prometheus/client_golang/prometheus"
+
+	"github.com/almanacdb/almanac/internal/cluster/dispatch"
+	"github.com/almanacdb/almanac/internal/cluster/oracle"
+	"github.com/almanacdb/almanac/internal/cluster/replica"
+	"github.com/almanacdb/almanac/internal/cluster/store"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/network/wire"
+)
+
+// state collects the metrics that are read when somebody asks for them.
+type state struct{ *Server }
+
+// Describe implements prometheus.Collector.
+func (s state) Describe(ch chan<- *prometheus.Desc) {
+	for _, m := range table {
+		if m.desc != nil {
+			ch <- m.desc
+		}
+	}
+}
+
+// sink receives the values of these metrics.
+type sink chan<- prometheus.Metric
+
+func (ch sink) put(m *metric, v float64, labels ...string) {
+	t := prometheus.GaugeValue
+	if m.kind == counter {
+		t = prometheus.CounterValue
+	}
+	ch <- prometheus.MustNewConstMetric(m.desc, t, v, labels...)
+}
+
+func truth(b bool) float64 {
+	if b {
+		return 1
+	}
+	return 0
+}
+
+// Collect implements prometheus.Collector.
+func (s state) Collect(metrics chan<- prometheus.Metric) {
+	ch := sink(metrics)
+	ch.put(nodeInfo, 1, s.opts.Version)
+	ch.put(nodeUp, truth(s.opts.Failed() == nil))
+	ch.put(nodeMemoryLimit, float64(s.opts.Memory))
+	if s.opts.Parts != nil {
+		for _, p := range s.opts.Parts() {
+			ch.put(memoryBudget, float64(p.Budget), p.Name)
+			if p.Counted {
+				ch.put(memoryUsed, float64(p.Used), p.Name)
+			}
+		}
+	}
+	if s.opts.Disk != nil {
+		c := s.disk()
+		ch.put(nodeDiskSize, float64(c.DiskTotal))
+		ch.put(nodeDiskFree, float64(c.DiskFree))
+		ch.put(nodeDiskScarce, truth(c.Scarce()))
+	}
+	if s.opts.LogDropped != nil {
+		ch.put(nodeLogDropped, float64(s.opts.LogDropped()))
+	}
+	if s.opts.AuditLost != nil {
+		ch.put(nodeAuditLost, float64(s.opts.AuditLost()))
+	}
+	if s.opts.CertificateEnds != nil {
+		ch.put(nodeCertificate, float64(max(s.opts.CertificateEnds().Unix(), 0)))
+	}
+	if s.opts.StoreBytes != nil {
+		ch.put(stateBytes, float64(s.opts.StoreBytes()))
+	}
+	m := s.joined()
+	ch.put(nodeMember, truth(m != nil))
+	if m == nil {
+		return
+	}
+	replicas := m.Replicas()
+	sum := summarize(replicas, oracleNow(m).Milliseconds())
+	ch.put(rangesHeld, float64(sum.held))
+	ch.put(rangesLed, float64(sum.led))
+	ch.put(rangesServing, float64(sum.serving))
+	ch.put(rangesLeaderless, float64(sum.leaderless))
+	ch.put(rangesApplyLag, float64(sum.applyLag))
+	ch.put(rangesUncommitted, float64(sum.uncommitted))
+	ch.put(historyBytes, float64(sum.old))
+	ch.put(locksHeld, float64(sum.locks))
+	ch.put(locksOldest, float64(sum.lockedMS)/1000)
+	ch.put(commandsParked, float64(sum.parked))
+	ch.put(guardsWaiting, float64(openEvents(m, replicas)))
+	collectReads(ch, m.Reads(), &sum)
+	ch.put(sessionsOpen, float64(sum.sessions))
+	ch.put(eventsOverdue, float64(sum.overdueMS)/1000)
+	ch.put(eventsInFlight, float64(sum.handOut.InFlight))
+	for why := wire.Paused; why < wire.Pauses; why++ {
+		ch.put(partitionsPaused, float64(sum.handOut.Paused[why]), why.String())
+	}
+	s.collectBacklogs(ch, m, &sum.handOut)
+	collectOracle(ch, sum.oracle)
+}
+
+func collectReads(ch sink, r store.Reads, s *summary) {
+	for p := wire.PathClean; p < wire.ReadPaths; p++ {
+		ch.put(readsServed, float64(r.Served[p]), p.String())
+	}
+	ch.put(chainQuestions, float64(r.Asked))
+	ch.put(chainLease, r.Lease.Seconds())
+	ch.put(chainDirty, float64(s.dirty))
+	for role := base.RoleServing; role <= base.RoleOut; role++ {
+		ch.put(chainReplicas, float64(s.roles[role]), role.String())
+	}
+}
+
+func (s state) collectBacklogs(ch sink, m Member, load *dispatch.Load) {
+	pending, groups := m.Backlogs(context.Background(), s.opts.Groups)
+	nowMS, undelivered := oracleNow(m).Milliseconds(), -int64(load.InFlight)
+	retrying, dead := uint64(0), uint64(0)
+	for _, g := range groups {
+		undelivered += int64(g.Lag - g.Retrying)
+		retrying, dead = retrying+g.Retrying, dead+g.Dead
+		age := 0.0
+		if g.OldestMS > 0 {
+			age = float64(max(0, nowMS-g.OldestMS)) / 1000
+		}
+		name := cmp.Or(g.Group, "other")
+		ch.put(groupLag, float64(g.Lag), g.Topic, name)
+		ch.put(groupAge, age, g.Topic, name)
+	}
+	ch.put(eventsPending, float64(pending))
+	ch.put(eventsRetrying, float64(retrying))
+	ch.put(eventsDead, float64(dead))
+	ch.put(eventsUndelivered, float64(max(0, undelivered)))
+}
+
+// summary combines the values of all replicas on a node.
+type summary struct {
+	held, led, serving, leaderless int
+	applyLag, uncommitted          uint64                // log entries, of the worst replica
+	dirty                          int                   // log entries that replicas of chains have not applied
+	roles                          [base.RoleOut + 1]int // how many replicas of chains have each
+	old                            int64                 // bytes of old versions of keys
+	locks                          uint64                // of transactions
+	lockedMS                       int64                 // age of the oldest
+	parked                         int                   // commands
+	sessions                       int
+	handOut                        dispatch.Load
+	overdueMS                      int64
+	oracle                         *oracle.Status // nil if the oracle runs on another node
+}
+
+// openEvents returns how many events wait for the decision about their guards, in the ranges that are led here.
+func openEvents(m Member, replicas []*replica.Visible) (n int) {
+	const most = 1000 // of a range
+	for _, v := range replicas {
+		if v.Serving && v.Descriptor.Topic != 0 {
+			left := most
+			_ = m.OpenEvents(v.Descriptor.Range, func(store.OpenEvent) bool { // what cannot be read is reported by others
+				n++
+				left--
+				return left > 0
+			})
+		}
+	}
+	return n
+}
+
+func summarize(replicas []*replica.Visible, nowMS int64) (s summary) {
+	s.held = len(replicas)
+	for _, v := range replicas {
+		if v.Leader == 0 {
+			s.leaderless++
+		}
+		if v.Place.Epoch != 0 { // it belongs to a chain
+			s.dirty += v.Clean.Dirty()
+			role := v.Place.Role
+			if !v.Place.Active {
+				role = base.RoleOut
+			}
+			s.roles[role]++
+		}
+		if v.Oracle != nil {
+			s.oracle = v.Oracle
+		}
+		if v.Commit > v.Applied.Index {
+			s.applyLag = max(s.applyLag, v.Commit-v.Applied.Index)
+		}
+		if !v.Orderer {
+			continue
+		}
+		s.led++
+		if v.Serving {
+			s.serving++
+		}
+		if v.Last > v.Commit {
+			s.uncommitted = max(s.uncommitted, v.Last-v.Commit)
+		}
+		if v.OldCounted {
+			s.old += v.Old
+		}
+		s.parked += v.Parked
+		if s.locks += v.Locks; v.Locks > 0 {
+			s.lockedMS = max(s.lockedMS, nowMS-(v.Settled+1).Millis())
+		}
+		s.sessions += v.Sessions
+		s.handOut.Add(&v.HandOut)
+		if v.NextDueMS != 0 {
+			s.overdueMS = max(s.overdueMS, nowMS-v.NextDueMS)
+		}
+	}
+	return s
+}
+
+func collectOracle(ch sink, o *oracle.Status) {
+	var now oracle.Phase // idle
+	if o != nil {
+		now = o.Phase
+	}
+	for p := oracle.Idle; p <= oracle.Issuing; p++ {
+		ch.put(oraclePhase, truth(p == now), p.String())
+	}
+	if o == nil {
+		return
+	}
+	outside := 0
+	for _, c := range o.Clocks {
+		if c.Known {
+			ch.put(oracleOffset, c.Ahead.Seconds(), strconv.FormatUint(uint64(c.Node), 10))
+		}
+		if c.Outside {
+			outside++
+		}
+	}
+	n := &o.Counted
+	ch.put(oracleOutside, float64(outside))
+	ch.put(oracleAhead, o.Ahead.Seconds())
+	ch.put(oracleIssued, float64(n.Issued))
+	ch.put(oracleRounds, float64(n.Rounds), "majority")
+	ch.put(oracleRounds, float64(n.RoundsFailed), "failed")
+	ch.put(oracleSteps, float64(n.Steps))
+	ch.put(oracleStepped, n.SteppedBy.Seconds())
+	ch.put(oracleContinued, float64(n.Continued))
+	ch.put(oracleTransfers, float64(n.Transfers))
+	ch.put(oracleBoundRetries, float64(n.BoundRetries))
+	ch.put(oracleBoundStalls, float64(n.BoundStalls))
+}

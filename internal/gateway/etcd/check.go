@@ -1,0 +1,123 @@
+package etcd
+
+import (
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/proto"
+
+	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
+)
+
+// These functions make the checks that etcd makes before it looks at keys, and return etcd's
+// errors.
+
+func checkRange(r *pb.RangeRequest) error {
+	if len(r.GetKey()) == 0 {
+		return rpctypes.ErrGRPCEmptyKey
+	}
+	if r.SortOrder < pb.RangeRequest_NONE || r.SortOrder > pb.RangeRequest_DESCEND ||
+		r.SortTarget < pb.RangeRequest_KEY || r.SortTarget > pb.RangeRequest_VALUE {
+		return rpctypes.ErrGRPCInvalidSortOption
+	}
+	return nil
+}
+
+func checkPut(r *pb.PutRequest) error {
+	switch {
+	case len(r.GetKey()) == 0:
+		return rpctypes.ErrGRPCEmptyKey
+	case r.IgnoreValue && len(r.Value) != 0:
+		return rpctypes.ErrGRPCValueProvided
+	case r.IgnoreLease && r.Lease != 0:
+		return rpctypes.ErrGRPCLeaseProvided
+	case r.Lease != 0:
+		return rpctypes.ErrGRPCLeaseNotFound // leases are not built yet, so none exists
+	}
+	return nil
+}
+
+func checkDelete(r *pb.DeleteRangeRequest) error {
+	if len(r.GetKey()) == 0 {
+		return rpctypes.ErrGRPCEmptyKey
+	}
+	return nil
+}
+
+// checkTxn allows budget operations in a transaction. A nested transaction gets the operations
+// that the longest list of its parent leaves.
+func checkTxn(r *pb.TxnRequest, budget, depth int) error {
+	longest := max(len(r.GetCompare()), len(r.GetSuccess()), len(r.GetFailure()))
+	if longest > budget || depth > mvcc.MaxDepth {
+		return rpctypes.ErrGRPCTooManyOps
+	}
+	for _, c := range r.GetCompare() {
+		if err := checkCompare(c); err != nil {
+			return err
+		}
+	}
+	for _, branch := range [...][]*pb.RequestOp{r.GetSuccess(), r.GetFailure()} {
+		for _, op := range branch {
+			if err := checkOp(op, budget-longest, depth); err != nil {
+				return err
+			}
+		}
+	}
+	return nil
+}
+
+func checkOp(op *pb.RequestOp, budget, depth int) error {
+	switch u := op.GetRequest().(type) {
+	case *pb.RequestOp_RequestRange:
+		return checkRange(u.RequestRange)
+	case *pb.RequestOp_RequestPut:
+		return checkPut(u.RequestPut)
+	case *pb.RequestOp_RequestDeleteRange:
+		return checkDelete(u.RequestDeleteRange)
+	case *pb.RequestOp_RequestTxn:
+		return checkTxn(u.RequestTxn, budget, depth+1)
+	}
+	return rpctypes.ErrGRPCKeyNotFound // etcd's answer to an operation without a kind
+}
+
+// checkCompare also refuses targets and results that this version of the API does not know.
+// etcd would let such a compare hold, so it would protect nothing.
+func checkCompare(c *pb.Compare) error {
+	if len(c.GetKey()) == 0 {
+		return rpctypes.ErrGRPCEmptyKey
+	}
+	if c.Result < pb.Compare_EQUAL || c.Result > pb.Compare_NOT_EQUAL ||
+		c.Target < pb.Compare_VERSION || c.Target > pb.Compare_LEASE {
+		return status.Error(codes.InvalidArgument,
+			"a compare asks for a target or relation that this version does not know")
+	}
+	return nil
+}
+
+// checkWrites makes the checks of the state machine on a transaction that passed checkTxn. They
+// can still find a key that is written twice, or too many operations.
+func checkWrites(txn *mvcc.Txn) error {
+	switch err := mvcc.Validate(txn); fault.KindOf(err) {
+	case 0:
+		return nil
+	case fault.TooLarge:
+		return rpctypes.ErrGRPCTooManyOps
+	default:
+		return rpctypes.ErrGRPCDuplicateKey
+	}
+}
+
+// checkSize limits the size of a write request and of each key in it. etcd has no limit for
+// keys, so it has no error for a key that is too large. We use the closest one.
+func (s *Server) checkSize(r proto.Message, txn *mvcc.Txn) error {
+	if proto.Size(r) > s.maxRequest || s.longKey(txn) {
+		return rpctypes.ErrGRPCRequestTooLarge
+	}
+	return nil
+}
+
+func (s *Server) longKey(txn *mvcc.Txn) bool {
+	return txn.Any(func(op *mvcc.Op) bool { return op.Kind == mvcc.OpPut && len(op.Span.Start)-s.prefix > s.maxKey })
+}

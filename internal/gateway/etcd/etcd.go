@@ -1,0 +1,115 @@
+// Package etcd serves the keys, users and roles of etcd's v3 API. It checks requests as etcd does and
+// translates messages, keys, revisions and errors: a revision is a timestamp. It does not know
+// where keys are, how they are replicated, or where timestamps come from: the router does.
+package etcd
+
+import (
+	"context"
+	"encoding/binary"
+	"time"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"google.golang.org/grpc"
+
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/keys"
+	"github.com/almanacdb/almanac/internal/network/auth"
+)
+
+// These are the limits, with etcd's values.
+const (
+	MaxRequestBytes = 3 << 19 // of a write request, by default: 1.5 MiB
+	MaxKeyBytes     = 4 << 10 // of a key to write, by default: 4 KiB
+	MaxTxnOps       = 128     // operations along one path through a transaction
+
+	// MaxReceiveBytes is how large a message the gRPC server must accept. It is above
+	// MaxRequestBytes, so that clients get etcd's error for a request that is too large, and
+	// not gRPC's.
+	MaxReceiveBytes = MaxRequestBytes + 512<<10
+)
+
+// APIVersion is the version of etcd's API that this package implements. Clients use it to
+// decide which calls they may make.
+const APIVersion = "3.6.0"
+
+// Options are the settings of a Server.
+type Options struct {
+	Keyspace base.KeyspaceID // 0 means the default keyspace
+	// MaxKey and MaxRequest limit the size in bytes of a key to write and of a write request. 0
+	// means MaxKeyBytes and MaxRequestBytes.
+	MaxKey, MaxRequest int
+	// Timeout limits each request. 0 means 7 s, as in etcd. If it is negative, only the
+	// caller's deadline and the limits of Keys and Node apply.
+	Timeout time.Duration
+	// Guard judges calls. If nil, everybody may do everything.
+	Guard *auth.Guard
+	// Access has users and roles.
+	Access Access
+}
+
+// Server serves the etcd API. It is safe for concurrent use.
+type Server struct {
+	keys     Keys
+	node     Node
+	keyspace base.KeyspaceID
+	prefix   int // number of bytes before the user's key in a logical key
+	timeout  time.Duration
+	guard    *auth.Guard
+	access   Access
+
+	maxKey, maxRequest int // bytes
+}
+
+// New returns a server that uses k and n.
+func New(k Keys, n Node, o Options) *Server {
+	if o.Keyspace == 0 {
+		o.Keyspace = base.DefaultKeyspace
+	}
+	if o.Timeout == 0 {
+		o.Timeout = 7 * time.Second
+	}
+	if o.MaxKey == 0 {
+		o.MaxKey = MaxKeyBytes
+	}
+	if o.MaxRequest == 0 {
+		o.MaxRequest = MaxRequestBytes
+	}
+	if o.Guard == nil {
+		o.Guard = auth.New(auth.Options{})
+	}
+	return &Server{
+		guard: o.Guard, access: o.Access, maxKey: o.MaxKey, maxRequest: o.MaxRequest,
+		keys: k, node: n, keyspace: o.Keyspace, timeout: o.Timeout,
+		prefix: len(keys.User(o.Keyspace, nil)),
+	}
+}
+
+// Register adds every service of the etcd API to r.
+func (s *Server) Register(r grpc.ServiceRegistrar) {
+	r = &auth.Registrar{ServiceRegistrar: r, Guard: s.guard, Rules: s.rules(), AuditFields: auditFields, Status: StatusOf}
+	register(r, pb.KV_ServiceDesc, &kvServer{Server: s})
+	register(r, pb.Cluster_ServiceDesc, &clusterServer{Server: s})
+	register(r, pb.Maintenance_ServiceDesc, &maintenanceServer{Server: s})
+	register(r, pb.Watch_ServiceDesc, pb.UnimplementedWatchServer{})
+	register(r, pb.Lease_ServiceDesc, pb.UnimplementedLeaseServer{})
+	register(r, pb.Auth_ServiceDesc, &authServer{Server: s})
+}
+
+// header returns the header of a response. It leaves out revision 0.
+func (s *Server) header(revision base.Timestamp) *pb.ResponseHeader {
+	id := s.node.ClusterID()
+	return &pb.ResponseHeader{
+		ClusterId: binary.BigEndian.Uint64(id[:]),
+		MemberId:  uint64(s.node.NodeID()),
+		Revision:  int64(revision),
+		RaftTerm:  s.node.Term(),
+	}
+}
+
+// within adds the server's time limit to a request.
+func (s *Server) within(ctx context.Context) (context.Context, context.CancelFunc) {
+	if s.timeout < 0 {
+		return ctx, func() {}
+	}
+	return context.WithTimeout(ctx, s.timeout)
+}

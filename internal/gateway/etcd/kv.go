@@ -1,0 +1,177 @@
+package etcd
+
+import (
+	"context"
+	"net/url"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/metadata"
+	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/proto"
+
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/core/keys"
+	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
+)
+
+// kvServer is etcd's KV service.
+type kvServer struct {
+	*Server
+	pb.UnimplementedKVServer
+}
+
+// keyspaceHeader is the metadata with which clients choose a keyspace by name. Metadata is ASCII, so other names come
+// percent-encoded, as in a URL.
+const keyspaceHeader = "almanac-keyspace"
+
+// in returns the service for the keyspace that the caller has chosen.
+func (s *kvServer) in(ctx context.Context) (*kvServer, error) {
+	id, _, err := s.chosen(ctx)
+	if err != nil || id == s.keyspace {
+		return s, err
+	}
+	server := *s.Server
+	server.keyspace, server.prefix = id, len(keys.User(id, nil))
+	return &kvServer{Server: &server}, nil
+}
+
+// chosen returns the keyspace that the caller has chosen. An empty header means the default one,
+// and the name is never empty: a grant without a keyspace is on topics.
+func (s *Server) chosen(ctx context.Context) (id base.KeyspaceID, name string, err error) {
+	names := metadata.ValueFromIncomingContext(ctx, keyspaceHeader)
+	if len(names) == 0 || names[0] == "" {
+		return s.keyspace, "default", nil
+	}
+	bounded, cancel := s.within(ctx)
+	defer cancel()
+	name = names[0]
+	id, err = s.keys.Keyspace(bounded, name)
+	if plain, bad := url.PathUnescape(name); fault.KindOf(err) == fault.NotFound && bad == nil && plain != name {
+		name = plain
+		id, err = s.keys.Keyspace(bounded, name)
+	}
+	if f := fault.As(err); err != nil && f.Kind == fault.NotFound { // etcd's own error is about a key
+		return 0, name, status.Error(codes.NotFound, sentence(f))
+	}
+	if err != nil {
+		return 0, name, StatusOf(ctx, err)
+	}
+	return id, name, nil
+}
+
+// Range implements pb.KVServer.
+func (s *kvServer) Range(ctx context.Context, r *pb.RangeRequest) (*pb.RangeResponse, error) {
+	s, err := s.in(ctx)
+	if err != nil {
+		return nil, err
+	}
+	if err := checkRange(r); err != nil {
+		return nil, err
+	}
+	read := s.rangeOp(r)
+	read.Range.At = lower(r.Revision) // outside a transaction, a negative revision means the newest
+	bounded, cancel := s.within(ctx)
+	defer cancel()
+	results, revision, err := s.keys.Range(bounded, []mvcc.Op{read}, 0, r.Serializable)
+	if err != nil {
+		return nil, readStatus(ctx, err)
+	}
+	return s.rangeResponse(&results[0], s.header(revision)), nil
+}
+
+// Put implements pb.KVServer.
+func (s *kvServer) Put(ctx context.Context, r *pb.PutRequest) (*pb.PutResponse, error) {
+	s, err := s.in(ctx)
+	if err != nil {
+		return nil, err
+	}
+	if err := checkPut(r); err != nil {
+		return nil, err
+	}
+	result, header, err := s.commit(ctx, r, mvcc.OneOp(s.putOp(r)))
+	if err != nil {
+		return nil, err
+	}
+	return s.putResponse(&result.Ops[0], header), nil
+}
+
+// DeleteRange implements pb.KVServer.
+func (s *kvServer) DeleteRange(ctx context.Context, r *pb.DeleteRangeRequest) (*pb.DeleteRangeResponse, error) {
+	s, err := s.in(ctx)
+	if err != nil {
+		return nil, err
+	}
+	if err := checkDelete(r); err != nil {
+		return nil, err
+	}
+	result, header, err := s.commit(ctx, r, mvcc.OneOp(s.deleteOp(r)))
+	if err != nil {
+		return nil, err
+	}
+	return s.deleteResponse(&result.Ops[0], header), nil
+}
+
+// Txn implements pb.KVServer. A transaction that cannot write skips the log: it is a read at
+// one timestamp.
+func (s *kvServer) Txn(ctx context.Context, r *pb.TxnRequest) (*pb.TxnResponse, error) {
+	s, err := s.in(ctx)
+	if err != nil {
+		return nil, err
+	}
+	if err := checkTxn(r, MaxTxnOps, 1); err != nil {
+		return nil, err
+	}
+	txn := s.txn(r)
+	if err := checkWrites(txn); err != nil {
+		return nil, err
+	}
+	if !writes(txn) {
+		bounded, cancel := s.within(ctx)
+		defer cancel()
+		result, revision, err := s.readTxn(bounded, txn, serializable(r))
+		if err != nil {
+			return nil, readStatus(ctx, err)
+		}
+		return s.txnResponse(result, s.header(revision)), nil
+	}
+	result, header, err := s.commit(ctx, r, txn)
+	if err != nil {
+		return nil, err
+	}
+	return s.txnResponse(result, header), nil
+}
+
+// Compact implements pb.KVServer.
+func (s *kvServer) Compact(ctx context.Context, r *pb.CompactionRequest) (*pb.CompactionResponse, error) {
+	s, err := s.in(ctx)
+	if err != nil {
+		return nil, err
+	}
+	if r.Revision <= 0 {
+		return nil, rpctypes.ErrGRPCCompacted // no history is that old
+	}
+	bounded, cancel := s.within(ctx)
+	defer cancel()
+	revision, err := s.keys.Compact(bounded, s.keyspace, base.Timestamp(r.Revision))
+	if err != nil {
+		return nil, StatusOf(ctx, err)
+	}
+	return &pb.CompactionResponse{Header: s.header(revision)}, nil
+}
+
+// commit checks the size of a write request r and commits its transaction.
+func (s *kvServer) commit(ctx context.Context, r proto.Message, txn *mvcc.Txn) (*mvcc.TxnResult, *pb.ResponseHeader, error) {
+	if err := s.checkSize(r, txn); err != nil {
+		return nil, nil, err
+	}
+	bounded, cancel := s.within(ctx)
+	defer cancel()
+	result, revision, err := s.keys.Txn(bounded, base.Try{}, txn)
+	if err != nil {
+		return nil, nil, StatusOf(ctx, err)
+	}
+	return result, s.header(revision), nil
+}

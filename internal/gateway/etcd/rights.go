@@ -1,0 +1,170 @@
+package etcd
+
+import (
+	"context"
+	"slices"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+	"google.golang.org/grpc"
+
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/network/auth"
+	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
+	"github.com/almanacdb/almanac/internal/statemachine/rbac"
+)
+
+// rules returns the rule of each method. Those that are not built yet refuse everybody anyway.
+func (s *Server) rules() map[string]auth.Rule {
+	viewing, administering := auth.Always(rbac.OnCluster(rbac.View)), auth.Always(rbac.OnCluster(rbac.Admin))
+	rules := map[string]auth.Rule{
+		pb.KV_Range_FullMethodName:       s.onKeys,
+		pb.KV_Put_FullMethodName:         s.onKeys,
+		pb.KV_DeleteRange_FullMethodName: s.onKeys,
+		pb.KV_Txn_FullMethodName:         s.onKeys,
+		pb.KV_Compact_FullMethodName: func(ctx context.Context, _ any) ([]rbac.Grant, error) {
+			name, err := s.keyspaceToAuthorize(ctx)
+			return []rbac.Grant{rbac.OnKeyspace(rbac.Manage, name)}, err
+		},
+		pb.Cluster_MemberList_FullMethodName: auth.Authenticated, // etcd's clients sync their endpoints with it
+		pb.Maintenance_Status_FullMethodName: viewing,
+		pb.Maintenance_Alarm_FullMethodName:  viewing,
+
+		pb.Auth_Authenticate_FullMethodName: auth.Public,
+		pb.Auth_UserGet_FullMethodName:      s.unlessOwn,
+		pb.Auth_RoleGet_FullMethodName:      s.unlessOwn,
+	}
+	for _, m := range pb.Auth_ServiceDesc.Methods {
+		if name := "/" + pb.Auth_ServiceDesc.ServiceName + "/" + m.MethodName; rules[name] == nil {
+			rules[name] = administering
+		}
+	}
+	for _, d := range []grpc.ServiceDesc{pb.KV_ServiceDesc, pb.Cluster_ServiceDesc, pb.Maintenance_ServiceDesc, pb.Watch_ServiceDesc, pb.Lease_ServiceDesc} {
+		for _, m := range d.Methods {
+			if _, ok := unbuilt[m.MethodName]; ok {
+				rules["/"+d.ServiceName+"/"+m.MethodName] = auth.Always()
+			}
+		}
+		for _, m := range d.Streams {
+			if _, ok := unbuilt[m.StreamName]; ok {
+				rules["/"+d.ServiceName+"/"+m.StreamName] = auth.Always()
+			}
+		}
+	}
+	return rules
+}
+
+// unlessOwn is the rule of calls that show a user or a role. Everybody may look at himself and at the roles that he has.
+func (s *Server) unlessOwn(ctx context.Context, request any) ([]rbac.Grant, error) {
+	c, err := s.guard.Who(ctx)
+	if err != nil {
+		return nil, err
+	}
+	if r, ok := request.(*pb.AuthUserGetRequest); ok && r.Name == c.User {
+		return nil, nil
+	}
+	if r, ok := request.(*pb.AuthRoleGetRequest); ok {
+		b, err := s.access.Access(ctx)
+		if err != nil {
+			return nil, err
+		}
+		if u := b.Users[c.User]; u != nil && slices.Contains(u.Roles, r.Role) {
+			return nil, nil
+		}
+	}
+	return []rbac.Grant{rbac.OnCluster(rbac.Admin)}, nil
+}
+
+// keyspaceToAuthorize returns the name of the keyspace that the caller has chosen. A caller who may
+// not see that keyspace gets no error from the lookup and is then denied, whether it exists or not.
+func (s *Server) keyspaceToAuthorize(ctx context.Context) (string, error) {
+	_, name, err := s.chosen(ctx)
+	if err != nil && !s.guard.May(ctx, rbac.OnKeyspace(rbac.See, name)) {
+		return name, nil
+	}
+	return name, err
+}
+
+// onKeys returns what a request needs on the keys of the keyspace that the caller has chosen.
+func (s *Server) onKeys(ctx context.Context, request any) ([]rbac.Grant, error) {
+	name, err := s.keyspaceToAuthorize(ctx)
+	if err != nil {
+		return nil, err
+	}
+	n := keyNeeds{keyspace: name}
+	switch r := request.(type) {
+	case *pb.RangeRequest:
+		n.add(rbac.Read, r.GetKey(), r.GetRangeEnd())
+	case *pb.PutRequest:
+		n.put(r)
+	case *pb.DeleteRangeRequest:
+		n.delete(r)
+	case *pb.TxnRequest:
+		err = n.txn(r, 1)
+	}
+	if len(n.grants) == 0 && name != "default" { // the response still reveals whether the keyspace exists
+		n.grants = []rbac.Grant{rbac.OnKeyspace(rbac.See, name)}
+	}
+	return n.grants, err
+}
+
+// keyNeeds collects what a request needs on the keys of a keyspace.
+type keyNeeds struct {
+	keyspace string
+	grants   []rbac.Grant
+}
+
+// add adds an action on etcd's key and range_end.
+func (n *keyNeeds) add(a rbac.Action, key, rangeEnd []byte) {
+	n.grants = append(n.grants, rbac.OnKeys(a, n.keyspace, userSpan(key, rangeEnd)))
+}
+
+// userSpan returns the span of users' keys that etcd's key and range_end mean.
+func userSpan(key, rangeEnd []byte) base.Span {
+	switch {
+	case len(rangeEnd) == 0:
+		return base.PointSpan(key)
+	case isFromKey(rangeEnd):
+		return base.Span{Start: key}
+	}
+	return base.Span{Start: key, End: rangeEnd}
+}
+
+func (n *keyNeeds) put(r *pb.PutRequest) {
+	if n.add(rbac.Write, r.GetKey(), nil); r.GetPrevKv() {
+		n.add(rbac.Read, r.GetKey(), nil)
+	}
+}
+
+func (n *keyNeeds) delete(r *pb.DeleteRangeRequest) {
+	if n.add(rbac.Write, r.GetKey(), r.GetRangeEnd()); r.GetPrevKv() {
+		n.add(rbac.Read, r.GetKey(), r.GetRangeEnd())
+	}
+}
+
+// txn adds what a transaction needs, whichever way its compares go.
+func (n *keyNeeds) txn(r *pb.TxnRequest, depth int) error {
+	if depth > mvcc.MaxDepth {
+		return rpctypes.ErrGRPCTooManyOps
+	}
+	for _, c := range r.GetCompare() {
+		n.add(rbac.Read, c.GetKey(), c.GetRangeEnd())
+	}
+	for _, list := range [...][]*pb.RequestOp{r.GetSuccess(), r.GetFailure()} {
+		for _, op := range list {
+			switch u := op.GetRequest().(type) {
+			case *pb.RequestOp_RequestRange:
+				n.add(rbac.Read, u.RequestRange.GetKey(), u.RequestRange.GetRangeEnd())
+			case *pb.RequestOp_RequestPut:
+				n.put(u.RequestPut)
+			case *pb.RequestOp_RequestDeleteRange:
+				n.delete(u.RequestDeleteRange)
+			case *pb.RequestOp_RequestTxn:
+				if err := n.txn(u.RequestTxn, depth+1); err != nil {
+					return err
+				}
+			}
+		}
+	}
+	return nil
+}

@@ -1,0 +1,34 @@
+package etcd
+
+import (
+	"strings"
+	"testing"
+
+	"google.golang.org/protobuf/reflect/protoreflect"
+	"google.golang.org/protobuf/reflect/protoregistry"
+
+	"github.com/almanacdb/almanac/internal/network/auth"
+)
+
+func TestAuditFieldsCoverEveryAuditedMethod(t *testing.T) {
+	for method, rule := range New(newFakeKeys(), &fakeNode{}, Options{Access: newFakeAccess()}).rules() {
+		name := protoreflect.FullName(strings.ReplaceAll(method[1:], "/", "."))
+		d, err := protoregistry.GlobalFiles.FindDescriptorByName(name)
+		if err != nil {
+			t.Fatal(err)
+		}
+		input := d.(protoreflect.MethodDescriptor).Input()
+		request, err := protoregistry.GlobalTypes.FindMessageByName(input.FullName())
+		if err != nil {
+			t.Fatal(err)
+		}
+		needs, _ := rule(t.Context(), request.New().Interface())
+		fields, listed := auditFields[method]
+		if listed != auth.Audited(needs) {
+			t.Errorf("%s: auditFields must list a method exactly if it needs manage or admin", method)
+		}
+		if err := fields.Check(input); err != nil {
+			t.Errorf("%s: %v", method, err)
+		}
+	}
+}

@@ -1,0 +1,361 @@
+package grpcapi
+
+import (
+	"cmp"
+	"context"
+	"crypto/rand"
+	"crypto/sha256"
+	"maps"
+	"slices"
+
+	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/network/wire"
+	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
+	"github.com/almanacdb/almanac/internal/statemachine/rbac"
+)
+
+// accessServer is the Access service.
+type accessServer struct {
+	*Server
+	almanacv1.UnsafeAccessServer
+}
+
+// WhoAmI implements almanacv1.AccessServer.
+func (s *accessServer) WhoAmI(ctx context.Context, _ *almanacv1.WhoAmIRequest) (*almanacv1.WhoAmIResponse, error) {
+	c, err := s.guard.Who(ctx)
+	if err != nil {
+		return nil, s.status(err)
+	}
+	resp := &almanacv1.WhoAmIResponse{User: c.User, EndMs: c.EndMS, On: !s.guard.Open()}
+	if c.User != rbac.Root || c.Only != nil {
+		resp.Grants = texts(c.Grants())
+	}
+	return resp, nil
+}
+
+// Check implements almanacv1.AccessServer.
+func (s *accessServer) Check(ctx context.Context, r *almanacv1.AccessCheckRequest) (*almanacv1.AccessCheckResponse, error) {
+	need, err := rbac.Parse(r.Grant)
+	if err != nil {
+		return nil, s.status(err)
+	}
+	book, err := s.catalogue.Access(ctx)
+	if err != nil {
+		return nil, s.status(err)
+	}
+	allowed, because := book.Explain(r.User, need)
+	return &almanacv1.AccessCheckResponse{Allowed: allowed, Because: because}, nil
+}
+
+// Set implements almanacv1.AccessServer.
+func (s *accessServer) Set(ctx context.Context, r *almanacv1.AccessSetRequest) (*almanacv1.AccessSetResponse, error) {
+	pending, err := s.change(ctx, func(_ *rbac.Book, to *wire.ChangeAccess) error {
+		to.Rules.On = r.On
+		return nil
+	})
+	return &almanacv1.AccessSetResponse{Pending: pending}, err
+}
+
+func (s *accessServer) change(ctx context.Context, f func(*rbac.Book, *wire.ChangeAccess) error) (pending string, err error) {
+	pending, err = s.ChangeAccess(ctx, f)
+	return pending, s.status(err)
+}
+
+// Access returns who may do what.
+func (s *Server) Access(ctx context.Context) (*rbac.Book, error) { return s.catalogue.Access(ctx) }
+
+// ChangeAccess changes who may do what. f adds the changes to what is there. It is called again if somebody else was quicker. The
+// result says which nodes do not go by the change yet.
+func (s *Server) ChangeAccess(ctx context.Context, f func(*rbac.Book, *wire.ChangeAccess) error) (pending string, err error) {
+	for {
+		book, err := s.catalogue.Access(ctx)
+		if err != nil {
+			return "", err
+		}
+		book.AsOfMS = cmp.Or(s.node.OracleTime(), s.now().UnixMilli())
+		to := &wire.ChangeAccess{Rules: book.Rules}
+		to.Rules.Changes++
+		if len(to.Rules.Secrets) == 0 { // so that all nodes know it by the time they know a password
+			to.Rules.Secrets = []rbac.Secret{newSecret(book.AsOfMS)}
+		}
+		err = f(book, to)
+		if err == nil {
+			err = s.keeps(ctx, book, to)
+		}
+		if err != nil {
+			return "", err
+		}
+		reply, err := s.catalogue.AskPlacement(ctx, &wire.PlacementRequest{ChangeAccess: to})
+		if fault.KindOf(err) == fault.Conflict {
+			continue
+		}
+		if err != nil {
+			return "", err
+		}
+		return reply.Pending, nil
+	}
+}
+
+// keeps refuses a change that its caller could not take back, so that nobody locks the cluster for good. Whoever switches access on
+// can do it as root, if root has a password.
+func (s *Server) keeps(ctx context.Context, book *rbac.Book, to *wire.ChangeAccess) error {
+	if !to.Rules.On {
+		return nil
+	}
+	after, err := to.Of(book)
+	if err != nil || s.guard.Keeps(ctx, after) {
+		return err
+	}
+	if root := after.Users[rbac.Root]; !book.Rules.On && root != nil && len(root.Password) > 0 {
+		return nil
+	}
+	remedy := "prove by something that lasts that you may administer the cluster: almanac token add roots root >FILE, then --token-file FILE"
+	was, _ := book.User(rbac.Root)
+	if root, _ := after.User(rbac.Root); root.Since != was.Since { // it would revoke a new token too
+		remedy = "authenticate with a password (--user root), or as another user that has admin"
+	}
+	return fault.New(fault.PermissionDenied, "once this is done, who makes the call could not take it back").WithRemedy("%s", remedy)
+}
+
+func unknown(what, name string) error {
+	return fault.New(fault.NotFound, "%s %q does not exist", what, name).WithRemedy("see almanac %s list", what)
+}
+
+// roles refuses roles that do not exist.
+func roles(b *rbac.Book, names []string) error {
+	for _, name := range names {
+		if b.Roles[name] == nil {
+			return unknown("role", name)
+		}
+	}
+	return nil
+}
+
+// CreateUser implements almanacv1.AccessServer.
+func (s *accessServer) CreateUser(ctx context.Context, r *almanacv1.CreateUserRequest) (*almanacv1.CreateUserResponse, error) {
+	u := &rbac.User{Name: r.GetUser().GetName(), Roles: sorted(r.GetUser().GetRoles())}
+	err := catalogue.CheckName("user", u.Name)
+	if err == nil {
+		u.Grants, err = rbac.ParseAll(r.GetUser().GetGrants())
+	}
+	if err = cmp.Or(err, u.Check()); err == nil && r.Password != "" {
+		u.Password, err = s.HashPassword(ctx, r.Password)
+	}
+	if err != nil {
+		return nil, s.status(err)
+	}
+	pending, err := s.change(ctx, func(b *rbac.Book, to *wire.ChangeAccess) error {
+		if err := roles(b, u.Roles); err != nil {
+			return err
+		}
+		return to.AddUser(b, u)
+	})
+	return &almanacv1.CreateUserResponse{User: userInfo(u), Pending: pending}, err
+}
+
+// AlterUser implements almanacv1.AccessServer.
+func (s *accessServer) AlterUser(ctx context.Context, r *almanacv1.AlterUserRequest) (*almanacv1.AlterUserResponse, error) {
+	var u rbac.User
+	var password []byte
+	if r.GetPassword() != "" {
+		var err error
+		if password, err = s.HashPassword(ctx, r.GetPassword()); err != nil {
+			return nil, s.status(err)
+		}
+	}
+	pending, err := s.change(ctx, func(b *rbac.Book, to *wire.ChangeAccess) (err error) {
+		var exists bool
+		if u, exists = b.User(r.Name); !exists {
+			return unknown("user", r.Name)
+		}
+		if u.Grants, err = changed(u.Grants, r.Grants, r.RemoveGrants); err != nil {
+			return err
+		}
+		if err := roles(b, r.Roles); err != nil {
+			return err
+		}
+		u.Roles = sorted(slices.DeleteFunc(slices.Concat(u.Roles, r.Roles), func(name string) bool { return slices.Contains(r.RemoveRoles, name) }))
+		if r.Password != nil {
+			u.Password = password
+		}
+		if r.Revoke {
+			u.Since, u.SinceMS = to.Rules.Changes, b.AsOfMS
+		}
+		to.PutUser(&u)
+		return u.Check()
+	})
+	return &almanacv1.AlterUserResponse{User: userInfo(&u), Pending: pending}, err
+}
+
+// changed returns grants with some more and without some others.
+func changed(have []rbac.Grant, add, remove []string) ([]rbac.Grant, error) {
+	gone, err := rbac.ParseAll(remove)
+	if err != nil {
+		return nil, err
+	}
+	var texts []string
+	for _, g := range have {
+		texts = append(texts, g.String())
+	}
+	for _, g := range gone {
+		i := slices.Index(texts, g.String())
+		if i < 0 {
+			return nil, fault.New(fault.NotFound, "there is no grant %v to take away", g).WithRemedy("take away those that are listed, and grant anew what should stay")
+		}
+		texts = slices.Delete(texts, i, i+1)
+	}
+	return rbac.ParseAll(append(texts, add...))
+}
+
+// sorted returns names in order, each once.
+func sorted(names []string) []string { return slices.Compact(slices.Sorted(slices.Values(names))) }
+
+// DeleteUser implements almanacv1.AccessServer.
+func (s *accessServer) DeleteUser(ctx context.Context, r *almanacv1.DeleteUserRequest) (*almanacv1.DeleteUserResponse, error) {
+	pending, err := s.change(ctx, func(b *rbac.Book, to *wire.ChangeAccess) error {
+		if _, exists := b.User(r.Name); !exists {
+			return unknown("user", r.Name)
+		}
+		to.DeleteUser(b, r.Name)
+		return nil
+	})
+	return &almanacv1.DeleteUserResponse{Pending: pending}, err
+}
+
+// ListUsers implements almanacv1.AccessServer.
+func (s *accessServer) ListUsers(ctx context.Context, _ *almanacv1.ListUsersRequest) (*almanacv1.ListUsersResponse, error) {
+	b, err := s.catalogue.Access(ctx)
+	if err != nil {
+		return nil, s.status(err)
+	}
+	return &almanacv1.ListUsersResponse{Users: byName(b.Users, userInfo)}, nil
+}
+
+// byName returns what is known of all records, by name.
+func byName[T, M any](all map[string]*T, info func(*T) *M) (list []*M) {
+	for _, name := range slices.Sorted(maps.Keys(all)) {
+		list = append(list, info(all[name]))
+	}
+	return list
+}
+
+func userInfo(u *rbac.User) *almanacv1.User {
+	return &almanacv1.User{Name: u.Name, Grants: texts(u.Grants), Roles: u.Roles}
+}
+
+func texts(grants []rbac.Grant) (list []string) {
+	for _, g := range grants {
+		list = append(list, g.String())
+	}
+	return list
+}
+
+// CreateRole implements almanacv1.AccessServer.
+func (s *accessServer) CreateRole(ctx context.Context, r *almanacv1.CreateRoleRequest) (*almanacv1.CreateRoleResponse, error) {
+	role := &rbac.Role{Name: r.GetRole().GetName()}
+	err := catalogue.CheckName("role", role.Name)
+	if err == nil {
+		role.Grants, err = rbac.ParseAll(r.GetRole().GetGrants())
+	}
+	if err = cmp.Or(err, role.Check()); err != nil {
+		return nil, s.status(err)
+	}
+	pending, err := s.change(ctx, func(b *rbac.Book, to *wire.ChangeAccess) error {
+		return to.AddRole(b, role)
+	})
+	return &almanacv1.CreateRoleResponse{Role: roleInfo(role), Pending: pending}, err
+}
+
+// AlterRole implements almanacv1.AccessServer.
+func (s *accessServer) AlterRole(ctx context.Context, r *almanacv1.AlterRoleRequest) (*almanacv1.AlterRoleResponse, error) {
+	var role rbac.Role
+	pending, err := s.change(ctx, func(b *rbac.Book, to *wire.ChangeAccess) (err error) {
+		if b.Roles[r.Name] == nil {
+			return unknown("role", r.Name)
+		}
+		role = *b.Roles[r.Name]
+		if role.Grants, err = changed(role.Grants, r.Grants, r.RemoveGrants); err != nil {
+			return err
+		}
+		to.PutRole(&role)
+		return role.Check()
+	})
+	return &almanacv1.AlterRoleResponse{Role: roleInfo(&role), Pending: pending}, err
+}
+
+// DeleteRole implements almanacv1.AccessServer.
+func (s *accessServer) DeleteRole(ctx context.Context, r *almanacv1.DeleteRoleRequest) (*almanacv1.DeleteRoleResponse, error) {
+	pending, err := s.change(ctx, func(b *rbac.Book, to *wire.ChangeAccess) error {
+		if b.Roles[r.Name] == nil {
+			return unknown("role", r.Name)
+		}
+		to.DeleteRole(b, r.Name)
+		return nil
+	})
+	return &almanacv1.DeleteRoleResponse{Pending: pending}, err
+}
+
+// ListRoles implements almanacv1.AccessServer.
+func (s *accessServer) ListRoles(ctx context.Context, _ *almanacv1.ListRolesRequest) (*almanacv1.ListRolesResponse, error) {
+	b, err := s.catalogue.Access(ctx)
+	if err != nil {
+		return nil, s.status(err)
+	}
+	return &almanacv1.ListRolesResponse{Roles: byName(b.Roles, roleInfo)}, nil
+}
+
+func roleInfo(r *rbac.Role) *almanacv1.Role {
+	return &almanacv1.Role{Name: r.Name, Grants: texts(r.Grants)}
+}
+
+// CreateToken implements almanacv1.AccessServer.
+func (s *accessServer) CreateToken(ctx context.Context, r *almanacv1.CreateTokenRequest) (*almanacv1.CreateTokenResponse, error) {
+	secret := "almanac-" + rand.Text()
+	t := &rbac.Token{Name: r.GetToken().GetName(), User: r.GetToken().GetUser(), EndMS: r.GetToken().GetEndMs(), Hash: sha256.Sum256([]byte(secret))}
+	err := catalogue.CheckName("token", t.Name)
+	if err == nil {
+		t.Grants, err = rbac.ParseAll(r.GetToken().GetGrants())
+	}
+	if err == nil && (t.EndMS < 0 || t.EndMS > 0 && t.EndMS <= s.now().UnixMilli()) {
+		err = fault.New(fault.Invalid, "the token's end is in the past").WithRemedy("use a later time, or 0 for none")
+	}
+	if err = cmp.Or(err, t.Check()); err != nil {
+		return nil, s.status(err)
+	}
+	pending, err := s.change(ctx, func(b *rbac.Book, to *wire.ChangeAccess) error {
+		if _, exists := b.User(t.User); !exists {
+			return unknown("user", t.User)
+		}
+		return to.AddToken(b, t)
+	})
+	if err != nil {
+		return nil, err
+	}
+	return &almanacv1.CreateTokenResponse{Token: tokenInfo(t), Secret: secret, Pending: pending}, nil
+}
+
+// DeleteToken implements almanacv1.AccessServer.
+func (s *accessServer) DeleteToken(ctx context.Context, r *almanacv1.DeleteTokenRequest) (*almanacv1.DeleteTokenResponse, error) {
+	pending, err := s.change(ctx, func(b *rbac.Book, to *wire.ChangeAccess) error {
+		if b.Tokens[r.Name] == nil {
+			return unknown("token", r.Name)
+		}
+		to.Delete = [][]byte{catalogue.TokenKey(r.Name)}
+		return nil
+	})
+	return &almanacv1.DeleteTokenResponse{Pending: pending}, err
+}
+
+// ListTokens implements almanacv1.AccessServer.
+func (s *accessServer) ListTokens(ctx context.Context, _ *almanacv1.ListTokensRequest) (*almanacv1.ListTokensResponse, error) {
+	b, err := s.catalogue.Access(ctx)
+	if err != nil {
+		return nil, s.status(err)
+	}
+	return &almanacv1.ListTokensResponse{Tokens: byName(b.Tokens, tokenInfo)}, nil
+}
+
+func tokenInfo(t *rbac.Token) *almanacv1.Token {
+	return &almanacv1.Token{Name: t.Name, User: t.User, EndMs: t.EndMS, Grants: texts(t.Grants)}
+}

@@ -1,0 +1,253 @@
+package grpcapi
+
+import (
+	"context"
+	"slices"
+	"strings"
+	"sync"
+
+	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/network/coalesce"
+	"github.com/almanacdb/almanac/internal/statemachine/timeline"
+)
+
+// proposalEvents is about how many events one proposal acks.
+const proposalEvents = 20_000
+
+// maxNackDelayMS is the longest pause that a nack may ask for: 365 days.
+const maxNackDelayMS = 365 * 24 * 3600 * 1000
+
+// acker commits the acks of a subscriber. While it proposes acks of a range, later acks for
+// that range wait, and the next proposal takes them all. The number of events whose acks are
+// not answered is limited: at the limit add waits, and so the client's stream does too.
+type acker struct {
+	ctx context.Context
+	to  *subscriber
+
+	work sync.WaitGroup // ranges with a proposal under way
+
+	acks coalesce.Queue[base.RangeID, ack]
+
+	mu     sync.Mutex
+	room   sync.Cond // signals that held fell or closed was set
+	held   int       // number of events whose ack is not answered; an empty ack counts as one
+	closed bool      // finish was called
+}
+
+// ack is an ack or a nack from the client.
+type ack struct {
+	id    uint64
+	batch timeline.SettleBatch
+	upTo  bool // the client named only the last event
+}
+
+func (a ack) weight() int { return max(1, a.batch.Len()) }
+
+func newAcker(ctx context.Context, to *subscriber) *acker {
+	a := &acker{ctx: ctx, to: to}
+	a.acks.Weigh, a.acks.Limit = ack.weight, proposalEvents
+	a.room.L = &a.mu
+	context.AfterFunc(ctx, func() {
+		a.mu.Lock()
+		defer a.mu.Unlock()
+		a.room.Broadcast()
+	})
+	return a
+}
+
+// finish waits until every ack is answered. Don't call add after it.
+func (a *acker) finish() {
+	a.mu.Lock()
+	a.closed = true
+	a.room.Broadcast()
+	a.mu.Unlock()
+	a.work.Wait()
+}
+
+// ack accepts an ack. The answer goes to the client later. It returns an error if the stream is
+// broken.
+func (a *acker) ack(m *almanacv1.Ack) error {
+	if err := checkAttempts(m); err != nil {
+		return a.refuse(m.GetAckId(), err)
+	}
+	one := ack{id: m.GetAckId(), upTo: m.GetUpTo() != nil}
+	if one.upTo {
+		if len(m.GetPositions()) > 0 {
+			return a.refuse(one.id, fault.New(fault.Invalid, "an ack has both positions and up_to").WithRemedy("send two acks"))
+		}
+		one.batch = a.to.held.upTo(m)
+	} else {
+		one.batch = timeline.SettleBatch{Generation: m.GetGeneration(), Acks: positions(m.GetPositions()), Attempts: m.GetAttempts()}
+		a.to.held.remove(m.GetPartition(), one.batch.Acks)
+	}
+	return a.add(one, m.GetPartition())
+}
+
+func checkAttempts(m *almanacv1.Ack) error {
+	if n := len(m.GetAttempts()); n > 1 && n != len(m.GetPositions()) {
+		return fault.New(fault.Invalid, "an ack of %d deliveries names %d attempts", len(m.GetPositions()), n).
+			WithRemedy("repeat the attempt that came with each delivery")
+	}
+	return nil
+}
+
+// nack does the same for a nack.
+func (a *acker) nack(m *almanacv1.Nack) error {
+	failures, err := failuresOf(m)
+	if err != nil {
+		return a.refuse(m.GetAckId(), err)
+	}
+	a.to.held.remove(m.GetPartition(), positions(m.GetPositions()))
+	return a.add(ack{id: m.GetAckId(), batch: timeline.SettleBatch{Generation: m.GetGeneration(), Failures: failures}}, m.GetPartition())
+}
+
+func failuresOf(m *almanacv1.Nack) ([]timeline.Failure, error) {
+	positions, attempts := m.GetPositions(), m.GetAttempts()
+	if len(attempts) != 1 && len(attempts) != len(positions) || slices.Contains(attempts, 0) {
+		return nil, fault.New(fault.Invalid, "a nack of %d deliveries names %d attempts, or attempt 0", len(positions), len(attempts)).
+			WithRemedy("repeat the attempt that came with each delivery")
+	}
+	if d := m.GetDelayMs(); d < 0 || d > maxNackDelayMS {
+		return nil, fault.New(fault.Invalid, "the delay of a nack is %d ms, but must be between 0 and %d", d, maxNackDelayMS)
+	}
+	kind := timeline.FailureNack
+	if m.GetGiveUp() {
+		kind = timeline.FailureGiveUp
+	}
+	why := strings.ToValidUTF8(m.GetError()[:min(len(m.GetError()), timeline.MaxFailureError)], "")
+	failures := make([]timeline.Failure, len(positions))
+	for i, p := range positions {
+		failures[i] = timeline.Failure{Position: position(p), Kind: kind, Attempt: attempts[min(i, len(attempts)-1)], DelayMS: m.GetDelayMs(), Error: why}
+	}
+	return failures, nil
+}
+
+// add accepts an ack or a nack. It sets partition and group.
+func (a *acker) add(one ack, partition uint32) error {
+	topic := a.to.sub.Topic()
+	if partition >= topic.Partitions {
+		return a.refuse(one.id, fault.New(fault.Invalid, "topic %q has no partition %d, only %d", topic.Name, partition, topic.Partitions))
+	}
+	one.batch.Partition = base.PartitionID{Topic: topic.ID, Partition: base.Partition(partition)}
+	one.batch.Group = a.to.sub.Group().ID
+	where, err := a.to.server.events.RangeOf(a.ctx, one.batch.Partition)
+	if err != nil {
+		a.unsettled(&one, nil)
+		return a.refuse(one.id, err)
+	}
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	for !a.closed && a.ctx.Err() == nil && a.held > 0 && a.held+one.weight() > a.to.server.limits.AckedEvents {
+		a.room.Wait()
+	}
+	if a.closed || a.ctx.Err() != nil {
+		return fault.New(fault.Cancelled, "the stream is ending")
+	}
+	a.held += one.weight()
+	if a.acks.Add(where, one) {
+		a.work.Go(func() { a.commit(where) })
+	}
+	return nil
+}
+
+// unsettled lets the client repeat an ack with up_to that did not settle all of its events.
+func (a *acker) unsettled(one *ack, outcomes []timeline.Outcome) {
+	if one.upTo {
+		a.to.held.restore(&one.batch, outcomes)
+	}
+}
+
+// refuse answers an ack with an error, without proposing it.
+func (a *acker) refuse(id uint64, err error) error {
+	return a.answer([]*almanacv1.AckResult{{AckId: id, Error: a.to.server.message(err)}})
+}
+
+// commit proposes the acks of a range until none wait.
+func (a *acker) commit(where base.RangeID) {
+	for batch := a.acks.Take(where); batch != nil; batch = a.acks.Take(where) {
+		results, events := a.propose(batch), 0
+		for i := range batch {
+			events += batch[i].weight()
+		}
+		// The receiver notices a broken stream. Until then the acks are still committed.
+		_ = a.answer(results)
+		a.mu.Lock()
+		a.held -= events
+		a.room.Broadcast()
+		a.mu.Unlock()
+	}
+}
+
+// propose commits acks and returns the answers for the client.
+func (a *acker) propose(batch []ack) []*almanacv1.AckResult {
+	bodies, events := make([]timeline.SettleBatch, 0, len(batch)), 0
+	for i := range batch {
+		if n := batch[i].batch.Len(); n > 0 {
+			bodies = append(bodies, batch[i].batch)
+			events += n
+		}
+	}
+	var outcomes []timeline.Outcome
+	var failed *almanacv1.Error
+	if events > 0 {
+		var err error
+		outcomes, err = a.to.server.events.Settle(a.ctx, bodies)
+		if err == nil && len(outcomes) != events {
+			err = fault.New(fault.Internal, "%d acks got %d answers", events, len(outcomes))
+		}
+		if err != nil {
+			failed = a.to.server.message(err)
+		}
+	}
+	results := make([]*almanacv1.AckResult, len(batch))
+	for i := range batch {
+		results[i] = &almanacv1.AckResult{AckId: batch[i].id}
+		n := batch[i].batch.Len()
+		switch {
+		case n == 0:
+		case failed != nil:
+			results[i].Error = failed
+			a.unsettled(&batch[i], nil)
+		default:
+			results[i].Outcomes = ackOutcomes(outcomes[:n])
+			a.unsettled(&batch[i], outcomes[:n])
+			outcomes = outcomes[n:]
+		}
+	}
+	return results
+}
+
+// ackOutcomes converts outcomes. If all are the same, it returns only one.
+func ackOutcomes(from []timeline.Outcome) []almanacv1.AckOutcome {
+	same := true
+	for _, o := range from {
+		same = same && o == from[0]
+	}
+	if same {
+		from = from[:1]
+	}
+	to := make([]almanacv1.AckOutcome, len(from))
+	for i, o := range from {
+		to[i] = outcomeOf[o]
+	}
+	return to
+}
+
+var outcomeOf = map[timeline.Outcome]almanacv1.AckOutcome{
+	timeline.Done:     almanacv1.AckOutcome_ACK_OUTCOME_DONE,
+	timeline.Already:  almanacv1.AckOutcome_ACK_OUTCOME_ALREADY,
+	timeline.NotFound: almanacv1.AckOutcome_ACK_OUTCOME_NOT_FOUND,
+	timeline.Full:     almanacv1.AckOutcome_ACK_OUTCOME_WINDOW_FULL,
+	timeline.Expired:  almanacv1.AckOutcome_ACK_OUTCOME_EXPIRED,
+	timeline.Retrying: almanacv1.AckOutcome_ACK_OUTCOME_RETRYING,
+	timeline.Dead:     almanacv1.AckOutcome_ACK_OUTCOME_DEAD,
+}
+
+// answer sends answers to the client.
+func (a *acker) answer(results []*almanacv1.AckResult) error {
+	return a.to.send(&almanacv1.SubscribeResponse{Response: &almanacv1.SubscribeResponse_AckResults{
+		AckResults: &almanacv1.AckResults{Results: results},
+	}})
+}

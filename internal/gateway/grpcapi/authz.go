@@ -1,0 +1,375 @@
+package grpcapi
+
+import (
+	"bytes"
+	"context"
+
+	"google.golang.org/protobuf/proto"
+
+	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/core/plant"
+	"github.com/almanacdb/almanac/internal/network/auth"
+	"github.com/almanacdb/almanac/internal/route/router"
+	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
+	"github.com/almanacdb/almanac/internal/statemachine/rbac"
+)
+
+// topical is a request about a topic.
+type topical interface{ GetTopic() string }
+
+// onTopic is the rule of calls that need an action on the topic that they name.
+func onTopic(a rbac.Action) auth.Rule {
+	return auth.Needs(func(r topical) ([]rbac.Grant, error) { return []rbac.Grant{rbac.OnTopic(a, r.GetTopic())}, nil })
+}
+
+// naming is a request about something with a name.
+type naming interface{ GetName() string }
+
+// onNamedTopic is onTopic for requests that call the topic by name alone.
+func onNamedTopic(a rbac.Action) auth.Rule {
+	return auth.Needs(func(r naming) ([]rbac.Grant, error) { return []rbac.Grant{rbac.OnTopic(a, r.GetName())}, nil })
+}
+
+// onNamedKeyspace is the rule of calls that need an action on the keyspace that they name.
+func onNamedKeyspace(a rbac.Action) auth.Rule {
+	return auth.Needs(func(r naming) ([]rbac.Grant, error) {
+		return []rbac.Grant{rbac.OnKeyspace(a, spaceName(r.GetName()))}, nil
+	})
+}
+
+// selecting is a request about dead letters of a group.
+type selecting interface {
+	GetSelect() *almanacv1.DeadLetterSelection
+}
+
+// spaceName returns the name of the keyspace that a request means.
+func spaceName(name string) string {
+	if name == "" {
+		return "default"
+	}
+	return name
+}
+
+func onKey(a rbac.Action, keyspace string, key []byte) rbac.Grant {
+	return rbac.OnKeys(a, spaceName(keyspace), base.PointSpan(key))
+}
+
+// rules says what each method needs.
+var rules = map[string]auth.Rule{
+	almanacv1.KV_Get_FullMethodName: auth.Needs(func(r *almanacv1.GetRequest) ([]rbac.Grant, error) {
+		return []rbac.Grant{onKey(rbac.Read, r.GetKeyspace(), r.GetKey())}, nil
+	}),
+	almanacv1.KV_History_FullMethodName: auth.Needs(func(r *almanacv1.HistoryRequest) ([]rbac.Grant, error) {
+		return []rbac.Grant{onKey(rbac.Read, r.GetKeyspace(), r.GetKey())}, nil
+	}),
+	almanacv1.KV_Range_FullMethodName: auth.Needs(func(r *almanacv1.RangeRequest) ([]rbac.Grant, error) {
+		return needsOf(r.GetKeyspace()).add(rbac.Read, r)
+	}),
+	almanacv1.KV_Scan_FullMethodName: auth.Needs(func(r *almanacv1.ScanRequest) ([]rbac.Grant, error) {
+		return needsOf(r.GetKeyspace()).add(rbac.Read, scanned(r))
+	}),
+	almanacv1.KV_Put_FullMethodName: auth.Needs(func(r *almanacv1.PutRequest) ([]rbac.Grant, error) {
+		return needsOf(r.GetKeyspace()).put(r), nil
+	}),
+	almanacv1.KV_Delete_FullMethodName: auth.Needs(func(r *almanacv1.DeleteRequest) ([]rbac.Grant, error) {
+		return needsOf(r.GetKeyspace()).delete(r)
+	}),
+	almanacv1.KV_Txn_FullMethodName: auth.Needs(func(r *almanacv1.TxnRequest) ([]rbac.Grant, error) {
+		return needsOf(r.GetKeyspace()).txn(r, 1)
+	}),
+	almanacv1.KV_Stream_FullMethodName: auth.Always(), // each call in it is judged by its own rule
+
+	almanacv1.Transactions_Begin_FullMethodName: auth.Authenticated,
+	almanacv1.Transactions_Turn_FullMethodName: auth.Needs(func(r *almanacv1.TurnRequest) (all []rbac.Grant, err error) {
+		for _, span := range r.GetSpans() { // others have to wait, as for a write
+			grants, err := needsOf(span.GetKeyspace()).add(rbac.Write, span)
+			if all = append(all, grants...); err != nil {
+				return nil, err
+			}
+		}
+		for _, read := range r.GetReads() {
+			grants, err := needsOf(read.GetKeyspace()).add(rbac.Read, read)
+			if all = append(all, grants...); err != nil {
+				return nil, err
+			}
+		}
+		return all, nil
+	}),
+	almanacv1.Transactions_Commit_FullMethodName: auth.Needs(func(r *almanacv1.CommitRequest) (all []rbac.Grant, err error) {
+		for _, read := range r.GetReads() {
+			grants, err := needsOf(read.GetKeyspace()).add(rbac.Read, read)
+			if all = append(all, grants...); err != nil {
+				return nil, err
+			}
+		}
+		for _, item := range r.GetItems() {
+			var grants []rbac.Grant
+			switch o := item.GetItem().(type) {
+			case *almanacv1.TxnItem_Put:
+				grants = needsOf(o.Put.GetKeyspace()).put(o.Put)
+			case *almanacv1.TxnItem_Delete:
+				grants, err = needsOf(o.Delete.GetKeyspace()).delete(o.Delete)
+			case *almanacv1.TxnItem_Publish:
+				grants, err = publishing(o.Publish)
+			case *almanacv1.TxnItem_Cancel:
+				grants = []rbac.Grant{rbac.OnTopic(rbac.Publish, o.Cancel.GetTopic())}
+			case *almanacv1.TxnItem_Reschedule:
+				grants = []rbac.Grant{rbac.OnTopic(rbac.Publish, o.Reschedule.GetTopic())}
+			case *almanacv1.TxnItem_Ack:
+				grants = []rbac.Grant{rbac.OnTopic(rbac.Subscribe, o.Ack.GetTopic())}
+			}
+			if all = append(all, grants...); err != nil {
+				return nil, err
+			}
+		}
+		return all, nil
+	}),
+
+	almanacv1.Events_CreateTopic_FullMethodName:   onNamedTopic(rbac.Manage),
+	almanacv1.Events_AlterTopic_FullMethodName:    onNamedTopic(rbac.Manage),
+	almanacv1.Events_DeleteTopic_FullMethodName:   onNamedTopic(rbac.Manage),
+	almanacv1.Events_DescribeTopic_FullMethodName: onNamedTopic(rbac.See),
+	almanacv1.Events_ListTopics_FullMethodName:    auth.Always(), // the answer has only those that the caller may see
+	almanacv1.Events_Publish_FullMethodName:       auth.Needs(publishing),
+	almanacv1.Events_Cancel_FullMethodName:        onTopic(rbac.Publish),
+	almanacv1.Events_CancelWhere_FullMethodName:   onTopic(rbac.Publish),
+	almanacv1.Events_Reschedule_FullMethodName:    onTopic(rbac.Publish),
+	almanacv1.Events_Get_FullMethodName:           onTopic(rbac.Subscribe),
+	almanacv1.Events_List_FullMethodName:          onTopic(rbac.Subscribe),
+	almanacv1.Events_Count_FullMethodName:         onTopic(rbac.Subscribe),
+	almanacv1.Events_Replay_FullMethodName:        onTopic(rbac.Subscribe),
+	almanacv1.Events_Receive_FullMethodName:       onTopic(rbac.Subscribe),
+	almanacv1.Events_Settle_FullMethodName:        onTopic(rbac.Subscribe),
+	almanacv1.Events_Subscribe_FullMethodName: auth.Needs(func(r *almanacv1.SubscribeRequest) ([]rbac.Grant, error) {
+		return []rbac.Grant{rbac.OnTopic(rbac.Subscribe, r.GetOpen().GetTopic())}, nil
+	}),
+
+	almanacv1.Groups_Create_FullMethodName:   onTopic(rbac.Subscribe),
+	almanacv1.Groups_Alter_FullMethodName:    onTopic(rbac.Subscribe),
+	almanacv1.Groups_List_FullMethodName:     onTopic(rbac.Subscribe),
+	almanacv1.Groups_Describe_FullMethodName: onTopic(rbac.Subscribe),
+	almanacv1.Groups_Reset_FullMethodName:    onTopic(rbac.Subscribe),
+	almanacv1.Groups_Delete_FullMethodName:   onTopic(rbac.Subscribe),
+	almanacv1.Groups_LastHour_FullMethodName: onTopic(rbac.Subscribe),
+
+	almanacv1.DeadLetters_List_FullMethodName:    ofLetters,
+	almanacv1.DeadLetters_Get_FullMethodName:     ofLetters,
+	almanacv1.DeadLetters_Redrive_FullMethodName: ofLetters,
+	almanacv1.DeadLetters_Purge_FullMethodName:   ofLetters,
+
+	almanacv1.Keyspaces_Create_FullMethodName:   onNamedKeyspace(rbac.Manage),
+	almanacv1.Keyspaces_Alter_FullMethodName:    onNamedKeyspace(rbac.Manage),
+	almanacv1.Keyspaces_Delete_FullMethodName:   onNamedKeyspace(rbac.Manage),
+	almanacv1.Keyspaces_Compact_FullMethodName:  onNamedKeyspace(rbac.Manage),
+	almanacv1.Keyspaces_Describe_FullMethodName: onNamedKeyspace(rbac.See),
+	almanacv1.Keyspaces_List_FullMethodName:     auth.Always(), // the answer has only those that the caller may see
+
+	almanacv1.Backups_Begin_FullMethodName:          administering,
+	almanacv1.Backups_Chunk_FullMethodName:          administering,
+	almanacv1.Backups_End_FullMethodName:            administering,
+	almanacv1.Backups_Load_FullMethodName:           administering,
+	almanacv1.Cluster_Init_FullMethodName:           administering,
+	almanacv1.Cluster_Join_FullMethodName:           administering,
+	almanacv1.Cluster_Split_FullMethodName:          administering,
+	almanacv1.Cluster_Drain_FullMethodName:          administering,
+	almanacv1.Cluster_Undrain_FullMethodName:        administering,
+	almanacv1.Cluster_Remove_FullMethodName:         administering,
+	almanacv1.Cluster_Leave_FullMethodName:          administering,
+	almanacv1.Cluster_Move_FullMethodName:           administering,
+	almanacv1.Cluster_TransferLeader_FullMethodName: administering,
+	almanacv1.Cluster_CancelOperator_FullMethodName: administering,
+	almanacv1.Cluster_ChangeChain_FullMethodName:    administering,
+	almanacv1.Cluster_Set_FullMethodName:            administering,
+	almanacv1.Cluster_Status_FullMethodName:         viewing,
+	almanacv1.Cluster_Overview_FullMethodName:       viewing,
+	almanacv1.Cluster_Nodes_FullMethodName:          viewing,
+	almanacv1.Cluster_Ranges_FullMethodName:         viewing,
+	almanacv1.Cluster_Operators_FullMethodName:      viewing,
+	almanacv1.Cluster_Chains_FullMethodName:         viewing,
+	almanacv1.Cluster_Settings_FullMethodName:       viewing,
+	almanacv1.Cluster_Locks_FullMethodName:          viewing, // keys that the caller may not read are left out
+	almanacv1.Cluster_Routes_FullMethodName:         followingRoutes,
+
+	almanacv1.Access_WhoAmI_FullMethodName:      auth.Always(),
+	almanacv1.Access_Login_FullMethodName:       auth.Public,
+	almanacv1.Access_Check_FullMethodName:       administering,
+	almanacv1.Access_Set_FullMethodName:         administering,
+	almanacv1.Access_CreateUser_FullMethodName:  administering,
+	almanacv1.Access_AlterUser_FullMethodName:   administering,
+	almanacv1.Access_DeleteUser_FullMethodName:  administering,
+	almanacv1.Access_ListUsers_FullMethodName:   administering,
+	almanacv1.Access_CreateRole_FullMethodName:  administering,
+	almanacv1.Access_AlterRole_FullMethodName:   administering,
+	almanacv1.Access_DeleteRole_FullMethodName:  administering,
+	almanacv1.Access_ListRoles_FullMethodName:   administering,
+	almanacv1.Access_CreateToken_FullMethodName: administering,
+	almanacv1.Access_DeleteToken_FullMethodName: administering,
+	almanacv1.Access_ListTokens_FullMethodName:  administering,
+}
+
+var (
+	administering = auth.Always(rbac.OnCluster(rbac.Admin))
+	viewing       = auth.Always(rbac.OnCluster(rbac.View))
+	ofLetters     = auth.Needs(func(r selecting) ([]rbac.Grant, error) {
+		return []rbac.Grant{rbac.OnTopic(rbac.Subscribe, r.GetSelect().GetTopic())}, nil
+	})
+)
+
+// followingRoutes is the rule of Routes. The response has the addresses of all nodes, but only the
+// ranges that the caller may see. A request that names a keyspace reveals whether it exists.
+func followingRoutes(ctx context.Context, request any) ([]rbac.Grant, error) {
+	if name := request.(*almanacv1.RoutesRequest).GetKeyspace(); name != "" {
+		return []rbac.Grant{rbac.OnKeyspace(rbac.See, name)}, nil
+	}
+	return auth.Authenticated(ctx, request)
+}
+
+// keyNeeds collects what a request needs on the keys of a keyspace.
+type keyNeeds struct {
+	keyspace string
+	grants   []rbac.Grant
+}
+
+func needsOf(keyspace string) *keyNeeds { return &keyNeeds{keyspace: spaceName(keyspace)} }
+
+// add adds an action on the span that a request selects.
+func (n *keyNeeds) add(a rbac.Action, r spanned) ([]rbac.Grant, error) {
+	span, err := selected(r)
+	n.grants = append(n.grants, rbac.OnKeys(a, n.keyspace, span))
+	return n.grants, err
+}
+
+// put adds what a put needs. Its conditions tell whether there is a key, so they need the right to read it.
+func (n *keyNeeds) put(r *almanacv1.PutRequest) []rbac.Grant {
+	n.grants = append(n.grants, onKey(rbac.Write, n.keyspace, r.GetKey()))
+	if r.GetPrevKv() || r.GetIfAbsent() || r.GetIfRevision() != 0 {
+		n.grants = append(n.grants, onKey(rbac.Read, n.keyspace, r.GetKey()))
+	}
+	return n.grants
+}
+
+func (n *keyNeeds) delete(r *almanacv1.DeleteRequest) ([]rbac.Grant, error) {
+	if r.GetPrevKv() {
+		if _, err := n.add(rbac.Read, r); err != nil {
+			return nil, err
+		}
+	}
+	return n.add(rbac.Write, r)
+}
+
+// txn adds what a transaction needs, whichever way its compares go.
+func (n *keyNeeds) txn(r *almanacv1.TxnRequest, depth int) ([]rbac.Grant, error) {
+	if depth > mvcc.MaxDepth {
+		return nil, tooDeep()
+	}
+	for _, c := range r.GetCompares() {
+		if _, err := n.add(rbac.Read, compareSpan{c}); err != nil {
+			return nil, err
+		}
+	}
+	for _, list := range [...][]*almanacv1.Op{r.GetThen(), r.GetElse()} {
+		for _, op := range list {
+			var err error
+			switch o := op.GetOp().(type) {
+			case *almanacv1.Op_Range:
+				_, err = n.add(rbac.Read, o.Range)
+			case *almanacv1.Op_Put:
+				n.put(o.Put)
+			case *almanacv1.Op_Delete:
+				_, err = n.delete(o.Delete)
+			case *almanacv1.Op_Txn:
+				_, err = n.txn(o.Txn, depth+1)
+			}
+			if err != nil {
+				return nil, err
+			}
+		}
+	}
+	if depth == 1 && len(n.grants) == 0 { // the response still reveals whether the keyspace exists
+		return []rbac.Grant{rbac.OnKeyspace(rbac.See, n.keyspace)}, nil
+	}
+	return n.grants, nil
+}
+
+func tooDeep() error {
+	return fault.New(fault.Invalid, "transactions are nested more than %d deep", mvcc.MaxDepth)
+}
+
+// judge judges a call that has come within a stream.
+func (s *Server) judge(ctx context.Context, method string, request any) error {
+	return s.guard.Judge(ctx, method, rules[method], request)
+}
+
+// seen returns those of all for which the caller has the grant that each needs.
+func seen[T any](ctx context.Context, g *auth.Guard, all []T, need func(*T) rbac.Grant) []T {
+	if g.Open() {
+		return all
+	}
+	var list []T
+	for i := range all {
+		if g.May(ctx, need(&all[i])) {
+			list = append(list, all[i])
+		}
+	}
+	return list
+}
+
+// visible returns the key at which a range begins or ends, or nothing if the caller may not read it.
+func (s *Server) visible(ctx context.Context, keyspace string, bound []byte) []byte {
+	if keyspace == "" || len(bound) == 0 || s.guard.May(ctx, onKey(rbac.Read, keyspace, bound)) {
+		return bound // that of a topic's range is a partition
+	}
+	return nil
+}
+
+// visibleRoutes returns the routes that the caller may know. Ends of ranges are keys, so he gets the part that he may read or write of a range
+// whose ends he may not read. Calls about other keys go through any node, and take longer.
+func (s *Server) visibleRoutes(ctx context.Context, all []*almanacv1.Route) (list []*almanacv1.Route) {
+	c, err := s.guard.Caller(ctx)
+	if err != nil {
+		return nil
+	}
+	if c == nil || plant.On(plant.RoutesShowKeys) {
+		return all
+	}
+	for _, r := range all {
+		if r = s.visibleRoute(ctx, c, r); r != nil {
+			list = append(list, r)
+		}
+	}
+	return list
+}
+
+// visibleRoute returns what the caller may know of a route; nil if that is nothing.
+func (s *Server) visibleRoute(ctx context.Context, c *rbac.Caller, r *almanacv1.Route) *almanacv1.Route {
+	see := rbac.OnKeyspace(rbac.See, r.Keyspace)
+	if r.Topic != "" {
+		see = rbac.OnTopic(rbac.See, r.Topic)
+	}
+	if c.May(see) != nil {
+		return nil
+	}
+	hidden := func(bound []byte) bool { return len(s.visible(ctx, r.Keyspace, bound)) < len(bound) }
+	startHidden, endHidden := hidden(r.Start), hidden(r.End)
+	if r.Topic != "" || !startHidden && !endHidden {
+		return r
+	}
+	whole := base.Span{Start: r.Start, End: r.End}
+	part, ok := c.Part(rbac.OnKeys(rbac.Read, r.Keyspace, whole))
+	// What he may write ends where a grant does, or where the range does.
+	written, also := c.Part(rbac.OnKeys(rbac.Write, r.Keyspace, whole))
+	if also && !(startHidden && bytes.Equal(written.Start, r.Start)) && !(endHidden && bytes.Equal(written.End, r.End)) {
+		if ok {
+			written = router.Join(part, written)
+		}
+		part, ok = written, true
+	}
+	if !ok {
+		return nil
+	}
+	cut := proto.Clone(r).(*almanacv1.Route)
+	cut.Start, cut.End = part.Start, part.End
+	return cut
+}

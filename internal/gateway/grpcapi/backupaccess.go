@@ -1,0 +1,113 @@
+package grpcapi
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"maps"
+	"slices"
+
+	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/network/wire"
+	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
+	"github.com/almanacdb/almanac/internal/statemachine/rbac"
+)
+
+// addAccess adds the users and roles at a timestamp to a backup. It includes deleted users, whose
+// records revoke their certificates. It omits tokens and the secrets that sign logins.
+func (s *backupsServer) addAccess(ctx context.Context, at base.Timestamp, to *almanacv1.BackupsBeginResponse) error {
+	book, err := s.backups.Access(ctx, at)
+	if err != nil {
+		return err
+	}
+	for _, users := range [...]map[string]*rbac.User{book.Users, book.Former} {
+		for _, name := range slices.Sorted(maps.Keys(users)) {
+			to.Users = append(to.Users, catalogue.UserTable.Encode(users[name]))
+		}
+	}
+	for _, name := range slices.Sorted(maps.Keys(book.Roles)) {
+		to.Roles = append(to.Roles, catalogue.RoleTable.Encode(book.Roles[name]))
+	}
+	return nil
+}
+
+// restoreAccess creates the users and roles of a backup in one change, or only checks that it could.
+// Those that already exist must be identical, so that a restore can be run again.
+func (s *backupsServer) restoreAccess(ctx context.Context, r *almanacv1.BackupsLoadRequest) error {
+	var users []rbac.User
+	var roles []rbac.Role
+	for _, record := range r.Users {
+		u, err := catalogue.UserTable.Decode(record)
+		if err = cmp.Or(err, catalogue.CheckName("user", u.Name), u.Check()); err != nil {
+			return err
+		}
+		users = append(users, u)
+	}
+	for _, record := range r.Roles {
+		role, err := catalogue.RoleTable.Decode(record)
+		if err = cmp.Or(err, catalogue.CheckName("role", role.Name), role.Check()); err != nil {
+			return err
+		}
+		roles = append(roles, role)
+	}
+	add := func(b *rbac.Book, to *wire.ChangeAccess) error {
+		for i := range roles {
+			if had := b.Roles[roles[i].Name]; had != nil && bytes.Equal(catalogue.RoleTable.Encode(had), catalogue.RoleTable.Encode(&roles[i])) {
+				continue
+			}
+			if err := to.AddRole(b, &roles[i]); err != nil {
+				return err
+			}
+		}
+		return restoreUsers(b, to, users)
+	}
+	if !r.Check {
+		_, err := s.ChangeAccess(ctx, add)
+		return err
+	}
+	book, err := s.catalogue.Access(ctx)
+	if err != nil {
+		return err
+	}
+	to := &wire.ChangeAccess{Rules: book.Rules}
+	to.Rules.Changes++
+	if err := add(book, to); err != nil {
+		return err
+	}
+	return s.keeps(ctx, book, to)
+}
+
+// restoreUsers adds the users of a backup to a change. It never changes root, who belongs to the
+// target cluster. Of two revocations for one name, the later one applies.
+func restoreUsers(b *rbac.Book, to *wire.ChangeAccess, users []rbac.User) error {
+	var deleted []*rbac.User
+	for _, u := range users {
+		had := b.Users[u.Name]
+		switch {
+		case u.Name == rbac.Root:
+		case had != nil && (u.Deleted || sameUser(*had, u)):
+			if u.SinceMS > had.SinceMS {
+				revoked := *had
+				revoked.SinceMS = u.SinceMS
+				to.PutUser(&revoked)
+			}
+		case u.Deleted:
+			if was := b.Former[u.Name]; was == nil || u.SinceMS > was.SinceMS {
+				deleted = append(deleted, &u)
+			}
+		default:
+			if err := to.AddUser(b, &u); err != nil {
+				return err
+			}
+		}
+	}
+	to.PutDeleted(b, deleted...)
+	return nil
+}
+
+// sameUser reports whether two records are equal apart from their revocations.
+func sameUser(a, b rbac.User) bool {
+	b.Since, b.SinceMS = a.Since, a.SinceMS
+	return bytes.Equal(catalogue.UserTable.Encode(&a), catalogue.UserTable.Encode(&b))
+}

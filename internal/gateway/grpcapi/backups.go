@@ -1,0 +1,214 @@
+package grpcapi
+
+import (
+	"context"
+	"slices"
+
+	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/core/keys"
+	"github.com/almanacdb/almanac/internal/network/wire"
+	"github.com/almanacdb/almanac/internal/route/backups"
+	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
+	"github.com/almanacdb/almanac/internal/statemachine/command"
+)
+
+// backupsServer is the Backups service.
+type backupsServer struct {
+	*Server
+	almanacv1.UnsafeBackupsServer
+}
+
+// chunkBytes is the average size of a chunk.
+const chunkBytes = 1 << 20
+
+// Begin implements almanacv1.BackupsServer.
+func (s *backupsServer) Begin(ctx context.Context, r *almanacv1.BackupsBeginRequest) (*almanacv1.BackupsBeginResponse, error) {
+	without, err := s.backups.Without(ctx, r.Without)
+	if err != nil {
+		return nil, s.status(err)
+	}
+	type found struct {
+		moment *backups.Moment
+		err    error
+	}
+	result := make(chan found, 1)
+	s.backups.Begin(ctx, without, func(m *backups.Moment, err error) { result <- found{m, err} })
+	f := <-result // it ends soon after ctx
+	if f.err != nil {
+		return nil, s.status(s.backups.Explain(ctx, f.err))
+	}
+	m := f.moment
+	resp := &almanacv1.BackupsBeginResponse{Id: m.Number, Revision: uint64(m.At), PauseMs: uint32(m.Pause.Milliseconds()), ClusterId: s.cluster.String()}
+	owners, err := s.backups.Catalogue(ctx, m.At)
+	if err == nil {
+		err = s.addAccess(ctx, m.At, resp)
+	}
+	if err != nil {
+		s.backups.End(m.Number, m.Nodes())
+		return nil, s.status(err)
+	}
+	for i := range owners {
+		o := &owners[i]
+		if slices.ContainsFunc(without, func(s base.Span) bool { return s.Contains(o.Span()) }) {
+			resp.Omitted = append(resp.Omitted, ownerMessage(o))
+		} else {
+			resp.Owners = append(resp.Owners, ownerMessage(o))
+		}
+	}
+	for _, r := range m.Ranges {
+		if r.Keyspace == base.SystemKeyspace {
+			continue
+		}
+		resp.Ranges = append(resp.Ranges, rangeMessage(&r))
+	}
+	return resp, nil
+}
+
+func rangeMessage(r *backups.Range) *almanacv1.BackupRange {
+	m := &almanacv1.BackupRange{
+		RangeId: uint64(r.Range), NodeId: uint64(r.Node), KeyspaceId: uint64(r.Keyspace), TopicId: uint64(r.Topic), Horizon: uint64(r.Horizon),
+		LastIndex: r.Applied.Index, LastTerm: r.Applied.Term,
+	}
+	if p, err := keys.DecodePartition(r.Span.Start); err == nil {
+		m.Partition = uint32(p.Partition)
+	} else {
+		m.Start = keys.UserKey(r.Span.Start)
+	}
+	for _, g := range r.Gaps {
+		m.Gaps = append(m.Gaps, &almanacv1.BackupGap{After: uint64(g.After), Before: uint64(g.Before)})
+	}
+	return m
+}
+
+func ownerMessage(o *backups.Owner) *almanacv1.BackupOwner {
+	if k := o.Keyspace; k != nil {
+		m := &almanacv1.BackupOwner{Keyspace: k.Name, Id: uint64(k.ID), Record: catalogue.KeyspaceTable.Encode(k), Made: uint64(o.Made)}
+		for _, id := range o.Former {
+			m.FormerIds = append(m.FormerIds, uint64(id))
+		}
+		return m
+	}
+	m := &almanacv1.BackupOwner{Topic: o.Topic.Name, Id: uint64(o.Topic.ID), Record: catalogue.TopicTable.Encode(o.Topic)}
+	for i := range o.Groups {
+		m.Groups = append(m.Groups, catalogue.GroupTable.Encode(&o.Groups[i]))
+	}
+	return m
+}
+
+func ownerOf(m *almanacv1.BackupOwner) (o backups.Owner, err error) {
+	if m.GetTopic() == "" {
+		k, err := catalogue.KeyspaceTable.Decode(m.GetRecord())
+		if err == nil && k.ID == base.SystemKeyspace {
+			err = fault.New(fault.Invalid, "the keyspace %q holds the catalogue, which is never restored as a whole", k.Name)
+		}
+		o.Keyspace, o.Made = &k, base.Timestamp(m.GetMade())
+		return o, err
+	}
+	t, err := catalogue.TopicTable.Decode(m.GetRecord())
+	o.Topic = &t
+	for i := 0; i < len(m.GetGroups()) && err == nil; i++ {
+		var g catalogue.Group
+		g, err = catalogue.GroupTable.Decode(m.GetGroups()[i])
+		o.Groups = append(o.Groups, g)
+	}
+	return o, err
+}
+
+// Chunk implements almanacv1.BackupsServer.
+func (s *backupsServer) Chunk(ctx context.Context, r *almanacv1.BackupsChunkRequest) (*almanacv1.BackupsChunkResponse, error) {
+	ask := &wire.BackupRead{Backup: r.Id, From: r.From, Bytes: chunkBytes, Known: r.Known, Hurry: r.Hurry}
+	c, err := s.backups.Read(ctx, base.NodeID(r.NodeId), base.RangeID(r.RangeId), ask)
+	return &almanacv1.BackupsChunkResponse{Records: c.Records, Next: c.Next, Same: c.Same}, s.status(err)
+}
+
+// End implements almanacv1.BackupsServer.
+func (s *backupsServer) End(_ context.Context, r *almanacv1.BackupsEndRequest) (*almanacv1.BackupsEndResponse, error) {
+	nodes := make([]base.NodeID, len(r.NodeIds))
+	for i, id := range r.NodeIds {
+		nodes[i] = base.NodeID(id)
+	}
+	s.backups.End(r.Id, nodes)
+	return &almanacv1.BackupsEndResponse{}, nil
+}
+
+// Load implements almanacv1.BackupsServer.
+func (s *backupsServer) Load(ctx context.Context, r *almanacv1.BackupsLoadRequest) (*almanacv1.BackupsLoadResponse, error) {
+	if r.Abort {
+		return s.abort(ctx)
+	}
+	targets := make([]backups.Target, len(r.Targets))
+	for i, m := range r.Targets {
+		var err error
+		if targets[i], err = targetOf(m, base.Timestamp(r.Revision)); err != nil {
+			return nil, s.status(err)
+		}
+		targets[i].SameCluster = r.ClusterId == s.cluster.String()
+	}
+	var err error
+	if len(r.Users)+len(r.Roles) > 0 {
+		err = s.restoreAccess(ctx, r)
+	}
+	switch {
+	case err != nil, len(targets) == 0:
+	case r.Check:
+		for i := 0; i < len(targets) && err == nil; i++ {
+			err = s.backups.Check(ctx, &targets[i], r.Resume)
+			describeTarget(r.Targets[i], &targets[i])
+		}
+	case r.Open:
+		err = s.backups.Open(ctx, targets)
+	case len(targets) != 1:
+		err = fault.New(fault.Invalid, "a step that opens nothing has one target, not %d", len(targets))
+	case targets[0].ID == 0:
+		err = s.backups.Make(ctx, &targets[0], r.Resume)
+		r.Targets[0].Id, r.Targets[0].Restore = targets[0].ID, uint64(targets[0].Restore.Name)
+		describeTarget(r.Targets[0], &targets[0])
+	default:
+		err = s.backups.Load(ctx, &targets[0], r.Records, r.Resume)
+	}
+	if err != nil {
+		return nil, s.status(err)
+	}
+	for _, t := range r.Targets {
+		t.Owner, t.Ranges = nil, nil // the caller has them
+	}
+	return &almanacv1.BackupsLoadResponse{Targets: r.Targets}, nil
+}
+
+// describeTarget copies the findings of a check into a response.
+func describeTarget(m *almanacv1.BackupTarget, t *backups.Target) {
+	m.Note, m.Complete, m.ErasesUntil = t.Note(), t.Complete, uint64(t.ErasesUntil)
+	m.GuardsCanWait = t.GuardsCanWait
+}
+
+// abort discards the data of all unfinished restores.
+func (s *backupsServer) abort(ctx context.Context) (*almanacv1.BackupsLoadResponse, error) {
+	owners, err := s.backups.Abort(ctx)
+	if err != nil {
+		return nil, s.status(err)
+	}
+	aborted := &almanacv1.BackupsAborted{}
+	for i := range owners {
+		aborted.Owners = append(aborted.Owners, ownerMessage(&owners[i]))
+	}
+	return &almanacv1.BackupsLoadResponse{Aborted: aborted}, nil
+}
+
+// targetOf returns a target in a backup of a moment.
+func targetOf(m *almanacv1.BackupTarget, from base.Timestamp) (t backups.Target, err error) {
+	t.Name, t.ID, t.Keyspaces, t.HasGroups = m.Name, m.Id, m.Keyspaces, m.HasGroups
+	t.Restore = command.Restore{Name: base.Timestamp(m.Restore), Backup: from, Until: base.Timestamp(m.Revision)}
+	for _, r := range m.Ranges {
+		p := backups.Part{Start: r.Start, From: base.Partition(r.Partition), Horizon: base.Timestamp(r.Horizon)}
+		for _, g := range r.Gaps {
+			p.Gaps = append(p.Gaps, command.Gap{After: base.Timestamp(g.After), Before: base.Timestamp(g.Before)})
+		}
+		t.Parts = append(t.Parts, p)
+	}
+	if t.Owner, err = ownerOf(m.Owner); err == nil {
+		err = catalogue.CheckName("keyspace or topic", m.Name)
+	}
+	return t, err
+}

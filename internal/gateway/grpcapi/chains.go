@@ -1,0 +1,118 @@
+package grpcapi
+
+import (
+	"bytes"
+	"context"
+	"math"
+
+	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/core/keys"
+	"github.com/almanacdb/almanac/internal/network/wire"
+	"github.com/almanacdb/almanac/internal/statemachine/allocator"
+	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
+)
+
+// Chains implements almanacv1.ClusterServer.
+func (s *clusterServer) Chains(ctx context.Context, r *almanacv1.ChainsRequest) (*almanacv1.ChainsResponse, error) {
+	ask, of := &wire.PlacementRequest{Chain: base.RangeID(r.RangeId)}, catalogue.RangesSpan()
+	var keyspace base.KeyspaceID
+	if r.Keyspace != "" {
+		k, err := s.keyspaceNamed(ctx, r.Keyspace)
+		if err != nil {
+			return nil, s.status(err)
+		}
+		keyspace, of = k.ID, catalogue.RangesOf(keys.KeyspaceSpan(k.ID))
+	}
+	var topic base.TopicID
+	if r.Topic != "" {
+		t, err := s.topicNamed(ctx, r.Topic)
+		if err != nil {
+			return nil, s.status(err)
+		}
+		topic, of = t.ID, catalogue.RangesOf(t.Span())
+	}
+	if r.RangeId == 0 {
+		ask.Chains, ask.Of = true, of
+		if bytes.Compare(r.Page, ask.Of.Start) > 0 {
+			ask.Of.Start = r.Page
+		}
+	}
+	reply, err := s.catalogue.AskPlacement(ctx, ask)
+	if err != nil {
+		return nil, s.status(err)
+	}
+	all, err := s.owners(ctx)
+	if err != nil {
+		return nil, s.status(err)
+	}
+	resp := &almanacv1.ChainsResponse{Next: reply.Next}
+	for i := range reply.Chains {
+		c := &reply.Chains[i]
+		if keyspace == 0 && topic == 0 || c.Keyspace == keyspace && c.Topic == topic {
+			info := chainInfo(c)
+			info.Keyspace, info.Topic = all.keyspaces[c.Keyspace].Name, all.topics[c.Topic].Name
+			resp.Chains = append(resp.Chains, info)
+		}
+	}
+	return resp, nil
+}
+
+// ChangeChain implements almanacv1.ClusterServer.
+func (s *clusterServer) ChangeChain(ctx context.Context, r *almanacv1.ChangeChainRequest) (*almanacv1.ChangeChainResponse, error) {
+	ask := &allocator.ChainOrder{Range: base.RangeID(r.RangeId), Loses: r.AcceptDataLoss, Dry: r.DryRun}
+	nodes := make([]uint64, 1)
+	switch change := r.Change.(type) {
+	case *almanacv1.ChangeChainRequest_Reorder:
+		ask.Do, nodes = allocator.ReorderChain, change.Reorder.GetNodeIds()
+	case *almanacv1.ChangeChainRequest_Add:
+		ask.Do, nodes[0], ask.At = allocator.ExtendChain, change.Add, uint8(min(r.AddAt, math.MaxUint8))
+	case *almanacv1.ChangeChainRequest_Remove:
+		ask.Do, nodes[0] = allocator.ShortenChain, change.Remove
+	case *almanacv1.ChangeChainRequest_Recover:
+		ask.Do, nodes[0] = allocator.RecoverChain, change.Recover
+	case *almanacv1.ChangeChainRequest_Discard:
+		ask.Do, nodes[0] = allocator.DiscardChain, change.Discard
+	default:
+		return nil, s.status(fault.New(fault.Invalid, "the request does not say what becomes of the chain").WithRemedy("set one of the changes"))
+	}
+	for _, n := range nodes {
+		ask.Nodes = append(ask.Nodes, base.NodeID(n))
+	}
+	reply, err := s.catalogue.AskPlacement(ctx, &wire.PlacementRequest{ChainOrder: ask})
+	if err != nil {
+		return nil, s.status(err)
+	}
+	now, err := s.Chains(ctx, &almanacv1.ChainsRequest{RangeId: r.RangeId})
+	if err != nil && !r.DryRun {
+		return nil, s.status(fault.Partial(err, "the chain may have been changed, but cannot be described", "see `almanac cluster chains`"))
+	}
+	if err != nil {
+		return nil, err
+	}
+	return &almanacv1.ChangeChainResponse{Chain: now.Chains[0], Loses: reply.Loses}, nil
+}
+
+func chainInfo(c *allocator.ChainState) *almanacv1.Chain {
+	x := &almanacv1.Chain{
+		RangeId: uint64(c.Range), Epoch: c.Epoch, Term: c.Term, Effective: true, State: c.State, WaitingFor: c.Waits, TargetReplicas: uint32(c.Wanted),
+	}
+	for i := range c.Members {
+		m := &c.Members[i]
+		info := &almanacv1.ChainMember{
+			NodeId: uint64(m.Node), ReplicaId: uint64(m.Replica), Role: m.Role.String(), Epoch: m.Is.ConfigEpoch, Active: m.Is.Active,
+			Last: m.Is.Last, Saved: m.Is.Saved, Commit: m.Is.Commit, Applied: m.Is.Applied, Dirty: m.Is.Last - min(m.Is.Applied, m.Is.Last),
+			LeaseMs: m.Lease.Milliseconds(), Why: m.Why, WritesShare: uint32(m.Writes), LagBytes: c.Lag(m),
+		}
+		if m.Role.Writes() {
+			if x.Head == 0 {
+				x.Head = info.NodeId
+			}
+			info.Position, x.Tail = uint32(i+1), info.NodeId
+			x.Effective = x.Effective && m.Is.Effective && m.Is.ConfigEpoch == c.Epoch
+		}
+		x.Members = append(x.Members, info)
+	}
+	return x
+}

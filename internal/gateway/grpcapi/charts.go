@@ -1,0 +1,77 @@
+package grpcapi
+
+import (
+	"maps"
+	"slices"
+	"time"
+
+	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/network/wire"
+)
+
+// point returns a point as the API has it: how much a counter rose in a second, or a time in seconds.
+func point(s *wire.Series, n uint64) float64 {
+	if s.Worst {
+		return (time.Duration(n) * time.Millisecond).Seconds()
+	}
+	return float64(n) / wire.SeriesStep.Seconds()
+}
+
+// latest returns the newest point of each series of a node.
+func latest(f *wire.Figures) map[string]float64 {
+	now := make(map[string]float64)
+	for i := range f.Series {
+		if s := &f.Series[i]; len(s.Points) > 0 {
+			now[s.Metric] = point(s, s.Points[len(s.Points)-1])
+		}
+	}
+	return now
+}
+
+// charts adds the series of all nodes up. The newest of them ends with the step end.
+func charts(of map[base.NodeID]*wire.Figures, end int64) []*almanacv1.Series {
+	for _, f := range of {
+		if f.Step == end-1 { // the node was asked just before it measured the last step, which would be incomplete
+			end--
+			break
+		}
+	}
+	var list []*almanacv1.Series
+	for _, id := range slices.Sorted(maps.Keys(of)) {
+		f := of[id]
+		for i := range f.Series {
+			s := &f.Series[i]
+			to := slices.IndexFunc(list, func(x *almanacv1.Series) bool { return x.Metric == s.Metric })
+			if to < 0 {
+				to = len(list)
+				list = append(list, &almanacv1.Series{Metric: s.Metric, StepMs: wire.SeriesStep.Milliseconds()})
+			}
+			list[to].Points = addPoints(list[to].Points, s, end-f.Step)
+		}
+	}
+	for _, s := range list {
+		slices.Reverse(s.Points)
+	}
+	return list
+}
+
+// addPoints adds the points of a node to a sum, which has the newest point first. The node's last point is late by so many steps.
+func addPoints(sum []float64, s *wire.Series, late int64) []float64 {
+	const most = int64(time.Hour / wire.SeriesStep)
+	for i, n := range s.Points {
+		age := late + int64(len(s.Points)-1-i)
+		if age < 0 || age >= most {
+			continue
+		}
+		for int64(len(sum)) <= age {
+			sum = append(sum, 0)
+		}
+		if v := point(s, n); s.Worst {
+			sum[age] = max(sum[age], v)
+		} else {
+			sum[age] += v
+		}
+	}
+	return sum
+}

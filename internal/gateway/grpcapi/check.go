@@ -1,0 +1,186 @@
+package grpcapi
+
+import (
+	"bytes"
+	"fmt"
+	"time"
+
+	"google.golang.org/protobuf/proto"
+
+	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/core/keys"
+	"github.com/almanacdb/almanac/internal/network/wire"
+)
+
+func (s *Server) checkKey(key []byte) error {
+	if len(key) == 0 {
+		return fault.New(fault.Invalid, "the key is empty").WithRemedy("name a key")
+	}
+	return s.checkKeySize(key)
+}
+
+func (s *Server) checkKeySize(key []byte) error {
+	if len(key) > s.limits.KeyBytes {
+		return fault.New(fault.TooLarge, "a key of %d bytes is above the limit of %d", len(key), s.limits.KeyBytes).
+			WithRemedy("use a shorter key, and put the rest into the value")
+	}
+	return nil
+}
+
+func (s *Server) checkBytes(n int) error {
+	if n > s.limits.RequestBytes {
+		return fault.New(fault.TooLarge, "a request of %d bytes is above the limit of %d", n, s.limits.RequestBytes).
+			WithRemedy("split it")
+	}
+	return nil
+}
+
+func (s *Server) checkRequest(r proto.Message) error { return s.checkBytes(proto.Size(r)) }
+
+// spanned is a request that selects a span of keys.
+type spanned interface {
+	GetKey() []byte
+	GetEnd() []byte
+	GetPrefix() bool
+	GetToEnd() bool
+}
+
+// span returns the logical span that a request selects.
+func (s space) span(r spanned) (base.Span, error) {
+	for _, bound := range [...][]byte{r.GetKey(), r.GetEnd()} {
+		// The bound just after a key is that key with a zero byte appended, even for the longest key.
+		if len(bound) == s.limits.KeyBytes+1 && bound[len(bound)-1] == 0 {
+			continue
+		}
+		if err := s.checkKeySize(bound); err != nil {
+			return base.Span{}, err
+		}
+	}
+	in, err := selected(r)
+	if err != nil {
+		return base.Span{}, err
+	}
+	if in.IsPoint() {
+		return s.point(in.Start), s.checkKeySize(in.Start)
+	}
+	return keys.UserSpan(s.id, in.Start, in.End), nil
+}
+
+// selected returns the span of users' keys that a request selects.
+func selected(r spanned) (base.Span, error) {
+	key, end, named := r.GetKey(), r.GetEnd(), 0
+	for _, set := range [...]bool{len(end) > 0, r.GetPrefix(), r.GetToEnd()} {
+		if set {
+			named++
+		}
+	}
+	if named > 1 {
+		return base.Span{}, fault.New(fault.Invalid, "of end, prefix and to_end more than one is set").WithRemedy("set one of them")
+	}
+	switch {
+	case r.GetPrefix():
+		return base.Span{Start: key, End: base.PrefixEnd(key)}, nil
+	case r.GetToEnd():
+		return base.Span{Start: key}, nil
+	case len(end) > 0:
+		if bytes.Compare(end, key) <= 0 {
+			return base.Span{}, fault.New(fault.Invalid, "the span's end is not above its first key").
+				WithRemedy("swap key and end, or leave end empty for key alone")
+		}
+		return base.Span{Start: key, End: end}, nil
+	case len(key) == 0:
+		return base.Span{}, fault.New(fault.Invalid, "the key is empty").
+			WithRemedy("name a key, or set prefix for all keys")
+	}
+	return base.PointSpan(key), nil
+}
+
+// The limits of reads that may miss something.
+const (
+	mostStaleness = time.Hour
+	mostBehind    = 1000
+)
+
+// consistent is a request that says which state to read, and from where.
+type consistent interface {
+	GetConsistency() almanacv1.Consistency
+	GetRevision() uint64
+	GetMaxStalenessMs() int64
+	GetMaxVersionsBehind() uint32
+	GetFromNodeId() uint64
+	GetExplain() bool
+}
+
+// readRequest converts all of a request but its spans.
+func readRequest(r consistent) (ask wire.ReadRequest, err error) {
+	c, revision, staleness, behind := r.GetConsistency(), r.GetRevision(), r.GetMaxStalenessMs(), r.GetMaxVersionsBehind()
+	if c == almanacv1.Consistency_CONSISTENCY_UNSPECIFIED {
+		if c = almanacv1.Consistency_CONSISTENCY_LINEARIZABLE; revision != 0 {
+			c = almanacv1.Consistency_CONSISTENCY_AT
+		}
+	}
+	invalid := func(remedy, format string, args ...any) (wire.ReadRequest, error) {
+		return wire.ReadRequest{}, fault.New(fault.Invalid, format, args...).WithRemedy("%s", remedy)
+	}
+	switch {
+	case revision != 0 && c != almanacv1.Consistency_CONSISTENCY_AT:
+		return invalid("use CONSISTENCY_AT, or leave revision 0", "a revision is set, and the read is not at a revision")
+	case staleness != 0 && c != almanacv1.Consistency_CONSISTENCY_BOUNDED:
+		return invalid("use CONSISTENCY_BOUNDED, or leave max_staleness_ms 0", "max_staleness_ms is set, and the read is not bounded")
+	case behind != 0 && c != almanacv1.Consistency_CONSISTENCY_VERSIONS:
+		return invalid("use CONSISTENCY_VERSIONS, or leave max_versions_behind 0", "max_versions_behind is set, and the read allows no missing versions")
+	}
+	ask = wire.ReadRequest{From: base.NodeID(r.GetFromNodeId()), Explain: r.GetExplain()}
+	switch c {
+	case almanacv1.Consistency_CONSISTENCY_LINEARIZABLE:
+		ask.Newest = true
+	case almanacv1.Consistency_CONSISTENCY_AT:
+		if revision == 0 {
+			return invalid("set revision", "a read at a revision names none")
+		}
+		ask.At = base.Timestamp(revision)
+	case almanacv1.Consistency_CONSISTENCY_LOCAL:
+		ask.Local = true
+	case almanacv1.Consistency_CONSISTENCY_BOUNDED:
+		if staleness < 1 || staleness > mostStaleness.Milliseconds() {
+			return invalid("use 1 ms to 1 h", "a read can't be bounded by %d ms", staleness)
+		}
+		ask.Newest, ask.Age = true, time.Duration(staleness)*time.Millisecond
+	case almanacv1.Consistency_CONSISTENCY_VERSIONS:
+		if behind < 1 || behind > mostBehind {
+			return invalid(fmt.Sprintf("use 1 to %d", mostBehind), "a read can't be %d versions behind", behind)
+		}
+		ask.Newest, ask.Behind = true, behind
+	default:
+		return invalid("use one that the API names", "consistency %d is unknown", c)
+	}
+	return ask, nil
+}
+
+// readInfo says how a read was served; nil if that was not asked for.
+func readInfo(ask *wire.ReadRequest, i *wire.ReadInfo) *almanacv1.ReadInfo {
+	if i == nil {
+		return nil
+	}
+	is := almanacv1.Consistency_CONSISTENCY_LINEARIZABLE
+	switch {
+	case ask.At != 0:
+		is = almanacv1.Consistency_CONSISTENCY_AT
+	case i.Path == wire.PathClean && i.Behind > 0:
+		is = almanacv1.Consistency_CONSISTENCY_VERSIONS
+	case i.Path == wire.PathLocal && ask.Local:
+		is = almanacv1.Consistency_CONSISTENCY_LOCAL
+	case i.Path == wire.PathLocal:
+		is = almanacv1.Consistency_CONSISTENCY_BOUNDED
+	}
+	stale := int64(-1)
+	if i.Age >= 0 {
+		stale = int64((i.Age + time.Millisecond - 1) / time.Millisecond)
+	}
+	return &almanacv1.ReadInfo{
+		NodeId: uint64(i.Node), Path: almanacv1.ReadPath(i.Path), Consistency: is,
+		StalenessMs: stale, VersionsBehind: i.Behind, ConfigEpoch: i.Epoch,
+	}
+}

@@ -1,0 +1,373 @@
+package grpcapi
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"runtime"
+	"slices"
+	"strconv"
+	"time"
+
+	"google.golang.org/protobuf/proto"
+
+	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/core/keys"
+	"github.com/almanacdb/almanac/internal/network/wire"
+	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
+)
+
+// clusterServer is the Cluster service.
+type clusterServer struct {
+	*Server
+	almanacv1.UnsafeClusterServer
+}
+
+// Init implements almanacv1.ClusterServer.
+func (s *clusterServer) Init(ctx context.Context, _ *almanacv1.InitRequest) (*almanacv1.InitResponse, error) {
+	return initCluster(ctx, s.formation, s.Server)
+}
+
+// Join implements almanacv1.ClusterServer.
+func (s *clusterServer) Join(ctx context.Context, r *almanacv1.JoinRequest) (*almanacv1.JoinResponse, error) {
+	return joinCluster(ctx, s.formation, r, s.Server)
+}
+
+// Nodes implements almanacv1.ClusterServer.
+func (s *clusterServer) Nodes(ctx context.Context, r *almanacv1.NodesRequest) (*almanacv1.NodesResponse, error) {
+	reply, err := s.catalogue.AskPlacement(ctx, &wire.PlacementRequest{Reports: true})
+	if err != nil {
+		return nil, s.status(err)
+	}
+	resp := &almanacv1.NodesResponse{}
+	for i := range reply.Reports {
+		resp.Nodes = append(resp.Nodes, nodeInfo(&reply.Reports[i]))
+	}
+	slices.SortFunc(resp.Nodes, func(a, b *almanacv1.Node) int { return cmp.Compare(a.NodeId, b.NodeId) })
+	resp.Total = uint32(len(resp.Nodes))
+	resp.Nodes = first(behind(resp.Nodes, r.After, func(n **almanacv1.Node) uint64 { return (*n).NodeId }), r.Limit)
+	return resp, nil
+}
+
+// Ranges implements almanacv1.ClusterServer.
+func (s *clusterServer) Ranges(ctx context.Context, r *almanacv1.RangesRequest) (*almanacv1.RangesResponse, error) {
+	if r.Largest > 0 || len(r.RangeIds) > 0 {
+		return s.largest(ctx, r)
+	}
+	records, most := catalogue.RangesSpan(), int64(rangesAtOnce)
+	if r.Limit > 0 {
+		most = min(most, int64(r.Limit))
+	}
+	var keyspace base.KeyspaceID
+	if r.Keyspace != "" || r.Key != nil {
+		k, err := s.keyspaceNamed(ctx, cmp.Or(r.Keyspace, "default"))
+		if err != nil {
+			return nil, s.status(err)
+		}
+		keyspace, records = k.ID, catalogue.RangesOf(keys.KeyspaceSpan(k.ID))
+	}
+	var wanted base.TopicID
+	if r.Topic != "" {
+		t, err := s.events.Topic(ctx, r.Topic)
+		if err != nil {
+			return nil, s.status(err)
+		}
+		if wanted, records = t.ID, catalogue.RangesOf(t.Span()); keyspace != 0 {
+			records = catalogue.RangesSpan()
+		}
+	}
+	var owned []byte // only the range that owns this logical key
+	if r.Key != nil {
+		owned = keys.User(keyspace, r.Key)
+		records.Start, most = catalogue.RangesAfter(owned).Start, 1
+	}
+	if len(r.Page) > 0 {
+		records.Start = slices.MaxFunc([][]byte{records.Start, catalogue.RangesAfter(r.Page).Start}, bytes.Compare)
+	}
+	v, err := s.view(ctx, records, most)
+	if err != nil {
+		return nil, s.status(err)
+	}
+	resp := &almanacv1.RangesResponse{}
+	if owned == nil {
+		resp.Next = v.next
+	}
+	all, size := keyspace == 0 && wanted == 0, 0
+	for i := range v.ranges {
+		d := &v.ranges[i]
+		if owned != nil && !d.Span.ContainsKey(owned) {
+			continue
+		}
+		if all || (keyspace != 0 && d.Keyspace == keyspace) || (wanted != 0 && d.Topic == wanted) {
+			info := v.info(d)
+			info.Start, info.End = s.visible(ctx, info.Keyspace, info.Start), s.visible(ctx, info.Keyspace, info.End)
+			if owned != nil {
+				if info.Why, err = s.why(ctx, v, d); err != nil {
+					return nil, s.status(err)
+				}
+			}
+			if size += proto.Size(info); size > rangesBytes {
+				resp.Next = d.Span.Start
+				break
+			}
+			resp.Ranges = append(resp.Ranges, info)
+		}
+	}
+	return resp, nil
+}
+
+// largest looks at all ranges, a page at a time, and returns the largest ones that the request selects.
+func (s *clusterServer) largest(ctx context.Context, r *almanacv1.RangesRequest) (*almanacv1.RangesResponse, error) {
+	if r.Largest > rangesSorted || len(r.RangeIds) > rangesSorted {
+		return nil, s.status(fault.New(fault.Invalid, "more than %d ranges are asked for, by size", rangesSorted).WithRemedy("ask for fewer"))
+	}
+	page := &almanacv1.RangesRequest{Keyspace: r.Keyspace, Topic: r.Topic, Key: r.Key, Page: r.Page}
+	most, resp := cmp.Or(int(r.Largest), rangesSorted), &almanacv1.RangesResponse{}
+	for {
+		part, err := s.Ranges(ctx, page)
+		if err != nil {
+			return nil, err
+		}
+		for _, g := range part.Ranges {
+			if len(r.RangeIds) == 0 || slices.Contains(r.RangeIds, g.RangeId) {
+				resp.Ranges = append(resp.Ranges, g)
+			}
+		}
+		slices.SortStableFunc(resp.Ranges, func(a, b *almanacv1.RangeInfo) int { return cmp.Compare(b.Bytes, a.Bytes) })
+		resp.Ranges = resp.Ranges[:min(most, len(resp.Ranges))]
+		if page.Page = part.Next; len(page.Page) == 0 {
+			return resp, nil
+		}
+	}
+}
+
+const (
+	// rangesSorted is how many ranges an answer has at most that is sorted by size.
+	rangesSorted = 1000
+	// rangesAtOnce is how many ranges an answer names. A million of them would be too much for one message.
+	rangesAtOnce = 4096
+	// rangesBytes is how much they take. The other half of what a client takes has room for the rest of the message.
+	rangesBytes = defaultTakes / 2
+)
+
+// Split implements almanacv1.ClusterServer.
+func (s *clusterServer) Split(ctx context.Context, r *almanacv1.SplitRequest) (*almanacv1.SplitResponse, error) {
+	key, err := s.splitKey(ctx, r)
+	if err != nil {
+		return nil, s.status(err)
+	}
+	d, err := s.catalogue.RangeAt(ctx, key)
+	if err != nil {
+		return nil, s.status(err)
+	}
+	reply, err := s.catalogue.AskPlacement(ctx, &wire.PlacementRequest{Split: &wire.Split{Key: key, SpanEpoch: d.SpanEpoch}})
+	if err != nil {
+		return nil, s.status(err)
+	}
+	start := r.Key
+	if r.Topic != "" {
+		start = strconv.AppendUint(nil, uint64(r.Partition), 10)
+	}
+	return &almanacv1.SplitResponse{RangeId: uint64(reply.Halves[0]), NewRangeId: uint64(reply.Halves[1]), Start: start}, nil
+}
+
+// splitKey returns the first logical key of the range that a split should make.
+func (s *clusterServer) splitKey(ctx context.Context, r *almanacv1.SplitRequest) ([]byte, error) {
+	if r.Topic != "" {
+		if len(r.Key) > 0 || r.Keyspace != "" {
+			return nil, fault.New(fault.Invalid, "a split names a topic, and a key or keyspace too").WithRemedy("name a key, or a topic and a partition")
+		}
+		t, err := s.topicNamed(ctx, r.Topic)
+		if err != nil {
+			return nil, err
+		}
+		if r.Partition >= t.Partitions {
+			return nil, fault.New(fault.Invalid, "topic %q has no partition %d", t.Name, r.Partition).
+				WithRemedy("name one from 1 to %d; they are numbered from 0, where the first range starts", t.Partitions-1)
+		}
+		return keys.Partition(base.PartitionID{Topic: t.ID, Partition: base.Partition(r.Partition)}), nil
+	}
+	in, err := s.in(ctx, r.Keyspace)
+	if err != nil {
+		return nil, err
+	}
+	return keys.User(in.id, r.Key), s.checkKey(r.Key)
+}
+
+// view is the state of the cluster, from the catalogue and from placement's reports.
+type view struct {
+	ranges  []base.RangeDescriptor // by start
+	next    []byte                 // the end of the last of them, if there may be more
+	reports []wire.NodeReport
+	orderer map[base.RangeID]ordered
+	owners
+}
+
+// owners are all topics and keyspaces.
+type owners struct {
+	topics    map[base.TopicID]catalogue.Topic
+	keyspaces map[base.KeyspaceID]catalogue.Keyspace
+}
+
+// ordered is the latest report by the orderer of a range.
+type ordered struct {
+	node      base.NodeID
+	term      uint64
+	bytes     uint64
+	live      uint64
+	old       uint64
+	nextDueMS int64
+}
+
+// view returns the ranges whose records are in a span, where they are, and to whom they belong. Unless limit is 0, it
+// returns at most so many.
+func (s *Server) view(ctx context.Context, records base.Span, limit int64) (*view, error) {
+	v := &view{orderer: make(map[base.RangeID]ordered)}
+	var err error
+	if v.ranges, err = s.catalogue.Ranges(ctx, records, limit); err != nil {
+		return nil, err
+	}
+	if n := len(v.ranges); limit > 0 && n == int(limit) {
+		last := v.ranges[n-1].Span
+		records.End, v.next = append(catalogue.RangeKey(last), 0), last.End
+	}
+	slices.SortFunc(v.ranges, func(a, b base.RangeDescriptor) int { return bytes.Compare(a.Span.Start, b.Span.Start) })
+	reply, err := s.catalogue.AskPlacement(ctx, &wire.PlacementRequest{Reports: true, Of: records})
+	if err != nil {
+		return nil, err
+	}
+	v.reports = reply.Reports
+	for i := range v.reports {
+		v.hear(&v.reports[i])
+	}
+	v.owners, err = s.owners(ctx)
+	return v, err
+}
+
+func (s *Server) owners(ctx context.Context) (o owners, err error) {
+	topics, err := s.events.Topics(ctx)
+	if err != nil {
+		return o, err
+	}
+	keyspaces, err := s.catalogue.Keyspaces(ctx)
+	if err != nil {
+		return o, err
+	}
+	o = owners{make(map[base.TopicID]catalogue.Topic), make(map[base.KeyspaceID]catalogue.Keyspace)}
+	for _, t := range topics {
+		o.topics[t.ID] = t
+	}
+	for _, k := range keyspaces {
+		o.keyspaces[k.ID] = k
+	}
+	return o, nil
+}
+
+func (s *Server) keyspaceNamed(ctx context.Context, name string) (*catalogue.Keyspace, error) {
+	all, err := s.catalogue.Keyspaces(ctx)
+	if err != nil {
+		return nil, err
+	}
+	i := slices.IndexFunc(all, func(k catalogue.Keyspace) bool { return k.Name == name })
+	if i < 0 {
+		return nil, catalogue.UnknownKeyspace(name)
+	}
+	return &all[i], nil
+}
+
+// hear notes which ranges a node orders, according to its report. If two nodes claim a range
+// for a moment, the one with the higher term is right.
+func (v *view) hear(r *wire.NodeReport) {
+	if !r.Alive {
+		return
+	}
+	for i := range r.Heartbeat.Replicas {
+		rep := &r.Heartbeat.Replicas[i]
+		if known, ok := v.orderer[rep.Range]; rep.Orderer && (!ok || rep.Term > known.term) {
+			v.orderer[rep.Range] = ordered{node: r.Node.Node, term: rep.Term, bytes: rep.Bytes, live: rep.Live, old: rep.Old, nextDueMS: rep.NextDueMS}
+		}
+	}
+}
+
+// target returns how many replicas the range should have.
+func (v *view) target(d *base.RangeDescriptor) uint32 {
+	if d.Target > 0 {
+		return uint32(d.Target)
+	}
+	if d.Topic != 0 {
+		return target(v.topics[d.Topic].Replicas, len(v.reports))
+	}
+	return target(v.keyspaces[d.Keyspace].Replicas, len(v.reports))
+}
+
+func (v *view) info(d *base.RangeDescriptor) *almanacv1.RangeInfo {
+	o := v.orderer[d.Range]
+	info := &almanacv1.RangeInfo{
+		RangeId: uint64(d.Range), SpanEpoch: d.SpanEpoch, ConfigEpoch: d.ConfigEpoch, Protocol: d.Protocol.String(),
+		Leader: uint64(o.node), Bytes: o.bytes, LiveBytes: o.live, OldBytes: o.old, TargetReplicas: v.target(d), NextDueMs: o.nextDueMS,
+	}
+	for _, r := range d.Replicas {
+		switch r.Role {
+		case base.RoleLearner, base.RoleIncoming, base.RoleSyncing, base.RoleOut, base.RoleOrphan:
+			info.Learners = append(info.Learners, uint64(r.Node))
+		default:
+			info.Replicas = append(info.Replicas, uint64(r.Node))
+		}
+	}
+	if d.Protocol != base.ProtocolChain { // whose replicas have an order
+		slices.Sort(info.Replicas)
+	}
+	slices.Sort(info.Learners)
+	switch {
+	case o.node == 0:
+		info.State = "no_leader"
+	case uint32(d.Voters()) < info.TargetReplicas:
+		info.State = "below_target"
+	default:
+		info.State = "up"
+	}
+	if d.Topic != 0 {
+		t := v.topics[d.Topic]
+		info.Topic = t.Name
+		info.Start, info.End = partitionBound(d.Span.Start, &t, d.Topic), partitionBound(d.Span.End, &t, d.Topic)
+		return info
+	}
+	info.Keyspace = v.keyspaces[d.Keyspace].Name
+	info.Start, info.End = keyBound(d.Span.Start, d.Keyspace), keyBound(d.Span.End, d.Keyspace)
+	return info
+}
+
+// partitionBound formats a bound of a topic's range. It returns "" for a bound outside the
+// topic.
+func partitionBound(bound []byte, t *catalogue.Topic, id base.TopicID) []byte {
+	p, err := keys.DecodePartition(bound)
+	if err != nil || p.Topic != id || (t.Partitions > 0 && uint32(p.Partition) >= t.Partitions) {
+		return nil
+	}
+	return strconv.AppendUint(nil, uint64(p.Partition), 10)
+}
+
+// keyBound formats a bound of a keyspace's range as a user's key. It returns "" for a bound
+// outside the keyspace.
+func keyBound(bound []byte, ks base.KeyspaceID) []byte {
+	in, key, err := keys.DecodeUser(bound)
+	if err != nil || in != ks {
+		return nil
+	}
+	return key
+}
+
+// nodeStatus converts the status of a node.
+func nodeStatus(n Node) *almanacv1.NodeStatus {
+	if n == nil {
+		return &almanacv1.NodeStatus{Goroutines: uint32(runtime.NumGoroutine())}
+	}
+	st := n.Status()
+	return &almanacv1.NodeStatus{
+		NodeId: uint64(st.ID), Version: st.Version, UptimeMs: int64(st.Uptime / time.Millisecond),
+		RssBytes: st.RSSBytes, HeapBytes: st.HeapBytes, DiskBytes: st.DiskBytes,
+		Goroutines: uint32(runtime.NumGoroutine()), Recoveries: st.Recovered,
+	}
+}

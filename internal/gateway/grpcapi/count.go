@@ -1,0 +1,83 @@
+package grpcapi
+
+import (
+	"context"
+	"time"
+
+	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
+	"github.com/almanacdb/almanac/internal/statemachine/timeline"
+)
+
+// Count implements almanacv1.EventsServer.
+func (s *eventsServer) Count(ctx context.Context, r *almanacv1.EventsCountRequest) (*almanacv1.EventsCountResponse, error) {
+	resp, err := s.count(ctx, r)
+	return resp, s.status(err)
+}
+
+func (s *Server) count(ctx context.Context, r *almanacv1.EventsCountRequest) (*almanacv1.EventsCountResponse, error) {
+	if err := catalogue.CheckName("topic", r.Topic); err != nil {
+		return nil, err
+	}
+	filter, err := eventFilter(r.Filter)
+	if err != nil {
+		return nil, err
+	}
+	zone, err := time.LoadLocation(r.TimeZone)
+	if err != nil || r.TimeZone == "Local" {
+		return nil, fault.New(fault.Invalid, "there is no time zone %q", r.TimeZone).WithRemedy("name one like Europe/Berlin or UTC")
+	}
+	c := &timeline.Count{Filter: filter, Exact: r.Exact, Outcomes: r.Outcomes}
+	var begin func(int64) int64
+	if r.StepMs != 0 {
+		if r.By != almanacv1.EventStep_EVENT_STEP_UNSPECIFIED || r.StepMs < time.Second.Milliseconds() {
+			return nil, fault.New(fault.Invalid, "events are not counted in steps of %d ms", r.StepMs).WithRemedy("set step_ms to 1000 or more, without by")
+		}
+		c.StepMS, begin = r.StepMs, func(ms int64) int64 { return ms }
+	}
+	switch r.By {
+	case almanacv1.EventStep_EVENT_STEP_UNSPECIFIED:
+	case almanacv1.EventStep_EVENT_STEP_MINUTE:
+		c.StepMS, begin = time.Minute.Milliseconds(), func(ms int64) int64 { return ms }
+	case almanacv1.EventStep_EVENT_STEP_HOUR:
+		c.StepMS, begin = hourIn(zone, s.now()), func(ms int64) int64 {
+			return ms - int64(time.UnixMilli(ms).In(zone).Minute())*time.Minute.Milliseconds()
+		}
+	case almanacv1.EventStep_EVENT_STEP_DAY:
+		c.StepMS, begin = hourIn(zone, s.now()), func(ms int64) int64 {
+			y, m, d := time.UnixMilli(ms).In(zone).Date()
+			return time.Date(y, m, d, 0, 0, 0, 0, zone).UnixMilli()
+		}
+	default:
+		return nil, fault.New(fault.Invalid, "step %d is unknown", r.By)
+	}
+	steps, err := s.future.Count(ctx, r.Topic, c)
+	if err != nil {
+		return nil, err
+	}
+	if begin != nil {
+		steps = timeline.Join(steps, begin)
+	} else if len(steps) == 0 {
+		steps = make([]timeline.Step, 1)
+	}
+	resp := &almanacv1.EventsCountResponse{Counts: make([]*almanacv1.EventCount, len(steps))}
+	for i := range steps {
+		resp.Counts[i] = eventCount(&steps[i])
+	}
+	return resp, nil
+}
+
+func eventCount(s *timeline.Step) *almanacv1.EventCount {
+	return &almanacv1.EventCount{StartMs: s.FromMS, Count: s.Events, Bytes: s.Bytes, Estimated: s.Estimated, Waiting: s.Waiting, Dead: s.Dead}
+}
+
+// hourIn returns the longest step in ms, up to an hour, whose multiples since 1970 are the beginnings of hours in a zone.
+func hourIn(zone *time.Location, now time.Time) int64 {
+	for _, t := range []time.Time{now, now.AddDate(0, 6, 0)} { // a few zones change by half an hour in summer
+		if _, offset := t.In(zone).Zone(); offset%3600 != 0 {
+			return (15 * time.Minute).Milliseconds()
+		}
+	}
+	return time.Hour.Milliseconds()
+}

@@ -1,0 +1,116 @@
+package grpcapi
+
+import (
+	"context"
+
+	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/route/events"
+	"github.com/almanacdb/almanac/internal/statemachine/timeline"
+)
+
+// deadLettersServer is the DeadLetters service.
+type deadLettersServer struct {
+	*Server
+	almanacv1.UnsafeDeadLettersServer
+}
+
+// List implements almanacv1.DeadLettersServer.
+func (s *deadLettersServer) List(r *almanacv1.DeadLettersListRequest, stream almanacv1.DeadLetters_ListServer) error {
+	admitted := s.intake.Begin()
+	defer admitted.Leave()
+	if err := admitted.Hold(3 * timeline.MaxPageBytes); err != nil { // as it is read, and a message
+		return s.status(err)
+	}
+	return s.selected(stream.Context(), r.Select, func(ctx context.Context, l *events.Letters) error {
+		return s.groups.DeadLetters(ctx, l, int(r.Limit), func(p base.Partition, letters []timeline.DeadLetter) error {
+			resp := &almanacv1.DeadLettersListResponse{}
+			for i := range letters {
+				d := letter(p, &letters[i])
+				if most := int(r.PayloadBytes); most > 0 && len(d.Event.Payload) > most {
+					d.Event.Payload = d.Event.Payload[:most]
+				}
+				resp.Letters = append(resp.Letters, d)
+			}
+			return stream.Send(resp)
+		})
+	})
+}
+
+// Get implements almanacv1.DeadLettersServer.
+func (s *deadLettersServer) Get(ctx context.Context, r *almanacv1.DeadLettersGetRequest) (*almanacv1.DeadLettersGetResponse, error) {
+	resp := &almanacv1.DeadLettersGetResponse{}
+	err := s.selected(ctx, r.Select, func(ctx context.Context, l *events.Letters) error {
+		if l.Number == nil {
+			return fault.New(fault.Invalid, "no dead letter is named").WithRemedy("name its partition and number")
+		}
+		err := s.groups.DeadLetters(ctx, l, 1, func(p base.Partition, letters []timeline.DeadLetter) error {
+			resp.Letter = letter(p, &letters[0])
+			return nil
+		})
+		if err == nil && resp.Letter == nil {
+			err = fault.New(fault.NotFound, "group %q has no dead letter %d in partition %d", l.Group, *l.Number, *l.Partition)
+		}
+		return err
+	})
+	return resp, err
+}
+
+// Redrive implements almanacv1.DeadLettersServer.
+func (s *deadLettersServer) Redrive(r *almanacv1.DeadLettersRedriveRequest, stream almanacv1.DeadLetters_RedriveServer) error {
+	return s.selected(stream.Context(), r.Select, func(ctx context.Context, l *events.Letters) error {
+		tell := func(done uint64) error { return stream.Send(&almanacv1.DeadLettersRedriveResponse{Done: done}) }
+		if r.DryRun {
+			return s.countLetters(ctx, l, tell)
+		}
+		return s.groups.Redrive(ctx, l, int(r.Rate), tell)
+	})
+}
+
+// Purge implements almanacv1.DeadLettersServer.
+func (s *deadLettersServer) Purge(r *almanacv1.DeadLettersPurgeRequest, stream almanacv1.DeadLetters_PurgeServer) error {
+	return s.selected(stream.Context(), r.Select, func(ctx context.Context, l *events.Letters) error {
+		tell := func(done uint64) error { return stream.Send(&almanacv1.DeadLettersPurgeResponse{Done: done}) }
+		if r.DryRun {
+			return s.countLetters(ctx, l, tell)
+		}
+		return s.groups.Purge(ctx, l, tell)
+	})
+}
+
+// countLetters tells how many dead letters a change would concern, as the change would.
+func (s *deadLettersServer) countLetters(ctx context.Context, l *events.Letters, tell func(uint64) error) error {
+	n := 0
+	return s.groups.DeadLetters(ctx, l, 0, func(_ base.Partition, letters []timeline.DeadLetter) error {
+		n += len(letters)
+		return tell(uint64(n))
+	})
+}
+
+// selected checks a selection and calls do with it. It ends ctx when the server stops.
+func (s *deadLettersServer) selected(ctx context.Context, m *almanacv1.DeadLetterSelection, do func(context.Context, *events.Letters) error) error {
+	if m == nil {
+		m = &almanacv1.DeadLetterSelection{}
+	}
+	if m.Number != nil && m.Partition == nil {
+		return s.status(fault.New(fault.Invalid, "a dead letter's number is one of a partition, and none is named").WithRemedy("name the partition"))
+	}
+	ctx, cancel := context.WithCancelCause(ctx)
+	defer cancel(nil)
+	defer context.AfterFunc(s.stopping, func() { cancel(errStopping()) })()
+	err := do(ctx, &events.Letters{
+		Topic: m.Topic, Group: m.Group, Partition: partitionOf(m.Partition), Number: m.Number, BeforeMS: m.BeforeMs, Error: m.Error,
+	})
+	if err != nil && ctx.Err() != nil {
+		err = context.Cause(ctx)
+	}
+	return s.status(err)
+}
+
+func letter(p base.Partition, d *timeline.DeadLetter) *almanacv1.DeadLetter {
+	return &almanacv1.DeadLetter{
+		Partition: uint32(p), Number: d.Number, Deliveries: d.Deliveries, Failures: d.Failures, Reason: almanacv1.DeadReason(d.Reason),
+		Error: d.Error, DiedMs: d.DiedMS, Event: storedEvent(&timeline.Listed{Event: d.Event, Partition: p, State: timeline.Due}),
+	}
+}

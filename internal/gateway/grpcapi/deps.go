@@ -1,0 +1,169 @@
+package grpcapi
+
+import (
+	"context"
+	"time"
+
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/network/wire"
+	"github.com/almanacdb/almanac/internal/route/backups"
+	"github.com/almanacdb/almanac/internal/route/events"
+	"github.com/almanacdb/almanac/internal/route/txn"
+	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
+	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
+	"github.com/almanacdb/almanac/internal/statemachine/rbac"
+	"github.com/almanacdb/almanac/internal/statemachine/timeline"
+)
+
+// The interfaces in this file name all that the API's services use of the node. All errors are
+// faults.
+
+// Keys is the part of the router that the services KV and Keyspaces use.
+type Keys interface {
+	// Keyspace returns the id of a keyspace by name. An empty name means the default one.
+	Keyspace(ctx context.Context, name string) (base.KeyspaceID, error)
+	// KeyspaceSince is Keyspace, and also returns when the keyspace got its name.
+	KeyspaceSince(ctx context.Context, name string) (base.KeyspaceID, base.Timestamp, error)
+	// KnownKeyspace is Keyspace without waiting; ok is false if this node must ask for the id.
+	KnownKeyspace(name string) (id base.KeyspaceID, ok bool)
+	// KeyspaceName returns the name of a keyspace, or "" if this node does not remember it.
+	KeyspaceName(id base.KeyspaceID) string
+	// Guarding is Keyspace for the keys that guards of new events look at. It fails if a node of the cluster does not know guards.
+	Guarding(ctx context.Context, name string) (base.KeyspaceID, error)
+	Read(ctx context.Context, ask wire.ReadRequest) (wire.ReadReply, error)
+	Range(ctx context.Context, ops []mvcc.Op, at base.Timestamp, local bool) ([]mvcc.RangeResult, base.Timestamp, error)
+	// Compact gives up the history of a keyspace below a timestamp, or below the one that it returns if that is 0.
+	Compact(ctx context.Context, ks base.KeyspaceID, at base.Timestamp) (now base.Timestamp, err error)
+	Scan(ctx context.Context, span base.Span, o mvcc.RangeOptions, found func(base.Timestamp, []mvcc.KeyValue) error) error
+	Txn(ctx context.Context, by base.Try, txn *mvcc.Txn) (*mvcc.TxnResult, base.Timestamp, error)
+	// Update does an update of keys, and the items, which are about events. It fails with a Conflict if somebody wrote what it had read,
+	// and with ItemRefused if an item can't be done.
+	Update(ctx context.Context, by base.Try, u *mvcc.Update, items []timeline.Item) (base.Timestamp, error)
+	// Turn lets a transaction go first, and EndTurn the others again.
+	Turn(ctx context.Context, turn *txn.Turn) (base.Timestamp, error)
+	EndTurn(ctx context.Context, turn *txn.Turn) error
+	BeginRead(ctx context.Context, timeout time.Duration, ask wire.ReadRequest, done func(wire.ReadReply, error)) bool
+	BeginTxn(ctx context.Context, timeout time.Duration, by base.Try, txn *mvcc.Txn, done func(*mvcc.TxnResult, base.Timestamp, error)) bool
+}
+
+// Events is the part of the node's gateway for events that the Events service uses. EventsOf makes
+// one.
+type Events interface {
+	Topics
+
+	Publish(ctx context.Context, b events.Batch) ([]events.Published, error)
+	BeginPublish(ctx context.Context, timeout time.Duration, b events.Batch, done func([]events.Published, error)) bool
+	Settle(ctx context.Context, batches []timeline.SettleBatch) ([]timeline.Outcome, error)
+	RangeOf(ctx context.Context, p base.PartitionID) (base.RangeID, error)
+	// Transact calls commit with what some acts are to partitions, in their order.
+	Transact(ctx context.Context, by base.RequestID, acts []events.Act, commit func([]timeline.Item) error) error
+	Subscribe(ctx context.Context, topic, group string, as events.NewGroup) (Subscription, error)
+}
+
+// Groups is the part of the node's gateway for events that the services Groups and DeadLetters use.
+type Groups interface {
+	Create(ctx context.Context, topic, name string, as events.NewGroup) (catalogue.Group, error)
+	Alter(ctx context.Context, topic, name string, alter func(*timeline.Policy)) (catalogue.Group, error)
+	Delete(ctx context.Context, topic, name string) error
+	Reset(ctx context.Context, topic, name string, only *base.Partition, to timeline.Start, dry bool) ([]timeline.ResetEffect, error)
+	List(ctx context.Context, topic string) ([]catalogue.Group, error)
+	Describe(ctx context.Context, topic, name string) (catalogue.Group, []events.Progress, error)
+
+	Replay(ctx context.Context, topic, name string, from events.Mark, r events.Replay, rate int, progress func(done uint64, next events.Mark) error) error
+	DeadLetters(ctx context.Context, s *events.Letters, limit int, found func(base.Partition, []timeline.DeadLetter) error) error
+	Redrive(ctx context.Context, s *events.Letters, rate int, progress func(done uint64) error) error
+	Purge(ctx context.Context, s *events.Letters, progress func(done uint64) error) error
+}
+
+// Backups is what the Backups service uses.
+type Backups interface {
+	Begin(ctx context.Context, without []base.Span, done func(*backups.Moment, error))
+	Without(ctx context.Context, names []string) ([]base.Span, error)
+	Explain(ctx context.Context, err error) error
+	Catalogue(ctx context.Context, at base.Timestamp) ([]backups.Owner, error)
+	Access(ctx context.Context, at base.Timestamp) (*rbac.Book, error)
+	Read(ctx context.Context, node base.NodeID, r base.RangeID, ask *wire.BackupRead) (wire.BackupRecords, error)
+	End(number uint64, nodes []base.NodeID)
+	Check(ctx context.Context, t *backups.Target, resumes bool) error
+	Make(ctx context.Context, t *backups.Target, resumes bool) error
+	Load(ctx context.Context, t *backups.Target, records []byte, resumes bool) error
+	Open(ctx context.Context, targets []backups.Target) error
+	Abort(ctx context.Context) ([]backups.Owner, error)
+}
+
+// Topics is the part of Events that makes, finds and changes topics.
+type Topics interface {
+	Topic(ctx context.Context, name string) (catalogue.Topic, error)
+	// KnownTopic returns a topic by id. It is zero if this node does not remember the topic.
+	KnownTopic(id base.TopicID) catalogue.Topic
+	Topics(ctx context.Context) ([]catalogue.Topic, error)
+	CreateTopic(ctx context.Context, req wire.CreateTopic) (*wire.PlacementReply, error)
+	AlterTopic(ctx context.Context, req wire.AlterTopic) (catalogue.Topic, error)
+	DeleteTopic(ctx context.Context, name string) error
+}
+
+// Future is the part of the node's gateway for events that reads and changes what is published.
+type Future interface {
+	Find(ctx context.Context, topic string, ref *events.Ref) (*events.Found, error)
+	List(ctx context.Context, topic string, only *base.Partition, from events.Mark, l timeline.List, found func([]timeline.Listed, events.Mark) error) error
+	Replay(ctx context.Context, topic string, from events.Mark, r events.Replay, found func([]timeline.Listed, events.Mark) error) error
+	Follow(ctx context.Context, topic string, from events.Mark, r events.Replay, found func([]timeline.Listed, events.Mark) error) (events.Mark, error)
+	Count(ctx context.Context, topic string, c *timeline.Count) ([]timeline.Step, error)
+	Cancel(ctx context.Context, id base.RequestID, topic string, refs []events.Ref) ([]events.Changed, error)
+	CancelWhere(ctx context.Context, topic string, from events.Mark, f timeline.Filter, dry bool, told func(events.Cancels, events.Mark) error) error
+	Move(ctx context.Context, id base.RequestID, topic string, ref *events.Ref, m timeline.Move) (events.Changed, error)
+}
+
+// Catalogue is the part of the router that the Cluster service uses.
+type Catalogue interface {
+	Ranges(ctx context.Context, in base.Span, limit int64) ([]base.RangeDescriptor, error)
+	RangeAt(ctx context.Context, key []byte) (base.RangeDescriptor, error)
+	Keyspaces(ctx context.Context) ([]catalogue.Keyspace, error)
+	// Successors maps the ids in guards that no keyspace has to the keyspaces that those guards read.
+	Successors(ctx context.Context) (map[base.KeyspaceID]base.KeyspaceID, error)
+	AskPlacement(ctx context.Context, req *wire.PlacementRequest) (*wire.PlacementReply, error)
+	// SplitAt has a range start at each of some logical keys, which are in order.
+	SplitAt(ctx context.Context, keys [][]byte) error
+	FreshTimestamp(ctx context.Context) (base.Timestamp, error)
+	// Access returns who may do what.
+	Access(ctx context.Context) (*rbac.Book, error)
+}
+
+// Subscription is a member of a group.
+type Subscription interface {
+	Topic() catalogue.Topic
+	Group() catalogue.Group
+	// Grant allows Next to return n more deliveries.
+	Grant(n int)
+	// Ask allows Next to return n deliveries in all, and no more. It is for clients that ask anew each time, in place of Grant.
+	Ask(n int)
+	// Next waits for at least one delivery and returns as many as the credits allow. It returns none
+	// when Pause has changed.
+	Next(ctx context.Context) ([]wire.Delivery, error)
+	// Pause says why the group gets nothing new of some partition.
+	Pause() wire.Pause
+	// Taken says that the client's application has taken the next n deliveries that Next
+	// returned. From then on the time to ack them runs.
+	Taken(n int)
+	// Silent says that the client does not tell what its application takes. So the time to ack runs as soon as Next returns a
+	// delivery.
+	Silent()
+	// Extend asks for more time to ack deliveries of a partition.
+	Extend(p base.Partition, positions []base.Position, by time.Duration)
+	// Close returns all unacked deliveries to the group at once. Those that the application has not taken don't count.
+	Close()
+}
+
+// EventsOf returns the node's gateway for events as the Events service uses it.
+func EventsOf(g *events.Gateway) Events { return eventsOf{g} }
+
+type eventsOf struct{ *events.Gateway }
+
+// Subscribe implements Events.
+func (e eventsOf) Subscribe(ctx context.Context, topic, group string, as events.NewGroup) (Subscription, error) {
+	s, err := e.Gateway.Subscribe(ctx, topic, group, as)
+	if err != nil {
+		return nil, err // the interface must not hold a nil *Subscription
+	}
+	return s, nil
+}

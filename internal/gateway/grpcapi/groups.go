@@ -1,0 +1,210 @@
+package grpcapi
+
+import (
+	"context"
+	"math"
+	"slices"
+
+	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/network/wire"
+	"github.com/almanacdb/almanac/internal/route/events"
+	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
+	"github.com/almanacdb/almanac/internal/statemachine/timeline"
+)
+
+// groupsServer is the Groups service.
+type groupsServer struct {
+	*Server
+	almanacv1.UnsafeGroupsServer
+}
+
+// Create implements almanacv1.GroupsServer.
+func (s *groupsServer) Create(ctx context.Context, r *almanacv1.GroupsCreateRequest) (*almanacv1.GroupsCreateResponse, error) {
+	start, err := startOf(r.Start)
+	if err == nil {
+		err = checkPolicy(r.Policy)
+	}
+	if err != nil {
+		return nil, s.status(err)
+	}
+	as := events.NewGroup{Start: start}
+	setPolicy(&as.Policy, r.Policy)
+	group, err := s.groups.Create(ctx, r.Topic, r.Group, as)
+	if err != nil {
+		return nil, s.status(err)
+	}
+	return &almanacv1.GroupsCreateResponse{Group: groupMessage(&group)}, nil
+}
+
+// Alter implements almanacv1.GroupsServer.
+func (s *groupsServer) Alter(ctx context.Context, r *almanacv1.GroupsAlterRequest) (*almanacv1.GroupsAlterResponse, error) {
+	if err := checkPolicy(r.Policy); err != nil {
+		return nil, s.status(err)
+	}
+	group, err := s.groups.Alter(ctx, r.Topic, r.Group, func(p *timeline.Policy) { setPolicy(p, r.Policy) })
+	if err != nil {
+		return nil, s.status(err)
+	}
+	return &almanacv1.GroupsAlterResponse{Group: groupMessage(&group)}, nil
+}
+
+// List implements almanacv1.GroupsServer.
+func (s *groupsServer) List(ctx context.Context, r *almanacv1.GroupsListRequest) (*almanacv1.GroupsListResponse, error) {
+	all, err := s.groups.List(ctx, r.Topic)
+	all = slices.DeleteFunc(all, func(g catalogue.Group) bool { return g.Deleted })
+	groups, total := listed(r, all, func(g *catalogue.Group) string { return g.Name })
+	resp := &almanacv1.GroupsListResponse{Total: total}
+	for i := range groups {
+		resp.Groups = append(resp.Groups, groupMessage(&groups[i]))
+	}
+	return resp, s.status(err)
+}
+
+// Describe implements almanacv1.GroupsServer.
+func (s *groupsServer) Describe(ctx context.Context, r *almanacv1.GroupsDescribeRequest) (*almanacv1.GroupsDescribeResponse, error) {
+	group, parts, err := s.groups.Describe(ctx, r.Topic, r.Group)
+	if err != nil {
+		return nil, s.status(err)
+	}
+	resp := &almanacv1.GroupsDescribeResponse{Group: groupMessage(&group)}
+	for i := range parts {
+		p := &parts[i]
+		g := &p.Group
+		resp.Partitions = append(resp.Partitions, &almanacv1.GroupPartition{
+			Partition: uint32(p.Partition), Cursor: &almanacv1.Position{DueMs: g.Cursor.DueMS, Sequence: g.Cursor.Seq},
+			Lag: p.Lag, LagMore: p.More, OldestMs: p.OldestMS, Retrying: g.Retrying, Dead: g.Dead,
+			InFlight: p.HandOut.InFlight, State: groupState(p),
+			Dropped: g.Dropped,
+		})
+	}
+	return resp, nil
+}
+
+func groupState(p *events.Progress) almanacv1.GroupState {
+	switch {
+	case p.Group.Policy.Paused:
+		return almanacv1.GroupState_GROUP_STATE_PAUSED
+	case p.HandOut.Members == 0:
+		return almanacv1.GroupState_GROUP_STATE_NO_MEMBERS
+	}
+	switch p.HandOut.Pause {
+	case wire.WindowFull:
+		return almanacv1.GroupState_GROUP_STATE_WINDOW_FULL
+	case wire.RetryFull:
+		return almanacv1.GroupState_GROUP_STATE_RETRY_FULL
+	case wire.MemoryFull:
+		return almanacv1.GroupState_GROUP_STATE_MEMORY
+	}
+	return almanacv1.GroupState_GROUP_STATE_RUNNING
+}
+
+// Reset implements almanacv1.GroupsServer.
+func (s *groupsServer) Reset(ctx context.Context, r *almanacv1.GroupsResetRequest) (*almanacv1.GroupsResetResponse, error) {
+	to, err := startOf(r.To)
+	if err == nil && r.To.GetPosition() != nil && r.Partition == nil {
+		err = fault.New(fault.Invalid, "a position is one of a partition, and none is named").WithRemedy("name the partition")
+	}
+	if err != nil {
+		return nil, s.status(err)
+	}
+	effects, err := s.groups.Reset(ctx, r.Topic, r.Group, partitionOf(r.Partition), to, r.DryRun)
+	resp := &almanacv1.GroupsResetResponse{}
+	for _, e := range effects {
+		resp.Partitions = append(resp.Partitions, &almanacv1.GroupReset{
+			Partition: uint32(e.Partition), Cursor: &almanacv1.Position{DueMs: e.Cursor.DueMS, Sequence: e.Cursor.Seq}, Again: e.Again, Skipped: e.Skipped, GoneMs: e.GoneMS(&to),
+		})
+	}
+	return resp, s.status(err)
+}
+
+// Delete implements almanacv1.GroupsServer.
+func (s *groupsServer) Delete(ctx context.Context, r *almanacv1.GroupsDeleteRequest) (*almanacv1.GroupsDeleteResponse, error) {
+	return &almanacv1.GroupsDeleteResponse{}, s.status(s.groups.Delete(ctx, r.Topic, r.Group))
+}
+
+func partitionOf(p *uint32) *base.Partition {
+	if p == nil {
+		return nil
+	}
+	return new(base.Partition(*p))
+}
+
+// startOf checks and converts a place where a group begins.
+func startOf(m *almanacv1.GroupStart) (timeline.Start, error) {
+	at, rule := m.GetPosition(), m.GetRule()
+	set := 0
+	for _, is := range []bool{at != nil, rule != 0, m.GetAtMs() != 0} {
+		if is {
+			set++
+		}
+	}
+	switch {
+	case set > 1:
+		return timeline.Start{}, fault.New(fault.Invalid, "a group begins at a rule, at a time or at a position, and several are set")
+	case m.GetAtMs() < 0 || at.GetDueMs() < 0:
+		return timeline.Start{}, fault.New(fault.Invalid, "a group cannot begin before 1970")
+	case at != nil && at.GetSequence() > 0:
+		return timeline.Start{Rule: timeline.StartBehind, Behind: base.Position{DueMS: at.GetDueMs(), Seq: at.GetSequence() - 1}}, nil
+	case at != nil || m.GetAtMs() != 0:
+		before := max(at.GetDueMs()+m.GetAtMs(), 1) - 1
+		return timeline.Start{Rule: timeline.StartBehind, Behind: base.Position{DueMS: before, Seq: math.MaxUint64}}, nil
+	case rule == almanacv1.StartRule_START_RULE_LATEST:
+		return timeline.Start{Rule: timeline.StartLatest}, nil
+	case rule <= almanacv1.StartRule_START_RULE_EARLIEST:
+		return timeline.Start{Rule: timeline.StartEarliest}, nil
+	}
+	return timeline.Start{}, fault.New(fault.Invalid, "start rule %d is unknown", rule).WithRemedy("use earliest or latest")
+}
+
+// checkPolicy refuses limits that are set to 0, because a policy takes that for its default.
+func checkPolicy(m *almanacv1.GroupPolicy) error {
+	if m == nil {
+		return nil
+	}
+	for _, f := range []struct {
+		name string
+		zero bool
+	}{
+		{"ack_deadline_ms", isZero(m.AckDeadlineMs)}, {"max_attempts", isZero(m.MaxAttempts)}, {"max_deliveries", isZero(m.MaxDeliveries)},
+		{"backoff_ms", isZero(m.BackoffMs)}, {"backoff_max_ms", isZero(m.BackoffMaxMs)}, {"window", isZero(m.Window)}, {"retry_limit", isZero(m.RetryLimit)},
+	} {
+		if f.zero {
+			return fault.New(fault.Invalid, "%s is 0", f.name).WithRemedy("use a number above 0, or leave it out")
+		}
+	}
+	return nil
+}
+
+func isZero[T int64 | uint32](p *T) bool { return p != nil && *p == 0 }
+
+// setPolicy changes the fields of a policy that a message sets.
+func setPolicy(p *timeline.Policy, m *almanacv1.GroupPolicy) {
+	if m == nil {
+		return
+	}
+	if m.Mode != 0 {
+		p.Mode = modeOf(m.Mode)
+	}
+	wire.Change(&p.AckDeadlineMS, m.AckDeadlineMs)
+	wire.Change(&p.MaxAttempts, m.MaxAttempts)
+	wire.Change(&p.MaxDeliveries, m.MaxDeliveries)
+	wire.Change(&p.BackoffMS, m.BackoffMs)
+	wire.Change(&p.BackoffMaxMS, m.BackoffMaxMs)
+	wire.Change(&p.Window, m.Window)
+	wire.Change(&p.RetryLimit, m.RetryLimit)
+	wire.Change(&p.Paused, m.Paused)
+	wire.Change(&p.DeadRetentionMS, m.DeadRetentionMs)
+}
+
+func modeOf(m almanacv1.GroupMode) timeline.Mode { return timeline.Mode(min(uint32(m), math.MaxUint8)) }
+
+func groupMessage(g *catalogue.Group) *almanacv1.Group {
+	p := g.Policy
+	return &almanacv1.Group{Name: g.Name, GroupId: uint64(g.ID), Policy: &almanacv1.GroupPolicy{
+		Mode: almanacv1.GroupMode(p.Mode), AckDeadlineMs: &p.AckDeadlineMS, MaxAttempts: &p.MaxAttempts, MaxDeliveries: &p.MaxDeliveries,
+		BackoffMs: &p.BackoffMS, BackoffMaxMs: &p.BackoffMaxMS, Window: &p.Window, RetryLimit: &p.RetryLimit, Paused: &p.Paused,
+		DeadRetentionMs: &p.DeadRetentionMS,
+	}}
+}

@@ -1,0 +1,265 @@
+package grpcapi
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"strings"
+	"sync"
+	"time"
+
+	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/network/wire"
+	"github.com/almanacdb/almanac/internal/statemachine/allocator"
+	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
+	"github.com/almanacdb/almanac/internal/statemachine/timeline"
+)
+
+// statusTimeout limits each call that Status makes, so that Status answers even if the rest of
+// the cluster does not.
+const statusTimeout = 2 * time.Second
+
+// Status implements almanacv1.ClusterServer.
+func (s *clusterServer) Status(ctx context.Context, _ *almanacv1.StatusRequest) (*almanacv1.StatusResponse, error) {
+	state := s.inspect(ctx)
+	for _, p := range state.groupProblems() {
+		state.status.Problems = append(state.status.Problems, p.Text)
+	}
+	return state.status, nil
+}
+
+// inspection is the state of the cluster. Status and Overview are both made from one, so that they
+// name the same problems.
+type inspection struct {
+	status   *almanacv1.StatusResponse
+	problems []wire.Problem // of nodes and ranges; status has their texts
+	found    *survey        // nil if the catalogue cannot be read; then the fields below are empty
+
+	figures []*wire.Figures // by the index in found.nodes; nil for a node that is down or failed
+	failed  []error         // by the same index
+	lags    map[groupName]timeline.Backlog
+	groups  []*almanacv1.GroupOverview // that are furthest behind
+}
+
+// inspect collects the state of the cluster within statusTimeout.
+func (s *clusterServer) inspect(ctx context.Context) *inspection {
+	ctx, cancel := context.WithTimeout(ctx, statusTimeout)
+	defer cancel()
+	var revision base.Timestamp
+	var stampErr error
+	fetched := make(chan struct{})
+	go func() {
+		defer close(fetched)
+		revision, stampErr = s.catalogue.FreshTimestamp(ctx)
+	}()
+	found, viewErr := s.survey(ctx, catalogue.RangesSpan())
+	var unmended *wire.PlacementReply
+	if viewErr == nil {
+		unmended, viewErr = s.catalogue.AskPlacement(ctx, &wire.PlacementRequest{Problems: true})
+	}
+	<-fetched
+	resp := &almanacv1.StatusResponse{
+		ClusterId: s.cluster.String(), Revision: uint64(revision), Node: nodeStatus(s.node),
+		OracleNodeId: uint64(s.node.OracleNode()),
+	}
+	state := &inspection{status: resp}
+	var groups sync.WaitGroup
+	var problems []wire.Problem
+	resp.Oracle, problems = oracleState(s.node.OracleNode(), stampErr)
+	if viewErr != nil {
+		f := fault.As(viewErr)
+		text := "the catalogue cannot be read: " + f.Error()
+		if f.Remedy != "" {
+			text += "; " + f.Remedy
+		}
+		problems = append(append(problems, wire.Problem{Text: text}), lostRanges(lostSystem(s.node.Status()))...)
+		found = nil
+	} else {
+		state.found = found
+		groups.Go(func() { s.inspectGroups(ctx, state) })
+		problems = slices.Concat(problems, found.judge(resp), unmended.Problems, s.oldLocks(ctx, found.nodes))
+	}
+	problems = append(problems, s.ownProblems(ctx, found)...)
+	for i := range problems {
+		problems[i].Text = strings.ToValidUTF8(problems[i].Text, "\uFFFD")
+		resp.Problems = append(resp.Problems, problems[i].Text)
+	}
+	groups.Wait()
+	state.problems = problems
+	return state
+}
+
+// ownProblems asks each node what it finds wrong with itself; only this one if found is nil. It leaves out nodes that don't answer: they
+// are down, or of a version that can't tell.
+func (s *clusterServer) ownProblems(ctx context.Context, found *survey) (problems []wire.Problem) {
+	asked := []base.NodeID{s.node.Status().ID}
+	if found != nil {
+		asked = asked[:0]
+		for i := range found.nodes {
+			if found.nodes[i].Alive {
+				asked = append(asked, found.nodes[i].Node.Node)
+			}
+		}
+	}
+	told := make([][]string, len(asked))
+	var asks sync.WaitGroup
+	for i, id := range asked {
+		asks.Go(func() { told[i], _ = s.node.Problems(ctx, id) })
+	}
+	asks.Wait()
+	for i, texts := range told {
+		for _, text := range texts {
+			problems = append(problems, wire.Problem{Nodes: asked[i : i+1], Text: text})
+		}
+	}
+	return problems
+}
+
+func oracleState(leader base.NodeID, err error) (almanacv1.OracleState, []wire.Problem) {
+	switch {
+	case err == nil:
+		return almanacv1.OracleState_ORACLE_STATE_READY, nil
+	case leader != 0:
+		return almanacv1.OracleState_ORACLE_STATE_WAITING, []wire.Problem{{Nodes: []base.NodeID{leader}, Text: fmt.Sprintf(
+			"the oracle on node %d issues no timestamps, so nothing is written and nothing fires: %v", leader, err)}}
+	}
+	return almanacv1.OracleState_ORACLE_STATE_UNAVAILABLE, []wire.Problem{{Text: fmt.Sprintf(
+		"the system range has no leader that this node knows, so nothing is written and nothing fires: %v", err)}}
+}
+
+// survey is the state of some ranges and of all nodes, from placement.
+type survey struct {
+	allocator.Survey
+	nodes []wire.NodeReport
+}
+
+// survey sums up the ranges whose records are in a span. It asks for a part at a time, so that placement can answer
+// others in between.
+func (s *Server) survey(ctx context.Context, of base.Span) (*survey, error) {
+	reply, err := s.catalogue.AskPlacement(ctx, &wire.PlacementRequest{Reports: true})
+	if err != nil {
+		return nil, err
+	}
+	all := &survey{nodes: reply.Reports}
+	for {
+		reply, err := s.catalogue.AskPlacement(ctx, &wire.PlacementRequest{Survey: true, Of: of})
+		if err != nil {
+			return nil, err
+		}
+		all.Add(reply.Survey)
+		if len(all.Next) == 0 {
+			return all, nil
+		}
+		of.Start = all.Next
+	}
+}
+
+// judge counts nodes and ranges, and returns their problems.
+func (v *survey) judge(resp *almanacv1.StatusResponse) (problems []wire.Problem) {
+	var down, scarce []base.NodeID
+	for i := range v.nodes {
+		resp.NodesTotal++
+		if !v.nodes[i].Alive {
+			down = append(down, v.nodes[i].Node.Node)
+			continue
+		}
+		resp.NodesAlive++
+		if v.nodes[i].Heartbeat.Capacity.Scarce() {
+			scarce = append(scarce, v.nodes[i].Node.Node)
+		}
+	}
+	resp.Ranges, resp.RangesWithoutLeader, resp.RangesBelowTarget = v.Ranges, v.Headless.Count, v.Below.Count
+	if len(down) > 0 {
+		text := enumerate("node", "has", "have", down) + " not been heard from lately"
+		if v.Touched > 0 {
+			text += fmt.Sprintf("; %d of %d ranges have replicas there", v.Touched, v.Ranges)
+		}
+		problems = append(problems, wire.Problem{Text: text, Nodes: first(down, enumerated)})
+	}
+	if len(scarce) > 0 {
+		problems = append(problems, wire.Problem{Nodes: first(scarce, enumerated), Text: enumerate("node", "has", "have", scarce) +
+			" no space to spare on the disk; ranges led there take no new data; free space there"})
+	}
+	for _, kind := range []struct {
+		of              allocator.Some
+		one, many, text string
+	}{
+		{v.Headless, "has", "have", "no leader that placement has heard of"},
+		{v.Below, "has", "have", "fewer replicas than the policy wants"},
+		{v.Waiting, "waits", "wait", "for nodes that alone have all data; almanac cluster chains says for which, and what to do if they are lost"},
+		{v.Bereft, "has", "have", "lost all replicas that surely had all data; almanac cluster chains says how to go on with what is left"},
+		{v.Orphaned, "has", "have", "orphans, which keep data that was given up; almanac cluster chain discard destroys them"},
+	} {
+		if kind.of.Count > 0 {
+			problems = append(problems, wire.Problem{Text: ranges(kind.of, kind.one, kind.many) + " " + kind.text, Ranges: kind.of.First})
+		}
+	}
+	return append(problems, lostRanges(&v.Survey)...)
+}
+
+// lostSystem says whether the system range is lost, as far as this node knows.
+func lostSystem(own NodeStatus) *allocator.Survey {
+	s := &allocator.Survey{}
+	s.FindLost(&own.System, func(id base.NodeID) (base.InstanceID, bool) {
+		i := slices.IndexFunc(own.Nodes, func(n base.NodeDescriptor) bool { return n.Node == id })
+		if i < 0 {
+			return 0, false
+		}
+		return own.Nodes[i].Instance, true
+	})
+	return s
+}
+
+// lostRanges describes the replicas that were lost with the stores of their nodes.
+func lostRanges(s *allocator.Survey) (problems []wire.Problem) {
+	if s.Replaced.Count > 0 {
+		problems = append(problems, wire.Problem{Nodes: first(s.LostOn, enumerated), Ranges: s.Replaced.First, Text: fmt.Sprintf(
+			"%s lost stores; %s about to get new replicas in place of the lost ones", enumerate("node", "has", "have", s.LostOn), ranges(s.Replaced, "is", "are"))})
+	}
+	if s.Lost.Count > 0 {
+		problems = append(problems, wire.Problem{Nodes: first(s.LostOn, enumerated), Ranges: s.Lost.First, Text: fmt.Sprintf(
+			"%s lost for good, because half of the replicas or more were in the stores that %s lost; "+
+				"what those held is in the directories that were set aside; restore the cluster from a copy, or delete the topic",
+			ranges(s.Lost, "is", "are"), enumerate("node", "has", "have", s.LostOn))})
+	}
+	return problems
+}
+
+// ranges returns text such as "range 7 has".
+func ranges(some allocator.Some, has, have string) string {
+	return enumerateSome("range", has, have, some.First, int(some.Count))
+}
+
+// enumerated is the largest number of ids in a sentence.
+const enumerated = 5
+
+// enumerate returns text such as "node 7 has" or "nodes 7 and 9 have". It lists only the
+// first few of many ids.
+func enumerate[ID ~uint64](what, has, have string, ids []ID) string {
+	slices.Sort(ids)
+	return enumerateSome(what, has, have, first(ids, enumerated), len(ids))
+}
+
+// enumerateSome is enumerate for n ids, of which only the first few are known.
+func enumerateSome[ID ~uint64](what, has, have string, ids []ID, n int) string {
+	if n == 1 {
+		return fmt.Sprintf("%s %d %s", what, ids[0], has)
+	}
+	var b strings.Builder
+	for i, id := range ids {
+		switch {
+		case i == n-1:
+			fmt.Fprintf(&b, " and %d", id)
+		case i > 0:
+			fmt.Fprintf(&b, ", %d", id)
+		default:
+			fmt.Fprintf(&b, "%d", id)
+		}
+	}
+	if len(ids) < n {
+		fmt.Fprintf(&b, " and %d more", n-len(ids))
+	}
+	return what + "s " + b.String() + " " + have
+}

@@ -1,0 +1,71 @@
+package grpcapi
+
+import (
+	"context"
+
+	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/network/wire"
+	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
+)
+
+const (
+	// mostVersions is how many versions of a key an answer may have, and someVersions how many it has if the request does not say.
+	mostVersions = 1000
+	someVersions = 100
+	// versionsBytes is the size at which an answer ends: clients take 4 MiB, and a version may be large.
+	versionsBytes = 1 << 20
+)
+
+// History implements almanacv1.KVServer.
+func (s *kvServer) History(ctx context.Context, r *almanacv1.HistoryRequest) (*almanacv1.HistoryResponse, error) {
+	resp, err := s.history(ctx, r)
+	return resp, s.status(err)
+}
+
+func (s *kvServer) history(ctx context.Context, r *almanacv1.HistoryRequest) (*almanacv1.HistoryResponse, error) {
+	in, err := s.in(ctx, r.Keyspace)
+	if err != nil {
+		return nil, err
+	}
+	if err := s.checkKey(r.Key); err != nil {
+		return nil, err
+	}
+	if r.Limit > mostVersions {
+		return nil, fault.New(fault.Invalid, "limit %d is above %d", r.Limit, mostVersions).WithRemedy("ask for less, and go on with before_revision")
+	}
+	if r.BeforeRevision == 1 || r.BeforeRevision > uint64(base.MaxTimestamp) {
+		return nil, fault.New(fault.Invalid, "before_revision %d is no revision that a write had", r.BeforeRevision).WithRemedy("use a revision that an answer returned")
+	}
+	o := mvcc.RangeOptions{History: true, Limit: someVersions, Bytes: versionsBytes}
+	if r.Limit > 0 {
+		o.Limit = int64(r.Limit)
+	}
+	ask := wire.ReadRequest{Newest: r.BeforeRevision == 0, Reads: []wire.Read{{Span: in.point(r.Key), Options: o}}}
+	if r.BeforeRevision > 0 {
+		ask.At = base.Timestamp(r.BeforeRevision) - 1
+	}
+	reply, err := s.keys.Read(ctx, ask)
+	res, _, err := single(&reply, err)
+	if err != nil {
+		return nil, err
+	}
+	resp := &almanacv1.HistoryResponse{More: res.More, CompleteSince: uint64(reply.Horizon)}
+	for i := range res.KVs {
+		kv := &res.KVs[i]
+		v := &almanacv1.KeyVersion{Revision: uint64(kv.ModRevision), WrittenMs: kv.ModRevision.Millis(), Deleted: kv.Version == 0}
+		if v.Deleted && i == len(res.KVs)-1 && !res.More && kv.ModRevision > reply.Horizon {
+			break // a try to delete a key that never was
+		}
+		if !v.Deleted {
+			v.Kv = keyValue(kv)
+		}
+		resp.Versions = append(resp.Versions, v)
+		if kv.ModRevision <= reply.Horizon { // versions below this one are about to go
+			resp.More = false
+			break
+		}
+	}
+	return resp, nil
+}

@@ -1,0 +1,189 @@
+package grpcapi
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"encoding/binary"
+	"slices"
+
+	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/core/keys"
+	"github.com/almanacdb/almanac/internal/network/wire"
+	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
+	"github.com/almanacdb/almanac/internal/statemachine/rbac"
+)
+
+// keyspacesServer is the Keyspaces service.
+type keyspacesServer struct {
+	*Server
+	almanacv1.UnsafeKeyspacesServer
+}
+
+// Create implements almanacv1.KeyspacesServer.
+func (s *keyspacesServer) Create(ctx context.Context, r *almanacv1.KeyspacesCreateRequest) (*almanacv1.KeyspacesCreateResponse, error) {
+	protocol, err := protocolOf(r.Protocol)
+	if err != nil {
+		return nil, s.status(err)
+	}
+	ask := &wire.CreateKeyspace{Name: r.Name, Protocol: protocol, Replicas: int(r.Replicas), SplitBytes: r.SplitBytes, IfNotExists: r.IfNotExists,
+		Domains: catalogue.Domains{In: r.In, LeadersIn: r.LeadersIn}, History: (*catalogue.History)(r.HistoryMs)}
+	if ask.Cuts, err = s.cuts(r.Ranges, r.SplitAt); err == nil {
+		err = ask.Check()
+	}
+	if err != nil {
+		return nil, s.status(err)
+	}
+	made, err := s.catalogue.AskPlacement(ctx, &wire.PlacementRequest{CreateKeyspace: ask})
+	if err != nil {
+		return nil, s.status(err)
+	}
+	k, err := s.describe(ctx, r.Name)
+	if made.Created {
+		err = fault.Partial(err, "the keyspace was created, but cannot be described", "see `almanac keyspace list`")
+	}
+	return &almanacv1.KeyspacesCreateResponse{Keyspace: k, Created: made.Created, Pending: made.Pending}, s.status(err)
+}
+
+// protocolOf returns the protocol with a name; raft if that is empty.
+func protocolOf(name string) (base.Protocol, error) {
+	for _, p := range [...]base.Protocol{base.ProtocolRaft, base.ProtocolChain} {
+		if name == p.String() || name == "" {
+			return p, nil
+		}
+	}
+	return 0, fault.New(fault.Invalid, "there is no protocol %q", name).WithRemedy("use raft or chain")
+}
+
+// otherProtocol returns the protocol to which something changes; 0 if the name is absent.
+func otherProtocol(name *string) (base.Protocol, error) {
+	if name == nil {
+		return 0, nil
+	}
+	return protocolOf(*name)
+}
+
+// Alter implements almanacv1.KeyspacesServer.
+func (s *keyspacesServer) Alter(ctx context.Context, r *almanacv1.KeyspacesAlterRequest) (*almanacv1.KeyspacesAlterResponse, error) {
+	ask := &wire.AlterKeyspace{Name: r.Name, SplitBytes: r.SplitBytes, DomainChange: wire.DomainChange{In: r.In, LeadersIn: r.LeadersIn},
+		History: (*catalogue.History)(r.HistoryMs)}
+	if r.Replicas != nil {
+		n := int(*r.Replicas)
+		ask.Replicas = &n
+	}
+	var err error
+	if ask.Protocol, err = otherProtocol(r.Protocol); err != nil {
+		return nil, s.status(err)
+	}
+	cuts, err := s.cuts(r.Ranges, r.SplitAt)
+	if err == nil {
+		err = ask.Check()
+	}
+	if err != nil {
+		return nil, s.status(err)
+	}
+	reply, err := s.catalogue.AskPlacement(ctx, &wire.PlacementRequest{AlterKeyspace: ask})
+	if err != nil {
+		return nil, s.status(err)
+	}
+	for i, cut := range cuts {
+		cuts[i] = keys.User(reply.Keyspace.ID, cut)
+	}
+	if err := s.catalogue.SplitAt(ctx, slices.CompactFunc(cuts, bytes.Equal)); err != nil {
+		return nil, s.status(fault.Partial(err, "the keyspace was changed, but not all its ranges were split", "repeat the change"))
+	}
+	k, err := s.describe(ctx, r.Name)
+	err = fault.Partial(err, "the keyspace was changed, but cannot be described", "see `almanac keyspace list`")
+	return &almanacv1.KeyspacesAlterResponse{Keyspace: k}, s.status(err)
+}
+
+// Describe implements almanacv1.KeyspacesServer.
+func (s *keyspacesServer) Describe(ctx context.Context, r *almanacv1.KeyspacesDescribeRequest) (*almanacv1.KeyspacesDescribeResponse, error) {
+	k, err := s.describe(ctx, r.Name)
+	return &almanacv1.KeyspacesDescribeResponse{Keyspace: k}, s.status(err)
+}
+
+// List implements almanacv1.KeyspacesServer.
+func (s *keyspacesServer) List(ctx context.Context, r *almanacv1.KeyspacesListRequest) (*almanacv1.KeyspacesListResponse, error) {
+	all, err := s.catalogue.Keyspaces(ctx)
+	if err != nil {
+		return nil, s.status(err)
+	}
+	v, err := s.survey(ctx, catalogue.RangesSpan())
+	if err != nil {
+		return nil, s.status(err)
+	}
+	all = seen(ctx, s.guard, all, func(k *catalogue.Keyspace) rbac.Grant { return rbac.OnKeyspace(rbac.See, k.Name) })
+	list, total := listed(r, all, func(k *catalogue.Keyspace) string { return k.Name })
+	resp := &almanacv1.KeyspacesListResponse{Total: total}
+	for i := range list {
+		resp.Keyspaces = append(resp.Keyspaces, v.keyspace(&list[i]))
+	}
+	return resp, nil
+}
+
+// Delete implements almanacv1.KeyspacesServer.
+func (s *keyspacesServer) Delete(ctx context.Context, r *almanacv1.KeyspacesDeleteRequest) (*almanacv1.KeyspacesDeleteResponse, error) {
+	if err := catalogue.CheckName("keyspace", r.Name); err != nil {
+		return nil, s.status(err)
+	}
+	_, err := s.catalogue.AskPlacement(ctx, &wire.PlacementRequest{DeleteKeyspace: &wire.DeleteKeyspace{Name: r.Name}})
+	return &almanacv1.KeyspacesDeleteResponse{}, s.status(err)
+}
+
+// Compact implements almanacv1.KeyspacesServer.
+func (s *keyspacesServer) Compact(ctx context.Context, r *almanacv1.KeyspacesCompactRequest) (*almanacv1.KeyspacesCompactResponse, error) {
+	id, err := s.keys.Keyspace(ctx, r.Name)
+	if err != nil {
+		return nil, s.status(err)
+	}
+	now, err := s.keys.Compact(ctx, id, base.Timestamp(r.Revision))
+	return &almanacv1.KeyspacesCompactResponse{Revision: cmp.Or(r.Revision, uint64(now))}, s.status(err)
+}
+
+func (s *Server) describe(ctx context.Context, name string) (*almanacv1.Keyspace, error) {
+	if err := catalogue.CheckName("keyspace", name); err != nil {
+		return nil, err
+	}
+	k, err := s.keyspaceNamed(ctx, name)
+	if err != nil {
+		return nil, err
+	}
+	v, err := s.survey(ctx, catalogue.RangesOf(keys.KeyspaceSpan(k.ID)))
+	if err != nil {
+		return nil, err
+	}
+	return v.keyspace(k), nil
+}
+
+func (v *survey) keyspace(k *catalogue.Keyspace) *almanacv1.Keyspace {
+	sum := v.Of(k.ID, 0)
+	return &almanacv1.Keyspace{
+		Name: k.Name, KeyspaceId: uint64(k.ID), Protocol: k.Protocol.String(), Replicas: target(k.Replicas, len(v.nodes)), SplitBytes: k.SplitBytes,
+		In: k.In, LeadersIn: k.LeadersIn, Ranges: sum.Ranges, RangesLeft: sum.Left, Bytes: sum.Bytes,
+		HistoryMs: int64(k.History), HistorySinceMs: k.SinceMS, OldBytes: sum.Old,
+	}
+}
+
+// cuts returns the keys at which ranges should start besides the first one: those that a request names,
+// or those that share all possible keys evenly among n ranges.
+func (s *Server) cuts(n uint32, at [][]byte) ([][]byte, error) {
+	switch {
+	case n > 0 && len(at) > 0:
+		return nil, fault.New(fault.Invalid, "ranges and split_at are both set").WithRemedy("set one of them")
+	case n > catalogue.MaxCuts+1:
+		return nil, fault.New(fault.Invalid, "%d ranges are too many", n).WithRemedy("ask for at most %d; they split by themselves as they grow", catalogue.MaxCuts)
+	}
+	cuts := slices.SortedFunc(slices.Values(at), bytes.Compare)
+	for _, key := range cuts {
+		if err := s.checkKey(key); err != nil {
+			return nil, err
+		}
+	}
+	for i := uint32(1); i < n; i++ {
+		cuts = append(cuts, bytes.TrimRight(binary.BigEndian.AppendUint16(nil, uint16(i<<16/n)), "\x00"))
+	}
+	return cuts, nil
+}

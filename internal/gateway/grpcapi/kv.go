@@ -1,0 +1,313 @@
+package grpcapi
+
+import (
+	"context"
+	"time"
+
+	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/network/wire"
+	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
+)
+
+// kvServer is the KV service. It embeds the Unsafe interface, so that the compiler reports
+// missing methods when the API grows. Its unexported methods do the work and return faults.
+// Unary calls and the stream share them.
+type kvServer struct {
+	*Server
+	almanacv1.UnsafeKVServer
+}
+
+// Get implements almanacv1.KVServer.
+func (s *kvServer) Get(ctx context.Context, r *almanacv1.GetRequest) (*almanacv1.GetResponse, error) {
+	resp, err := s.get(ctx, r)
+	return resp, s.status(err)
+}
+
+// Range implements almanacv1.KVServer.
+func (s *kvServer) Range(ctx context.Context, r *almanacv1.RangeRequest) (*almanacv1.RangeResponse, error) {
+	resp, err := s.scan(ctx, r)
+	return resp, s.status(err)
+}
+
+// Put implements almanacv1.KVServer.
+func (s *kvServer) Put(ctx context.Context, r *almanacv1.PutRequest) (*almanacv1.PutResponse, error) {
+	resp, err := s.put(ctx, r)
+	return resp, s.status(err)
+}
+
+// Delete implements almanacv1.KVServer.
+func (s *kvServer) Delete(ctx context.Context, r *almanacv1.DeleteRequest) (*almanacv1.DeleteResponse, error) {
+	resp, err := s.delete(ctx, r)
+	return resp, s.status(err)
+}
+
+// Txn implements almanacv1.KVServer.
+func (s *kvServer) Txn(ctx context.Context, r *almanacv1.TxnRequest) (*almanacv1.TxnResponse, error) {
+	resp, err := s.txn(ctx, r)
+	return resp, s.status(err)
+}
+
+func (s *kvServer) get(ctx context.Context, r *almanacv1.GetRequest) (*almanacv1.GetResponse, error) {
+	in, err := s.inAt(ctx, r.Keyspace, snapshotOf(r))
+	if err != nil {
+		return nil, err
+	}
+	if err := s.checkKey(r.Key); err != nil {
+		return nil, err
+	}
+	ask, err := readRequest(r)
+	if err != nil {
+		return nil, err
+	}
+	ask.Reads = []wire.Read{{Span: in.point(r.Key)}}
+	reply, err := s.keys.Read(ctx, ask)
+	return getResponse(&ask, &reply, err)
+}
+
+func getResponse(ask *wire.ReadRequest, reply *wire.ReadReply, err error) (*almanacv1.GetResponse, error) {
+	res, revision, err := single(reply, err)
+	if err != nil {
+		return nil, err
+	}
+	resp := &almanacv1.GetResponse{Revision: uint64(revision), Info: readInfo(ask, reply.Info)}
+	if len(res.KVs) > 0 {
+		resp.Kv = keyValue(&res.KVs[0])
+	}
+	return resp, nil
+}
+
+// beginGet starts a get without waiting. It later calls done once with the answer; done must
+// not block. If it returns false, the caller must use get.
+func (s *kvServer) beginGet(ctx context.Context, timeout time.Duration, r *almanacv1.GetRequest, done func(*almanacv1.GetResponse, error)) bool {
+	id, known := s.keys.KnownKeyspace(r.Keyspace)
+	if !known || s.checkKey(r.Key) != nil {
+		return false
+	}
+	ask, err := readRequest(r)
+	if err != nil || !ask.Newest || ask.From != 0 || ask.Explain {
+		return false
+	}
+	ask.Reads = []wire.Read{{Span: space{s.Server, id}.point(r.Key)}}
+	return s.keys.BeginRead(ctx, timeout, ask, func(reply wire.ReadReply, err error) {
+		done(getResponse(nil, &reply, err))
+	})
+}
+
+func (s *kvServer) scan(ctx context.Context, r *almanacv1.RangeRequest) (*almanacv1.RangeResponse, error) {
+	in, err := s.in(ctx, r.Keyspace)
+	if err != nil {
+		return nil, err
+	}
+	op, err := in.rangeOp(r)
+	if err != nil {
+		return nil, err
+	}
+	ask, err := readRequest(r)
+	if err != nil {
+		return nil, err
+	}
+	ask.Reads = []wire.Read{{Span: op.Span, Options: op.Range}}
+	reply, err := s.keys.Read(ctx, ask)
+	if err == nil && ask.Newest && reply.At < max(1, reply.Horizon) {
+		// Nobody has written to the range since its history was collected. The caller may read more at this revision, so it gets
+		// one that has a history.
+		ask.Newest, ask.Age, ask.Behind = false, 0, 0
+		reply, err = s.keys.Read(ctx, ask)
+	}
+	res, revision, err := single(&reply, err)
+	if err != nil {
+		return nil, err
+	}
+	resp := rangeResponse(&res, revision)
+	resp.Info = readInfo(&ask, reply.Info)
+	return resp, nil
+}
+
+// single returns the result of the only read in a reply, and the revision of the state that it read. A read
+// of the newest versions needs no timestamp of its own: its revision is the last stamp of the range, or the
+// revision of the newest version that it found if that is higher.
+func single(reply *wire.ReadReply, err error) (mvcc.RangeResult, base.Timestamp, error) {
+	if err != nil {
+		return mvcc.RangeResult{}, 0, err
+	}
+	if len(reply.Results) != 1 {
+		return mvcc.RangeResult{}, 0, fault.New(fault.Internal, "one read got %d answers", len(reply.Results))
+	}
+	revision := reply.At
+	for i := range reply.Results[0].KVs {
+		revision = max(revision, reply.Results[0].KVs[i].ModRevision)
+	}
+	return reply.Results[0], revision, nil
+}
+
+func (s *kvServer) put(ctx context.Context, r *almanacv1.PutRequest) (*almanacv1.PutResponse, error) {
+	in, err := s.in(ctx, r.Keyspace)
+	if err != nil {
+		return nil, err
+	}
+	txn, by, err := in.putTxn(r)
+	if err != nil {
+		return nil, err
+	}
+	return putAnswer(r, txn)(s.keys.Txn(ctx, by, txn))
+}
+
+// beginPut starts a put without waiting. See beginGet.
+func (s *kvServer) beginPut(ctx context.Context, timeout time.Duration, r *almanacv1.PutRequest, done func(*almanacv1.PutResponse, error)) bool {
+	id, known := s.keys.KnownKeyspace(r.Keyspace)
+	if !known {
+		return false
+	}
+	txn, by, err := space{s.Server, id}.putTxn(r)
+	if err != nil {
+		return false
+	}
+	answer := putAnswer(r, txn)
+	return s.keys.BeginTxn(ctx, timeout, by, txn, func(res *mvcc.TxnResult, revision base.Timestamp, err error) {
+		done(answer(res, revision, err))
+	})
+}
+
+func (s space) putTxn(r *almanacv1.PutRequest) (*mvcc.Txn, base.Try, error) {
+	by, err := tryOf(r.RequestId)
+	if err != nil {
+		return nil, by, err
+	}
+	op, err := s.putOp(r)
+	if err != nil {
+		return nil, by, err
+	}
+	txn := mvcc.OneOp(op)
+	switch {
+	case r.IfAbsent && r.IfRevision != 0:
+		return nil, by, fault.New(fault.Invalid, "if_absent and if_revision are both set").WithRemedy("set one of them")
+	case r.IfAbsent:
+		txn.Compares = []mvcc.Compare{{Span: op.Span, Target: mvcc.TargetCreate, Relation: mvcc.Equal}}
+	case r.IfRevision > uint64(base.MaxTimestamp):
+		return nil, by, fault.New(fault.Invalid, "if_revision %d is no revision", r.IfRevision)
+	case r.IfRevision != 0:
+		txn.Compares = []mvcc.Compare{{Span: op.Span, Target: mvcc.TargetMod, Relation: mvcc.Equal, Number: int64(r.IfRevision)}}
+	}
+	return txn, by, nil
+}
+
+// tryOf converts a request id; a write may have none.
+func tryOf(id *almanacv1.RequestId) (base.Try, error) {
+	if id == nil {
+		return base.Try{}, nil
+	}
+	if id.ClientId == 0 || id.Number == 0 {
+		return base.Try{}, fault.New(fault.Invalid, "client_id or number of a request id is 0").
+			WithRemedy("set both, or send no request id")
+	}
+	return base.Try{Request: base.RequestID{Client: id.ClientId, Number: id.Number}, Again: id.Again}, nil
+}
+
+// putAnswer returns a function that converts the result of a put's transaction.
+func putAnswer(r *almanacv1.PutRequest, txn *mvcc.Txn) func(*mvcc.TxnResult, base.Timestamp, error) (*almanacv1.PutResponse, error) {
+	return func(res *mvcc.TxnResult, revision base.Timestamp, err error) (*almanacv1.PutResponse, error) {
+		if err == nil {
+			err = fits(txn, res)
+		}
+		switch {
+		case err != nil:
+			return nil, err
+		case res.Succeeded:
+			return putResponse(&res.Ops[0], revision), nil
+		case r.IfAbsent:
+			return nil, fault.New(fault.CompareFailed, "the key exists").WithRemedy("drop if_absent to overwrite it")
+		}
+		return nil, fault.New(fault.CompareFailed, "the key's revision is not %d", r.IfRevision).
+			WithRemedy("read the key and decide anew")
+	}
+}
+
+func (s *kvServer) delete(ctx context.Context, r *almanacv1.DeleteRequest) (*almanacv1.DeleteResponse, error) {
+	in, err := s.in(ctx, r.Keyspace)
+	if err != nil {
+		return nil, err
+	}
+	op, err := in.deleteOp(r)
+	if err != nil {
+		return nil, err
+	}
+	res, revision, err := s.commit(ctx, r.RequestId, mvcc.OneOp(op))
+	if err != nil {
+		return nil, err
+	}
+	return deleteResponse(&res.Ops[0], revision), nil
+}
+
+func (s *kvServer) txn(ctx context.Context, r *almanacv1.TxnRequest) (*almanacv1.TxnResponse, error) {
+	in, err := s.in(ctx, r.Keyspace)
+	if err != nil {
+		return nil, err
+	}
+	if err := s.checkRequest(r); err != nil {
+		return nil, err
+	}
+	txn, err := in.txnOf(r, 1)
+	if err != nil {
+		return nil, err
+	}
+	if err := mvcc.Validate(txn); err != nil {
+		return nil, err
+	}
+	if onlyReads(txn) {
+		results, at, err := s.keys.Range(ctx, txn.Then, 0, false)
+		if err != nil {
+			return nil, err
+		}
+		res := &mvcc.TxnResult{Succeeded: true, Ops: make([]mvcc.OpResult, len(results))}
+		for i := range results {
+			res.Ops[i] = mvcc.OpResult{Kind: mvcc.OpRange, Range: results[i]}
+		}
+		return txnResponse(res, at)
+	}
+	res, revision, err := s.commit(ctx, r.RequestId, txn)
+	if err != nil {
+		return nil, err
+	}
+	return txnResponse(res, revision)
+}
+
+// onlyReads says whether a transaction contains only unconditional reads. The server can do
+// those at one timestamp, without the log.
+func onlyReads(txn *mvcc.Txn) bool {
+	if len(txn.Compares) > 0 {
+		return false
+	}
+	for i := range txn.Then {
+		if txn.Then[i].Kind != mvcc.OpRange {
+			return false
+		}
+	}
+	return true
+}
+
+// commit commits a transaction and checks that the result matches it.
+func (s *kvServer) commit(ctx context.Context, id *almanacv1.RequestId, txn *mvcc.Txn) (*mvcc.TxnResult, base.Timestamp, error) {
+	by, err := tryOf(id)
+	if err != nil {
+		return nil, 0, err
+	}
+	res, revision, err := s.keys.Txn(ctx, by, txn)
+	if err == nil {
+		err = fits(txn, res)
+	}
+	return res, revision, err
+}
+
+// fits checks that a result matches its transaction.
+func fits(txn *mvcc.Txn, res *mvcc.TxnResult) error {
+	ops := txn.Then
+	if res != nil && !res.Succeeded {
+		ops = txn.Else
+	}
+	if res == nil || len(res.Ops) != len(ops) {
+		return fault.New(fault.Internal, "the transaction was committed, and its answer does not fit it")
+	}
+	return nil
+}

@@ -1,0 +1,71 @@
+package grpcapi
+
+import (
+	"context"
+
+	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/network/wire"
+	"github.com/almanacdb/almanac/internal/statemachine/allocator"
+)
+
+// Drain implements almanacv1.ClusterServer.
+func (s *clusterServer) Drain(ctx context.Context, r *almanacv1.DrainRequest) (*almanacv1.DrainResponse, error) {
+	do := wire.DrainNode
+	if r.OnlyLeaders {
+		do = wire.DrainLeaders
+	}
+	n, err := s.orderNode(ctx, r.NodeId, do)
+	return &almanacv1.DrainResponse{Node: n}, err
+}
+
+// Undrain implements almanacv1.ClusterServer.
+func (s *clusterServer) Undrain(ctx context.Context, r *almanacv1.UndrainRequest) (*almanacv1.UndrainResponse, error) {
+	n, err := s.orderNode(ctx, r.NodeId, wire.Undrain)
+	return &almanacv1.UndrainResponse{Node: n}, err
+}
+
+// Remove implements almanacv1.ClusterServer.
+func (s *clusterServer) Remove(ctx context.Context, r *almanacv1.RemoveRequest) (*almanacv1.RemoveResponse, error) {
+	n, err := s.orderNode(ctx, r.NodeId, wire.RemoveNode)
+	return &almanacv1.RemoveResponse{Node: n}, err
+}
+
+// Leave implements almanacv1.ClusterServer.
+func (s *clusterServer) Leave(ctx context.Context, r *almanacv1.LeaveRequest) (*almanacv1.LeaveResponse, error) {
+	own := uint64(s.node.Status().ID)
+	if r.NodeId != 0 && r.NodeId != own {
+		return nil, s.status(fault.New(fault.Invalid, "node %d is to leave, and this is node %d", r.NodeId, own).
+			WithRemedy("ask node %d itself", r.NodeId))
+	}
+	n, err := s.orderNode(ctx, own, wire.DrainNode)
+	if err == nil && n.State == string(allocator.Drained) {
+		n, err = s.orderNode(ctx, own, wire.RemoveNode)
+	}
+	return &almanacv1.LeaveResponse{Node: n}, err
+}
+
+// orderNode has placement carry out an order about a node, and returns the node's state.
+func (s *clusterServer) orderNode(ctx context.Context, id uint64, do wire.NodeVerb) (*almanacv1.Node, error) {
+	reply, err := s.catalogue.AskPlacement(ctx, &wire.PlacementRequest{NodeOrder: &wire.NodeOrder{Node: base.NodeID(id), Do: do}})
+	if err != nil {
+		return nil, s.status(err)
+	}
+	for i := range reply.Reports {
+		if r := &reply.Reports[i]; uint64(r.Node.Node) == id {
+			return nodeInfo(r), nil
+		}
+	}
+	return &almanacv1.Node{NodeId: id, State: string(allocator.Removed)}, nil
+}
+
+func nodeInfo(r *wire.NodeReport) *almanacv1.Node {
+	return &almanacv1.Node{
+		NodeId: uint64(r.Node.Node), Address: r.Node.Address, PeerAddress: r.Node.Peer, HttpAddress: r.Node.HTTP,
+		Version: r.Node.Version, Locality: string(r.Locality), Alive: r.Alive, State: string(r.Status.State),
+		Ranges: r.Status.Ranges, Learners: r.Status.Learners, Leaders: r.Status.Leaders,
+		Replicas: r.Status.Replicas, Bytes: r.Status.Bytes, FreeBytes: r.Heartbeat.Capacity.DiskFree,
+		Heads: r.Status.Heads, Tails: r.Status.Tails, DiskBytes: r.Heartbeat.Capacity.DiskTotal,
+	}
+}

@@ -1,0 +1,160 @@
+package grpcapi
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"slices"
+
+	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/core/keys"
+	"github.com/almanacdb/almanac/internal/network/auth"
+	"github.com/almanacdb/almanac/internal/route/events"
+	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
+	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
+	"github.com/almanacdb/almanac/internal/statemachine/rbac"
+	"github.com/almanacdb/almanac/internal/statemachine/timeline"
+)
+
+// onlyIf checks the guard of a new event, and returns it as the event carries it.
+func (s *Server) onlyIf(ctx context.Context, r *almanacv1.Guard) ([]byte, *fault.Error) {
+	switch n := len(r.GetCompares()); {
+	case n == 0:
+		return nil, fault.New(fault.Invalid, "the guard compares nothing").WithRemedy("set compares, or leave only_if out")
+	case n > mvcc.MaxGuardCompares:
+		return nil, fault.New(fault.TooLarge, "the guard has %d compares, and may have %d", n, mvcc.MaxGuardCompares).
+			WithRemedy("compare a span, or one key that sums up the others")
+	}
+	id, err := s.keys.Guarding(ctx, r.GetKeyspace())
+	if err != nil {
+		return nil, fault.As(err)
+	}
+	g, in := mvcc.Guard{Keyspace: id, Compares: make([]mvcc.Compare, len(r.GetCompares()))}, space{s, id}
+	for i, c := range r.GetCompares() {
+		if g.Compares[i], err = in.compare(c); err != nil {
+			return nil, fault.As(err)
+		}
+	}
+	return g.Append(nil), nil
+}
+
+// publishing returns what a publish needs: to publish in the topic, and to read what guards look at.
+func publishing(r *almanacv1.PublishRequest) ([]rbac.Grant, error) {
+	grants := []rbac.Grant{rbac.OnTopic(rbac.Publish, r.GetTopic())}
+	for _, e := range r.GetEvents() {
+		if e.GetOnlyIf() == nil {
+			continue
+		}
+		needs := needsOf(e.GetOnlyIf().GetKeyspace())
+		for _, c := range e.GetOnlyIf().GetCompares() {
+			if _, err := needs.add(rbac.Read, compareSpan{c}); err != nil {
+				return nil, err
+			}
+		}
+		grants = append(grants, needs.grants...)
+	}
+	return grants, nil
+}
+
+// storedEvents describes events with their guards. A guard contains keys and values, so it is empty
+// unless the caller may read all of its keys.
+func (s *Server) storedEvents(ctx context.Context, found ...timeline.Listed) ([]*almanacv1.StoredEvent, error) {
+	list, names := make([]*almanacv1.StoredEvent, len(found)), make(map[base.KeyspaceID]string)
+	for i := range found {
+		list[i] = storedEvent(&found[i])
+		if len(found[i].OnlyIf) == 0 {
+			continue
+		}
+		g, err := mvcc.DecodeGuard(found[i].OnlyIf)
+		if err != nil {
+			return nil, err
+		}
+		if names[g.Keyspace] == "" {
+			if names[g.Keyspace], err = s.nameOf(ctx, g.Keyspace); err != nil {
+				return nil, err
+			}
+		}
+		list[i].OnlyIf, list[i].Decided = &almanacv1.Guard{}, uint64(found[i].Decided)
+		denied := func(need rbac.Grant) bool { return !s.guard.May(ctx, need) }
+		if slices.ContainsFunc(readNeeds(names[g.Keyspace], g.Compares), denied) {
+			list[i].Size -= min(list[i].Size, uint64(len(found[i].OnlyIf))) // the length of its values is secret too
+			continue
+		}
+		list[i].OnlyIf.Keyspace = names[g.Keyspace]
+		for j := range g.Compares {
+			list[i].OnlyIf.Compares = append(list[i].OnlyIf.Compares, compared(&g.Compares[j]))
+		}
+	}
+	return list, nil
+}
+
+// readNeeds returns the grants that are needed to read the keys of a stored guard.
+func readNeeds(keyspace string, compares []mvcc.Compare) []rbac.Grant {
+	needs := make([]rbac.Grant, len(compares))
+	for i := range compares {
+		span := base.Span{Start: keys.UserKey(compares[i].Span.Start), End: keys.UserKey(compares[i].Span.End)}
+		needs[i] = rbac.OnKeys(rbac.Read, keyspace, span)
+	}
+	return needs
+}
+
+// authorizeMove denies rescheduling an event to a caller who may not read the keys of its guard. A
+// move chooses when the guard is evaluated, so it needs what publishing the guard needs. method is
+// for the audit log.
+func (s *Server) authorizeMove(ctx context.Context, method, topic string, ref *events.Ref) error {
+	if s.guard.Open() {
+		return nil
+	}
+	found, err := s.future.Find(ctx, topic, ref)
+	if err != nil || found == nil || len(found.OnlyIf) == 0 {
+		return err
+	}
+	g, err := mvcc.DecodeGuard(found.OnlyIf)
+	if err != nil {
+		return err
+	}
+	keyspace, err := s.nameOf(ctx, g.Keyspace)
+	if err != nil {
+		return err
+	}
+	err = s.guard.Judge(ctx, method, auth.Always(readNeeds(keyspace, g.Compares)...), nil)
+	if kind := fault.KindOf(err); kind == fault.PermissionDenied || kind == fault.Unauthenticated {
+		// The original error names the missing grant, and with it a key of the guard.
+		return fault.New(kind, "rescheduling this event requires permission to read the keys of its guard").
+			WithRemedy("ask an administrator for that permission, or publish a replacement for the event")
+	}
+	return err
+}
+
+// nameOf returns the name of the keyspace that a guard with this id reads, or else describes the id.
+func (s *Server) nameOf(ctx context.Context, id base.KeyspaceID) (string, error) {
+	if name := s.keys.KeyspaceName(id); name != "" {
+		return name, nil
+	}
+	successors, err := s.catalogue.Successors(ctx)
+	if err != nil {
+		return "", err
+	}
+	all, err := s.catalogue.Keyspaces(ctx)
+	for i := range all {
+		if all[i].ID == cmp.Or(successors[id], id) {
+			return all[i].Name, nil
+		}
+	}
+	if catalogue.IsNameRef(cmp.Or(successors[id], id)) {
+		return "a keyspace that is not restored yet", err
+	}
+	return fmt.Sprintf("deleted keyspace %d", id), err
+}
+
+func compared(c *mvcc.Compare) *almanacv1.Compare {
+	to := &almanacv1.Compare{
+		Key: keys.UserKey(c.Span.Start), Target: almanacv1.Compare_Target(c.Target), Relation: almanacv1.Compare_Relation(c.Relation), Number: c.Number, Value: c.Value,
+	}
+	if !c.Span.IsPoint() {
+		to.End = keys.UserKey(c.Span.End)
+	}
+	return to
+}

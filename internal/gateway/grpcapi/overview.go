@@ -1,0 +1,388 @@
+package grpcapi
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"slices"
+	"sync"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+
+	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/core/plant"
+	"github.com/almanacdb/almanac/internal/network/wire"
+	"github.com/almanacdb/almanac/internal/route/events"
+	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
+	"github.com/almanacdb/almanac/internal/statemachine/timeline"
+)
+
+const (
+	// overviewLasts is how long everybody gets the same overview.
+	overviewLasts = time.Second
+	// overviewGroups and overviewTopics are how many an overview has.
+	overviewGroups = 20
+	overviewTopics = 8
+	// overviewNodes and overviewProblems too, in a cluster with very many.
+	overviewNodes    = 200
+	overviewProblems = 200
+	// overviewAsks is how many questions about them are under way at once.
+	overviewAsks = 8
+	// surveyRest and countsRest are how many times longer than it took to look at all ranges, and to count events, the results are
+	// used. So large clusters are not busy with being looked at.
+	surveyRest = 4
+	countsRest = 30
+	// countsPatience is how long an overview waits for counts. Later ones have them.
+	countsPatience = 200 * time.Millisecond
+	// countsTimeout bounds a count.
+	countsTimeout = 20 * time.Second
+)
+
+// overviews have the last overview for all who ask.
+type overviews struct {
+	mu    sync.Mutex
+	last  *almanacv1.OverviewResponse
+	until time.Time // for so long everybody gets it
+
+	figures map[base.NodeID]*wire.Figures // the last ones of each node. So the charts keep what a node did that is down
+	counts  counts
+	coming  chan counts // gets the next ones; nil if nobody counts
+}
+
+// counts are of the events of some topics.
+type counts struct {
+	until  time.Time // they hold for these topics until then
+	topics []string
+	each   []*topicCounts
+}
+
+// topicCounts are of the events of a topic.
+type topicCounts struct {
+	all          timeline.Step   // pending
+	hours        [24]uint64      // pending, by the hour from the current one on
+	due, pending []timeline.Step // in the minutes of the hours before and after now
+	nextMS       int64           // due time of the next event; 0 if there is none
+	failed       error           // the rest is missing
+}
+
+// Overview implements almanacv1.ClusterServer.
+func (s *clusterServer) Overview(ctx context.Context, _ *almanacv1.OverviewRequest) (*almanacv1.OverviewResponse, error) {
+	o := &s.overviews
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	if !s.now().Before(o.until) || plant.On(plant.OverviewForEach) {
+		ctx, cancel := context.WithCancel(context.WithoutCancel(ctx)) // others get it too
+		defer cancel()
+		defer context.AfterFunc(s.stopping, cancel)()
+		rest := time.Duration(0)
+		o.last, rest = s.overview(ctx, o)
+		o.until = s.now().Add(max(rest, overviewLasts))
+	}
+	return o.last, nil
+}
+
+// overview makes an overview, and says how long it should last at least. o.mu is held.
+func (s *clusterServer) overview(ctx context.Context, o *overviews) (*almanacv1.OverviewResponse, time.Duration) {
+	begun := s.now()
+	state := s.inspect(ctx)
+	status, problems, found := state.status, state.problems, state.found
+	rest := surveyRest * s.now().Sub(begun)
+	resp := &almanacv1.OverviewResponse{MadeMs: s.node.OracleTime(), Status: status}
+	for i := range first(problems, overviewProblems) {
+		p := &almanacv1.Problem{Text: problems[i].Text}
+		for _, n := range problems[i].Nodes {
+			p.NodeIds = append(p.NodeIds, uint64(n))
+		}
+		for _, r := range problems[i].Ranges {
+			p.RangeIds = append(p.RangeIds, uint64(r))
+		}
+		resp.Problems = append(resp.Problems, p)
+	}
+	status.Problems = first(status.Problems, overviewProblems)
+	if more := len(problems) - len(resp.Problems); more > 0 {
+		resp.Problems = append(resp.Problems, &almanacv1.Problem{Text: fmt.Sprintf("there are %d more problems; almanac cluster status lists them", more)})
+	}
+	if found == nil {
+		resp.Missing = append(resp.Missing, "nodes, groups, topics and charts are missing, because the catalogue cannot be read")
+		return resp, 0
+	}
+	ctx, cancel := context.WithTimeout(ctx, statusTimeout)
+	defer cancel()
+	resp.Groups, resp.Problems = state.groups, append(resp.Problems, state.groupProblems()...)
+	o.addNodes(state, resp)
+	if err := s.countTopics(ctx, o, found, state.lags, resp); err != nil {
+		resp.Missing = append(resp.Missing, "topics are missing: "+sentence(err))
+	}
+	return resp, rest
+}
+
+// sentence returns an error with its remedy.
+func sentence(err error) string {
+	if f := asFault(err); f.Remedy != "" {
+		return f.Error() + "; " + f.Remedy
+	}
+	return err.Error()
+}
+
+// groupName names a group.
+type groupName struct{ topic, group string }
+
+// inspectGroups asks the nodes for their statistics, and finds the groups that are furthest behind.
+func (s *clusterServer) inspectGroups(ctx context.Context, state *inspection) {
+	nodes := state.found.nodes
+	state.figures, state.failed = make([]*wire.Figures, len(nodes)), make([]error, len(nodes))
+	var asked sync.WaitGroup
+	for i := range nodes {
+		if !nodes[i].Alive {
+			continue
+		}
+		asked.Go(func() {
+			if f, err := s.node.Figures(ctx, nodes[i].Node.Node); err != nil {
+				state.failed[i] = err
+			} else {
+				state.figures[i] = f
+			}
+		})
+	}
+	asked.Wait()
+	state.lags = make(map[groupName]timeline.Backlog)
+	for _, f := range state.figures {
+		if f == nil {
+			continue
+		}
+		for _, g := range f.Groups {
+			if g.Group != "" {
+				sum := state.lags[groupName{g.Topic, g.Group}]
+				sum.Add(timeline.Backlog{Lag: g.Lag, Retrying: g.Retrying, Dead: g.Dead, OldestMS: g.OldestMS})
+				state.lags[groupName{g.Topic, g.Group}] = sum
+			}
+		}
+	}
+	state.groups = s.furthest(ctx, state.lags)
+}
+
+// addNodes adds the nodes and their charts to an overview. o.mu is held.
+func (o *overviews) addNodes(state *inspection, resp *almanacv1.OverviewResponse) {
+	found, told, failed := state.found, state.figures, state.failed
+	known, end := make(map[base.NodeID]*wire.Figures), int64(0)
+	var silent []base.NodeID
+	var why error // of one of them
+	for i := range found.nodes {
+		id, n := found.nodes[i].Node.Node, &almanacv1.NodeOverview{Node: nodeInfo(&found.nodes[i])}
+		resp.Nodes = append(resp.Nodes, n)
+		f := told[i]
+		if failed[i] != nil {
+			silent, why = append(silent, id), failed[i]
+		}
+		if f == nil {
+			if old := o.figures[id]; old != nil {
+				known[id] = old
+			}
+			continue
+		}
+		known[id], end, n.Now = f, max(end, f.Step), latest(f)
+		for _, g := range f.Groups {
+			n.Waiting += g.Lag
+		}
+	}
+	if why != nil {
+		resp.Missing = append(resp.Missing, enumerate("what node", "does", "do", silent)+" is missing: "+sentence(why))
+	}
+	byID := func(a, b *almanacv1.NodeOverview) int { return cmp.Compare(a.Node.NodeId, b.Node.NodeId) }
+	slices.SortFunc(resp.Nodes, byID)
+	if len(resp.Nodes) > overviewNodes {
+		silent := slices.DeleteFunc(slices.Clone(resp.Nodes), func(n *almanacv1.NodeOverview) bool { return n.Node.Alive })
+		others := slices.DeleteFunc(resp.Nodes, func(n *almanacv1.NodeOverview) bool { return !n.Node.Alive })
+		resp.Nodes = append(silent, others...)[:overviewNodes]
+		slices.SortFunc(resp.Nodes, byID)
+	}
+	o.figures, resp.Series = known, charts(known, end)
+}
+
+// furthest returns the groups that are furthest behind, with their states.
+func (s *clusterServer) furthest(ctx context.Context, lags map[groupName]timeline.Backlog) (groups []*almanacv1.GroupOverview) {
+	for name, b := range lags {
+		if b.Lag > 0 {
+			groups = append(groups, &almanacv1.GroupOverview{Topic: name.topic, Group: name.group, Lag: b.Lag, OldestMs: b.OldestMS, Retrying: b.Retrying, Dead: b.Dead})
+		}
+	}
+	slices.SortFunc(groups, func(a, b *almanacv1.GroupOverview) int {
+		return cmp.Or(cmp.Compare(a.OldestMs, b.OldestMs), cmp.Compare(a.Topic, b.Topic), cmp.Compare(a.Group, b.Group))
+	})
+	groups = groups[:min(overviewGroups, len(groups))]
+	var asks errgroup.Group
+	asks.SetLimit(overviewAsks)
+	for _, g := range groups {
+		asks.Go(func() error {
+			if _, parts, err := s.groups.Describe(ctx, g.Topic, g.Group); err == nil { // else its state is not known
+				for i := range parts {
+					g.State = worse(g.State, groupState(&parts[i]))
+				}
+			}
+			return nil
+		})
+	}
+	_ = asks.Wait()
+	return groups
+}
+
+// groupProblems describes the groups that have events waiting and make no progress.
+func (state *inspection) groupProblems() (problems []*almanacv1.Problem) {
+	for _, g := range state.groups {
+		if why := hindrances[g.State]; why != "" {
+			problems = append(problems, &almanacv1.Problem{
+				Text: fmt.Sprintf("group %s of topic %s %s", g.Group, g.Topic, why), Topic: g.Topic, Group: g.Group,
+			})
+		}
+	}
+	// Stalled groups keep their places among those that are furthest behind, and can hide others.
+	unchecked := -len(state.groups)
+	for _, b := range state.lags {
+		if b.Lag > 0 {
+			unchecked++
+		}
+	}
+	if len(problems) > 0 && unchecked > 0 {
+		problems = append(problems, &almanacv1.Problem{Text: fmt.Sprintf(
+			"of the groups that have events waiting, %d more were not checked; almanac group describe shows the state of each", unchecked)})
+	}
+	return problems
+}
+
+// hindrances say why a group gets no further.
+var hindrances = map[almanacv1.GroupState]string{
+	almanacv1.GroupState_GROUP_STATE_PAUSED:      "is paused",
+	almanacv1.GroupState_GROUP_STATE_RETRY_FULL:  "gets nothing new, because too many events failed and wait to be tried again",
+	almanacv1.GroupState_GROUP_STATE_WINDOW_FULL: "gets nothing new, because one event holds up too many that are done",
+	almanacv1.GroupState_GROUP_STATE_MEMORY:      "gets nothing new, because its members have too many events",
+	almanacv1.GroupState_GROUP_STATE_NO_MEMBERS:  "has no subscriber",
+}
+
+// worse returns the state that matters more.
+func worse(a, b almanacv1.GroupState) almanacv1.GroupState {
+	order := []almanacv1.GroupState{
+		almanacv1.GroupState_GROUP_STATE_UNSPECIFIED, almanacv1.GroupState_GROUP_STATE_RUNNING, almanacv1.GroupState_GROUP_STATE_NO_MEMBERS,
+		almanacv1.GroupState_GROUP_STATE_MEMORY, almanacv1.GroupState_GROUP_STATE_WINDOW_FULL, almanacv1.GroupState_GROUP_STATE_RETRY_FULL,
+		almanacv1.GroupState_GROUP_STATE_PAUSED,
+	}
+	return order[max(slices.Index(order, a), slices.Index(order, b))]
+}
+
+// countTopics chooses topics and counts their events, unless the last counts still hold.
+func (s *clusterServer) countTopics(ctx context.Context, o *overviews, found *survey, lags map[groupName]timeline.Backlog, resp *almanacv1.OverviewResponse) error {
+	all, err := s.events.Topics(ctx)
+	if err != nil {
+		return err
+	}
+	resp.TopicsTotal = uint32(len(all))
+	quiet := func(t *catalogue.Topic) int { // 1 if no problem names the topic
+		if slices.ContainsFunc(resp.Problems, func(p *almanacv1.Problem) bool { return p.Topic == t.Name }) {
+			return 0
+		}
+		return 1
+	}
+	slices.SortFunc(all, func(a, b catalogue.Topic) int {
+		return cmp.Or(quiet(&a)-quiet(&b), cmp.Compare(found.Of(0, b.ID).Bytes, found.Of(0, a.ID).Bytes), cmp.Compare(a.Name, b.Name))
+	})
+	var names []string
+	for _, t := range all[:min(overviewTopics, len(all))] {
+		names = append(names, t.Name)
+	}
+	if o.coming == nil && (!s.now().Before(o.counts.until) || !slices.Equal(names, o.counts.topics)) {
+		coming := make(chan counts, 1)
+		o.coming = coming
+		go func() { coming <- s.countEach(names) }()
+	}
+	if o.coming != nil {
+		select {
+		case o.counts = <-o.coming:
+			o.coming = nil
+		case <-time.After(s.patience):
+		}
+	}
+	var due, pending []timeline.Step
+	for _, name := range names {
+		c := &topicCounts{failed: fault.New(fault.Unavailable, "its events are being counted")}
+		if i := slices.Index(o.counts.topics, name); i >= 0 {
+			c = o.counts.each[i]
+		}
+		if fault.KindOf(c.failed) == fault.NotFound { // it was deleted meanwhile
+			continue
+		}
+		if c.failed != nil {
+			resp.Missing = append(resp.Missing, fmt.Sprintf("what is to come in topic %s is missing: %s", name, sentence(c.failed)))
+		}
+		t := &almanacv1.TopicOverview{Name: name, Pending: eventCount(&c.all), Hours: c.hours[:], NextDueMs: c.nextMS}
+		var sum timeline.Backlog
+		for name, b := range lags {
+			if name.topic == t.Name {
+				sum.Add(b)
+			}
+		}
+		t.Waiting, t.OldestMs, t.Dead = sum.Lag, sum.OldestMS, sum.Dead
+		resp.Topics = append(resp.Topics, t)
+		due, pending = append(due, c.due...), append(pending, c.pending...)
+	}
+	minute := func(ms int64) int64 { return ms }
+	for _, step := range timeline.Join(due, minute) {
+		resp.Due = append(resp.Due, eventCount(&step))
+	}
+	for _, step := range timeline.Join(pending, minute) {
+		resp.Pending = append(resp.Pending, eventCount(&step))
+	}
+	return nil
+}
+
+// countEach counts the events of some topics. One that fails holds up no other.
+func (s *clusterServer) countEach(topics []string) counts {
+	ctx, cancel := context.WithTimeout(s.stopping, countsTimeout)
+	defer cancel()
+	begun, all := s.now(), counts{topics: topics, each: make([]*topicCounts, len(topics))}
+	var asked sync.WaitGroup
+	for i, name := range topics {
+		all.each[i] = &topicCounts{}
+		asked.Go(func() { all.each[i].failed = s.countTopic(ctx, name, all.each[i]) })
+	}
+	asked.Wait()
+	if !slices.ContainsFunc(all.each, func(c *topicCounts) bool { return c.failed != nil }) {
+		all.until = s.now().Add(countsRest * s.now().Sub(begun))
+	}
+	return all
+}
+
+func (s *clusterServer) countTopic(ctx context.Context, topic string, c *topicCounts) error {
+	const minute, hour = int64(time.Minute / time.Millisecond), int64(time.Hour / time.Millisecond)
+	now := s.node.OracleTime()
+	first := now - now%hour
+	var all, hours []timeline.Step
+	for _, ask := range []struct {
+		to *[]timeline.Step
+		timeline.Count
+	}{
+		{&all, timeline.Count{Filter: timeline.Filter{States: timeline.Pending}}},
+		{&hours, timeline.Count{Filter: timeline.Filter{States: timeline.Pending, ToMS: first + 24*hour}, StepMS: hour}},
+		{&c.due, timeline.Count{Filter: timeline.Filter{States: timeline.Due | timeline.Cancelled, FromMS: max(1, now-hour)}, StepMS: minute, Outcomes: true}},
+		{&c.pending, timeline.Count{Filter: timeline.Filter{States: timeline.Pending, ToMS: now + hour}, StepMS: minute}},
+	} {
+		var err error
+		if *ask.to, err = s.future.Count(ctx, topic, &ask.Count); err != nil {
+			return err
+		}
+	}
+	if len(all) > 0 {
+		c.all = all[0]
+	}
+	for _, h := range hours {
+		c.hours[max(0, (h.FromMS-first)/hour)] += h.Events
+	}
+	next := timeline.List{Filter: timeline.Filter{States: timeline.Pending}, Events: 1, Bare: true}
+	return s.future.List(ctx, topic, nil, events.Mark{}, next, func(list []timeline.Listed, _ events.Mark) error {
+		for i := range list {
+			c.nextMS = list[i].Event.Position.DueMS
+		}
+		return nil
+	})
+}

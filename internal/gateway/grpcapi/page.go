@@ -1,0 +1,45 @@
+package grpcapi
+
+import (
+	"cmp"
+	"slices"
+	"strings"
+
+	"github.com/almanacdb/almanac/internal/core/plant"
+)
+
+// listRequest asks for a part of a list of things with names.
+type listRequest interface {
+	GetContains() string
+	GetAfter() string
+	GetLimit() uint32
+}
+
+// listed returns what a request selects of a list, by name, and how many there are on all pages.
+func listed[T any](r listRequest, list []T, name func(*T) string) (page []T, total uint32) {
+	part := strings.ToLower(r.GetContains())
+	page = slices.DeleteFunc(slices.Clone(list), func(x T) bool { return !strings.Contains(strings.ToLower(name(&x)), part) })
+	slices.SortFunc(page, func(a, b T) int { return strings.Compare(name(&a), name(&b)) })
+	total = uint32(len(page))
+	if r.GetAfter() != "" {
+		page = behind(page, r.GetAfter(), name)
+	}
+	return first(page, r.GetLimit()), total
+}
+
+// behind returns the part of a sorted list after a key, which may be gone.
+func behind[T any, K cmp.Ordered](list []T, key K, of func(*T) K) []T {
+	i, found := slices.BinarySearchFunc(list, key, func(x T, key K) int { return cmp.Compare(of(&x), key) })
+	if found {
+		i++
+	}
+	return list[i:]
+}
+
+// first returns the beginning of a list, at most so many; 0 means all.
+func first[T any](list []T, most uint32) []T {
+	if most == 0 || plant.On(plant.ListsUnbounded) {
+		return list
+	}
+	return list[:min(len(list), int(most))]
+}

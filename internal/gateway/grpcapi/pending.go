@@ -1,0 +1,319 @@
+package grpcapi
+
+import (
+	"cmp"
+	"context"
+	"slices"
+
+	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/codec"
+	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/network/wire"
+	"github.com/almanacdb/almanac/internal/route/events"
+	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
+	"github.com/almanacdb/almanac/internal/statemachine/timeline"
+)
+
+// Get implements almanacv1.EventsServer.
+func (s *eventsServer) Get(ctx context.Context, r *almanacv1.EventsGetRequest) (*almanacv1.EventsGetResponse, error) {
+	resp, err := s.get(ctx, r)
+	return resp, s.status(err)
+}
+
+func (s *Server) get(ctx context.Context, r *almanacv1.EventsGetRequest) (*almanacv1.EventsGetResponse, error) {
+	if err := catalogue.CheckName("topic", r.Topic); err != nil {
+		return nil, err
+	}
+	ref, err := eventRef(r.Event)
+	if err != nil {
+		return nil, err
+	}
+	found, err := s.future.Find(ctx, r.Topic, &ref)
+	if err != nil {
+		return nil, err
+	}
+	if found == nil {
+		return nil, fault.New(fault.NotFound, "topic %q has no such event", r.Topic).
+			WithRemedy("an event with an ordering key is found by its message id and that key, or by partition and position")
+	}
+	event, err := s.storedEvents(ctx, found.Listed)
+	if err != nil {
+		return nil, err
+	}
+	resp := &almanacv1.EventsGetResponse{Event: event[0]}
+	for _, g := range found.Groups {
+		if name, ok := found.Names[g.Group]; ok {
+			resp.Groups = append(resp.Groups, eventGroup(name, &g, found.Flights))
+		}
+	}
+	slices.SortFunc(resp.Groups, func(a, b *almanacv1.EventGroup) int { return cmp.Compare(a.Group, b.Group) })
+	return resp, nil
+}
+
+func eventGroup(name string, g *timeline.GroupState, flights []wire.Flight) *almanacv1.EventGroup {
+	to := &almanacv1.EventGroup{Group: name, Standing: almanacv1.EventStanding(g.Standing), Failures: g.Failures, NextMs: g.NextMS}
+	i := slices.IndexFunc(flights, func(f wire.Flight) bool { return f.Group == g.Group })
+	if i >= 0 && (g.Standing == timeline.Unsettled || g.Standing == timeline.Retried) {
+		to.Standing, to.NextMs = almanacv1.EventStanding_EVENT_STANDING_IN_FLIGHT, 0
+		to.SinceMs, to.UntilMs = flights[i].SinceMS, flights[i].UntilMS
+	}
+	return to
+}
+
+// eventRef checks and converts the name of an event.
+func eventRef(r *almanacv1.EventRef) (ref events.Ref, err error) {
+	named, placed := r.GetMessageId() != "", r.GetHandle() != nil
+	switch {
+	case named == placed:
+		return ref, fault.New(fault.Invalid, "an event is named by its message id or by its handle").WithRemedy("set one of them")
+	case placed && len(r.GetOrderingKey()) > 0, named && r.GetPartition() != 0:
+		return ref, fault.New(fault.Invalid, "an ordering key goes with a message id, and a partition with a handle")
+	case r.GetHandle().GetDueMs() < 0:
+		return ref, fault.New(fault.Invalid, "the handle's due_ms is negative").WithRemedy("use the position that publish answered")
+	}
+	return events.Ref{
+		Ref:         timeline.Ref{MessageID: r.GetMessageId(), Position: position(r.GetHandle())},
+		OrderingKey: r.GetOrderingKey(), Partition: base.Partition(r.GetPartition()),
+	}, nil
+}
+
+func storedEvent(e *timeline.Listed) *almanacv1.StoredEvent {
+	to := &almanacv1.StoredEvent{
+		Partition: uint32(e.Partition),
+		Position:  &almanacv1.Position{DueMs: e.Position.DueMS, Sequence: e.Position.Seq},
+		Handle:    &almanacv1.Position{DueMs: e.Handle.DueMS, Sequence: e.Handle.Seq},
+		MessageId: e.MessageID, OrderingKey: e.OrderingKey, Payload: e.Payload, Size: uint64(e.Size),
+	}
+	switch {
+	case e.State == timeline.Pending:
+		to.State = almanacv1.EventState_EVENT_STATE_PENDING
+	case e.Flags&timeline.FlagCancelled != 0:
+		to.State = almanacv1.EventState_EVENT_STATE_CANCELLED
+	case e.Flags&timeline.FlagSkipped != 0:
+		to.State = almanacv1.EventState_EVENT_STATE_SKIPPED
+	default:
+		to.State = almanacv1.EventState_EVENT_STATE_DUE
+	}
+	for _, h := range e.Headers {
+		to.Headers = append(to.Headers, &almanacv1.Header{Name: h.Name, Value: h.Value})
+	}
+	return to
+}
+
+// List implements almanacv1.EventsServer.
+func (s *eventsServer) List(r *almanacv1.EventsListRequest, stream almanacv1.Events_ListServer) error {
+	return s.untilStopped(stream.Context(), func(ctx context.Context) error { return s.list(ctx, r, stream.Send) })
+}
+
+// untilStopped runs a call that answers with a stream, and ends it when the server stops.
+func (s *Server) untilStopped(ctx context.Context, run func(context.Context) error) error {
+	ctx, cancel := context.WithCancelCause(ctx)
+	defer cancel(nil)
+	defer context.AfterFunc(s.stopping, func() { cancel(errStopping()) })()
+	err := run(ctx)
+	if err != nil && ctx.Err() != nil {
+		err = context.Cause(ctx)
+	}
+	return s.status(err)
+}
+
+func (s *Server) list(ctx context.Context, r *almanacv1.EventsListRequest, send func(*almanacv1.EventsListResponse) error) error {
+	if err := catalogue.CheckName("topic", r.Topic); err != nil {
+		return err
+	}
+	filter, err := eventFilter(r.Filter)
+	if err != nil {
+		return err
+	}
+	from, err := markOf(r.Token)
+	if err != nil {
+		return err
+	}
+	admitted := s.intake.Begin()
+	defer admitted.Leave()
+	if err := admitted.Hold(4 * timeline.MaxPageBytes); err != nil { // as it is read, merged, and a message
+		return err
+	}
+	list := timeline.List{Filter: filter, From: from.Place, Events: int(r.Limit)}
+	return s.future.List(ctx, r.Topic, nil, from, list, func(found []timeline.Listed, next events.Mark) error {
+		list, err := s.storedEvents(ctx, found...)
+		if err != nil {
+			return err
+		}
+		return send(&almanacv1.EventsListResponse{Events: list, Token: token(next), GoneMs: next.GoneMS})
+	})
+}
+
+// eventFilter checks and converts a filter. None selects all pending events.
+func eventFilter(f *almanacv1.EventFilter) (timeline.Filter, error) {
+	to := timeline.Filter{
+		States: timeline.Pending, FromMS: f.GetFromMs(), ToMS: f.GetToMs(), IDPrefix: f.GetIdPrefix(), OrderingKey: f.GetOrderingKey(),
+	}
+	switch f.GetStates() {
+	case almanacv1.EventStates_EVENT_STATES_UNSPECIFIED, almanacv1.EventStates_EVENT_STATES_PENDING:
+	case almanacv1.EventStates_EVENT_STATES_DUE:
+		to.States = timeline.Due | timeline.Cancelled
+	case almanacv1.EventStates_EVENT_STATES_ALL:
+		to.States = timeline.Pending | timeline.Due | timeline.Cancelled
+	default:
+		return to, fault.New(fault.Invalid, "states %d are unknown", f.GetStates())
+	}
+	if to.FromMS < 0 || to.ToMS < 0 || to.ToMS != 0 && to.ToMS <= to.FromMS {
+		return to, fault.New(fault.Invalid, "no due time is at or after %d and before %d", to.FromMS, to.ToMS).
+			WithRemedy("use milliseconds since 1970, the earlier time in from_ms")
+	}
+	for _, h := range f.GetHeaders() {
+		to.Headers = append(to.Headers, timeline.Header{Name: h.GetName(), Value: h.GetValue()})
+	}
+	return to, nil
+}
+
+// token returns what a client needs to go on with a list; nil if it is over.
+func token(m events.Mark) []byte {
+	if m.Place == timeline.EndOfList {
+		return nil
+	}
+	return codec.AppendNumbers(nil, uint64(m.Topic), uint64(m.Place.DueMS), uint64(m.Place.Partition), m.Place.Seq, uint64(m.EndMS))
+}
+
+func markOf(token []byte) (m events.Mark, err error) {
+	if len(token) == 0 {
+		return m, nil
+	}
+	d := codec.NewReader(token)
+	m.Topic = base.TopicID(d.Uvarint())
+	m.Place = timeline.Place{DueMS: int64(d.Uvarint()), Partition: base.Partition(d.Uint32()), Seq: d.Uvarint()}
+	m.EndMS = int64(d.Uvarint())
+	if err := d.End("a token"); err != nil || m.Topic == 0 || m.Place.DueMS < 0 || m.EndMS < 0 {
+		return m, fault.New(fault.Invalid, "the token is none that a list has returned").WithRemedy("leave it empty to begin anew")
+	}
+	return m, nil
+}
+
+// Cancel implements almanacv1.EventsServer.
+func (s *eventsServer) Cancel(ctx context.Context, r *almanacv1.EventsCancelRequest) (*almanacv1.EventsCancelResponse, error) {
+	resp, err := s.cancel(ctx, r)
+	return resp, s.status(err)
+}
+
+func (s *Server) cancel(ctx context.Context, r *almanacv1.EventsCancelRequest) (*almanacv1.EventsCancelResponse, error) {
+	refs, err := s.cancelled(r)
+	if err != nil {
+		return nil, err
+	}
+	by, err := tryOf(r.RequestId)
+	if err != nil {
+		return nil, err
+	}
+	changed, err := s.future.Cancel(ctx, by.Request, r.Topic, refs)
+	if err != nil {
+		return nil, err
+	}
+	resp := &almanacv1.EventsCancelResponse{Results: make([]*almanacv1.EventChange, len(changed))}
+	for i := range changed {
+		resp.Results[i] = eventChange(&changed[i])
+	}
+	return resp, nil
+}
+
+// cancelled checks a request and returns the events that it names.
+func (s *Server) cancelled(r *almanacv1.EventsCancelRequest) ([]events.Ref, error) {
+	if err := catalogue.CheckName("topic", r.Topic); err != nil {
+		return nil, err
+	}
+	if n := len(r.Events); n > s.limits.PublishEvents {
+		return nil, fault.New(fault.TooLarge, "%d events in one request are above the limit of %d", n, s.limits.PublishEvents).
+			WithRemedy("cancel them in several requests")
+	}
+	refs := make([]events.Ref, len(r.Events))
+	for i, e := range r.Events {
+		var err error
+		if refs[i], err = eventRef(e); err != nil {
+			return nil, err
+		}
+	}
+	return refs, nil
+}
+
+// CancelWhere implements almanacv1.EventsServer.
+func (s *eventsServer) CancelWhere(r *almanacv1.EventsCancelWhereRequest, stream almanacv1.Events_CancelWhereServer) error {
+	return s.untilStopped(stream.Context(), func(ctx context.Context) error { return s.cancelWhere(ctx, r, stream.Send) })
+}
+
+func (s *Server) cancelWhere(ctx context.Context, r *almanacv1.EventsCancelWhereRequest, send func(*almanacv1.EventsCancelWhereResponse) error) error {
+	if err := catalogue.CheckName("topic", r.Topic); err != nil {
+		return err
+	}
+	filter, err := eventFilter(r.Filter)
+	if err != nil {
+		return err
+	}
+	switch {
+	case filter.States != timeline.Pending:
+		return fault.New(fault.Invalid, "only pending events are cancelled by a filter").WithRemedy("name those that are due one by one")
+	case filter.All() && filter.FromMS == 0 && filter.ToMS == 0 && !r.All:
+		return fault.New(fault.Invalid, "the filter selects all pending events").WithRemedy("set all if they are meant")
+	}
+	from, err := markOf(r.Token)
+	if err != nil {
+		return err
+	}
+	admitted := s.intake.Begin()
+	defer admitted.Leave()
+	if err := admitted.Hold(4 * timeline.MaxPageBytes); err != nil { // as in a list
+		return err
+	}
+	return s.future.CancelWhere(ctx, r.Topic, from, filter, r.DryRun, func(n events.Cancels, next events.Mark) error {
+		return send(&almanacv1.EventsCancelWhereResponse{Cancelled: n.Cancelled, Withdrawn: n.Withdrawn, HandedOut: n.HandedOut, Token: token(next)})
+	})
+}
+
+// eventChange converts an answer. Its numbers are the same in the API.
+func eventChange(c *events.Changed) *almanacv1.EventChange {
+	to := &almanacv1.EventChange{Answer: almanacv1.EventAnswer(c.Answer), Partition: uint32(c.Partition)}
+	if c.Position != (base.Position{}) {
+		to.Position = &almanacv1.Position{DueMs: c.Position.DueMS, Sequence: c.Position.Seq}
+	}
+	return to
+}
+
+// Reschedule implements almanacv1.EventsServer.
+func (s *eventsServer) Reschedule(ctx context.Context, r *almanacv1.EventsRescheduleRequest) (*almanacv1.EventsRescheduleResponse, error) {
+	resp, err := s.reschedule(ctx, r)
+	return resp, s.status(err)
+}
+
+func (s *Server) reschedule(ctx context.Context, r *almanacv1.EventsRescheduleRequest) (*almanacv1.EventsRescheduleResponse, error) {
+	ref, to, err := s.moved(r)
+	if err == nil {
+		err = s.authorizeMove(ctx, almanacv1.Events_Reschedule_FullMethodName, r.Topic, &ref)
+	}
+	if err != nil {
+		return nil, err
+	}
+	by, err := tryOf(r.RequestId)
+	if err != nil {
+		return nil, err
+	}
+	c, err := s.future.Move(ctx, by.Request, r.Topic, &ref, to)
+	if err != nil {
+		return nil, err
+	}
+	return &almanacv1.EventsRescheduleResponse{Result: eventChange(&c)}, nil
+}
+
+// moved checks a request and returns the event that it names, and where that goes.
+func (s *Server) moved(r *almanacv1.EventsRescheduleRequest) (ref events.Ref, to timeline.Move, err error) {
+	if err = catalogue.CheckName("topic", r.Topic); err != nil {
+		return ref, to, err
+	}
+	if ref, err = eventRef(r.Event); err != nil {
+		return ref, to, err
+	}
+	as := &almanacv1.NewEvent{DueMs: r.DueMs, DelayMs: r.DelayMs, Payload: r.Payload}
+	if err := s.checkEvent(as, s.now().Add(s.limits.DueAhead).UnixMilli()); err != nil {
+		return ref, to, err
+	}
+	return ref, timeline.Move{DueMS: r.DueMs, DelayMS: r.DelayMs, Payload: r.Payload, Replace: r.Payload != nil}, nil
+}

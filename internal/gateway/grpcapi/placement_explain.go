@@ -1,0 +1,58 @@
+package grpcapi
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"strings"
+
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/network/wire"
+	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
+)
+
+// why says in sentences why the replicas of a range are where they are, and what will become of it.
+func (s *Server) why(ctx context.Context, v *view, d *base.RangeDescriptor) ([]string, error) {
+	reply, err := s.catalogue.AskPlacement(ctx, &wire.PlacementRequest{Operators: true})
+	if err != nil {
+		return nil, err
+	}
+	var domains catalogue.Domains
+	split := "it splits above the cluster's setting split-size"
+	if t, ok := v.topics[d.Topic]; ok {
+		domains = t.Domains
+	} else {
+		k := v.keyspaces[d.Keyspace]
+		domains, split = k.Domains, "it splits only on command"
+		if k.SplitBytes != 0 {
+			split = fmt.Sprintf("it splits above %d MiB", k.SplitBytes>>20)
+		}
+	}
+	policy := fmt.Sprintf("its policy wants %d replicas", v.target(d))
+	if domains.In != "" {
+		policy += " in " + domains.In
+	}
+	if domains.LeadersIn != "" {
+		policy += ", and leaders in " + domains.LeadersIn
+	}
+	list := []string{policy, v.spread(d), split}
+	for _, o := range reply.Operators {
+		if o.Range == d.Range {
+			list = append(list, "its replicas change because "+o.Reason)
+		}
+	}
+	return list, nil
+}
+
+// spread says where the nodes of a range are.
+func (v *view) spread(d *base.RangeDescriptor) string {
+	at := make(map[base.NodeID]base.Locality)
+	for _, r := range v.reports {
+		at[r.Node.Node] = r.Locality
+	}
+	var nodes []string
+	for _, r := range d.Replicas {
+		nodes = append(nodes, fmt.Sprintf("node %d in %s", r.Node, cmp.Or(at[r.Node], "an unknown place")))
+	}
+	return "it is on " + strings.Join(nodes, ", ")
+}

@@ -1,0 +1,186 @@
+package grpcapi
+
+import (
+	"context"
+	"slices"
+	"sync"
+	"time"
+
+	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/network/wire"
+	"github.com/almanacdb/almanac/internal/route/events"
+	"github.com/almanacdb/almanac/internal/statemachine/rbac"
+	"github.com/almanacdb/almanac/internal/statemachine/timeline"
+)
+
+const (
+	// receiveWait is how long a Receive waits for the first event if the client does not say it, and longestWait the most that it can say.
+	receiveWait = 20 * time.Second
+	longestWait = time.Minute
+	// receiveMore is how long it then waits for further events: the ranges of a topic do not answer at the same moment.
+	receiveMore = 20 * time.Millisecond
+)
+
+// membership is a group of a topic, by name.
+type membership struct{ topic, group string }
+
+// receivers are subscriptions for clients that keep no stream open. Between two calls nobody uses them, but the group counts on
+// their members: a subscription ends only when the time to ack its last deliveries is over.
+type receivers struct {
+	mu    sync.Mutex
+	idle  map[membership][]*receiver
+	ended bool
+}
+
+type receiver struct {
+	Subscription
+	expire *time.Timer // ends it while it is idle
+}
+
+// take returns a subscription that nobody uses; nil if there is none.
+func (x *receivers) take(m membership) *receiver {
+	x.mu.Lock()
+	defer x.mu.Unlock()
+	list := x.idle[m]
+	if len(list) == 0 {
+		return nil
+	}
+	r := list[len(list)-1]
+	x.remove(m, r)
+	return r
+}
+
+// remove forgets an idle subscription, and says whether there was one. mu is held.
+func (x *receivers) remove(m membership, r *receiver) bool {
+	i := slices.Index(x.idle[m], r)
+	if i < 0 {
+		return false
+	}
+	r.expire.Stop()
+	if x.idle[m] = slices.Delete(x.idle[m], i, i+1); len(x.idle[m]) == 0 {
+		delete(x.idle, m)
+	}
+	return true
+}
+
+// put keeps a subscription until somebody takes it, or its deliveries are acked or overdue.
+func (x *receivers) put(m membership, r *receiver) {
+	x.mu.Lock()
+	defer x.mu.Unlock()
+	if x.ended {
+		r.Close()
+		return
+	}
+	if x.idle == nil {
+		x.idle = make(map[membership][]*receiver)
+	}
+	x.idle[m] = append(x.idle[m], r)
+	r.expire = time.AfterFunc(time.Duration(r.Group().Policy.AckDeadlineMS)*time.Millisecond+5*time.Second, func() {
+		x.mu.Lock()
+		mine := x.remove(m, r)
+		x.mu.Unlock()
+		if mine {
+			r.Close()
+		}
+	})
+}
+
+// end ends all subscriptions, also those that are put back later.
+func (x *receivers) end() {
+	x.mu.Lock()
+	defer x.mu.Unlock()
+	x.ended = true
+	for _, list := range x.idle {
+		for _, r := range list {
+			r.expire.Stop()
+			r.Close()
+		}
+	}
+	x.idle = nil
+}
+
+// Receive implements almanacv1.EventsServer.
+func (s *eventsServer) Receive(ctx context.Context, r *almanacv1.ReceiveRequest) (*almanacv1.ReceiveResponse, error) {
+	ctx, done := s.guard.Watch(ctx, almanacv1.Events_Receive_FullMethodName, rbac.OnTopic(rbac.Subscribe, r.GetTopic()))
+	resp, err := s.receive(ctx, r)
+	if denied := done(); denied != nil { // events that were already taken are redelivered after their ack deadline
+		return nil, s.status(denied)
+	}
+	return resp, s.status(err)
+}
+
+func (s *Server) receive(ctx context.Context, r *almanacv1.ReceiveRequest) (*almanacv1.ReceiveResponse, error) {
+	most, wait := int(max(r.Max, 1)), receiveWait
+	if r.WaitMs != nil {
+		wait = time.Duration(*r.WaitMs) * time.Millisecond
+	}
+	if most > deliveriesCount || wait < 0 || wait > longestWait {
+		return nil, fault.New(fault.Invalid, "nobody can wait %v for %d events at once", wait, most).
+			WithRemedy("ask for up to %d events, and wait up to %v", deliveriesCount, longestWait)
+	}
+	m := membership{r.Topic, r.Group}
+	member := s.receivers.take(m)
+	fresh := member == nil
+	for {
+		if fresh {
+			sub, err := s.events.Subscribe(ctx, r.Topic, r.Group, events.NewGroup{Start: timeline.Start{Rule: timeline.StartEarliest}})
+			if err != nil {
+				return nil, err
+			}
+			member = &receiver{Subscription: sub}
+		}
+		batch, err := s.collect(ctx, member, most, wait)
+		if err == nil {
+			s.receivers.put(m, member)
+			return received(batch, member.Group().ID), nil
+		}
+		member.Close()
+		if fresh || fault.KindOf(err) != fault.NotFound { // else topic or group were deleted since the last call
+			return nil, err
+		}
+		fresh = true
+	}
+}
+
+// collect waits for deliveries to a member. Those that it returns are with the client from then on.
+func (s *Server) collect(ctx context.Context, member *receiver, most int, wait time.Duration) (batch []wire.Delivery, err error) {
+	member.Ask(most)
+	defer member.Ask(0)
+	size, until := 0, time.Now().Add(wait)
+	for len(batch) < most && size < deliveriesBytes {
+		waiting, cancel := context.WithDeadline(ctx, until)
+		unwatch := context.AfterFunc(s.stopping, cancel)
+		more, err := member.Next(waiting)
+		over := waiting.Err() != nil
+		unwatch()
+		cancel()
+		switch {
+		case len(more) > 0:
+			member.Taken(len(more))
+			until = time.Now().Add(receiveMore)
+		case err == nil: // the group was paused, or goes on
+		case len(batch) > 0 || over && ctx.Err() == nil && s.stopping.Err() == nil:
+			return batch, nil
+		case s.stopping.Err() != nil:
+			return nil, errStopping()
+		default:
+			return nil, err
+		}
+		for i := range more {
+			size += more[i].Event.Weight()
+		}
+		batch = append(batch, more...)
+	}
+	return batch, nil
+}
+
+// received returns the answer with deliveries. Each has an id.
+func received(batch []wire.Delivery, to base.GroupID) *almanacv1.ReceiveResponse {
+	list := deliveries(batch).GetDeliveries().GetEvents()
+	for i := range list {
+		list[i].Id = idOf(&batch[i], to).String()
+	}
+	return &almanacv1.ReceiveResponse{Events: list}
+}

@@ -1,0 +1,126 @@
+package grpcapi
+
+import (
+	"context"
+	"slices"
+	"testing"
+	"testing/synctest"
+
+	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/network/wire"
+	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
+	"github.com/almanacdb/almanac/internal/statemachine/timeline"
+)
+
+// named is a topic's groups.
+type named struct{ Groups }
+
+func (named) List(context.Context, string) ([]catalogue.Group, error) {
+	return []catalogue.Group{{ID: 9, Name: "g"}, {ID: 10, Name: "h"}}, nil
+}
+
+func due(partition base.Partition, seq uint64) wire.Delivery {
+	return wire.Delivery{
+		Partition: base.PartitionID{Topic: 5, Partition: partition}, Generation: 3, Attempt: 2, Event: timeline.Event{Position: base.Position{DueMS: 7, Seq: seq}},
+	}
+}
+
+// member serves a group g of the topic orders, and another topic.
+func member(t *testing.T, sub *subscription) (*Server, *routes) {
+	t.Helper()
+	r := withSubscription(sub)
+	r.topics = []catalogue.Topic{{ID: 5, Name: "orders", Partitions: 4}, {ID: 6, Name: "other", Partitions: 4}}
+	return New(with(r, Options{Cluster: testCluster, Node: node{}, Groups: named{}})), r
+}
+
+// A member gets what is due, at most as many as it asks for. The subscription stays for its next call, and ends when the time to ack is over.
+func TestReceive(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		sub := newSubscription(4)
+		s, _ := member(t, sub)
+		for i := range 5 {
+			sub.feed <- due(1, uint64(i))
+		}
+		ask := &almanacv1.ReceiveRequest{Topic: "orders", Group: "g", Max: 3}
+		for _, want := range []int{3, 2, 0} { // the last answer comes when the time to wait is over
+			got, err := s.receive(t.Context(), ask)
+			if err != nil || len(got.Events) != want || sub.credit != 0 {
+				t.Fatalf("got %v, %v, and %d credits are left; want %d events", got, err, sub.credit, want)
+			}
+		}
+		if sub.taken != 5 {
+			t.Errorf("the application took %d events", sub.taken)
+		}
+		select {
+		case <-sub.closed:
+			t.Fatal("the subscription ended before the time to ack was over")
+		default:
+		}
+		<-sub.closed
+		for _, bad := range []*almanacv1.ReceiveRequest{{Max: 1001}, {WaitMs: new(int64(-1))}, {WaitMs: new(int64(60_001))}} {
+			if _, err := s.receive(t.Context(), bad); fault.KindOf(err) != fault.Invalid {
+				t.Errorf("%v: %v", bad, err)
+			}
+		}
+	})
+}
+
+// A node that stops ends the waiting at once, and gives the deliveries back.
+func TestStopEndsReceive(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		sub := newSubscription(4)
+		s, _ := member(t, sub)
+		ended := make(chan error)
+		go func() {
+			_, err := s.receive(t.Context(), &almanacv1.ReceiveRequest{Topic: "orders", Group: "g"})
+			ended <- err
+		}()
+		synctest.Wait()
+		s.Stop()
+		if err := <-ended; fault.KindOf(err) != fault.Stopped {
+			t.Error(err)
+		}
+		<-sub.closed
+	})
+}
+
+// Acks and refusals are settled together, each by the id that came with the event. Ids that are made up, or of another group or topic, settle nothing.
+func TestSettle(t *testing.T) {
+	s, r := member(t, newSubscription(4))
+	var settled []timeline.SettleBatch
+	r.ack = func(_ context.Context, batches []timeline.SettleBatch) ([]timeline.Outcome, error) {
+		settled = append(settled, batches...)
+		outcomes := slices.Repeat([]timeline.Outcome{timeline.Done}, len(batches[0].Acks))
+		return append(outcomes, slices.Repeat([]timeline.Outcome{timeline.Retrying}, len(batches[0].Failures))...), nil
+	}
+	id := func(d wire.Delivery, group base.GroupID) string { return idOf(&d, group).String() }
+	good := id(due(1, 1), 9)
+	resp, err := s.settle(t.Context(), &almanacv1.SettleRequest{Topic: "orders", Group: "g", Settlements: []*almanacv1.Settlement{
+		{Id: good}, {Id: "made up"}, {Id: id(due(2, 2), 9), Error: new("no"), DelayMs: new(int64(5))}, {Id: id(due(1, 3), 10)}, {Id: id(due(1, 4), 9)}, {Id: "C" + good[1:]}, {Id: id(due(1, 4), 9), DelayMs: new(int64(-5))},
+	}})
+	if err != nil {
+		t.Fatal(err)
+	}
+	done, retrying, none := almanacv1.AckOutcome_ACK_OUTCOME_DONE, almanacv1.AckOutcome_ACK_OUTCOME_RETRYING, almanacv1.AckOutcome_ACK_OUTCOME_UNSPECIFIED
+	for i, want := range []almanacv1.AckOutcome{done, none, retrying, none, done, none, none} {
+		got := resp.Results[i]
+		if got.Outcome != want || (got.Error != nil) != (want == none) || got.Error != nil && got.Error.Detail.Reason != fault.Invalid.String() {
+			t.Errorf("settlement %d: %v, want %v", i, got, want)
+		}
+	}
+	if len(settled) != 2 || len(settled[0].Acks) != 2 || settled[0].Group != 9 || settled[0].Generation != 3 || !slices.Equal(settled[0].Attempts, []uint32{2, 2}) ||
+		len(settled[1].Failures) != 1 || settled[1].Failures[0].DelayMS != 5 || settled[1].Partition.Partition != 2 {
+		t.Errorf("settled %+v", settled)
+	}
+	for _, of := range []*almanacv1.SettleRequest{{Topic: "other", Group: "g"}, {Topic: "orders", Group: "h"}} {
+		of.Settlements = []*almanacv1.Settlement{{Id: good}}
+		if resp, err := s.settle(t.Context(), of); err != nil || resp.Results[0].Error == nil || len(settled) != 2 {
+			t.Errorf("as a member of %s of %s: %v, %v", of.Group, of.Topic, resp, err)
+		}
+	}
+	if _, err := s.settle(t.Context(), &almanacv1.SettleRequest{Topic: "orders", Group: "none"}); fault.KindOf(err) != fault.NotFound {
+		t.Error(err)
+	}
+}

@@ -1,0 +1,78 @@
+package grpcapi
+
+import (
+	"context"
+	"math"
+
+	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/route/events"
+	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
+	"github.com/almanacdb/almanac/internal/statemachine/timeline"
+)
+
+// Replay implements almanacv1.EventsServer.
+func (s *eventsServer) Replay(r *almanacv1.EventsReplayRequest, stream almanacv1.Events_ReplayServer) error {
+	return s.untilStopped(stream.Context(), func(ctx context.Context) error { return s.replay(ctx, r, stream.Send) })
+}
+
+func (s *Server) replay(ctx context.Context, r *almanacv1.EventsReplayRequest, send func(*almanacv1.EventsReplayResponse) error) error {
+	what, from, err := replayOf(r)
+	if err != nil {
+		return err
+	}
+	if r.Follow {
+		if err := s.follow(ctx, r.Topic, from, what, send); err != errEnough {
+			return err
+		}
+		return nil
+	}
+	admitted := s.intake.Begin()
+	defer admitted.Leave()
+	if err := admitted.Hold(4 * timeline.MaxPageBytes); err != nil { // as in a list
+		return err
+	}
+	if r.Group != "" {
+		return s.groups.Replay(ctx, r.Topic, r.Group, from, what, int(r.Rate), func(done uint64, next events.Mark) error {
+			return send(&almanacv1.EventsReplayResponse{Done: done, Token: token(next), GoneMs: next.GoneMS})
+		})
+	}
+	return s.future.Replay(ctx, r.Topic, from, what, func(found []timeline.Listed, next events.Mark) error {
+		list, err := s.storedEvents(ctx, found...)
+		if err != nil {
+			return err
+		}
+		return send(&almanacv1.EventsReplayResponse{Events: list, Token: token(next), GoneMs: next.GoneMS})
+	})
+}
+
+// replayOf checks and converts a request, and returns where it begins.
+func replayOf(r *almanacv1.EventsReplayRequest) (what events.Replay, from events.Mark, err error) {
+	if err := catalogue.CheckName("topic", r.Topic); err != nil {
+		return what, from, err
+	}
+	if what.Filter, err = eventFilter(r.Filter); err != nil {
+		return what, from, err
+	}
+	at := r.GetPosition()
+	switch {
+	case r.GetFilter().GetStates() != almanacv1.EventStates_EVENT_STATES_UNSPECIFIED:
+		return what, from, fault.New(fault.Invalid, "a replay is of events that are due, and the filter names states").WithRemedy("leave states out")
+	case !(r.Speed >= 0) || math.IsInf(r.Speed, 0):
+		return what, from, fault.New(fault.Invalid, "a replay cannot have the speed %v", r.Speed).WithRemedy("use 1 for the rhythm in which the events fell due, 0 for full speed")
+	case r.Rate > 0 && r.Group == "":
+		return what, from, fault.New(fault.Invalid, "a rate goes with a group, and none is named").WithRemedy("name the group, or use speed")
+	case r.Follow && (r.Speed > 0 || r.Group != "" || r.GetFilter().GetToMs() > 0):
+		return what, from, fault.New(fault.Invalid, "what falls due has neither an end, a speed nor a group").WithRemedy("leave out follow, or to_ms, speed and group")
+	case at != nil && r.Partition == nil:
+		return what, from, fault.New(fault.Invalid, "a position is one of a partition, and none is named").WithRemedy("name the partition")
+	case at.GetDueMs() < 0:
+		return what, from, fault.New(fault.Invalid, "the position's due_ms is negative").WithRemedy("use a position that publish or list answered")
+	}
+	what.Partition, what.Count, what.Speed = partitionOf(r.Partition), int(r.Count), r.Speed
+	if from, err = markOf(r.Token); from.Topic == 0 && at != nil {
+		from.Place = timeline.Place{DueMS: at.DueMs, Partition: base.Partition(*r.Partition), Seq: at.Sequence}
+	}
+	return what, from, err
+}

@@ -1,0 +1,61 @@
+package grpcapi
+
+import (
+	"context"
+
+	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/route/txn"
+	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
+)
+
+// Turn implements almanacv1.TransactionsServer.
+func (s *transactionsServer) Turn(ctx context.Context, r *almanacv1.TurnRequest) (*almanacv1.TurnResponse, error) {
+	resp, err := s.turn(ctx, r)
+	return resp, s.status(err)
+}
+
+func (s *Server) turn(ctx context.Context, r *almanacv1.TurnRequest) (*almanacv1.TurnResponse, error) {
+	if err := s.checkRequest(r); err != nil {
+		return nil, err
+	}
+	turn, err := s.turnOf(ctx, r)
+	if err != nil {
+		return nil, err
+	}
+	if r.GetEnd() {
+		return &almanacv1.TurnResponse{}, s.keys.EndTurn(ctx, turn)
+	}
+	at, err := s.keys.Turn(ctx, turn)
+	return &almanacv1.TurnResponse{Snapshot: uint64(at)}, err
+}
+
+// turnOf converts a request for a turn.
+func (s *Server) turnOf(ctx context.Context, r *almanacv1.TurnRequest) (*txn.Turn, error) {
+	by, err := tryOf(r.GetRequestId())
+	if err != nil {
+		return nil, err
+	}
+	first, err := tryOf(r.GetFirst())
+	if err != nil {
+		return nil, err
+	}
+	if first.Request == (base.RequestID{}) {
+		first = by
+	}
+	switch none := by.Request == (base.RequestID{}); {
+	case none:
+		return nil, fault.New(fault.Invalid, "the turn has no request id").WithRemedy("name the request with which the transaction will commit")
+	case len(r.GetSpans()) == 0 || len(r.GetSpans()) > mvcc.MaxOps || len(r.GetReads()) > mvcc.MaxOps:
+		return nil, fault.New(fault.Invalid, "a turn is for 1 to %d spans of keys, after at most as many reads", mvcc.MaxOps)
+	case r.GetSnapshot() > uint64(base.MaxTimestamp), len(r.GetReads()) > 0 && r.GetSnapshot() == 0:
+		return nil, fault.New(fault.Invalid, "snapshot %d is no revision at which a transaction can have read", r.GetSnapshot()).
+			WithRemedy("use the one that Begin returned")
+	}
+	turn := &txn.Turn{First: first.Request, Request: by.Request, Snapshot: base.Timestamp(r.GetSnapshot())}
+	if turn.Spans, err = s.spans(ctx, r.GetSpans()); err == nil {
+		turn.Reads, err = s.readSet(ctx, r.GetReads(), turn.Snapshot)
+	}
+	return turn, err
+}

@@ -1,0 +1,160 @@
+package grpcapi
+
+import (
+	"context"
+	"slices"
+	"sync"
+	"time"
+
+	"google.golang.org/protobuf/proto"
+
+	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
+)
+
+const (
+	// routesEvery is how often a node looks for changed routes while clients follow them.
+	routesEvery = time.Second
+	// routeTakes is the time between two looks for each range. The system range's leader sends about 120 bytes
+	// a range, to every node. A client whose routes are outdated goes through another node.
+	routeTakes = time.Millisecond
+	// routesAtOnce is the number of routes in a response, and routeKeys how many bytes their bounds have about.
+	routesAtOnce = 1000
+	routeKeys    = 1 << 20
+)
+
+// routeTable is where all ranges are, as this node last saw it. All clients that follow it share
+// one look.
+type routeTable struct {
+	mu     sync.Mutex
+	seen   time.Time
+	err    error              // of the last look
+	routes []*almanacv1.Route // by key. A route that does not change stays the same object, and so does the list
+	nodes  []*almanacv1.Node  // by id; the same holds
+}
+
+// look returns the table, which the caller must not change.
+func (t *routeTable) look(ctx context.Context, s *Server) ([]*almanacv1.Route, []*almanacv1.Node, error) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if time.Since(t.seen) < max(routesEvery/2, time.Duration(len(t.routes))*routeTakes) {
+		return t.routes, t.nodes, t.err
+	}
+	v, err := s.view(ctx, catalogue.RangesSpan(), 0)
+	if t.err = err; ctx.Err() == nil { // else only this caller has gone
+		t.seen = time.Now()
+	}
+	if err != nil {
+		return nil, nil, err
+	}
+	before := make(map[uint64]*almanacv1.Route, len(t.routes))
+	for _, r := range t.routes {
+		before[r.RangeId] = r
+	}
+	routes := make([]*almanacv1.Route, len(v.ranges))
+	for i := range v.ranges {
+		info := v.info(&v.ranges[i])
+		routes[i] = &almanacv1.Route{
+			RangeId: info.RangeId, Keyspace: info.Keyspace, Topic: info.Topic, Start: info.Start, End: info.End,
+			SpanEpoch: info.SpanEpoch, ConfigEpoch: info.ConfigEpoch, Leader: info.Leader, Replicas: info.Replicas,
+			Partitions: v.topics[v.ranges[i].Topic].Partitions,
+		}
+		for _, r := range v.ranges[i].Replicas {
+			if r.Role.Newest() {
+				routes[i].Readers = append(routes[i].Readers, uint64(r.Node))
+			}
+		}
+		if old := before[info.RangeId]; old != nil && proto.Equal(old, routes[i]) {
+			routes[i] = old
+		}
+	}
+	nodes := make([]*almanacv1.Node, len(v.reports))
+	for i := range v.reports {
+		n := &v.reports[i].Node
+		nodes[i] = &almanacv1.Node{NodeId: uint64(n.Node), Address: n.Address}
+	}
+	if !slices.Equal(routes, t.routes) {
+		t.routes = routes
+	}
+	same := func(a, b *almanacv1.Node) bool { return a.NodeId == b.NodeId && a.Address == b.Address }
+	if !slices.EqualFunc(nodes, t.nodes, same) {
+		t.nodes = nodes
+	}
+	return t.routes, t.nodes, nil
+}
+
+// Routes implements almanacv1.ClusterServer.
+func (s *clusterServer) Routes(r *almanacv1.RoutesRequest, stream almanacv1.Cluster_RoutesServer) error {
+	if _, err := s.in(stream.Context(), r.Keyspace); err != nil {
+		return s.status(err)
+	}
+	follower := follower{keyspace: r.Keyspace, known: make(map[uint64]*almanacv1.Route)}
+	tick := time.NewTicker(routesEvery)
+	defer tick.Stop()
+	for {
+		routes, nodes, err := s.table.look(stream.Context(), s.Server)
+		if err != nil && follower.nodes == nil {
+			return s.status(err)
+		}
+		if err == nil { // else the system range has no leader, and what the client knows has to do
+			if err := follower.tell(s.visibleRoutes(stream.Context(), routes), nodes, stream.Send); err != nil {
+				return err
+			}
+		}
+		select {
+		case <-tick.C:
+		case <-stream.Context().Done():
+			return s.status(stream.Context().Err())
+		case <-s.stopping.Done():
+			return s.status(errStopping())
+		}
+	}
+}
+
+// follower is a client that follows the routes.
+type follower struct {
+	keyspace string                      // empty: all
+	known    map[uint64]*almanacv1.Route // by range: what it was told
+	nodes    []*almanacv1.Node
+	routes   []*almanacv1.Route // the table that known is from
+}
+
+// tell sends the difference between the table and what the client knows.
+func (f *follower) tell(routes []*almanacv1.Route, nodes []*almanacv1.Node, send func(*almanacv1.RoutesResponse) error) error {
+	first := f.nodes == nil
+	m := &almanacv1.RoutesResponse{}
+	if !slices.Equal(nodes, f.nodes) {
+		m.Nodes, f.nodes = nodes, nodes
+	}
+	if len(routes) != len(f.routes) || len(routes) > 0 && &routes[0] != &f.routes[0] {
+		there, bytes := make(map[uint64]bool, len(routes)), 0
+		for _, r := range routes {
+			if f.keyspace != "" && r.Keyspace != f.keyspace {
+				continue
+			}
+			there[r.RangeId] = true
+			if old := f.known[r.RangeId]; old == r || proto.Equal(old, r) { // one that was cut for the client is always new
+				continue
+			}
+			f.known[r.RangeId] = r
+			bytes += len(r.Start) + len(r.End)
+			if m.Changed = append(m.Changed, r); len(m.Changed) == routesAtOnce || bytes > routeKeys {
+				if err := send(m); err != nil {
+					return err
+				}
+				m, bytes = &almanacv1.RoutesResponse{}, 0
+			}
+		}
+		for id := range f.known {
+			if !there[id] {
+				delete(f.known, id)
+				m.Gone = append(m.Gone, id)
+			}
+		}
+		f.routes = routes
+	}
+	if m.Complete = true; !first && len(m.Changed)+len(m.Gone)+len(m.Nodes) == 0 {
+		return nil
+	}
+	return send(m)
+}

@@ -1,0 +1,110 @@
+package grpcapi
+
+import (
+	"context"
+	"fmt"
+	"testing"
+	"time"
+
+	"google.golang.org/protobuf/proto"
+
+	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/core/keys"
+	"github.com/almanacdb/almanac/internal/network/wire"
+)
+
+// A follower gets the whole table, in several responses if it is large, and then what changes.
+func TestRoutesAreFollowed(t *testing.T) {
+	r := &routes{reports: []wire.NodeReport{{Node: base.NodeDescriptor{Node: 1, Address: "one:7400"}, Alive: true}}}
+	key := func(i int) []byte { return keys.User(base.DefaultKeyspace, fmt.Appendf(nil, "%05d", i)) }
+	for i := range routesAtOnce + 10 {
+		r.ranges = append(r.ranges, base.RangeDescriptor{
+			Range: base.RangeID(i + 1), Keyspace: base.DefaultKeyspace, SpanEpoch: 1, Span: base.Span{Start: key(i), End: key(i + 1)},
+		})
+	}
+	s := New(with(r, Options{Node: node{}}))
+	f := follower{known: make(map[uint64]*almanacv1.Route)}
+	follow := func() (got []*almanacv1.RoutesResponse) {
+		t.Helper()
+		s.table.seen = time.Time{}
+		list, nodes, err := s.table.look(t.Context(), s)
+		if err == nil {
+			err = f.tell(list, nodes, func(m *almanacv1.RoutesResponse) error { got = append(got, m); return nil })
+		}
+		if err != nil {
+			t.Fatal(err)
+		}
+		return got
+	}
+	first := follow()
+	if len(first) != 2 || len(first[0].Changed) != routesAtOnce || first[0].Complete || len(first[1].Changed) != 10 || !first[1].Complete ||
+		len(first[0].Nodes) != 1 || string(first[0].Changed[1].Start) != "00001" {
+		t.Fatalf("%d responses", len(first))
+	}
+	if again := follow(); len(again) != 0 {
+		t.Errorf("nothing changed, and the client got %v", again)
+	}
+	r.ranges = r.ranges[:len(r.ranges)-1]
+	r.ranges[7].SpanEpoch++
+	r.reports[0].Node.Address = "moved:7400"
+	if m := follow(); len(m) != 1 || len(m[0].Changed) != 1 || m[0].Changed[0].RangeId != 8 || len(m[0].Gone) != 1 || m[0].Nodes[0].Address != "moved:7400" {
+		t.Errorf("got %v", m)
+	}
+}
+
+// Routes between long keys come in messages that every client takes.
+func TestRoutesBetweenLongKeys(t *testing.T) {
+	list := make([]*almanacv1.Route, routesAtOnce-1)
+	for i := range list {
+		list[i] = &almanacv1.Route{RangeId: uint64(i + 1), Start: make([]byte, 4<<10), End: make([]byte, 4<<10)}
+	}
+	f, got := follower{known: make(map[uint64]*almanacv1.Route)}, 0
+	if err := f.tell(list, nil, func(m *almanacv1.RoutesResponse) error {
+		if got += len(m.Changed); proto.Size(m) > 4<<20 {
+			t.Errorf("a response of %d bytes", proto.Size(m))
+		}
+		return nil
+	}); err != nil || got != len(list) {
+		t.Errorf("%d routes, %v", got, err)
+	}
+}
+
+func TestRoutesOfAKeyspace(t *testing.T) {
+	r := &routes{ranges: []base.RangeDescriptor{{Range: 1, Keyspace: base.SystemKeyspace}, {Range: 2, Keyspace: base.DefaultKeyspace}}}
+	cluster := almanacv1.NewClusterClient(serve(t, r, Limits{}))
+	ctx, cancel := context.WithCancel(testContext(t))
+	defer cancel()
+	get := func(keyspace string) (*almanacv1.RoutesResponse, error) {
+		stream, err := cluster.Routes(ctx, &almanacv1.RoutesRequest{Keyspace: keyspace})
+		if err != nil {
+			return nil, err
+		}
+		return stream.Recv()
+	}
+	for keyspace, want := range map[string]int{"": 2, "default": 1, "other": 0} {
+		if m, err := get(keyspace); err != nil || len(m.Changed) != want || !m.Complete {
+			t.Errorf("%q: %v, %v", keyspace, m, err)
+		}
+	}
+	_, err := get("nonsense")
+	wantReason(t, err, fault.NotFound)
+}
+
+// Followers that wait for a look that fails do not each try again, one after the other.
+func TestAFailedLookAtRoutesIsShared(t *testing.T) {
+	r := &routes{broken: fault.New(fault.Unavailable, "no leader")}
+	s := New(with(r, Options{Node: node{}}))
+	gone, leave := context.WithCancel(t.Context())
+	leave()
+	if _, _, err := s.table.look(gone, s); err == nil || !s.table.seen.IsZero() {
+		t.Errorf("what a caller gets that has gone holds for others: %v", err)
+	}
+	for range 2 {
+		if _, _, err := s.table.look(t.Context(), s); err == nil {
+			t.Error("a look succeeded, or was made again at once")
+		}
+		r.broken = nil
+	}
+}

@@ -1,0 +1,143 @@
+package grpcapi
+
+import (
+	"context"
+
+	"golang.org/x/sync/errgroup"
+	"google.golang.org/protobuf/encoding/protowire"
+
+	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/core/keys"
+	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
+)
+
+const (
+	defaultChunk = 256 << 10
+	mostChunk    = 4 << 20
+)
+
+// Scan implements almanacv1.KVServer.
+func (s *kvServer) Scan(r *almanacv1.ScanRequest, stream almanacv1.KV_ScanServer) error {
+	ctx, cancel := context.WithCancelCause(stream.Context())
+	defer cancel(nil)
+	defer context.AfterFunc(s.stopping, func() { cancel(errStopping()) })()
+	err := s.scanAll(ctx, r, stream.Send)
+	if err != nil && ctx.Err() != nil {
+		err = context.Cause(ctx)
+	}
+	return s.status(err)
+}
+
+// scanAll reads one chunk while it sends the one before.
+func (s *kvServer) scanAll(ctx context.Context, r *almanacv1.ScanRequest, send func(*almanacv1.ScanResponse) error) error {
+	span, err := s.scanSpan(ctx, r)
+	if err != nil {
+		return err
+	}
+	chunk := min(int(r.ChunkBytes), mostChunk)
+	if chunk == 0 {
+		chunk = defaultChunk
+	}
+	admitted := s.intake.Begin()
+	defer admitted.Leave()
+	if err := admitted.Hold(4 * chunk); err != nil { // two chunks, as they are read and as messages
+		return err
+	}
+	chunks := make(chan piece)
+	group, ctx := errgroup.WithContext(ctx)
+	group.Go(func() error {
+		defer close(chunks)
+		o := mvcc.RangeOptions{At: base.Timestamp(r.Revision), Bytes: int64(chunk), KeysOnly: r.KeysOnly, Reverse: r.Reverse}
+		return s.keys.Scan(ctx, span, o, func(at base.Timestamp, kvs []mvcc.KeyValue) error {
+			select {
+			case chunks <- piece{at, kvs}:
+				return nil
+			case <-ctx.Done():
+				return ctx.Err()
+			}
+		})
+	})
+	group.Go(func() error {
+		for c := range chunks {
+			// A chunk ends with the key that reaches its size. If that makes it too large for some clients, the key gets a message of
+			// its own.
+			if last := len(c.kvs) - 1; last > 0 && c.size() > defaultTakes {
+				if err := send(piece{c.at, c.kvs[:last]}.response()); err != nil {
+					return err
+				}
+				c.kvs = c.kvs[last:]
+			}
+			if err := send(c.response()); err != nil {
+				return err
+			}
+		}
+		return nil
+	})
+	return group.Wait()
+}
+
+// piece is a part of the answer to a scan.
+type piece struct {
+	at  base.Timestamp
+	kvs []mvcc.KeyValue
+}
+
+// size returns the most bytes that the message of a piece has.
+func (p piece) size() int {
+	size := mostFrame // for the message itself
+	for i := range p.kvs {
+		size += len(p.kvs[i].Key) + len(p.kvs[i].Value) + mostFrame
+	}
+	return size
+}
+
+// response encodes the keys itself and adds them as unknown fields, which look the same on the wire. Conversion and
+// gRPC's encoding would take several times as long.
+func (p piece) response() *almanacv1.ScanResponse {
+	b := make([]byte, 0, p.size())
+	for i := range p.kvs {
+		b = appendKeyValue(b, 2, &p.kvs[i])
+	}
+	r := &almanacv1.ScanResponse{Revision: uint64(p.at)}
+	r.ProtoReflect().SetUnknown(b)
+	return r
+}
+
+// mostFrame is the most that an encoded KeyValue has besides key and value: seven tags, three lengths, four numbers.
+const mostFrame = 7 + 3*5 + 4*10
+
+// appendKeyValue appends an encoded KeyValue as a field of the message around it.
+func appendKeyValue(b []byte, field protowire.Number, kv *mvcc.KeyValue) []byte {
+	key := keys.UserKey(kv.Key)
+	numbers := [...]uint64{uint64(kv.CreateRevision), uint64(kv.ModRevision), uint64(kv.Version), uint64(kv.Lease)}
+	size := 2 + protowire.SizeBytes(len(key)) + protowire.SizeBytes(len(kv.Value))
+	for _, n := range numbers {
+		size += 1 + protowire.SizeVarint(n)
+	}
+	b = protowire.AppendTag(b, field, protowire.BytesType)
+	b = protowire.AppendVarint(b, uint64(size))
+	b = protowire.AppendBytes(protowire.AppendTag(b, 1, protowire.BytesType), key)
+	b = protowire.AppendBytes(protowire.AppendTag(b, 2, protowire.BytesType), kv.Value)
+	for i, n := range numbers {
+		b = protowire.AppendVarint(protowire.AppendTag(b, protowire.Number(3+i), protowire.VarintType), n)
+	}
+	return b
+}
+
+func (s *kvServer) scanSpan(ctx context.Context, r *almanacv1.ScanRequest) (base.Span, error) {
+	in, err := s.inAt(ctx, r.Keyspace, snapshotOf(r))
+	if err != nil {
+		return base.Span{}, err
+	}
+	if r.Revision > uint64(base.MaxTimestamp) {
+		return base.Span{}, fault.New(fault.Invalid, "%d is no revision", r.Revision).WithRemedy("use a revision that a read or write returned")
+	}
+	return in.span(scanned(r))
+}
+
+// scanned returns a request for what a scan reads.
+func scanned(r *almanacv1.ScanRequest) *almanacv1.RangeRequest {
+	return &almanacv1.RangeRequest{Key: r.GetStart(), End: r.GetEnd(), ToEnd: len(r.GetEnd()) == 0}
+}

@@ -1,0 +1,214 @@
+package grpcapi
+
+import (
+	"context"
+	"errors"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/route/events"
+	"github.com/almanacdb/almanac/internal/statemachine/timeline"
+)
+
+const (
+	// followPause is the least time between two looks at what has fallen due, and followRest the longest: a look that takes long is dear.
+	followPause = 100 * time.Millisecond
+	followRest  = time.Second
+	// followSilence is how long a client hears nothing while nothing falls due.
+	followSilence = 10 * time.Second
+)
+
+// tails let all clients that follow a topic at this node share the looks at it.
+type tails struct {
+	mu   sync.Mutex
+	each map[base.TopicID]*tail
+}
+
+// tail looks at a topic as long as clients follow it. It waits for none of them and keeps only the last look. A client that was too slow
+// for it looks for itself, from where it is, until it has caught up.
+type tail struct {
+	followers int // guarded by tails.mu
+	stop      context.CancelFunc
+	last      atomic.Pointer[look]
+}
+
+// look has all events of a topic that fell due between two marks.
+type look struct {
+	from, next events.Mark
+	due        []timeline.Listed
+	bytes      int           // of the events
+	failed     error         // the tail has ended
+	over       chan struct{} // closed once there is a later look
+}
+
+// errEnough ends a look for a client that wants no more events.
+var errEnough = errors.New("the client has as many events as it wants")
+
+// follow sends what falls due until ctx ends, or with errEnough.
+func (s *Server) follow(ctx context.Context, topic string, from events.Mark, what events.Replay, send func(*almanacv1.EventsReplayResponse) error) error {
+	limited, heard := what.Count > 0, time.Time{}
+	tell := func(e []*almanacv1.StoredEvent, next events.Mark) error {
+		heard = time.Now()
+		return send(&almanacv1.EventsReplayResponse{Events: e, Token: token(next), GoneMs: next.GoneMS})
+	}
+	pass := func(found []timeline.Listed, next events.Mark) error {
+		for i := range found {
+			behind := next // so a client that breaks off within a page gets each event once
+			if i+1 < len(found) {
+				behind.Place = found[i+1].Place()
+			}
+			if err := tell([]*almanacv1.StoredEvent{storedEvent(&found[i])}, behind); err != nil {
+				return err
+			}
+		}
+		from = next
+		if !limited {
+			return nil
+		}
+		if what.Count -= len(found); what.Count == 0 {
+			return errEnough
+		}
+		return nil
+	}
+	err := s.lookAt(ctx, topic, from, what, pass)
+	if err != nil {
+		return err
+	}
+	t, leave := s.join(topic, from)
+	defer leave()
+	for {
+		last := t.last.Load()
+		switch {
+		case last.failed != nil:
+			err = last.failed
+		case from.Place.Compare(last.from.Place) < 0:
+			err = s.lookAt(ctx, topic, from, what, pass)
+		case from.Place.Compare(last.next.Place) < 0:
+			err = s.share(last, from, &what, pass)
+		}
+		if err == nil && time.Since(heard) >= followSilence { // at first, too: the client has a token before anything falls due
+			err = tell(nil, from)
+		}
+		if err != nil {
+			return err
+		}
+		select {
+		case <-ctx.Done():
+			return ctx.Err()
+		case <-last.over:
+		}
+	}
+}
+
+// lookAt calls found with what has fallen due in a topic since a mark. It holds memory only meanwhile.
+func (s *Server) lookAt(ctx context.Context, topic string, from events.Mark, what events.Replay, found func([]timeline.Listed, events.Mark) error) error {
+	admitted := s.intake.Begin()
+	defer admitted.Leave()
+	if err := admitted.Hold(4 * timeline.MaxPageBytes); err != nil { // as in a list
+		return err
+	}
+	_, err := s.future.Follow(ctx, topic, from, what, found)
+	return err
+}
+
+// share calls found with what a client wants of a look that others get too.
+func (s *Server) share(l *look, from events.Mark, what *events.Replay, found func([]timeline.Listed, events.Mark) error) error {
+	next := l.next
+	var wanted []timeline.Listed
+	for i := range l.due {
+		e := &l.due[i]
+		if e.Place().Compare(from.Place) < 0 || what.Partition != nil && *what.Partition != e.Partition || !what.SelectsDue(&e.Event) {
+			continue
+		}
+		if what.Count > 0 && len(wanted) == what.Count {
+			next.Place = e.Place()
+			break
+		}
+		wanted = append(wanted, *e)
+	}
+	if len(wanted) > 0 { // a slow client keeps the events in memory
+		admitted := s.intake.Begin()
+		defer admitted.Leave()
+		if err := admitted.Hold(l.bytes); err != nil {
+			return err
+		}
+	}
+	return found(wanted, next)
+}
+
+// join has a client follow a topic with others from a mark on, until it calls leave.
+func (s *Server) join(topic string, from events.Mark) (t *tail, leave func()) {
+	s.tails.mu.Lock()
+	defer s.tails.mu.Unlock()
+	if t = s.tails.each[from.Topic]; t == nil {
+		ctx, stop := context.WithCancel(s.stopping)
+		t = &tail{stop: stop}
+		if reached := (timeline.Place{DueMS: s.node.OracleTime()}); from.Place.Compare(reached) > 0 { // the client waits for a position to come
+			from.Place = reached
+		}
+		t.last.Store(&look{from: from, next: from, over: make(chan struct{})})
+		if s.tails.each == nil {
+			s.tails.each = make(map[base.TopicID]*tail)
+		}
+		s.tails.each[from.Topic] = t
+		go s.watch(ctx, topic, t)
+	}
+	t.followers++
+	return t, func() {
+		s.tails.mu.Lock()
+		defer s.tails.mu.Unlock()
+		if t.followers--; t.followers == 0 {
+			t.stop()
+			s.tails.remove(from.Topic, t)
+		}
+	}
+}
+
+// remove takes a tail out, so that the next client of the topic begins a new one. t.mu is held.
+func (t *tails) remove(id base.TopicID, ended *tail) {
+	if t.each[id] == ended {
+		delete(t.each, id)
+	}
+}
+
+// watch looks at a topic until ctx ends or a look fails.
+func (s *Server) watch(ctx context.Context, topic string, t *tail) {
+	tell := func(l look) {
+		l.over = make(chan struct{})
+		close(t.last.Swap(&l).over)
+	}
+	kept := s.intake.Begin() // the memory of the last look
+	defer func() { kept.Leave() }()
+	for from := t.last.Load().next; ; {
+		began := time.Now()
+		err := s.lookAt(ctx, topic, from, events.Replay{}, func(found []timeline.Listed, next events.Mark) error {
+			l := look{from: from, next: next, due: found}
+			for i := range found {
+				l.bytes += found[i].Weight()
+			}
+			held := s.intake.Begin()
+			if err := held.Hold(l.bytes); err != nil {
+				return err
+			}
+			tell(l)
+			kept.Leave()
+			from, kept = next, held
+			return nil
+		})
+		if err != nil && ctx.Err() == nil {
+			s.tails.mu.Lock()
+			s.tails.remove(from.Topic, t)
+			s.tails.mu.Unlock()
+			tell(look{failed: err})
+			return
+		}
+		select {
+		case <-ctx.Done():
+			return
+		case <-time.After(min(max(followPause, 4*time.Since(began)), followRest)):
+		}
+	}
+}

@@ -1,0 +1,136 @@
+package grpcapi
+
+import (
+	"slices"
+	"sync"
+
+	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/network/wire"
+	"github.com/almanacdb/almanac/internal/statemachine/timeline"
+)
+
+// held are the last deliveries of a stream that the client has neither acked nor refused. They say which events an ack with
+// up_to is about.
+type held struct {
+	limit int // number of deliveries to remember
+
+	mu         sync.Mutex
+	n          int
+	sent       uint64                         // number of deliveries so far
+	partitions map[base.Partition][]heldEvent // in the order of delivery
+}
+
+// heldEvent is a delivery of one partition.
+type heldEvent struct {
+	position   base.Position
+	generation uint64
+	attempt    uint32
+	number     uint64 // of the delivery in the stream, from 0
+}
+
+// first returns the number of the first delivery that the client has; ok is false if it has none.
+func (h *held) first() (number uint64, ok bool) {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	for _, list := range h.partitions {
+		if !ok || list[0].number < number {
+			number, ok = list[0].number, true
+		}
+	}
+	return number, ok
+}
+
+// add remembers deliveries that are about to be sent. If there are too many, it forgets earlier ones of the same partitions.
+func (h *held) add(batch []wire.Delivery) {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	if h.partitions == nil {
+		h.partitions = map[base.Partition][]heldEvent{}
+	}
+	for i := range batch {
+		d := &batch[i]
+		list := h.partitions[d.Partition.Partition]
+		if h.n >= h.limit && len(list) > 0 {
+			list = list[1:]
+			h.n--
+		}
+		h.partitions[d.Partition.Partition] = append(list, heldEvent{d.Event.Position, d.Generation, d.Attempt, h.sent})
+		h.n++
+		h.sent++
+	}
+}
+
+// remove forgets events that the client acked or refused.
+func (h *held) remove(partition uint32, settled []base.Position) {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	list := h.partitions[base.Partition(partition)]
+	before := len(list)
+	for _, p := range settled {
+		switch i := indexOf(list, p); i {
+		case -1:
+		case 0: // clients mostly settle events in order
+			list = list[1:]
+		default:
+			list = slices.Delete(list, i, i+1)
+		}
+	}
+	h.keep(partition, list, before)
+}
+
+// has says whether the client has neither acked nor refused a delivery.
+func (h *held) has(d *wire.Delivery) bool {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	return indexOf(h.partitions[d.Partition.Partition], d.Event.Position) >= 0
+}
+
+func indexOf(list []heldEvent, p base.Position) int {
+	return slices.IndexFunc(list, func(e heldEvent) bool { return e.position == p })
+}
+
+// keep replaces the list of a partition. h.mu is held.
+func (h *held) keep(partition uint32, list []heldEvent, before int) {
+	h.n += len(list) - before
+	if len(list) == 0 {
+		delete(h.partitions, base.Partition(partition))
+		return
+	}
+	h.partitions[base.Partition(partition)] = list
+}
+
+// upTo takes the events out that an ack with up_to is about, and returns them as the list that the client did not send. If the
+// client settled the event before, or got it from another stream, the ack is about this event alone.
+func (h *held) upTo(m *almanacv1.Ack) timeline.SettleBatch {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	list, last := h.partitions[base.Partition(m.GetPartition())], position(m.GetUpTo())
+	end := indexOf(list, last) + 1
+	if end == 0 {
+		return timeline.SettleBatch{Generation: m.GetGeneration(), Acks: []base.Position{last}, Attempts: m.GetAttempts()}
+	}
+	batch := timeline.SettleBatch{Generation: list[end-1].generation}
+	for _, e := range list[:end] {
+		if e.generation == batch.Generation { // the group gets the others again, because it was reset
+			batch.Acks, batch.Attempts = append(batch.Acks, e.position), append(batch.Attempts, e.attempt)
+		}
+	}
+	h.keep(m.GetPartition(), list[end:], len(list))
+	return batch
+}
+
+// restore remembers the events again that an ack with up_to did not settle, so that the client can repeat it. Without outcomes it
+// settled none.
+func (h *held) restore(b *timeline.SettleBatch, outcomes []timeline.Outcome) {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	var again []heldEvent
+	for i, p := range b.Acks {
+		if len(b.Attempts) == len(b.Acks) && (outcomes == nil || outcomes[i] == timeline.Full) {
+			again = append(again, heldEvent{position: p, generation: b.Generation, attempt: b.Attempts[i]})
+		}
+	}
+	list := h.partitions[b.Partition.Partition]
+	h.keep(uint32(b.Partition.Partition), append(again, list...), len(list))
+}

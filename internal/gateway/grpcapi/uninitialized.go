@@ -1,0 +1,130 @@
+package grpcapi
+
+import (
+	"context"
+	"slices"
+
+	"google.golang.org/grpc"
+
+	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/network/auth"
+)
+
+// Uninitialized serves the API on a node that belongs to no cluster yet. It can form a cluster,
+// join one, and describe the node. It refuses all other calls, and its error names the command that
+// helps. It is safe for concurrent use.
+type Uninitialized struct {
+	// Node describes this node; it may be nil. Set it before you call Register.
+	Node Node
+	// Guard judges the calls that are answered. Set it before you call Register; else everybody may make them.
+	Guard *auth.Guard
+
+	formation Formation
+	address   string
+}
+
+// NewUninitialized returns a server. The remedies in its errors mention address, the node's client
+// address.
+func NewUninitialized(f Formation, address string) *Uninitialized {
+	return &Uninitialized{formation: f, address: address, Guard: auth.New(auth.Options{})}
+}
+
+// Register adds every service of the API to r.
+func (u *Uninitialized) Register(r grpc.ServiceRegistrar) {
+	for _, d := range []grpc.ServiceDesc{almanacv1.KV_ServiceDesc, almanacv1.Events_ServiceDesc, almanacv1.Keyspaces_ServiceDesc} {
+		refused := grpc.ServiceDesc{ServiceName: d.ServiceName, HandlerType: (*any)(nil), Metadata: d.Metadata}
+		for _, m := range d.Methods {
+			refused.Methods = append(refused.Methods, grpc.MethodDesc{MethodName: m.MethodName, Handler: u.refuse})
+		}
+		for _, st := range d.Streams {
+			refused.Streams = append(refused.Streams, grpc.StreamDesc{
+				StreamName: st.StreamName, ServerStreams: true, ClientStreams: true,
+				Handler: func(any, grpc.ServerStream) error { return u.refusal() },
+			})
+		}
+		r.RegisterService(&refused, u)
+	}
+	cluster := almanacv1.Cluster_ServiceDesc
+	cluster.Methods = slices.Clone(cluster.Methods)
+	for i := range cluster.Methods {
+		if m := &cluster.Methods[i]; !slices.Contains([]string{"Init", "Join", "Status"}, m.MethodName) {
+			m.Handler = u.refuse
+		}
+	}
+	cluster.Streams = slices.Clone(cluster.Streams)
+	for i := range cluster.Streams {
+		cluster.Streams[i].Handler = func(any, grpc.ServerStream) error { return u.refusal() }
+	}
+	r = &auth.Registrar{ServiceRegistrar: r, Guard: u.Guard, Rules: rules, AuditFields: auditFields, Status: u.Status}
+	r.RegisterService(&cluster, &lonelyCluster{u: u})
+}
+
+func (u *Uninitialized) refuse(any, context.Context, func(any) error, grpc.UnaryServerInterceptor) (any, error) {
+	return nil, u.refusal()
+}
+
+func (u *Uninitialized) fault() *fault.Error {
+	return fault.New(fault.Uninitialized, "this node belongs to no cluster yet").
+		WithRemedy("form one: almanac init --endpoints %s; or join one: almanac cluster join PEER --endpoints %s", u.address, u.address)
+}
+
+// Refuse answers calls of services that are not registered; use it with
+// grpc.UnknownServiceHandler. Clients of other APIs, such as etcd's, show only the message, so
+// the message includes the remedy.
+func (u *Uninitialized) Refuse(any, grpc.ServerStream) error {
+	f := u.fault()
+	f.Text += "; " + f.Remedy
+	return (*Server)(nil).status(f)
+}
+
+// Status converts an error into the status of a call.
+func (u *Uninitialized) Status(_ context.Context, err error) error { return (*Server)(nil).status(err) }
+
+func (u *Uninitialized) refusal() error { return (*Server)(nil).status(u.fault()) }
+
+// lonelyCluster has the methods of the Cluster service that a node without a cluster answers.
+type lonelyCluster struct {
+	u *Uninitialized
+	almanacv1.UnimplementedClusterServer
+}
+
+// Init implements almanacv1.ClusterServer.
+func (c *lonelyCluster) Init(ctx context.Context, _ *almanacv1.InitRequest) (*almanacv1.InitResponse, error) {
+	return initCluster(ctx, c.u.formation, nil)
+}
+
+// Join implements almanacv1.ClusterServer.
+func (c *lonelyCluster) Join(ctx context.Context, r *almanacv1.JoinRequest) (*almanacv1.JoinResponse, error) {
+	return joinCluster(ctx, c.u.formation, r, nil)
+}
+
+// Status implements almanacv1.ClusterServer.
+func (c *lonelyCluster) Status(context.Context, *almanacv1.StatusRequest) (*almanacv1.StatusResponse, error) {
+	f := c.u.fault()
+	return &almanacv1.StatusResponse{
+		Node: nodeStatus(c.u.Node), Problems: []string{f.Text + "; " + f.Remedy},
+	}, nil
+}
+
+// Overview implements almanacv1.ClusterServer.
+func (c *lonelyCluster) Overview(ctx context.Context, _ *almanacv1.OverviewRequest) (*almanacv1.OverviewResponse, error) {
+	status, err := c.Status(ctx, nil)
+	return &almanacv1.OverviewResponse{Status: status, Problems: []*almanacv1.Problem{{Text: status.Problems[0]}}}, err
+}
+
+func initCluster(ctx context.Context, f Formation, s *Server) (*almanacv1.InitResponse, error) {
+	cluster, node, err := f.Init(ctx)
+	if err != nil {
+		return nil, s.status(err)
+	}
+	return &almanacv1.InitResponse{ClusterId: cluster.String(), NodeId: uint64(node)}, nil
+}
+
+func joinCluster(ctx context.Context, f Formation, r *almanacv1.JoinRequest, s *Server) (*almanacv1.JoinResponse, error) {
+	cluster, node, err := f.Join(ctx, r.Peers)
+	if err != nil {
+		return nil, s.status(err)
+	}
+	return &almanacv1.JoinResponse{ClusterId: cluster.String(), NodeId: uint64(node)}, nil
+}

@@ -1,0 +1,178 @@
+package httpapi
+
+import (
+	"bytes"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"iter"
+	"net/http"
+	"strings"
+
+	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+	"github.com/almanacdb/almanac/internal/core/fault"
+)
+
+// settlement acks one delivery. With Error or DelayMS, it nacks the delivery.
+type settlement struct {
+	ID      string  `json:"id"`
+	Error   *string `json:"error"`
+	DelayMS *int64  `json:"delay_ms"`
+}
+
+// ackItem is one value in the body of an ack request.
+type ackItem struct {
+	settlement
+	line int   // the line on which the value starts
+	err  error // why the value is not a settlement
+}
+
+// ackResult is the line of the response for an item that succeeded.
+type ackResult struct {
+	Line    int    `json:"line"`
+	ID      string `json:"id"`
+	Outcome string `json:"outcome"`
+}
+
+// ackItemBytes is about how much memory an item and its line of the response need.
+const ackItemBytes = 512
+
+// settle acks and nacks deliveries, and responds with one line for each. An item that fails does not
+// affect the others. If all items fail, the response has the status of the first error.
+func (x *exchange) settle(topic, group string) error {
+	if err := x.allow(http.MethodPost); err != nil {
+		return err
+	}
+	if err := x.parameters(nil); err != nil {
+		return err
+	}
+	body, err := x.body()
+	if err != nil {
+		return err
+	}
+	q := &almanacv1.SettleRequest{Topic: topic, Group: group}
+	var items []ackItem
+	for item := range parseAcks(body) {
+		if err := x.memory.Hold(ackItemBytes); err != nil {
+			return err
+		}
+		items = append(items, item)
+		if item.err == nil {
+			q.Settlements = append(q.Settlements, &almanacv1.Settlement{Id: item.ID, Error: item.Error, DelayMs: item.DelayMS})
+		}
+	}
+	reply, err := x.call(almanacv1.Events_Settle_FullMethodName, with(q))
+	if err != nil {
+		return err
+	}
+	results := reply.(*almanacv1.SettleResponse).GetResults()
+	var lines bytes.Buffer
+	status := http.StatusOK
+	for i, item := range items {
+		var result *almanacv1.Settled
+		if item.err != nil {
+			item.err = fault.Wrap(fault.Invalid, item.err, "line %d is not an ack", item.line).
+				WithRemedy(`send JSON in UTF-8, like {"id":"…"} or {"id":"…","error":"…","delay_ms":5000}; ` +
+					`jq '{id}' turns received events into acks`)
+		} else if result, results = results[0], results[1:]; result.GetError() != nil {
+			item.err = statusOf(result.GetError())
+		}
+		if item.err != nil {
+			failure, code := x.failure(item.err)
+			fmt.Fprintf(&lines, `{"line":%d,%s`, item.line, failure[1:])
+			if i == 0 {
+				status = code
+			}
+			continue
+		}
+		outcome := strings.ToLower(strings.TrimPrefix(result.GetOutcome().String(), "ACK_OUTCOME_"))
+		line, err := jsonLine(ackResult{item.line, item.ID, outcome})
+		if err != nil {
+			return err
+		}
+		lines.Write(line)
+		status = http.StatusOK
+	}
+	x.answer(linesType, status, lines.Bytes())
+	return nil
+}
+
+// parseAcks returns the items in a sequence of JSON objects, or of arrays of them, in any layout. If
+// the body has a syntax error, it parses each line separately, so that only the broken lines fail.
+func parseAcks(body []byte) iter.Seq[ackItem] {
+	return func(yield func(ackItem) bool) {
+		pieces := bytes.Lines(body)
+		if syntaxError(bytes.TrimPrefix(body, byteOrderMark)) == nil {
+			pieces = func(yield func([]byte) bool) { yield(body) }
+		}
+		line, more := 1, true
+		for piece := range pieces {
+			piece = bytes.TrimPrefix(piece, byteOrderMark)
+			counted := 0
+			err := syntaxError(piece)
+			if err == nil {
+				err = parseValues(piece, func(offset int, value []byte) bool {
+					line, counted = line+bytes.Count(piece[counted:offset], []byte("\n")), offset
+					s, err := parseSettlement(value)
+					more = yield(ackItem{s, line, err})
+					return more
+				})
+			}
+			if !more || err != nil && !yield(ackItem{line: line, err: err}) {
+				return
+			}
+			line += bytes.Count(piece[counted:], []byte("\n"))
+		}
+	}
+}
+
+// syntaxError returns nil if text is a sequence of JSON values.
+func syntaxError(text []byte) error {
+	return parseValues(text, func(int, []byte) bool { return true })
+}
+
+// parseValues calls visit with each JSON value in text and its offset, until visit returns false. It
+// visits the elements of a top-level array instead of the array.
+func parseValues(text []byte, visit func(offset int, value []byte) bool) error {
+	decoder := json.NewDecoder(bytes.NewReader(text))
+	var value json.RawMessage
+	for inArray := false; ; {
+		var err error
+		switch rest := bytes.TrimLeft(text[decoder.InputOffset():], " \t\r\n"); {
+		case !inArray && len(rest) == 0:
+			return nil
+		case !inArray && rest[0] == '[', inArray && !decoder.More():
+			_, err = decoder.Token() // the opening or closing bracket
+			inArray = !inArray
+		default:
+			if err = decoder.Decode(&value); err == nil && !visit(int(decoder.InputOffset())-len(value), value) {
+				return nil
+			}
+		}
+		if errors.Is(err, io.EOF) || errors.Is(err, io.ErrUnexpectedEOF) {
+			return errors.New("the JSON value is incomplete")
+		} else if err != nil {
+			return err
+		}
+	}
+}
+
+// parseSettlement parses one JSON value. It rejects unknown fields, because a misspelled error or
+// delay_ms would turn a nack into an ack.
+func parseSettlement(value []byte) (s settlement, err error) {
+	decoder := json.NewDecoder(bytes.NewReader(value))
+	decoder.DisallowUnknownFields()
+	var wrongType *json.UnmarshalTypeError
+	switch err = decoder.Decode(&s); {
+	case err == nil:
+		return s, nil
+	case !errors.As(err, &wrongType):
+		return s, errors.New(strings.TrimPrefix(err.Error(), "json: "))
+	case wrongType.Field == "":
+		return s, errors.New("an ack must be a JSON object")
+	case wrongType.Field == "delay_ms":
+		return s, errors.New("delay_ms must be an integer")
+	}
+	return s, fmt.Errorf("%s must be a string", wrongType.Field)
+}

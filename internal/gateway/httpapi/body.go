@@ -1,0 +1,97 @@
+package httpapi
+
+import (
+	"bytes"
+	"errors"
+	"io"
+	"strconv"
+	"time"
+
+	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/core/printable"
+)
+
+const (
+	// maxBody is the largest body: the largest request that a node can be set to accept, in base64.
+	maxBody = 34 << 20
+	// piece is what a client must send or take within Patience.
+	piece = 64 << 10
+)
+
+// byteOrderMark starts the UTF-8 files of some Windows editors.
+var byteOrderMark = []byte("\ufeff")
+
+// body reads a body that encodes a request. The encoding may be larger than the request itself.
+func (x *exchange) body() ([]byte, error) {
+	return x.bodyUpTo(maxBody, func() error {
+		return fault.New(fault.TooLarge, "the request is above the limit of %d bytes", x.opts.RequestBytes).
+			WithRemedy("split the request")
+	})
+}
+
+// content reads a body that is a value or a payload, as kind specifies, of at most limit bytes.
+func (x *exchange) content(kind string, limit int) ([]byte, error) {
+	return x.bodyUpTo(int64(limit), func() error {
+		return fault.New(fault.TooLarge, "the %s is above the limit of %d bytes", kind, limit).
+			WithRemedy("split the %s, or store it elsewhere and send a reference to it", kind)
+	})
+}
+
+// bodyUpTo reads a body of at most limit bytes, and reserves memory for it as it arrives. It reads
+// and discards a larger body, up to maxBody, because many clients miss a response that arrives
+// while they are still sending.
+func (x *exchange) bodyUpTo(limit int64, tooLarge func() error) ([]byte, error) {
+	size := x.r.ContentLength // -1 if it is unknown
+	if size > maxBody {
+		return nil, tooLarge()
+	}
+	var b bytes.Buffer
+	if size <= limit {
+		b.Grow(int(max(size, 0)) + bytes.MinRead)
+	}
+	for read := int64(0); ; {
+		_ = x.control.SetReadDeadline(time.Now().Add(x.opts.Patience))
+		keep, to := max(size, read) <= limit, io.Discard
+		if keep {
+			to = &b
+		}
+		n, err := io.CopyN(to, x.r.Body, piece)
+		if read += n; keep && read <= limit {
+			if full := x.memory.Hold(int(n)); full != nil {
+				return nil, full
+			}
+		}
+		switch {
+		case read > maxBody, err != nil && max(size, read) > limit:
+			return nil, tooLarge()
+		case errors.Is(err, io.EOF):
+			_ = x.control.SetReadDeadline(time.Time{})
+			return b.Bytes(), nil
+		case err != nil:
+			return nil, fault.Wrap(fault.Cancelled, err, "the body did not arrive")
+		}
+	}
+}
+
+// answer sends the whole body of an answer.
+func (x *exchange) answer(contentType string, status int, body []byte) {
+	if contentType == "application/json" || contentType == linesType {
+		body = printable.JSON(body)
+	}
+	h := x.w.Header()
+	h.Set("Content-Type", contentType)
+	h.Set("Content-Length", strconv.Itoa(len(body)))
+	x.w.WriteHeader(status)
+	_, _ = x.Write(body) // if it fails, the client is gone
+}
+
+// Write implements io.Writer. It sends a part of the answer's body.
+func (x *exchange) Write(b []byte) (sent int, err error) {
+	for sent < len(b) && err == nil {
+		_ = x.control.SetWriteDeadline(time.Now().Add(x.opts.Patience))
+		var n int
+		n, err = x.w.Write(b[sent:min(sent+piece, len(b))])
+		sent, x.began = sent+n, true
+	}
+	return sent, err
+}

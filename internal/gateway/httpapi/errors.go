@@ -1,0 +1,61 @@
+package httpapi
+
+import (
+	"errors"
+	"net/http"
+	"slices"
+	"strings"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	"github.com/almanacdb/almanac/internal/core/fault"
+)
+
+// refusal is an error with an HTTP status that its kind does not have.
+type refusal struct {
+	http int
+	error
+}
+
+// Unwrap returns the error itself.
+func (r refusal) Unwrap() error { return r.error }
+
+// code is a status code: its name in Connect's protocol, and as an HTTP status.
+type code struct {
+	name string
+	http int
+}
+
+// statusCodes are by gRPC's codes.
+var statusCodes = [...]code{
+	codes.Canceled: {"canceled", 499}, codes.Unknown: {"unknown", 500}, codes.InvalidArgument: {"invalid_argument", 400},
+	codes.DeadlineExceeded: {"deadline_exceeded", 504}, codes.NotFound: {"not_found", 404}, codes.AlreadyExists: {"already_exists", 409},
+	codes.PermissionDenied: {"permission_denied", 403}, codes.ResourceExhausted: {"resource_exhausted", 429},
+	codes.FailedPrecondition: {"failed_precondition", 400}, codes.Aborted: {"aborted", 409}, codes.OutOfRange: {"out_of_range", 400},
+	codes.Unimplemented: {"unimplemented", 501}, codes.Internal: {"internal", 500}, codes.Unavailable: {"unavailable", 503},
+	codes.DataLoss: {"data_loss", 500}, codes.Unauthenticated: {"unauthenticated", 401},
+}
+
+// statusOf converts an error into the status that gRPC's clients would get.
+func (x *exchange) statusOf(err error) (*status.Status, code) {
+	s := status.Convert(x.opts.Status(x.r.Context(), err))
+	c := statusCodes[codes.Unknown]
+	if int(s.Code()) < len(statusCodes) {
+		c = statusCodes[s.Code()]
+	}
+	if r := (refusal{}); errors.As(err, &r) {
+		c.http = r.http
+	}
+	return s, c
+}
+
+// allow checks the method of the request.
+func (x *exchange) allow(methods ...string) error {
+	if slices.Contains(methods, x.r.Method) {
+		return nil
+	}
+	list := strings.Join(methods, ", ")
+	x.w.Header().Set("Allow", list)
+	return refusal{http.StatusMethodNotAllowed, fault.New(fault.Invalid, "the method %s is not for this path", x.r.Method).WithRemedy("use %s", list)}
+}

@@ -1,0 +1,72 @@
+package httpapi
+
+import (
+	"bytes"
+	"net/http"
+	"strconv"
+	"time"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+)
+
+// receive answers with due events for a member of a group, one in each line. The answer is empty if none comes in time.
+func (x *exchange) receive(topic, group string) error {
+	if err := x.allow(http.MethodGet); err != nil {
+		return err
+	}
+	q := &almanacv1.ReceiveRequest{Topic: topic, Group: group}
+	err := x.parameters(map[string]func(string) error{
+		"max": func(v string) error {
+			n, err := strconv.ParseUint(v, 10, 32)
+			q.Max = uint32(n)
+			return err
+		},
+		"wait": func(v string) error {
+			d, err := time.ParseDuration(v)
+			q.WaitMs = new(d.Milliseconds())
+			return err
+		},
+	})
+	if err != nil {
+		return err
+	}
+	leave, err := x.stay()
+	if err != nil {
+		return err
+	}
+	defer leave()
+	reply, err := x.call(almanacv1.Events_Receive_FullMethodName, with(q))
+	if err != nil {
+		return err
+	}
+	var lines bytes.Buffer
+	for _, d := range reply.(*almanacv1.ReceiveResponse).GetEvents() {
+		line, err := jsonLine(delivery{eventOf(d.GetId(), d), d.GetAttempt(), d.GetDeadlineMs()})
+		if err != nil {
+			return err
+		}
+		lines.Write(line)
+	}
+	x.w.Header().Set("Cache-Control", "no-store")
+	x.answer(linesType, http.StatusOK, lines.Bytes())
+	return nil
+}
+
+// delivery is an event that a member of a group gets.
+type delivery struct {
+	*event
+	Attempt    uint32 `json:"attempt"`
+	DeadlineMS int64  `json:"deadline_ms"`
+}
+
+// statusOf converts the error of one thing in an answer.
+func statusOf(e *almanacv1.Error) error {
+	s := status.New(codes.Code(uint32(e.GetCode())), e.GetMessage())
+	if detailed, err := s.WithDetails(e.GetDetail()); err == nil {
+		s = detailed
+	}
+	return s.Err()
+}

@@ -1,0 +1,260 @@
+package httpapi
+
+import (
+	"encoding/json"
+	"errors"
+	"maps"
+	"net/http"
+	"net/url"
+	"slices"
+	"strconv"
+	"strings"
+	"time"
+
+	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/reflect/protoreflect"
+
+	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+	"github.com/almanacdb/almanac/internal/core/fault"
+)
+
+// keysPath begins the paths of keys: /v1/kv/KEYSPACE/KEY. A path without a key lists keys.
+const keysPath = "/v1/kv/"
+
+// keys answers a request for a key or for a list of keys.
+func (x *exchange) keys() error {
+	escaped, rest, ok := strings.Cut(strings.TrimPrefix(x.r.URL.EscapedPath(), keysPath), "/")
+	keyspace, err := url.PathUnescape(escaped)
+	key, badKey := url.PathUnescape(rest)
+	switch {
+	case !ok || keyspace == "" || err != nil || badKey != nil:
+		return refusal{http.StatusNotFound, fault.New(fault.Invalid, "the path %q names no keyspace and key", x.r.URL.Path).
+			WithRemedy("write it like %sdefault/KEY, or like %sdefault/ for a list", keysPath, keysPath)}
+	case key == "":
+		if err := x.allow(http.MethodGet, http.MethodHead); err != nil {
+			return err
+		}
+		return x.list(keyspace)
+	}
+	if err := x.allow(http.MethodGet, http.MethodHead, http.MethodPut, http.MethodDelete); err != nil {
+		return err
+	}
+	switch x.r.Method {
+	case http.MethodPut:
+		return x.put(keyspace, []byte(key))
+	case http.MethodDelete:
+		return x.delete(keyspace, []byte(key))
+	}
+	return x.get(keyspace, []byte(key))
+}
+
+func (x *exchange) get(keyspace string, key []byte) error {
+	if x.r.URL.Query().Has("history") {
+		return x.history(keyspace, key)
+	}
+	q := &almanacv1.GetRequest{Keyspace: keyspace, Key: key, Explain: true}
+	err := x.parameters(map[string]func(string) error{
+		"consistency": func(v string) error { return consistency(q, v) },
+		"from": func(v string) (err error) {
+			q.FromNodeId, err = strconv.ParseUint(v, 10, 64)
+			return err
+		},
+	})
+	if err != nil {
+		return err
+	}
+	reply, err := x.call(almanacv1.KV_Get_FullMethodName, with(q))
+	if err != nil {
+		return err
+	}
+	kv, info := reply.(*almanacv1.GetResponse).GetKv(), reply.(*almanacv1.GetResponse).GetInfo()
+	if info != nil {
+		x.w.Header().Set("Almanac-Node", strconv.FormatUint(info.GetNodeId(), 10))
+		x.w.Header().Set("Almanac-Path", strings.ToLower(strings.TrimPrefix(info.GetPath().String(), "READ_PATH_")))
+	}
+	if kv == nil {
+		return fault.New(fault.NotFound, "the key does not exist").WithRemedy("list keys with %s%s/?prefix=", keysPath, url.PathEscape(keyspace))
+	}
+	x.setRevision(kv.GetModRevision())
+	x.answer("application/octet-stream", http.StatusOK, kv.GetValue())
+	return nil
+}
+
+// consistency reads the parameter of that name.
+func consistency(q *almanacv1.GetRequest, v string) (err error) {
+	name, operand, _ := strings.Cut(v, "=")
+	switch name {
+	case "linearizable":
+		q.Consistency = almanacv1.Consistency_CONSISTENCY_LINEARIZABLE
+	case "local":
+		q.Consistency = almanacv1.Consistency_CONSISTENCY_LOCAL
+	case "at":
+		q.Consistency = almanacv1.Consistency_CONSISTENCY_AT
+		q.Revision, err = strconv.ParseUint(operand, 10, 64)
+	case "bounded":
+		q.Consistency = almanacv1.Consistency_CONSISTENCY_BOUNDED
+		var age time.Duration
+		age, err = time.ParseDuration(operand)
+		q.MaxStalenessMs = age.Milliseconds()
+	case "versions":
+		q.Consistency = almanacv1.Consistency_CONSISTENCY_VERSIONS
+		var n uint64
+		n, err = strconv.ParseUint(operand, 10, 32)
+		q.MaxVersionsBehind = uint32(n)
+	default:
+		err = strconv.ErrSyntax
+	}
+	return err
+}
+
+func (x *exchange) put(keyspace string, key []byte) error {
+	q := &almanacv1.PutRequest{Keyspace: keyspace, Key: key}
+	err := x.parameters(map[string]func(string) error{
+		"if_absent": func(v string) (err error) {
+			q.IfAbsent, err = strconv.ParseBool(v)
+			return err
+		},
+		"if_revision": func(v string) (err error) {
+			q.IfRevision, err = strconv.ParseUint(v, 10, 64)
+			q.IfAbsent = q.IfAbsent || q.IfRevision == 0 // no revision: there is no such key
+			return err
+		},
+	})
+	if err != nil {
+		return err
+	}
+	if q.Value, err = x.content("value", x.opts.RequestBytes); err != nil {
+		return err
+	}
+	reply, err := x.call(almanacv1.KV_Put_FullMethodName, with(q))
+	if err != nil {
+		return err
+	}
+	return x.done(reply.(*almanacv1.PutResponse).GetRevision())
+}
+
+func (x *exchange) delete(keyspace string, key []byte) error {
+	q := &almanacv1.TxnRequest{Keyspace: keyspace, Then: []*almanacv1.Op{
+		{Op: &almanacv1.Op_Delete{Delete: &almanacv1.DeleteRequest{Key: key}}},
+	}}
+	err := x.parameters(map[string]func(string) error{"if_revision": func(v string) error {
+		revision, err := strconv.ParseUint(v, 10, 63)
+		q.Compares = []*almanacv1.Compare{{Key: key, Target: almanacv1.Compare_TARGET_MOD_REVISION, Number: int64(revision)}}
+		return err
+	}})
+	if err != nil {
+		return err
+	}
+	reply, err := x.call(almanacv1.KV_Txn_FullMethodName, with(q))
+	if err != nil {
+		return err
+	}
+	txn := reply.(*almanacv1.TxnResponse)
+	if !txn.GetSucceeded() {
+		return fault.New(fault.CompareFailed, "the key's revision is not %d", q.Compares[0].Number).WithRemedy("read the key and decide anew")
+	}
+	return x.done(txn.GetRevision())
+}
+
+// done answers a write.
+func (x *exchange) done(revision uint64) error {
+	x.setRevision(revision)
+	x.w.WriteHeader(http.StatusNoContent)
+	return nil
+}
+
+func (x *exchange) setRevision(r uint64) {
+	x.w.Header().Set("Almanac-Revision", strconv.FormatUint(r, 10))
+}
+
+// with fills in a request from another one, with which it then shares keys and values.
+func with(q proto.Message) func(proto.Message) error {
+	return func(to proto.Message) error {
+		m := to.ProtoReflect()
+		q.ProtoReflect().Range(func(f protoreflect.FieldDescriptor, v protoreflect.Value) bool {
+			m.Set(f, v)
+			return true
+		})
+		return nil
+	}
+}
+
+// parameters reads the parameters in the URL. Each has a function that reads its value.
+func (x *exchange) parameters(read map[string]func(string) error) error {
+	given, err := url.ParseQuery(x.r.URL.RawQuery)
+	if err != nil {
+		return fault.Wrap(fault.Invalid, err, "the parameters can't be read").WithRemedy("write them like ?name=value&name=value, percent-encoded")
+	}
+	for _, name := range slices.Sorted(maps.Keys(given)) {
+		set, ok := read[name]
+		switch {
+		case !ok:
+			return fault.New(fault.Invalid, "there is no parameter %q for this request", name).
+				WithRemedy("use %s", strings.Join(slices.Sorted(maps.Keys(read)), ", "))
+		case len(given[name]) > 1:
+			return fault.New(fault.Invalid, "the parameter %s is given %d times", name, len(given[name])).WithRemedy("give it once")
+		}
+		var explained *fault.Error
+		if err := set(given[name][0]); errors.As(err, &explained) {
+			return err
+		} else if err != nil {
+			return wrongValue("parameter "+name, given[name][0], name)
+		}
+	}
+	return nil
+}
+
+// wrongValue returns the error for what can't be read. The remedy is that of a parameter.
+func wrongValue(what, value, parameter string) error {
+	return fault.New(fault.Invalid, "the %s can't be %q", what, value).WithRemedy("%s", remedies[parameter])
+}
+
+// remedies say how to write each parameter.
+var remedies = map[string]string{
+	"consistency": "use linearizable, at=REVISION, bounded=AGE (as in bounded=5s), versions=N or local",
+	"from":        "use the id of a node, or 0 for any",
+	"history":     "use how many versions to list, 1 to 1000",
+	"before":      "use the revision of a version: older ones are listed",
+	"if_absent":   "use true or false",
+	"if_revision": "use the revision of the key's last write, or 0 if there must be no such key",
+	"limit":       "use a number, or 0 for all keys",
+	"after":       "use the id of an event that this path has sent",
+	"from_ms":     "use a time in milliseconds since 1970",
+	"count":       "use a number of events, or 0 for no limit",
+	"max":         "use a number of events, up to 1000",
+	"wait":        "use a time such as 20s, up to 1m",
+	"in":          "use a time to wait, such as 90s, 2h or 3d",
+	"at":          "use a time such as 2026-11-29T09:00:00+01:00, or milliseconds since 1970",
+	"id":          "use UTF-8",
+	"id_prefix":   "use UTF-8",
+	"replace":     "use true or false",
+}
+
+// failKeys answers with an error as the command line prints it in JSON.
+func (x *exchange) failKeys(err error) {
+	line, status := x.failure(err)
+	x.answer("application/json", status, line)
+}
+
+// failure returns an error as a line of JSON, and its HTTP status.
+func (x *exchange) failure(err error) (line []byte, status int) {
+	s, code := x.statusOf(err)
+	f := struct {
+		Error  string `json:"error"`
+		Reason string `json:"reason"`
+		Remedy string `json:"remedy"`
+	}{Error: s.Message()}
+	for _, d := range s.Details() {
+		if d, ok := d.(*almanacv1.ErrorDetail); ok {
+			f.Reason, f.Remedy = d.GetReason(), d.GetRemedy()
+		}
+	}
+	switch f.Reason {
+	case fault.CompareFailed.String():
+		code.http = http.StatusPreconditionFailed
+	case fault.TooLarge.String():
+		code.http = http.StatusRequestEntityTooLarge
+	}
+	line, _ = json.Marshal(f) // strings always encode
+	return append(line, '\n'), code.http
+}

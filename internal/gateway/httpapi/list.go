@@ -1,0 +1,85 @@
+package httpapi
+
+import (
+	"bytes"
+	"encoding/json"
+	"strconv"
+	"unicode/utf8"
+
+	"google.golang.org/protobuf/proto"
+
+	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/printable"
+)
+
+// list answers with the keys of a keyspace, one JSON object a line, as of one revision.
+func (x *exchange) list(keyspace string) error {
+	q, limit, sent := &almanacv1.ScanRequest{Keyspace: keyspace}, uint64(0), uint64(0)
+	err := x.parameters(map[string]func(string) error{
+		"prefix": func(v string) error {
+			q.Start, q.End = []byte(v), base.PrefixEnd([]byte(v))
+			return nil
+		},
+		"limit": func(v string) (err error) {
+			limit, err = strconv.ParseUint(v, 10, 64)
+			return err
+		},
+	})
+	if err != nil {
+		return err
+	}
+	return x.stream(almanacv1.KV_Scan_FullMethodName, with(q), func(m proto.Message) error {
+		part := m.(*almanacv1.ScanResponse)
+		if !x.began {
+			x.setRevision(part.GetRevision())
+			x.w.Header().Set("Content-Type", linesType)
+		}
+		var lines bytes.Buffer
+		to := json.NewEncoder(&lines)
+		to.SetEscapeHTML(false)
+		for _, kv := range part.GetKvs() {
+			if err := to.Encode(keyOf(kv)); err != nil {
+				return err
+			}
+			if sent++; sent == limit {
+				_, _ = x.Write(printable.JSON(lines.Bytes())) // if it fails, the client is gone
+				return errEnough
+			}
+		}
+		_, err := x.Write(printable.JSON(lines.Bytes()))
+		return err
+	})
+}
+
+// key is a key as the command line prints it in JSON. Bytes that are not UTF-8 are in base64, and
+// revisions are strings too, because many readers round large numbers.
+type key struct {
+	Key               string  `json:"key,omitempty"`
+	KeyBase64         []byte  `json:"key_base64,omitempty"`
+	Value             *string `json:"value,omitempty"`
+	ValueBase64       []byte  `json:"value_base64,omitempty"`
+	CreateRevision    uint64  `json:"create_revision"`
+	CreateRevisionStr uint64  `json:"create_revision_str,string"`
+	ModRevision       uint64  `json:"mod_revision"`
+	ModRevisionStr    uint64  `json:"mod_revision_str,string"`
+	Version           int64   `json:"version"`
+}
+
+func keyOf(kv *almanacv1.KeyValue) *key {
+	k := &key{
+		CreateRevision: kv.GetCreateRevision(), CreateRevisionStr: kv.GetCreateRevision(),
+		ModRevision: kv.GetModRevision(), ModRevisionStr: kv.GetModRevision(), Version: kv.GetVersion(),
+	}
+	if utf8.Valid(kv.GetKey()) {
+		k.Key = string(kv.GetKey())
+	} else {
+		k.KeyBase64 = kv.GetKey()
+	}
+	if value := string(kv.GetValue()); utf8.ValidString(value) {
+		k.Value = &value
+	} else {
+		k.ValueBase64 = kv.GetValue()
+	}
+	return k
+}

@@ -1,0 +1,65 @@
+package httpapi
+
+import (
+	"net/http"
+	"strings"
+	"time"
+
+	"google.golang.org/grpc/peer"
+	"google.golang.org/protobuf/encoding/protojson"
+
+	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/network/auth"
+)
+
+// loginPath is where browsers log in and out.
+const loginPath = "/v1/login"
+
+// sessionLasts is how long a browser stays logged in.
+const sessionLasts = 8 * time.Hour
+
+// login gives a browser a cookie that proves a user, for a name and a password, and takes it back with DELETE. Scripts cannot read the
+// cookie, and pages of other sites cannot use it.
+func (x *exchange) login() error {
+	if err := x.allow(http.MethodPost, http.MethodDelete); err != nil {
+		return err
+	}
+	c := http.Cookie{Name: auth.SessionCookie, Path: "/", HttpOnly: true, SameSite: http.SameSiteStrictMode, MaxAge: -1}
+	c.Secure = overTLS(x.r)
+	if x.r.Method == http.MethodPost {
+		body, err := x.body()
+		if err != nil {
+			return err
+		}
+		who := &almanacv1.LoginRequest{}
+		if err := protojson.Unmarshal(body, who); err != nil {
+			return fault.Wrap(fault.Invalid, err, "the body is no login").WithRemedy(`send {"user":"…","password":"…"}`)
+		}
+		who.LastsMs = sessionLasts.Milliseconds()
+		reply, err := x.call(almanacv1.Access_Login_FullMethodName, with(who))
+		if err != nil {
+			return err
+		}
+		c.Value, c.MaxAge = reply.(*almanacv1.LoginResponse).GetToken(), int(sessionLasts.Seconds())
+	}
+	http.SetCookie(x.w, &c)
+	x.w.WriteHeader(http.StatusNoContent)
+	return nil
+}
+
+// overTLS reports whether the browser uses TLS, to this node or to a reverse proxy in front of it. The
+// headers need no trust: a false one only restricts the sender's own cookie.
+func overTLS(r *http.Request) bool {
+	if p, ok := peer.FromContext(r.Context()); ok {
+		if c, ok := p.Addr.(interface{ Encrypted() bool }); ok && c.Encrypted() {
+			return true
+		}
+	}
+	first := func(header string) string { // each further proxy appends an element
+		element, _, _ := strings.Cut(r.Header.Get(header), ",")
+		return strings.ToLower(strings.Trim(strings.ReplaceAll(element, `"`, ""), " "))
+	}
+	return strings.HasPrefix(first("Origin"), "https://") || first("X-Forwarded-Proto") == "https" ||
+		strings.Contains(first("Forwarded"), "proto=https")
+}

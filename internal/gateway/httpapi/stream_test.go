@@ -1,0 +1,98 @@
+package httpapi
+
+import (
+	"bufio"
+	"context"
+	"net/http"
+	"net/http/httptest"
+	"strings"
+	"testing"
+
+	"google.golang.org/grpc"
+	"google.golang.org/protobuf/proto"
+
+	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+)
+
+const isJSON = "Content-Type: application/json"
+
+// A call that answers with a stream sends a message a line, or an event each. If the stream breaks, the last one says why.
+func TestStreams(t *testing.T) {
+	for accept, want := range map[string]struct{ starts, last string }{
+		"application/x-ndjson":             {`{"revision":"7"}` + "\n" + `{"revision":"7","kvs":[{"key":"YQ=="`, `{"error":"no quorum","reason":"unavailable","remedy":""}` + "\n"},
+		"text/html, text/event-stream;q=1": {`data: {"revision":"7"}` + "\n\n" + `data: {"revision":"7","kvs":[{"key":"YQ=="`, "event: error\n" + `data: {"error":"no quorum","reason":"unavailable","remedy":""}` + "\n\n"},
+	} {
+		kv := &store{}
+		s := newServer(kv, Options{Streams: 1})
+		a := do(t, s, "POST", "/almanac.v1.KV/Scan", `{"keyspace":"o","keysOnly":true}`, isJSON, "Accept: "+accept)
+		body := strings.ReplaceAll(a.body, `", "`, `","`)
+		body = strings.ReplaceAll(strings.ReplaceAll(body, `": `, `":`), `, "`, `,"`) // protojson varies its spaces
+		if a.StatusCode != 200 || !strings.Contains(accept, a.Header.Get("Content-Type")) || !strings.HasPrefix(body, want.starts) || !strings.HasSuffix(body, want.last) {
+			t.Errorf("%s: %d %v\n%s", accept, a.StatusCode, a.Header, a.body)
+		}
+		if asks := (&almanacv1.ScanRequest{Keyspace: "o", KeysOnly: true}); !proto.Equal(kv.last, asks) {
+			t.Errorf("%s: it asks for %v, want %v", accept, kv.last, asks)
+		}
+	}
+}
+
+// An error before the first message has a status of its own, and no request that can't be read reaches the service.
+func TestStreamsThatFailAtOnce(t *testing.T) {
+	kv := &store{}
+	s := newServer(kv, Options{Streams: 1})
+	const lines = "Accept: application/x-ndjson"
+	do(t, s, "POST", "/almanac.v1.KV/Scan", `{"limit":1}`, isJSON, lines).wants(t, 400, `"code":"invalid_argument"`)
+	do(t, s, "GET", "/almanac.v1.KV/Scan", "", isJSON, lines).wants(t, 405, "use POST")
+	do(t, s, "POST", "/almanac.v1.KV/Stream", "{}", isJSON, lines).wants(t, 404, "use gRPC")
+	do(t, s, "POST", "/almanac.v1.KV/Scan", "{}", isJSON, "Accept: */*").wants(t, 404, "send the header Accept: application/x-ndjson")
+	do(t, newServer(kv, Options{}), "POST", "/almanac.v1.KV/Scan", "{}", isJSON, lines).wants(t, 429, "0 streams are open")
+	if kv.last != nil {
+		t.Errorf("%v is let through", kv.last)
+	}
+}
+
+// trickle sends a message, and a second one once the test has seen the first.
+type trickle struct {
+	almanacv1.UnimplementedKVServer
+	seen chan struct{}
+}
+
+func (s *trickle) Scan(_ *almanacv1.ScanRequest, to grpc.ServerStreamingServer[almanacv1.ScanResponse]) error {
+	if err := to.Send(&almanacv1.ScanResponse{Revision: 1}); err != nil {
+		return err
+	}
+	select {
+	case <-s.seen:
+		return to.Send(&almanacv1.ScanResponse{Revision: 2})
+	case <-to.Context().Done():
+		return to.Context().Err()
+	}
+}
+
+// Messages reach the client as they come, while the stream is still open.
+func TestStreamsSendAtOnce(t *testing.T) {
+	s, kv := newServer(&store{}, Options{Streams: 1}), &trickle{seen: make(chan struct{})}
+	almanacv1.RegisterKVServer(s, kv)
+	server := httptest.NewServer(s)
+	defer server.Close()
+	ctx, cancel := context.WithCancel(t.Context())
+	defer cancel()
+	r, err := http.NewRequestWithContext(ctx, "POST", server.URL+"/almanac.v1.KV/Scan", strings.NewReader("{}"))
+	if err != nil {
+		t.Fatal(err)
+	}
+	r.Header = http.Header{"Content-Type": {"application/json"}, "Accept": {linesType}}
+	a, err := server.Client().Do(r)
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer a.Body.Close()
+	lines := bufio.NewScanner(a.Body)
+	if !lines.Scan() || !strings.Contains(lines.Text(), `"1"`) {
+		t.Fatalf("first line %q, %v", lines.Text(), lines.Err())
+	}
+	close(kv.seen)
+	if !lines.Scan() || !strings.Contains(lines.Text(), `"2"`) || lines.Scan() {
+		t.Errorf("last line %q, %v", lines.Text(), lines.Err())
+	}
+}

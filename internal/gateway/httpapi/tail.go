@@ -1,0 +1,146 @@
+package httpapi
+
+import (
+	"bytes"
+	"cmp"
+	"encoding/base64"
+	"encoding/json"
+	"fmt"
+	"net/http"
+	"strconv"
+	"strings"
+	"unicode/utf8"
+
+	"google.golang.org/protobuf/proto"
+
+	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+)
+
+// tail answers with what falls due in a topic, an event a line or as server-sent events, until the client goes away. The id of an event tells
+// where to go on behind it, also at another node: a browser that reconnects names it in the header Last-Event-ID.
+func (x *exchange) tail(topic string) error {
+	if err := x.allow(http.MethodGet); err != nil {
+		return err
+	}
+	q := &almanacv1.EventsReplayRequest{Topic: topic, Filter: &almanacv1.EventFilter{}, Follow: true}
+	after := func(v string) (err error) {
+		q.Token, err = base64.RawURLEncoding.DecodeString(v)
+		return err
+	}
+	err := x.parameters(map[string]func(string) error{
+		"after": after,
+		"from_ms": func(v string) (err error) {
+			q.Filter.FromMs, err = strconv.ParseInt(v, 10, 64)
+			// Smaller numbers, such as 1, are the usual way to start with the oldest event.
+			return cmp.Or(err, checkMillis("from_ms", q.Filter.FromMs, minEpochSeconds))
+		},
+		"count": func(v string) error {
+			n, err := strconv.ParseUint(v, 10, 32)
+			q.Count = uint32(n)
+			return err
+		},
+		"id_prefix": text(&q.Filter.IdPrefix),
+		"key":       func(v string) error { q.Filter.OrderingKey = []byte(v); return nil },
+	})
+	if last := x.r.Header.Get("Last-Event-ID"); err == nil && last != "" && after(last) != nil {
+		err = wrongValue("header Last-Event-ID", last, "after")
+	}
+	if err != nil {
+		return err
+	}
+	x.form = cmp.Or(streamType(x.r.Header.Get("Accept")), linesType)
+	return x.follow(almanacv1.Events_Replay_FullMethodName, with(q), func(m proto.Message) ([]byte, error) {
+		piece := m.(*almanacv1.EventsReplayResponse)
+		id := base64.RawURLEncoding.EncodeToString(piece.GetToken())
+		var b bytes.Buffer
+		if x.form == eventsType {
+			fmt.Fprintf(&b, "id: %s\n", id)
+		}
+		for _, e := range piece.GetEvents() {
+			line, err := jsonLine(eventOf(id, e))
+			if err != nil {
+				return nil, err
+			}
+			b.Write(x.framed("", line))
+		}
+		if x.form == eventsType && len(piece.GetEvents()) == 0 { // it only moves the id on
+			b.WriteByte('\n')
+		}
+		if b.Len() == 0 && x.began && x.proxied() {
+			// A proxy closes an idle stream, nginx after 60 s. JSON allows spaces before the next event.
+			b.WriteByte(' ')
+		}
+		return b.Bytes(), nil
+	})
+}
+
+// event is an event in JSON. What is not UTF-8 is in base64.
+type event struct {
+	ID            string            `json:"id"`
+	Partition     uint32            `json:"partition"`
+	Position      string            `json:"position"`
+	DueMS         int64             `json:"due_ms"`
+	MessageID     string            `json:"message_id,omitempty"`
+	Key           string            `json:"key,omitempty"`
+	KeyBase64     []byte            `json:"key_base64,omitempty"`
+	Headers       map[string]string `json:"headers,omitempty"`
+	HeadersBase64 map[string][]byte `json:"headers_base64,omitempty"`
+	Payload       *string           `json:"payload,omitempty"`
+	PayloadBase64 []byte            `json:"payload_base64,omitempty"`
+}
+
+// stored is an event as a replay or a delivery has it.
+type stored interface {
+	GetPartition() uint32
+	GetPosition() *almanacv1.Position
+	GetMessageId() string
+	GetOrderingKey() []byte
+	GetHeaders() []*almanacv1.Header
+	GetPayload() []byte
+}
+
+func eventOf(id string, e stored) *event {
+	at := e.GetPosition()
+	to := &event{
+		ID: id, Partition: e.GetPartition(), Position: positionText(at), DueMS: at.GetDueMs(), MessageID: e.GetMessageId(),
+	}
+	if key := e.GetOrderingKey(); utf8.Valid(key) {
+		to.Key = string(key)
+	} else {
+		to.KeyBase64 = key
+	}
+	for _, h := range e.GetHeaders() {
+		if value := h.GetValue(); utf8.Valid(value) {
+			to.Headers = put(to.Headers, h.GetName(), string(value))
+		} else {
+			to.HeadersBase64 = put(to.HeadersBase64, h.GetName(), value)
+		}
+	}
+	if payload := string(e.GetPayload()); utf8.ValidString(payload) {
+		to.Payload = &payload
+	} else {
+		to.PayloadBase64 = e.GetPayload()
+	}
+	return to
+}
+
+func positionText(p *almanacv1.Position) string {
+	return fmt.Sprintf("%d-%d", p.GetDueMs(), p.GetSequence())
+}
+
+func put[V any](m map[string]V, name string, value V) map[string]V {
+	if m == nil {
+		m = make(map[string]V)
+	}
+	m[name] = value
+	return m
+}
+
+// jsonLine encodes an answer as a line.
+func jsonLine(answer any) ([]byte, error) {
+	var b strings.Builder
+	to := json.NewEncoder(&b)
+	to.SetEscapeHTML(false)
+	err := to.Encode(answer)
+	return []byte(b.String()), err
+}

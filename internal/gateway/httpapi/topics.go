@@ -1,0 +1,149 @@
+package httpapi
+
+import (
+	"net/http"
+	"net/url"
+	"strconv"
+	"strings"
+	"time"
+	"unicode/utf8"
+
+	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+	"github.com/almanacdb/almanac/internal/core/fault"
+)
+
+// topicsPath begins the paths of topics.
+const topicsPath = "/v1/topics/"
+
+// topics answers a request for a topic's events.
+func (x *exchange) topics() error {
+	parts := strings.Split(strings.TrimPrefix(x.r.URL.EscapedPath(), topicsPath), "/")
+	names := make([]string, len(parts))
+	for i, part := range parts {
+		var err error
+		if names[i], err = url.PathUnescape(part); err != nil || part == "" || !utf8.ValidString(names[i]) {
+			return x.noTopic()
+		}
+	}
+	switch {
+	case len(names) == 2 && names[1] == "tail":
+		return x.tail(names[0])
+	case len(names) == 2 && names[1] == "events":
+		return x.publish(names[0])
+	case len(names) == 4 && names[1] == "groups" && names[3] == "events":
+		return x.receive(names[0], names[2])
+	case len(names) == 4 && names[1] == "groups" && names[3] == "acks":
+		return x.settle(names[0], names[2])
+	}
+	return x.noTopic()
+}
+
+func (x *exchange) noTopic() error {
+	return refusal{http.StatusNotFound, fault.New(fault.Invalid, "the path %q names nothing of a topic", x.r.URL.Path).
+		WithRemedy("write %[1]sTOPIC/ and then tail, events, groups/GROUP/events or groups/GROUP/acks", topicsPath)}
+}
+
+// publish publishes the body as the payload of an event.
+func (x *exchange) publish(topic string) error {
+	if err := x.allow(http.MethodPost); err != nil {
+		return err
+	}
+	e := &almanacv1.NewEvent{}
+	err := x.parameters(map[string]func(string) error{
+		"id":  text(&e.MessageId),
+		"key": func(v string) error { e.OrderingKey = []byte(v); return nil },
+		"in": func(v string) (err error) {
+			e.DelayMs, err = delay(v)
+			return err
+		},
+		"at": func(v string) (err error) {
+			e.DueMs, err = instant(v)
+			return err
+		},
+		"replace": func(v string) (err error) {
+			e.Replace, err = strconv.ParseBool(v)
+			return err
+		},
+	})
+	if err != nil {
+		return err
+	}
+	if e.Payload, err = x.content("payload", min(x.opts.PayloadBytes, x.opts.RequestBytes)); err != nil {
+		return err
+	}
+	reply, err := x.call(almanacv1.Events_Publish_FullMethodName, with(&almanacv1.PublishRequest{Topic: topic, Events: []*almanacv1.NewEvent{e}}))
+	if err != nil {
+		return err
+	}
+	p := reply.(*almanacv1.PublishResponse).GetResults()[0]
+	if e := p.GetError(); e != nil {
+		return statusOf(e)
+	}
+	at := p.GetPosition()
+	line, err := jsonLine(published{
+		Outcome:   strings.ToLower(strings.TrimPrefix(p.GetOutcome().String(), "PUBLISH_OUTCOME_")),
+		Partition: p.GetPartition(), Position: positionText(at), DueMS: at.GetDueMs(),
+	})
+	if err == nil {
+		x.answer("application/json", http.StatusOK, line)
+	}
+	return err
+}
+
+// published is what became of an event, and where it stands.
+type published struct {
+	Outcome   string `json:"outcome"`
+	Partition uint32 `json:"partition"`
+	Position  string `json:"position"`
+	DueMS     int64  `json:"due_ms"`
+}
+
+// text reads a parameter that must be UTF-8.
+func text(to *string) func(string) error {
+	return func(v string) error {
+		if !utf8.ValidString(v) {
+			return strconv.ErrSyntax
+		}
+		*to = v
+		return nil
+	}
+}
+
+// delay reads a time to wait such as 90s, 1h30m or 3d, in milliseconds.
+func delay(v string) (ms int64, err error) {
+	if days, ok := strings.CutSuffix(v, "d"); ok {
+		n, err := strconv.ParseUint(days, 10, 16)
+		return int64(n) * 24 * time.Hour.Milliseconds(), err
+	}
+	d, err := time.ParseDuration(v)
+	if d < 0 {
+		err = strconv.ErrRange
+	}
+	return d.Milliseconds(), err
+}
+
+// instant reads a time, in milliseconds since 1970. A node does not know the time zone of its clients, so the time must have an offset.
+func instant(v string) (ms int64, err error) {
+	if ms, err = strconv.ParseInt(v, 10, 64); err == nil {
+		return ms, checkMillis("at", ms, 1)
+	}
+	// A URL turns the + of an offset into a space unless the client has percent-encoded it.
+	t, err := time.Parse(time.RFC3339, strings.Replace(v, " ", "+", 1))
+	return t.UnixMilli(), err
+}
+
+// Read as milliseconds since 1970, these numbers are times in 1970 and 1973. Read as seconds, they
+// are times in 2001 and 5138.
+const (
+	minEpochSeconds = 1e9
+	maxEpochSeconds = 1e11
+)
+
+// checkMillis rejects a time, from least upward, that is so small that it must be in seconds.
+func checkMillis(parameter string, ms, least int64) error {
+	if ms < least || ms >= maxEpochSeconds {
+		return nil
+	}
+	return fault.New(fault.Invalid, "the parameter %s must be in milliseconds since 1970, and %d is in the year %d",
+		parameter, ms, time.UnixMilli(ms).UTC().Year()).WithRemedy("multiply seconds since 1970 by 1000")
+}

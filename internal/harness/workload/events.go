@@ -1,0 +1,218 @@
+package workload
+
+import (
+	"context"
+	"encoding/binary"
+	"fmt"
+	"io"
+	"math/rand/v2"
+	"sync/atomic"
+	"time"
+
+	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+	"github.com/almanacdb/almanac/client"
+)
+
+// grace is how long a load waits for its last events after their due time.
+const grace = 30 * time.Second
+
+// publishesPerSecond is a low estimate. Fire uses it to choose the first due time, so that all
+// events are published before.
+const publishesPerSecond = 20_000
+
+// Events is a load on a topic of its own. The first 8 bytes of each payload are the event's
+// number.
+type Events struct {
+	Topic      string
+	Publishers []*client.Client // the clients of the load share them in turn
+	Subscriber *client.Client
+	Payloads   Filler       // with at least 8 bytes
+	IDs        bool         // each event has a message id of 16 bytes
+	Groups     int          // each gets all events; 0 means 1
+	Members    int          // of each group; 0 means 1
+	Refused    int          // percent of the events that a group nacks whenever they come
+	Held       int          // events that the first member of each group acks only after HoldTime
+	Keys       int          // number of ordering keys, which the events have in turn; 0: they have none
+	Ordered    bool         // groups are in ordered mode
+	Conflicts  atomic.Int64 // how often transactions of Handle began anew
+
+	next atomic.Int64
+}
+
+// AtOnce is a due function for events that are due when they are published.
+func AtOnce(int64) time.Time { return time.Time{} }
+
+// Publish returns requests that publish numbered events. due returns the due time of the nth
+// event. A zero time means at once.
+func (e *Events) Publish(due func(n int64) time.Time) func(client int) Request {
+	return func(i int) Request {
+		c := e.Publishers[i%len(e.Publishers)]
+		return func(ctx context.Context, _ *rand.Rand, n int) (int, error) {
+			events := make([]client.NewEvent, n)
+			for k := range events {
+				number := e.next.Add(1) - 1
+				payload := append([]byte(nil), e.Payloads.Value(number)...)
+				binary.BigEndian.PutUint64(payload, uint64(number))
+				events[k] = client.NewEvent{Payload: payload, Due: due(number)}
+				if e.Keys > 0 {
+					events[k].OrderingKey = fmt.Appendf(nil, "%08x", number%int64(e.Keys))
+				}
+				if e.IDs { // in no order, as ids mostly are
+					events[k].MessageID = fmt.Sprintf("%016x", uint64(number)*0x9e3779b97f4a7c15)
+				}
+			}
+			results, err := c.Events.Publish(ctx, e.Topic, events...)
+			done := 0
+			for _, r := range results {
+				if r.Err == nil {
+					done++
+				}
+			}
+			return done, err
+		}
+	}
+}
+
+// subscribe has all members join their groups.
+func (e *Events) subscribe(ctx context.Context) (*receiver, error) {
+	r := &receiver{groups: int64(max(e.Groups, 1)), refuse: e.Refused}
+	for g := range r.groups {
+		o := client.SubscribeOptions{Topic: e.Topic, Group: fmt.Sprintf("bench-%d", g+1), Prefetch: 10_000}
+		if e.Ordered {
+			o.Mode = almanacv1.GroupMode_GROUP_MODE_ORDERED
+		}
+		numbers, hold := new([]uint64), e.Held
+		for range max(e.Members, 1) {
+			s, err := e.Subscriber.Events.Subscribe(ctx, o)
+			if err != nil {
+				return nil, err
+			}
+			r.members = append(r.members, &member{s, numbers, hold})
+			hold = 0
+		}
+	}
+	return r, nil
+}
+
+// Consume receives and acks published events and measures how long it waits for each batch.
+func (e *Events) Consume(ctx context.Context, published int64, while time.Duration) (Tally, error) {
+	r, err := e.subscribe(ctx)
+	if err != nil {
+		return Tally{}, err
+	}
+	t := Tally{Latencies: newHistogram()}
+	start := time.Now()
+	r.expect(published)
+	r.seen = func(_ *client.Event, waited time.Duration) { observe(t.Latencies, waited) }
+	err = r.run(ctx, start.Add(while+grace))
+	t.Ops, t.Errors, t.Elapsed = r.distinct, r.want-r.distinct, time.Since(start)
+	return t, err
+}
+
+// Through publishes events as l says and receives them at the same time. Its operations are what the groups
+// received. Latencies are from the due time to the receipt.
+func (e *Events) Through(ctx context.Context, l Load, w io.Writer) (Tally, error) {
+	r, err := e.subscribe(ctx)
+	if err != nil {
+		return Tally{}, err
+	}
+	latencies := newHistogram()
+	r.seen = func(e *client.Event, _ time.Duration) { observe(latencies, e.Lateness()) }
+	received := make(chan error, 1)
+	until := make(chan int64, 1)
+	start := time.Now()
+	go func() { received <- r.follow(ctx, until) }()
+	l.Request = e.Publish(AtOnce)
+	t, err := l.Run(ctx, w)
+	until <- t.Ops
+	if followErr := <-received; err == nil {
+		err = followErr
+	}
+	t.Errors += r.want - r.distinct
+	t.Ops, t.Elapsed, t.Latencies = r.distinct, time.Since(start), latencies
+	return t, err
+}
+
+// Fired is the result for events that fell due while a subscriber waited. Latencies are from
+// the due time to the receipt.
+type Fired struct {
+	Tally
+	Early   int64         // received before their due time
+	Missing int64         // published but not received
+	Soonest time.Duration // shortest time from due time to receipt; negative if an event came early
+}
+
+// Lateness collects how late events are received. It is not safe for concurrent use.
+type Lateness struct{ f Fired }
+
+// NewLateness returns an empty Lateness.
+func NewLateness() *Lateness {
+	return &Lateness{Fired{Tally: Tally{Latencies: newHistogram()}, Soonest: grace}}
+}
+
+// Observe records an event that was received this long after its due time. late is negative if
+// it came early.
+func (l *Lateness) Observe(late time.Duration) {
+	if late < 0 {
+		l.f.Early++
+	}
+	l.f.Soonest = min(l.f.Soonest, late)
+	l.f.Ops++
+	observe(l.f.Latencies, late)
+}
+
+// Fired returns the result so far. It does not set Missing.
+func (l *Lateness) Fired() Fired { return l.f }
+
+// Fire publishes l.Count events whose due times are spread over the duration over, and measures
+// how late each is received.
+func (e *Events) Fire(ctx context.Context, l Load, over time.Duration, w io.Writer) (Fired, error) {
+	r, err := e.subscribe(ctx)
+	if err != nil {
+		return Fired{}, err
+	}
+	begin := time.Now()
+	start := begin.Add(FireLead(l))
+	lateness := NewLateness()
+	r.expect(l.Count)
+	r.seen = func(e *client.Event, _ time.Duration) { lateness.Observe(e.Lateness()) }
+	received := make(chan error, 1)
+	go func() { received <- r.run(ctx, start.Add(over+grace)) }()
+	l.Request = e.Publish(FireTimes(start, l.Count, over))
+	published, err := l.Run(ctx, w)
+	if late := time.Since(start); late > 0 {
+		fmt.Fprintf(w, "publishing took %s longer than planned; late events were due at once\n", late.Round(time.Millisecond))
+	}
+	if receiveErr := <-received; err == nil {
+		err = receiveErr
+	}
+	if err != nil {
+		return Fired{}, err
+	}
+	f := lateness.Fired()
+	f.Errors, f.Refused, f.Elapsed = published.Errors, published.Refused, time.Since(begin)
+	f.Missing = max(0, published.Ops*r.groups-r.distinct)
+	return f, nil
+}
+
+// FireLead returns how far ahead the first event must fall due, so that all events are
+// published before.
+func FireLead(l Load) time.Duration {
+	rate := l.Rate
+	if rate == 0 {
+		rate = publishesPerSecond
+	}
+	return 2*time.Second + time.Duration(float64(l.Count)/rate*float64(time.Second))
+}
+
+// FireTimes returns a due function that spreads count events evenly over a duration.
+func FireTimes(start time.Time, count int64, over time.Duration) func(n int64) time.Time {
+	return func(n int64) time.Time {
+		return start.Add(time.Duration(float64(over) * float64(n) / float64(count)))
+	}
+}
+
+// PendTimes returns a due function that spreads events over one second.
+func PendTimes(start time.Time) func(n int64) time.Time {
+	return func(n int64) time.Time { return start.Add(time.Duration(n%1000) * time.Millisecond) }
+}

@@ -1,0 +1,67 @@
+package workload
+
+import (
+	"cmp"
+	"context"
+	"encoding/binary"
+	"fmt"
+	"io"
+	"math/rand/v2"
+	"time"
+
+	"github.com/almanacdb/almanac/client"
+)
+
+// Handle publishes events, and then has the clients of l handle l.Count of them as members of one group. A transaction acks a batch, writes a key
+// for each event and publishes another event for it. Latencies are those of batches, from their arrival to the commit.
+func (e *Events) Handle(ctx context.Context, keyspace string, l Load, w io.Writer) (Tally, error) {
+	fmt.Fprintln(w, "publishing the events")
+	first := Load{Clients: 16, Batch: 1000, Count: l.Count + int64(3*l.Clients*l.Batch), Seed: l.Seed, Request: e.Publish(AtOnce)} // members that are done keep some
+	if t, err := first.Run(ctx, io.Discard); err != nil || t.FirstError != nil {
+		return Tally{}, cmp.Or(err, t.FirstError)
+	}
+	r := &receiver{}
+	for range l.Clients {
+		s, err := e.Subscriber.Events.Subscribe(ctx, client.SubscribeOptions{Topic: e.Topic, Group: "bench", Prefetch: 2 * l.Batch})
+		if err != nil {
+			return Tally{}, r.leave(ctx, err)
+		}
+		r.members = append(r.members, &member{Subscription: s})
+	}
+	l.Request = func(i int) Request {
+		c, s := e.Publishers[i%len(e.Publishers)], r.members[i].Subscription
+		return func(ctx context.Context, _ *rand.Rand, n int) (int, error) {
+			ctx, cancel := context.WithTimeout(ctx, grace)
+			defer cancel()
+			batch, err := s.NextBatch(ctx, n)
+			if err != nil {
+				return 0, err
+			}
+			begins := conflicts(&e.Conflicts)
+			if _, err := c.Update(ctx, func(tx *client.Tx) error {
+				begins()
+				return handle(tx.WithKeyspace(keyspace), s, e.Topic, batch)
+			}); err != nil {
+				return 0, err
+			}
+			return len(batch), nil
+		}
+	}
+	t, err := l.Run(ctx, w)
+	return t, r.leave(ctx, err)
+}
+
+// handle does in a transaction what a service does with events: it notes a result for each, and what is to follow in an hour.
+func handle(tx *client.Tx, s *client.Subscription, topic string, batch []*client.Event) error {
+	next := make([]client.NewEvent, len(batch))
+	for i, e := range batch {
+		if err := tx.Put(Key(int(binary.BigEndian.Uint64(e.Payload))), e.Payload); err != nil {
+			return err
+		}
+		next[i] = client.NewEvent{Payload: e.Payload, Delay: time.Hour}
+	}
+	if err := tx.Publish(topic, next...); err != nil {
+		return err
+	}
+	return tx.Ack(s, batch...)
+}

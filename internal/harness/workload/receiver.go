@@ -1,0 +1,176 @@
+package workload
+
+import (
+	"context"
+	"encoding/binary"
+	"slices"
+	"sync"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+
+	"github.com/almanacdb/almanac/client"
+)
+
+// HoldTime is how long members keep the events that they hold before they ack them.
+const HoldTime = 30 * time.Second
+
+// receiver counts the numbered events that groups get.
+type receiver struct {
+	members []*member
+	groups  int64
+	want    int64 // events of all groups together
+
+	mu       sync.Mutex // for the fields below, while members receive
+	distinct int64
+	seen     func(e *client.Event, waited time.Duration) // called only for an event's first delivery to a group
+	refuse   int                                         // of 100 numbers, so many are nacked whenever they come
+}
+
+// member is a member of a group.
+type member struct {
+	*client.Subscription
+	numbers *[]uint64 // one bit for each event that the group got
+	hold    int       // so many of its next events it acks only after HoldTime
+}
+
+// expect says how many events each group gets.
+func (r *receiver) expect(events int64) { r.want = events * r.groups }
+
+// run receives events until all have come or the time has passed. Then it leaves the group.
+func (r *receiver) run(ctx context.Context, until time.Time) error {
+	timed, cancel := context.WithDeadline(ctx, until)
+	defer cancel()
+	err := r.receive(timed)
+	if timed.Err() != nil && ctx.Err() == nil {
+		err = nil // the caller reports missing events as a number
+	}
+	return r.leave(ctx, err)
+}
+
+// follow receives events. published tells it how many there are. It ends when it has them all,
+// or after a grace.
+func (r *receiver) follow(ctx context.Context, published <-chan int64) error {
+	r.want = 1<<63 - 1
+	first, cancel := context.WithCancel(ctx)
+	told := make(chan int64, 1)
+	go func() {
+		told <- <-published
+		cancel()
+	}()
+	err := r.receive(first)
+	if ctx.Err() != nil || first.Err() == nil {
+		cancel()
+		return r.leave(ctx, err)
+	}
+	r.expect(<-told)
+	return r.run(ctx, time.Now().Add(grace))
+}
+
+// receive has all members receive until every event has come.
+func (r *receiver) receive(ctx context.Context) error {
+	ctx, done := context.WithCancel(ctx)
+	defer done()
+	work, ctx := errgroup.WithContext(ctx)
+	for _, m := range r.members {
+		work.Go(func() error {
+			for !r.complete() {
+				asked := time.Now()
+				batch, err := m.NextBatch(ctx, 1000)
+				if err != nil {
+					return err
+				}
+				r.count(m, batch, time.Since(asked))
+				held := batch[:min(m.hold, len(batch))]
+				if len(held) > 0 {
+					m.hold -= len(held)
+					work.Go(func() error { return m.ackLater(ctx, held) })
+				}
+				if err := r.settle(m, batch[len(held):]); err != nil {
+					return err
+				}
+			}
+			done()
+			return nil
+		})
+	}
+	err := work.Wait()
+	if r.complete() {
+		return nil
+	}
+	return err
+}
+
+func (r *receiver) complete() bool {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	return r.distinct >= r.want
+}
+
+// ackLater acks events after HoldTime, or when the load ends.
+func (m *member) ackLater(ctx context.Context, held []*client.Event) error {
+	if err := m.Extend(2*HoldTime, held...); err != nil {
+		return err
+	}
+	pause(ctx, HoldTime)
+	return m.Ack(held...)
+}
+
+func (r *receiver) count(m *member, batch []*client.Event, waited time.Duration) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	for _, e := range batch {
+		if r.first(m.numbers, e) && r.seen != nil {
+			r.seen(e, waited)
+		}
+	}
+}
+
+func (r *receiver) settle(m *member, batch []*client.Event) error {
+	if r.refuse > 0 {
+		var bad []*client.Event
+		batch = slices.DeleteFunc(batch, func(e *client.Event) bool {
+			refused := len(e.Payload) >= 8 && binary.BigEndian.Uint64(e.Payload)%100 < uint64(r.refuse)
+			if refused {
+				bad = append(bad, e)
+			}
+			return refused
+		})
+		if err := m.Nack(client.NackOptions{Error: "refused by the benchmark"}, bad...); err != nil {
+			return err
+		}
+	}
+	return m.Ack(batch...)
+}
+
+// first records an event and says whether it is new to the group.
+func (r *receiver) first(numbers *[]uint64, e *client.Event) bool {
+	if len(e.Payload) < 8 {
+		return false
+	}
+	n := binary.BigEndian.Uint64(e.Payload)
+	if n>>40 != 0 {
+		return false // another load published it
+	}
+	for uint64(len(*numbers)) <= n/64 {
+		*numbers = append(*numbers, 0)
+	}
+	if (*numbers)[n/64]&(1<<(n%64)) != 0 {
+		return false
+	}
+	(*numbers)[n/64] |= 1 << (n % 64)
+	r.distinct++
+	return true
+}
+
+// leave closes the subscriptions and returns the first error.
+func (r *receiver) leave(ctx context.Context, err error) error {
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), grace)
+	defer cancel()
+	for _, m := range r.members {
+		if closeErr := m.Close(ctx); err == nil {
+			err = closeErr
+		}
+	}
+	return err
+}

@@ -1,0 +1,114 @@
+package auth
+
+import (
+	"context"
+	"net/netip"
+	"slices"
+
+	"google.golang.org/grpc/peer"
+	"google.golang.org/protobuf/proto"
+
+	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/disk/audit"
+	"github.com/almanacdb/almanac/internal/statemachine/rbac"
+)
+
+// refused tells the audit that a call was refused, if err says that its caller may not make it.
+func (g *Guard) refused(ctx context.Context, method string, needs []rbac.Grant, err error) {
+	if g.opts.Audit == nil || !refuses(err) {
+		return
+	}
+	e := g.entry(ctx, method, audit.Refused)
+	if c, err := g.Who(ctx); err == nil {
+		if i := slices.IndexFunc(needs, func(need rbac.Grant) bool { return c.May(need) != nil }); i >= 0 {
+			e.Needs = needs[i].String()
+		}
+	}
+	g.opts.Audit.Add(e)
+}
+
+// AuditedCall is an authorized call that gets a line in the audit log when it ends.
+type AuditedCall struct {
+	log   *audit.Log
+	entry audit.Entry
+}
+
+// BeginAudit identifies the caller of an authorized call. It must run before the call, which may
+// revoke the caller's own credentials. It returns nil unless the call needs manage or admin.
+func (g *Guard) BeginAudit(ctx context.Context, method string, needs []rbac.Grant) *AuditedCall {
+	if g.opts.Audit == nil || !Audited(needs) {
+		return nil
+	}
+	return &AuditedCall{g.opts.Audit, g.entry(ctx, method, audit.Done)}
+}
+
+// Audited reports whether the audit log records the authorized calls that need these grants.
+func Audited(needs []rbac.Grant) bool {
+	return slices.ContainsFunc(needs, func(n rbac.Grant) bool {
+		return n.Action == rbac.Manage || n.Action == rbac.Admin
+	})
+}
+
+// End records the result of the call and the allowed fields of its request. It does nothing if c
+// is nil.
+func (c *AuditedCall) End(request any, allowed AuditFields, err error) {
+	if c == nil {
+		return
+	}
+	if err != nil {
+		c.entry.Outcome = audit.Failed
+	}
+	if m, ok := request.(proto.Message); ok {
+		c.entry.Request = allowed.encode(m)
+	}
+	c.log.Add(c.entry)
+}
+
+// LoggedIn tells the audit that somebody has shown a password. err says why it does not prove the user; nil if it does.
+func (g *Guard) LoggedIn(ctx context.Context, method, user string, err error) {
+	if g.opts.Audit == nil {
+		return
+	}
+	e := g.entry(ctx, method, audit.Done)
+	if refuses(err) {
+		e.Outcome = audit.Refused
+	} else if err != nil {
+		e.Outcome = audit.Failed
+	}
+	e.User, e.Proof = user, "password"
+	g.opts.Audit.Add(e)
+}
+
+// refuses says whether an error is about who the caller is.
+func refuses(err error) bool {
+	kind := fault.KindOf(err)
+	return kind == fault.PermissionDenied || kind == fault.Unauthenticated || kind == fault.RateLimited
+}
+
+// entry says who makes a call, and what became of it.
+func (g *Guard) entry(ctx context.Context, method, outcome string) audit.Entry {
+	e := audit.Entry{Method: method, Outcome: outcome}
+	if c, err := g.Who(ctx); err == nil {
+		e.User, e.Proof = c.User, c.Proof
+	} else {
+		e.User, e.Proof = rejectedCredentials(visitorOf(ctx))
+	}
+	if p, ok := peer.FromContext(ctx); ok {
+		if from, err := netip.ParseAddrPort(p.Addr.String()); err == nil {
+			e.Address = from.Addr().Unmap().String()
+		}
+	}
+	return e
+}
+
+// rejectedCredentials describes credentials that do not authenticate their caller. Only a
+// certificate still identifies a user then, because the handshake has verified it.
+func rejectedCredentials(v *visitor) (user, proof string) {
+	switch {
+	case v.token == "":
+		return v.name, "certificate"
+	case isLogin(v.token):
+		return "", "invalid login"
+	}
+	return "", "unknown token"
+}

@@ -1,0 +1,70 @@
+package auth
+
+import (
+	"fmt"
+	"slices"
+	"strings"
+
+	"google.golang.org/protobuf/encoding/protojson"
+	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/reflect/protoreflect"
+)
+
+// AuditFields lists the fields of a request that may appear in the audit log. Each is the path of a
+// scalar field, such as "user.name". A path that ends at a message allows nothing, so a field that
+// is added to the API stays out of the log until it is listed.
+type AuditFields []string
+
+// maxAuditedRequestBytes limits the JSON of a request. The log has only the size of a larger one.
+const maxAuditedRequestBytes = 64 << 10
+
+// encode returns the allowed fields of a request as JSON.
+func (allowed AuditFields) encode(request proto.Message) string {
+	filtered := allowed.filter(request.ProtoReflect(), "").Interface()
+	b, err := protojson.MarshalOptions{UseProtoNames: true}.Marshal(filtered)
+	if err != nil || len(b) > maxAuditedRequestBytes {
+		return fmt.Sprintf(`"%d bytes"`, proto.Size(request))
+	}
+	return string(b)
+}
+
+// filter returns a message with only the allowed fields of m, whose paths begin with prefix.
+func (allowed AuditFields) filter(m protoreflect.Message, prefix string) protoreflect.Message {
+	to := m.New()
+	m.Range(func(f protoreflect.FieldDescriptor, v protoreflect.Value) bool {
+		path := prefix + string(f.Name())
+		switch {
+		case f.Message() == nil:
+			if slices.Contains(allowed, path) {
+				to.Set(f, v)
+			}
+		case f.IsMap() || !slices.ContainsFunc(allowed, func(p string) bool { return strings.HasPrefix(p, path+".") }):
+		case f.IsList():
+			list := to.Mutable(f).List()
+			for i := range v.List().Len() {
+				list.Append(protoreflect.ValueOfMessage(allowed.filter(v.List().Get(i).Message(), path+".")))
+			}
+		default:
+			to.Set(f, protoreflect.ValueOfMessage(allowed.filter(v.Message(), path+".")))
+		}
+		return true
+	})
+	return to
+}
+
+// Check returns an error if a path does not lead to a scalar field of the request.
+func (allowed AuditFields) Check(request protoreflect.MessageDescriptor) error {
+	for _, path := range allowed {
+		m := request
+		for name := range strings.SplitSeq(path, ".") {
+			if m == nil || m.IsMapEntry() || m.Fields().ByName(protoreflect.Name(name)) == nil {
+				return fmt.Errorf("%s has no field %s", request.FullName(), path)
+			}
+			m = m.Fields().ByName(protoreflect.Name(name)).Message()
+		}
+		if m != nil {
+			return fmt.Errorf("field %s of %s must be a scalar", path, request.FullName())
+		}
+	}
+	return nil
+}

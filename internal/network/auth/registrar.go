@@ -1,0 +1,135 @@
+package auth
+
+import (
+	"context"
+	"errors"
+
+	"google.golang.org/grpc"
+
+	"github.com/almanacdb/almanac/internal/core/invariant"
+	"github.com/almanacdb/almanac/internal/statemachine/rbac"
+)
+
+// Rule returns what a call needs. Its errors are about the request.
+type Rule func(ctx context.Context, request any) ([]rbac.Grant, error)
+
+// Needs makes a rule of a function that returns what a request of one type needs.
+func Needs[R any](f func(R) ([]rbac.Grant, error)) Rule {
+	return func(_ context.Context, request any) ([]rbac.Grant, error) { return f(request.(R)) }
+}
+
+// Always is the rule of calls that need the same grants, whatever they ask for.
+func Always(grants ...rbac.Grant) Rule {
+	return func(context.Context, any) ([]rbac.Grant, error) { return grants, nil }
+}
+
+// Public and Authenticated state their requirements with these values, because no grant expresses
+// them. The guard never returns them to a caller.
+var (
+	errPublic        = errors.New("the call needs no credentials")
+	errAuthenticated = errors.New("the call needs valid credentials")
+)
+
+// Public is the rule of unary calls that need no credentials and ignore invalid ones. A client that
+// logs in again may still send its expired token.
+func Public(context.Context, any) ([]rbac.Grant, error) { return nil, errPublic }
+
+// Authenticated is the rule of calls that need no particular grant, but are closed to strangers. See
+// rbac.Caller.Admitted.
+func Authenticated(context.Context, any) ([]rbac.Grant, error) { return nil, errAuthenticated }
+
+// Registrar registers services whose calls a guard judges.
+type Registrar struct {
+	grpc.ServiceRegistrar
+	Guard *Guard
+	// Rules has the rule of every method, by its full name.
+	Rules map[string]Rule
+	// AuditFields has the request fields that the audit log may record, by the full name of the method.
+	AuditFields map[string]AuditFields
+	// Status converts a fault into the status of a call.
+	Status func(context.Context, error) error
+}
+
+// RegisterService implements grpc.ServiceRegistrar. No node starts with a method that has no rule.
+func (r *Registrar) RegisterService(d *grpc.ServiceDesc, service any) {
+	guarded := *d
+	guarded.Methods, guarded.Streams = make([]grpc.MethodDesc, len(d.Methods)), make([]grpc.StreamDesc, len(d.Streams))
+	for i, m := range d.Methods {
+		guarded.Methods[i] = grpc.MethodDesc{MethodName: m.MethodName, Handler: r.unary("/"+d.ServiceName+"/"+m.MethodName, m.Handler)}
+	}
+	for i, s := range d.Streams {
+		s.Handler = r.stream("/"+d.ServiceName+"/"+s.StreamName, s.Handler)
+		guarded.Streams[i] = s
+	}
+	r.ServiceRegistrar.RegisterService(&guarded, service)
+}
+
+func (r *Registrar) rule(method string) Rule {
+	rule := r.Rules[method]
+	if rule == nil {
+		invariant.Violated("method %s has no rule that says who may call it", method)
+	}
+	return rule
+}
+
+func (r *Registrar) unary(method string, handle grpc.MethodHandler) grpc.MethodHandler {
+	rule, fields := r.rule(method), r.AuditFields[method]
+	return func(service any, ctx context.Context, receive func(any) error, around grpc.UnaryServerInterceptor) (any, error) {
+		return handle(service, ctx, receive, func(ctx context.Context, request any, info *grpc.UnaryServerInfo, do grpc.UnaryHandler) (any, error) {
+			judged := func(ctx context.Context, request any) (any, error) {
+				needs, err := r.Guard.judge(ctx, method, rule, request)
+				if err != nil {
+					return nil, r.Status(ctx, err)
+				}
+				audited := r.Guard.BeginAudit(ctx, method, needs)
+				answer, err := do(ctx, request)
+				audited.End(request, fields, err)
+				return answer, err
+			}
+			if around == nil {
+				return judged(ctx, request)
+			}
+			return around(ctx, request, info, judged)
+		})
+	}
+}
+
+func (r *Registrar) stream(method string, handle grpc.StreamHandler) grpc.StreamHandler {
+	rule := r.rule(method)
+	return func(service any, s grpc.ServerStream) error {
+		w := r.Guard.newWatch(s.Context(), method)
+		defer w.close()
+		err := handle(service, &stream{ServerStream: s, registrar: r, rule: rule, watch: w})
+		if err != nil && w.refused() != nil {
+			return r.Status(s.Context(), w.refused())
+		}
+		return err
+	}
+}
+
+// stream is a stream of a client. What its first message needs is looked at again whenever rights change.
+type stream struct {
+	grpc.ServerStream
+	registrar *Registrar
+	rule      Rule
+	watch     *watch
+	opened    bool // the first message has come. Only RecvMsg uses it
+}
+
+// Context implements grpc.ServerStream.
+func (s *stream) Context() context.Context { return s.watch.ctx }
+
+// RecvMsg implements grpc.ServerStream.
+func (s *stream) RecvMsg(m any) error {
+	if err := s.ServerStream.RecvMsg(m); err != nil {
+		return err
+	}
+	if !s.opened {
+		s.opened = true
+		s.watch.require(s.rule(s.watch.ctx, m))
+	}
+	if err := s.watch.refused(); err != nil {
+		return s.registrar.Status(s.watch.ctx, err)
+	}
+	return nil
+}

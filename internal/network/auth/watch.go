@@ -1,0 +1,111 @@
+package auth
+
+import (
+	"context"
+	"errors"
+	"maps"
+	"slices"
+	"sync"
+
+	"github.com/almanacdb/almanac/internal/statemachine/rbac"
+)
+
+// watch cancels a stream or a waiting call when its caller loses permission for it.
+type watch struct {
+	guard  *Guard
+	method string
+	ctx    context.Context
+	cancel context.CancelCauseFunc
+
+	mu            sync.Mutex
+	needs         []rbac.Grant
+	authenticated bool // the rule is Authenticated
+	refusal       error
+}
+
+// watchSet holds the watches of the calls in progress.
+type watchSet struct {
+	mu  sync.Mutex
+	all map[*watch]struct{}
+}
+
+// Watch is for unary calls that wait. The returned context ends when the caller's credentials become
+// invalid or no longer cover needs. The handler must call done, which returns that error, if any.
+func (g *Guard) Watch(ctx context.Context, method string, needs ...rbac.Grant) (_ context.Context, done func() error) {
+	w := g.newWatch(ctx, method)
+	w.require(needs, nil)
+	return w.ctx, func() error {
+		w.close()
+		return w.refused()
+	}
+}
+
+func (g *Guard) newWatch(ctx context.Context, method string) *watch {
+	w := &watch{guard: g, method: method}
+	w.ctx, w.cancel = context.WithCancelCause(context.WithValue(ctx, visitorKey{}, visitorOf(ctx)))
+	g.watches.mu.Lock()
+	defer g.watches.mu.Unlock()
+	if g.watches.all == nil {
+		g.watches.all = make(map[*watch]struct{})
+	}
+	g.watches.all[w] = struct{}{}
+	return w
+}
+
+func (w *watch) close() {
+	w.guard.watches.mu.Lock()
+	delete(w.guard.watches.all, w)
+	w.guard.watches.mu.Unlock()
+	w.cancel(nil)
+}
+
+// require records the result of the call's rule, and checks the caller against it.
+func (w *watch) require(needs []rbac.Grant, err error) {
+	w.mu.Lock()
+	if w.authenticated = errors.Is(err, errAuthenticated); !w.authenticated {
+		w.needs, w.refusal = needs, err
+	}
+	w.mu.Unlock()
+	w.check()
+}
+
+// check cancels the call if its caller may no longer make it. A stream that requires nothing is left
+// alone: each call in it is checked separately.
+func (w *watch) check() {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	if w.refusal == nil && (w.authenticated || len(w.needs) > 0) {
+		c, err := w.guard.Caller(w.ctx)
+		if err == nil && c != nil {
+			if err = c.May(w.needs...); err == nil && w.authenticated {
+				err = c.Admitted()
+			}
+		}
+		w.refusal = err
+		w.guard.refused(w.ctx, w.method, w.needs, err)
+	}
+	if w.refusal != nil {
+		w.cancel(w.refusal)
+	}
+}
+
+func (w *watch) refused() error {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	return w.refusal
+}
+
+// JudgeStreams ends the streams and waiting calls whose callers have lost permission for them. Call it
+// periodically, because credentials also expire.
+func (g *Guard) JudgeStreams() {
+	// Without records, a check would block the goroutine that is about to install them.
+	if !g.hasRecords() || g.Open() && !g.opts.Encrypted {
+		return
+	}
+	g.watches.mu.Lock()
+	all := slices.Collect(maps.Keys(g.watches.all))
+	g.watches.mu.Unlock()
+	for _, w := range all {
+		w.check()
+	}
+}

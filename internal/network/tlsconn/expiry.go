@@ -1,0 +1,35 @@
+package tlsconn
+
+import (
+	"crypto/x509"
+	"slices"
+	"time"
+)
+
+// expiry returns when the last of some verified chains becomes invalid; zero if there is none.
+func expiry(chains [][]*x509.Certificate) (last time.Time) {
+	for _, chain := range chains {
+		first := slices.MinFunc(chain, func(a, b *x509.Certificate) int { return a.NotAfter.Compare(b.NotAfter) })
+		if first.NotAfter.After(last) {
+			last = first.NotAfter
+		}
+	}
+	return last
+}
+
+// CloseExpired closes the connections whose other end authenticated with a certificate that has
+// expired since. Closing, unlike rejecting calls, lets a client reconnect with a renewed certificate.
+func (s *Seal) CloseExpired() {
+	now := s.dir.Now()
+	var expired []*Conn
+	s.mu.Lock()
+	for c := range s.open {
+		if !c.expires.IsZero() && now.After(c.expires) {
+			expired = append(expired, c)
+		}
+	}
+	s.mu.Unlock()
+	for _, c := range expired {
+		_ = c.NetConn().Close()
+	}
+}

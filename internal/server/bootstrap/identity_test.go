@@ -1,0 +1,142 @@
+package bootstrap
+
+import (
+	"cmp"
+	"encoding/hex"
+	"errors"
+	"log/slog"
+	"strings"
+	"testing"
+
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/disk/datadir"
+	"github.com/almanacdb/almanac/internal/disk/engine"
+	"github.com/almanacdb/almanac/internal/disk/logstore"
+	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
+)
+
+// One process of a node at a time is taken: a copy of a data directory must not vote beside the original.
+func TestAProcessOfTheSameNodeIsTakenOrRefused(t *testing.T) {
+	was := base.Incarnation{Directory: 2, Starts: 5, Process: 77}
+	for name, c := range map[string]struct {
+		is        base.Incarnation
+		instance  base.InstanceID // 0: the same
+		elsewhere bool
+		want      fault.Kind
+	}{
+		"the same":                         {is: was},
+		"the same, on another connection":  {is: was, elsewhere: true},
+		"after a restart":                  {is: base.Incarnation{Directory: 2, Starts: 6, Process: 1}},
+		"after a restart, the other lives": {is: base.Incarnation{Directory: 2, Starts: 6, Process: 1}, elsewhere: true, want: fault.Unavailable},
+		"on a new directory":               {is: base.Incarnation{Directory: 3, Starts: 1, Process: 1}},
+		"on an old copy":                   {is: base.Incarnation{Directory: 2, Starts: 4, Process: 1}, want: fault.Invalid},
+		"on a copy, started as often":      {is: base.Incarnation{Directory: 2, Starts: 5, Process: 1}, want: fault.Invalid},
+		"on the directory before":          {is: base.Incarnation{Directory: 1, Starts: 9, Process: 1}, want: fault.Invalid},
+		"after the loss of a copy":         {is: base.Incarnation{Directory: 2, Starts: 9, Process: 1}, instance: 8, want: fault.Invalid},
+	} {
+		t.Run(name, func(t *testing.T) {
+			d := NewDirectory([]base.NodeDescriptor{{Node: 3, Peer: "old:1", Instance: 7, Incarnation: was}})
+			n := base.NodeDescriptor{Node: 3, Peer: "new:1", Instance: cmp.Or(c.instance, 7), Incarnation: c.is}
+			if err := d.Meet(n, c.elsewhere); fault.KindOf(err) != c.want {
+				t.Fatalf("%v", err)
+			}
+			if addr, _ := d.Peer(3); c.is != was && (addr == "new:1") != (c.want == 0) {
+				t.Errorf("afterwards node 3 is looked for at %s", addr)
+			}
+		})
+	}
+	d := NewDirectory([]base.NodeDescriptor{{Node: 3, Peer: "new:1", Incarnation: was}})
+	if moved := d.Learn([]base.NodeDescriptor{{Node: 3, Peer: "old:1"}}); len(moved) != 0 {
+		t.Errorf("an older record moved %v", moved)
+	}
+}
+
+// The copy beside the stores is written after the record in the log store. A record of an
+// earlier start is what a store leaves that lost its end.
+func TestALogStoreThatIsOlderThanTheCopyIsDamaged(t *testing.T) {
+	p := places(t, 1)[0]
+	first := p.start(t)
+	if err := first.self.FormAlone(); err != nil {
+		t.Fatal(err)
+	}
+	first.stop()
+	second := p.start(t)
+	second.stop()
+	b := second.log.NewBatch()
+	b.SetNode(first.self.Identity().Encode())
+	if err := b.Commit(true); err != nil {
+		t.Fatal(err)
+	}
+	dir, err := datadir.Open(p.path)
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer dir.Close()
+	if err := NewSelf(base.NodeDescriptor{}, slog.New(slog.DiscardHandler)).Load(second.log, dir); fault.KindOf(err) != fault.Corrupt {
+		t.Errorf("%v", err)
+	}
+}
+
+// A node whose stores were set aside is the same node, and another instance, even if that takes two
+// attempts. The stores before are of no use any more.
+func TestRenew(t *testing.T) {
+	p := places(t, 1)[0]
+	x := p.start(t)
+	if err := x.self.FormAlone(); err != nil {
+		t.Fatal(err)
+	}
+	before := x.self.Descriptor()
+	x.stop()
+	dir, err := datadir.Open(p.path)
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer dir.Close()
+	if err := errors.Join(Renew(dir), Renew(dir)); err != nil {
+		t.Fatal(err)
+	}
+	load := func(log *logstore.Store) (base.NodeDescriptor, error) {
+		self := NewSelf(base.NodeDescriptor{}, slog.New(slog.DiscardHandler))
+		err := self.Load(log, dir)
+		return self.Descriptor(), err
+	}
+	if _, err := load(x.log); fault.KindOf(err) != fault.Corrupt {
+		t.Errorf("the lost store is back: %v", err)
+	}
+	for start := range uint64(2) {
+		empty := x.log
+		if start == 0 {
+			if empty, err = logstore.Open(engine.NewMem(engine.MemOptions{WAL: true})); err != nil {
+				t.Fatal(err)
+			}
+			x.log = empty
+		}
+		after, err := load(empty)
+		if want := (base.Incarnation{Directory: 3, Starts: start + 1}); err != nil || after.Node != before.Node || after.Instance == before.Instance || after.Incarnation != want {
+			t.Errorf("it was %+v and is %+v: %v", before, after, err)
+		}
+	}
+	if empty, err := logstore.Open(engine.NewMem(engine.MemOptions{WAL: true})); err != nil {
+		t.Fatal(err)
+	} else if _, err := load(empty); fault.KindOf(err) != fault.Corrupt {
+		t.Errorf("the new store is lost too: %v", err)
+	}
+}
+
+// These bytes are on disk: they must never change while the format stays.
+func TestNodeRecordOnDisk(t *testing.T) {
+	n := base.NodeDescriptor{Node: 1, Peer: "a:2"}
+	id := &Identity{
+		Node: 1, Instance: 7, Directory: 2, Starts: 300, Founded: true,
+		Bootstrap: catalogue.Bootstrap{Cluster: base.ClusterID{9}, Nodes: []base.NodeDescriptor{n}}, Known: []base.NodeDescriptor{n},
+		System: base.RangeDescriptor{Range: base.SystemRange, SpanEpoch: 1, ConfigEpoch: 5, Protocol: base.ProtocolRaft},
+	}
+	zeros := func(n int) string { return strings.Repeat("00", n) }
+	node := "01" + "00" + "03613a32" + "00" + "00" + zeros(8) + "00" + "00" + "00"
+	want := "01" + "01" + zeros(7) + "07" + "02" + "ac02" + "09" + zeros(15) + "01" + node + "01" + "01" + node +
+		"01" + "00" + "00" + "01" + "05" + "01" + "00" + "00" + "00" + "00"
+	if got := hex.EncodeToString(id.Encode()); got != want {
+		t.Errorf("the node record is\n%s on disk, want\n%s", got, want)
+	}
+}

@@ -1,0 +1,65 @@
+package bootstrap
+
+import (
+	"bytes"
+	"maps"
+	"slices"
+
+	"github.com/almanacdb/almanac/internal/core/codec"
+	"github.com/almanacdb/almanac/internal/statemachine/rbac"
+)
+
+// rootFormat is the version of the format of root's saved records. On disk; it only goes up.
+const rootFormat = 1
+
+// SaveRoot keeps the records that authenticate root, so that root can use the node after a restart
+// without a quorum. It writes only if they have changed.
+func (s *Self) SaveRoot(b *rbac.Book) error {
+	record := encodeRoot(b.RootOnly())
+	if saved, _, _ := s.dir.Root(); bytes.Equal(saved, record) {
+		return nil
+	}
+	return s.dir.SaveRoot(record)
+}
+
+// SavedRoot returns the records of SaveRoot; nil if there are none.
+func (s *Self) SavedRoot() (*rbac.Book, error) {
+	record, ok, err := s.dir.Root()
+	if err != nil || !ok {
+		return nil, err
+	}
+	return decodeRoot(record)
+}
+
+func encodeRoot(b *rbac.Book) []byte {
+	root := b.Users[rbac.Root]
+	// A login is valid if its change number is at least root.Since. Saving that number instead of the
+	// latest one keeps the record the same when only other users change.
+	rules := rbac.Rules{On: true, Changes: root.Since, Secrets: b.Rules.Secrets}
+	record := rbac.AppendRules([]byte{rootFormat}, &rules)
+	record = codec.AppendList(record, slices.Sorted(maps.Keys(b.Tokens)), func(record []byte, name *string) []byte {
+		return rbac.AppendToken(record, b.Tokens[*name])
+	})
+	return rbac.AppendUser(record, root) // last, because it ends with optional fields
+}
+
+func decodeRoot(record []byte) (*rbac.Book, error) {
+	const what = "root's saved records"
+	r := codec.NewReader(record)
+	r.Format(rootFormat, what)
+	var rules rbac.Rules
+	rbac.ReadRules(&r, &rules)
+	tokens := codec.List(&r, 1, func(r *codec.Reader, t **rbac.Token) {
+		*t = &rbac.Token{}
+		rbac.ReadToken(r, *t)
+	})
+	var root rbac.User
+	rbac.ReadUser(&r, &root)
+	if !rules.On || root.Name != rbac.Root || root.Deleted {
+		r.Fail("they do not restrict access to root")
+	}
+	if err := r.End(what); err != nil {
+		return nil, err
+	}
+	return rbac.NewBook(rules, []*rbac.User{&root}, nil, tokens), nil
+}

@@ -1,0 +1,365 @@
+package allocator
+
+import (
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/clock"
+	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/core/keys"
+	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
+)
+
+// hang has the disk of a node save nothing of a range for some time.
+func (v *View) hang(on base.NodeID, id base.RangeID, d time.Duration) {
+	r := v.replica(on, id)
+	r.WaitsFor, r.WaitedMS = r.Replica, uint64(d.Milliseconds())
+	v.Report(on, false, []Replica{r}, nil)
+}
+
+// A chain's state says for which node it waits, and what helps.
+func TestChainStates(t *testing.T) {
+	const id = 10
+	node := func(id base.NodeID, instance base.InstanceID, v *View) {
+		n := catalogue.Node{NodeDescriptor: base.NodeDescriptor{Node: id, Instance: instance, Peer: "a:1"}}
+		if err := v.Catalogue.Put(catalogue.NodeKey(id), catalogue.NodeTable.Encode(&n)); err != nil {
+			t.Fatal(err)
+		}
+	}
+	for _, x := range []struct {
+		what, chain string
+		change      func(v *View)
+		state       string
+		waits       string // parts of the sentence
+	}{
+		{"all is well", "1 2 3", func(*View) {}, ChainServing, ""},
+		{"one is away", "1 2 3-", func(v *View) { v.Nodes[13].Heard -= clock.Mono(20 * time.Second) }, ChainRepairing, "node 13 (out, silent for 20s)|start it again|5m0s after"},
+		{"one may hold a lease", "1 2 3", func(v *View) {
+			v.Nodes[13].Heard -= clock.Mono(4 * time.Second)
+			v.Leases.Grant(13, 0, minute)
+		}, ChainRepairing, "node 13 does not answer|by itself"},
+		{"one has been silent for a moment, and holds up its neighbour", "1 2 3", func(v *View) {
+			v.Nodes[13].Heard -= clock.Mono(2 * time.Second)
+			r := v.replica(12, id)
+			r.WaitsFor, r.WaitedMS = 3, 1500
+			v.Report(12, false, []Replica{r}, nil)
+		}, ChainRepairing, "node 12 has waited 1.5s for node 13|without that node"},
+		{"one gets its data", "1 2 3~", func(v *View) {
+			r := v.replica(13, id)
+			r.Commit = 100
+			v.Report(13, false, []Replica{r}, nil)
+		}, ChainRepairing, "node 13 (syncing)|100 log entries of 5000"},
+		{"a disk hangs", "1 2 3", func(v *View) { v.hang(13, id, 4*time.Second) }, ChainRepairing, "the disk of node 13 saves nothing|by itself"},
+		{"a disk has hung since its replica was put out", "1 2 3-", func(v *View) { v.hang(13, id, time.Minute) }, ChainRepairing, "node 13 (out): its disk saves nothing"},
+		{"a disk has hung for long", "1 2 3-", func(v *View) { v.hang(13, id, 6*time.Minute) }, ChainRepairing, "the disk of node 13 has saved nothing for 6m0s"},
+		{"it changes its protocol", "1 2 3", func(v *View) {
+			r := v.replica(12, id)
+			r.Next = base.ProtocolRaft
+			v.Report(12, false, []Replica{r}, nil)
+		}, ChainSwitching, "node 11 has not reached the end of its log"},
+		{"one is missing, and no node is free", "1 2", func(*View) {}, ChainShort, "2 replicas of 3|--join"},
+		{"the last one with all data is silent", "1 2+ 3-", func(v *View) { v.Nodes[11].Heard -= clock.Mono(50 * time.Second) },
+			ChainUnavailable, "node 11 (serving, silent for 50s) has all data|start it again|recover 10 --from 12"},
+		{"the last one with all data has lost them", "1 2+ 3-", func(v *View) {
+			node(11, 5, v)
+		}, ChainLost, "node 11 has lost its stores|from a copy"},
+		{"nobody has reported yet", "1 2 3", func(v *View) {
+			v.Since = minute
+			v.Forget(12)
+		}, ChainRepairing, "new leader"},
+	} {
+		v := view(t, 0)
+		v.DownAfter = 5 * time.Minute
+		d := catalogue.NewRange(id, keys.KeyspaceSpan(7), 7, 0, nil)
+		if err := v.Catalogue.Put(catalogue.KeyspaceKey("k"), catalogue.KeyspaceTable.Encode(&catalogue.Keyspace{ID: 7, Name: "k", Protocol: base.ProtocolChain, Replicas: 3})); err != nil {
+			t.Fatal(err)
+		}
+		d.Protocol, d.ConfigEpoch, d.Term, d.NextReplica = base.ProtocolChain, 7, 5, 9
+		d.Replicas = recorded(x.chain).Members
+		for i := range d.Replicas {
+			d.Replicas[i].Instance = 0
+		}
+		v.hold(t, d)
+		for _, r := range d.Replicas {
+			node(r.Node, 0, v)
+			is := Replica{Range: id, Replica: r.Replica, ConfigEpoch: 7, Active: r.Role != base.RoleOut, Effective: r.Role == base.RoleServing, Commit: 5000}
+			v.Report(r.Node, true, []Replica{is}, nil).Heard = minute
+		}
+		x.change(v)
+		list, next := v.Look(minute).ChainStates(catalogue.RangesSpan())
+		if len(list) != 1 || next != nil || list[0].Range != id || list[0].Wanted != 3 || len(list[0].Members) != len(d.Replicas) {
+			t.Errorf("%s: %+v, %q", x.what, list, next)
+			continue
+		}
+		if list[0].State != x.state || x.waits == "" && list[0].Waits != "" {
+			t.Errorf("%s: it is %s, %q", x.what, list[0].State, list[0].Waits)
+		}
+		for _, part := range strings.Split(x.waits, "|") {
+			if !strings.Contains(list[0].Waits, part) {
+				t.Errorf("%s: %q, want %q", x.what, list[0].Waits, part)
+			}
+		}
+		for i, m := range list[0].Members {
+			if whole := d.Replicas[i].Role == base.RoleServing && x.state != ChainLost && v.Alive(d.Replicas[i].Node, minute); whole != (m.Why == "") {
+				t.Errorf("%s: of node %d it says %q", x.what, d.Replicas[i].Node, m.Why)
+			}
+		}
+	}
+}
+
+// Large clusters have more chains than one answer has room for.
+func TestChainStatesByPart(t *testing.T) {
+	v := view(t, 1, 1)
+	const many = chainsAtOnce + 7
+	for i := range base.RangeID(many) {
+		d := catalogue.NewRange(10+i, keys.KeyspaceSpan(7+base.KeyspaceID(i)), 7+base.KeyspaceID(i), 0, []base.NodeID{1})
+		d.Protocol, d.Replicas[0].Role = base.ProtocolChain, base.RoleServing
+		v.hold(t, d)
+	}
+	seen := 0
+	for of := catalogue.RangesSpan(); ; {
+		list, next := v.Look(minute).ChainStates(of)
+		for _, c := range list {
+			if c.Range != base.RangeID(10+seen) {
+				t.Fatalf("range %d comes after %d others", c.Range, seen)
+			}
+			seen++
+		}
+		if of.Start = next; next == nil {
+			break
+		}
+	}
+	if seen != many {
+		t.Errorf("%d of %d chains", seen, many)
+	}
+}
+
+func TestChainState(t *testing.T) {
+	v := view(t, 3, 1, 2, 3)
+	v.hold(t, catalogue.NewRange(10, keys.KeyspaceSpan(7), 7, 0, []base.NodeID{1, 2, 3}))
+	if _, err := v.Look(minute).ChainState(10); fault.KindOf(err) != fault.Invalid || !strings.Contains(err.Error(), "no chain") {
+		t.Errorf("of a range with raft: %v", err)
+	}
+	if _, err := v.Look(minute).ChainState(11); fault.KindOf(err) != fault.NotFound {
+		t.Errorf("of no range: %v", err)
+	}
+}
+
+// Users choose the order of the write path. Others stay behind it.
+func TestReorder(t *testing.T) {
+	for _, x := range []struct {
+		what, chain string
+		nodes       []base.NodeID
+		want        string // the record, or part of the error
+	}{
+		{"another head", "1 2 3", []base.NodeID{13, 11, 12}, "3 1 2 in term 8: a user wants this order"},
+		{"another tail", "1 2 3", []base.NodeID{11, 13, 12}, "1 3 2 in term 5: a user wants this order"},
+		{"one that joins moves, one that is out does not", "1 2+ 3 4-", []base.NodeID{11, 13, 12}, "1 3 2+ 4- in term 5: a user wants this order"},
+		{"as it is", "1 2+ 3-", []base.NodeID{11, 12}, ""},
+		{"nobody", "1 2", nil, "node 11 is missing"},
+		{"one is missing", "1 2", []base.NodeID{12}, "node 11 is missing"},
+		{"one twice", "1 2", []base.NodeID{12, 12}, "node 12 is named twice"},
+		{"a stranger", "1 2", []base.NodeID{12, 11, 14}, "do not pass through node 14"},
+		{"one that is out", "1 2-", []base.NodeID{11, 12}, "do not pass through node 12"},
+		{"a head that may lack data", "1 2+", []base.NodeID{12, 11}, "node 12 may lack data"},
+	} {
+		c := chained(x.chain)
+		to, err := c.inOrder(x.nodes)
+		switch {
+		case err != nil:
+			if x.want == "" || !strings.Contains(err.Error(), x.want) || fault.KindOf(err) != fault.Invalid {
+				t.Errorf("%s: %v, want %q", x.what, err, x.want)
+			}
+		case slices.Equal(to, c.replicas()):
+			if x.want != "" {
+				t.Errorf("%s: nothing changes, want %q", x.what, x.want)
+			}
+		default:
+			if d := c.decide(to, "a user wants this order"); d.String() != x.want || c.Allows(d.Record) != nil {
+				t.Errorf("%s: %q, want %q; %v", x.what, d, x.want, c.Allows(d.Record))
+			}
+		}
+	}
+	c := chained("1 2")
+	c.silence(2)
+	if _, err := c.inOrder([]base.NodeID{12, 11}); err == nil || !strings.Contains(err.Error(), "does not answer") {
+		t.Errorf("a silent head: %v", err)
+	}
+}
+
+// A user moves a chain's head to another node. That gets all data first, and then the order is done.
+func TestMoveInAChain(t *testing.T) {
+	v := view(t, 4, 1, 2, 3, 4)
+	d := catalogue.NewRange(10, keys.KeyspaceSpan(7), 7, 0, []base.NodeID{1, 2, 3})
+	d.Protocol, d.ConfigEpoch, d.Term = base.ProtocolChain, 7, 7
+	for i := range d.Replicas {
+		d.Replicas[i].Role = base.RoleServing
+	}
+	v.hold(t, d)
+	if err := v.Look(minute).MayMove(catalogue.Move{Range: 10, To: 2}); err == nil || !strings.Contains(fault.As(err).Remedy, "chain reorder") {
+		t.Errorf("a transfer of leadership: %v", err)
+	}
+	order := catalogue.Move{Range: 10, From: 1, To: 4}
+	if err := v.Look(minute).MayMove(order); err != nil {
+		t.Fatal(err)
+	}
+	v.move(t, order)
+	var steps []string
+	for range 10 {
+		for _, r := range d.Replicas {
+			v.Report(r.Node, true, []Replica{{Range: 10, Replica: r.Replica, ConfigEpoch: d.ConfigEpoch, Active: true, Effective: true, Commit: 9}}, nil).Heard = minute
+		}
+		look := v.Look(minute)
+		if ended, why := look.Ended(); len(ended) == 1 && why[0] == "" {
+			break
+		}
+		if all := look.Operators(); len(all) != 1 || all[0].Kind != KindMove || !all[0].Ordered {
+			t.Errorf("the operators are %+v", all)
+		}
+		for _, s := range look.Chains() {
+			steps = append(steps, s.String())
+			d.ConfigEpoch, d.Term, d.Replicas = s.Record.Epoch, s.Record.Term, s.Record.Members
+			v.hold(t, d)
+		}
+	}
+	const why = ": a user moves it from node 1 to node 4"
+	want := []string{"2 1 3 in term 8" + why, "2 1 3 4~ in term 8: it has 2 replicas of 3", "2 1 3 4+ in term 8: node 4 has almost all data", "2 1 3 4 in term 8: node 4 has all data", "2 3 4 in term 8" + why}
+	if !slices.Equal(steps, want) {
+		t.Errorf("the steps are %q, want %q", steps, want)
+	}
+	if _, stays := d.ReplicaOn(1); stays || len(d.Replicas) != 3 {
+		t.Errorf("now it is on %v", d.Replicas)
+	}
+}
+
+// A node may be about to apply the split that makes its replica. If it never does, another replica takes the place of that one.
+func TestAReplicaOfASplitHasTime(t *testing.T) {
+	v := view(t, 13)
+	d := catalogue.NewRange(10, keys.KeyspaceSpan(7), 7, 0, nil)
+	d.Protocol, d.SpanEpoch, d.ConfigEpoch, d.Term, d.NextReplica = base.ProtocolChain, 2, 8, 8, 9
+	d.Replicas = recorded("1 2 3").Members
+	for i := range d.Replicas {
+		d.Replicas[i].Instance = 0
+	}
+	v.hold(t, d)
+	at := func(now clock.Mono) (why string) {
+		for _, r := range d.Replicas {
+			var is []Replica
+			if r.Replica != 3 {
+				is = []Replica{{Range: 10, Replica: r.Replica, ConfigEpoch: 8, Active: true}}
+			}
+			v.Report(r.Node, true, is, nil).Heard = now
+		}
+		for _, s := range v.Look(now).Chains() {
+			why += s.Why
+		}
+		return why
+	}
+	if why := at(minute) + at(minute.Add(missesFor-1)); why != "" {
+		t.Errorf("after a moment: %s", why)
+	}
+	if why := at(minute.Add(missesFor)); !strings.Contains(why, "node 13 has no replica") {
+		t.Errorf("after a while: %q", why)
+	}
+}
+
+// The head goes where most writes come from, and stays there; the tail is where the fewest ranges are led.
+func TestTheHeadFollowsTheWrites(t *testing.T) {
+	v := view(t, 3, 1, 2, 3)
+	now := v.Nodes[1].Heard.Add(10 * time.Second)
+	order := []base.NodeID{1, 2, 3}
+	next := func(writes base.Shares) string {
+		t.Helper()
+		d := catalogue.NewRange(10, keys.KeyspaceSpan(7), 7, 0, order)
+		d.Protocol, d.ConfigEpoch, d.Term, d.NextReplica = base.ProtocolChain, 7, 7, 9
+		for i := range d.Replicas {
+			d.Replicas[i].Role, d.Replicas[i].Replica = base.RoleServing, base.ReplicaID(d.Replicas[i].Node)
+		}
+		v.hold(t, d)
+		for i, n := range order {
+			list := []Replica{{Range: 10, Replica: base.ReplicaID(n), ConfigEpoch: 7, Active: true, Effective: true, Commit: 9, Orderer: i == 0, Term: 7}}
+			if i == 0 {
+				list[0].Writes = writes
+			}
+			for r := range base.RangeID(n - 1) { // node 3 leads two other ranges, node 2 one
+				list = append(list, Replica{Range: 100*base.RangeID(n) + r, Replica: 1, Orderer: true, Term: 7})
+			}
+			v.Report(n, true, list, nil).Heard = now
+		}
+		now = now.Add(time.Minute)
+		for _, n := range order {
+			v.Nodes[n].Heard = now
+		}
+		s := v.Look(now).Chains()
+		if len(s) == 0 || s[0].Record == nil {
+			return ""
+		}
+		order = nil
+		for _, r := range s[0].Record.Members {
+			order = append(order, r.Node)
+		}
+		return s[0].Why
+	}
+	for _, x := range []struct {
+		what   string
+		writes base.Shares // in the order of the chain
+		want   []base.NodeID
+	}{
+		{"writes come from everywhere", base.Shares{40, 30, 30}, []base.NodeID{1, 2, 3}},
+		{"most come through node 3", base.Shares{10, 20, 70}, []base.NodeID{3, 2, 1}},
+		{"still, and node 1 leads fewer ranges", base.Shares{90, 10}, []base.NodeID{3, 2, 1}},
+		{"there are few writes", base.Shares{}, []base.NodeID{3, 2, 1}},
+	} {
+		if why := next(x.writes); !slices.Equal(order, x.want) {
+			t.Errorf("%s: %v (%s), want %v", x.what, order, why, x.want)
+		}
+	}
+	if next(base.Shares{40, 30, 30}); order[0] == 3 {
+		t.Error("the head stays although no writes keep it, and its node leads two other ranges")
+	}
+}
+
+// Users see about how much data a member lacks.
+func TestLag(t *testing.T) {
+	s := &ChainState{Members: []MemberState{
+		{Role: base.RoleServing, Is: Replica{Last: 50, Commit: 40, Bytes: 7000, EntrySize: 100}},
+		{Role: base.RoleServing, Is: Replica{Last: 47, Commit: 40}}, {Role: base.RoleSyncing}, {Role: base.RoleOrphan, Is: Replica{Last: 60, Commit: 60}},
+	}}
+	for i, want := range []uint64{0, 300, 7000, 0} {
+		if got := s.Lag(&s.Members[i]); got != want {
+			t.Errorf("member %d lacks %d bytes, want %d", i, got, want)
+		}
+	}
+}
+
+// While a chain gets a replica, users see an operator with its progress.
+func TestOperatorOfAChain(t *testing.T) {
+	for _, x := range []struct {
+		chain  string
+		target uint8
+		want   []Operator
+	}{
+		{"1 2 3", 0, nil},
+		{"1 2 3-", 0, nil}, // it waits for a node
+		{"1 2 3~", 0, []Operator{{Range: 10, Kind: KindAdd, Runs: true, Step: 2, Percent: 50, Reason: "it has 2 replicas of 3"}}},
+		{"1 2 3 4+", 4, []Operator{{Range: 10, Kind: KindAdd, Ordered: true, Runs: true, Step: 3, Reason: "it has 3 replicas of 4"}}},
+	} {
+		v := view(t, 0)
+		d := catalogue.NewRange(10, keys.KeyspaceSpan(7), 7, 0, nil)
+		d.Protocol, d.ConfigEpoch, d.Term, d.Target, d.Replicas = base.ProtocolChain, 7, 7, x.target, recorded(x.chain).Members
+		v.hold(t, d)
+		for _, r := range d.Replicas {
+			commit := uint64(5000)
+			if r.Role == base.RoleSyncing {
+				commit = 2500
+			}
+			v.Report(r.Node, true, []Replica{{Range: 10, Replica: r.Replica, ConfigEpoch: 7, Commit: commit}}, nil)
+		}
+		if got := v.Look(minute).Operators(); !slices.Equal(got, x.want) {
+			t.Errorf("%s: %+v, want %+v", x.chain, got, x.want)
+		}
+	}
+}

@@ -1,0 +1,175 @@
+package allocator
+
+import (
+	"fmt"
+	"slices"
+
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
+)
+
+// Operator is what the planner does with a range, or will do when it is the range's turn. It follows
+// from the states of the range and its nodes, so nobody keeps it. A range has one at most, which has
+// the range's id.
+type Operator struct {
+	Range   base.RangeID
+	Kind    string // what becomes of the range: one of the kinds below
+	Ordered bool   // a user ordered it, by a move or a drain
+	Runs    bool   // it has begun; else it waits for its turn, or for a node with room
+	Step    int    // of the steps of its kind, from 1
+	Reason  string
+	Percent int // of the step; only the copy of data tells it
+}
+
+// The kinds of operators.
+const (
+	KindAdd      = "add"      // it gets more replicas
+	KindReplace  = "replace"  // others take the place of replicas whose nodes leave
+	KindMove     = "move"     // a replica moves to another node
+	KindReduce   = "reduce"   // it has more replicas than it needs
+	KindTransfer = "transfer" // another replica leads it
+)
+
+// Steps returns the steps of an operator, in words.
+func (o *Operator) Steps() []string {
+	switch o.Kind {
+	case KindReduce:
+		return []string{"change the members"}
+	case KindTransfer:
+		return []string{"hand over"}
+	}
+	return []string{"add a replica", "copy the data", "change the members"}
+}
+
+// Operators returns all operators that are known.
+func (p *Look) Operators() (list []Operator) {
+	for _, d := range p.busy {
+		list = append(list, p.raftOperator(d.RangeDescriptor, d.leader.Replica))
+	}
+	for _, d := range p.chains {
+		if o := p.chainOperator(d.RangeDescriptor); o.Step > 0 {
+			list = append(list, o)
+		}
+	}
+	return list
+}
+
+// chainOperator returns the operator of a chain that gets a replica. Its step is 0 if the chain gets none.
+func (p *Look) chainOperator(d *base.RangeDescriptor) Operator {
+	o := Operator{Range: d.Range, Kind: KindAdd, Ordered: d.Target > 0, Runs: true}
+	serve, has, all := 0, uint64(0), uint64(0)
+	for _, r := range d.Replicas {
+		switch commit := p.replica(r.Node, d.Range).Commit; r.Role {
+		case base.RoleServing:
+			serve, all = serve+1, max(all, commit)
+		case base.RoleSyncing:
+			o.Step, has = 2, commit
+		case base.RoleJoining:
+			o.Step = 3
+		}
+	}
+	if o.Step == 2 && all > 0 {
+		o.Percent = int(min(has*100/all, 99))
+	}
+	o.Reason = fmt.Sprintf("it has %d replicas of %d", serve, p.wanted(d))
+	if move, moves := p.moves[d.Range]; moves {
+		if o.Ordered, o.Reason, o.Step = true, ordered(move), max(o.Step, 1); move.From != 0 {
+			o.Kind = KindMove
+		}
+		if to, _ := d.ReplicaOn(move.To); to.Role == base.RoleServing {
+			o.Step = 3
+		}
+	}
+	return o
+}
+
+// ordered is the reason of a move that a user wants.
+func ordered(move catalogue.Move) string {
+	if move.Position > 0 {
+		return fmt.Sprintf("a user wants the replica on node %d at position %d", move.To, move.Position)
+	}
+	return fmt.Sprintf("a user moves it from node %d to node %d", move.From, move.To)
+}
+
+func (p *Look) raftOperator(d *base.RangeDescriptor, leader Replica) Operator {
+	o := Operator{Range: d.Range, Kind: KindAdd, Step: 1}
+	voters, wanted, left := 0, p.wanted(d), ""
+	for _, r := range d.Replicas {
+		if reason := p.leaves(d, r); reason != "" {
+			left = reason
+			o.Ordered = o.Ordered || p.hosts[r.Node] == nil || p.drained(r.Node)
+		}
+		switch {
+		case r.Role == base.RoleVoter:
+			voters++
+		case r.Role.Joint():
+			o.Runs, o.Step = true, 3
+		case p.caughtUp(leader, r):
+			o.Runs, o.Step = true, max(o.Step, 3)
+		default:
+			o.Runs, o.Step = true, 2
+			if leader.Last > 0 {
+				o.Percent = int(min(p.replica(r.Node, d.Range).Last*100/leader.Last, 99))
+			}
+		}
+	}
+	move, moves := p.moves[d.Range]
+	o.Reason = fmt.Sprintf("it has %d replicas of %d", voters, wanted)
+	switch {
+	case left != "":
+		o.Kind, o.Reason = KindReplace, left
+	case moves && move.From == 0:
+		o.Kind, o.Reason, o.Ordered, o.Runs = KindTransfer, fmt.Sprintf("a user wants node %d to lead it", move.To), true, true
+	case moves:
+		o.Kind, o.Reason = KindMove, fmt.Sprintf("its replicas spread better with node %d than with node %d", move.To, move.From)
+		if p.Catalogue.Moves.Get(catalogue.MoveKey(d.Range)) != nil {
+			o.Ordered, o.Reason = true, ordered(move)
+		}
+	case voters > wanted:
+		o.Kind, o.Reason = KindReduce, fmt.Sprintf("it needs %d replicas only", wanted)
+	}
+	o.Step = min(o.Step, len(o.Steps()))
+	return o
+}
+
+// MayMove says why a move cannot be done; nil if it can.
+func (p *Look) MayMove(m catalogue.Move) error {
+	d, to := p.Catalogue.Range(m.Range), p.hosts[m.To]
+	if d == nil {
+		return fault.New(fault.NotFound, "there is no range %d", m.Range).WithRemedy("see almanac cluster ranges")
+	}
+	if d.Protocol == base.ProtocolChain && m.From == 0 {
+		return fault.New(fault.Invalid, "range %d is a chain, whose head leads it", m.Range).OnRange(m.Range).
+			WithRemedy("choose the head: almanac cluster chain reorder")
+	}
+	if to == nil {
+		return fault.New(fault.NotFound, "the cluster has no node %d", m.To).WithRemedy("see almanac cluster nodes")
+	}
+	var on []base.NodeID
+	for _, r := range d.Replicas {
+		on = append(on, r.Node)
+	}
+	problem := ""
+	r, member := d.ReplicaOn(m.To)
+	switch {
+	case m.From != 0 && !slices.Contains(on, m.From):
+		problem = fmt.Sprintf("range %d has no replica on node %d", m.Range, m.From)
+	case m.From != 0 && member:
+		problem = fmt.Sprintf("range %d has a replica on node %d already", m.Range, m.To)
+	case m.From == 0 && (!member || r.Role != base.RoleVoter):
+		problem = fmt.Sprintf("node %d has no replica of range %d that could lead it", m.To, m.Range)
+	case !to.alive:
+		problem = fmt.Sprintf("node %d does not answer", m.To)
+	case to.leaves != "" || m.From == 0 && p.drain(m.To) != nil:
+		problem = fmt.Sprintf("node %d is drained", m.To)
+	case m.From != 0 && !to.at.In(p.domains(d).In):
+		problem = fmt.Sprintf("node %d is not in %s, where the replicas of range %d belong", m.To, p.domains(d).In, m.Range)
+	case p.Nodes[m.To].Capacity.Scarce():
+		problem = fmt.Sprintf("node %d has no space to spare on its disk", m.To)
+	default:
+		return nil
+	}
+	return fault.New(fault.Invalid, "%s", problem).OnRange(m.Range).
+		WithRemedy("the range is on nodes %v; almanac cluster nodes shows the states of all", on)
+}

@@ -1,0 +1,208 @@
+package catalogue
+
+import (
+	"encoding/binary"
+	"slices"
+
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/codec"
+	"github.com/almanacdb/almanac/internal/statemachine/rbac"
+	"github.com/almanacdb/almanac/internal/statemachine/timeline"
+)
+
+// Table encodes the records of one table: the version of its format, then the fields. On
+// disk. To change a record, raise its table's version and read the one before too.
+type Table[T any] struct {
+	format byte
+	what   string
+	append func([]byte, *T) []byte
+	read   func(*codec.Reader, *T)
+	// added is the number of bytes that empty fields at the end take. Records of the format before lack
+	// these fields. 0: there is no such format.
+	added int
+}
+
+// The tables.
+var (
+	ClusterTable  = Table[Cluster]{1, "the cluster's record", appendCluster, readCluster, 0}
+	CounterTable  = Table[Counters]{1, "the record of counters", appendCounters, readCounters, 0}
+	KeyspaceTable = Table[Keyspace]{3, "a keyspace's record", appendKeyspace, readKeyspace, 2}
+	HorizonTable  = Table[Horizon]{1, "a keyspace's horizon", appendHorizon, readHorizon, 0}
+	NodeTable     = Table[Node]{2, "a node's record", AppendNode, ReadNode, 2}
+	RangeTable    = Table[base.RangeDescriptor]{1, "a range's record", codec.AppendRange, (*codec.Reader).Range, 0}
+	TopicTable    = Table[Topic]{3, "a topic's record", AppendTopic, ReadTopic, 0}
+	GroupTable    = Table[Group]{2, "a group's record", AppendGroup, ReadGroup, 0}
+	DrainTable    = Table[Drain]{1, "the record of a drain", appendDrain, readDrain, 0}
+	DeletionTable = Table[Deletion]{1, "the record of a deletion", appendDeletion, readDeletion, 0}
+	SettingTable  = Table[Setting]{1, "the record of a setting", appendSetting, readSetting, 0}
+	MoveTable     = Table[Move]{2, "the record of a move", AppendMove, ReadMove, 1}
+	RulesTable    = Table[rbac.Rules]{1, "the record of access", rbac.AppendRules, rbac.ReadRules, 0}
+	UserTable     = Table[rbac.User]{1, "a user's record", rbac.AppendUser, rbac.ReadUser, 0}
+	RoleTable     = Table[rbac.Role]{1, "a role's record", rbac.AppendRole, rbac.ReadRole, 0}
+	TokenTable    = Table[rbac.Token]{1, "a token's record", rbac.AppendToken, rbac.ReadToken, 0}
+)
+
+// Encode returns the value of a record.
+func (t *Table[T]) Encode(record *T) []byte { return t.append([]byte{t.format}, record) }
+
+// Decode reads the value of a record, whose bytes alias it. Errors are faults of kind Corrupt,
+// or Unimplemented for an unknown format version.
+func (t *Table[T]) Decode(value []byte) (T, error) {
+	var record T
+	if t.added > 0 && len(value) > 0 && value[0] == t.format-1 {
+		value = slices.Concat([]byte{t.format}, value[1:], make([]byte, t.added))
+	}
+	r := codec.NewReader(value)
+	r.Format(t.format, t.what)
+	t.read(&r, &record)
+	return record, r.End(t.what)
+}
+
+func appendCluster(b []byte, c *Cluster) []byte { return append(b, c.ID[:]...) }
+
+func readCluster(r *codec.Reader, c *Cluster) { copy(c.ID[:], r.Take(uint64(len(c.ID)))) }
+
+// AppendNode appends a node, as it stands in its record and in messages.
+func AppendNode(b []byte, n *Node) []byte {
+	return binary.AppendUvarint(codec.AppendBytes(codec.AppendNode(b, &n.NodeDescriptor), n.Locality), uint64(n.Level))
+}
+
+// ReadNode reads a node.
+func ReadNode(r *codec.Reader, n *Node) {
+	r.Node(&n.NodeDescriptor)
+	n.Locality, n.Level = base.Locality(r.Text()), r.Uint32()
+}
+
+func appendCounters(b []byte, c *Counters) []byte {
+	return codec.AppendNumbers(b, uint64(c.Node), uint64(c.Range), uint64(c.Topic), uint64(c.Group))
+}
+
+func readCounters(r *codec.Reader, c *Counters) {
+	c.Node, c.Range = base.NodeID(r.Uvarint()), base.RangeID(r.Uvarint())
+	c.Topic, c.Group = base.TopicID(r.Uvarint()), base.GroupID(r.Uvarint())
+}
+
+// AppendKeyspace appends a keyspace without its history, as it stands in messages.
+func AppendKeyspace(b []byte, k *Keyspace) []byte {
+	b = codec.AppendBytes(binary.AppendUvarint(b, uint64(k.ID)), k.Name)
+	b = binary.AppendVarint(append(b, byte(k.Protocol)), int64(k.Replicas))
+	return AppendDomains(binary.AppendUvarint(b, k.SplitBytes), &k.Domains)
+}
+
+// ReadKeyspace reads what AppendKeyspace wrote.
+func ReadKeyspace(r *codec.Reader, k *Keyspace) {
+	k.ID, k.Name = base.KeyspaceID(r.Uvarint()), r.Text()
+	k.Protocol, k.Replicas, k.SplitBytes = base.Protocol(r.Byte()), int(r.Varint()), r.Uvarint()
+	ReadDomains(r, &k.Domains)
+}
+
+// appendKeyspace appends a keyspace, and its history unless that always was kept forever. So versions that know no other history read all
+// records that they may meet.
+func appendKeyspace(b []byte, k *Keyspace) []byte {
+	if b = AppendKeyspace(b, k); k.History != HistoryForever || k.SinceMS != 0 {
+		b = binary.AppendVarint(b, int64(k.History))
+	}
+	if k.SinceMS != 0 {
+		b = binary.AppendUvarint(b, uint64(k.SinceMS))
+	}
+	return b
+}
+
+func readKeyspace(r *codec.Reader, k *Keyspace) {
+	if ReadKeyspace(r, k); r.Len() == 0 {
+		return
+	}
+	k.History = History(r.Varint())
+	some := k.History != HistoryForever
+	if r.Len() > 0 {
+		k.SinceMS = int64(r.Uvarint())
+		some = k.SinceMS != 0
+	}
+	if !some {
+		r.Fail("the keyspace has an empty history")
+	}
+}
+
+// AppendDomains appends the part of a policy that says where replicas are.
+func AppendDomains(b []byte, d *Domains) []byte {
+	return codec.AppendBytes(codec.AppendBytes(b, d.In), d.LeadersIn)
+}
+
+// ReadDomains reads what AppendDomains wrote.
+func ReadDomains(r *codec.Reader, d *Domains) { d.In, d.LeadersIn = r.Text(), r.Text() }
+
+// AppendMove appends a move, as it stands in its record and in messages.
+func AppendMove(b []byte, m *Move) []byte {
+	return append(codec.AppendNumbers(b, uint64(m.Range), uint64(m.From), uint64(m.To)), m.Position)
+}
+
+// ReadMove reads a move.
+func ReadMove(r *codec.Reader, m *Move) {
+	m.Range, m.From, m.To, m.Position = base.RangeID(r.Uvarint()), base.NodeID(r.Uvarint()), base.NodeID(r.Uvarint()), r.Byte()
+}
+
+func appendSetting(b []byte, s *Setting) []byte {
+	return codec.AppendBytes(codec.AppendBytes(b, s.Name), s.Value)
+}
+
+func readSetting(r *codec.Reader, s *Setting) { s.Name, s.Value = r.Text(), r.Text() }
+
+func appendDrain(b []byte, d *Drain) []byte {
+	return codec.AppendBool(binary.AppendUvarint(b, uint64(d.Node)), d.OnlyLeaders)
+}
+
+func readDrain(r *codec.Reader, d *Drain) { d.Node, d.OnlyLeaders = base.NodeID(r.Uvarint()), r.Bool() }
+
+func appendDeletion(b []byte, d *Deletion) []byte {
+	return codec.AppendNumbers(b, uint64(d.Keyspace), uint64(d.Topic))
+}
+
+func readDeletion(r *codec.Reader, d *Deletion) {
+	d.Keyspace, d.Topic = base.KeyspaceID(r.Uvarint()), base.TopicID(r.Uvarint())
+}
+
+func appendHorizon(b []byte, h *Horizon) []byte { return binary.AppendUvarint(b, uint64(h.At)) }
+
+func readHorizon(r *codec.Reader, h *Horizon) { h.At = base.Timestamp(r.Uvarint()) }
+
+// AppendTopic appends a topic, as it stands in its record and in messages.
+func AppendTopic(b []byte, t *Topic) []byte {
+	b = codec.AppendBytes(binary.AppendUvarint(b, uint64(t.ID)), t.Name)
+	b = binary.AppendUvarint(b, uint64(t.Partitions))
+	b = binary.AppendVarint(b, int64(t.Replicas))
+	b = AppendDomains(append(b, byte(t.Protocol)), &t.Domains)
+	return append(codec.AppendTopicPolicy(b, &t.Limits), byte(t.Known))
+}
+
+// ReadTopic reads a topic.
+func ReadTopic(r *codec.Reader, t *Topic) {
+	t.ID, t.Name, t.Partitions = base.TopicID(r.Uvarint()), r.Text(), r.Uint32()
+	t.Replicas, t.Protocol = int(r.Varint()), base.Protocol(r.Byte())
+	ReadDomains(r, &t.Domains)
+	r.TopicPolicy(&t.Limits)
+	t.Known = Knowledge(r.Byte())
+}
+
+// AppendGroup appends a group, as it stands in its record and in messages.
+func AppendGroup(b []byte, g *Group) []byte {
+	b = codec.AppendBytes(codec.AppendNumbers(b, uint64(g.ID), uint64(g.Topic)), g.Name)
+	b = timeline.AppendPolicy(timeline.AppendStart(b, &g.Start), &g.Policy)
+	return codec.AppendBool(codec.AppendBool(b, g.Ready), g.Deleted)
+}
+
+// ReadGroup reads a group.
+func ReadGroup(r *codec.Reader, g *Group) {
+	g.ID, g.Topic, g.Name = base.GroupID(r.Uvarint()), base.TopicID(r.Uvarint()), r.Text()
+	g.Start, g.Policy, g.Ready, g.Deleted = timeline.ReadStart(r), timeline.ReadPolicy(r), r.Bool(), r.Bool()
+}
+
+// AppendBootstrap appends a Bootstrap.
+func AppendBootstrap(b []byte, x *Bootstrap) []byte {
+	return codec.AppendList(append(b, x.Cluster[:]...), x.Nodes, codec.AppendNode)
+}
+
+// ReadBootstrap reads a Bootstrap.
+func ReadBootstrap(r *codec.Reader, x *Bootstrap) {
+	copy(x.Cluster[:], r.Take(uint64(len(x.Cluster))))
+	x.Nodes = codec.List(r, codec.MinNode, (*codec.Reader).Node)
+}

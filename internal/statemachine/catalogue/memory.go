@@ -1,0 +1,235 @@
+package catalogue
+
+import (
+	"cmp"
+	"iter"
+	"slices"
+
+	"github.com/google/btree"
+
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/statemachine/rbac"
+)
+
+// Memory is a copy of the catalogue in memory. Put and Delete repeat there what was written to
+// the system range.
+type Memory struct {
+	Counters  Counters
+	Nodes     Rows[Node]
+	Keyspaces Rows[Keyspace]
+	Topics    Rows[Topic]
+	Groups    Rows[Group]
+	Ranges    Rows[base.RangeDescriptor]
+	Dropped   Rows[base.RangeDescriptor]
+	Drains    Rows[Drain]
+	Deletions Rows[Deletion]
+	Moves     Rows[Move]
+	Settings  Rows[Setting]
+	Rules     rbac.Rules
+	Users     Rows[rbac.User]
+	Roles     Rows[rbac.Role]
+	Tokens    Rows[rbac.Token]
+
+	Changes uint64 // how often Put and Delete were called
+
+	// RangeChanged is called after each change of a range's record, which was and is so; nil: there is none.
+	RangeChanged func(was, is *base.RangeDescriptor)
+
+	// The records by their ids.
+	nodes  map[base.NodeID]*Node
+	ranges map[base.RangeID]*base.RangeDescriptor
+	topics map[base.TopicID]*Topic
+	spaces map[base.KeyspaceID]*Keyspace
+
+	counters Rows[Counters]   // one
+	rules    Rows[rbac.Rules] // one, or none
+}
+
+// NewMemory returns an empty copy.
+func NewMemory() *Memory {
+	m := &Memory{
+		Nodes:     newRows(&NodeTable, NodesSpan()),
+		Keyspaces: newRows(&KeyspaceTable, KeyspacesSpan()),
+		Topics:    newRows(&TopicTable, TopicsSpan()),
+		Groups:    newRows(&GroupTable, tableSpan(tableGroup)),
+		Ranges:    newRows(&RangeTable, RangesSpan()),
+		Dropped:   newRows(&RangeTable, DroppedSpan()),
+		Settings:  newRows(&SettingTable, tableSpan(tableSetting)),
+		Moves:     newRows(&MoveTable, tableSpan(tableMove)),
+		Drains:    newRows(&DrainTable, tableSpan(tableDrain)),
+		Deletions: newRows(&DeletionTable, tableSpan(tableDeletion)),
+		Users:     newRows(&UserTable, tableSpan(tableUser)),
+		Roles:     newRows(&RoleTable, tableSpan(tableRole)),
+		Tokens:    newRows(&TokenTable, tableSpan(tableToken)),
+		counters:  newRows(&CounterTable, base.PointSpan(CountersKey())),
+		rules:     newRows(&RulesTable, base.PointSpan(RulesKey())),
+	}
+	m.nodes, m.Nodes.changed = index(func(n *Node) base.NodeID { return n.Node })
+	m.topics, m.Topics.changed = index(func(t *Topic) base.TopicID { return t.ID })
+	m.spaces, m.Keyspaces.changed = index(func(k *Keyspace) base.KeyspaceID { return k.ID })
+	m.counters.changed = func(_, is *Counters) { m.Counters = *is }
+	m.rules.changed = func(_, is *rbac.Rules) { m.Rules = *is }
+	ranges, changed := index(func(d *base.RangeDescriptor) base.RangeID { return d.Range })
+	m.ranges, m.Ranges.changed = ranges, func(was, is *base.RangeDescriptor) {
+		changed(was, is)
+		if m.RangeChanged != nil {
+			m.RangeChanged(was, is)
+		}
+	}
+	return m
+}
+
+// index returns the records of a table by their ids, and a function that keeps them up to date. A record may
+// take the key of another one before that has a new key.
+func index[K comparable, T any](id func(*T) K) (map[K]*T, func(was, is *T)) {
+	all := make(map[K]*T)
+	return all, func(was, is *T) {
+		if was != nil && all[id(was)] == was {
+			delete(all, id(was))
+		}
+		if is != nil {
+			all[id(is)] = is
+		}
+	}
+}
+
+// Node returns a node by its id, or nil.
+func (m *Memory) Node(id base.NodeID) *Node { return m.nodes[id] }
+
+// Range returns a range by its id, or nil.
+func (m *Memory) Range(id base.RangeID) *base.RangeDescriptor { return m.ranges[id] }
+
+// Topic returns a topic by its id, or nil.
+func (m *Memory) Topic(id base.TopicID) *Topic { return m.topics[id] }
+
+// Keyspace returns a keyspace by its id, or nil.
+func (m *Memory) Keyspace(id base.KeyspaceID) *Keyspace { return m.spaces[id] }
+
+// Deleting says whether a user has ordered a deletion that is not done yet.
+func (m *Memory) Deleting(d Deletion) bool { return m.Deletions.Get(DeletionKey(d)) != nil }
+
+// Book returns the records that say who may do what.
+func (m *Memory) Book() *rbac.Book {
+	return rbac.NewBook(m.Rules, m.Users.All(), m.Roles.All(), m.Tokens.All())
+}
+
+// Over returns the ranges that own a key in a span, in their order.
+func (m *Memory) Over(s base.Span) []*base.RangeDescriptor {
+	var list []*base.RangeDescriptor
+	for d := range m.Ranges.In(RangesAfter(s.Start)) {
+		if !d.Span.Overlaps(s) {
+			break
+		}
+		list = append(list, d)
+	}
+	return list
+}
+
+// Put takes a record that was written, unless it belongs to a table that Memory does not have.
+func (m *Memory) Put(key, value []byte) error {
+	m.Changes++
+	for _, t := range m.tables() {
+		if t.owns(key) {
+			return t.put(key, value)
+		}
+	}
+	return nil
+}
+
+// Delete forgets the records in a span that was deleted.
+func (m *Memory) Delete(s base.Span) {
+	m.Changes++
+	for _, t := range m.tables() {
+		t.delete(s)
+	}
+}
+
+func (m *Memory) tables() [15]rows {
+	return [...]rows{&m.Ranges, &m.Nodes, &m.Keyspaces, &m.Topics, &m.Groups, &m.Dropped, &m.Drains, &m.Deletions, &m.Moves, &m.Settings, &m.counters,
+		&m.rules, &m.Users, &m.Roles, &m.Tokens}
+}
+
+// rows are Rows of any type.
+type rows interface {
+	owns(key []byte) bool
+	put(key, value []byte) error
+	delete(s base.Span)
+}
+
+// Rows are the records of a table, in the order of their keys. Nobody changes a record that it
+// returns.
+type Rows[T any] struct {
+	table   *Table[T]
+	span    base.Span
+	tree    *btree.BTreeG[row[T]]
+	changed func(was, is *T) // may be nil
+}
+
+type row[T any] struct {
+	key    string
+	record *T
+}
+
+func newRows[T any](table *Table[T], s base.Span) Rows[T] {
+	return Rows[T]{table: table, span: s, tree: btree.NewG(16, func(a, b row[T]) bool { return a.key < b.key })}
+}
+
+// Len returns the number of records.
+func (r *Rows[T]) Len() int { return r.tree.Len() }
+
+// Get returns the record of a key, or nil.
+func (r *Rows[T]) Get(key []byte) *T {
+	found, _ := r.tree.Get(row[T]{key: string(key)})
+	return found.record
+}
+
+// All returns all records.
+func (r *Rows[T]) All() []*T { return slices.Collect(r.In(r.span)) }
+
+// In returns the records whose keys are in a span.
+func (r *Rows[T]) In(s base.Span) iter.Seq[*T] {
+	return func(yield func(*T) bool) {
+		r.tree.AscendRange(row[T]{key: string(s.Start)}, row[T]{key: string(s.End)}, func(x row[T]) bool { return yield(x.record) })
+	}
+}
+
+func (r *Rows[T]) owns(key []byte) bool { return r.span.ContainsKey(key) }
+
+func (r *Rows[T]) put(key, value []byte) error {
+	record, err := r.table.Decode(value)
+	if err != nil {
+		return err
+	}
+	was, _ := r.tree.ReplaceOrInsert(row[T]{string(key), &record})
+	r.note(was.record, &record)
+	return nil
+}
+
+func (r *Rows[T]) delete(s base.Span) {
+	var gone []row[T]
+	r.tree.AscendRange(row[T]{key: string(s.Start)}, row[T]{key: string(s.End)}, func(x row[T]) bool {
+		gone = append(gone, x)
+		return true
+	})
+	for _, x := range gone {
+		r.tree.Delete(x)
+		r.note(x.record, nil)
+	}
+}
+
+func (r *Rows[T]) note(was, is *T) {
+	if r.changed != nil {
+		r.changed(was, is)
+	}
+}
+
+// Protocol returns the protocol that a range should have. A policy without one leaves it as it is.
+func (m *Memory) Protocol(d *base.RangeDescriptor) base.Protocol {
+	if t := m.Topic(d.Topic); t != nil {
+		return cmp.Or(t.Protocol, d.Protocol)
+	}
+	if k := m.Keyspace(d.Keyspace); k != nil && d.Range != base.SystemRange {
+		return cmp.Or(k.Protocol, d.Protocol)
+	}
+	return d.Protocol
+}

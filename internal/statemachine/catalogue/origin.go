@@ -1,0 +1,117 @@
+package catalogue
+
+import (
+	"crypto/sha256"
+	"encoding/binary"
+	"strings"
+
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/codec"
+)
+
+// tableOrigin is keyed by topic id, then keyspace id, so the records of keyspaces are adjacent.
+const tableOrigin = "origin/"
+
+// Origin records the restore that filled a keyspace or topic. Gateways write it, and placement
+// does not read it. When placement deletes a keyspace, it leaves a record with only its id and name,
+// because guards may still contain the id.
+type Origin struct {
+	Keyspace base.KeyspaceID // 0 for a topic
+	Topic    base.TopicID    // 0 for a keyspace
+	Name     string          // the name that it has once the restore is complete
+	Source   Source
+	Guards   uint64         // hash of the keyspace ids that the restore writes into guards
+	Opened   base.Timestamp // when its ranges opened for clients; 0 while they load
+}
+
+// InterimSuffix follows the name of a keyspace or topic until its restore is complete.
+const InterimSuffix = " (being restored)"
+
+// Source identifies the data that a restore loads.
+type Source struct {
+	Backup base.Timestamp // the backup timestamp
+	Until  base.Timestamp // later versions are not restored
+	ID     uint64         // of the keyspace or topic in the backup
+}
+
+// OriginTable encodes Origin records.
+var OriginTable = Table[Origin]{1, "the record of a restore", appendOrigin, readOrigin, 0}
+
+func appendOrigin(b []byte, o *Origin) []byte {
+	b = codec.AppendBytes(codec.AppendNumbers(b, uint64(o.Keyspace), uint64(o.Topic)), o.Name)
+	return codec.AppendNumbers(b, uint64(o.Source.Backup), uint64(o.Source.Until), o.Source.ID, o.Guards, uint64(o.Opened))
+}
+
+func readOrigin(r *codec.Reader, o *Origin) {
+	o.Keyspace, o.Topic, o.Name = base.KeyspaceID(r.Uvarint()), base.TopicID(r.Uvarint()), r.Text()
+	o.Source = Source{Backup: base.Timestamp(r.Uvarint()), Until: base.Timestamp(r.Uvarint()), ID: r.Uvarint()}
+	o.Guards, o.Opened = r.Uvarint(), base.Timestamp(r.Uvarint())
+}
+
+// OriginKey returns the key of the Origin of a keyspace or topic. The other id is 0.
+func OriginKey(ks base.KeyspaceID, t base.TopicID) []byte {
+	return orderedID(tableOrigin, uint64(t), uint64(ks))
+}
+
+// KeyspaceOriginsSpan returns the span of the Origin records of all keyspaces.
+func KeyspaceOriginsSpan() base.Span {
+	start := orderedID(tableOrigin, 0)
+	return base.Span{Start: start, End: base.PrefixEnd(start)}
+}
+
+// nameRefBit marks name references. Real keyspace ids are range ids, which never get this large.
+const nameRefBit = 1 << 62
+
+// NameRef returns an id that refers to whichever keyspace has the given name. A restore writes it
+// into guards whose keyspace does not exist in the cluster yet. It is stored; never change it.
+func NameRef(name string) base.KeyspaceID {
+	sum := sha256.Sum256([]byte(name))
+	return base.KeyspaceID(nameRefBit | binary.BigEndian.Uint64(sum[:])>>2)
+}
+
+// IsNameRef reports whether NameRef returned the id.
+func IsNameRef(id base.KeyspaceID) bool { return id&nameRefBit != 0 }
+
+// Successors maps the ids of deleted keyspaces to the existing keyspaces that were restored, or are
+// being restored, under their names. origins are in the order of their ids.
+//
+// If the last deleted keyspace of a name was an unfinished restore, its guards keep waiting. Their
+// successor is then any keyspace of that name or, while there is none, the reference to the name.
+func Successors(existing []Keyspace, origins []Origin) map[base.KeyspaceID]base.KeyspaceID {
+	names := make(map[base.KeyspaceID]string, len(existing))
+	for i := range existing {
+		names[existing[i].ID] = existing[i].Name
+	}
+	restored := make(map[string]base.KeyspaceID)
+	for i := range origins {
+		// A complete restore takes precedence over one that still has its interim name.
+		o := &origins[i]
+		if name, exists := names[o.Keyspace]; exists && (name == o.Name || restored[o.Name] == 0) {
+			restored[o.Name] = o.Keyspace
+		}
+	}
+	awaited := make(map[string]bool)
+	for i := range origins {
+		if o := &origins[i]; names[o.Keyspace] == "" {
+			name, unfinished := strings.CutSuffix(o.Name, InterimSuffix)
+			awaited[name] = unfinished
+		}
+	}
+	for i := range existing {
+		if k := &existing[i]; awaited[k.Name] && restored[k.Name] == 0 {
+			restored[k.Name] = k.ID
+		}
+	}
+	successors := make(map[base.KeyspaceID]base.KeyspaceID)
+	for i := range origins {
+		o := &origins[i]
+		switch name := strings.TrimSuffix(o.Name, InterimSuffix); {
+		case names[o.Keyspace] != "":
+		case restored[name] != 0:
+			successors[o.Keyspace] = restored[name]
+		case awaited[name]:
+			successors[o.Keyspace] = NameRef(name)
+		}
+	}
+	return successors
+}

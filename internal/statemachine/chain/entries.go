@@ -1,0 +1,133 @@
+package chain
+
+import (
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/statemachine/replication"
+)
+
+// entries is the replica's log. Its newest entries are in memory, until they are saved and committed.
+// The others are where the host saved them.
+type entries struct {
+	stored replication.Log
+	list   []base.Entry // all from index first on; callers may hold slices, so it is never overwritten
+	first  uint64
+	bytes  int          // of list
+	taken  sizes        // of the entries that came since the start
+	last   base.LogMark // the log's end
+	start  base.LogMark // of the latest snapshot: the log begins behind it
+	broken func(kind fault.Kind, format string, v ...any)
+}
+
+// sizes adds up the sizes of entries.
+type sizes struct{ count, bytes uint64 }
+
+// mean returns the average size; 0 if there was no entry.
+func (s sizes) mean() uint64 { return s.bytes / max(1, s.count) }
+
+// overhead is about the memory that an entry takes besides its data, in bytes.
+const overhead = 64
+
+// before returns the index before the first entry that is held.
+func (l *entries) before() uint64 { return max(l.stored.First()-1, l.start.Index) }
+
+// term returns the term of entry i; false if the log does not hold it.
+func (l *entries) term(i uint64) (uint64, bool) {
+	switch {
+	case i == l.last.Index:
+		return l.last.Term, true
+	case i > l.last.Index || i < l.before():
+		return 0, false
+	case i >= l.first:
+		return l.list[i-l.first].Term, true
+	case i == l.start.Index:
+		return l.start.Term, true
+	}
+	t, err := l.stored.Term(i)
+	if err != nil {
+		l.fail(err)
+	}
+	return t, true
+}
+
+// mark returns the mark of an entry that the log holds.
+func (l *entries) mark(i uint64) base.LogMark {
+	t, ok := l.term(i)
+	if !ok {
+		l.broken(fault.Internal, "has no entry %d in (%d, %d]", i, l.before(), l.last.Index)
+	}
+	return base.LogMark{Index: i, Term: t}
+}
+
+// has says whether the log holds an entry of this term at this index.
+func (l *entries) has(mark base.LogMark) bool {
+	t, ok := l.term(mark.Index)
+	return ok && t == mark.Term
+}
+
+// read returns consecutive entries in (after, upTo]: at least one, and otherwise no more than
+// maxBytes of them. The caller must not change them.
+func (l *entries) read(after, upTo uint64, maxBytes int) []base.Entry {
+	if after+1 < l.first {
+		list, err := l.stored.Entries(after+1, min(upTo+1, l.first), maxBytes)
+		if err != nil {
+			l.fail(err)
+		}
+		return list
+	}
+	list := l.list[after+1-l.first : upTo+1-l.first]
+	size := 0
+	for i := range list {
+		if size += list[i].Size(); size > maxBytes && i > 0 {
+			return list[:i:i]
+		}
+	}
+	return list[:len(list):len(list)]
+}
+
+// append adds entries at the end.
+func (l *entries) append(list ...base.Entry) {
+	for i := range list {
+		l.bytes += len(list[i].Data) + overhead
+		l.taken.bytes += uint64(len(list[i].Data))
+	}
+	l.taken.count += uint64(len(list))
+	l.list = append(l.list, list...)
+	end := &list[len(list)-1]
+	l.last = base.LogMark{Index: end.Index, Term: end.Term}
+}
+
+// cut removes all entries above index i.
+func (l *entries) cut(i uint64) {
+	l.last = l.mark(i)
+	if i+1 < l.first {
+		l.list, l.first, l.bytes = nil, i+1, 0
+		return
+	}
+	keep := i + 1 - l.first
+	for _, e := range l.list[keep:] {
+		l.bytes -= len(e.Data) + overhead
+	}
+	l.list = l.list[:keep:keep]
+}
+
+// release leaves entries up to index i to the host's log.
+func (l *entries) release(i uint64) {
+	if i < l.first {
+		return
+	}
+	n := i + 1 - l.first
+	for _, e := range l.list[:n] {
+		l.bytes -= len(e.Data) + overhead
+	}
+	if l.list, l.first = l.list[n:], i+1; len(l.list) == 0 {
+		l.list = nil
+	}
+}
+
+// reset makes the log begin behind a snapshot.
+func (l *entries) reset(mark base.LogMark) {
+	l.list, l.first, l.bytes, l.last, l.start = nil, mark.Index+1, 0, mark, mark
+}
+
+func (l *entries) fail(err error) { l.broken(fault.KindOf(err), "cannot read its log: %v", err) }

@@ -1,0 +1,211 @@
+package chain
+
+import (
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/clock"
+	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/core/plant"
+	"github.com/almanacdb/almanac/internal/statemachine/replication"
+)
+
+// Step takes a message of another replica. An error says that it is of another epoch than this
+// replica's, or that no sound replica sent it; then nothing has changed.
+func (m *Machine) Step(now clock.Mono, msg replication.Message) error {
+	m.now = now
+	got := received{Message: &msg}
+	if msg.Protocol != base.ProtocolChain || !got.decode(msg.Body) {
+		return got.refuse(fault.Invalid, "is none of a chain's")
+	}
+	if err := m.check(&got); err != nil {
+		return err
+	}
+	p := &m.place
+	switch got.kind {
+	case kindAppend:
+		return m.takeAppend(&got)
+	case kindInvite:
+		if !p.invited || p.asked == 0 { // the neighbour has just arrived, or truncated what follows here
+			p.invited, p.asked = true, m.now
+		}
+		p.hello, m.pending = true, true
+	case kindSnapshot:
+		m.takeSnapshot(msg.Snapshot)
+	case kindHello:
+		p.link(msg.From).greet(msg.Prev, got.commit)
+		m.pending = true
+	case kindAck:
+		m.takeAck(&got)
+	}
+	return nil
+}
+
+// takeAppend takes over what the neighbour before this replica knows to be the head's log.
+func (m *Machine) takeAppend(msg *received) error {
+	p := &m.place
+	end := msg.Prev.Index + uint64(len(msg.Entries))
+	// Behind a snapshot, the neighbour may answer the hello with nothing new.
+	if !p.met || end > p.verified || p.asked != 0 && end == p.verified {
+		if !m.log.has(msg.Prev) || !p.met && msg.Prev.Index < m.commit {
+			p.ask(m.now)
+			m.pending = m.pending || p.hello
+			return nil
+		}
+		if err := m.accept(msg); err != nil {
+			return err
+		}
+		p.met, p.asked, p.hello = true, 0, false
+		p.verified = max(p.verified, min(end, m.log.last.Index))
+	}
+	p.above, p.heard = max(p.above, msg.saved), max(p.heard, msg.commit)
+	p.reply = p.reply || msg.reply
+	m.pending = true
+	if p.down.rise(msg.rounds) {
+		m.reflect()
+	}
+	m.advance()
+	return nil
+}
+
+// accept adds the entries of an append that this replica lacks. What contradicts them goes: a former
+// head ordered it, and it was never committed.
+func (m *Machine) accept(msg *received) error {
+	for i := range msg.Entries {
+		e := &msg.Entries[i]
+		if term, held := m.log.term(e.Index); held && term == e.Term || e.Index <= m.log.before() {
+			continue
+		} else if held && plant.On(plant.ChainNotTruncated) {
+			return nil
+		} else if held && e.Index <= max(m.commit, m.place.verified) {
+			return msg.refuse(fault.Corrupt, "contradicts the log where it is final")
+		} else if held {
+			m.log.cut(e.Index - 1)
+			m.saving.cut(e.Index - 1)
+		}
+		m.log.append(msg.Entries[i:]...)
+		return nil
+	}
+	return nil
+}
+
+// takeSnapshot begins the log anew behind a snapshot, unless this replica holds as much.
+func (m *Machine) takeSnapshot(s *replication.SnapshotMeta) {
+	p := &m.place
+	if s.Mark.Index <= m.commit {
+		return
+	}
+	m.snapshot, m.pending = s, true
+	m.log.reset(s.Mark)
+	m.saving.cut(0)
+	m.saving.given = s.Mark.Index
+	m.commit, m.given = s.Mark.Index, s.Mark.Index
+	p.verified, p.met, p.asked = s.Mark.Index, true, 0
+	p.ask(m.now)
+}
+
+// takeAck takes the word of a neighbour that this replica feeds. What one in the write path says of
+// the commit index comes from the tail.
+func (m *Machine) takeAck(msg *received) {
+	l := m.place.link(msg.From)
+	l.arrived(msg.Prev.Index)
+	l.commit = max(l.commit, msg.commit)
+	l.silent, l.ticks = 0, 0
+	m.pending = true // the window may be open again
+	if l.syncs() {
+		return
+	}
+	m.commitTo(msg.commit)
+	if m.place.up.rise(msg.rounds) {
+		m.reflect()
+	}
+}
+
+// link returns the link to a neighbour that this replica feeds; nil if it is none.
+func (p *place) link(id base.ReplicaID) *link {
+	for i := range p.links {
+		if p.links[i].to.Replica == id {
+			return &p.links[i]
+		}
+	}
+	return nil
+}
+
+// check refuses messages of other epochs, and those that no sound replica would send.
+func (m *Machine) check(msg *received) error {
+	p := &m.place
+	switch {
+	case msg.Range != m.opts.Range:
+		return msg.refuse(fault.Invalid, "is for another range")
+	case msg.To != m.opts.Replica:
+		return msg.refuse(fault.Invalid, "is for another replica")
+	case (msg.Epoch != m.epoch || !p.active) && !plant.On(plant.ChainEpochUnchecked):
+		return msg.refuse(fault.Conflict, "is of another epoch than this replica takes part in")
+	case msg.Prev.Index >= limit || msg.Prev.Term >= limit || msg.saved >= limit || msg.commit >= limit || msg.round < 0 || msg.echo < 0:
+		return msg.refuse(fault.Corrupt, "has a number out of bounds")
+	case len(msg.Entries) > 0 && msg.kind != kindAppend || (msg.Snapshot != nil) != (msg.kind == kindSnapshot):
+		return msg.refuse(fault.Corrupt, "carries what its type does not")
+	}
+	own, _ := p.ownRound()
+	switch msg.kind {
+	case kindAppend, kindInvite, kindSnapshot:
+		if msg.From != p.before.Replica {
+			return msg.refuse(fault.Invalid, "comes from a replica that does not feed this one")
+		}
+		if p.ends() && own != nil && msg.echo > *own {
+			return msg.refuse(fault.Corrupt, "echoes a round that was never sent")
+		}
+		if msg.kind == kindSnapshot {
+			return m.checkSnapshot(msg)
+		}
+		return msg.checkEntries()
+	case kindHello, kindAck:
+		switch l := p.link(msg.From); {
+		case l == nil:
+			return msg.refuse(fault.Invalid, "comes from a replica that this one does not feed")
+		case msg.commit > msg.Prev.Index:
+			return msg.refuse(fault.Corrupt, "commits more than its sender holds")
+		case msg.kind == kindAck && msg.Prev.Index > p.verified:
+			return msg.refuse(fault.Corrupt, "acknowledges what was never sent")
+		case p.heads() && own != nil && msg.echo > *own:
+			return msg.refuse(fault.Corrupt, "echoes a round that was never sent")
+		}
+		return nil
+	}
+	return msg.refuse(fault.Invalid, "is of an unknown type")
+}
+
+func (msg *received) checkEntries() error {
+	term := msg.Prev.Term
+	for i := range msg.Entries {
+		e := &msg.Entries[i]
+		if e.Index != msg.Prev.Index+1+uint64(i) || e.Term < term || e.Term == 0 || e.Term > msg.Epoch || e.Index >= limit {
+			return msg.refuse(fault.Corrupt, "carries entries out of order")
+		}
+		term = e.Term
+		switch e.Type {
+		case base.EntryCommand, base.EntryProtocolSwitch, base.EntryNoop: // raft may have left no-ops
+		case base.EntryConfiguration:
+			if err := new(replication.Configuration).Decode(e.Data); err != nil {
+				return msg.refuse(fault.Corrupt, "carries a configuration that does not parse")
+			}
+		default:
+			return msg.refuse(fault.Corrupt, "carries an entry of an unknown type")
+		}
+	}
+	return nil
+}
+
+func (m *Machine) checkSnapshot(msg *received) error {
+	s := msg.Snapshot
+	switch {
+	case m.place.role != base.RoleSyncing:
+		return msg.refuse(fault.Invalid, "carries a snapshot for a replica that is not syncing")
+	case s.Mark.Index == 0 || s.Mark.Index >= limit || s.Mark.Term == 0 || s.Mark.Term > msg.Epoch || s.Config.Epoch > msg.Epoch:
+		return msg.refuse(fault.Corrupt, "carries no sound snapshot")
+	}
+	return nil
+}
+
+func (msg *received) refuse(kind fault.Kind, why string) error {
+	return fault.New(kind, "message of type %d from replica %d to %d at epoch %d: %s",
+		msg.kind, msg.From, msg.To, msg.Epoch, why).OnRange(msg.Range)
+}

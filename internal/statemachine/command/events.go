@@ -1,0 +1,110 @@
+package command
+
+import (
+	"encoding/binary"
+	"slices"
+
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/codec"
+	"github.com/almanacdb/almanac/internal/statemachine/timeline"
+)
+
+// The bodies of package timeline. Partitions stand in the write list.
+
+func encodePublish(pub *timeline.Publish) (p parts) {
+	size := binary.MaxVarintLen32
+	for i := range pub.Batches {
+		size += 2*binary.MaxVarintLen32 + maxPart*len(pub.Batches[i].Parts)
+		for j := range pub.Batches[i].Events {
+			size += pub.Batches[i].Events[j].Weight() // no less than AppendNewEvent appends
+		}
+	}
+	p.body = make([]byte, 0, size)
+	p.body = binary.AppendUvarint(p.body, uint64(len(pub.Batches)))
+	for i := range pub.Batches {
+		batch := &pub.Batches[i]
+		p.partition(batch.Partition)
+		p.body = binary.AppendUvarint(p.body, uint64(len(batch.Events)))
+		for j := range batch.Events {
+			p.body = timeline.AppendNewEvent(p.body, &batch.Events[j])
+		}
+	}
+	if slices.ContainsFunc(pub.Batches, func(b timeline.Batch) bool { return len(b.Parts) > 0 }) {
+		for i := range pub.Batches {
+			p.body = codec.AppendList(p.body, pub.Batches[i].Parts, appendPart)
+		}
+	}
+	return p
+}
+
+// maxPart is the most bytes that a part takes.
+const maxPart = 16 + 2*binary.MaxVarintLen32 + 1
+
+func appendPart(b []byte, part *timeline.Part) []byte {
+	b = codec.AppendNumbers(codec.AppendRequest(b, part.Request), uint64(part.First), uint64(part.Events))
+	return codec.AppendBool(b, part.Atomic)
+}
+
+// parts reads the parts of a batch, which cover its events.
+func (d *bodyDecoder) parts(batch *timeline.Batch) {
+	batch.Parts = codec.List(&d.Reader, 19, func(r *codec.Reader, p *timeline.Part) {
+		*p = timeline.Part{Request: r.Request(), First: r.Uint32(), Events: r.Uint32(), Atomic: r.Bool()}
+	})
+	n := uint64(0)
+	for _, p := range batch.Parts {
+		n += uint64(p.Events)
+	}
+	if len(batch.Parts) > 0 && n != uint64(len(batch.Events)) {
+		d.Fail("the parts of a batch have %d events, and the batch has %d", n, len(batch.Events))
+	}
+}
+
+func decodePublish(d bodyDecoder) (*timeline.Publish, error) {
+	p := &timeline.Publish{Batches: codec.Make[timeline.Batch](&d.Reader, 1)}
+	for i := range p.Batches {
+		batch := &p.Batches[i]
+		batch.Partition = d.partition()
+		batch.Events = codec.Make[timeline.NewEvent](&d.Reader, 7)
+		for j := range batch.Events {
+			timeline.ReadNewEvent(&d.Reader, &batch.Events[j])
+		}
+	}
+	if d.Len() > 0 { // some events belong to requests
+		none := true
+		for i := range p.Batches {
+			d.parts(&p.Batches[i])
+			none = none && len(p.Batches[i].Parts) == 0
+		}
+		if none {
+			d.Fail("it has a list of requests without any")
+		}
+	}
+	return p, d.finish()
+}
+
+func applyPublish(a application, p *timeline.Publish) (res Result, err error) {
+	for i := range p.Batches {
+		batch := &p.Batches[i]
+		for j := range batch.Parts {
+			part := &batch.Parts[j]
+			if f := untimely(part.Request, a.Stamp); f != nil {
+				return Result{Refusal: f}, nil
+			}
+			part.New = a.Tries.New(partName(batch.Partition.Partition, part), a.Stamp)
+		}
+	}
+	p.Old, p.Marked = a.old(), a.state.Locks > 0
+	res.Published, err = timeline.ApplyPublish(a.view, a.state.Clock, a.Stamp, &a.state.Policy, p)
+	if err == nil && a.Effects != nil {
+		a.Effects.published(p, res.Published, a.state.Clock.Millis())
+	}
+	return res, err
+}
+
+// partName returns a name for a part, of which each request may have several. If two get the same name, the second one is
+// looked for in vain.
+func partName(p base.Partition, part *timeline.Part) base.RequestID {
+	name := part.Request
+	name.Client += (uint64(p)<<32 | uint64(part.First)) * 0x9e3779b97f4a7c15
+	return name
+}

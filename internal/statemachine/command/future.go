@@ -1,0 +1,71 @@
+package command
+
+import (
+	"github.com/almanacdb/almanac/internal/core/codec"
+	"github.com/almanacdb/almanac/internal/statemachine/timeline"
+)
+
+// The bodies that change what was published.
+
+func encodeCancel(c *timeline.Cancel) (p parts) {
+	p.partition(c.Partition)
+	p.body = codec.AppendList(nil, c.Events, timeline.AppendRef)
+	if c.First != 0 { // nodes below ChangeOnceLevel reject the field
+		p.body = codec.AppendNumbers(p.body, uint64(c.First))
+	}
+	return p
+}
+
+func decodeCancel(d bodyDecoder) (*timeline.Cancel, error) {
+	c := &timeline.Cancel{Partition: d.partition(), Events: codec.Make[timeline.Ref](&d.Reader, 3)}
+	for i := range c.Events {
+		timeline.ReadRef(&d.Reader, &c.Events[i])
+	}
+	if d.Len() > 0 {
+		if c.First = d.Uint32(); c.First == 0 {
+			d.Fail("the index of the first event is present and 0")
+		}
+	}
+	return c, d.finish()
+}
+
+func applyCancel(a application, c *timeline.Cancel) (res Result, err error) {
+	c.Marked = a.state.Locks > 0
+	part := timeline.Part{Request: a.Request, First: c.First, Events: uint32(len(c.Events))}
+	res.Changes, err = timeline.ChangeOnce(a.view, c.Partition, part, func() ([]timeline.Changed, error) {
+		changes, err := timeline.ApplyCancel(a.view, a.state.Clock, &a.state.Policy, c)
+		if err == nil && a.Effects != nil {
+			a.Effects.Cancelled = append(a.Effects.Cancelled, Cancelled{c.Partition, changes})
+		}
+		return changes, err
+	})
+	return res, err
+}
+
+func encodeMove(m *timeline.Move) (p parts) {
+	p.partition(m.Partition)
+	p.body = timeline.AppendMove(nil, m)
+	return p
+}
+
+func decodeMove(d bodyDecoder) (*timeline.Move, error) {
+	m := &timeline.Move{Partition: d.partition()}
+	timeline.ReadMove(&d.Reader, m)
+	return m, d.finish()
+}
+
+func applyMove(a application, m *timeline.Move) (res Result, err error) {
+	m.Marked = a.state.Locks > 0
+	part := timeline.Part{Request: a.Request, Events: 1}
+	res.Changes, err = timeline.ChangeOnce(a.view, m.Partition, part, func() ([]timeline.Changed, error) {
+		c, err := timeline.ApplyMove(a.view, a.state.Clock, a.Stamp, &a.state.Policy, m)
+		if err == nil && a.Effects != nil && c.Answer == timeline.AnswerMoved {
+			moved := NewEvents{Partition: m.Partition, Guarded: true} // perhaps
+			moved.add(c.Position.DueMS, a.state.Clock.Millis())
+			a.Effects.Published = append(a.Effects.Published, moved)
+			a.Effects.Released = append(a.Effects.Released, m.Partition) // it may have been due, with a guard
+		}
+		return []timeline.Changed{c}, err
+	})
+	return res, err
+}

@@ -1,0 +1,49 @@
+package command
+
+import (
+	"flag"
+	"reflect"
+	"testing"
+
+	"pgregory.net/rapid"
+
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
+	"github.com/almanacdb/almanac/internal/statemachine/timeline"
+	"github.com/almanacdb/almanac/internal/test/fuzztest"
+)
+
+var rewrite = flag.Bool("rewrite", false, "write testdata/commands.txt anew")
+
+// level4 are the fields that feature level 4 added. They have encodings of their own below.
+var level4 = []string{"Write.Trace", "Item.IfPending", "Cancel.First"}
+
+// Logs and state records keep the form in which they were written.
+func TestCommandsAreAsEver(t *testing.T) {
+	st := new(State)
+	fuzztest.Fill(st)
+	encodings := map[string][]byte{"state": EncodeState(nil, st)}
+	for k := KindNoop; int(k) < len(kinds); k++ {
+		if !k.known() {
+			continue
+		}
+		body := rapid.Custom(func(t *rapid.T) any {
+			rapid.Bool().Draw(t, "something") // some kinds draw nothing
+			return drawBody(t, k)
+		}).Example(0)
+		if body != nil {
+			body = reflect.New(reflect.TypeOf(body).Elem()).Interface()
+			fuzztest.Fill(body, level4...)
+		}
+		if k == KindTxn {
+			put := mvcc.Op{Kind: mvcc.OpPut, Span: base.PointSpan([]byte("k")), Value: []byte("v")}
+			body = &mvcc.Txn{Compares: []mvcc.Compare{{Span: base.PointSpan([]byte("c"))}}, Then: []mvcc.Op{put}, Else: []mvcc.Op{{Kind: mvcc.OpRange, Span: put.Span}}}
+		}
+		encodings[kinds[k].name] = mustEncode(t, Header{Kind: k, SpanEpoch: 1, Stamp: 2, Time: 3}, body)
+	}
+	trace := &mvcc.Update{Writes: []mvcc.Write{{Key: []byte("k"), Trace: true}}}
+	encodings["update with a trace"] = mustEncode(t, Header{Kind: KindUpdate, SpanEpoch: 1, Stamp: 2, Time: 3}, trace)
+	part := &timeline.Cancel{Partition: base.PartitionID{Topic: 1}, Events: []timeline.Ref{{MessageID: "a"}}, First: 2}
+	encodings["later part of a cancel"] = mustEncode(t, Header{Kind: KindCancel, SpanEpoch: 1}, part)
+	fuzztest.Golden(t, "testdata/commands.txt", "raise the directory's format version if a released version wrote it; then run this test with -rewrite", *rewrite, encodings)
+}

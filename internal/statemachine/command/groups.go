@@ -1,0 +1,219 @@
+package command
+
+import (
+	"encoding/binary"
+	"slices"
+
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/codec"
+	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/statemachine/timeline"
+)
+
+// The bodies of commands about groups.
+
+// Timely returns the header of a Settle. The pause before an event is delivered again begins at the time of
+// the command, so one with failures needs a time of the oracle.
+func Timely(s *timeline.Settle) Header {
+	h := Header{Kind: KindSettle}
+	for i := range s.Batches {
+		failures := s.Batches[i].Failures
+		h.Timed = h.Timed || len(failures) > 0
+		if slices.ContainsFunc(failures, func(f timeline.Failure) bool { return f.Kind == timeline.FailureUntaken }) {
+			h.Kind = KindSettleSparing
+		}
+	}
+	return h
+}
+
+func encodeSettle(s *timeline.Settle) (p parts) {
+	p.body = binary.AppendUvarint(p.body, uint64(len(s.Batches)))
+	for i := range s.Batches {
+		batch := &s.Batches[i]
+		p.partition(batch.Partition)
+		p.body = codec.AppendNumbers(p.body, uint64(batch.Group), batch.Generation, uint64(len(batch.Acks)))
+		for _, pos := range batch.Acks {
+			p.body = codec.AppendPosition(p.body, pos)
+		}
+		p.body = codec.AppendList(p.body, batch.Attempts, appendAttempt)
+		p.body = codec.AppendList(p.body, batch.Failures, func(b []byte, f *timeline.Failure) []byte {
+			b = append(codec.AppendPosition(b, f.Position), byte(f.Kind))
+			b = binary.AppendVarint(binary.AppendUvarint(b, uint64(f.Attempt)), f.DelayMS)
+			return codec.AppendBytes(b, f.Error)
+		})
+	}
+	return p
+}
+
+func decodeSettle(d bodyDecoder) (*timeline.Settle, error) {
+	s := &timeline.Settle{Batches: codec.Make[timeline.SettleBatch](&d.Reader, 4)}
+	for i := range s.Batches {
+		batch := &s.Batches[i]
+		batch.Partition = d.partition()
+		batch.Group, batch.Generation = base.GroupID(d.Uvarint()), d.Uvarint()
+		batch.Acks = codec.Make[base.Position](&d.Reader, 2)
+		for j := range batch.Acks {
+			batch.Acks[j] = d.Position()
+		}
+		batch.Attempts = codec.List(&d.Reader, 1, readAttempt)
+		batch.Failures = codec.List(&d.Reader, 6, func(r *codec.Reader, f *timeline.Failure) {
+			f.Position, f.Kind = r.Position(), timeline.FailureKind(r.Byte())
+			f.Attempt, f.DelayMS, f.Error = r.Uint32(), r.Varint(), r.Text()
+		})
+	}
+	return s, d.finish()
+}
+
+func appendAttempt(b []byte, n *uint32) []byte { return binary.AppendUvarint(b, uint64(*n)) }
+
+func readAttempt(r *codec.Reader, n *uint32) { *n = r.Uint32() }
+
+func applySettle(a application, s *timeline.Settle) (res Result, err error) {
+	if !a.Timed && Timely(s).Timed {
+		return res, fault.New(fault.Invalid, "a command settles failures and asks for no time")
+	}
+	s.Old, s.Marked = a.old(), a.state.Locks > 0
+	res.Outcomes, err = timeline.ApplySettle(a.view, a.state.Clock, s)
+	if err == nil && a.Effects != nil {
+		a.Effects.settled(s, res.Outcomes)
+	}
+	return res, err
+}
+
+func encodeLetters(l *timeline.Letters) (p parts) {
+	p.partition(l.Partition)
+	p.body = codec.AppendBool(binary.AppendUvarint(p.body, uint64(l.Group)), l.Redrive)
+	p.body = codec.AppendList(p.body, l.Numbers, func(b []byte, n *uint64) []byte { return binary.AppendUvarint(b, *n) })
+	p.body = codec.AppendList(p.body, l.Replay, func(b []byte, pos *base.Position) []byte { return codec.AppendPosition(b, *pos) })
+	return p
+}
+
+func decodeLetters(d bodyDecoder) (*timeline.Letters, error) {
+	l := &timeline.Letters{Partition: d.partition(), Group: base.GroupID(d.Uvarint()), Redrive: d.Bool()}
+	l.Numbers = codec.List(&d.Reader, 1, func(r *codec.Reader, n *uint64) { *n = r.Uvarint() })
+	l.Replay = codec.List(&d.Reader, 2, func(r *codec.Reader, pos *base.Position) { *pos = r.Position() })
+	return l, d.finish()
+}
+
+func applyLetters(a application, l *timeline.Letters) (Result, error) {
+	outcomes, retrying, err := timeline.ApplyLetters(a.view, l)
+	if a.Effects != nil && len(retrying) > 0 {
+		a.Effects.Groups = append(a.Effects.Groups, GroupChange{Partition: l.Partition, Group: l.Group, Retrying: retrying})
+	}
+	return Result{Outcomes: outcomes}, err
+}
+
+func encodeCreateGroup(c *timeline.CreateGroup) (p parts) {
+	p.body = timeline.AppendPolicy(timeline.AppendStart(binary.AppendUvarint(p.body, uint64(c.Group)), &c.Start), &c.Policy)
+	p.each(c.Partitions)
+	return p
+}
+
+func decodeCreateGroup(d bodyDecoder) (*timeline.CreateGroup, error) {
+	c := &timeline.CreateGroup{Group: base.GroupID(d.Uvarint()), Start: timeline.ReadStart(&d.Reader), Policy: timeline.ReadPolicy(&d.Reader)}
+	c.Partitions = d.each()
+	return c, d.finish()
+}
+
+func applyCreateGroup(a application, c *timeline.CreateGroup) (Result, error) {
+	c.Old = a.old()
+	err := timeline.ApplyCreateGroup(a.view, a.state.Clock, c)
+	return a.changed(c.Group, c.Partitions, err)
+}
+
+func encodeChangeGroup(c *timeline.ChangeGroup) (p parts) {
+	p.body = timeline.AppendStart(codec.AppendBool(binary.AppendUvarint(p.body, uint64(c.Group)), c.Delete), &c.To)
+	p.each(c.Partitions)
+	return p
+}
+
+func decodeChangeGroup(d bodyDecoder) (*timeline.ChangeGroup, error) {
+	c := &timeline.ChangeGroup{Group: base.GroupID(d.Uvarint()), Delete: d.Bool(), To: timeline.ReadStart(&d.Reader)}
+	c.Partitions = d.each()
+	return c, d.finish()
+}
+
+func applyChangeGroup(a application, c *timeline.ChangeGroup) (Result, error) {
+	c.Old = a.old()
+	err := timeline.ApplyChangeGroup(a.view, a.state.Clock, c)
+	return a.changed(c.Group, c.Partitions, err)
+}
+
+func encodeOpenGroup(o *timeline.OpenGroup) (p parts) {
+	p.body = binary.AppendUvarint(p.body, uint64(len(o.Lanes)))
+	for _, l := range o.Lanes {
+		p.partition(l.Partition)
+		p.body = binary.AppendUvarint(p.body, uint64(l.Group))
+	}
+	return p
+}
+
+func decodeOpenGroup(d bodyDecoder) (*timeline.OpenGroup, error) {
+	o := &timeline.OpenGroup{Lanes: codec.Make[timeline.Lane](&d.Reader, 1)}
+	for i := range o.Lanes {
+		o.Lanes[i] = timeline.Lane{Partition: d.partition(), Group: base.GroupID(d.Uvarint())}
+	}
+	return o, d.finish()
+}
+
+func applyOpenGroup(a application, o *timeline.OpenGroup) (Result, error) {
+	err := timeline.ApplyOpenGroup(a.view, o)
+	if err == nil && a.Effects != nil {
+		for _, l := range o.Lanes {
+			a.Effects.Groups = append(a.Effects.Groups, GroupChange{Partition: l.Partition, Group: l.Group})
+		}
+	}
+	return Result{}, err
+}
+
+// changed notes the effects of a command about a group as a whole.
+func (a application) changed(g base.GroupID, partitions []base.PartitionID, err error) (Result, error) {
+	if err == nil && a.Effects != nil {
+		for _, p := range partitions {
+			a.Effects.Groups = append(a.Effects.Groups, GroupChange{Partition: p, Group: g})
+		}
+	}
+	return Result{}, err
+}
+
+func encodeSweep(s *timeline.Sweep) (p parts) {
+	p.each(s.Partitions)
+	return p
+}
+
+func decodeSweep(d bodyDecoder) (*timeline.Sweep, error) {
+	s := &timeline.Sweep{Partitions: d.each()}
+	return s, d.finish()
+}
+
+func applySweep(a application, s *timeline.Sweep) (Result, error) {
+	if !a.Timed {
+		return Result{}, fault.New(fault.Invalid, "a sweep asks for no time")
+	}
+	s.Old = a.old()
+	swept, err := timeline.ApplySweep(a.view, a.state.Clock, &a.state.Policy, s)
+	if err == nil && a.Effects != nil {
+		a.Effects.swept(swept)
+	}
+	return Result{}, err
+}
+
+// each lists partitions among the writes, behind their number in the body.
+func (p *parts) each(partitions []base.PartitionID) {
+	p.body = binary.AppendUvarint(p.body, uint64(len(partitions)))
+	for _, id := range partitions {
+		p.partition(id)
+	}
+}
+
+// each reads the rest of the writes as partitions.
+func (d *bodyDecoder) each() (partitions []base.PartitionID) {
+	if n := d.Uvarint(); n != uint64(len(d.writes)) {
+		d.Fail("it is for %d partitions and lists %d", n, len(d.writes))
+		return nil
+	}
+	for len(d.writes) > 0 && !d.Failed() {
+		partitions = append(partitions, d.partition())
+	}
+	return partitions
+}

@@ -1,0 +1,185 @@
+package command
+
+import (
+	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
+	"github.com/almanacdb/almanac/internal/statemachine/timeline"
+	"github.com/almanacdb/almanac/internal/statemachine/twophase"
+)
+
+// Kind is the kind of a command. On disk; never renumber.
+type Kind uint8
+
+// Kinds of command. To add one, give it a number here, a row in kinds, and the three
+// functions that the row names.
+const (
+	KindNoop          Kind = 1
+	KindTxn           Kind = 2
+	KindPublish       Kind = 3
+	KindAdvance       Kind = 4 // carries only a time (E2)
+	KindSettle        Kind = 5
+	KindCreateGroup   Kind = 6
+	KindSetHorizon    Kind = 7
+	KindSetBound      Kind = 8
+	KindRaiseFeature  Kind = 9
+	KindSplit         Kind = 10
+	KindLetters       Kind = 11
+	KindSetPolicy     Kind = 12
+	KindCancel        Kind = 13
+	KindMove          Kind = 14
+	KindChangeGroup   Kind = 15
+	KindCountLive     Kind = 16
+	KindOpenGroup     Kind = 17
+	KindSweep         Kind = 18
+	KindSettleSparing Kind = 19 // a KindSettle with timeline.FailureUntaken
+	KindUpdate        Kind = 20
+	KindPrewrite      Kind = 21
+	KindResolve       Kind = 22
+	KindProbe         Kind = 23
+	KindSweepAttempts Kind = 24
+	KindClose         Kind = 25
+	KindLoad          Kind = 35
+)
+
+// kind is all that this package knows of one kind of command.
+type kind struct {
+	name    string
+	stamped bool   // the orderer gives it a commit timestamp (K3)
+	raises  bool   // its stamp and time raise the range's clock (E2)
+	gated   bool   // it is a client's write, which waits for its turn at the range's gate
+	unlocks bool   // it goes on while a backup holds the range, because transactions end by it
+	loads   bool   // ranges take it also while they are being restored from a backup
+	own     bool   // the orderer makes it too, for its range as it is: it needs no span epoch
+	level   uint32 // the range's feature level that it needs
+	changed uint32 // the feature level that changed what it does; below that it does what it did
+
+	// grows says whether a command with this body stores something new, so that it needs
+	// space on the disk; nil if none does.
+	grows func(body any) bool
+
+	// Its body: a pointer to a type of its own, or nil.
+	encode func(body any) (p parts, ok bool) // ok is false for a body of another type
+	decode func(bodyDecoder) (any, error)
+	apply  func(application, any) (Result, error)
+}
+
+// kinds is indexed by Kind. A row without a name is of no kind.
+var kinds = [...]kind{
+	KindNoop:    withoutBody(kind{name: "no-op"}),
+	KindAdvance: withoutBody(kind{name: "advance", raises: true, own: true}),
+	KindTxn: withBody(kind{name: "transaction", stamped: true, raises: true, gated: true, grows: puts},
+		encodeTxn, decodeTxn, applyTxn),
+	KindUpdate: withBody(kind{
+		name: "update", stamped: true, raises: true, gated: true, grows: updatePuts,
+		level: UpdateLevel, changed: TraceLevel,
+	}, encodeUpdate, decodeUpdate, applyUpdate),
+	KindPublish: withBody(kind{name: "publish", stamped: true, raises: true, gated: true, changed: timeline.Level, grows: always},
+		encodePublish, decodePublish, applyPublish),
+	KindSettle: withBody(kind{name: "settling of deliveries", raises: true, own: true},
+		encodeSettle, decodeSettle, applySettle),
+	KindSettleSparing: withBody(kind{name: "settling of deliveries that nobody took", level: TakenLevel, raises: true, own: true},
+		encodeSettle, decodeSettle, applySettle),
+	KindLetters: withBody(kind{name: "change of dead letters"},
+		encodeLetters, decodeLetters, applyLetters),
+	KindCreateGroup: withBody(kind{name: "group creation", stamped: true, raises: true, changed: timeline.Level},
+		encodeCreateGroup, decodeCreateGroup, applyCreateGroup),
+	KindChangeGroup: withBody(kind{name: "change of a group", raises: true, changed: timeline.Level},
+		encodeChangeGroup, decodeChangeGroup, applyChangeGroup),
+	KindOpenGroup: withBody(kind{name: "opening of groups", own: true},
+		encodeOpenGroup, decodeOpenGroup, applyOpenGroup),
+	KindSetHorizon: withBody(kind{name: "horizon", raises: true},
+		encodeSetHorizon, decodeSetHorizon, applySetHorizon),
+	KindSetBound: withBody(kind{name: "oracle bound", own: true}, // neither stamp nor time (T3)
+		encodeSetBound, decodeSetBound, applySetBound),
+	KindRaiseFeature: withBody(kind{name: "feature level", raises: true, own: true, loads: true},
+		encodeRaiseFeature, decodeRaiseFeature, applyRaiseFeature),
+	KindSplit:     withBody(kind{name: "split", level: 1}, encodeSplit, decodeSplit, applySplit),
+	KindCountLive: withBody(kind{name: "count of live bytes", level: 1}, encodeCountLive, decodeCountLive, applyCountLive),
+	KindSetPolicy: withBody(kind{name: "topic policy", loads: true}, encodeSetPolicy, decodeSetPolicy, applySetPolicy),
+	KindSweep:     withBody(kind{name: "sweep", raises: true, own: true}, encodeSweep, decodeSweep, applySweep),
+	KindCancel:    withBody(kind{name: "cancel", gated: true, changed: timeline.Level}, encodeCancel, decodeCancel, applyCancel),
+	KindMove: withBody(kind{name: "move", stamped: true, raises: true, gated: true, grows: always},
+		encodeMove, decodeMove, applyMove),
+	// No part waits at the gate of its range, because another one may hold locks already: the coordinator takes a place for the attempt.
+	KindPrewrite: withBody(kind{
+		name: "preparation of a transaction", stamped: true, raises: true, grows: prewriteGrows,
+		level: TwophaseLevel, changed: CancelIfPendingLevel,
+	}, encodePrewrite, decodePrewrite, applyPrewrite),
+	KindResolve: withBody(kind{name: "outcome of transactions", unlocks: true, level: TwophaseLevel}, encodeResolve, decodeResolve, applyResolve),
+	KindProbe:   withBody(kind{name: "question about a transaction", unlocks: true, level: TwophaseLevel}, encodeProbe, decodeProbe, applyProbe),
+	KindSweepAttempts: withBody(kind{name: "sweep of transactions", raises: true, own: true, level: TwophaseLevel},
+		encodeNothing[twophase.Sweep], decodeNothing[twophase.Sweep], applySweepAttempts),
+	KindLoad:  withBody(kind{name: "restored records", raises: true, loads: true, level: LoadLevel, grows: loadGrows}, encodeLoad, decodeLoad, applyLoad),
+	KindClose: withBody(kind{name: "closing", loads: true, level: TwophaseLevel}, encodeNothing[twophase.Close], decodeNothing[twophase.Close], applyClose),
+}
+
+// withBody completes the row of a kind whose body is a *T.
+func withBody[T any](
+	k kind, encode func(*T) parts, decode func(bodyDecoder) (*T, error), apply func(application, *T) (Result, error),
+) kind {
+	k.encode = func(body any) (parts, bool) {
+		b, ok := body.(*T)
+		if !ok || b == nil {
+			return parts{}, false
+		}
+		return encode(b), true
+	}
+	k.decode = func(d bodyDecoder) (any, error) { return decode(d) }
+	k.apply = func(a application, body any) (Result, error) { return apply(a, body.(*T)) }
+	return k
+}
+
+// withoutBody completes the row of a kind that does no more than raise the clock.
+func withoutBody(k kind) kind {
+	k.encode = func(body any) (parts, bool) { return parts{}, body == nil }
+	k.decode = func(d bodyDecoder) (any, error) { return nil, d.finish() }
+	k.apply = func(application, any) (Result, error) { return Result{}, nil }
+	return k
+}
+
+// row returns the row of a kind; an empty one if the kind is unknown.
+func (k Kind) row() *kind {
+	if int(k) >= len(kinds) {
+		k = 0
+	}
+	return &kinds[k]
+}
+
+func (k Kind) known() bool { return k.row().name != "" }
+
+// String returns the kind in words.
+func (k Kind) String() string {
+	if !k.known() {
+		return "unknown command"
+	}
+	return k.row().name
+}
+
+// Stamped says whether commands of this kind carry a commit timestamp (K3).
+func (k Kind) Stamped() bool { return k.row().stamped }
+
+// Gated says whether commands of this kind are clients' writes, which wait for their turn
+// at a range's gate.
+func (k Kind) Gated() bool { return k.row().gated }
+
+// Unlocks says whether transactions over several ranges end by commands of this kind.
+func (k Kind) Unlocks() bool { return k.row().unlocks }
+
+// Loads says whether a range takes commands of this kind while it is being restored from a backup.
+func (k Kind) Loads() bool { return k.row().loads }
+
+// Grows says whether an encoded command stores something new, so that it needs space on
+// the disk.
+func Grows(env []byte) bool {
+	h, err := DecodeHeader(env)
+	if err != nil || h.Kind.row().grows == nil {
+		return false
+	}
+	c, err := Decode(env)
+	return err == nil && h.Kind.row().grows(c.Body)
+}
+
+func always(any) bool { return true }
+
+func puts(body any) bool {
+	return body.(*mvcc.Txn).Any(func(op *mvcc.Op) bool { return op.Kind == mvcc.OpPut })
+}

@@ -1,0 +1,149 @@
+package command
+
+import (
+	"errors"
+	"slices"
+	"testing"
+	"time"
+
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/core/keys"
+	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
+	"github.com/almanacdb/almanac/internal/statemachine/storage"
+	"github.com/almanacdb/almanac/internal/statemachine/timeline"
+)
+
+// Each try of a request is answered as of the first one's stamp. What can no longer be judged is
+// refused, by the stamp and the number alone.
+func TestRequests(t *testing.T) {
+	const minute = int64(time.Minute / time.Millisecond)
+	id := base.RequestID{Client: 7, Number: base.RequestNumberAt(100 * minute)}
+	v, st := newView(), newState()
+	apply := func(atMS int64, txn *mvcc.Txn) Result {
+		t.Helper()
+		h := Header{Kind: KindTxn, SpanEpoch: 3, Try: base.Try{Request: id, Again: true}, Stamp: base.TimestampAt(atMS)}
+		res, err := Apply(v, st, mustEncode(t, h, txn), Local{Answer: true})
+		if err != nil {
+			t.Fatal(err)
+		}
+		return res
+	}
+	refused := func(res Result, want fault.Kind) {
+		t.Helper()
+		if res.Refusal == nil || res.Refusal.Kind != want {
+			t.Errorf("got %+v, want a refusal of kind %v", res, want)
+		}
+	}
+
+	refused(apply(100*minute-1, putTxn("a", "1")), fault.Unavailable)
+	for _, at := range []int64{100 * minute, 101 * minute, 105 * minute} {
+		if res := apply(at, putTxn("a", "1")); res.Refusal != nil || res.Stamp != base.TimestampAt(100*minute) {
+			t.Errorf("at %d min: %+v", at/minute, res)
+		}
+	}
+	refused(apply(105*minute+1, putTxn("a", "1")), fault.UnknownOutcome)
+	if kvs := dump(t, v); len(kvs) != 1 {
+		t.Errorf("one put made %d versions", len(kvs))
+	}
+}
+
+// K8, K10: a collection of old versions leaves those by which a later try finds an earlier one.
+func TestLaterTriesFindEarlierOnesAfterACollection(t *testing.T) {
+	const minute = 60_000
+	v, st := newView(), newState()
+	apply := func(atMS int64, txn *mvcc.Txn, try base.Try) Result {
+		t.Helper()
+		res, err := Apply(v, st, mustEncode(t, Header{Kind: KindTxn, SpanEpoch: 3, Try: try, Stamp: base.TimestampAt(atMS)}, txn), Local{Answer: true})
+		if err != nil || res.Refusal != nil {
+			t.Fatal(res.Refusal, err)
+		}
+		return res
+	}
+	try := base.Try{Request: base.RequestID{Client: 7, Number: base.RequestNumberAt(100 * minute)}}
+	first := apply(100*minute, putTxn("a", "1"), try)
+	apply(101*minute, putTxn("a", "2"), base.Try{})
+	apply(105*minute-1, putTxn("b", "1"), base.Try{})
+	walk, err := mvcc.Collect(v, st.Descriptor.Span, Collectable(st.Clock, st.Clock))
+	if err != nil {
+		t.Fatal(err)
+	}
+	garbage, _, err := walk.Next(100)
+	if err := errors.Join(err, walk.Close()); err != nil {
+		t.Fatal(err)
+	}
+	for _, k := range garbage.Keys {
+		if err := v.Delete(k); err != nil {
+			t.Fatal(err)
+		}
+	}
+	try.Again = true
+	if again := apply(105*minute, putTxn("a", "1"), try); again.Stamp != first.Stamp {
+		t.Errorf("the second try was done at %v, after the first at %v", again.Stamp, first.Stamp)
+	}
+}
+
+// An answer that read history which was compacted since is lost, and nobody is told that nothing
+// was done.
+func TestLostAnswer(t *testing.T) {
+	v, st := newView(), newState()
+	txn := putTxn("a", "1")
+	txn.Then = append(txn.Then, readTxn("b", 90).Then...)
+	h := Header{Kind: KindTxn, SpanEpoch: 3, Try: base.Try{Request: base.RequestID{Client: 7}}, Stamp: 200}
+	if res, err := Apply(v, st, mustEncode(t, h, txn), Local{Answer: true}); err != nil || res.Refusal != nil {
+		t.Fatal(res, err)
+	}
+	st.Horizon = 150
+	h.Stamp, h.Again = 300, true
+	if res, err := Apply(v, st, mustEncode(t, h, txn), Local{Answer: true}); err != nil || fault.KindOf(res.Outcome(nil)) != fault.UnknownOutcome {
+		t.Errorf("got %+v, %v", res, err)
+	}
+}
+
+// searches counts how often a view is searched for the record of a request that published.
+type searches struct {
+	storage.View
+	n int
+}
+
+func (s *searches) Get(key []byte) ([]byte, bool, error) {
+	if key[0] == byte(keys.FamilyRequest) {
+		s.n++
+	}
+	return s.View.Get(key)
+}
+
+// A publish that is surely new is not searched for. Later tries find it, also in the same command.
+func TestNewPublishesAreNotSearchedFor(t *testing.T) {
+	v, st := &searches{View: newView()}, newState()
+	st.Descriptor.Span, st.Descriptor.Topic = keys.PartitionSpan(9, 0, 4), 9
+	tries := new(mvcc.Tries).Above(st.LastStamp)
+	publish := func(atMS int64, request uint64, times int) []timeline.Published {
+		t.Helper()
+		body := &timeline.Publish{}
+		for p := range base.Partition(4) {
+			b := timeline.Batch{Partition: base.PartitionID{Topic: 9, Partition: p}}
+			for range times {
+				b.Events = append(b.Events, timeline.NewEvent{})
+				b.Parts = append(b.Parts, timeline.Part{Request: base.RequestID{Client: 7, Number: request}, First: uint32(p), Events: 1})
+			}
+			body.Batches = append(body.Batches, b)
+		}
+		h := Header{Kind: KindPublish, SpanEpoch: 3, Stamp: base.TimestampAt(atMS)}
+		res, err := Apply(v, st, mustEncode(t, h, body), Local{Answer: true, Tries: tries})
+		if err != nil || res.Refusal != nil {
+			t.Fatal(res, err)
+		}
+		return res.Published
+	}
+	first := publish(1000, base.RequestNumberAt(1000), 1)
+	if v.n != 0 {
+		t.Errorf("%d searches for a new request", v.n)
+	}
+	if again := publish(2000, base.RequestNumberAt(1000), 1); !slices.Equal(again, first) || v.n != 4 {
+		t.Errorf("the answers were %v and are %v, after %d searches", first, again, v.n)
+	}
+	if twice := publish(3000, base.RequestNumberAt(3000), 2); twice[0] != twice[1] || v.n != 8 {
+		t.Errorf("two tries in one command are answered %v, after %d searches", twice[:2], v.n)
+	}
+}

@@ -1,0 +1,107 @@
+package command
+
+import (
+	"encoding/binary"
+
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/codec"
+	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
+	"github.com/almanacdb/almanac/internal/statemachine/timeline"
+)
+
+const resultFormat = 1
+
+// EncodeResult appends a result, as it travels to the replica that proposed for
+// another. A refusal's cause stays behind.
+func EncodeResult(b []byte, r *Result) []byte {
+	b = append(b, resultFormat)
+	b = codec.AppendFault(b, r.Refusal)
+	b = codec.AppendNumbers(b, uint64(r.Stamp), uint64(r.Clock))
+	b = codec.AppendBool(b, r.Txn != nil)
+	if r.Txn != nil {
+		b = appendTxnResult(b, r.Txn)
+	}
+	b = codec.AppendList(b, r.Published, timeline.AppendPublished)
+	b = binary.AppendUvarint(b, uint64(len(r.Outcomes)))
+	for _, a := range r.Outcomes {
+		b = append(b, byte(a))
+	}
+	return appendAnswers(appendSplit(timeline.AppendChanges(b, r.Changes), r.Split), r.Answers)
+}
+
+// DecodeResult reads a result that EncodeResult appended. The result aliases b. Errors are
+// faults of kind Corrupt, or Unimplemented for an unknown format version.
+func DecodeResult(b []byte) (*Result, error) {
+	d := codec.NewReader(b)
+	d.Format(resultFormat, "a result")
+	r := &Result{Refusal: d.Fault()}
+	r.Stamp, r.Clock = base.Timestamp(d.Uvarint()), base.Timestamp(d.Uvarint())
+	if d.Bool() {
+		r.Txn = readTxnResult(&d, 1)
+	}
+	r.Published = codec.List(&d, 4, timeline.ReadPublished)
+	r.Outcomes = codec.Make[timeline.Outcome](&d, 1)
+	for i := range r.Outcomes {
+		r.Outcomes[i] = timeline.Outcome(d.Byte())
+	}
+	r.Changes = timeline.ReadChanges(&d)
+	r.Split = readSplit(&d)
+	r.Answers = readAnswers(&d)
+	if err := d.End("a result"); err != nil {
+		return nil, err
+	}
+	return r, nil
+}
+
+func appendTxnResult(b []byte, r *mvcc.TxnResult) []byte {
+	b = codec.AppendBool(b, r.Succeeded)
+	b = binary.AppendUvarint(b, uint64(len(r.Ops)))
+	for i := range r.Ops {
+		op := &r.Ops[i]
+		b = append(b, byte(op.Kind))
+		switch op.Kind {
+		case mvcc.OpRange:
+			b = mvcc.AppendRangeResult(b, &op.Range)
+		case mvcc.OpPut:
+			b = mvcc.AppendKeyValues(b, op.Prev)
+		case mvcc.OpDelete:
+			b = binary.AppendVarint(mvcc.AppendKeyValues(b, op.Prev), op.Deleted)
+		case mvcc.OpTxn:
+			b = appendTxnResult(b, op.Txn)
+		}
+	}
+	return b
+}
+
+func readTxnResult(d *codec.Reader, depth int) *mvcc.TxnResult {
+	if depth > mvcc.MaxDepth {
+		d.Fail("transactions are nested more than %d deep", mvcc.MaxDepth)
+		return nil
+	}
+	r := &mvcc.TxnResult{Succeeded: d.Bool()}
+	n := d.Count(2)
+	if n > 0 {
+		// A result is far larger in memory than on the wire: the list grows as it parses.
+		r.Ops = make([]mvcc.OpResult, 0, min(n, 64))
+	}
+	for range n {
+		if d.Failed() {
+			return nil
+		}
+		op := mvcc.OpResult{Kind: mvcc.OpKind(d.Byte())}
+		switch op.Kind {
+		case mvcc.OpRange:
+			mvcc.ReadRangeResult(d, &op.Range)
+		case mvcc.OpPut:
+			op.Prev = mvcc.ReadKeyValues(d)
+		case mvcc.OpDelete:
+			op.Prev, op.Deleted = mvcc.ReadKeyValues(d), d.Varint()
+		case mvcc.OpTxn:
+			op.Txn = readTxnResult(d, depth+1)
+		default:
+			d.Fail("an operation has the unknown kind %d", op.Kind)
+		}
+		r.Ops = append(r.Ops, op)
+	}
+	return r
+}

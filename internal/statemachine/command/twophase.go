@@ -1,0 +1,304 @@
+package command
+
+import (
+	"encoding/binary"
+	"slices"
+
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/codec"
+	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
+	"github.com/almanacdb/almanac/internal/statemachine/timeline"
+	"github.com/almanacdb/almanac/internal/statemachine/twophase"
+)
+
+func encodePrewrite(w *twophase.Prewrite) (p parts) {
+	if len(w.Writes)+len(w.Items) == 0 {
+		p.err = fault.New(fault.Invalid, "a part of a transaction changes nothing")
+		return p
+	}
+	p.reads = w.Reads
+	p.body = make([]byte, 0, 64+len(w.Primary)+w.Size())
+	p.body = codec.AppendBytes(codec.AppendAttempt(p.body, w.Attempt), w.Primary)
+	p.body = codec.AppendNumbers(p.body, uint64(w.Snapshot), uint64(len(w.Reads)))
+	p.body = twophase.AppendParts(codec.AppendBool(p.body, w.Implicit), w.Parts)
+	if p.body = codec.AppendBool(p.body, len(w.Items) > 0); len(w.Items) > 0 {
+		p.items(w.Items)
+	} else {
+		p.keyWrites(w.Writes)
+	}
+	return p
+}
+
+// items appends the items of each partition behind their number.
+func (p *parts) items(items []timeline.Item) {
+	for from := 0; from < len(items); {
+		to, id := from, items[from].Partition
+		for to < len(items) && items[to].Partition == id {
+			to++
+		}
+		p.partition(id)
+		p.body = codec.AppendList(p.body, items[from:to], timeline.AppendItem)
+		from = to
+	}
+}
+
+// items reads the items of all partitions that are left of the list.
+func (d *bodyDecoder) items() (items []timeline.Item) {
+	for len(d.writes) > 0 && !d.Failed() {
+		id := d.partition()
+		list := codec.List(&d.Reader, 5, func(r *codec.Reader, it *timeline.Item) { timeline.ReadItem(r, id, it) })
+		if n := len(items); len(list) == 0 || n > 0 && items[n-1].Partition == id {
+			d.Fail("it has items of partition %v twice, or none", id)
+		}
+		items = append(items, list...)
+	}
+	return items
+}
+
+func decodePrewrite(d bodyDecoder) (*twophase.Prewrite, error) {
+	w := &twophase.Prewrite{Attempt: d.Attempt(), Primary: d.Bytes(), Snapshot: base.Timestamp(d.Uvarint())}
+	if reads := d.Uvarint(); !d.Failed() && reads != uint64(len(d.reads)) {
+		d.Fail("it has %d reads and lists %d", reads, len(d.reads))
+	}
+	w.Implicit, w.Parts = d.Bool(), twophase.ReadParts(&d.Reader)
+	items := d.Bool()
+	if d.Failed() {
+		return nil, d.finish()
+	}
+	w.Reads, d.reads = slices.Clip(d.reads), nil
+	if !items {
+		w.Writes = d.keyWrites()
+	} else if w.Items = d.items(); len(w.Items) == 0 {
+		d.Fail("it changes nothing")
+	}
+	return w, d.finish()
+}
+
+func prewriteGrows(body any) bool {
+	w := body.(*twophase.Prewrite)
+	return putsAny(w.Writes) || slices.ContainsFunc(w.Items, func(it timeline.Item) bool { return it.Publish != nil || it.Move != nil })
+}
+
+// Kinds of write. On disk; never renumber.
+const (
+	writePut = iota
+	writeDelete
+	writeTrace // from TraceLevel on
+)
+
+// keyWrites appends writes of single keys, at least one.
+func (p *parts) keyWrites(writes []mvcc.Write) {
+	for i := range writes {
+		w := &writes[i]
+		p.writes = append(p.writes, base.PointSpan(w.Key))
+		switch {
+		case w.Trace:
+			p.body = append(p.body, writeTrace)
+		case w.Delete:
+			p.body = append(p.body, writeDelete)
+		default:
+			p.body = codec.AppendBytes(append(p.body, writePut), w.Value)
+		}
+	}
+}
+
+// keyWrites reads a write for each span that is left of the list.
+func (d *bodyDecoder) keyWrites() (writes []mvcc.Write) {
+	if len(d.writes) == 0 {
+		d.Fail("it writes nothing")
+	}
+	for len(d.writes) > 0 && !d.Failed() {
+		key := d.next(&d.writes)
+		if !key.IsPoint() {
+			d.Fail("it writes a span instead of a key")
+		}
+		kind := d.Byte()
+		w := mvcc.Write{Key: key.Start, Delete: kind == writeDelete, Trace: kind == writeTrace}
+		if kind == writePut {
+			w.Value = d.Bytes()
+		} else if kind > writeTrace {
+			d.Fail("a write has the unknown kind %d", kind)
+		}
+		writes = append(writes, w)
+	}
+	return writes
+}
+
+// An outcome lists its anchor, if it has one, and then its spans among the writes.
+const (
+	outcomeAnchor = 1 << iota
+	outcomeLast
+)
+
+func encodeResolve(r *twophase.Resolve) (p parts) {
+	p.body = binary.AppendUvarint(make([]byte, 0, 32*len(r.Outcomes)), uint64(len(r.Outcomes)))
+	p.writes = make([]base.Span, 0, 2*len(r.Outcomes))
+	for i := range r.Outcomes {
+		o := &r.Outcomes[i]
+		if o.Anchor != nil {
+			p.writes = append(p.writes, base.PointSpan(o.Anchor))
+		}
+		p.writes = append(p.writes, o.Spans...)
+		p.body = append(codec.AppendAttempt(p.body, o.Attempt), codec.Flag(outcomeAnchor, o.Anchor != nil)|codec.Flag(outcomeLast, o.Last))
+		p.body = codec.AppendNumbers(p.body, uint64(o.Committed), uint64(len(o.Spans)))
+	}
+	return p
+}
+
+// CommitsUpTo returns the highest timestamp at which an encoded command lets transactions take effect; 0 if it does not.
+func CommitsUpTo(env []byte) (at base.Timestamp) {
+	if h, err := DecodeHeader(env); err != nil || h.Kind != KindResolve {
+		return 0
+	}
+	c, err := Decode(env)
+	if err != nil {
+		return 0
+	}
+	for i := range c.Body.(*twophase.Resolve).Outcomes {
+		at = max(at, c.Body.(*twophase.Resolve).Outcomes[i].Committed)
+	}
+	return at
+}
+
+func decodeResolve(d bodyDecoder) (*twophase.Resolve, error) {
+	r := &twophase.Resolve{}
+	r.Outcomes = codec.List(&d.Reader, 19, func(r *codec.Reader, o *twophase.Outcome) {
+		o.Attempt = r.Attempt()
+		flags := r.Byte()
+		if flags&^(outcomeAnchor|outcomeLast) != 0 {
+			r.Fail("an outcome has flags %#x", flags)
+		}
+		if o.Last = flags&outcomeLast != 0; flags&outcomeAnchor != 0 {
+			o.Anchor = d.key()
+		}
+		o.Committed = base.Timestamp(r.Uvarint())
+		if n := r.Uvarint(); n <= uint64(len(d.writes)) {
+			o.Spans, d.writes = d.writes[:n:n], d.writes[n:]
+		} else {
+			r.Fail("it has spans that it does not list")
+		}
+		if len(o.Spans) == 0 {
+			o.Spans = nil
+		}
+	})
+	return r, d.finish()
+}
+
+// key takes the next of the writes, which is a key. It is never nil.
+func (d *bodyDecoder) key() []byte {
+	s := d.next(&d.writes)
+	if !d.Failed() && !s.IsPoint() {
+		d.Fail("it names a span instead of a key")
+	}
+	if s.Start == nil {
+		return []byte{}
+	}
+	return s.Start
+}
+
+func encodeProbe(q *twophase.Probe) parts {
+	return parts{writes: []base.Span{base.PointSpan(q.Anchor)}, body: codec.AppendAttempt(nil, q.Attempt)}
+}
+
+func decodeProbe(d bodyDecoder) (*twophase.Probe, error) {
+	q := &twophase.Probe{Anchor: d.key(), Attempt: d.Attempt()}
+	return q, d.finish()
+}
+
+func encodeNothing[T any](*T) parts { return parts{} }
+
+func decodeNothing[T any](d bodyDecoder) (*T, error) { return new(T), d.finish() }
+
+// Flags of an answer. On the wire; never renumber.
+const (
+	answerPrimary = 1 << iota
+	answerImplicit
+	answerDone
+	answerLeft
+)
+
+// appendAnswers appends the answers to a command about transactions over several ranges. Other results end before them.
+func appendAnswers(b []byte, answers []twophase.Answer) []byte {
+	if len(answers) == 0 {
+		return b
+	}
+	return codec.AppendList(b, answers, func(b []byte, a *twophase.Answer) []byte {
+		b = append(b, byte(a.State), codec.Flag(answerPrimary, a.Primary)|codec.Flag(answerImplicit, a.Implicit)|
+			codec.Flag(answerDone, a.Done)|codec.Flag(answerLeft, a.Left))
+		return twophase.AppendParts(binary.AppendUvarint(b, uint64(a.At)), a.Parts)
+	})
+}
+
+func readAnswers(d *codec.Reader) []twophase.Answer {
+	if d.Len() == 0 {
+		return nil
+	}
+	answers := codec.List(d, 4, func(d *codec.Reader, a *twophase.Answer) {
+		a.State = twophase.State(d.Byte())
+		flags := d.Byte()
+		if flags >= answerLeft<<1 {
+			d.Fail("an answer has flags %#x", flags)
+		}
+		a.Primary, a.Implicit = flags&answerPrimary != 0, flags&answerImplicit != 0
+		a.Done, a.Left = flags&answerDone != 0, flags&answerLeft != 0
+		a.At, a.Parts = base.Timestamp(d.Uvarint()), twophase.ReadParts(d)
+	})
+	if len(answers) == 0 {
+		d.Fail("it ends with an empty list of answers")
+	}
+	return answers
+}
+
+// transactions returns what the commands about transactions over several ranges need of the range.
+func (a application) transactions() *twophase.Range {
+	st := a.state
+	r := &twophase.Range{
+		Commit: a.commit(), View: a.view, Span: st.Descriptor.Span, Clock: st.Clock, LastStamp: &st.LastStamp, Locks: &st.Locks, Book: a.Book,
+	}
+	if st.Descriptor.Topic != 0 {
+		r.Policy = &st.Policy
+	}
+	return r
+}
+
+func applyPrewrite(a application, p *twophase.Prewrite) (Result, error) {
+	in := a.transactions()
+	answer, err := p.Apply(in)
+	if err == nil && a.Effects != nil {
+		a.Effects.ended(in.Ended, a.state.Clock.Millis())
+	}
+	return answered(answer, err)
+}
+
+func applyProbe(a application, q *twophase.Probe) (Result, error) {
+	return answered(q.Apply(a.transactions()))
+}
+
+func applyResolve(a application, r *twophase.Resolve) (res Result, err error) {
+	for i := range r.Outcomes {
+		a.state.Clock = max(a.state.Clock, r.Outcomes[i].Committed)
+	}
+	in := a.transactions()
+	res.Answers, err = r.Apply(in)
+	if err == nil && a.Effects != nil {
+		a.Effects.ended(in.Ended, a.state.Clock.Millis())
+	}
+	return res, err
+}
+
+func applySweepAttempts(a application, s *twophase.Sweep) (Result, error) {
+	return Result{}, s.Apply(a.transactions())
+}
+
+func applyClose(a application, c *twophase.Close) (Result, error) {
+	a.state.Closing = true
+	return answered(c.Apply(a.transactions()))
+}
+
+func answered(a twophase.Answer, err error) (Result, error) {
+	if err != nil {
+		return Result{}, err
+	}
+	return Result{Answers: []twophase.Answer{a}}, nil
+}

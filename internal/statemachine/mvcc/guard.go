@@ -1,0 +1,75 @@
+package mvcc
+
+import (
+	"encoding/binary"
+
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/codec"
+	"github.com/almanacdb/almanac/internal/core/keys"
+)
+
+// Guard is a condition on keys of one keyspace, which an event carries: groups get it only if all compares hold when it is due.
+type Guard struct {
+	Keyspace base.KeyspaceID
+	Compares []Compare // of single keys, or of spans that end before another key of the keyspace
+}
+
+// MaxGuardCompares is the most compares of a guard.
+const MaxGuardCompares = 16
+
+const guardFormat = 1
+
+// Append appends a guard as it stands in events: a format version, the keyspace, and of each compare the user's key, the end of a span or
+// nothing, target, relation and operand. The keyspace always takes 8 bytes, so that MoveGuard can replace it.
+func (g *Guard) Append(b []byte) []byte {
+	b = binary.BigEndian.AppendUint64(append(b, guardFormat), uint64(g.Keyspace))
+	return codec.AppendList(b, g.Compares, func(b []byte, c *Compare) []byte {
+		end := keys.UserKey(c.Span.End)
+		if c.Span.IsPoint() {
+			end = nil
+		}
+		b = codec.AppendBytes(codec.AppendBytes(b, keys.UserKey(c.Span.Start)), end)
+		if b = append(b, byte(c.Target), byte(c.Relation)); c.Target == TargetValue {
+			return codec.AppendBytes(b, c.Value)
+		}
+		return binary.AppendVarint(b, c.Number)
+	})
+}
+
+// DecodeGuard reads a guard. Its values alias b.
+func DecodeGuard(b []byte) (*Guard, error) {
+	r := codec.NewReader(b)
+	r.Format(guardFormat, "a guard")
+	g := &Guard{}
+	if id := r.Take(8); len(id) == 8 {
+		g.Keyspace = base.KeyspaceID(binary.BigEndian.Uint64(id))
+	}
+	g.Compares = codec.List(&r, 5, func(r *codec.Reader, c *Compare) {
+		key, end := r.Bytes(), r.Bytes()
+		if c.Span = base.PointSpan(keys.User(g.Keyspace, key)); len(end) > 0 {
+			if c.Span = keys.UserSpan(g.Keyspace, key, end); c.Span.IsPoint() {
+				r.Fail("a compare has a span for one key")
+			}
+		}
+		if c.Target, c.Relation = Target(r.Byte()), Relation(r.Byte()); c.Target > TargetLease || c.Relation > NotEqual {
+			r.Fail("a compare has target %d and relation %d", c.Target, c.Relation)
+		}
+		if c.Target == TargetValue {
+			c.Value = r.Bytes()
+		} else {
+			c.Number = r.Varint()
+		}
+	})
+	if n := len(g.Compares); n == 0 || n > MaxGuardCompares {
+		r.Fail("a guard has %d compares", n)
+	}
+	return g, r.End("a guard")
+}
+
+// MoveGuard has a guard that Append appended look at another keyspace. Its length stays.
+func MoveGuard(b []byte, to func(base.KeyspaceID) base.KeyspaceID) {
+	const at = 1 // behind the format version
+	if len(b) >= at+8 {
+		binary.BigEndian.PutUint64(b[at:], uint64(to(base.KeyspaceID(binary.BigEndian.Uint64(b[at:])))))
+	}
+}

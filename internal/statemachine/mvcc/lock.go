@@ -1,0 +1,192 @@
+package mvcc
+
+import (
+	"bytes"
+
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/codec"
+	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/core/keys"
+	"github.com/almanacdb/almanac/internal/core/plant"
+	"github.com/almanacdb/almanac/internal/statemachine/storage"
+)
+
+// A key may be locked by an attempt to commit a transaction over several ranges. The lock's record has the write that
+// takes effect if the attempt is committed. A key has one lock at most.
+
+// Lock is the lock of a key, with what its holder will write there.
+type Lock struct {
+	base.Holder
+	Value  []byte
+	Delete bool
+	Trace  bool // see Write
+}
+
+// Flags of a lock. On disk; never renumber.
+const (
+	lockDeletes = 1 << iota
+	lockTraces
+)
+
+func appendLock(b []byte, l *Lock) []byte {
+	holder := l.Holder
+	holder.Key = nil // the record stands under it
+	b = append(b, codec.Flag(lockDeletes, l.Delete)|codec.Flag(lockTraces, l.Trace))
+	return append(codec.AppendHolder(b, &holder), l.Value...)
+}
+
+// decodeLock reads the record of a lock, which l aliases.
+func decodeLock(b []byte, l *Lock) error {
+	r := codec.NewReader(b)
+	flags := r.Byte()
+	r.Holder(&l.Holder)
+	l.Delete, l.Trace, l.Value = flags == lockDeletes, flags == lockTraces, r.Take(uint64(r.Len()))
+	if flags > lockTraces || flags != 0 && len(l.Value) > 0 || l.Key != nil {
+		r.Fail("it has flags %#x, the key %q and %d bytes of a value", flags, l.Key, len(l.Value))
+	}
+	return r.End("a lock")
+}
+
+// VisitLocks calls f for the locks in a span, in the order of their keys, until it returns false. A lock is valid until f returns.
+func VisitLocks(r storage.Reader, span base.Span, f func(*Lock) bool) (err error) {
+	if empty(span) {
+		return nil
+	}
+	if span.IsPoint() { // most are, and an iterator costs several times as much
+		value, ok, err := r.Get(keys.AppendPrefix(nil, keys.FamilyLock, span.Start))
+		if err != nil || !ok {
+			return err
+		}
+		var l Lock
+		if err := decodeLock(value, &l); err != nil {
+			return err
+		}
+		l.Key = span.Start
+		f(&l)
+		return nil
+	}
+	it, err := r.NewIter(keys.FamilySpan(keys.FamilyLock, span))
+	if err != nil {
+		return err
+	}
+	defer closeIter(it, &err)
+	var l Lock
+	for ok := it.First(); ok; ok = it.Next() {
+		value, err := it.Value()
+		if err == nil {
+			err = decodeLock(value, &l)
+		}
+		if err != nil {
+			return err
+		}
+		if _, l.Key, _, err = keys.Decode(it.Key()); err != nil {
+			return fault.Wrap(fault.Corrupt, err, "a lock's key does not parse")
+		}
+		if !f(&l) {
+			return nil
+		}
+	}
+	return it.Error()
+}
+
+// Locked returns a fault of kind Locked that names the holder of the first lock in these spans whose attempt may commit at or
+// below a timestamp; nil if there is none.
+func Locked(r storage.Reader, spans []base.Span, at base.Timestamp) error {
+	for _, span := range spans {
+		var by *base.Holder
+		err := VisitLocks(r, span, func(l *Lock) bool {
+			if l.At <= at {
+				own := l.Holder.Clone()
+				by = &own
+			}
+			return by == nil
+		})
+		if err != nil {
+			return err
+		}
+		if by != nil {
+			f := fault.New(fault.Locked, "key %q is being changed by another transaction", keys.UserKey(by.Key)).WithRemedy("try again in a moment")
+			f.Holder = by
+			return f
+		}
+	}
+	return nil
+}
+
+// CountLocks returns the number of locks in a span.
+func CountLocks(r storage.Reader, span base.Span) (n uint64, err error) {
+	err = VisitLocks(r, span, func(*Lock) bool { n++; return true })
+	return n, err
+}
+
+// Tried returns the timestamp at which an earlier try did an update; 0 if none did.
+func Tried(v storage.View, u *Update, c Commit) (base.Timestamp, error) {
+	if plant.On(plant.PartForgotten) {
+		return 0, nil
+	}
+	a := c.applier(v)
+	defer a.end()
+	return a.tried(u)
+}
+
+// LockUpdate refuses an update for the same reasons as ApplyUpdate. If there is none, it locks the keys instead of writing them.
+// by says for whom; its Key does not matter.
+func LockUpdate(v storage.View, u *Update, by base.Holder, c Commit) error {
+	a := c.applier(v)
+	defer a.end()
+	if err := a.admit(u); err != nil && !(plant.On(plant.PartUnchecked) && fault.KindOf(err) == fault.Conflict) {
+		return err
+	}
+	for i := range u.Writes {
+		w := &u.Writes[i]
+		a.key = keys.AppendPrefix(a.key[:0], keys.FamilyLock, w.Key)
+		a.val = appendLock(a.val[:0], &Lock{Holder: by, Value: w.Value, Delete: w.Delete, Trace: w.Trace})
+		if err := v.Set(a.key, a.val); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// Unlock ends the locks that an attempt has in a span, and returns how many these were. With committed, their writes take effect at
+// c.At, each in the name of its request, as those of an update do. It passes over locks whose attempt cannot commit that early.
+func Unlock(v storage.View, span base.Span, of base.Attempt, committed bool, c Commit) (n uint64, err error) {
+	var locks []Lock
+	err = VisitLocks(v, span, func(l *Lock) bool {
+		if l.Attempt == of && (!committed || l.At <= c.At) {
+			own := *l
+			own.Key, own.Value = bytes.Clone(l.Key), bytes.Clone(l.Value)
+			locks = append(locks, own)
+		}
+		return true
+	})
+	if err != nil {
+		return 0, err
+	}
+	for i := range locks {
+		l := &locks[i]
+		if committed {
+			c.Request = l.Request
+			if err := take(v, l, c); err != nil {
+				return 0, err
+			}
+		}
+		if err := v.Delete(keys.AppendPrefix(nil, keys.FamilyLock, l.Key)); err != nil {
+			return 0, err
+		}
+	}
+	return uint64(len(locks)), nil
+}
+
+// take lets the write of a lock take effect.
+func take(v storage.View, l *Lock, c Commit) error {
+	if plant.On(plant.ResolveUnnamed) {
+		c.Request = base.RequestID{}
+	}
+	if c.Request != (base.RequestID{}) && !plant.On(plant.ResolveUntold) {
+		c.Tries.add(c.Request, c.At)
+	}
+	a := c.applier(v)
+	defer a.end()
+	return a.setOrDelete(&Write{Key: l.Key, Value: l.Value, Delete: l.Delete, Trace: l.Trace})
+}

@@ -1,0 +1,171 @@
+package mvcc
+
+import (
+	"bytes"
+	"cmp"
+	"slices"
+
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/statemachine/storage"
+)
+
+// Range reads the keys of a span as of o.At (0: the newest versions). The caller has checked
+// o.At against the history horizon and the clock, and owns the answer. Count is the number of
+// keys in the span, whatever the filters and the limit. Range copies only the values that it
+// returns. Without a sort, o.Limit bounds the size of the answer; a sort holds every matching key
+// in memory, and its value too if it sorts by values.
+//
+// Before the answer grows, Range asks room, unless it is nil, for so many bytes more, and ends with
+// room's error. Other errors are of storage, or fault.Corrupt.
+func Range(r storage.Reader, span base.Span, o RangeOptions, room func(bytes int) error) (RangeResult, error) {
+	rd := reader{r: r, room: room}
+	switch {
+	case o.History:
+		return rd.history(span.Start, &o)
+	case o.Writer != (base.RequestID{}):
+		return oneVersion(rd.writtenBy(span, o.Writer))
+	case o.Changed:
+		return oneVersion(rd.changed(span, max(o.MinMod, 1)-1, cmp.Or(o.At, base.MaxTimestamp)))
+	}
+	return rd.rangeRead(span, &o)
+}
+
+// oneVersion returns the result of a search for a version. A nil key means that there is none.
+func oneVersion(key []byte, at base.Timestamp, err error) (RangeResult, error) {
+	if key == nil || err != nil {
+		return RangeResult{}, err
+	}
+	return RangeResult{KVs: []KeyValue{{Key: key, ModRevision: at}}, Count: 1}, nil
+}
+
+// keyBytes is about the memory that a key in an answer takes besides its bytes.
+const keyBytes = 96
+
+func (r *reader) rangeRead(span base.Span, o *RangeOptions) (RangeResult, error) {
+	at := o.At
+	if at == 0 {
+		at = base.MaxTimestamp
+	}
+	sorted := o.sorted()
+	byValue := sorted && o.Sort == SortValue
+	// A limit may cut off most of the sorted keys, so read the values only of those that remain.
+	later := sorted && o.Limit > 0 && !o.KeysOnly && !byValue
+	values := byValue || !o.KeysOnly && !later
+	var res RangeResult
+	var full error
+	bytes := int64(0)
+	add := func(kv *KeyValue) bool {
+		if o.Bytes > 0 && bytes >= o.Bytes {
+			res.More = true
+			return false
+		}
+		res.Count++
+		switch {
+		case o.CountOnly || !o.admits(kv):
+		case !sorted && o.Limit > 0 && int64(len(res.KVs)) >= o.Limit:
+			res.More = true
+		default:
+			size := keyBytes + len(kv.Key)
+			if values {
+				size += len(kv.Value)
+			}
+			if full = r.take(size); full != nil {
+				return false
+			}
+			bytes += int64(size)
+			if res.KVs == nil && o.Bytes > 0 {
+				res.KVs = make([]KeyValue, 0, o.Bytes/int64(size)+1) // as if all were like the first
+			}
+			res.KVs = append(res.KVs, r.keep(kv, values))
+		}
+		return true
+	}
+	var err error
+	if o.Reverse {
+		err = r.visitBack(span, at, add)
+	} else {
+		err = r.visit(span, at, add)
+	}
+	if err == nil {
+		err = full
+	}
+	if err != nil {
+		return RangeResult{}, err
+	}
+	if sorted {
+		o.sort(res.KVs)
+		if o.Limit > 0 && int64(len(res.KVs)) > o.Limit {
+			res.KVs, res.More = slices.Clone(res.KVs[:o.Limit]), true
+		}
+	}
+	for i := 0; later && i < len(res.KVs); i++ {
+		if err := r.fetch(&res.KVs[i], at); err != nil {
+			return RangeResult{}, err
+		}
+	}
+	if o.KeysOnly && values {
+		for i := range res.KVs {
+			res.KVs[i].Value = nil
+		}
+	}
+	return res, nil
+}
+
+// take asks for room in the answer.
+func (r *reader) take(bytes int) error {
+	if r.room == nil {
+		return nil
+	}
+	return r.room(bytes)
+}
+
+// fetch adds the value to a key that was read without.
+func (r *reader) fetch(kv *KeyValue, at base.Timestamp) error {
+	var full error
+	err := r.visitPoint(kv.Key, at, func(k *KeyValue) bool {
+		if full = r.take(len(k.Value)); full == nil {
+			kv.Value = append([]byte{}, k.Value...)
+		}
+		return true
+	})
+	if err != nil {
+		return err
+	}
+	return full
+}
+
+// sorted says whether the answer's order differs from key order.
+func (o *RangeOptions) sorted() bool {
+	return !o.CountOnly && (o.Order == SortDescend || o.Order == SortAscend && o.Sort != SortKey)
+}
+
+// admits says whether a key passes the revision filters.
+func (o *RangeOptions) admits(kv *KeyValue) bool {
+	return (o.MinMod == 0 || kv.ModRevision >= o.MinMod) &&
+		(o.MaxMod == 0 || kv.ModRevision <= o.MaxMod) &&
+		(o.MinCreate == 0 || kv.CreateRevision >= o.MinCreate) &&
+		(o.MaxCreate == 0 || kv.CreateRevision <= o.MaxCreate)
+}
+
+// sort orders keys by the options' target; equal ones stay in key order.
+func (o *RangeOptions) sort(kvs []KeyValue) {
+	slices.SortStableFunc(kvs, func(a, b KeyValue) int {
+		c := 0
+		switch o.Sort {
+		case SortKey:
+			c = bytes.Compare(a.Key, b.Key)
+		case SortVersion:
+			c = cmp.Compare(a.Version, b.Version)
+		case SortCreate:
+			c = cmp.Compare(a.CreateRevision, b.CreateRevision)
+		case SortMod:
+			c = cmp.Compare(a.ModRevision, b.ModRevision)
+		case SortValue:
+			c = bytes.Compare(a.Value, b.Value)
+		}
+		if o.Order == SortDescend {
+			return -c
+		}
+		return c
+	})
+}

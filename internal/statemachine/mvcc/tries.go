@@ -1,0 +1,72 @@
+package mvcc
+
+import "github.com/almanacdb/almanac/internal/core/base"
+
+// Tries remembers which requests some ranges applied lately. Nearly every request is tried once, and Tries knows that
+// without a search. The search is slow for keys that many clients write: it reads all versions since the request was
+// made. Each part of a publish counts as a request.
+type Tries struct {
+	young, old triesUpTo
+	forgotten  base.Timestamp // all requests that were applied at later timestamps are remembered
+
+	// used is the applier of all transactions of these ranges, one after the other, so that each need not allocate its own.
+	used applier
+}
+
+// triesUpTo are requests with the highest timestamp at which one of them was applied.
+type triesUpTo struct {
+	applied map[base.RequestID]struct{}
+	last    base.Timestamp
+}
+
+// mostTries bounds the requests in each of the two sets. Together they take about 1.5 MB.
+var mostTries = 1 << 15 // tests lower it
+
+// Above returns what t knows of a range whose commands above a timestamp are all applied through the result.
+func (t *Tries) Above(at base.Timestamp) RangeTries { return RangeTries{t, at} }
+
+// RangeTries is what Tries knows of a range. The zero RangeTries knows nothing.
+type RangeTries struct {
+	all   *Tries
+	above base.Timestamp
+}
+
+// applier returns an applier that nobody uses.
+func (r RangeTries) applier() *applier {
+	if r.all == nil {
+		return new(applier)
+	}
+	return &r.all.used
+}
+
+// first says that no try of a request was applied. False means that one may have been.
+func (r RangeTries) first(id base.RequestID) bool {
+	if r.all == nil || id.Since() <= r.above {
+		return false
+	}
+	t := r.all
+	_, young := t.young.applied[id]
+	_, old := t.old.applied[id]
+	return !young && !old && id.Since() > t.forgotten
+}
+
+// New takes note of a try that is applied, and says whether it surely is the first one of its request.
+func (r RangeTries) New(id base.RequestID, at base.Timestamp) bool {
+	first := r.first(id)
+	r.add(id, at)
+	return first
+}
+
+// add takes note of a try that is applied.
+func (r RangeTries) add(id base.RequestID, at base.Timestamp) {
+	if r.all == nil {
+		return
+	}
+	t := r.all
+	if t.young.applied == nil || len(t.young.applied) == mostTries {
+		t.forgotten = max(t.forgotten, t.old.last)
+		t.young, t.old = triesUpTo{applied: make(map[base.RequestID]struct{})}, t.young
+	}
+	t.young.applied[id] = struct{}{}
+	t.young.last = max(t.young.last, at)
+}

@@ -1,0 +1,186 @@
+package mvcc
+
+import (
+	"bytes"
+
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/core/keys"
+	"github.com/almanacdb/almanac/internal/core/plant"
+	"github.com/almanacdb/almanac/internal/statemachine/storage"
+)
+
+// Update is a set of writes that rest on what their client read before. It is done if nothing that was read has changed since.
+type Update struct {
+	Snapshot base.Timestamp // at which the client read; 0: it read nothing
+	Reads    []base.Span
+	Writes   []Write // each of another key
+}
+
+// Write puts or deletes a key.
+type Write struct {
+	Key    []byte
+	Value  []byte
+	Delete bool
+	// Trace leaves the key as it is, and only records that the request was executed (K10).
+	Trace bool
+}
+
+// ApplyUpdate does an update at its commit timestamp and returns that, or the one at which an earlier try did it.
+//
+// A fault of kind Conflict, Compacted or FutureRevision refuses it, for all later tries too: versions above the snapshot stay as
+// long as the horizon is not above it. Any other error is of storage or corruption; the view is then to be dropped.
+func ApplyUpdate(v storage.View, u *Update, c Commit) (base.Timestamp, error) {
+	a := c.applier(v)
+	defer a.end()
+	if at, err := a.tried(u); (at != 0 || err != nil) && !plant.On(plant.WholeForgotten) {
+		return at, err
+	}
+	if c.Request != (base.RequestID{}) {
+		c.Tries.add(c.Request, c.At)
+	}
+	err := a.admit(u)
+	if plant.On(plant.WholeUnchecked) && fault.KindOf(err) == fault.Conflict || plant.On(plant.WholePassesLocks) && fault.KindOf(err) == fault.Locked {
+		err = nil
+	}
+	if err != nil {
+		return 0, err
+	}
+	for i := range u.Writes {
+		if err := a.setOrDelete(&u.Writes[i]); err != nil {
+			return 0, err
+		}
+	}
+	return c.At, nil
+}
+
+// tried returns the timestamp at which an earlier try did the update; 0 if none did. Each write leaves the name of the request,
+// deletes of keys that do not exist included, so one key tells.
+func (a *applier) tried(u *Update) (base.Timestamp, error) {
+	if a.Request == (base.RequestID{}) || plant.On(plant.RequestsForgotten) {
+		return 0, nil
+	}
+	return a.writtenKey(base.PointSpan(u.Writes[0].Key))
+}
+
+// admit says why an update cannot be done; nil if it can.
+func (a *applier) admit(u *Update) error {
+	if err := a.barred(); err != nil && !plant.On(plant.LocksLast) {
+		return err
+	}
+	if len(u.Reads) > 0 {
+		if err := CheckAt(u.Snapshot, a.Horizon, a.At); err != nil {
+			return err
+		}
+	}
+	for _, span := range u.Reads {
+		key, at, err := a.read.changed(span, u.Snapshot, base.MaxTimestamp)
+		if err != nil {
+			return err
+		}
+		if key != nil && !plant.On(plant.ReadsUnchecked) {
+			return Conflict(key, at, u.Snapshot)
+		}
+	}
+	if plant.On(plant.LocksLast) {
+		return a.barred()
+	}
+	return nil
+}
+
+// Conflict returns the error of a transaction that read a key at a snapshot before it changed.
+func Conflict(key []byte, changed, snapshot base.Timestamp) error {
+	return fault.New(fault.Conflict, "key %q was written at revision %d, after the transaction had read it at %d",
+		keys.UserKey(key), uint64(changed), uint64(snapshot)).WithRemedy("read the key again, and retry the transaction")
+}
+
+// setOrDelete does one write of an update.
+func (a *applier) setOrDelete(w *Write) error {
+	if w.Trace {
+		return a.trace(w.Key)
+	}
+	if !w.Delete {
+		return a.put(&Op{Kind: OpPut, Span: base.PointSpan(w.Key), Value: w.Value}, &OpResult{})
+	}
+	_, size, err := a.previous(w.Key, false)
+	if err != nil || size == 0 && plant.On(plant.DeleteLeavesNothing) {
+		return err
+	}
+	a.key, a.val = keys.AppendVersion(a.key[:0], w.Key, a.At), appendTombstone(a.val[:0], a.Request)
+	return a.write(a.key, a.val, -size, size+len(w.Key))
+}
+
+// Outdated says whether a key that the client read has changed since, so that the update can never be done.
+func (u *Update) Outdated(r storage.Reader) (bool, error) {
+	in := reader{r: r}
+	for _, span := range u.Reads {
+		if key, _, err := in.changed(span, u.Snapshot, base.MaxTimestamp); key != nil || err != nil {
+			return true, err
+		}
+	}
+	return false, nil
+}
+
+// changed returns the first key of a span that has a version in (since, upTo], tombstones
+// included, and the timestamp of that version. The key is nil if there is none.
+func (r *reader) changed(span base.Span, since, upTo base.Timestamp) (key []byte, at base.Timestamp, err error) {
+	if span.IsPoint() {
+		suffix, _, it, err := r.find(span.Start, upTo)
+		if err == nil && suffix != nil {
+			at, err = keys.VersionTimestamp(suffix)
+		}
+		if it != nil {
+			closeIter(it, &err)
+		}
+		if err != nil || at <= since {
+			return nil, 0, err
+		}
+		return span.Start, at, nil
+	}
+	if empty(span) {
+		return nil, 0, nil
+	}
+	it, err := r.r.NewIter(keys.FamilySpan(keys.FamilyVersion, span))
+	if err != nil {
+		return nil, 0, err
+	}
+	defer closeIter(it, &err)
+	for ok := it.First(); ok; {
+		_, logical, suffix, err := keys.Decode(it.Key())
+		if err == nil {
+			at, err = keys.VersionTimestamp(suffix)
+		}
+		if err != nil {
+			return nil, 0, fault.Wrap(fault.Corrupt, err, "a version's key does not parse")
+		}
+		switch {
+		case at > upTo: // the seek finds an older version of this key, or the next key
+			r.buf = keys.AppendVersion(r.buf[:0], logical, upTo)
+			ok = it.SeekGE(r.buf)
+		case at > since:
+			return bytes.Clone(logical), at, nil // it may be a part of the iterator's key
+		default:
+			ok = it.NextPrefix()
+		}
+	}
+	return nil, 0, it.Error()
+}
+
+// ValidateUpdate refuses an update that can never be done as it stands, with a fault of kind Invalid or TooLarge.
+func ValidateUpdate(u *Update) error {
+	if max(len(u.Reads), len(u.Writes)) > MaxOps {
+		return fault.New(fault.TooLarge, "a transaction has %d reads and %d writes, and may have %d of each", len(u.Reads), len(u.Writes), MaxOps).
+			WithRemedy("do it in several transactions")
+	}
+	if len(u.Reads) > 0 && u.Snapshot == 0 {
+		return fault.New(fault.Invalid, "the transaction has read keys and names no snapshot").WithRemedy("name the one that Begin returned")
+	}
+	seen := make(map[string]struct{}, len(u.Writes))
+	for i := range u.Writes {
+		seen[string(u.Writes[i].Key)] = struct{}{}
+	}
+	if len(seen) < len(u.Writes) {
+		return fault.New(fault.Invalid, "the transaction writes a key twice").WithRemedy("write each key once")
+	}
+	return nil
+}

@@ -1,0 +1,226 @@
+package raft
+
+import (
+	"testing"
+	"time"
+
+	pb "go.etcd.io/raft/v3/raftpb"
+
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/statemachine/replication"
+)
+
+// A leader knows who would ignore the request to take over: a replica that has restarted,
+// as long as it may have promised, and one whose node stops.
+func TestALeaderKnowsWhoDeclines(t *testing.T) {
+	const answered = 5 * testTick // a heartbeat and its answer
+	declines := func(l *peer, id base.ReplicaID) bool { return l.machine.rounds.declined[id] }
+	c := quiet(t, 3)
+	l := c.elect(1)
+	c.run(answered)
+	if declines(l, 2) || declines(l, 3) {
+		t.Fatal("replicas decline for no reason")
+	}
+	c.restart(2)
+	c.peer(3).machine.Notice(0, replication.Retire{})
+	c.run(answered)
+	if !declines(l, 2) || !declines(l, 3) {
+		t.Fatalf("declining: %v, %v", declines(l, 2), declines(l, 3))
+	}
+	for _, id := range []base.ReplicaID{2, 3} { // it says so because it does
+		l.machine.transfer(id)
+		c.run(answered)
+		if l.machine.transfer(1); c.leader() != l {
+			t.Fatalf("replica %d took over", id)
+		}
+	}
+	c.run(testPromise + answered)
+	if declines(l, 2) || !declines(l, 3) {
+		t.Fatalf("after a promise's time: %v, %v", declines(l, 2), declines(l, 3))
+	}
+	l.machine.transfer(2)
+	c.run(answered)
+	if l = c.leader(); l.id != 2 {
+		t.Fatalf("replica %d leads", l.id)
+	}
+	c.run(answered)
+	if !declines(l, 3) || declines(l, 1) {
+		t.Error("the next leader does not know who declines")
+	}
+}
+
+// A leader of a quiet group knows at any time who is there, and forgets who is gone.
+func TestALeaderKnowsWhoIsThere(t *testing.T) {
+	c := quiet(t, 3)
+	l := c.elect(1)
+	active := func(id base.ReplicaID) bool { return l.machine.successor(id) == id }
+	c.run(5 * testTick)
+	for range 500 {
+		if c.step(); !active(2) || !active(3) {
+			t.Fatalf("at %v, of two that answer: %v, %v", c.now, active(2), active(3))
+		}
+	}
+	c.isolate(2)
+	if c.run(2 * testElection * testTick); active(2) || !active(3) {
+		t.Errorf("once one is cut off: %v, %v", active(2), active(3))
+	}
+}
+
+// A transfer that is called off leaves a leader that takes proposals, without a lease: the
+// one that was asked may still stand.
+func TestATransferIsCalledOff(t *testing.T) {
+	c := quiet(t, 3)
+	l := c.elect(1)
+	c.run(100 * time.Millisecond)
+	c.isolate(2)
+	l.machine.transfer(2)
+	if _, err := c.propose(l, "a"); err == nil || l.machine.Status().Successor != 2 {
+		t.Fatalf("while handing over to %d: %v", l.machine.Status().Successor, err)
+	}
+	l.machine.transfer(1)
+	if _, err := c.propose(l, "a"); err != nil || l.machine.Status().Successor != 0 || c.holds(l) {
+		t.Fatalf("called off: %v, successor %d, lease %v", err, l.machine.Status().Successor, c.holds(l))
+	}
+	c.run(time.Second)
+	if c.leader() != l || c.holds(l) {
+		t.Error("the leader lost its place, or has a lease again in the same term")
+	}
+}
+
+// A leader asks the replica that can take over soonest, and only one that can at once.
+func TestTheChoiceOfASuccessor(t *testing.T) {
+	const while = 5 * testTick
+	lag := func(entries int) func(*cluster, *peer) {
+		return func(c *cluster, l *peer) {
+			c.isolate(2)
+			for range entries {
+				_, _ = c.propose(l, "x")
+			}
+			c.run(while)
+		}
+	}
+	restart := func(c *cluster, _ *peer) { c.restart(2); c.run(while) }
+	for _, tc := range []struct {
+		name         string
+		before       func(*cluster, *peer)
+		wanted, want base.ReplicaID
+	}{
+		{"the wanted one", func(*cluster, *peer) {}, 3, 3},
+		{"the longest log", lag(1), 0, 3},
+		{"the wanted one, a little behind", lag(1), 2, 2},
+		{"not one that is far behind", lag(mayLack + 1), 2, 0},
+		{"not one that is silent", func(c *cluster, _ *peer) { c.isolate(2); c.run(5 * while) }, 2, 0},
+		{"not one that has just restarted", restart, 0, 3},
+		{"not though it is wanted", restart, 2, 0},
+		{"not one that needs a snapshot", func(c *cluster, l *peer) {
+			lag(1)(c, l)
+			l.log.truncate(l.applied)
+			l.machine.storage.recent.Forget()
+			c.slowSnapshots = true
+			c.heal()
+			c.run(while)
+		}, 2, 0},
+	} {
+		t.Run(tc.name, func(t *testing.T) {
+			c := quiet(t, 3)
+			l := c.elect(1)
+			c.run(while)
+			tc.before(c, l)
+			if got := l.machine.successor(tc.wanted); got != tc.want {
+				t.Errorf("asks %d, want %d", got, tc.want)
+			}
+		})
+	}
+	t.Run("not a learner", func(t *testing.T) {
+		c := newCluster(t, 1, 3)
+		for _, p := range c.peers {
+			p.config.Members = voters(1, 2, 3)
+			p.config.Members[1].Role = base.RoleLearner
+		}
+		l := c.startAll().elect(1)
+		c.run(while)
+		if got, other := l.machine.successor(2), l.machine.successor(0); got != 0 || other != 3 {
+			t.Errorf("asks %d, and %d if it may choose", got, other)
+		}
+	})
+}
+
+// A successor that does not take over holds proposals up for a moment only. The next time the
+// leader asks another one first.
+func TestAHandoverThatFailsIsCalledOff(t *testing.T) {
+	c := quiet(t, 3)
+	l := c.elect(1)
+	c.run(5 * testTick)
+	ask := func() base.ReplicaID {
+		l.machine.Notice(c.clock(l), replication.HandOver{})
+		return l.machine.Status().Successor
+	}
+	first := ask()
+	c.isolate(first)
+	if again := ask(); first == 0 || again != first {
+		t.Fatalf("asked %d, then %d", first, again)
+	}
+	c.run((patience - 1) * testTick)
+	if _, err := c.propose(l, "x"); fault.KindOf(err) != fault.NotLeader {
+		t.Fatalf("while the successor may still take over: %v", err)
+	}
+	c.run(2 * testTick)
+	if _, err := c.propose(l, "x"); err != nil {
+		t.Fatalf("%d ticks later: %v", patience, err)
+	}
+	c.heal()
+	c.run(5 * testTick)
+	if next := ask(); next == first || next == 0 {
+		t.Errorf("asks %d first, then %d", first, next)
+	}
+}
+
+// A leader that handed over names its successor until it hears who leads.
+func TestAFormerLeaderNamesItsSuccessor(t *testing.T) {
+	c := quiet(t, 3)
+	l := c.elect(1)
+	c.run(5 * testTick)
+	l.machine.Notice(c.clock(l), replication.HandOver{To: 3})
+	for l.machine.Status().Orderer {
+		if st := l.machine.Status(); st.Successor != 3 {
+			t.Fatalf("while it hands over: %+v", st)
+		}
+		c.step()
+	}
+	if st := l.machine.Status(); st.Leader != 0 || st.Successor != 3 {
+		t.Fatalf("before the other leads: %+v", st)
+	}
+	if r := l.machine.Reads(c.clock(l), c.clock(l)); r.Way != replication.ReadElsewhere || r.Replica != 3 {
+		t.Fatalf("reads meanwhile: %+v", r)
+	}
+	c.run(5 * testTick)
+	if st := l.machine.Status(); st.Leader != 3 || st.Successor != 0 {
+		t.Fatalf("once it does: %+v", st)
+	}
+}
+
+// A leader that leaves the group hands over as soon as it has applied that. Its successor may not have applied it
+// yet, and stands once it has. The leader need not ask again.
+func TestASuccessorStandsOnceItHasAppliedAChange(t *testing.T) {
+	c := quiet(t, 3)
+	l, next := c.elect(1), c.peer(2)
+	c.run(5 * testTick)
+	if err := c.change(l, with(l, map[base.ReplicaID]base.Role{1: base.RoleOutgoing})); err != nil {
+		t.Fatal(err)
+	}
+	asked := false
+	c.everyTurn = func(m *Machine) {
+		st := m.Status()
+		if m != next.machine || asked || st.Commit == st.Applied {
+			return
+		}
+		asked = true
+		if err := m.Step(c.clock(next), message(1, 2, body{kind: pb.MsgTimeoutNow, term: st.Term})); err != nil || m.Status().Term != st.Term {
+			t.Errorf("before it has applied the change: %v, %+v", err, m.Status())
+		}
+	}
+	if c.run(2 * testTick); !asked || !next.machine.Status().Orderer {
+		t.Errorf("asked: %v, then %+v", asked, next.machine.Status())
+	}
+}

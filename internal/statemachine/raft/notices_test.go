@@ -1,0 +1,45 @@
+package raft
+
+import (
+	"fmt"
+	"testing"
+	"time"
+
+	"github.com/almanacdb/almanac/internal/statemachine/replication"
+)
+
+// Followers hear that an entry is committed with the next one, or a moment later, or at once if somebody waits for them.
+func TestFollowersHearOfCommits(t *testing.T) {
+	c := quiet(t, 3)
+	l := c.elect(1)
+	c.run(2 * holdNotices)
+	behind := func() int { return int(l.applied - c.peer(2).applied) }
+	write := func() {
+		_, _ = c.propose(l, fmt.Sprint(l.applied))
+		for range 5 {
+			c.step()
+		}
+	}
+	write()
+	if n := behind(); n != 1 {
+		t.Fatalf("a follower is %d entries behind after one write", n)
+	}
+	write()
+	if n := behind(); n != 1 {
+		t.Fatalf("a follower is %d entries behind after another write", n)
+	}
+	c.run(2 * holdNotices)
+	if n := behind(); n != 0 {
+		t.Fatalf("a follower is still %d entries behind after %v", n, 2*holdNotices)
+	}
+	write()
+	l.machine.Notice(c.clock(l), replication.Awaited{Index: l.applied + 1})
+	c.run(3 * time.Millisecond)
+	if n := behind(); n != 0 {
+		t.Fatalf("a follower for which somebody waits is %d entries behind", n)
+	}
+	write()
+	if n := behind(); n != 0 {
+		t.Fatalf("a follower for which somebody waits is %d entries behind after a write", n)
+	}
+}

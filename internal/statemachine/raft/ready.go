@@ -1,0 +1,232 @@
+package raft
+
+import (
+	"slices"
+
+	etcdraft "go.etcd.io/raft/v3"
+	pb "go.etcd.io/raft/v3/raftpb"
+
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/clock"
+	"github.com/almanacdb/almanac/internal/core/plant"
+	"github.com/almanacdb/almanac/internal/statemachine/replication"
+)
+
+// save is the data that a Ready asked to save, and the messages that upstream gets after that.
+type save struct {
+	entries  []*pb.Entry
+	snapshot *replication.SnapshotMeta
+	then     []*pb.Message
+}
+
+// applying is the committed entries of a Ready that the state machine may not hold yet.
+type applying struct {
+	last uint64      // the index of the last one
+	then *pb.Message // for upstream, once they are applied
+}
+
+// Ready returns the work that the machine has for its host; false if there is none. The caller must
+// not change it. A leader's appends and heartbeats in it count as sent at now.
+func (m *Machine) Ready(now clock.Mono) (out replication.Ready, ok bool) {
+	m.at(now)
+	if !m.status.Pending {
+		m.release(&out)
+		return out, len(out.Early) > 0
+	}
+	m.flush()
+	m.shown = m.status.Commit
+	rd := m.node.Ready()
+	m.convert.reset()
+	out = replication.Ready{
+		Entries:   m.convert.convert(rd.Entries),
+		Committed: m.convert.convert(rd.CommittedEntries),
+		MustSync:  rd.MustSync,
+	}
+	if !etcdraft.IsEmptyHardState(rd.HardState) {
+		out.HardState = m.ballot.hardState(rd.HardState)
+	}
+	if !etcdraft.IsEmptySnap(rd.Snapshot) {
+		if out.Snapshot = m.offers.taken(rd.Snapshot); out.Snapshot == nil {
+			m.broken("took a snapshot at index %d that no replica sent", rd.Snapshot.GetMetadata().GetIndex())
+		}
+		out.MustSync = true
+		m.storage.members.Configuration = out.Snapshot.Config
+		m.rounds.reset(m.node.Status().Config.Voters)
+	}
+	m.offers = nil
+	m.messages(&rd, &out)
+	m.release(&out)
+	if m.storage.members.note(out.Committed) {
+		m.remember(&out)
+	}
+	m.end(&out)
+	m.status.Pending = m.node.HasReady()
+	return out, true
+}
+
+// ballot is the vote as a hard state holds it; empty before the first Ready with one.
+type ballot struct {
+	vote uint64
+	body string
+}
+
+// hardState converts upstream's hard state. It encodes the vote only if that has changed.
+func (b *ballot) hardState(hs *pb.HardState) replication.HardState {
+	if vote := hs.GetVote(); vote != b.vote || b.body == "" {
+		*b = ballot{vote, encodeVote(vote)}
+	}
+	return replication.HardState{Term: hs.GetTerm(), Commit: hs.GetCommit(), Body: b.body}
+}
+
+// offers describe the snapshots that have come since the last Ready.
+type offers []*replication.SnapshotMeta
+
+// taken returns the description of the snapshot that upstream took; nil if there is none.
+func (o offers) taken(s *pb.Snapshot) *replication.SnapshotMeta {
+	i := slices.IndexFunc(o, func(meta *replication.SnapshotMeta) bool {
+		return meta.Mark == base.LogMark{Index: s.GetMetadata().GetIndex(), Term: s.GetMetadata().GetTerm()}
+	})
+	if i < 0 {
+		return nil
+	}
+	return o[i]
+}
+
+// end notes where the log ends, which upstream shows only in a Ready.
+func (m *Machine) end(rd *replication.Ready) {
+	end := base.LogMark{Index: m.status.LastIndex, Term: m.status.LastTerm}
+	if rd.Snapshot != nil {
+		end = rd.Snapshot.Mark
+	}
+	if n := len(rd.Entries); n > 0 {
+		end = base.LogMark{Index: rd.Entries[n-1].Index, Term: rd.Entries[n-1].Term}
+	}
+	if m.status.Orderer && (end.Index != m.status.LastIndex || end.Term != m.status.LastTerm) {
+		m.broken("the log ends at %d in term %d, but proposals were told %d in term %d",
+			end.Index, end.Term, m.status.LastIndex, m.status.LastTerm)
+	}
+	m.status.LastIndex, m.status.LastTerm = end.Index, end.Term
+	m.logEnd = logEnd{end.Index, end.Index}
+}
+
+// messages sorts upstream's messages into those that may leave before the save and those that
+// must not. Some are to upstream itself: the machine hands them back once the host has saved or
+// applied.
+func (m *Machine) messages(rd *etcdraft.Ready, out *replication.Ready) {
+	if n := len(rd.Messages); n > 0 {
+		out.Early = make([]replication.Outgoing, 0, n)
+	}
+	for _, msg := range rd.Messages {
+		switch msg.GetTo() {
+		case etcdraft.LocalAppendThread:
+			m.saving(msg, rd, out)
+		case etcdraft.LocalApplyThread:
+			last := out.Committed[len(out.Committed)-1].Index
+			m.applying = append(m.applying, applying{last, msg.GetResponses()[0]})
+		default:
+			if !m.status.Orderer || !m.notices.hold(m.now, msg) {
+				out.Early = append(out.Early, m.message(msg))
+			}
+		}
+	}
+}
+
+// release sends the notices that need not wait any longer.
+func (m *Machine) release(out *replication.Ready) {
+	for _, msg := range m.notices.release(m.now) {
+		if _, member := m.storage.members.Member(base.ReplicaID(msg.GetTo())); member { // it may have left the group meanwhile
+			out.Early = append(out.Early, m.message(msg))
+		}
+	}
+}
+
+// saving notes a save, unless no message waits for it and nothing but the commit index changed.
+func (m *Machine) saving(msg *pb.Message, rd *etcdraft.Ready, out *replication.Ready) {
+	s := save{entries: rd.Entries, snapshot: out.Snapshot}
+	for _, r := range msg.GetResponses() {
+		switch {
+		case r.GetTo() == uint64(m.opts.Replica):
+			s.then = append(s.then, r)
+		case r.GetType() == pb.MsgVoteResp && plant.On(plant.VoteBeforeSave):
+			out.Early = append(out.Early, m.message(r))
+		default:
+			out.Late = append(out.Late, m.message(r))
+		}
+	}
+	out.Save = rd.MustSync || len(msg.GetResponses()) > 0
+	if out.Save {
+		m.saves = append(m.saves, s)
+	}
+}
+
+func (m *Machine) message(in *pb.Message) replication.Outgoing {
+	to := base.ReplicaID(in.GetTo())
+	own := body{
+		kind: in.GetType(), term: in.GetTerm(), commit: in.GetCommit(), hint: in.GetRejectHint(),
+		reject: in.GetReject(), transfer: string(in.Context) == transferContext,
+	}
+	current := own.term == m.status.Term
+	var snapshot *replication.SnapshotMeta
+	switch own.kind {
+	case pb.MsgApp, pb.MsgHeartbeat:
+		// A message that was queued in an earlier term proves nothing about this one.
+		if current && m.status.Orderer {
+			m.rounds.sent = max(m.rounds.sent, m.now)
+			own.round = m.now
+		}
+	case pb.MsgAppResp, pb.MsgHeartbeatResp:
+		if current && m.status.Leader == to {
+			own.round = m.rounds.handled
+			own.declines = m.declines()
+		}
+	case pb.MsgSnap:
+		// The host streams the state as of this Ready. More may be applied now than when
+		// upstream asked.
+		snapshot = &replication.SnapshotMeta{Mark: m.storage.applied, Config: m.storage.members.Configuration}
+	}
+	return replication.Outgoing{Node: m.storage.members.nodeOf(to), Message: replication.Message{
+		Range: m.opts.Range, From: m.opts.Replica, To: to,
+		Protocol: base.ProtocolRaft, Epoch: m.storage.members.Epoch,
+		Prev:     base.LogMark{Index: in.GetIndex(), Term: in.GetLogTerm()},
+		Entries:  m.convert.convert(in.Entries),
+		Snapshot: snapshot,
+		Body:     m.bodies.Keep(own.append(m.bodies.Room(maxBody))),
+	}}
+}
+
+// Saved says that the oldest save under way is durable.
+func (m *Machine) Saved(now clock.Mono) {
+	if len(m.saves) == 0 {
+		m.broken("told of a save that was not asked for")
+	}
+	m.at(now)
+	m.flush()
+	s := m.saves[0]
+	m.saves = slices.Delete(m.saves, 0, 1)
+	if s.snapshot != nil {
+		m.storage.recent.Forget()
+		m.Applied(s.snapshot.Mark) // it stands for entries that were not applied yet
+	}
+	m.storage.saved(s.entries)
+	for _, msg := range s.then {
+		// Upstream drops messages of a term that is over.
+		_ = m.node.Step(msg)
+	}
+	m.observe()
+}
+
+// Applied says that the state machine holds everything up to mark.
+func (m *Machine) Applied(mark base.LogMark) {
+	m.flush()
+	m.storage.applied = mark
+	m.install(mark.Index)
+	n := 0
+	for ; n < len(m.applying) && m.applying[n].last <= mark.Index; n++ {
+		_ = m.node.Step(m.applying[n].then)
+	}
+	m.applying = slices.Delete(m.applying, 0, n)
+	if m.summons != nil && !m.declines() {
+		_ = m.node.Step(m.summons)
+	}
+	m.observe()
+}

@@ -1,0 +1,249 @@
+package raft
+
+import (
+	"errors"
+	"slices"
+
+	etcdraft "go.etcd.io/raft/v3"
+	pb "go.etcd.io/raft/v3/raftpb"
+
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/clock"
+	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/statemachine/replication"
+)
+
+// transferContext marks votes asked for at a leader's wish; upstream's word.
+const transferContext = "CampaignTransfer"
+
+// Step takes in a message from another replica. The error says why a message can't have
+// come from a sound one; the machine is then unchanged. Step drops a message without an error if
+// the message is only late, or if a promise forbids to act on it.
+func (m *Machine) Step(now clock.Mono, msg replication.Message) error {
+	m.at(now)
+	got := received{Message: &msg}
+	if msg.Protocol != base.ProtocolRaft || !got.decode(msg.Body) {
+		return got.refuse(fault.Invalid, "is none of raft's")
+	}
+	if err := m.check(&got); err != nil {
+		return err
+	}
+	if m.mustIgnore(&got) {
+		return nil
+	}
+	m.flush()
+	if m.storage.members.NodeOf(msg.From) == 0 {
+		m.storage.members.stranger = base.ReplicaDescriptor{Replica: msg.From, Node: msg.Node}
+	}
+	if got.kind == pb.MsgPreVote || got.kind == pb.MsgVote {
+		m.forgetLeader()
+		m.yield(msg.From)
+	}
+	in := m.incoming(&got)
+	if err := m.node.Step(&in.message); err != nil && !errors.Is(err, etcdraft.ErrStepPeerNotFound) { // it left the group
+		return got.refuse(fault.Invalid, err.Error())
+	}
+	m.observe()
+	if got.kind == pb.MsgTimeoutNow && got.term == m.status.Term { // it does not stand yet
+		m.summons = &in.message
+	}
+	m.afterStep(&got)
+	return nil
+}
+
+// mustIgnore says whether a message would make this replica help someone to lead while
+// it is bound not to.
+func (m *Machine) mustIgnore(msg *received) bool {
+	switch msg.kind {
+	case pb.MsgVote:
+		return m.withheld() || m.promised() && !msg.transfer
+	case pb.MsgPreVote:
+		return m.promised()
+	case pb.MsgPreVoteResp:
+		return m.promised() && !msg.reject
+	case pb.MsgTimeoutNow:
+		return m.declines()
+	}
+	return false
+}
+
+// afterStep counts rounds: those handled here for a leader, those echoed to this one.
+func (m *Machine) afterStep(msg *received) {
+	if msg.term != m.status.Term {
+		return
+	}
+	switch msg.kind {
+	case pb.MsgApp, pb.MsgHeartbeat:
+		if m.status.Leader == msg.From && msg.round > 0 {
+			m.rounds.handled = max(m.rounds.handled, msg.round)
+			m.promises.until = m.now.Add(m.promises.length)
+			m.succession = succession{} // it lives, or another one leads
+			m.quiet = 0
+		}
+	case pb.MsgAppResp, pb.MsgHeartbeatResp:
+		// A refused append was handled too.
+		if m.status.Orderer {
+			m.rounds.echo(msg.From, msg.round)
+			m.rounds.answered(msg.From, msg.declines)
+		}
+	}
+}
+
+// check refuses messages that no sound replica would send, so that upstream never sees them.
+func (m *Machine) check(msg *received) error {
+	switch {
+	case msg.Range != m.opts.Range:
+		return msg.refuse(fault.Invalid, "is for another range")
+	case msg.To != m.opts.Replica:
+		return msg.refuse(fault.Invalid, "is for another replica")
+	case !validReplica(msg.From) || msg.From == m.opts.Replica:
+		return msg.refuse(fault.Invalid, "has no sound sender")
+	case msg.Epoch < m.storage.members.Epoch && m.storage.members.NodeOf(msg.From) == 0:
+		// Members learn of a change at different times, and must reach each other meanwhile.
+		return msg.refuse(fault.Invalid, "comes from a former member")
+	case msg.term == 0 || msg.term >= limit || msg.Prev.Term > msg.term && msg.kind != pb.MsgAppResp ||
+		msg.Prev.Term >= limit || msg.Prev.Index >= limit || msg.hint >= limit || msg.commit >= limit || msg.round < 0:
+		return msg.refuse(fault.Corrupt, "has a number out of bounds")
+	}
+	if len(msg.Entries) > 0 && msg.kind != pb.MsgApp || msg.Snapshot != nil && msg.kind != pb.MsgSnap {
+		return msg.refuse(fault.Corrupt, "carries what its type does not")
+	}
+	switch msg.kind {
+	case pb.MsgApp, pb.MsgHeartbeat, pb.MsgSnap:
+		return m.checkLeader(msg)
+	case pb.MsgAppResp:
+		if m.status.Orderer && msg.term == m.status.Term &&
+			(msg.Prev.Index > m.status.LastIndex || msg.reject && msg.hint > msg.Prev.Index) {
+			return msg.refuse(fault.Corrupt, "acknowledges what was never sent")
+		}
+		fallthrough
+	case pb.MsgHeartbeatResp:
+		if m.status.Orderer && msg.term == m.status.Term && msg.round > m.rounds.sent {
+			return msg.refuse(fault.Corrupt, "echoes a round that was never sent")
+		}
+	case pb.MsgVote, pb.MsgVoteResp, pb.MsgPreVote, pb.MsgPreVoteResp, pb.MsgTimeoutNow:
+	default:
+		return msg.refuse(fault.Invalid, "is of an unknown type")
+	}
+	return nil
+}
+
+// checkLeader checks messages that only a leader sends.
+func (m *Machine) checkLeader(msg *received) error {
+	if msg.term == m.status.Term && m.status.Leader != 0 && m.status.Leader != msg.From {
+		return msg.refuse(fault.Corrupt, "comes from a second leader of its term")
+	}
+	switch msg.kind {
+	case pb.MsgApp:
+		return msg.checkEntries()
+	case pb.MsgHeartbeat:
+		// A leader names only entries that this replica saved and then acknowledged in the term.
+		if msg.term >= m.status.Term && msg.commit > m.logEnd.max {
+			msg.forgot(m.logEnd.max)
+		}
+	case pb.MsgSnap:
+		return msg.checkSnapshot()
+	}
+	return nil
+}
+
+// forgot panics, because entries that this replica had saved are lost. A log that lost its end looks
+// like a shorter log, so only the leader can tell: it relies on those entries.
+// It will not send it again: the replica could neither go on nor say why.
+func (msg *received) forgot(last uint64) {
+	panic(fault.New(fault.Corrupt, "raft, replica %d: it acknowledged index %d to replica %d, but its log ends at %d: the log's end is lost",
+		msg.To, msg.commit, msg.From, last).OnRange(msg.Range))
+}
+
+func (msg *received) checkEntries() error {
+	term := msg.Prev.Term
+	for i := range msg.Entries {
+		e := &msg.Entries[i]
+		if e.Index != msg.Prev.Index+1+uint64(i) || e.Term < term || e.Term == 0 || e.Term > msg.term || e.Index >= limit {
+			return msg.refuse(fault.Corrupt, "carries entries out of order")
+		}
+		term = e.Term
+		switch e.Type {
+		case base.EntryCommand:
+			if len(e.Data) == 0 {
+				return msg.refuse(fault.Corrupt, "carries an empty command")
+			}
+		case base.EntryNoop:
+			if len(e.Data) != 0 {
+				return msg.refuse(fault.Corrupt, "carries a no-op with data")
+			}
+		case base.EntryConfiguration:
+			if err := new(replication.Change).Decode(e.Data); err != nil {
+				return msg.refuse(fault.Corrupt, "carries a change of members that does not parse")
+			}
+		case base.EntryProtocolSwitch:
+		default:
+			return msg.refuse(fault.Corrupt, "carries an entry of an unknown type")
+		}
+	}
+	return nil
+}
+
+func (msg *received) checkSnapshot() error {
+	s := msg.Snapshot
+	if s == nil || s.Mark.Index == 0 || s.Mark.Index >= limit || s.Mark.Term == 0 || s.Mark.Term > msg.term {
+		return msg.refuse(fault.Corrupt, "carries no sound snapshot")
+	}
+	if err := checkConfiguration(s.Config); err != nil || len(s.Config.Members) == 0 || s.Config.Epoch != msg.Epoch {
+		return msg.refuse(fault.Corrupt, "carries a snapshot without a sound configuration")
+	}
+	if !slices.ContainsFunc(s.Config.Members, func(r base.ReplicaDescriptor) bool { return r.Replica == msg.To }) {
+		return msg.refuse(fault.Invalid, "carries a snapshot of a group that this replica is no part of")
+	}
+	return nil
+}
+
+func (msg *received) refuse(kind fault.Kind, why string) error {
+	return fault.New(kind, "message of type %d from replica %d to %d in term %d: %s",
+		msg.kind, msg.From, msg.To, msg.term, why).OnRange(msg.Range)
+}
+
+// incoming is an upstream message with room for the values that its fields point to.
+type incoming struct {
+	message                                      pb.Message
+	kind                                         pb.MessageType
+	to, from, term, logTerm, index, commit, hint uint64
+	reject                                       bool
+}
+
+// incoming turns a checked message into upstream's, and keeps account of where the log
+// may end after it.
+func (m *Machine) incoming(msg *received) *incoming {
+	in := &incoming{
+		kind: msg.kind,
+		to:   uint64(msg.To), from: uint64(msg.From), term: msg.term,
+		logTerm: msg.Prev.Term, index: msg.Prev.Index, commit: msg.commit, hint: msg.hint,
+		reject: msg.reject,
+	}
+	switch in.kind {
+	case pb.MsgApp:
+		m.logEnd.mayBe(msg.Prev.Index + uint64(len(msg.Entries)))
+		in.message.Entries = toPB(msg.Entries)
+	case pb.MsgHeartbeat:
+		// Only a lower bound of the log's end is known when appends of this turn may
+		// have cut it short. The next message carries the commit index again.
+		in.commit = min(in.commit, max(m.logEnd.min, m.status.Commit))
+	case pb.MsgSnap:
+		m.logEnd.mayBe(msg.Snapshot.Mark.Index)
+		in.message.Snapshot = snapshotToPB(msg.Snapshot)
+		m.offers = append(m.offers, msg.Snapshot)
+	case pb.MsgVote:
+		if msg.transfer {
+			in.message.Context = []byte(transferContext)
+		}
+	}
+	p := &in.message
+	p.Type, p.To, p.From, p.Term = &in.kind, &in.to, &in.from, &in.term
+	p.LogTerm, p.Index, p.Commit, p.RejectHint, p.Reject = &in.logTerm, &in.index, &in.commit, &in.hint, &in.reject
+	return in
+}
+
+// logEnd bounds where the log ends, which upstream shows only in a Ready.
+type logEnd struct{ min, max uint64 }
+
+func (e *logEnd) mayBe(i uint64) { e.min, e.max = min(e.min, i), max(e.max, i) }

@@ -1,0 +1,118 @@
+package raft
+
+import (
+	etcdraft "go.etcd.io/raft/v3"
+	pb "go.etcd.io/raft/v3/raftpb"
+
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/statemachine/entrycache"
+	"github.com/almanacdb/almanac/internal/statemachine/replication"
+)
+
+// storage shows the durable log to upstream. It keeps the newest entries in memory. The leader sends
+// and commits entries that were saved a moment ago, so they are neither read back nor converted
+// again.
+type storage struct {
+	log     replication.Log
+	hard    replication.HardState // as saved before the start
+	vote    uint64                // the same
+	members members
+	applied base.LogMark // the last entry that a snapshot taken now holds
+
+	recent entrycache.Entries[*pb.Entry]
+	idle   int // ticks since the last entry was saved
+}
+
+var _ etcdraft.Storage = (*storage)(nil)
+
+func newRecent(share entrycache.Share, maxBytes int) entrycache.Entries[*pb.Entry] {
+	return entrycache.New(share, maxBytes, func(e *pb.Entry) int { return len(e.Data) })
+}
+
+// idleTicks is after how many ticks without a new entry the recent ones are forgotten: by then all
+// replicas have them, or lack so many that they get them from the log. So idle ranges leave the memory to
+// others.
+const idleTicks = 50
+
+// tick forgets the recent entries of an idle range.
+func (s *storage) tick() {
+	if s.idle++; s.idle == idleTicks {
+		s.recent.Forget()
+	}
+}
+
+// saved adds entries that the host has saved.
+func (s *storage) saved(entries []*pb.Entry) {
+	if len(entries) > 0 {
+		s.idle = 0
+		s.recent.Put(entries[0].GetIndex(), entries)
+	}
+}
+
+// InitialState implements etcdraft.Storage.
+func (s *storage) InitialState() (*pb.HardState, *pb.ConfState, error) {
+	return &pb.HardState{
+		Term:   new(s.hard.Term),
+		Vote:   new(s.vote),
+		Commit: new(s.hard.Commit),
+	}, confState(s.members.Configuration), nil
+}
+
+// Entries implements etcdraft.Storage.
+func (s *storage) Entries(lo, hi, maxBytes uint64) ([]*pb.Entry, error) {
+	if lo < s.log.First() {
+		return nil, etcdraft.ErrCompacted
+	}
+	if held := s.recent.From(lo); held != nil {
+		n, size := 0, uint64(0)
+		for n < min(int(hi-lo), len(held)) {
+			if size += uint64(len(held[n].Data) + 24); size > maxBytes && n > 0 {
+				break
+			}
+			n++
+		}
+		return held[:n:n], nil
+	}
+	if hi > s.log.Last()+1 {
+		return nil, etcdraft.ErrUnavailable
+	}
+	if first, ok := s.recent.First(); ok {
+		hi = min(hi, first)
+	}
+	entries, err := s.log.Entries(lo, hi, int(min(maxBytes, 1<<30)))
+	if err != nil {
+		return nil, err
+	}
+	if len(entries) == 0 {
+		return nil, etcdraft.ErrUnavailable
+	}
+	return toPB(entries), nil
+}
+
+// Term implements etcdraft.Storage.
+func (s *storage) Term(i uint64) (uint64, error) {
+	if held := s.recent.From(i); held != nil {
+		return held[0].GetTerm(), nil
+	}
+	switch {
+	case i+1 < s.log.First():
+		return 0, etcdraft.ErrCompacted
+	case i > s.log.Last():
+		return 0, etcdraft.ErrUnavailable
+	}
+	return s.log.Term(i)
+}
+
+// FirstIndex implements etcdraft.Storage.
+func (s *storage) FirstIndex() (uint64, error) { return s.log.First(), nil }
+
+// LastIndex implements etcdraft.Storage.
+func (s *storage) LastIndex() (uint64, error) { return s.log.Last(), nil }
+
+// Snapshot implements etcdraft.Storage: it names the applied state. The host streams it.
+func (s *storage) Snapshot() (*pb.Snapshot, error) {
+	if s.applied.Index == 0 || s.applied.Term == 0 {
+		return nil, etcdraft.ErrSnapshotTemporarilyUnavailable
+	}
+	return snapshotToPB(&replication.SnapshotMeta{Mark: s.applied, Config: s.members.Configuration}), nil
+}

@@ -1,0 +1,90 @@
+package rbac
+
+import (
+	"encoding/binary"
+	"slices"
+
+	"github.com/almanacdb/almanac/internal/core/codec"
+)
+
+// These functions append records and read them. Package catalogue adds their format versions.
+
+// AppendRules appends a Rules.
+func AppendRules(b []byte, r *Rules) []byte {
+	return codec.AppendList(binary.AppendUvarint(codec.AppendBool(b, r.On), r.Changes), r.Secrets, func(b []byte, s *Secret) []byte {
+		return append(binary.AppendVarint(b, s.MadeMS), s.Key[:]...)
+	})
+}
+
+// ReadRules reads what AppendRules wrote.
+func ReadRules(d *codec.Reader, r *Rules) {
+	r.On, r.Changes = d.Bool(), d.Uvarint()
+	r.Secrets = codec.List(d, 33, func(d *codec.Reader, s *Secret) {
+		s.MadeMS = d.Varint()
+		copy(s.Key[:], d.Take(uint64(len(s.Key))))
+	})
+}
+
+// AppendUser appends a User.
+func AppendUser(b []byte, u *User) []byte {
+	b = appendGrants(codec.AppendBytes(b, u.Name), u.Grants)
+	b = codec.AppendList(b, u.Roles, func(b []byte, name *string) []byte { return codec.AppendBytes(b, *name) })
+	b = codec.AppendBytes(binary.AppendUvarint(b, u.Since), u.Password)
+	if u.SinceMS != 0 {
+		b = codec.AppendBool(binary.AppendVarint(b, u.SinceMS), u.Deleted)
+	}
+	return b
+}
+
+// ReadUser reads what AppendUser wrote.
+func ReadUser(d *codec.Reader, u *User) {
+	u.Name, u.Grants = d.Text(), readGrants(d)
+	u.Roles, u.Since = codec.List(d, 1, func(d *codec.Reader, name *string) { *name = d.Text() }), d.Uvarint()
+	if u.Password = d.Bytes(); d.Len() == 0 {
+		return
+	}
+	if u.SinceMS, u.Deleted = d.Varint(), d.Bool(); u.SinceMS == 0 {
+		d.Fail("it ends with something that does not hold")
+	}
+}
+
+// AppendRole appends a Role.
+func AppendRole(b []byte, r *Role) []byte {
+	return appendGrants(codec.AppendBytes(b, r.Name), r.Grants)
+}
+
+// ReadRole reads what AppendRole wrote.
+func ReadRole(d *codec.Reader, r *Role) { r.Name, r.Grants = d.Text(), readGrants(d) }
+
+// AppendToken appends a Token.
+func AppendToken(b []byte, t *Token) []byte {
+	b = append(codec.AppendBytes(codec.AppendBytes(b, t.Name), t.User), t.Hash[:]...)
+	return appendGrants(binary.AppendVarint(binary.AppendUvarint(b, t.Made), t.EndMS), t.Grants)
+}
+
+// ReadToken reads what AppendToken wrote.
+func ReadToken(d *codec.Reader, t *Token) {
+	t.Name, t.User = d.Text(), d.Text()
+	copy(t.Hash[:], d.Take(uint64(len(t.Hash))))
+	t.Made, t.EndMS, t.Grants = d.Uvarint(), d.Varint(), readGrants(d)
+}
+
+func appendGrants(b []byte, list []Grant) []byte {
+	return codec.AppendList(b, list, func(b []byte, g *Grant) []byte {
+		return codec.AppendSpan(codec.AppendBytes(append(b, byte(g.Action)), g.Keyspace), g.Span)
+	})
+}
+
+func readGrants(d *codec.Reader) []Grant {
+	list := codec.List(d, 3, func(d *codec.Reader, g *Grant) {
+		if g.Action = Action(d.Byte()); g.Action == 0 || g.Action >= See {
+			d.Fail("%d is no action", g.Action)
+			g.Action = Read // which has a name
+		}
+		g.Keyspace, g.Span = d.Text(), d.Span()
+	})
+	if !slices.IsSortedFunc(list, compare) {
+		d.Fail("grants are not in order")
+	}
+	return list
+}

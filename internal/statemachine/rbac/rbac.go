@@ -1,0 +1,163 @@
+// Package rbac decides who may do what. It has the grants of users, roles and tokens, and their records. It does not know how a
+// caller proves who he is, nor which grants a call needs: the gateways do.
+package rbac
+
+import (
+	"bytes"
+	"cmp"
+	"slices"
+	"sort"
+
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/plant"
+)
+
+// Action is what a grant allows. On disk; never renumber.
+type Action uint8
+
+// These are the actions.
+const (
+	Read      Action = iota + 1 // keys
+	Write                       // keys
+	Publish                     // to topics, which includes looking after what was published
+	Subscribe                   // to topics, which includes looking at their events
+	Manage                      // a keyspace or topics: make, change and delete them
+	View                        // the state of the cluster
+	Admin                       // the cluster, and who may do what
+
+	// See is to know of a topic or keyspace. Nobody is granted it alone: all other actions on it include it, and View includes it for all.
+	See
+)
+
+var actions = [...]string{
+	Read: "read", Write: "write", Publish: "publish", Subscribe: "subscribe", Manage: "manage", View: "view", Admin: "admin", See: "see",
+}
+
+// String returns the name of the action.
+func (a Action) String() string { return actions[a] }
+
+// onCluster says whether the action is on the cluster as a whole.
+func (a Action) onCluster() bool { return a == View || a == Admin }
+
+// onKeys says whether the action is on keys.
+func (a Action) onKeys() bool { return a == Read || a == Write }
+
+// Grant is an action on something. Users have grants, and calls need some.
+type Grant struct {
+	Action   Action
+	Keyspace string    // of the keys; "" if the grant is on topics or on the cluster
+	Span     base.Span // the keys, or the names of topics
+}
+
+// OnKeys returns a grant on the keys in a span.
+func OnKeys(a Action, keyspace string, keys base.Span) Grant { return Grant{a, keyspace, keys} }
+
+// OnTopic returns a grant on one topic.
+func OnTopic(a Action, name string) Grant { return Grant{a, "", base.PointSpan([]byte(name))} }
+
+// OnKeyspace returns a grant on a keyspace as a whole.
+func OnKeyspace(a Action, name string) Grant { return Grant{Action: a, Keyspace: name} }
+
+// OnCluster returns a grant on the cluster, or on all topics.
+func OnCluster(a Action) Grant { return Grant{Action: a} }
+
+// Rights are what several grants allow together. Nobody changes them.
+type Rights struct {
+	all   bool
+	views bool
+	spans [See + 1]map[string][]base.Span // by action and keyspace, in order; no two of a keyspace touch each other
+}
+
+// Everything is what root may do.
+func Everything() *Rights { return &Rights{all: true} }
+
+// NewRights adds grants up.
+func NewRights(grants ...Grant) *Rights {
+	r := &Rights{}
+	for _, g := range grants {
+		r.add(g.Action, g.Keyspace, g.Span)
+		switch {
+		case g.Action.onCluster():
+			r.views = true
+		case g.Keyspace != "":
+			r.add(See, g.Keyspace, base.Span{})
+		default:
+			r.add(See, "", g.Span)
+		}
+	}
+	for _, of := range r.spans {
+		for keyspace, spans := range of {
+			of[keyspace] = base.Union(spans)
+		}
+	}
+	return r
+}
+
+func (r *Rights) add(a Action, keyspace string, s base.Span) {
+	if r.spans[a] == nil {
+		r.spans[a] = make(map[string][]base.Span)
+	}
+	r.spans[a][keyspace] = append(r.spans[a][keyspace], s)
+}
+
+// empty reports whether the rights allow nothing. Every grant implies either View or See.
+func (r *Rights) empty() bool { return !r.all && !r.views && len(r.spans[See]) == 0 }
+
+// Allow says whether the rights cover all that a call needs.
+func (r *Rights) Allow(need Grant) bool {
+	if r.all || r.views && (need.Action == View || need.Action == See) {
+		return true
+	}
+	spans := r.spans[need.Action][need.Keyspace]
+	i, found := slices.BinarySearchFunc(spans, need.Span.Start, func(s base.Span, key []byte) int { return bytes.Compare(s.Start, key) })
+	if !found {
+		i--
+	}
+	if i >= 0 && plant.On(plant.HalfSpanGranted) {
+		return spans[i].ContainsKey(need.Span.Start)
+	}
+	return i >= 0 && spans[i].Contains(need.Span)
+}
+
+// Part returns what lies between the first and the last key of a need on which the rights allow it; ok is false if there is none. Its bounds
+// are those of grants, or keys on which the rights allow it too.
+func (r *Rights) Part(need Grant) (part base.Span, ok bool) {
+	part = need.Span
+	if r.all {
+		return part, true
+	}
+	spans := r.spans[need.Action][need.Keyspace]
+	below := func(s base.Span) bool { return len(s.End) > 0 && bytes.Compare(s.End, part.Start) <= 0 }
+	above := func(s base.Span) bool { return len(part.End) > 0 && bytes.Compare(s.Start, part.End) >= 0 }
+	first := sort.Search(len(spans), func(i int) bool { return !below(spans[i]) })
+	end := sort.Search(len(spans), func(i int) bool { return above(spans[i]) })
+	if first >= end {
+		return base.Span{}, false
+	}
+	if start := spans[first].Start; bytes.Compare(start, part.Start) > 0 {
+		part.Start = start
+	}
+	if last := spans[end-1].End; len(last) > 0 && (len(part.End) == 0 || bytes.Compare(last, part.End) < 0) {
+		part.End = last
+	}
+	return part, true
+}
+
+// Grants returns the grants that the rights consist of.
+func (r *Rights) Grants() (list []Grant) {
+	for action, of := range r.spans[:See] {
+		for keyspace, spans := range of {
+			for _, s := range spans {
+				list = append(list, Grant{Action(action), keyspace, s})
+			}
+		}
+	}
+	slices.SortFunc(list, compare)
+	return list
+}
+
+// compare orders grants, so that equal lists have equal encodings.
+func compare(a, b Grant) int {
+	return cmp.Or(cmp.Compare(a.Action, b.Action), cmp.Compare(a.Keyspace, b.Keyspace),
+		bytes.Compare(a.Span.Start, b.Span.Start), bytes.Compare(a.Span.End, b.Span.End))
+}

@@ -1,0 +1,206 @@
+package rbac
+
+import (
+	"bytes"
+	"encoding/hex"
+	"slices"
+	"strings"
+	"unicode"
+	"unicode/utf8"
+
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/fault"
+)
+
+// String returns the grant as users write it: read:shop/orders/17, read:shop/orders/*, write:shop/[a,m), manage:shop/*,
+// publish:mail-*, view. Characters that have a meaning there, and bytes that can't be printed, are percent-encoded as in a URL.
+func (g Grant) String() string {
+	switch {
+	case g.Action == See: // it cannot be granted, and view is the grant that includes it without revealing data
+		return View.String()
+	case g.Action.onCluster():
+		return g.Action.String()
+	case g.Keyspace == "":
+		return g.Action.String() + ":" + escapeSlashes(pattern(g.Span))
+	}
+	return g.Action.String() + ":" + escapeSlashes(escape([]byte(g.Keyspace))) + "/" + pattern(g.Span)
+}
+
+// escapeSlashes keeps a slash in a name from being read as the end of a keyspace's name.
+func escapeSlashes(name string) string { return strings.ReplaceAll(name, "/", "%2F") }
+
+func pattern(s base.Span) string {
+	switch {
+	case s.IsPoint() && len(s.Start) > 0:
+		return escape(s.Start)
+	case bytes.Equal(s.End, base.PrefixEnd(s.Start)):
+		return escape(s.Start) + "*"
+	}
+	return "[" + escape(s.Start) + "," + escape(s.End) + ")"
+}
+
+// special are the characters that have a meaning in a grant.
+const special = "%*[],()"
+
+func escape(b []byte) string {
+	var out strings.Builder
+	for len(b) > 0 {
+		r, size := utf8.DecodeRune(b)
+		if r == utf8.RuneError && size == 1 || !unicode.IsPrint(r) || r == ' ' || strings.ContainsRune(special, r) {
+			for _, c := range b[:size] {
+				const digits = "0123456789ABCDEF"
+				out.Write([]byte{'%', digits[c>>4], digits[c&15]})
+			}
+		} else {
+			out.Write(b[:size])
+		}
+		b = b[size:]
+	}
+	return out.String()
+}
+
+func unescape(s string) ([]byte, error) {
+	if strings.ContainsAny(s, special[1:]) {
+		return nil, fault.New(fault.Invalid, "%q contains one of %s", s, special[1:]).
+			WithRemedy("percent-encode them, as %%2A for *; a * at the end means all that begins like this")
+	}
+	before, rest, encoded := strings.Cut(s, "%")
+	b := []byte(before)
+	for encoded {
+		if len(rest) < 2 {
+			rest = "??" // no digits
+		}
+		c, err := hex.DecodeString(rest[:2])
+		if err != nil {
+			return nil, fault.New(fault.Invalid, "%q is badly encoded", s).WithRemedy("write %%25 for %%")
+		}
+		before, rest, encoded = strings.Cut(rest[2:], "%")
+		b = append(append(b, c...), before...)
+	}
+	return b, nil
+}
+
+// exampleGrants is the remedy for a grant whose intent is unclear.
+const exampleGrants = "write it like read:shop/orders/*, publish:mail or manage:shop/*"
+
+// suggest returns a remedy that proposes a grant, provided that its keys are written correctly.
+func suggest(a Action, keyspace, keys, meaning string) string {
+	_, badName := unescape(keyspace)
+	if _, badKeys := span(keys); badName != nil || badKeys != nil {
+		return exampleGrants
+	}
+	grant := a.String() + ":" + keyspace + "/" + keys
+	return "write " + strings.ReplaceAll(grant, " ", "%20") + " " + meaning
+}
+
+// Parse reads a grant that is written as String writes it.
+func Parse(text string) (Grant, error) {
+	verb, on, some := strings.Cut(text, ":")
+	g := Grant{Action: Action(max(0, slices.Index(actions[:], verb)))}
+	refuse := func(remedy, why string) (Grant, error) {
+		return Grant{}, fault.New(fault.Invalid, "%q is no grant: %s", text, why).WithRemedy("%s", remedy)
+	}
+	switch {
+	case text == "":
+		return refuse(exampleGrants, "it is empty")
+	case g.Action == 0 || g.Action >= See:
+		return refuse("use read, write, publish, subscribe, manage, view or admin", "it begins with no action")
+	case g.Action.onCluster():
+		if some {
+			return refuse("write only "+verb, "it is on the whole cluster")
+		}
+		return g, nil
+	case on == "":
+		return refuse(exampleGrants, "it says not on what")
+	}
+	keyspace, keys, slash := strings.Cut(on, "/")
+	switch {
+	case g.Action != Manage && !g.Action.onKeys() && slash:
+		return refuse("write it like "+verb+":mail or "+verb+":mail-*", "topics have no slash in their names")
+	case g.Action.onKeys() && !slash && strings.ContainsAny(on, special[1:]):
+		return refuse(suggest(g.Action, "default", on, "for the keyspace default; each keyspace needs its own grant"),
+			"it names no keyspace")
+	case g.Action.onKeys() && !slash:
+		return refuse(suggest(g.Action, on, "*", "for all keys of that keyspace"), "it names a keyspace and no keys")
+	case g.Action.onKeys() && keyspace == "":
+		return refuse(suggest(g.Action, "default", on, "for the keyspace default, if the keys begin with a slash"),
+			"it names no keyspace")
+	case slash && keyspace == "": // the grant would be on topics
+		return refuse(suggest(g.Action, "default", "*", "for the keyspace default"), "it names no keyspace")
+	case slash && strings.Contains(keyspace, "*"):
+		return refuse("use one grant for each keyspace, like "+verb+":shop/*", "keyspace names take no wildcards")
+	case g.Action == Manage && slash && keys != "*":
+		return refuse(suggest(Manage, keyspace, "*", "to manage all of it"), "a keyspace is managed as a whole")
+	case slash:
+		name, err := unescape(keyspace)
+		if err != nil {
+			return Grant{}, err
+		}
+		g.Keyspace, on = string(name), keys
+	}
+	var err error
+	g.Span, err = span(on)
+	return g, err
+}
+
+// span reads one name or key, a prefix with *, or [FIRST,END).
+func span(text string) (base.Span, error) {
+	if inner, ok := strings.CutPrefix(text, "["); ok {
+		first, end, two := strings.Cut(inner, ",")
+		end, closed := strings.CutSuffix(end, ")")
+		if !two || !closed {
+			return base.Span{}, fault.New(fault.Invalid, "the span %q is not closed", text).
+				WithRemedy("write it like [a,m), from a up to but without m; leave the end empty for none")
+		}
+		if first == "" && end == "" { // as from two shell variables that are not set
+			return base.Span{}, fault.New(fault.Invalid, "the span %q has neither a start nor an end", text).
+				WithRemedy("write * to grant everything")
+		}
+		start, err := unescape(first)
+		if err != nil {
+			return base.Span{}, err
+		}
+		until, err := unescape(end)
+		if err == nil && len(until) > 0 && bytes.Compare(until, start) <= 0 {
+			err = fault.New(fault.Invalid, "the end of the span %q is not above its start", text).WithRemedy("swap them")
+		}
+		return base.Span{Start: start, End: until}, err
+	}
+	text, prefix := strings.CutSuffix(text, "*")
+	key, err := unescape(text)
+	switch {
+	case err != nil:
+		return base.Span{}, err
+	case prefix:
+		return base.Span{Start: key, End: base.PrefixEnd(key)}, nil
+	case len(key) == 0:
+		return base.Span{}, fault.New(fault.Invalid, "a grant on keys names none").WithRemedy("name one, or write * for all")
+	}
+	return base.PointSpan(key), nil
+}
+
+// ParseAll reads one grant from each text. It rejects white space, which could be part of a key or
+// separate two grants: "read:shop/site admin" must never grant admin.
+func ParseAll(texts []string) ([]Grant, error) {
+	var grants []Grant
+	for _, text := range texts {
+		if i := strings.IndexFunc(text, unicode.IsSpace); i >= 0 {
+			space, _ := utf8.DecodeRuneInString(text[i:])
+			return nil, fault.New(fault.Invalid, "the grant %q contains white space", text).
+				WithRemedy("pass each grant separately; if %q is part of a key or name, write it as %s",
+					space, escape([]byte(string(space))))
+		}
+		g, err := Parse(text)
+		if err != nil {
+			return nil, err
+		}
+		grants = append(grants, g)
+	}
+	return Sorted(grants), nil
+}
+
+// Sorted sorts grants as records have them, each once.
+func Sorted(grants []Grant) []Grant {
+	slices.SortFunc(grants, compare)
+	return slices.CompactFunc(grants, func(a, b Grant) bool { return compare(a, b) == 0 })
+}

@@ -1,0 +1,251 @@
+package timeline
+
+import (
+	"encoding/binary"
+
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/codec"
+	"github.com/almanacdb/almanac/internal/core/fault"
+)
+
+// Format versions of the records of a partition. On disk; they only go up, and a
+// higher one is written only once the range's feature level allows it.
+const (
+	eventFormat = 1
+	metaFormat  = 1
+	idFormat    = 1
+	movedFormat = 1
+	keyedFormat = 1
+	groupFormat = 1
+	partFormat  = 1
+	retryFormat = 1
+	deadFormat  = 1
+
+	copiesFormat       = 1
+	retryFormatUntaken = 2 // with the number of deliveries that no application took
+
+	milestoneFormat = 1
+
+	intentFormat = 1
+	markFormat   = 1
+	guardFormat  = 1
+	endedFormat  = 1
+
+	changesFormat = 1
+)
+
+// appendEvent appends the value of an event: format version, flags, how it has moved, revision, message id,
+// ordering key, headers, payload, and the guard if it has one. The position itself stands in the key.
+func appendEvent(b []byte, e *Event) []byte {
+	b = AppendHandle(append(b, eventFormat, byte(e.Flags)), e.Handle, e.Position)
+	b = binary.AppendUvarint(b, uint64(e.Revision))
+	b = codec.AppendBytes(b, e.MessageID)
+	b = codec.AppendBytes(b, e.OrderingKey)
+	b = AppendHeaders(b, e.Headers)
+	return AppendOnlyIf(codec.AppendBytes(b, e.Payload), e)
+}
+
+// AppendHandle appends the handle of an event that stands at a known position, in one byte if it has never
+// moved.
+func AppendHandle(b []byte, handle, at base.Position) []byte {
+	if b = codec.AppendBool(b, handle != at); handle == at {
+		return b
+	}
+	return codec.AppendPosition(b, handle)
+}
+
+// ReadHandle reads the handle of an event that stands at a position.
+func ReadHandle(r *codec.Reader, at base.Position) base.Position {
+	if !r.Bool() {
+		return at
+	}
+	handle := r.Position()
+	if handle == at {
+		r.Fail("an event has moved to where it was")
+	}
+	return handle
+}
+
+func appendLocated(b []byte, at *located) []byte {
+	return AppendHandle(codec.AppendPosition(b, at.now), at.handle, at.now)
+}
+
+func readLocated(r *codec.Reader) located {
+	now := readPosition(r)
+	return located{now, ReadHandle(r, now)}
+}
+
+// AppendHeaders appends the headers of an event, as they stand in records and messages.
+func AppendHeaders(b []byte, headers []Header) []byte {
+	b = binary.AppendUvarint(b, uint64(len(headers)))
+	for i := range headers {
+		b = codec.AppendBytes(codec.AppendBytes(b, headers[i].Name), headers[i].Value)
+	}
+	return b
+}
+
+// ReadHeaders reads the headers of an event; nil if it has none.
+func ReadHeaders(r *codec.Reader) []Header {
+	headers := codec.Make[Header](r, 2)
+	for i := range headers {
+		headers[i] = Header{Name: r.Text(), Value: r.Bytes()}
+	}
+	return headers
+}
+
+// decodeEvent reads the value of the event at pos. The byte slices of the answer alias
+// value; empty ones are nil.
+func decodeEvent(pos base.Position, value []byte) (Event, error) {
+	r := codec.NewReader(value)
+	r.Format(eventFormat, "an event")
+	e := Event{Position: pos, Flags: Flags(r.Byte())}
+	e.Handle = ReadHandle(&r, pos)
+	e.Revision = base.Timestamp(r.Uvarint())
+	e.MessageID, e.OrderingKey = r.Text(), r.Bytes()
+	e.Headers = ReadHeaders(&r)
+	e.Payload = r.Bytes()
+	ReadOnlyIf(&r, &e)
+	if err := r.End("an event"); err != nil {
+		return Event{}, unread(err, "event at %v", pos)
+	}
+	return e, nil
+}
+
+// unread returns the error of a record that does not parse. A record of an
+// unknown format is corrupt here: no node writes a later format before the feature level
+// allows it (K10).
+func unread(err error, format string, args ...any) error {
+	return fault.Wrap(fault.Corrupt, err, format, args...)
+}
+
+// indexed says whether other records find an event, by its value.
+func indexed(policy *base.TopicPolicy, pos base.Position, value []byte) (bool, error) {
+	if _, err := eventFlags(pos, value); err != nil || len(value) < 3 {
+		return false, unread(err, "event at %v", pos)
+	}
+	return policy.KeyIndex || value[2] != 0, nil
+}
+
+// eventFlags reads only the flags of an event's value.
+func eventFlags(pos base.Position, value []byte) (Flags, error) {
+	if len(value) < 2 || value[0] != eventFormat {
+		return 0, fault.New(fault.Corrupt, "event at %v does not parse", pos)
+	}
+	return Flags(value[1]), nil
+}
+
+// appendMeta appends a partition's meta record.
+func appendMeta(b []byte, m *Stats) []byte {
+	b = codec.AppendNumbers(append(b, metaFormat), m.NextSeq, m.Minute, uint64(m.Buckets))
+	return codec.AppendPosition(appendSum(appendSum(b, m.Sum), m.Gone), m.Floor)
+}
+
+func appendSum(b []byte, s Sum) []byte { return codec.AppendNumbers(b, s.Events, s.Bytes, s.Indexed) }
+
+func readSum(r *codec.Reader) Sum {
+	return Sum{Events: r.Uvarint(), Bytes: r.Uvarint(), Indexed: r.Uvarint()}
+}
+
+func decodeMeta(p base.PartitionID, value []byte) (Stats, error) {
+	r := codec.NewReader(value)
+	r.Format(metaFormat, "a partition's record")
+	m := Stats{NextSeq: r.Uvarint(), Minute: r.Uvarint(), Buckets: buckets(r.Uvarint()), Sum: readSum(&r), Gone: readSum(&r), Floor: readPosition(&r)}
+	if err := r.End("a partition's record"); err != nil {
+		return Stats{}, unread(err, "partition %v", p)
+	}
+	return m, nil
+}
+
+// AppendPublished appends the answer to a NewEvent, as it stands in records and results.
+func AppendPublished(b []byte, p *Published) []byte {
+	b = append(b, byte(p.Outcome))
+	if p.Outcome < OutcomeConflict {
+		return appendLocated(b, &located{p.Position, p.Handle})
+	}
+	return codec.AppendFault(binary.AppendVarint(b, p.LastSeq), p.Refusal)
+}
+
+// ReadPublished reads the answer to a NewEvent.
+func ReadPublished(r *codec.Reader, p *Published) {
+	p.Outcome = PublishOutcome(r.Byte())
+	switch p.Outcome {
+	case OutcomePublished, OutcomeDuplicate, OutcomeReplaced:
+		at := readLocated(r)
+		p.Position, p.Handle = at.now, at.handle
+	case OutcomeConflict, OutcomeRefused:
+		if p.LastSeq, p.Refusal = r.Varint(), r.Fault(); p.Refusal == nil {
+			r.Fail("an event was refused without a reason")
+		}
+	default:
+		r.Fail("an event has the unknown outcome %d", p.Outcome)
+	}
+}
+
+// appendAnswers appends the record of a part of a request: the answers to its events.
+func appendAnswers(b []byte, answers []Published) []byte {
+	b = append(b, partFormat)
+	for i := range answers {
+		b = AppendPublished(b, &answers[i])
+	}
+	return b
+}
+
+// decodeAnswers appends the answers to n events in such a record.
+func decodeAnswers(p base.PartitionID, answers []Published, n int, value []byte) ([]Published, error) {
+	r := codec.NewReader(value)
+	r.Format(partFormat, "a request's record")
+	for range n {
+		var a Published
+		ReadPublished(&r, &a)
+		answers = append(answers, a)
+	}
+	if err := r.End("a request's record"); err != nil {
+		return nil, unread(err, "partition %v", p)
+	}
+	return answers, nil
+}
+
+// readPosition reads where an event stands: its due time is never negative.
+func readPosition(r *codec.Reader) base.Position {
+	pos := r.Position()
+	if pos.DueMS < 0 {
+		r.Fail("an event is due at %d ms", pos.DueMS)
+	}
+	return pos
+}
+
+// appendGroup appends a group's record; the id stands in the key. The record of a deleted group has no
+// start rule, and nothing else.
+func appendGroup(b []byte, g *Group) []byte {
+	b = append(b, groupFormat, byte(g.Start))
+	if g.Deleted() {
+		return b
+	}
+	b = codec.AppendPosition(binary.AppendUvarint(b, g.Generation), g.Cursor)
+	b = codec.AppendNumbers(b, uint64(g.Acked), uint64(g.Retrying), g.Dead, g.NextDead, g.DeadBytes, g.Dropped)
+	return AppendPolicy(b, &g.Policy)
+}
+
+func decodeGroup(p base.PartitionID, id base.GroupID, value []byte) (Group, error) {
+	r := codec.NewReader(value)
+	r.Format(groupFormat, "a group's record")
+	g := Group{Group: id, Start: StartRule(r.Byte())}
+	if !g.Deleted() {
+		g.Generation, g.Cursor = r.Uvarint(), readPosition(&r)
+		g.Acked, g.Retrying, g.Dead, g.NextDead = r.Uint32(), r.Uint32(), r.Uvarint(), r.Uvarint()
+		g.DeadBytes, g.Dropped = r.Uvarint(), r.Uvarint()
+		g.Policy = ReadPolicy(&r)
+	}
+	if err := r.End("a group's record"); err != nil {
+		return Group{}, unread(err, "group %d in partition %v", id, p)
+	}
+	return g, nil
+}
+
+// AppendStart appends where a group begins, as it stands in records and messages.
+func AppendStart(b []byte, s *Start) []byte {
+	return codec.AppendPosition(append(b, byte(s.Rule)), s.Behind)
+}
+
+// ReadStart reads where a group begins.
+func ReadStart(r *codec.Reader) Start { return Start{Rule: StartRule(r.Byte()), Behind: r.Position()} }

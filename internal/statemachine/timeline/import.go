@@ -1,0 +1,35 @@
+package timeline
+
+import "github.com/almanacdb/almanac/internal/core/base"
+
+// Import writes a partition that was read from an earlier format of the data directory. Nothing in it has ever been moved,
+// cancelled or deleted.
+type Import struct {
+	p       *partition
+	clockMS int64
+	meta    Stats
+	set     func(key, value []byte) error
+}
+
+// NewImport begins a partition whose next event gets the sequence next. clock is that of its range. set writes a key.
+func NewImport(id base.PartitionID, next uint64, clock base.Timestamp, set func(key, value []byte) error) *Import {
+	return &Import{p: newPartition(id), clockMS: clock.Millis(), meta: Stats{NextSeq: next}, set: set}
+}
+
+// Event writes an event at its position. Its message id is taken until the event is due.
+func (i *Import) Event(e *Event) error {
+	value := appendEvent(nil, e)
+	i.meta.add(Sum{Events: 1, Bytes: uint64(len(value))})
+	if err := i.set(i.p.eventKey(e.Position), value); err != nil || e.MessageID == "" || e.Position.DueMS <= i.clockMS {
+		return err
+	}
+	in := bucketFor(i.clockMS, e.Position.DueMS)
+	i.meta.Buckets |= in.bit()
+	return i.set(i.p.idKey(in, e.MessageID), appendID(nil, &takenID{freeMS: e.Position.DueMS, located: located{e.Position, e.Handle}}))
+}
+
+// Close writes the record of the partition.
+func (i *Import) Close() error { return i.set(i.p.metaKey(), appendMeta(nil, &i.meta)) }
+
+// EncodeGroup returns the record of an imported group.
+func EncodeGroup(g *Group) []byte { return appendGroup(nil, g) }

@@ -1,0 +1,207 @@
+package timeline
+
+import (
+	"encoding/binary"
+
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/codec"
+	"github.com/almanacdb/almanac/internal/core/fault"
+)
+
+// Item is what a transaction does in one partition. Exactly one of the pointers is set.
+type Item struct {
+	Index     uint32 // in the transaction's list of items, which sets it
+	Partition base.PartitionID
+	Publish   *NewEvent // if its message id is taken, this counts as done
+	Cancel    *Ref      // a pending event
+	Move      *Move     // a pending event; the partition in here does not matter
+	Ack       *Ack
+	Decide    *Decision
+	// IfPending makes a Cancel do nothing, instead of rejecting the transaction, if its event is not
+	// pending. The message id is still marked, so the event cannot be published before the commit.
+	IfPending bool
+}
+
+// Ack says that a group is done with one delivery.
+type Ack struct {
+	Group      base.GroupID
+	Generation uint64 // of the group, as the delivery carried it
+	Position   base.Position
+	Attempt    uint32 // number of the delivery; only groups in ordered mode need it
+}
+
+// MaxItems is the largest number of items of one transaction.
+const MaxItems = 8192
+
+// ValidateItems refuses items that no transaction can do, with a fault of kind Invalid or TooLarge.
+func ValidateItems(items []Item) error {
+	if len(items) > MaxItems {
+		return fault.New(fault.TooLarge, "a transaction does %d things to events, and may do %d", len(items), MaxItems).
+			WithRemedy("do it in several transactions")
+	}
+	type name struct {
+		partition base.PartitionID
+		group     base.GroupID // of an ack; else 0
+		Ref
+	}
+	seen := make(map[name]int, len(items))
+	for i := range items {
+		it := &items[i]
+		one := name{partition: it.Partition}
+		set := 0
+		for _, is := range [...]bool{it.Publish != nil, it.Cancel != nil, it.Move != nil, it.Ack != nil, it.Decide != nil} {
+			if is {
+				set++
+			}
+		}
+		if set != 1 {
+			return fault.New(fault.Invalid, "item %d of the transaction does %d things instead of one", i, set)
+		}
+		if it.Ack != nil {
+			one.group, one.Position = it.Ack.Group, it.Ack.Position
+		} else if it.Decide != nil {
+			one.Position = it.Decide.Position
+		} else {
+			ref, _ := it.ref()
+			if one.Ref = *ref; it.Publish != nil && ref.MessageID == "" {
+				continue
+			}
+			if ref.MessageID != "" {
+				one.Position = base.Position{}
+			}
+		}
+		if before, twice := seen[one]; twice {
+			return fault.New(fault.Invalid, "items %d and %d of the transaction are about one event", before, i).WithRemedy("name each event once")
+		}
+		seen[one] = i
+	}
+	return nil
+}
+
+// Kinds of item. On disk; never renumber.
+const (
+	itemPublish = 1
+	itemCancel  = 2
+	itemMove    = 3
+	itemAck     = 4
+	itemDecide  = 5
+
+	itemCancelIfPending = 6
+)
+
+// AppendItem appends an item without its partition, as it stands in records and commands.
+func AppendItem(b []byte, it *Item) []byte {
+	b = binary.AppendUvarint(b, uint64(it.Index))
+	switch {
+	case it.Publish != nil:
+		return AppendNewEvent(append(b, itemPublish), it.Publish)
+	case it.Cancel != nil && it.IfPending:
+		return AppendRef(append(b, itemCancelIfPending), it.Cancel)
+	case it.Cancel != nil:
+		return AppendRef(append(b, itemCancel), it.Cancel)
+	case it.Move != nil:
+		return AppendMove(append(b, itemMove), it.Move)
+	case it.Decide != nil:
+		return codec.AppendPosition(codec.AppendBool(append(b, itemDecide), it.Decide.Skip), it.Decide.Position)
+	default:
+		b = codec.AppendNumbers(append(b, itemAck), uint64(it.Ack.Group), it.Ack.Generation, uint64(it.Ack.Attempt))
+		return codec.AppendPosition(b, it.Ack.Position)
+	}
+}
+
+// ReadItem reads an item of a partition.
+func ReadItem(r *codec.Reader, p base.PartitionID, it *Item) {
+	it.Partition, it.Index = p, r.Uint32()
+	switch kind := r.Byte(); kind {
+	case itemPublish:
+		it.Publish = new(NewEvent)
+		ReadNewEvent(r, it.Publish)
+	case itemCancel, itemCancelIfPending:
+		it.Cancel, it.IfPending = new(Ref), kind == itemCancelIfPending
+		ReadRef(r, it.Cancel)
+	case itemMove:
+		it.Move = &Move{Partition: p}
+		ReadMove(r, it.Move)
+	case itemAck:
+		it.Ack = &Ack{Group: base.GroupID(r.Uvarint()), Generation: r.Uvarint(), Attempt: r.Uint32(), Position: r.Position()}
+	case itemDecide:
+		it.Decide = &Decision{Skip: r.Bool(), Position: r.Position()}
+	default:
+		r.Fail("an item has the unknown kind %d", kind)
+	}
+}
+
+// AppendNewEvent appends an event as its publisher hands it in.
+func AppendNewEvent(b []byte, e *NewEvent) []byte {
+	b = codec.AppendBytes(b, e.MessageID)
+	b = codec.AppendBytes(b, e.OrderingKey)
+	b = AppendHeaders(b, e.Headers)
+	b = codec.AppendBytes(b, e.Payload)
+	b = binary.AppendVarint(binary.AppendVarint(b, e.DueMS), e.DelayMS)
+	b = append(b, codec.Flag(flagReplace, e.Replace)|codec.Flag(flagExpects, e.Expects)|codec.Flag(flagLimited, e.RetryAfterMS != 0)|
+		codec.Flag(flagGuarded, len(e.OnlyIf) > 0))
+	if e.Expects {
+		b = binary.AppendVarint(b, e.LastSeq)
+	}
+	if e.RetryAfterMS != 0 {
+		b = binary.AppendVarint(b, e.RetryAfterMS)
+	}
+	if len(e.OnlyIf) > 0 {
+		b = codec.AppendBytes(b, e.OnlyIf)
+	}
+	return b
+}
+
+// The flags of a new event. On disk; never renumber.
+const (
+	flagReplace = 1 << iota
+	flagExpects
+	flagLimited
+	flagGuarded
+)
+
+// ReadNewEvent reads an event that AppendNewEvent appended. Its byte slices alias the Reader's input.
+func ReadNewEvent(r *codec.Reader, e *NewEvent) {
+	e.MessageID, e.OrderingKey = r.Text(), r.Bytes()
+	e.Headers = ReadHeaders(r)
+	e.Payload = r.Bytes()
+	e.DueMS, e.DelayMS = r.Varint(), r.Varint()
+	flags := r.Byte()
+	if flags > flagReplace|flagExpects|flagLimited|flagGuarded {
+		r.Fail("an event has the unknown flags %x", flags)
+	}
+	e.Replace, e.Expects = flags&flagReplace != 0, flags&flagExpects != 0
+	if e.Expects {
+		e.LastSeq = r.Varint()
+	}
+	if flags&flagLimited != 0 {
+		if e.RetryAfterMS = r.Varint(); e.RetryAfterMS == 0 {
+			r.Fail("an event is refused for no time")
+		}
+	}
+	if flags&flagGuarded != 0 {
+		if e.OnlyIf = r.Bytes(); len(e.OnlyIf) == 0 {
+			r.Fail("an event has an empty guard")
+		}
+	}
+}
+
+// AppendRef appends the name of an event.
+func AppendRef(b []byte, ref *Ref) []byte {
+	return codec.AppendPosition(codec.AppendBytes(b, ref.MessageID), ref.Position)
+}
+
+// ReadRef reads the name of an event.
+func ReadRef(r *codec.Reader, ref *Ref) { ref.MessageID, ref.Position = r.Text(), r.Position() }
+
+// AppendMove appends a move without its partition.
+func AppendMove(b []byte, m *Move) []byte {
+	b = binary.AppendVarint(binary.AppendVarint(AppendRef(b, &m.Event), m.DueMS), m.DelayMS)
+	return codec.AppendBytes(codec.AppendBool(b, m.Replace), m.Payload)
+}
+
+// ReadMove reads a move.
+func ReadMove(r *codec.Reader, m *Move) {
+	ReadRef(r, &m.Event)
+	m.DueMS, m.DelayMS, m.Replace, m.Payload = r.Varint(), r.Varint(), r.Bool(), r.Bytes()
+}

@@ -1,0 +1,137 @@
+package timeline
+
+import (
+	"math"
+
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/keys"
+	"github.com/almanacdb/almanac/internal/statemachine/storage"
+)
+
+// NextSweep returns when a partition has something to sweep, in ms since 1970. 0 means never, unless the partition changes. level is the
+// range's feature level.
+func NextSweep(r storage.Reader, id base.PartitionID, level uint32, policy *base.TopicPolicy, clockMS int64) (atMS int64, err error) {
+	l := look{r: r, p: newPartition(id), old: level < Level, policy: policy, clockMS: clockMS}
+	ok := false
+	if l.meta, ok, err = l.p.readMeta(r); !ok || err != nil {
+		return 0, err
+	}
+	if l.groups, err = l.p.living(r); err != nil {
+		return 0, err
+	}
+	for _, old := range []func() (int64, error){l.requests, l.ids, l.letters, l.cancelled, l.events, l.milestone} {
+		ms, err := old()
+		if err != nil {
+			return 0, err
+		}
+		if ms != 0 && (atMS == 0 || ms < atMS) {
+			atMS = ms
+		}
+	}
+	return atMS, nil
+}
+
+// look is a look at a partition. Each of its methods returns when something of one kind can go; 0: there is nothing.
+type look struct {
+	r       storage.Reader
+	p       *partition
+	old     bool // see Sweep
+	policy  *base.TopicPolicy
+	clockMS int64
+	meta    Stats
+	groups  []Group
+}
+
+// requests is for records of requests.
+func (l *look) requests() (int64, error) { return l.p.oldRequests(l.r) }
+
+// ids is for buckets of message ids.
+func (l *look) ids() (atMS int64, err error) {
+	err = l.meta.Buckets.each(func(level uint8) error {
+		suffix, err := firstUnder(l.r, append(l.p.prefix(keys.FamilyMessageID), level))
+		if suffix == nil || err != nil {
+			return err
+		}
+		number, _, err := keys.DecodeOrdered(suffix)
+		end := int64(number+1) * (shortestBucketMS << level)
+		if end = (end + minuteMS - 1) / minuteMS * minuteMS; atMS == 0 || end < atMS {
+			atMS = end
+		}
+		return err
+	})
+	return atMS, err
+}
+
+// letters is for dead letters.
+func (l *look) letters() (atMS int64, err error) {
+	for i := range l.groups {
+		g := &l.groups[i]
+		if g.Policy.DeadRetentionMS == 0 || g.Dead == 0 {
+			continue
+		}
+		err := l.p.letters(l.r, g.Group, 0, func(number uint64, value []byte) (bool, error) {
+			d, err := decodeDead(l.p.id, number, value)
+			if end := d.DiedMS + g.Policy.DeadRetentionMS; atMS == 0 || end < atMS {
+				atMS = end
+			}
+			return false, err
+		})
+		if err != nil {
+			return 0, err
+		}
+	}
+	return atMS, nil
+}
+
+// cancelled is for events that a cursor stands before and nobody gets.
+func (l *look) cancelled() (atMS int64, err error) {
+	for i := 0; i < len(l.groups) && !l.old; i++ {
+		next, err := l.p.events(l.r, l.groups[i].Cursor, endOf(l.clockMS))
+		if err != nil {
+			return 0, err
+		}
+		skip := false
+		if next.ok {
+			skip, err = next.withdrawn()
+		}
+		if closed := next.Close(); err == nil {
+			err = closed
+		}
+		if skip || err != nil {
+			return l.clockMS, err
+		}
+	}
+	return 0, nil
+}
+
+// maxSweepDelayMS is the most time for which retention lets old events wait for others.
+const maxSweepDelayMS = 10_000
+
+// events is for those that are too old or too many. If a group still needs the next one, it is up to the group when they go. Some time is
+// left in which further events become too old, so that they go together.
+func (l *look) events() (atMS int64, err error) {
+	x := l.meta.expiry(l.policy, l.groups, l.clockMS)
+	if l.meta.Events == 0 || l.policy.RetentionMS == 0 && x.surplus == 0 {
+		return 0, nil
+	}
+	first, err := l.p.events(l.r, l.meta.Floor, endOf(math.MaxInt64))
+	if err != nil {
+		return 0, err
+	}
+	pos := first.at
+	if err := first.Close(); err != nil {
+		return 0, err
+	}
+	if !l.policy.RetentionHard && pos.DueMS <= l.clockMS {
+		if unneeded, err := l.p.unneeded(l.r, &l.meta, l.groups, l.clockMS); err != nil || unneeded.Compare(pos) < 0 {
+			return 0, err
+		}
+	}
+	if x.surplus > 0 {
+		return pos.DueMS, nil
+	}
+	return pos.DueMS + l.policy.RetentionMS + min(l.policy.RetentionMS/16, maxSweepDelayMS), nil
+}
+
+// milestone is for one that is missing.
+func (l *look) milestone() (int64, error) { return l.p.lacksMilestone(l.r, &l.meta, l.clockMS) }

@@ -1,0 +1,143 @@
+package timeline
+
+import (
+	"testing"
+
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/core/keys"
+	"github.com/almanacdb/almanac/internal/statemachine/storage"
+)
+
+// keyIndexed is the policy of a topic that finds the events of each ordering key.
+var keyIndexed = base.TopicPolicy{DedupWindowMS: base.WhilePending, KeyIndex: true}
+
+// An attempt is prepared and ended as a range does it. Its request has a number, and so does it.
+
+func prepare(t *testing.T, v storage.View, request, attempt uint64, it Item) error {
+	t.Helper()
+	it.Partition = testPartition
+	id := base.RequestID{Client: request, Number: base.RequestNumberAt(1000)}
+	p, err := Prepare(v, at(1000), &keyIndexed, []Item{it})
+	if err != nil {
+		t.Fatal(err)
+	}
+	if _, err := p.Tried(id); err != nil {
+		return err
+	}
+	if err := p.Locked(id); err != nil {
+		return err
+	}
+	if err := p.Refused(id); err != nil {
+		return err
+	}
+	if _, err := p.Mark(base.Holder{Attempt: base.Attempt{Random: attempt}, Request: id, At: at(1000)}); err != nil {
+		t.Fatal(err)
+	}
+	return nil
+}
+
+func commit(t *testing.T, v storage.View, attempt uint64) {
+	t.Helper()
+	end(t, v, attempt, at(1000+int64(attempt)))
+}
+
+// end ends an attempt. Without a time it was aborted.
+func end(t *testing.T, v storage.View, attempt uint64, committed base.Timestamp) {
+	t.Helper()
+	e := Ending{View: v, Clock: at(2000), Policy: &keyIndexed, Attempt: base.Attempt{Random: attempt}, Committed: committed}
+	if _, _, err := e.In(base.PointSpan(keys.Partition(testPartition))); err != nil {
+		t.Fatal(err)
+	}
+}
+
+func want(t *testing.T, err error, kind fault.Kind) {
+	t.Helper()
+	if fault.KindOf(err) != kind {
+		t.Errorf("got %v, want a fault of kind %v", err, kind)
+	}
+}
+
+// Who was told that an event with an id is published can cancel it by that id, even if it is not there yet.
+func TestIDsAreMarked(t *testing.T) {
+	v := newView(t)
+	cancel := Item{Cancel: &Ref{MessageID: "r-17"}}
+	want(t, prepare(t, v, 1, 1, Item{Publish: &NewEvent{MessageID: "r-17", DueMS: 9000}}), 0)
+	want(t, prepare(t, v, 2, 2, cancel), fault.Locked)
+	commit(t, v, 1)
+	want(t, prepare(t, v, 2, 3, cancel), 0)
+}
+
+// Of two who want to publish the next event of an ordering key, one does.
+func TestOrderingKeysAreMarked(t *testing.T) {
+	v := newView(t)
+	next := Item{Publish: &NewEvent{OrderingKey: []byte("order 1"), DueMS: 9000, Expects: true, LastSeq: -1}}
+	want(t, prepare(t, v, 1, 1, next), 0)
+	want(t, prepare(t, v, 2, 2, next), fault.Locked)
+	commit(t, v, 1)
+	want(t, prepare(t, v, 2, 3, next), fault.ItemRefused)
+}
+
+// Two attempts of a request do not publish its event twice.
+func TestRequestsAreMarked(t *testing.T) {
+	v := newView(t)
+	event := Item{Publish: &NewEvent{DueMS: 9000}}
+	want(t, prepare(t, v, 1, 1, event), 0)
+	want(t, prepare(t, v, 1, 2, event), fault.Locked)
+	want(t, prepare(t, v, 2, 3, event), 0)
+}
+
+// A client was told that there is no event to cancel. The same request, which arrives once more, does not cancel one that came since.
+func TestRefusalsOfItemsStay(t *testing.T) {
+	v := newView(t)
+	cancel := Item{Cancel: &Ref{MessageID: "r-17"}}
+	want(t, prepare(t, v, 1, 1, cancel), fault.ItemRefused)
+	publish(t, v, 1000, NewEvent{MessageID: "r-17", DueMS: 9000})
+	want(t, prepare(t, v, 1, 2, cancel), fault.ItemRefused)
+	want(t, prepare(t, v, 2, 3, cancel), 0)
+}
+
+// resetGroup1 has the group begin anew with the first event.
+func resetGroup1(t *testing.T, v storage.View) {
+	t.Helper()
+	reset := &ChangeGroup{Group: 1, To: Start{Rule: StartEarliest}, Partitions: []base.PartitionID{testPartition}}
+	if err := ApplyChangeGroup(v, at(1500), reset); err != nil {
+		t.Fatal(err)
+	}
+}
+
+// A group that is reset gets its events again, also one that a transaction was about to ack.
+func TestAResetVoidsAcksUnderWay(t *testing.T) {
+	v := newView(t)
+	createGroup1(t, v, 0, StartEarliest)
+	p := publish(t, v, 900, NewEvent{DueMS: 900})[0].Position
+	want(t, prepare(t, v, 1, 1, Item{Ack: &Ack{Group: 1, Position: p}}), 0)
+	resetGroup1(t, v)
+	commit(t, v, 1)
+	again := acks(p)
+	again.Batches[0].Generation = group1(t, v).Generation
+	if got, err := ApplySettle(v, at(2000), again); err != nil || got[0] != Done {
+		t.Errorf("after the reset, an ack of the event is answered %v, %v", got, err)
+	}
+}
+
+// After a reset, a transaction may ack an event while one from before the reset is about to. How that ends does not matter to it.
+func TestAcksOfBeforeAResetLeaveLaterOnesAlone(t *testing.T) {
+	for name, committed := range map[string]base.Timestamp{"committed": at(1001), "aborted": 0} {
+		t.Run(name, func(t *testing.T) {
+			v := newView(t)
+			createGroup1(t, v, 0, StartEarliest)
+			p := publish(t, v, 900, NewEvent{DueMS: 900})[0].Position
+			want(t, prepare(t, v, 1, 1, Item{Ack: &Ack{Group: 1, Position: p}}), 0)
+			resetGroup1(t, v)
+			want(t, prepare(t, v, 2, 2, Item{Ack: &Ack{Group: 1, Generation: group1(t, v).Generation, Position: p}}), 0)
+			end(t, v, 1, committed)
+			wantCursor(t, v, base.Position{}, 0)
+			if held, err := Held(v, testPartition, 1, p); !held || err != nil {
+				t.Errorf("the event is held: %v, %v", held, err)
+			}
+			commit(t, v, 2)
+			wantCursor(t, v, p, 0)
+		})
+	}
+}

@@ -1,0 +1,37 @@
+package timeline
+
+import (
+	"testing"
+
+	"github.com/almanacdb/almanac/internal/core/base"
+)
+
+// The answer to a move got lost, and the event has fallen due at its new time when the move is repeated. The caller hears that it
+// was moved. Another move comes too late.
+func TestAMoveThatIsRepeatedLate(t *testing.T) {
+	v := newView(t)
+	policy := &base.TopicPolicy{}
+	p := &Publish{Batches: []Batch{{Partition: testPartition, Events: []NewEvent{{MessageID: "a", DueMS: 2000, Payload: []byte("x")}}}}}
+	if _, err := ApplyPublish(v, at(1000), at(1000), policy, p); err != nil {
+		t.Fatal(err)
+	}
+	move := func(atMS int64, m Move) Changed {
+		t.Helper()
+		m.Partition, m.Event = testPartition, Ref{MessageID: "a"}
+		c, err := ApplyMove(v, at(atMS), at(atMS), policy, &m)
+		if err != nil {
+			t.Fatal(err)
+		}
+		return c
+	}
+	to := Move{DueMS: 3000, Replace: true, Payload: []byte("y")}
+	first := move(1500, to)
+	if again := move(3500, to); first.Answer != AnswerMoved || again != first {
+		t.Errorf("answered %v, and repeated %v", first, again)
+	}
+	for _, other := range []Move{{DueMS: 4000}, {DelayMS: 10}, {DueMS: 3000, Replace: true, Payload: []byte("z")}} {
+		if c := move(3600, other); c != (Changed{AnswerDue, first.Position}) {
+			t.Errorf("%+v is answered %v", other, c)
+		}
+	}
+}

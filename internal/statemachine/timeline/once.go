@@ -1,0 +1,64 @@
+package timeline
+
+import (
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/codec"
+	"github.com/almanacdb/almanac/internal/statemachine/storage"
+)
+
+// changesSuffix ends the key of the record of a cancel or a move. Without it, a client that reuses a
+// request ID could make a publish find a record that it cannot decode.
+const changesSuffix = 1
+
+// ChangeOnce calls change for a part of a request that cancels or moves events, and records the results.
+// If an earlier attempt has left a record, it returns those results instead. A result that changed
+// nothing is recorded too, because a delayed attempt may find an event that was published since.
+func ChangeOnce(v storage.View, id base.PartitionID, part Part, change func() ([]Changed, error)) ([]Changed, error) {
+	if part.Request == (base.RequestID{}) {
+		return change()
+	}
+	p := newPartition(id)
+	key := append(p.requestKey(&part), changesSuffix)
+	value, ok, err := v.Get(key)
+	if err != nil {
+		return nil, fatal(err)
+	}
+	if ok {
+		changes, err := decodeChanges(id, uint64(part.Events), value)
+		return changes, fatal(err)
+	}
+	changes, err := change()
+	if err != nil {
+		return nil, err
+	}
+	return changes, fatal(v.Set(key, AppendChanges([]byte{changesFormat}, changes)))
+}
+
+// decodeChanges decodes a record of ChangeOnce that has n results.
+func decodeChanges(id base.PartitionID, n uint64, value []byte) ([]Changed, error) {
+	const what = "the record of a cancel or a move"
+	r := codec.NewReader(value)
+	r.Format(changesFormat, what)
+	changes := ReadChanges(&r)
+	if uint64(len(changes)) != n {
+		r.Fail("it has %d results for %d events", len(changes), n)
+	}
+	if err := r.End(what); err != nil {
+		return nil, unread(err, "partition %v", id)
+	}
+	return changes, nil
+}
+
+// AppendChanges appends the results of a Cancel or a Move.
+func AppendChanges(b []byte, changes []Changed) []byte {
+	return codec.AppendList(b, changes, func(b []byte, c *Changed) []byte {
+		return codec.AppendPosition(append(b, byte(c.Answer)), c.Position)
+	})
+}
+
+// ReadChanges reads what AppendChanges has written.
+func ReadChanges(d *codec.Reader) []Changed {
+	return codec.List(d, 3, func(d *codec.Reader, c *Changed) {
+		c.Answer, c.Position = Answer(d.Byte()), d.Position()
+	})
+}

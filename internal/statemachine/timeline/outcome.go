@@ -1,0 +1,111 @@
+package timeline
+
+import (
+	"bytes"
+	"slices"
+
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/core/keys"
+	"github.com/almanacdb/almanac/internal/statemachine/storage"
+)
+
+// outcomes say what became of the events of a partition in its groups. They are asked about one event after another, by rising position.
+type outcomes []outcome
+
+// outcome is of one group.
+type outcome struct {
+	cursor         base.Position
+	acked, retries *positions
+	dead           map[uint64]bool // by the sequences of events
+}
+
+// maxDeadSeen is how many dead letters of a group outcomes know in a partition.
+const maxDeadSeen = 100_000
+
+// outcomes begins with the events after a position.
+func (p *partition) outcomes(r storage.Reader, after, upTo base.Position) (list outcomes, err error) {
+	err = p.groups(r, func(g Group) error {
+		list = append(list, outcome{cursor: g.Cursor, acked: &positions{}, retries: &positions{}})
+		o := &list[len(list)-1]
+		for _, x := range []struct {
+			n    uint32
+			in   keys.Family
+			walk *positions
+		}{{g.Acked, keys.FamilyAcked, o.acked}, {g.Retrying, keys.FamilyRetry, o.retries}} {
+			if x.n == 0 {
+				continue
+			}
+			w, err := newPositions(r, p.id, p.groupPrefix(x.in, g.Group), after, upTo)
+			if err != nil {
+				return err
+			}
+			*x.walk = *w
+		}
+		if g.Dead > 0 {
+			o.dead, err = p.deadEvents(r, g.Group)
+		}
+		return err
+	})
+	if err != nil {
+		_ = list.Close()
+	}
+	return list, err
+}
+
+// deadEvents returns the sequences of the events of which a group has dead letters.
+func (p *partition) deadEvents(r storage.Reader, g base.GroupID) (dead map[uint64]bool, err error) {
+	lower := append(bytes.Clone(p.groupPrefix(keys.FamilyDead, g)), byEvent)
+	it, err := r.NewIter(lower, base.PrefixEnd(lower))
+	if err != nil {
+		return nil, err
+	}
+	defer closeInto(&err, it)
+	dead = make(map[uint64]bool)
+	for ok := it.First(); ok && len(dead) < maxDeadSeen; ok = it.Next() {
+		seq, rest, err := keys.DecodeOrdered(it.Key()[len(lower):])
+		if err != nil || len(rest) > 0 {
+			return nil, fault.New(fault.Corrupt, "key %x of partition %v names no event", it.Key(), p.id)
+		}
+		dead[seq] = true
+	}
+	return dead, it.Error()
+}
+
+// behind says whether some group has not come to a position.
+func (list outcomes) behind(pos base.Position) bool {
+	return slices.ContainsFunc(list, func(o outcome) bool { return o.cursor.Compare(pos) < 0 })
+}
+
+// judge adds what became of the event at a position to its step.
+func (list outcomes) judge(pos base.Position, value []byte, to *Step) error {
+	waits, dead := false, false
+	for i := range list {
+		o := &list[i]
+		o.retries.seek(pos)
+		o.acked.seek(pos)
+		waits = waits || o.retries.ok && o.retries.at == pos || pos.Compare(o.cursor) > 0 && !(o.acked.ok && o.acked.at == pos)
+		dead = dead || o.dead[pos.Seq]
+	}
+	if !waits && !dead {
+		return nil
+	}
+	if flags, err := eventFlags(pos, value); flags.Withdrawn() || err != nil {
+		return err
+	}
+	if waits {
+		to.Waiting++
+	} else {
+		to.Dead++
+	}
+	return nil
+}
+
+// Close releases the iterators and returns the first error of their walks.
+func (list outcomes) Close() (err error) {
+	for _, o := range list {
+		closeInto(&err, o.acked)
+		closeInto(&err, o.retries)
+	}
+	return err
+}

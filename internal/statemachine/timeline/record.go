@@ -1,0 +1,134 @@
+package timeline
+
+import (
+	"bytes"
+
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/codec"
+	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/core/keys"
+)
+
+// CheckRecord returns an error if a record is none that this package writes for a partition. Its key is the family, the partition and the suffix.
+func CheckRecord(p base.PartitionID, f keys.Family, suffix, value []byte) error {
+	bad := fault.New(fault.Corrupt, "a record of partition %v has the key %x in family %x", p, suffix, byte(f))
+	switch f {
+	case keys.FamilyGroup, keys.FamilyAcked, keys.FamilyRetry, keys.FamilyDead:
+		group, rest, err := keys.DecodeOrdered(suffix)
+		if err != nil {
+			return bad
+		}
+		return checkOfGroup(p, f, base.GroupID(group), rest, value, bad)
+	case keys.FamilyTimeline, keys.FamilyMilestone, keys.FamilyGuard:
+		at, rest, err := keys.DecodePosition(suffix)
+		switch {
+		case err != nil || len(rest) > 0 || at.DueMS < 0 || f == keys.FamilyGuard && !bytes.Equal(value, []byte{guardFormat}):
+			return bad
+		case f == keys.FamilyGuard:
+		case f == keys.FamilyMilestone:
+			_, err = decodeMilestone(p, value)
+		default:
+			_, err = decodeEvent(at, value)
+		}
+		return err
+	case keys.FamilyPartition:
+		if len(suffix) > 0 {
+			return bad
+		}
+		_, err := decodeMeta(p, value)
+		return err
+	case keys.FamilyMessageID:
+		if len(suffix) == 0 {
+			return bad
+		}
+		if _, _, err := keys.DecodeOrdered(suffix[1:]); err != nil {
+			return bad
+		}
+		_, err := decodeID(p, value)
+		return err
+	case keys.FamilyMoved:
+		if _, rest, err := keys.DecodeOrdered(suffix); err != nil || len(rest) > 0 {
+			return bad
+		}
+		_, err := decodeMoved(p, value)
+		return err
+	case keys.FamilyRequest:
+		return checkRequest(p, suffix, value, bad)
+	case keys.FamilyKeyIndex:
+		n, rest, err := keys.DecodeOrdered(suffix)
+		if err != nil || n > uint64(len(rest)) {
+			return bad
+		}
+		if _, rest, err = keys.DecodeOrdered(rest[n:]); err != nil || len(rest) > 0 {
+			return bad
+		}
+		d := codec.NewReader(value)
+		d.Format(keyedFormat, "an entry of the key index")
+		d.Uvarint()
+		if err := d.End("an entry of the key index"); err != nil {
+			return unread(err, "partition %v", p)
+		}
+		return nil
+	}
+	return bad
+}
+
+// checkOfGroup checks what a group has in a partition. rest is the suffix of the key behind the group.
+func checkOfGroup(p base.PartitionID, f keys.Family, g base.GroupID, rest, value []byte, bad error) (err error) {
+	if f == keys.FamilyGroup {
+		if len(rest) > 0 {
+			return bad
+		}
+		_, err = decodeGroup(p, g, value)
+		return err
+	}
+	if f == keys.FamilyDead {
+		letter := len(rest) == 0 || rest[0] != byEvent
+		if !letter {
+			rest = rest[1:]
+		}
+		number, rest, err := keys.DecodeOrdered(rest)
+		switch {
+		case err != nil || len(rest) > 0:
+			return bad
+		case letter:
+			_, err = decodeDead(p, number, value)
+		default:
+			_, err = decodeCopies(p, value)
+		}
+		return err
+	}
+	at, rest, err := keys.DecodePosition(rest)
+	switch {
+	case err != nil || len(rest) > 0 || at.DueMS < 0 || f == keys.FamilyAcked && len(value) > 0:
+		return bad
+	case f == keys.FamilyRetry:
+		_, err = decodeRetry(p, at, value)
+	}
+	return err
+}
+
+// checkRequest checks the answers to a part of a request. See partition.requestKey.
+func checkRequest(p base.PartitionID, suffix, value []byte, bad error) error {
+	_, rest, err := keys.DecodeOrdered(suffix)
+	if err != nil || len(rest) < 16 {
+		return bad
+	}
+	if _, rest, err = keys.DecodeOrdered(rest[16:]); err != nil {
+		return bad
+	}
+	events, rest, err := keys.DecodeOrdered(rest)
+	if err == nil && len(rest) == 1 && rest[0] == changesSuffix {
+		_, err = decodeChanges(p, events, value)
+		return err
+	}
+	if err != nil || len(rest) > 0 || events > uint64(len(value)) { // an answer takes more than a byte
+		return bad
+	}
+	if events == 0 && len(value) > 1 { // a transaction's; an empty part of a publish has no answers
+		_, _, err = decodeEnded(p, value)
+	} else {
+		_, err = decodeAnswers(p, nil, int(events), value)
+	}
+	return err
+}

@@ -1,0 +1,55 @@
+package timeline
+
+import (
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/keys"
+)
+
+// The functions in this file find the ids inside the records of a backup. Their arguments are the
+// family, key suffix and value of a record that CheckRecord accepts.
+
+// GroupOf returns the group that a record belongs to, or 0 if it belongs to none. tombstone is set
+// if the record only marks the group as deleted.
+func GroupOf(f keys.Family, suffix, value []byte) (id base.GroupID, tombstone bool) {
+	if f != keys.FamilyGroup && f != keys.FamilyAcked && f != keys.FamilyRetry && f != keys.FamilyDead {
+		return 0, false
+	}
+	n, _, _ := keys.DecodeOrdered(suffix)
+	if f == keys.FamilyGroup {
+		g, err := decodeGroup(base.PartitionID{}, base.GroupID(n), value)
+		tombstone = err == nil && g.Deleted()
+	}
+	return base.GroupID(n), tombstone
+}
+
+// EditGuard calls edit with the guard of the event in a record, if there is one. Dead letters and
+// retry entries contain copies of events. edit may change the guard in place, which changes value.
+func EditGuard(f keys.Family, suffix, value []byte, edit func(guard []byte, decided bool)) error {
+	visit := func(e Event, err error) error {
+		if err == nil && len(e.OnlyIf) > 0 {
+			edit(e.OnlyIf, !e.Undecided())
+		}
+		return err
+	}
+	switch f {
+	case keys.FamilyTimeline:
+		return visit(decodeEvent(base.Position{}, value))
+	case keys.FamilyDead:
+		if _, rest, err := keys.DecodeOrdered(suffix); err != nil || len(rest) == 0 || rest[0] == byEvent {
+			return err
+		}
+		letter, err := decodeDead(base.PartitionID{}, 0, value)
+		return visit(letter.Event, err)
+	case keys.FamilyRetry:
+		retry, err := decodeRetry(base.PartitionID{}, base.Position{}, value)
+		if err != nil || retry.Event == "" {
+			return err
+		}
+		event := []byte(retry.Event)
+		err = visit(decodeEvent(base.Position{}, event))
+		retry.Event = string(event)
+		copy(value, appendRetry(nil, &retry))
+		return err
+	}
+	return nil
+}

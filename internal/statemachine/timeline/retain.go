@@ -1,0 +1,255 @@
+package timeline
+
+import (
+	"bytes"
+
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/keys"
+	"github.com/almanacdb/almanac/internal/core/plant"
+	"github.com/almanacdb/almanac/internal/statemachine/storage"
+)
+
+// Retention deletes the oldest events of a partition with one range delete, and raises the floor: all events up to there are
+// gone. It stops before the first event that a group still needs, unless the topic's retention is hard. Sums of events stay
+// exact, because milestones know them, and the few events behind the last milestone are read.
+
+// expiry says which events are too old, or too many.
+type expiry struct {
+	beforeMS int64  // those that fell due up to then are too old
+	surplus  uint64 // so many bytes are too many
+	gone     Sum    // events that went earlier
+}
+
+func (m *Stats) expiry(policy *base.TopicPolicy, groups []Group, clockMS int64) expiry {
+	x := expiry{gone: m.Gone}
+	if policy.RetentionMS > 0 {
+		x.beforeMS = clockMS - policy.RetentionMS
+	}
+	if share, used := policy.Share(policy.RetentionBytes), m.used(groups); share > 0 && used > share {
+		x.surplus = used - share
+	}
+	return x
+}
+
+// used returns the bytes that count for the limits of a partition: its events and the dead letters of its groups.
+func (m *Stats) used(groups []Group) uint64 { return m.Bytes + deadBytes(groups) }
+
+func deadBytes(groups []Group) (n uint64) {
+	for i := range groups {
+		n += groups[i].DeadBytes
+	}
+	return n
+}
+
+// takes says whether the event at a position may go. before is the sum of all events that stood before it.
+func (x *expiry) takes(pos base.Position, before Sum) bool {
+	return pos.DueMS <= x.beforeMS || before.Bytes-x.gone.Bytes < x.surplus
+}
+
+// retain deletes the events that are too old or too many.
+func (s *sweeper) retain(groups []Group) error {
+	x := s.meta.expiry(s.policy, groups, s.clockMS)
+	if x.beforeMS <= 0 && x.surplus == 0 {
+		return nil
+	}
+	unneeded, err := s.p.unneeded(s.v, &s.meta, groups, s.clockMS)
+	if err != nil {
+		return err
+	}
+	settled, err := s.p.unmarked(s.v, endOf(s.clockMS))
+	if err != nil {
+		return err
+	}
+	if unneeded.Compare(settled) > 0 {
+		unneeded = settled
+	}
+	at, total, err := s.leap(&x, unneeded)
+	if err != nil {
+		return err
+	}
+	if s.policy.RetentionHard {
+		unneeded = settled
+	}
+	if at, total, err = s.step(&x, at, total, unneeded); err != nil || at == s.meta.Floor {
+		return err
+	}
+	if s.policy.RetentionHard {
+		for i := range groups {
+			if err := s.overtake(&groups[i], at); err != nil {
+				return err
+			}
+		}
+	}
+	return s.raise(at, total)
+}
+
+// leap returns the last milestone up to which all events may go without a look at each.
+func (s *sweeper) leap(x *expiry, limit base.Position) (at base.Position, total Sum, err error) {
+	at, total = s.meta.Floor, s.meta.Gone
+	if limit.Compare(at) <= 0 {
+		return at, total, nil
+	}
+	prefix := len(s.p.prefix(keys.FamilyMilestone))
+	lower := append(bytes.Clone(s.p.milestoneKey(at)), 0)
+	it, err := s.v.NewIter(lower, append(s.p.milestoneKey(limit), 0))
+	if err != nil {
+		return at, total, err
+	}
+	defer closeInto(&err, it)
+	for ok := it.First(); ok && !s.spent(); ok = it.Next() {
+		pos, sum, err := s.p.readMilestone(it, prefix)
+		if err != nil {
+			return at, total, err
+		}
+		if sum.Indexed != total.Indexed || pos.DueMS > x.beforeMS && sum.Bytes-x.gone.Bytes > x.surplus {
+			break
+		}
+		at, total = pos, sum
+		s.read(0)
+	}
+	return at, total, it.Error()
+}
+
+// step goes on event by event, and deletes the records that find them.
+func (s *sweeper) step(x *expiry, from base.Position, total Sum, limit base.Position) (base.Position, Sum, error) {
+	w, err := s.p.events(s.v, from, limit)
+	if err != nil {
+		return from, total, err
+	}
+	for ; w.ok && !s.spent() && x.takes(w.at, total); w.next() {
+		one, value, err := s.sumOf(w)
+		if err == nil && one.Indexed > 0 {
+			var ev Event
+			if ev, err = decodeEvent(w.at, value); err == nil {
+				err = s.unindex(&ev)
+			}
+		}
+		if err != nil {
+			_ = w.Close()
+			return from, total, err
+		}
+		s.read(len(value))
+		total.add(one)
+		from = w.at
+	}
+	return from, total, w.Close()
+}
+
+// raise deletes all events up to a position. total is the sum of those that ever stood there.
+func (s *sweeper) raise(to base.Position, total Sum) error {
+	for _, key := range []func(base.Position) []byte{s.p.eventKey, s.p.milestoneKey} {
+		lower := append(bytes.Clone(key(s.meta.Floor)), 0)
+		if err := s.v.DeleteRange(lower, append(key(to), 0)); err != nil {
+			return err
+		}
+	}
+	s.did.Freed = total
+	s.did.Freed.sub(s.meta.Gone)
+	s.meta.sub(s.did.Freed)
+	s.meta.Gone, s.meta.Floor = total, to
+	return nil
+}
+
+// overtake moves a group behind a position. Events up to there that it has not settled are lost to it. Those that its retry list has a
+// copy of are not.
+func (s *sweeper) overtake(g *Group, to base.Position) error {
+	t := settler{v: s.v, p: s.p, g: *g, clockMS: s.clockMS, marks: &positions{}}
+	if g.Retrying > 0 {
+		if err := t.dropRetries(s.meta.Floor, to); err != nil {
+			return err
+		}
+	}
+	if g.Cursor.Compare(to) < 0 {
+		if err := t.skip(to); err != nil {
+			return err
+		}
+		if err := t.walk(); err != nil {
+			return err
+		}
+	}
+	if t.g == *g {
+		return nil
+	}
+	s.did.Dropped += t.g.Dropped - g.Dropped
+	s.did.Overtaken = append(s.did.Overtaken, g.Group)
+	*g = t.g
+	return s.v.Set(s.p.groupKey(g.Group), appendGroup(nil, g))
+}
+
+// dropRetries gives up the events of the retry list between two positions.
+func (s *settler) dropRetries(after, upTo base.Position) error {
+	w, err := newPositions(s.v, s.p.id, s.p.groupPrefix(keys.FamilyRetry, s.g.Group), after, upTo)
+	if err != nil {
+		return err
+	}
+	for ; w.ok; w.next() {
+		if err := s.unlist(w.at); err != nil {
+			_ = w.Close()
+			return err
+		}
+		s.g.Dropped++
+	}
+	return w.Close()
+}
+
+// skip moves the cursor to a position, whatever stands before it.
+func (s *settler) skip(to base.Position) (err error) {
+	if s.events, err = s.p.events(s.v, s.g.Cursor, to); err != nil {
+		return err
+	}
+	defer closeInto(&err, s.events)
+	if s.g.Acked > 0 {
+		if s.marks, err = s.p.acked(s.v, s.g.Group, s.g.Cursor, to); err != nil {
+			return err
+		}
+		defer closeInto(&err, s.marks)
+	}
+	for ; s.events.ok; s.events.next() {
+		settled, err := s.unmark(s.events.at)
+		if err == nil && !settled {
+			settled, err = s.events.withdrawn()
+		}
+		if err != nil {
+			return err
+		}
+		if !settled {
+			s.g.Dropped++
+		}
+	}
+	s.g.Cursor = to
+	return s.events.err
+}
+
+// unneeded returns the last position up to which no group needs an event any more.
+func (p *partition) unneeded(r storage.Reader, meta *Stats, groups []Group, clockMS int64) (last base.Position, err error) {
+	last = endOf(clockMS)
+	for i := range groups {
+		g := &groups[i]
+		if g.Cursor.Compare(last) < 0 && !(plant.On(plant.RetentionNoCursor) && i == len(groups)-1) {
+			last = g.Cursor
+		}
+		if g.Retrying == 0 || plant.On(plant.RetentionNoRetry) {
+			continue
+		}
+		// Entries up to the floor have a copy of their event.
+		w, err := newPositions(r, p.id, p.groupPrefix(keys.FamilyRetry, g.Group), meta.Floor, last)
+		if err != nil {
+			return last, err
+		}
+		if w.ok {
+			last = before(w.at)
+		}
+		if err := w.Close(); err != nil {
+			return last, err
+		}
+	}
+	return last, nil
+}
+
+// before returns the last position before another one.
+func before(pos base.Position) base.Position {
+	if pos.Seq == 0 {
+		return endOf(pos.DueMS - 1)
+	}
+	return base.Position{DueMS: pos.DueMS, Seq: pos.Seq - 1}
+}

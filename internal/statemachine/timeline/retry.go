@@ -1,0 +1,205 @@
+package timeline
+
+import (
+	"encoding/binary"
+	"hash/fnv"
+	"math"
+
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/codec"
+	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/core/plant"
+	"github.com/almanacdb/almanac/internal/statemachine/storage"
+)
+
+// Retry is an entry of a group's retry list: an event that the cursor may pass although nobody acked it.
+type Retry struct {
+	Position    base.Position
+	Deliveries  uint32 // that the log knows of; also the number of the last one
+	Untaken     uint32 // those of them that no application took
+	Failures    uint32 // nacks and missed deadlines
+	NotBeforeMS int64  // the event is not handed out before this oracle time
+	KeyHash     uint64 // of its ordering key; 0 without one
+	Error       string // of the last failure
+	Event       string // its value, if retention has deleted it from the timeline
+	Replayed    bool   // the group had settled the event, and gets it once more
+}
+
+// RetriedEvent returns an event that is in a group's retry list; ok is false if there is none.
+func RetriedEvent(r storage.Reader, id base.PartitionID, g base.GroupID, pos base.Position) (e Event, ok bool, err error) {
+	if e, ok, err = ReadEvent(r, id, pos); ok || err != nil {
+		return e, ok, err
+	}
+	entry, ok, err := ReadRetry(r, id, g, pos)
+	if !ok || entry.Event == "" || err != nil {
+		return Event{}, false, err
+	}
+	e, err = decodeEvent(pos, []byte(entry.Event))
+	return e, err == nil, err
+}
+
+// fail records the failure of the first delivery left. entry is the event's in the retry list, if it is listed. An event
+// that has used up its attempts goes to the dead letters.
+func (s *settler) fail(entry Retry, listed bool) (Outcome, error) {
+	f := s.wanted[0].failure
+	value, ok, err := s.v.Get(s.p.eventKey(entry.Position))
+	if err != nil {
+		return 0, err
+	}
+	if !ok {
+		if value = []byte(entry.Event); len(value) == 0 {
+			return NotFound, nil
+		}
+	}
+	e, err := decodeEvent(entry.Position, value)
+	if err != nil {
+		return 0, err
+	}
+	if e.Flags.Withdrawn() {
+		return Already, nil
+	}
+	entry.KeyHash = KeyHash(e.OrderingKey)
+	reason := entry.add(&s.g.Policy, f, s.clockMS)
+	switch {
+	case reason != 0:
+		if err := s.bury(&entry, reason, &e, value, listed); err != nil || plant.On(plant.DeadUnsettled) {
+			return Full, err
+		}
+		return Dead, nil
+	case !listed && s.g.Retrying >= s.g.Policy.RetryLimit:
+		return Full, nil
+	case !listed:
+		s.g.Retrying++
+	}
+	if plant.On(plant.NackForgets) && f.Kind == FailureNack || plant.On(plant.AsideForgets) && f.Kind == FailureAside {
+		return Retrying, nil
+	}
+	return Retrying, s.v.Set(s.p.retryKey(s.g.Group, entry.Position), appendRetry(nil, &entry))
+}
+
+// unlist removes an event from the retry list.
+func (s *settler) unlist(pos base.Position) error {
+	if s.g.Retrying == 0 {
+		return fault.New(fault.Corrupt, "group %d has more entries to retry in partition %v than it counts", s.g.Group, s.p.id)
+	}
+	s.g.Retrying--
+	return s.v.Delete(s.p.retryKey(s.g.Group, pos))
+}
+
+// add counts a failure and says why the event is dead now; 0 if it is not.
+func (e *Retry) add(p *Policy, f *Failure, clockMS int64) DeadReason {
+	if f.Kind == FailureAside { // the delivery goes on
+		e.Deliveries = max(f.Attempt, 1) - 1
+		return 0
+	}
+	e.Deliveries, e.NotBeforeMS = f.Attempt, clockMS
+	if f.Kind == FailureUntaken {
+		e.Untaken++
+		return 0
+	}
+	if f.Error != "" {
+		e.Error = f.Error[:min(len(f.Error), MaxFailureError)]
+	}
+	if f.Kind != FailureLost {
+		e.Failures++
+		pause := p.backoff(e.Position, e.Failures)
+		if f.DelayMS > 0 {
+			pause = f.DelayMS
+		}
+		e.NotBeforeMS += min(pause, math.MaxInt64-clockMS)
+	}
+	switch {
+	case f.Kind == FailureGiveUp:
+		return DeadGivenUp
+	case e.Failures >= p.MaxAttempts:
+		return DeadAttempts
+	case e.Taken() >= p.MaxDeliveries:
+		return DeadDeliveries
+	}
+	return 0
+}
+
+// Taken returns how many deliveries count against the event.
+func (e *Retry) Taken() uint32 { return e.Deliveries - e.Untaken }
+
+// KeyHash returns the hash of an ordering key; 0 without one.
+func KeyHash(key []byte) uint64 {
+	if len(key) == 0 {
+		return 0
+	}
+	h := fnv.New64a()
+	_, _ = h.Write(key)
+	return max(1, h.Sum64())
+}
+
+func (p *partition) readRetry(r storage.Reader, g base.GroupID, pos base.Position) (Retry, bool, error) {
+	value, ok, err := r.Get(p.retryKey(g, pos))
+	if !ok || err != nil {
+		return Retry{}, false, err
+	}
+	e, err := decodeRetry(p.id, pos, value)
+	return e, err == nil, err
+}
+
+// ReadRetry returns the entry of an event in a group's retry list; ok is false if it has none.
+func ReadRetry(r storage.Reader, p base.PartitionID, g base.GroupID, pos base.Position) (e Retry, ok bool, err error) {
+	return newPartition(p).readRetry(r, g, pos)
+}
+
+// ScanRetries calls fn with a group's retry list, in order of position, until fn returns false.
+func ScanRetries(r storage.Reader, p base.PartitionID, g base.GroupID, fn func(Retry) bool) (err error) {
+	w, err := newPartition(p).retries(r, g)
+	if err != nil {
+		return err
+	}
+	defer closeInto(&err, w)
+	for ; w.ok; w.next() {
+		value, err := w.value()
+		if err != nil {
+			return err
+		}
+		e, err := decodeRetry(p, w.at, value)
+		if err != nil || !fn(e) {
+			return err
+		}
+	}
+	return nil
+}
+
+// appendRetry appends an entry of the retry list. Only one with untaken deliveries has the later format, which the range's feature
+// level allows by then.
+func appendRetry(b []byte, e *Retry) []byte {
+	format := byte(retryFormat)
+	if e.Untaken > 0 {
+		format = retryFormatUntaken
+	}
+	b = codec.AppendNumbers(append(b, format), uint64(e.Deliveries), uint64(e.Failures), uint64(e.NotBeforeMS), e.KeyHash)
+	b = codec.AppendBool(codec.AppendBytes(codec.AppendBytes(b, e.Error), e.Event), e.Replayed)
+	if e.Untaken > 0 {
+		b = binary.AppendUvarint(b, uint64(e.Untaken))
+	}
+	return b
+}
+
+func decodeRetry(p base.PartitionID, pos base.Position, value []byte) (Retry, error) {
+	r := codec.NewReader(value)
+	untaken := len(value) > 0 && value[0] == retryFormatUntaken
+	if untaken {
+		r.Byte()
+	} else {
+		r.Format(retryFormat, "an event to retry")
+	}
+	e := Retry{Position: pos, Deliveries: r.Uint32(), Failures: r.Uint32(), NotBeforeMS: int64(r.Uvarint()), KeyHash: r.Uvarint(), Error: r.Text(), Event: r.Text(), Replayed: r.Bool()}
+	if untaken {
+		if e.Untaken = r.Uint32(); e.Untaken == 0 || e.Untaken > e.Deliveries {
+			r.Fail("no application took %d of %d deliveries", e.Untaken, e.Deliveries)
+		}
+	}
+	if e.NotBeforeMS < 0 {
+		r.Fail("it waits until %d ms", e.NotBeforeMS)
+	}
+	if err := r.End("an event to retry"); err != nil {
+		return Retry{}, unread(err, "retry of %v in partition %v", pos, p)
+	}
+	return e, nil
+}

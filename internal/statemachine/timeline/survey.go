@@ -1,0 +1,119 @@
+package timeline
+
+import (
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/keys"
+	"github.com/almanacdb/almanac/internal/statemachine/storage"
+)
+
+// Survey says how many events of some partitions of a topic are pending, and how far its groups are behind there.
+type Survey struct {
+	Pending uint64
+	Groups  map[base.GroupID]Backlog
+}
+
+// Backlog is what a group still has to do.
+type Backlog struct {
+	Lag      uint64 // due events that are not settled, those to retry included
+	Retrying uint64 // events to retry
+	Dead     uint64 // dead letters
+	OldestMS int64  // due time of the first event that is not settled; 0 if there is none
+}
+
+// Add adds the backlog of other partitions.
+func (b *Backlog) Add(o Backlog) {
+	b.Lag, b.Retrying, b.Dead = b.Lag+o.Lag, b.Retrying+o.Retrying, b.Dead+o.Dead
+	if b.OldestMS == 0 || o.OldestMS != 0 && o.OldestMS < b.OldestMS {
+		b.OldestMS = o.OldestMS
+	}
+}
+
+// ReadSurvey looks at the partitions in a span. It counts from milestones, so that it reads few events however many there are.
+// clockMS is the range's clock.
+func ReadSurvey(r storage.Reader, span base.Span, clockMS int64) (s Survey, err error) {
+	s.Groups = map[base.GroupID]Backlog{}
+	err = partitions(r, span, func(id base.PartitionID) error { return s.read(r, id, clockMS) })
+	return s, err
+}
+
+// partitions calls fn with every partition in a span that has a record, until fn fails.
+func partitions(r storage.Reader, span base.Span, fn func(base.PartitionID) error) (err error) {
+	it, err := r.NewIter(keys.FamilySpan(keys.FamilyPartition, span))
+	if err != nil {
+		return err
+	}
+	defer closeInto(&err, it)
+	for ok := it.First(); ok; ok = it.Next() {
+		_, logical, _, err := keys.Decode(it.Key())
+		if err != nil {
+			return err
+		}
+		id, err := keys.DecodePartition(logical)
+		if err != nil {
+			return err
+		}
+		if err := fn(id); err != nil {
+			return err
+		}
+	}
+	return it.Error()
+}
+
+func (s *Survey) read(r storage.Reader, id base.PartitionID, clockMS int64) error {
+	p := newPartition(id)
+	meta, _, err := p.readMeta(r)
+	if err != nil {
+		return err
+	}
+	c := counter{Count: &Count{Filter: Filter{States: Pending | Due | Cancelled}, Exact: true}, r: r, clockMS: clockMS, p: p}
+	due := Step{Events: meta.Events}
+	if _, pending, err := NextDue(r, id, clockMS); err != nil {
+		return err
+	} else if pending {
+		if due, err = c.upTo(&meta, endOf(clockMS)); err != nil {
+			return err
+		}
+	}
+	s.Pending += meta.Events - due.Events
+	return p.groups(r, func(g Group) error {
+		one, err := c.backlog(&meta, &g, due.Events)
+		all := s.Groups[g.Group]
+		all.Add(one)
+		s.Groups[g.Group] = all
+		return err
+	})
+}
+
+// backlog says how far a group is behind. due is the number of events that are due.
+func (c *counter) backlog(meta *Stats, g *Group, due uint64) (b Backlog, err error) {
+	b = Backlog{Lag: uint64(g.Retrying), Retrying: uint64(g.Retrying), Dead: g.Dead}
+	if b.OldestMS, err = c.p.oldest(c.r, g, c.clockMS); err != nil || b.OldestMS == 0 {
+		return b, err
+	}
+	passed, err := c.upTo(meta, g.Cursor)
+	b.Lag += due - passed.Events - uint64(g.Acked)
+	return b, err
+}
+
+// oldest returns the due time of the first due event that a group has not settled; 0 if there is none.
+func (p *partition) oldest(r storage.Reader, g *Group, clockMS int64) (ms int64, err error) {
+	if g.Retrying > 0 {
+		first, err := p.retries(r, g.Group)
+		if err != nil {
+			return 0, err
+		}
+		ms = first.at.DueMS
+		if err := first.Close(); err != nil {
+			return 0, err
+		}
+	}
+	// The cursor stands before an event that is not settled.
+	behind, err := p.events(r, g.Cursor, endOf(clockMS))
+	if err != nil {
+		return 0, err
+	}
+	if behind.ok && (ms == 0 || behind.at.DueMS < ms) {
+		ms = behind.at.DueMS
+	}
+	return ms, behind.Close()
+}

@@ -1,0 +1,54 @@
+package twophase
+
+import (
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/core/keys"
+	"github.com/almanacdb/almanac/internal/core/plant"
+	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
+)
+
+// Check validates the reads of a transaction: no key in Reads may have a version after Snapshot and
+// up to At. It has no answer. It fails with Conflict if there is such a version, and with Compacted
+// if the snapshot is below the GC threshold.
+//
+// Tombstones count. A conflict is final for the request, so a delayed attempt with a later commit
+// timestamp must find it too, even if the key has been deleted again by then.
+type Check struct {
+	Reads        []base.Span
+	Snapshot, At base.Timestamp
+}
+
+// Queries returns the two reads that validate a span of one range. The host runs them at c.At and
+// passes the results to Verify. The second one fails if the history of the snapshot is gone.
+//
+// legacy is for clusters below command.ChangedLevel, whose nodes cannot search for tombstones. The
+// reads then compare the keys at both timestamps, which misses a key that was created and deleted.
+func (c *Check) Queries(span base.Span, legacy bool) (now, then mvcc.Op) {
+	now, then = mvcc.Op{Kind: mvcc.OpRange, Span: span}, mvcc.Op{Kind: mvcc.OpRange, Span: span}
+	if legacy || plant.On(plant.TombstonesUnchecked) {
+		now.Range = mvcc.RangeOptions{MinMod: c.Snapshot + 1, Limit: 1, KeysOnly: true}
+		then.Range = mvcc.RangeOptions{At: c.Snapshot, CountOnly: true}
+		return now, then
+	}
+	now.Range = mvcc.RangeOptions{Changed: true, MinMod: c.Snapshot + 1}
+	then.Span, then.Range = base.PointSpan(span.Start), now.Range
+	then.Range.At = c.Snapshot // so it finds nothing
+	return now, then
+}
+
+// Verify returns a Conflict if the results of Queries show that the span has changed.
+func (c *Check) Verify(span base.Span, now, then mvcc.RangeResult) error {
+	if len(now.KVs) > 0 {
+		return mvcc.Conflict(now.KVs[0].Key, now.KVs[0].ModRevision, c.Snapshot)
+	}
+	if now.Count == then.Count {
+		return nil
+	}
+	what := "a key from %q on was deleted"
+	if span.IsPoint() {
+		what = "key %q was deleted"
+	}
+	return fault.New(fault.Conflict, what+" after the transaction had read it at revision %d",
+		keys.UserKey(span.Start), uint64(c.Snapshot)).WithRemedy("run the transaction again")
+}

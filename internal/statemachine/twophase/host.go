@@ -1,0 +1,65 @@
+package twophase
+
+import (
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/fault"
+)
+
+// This file has the decisions that a host of the state machines makes. They are here so that the
+// random walk runs the same code as package txn.
+
+// Gone reports whether an error means that no range holds the keys any more. A range that still
+// exists names itself in its errors.
+func Gone(err error) bool { return fault.KindOf(err) == fault.NotFound && fault.As(err).Range == 0 }
+
+// AnswerOf returns the answer to one message from the result of its command. A deleted range counts
+// as having aborted the attempt.
+func AnswerOf(answers []Answer, err error) (Answer, error) {
+	switch {
+	case Gone(err):
+		return Answer{Record: Record{State: Aborted}}, nil
+	case err != nil:
+		return Answer{}, err
+	case len(answers) != 1:
+		return Answer{}, fault.New(fault.Corrupt, "a range returned %d results for one message", len(answers))
+	}
+	return answers[0], nil
+}
+
+// First returns the key whose range receives the outcome next.
+func (o *Outcome) First() []byte {
+	if o.Anchor != nil {
+		return o.Anchor
+	}
+	return o.Spans[0].Start
+}
+
+// Within returns the outcome for the range that holds First, and the spans that follow that range.
+func (o *Outcome) Within(in base.Span) (own Outcome, rest []base.Span) {
+	own = *o
+	own.Spans = nil
+	for _, span := range o.Spans {
+		if !in.Contains(span) {
+			rest = append(rest, base.Span{Start: in.End, End: span.End})
+			span.End = in.End
+		}
+		own.Spans = append(own.Spans, span)
+	}
+	return own, rest
+}
+
+// Next returns the outcome for the remaining spans after a range has answered. It returns false if
+// no span remains, or if the outcome was a decision that the primary's record overruled.
+func (o *Outcome) Next(rest []base.Span, decides bool, a Answer) (Outcome, bool) {
+	next := *o
+	next.Anchor, next.Spans = nil, rest
+	overruled := decides && (a.State == Committed) != (o.Committed != 0)
+	return next, len(rest) > 0 && !overruled
+}
+
+// Ends reports whether a failed attempt ends its request, so that the client may be told that
+// nothing was written. doubt is set if any attempt of the request may have committed.
+func (v *Verdict) Ends(doubt bool) bool {
+	kind := fault.KindOf(v.Why)
+	return v.Final || !doubt && (kind == fault.NotFound || kind == fault.TooLarge)
+}

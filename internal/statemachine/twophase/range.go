@@ -1,0 +1,287 @@
+package twophase
+
+import (
+	"bytes"
+	"cmp"
+	"slices"
+
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/core/plant"
+	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
+	"github.com/almanacdb/almanac/internal/statemachine/storage"
+	"github.com/almanacdb/almanac/internal/statemachine/timeline"
+)
+
+// MaxLocks is how many locks a range may have. A part that needs more waits until others are done.
+const MaxLocks = 1 << 16
+
+// Range is the range that a command changes.
+type Range struct {
+	mvcc.Commit // how writes are done there
+	View        storage.View
+	Span        base.Span
+	Clock       base.Timestamp
+	LastStamp   *base.Timestamp
+	Locks       *uint64           // their number
+	Policy      *base.TopicPolicy // of the range's topic; nil: it has keys
+	Ended       []timeline.Ended  // what a Resolve did to events
+	Book        *Book             // of the replica; nil: it has none
+}
+
+// Apply prepares a part. The order of its checks matters. An answer that is final for the request may come only after the search
+// for locks: until then, another attempt of the request may be prepared here, and be committed later.
+func (p *Prewrite) Apply(r *Range) (Answer, error) {
+	part := p.Part()
+	if err := p.check(r.Policy != nil, part.First); err != nil {
+		return Answer{}, err
+	}
+	rec, err := read(r.View, part.First, p.Attempt)
+	if err != nil || rec.State != 0 && !(rec.State == Aborted && plant.On(plant.RefusalIgnored)) {
+		return Answer{Record: rec}, err
+	}
+	var in contents = keyed{&mvcc.Update{Snapshot: p.Snapshot, Reads: p.Reads, Writes: p.Writes}}
+	if r.Policy != nil {
+		t, err := timeline.Prepare(r.View, r.Clock, r.Policy, p.Items)
+		if err != nil {
+			return Answer{}, err
+		}
+		in = partitioned{t}
+	}
+	at, err := in.tried(r)
+	switch {
+	case err != nil:
+		return Answer{}, err
+	case at != 0:
+		return Answer{Record: Record{At: at}, Done: true}, nil
+	case r.Clock > p.Attempt.Expires && !plant.On(plant.ExpiryIgnored) && !(plant.On(plant.ExpiryByStamp) && r.At <= p.Attempt.Expires):
+		return Answer{Record: Record{State: Aborted}}, nil
+	case *r.Locks+uint64(len(p.Writes)+len(p.Items)) > MaxLocks:
+		return Answer{}, fault.New(fault.Busy, "transactions have %d locks in this range, and may have %d", *r.Locks, MaxLocks).
+			WithRemedy("back off and try again, or change less in a transaction")
+	}
+	by := base.Holder{Attempt: p.Attempt, Primary: p.Primary, Request: r.Request, At: r.At, First: part.First, Last: part.Last, Key: part.First}
+	n, err := in.lock(r, by)
+	if err != nil {
+		return Answer{}, err
+	}
+	*r.Locks += n
+	r.Book.lock(&by, int(n))
+	if p.alone() && r.Request != (base.RequestID{}) { // later messages find what the request did
+		done := Outcome{Attempt: p.Attempt, Committed: r.At, Spans: []base.Span{{Start: part.First, End: base.PointSpan(part.Last).End}}}
+		return Answer{Record: Record{At: r.At}, Done: true}, done.unlock(r)
+	}
+	rec = Record{State: Prepared, At: r.At, Primary: len(p.Parts) > 0, Implicit: p.Implicit, Parts: p.Parts}
+	return r.write(part.First, p.Attempt, rec)
+}
+
+// alone says whether the attempt is committed once this part is prepared, because it has no other. Keys alone need no Prewrite.
+func (p *Prewrite) alone() bool { return p.Implicit && len(p.Parts) == 1 && len(p.Items) > 0 }
+
+// contents are what a part changes.
+type contents interface {
+	// tried returns when an earlier attempt of the request took effect; 0 if none did.
+	tried(*Range) (base.Timestamp, error)
+	// lock refuses the part, or locks all that it changes. It returns the number of records that this takes.
+	lock(r *Range, by base.Holder) (uint64, error)
+}
+
+type keyed struct{ *mvcc.Update }
+
+func (k keyed) tried(r *Range) (base.Timestamp, error) { return mvcc.Tried(r.View, k.Update, r.Commit) }
+
+func (k keyed) lock(r *Range, by base.Holder) (uint64, error) {
+	return uint64(len(k.Writes)), mvcc.LockUpdate(r.View, k.Update, by, r.Commit)
+}
+
+type partitioned struct{ *timeline.Preparation }
+
+func (p partitioned) tried(r *Range) (base.Timestamp, error) { return p.Tried(r.Request) }
+
+func (p partitioned) lock(r *Range, by base.Holder) (uint64, error) {
+	if *r.Locks > 0 {
+		if err := p.Locked(r.Request); err != nil {
+			return 0, err
+		}
+	}
+	if r.Closed && !plant.On(plant.ClosingIgnored) {
+		return 0, fault.New(fault.NotFound, "the topic is being deleted")
+	}
+	id := r.Request
+	if plant.On(plant.FirstRefusalForgotten) && !r.Again {
+		id = base.RequestID{}
+	}
+	if err := p.Refused(id); err != nil {
+		return 0, err
+	}
+	return p.Mark(by)
+}
+
+// check refuses a part that no coordinator makes.
+func (p *Prewrite) check(partitions bool, anchor []byte) error {
+	if partitions != (len(p.Items) > 0) {
+		return fault.New(fault.Invalid, "a part of a transaction writes keys in a topic, or publishes in a keyspace")
+	}
+	byPartition := func(a, b timeline.Item) int {
+		return cmp.Or(cmp.Compare(a.Partition.Topic, b.Partition.Topic), cmp.Compare(a.Partition.Partition, b.Partition.Partition))
+	}
+	if !slices.IsSortedFunc(p.Items, byPartition) {
+		return fault.New(fault.Invalid, "a part of a transaction does not have its items by partition")
+	}
+	for i := range max(0, len(p.Writes)-1) {
+		if bytes.Compare(p.Writes[i].Key, p.Writes[i+1].Key) >= 0 {
+			return fault.New(fault.Invalid, "a part of a transaction does not write its keys in their order, each once")
+		}
+	}
+	if primary := bytes.Equal(anchor, p.Primary); primary != (len(p.Parts) > 0) || p.Implicit && !primary {
+		return fault.New(fault.Invalid, "the primary part of a transaction lists the others, and no other part does")
+	}
+	return nil
+}
+
+// write sets the record of a part and answers it.
+func (r *Range) write(anchor []byte, of base.Attempt, rec Record) (Answer, error) {
+	r.Book.record(of, anchor, &rec)
+	return Answer{Record: rec}, r.View.Set(recordKey(anchor, of), appendRecord(nil, &rec))
+}
+
+// drop removes the record of a part.
+func (r *Range) drop(anchor []byte, of base.Attempt) error {
+	r.Book.record(of, anchor, &Record{})
+	return r.View.Delete(recordKey(anchor, of))
+}
+
+// refuse answers that a part was aborted, of which there is no record. It leaves one for as long as a late message could still
+// prepare the part.
+func (r *Range) refuse(anchor []byte, of base.Attempt) (Answer, error) {
+	rec := Record{State: Aborted}
+	if r.Clock > of.Expires || plant.On(plant.ProbeLeavesNothing) {
+		return Answer{Record: rec}, nil
+	}
+	return r.write(anchor, of, rec)
+}
+
+// Apply answers the record of a part. If there is none, it sees to it that the part is never prepared.
+func (q *Probe) Apply(r *Range) (Answer, error) {
+	rec, err := read(r.View, q.Anchor, q.Attempt)
+	if err == nil && rec.State == 0 {
+		return r.refuse(q.Anchor, q.Attempt)
+	}
+	return Answer{Record: rec}, err
+}
+
+// Look returns what a range knows of the part. Unlike Apply, it changes nothing: the part may still be prepared.
+func (q *Probe) Look(r storage.Reader) (Record, error) { return read(r, q.Anchor, q.Attempt) }
+
+// Apply lets outcomes take effect, and answers each.
+func (s *Resolve) Apply(r *Range) ([]Answer, error) {
+	for i := range s.Outcomes {
+		if s.Outcomes[i].Committed > base.MaxTimestamp {
+			return nil, fault.New(fault.Invalid, "a transaction was committed above the highest timestamp")
+		}
+	}
+	answers := make([]Answer, len(s.Outcomes))
+	for i := range s.Outcomes {
+		a, err := s.Outcomes[i].apply(r)
+		if err != nil {
+			return nil, err
+		}
+		answers[i] = a
+	}
+	return answers, nil
+}
+
+func (o *Outcome) apply(r *Range) (Answer, error) {
+	want := Record{State: Aborted}
+	if o.Committed != 0 {
+		want = Record{State: Committed, At: o.Committed}
+	}
+	if o.Anchor == nil {
+		return Answer{Record: want}, o.unlock(r)
+	}
+	rec, err := read(r.View, o.Anchor, o.Attempt)
+	switch {
+	case err != nil:
+		return Answer{}, err
+	case rec.State == 0: // it was aborted and swept, or committed and dropped
+		return r.refuse(o.Anchor, o.Attempt)
+	case rec.State != Prepared && rec.State != want.State, rec.State == Prepared && want.At != 0 && want.At < rec.At:
+		return Answer{Record: rec}, nil
+	case rec.State == Committed: // a repeated message cannot change when
+		o.Committed = rec.At
+	}
+	if err := o.unlock(r); err != nil {
+		return Answer{}, err
+	}
+	was := rec
+	if rec.State = want.State; rec.State == Committed {
+		rec.At = o.Committed
+	}
+	switch {
+	case rec.State == Committed && (!rec.Primary || o.Last || plant.On(plant.PrimaryDroppedEarly)), rec.State == Aborted && plant.On(plant.AbortForgotten):
+		return Answer{Record: rec}, r.drop(o.Anchor, o.Attempt) // the versions name the request from now on
+	case was.State == rec.State:
+		return Answer{Record: rec}, nil
+	}
+	return r.write(o.Anchor, o.Attempt, rec)
+}
+
+// unlock ends the locks of the attempt.
+func (o *Outcome) unlock(r *Range) error {
+	c := r.Commit
+	c.At = o.Committed
+	for _, span := range o.Spans {
+		n, err := r.end(span, o, c)
+		if err != nil {
+			return err
+		}
+		*r.Locks -= n
+		r.Book.unlock(o.Attempt, int(n))
+	}
+	if !plant.On(plant.ResolveKeepsStamp) {
+		*r.LastStamp = max(*r.LastStamp, o.Committed)
+	}
+	return nil
+}
+
+// end ends the locks of an attempt in a span, and returns how many these were.
+func (r *Range) end(span base.Span, o *Outcome, c mvcc.Commit) (uint64, error) {
+	if r.Policy == nil {
+		return mvcc.Unlock(r.View, span, o.Attempt, o.Committed != 0, c)
+	}
+	e := timeline.Ending{View: r.View, Clock: r.Clock, Policy: r.Policy, Attempt: o.Attempt, Committed: o.Committed}
+	ended, n, err := e.In(span)
+	r.Ended = append(r.Ended, ended...)
+	return n, err
+}
+
+// Apply removes the records of aborted parts that can no longer be prepared.
+func (*Sweep) Apply(r *Range) error {
+	type record struct {
+		of     base.Attempt
+		anchor []byte
+	}
+	var old []record
+	r.Book.swept()
+	err := visit(r.View, r.Span, func(of base.Attempt, anchor []byte, rec *Record) {
+		if (rec.State == Aborted || plant.On(plant.SweptUnfinished)) && r.Clock > of.Expires {
+			old = append(old, record{of, anchor})
+		} else {
+			r.Book.record(of, anchor, rec)
+		}
+	})
+	for i := 0; err == nil && i < len(old); i++ {
+		err = r.drop(old[i].anchor, old[i].of)
+	}
+	return err
+}
+
+// Apply says whether transactions still need the range: by a lock, or by a record from which others learn the outcome. The caller
+// has closed the range.
+func (*Close) Apply(r *Range) (Answer, error) {
+	a := Answer{Left: *r.Locks > 0 && !plant.On(plant.DestroyedLocked)}
+	err := visit(r.View, r.Span, func(_ base.Attempt, _ []byte, rec *Record) {
+		a.Left = a.Left || rec.State != Aborted && !plant.On(plant.DestroyedEarly) && !(rec.State == Prepared && plant.On(plant.DestroyedLocked))
+	})
+	return a, err
+}

@@ -1,0 +1,95 @@
+package twophase
+
+import "github.com/almanacdb/almanac/internal/core/base"
+
+// Recovery ends an attempt whose coordinator is silent. Any number of nodes may do so at the same time, and the coordinator
+// may still be alive: the primary's record changes once, and all go by it.
+type Recovery struct {
+	outcome
+	from    Part // that has the lock which led here
+	primary []byte
+	missing int // answers to Probes
+	silent  bool
+}
+
+// NewRecovery returns the recovery of an attempt that holds a lock.
+func NewRecovery(h *base.Holder) *Recovery {
+	r := &Recovery{from: Part{First: h.First, Last: h.Last}, primary: h.Primary}
+	r.id = h.Attempt
+	return r
+}
+
+// Begin returns the first message.
+func (r *Recovery) Begin() []Message {
+	return []Message{{Body: &Probe{Attempt: r.id, Anchor: r.primary}}}
+}
+
+// Ended says whether there is nothing more to wait for, and at which timestamp the attempt is committed; 0: it is aborted, or
+// nobody knows yet.
+func (r *Recovery) Ended() (at base.Timestamp, over bool) { return r.at, r.step == ended }
+
+// Unanswered says that the recovery has ended without an outcome, because a range did not answer.
+func (r *Recovery) Unanswered() bool { return r.silent }
+
+// Answer takes the answer to a message and returns the next ones. An error says that there is none: then the recovery ends, and
+// another one has to follow.
+func (r *Recovery) Answer(m Message, a Answer, err error) []Message {
+	switch {
+	case m.step != r.step:
+		return nil // it comes too late to matter
+	case r.step == telling:
+		return r.heard(err)
+	case err != nil:
+		r.step, r.at, r.silent = ended, 0, true
+		return nil
+	case r.step == preparing:
+		return r.found(a)
+	case r.step == checking:
+		return r.probed(a)
+	case r.step == deciding && a.State == Committed:
+		return r.decidedAs(a.At)
+	case r.step == deciding:
+		return r.decidedAs(0)
+	}
+	return nil
+}
+
+// found goes on from the primary's record. If that is committed or aborted, the ranges that have the primary's keys since a split
+// may not have heard of it.
+func (r *Recovery) found(a Answer) []Message {
+	if r.parts = a.Parts; len(r.parts) == 0 { // the primary was never prepared
+		r.parts = []Part{r.from}
+	}
+	switch {
+	case a.State == Committed:
+		return r.conclude(a.At, nobody)
+	case a.State != Prepared:
+		return r.conclude(0, nobody)
+	case !a.Implicit: // only its coordinator knows whether what it read has changed
+		return r.decide(0)
+	case len(r.parts) == 1:
+		return r.decide(a.At)
+	}
+	r.step, r.at, r.missing = checking, a.At, len(r.parts)-1
+	var send []Message
+	for i, p := range r.parts[1:] {
+		send = append(send, Message{Body: &Probe{Attempt: r.id, Anchor: p.First}, part: i + 1, step: checking})
+	}
+	return send
+}
+
+// probed takes the record of another part. An attempt is committed if all its parts are prepared.
+func (r *Recovery) probed(a Answer) []Message {
+	switch a.State {
+	case Prepared:
+		r.at = max(r.at, a.At)
+	case Committed:
+		return r.decide(a.At)
+	default:
+		return r.decide(0)
+	}
+	if r.missing--; r.missing > 0 {
+		return nil
+	}
+	return r.decide(r.at)
+}

@@ -1,0 +1,283 @@
+package lint
+
+import (
+	"go/ast"
+	"slices"
+	"strconv"
+	"strings"
+)
+
+// pure says whether a package must be pure: words, machines and the oracle.
+func pure(dir string) bool {
+	f := floorOf(dir)
+	return f == words || f == machine || dir == "internal/cluster/oracle"
+}
+
+// impureImports are packages that pure packages may not import.
+var impureImports = []string{
+	"os", "net", "io/ioutil", "syscall", "context", "sync", "math/rand", "math/rand/v2", "crypto/rand", "log", "runtime",
+}
+
+// impureCalls are functions that pure packages may not call, although they may import the package.
+var impureCalls = map[string][]string{
+	"time": {"Now", "Sleep", "Since", "Until", "After", "AfterFunc", "Tick", "NewTimer", "NewTicker"},
+}
+
+// impureAllowed are the exceptions, each with its reason.
+var impureAllowed = map[string]string{
+	"internal/core/clock sync":            "the manual clock is shared by all of a test's nodes",
+	"internal/core/clock sync/atomic":     "all goroutines of a node read its clock",
+	"internal/core/clock time.Now":        "the system's clock is where time comes from",
+	"internal/core/clock time.Since":      "the system's clock is where time comes from",
+	"internal/core/plant os":              "only builds for tests have the file that reads which bug is on",
+	"internal/statemachine/raft log/slog": "upstream's log goes to a logger that the host gives; nothing comes back",
+	"internal/statemachine/raft context":  "slog asks for one",
+}
+
+// Purity checks that pure packages use no goroutine, lock, wall clock, randomness, file, socket
+// or context.
+func Purity(t *Tree) []Violation {
+	var out []Violation
+	for _, f := range t.product() {
+		if !pure(f.Dir) {
+			continue
+		}
+		report := func(n ast.Node, what string) {
+			if impureAllowed[f.Dir+" "+what] == "" {
+				out = append(out, t.at(n, "%s is pure and has no %s", f.Dir, what))
+			}
+		}
+		for i, p := range f.Imports() {
+			if slices.ContainsFunc(impureImports, func(banned string) bool { return under(p, banned) }) {
+				report(f.AST.Imports[i], p)
+			}
+		}
+		names := packageNames(f)
+		ast.Inspect(f.AST, func(n ast.Node) bool {
+			switch n := n.(type) {
+			case *ast.GoStmt:
+				report(n, "go statement")
+			case *ast.SelectStmt:
+				report(n, "select statement")
+			case *ast.ChanType:
+				report(n, "channel")
+			case *ast.SelectorExpr:
+				if p, name := selected(names, n); slices.Contains(impureCalls[p], name) {
+					report(n, p+"."+name)
+				}
+			}
+			return true
+		})
+	}
+	return out
+}
+
+// outsideImports give access to disk, network and randomness. Callers pass these to the floors from disk to route.
+var outsideImports = []string{"os", "net", "syscall", "math/rand", "math/rand/v2", "crypto/rand", "log"}
+
+// outsideCalls read the time or sleep without the clock that callers pass to the floors from disk to route.
+// Timers that only wake a goroutine are fine, and so is the time left until a context's deadline.
+var outsideCalls = map[string][]string{"time": {"Now", "Since", "Sleep"}}
+
+// outsideAllowed are the exceptions, each with its reason.
+var outsideAllowed = map[string]string{
+	"internal/network/transport net":          "the gRPC transport opens sockets",
+	"internal/network/transport math/rand/v2": "the default of the randomness that it is given",
+	"internal/network/transport time.Now":     "sockets live in real time",
+	"internal/network/transport time.Since":   "sockets live in real time",
+	"internal/network/ports net":              "it opens the ports of a node",
+	"internal/network/ports os":               "to know a missing address by its error",
+	"internal/network/ports syscall":          "to know a missing address by its error",
+	"internal/network/ports time.Now":         "sockets live in real time",
+	"internal/route/router math/rand/v2":      "jitter between attempts",
+	"internal/route/events math/rand/v2":      "the partition of events without a key",
+	"internal/disk/statestore os":             "the disk floor opens files",
+	"internal/disk/engine os":                 "the disk floor opens files",
+	"internal/disk/engine syscall":            "to know a full disk by its error",
+	"internal/disk/logstore os":               "the disk floor opens files",
+	"internal/disk/datadir os":                "the disk floor opens files",
+	"internal/disk/datadir syscall":           "the data directory is locked",
+	"internal/disk/certs os":                  "the disk floor opens files",
+	"internal/disk/audit os":                  "the disk floor opens files",
+	"internal/disk/archive os":                "the disk floor opens files",
+	"internal/disk/archive syscall":           "to know a full disk by its error",
+	"internal/disk/certs crypto/rand":         "keys are random",
+	"internal/disk/engine crypto/rand":        "clients must not be able to predict the salt of the journal",
+	"internal/network/tlsconn net":            "it encrypts connections",
+}
+
+// Outside checks that the floors from disk to route use only the clock, randomness, network and disk that their
+// callers pass to them. So one seed decides a test of a whole cluster.
+func Outside(t *Tree) []Violation {
+	var out []Violation
+	for _, f := range t.product() {
+		if floor := floorOf(f.Dir); floor < disk || floor > route || pure(f.Dir) {
+			continue
+		}
+		report := func(n ast.Node, what string) {
+			if outsideAllowed[f.Dir+" "+what] == "" {
+				out = append(out, t.at(n, "%s takes %s itself instead of from outside", f.Dir, what))
+			}
+		}
+		for i, p := range f.Imports() {
+			if slices.Contains(outsideImports, p) {
+				report(f.AST.Imports[i], p)
+			}
+		}
+		names := packageNames(f)
+		ast.Inspect(f.AST, func(n ast.Node) bool {
+			if sel, ok := n.(*ast.SelectorExpr); ok {
+				if p, name := selected(names, sel); slices.Contains(outsideCalls[p], name) {
+					report(n, p+"."+name)
+				}
+			}
+			return true
+		})
+	}
+	return out
+}
+
+// panicsAllowed lists the functions outside package invariant that may panic, each with its
+// reason.
+var panicsAllowed = map[string]string{
+	"internal/statemachine/chain/machine.go (*Machine).broken": "a broken invariant, or a log that cannot be read, as a fault that names the range",
+	"internal/statemachine/raft/logger.go (*logger).broken":    "upstream reports its broken invariants through its logger and relies on not returning; the fault names the range",
+	"internal/statemachine/raft/machine.go (*Machine).broken":  "a broken invariant, as a fault that names the range",
+	"internal/statemachine/raft/step.go (*received).forgot":    "the disk lost what the replica acknowledged; the node needs new stores",
+	"internal/cluster/replica/apply.go (*applier).applyTo":     "a broken invariant: a gap in the log",
+	"internal/cluster/replica/writes.go (*orderer).order":      "a broken invariant: a command of ours that does not encode",
+	"internal/network/wire/frame.go AppendMessage":             "a broken invariant: a message of ours with nothing in it",
+}
+
+// endings are functions that end the process.
+var endings = map[string][]string{
+	"os":  {"Exit"},
+	"log": {"Fatal", "Fatalf", "Fatalln", "Panic", "Panicf", "Panicln"},
+}
+
+// Ends checks that only cmd/ ends the process, and that code panics only for a broken
+// invariant.
+func Ends(t *Tree) []Violation {
+	var out []Violation
+	for _, f := range t.product() {
+		if under(f.Dir, "cmd") || under(f.Dir, "internal/core/invariant") {
+			continue
+		}
+		names := packageNames(f)
+		for _, decl := range f.AST.Decls {
+			where := f.Path + " " + funcName(decl)
+			ast.Inspect(decl, func(n ast.Node) bool {
+				call, ok := n.(*ast.CallExpr)
+				if !ok {
+					return true
+				}
+				switch fun := call.Fun.(type) {
+				case *ast.Ident:
+					if fun.Name == "panic" && panicsAllowed[where] == "" {
+						out = append(out, t.at(n, "panics: return an error, or use internal/core/invariant"))
+					}
+				case *ast.SelectorExpr:
+					if p, name := selected(names, fun); slices.Contains(endings[p], name) {
+						out = append(out, t.at(n, "calls %s.%s: only cmd/ ends the process", p, name))
+					}
+				}
+				return true
+			})
+		}
+	}
+	return out
+}
+
+// sleepsAllowed lists the tests that wait for real time, with the reason.
+var sleepsAllowed = map[string]string{}
+
+// Sleeps checks that no test sleeps. A test waits for the event that it needs.
+func Sleeps(t *Tree) []Violation {
+	return t.testsUse("a test sleeps: wait for the event itself", func(f *File, pkg, name string) bool {
+		return pkg == "time" && name == "Sleep" && sleepsAllowed[f.Path] == ""
+	})
+}
+
+// Seeds checks that property tests run through package property, which fixes their seed.
+func Seeds(t *Tree) []Violation {
+	return t.testsUse("a property test has a random seed: use package property", func(f *File, pkg, name string) bool {
+		return pkg == "pgregory.net/rapid" && (name == "Check" || name == "MakeCheck") && f.Dir != "internal/test/property"
+	})
+}
+
+// testsUse reports each use of a forbidden name of another package in test code.
+func (t *Tree) testsUse(message string, forbidden func(f *File, pkg, name string) bool) []Violation {
+	var out []Violation
+	for _, f := range t.Files {
+		if !f.Test && floorOf(f.Dir) != tests {
+			continue
+		}
+		names := packageNames(f)
+		ast.Inspect(f.AST, func(n ast.Node) bool {
+			if sel, ok := n.(*ast.SelectorExpr); ok {
+				if pkg, name := selected(names, sel); forbidden(f, pkg, name) {
+					out = append(out, t.at(n, "%s", message))
+				}
+			}
+			return true
+		})
+	}
+	return out
+}
+
+// packageNames maps the names of imported packages, as the file uses them, to their import paths.
+func packageNames(f *File) map[string]string {
+	names := make(map[string]string)
+	for _, s := range f.AST.Imports {
+		p, err := strconv.Unquote(s.Path.Value)
+		if err != nil {
+			continue
+		}
+		name := p[strings.LastIndexByte(p, '/')+1:]
+		if s.Name != nil {
+			name = s.Name.Name
+		}
+		names[name] = p
+	}
+	return names
+}
+
+// selected returns the import path and the name in an expression such as time.Now. The path is
+// empty if the expression is not on a package.
+func selected(names map[string]string, sel *ast.SelectorExpr) (pkg, name string) {
+	if x, ok := sel.X.(*ast.Ident); ok {
+		return names[x.Name], sel.Sel.Name
+	}
+	return "", ""
+}
+
+// funcName names a function or method declaration, as in "(*T).M"; else "".
+func funcName(decl ast.Decl) string {
+	fn, ok := decl.(*ast.FuncDecl)
+	if !ok {
+		return ""
+	}
+	if fn.Recv == nil || len(fn.Recv.List) == 0 {
+		return fn.Name.Name
+	}
+	switch recv := fn.Recv.List[0].Type.(type) {
+	case *ast.StarExpr:
+		return "(*" + typeName(recv.X) + ")." + fn.Name.Name
+	default:
+		return typeName(recv) + "." + fn.Name.Name
+	}
+}
+
+func typeName(e ast.Expr) string {
+	switch e := e.(type) {
+	case *ast.Ident:
+		return e.Name
+	case *ast.IndexExpr:
+		return typeName(e.X)
+	case *ast.IndexListExpr:
+		return typeName(e.X)
+	case *ast.StarExpr:
+		return typeName(e.X)
+	}
+	return ""
+}

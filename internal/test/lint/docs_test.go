@@ -1,0 +1,197 @@
+package lint
+
+import (
+	"go/ast"
+	"io/fs"
+	"os"
+	"path"
+	"regexp"
+	"strings"
+	"testing"
+
+	"github.com/almanacdb/almanac/internal/core/fault"
+)
+
+// These tests check that the documents match the code. A list in a document must be complete.
+
+func document(t *testing.T, name string) string {
+	t.Helper()
+	b, err := os.ReadFile("../../../" + name)
+	if err != nil {
+		t.Fatal(err)
+	}
+	return string(b)
+}
+
+func source(t *testing.T) *Tree {
+	t.Helper()
+	tree, err := Load(os.DirFS("../../.."))
+	if err != nil {
+		t.Fatal(err)
+	}
+	return tree
+}
+
+// section returns the text under a heading, up to the next heading of the same level.
+func section(t *testing.T, text, heading string) string {
+	t.Helper()
+	_, rest, ok := strings.Cut(text, "\n## "+heading+"\n")
+	if !ok {
+		t.Fatalf("there is no section %q", heading)
+	}
+	body, _, _ := strings.Cut(rest, "\n## ")
+	return body
+}
+
+func TestEveryPackageIsOnTheMap(t *testing.T) {
+	text := section(t, document(t, "ARCHITECTURE.md"), "The folders")
+	exists := make(map[string]bool)
+	for _, f := range source(t).Files {
+		exists[f.Dir] = true
+	}
+	listed := make(map[string]bool)
+	for _, row := range regexp.MustCompile("(?m)^\\| `([a-z/]+)` \\| ([^|]*) \\|").FindAllStringSubmatch(text, -1) {
+		for _, name := range strings.Fields(row[2]) {
+			dir := row[1] + "/" + strings.Trim(name, "`")
+			if listed[dir] = true; !exists[dir] {
+				t.Errorf("ARCHITECTURE.md lists %s, which does not exist", dir)
+			}
+		}
+	}
+	for dir := range exists {
+		if floor := floorOf(dir); floor <= lab && !listed[dir] || under(dir, "internal/test") && path.Dir(dir) == "internal/test" && !listed[dir] {
+			t.Errorf("ARCHITECTURE.md does not list %s", dir)
+		}
+	}
+}
+
+func TestEveryFailureIsListed(t *testing.T) {
+	text := section(t, document(t, "docs/FAILURES.md"), "How errors travel")
+	for k := fault.Kind(1); !strings.HasPrefix(k.String(), "kind_"); k++ {
+		if !strings.Contains(text, "`"+k.String()+"`") {
+			t.Errorf("docs/FAILURES.md does not say how %s travels", k)
+		}
+	}
+}
+
+func TestEveryMethodAndFamilyIsListed(t *testing.T) {
+	text := document(t, "docs/FORMATS.md")
+	for _, list := range []struct{ dir, prefix, section string }{
+		{"internal/network/wire", "Method", "On the network"},
+		{"internal/core/keys", "Family", "On disk"},
+	} {
+		body := section(t, text, list.section)
+		found := 0
+		for _, name := range constants(source(t), list.dir, list.prefix) {
+			found++
+			if !strings.Contains(body, "`"+name+"`") {
+				t.Errorf("docs/FORMATS.md, %q, lacks %s", list.section, name)
+			}
+		}
+		if found < 10 {
+			t.Errorf("only %d constants %s… found in %s", found, list.prefix, list.dir)
+		}
+	}
+}
+
+// constants returns the names of a package's constants that begin with a prefix.
+func constants(tree *Tree, dir, prefix string) (list []string) {
+	for _, f := range tree.product() {
+		if f.Dir != dir {
+			continue
+		}
+		for _, decl := range f.AST.Decls {
+			d, ok := decl.(*ast.GenDecl)
+			if !ok {
+				continue
+			}
+			for _, spec := range d.Specs {
+				v, ok := spec.(*ast.ValueSpec)
+				if ok && d.Tok.String() == "const" && strings.HasPrefix(v.Names[0].Name, prefix) {
+					list = append(list, v.Names[0].Name)
+				}
+			}
+		}
+	}
+	return list
+}
+
+// The Go code of a page must also be in a test that compiles, with or without a function around it.
+func TestCodeOfPagesCompiles(t *testing.T) {
+	for page, source := range map[string]string{"README.md": "client/example_test.go", "docs/TRANSACTIONS.md": "client/recipes_test.go"} {
+		example := document(t, source)
+		blocks := regexp.MustCompile("(?s)```go\n(.*?)```").FindAllStringSubmatch(document(t, page), -1)
+		if len(blocks) == 0 {
+			t.Errorf("%s has no Go code", page)
+		}
+		for _, b := range blocks {
+			if !strings.Contains(example, b[1]) && !strings.Contains(strings.ReplaceAll(example, "\n\t", "\n"), b[1]) {
+				t.Errorf("%s lacks %s's\n%s", source, page, b[1])
+			}
+		}
+	}
+}
+
+// anchors returns what links may name behind #, as GitHub makes it from a page's headings.
+func anchors(page string) map[string]bool {
+	names := make(map[string]bool)
+	for line := range strings.Lines(page) {
+		if title := strings.TrimLeft(line, "#"); title != line {
+			words := regexp.MustCompile(`[^\p{L}\p{N} _-]`).ReplaceAllString(strings.ToLower(strings.TrimSpace(title)), "")
+			names[strings.ReplaceAll(words, " ", "-")] = true
+		}
+	}
+	return names
+}
+
+// Links between files must point to existing files and headings.
+func TestLinks(t *testing.T) {
+	root := os.DirFS("../../..")
+	link := regexp.MustCompile(`\]\(([^)#:]*)(?:#([^)]*))?\)`)
+	err := fs.WalkDir(root, ".", func(p string, d fs.DirEntry, err error) error {
+		if err != nil {
+			return err
+		}
+		if d.IsDir() && p != "." && strings.HasPrefix(d.Name(), ".") {
+			return fs.SkipDir
+		}
+		if d.IsDir() || path.Ext(p) != ".md" {
+			return nil
+		}
+		text, err := fs.ReadFile(root, p)
+		if err != nil {
+			return err
+		}
+		for _, m := range link.FindAllStringSubmatch(string(text), -1) {
+			to := p
+			if m[1] != "" {
+				to = path.Join(path.Dir(p), m[1])
+			}
+			if _, err := fs.Stat(root, to); err != nil {
+				t.Errorf("%s links to %s: %v", p, m[1], err)
+			} else if target, _ := fs.ReadFile(root, to); m[2] != "" && !anchors(string(target))[m[2]] {
+				t.Errorf("%s links to %s, which has no heading #%s", p, to, m[2])
+			}
+		}
+		return nil
+	})
+	if err != nil {
+		t.Fatal(err)
+	}
+}
+
+func TestEveryStepOfTheCheckIsDescribed(t *testing.T) {
+	text := section(t, document(t, "docs/TESTING.md"), "Check a change")
+	var steps []string
+	for _, m := range regexp.MustCompile(`steps=\(([a-z0-9 ]+)\)`).FindAllStringSubmatch(document(t, ".ci/run"), -1) {
+		steps = append(steps, strings.Fields(m[1])...)
+	}
+	if len(steps) == 0 {
+		t.Fatal(".ci/run names no steps")
+	}
+	for _, step := range steps {
+		if !strings.Contains(text, "`"+step+"`") {
+			t.Errorf("docs/TESTING.md does not describe the step %s", step)
+		}
+	}
+}

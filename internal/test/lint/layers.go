@@ -1,0 +1,170 @@
+package lint
+
+import (
+	"path"
+	"slices"
+	"strings"
+)
+
+// The floors, in the order of ARCHITECTURE.md's table. Each has a folder, and a package may import the folders above its own in
+// that table, and packages beside it that beside lists.
+const (
+	words = iota
+	machine
+	disk
+	network
+	cluster
+	route
+	face
+	server
+	lab
+	command
+	outside // api and client see nothing of the rest
+	tests   // only tests import these
+	none
+)
+
+var folders = [...]string{
+	words: "internal/core", machine: "internal/statemachine", disk: "internal/disk", network: "internal/network", cluster: "internal/cluster",
+	route: "internal/route", face: "internal/gateway", server: "internal/server", lab: "internal/harness", command: "cmd",
+}
+
+// beside lists, for each package, the packages in the same folder that it may import.
+var beside = map[string][]string{
+	"core/fault":   {"base"},
+	"core/keys":    {"base"},
+	"core/observe": {"base"},
+	"core/codec":   {"base", "fault"},
+
+	"statemachine/raft":      {"replication", "entrycache"},
+	"statemachine/chain":     {"replication"},
+	"statemachine/mvcc":      {"storage"},
+	"statemachine/timeline":  {"storage"},
+	"statemachine/command":   {"storage", "mvcc", "timeline", "twophase"},
+	"statemachine/twophase":  {"storage", "mvcc", "timeline"},
+	"statemachine/allocator": {"catalogue", "replication"},
+	"statemachine/catalogue": {"timeline", "rbac"},
+
+	"disk/logstore":   {"engine"},
+	"disk/statestore": {"engine"},
+	"disk/datadir":    {"engine"},
+	"disk/certs":      {"datadir"},
+	"disk/archive":    {"datadir"},
+
+	"network/transport": {"wire"},
+	"network/tlsconn":   {"transport"},
+	"network/ports":     {"transport", "tlsconn"},
+
+	"cluster/replica":      {"scheduler", "dispatch", "reservation", "oracle"},
+	"cluster/oracleclient": {"rpc", "oracle"},
+	"cluster/snapshots":    {"rpc", "scheduler", "replica"},
+	"cluster/backups":      {"rpc", "replica"},
+	"cluster/sessions":     {"rpc", "dispatch", "replica"},
+	"cluster/store":        {"rpc", "sessions", "oracleclient", "snapshots", "backups", "scheduler", "replica", "dispatch", "oracle"},
+	"cluster/placement":    {"rpc", "store"},
+	"cluster/liveness":     {"store"},
+
+	"route/events":  {"router"},
+	"route/txn":     {"router"},
+	"route/backups": {"router", "events"},
+
+	"server/format1": {"bootstrap"},
+	"server/node":    {"bootstrap", "format1", "logging"},
+	"server/config":  {"node"},
+}
+
+// floorOf returns a package's floor; dir is from the module's root.
+func floorOf(dir string) int {
+	switch {
+	case under(dir, "api") || under(dir, "client"):
+		return outside
+	case under(dir, "internal/test") || under(dir, "specs") || under(dir, "internal") && strings.HasSuffix(dir, "test"):
+		return tests
+	}
+	for floor, folder := range folders {
+		if under(dir, folder) {
+			return floor
+		}
+	}
+	return none
+}
+
+// Floors checks every import of the module's own packages. Tests may import any package. Only
+// tests may import packages that exist for tests.
+func Floors(t *Tree) []Violation {
+	var out []Violation
+	for _, f := range t.Files {
+		from := floorOf(f.Dir)
+		if from == none {
+			out = append(out, t.at(f.AST, "package %s stands in no folder of ARCHITECTURE.md's table", f.Dir))
+		}
+		if f.Test || from == tests || from == none {
+			continue
+		}
+		for i, p := range f.Imports() {
+			if p == "testing" || strings.HasPrefix(p, "testing/") {
+				out = append(out, t.at(f.AST.Imports[i], "product code imports %q", p))
+			}
+			if dir, own := strings.CutPrefix(p, Module+"/"); own && !mayImport(f.Dir, dir) {
+				out = append(out, t.at(f.AST.Imports[i], "%s may not import %s", f.Dir, dir))
+			}
+		}
+	}
+	return out
+}
+
+// mayImport says whether product code in package from may import package to of this module.
+func mayImport(from, to string) bool {
+	a, b := floorOf(from), floorOf(to)
+	switch {
+	case b == tests || b == none:
+		return false
+	case a == outside:
+		return under(to, "api") || under(from, "client") && under(to, "client")
+	case under(to, "api"):
+		return a >= network
+	case under(to, "client"):
+		return a >= lab
+	case a == b && a != command:
+		return slices.Contains(beside[strings.TrimPrefix(from, "internal/")], path.Base(to))
+	}
+	return b <= a
+}
+
+func under(dir, root string) bool { return dir == root || strings.HasPrefix(dir, root+"/") }
+
+// homes lists the packages that may import a library. The rest of the product uses it only
+// through them.
+var homes = map[string][]string{
+	"go.etcd.io/raft/v3":                {"internal/statemachine/raft"},
+	"github.com/cockroachdb/pebble":     {"internal/disk/engine"},
+	"go.etcd.io/etcd":                   {"internal/gateway/etcd", "internal/harness/workload"},
+	"github.com/spf13/cobra":            {"cmd/almanac", "internal/server/config"},
+	"github.com/knadh/koanf":            {"internal/server/config"},
+	"charm.land/lipgloss":               {"cmd/almanac"},
+	"github.com/anishathalye":           {"internal/test/lincheck"},
+	"pgregory.net/rapid":                {},
+	"github.com/cockroachdb/datadriven": {},
+}
+
+// Libraries checks that words import only the standard library, and that only its homes
+// import a library.
+func Libraries(t *Tree) []Violation {
+	var out []Violation
+	for _, f := range t.product() {
+		if floorOf(f.Dir) == tests {
+			continue
+		}
+		for i, p := range f.Imports() {
+			if floorOf(f.Dir) == words && strings.Contains(strings.Split(p, "/")[0], ".") && !strings.HasPrefix(p, Module+"/") {
+				out = append(out, t.at(f.AST.Imports[i], "words import %q, which is not of the standard library", p))
+			}
+			for lib, allowed := range homes {
+				if under(p, lib) && !slices.ContainsFunc(allowed, func(home string) bool { return under(f.Dir, home) }) {
+					out = append(out, t.at(f.AST.Imports[i], "%s imports %q, whose home is %s", f.Dir, path.Clean(p), strings.Join(allowed, ", ")))
+				}
+			}
+		}
+	}
+	return out
+}
