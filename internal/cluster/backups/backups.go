@@ -39,8 +39,8 @@ type Options struct {
 type Store interface {
 	// Replicas describes all replicas on this node.
 	Replicas() []*replica.Visible
-	// Ask hands an item to a range's replica, or refuses the item.
-	Ask(r base.RangeID, item replica.Item)
+	// Submit hands an item to a range's replica, or refuses the item.
+	Submit(r base.RangeID, item replica.Item)
 }
 
 // Backups has what the node keeps for backups under way. Safe for concurrent use.
@@ -84,7 +84,7 @@ func (b *Backups) hold(_ base.NodeID, c *wire.Call, done rpc.Done) {
 		done(nil, err)
 		return
 	}
-	held := b.ordered(m.Without)
+	held := b.ordered(m.Exclude)
 	if m.LastMS == 0 {
 		done(held.Append(nil), nil)
 		return
@@ -100,9 +100,9 @@ func (b *Backups) hold(_ base.NodeID, c *wire.Call, done rpc.Done) {
 	until := b.opts.Clock.Mono().Add(last)
 	each(len(held.Ranges), func(i int, one func(error)) {
 		r := &held.Ranges[i]
-		b.store.Ask(r.Range, &replica.Hold{Backup: m.Backup, Last: last, Until: until, Done: func(span base.Span, err error) {
-			if r.Span, r.Why = span, ""; err != nil {
-				r.Why = fault.As(err).Text
+		b.store.Submit(r.Range, &replica.Hold{Backup: m.Backup, Last: last, Until: until, Done: func(span base.Span, err error) {
+			if r.Span, r.Reason = span, ""; err != nil {
+				r.Reason = fault.As(err).Text
 			}
 			one(nil)
 		}})
@@ -116,7 +116,7 @@ func (b *Backups) ordered(without []base.Span) *wire.BackupHeld {
 		if v.Serving && !wire.Within(without, v.Descriptor) {
 			r := wire.HeldRange{Range: v.Descriptor.Range, Span: v.Descriptor.Span}
 			if v.Loading { // no hold would be of use
-				r.Why = fmt.Sprintf("range %d is being restored from a backup", r.Range)
+				r.Reason = fmt.Sprintf("range %d is being restored from a backup", r.Range)
 			}
 			all.Ranges = append(all.Ranges, r)
 		}
@@ -189,7 +189,7 @@ func describe(from engine.Snapshot, r base.RangeID) (wire.SavedRange, error) {
 		return wire.SavedRange{}, err
 	}
 	d := &st.Descriptor
-	return wire.SavedRange{Range: r, Span: d.Span, Keyspace: d.Keyspace, Topic: d.Topic, Applied: st.Applied, Horizon: st.Horizon, Gaps: st.Gaps.List()}, nil
+	return wire.SavedRange{Range: r, Span: d.Span, Keyspace: d.Keyspace, Topic: d.Topic, Applied: st.Applied, GCThreshold: st.GCThreshold, Gaps: st.Gaps.List()}, nil
 }
 
 // release lets ranges go on that a backup has held. done learns for how long they were held, at most.
@@ -197,8 +197,8 @@ func (b *Backups) release(number uint64, ranges []base.RangeID, at base.Timestam
 	all := make([]replica.Release, len(ranges))
 	each(len(ranges), func(i int, one func(error)) {
 		q := &all[i]
-		q.Backup, q.At, q.Until, q.Done = number, at, until, func(_ wire.BarrierReply, err error) { one(err) }
-		b.store.Ask(ranges[i], q)
+		q.Backup, q.At, q.Until, q.Done = number, at, until, func(_ wire.ReadIndexReply, err error) { one(err) }
+		b.store.Submit(ranges[i], q)
 	}, func(err error) {
 		var lasted time.Duration
 		for i := range all {
@@ -225,7 +225,7 @@ func (b *Backups) read(_ base.NodeID, c *wire.Call, done rpc.Done) {
 		return
 	}
 	var rest time.Duration
-	if !m.Hurry {
+	if !m.NoThrottle {
 		rest = b.pace.rest(b.opts.Clock.Mono())
 	}
 	b.opts.After(rest, func() {
@@ -325,7 +325,7 @@ func (b *Backups) drop(number uint64) {
 
 // Tidy drops the snapshots that nobody has asked for lately.
 func (b *Backups) Tidy() {
-	before := b.opts.Clock.Lately().Add(-keptFor)
+	before := b.opts.Clock.Coarse().Add(-keptFor)
 	b.dropIf(func(made *backup) bool { return made.used <= before && made.readers == 0 })
 }
 

@@ -67,7 +67,7 @@ func TestANodeRestsBetweenReads(t *testing.T) {
 		{want: 126*ms + ms/2, takes: ms},
 		{want: 500 * ms, takes: ms, ask: wire.BackupRead{Known: nothing[:]}}, // nothing is sent
 		{want: 100 * ms, takes: time.Minute},
-		{ask: wire.BackupRead{Hurry: true}},
+		{ask: wire.BackupRead{NoThrottle: true}},
 		{want: longestRest},
 		{},
 	} {

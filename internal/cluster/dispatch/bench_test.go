@@ -24,7 +24,7 @@ func BenchmarkExtend(b *testing.B) {
 	extended := []wire.Extension{{Partition: 7777, Position: base.Position{DueMS: 7}, ByMS: 1}}
 	b.ReportAllocs()
 	for b.Loop() {
-		d.Refresh(now, SessionID{1, 1}, News{Extended: extended})
+		d.Refresh(now, SessionID{1, 1}, SessionUpdate{Extended: extended})
 	}
 }
 
@@ -38,9 +38,9 @@ func BenchmarkPump(b *testing.B) {
 	createGroup(b, e, 1, timeline.Policy{}, parts...)
 	now := clock.Mono(time.Second)
 	must(b, d.Open(now, e, SessionID{1, 1}, parts, 1))
-	d.Refresh(now, SessionID{1, 1}, News{Granted: 10})
+	d.Refresh(now, SessionID{1, 1}, SessionUpdate{Granted: 10})
 	pump := func() {
-		if _, err := d.Pump(now, e, 1000, 1000, func() bool { return true }, func(Out) {}); err != nil {
+		if _, err := d.Pump(now, e, 1000, 1000, func() bool { return true }, func(Batch) {}); err != nil {
 			b.Fatal(err)
 		}
 	}

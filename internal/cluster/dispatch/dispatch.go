@@ -29,8 +29,8 @@ type SessionID struct {
 	ID      uint64
 }
 
-// Out is a batch of deliveries for a session, or the session's end.
-type Out struct {
+// Batch is a batch of deliveries for a session, or the session's end.
+type Batch struct {
 	Session SessionID
 	// First is the number of the batch's first delivery. Deliveries of a session are numbered
 	// from 0, so the gateway sees a gap if a batch was lost on the way.
@@ -84,8 +84,8 @@ type Dispatcher struct {
 	busy     []*lane                            // those that have something to hand out, or may have it
 	first    int                                // which of them Pump serves first next time
 	expiry   expiry                             // deadlines of the deliveries that applications have taken
-	opened   map[timeline.Lane]bool             // lanes of ordered groups: whether the log has opened them for this orderer
-	sealed   []timeline.Lane                    // those that it is to open
+	opened   map[timeline.GroupPartition]bool   // lanes of ordered groups: whether the log has opened them for this orderer
+	sealed   []timeline.GroupPartition          // those that it is to open
 	load     Load                               // as of the last Expire
 	reports  []*item                            // whose last delivery failed, which the log is to know
 	handed   map[base.PartitionID]base.Position // all events up to there may have been handed out by lanes that do not remember it
@@ -118,7 +118,7 @@ func (s *session) credit() int {
 func New(o Options) *Dispatcher {
 	o.setDefaults()
 	return &Dispatcher{
-		opts: o, lanes: make(map[base.PartitionID][]*lane), handed: make(map[base.PartitionID]base.Position), opened: make(map[timeline.Lane]bool),
+		opts: o, lanes: make(map[base.PartitionID][]*lane), handed: make(map[base.PartitionID]base.Position), opened: make(map[timeline.GroupPartition]bool),
 	}
 }
 
@@ -154,25 +154,25 @@ func (d *Dispatcher) Open(now clock.Mono, r storage.Reader, id SessionID, parts 
 	return nil
 }
 
-// News is a gateway's report about an open session. Reports may arrive late or twice.
-type News struct {
-	Granted  uint64         // number of credits since the session opened
-	Taken    uint64         // the application has taken all deliveries with lower numbers
-	Pulse    uint64         // rises while the application works, be it on events of other ranges
-	Returned []wire.Numbers // deliveries that no application got or will get
-	Extended []wire.Extension
+// SessionUpdate is a gateway's report about an open session. Reports may arrive late or twice.
+type SessionUpdate struct {
+	Granted   uint64         // number of credits since the session opened
+	Taken     uint64         // the application has taken all deliveries with lower numbers
+	Heartbeat uint64         // rises while the application works, be it on events of other ranges
+	Returned  []wire.Numbers // deliveries that no application got or will get
+	Extended  []wire.Extension
 }
 
 // Refresh keeps a session open and returns the number of its next delivery. It returns false if
 // the session is not open. The time to ack a delivery starts when the application takes it.
-func (d *Dispatcher) Refresh(now clock.Mono, id SessionID, n News) (next uint64, ok bool) {
+func (d *Dispatcher) Refresh(now clock.Mono, id SessionID, n SessionUpdate) (next uint64, ok bool) {
 	s := d.session(id)
 	if s == nil {
 		return 0, false
 	}
 	s.lastSeen = now
-	if n.Pulse > s.pulse {
-		s.pulse, s.moved, s.hangs = n.Pulse, now, false
+	if n.Heartbeat > s.pulse {
+		s.pulse, s.moved, s.hangs = n.Heartbeat, now, false
 	}
 	s.granted = max(s.granted, n.Granted)
 	s.giveBack(n.Returned)
@@ -191,9 +191,9 @@ func (d *Dispatcher) Pause(id SessionID) (why wire.Pause) {
 	return why
 }
 
-// HandOut says how a group's members get on in a partition.
-func (d *Dispatcher) HandOut(p base.PartitionID, g base.GroupID) wire.HandOut {
-	h := wire.HandOut{Partition: p.Partition}
+// DeliveryStatus says how a group's members get on in a partition.
+func (d *Dispatcher) DeliveryStatus(p base.PartitionID, g base.GroupID) wire.DeliveryStatus {
+	h := wire.DeliveryStatus{Partition: p.Partition}
 	l := d.lane(p, g)
 	if l == nil {
 		return h
@@ -476,7 +476,7 @@ func (d *Dispatcher) Raised(p base.PartitionID) {
 }
 
 // Expire ends deliveries that are overdue, and sessions that were not refreshed.
-func (d *Dispatcher) Expire(now clock.Mono, emit func(Out)) {
+func (d *Dispatcher) Expire(now clock.Mono, emit func(Batch)) {
 	defer d.sumUp()
 	if d.opts.Memory.Full() {
 		byID := func(a, b base.PartitionID) int {
@@ -504,7 +504,7 @@ func (d *Dispatcher) Expire(now clock.Mono, emit func(Out)) {
 			continue
 		}
 		d.drop(s, s.taken)
-		emit(Out{Session: s.id, End: why})
+		emit(Batch{Session: s.id, End: why})
 	}
 }
 
@@ -532,7 +532,7 @@ func (d *Dispatcher) NextReady() int64 {
 // Pump hands out events that are due, to sessions with credits: those that the range's clock has passed, and also the oracle's
 // time, nowMS. Before it hands out anything it calls confirm, once. If confirm returns false, the
 // orderer may have lost its lease, and Pump hands out nothing. It returns true if more events are ready.
-func (d *Dispatcher) Pump(now clock.Mono, r storage.Reader, clockMS, nowMS int64, confirm func() bool, emit func(Out)) (bool, error) {
+func (d *Dispatcher) Pump(now clock.Mono, r storage.Reader, clockMS, nowMS int64, confirm func() bool, emit func(Batch)) (bool, error) {
 	if !slices.ContainsFunc(d.sessions, func(s *session) bool { return s.credit() > 0 }) {
 		return false, nil
 	}
@@ -570,7 +570,7 @@ func (d *Dispatcher) Pump(now clock.Mono, r storage.Reader, clockMS, nowMS int64
 }
 
 // handOut gives the picked events to the lane's sessions with credits, in turn.
-func (d *Dispatcher) handOut(now clock.Mono, nowMS int64, l *lane, picked []pick, emit func(Out)) {
+func (d *Dispatcher) handOut(now clock.Mono, nowMS int64, l *lane, picked []pick, emit func(Batch)) {
 	members := l.withCredit()
 	even := (len(picked) + members - 1) / members
 	for len(picked) > 0 {
@@ -579,7 +579,7 @@ func (d *Dispatcher) handOut(now clock.Mono, nowMS int64, l *lane, picked []pick
 		if len(s.untaken) == 0 {
 			s.moved = now
 		}
-		out := Out{Session: s.id, First: s.sent, Deliveries: make([]wire.Delivery, share)}
+		out := Batch{Session: s.id, First: s.sent, Deliveries: make([]wire.Delivery, share)}
 		for i, p := range picked[:share] {
 			it := p.item
 			if it.handed = true; it.pos.Compare(l.last) > 0 {
@@ -605,9 +605,9 @@ func (d *Dispatcher) handOut(now clock.Mono, nowMS int64, l *lane, picked []pick
 
 // EndAll ends every session, because this replica no longer orders the range, or the range is about to be split. The Dispatcher
 // remembers only what it may have handed out.
-func (d *Dispatcher) EndAll(why *fault.Error, emit func(Out)) {
+func (d *Dispatcher) EndAll(why *fault.Error, emit func(Batch)) {
 	for _, s := range d.sessions {
-		emit(Out{Session: s.id, End: why})
+		emit(Batch{Session: s.id, End: why})
 	}
 	for _, list := range d.lanes {
 		for _, l := range list {

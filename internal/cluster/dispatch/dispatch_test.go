@@ -45,10 +45,10 @@ func (f *fixture) due(p int, n int) []base.Position {
 func (f *fixture) open(id uint64, granted uint64, parts ...base.PartitionID) {
 	f.t.Helper()
 	must(f.t, f.d.Open(f.now, f.e, SessionID{1, id}, parts, 1))
-	f.tell(id, News{Granted: granted})
+	f.tell(id, SessionUpdate{Granted: granted})
 }
 
-func (f *fixture) tell(id uint64, n News) (next uint64) {
+func (f *fixture) tell(id uint64, n SessionUpdate) (next uint64) {
 	f.t.Helper()
 	next, ok := f.d.Refresh(f.now, SessionID{1, id}, n)
 	if !ok {
@@ -65,25 +65,25 @@ func (f *fixture) close(id uint64, returned ...wire.Numbers) {
 
 // pump calls Pump until nothing more is ready and returns what each session got. The
 // applications take everything at once.
-func (f *fixture) pump() map[uint64][]Out {
+func (f *fixture) pump() map[uint64][]Batch {
 	f.t.Helper()
 	got := f.send()
 	for id := range got {
-		f.tell(id, News{Taken: math.MaxUint64})
+		f.tell(id, SessionUpdate{Taken: math.MaxUint64})
 	}
 	return got
 }
 
 // send calls Pump until nothing more is ready and returns what was sent to each session.
-func (f *fixture) send() map[uint64][]Out {
+func (f *fixture) send() map[uint64][]Batch {
 	f.t.Helper()
-	got := make(map[uint64][]Out)
+	got := make(map[uint64][]Batch)
 	for more, rounds := true, 0; more; rounds++ {
 		if rounds > 10_000 {
 			f.t.Fatal("there is always more, and nothing comes")
 		}
 		var err error
-		more, err = f.d.Pump(f.now, f.e, 1000, f.nowMS, func() bool { return true }, func(o Out) {
+		more, err = f.d.Pump(f.now, f.e, 1000, f.nowMS, func() bool { return true }, func(o Batch) {
 			got[o.Session.ID] = append(got[o.Session.ID], o)
 		})
 		must(f.t, err)
@@ -94,7 +94,7 @@ func (f *fixture) send() map[uint64][]Out {
 // expire lets time pass, and has the log take what the dispatcher reports.
 func (f *fixture) expire(d time.Duration) (ended []uint64) {
 	f.now, f.nowMS = f.now.Add(d), f.nowMS+d.Milliseconds()
-	f.d.Expire(f.now, func(o Out) {
+	f.d.Expire(f.now, func(o Batch) {
 		if o.End == nil || o.End.Kind != fault.Unavailable {
 			f.t.Errorf("session %v got %+v from Expire", o.Session, o)
 		}
@@ -138,7 +138,7 @@ func (f *fixture) ack(p int, ps ...base.Position) []timeline.Outcome {
 	return f.settle(&timeline.Settle{Batches: []timeline.SettleBatch{{Partition: modelParts[p], Group: 1, Acks: ps}}})
 }
 
-func positions(outs []Out) (ps []base.Position) {
+func positions(outs []Batch) (ps []base.Position) {
 	for _, o := range outs {
 		for _, d := range o.Deliveries {
 			ps = append(ps, d.Event.Position)
@@ -477,7 +477,7 @@ func TestEventThatKillsItsMembersDies(t *testing.T) {
 		if want := ps[min(int(id)/3, 1):]; !slices.Equal(got, want) {
 			t.Fatalf("member %d got %v, want %v", id, got, want)
 		}
-		f.tell(id, News{Taken: 1})
+		f.tell(id, SessionUpdate{Taken: 1})
 		f.close(id, wire.Numbers{From: 1, To: math.MaxUint64})
 		f.expire(0)
 	}
@@ -497,9 +497,9 @@ func TestDeadlineRunsFromTheTaking(t *testing.T) {
 		t.Fatal("a deadline, and no application has anything")
 	}
 	f.expire(time.Minute)
-	f.tell(1, News{Taken: 2})
-	f.tell(1, News{Taken: 1}) // late
-	f.tell(2, News{Granted: 3})
+	f.tell(1, SessionUpdate{Taken: 2})
+	f.tell(1, SessionUpdate{Taken: 1}) // late
+	f.tell(2, SessionUpdate{Granted: 3})
 	f.expire(9 * time.Second)
 	if got := f.send(); len(got) != 0 {
 		t.Fatalf("returned early: %v", got)
@@ -527,7 +527,7 @@ func TestExtendedDeadline(t *testing.T) {
 	ps := f.due(0, 2)
 	f.open(1, 2, modelParts[0])
 	f.pump()
-	f.tell(1, News{Extended: []wire.Extension{{Position: ps[0], ByMS: 30_000}, {Position: base.Position{DueMS: 7}, ByMS: 1}}})
+	f.tell(1, SessionUpdate{Extended: []wire.Extension{{Position: ps[0], ByMS: 30_000}, {Position: base.Position{DueMS: 7}, ByMS: 1}}})
 	f.open(2, 9, modelParts[0])
 	f.expire(10 * time.Second)
 	if got := positions(f.pump()[2]); !slices.Equal(got, ps[1:]) {
@@ -554,7 +554,7 @@ func TestFlights(t *testing.T) {
 	f.send()
 	f.expire(time.Second)
 	want(wire.Flight{Group: 1, SinceMS: 1000})
-	f.tell(1, News{Taken: 1})
+	f.tell(1, SessionUpdate{Taken: 1})
 	want(wire.Flight{Group: 1, SinceMS: 1000, UntilMS: f.nowMS + 10_000})
 	f.ack(0, ps[0])
 	want()
@@ -567,18 +567,18 @@ func TestReturnedByName(t *testing.T) {
 	ps := f.due(0, 6)
 	f.open(1, 6, modelParts[0])
 	f.send()
-	f.tell(1, News{Taken: 1, Returned: []wire.Numbers{{From: 1, To: 3}, {From: 4, To: 5}, {From: 9, To: 8}}})
+	f.tell(1, SessionUpdate{Taken: 1, Returned: []wire.Numbers{{From: 1, To: 3}, {From: 4, To: 5}, {From: 9, To: 8}}})
 	f.open(2, 10, modelParts[0])
 	got := f.send()[2]
 	if !slices.Equal(positions(got), []base.Position{ps[1], ps[2], ps[4]}) || got[0].Deliveries[0].Attempt != 1 {
 		t.Fatalf("got %+v", got)
 	}
-	f.tell(1, News{Returned: []wire.Numbers{{From: 1, To: 3}}}) // again: others have them now
-	f.d.Return(SessionID{1, 9}, wire.Numbers{To: 5})            // there is no such session
+	f.tell(1, SessionUpdate{Returned: []wire.Numbers{{From: 1, To: 3}}}) // again: others have them now
+	f.d.Return(SessionID{1, 9}, wire.Numbers{To: 5})                     // there is no such session
 	if got := f.send(); len(got) != 0 {
 		t.Fatalf("got %v", got)
 	}
-	if next := f.tell(1, News{}); next != 6 {
+	if next := f.tell(1, SessionUpdate{}); next != 6 {
 		t.Fatalf("the next delivery is %d", next)
 	}
 }
@@ -590,7 +590,7 @@ func TestCloseCountsWhatWasTaken(t *testing.T) {
 	f.open(1, 3, modelParts[0])
 	f.send()
 	f.d.Close(SessionID{1, 1}, []wire.Numbers{{From: 2, To: math.MaxUint64}}, 1)
-	if _, ok := f.d.Refresh(f.now, SessionID{1, 1}, News{}); ok {
+	if _, ok := f.d.Refresh(f.now, SessionID{1, 1}, SessionUpdate{}); ok {
 		t.Fatal("a closed session was refreshed")
 	}
 	f.open(2, 3, modelParts[0])

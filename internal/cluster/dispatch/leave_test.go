@@ -13,7 +13,7 @@ import (
 func (f *fixture) late(d *wire.Delivery) timeline.Outcome {
 	f.t.Helper()
 	return f.settle(&timeline.Settle{Batches: []timeline.SettleBatch{{
-		Partition: d.Partition, Group: 1, Generation: d.Generation, Acks: positions([]Out{{Deliveries: []wire.Delivery{*d}}}), Attempts: []uint32{d.Attempt},
+		Partition: d.Partition, Group: 1, Generation: d.Generation, Acks: positions([]Batch{{Deliveries: []wire.Delivery{*d}}}), Attempts: []uint32{d.Attempt},
 	}}})[0]
 }
 
@@ -24,7 +24,7 @@ func TestLateAckOfAMemberThatLeft(t *testing.T) {
 		f := newOrderedFixture(t, timeline.Policy{})
 		f.keyed("a", "a")
 		first := f.send()[1][0].Deliveries[0]
-		f.tell(1, News{Taken: taken})
+		f.tell(1, SessionUpdate{Taken: taken})
 		f.open(2, 10, modelParts[0])
 		f.open(3, 10, modelParts[0])
 		f.close(1)
@@ -57,7 +57,7 @@ func TestWhatNobodyTookDoesNotAge(t *testing.T) {
 			if list := positions(got); len(list) != len(ps)-i || list[0] != pos {
 				t.Fatalf("mode %d: member %d got %v", mode, i, list)
 			}
-			f.tell(id, News{Taken: 1})
+			f.tell(id, SessionUpdate{Taken: 1})
 			if out := f.late(&got[0].Deliveries[0]); out != timeline.Done {
 				t.Fatalf("mode %d: an ack was answered %d", mode, out)
 			}
@@ -80,7 +80,7 @@ func TestACrashLoopKillsOneEvent(t *testing.T) {
 			if got, want := positions(f.send()[id]), ps[id/3:]; len(got) != len(want) || got[0] != want[0] {
 				t.Fatalf("mode %d: member %d got %v, not %v", mode, id, got, want)
 			}
-			f.tell(id, News{Taken: 1})
+			f.tell(id, SessionUpdate{Taken: 1})
 			f.close(id)
 			f.expire(0)
 		}
@@ -100,9 +100,9 @@ func TestAHungMemberKeepsNothing(t *testing.T) {
 			f.openGroup()
 		}
 		f.send()
-		f.tell(1, News{Taken: 1})
+		f.tell(1, SessionUpdate{Taken: 1})
 		f.expire(5 * time.Second)
-		f.tell(1, News{Extended: nil})
+		f.tell(1, SessionUpdate{Extended: nil})
 		f.open(2, 100, modelParts[0])
 		f.expire(0)
 		got := f.pump()[2]
@@ -120,7 +120,7 @@ func TestAHungMemberKeepsNothing(t *testing.T) {
 		if got := f.pump(); len(got[1]) > 0 || len(got[2]) == 0 {
 			t.Errorf("mode %d: an event went to %v", mode, got)
 		}
-		f.tell(1, News{Taken: 2})
+		f.tell(1, SessionUpdate{Taken: 2})
 		f.due(0, 2)
 		if got := f.pump(); len(got[1]) == 0 {
 			t.Errorf("mode %d: it goes on, and gets nothing: %v", mode, got)
@@ -137,8 +137,8 @@ func TestASlowMemberLosesNothing(t *testing.T) {
 	f.send()
 	f.open(2, 100, modelParts[0])
 	for pulse := range uint64(10) {
-		f.tell(1, News{Pulse: pulse + 1})
-		f.tell(2, News{})
+		f.tell(1, SessionUpdate{Heartbeat: pulse + 1})
+		f.tell(2, SessionUpdate{})
 		f.expire(time.Second)
 		if got := f.send(); len(got) > 0 {
 			t.Fatalf("after %v the other member got %+v", time.Duration(pulse+1)*time.Second, got)

@@ -20,7 +20,7 @@ func TestWhatATransactionAcksWaits(t *testing.T) {
 			item := timeline.Item{Partition: modelParts[0], Ack: &timeline.Ack{Group: 1, Position: at[1]}}
 			p, err := timeline.Prepare(b, base.TimestampAt(1000), &base.TopicPolicy{}, []timeline.Item{item})
 			must(t, err)
-			must(t, p.Refused(base.RequestID{}))
+			must(t, p.Rejected(base.RequestID{}))
 			_, err = p.Mark(base.Holder{Attempt: id})
 			must(t, err)
 			must(t, b.Commit(false))
@@ -61,7 +61,7 @@ func TestWhatWasSettledBehindAGuard(t *testing.T) {
 	skip := timeline.Item{Partition: modelParts[0], Decide: &timeline.Decision{Position: list[0].Position, Skip: true}}
 	p, err := timeline.Prepare(b, base.TimestampAt(1000), &base.TopicPolicy{}, []timeline.Item{skip})
 	must(t, err)
-	must(t, p.Refused(base.RequestID{}))
+	must(t, p.Rejected(base.RequestID{}))
 	_, err = p.Mark(base.Holder{Attempt: id})
 	must(t, err)
 	end := timeline.Ending{View: b, Clock: base.TimestampAt(1000), Policy: &base.TopicPolicy{}, Attempt: id, Committed: base.TimestampAt(2000)}
@@ -70,7 +70,7 @@ func TestWhatWasSettledBehindAGuard(t *testing.T) {
 	must(t, b.Commit(false))
 	must(t, f.d.Released(f.e, modelParts[0]))
 
-	f.tell(1, News{Granted: 10})
+	f.tell(1, SessionUpdate{Granted: 10})
 	if got := positions(f.pump()[1]); !slices.Equal(got, []base.Position{list[3].Position}) {
 		t.Errorf("handed out are %v of %+v", got, list)
 	}

@@ -9,19 +9,19 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-func (f *fixture) handOut(p int) wire.HandOut { return f.d.HandOut(modelParts[p], 1) }
+func (f *fixture) handOut(p int) wire.DeliveryStatus { return f.d.DeliveryStatus(modelParts[p], 1) }
 
 // Once the share of memory is used up, partitions go on with one event at a time, and say why. Without a member
 // a partition keeps no memory then.
 func TestShortMemory(t *testing.T) {
 	memory := admission.NewPool(3 * itemBytes)
 	f := newFixture(t, Options{Memory: memory, BatchEvents: 1}, timeline.Policy{})
-	if h := f.handOut(0); h != (wire.HandOut{}) {
+	if h := f.handOut(0); h != (wire.DeliveryStatus{}) {
 		t.Fatalf("nobody subscribes: %+v", h)
 	}
 	first, second := f.due(0, 10), f.due(1, 10)
 	f.open(1, 100, modelParts[0])
-	if f.pump(); f.handOut(0) != (wire.HandOut{Members: 1, InFlight: 3, Pause: wire.MemoryFull}) {
+	if f.pump(); f.handOut(0) != (wire.DeliveryStatus{Members: 1, InFlight: 3, Pause: wire.MemoryFull}) {
 		t.Fatalf("with room for 3 events: %+v", f.handOut(0))
 	}
 	f.expire(0)
@@ -30,7 +30,7 @@ func TestShortMemory(t *testing.T) {
 	}
 	f.open(2, 100, modelParts[1])
 	for i := range 3 {
-		if f.pump(); f.handOut(1) != (wire.HandOut{Partition: 1, Members: 1, InFlight: 1, Pause: wire.MemoryFull}) {
+		if f.pump(); f.handOut(1) != (wire.DeliveryStatus{Partition: 1, Members: 1, InFlight: 1, Pause: wire.MemoryFull}) {
 			t.Fatalf("after %d events: %+v", i, f.handOut(1))
 		}
 		f.ack(1, second[i])

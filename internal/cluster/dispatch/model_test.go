@@ -140,7 +140,7 @@ func (l *modelLane) begin() {
 	}
 }
 
-func (m *model) emit(o Out) {
+func (m *model) emit(o Batch) {
 	i := slices.IndexFunc(m.sessions, func(s *modelSession) bool { return s.id == o.Session })
 	if i < 0 {
 		m.t.Fatalf("session %v got something and is not open", o.Session)
@@ -319,7 +319,7 @@ func (m *model) open(s *modelSession) {
 	}
 	s.moved = m.now
 	m.sessions = append(m.sessions, s)
-	m.tell(s, News{Granted: s.granted})
+	m.tell(s, SessionUpdate{Granted: s.granted})
 }
 
 // Propose tries again to let lanes of the ordered group hand out.
@@ -348,7 +348,7 @@ func (m *model) openGroups(o *timeline.OpenGroup) {
 	must(m.t, timeline.ApplyOpenGroup(b, o))
 	must(m.t, b.Commit(false))
 	m.d.Opened(o, true)
-	for _, l := range o.Lanes {
+	for _, l := range o.Partitions {
 		if len(m.lanes[laneKey{l.Partition, l.Group}].held) > 0 {
 			m.t.Fatalf("%v was opened and handed out before", l)
 		}
@@ -365,16 +365,16 @@ func (m *model) Refresh(t *rapid.T) {
 	// An old refresh may come late: the sum of credits only rises.
 	granted := s.granted + rapid.Uint64Range(0, 6).Draw(t, "more") - min(s.granted, rapid.Uint64Range(0, 2).Draw(t, "less"))
 	s.granted, s.seen = max(s.granted, granted), m.now
-	n := News{Granted: granted, Taken: rapid.Uint64Range(0, s.sent).Draw(t, "taken"), Pulse: rapid.Uint64Range(0, s.pulse+1).Draw(t, "pulse"), Returned: someNumbers(t, s)}
-	if n.Pulse > s.pulse {
-		s.pulse, s.moved = n.Pulse, m.now
+	n := SessionUpdate{Granted: granted, Taken: rapid.Uint64Range(0, s.sent).Draw(t, "taken"), Heartbeat: rapid.Uint64Range(0, s.pulse+1).Draw(t, "pulse"), Returned: someNumbers(t, s)}
+	if n.Heartbeat > s.pulse {
+		s.pulse, s.moved = n.Heartbeat, m.now
 	}
 	m.giveBack(s, n.Returned)
 	m.take(s, n.Taken)
 	m.tell(s, n)
 }
 
-func (m *model) tell(s *modelSession, n News) {
+func (m *model) tell(s *modelSession, n SessionUpdate) {
 	if next, ok := m.d.Refresh(m.now, s.id, n); !ok || next != s.sent {
 		m.t.Fatalf("session %v was sent %d, not %d, and is open: %v", s.id, s.sent, next, ok)
 	}
@@ -428,7 +428,7 @@ func (m *model) Redrive(t *rapid.T) {
 	}
 	d := rapid.SampledFrom(dead).Draw(t, "letter")
 	b := m.e.NewBatch(true)
-	_, retrying, err := timeline.ApplyLetters(b, &timeline.Letters{Partition: k.part, Group: k.group, Numbers: []uint64{d.Number}, Redrive: true})
+	_, retrying, err := timeline.ApplyDeadLetterOp(b, &timeline.DeadLetterOp{Partition: k.part, Group: k.group, Numbers: []uint64{d.Number}, Redrive: true})
 	must(t, err)
 	must(t, b.Commit(false))
 	for _, pos := range retrying {
@@ -528,7 +528,7 @@ func (m *model) Pump(t *rapid.T) {
 func (m *model) pump(lease bool) {
 	asked := 0
 	clear(m.fresh)
-	_, err := m.d.Pump(m.now, m.e, m.clockMS, m.nowMS, func() bool { asked++; return lease }, func(o Out) {
+	_, err := m.d.Pump(m.now, m.e, m.clockMS, m.nowMS, func() bool { asked++; return lease }, func(o Batch) {
 		if asked != 1 || !lease {
 			m.t.Fatalf("something left with the lease asked %d times and answered %v", asked, lease)
 		}
@@ -608,7 +608,7 @@ func (m *model) spare(k laneKey, l *modelLane, pos base.Position) {
 // still knows what it may have handed out.
 func (m *model) StepDown(t *rapid.T) {
 	ended := map[SessionID]bool{}
-	m.d.EndAll(fault.NotLeaderOf(1, 2), func(o Out) { ended[o.Session] = o.End != nil })
+	m.d.EndAll(fault.NotLeaderOf(1, 2), func(o Batch) { ended[o.Session] = o.End != nil })
 	for _, s := range m.sessions {
 		if !ended[s.id] {
 			t.Fatalf("session %v was not told", s.id)

@@ -98,7 +98,7 @@ func (d *Dispatcher) Opening() *timeline.OpenGroup {
 	if len(d.sealed) == 0 {
 		return nil
 	}
-	o := &timeline.OpenGroup{Lanes: d.sealed}
+	o := &timeline.OpenGroup{Partitions: d.sealed}
 	d.sealed = nil
 	return o
 }
@@ -106,10 +106,10 @@ func (d *Dispatcher) Opening() *timeline.OpenGroup {
 // Opened says whether a command of Opening was applied. If not, Opening returns its lanes again.
 func (d *Dispatcher) Opened(o *timeline.OpenGroup, applied bool) {
 	if !applied {
-		d.sealed = append(d.sealed, o.Lanes...)
+		d.sealed = append(d.sealed, o.Partitions...)
 		return
 	}
-	for _, id := range o.Lanes {
+	for _, id := range o.Partitions {
 		d.opened[id] = true
 		if l := d.lane(id.Partition, id.Group); l != nil {
 			l.sealed = false
@@ -120,7 +120,7 @@ func (d *Dispatcher) Opened(o *timeline.OpenGroup, applied bool) {
 // seal keeps a new lane of an ordered group from handing out anything until the log has raised the group's generation. That
 // is needed once, because the log learns of all deliveries of this orderer that are lost.
 func (l *lane) seal() {
-	id := timeline.Lane{Partition: l.partition, Group: l.group.Group}
+	id := timeline.GroupPartition{Partition: l.partition, Group: l.group.Group}
 	opened, asked := l.of.opened[id]
 	if l.sealed = !opened; !asked {
 		l.of.opened[id] = false

@@ -90,7 +90,7 @@ func TestAKeyWithManyEventsHoldsUpOthers(t *testing.T) {
 		}
 	}
 	sent(ps[0])
-	if h := f.d.HandOut(modelParts[0], 1); h.Pause != wire.RetryFull {
+	if h := f.d.DeliveryStatus(modelParts[0], 1); h.Pause != wire.RetryFull {
 		t.Fatalf("%+v", h)
 	}
 	f.done(ps[0])

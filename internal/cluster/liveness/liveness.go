@@ -60,13 +60,13 @@ func (r *Reporter) Report() *wire.Heartbeat {
 		leader, _ := d.ReplicaOn(v.Leader)
 		size := r.Store.Size(id)
 		now := allocator.Replica{
-			Range: d.Range, Replica: v.Replica, Orderer: v.Serving, Leader: leader.Replica,
+			Range: d.Range, Replica: v.Replica, IsLeader: v.Serving, Leader: leader.Replica,
 			Term: v.Term, Applied: v.Applied.Index, Commit: v.Commit, Last: v.Last, Bytes: size.Bytes, Live: size.Live,
 			ConfigEpoch: v.Epoch(), SpanEpoch: d.SpanEpoch, NextDueMS: v.NextDueMS, Next: v.Next,
 			Active: v.Place.Active, Effective: v.Place.Effective, Saved: v.Place.Saved, WaitsFor: v.Place.WaitsFor, Writes: v.Place.Writes, EntrySize: v.Place.EntrySize,
 		}
 		if r.Store.Level() >= command.HistoryLevel {
-			if now.Horizon = v.Horizon; v.OldCounted {
+			if now.GCThreshold = v.GCThreshold; v.OldCounted {
 				now.Old = uint64(max(0, v.Old))
 			}
 		}
@@ -88,7 +88,7 @@ func (r *Reporter) Report() *wire.Heartbeat {
 
 // due returns the ranges that the next heartbeat may have to name, by id.
 func (r *Reporter) due() []base.RangeID {
-	list := r.Store.News().Take()
+	list := r.Store.Changes().Take()
 	if r.told == nil {
 		r.told, r.again = make(map[base.RangeID]told), clock.NewWheel[base.RangeID](time.Millisecond, r.sent)
 		for _, v := range r.Store.Replicas() {
@@ -101,8 +101,8 @@ func (r *Reporter) due() []base.RangeID {
 	return slices.Compact(list)
 }
 
-// CarryOut makes the changes of an answer to a heartbeat.
-func (r *Reporter) CarryOut(reply *wire.HeartbeatReply) error {
+// Execute makes the changes of an answer to a heartbeat.
+func (r *Reporter) Execute(reply *wire.HeartbeatReply) error {
 	if reply.Resend {
 		r.told = nil
 	}
@@ -129,7 +129,7 @@ func (r *Reporter) CarryOut(reply *wire.HeartbeatReply) error {
 		}
 	}
 	for _, m := range reply.Transfer {
-		r.Store.TransferOrderer(m.Range, m.To)
+		r.Store.TransferLeadership(m.Range, m.To)
 	}
 	return errors.Join(append(errs, r.Store.Forget(reply.Forget, reply.AsOf))...)
 }

@@ -77,7 +77,7 @@ func (n *node) pass(d time.Duration) {
 func (n *node) work() {
 	for _, w := range n.Store.Workers() {
 		for w.Pending() || w.NextWake() <= n.clock.Mono() {
-			w.Turn()
+			w.Iterate()
 			n.Store.Committer().Commit()
 		}
 	}
@@ -146,7 +146,7 @@ func TestOrdersThatComeTooEarly(t *testing.T) {
 	n := newNode(t, 1)
 	d := *n.Store.Replica(10).Descriptor
 	d.Range = 30
-	if err := n.CarryOut(&wire.HeartbeatReply{AsOf: base.MaxTimestamp, Create: []base.RangeDescriptor{d}}); err != nil || n.Store.Replica(30) != nil {
+	if err := n.Execute(&wire.HeartbeatReply{AsOf: base.MaxTimestamp, Create: []base.RangeDescriptor{d}}); err != nil || n.Store.Replica(30) != nil {
 		t.Errorf("the order ended with: %v", err)
 	}
 }
@@ -174,7 +174,7 @@ func TestAReplicaThatBeginsAnEpochSeemsToHaveNoPartInTheOneBefore(t *testing.T) 
 		t.Helper()
 		for range 1000 {
 			for _, w := range n.Store.Workers() {
-				w.Turn()
+				w.Iterate()
 			}
 			if n.Store.Replica(id) != nil {
 				break
@@ -199,7 +199,7 @@ func TestAReplicaThatBeginsAnEpochSeemsToHaveNoPartInTheOneBefore(t *testing.T) 
 		t.Fatal(err)
 	}
 	n.Store.Propose(0, 10, env, 0, func(res command.Result, err error) {
-		if err != nil || res.Refusal != nil {
+		if err != nil || res.Rejection != nil {
 			t.Errorf("%+v, %v", res, err)
 		}
 	})

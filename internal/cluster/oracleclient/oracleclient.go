@@ -66,9 +66,9 @@ func New(o Options) *Fetcher {
 	return f
 }
 
-// FetchStamps fetches n consecutive timestamps that are above all issued before the call. done
+// FetchTimestamps fetches n consecutive timestamps that are above all issued before the call. done
 // must not block.
-func (f *Fetcher) FetchStamps(n int, done func(first base.Timestamp, err error)) {
+func (f *Fetcher) FetchTimestamps(n int, done func(first base.Timestamp, err error)) {
 	if f.requests.Add(struct{}{}, request{n, done}) {
 		f.fetch()
 	}
@@ -105,7 +105,7 @@ func (f *Fetcher) OracleTime() (now int64) {
 // reached calls use with a time that the oracle has surely reached, if there is one. mu is held then.
 // If the last oracle time is old, or there is none, reached fetches another one for later.
 func (f *Fetcher) reached(use func(ms int64)) {
-	now := f.opts.Clock.Lately()
+	now := f.opts.Clock.Coarse()
 	f.mu.Lock()
 	age := max(0, now.Sub(f.anchorAt))
 	renew := (f.anchorMS == 0 || age > anchorLife) && (f.renewed == 0 || now.Sub(f.renewed) > fetchTimeout)
@@ -117,7 +117,7 @@ func (f *Fetcher) reached(use func(ms int64)) {
 	}
 	f.mu.Unlock()
 	if renew {
-		f.FetchStamps(1, func(base.Timestamp, error) {})
+		f.FetchTimestamps(1, func(base.Timestamp, error) {})
 	}
 }
 
@@ -134,8 +134,8 @@ func (f *Fetcher) fetch() {
 	f.mu.Lock()
 	to := f.candidate()
 	f.mu.Unlock()
-	m, began := wire.Stamps{N: uint32(total)}, f.opts.Clock.Mono()
-	f.opts.Peers.Call(to, wire.MethodStamps, base.SystemRange, m.Append(nil), fetchTimeout, func(body []byte, err error) {
+	m, began := wire.Timestamps{N: uint32(total)}, f.opts.Clock.Mono()
+	f.opts.Peers.Call(to, wire.MethodTimestamps, base.SystemRange, m.Append(nil), fetchTimeout, func(body []byte, err error) {
 		first, err := f.learn(to, began, body, err)
 		for _, r := range batch {
 			r.done(first, err)
@@ -170,7 +170,7 @@ func (f *Fetcher) candidate() base.NodeID {
 
 // learn takes the answer of a node: timestamps, or a failure that may name the oracle's node. began is when it was asked.
 func (f *Fetcher) learn(from base.NodeID, began clock.Mono, body []byte, err error) (first base.Timestamp, _ error) {
-	var m wire.StampsReply
+	var m wire.TimestampsReply
 	if err == nil {
 		err = m.Decode(body)
 	}

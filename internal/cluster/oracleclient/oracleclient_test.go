@@ -48,7 +48,7 @@ func TestAnOldLeaderIsAskedOnce(t *testing.T) {
 		if to := f.candidate(); to != 3 {
 			t.Errorf("asks node %d, not the oracle's", to)
 		}
-		if _, err := f.learn(3, 0, (&wire.StampsReply{First: 1 << 30}).Append(nil), nil); err != nil {
+		if _, err := f.learn(3, 0, (&wire.TimestampsReply{First: 1 << 30}).Append(nil), nil); err != nil {
 			t.Fatal(err)
 		}
 	}
@@ -73,7 +73,7 @@ func TestRequestsShareTheNextFetch(t *testing.T) {
 	})
 	got := make(map[int]base.Timestamp)
 	fetch := func(n int) {
-		f.FetchStamps(n, func(first base.Timestamp, err error) {
+		f.FetchTimestamps(n, func(first base.Timestamp, err error) {
 			if err != nil {
 				t.Error(err)
 			}
@@ -81,7 +81,7 @@ func TestRequestsShareTheNextFetch(t *testing.T) {
 		})
 	}
 	answer := func(call int, first base.Timestamp) {
-		body := (&wire.StampsReply{First: first}).Append(nil)
+		body := (&wire.TimestampsReply{First: first}).Append(nil)
 		peers.Receive(2, []wire.Message{{Reply: &wire.Reply{ID: w.calls[call].ID, Body: body}}})
 	}
 	for n := 1; n <= 4; n++ {
@@ -91,7 +91,7 @@ func TestRequestsShareTheNextFetch(t *testing.T) {
 		t.Fatalf("%d fetches are under way", len(w.calls))
 	}
 	answer(1, 200)
-	var m wire.Stamps
+	var m wire.Timestamps
 	if err := m.Decode(w.calls[2].Body); err != nil || m.N != 3+4 || len(w.calls) != 3 {
 		t.Fatalf("the next fetch of %d is for %d timestamps, %v", len(w.calls), m.N, err)
 	}
@@ -156,7 +156,7 @@ func TestNewRequests(t *testing.T) {
 		t.Fatalf("a node without a time asks %d times for one", len(w.calls))
 	}
 	seen := base.TimestampAt(5000) + 7
-	peers.Receive(2, []wire.Message{{Reply: &wire.Reply{ID: w.calls[0].ID, Body: (&wire.StampsReply{First: seen}).Append(nil)}}})
+	peers.Receive(2, []wire.Message{{Reply: &wire.Reply{ID: w.calls[0].ID, Body: (&wire.TimestampsReply{First: seen}).Append(nil)}}})
 
 	last, start := base.RequestID{}, hand.Mono()
 	for _, after := range []time.Duration{0, 0, time.Millisecond, 9 * time.Second, time.Minute, 0} {
@@ -176,7 +176,7 @@ func TestNewRequests(t *testing.T) {
 	}
 	// The next oracle is behind: numbers go on from its time, under another name.
 	behind := base.TimestampAt(last.Since().Millis() - 1000)
-	peers.Receive(2, []wire.Message{{Reply: &wire.Reply{ID: w.calls[1].ID, Body: (&wire.StampsReply{First: behind}).Append(nil)}}})
+	peers.Receive(2, []wire.Message{{Reply: &wire.Reply{ID: w.calls[1].ID, Body: (&wire.TimestampsReply{First: behind}).Append(nil)}}})
 	if id := f.NewRequest(); id.Since() > behind || id.Client == last.Client {
 		t.Errorf("%v follows %v, and the oracle is at %v", id, last, behind)
 	}

@@ -39,7 +39,7 @@ func (t *owners) changeAccess(r *request, ask *wire.ChangeAccess) error {
 			r.answer(nil, err)
 			return
 		}
-		ends := t.now.Add(wire.RightsLast)
+		ends := t.now.Add(wire.PermissionsValidity)
 		if !before.On {
 			ends = never
 		}
@@ -68,7 +68,7 @@ func (t *owners) inForce(r *request, change uint64, ends clock.Mono) {
 	for _, n := range t.view.Catalogue.Nodes.All() {
 		known, until := t.rights[n.Node], ends
 		if ends != never { // an earlier placement may have answered the node until this one began
-			until = min(ends, max(known.heard, t.view.Since).Add(wire.RightsLast))
+			until = min(ends, max(known.heard, t.view.Since).Add(wire.PermissionsValidity))
 		}
 		if known.change < change && until > t.now {
 			silent, last = append(silent, n.Node), max(last, until)
@@ -77,7 +77,7 @@ func (t *owners) inForce(r *request, change uint64, ends clock.Mono) {
 	reply := &wire.PlacementReply{}
 	switch {
 	case len(silent) == 0:
-	case r.until != 0 && t.now.Add(answerEarly) >= r.until || t.now.Sub(r.came) > wire.RightsLast:
+	case r.until != 0 && t.now.Add(answerEarly) >= r.until || t.now.Sub(r.came) > wire.PermissionsValidity:
 		reply.Pending = fmt.Sprintf("nodes %v have not heard of it, and let everybody do everything until they do", silent)
 		if last != never {
 			reply.Pending = fmt.Sprintf("nodes %v have not heard of it, and may go by the rights before for %v more", silent, last.Sub(t.now).Round(time.Second))

@@ -54,7 +54,7 @@ func TestRightsAreInForceWhenAcknowledged(t *testing.T) {
 	}
 	// Once it has been silent for so long that its rights have ended, nobody waits for it.
 	in(p, func() bool {
-		ago := p.now.Add(-wire.RightsLast)
+		ago := p.now.Add(-wire.PermissionsValidity)
 		p.term.rights[1], p.term.view.Since = rightsOf{1, ago}, ago
 		return true
 	})

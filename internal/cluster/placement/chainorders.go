@@ -27,21 +27,21 @@ func (t *chains) order(r *request, o *allocator.ChainOrder) error {
 		again("another change is under way")
 		return nil
 	}
-	step, loses, err := t.view.Look(t.now).Order(o)
+	step, loses, err := t.view.Pass(t.now).Order(o)
 	switch {
 	case err != nil:
 		return err
 	case loses != "" && (o.Dry || !o.Loses):
 		t.warn(r, o, loses)
-	case step.Why == "" || o.Dry:
+	case step.Reason == "" || o.Dry:
 		t.show(r, o.Range, "")
 	case !t.begin(step): // until others surely answer no reads any more
-		again(step.Why)
+		again(step.Reason)
 	default:
 		t.write([]allocator.ChainStep{step}, func(err error) {
 			switch {
 			case fault.KindOf(err) == fault.Conflict, err == nil && step.More:
-				again(step.Why)
+				again(step.Reason)
 			case err != nil:
 				r.answer(nil, err)
 			default:
@@ -54,7 +54,7 @@ func (t *chains) order(r *request, o *allocator.ChainOrder) error {
 
 // show answers with a chain as it is now.
 func (t *chains) show(r *request, id base.RangeID, loses string) {
-	c, err := t.view.Look(t.now).ChainState(id)
+	c, err := t.view.Pass(t.now).ChainState(id)
 	r.answer(&wire.PlacementReply{Chains: []allocator.ChainState{c}, Loses: loses}, err)
 }
 

@@ -41,11 +41,11 @@ func (t *chains) carryOut(steps []allocator.ChainStep) {
 // is to be written.
 func (t *chains) begin(s allocator.ChainStep) bool {
 	past := t.view.Pasts.Of(s.Range)
-	news := past.Why != s.Why
+	news := past.Reason != s.Reason
 	past.Decided(s.Chain, s.Decision, t.now)
 	if s.Record == nil && s.Fence.Replica == 0 {
 		if news {
-			t.opts.Logger.Warn("a chain waits for a node", "range", s.Range, "node", s.Waits, "why", s.Why)
+			t.opts.Logger.Warn("a chain waits for a node", "range", s.Range, "node", s.Waits, "why", s.Reason)
 		}
 		return false
 	}
@@ -53,7 +53,7 @@ func (t *chains) begin(s allocator.ChainStep) bool {
 	if s.Record != nil {
 		return true
 	}
-	t.opts.Logger.Info("a replica is to take no part in its chain", "range", s.Range, "node", s.Fence.Node, "why", s.Why)
+	t.opts.Logger.Info("a replica is to take no part in its chain", "range", s.Range, "node", s.Fence.Node, "why", s.Reason)
 	t.call(s.Fence.Node, wire.MethodFence, s.Range, &wire.Fence{Epoch: s.Chain.Epoch}, fenceTimeout, func(err error) {
 		delete(t.changing, s.Range)
 		if err != nil {
@@ -116,7 +116,7 @@ func (t *chains) write(steps []allocator.ChainStep, done func(error)) {
 			next := *d
 			s.Record.Install(&next)
 			next.Protocol, next.Target = cmp.Or(s.Protocol, d.Protocol), s.Target
-			t.opts.Logger.Info("a chain gets its next record", "range", s.Range, "epoch", next.ConfigEpoch, "why", s.Why, "members", next.Replicas)
+			t.opts.Logger.Info("a chain gets its next record", "range", s.Range, "epoch", next.ConfigEpoch, "why", s.Reason, "members", next.Replicas)
 			ops = append(ops, put(catalogue.RangeKey(next.Span), catalogue.RangeTable.Encode(&next)))
 			if s.Then != nil {
 				ops = append(ops, put(catalogue.MoveKey(s.Range), catalogue.MoveTable.Encode(s.Then)))
@@ -161,13 +161,13 @@ func (t *chains) lease(r *request, from *catalogue.Node, reply *wire.HeartbeatRe
 		reply.Except = nil
 	}
 	grants := !reply.Resend && reads && t.view.Nodes[from.Node].Chained() && t.view.Leases.Grant(from.Node, from.Instance, t.now)
-	if !grants && reply.Rights == 0 {
+	if !grants && reply.Permissions == 0 {
 		r.answer(reply, nil)
 		return
 	}
-	t.call(t.opts.Store.Node(), wire.MethodBarrier, base.SystemRange, &wire.Barrier{Newest: true}, confirmTimeout, func(err error) {
+	t.call(t.opts.Store.Node(), wire.MethodReadIndex, base.SystemRange, &wire.ReadIndex{Newest: true}, confirmTimeout, func(err error) {
 		if reply.Lease = grants && err == nil; err != nil {
-			reply.Rights = 0
+			reply.Permissions = 0
 		}
 		r.answer(reply, nil)
 	})

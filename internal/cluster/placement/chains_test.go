@@ -146,7 +146,7 @@ func TestOneChangeAtATime(t *testing.T) {
 		d := p.term.view.Catalogue.Range(3)
 		next := replication.ConfigurationOf(d)
 		next.Epoch++
-		step := allocator.ChainStep{Range: d.Range, Chain: &allocator.Chain{Epoch: d.ConfigEpoch}, Decision: allocator.Decision{Record: &next, Why: "a test"}}
+		step := allocator.ChainStep{Range: d.Range, Chain: &allocator.Chain{Epoch: d.ConfigEpoch}, Decision: allocator.Decision{Record: &next, Reason: "a test"}}
 		c := &p.term.chains
 		c.begin(step)
 		c.write([]allocator.ChainStep{step}, func(err error) { written <- err })
@@ -169,7 +169,7 @@ func TestLooksThatRequestsWaitFor(t *testing.T) {
 	due := in(p, func() clock.Mono {
 		term := p.term
 		dies := p.now.Add(planEvery / 2)
-		term.view.Nodes[1].Heard = dies.Add(-p.opts.DeadAfter)
+		term.view.Nodes[1].LastHeard = dies.Add(-p.opts.DeadAfter)
 		term.looks.due = p.now
 		term.tick()
 		if term.looks.due != dies+1 {

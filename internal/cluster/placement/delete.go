@@ -91,7 +91,7 @@ func (t *owners) deletion(order catalogue.Deletion) *deletion {
 		d.records = append(d.records, base.PointSpan(catalogue.OriginKey(0, topic.ID)))
 	} else if k := t.view.Catalogue.Keyspace(order.Keyspace); k != nil {
 		d.what, d.reply, d.whole = fmt.Sprintf("keyspace %q", k.Name), &wire.PlacementReply{Keyspace: k}, keys.KeyspaceSpan(k.ID)
-		d.records = []base.Span{base.PointSpan(catalogue.KeyspaceKey(k.Name)), base.PointSpan(catalogue.HorizonKey(k.ID))}
+		d.records = []base.Span{base.PointSpan(catalogue.KeyspaceKey(k.Name)), base.PointSpan(catalogue.GCThresholdKey(k.ID))}
 	}
 	return d
 }

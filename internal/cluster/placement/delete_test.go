@@ -237,9 +237,9 @@ func TestADeletionWaitsForTransactions(t *testing.T) {
 				t.Errorf("a new transaction: %v", err)
 			}
 			ended, err := p.propose(t, owns, command.Header{Kind: command.KindResolve, SpanEpoch: 1}, &twophase.Resolve{Outcomes: []twophase.Outcome{
-				{Attempt: base.Attempt{Expires: base.MaxTimestamp, Random: 7}, Anchor: x.key, Committed: res.Answers[0].At, Spans: []base.Span{base.PointSpan(x.key)}, Last: true},
+				{Attempt: base.Attempt{Expires: base.MaxTimestamp, Random: 7}, Anchor: x.key, Committed: res.Responses[0].At, Spans: []base.Span{base.PointSpan(x.key)}, Last: true},
 			}})
-			if err != nil || ended.Answers[0].State != twophase.Committed {
+			if err != nil || ended.Responses[0].State != twophase.Committed {
 				t.Errorf("the transaction ends: %+v, %v", ended, err)
 			}
 			if err := <-deleted; err != nil && fault.KindOf(err) != fault.UnknownOutcome { // it may take longer than its caller waits

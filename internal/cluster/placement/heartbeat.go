@@ -48,8 +48,8 @@ func (t *term) heartbeat(r *request, from base.NodeID, body []byte) error {
 // the reporting node should make.
 func (t *term) hear(from base.NodeID, report *wire.Heartbeat) *wire.HeartbeatReply {
 	cat := t.view.Catalogue
-	t.rights[from] = rightsOf{report.Rights, t.now}
-	reply := &wire.HeartbeatReply{AsOf: t.asOf, SnapshotRate: t.view.Snapshots, Rights: cat.Rules.Changes}
+	t.rights[from] = rightsOf{report.Permissions, t.now}
+	reply := &wire.HeartbeatReply{AsOf: t.asOf, SnapshotRate: t.view.Snapshots, Permissions: cat.Rules.Changes}
 	if report.Knows < t.nodesAt {
 		reply.Nodes = t.nodes()
 	}
@@ -65,13 +65,13 @@ func (t *term) hear(from base.NodeID, report *wire.Heartbeat) *wire.HeartbeatRep
 	}
 	if node := t.view.Nodes[from]; !report.Full && (node == nil || report.Node.Incarnation != node.Process || report.Number != node.Number+1) {
 		if node != nil {
-			node.Heard = t.now
+			node.LastHeard = t.now
 		}
 		reply.Resend = true
 		return reply
 	}
 	node := t.view.Report(from, report.Full, report.Replicas, report.Gone)
-	node.Heard, node.Knows, node.Capacity = t.now, report.Knows, report.Capacity
+	node.LastHeard, node.Knows, node.Capacity = t.now, report.Knows, report.Capacity
 	node.Process, node.Number, node.Stopping = report.Node.Incarnation, report.Number, report.Stopping
 	if slices.ContainsFunc(report.Replicas, func(r allocator.Replica) bool { return r.Next != 0 }) {
 		t.looks.at(t.now) // requests wait for the record by which the range goes on

@@ -32,23 +32,23 @@ func (t *histories) changes(k base.KeyspaceID) bool {
 	return false
 }
 
-func (t *histories) raise(look *allocator.Look) {
+func (t *histories) raise(look *allocator.Pass) {
 	if t.writing || len(look.Aged(t.opts.Store.Clock().WallMS())) == 0 { // writing: perhaps a policy that keeps more
 		return
 	}
-	nowMS := t.opts.Store.Stamps().OracleTime() // costs a request at times, so it comes second
+	nowMS := t.opts.Store.Timestamps().OracleTime() // costs a request at times, so it comes second
 	for _, d := range look.Aged(nowMS) {
 		if t.raising[d.Range] {
 			continue
 		}
-		body := &command.SetHorizon{Span: d.Span, Horizon: base.TimestampAt(nowMS - d.Keeps)}
-		env, err := command.Encode(command.Header{Kind: command.KindSetHorizon, SpanEpoch: d.SpanEpoch, Time: base.TimestampAt(nowMS)}, body)
+		body := &command.SetGCThreshold{Span: d.Span, GCThreshold: base.TimestampAt(nowMS - d.Keeps)}
+		env, err := command.Encode(command.Header{Kind: command.KindSetGCThreshold, SpanEpoch: d.SpanEpoch, Time: base.TimestampAt(nowMS)}, body)
 		if err != nil {
 			t.opts.Logger.Warn("a horizon does not encode", "range", d.Range, "err", err)
 			continue
 		}
 		t.raising[d.Range] = true
-		t.opts.Peers.Call(d.Orderer, wire.MethodPropose, d.Range, env, horizonTimeout, func(_ []byte, err error) {
+		t.opts.Peers.Call(d.Leader, wire.MethodPropose, d.Range, env, horizonTimeout, func(_ []byte, err error) {
 			t.box.post(func() {
 				t.opts.Logger.Debug("a range gives up history", "range", d.Range, "keeps", time.Duration(d.Keeps)*time.Millisecond, "err", err)
 				t.after(horizonKnown, func() { delete(t.raising, d.Range) })

@@ -96,7 +96,7 @@ func (t *owners) alterKeyspace(r *request, ask *wire.AlterKeyspace) error {
 			t.after(moveAgain, func() { t.submit(r) })
 			return nil
 		}
-		k.Alter(*ask.History, t.opts.Store.Stamps().OracleTime())
+		k.Alter(*ask.History, t.opts.Store.Timestamps().OracleTime())
 	}
 	if k.ID == base.DefaultKeyspace && ask.SplitBytes != nil {
 		if ready, err := t.reached(command.TwophaseLevel, "transactions over several ranges", r); !ready {
@@ -115,7 +115,7 @@ func (t *owners) mayPass(r *request, owned base.Span, from, to base.Protocol) (b
 	if ok, err := t.knows(to, r); !ok {
 		return false, err
 	}
-	err := t.view.Look(t.now).MayPass(catalogue.RangesOf(owned), from)
+	err := t.view.Pass(t.now).MayChangeProtocol(catalogue.RangesOf(owned), from)
 	return err == nil, err
 }
 

@@ -83,7 +83,7 @@ func TestDeletedNamesAreForgotten(t *testing.T) {
 	report := func() (gone bool) {
 		return in(p, func() bool {
 			node, gone := p.term.view.Nodes[1], p.term.view.Catalogue.Keyspace(3) == nil
-			if node.Heard = p.now; !gone {
+			if node.LastHeard = p.now; !gone {
 				node.Knows = p.term.asOf
 			}
 			return gone
@@ -181,21 +181,21 @@ func TestHistoryChangesBetweenHorizons(t *testing.T) {
 		return in(p, func() catalogue.History { return p.term.view.Catalogue.Keyspace(base.DefaultKeyspace).History })
 	}
 	raising(true)
-	ask := &wire.PlacementRequest{AlterKeyspace: &wire.AlterKeyspace{Name: "default", History: new(catalogue.LeastHistory)}}
+	ask := &wire.PlacementRequest{AlterKeyspace: &wire.AlterKeyspace{Name: "default", History: new(catalogue.MinHistory)}}
 	altered := p.doFor(20*time.Second, ask)
 	// Requests are taken in order, so the first has been looked at once the second is answered.
 	if _, err := p.do(&wire.PlacementRequest{AlterKeyspace: &wire.AlterKeyspace{Name: "default"}}); err != nil || history() != catalogue.HistoryForever {
 		t.Fatalf("it has the history %d: %v", history(), err)
 	}
 	raising(false)
-	if _, err := altered(); err != nil || history() != catalogue.LeastHistory {
+	if _, err := altered(); err != nil || history() != catalogue.MinHistory {
 		t.Errorf("it has the history %d: %v", history(), err)
 	}
 	// An order of an earlier leader of placement may arrive at any time. So a longer history does not promise what that one allowed to go.
-	before := p.opts.Store.Stamps().OracleTime()
+	before := p.opts.Store.Timestamps().OracleTime()
 	longer, err := p.do(&wire.PlacementRequest{AlterKeyspace: &wire.AlterKeyspace{Name: "default", History: new(catalogue.HistoryForever)}})
 	since := in(p, func() int64 { return p.term.view.Catalogue.Keyspace(base.DefaultKeyspace).SinceMS })
-	if err != nil || since < before-int64(catalogue.LeastHistory) {
-		t.Errorf("%+v is complete since %d, %v; an order may raise the horizon to %d", longer, since, err, before-int64(catalogue.LeastHistory))
+	if err != nil || since < before-int64(catalogue.MinHistory) {
+		t.Errorf("%+v is complete since %d, %v; an order may raise the horizon to %d", longer, since, err, before-int64(catalogue.MinHistory))
 	}
 }

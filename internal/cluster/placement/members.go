@@ -41,19 +41,19 @@ func (t *looks) at(at clock.Mono) {
 func (t *looks) plan() {
 	t.last, t.due = t.now, t.now.Add(planEvery)
 	t.raiseLevel()
-	look := t.view.Look(t.now)
+	look := t.view.Pass(t.now)
 	t.operators.watch(look.Operators())
 	t.transfers = look.Leaders()
 	t.changeMembers(look.Members())
 	steps := look.Chains()
 	t.opts.Observe.ChainsUnavailable(allocator.Unavailable(steps))
-	t.chains.carryOut(append(steps, look.Passages()...))
+	t.chains.carryOut(append(steps, look.ProtocolChanges()...))
 	t.chains.endLogs(look.Endings())
 	t.owners.goOn()
 	t.operators.endMoves(look.Ended())
 	t.sizes.splitLarge(look.Large())
 	t.histories.raise(look)
-	t.at(look.NextSilence())
+	t.at(look.NextTimeout())
 }
 
 // changeMembers has orderers carry out the next steps of ranges that need other members. A change is
@@ -64,7 +64,7 @@ func (t *looks) changeMembers(changes []allocator.Change) {
 			continue
 		}
 		t.changing[x.Range] = true
-		log := t.opts.Logger.With("range", x.Range, "why", x.Why)
+		log := t.opts.Logger.With("range", x.Range, "why", x.Reason)
 		log.Info("a range changes its members", "members", x.Members)
 		t.call(x.To, wire.MethodChangeMembers, x.Range, &x.Change, replicaTimeout, func(err error) {
 			delete(t.changing, x.Range)

@@ -31,7 +31,7 @@ func (t *operators) orderMove(r *request, m catalogue.Move) error {
 	if !t.complete(r) {
 		return nil
 	}
-	if err := t.view.Look(t.now).MayMove(m); err != nil {
+	if err := t.view.Pass(t.now).MayMove(m); err != nil {
 		return err
 	}
 	settled := func(r base.ReplicaDescriptor) bool { return r.Role.Settled() }
@@ -58,7 +58,7 @@ func (t *operators) awaitTransfer(r *request, m catalogue.Move) {
 	switch {
 	case t.Placement.term != t.term: // the range was the system range, and placement moved with it
 		r.answer(nil, notReady())
-	case t.view.Orderer(m.Range, t.now) == m.To:
+	case t.view.Leader(m.Range, t.now) == m.To:
 		r.answer(&wire.PlacementReply{}, nil)
 	case t.view.Catalogue.Moves.Get(catalogue.MoveKey(m.Range)) == nil:
 		r.answer(nil, fault.New(fault.Unavailable, "node %d could not take over range %d", m.To, m.Range).OnRange(m.Range).
@@ -76,7 +76,7 @@ func (t *operators) cancelMove(r *request, id base.RangeID) error {
 	if t.view.Catalogue.Moves.Get(catalogue.MoveKey(id)) != nil {
 		return t.commit(r, &wire.PlacementReply{}, remove(base.PointSpan(catalogue.MoveKey(id))))
 	}
-	all := t.view.Look(t.now).Operators()
+	all := t.view.Pass(t.now).Operators()
 	i := slices.IndexFunc(all, func(o allocator.Operator) bool { return o.Range == id })
 	if i < 0 {
 		return fault.New(fault.NotFound, "there is no operator %d", id).WithRemedy("see almanac cluster operators --all")
@@ -130,7 +130,7 @@ func (t *operators) watch(all []allocator.Operator) {
 }
 
 func (t *operators) all() (list []wire.Operator) {
-	for _, o := range t.view.Look(t.now).Operators() {
+	for _, o := range t.view.Pass(t.now).Operators() {
 		x := wire.Operator{Operator: o, Stuck: t.stuck(o)}
 		if w, ok := t.watched[o.Range]; ok {
 			x.Age = t.now.Sub(w.began)
@@ -152,7 +152,7 @@ func (t *operators) unfinished() (list []wire.Problem) {
 		list = append(list, wire.Problem{Nodes: []base.NodeID{d.Node},
 			Text: fmt.Sprintf("node %d is being drained: %d ranges still have replicas there, and it leads %d", d.Node, s.Ranges, s.Leaders)})
 	}
-	for _, o := range t.view.Look(t.now).Operators() {
+	for _, o := range t.view.Pass(t.now).Operators() {
 		if t.stuck(o) {
 			list = append(list, wire.Problem{Ranges: []base.RangeID{o.Range},
 				Text: fmt.Sprintf("range %d should change its replicas because %s, and has made no progress for %v", o.Range, o.Reason, stuckAfter)})

@@ -36,7 +36,7 @@ func (t *operators) orderNode(r *request, ask *wire.NodeOrder) error {
 		}
 		ops = []mvcc.Op{put(catalogue.DrainKey(ask.Node), catalogue.DrainTable.Encode(&drain))}
 	case wire.RemoveNode:
-		if !t.view.Heard(r.came, t.now) { // a node that died a moment ago must not count as living
+		if !t.view.LastHeard(r.came, t.now) { // a node that died a moment ago must not count as living
 			t.after(moveAgain, func() { t.submit(r) })
 			return nil
 		}

@@ -113,7 +113,7 @@ func TestMoves(t *testing.T) {
 	}
 	in(p, func() bool {
 		n := p.term.view.Report(2, true, nil, nil)
-		n.Heard, n.Capacity = p.now.Add(time.Hour), allocator.Capacity{DiskTotal: 1 << 40, DiskFree: 1 << 39}
+		n.LastHeard, n.Capacity = p.now.Add(time.Hour), allocator.Capacity{DiskTotal: 1 << 40, DiskFree: 1 << 39}
 		return true
 	})
 	move := func(r base.RangeID, from, to base.NodeID) error {

@@ -80,7 +80,7 @@ func New(o Options) *Placement {
 }
 
 // Start takes turns on a goroutine of its own, until Close.
-func (p *Placement) Start() { go p.box.run(p.opts.Store.Clock(), p.Turn) }
+func (p *Placement) Start() { go p.box.run(p.opts.Store.Clock(), p.Iterate) }
 
 // Close ends the turns after the one under way. It leaves requests unanswered, so the servers
 // that bring them must have stopped.
@@ -89,9 +89,9 @@ func (p *Placement) Close() { p.box.close() }
 // Pending says whether mail waits for the next turn. Simulators use it.
 func (p *Placement) Pending() bool { return p.box.pending() }
 
-// Turn handles the mail and the timers that are due. It returns when the next turn is due if no
+// Iterate handles the mail and the timers that are due. It returns when the next turn is due if no
 // mail comes.
-func (p *Placement) Turn() clock.Mono {
+func (p *Placement) Iterate() clock.Mono {
 	mail := p.box.drain()
 	p.now = p.opts.Store.Clock().Mono()
 	for _, f := range mail {

@@ -157,7 +157,7 @@ func (p *Placement) replicas(of base.NodeID) []allocator.Replica {
 func (p *Placement) beat(n base.NodeID) {
 	in(p, func() bool {
 		node := p.term.view.Report(n, false, nil, nil)
-		node.Heard, node.Knows = p.now, base.MaxTimestamp
+		node.LastHeard, node.Knows = p.now, base.MaxTimestamp
 		return true
 	})
 }
@@ -313,7 +313,7 @@ func TestHeartbeatAnswers(t *testing.T) {
 			Replicas: []allocator.Replica{{Range: 4, Replica: 2}, {Range: 6, Replica: 2}},
 			Removed:  []wire.ReplicaRemove{{Range: 4, Replica: 7}, {Range: 6, Replica: 1}, {Range: 7, Replica: 1}, {Range: 8, Replica: 1}},
 		})
-		p.term.view.Look(p.now) // which finds what the node lacks
+		p.term.view.Pass(p.now) // which finds what the node lacks
 		reply.Create = p.term.hear(2, &wire.Heartbeat{Number: 1}).Create
 		return reply
 	})
@@ -336,7 +336,7 @@ func TestHeartbeatsAreDifferences(t *testing.T) {
 	r := reporter(p)
 	hear := func(h *wire.Heartbeat) *wire.HeartbeatReply {
 		reply := in(p, func() *wire.HeartbeatReply { return p.term.hear(1, h) })
-		if err := r.CarryOut(reply); err != nil {
+		if err := r.Execute(reply); err != nil {
 			t.Error(err)
 		}
 		return reply

@@ -109,7 +109,7 @@ func (t *term) split(r *request, ask *wire.Split) error {
 }
 
 func (t *term) proposeSplit(r *request, d *base.RangeDescriptor, split *command.Split) {
-	orderer := t.view.Orderer(d.Range, t.now)
+	orderer := t.view.Leader(d.Range, t.now)
 	if orderer == 0 {
 		t.splitLater(r, fault.New(fault.Unavailable, "range %d has no leader that placement has heard of", d.Range).OnRange(d.Range))
 		return
@@ -131,8 +131,8 @@ func (t *term) wasSplit(r *request, d *base.RangeDescriptor, body []byte, err er
 	if err == nil {
 		res, err = command.DecodeResult(body)
 	}
-	if err == nil && res.Refusal != nil {
-		err = res.Refusal
+	if err == nil && res.Rejection != nil {
+		err = res.Rejection
 	}
 	if err != nil {
 		delete(t.splitting, d.Range)

@@ -29,7 +29,7 @@ func reports(t *testing.T, p *Placement) func() {
 	return func() {
 		t.Helper()
 		h := r.Report()
-		if err := r.CarryOut(in(p, func() *wire.HeartbeatReply { return p.term.hear(1, h) })); err != nil {
+		if err := r.Execute(in(p, func() *wire.HeartbeatReply { return p.term.hear(1, h) })); err != nil {
 			t.Error(err)
 		}
 	}
@@ -115,8 +115,8 @@ func TestCatalogueFollowsOrderers(t *testing.T) {
 		}
 		done := make(chan error, 1)
 		p.opts.Store.Propose(0, r, env, p.opts.Store.Clock().Mono().Add(10*time.Second), func(res command.Result, err error) {
-			if err == nil && res.Refusal != nil {
-				err = res.Refusal
+			if err == nil && res.Rejection != nil {
+				err = res.Rejection
 			}
 			done <- err
 		})

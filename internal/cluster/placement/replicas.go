@@ -57,7 +57,7 @@ func (t *term) raise(ranges []base.RangeDescriptor, asOf base.Timestamp, until c
 func (t *term) awaitLeader(d *base.RangeDescriptor, until clock.Mono, done func(ok bool)) {
 	one := func(base.ReplicaDescriptor) bool { return true }
 	t.ask(d, one, until, func(r base.ReplicaDescriptor, done func(error)) {
-		t.call(r.Node, wire.MethodBarrier, d.Range, &wire.Barrier{Newest: true}, time.Second, done)
+		t.call(r.Node, wire.MethodReadIndex, d.Range, &wire.ReadIndex{Newest: true}, time.Second, done)
 	}, done)
 }
 

@@ -109,11 +109,11 @@ func (t *term) request(r *request, from base.NodeID, body []byte) error {
 		r.answer(&wire.PlacementReply{Survey: t.view.Survey(ask.Of, t.now)}, nil)
 		return nil
 	case ask.Chains:
-		list, next := t.view.Look(t.now).ChainStates(ask.Of)
+		list, next := t.view.Pass(t.now).ChainStates(ask.Of)
 		r.answer(&wire.PlacementReply{Chains: list, Next: next}, nil)
 		return nil
 	case ask.Chain != 0:
-		c, err := t.view.Look(t.now).ChainState(ask.Chain)
+		c, err := t.view.Pass(t.now).ChainState(ask.Chain)
 		if err == nil {
 			r.answer(&wire.PlacementReply{Chains: []allocator.ChainState{c}}, nil)
 		}

@@ -46,7 +46,7 @@ func (t *sizes) splitLarge(ranges []allocator.Large) {
 			return
 		}
 		t.halving[d.Range] = true
-		t.opts.Peers.Call(d.Orderer, wire.MethodMiddle, d.Range, nil, middleTimeout, func(key []byte, err error) {
+		t.opts.Peers.Call(d.Leader, wire.MethodSplitKey, d.Range, nil, middleTimeout, func(key []byte, err error) {
 			t.box.post(func() { t.halve(d, key, err) })
 		})
 	}

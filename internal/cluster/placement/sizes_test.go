@@ -39,8 +39,8 @@ func TestRangesSplitBySize(t *testing.T) {
 	}
 	published := make(chan error, 1)
 	p.opts.Store.Propose(0, 3, env, p.opts.Store.Clock().Mono().Add(10*time.Second), func(res command.Result, err error) {
-		if err == nil && res.Refusal != nil {
-			err = res.Refusal
+		if err == nil && res.Rejection != nil {
+			err = res.Rejection
 		}
 		published <- err
 	})

@@ -82,7 +82,7 @@ func (p *Placement) begin(number uint64) {
 	takeOver.Else = takeOver.Then[:1]
 	t.propose(takeOver, func(res command.Result, err error) {
 		if err == nil {
-			err = t.read(res.Stamp)
+			err = t.read(res.Timestamp)
 		}
 		if err != nil {
 			p.opts.Logger.Debug("cannot take over the catalogue yet", "err", err)
@@ -169,9 +169,9 @@ func (t *term) write(ops []mvcc.Op, done func(asOf base.Timestamp, err error)) {
 			err = fault.NotLeaderOf(base.SystemRange, 0)
 		}
 		if err == nil {
-			err = t.apply(ops, res.Stamp)
+			err = t.apply(ops, res.Timestamp)
 		}
-		done(res.Stamp, err)
+		done(res.Timestamp, err)
 		if err != nil {
 			t.end(notReady()) // the copy of the catalogue may be outdated
 		}
@@ -208,8 +208,8 @@ func (t *term) propose(txn *mvcc.Txn, done func(command.Result, error)) {
 		return
 	}
 	t.opts.Store.Propose(0, base.SystemRange, env, t.now.Add(writeTimeout), func(res command.Result, err error) {
-		if err == nil && res.Refusal != nil {
-			err = res.Refusal
+		if err == nil && res.Rejection != nil {
+			err = res.Rejection
 		}
 		t.box.post(func() { done(res, err) })
 	})

@@ -84,7 +84,7 @@ func TestADeletionWaitsForEachRange(t *testing.T) {
 	}
 	for _, id := range []base.NodeID{2, 3} {
 		in(p, func() bool {
-			p.term.view.Nodes[id].Heard = p.now.Add(-time.Minute)
+			p.term.view.Nodes[id].LastHeard = p.now.Add(-time.Minute)
 			return true
 		})
 		p.beat(1)
@@ -179,7 +179,7 @@ func TestNothingIsChosenBeforeTheCatalogueIsRead(t *testing.T) {
 	} {
 		ended = append(ended, p.doFor(time.Second, req))
 	}
-	p.Turn()
+	p.Iterate()
 	for i, end := range ended {
 		reply, err := end()
 		if f := fault.As(err); f == nil || f.Kind != fault.Unavailable || f.Remedy == "" {

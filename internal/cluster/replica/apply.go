@@ -20,7 +20,7 @@ type applier struct {
 	r     *Replica
 	queue []base.Entry // committed and not applied yet
 	split split        // the one that the present batch applies
-	tries mvcc.RangeTries
+	tries mvcc.RangeRequestLog
 
 	savesBegun uint64 // the replica's when it parked at a change of members; 0: it has not
 	loadsFrom  uint64 // the entry with which a restore began that a crash may still undo; 0: there is none
@@ -71,7 +71,7 @@ func (a *applier) run(now clock.Mono) {
 		if a.r.state.Next != 0 {
 			a.drop()
 			if !a.r.life.durable {
-				a.r.opts.Lives.Flush(a.r.id)
+				a.r.opts.ProtocolSwitcher.Flush(a.r.id)
 			}
 		}
 	}
@@ -87,7 +87,7 @@ func (a *applier) batch(now clock.Mono, entries []base.Entry) {
 	if err != nil {
 		r.fatal(err)
 		for _, a := range answers {
-			a.p.Refuse(unknownOutcome(r.id))
+			a.p.Reject(unknownOutcome(r.id))
 		}
 		return
 	}
@@ -152,7 +152,7 @@ func (a *applier) apply(batch engine.Batch, e *base.Entry, answers *[]answer) er
 	}
 	switch e.Type {
 	case base.EntryCommand:
-		l := command.Local{Answer: p != nil, Tries: a.tries, Book: &r.book, Loader: a}
+		l := command.Local{Respond: p != nil, RequestLog: a.tries, TxnTable: &r.book, Loader: a}
 		if o := r.orderer; o != nil && o.events != nil {
 			l.Effects = &o.effects
 		}
@@ -184,7 +184,7 @@ func (a *applier) apply(batch engine.Batch, e *base.Entry, answers *[]answer) er
 		}
 	default:
 		if p != nil {
-			p.Refuse(r.notLeader())
+			p.Reject(r.notLeader())
 		}
 		if e.Type != base.EntryNoop {
 			return fault.New(fault.Unimplemented,

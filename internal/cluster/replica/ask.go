@@ -8,28 +8,28 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
-// SnapshotAsk comes from a replica that never had a state. It forgot no vote and no entry, so the state
+// SnapshotRequest comes from a replica that never had a state. It forgot no vote and no entry, so the state
 // of any replica will do.
-type SnapshotAsk struct {
-	wire.SnapshotAsk
+type SnapshotRequest struct {
+	wire.SnapshotRequest
 	Done func(error) // called once, on the worker; it must not block
 }
 
-// Refuse implements Item.
-func (q *SnapshotAsk) Refuse(why error) { q.Done(why) }
+// Reject implements Item.
+func (q *SnapshotRequest) Reject(why error) { q.Done(why) }
 
 // Deadline implements Item.
-func (q *SnapshotAsk) Deadline() clock.Mono { return 0 } // it never waits
+func (q *SnapshotRequest) Deadline() clock.Mono { return 0 } // it never waits
 
-func (q *SnapshotAsk) deliver(r *Replica, _ clock.Mono) {
+func (q *SnapshotRequest) deliver(r *Replica, _ clock.Mono) {
 	config := replication.ConfigurationOf(&r.state.Descriptor)
 	to, ok := config.Member(q.Replica)
 	if !ok || to.Instance != q.Instance || to.Replica == r.state.Replica {
-		q.Refuse(fault.New(fault.Invalid, "range %d has no other replica %d at that instance", r.id, q.Replica).OnRange(r.id))
+		q.Reject(fault.New(fault.Invalid, "range %d has no other replica %d at that instance", r.id, q.Replica).OnRange(r.id))
 		return
 	}
 	if r.snap.sending || !r.sendState(to) {
-		q.Refuse(fault.New(fault.Busy, "range %d has no room for another snapshot now", r.id).OnRange(r.id))
+		q.Reject(fault.New(fault.Busy, "range %d has no room for another snapshot now", r.id).OnRange(r.id))
 		return
 	}
 	q.Done(nil)

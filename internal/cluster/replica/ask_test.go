@@ -14,7 +14,7 @@ func TestSnapshotAsk(t *testing.T) {
 	g := newRig(t, userRange)
 	ask := func(of base.ReplicaID, instance base.InstanceID) (err error) {
 		done := 0
-		g.turn(&SnapshotAsk{SnapshotAsk: wire.SnapshotAsk{Replica: of, Instance: instance}, Done: func(e error) {
+		g.turn(&SnapshotRequest{SnapshotRequest: wire.SnapshotRequest{Replica: of, Instance: instance}, Done: func(e error) {
 			done++
 			err = e
 		}})

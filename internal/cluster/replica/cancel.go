@@ -15,8 +15,8 @@ func (o *orderer) judgeCancels() {
 		for i := range c.Changes {
 			e := &c.Changes[i]
 			mayHaveIt := e.Position.DueMS <= o.beganMS || o.events.HandedOut(c.Partition, e.Position) && !plant.On(plant.WithdrawnBlindly)
-			if e.Answer == timeline.AnswerHandedOut && !mayHaveIt {
-				e.Answer = timeline.AnswerWithdrawn
+			if e.Result == timeline.ResultDelivered && !mayHaveIt {
+				e.Result = timeline.ResultWithdrawn
 			}
 		}
 	}
@@ -27,8 +27,8 @@ func (o *orderer) cancelled() {
 	for _, c := range o.effects.Cancelled {
 		var due []base.Position
 		for _, e := range c.Changes {
-			open := e.Answer == timeline.AnswerCancelled && e.Position.DueMS <= o.r.state.Clock.Millis() // nobody had decided about its guard
-			if e.Answer == timeline.AnswerHandedOut || e.Answer == timeline.AnswerWithdrawn || open {
+			open := e.Result == timeline.ResultCancelled && e.Position.DueMS <= o.r.state.Clock.Millis() // nobody had decided about its guard
+			if e.Result == timeline.ResultDelivered || e.Result == timeline.ResultWithdrawn || open {
 				due = append(due, e.Position)
 			}
 		}

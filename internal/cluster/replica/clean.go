@@ -83,7 +83,7 @@ func (v *Visible) Behind() bool {
 		return false
 	}
 	m := v.Clean.missed.Load()
-	return m != nil && v.Applied.Index < m.Index && v.Term <= m.Term && !v.Orderer
+	return m != nil && v.Applied.Index < m.Index && v.Term <= m.Term && !v.IsLeader
 }
 
 // Age returns how long ago the replica's state was surely the newest; false if nobody has asked yet, or if the clock can't tell.
@@ -197,13 +197,13 @@ func (v *Visible) Asked(m *wire.ReadRequest) wire.ReadPath {
 	if m.Newest && v.Commits != 0 {
 		return wire.PathTail
 	}
-	return wire.PathOrderer
+	return wire.PathLeader
 }
 
 // Explain says how the replica serves a read now, by the path that AtOnce or Asked returned. The caller fills in the node.
 func (v *Visible) Explain(now func() clock.Mono, m *wire.ReadRequest, path wire.ReadPath) *wire.ReadInfo {
 	info := &wire.ReadInfo{Path: path, Epoch: max(v.Descriptor.ConfigEpoch, v.Place.Epoch)}
-	if path == wire.PathTail || path == wire.PathOrderer {
+	if path == wire.PathTail || path == wire.PathLeader {
 		return info
 	}
 	known := len(m.Reads) == 1

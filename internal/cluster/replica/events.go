@@ -135,7 +135,7 @@ func (o *orderer) confirmHandOut(now clock.Mono) bool {
 	return true
 }
 
-func (r *Replica) emit(out dispatch.Out) { r.env.SendSession(r.id, out) }
+func (r *Replica) emit(out dispatch.Batch) { r.env.SendSession(r.id, out) }
 
 // SessionOpen opens or refreshes a gateway's hand-out session.
 type SessionOpen struct {
@@ -144,8 +144,8 @@ type SessionOpen struct {
 	Done    func(wire.SessionOpened, error) // on the worker, must not block
 }
 
-// Refuse implements Item.
-func (s *SessionOpen) Refuse(why error) { s.Done(wire.SessionOpened{}, why) }
+// Reject implements Item.
+func (s *SessionOpen) Reject(why error) { s.Done(wire.SessionOpened{}, why) }
 
 // Deadline implements Item: the gateway asks again by itself.
 func (s *SessionOpen) Deadline() clock.Mono { return 0 }
@@ -155,7 +155,7 @@ func (s *SessionOpen) deliver(r *Replica, now clock.Mono) {
 	switch {
 	case o == nil:
 	case o.events == nil:
-		s.Refuse(fault.New(fault.Invalid, "range %d holds no events", r.id).OnRange(r.id))
+		s.Reject(fault.New(fault.Invalid, "range %d holds no events", r.id).OnRange(r.id))
 	case o.splitting():
 		r.hold(s)
 	default:
@@ -172,42 +172,42 @@ func (o *orderer) refreshSession(now clock.Mono, s *SessionOpen) (wire.SessionOp
 		}
 		o.report() // an ordered group waits for that
 	}
-	next, ok := o.events.Refresh(now, id, dispatch.News{Granted: m.Granted, Taken: m.Taken, Pulse: m.Pulse, Returned: m.Returned, Extended: m.Extended})
+	next, ok := o.events.Refresh(now, id, dispatch.SessionUpdate{Granted: m.Granted, Taken: m.Taken, Heartbeat: m.Heartbeat, Returned: m.Returned, Extended: m.Extended})
 	if !ok {
 		return wire.SessionOpened{}, fault.New(fault.NotFound, "the session is not open").OnRange(o.r.id)
 	}
 	return wire.SessionOpened{Next: next, Pause: o.events.Pause(id)}, nil
 }
 
-// HandOuts asks how the members of a group get on in some partitions, or which groups' members have an event.
-type HandOuts struct {
-	Ask   wire.EventRead
-	Until clock.Mono                 // ends the wait; 0 means never
-	Done  func(wire.HandOuts, error) // on the worker, must not block
+// DeliveryStatuses asks how the members of a group get on in some partitions, or which groups' members have an event.
+type DeliveryStatuses struct {
+	Request wire.EventRead
+	Until   clock.Mono                         // ends the wait; 0 means never
+	Done    func(wire.DeliveryStatuses, error) // on the worker, must not block
 }
 
-// Refuse implements Item.
-func (s *HandOuts) Refuse(why error) { s.Done(wire.HandOuts{}, why) }
+// Reject implements Item.
+func (s *DeliveryStatuses) Reject(why error) { s.Done(wire.DeliveryStatuses{}, why) }
 
 // Deadline implements Item.
-func (s *HandOuts) Deadline() clock.Mono { return s.Until }
+func (s *DeliveryStatuses) Deadline() clock.Mono { return s.Until }
 
-func (s *HandOuts) deliver(r *Replica, now clock.Mono) {
+func (s *DeliveryStatuses) deliver(r *Replica, now clock.Mono) {
 	o := r.ordering(s)
 	switch {
 	case o == nil:
-	case o.events == nil || s.Ask.From >= s.Ask.To || !r.state.Descriptor.Span.Contains(s.Ask.Span()):
-		s.Refuse(fault.New(fault.WrongRange, "range %d does not hold these partitions", r.id).OnRange(r.id))
+	case o.events == nil || s.Request.From >= s.Request.To || !r.state.Descriptor.Span.Contains(s.Request.Span()):
+		s.Reject(fault.New(fault.WrongRange, "range %d does not hold these partitions", r.id).OnRange(r.id))
 	case o.splitting():
 		r.hold(s)
 	default:
-		var m wire.HandOuts
-		if s.Ask.Find != nil {
+		var m wire.DeliveryStatuses
+		if s.Request.Find != nil {
 			nowMS, _ := o.oracleTime(now)
-			m.Flights = o.events.Flights(now, nowMS, base.PartitionID{Topic: s.Ask.Topic, Partition: s.Ask.From}, s.Ask.Find.Position)
+			m.Flights = o.events.Flights(now, nowMS, base.PartitionID{Topic: s.Request.Topic, Partition: s.Request.From}, s.Request.Find.Position)
 		}
-		for p := s.Ask.From; p < s.Ask.To; p++ {
-			m.Partitions = append(m.Partitions, o.events.HandOut(base.PartitionID{Topic: s.Ask.Topic, Partition: p}, s.Ask.Status))
+		for p := s.Request.From; p < s.Request.To; p++ {
+			m.Partitions = append(m.Partitions, o.events.DeliveryStatus(base.PartitionID{Topic: s.Request.Topic, Partition: p}, s.Request.Status))
 		}
 		s.Done(m, nil)
 	}

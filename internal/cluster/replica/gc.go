@@ -25,20 +25,20 @@ type Collect struct {
 	Done    func(error) // called once, on the worker; it must not block
 }
 
-// Refuse implements Item.
-func (c *Collect) Refuse(why error) { c.Done(why) }
+// Reject implements Item.
+func (c *Collect) Reject(why error) { c.Done(why) }
 
 // Deadline implements Item.
 func (c *Collect) Deadline() clock.Mono { return 0 }
 
 func (c *Collect) deliver(r *Replica, _ clock.Mono) {
 	if c.Of != &r.state.Descriptor && !plant.On(plant.PassOutlivesSnapshot) || r.state.Next != 0 {
-		c.Refuse(fault.New(fault.Unavailable, "range %d has changed since the collection of its old versions began", r.id).OnRange(r.id))
+		c.Reject(fault.New(fault.Unavailable, "range %d has changed since the collection of its old versions began", r.id).OnRange(r.id))
 		return
 	}
 	if err := c.commit(r); err != nil {
 		r.fatal(fmt.Errorf("range %d cannot delete old versions: %w", r.id, err))
-		c.Refuse(err)
+		c.Reject(err)
 		return
 	}
 	c.Done(nil)

@@ -44,7 +44,7 @@ type Transfer struct {
 }
 
 func (t Transfer) deliver(r *Replica, now clock.Mono) {
-	if !r.status.Orderer || r.status.Successor != 0 {
+	if !r.status.IsLeader || r.status.Successor != 0 {
 		return
 	}
 	if o := r.orderer; t.Prepared && o != nil && o.oracle != nil && !o.oracle.oracle.Retire(now) {

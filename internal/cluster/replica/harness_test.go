@@ -73,7 +73,7 @@ func (m *fakeMachine) Step(_ clock.Mono, msg replication.Message) error {
 }
 
 func (m *fakeMachine) Propose(t base.EntryType, data []byte) (base.LogMark, error) {
-	if !m.st.Orderer {
+	if !m.st.IsLeader {
 		return base.LogMark{}, fault.NotLeaderOf(1, 0)
 	}
 	if m.st.Successor != 0 {
@@ -135,7 +135,7 @@ func (m *fakeMachine) Applied(mark base.LogMark) { m.st.Applied = mark.Index }
 
 func (m *fakeMachine) Confirm(now, since clock.Mono, byRound bool) bool {
 	switch {
-	case !m.st.Orderer:
+	case !m.st.IsLeader:
 		return false
 	case m.lease && !byRound, m.confirmed != 0 && m.confirmed >= since:
 		return true
@@ -147,9 +147,9 @@ func (m *fakeMachine) Confirm(now, since clock.Mono, byRound bool) bool {
 
 func (m *fakeMachine) Reads(now, since clock.Mono) replication.Reads {
 	switch {
-	case m.st.Orderer && m.handed >= m.st.TermStart && m.Confirm(now, since, false):
+	case m.st.IsLeader && m.handed >= m.st.TermStart && m.Confirm(now, since, false):
 		return replication.Reads{Way: replication.ReadHere, Index: m.handed}
-	case m.st.Orderer:
+	case m.st.IsLeader:
 		return replication.Reads{Way: replication.ReadLater}
 	case m.st.Leader+m.st.Successor == 0:
 		return replication.Reads{Way: replication.ReadNowhere}
@@ -160,7 +160,7 @@ func (m *fakeMachine) Reads(now, since clock.Mono) replication.Reads {
 // lead makes this replica the orderer of a later term, with that term's no-op appended.
 func (m *fakeMachine) lead() {
 	m.st.Term++
-	m.st.Orderer, m.st.Leader, m.st.Successor = true, m.self, 0
+	m.st.IsLeader, m.st.Leader, m.st.Successor = true, m.self, 0
 	m.lease, m.confirmed, m.begun = false, 0, 0
 	m.st.TermStart = m.push(base.EntryNoop, m.st.Term, nil).Index
 }
@@ -169,7 +169,7 @@ func (m *fakeMachine) lead() {
 // off the log at keep, and that one's entries follow.
 func (m *fakeMachine) follow(leader base.ReplicaID, keep uint64, datas ...[]byte) {
 	m.st.Term++
-	m.st.Orderer, m.st.Leader, m.st.TermStart = false, leader, 0
+	m.st.IsLeader, m.st.Leader, m.st.TermStart = false, leader, 0
 	if leader != 0 {
 		m.st.Successor = 0
 	}
@@ -204,7 +204,7 @@ type fakeEnv struct {
 	anchorMS int64
 	anchorAt clock.Mono
 	samples  int
-	outs     []dispatch.Out
+	outs     []dispatch.Batch
 	sent     []replication.Message
 	noRoom   bool // for snapshots
 	fatal    error
@@ -221,16 +221,16 @@ func (e *fakeEnv) ClaimSplit(base.RangeID, *command.Split) (removed, ok bool) {
 func (e *fakeEnv) EndSplit(_ base.RangeID, first *command.State, lead bool) {
 	e.split, e.leads = first, lead
 }
-func (e *fakeEnv) Stamps(_ base.RangeID, n int, token uint64) {
+func (e *fakeEnv) Timestamps(_ base.RangeID, n int, token uint64) {
 	e.asks = append(e.asks, stampAsk{n, token, e.turn})
 }
 func (e *fakeEnv) OracleAnchor() (int64, clock.Mono, bool) {
 	return e.anchorMS, e.anchorAt, e.anchorMS != 0
 }
-func (e *fakeEnv) Samples(base.RangeID, []base.NodeID)        { e.samples++ }
-func (e *fakeEnv) SendSession(_ base.RangeID, o dispatch.Out) { e.outs = append(e.outs, o) }
-func (e *fakeEnv) Recover(*base.Holder)                       {}
-func (e *fakeEnv) Decide(base.RangeID)                        {}
+func (e *fakeEnv) Samples(base.RangeID, []base.NodeID)          { e.samples++ }
+func (e *fakeEnv) SendSession(_ base.RangeID, o dispatch.Batch) { e.outs = append(e.outs, o) }
+func (e *fakeEnv) Recover(*base.Holder)                         {}
+func (e *fakeEnv) Decide(base.RangeID)                          {}
 func (e *fakeEnv) Changed(_ base.RangeID, serving bool) {
 	if serving {
 		e.served++
@@ -369,15 +369,15 @@ func (g *rig) sameTime(tick bool, items ...scheduler.Item) {
 			tick = false
 		}
 		if at := g.r.Wake(g.now); at != 0 && at <= g.now {
-			g.r.Poke(g.now)
+			g.r.Notify(g.now)
 		}
-		again = g.save(func(t *scheduler.Turn) { g.r.Collect(g.now, t) }) && g.r.Finish(g.now)
+		again = g.save(func(t *scheduler.Iteration) { g.r.Collect(g.now, t) }) && g.r.Finish(g.now)
 	}
 }
 
-func (g *rig) save(collect func(*scheduler.Turn)) bool {
+func (g *rig) save(collect func(*scheduler.Iteration)) bool {
 	g.t.Helper()
-	t := &scheduler.Turn{Batch: g.logs.NewBatch()}
+	t := &scheduler.Iteration{Batch: g.logs.NewBatch()}
 	collect(t)
 	g.must(t.Batch.Commit(true))
 	return true
@@ -418,25 +418,25 @@ func (g *rig) saved() {
 }
 
 // take is the answer to the i-th ask under way. The node learns the oracle's time from it.
-func (g *rig) take(i int, first base.Timestamp, err error) StampGrant {
+func (g *rig) take(i int, first base.Timestamp, err error) TimestampGrant {
 	if ms := first.Millis(); err == nil && ms >= g.env.anchorMS {
 		g.anchored(ms)
 	}
 	a := g.env.asks[i]
 	g.env.asks = slices.Delete(g.env.asks, i, i+1)
-	return StampGrant{Token: a.token, First: first, Err: err}
+	return TimestampGrant{Token: a.token, First: first, Err: err}
 }
 
 // outcome is what a request was answered with, and how often.
 type outcome struct {
 	done   int
 	result command.Result
-	reply  wire.BarrierReply
+	reply  wire.ReadIndexReply
 	err    error
 }
 
 func (o *outcome) String() string {
-	return fmt.Sprintf("answered %d times: refusal %v, reply %+v, error %v", o.done, o.result.Refusal, o.reply, o.err)
+	return fmt.Sprintf("answered %d times: refusal %v, reply %+v, error %v", o.done, o.result.Rejection, o.reply, o.err)
 }
 
 func (o *outcome) kind() fault.Kind { return fault.KindOf(o.err) }
@@ -461,15 +461,15 @@ func proposal(env []byte) (*Proposal, *outcome) {
 	}}, o
 }
 
-func barrier(at base.Timestamp) (*Barrier, *outcome) {
+func barrier(at base.Timestamp) (*ReadIndex, *outcome) {
 	o := new(outcome)
-	return &Barrier{At: at, Done: func(rep wire.BarrierReply, err error) {
+	return &ReadIndex{At: at, Done: func(rep wire.ReadIndexReply, err error) {
 		o.done++
 		o.reply, o.err = rep, err
 	}}, o
 }
 
-func newest() (*Barrier, *outcome) {
+func newest() (*ReadIndex, *outcome) {
 	b, o := barrier(0)
 	b.Newest = true
 	return b, o
@@ -480,7 +480,7 @@ func (g *rig) stampOf(index uint64) base.Timestamp {
 	g.t.Helper()
 	h, err := command.DecodeHeader(g.m.entry(index).Data)
 	g.must(err)
-	return h.Stamp
+	return h.Timestamp
 }
 
 // value reads a key's newest version.
@@ -528,11 +528,11 @@ func (g *rig) do(env []byte, stamp base.Timestamp) *outcome {
 	g.t.Helper()
 	p, o := proposal(env)
 	g.turn(p)
-	if h, _ := command.DecodeHeader(env); h.Kind.Stamped() || h.Timed {
+	if h, _ := command.DecodeHeader(env); h.Kind.NeedsTimestamp() || h.Timed {
 		g.grant(stamp)
 	}
 	g.commit()
-	if o.done != 1 || o.err != nil || o.result.Refusal != nil {
+	if o.done != 1 || o.err != nil || o.result.Rejection != nil {
 		g.t.Fatalf("the command was %v", o)
 	}
 	return o
@@ -567,7 +567,7 @@ func (f *files) Abort() { f.aborted++ }
 // arrived is a snapshot at mark, announced as announced says.
 func (g *rig) arrived(mark, announced base.LogMark) (*SnapshotArrived, *files) {
 	f := &files{g: g}
-	st := &command.State{Descriptor: descriptor(g.r.id), Replica: 102, Applied: mark, LastStamp: 900, Clock: 900}
+	st := &command.State{Descriptor: descriptor(g.r.id), Replica: 102, Applied: mark, LastTimestamp: 900, Clock: 900}
 	return &SnapshotArrived{State: st, Files: f, Message: replication.Message{Range: g.r.id, From: 102, To: 101,
 		Snapshot: &replication.SnapshotMeta{Mark: announced}}}, f
 }

@@ -26,8 +26,8 @@ type Hold struct {
 	Done func(base.Span, error)
 }
 
-// Refuse implements Item.
-func (h *Hold) Refuse(why error) { h.Done(base.Span{}, why) }
+// Reject implements Item.
+func (h *Hold) Reject(why error) { h.Done(base.Span{}, why) }
 
 // Deadline implements Item.
 func (h *Hold) Deadline() clock.Mono { return h.Until }
@@ -37,9 +37,9 @@ func (h *Hold) deliver(r *Replica, now clock.Mono) {
 	switch {
 	case o == nil:
 	case r.state.Restoring():
-		h.Refuse(fault.New(fault.Unavailable, "range %d is being restored from a backup", r.id).OnRange(r.id))
+		h.Reject(fault.New(fault.Unavailable, "range %d is being restored from a backup", r.id).OnRange(r.id))
 	case r.holds():
-		h.Refuse(fault.New(fault.Busy, "range %d is held already, for a handover or another backup", r.id).OnRange(r.id))
+		h.Reject(fault.New(fault.Busy, "range %d is held already, for a handover or another backup", r.id).OnRange(r.id))
 	default:
 		o.appendLazy()
 		o.hold = &hold{Hold: h, since: now, ends: now.Add(h.Last)} // this turn looks whether the range is still
@@ -79,7 +79,7 @@ func (o *orderer) endHold(now clock.Mono) {
 	h := o.hold
 	o.hold = nil
 	if !h.still {
-		h.Refuse(fault.New(fault.Busy, "range %d was not still in time: a transaction or a slow disk has held it up", o.r.id).OnRange(o.r.id))
+		h.Reject(fault.New(fault.Busy, "range %d was not still in time: a transaction or a slow disk has held it up", o.r.id).OnRange(o.r.id))
 	}
 	o.r.deliverHeld(now)
 }
@@ -87,7 +87,7 @@ func (o *orderer) endHold(now clock.Mono) {
 // Release ends the hold of a backup. If At is set, the node has taken its snapshot. Then the answer is nil only if the hold has
 // lasted until now, and if this replica surely still orders. All later writes get stamps above At, as after a read.
 type Release struct {
-	Barrier
+	ReadIndex
 	Backup uint64
 	Lasted time.Duration // set before the answer: for so long the range was held
 }
@@ -96,16 +96,16 @@ func (q *Release) deliver(r *Replica, now clock.Mono) {
 	o := r.orderer
 	held := o != nil && o.hold != nil && o.hold.Backup == q.Backup && o.hold.still
 	if o == nil || !held && !plant.On(plant.HoldOutlived) {
-		q.Refuse(fault.New(fault.Busy, "range %d was not held long enough for a backup", r.id).OnRange(r.id))
+		q.Reject(fault.New(fault.Busy, "range %d was not held long enough for a backup", r.id).OnRange(r.id))
 		return
 	}
 	if held {
 		q.Lasted = now.Sub(o.hold.since)
 	}
 	if q.At == 0 || plant.On(plant.HolderUnconfirmed) {
-		q.Done(wire.BarrierReply{}, nil)
+		q.Done(wire.ReadIndexReply{}, nil)
 	} else {
-		o.promise(now, &q.Barrier)
+		o.promise(now, &q.ReadIndex)
 	}
 	if held {
 		o.endHold(now)
@@ -126,7 +126,7 @@ func (o *orderer) refusesPart(p *Proposal) bool {
 	refuses := o.hold != nil && p.prepares
 	if refuses {
 		o.forget(p)
-		p.Refuse(fault.New(fault.Locked, "range %d is held for a moment, for a backup", o.r.id).OnRange(o.r.id).WithRemedy("try again"))
+		p.Reject(fault.New(fault.Locked, "range %d is held for a moment, for a backup", o.r.id).OnRange(o.r.id).WithRemedy("try again"))
 	}
 	return refuses
 }

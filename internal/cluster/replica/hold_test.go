@@ -26,7 +26,7 @@ func (g *rig) held() *outcome {
 // release ends the hold after a snapshot, as of a moment.
 func release(at base.Timestamp) (*Release, *outcome) {
 	b, o := barrier(at)
-	return &Release{Barrier: *b, Backup: 1}, o
+	return &Release{ReadIndex: *b, Backup: 1}, o
 }
 
 // What was appended before a hold is part of the backup, and what comes during it is not, also if it had its stamp before (S7).
@@ -155,7 +155,7 @@ func TestReadsGoOnDuringAHold(t *testing.T) {
 	g.grant(99)
 	g.held()
 	b, o := barrier(200)
-	if g.turn(b); o.done != 1 || o.err != nil || o.reply == (wire.BarrierReply{}) {
+	if g.turn(b); o.done != 1 || o.err != nil || o.reply == (wire.ReadIndexReply{}) {
 		t.Errorf("%v", o)
 	}
 }

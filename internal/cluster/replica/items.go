@@ -25,8 +25,8 @@ type Item interface {
 // notice is embedded in items that nobody waits for.
 type notice struct{}
 
-// Refuse implements Item.
-func (notice) Refuse(error) {}
+// Reject implements Item.
+func (notice) Reject(error) {}
 
 // Deadline implements Item.
 func (notice) Deadline() clock.Mono { return 0 }
@@ -34,8 +34,8 @@ func (notice) Deadline() clock.Mono { return 0 }
 // Message is a message from another replica of the range.
 type Message replication.Message
 
-// Refuse implements Item: a message that is lost is sent again.
-func (m *Message) Refuse(error) {}
+// Reject implements Item: a message that is lost is sent again.
+func (m *Message) Reject(error) {}
 
 // Deadline implements Item.
 func (m *Message) Deadline() clock.Mono { return 0 }
@@ -48,7 +48,7 @@ func (m *Message) deliver(r *Replica, now clock.Mono) {
 
 // step gives a replica's machine a message of this life.
 func step(r *Replica, now clock.Mono, m replication.Message) error {
-	if life := r.opts.Log.Life(); life != nil && m.Epoch < life.Epoch && !plant.On(plant.OldLife) {
+	if life := r.opts.Log.ProtocolEpoch(); life != nil && m.Epoch < life.Epoch && !plant.On(plant.OldLife) {
 		return fault.New(fault.Conflict, "it is from before the range changed its protocol")
 	}
 	return r.machine.Step(now, m)
@@ -69,7 +69,7 @@ type Configure struct {
 func (c Configure) deliver(r *Replica, now clock.Mono) {
 	_, member := c.Configuration.Member(r.state.Replica)
 	if member && r.life.durable && r.life.next == nil && c.Protocol == r.state.Next && c.Configuration.Epoch > r.state.Descriptor.ConfigEpoch {
-		r.life.succeed(&logstore.Life{Protocol: c.Protocol, Configuration: c.Configuration})
+		r.life.succeed(&logstore.ProtocolEpoch{Protocol: c.Protocol, Configuration: c.Configuration})
 		return
 	}
 	r.machine.Notice(now, replication.Configure{Configuration: c.Configuration})
@@ -91,7 +91,7 @@ func expire[T Item](list []T, now clock.Mono, why func(T) *fault.Error) []T {
 	return slices.DeleteFunc(list, func(q T) bool {
 		late := q.Deadline() != 0 && q.Deadline() <= now
 		if late {
-			q.Refuse(why(q))
+			q.Reject(why(q))
 		}
 		return late
 	})
@@ -99,6 +99,6 @@ func expire[T Item](list []T, now clock.Mono, why func(T) *fault.Error) []T {
 
 func refuseAll[T Item](list []T, why error) {
 	for _, q := range list {
-		q.Refuse(why)
+		q.Reject(why)
 	}
 }

@@ -29,7 +29,7 @@ func TestLazyOutcomes(t *testing.T) {
 		"somebody waits":             {hurried: true, appended: 1},
 		"a read of another key":      {meet: read("b"), appended: 0},
 		"a read of its key":          {meet: read("a"), appended: 1},
-		"a moment passes":            {meet: func(g *rig) { g.now = g.now.Add(lazyWait); g.r.Poke(g.now) }, appended: 1},
+		"a moment passes":            {meet: func(g *rig) { g.now = g.now.Add(lazyWait); g.r.Notify(g.now) }, appended: 1},
 		"a backup holds the range":   {meet: func(g *rig) { g.turn(&Hold{Backup: 1, Last: time.Second, Done: func(base.Span, error) {}}) }, appended: 1},
 		"a write, which comes after": {meet: func(g *rig) { p, _ := proposal(put("a", "2")); g.turn(p); g.grant(base.TimestampAt(800)) }, appended: 2},
 	} {

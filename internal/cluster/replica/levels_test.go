@@ -23,7 +23,7 @@ func TestAChangedCommandNeedsNoLevelAndBringsIt(t *testing.T) {
 		g.turn(p)
 		g.commit()
 		g.commit()
-		if o.done != 1 || o.err != nil || o.result.Refusal != nil || g.r.state.FeatureLevel != all {
+		if o.done != 1 || o.err != nil || o.result.Rejection != nil || g.r.state.FeatureLevel != all {
 			t.Errorf("with nodes of level %d, a cancel was %v, and the range has level %d", all, o, g.r.state.FeatureLevel)
 		}
 	}

@@ -16,7 +16,7 @@ const locksLast = 500 * time.Millisecond
 
 // readBook reads which transactions have locks or records in the range, after the replica got its state from elsewhere.
 func (r *Replica) readBook() {
-	r.book = twophase.Book{}
+	r.book = twophase.TxnTable{}
 	if r.state.FeatureLevel < command.TwophaseLevel {
 		return
 	}

@@ -29,7 +29,7 @@ func (g *rig) lockKeys(a, z string) {
 // A chain's replica does not serve keys that a transaction may have locked, even before it has applied that.
 func TestKeysThatGetLockedAreNotClean(t *testing.T) {
 	g := chained(t)
-	env, err := command.Encode(command.Header{Kind: command.KindPrewrite, SpanEpoch: 1, Stamp: 100}, &twophase.Prewrite{
+	env, err := command.Encode(command.Header{Kind: command.KindPrewrite, SpanEpoch: 1, Timestamp: 100}, &twophase.Prewrite{
 		Attempt: attempt, Primary: key("0"), Writes: []mvcc.Write{{Key: key("a"), Value: []byte("1")}},
 	})
 	g.must(err)
@@ -112,7 +112,7 @@ func TestWritesGetStampsAboveCommits(t *testing.T) {
 	}
 	g.grant(200)
 	g.commit()
-	if o.done != 1 || o.result.Stamp != 200 {
-		t.Errorf("%v at %d", o, o.result.Stamp)
+	if o.done != 1 || o.result.Timestamp != 200 {
+		t.Errorf("%v at %d", o, o.result.Timestamp)
 	}
 }

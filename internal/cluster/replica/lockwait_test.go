@@ -16,20 +16,20 @@ import (
 )
 
 // request names a request by its age: those with lower numbers are older.
-func request(n uint64) base.Try {
-	return base.Try{Request: base.RequestID{Client: n, Number: base.RequestNumberAt(400)}}
+func request(n uint64) base.RequestAttempt {
+	return base.RequestAttempt{Request: base.RequestID{Client: n, Number: base.RequestNumberAt(400)}}
 }
 
-func (g *rig) encode(k command.Kind, by base.Try, body any) []byte {
+func (g *rig) encode(k command.Kind, by base.RequestAttempt, body any) []byte {
 	g.t.Helper()
-	env, err := command.Encode(command.Header{Kind: k, Try: by, SpanEpoch: 1}, body)
+	env, err := command.Encode(command.Header{Kind: k, RequestAttempt: by, SpanEpoch: 1}, body)
 	g.must(err)
 	return env
 }
 
 func (g *rig) resolve(id base.Attempt, at base.Timestamp, a, z string) {
 	g.t.Helper()
-	g.do(g.encode(command.KindResolve, base.Try{}, &twophase.Resolve{Outcomes: []twophase.Outcome{
+	g.do(g.encode(command.KindResolve, base.RequestAttempt{}, &twophase.Resolve{Outcomes: []twophase.Outcome{
 		{Attempt: id, Anchor: key(a), Committed: at, Spans: []base.Span{{Start: key(a), End: base.PointSpan(key(z)).End}}, Last: true},
 	}}), 0)
 }
@@ -55,28 +55,28 @@ func TestWritesWaitForLocks(t *testing.T) {
 		g.commit()
 		return o
 	}
-	if o := send(part(5, "a")); o.done != 1 || o.result.Refusal != nil {
+	if o := send(part(5, "a")); o.done != 1 || o.result.Rejection != nil {
 		t.Fatal(o)
 	}
 	younger, older, plain, free := send(part(6, "a")), send(part(4, "a")), send(put("a", "put")), send(put("b", "put"))
-	if younger.done != 1 || younger.result.Refusal == nil || younger.result.Refusal.Kind != fault.Locked {
+	if younger.done != 1 || younger.result.Rejection == nil || younger.result.Rejection.Kind != fault.Locked {
 		t.Errorf("a younger transaction: %v", younger)
 	}
-	if older.done+plain.done != 0 || free.done != 1 || g.r.Visible().Parked != 2 {
-		t.Fatalf("%d wait; an older transaction: %v, a put: %v, another key: %v", g.r.Visible().Parked, older, plain, free)
+	if older.done+plain.done != 0 || free.done != 1 || g.r.Visible().LockWaiters != 2 {
+		t.Fatalf("%d wait; an older transaction: %v, a put: %v, another key: %v", g.r.Visible().LockWaiters, older, plain, free)
 	}
 	g.resolve(base.Attempt{Expires: attempt.Expires, Random: 5}, base.TimestampAt(ms), "a", "a")
 	ms++
 	g.grant(base.TimestampAt(ms))
 	g.commit()
-	if older.done != 1 || older.result.Refusal != nil || plain.done != 0 || g.value("a") != "part" {
+	if older.done != 1 || older.result.Rejection != nil || plain.done != 0 || g.value("a") != "part" {
 		t.Fatalf("then the older transaction: %v, the put: %v", older, plain)
 	}
 	g.resolve(base.Attempt{Expires: attempt.Expires, Random: 4}, 0, "a", "a")
 	ms++
 	g.grant(base.TimestampAt(ms))
 	g.commit()
-	if plain.done != 1 || plain.result.Refusal != nil || g.value("a") != "put" || g.r.Visible().Parked != 0 {
+	if plain.done != 1 || plain.result.Rejection != nil || g.value("a") != "put" || g.r.Visible().LockWaiters != 0 {
 		t.Errorf("at last the put: %v, a is %q", plain, g.value("a"))
 	}
 }
@@ -88,7 +88,7 @@ func TestWritesWaitForTurns(t *testing.T) {
 	g.anchored(500)
 	first := request(1)
 	had := 0
-	g.turn(&Turn{Ask: wire.Turn{First: first.Request, Request: first.Request, Spans: []base.Span{base.PointSpan(key("a"))}}, Done: func(err error) {
+	g.turn(&Reservation{Request: wire.Reservation{First: first.Request, Request: first.Request, Spans: []base.Span{base.PointSpan(key("a"))}}, Done: func(err error) {
 		g.must(err)
 		had++
 	}})
@@ -102,7 +102,7 @@ func TestWritesWaitForTurns(t *testing.T) {
 	g.do(g.encode(command.KindUpdate, first, &mvcc.Update{Writes: []mvcc.Write{{Key: key("a"), Value: []byte("mine")}}}), base.TimestampAt(502))
 	g.grant(base.TimestampAt(503))
 	g.commit()
-	if plain.done != 1 || plain.result.Refusal != nil || g.value("a") != "put" {
+	if plain.done != 1 || plain.result.Rejection != nil || g.value("a") != "put" {
 		t.Errorf("after the turn, the put was %v", plain)
 	}
 }
@@ -115,7 +115,7 @@ func TestOutdatedPartsWaitForNoTurn(t *testing.T) {
 	g.anchored(500)
 	g.do(put("a", "put"), base.TimestampAt(501))
 	by := request(1).Request
-	g.turn(&Turn{Ask: wire.Turn{First: by, Request: by, Spans: []base.Span{base.PointSpan(key("a"))}}, Done: g.must})
+	g.turn(&Reservation{Request: wire.Reservation{First: by, Request: by, Spans: []base.Span{base.PointSpan(key("a"))}}, Done: g.must})
 	for i, want := range []fault.Kind{fault.Conflict, fault.Locked} {
 		snapshot := 500 + int64(i)
 		p, o := proposal(g.encode(command.KindPrewrite, request(2), &twophase.Prewrite{
@@ -147,11 +147,11 @@ func TestWaitsAreBounded(t *testing.T) {
 			t.Fatalf("put %d: %v", i, o)
 		}
 	}
-	if f := last.result.Refusal; last.done != 1 || f == nil || f.Kind != fault.Busy || f.RetryAfterMS == 0 || !strings.Contains(f.Text, "128 writes") {
+	if f := last.result.Rejection; last.done != 1 || f == nil || f.Kind != fault.Busy || f.RetryAfterMS == 0 || !strings.Contains(f.Text, "128 writes") {
 		t.Errorf("one too many: %v", last)
 	}
-	if g.tick(2e9); g.r.Visible().Parked != 0 {
-		t.Errorf("%d still wait", g.r.Visible().Parked)
+	if g.tick(2e9); g.r.Visible().LockWaiters != 0 {
+		t.Errorf("%d still wait", g.r.Visible().LockWaiters)
 	}
 }
 
@@ -167,11 +167,11 @@ func TestEventsOfOneRangeAreOneCommand(t *testing.T) {
 		Items: []timeline.Item{{Partition: in, Publish: &timeline.NewEvent{Payload: []byte("x")}}},
 	})
 	again := append([]byte(nil), env...)
-	a := g.do(env, base.TimestampAt(501)).result.Answers[0]
+	a := g.do(env, base.TimestampAt(501)).result.Responses[0]
 	if !a.Done || a.At != base.TimestampAt(501) || g.r.Visible().Locks != 0 || g.r.book.Needed() {
 		t.Errorf("answered %+v; %d locks are left", a, g.r.Visible().Locks)
 	}
-	if b := g.do(again, base.TimestampAt(502)).result.Answers[0]; !b.Done || b.At != a.At {
+	if b := g.do(again, base.TimestampAt(502)).result.Responses[0]; !b.Done || b.At != a.At {
 		t.Errorf("answered %+v, and then %+v", a, b)
 	}
 }

@@ -19,8 +19,8 @@ type ChangeMembers struct {
 	Done   func(error) // called once, on the worker; it must not block
 }
 
-// Refuse implements Item.
-func (c *ChangeMembers) Refuse(why error) { c.Done(why) }
+// Reject implements Item.
+func (c *ChangeMembers) Reject(why error) { c.Done(why) }
 
 // Deadline implements Item.
 func (c *ChangeMembers) Deadline() clock.Mono { return c.Until }
@@ -34,12 +34,12 @@ func (c *ChangeMembers) deliver(r *Replica, _ clock.Mono) {
 		_, member := d.ReplicaOn(m.Node)
 		return !member && m.Replica < d.NextReplica && !plant.On(plant.ReplicaReused)
 	}) {
-		c.Refuse(fault.New(fault.Invalid, "range %d has had a replica with the id of a new one; the next id is %d", r.id, d.NextReplica).OnRange(r.id))
+		c.Reject(fault.New(fault.Invalid, "range %d has had a replica with the id of a new one; the next id is %d", r.id, d.NextReplica).OnRange(r.id))
 		return
 	}
 	mark, err := r.machine.Propose(base.EntryConfiguration, c.Change.Append(nil))
 	if err != nil {
-		c.Refuse(err)
+		c.Reject(err)
 		return
 	}
 	r.appended.add(mark, &Proposal{Until: c.Until, Done: func(res command.Result, err error) { c.Done(res.Outcome(err)) }})
@@ -68,7 +68,7 @@ func (a *applier) changeMembers(e *base.Entry) (command.Result, error) {
 		return command.Result{}, err
 	}
 	if !ok {
-		return command.Result{Refusal: fault.New(fault.CompareFailed, "the members of range %d changed before", a.r.id).OnRange(a.r.id)}, nil
+		return command.Result{Rejection: fault.New(fault.CompareFailed, "the members of range %d changed before", a.r.id).OnRange(a.r.id)}, nil
 	}
 	state := *a.r.state // others read the published descriptor, which must not change
 	next.Install(&state.Descriptor)

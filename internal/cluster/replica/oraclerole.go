@@ -10,9 +10,9 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 )
 
-// StampRequest asks the oracle for N consecutive timestamps. It waits while the oracle is
+// TimestampRequest asks the oracle for N consecutive timestamps. It waits while the oracle is
 // about to begin: that takes a moment, and less than asking again.
-type StampRequest struct {
+type TimestampRequest struct {
 	N     int
 	Until clock.Mono                            // ends the wait; 0 means never
 	Done  func(first base.Timestamp, err error) // on the worker; must not block
@@ -20,15 +20,15 @@ type StampRequest struct {
 	since clock.Mono
 }
 
-// Refuse implements Item.
-func (q *StampRequest) Refuse(why error) { q.Done(0, why) }
+// Reject implements Item.
+func (q *TimestampRequest) Reject(why error) { q.Done(0, why) }
 
 // Deadline implements Item.
-func (q *StampRequest) Deadline() clock.Mono { return q.Until }
+func (q *TimestampRequest) Deadline() clock.Mono { return q.Until }
 
-func (q *StampRequest) deliver(r *Replica, now clock.Mono) {
+func (q *TimestampRequest) deliver(r *Replica, now clock.Mono) {
 	if r.opts.Oracle == nil {
-		q.Refuse(fault.New(fault.Invalid, "range %d has no oracle", r.id))
+		q.Reject(fault.New(fault.Invalid, "range %d has no oracle", r.id))
 		return
 	}
 	if o := r.ordering(q); o != nil {
@@ -63,11 +63,11 @@ func (s ClockSample) deliver(r *Replica, now clock.Mono) {
 type oracleRole struct {
 	o       *orderer
 	oracle  *oracle.Oracle
-	status  *oracle.Status  // as of the last tick
-	waiting []*StampRequest // until the oracle issues and this replica surely still orders
-	bound   base.Timestamp  // the last one that the oracle was told of
-	epoch   uint64          // of the configuration whose voters the oracle asks
-	leaving *Transfer       // waits until the oracle's successor would hardly have to wait
+	status  *oracle.Status      // as of the last tick
+	waiting []*TimestampRequest // until the oracle issues and this replica surely still orders
+	bound   base.Timestamp      // the last one that the oracle was told of
+	epoch   uint64              // of the configuration whose voters the oracle asks
+	leaving *Transfer           // waits until the oracle's successor would hardly have to wait
 }
 
 func newOracleRole(o *orderer, now clock.Mono) *oracleRole {
@@ -149,19 +149,19 @@ func (w *oracleRole) step(now clock.Mono) {
 
 // request answers if this replica surely orders: under its lease, or after a quorum round
 // that began after the request arrived (T1).
-func (w *oracleRole) request(now clock.Mono, q *StampRequest) {
+func (w *oracleRole) request(now clock.Mono, q *TimestampRequest) {
 	q.since = now
 	switch {
 	case (w.o.r.machine.Confirm(now, now, false) || plant.On(plant.OracleWithoutLease)) && w.issue(now, q):
 	case len(w.waiting) >= w.o.r.opts.MaxQueued:
-		q.Refuse(w.o.r.busy())
+		q.Reject(w.o.r.busy())
 	default:
 		w.waiting = append(w.waiting, q)
 	}
 }
 
 // issue answers a request; false if the oracle can't yet.
-func (w *oracleRole) issue(now clock.Mono, q *StampRequest) bool {
+func (w *oracleRole) issue(now clock.Mono, q *TimestampRequest) bool {
 	if w.oracle.Phase() != oracle.Issuing {
 		return false
 	}
@@ -185,7 +185,7 @@ func (w *oracleRole) answer(now clock.Mono) {
 
 // expire refuses requests whose callers stopped waiting.
 func (w *oracleRole) expire(now clock.Mono) {
-	w.waiting = expire(w.waiting, now, func(*StampRequest) *fault.Error {
+	w.waiting = expire(w.waiting, now, func(*TimestampRequest) *fault.Error {
 		if err := w.oracle.Unavailable(); err != nil {
 			return fault.As(err)
 		}

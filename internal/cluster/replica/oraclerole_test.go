@@ -16,9 +16,9 @@ import (
 
 const wallMS = 1_700_000_000_000
 
-func stampRequest(n int) (*StampRequest, *outcome) {
+func stampRequest(n int) (*TimestampRequest, *outcome) {
 	o := new(outcome)
-	return &StampRequest{N: n, Done: func(first base.Timestamp, err error) {
+	return &TimestampRequest{N: n, Done: func(first base.Timestamp, err error) {
 		o.done++
 		o.reply.At, o.err = first, err
 	}}, o
@@ -125,7 +125,7 @@ func TestT3TheBoundCountsWhenItIsAppliedNotBefore(t *testing.T) {
 	g.m.lease = true
 	g.turn(sampled()...)
 	h, err := command.DecodeHeader(g.m.entry(g.m.st.LastIndex).Data)
-	if err != nil || h.Kind != command.KindSetBound || h.Stamp != 0 || h.Time != 0 {
+	if err != nil || h.Kind != command.KindSetBound || h.Timestamp != 0 || h.Time != 0 {
 		t.Fatalf("the log ends with %+v, %v", h, err)
 	}
 	q, o := stampRequest(1)

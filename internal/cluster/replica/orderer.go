@@ -35,7 +35,7 @@ type orderer struct {
 	sweeps   sweeps
 	rates    rates
 	origins  origins
-	turns    reservation.Turns
+	turns    reservation.Table
 	parked   []parked             // the oldest first
 	events   *dispatch.Dispatcher // on a topic's range
 	oracle   *oracleRole          // on the system range
@@ -52,7 +52,7 @@ type orderer struct {
 // startOrdering makes the orderer of the term whose first entry was just applied. Nothing is
 // promised yet: later fetches of timestamps exceed every promise of earlier terms (K4).
 func (r *Replica) startOrdering(now clock.Mono) {
-	o := &orderer{r: r, lastStamp: r.state.LastStamp, beganMS: r.state.Clock.Millis()}
+	o := &orderer{r: r, lastStamp: r.state.LastTimestamp, beganMS: r.state.Clock.Millis()}
 	o.sweeps.o, o.guards.o = o, o
 	o.firing = firing{o: o, leadMS: firstLeadMS, passed: now.Add(milliseconds(MaxLeadMS + 1))} // an earlier orderer may have been ahead
 	if len(r.partitions) > 0 {
@@ -67,7 +67,7 @@ func (r *Replica) startOrdering(now clock.Mono) {
 
 // opened begins anew with what a backup has brought, as after a snapshot.
 func (r *Replica) opened(now clock.Mono) {
-	r.applier.tries = r.opts.Tries.Above(r.state.LastStamp)
+	r.applier.tries = r.opts.RequestLog.Above(r.state.LastTimestamp)
 	if o := r.orderer; o != nil {
 		o.end(r.notLeader())
 		r.startOrdering(now) // no stamp that was asked for before counts any more
@@ -88,7 +88,7 @@ func (o *orderer) end(why *fault.Error) {
 	refuseAll(o.parked, why)
 	refuseAll(o.lazy.list, why)
 	if o.hold != nil && !o.hold.still {
-		o.hold.Refuse(why)
+		o.hold.Reject(why)
 	}
 	if o.events != nil {
 		o.events.EndAll(why, o.r.emit)
@@ -112,9 +112,9 @@ func (r *Replica) stopOrdering(why *fault.Error) {
 // ordering returns the orderer for a request that needs one; nil if the request was refused
 // because another replica orders, or held because this one can't serve yet.
 func (r *Replica) ordering(q Item) *orderer {
-	if !r.status.Orderer { // a message of this turn may have changed that
-		if now := r.life.status(); !now.Orderer && !now.Standing {
-			q.Refuse(r.notLeader())
+	if !r.status.IsLeader { // a message of this turn may have changed that
+		if now := r.life.status(); !now.IsLeader && !now.Standing {
+			q.Reject(r.notLeader())
 			return nil
 		}
 	}
@@ -134,7 +134,7 @@ func (r *Replica) holds() bool {
 // refused, and nothing was done.
 func (r *Replica) hold(q Item) {
 	if len(r.held) >= r.opts.MaxQueued {
-		q.Refuse(r.busy())
+		q.Reject(r.busy())
 		return
 	}
 	r.held = append(r.held, q)
@@ -187,8 +187,8 @@ func (o *orderer) tick(now clock.Mono) {
 
 // expire refuses the requests whose callers stopped waiting.
 func (o *orderer) expire(now clock.Mono) {
-	noMajority := func(*Barrier) *fault.Error { return o.r.noMajority() }
-	noStamp := func(*Barrier) *fault.Error { return o.noStamp() }
+	noMajority := func(*ReadIndex) *fault.Error { return o.r.noMajority() }
+	noStamp := func(*ReadIndex) *fault.Error { return o.noStamp() }
 	o.unstamped = expire(o.unstamped, now, o.giveUp)
 	o.parked = expire(o.parked, now, func(w parked) *fault.Error { return w.why })
 	o.reads.unstamped = expire(o.reads.unstamped, now, noStamp)
@@ -251,7 +251,7 @@ func (o *orderer) applied(now clock.Mono) {
 	o.rates.events.left -= float64(fx.Committed)
 	o.rates.bytes.left -= float64(fx.CommittedBytes)
 	if fx.OverQuota > 0 {
-		o.r.opts.Observe.EventsRefused(observe.Refused{By: observe.Quota, Events: fx.OverQuota})
+		o.r.opts.Observe.EventsRejected(observe.Rejected{By: observe.Quota, Events: fx.OverQuota})
 	}
 	for _, e := range fx.Published {
 		if e.Due {

@@ -15,8 +15,8 @@ import (
 // stops there. Once that is durable, the replica says so. Placement then writes a record of those that did, and each begins
 // another life with it: an empty log, another machine, the same state. Requests that come meanwhile wait.
 
-// Lives makes what a replica needs to pass from one protocol to the next.
-type Lives interface {
+// ProtocolSwitcher makes what a replica needs to pass from one protocol to the next.
+type ProtocolSwitcher interface {
 	// Flush makes all that the replica has applied durable. A Flushed follows.
 	Flush(r base.RangeID)
 	// Machine returns the machine of a replica that begins a life, by the protocol of the state's descriptor.
@@ -26,10 +26,10 @@ type Lives interface {
 // succession is a replica's passage from one life to the next.
 type succession struct {
 	r       *Replica
-	sealing uint64         // the term in which this replica, as the orderer, ended the log; 0: it did not
-	durable bool           // a crash does not undo that the end is applied
-	next    *logstore.Life // that is being saved; nil: none
-	save    uint64         // the number of that save; 0: it did not begin
+	sealing uint64                  // the term in which this replica, as the orderer, ended the log; 0: it did not
+	durable bool                    // a crash does not undo that the end is applied
+	next    *logstore.ProtocolEpoch // that is being saved; nil: none
+	save    uint64                  // the number of that save; 0: it did not begin
 }
 
 // Seal asks a range's orderer to end the log, so that the range can go on by another protocol, or so that its owner can be deleted. The
@@ -40,8 +40,8 @@ type Seal struct {
 	Done  func(error) // called once, on the worker; it must not block
 }
 
-// Refuse implements Item.
-func (s *Seal) Refuse(why error) { s.Done(why) }
+// Reject implements Item.
+func (s *Seal) Reject(why error) { s.Done(why) }
 
 // Deadline implements Item.
 func (s *Seal) Deadline() clock.Mono { return s.Until }
@@ -51,12 +51,12 @@ func (s *Seal) deliver(r *Replica, _ clock.Mono) {
 		return
 	}
 	if !s.Seal.Ends(&r.state.Descriptor) {
-		s.Refuse(goesOn(r.id))
+		s.Reject(goesOn(r.id))
 		return
 	}
 	mark, err := r.machine.Propose(base.EntryProtocolSwitch, s.Seal.Append(nil))
 	if err != nil {
-		s.Refuse(err)
+		s.Reject(err)
 		return
 	}
 	r.appended.add(mark, &Proposal{Until: s.Until, Done: func(res command.Result, err error) { s.Done(res.Outcome(err)) }})
@@ -78,7 +78,7 @@ func (s *succession) ends() bool {
 func (s *succession) status() replication.Status {
 	st := s.r.machine.Status()
 	if s.r.state.Next != 0 {
-		st.LeaseAfter, st.Orderer, st.Standing = 0, false, st.Orderer || st.Standing
+		st.LeaseAfter, st.IsLeader, st.Standing = 0, false, st.IsLeader || st.Standing
 	}
 	return st
 }
@@ -91,12 +91,12 @@ func (a *applier) seal(e *base.Entry) (command.Result, error) {
 	}
 	if !s.Ends(&a.r.state.Descriptor) {
 		a.r.life.sealing = 0
-		return command.Result{Refusal: goesOn(a.r.id)}, nil
+		return command.Result{Rejection: goesOn(a.r.id)}, nil
 	}
 	r := a.r
 	r.state.Next = s.To
 	r.life.durable = s.To == base.NoProtocol // else the log goes, from which a crash would bring back the end
-	if r.status.Orderer {
+	if r.status.IsLeader {
 		r.opts.Observe.LeadershipLost(observe.Leadership{Range: r.id, Term: r.status.Term, Leader: r.opts.Node})
 	}
 	r.status = r.life.status()
@@ -109,7 +109,7 @@ type Flushed struct{ notice }
 func (Flushed) deliver(r *Replica, _ clock.Mono) { r.life.durable = r.state.Next != 0 }
 
 // succeed makes way for the life that a record describes. Its log must be saved before it begins.
-func (s *succession) succeed(life *logstore.Life) {
+func (s *succession) succeed(life *logstore.ProtocolEpoch) {
 	r, at := s.r, s.r.state.Applied
 	r.machine.Stop()
 	r.machine = resting{replication.Status{
@@ -121,14 +121,14 @@ func (s *succession) succeed(life *logstore.Life) {
 }
 
 // saveNext saves the beginning of the next life, once.
-func (s *succession) saveNext(t *scheduler.Turn) {
+func (s *succession) saveNext(t *scheduler.Iteration) {
 	if s.save != 0 {
 		return
 	}
 	r := s.r
 	t.Batch.Begin(r.opts.Log, s.next, r.state.Applied, s.hardState())
 	t.MustSync()
-	t.TellSaved(r)
+	t.NotifySaved(r)
 	r.unsaved.begin(true)
 	r.savesBegun++
 	s.save = r.savesBegun
@@ -144,7 +144,7 @@ func (s *succession) begin(now clock.Mono) {
 	r, life := s.r, s.next
 	state := *r.state // others read the published descriptor, which must not change
 	Begin(&state, life)
-	m, err := r.opts.Lives.Machine(&state, s.hardState())
+	m, err := r.opts.ProtocolSwitcher.Machine(&state, s.hardState())
 	if err != nil {
 		r.fatal(err)
 		return
@@ -158,7 +158,7 @@ func (s *succession) begin(now clock.Mono) {
 }
 
 // Begin makes a life that of a replica's state, if it is later than the state.
-func Begin(st *command.State, life *logstore.Life) {
+func Begin(st *command.State, life *logstore.ProtocolEpoch) {
 	if life == nil || life.Epoch <= st.Descriptor.ConfigEpoch {
 		return
 	}

@@ -30,7 +30,7 @@ func (l *fakeLives) Machine(st *command.State, hs replication.HardState) (Machin
 
 func newLives(t fatals) (*rig, *fakeLives) {
 	lives := &fakeLives{}
-	return newRig(t, userRange, func(o *Options) { o.Lives = lives }), lives
+	return newRig(t, userRange, func(o *Options) { o.ProtocolSwitcher = lives }), lives
 }
 
 // end asks for the end of the log.
@@ -71,7 +71,7 @@ func TestARangeGoesOnByAnotherProtocol(t *testing.T) {
 		t.Fatal("a record of the life that ends began another one")
 	}
 	g.turn(Configure{Protocol: base.ProtocolChain, Configuration: record})
-	if life := g.r.opts.Log.Life(); lives.next != nil || life == nil || life.Epoch != 40 || g.r.opts.Log.First() != end+1 {
+	if life := g.r.opts.Log.ProtocolEpoch(); lives.next != nil || life == nil || life.Epoch != 40 || g.r.opts.Log.First() != end+1 {
 		t.Fatalf("the next life is not saved before it begins: %+v", life)
 	}
 	g.saved()

@@ -65,10 +65,10 @@ func (w *world) write() scheduler.Item {
 	done := p.Done
 	p.Done = func(res command.Result, err error) {
 		done(res, err)
-		if err == nil && res.Refusal == nil {
+		if err == nil && res.Rejection == nil {
 			w.acked = max(w.acked, w.r.state.Applied.Index)
-			if res.Stamp <= x.arrived {
-				w.t.Errorf("K3: %s has stamp %d, but %d was issued before it came", x.name, res.Stamp, x.arrived)
+			if res.Timestamp <= x.arrived {
+				w.t.Errorf("K3: %s has stamp %d, but %d was issued before it came", x.name, res.Timestamp, x.arrived)
 			}
 		}
 	}
@@ -78,7 +78,7 @@ func (w *world) write() scheduler.Item {
 
 func (w *world) read() scheduler.Item {
 	x := &read{issued: w.last, acked: w.acked, term: w.m.st.Term}
-	var b *Barrier
+	var b *ReadIndex
 	switch rapid.IntRange(0, 2).Draw(w.t, "read") {
 	case 0:
 		b, x.outcome = newest()
@@ -94,7 +94,7 @@ func (w *world) read() scheduler.Item {
 	}
 	b.Apply = rapid.Bool().Draw(w.t, "apply")
 	done := b.Done
-	b.Done = func(rep wire.BarrierReply, err error) {
+	b.Done = func(rep wire.ReadIndexReply, err error) {
 		done(rep, err)
 		if err != nil {
 			return
@@ -146,7 +146,7 @@ func (w *world) group() {
 		keep := rapid.Uint64Range(m.st.Commit, m.st.LastIndex).Draw(w.t, "keep")
 		m.follow(102, keep)
 	case 1:
-		if !m.st.Orderer {
+		if !m.st.IsLeader {
 			m.lead()
 		}
 	case 2:
@@ -157,7 +157,7 @@ func (w *world) group() {
 			m.busy = fault.New(fault.Busy, "too much")
 		}
 	case 4, 5:
-		if n := len(m.rounds); n > 0 && m.st.Orderer {
+		if n := len(m.rounds); n > 0 && m.st.IsLeader {
 			m.confirmed = max(m.confirmed, m.rounds[n-1])
 		}
 	default:
@@ -183,11 +183,11 @@ func (w *world) step() {
 			items = append(items, wait)
 		}
 	}
-	if rapid.IntRange(0, 20).Draw(w.t, "snapshot") == 0 && !w.m.st.Orderer && !w.snapshot {
+	if rapid.IntRange(0, 20).Draw(w.t, "snapshot") == 0 && !w.m.st.IsLeader && !w.snapshot {
 		// It holds no more than what this log holds, so that reads can be checked.
 		mark := base.LogMark{Index: w.m.st.LastIndex + 3, Term: w.m.st.Term}
 		s, f := w.arrived(mark, mark)
-		s.State.LastStamp, s.State.Clock = w.r.state.LastStamp, w.r.state.Clock
+		s.State.LastTimestamp, s.State.Clock = w.r.state.LastTimestamp, w.r.state.Clock
 		items = append(items, s)
 		w.snapshot = true
 		w.m.commitTo(w.m.handed) // what it covers is not handed out
@@ -211,7 +211,7 @@ func (w *world) checkAnswers() {
 		switch {
 		case x.done != 1:
 			w.t.Errorf("%s was %v", x.name, x.outcome)
-		case x.err == nil && x.result.Refusal == nil:
+		case x.err == nil && x.result.Rejection == nil:
 			if !stored && !w.snapshot && !w.broken {
 				w.t.Errorf("%s was acknowledged, and is not stored", x.name)
 			}
@@ -249,11 +249,11 @@ func (w *world) checkReads() {
 		}
 		h, err := command.DecodeHeader(e.Data)
 		w.must(err)
-		if h.Stamp <= last {
-			w.t.Errorf("K3: stamp %d at index %d after %d", h.Stamp, e.Index, last)
+		if h.Timestamp <= last {
+			w.t.Errorf("K3: stamp %d at index %d after %d", h.Timestamp, e.Index, last)
 		}
-		last = h.Stamp
-		versions = append(versions, version{h.Stamp, e.Index})
+		last = h.Timestamp
+		versions = append(versions, version{h.Timestamp, e.Index})
 	}
 	for _, x := range w.reads {
 		if x.err != nil || x.done == 0 || x.newest {
@@ -326,7 +326,7 @@ func TestInvariant11AReadAtTGivesTheSameAnswerLater(t *testing.T) {
 				at := base.Timestamp(rapid.Uint64Range(uint64(last)-4, uint64(last)).Draw(rt, "at"))
 				b, _ := barrier(at)
 				b.Apply = true
-				b.Done = func(rep wire.BarrierReply, err error) {
+				b.Done = func(rep wire.ReadIndexReply, err error) {
 					if err == nil {
 						views = append(views, view{rep.At, show(rep.At)})
 					}

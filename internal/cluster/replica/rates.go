@@ -49,7 +49,7 @@ func (o *orderer) limit(now clock.Mono, p *Proposal) error {
 	}
 	refused := 0
 	pass := func(f *timeline.Forecast, events []timeline.NewEvent) error {
-		n, bytes, err := f.Takes(events)
+		n, bytes, err := f.Accepts(events)
 		if err != nil || n == 0 {
 			return err
 		}
@@ -74,7 +74,7 @@ func (o *orderer) limit(now clock.Mono, p *Proposal) error {
 	if refused == 0 {
 		return nil
 	}
-	o.r.opts.Observe.EventsRefused(observe.Refused{By: observe.Rate, Events: refused})
+	o.r.opts.Observe.EventsRejected(observe.Rejected{By: observe.Rate, Events: refused})
 	p.Envelope, err = command.Encode(c.Header, c.Body)
 	return err
 }
@@ -104,8 +104,8 @@ func (o *orderer) limitPart(now clock.Mono, p *Proposal) error {
 	if !slices.ContainsFunc(items, func(it timeline.Item) bool { return it.Publish != nil }) {
 		return nil
 	}
-	o.r.opts.Observe.EventsRefused(observe.Refused{By: observe.Rate, Events: len(items)})
-	return timeline.TooOften(wait)
+	o.r.opts.Observe.EventsRejected(observe.Rejected{By: observe.Rate, Events: len(items)})
+	return timeline.RateLimited(wait)
 }
 
 // eachPart calls pass with the events of a batch: with those of each atomic part together, and with others one by one. It leaves out

@@ -36,11 +36,11 @@ func TestRatesRefuseSingleEvents(t *testing.T) {
 			t.Fatalf("%d events are answered %v", n, got)
 		}
 		for _, a := range got.result.Published {
-			if a.Refusal != nil {
-				if a.Refusal.Kind != fault.RateLimited {
-					t.Fatal(a.Refusal)
+			if a.Rejection != nil {
+				if a.Rejection.Kind != fault.RateLimited {
+					t.Fatal(a.Rejection)
 				}
-				refused, wait = refused+1, a.Refusal.RetryAfterMS
+				refused, wait = refused+1, a.Rejection.RetryAfterMS
 			}
 		}
 		return refused, wait
@@ -105,7 +105,7 @@ func TestRatesCountWhatTheTopicTakes(t *testing.T) {
 				g.commit()
 				late := 0
 				for _, a := range got.result.Published {
-					if a.Refusal != nil && a.Refusal.Kind == fault.RateLimited {
+					if a.Rejection != nil && a.Rejection.Kind == fault.RateLimited {
 						late++
 					}
 				}

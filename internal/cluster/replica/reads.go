@@ -11,9 +11,9 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
-// Barrier asks up to where a replica must apply before it may serve a linearizable read: the
+// ReadIndex asks up to where a replica must apply before it may serve a linearizable read: the
 // orderer for a read at a timestamp (K4), any replica for one of the newest versions.
-type Barrier struct {
+type ReadIndex struct {
 	// At is the read's timestamp; 0 asks for a fresh one.
 	At base.Timestamp
 	// Newest asks for no timestamp: the read takes the newest versions of one range.
@@ -24,19 +24,19 @@ type Barrier struct {
 	Apply bool
 	Until clock.Mono // ends the wait; 0 means never
 	// Done is called once, on the worker; it must not block.
-	Done func(wire.BarrierReply, error)
+	Done func(wire.ReadIndexReply, error)
 
 	since clock.Mono
-	reply wire.BarrierReply
+	reply wire.ReadIndexReply
 }
 
-// Refuse implements Item.
-func (b *Barrier) Refuse(why error) { b.Done(wire.BarrierReply{}, why) }
+// Reject implements Item.
+func (b *ReadIndex) Reject(why error) { b.Done(wire.ReadIndexReply{}, why) }
 
 // Deadline implements Item.
-func (b *Barrier) Deadline() clock.Mono { return b.Until }
+func (b *ReadIndex) Deadline() clock.Mono { return b.Until }
 
-func (b *Barrier) deliver(r *Replica, now clock.Mono) {
+func (b *ReadIndex) deliver(r *Replica, now clock.Mono) {
 	if b.Newest {
 		r.deliverNewest(now, b)
 		return
@@ -45,7 +45,7 @@ func (b *Barrier) deliver(r *Replica, now clock.Mono) {
 	switch {
 	case o == nil:
 	case o.reads.len() >= r.opts.MaxQueued, b.Apply && len(r.waits) >= r.opts.MaxQueued:
-		b.Refuse(r.busy())
+		b.Reject(r.busy())
 	case b.At == 0:
 		o.reads.unstamped = append(o.reads.unstamped, b)
 	default:
@@ -53,11 +53,11 @@ func (b *Barrier) deliver(r *Replica, now clock.Mono) {
 	}
 }
 
-func (r *Replica) deliverNewest(now clock.Mono, b *Barrier) {
+func (r *Replica) deliverNewest(now clock.Mono, b *ReadIndex) {
 	b.since = now
 	switch {
 	case len(r.newest) >= r.opts.MaxQueued, b.Apply && len(r.waits) >= r.opts.MaxQueued:
-		b.Refuse(r.busy())
+		b.Reject(r.busy())
 	case !r.serveNewest(now, b):
 		r.newest = append(r.newest, b)
 	}
@@ -65,7 +65,7 @@ func (r *Replica) deliverNewest(now clock.Mono, b *Barrier) {
 
 // serveNewest answers a read of the newest versions, or refuses it with the name of the node
 // that serves it; false if neither can be done yet.
-func (r *Replica) serveNewest(now clock.Mono, b *Barrier) bool {
+func (r *Replica) serveNewest(now clock.Mono, b *ReadIndex) bool {
 	if r.life.ends() {
 		return false
 	}
@@ -75,12 +75,12 @@ func (r *Replica) serveNewest(now clock.Mono, b *Barrier) bool {
 		r.allow(b)
 	case replication.ReadElsewhere, replication.ReadClean:
 		if r.status.Commits != 0 { // Visible says whom to ask, and it does not lead
-			b.Refuse(r.notLeader())
+			b.Reject(r.notLeader())
 			return true
 		}
-		b.Refuse(fault.NotLeaderOf(r.id, r.state.Descriptor.NodeOf(reads.Replica)))
+		b.Reject(fault.NotLeaderOf(r.id, r.state.Descriptor.NodeOf(reads.Replica)))
 	case replication.ReadNowhere:
-		b.Refuse(fault.NotLeaderOf(r.id, 0))
+		b.Reject(fault.NotLeaderOf(r.id, 0))
 	default:
 		return false
 	}
@@ -89,21 +89,21 @@ func (r *Replica) serveNewest(now clock.Mono, b *Barrier) bool {
 
 // readNewest serves the reads of the newest versions that waited.
 func (r *Replica) readNewest(now clock.Mono) {
-	r.newest = slices.DeleteFunc(r.newest, func(b *Barrier) bool { return r.serveNewest(now, b) })
+	r.newest = slices.DeleteFunc(r.newest, func(b *ReadIndex) bool { return r.serveNewest(now, b) })
 }
 
 // reads are the barriers that the orderer has not answered yet.
 type reads struct {
-	unstamped   []*Barrier // need a fresh timestamp
-	blocked     []*Barrier // wait until a restamped write is appended
-	unconfirmed []*Barrier // promised; it is not sure yet that this replica still ordered then
+	unstamped   []*ReadIndex // need a fresh timestamp
+	blocked     []*ReadIndex // wait until a restamped write is appended
+	unconfirmed []*ReadIndex // promised; it is not sure yet that this replica still ordered then
 }
 
 func (q *reads) len() int { return len(q.unstamped) + len(q.blocked) + len(q.unconfirmed) }
 
 // promise allows a read at b.At: no write gets a stamp at or below it any more, and
 // all that have one, and change what is read, stand at or before the returned index (K4).
-func (o *orderer) promise(now clock.Mono, b *Barrier) {
+func (o *orderer) promise(now clock.Mono, b *ReadIndex) {
 	if o.restamped > 0 && !o.r.holds() { // a held write gets its stamp later, and transactions need reads to end
 		o.reads.blocked = append(o.reads.blocked, b)
 		return
@@ -116,7 +116,7 @@ func (o *orderer) promise(now clock.Mono, b *Barrier) {
 	if plant.On(plant.ReadsAtCommit) {
 		last = o.r.machine.Status().Commit
 	}
-	b.reply = wire.BarrierReply{At: b.At, Mark: base.LogMark{Index: last, Term: o.r.status.Term}}
+	b.reply = wire.ReadIndexReply{At: b.At, Mark: base.LogMark{Index: last, Term: o.r.status.Term}}
 	b.since = now
 	if o.r.machine.Confirm(now, now, false) {
 		o.r.allow(b)
@@ -134,7 +134,7 @@ func (o *orderer) answerReads(now clock.Mono) {
 			o.promise(now, b)
 		}
 	}
-	o.reads.unconfirmed = slices.DeleteFunc(o.reads.unconfirmed, func(b *Barrier) bool {
+	o.reads.unconfirmed = slices.DeleteFunc(o.reads.unconfirmed, func(b *ReadIndex) bool {
 		confirmed := o.r.machine.Confirm(now, b.since, false)
 		if confirmed {
 			o.r.allow(b)
@@ -144,7 +144,7 @@ func (o *orderer) answerReads(now clock.Mono) {
 }
 
 // allow answers a confirmed barrier, after the entries below it if it asked for that.
-func (r *Replica) allow(b *Barrier) {
+func (r *Replica) allow(b *ReadIndex) {
 	if !b.Apply { // another replica does
 		r.machine.Notice(b.since, replication.Awaited{Index: b.reply.Mark.Index})
 	}
@@ -166,8 +166,8 @@ type Wait struct {
 	Done func(error)
 }
 
-// Refuse implements Item.
-func (w *Wait) Refuse(why error) { w.Done(why) }
+// Reject implements Item.
+func (w *Wait) Reject(why error) { w.Done(why) }
 
 // Deadline implements Item.
 func (w *Wait) Deadline() clock.Mono { return w.Until }
@@ -176,7 +176,7 @@ func (w *Wait) deliver(r *Replica, _ clock.Mono) {
 	switch {
 	case r.answerWait(w):
 	case len(r.waits) >= r.opts.MaxQueued:
-		w.Refuse(r.busy())
+		w.Reject(r.busy())
 	default:
 		r.waits = append(r.waits, w)
 	}

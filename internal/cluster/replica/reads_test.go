@@ -108,7 +108,7 @@ func TestK4APromisedWriteIsRestampedAndLaterPromisesWait(t *testing.T) {
 		t.Errorf("after the append: %v, stamped %d", behind, g.stampOf(last+1))
 	}
 	g.commit()
-	if o.done != 1 || o.result.Stamp != 200 {
+	if o.done != 1 || o.result.Timestamp != 200 {
 		t.Errorf("the write: %v", o)
 	}
 }
@@ -258,7 +258,7 @@ func TestK4ABarrierWithApplyIsAnsweredWhenApplied(t *testing.T) {
 	}
 	value := ""
 	done := b.Done
-	b.Done = func(rep wire.BarrierReply, err error) { value = g.value("a"); done(rep, err) }
+	b.Done = func(rep wire.ReadIndexReply, err error) { value = g.value("a"); done(rep, err) }
 	if g.commit(); read.done != 1 || read.err != nil || value != "1" {
 		t.Errorf("%v; it read %q", read, value)
 	}
@@ -274,7 +274,7 @@ func TestK4AReadThatASnapshotAnswersSeesItsState(t *testing.T) {
 	w, o := waitFor(mark)
 	shown := base.Timestamp(0)
 	done := w.Done
-	w.Done = func(err error) { shown = g.r.Visible().LastStamp; done(err) }
+	w.Done = func(err error) { shown = g.r.Visible().LastTimestamp; done(err) }
 	s, _ := g.arrived(mark, mark)
 	g.turn(w, s)
 	if o.done != 1 || o.err != nil || shown != 900 {

@@ -62,14 +62,14 @@ type Machine interface {
 // Env gives a replica the services of its node. Calls return at once; answers come back as
 // mailbox items.
 type Env interface {
-	// Stamps asks the oracle for n timestamps; a StampGrant with the token follows.
-	Stamps(r base.RangeID, n int, token uint64)
+	// Timestamps asks the oracle for n timestamps; a TimestampGrant with the token follows.
+	Timestamps(r base.RangeID, n int, token uint64)
 	// OracleAnchor returns the last oracle time seen here and when it was received.
 	OracleAnchor() (ms int64, at clock.Mono, ok bool)
 	// Samples asks the nodes for their wall clocks; ClockSamples follow.
 	Samples(r base.RangeID, nodes []base.NodeID)
 	// SendSession sends deliveries to a gateway.
-	SendSession(r base.RangeID, out dispatch.Out)
+	SendSession(r base.RangeID, out dispatch.Batch)
 	// SendSnapshot streams a snapshot of the range as of now, then the message; a
 	// SnapshotSent follows. False says that there is no room for another one now, and none
 	// follows. Called within the worker's turn, before it applies anything.
@@ -103,21 +103,21 @@ type Installer interface {
 
 // Options configure a replica.
 type Options struct {
-	State    *command.State
-	Node     base.NodeID // the node this replica is on
-	Machine  Machine
-	Log      *logstore.Log
-	Engine   engine.Engine
-	Env      Env
-	Lives    Lives
-	Lease    func() (sent, until clock.Mono) // see replication.Start
-	Steady   clock.Steady
-	Oracle   *oracle.Oracle // on the system range, else nil
-	Dispatch dispatch.Options
-	Features *Features   // of the node
-	Tries    *mvcc.Tries // of the replica's worker; nil: earlier tries are always looked for
-	Logger   *slog.Logger
-	Observe  *observe.Listener
+	State            *command.State
+	Node             base.NodeID // the node this replica is on
+	Machine          Machine
+	Log              *logstore.Log
+	Engine           engine.Engine
+	Env              Env
+	ProtocolSwitcher ProtocolSwitcher
+	Lease            func() (sent, until clock.Mono) // see replication.Start
+	Steady           clock.Steady
+	Oracle           *oracle.Oracle // on the system range, else nil
+	Dispatch         dispatch.Options
+	Features         *Features        // of the node
+	RequestLog       *mvcc.RequestLog // of the replica's worker; nil: earlier tries are always looked for
+	Logger           *slog.Logger
+	Observe          *observe.Listener
 	// KeepEntries is how many applied entries stay in the log for slow followers.
 	KeepEntries uint64
 	// Unsaved is the share of the node's memory for entries that no log has saved yet. Nil: no limit.
@@ -141,11 +141,11 @@ type Replica struct {
 	held    []Item   // requests for an orderer that can't serve yet, or is handing over
 
 	applier  applier
-	book     twophase.Book  // of the transactions that have locks here
-	appended appendedWrites // whose fate is not known yet
-	newest   []*Barrier     // reads of the newest versions that can't be served yet
-	waits    []*Wait        // until entries are applied
-	token    uint64         // of the latest request for timestamps
+	book     twophase.TxnTable // of the transactions that have locks here
+	appended appendedWrites    // whose fate is not known yet
+	newest   []*ReadIndex      // reads of the newest versions that can't be served yet
+	waits    []*Wait           // until entries are applied
+	token    uint64            // of the latest request for timestamps
 	// How many saves this replica began and saw end; the others are under way.
 	savesBegun, savesEnded uint64
 	unsaved                unsaved
@@ -162,7 +162,7 @@ type Replica struct {
 	broken bool
 }
 
-var _ scheduler.Resident = (*Replica)(nil)
+var _ scheduler.Replica = (*Replica)(nil)
 
 // New returns a replica. It does nothing until a worker owns it.
 func New(o Options) *Replica {
@@ -172,7 +172,7 @@ func New(o Options) *Replica {
 	r.opts.Machine = nil // another life has another one
 	r.partitions = partitionsOf(&o.State.Descriptor)
 	r.applier.r, r.unsaved.share, r.clean.lease, r.clean.steady = r, o.Unsaved, o.Lease, o.Steady
-	r.applier.tries = o.Tries.Above(r.state.LastStamp)
+	r.applier.tries = o.RequestLog.Above(r.state.LastTimestamp)
 	r.status = r.machine.Status()
 	r.life = succession{r: r, durable: r.state.Next != 0}
 	r.readBook()
@@ -184,7 +184,7 @@ func New(o Options) *Replica {
 func (r *Replica) Range() base.RangeID { return r.id }
 
 func (r *Replica) leaderNode() base.NodeID {
-	if r.status.Orderer {
+	if r.status.IsLeader {
 		return r.opts.Node
 	}
 	return r.state.Descriptor.NodeOf(r.status.Leader)
@@ -208,7 +208,7 @@ func (r *Replica) fatal(err error) {
 // Deliver implements scheduler.Resident. It takes Items only.
 func (r *Replica) Deliver(now clock.Mono, item scheduler.Item) bool {
 	if r.broken {
-		item.Refuse(fault.New(fault.Stopped, "the storage of range %d failed on this node", r.id).OnRange(r.id).
+		item.Reject(fault.New(fault.Stopped, "the storage of range %d failed on this node", r.id).OnRange(r.id).
 			WithRemedy("see the log of the node"))
 		return false
 	}
@@ -244,9 +244,9 @@ func (r *Replica) Tick(now clock.Mono) bool {
 	return r.stirred()
 }
 
-// Rests implements scheduler.Resident.
-func (r *Replica) Rests() bool {
-	return !r.broken && r.machine.Status().Rests && len(r.appended.list) == 0 && !r.trunc.worthIt(r) &&
+// Quiescent implements scheduler.Resident.
+func (r *Replica) Quiescent() bool {
+	return !r.broken && r.machine.Status().Quiescent && len(r.appended.list) == 0 && !r.trunc.worthIt(r) &&
 		(r.orderer == nil || len(r.orderer.asks.underWay) == 0 && r.book.Empty() && r.orderer.turns.Empty())
 }
 
@@ -254,7 +254,7 @@ func (r *Replica) Rests() bool {
 func (r *Replica) expire(now clock.Mono) {
 	r.held = expire(r.held, now, r.notReady)
 	r.appended.expire(now, r.id)
-	r.newest = expire(r.newest, now, func(*Barrier) *fault.Error { return r.noMajority() })
+	r.newest = expire(r.newest, now, func(*ReadIndex) *fault.Error { return r.noMajority() })
 	r.waits = expire(r.waits, now, func(*Wait) *fault.Error { return r.noMajority() })
 	if r.orderer != nil {
 		r.orderer.expire(now)
@@ -287,8 +287,8 @@ func earliest(times ...clock.Mono) clock.Mono {
 	return first
 }
 
-// Poke implements scheduler.Resident.
-func (r *Replica) Poke(now clock.Mono) {
+// Notify implements scheduler.Resident.
+func (r *Replica) Notify(now clock.Mono) {
 	o := r.orderer
 	if o == nil {
 		return
@@ -306,7 +306,7 @@ func (r *Replica) Poke(now clock.Mono) {
 }
 
 // Collect implements scheduler.Resident.
-func (r *Replica) Collect(now clock.Mono, t *scheduler.Turn) {
+func (r *Replica) Collect(now clock.Mono, t *scheduler.Iteration) {
 	if r.broken {
 		return
 	}
@@ -355,13 +355,13 @@ func (r *Replica) Collect(now clock.Mono, t *scheduler.Turn) {
 		t.MustSync()
 	}
 	if rd.Save {
-		t.TellSaved(r)
+		t.NotifySaved(r)
 		r.savesBegun++
 	}
 	r.send(now, t, &rd)
 }
 
-func (r *Replica) send(now clock.Mono, t *scheduler.Turn, rd *replication.Ready) {
+func (r *Replica) send(now clock.Mono, t *scheduler.Iteration, rd *replication.Ready) {
 	for i := range rd.Early {
 		out := &rd.Early[i]
 		if out.Message.Snapshot != nil {
@@ -414,8 +414,8 @@ func (r *Replica) Finish(now clock.Mono) bool {
 func (r *Replica) noteRole(now clock.Mono) {
 	was := r.status
 	r.status = r.life.status()
-	began := r.status.Orderer && (!was.Orderer || was.Term != r.status.Term)
-	if was.Orderer && (began || !r.status.Orderer) {
+	began := r.status.IsLeader && (!was.IsLeader || was.Term != r.status.Term)
+	if was.IsLeader && (began || !r.status.IsLeader) {
 		r.stopOrdering(r.notLeader())
 		r.opts.Observe.LeadershipLost(observe.Leadership{Range: r.id, Term: r.status.Term, Leader: r.leaderNode()})
 	}
@@ -423,10 +423,10 @@ func (r *Replica) noteRole(now clock.Mono) {
 		r.opts.Observe.LeadershipWon(observe.Leadership{Range: r.id, Term: r.status.Term, Leader: r.opts.Node})
 	}
 	switch {
-	case !r.status.Orderer && !r.status.Standing && len(r.held) > 0: // another replica was elected, or none
+	case !r.status.IsLeader && !r.status.Standing && len(r.held) > 0: // another replica was elected, or none
 		refuseAll(r.held, r.notLeader())
 		r.held = nil
-	case !r.status.Orderer:
+	case !r.status.IsLeader:
 	case r.orderer == nil && !r.life.ends() && r.status.TermStart > 0 && r.state.Applied.Index >= r.status.TermStart:
 		r.startOrdering(now)
 	case r.orderer != nil && was.Successor != 0 && r.status.Successor == 0:

@@ -59,8 +59,8 @@ func (r *Replica) sendSnapshot(now clock.Mono, out *replication.Outgoing) {
 	r.snap.sending = true
 }
 
-// Refuse implements Item.
-func (s *SnapshotArrived) Refuse(error) { s.Files.Abort() }
+// Reject implements Item.
+func (s *SnapshotArrived) Reject(error) { s.Files.Abort() }
 
 func (s *SnapshotArrived) deliver(r *Replica, now clock.Mono) {
 	if s.State.Descriptor.Range != r.id || s.State.Applied != s.Message.Snapshot.Mark {
@@ -83,7 +83,7 @@ func (s *SnapshotArrived) deliver(r *Replica, now clock.Mono) {
 // install makes a snapshot this replica's state: the files and the state record in one
 // durable ingest, then the log is reset, in the same commit as the turn's entries and
 // before them (S2, S3).
-func (r *Replica) install(t *scheduler.Turn, meta *replication.SnapshotMeta) {
+func (r *Replica) install(t *scheduler.Iteration, meta *replication.SnapshotMeta) {
 	s := r.snap.arrived
 	if s == nil || s.Message.Snapshot.Mark != meta.Mark {
 		r.fatal(fmt.Errorf("range %d: the machine took a snapshot at %v that is not here", r.id, meta.Mark))
@@ -102,7 +102,7 @@ func (r *Replica) install(t *scheduler.Turn, meta *replication.SnapshotMeta) {
 	}
 	r.state = &st
 	r.applier.drop() // the snapshot holds all that came before it
-	r.applier.tries = r.opts.Tries.Above(st.LastStamp)
+	r.applier.tries = r.opts.RequestLog.Above(st.LastTimestamp)
 	if !plant.On(plant.BookOfBefore) {
 		r.readBook()
 	}

@@ -36,7 +36,7 @@ func TestS1TheStateRecordIsInTheBatchThatItDescribes(t *testing.T) {
 		p, o := proposal(put(name, "1"))
 		done := p.Done
 		p.Done = func(res command.Result, err error) {
-			if st := g.stored(); g.value(name) != "1" || st.LastStamp != res.Stamp || st.Applied.Index < g.m.st.LastIndex {
+			if st := g.stored(); g.value(name) != "1" || st.LastTimestamp != res.Timestamp || st.Applied.Index < g.m.st.LastIndex {
 				t.Errorf("in the answer to %s: value %q, record %+v", name, g.value(name), st)
 			}
 			done(res, err)
@@ -172,7 +172,7 @@ func TestS2ASnapshotIsInstalledBeforeTheLogIsReset(t *testing.T) {
 		}
 	}
 	g.r.Deliver(g.now, s)
-	turn := &scheduler.Turn{Batch: g.logs.NewBatch()}
+	turn := &scheduler.Iteration{Batch: g.logs.NewBatch()}
 	g.r.Collect(g.now, turn)
 	if f.installed != 1 || log.Truncated() == mark || turn.Batch.Empty() {
 		t.Fatalf("installed %d times; the log is at %v before the turn is saved", f.installed, log.Truncated())
@@ -270,7 +270,7 @@ func TestAStopDropsWhatIsStaged(t *testing.T) {
 		t.Errorf("aborted %d", f.aborted)
 	}
 	s, f = g.arrived(mark, mark)
-	if s.Refuse(nil); f.aborted != 1 {
+	if s.Reject(nil); f.aborted != 1 {
 		t.Errorf("refused, and aborted %d times", f.aborted)
 	}
 }

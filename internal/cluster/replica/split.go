@@ -79,7 +79,7 @@ func (a *applier) splitOff(batch engine.Batch, right *base.RangeDescriptor) erro
 func (a *applier) endSplit(now clock.Mono) {
 	r, s := a.r, a.split
 	a.split = split{}
-	r.env.EndSplit(s.right, s.first, r.status.Orderer)
+	r.env.EndSplit(s.right, s.first, r.status.IsLeader)
 	r.partitions = partitionsOf(&r.state.Descriptor)
 	if !plant.On(plant.BookUnsplit) {
 		r.readBook()

@@ -43,7 +43,7 @@ func TestAParkedSplitIsAppliedLater(t *testing.T) {
 	if before.Descriptor.SpanEpoch != 1 || len(before.Descriptor.Span.End) != len(keys.KeyspaceSpan(2).End) {
 		t.Errorf("what others read was changed: %+v", before.Descriptor)
 	}
-	if st := g.env.split; st == nil || st.Descriptor.Range != 20 || st.LastStamp != 500 || st.Applied != command.FirstMark || !g.env.leads {
+	if st := g.env.split; st == nil || st.Descriptor.Range != 20 || st.LastTimestamp != 500 || st.Applied != command.FirstMark || !g.env.leads {
 		t.Errorf("the new range begins with %+v", st)
 	}
 }
@@ -150,7 +150,7 @@ func TestNothingIsHandedOutDuringASplit(t *testing.T) {
 }
 
 func stamped(env []byte, at base.Timestamp) []byte {
-	command.SetStamp(env, at)
+	command.SetTimestamp(env, at)
 	return env
 }
 

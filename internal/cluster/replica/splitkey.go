@@ -9,11 +9,11 @@ import (
 	"github.com/almanacdb/almanac/internal/core/keys"
 )
 
-// Middle returns the key where a split halves the bytes of the range. Keys are divided between
+// SplitKey returns the key where a split halves the bytes of the range. Keys are divided between
 // logical keys, and a topic between partitions. Middle reads no data, only the engine's estimates. It
 // may take milliseconds, so don't call it in a turn. If almost all bytes belong to one key or
 // partition, it returns an error of kind Invalid.
-func (r *Replica) Middle() ([]byte, error) {
+func (r *Replica) SplitKey() ([]byte, error) {
 	d := r.Visible().Descriptor
 	m := &middle{r: r, span: d.Span}
 	total := m.before(d.Span.End)

@@ -59,7 +59,7 @@ func TestMiddle(t *testing.T) {
 			g.must(b.Set(append(keys.AppendPrefix(nil, f, p.logical), 1), make([]byte, p.bytes)))
 		}
 		g.must(b.Commit(false))
-		at, err := g.r.Middle()
+		at, err := g.r.SplitKey()
 		if x.from == "" {
 			if fault.KindOf(err) != fault.Invalid {
 				t.Errorf("%s: %q, %v", x.what, at, err)
@@ -105,7 +105,7 @@ func TestMiddleOfFiles(t *testing.T) {
 		t.Fatal(err)
 	}
 	g := newRig(t, userRange, func(o *Options) { o.Engine = eng })
-	at, err := g.r.Middle()
+	at, err := g.r.SplitKey()
 	if got := string(at[len(key("")):]); err != nil || got < "user/00800" || got > "user/01200" {
 		t.Errorf("the middle is %q, %v", got, err)
 	}

@@ -10,15 +10,15 @@ import (
 	"github.com/almanacdb/almanac/internal/core/plant"
 )
 
-// StampGrant answers Env.Stamps: n timestamps from First on, or why there are none.
-type StampGrant struct {
+// TimestampGrant answers Env.Stamps: n timestamps from First on, or why there are none.
+type TimestampGrant struct {
 	notice
 	Token uint64
 	First base.Timestamp
 	Err   error
 }
 
-func (g StampGrant) deliver(r *Replica, now clock.Mono) {
+func (g TimestampGrant) deliver(r *Replica, now clock.Mono) {
 	if r.orderer != nil {
 		r.orderer.granted(now, g)
 	}
@@ -28,7 +28,7 @@ func (g StampGrant) deliver(r *Replica, now clock.Mono) {
 // timestamp is the reads' and the advance's, so that the writes' are above it.
 type ask struct {
 	token   uint64
-	reads   []*Barrier
+	reads   []*ReadIndex
 	writes  []*Proposal
 	advance bool
 }
@@ -103,10 +103,10 @@ func (o *orderer) ask(now clock.Mono) {
 		o.firing.asked = true
 	}
 	s.underWay = append(s.underWay, a)
-	o.r.env.Stamps(o.r.id, a.size(), a.token)
+	o.r.env.Timestamps(o.r.id, a.size(), a.token)
 }
 
-func (o *orderer) granted(now clock.Mono, g StampGrant) {
+func (o *orderer) granted(now clock.Mono, g TimestampGrant) {
 	i := slices.IndexFunc(o.asks.underWay, func(a ask) bool { return a.token == g.Token })
 	if i < 0 {
 		return // an earlier term asked
@@ -144,7 +144,7 @@ func (o *orderer) granted(now clock.Mono, g StampGrant) {
 		case why != nil:
 			o.forget(p)
 			if f := o.park(now, p, fault.As(why)); f != nil {
-				p.Refuse(f)
+				p.Reject(f)
 			}
 		case p.timed || o.stampable(next):
 			o.append(p, next)

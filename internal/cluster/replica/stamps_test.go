@@ -47,8 +47,8 @@ func TestK3AStampAskedForBeforeARequestCameIsNotUsedForIt(t *testing.T) {
 	}
 	g.grant(200)
 	g.commit()
-	if o2.result.Stamp != 201 || read.reply.At != 200 {
-		t.Errorf("second %v at %d, read %v", o2, o2.result.Stamp, read)
+	if o2.result.Timestamp != 201 || read.reply.At != 200 {
+		t.Errorf("second %v at %d, read %v", o2, o2.result.Timestamp, read)
 	}
 }
 
@@ -73,7 +73,7 @@ func TestK3StampsOfAnEarlierTermAreNotUsed(t *testing.T) {
 	}
 	g.grant(200)
 	g.commit()
-	if o.done != 1 || o.result.Stamp != 200 {
+	if o.done != 1 || o.result.Timestamp != 200 {
 		t.Errorf("%v", o)
 	}
 }
@@ -120,7 +120,7 @@ func TestK3StampsRiseInTheLogWhenGrantsComeOutOfOrder(t *testing.T) {
 		}
 	}
 	for i, o := range outs {
-		if o.done != 1 || o.err != nil || o.result.Refusal != nil {
+		if o.done != 1 || o.err != nil || o.result.Rejection != nil {
 			t.Errorf("write %d: %v", i, o)
 		}
 	}
@@ -201,7 +201,7 @@ func refusedAtApply(g *rig, o *outcome, p *Proposal) {
 	g.t.Helper()
 	g.turn(p)
 	g.grant(100)
-	g.r.state.LastStamp = 150
+	g.r.state.LastTimestamp = 150
 }
 
 // A write whose stamp apply refused becomes a new entry. The old one in memory must not change, because followers are fed from there.
@@ -221,7 +221,7 @@ func TestK3AStampRefusedAtApplyIsTriedAgain(t *testing.T) {
 		t.Error("the entry that stands in the log was changed")
 	}
 	g.commit()
-	if o.done != 1 || o.result.Stamp != 200 || g.value("a") != "1" {
+	if o.done != 1 || o.result.Timestamp != 200 || g.value("a") != "1" {
 		t.Errorf("%v, value %q", o, g.value("a"))
 	}
 }
@@ -234,7 +234,7 @@ func TestK3AStampRefusedAtApplyIsNotTriedAgainByWhoNoLongerOrders(t *testing.T) 
 	g.m.follow(102, 99)
 	g.m.commitTo(99)
 	g.turn()
-	if o.done != 1 || o.err != nil || o.result.Refusal == nil || o.result.Refusal.Kind != fault.Restamp {
+	if o.done != 1 || o.err != nil || o.result.Rejection == nil || o.result.Rejection.Kind != fault.Restamp {
 		t.Fatalf("%v", o)
 	}
 	g.serve()
@@ -287,7 +287,7 @@ func TestK3AnswersFollowWhatIsAppliedAtTheIndex(t *testing.T) {
 			if o.done != 1 || o.kind() != c.want {
 				t.Fatalf("%v", o)
 			}
-			if c.want == 0 && (o.result.Stamp != 100 || g.value("a") != "1") {
+			if c.want == 0 && (o.result.Timestamp != 100 || g.value("a") != "1") {
 				t.Errorf("%v, value %q", o, g.value("a"))
 			}
 			if c.want == fault.NotLeader && g.value("a") != "" {
@@ -407,7 +407,7 @@ func TestGrantsThatFailAreAskedForAgainALittleLater(t *testing.T) {
 	}
 	g.grant(100)
 	g.commit()
-	if o.done != 1 || o.result.Stamp != 101 || read.reply.At != 100 {
+	if o.done != 1 || o.result.Timestamp != 101 || read.reply.At != 100 {
 		t.Errorf("write %v, read %v", o, read)
 	}
 }

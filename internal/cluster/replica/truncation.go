@@ -46,7 +46,7 @@ func (t *truncation) worthIt(r *Replica) bool {
 // flushed (S1), and not so many that a follower a little behind would need a snapshot. While a
 // snapshot is being sent, the log that continues it is kept. The truncation needs no sync of its
 // own, because a log that kept too much is harmless.
-func (t *truncation) truncate(r *Replica, turn *scheduler.Turn) {
+func (t *truncation) truncate(r *Replica, turn *scheduler.Iteration) {
 	log, applied := r.opts.Log, r.state.Applied.Index
 	first := log.First()
 	held := applied + 1 - first

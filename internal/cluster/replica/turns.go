@@ -10,35 +10,35 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/twophase"
 )
 
-// Turn gives a transaction the turn on keys of the range, or takes it back.
-type Turn struct {
-	Ask   wire.Turn
-	Until clock.Mono  // ends the wait; 0 means never
-	Done  func(error) // on the worker, must not block
+// Reservation gives a transaction the turn on keys of the range, or takes it back.
+type Reservation struct {
+	Request wire.Reservation
+	Until   clock.Mono  // ends the wait; 0 means never
+	Done    func(error) // on the worker, must not block
 }
 
-// Refuse implements Item.
-func (t *Turn) Refuse(why error) { t.Done(why) }
+// Reject implements Item.
+func (t *Reservation) Reject(why error) { t.Done(why) }
 
 // Deadline implements Item.
-func (t *Turn) Deadline() clock.Mono { return t.Until }
+func (t *Reservation) Deadline() clock.Mono { return t.Until }
 
-func (t *Turn) deliver(r *Replica, now clock.Mono) {
+func (t *Reservation) deliver(r *Replica, now clock.Mono) {
 	o := r.ordering(t)
 	if o == nil {
 		return
 	}
-	for _, s := range t.Ask.Spans {
+	for _, s := range t.Request.Spans {
 		if !r.state.Descriptor.Span.Contains(s) {
-			t.Refuse(fault.New(fault.WrongRange, "range %d does not hold all these keys", r.id).OnRange(r.id))
+			t.Reject(fault.New(fault.WrongRange, "range %d does not hold all these keys", r.id).OnRange(r.id))
 			return
 		}
 	}
-	if len(t.Ask.Spans) == 0 {
-		o.turns.End(now, t.Ask.First)
+	if len(t.Request.Spans) == 0 {
+		o.turns.End(now, t.Request.First)
 		t.Done(nil)
 	} else {
-		o.turns.Take(now, reservation.Waiting{Ask: reservation.Ask(t.Ask), Until: t.Until, Done: t.Done})
+		o.turns.Take(now, reservation.Waiter{Reservation: reservation.Reservation(t.Request), Until: t.Until, Done: t.Done})
 	}
 	o.unpark(now)
 }

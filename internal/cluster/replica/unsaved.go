@@ -37,8 +37,8 @@ type arrival struct {
 	size  int
 }
 
-// Refuse implements Item.
-func (a *arrival) Refuse(error) { a.share.Put(a.size) }
+// Reject implements Item.
+func (a *arrival) Reject(error) { a.share.Put(a.size) }
 
 func (a *arrival) deliver(r *Replica, now clock.Mono) {
 	r.unsaved.coming += a.size

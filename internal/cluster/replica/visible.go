@@ -12,41 +12,41 @@ import (
 
 // Visible describes a replica to other goroutines. It is immutable.
 type Visible struct {
-	Descriptor *base.RangeDescriptor
-	Replica    base.ReplicaID
-	Applied    base.LogMark
-	Commit     uint64
-	Last       uint64
-	Term       uint64
-	LastStamp  base.Timestamp
-	Clock      base.Timestamp
-	Horizon    base.Timestamp
-	Leader     base.NodeID // 0 if unknown
-	Level      uint32      // its feature level
-	Orderer    bool
-	Serving    bool
-	Fenced     bool        // it applies nothing more for now: reads go to another node
-	Commits    base.NodeID // knows up to where reads of the newest versions must wait; 0: the Leader does
-	Place      Place
-	Oracle     *oracle.Status // on the system range's orderer
-	NextDueMS  int64          // 0 if nothing is pending, or this is not the orderer
-	Sessions   int
-	HandOut    dispatch.Load // of the orderer
-	Unanswered int           // writes that were appended here and whose fate is not known yet
+	Descriptor    *base.RangeDescriptor
+	Replica       base.ReplicaID
+	Applied       base.LogMark
+	Commit        uint64
+	Last          uint64
+	Term          uint64
+	LastTimestamp base.Timestamp
+	Clock         base.Timestamp
+	GCThreshold   base.Timestamp
+	Leader        base.NodeID // 0 if unknown
+	Level         uint32      // its feature level
+	IsLeader      bool
+	Serving       bool
+	Fenced        bool        // it applies nothing more for now: reads go to another node
+	Commits       base.NodeID // knows up to where reads of the newest versions must wait; 0: the Leader does
+	Place         Place
+	Oracle        *oracle.Status // on the system range's orderer
+	NextDueMS     int64          // 0 if nothing is pending, or this is not the orderer
+	Sessions      int
+	Dispatch      dispatch.Load // of the orderer
+	Unanswered    int           // writes that were appended here and whose fate is not known yet
 	// Live is the bytes of its keys and of their newest values, if they are Counted.
 	Live    uint64
 	Counted bool
 	// Old is the bytes of the versions in this store that newer ones have replaced, if they are counted.
-	Old        int64
-	OldCounted bool
-	Locks      uint64         // of transactions over several ranges, on its keys
-	Parked     int            // commands that wait here for such a transaction, or for one that goes first
-	Settled    base.Timestamp // what is committed up to here is applied here, and no longer changes
-	Loading    bool           // it is being restored from a backup, and nobody reads it
-	Gaps       *command.Gaps  // reads of these times are refused
-	Closing    bool           // it takes no new writes, because its keyspace is being deleted
-	Closed     bool           // and no transaction needs it any more
-	Clean      *Clean         // changes without another Visible
+	Old         int64
+	OldCounted  bool
+	Locks       uint64         // of transactions over several ranges, on its keys
+	LockWaiters int            // commands that wait here for such a transaction, or for one that goes first
+	Settled     base.Timestamp // what is committed up to here is applied here, and no longer changes
+	Loading     bool           // it is being restored from a backup, and nobody reads it
+	Gaps        *command.Gaps  // reads of these times are refused
+	Closing     bool           // it takes no new writes, because its keyspace is being deleted
+	Closed      bool           // and no transaction needs it any more
+	Clean       *Clean         // changes without another Visible
 	// Next is the protocol by which the range goes on. This replica waits for that, and a crash does not undo it. 0: it does not.
 	Next base.Protocol
 }
@@ -78,23 +78,23 @@ func (r *Replica) Visible() *Visible { return r.visible.Load() }
 
 func (r *Replica) publish() {
 	v := Visible{
-		Descriptor: &r.state.Descriptor,
-		Replica:    r.state.Replica,
-		Applied:    r.state.Applied,
-		Commit:     r.status.Commit,
-		Last:       r.status.LastIndex,
-		Term:       r.status.Term,
-		LastStamp:  r.state.LastStamp,
-		Clock:      r.state.Clock,
-		Horizon:    r.state.Horizon,
-		Leader:     r.leaderNode(),
-		Level:      r.state.FeatureLevel,
-		Orderer:    r.status.Orderer,
-		Fenced:     r.status.Fenced,
-		Commits:    r.state.Descriptor.NodeOf(r.status.Commits),
-		Serving:    r.orderer != nil,
-		Unanswered: len(r.appended.list),
-		Clean:      &r.clean,
+		Descriptor:    &r.state.Descriptor,
+		Replica:       r.state.Replica,
+		Applied:       r.state.Applied,
+		Commit:        r.status.Commit,
+		Last:          r.status.LastIndex,
+		Term:          r.status.Term,
+		LastTimestamp: r.state.LastTimestamp,
+		Clock:         r.state.Clock,
+		GCThreshold:   r.state.GCThreshold,
+		Leader:        r.leaderNode(),
+		Level:         r.state.FeatureLevel,
+		IsLeader:      r.status.IsLeader,
+		Fenced:        r.status.Fenced,
+		Commits:       r.state.Descriptor.NodeOf(r.status.Commits),
+		Serving:       r.orderer != nil,
+		Unanswered:    len(r.appended.list),
+		Clean:         &r.clean,
 	}
 	if st := &r.status; st.Role != 0 || st.Fenced {
 		v.Place = Place{st.Epoch, st.Role, st.Active, st.Effective, st.Saved, st.WaitsFor, st.Since, base.Shares{}, st.EntrySize}
@@ -105,7 +105,7 @@ func (r *Replica) publish() {
 	if r.life.durable {
 		v.Next = r.state.Next
 	}
-	v.Locks, v.Settled = r.state.Locks, r.book.Settled(v.LastStamp)
+	v.Locks, v.Settled = r.state.Locks, r.book.Settled(v.LastTimestamp)
 	v.Loading, v.Gaps = r.state.Restoring(), r.state.Gaps
 	v.Closing, v.Closed = r.state.Closing, r.state.Closing && !r.book.Needed()
 	if live, counted := r.state.LiveBytes(); counted {
@@ -113,9 +113,9 @@ func (r *Replica) publish() {
 	}
 	v.Old, v.OldCounted = r.state.OldBytes()
 	if o := r.orderer; o != nil {
-		v.NextDueMS, v.Parked = o.firing.nextDue, len(o.parked)
+		v.NextDueMS, v.LockWaiters = o.firing.nextDue, len(o.parked)
 		if o.events != nil {
-			v.Sessions, v.HandOut = o.events.Sessions(), o.events.Load()
+			v.Sessions, v.Dispatch = o.events.Sessions(), o.events.Load()
 		}
 		if o.oracle != nil {
 			v.Oracle = o.oracle.status

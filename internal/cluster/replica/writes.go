@@ -33,8 +33,8 @@ type Proposal struct {
 	savesBegun uint64 // the replica's when it came
 }
 
-// Refuse implements Item.
-func (p *Proposal) Refuse(why error) { p.Done(command.Result{}, why) }
+// Reject implements Item.
+func (p *Proposal) Reject(why error) { p.Done(command.Result{}, why) }
 
 // Deadline implements Item.
 func (p *Proposal) Deadline() clock.Mono { return p.Until }
@@ -42,23 +42,23 @@ func (p *Proposal) Deadline() clock.Mono { return p.Until }
 func (p *Proposal) deliver(r *Replica, now clock.Mono) {
 	h, err := command.DecodeHeader(p.Envelope)
 	if err != nil {
-		p.Refuse(err)
+		p.Reject(err)
 		return
 	}
-	p.stamped, p.timed, p.splits, p.savesBegun = h.Kind.Stamped(), h.Timed, h.Kind == command.KindSplit, r.savesBegun
+	p.stamped, p.timed, p.splits, p.savesBegun = h.Kind.NeedsTimestamp(), h.Timed, h.Kind == command.KindSplit, r.savesBegun
 	p.prepares = h.Kind == command.KindPrewrite
 	o := r.ordering(p)
 	switch {
 	case o == nil:
 	case r.state.Restoring() && !h.Kind.Loads():
 		// A restore can outlast any deadline, and a write that timed out here would have an unknown outcome.
-		p.Refuse(command.RestoringError(r.id))
+		p.Reject(command.RestoringError(r.id))
 	case r.holds() && !r.passes(h.Kind):
 		if !o.refusesPart(p) {
 			r.hold(p)
 		}
 	case len(o.unstamped) >= r.opts.MaxQueued:
-		p.Refuse(r.busy())
+		p.Reject(r.busy())
 	case h.Kind.Level(r.opts.Features.Level()) > r.state.FeatureLevel:
 		o.raise(now, h.Kind.Level(r.opts.Features.Level()), p)
 	case h.Kind == command.KindPublish || p.prepares:
@@ -67,7 +67,7 @@ func (p *Proposal) deliver(r *Replica, now clock.Mono) {
 			limit = o.limitPart
 		}
 		if err := limit(now, p); err != nil {
-			p.Refuse(err)
+			p.Reject(err)
 			return
 		}
 		o.unstamped = append(o.unstamped, p)
@@ -85,13 +85,13 @@ func (p *Proposal) deliver(r *Replica, now clock.Mono) {
 func (o *orderer) raise(now clock.Mono, level uint32, p *Proposal) {
 	r := o.r
 	if all := r.opts.Features.Level(); all < level {
-		p.Refuse(fault.New(fault.Unavailable, "not every node of the cluster is known to support this: it needs feature level %d, and they have %d", level, all).
+		p.Reject(fault.New(fault.Unavailable, "not every node of the cluster is known to support this: it needs feature level %d, and they have %d", level, all).
 			OnRange(r.id).WithRemedy("try again in a moment; if it stays so, run this version on all nodes"))
 		return
 	}
 	o.order(command.Header{Kind: command.KindRaiseFeature}, &command.RaiseFeature{Level: level}, p.Until, func(res command.Result, err error) {
 		if res.Outcome(err) != nil {
-			p.Refuse(fault.New(fault.Unavailable, "range %d could not raise its feature level to %d", r.id, level).OnRange(r.id).WithRemedy("try again"))
+			p.Reject(fault.New(fault.Unavailable, "range %d could not raise its feature level to %d", r.id, level).OnRange(r.id).WithRemedy("try again"))
 			return
 		}
 		p.deliver(r, now)
@@ -108,20 +108,20 @@ func (r *Replica) busy() *fault.Error {
 func (o *orderer) append(p *Proposal, stamp base.Timestamp) {
 	o.forget(p)
 	if p.stamped {
-		command.SetStamp(p.Envelope, stamp)
+		command.SetTimestamp(p.Envelope, stamp)
 	}
 	if p.timed && !plant.On(plant.ClockStands) {
 		command.SetTime(p.Envelope, stamp)
 		o.lastTime = stamp
 	}
 	if !o.r.unsaved.take(len(p.Envelope)) {
-		p.Refuse(fault.New(fault.Busy, "node %d has too much to save", o.r.opts.Node).OnRange(o.r.id).
+		p.Reject(fault.New(fault.Busy, "node %d has too much to save", o.r.opts.Node).OnRange(o.r.id).
 			WithRemedy("back off and try again; if it lasts, the disk of that node is slow"))
 		return
 	}
 	mark, err := o.r.machine.Propose(base.EntryCommand, p.Envelope)
 	if err != nil {
-		p.Refuse(fault.As(err).OnRange(o.r.id))
+		p.Reject(fault.As(err).OnRange(o.r.id))
 		return
 	}
 	if p.stamped {
@@ -225,7 +225,7 @@ func (a *appendedWrites) take(mark base.LogMark, why func() *fault.Error) *Propo
 		if w.mark == mark {
 			return w.Proposal
 		}
-		w.Refuse(why())
+		w.Reject(why())
 	}
 	return nil
 }
@@ -236,7 +236,7 @@ func (a *appendedWrites) outdate(term uint64, why error) {
 	a.list = slices.DeleteFunc(a.list, func(w appendedWrite) bool {
 		old := w.mark.Term < term
 		if old {
-			w.Refuse(why)
+			w.Reject(why)
 		}
 		return old
 	})
@@ -247,7 +247,7 @@ func (a *appendedWrites) doubt(index uint64, r base.RangeID) {
 	for a.upTo(index) {
 		w := a.list[0]
 		a.list = a.list[1:]
-		w.Refuse(unknownOutcome(r))
+		w.Reject(unknownOutcome(r))
 	}
 }
 
@@ -264,7 +264,7 @@ func unknownOutcome(r base.RangeID) *fault.Error {
 
 // answer gives the proposer the result of its command.
 func (r *Replica) answer(now clock.Mono, a answer) {
-	f, o := a.result.Refusal, r.orderer
+	f, o := a.result.Rejection, r.orderer
 	switch {
 	case o == nil:
 	case f == nil:
@@ -273,7 +273,7 @@ func (r *Replica) answer(now clock.Mono, a answer) {
 		if f = o.park(now, a.p, f); f == nil {
 			return
 		}
-		a.result.Refusal = f
+		a.result.Rejection = f
 	case f.Kind == fault.Restamp:
 		// Nothing but the applied index changed, so the write may be tried again (K3), as
 		// another entry: followers may still be sent the one that was refused.

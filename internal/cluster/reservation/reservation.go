@@ -15,8 +15,8 @@ import (
 )
 
 const (
-	// Lasts is how long a turn lasts at most. Its transaction may have left.
-	Lasts = 3 * time.Second
+	// MaxDuration is how long a turn lasts at most. Its transaction may have left.
+	MaxDuration = 3 * time.Second
 	// most is the largest number of turns that a range has or that wait there.
 	most = 1000
 	// seniority is how much earlier than a transaction a write must have begun to ignore its
@@ -24,8 +24,8 @@ const (
 	seniority = time.Second
 )
 
-// Ask is what a transaction wants a turn for.
-type Ask struct {
+// Reservation is what a transaction wants a turn for.
+type Reservation struct {
 	// First names the first attempt of the transaction, and so says how old it is. All its attempts have the same.
 	First base.RequestID
 	// Request names the present attempt. Only that may write the keys.
@@ -33,22 +33,22 @@ type Ask struct {
 	Spans   []base.Span // in order, none overlaps another
 }
 
-// Waiting is an Ask that waits.
-type Waiting struct {
-	Ask
+// Waiter is an Ask that waits.
+type Waiter struct {
+	Reservation
 	Until clock.Mono
 	Done  func(error) // called once: with nil if it has the turn
 }
 
-// Turns are the turns of a range. The zero Turns is ready for use.
-type Turns struct {
+// Table are the turns of a range. The zero Turns is ready for use.
+type Table struct {
 	had     []turn
-	waiting []Waiting
+	waiting []Waiter
 	lost    []turn // that older transactions have taken away. Those who had them do not know
 }
 
 type turn struct {
-	Ask
+	Reservation
 	until clock.Mono
 }
 
@@ -63,11 +63,11 @@ func byAge(a, b base.RequestID) int {
 }
 
 // Empty says whether nobody has a turn and nobody waits for one.
-func (t *Turns) Empty() bool { return len(t.had)+len(t.waiting)+len(t.lost) == 0 }
+func (t *Table) Empty() bool { return len(t.had)+len(t.waiting)+len(t.lost) == 0 }
 
 // Take gives a transaction its turn as soon as no older one has it on any of the keys. It takes younger ones' away, so no two
 // transactions wait for each other.
-func (t *Turns) Take(now clock.Mono, w Waiting) {
+func (t *Table) Take(now clock.Mono, w Waiter) {
 	if len(t.waiting) >= most {
 		w.Done(fault.New(fault.Busy, "too many transactions wait for their turn").WithRemedy("back off and try again"))
 		return
@@ -77,10 +77,10 @@ func (t *Turns) Take(now clock.Mono, w Waiting) {
 }
 
 // next gives turns to those that wait, the oldest first. What an older one takes away may let a younger one go on.
-func (t *Turns) next(now clock.Mono) {
-	slices.SortStableFunc(t.waiting, func(a, b Waiting) int { return byAge(a.First, b.First) })
-	t.waiting = slices.DeleteFunc(t.waiting, func(w Waiting) bool {
-		had := t.take(now, &w.Ask)
+func (t *Table) next(now clock.Mono) {
+	slices.SortStableFunc(t.waiting, func(a, b Waiter) int { return byAge(a.First, b.First) })
+	t.waiting = slices.DeleteFunc(t.waiting, func(w Waiter) bool {
+		had := t.take(now, &w.Reservation)
 		if had {
 			w.Done(nil)
 		}
@@ -88,7 +88,7 @@ func (t *Turns) next(now clock.Mono) {
 	})
 }
 
-func (t *Turns) take(now clock.Mono, a *Ask) bool {
+func (t *Table) take(now clock.Mono, a *Reservation) bool {
 	other := func(h *turn) bool { return h.until > now && h.First != a.First && overlap(h.Spans, a.Spans) }
 	if len(t.had) >= most || slices.ContainsFunc(t.had, func(h turn) bool { return other(&h) && byAge(h.First, a.First) < 0 }) {
 		return false
@@ -101,27 +101,27 @@ func (t *Turns) take(now clock.Mono, a *Ask) bool {
 		}
 		return h.First == a.First && h.Request != a.Request // of an earlier attempt
 	})
-	t.had = append(t.had, turn{*a, now.Add(Lasts)})
+	t.had = append(t.had, turn{*a, now.Add(MaxDuration)})
 	return true
 }
 
 // End gives back all turns of a transaction.
-func (t *Turns) End(now clock.Mono, first base.RequestID) {
+func (t *Table) End(now clock.Mono, first base.RequestID) {
 	t.end(now, func(h *turn) bool { return h.First == first })
 }
 
 // Done ends the turns of an attempt that has taken effect.
-func (t *Turns) Done(now clock.Mono, request base.RequestID) {
+func (t *Table) Done(now clock.Mono, request base.RequestID) {
 	t.end(now, func(h *turn) bool { return h.Request == request })
 }
 
 // Expire ends turns that have lasted too long, and refuses those whose time to wait is over.
-func (t *Turns) Expire(now clock.Mono) {
+func (t *Table) Expire(now clock.Mono) {
 	if t.Empty() {
 		return
 	}
 	t.end(now, func(h *turn) bool { return h.until <= now })
-	t.refuse(func(w *Waiting) error {
+	t.refuse(func(w *Waiter) error {
 		if w.Until > now {
 			return nil
 		}
@@ -130,13 +130,13 @@ func (t *Turns) Expire(now clock.Mono) {
 }
 
 // Close refuses all that wait.
-func (t *Turns) Close(why error) {
+func (t *Table) Close(why error) {
 	t.had, t.lost = nil, nil
-	t.refuse(func(*Waiting) error { return why })
+	t.refuse(func(*Waiter) error { return why })
 }
 
-func (t *Turns) refuse(why func(*Waiting) error) {
-	t.waiting = slices.DeleteFunc(t.waiting, func(w Waiting) bool {
+func (t *Table) refuse(why func(*Waiter) error) {
+	t.waiting = slices.DeleteFunc(t.waiting, func(w Waiter) bool {
 		err := why(&w)
 		if err != nil {
 			w.Done(err)
@@ -145,12 +145,12 @@ func (t *Turns) refuse(why func(*Waiting) error) {
 	})
 }
 
-func (t *Turns) forget(over func(*turn) bool) {
+func (t *Table) forget(over func(*turn) bool) {
 	t.lost = slices.DeleteFunc(t.lost, func(h turn) bool { return over(&h) })
 }
 
 // end ends turns, and gives those that waited theirs.
-func (t *Turns) end(now clock.Mono, over func(*turn) bool) {
+func (t *Table) end(now clock.Mono, over func(*turn) bool) {
 	t.forget(over)
 	before := len(t.had)
 	if t.had = slices.DeleteFunc(t.had, func(h turn) bool { return over(&h) }); len(t.had) < before {
@@ -160,7 +160,7 @@ func (t *Turns) end(now clock.Mono, over func(*turn) bool) {
 
 // Allow returns an error if a request may not write now, because another one has the turn on a part of that. A younger one does not hold up who has
 // lost his turn here: it may wait for him in another range.
-func (t *Turns) Allow(now clock.Mono, request base.RequestID, writes []base.Span) error {
+func (t *Table) Allow(now clock.Mono, request base.RequestID, writes []base.Span) error {
 	var first base.RequestID // of a transaction that has lost its turn
 	if i := slices.IndexFunc(t.lost, func(h turn) bool { return h.Request == request }); i >= 0 {
 		first = t.lost[i].First

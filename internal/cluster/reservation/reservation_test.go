@@ -21,10 +21,10 @@ func point(k byte) base.Span { return base.PointSpan([]byte{'a' + k}) }
 func TestTurns(t *testing.T) {
 	property.Check(t, func(rt *rapid.T) {
 		const clients, keys = 5, 6
-		var ts Turns
+		var ts Table
 		now := clock.Mono(time.Hour)
 		type ask struct {
-			Ask
+			Reservation
 			answers int
 			err     error
 		}
@@ -38,14 +38,14 @@ func TestTurns(t *testing.T) {
 					return
 				}
 				attempt++
-				a := &ask{Ask: Ask{First: base.RequestID{Client: 9, Number: uint64(n + 1)}, Request: base.RequestID{Client: 9, Number: 100 + attempt}}}
+				a := &ask{Reservation: Reservation{First: base.RequestID{Client: 9, Number: uint64(n + 1)}, Request: base.RequestID{Client: 9, Number: 100 + attempt}}}
 				for k := range byte(keys) {
 					if rapid.Bool().Draw(rt, "key") {
 						a.Spans = append(a.Spans, point(k))
 					}
 				}
 				last[n] = a
-				ts.Take(now, Waiting{Ask: a.Ask, Until: now.Add(time.Second), Done: func(err error) { a.answers++; a.err = err }})
+				ts.Take(now, Waiter{Reservation: a.Reservation, Until: now.Add(time.Second), Done: func(err error) { a.answers++; a.err = err }})
 			},
 			"end": func(rt *rapid.T) {
 				n := rapid.IntRange(0, clients-1).Draw(rt, "client")
@@ -85,13 +85,13 @@ func TestTurns(t *testing.T) {
 				}
 			},
 		})
-		ts.Expire(now.Add(2 * Lasts))
+		ts.Expire(now.Add(2 * MaxDuration))
 		for n, a := range last {
 			if a != nil && a.answers != 1 {
 				rt.Fatalf("transaction %d was answered %d times", n, a.answers)
 			}
 		}
-		ts.Expire(now.Add(4 * Lasts))
+		ts.Expire(now.Add(4 * MaxDuration))
 		if !ts.Empty() {
 			rt.Fatalf("left: %+v", ts)
 		}
@@ -102,16 +102,16 @@ func TestTurns(t *testing.T) {
 // one that lost a turn to an older transaction does not know that, and must not wait for a younger one, which waits for it elsewhere.
 func TestNoCycles(t *testing.T) {
 	property.Check(t, func(rt *rapid.T) {
-		ranges, left := make([]Turns, 2), 4
+		ranges, left := make([]Table, 2), 4
 		type transaction struct {
-			Ask
+			Reservation
 			has  int  // ranges that gave it the turn
 			asks bool // it waits for an answer
 		}
 		all := make([]*transaction, left)
 		for n := range all {
 			id := base.RequestID{Client: 1, Number: uint64(n + 1)}
-			all[n] = &transaction{Ask: Ask{First: id, Request: id, Spans: []base.Span{point(0)}}}
+			all[n] = &transaction{Reservation: Reservation{First: id, Request: id, Spans: []base.Span{point(0)}}}
 		}
 		for step := 0; left > 0; step++ {
 			if step > 10_000 {
@@ -125,7 +125,7 @@ func TestNoCycles(t *testing.T) {
 			case x == nil || x.asks:
 			case x.has < len(ranges):
 				x.asks = true
-				ranges[x.has].Take(0, Waiting{Ask: x.Ask, Until: 1, Done: func(error) { x.has++; x.asks = false }})
+				ranges[x.has].Take(0, Waiter{Reservation: x.Reservation, Until: 1, Done: func(error) { x.has++; x.asks = false }})
 			case ranges[0].Allow(0, x.Request, x.Spans) == nil && ranges[1].Allow(0, x.Request, x.Spans) == nil:
 				for i := range ranges {
 					ranges[i].End(0, x.First)
@@ -138,11 +138,11 @@ func TestNoCycles(t *testing.T) {
 }
 
 func TestLimits(t *testing.T) {
-	var ts Turns
+	var ts Table
 	var last error
 	for i := range uint64(2*most + 1) {
-		a := Ask{First: base.RequestID{Number: 1 + i}, Request: base.RequestID{Number: 1 + i}, Spans: []base.Span{{Start: fmt.Append(nil, i), End: fmt.Append(nil, i, "!")}}}
-		ts.Take(0, Waiting{Ask: a, Until: 1, Done: func(err error) { last = err }})
+		a := Reservation{First: base.RequestID{Number: 1 + i}, Request: base.RequestID{Number: 1 + i}, Spans: []base.Span{{Start: fmt.Append(nil, i), End: fmt.Append(nil, i, "!")}}}
+		ts.Take(0, Waiter{Reservation: a, Until: 1, Done: func(err error) { last = err }})
 	}
 	if fault.KindOf(last) != fault.Busy || len(ts.had) != most || len(ts.waiting) != most {
 		t.Errorf("%d have a turn and %d wait, after %v", len(ts.had), len(ts.waiting), last)

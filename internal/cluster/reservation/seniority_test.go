@@ -11,9 +11,9 @@ func TestTurnsAllowWriteThatIsMuchOlder(t *testing.T) {
 	begunAt := func(ms int64) base.RequestID {
 		return base.RequestID{Client: uint64(ms), Number: base.RequestNumberAt(ms)}
 	}
-	var ts Turns
+	var ts Table
 	key, holder := []base.Span{point(0)}, begunAt(10_000)
-	ts.Take(1, Waiting{Ask: Ask{First: holder, Request: holder, Spans: key}, Done: func(error) {}})
+	ts.Take(1, Waiter{Reservation: Reservation{First: holder, Request: holder, Spans: key}, Done: func(error) {}})
 	for write, allowed := range map[base.RequestID]bool{
 		{}: false, begunAt(10_001): false, begunAt(9_000): false, begunAt(8_999): true,
 	} {

@@ -144,13 +144,13 @@ func (p *Peers) part(from base.NodeID, m *wire.Reply) {
 	}
 	var err error
 	switch x := &c.parts; {
-	case x.total == 0 && !x.begin(p.opts.Answers, m.Total):
+	case x.total == 0 && !x.begin(p.opts.Responses, m.Total):
 		err = c.noRoom(p.opts.Node, m.Total)
 	case m.Offset != uint64(len(x.body)) || m.Total != x.total:
 		err = c.lost("answered, and a part of its answer was lost")
 	default:
 		x.body = append(x.body, m.Body...)
-		c.until = max(c.until, p.opts.Clock.Lately().Add(partWait))
+		c.until = max(c.until, p.opts.Clock.Coarse().Add(partWait))
 		if uint64(len(x.body)) < x.total {
 			b.mu.Unlock()
 			return

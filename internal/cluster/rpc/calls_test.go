@@ -45,7 +45,7 @@ type caller struct {
 
 func newCaller(c *clock.Manual) *caller {
 	out, share := &outbox{}, admission.NewPool(8<<20)
-	return &caller{Peers: New(Options{Node: 1, Clock: c, Transport: out, Answers: share}), out: out, clock: c, share: share}
+	return &caller{Peers: New(Options{Node: 1, Clock: c, Transport: out, Responses: share}), out: out, clock: c, share: share}
 }
 
 func (c *caller) ask(to base.NodeID, m wire.Method, timeout time.Duration) (id uint64) {
@@ -176,7 +176,7 @@ func TestNumbersOfEarlierLivesAreNotUsedAgain(t *testing.T) {
 	first := newCaller(hand)
 	var calls, sessions []uint64
 	for range 100 {
-		calls = append(calls, first.ask(2, wire.MethodStamps, time.Second))
+		calls = append(calls, first.ask(2, wire.MethodTimestamps, time.Second))
 		sessions = append(sessions, first.Number())
 	}
 	hand.Advance(time.Millisecond)
@@ -206,10 +206,10 @@ func TestCloseAnswersCalls(t *testing.T) {
 // call that is under way still ends at its deadline.
 func TestAnsweredCallsAreCleared(t *testing.T) {
 	c := newCaller(clock.NewManual(1e12))
-	waiting := c.ask(2, wire.MethodBarrier, time.Second)
+	waiting := c.ask(2, wire.MethodReadIndex, time.Second)
 	const n = 10240
 	for range n {
-		c.reply(2, c.ask(2, wire.MethodBarrier, time.Minute))
+		c.reply(2, c.ask(2, wire.MethodReadIndex, time.Minute))
 	}
 	if p := c.Peers.calls.pending; len(p) != 1 || p[waiting] == nil {
 		t.Errorf("%d calls wait for their deadline, one is under way", len(p))

@@ -23,9 +23,9 @@ type Options struct {
 	Node      base.NodeID
 	Clock     clock.Clock
 	Transport transport.Transport
-	// Answers is the share of memory that long answers take from while they arrive. Nil:
+	// Responses is the share of memory that long answers take from while they arrive. Nil:
 	// unbounded.
-	Answers *admission.Pool
+	Responses *admission.Pool
 }
 
 // Done takes the answer to a call, once. The body means nothing if there is an error. Done must
@@ -123,7 +123,7 @@ func (p *Peers) call(class transport.Class, to base.NodeID, m wire.Method, r bas
 		done(nil, TooLarge(n))
 		return
 	}
-	if !p.calls.begin(c, to, p.opts.Clock.Lately().Add(timeout+callGrace), done) {
+	if !p.calls.begin(c, to, p.opts.Clock.Coarse().Add(timeout+callGrace), done) {
 		done(nil, fault.New(fault.Stopped, "node %d is shutting down", p.opts.Node))
 		return
 	}
@@ -163,7 +163,7 @@ func (p *Peers) Deadline(c *wire.Call) clock.Mono {
 	if c.TimeoutMS == 0 {
 		return 0
 	}
-	return p.opts.Clock.Lately().Add(time.Duration(c.TimeoutMS) * time.Millisecond)
+	return p.opts.Clock.Coarse().Add(time.Duration(c.TimeoutMS) * time.Millisecond)
 }
 
 // Lost tells that the connection to a node broke: calls to it get no answer.

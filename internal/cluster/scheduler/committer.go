@@ -14,7 +14,7 @@ type save struct {
 	batch  *logstore.Batch
 	sync   bool
 	late   outbox
-	tell   []Resident
+	tell   []Replica
 	err    error // why the write failed
 }
 

@@ -27,11 +27,11 @@ import (
 
 // Item is mail for the replica of a range. If its sender waits for an answer, Refuse tells it
 // that nothing was done.
-type Item interface{ Refuse(why error) }
+type Item interface{ Reject(why error) }
 
-// Resident is the replica of a range, as its worker uses it. Only the worker that owns it calls
+// Replica is the replica of a range, as its worker uses it. Only the worker that owns it calls
 // its methods, in the order of a turn.
-type Resident interface {
+type Replica interface {
 	Range() base.RangeID
 	// Deliver handles an item from the mailbox. It returns whether the replica has something to do in
 	// the turn.
@@ -39,43 +39,43 @@ type Resident interface {
 	// Tick is called once per tick interval, or less often while the replica rests. Missed ticks are not repeated. It
 	// returns the same as Deliver.
 	Tick(now clock.Mono) bool
-	// Rests says, after a tick, whether the replica needs no other one for long, unless it gets something meanwhile.
-	Rests() bool
-	// Poke is called at the time that Wake returned, or later.
-	Poke(now clock.Mono)
+	// Quiescent says, after a tick, whether the replica needs no other one for long, unless it gets something meanwhile.
+	Quiescent() bool
+	// Notify is called at the time that Wake returned, or later.
+	Notify(now clock.Mono)
 	// Collect adds to the turn what the replica wants to save and to send.
-	Collect(now clock.Mono, t *Turn)
+	Collect(now clock.Mono, t *Iteration)
 	// Finish applies committed entries. It returns true if another turn should follow at once.
 	Finish(now clock.Mono) bool
 	// Wake returns when to call Poke, or 0 for never. It is called after Finish, and its answer
 	// holds until the replica takes part in another turn.
 	Wake(now clock.Mono) clock.Mono
-	// Saved is called in a later turn, when the data of a turn with TellSaved is durable. There
+	// Saved is called in a later turn, when the data of a turn with NotifySaved is durable. There
 	// is one call for each such turn, in their order.
 	Saved(now clock.Mono)
 	// Stop answers all waiting requests. The replica gets no more calls.
 	Stop()
 }
 
-// Turn collects what the residents of a worker want to save and to send in a turn.
-type Turn struct {
+// Iteration collects what the residents of a worker want to save and to send in a turn.
+type Iteration struct {
 	Batch *logstore.Batch
 	early outbox
 	save  save
 }
 
 // MustSync requests a sync for the turn's batch.
-func (t *Turn) MustSync() { t.save.sync = true }
+func (t *Iteration) MustSync() { t.save.sync = true }
 
-// TellSaved requests a call of r.Saved when the turn's batch is durable. If the batch needs no
+// NotifySaved requests a call of r.Saved when the turn's batch is durable. If the batch needs no
 // sync, the call comes when all earlier ones are durable.
-func (t *Turn) TellSaved(r Resident) { t.save.tell = append(t.save.tell, r) }
+func (t *Iteration) NotifySaved(r Replica) { t.save.tell = append(t.save.tell, r) }
 
 // SendEarly sends a message without waiting for the save.
-func (t *Turn) SendEarly(to base.NodeID, m *replication.Message) { t.early.add(to, m) }
+func (t *Iteration) SendEarly(to base.NodeID, m *replication.Message) { t.early.add(to, m) }
 
 // SendLate sends a message after the save.
-func (t *Turn) SendLate(to base.NodeID, m *replication.Message) { t.save.late.add(to, m) }
+func (t *Iteration) SendLate(to base.NodeID, m *replication.Message) { t.save.late.add(to, m) }
 
 // outbox groups messages by node, in the order of their first message.
 type outbox struct {
@@ -129,7 +129,7 @@ type Worker struct {
 	timers   *clock.Wheel[timer]
 	active   []*member // take part in this turn
 	spare    []*member
-	turn     Turn
+	turn     Iteration
 	begun    uint64       // number of saves given to the committer
 	ended    uint64       // number of those that the committer has completed
 	settling []settling   // in order
@@ -149,8 +149,8 @@ func NewWorker(o Options) *Worker {
 	}
 }
 
-// NotHere returns the error for a request to a range without a replica on this node.
-func NotHere(r base.RangeID) *fault.Error {
+// NotHosted returns the error for a request to a range without a replica on this node.
+func NotHosted(r base.RangeID) *fault.Error {
 	return fault.New(fault.RangeNotFound, "this node holds no replica of range %d", r).OnRange(r)
 }
 
@@ -160,9 +160,9 @@ func (w *Worker) Post(r base.RangeID, item Item) bool {
 	return w.box.post(mail{rng: r, item: item})
 }
 
-// Answer sends a replica the answer to something that it has asked for. It works even if the
+// Respond sends a replica the answer to something that it has asked for. It works even if the
 // mailbox is full, because a replica limits how much it asks for and waits without a deadline.
-func (w *Worker) Answer(r base.RangeID, item Item) bool {
+func (w *Worker) Respond(r base.RangeID, item Item) bool {
 	return w.box.post(mail{rng: r, item: item, answer: true})
 }
 
@@ -170,8 +170,8 @@ func (w *Worker) Answer(r base.RangeID, item Item) bool {
 func (w *Worker) Do(f func(*Worker)) bool { return w.box.post(mail{run: f}) }
 
 // Add gives the worker a replica. Call it through Do.
-func (w *Worker) Add(r Resident) {
-	m := &member{Resident: r, phase: w.nextPhase()}
+func (w *Worker) Add(r Replica) {
+	m := &member{Replica: r, phase: w.nextPhase()}
 	w.members[r.Range()] = m
 	w.setTick(m, w.opts.Clock.Mono())
 	w.activate(m)
@@ -221,8 +221,8 @@ func (w *Worker) activate(m *member) {
 	}
 }
 
-// Turn runs a turn and says whether another should follow at once.
-func (w *Worker) Turn() bool {
+// Iterate runs a turn and says whether another should follow at once.
+func (w *Worker) Iterate() bool {
 	if w.failed {
 		return false
 	}
@@ -245,7 +245,7 @@ func (w *Worker) Turn() bool {
 			}
 			w.running = 0
 		} else {
-			m.item.Refuse(NotHere(m.rng))
+			m.item.Reject(NotHosted(m.rng))
 		}
 	}
 	if w.failed {
@@ -275,7 +275,7 @@ func (w *Worker) submit() {
 		t.Batch.Close()
 		return
 	}
-	t.Batch.Seal()
+	t.Batch.Finalize()
 	s.worker, s.batch = w, t.Batch
 	w.begun++
 	w.opts.Committer.submit(&s)
@@ -289,7 +289,7 @@ func (w *Worker) saved(now clock.Mono, s *save) {
 	}
 	s.batch.Publish()
 	for _, r := range s.tell {
-		if m := w.members[r.Range()]; m != nil && m.Resident == r {
+		if m := w.members[r.Range()]; m != nil && m.Replica == r {
 			w.running = r.Range()
 			w.rouse(m, now)
 			r.Saved(now)
@@ -312,12 +312,12 @@ func (w *Worker) guarded() (again bool) {
 			w.panicked(cause)
 		}
 	}()
-	return w.Turn()
+	return w.Iterate()
 }
 
 // panicked ends the worker after a panic.
 func (w *Worker) panicked(cause any) {
-	if w.turn.Batch != nil && !w.turn.Batch.Sealed() {
+	if w.turn.Batch != nil && !w.turn.Batch.FinalizedBatch() {
 		w.turn.Batch.Close()
 	}
 	where := "a worker"
@@ -408,7 +408,7 @@ func (w *Worker) leave(m mail) {
 	if m.run != nil {
 		m.run(w)
 	} else if m.saved == nil {
-		m.item.Refuse(NotHere(m.rng))
+		m.item.Reject(NotHosted(m.rng))
 	}
 }
 

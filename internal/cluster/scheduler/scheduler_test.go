@@ -56,7 +56,7 @@ type item struct {
 	text string
 }
 
-func (i item) Refuse(why error) { i.b.note("refused %d %s", fault.As(why).Range, i.text) }
+func (i item) Reject(why error) { i.b.note("refused %d %s", fault.As(why).Range, i.text) }
 
 // post mails an item to a range.
 func (b *bench) post(r base.RangeID, text any) bool {
@@ -95,7 +95,7 @@ func (b *bench) add(id base.RangeID) *fake {
 
 // settle takes turns until there is nothing to do, and forgets what happened.
 func (b *bench) settle() {
-	for b.w.Turn() || b.c.Pending() {
+	for b.w.Iterate() || b.c.Pending() {
 		b.c.Commit()
 	}
 	b.trace = nil
@@ -111,7 +111,7 @@ type fake struct {
 	turns   int // that it took part in
 	wake    clock.Mono
 	again   int // how often Finish asks for another turn
-	collect func(t *Turn)
+	collect func(t *Iteration)
 	panics  string // the call that panics
 }
 
@@ -128,13 +128,13 @@ func (f *fake) Deliver(_ clock.Mono, i Item) bool {
 	return true
 }
 func (f *fake) Tick(clock.Mono) bool       { f.act("tick"); return !f.idle }
-func (f *fake) Rests() bool                { return f.rests }
+func (f *fake) Quiescent() bool            { return f.rests }
 func (f *fake) Wake(clock.Mono) clock.Mono { return f.wake }
-func (f *fake) Poke(clock.Mono)            { f.wake = 0; f.act("poke") }
+func (f *fake) Notify(clock.Mono)          { f.wake = 0; f.act("poke") }
 func (f *fake) Stop()                      { f.act("stop") }
 func (f *fake) Saved(clock.Mono)           { f.act("saved") }
 
-func (f *fake) Collect(_ clock.Mono, t *Turn) {
+func (f *fake) Collect(_ clock.Mono, t *Iteration) {
 	f.turns++
 	if !f.quiet {
 		f.act("collect")
@@ -154,11 +154,11 @@ func (f *fake) Finish(clock.Mono) bool {
 
 // saves makes a resident append one synced entry and send a message on either side.
 func (f *fake) saves(index uint64) {
-	f.collect = func(t *Turn) {
+	f.collect = func(t *Iteration) {
 		l := f.b.log.Log(f.id)
 		t.Batch.Append(l, []base.Entry{{Index: index, Term: 1, Type: base.EntryNoop}})
 		t.MustSync()
-		t.TellSaved(f)
+		t.NotifySaved(f)
 		t.SendEarly(9, &replication.Message{Range: f.id, Epoch: index})
 		t.SendLate(8, &replication.Message{Range: f.id, Epoch: index})
 	}
@@ -172,7 +172,7 @@ func TestTurnOrder(t *testing.T) {
 	b.post(2, "a")
 	b.post(1, "b")
 	b.post(2, "c")
-	if b.w.Turn() {
+	if b.w.Iterate() {
 		t.Error("another turn is wanted for nothing")
 	}
 	b.wants(
@@ -182,18 +182,18 @@ func TestTurnOrder(t *testing.T) {
 		"2 finish", "1 finish", "3 finish",
 	)
 	// Nothing came: nobody is asked, nothing is saved or sent again.
-	b.w.Turn()
+	b.w.Iterate()
 	b.wants()
 	b.c.Commit()
 	b.wants("commit", "sync", "send to 8: 2/1 1/1") // one for all
 	for _, f := range b.members {
 		f.collect = nil
 	}
-	b.w.Turn()
+	b.w.Iterate()
 	b.wants("2 saved", "1 saved", "2 collect", "1 collect", "2 finish", "1 finish")
 	// Only who got something takes part, and an empty batch is no commit.
 	b.post(3, "d")
-	b.w.Turn()
+	b.w.Iterate()
 	b.wants("3 deliver d", "3 collect", "3 finish")
 	if b.c.Pending() {
 		t.Error("something is to be written")
@@ -204,17 +204,17 @@ func TestTurnWithoutSync(t *testing.T) {
 	b := newBench(t, Options{})
 	f := b.add(1)
 	f.quiet = true
-	f.collect = func(t *Turn) { t.Batch.SetHardState(b.log.Log(1), replication.HardState{Term: 2}) }
-	b.w.Turn()
+	f.collect = func(t *Iteration) { t.Batch.SetHardState(b.log.Log(1), replication.HardState{Term: 2}) }
+	b.w.Iterate()
 	b.c.Commit()
 	b.wants("commit")
 	// What one turn asked for does not stick to the next.
 	f.saves(1)
 	b.post(1, "a")
-	b.w.Turn()
-	f.collect = func(t *Turn) { t.Batch.SetHardState(b.log.Log(1), replication.HardState{Term: 3}) }
+	b.w.Iterate()
+	f.collect = func(t *Iteration) { t.Batch.SetHardState(b.log.Log(1), replication.HardState{Term: 3}) }
 	b.c.Commit()
-	b.w.Turn()
+	b.w.Iterate()
 	b.wants("1 deliver a", "send to 9: 1/1", "commit", "sync", "send to 8: 1/1", "1 saved")
 	b.c.Commit()
 	b.wants("commit")
@@ -228,12 +228,12 @@ func TestTurnsShareASync(t *testing.T) {
 	other.Do(func(w *Worker) { w.Add(g) })
 	f.quiet, g.quiet = true, true
 	f.saves(1)
-	b.w.Turn()
+	b.w.Iterate()
 	f.saves(2)
 	b.post(1, "a")
-	b.w.Turn()
+	b.w.Iterate()
 	g.saves(1)
-	other.Turn()
+	other.Iterate()
 	if last := b.log.Log(1).Last(); last != 0 {
 		t.Errorf("the log answers %d before it is written", last)
 	}
@@ -241,8 +241,8 @@ func TestTurnsShareASync(t *testing.T) {
 	b.c.Commit()
 	b.wants("commit", "commit", "commit", "sync", "send to 8: 1/1", "send to 8: 1/2", "send to 8: 2/1")
 	f.collect, g.collect = nil, nil
-	b.w.Turn()
-	other.Turn()
+	b.w.Iterate()
+	other.Iterate()
 	b.wants("1 saved", "1 saved", "2 saved") // once for each turn
 	if last := b.log.Log(1).Last(); last != 2 {
 		t.Errorf("the log ends at %d", last)
@@ -255,10 +255,10 @@ func TestLateWithoutASave(t *testing.T) {
 	f := b.add(1)
 	f.quiet = true
 	f.saves(1)
-	b.w.Turn()
-	f.collect = func(t *Turn) { t.SendLate(7, &replication.Message{Range: 1, Epoch: 5}) }
+	b.w.Iterate()
+	f.collect = func(t *Iteration) { t.SendLate(7, &replication.Message{Range: 1, Epoch: 5}) }
 	b.post(1, "a")
-	b.w.Turn()
+	b.w.Iterate()
 	b.wants("send to 9: 1/1", "1 deliver a")
 	b.c.Commit()
 	b.wants("commit", "sync", "send to 8: 1/1", "send to 7: 1/5")
@@ -280,19 +280,19 @@ func TestLateMessagesAreBounded(t *testing.T) {
 		return n
 	}
 	answer := func(n int) {
-		f.collect = func(t *Turn) {
+		f.collect = func(t *Iteration) {
 			for range n {
 				t.SendLate(7, &replication.Message{Range: 1})
 			}
 		}
 		b.post(1, "a")
-		b.w.Turn()
+		b.w.Iterate()
 		f.collect = nil
 	}
 	for range 2 {
 		f.saves(1)
 		b.post(1, "a")
-		b.w.Turn()
+		b.w.Iterate()
 		for range 10 {
 			answer(maxLate / 4)
 		}
@@ -309,22 +309,22 @@ func TestAfterSaves(t *testing.T) {
 	f.quiet = true
 	b.settle()
 	told := func(err error) { b.note("after saves: %d in the log, %v", b.log.Log(1).Last(), err) }
-	wait := func() { b.w.Do(func(w *Worker) { w.AfterSaves(told) }); b.w.Turn() }
+	wait := func() { b.w.Do(func(w *Worker) { w.AfterSaves(told) }); b.w.Iterate() }
 	wait()
 	b.wants("after saves: 0 in the log, <nil>") // none is under way
 	f.saves(1)
 	b.post(1, "a")
-	b.w.Turn()
+	b.w.Iterate()
 	f.collect = nil
 	b.trace = nil
 	wait()
 	b.wants()
 	b.c.Commit()
-	b.w.Turn()
+	b.w.Iterate()
 	b.wants("commit", "sync", "send to 8: 1/1", "1 saved", "after saves: 1 in the log, <nil>")
 	f.saves(2)
 	b.post(1, "a")
-	b.w.Turn()
+	b.w.Iterate()
 	wait()
 	b.trace = nil
 	b.w.stopAll()
@@ -337,30 +337,30 @@ func TestLateWithNothingUnderWay(t *testing.T) {
 	f := b.add(1)
 	f.quiet = true
 	b.settle()
-	f.collect = func(t *Turn) {
+	f.collect = func(t *Iteration) {
 		t.SendLate(7, &replication.Message{Range: 1, Epoch: 5})
-		t.TellSaved(f)
+		t.NotifySaved(f)
 	}
 	b.post(1, "a")
-	b.w.Turn()
+	b.w.Iterate()
 	f.collect = nil
 	b.wants("1 deliver a", "send to 7: 1/5")
 	if b.c.Pending() {
 		t.Error("the committer has something to do")
 	}
-	b.w.Turn()
+	b.w.Iterate()
 	b.wants("1 saved")
 }
 
 func TestARangeThatLeftIsNotTold(t *testing.T) {
 	b := newBench(t, Options{})
 	b.add(1).saves(1)
-	b.w.Turn()
+	b.w.Iterate()
 	b.c.Commit()
 	b.w.Do(func(w *Worker) { w.Remove(1) })
 	b.trace = nil
 	b.w.box.items[0], b.w.box.items[1] = b.w.box.items[1], b.w.box.items[0] // removed first
-	b.w.Turn()
+	b.w.Iterate()
 	b.wants("1 stop")
 }
 
@@ -370,10 +370,10 @@ func TestFailedCommitEndsTheWorker(t *testing.T) {
 		b.add(1).saves(1)
 		b.add(2)
 		b.fail[op] = errors.New("no room")
-		b.w.Turn()
+		b.w.Iterate()
 		b.c.Commit()
 		b.post(1, "a")
-		if b.w.Turn() || !b.w.Failed() {
+		if b.w.Iterate() || !b.w.Failed() {
 			t.Fatal("goes on after its log failed")
 		}
 		want := []string{"1 collect", "2 collect", "send to 9: 1/1", "1 finish", "2 finish", "commit", "sync", "fatal", "refused 1 a"}
@@ -383,7 +383,7 @@ func TestFailedCommitEndsTheWorker(t *testing.T) {
 		b.wants(want...) // nothing late left, nothing was told or delivered
 		b.fail[op] = nil
 		b.post(1, "a")
-		if b.w.Turn() {
+		if b.w.Iterate() {
 			t.Fatal("takes turns")
 		}
 		b.wants()
@@ -458,7 +458,7 @@ func TestTicksAreNotCaughtUp(t *testing.T) {
 	turn := func(d time.Duration, lines ...string) {
 		t.Helper()
 		b.clock.Advance(d)
-		b.w.Turn()
+		b.w.Iterate()
 		b.wants(lines...)
 	}
 	turn(99 * time.Millisecond)
@@ -488,7 +488,7 @@ func TestATurnTouchesOnlyActiveResidents(t *testing.T) {
 	}
 	taken()
 	b.post(7, "a")
-	b.w.Turn()
+	b.w.Iterate()
 	if n := taken(); n != 1 {
 		t.Errorf("%d residents took part in a turn with mail for one", n)
 	}
@@ -496,7 +496,7 @@ func TestATurnTouchesOnlyActiveResidents(t *testing.T) {
 		sum := 0
 		for end := b.clock.Mono().Add(100 * time.Millisecond); b.w.NextWake() <= end; {
 			b.clock.Advance(max(0, b.w.NextWake().Sub(b.clock.Mono())))
-			b.w.Turn()
+			b.w.Iterate()
 			n := taken()
 			if sum += n; n > many/5 {
 				t.Errorf("%d residents ticked in one turn", n)
@@ -514,7 +514,7 @@ func TestIdleResidentTakesNoPartAfterATick(t *testing.T) {
 	b.add(2)
 	b.settle()
 	b.clock.Advance(100 * time.Millisecond)
-	b.w.Turn()
+	b.w.Iterate()
 	b.wants("1 tick", "2 tick", "2 collect", "2 finish")
 }
 
@@ -527,7 +527,7 @@ func TestResidentsRest(t *testing.T) {
 	ticks := func(intervals int) (n int) {
 		for range intervals {
 			b.clock.Advance(b.w.opts.Tick)
-			b.w.Turn()
+			b.w.Iterate()
 		}
 		for _, line := range b.trace {
 			if line == "1 tick" {
@@ -542,7 +542,7 @@ func TestResidentsRest(t *testing.T) {
 	}
 	f.rests = false
 	b.post(1, "a")
-	b.w.Turn()
+	b.w.Iterate()
 	if n := ticks(5); n != 5 {
 		t.Errorf("%d ticks after mail", n)
 	}
@@ -557,7 +557,7 @@ func TestWakes(t *testing.T) {
 	next := func() time.Duration { // may be less, because a wheel sorts its items now and then
 		for b.w.NextWake() > b.clock.Mono() {
 			b.clock.Advance(b.w.NextWake().Sub(b.clock.Mono()))
-			if b.w.Turn(); len(b.trace) > 0 {
+			if b.w.Iterate(); len(b.trace) > 0 {
 				break
 			}
 		}
@@ -565,7 +565,7 @@ func TestWakes(t *testing.T) {
 	}
 	f.wake = now.Add(30 * time.Millisecond)
 	b.post(1, "a")
-	b.w.Turn()
+	b.w.Iterate()
 	b.wants("1 deliver a")
 	if at := next(); at != 30*time.Millisecond {
 		t.Errorf("woken after %v", at)
@@ -573,10 +573,10 @@ func TestWakes(t *testing.T) {
 	b.wants("1 poke")
 	f.wake = now.Add(60 * time.Millisecond)
 	b.post(1, "b")
-	b.w.Turn()
+	b.w.Iterate()
 	f.wake = now.Add(50 * time.Millisecond) // sooner than it said before
 	b.post(1, "c")
-	b.w.Turn()
+	b.w.Iterate()
 	b.trace = nil
 	if at := next(); at != 50*time.Millisecond {
 		t.Errorf("woken after %v", at)
@@ -594,7 +594,7 @@ func TestFinishAsksForAnotherTurn(t *testing.T) {
 	b.add(2)
 	f.again = 2
 	turns := 1
-	for b.w.Turn() {
+	for b.w.Iterate() {
 		turns++
 	}
 	if turns != 3 {
@@ -613,14 +613,14 @@ func TestRemove(t *testing.T) {
 	b.post(1, "b")
 	b.post(2, "c")
 	b.clock.Advance(time.Second)
-	b.w.Turn()
+	b.w.Iterate()
 	b.wants("1 deliver a", "1 stop", "refused 1 b", "2 deliver c", "2 tick", "2 collect", "2 finish")
 	b.w.Do(func(w *Worker) {
 		if w.members[1] != nil || w.members[2] == nil {
 			t.Error("owns the wrong ranges")
 		}
 	})
-	b.w.Turn()
+	b.w.Iterate()
 }
 
 func TestMailboxIsBounded(t *testing.T) {
@@ -636,13 +636,13 @@ func TestMailboxIsBounded(t *testing.T) {
 	if !b.w.Do(func(*Worker) { ran = true }) {
 		t.Error("mail to the worker itself was refused")
 	}
-	if !b.w.Answer(1, item{b, "answer"}) {
+	if !b.w.Respond(1, item{b, "answer"}) {
 		t.Error("an answer that a replica waits for was refused")
 	}
 	if !b.w.Pending() {
 		t.Error("nothing is pending")
 	}
-	b.w.Turn()
+	b.w.Iterate()
 	b.wants("1 deliver 0", "1 deliver 1", "1 deliver 2", "1 deliver answer", "1 collect", "1 finish")
 	if !ran || b.w.Pending() || !b.post(1, 6) {
 		t.Error("the mailbox was not emptied")

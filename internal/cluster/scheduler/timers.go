@@ -8,7 +8,7 @@ import (
 
 // member is a resident, and what its worker knows about it.
 type member struct {
-	Resident
+	Replica
 	active bool          // it takes part in the turn
 	rests  bool          // its next tick is far
 	phase  time.Duration // its ticks come this long after each multiple of the tick interval
@@ -80,13 +80,13 @@ func (w *Worker) ring(now clock.Mono) {
 			if t.Tick(now) {
 				w.activate(t.member)
 			}
-			t.rests = !t.active && t.Rests()
+			t.rests = !t.active && t.Quiescent()
 			w.setTick(t.member, now)
 			return
 		}
 		w.rouse(t.member, now)
 		t.wake, t.wakeAt = 0, 0
-		t.Poke(now)
+		t.Notify(now)
 		w.activate(t.member)
 	})
 	w.running = 0

@@ -81,7 +81,7 @@ func (s *Sessions) end(_ base.NodeID, c *wire.Call, _ rpc.Done) {
 
 // Send takes deliveries from an orderer to the session's gateway. If the deliveries cannot get
 // there, it returns an item that gives them back to the range's replica; else nil.
-func (s *Sessions) Send(r base.RangeID, out dispatch.Out) replica.Item {
+func (s *Sessions) Send(r base.RangeID, out dispatch.Batch) replica.Item {
 	if out.Session.Gateway == s.node {
 		sink := s.sink(out.Session.ID)
 		switch {
@@ -109,6 +109,6 @@ func (s *Sessions) Send(r base.RangeID, out dispatch.Out) replica.Item {
 	return replica.SessionReturn{Session: out.Session, Numbers: numbers(&out)}
 }
 
-func numbers(out *dispatch.Out) wire.Numbers {
+func numbers(out *dispatch.Batch) wire.Numbers {
 	return wire.Numbers{From: out.First, To: out.First + uint64(len(out.Deliveries))}
 }

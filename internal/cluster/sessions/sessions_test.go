@@ -46,11 +46,11 @@ func TestDeliveries(t *testing.T) {
 		out.to = peers
 		var to sink
 		id := dispatch.SessionID{Gateway: gateway, ID: s.Open(&to)}
-		batch := dispatch.Out{Session: id, First: 7, Deliveries: make([]wire.Delivery, 3)}
+		batch := dispatch.Batch{Session: id, First: 7, Deliveries: make([]wire.Delivery, 3)}
 		if back := orderer.Send(4, batch); back != nil || to.first != 7 || to.got != 3 {
 			t.Errorf("node %d got %+v; %v came back", gateway, to, back)
 		}
-		if back := orderer.Send(4, dispatch.Out{Session: id}); back != nil || !to.ended {
+		if back := orderer.Send(4, dispatch.Batch{Session: id}); back != nil || !to.ended {
 			t.Errorf("node %d was not told of the end; %v came back", gateway, back)
 		}
 		s.Close(id.ID)

@@ -177,5 +177,5 @@ func (s *Snapshots) Arrived(m *replication.Message) {
 		s.opts.After(0, func() { s.store.Begin(in.state, m.To, in) })
 		return
 	}
-	s.store.Ask(m.Range, &replica.SnapshotArrived{Message: *m, State: in.state, Files: in.files})
+	s.store.Submit(m.Range, &replica.SnapshotArrived{Message: *m, State: in.state, Files: in.files})
 }

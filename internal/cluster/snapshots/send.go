@@ -106,5 +106,5 @@ func (t *sending) finish(err error) {
 // ended tells the replica that its snapshot was sent, or was not.
 func (s *Snapshots) ended(m *replication.Message, err error) {
 	s.opts.Observe.SnapshotSent(observe.Snapshot{Range: m.Range, Index: m.Snapshot.Mark.Index, To: m.To, Err: err})
-	s.store.Answer(m.Range, replica.SnapshotSent{To: m.To, OK: err == nil})
+	s.store.Respond(m.Range, replica.SnapshotSent{To: m.To, OK: err == nil})
 }

@@ -44,10 +44,10 @@ type half struct {
 }
 
 func (h *half) Replica(base.RangeID) *replica.Visible       { return nil }
-func (h *half) Ask(base.RangeID, replica.Item)              {}
+func (h *half) Submit(base.RangeID, replica.Item)           {}
 func (h *half) DiskScarce(base.RangeID) error               { return h.full }
 func (h *half) Expect(*command.State, base.ReplicaID) error { return nil }
-func (h *half) Answer(_ base.RangeID, item replica.Item) {
+func (h *half) Respond(_ base.RangeID, item replica.Item) {
 	h.ended = append(h.ended, item.(replica.SnapshotSent).OK)
 }
 func (h *half) Begin(_ *command.State, _ base.ReplicaID, f replica.Installer) { h.installed = f }

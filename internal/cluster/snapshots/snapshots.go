@@ -39,10 +39,10 @@ type Options struct {
 type Store interface {
 	// Replica describes the replica of a range here; nil if there is none.
 	Replica(r base.RangeID) *replica.Visible
-	// Ask hands an item to a range's replica, or refuses the item.
-	Ask(r base.RangeID, item replica.Item)
-	// Answer hands a replica the answer that it waits for, even if its mailbox is full.
-	Answer(r base.RangeID, item replica.Item)
+	// Submit hands an item to a range's replica, or refuses the item.
+	Submit(r base.RangeID, item replica.Item)
+	// Respond hands a replica the answer that it waits for, even if its mailbox is full.
+	Respond(r base.RangeID, item replica.Item)
 	// DiskScarce returns an error while the disk has no space for new data of a range.
 	DiskScarce(r base.RangeID) error
 	// Expect says why a replica that is not here can't begin with a snapshot now; nil if it can.

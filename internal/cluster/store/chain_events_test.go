@@ -55,7 +55,7 @@ func TestAMemberThatRestartsCostsNoRedelivery(t *testing.T) {
 	member := &inbox{make(chan string, 100), make(chan *fault.Error, 1)}
 	gateway := c.members[0].store
 	_, err := await(t, func(done func(wire.SessionOpened, error)) {
-		gateway.Ask(d.Range, &replica.SessionOpen{Gateway: 1, Done: done, Request: wire.SessionOpen{
+		gateway.Submit(d.Range, &replica.SessionOpen{Gateway: 1, Done: done, Request: wire.SessionOpen{
 			Session: gateway.Sessions().Open(member), Topic: part.Topic, Partitions: []base.Partition{0}, Group: 1, Granted: 100,
 		}})
 	})

@@ -80,7 +80,7 @@ func (m *member) latest(k string, clean bool) (value string) {
 			}
 		} else {
 			_, err = await(t, func(done func(base.Timestamp, error)) {
-				m.store.Allow(id, m.store.Replica(id).Leader, replica.Barrier{Newest: true, Until: m.Mono().Add(time.Second)}, done)
+				m.store.Allow(id, m.store.Replica(id).Leader, replica.ReadIndex{Newest: true, Until: m.Mono().Add(time.Second)}, done)
 			})
 		}
 		if err != nil {
@@ -190,7 +190,7 @@ func TestPlacementStaysUntilChainsAreLeft(t *testing.T) {
 	for range 10 {
 		leaves.store.HandOver(0)
 		c.put("a", "2")
-		if !leaves.store.Replica(base.SystemRange).Orderer {
+		if !leaves.store.Replica(base.SystemRange).IsLeader {
 			t.Fatal("placement moved before the chain went on without the node")
 		}
 	}
@@ -198,7 +198,7 @@ func TestPlacementStaysUntilChainsAreLeft(t *testing.T) {
 	poll.True(t, "placement to move in the end", func() bool {
 		attempt++
 		leaves.store.HandOver(attempt)
-		return !leaves.store.Replica(base.SystemRange).Orderer
+		return !leaves.store.Replica(base.SystemRange).IsLeader
 	})
 }
 

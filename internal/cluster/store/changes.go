@@ -8,20 +8,20 @@ import (
 	"github.com/almanacdb/almanac/internal/core/base"
 )
 
-// News is what has changed among a node's replicas since somebody last took it. So a report to placement costs nothing for ranges
+// ChangeSet is what has changed among a node's replicas since somebody last took it. So a report to placement costs nothing for ranges
 // that rest.
-type News struct {
+type ChangeSet struct {
 	Urgent chan struct{} // has a token if placement should know at once
 
 	mu     sync.Mutex
 	ranges map[base.RangeID]bool
 }
 
-func newNews() News {
-	return News{Urgent: make(chan struct{}, 1), ranges: make(map[base.RangeID]bool)}
+func newNews() ChangeSet {
+	return ChangeSet{Urgent: make(chan struct{}, 1), ranges: make(map[base.RangeID]bool)}
 }
 
-func (n *News) add(r base.RangeID, urgent bool) {
+func (n *ChangeSet) add(r base.RangeID, urgent bool) {
 	n.mu.Lock()
 	n.ranges[r] = true
 	n.mu.Unlock()
@@ -35,7 +35,7 @@ func (n *News) add(r base.RangeID, urgent bool) {
 }
 
 // Take returns the ranges whose replicas came, went or changed since the last call.
-func (n *News) Take() []base.RangeID {
+func (n *ChangeSet) Take() []base.RangeID {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	list := slices.Collect(maps.Keys(n.ranges))
@@ -43,5 +43,5 @@ func (n *News) Take() []base.RangeID {
 	return list
 }
 
-// News returns what has changed among the node's replicas.
-func (s *Store) News() *News { return &s.spans.news }
+// Changes returns what has changed among the node's replicas.
+func (s *Store) Changes() *ChangeSet { return &s.spans.news }

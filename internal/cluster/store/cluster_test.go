@@ -98,8 +98,8 @@ var awake = clock.NewSystem()
 // Mono implements clock.Clock: the machine's sleep goes by in an instant.
 func (m *member) Mono() clock.Mono { return awake.Mono().Add(time.Duration(m.asleep.Load())) }
 
-// Lately implements clock.Clock.
-func (m *member) Lately() clock.Mono { return m.Mono() }
+// Coarse implements clock.Clock.
+func (m *member) Coarse() clock.Mono { return m.Mono() }
 
 // WallMS implements clock.Clock.
 func (m *member) WallMS() int64 { return awake.WallMS() }
@@ -328,12 +328,12 @@ func (c *cluster) put(k, v string) base.Timestamp {
 	poll.True(c.t, "a put", func() bool {
 		var err error
 		res, err = c.leader(c.owner(k).Range).propose(k, v, patience)
-		if err == nil && res.Refusal != nil {
-			err = res.Refusal
+		if err == nil && res.Rejection != nil {
+			err = res.Rejection
 		}
 		return err == nil
 	})
-	return res.Stamp
+	return res.Timestamp
 }
 
 // read reads a key at a node, linearizably, in the way that a gateway does.
@@ -346,9 +346,9 @@ func (m *member) read(k string) (value string, at base.Timestamp, err error) {
 		return "", 0, fault.NotLeaderOf(r, 0)
 	}
 	body, err := await(t, func(done func([]byte, error)) {
-		m.peers.Call(v.Leader, wire.MethodBarrier, r, (&wire.Barrier{}).Append(nil), time.Second, done)
+		m.peers.Call(v.Leader, wire.MethodReadIndex, r, (&wire.ReadIndex{}).Append(nil), time.Second, done)
 	})
-	var b wire.BarrierReply
+	var b wire.ReadIndexReply
 	if err == nil {
 		err = b.Decode(body)
 	}
@@ -357,7 +357,7 @@ func (m *member) read(k string) (value string, at base.Timestamp, err error) {
 	}
 	_, err = await(t, func(done func(struct{}, error)) {
 		until := m.store.Clock().Mono().Add(time.Second)
-		m.store.Ask(r, &replica.Wait{Mark: b.Mark, Until: until, Done: func(err error) { done(struct{}{}, err) }})
+		m.store.Submit(r, &replica.Wait{Mark: b.Mark, Until: until, Done: func(err error) { done(struct{}{}, err) }})
 	})
 	if err != nil {
 		return "", 0, err
@@ -389,7 +389,7 @@ func (m *member) stamps(n int) (first base.Timestamp) {
 	m.c.t.Helper()
 	poll.True(m.c.t, "a timestamp", func() bool {
 		var err error
-		first, err = await(m.c.t, func(done func(base.Timestamp, error)) { m.store.Stamps().FetchStamps(n, done) })
+		first, err = await(m.c.t, func(done func(base.Timestamp, error)) { m.store.Timestamps().FetchTimestamps(n, done) })
 		return err == nil
 	})
 	return first

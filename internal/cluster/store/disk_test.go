@@ -39,7 +39,7 @@ func TestLeaderWithoutSpaceTakesNoNewData(t *testing.T) {
 	res, err := await(t, func(done func(command.Result, error)) {
 		leader.store.Propose(0, base.DefaultRange, env, 0, done)
 	})
-	if err != nil || res.Refusal != nil {
+	if err != nil || res.Rejection != nil {
 		t.Errorf("a delete: %+v, %v", res, err)
 	}
 	leader.store.Disk().Set(disk(64 << 20))

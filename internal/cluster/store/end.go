@@ -31,7 +31,7 @@ func (h handlers) endRanges(_ base.NodeID, c *wire.Call, done rpc.Done) {
 				h.close(d, h.peers.Deadline(c))
 			}
 		case v.Serving:
-			h.store.Ask(d.Range, &replica.Seal{
+			h.store.Submit(d.Range, &replica.Seal{
 				Seal:  replication.Seal{To: base.NoProtocol, SpanEpoch: d.SpanEpoch, ConfigEpoch: d.ConfigEpoch},
 				Until: h.peers.Deadline(c), Done: func(error) {}, // the next question shows it
 			})

@@ -12,9 +12,9 @@ import (
 // env is the node as its replicas see it. It implements replica.Env.
 type env struct{ store *Store }
 
-func (e env) Stamps(r base.RangeID, n int, token uint64) {
-	e.store.stamps.FetchStamps(n, func(first base.Timestamp, err error) {
-		e.store.Answer(r, replica.StampGrant{Token: token, First: first, Err: err})
+func (e env) Timestamps(r base.RangeID, n int, token uint64) {
+	e.store.stamps.FetchTimestamps(n, func(first base.Timestamp, err error) {
+		e.store.Respond(r, replica.TimestampGrant{Token: token, First: first, Err: err})
 	})
 }
 
@@ -34,7 +34,7 @@ func (e env) Samples(r base.RangeID, nodes []base.NodeID) {
 	}
 }
 
-func (e env) SendSession(r base.RangeID, out dispatch.Out) {
+func (e env) SendSession(r base.RangeID, out dispatch.Batch) {
 	if back := e.store.sessions.Send(r, out); back != nil {
 		_ = e.store.Post(r, back) // if the mailbox is full, the gateway misses the numbers and asks again
 	}

@@ -48,7 +48,7 @@ func stateOf(snapshot storage.Reader, r base.RangeID) (*command.State, error) {
 		return nil, err
 	}
 	if !ok {
-		return nil, scheduler.NotHere(r)
+		return nil, scheduler.NotHosted(r)
 	}
 	return command.DecodeState(record)
 }
@@ -81,10 +81,10 @@ func readEvents(snapshot storage.Reader, sizes timeline.Sizes, r base.RangeID, a
 	case ask.Count != nil:
 		reply.Steps, err = timeline.ReadCount(snapshot, sizes, ask.Topic, ask.From, ask.To, clockMS, ask.Count)
 		return reply, err
-	case ask.Letters != nil:
-		id, l := base.PartitionID{Topic: ask.Topic, Partition: ask.From}, ask.Letters
-		page, err := timeline.ReadLetters(snapshot, id, l.Group, l.From, l.Limit)
-		reply.Letters = &page
+	case ask.DeadLetters != nil:
+		id, l := base.PartitionID{Topic: ask.Topic, Partition: ask.From}, ask.DeadLetters
+		page, err := timeline.ReadDeadLetters(snapshot, id, l.Group, l.From, l.Limit)
+		reply.DeadLetters = &page
 		return reply, err
 	case ask.Reset != nil:
 		for p := ask.From; p < ask.To; p++ {
@@ -120,7 +120,7 @@ func (h handlers) readEvents(_ base.NodeID, c *wire.Call, done rpc.Done) {
 		done(nil, err)
 		return
 	}
-	h.store.Allow(c.Range, h.store.Node(), replica.Barrier{At: ask.At, Newest: ask.At == 0, Until: h.peers.Deadline(c)}, func(_ base.Timestamp, err error) {
+	h.store.Allow(c.Range, h.store.Node(), replica.ReadIndex{At: ask.At, Newest: ask.At == 0, Until: h.peers.Deadline(c)}, func(_ base.Timestamp, err error) {
 		if err != nil {
 			done(nil, h.store.redirect(err, c.Range, ask.Span()))
 			return

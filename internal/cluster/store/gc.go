@@ -71,7 +71,7 @@ func (c *collector) look() {
 		return
 	}
 	defer c.mu.Unlock()
-	now := c.s.opts.Clock.Lately()
+	now := c.s.opts.Clock.Coarse()
 	if c.closed || c.pass != nil || c.looked != 0 && now < c.looked.Add(c.s.opts.Collect.Every) {
 		return
 	}
@@ -87,7 +87,7 @@ func (c *collector) look() {
 
 // beginNextPass begins a pass over the next range of the round that is worth one, if there is any.
 func (c *collector) beginNextPass() {
-	now := c.s.opts.Clock.Lately()
+	now := c.s.opts.Clock.Coarse()
 	for len(c.queue) > 0 {
 		rep := c.s.spans.get(c.queue[0])
 		if c.queue = c.queue[1:]; rep == nil {
@@ -103,9 +103,9 @@ func (c *collector) beginNextPass() {
 
 func (c *collector) limit(now clock.Mono, v *replica.Visible) base.Timestamp {
 	if plant.On(plant.LeadersLimit) {
-		return command.Collectable(v.Horizon, base.TimestampAt(c.oracleMS(now)))
+		return command.Collectable(v.GCThreshold, base.TimestampAt(c.oracleMS(now)))
 	}
-	limit := command.Collectable(v.Horizon, v.Clock)
+	limit := command.Collectable(v.GCThreshold, v.Clock)
 	if v.Locks > 0 { // what is locked since an earlier time may yet be written then
 		limit = min(limit, v.Settled)
 	}
@@ -132,18 +132,18 @@ func (c *collector) worthIt(now clock.Mono, rep *replica.Replica, v *replica.Vis
 		return false
 	}
 	limit, last := c.limit(now, v), c.last[rep.Range()]
-	if limit < v.Horizon && v.Serving {
+	if limit < v.GCThreshold && v.Serving {
 		c.raiseClock(now, v)
 	}
 	// What is left below the horizon may be too little to be a quarter, and goes all the same.
-	rest := limit == v.Horizon && now.Sub(last.at) >= command.HistoryKept
+	rest := limit == v.GCThreshold && now.Sub(last.at) >= command.HistoryKept
 	return limit > last.limit && (rest || limit-last.limit >= (last.clock-last.limit)/4)
 }
 
 // raiseClock raises the clock of a range without writes once all that is below its horizon is old enough to go. Else the
 // youngest part of that would stay for ever.
 func (c *collector) raiseClock(now clock.Mono, v *replica.Visible) {
-	enough := v.Horizon.Millis() + command.HistoryKept.Milliseconds()
+	enough := v.GCThreshold.Millis() + command.HistoryKept.Milliseconds()
 	if v.Clock.Millis() > enough || c.oracleMS(now) <= enough {
 		return
 	}
@@ -174,7 +174,7 @@ func (c *collector) step(err error) {
 	if err != nil {
 		c.s.opts.Logger.Debug("cannot collect the old versions of a range", "range", p.of.Descriptor.Range, "err", err)
 	} else {
-		c.last[p.of.Descriptor.Range] = passed{p.limit, p.of.Clock, c.s.opts.Clock.Lately()}
+		c.last[p.of.Descriptor.Range] = passed{p.limit, p.of.Clock, c.s.opts.Clock.Coarse()}
 	}
 	c.end()
 	c.beginNextPass()
@@ -210,7 +210,7 @@ func (c *collector) walk() (err error) {
 		item.Done(nil)
 		return nil
 	}
-	c.s.Ask(p.of.Descriptor.Range, item)
+	c.s.Submit(p.of.Descriptor.Range, item)
 	return nil
 }
 

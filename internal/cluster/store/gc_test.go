@@ -35,8 +35,8 @@ func (c *cluster) compact(at base.Timestamp) {
 
 func (c *cluster) compactRange(d base.RangeDescriptor, at base.Timestamp) {
 	c.t.Helper()
-	body := &command.SetHorizon{Span: d.Span, Horizon: at}
-	env, err := command.Encode(command.Header{Kind: command.KindSetHorizon, SpanEpoch: d.SpanEpoch}, body)
+	body := &command.SetGCThreshold{Span: d.Span, GCThreshold: at}
+	env, err := command.Encode(command.Header{Kind: command.KindSetGCThreshold, SpanEpoch: d.SpanEpoch}, body)
 	if err != nil {
 		c.t.Fatal(err)
 	}
@@ -44,8 +44,8 @@ func (c *cluster) compactRange(d base.RangeDescriptor, at base.Timestamp) {
 	res, err := await(c.t, func(done func(command.Result, error)) {
 		s.Propose(0, d.Range, env, s.opts.Clock.Mono().Add(patience), done)
 	})
-	if err != nil || res.Refusal != nil {
-		c.t.Fatalf("%v, %v", err, res.Refusal)
+	if err != nil || res.Rejection != nil {
+		c.t.Fatalf("%v, %v", err, res.Rejection)
 	}
 }
 
@@ -174,10 +174,10 @@ func (c *cluster) remove(k string) base.Timestamp {
 	res, err := await(c.t, func(done func(command.Result, error)) {
 		s.Propose(0, base.DefaultRange, env, s.opts.Clock.Mono().Add(patience), done)
 	})
-	if err != nil || res.Refusal != nil {
-		c.t.Fatalf("%v, %v", err, res.Refusal)
+	if err != nil || res.Rejection != nil {
+		c.t.Fatalf("%v, %v", err, res.Rejection)
 	}
-	return res.Stamp
+	return res.Timestamp
 }
 
 // One key that is overwritten again and again takes little disk space, as long as the horizon follows.
@@ -244,7 +244,7 @@ func TestAReplicaCollectsByItsOwnClock(t *testing.T) {
 	last := c.put("a", "1")
 	c.compact(last)
 	for _, m := range c.members {
-		poll.True(t, "the horizon", func() bool { return m.store.Replica(base.DefaultRange).Horizon == last })
+		poll.True(t, "the horizon", func() bool { return m.store.Replica(base.DefaultRange).GCThreshold == last })
 		poll.True(t, "a time of the oracle", func() bool { return m.stamps(1) > last })
 		v := m.store.Replica(base.DefaultRange)
 		if limit := m.store.old.limit(m.Mono().Add(time.Hour), v); limit >= last {
@@ -255,12 +255,12 @@ func TestAReplicaCollectsByItsOwnClock(t *testing.T) {
 
 // A transaction that has locks may yet write below the horizon.
 func TestVersionsStayAboveTheOldestLock(t *testing.T) {
-	v := &replica.Visible{Horizon: base.TimestampAt(1000), Clock: base.TimestampAt(1 << 30), Locks: 1, Settled: base.TimestampAt(900)}
+	v := &replica.Visible{GCThreshold: base.TimestampAt(1000), Clock: base.TimestampAt(1 << 30), Locks: 1, Settled: base.TimestampAt(900)}
 	if got := new(collector).limit(0, v); got != v.Settled {
 		t.Errorf("versions up to %v go", got)
 	}
 	v.Locks, v.Settled = 0, 5 // nothing was written since
-	if got := new(collector).limit(0, v); got != v.Horizon {
+	if got := new(collector).limit(0, v); got != v.GCThreshold {
 		t.Errorf("without a lock, versions up to %v go", got)
 	}
 }
@@ -284,7 +284,7 @@ func TestCollectorVisitsEveryRangeInOneRound(t *testing.T) {
 		poll.True(t, "the range's clock to pass its old version", func() bool {
 			c.put(k+" later", "")
 			v := s.Replica(c.owner(k).Range)
-			return s.old.limit(0, v) == v.Horizon
+			return s.old.limit(0, v) == v.GCThreshold
 		})
 	}
 	poll.True(t, "the collector to be idle", func() bool {

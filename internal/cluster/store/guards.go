@@ -30,7 +30,7 @@ func (s *Store) OpenEvents(r base.RangeID, fn func(OpenEvent) bool) error {
 	if err != nil {
 		return err
 	}
-	dueMS, more := min(st.Clock.Millis(), s.Stamps().OracleTime()), true
+	dueMS, more := min(st.Clock.Millis(), s.Timestamps().OracleTime()), true
 	for id := from; more && st.Descriptor.Span.ContainsKey(keys.Partition(id)); id.Partition++ {
 		err := timeline.OpenEvents(snapshot, id, dueMS, func(e *timeline.Event) bool {
 			more = fn(OpenEvent{Partition: id, Position: e.Position, OnlyIf: e.OnlyIf})

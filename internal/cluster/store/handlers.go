@@ -27,11 +27,11 @@ func (h handlers) register() {
 	p := h.peers
 	p.HandleReplication(h.replicated)
 	p.Handle(wire.MethodPropose, h.propose)
-	p.Handle(wire.MethodBarrier, h.barrier)
+	p.Handle(wire.MethodReadIndex, h.barrier)
 	p.Handle(wire.MethodRead, h.read)
 	p.Handle(wire.MethodEventRead, h.readEvents)
-	p.Handle(wire.MethodHandOuts, h.handOuts)
-	p.Handle(wire.MethodStamps, h.stamps)
+	p.Handle(wire.MethodDeliveryStatuses, h.handOuts)
+	p.Handle(wire.MethodTimestamps, h.stamps)
 	p.Handle(wire.MethodClockSample, h.clockSample)
 	p.Handle(wire.MethodReplicaCreate, h.create)
 	p.Handle(wire.MethodReplicaRemove, h.remove)
@@ -41,9 +41,9 @@ func (h handlers) register() {
 	p.Handle(wire.MethodEndRanges, h.endRanges)
 	p.Handle(wire.MethodLocks, h.locks)
 	p.Handle(wire.MethodParts, h.parts)
-	p.Handle(wire.MethodMiddle, h.middle)
-	p.Handle(wire.MethodSnapshotAsk, h.snapshotAsk)
-	p.Handle(wire.MethodTurn, h.turn)
+	p.Handle(wire.MethodSplitKey, h.middle)
+	p.Handle(wire.MethodSnapshotRequest, h.snapshotAsk)
+	p.Handle(wire.MethodReservation, h.turn)
 	p.Handle(wire.MethodSessionOpen, h.openSession)
 	p.Handle(wire.MethodSessionClose, h.closeSession)
 }
@@ -63,7 +63,7 @@ func (h handlers) replicated(m *replication.Message) {
 		return
 	}
 	if err := h.store.Post(m.Range, item); err != nil {
-		item.Refuse(err)
+		item.Reject(err)
 		if fault.KindOf(err) == fault.RangeNotFound {
 			h.notHere(m)
 		}
@@ -82,13 +82,13 @@ func (h handlers) propose(from base.NodeID, c *wire.Call, done rpc.Done) {
 }
 
 func (h handlers) barrier(_ base.NodeID, c *wire.Call, done rpc.Done) {
-	var m wire.Barrier
+	var m wire.ReadIndex
 	if err := m.Decode(c.Body); err != nil {
 		done(nil, err)
 		return
 	}
-	h.store.Ask(c.Range, &replica.Barrier{At: m.At, Newest: m.Newest, Spans: m.Spans, Until: h.peers.Deadline(c),
-		Done: func(reply wire.BarrierReply, err error) { done(reply.Append(nil), h.store.redirect(err, c.Range)) }})
+	h.store.Submit(c.Range, &replica.ReadIndex{At: m.At, Newest: m.Newest, Spans: m.Spans, Until: h.peers.Deadline(c),
+		Done: func(reply wire.ReadIndexReply, err error) { done(reply.Append(nil), h.store.redirect(err, c.Range)) }})
 }
 
 // read serves a whole read for a node without a replica.
@@ -121,18 +121,18 @@ func (h handlers) read(_ base.NodeID, c *wire.Call, done rpc.Done) {
 			orderer = cmp.Or(v.Leader, orderer)
 		}
 	}
-	h.store.Allow(c.Range, orderer, replica.Barrier{At: m.At, Newest: m.Newest, Spans: m.Spans(), Until: h.peers.Deadline(c)}, read)
+	h.store.Allow(c.Range, orderer, replica.ReadIndex{At: m.At, Newest: m.Newest, Spans: m.Spans(), Until: h.peers.Deadline(c)}, read)
 }
 
 func (h handlers) stamps(_ base.NodeID, c *wire.Call, done rpc.Done) {
-	var m wire.Stamps
+	var m wire.Timestamps
 	if err := m.Decode(c.Body); err != nil {
 		done(nil, err)
 		return
 	}
-	h.store.Ask(base.SystemRange, &replica.StampRequest{N: int(m.N), Until: h.peers.Deadline(c),
+	h.store.Submit(base.SystemRange, &replica.TimestampRequest{N: int(m.N), Until: h.peers.Deadline(c),
 		Done: func(first base.Timestamp, err error) {
-			reply := wire.StampsReply{First: first, N: m.N}
+			reply := wire.TimestampsReply{First: first, N: m.N}
 			done(reply.Append(nil), err)
 		}})
 }
@@ -188,7 +188,7 @@ const fencedAgain = 2 * time.Millisecond
 func (h handlers) awaitFence(id base.RangeID, epoch uint64, until clock.Mono, done rpc.Done) {
 	switch v := h.store.Replica(id); {
 	case v == nil:
-		done(nil, scheduler.NotHere(id))
+		done(nil, scheduler.NotHosted(id))
 	case !v.Place.Active && v.Place.Epoch >= epoch:
 		done(nil, nil)
 	case h.store.Clock().Mono() >= until:
@@ -204,7 +204,7 @@ func (h handlers) changeMembers(_ base.NodeID, c *wire.Call, done rpc.Done) {
 		done(nil, err)
 		return
 	}
-	h.store.Ask(c.Range, item)
+	h.store.Submit(c.Range, item)
 }
 
 func (h handlers) seal(_ base.NodeID, c *wire.Call, done rpc.Done) {
@@ -213,50 +213,50 @@ func (h handlers) seal(_ base.NodeID, c *wire.Call, done rpc.Done) {
 		done(nil, err)
 		return
 	}
-	h.store.Ask(c.Range, item)
+	h.store.Submit(c.Range, item)
 }
 
 func (h handlers) middle(_ base.NodeID, c *wire.Call, done rpc.Done) {
 	rep := h.store.spans.get(c.Range)
 	if rep == nil {
-		done(nil, scheduler.NotHere(c.Range))
+		done(nil, scheduler.NotHosted(c.Range))
 		return
 	}
-	h.store.opts.After(0, func() { done(rep.Middle()) })
+	h.store.opts.After(0, func() { done(rep.SplitKey()) })
 }
 
 func (h handlers) snapshotAsk(_ base.NodeID, c *wire.Call, done rpc.Done) {
-	item := &replica.SnapshotAsk{Done: func(err error) { done(nil, err) }}
+	item := &replica.SnapshotRequest{Done: func(err error) { done(nil, err) }}
 	if err := item.Decode(c.Body); err != nil {
 		done(nil, err)
 		return
 	}
-	h.store.Ask(c.Range, item)
+	h.store.Submit(c.Range, item)
 }
 
 func (h handlers) turn(_ base.NodeID, c *wire.Call, done rpc.Done) {
-	item := &replica.Turn{Until: h.peers.Deadline(c)}
-	item.Done = func(err error) { done(nil, h.store.redirect(err, c.Range, item.Ask.Spans...)) }
-	if err := item.Ask.Decode(c.Body); err != nil {
+	item := &replica.Reservation{Until: h.peers.Deadline(c)}
+	item.Done = func(err error) { done(nil, h.store.redirect(err, c.Range, item.Request.Spans...)) }
+	if err := item.Request.Decode(c.Body); err != nil {
 		done(nil, err)
 		return
 	}
-	h.store.Ask(c.Range, item)
+	h.store.Submit(c.Range, item)
 }
 
 func (h handlers) handOuts(_ base.NodeID, c *wire.Call, done rpc.Done) {
-	item := &replica.HandOuts{Until: h.peers.Deadline(c)}
-	item.Done = func(m wire.HandOuts, err error) {
+	item := &replica.DeliveryStatuses{Until: h.peers.Deadline(c)}
+	item.Done = func(m wire.DeliveryStatuses, err error) {
 		if err != nil {
-			err = h.store.redirect(err, c.Range, item.Ask.Span())
+			err = h.store.redirect(err, c.Range, item.Request.Span())
 		}
 		done(m.Append(nil), err)
 	}
-	if err := item.Ask.Decode(c.Body); err != nil {
+	if err := item.Request.Decode(c.Body); err != nil {
 		done(nil, err)
 		return
 	}
-	h.store.Ask(c.Range, item)
+	h.store.Submit(c.Range, item)
 }
 
 func (h handlers) openSession(from base.NodeID, c *wire.Call, done rpc.Done) {
@@ -271,7 +271,7 @@ func (h handlers) openSession(from base.NodeID, c *wire.Call, done rpc.Done) {
 		done(nil, err)
 		return
 	}
-	h.store.Ask(c.Range, item)
+	h.store.Submit(c.Range, item)
 }
 
 func (h handlers) closeSession(from base.NodeID, c *wire.Call, done rpc.Done) {

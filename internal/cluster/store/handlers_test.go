@@ -70,7 +70,7 @@ func TestErrorsNameTheRanges(t *testing.T) {
 		"write into a range of the past":  {call(wire.MethodPropose, 9, putEnvelope(t, "z", "1")), fault.RangeNotFound, []base.RangeID{6}},
 		"read of a key beyond the range":  {call(wire.MethodRead, base.DefaultRange, read.Append(nil)), fault.WrongRange, []base.RangeID{6, base.DefaultRange}},
 		"session beyond the range":        {call(wire.MethodSessionOpen, 7, session.Append(nil)), fault.WrongRange, []base.RangeID{7}},
-		"question for a range elsewhere":  {call(wire.MethodBarrier, 9, (&wire.Barrier{}).Append(nil)), fault.RangeNotFound, nil},
+		"question for a range elsewhere":  {call(wire.MethodReadIndex, 9, (&wire.ReadIndex{}).Append(nil)), fault.RangeNotFound, nil},
 	} {
 		var got []base.RangeID
 		if x.f != nil {

@@ -47,7 +47,7 @@ func TestHandOver(t *testing.T) {
 	attempt := 0
 	poll.True(t, "successors", func() bool { attempt++; return leaves.store.HandOver(attempt-1) == 0 })
 	for _, v := range leaves.store.Replicas() {
-		if v.Orderer || v.Leader == 0 || v.Leader == leaves.id || v.Unanswered > 0 {
+		if v.IsLeader || v.Leader == 0 || v.Leader == leaves.id || v.Unanswered > 0 {
 			t.Errorf("range %d still needs the node: %+v", v.Descriptor.Range, v)
 		}
 	}
@@ -57,7 +57,7 @@ func TestHandOver(t *testing.T) {
 	term := next.store.Replica(base.DefaultRange).Term
 	back, _ := next.store.Replica(base.DefaultRange).Descriptor.ReplicaOn(leaves.id)
 	for range 20 {
-		next.store.TransferOrderer(base.DefaultRange, back.Replica)
+		next.store.TransferLeadership(base.DefaultRange, back.Replica)
 		c.put("b", "1")
 	}
 	if v := next.store.Replica(base.DefaultRange); !v.Serving || v.Term != term {
@@ -78,7 +78,7 @@ func TestARestartedReplicaIsNotAskedToTakeOver(t *testing.T) {
 	c.put("a", "1")
 	to, _ := leader.store.Replica(base.DefaultRange).Descriptor.ReplicaOn(other.id)
 	poll.True(t, "the restarted replica to take over", func() bool {
-		leader.store.TransferOrderer(base.DefaultRange, to.Replica)
+		leader.store.TransferLeadership(base.DefaultRange, to.Replica)
 		if _, err := leader.propose("a", "2", patience); err != nil && fault.KindOf(err) != fault.NotLeader {
 			t.Fatalf("a write was answered: %v", err)
 		}

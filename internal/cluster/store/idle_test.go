@@ -127,7 +127,7 @@ func (n *stillNode) run() (busy bool) {
 	}
 	for _, w := range n.store.Workers() {
 		for !n.stuck && (w.Pending() || w.NextWake() <= n.c.clock.Mono()) {
-			w.Turn()
+			w.Iterate()
 			busy = true
 		}
 	}

@@ -38,7 +38,7 @@ func TestALostReplicaIsReplaced(t *testing.T) {
 	c.members[1].crash()
 	poll.True(t, "an election that ends without a leader", func() bool {
 		v := c.members[2].store.Replica(base.DefaultRange)
-		return v.Leader == 0 && !v.Orderer
+		return v.Leader == 0 && !v.IsLeader
 	})
 	if _, err := c.members[2].propose("a", "3", time.Second); err == nil || lost.store.Replica(base.DefaultRange) != nil {
 		t.Errorf("one replica of three and a forgetful one acknowledge a write: %v", err)

@@ -26,8 +26,8 @@ func TestLiveBytesAreCountedAfterARestore(t *testing.T) {
 		res, err := await(t, func(done func(command.Result, error)) {
 			m.store.Propose(0, base.DefaultRange, env, m.Mono().Add(patience), done)
 		})
-		if err != nil || res.Refusal != nil {
-			t.Fatal(res.Refusal, err)
+		if err != nil || res.Rejection != nil {
+			t.Fatal(res.Rejection, err)
 		}
 	}
 	load(&command.Load{Begins: true}, command.Header{})

@@ -32,7 +32,7 @@ func (l *lives) Flush(r base.RangeID) {
 		case err != nil:
 			l.opts.Fatal(err)
 		default:
-			l.Answer(r, replica.Flushed{})
+			l.Respond(r, replica.Flushed{})
 		}
 	})
 }

@@ -10,7 +10,7 @@ import (
 
 // locks answers which locks transactions have in the ranges that this node orders.
 func (h handlers) locks(_ base.NodeID, c *wire.Call, done rpc.Done) {
-	ask := new(wire.LockAsk)
+	ask := new(wire.LocksRequest)
 	if err := ask.Decode(c.Body); err != nil {
 		done(nil, err)
 		return
@@ -40,7 +40,7 @@ type oldest struct {
 	limit int
 }
 
-func (o *oldest) visit(s *Store, d *base.RangeDescriptor, ask *wire.LockAsk) error {
+func (o *oldest) visit(s *Store, d *base.RangeDescriptor, ask *wire.LocksRequest) error {
 	add := func(kind wire.LockKind, by *base.Holder) bool {
 		if by.At < ask.Before {
 			o.Total++
@@ -60,7 +60,7 @@ func (o *oldest) cut() { o.List = wire.Oldest(o.List, o.limit) }
 
 // parts answers what the ranges that this node orders know of parts of transactions.
 func (h handlers) parts(_ base.NodeID, c *wire.Call, done rpc.Done) {
-	ask := new(wire.PartAsk)
+	ask := new(wire.PartsRequest)
 	if err := ask.Decode(c.Body); err != nil {
 		done(nil, err)
 		return
@@ -74,7 +74,7 @@ func (h handlers) parts(_ base.NodeID, c *wire.Call, done rpc.Done) {
 				if !v.Serving {
 					continue
 				}
-				rec, err := p.Look(h.store.opts.Engine)
+				rec, err := p.Inspect(h.store.opts.Engine)
 				if err != nil {
 					done(nil, err)
 					return

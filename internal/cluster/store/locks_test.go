@@ -49,21 +49,21 @@ func TestLocksAreTold(t *testing.T) {
 	}
 	var all, some, none wire.Locks
 	everywhere := []base.Span{{}}
-	call(wire.MethodLocks, &wire.LockAsk{Spans: everywhere, Before: base.MaxTimestamp, Limit: 3}, &all)
+	call(wire.MethodLocks, &wire.LocksRequest{Spans: everywhere, Before: base.MaxTimestamp, Limit: 3}, &all)
 	if len(all.List) != 3 || all.Total != 4 || all.List[0].Range != base.DefaultRange || string(all.List[0].Key) != string(key("a")) || string(all.List[2].Key) != string(key("m")) {
 		t.Fatalf("%+v", all)
 	}
-	call(wire.MethodLocks, &wire.LockAsk{Spans: everywhere, Before: all.List[2].At, Limit: 3}, &some)
+	call(wire.MethodLocks, &wire.LocksRequest{Spans: everywhere, Before: all.List[2].At, Limit: 3}, &some)
 	if some.Total != 2 {
 		t.Errorf("before the second transaction there were %d locks", some.Total)
 	}
-	call(wire.MethodLocks, &wire.LockAsk{Spans: everywhere, Range: 9, Before: base.MaxTimestamp, Limit: 3}, &none)
+	call(wire.MethodLocks, &wire.LocksRequest{Spans: everywhere, Range: 9, Before: base.MaxTimestamp, Limit: 3}, &none)
 	if none.Total != 0 {
 		t.Errorf("range 9 has %d locks", none.Total)
 	}
 	for range 2 { // the second time, the first question would show
 		var told wire.Parts
-		call(wire.MethodParts, &wire.PartAsk{Parts: []twophase.Probe{{Attempt: all.List[0].Attempt, Anchor: key("a")}, {Attempt: all.List[0].Attempt, Anchor: key("x")}}}, &told)
+		call(wire.MethodParts, &wire.PartsRequest{Parts: []twophase.Probe{{Attempt: all.List[0].Attempt, Anchor: key("a")}, {Attempt: all.List[0].Attempt, Anchor: key("x")}}}, &told)
 		if p := told.List; len(p) != 2 || p[0].State != twophase.Prepared || len(p[0].Parts) != 2 || p[1].Range != base.DefaultRange || p[1].State != 0 {
 			t.Errorf("%+v", told)
 		}

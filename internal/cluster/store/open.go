@@ -35,8 +35,8 @@ func (s *Store) newReplica(st *command.State, hs replication.HardState, restarte
 		return nil, err
 	}
 	o := replica.Options{
-		State: st, Node: s.opts.Node, Machine: m, Log: s.opts.Log.Log(d.Range), Engine: s.opts.Engine, Env: env{s}, Lives: &s.lives, Lease: s.lease.of(d.Range), Steady: s.opts.Steady,
-		Dispatch: s.opts.Dispatch, Features: &s.features, Tries: &s.tries[home(d.Range, len(s.tries))], Logger: s.opts.Logger, Observe: s.opts.Observe, KeepEntries: cmp.Or(s.opts.KeepEntries, keepEntries(s.spans.count())),
+		State: st, Node: s.opts.Node, Machine: m, Log: s.opts.Log.Log(d.Range), Engine: s.opts.Engine, Env: env{s}, ProtocolSwitcher: &s.lives, Lease: s.lease.of(d.Range), Steady: s.opts.Steady,
+		Dispatch: s.opts.Dispatch, Features: &s.features, RequestLog: &s.tries[home(d.Range, len(s.tries))], Logger: s.opts.Logger, Observe: s.opts.Observe, KeepEntries: cmp.Or(s.opts.KeepEntries, keepEntries(s.spans.count())),
 		MaxQueued: s.opts.Limits.MaxQueued, Unsaved: s.unsaved(d.Range),
 	}
 	if d.Range == base.SystemRange {
@@ -141,10 +141,10 @@ func (s holder) follow(d *base.RangeDescriptor, own base.ReplicaDescriptor) erro
 	if err := s.mayBegin(d.Range, own.Replica); err != nil {
 		return err
 	}
-	ask := wire.SnapshotAsk{Replica: own.Replica, Instance: s.opts.Instance}
+	ask := wire.SnapshotRequest{Replica: own.Replica, Instance: s.opts.Instance}
 	for _, r := range slices.Backward(d.Replicas) {
 		if r.Role == base.RoleServing {
-			s.opts.Peers.Call(r.Node, wire.MethodSnapshotAsk, d.Range, ask.Append(nil), s.opts.ElectionTimeout(), func([]byte, error) {})
+			s.opts.Peers.Call(r.Node, wire.MethodSnapshotRequest, d.Range, ask.Append(nil), s.opts.ElectionTimeout(), func([]byte, error) {})
 			break
 		}
 	}

@@ -86,8 +86,8 @@ func (h handlers) notHere(m *replication.Message) {
 	if !s.early.keep(s.opts.Clock.Mono(), m, s.opts.ElectionTimeout()) || s.mayBegin(m.Range, m.To) != nil {
 		return
 	}
-	ask := wire.SnapshotAsk{Replica: m.To, Instance: s.opts.Instance}
-	s.opts.Peers.Call(m.Node, wire.MethodSnapshotAsk, m.Range, ask.Append(nil), s.opts.ElectionTimeout(), func([]byte, error) {})
+	ask := wire.SnapshotRequest{Replica: m.To, Instance: s.opts.Instance}
+	s.opts.Peers.Call(m.Node, wire.MethodSnapshotRequest, m.Range, ask.Append(nil), s.opts.ElectionTimeout(), func([]byte, error) {})
 }
 
 // mayBegin returns why a replica that is not here may not begin here; nil if it may.

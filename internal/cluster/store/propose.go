@@ -18,7 +18,7 @@ func (s *Store) Propose(from base.NodeID, r base.RangeID, env []byte, deadline c
 		return
 	}
 	if err := s.disk.Scarce(r); err != nil && command.Grows(env) {
-		if v := s.Replica(r); v != nil && v.Orderer { // at a follower another node's disk counts
+		if v := s.Replica(r); v != nil && v.IsLeader { // at a follower another node's disk counts
 			done(command.Result{}, err)
 			return
 		}
@@ -39,13 +39,13 @@ func (s *Store) Propose(from base.NodeID, r base.RangeID, env []byte, deadline c
 			reads, writes, _ := command.Touches(env)
 			touched := append(reads, writes...)
 			err = s.redirect(err, r, touched...)
-			if res.Refusal != nil {
-				res.Refusal = fault.As(s.redirect(res.Refusal, r, touched...))
+			if res.Rejection != nil {
+				res.Rejection = fault.As(s.redirect(res.Rejection, r, touched...))
 			}
 		}
 		done(res, err)
 	}
-	s.Ask(r, &replica.Proposal{Envelope: env, From: from, Until: deadline, Done: answered})
+	s.Submit(r, &replica.Proposal{Envelope: env, From: from, Until: deadline, Done: answered})
 }
 
 // maxCommand is the greatest length of a command. It leaves room for the rest of the message that

@@ -24,26 +24,26 @@ const lagPatience = 300 * time.Millisecond
 // Allow gets a barrier from the node that knows it, which is the range's orderer or, for the newest versions, whoever
 // learns first what is committed. It calls done once the local replica has applied up to there. If that takes
 // too long, the replica counts as behind, and the next try should go to another one.
-func (s *Store) Allow(r base.RangeID, orderer base.NodeID, b replica.Barrier, done func(at base.Timestamp, err error)) {
-	v, sent := s.Replica(r), s.opts.Clock.Lately()
+func (s *Store) Allow(r base.RangeID, orderer base.NodeID, b replica.ReadIndex, done func(at base.Timestamp, err error)) {
+	v, sent := s.Replica(r), s.opts.Clock.Coarse()
 	if b.Newest && v != nil && v.Commits != 0 {
 		orderer = v.Commits
 		s.reads.asked.Add(1)
 	}
 	if orderer == s.opts.Node {
-		b.Apply, b.Done = true, func(reply wire.BarrierReply, err error) {
+		b.Apply, b.Done = true, func(reply wire.ReadIndexReply, err error) {
 			applied(v, sent, err)
 			done(reply.At, err)
 		}
-		s.Ask(r, &b)
+		s.Submit(r, &b)
 		return
 	}
 	if s.Level() < command.TwophaseLevel {
 		b.Spans = nil // the orderer may not know them
 	}
-	body := (&wire.Barrier{At: b.At, Newest: b.Newest, Spans: b.Spans}).Append(nil)
-	s.opts.Peers.Call(orderer, wire.MethodBarrier, r, body, b.Until.Sub(s.opts.Clock.Mono()), func(body []byte, err error) {
-		var m wire.BarrierReply
+	body := (&wire.ReadIndex{At: b.At, Newest: b.Newest, Spans: b.Spans}).Append(nil)
+	s.opts.Peers.Call(orderer, wire.MethodReadIndex, r, body, b.Until.Sub(s.opts.Clock.Mono()), func(body []byte, err error) {
+		var m wire.ReadIndexReply
 		if err == nil {
 			err = m.Decode(body)
 		}
@@ -53,7 +53,7 @@ func (s *Store) Allow(r base.RangeID, orderer base.NodeID, b replica.Barrier, do
 		}
 		now := s.opts.Clock.Mono()
 		until := now.Add(min(lagPatience, b.Until.Sub(now)/3)) // so there is time for another replica
-		s.Ask(r, &replica.Wait{Mark: m.Mark, Until: until, Done: func(err error) {
+		s.Submit(r, &replica.Wait{Mark: m.Mark, Until: until, Done: func(err error) {
 			if v != nil && fault.KindOf(err) == fault.Deadline {
 				v.Clean.Missed(m.Mark)
 				err = fault.New(fault.Deadline, "the replica of range %d on node %d lacks the latest writes", r, s.opts.Node).OnRange(r).
@@ -111,14 +111,14 @@ func (s *Store) readLocal(room func(bytes int) error, r base.RangeID, reads []wi
 func (s *Store) evaluate(room func(bytes int) error, r base.RangeID, reads []wire.Read, at base.Timestamp, local bool) (wire.ReadReply, error) {
 	v := s.Replica(r)
 	if v == nil {
-		return wire.ReadReply{}, scheduler.NotHere(r)
+		return wire.ReadReply{}, scheduler.NotHosted(r)
 	}
 	if v.Loading {
 		return wire.ReadReply{}, command.RestoringError(r)
 	}
-	reply := wire.ReadReply{At: at, Horizon: v.Horizon, Results: make([]mvcc.RangeResult, len(reads))}
+	reply := wire.ReadReply{At: at, GCThreshold: v.GCThreshold, Results: make([]mvcc.RangeResult, len(reads))}
 	if at == 0 {
-		reply.At = v.LastStamp // later writes have higher stamps and stay out
+		reply.At = v.LastTimestamp // later writes have higher stamps and stay out
 	}
 	from := storage.Reader(s.opts.Engine)
 	if v.Locks != 0 {
@@ -133,8 +133,8 @@ func (s *Store) evaluate(room func(bytes int) error, r base.RangeID, reads []wir
 			return reply, fault.New(fault.WrongRange, "range %d does not own all the keys asked for", r).OnRange(r)
 		}
 		o := reads[i].Options
-		if asked := cmp.Or(o.At, at); asked != 0 && asked < v.Horizon {
-			return reply, Compacted(asked, v.Horizon)
+		if asked := cmp.Or(o.At, at); asked != 0 && asked < v.GCThreshold {
+			return reply, Compacted(asked, v.GCThreshold)
 		}
 		if gap, ok := v.Gaps.Around(cmp.Or(o.At, at)); ok {
 			return reply, fault.New(fault.Compacted, "revision %d is between the backup from which the keys were restored and their return", cmp.Or(o.At, at)).
@@ -154,17 +154,17 @@ func (s *Store) evaluate(room func(bytes int) error, r base.RangeID, reads []wir
 	// horizon passed the read (K8).
 	before := v
 	if v = s.Replica(r); v == nil {
-		return wire.ReadReply{}, scheduler.NotHere(r)
+		return wire.ReadReply{}, scheduler.NotHosted(r)
 	}
 	if (v.Replica != before.Replica || v.Descriptor.SpanEpoch != before.Descriptor.SpanEpoch) && !plant.On(plant.ReadOvertaken) {
 		return wire.ReadReply{}, fault.New(fault.WrongRange, "the span of range %d changed during the read", r).OnRange(r)
 	}
 	for i := range reads {
-		if asked := cmp.Or(reads[i].Options.At, at); asked != 0 && asked < v.Horizon {
-			return wire.ReadReply{}, Compacted(asked, v.Horizon)
+		if asked := cmp.Or(reads[i].Options.At, at); asked != 0 && asked < v.GCThreshold {
+			return wire.ReadReply{}, Compacted(asked, v.GCThreshold)
 		}
 	}
-	if before.Horizon < v.Horizon && reply.At < v.Horizon {
+	if before.GCThreshold < v.GCThreshold && reply.At < v.GCThreshold {
 		return s.evaluate(room, r, reads, at, local) // the newest versions of then may be gone
 	}
 	return reply, nil
@@ -176,7 +176,7 @@ func (s *Store) passLocks(v *replica.Visible, reads []wire.Read, at base.Timesta
 	end = func() {}
 	switch {
 	case at != 0: // what is committed up to there no longer changes once its locks are gone
-	case local && v.Settled >= v.Horizon:
+	case local && v.Settled >= v.GCThreshold:
 		reply.At = v.Settled
 		return end, nil
 	default: // last stamp, locks and versions must be of one moment, because a transaction commits above the stamps of its locks
@@ -186,13 +186,13 @@ func (s *Store) passLocks(v *replica.Visible, reads []wire.Read, at base.Timesta
 		var st *command.State
 		record, here, e := snapshot.Get(keys.RangeState(v.Descriptor.Range))
 		if err = e; err == nil && !here {
-			err = scheduler.NotHere(v.Descriptor.Range)
+			err = scheduler.NotHosted(v.Descriptor.Range)
 		}
 		if err == nil {
 			st, err = command.DecodeState(record)
 		}
 		if err == nil && !plant.On(plant.NewestInSteps) {
-			reply.At = st.LastStamp
+			reply.At = st.LastTimestamp
 		}
 	}
 	for i := 0; i < len(reads) && err == nil && !(at == 0 && plant.On(plant.LocksPassed)); i++ {

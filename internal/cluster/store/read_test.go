@@ -47,16 +47,16 @@ func TestAReadThatWasOvertakenIsNotAnswered(t *testing.T) {
 		t.Fatal(err)
 	}
 	err := read(func() {
-		body := &command.SetHorizon{Span: keys.KeyspaceSpan(base.DefaultKeyspace), Horizon: second}
-		env, err := command.Encode(command.Header{Kind: command.KindSetHorizon, SpanEpoch: 1}, body)
+		body := &command.SetGCThreshold{Span: keys.KeyspaceSpan(base.DefaultKeyspace), GCThreshold: second}
+		env, err := command.Encode(command.Header{Kind: command.KindSetGCThreshold, SpanEpoch: 1}, body)
 		if err != nil {
 			t.Fatal(err)
 		}
 		res, err := await(t, func(done func(command.Result, error)) {
 			s.Propose(0, base.DefaultRange, env, s.opts.Clock.Mono().Add(10*time.Second), done)
 		})
-		if err != nil || res.Refusal != nil {
-			t.Fatalf("%v, %v", err, res.Refusal)
+		if err != nil || res.Rejection != nil {
+			t.Fatalf("%v, %v", err, res.Rejection)
 		}
 	})
 	if fault.KindOf(err) != fault.Compacted {
@@ -93,7 +93,7 @@ func TestBoundedReadsNeedNobodyForAWhile(t *testing.T) {
 	}
 	poll.True(t, "a barrier", func() bool {
 		_, err := await(t, func(done func(base.Timestamp, error)) {
-			m.store.Allow(base.DefaultRange, leader.id, replica.Barrier{Newest: true, Until: m.Mono().Add(patience)}, done)
+			m.store.Allow(base.DefaultRange, leader.id, replica.ReadIndex{Newest: true, Until: m.Mono().Add(patience)}, done)
 		})
 		return err == nil
 	})

@@ -152,7 +152,7 @@ func (l *leftovers) deleteLog(r base.RangeID) error {
 // reopen makes a replica from its saved state, by rule S4.
 func (s *Store) reopen(st *command.State) (*replica.Replica, error) {
 	log := s.opts.Log.Log(st.Descriptor.Range)
-	replica.Begin(st, log.Life())
+	replica.Begin(st, log.ProtocolEpoch())
 	rec, err := logstore.Recover(st.Descriptor.Range, log.HardState(), log, st.Applied)
 	if err != nil {
 		return nil, err

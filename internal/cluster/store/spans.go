@@ -24,7 +24,7 @@ type spanTable struct {
 	// replays says up to where replicas apply entries again that they had applied before a crash.
 	replays map[base.RangeID]uint64
 	closed  bool // it takes no more claims
-	news    News
+	news    ChangeSet
 }
 
 // claim reserves a range on this node.

@@ -29,7 +29,7 @@ func (c *cluster) split(k string, right base.RangeID) {
 			s := c.leader(d.Range).store
 			s.Propose(0, d.Range, env, s.Clock().Mono().Add(patience), done)
 		})
-		return err == nil && res.Refusal == nil
+		return err == nil && res.Rejection == nil
 	})
 	c.leader(right)
 }
@@ -63,7 +63,7 @@ func TestSplit(t *testing.T) {
 	res, err := await(t, func(done func(command.Result, error)) {
 		s.Propose(0, base.DefaultRange, putAt(t, 1, "a", "3"), s.Clock().Mono().Add(patience), done)
 	})
-	if err != nil || fault.KindOf(res.Refusal) != fault.WrongRange {
+	if err != nil || fault.KindOf(res.Rejection) != fault.WrongRange {
 		t.Errorf("a put of before the split: %+v, %v", res, err)
 	}
 	for _, m := range c.members {

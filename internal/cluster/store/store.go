@@ -61,7 +61,7 @@ type Options struct {
 	// Unsaved is the share of memory for log entries that are not saved yet, see replica.Options. The
 	// system range needs no room in it.
 	Unsaved *admission.Pool
-	Reads   *admission.Intake
+	Reads   *admission.MemoryLimiter
 	// Snapshots is the share that snapshots on their way to other nodes take from.
 	Snapshots *admission.Pool
 	Limits    Limits
@@ -102,10 +102,10 @@ func (m Machines) of(d *base.RangeDescriptor) (func(replication.Start) (replica.
 // Limits bound the memory that a node uses, independent of its data and its load. A field that is 0
 // means the default of the package that it belongs to.
 type Limits struct {
-	Mailbox   int // items that wait for a worker; see scheduler.Options
-	MaxQueued int // requests that wait in a range; see replica.Options
-	HeadBytes int // newest versions of keys kept in memory; see engine.WithHeads
-	Scans     int // reads of many keys or events that run at a time; 0: any number. See BeginScan
+	Mailbox           int // items that wait for a worker; see scheduler.Options
+	MaxQueued         int // requests that wait in a range; see replica.Options
+	VersionCacheBytes int // newest versions of keys kept in memory; see engine.WithHeads
+	Scans             int // reads of many keys or events that run at a time; 0: any number. See BeginScan
 }
 
 // ElectionTimeout is the least time without a leader's word before an election.
@@ -155,7 +155,7 @@ type Store struct {
 	opts      Options
 	state     *statestore.Store
 	workers   []*scheduler.Worker
-	tries     []mvcc.Tries // of the workers' ranges
+	tries     []mvcc.RequestLog // of the workers' ranges
 	commits   *scheduler.Committer
 	stamps    *oracleclient.Fetcher
 	sessions  *sessions.Sessions
@@ -184,7 +184,7 @@ func Open(o Options) (*Store, error) {
 	if err := o.Oracle.Validate(); err != nil {
 		return nil, err
 	}
-	o.Engine = engine.WithHeads(o.Engine, o.Limits.HeadBytes)
+	o.Engine = engine.WithVersionCache(o.Engine, o.Limits.VersionCacheBytes)
 	s := &Store{
 		opts:  o,
 		state: statestore.New(o.Engine),
@@ -214,7 +214,7 @@ func Open(o Options) (*Store, error) {
 	s.backups = backups.New(backups.Options{Node: o.Node, Clock: o.Clock, Engine: o.Engine, Peers: o.Peers, After: o.After, Spare: o.Spare}, s)
 	s.disk.free = s.backups.DropAll
 	s.commits = scheduler.NewCommitter(o.Transport, o.Fatal)
-	s.tries = make([]mvcc.Tries, 1+o.Workers)
+	s.tries = make([]mvcc.RequestLog, 1+o.Workers)
 	for range s.tries {
 		s.workers = append(s.workers, scheduler.NewWorker(scheduler.Options{
 			Clock: o.Clock, Tick: o.Tick, Log: o.Log, Committer: s.commits, Transport: o.Transport,
@@ -293,8 +293,8 @@ func (s *Store) Node() base.NodeID { return s.opts.Node }
 // Clock returns the node's clock.
 func (s *Store) Clock() clock.Clock { return s.opts.Clock }
 
-// Stamps returns the fetcher of timestamps that all parts of the node share.
-func (s *Store) Stamps() *oracleclient.Fetcher { return s.stamps }
+// Timestamps returns the fetcher of timestamps that all parts of the node share.
+func (s *Store) Timestamps() *oracleclient.Fetcher { return s.stamps }
 
 // home returns the number of the worker that owns a range, of so many. The system range has the first to
 // itself: the oracle answers every write and read of the cluster, and must not wait for
@@ -311,7 +311,7 @@ func (s *Store) worker(r base.RangeID) *scheduler.Worker { return s.workers[home
 // Post hands an item to a range's replica.
 func (s *Store) Post(r base.RangeID, item replica.Item) error {
 	if !s.spans.takesMail(r) {
-		return scheduler.NotHere(r)
+		return scheduler.NotHosted(r)
 	}
 	if !s.worker(r).Post(r, item) {
 		return fault.New(fault.Busy, "range %d has too many messages waiting", r).OnRange(r).
@@ -320,17 +320,17 @@ func (s *Store) Post(r base.RangeID, item replica.Item) error {
 	return nil
 }
 
-// Ask hands an item to a range's replica, which answers it. If the replica cannot take it, the
+// Submit hands an item to a range's replica, which answers it. If the replica cannot take it, the
 // item is refused at once.
-func (s *Store) Ask(r base.RangeID, item replica.Item) {
+func (s *Store) Submit(r base.RangeID, item replica.Item) {
 	if err := s.Post(r, item); err != nil {
-		item.Refuse(err)
+		item.Reject(err)
 	}
 }
 
-// Answer hands a range's replica the answer that it waits for, even if its worker's mailbox is
+// Respond hands a range's replica the answer that it waits for, even if its worker's mailbox is
 // full. If the replica is not here any more, the item is dropped.
-func (s *Store) Answer(r base.RangeID, item replica.Item) { s.worker(r).Answer(r, item) }
+func (s *Store) Respond(r base.RangeID, item replica.Item) { s.worker(r).Respond(r, item) }
 
 // Replica describes a range's replica on this node; nil if there is none.
 func (s *Store) Replica(r base.RangeID) *replica.Visible {
@@ -359,7 +359,7 @@ func (s *Store) Size(r base.RangeID) replica.Size {
 	if rep == nil {
 		return replica.Size{}
 	}
-	size := rep.Size(s.opts.Clock.Lately())
+	size := rep.Size(s.opts.Clock.Coarse())
 	if v := rep.Visible(); v.Serving && !v.Counted && !v.Loading && v.Descriptor.Topic == 0 { // one that is being restored would refuse the count
 		s.census.begin(s, r)
 		size.Until = 0 // another count may be under way
@@ -403,7 +403,7 @@ func (s *Store) HandOver(attempt int) int {
 			continue
 		}
 		_ = s.Post(v.Descriptor.Range, replica.Transfer{Prepared: attempt < oraclePrepares})
-		if v.Orderer || v.Leader == 0 || v.Unanswered > 0 {
+		if v.IsLeader || v.Leader == 0 || v.Unanswered > 0 {
 			n++
 		}
 	}
@@ -423,8 +423,8 @@ func elsewhere(v *replica.Visible, node base.NodeID, role base.Role) bool {
 	return slices.ContainsFunc(v.Descriptor.Replicas, func(r base.ReplicaDescriptor) bool { return r.Node != node && r.Role == role })
 }
 
-// TransferOrderer asks a range's orderer, if it is here, to hand over to a replica.
-func (s *Store) TransferOrderer(r base.RangeID, to base.ReplicaID) {
+// TransferLeadership asks a range's orderer, if it is here, to hand over to a replica.
+func (s *Store) TransferLeadership(r base.RangeID, to base.ReplicaID) {
 	_ = s.Post(r, replica.Transfer{To: to, Prepared: true})
 }
 

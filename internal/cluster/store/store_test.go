@@ -79,7 +79,7 @@ func TestThreeNodes(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		if res, err := command.DecodeResult(body); err != nil || res.Refusal != nil || res.Stamp <= last {
+		if res, err := command.DecodeResult(body); err != nil || res.Rejection != nil || res.Timestamp <= last {
 			t.Errorf("%+v, %v", res, err)
 		}
 		m.wants("x", fmt.Sprint(m.id))
@@ -135,7 +135,7 @@ func TestTimestampsRiseAndAreNeverGivenTwice(t *testing.T) {
 		}
 	}
 	wg.Wait()
-	if _, _, ok := c.members[2].store.Stamps().OracleAnchor(); !ok {
+	if _, _, ok := c.members[2].store.Timestamps().OracleAnchor(); !ok {
 		t.Error("no anchor after so many")
 	}
 }
@@ -470,9 +470,9 @@ func TestAppendedAndNotCommittedIsUnknown(t *testing.T) {
 		t.Errorf("%v", err)
 	}
 	// A read that can't be confirmed gives no answer at all.
-	_, err = await(t, func(done func(wire.BarrierReply, error)) {
+	_, err = await(t, func(done func(wire.ReadIndexReply, error)) {
 		s := c.members[0].store
-		s.Ask(base.DefaultRange, &replica.Barrier{Apply: true, Until: s.Clock().Mono().Add(300 * time.Millisecond), Done: done})
+		s.Submit(base.DefaultRange, &replica.ReadIndex{Apply: true, Until: s.Clock().Mono().Add(300 * time.Millisecond), Done: done})
 	})
 	if k := fault.KindOf(err); k != fault.Deadline && k != fault.NotLeader {
 		t.Errorf("a read without a majority: %v", err)

@@ -9,10 +9,10 @@ type RequestID struct {
 	Number uint64
 }
 
-// Try is one try of a request. The zero Try is of a write that is never tried again.
-type Try struct {
+// RequestAttempt is one try of a request. The zero Try is of a write that is never tried again.
+type RequestAttempt struct {
 	Request RequestID
-	Again   bool // an earlier try may still be under way
+	IsRetry bool // an earlier try may still be under way
 }
 
 // RequestBits is the number of bits of the counter in a request's number.

@@ -20,9 +20,9 @@ func (m Mono) Sub(n Mono) time.Duration { return time.Duration(m - n) }
 // Clock returns monotonic time and wall time. Only the oracle uses wall time, for its anchor.
 type Clock interface {
 	Mono() Mono
-	// Lately is cheaper than Mono and good enough for deadlines of requests. It may not include
+	// Coarse is cheaper than Mono and good enough for deadlines of requests. It may not include
 	// time for which the machine slept since the last call of Mono. Don't use it for leases.
-	Lately() Mono
+	Coarse() Mono
 	WallMS() int64 // milliseconds since 1970; may jump in either direction
 }
 
@@ -39,13 +39,13 @@ func NewSystem() *System { return &System{start: time.Now().Add(-time.Second)} }
 // Mono implements Clock.
 func (c *System) Mono() Mono {
 	ahead := c.Ahead()
-	now := c.Lately()
+	now := c.Coarse()
 	c.Compare(ahead, now)
 	return now
 }
 
-// Lately implements Clock.
-func (c *System) Lately() Mono { return Mono(time.Since(c.start)) }
+// Coarse implements Clock.
+func (c *System) Coarse() Mono { return Mono(time.Since(c.start)) }
 
 // Both returns monotonic time, and how far wall time is ahead of it.
 func (c *System) Both() (now Mono, ahead time.Duration) {
@@ -86,8 +86,8 @@ func (c *Manual) Mono() Mono {
 	return c.mono
 }
 
-// Lately implements Clock.
-func (c *Manual) Lately() Mono { return c.Mono() }
+// Coarse implements Clock.
+func (c *Manual) Coarse() Mono { return c.Mono() }
 
 // WallMS implements Clock.
 func (c *Manual) WallMS() int64 {

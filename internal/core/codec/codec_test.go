@@ -89,7 +89,7 @@ var allGen = rapid.Custom(func(t *rapid.T) *all {
 		}
 		switch rapid.SampledFrom([]string{"", "locked", "refused"}).Draw(t, "more") {
 		case "refused":
-			x.Fault.Item = &fault.Item{Index: 300, Answer: 4, Why: fault.Conflict, LastSeq: rapid.Int64().Draw(t, "last")}
+			x.Fault.Item = &fault.Item{Index: 300, Result: 4, Reason: fault.Conflict, LastSeq: rapid.Int64().Draw(t, "last")}
 		case "locked":
 			x.Fault.Holder = &base.Holder{
 				Attempt: rapid.Make[base.Attempt]().Draw(t, "attempt"), Primary: bytesOrNil(t, "primary"),

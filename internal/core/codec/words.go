@@ -181,7 +181,7 @@ func AppendFault(b []byte, f *fault.Error) []byte {
 	case 2:
 		b = AppendHolder(b, f.Holder)
 	case 3:
-		b = append(binary.AppendUvarint(b, uint64(f.Item.Index)), f.Item.Answer, byte(f.Item.Why))
+		b = append(binary.AppendUvarint(b, uint64(f.Item.Index)), f.Item.Result, byte(f.Item.Reason))
 		b = binary.AppendVarint(b, f.Item.LastSeq)
 	}
 	return b
@@ -207,7 +207,7 @@ func (r *Reader) Fault() *fault.Error {
 		f.Holder = new(base.Holder)
 		r.Holder(f.Holder)
 	case 3:
-		f.Item = &fault.Item{Index: r.Uint32(), Answer: r.Byte(), Why: fault.Kind(r.Byte()), LastSeq: r.Varint()}
+		f.Item = &fault.Item{Index: r.Uint32(), Result: r.Byte(), Reason: fault.Kind(r.Byte()), LastSeq: r.Varint()}
 	}
 	return f
 }

@@ -90,8 +90,8 @@ type Error struct {
 // Item says which item of a transaction was refused, and what the plain call would have answered.
 type Item struct {
 	Index   uint32 // in the transaction's list
-	Answer  uint8  // timeline.PublishOutcome to a publish, timeline.Answer to a cancel or a move, timeline.Outcome to an ack
-	Why     Kind   // of a publish or a move that the topic does not take; else 0
+	Result  uint8  // timeline.PublishOutcome to a publish, timeline.Answer to a cancel or a move, timeline.Outcome to an ack
+	Reason  Kind   // of a publish or a move that the topic does not take; else 0
 	LastSeq int64  // of the ordering key, if a publish expected another; -1 if it has no event
 }
 

@@ -31,20 +31,20 @@ type Listener struct {
 	WriteStall  func(Stall)         // writes to a store wait for flushes, or go on
 	Flushed     func(store string)  // a store wrote a memtable to disk
 	FlushFailed func(StoreError)    // a flush or a compaction, which the store tries again
-	Damaged     func(StoreError)    // a store's file does not have the bytes that were written
+	Corrupted   func(StoreError)    // a store's file does not have the bytes that were written
 
-	Busy              func(Share)       // a request was refused because a share is used up
-	ConnectionRefused func(Connections) // a port has too many, or one sent nothing
-	ConnectionCut     func(Cut)         // a client did not do its part
-	PeerRefused       func(PeerConnection)
-	PeerBroken        func(PeerConnection) // it sent something that does not parse
+	Busy               func(Share)       // a request was refused because a share is used up
+	ConnectionRejected func(Connections) // a port has too many, or one sent nothing
+	ConnectionCut      func(Cut)         // a client did not do its part
+	PeerRejected       func(PeerConnection)
+	PeerBroken         func(PeerConnection) // it sent something that does not parse
 
 	Oracle func(OracleEvent)
 
-	Swept         func(Swept)   // an orderer here swept a partition
-	EventsRefused func(Refused) // a topic's limits did not allow them
-	Settled       func(Settled) // an orderer here applied acks and failures
-	Collected     func(int64)   // a replica here deleted so many bytes of old versions of keys
+	Swept          func(Swept)    // an orderer here swept a partition
+	EventsRejected func(Rejected) // a topic's limits did not allow them
+	Settled        func(Settled)  // an orderer here applied acks and failures
+	Collected      func(int64)    // a replica here deleted so many bytes of old versions of keys
 
 	Transacted func(Transaction)   // a client of this node has the answer to a transaction that rests on earlier reads
 	Recovered  func(Recovery)      // this node ended a transaction whose coordinator was silent, or tried to
@@ -104,8 +104,8 @@ type Settled struct {
 	Dead   int // the group gave them up
 }
 
-// Refused are events that an orderer here refused.
-type Refused struct {
+// Rejected are events that an orderer here refused.
+type Rejected struct {
 	By     Limit
 	Events int
 }
@@ -170,17 +170,17 @@ type Cause uint8
 
 // The causes.
 const (
-	Command   Cause = iota // somebody wants it
-	Silent                 // a node does not answer, or has lost its data
-	Leaving                // the head is about to leave
-	Failing                // a replica holds up the others, or its node stops
-	Restarted              // a replica has started
-	Repaired               // a replica is back, or has the data that it lacked
-	Replaced               // a replica is missing, or has a successor
-	Unfed                  // the tail does not reach a replica that lacks data
-	Balance                // another node should be the head
-	Protocol               // the range becomes a chain, or ceases to be one
-	Causes                 // how many there are
+	Command      Cause = iota // somebody wants it
+	Unresponsive              // a node does not answer, or has lost its data
+	Leaving                   // the head is about to leave
+	Failing                   // a replica holds up the others, or its node stops
+	Restarted                 // a replica has started
+	Repaired                  // a replica is back, or has the data that it lacked
+	Replaced                  // a replica is missing, or has a successor
+	Unfed                     // the tail does not reach a replica that lacks data
+	Balance                   // another node should be the head
+	Protocol                  // the range becomes a chain, or ceases to be one
+	Causes                    // how many there are
 )
 
 // String returns the name of the cause in metrics.
@@ -229,9 +229,9 @@ func (s Share) String() string { return [Shares]string{"memory", "range"}[s] }
 // Connections are a port's connections: those closed since the node began because they sent
 // nothing or found no room, and those open.
 type Connections struct {
-	Port            string
-	Silent, Refused int64
-	Open, Limit     int
+	Port           string
+	Idle, Rejected int64
+	Open, Limit    int
 }
 
 // Cut is a client's connection that the node closed.
@@ -262,35 +262,35 @@ type OracleEvent struct {
 // Each of its functions is set, also if nobody listens.
 func Join(all ...Listener) *Listener {
 	return &Listener{
-		LeadershipWon:     join(all, func(l *Listener) func(Leadership) { return l.LeadershipWon }),
-		LeadershipLost:    join(all, func(l *Listener) func(Leadership) { return l.LeadershipLost }),
-		ReplicaCreated:    join(all, func(l *Listener) func(Replica) { return l.ReplicaCreated }),
-		ReplicaRemoved:    join(all, func(l *Listener) func(Replica) { return l.ReplicaRemoved }),
-		SnapshotSent:      join(all, func(l *Listener) func(Snapshot) { return l.SnapshotSent }),
-		SnapshotInstalled: join(all, func(l *Listener) func(Snapshot) { return l.SnapshotInstalled }),
-		Repaired:          join(all, func(l *Listener) func(Repair) { return l.Repaired }),
-		ChainChanged:      join(all, func(l *Listener) func(Cause) { return l.ChainChanged }),
-		ChainsUnavailable: join(all, func(l *Listener) func(int) { return l.ChainsUnavailable }),
-		DiskScarce:        join(all, func(l *Listener) func(Space) { return l.DiskScarce }),
-		DiskFull:          join(all, func(l *Listener) func(string) { return l.DiskFull }),
-		DiskSlow:          join(all, func(l *Listener) func(SlowOperation) { return l.DiskSlow }),
-		WriteStall:        join(all, func(l *Listener) func(Stall) { return l.WriteStall }),
-		Flushed:           join(all, func(l *Listener) func(string) { return l.Flushed }),
-		FlushFailed:       join(all, func(l *Listener) func(StoreError) { return l.FlushFailed }),
-		Damaged:           join(all, func(l *Listener) func(StoreError) { return l.Damaged }),
-		Busy:              join(all, func(l *Listener) func(Share) { return l.Busy }),
-		ConnectionRefused: join(all, func(l *Listener) func(Connections) { return l.ConnectionRefused }),
-		ConnectionCut:     join(all, func(l *Listener) func(Cut) { return l.ConnectionCut }),
-		PeerRefused:       join(all, func(l *Listener) func(PeerConnection) { return l.PeerRefused }),
-		PeerBroken:        join(all, func(l *Listener) func(PeerConnection) { return l.PeerBroken }),
-		Oracle:            join(all, func(l *Listener) func(OracleEvent) { return l.Oracle }),
-		Swept:             join(all, func(l *Listener) func(Swept) { return l.Swept }),
-		EventsRefused:     join(all, func(l *Listener) func(Refused) { return l.EventsRefused }),
-		Settled:           join(all, func(l *Listener) func(Settled) { return l.Settled }),
-		Collected:         join(all, func(l *Listener) func(int64) { return l.Collected }),
-		Transacted:        join(all, func(l *Listener) func(Transaction) { return l.Transacted }),
-		Recovered:         join(all, func(l *Listener) func(Recovery) { return l.Recovered }),
-		Unlocked:          join(all, func(l *Listener) func(time.Duration) { return l.Unlocked }),
+		LeadershipWon:      join(all, func(l *Listener) func(Leadership) { return l.LeadershipWon }),
+		LeadershipLost:     join(all, func(l *Listener) func(Leadership) { return l.LeadershipLost }),
+		ReplicaCreated:     join(all, func(l *Listener) func(Replica) { return l.ReplicaCreated }),
+		ReplicaRemoved:     join(all, func(l *Listener) func(Replica) { return l.ReplicaRemoved }),
+		SnapshotSent:       join(all, func(l *Listener) func(Snapshot) { return l.SnapshotSent }),
+		SnapshotInstalled:  join(all, func(l *Listener) func(Snapshot) { return l.SnapshotInstalled }),
+		Repaired:           join(all, func(l *Listener) func(Repair) { return l.Repaired }),
+		ChainChanged:       join(all, func(l *Listener) func(Cause) { return l.ChainChanged }),
+		ChainsUnavailable:  join(all, func(l *Listener) func(int) { return l.ChainsUnavailable }),
+		DiskScarce:         join(all, func(l *Listener) func(Space) { return l.DiskScarce }),
+		DiskFull:           join(all, func(l *Listener) func(string) { return l.DiskFull }),
+		DiskSlow:           join(all, func(l *Listener) func(SlowOperation) { return l.DiskSlow }),
+		WriteStall:         join(all, func(l *Listener) func(Stall) { return l.WriteStall }),
+		Flushed:            join(all, func(l *Listener) func(string) { return l.Flushed }),
+		FlushFailed:        join(all, func(l *Listener) func(StoreError) { return l.FlushFailed }),
+		Corrupted:          join(all, func(l *Listener) func(StoreError) { return l.Corrupted }),
+		Busy:               join(all, func(l *Listener) func(Share) { return l.Busy }),
+		ConnectionRejected: join(all, func(l *Listener) func(Connections) { return l.ConnectionRejected }),
+		ConnectionCut:      join(all, func(l *Listener) func(Cut) { return l.ConnectionCut }),
+		PeerRejected:       join(all, func(l *Listener) func(PeerConnection) { return l.PeerRejected }),
+		PeerBroken:         join(all, func(l *Listener) func(PeerConnection) { return l.PeerBroken }),
+		Oracle:             join(all, func(l *Listener) func(OracleEvent) { return l.Oracle }),
+		Swept:              join(all, func(l *Listener) func(Swept) { return l.Swept }),
+		EventsRejected:     join(all, func(l *Listener) func(Rejected) { return l.EventsRejected }),
+		Settled:            join(all, func(l *Listener) func(Settled) { return l.Settled }),
+		Collected:          join(all, func(l *Listener) func(int64) { return l.Collected }),
+		Transacted:         join(all, func(l *Listener) func(Transaction) { return l.Transacted }),
+		Recovered:          join(all, func(l *Listener) func(Recovery) { return l.Recovered }),
+		Unlocked:           join(all, func(l *Listener) func(time.Duration) { return l.Unlocked }),
 	}
 }
 

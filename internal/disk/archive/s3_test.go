@@ -57,7 +57,7 @@ func TestS3Fails(t *testing.T) {
 	store.Spoil(func(w http.ResponseWriter, r *http.Request) {
 		switch n.Add(1) % 5 {
 		case 1:
-			fakes3.Refuse(w, http.StatusServiceUnavailable, "SlowDown")
+			fakes3.Reject(w, http.StatusServiceUnavailable, "SlowDown")
 		case 2:
 			if r.Method == http.MethodGet { // the connection is lost amid the answer
 				w.Header().Set("Content-Length", "1000")
@@ -86,7 +86,7 @@ func TestS3Refuses(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			a, store := inS3(t)
-			store.Spoil(func(w http.ResponseWriter, _ *http.Request) { fakes3.Refuse(w, test.status, test.code) })
+			store.Spoil(func(w http.ResponseWriter, _ *http.Request) { fakes3.Reject(w, test.status, test.code) })
 			_, err := a.Begin(t.Context(), b1, time.Now())
 			if fault.KindOf(err) != test.kind || !strings.Contains(err.Error(), store.Server.URL) || fault.As(err).Remedy == "" {
 				t.Errorf("got %v", err)
@@ -97,7 +97,7 @@ func TestS3Refuses(t *testing.T) {
 			if test.kind == fault.Unavailable {
 				return // a store that has answered before gets a minute
 			}
-			store.Spoil(func(w http.ResponseWriter, _ *http.Request) { fakes3.Refuse(w, test.status, test.code) })
+			store.Spoil(func(w http.ResponseWriter, _ *http.Request) { fakes3.Reject(w, test.status, test.code) })
 			if _, err := s.Put(t.Context(), 1, nil, bytes.Repeat([]byte("x"), 100)); fault.KindOf(err) != test.kind {
 				t.Errorf("got %v", err)
 			}
@@ -138,7 +138,7 @@ func TestS3WithoutCredentials(t *testing.T) {
 	store := fakes3.New(t)
 	store.Spoil(func(w http.ResponseWriter, r *http.Request) {
 		t.Errorf("%s %s", r.Method, r.URL)
-		fakes3.Refuse(w, http.StatusForbidden, "AccessDenied")
+		fakes3.Reject(w, http.StatusForbidden, "AccessDenied")
 	})
 	for _, name := range []string{"AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"} {
 		t.Setenv(name, "")

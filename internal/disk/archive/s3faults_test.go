@@ -123,7 +123,7 @@ func TestS3RetriesThrottlingAndTimeouts(t *testing.T) {
 				var attempts atomic.Int64
 				store.Spoil(func(w http.ResponseWriter, _ *http.Request) {
 					if attempts.Add(1) <= int64(test.times) {
-						fakes3.Refuse(w, test.status, code)
+						fakes3.Reject(w, test.status, code)
 					}
 				})
 				must(t, a.files.write(t.Context(), "file", []byte("records")))
@@ -137,7 +137,7 @@ func TestS3FollowsRegionOfBucket(t *testing.T) {
 	store.Spoil(func(w http.ResponseWriter, r *http.Request) {
 		if !strings.Contains(r.Header.Get("Authorization"), "/eu-north-1/") {
 			w.Header().Set("X-Amz-Bucket-Region", "eu-north-1")
-			fakes3.Refuse(w, http.StatusBadRequest, "AuthorizationHeaderMalformed")
+			fakes3.Reject(w, http.StatusBadRequest, "AuthorizationHeaderMalformed")
 		}
 	})
 	saved(t, a, b1, time.Now(), "abc")

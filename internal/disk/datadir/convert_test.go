@@ -159,7 +159,7 @@ func TestDirKeepsForeignDirectories(t *testing.T) {
 	}
 	d.Close()
 	d = open(t, path)
-	if err := errors.Join(d.Upgrade(), d.MarkDamaged("a file is corrupt", time.Now())); err != nil {
+	if err := errors.Join(d.Upgrade(), d.MarkCorrupt("a file is corrupt", time.Now())); err != nil {
 		t.Fatal(err)
 	}
 	setAside(t, d)

@@ -47,17 +47,17 @@ func (d *Dir) Identity() (record []byte, ok bool, err error) {
 	return record, true, nil
 }
 
-// MarkDamaged records durably that a store cannot be used any more, and why. The next start
+// MarkCorrupt records durably that a store cannot be used any more, and why. The next start
 // sets both stores aside. If there is a record already, it stays.
-func (d *Dir) MarkDamaged(what string, now time.Time) error {
-	if _, ok, err := d.Damaged(); ok || err != nil {
+func (d *Dir) MarkCorrupt(what string, now time.Time) error {
+	if _, ok, err := d.Corruption(); ok || err != nil {
 		return err
 	}
 	return d.writeFile(damagedFile, now.UTC().Format(asideTime)+"\n"+what+"\n")
 }
 
-// Damaged returns the record of MarkDamaged, until Renewed removes it.
-func (d *Dir) Damaged() (what string, ok bool, err error) {
+// Corruption returns the record of MarkCorrupt, until Renewed removes it.
+func (d *Dir) Corruption() (what string, ok bool, err error) {
 	text, ok, err := d.readFile(damagedFile)
 	head, rest, _ := strings.Cut(strings.TrimSpace(text), "\n")
 	if _, err := time.Parse(asideTime, head); err != nil {
@@ -66,17 +66,17 @@ func (d *Dir) Damaged() (what string, ok bool, err error) {
 	return rest, ok, err
 }
 
-// SetAside renames both damaged stores, so that new ones can be created. Call Renewed when the node
+// Quarantine renames both damaged stores, so that new ones can be created. Call Renewed when the node
 // has the identity for these. If that is interrupted, begin again. Nothing removes what was set aside:
 // it may hold the only copy of something.
-func (d *Dir) SetAside(now time.Time) (aside []string, err error) {
+func (d *Dir) Quarantine(now time.Time) (aside []string, err error) {
 	text, ok, err := d.readFile(damagedFile)
 	if err != nil || !ok {
 		return nil, err
 	}
 	at, _, _ := strings.Cut(text, "\n")
 	if _, err := time.Parse(asideTime, at); err != nil {
-		// An operator wrote the file. After an interruption, SetAside must be called with the
+		// An operator wrote the file. After an interruption, Quarantine must be called with the
 		// same time.
 		at = now.UTC().Format(asideTime)
 		if err := d.writeFile(damagedFile, at+"\n"+text); err != nil {
@@ -99,7 +99,7 @@ func (d *Dir) SetAside(now time.Time) (aside []string, err error) {
 	return aside, syncDir(d.path)
 }
 
-// Renewed removes the record of MarkDamaged durably.
+// Renewed removes the record of MarkCorrupt durably.
 func (d *Dir) Renewed() error {
 	if err := os.Remove(filepath.Join(d.path, damagedFile)); err != nil && !errors.Is(err, os.ErrNotExist) {
 		return ioFault(err, "cannot note in %s that its stores were set aside", d.path)

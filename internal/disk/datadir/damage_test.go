@@ -68,7 +68,7 @@ func fill(t *testing.T, d *Dir, text string) {
 
 func setAside(t *testing.T, d *Dir) []string {
 	t.Helper()
-	aside, err := d.SetAside(time.Now())
+	aside, err := d.Quarantine(time.Now())
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -82,14 +82,14 @@ func TestSetAside(t *testing.T) {
 		t.Errorf("nothing is damaged, and set aside is %v", aside)
 	}
 	for _, what := range []string{"file 7 is damaged", "and another"} {
-		if err := d.MarkDamaged(what, time.Now()); err != nil {
+		if err := d.MarkCorrupt(what, time.Now()); err != nil {
 			t.Fatal(err)
 		}
 	}
-	if what, ok, err := d.Damaged(); !ok || err != nil || what != "file 7 is damaged" {
+	if what, ok, err := d.Corruption(); !ok || err != nil || what != "file 7 is damaged" {
 		t.Errorf("%q %v %v", what, ok, err)
 	}
-	// SetAside is interrupted after the first rename and called again.
+	// Quarantine is interrupted after the first rename and called again.
 	mark, _, _ := strings.Cut(read(t, filepath.Join(d.Path(), "DAMAGED")), "\n")
 	if err := os.Rename(d.Log(), d.Log()+".damaged-"+mark); err != nil {
 		t.Fatal(err)
@@ -98,18 +98,18 @@ func TestSetAside(t *testing.T) {
 	if len(first) != 1 || exists(d.Log()) || exists(d.State()) {
 		t.Errorf("set aside: %v", first)
 	}
-	if _, ok, _ := d.Damaged(); !ok {
+	if _, ok, _ := d.Corruption(); !ok {
 		t.Error("a crash now would leave stores that nobody made")
 	}
 	if err := d.Renewed(); err != nil {
 		t.Fatal(err)
 	}
-	if _, ok, _ := d.Damaged(); ok {
+	if _, ok, _ := d.Corruption(); ok {
 		t.Error("still marked")
 	}
 	// The first ones stay: they may hold the only copy of something.
 	fill(t, d, "second")
-	if err := d.MarkDamaged("again", time.Now().Add(time.Second)); err != nil {
+	if err := d.MarkCorrupt("again", time.Now().Add(time.Second)); err != nil {
 		t.Fatal(err)
 	}
 	if second := setAside(t, d); len(second) != 2 || !exists(first[0]) {
@@ -125,7 +125,7 @@ func TestMarkWrittenByHand(t *testing.T) {
 		if err := os.WriteFile(filepath.Join(d.Path(), "DAMAGED"), []byte(text), 0o600); err != nil {
 			t.Fatal(err)
 		}
-		if what, ok, err := d.Damaged(); !ok || err != nil || what != strings.TrimSpace(text) {
+		if what, ok, err := d.Corruption(); !ok || err != nil || what != strings.TrimSpace(text) {
 			t.Errorf("%q %v %v", what, ok, err)
 		}
 		if aside := setAside(t, d); len(aside) != 2 {

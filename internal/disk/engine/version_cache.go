@@ -11,15 +11,15 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
 )
 
-// WithHeads returns e with a cache of about this many bytes for heads. A head is the newest
+// WithVersionCache returns e with a cache of about this many bytes for heads. A head is the newest
 // version of a key. The cache keeps the heads of the keys that were used last, so that reads
-// need not search for them. If bytes is 0 or less, WithHeads returns e. All writes must go
+// need not search for them. If bytes is 0 or less, WithVersionCache returns e. All writes must go
 // through the result, and a new version must be newer than all others of its key.
 //
 // The cache knows a head as soon as a batch sets it, before the batch is committed. A reader
 // that wants an older state sees from the version's timestamp that it is too new, and searches
 // the engine.
-func WithHeads(e Engine, bytes int) Engine {
+func WithVersionCache(e Engine, bytes int) Engine {
 	if bytes <= 0 {
 		return e
 	}

@@ -60,7 +60,7 @@ var oneShard = sync.OnceValue(func() (list []string) {
 
 // check compares the cached head of a key with the expected one.
 func (w *headWorld) check(t *rapid.T, key string) storage.HeadTicket {
-	suffix, value, ticket, ok := w.e.(storage.Heads).Head(headPrefix(key))
+	suffix, value, ticket, ok := w.e.(storage.VersionCache).Head(headPrefix(key))
 	if !ok {
 		return ticket
 	}
@@ -171,7 +171,7 @@ func (w *headWorld) step(t *rapid.T) {
 	case what == 8 && len(w.reads) > 0: // and tells what it found
 		i := rapid.IntRange(0, len(w.reads)-1).Draw(t, "read")
 		if r := w.reads[i]; r.found {
-			w.e.(storage.Heads).Learn(r.ticket, headPrefix(r.key), r.suffix, r.value)
+			w.e.(storage.VersionCache).Learn(r.ticket, headPrefix(r.key), r.suffix, r.value)
 		}
 		w.reads = append(w.reads[:i:i], w.reads[i+1:]...)
 	case what == 9: // older versions are collected
@@ -198,7 +198,7 @@ func (w *headWorld) step(t *rapid.T) {
 func TestHeadsAreTheNewest(t *testing.T) {
 	property.Check(t, func(t *rapid.T) {
 		w := &headWorld{newest: map[string]string{}}
-		w.e = WithHeads(NewMem(MemOptions{}), rapid.SampledFrom([]int{32 * 600, 1 << 20}).Draw(t, "bytes"))
+		w.e = WithVersionCache(NewMem(MemOptions{}), rapid.SampledFrom([]int{32 * 600, 1 << 20}).Draw(t, "bytes"))
 		for range rapid.IntRange(1, 60).Draw(t, "steps") {
 			w.step(t)
 		}
@@ -210,12 +210,12 @@ func TestHeadsAreTheNewest(t *testing.T) {
 
 // The cache returns heads and learns them from reads. It does not learn old versions.
 func TestHeadsAreUsed(t *testing.T) {
-	e := WithHeads(NewMem(MemOptions{}), 1<<20)
+	e := WithVersionCache(NewMem(MemOptions{}), 1<<20)
 	put := func(at base.Timestamp, value string) {
 		t.Helper()
 		b := e.NewBatch(true)
 		txn := &mvcc.Txn{Then: []mvcc.Op{{Kind: mvcc.OpPut, Span: base.PointSpan([]byte("k")), Value: []byte(value)}}}
-		if _, _, err := mvcc.Apply(b, txn, mvcc.Commit{At: at, Answer: true}); err != nil {
+		if _, _, err := mvcc.Apply(b, txn, mvcc.Commit{At: at, Respond: true}); err != nil {
 			t.Fatal(err)
 		}
 		if err := b.Commit(false); err != nil {
@@ -223,7 +223,7 @@ func TestHeadsAreUsed(t *testing.T) {
 		}
 	}
 	known := func() string {
-		_, value, _, ok := e.(storage.Heads).Head(headPrefix("k"))
+		_, value, _, ok := e.(storage.VersionCache).Head(headPrefix("k"))
 		if !ok {
 			return "nothing"
 		}
@@ -256,7 +256,7 @@ func TestHeadsAreUsed(t *testing.T) {
 
 // Deletes and snapshots forget the heads of the keys that they touch, and no others.
 func TestOtherHeadsStay(t *testing.T) {
-	e := WithHeads(NewMem(MemOptions{}), 1<<20)
+	e := WithVersionCache(NewMem(MemOptions{}), 1<<20)
 	change := func(f func(b Batch) error) {
 		t.Helper()
 		b := e.NewBatch(false)
@@ -275,7 +275,7 @@ func TestOtherHeadsStay(t *testing.T) {
 		t.Helper()
 		known := ""
 		for _, key := range []string{"a", "b", "c", "d", "e"} {
-			if _, _, _, ok := e.(storage.Heads).Head(headPrefix(key)); ok {
+			if _, _, _, ok := e.(storage.VersionCache).Head(headPrefix(key)); ok {
 				known += key
 			}
 		}
@@ -309,7 +309,7 @@ func TestOtherHeadsStay(t *testing.T) {
 // The cache stays within its size and keeps heads that are used.
 func TestHeadsAreBounded(t *testing.T) {
 	const limit = 1 << 20
-	e := WithHeads(NewMem(MemOptions{}), limit)
+	e := WithVersionCache(NewMem(MemOptions{}), limit)
 	h := e.(*headed).heads
 	hot := headPrefix("hot")
 	for i := range 100_000 {

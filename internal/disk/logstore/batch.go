@@ -104,7 +104,7 @@ func (b *Batch) SetHardState(l *Log, hs replication.HardState) {
 }
 
 // Begin begins a new life of the range. The log is empty, and its next entry is the one after mark.
-func (b *Batch) Begin(l *Log, life *Life, mark base.LogMark, hs replication.HardState) {
+func (b *Batch) Begin(l *Log, life *ProtocolEpoch, mark base.LogMark, hs replication.HardState) {
 	b.Reset(l, mark)
 	b.SetHardState(l, hs)
 	b.set(appendRecord(b.key[:0], l.r, recordLife), life.append(sealed(b.val)))
@@ -197,7 +197,7 @@ func (b *Batch) SetNode(record []byte) {
 // Don't use the batch afterwards. An empty batch costs nothing.
 func (b *Batch) Commit(sync bool) error {
 	defer b.Close()
-	b.Seal()
+	b.Finalize()
 	if err := b.Write(sync); err != nil {
 		return err
 	}
@@ -205,10 +205,10 @@ func (b *Batch) Commit(sync bool) error {
 	return nil
 }
 
-// Seal ends the filling of the batch. From now on the next batch of these logs continues where
+// Finalize ends the filling of the batch. From now on the next batch of these logs continues where
 // this one ends. The logs no longer offer the entries that this batch truncates, because Write
 // may remove them at any time.
-func (b *Batch) Seal() {
+func (b *Batch) Finalize() {
 	for i := range b.logs {
 		l := b.logs[i].l
 		b.logs[i].meta = l.next
@@ -220,8 +220,8 @@ func (b *Batch) Seal() {
 	b.sealed = true
 }
 
-// Sealed says whether Seal was called.
-func (b *Batch) Sealed() bool { return b.sealed }
+// FinalizedBatch says whether Seal was called.
+func (b *Batch) FinalizedBatch() bool { return b.sealed }
 
 // Write writes a sealed batch to the engine. With sync it waits until this batch and all
 // earlier ones are durable. If it fails, all later writes fail too, because nobody knows what

@@ -16,7 +16,7 @@ func FuzzDecodeRecords(f *testing.F) {
 	f.Add(appendEntryKey(nil, 7, 42), entry)
 	f.Add(appendRecord(nil, 7, recordHard), append(appendNumbers(nil, 5, 1<<40), 1, 2))
 	f.Add(appendRecord(nil, 7, recordTruncated), appendNumbers(nil, 9, 3))
-	f.Add(appendRecord(nil, 7, recordLife), (&Life{Protocol: base.ProtocolChain, Configuration: replication.Configuration{Epoch: 300, Term: 7}}).append(nil))
+	f.Add(appendRecord(nil, 7, recordLife), (&ProtocolEpoch{Protocol: base.ProtocolChain, Configuration: replication.Configuration{Epoch: 300, Term: 7}}).append(nil))
 	f.Add([]byte{keyNode}, []byte(`{"node":1}`))
 	f.Fuzz(func(t *testing.T, key, body []byte) {
 		if _, err := (&Log{r: 7}).entryIndex(key); err != nil && fault.KindOf(err) != fault.Corrupt {
@@ -48,7 +48,7 @@ func FuzzDecodeRecords(f *testing.F) {
 		}
 		life, err := decodeLife(7, key, value)
 		if err == nil {
-			var again *Life
+			var again *ProtocolEpoch
 			again, err = decodeLife(7, key, seal(key, life.append(sealed(nil))))
 			if err != nil || !reflect.DeepEqual(again, life) {
 				t.Errorf("%x is %+v, then %+v, %v", body, life, again, err)

@@ -19,7 +19,7 @@ var (
 // meta is what a Log knows without reading the engine.
 type meta struct {
 	exists    bool // the store has some record of the range
-	life      *Life
+	life      *ProtocolEpoch
 	hard      replication.HardState
 	truncated base.LogMark
 	last      base.LogMark // the same as truncated if the log is empty
@@ -65,8 +65,8 @@ func (l *Log) Truncated() base.LogMark { return l.now.truncated }
 // HardState returns the saved hard state, or zero if there is none.
 func (l *Log) HardState() replication.HardState { return l.now.hard }
 
-// Life returns what began when the range last changed its protocol; nil if it never did. The caller must not change it.
-func (l *Log) Life() *Life { return l.now.life }
+// ProtocolEpoch returns what began when the range last changed its protocol; nil if it never did. The caller must not change it.
+func (l *Log) ProtocolEpoch() *ProtocolEpoch { return l.now.life }
 
 // Exists says whether the store has any record of the range.
 func (l *Log) Exists() bool { return l.now.exists }

@@ -16,10 +16,10 @@ func TestTruncatedEntriesAreGivenUpBeforeTheyAreGone(t *testing.T) {
 
 	earlier := s.NewBatch()
 	earlier.Append(l, entries(61, 3, 1))
-	earlier.Seal()
+	earlier.Finalize()
 	b := s.NewBatch()
 	b.Truncate(l, base.LogMark{Index: 50, Term: 1})
-	b.Seal()
+	b.Finalize()
 	for _, w := range []*Batch{earlier, b} {
 		if err := w.Write(true); err != nil {
 			t.Fatal(err)

@@ -37,12 +37,12 @@ type space struct {
 type placed struct {
 	*command.State
 	e     engine.Engine
-	known mvcc.RangeTries
+	known mvcc.RangeRequestLog
 }
 
 // place opens a range that an engine holds.
 func place(st *command.State, e engine.Engine) *placed {
-	return &placed{st, e, new(mvcc.Tries).Above(st.LastStamp)}
+	return &placed{st, e, new(mvcc.RequestLog).Above(st.LastTimestamp)}
 }
 
 func newSpace(t *testing.T, seed uint64) *space {
@@ -71,18 +71,18 @@ func (s *space) apply(key []byte, h command.Header, body any) command.Result {
 	s.t.Helper()
 	p := s.owner(key)
 	h.SpanEpoch = p.Descriptor.SpanEpoch
-	if h.Kind.Stamped() {
+	if h.Kind.NeedsTimestamp() {
 		s.now += base.Timestamp(1 + s.rng.IntN(1<<base.LogicalBits))
-		h.Stamp = s.now
+		h.Timestamp = s.now
 	}
 	env, err := command.Encode(h, body)
 	if err != nil {
 		s.t.Fatal(err)
 	}
 	b := p.e.NewBatch(true)
-	res, err := command.Apply(b, p.State, env, command.Local{Answer: true, Tries: p.known})
-	if err != nil || res.Refusal != nil {
-		s.t.Fatalf("%+v in %+v: %v, %v", h, p.Descriptor, err, res.Refusal)
+	res, err := command.Apply(b, p.State, env, command.Local{Respond: true, RequestLog: p.known})
+	if err != nil || res.Rejection != nil {
+		s.t.Fatalf("%+v in %+v: %v, %v", h, p.Descriptor, err, res.Rejection)
 	}
 	if res.Split != nil {
 		first, err := p.Inherit(b, res.Split)
@@ -121,13 +121,13 @@ func (s *space) put() {
 	name := fmt.Sprintf("k%02d", s.rng.IntN(40))
 	key, value := keys.User(base.DefaultKeyspace, []byte(name)), fmt.Sprint(s.rng.Uint32())
 	txn := &mvcc.Txn{Then: []mvcc.Op{{Kind: mvcc.OpPut, Span: base.PointSpan(key), Value: []byte(value)}}}
-	h := command.Header{Kind: command.KindTxn, Try: base.Try{Request: s.request()}}
+	h := command.Header{Kind: command.KindTxn, RequestAttempt: base.RequestAttempt{Request: s.request()}}
 	first := s.apply(key, h, txn)
 	s.values[name] = value
-	h.Again = true
+	h.IsRetry = true
 	s.tries = append(s.tries, func() {
-		if again := s.apply(key, h, txn); again.Stamp != first.Stamp {
-			s.t.Fatalf("%s = %s was written at %v and again at %v", name, value, first.Stamp, again.Stamp)
+		if again := s.apply(key, h, txn); again.Timestamp != first.Timestamp {
+			s.t.Fatalf("%s = %s was written at %v and again at %v", name, value, first.Timestamp, again.Timestamp)
 		}
 	})
 }

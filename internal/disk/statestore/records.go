@@ -49,7 +49,7 @@ func ReadRecords(buf []byte, r storage.Reader, st *command.State, from []byte, s
 			return records, nil, err
 		}
 		if f == keys.FamilyVersion {
-			it = mvcc.Lasting(it, command.Collectable(st.Horizon, st.Clock))
+			it = mvcc.Lasting(it, command.Collectable(st.GCThreshold, st.Clock))
 		}
 		records, next, err = readFamily(it, records, size)
 		if err = cmp.Or(err, it.Close()); err != nil || next != nil {

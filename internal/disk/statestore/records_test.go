@@ -44,9 +44,9 @@ func TestReplicasGiveTheSameRecords(t *testing.T) {
 			}
 		}
 		everything := read(1 << 20)
-		st.Horizon, st.Clock = 500, base.TimestampAt(1e9)
+		st.GCThreshold, st.Clock = 500, base.TimestampAt(1e9)
 		whole, cut := read(1<<20), read(1)
-		walk, err := mvcc.Collect(e, st.Descriptor.Span, st.Horizon)
+		walk, err := mvcc.Collect(e, st.Descriptor.Span, st.GCThreshold)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -59,7 +59,7 @@ func TestReplicasGiveTheSameRecords(t *testing.T) {
 				b.Delete(key)
 			}
 		})
-		st.Horizon = 0
+		st.GCThreshold = 0
 		if left := read(1 << 20); !bytes.Equal(whole, left) || !bytes.Equal(cut, left) || len(left) > len(everything)/2 {
 			t.Errorf("of %d bytes %d are left, and before there were %d, or %d in small parts", len(everything), len(left), len(whole), len(cut))
 		}

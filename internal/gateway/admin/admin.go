@@ -63,10 +63,10 @@ type MemoryPart struct {
 // Server answers health checks and serves metrics. It is safe for concurrent use.
 type Server struct {
 	opts     Options
-	member   atomic.Value                 // a Member; nothing until the node belongs to a cluster
-	api      atomic.Pointer[http.Handler] // nil until SetAPI
-	guard    atomic.Pointer[auth.Guard]   // nil until SetGuard
-	withheld atomic.Bool                  // see Withhold
+	member   atomic.Value                    // a Member; nothing until the node belongs to a cluster
+	api      atomic.Pointer[http.Handler]    // nil until SetAPI
+	guard    atomic.Pointer[auth.Authorizer] // nil until SetAuthorizer
+	withheld atomic.Bool                     // see Withhold
 	stopping atomic.Bool
 	registry *prometheus.Registry
 	metrics  *metrics
@@ -111,10 +111,10 @@ func (s *Server) SetMember(m Member) { s.member.Store(m) }
 // handler that was set before.
 func (s *Server) SetAPI(h http.Handler) { s.api.Store(&h) }
 
-// SetGuard says who decides who may see metrics and profiles. Before, everybody may.
-func (s *Server) SetGuard(g *auth.Guard) { s.guard.Store(g) }
+// SetAuthorizer says who decides who may see metrics and profiles. Before, everybody may.
+func (s *Server) SetAuthorizer(g *auth.Authorizer) { s.guard.Store(g) }
 
-// Withhold rejects requests for metrics and profiles until SetGuard. It is for a node that starts in a
+// Withhold rejects requests for metrics and profiles until SetAuthorizer. It is for a node that starts in a
 // cluster with access control.
 func (s *Server) Withhold() { s.withheld.Store(true) }
 
@@ -130,7 +130,7 @@ func (s *Server) guarded(need rbac.Grant, answer http.Handler) http.Handler {
 		switch g := s.guard.Load(); {
 		case g != nil:
 			ctx := auth.WithHeader(r.Context(), r.Header)
-			if err := g.Judge(ctx, r.URL.Path, auth.Always(need), nil); err != nil {
+			if err := g.Authorize(ctx, r.URL.Path, auth.Always(need), nil); err != nil {
 				say(w, deniedStatus(err), explain(err))
 				return
 			}

@@ -66,7 +66,7 @@ func (c *cluster) OracleAnchor() (int64, clock.Mono, bool) {
 	return c.anchorMS, c.anchorAt, c.anchorMS != 0
 }
 
-func (c *cluster) FetchStamps(_ int, done func(base.Timestamp, error)) {
+func (c *cluster) FetchTimestamps(_ int, done func(base.Timestamp, error)) {
 	if c.fetch != nil {
 		c.fetch(done)
 		return
@@ -261,7 +261,7 @@ func TestOracleNow(t *testing.T) {
 // timestamps.
 func leading() *replica.Visible {
 	v := replicaOf(base.SystemRange, 1)
-	v.Orderer, v.Serving = true, true
+	v.IsLeader, v.Serving = true, true
 	v.Oracle = &oracle.Status{
 		Phase: oracle.Issuing, Ahead: 20 * time.Millisecond,
 		Clocks: []oracle.VoterClock{

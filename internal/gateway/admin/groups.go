@@ -81,7 +81,7 @@ func (h *groupHours) end(minute int64, lags []events.Backlog) {
 func bounded(n int64) uint32 { return uint32(min(max(0, n), math.MaxUint32)) }
 
 // GroupHour returns the last hour of a group at this node, or of all groups of a topic.
-func (s *Server) GroupHour(of *wire.GroupAsk) *wire.GroupHour {
+func (s *Server) GroupHour(of *wire.GroupHourRequest) *wire.GroupHour {
 	h := &s.groups
 	h.mu.Lock()
 	defer h.mu.Unlock()

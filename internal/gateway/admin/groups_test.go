@@ -36,12 +36,12 @@ func TestTheLastHourOfAGroup(t *testing.T) {
 		minute(uint64(5 - n))
 	}
 	want := []wire.GroupMinute{{}, {Delivered: 2, Acked: 1, Lag: 5, LateMS: 70}, {Delivered: 2, Acked: 2, Lag: 4, LateMS: 71}, {Delivered: 2, Acked: 3, Lag: 3, LateMS: 72}}
-	for _, ask := range []*wire.GroupAsk{{Topic: "t", Group: "g"}, {Topic: "t"}} {
+	for _, ask := range []*wire.GroupHourRequest{{Topic: "t", Group: "g"}, {Topic: "t"}} {
 		if got := s.GroupHour(ask); len(got.Minutes) != minutes || !slices.Equal(got.Minutes[minutes-4:], want) {
 			t.Errorf("%+v: %+v", ask, got)
 		}
 	}
-	if got := s.GroupHour(&wire.GroupAsk{Topic: "other"}); len(got.Minutes) != 0 {
+	if got := s.GroupHour(&wire.GroupHourRequest{Topic: "other"}); len(got.Minutes) != 0 {
 		t.Errorf("another topic: %+v", got)
 	}
 	for range minutes {

@@ -136,7 +136,7 @@ func oracleIssues(ctx context.Context, m Member) error {
 	ctx, cancel := context.WithTimeout(ctx, oracleWait)
 	defer cancel()
 	answer := make(chan error, 1)
-	m.FetchStamps(1, func(_ base.Timestamp, err error) { answer <- err })
+	m.FetchTimestamps(1, func(_ base.Timestamp, err error) { answer <- err })
 	select {
 	case err := <-answer:
 		return err

@@ -104,8 +104,8 @@ func (s *Server) Listener() observe.Listener {
 			failed.Add(float64(e.Failed))
 			dead.Add(float64(e.Dead))
 		},
-		Collected:     func(bytes int64) { collected.Add(float64(bytes)) },
-		EventsRefused: func(e observe.Refused) { refused[e.By].Add(float64(e.Events)) },
+		Collected:      func(bytes int64) { collected.Add(float64(bytes)) },
+		EventsRejected: func(e observe.Rejected) { refused[e.By].Add(float64(e.Events)) },
 		Swept: func(e observe.Swept) {
 			swept.Inc()
 			freed.Add(float64(e.Bytes))
@@ -124,7 +124,7 @@ func (s *Server) Listener() observe.Listener {
 		DiskSlow:    func(e observe.SlowOperation) { m.counters[storeSlow].WithLabelValues(e.Store).Inc() },
 		DiskFull:    func(store string) { m.counters[storeFull].WithLabelValues(store).Inc() },
 		FlushFailed: func(e observe.StoreError) { m.counters[storeErrors].WithLabelValues(e.Store).Inc() },
-		Damaged:     func(e observe.StoreError) { m.counters[storeCorruptions].WithLabelValues(e.Store).Inc() },
+		Corrupted:   func(e observe.StoreError) { m.counters[storeCorruptions].WithLabelValues(e.Store).Inc() },
 		Flushed:     func(store string) { m.counters[storeFlushes].WithLabelValues(store).Inc() },
 	}
 }

@@ -168,7 +168,7 @@ func TestSeriesDoNotGrowWithRanges(t *testing.T) {
 	few, many := newCluster(leading()), newCluster(leading())
 	for r := base.RangeID(2); r < 3000; r++ {
 		v := replicaOf(r, base.NodeID(r%7))
-		v.Orderer, v.NextDueMS, v.Sessions = r%2 == 0, wallMS-int64(r), int(r)
+		v.IsLeader, v.NextDueMS, v.Sessions = r%2 == 0, wallMS-int64(r), int(r)
 		v.Descriptor.Topic = base.TopicID(r)
 		many.replicas = append(many.replicas, v)
 	}
@@ -207,19 +207,19 @@ func TestSummary(t *testing.T) {
 	follower.Commit, follower.Applied.Index, follower.Last = 30, 10, 90
 	follower.Sessions, follower.NextDueMS = 5, 1 // what only a leader's count for
 	led := replicaOf(3, 1)
-	led.Orderer, led.Serving = true, true
+	led.IsLeader, led.Serving = true, true
 	led.Commit, led.Applied.Index, led.Last = 7, 7, 12
 	led.Sessions, led.NextDueMS = 2, 1000
 	follower.Old, follower.OldCounted, led.Old, led.OldCounted = 100, true, 70, true
-	led.HandOut = dispatch.Load{InFlight: 4, Paused: [wire.Pauses]int{wire.MemoryFull: 1}}
-	follower.HandOut = led.HandOut
+	led.Dispatch = dispatch.Load{InFlight: 4, Paused: [wire.Pauses]int{wire.MemoryFull: 1}}
+	follower.Dispatch = led.Dispatch
 	elected := replicaOf(4, 1)
-	elected.Orderer, elected.Sessions, elected.NextDueMS = true, 1, 2500
+	elected.IsLeader, elected.Sessions, elected.NextDueMS = true, 1, 2500
 	ahead := replicaOf(5, 0) // applied may be seen ahead of commit
 	ahead.Applied.Index, ahead.Commit = 9, 8
 	got := summarize([]*replica.Visible{follower, led, elected, ahead}, 3000)
 	want := summary{
-		held: 4, led: 2, serving: 1, leaderless: 1, applyLag: 20, uncommitted: 5, old: 70, sessions: 3, overdueMS: 2000, handOut: led.HandOut,
+		held: 4, led: 2, serving: 1, leaderless: 1, applyLag: 20, uncommitted: 5, old: 70, sessions: 3, overdueMS: 2000, handOut: led.Dispatch,
 	}
 	if got != want {
 		t.Errorf("got  %+v\nwant %+v", got, want)
@@ -233,7 +233,7 @@ func TestSummary(t *testing.T) {
 // Events stay overdue while the oracle is away, because the estimate of oracle time continues.
 func TestOverdueGrowsWithoutOracle(t *testing.T) {
 	v := replicaOf(2, 1)
-	v.Orderer, v.NextDueMS = true, 10_000
+	v.IsLeader, v.NextDueMS = true, 10_000
 	m := newCluster(v)
 	m.anchorMS, m.anchorAt = 9_000, m.clock.Mono()
 	s := exercised(m)
@@ -293,7 +293,7 @@ func TestListenerCountsWhatBefallsStores(t *testing.T) {
 	l.DiskSlow(observe.SlowOperation{Store: "log", Path: "000001.log", Operation: "sync", Took: 3 * time.Second})
 	l.DiskFull("log")
 	l.FlushFailed(observe.StoreError{Store: "log", Err: errors.New("no")})
-	l.Damaged(observe.StoreError{Store: "log", Err: errors.New("no")})
+	l.Corrupted(observe.StoreError{Store: "log", Err: errors.New("no")})
 	l.Flushed("log")
 	expect(t, s,
 		`almanac_store_write_stalls_total{store="log"} 1`, `almanac_store_write_stalled{store="log"} 1`,
@@ -360,10 +360,10 @@ func TestReadsAndChains(t *testing.T) {
 	m := newCluster(leading(),
 		chained(replica.Place{Role: base.RoleServing, Active: true}), chained(replica.Place{Role: base.RoleSyncing, Active: true}),
 		chained(replica.Place{Role: base.RoleServing})) // it has started, and waits for a record
-	m.reads = store.Reads{Served: [wire.ReadPaths]uint64{wire.PathClean: 5, wire.PathTail: 4, wire.PathOrderer: 3, wire.PathLocal: 2}, Asked: 1, Lease: 2500 * time.Millisecond}
+	m.reads = store.Reads{Served: [wire.ReadPaths]uint64{wire.PathClean: 5, wire.PathTail: 4, wire.PathLeader: 3, wire.PathLocal: 2}, Asked: 1, Lease: 2500 * time.Millisecond}
 	s := exercised(m)
 	l := s.Listener()
-	l.ChainChanged(observe.Silent)
+	l.ChainChanged(observe.Unresponsive)
 	l.ChainsUnavailable(7)
 	l.Repaired(observe.Repair{By: observe.ByLog, Bytes: 100})
 	expect(t, s,

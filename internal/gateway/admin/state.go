@@ -191,7 +191,7 @@ func summarize(replicas []*replica.Visible, nowMS int64) (s summary) {
 		if v.Commit > v.Applied.Index {
 			s.applyLag = max(s.applyLag, v.Commit-v.Applied.Index)
 		}
-		if !v.Orderer {
+		if !v.IsLeader {
 			continue
 		}
 		s.led++
@@ -204,12 +204,12 @@ func summarize(replicas []*replica.Visible, nowMS int64) (s summary) {
 		if v.OldCounted {
 			s.old += v.Old
 		}
-		s.parked += v.Parked
+		s.parked += v.LockWaiters
 		if s.locks += v.Locks; v.Locks > 0 {
 			s.lockedMS = max(s.lockedMS, nowMS-(v.Settled+1).Millis())
 		}
 		s.sessions += v.Sessions
-		s.handOut.Add(&v.HandOut)
+		s.handOut.Add(&v.Dispatch)
 		if v.NextDueMS != 0 {
 			s.overdueMS = max(s.overdueMS, nowMS-v.NextDueMS)
 		}

@@ -23,8 +23,8 @@ type Member interface {
 	// OracleAnchor returns the last oracle time that this node saw, and when. It returns false
 	// if it has seen none.
 	OracleAnchor() (ms int64, at clock.Mono, ok bool)
-	// FetchStamps fetches n timestamps from the oracle. done must not block.
-	FetchStamps(n int, done func(first base.Timestamp, err error))
+	// FetchTimestamps fetches n timestamps from the oracle. done must not block.
+	FetchTimestamps(n int, done func(first base.Timestamp, err error))
 	// Readable returns nil if a read of a range succeeds through this node, wherever it is served.
 	Readable(ctx context.Context, of *base.RangeDescriptor) error
 	// Backlogs returns the number of pending events and the groups with the most lag, in the partitions that this node leads. The

@@ -21,6 +21,6 @@ func TestWithholdLastsUntilSetGuard(t *testing.T) {
 	wants("/metrics", http.StatusServiceUnavailable)
 	wants("/debug/pprof/heap", http.StatusServiceUnavailable)
 	wants("/healthz", http.StatusOK)
-	s.SetGuard(auth.New(auth.Options{}))
+	s.SetAuthorizer(auth.New(auth.Options{}))
 	wants("/metrics", http.StatusOK)
 }

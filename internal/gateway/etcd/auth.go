@@ -46,7 +46,7 @@ func newRole(name, keyspace string) *rbac.Role {
 }
 
 // change changes users and roles.
-func (s *authServer) change(ctx context.Context, f func(*rbac.Book, *wire.ChangeAccess) error) (*pb.ResponseHeader, error) {
+func (s *authServer) change(ctx context.Context, f func(*rbac.Snapshot, *wire.ChangeAccess) error) (*pb.ResponseHeader, error) {
 	pending, err := s.access.ChangeAccess(ctx, f)
 	switch kind := fault.KindOf(err); {
 	case kind == fault.PermissionDenied || kind == fault.TooLarge: // etcd's errors are about the call, and these about what it would lead to
@@ -60,8 +60,8 @@ func (s *authServer) change(ctx context.Context, f func(*rbac.Book, *wire.Change
 }
 
 // changeUser changes a user, who must exist.
-func (s *authServer) changeUser(ctx context.Context, name string, f func(*rbac.Book, *wire.ChangeAccess, *rbac.User) error) (*pb.ResponseHeader, error) {
-	return s.change(ctx, func(b *rbac.Book, to *wire.ChangeAccess) error {
+func (s *authServer) changeUser(ctx context.Context, name string, f func(*rbac.Snapshot, *wire.ChangeAccess, *rbac.User) error) (*pb.ResponseHeader, error) {
+	return s.change(ctx, func(b *rbac.Snapshot, to *wire.ChangeAccess) error {
 		if b.Users[name] == nil {
 			return rpctypes.ErrGRPCUserNotFound
 		}
@@ -84,7 +84,7 @@ func (s *authServer) changeRole(ctx context.Context, name string, key, rangeEnd 
 	if bytes.Equal(key, firstKey) && len(rangeEnd) > 0 {
 		span.Start = nil // as we write it; no key is empty
 	}
-	return s.change(ctx, func(b *rbac.Book, to *wire.ChangeAccess) error {
+	return s.change(ctx, func(b *rbac.Snapshot, to *wire.ChangeAccess) error {
 		if b.Roles[name] == nil {
 			return rpctypes.ErrGRPCRoleNotFound
 		}
@@ -152,7 +152,7 @@ func permissions(r *rbac.Role, keyspace string) (list []*authpb.Permission) {
 
 // AuthEnable implements pb.AuthServer.
 func (s *authServer) AuthEnable(ctx context.Context, _ *pb.AuthEnableRequest) (*pb.AuthEnableResponse, error) {
-	header, err := s.change(ctx, func(b *rbac.Book, to *wire.ChangeAccess) error {
+	header, err := s.change(ctx, func(b *rbac.Snapshot, to *wire.ChangeAccess) error {
 		root := b.Users[rbac.Root]
 		if root == nil {
 			return rpctypes.ErrGRPCRootUserNotExist
@@ -168,7 +168,7 @@ func (s *authServer) AuthEnable(ctx context.Context, _ *pb.AuthEnableRequest) (*
 
 // AuthDisable implements pb.AuthServer.
 func (s *authServer) AuthDisable(ctx context.Context, _ *pb.AuthDisableRequest) (*pb.AuthDisableResponse, error) {
-	header, err := s.change(ctx, func(_ *rbac.Book, to *wire.ChangeAccess) error {
+	header, err := s.change(ctx, func(_ *rbac.Snapshot, to *wire.ChangeAccess) error {
 		to.Rules.On = false
 		return nil
 	})
@@ -231,7 +231,7 @@ func (s *authServer) UserAdd(ctx context.Context, r *pb.AuthUserAddRequest) (*pb
 	if err != nil {
 		return nil, StatusOf(ctx, err)
 	}
-	header, err := s.change(ctx, func(b *rbac.Book, to *wire.ChangeAccess) error {
+	header, err := s.change(ctx, func(b *rbac.Snapshot, to *wire.ChangeAccess) error {
 		if b.Taken(u.Name) {
 			return rpctypes.ErrGRPCUserAlreadyExist
 		}
@@ -263,7 +263,7 @@ func (s *authServer) UserList(ctx context.Context, _ *pb.AuthUserListRequest) (*
 
 // UserDelete implements pb.AuthServer.
 func (s *authServer) UserDelete(ctx context.Context, r *pb.AuthUserDeleteRequest) (*pb.AuthUserDeleteResponse, error) {
-	header, err := s.change(ctx, func(b *rbac.Book, to *wire.ChangeAccess) error {
+	header, err := s.change(ctx, func(b *rbac.Snapshot, to *wire.ChangeAccess) error {
 		switch {
 		case b.Rules.On && r.Name == rbac.Root:
 			return rpctypes.ErrGRPCInvalidAuthMgmt
@@ -282,7 +282,7 @@ func (s *authServer) UserChangePassword(ctx context.Context, r *pb.AuthUserChang
 	if err != nil {
 		return nil, err
 	}
-	header, err := s.changeUser(ctx, r.Name, func(_ *rbac.Book, _ *wire.ChangeAccess, u *rbac.User) error {
+	header, err := s.changeUser(ctx, r.Name, func(_ *rbac.Snapshot, _ *wire.ChangeAccess, u *rbac.User) error {
 		u.Password = hash
 		return nil
 	})
@@ -295,7 +295,7 @@ func (s *authServer) UserGrantRole(ctx context.Context, r *pb.AuthUserGrantRoleR
 	if err != nil {
 		return nil, err
 	}
-	header, err := s.changeUser(ctx, r.User, func(b *rbac.Book, to *wire.ChangeAccess, u *rbac.User) error {
+	header, err := s.changeUser(ctx, r.User, func(b *rbac.Snapshot, to *wire.ChangeAccess, u *rbac.User) error {
 		if b.Roles[r.Role] == nil {
 			if r.Role != rootRole {
 				return rpctypes.ErrGRPCRoleNotFound
@@ -310,7 +310,7 @@ func (s *authServer) UserGrantRole(ctx context.Context, r *pb.AuthUserGrantRoleR
 
 // UserRevokeRole implements pb.AuthServer.
 func (s *authServer) UserRevokeRole(ctx context.Context, r *pb.AuthUserRevokeRoleRequest) (*pb.AuthUserRevokeRoleResponse, error) {
-	header, err := s.changeUser(ctx, r.Name, func(b *rbac.Book, _ *wire.ChangeAccess, u *rbac.User) error {
+	header, err := s.changeUser(ctx, r.Name, func(b *rbac.Snapshot, _ *wire.ChangeAccess, u *rbac.User) error {
 		i := slices.Index(u.Roles, r.Role)
 		switch {
 		case b.Rules.On && r.Name == rbac.Root && r.Role == rootRole:
@@ -336,7 +336,7 @@ func (s *authServer) RoleAdd(ctx context.Context, r *pb.AuthRoleAddRequest) (*pb
 	if err := catalogue.CheckName("role", r.Name); err != nil {
 		return nil, StatusOf(ctx, err)
 	}
-	header, err := s.change(ctx, func(b *rbac.Book, to *wire.ChangeAccess) error {
+	header, err := s.change(ctx, func(b *rbac.Snapshot, to *wire.ChangeAccess) error {
 		if b.Roles[r.Name] != nil {
 			return rpctypes.ErrGRPCRoleAlreadyExist
 		}
@@ -372,7 +372,7 @@ func (s *authServer) RoleList(ctx context.Context, _ *pb.AuthRoleListRequest) (*
 
 // RoleDelete implements pb.AuthServer.
 func (s *authServer) RoleDelete(ctx context.Context, r *pb.AuthRoleDeleteRequest) (*pb.AuthRoleDeleteResponse, error) {
-	header, err := s.change(ctx, func(b *rbac.Book, to *wire.ChangeAccess) error {
+	header, err := s.change(ctx, func(b *rbac.Snapshot, to *wire.ChangeAccess) error {
 		switch {
 		case b.Rules.On && r.Role == rootRole:
 			return rpctypes.ErrGRPCInvalidAuthMgmt

@@ -228,7 +228,7 @@ func follow(t *testing.T, conn *grpc.ClientConn) {
 // TestAuth makes all calls of etcd's Auth service.
 func TestAuth(t *testing.T) {
 	a := newFakeAccess()
-	follow(t, newRigWith(t, Options{Guard: a.guard, Access: a}).conn)
+	follow(t, newRigWith(t, Options{Authorizer: a.guard, Access: a}).conn)
 }
 
 // TestAuthOfEtcd shows that etcd gives the answers that TestAuth wants.
@@ -237,7 +237,7 @@ func TestAuthOfEtcd(t *testing.T) { follow(t, startEtcd(t)) }
 // Grants that etcd does not know stay, and are not shown.
 func TestPermissionsLeaveOtherGrantsAlone(t *testing.T) {
 	a := newFakeAccess()
-	conn := newRigWith(t, Options{Guard: a.guard, Access: a}).conn
+	conn := newRigWith(t, Options{Authorizer: a.guard, Access: a}).conn
 	grants, err := rbac.ParseAll([]string{"publish:mail", "read:default/*", "read:shop/a", "view", "write:default/[a,m)"})
 	if err != nil {
 		t.Fatal(err)
@@ -262,7 +262,7 @@ func TestPermissionsLeaveOtherGrantsAlone(t *testing.T) {
 // A hash that etcd has made opens Almanac too.
 func TestHashedPassword(t *testing.T) {
 	a := newFakeAccess()
-	auth := pb.NewAuthClient(newRigWith(t, Options{Guard: a.guard, Access: a}).conn)
+	auth := pb.NewAuthClient(newRigWith(t, Options{Authorizer: a.guard, Access: a}).conn)
 	hash, err := bcrypt.GenerateFromPassword([]byte("pens"), bcrypt.MinCost)
 	if err != nil {
 		t.Fatal(err)
@@ -280,7 +280,7 @@ func TestHashedPassword(t *testing.T) {
 // A client with a password that connected while access was off goes on when access is on.
 func TestClientLogsInOnceAccessIsOn(t *testing.T) {
 	a := newFakeAccess()
-	r := newRigWith(t, Options{Guard: a.guard, Access: a})
+	r := newRigWith(t, Options{Authorizer: a.guard, Access: a})
 	c, err := clientv3.New(clientv3.Config{
 		Endpoints: []string{"passthrough:///almanac"}, DialOptions: r.dial, Context: r.ctx(), Username: "root", Password: "secret",
 	})

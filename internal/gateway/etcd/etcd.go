@@ -41,8 +41,8 @@ type Options struct {
 	// Timeout limits each request. 0 means 7 s, as in etcd. If it is negative, only the
 	// caller's deadline and the limits of Keys and Node apply.
 	Timeout time.Duration
-	// Guard judges calls. If nil, everybody may do everything.
-	Guard *auth.Guard
+	// Authorizer judges calls. If nil, everybody may do everything.
+	Authorizer *auth.Authorizer
 	// Access has users and roles.
 	Access Access
 }
@@ -54,7 +54,7 @@ type Server struct {
 	keyspace base.KeyspaceID
 	prefix   int // number of bytes before the user's key in a logical key
 	timeout  time.Duration
-	guard    *auth.Guard
+	guard    *auth.Authorizer
 	access   Access
 
 	maxKey, maxRequest int // bytes
@@ -74,11 +74,11 @@ func New(k Keys, n Node, o Options) *Server {
 	if o.MaxRequest == 0 {
 		o.MaxRequest = MaxRequestBytes
 	}
-	if o.Guard == nil {
-		o.Guard = auth.New(auth.Options{})
+	if o.Authorizer == nil {
+		o.Authorizer = auth.New(auth.Options{})
 	}
 	return &Server{
-		guard: o.Guard, access: o.Access, maxKey: o.MaxKey, maxRequest: o.MaxRequest,
+		guard: o.Authorizer, access: o.Access, maxKey: o.MaxKey, maxRequest: o.MaxRequest,
 		keys: k, node: n, keyspace: o.Keyspace, timeout: o.Timeout,
 		prefix: len(keys.User(o.Keyspace, nil)),
 	}
@@ -86,7 +86,7 @@ func New(k Keys, n Node, o Options) *Server {
 
 // Register adds every service of the etcd API to r.
 func (s *Server) Register(r grpc.ServiceRegistrar) {
-	r = &auth.Registrar{ServiceRegistrar: r, Guard: s.guard, Rules: s.rules(), AuditFields: auditFields, Status: StatusOf}
+	r = &auth.Registrar{ServiceRegistrar: r, Authorizer: s.guard, Rules: s.rules(), AuditFields: auditFields, Status: StatusOf}
 	register(r, pb.KV_ServiceDesc, &kvServer{Server: s})
 	register(r, pb.Cluster_ServiceDesc, &clusterServer{Server: s})
 	register(r, pb.Maintenance_ServiceDesc, &maintenanceServer{Server: s})

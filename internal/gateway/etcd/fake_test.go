@@ -96,7 +96,7 @@ func (f *fakeKeys) Range(ctx context.Context, reads []mvcc.Op, at base.Timestamp
 	return results, at, nil
 }
 
-func (f *fakeKeys) Txn(ctx context.Context, _ base.Try, txn *mvcc.Txn) (*mvcc.TxnResult, base.Timestamp, error) {
+func (f *fakeKeys) Txn(ctx context.Context, _ base.RequestAttempt, txn *mvcc.Txn) (*mvcc.TxnResult, base.Timestamp, error) {
 	if err := f.enter(ctx); err != nil {
 		return nil, 0, err
 	}
@@ -106,7 +106,7 @@ func (f *fakeKeys) Txn(ctx context.Context, _ base.Try, txn *mvcc.Txn) (*mvcc.Tx
 	stamp := f.issue()
 	batch := f.eng.NewBatch(true)
 	defer batch.Close()
-	result, _, err := mvcc.Apply(batch, txn, mvcc.Commit{At: stamp, Horizon: f.horizon, Answer: true})
+	result, _, err := mvcc.Apply(batch, txn, mvcc.Commit{At: stamp, GCThreshold: f.horizon, Respond: true})
 	if err != nil {
 		return nil, 0, err
 	}
@@ -139,27 +139,27 @@ func (f *fakeKeys) Compact(ctx context.Context, _ base.KeyspaceID, at base.Times
 
 // fakeAccess has its records in memory, and tells them to a guard at once.
 type fakeAccess struct {
-	guard *auth.Guard
+	guard *auth.Authorizer
 
 	mu   sync.Mutex
-	book *rbac.Book
+	book *rbac.Snapshot
 }
 
 func newFakeAccess() *fakeAccess {
 	now := func() int64 { return 1000 }
 	return &fakeAccess{
-		guard: auth.New(auth.Options{Mono: func() clock.Mono { return 1 }, OracleMS: now, Lasts: time.Minute}),
-		book:  rbac.NewBook(rbac.Rules{Secrets: make([]rbac.Secret, 1)}, nil, nil, nil),
+		guard: auth.New(auth.Options{Mono: func() clock.Mono { return 1 }, OracleMS: now, Validity: time.Minute}),
+		book:  rbac.NewSnapshot(rbac.Rules{Secrets: make([]rbac.Secret, 1)}, nil, nil, nil),
 	}
 }
 
-func (f *fakeAccess) Access(context.Context) (*rbac.Book, error) {
+func (f *fakeAccess) Access(context.Context) (*rbac.Snapshot, error) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	return f.book, nil
 }
 
-func (f *fakeAccess) ChangeAccess(_ context.Context, change func(*rbac.Book, *wire.ChangeAccess) error) (string, error) {
+func (f *fakeAccess) ChangeAccess(_ context.Context, change func(*rbac.Snapshot, *wire.ChangeAccess) error) (string, error) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	to := &wire.ChangeAccess{Rules: f.book.Rules}

@@ -169,7 +169,7 @@ func (s *kvServer) commit(ctx context.Context, r proto.Message, txn *mvcc.Txn) (
 	}
 	bounded, cancel := s.within(ctx)
 	defer cancel()
-	result, revision, err := s.keys.Txn(bounded, base.Try{}, txn)
+	result, revision, err := s.keys.Txn(bounded, base.RequestAttempt{}, txn)
 	if err != nil {
 		return nil, nil, StatusOf(ctx, err)
 	}

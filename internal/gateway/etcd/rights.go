@@ -56,7 +56,7 @@ func (s *Server) rules() map[string]auth.Rule {
 
 // unlessOwn is the rule of calls that show a user or a role. Everybody may look at himself and at the roles that he has.
 func (s *Server) unlessOwn(ctx context.Context, request any) ([]rbac.Grant, error) {
-	c, err := s.guard.Who(ctx)
+	c, err := s.guard.Authenticate(ctx)
 	if err != nil {
 		return nil, err
 	}

@@ -30,7 +30,7 @@ type Keys interface {
 
 	// Txn evaluates txn in one log entry and returns its commit timestamp. It fails with
 	// NotFound if a put should keep the value or lease of a key that does not exist.
-	Txn(ctx context.Context, by base.Try, txn *mvcc.Txn) (result *mvcc.TxnResult, revision base.Timestamp, err error)
+	Txn(ctx context.Context, by base.RequestAttempt, txn *mvcc.Txn) (result *mvcc.TxnResult, revision base.Timestamp, err error)
 
 	// Compact raises a keyspace's horizon of history to at. It returns once every range has
 	// applied that (K8). The revision is at or above at, and the oracle has issued it. Compact
@@ -45,10 +45,10 @@ type Access interface {
 	// HashPassword returns what a user's record has of a password.
 	HashPassword(ctx context.Context, password string) ([]byte, error)
 	// Access returns all records.
-	Access(ctx context.Context) (*rbac.Book, error)
+	Access(ctx context.Context) (*rbac.Snapshot, error)
 	// ChangeAccess changes records. f adds the changes to what is there. It is called again if somebody else was quicker. The result
 	// says which nodes do not go by the change yet.
-	ChangeAccess(ctx context.Context, f func(*rbac.Book, *wire.ChangeAccess) error) (pending string, err error)
+	ChangeAccess(ctx context.Context, f func(*rbac.Snapshot, *wire.ChangeAccess) error) (pending string, err error)
 }
 
 // Node describes this node and its cluster. Every request calls ClusterID, NodeID and Term.

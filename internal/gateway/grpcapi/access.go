@@ -23,7 +23,7 @@ type accessServer struct {
 
 // WhoAmI implements almanacv1.AccessServer.
 func (s *accessServer) WhoAmI(ctx context.Context, _ *almanacv1.WhoAmIRequest) (*almanacv1.WhoAmIResponse, error) {
-	c, err := s.guard.Who(ctx)
+	c, err := s.guard.Authenticate(ctx)
 	if err != nil {
 		return nil, s.status(err)
 	}
@@ -50,24 +50,24 @@ func (s *accessServer) Check(ctx context.Context, r *almanacv1.AccessCheckReques
 
 // Set implements almanacv1.AccessServer.
 func (s *accessServer) Set(ctx context.Context, r *almanacv1.AccessSetRequest) (*almanacv1.AccessSetResponse, error) {
-	pending, err := s.change(ctx, func(_ *rbac.Book, to *wire.ChangeAccess) error {
+	pending, err := s.change(ctx, func(_ *rbac.Snapshot, to *wire.ChangeAccess) error {
 		to.Rules.On = r.On
 		return nil
 	})
 	return &almanacv1.AccessSetResponse{Pending: pending}, err
 }
 
-func (s *accessServer) change(ctx context.Context, f func(*rbac.Book, *wire.ChangeAccess) error) (pending string, err error) {
+func (s *accessServer) change(ctx context.Context, f func(*rbac.Snapshot, *wire.ChangeAccess) error) (pending string, err error) {
 	pending, err = s.ChangeAccess(ctx, f)
 	return pending, s.status(err)
 }
 
 // Access returns who may do what.
-func (s *Server) Access(ctx context.Context) (*rbac.Book, error) { return s.catalogue.Access(ctx) }
+func (s *Server) Access(ctx context.Context) (*rbac.Snapshot, error) { return s.catalogue.Access(ctx) }
 
 // ChangeAccess changes who may do what. f adds the changes to what is there. It is called again if somebody else was quicker. The
 // result says which nodes do not go by the change yet.
-func (s *Server) ChangeAccess(ctx context.Context, f func(*rbac.Book, *wire.ChangeAccess) error) (pending string, err error) {
+func (s *Server) ChangeAccess(ctx context.Context, f func(*rbac.Snapshot, *wire.ChangeAccess) error) (pending string, err error) {
 	for {
 		book, err := s.catalogue.Access(ctx)
 		if err != nil {
@@ -86,7 +86,7 @@ func (s *Server) ChangeAccess(ctx context.Context, f func(*rbac.Book, *wire.Chan
 		if err != nil {
 			return "", err
 		}
-		reply, err := s.catalogue.AskPlacement(ctx, &wire.PlacementRequest{ChangeAccess: to})
+		reply, err := s.catalogue.CallPlacement(ctx, &wire.PlacementRequest{ChangeAccess: to})
 		if fault.KindOf(err) == fault.Conflict {
 			continue
 		}
@@ -99,7 +99,7 @@ func (s *Server) ChangeAccess(ctx context.Context, f func(*rbac.Book, *wire.Chan
 
 // keeps refuses a change that its caller could not take back, so that nobody locks the cluster for good. Whoever switches access on
 // can do it as root, if root has a password.
-func (s *Server) keeps(ctx context.Context, book *rbac.Book, to *wire.ChangeAccess) error {
+func (s *Server) keeps(ctx context.Context, book *rbac.Snapshot, to *wire.ChangeAccess) error {
 	if !to.Rules.On {
 		return nil
 	}
@@ -123,7 +123,7 @@ func unknown(what, name string) error {
 }
 
 // roles refuses roles that do not exist.
-func roles(b *rbac.Book, names []string) error {
+func roles(b *rbac.Snapshot, names []string) error {
 	for _, name := range names {
 		if b.Roles[name] == nil {
 			return unknown("role", name)
@@ -145,7 +145,7 @@ func (s *accessServer) CreateUser(ctx context.Context, r *almanacv1.CreateUserRe
 	if err != nil {
 		return nil, s.status(err)
 	}
-	pending, err := s.change(ctx, func(b *rbac.Book, to *wire.ChangeAccess) error {
+	pending, err := s.change(ctx, func(b *rbac.Snapshot, to *wire.ChangeAccess) error {
 		if err := roles(b, u.Roles); err != nil {
 			return err
 		}
@@ -164,7 +164,7 @@ func (s *accessServer) AlterUser(ctx context.Context, r *almanacv1.AlterUserRequ
 			return nil, s.status(err)
 		}
 	}
-	pending, err := s.change(ctx, func(b *rbac.Book, to *wire.ChangeAccess) (err error) {
+	pending, err := s.change(ctx, func(b *rbac.Snapshot, to *wire.ChangeAccess) (err error) {
 		var exists bool
 		if u, exists = b.User(r.Name); !exists {
 			return unknown("user", r.Name)
@@ -213,7 +213,7 @@ func sorted(names []string) []string { return slices.Compact(slices.Sorted(slice
 
 // DeleteUser implements almanacv1.AccessServer.
 func (s *accessServer) DeleteUser(ctx context.Context, r *almanacv1.DeleteUserRequest) (*almanacv1.DeleteUserResponse, error) {
-	pending, err := s.change(ctx, func(b *rbac.Book, to *wire.ChangeAccess) error {
+	pending, err := s.change(ctx, func(b *rbac.Snapshot, to *wire.ChangeAccess) error {
 		if _, exists := b.User(r.Name); !exists {
 			return unknown("user", r.Name)
 		}
@@ -261,7 +261,7 @@ func (s *accessServer) CreateRole(ctx context.Context, r *almanacv1.CreateRoleRe
 	if err = cmp.Or(err, role.Check()); err != nil {
 		return nil, s.status(err)
 	}
-	pending, err := s.change(ctx, func(b *rbac.Book, to *wire.ChangeAccess) error {
+	pending, err := s.change(ctx, func(b *rbac.Snapshot, to *wire.ChangeAccess) error {
 		return to.AddRole(b, role)
 	})
 	return &almanacv1.CreateRoleResponse{Role: roleInfo(role), Pending: pending}, err
@@ -270,7 +270,7 @@ func (s *accessServer) CreateRole(ctx context.Context, r *almanacv1.CreateRoleRe
 // AlterRole implements almanacv1.AccessServer.
 func (s *accessServer) AlterRole(ctx context.Context, r *almanacv1.AlterRoleRequest) (*almanacv1.AlterRoleResponse, error) {
 	var role rbac.Role
-	pending, err := s.change(ctx, func(b *rbac.Book, to *wire.ChangeAccess) (err error) {
+	pending, err := s.change(ctx, func(b *rbac.Snapshot, to *wire.ChangeAccess) (err error) {
 		if b.Roles[r.Name] == nil {
 			return unknown("role", r.Name)
 		}
@@ -286,7 +286,7 @@ func (s *accessServer) AlterRole(ctx context.Context, r *almanacv1.AlterRoleRequ
 
 // DeleteRole implements almanacv1.AccessServer.
 func (s *accessServer) DeleteRole(ctx context.Context, r *almanacv1.DeleteRoleRequest) (*almanacv1.DeleteRoleResponse, error) {
-	pending, err := s.change(ctx, func(b *rbac.Book, to *wire.ChangeAccess) error {
+	pending, err := s.change(ctx, func(b *rbac.Snapshot, to *wire.ChangeAccess) error {
 		if b.Roles[r.Name] == nil {
 			return unknown("role", r.Name)
 		}
@@ -323,7 +323,7 @@ func (s *accessServer) CreateToken(ctx context.Context, r *almanacv1.CreateToken
 	if err = cmp.Or(err, t.Check()); err != nil {
 		return nil, s.status(err)
 	}
-	pending, err := s.change(ctx, func(b *rbac.Book, to *wire.ChangeAccess) error {
+	pending, err := s.change(ctx, func(b *rbac.Snapshot, to *wire.ChangeAccess) error {
 		if _, exists := b.User(t.User); !exists {
 			return unknown("user", t.User)
 		}
@@ -337,7 +337,7 @@ func (s *accessServer) CreateToken(ctx context.Context, r *almanacv1.CreateToken
 
 // DeleteToken implements almanacv1.AccessServer.
 func (s *accessServer) DeleteToken(ctx context.Context, r *almanacv1.DeleteTokenRequest) (*almanacv1.DeleteTokenResponse, error) {
-	pending, err := s.change(ctx, func(b *rbac.Book, to *wire.ChangeAccess) error {
+	pending, err := s.change(ctx, func(b *rbac.Snapshot, to *wire.ChangeAccess) error {
 		if b.Tokens[r.Name] == nil {
 			return unknown("token", r.Name)
 		}

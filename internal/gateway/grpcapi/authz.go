@@ -299,11 +299,11 @@ func tooDeep() error {
 
 // judge judges a call that has come within a stream.
 func (s *Server) judge(ctx context.Context, method string, request any) error {
-	return s.guard.Judge(ctx, method, rules[method], request)
+	return s.guard.Authorize(ctx, method, rules[method], request)
 }
 
 // seen returns those of all for which the caller has the grant that each needs.
-func seen[T any](ctx context.Context, g *auth.Guard, all []T, need func(*T) rbac.Grant) []T {
+func seen[T any](ctx context.Context, g *auth.Authorizer, all []T, need func(*T) rbac.Grant) []T {
 	if g.Open() {
 		return all
 	}

@@ -26,14 +26,14 @@ import (
 )
 
 // granting returns a guard under which everybody has some grants.
-func granting(t *testing.T, grants ...string) *auth.Guard {
+func granting(t *testing.T, grants ...string) *auth.Authorizer {
 	t.Helper()
 	list, err := rbac.ParseAll(strings.Fields(strings.Join(grants, " ")))
 	if err != nil {
 		t.Fatal(err)
 	}
-	g := auth.New(auth.Options{Mono: func() clock.Mono { return 1 }, OracleMS: func() int64 { return 1 }, Lasts: time.Minute})
-	g.Install(rbac.NewBook(rbac.Rules{On: true, Changes: 1}, []*rbac.User{{Name: rbac.Anonymous, Grants: list}}, nil, nil), 1)
+	g := auth.New(auth.Options{Mono: func() clock.Mono { return 1 }, OracleMS: func() int64 { return 1 }, Validity: time.Minute})
+	g.Install(rbac.NewSnapshot(rbac.Rules{On: true, Changes: 1}, []*rbac.User{{Name: rbac.Anonymous, Grants: list}}, nil, nil), 1)
 	return g
 }
 
@@ -89,7 +89,7 @@ func TestWhatCallsNeed(t *testing.T) {
 		{almanacv1.Cluster_Leave_FullMethodName, &almanacv1.LeaveRequest{}, "view", fault.Unauthenticated},
 		{almanacv1.Cluster_Status_FullMethodName, &almanacv1.StatusRequest{}, "admin", 0},
 	} {
-		if err := granting(t, x.grants).Judge(t.Context(), x.method, rules[x.method], x.request); fault.KindOf(err) != x.want {
+		if err := granting(t, x.grants).Authorize(t.Context(), x.method, rules[x.method], x.request); fault.KindOf(err) != x.want {
 			t.Errorf("%s %v with %s: %v", x.method, x.request, x.grants, err)
 		}
 	}
@@ -125,7 +125,7 @@ func TestCallsWithinAStreamAreJudged(t *testing.T) {
 			return wire.ReadReply{At: 3, Results: []mvcc.RangeResult{{KVs: []mvcc.KeyValue{{Key: ask.Reads[0].Span.Start}}}}}, nil
 		}
 		g := granting(t, "read:default/a")
-		conn := dial(t, New(with(r, Options{Cluster: testCluster, Node: node{}, Guard: g})))
+		conn := dial(t, New(with(r, Options{Cluster: testCluster, Node: node{}, Authorizer: g})))
 		stream, err := almanacv1.NewKVClient(conn).Stream(testContext(t))
 		if err != nil {
 			t.Fatal(err)
@@ -135,7 +135,7 @@ func TestCallsWithinAStreamAreJudged(t *testing.T) {
 		if got[1].GetGet() == nil || got[2].GetError().GetDetail().GetReason() != fault.Unauthenticated.String() {
 			t.Errorf("got %v", got)
 		}
-		g.Install(rbac.NewBook(rbac.Rules{On: true, Changes: 2}, nil, nil, nil), 1)
+		g.Install(rbac.NewSnapshot(rbac.Rules{On: true, Changes: 2}, nil, nil, nil), 1)
 		sendCalls(t, stream, getCall(3, "a"))
 		if got := receive(t, stream, 1); got[3].GetError().GetDetail().GetReason() != fault.Unauthenticated.String() {
 			t.Errorf("after the right was taken away: %v", got)
@@ -147,14 +147,14 @@ func TestCallsWithinAStreamAreJudged(t *testing.T) {
 func TestRightsGoWhileACallWaits(t *testing.T) {
 	bothWays(t, func(t *testing.T, r *routes) {
 		held, g := newGate("a"), granting(t, "read:default/*")
-		conn := dial(t, New(with(held.behind(r), Options{Cluster: testCluster, Node: node{}, Guard: g, Limits: Limits{StreamCalls: 1}})))
+		conn := dial(t, New(with(held.behind(r), Options{Cluster: testCluster, Node: node{}, Authorizer: g, Limits: Limits{StreamCalls: 1}})))
 		stream, err := almanacv1.NewKVClient(conn).Stream(testContext(t))
 		if err != nil {
 			t.Fatal(err)
 		}
 		sendCalls(t, stream, getCall(1, "a"), getCall(2, "a"))
 		<-held.started
-		g.Install(rbac.NewBook(rbac.Rules{On: true, Changes: 2}, nil, nil, nil), 1)
+		g.Install(rbac.NewSnapshot(rbac.Rules{On: true, Changes: 2}, nil, nil, nil), 1)
 		close(held.free["a"])
 		if got := receive(t, stream, 2); got[1].GetGet() == nil || got[2].GetError().GetDetail().GetReason() != fault.Unauthenticated.String() {
 			t.Errorf("got %v", got)
@@ -182,7 +182,7 @@ func TestRoutesShowOnlyWhatTheCallerMayRead(t *testing.T) {
 // seesRoutes checks the spans of the routes that a caller with some grants sees.
 func seesRoutes(t *testing.T, ranges []base.RangeDescriptor, grants string, want ...string) {
 	t.Helper()
-	conn := dial(t, New(with(&routes{ranges: ranges}, Options{Cluster: testCluster, Node: node{}, Guard: granting(t, grants)})))
+	conn := dial(t, New(with(&routes{ranges: ranges}, Options{Cluster: testCluster, Node: node{}, Authorizer: granting(t, grants)})))
 	stream, err := almanacv1.NewClusterClient(conn).Routes(testContext(t), &almanacv1.RoutesRequest{})
 	if err != nil {
 		t.Fatal(err)
@@ -203,7 +203,7 @@ func seesRoutes(t *testing.T, ranges []base.RangeDescriptor, grants string, want
 // Streams end when their callers may not have them any more.
 func TestStreamEndsWithItsRight(t *testing.T) {
 	g := granting(t, "subscribe:orders")
-	conn := dial(t, New(with(withSubscription(newSubscription(1)), Options{Cluster: testCluster, Node: node{}, Guard: g})))
+	conn := dial(t, New(with(withSubscription(newSubscription(1)), Options{Cluster: testCluster, Node: node{}, Authorizer: g})))
 	stream, err := almanacv1.NewEventsClient(conn).Subscribe(testContext(t))
 	if err != nil {
 		t.Fatal(err)
@@ -215,7 +215,7 @@ func TestStreamEndsWithItsRight(t *testing.T) {
 	if _, err := stream.Recv(); err != nil {
 		t.Fatal(err)
 	}
-	g.Install(rbac.NewBook(rbac.Rules{On: true, Changes: 2}, nil, nil, nil), 1)
+	g.Install(rbac.NewSnapshot(rbac.Rules{On: true, Changes: 2}, nil, nil, nil), 1)
 	if _, err := stream.Recv(); status.Code(err) != codes.Unauthenticated {
 		t.Errorf("the stream ended with %v", err)
 	}

@@ -51,7 +51,7 @@ func (s *backupsServer) restoreAccess(ctx context.Context, r *almanacv1.BackupsL
 		}
 		roles = append(roles, role)
 	}
-	add := func(b *rbac.Book, to *wire.ChangeAccess) error {
+	add := func(b *rbac.Snapshot, to *wire.ChangeAccess) error {
 		for i := range roles {
 			if had := b.Roles[roles[i].Name]; had != nil && bytes.Equal(catalogue.RoleTable.Encode(had), catalogue.RoleTable.Encode(&roles[i])) {
 				continue
@@ -80,7 +80,7 @@ func (s *backupsServer) restoreAccess(ctx context.Context, r *almanacv1.BackupsL
 
 // restoreUsers adds the users of a backup to a change. It never changes root, who belongs to the
 // target cluster. Of two revocations for one name, the later one applies.
-func restoreUsers(b *rbac.Book, to *wire.ChangeAccess, users []rbac.User) error {
+func restoreUsers(b *rbac.Snapshot, to *wire.ChangeAccess, users []rbac.User) error {
 	var deleted []*rbac.User
 	for _, u := range users {
 		had := b.Users[u.Name]

@@ -25,16 +25,16 @@ const chunkBytes = 1 << 20
 
 // Begin implements almanacv1.BackupsServer.
 func (s *backupsServer) Begin(ctx context.Context, r *almanacv1.BackupsBeginRequest) (*almanacv1.BackupsBeginResponse, error) {
-	without, err := s.backups.Without(ctx, r.Without)
+	without, err := s.backups.ExcludedSpans(ctx, r.Without)
 	if err != nil {
 		return nil, s.status(err)
 	}
 	type found struct {
-		moment *backups.Moment
+		moment *backups.Snapshot
 		err    error
 	}
 	result := make(chan found, 1)
-	s.backups.Begin(ctx, without, func(m *backups.Moment, err error) { result <- found{m, err} })
+	s.backups.Begin(ctx, without, func(m *backups.Snapshot, err error) { result <- found{m, err} })
 	f := <-result // it ends soon after ctx
 	if f.err != nil {
 		return nil, s.status(s.backups.Explain(ctx, f.err))
@@ -68,7 +68,7 @@ func (s *backupsServer) Begin(ctx context.Context, r *almanacv1.BackupsBeginRequ
 
 func rangeMessage(r *backups.Range) *almanacv1.BackupRange {
 	m := &almanacv1.BackupRange{
-		RangeId: uint64(r.Range), NodeId: uint64(r.Node), KeyspaceId: uint64(r.Keyspace), TopicId: uint64(r.Topic), Horizon: uint64(r.Horizon),
+		RangeId: uint64(r.Range), NodeId: uint64(r.Node), KeyspaceId: uint64(r.Keyspace), TopicId: uint64(r.Topic), Horizon: uint64(r.GCThreshold),
 		LastIndex: r.Applied.Index, LastTerm: r.Applied.Term,
 	}
 	if p, err := keys.DecodePartition(r.Span.Start); err == nil {
@@ -118,7 +118,7 @@ func ownerOf(m *almanacv1.BackupOwner) (o backups.Owner, err error) {
 
 // Chunk implements almanacv1.BackupsServer.
 func (s *backupsServer) Chunk(ctx context.Context, r *almanacv1.BackupsChunkRequest) (*almanacv1.BackupsChunkResponse, error) {
-	ask := &wire.BackupRead{Backup: r.Id, From: r.From, Bytes: chunkBytes, Known: r.Known, Hurry: r.Hurry}
+	ask := &wire.BackupRead{Backup: r.Id, From: r.From, Bytes: chunkBytes, Known: r.Known, NoThrottle: r.Hurry}
 	c, err := s.backups.Read(ctx, base.NodeID(r.NodeId), base.RangeID(r.RangeId), ask)
 	return &almanacv1.BackupsChunkResponse{Records: c.Records, Next: c.Next, Same: c.Same}, s.status(err)
 }
@@ -201,7 +201,7 @@ func targetOf(m *almanacv1.BackupTarget, from base.Timestamp) (t backups.Target,
 	t.Name, t.ID, t.Keyspaces, t.HasGroups = m.Name, m.Id, m.Keyspaces, m.HasGroups
 	t.Restore = command.Restore{Name: base.Timestamp(m.Restore), Backup: from, Until: base.Timestamp(m.Revision)}
 	for _, r := range m.Ranges {
-		p := backups.Part{Start: r.Start, From: base.Partition(r.Partition), Horizon: base.Timestamp(r.Horizon)}
+		p := backups.Part{Start: r.Start, From: base.Partition(r.Partition), GCThreshold: base.Timestamp(r.Horizon)}
 		for _, g := range r.Gaps {
 			p.Gaps = append(p.Gaps, command.Gap{After: base.Timestamp(g.After), Before: base.Timestamp(g.Before)})
 		}

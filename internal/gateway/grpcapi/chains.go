@@ -39,7 +39,7 @@ func (s *clusterServer) Chains(ctx context.Context, r *almanacv1.ChainsRequest) 
 			ask.Of.Start = r.Page
 		}
 	}
-	reply, err := s.catalogue.AskPlacement(ctx, ask)
+	reply, err := s.catalogue.CallPlacement(ctx, ask)
 	if err != nil {
 		return nil, s.status(err)
 	}
@@ -80,7 +80,7 @@ func (s *clusterServer) ChangeChain(ctx context.Context, r *almanacv1.ChangeChai
 	for _, n := range nodes {
 		ask.Nodes = append(ask.Nodes, base.NodeID(n))
 	}
-	reply, err := s.catalogue.AskPlacement(ctx, &wire.PlacementRequest{ChainOrder: ask})
+	reply, err := s.catalogue.CallPlacement(ctx, &wire.PlacementRequest{ChainOrder: ask})
 	if err != nil {
 		return nil, s.status(err)
 	}
@@ -103,7 +103,7 @@ func chainInfo(c *allocator.ChainState) *almanacv1.Chain {
 		info := &almanacv1.ChainMember{
 			NodeId: uint64(m.Node), ReplicaId: uint64(m.Replica), Role: m.Role.String(), Epoch: m.Is.ConfigEpoch, Active: m.Is.Active,
 			Last: m.Is.Last, Saved: m.Is.Saved, Commit: m.Is.Commit, Applied: m.Is.Applied, Dirty: m.Is.Last - min(m.Is.Applied, m.Is.Last),
-			LeaseMs: m.Lease.Milliseconds(), Why: m.Why, WritesShare: uint32(m.Writes), LagBytes: c.Lag(m),
+			LeaseMs: m.Lease.Milliseconds(), Why: m.Reason, WritesShare: uint32(m.Writes), LagBytes: c.Lag(m),
 		}
 		if m.Role.Writes() {
 			if x.Head == 0 {

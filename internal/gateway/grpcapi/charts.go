@@ -19,7 +19,7 @@ func point(s *wire.Series, n uint64) float64 {
 }
 
 // latest returns the newest point of each series of a node.
-func latest(f *wire.Figures) map[string]float64 {
+func latest(f *wire.Stats) map[string]float64 {
 	now := make(map[string]float64)
 	for i := range f.Series {
 		if s := &f.Series[i]; len(s.Points) > 0 {
@@ -30,7 +30,7 @@ func latest(f *wire.Figures) map[string]float64 {
 }
 
 // charts adds the series of all nodes up. The newest of them ends with the step end.
-func charts(of map[base.NodeID]*wire.Figures, end int64) []*almanacv1.Series {
+func charts(of map[base.NodeID]*wire.Stats, end int64) []*almanacv1.Series {
 	for _, f := range of {
 		if f.Step == end-1 { // the node was asked just before it measured the last step, which would be incomplete
 			end--

@@ -37,7 +37,7 @@ func (s *clusterServer) Join(ctx context.Context, r *almanacv1.JoinRequest) (*al
 
 // Nodes implements almanacv1.ClusterServer.
 func (s *clusterServer) Nodes(ctx context.Context, r *almanacv1.NodesRequest) (*almanacv1.NodesResponse, error) {
-	reply, err := s.catalogue.AskPlacement(ctx, &wire.PlacementRequest{Reports: true})
+	reply, err := s.catalogue.CallPlacement(ctx, &wire.PlacementRequest{Reports: true})
 	if err != nil {
 		return nil, s.status(err)
 	}
@@ -162,7 +162,7 @@ func (s *clusterServer) Split(ctx context.Context, r *almanacv1.SplitRequest) (*
 	if err != nil {
 		return nil, s.status(err)
 	}
-	reply, err := s.catalogue.AskPlacement(ctx, &wire.PlacementRequest{Split: &wire.Split{Key: key, SpanEpoch: d.SpanEpoch}})
+	reply, err := s.catalogue.CallPlacement(ctx, &wire.PlacementRequest{Split: &wire.Split{Key: key, SpanEpoch: d.SpanEpoch}})
 	if err != nil {
 		return nil, s.status(err)
 	}
@@ -234,7 +234,7 @@ func (s *Server) view(ctx context.Context, records base.Span, limit int64) (*vie
 		records.End, v.next = append(catalogue.RangeKey(last), 0), last.End
 	}
 	slices.SortFunc(v.ranges, func(a, b base.RangeDescriptor) int { return bytes.Compare(a.Span.Start, b.Span.Start) })
-	reply, err := s.catalogue.AskPlacement(ctx, &wire.PlacementRequest{Reports: true, Of: records})
+	reply, err := s.catalogue.CallPlacement(ctx, &wire.PlacementRequest{Reports: true, Of: records})
 	if err != nil {
 		return nil, err
 	}
@@ -285,7 +285,7 @@ func (v *view) hear(r *wire.NodeReport) {
 	}
 	for i := range r.Heartbeat.Replicas {
 		rep := &r.Heartbeat.Replicas[i]
-		if known, ok := v.orderer[rep.Range]; rep.Orderer && (!ok || rep.Term > known.term) {
+		if known, ok := v.orderer[rep.Range]; rep.IsLeader && (!ok || rep.Term > known.term) {
 			v.orderer[rep.Range] = ordered{node: r.Node.Node, term: rep.Term, bytes: rep.Bytes, live: rep.Live, old: rep.Old, nextDueMS: rep.NextDueMS}
 		}
 	}

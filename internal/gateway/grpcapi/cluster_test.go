@@ -44,10 +44,10 @@ func threeNodes() *routes {
 			{Range: 1, Span: keys.KeyspaceSpan(base.SystemKeyspace), Keyspace: base.SystemKeyspace, Replicas: on(1, 2, 3)},
 		},
 		reports: []wire.NodeReport{
-			report(2, true, allocator.Replica{Range: 7, Term: 1, Orderer: true, Bytes: 70, Live: 50, NextDueMS: 7000}, allocator.Replica{Range: 2, Term: 3, Orderer: true}),
-			report(1, true, allocator.Replica{Range: 1, Term: 1, Orderer: true}, allocator.Replica{Range: 2, Term: 4, Orderer: true},
-				allocator.Replica{Range: 9, Term: 1, Orderer: true}),
-			report(3, false, allocator.Replica{Range: 8, Term: 1, Orderer: true}),
+			report(2, true, allocator.Replica{Range: 7, Term: 1, IsLeader: true, Bytes: 70, Live: 50, NextDueMS: 7000}, allocator.Replica{Range: 2, Term: 3, IsLeader: true}),
+			report(1, true, allocator.Replica{Range: 1, Term: 1, IsLeader: true}, allocator.Replica{Range: 2, Term: 4, IsLeader: true},
+				allocator.Replica{Range: 9, Term: 1, IsLeader: true}),
+			report(3, false, allocator.Replica{Range: 8, Term: 1, IsLeader: true}),
 		},
 	}
 }
@@ -139,7 +139,7 @@ func TestLargestRanges(t *testing.T) {
 		start, end := keys.User(base.DefaultKeyspace, fmt.Appendf(nil, "%06d", i)), keys.User(base.DefaultKeyspace, fmt.Appendf(nil, "%06d", i+1))
 		r.ranges = append(r.ranges, base.RangeDescriptor{Range: base.RangeID(i + 1), Keyspace: base.DefaultKeyspace, Span: base.Span{Start: start, End: end}})
 	}
-	r.reports[0].Heartbeat.Replicas = []allocator.Replica{{Range: 5, Term: 1, Orderer: true, Bytes: 50}, {Range: base.RangeID(many), Term: 1, Orderer: true, Bytes: 70}}
+	r.reports[0].Heartbeat.Replicas = []allocator.Replica{{Range: 5, Term: 1, IsLeader: true, Bytes: 50}, {Range: base.RangeID(many), Term: 1, IsLeader: true, Bytes: 70}}
 	c := almanacv1.NewClusterClient(serve(t, r, Limits{}))
 	for _, x := range []struct {
 		ask  *almanacv1.RangesRequest

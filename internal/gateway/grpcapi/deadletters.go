@@ -23,7 +23,7 @@ func (s *deadLettersServer) List(r *almanacv1.DeadLettersListRequest, stream alm
 	if err := admitted.Hold(3 * timeline.MaxPageBytes); err != nil { // as it is read, and a message
 		return s.status(err)
 	}
-	return s.selected(stream.Context(), r.Select, func(ctx context.Context, l *events.Letters) error {
+	return s.selected(stream.Context(), r.Select, func(ctx context.Context, l *events.DeadLetterSelection) error {
 		return s.groups.DeadLetters(ctx, l, int(r.Limit), func(p base.Partition, letters []timeline.DeadLetter) error {
 			resp := &almanacv1.DeadLettersListResponse{}
 			for i := range letters {
@@ -41,7 +41,7 @@ func (s *deadLettersServer) List(r *almanacv1.DeadLettersListRequest, stream alm
 // Get implements almanacv1.DeadLettersServer.
 func (s *deadLettersServer) Get(ctx context.Context, r *almanacv1.DeadLettersGetRequest) (*almanacv1.DeadLettersGetResponse, error) {
 	resp := &almanacv1.DeadLettersGetResponse{}
-	err := s.selected(ctx, r.Select, func(ctx context.Context, l *events.Letters) error {
+	err := s.selected(ctx, r.Select, func(ctx context.Context, l *events.DeadLetterSelection) error {
 		if l.Number == nil {
 			return fault.New(fault.Invalid, "no dead letter is named").WithRemedy("name its partition and number")
 		}
@@ -59,7 +59,7 @@ func (s *deadLettersServer) Get(ctx context.Context, r *almanacv1.DeadLettersGet
 
 // Redrive implements almanacv1.DeadLettersServer.
 func (s *deadLettersServer) Redrive(r *almanacv1.DeadLettersRedriveRequest, stream almanacv1.DeadLetters_RedriveServer) error {
-	return s.selected(stream.Context(), r.Select, func(ctx context.Context, l *events.Letters) error {
+	return s.selected(stream.Context(), r.Select, func(ctx context.Context, l *events.DeadLetterSelection) error {
 		tell := func(done uint64) error { return stream.Send(&almanacv1.DeadLettersRedriveResponse{Done: done}) }
 		if r.DryRun {
 			return s.countLetters(ctx, l, tell)
@@ -70,7 +70,7 @@ func (s *deadLettersServer) Redrive(r *almanacv1.DeadLettersRedriveRequest, stre
 
 // Purge implements almanacv1.DeadLettersServer.
 func (s *deadLettersServer) Purge(r *almanacv1.DeadLettersPurgeRequest, stream almanacv1.DeadLetters_PurgeServer) error {
-	return s.selected(stream.Context(), r.Select, func(ctx context.Context, l *events.Letters) error {
+	return s.selected(stream.Context(), r.Select, func(ctx context.Context, l *events.DeadLetterSelection) error {
 		tell := func(done uint64) error { return stream.Send(&almanacv1.DeadLettersPurgeResponse{Done: done}) }
 		if r.DryRun {
 			return s.countLetters(ctx, l, tell)
@@ -80,7 +80,7 @@ func (s *deadLettersServer) Purge(r *almanacv1.DeadLettersPurgeRequest, stream a
 }
 
 // countLetters tells how many dead letters a change would concern, as the change would.
-func (s *deadLettersServer) countLetters(ctx context.Context, l *events.Letters, tell func(uint64) error) error {
+func (s *deadLettersServer) countLetters(ctx context.Context, l *events.DeadLetterSelection, tell func(uint64) error) error {
 	n := 0
 	return s.groups.DeadLetters(ctx, l, 0, func(_ base.Partition, letters []timeline.DeadLetter) error {
 		n += len(letters)
@@ -89,7 +89,7 @@ func (s *deadLettersServer) countLetters(ctx context.Context, l *events.Letters,
 }
 
 // selected checks a selection and calls do with it. It ends ctx when the server stops.
-func (s *deadLettersServer) selected(ctx context.Context, m *almanacv1.DeadLetterSelection, do func(context.Context, *events.Letters) error) error {
+func (s *deadLettersServer) selected(ctx context.Context, m *almanacv1.DeadLetterSelection, do func(context.Context, *events.DeadLetterSelection) error) error {
 	if m == nil {
 		m = &almanacv1.DeadLetterSelection{}
 	}
@@ -99,7 +99,7 @@ func (s *deadLettersServer) selected(ctx context.Context, m *almanacv1.DeadLette
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
 	defer context.AfterFunc(s.stopping, func() { cancel(errStopping()) })()
-	err := do(ctx, &events.Letters{
+	err := do(ctx, &events.DeadLetterSelection{
 		Topic: m.Topic, Group: m.Group, Partition: partitionOf(m.Partition), Number: m.Number, BeforeMS: m.BeforeMs, Error: m.Error,
 	})
 	if err != nil && ctx.Err() != nil {

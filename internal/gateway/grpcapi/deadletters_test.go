@@ -15,22 +15,22 @@ import (
 // morgue has the dead letters of a group. Changes are counted.
 type morgue struct {
 	Groups
-	asked   events.Letters
+	asked   events.DeadLetterSelection
 	changed int
 }
 
-func (m *morgue) DeadLetters(_ context.Context, s *events.Letters, _ int, found func(base.Partition, []timeline.DeadLetter) error) error {
+func (m *morgue) DeadLetters(_ context.Context, s *events.DeadLetterSelection, _ int, found func(base.Partition, []timeline.DeadLetter) error) error {
 	m.asked = *s
 	letter := timeline.DeadLetter{Event: timeline.Event{Payload: []byte("payload")}}
 	return errors.Join(found(0, []timeline.DeadLetter{letter, letter}), found(1, []timeline.DeadLetter{letter}))
 }
 
-func (m *morgue) Redrive(_ context.Context, _ *events.Letters, _ int, progress func(uint64) error) error {
+func (m *morgue) Redrive(_ context.Context, _ *events.DeadLetterSelection, _ int, progress func(uint64) error) error {
 	m.changed++
 	return progress(3)
 }
 
-func (m *morgue) Purge(_ context.Context, _ *events.Letters, progress func(uint64) error) error {
+func (m *morgue) Purge(_ context.Context, _ *events.DeadLetterSelection, progress func(uint64) error) error {
 	m.changed++
 	return progress(3)
 }

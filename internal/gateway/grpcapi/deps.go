@@ -35,15 +35,15 @@ type Keys interface {
 	// Compact gives up the history of a keyspace below a timestamp, or below the one that it returns if that is 0.
 	Compact(ctx context.Context, ks base.KeyspaceID, at base.Timestamp) (now base.Timestamp, err error)
 	Scan(ctx context.Context, span base.Span, o mvcc.RangeOptions, found func(base.Timestamp, []mvcc.KeyValue) error) error
-	Txn(ctx context.Context, by base.Try, txn *mvcc.Txn) (*mvcc.TxnResult, base.Timestamp, error)
-	// Update does an update of keys, and the items, which are about events. It fails with a Conflict if somebody wrote what it had read,
+	Txn(ctx context.Context, by base.RequestAttempt, txn *mvcc.Txn) (*mvcc.TxnResult, base.Timestamp, error)
+	// Commit does an update of keys, and the items, which are about events. It fails with a Conflict if somebody wrote what it had read,
 	// and with ItemRefused if an item can't be done.
-	Update(ctx context.Context, by base.Try, u *mvcc.Update, items []timeline.Item) (base.Timestamp, error)
-	// Turn lets a transaction go first, and EndTurn the others again.
-	Turn(ctx context.Context, turn *txn.Turn) (base.Timestamp, error)
-	EndTurn(ctx context.Context, turn *txn.Turn) error
+	Commit(ctx context.Context, by base.RequestAttempt, u *mvcc.Update, items []timeline.Item) (base.Timestamp, error)
+	// Reserve lets a transaction go first, and ReleaseReservation the others again.
+	Reserve(ctx context.Context, turn *txn.Reservation) (base.Timestamp, error)
+	ReleaseReservation(ctx context.Context, turn *txn.Reservation) error
 	BeginRead(ctx context.Context, timeout time.Duration, ask wire.ReadRequest, done func(wire.ReadReply, error)) bool
-	BeginTxn(ctx context.Context, timeout time.Duration, by base.Try, txn *mvcc.Txn, done func(*mvcc.TxnResult, base.Timestamp, error)) bool
+	BeginTxn(ctx context.Context, timeout time.Duration, by base.RequestAttempt, txn *mvcc.Txn, done func(*mvcc.TxnResult, base.Timestamp, error)) bool
 }
 
 // Events is the part of the node's gateway for events that the Events service uses. EventsOf makes
@@ -55,8 +55,8 @@ type Events interface {
 	BeginPublish(ctx context.Context, timeout time.Duration, b events.Batch, done func([]events.Published, error)) bool
 	Settle(ctx context.Context, batches []timeline.SettleBatch) ([]timeline.Outcome, error)
 	RangeOf(ctx context.Context, p base.PartitionID) (base.RangeID, error)
-	// Transact calls commit with what some acts are to partitions, in their order.
-	Transact(ctx context.Context, by base.RequestID, acts []events.Act, commit func([]timeline.Item) error) error
+	// WithTxnItems calls commit with what some acts are to partitions, in their order.
+	WithTxnItems(ctx context.Context, by base.RequestID, acts []events.Op, commit func([]timeline.Item) error) error
 	Subscribe(ctx context.Context, topic, group string, as events.NewGroup) (Subscription, error)
 }
 
@@ -70,18 +70,18 @@ type Groups interface {
 	Describe(ctx context.Context, topic, name string) (catalogue.Group, []events.Progress, error)
 
 	Replay(ctx context.Context, topic, name string, from events.Mark, r events.Replay, rate int, progress func(done uint64, next events.Mark) error) error
-	DeadLetters(ctx context.Context, s *events.Letters, limit int, found func(base.Partition, []timeline.DeadLetter) error) error
-	Redrive(ctx context.Context, s *events.Letters, rate int, progress func(done uint64) error) error
-	Purge(ctx context.Context, s *events.Letters, progress func(done uint64) error) error
+	DeadLetters(ctx context.Context, s *events.DeadLetterSelection, limit int, found func(base.Partition, []timeline.DeadLetter) error) error
+	Redrive(ctx context.Context, s *events.DeadLetterSelection, rate int, progress func(done uint64) error) error
+	Purge(ctx context.Context, s *events.DeadLetterSelection, progress func(done uint64) error) error
 }
 
 // Backups is what the Backups service uses.
 type Backups interface {
-	Begin(ctx context.Context, without []base.Span, done func(*backups.Moment, error))
-	Without(ctx context.Context, names []string) ([]base.Span, error)
+	Begin(ctx context.Context, without []base.Span, done func(*backups.Snapshot, error))
+	ExcludedSpans(ctx context.Context, names []string) ([]base.Span, error)
 	Explain(ctx context.Context, err error) error
 	Catalogue(ctx context.Context, at base.Timestamp) ([]backups.Owner, error)
-	Access(ctx context.Context, at base.Timestamp) (*rbac.Book, error)
+	Access(ctx context.Context, at base.Timestamp) (*rbac.Snapshot, error)
 	Read(ctx context.Context, node base.NodeID, r base.RangeID, ask *wire.BackupRead) (wire.BackupRecords, error)
 	End(number uint64, nodes []base.NodeID)
 	Check(ctx context.Context, t *backups.Target, resumes bool) error
@@ -102,8 +102,8 @@ type Topics interface {
 	DeleteTopic(ctx context.Context, name string) error
 }
 
-// Future is the part of the node's gateway for events that reads and changes what is published.
-type Future interface {
+// Timeline is the part of the node's gateway for events that reads and changes what is published.
+type Timeline interface {
 	Find(ctx context.Context, topic string, ref *events.Ref) (*events.Found, error)
 	List(ctx context.Context, topic string, only *base.Partition, from events.Mark, l timeline.List, found func([]timeline.Listed, events.Mark) error) error
 	Replay(ctx context.Context, topic string, from events.Mark, r events.Replay, found func([]timeline.Listed, events.Mark) error) error
@@ -121,12 +121,12 @@ type Catalogue interface {
 	Keyspaces(ctx context.Context) ([]catalogue.Keyspace, error)
 	// Successors maps the ids in guards that no keyspace has to the keyspaces that those guards read.
 	Successors(ctx context.Context) (map[base.KeyspaceID]base.KeyspaceID, error)
-	AskPlacement(ctx context.Context, req *wire.PlacementRequest) (*wire.PlacementReply, error)
+	CallPlacement(ctx context.Context, req *wire.PlacementRequest) (*wire.PlacementReply, error)
 	// SplitAt has a range start at each of some logical keys, which are in order.
 	SplitAt(ctx context.Context, keys [][]byte) error
 	FreshTimestamp(ctx context.Context) (base.Timestamp, error)
 	// Access returns who may do what.
-	Access(ctx context.Context) (*rbac.Book, error)
+	Access(ctx context.Context) (*rbac.Snapshot, error)
 }
 
 // Subscription is a member of a group.
@@ -135,8 +135,8 @@ type Subscription interface {
 	Group() catalogue.Group
 	// Grant allows Next to return n more deliveries.
 	Grant(n int)
-	// Ask allows Next to return n deliveries in all, and no more. It is for clients that ask anew each time, in place of Grant.
-	Ask(n int)
+	// SetDemand allows Next to return n deliveries in all, and no more. It is for clients that ask anew each time, in place of Grant.
+	SetDemand(n int)
 	// Next waits for at least one delivery and returns as many as the credits allow. It returns none
 	// when Pause has changed.
 	Next(ctx context.Context) ([]wire.Delivery, error)
@@ -145,9 +145,9 @@ type Subscription interface {
 	// Taken says that the client's application has taken the next n deliveries that Next
 	// returned. From then on the time to ack them runs.
 	Taken(n int)
-	// Silent says that the client does not tell what its application takes. So the time to ack runs as soon as Next returns a
+	// AssumeTaken says that the client does not tell what its application takes. So the time to ack runs as soon as Next returns a
 	// delivery.
-	Silent()
+	AssumeTaken()
 	// Extend asks for more time to ack deliveries of a partition.
 	Extend(p base.Partition, positions []base.Position, by time.Duration)
 	// Close returns all unacked deliveries to the group at once. Those that the application has not taken don't count.

@@ -321,10 +321,10 @@ func (s *Server) newEvents(ctx context.Context, r *almanacv1.PublishRequest, b *
 		if b.Atomic {
 			return err
 		}
-		if b.Refused == nil {
-			b.Refused = make([]*fault.Error, len(r.Events))
+		if b.Rejected == nil {
+			b.Rejected = make([]*fault.Error, len(r.Events))
 		}
-		b.Refused[i] = err
+		b.Rejected[i] = err
 	}
 	return nil
 }

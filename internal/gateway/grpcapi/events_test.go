@@ -58,8 +58,8 @@ func TestPublishRefusesWhatCanNeverBe(t *testing.T) {
 	wantReason(t, err, fault.NotFound)
 	var b events.Batch
 	if err := s.newEvents(t.Context(), &almanacv1.PublishRequest{Topic: "orders", Events: []*almanacv1.NewEvent{{}, {DueMs: -1}}}, &b); err != nil ||
-		b.Refused[0] != nil || b.Refused[1].Kind != fault.Invalid {
-		t.Errorf("one bad event of two: %v, %v", b.Refused, err)
+		b.Rejected[0] != nil || b.Rejected[1].Kind != fault.Invalid {
+		t.Errorf("one bad event of two: %v, %v", b.Rejected, err)
 	}
 }
 

@@ -41,13 +41,13 @@ type routes struct {
 	publish   func(string, []timeline.NewEvent) ([]events.Published, error)
 	ack       func(context.Context, []timeline.SettleBatch) ([]timeline.Outcome, error)
 	subscribe func(topic, group string, start timeline.StartRule) (Subscription, error)
-	acts      []events.Act // of the last transaction
+	acts      []events.Op // of the last transaction
 	ranges    []base.RangeDescriptor
 	reports   []wire.NodeReport
 	operators []wire.Operator
 	settings  []allocator.Setting
 	problems  []wire.Problem
-	book      *rbac.Book             // who may do what; nil: no records
+	book      *rbac.Snapshot         // who may do what; nil: no records
 	split     *wire.Split            // the last one that was asked for
 	asked     *wire.PlacementRequest // the last request to placement
 	broken    error                  // error of all calls to the catalogue and placement
@@ -73,7 +73,7 @@ func (r *routes) BeginPublish(_ context.Context, _ time.Duration, b events.Batch
 	return r.begins
 }
 
-func (r *routes) BeginTxn(ctx context.Context, _ time.Duration, by base.Try, txn *mvcc.Txn, done func(*mvcc.TxnResult, base.Timestamp, error)) bool {
+func (r *routes) BeginTxn(ctx context.Context, _ time.Duration, by base.RequestAttempt, txn *mvcc.Txn, done func(*mvcc.TxnResult, base.Timestamp, error)) bool {
 	if r.begins {
 		r.tried.Store(by)
 		done(r.txn(ctx, txn))
@@ -101,12 +101,12 @@ func (r *routes) Range(_ context.Context, ops []mvcc.Op, at base.Timestamp, loca
 	return r.scan(ops, at, local)
 }
 
-func (r *routes) Txn(ctx context.Context, by base.Try, txn *mvcc.Txn) (*mvcc.TxnResult, base.Timestamp, error) {
+func (r *routes) Txn(ctx context.Context, by base.RequestAttempt, txn *mvcc.Txn) (*mvcc.TxnResult, base.Timestamp, error) {
 	r.tried.Store(by)
 	return r.txn(ctx, txn)
 }
 
-func (r *routes) Update(_ context.Context, _ base.Try, u *mvcc.Update, items []timeline.Item) (base.Timestamp, error) {
+func (r *routes) Commit(_ context.Context, _ base.RequestAttempt, u *mvcc.Update, items []timeline.Item) (base.Timestamp, error) {
 	return r.update(u, items)
 }
 
@@ -144,8 +144,8 @@ func (r *routes) Settle(ctx context.Context, batches []timeline.SettleBatch) ([]
 	return r.ack(ctx, batches)
 }
 
-// Transact puts everything into partition 7.
-func (r *routes) Transact(_ context.Context, _ base.RequestID, acts []events.Act, commit func([]timeline.Item) error) error {
+// WithTxnItems puts everything into partition 7.
+func (r *routes) WithTxnItems(_ context.Context, _ base.RequestID, acts []events.Op, commit func([]timeline.Item) error) error {
 	var items []timeline.Item
 	for _, a := range acts {
 		for range a.Len() {
@@ -188,9 +188,9 @@ func (r *routes) Successors(context.Context) (map[base.KeyspaceID]base.KeyspaceI
 	return nil, r.broken
 }
 
-func (r *routes) Access(context.Context) (*rbac.Book, error) {
+func (r *routes) Access(context.Context) (*rbac.Snapshot, error) {
 	if r.book == nil {
-		return rbac.NewBook(rbac.Rules{}, nil, nil, nil), r.broken
+		return rbac.NewSnapshot(rbac.Rules{}, nil, nil, nil), r.broken
 	}
 	return r.book, r.broken
 }
@@ -238,7 +238,7 @@ func (r *routes) Keyspace(_ context.Context, name string) (base.KeyspaceID, erro
 	return 0, catalogue.UnknownKeyspace(name)
 }
 
-func (r *routes) AskPlacement(_ context.Context, ask *wire.PlacementRequest) (*wire.PlacementReply, error) {
+func (r *routes) CallPlacement(_ context.Context, ask *wire.PlacementRequest) (*wire.PlacementReply, error) {
 	r.asked = ask
 	switch {
 	case ask.CreateKeyspace != nil:
@@ -254,15 +254,15 @@ func (r *routes) AskPlacement(_ context.Context, ask *wire.PlacementRequest) (*w
 		return &wire.PlacementReply{Survey: r.view().Survey(ask.Of, 1000)}, r.broken
 	}
 	if ask.Chains {
-		list, next := r.view().Look(1000).ChainStates(ask.Of)
+		list, next := r.view().Pass(1000).ChainStates(ask.Of)
 		return &wire.PlacementReply{Chains: list, Next: next}, r.broken
 	}
 	if ask.ChainOrder != nil {
-		_, loses, err := r.view().Look(1000).Order(ask.ChainOrder)
+		_, loses, err := r.view().Pass(1000).Order(ask.ChainOrder)
 		return &wire.PlacementReply{Loses: loses}, err
 	}
 	if ask.Chain != 0 {
-		c, err := r.view().Look(1000).ChainState(ask.Chain)
+		c, err := r.view().Pass(1000).ChainState(ask.Chain)
 		return &wire.PlacementReply{Chains: []allocator.ChainState{c}}, err
 	}
 	return &wire.PlacementReply{Reports: r.reports, Operators: r.operators, Settings: r.settings, Problems: r.problems}, r.broken
@@ -285,7 +285,7 @@ func (r *routes) view() *allocator.View {
 		n := &r.reports[i]
 		_ = v.Catalogue.Put(catalogue.NodeKey(n.Node.Node), catalogue.NodeTable.Encode(&catalogue.Node{NodeDescriptor: n.Node}))
 		if is := v.Report(n.Node.Node, true, n.Heartbeat.Replicas, nil); n.Alive {
-			is.Heard = 1000
+			is.LastHeard = 1000
 		}
 	}
 	return v
@@ -315,19 +315,19 @@ func (n node) OracleNode() base.NodeID { return n.oracle }
 
 func (node) OracleTime() int64 { return 5000 }
 
-func (node) Figures(context.Context, base.NodeID) (*wire.Figures, error) { return &wire.Figures{}, nil }
+func (node) Stats(context.Context, base.NodeID) (*wire.Stats, error) { return &wire.Stats{}, nil }
 
-func (node) GroupHour(context.Context, base.NodeID, *wire.GroupAsk) (*wire.GroupHour, error) {
+func (node) GroupHour(context.Context, base.NodeID, *wire.GroupHourRequest) (*wire.GroupHour, error) {
 	return &wire.GroupHour{}, nil
 }
 
 func (node) Problems(context.Context, base.NodeID) ([]string, error) { return nil, nil }
 
-func (node) Locks(context.Context, base.NodeID, *wire.LockAsk) (*wire.Locks, error) {
+func (node) Locks(context.Context, base.NodeID, *wire.LocksRequest) (*wire.Locks, error) {
 	return &wire.Locks{}, nil
 }
 
-func (node) Parts(context.Context, base.NodeID, *wire.PartAsk) (*wire.Parts, error) {
+func (node) Parts(context.Context, base.NodeID, *wire.PartsRequest) (*wire.Parts, error) {
 	return &wire.Parts{}, nil
 }
 
@@ -424,7 +424,7 @@ func (s *subscription) Group() catalogue.Group {
 }
 func (s *subscription) Close() { close(s.closed) } // twice panics
 
-func (s *subscription) Silent() {
+func (s *subscription) AssumeTaken() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.silent = true
@@ -451,7 +451,7 @@ func (s *subscription) Grant(n int) {
 	}
 }
 
-func (s *subscription) Ask(n int) {
+func (s *subscription) SetDemand(n int) {
 	s.mu.Lock()
 	s.credit = 0
 	s.mu.Unlock()

@@ -94,7 +94,7 @@ func FuzzStreamCall(f *testing.F) {
 		}
 		call.TimeoutMs = 0
 		kv := &kvServer{Server: New(with(refusing(t), Options{Cluster: testCluster, Node: node{}}))}
-		reply := kv.answer(t.Context(), (&admission.Intake{}).Begin(), call)
+		reply := kv.answer(t.Context(), (&admission.MemoryLimiter{}).Begin(), call)
 		if r := reply.GetError().GetDetail().GetReason(); reply.GetError() != nil && r == fault.Internal.String() {
 			t.Errorf("%v: got %v", call, reply.GetError())
 		}

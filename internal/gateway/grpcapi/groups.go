@@ -75,7 +75,7 @@ func (s *groupsServer) Describe(ctx context.Context, r *almanacv1.GroupsDescribe
 		resp.Partitions = append(resp.Partitions, &almanacv1.GroupPartition{
 			Partition: uint32(p.Partition), Cursor: &almanacv1.Position{DueMs: g.Cursor.DueMS, Sequence: g.Cursor.Seq},
 			Lag: p.Lag, LagMore: p.More, OldestMs: p.OldestMS, Retrying: g.Retrying, Dead: g.Dead,
-			InFlight: p.HandOut.InFlight, State: groupState(p),
+			InFlight: p.Dispatch.InFlight, State: groupState(p),
 			Dropped: g.Dropped,
 		})
 	}
@@ -86,10 +86,10 @@ func groupState(p *events.Progress) almanacv1.GroupState {
 	switch {
 	case p.Group.Policy.Paused:
 		return almanacv1.GroupState_GROUP_STATE_PAUSED
-	case p.HandOut.Members == 0:
+	case p.Dispatch.Members == 0:
 		return almanacv1.GroupState_GROUP_STATE_NO_MEMBERS
 	}
-	switch p.HandOut.Pause {
+	switch p.Dispatch.Pause {
 	case wire.WindowFull:
 		return almanacv1.GroupState_GROUP_STATE_WINDOW_FULL
 	case wire.RetryFull:

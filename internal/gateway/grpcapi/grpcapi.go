@@ -29,16 +29,16 @@ type Node interface {
 	// OracleTime returns a time that the oracle has reached, in ms since 1970; 0 if this node knows
 	// none yet.
 	OracleTime() int64
-	// Figures asks a node, which may be this one, what it does.
-	Figures(context.Context, base.NodeID) (*wire.Figures, error)
+	// Stats asks a node, which may be this one, what it does.
+	Stats(context.Context, base.NodeID) (*wire.Stats, error)
 	// GroupHour asks a node what a group did there in the last hour. Without a name, it is all groups of the topic.
-	GroupHour(context.Context, base.NodeID, *wire.GroupAsk) (*wire.GroupHour, error)
+	GroupHour(context.Context, base.NodeID, *wire.GroupHourRequest) (*wire.GroupHour, error)
 	// Problems asks a node what it finds wrong with itself.
 	Problems(context.Context, base.NodeID) ([]string, error)
 	// Locks asks a node for locks of transactions in the ranges that it leads.
-	Locks(context.Context, base.NodeID, *wire.LockAsk) (*wire.Locks, error)
+	Locks(context.Context, base.NodeID, *wire.LocksRequest) (*wire.Locks, error)
 	// Parts asks a node what the ranges that it leads know of transactions.
-	Parts(context.Context, base.NodeID, *wire.PartAsk) (*wire.Parts, error)
+	Parts(context.Context, base.NodeID, *wire.PartsRequest) (*wire.Parts, error)
 }
 
 // NodeStatus describes the process of a node. Unknown values are zero.
@@ -55,9 +55,9 @@ type NodeStatus struct {
 	Nodes  []base.NodeDescriptor
 }
 
-// Formation gives a node its cluster. Both methods return that and the node's id, also if the node
+// Bootstrapper gives a node its cluster. Both methods return that and the node's id, also if the node
 // has been in it already.
-type Formation interface {
+type Bootstrapper interface {
 	// Init forms a cluster of the nodes that name each other.
 	Init(context.Context) (base.ClusterID, base.NodeID, error)
 	// Join joins the cluster of the first peer that answers.
@@ -101,20 +101,20 @@ func (l *Limits) setDefaults() {
 
 // Options configure a Server.
 type Options struct {
-	Keys      Keys
-	Events    Events
-	Future    Future
-	Groups    Groups
-	Backups   Backups
-	Catalogue Catalogue
-	Cluster   base.ClusterID
-	Node      Node
-	Formation Formation
-	Limits    Limits
-	// Intake admits the calls inside streams. If nil, it admits them all.
-	Intake *admission.Intake
-	// Guard judges calls. If nil, everybody may do everything.
-	Guard *auth.Guard
+	Keys         Keys
+	Events       Events
+	Timeline     Timeline
+	Groups       Groups
+	Backups      Backups
+	Catalogue    Catalogue
+	Cluster      base.ClusterID
+	Node         Node
+	Bootstrapper Bootstrapper
+	Limits       Limits
+	// MemoryLimiter admits the calls inside streams. If nil, it admits them all.
+	MemoryLimiter *admission.MemoryLimiter
+	// Authorizer judges calls. If nil, everybody may do everything.
+	Authorizer *auth.Authorizer
 	// LargeEventDelay is how long a stream must survive its first large event before the server
 	// assumes that the client accepts such events. The default is one second.
 	LargeEventDelay time.Duration
@@ -124,16 +124,16 @@ type Options struct {
 type Server struct {
 	keys      Keys
 	events    Events
-	future    Future
+	future    Timeline
 	groups    Groups
 	backups   Backups
 	catalogue Catalogue
 	cluster   base.ClusterID
 	node      Node
-	formation Formation
+	formation Bootstrapper
 	limits    Limits
-	intake    *admission.Intake
-	guard     *auth.Guard
+	intake    *admission.MemoryLimiter
+	guard     *auth.Authorizer
 	table     routeTable
 	overviews overviews
 	passwords *passwords
@@ -152,14 +152,14 @@ type Server struct {
 func New(o Options) *Server {
 	o.Limits.setDefaults()
 	s := &Server{
-		keys: o.Keys, events: o.Events, future: o.Future, groups: o.Groups, backups: o.Backups, catalogue: o.Catalogue, cluster: o.Cluster, node: o.Node,
-		formation: o.Formation, limits: o.Limits, passwords: newPasswords(), intake: o.Intake, guard: o.Guard, now: time.Now,
+		keys: o.Keys, events: o.Events, future: o.Timeline, groups: o.Groups, backups: o.Backups, catalogue: o.Catalogue, cluster: o.Cluster, node: o.Node,
+		formation: o.Bootstrapper, limits: o.Limits, passwords: newPasswords(), intake: o.MemoryLimiter, guard: o.Authorizer, now: time.Now,
 	}
 	if s.guard == nil {
 		s.guard = auth.New(auth.Options{})
 	}
 	if s.intake == nil {
-		s.intake = &admission.Intake{}
+		s.intake = &admission.MemoryLimiter{}
 	}
 	s.patience = countsPatience
 	s.largeEventDelay = cmp.Or(o.LargeEventDelay, defaultLargeEventDelay)
@@ -179,7 +179,7 @@ func errStopping() error { return fault.New(fault.Stopped, "the node is shutting
 
 // Register adds every service of the API to r.
 func (s *Server) Register(r grpc.ServiceRegistrar) {
-	r = &auth.Registrar{ServiceRegistrar: r, Guard: s.guard, Rules: rules, AuditFields: auditFields, Status: s.Status}
+	r = &auth.Registrar{ServiceRegistrar: r, Authorizer: s.guard, Rules: rules, AuditFields: auditFields, Status: s.Status}
 	r = fitting{r, s.status}
 	almanacv1.RegisterKVServer(r, &kvServer{Server: s})
 	almanacv1.RegisterTransactionsServer(r, &transactionsServer{Server: s})

@@ -37,8 +37,8 @@ type inspection struct {
 	problems []wire.Problem // of nodes and ranges; status has their texts
 	found    *survey        // nil if the catalogue cannot be read; then the fields below are empty
 
-	figures []*wire.Figures // by the index in found.nodes; nil for a node that is down or failed
-	failed  []error         // by the same index
+	figures []*wire.Stats // by the index in found.nodes; nil for a node that is down or failed
+	failed  []error       // by the same index
 	lags    map[groupName]timeline.Backlog
 	groups  []*almanacv1.GroupOverview // that are furthest behind
 }
@@ -57,7 +57,7 @@ func (s *clusterServer) inspect(ctx context.Context) *inspection {
 	found, viewErr := s.survey(ctx, catalogue.RangesSpan())
 	var unmended *wire.PlacementReply
 	if viewErr == nil {
-		unmended, viewErr = s.catalogue.AskPlacement(ctx, &wire.PlacementRequest{Problems: true})
+		unmended, viewErr = s.catalogue.CallPlacement(ctx, &wire.PlacementRequest{Problems: true})
 	}
 	<-fetched
 	resp := &almanacv1.StatusResponse{
@@ -138,13 +138,13 @@ type survey struct {
 // survey sums up the ranges whose records are in a span. It asks for a part at a time, so that placement can answer
 // others in between.
 func (s *Server) survey(ctx context.Context, of base.Span) (*survey, error) {
-	reply, err := s.catalogue.AskPlacement(ctx, &wire.PlacementRequest{Reports: true})
+	reply, err := s.catalogue.CallPlacement(ctx, &wire.PlacementRequest{Reports: true})
 	if err != nil {
 		return nil, err
 	}
 	all := &survey{nodes: reply.Reports}
 	for {
-		reply, err := s.catalogue.AskPlacement(ctx, &wire.PlacementRequest{Survey: true, Of: of})
+		reply, err := s.catalogue.CallPlacement(ctx, &wire.PlacementRequest{Survey: true, Of: of})
 		if err != nil {
 			return nil, err
 		}
@@ -170,7 +170,7 @@ func (v *survey) judge(resp *almanacv1.StatusResponse) (problems []wire.Problem)
 			scarce = append(scarce, v.nodes[i].Node.Node)
 		}
 	}
-	resp.Ranges, resp.RangesWithoutLeader, resp.RangesBelowTarget = v.Ranges, v.Headless.Count, v.Below.Count
+	resp.Ranges, resp.RangesWithoutLeader, resp.RangesBelowTarget = v.Ranges, v.Leaderless.Count, v.Below.Count
 	if len(down) > 0 {
 		text := enumerate("node", "has", "have", down) + " not been heard from lately"
 		if v.Touched > 0 {
@@ -183,10 +183,10 @@ func (v *survey) judge(resp *almanacv1.StatusResponse) (problems []wire.Problem)
 			" no space to spare on the disk; ranges led there take no new data; free space there"})
 	}
 	for _, kind := range []struct {
-		of              allocator.Some
+		of              allocator.RangeSample
 		one, many, text string
 	}{
-		{v.Headless, "has", "have", "no leader that placement has heard of"},
+		{v.Leaderless, "has", "have", "no leader that placement has heard of"},
 		{v.Below, "has", "have", "fewer replicas than the policy wants"},
 		{v.Waiting, "waits", "wait", "for nodes that alone have all data; almanac cluster chains says for which, and what to do if they are lost"},
 		{v.Bereft, "has", "have", "lost all replicas that surely had all data; almanac cluster chains says how to go on with what is left"},
@@ -228,7 +228,7 @@ func lostRanges(s *allocator.Survey) (problems []wire.Problem) {
 }
 
 // ranges returns text such as "range 7 has".
-func ranges(some allocator.Some, has, have string) string {
+func ranges(some allocator.RangeSample, has, have string) string {
 	return enumerateSome("range", has, have, some.First, int(some.Count))
 }
 

@@ -51,18 +51,18 @@ func (s *kvServer) history(ctx context.Context, r *almanacv1.HistoryRequest) (*a
 	if err != nil {
 		return nil, err
 	}
-	resp := &almanacv1.HistoryResponse{More: res.More, CompleteSince: uint64(reply.Horizon)}
+	resp := &almanacv1.HistoryResponse{More: res.More, CompleteSince: uint64(reply.GCThreshold)}
 	for i := range res.KVs {
 		kv := &res.KVs[i]
 		v := &almanacv1.KeyVersion{Revision: uint64(kv.ModRevision), WrittenMs: kv.ModRevision.Millis(), Deleted: kv.Version == 0}
-		if v.Deleted && i == len(res.KVs)-1 && !res.More && kv.ModRevision > reply.Horizon {
+		if v.Deleted && i == len(res.KVs)-1 && !res.More && kv.ModRevision > reply.GCThreshold {
 			break // a try to delete a key that never was
 		}
 		if !v.Deleted {
 			v.Kv = keyValue(kv)
 		}
 		resp.Versions = append(resp.Versions, v)
-		if kv.ModRevision <= reply.Horizon { // versions below this one are about to go
+		if kv.ModRevision <= reply.GCThreshold { // versions below this one are about to go
 			resp.More = false
 			break
 		}

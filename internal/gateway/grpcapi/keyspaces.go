@@ -36,7 +36,7 @@ func (s *keyspacesServer) Create(ctx context.Context, r *almanacv1.KeyspacesCrea
 	if err != nil {
 		return nil, s.status(err)
 	}
-	made, err := s.catalogue.AskPlacement(ctx, &wire.PlacementRequest{CreateKeyspace: ask})
+	made, err := s.catalogue.CallPlacement(ctx, &wire.PlacementRequest{CreateKeyspace: ask})
 	if err != nil {
 		return nil, s.status(err)
 	}
@@ -84,7 +84,7 @@ func (s *keyspacesServer) Alter(ctx context.Context, r *almanacv1.KeyspacesAlter
 	if err != nil {
 		return nil, s.status(err)
 	}
-	reply, err := s.catalogue.AskPlacement(ctx, &wire.PlacementRequest{AlterKeyspace: ask})
+	reply, err := s.catalogue.CallPlacement(ctx, &wire.PlacementRequest{AlterKeyspace: ask})
 	if err != nil {
 		return nil, s.status(err)
 	}
@@ -129,7 +129,7 @@ func (s *keyspacesServer) Delete(ctx context.Context, r *almanacv1.KeyspacesDele
 	if err := catalogue.CheckName("keyspace", r.Name); err != nil {
 		return nil, s.status(err)
 	}
-	_, err := s.catalogue.AskPlacement(ctx, &wire.PlacementRequest{DeleteKeyspace: &wire.DeleteKeyspace{Name: r.Name}})
+	_, err := s.catalogue.CallPlacement(ctx, &wire.PlacementRequest{DeleteKeyspace: &wire.DeleteKeyspace{Name: r.Name}})
 	return &almanacv1.KeyspacesDeleteResponse{}, s.status(err)
 }
 

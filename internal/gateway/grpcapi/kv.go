@@ -110,7 +110,7 @@ func (s *kvServer) scan(ctx context.Context, r *almanacv1.RangeRequest) (*almana
 	}
 	ask.Reads = []wire.Read{{Span: op.Span, Options: op.Range}}
 	reply, err := s.keys.Read(ctx, ask)
-	if err == nil && ask.Newest && reply.At < max(1, reply.Horizon) {
+	if err == nil && ask.Newest && reply.At < max(1, reply.GCThreshold) {
 		// Nobody has written to the range since its history was collected. The caller may read more at this revision, so it gets
 		// one that has a history.
 		ask.Newest, ask.Age, ask.Behind = false, 0, 0
@@ -170,7 +170,7 @@ func (s *kvServer) beginPut(ctx context.Context, timeout time.Duration, r *alman
 	})
 }
 
-func (s space) putTxn(r *almanacv1.PutRequest) (*mvcc.Txn, base.Try, error) {
+func (s space) putTxn(r *almanacv1.PutRequest) (*mvcc.Txn, base.RequestAttempt, error) {
 	by, err := tryOf(r.RequestId)
 	if err != nil {
 		return nil, by, err
@@ -194,15 +194,15 @@ func (s space) putTxn(r *almanacv1.PutRequest) (*mvcc.Txn, base.Try, error) {
 }
 
 // tryOf converts a request id; a write may have none.
-func tryOf(id *almanacv1.RequestId) (base.Try, error) {
+func tryOf(id *almanacv1.RequestId) (base.RequestAttempt, error) {
 	if id == nil {
-		return base.Try{}, nil
+		return base.RequestAttempt{}, nil
 	}
 	if id.ClientId == 0 || id.Number == 0 {
-		return base.Try{}, fault.New(fault.Invalid, "client_id or number of a request id is 0").
+		return base.RequestAttempt{}, fault.New(fault.Invalid, "client_id or number of a request id is 0").
 			WithRemedy("set both, or send no request id")
 	}
-	return base.Try{Request: base.RequestID{Client: id.ClientId, Number: id.Number}, Again: id.Again}, nil
+	return base.RequestAttempt{Request: base.RequestID{Client: id.ClientId, Number: id.Number}, IsRetry: id.Again}, nil
 }
 
 // putAnswer returns a function that converts the result of a put's transaction.

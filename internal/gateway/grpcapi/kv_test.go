@@ -86,9 +86,9 @@ func TestReadsByConsistency(t *testing.T) {
 func TestRangeWithoutLateWrites(t *testing.T) {
 	kvs := almanacv1.NewKVClient(serve(t, &routes{read: func(_ context.Context, ask wire.ReadRequest) (wire.ReadReply, error) {
 		if ask.Newest {
-			return wire.ReadReply{At: 7, Horizon: 50, Results: make([]mvcc.RangeResult, 1)}, nil
+			return wire.ReadReply{At: 7, GCThreshold: 50, Results: make([]mvcc.RangeResult, 1)}, nil
 		}
-		return wire.ReadReply{At: 100, Horizon: 50, Results: make([]mvcc.RangeResult, 1)}, nil
+		return wire.ReadReply{At: 100, GCThreshold: 50, Results: make([]mvcc.RangeResult, 1)}, nil
 	}}, Limits{}))
 	r, err := kvs.Range(testContext(t), &almanacv1.RangeRequest{Key: []byte("k")})
 	if err != nil || r.Revision != 100 {
@@ -108,10 +108,10 @@ func TestExplainedReads(t *testing.T) {
 		{wire.ReadRequest{Newest: true, Behind: 3}, wire.ReadInfo{Path: wire.PathClean}, almanacv1.Consistency_CONSISTENCY_LINEARIZABLE, 0},
 		{wire.ReadRequest{Newest: true, Behind: 3}, wire.ReadInfo{Path: wire.PathClean, Behind: 2, Age: -1}, almanacv1.Consistency_CONSISTENCY_VERSIONS, -1},
 		{wire.ReadRequest{Newest: true, Behind: 3}, wire.ReadInfo{Path: wire.PathTail}, almanacv1.Consistency_CONSISTENCY_LINEARIZABLE, 0},
-		{wire.ReadRequest{Newest: true, Age: time.Second}, wire.ReadInfo{Path: wire.PathOrderer}, almanacv1.Consistency_CONSISTENCY_LINEARIZABLE, 0},
+		{wire.ReadRequest{Newest: true, Age: time.Second}, wire.ReadInfo{Path: wire.PathLeader}, almanacv1.Consistency_CONSISTENCY_LINEARIZABLE, 0},
 		{wire.ReadRequest{Newest: true, Age: time.Second}, wire.ReadInfo{Path: wire.PathLocal, Age: 1}, almanacv1.Consistency_CONSISTENCY_BOUNDED, 1},
 		{wire.ReadRequest{Local: true}, wire.ReadInfo{Path: wire.PathLocal, Age: -1}, almanacv1.Consistency_CONSISTENCY_LOCAL, -1},
-		{wire.ReadRequest{At: 7}, wire.ReadInfo{Path: wire.PathOrderer}, almanacv1.Consistency_CONSISTENCY_AT, 0},
+		{wire.ReadRequest{At: 7}, wire.ReadInfo{Path: wire.PathLeader}, almanacv1.Consistency_CONSISTENCY_AT, 0},
 	} {
 		if got := readInfo(&c.ask, &c.info); got.Consistency != c.is || got.StalenessMs != c.stale || int(got.Path) != int(c.info.Path) {
 			t.Errorf("%+v, %+v: got %v", c.ask, c.info, got)
@@ -225,8 +225,8 @@ func TestRequestIDs(t *testing.T) {
 			return err
 		},
 	} {
-		r.tried.Store(base.Try{})
-		want := base.Try{Request: base.RequestID{Client: 7, Number: 8}, Again: true}
+		r.tried.Store(base.RequestAttempt{})
+		want := base.RequestAttempt{Request: base.RequestID{Client: 7, Number: 8}, IsRetry: true}
 		if err := write(&almanacv1.RequestId{ClientId: 7, Number: 8, Again: true}); err != nil || r.tried.Load() != want {
 			t.Errorf("%s: %v, %v", name, r.tried.Load(), err)
 		}

@@ -17,7 +17,7 @@ func (s *groupsServer) LastHour(ctx context.Context, r *almanacv1.GroupsLastHour
 	if err := catalogue.CheckName("topic", r.Topic); err != nil {
 		return nil, s.status(err)
 	}
-	reply, err := s.catalogue.AskPlacement(ctx, &wire.PlacementRequest{Reports: true})
+	reply, err := s.catalogue.CallPlacement(ctx, &wire.PlacementRequest{Reports: true})
 	if err != nil {
 		return nil, s.status(err)
 	}
@@ -26,7 +26,7 @@ func (s *groupsServer) LastHour(ctx context.Context, r *almanacv1.GroupsLastHour
 	for i := range reply.Reports {
 		if n := &reply.Reports[i]; n.Alive {
 			asked.Go(func() {
-				told[i], _ = s.node.GroupHour(ctx, n.Node.Node, &wire.GroupAsk{Topic: r.Topic, Group: r.Group})
+				told[i], _ = s.node.GroupHour(ctx, n.Node.Node, &wire.GroupHourRequest{Topic: r.Topic, Group: r.Group})
 			})
 		}
 	}

@@ -24,7 +24,7 @@ const (
 
 // Locks implements almanacv1.ClusterServer.
 func (s *clusterServer) Locks(ctx context.Context, r *almanacv1.LocksRequest) (*almanacv1.LocksResponse, error) {
-	ask := &wire.LockAsk{Range: base.RangeID(r.RangeId), Before: base.MaxTimestamp, Limit: min(cmp.Or(r.Limit, locksAtOnce), locksAtOnce)}
+	ask := &wire.LocksRequest{Range: base.RangeID(r.RangeId), Before: base.MaxTimestamp, Limit: min(cmp.Or(r.Limit, locksAtOnce), locksAtOnce)}
 	if r.Keyspace != "" {
 		k, err := s.keyspaceNamed(ctx, r.Keyspace)
 		if err != nil {
@@ -42,7 +42,7 @@ func (s *clusterServer) Locks(ctx context.Context, r *almanacv1.LocksRequest) (*
 	if len(ask.Spans) == 0 {
 		ask.Spans = []base.Span{{}}
 	}
-	reply, err := s.catalogue.AskPlacement(ctx, &wire.PlacementRequest{Reports: true})
+	reply, err := s.catalogue.CallPlacement(ctx, &wire.PlacementRequest{Reports: true})
 	if err != nil {
 		return nil, s.status(err)
 	}
@@ -95,7 +95,7 @@ type heldLock struct {
 }
 
 // locks asks the nodes for locks, and then for the transactions that have them.
-func (s *clusterServer) locks(ctx context.Context, nodes []wire.NodeReport, ask *wire.LockAsk) (*heldLocks, error) {
+func (s *clusterServer) locks(ctx context.Context, nodes []wire.NodeReport, ask *wire.LocksRequest) (*heldLocks, error) {
 	told, silent := askNodes(nodes, func(n base.NodeID) (*wire.Locks, error) { return s.node.Locks(ctx, n, ask) })
 	found, list := &heldLocks{silent: silent}, []wire.Lock(nil)
 	for _, x := range told {
@@ -178,7 +178,7 @@ func (k *looks) ask() {
 		return
 	}
 	told, _ := askNodes(k.nodes, func(n base.NodeID) (*wire.Parts, error) {
-		return k.s.node.Parts(k.ctx, n, &wire.PartAsk{Parts: k.next})
+		return k.s.node.Parts(k.ctx, n, &wire.PartsRequest{Parts: k.next})
 	})
 	for _, x := range told {
 		for i := range first(x.List, uint32(len(k.next))) {
@@ -224,7 +224,7 @@ func (s *clusterServer) oldLocks(ctx context.Context, nodes []wire.NodeReport) [
 	if now == 0 {
 		return nil
 	}
-	found, err := s.locks(ctx, nodes, &wire.LockAsk{Spans: []base.Span{{}}, Before: base.TimestampAt(now - locksLast.Milliseconds()), Limit: locksAtOnce})
+	found, err := s.locks(ctx, nodes, &wire.LocksRequest{Spans: []base.Span{{}}, Before: base.TimestampAt(now - locksLast.Milliseconds()), Limit: locksAtOnce})
 	if err != nil || len(found.list) == 0 {
 		return nil // if the catalogue can't be read, that is a problem of its own
 	}

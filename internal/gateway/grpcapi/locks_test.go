@@ -18,12 +18,12 @@ type locked struct {
 	node
 	locks map[base.NodeID][]wire.Lock
 	knows map[string]wire.Part // by anchor
-	asked *wire.LockAsk
+	asked *wire.LocksRequest
 }
 
 func (*locked) OracleTime() int64 { return 60_000 }
 
-func (n *locked) Locks(_ context.Context, at base.NodeID, ask *wire.LockAsk) (*wire.Locks, error) {
+func (n *locked) Locks(_ context.Context, at base.NodeID, ask *wire.LocksRequest) (*wire.Locks, error) {
 	if at == 2 {
 		return nil, fault.New(fault.Unavailable, "node 2 did not answer in time")
 	}
@@ -32,7 +32,7 @@ func (n *locked) Locks(_ context.Context, at base.NodeID, ask *wire.LockAsk) (*w
 	return &wire.Locks{List: list, Total: uint64(len(list))}, nil
 }
 
-func (n *locked) Parts(_ context.Context, at base.NodeID, ask *wire.PartAsk) (*wire.Parts, error) {
+func (n *locked) Parts(_ context.Context, at base.NodeID, ask *wire.PartsRequest) (*wire.Parts, error) {
 	told := &wire.Parts{List: make([]wire.Part, len(ask.Parts))}
 	for i, p := range ask.Parts {
 		told.List[i] = n.knows[string(p.Anchor)]

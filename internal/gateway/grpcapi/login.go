@@ -204,7 +204,7 @@ func (s *Server) logIn(ctx context.Context, user, password string, lasts time.Du
 // loginRecords returns the records against which to check a password. While access control is enabled,
 // it uses the node's own copy: root can then log in without a quorum, and an unauthenticated caller
 // cannot make the cluster read all records.
-func (s *Server) loginRecords(ctx context.Context, user string) (*rbac.Book, error) {
+func (s *Server) loginRecords(ctx context.Context, user string) (*rbac.Snapshot, error) {
 	if s.guard.Open() {
 		return s.catalogue.Access(ctx)
 	}
@@ -224,7 +224,7 @@ func (s *Server) loginSecrets(ctx context.Context, rules rbac.Rules, now int64) 
 	to.Rules.Secrets = append([]rbac.Secret{newSecret(now)}, old[:min(len(old), rbac.MaxSecrets-1)]...)
 	renewing, cancel := context.WithTimeout(ctx, renewTimeout)
 	defer cancel()
-	_, err := s.catalogue.AskPlacement(renewing, &wire.PlacementRequest{ChangeAccess: to})
+	_, err := s.catalogue.CallPlacement(renewing, &wire.PlacementRequest{ChangeAccess: to})
 	if len(old) > 0 {
 		return old, nil
 	}

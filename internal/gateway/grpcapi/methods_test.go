@@ -35,7 +35,7 @@ type idle struct{ *Server }
 
 // Register implements registrar.
 func (s idle) Register(r grpc.ServiceRegistrar) {
-	r = &auth.Registrar{ServiceRegistrar: r, Guard: s.guard, Rules: rules, Status: s.Status}
+	r = &auth.Registrar{ServiceRegistrar: r, Authorizer: s.guard, Rules: rules, Status: s.Status}
 	almanacv1.RegisterKVServer(r, almanacv1.UnimplementedKVServer{})
 	almanacv1.RegisterTransactionsServer(r, almanacv1.UnimplementedTransactionsServer{})
 	almanacv1.RegisterEventsServer(r, almanacv1.UnimplementedEventsServer{})
@@ -50,13 +50,13 @@ func (s idle) Register(r grpc.ServiceRegistrar) {
 // Each method that needs something lets through whoever proves that he has it, and nobody else, over gRPC, over HTTP and, if it may be called
 // there, within KV.Stream.
 func TestEveryMethodWantsProof(t *testing.T) {
-	g := auth.New(auth.Options{Mono: func() clock.Mono { return 1 }, OracleMS: func() int64 { return 10 }, Lasts: time.Minute})
-	s := New(with(&routes{}, Options{Cluster: testCluster, Node: node{}, Guard: g}))
+	g := auth.New(auth.Options{Mono: func() clock.Mono { return 1 }, OracleMS: func() int64 { return 10 }, Validity: time.Minute})
+	s := New(with(&routes{}, Options{Cluster: testCluster, Node: node{}, Authorizer: g}))
 	idling, conn := dial(t, idle{s}), dial(t, s)
 	around := func(ctx context.Context, request any, _ *grpc.UnaryServerInfo, do grpc.UnaryHandler) (any, error) {
 		return do(ctx, request)
 	}
-	pages := httpapi.New(httpapi.Options{Intake: &admission.Intake{}, Status: s.Status, Unary: around, Streams: 1, Patience: time.Minute})
+	pages := httpapi.New(httpapi.Options{MemoryLimiter: &admission.MemoryLimiter{}, Status: s.Status, Unary: around, Streams: 1, MaxWait: time.Minute})
 	idle{s}.Register(pages)
 
 	within := make(map[protoreflect.FullName]protoreflect.FieldDescriptor) // calls of KV.Stream, by their requests
@@ -109,7 +109,7 @@ func TestEveryMethodWantsProof(t *testing.T) {
 }
 
 // bookOf returns the records of users who may do exactly what a call needs, half of that, or something else. Each has a token of his name.
-func bookOf(needs, half []rbac.Grant) *rbac.Book {
+func bookOf(needs, half []rbac.Grant) *rbac.Snapshot {
 	users := []*rbac.User{{Name: "right", Grants: needs}, {Name: "half", Grants: half}, {Name: "other", Grants: []rbac.Grant{rbac.OnTopic(rbac.Publish, "none")}}}
 	tokens := []*rbac.Token{{Name: "ended", User: rbac.Root, EndMS: 9}, {Name: "root", User: rbac.Root}}
 	for _, u := range users {
@@ -118,7 +118,7 @@ func bookOf(needs, half []rbac.Grant) *rbac.Book {
 	for _, t := range tokens {
 		t.Hash = sha256.Sum256([]byte(t.Name))
 	}
-	return rbac.NewBook(rbac.Rules{On: true, Changes: 1}, users, nil, tokens)
+	return rbac.NewSnapshot(rbac.Rules{On: true, Changes: 1}, users, nil, tokens)
 }
 
 // halves cuts the spans of keys that a call needs; cut is false if it needs none.

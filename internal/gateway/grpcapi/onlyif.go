@@ -119,7 +119,7 @@ func (s *Server) authorizeMove(ctx context.Context, method, topic string, ref *e
 	if err != nil {
 		return err
 	}
-	err = s.guard.Judge(ctx, method, auth.Always(readNeeds(keyspace, g.Compares)...), nil)
+	err = s.guard.Authorize(ctx, method, auth.Always(readNeeds(keyspace, g.Compares)...), nil)
 	if kind := fault.KindOf(err); kind == fault.PermissionDenied || kind == fault.Unauthenticated {
 		// The original error names the missing grant, and with it a key of the guard.
 		return fault.New(kind, "rescheduling this event requires permission to read the keys of its guard").

@@ -17,20 +17,20 @@ func (s *clusterServer) Move(ctx context.Context, r *almanacv1.MoveRequest) (*al
 			WithRemedy("almanac cluster ranges shows where the range's replicas are"))
 	}
 	m := &catalogue.Move{Range: base.RangeID(r.RangeId), From: base.NodeID(r.From), To: base.NodeID(r.To)}
-	_, err := s.catalogue.AskPlacement(ctx, &wire.PlacementRequest{Move: m})
+	_, err := s.catalogue.CallPlacement(ctx, &wire.PlacementRequest{Move: m})
 	return &almanacv1.MoveResponse{OperatorId: r.RangeId}, s.status(err)
 }
 
 // TransferLeader implements almanacv1.ClusterServer.
 func (s *clusterServer) TransferLeader(ctx context.Context, r *almanacv1.TransferLeaderRequest) (*almanacv1.TransferLeaderResponse, error) {
 	m := &catalogue.Move{Range: base.RangeID(r.RangeId), To: base.NodeID(r.NodeId)}
-	_, err := s.catalogue.AskPlacement(ctx, &wire.PlacementRequest{Move: m})
+	_, err := s.catalogue.CallPlacement(ctx, &wire.PlacementRequest{Move: m})
 	return &almanacv1.TransferLeaderResponse{}, s.status(err)
 }
 
 // Operators implements almanacv1.ClusterServer.
 func (s *clusterServer) Operators(ctx context.Context, r *almanacv1.OperatorsRequest) (*almanacv1.OperatorsResponse, error) {
-	reply, err := s.catalogue.AskPlacement(ctx, &wire.PlacementRequest{Operators: true})
+	reply, err := s.catalogue.CallPlacement(ctx, &wire.PlacementRequest{Operators: true})
 	if err != nil {
 		return nil, s.status(err)
 	}
@@ -66,6 +66,6 @@ func (s *clusterServer) CancelOperator(ctx context.Context, r *almanacv1.CancelO
 	if r.Id == 0 {
 		return nil, s.status(fault.New(fault.Invalid, "the request names no operator").WithRemedy("see almanac cluster operators"))
 	}
-	_, err := s.catalogue.AskPlacement(ctx, &wire.PlacementRequest{CancelMove: base.RangeID(r.Id)})
+	_, err := s.catalogue.CallPlacement(ctx, &wire.PlacementRequest{CancelMove: base.RangeID(r.Id)})
 	return &almanacv1.CancelOperatorResponse{}, s.status(err)
 }

@@ -47,7 +47,7 @@ type overviews struct {
 	last  *almanacv1.OverviewResponse
 	until time.Time // for so long everybody gets it
 
-	figures map[base.NodeID]*wire.Figures // the last ones of each node. So the charts keep what a node did that is down
+	figures map[base.NodeID]*wire.Stats // the last ones of each node. So the charts keep what a node did that is down
 	counts  counts
 	coming  chan counts // gets the next ones; nil if nobody counts
 }
@@ -133,14 +133,14 @@ type groupName struct{ topic, group string }
 // inspectGroups asks the nodes for their statistics, and finds the groups that are furthest behind.
 func (s *clusterServer) inspectGroups(ctx context.Context, state *inspection) {
 	nodes := state.found.nodes
-	state.figures, state.failed = make([]*wire.Figures, len(nodes)), make([]error, len(nodes))
+	state.figures, state.failed = make([]*wire.Stats, len(nodes)), make([]error, len(nodes))
 	var asked sync.WaitGroup
 	for i := range nodes {
 		if !nodes[i].Alive {
 			continue
 		}
 		asked.Go(func() {
-			if f, err := s.node.Figures(ctx, nodes[i].Node.Node); err != nil {
+			if f, err := s.node.Stats(ctx, nodes[i].Node.Node); err != nil {
 				state.failed[i] = err
 			} else {
 				state.figures[i] = f
@@ -167,7 +167,7 @@ func (s *clusterServer) inspectGroups(ctx context.Context, state *inspection) {
 // addNodes adds the nodes and their charts to an overview. o.mu is held.
 func (o *overviews) addNodes(state *inspection, resp *almanacv1.OverviewResponse) {
 	found, told, failed := state.found, state.figures, state.failed
-	known, end := make(map[base.NodeID]*wire.Figures), int64(0)
+	known, end := make(map[base.NodeID]*wire.Stats), int64(0)
 	var silent []base.NodeID
 	var why error // of one of them
 	for i := range found.nodes {

@@ -27,18 +27,18 @@ import (
 type watched struct {
 	*routes
 	node
-	Future
+	Timeline
 	asked   atomic.Int64
-	figures map[base.NodeID]*wire.Figures
+	figures map[base.NodeID]*wire.Stats
 	counted chan struct{} // ends the counts of topic slow
 }
 
-func (w *watched) AskPlacement(ctx context.Context, ask *wire.PlacementRequest) (*wire.PlacementReply, error) {
+func (w *watched) CallPlacement(ctx context.Context, ask *wire.PlacementRequest) (*wire.PlacementReply, error) {
 	w.asked.Add(1)
-	return w.routes.AskPlacement(ctx, ask)
+	return w.routes.CallPlacement(ctx, ask)
 }
 
-func (w *watched) Figures(_ context.Context, n base.NodeID) (*wire.Figures, error) {
+func (w *watched) Stats(_ context.Context, n base.NodeID) (*wire.Stats, error) {
 	w.asked.Add(1)
 	if f := w.figures[n]; f != nil {
 		return f, nil
@@ -84,7 +84,7 @@ func (g groupsOf) Describe(_ context.Context, _, name string) (catalogue.Group, 
 	g.asked.Add(1)
 	paused := events.Progress{}
 	paused.Group.Policy.Paused = name == "pdf"
-	return catalogue.Group{}, []events.Progress{{HandOut: wire.HandOut{Members: 1}}, paused}, nil
+	return catalogue.Group{}, []events.Progress{{Dispatch: wire.DeliveryStatus{Members: 1}}, paused}, nil
 }
 
 func (w *watched) OracleTime() int64 { return 5000 }
@@ -92,11 +92,11 @@ func (w *watched) OracleTime() int64 { return 5000 }
 // overviewed returns a server of such a cluster, whose clock the test moves. Node 2 is of an older version, and node 3 is down. Unless
 // patience is set, overviews wait for counts.
 func overviewed(t *testing.T, patience ...time.Duration) (*watched, almanacv1.ClusterClient, func(time.Duration)) {
-	w := &watched{routes: threeNodes(), figures: map[base.NodeID]*wire.Figures{1: {
+	w := &watched{routes: threeNodes(), figures: map[base.NodeID]*wire.Stats{1: {
 		Step: 7, Series: []wire.Series{{Metric: "writes", Points: []uint64{100, 50}}},
 		Groups: []wire.GroupLag{{Topic: "orders", Group: "mailer", Lag: 4, OldestMS: 4000}, {Topic: "orders", Group: "pdf", Lag: 3, OldestMS: 1000, Dead: 2}, {Lag: 1}},
 	}}}
-	o := with(w.routes, Options{Cluster: testCluster, Node: w, Future: w, Groups: groupsOf{asked: &w.asked}})
+	o := with(w.routes, Options{Cluster: testCluster, Node: w, Timeline: w, Groups: groupsOf{asked: &w.asked}})
 	o.Catalogue = w
 	s := New(o)
 	s.patience = time.Minute
@@ -233,7 +233,7 @@ func TestLargeClustersHaveSmallAnswers(t *testing.T) {
 		for p := range uint32(10) {
 			id := base.RangeID(10*i + int(p) + 10)
 			w.ranges = append(w.ranges, base.RangeDescriptor{Range: id, Topic: topic.ID, Span: keys.PartitionSpan(topic.ID, base.Partition(p), base.Partition(p+1))})
-			node.Heartbeat.Replicas = append(node.Heartbeat.Replicas, allocator.Replica{Range: id, Term: 1, Orderer: true, Bytes: uint64(id)})
+			node.Heartbeat.Replicas = append(node.Heartbeat.Replicas, allocator.Replica{Range: id, Term: 1, IsLeader: true, Bytes: uint64(id)})
 			w.problems = append(w.problems, wire.Problem{Text: fmt.Sprintf("range %d is too large", id), Ranges: []base.RangeID{id}})
 		}
 		w.reports = append(w.reports, node)
@@ -284,17 +284,17 @@ func TestProblemsNameThings(t *testing.T) {
 
 // A node that was asked a moment earlier than others, or that is down, keeps its place in the charts.
 func TestChartsAddUp(t *testing.T) {
-	of := func(step int64, points ...uint64) *wire.Figures {
-		return &wire.Figures{Step: step, Series: []wire.Series{{Metric: "m", Points: points}, {Metric: "late", Worst: true, Points: points}}}
+	of := func(step int64, points ...uint64) *wire.Stats {
+		return &wire.Stats{Step: step, Series: []wire.Series{{Metric: "m", Points: points}, {Metric: "late", Worst: true, Points: points}}}
 	}
 	for name, x := range map[string]struct {
-		nodes map[base.NodeID]*wire.Figures
+		nodes map[base.NodeID]*wire.Stats
 		want  string
 	}{
-		"alike":         {map[base.NodeID]*wire.Figures{1: of(50, 10, 20), 2: of(50, 30)}, "[1 5] [0.01 0.03]"},
-		"asked early":   {map[base.NodeID]*wire.Figures{1: of(50, 10, 20, 70), 2: of(49, 30)}, "[1 5] [0.01 0.03]"},
-		"down":          {map[base.NodeID]*wire.Figures{1: of(50, 10, 20), 2: of(47, 30)}, "[3 0 1 2] [0.03 0 0.01 0.02]"},
-		"down for long": {map[base.NodeID]*wire.Figures{1: of(500, 10), 2: of(47, 30)}, "[1] [0.01]"},
+		"alike":         {map[base.NodeID]*wire.Stats{1: of(50, 10, 20), 2: of(50, 30)}, "[1 5] [0.01 0.03]"},
+		"asked early":   {map[base.NodeID]*wire.Stats{1: of(50, 10, 20, 70), 2: of(49, 30)}, "[1 5] [0.01 0.03]"},
+		"down":          {map[base.NodeID]*wire.Stats{1: of(50, 10, 20), 2: of(47, 30)}, "[3 0 1 2] [0.03 0 0.01 0.02]"},
+		"down for long": {map[base.NodeID]*wire.Stats{1: of(500, 10), 2: of(47, 30)}, "[1] [0.01]"},
 	} {
 		if got := charts(x.nodes, x.nodes[1].Step); fmt.Sprint(got[0].Points, got[1].Points) != x.want {
 			t.Errorf("%s: %v %v, want %s", name, got[0].Points, got[1].Points, x.want)

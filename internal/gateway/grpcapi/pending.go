@@ -52,9 +52,9 @@ func (s *Server) get(ctx context.Context, r *almanacv1.EventsGetRequest) (*alman
 }
 
 func eventGroup(name string, g *timeline.GroupState, flights []wire.Flight) *almanacv1.EventGroup {
-	to := &almanacv1.EventGroup{Group: name, Standing: almanacv1.EventStanding(g.Standing), Failures: g.Failures, NextMs: g.NextMS}
+	to := &almanacv1.EventGroup{Group: name, Standing: almanacv1.EventStanding(g.DeliveryState), Failures: g.Failures, NextMs: g.NextMS}
 	i := slices.IndexFunc(flights, func(f wire.Flight) bool { return f.Group == g.Group })
-	if i >= 0 && (g.Standing == timeline.Unsettled || g.Standing == timeline.Retried) {
+	if i >= 0 && (g.DeliveryState == timeline.Unsettled || g.DeliveryState == timeline.Retried) {
 		to.Standing, to.NextMs = almanacv1.EventStanding_EVENT_STANDING_IN_FLIGHT, 0
 		to.SinceMs, to.UntilMs = flights[i].SinceMS, flights[i].UntilMS
 	}
@@ -271,7 +271,7 @@ func (s *Server) cancelWhere(ctx context.Context, r *almanacv1.EventsCancelWhere
 
 // eventChange converts an answer. Its numbers are the same in the API.
 func eventChange(c *events.Changed) *almanacv1.EventChange {
-	to := &almanacv1.EventChange{Answer: almanacv1.EventAnswer(c.Answer), Partition: uint32(c.Partition)}
+	to := &almanacv1.EventChange{Answer: almanacv1.EventAnswer(c.Result), Partition: uint32(c.Partition)}
 	if c.Position != (base.Position{}) {
 		to.Position = &almanacv1.Position{DueMs: c.Position.DueMS, Sequence: c.Position.Seq}
 	}

@@ -18,7 +18,7 @@ import (
 
 // table is a Future with one event that every question is about.
 type table struct {
-	Future
+	Timeline
 	event  timeline.Listed
 	ref    events.Ref      // the last one asked for
 	from   events.Mark     // of the last list
@@ -31,7 +31,7 @@ type table struct {
 
 func (f *table) Cancel(_ context.Context, _ base.RequestID, _ string, refs []events.Ref) ([]events.Changed, error) {
 	f.ref = refs[len(refs)-1]
-	return []events.Changed{{Partition: 3, Changed: timeline.Changed{Answer: timeline.AnswerWithdrawn, Position: f.event.Position}}, {Changed: timeline.Changed{Answer: timeline.AnswerNotFound}}}, nil
+	return []events.Changed{{Partition: 3, Changed: timeline.Changed{Result: timeline.ResultWithdrawn, Position: f.event.Position}}, {Changed: timeline.Changed{Result: timeline.ResultNotFound}}}, nil
 }
 
 func (f *table) CancelWhere(_ context.Context, _ string, from events.Mark, filter timeline.Filter, dry bool, told func(events.Cancels, events.Mark) error) error {
@@ -46,14 +46,14 @@ func (f *table) Count(_ context.Context, _ string, c *timeline.Count) ([]timelin
 
 func (f *table) Move(_ context.Context, _ base.RequestID, _ string, ref *events.Ref, m timeline.Move) (events.Changed, error) {
 	f.ref, f.move = *ref, m
-	return events.Changed{Partition: 3, Changed: timeline.Changed{Answer: timeline.AnswerMoved, Position: f.event.Position}}, nil
+	return events.Changed{Partition: 3, Changed: timeline.Changed{Result: timeline.ResultMoved, Position: f.event.Position}}, nil
 }
 
 func (f *table) Find(_ context.Context, _ string, ref *events.Ref) (*events.Found, error) {
 	if f.ref = *ref; ref.MessageID == "gone" {
 		return nil, nil
 	}
-	found := timeline.Found{Listed: f.event, Groups: []timeline.GroupState{{Group: 2, Standing: timeline.Acked}, {Group: 1, Standing: timeline.Unsettled}, {Group: 3}, {Group: 4, Standing: timeline.Retried, Failures: 2, NextMS: 50}}}
+	found := timeline.Found{Listed: f.event, Groups: []timeline.GroupState{{Group: 2, DeliveryState: timeline.Acked}, {Group: 1, DeliveryState: timeline.Unsettled}, {Group: 3}, {Group: 4, DeliveryState: timeline.Retried, Failures: 2, NextMS: 50}}}
 	return &events.Found{
 		Found: found, Names: map[base.GroupID]string{1: "a", 2: "b", 4: "c"},
 		Flights: []wire.Flight{{Group: 1, SinceMS: 20, UntilMS: 30}, {Group: 2, SinceMS: 20}},
@@ -65,8 +65,8 @@ func (f *table) List(_ context.Context, _ string, _ *base.Partition, from events
 	return found([]timeline.Listed{f.event}, events.Mark{Topic: 4, Place: timeline.Place{DueMS: 9, Partition: 3, Seq: 8}})
 }
 
-func serveFuture(t *testing.T, f Future) almanacv1.EventsClient {
-	return almanacv1.NewEventsClient(dial(t, New(with(&routes{}, Options{Node: node{}, Future: f}))))
+func serveFuture(t *testing.T, f Timeline) almanacv1.EventsClient {
+	return almanacv1.NewEventsClient(dial(t, New(with(&routes{}, Options{Node: node{}, Timeline: f}))))
 }
 
 func TestGetEvent(t *testing.T) {

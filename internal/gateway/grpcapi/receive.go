@@ -146,8 +146,8 @@ func (s *Server) receive(ctx context.Context, r *almanacv1.ReceiveRequest) (*alm
 
 // collect waits for deliveries to a member. Those that it returns are with the client from then on.
 func (s *Server) collect(ctx context.Context, member *receiver, most int, wait time.Duration) (batch []wire.Delivery, err error) {
-	member.Ask(most)
-	defer member.Ask(0)
+	member.SetDemand(most)
+	defer member.SetDemand(0)
 	size, until := 0, time.Now().Add(wait)
 	for len(batch) < most && size < deliveriesBytes {
 		waiting, cancel := context.WithDeadline(ctx, until)

@@ -84,7 +84,7 @@ func (f *falls) Follow(_ context.Context, _ string, from events.Mark, r events.R
 // Whoever follows a topic first gets a token, then each event in a piece of its own, whose token goes on behind it.
 func TestFollow(t *testing.T) {
 	f := &falls{}
-	s := New(with(&routes{}, Options{Node: node{}, Future: f}))
+	s := New(with(&routes{}, Options{Node: node{}, Timeline: f}))
 	client := almanacv1.NewEventsClient(dial(t, s))
 	stream, err := client.Replay(testContext(t), &almanacv1.EventsReplayRequest{Topic: "t", Follow: true})
 	if err != nil {

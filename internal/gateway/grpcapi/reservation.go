@@ -25,14 +25,14 @@ func (s *Server) turn(ctx context.Context, r *almanacv1.TurnRequest) (*almanacv1
 		return nil, err
 	}
 	if r.GetEnd() {
-		return &almanacv1.TurnResponse{}, s.keys.EndTurn(ctx, turn)
+		return &almanacv1.TurnResponse{}, s.keys.ReleaseReservation(ctx, turn)
 	}
-	at, err := s.keys.Turn(ctx, turn)
+	at, err := s.keys.Reserve(ctx, turn)
 	return &almanacv1.TurnResponse{Snapshot: uint64(at)}, err
 }
 
 // turnOf converts a request for a turn.
-func (s *Server) turnOf(ctx context.Context, r *almanacv1.TurnRequest) (*txn.Turn, error) {
+func (s *Server) turnOf(ctx context.Context, r *almanacv1.TurnRequest) (*txn.Reservation, error) {
 	by, err := tryOf(r.GetRequestId())
 	if err != nil {
 		return nil, err
@@ -53,7 +53,7 @@ func (s *Server) turnOf(ctx context.Context, r *almanacv1.TurnRequest) (*txn.Tur
 		return nil, fault.New(fault.Invalid, "snapshot %d is no revision at which a transaction can have read", r.GetSnapshot()).
 			WithRemedy("use the one that Begin returned")
 	}
-	turn := &txn.Turn{First: first.Request, Request: by.Request, Snapshot: base.Timestamp(r.GetSnapshot())}
+	turn := &txn.Reservation{First: first.Request, Request: by.Request, Snapshot: base.Timestamp(r.GetSnapshot())}
 	if turn.Spans, err = s.spans(ctx, r.GetSpans()); err == nil {
 		turn.Reads, err = s.readSet(ctx, r.GetReads(), turn.Snapshot)
 	}

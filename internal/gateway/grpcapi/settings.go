@@ -27,7 +27,7 @@ func (s *clusterServer) Set(ctx context.Context, r *almanacv1.SetRequest) (*alma
 }
 
 func (s *clusterServer) settings(ctx context.Context, ask *wire.PlacementRequest) (list []*almanacv1.Setting, err error) {
-	reply, err := s.catalogue.AskPlacement(ctx, ask)
+	reply, err := s.catalogue.CallPlacement(ctx, ask)
 	if err != nil {
 		return nil, s.status(err)
 	}

@@ -42,7 +42,7 @@ const heldCalls = 64
 type kvStream struct {
 	kv     *kvServer
 	stream almanacv1.KV_StreamServer
-	intake *admission.Intake // this stream's share of the node's memory for requests
+	intake *admission.MemoryLimiter // this stream's share of the node's memory for requests
 	work   chan *almanacv1.StreamCall
 	most   int // largest reply that the client takes, in bytes
 
@@ -436,7 +436,7 @@ func (s *kvServer) answer(ctx context.Context, admitted *admission.Call, call *a
 		reply.Response = &almanacv1.StreamReply_Begin{Begin: resp}
 	case *almanacv1.StreamCall_Commit:
 		var resp *almanacv1.CommitResponse
-		resp, err = s.update(ctx, r.Commit)
+		resp, err = s.commitTxn(ctx, r.Commit)
 		reply.Response = &almanacv1.StreamReply_Commit{Commit: resp}
 	case *almanacv1.StreamCall_Turn:
 		var resp *almanacv1.TurnResponse

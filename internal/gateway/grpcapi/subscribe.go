@@ -70,7 +70,7 @@ func (s *eventsServer) Subscribe(stream almanacv1.Events_SubscribeServer) error 
 	c := &subscriber{server: s, stream: stream, sub: sub, tells: open.GetTellsTaken(), takes: most}
 	c.held.limit = s.limits.Credits
 	if !c.tells {
-		sub.Silent()
+		sub.AssumeTaken()
 	}
 	defer c.end()
 	return s.status(c.run(open.GetCredits()))

@@ -26,7 +26,7 @@ func (s *transactionsServer) Begin(ctx context.Context, _ *almanacv1.BeginReques
 
 // Commit implements almanacv1.TransactionsServer.
 func (s *transactionsServer) Commit(ctx context.Context, r *almanacv1.CommitRequest) (*almanacv1.CommitResponse, error) {
-	resp, err := s.update(ctx, r)
+	resp, err := s.commitTxn(ctx, r)
 	return resp, s.status(err)
 }
 
@@ -35,7 +35,7 @@ func (s *Server) begin(ctx context.Context) (*almanacv1.BeginResponse, error) {
 	return &almanacv1.BeginResponse{Snapshot: uint64(snapshot)}, err
 }
 
-func (s *Server) update(ctx context.Context, r *almanacv1.CommitRequest) (*almanacv1.CommitResponse, error) {
+func (s *Server) commitTxn(ctx context.Context, r *almanacv1.CommitRequest) (*almanacv1.CommitResponse, error) {
 	by, err := tryOf(r.RequestId)
 	if err != nil {
 		return nil, err
@@ -44,7 +44,7 @@ func (s *Server) update(ctx context.Context, r *almanacv1.CommitRequest) (*alman
 		return nil, err
 	}
 	u, acts, err := s.updateOf(ctx, r)
-	if kind := fault.KindOf(err); by.Again && (kind == fault.Conflict || kind == fault.NotFound) {
+	if kind := fault.KindOf(err); by.IsRetry && (kind == fault.Conflict || kind == fault.NotFound) {
 		return nil, undecidable(err)
 	}
 	if err != nil {
@@ -52,19 +52,19 @@ func (s *Server) update(ctx context.Context, r *almanacv1.CommitRequest) (*alman
 	}
 	resp := &almanacv1.CommitResponse{}
 	commit := func(items []timeline.Item) error {
-		revision, err := s.keys.Update(ctx, by, u, items)
+		revision, err := s.keys.Commit(ctx, by, u, items)
 		resp.Revision = uint64(revision)
 		return err
 	}
 	if len(acts) == 0 {
 		return resp, commit(nil)
 	}
-	all := make([]events.Act, len(acts))
+	all := make([]events.Op, len(acts))
 	for i := range acts {
-		all[i] = acts[i].Act
+		all[i] = acts[i].Op
 	}
-	err = s.events.Transact(ctx, by.Request, all, commit)
-	if by.Again && fault.KindOf(err) == fault.NotFound {
+	err = s.events.WithTxnItems(ctx, by.Request, all, commit)
+	if by.IsRetry && fault.KindOf(err) == fault.NotFound {
 		return nil, undecidable(err)
 	}
 	return resp, refused(acts, err)

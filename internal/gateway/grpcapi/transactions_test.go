@@ -93,7 +93,7 @@ func TestCommitOfEvents(t *testing.T) {
 				t.Errorf("%d writes and %d items", len(u.Writes), len(items))
 			}
 			f := fault.New(fault.ItemRefused, "no")
-			f.Item = &fault.Item{Index: uint32(index), Answer: 4, Why: fault.TooLarge}
+			f.Item = &fault.Item{Index: uint32(index), Result: 4, Reason: fault.TooLarge}
 			return 0, f
 		}
 		_, err := txns.Commit(testContext(t), all)

@@ -17,7 +17,7 @@ import (
 
 // act is an item of a transaction that is about events.
 type act struct {
-	events.Act
+	events.Op
 	item int                // its number in the request
 	name func(uint8) string // of what the plain call answers
 }
@@ -33,7 +33,7 @@ func (s *Server) act(ctx context.Context, number int, item *almanacv1.TxnItem) (
 		r := o.Publish
 		b := events.Batch{Atomic: true}
 		err = s.newEvents(ctx, r, &b)
-		a.Act = events.Act{Topic: r.GetTopic(), Publish: b.Events, Partition: r.Partition}
+		a.Op = events.Op{Topic: r.GetTopic(), Publish: b.Events, Partition: r.Partition}
 		a.name = func(n uint8) string { return almanacv1.PublishOutcome(n).String() }
 	case *almanacv1.TxnItem_Cancel:
 		a.Topic, a.name, a.IfPending = o.Cancel.GetTopic(), eventAnswer, item.GetIfPending()
@@ -128,9 +128,9 @@ func refused(acts []act, err error) error {
 			n -= acts[i].Len()
 			continue
 		}
-		item := &almanacv1.RefusedItem{Item: uint32(acts[i].item), Event: uint32(n), Answer: acts[i].name(why.Item.Answer), LastSequence: why.Item.LastSeq}
-		if why.Item.Why != 0 {
-			item.Reason = why.Item.Why.String()
+		item := &almanacv1.RefusedItem{Item: uint32(acts[i].item), Event: uint32(n), Answer: acts[i].name(why.Item.Result), LastSequence: why.Item.LastSeq}
+		if why.Item.Reason != 0 {
+			item.Reason = why.Item.Reason.String()
 		}
 		named := *why
 		named.Text = fmt.Sprintf("event %s of topic %s: %s", acts[i].event(n), acts[i].Topic, why.Text)

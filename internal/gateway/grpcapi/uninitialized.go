@@ -17,17 +17,17 @@ import (
 type Uninitialized struct {
 	// Node describes this node; it may be nil. Set it before you call Register.
 	Node Node
-	// Guard judges the calls that are answered. Set it before you call Register; else everybody may make them.
-	Guard *auth.Guard
+	// Authorizer judges the calls that are answered. Set it before you call Register; else everybody may make them.
+	Authorizer *auth.Authorizer
 
-	formation Formation
+	formation Bootstrapper
 	address   string
 }
 
 // NewUninitialized returns a server. The remedies in its errors mention address, the node's client
 // address.
-func NewUninitialized(f Formation, address string) *Uninitialized {
-	return &Uninitialized{formation: f, address: address, Guard: auth.New(auth.Options{})}
+func NewUninitialized(f Bootstrapper, address string) *Uninitialized {
+	return &Uninitialized{formation: f, address: address, Authorizer: auth.New(auth.Options{})}
 }
 
 // Register adds every service of the API to r.
@@ -56,7 +56,7 @@ func (u *Uninitialized) Register(r grpc.ServiceRegistrar) {
 	for i := range cluster.Streams {
 		cluster.Streams[i].Handler = func(any, grpc.ServerStream) error { return u.refusal() }
 	}
-	r = &auth.Registrar{ServiceRegistrar: r, Guard: u.Guard, Rules: rules, AuditFields: auditFields, Status: u.Status}
+	r = &auth.Registrar{ServiceRegistrar: r, Authorizer: u.Authorizer, Rules: rules, AuditFields: auditFields, Status: u.Status}
 	r.RegisterService(&cluster, &lonelyCluster{u: u})
 }
 
@@ -69,10 +69,10 @@ func (u *Uninitialized) fault() *fault.Error {
 		WithRemedy("form one: almanac init --endpoints %s; or join one: almanac cluster join PEER --endpoints %s", u.address, u.address)
 }
 
-// Refuse answers calls of services that are not registered; use it with
+// Reject answers calls of services that are not registered; use it with
 // grpc.UnknownServiceHandler. Clients of other APIs, such as etcd's, show only the message, so
 // the message includes the remedy.
-func (u *Uninitialized) Refuse(any, grpc.ServerStream) error {
+func (u *Uninitialized) Reject(any, grpc.ServerStream) error {
 	f := u.fault()
 	f.Text += "; " + f.Remedy
 	return (*Server)(nil).status(f)
@@ -113,7 +113,7 @@ func (c *lonelyCluster) Overview(ctx context.Context, _ *almanacv1.OverviewReque
 	return &almanacv1.OverviewResponse{Status: status, Problems: []*almanacv1.Problem{{Text: status.Problems[0]}}}, err
 }
 
-func initCluster(ctx context.Context, f Formation, s *Server) (*almanacv1.InitResponse, error) {
+func initCluster(ctx context.Context, f Bootstrapper, s *Server) (*almanacv1.InitResponse, error) {
 	cluster, node, err := f.Init(ctx)
 	if err != nil {
 		return nil, s.status(err)
@@ -121,7 +121,7 @@ func initCluster(ctx context.Context, f Formation, s *Server) (*almanacv1.InitRe
 	return &almanacv1.InitResponse{ClusterId: cluster.String(), NodeId: uint64(node)}, nil
 }
 
-func joinCluster(ctx context.Context, f Formation, r *almanacv1.JoinRequest, s *Server) (*almanacv1.JoinResponse, error) {
+func joinCluster(ctx context.Context, f Bootstrapper, r *almanacv1.JoinRequest, s *Server) (*almanacv1.JoinResponse, error) {
 	cluster, node, err := f.Join(ctx, r.Peers)
 	if err != nil {
 		return nil, s.status(err)

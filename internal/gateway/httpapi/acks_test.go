@@ -65,7 +65,7 @@ func TestAcksFailIfEveryItemFails(t *testing.T) {
 }
 
 func TestAcksCountItemsAgainstMemoryBudget(t *testing.T) {
-	s, _ := eventsServer(Options{Intake: &admission.Intake{Bytes: admission.NewPool(1 << 20)}})
+	s, _ := eventsServer(Options{MemoryLimiter: &admission.MemoryLimiter{Bytes: admission.NewPool(1 << 20)}})
 	if a := do(t, s, "POST", acksPath, strings.Repeat("x\n", 10_000)); a.StatusCode != 413 {
 		t.Errorf("status %d with a response of %d bytes", a.StatusCode, len(a.body))
 	}

@@ -50,7 +50,7 @@ func (x *exchange) bodyUpTo(limit int64, tooLarge func() error) ([]byte, error) 
 		b.Grow(int(max(size, 0)) + bytes.MinRead)
 	}
 	for read := int64(0); ; {
-		_ = x.control.SetReadDeadline(time.Now().Add(x.opts.Patience))
+		_ = x.control.SetReadDeadline(time.Now().Add(x.opts.MaxWait))
 		keep, to := max(size, read) <= limit, io.Discard
 		if keep {
 			to = &b
@@ -88,7 +88,7 @@ func (x *exchange) answer(contentType string, status int, body []byte) {
 // Write implements io.Writer. It sends a part of the answer's body.
 func (x *exchange) Write(b []byte) (sent int, err error) {
 	for sent < len(b) && err == nil {
-		_ = x.control.SetWriteDeadline(time.Now().Add(x.opts.Patience))
+		_ = x.control.SetWriteDeadline(time.Now().Add(x.opts.MaxWait))
 		var n int
 		n, err = x.w.Write(b[sent:min(sent+piece, len(b))])
 		sent, x.began = sent+n, true

@@ -30,8 +30,8 @@ import (
 type Options struct {
 	// Node is this node's id, which answers about keys tell; 0 if it has none yet.
 	Node base.NodeID
-	// Intake admits calls.
-	Intake *admission.Intake
+	// MemoryLimiter admits calls.
+	MemoryLimiter *admission.MemoryLimiter
 	// Status converts a fault into the status of a call. It leaves other errors unchanged.
 	Status func(context.Context, error) error
 	// Unary is called around the handlers.
@@ -47,8 +47,8 @@ type Options struct {
 	// RequestBytes and PayloadBytes are the limits that the services enforce for a request and for
 	// an event's payload. The server does not keep a body that exceeds them. 0 means maxBody.
 	RequestBytes, PayloadBytes int
-	// Patience is how long a client may send nothing of its request, or take nothing of its answer.
-	Patience time.Duration
+	// MaxWait is how long a client may send nothing of its request, or take nothing of its answer.
+	MaxWait time.Duration
 }
 
 // Server serves the registered services. It is safe for concurrent use once they are registered.
@@ -122,7 +122,7 @@ func (s *Server) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	if err := x.admitted(serve); err != nil {
 		fail(err)
 	}
-	_ = x.control.SetWriteDeadline(time.Now().Add(s.opts.Patience)) // for what is still in buffers
+	_ = x.control.SetWriteDeadline(time.Now().Add(s.opts.MaxWait)) // for what is still in buffers
 }
 
 // overviewPath is where curl gets what the dashboard shows first.
@@ -168,7 +168,7 @@ func (x *exchange) admitted(serve func() error) error {
 	defer cancel()
 	defer context.AfterFunc(x.ending, cancel)()
 	var err error
-	if x.memory, err = x.opts.Intake.Enter(); err != nil {
+	if x.memory, err = x.opts.MemoryLimiter.Enter(); err != nil {
 		return err
 	}
 	defer x.memory.Leave()

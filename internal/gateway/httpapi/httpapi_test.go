@@ -113,12 +113,12 @@ func newServer(s *store, o Options) *Server {
 	if s.values == nil {
 		s.values = make(map[string]string)
 	}
-	o.Status, o.Patience = toStatus, max(o.Patience, time.Minute)
+	o.Status, o.MaxWait = toStatus, max(o.MaxWait, time.Minute)
 	o.Unary = func(ctx context.Context, req any, _ *grpc.UnaryServerInfo, handle grpc.UnaryHandler) (any, error) {
 		return handle(ctx, req)
 	}
-	if o.Intake == nil {
-		o.Intake = &admission.Intake{}
+	if o.MemoryLimiter == nil {
+		o.MemoryLimiter = &admission.MemoryLimiter{}
 	}
 	server := New(o)
 	almanacv1.RegisterKVServer(server, s)
@@ -244,8 +244,8 @@ func TestStopCancels(t *testing.T) {
 
 // Bodies take memory as they come, and give it back with the answer.
 func TestMemory(t *testing.T) {
-	intake := &admission.Intake{Bytes: admission.NewPool(1 << 20)}
-	s := newServer(&store{}, Options{Intake: intake})
+	intake := &admission.MemoryLimiter{Bytes: admission.NewPool(1 << 20)}
+	s := newServer(&store{}, Options{MemoryLimiter: intake})
 	do(t, s, "PUT", "/v1/kv/default/k", strings.Repeat("v", 100<<10)).wants(t, 204, "")
 	do(t, s, "PUT", "/v1/kv/default/k", strings.Repeat("v", 1<<20)).wants(t, 413, "--memory")
 	if used := intake.Bytes.Used(); used != 0 {
@@ -296,7 +296,7 @@ func TestClientsThatStop(t *testing.T) {
 	ended := make(chan struct{}, 2)
 	kv := &store{values: map[string]string{"k": strings.Repeat("v", 30<<20)}}
 	s := newServer(kv, Options{})
-	s.opts.Patience = 50 * time.Millisecond
+	s.opts.MaxWait = 50 * time.Millisecond
 	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		s.ServeHTTP(w, r)
 		ended <- struct{}{}

@@ -71,7 +71,7 @@ func TestPoolHoldsUnderContention(t *testing.T) {
 func TestGatesBoundTheWait(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		refused := 0
-		g := &Gates{Inside: 2, Waiting: 3, Patience: time.Second, Refused: func() { refused++ }}
+		g := &RangeLimiter{MaxInFlight: 2, MaxWaiting: 3, MaxWait: time.Second, OnReject: func() { refused++ }}
 		ctx := context.Background()
 		for range 2 {
 			if err := g.Enter(ctx, 7); err != nil {
@@ -134,7 +134,7 @@ func TestGatesWaitForARangeThatStandsStill(t *testing.T) {
 	} {
 		t.Run(tc.name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				g := &Gates{Inside: 1, Waiting: 2, Patience: 200 * time.Millisecond, Standstill: time.Second}
+				g := &RangeLimiter{MaxInFlight: 1, MaxWaiting: 2, MaxWait: 200 * time.Millisecond, StallGrace: time.Second}
 				_ = g.Enter(t.Context(), 7)
 				began := time.Now()
 				if tc.answers > 0 {
@@ -155,7 +155,7 @@ func TestGatesWaitForARangeThatStandsStill(t *testing.T) {
 
 func TestGatesLetTheCallerGo(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		g := &Gates{Inside: 1, Waiting: 1, Patience: time.Hour}
+		g := &RangeLimiter{MaxInFlight: 1, MaxWaiting: 1, MaxWait: time.Hour}
 		_ = g.Enter(context.Background(), 1)
 		ctx, cancel := context.WithCancel(context.Background())
 		done := make(chan error)
@@ -190,10 +190,10 @@ func (s *kv) Get(ctx context.Context, r *almanacv1.GetRequest) (*almanacv1.GetRe
 	return &almanacv1.GetResponse{}, nil
 }
 
-func serve(t *testing.T, in *Intake, impl *kv, unary grpc.UnaryServerInterceptor) (almanacv1.KVClient, *grpc.Server) {
+func serve(t *testing.T, in *MemoryLimiter, impl *kv, unary grpc.UnaryServerInterceptor) (almanacv1.KVClient, *grpc.Server) {
 	l := bufconn.Listen(1 << 20)
 	s := grpc.NewServer(grpc.MaxRecvMsgSize(64 << 20))
-	almanacv1.RegisterKVServer(&Registrar{Server: s, Intake: in, Unary: unary, Status: func(_ context.Context, err error) error {
+	almanacv1.RegisterKVServer(&Registrar{Server: s, MemoryLimiter: in, Unary: unary, Status: func(_ context.Context, err error) error {
 		return status.Error(codes.ResourceExhausted, fault.KindOf(err).String()+": "+err.Error())
 	}}, impl)
 	go func() { _ = s.Serve(l) }()
@@ -210,7 +210,7 @@ func serve(t *testing.T, in *Intake, impl *kv, unary grpc.UnaryServerInterceptor
 // For clients, a unary method behind a Registrar works as usual. Its calls take memory from the
 // share and return it.
 func TestUnaryCallsHoldAndReturn(t *testing.T) {
-	in := &Intake{Bytes: NewPool(1 << 20), Streams: NewPool(1 << 20)}
+	in := &MemoryLimiter{Bytes: NewPool(1 << 20), Streams: NewPool(1 << 20)}
 	around := make(chan string, 1000)
 	impl := &kv{hold: make(chan struct{})}
 	c, server := serve(t, in, impl, func(ctx context.Context, req any, info *grpc.UnaryServerInfo, next grpc.UnaryHandler) (any, error) {
@@ -261,7 +261,7 @@ func TestUnaryCallsHoldAndReturn(t *testing.T) {
 // The calls of one stream use at most three quarters of the share together and leave the rest
 // to others.
 func TestStreamsHoldTheirPart(t *testing.T) {
-	in := &Intake{Bytes: NewPool(1000)}
+	in := &MemoryLimiter{Bytes: NewPool(1000)}
 	stream := in.Part()
 	first, second, other := stream.Begin(), stream.Begin(), in.Begin()
 	if err := first.Hold(600); err != nil {
@@ -285,12 +285,12 @@ func TestStreamsHoldTheirPart(t *testing.T) {
 }
 
 func TestCallsWithoutAnIntakeAreUnbounded(t *testing.T) {
-	c := (&Intake{}).Begin()
+	c := (&MemoryLimiter{}).Begin()
 	if err := errors.Join(c.Hold(1<<40), Hold(context.Background(), 1<<40)); err != nil {
 		t.Fatal(err)
 	}
 	c.Leave()
-	var none *Intake
+	var none *MemoryLimiter
 	if err := none.Begin().Hold(1 << 40); err != nil {
 		t.Fatal(err)
 	}

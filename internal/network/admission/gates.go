@@ -10,21 +10,21 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 )
 
-// Gates limit how many requests of this node are in each range at the same time. The others
+// RangeLimiter limit how many requests of this node are in each range at the same time. The others
 // wait, first come, first served. Gates refuse a request that would have to wait too long. So
 // requests are answered in bounded time even under overload, and a range that does not answer
 // delays only its own requests. They are safe for concurrent use.
-type Gates struct {
-	// Inside is the largest number of requests in a range. 0 means no limit.
-	Inside int
-	// Waiting is the largest number of requests that wait for a range.
-	Waiting int
-	// Patience is how long a request may wait. If no request leaves the range, the range is not
+type RangeLimiter struct {
+	// MaxInFlight is the largest number of requests in a range. 0 means no limit.
+	MaxInFlight int
+	// MaxWaiting is the largest number of requests that wait for a range.
+	MaxWaiting int
+	// MaxWait is how long a request may wait. If no request leaves the range, the range is not
 	// overloaded: probably its orderer is changing. Such time counts against Patience only
 	// after it has lasted for Standstill.
-	Patience, Standstill time.Duration
+	MaxWait, StallGrace time.Duration
 	// Refused, if set, is called for each refused request.
-	Refused func()
+	OnReject func()
 
 	mu     sync.Mutex
 	ranges map[base.RangeID]*gate
@@ -39,18 +39,18 @@ type gate struct {
 
 // Enter waits until a request may go to a range. If it returns nil, the caller must call Leave.
 // Otherwise the error is Busy or Cancelled.
-func (g *Gates) Enter(ctx context.Context, r base.RangeID) error {
-	if g.Inside == 0 {
+func (g *RangeLimiter) Enter(ctx context.Context, r base.RangeID) error {
+	if g.MaxInFlight == 0 {
 		return nil
 	}
 	g.mu.Lock()
 	q := g.of(r)
-	if q.inside < g.Inside {
+	if q.inside < g.MaxInFlight {
 		q.inside++
 		g.mu.Unlock()
 		return nil
 	}
-	if q.queue.Len() >= g.Waiting {
+	if q.queue.Len() >= g.MaxWaiting {
 		g.mu.Unlock()
 		return g.refuse(r)
 	}
@@ -62,14 +62,14 @@ func (g *Gates) Enter(ctx context.Context, r base.RangeID) error {
 
 // TryEnter does the same as Enter without waiting. It returns false if the request would have
 // to wait.
-func (g *Gates) TryEnter(r base.RangeID) bool {
-	if g.Inside == 0 {
+func (g *RangeLimiter) TryEnter(r base.RangeID) bool {
+	if g.MaxInFlight == 0 {
 		return true
 	}
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	q := g.of(r)
-	if q.inside >= g.Inside {
+	if q.inside >= g.MaxInFlight {
 		return false
 	}
 	q.inside++
@@ -77,7 +77,7 @@ func (g *Gates) TryEnter(r base.RangeID) bool {
 }
 
 // of returns the gate of a range. mu is held, and the caller must then enter or wait.
-func (g *Gates) of(r base.RangeID) *gate {
+func (g *RangeLimiter) of(r base.RangeID) *gate {
 	q := g.ranges[r]
 	if q == nil {
 		if g.ranges == nil {
@@ -89,9 +89,9 @@ func (g *Gates) of(r base.RangeID) *gate {
 	return q
 }
 
-func (g *Gates) wait(ctx context.Context, r base.RangeID, q *gate, place *list.Element, turn chan struct{}) error {
+func (g *RangeLimiter) wait(ctx context.Context, r base.RangeID, q *gate, place *list.Element, turn chan struct{}) error {
 	const looks = 4 // how often it checks for progress within Patience
-	look := time.NewTicker(max(1, g.Patience/looks))
+	look := time.NewTicker(max(1, g.MaxWait/looks))
 	defer look.Stop()
 	left, stood := g.left(q), time.Duration(0)
 	for spent := 0; spent < looks && ctx.Err() == nil; {
@@ -101,11 +101,11 @@ func (g *Gates) wait(ctx context.Context, r base.RangeID, q *gate, place *list.E
 		case <-look.C:
 		case <-ctx.Done():
 		}
-		if now := g.left(q); now != left || stood >= g.Standstill {
+		if now := g.left(q); now != left || stood >= g.StallGrace {
 			left = now
 			spent++
 		} else {
-			stood += g.Patience / looks
+			stood += g.MaxWait / looks
 		}
 	}
 	g.mu.Lock()
@@ -123,23 +123,23 @@ func (g *Gates) wait(ctx context.Context, r base.RangeID, q *gate, place *list.E
 }
 
 // left returns the number of requests that have left a range.
-func (g *Gates) left(q *gate) uint64 {
+func (g *RangeLimiter) left(q *gate) uint64 {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	return q.left
 }
 
-func (g *Gates) refuse(r base.RangeID) error {
-	if g.Refused != nil {
-		g.Refused()
+func (g *RangeLimiter) refuse(r base.RangeID) error {
+	if g.OnReject != nil {
+		g.OnReject()
 	}
 	return fault.New(fault.Busy, "range %d gets more requests than it can answer", r).OnRange(r).
 		WithRemedy("back off and try again")
 }
 
 // Leave lets the next request in. Call it once for each Enter that returned nil.
-func (g *Gates) Leave(r base.RangeID) {
-	if g.Inside == 0 {
+func (g *RangeLimiter) Leave(r base.RangeID) {
+	if g.MaxInFlight == 0 {
 		return
 	}
 	g.mu.Lock()

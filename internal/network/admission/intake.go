@@ -12,26 +12,26 @@ import (
 // stack, and the buffers of its stream.
 const callBytes = 8 << 10
 
-// Intake limits how much memory the calls of clients use: for their messages, and for their
+// MemoryLimiter limits how much memory the calls of clients use: for their messages, and for their
 // answers until they are sent. It is safe for concurrent use.
-type Intake struct {
+type MemoryLimiter struct {
 	// Bytes is the share of memory for calls. nil means no limit.
 	Bytes *Pool
 	// Streams is the share of memory for open streams. nil means no limit.
 	Streams *Pool
 	// Refused, if set, is called for each refused call.
-	Refused func()
+	OnReject func()
 
 	part *Pool // part of Bytes that these calls may use together; nil means all of it
 }
 
 // Part returns an intake for the calls of one stream. Together they may use as much as a single
 // call. So a client that does not read its answers cannot use up all memory.
-func (in *Intake) Part() *Intake {
+func (in *MemoryLimiter) Part() *MemoryLimiter {
 	if in.Bytes == nil {
 		return in
 	}
-	return &Intake{Bytes: in.Bytes, Streams: in.Streams, Refused: in.Refused, part: NewPool(most(in.Bytes))}
+	return &MemoryLimiter{Bytes: in.Bytes, Streams: in.Streams, OnReject: in.OnReject, part: NewPool(most(in.Bytes))}
 }
 
 // most returns how much of a share one call, or all calls of a stream, may use. Large answers
@@ -40,12 +40,12 @@ func most(p *Pool) int64 { return p.Limit() / 4 * 3 }
 
 // Call is the memory that one call uses. It is safe for concurrent use until Leave.
 type Call struct {
-	in   *Intake
+	in   *MemoryLimiter
 	held atomic.Int64
 }
 
 // Enter starts a call before its message is received. The error is Busy.
-func (in *Intake) Enter() (*Call, error) {
+func (in *MemoryLimiter) Enter() (*Call, error) {
 	c := &Call{in: in}
 	if err := c.Hold(callBytes); err != nil {
 		return nil, err
@@ -55,7 +55,7 @@ func (in *Intake) Enter() (*Call, error) {
 
 // begun returns how many calls of a connection may be waiting for their message. Together they
 // use at most a quarter of the share.
-func (in *Intake) begun() int {
+func (in *MemoryLimiter) begun() int {
 	if in.Bytes == nil {
 		return math.MaxInt
 	}
@@ -63,7 +63,7 @@ func (in *Intake) begun() int {
 }
 
 // Begin starts a call that was admitted elsewhere.
-func (in *Intake) Begin() *Call { return &Call{in: in} }
+func (in *MemoryLimiter) Begin() *Call { return &Call{in: in} }
 
 // Hold takes n more bytes for the call. The error is Busy, or TooLarge if one call may not use
 // that much.
@@ -85,8 +85,8 @@ func (c *Call) Hold(n int) error {
 	if !p.Take(n) {
 		c.held.Add(-int64(n))
 		c.in.part.Put(n)
-		if c.in.Refused != nil {
-			c.in.Refused()
+		if c.in.OnReject != nil {
+			c.in.OnReject()
 		}
 		return fault.New(fault.Busy, "the memory of this node that is for requests is used up").
 			WithRemedy("back off and try again, or give the node more memory with --memory")

@@ -18,8 +18,8 @@ const streamBytes = 32 << 10
 // Registrar registers services whose calls take their memory from an Intake. A call takes it
 // before its message is received and returns it when its answer is sent.
 type Registrar struct {
-	Server grpc.ServiceRegistrar
-	Intake *Intake
+	Server        grpc.ServiceRegistrar
+	MemoryLimiter *MemoryLimiter
 	// Status converts a fault into the status of a call.
 	Status func(context.Context, error) error
 	// Unary, if set, is called around the handlers of unary methods.
@@ -61,13 +61,13 @@ func (r *Registrar) unary(method string, handle grpc.MethodHandler) grpc.StreamH
 		around = nil
 	}
 	return func(impl any, s grpc.ServerStream) error {
-		call, err := r.Intake.Enter()
+		call, err := r.MemoryLimiter.Enter()
 		if err != nil {
 			return r.Status(s.Context(), err)
 		}
 		defer call.Leave()
 		receive := func(m any) error {
-			if err := r.Waits.receive(s, r.Intake.begun(), m); err != nil {
+			if err := r.Waits.receive(s, r.MemoryLimiter.begun(), m); err != nil {
 				if fault.KindOf(err) == fault.Busy {
 					return r.Status(s.Context(), err)
 				}
@@ -93,11 +93,11 @@ func (r *Registrar) stream(handle grpc.StreamHandler) grpc.StreamHandler {
 			return r.Status(s.Context(), err)
 		}
 		defer leave()
-		if !r.Intake.Streams.Take(streamBytes) {
+		if !r.MemoryLimiter.Streams.Take(streamBytes) {
 			return r.Status(s.Context(), fault.New(fault.Busy, "the memory of this node that is for streams is used up").
 				WithRemedy("use fewer streams, or give the node more memory with --memory"))
 		}
-		defer r.Intake.Streams.Put(streamBytes)
+		defer r.MemoryLimiter.Streams.Put(streamBytes)
 		if r.Waits != nil {
 			s = &watchedStream{ServerStream: s, waits: r.Waits}
 		}
@@ -109,10 +109,10 @@ func (r *Registrar) stream(handle grpc.StreamHandler) grpc.StreamHandler {
 // for streams. The error is Busy. Otherwise the caller must call leave.
 func (r *Registrar) join(ctx context.Context) (leave func(), err error) {
 	p, ok := peer.FromContext(ctx)
-	if !ok || r.Intake.Streams == nil {
+	if !ok || r.MemoryLimiter.Streams == nil {
 		return func() {}, nil
 	}
-	most := max(int(r.Intake.Streams.Limit())/streamBytes/4, 1)
+	most := max(int(r.MemoryLimiter.Streams.Limit())/streamBytes/4, 1)
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if r.streams[p.Addr] >= most {

@@ -20,9 +20,9 @@ import (
 // connection, because gRPC has no other way to release queued messages. It is safe for
 // concurrent use.
 type Waits struct {
-	// Patience is how long a client may do nothing. Pressed applies instead while other
+	// MaxWait is how long a client may do nothing. Pressed applies instead while other
 	// requests are refused because memory is short.
-	Patience, Pressed time.Duration
+	MaxWait, Pressed time.Duration
 	// Now returns the time. It is required.
 	Now func() time.Time
 
@@ -96,7 +96,7 @@ func (w *Waits) Press() {
 // Sweep closes the connections of clients for which this node has waited too long.
 func (w *Waits) Sweep() {
 	now := w.Now()
-	calm := now.Add(-w.Patience).UnixNano()
+	calm := now.Add(-w.MaxWait).UnixNano()
 	before := calm
 	if w.pressed.Swap(false) {
 		before = now.Add(-w.Pressed).UnixNano()

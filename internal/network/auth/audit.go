@@ -14,12 +14,12 @@ import (
 )
 
 // refused tells the audit that a call was refused, if err says that its caller may not make it.
-func (g *Guard) refused(ctx context.Context, method string, needs []rbac.Grant, err error) {
+func (g *Authorizer) refused(ctx context.Context, method string, needs []rbac.Grant, err error) {
 	if g.opts.Audit == nil || !refuses(err) {
 		return
 	}
 	e := g.entry(ctx, method, audit.Refused)
-	if c, err := g.Who(ctx); err == nil {
+	if c, err := g.Authenticate(ctx); err == nil {
 		if i := slices.IndexFunc(needs, func(need rbac.Grant) bool { return c.May(need) != nil }); i >= 0 {
 			e.Needs = needs[i].String()
 		}
@@ -35,7 +35,7 @@ type AuditedCall struct {
 
 // BeginAudit identifies the caller of an authorized call. It must run before the call, which may
 // revoke the caller's own credentials. It returns nil unless the call needs manage or admin.
-func (g *Guard) BeginAudit(ctx context.Context, method string, needs []rbac.Grant) *AuditedCall {
+func (g *Authorizer) BeginAudit(ctx context.Context, method string, needs []rbac.Grant) *AuditedCall {
 	if g.opts.Audit == nil || !Audited(needs) {
 		return nil
 	}
@@ -65,7 +65,7 @@ func (c *AuditedCall) End(request any, allowed AuditFields, err error) {
 }
 
 // LoggedIn tells the audit that somebody has shown a password. err says why it does not prove the user; nil if it does.
-func (g *Guard) LoggedIn(ctx context.Context, method, user string, err error) {
+func (g *Authorizer) LoggedIn(ctx context.Context, method, user string, err error) {
 	if g.opts.Audit == nil {
 		return
 	}
@@ -86,10 +86,10 @@ func refuses(err error) bool {
 }
 
 // entry says who makes a call, and what became of it.
-func (g *Guard) entry(ctx context.Context, method, outcome string) audit.Entry {
+func (g *Authorizer) entry(ctx context.Context, method, outcome string) audit.Entry {
 	e := audit.Entry{Method: method, Outcome: outcome}
-	if c, err := g.Who(ctx); err == nil {
-		e.User, e.Proof = c.User, c.Proof
+	if c, err := g.Authenticate(ctx); err == nil {
+		e.User, e.Proof = c.User, c.Credential
 	} else {
 		e.User, e.Proof = rejectedCredentials(visitorOf(ctx))
 	}

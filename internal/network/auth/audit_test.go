@@ -60,8 +60,8 @@ func TestAuditDescribesRejectedCredentials(t *testing.T) {
 		w := newWorld(false)
 		w.opts.Audit = audit.New(&log, time.Now)
 		revoked := []*rbac.User{{Name: "ann", SinceMS: 2}}
-		w.Install(rbac.NewBook(rbac.Rules{On: true, Changes: 1}, revoked, nil, nil), w.mono)
-		if err := w.Judge(ctx, "call", Always(readsA), nil); err == nil || !strings.Contains(log.String(), want) {
+		w.Install(rbac.NewSnapshot(rbac.Rules{On: true, Changes: 1}, revoked, nil, nil), w.mono)
+		if err := w.Authorize(ctx, "call", Always(readsA), nil); err == nil || !strings.Contains(log.String(), want) {
 			t.Errorf("got %v and the line %s, want %s", err, &log, want)
 		}
 	}

@@ -23,8 +23,8 @@ type Options struct {
 	Mono func() clock.Mono
 	// OracleMS returns a time that the oracle has reached, in ms since 1970. The ends of proofs are compared with it.
 	OracleMS func() int64
-	// Lasts is how long rights count from the question on whose answer says that they are the latest ones.
-	Lasts time.Duration
+	// Validity is how long rights count from the question on whose answer says that they are the latest ones.
+	Validity time.Duration
 	// Closed says that access was on when this node last heard of it. Calls wait until the node hears of it again.
 	Closed bool
 	// Encrypted is set if the node accepts TLS connections. While access control is disabled, such a
@@ -34,8 +34,8 @@ type Options struct {
 	Audit *audit.Log
 }
 
-// Guard judges calls. It is safe for concurrent use.
-type Guard struct {
+// Authorizer judges calls. It is safe for concurrent use.
+type Authorizer struct {
 	opts    Options
 	open    atomic.Bool   // everybody may do everything
 	known   chan struct{} // closed once rights has records, complete or root's only
@@ -45,7 +45,7 @@ type Guard struct {
 
 // rights are what this node knows about who may do what.
 type rights struct {
-	book    *rbac.Book
+	book    *rbac.Snapshot
 	until   atomic.Int64 // a clock.Mono: from then on only root's rights count
 	callers sync.Map     // *rbac.Caller, by what proves him
 	// rootOnly is set if book holds only root's records, which were saved before the node restarted.
@@ -53,9 +53,9 @@ type rights struct {
 }
 
 // New returns a guard that lets everybody do everything until Install, unless o says that it is closed.
-func New(o Options) *Guard {
-	g := &Guard{opts: o, known: make(chan struct{})}
-	g.rights.Store(&rights{book: rbac.NewBook(rbac.Rules{}, nil, nil, nil)})
+func New(o Options) *Authorizer {
+	g := &Authorizer{opts: o, known: make(chan struct{})}
+	g.rights.Store(&rights{book: rbac.NewSnapshot(rbac.Rules{}, nil, nil, nil)})
 	if !o.Closed {
 		close(g.known)
 		g.open.Store(true)
@@ -64,7 +64,7 @@ func New(o Options) *Guard {
 }
 
 // Known says whether this node has heard of the rights, and which change of them it goes by.
-func (g *Guard) Known() (change uint64, known bool) {
+func (g *Authorizer) Known() (change uint64, known bool) {
 	if !g.hasRecords() {
 		return 0, false
 	}
@@ -73,7 +73,7 @@ func (g *Guard) Known() (change uint64, known bool) {
 }
 
 // hasRecords reports whether calls can be checked without waiting for records.
-func (g *Guard) hasRecords() bool {
+func (g *Authorizer) hasRecords() bool {
 	select {
 	case <-g.known:
 		return true
@@ -85,7 +85,7 @@ func (g *Guard) hasRecords() bool {
 // InstallRoot lets root in, by the result of rbac.Book.RootOnly, on a restarted node that cannot
 // reach a quorum. It does nothing if the guard already has records. It must not run concurrently
 // with Install.
-func (g *Guard) InstallRoot(b *rbac.Book) {
+func (g *Authorizer) InstallRoot(b *rbac.Snapshot) {
 	if !g.hasRecords() {
 		g.rights.Store(&rights{book: b, rootOnly: true})
 		close(g.known)
@@ -93,38 +93,38 @@ func (g *Guard) InstallRoot(b *rbac.Book) {
 }
 
 // Install goes by other rights from now on. They were the latest ones after the time asked.
-func (g *Guard) Install(b *rbac.Book, asked clock.Mono) {
+func (g *Authorizer) Install(b *rbac.Snapshot, asked clock.Mono) {
 	r := &rights{book: b}
-	r.until.Store(int64(asked.Add(g.opts.Lasts)))
+	r.until.Store(int64(asked.Add(g.opts.Validity)))
 	g.rights.Store(r)
 	g.open.Store(!b.Rules.On)
 	if !g.hasRecords() {
 		close(g.known)
 	}
-	g.JudgeStreams()
+	g.AuthorizeStreams()
 }
 
 // Confirm says that the rights of a change were the latest ones after the time asked.
-func (g *Guard) Confirm(change uint64, asked clock.Mono) {
+func (g *Authorizer) Confirm(change uint64, asked clock.Mono) {
 	if r := g.rights.Load(); r.book.Rules.Changes == change && !r.rootOnly {
-		r.until.Store(int64(asked.Add(g.opts.Lasts)))
+		r.until.Store(int64(asked.Add(g.opts.Validity)))
 	}
 }
 
 // Open says whether everybody may do everything: access is off.
-func (g *Guard) Open() bool { return g.open.Load() }
+func (g *Authorizer) Open() bool { return g.open.Load() }
 
-// Who returns who makes a call, whether access is on or not.
-func (g *Guard) Who(ctx context.Context) (*rbac.Caller, error) {
+// Authenticate returns who makes a call, whether access is on or not.
+func (g *Authorizer) Authenticate(ctx context.Context) (*rbac.Caller, error) {
 	return g.who(g.rights.Load(), visitorOf(ctx))
 }
 
 // Keeps says whether the caller could still administer the cluster, for as long as he likes, if these were the records.
-func (g *Guard) Keeps(ctx context.Context, b *rbac.Book) bool {
+func (g *Authorizer) Keeps(ctx context.Context, b *rbac.Snapshot) bool {
 	v := visitorOf(ctx)
 	if isLogin(v.token) { // it ends, but he can log in again
 		c, err := g.loggedIn(g.rights.Load().book, v.token)
-		return err == nil && b.Users[c.User] != nil && len(b.Users[c.User].Password) > 0 && b.Rights(c.User).Allow(rbac.OnCluster(rbac.Admin))
+		return err == nil && b.Users[c.User] != nil && len(b.Users[c.User].Password) > 0 && b.Permissions(c.User).Allow(rbac.OnCluster(rbac.Admin))
 	}
 	c, err := g.who(&rights{book: b}, v)
 	return err == nil && c.EndMS == 0 && c.May(rbac.OnCluster(rbac.Admin)) == nil
@@ -139,7 +139,7 @@ type found struct {
 type foundKey struct{}
 
 // Found returns a context for calls that have arrived together, so that the guard finds out only once who makes them.
-func (g *Guard) Found(ctx context.Context) context.Context {
+func (g *Authorizer) Found(ctx context.Context) context.Context {
 	c, err := g.Caller(ctx)
 	if c == nil && err == nil && !g.opts.Encrypted {
 		return ctx
@@ -148,7 +148,7 @@ func (g *Guard) Found(ctx context.Context) context.Context {
 }
 
 // Caller returns who makes a call; nil while access is off, because then everybody may do everything.
-func (g *Guard) Caller(ctx context.Context) (*rbac.Caller, error) {
+func (g *Authorizer) Caller(ctx context.Context) (*rbac.Caller, error) {
 	if f, ok := ctx.Value(foundKey{}).(*found); ok {
 		return f.caller, f.err
 	}
@@ -175,7 +175,7 @@ func (g *Guard) Caller(ctx context.Context) (*rbac.Caller, error) {
 }
 
 // await returns the records, and waits for them if the node has just started.
-func (g *Guard) await(ctx context.Context) (*rights, error) {
+func (g *Authorizer) await(ctx context.Context) (*rights, error) {
 	if !g.hasRecords() { // checked first, because waiting takes a lock that all calls would share
 		select {
 		case <-g.known:
@@ -189,7 +189,7 @@ func (g *Guard) await(ctx context.Context) (*rights, error) {
 
 // Records returns the records against which this node checks the credentials of a user. It needs no
 // quorum. The caller must not change them.
-func (g *Guard) Records(ctx context.Context, user string) (*rbac.Book, error) {
+func (g *Authorizer) Records(ctx context.Context, user string) (*rbac.Snapshot, error) {
 	r, err := g.await(ctx)
 	if err == nil && user != rbac.Root {
 		err = g.stale(r)
@@ -202,7 +202,7 @@ func (g *Guard) Records(ctx context.Context, user string) (*rbac.Book, error) {
 
 // requireCertificate rejects a TLS connection without a client certificate. While access control is
 // disabled, the handshake does that, but the connection may date from when it was enabled.
-func (g *Guard) requireCertificate(ctx context.Context) error {
+func (g *Authorizer) requireCertificate(ctx context.Context) error {
 	if !g.opts.Encrypted || !lacksCertificate(ctx) {
 		return nil
 	}
@@ -211,7 +211,7 @@ func (g *Guard) requireCertificate(ctx context.Context) error {
 }
 
 // valid refuses callers whose proof has ended, and all but root if this node has not heard of the rights for too long.
-func (g *Guard) valid(r *rights, c *rbac.Caller) error {
+func (g *Authorizer) valid(r *rights, c *rbac.Caller) error {
 	if c.EndMS != 0 && g.opts.OracleMS() >= c.EndMS {
 		return fault.New(fault.Unauthenticated, "the proof of user %s has ended", c.User).WithRemedy("use a new token")
 	}
@@ -222,7 +222,7 @@ func (g *Guard) valid(r *rights, c *rbac.Caller) error {
 }
 
 // stale returns an error if the records may have changed without this node's knowledge.
-func (g *Guard) stale(r *rights) error {
+func (g *Authorizer) stale(r *rights) error {
 	if r.rootOnly || g.opts.Mono() >= clock.Mono(r.until.Load()) && !plant.On(plant.RightsStale) {
 		return fault.New(fault.Unavailable, "this node has not heard for too long who may do what").
 			WithRemedy("see that a majority of the nodes runs: almanac cluster status; until then only root can use it")
@@ -230,8 +230,8 @@ func (g *Guard) stale(r *rights) error {
 	return nil
 }
 
-// Judge returns why a call may not be made; nil if it may. method is for the audit.
-func (g *Guard) Judge(ctx context.Context, method string, rule Rule, request any) error {
+// Authorize returns why a call may not be made; nil if it may. method is for the audit.
+func (g *Authorizer) Authorize(ctx context.Context, method string, rule Rule, request any) error {
 	if g.open.Load() && g.requireCertificate(ctx) == nil {
 		return nil
 	}
@@ -240,7 +240,7 @@ func (g *Guard) Judge(ctx context.Context, method string, rule Rule, request any
 }
 
 // judge is Judge. It also returns what the call needs, unless nobody wants to know that.
-func (g *Guard) judge(ctx context.Context, method string, rule Rule, request any) (needs []rbac.Grant, err error) {
+func (g *Authorizer) judge(ctx context.Context, method string, rule Rule, request any) (needs []rbac.Grant, err error) {
 	c, rejected := g.Caller(ctx)
 	if c == nil && rejected == nil && g.opts.Audit == nil {
 		return nil, nil
@@ -264,7 +264,7 @@ func (g *Guard) judge(ctx context.Context, method string, rule Rule, request any
 }
 
 // allow says why the caller lacks one of some grants; nil if he has them all.
-func (g *Guard) allow(ctx context.Context, needs []rbac.Grant) error {
+func (g *Authorizer) allow(ctx context.Context, needs []rbac.Grant) error {
 	c, err := g.Caller(ctx)
 	if err != nil || c == nil {
 		return err
@@ -273,6 +273,6 @@ func (g *Guard) allow(ctx context.Context, needs []rbac.Grant) error {
 }
 
 // May says whether the caller has a grant, for answers that show only what he may see.
-func (g *Guard) May(ctx context.Context, need rbac.Grant) bool {
+func (g *Authorizer) May(ctx context.Context, need rbac.Grant) bool {
 	return g.allow(ctx, []rbac.Grant{need}) == nil
 }

@@ -18,25 +18,25 @@ import (
 
 // world is a guard with clocks that the test moves.
 type world struct {
-	*Guard
+	*Authorizer
 	mono clock.Mono
 	ms   int64
 }
 
 func newWorld(closed bool) *world {
 	w := &world{mono: 1, ms: 1000}
-	w.Guard = New(Options{Mono: func() clock.Mono { return w.mono }, OracleMS: func() int64 { return w.ms }, Lasts: time.Minute, Closed: closed})
+	w.Authorizer = New(Options{Mono: func() clock.Mono { return w.mono }, OracleMS: func() int64 { return w.ms }, Validity: time.Minute, Closed: closed})
 	return w
 }
 
 // book returns the records of a user ann who may read a, and of root's token.
-func book(t *testing.T, change uint64, on bool) *rbac.Book {
+func book(t *testing.T, change uint64, on bool) *rbac.Snapshot {
 	t.Helper()
 	grants, err := rbac.ParseAll([]string{"read:shop/a"})
 	if err != nil {
 		t.Fatal(err)
 	}
-	return rbac.NewBook(rbac.Rules{On: on, Changes: change}, []*rbac.User{{Name: "ann", Grants: grants}}, nil, []*rbac.Token{
+	return rbac.NewSnapshot(rbac.Rules{On: on, Changes: change}, []*rbac.User{{Name: "ann", Grants: grants}}, nil, []*rbac.Token{
 		{Name: "ann's", User: "ann", Hash: sha256.Sum256([]byte("ann")), EndMS: 2000},
 		{Name: "root's", User: rbac.Root, Hash: sha256.Sum256([]byte("root"))},
 	})
@@ -57,7 +57,7 @@ func (w *world) wants(t *testing.T, token string, kind fault.Kind) {
 	if token != "" {
 		ctx = showing(token)
 	}
-	if err := w.Judge(ctx, "call", Always(readsA), nil); fault.KindOf(err) != kind {
+	if err := w.Authorize(ctx, "call", Always(readsA), nil); fault.KindOf(err) != kind {
 		t.Errorf("token %q: %v, want kind %v", token, err, kind)
 	}
 }
@@ -73,7 +73,7 @@ func TestOpenUntilAccessIsOn(t *testing.T) {
 	w.wants(t, "bad", fault.Unauthenticated)
 	w.wants(t, "ann", 0)
 	w.wants(t, "root", 0)
-	if err := w.Judge(showing("ann"), "call", Always(rbac.OnCluster(rbac.Admin)), nil); fault.KindOf(err) != fault.PermissionDenied {
+	if err := w.Authorize(showing("ann"), "call", Always(rbac.OnCluster(rbac.Admin)), nil); fault.KindOf(err) != fault.PermissionDenied {
 		t.Error(err)
 	}
 }
@@ -106,11 +106,11 @@ func TestClosedSinceBefore(t *testing.T) {
 	w := newWorld(true)
 	ctx, cancel := context.WithCancel(showing("root"))
 	cancel()
-	if err := w.Judge(ctx, "call", Always(readsA), nil); fault.KindOf(err) != fault.Unavailable {
+	if err := w.Authorize(ctx, "call", Always(readsA), nil); fault.KindOf(err) != fault.Unavailable {
 		t.Error(err)
 	}
 	judged := make(chan error)
-	go func() { judged <- w.Judge(showing("bad"), "call", Always(readsA), nil) }()
+	go func() { judged <- w.Authorize(showing("bad"), "call", Always(readsA), nil) }()
 	w.Install(book(t, 1, true), w.mono)
 	if err := <-judged; fault.KindOf(err) != fault.Unauthenticated {
 		t.Error(err)
@@ -120,7 +120,7 @@ func TestClosedSinceBefore(t *testing.T) {
 // While access is off, the guard costs next to nothing.
 func BenchmarkOpen(b *testing.B) {
 	g, ctx := New(Options{}), context.Background()
-	r := &Registrar{Guard: g, Rules: map[string]Rule{"call": Always()}}
+	r := &Registrar{Authorizer: g, Rules: map[string]Rule{"call": Always()}}
 	call := r.unary("call", func(_ any, ctx context.Context, _ func(any) error, around grpc.UnaryServerInterceptor) (any, error) {
 		return around(ctx, nil, nil, func(context.Context, any) (any, error) { return nil, nil })
 	})
@@ -138,13 +138,13 @@ func BenchmarkJudge(b *testing.B) {
 	for i := range 200 {
 		grants = append(grants, rbac.OnKeys(rbac.Read, "shop", base.PointSpan(fmt.Appendf(nil, "orders/%03d", i))))
 	}
-	g := New(Options{Mono: func() clock.Mono { return 1 }, OracleMS: func() int64 { return 1 }, Lasts: time.Minute})
-	g.Install(rbac.NewBook(rbac.Rules{On: true, Changes: 1}, []*rbac.User{{Name: "ann", Grants: grants}}, nil,
+	g := New(Options{Mono: func() clock.Mono { return 1 }, OracleMS: func() int64 { return 1 }, Validity: time.Minute})
+	g.Install(rbac.NewSnapshot(rbac.Rules{On: true, Changes: 1}, []*rbac.User{{Name: "ann", Grants: grants}}, nil,
 		[]*rbac.Token{{Name: "ann's", User: "ann", Hash: sha256.Sum256([]byte("ann"))}}), 1)
 	ctx, rule := showing("ann"), Always(grants[117])
 	b.ReportAllocs()
 	for b.Loop() {
-		if err := g.Judge(ctx, "", rule, nil); err != nil {
+		if err := g.Authorize(ctx, "", rule, nil); err != nil {
 			b.Fatal(err)
 		}
 	}

@@ -28,13 +28,13 @@ func TestCallerCacheSeparatesNamesFromTokens(t *testing.T) {
 	b.Users["token x"] = &rbac.User{Name: "token x", Grants: []rbac.Grant{readsA}}
 	w.Install(b, w.mono)
 	ctx := peer.NewContext(t.Context(), &peer.Peer{Addr: certifiedAddr{name: "token x"}})
-	if err := w.Judge(ctx, "call", Always(readsA), nil); err != nil {
+	if err := w.Authorize(ctx, "call", Always(readsA), nil); err != nil {
 		t.Fatal(err)
 	}
 	w.wants(t, "x", fault.Unauthenticated)
 }
 
-// The goroutine that calls JudgeStreams is also the one that installs the records.
+// The goroutine that calls AuthorizeStreams is also the one that installs the records.
 func TestJudgeStreamsDoesNotWaitForRecords(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		w := newWorld(true)
@@ -44,7 +44,7 @@ func TestJudgeStreamsDoesNotWaitForRecords(t *testing.T) {
 			result <- done()
 		}()
 		synctest.Wait()
-		w.JudgeStreams()
+		w.AuthorizeStreams()
 		w.Install(book(t, 1, true), w.mono)
 		if err := <-result; err != nil {
 			t.Error(err)
@@ -61,7 +61,7 @@ func TestWatchEndsWithCredentials(t *testing.T) {
 		t.Errorf("after access control was enabled: anonymous %v, ann %v", anonymous.Err(), ann.Err())
 	}
 	w.ms = 2000
-	w.JudgeStreams()
+	w.AuthorizeStreams()
 	for _, err := range []error{context.Cause(ann), annDone(), anonymousDone()} {
 		if fault.KindOf(err) != fault.Unauthenticated {
 			t.Errorf("got %v", err)
@@ -73,7 +73,7 @@ func TestAuthenticatedAdmitsAnonymousOnlyWithGrants(t *testing.T) {
 	w := newWorld(false)
 	wants := func(ctx context.Context, kind fault.Kind) {
 		t.Helper()
-		if err := w.Judge(ctx, "call", Authenticated, nil); fault.KindOf(err) != kind {
+		if err := w.Authorize(ctx, "call", Authenticated, nil); fault.KindOf(err) != kind {
 			t.Errorf("got %v, want kind %v", err, kind)
 		}
 	}

@@ -35,7 +35,7 @@ func mark(hash []byte) string {
 const secretDelay = 5 * time.Minute
 
 // Sign returns a proof that a user has logged in with the present password. It counts for some time.
-func Sign(b *rbac.Book, user string, nowMS int64, lasts time.Duration) (string, error) {
+func Sign(b *rbac.Snapshot, user string, nowMS int64, lasts time.Duration) (string, error) {
 	now := time.UnixMilli(nowMS)
 	t := jwt.NewWithClaims(jwt.SigningMethodHS256, &login{
 		RegisteredClaims: jwt.RegisteredClaims{Subject: user, IssuedAt: jwt.NewNumericDate(now), ExpiresAt: jwt.NewNumericDate(now.Add(lasts))},
@@ -50,7 +50,7 @@ func Sign(b *rbac.Book, user string, nowMS int64, lasts time.Duration) (string, 
 }
 
 // loggedIn returns who has logged in, by the proof that he got then.
-func (g *Guard) loggedIn(b *rbac.Book, proof string) (*rbac.Caller, error) {
+func (g *Authorizer) loggedIn(b *rbac.Snapshot, proof string) (*rbac.Caller, error) {
 	said := &login{}
 	_, err := jwt.ParseWithClaims(proof, said, func(t *jwt.Token) (any, error) {
 		for i := range b.Rules.Secrets {
@@ -69,5 +69,5 @@ func (g *Guard) loggedIn(b *rbac.Book, proof string) (*rbac.Caller, error) {
 	if err != nil {
 		return nil, fault.New(fault.Unauthenticated, "the login does not count any more").WithRemedy("log in again")
 	}
-	return &rbac.Caller{User: said.Subject, Proof: "login", Rights: b.Rights(said.Subject), EndMS: said.ExpiresAt.UnixMilli()}, nil
+	return &rbac.Caller{User: said.Subject, Credential: "login", Permissions: b.Permissions(said.Subject), EndMS: said.ExpiresAt.UnixMilli()}, nil
 }

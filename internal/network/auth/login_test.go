@@ -13,7 +13,7 @@ import (
 
 func TestLoginsCountUntilSomethingEndsThem(t *testing.T) {
 	w := newWorld(false)
-	at := func(change uint64, alter func(*rbac.User, *rbac.Rules)) *rbac.Book {
+	at := func(change uint64, alter func(*rbac.User, *rbac.Rules)) *rbac.Snapshot {
 		b := book(t, change, true)
 		b.Rules.Secrets = []rbac.Secret{{MadeMS: 1, Key: [32]byte{1}}}
 		b.Users["ann"].Password = []byte("hash")
@@ -38,7 +38,7 @@ func TestLoginsCountUntilSomethingEndsThem(t *testing.T) {
 	w.wants(t, token[:len(token)-2], fault.Unauthenticated)
 	w.wants(t, strings.Replace(token, ".", "..", 1), fault.Unauthenticated)
 	w.wants(t, unsigned, fault.Unauthenticated)
-	for name, b := range map[string]*rbac.Book{
+	for name, b := range map[string]*rbac.Snapshot{
 		"another password": at(2, func(u *rbac.User, _ *rbac.Rules) { u.Password = []byte("other") }),
 		"revoked":          at(2, func(u *rbac.User, _ *rbac.Rules) { u.Since = 2 }),
 		"another cluster":  at(2, func(_ *rbac.User, r *rbac.Rules) { r.Secrets[0].Key[0] = 2 }),

@@ -41,7 +41,7 @@ func Authenticated(context.Context, any) ([]rbac.Grant, error) { return nil, err
 // Registrar registers services whose calls a guard judges.
 type Registrar struct {
 	grpc.ServiceRegistrar
-	Guard *Guard
+	Authorizer *Authorizer
 	// Rules has the rule of every method, by its full name.
 	Rules map[string]Rule
 	// AuditFields has the request fields that the audit log may record, by the full name of the method.
@@ -77,11 +77,11 @@ func (r *Registrar) unary(method string, handle grpc.MethodHandler) grpc.MethodH
 	return func(service any, ctx context.Context, receive func(any) error, around grpc.UnaryServerInterceptor) (any, error) {
 		return handle(service, ctx, receive, func(ctx context.Context, request any, info *grpc.UnaryServerInfo, do grpc.UnaryHandler) (any, error) {
 			judged := func(ctx context.Context, request any) (any, error) {
-				needs, err := r.Guard.judge(ctx, method, rule, request)
+				needs, err := r.Authorizer.judge(ctx, method, rule, request)
 				if err != nil {
 					return nil, r.Status(ctx, err)
 				}
-				audited := r.Guard.BeginAudit(ctx, method, needs)
+				audited := r.Authorizer.BeginAudit(ctx, method, needs)
 				answer, err := do(ctx, request)
 				audited.End(request, fields, err)
 				return answer, err
@@ -97,7 +97,7 @@ func (r *Registrar) unary(method string, handle grpc.MethodHandler) grpc.MethodH
 func (r *Registrar) stream(method string, handle grpc.StreamHandler) grpc.StreamHandler {
 	rule := r.rule(method)
 	return func(service any, s grpc.ServerStream) error {
-		w := r.Guard.newWatch(s.Context(), method)
+		w := r.Authorizer.newWatch(s.Context(), method)
 		defer w.close()
 		err := handle(service, &stream{ServerStream: s, registrar: r, rule: rule, watch: w})
 		if err != nil && w.refused() != nil {

@@ -107,7 +107,7 @@ const SessionCookie = "almanac-session"
 type credentials struct{ token, name string }
 
 // who returns who a visitor is: a token counts first, then a certificate.
-func (g *Guard) who(r *rights, v *visitor) (*rbac.Caller, error) {
+func (g *Authorizer) who(r *rights, v *visitor) (*rbac.Caller, error) {
 	proof := credentials{name: v.name}
 	if v.token != "" {
 		proof = credentials{token: v.token}
@@ -130,14 +130,14 @@ func (g *Guard) who(r *rights, v *visitor) (*rbac.Caller, error) {
 		if err != nil {
 			return nil, err
 		}
-		c.User, c.Proof, c.EndMS = t.User, "token "+t.Name, t.EndMS
+		c.User, c.Credential, c.EndMS = t.User, "token "+t.Name, t.EndMS
 		if len(t.Grants) > 0 {
-			c.Only = rbac.NewRights(t.Grants...)
+			c.Only = rbac.NewPermissions(t.Grants...)
 		}
 	case v.name != "":
-		c.User, c.Proof = v.name, "certificate"
+		c.User, c.Credential = v.name, "certificate"
 	}
-	c.Rights = r.book.Rights(c.User)
+	c.Permissions = r.book.Permissions(c.User)
 	if v.token != "" || r.book.Users[c.User] != nil || c.User == rbac.Root || c.User == rbac.Anonymous {
 		r.callers.Store(proof, c) // there are no more of these than records
 	}

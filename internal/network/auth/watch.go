@@ -12,7 +12,7 @@ import (
 
 // watch cancels a stream or a waiting call when its caller loses permission for it.
 type watch struct {
-	guard  *Guard
+	guard  *Authorizer
 	method string
 	ctx    context.Context
 	cancel context.CancelCauseFunc
@@ -31,7 +31,7 @@ type watchSet struct {
 
 // Watch is for unary calls that wait. The returned context ends when the caller's credentials become
 // invalid or no longer cover needs. The handler must call done, which returns that error, if any.
-func (g *Guard) Watch(ctx context.Context, method string, needs ...rbac.Grant) (_ context.Context, done func() error) {
+func (g *Authorizer) Watch(ctx context.Context, method string, needs ...rbac.Grant) (_ context.Context, done func() error) {
 	w := g.newWatch(ctx, method)
 	w.require(needs, nil)
 	return w.ctx, func() error {
@@ -40,7 +40,7 @@ func (g *Guard) Watch(ctx context.Context, method string, needs ...rbac.Grant) (
 	}
 }
 
-func (g *Guard) newWatch(ctx context.Context, method string) *watch {
+func (g *Authorizer) newWatch(ctx context.Context, method string) *watch {
 	w := &watch{guard: g, method: method}
 	w.ctx, w.cancel = context.WithCancelCause(context.WithValue(ctx, visitorKey{}, visitorOf(ctx)))
 	g.watches.mu.Lock()
@@ -95,9 +95,9 @@ func (w *watch) refused() error {
 	return w.refusal
 }
 
-// JudgeStreams ends the streams and waiting calls whose callers have lost permission for them. Call it
+// AuthorizeStreams ends the streams and waiting calls whose callers have lost permission for them. Call it
 // periodically, because credentials also expire.
-func (g *Guard) JudgeStreams() {
+func (g *Authorizer) AuthorizeStreams() {
 	// Without records, a check would block the goroutine that is about to install them.
 	if !g.hasRecords() || g.Open() && !g.opts.Encrypted {
 		return

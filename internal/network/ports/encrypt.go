@@ -27,7 +27,7 @@ func (p *Port) encrypt(c *conn) error {
 		return err
 	}
 	c.Conn = sealed
-	c.remote.name, c.remote.made = sealed.Proof()
+	c.remote.name, c.remote.made = sealed.Credential()
 	return nil
 }
 

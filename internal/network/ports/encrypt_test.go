@@ -48,7 +48,7 @@ func sealed(t *testing.T, d certs.Dir, both bool) *Ports {
 	if err != nil {
 		t.Fatal(err)
 	}
-	p.Seal(s)
+	p.EnableTLS(s)
 	for _, port := range []*Port{p.Client, p.Peer, p.HTTP} {
 		l := port.Listener()
 		done := make(chan struct{})

@@ -32,8 +32,8 @@ type Port struct {
 	refusal  []byte // the port sends it on a connection that it refuses
 	listener *observe.Listener
 	tcp      *net.TCPListener
-	seal     *tlsconn.Seal // nil: connections are not encrypted
-	asks     tlsconn.Asks
+	seal     *tlsconn.Layer // nil: connections are not encrypted
+	asks     tlsconn.ClientAuth
 	protocol string // as TLS calls what the port speaks
 
 	mu     sync.Mutex
@@ -113,8 +113,8 @@ func (p *Port) refuse(tcp *net.TCPConn) {
 }
 
 func (p *Port) report() {
-	p.listener.ConnectionRefused(observe.Connections{
-		Port: p.name, Silent: p.silences.Load(), Refused: p.refusals.Load(), Open: p.count(), Limit: p.limit,
+	p.listener.ConnectionRejected(observe.Connections{
+		Port: p.name, Idle: p.silences.Load(), Rejected: p.refusals.Load(), Open: p.count(), Limit: p.limit,
 	})
 }
 

@@ -50,7 +50,7 @@ func bind(t *testing.T, limit int) (*Port, *told) {
 		t.Fatal(err)
 	}
 	l := &told{}
-	p := &Port{name: "client", limit: limit, refusal: []byte("full"), tcp: tcp, listener: observe.Join(observe.Listener{ConnectionRefused: l.hear})}
+	p := &Port{name: "client", limit: limit, refusal: []byte("full"), tcp: tcp, listener: observe.Join(observe.Listener{ConnectionRejected: l.hear})}
 	t.Cleanup(func() { _ = p.Close() })
 	return p, l
 }
@@ -133,7 +133,7 @@ func TestQuietConnectionMakesRoom(t *testing.T) {
 	if !echoes(second) || !echoes(spoken) {
 		t.Error("another one was closed")
 	}
-	log.wait(t, observe.Connections{Port: "client", Silent: 1, Open: 3, Limit: 3})
+	log.wait(t, observe.Connections{Port: "client", Idle: 1, Open: 3, Limit: 3})
 }
 
 func TestConnectionsAboveTheLimitAreRefused(t *testing.T) {
@@ -146,7 +146,7 @@ func TestConnectionsAboveTheLimitAreRefused(t *testing.T) {
 		t.Errorf("the third was told %q", got)
 	}
 	_ = ended(t, dialTo(t, addr))
-	log.wait(t, observe.Connections{Port: "client", Refused: 2, Open: 2, Limit: 2})
+	log.wait(t, observe.Connections{Port: "client", Rejected: 2, Open: 2, Limit: 2})
 	_ = one.Close()
 	poll.Until(t, 3*time.Second, "a closed one makes room", func(context.Context) error {
 		if !echoes(dialTo(t, addr)) {
@@ -163,7 +163,7 @@ func TestQuietConnectionIsClosed(t *testing.T) {
 	if took := time.Since(began); took < speakWithin {
 		t.Errorf("closed after %v", took)
 	}
-	log.wait(t, observe.Connections{Port: "client", Silent: 1, Limit: 10})
+	log.wait(t, observe.Connections{Port: "client", Idle: 1, Limit: 10})
 	if l.count() != 0 {
 		t.Errorf("%d are open", l.count())
 	}

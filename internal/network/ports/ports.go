@@ -52,7 +52,7 @@ func Open(o Options) (*Ports, error) {
 		},
 		Peer: &Port{name: "peer", limit: peers, asks: tlsconn.Nodes, protocol: "h2", refusal: goAway(fmt.Sprintf("the node has its %d peer connections", peers))},
 		HTTP: &Port{
-			name: "http", limit: web, asks: tlsconn.Anybody, protocol: "http/1.1",
+			name: "http", limit: web, asks: tlsconn.AnyClient, protocol: "http/1.1",
 			refusal: []byte("HTTP/1.1 503 Service Unavailable\r\nConnection: close\r\nContent-Length: 24\r\n\r\ntoo many connections now"),
 		},
 	}
@@ -79,8 +79,8 @@ func Open(o Options) (*Ports, error) {
 	return p, nil
 }
 
-// Seal has all ports encrypt their connections from now on. Call it before they have listeners.
-func (p *Ports) Seal(s *tlsconn.Seal) { p.Client.seal, p.Peer.seal, p.HTTP.seal = s, s, s }
+// EnableTLS has all ports encrypt their connections from now on. Call it before they have listeners.
+func (p *Ports) EnableTLS(s *tlsconn.Layer) { p.Client.seal, p.Peer.seal, p.HTTP.seal = s, s, s }
 
 // share divides the files that the stores leave among the connections of the three ports. A tenth is for connections to other nodes.
 func share(spare, asked int) (clients, peers, web int) {

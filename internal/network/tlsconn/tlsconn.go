@@ -18,12 +18,12 @@ import (
 	"github.com/almanacdb/almanac/internal/network/transport"
 )
 
-// Asks says whose certificates a port wants.
-type Asks uint8
+// ClientAuth says whose certificates a port wants.
+type ClientAuth uint8
 
 // A node's certificate opens no port for users, and a user's none for nodes.
 const (
-	Anybody Asks = iota // also those without a certificate
+	AnyClient ClientAuth = iota // also those without a certificate
 	Users
 	Nodes
 )
@@ -31,12 +31,12 @@ const (
 // Record is the first byte of a connection with TLS.
 const Record = 0x16
 
-// Seal has the certificates of a node. Safe for concurrent use.
-type Seal struct {
+// Layer has the certificates of a node. Safe for concurrent use.
+type Layer struct {
 	// Both says that the node also takes connections without TLS, and dials so if a peer does not speak it.
 	Both bool
-	// Judges says whether what clients do is judged by other proofs too. Then users need no certificate. Nil: it is not.
-	Judges func() bool
+	// ChecksUsers says whether what clients do is judged by other proofs too. Then users need no certificate. Nil: it is not.
+	ChecksUsers func() bool
 
 	dir certs.Dir
 	set atomic.Pointer[certs.Set]
@@ -46,7 +46,7 @@ type Seal struct {
 }
 
 // New returns the seal of a node whose certificates are in dir.
-func New(dir certs.Dir, both bool) (*Seal, error) {
+func New(dir certs.Dir, both bool) (*Layer, error) {
 	set, err := dir.Load()
 	if err != nil {
 		return nil, err
@@ -56,7 +56,7 @@ func New(dir certs.Dir, both bool) (*Seal, error) {
 			dir.Path, name, certs.Node).
 			WithRemedy("make one with `almanac cert node`")
 	}
-	s := &Seal{Both: both, dir: dir, open: make(map[*Conn]struct{})}
+	s := &Layer{Both: both, dir: dir, open: make(map[*Conn]struct{})}
 	s.set.Store(set)
 	return s, nil
 }
@@ -64,7 +64,7 @@ func New(dir certs.Dir, both bool) (*Seal, error) {
 // Conn is a connection with TLS whose other end has proved who it is.
 type Conn struct {
 	*tls.Conn
-	seal *Seal
+	seal *Layer
 	by   *certs.Set // what the proof was checked with. mu of seal guards it
 	// expires is when the other end's certificate chain expires; zero if it has shown none.
 	expires time.Time
@@ -78,8 +78,8 @@ func (c *Conn) Close() error {
 	return c.Conn.Close()
 }
 
-// Proof returns the common name that the other end has proved, and when its certificate was made; nothing if it has none.
-func (c *Conn) Proof() (name string, made time.Time) {
+// Credential returns the common name that the other end has proved, and when its certificate was made; nothing if it has none.
+func (c *Conn) Credential() (name string, made time.Time) {
 	if chain := c.ConnectionState().PeerCertificates; len(chain) > 0 {
 		return chain[0].Subject.CommonName, certs.Made(chain[0])
 	}
@@ -88,11 +88,11 @@ func (c *Conn) Proof() (name string, made time.Time) {
 
 // Accept encrypts a connection that somebody has opened to this node. protocol is the one that the port
 // speaks, by its name in TLS. The deadline of conn bounds the handshake. If that fails, the caller closes conn.
-func (s *Seal) Accept(conn net.Conn, asks Asks, protocol string) (*Conn, error) {
+func (s *Layer) Accept(conn net.Conn, asks ClientAuth, protocol string) (*Conn, error) {
 	set := s.set.Load()
 	c := s.config(set, protocol)
 	c.ClientCAs, c.ClientAuth = set.Pool(), tls.RequireAndVerifyClientCert
-	if asks == Anybody || asks == Users && s.Judges != nil && s.Judges() {
+	if asks == AnyClient || asks == Users && s.ChecksUsers != nil && s.ChecksUsers() {
 		c.ClientAuth = tls.VerifyClientCertIfGiven
 	}
 	c.VerifyConnection = func(state tls.ConnectionState) error { return asks.check(state.PeerCertificates) }
@@ -100,8 +100,8 @@ func (s *Seal) Accept(conn net.Conn, asks Asks, protocol string) (*Conn, error) 
 }
 
 // check refuses users where nodes belong, and the reverse.
-func (a Asks) check(chain []*x509.Certificate) error {
-	if plant.On(plant.HandshakeBelieved) || a == Anybody || len(chain) == 0 { // who must have a certificate has one
+func (a ClientAuth) check(chain []*x509.Certificate) error {
+	if plant.On(plant.HandshakeBelieved) || a == AnyClient || len(chain) == 0 { // who must have a certificate has one
 		return nil
 	}
 	name := chain[0].Subject.CommonName
@@ -115,7 +115,7 @@ func (a Asks) check(chain []*x509.Certificate) error {
 }
 
 // Dial connects to another node.
-func (s *Seal) Dial(ctx context.Context, addr string) (net.Conn, error) {
+func (s *Layer) Dial(ctx context.Context, addr string) (net.Conn, error) {
 	conn, err := s.dial(ctx, addr)
 	if s.Both && inClear(err) {
 		return transport.Dial(ctx, addr)
@@ -126,7 +126,7 @@ func (s *Seal) Dial(ctx context.Context, addr string) (net.Conn, error) {
 	return conn, nil
 }
 
-func (s *Seal) dial(ctx context.Context, addr string) (*Conn, error) {
+func (s *Layer) dial(ctx context.Context, addr string) (*Conn, error) {
 	host, _, err := net.SplitHostPort(addr)
 	if err != nil {
 		return nil, err
@@ -179,14 +179,14 @@ func inClear(err error) bool {
 	return errors.As(err, &record)
 }
 
-func (s *Seal) config(set *certs.Set, protocol string) *tls.Config {
+func (s *Layer) config(set *certs.Set, protocol string) *tls.Config {
 	return &tls.Config{
 		MinVersion: tls.VersionTLS13, Time: s.dir.Now, Certificates: []tls.Certificate{set.Pair},
 		NextProtos: []string{protocol}, SessionTicketsDisabled: true, // a ticket would outlive its certificate
 	}
 }
 
-func (s *Seal) shake(ctx context.Context, by *certs.Set, t *tls.Conn) (*Conn, error) {
+func (s *Layer) shake(ctx context.Context, by *certs.Set, t *tls.Conn) (*Conn, error) {
 	c := &Conn{Conn: t, seal: s, by: by}
 	if err := t.HandshakeContext(ctx); err != nil {
 		return nil, err
@@ -198,10 +198,10 @@ func (s *Seal) shake(ctx context.Context, by *certs.Set, t *tls.Conn) (*Conn, er
 	return c, nil
 }
 
-// Look rereads the files, and closes the connections whose other end no longer has a certificate of a CA
+// Reload rereads the files, and closes the connections whose other end no longer has a certificate of a CA
 // in ca.crt. It follows ca.crt even if the node's own certificate is unusable, in which case it keeps the
 // previous certificate and returns the error.
-func (s *Seal) Look() error {
+func (s *Layer) Reload() error {
 	set, err := s.dir.Reload(s.set.Load())
 	now := s.dir.Now()
 	s.set.Store(set)
@@ -223,5 +223,5 @@ func (s *Seal) Look() error {
 	return err
 }
 
-// Ends returns the earliest expiry in the node's certificate chain.
-func (s *Seal) Ends() time.Time { return s.set.Load().NotAfter }
+// Expiry returns the earliest expiry in the node's certificate chain.
+func (s *Layer) Expiry() time.Time { return s.set.Load().NotAfter }

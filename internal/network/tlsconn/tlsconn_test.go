@@ -26,7 +26,7 @@ func authority(t *testing.T, hosts ...string) certs.Dir {
 	return d
 }
 
-func open(t *testing.T, d certs.Dir, both bool) *Seal {
+func open(t *testing.T, d certs.Dir, both bool) *Layer {
 	t.Helper()
 	s, err := New(d, both)
 	if err != nil {
@@ -36,7 +36,7 @@ func open(t *testing.T, d certs.Dir, both bool) *Seal {
 }
 
 // serve accepts connections for nodes, which it echoes, until the test ends. With no seal it sends clear text.
-func serve(t *testing.T, s *Seal) (addr string) {
+func serve(t *testing.T, s *Layer) (addr string) {
 	t.Helper()
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
@@ -89,7 +89,7 @@ func TestANodeBelievesOnlyTheHostThatItDialled(t *testing.T) {
 	}
 	s := open(t, ours, false)
 	for what, x := range map[string]struct {
-		server *Seal
+		server *Layer
 		ok     bool
 	}{
 		"the node": {s, true}, "one with the certificate of another host": {open(t, elsewhere, false), false},
@@ -163,18 +163,18 @@ func TestAuthoritiesChange(t *testing.T) {
 	}
 	put("ca.crt", append(read(before, "ca.crt"), read(after, "ca.crt")...))
 	put("tls.crt", read(after, "tls.crt"))
-	if err := s.Look(); fault.KindOf(err) != fault.Invalid {
+	if err := s.Reload(); fault.KindOf(err) != fault.Invalid {
 		t.Errorf("half a pair: %v", err)
 	}
 	put("tls.key", read(after, "tls.key"))
-	if err := s.Look(); err != nil {
+	if err := s.Reload(); err != nil {
 		t.Fatal(err)
 	}
 	if err := echoes(old); err != nil {
 		t.Errorf("with both CAs: %v", err)
 	}
 	put("ca.crt", read(after, "ca.crt"))
-	if err := s.Look(); err != nil {
+	if err := s.Reload(); err != nil {
 		t.Fatal(err)
 	}
 	if err := echoes(old); err == nil {

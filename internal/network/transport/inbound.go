@@ -81,7 +81,7 @@ func (t *Links) serve(in *inbound, greet func() (handshake, io.Reader, error)) e
 		in.before = nil
 	}
 	if err != nil {
-		t.opts.Observe.PeerRefused(in.ended(&h, err))
+		t.opts.Observe.PeerRejected(in.ended(&h, err))
 		return err
 	}
 	t.Kick(h.node.Node) // a peer that has reached us can probably be reached

@@ -13,9 +13,9 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/rbac"
 )
 
-// RightsLast is how long a node goes by the rights that it knows, from a report on whose answer says that they are the latest ones.
+// PermissionsValidity is how long a node goes by the rights that it knows, from a report on whose answer says that they are the latest ones.
 // Placement counts it in full, and the node a tenth less, because their clocks may differ.
-var RightsLast, _ = time.ParseDuration(rightsLast)
+var PermissionsValidity, _ = time.ParseDuration(rightsLast)
 
 // rightsLast can be set by the linker, so that tests with real processes need not wait for a minute.
 var rightsLast = "1m"
@@ -29,7 +29,7 @@ type ChangeAccess struct {
 
 // AddUser creates a user. Credentials that were issued to an earlier user of that name stay invalid.
 // Root exists without a record, so adding one neither revokes nor revives its credentials.
-func (x *ChangeAccess) AddUser(b *rbac.Book, u *rbac.User) error {
+func (x *ChangeAccess) AddUser(b *rbac.Snapshot, u *rbac.User) error {
 	if u.Name == rbac.Root && !b.Taken(u.Name) {
 		was, _ := b.User(u.Name)
 		u.Since, u.SinceMS = was.Since, was.SinceMS
@@ -45,13 +45,13 @@ func (x *ChangeAccess) AddUser(b *rbac.Book, u *rbac.User) error {
 }
 
 // AddRole makes a role.
-func (x *ChangeAccess) AddRole(b *rbac.Book, r *rbac.Role) error {
+func (x *ChangeAccess) AddRole(b *rbac.Snapshot, r *rbac.Role) error {
 	x.PutRole(r)
 	return room(b.Roles, "role", r.Name)
 }
 
 // AddToken makes a token.
-func (x *ChangeAccess) AddToken(b *rbac.Book, t *rbac.Token) error {
+func (x *ChangeAccess) AddToken(b *rbac.Snapshot, t *rbac.Token) error {
 	t.Made = x.Rules.Changes
 	x.Put = append(x.Put, catalogue.Record{Key: catalogue.TokenKey(t.Name), Value: catalogue.TokenTable.Encode(t)})
 	return room(b.Tokens, "token", t.Name)
@@ -80,7 +80,7 @@ func (x *ChangeAccess) PutRole(r *rbac.Role) {
 
 // DeleteUser deletes a user with its tokens, and revokes its certificates. Root loses only its
 // password and roles: its valid credentials stay valid, and its revoked ones stay revoked.
-func (x *ChangeAccess) DeleteUser(b *rbac.Book, name string) {
+func (x *ChangeAccess) DeleteUser(b *rbac.Snapshot, name string) {
 	u, _ := b.User(name)
 	former := rbac.User{Name: name, SinceMS: b.AsOfMS, Deleted: true}
 	if name == rbac.Root {
@@ -100,7 +100,7 @@ func (x *ChangeAccess) DeleteUser(b *rbac.Book, name string) {
 
 // PutDeleted stores the records of deleted users, and drops the oldest such records beyond
 // rbac.MaxUsers. It never drops root's, nor one that this change has already replaced.
-func (x *ChangeAccess) PutDeleted(b *rbac.Book, users ...*rbac.User) {
+func (x *ChangeAccess) PutDeleted(b *rbac.Snapshot, users ...*rbac.User) {
 	replaced := make(map[string]bool)
 	for _, r := range x.Put {
 		replaced[string(r.Key)] = true
@@ -120,7 +120,7 @@ func (x *ChangeAccess) PutDeleted(b *rbac.Book, users ...*rbac.User) {
 }
 
 // DeleteRole deletes a role, and takes it from all users.
-func (x *ChangeAccess) DeleteRole(b *rbac.Book, name string) {
+func (x *ChangeAccess) DeleteRole(b *rbac.Snapshot, name string) {
 	x.Delete = append(x.Delete, catalogue.RoleKey(name))
 	for _, u := range b.Users {
 		if i := slices.Index(u.Roles, name); i >= 0 {
@@ -132,7 +132,7 @@ func (x *ChangeAccess) DeleteRole(b *rbac.Book, name string) {
 }
 
 // Of returns what the change makes of the records.
-func (x *ChangeAccess) Of(b *rbac.Book) (*rbac.Book, error) {
+func (x *ChangeAccess) Of(b *rbac.Snapshot) (*rbac.Snapshot, error) {
 	m := catalogue.NewMemory()
 	all := []catalogue.Record{{Key: catalogue.RulesKey(), Value: catalogue.RulesTable.Encode(&x.Rules)}}
 	for _, users := range [...]map[string]*rbac.User{b.Users, b.Former} {
@@ -154,7 +154,7 @@ func (x *ChangeAccess) Of(b *rbac.Book) (*rbac.Book, error) {
 	for _, key := range x.Delete {
 		m.Delete(base.PointSpan(key))
 	}
-	return m.Book(), nil
+	return m.AccessSnapshot(), nil
 }
 
 func (x *ChangeAccess) append(b []byte) []byte {

@@ -9,7 +9,7 @@ import (
 )
 
 func TestAClusterIsFullOfUsers(t *testing.T) {
-	b := rbac.NewBook(rbac.Rules{}, nil, nil, nil)
+	b := rbac.NewSnapshot(rbac.Rules{}, nil, nil, nil)
 	for i := range rbac.MaxUsers {
 		if err := (&ChangeAccess{}).AddUser(b, &rbac.User{Name: strconv.Itoa(i)}); err != nil {
 			t.Fatal(err)
@@ -26,7 +26,7 @@ func TestDeleteUserDropsOldestRevocationButNotRoots(t *testing.T) {
 	for i := range rbac.MaxUsers {
 		users = append(users, &rbac.User{Name: strconv.Itoa(i), SinceMS: int64(2 + i), Deleted: true})
 	}
-	b := rbac.NewBook(rbac.Rules{}, users, nil, nil)
+	b := rbac.NewSnapshot(rbac.Rules{}, users, nil, nil)
 	b.AsOfMS = 1 << 40
 	x := &ChangeAccess{}
 	x.DeleteUser(b, "ann")

@@ -7,20 +7,20 @@ import (
 	"github.com/almanacdb/almanac/internal/core/codec"
 )
 
-// SnapshotAsk asks a replica of a range to send a snapshot to another one, which has no state and no
+// SnapshotRequest asks a replica of a range to send a snapshot to another one, which has no state and no
 // log.
-type SnapshotAsk struct {
+type SnapshotRequest struct {
 	Replica  base.ReplicaID // that asks
 	Instance base.InstanceID
 }
 
 // Append implements Body.
-func (x *SnapshotAsk) Append(b []byte) []byte {
+func (x *SnapshotRequest) Append(b []byte) []byte {
 	return binary.BigEndian.AppendUint64(binary.AppendUvarint(b, uint64(x.Replica)), uint64(x.Instance))
 }
 
 // Decode implements Body.
-func (x *SnapshotAsk) Decode(b []byte) error {
+func (x *SnapshotRequest) Decode(b []byte) error {
 	d := codec.NewReader(b)
 	x.Replica, x.Instance = base.ReplicaID(d.Uvarint()), d.Instance()
 	return d.End("SnapshotAsk")

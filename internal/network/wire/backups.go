@@ -15,20 +15,20 @@ import (
 type BackupHold struct {
 	Backup uint64
 	LastMS uint32 // the holds end by themselves after this time; 0: the node only says what it orders
-	// Without lists spans whose ranges the backup leaves out.
-	Without []base.Span
+	// Exclude lists spans whose ranges the backup leaves out.
+	Exclude []base.Span
 }
 
 // Append implements Body.
 func (x *BackupHold) Append(b []byte) []byte {
-	return codec.AppendSpans(codec.AppendNumbers(b, x.Backup, uint64(x.LastMS)), x.Without)
+	return codec.AppendSpans(codec.AppendNumbers(b, x.Backup, uint64(x.LastMS)), x.Exclude)
 }
 
 // Decode implements Body.
 func (x *BackupHold) Decode(b []byte) error {
 	d := codec.NewReader(b)
 	x.Backup, x.LastMS = d.Uvarint(), d.Uint32()
-	x.Without = d.Spans()
+	x.Exclude = d.Spans()
 	return d.End("BackupHold")
 }
 
@@ -42,15 +42,15 @@ type BackupHeld struct{ Ranges []HeldRange }
 
 // HeldRange is a range that is still, or was not in time. If nothing was to be held, it is any range.
 type HeldRange struct {
-	Range base.RangeID
-	Span  base.Span
-	Why   string // it was not, in words; empty: it is still
+	Range  base.RangeID
+	Span   base.Span
+	Reason string // it was not, in words; empty: it is still
 }
 
 // Append implements Body.
 func (x *BackupHeld) Append(b []byte) []byte {
 	return codec.AppendList(b, x.Ranges, func(b []byte, r *HeldRange) []byte {
-		return codec.AppendBytes(codec.AppendSpan(binary.AppendUvarint(b, uint64(r.Range)), r.Span), r.Why)
+		return codec.AppendBytes(codec.AppendSpan(binary.AppendUvarint(b, uint64(r.Range)), r.Span), r.Reason)
 	})
 }
 
@@ -58,7 +58,7 @@ func (x *BackupHeld) Append(b []byte) []byte {
 func (x *BackupHeld) Decode(b []byte) error {
 	d := codec.NewReader(b)
 	x.Ranges = codec.List(&d, 4, func(d *codec.Reader, r *HeldRange) {
-		r.Range, r.Span, r.Why = base.RangeID(d.Uvarint()), d.Span(), d.Text()
+		r.Range, r.Span, r.Reason = base.RangeID(d.Uvarint()), d.Span(), d.Text()
 	})
 	return d.End("BackupHeld")
 }
@@ -87,20 +87,20 @@ type BackupTaken struct {
 
 // SavedRange is a range as a backup has it.
 type SavedRange struct {
-	Range    base.RangeID
-	Span     base.Span
-	Keyspace base.KeyspaceID
-	Topic    base.TopicID
-	Applied  base.LogMark
-	Horizon  base.Timestamp
-	Gaps     command.Gaps
+	Range       base.RangeID
+	Span        base.Span
+	Keyspace    base.KeyspaceID
+	Topic       base.TopicID
+	Applied     base.LogMark
+	GCThreshold base.Timestamp
+	Gaps        command.Gaps
 }
 
 // Append implements Body.
 func (x *BackupTaken) Append(b []byte) []byte {
 	return codec.AppendList(binary.AppendUvarint(b, uint64(x.Pause)), x.Ranges, func(b []byte, r *SavedRange) []byte {
 		b = codec.AppendSpan(binary.AppendUvarint(b, uint64(r.Range)), r.Span)
-		b = codec.AppendNumbers(b, uint64(r.Keyspace), uint64(r.Topic), r.Applied.Index, r.Applied.Term, uint64(r.Horizon))
+		b = codec.AppendNumbers(b, uint64(r.Keyspace), uint64(r.Topic), r.Applied.Index, r.Applied.Term, uint64(r.GCThreshold))
 		return codec.AppendList(b, r.Gaps, command.AppendGap)
 	})
 }
@@ -111,7 +111,7 @@ func (x *BackupTaken) Decode(b []byte) error {
 	x.Pause = time.Duration(d.Uvarint())
 	x.Ranges = codec.List(&d, 9, func(d *codec.Reader, r *SavedRange) {
 		r.Range, r.Span, r.Keyspace, r.Topic = base.RangeID(d.Uvarint()), d.Span(), base.KeyspaceID(d.Uvarint()), base.TopicID(d.Uvarint())
-		r.Applied, r.Horizon = base.LogMark{Index: d.Uvarint(), Term: d.Uvarint()}, base.Timestamp(d.Uvarint())
+		r.Applied, r.GCThreshold = base.LogMark{Index: d.Uvarint(), Term: d.Uvarint()}, base.Timestamp(d.Uvarint())
 		r.Gaps = codec.List(d, 2, command.ReadGap)
 	})
 	return d.End("BackupTaken")
@@ -119,23 +119,23 @@ func (x *BackupTaken) Decode(b []byte) error {
 
 // BackupRead asks for records of a range in a node's snapshot, from a key on. They have so many bytes on average.
 type BackupRead struct {
-	Backup uint64
-	From   []byte
-	Bytes  uint32
-	Known  []byte // SHA-256 of records that need not be sent
-	Hurry  bool   // the node does not rest for its clients' sake
+	Backup     uint64
+	From       []byte
+	Bytes      uint32
+	Known      []byte // SHA-256 of records that need not be sent
+	NoThrottle bool   // the node does not rest for its clients' sake
 }
 
 // Append implements Body.
 func (x *BackupRead) Append(b []byte) []byte {
 	b = binary.AppendUvarint(codec.AppendBytes(binary.AppendUvarint(b, x.Backup), x.From), uint64(x.Bytes))
-	return codec.AppendBool(codec.AppendBytes(b, x.Known), x.Hurry)
+	return codec.AppendBool(codec.AppendBytes(b, x.Known), x.NoThrottle)
 }
 
 // Decode implements Body.
 func (x *BackupRead) Decode(b []byte) error {
 	d := codec.NewReader(b)
-	x.Backup, x.From, x.Bytes, x.Known, x.Hurry = d.Uvarint(), d.Bytes(), d.Uint32(), d.Bytes(), d.Bool()
+	x.Backup, x.From, x.Bytes, x.Known, x.NoThrottle = d.Uvarint(), d.Bytes(), d.Uint32(), d.Bytes(), d.Bool()
 	return d.End("BackupRead")
 }
 

@@ -16,15 +16,15 @@ type Body interface {
 	Decode(b []byte) error
 }
 
-// Barrier asks a range's orderer up to where to apply before a read (K4).
-type Barrier struct {
+// ReadIndex asks a range's orderer up to where to apply before a read (K4).
+type ReadIndex struct {
 	At     base.Timestamp // of the read; 0: issue a fresh one
 	Newest bool           // no timestamp: the newest versions of this one range
 	Spans  []base.Span    // that the read looks at; none: all. Earlier versions do not know them
 }
 
 // Append implements Body.
-func (x *Barrier) Append(b []byte) []byte {
+func (x *ReadIndex) Append(b []byte) []byte {
 	b = codec.AppendBool(binary.AppendUvarint(b, uint64(x.At)), x.Newest)
 	if len(x.Spans) > 0 {
 		b = codec.AppendSpans(b, x.Spans)
@@ -33,7 +33,7 @@ func (x *Barrier) Append(b []byte) []byte {
 }
 
 // Decode implements Body.
-func (x *Barrier) Decode(b []byte) error {
+func (x *ReadIndex) Decode(b []byte) error {
 	d := codec.NewReader(b)
 	x.At = base.Timestamp(d.Uvarint())
 	x.Newest = d.Bool()
@@ -46,55 +46,55 @@ func (x *Barrier) Decode(b []byte) error {
 	return d.End("Barrier")
 }
 
-// BarrierReply allows a read at At once its replica has applied up to Mark.Index; a
+// ReadIndexReply allows a read at At once its replica has applied up to Mark.Index; a
 // replica that learns of a term above Mark.Term before that asks again.
-type BarrierReply struct {
+type ReadIndexReply struct {
 	At   base.Timestamp
 	Mark base.LogMark
 }
 
 // Append implements Body.
-func (x *BarrierReply) Append(b []byte) []byte {
+func (x *ReadIndexReply) Append(b []byte) []byte {
 	b = binary.AppendUvarint(b, uint64(x.At))
 	return codec.AppendMark(b, x.Mark)
 }
 
 // Decode implements Body.
-func (x *BarrierReply) Decode(b []byte) error {
+func (x *ReadIndexReply) Decode(b []byte) error {
 	d := codec.NewReader(b)
 	x.At = base.Timestamp(d.Uvarint())
 	x.Mark = d.Mark()
 	return d.End("BarrierReply")
 }
 
-// Stamps asks the oracle for timestamps.
-type Stamps struct {
+// Timestamps asks the oracle for timestamps.
+type Timestamps struct {
 	N uint32 // how many
 }
 
 // Append implements Body.
-func (x *Stamps) Append(b []byte) []byte { return binary.AppendUvarint(b, uint64(x.N)) }
+func (x *Timestamps) Append(b []byte) []byte { return binary.AppendUvarint(b, uint64(x.N)) }
 
 // Decode implements Body.
-func (x *Stamps) Decode(b []byte) error {
+func (x *Timestamps) Decode(b []byte) error {
 	d := codec.NewReader(b)
 	x.N = d.Uint32()
 	return d.End("Stamps")
 }
 
-// StampsReply issues N timestamps: First, First+1, and so on.
-type StampsReply struct {
+// TimestampsReply issues N timestamps: First, First+1, and so on.
+type TimestampsReply struct {
 	First base.Timestamp
 	N     uint32
 }
 
 // Append implements Body.
-func (x *StampsReply) Append(b []byte) []byte {
+func (x *TimestampsReply) Append(b []byte) []byte {
 	return codec.AppendNumbers(b, uint64(x.First), uint64(x.N))
 }
 
 // Decode implements Body.
-func (x *StampsReply) Decode(b []byte) error {
+func (x *TimestampsReply) Decode(b []byte) error {
 	d := codec.NewReader(b)
 	x.First = base.Timestamp(d.Uvarint())
 	x.N = d.Uint32()

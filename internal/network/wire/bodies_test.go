@@ -19,10 +19,10 @@ import (
 // bodyGens makes every kind of body. A new Body belongs here.
 func bodyGens() map[string]*rapid.Generator[Body] {
 	return map[string]*rapid.Generator[Body]{
-		"Barrier":          bodies[Barrier](),
-		"BarrierReply":     bodies[BarrierReply](),
-		"Stamps":           bodies[Stamps](),
-		"StampsReply":      bodies[StampsReply](),
+		"Barrier":          bodies[ReadIndex](),
+		"BarrierReply":     bodies[ReadIndexReply](),
+		"Stamps":           bodies[Timestamps](),
+		"StampsReply":      bodies[TimestampsReply](),
 		"ClockSampleReply": bodies[ClockSampleReply](),
 		"ReplicaCreate":    bodies[ReplicaCreate](),
 		"Fence":            bodies[Fence](),
@@ -30,10 +30,10 @@ func bodyGens() map[string]*rapid.Generator[Body] {
 		"EndRanges":        bodies[EndRanges](),
 		"RangesEnded":      bodies[RangesEnded](),
 		"SnapshotFile":     bodies[SnapshotFile](),
-		"SnapshotAsk":      bodies[SnapshotAsk](),
+		"SnapshotAsk":      bodies[SnapshotRequest](),
 		"SessionOpen":      bodies[SessionOpen](),
 		"SessionOpened":    bodies[SessionOpened](),
-		"HandOuts":         bodies[HandOuts](),
+		"HandOuts":         bodies[DeliveryStatuses](),
 		"SessionClose":     bodies[SessionClose](),
 		"SessionEvents":    bodies[SessionEvents](),
 		"ReadRequest":      bodies[ReadRequest](),
@@ -42,10 +42,10 @@ func bodyGens() map[string]*rapid.Generator[Body] {
 		"EventReadReply":   bodies[EventReadReply](),
 		"Heartbeat":        bodies[Heartbeat](),
 		"HeartbeatReply":   bodies[HeartbeatReply](),
-		"Figures":          bodies[Figures](),
-		"GroupAsk":         bodies[GroupAsk](),
+		"Figures":          bodies[Stats](),
+		"GroupAsk":         bodies[GroupHourRequest](),
 		"GroupHour":        bodies[GroupHour](),
-		"Turn":             bodies[Turn](),
+		"Turn":             bodies[Reservation](),
 		"Coordinates":      bodies[Coordinates](),
 		"Problems":         bodies[Problems](),
 		"BackupHold":       bodies[BackupHold](),
@@ -55,9 +55,9 @@ func bodyGens() map[string]*rapid.Generator[Body] {
 		"BackupRead":       bodies[BackupRead](),
 		"BackupRecords":    bodies[BackupRecords](),
 		"BackupEnd":        bodies[BackupEnd](),
-		"LockAsk":          bodies[LockAsk](),
+		"LockAsk":          bodies[LocksRequest](),
 		"Locks":            bodies[Locks](),
-		"PartAsk":          bodies[PartAsk](),
+		"PartAsk":          bodies[PartsRequest](),
 		"Parts":            bodies[Parts](),
 		"PlacementReply":   placementReplies,
 		"PlacementRequest": placementGen,
@@ -132,7 +132,7 @@ var placementGen = rapid.Custom(func(t *rapid.T) Body {
 var placementReplies = rapid.Custom(func(t *rapid.T) Body {
 	r := bodies[PlacementReply]().Draw(t, "body").(*PlacementReply)
 	for i := range r.Reports {
-		r.Reports[i].Heartbeat.Rights = 0
+		r.Reports[i].Heartbeat.Permissions = 0
 	}
 	return r
 })
@@ -185,7 +185,7 @@ func TestBodiesRoundTrip(t *testing.T) {
 func TestSessionOpenOfARelease(t *testing.T) {
 	released := []byte{2, 1, 1, 3, 4, 5, 1, 6, 0, 0}
 	var o SessionOpen
-	if err := o.Decode(released); err != nil || o.Pulse != 0 || o.Taken != 6 {
+	if err := o.Decode(released); err != nil || o.Heartbeat != 0 || o.Taken != 6 {
 		t.Fatalf("%+v, %v", o, err)
 	}
 	if b := o.Append(nil); !bytes.Equal(b, released) {

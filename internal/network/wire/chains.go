@@ -27,7 +27,7 @@ func appendChain(b []byte, c *allocator.ChainState) []byte {
 	b = codec.AppendBytes(codec.AppendBytes(b, c.State), c.Waits)
 	return codec.AppendList(b, c.Members, func(b []byte, m *allocator.MemberState) []byte {
 		b = codec.AppendNumbers(append(b, byte(m.Role), m.Writes), uint64(m.Node), uint64(m.Replica), uint64(m.Lease))
-		return appendReplica(codec.AppendBytes(b, m.Why), &m.Is)
+		return appendReplica(codec.AppendBytes(b, m.Reason), &m.Is)
 	})
 }
 
@@ -37,7 +37,7 @@ func readChain(d *codec.Reader, c *allocator.ChainState) {
 	c.State, c.Waits = d.Text(), d.Text()
 	c.Members = codec.List(d, 19, func(d *codec.Reader, m *allocator.MemberState) {
 		m.Role, m.Writes, m.Node, m.Replica, m.Lease = base.Role(d.Byte()), d.Byte(), base.NodeID(d.Uvarint()), base.ReplicaID(d.Uvarint()), time.Duration(d.Uvarint())
-		m.Why = d.Text()
+		m.Reason = d.Text()
 		decodeReplica(d, &m.Is)
 	})
 }

@@ -13,21 +13,21 @@ import (
 // moment: a replica that has applied all that was acknowledged before reads them from one snapshot. One of
 // the questions is set.
 type EventRead struct {
-	Topic    base.TopicID
-	From, To base.Partition
-	Find     *timeline.Ref // in partition From
-	List     *timeline.List
-	Count    *timeline.Count
-	Status   base.GroupID    // how far this group is; 0: not asked
-	Reset    *timeline.Start // in place of that: what a reset of the group to this place would do
-	Letters  *Letters        // in partition From
+	Topic       base.TopicID
+	From, To    base.Partition
+	Find        *timeline.Ref // in partition From
+	List        *timeline.List
+	Count       *timeline.Count
+	Status      base.GroupID    // how far this group is; 0: not asked
+	Reset       *timeline.Start // in place of that: what a reset of the group to this place would do
+	DeadLetters *DeadLetters    // in partition From
 	// At has the range write nothing at or below this timestamp any more, so nothing that is due earlier is added after the moment of the
 	// answer (K4). 0: not asked. Only for nodes from command.FollowLevel on.
 	At base.Timestamp
 }
 
-// Letters asks for dead letters of a group.
-type Letters struct {
+// DeadLetters asks for dead letters of a group.
+type DeadLetters struct {
 	Group base.GroupID
 	From  uint64 // first number
 	Limit int    // 0: as many as fit into a page
@@ -39,13 +39,13 @@ type EventReadReply struct {
 	Page  *timeline.Page
 	Steps []timeline.Step // the answer to Count
 	// Status is the answer to Status, for each partition that has the group.
-	Status  []timeline.GroupStatus
-	Letters *timeline.LettersPage
-	Resets  []timeline.ResetEffect // the answer to Reset, like Status
+	Status      []timeline.GroupStatus
+	DeadLetters *timeline.DeadLetterPage
+	Resets      []timeline.ResetEffect // the answer to Reset, like Status
 }
 
 // Scans says whether the question is about many events.
-func (x *EventRead) Scans() bool { return x.List != nil || x.Count != nil || x.Letters != nil }
+func (x *EventRead) Scans() bool { return x.List != nil || x.Count != nil || x.DeadLetters != nil }
 
 // Span returns the smallest span that holds the keys of the partitions.
 func (x *EventRead) Span() base.Span {
@@ -67,7 +67,7 @@ func (x *EventRead) Append(b []byte) []byte {
 		return append(binary.AppendVarint(appendFilter(b, &c.Filter), c.StepMS), flags(c.Exact, c.Outcomes))
 	})
 	b = appendSome(binary.AppendUvarint(b, uint64(x.Status)), x.Reset, timeline.AppendStart)
-	b = appendSome(b, x.Letters, func(b []byte, l *Letters) []byte {
+	b = appendSome(b, x.DeadLetters, func(b []byte, l *DeadLetters) []byte {
 		return appendInts(codec.AppendNumbers(b, uint64(l.Group), l.From), l.Limit)
 	})
 	if x.At > 0 {
@@ -91,7 +91,7 @@ func (x *EventRead) Decode(b []byte) error {
 	})
 	x.Status = base.GroupID(d.Uvarint())
 	x.Reset = some(&d, func(d *codec.Reader, s *timeline.Start) { *s = timeline.ReadStart(d) })
-	x.Letters = some(&d, func(d *codec.Reader, l *Letters) {
+	x.DeadLetters = some(&d, func(d *codec.Reader, l *DeadLetters) {
 		l.Group, l.From, l.Limit = base.GroupID(d.Uvarint()), d.Uvarint(), int(d.Varint())
 	})
 	if d.Len() > 0 {
@@ -106,7 +106,7 @@ func (x *EventRead) Decode(b []byte) error {
 func (x *EventReadReply) Append(b []byte) []byte {
 	b = appendSome(b, x.Found, func(b []byte, f *timeline.Found) []byte {
 		return codec.AppendList(appendListed(b, &f.Listed), f.Groups, func(b []byte, g *timeline.GroupState) []byte {
-			b = append(binary.AppendUvarint(b, uint64(g.Group)), byte(g.Standing))
+			b = append(binary.AppendUvarint(b, uint64(g.Group)), byte(g.DeliveryState))
 			return binary.AppendVarint(binary.AppendUvarint(b, uint64(g.Failures)), g.NextMS)
 		})
 	})
@@ -124,8 +124,8 @@ func (x *EventReadReply) Append(b []byte) []byte {
 	b = codec.AppendList(b, x.Resets, func(b []byte, e *timeline.ResetEffect) []byte {
 		return codec.AppendNumbers(codec.AppendPosition(binary.AppendUvarint(b, uint64(e.Partition)), e.Cursor), e.Again, e.Skipped)
 	})
-	return appendSome(codec.AppendList(b, x.Status, appendStatus), x.Letters, func(b []byte, p *timeline.LettersPage) []byte {
-		return binary.AppendUvarint(codec.AppendList(b, p.Letters, appendLetter), p.Next)
+	return appendSome(codec.AppendList(b, x.Status, appendStatus), x.DeadLetters, func(b []byte, p *timeline.DeadLetterPage) []byte {
+		return binary.AppendUvarint(codec.AppendList(b, p.DeadLetters, appendLetter), p.Next)
 	})
 }
 
@@ -135,7 +135,7 @@ func (x *EventReadReply) Decode(b []byte) error {
 	x.Found = some(&d, func(d *codec.Reader, f *timeline.Found) {
 		decodeListed(d, &f.Listed)
 		f.Groups = codec.List(d, 4, func(d *codec.Reader, g *timeline.GroupState) {
-			g.Group, g.Standing, g.Failures, g.NextMS = base.GroupID(d.Uvarint()), timeline.Standing(d.Byte()), d.Uint32(), d.Varint()
+			g.Group, g.DeliveryState, g.Failures, g.NextMS = base.GroupID(d.Uvarint()), timeline.DeliveryState(d.Byte()), d.Uint32(), d.Varint()
 		})
 	})
 	x.Page = some(&d, func(d *codec.Reader, p *timeline.Page) {
@@ -154,8 +154,8 @@ func (x *EventReadReply) Decode(b []byte) error {
 		e.Partition, e.Cursor, e.Again, e.Skipped = base.Partition(d.Uint32()), d.Position(), d.Uvarint(), d.Uvarint()
 	})
 	x.Status = codec.List(&d, 20, readStatus)
-	x.Letters = some(&d, func(d *codec.Reader, p *timeline.LettersPage) {
-		p.Letters, p.Next = codec.List(d, 16, readLetter), d.Uvarint()
+	x.DeadLetters = some(&d, func(d *codec.Reader, p *timeline.DeadLetterPage) {
+		p.DeadLetters, p.Next = codec.List(d, 16, readLetter), d.Uvarint()
 	})
 	return d.End("EventReadReply")
 }

@@ -10,8 +10,8 @@ import (
 // SeriesStep is the time from one point of a Series to the next.
 const SeriesStep = 10 * time.Second
 
-// Figures answer MethodFigures: what a node does, and how far groups are in the ranges that it leads.
-type Figures struct {
+// Stats answer MethodStats: what a node does, and how far groups are in the ranges that it leads.
+type Stats struct {
 	Step   int64 // number of the last step in the series, counted since 1970 in oracle time
 	Series []Series
 	Groups []GroupLag // those with the most lag; the last one, without a name, sums up all others
@@ -32,7 +32,7 @@ type GroupLag struct {
 }
 
 // Append implements Body.
-func (x *Figures) Append(b []byte) []byte {
+func (x *Stats) Append(b []byte) []byte {
 	b = codec.AppendList(binary.AppendVarint(b, x.Step), x.Series, func(b []byte, s *Series) []byte {
 		b = codec.AppendBool(codec.AppendBytes(b, s.Metric), s.Worst)
 		return codec.AppendList(b, s.Points, func(b []byte, p *uint64) []byte { return binary.AppendUvarint(b, *p) })
@@ -44,7 +44,7 @@ func (x *Figures) Append(b []byte) []byte {
 }
 
 // Decode implements Body.
-func (x *Figures) Decode(b []byte) error {
+func (x *Stats) Decode(b []byte) error {
 	d := codec.NewReader(b)
 	x.Step = d.Varint()
 	x.Series = codec.List(&d, 3, func(d *codec.Reader, s *Series) {
@@ -72,8 +72,8 @@ func (x *Problems) Decode(b []byte) error {
 	return d.End("Problems")
 }
 
-// GroupAsk names a group of a topic, or all of them if Group is empty.
-type GroupAsk struct{ Topic, Group string }
+// GroupHourRequest names a group of a topic, or all of them if Group is empty.
+type GroupHourRequest struct{ Topic, Group string }
 
 // GroupHour answers it with the last hour of the group at one node.
 type GroupHour struct {
@@ -89,12 +89,12 @@ type GroupMinute struct {
 }
 
 // Append implements Body.
-func (x *GroupAsk) Append(b []byte) []byte {
+func (x *GroupHourRequest) Append(b []byte) []byte {
 	return codec.AppendBytes(codec.AppendBytes(b, x.Topic), x.Group)
 }
 
 // Decode implements Body.
-func (x *GroupAsk) Decode(b []byte) error {
+func (x *GroupHourRequest) Decode(b []byte) error {
 	d := codec.NewReader(b)
 	x.Topic, x.Group = d.Text(), d.Text()
 	return d.End("GroupAsk")

@@ -43,8 +43,8 @@ func FuzzDecodeMessages(f *testing.F) {
 	})
 }
 
-// What calls and replies carry comes from other nodes: Barrier and BarrierReply, Stamps and
-// StampsReply, and so on; bodyGens has them all.
+// What calls and replies carry comes from other nodes: Barrier and ReadIndexReply, Stamps and
+// TimestampsReply, and so on; bodyGens has them all.
 func FuzzDecodeBody(f *testing.F) {
 	gens := bodyGens()
 	names := slices.Sorted(maps.Keys(gens))

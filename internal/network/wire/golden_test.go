@@ -40,7 +40,7 @@ func TestBodiesAreAsEver(t *testing.T) {
 
 // Earlier versions know no spans, and get none.
 func TestABarrierOfAllKeysIsAsItWas(t *testing.T) {
-	if b := (&Barrier{At: 2, Newest: true}).Append(nil); string(b) != "\x02\x01" {
+	if b := (&ReadIndex{At: 2, Newest: true}).Append(nil); string(b) != "\x02\x01" {
 		t.Errorf("it is % x", b)
 	}
 }

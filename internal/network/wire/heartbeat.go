@@ -30,8 +30,8 @@ type Heartbeat struct {
 	Removed []ReplicaRemove
 	// Stopping says that the process ends soon, so its replicas should leave their chains.
 	Stopping bool
-	// Rights is access.Rules.Changes of the rights that the node goes by.
-	Rights uint64
+	// Permissions is access.Rules.Changes of the rights that the node goes by.
+	Permissions uint64
 }
 
 // MaxRemoved is how many of its removed replicas a heartbeat names.
@@ -56,14 +56,14 @@ type HeartbeatReply struct {
 	// sent the report. That does not hold for the ranges of Except, nor for records installed since the report.
 	Lease  bool
 	Except []base.RangeID
-	// Rights is access.Rules.Changes as it was when the report came; 0 if nothing ever changed, or if placement could not make sure.
-	Rights uint64
+	// Permissions is access.Rules.Changes as it was when the report came; 0 if nothing ever changed, or if placement could not make sure.
+	Permissions uint64
 }
 
 // Append implements Body.
 func (x *Heartbeat) Append(b []byte) []byte {
-	if b = x.append(b); x.Rights != 0 { // only nodes of command.AccessLevel read it
-		b = binary.AppendUvarint(b, x.Rights)
+	if b = x.append(b); x.Permissions != 0 { // only nodes of command.AccessLevel read it
+		b = binary.AppendUvarint(b, x.Permissions)
 	}
 	return b
 }
@@ -83,7 +83,7 @@ func (x *Heartbeat) append(b []byte) []byte {
 func (x *Heartbeat) Decode(b []byte) error {
 	d := codec.NewReader(b)
 	x.read(&d)
-	x.Rights = readRights(&d)
+	x.Permissions = readRights(&d)
 	return d.End("Heartbeat")
 }
 
@@ -125,7 +125,7 @@ const (
 
 func appendReplica(b []byte, r *allocator.Replica) []byte {
 	flags := byte(0)
-	for i, set := range [...]bool{r.Orderer, r.Active, r.Effective, r.Saved|uint64(r.WaitsFor)|r.WaitedMS|r.EntrySize != 0, r.Writes != base.Shares{}, r.Next != 0, r.Old|uint64(r.Horizon) != 0} {
+	for i, set := range [...]bool{r.IsLeader, r.Active, r.Effective, r.Saved|uint64(r.WaitsFor)|r.WaitedMS|r.EntrySize != 0, r.Writes != base.Shares{}, r.Next != 0, r.Old|uint64(r.GCThreshold) != 0} {
 		if set {
 			flags |= 1 << i
 		}
@@ -143,7 +143,7 @@ func appendReplica(b []byte, r *allocator.Replica) []byte {
 		b = append(b, byte(r.Next))
 	}
 	if flags&flagHistory != 0 {
-		b = codec.AppendNumbers(b, r.Old, uint64(r.Horizon))
+		b = codec.AppendNumbers(b, r.Old, uint64(r.GCThreshold))
 	}
 	return b
 }
@@ -153,7 +153,7 @@ func decodeReplica(d *codec.Reader, r *allocator.Replica) {
 	if flags >= flagHistory<<1 {
 		d.Fail("a replica has the unknown flags %#x", flags)
 	}
-	r.Orderer, r.Active, r.Effective = flags&flagOrderer != 0, flags&flagActive != 0, flags&flagEffective != 0
+	r.IsLeader, r.Active, r.Effective = flags&flagOrderer != 0, flags&flagActive != 0, flags&flagEffective != 0
 	r.Range = base.RangeID(d.Uvarint())
 	r.Replica = base.ReplicaID(d.Uvarint())
 	r.Leader = base.ReplicaID(d.Uvarint())
@@ -178,7 +178,7 @@ func decodeReplica(d *codec.Reader, r *allocator.Replica) {
 		r.Next = base.Protocol(d.Byte())
 	}
 	if flags&flagHistory != 0 {
-		if r.Old, r.Horizon = d.Uvarint(), base.Timestamp(d.Uvarint()); r.Old|uint64(r.Horizon) == 0 {
+		if r.Old, r.GCThreshold = d.Uvarint(), base.Timestamp(d.Uvarint()); r.Old|uint64(r.GCThreshold) == 0 {
 			d.Fail("a replica has an empty history")
 		}
 	}
@@ -196,11 +196,11 @@ func (x *HeartbeatReply) Append(b []byte) []byte {
 	b = binary.AppendUvarint(b, uint64(x.AsOf))
 	b = codec.AppendBool(codec.AppendList(b, x.Forget, appendRemove), x.Expelled)
 	b = codec.AppendBool(codec.AppendNumbers(b, uint64(x.Level), x.SnapshotRate), x.Lease)
-	if len(x.Except) > 0 || x.Rights != 0 { // only nodes of command.ExceptLevel read it
+	if len(x.Except) > 0 || x.Permissions != 0 { // only nodes of command.ExceptLevel read it
 		b = codec.AppendList(b, x.Except, appendRangeID)
 	}
-	if x.Rights != 0 { // only nodes of command.AccessLevel read it
-		b = binary.AppendUvarint(b, x.Rights)
+	if x.Permissions != 0 { // only nodes of command.AccessLevel read it
+		b = binary.AppendUvarint(b, x.Permissions)
 	}
 	return b
 }
@@ -228,7 +228,7 @@ func (x *HeartbeatReply) Decode(b []byte) error {
 	x.Level, x.SnapshotRate, x.Lease = d.Uint32(), d.Uvarint(), d.Bool()
 	if d.Len() > 0 {
 		x.Except = codec.List(&d, 1, readRangeID)
-		if x.Rights = readRights(&d); len(x.Except) == 0 && x.Rights == 0 {
+		if x.Permissions = readRights(&d); len(x.Except) == 0 && x.Permissions == 0 {
 			d.Fail("a lease has an empty list of exceptions")
 		}
 	}

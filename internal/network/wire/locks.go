@@ -10,8 +10,8 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/twophase"
 )
 
-// LockAsk asks a node for the locks of transactions in the ranges that it orders.
-type LockAsk struct {
+// LocksRequest asks a node for the locks of transactions in the ranges that it orders.
+type LocksRequest struct {
 	Spans  []base.Span    // only locks in these
 	Range  base.RangeID   // only those in this range; 0: in any
 	Before base.Timestamp // only those that are there since earlier
@@ -19,20 +19,20 @@ type LockAsk struct {
 }
 
 // Append implements Body.
-func (x *LockAsk) Append(b []byte) []byte {
+func (x *LocksRequest) Append(b []byte) []byte {
 	b = codec.AppendSpans(b, x.Spans)
 	return codec.AppendNumbers(b, uint64(x.Range), uint64(x.Before), uint64(x.Limit))
 }
 
 // Decode implements Body.
-func (x *LockAsk) Decode(b []byte) error {
+func (x *LocksRequest) Decode(b []byte) error {
 	d := codec.NewReader(b)
 	x.Spans = d.Spans()
 	x.Range, x.Before, x.Limit = base.RangeID(d.Uvarint()), base.Timestamp(d.Uvarint()), d.Uint32()
 	return d.End("LockAsk")
 }
 
-// Locks are the locks that a LockAsk selects.
+// Locks are the locks that a LocksRequest selects.
 type Locks struct {
 	List  []Lock // the oldest first
 	Total uint64 // without the limit
@@ -80,24 +80,24 @@ func (x *Locks) Decode(b []byte) error {
 	return d.End("Locks")
 }
 
-// PartAsk asks a node what the ranges that it orders know of parts of transactions. Unlike a Probe that a range applies, it changes nothing.
-type PartAsk struct{ Parts []twophase.Probe }
+// PartsRequest asks a node what the ranges that it orders know of parts of transactions. Unlike a Probe that a range applies, it changes nothing.
+type PartsRequest struct{ Parts []twophase.Probe }
 
 // Append implements Body.
-func (x *PartAsk) Append(b []byte) []byte {
+func (x *PartsRequest) Append(b []byte) []byte {
 	return codec.AppendList(b, x.Parts, func(b []byte, p *twophase.Probe) []byte {
 		return codec.AppendBytes(codec.AppendAttempt(b, p.Attempt), p.Anchor)
 	})
 }
 
 // Decode implements Body.
-func (x *PartAsk) Decode(b []byte) error {
+func (x *PartsRequest) Decode(b []byte) error {
 	d := codec.NewReader(b)
 	x.Parts = codec.List(&d, 17, func(d *codec.Reader, p *twophase.Probe) { p.Attempt, p.Anchor = d.Attempt(), d.Bytes() })
 	return d.End("PartAsk")
 }
 
-// Parts answers a PartAsk, one for each.
+// Parts answers a PartsRequest, one for each.
 type Parts struct{ List []Part }
 
 // Part is what a range knows of a part of a transaction.

@@ -50,10 +50,10 @@ type Read struct {
 // ReadReply answers a ReadRequest, its results in the order of the reads. With a
 // Compacted fault beside it in the Reply, it says where history begins.
 type ReadReply struct {
-	At      base.Timestamp // at which was read
-	Horizon base.Timestamp // of the range: reads below it are refused (K8)
-	Results []mvcc.RangeResult
-	Info    *ReadInfo // nil unless it was asked for
+	At          base.Timestamp // at which was read
+	GCThreshold base.Timestamp // of the range: reads below it are refused (K8)
+	Results     []mvcc.RangeResult
+	Info        *ReadInfo // nil unless it was asked for
 }
 
 // ReadInfo says how a read was served.
@@ -70,10 +70,10 @@ type ReadPath uint8
 
 // The paths of reads.
 const (
-	PathClean   ReadPath = 1 // nobody: it knew of each write that might be committed
-	PathTail    ReadPath = 2 // the replica that learns first what is committed
-	PathOrderer ReadPath = 3
-	PathLocal   ReadPath = 4 // nobody: the read may be old
+	PathClean  ReadPath = 1 // nobody: it knew of each write that might be committed
+	PathTail   ReadPath = 2 // the replica that learns first what is committed
+	PathLeader ReadPath = 3
+	PathLocal  ReadPath = 4 // nobody: the read may be old
 
 	ReadPaths = 5 // how many there are, with 0
 )
@@ -146,7 +146,7 @@ func (x *ReadRequest) Decode(b []byte) error {
 
 // Append implements Body.
 func (x *ReadReply) Append(b []byte) []byte {
-	b = codec.AppendNumbers(b, uint64(x.At), uint64(x.Horizon))
+	b = codec.AppendNumbers(b, uint64(x.At), uint64(x.GCThreshold))
 	b = codec.AppendBool(b, x.Info != nil)
 	if i := x.Info; i != nil {
 		b = binary.AppendVarint(codec.AppendNumbers(b, uint64(i.Node), uint64(i.Path), uint64(i.Behind), i.Epoch), int64(i.Age))
@@ -158,7 +158,7 @@ func (x *ReadReply) Append(b []byte) []byte {
 func (x *ReadReply) Decode(b []byte) error {
 	d := codec.NewReader(b)
 	x.At = base.Timestamp(d.Uvarint())
-	x.Horizon = base.Timestamp(d.Uvarint())
+	x.GCThreshold = base.Timestamp(d.Uvarint())
 	if x.Info = nil; d.Bool() {
 		x.Info = &ReadInfo{Node: base.NodeID(d.Uvarint()), Path: ReadPath(d.Uint32()), Behind: d.Uint32(), Epoch: d.Uvarint(), Age: time.Duration(d.Varint())}
 	}

@@ -24,7 +24,7 @@ type SessionOpen struct {
 	Taken      uint64 // the application has taken all deliveries below this number
 	Returned   []Numbers
 	Extended   []Extension
-	Pulse      uint64 // rises when the application takes an event of any range, or asks for more time; 0: not known. Only for nodes from command.TakenLevel on
+	Heartbeat  uint64 // rises when the application takes an event of any range, or asks for more time; 0: not known. Only for nodes from command.TakenLevel on
 }
 
 // Extension moves the deadline of a delivery.
@@ -49,8 +49,8 @@ func (x *SessionOpen) Append(b []byte) []byte {
 	b = codec.AppendList(appendNumbers(b, x.Returned), x.Extended, func(b []byte, e *Extension) []byte {
 		return binary.AppendVarint(codec.AppendPosition(binary.AppendUvarint(b, uint64(e.Partition)), e.Position), e.ByMS)
 	})
-	if x.Pulse > 0 {
-		b = binary.AppendUvarint(b, x.Pulse)
+	if x.Heartbeat > 0 {
+		b = binary.AppendUvarint(b, x.Heartbeat)
 	}
 	return b
 }
@@ -80,7 +80,7 @@ func (x *SessionOpen) Decode(b []byte) error {
 		e.Partition, e.Position, e.ByMS = base.Partition(d.Uint32()), d.Position(), d.Varint()
 	})
 	if d.Len() > 0 {
-		if x.Pulse = d.Uvarint(); x.Pulse == 0 {
+		if x.Heartbeat = d.Uvarint(); x.Heartbeat == 0 {
 			d.Fail("it has an empty pulse")
 		}
 	}
@@ -135,8 +135,8 @@ func (x *SessionOpened) Decode(b []byte) error {
 	return d.End("SessionOpened")
 }
 
-// HandOut says how the members of a group get on in a partition, as its orderer knows.
-type HandOut struct {
+// DeliveryStatus says how the members of a group get on in a partition, as its orderer knows.
+type DeliveryStatus struct {
 	Partition base.Partition
 	Members   uint32 // subscriptions that can get its events
 	InFlight  uint32 // events that members have, and that are not settled
@@ -150,15 +150,15 @@ type Flight struct {
 	UntilMS int64 // must be acked until then; 0: the member's application has not taken it
 }
 
-// HandOuts answers MethodHandOuts.
-type HandOuts struct {
-	Partitions []HandOut // how the group of Status gets on in each partition
-	Flights    []Flight  // the groups whose members have the event of Find
+// DeliveryStatuses answers MethodDeliveryStatuses.
+type DeliveryStatuses struct {
+	Partitions []DeliveryStatus // how the group of Status gets on in each partition
+	Flights    []Flight         // the groups whose members have the event of Find
 }
 
 // Append implements Body.
-func (x *HandOuts) Append(b []byte) []byte {
-	b = codec.AppendList(b, x.Partitions, func(b []byte, h *HandOut) []byte {
+func (x *DeliveryStatuses) Append(b []byte) []byte {
+	b = codec.AppendList(b, x.Partitions, func(b []byte, h *DeliveryStatus) []byte {
 		return append(codec.AppendNumbers(b, uint64(h.Partition), uint64(h.Members), uint64(h.InFlight)), byte(h.Pause))
 	})
 	return codec.AppendList(b, x.Flights, func(b []byte, f *Flight) []byte {
@@ -167,9 +167,9 @@ func (x *HandOuts) Append(b []byte) []byte {
 }
 
 // Decode implements Body.
-func (x *HandOuts) Decode(b []byte) error {
+func (x *DeliveryStatuses) Decode(b []byte) error {
 	d := codec.NewReader(b)
-	x.Partitions = codec.List(&d, 4, func(d *codec.Reader, h *HandOut) {
+	x.Partitions = codec.List(&d, 4, func(d *codec.Reader, h *DeliveryStatus) {
 		h.Partition, h.Members, h.InFlight, h.Pause = base.Partition(d.Uint32()), d.Uint32(), d.Uint32(), Pause(d.Byte())
 	})
 	x.Flights = codec.List(&d, 3, func(d *codec.Reader, f *Flight) {

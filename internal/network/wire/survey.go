@@ -8,7 +8,7 @@ import (
 
 func appendSurvey(b []byte, s *allocator.Survey) []byte {
 	b = codec.AppendNumbers(b, uint64(s.Ranges), uint64(s.Touched))
-	for _, some := range [...]*allocator.Some{&s.Headless, &s.Below, &s.Replaced, &s.Lost, &s.Waiting, &s.Bereft, &s.Orphaned} {
+	for _, some := range [...]*allocator.RangeSample{&s.Leaderless, &s.Below, &s.Replaced, &s.Lost, &s.Waiting, &s.Bereft, &s.Orphaned} {
 		b = codec.AppendList(codec.AppendNumbers(b, uint64(some.Count)), some.First, appendRangeID)
 	}
 	b = codec.AppendList(b, s.LostOn, appendNodeID)
@@ -20,7 +20,7 @@ func appendSurvey(b []byte, s *allocator.Survey) []byte {
 
 func readSurvey(d *codec.Reader, s *allocator.Survey) {
 	s.Ranges, s.Touched = d.Uint32(), d.Uint32()
-	for _, some := range [...]*allocator.Some{&s.Headless, &s.Below, &s.Replaced, &s.Lost, &s.Waiting, &s.Bereft, &s.Orphaned} {
+	for _, some := range [...]*allocator.RangeSample{&s.Leaderless, &s.Below, &s.Replaced, &s.Lost, &s.Waiting, &s.Bereft, &s.Orphaned} {
 		some.Count, some.First = d.Uint32(), codec.List(d, 1, readRangeID)
 	}
 	s.LostOn = codec.List(d, 1, readNodeID)

@@ -5,19 +5,19 @@ import (
 	"github.com/almanacdb/almanac/internal/core/codec"
 )
 
-// Turn asks a range's orderer to let a transaction go first; without spans, it gives back what the transaction had.
-type Turn struct {
+// Reservation asks a range's orderer to let a transaction go first; without spans, it gives back what the transaction had.
+type Reservation struct {
 	First, Request base.RequestID // of the transaction: its first attempt, and the present one
 	Spans          []base.Span    // in order, none overlaps another
 }
 
 // Append implements Body.
-func (x *Turn) Append(b []byte) []byte {
+func (x *Reservation) Append(b []byte) []byte {
 	return codec.AppendSpans(codec.AppendRequest(codec.AppendRequest(b, x.First), x.Request), x.Spans)
 }
 
 // Decode implements Body.
-func (x *Turn) Decode(b []byte) error {
+func (x *Reservation) Decode(b []byte) error {
 	d := codec.NewReader(b)
 	x.First, x.Request = d.Request(), d.Request()
 	x.Spans = d.Spans()

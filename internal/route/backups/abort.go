@@ -42,7 +42,7 @@ func (b *Backups) delete(ctx context.Context, o *Owner) error {
 		return b.opts.Events.DeleteTopic(ctx, o.Topic.Name)
 	}
 	request := &wire.PlacementRequest{DeleteKeyspace: &wire.DeleteKeyspace{Name: o.Keyspace.Name}}
-	_, err := b.opts.Router.AskPlacement(ctx, request)
+	_, err := b.opts.Router.CallPlacement(ctx, request)
 	return err
 }
 

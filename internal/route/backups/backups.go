@@ -40,8 +40,8 @@ type Backups struct {
 // New returns the backups of a node.
 func New(o Options) *Backups { return &Backups{opts: o, run: o.Router.Runtime()} }
 
-// Moment is one moment of the whole cluster, which nodes keep until End, or until nobody has asked for it for a minute.
-type Moment struct {
+// Snapshot is one moment of the whole cluster, which nodes keep until End, or until nobody has asked for it for a minute.
+type Snapshot struct {
 	Number uint64
 	At     base.Timestamp // it has all that was stamped up to here, and nothing later
 	Pause  time.Duration  // for which writes have waited, where it took longest
@@ -55,7 +55,7 @@ type Range struct {
 }
 
 // Nodes returns the nodes that have the ranges.
-func (m *Moment) Nodes() (list []base.NodeID) {
+func (m *Snapshot) Nodes() (list []base.NodeID) {
 	for _, r := range m.Ranges {
 		if !slices.Contains(list, r.Node) {
 			list = append(list, r.Node)
@@ -80,12 +80,12 @@ const (
 
 // Begin finds a moment at which all ranges are still, but for those in some spans, which it leaves out. done is called once, on a goroutine
 // that must not be blocked.
-func (b *Backups) Begin(ctx context.Context, without []base.Span, done func(*Moment, error)) {
+func (b *Backups) Begin(ctx context.Context, without []base.Span, done func(*Snapshot, error)) {
 	b.look(ctx, 1, firstHold, without, done)
 }
 
-// Without returns what the keyspaces and topics have that a backup leaves out: those with some names, and those that are being restored.
-func (b *Backups) Without(ctx context.Context, names []string) (list []base.Span, err error) {
+// ExcludedSpans returns what the keyspaces and topics have that a backup leaves out: those with some names, and those that are being restored.
+func (b *Backups) ExcludedSpans(ctx context.Context, names []string) (list []base.Span, err error) {
 	owners, err := b.Catalogue(ctx, 0)
 	if err != nil {
 		return nil, err
@@ -146,8 +146,8 @@ func (o *Owner) what() string {
 }
 
 // look is the n-th try.
-func (b *Backups) look(ctx context.Context, n int, last time.Duration, without []base.Span, done func(*Moment, error)) {
-	t := &try{Backups: b, ctx: ctx, last: last, without: without, moment: Moment{Number: b.opts.Number()}}
+func (b *Backups) look(ctx context.Context, n int, last time.Duration, without []base.Span, done func(*Snapshot, error)) {
+	t := &try{Backups: b, ctx: ctx, last: last, without: without, moment: Snapshot{Number: b.opts.Number()}}
 	if err := ctx.Err(); err != nil {
 		done(nil, fault.Wrap(fault.Cancelled, err, "the caller went away"))
 		return
@@ -182,7 +182,7 @@ type try struct {
 	ctx     context.Context
 	last    time.Duration // of the holds
 	without []base.Span   // whose ranges are left out
-	moment  Moment
+	moment  Snapshot
 	known   []base.RangeDescriptor // as the catalogue had them
 	asOf    base.Timestamp         // at this time
 	nodes   []base.NodeID          // that order ranges
@@ -220,7 +220,7 @@ func (t *try) ranges(done func([]base.RangeDescriptor, base.Timestamp, error)) {
 // orderer, nobody waits for the other nodes.
 func (t *try) orderers() {
 	var ordered []wire.HeldRange
-	t.ask(nodesOf(t.known), wire.MethodBackupHold, &wire.BackupHold{Backup: t.moment.Number, Without: t.without}, t.last, func(from base.NodeID, body []byte) error {
+	t.ask(nodesOf(t.known), wire.MethodBackupHold, &wire.BackupHold{Backup: t.moment.Number, Exclude: t.without}, t.last, func(from base.NodeID, body []byte) error {
 		var all wire.BackupHeld
 		err := all.Decode(body)
 		if len(all.Ranges) > 0 {
@@ -255,7 +255,7 @@ func nodesOf(ranges []base.RangeDescriptor) (nodes []base.NodeID) {
 // hold has these nodes hold their ranges, until all are still.
 func (t *try) hold() {
 	t.began = true
-	ask := &wire.BackupHold{Backup: t.moment.Number, LastMS: uint32(t.last.Milliseconds()), Without: t.without}
+	ask := &wire.BackupHold{Backup: t.moment.Number, LastMS: uint32(t.last.Milliseconds()), Exclude: t.without}
 	var held []wire.HeldRange
 	t.ask(t.nodes, wire.MethodBackupHold, ask, t.last, func(from base.NodeID, body []byte) error {
 		var all wire.BackupHeld
@@ -284,7 +284,7 @@ func (t *try) hold() {
 func covered(all []base.RangeDescriptor, named []wire.HeldRange) error {
 	var spans []base.Span
 	for i := range named {
-		if named[i].Why == "" {
+		if named[i].Reason == "" {
 			spans = append(spans, named[i].Span)
 		}
 	}
@@ -298,9 +298,9 @@ func covered(all []base.RangeDescriptor, named []wire.HeldRange) error {
 		if j >= 0 && spans[j].Contains(d.Span) {
 			continue
 		}
-		j = slices.IndexFunc(named, func(r wire.HeldRange) bool { return r.Range == d.Range && r.Why != "" })
+		j = slices.IndexFunc(named, func(r wire.HeldRange) bool { return r.Range == d.Range && r.Reason != "" })
 		if j >= 0 {
-			return fault.New(fault.Busy, "%s", named[j].Why).OnRange(d.Range)
+			return fault.New(fault.Busy, "%s", named[j].Reason).OnRange(d.Range)
 		}
 		return fault.New(fault.WrongRange, "no node that answers leads range %d", d.Range).OnRange(d.Range)
 	}

@@ -37,19 +37,19 @@ func number(kvs []mvcc.KeyValue) int {
 }
 
 // begin finds a moment.
-func begin(ctx context.Context, b *backups.Backups) (*backups.Moment, error) {
+func begin(ctx context.Context, b *backups.Backups) (*backups.Snapshot, error) {
 	type found struct {
-		m   *backups.Moment
+		m   *backups.Snapshot
 		err error
 	}
 	result := make(chan found, 1)
-	b.Begin(ctx, nil, func(m *backups.Moment, err error) { result <- found{m, err} })
+	b.Begin(ctx, nil, func(m *backups.Snapshot, err error) { result <- found{m, err} })
 	f := <-result
 	return f.m, f.err
 }
 
 // copied reads all that a moment has, in small chunks.
-func copied(t *testing.T, b *backups.Backups, m *backups.Moment) engine.Engine {
+func copied(t *testing.T, b *backups.Backups, m *backups.Snapshot) engine.Engine {
 	t.Helper()
 	to := engine.NewMem(engine.MemOptions{})
 	batch := to.NewBatch(false)
@@ -119,7 +119,7 @@ func TestAMomentAmidWrites(t *testing.T) {
 				if err != nil {
 					continue
 				}
-				_, _ = c.Txns[n%2].Update(ctx, base.Try{}, &mvcc.Update{Snapshot: at, Reads: []base.Span{point(from), point(to)}, Writes: []mvcc.Write{
+				_, _ = c.Txns[n%2].Commit(ctx, base.RequestAttempt{}, &mvcc.Update{Snapshot: at, Reads: []base.Span{point(from), point(to)}, Writes: []mvcc.Write{
 					{Key: point(from).Start, Value: []byte(strconv.Itoa(has[0] - 1))}, {Key: point(to).Start, Value: []byte(strconv.Itoa(has[1] + 1))},
 				}}, nil)
 			}
@@ -131,7 +131,7 @@ func TestAMomentAmidWrites(t *testing.T) {
 			key := []string{"count/1", "f/2", "m/3", "x/4"}[i%4]
 			txn := &mvcc.Txn{Then: []mvcc.Op{{Kind: mvcc.OpPut, Span: point(key), Value: []byte(strconv.Itoa(i))}}}
 			for {
-				_, _, err := c.Routers[1].Txn(ctx, base.Try{}, txn)
+				_, _, err := c.Routers[1].Txn(ctx, base.RequestAttempt{}, txn)
 				if err == nil || ctx.Err() != nil {
 					break
 				}
@@ -193,7 +193,7 @@ func TestUnchangedRecordsAreNotSent(t *testing.T) {
 	put := func(i int, value string) {
 		t.Helper()
 		txn := &mvcc.Txn{Then: []mvcc.Op{{Kind: mvcc.OpPut, Span: point(fmt.Sprintf("k%03d", i)), Value: []byte(value)}}}
-		if _, _, err := c.Routers[0].Txn(t.Context(), base.Try{}, txn); err != nil {
+		if _, _, err := c.Routers[0].Txn(t.Context(), base.RequestAttempt{}, txn); err != nil {
 			t.Fatal(err)
 		}
 	}

@@ -70,7 +70,7 @@ func (b *Backups) inspect(ctx context.Context, o *Owner) (*contents, error) {
 	}
 	c := &contents{origin: origin}
 	for _, r := range ranges {
-		if r.Why != "" { // without a hold, the only reason is a restore
+		if r.Reason != "" { // without a hold, the only reason is a restore
 			c.loading = append(c.loading, r.Span)
 			continue
 		}
@@ -143,6 +143,6 @@ func (b *Backups) record(ctx context.Context, origins ...catalogue.Origin) error
 		key := base.PointSpan(catalogue.OriginKey(o.Keyspace, o.Topic))
 		txn.Then = append(txn.Then, mvcc.Op{Kind: mvcc.OpPut, Span: key, Value: catalogue.OriginTable.Encode(o)})
 	}
-	_, _, err := b.opts.Router.Txn(ctx, base.Try{}, txn)
+	_, _, err := b.opts.Router.Txn(ctx, base.RequestAttempt{}, txn)
 	return err
 }

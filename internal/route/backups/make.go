@@ -80,7 +80,7 @@ func (b *Backups) fit(ctx context.Context, t *Target) error {
 	if t.place = t.Owner.place(); t.place == (wire.Place{}) {
 		return nil
 	}
-	_, err := b.opts.Router.AskPlacement(ctx, &wire.PlacementRequest{Fits: &t.place})
+	_, err := b.opts.Router.CallPlacement(ctx, &wire.PlacementRequest{Fits: &t.place})
 	if fault.KindOf(err) == fault.Invalid {
 		t.place, err = wire.Place{}, nil
 	}
@@ -142,7 +142,7 @@ func (b *Backups) makeKeyspace(ctx context.Context, t *Target, at wire.Place) (*
 			Name: k.Name, Protocol: k.Protocol, Replicas: &at.Replicas, SplitBytes: &k.SplitBytes,
 			DomainChange: wire.DomainChange{In: &at.In, LeadersIn: &at.LeadersIn}, History: &k.History,
 		}
-		reply, err := b.opts.Router.AskPlacement(ctx, &wire.PlacementRequest{AlterKeyspace: policy})
+		reply, err := b.opts.Router.CallPlacement(ctx, &wire.PlacementRequest{AlterKeyspace: policy})
 		if err != nil {
 			return nil, err
 		}
@@ -156,7 +156,7 @@ func (b *Backups) makeKeyspace(ctx context.Context, t *Target, at wire.Place) (*
 	if err := ask.Check(); err != nil {
 		return nil, err
 	}
-	reply, err := b.opts.Router.AskPlacement(ctx, &wire.PlacementRequest{CreateKeyspace: ask})
+	reply, err := b.opts.Router.CallPlacement(ctx, &wire.PlacementRequest{CreateKeyspace: ask})
 	if err != nil {
 		return nil, err
 	}

@@ -43,7 +43,7 @@ func (o *Owner) Span() base.Span {
 }
 
 // Access returns who may do what, as of a moment.
-func (b *Backups) Access(ctx context.Context, at base.Timestamp) (*rbac.Book, error) {
+func (b *Backups) Access(ctx context.Context, at base.Timestamp) (*rbac.Snapshot, error) {
 	reply, err := b.opts.Router.Read(ctx, wire.ReadRequest{At: at, Reads: []wire.Read{{Span: catalogue.AccessSpan()}}})
 	if err != nil {
 		return nil, err
@@ -54,7 +54,7 @@ func (b *Backups) Access(ctx context.Context, at base.Timestamp) (*rbac.Book, er
 			return nil, err
 		}
 	}
-	return all.Book(), nil
+	return all.AccessSnapshot(), nil
 }
 
 // Catalogue returns the keyspaces and topics as of a moment, without the one that holds the catalogue.
@@ -144,16 +144,16 @@ func (t *Target) origin() catalogue.Origin {
 
 // Part is a range that the owner had in the backup, with what it lacked.
 type Part struct {
-	Start   []byte         // the first key, if the owner is a keyspace
-	From    base.Partition // the first one, if the owner is a topic
-	Horizon base.Timestamp
-	Gaps    command.Gaps
+	Start       []byte         // the first key, if the owner is a keyspace
+	From        base.Partition // the first one, if the owner is a topic
+	GCThreshold base.Timestamp
+	Gaps        command.Gaps
 }
 
 // lacks returns what none of the ranges may show: versions below the horizon, and what was written in the gaps.
 func (t *Target) lacks() (horizon base.Timestamp, gaps command.Gaps) {
 	for i := range t.Parts {
-		horizon = max(horizon, t.Parts[i].Horizon)
+		horizon = max(horizon, t.Parts[i].GCThreshold)
 		gaps = append(gaps, t.Parts[i].Gaps...)
 	}
 	slices.SortFunc(gaps, func(a, b command.Gap) int { return cmp.Compare(a.After, b.After) })
@@ -400,7 +400,7 @@ func (b *Backups) Open(ctx context.Context, targets []Target) error {
 		}
 		open.Owners = append(open.Owners, t.restored())
 	}
-	_, err := b.opts.Router.AskPlacement(ctx, &wire.PlacementRequest{OpenRestored: open})
+	_, err := b.opts.Router.CallPlacement(ctx, &wire.PlacementRequest{OpenRestored: open})
 	return err
 }
 
@@ -418,7 +418,7 @@ func (b *Backups) openRanges(ctx context.Context, t *Target) (err error) {
 		return err
 	}
 	horizon, gaps := t.lacks()
-	return b.load(ctx, t, t.span(), origin.Opened, &command.Load{Opens: true, Horizon: horizon, Gaps: gaps})
+	return b.load(ctx, t, t.span(), origin.Opened, &command.Load{Opens: true, GCThreshold: horizon, Gaps: gaps})
 }
 
 // restored says what placement is to give its name. Groups come back paused: they would get events again that they acked after the backup.

@@ -19,7 +19,7 @@ import (
 func TestTargets(t *testing.T) {
 	shop := Owner{Keyspace: &catalogue.Keyspace{ID: 7, Name: "shop"}, Made: 100}
 	mails := Owner{Topic: &catalogue.Topic{ID: 7, Name: "mails", Partitions: 2}, Groups: []catalogue.Group{{Name: "g"}}}
-	parts := []Part{{Horizon: 150}, {Horizon: 200}}
+	parts := []Part{{GCThreshold: 150}, {GCThreshold: 200}}
 	gap := []Part{{Gaps: command.Gaps{{After: 300, Before: 400}}}, {Gaps: command.Gaps{{After: 300, Before: 400}}}}
 	for _, test := range []struct {
 		owner Owner

@@ -31,7 +31,7 @@ type letterer struct {
 
 // order carries out l, which is either about dead letters or about replayed events. While the group's retry list is full, it
 // waits.
-func (o *letterer) order(ctx context.Context, l timeline.Letters) error {
+func (o *letterer) order(ctx context.Context, l timeline.DeadLetterOp) error {
 	now := o.store.Clock().Mono
 	if o.began == 0 {
 		o.began = now()
@@ -47,7 +47,7 @@ func (o *letterer) order(ctx context.Context, l timeline.Letters) error {
 		}
 		piece := l
 		piece.Numbers, piece.Replay = l.Numbers[:min(n, len(l.Numbers))], l.Replay[:min(n, len(l.Replay))]
-		res, err := o.router.Propose(ctx, base.PointSpan(keys.Partition(l.Partition)), command.Header{Kind: command.KindLetters}, &piece)
+		res, err := o.router.Propose(ctx, base.PointSpan(keys.Partition(l.Partition)), command.Header{Kind: command.KindDeadLetters}, &piece)
 		if err != nil {
 			return err
 		}

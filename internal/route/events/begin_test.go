@@ -12,7 +12,7 @@ import (
 
 // into lets so many requests into a range at once.
 func (p *publishing) into(n int) {
-	p.gates.Inside, p.gates.Waiting, p.gates.Patience = n, 1, time.Minute
+	p.gates.MaxInFlight, p.gates.MaxWaiting, p.gates.MaxWait = n, 1, time.Minute
 }
 
 // begin begins a publish of one event.

@@ -37,7 +37,7 @@ func BenchmarkBegun(b *testing.B) {
 	for i := range txns {
 		txns[i] = &mvcc.Txn{Then: []mvcc.Op{{Kind: mvcc.OpPut, Span: spans[i], Value: value}}}
 		lists[i] = []timeline.NewEvent{{Payload: value}}
-		if _, _, err := m.router.Txn(b.Context(), base.Try{}, txns[i]); err != nil {
+		if _, _, err := m.router.Txn(b.Context(), base.RequestAttempt{}, txns[i]); err != nil {
 			b.Fatal(err)
 		}
 	}
@@ -46,7 +46,7 @@ func BenchmarkBegun(b *testing.B) {
 		begin func(i int, done func(error)) bool
 	}{
 		{"put", func(i int, done func(error)) bool {
-			return m.router.BeginTxn(b.Context(), 5*time.Second, base.Try{}, txns[i], func(_ *mvcc.TxnResult, _ base.Timestamp, err error) { done(err) })
+			return m.router.BeginTxn(b.Context(), 5*time.Second, base.RequestAttempt{}, txns[i], func(_ *mvcc.TxnResult, _ base.Timestamp, err error) { done(err) })
 		}},
 		{"get", func(i int, done func(error)) bool {
 			return m.router.BeginRead(b.Context(), 5*time.Second, wire.ReadRequest{Newest: true, Reads: []wire.Read{{Span: spans[i]}}}, func(_ wire.ReadReply, err error) { done(err) })

@@ -246,7 +246,7 @@ func TestTopicMadeWhileTheClusterForms(t *testing.T) {
 					})
 					work.Go(func() {
 						<-time.After(time.Duration(i) * 10 * time.Millisecond)
-						reply, err := w.at(1).router.AskPlacement(t.Context(), &wire.PlacementRequest{Reports: true})
+						reply, err := w.at(1).router.CallPlacement(t.Context(), &wire.PlacementRequest{Reports: true})
 						if err != nil || len(reply.Reports) != 3 {
 							t.Errorf("%+v, %v", reply, err)
 						}
@@ -291,7 +291,7 @@ func TestFrozenLeaderOfTheCatalogueIsLeft(t *testing.T) {
 				t.Errorf("after %d s a topic took %v: %v", i+1, took, err)
 			}
 		}
-		reply, err := w.at(5).router.AskPlacement(t.Context(), &wire.PlacementRequest{Reports: true})
+		reply, err := w.at(5).router.CallPlacement(t.Context(), &wire.PlacementRequest{Reports: true})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -313,7 +313,7 @@ func TestFrozenLeaderOfARangeIsLeft(t *testing.T) {
 		key := base.PointSpan(keys.User(base.DefaultKeyspace, []byte("k")))
 		far := w.at(4).router
 		write := func() error {
-			_, _, err := far.Txn(t.Context(), base.Try{}, &mvcc.Txn{Then: []mvcc.Op{{Kind: mvcc.OpPut, Span: key, Value: []byte("v")}}})
+			_, _, err := far.Txn(t.Context(), base.RequestAttempt{}, &mvcc.Txn{Then: []mvcc.Op{{Kind: mvcc.OpPut, Span: key, Value: []byte("v")}}})
 			return err
 		}
 		read := func() error {

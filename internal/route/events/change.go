@@ -116,12 +116,12 @@ func (g *Gateway) CancelWhere(ctx context.Context, topic string, from Mark, f ti
 		}
 		var n Cancels
 		for i := range changes {
-			switch changes[i].Answer {
-			case timeline.AnswerCancelled:
+			switch changes[i].Result {
+			case timeline.ResultCancelled:
 				n.Cancelled++
-			case timeline.AnswerWithdrawn:
+			case timeline.ResultWithdrawn:
 				n.Withdrawn++
-			case timeline.AnswerHandedOut:
+			case timeline.ResultDelivered:
 				n.HandedOut++
 			}
 		}
@@ -138,7 +138,7 @@ func (g *Gateway) cancel(ctx context.Context, id base.RequestID, p base.Partitio
 	for n, i := range indexes {
 		body.Events[n] = refs[i].Ref
 	}
-	res, err := g.router.Propose(ctx, base.PointSpan(keys.Partition(p)), command.Header{Kind: command.KindCancel, Try: base.Try{Request: id}}, body)
+	res, err := g.router.Propose(ctx, base.PointSpan(keys.Partition(p)), command.Header{Kind: command.KindCancel, RequestAttempt: base.RequestAttempt{Request: id}}, body)
 	if err != nil {
 		return err
 	}
@@ -160,7 +160,7 @@ func (g *Gateway) Move(ctx context.Context, id base.RequestID, topic string, ref
 			return err
 		}
 		m.Partition, m.Event = base.PartitionID{Topic: t.ID, Partition: p}, ref.Ref
-		res, err := g.router.Propose(ctx, base.PointSpan(keys.Partition(m.Partition)), command.Header{Kind: command.KindMove, Try: base.Try{Request: id}}, &m)
+		res, err := g.router.Propose(ctx, base.PointSpan(keys.Partition(m.Partition)), command.Header{Kind: command.KindMove, RequestAttempt: base.RequestAttempt{Request: id}}, &m)
 		if err == nil {
 			c = Changed{p, res.Changes[0]}
 		}

@@ -37,7 +37,7 @@ func (g *Gateway) commitDistinct(items []timeline.Item, commit func([]timeline.I
 // still pending. Where a plain publish would deliver both events, both items stay, and the transaction
 // is rejected. A second cancel if pending finds nothing to cancel.
 func (g *Gateway) redundantItems(items []timeline.Item) map[int]bool {
-	pending := func(e *timeline.NewEvent) bool { return e.DelayMS > 0 || e.DueMS > g.store.Stamps().OracleTime() }
+	pending := func(e *timeline.NewEvent) bool { return e.DelayMS > 0 || e.DueMS > g.store.Timestamps().OracleTime() }
 	hasWindow := func(id base.TopicID) bool { return g.topics.byID(id).Limits.DedupWindowMS != base.WhilePending }
 	type name struct {
 		partition base.PartitionID

@@ -22,7 +22,7 @@ func TestLettersThatComeMeanwhile(t *testing.T) {
 		w.well()
 		w.at(1).create(t, wire.CreateTopic{Name: "t", Partitions: 1})
 		m := w.at(2)
-		groups, letters := events.Groups{Gateway: m.events}, &events.Letters{Topic: "t", Group: "g"}
+		groups, letters := events.Groups{Gateway: m.events}, &events.DeadLetterSelection{Topic: "t", Group: "g"}
 		sub, err := m.events.Subscribe(t.Context(), "t", "g", earliest)
 		if err != nil {
 			t.Fatal(err)

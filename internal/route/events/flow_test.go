@@ -150,7 +150,7 @@ func (w *flowWorld) order(m wire.Message) {
 			}
 			must(d.Open(now, w.e, id, parts, o.Group))
 		}
-		next, ok := d.Refresh(now, id, dispatch.News{Granted: o.Granted, Taken: o.Taken, Pulse: o.Pulse, Returned: o.Returned})
+		next, ok := d.Refresh(now, id, dispatch.SessionUpdate{Granted: o.Granted, Taken: o.Taken, Heartbeat: o.Heartbeat, Returned: o.Returned})
 		if !ok {
 			return // the gateway waits in vain
 		}
@@ -170,7 +170,7 @@ func (w *flowWorld) turn() {
 	defer w.mu.Unlock()
 	for i := range w.ranges {
 		r := w.ranges[i].Range
-		emit := func(o dispatch.Out) {
+		emit := func(o dispatch.Batch) {
 			c := &wire.Call{ID: o.Session.ID, Range: r, Method: wire.MethodSessionEnd, Body: (&wire.SessionEnd{Fault: o.End}).Append(nil)}
 			if o.End == nil {
 				if w.rng.Float64() < w.lost {

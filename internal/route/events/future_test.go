@@ -100,16 +100,16 @@ func TestChanges(t *testing.T) {
 		count(2500)
 		id := func(s string) events.Ref { return events.Ref{Ref: timeline.Ref{MessageID: s}} }
 		changes, err := w.at(4).events.Cancel(t.Context(), base.RequestID{}, "t", []events.Ref{id("m1"), id("m2"), id("none"), id("m3"), id("m1")})
-		var answers []timeline.Answer
+		var answers []timeline.ChangeResult
 		for _, c := range changes {
-			answers = append(answers, c.Answer)
+			answers = append(answers, c.Result)
 		}
-		if want := []timeline.Answer{timeline.AnswerCancelled, timeline.AnswerCancelled, timeline.AnswerNotFound, timeline.AnswerCancelled, timeline.AnswerAlready}; err != nil || !slices.Equal(answers, want) {
+		if want := []timeline.ChangeResult{timeline.ResultCancelled, timeline.ResultCancelled, timeline.ResultNotFound, timeline.ResultCancelled, timeline.ResultAlreadyCancelled}; err != nil || !slices.Equal(answers, want) {
 			t.Errorf("answered %v, %v", answers, err)
 		}
 		count(2497)
 		ref := id("m4")
-		if c, err := w.at(3).events.Move(t.Context(), base.RequestID{}, "t", &ref, timeline.Move{DelayMS: 9}); err != nil || c.Answer != timeline.AnswerMoved {
+		if c, err := w.at(3).events.Move(t.Context(), base.RequestID{}, "t", &ref, timeline.Move{DelayMS: 9}); err != nil || c.Result != timeline.ResultMoved {
 			t.Errorf("%+v, %v", c, err)
 		}
 		var total events.Cancels

@@ -56,7 +56,7 @@ func newGateway(t *testing.T) (*Gateway, *wireTap, *clock.Manual) {
 	return newGatedGateway(t, nil)
 }
 
-func newGatedGateway(t *testing.T, gates *admission.Gates) (*Gateway, *wireTap, *clock.Manual) {
+func newGatedGateway(t *testing.T, gates *admission.RangeLimiter) (*Gateway, *wireTap, *clock.Manual) {
 	t.Helper()
 	logs, err := logstore.Open(engine.NewMem(engine.MemOptions{WAL: true}))
 	if err != nil {
@@ -72,7 +72,7 @@ func newGatedGateway(t *testing.T, gates *admission.Gates) (*Gateway, *wireTap, 
 	if err != nil {
 		t.Fatal(err)
 	}
-	r := router.New(router.Options{System: system, Gates: gates, Store: s, Peers: peers})
+	r := router.New(router.Options{System: system, RangeLimiter: gates, Store: s, Peers: peers})
 	return New(Options{Router: r, Store: s, Peers: peers}), tap, hand
 }
 

@@ -43,7 +43,7 @@ func (g *Gateway) EnsureGroup(ctx context.Context, t *catalogue.Topic, name stri
 	if err := checkStart(ctx, g.router, t, &as.Start); err != nil {
 		return group, false, err
 	}
-	reply, err := g.router.AskPlacement(ctx, &wire.PlacementRequest{CreateGroup: &wire.CreateGroup{
+	reply, err := g.router.CallPlacement(ctx, &wire.PlacementRequest{CreateGroup: &wire.CreateGroup{
 		Topic: t.ID, TopicName: t.Name, Name: name, Start: as.Start, Policy: as.Policy.WithDefaults(),
 	}})
 	if err != nil {
@@ -110,7 +110,7 @@ func (g *Gateway) complete(ctx context.Context, t *catalogue.Topic, group catalo
 		return group, err
 	}
 	group.Ready = true
-	reply, err := g.router.AskPlacement(ctx, &wire.PlacementRequest{SetGroup: &group})
+	reply, err := g.router.CallPlacement(ctx, &wire.PlacementRequest{SetGroup: &group})
 	if err != nil {
 		return group, err
 	}
@@ -144,7 +144,7 @@ const remedyIncomplete = "see `almanac cluster status`: the next use of the grou
 func (g Groups) change(ctx context.Context, t *catalogue.Topic, group catalogue.Group) (catalogue.Group, error) {
 	group.Policy.Version++
 	group.Ready = false
-	reply, err := g.router.AskPlacement(ctx, &wire.PlacementRequest{SetGroup: &group})
+	reply, err := g.router.CallPlacement(ctx, &wire.PlacementRequest{SetGroup: &group})
 	if err != nil {
 		return group, err
 	}

@@ -98,9 +98,9 @@ func TestLifeOfAGroup(t *testing.T) {
 			t.Fatalf("%d events behind, %d dead letters of %d", lag, dead, n)
 		}
 
-		letters, done := &events.Letters{Topic: "t", Group: "g"}, uint64(0)
+		letters, done := &events.DeadLetterSelection{Topic: "t", Group: "g"}, uint64(0)
 		progress := func(so uint64) error { done = so; return nil }
-		must(groups.Purge(t.Context(), &events.Letters{Topic: "t", Group: "g", Error: new("another error")}, progress))
+		must(groups.Purge(t.Context(), &events.DeadLetterSelection{Topic: "t", Group: "g", Error: new("another error")}, progress))
 		if _, dead := sums(); done != 0 || dead != uint64(n) {
 			t.Fatalf("%d letters with other errors were purged, and %d are left", done, dead)
 		}
@@ -113,7 +113,7 @@ func TestLifeOfAGroup(t *testing.T) {
 		must(err)
 		inFlight := 0
 		for _, p := range parts {
-			if inFlight += int(p.HandOut.InFlight); p.HandOut.Members != 1 {
+			if inFlight += int(p.Dispatch.InFlight); p.Dispatch.Members != 1 {
 				t.Fatalf("one member subscribes: %+v", p)
 			}
 		}

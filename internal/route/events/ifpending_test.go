@@ -14,7 +14,7 @@ import (
 func TestCancelIfPendingWaitsForFeatureLevel(t *testing.T) {
 	g, _, _ := newGateway(t)
 	topics := map[string]*catalogue.Topic{"t": {ID: 1, Partitions: 1}}
-	acts := []Act{{Topic: "t", Cancel: []Ref{{Ref: timeline.Ref{MessageID: "pay"}}}, IfPending: true}}
+	acts := []Op{{Topic: "t", Cancel: []Ref{{Ref: timeline.Ref{MessageID: "pay"}}}, IfPending: true}}
 	for _, level := range []uint32{command.CancelIfPendingLevel - 1, command.CancelIfPendingLevel} {
 		g.store.Learn(store.Cluster{Level: level})
 		items, err := g.items(t.Context(), base.RequestID{}, topics, acts)

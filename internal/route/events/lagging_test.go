@@ -44,14 +44,14 @@ func TestReadsThroughANodeWhoseReplicasAreFarBehind(t *testing.T) {
 		lag(behind)
 		write := func(value string) {
 			t.Helper()
-			if _, _, err := other.router.Txn(t.Context(), base.Try{}, &mvcc.Txn{Then: []mvcc.Op{{Kind: mvcc.OpPut, Span: key, Value: []byte(value)}}}); err != nil {
+			if _, _, err := other.router.Txn(t.Context(), base.RequestAttempt{}, &mvcc.Txn{Then: []mvcc.Op{{Kind: mvcc.OpPut, Span: key, Value: []byte(value)}}}); err != nil {
 				t.Fatal(err)
 			}
 			if err := other.publish(t.Context(), "t", value); err != nil {
 				t.Fatal(err)
 			}
 			balance := catalogue.Setting{Name: "balance", Value: "on"} // a write in the system range too
-			if _, err := other.router.AskPlacement(t.Context(), &wire.PlacementRequest{Set: &balance}); err != nil {
+			if _, err := other.router.CallPlacement(t.Context(), &wire.PlacementRequest{Set: &balance}); err != nil {
 				t.Fatal(err)
 			}
 		}

@@ -225,11 +225,11 @@ func (l *lane) openSession(ctx context.Context) error {
 	g := l.sub.gateway
 	ctx, cancel := g.router.Bound(ctx)
 	defer cancel()
-	return g.router.Do(ctx, &router.Request{Span: base.PointSpan(l.key(0)), Task: router.Try(func(q *router.Request) {
+	return g.router.Do(ctx, &router.Request{Span: base.PointSpan(l.key(0)), Task: router.Attempt(func(q *router.Request) {
 		l.close()
 		l.cut(q.Route().Desc.Span)
-		l.newSession(q.Route().Desc.Range, q.Orderer())
-		l.tell(min(q.Left(), g.opts.Attempt), q.Answer)
+		l.newSession(q.Route().Desc.Range, q.Leader())
+		l.tell(min(q.Left(), g.opts.Attempt), q.HandleResponse)
 	})})
 }
 
@@ -382,7 +382,7 @@ func (l *lane) tell(timeout time.Duration, done func(error)) {
 		m.Taken = l.passed
 	}
 	if l.sub.gateway.store.Level() >= command.TakenLevel {
-		m.Pulse = l.sub.pulse
+		m.Heartbeat = l.sub.pulse
 	}
 	l.extended = nil
 	body := m.Append(nil)

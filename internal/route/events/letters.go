@@ -14,8 +14,8 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// Letters selects dead letters of a group. All that is set must fit.
-type Letters struct {
+// DeadLetterSelection selects dead letters of a group. All that is set must fit.
+type DeadLetterSelection struct {
 	Topic, Group string
 	Partition    *base.Partition
 	Number       *uint64 // of the partition
@@ -25,7 +25,7 @@ type Letters struct {
 
 // DeadLetters calls found with one piece after another of the selected dead letters, by partition and number; at
 // most limit letters, if that is above 0.
-func (g Groups) DeadLetters(ctx context.Context, s *Letters, limit int, found func(base.Partition, []timeline.DeadLetter) error) error {
+func (g Groups) DeadLetters(ctx context.Context, s *DeadLetterSelection, limit int, found func(base.Partition, []timeline.DeadLetter) error) error {
 	s, _, err := g.present(ctx, s)
 	if err != nil {
 		return err
@@ -37,7 +37,7 @@ func (g Groups) DeadLetters(ctx context.Context, s *Letters, limit int, found fu
 
 // present returns what s selects of the letters that there are, so that an end is in sight however fast others come. The time of a letter is
 // that of its range's clock, which may be ahead of the oracle. after is how long to wait until later letters surely have a later time.
-func (g Groups) present(ctx context.Context, s *Letters) (_ *Letters, after time.Duration, err error) {
+func (g Groups) present(ctx context.Context, s *DeadLetterSelection) (_ *DeadLetterSelection, after time.Duration, err error) {
 	now, err := g.router.FreshTimestamp(ctx)
 	if err != nil {
 		return nil, 0, err
@@ -50,7 +50,7 @@ func (g Groups) present(ctx context.Context, s *Letters) (_ *Letters, after time
 }
 
 func (g Groups) eachLetters(
-	ctx context.Context, s *Letters, limit int, found func(base.PartitionID, base.GroupID, []timeline.DeadLetter) error,
+	ctx context.Context, s *DeadLetterSelection, limit int, found func(base.PartitionID, base.GroupID, []timeline.DeadLetter) error,
 ) error {
 	return g.onTopic(ctx, s.Topic, func(t *catalogue.Topic) error {
 		group, err := g.group(ctx, t, s.Group)
@@ -75,22 +75,22 @@ func (g Groups) eachLetters(
 
 // lettersOf passes on the selected letters of one partition, and returns their number.
 func (g Groups) lettersOf(
-	ctx context.Context, s *Letters, p base.PartitionID, group base.GroupID, limit int,
+	ctx context.Context, s *DeadLetterSelection, p base.PartitionID, group base.GroupID, limit int,
 	found func(base.PartitionID, base.GroupID, []timeline.DeadLetter) error,
 ) (n int, err error) {
-	ask := wire.Letters{Group: group}
+	ask := wire.DeadLetters{Group: group}
 	if s.Number != nil {
 		ask.From, ask.Limit = *s.Number, 1
 	}
 	for {
-		reply, err := g.router.ReadEvents(ctx, &wire.EventRead{Topic: p.Topic, From: p.Partition, To: p.Partition + 1, Letters: &ask})
+		reply, err := g.router.ReadEvents(ctx, &wire.EventRead{Topic: p.Topic, From: p.Partition, To: p.Partition + 1, DeadLetters: &ask})
 		if err != nil {
 			return n, err
 		}
 		var letters []timeline.DeadLetter
-		for _, d := range reply.Letters.Letters {
+		for _, d := range reply.DeadLetters.DeadLetters {
 			if d.DiedMS >= s.BeforeMS { // and so are all that follow
-				reply.Letters.Next = 0
+				reply.DeadLetters.Next = 0
 				break
 			}
 			if (s.Number == nil || d.Number == *s.Number) && (s.Error == nil || d.Error == *s.Error) {
@@ -105,7 +105,7 @@ func (g Groups) lettersOf(
 				return n, err
 			}
 		}
-		if ask.From = reply.Letters.Next; ask.From == 0 || s.Number != nil || limit > 0 && n >= limit {
+		if ask.From = reply.DeadLetters.Next; ask.From == 0 || s.Number != nil || limit > 0 && n >= limit {
 			return n, nil
 		}
 	}
@@ -113,16 +113,16 @@ func (g Groups) lettersOf(
 
 // Redrive has a group get the events of dead letters again, at most rate in a second if that is above 0. It calls
 // progress with the number so far. Events that the group gives up again meanwhile stay there.
-func (g Groups) Redrive(ctx context.Context, s *Letters, rate int, progress func(done uint64) error) error {
+func (g Groups) Redrive(ctx context.Context, s *DeadLetterSelection, rate int, progress func(done uint64) error) error {
 	return g.changeLetters(ctx, s, true, rate, progress)
 }
 
 // Purge forgets dead letters that there are when it begins. It calls progress with the number so far.
-func (g Groups) Purge(ctx context.Context, s *Letters, progress func(done uint64) error) error {
+func (g Groups) Purge(ctx context.Context, s *DeadLetterSelection, progress func(done uint64) error) error {
 	return g.changeLetters(ctx, s, false, 0, progress)
 }
 
-func (g Groups) changeLetters(ctx context.Context, s *Letters, redrive bool, rate int, progress func(done uint64) error) error {
+func (g Groups) changeLetters(ctx context.Context, s *DeadLetterSelection, redrive bool, rate int, progress func(done uint64) error) error {
 	s, after, err := g.present(ctx, s)
 	if err == nil {
 		err = sleep(ctx, after)
@@ -132,7 +132,7 @@ func (g Groups) changeLetters(ctx context.Context, s *Letters, redrive bool, rat
 	}
 	o := letterer{Groups: g, rate: rate, told: progress}
 	return g.eachLetters(ctx, s, 0, func(p base.PartitionID, group base.GroupID, letters []timeline.DeadLetter) error {
-		l := timeline.Letters{Partition: p, Group: group, Redrive: redrive}
+		l := timeline.DeadLetterOp{Partition: p, Group: group, Redrive: redrive}
 		for _, d := range letters {
 			l.Numbers = append(l.Numbers, d.Number)
 		}
@@ -143,7 +143,7 @@ func (g Groups) changeLetters(ctx context.Context, s *Letters, redrive bool, rat
 // Progress says how far a group is in a partition, and how its members get on there.
 type Progress struct {
 	timeline.GroupStatus
-	HandOut wire.HandOut // a moment later
+	Dispatch wire.DeliveryStatus // a moment later
 }
 
 // Describe returns a group, and how far it is in each partition.
@@ -173,7 +173,7 @@ func (g Groups) progress(ctx context.Context, t *catalogue.Topic, group base.Gro
 		if err != nil {
 			return err
 		}
-		members, err := g.router.HandOuts(ctx, ask)
+		members, err := g.router.DeliveryStatuses(ctx, ask)
 		if err != nil {
 			return err
 		}

@@ -24,12 +24,12 @@ func TestRetentionSparesEventsOfGroupThatLostItsCursor(t *testing.T) {
 			}
 			topic := m.create(t, wire.CreateTopic{Name: "t", Partitions: 1, Limits: limits}).Topic
 			create := &wire.CreateGroup{Topic: topic.ID, TopicName: "t", Name: "g", Start: earliest.Start, Policy: timeline.Policy{}.WithDefaults()}
-			reply, err := m.router.AskPlacement(t.Context(), &wire.PlacementRequest{CreateGroup: create})
+			reply, err := m.router.CallPlacement(t.Context(), &wire.PlacementRequest{CreateGroup: create})
 			if err != nil {
 				t.Fatal(err)
 			}
 			reply.Group.Ready = true
-			if _, err = m.router.AskPlacement(t.Context(), &wire.PlacementRequest{SetGroup: reply.Group}); err != nil {
+			if _, err = m.router.CallPlacement(t.Context(), &wire.PlacementRequest{SetGroup: reply.Group}); err != nil {
 				t.Fatal(err)
 			}
 			if retainedBefore {

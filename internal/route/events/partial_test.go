@@ -35,7 +35,7 @@ func TestCancelOfSomePartitionsHasUnknownOutcome(t *testing.T) {
 			if p.fail(0, busy); want == fault.Busy {
 				p.fail(1, busy)
 			} else {
-				res := &command.Result{Changes: []timeline.Changed{{Answer: timeline.AnswerCancelled}}}
+				res := &command.Result{Changes: []timeline.Changed{{Result: timeline.ResultCancelled}}}
 				p.reply(1, &wire.Reply{Body: command.EncodeResult(nil, res)})
 			}
 			if fault.KindOf(err) != want {
@@ -59,7 +59,7 @@ func TestPublishKeepsResultsOfEarlierAttempt(t *testing.T) {
 		synctest.Wait()
 		p.reply(0, &wire.Reply{Body: command.EncodeResult(nil, &command.Result{Published: []timeline.Published{
 			{Outcome: timeline.OutcomePublished},
-			{Outcome: timeline.OutcomeRefused, Refusal: fault.New(fault.Locked, "a transaction has locked the ID")},
+			{Outcome: timeline.OutcomeRejected, Rejection: fault.New(fault.Locked, "a transaction has locked the ID")},
 		}})})
 		<-time.After(50 * time.Millisecond)
 		p.sent(1)

@@ -30,8 +30,8 @@ type Batch struct {
 	Events []timeline.NewEvent
 	// Request names the batch, so that its client may try it again. It may be zero.
 	Request base.RequestID
-	// Refused says for each event why it is not published, or nil. It may be empty.
-	Refused []*fault.Error
+	// Rejected says for each event why it is not published, or nil. It may be empty.
+	Rejected []*fault.Error
 	// Atomic says that all events are published, or none. They need to have one partition.
 	Atomic bool
 	// Partition is where events without key and id go, modulo the number of partitions. If it is nil,
@@ -64,7 +64,7 @@ func (g *Gateway) Publish(ctx context.Context, b Batch) ([]Published, error) {
 // BeginPublish begins a publish. done is called once, within timeout, on a goroutine that
 // answers other publishes too. False means that nothing was begun: Publish can do it.
 func (g *Gateway) BeginPublish(ctx context.Context, timeout time.Duration, b Batch, done func([]Published, error)) bool {
-	t, ok := g.topics.get(b.Topic, g.store.Clock().Lately())
+	t, ok := g.topics.get(b.Topic, g.store.Clock().Coarse())
 	if !ok || t.Known == catalogue.LimitsUnknown {
 		return false
 	}
@@ -81,7 +81,7 @@ func (g *Gateway) BeginPublish(ctx context.Context, timeout time.Duration, b Bat
 	if err != nil || len(chains) != 1 || len(chains[0].parts) != 1 {
 		return false
 	}
-	part, until := chains[0].parts[0], g.store.Clock().Lately().Add(timeout)
+	part, until := chains[0].parts[0], g.store.Clock().Coarse().Add(timeout)
 	part.done = func(err error) {
 		part.tell(p.results, err)
 		if err == nil || !perhapsGone(err) {
@@ -120,9 +120,9 @@ func (g *Gateway) newPublication(t *catalogue.Topic, b Batch) (*publication, boo
 		return nil, false
 	}
 	p.results = make([]Published, len(b.Events))
-	for i, f := range b.Refused {
+	for i, f := range b.Rejected {
 		if f != nil {
-			p.results[i] = Published{Published: timeline.Published{Outcome: timeline.OutcomeRefused, Refusal: f}, Err: f}
+			p.results[i] = Published{Published: timeline.Published{Outcome: timeline.OutcomeRejected, Rejection: f}, Err: f}
 		}
 	}
 	p.move(t)
@@ -206,7 +206,7 @@ func (p *publication) all(indexes []int) []int {
 	if indexes == nil {
 		indexes = make([]int, 0, len(p.batch.Events))
 		for i := range p.batch.Events {
-			if len(p.batch.Refused) == 0 || p.batch.Refused[i] == nil {
+			if len(p.batch.Rejected) == 0 || p.batch.Rejected[i] == nil {
 				indexes = append(indexes, i)
 			}
 		}

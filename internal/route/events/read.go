@@ -78,7 +78,7 @@ func (g *Gateway) Find(ctx context.Context, topic string, ref *Ref) (found *Foun
 		if err != nil || found.State == timeline.Pending || len(groups) == 0 {
 			return err
 		}
-		members, err := g.router.HandOuts(ctx, &wire.EventRead{Topic: t.ID, From: p, To: p + 1, Find: &timeline.Ref{Position: found.Position}})
+		members, err := g.router.DeliveryStatuses(ctx, &wire.EventRead{Topic: t.ID, From: p, To: p + 1, Find: &timeline.Ref{Position: found.Position}})
 		found.Flights = members.Flights
 		return err
 	})

@@ -80,7 +80,7 @@ func (o *letterer) replay(ctx context.Context, topic base.TopicID, group base.Gr
 		byPartition[p] = append(byPartition[p], events[i].Position)
 	}
 	for _, p := range slices.Sorted(maps.Keys(byPartition)) {
-		if err := o.order(ctx, timeline.Letters{Partition: base.PartitionID{Topic: topic, Partition: p}, Group: group, Replay: byPartition[p]}); err != nil {
+		if err := o.order(ctx, timeline.DeadLetterOp{Partition: base.PartitionID{Topic: topic, Partition: p}, Group: group, Replay: byPartition[p]}); err != nil {
 			return err
 		}
 	}

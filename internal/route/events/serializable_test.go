@@ -19,7 +19,7 @@ func TestASecondLocalReadNeedsNobodyElse(t *testing.T) {
 		op := func(k mvcc.OpKind, value string) mvcc.Op {
 			return mvcc.Op{Kind: k, Span: base.PointSpan(keys.User(base.DefaultKeyspace, []byte("a"))), Value: []byte(value)}
 		}
-		_, stamp, err := r.Txn(ctx, base.Try{}, &mvcc.Txn{Then: []mvcc.Op{op(mvcc.OpPut, "1")}})
+		_, stamp, err := r.Txn(ctx, base.RequestAttempt{}, &mvcc.Txn{Then: []mvcc.Op{op(mvcc.OpPut, "1")}})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -31,7 +31,7 @@ func TestASecondLocalReadNeedsNobodyElse(t *testing.T) {
 		if err != nil || at < stamp {
 			t.Fatalf("read at %d after a write at %d: %v", at, stamp, err)
 		}
-		if _, _, err := r.Txn(ctx, base.Try{}, &mvcc.Txn{Then: []mvcc.Op{op(mvcc.OpPut, "2")}}); err != nil {
+		if _, _, err := r.Txn(ctx, base.RequestAttempt{}, &mvcc.Txn{Then: []mvcc.Op{op(mvcc.OpPut, "2")}}); err != nil {
 			t.Fatal(err)
 		}
 		w.freeze(2)

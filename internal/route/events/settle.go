@@ -98,9 +98,9 @@ func orderAcks(parts []*ackPart) {
 	}
 	for _, p := range parts {
 		if err != nil {
-			p.Answer(err)
+			p.HandleResponse(err)
 		} else {
-			p.Answer(locked(p.outcomes))
+			p.HandleResponse(locked(p.outcomes))
 		}
 	}
 }

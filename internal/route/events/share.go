@@ -69,8 +69,8 @@ func (p *publishPart) tell(results []Published, failed error) {
 			to.Err = failed
 		} else {
 			to.Published = p.results[i]
-			if to.Refusal != nil {
-				to.Err = to.Refusal
+			if to.Rejection != nil {
+				to.Err = to.Rejection
 			}
 		}
 	}
@@ -87,7 +87,7 @@ func (p *publishPart) decided(i int, failed error) bool {
 	case kind == fault.NotFound:
 		return false // the topic is gone with its events
 	}
-	refusal := p.results[i].Refusal
+	refusal := p.results[i].Rejection
 	return refusal == nil || refusal.Kind != fault.Locked
 }
 
@@ -130,7 +130,7 @@ func orderShared[P sharer](g *Gateway, parts []P, kind command.Kind, body any) (
 	newest, left := parts[0].request(), time.Duration(0)
 	for _, p := range parts {
 		q := p.request()
-		left = max(left, q.TryTime())
+		left = max(left, q.AttemptTimeout())
 		if q.Route().Desc.SpanEpoch > newest.Route().Desc.SpanEpoch {
 			newest = q
 		}
@@ -151,7 +151,7 @@ func (g *Gateway) orderPublishes(parts []*publishPart) {
 	if err == nil {
 		err = c.deliver(res.Published)
 	}
-	if len(parts) > 1 && (refuses(err) || res.Refusal != nil && res.Refusal.Kind == fault.UnknownOutcome) {
+	if len(parts) > 1 && (refuses(err) || res.Rejection != nil && res.Rejection.Kind == fault.UnknownOutcome) {
 		for i := range parts { // the events of one must not cost the others theirs
 			g.orderPublishes(parts[i : i+1])
 		}
@@ -159,9 +159,9 @@ func (g *Gateway) orderPublishes(parts []*publishPart) {
 	}
 	for _, p := range parts {
 		if err != nil {
-			p.Answer(err)
+			p.HandleResponse(err)
 		} else {
-			p.Answer(p.locked())
+			p.HandleResponse(p.locked())
 		}
 	}
 }
@@ -169,7 +169,7 @@ func (g *Gateway) orderPublishes(parts []*publishPart) {
 // locked returns the refusal of events whose message id or ordering key a transaction has locked. The router then tries the part again.
 func (p *publishPart) locked() error {
 	for i := range p.results {
-		if f := p.results[i].Refusal; f != nil && f.Kind == fault.Locked && p.Repeatable {
+		if f := p.results[i].Rejection; f != nil && f.Kind == fault.Locked && p.Repeatable {
 			return f
 		}
 	}

@@ -28,11 +28,11 @@ type publishing struct {
 	tap *wireTap
 	now *clock.Manual
 
-	gates *admission.Gates
+	gates *admission.RangeLimiter
 }
 
 func newPublishing(t *testing.T) *publishing {
-	gates := &admission.Gates{}
+	gates := &admission.RangeLimiter{}
 	g, tap, hand := newGatedGateway(t, gates)
 	g.topics.put(catalogue.Topic{ID: 1, Name: "t", Partitions: 2}, hand.Mono())
 	start, end := base.PartitionID{Topic: 1}, base.PartitionID{Topic: 2}
@@ -112,7 +112,7 @@ func outcomeOf(id string) timeline.PublishOutcome {
 }
 
 func (p *publishing) refuse(n int, f *fault.Error) {
-	p.reply(n, &wire.Reply{Body: command.EncodeResult(nil, &command.Result{Refusal: f})})
+	p.reply(n, &wire.Reply{Body: command.EncodeResult(nil, &command.Result{Rejection: f})})
 }
 
 func (p *publishing) fail(n int, f *fault.Error) { p.reply(n, &wire.Reply{Fault: f}) }

@@ -78,12 +78,12 @@ func TestAWrongRouteCostsATry(t *testing.T) {
 	put1 := &mvcc.Txn{Then: put.Then[:1]}
 	requests := map[string]func(ctx context.Context, m *member, topic base.TopicID, name string) error{
 		"transaction": func(ctx context.Context, m *member, _ base.TopicID, _ string) error {
-			_, _, err := m.router.Txn(ctx, base.Try{}, put)
+			_, _, err := m.router.Txn(ctx, base.RequestAttempt{}, put)
 			return err
 		},
 		"begun transaction": func(ctx context.Context, m *member, _ base.TopicID, _ string) error {
 			err, begun := awaits(func(done func(error)) bool {
-				return m.router.BeginTxn(ctx, 5*time.Second, base.Try{}, put1, func(_ *mvcc.TxnResult, _ base.Timestamp, err error) { done(err) })
+				return m.router.BeginTxn(ctx, 5*time.Second, base.RequestAttempt{}, put1, func(_ *mvcc.TxnResult, _ base.Timestamp, err error) { done(err) })
 			})
 			if !begun {
 				return fmt.Errorf("not begun")

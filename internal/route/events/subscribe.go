@@ -160,9 +160,9 @@ func (s *Subscription) Grant(n int) {
 	s.poke()
 }
 
-// Ask allows Next to return n deliveries in all, whatever was granted before. With 0, what comes meanwhile goes back to the group. It is for
+// SetDemand allows Next to return n deliveries in all, whatever was granted before. With 0, what comes meanwhile goes back to the group. It is for
 // clients that ask anew each time, in place of Grant.
-func (s *Subscription) Ask(n int) {
+func (s *Subscription) SetDemand(n int) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.release()
@@ -266,8 +266,8 @@ func (s *Subscription) pass(q *queued) {
 	s.passed = append(s.passed, run{q.lane, q.lane.id, wire.Numbers{From: q.number, To: q.number + 1}})
 }
 
-// Silent says that the client does not tell what its application takes. So the time to ack runs as soon as Next returns a delivery.
-func (s *Subscription) Silent() {
+// AssumeTaken says that the client does not tell what its application takes. So the time to ack runs as soon as Next returns a delivery.
+func (s *Subscription) AssumeTaken() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.silent = true

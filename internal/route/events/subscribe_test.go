@@ -239,7 +239,7 @@ func TestPulse(t *testing.T) {
 		if err := m.Decode(tap.calls[len(tap.calls)-1].Body); err != nil {
 			t.Fatal(err)
 		}
-		return m.Pulse
+		return m.Heartbeat
 	}
 	s.Taken(2)
 	if p := pulse(); p != 0 {

@@ -214,7 +214,7 @@ func (s *suite) early(i int) {
 	if m == nil {
 		return
 	}
-	reply, err := m.router.AskPlacement(s.t.Context(), &wire.PlacementRequest{Reports: true})
+	reply, err := m.router.CallPlacement(s.t.Context(), &wire.PlacementRequest{Reports: true})
 	if err == nil && len(reply.Reports) != suiteNodes {
 		s.mu.Lock()
 		s.wrong = append(s.wrong, fmt.Sprintf("node %d is told of %d nodes", m.node.id, len(reply.Reports)))
@@ -245,9 +245,9 @@ func (s *suite) splits(r *rand.Rand) {
 				key = d.Span.Start // which is refused, and must be later too
 			}
 			asked = append(asked, &wire.Split{Key: key, SpanEpoch: d.SpanEpoch})
-			_, err = m.router.AskPlacement(ctx, &wire.PlacementRequest{Split: asked[len(asked)-1]})
+			_, err = m.router.CallPlacement(ctx, &wire.PlacementRequest{Split: asked[len(asked)-1]})
 			if r.IntN(2) == 0 {
-				_, _ = m.router.AskPlacement(ctx, &wire.PlacementRequest{Split: asked[len(asked)-1-r.IntN(min(5, len(asked)))]})
+				_, _ = m.router.CallPlacement(ctx, &wire.PlacementRequest{Split: asked[len(asked)-1-r.IntN(min(5, len(asked)))]})
 			}
 		}
 		cancel()

@@ -173,7 +173,7 @@ func (g *Gateway) CreateTopic(ctx context.Context, req wire.CreateTopic) (*wire.
 			return &wire.PlacementReply{Topic: &t}, nil
 		}
 	}
-	reply, err := g.router.AskPlacement(ctx, &wire.PlacementRequest{CreateTopic: &req})
+	reply, err := g.router.CallPlacement(ctx, &wire.PlacementRequest{CreateTopic: &req})
 	if err == nil && reply.Pending == "" {
 		if err := g.spreadLimits(ctx, reply.Topic); err != nil { // the first publish does it
 			reply.Pending = "its ranges do not know its limits yet"
@@ -184,7 +184,7 @@ func (g *Gateway) CreateTopic(ctx context.Context, req wire.CreateTopic) (*wire.
 
 // AlterTopic changes the policy of a topic. Replicas follow later.
 func (g *Gateway) AlterTopic(ctx context.Context, req wire.AlterTopic) (catalogue.Topic, error) {
-	reply, err := g.router.AskPlacement(ctx, &wire.PlacementRequest{AlterTopic: &req})
+	reply, err := g.router.CallPlacement(ctx, &wire.PlacementRequest{AlterTopic: &req})
 	if err != nil {
 		return catalogue.Topic{}, err
 	}
@@ -207,7 +207,7 @@ func (g *Gateway) spreadLimits(ctx context.Context, t *catalogue.Topic) error {
 	if err != nil {
 		return err
 	}
-	reply, err := g.router.AskPlacement(ctx, &wire.PlacementRequest{TopicReady: t})
+	reply, err := g.router.CallPlacement(ctx, &wire.PlacementRequest{TopicReady: t})
 	if err != nil {
 		return err
 	}
@@ -218,7 +218,7 @@ func (g *Gateway) spreadLimits(ctx context.Context, t *catalogue.Topic) error {
 
 // DeleteTopic destroys a topic and its ranges.
 func (g *Gateway) DeleteTopic(ctx context.Context, name string) error {
-	reply, err := g.router.AskPlacement(ctx, &wire.PlacementRequest{DeleteTopic: &wire.DeleteTopic{Name: name}})
+	reply, err := g.router.CallPlacement(ctx, &wire.PlacementRequest{DeleteTopic: &wire.DeleteTopic{Name: name}})
 	if err != nil {
 		return err
 	}

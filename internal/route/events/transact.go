@@ -12,8 +12,8 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// Act is what a transaction does to events of one topic. One of Publish, Cancel, Move and Ack is set.
-type Act struct {
+// Op is what a transaction does to events of one topic. One of Publish, Cancel, Move and Ack is set.
+type Op struct {
 	Topic     string
 	Publish   []timeline.NewEvent
 	Partition *uint32 // see Batch
@@ -27,7 +27,7 @@ type Act struct {
 }
 
 // Len returns how many events it is about.
-func (a *Act) Len() int {
+func (a *Op) Len() int {
 	n := len(a.Publish) + len(a.Cancel) + len(a.Ack)
 	if a.Move != nil {
 		n++
@@ -41,9 +41,9 @@ type Acked struct {
 	timeline.Ack
 }
 
-// Transact calls commit with what some acts are to partitions, in their order, and again if another topic took the name of one
+// WithTxnItems calls commit with what some acts are to partitions, in their order, and again if another topic took the name of one
 // meanwhile. by names the transaction.
-func (g *Gateway) Transact(ctx context.Context, by base.RequestID, acts []Act, commit func([]timeline.Item) error) error {
+func (g *Gateway) WithTxnItems(ctx context.Context, by base.RequestID, acts []Op, commit func([]timeline.Item) error) error {
 	topics := make(map[string]*catalogue.Topic)
 	for i := range acts {
 		if name := acts[i].Topic; topics[name] == nil {
@@ -77,7 +77,7 @@ func (g *Gateway) Transact(ctx context.Context, by base.RequestID, acts []Act, c
 }
 
 // items returns what acts are to partitions.
-func (g *Gateway) items(ctx context.Context, by base.RequestID, topics map[string]*catalogue.Topic, acts []Act) (items []timeline.Item, err error) {
+func (g *Gateway) items(ctx context.Context, by base.RequestID, topics map[string]*catalogue.Topic, acts []Op) (items []timeline.Item, err error) {
 	for i := range acts {
 		a := &acts[i]
 		t := topics[a.Topic]
@@ -137,7 +137,7 @@ func (g *Gateway) items(ctx context.Context, by base.RequestID, topics map[strin
 // partition than its whole share. Waiting for free space would not help the caller.
 func (g *Gateway) explainQuota(items []timeline.Item, err error) error {
 	var f *fault.Error
-	if !errors.As(err, &f) || f.Item == nil || f.Item.Why != fault.QuotaExceeded || int(f.Item.Index) >= len(items) {
+	if !errors.As(err, &f) || f.Item == nil || f.Item.Reason != fault.QuotaExceeded || int(f.Item.Index) >= len(items) {
 		return err
 	}
 	partition, bytes := items[f.Item.Index].Partition, uint64(0)
@@ -153,7 +153,7 @@ func (g *Gateway) explainQuota(items []timeline.Item, err error) error {
 		return err
 	}
 	rejection, item := *f, *f.Item
-	item.Why, rejection.Item = fault.TooLarge, &item
+	item.Reason, rejection.Item = fault.TooLarge, &item
 	rejection.Text = fmt.Sprintf("the transaction publishes %d bytes to partition %d of topic %q, whose share of the quota is %d",
 		bytes, partition.Partition, topic.Name, share)
 	rejection.Remedy = "publish less in one transaction, or raise quota_bytes"

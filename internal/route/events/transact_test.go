@@ -25,7 +25,7 @@ func TestTransact(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		acts := []events.Act{
+		acts := []events.Op{
 			{Topic: "t", Publish: published},
 			{Topic: "t", Cancel: []events.Ref{{Ref: timeline.Ref{MessageID: "b"}, OrderingKey: []byte("k")}}},
 			{Topic: "t", Move: &events.Ref{Ref: timeline.Ref{Position: base.Position{DueMS: 5}}, Partition: 3}, To: timeline.Move{DelayMS: 9}},
@@ -34,7 +34,7 @@ func TestTransact(t *testing.T) {
 		by := base.RequestID{Client: 1, Number: 99}
 		var first []timeline.Item
 		for _, m := range []*member{one, two} {
-			if err := m.events.Transact(t.Context(), by, acts, func(items []timeline.Item) error {
+			if err := m.events.WithTxnItems(t.Context(), by, acts, func(items []timeline.Item) error {
 				if first == nil {
 					first = items
 				}
@@ -58,7 +58,7 @@ func TestTransact(t *testing.T) {
 			t.Fatal(err)
 		}
 		now, calls := two.create(t, wire.CreateTopic{Name: "t", Partitions: 2}).Topic, 0
-		if err := one.events.Transact(t.Context(), by, acts[:1], func(items []timeline.Item) error {
+		if err := one.events.WithTxnItems(t.Context(), by, acts[:1], func(items []timeline.Item) error {
 			if calls++; items[0].Partition.Topic != now.ID {
 				return fault.New(fault.NotFound, "the range is gone")
 			}
@@ -70,13 +70,13 @@ func TestTransact(t *testing.T) {
 		ack := events.Acked{Partition: 1}
 		for name, x := range map[string]struct {
 			want fault.Kind
-			acts []events.Act
+			acts []events.Op
 		}{
-			"unknown topic": {fault.NotFound, []events.Act{{Topic: "none", Publish: published}}},
-			"unknown group": {fault.NotFound, []events.Act{{Topic: "t", Group: "none", Ack: []events.Acked{ack}}}},
-			"no such part":  {fault.Invalid, []events.Act{{Topic: "t", Move: &events.Ref{Partition: 2}}}},
+			"unknown topic": {fault.NotFound, []events.Op{{Topic: "none", Publish: published}}},
+			"unknown group": {fault.NotFound, []events.Op{{Topic: "t", Group: "none", Ack: []events.Acked{ack}}}},
+			"no such part":  {fault.Invalid, []events.Op{{Topic: "t", Move: &events.Ref{Partition: 2}}}},
 		} {
-			if err := two.events.Transact(t.Context(), by, x.acts, func([]timeline.Item) error { return nil }); fault.KindOf(err) != x.want {
+			if err := two.events.WithTxnItems(t.Context(), by, x.acts, func([]timeline.Item) error { return nil }); fault.KindOf(err) != x.want {
 				t.Errorf("%s: %v", name, err)
 			}
 		}

@@ -16,7 +16,7 @@ func TestTriesThroughOtherNodesPublishOnce(t *testing.T) {
 		w.at(1).create(t, wire.CreateTopic{Name: "t", Partitions: 8})
 		w.well()
 		for _, named := range []*uint32{nil, new(uint32(5)), new(uint32(1<<32 - 1))} {
-			id := w.at(1).store.Stamps().NewRequest()
+			id := w.at(1).store.Timestamps().NewRequest()
 			b := events.Batch{Topic: "t", Events: make([]timeline.NewEvent, 3), Request: id, Partition: named}
 			first, err := w.at(1).events.Publish(t.Context(), b)
 			if err != nil {

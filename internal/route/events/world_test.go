@@ -97,7 +97,7 @@ type bubbleClock struct{ start time.Time }
 func (c bubbleClock) Mono() clock.Mono {
 	return clock.Mono(time.Since(c.start)) + clock.Mono(time.Second)
 }
-func (c bubbleClock) Lately() clock.Mono { return c.Mono() }
+func (c bubbleClock) Coarse() clock.Mono { return c.Mono() }
 func (c bubbleClock) WallMS() int64      { return time.Now().UnixMilli() }
 
 // inWorld runs f in a bubble with a cluster of so many nodes, whose members are started and
@@ -321,7 +321,7 @@ func (m *member) heartbeats(ctx context.Context) {
 		select {
 		case <-ctx.Done():
 		case <-time.After(300 * time.Millisecond):
-		case <-m.store.News().Urgent:
+		case <-m.store.Changes().Urgent:
 		}
 	}
 }
@@ -330,7 +330,7 @@ func (m *member) heartbeat(ctx context.Context, r *liveness.Reporter) {
 	ctx, cancel := context.WithTimeout(ctx, 2*time.Second)
 	defer cancel()
 	if reply, err := m.router.Heartbeat(ctx, r.Report()); err == nil {
-		_ = r.CarryOut(reply) // what failed comes again
+		_ = r.Execute(reply) // what failed comes again
 		if reply.Resend {
 			m.heartbeat(ctx, r)
 		}

@@ -57,11 +57,11 @@ type answer[T any] struct {
 
 // into lets so many requests into a range at once.
 func (p *played) into(n int) {
-	p.r.gates = &admission.Gates{Inside: n, Waiting: 1, Patience: time.Minute}
+	p.r.gates = &admission.RangeLimiter{MaxInFlight: n, MaxWaiting: 1, MaxWait: time.Minute}
 }
 
 // first is the first try of each transaction.
-var first = base.Try{Request: base.RequestID{Client: 1, Number: 2}}
+var first = base.RequestAttempt{Request: base.RequestID{Client: 1, Number: 2}}
 
 // beginPut begins a put of a key of the range, and returns its outcomes.
 func (p *played) beginPut(partition base.Partition) (outcomes *[]answer[base.Timestamp], ok bool) {
@@ -75,7 +75,7 @@ func (p *played) beginPut(partition base.Partition) (outcomes *[]answer[base.Tim
 }
 
 func (p *played) commit(n int, at base.Timestamp) {
-	p.reply(n, &wire.Reply{Body: command.EncodeResult(nil, &command.Result{Stamp: at, Txn: &mvcc.TxnResult{Succeeded: true}})})
+	p.reply(n, &wire.Reply{Body: command.EncodeResult(nil, &command.Result{Timestamp: at, Txn: &mvcc.TxnResult{Succeeded: true}})})
 }
 
 // A begun transaction goes to the leader at once, holds its place in the range's gate until
@@ -170,7 +170,7 @@ func TestUnknownOutcomesAreTriedAgain(t *testing.T) {
 					t.Fatalf("got %v after %d calls", *got, len(p.tap.calls))
 				}
 				for i, again := range []bool{false, true} {
-					if h, err := command.DecodeHeader(p.tap.calls[i].Body); err != nil || h.Try != (base.Try{Request: first.Request, Again: again}) {
+					if h, err := command.DecodeHeader(p.tap.calls[i].Body); err != nil || h.RequestAttempt != (base.RequestAttempt{Request: first.Request, IsRetry: again}) {
 						t.Errorf("try %d is %+v, %v", i, h, err)
 					}
 				}
@@ -178,7 +178,7 @@ func TestUnknownOutcomesAreTriedAgain(t *testing.T) {
 				case x.last == nil:
 					p.commit(1, 77)
 				case x.from == "apply":
-					p.reply(1, &wire.Reply{Body: command.EncodeResult(nil, &command.Result{Refusal: x.last})})
+					p.reply(1, &wire.Reply{Body: command.EncodeResult(nil, &command.Result{Rejection: x.last})})
 				default:
 					p.fail(1, x.last)
 				}
@@ -311,7 +311,7 @@ func TestCommandsCarryTheSpanEpoch(t *testing.T) {
 		if epoch(0) != 7 {
 			t.Fatalf("planned at epoch 7, sent with %d", epoch(0))
 		}
-		p.reply(0, &wire.Reply{Body: command.EncodeResult(nil, &command.Result{Refusal: fault.New(fault.WrongRange, "split")})})
+		p.reply(0, &wire.Reply{Body: command.EncodeResult(nil, &command.Result{Rejection: fault.New(fault.WrongRange, "split")})})
 		if len(p.tap.calls) != 2 || p.tap.calls[1].Method != wire.MethodRead || p.tap.calls[1].Range != base.SystemRange {
 			t.Fatalf("the catalogue was not asked: %v", p.tap.calls)
 		}
@@ -339,7 +339,7 @@ func TestAnErrorCorrectsTheRoutes(t *testing.T) {
 		got, _ := p.beginPut(9)
 		split := fault.New(fault.WrongRange, "split")
 		split.Leader, split.Routes = 3, []base.RangeDescriptor{left, right}
-		p.reply(0, &wire.Reply{Body: command.EncodeResult(nil, &command.Result{Refusal: split})})
+		p.reply(0, &wire.Reply{Body: command.EncodeResult(nil, &command.Result{Rejection: split})})
 		if len(p.tap.calls) != 2 || p.tap.calls[1].Range != 6 || p.tap.to[1] != 3 {
 			t.Fatalf("asked nodes %v: %v", p.tap.to, p.tap.calls)
 		}
@@ -377,7 +377,7 @@ func TestRequestsWaitForLocks(t *testing.T) {
 		locked := fault.New(fault.Locked, "a transaction has locked the key")
 		put, _ := p.beginPut(0)
 		for n := range 8 {
-			p.reply(n, &wire.Reply{Body: command.EncodeResult(nil, &command.Result{Refusal: locked})})
+			p.reply(n, &wire.Reply{Body: command.EncodeResult(nil, &command.Result{Rejection: locked})})
 			pass(2 * maxPause)
 			if len(p.tap.calls) != n+2 || p.tap.to[n+1] != 2 {
 				t.Fatalf("asked nodes %v", p.tap.to)

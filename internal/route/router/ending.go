@@ -25,5 +25,5 @@ func (e *ending) timeout(d time.Duration) time.Duration {
 	if !e.stops() {
 		return d
 	}
-	return min(d, clock.Mono(e.at.Load()).Sub(e.clock.Lately()))
+	return min(d, clock.Mono(e.at.Load()).Sub(e.clock.Coarse()))
 }

@@ -28,7 +28,7 @@ func (r *Router) ReadEvents(ctx context.Context, ask *wire.EventRead) (*wire.Eve
 			return
 		}
 		q.state.Store(waiting) // for this transaction, and not for those that come after it
-		r.store.Stamps().FetchStamps(1, func(at base.Timestamp, failed error) {
+		r.store.Timestamps().FetchTimestamps(1, func(at base.Timestamp, failed error) {
 			q.step(func() {
 				if failed == nil {
 					again := *ask
@@ -39,10 +39,10 @@ func (r *Router) ReadEvents(ctx context.Context, ask *wire.EventRead) (*wire.Eve
 			})
 		})
 	}
-	q.Task = Try(func(q *Request) {
+	q.Task = Attempt(func(q *Request) {
 		id := q.route.Desc.Range
 		if v := r.store.Replica(id); v == nil || v.Fenced || v.Behind() || r.store.Disk().Full(id) {
-			r.peers.Call(q.Orderer(), wire.MethodEventRead, id, ask.Append(nil), min(q.Left(), attempt), func(b []byte, err error) {
+			r.peers.Call(q.Leader(), wire.MethodEventRead, id, ask.Append(nil), min(q.Left(), attempt), func(b []byte, err error) {
 				q.step(func() {
 					x := new(wire.EventReadReply)
 					if err == nil {
@@ -54,7 +54,7 @@ func (r *Router) ReadEvents(ctx context.Context, ask *wire.EventRead) (*wire.Eve
 			return
 		}
 		until := min(q.deadline, r.store.Clock().Mono().Add(r.opts.Attempt)) // the leader's node may be frozen
-		r.allow(q, replica.Barrier{At: ask.At, Newest: ask.At == 0}, until, func(_ base.Timestamp, err error) {
+		r.allow(q, replica.ReadIndex{At: ask.At, Newest: ask.At == 0}, until, func(_ base.Timestamp, err error) {
 			q.step(func() {
 				if err != nil {
 					q.judge(err)
@@ -83,14 +83,14 @@ func (r *Router) serveEvents(q *Request, ask *wire.EventRead) (*wire.EventReadRe
 // exactly is the most time that a count may take which looks at every event.
 const exactly = time.Minute
 
-// HandOuts asks the orderer of one range how the members of a group get on, or which members have an event. WrongRange says that several ranges
+// DeliveryStatuses asks the orderer of one range how the members of a group get on, or which members have an event. WrongRange says that several ranges
 // hold the partitions.
-func (r *Router) HandOuts(ctx context.Context, ask *wire.EventRead) (reply wire.HandOuts, err error) {
+func (r *Router) DeliveryStatuses(ctx context.Context, ask *wire.EventRead) (reply wire.DeliveryStatuses, err error) {
 	ctx, cancel := r.Bound(ctx)
 	defer cancel()
 	q := &Request{Span: ask.Span(), Gated: true}
-	q.Task = Try(func(q *Request) {
-		r.peers.Call(q.Orderer(), wire.MethodHandOuts, q.route.Desc.Range, ask.Append(nil), min(q.Left(), r.opts.Attempt), func(b []byte, err error) {
+	q.Task = Attempt(func(q *Request) {
+		r.peers.Call(q.Leader(), wire.MethodDeliveryStatuses, q.route.Desc.Range, ask.Append(nil), min(q.Left(), r.opts.Attempt), func(b []byte, err error) {
 			q.step(func() {
 				if err == nil {
 					err = reply.Decode(b)

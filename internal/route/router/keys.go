@@ -92,8 +92,8 @@ func empty(s base.Span) bool {
 // FreshTimestamp fetches a timestamp above all issued before the call.
 func (r *Router) FreshTimestamp(ctx context.Context) (base.Timestamp, error) {
 	var fresh base.Timestamp
-	err := r.do(ctx, &Request{Span: r.opts.System().Span, Task: Try(func(q *Request) {
-		r.store.Stamps().FetchStamps(1, func(t base.Timestamp, err error) {
+	err := r.do(ctx, &Request{Span: r.opts.System().Span, Task: Attempt(func(q *Request) {
+		r.store.Timestamps().FetchTimestamps(1, func(t base.Timestamp, err error) {
 			q.step(func() {
 				fresh = t
 				q.judge(err)
@@ -113,8 +113,8 @@ func (r *Router) Compact(ctx context.Context, ks base.KeyspaceID, at base.Timest
 	if at = cmp.Or(at, fresh); at > fresh {
 		return fresh, future(at, fresh)
 	}
-	key := catalogue.HorizonKey(ks)
-	known, _, err := Record(ctx, r, &catalogue.HorizonTable, key)
+	key := catalogue.GCThresholdKey(ks)
+	known, _, err := Record(ctx, r, &catalogue.GCThresholdTable, key)
 	begins := known.At
 	if err == nil && at > known.At && at < fresh {
 		begins, err = r.horizon(ctx, keys.KeyspaceSpan(ks), at)
@@ -127,9 +127,9 @@ func (r *Router) Compact(ctx context.Context, ks base.KeyspaceID, at base.Timest
 		return fresh, err
 	}
 	// The command brings the clock of each range to the timestamp first, so that the horizon is not above it.
-	raise := command.Header{Kind: command.KindSetHorizon, Time: fresh}
+	raise := command.Header{Kind: command.KindSetGCThreshold, Time: fresh}
 	err = r.ProposeEach(ctx, keys.KeyspaceSpan(ks), raise, true, func(part base.Span) any {
-		return &command.SetHorizon{Span: part, Horizon: at}
+		return &command.SetGCThreshold{Span: part, GCThreshold: at}
 	})
 	if err == nil {
 		err = r.raise(ctx, key, known, at)
@@ -146,29 +146,29 @@ func (r *Router) horizon(ctx context.Context, span base.Span, at base.Timestamp)
 	for i := 0; i < len(parts) && err == nil && (i == 0 || lowest > at); i++ {
 		var reply wire.ReadReply
 		reply, err = r.read(ctx, wire.ReadRequest{Newest: true, Reads: []wire.Read{{Span: base.PointSpan(parts[i].Start)}}})
-		if i == 0 || reply.Horizon < lowest {
-			lowest = reply.Horizon
+		if i == 0 || reply.GCThreshold < lowest {
+			lowest = reply.GCThreshold
 		}
 	}
 	return lowest, err
 }
 
 // raise raises a keyspace's recorded horizon, unless another compaction has raised it further.
-func (r *Router) raise(ctx context.Context, key []byte, known catalogue.Horizon, at base.Timestamp) error {
+func (r *Router) raise(ctx context.Context, key []byte, known catalogue.GCThreshold, at base.Timestamp) error {
 	for known.At < at {
-		span, now := base.PointSpan(key), catalogue.Horizon{At: at}
-		same := mvcc.Compare{Span: span, Target: mvcc.TargetValue, Relation: mvcc.Equal, Value: catalogue.HorizonTable.Encode(&known)}
+		span, now := base.PointSpan(key), catalogue.GCThreshold{At: at}
+		same := mvcc.Compare{Span: span, Target: mvcc.TargetValue, Relation: mvcc.Equal, Value: catalogue.GCThresholdTable.Encode(&known)}
 		if known.At == 0 {
 			same = mvcc.Compare{Span: span, Target: mvcc.TargetVersion, Relation: mvcc.Equal} // there is none yet
 		}
-		res, _, err := r.Txn(ctx, base.Try{}, &mvcc.Txn{
+		res, _, err := r.Txn(ctx, base.RequestAttempt{}, &mvcc.Txn{
 			Compares: []mvcc.Compare{same},
-			Then:     []mvcc.Op{{Kind: mvcc.OpPut, Span: span, Value: catalogue.HorizonTable.Encode(&now)}},
+			Then:     []mvcc.Op{{Kind: mvcc.OpPut, Span: span, Value: catalogue.GCThresholdTable.Encode(&now)}},
 		})
 		if err != nil || res.Succeeded {
 			return err
 		}
-		if known, _, err = Record(ctx, r, &catalogue.HorizonTable, key); err != nil {
+		if known, _, err = Record(ctx, r, &catalogue.GCThresholdTable, key); err != nil {
 			return err
 		}
 	}

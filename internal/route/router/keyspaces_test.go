@@ -18,7 +18,7 @@ func TestKeyspaceNames(t *testing.T) {
 	made := func(name string, id base.KeyspaceID) base.Timestamp {
 		t.Helper()
 		record := catalogue.KeyspaceTable.Encode(&catalogue.Keyspace{ID: id, Name: name})
-		_, at, err := r.Txn(t.Context(), base.Try{}, mvcc.OneOp(mvcc.Op{Kind: mvcc.OpPut, Span: base.PointSpan(catalogue.KeyspaceKey(name)), Value: record}))
+		_, at, err := r.Txn(t.Context(), base.RequestAttempt{}, mvcc.OneOp(mvcc.Op{Kind: mvcc.OpPut, Span: base.PointSpan(catalogue.KeyspaceKey(name)), Value: record}))
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -50,7 +50,7 @@ func TestKeyspaceNames(t *testing.T) {
 	wants("system", 0, fault.Invalid)
 
 	gone := mvcc.OneOp(mvcc.Op{Kind: mvcc.OpPut, Span: base.PointSpan(keys.User(10, []byte("a")))})
-	if _, _, err := r.Txn(t.Context(), base.Try{}, gone); fault.KindOf(err) != fault.NotFound {
+	if _, _, err := r.Txn(t.Context(), base.RequestAttempt{}, gone); fault.KindOf(err) != fault.NotFound {
 		t.Errorf("a write to a deleted keyspace: %v", err)
 	}
 	if _, err := r.Compact(t.Context(), base.KeyspaceID(10), 1); fault.KindOf(err) != fault.NotFound {

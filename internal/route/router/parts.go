@@ -25,7 +25,7 @@ func (r *Router) readParts(ctx context.Context, ask wire.ReadRequest) (wire.Read
 	}
 	reply := wire.ReadReply{At: ask.At, Results: make([]mvcc.RangeResult, len(ask.Reads))}
 	if ask.Explain {
-		reply.Info = &wire.ReadInfo{Path: wire.PathOrderer}
+		reply.Info = &wire.ReadInfo{Path: wire.PathLeader}
 	}
 	return reply, each(ctx, len(ask.Reads), func(ctx context.Context, i int) (err error) {
 		reply.Results[i], err = r.readSpan(ctx, ask.Reads[i], ask.At, ask.From)

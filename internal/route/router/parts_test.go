@@ -34,7 +34,7 @@ func TestReadsOverRanges(t *testing.T) {
 	var last base.Timestamp
 	for _, k := range "abcdefghijklmnopqrst" {
 		var err error
-		if _, last, err = c.Routers[0].Txn(t.Context(), base.Try{}, mvcc.OneOp(put(string(k), "1"))); err != nil {
+		if _, last, err = c.Routers[0].Txn(t.Context(), base.RequestAttempt{}, mvcc.OneOp(put(string(k), "1"))); err != nil {
 			t.Fatal(err)
 		}
 	}
@@ -69,7 +69,7 @@ func TestTransactionsOverRangesAreRefused(t *testing.T) {
 		"delete": {mvcc.OneOp(mvcc.Op{Kind: mvcc.OpDelete, Span: from}), `key "a" is in range 2, and key "b" in range 3`},
 	} {
 		for i, r := range c.Routers {
-			_, _, err := r.Txn(t.Context(), base.Try{}, x.txn)
+			_, _, err := r.Txn(t.Context(), base.RequestAttempt{}, x.txn)
 			if fault.KindOf(err) != fault.CrossRange || !strings.Contains(err.Error(), x.want) || len(fault.As(err).Routes) != 2 {
 				t.Errorf("%s at node %d: %v", name, i+1, err)
 			}
@@ -83,15 +83,15 @@ func TestCompactionOverRanges(t *testing.T) {
 	r := c.Routers[1]
 	var stamps []base.Timestamp
 	for i := range 3 {
-		_, at, err := r.Txn(t.Context(), base.Try{}, mvcc.OneOp(put("p", fmt.Sprint(i))))
+		_, at, err := r.Txn(t.Context(), base.RequestAttempt{}, mvcc.OneOp(put("p", fmt.Sprint(i))))
 		if err != nil {
 			t.Fatal(err)
 		}
 		stamps = append(stamps, at)
 	}
 	some := base.Span{Start: c.Ranges[0].Span.Start, End: c.Ranges[4].Span.End} // where an earlier try came to
-	err := r.ProposeEach(t.Context(), some, command.Header{Kind: command.KindSetHorizon, Time: stamps[2]}, true, func(part base.Span) any {
-		return &command.SetHorizon{Span: part, Horizon: stamps[1]}
+	err := r.ProposeEach(t.Context(), some, command.Header{Kind: command.KindSetGCThreshold, Time: stamps[2]}, true, func(part base.Span) any {
+		return &command.SetGCThreshold{Span: part, GCThreshold: stamps[1]}
 	})
 	if err != nil {
 		t.Fatal(err)
@@ -123,10 +123,10 @@ func TestEachRangeHasItsOwnTime(t *testing.T) {
 		t.Fatal(err)
 	}
 	all, asked := keys.KeyspaceSpan(base.DefaultKeyspace), 0
-	err = r.ProposeEach(t.Context(), all, command.Header{Kind: command.KindSetHorizon, Time: now}, true, func(part base.Span) any {
+	err = r.ProposeEach(t.Context(), all, command.Header{Kind: command.KindSetGCThreshold, Time: now}, true, func(part base.Span) any {
 		asked++
 		<-time.After(timeout / time.Duration(len(c.Ranges)-1)) // as a distant node would
-		return &command.SetHorizon{Span: part, Horizon: now}
+		return &command.SetGCThreshold{Span: part, GCThreshold: now}
 	})
 	if err != nil || asked < len(c.Ranges) {
 		t.Errorf("after %d of %d ranges: %v", asked, len(c.Ranges), err)
@@ -148,7 +148,7 @@ func TestCompactionBelowWhatAPolicyGaveUp(t *testing.T) {
 	}
 	raise := func(d base.RangeDescriptor, to base.Timestamp) {
 		t.Helper()
-		_, err := r.Propose(t.Context(), d.Span, command.Header{Kind: command.KindSetHorizon, Time: stamps[2]}, &command.SetHorizon{Span: d.Span, Horizon: to})
+		_, err := r.Propose(t.Context(), d.Span, command.Header{Kind: command.KindSetGCThreshold, Time: stamps[2]}, &command.SetGCThreshold{Span: d.Span, GCThreshold: to})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -168,7 +168,7 @@ func TestCompactionBelowWhatAPolicyGaveUp(t *testing.T) {
 // A read of the newest versions never fails because somebody compacts history meanwhile (K8).
 func TestReadsDuringCompactions(t *testing.T) {
 	c := routertest.New(t, "m")
-	if _, _, err := c.Routers[0].Txn(t.Context(), base.Try{}, mvcc.OneOp(put("a", "1"))); err != nil {
+	if _, _, err := c.Routers[0].Txn(t.Context(), base.RequestAttempt{}, mvcc.OneOp(put("a", "1"))); err != nil {
 		t.Fatal(err)
 	}
 	over := make(chan struct{})
@@ -208,7 +208,7 @@ func TestReadsOverRangesSeeOneMoment(t *testing.T) {
 	writer.Go(func() {
 		for i := range 200 {
 			for _, k := range []string{"a", "z"} {
-				if _, _, err := c.Routers[0].Txn(t.Context(), base.Try{}, mvcc.OneOp(put(k, fmt.Sprintf("%03d", i)))); err != nil {
+				if _, _, err := c.Routers[0].Txn(t.Context(), base.RequestAttempt{}, mvcc.OneOp(put(k, fmt.Sprintf("%03d", i)))); err != nil {
 					t.Error(err)
 				}
 			}
@@ -238,7 +238,7 @@ func TestReadsOverRangesSeeOneMoment(t *testing.T) {
 func TestReadsFromANode(t *testing.T) {
 	c := routertest.New(t, "m") // node 1 has the keys up to m, node 2 the others
 	for _, k := range []string{"a", "z"} {
-		if _, _, err := c.Routers[0].Txn(t.Context(), base.Try{}, mvcc.OneOp(put(k, "1"))); err != nil {
+		if _, _, err := c.Routers[0].Txn(t.Context(), base.RequestAttempt{}, mvcc.OneOp(put(k, "1"))); err != nil {
 			t.Fatal(err)
 		}
 	}
@@ -249,7 +249,7 @@ func TestReadsFromANode(t *testing.T) {
 			if err != nil || len(reply.Results[0].KVs) != 1 || reply.Info.Node != 1 || reply.Info.Epoch == 0 {
 				t.Fatalf("through node %d: %+v, %+v, %v", i+1, reply, reply.Info, err)
 			}
-			asked := reply.Info.Path == wire.PathOrderer || reply.Info.Path == wire.PathTail
+			asked := reply.Info.Path == wire.PathLeader || reply.Info.Path == wire.PathTail
 			if old := ask.Local || ask.Age > 0; old && asked || !old && reply.Info.Path == wire.PathLocal {
 				t.Errorf("through node %d: %+v is served by path %d", i+1, ask, reply.Info.Path)
 			}

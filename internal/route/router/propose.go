@@ -38,18 +38,18 @@ func (p *proposal) Send(q *Request) {
 		return
 	}
 	h := p.header
-	h.Again = h.Again || h.Request != (base.RequestID{}) && q.doubt != nil
-	p.router.Order(q, q.TryTime(), h, p.body, p.ordered)
+	h.IsRetry = h.IsRetry || h.Request != (base.RequestID{}) && q.doubt != nil
+	p.router.Order(q, q.AttemptTimeout(), h, p.body, p.ordered)
 }
 
 func (p *proposal) ordered(res command.Result, err error) {
 	p.result = res
-	p.Answer(Verdict(res, err))
+	p.HandleResponse(Verdict(res, err))
 }
 
 // Verdict returns the outcome of a command for Request.Answer.
 func Verdict(res command.Result, err error) error {
-	if err = res.Outcome(err); res.Refusal == nil || safe(err) || res.Refusal.Kind == fault.Locked || res.Refusal.Kind == fault.Busy {
+	if err = res.Outcome(err); res.Rejection == nil || safe(err) || res.Rejection.Kind == fault.Locked || res.Rejection.Kind == fault.Busy {
 		return err
 	}
 	return verdict{err}
@@ -61,7 +61,7 @@ func (p *proposal) Done(err error) {
 		p.done(nil, 0, err)
 		return
 	}
-	p.done(p.result.Txn, p.result.Stamp, nil)
+	p.done(p.result.Txn, p.result.Timestamp, nil)
 }
 
 // Order has a command ordered in one try of a request. The command carries the span epoch of the
@@ -75,9 +75,9 @@ func (r *Router) Order(q *Request, timeout time.Duration, h command.Header, body
 		done(command.Result{}, err)
 		return
 	}
-	to := q.Orderer()
+	to := q.Leader()
 	if to == r.store.Node() {
-		r.store.Propose(r.store.Node(), rt.Desc.Range, env, r.store.Clock().Lately().Add(timeout), done)
+		r.store.Propose(r.store.Node(), rt.Desc.Range, env, r.store.Clock().Coarse().Add(timeout), done)
 		return
 	}
 	r.peers.Call(to, wire.MethodPropose, rt.Desc.Range, env, timeout, func(body []byte, err error) {
@@ -95,7 +95,7 @@ func (r *Router) Order(q *Request, timeout time.Duration, h command.Header, body
 
 // Call asks the orderer of a request's range, in one try of the request.
 func (r *Router) Call(q *Request, m wire.Method, body []byte, done func([]byte, error)) {
-	r.peers.Call(q.Orderer(), m, q.Route().Desc.Range, body, q.Left(), done)
+	r.peers.Call(q.Leader(), m, q.Route().Desc.Range, body, q.Left(), done)
 }
 
 // Propose has a command ordered that does no harm when done twice: it is tried again even if its
@@ -116,7 +116,7 @@ func (r *Router) ProposeEach(ctx context.Context, span base.Span, h command.Head
 	for len(span.End) == 0 || bytes.Compare(span.Start, span.End) < 0 {
 		each := &Request{Span: base.PointSpan(span.Start), Writes: true, Repeatable: repeatable}
 		var end []byte
-		each.Task = Try(func(q *Request) {
+		each.Task = Attempt(func(q *Request) {
 			part := span
 			if e := q.route.Desc.Span.End; len(e) > 0 && (len(part.End) == 0 || bytes.Compare(e, part.End) < 0) {
 				part.End = e
@@ -124,13 +124,13 @@ func (r *Router) ProposeEach(ctx context.Context, span base.Span, h command.Head
 			end = part.End
 			q.Sent()
 			r.Order(q, q.Left(), h, body(part), func(res command.Result, err error) {
-				q.Answer(res.Outcome(err))
+				q.HandleResponse(res.Outcome(err))
 			})
 		})
 		if err := r.do(ctx, each); err != nil {
 			return err
 		}
-		if len(end) == 0 || h.Kind == command.KindSetHorizon && plant.On(plant.CompactionHalf) {
+		if len(end) == 0 || h.Kind == command.KindSetGCThreshold && plant.On(plant.CompactionHalf) {
 			return nil
 		}
 		span.Start = end
@@ -140,7 +140,7 @@ func (r *Router) ProposeEach(ctx context.Context, span base.Span, h command.Head
 
 // Txn commits a transaction in one log entry and returns its commit timestamp. If an outcome is
 // unknown, the transaction is tried again (K10); a client may do so too, and then names it in by.
-func (r *Router) Txn(ctx context.Context, by base.Try, txn *mvcc.Txn) (*mvcc.TxnResult, base.Timestamp, error) {
+func (r *Router) Txn(ctx context.Context, by base.RequestAttempt, txn *mvcc.Txn) (*mvcc.TxnResult, base.Timestamp, error) {
 	p, ok := r.newTxn(by, txn)
 	if !ok {
 		if !hullOf(txn).some {
@@ -154,11 +154,11 @@ func (r *Router) Txn(ctx context.Context, by base.Try, txn *mvcc.Txn) (*mvcc.Txn
 	if err := r.commit(ctx, p); err != nil {
 		return nil, 0, err
 	}
-	return p.result.Txn, p.result.Stamp, nil
+	return p.result.Txn, p.result.Timestamp, nil
 }
 
-// Update does an update in one log entry and returns its commit timestamp. It is tried again as Txn is.
-func (r *Router) Update(ctx context.Context, by base.Try, u *mvcc.Update) (base.Timestamp, error) {
+// Commit does an update in one log entry and returns its commit timestamp. It is tried again as Txn is.
+func (r *Router) Commit(ctx context.Context, by base.RequestAttempt, u *mvcc.Update) (base.Timestamp, error) {
 	if !r.NameRequest(&by.Request) {
 		if err := r.CheckRequest(ctx, by.Request); err != nil {
 			return 0, err
@@ -175,7 +175,7 @@ func (r *Router) Update(ctx context.Context, by base.Try, u *mvcc.Update) (base.
 	if err := r.commit(ctx, p); err != nil {
 		return 0, err // the command may still be under way
 	}
-	return p.result.Stamp, nil
+	return p.result.Timestamp, nil
 }
 
 // commit has a command with a request id ordered.
@@ -195,7 +195,7 @@ func (r *Router) commit(ctx context.Context, p *proposal) error {
 // BeginTxn begins a transaction. done is called once, within timeout, which is not below
 // ShortestBegun, on a goroutine that must not be blocked. False means that nothing was begun:
 // Txn can do it.
-func (r *Router) BeginTxn(ctx context.Context, timeout time.Duration, by base.Try, txn *mvcc.Txn, done func(*mvcc.TxnResult, base.Timestamp, error)) bool {
+func (r *Router) BeginTxn(ctx context.Context, timeout time.Duration, by base.RequestAttempt, txn *mvcc.Txn, done func(*mvcc.TxnResult, base.Timestamp, error)) bool {
 	p, ok := r.newTxn(by, txn)
 	if !ok {
 		return false
@@ -206,7 +206,7 @@ func (r *Router) BeginTxn(ctx context.Context, timeout time.Duration, by base.Tr
 
 // newTxn returns a transaction to be ordered, which has a request id: that of its client, or a new
 // one. ok is false if it touches no key, or CheckRequest must come first.
-func (r *Router) newTxn(by base.Try, txn *mvcc.Txn) (p *proposal, ok bool) {
+func (r *Router) newTxn(by base.RequestAttempt, txn *mvcc.Txn) (p *proposal, ok bool) {
 	h := hullOf(txn)
 	if !h.some || !r.NameRequest(&by.Request) {
 		return nil, false
@@ -215,10 +215,10 @@ func (r *Router) newTxn(by base.Try, txn *mvcc.Txn) (p *proposal, ok bool) {
 }
 
 // newNamed returns a command for the range that holds a hull. It has a request id.
-func newNamed(k command.Kind, by base.Try, body any, h *hull) *proposal {
-	p := newProposal(h.span, command.Header{Kind: k, Try: by}, body)
+func newNamed(k command.Kind, by base.RequestAttempt, body any, h *hull) *proposal {
+	p := newProposal(h.span, command.Header{Kind: k, RequestAttempt: by}, body)
 	p.Repeatable, p.Last = true, h.last
-	if by.Again {
+	if by.IsRetry {
 		p.doubt = errEarlierTry
 	}
 	return p
@@ -234,10 +234,10 @@ const aheadBy = 5 * time.Second
 // that the time of the request is near: CheckRequest asks.
 func (r *Router) NameRequest(id *base.RequestID) bool {
 	if *id == (base.RequestID{}) {
-		*id = r.store.Stamps().NewRequest()
+		*id = r.store.Timestamps().NewRequest()
 		return *id != base.RequestID{}
 	}
-	return id.Since().Millis() <= r.store.Stamps().OracleTime()+aheadBy.Milliseconds()
+	return id.Since().Millis() <= r.store.Timestamps().OracleTime()+aheadBy.Milliseconds()
 }
 
 // CheckRequest refuses a request that begins with a time that the oracle will not reach soon. Afterwards

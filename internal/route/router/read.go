@@ -115,7 +115,7 @@ func (r *Router) BeginRead(ctx context.Context, timeout time.Duration, ask wire.
 // done is called once, within timeout, which is not below ShortestBegun, on a goroutine that must not be blocked.
 func (r *Router) BeginReadAt(ctx context.Context, timeout time.Duration, ask wire.ReadRequest, looks int, done func(wire.ReadReply, error)) {
 	t := newReading(ask)
-	t.Looks, t.done = looks, done
+	t.MaxLockRetries, t.done = looks, done
 	r.Begin(ctx, timeout, &t.Request)
 }
 
@@ -136,7 +136,7 @@ func (t *reading) Send(*Request) {
 	case v.Behind() && t.Only == 0:
 		t.there()
 	case t.ask.At != 0: // no other read can use its barrier
-		r.allow(&t.Request, replica.Barrier{At: t.ask.At, Spans: t.ask.Spans()}, t.deadline, func(at base.Timestamp, err error) {
+		r.allow(&t.Request, replica.ReadIndex{At: t.ask.At, Spans: t.ask.Spans()}, t.deadline, func(at base.Timestamp, err error) {
 			t.step(func() {
 				if t.final != nil && err == nil {
 					*t.final = finalAt(v)
@@ -198,7 +198,7 @@ func (t *reading) read(err error) {
 // after it.
 func (t *reading) locked(why error) {
 	t.state.Store(waiting)
-	t.router.store.Stamps().FetchStamps(1, func(at base.Timestamp, err error) {
+	t.router.store.Timestamps().FetchTimestamps(1, func(at base.Timestamp, err error) {
 		t.step(func() {
 			if err == nil {
 				t.ask.At, t.ask.Newest, t.late = at, false, true
@@ -211,17 +211,17 @@ func (t *reading) locked(why error) {
 // there has another node serve the read: the one that must, else the nearest whose replica can without the orderer,
 // else the orderer's.
 func (t *reading) there() {
-	r, ask, began := t.router, t.ask, t.router.store.Clock().Lately()
+	r, ask, began := t.router, t.ask, t.router.store.Clock().Coarse()
 	if ask.From == 0 && t.attempt == 0 {
 		ask.From = r.near.pick(r.store.Node(), &t.route.Desc, &ask)
 	}
 	if t.asked = ask.From; t.asked == 0 {
-		t.Orderer()
+		t.Leader()
 	}
 	to := t.asked
 	r.peers.Call(to, wire.MethodRead, t.route.Desc.Range, ask.Append(nil), min(t.Left(), r.opts.Attempt), func(b []byte, err error) {
 		if ask.From != 0 {
-			r.near.answered(to, r.store.Clock().Lately().Sub(began), err)
+			r.near.answered(to, r.store.Clock().Coarse().Sub(began), err)
 		}
 		t.step(func() { t.arrived(b, err) })
 	})
@@ -272,7 +272,7 @@ func (r *Router) askBarrier(b barrier, batch []*reading) {
 		}
 	}
 	latest = min(latest, r.store.Clock().Mono().Add(r.opts.Attempt))
-	r.allow(&batch[0].Request, replica.Barrier{Newest: b.newest, Spans: spans}, latest, func(at base.Timestamp, err error) {
+	r.allow(&batch[0].Request, replica.ReadIndex{Newest: b.newest, Spans: spans}, latest, func(at base.Timestamp, err error) {
 		// This goroutine is a worker's or a connection's: others go on from here.
 		if next := r.barriers.Take(b); next != nil {
 			r.opts.Background(func() { r.askBarrier(b, next) })
@@ -304,7 +304,7 @@ func (r *Router) allowed(batch []*reading, at base.Timestamp, err error) {
 }
 
 // allow calls done once the local replica may serve a read of the request.
-func (r *Router) allow(t *Request, b replica.Barrier, deadline clock.Mono, done func(base.Timestamp, error)) {
+func (r *Router) allow(t *Request, b replica.ReadIndex, deadline clock.Mono, done func(base.Timestamp, error)) {
 	b.Until = deadline
-	r.store.Allow(t.route.Desc.Range, t.Orderer(), b, done)
+	r.store.Allow(t.route.Desc.Range, t.Leader(), b, done)
 }

@@ -34,8 +34,8 @@ type Request struct {
 	Last []byte
 	// Only is the node whose replica must serve the request; 0: any.
 	Only base.NodeID
-	// Looks is how often transactions may hold up the request before it ends as Locked or Busy; 0: until its time is over.
-	Looks int
+	// MaxLockRetries is how often transactions may hold up the request before it ends as Locked or Busy; 0: until its time is over.
+	MaxLockRetries int
 
 	router   *Router
 	ctx      context.Context
@@ -69,14 +69,14 @@ type Task interface {
 	Done(err error)
 }
 
-// Try is a Task for Do.
-type Try func(q *Request)
+// Attempt is a Task for Do.
+type Attempt func(q *Request)
 
 // Send implements Task.
-func (t Try) Send(q *Request) { t(q) }
+func (t Attempt) Send(q *Request) { t(q) }
 
 // Done implements Task.
-func (Try) Done(error) {}
+func (Attempt) Done(error) {}
 
 // States of a request. They decide whether the answer or the end of its time comes first.
 const (
@@ -89,9 +89,9 @@ const (
 // Route returns the range that this try is for.
 func (q *Request) Route() *Route { return q.route }
 
-// Orderer returns the node that this try is for. One that let a try run out of time may be frozen. It is passed over for a while, in
+// Leader returns the node that this try is for. One that let a try run out of time may be frozen. It is passed over for a while, in
 // which the others mostly elect the next leader: else it would use up another try's time.
-func (q *Request) Orderer() base.NodeID {
+func (q *Request) Leader() base.NodeID {
 	q.asked = q.router.orderer(q.route, q.attempt)
 	if q.asked == q.silent && q.since < q.passed {
 		q.asked = q.route.after(q.silent)
@@ -101,12 +101,12 @@ func (q *Request) Orderer() base.NodeID {
 
 // Left returns how long this try may take, so that its answer still arrives in time.
 func (q *Request) Left() time.Duration {
-	return answersPart(q.deadline.Sub(q.router.store.Clock().Lately()))
+	return answersPart(q.deadline.Sub(q.router.store.Clock().Coarse()))
 }
 
-// TryTime returns how long this try of a write may take. If the write is repeatable, it leaves time for
+// AttemptTimeout returns how long this try of a write may take. If the write is repeatable, it leaves time for
 // another try. Few writes should need one: a range that is slow under load must not get each twice.
-func (q *Request) TryTime() time.Duration {
+func (q *Request) AttemptTimeout() time.Duration {
 	left := q.Left()
 	if !q.Repeatable {
 		return left
@@ -123,8 +123,8 @@ func (q *Request) Sent() bool {
 	return q.state.CompareAndSwap(waiting, sent)
 }
 
-// Answer ends a try. Errors that rule out any effect lead to another one.
-func (q *Request) Answer(err error) {
+// HandleResponse ends a try. Errors that rule out any effect lead to another one.
+func (q *Request) HandleResponse(err error) {
 	if q.steps != nil {
 		q.steps <- func() { q.judge(err) }
 	} else if q.resume() {
@@ -154,7 +154,7 @@ func (r *Router) Begin(ctx context.Context, timeout time.Duration, q *Request) b
 		return false
 	}
 	q.router, q.ctx = r, ctx
-	q.deadline = r.store.Clock().Lately().Add(r.timeout(min(r.opts.Timeout, callersPart(timeout))))
+	q.deadline = r.store.Clock().Coarse().Add(r.timeout(min(r.opts.Timeout, callersPart(timeout))))
 	if !ok || r.stops() {
 		q.Watch()
 	}
@@ -184,7 +184,7 @@ func (r *Router) do(ctx context.Context, q *Request) error {
 
 func (r *Router) await(ctx context.Context, timeout time.Duration, q *Request) error {
 	q.router, q.ctx, q.steps = r, ctx, make(chan func(), 1)
-	q.deadline = r.store.Clock().Lately().Add(timeout)
+	q.deadline = r.store.Clock().Coarse().Add(timeout)
 	q.try()
 	for !q.over {
 		select {
@@ -251,7 +251,7 @@ func (q *Request) try() {
 
 func (q *Request) send() {
 	q.state.Store(waiting)
-	q.since = q.router.store.Clock().Lately()
+	q.since = q.router.store.Clock().Coarse()
 	q.Task.Send(q)
 }
 
@@ -365,7 +365,7 @@ func (q *Request) judge(err error) {
 	switch {
 	case err == nil:
 		q.finish(nil)
-	case held(err) && q.looked+1 != q.Looks:
+	case held(err) && q.looked+1 != q.MaxLockRetries:
 		q.lookAgain(err)
 	case safe(err), kind == fault.Deadline && (!q.Writes || q.Repeatable), kind == fault.UnknownOutcome && q.Repeatable:
 		q.learn(err)
@@ -392,7 +392,7 @@ func (q *Request) again(why error) {
 func (q *Request) lookAgain(why error) {
 	d := 2 * time.Millisecond << min(q.looked, 6)
 	if q.looked++; q.looked == 1 {
-		q.lockAt = q.router.store.Clock().Lately()
+		q.lockAt = q.router.store.Clock().Coarse()
 	}
 	q.later(d, false, why)
 }
@@ -457,7 +457,7 @@ func (q *Request) finish(err error) {
 func (q *Request) end(err error) {
 	q.exit()
 	if q.looked > 0 {
-		q.router.opts.Observe.Unlocked(q.router.store.Clock().Lately().Sub(q.lockAt))
+		q.router.opts.Observe.Unlocked(q.router.store.Clock().Coarse().Sub(q.lockAt))
 	}
 	if err != nil && (q.doubt == errEarlierTry || q.doubt != nil && fault.KindOf(err) == fault.CrossRange) {
 		err = fault.Wrap(fault.UnknownOutcome, err, "%s", errEarlierTry.Text)

@@ -19,7 +19,7 @@ func TestClientsTries(t *testing.T) {
 		t.Fatal(err)
 	}
 	try := func(node int, ms int64, again bool) (base.Timestamp, int64, error) {
-		by := base.Try{Request: base.RequestID{Client: 7, Number: base.RequestNumberAt(ms)}, Again: again}
+		by := base.RequestAttempt{Request: base.RequestID{Client: 7, Number: base.RequestNumberAt(ms)}, IsRetry: again}
 		_, at, err := c.Routers[node].Txn(t.Context(), by, mvcc.OneOp(put("k", "v")))
 		res, _, readErr := c.Routers[node].Range(t.Context(), []mvcc.Op{{Kind: mvcc.OpRange, Span: key("k")}}, 0, false)
 		if readErr != nil || len(res[0].KVs) != 1 {

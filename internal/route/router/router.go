@@ -27,8 +27,8 @@ type Options struct {
 	// Attempt bounds one try of a request that is safe to try again. Default 1 s.
 	Attempt time.Duration
 	Observe *observe.Listener // nil: nobody listens
-	// Gates limit how many requests of clients each range serves at a time; nil: no limit.
-	Gates *admission.Gates
+	// RangeLimiter limit how many requests of clients each range serves at a time; nil: no limit.
+	RangeLimiter *admission.RangeLimiter
 	Runtime
 }
 
@@ -65,7 +65,7 @@ type Router struct {
 	store    *store.Store
 	peers    *rpc.Peers
 	routes   routeCache
-	gates    *admission.Gates
+	gates    *admission.RangeLimiter
 	barriers coalesce.Queue[barrier, *reading]
 	near     near
 }
@@ -82,10 +82,10 @@ func New(o Options) *Router {
 	if o.Observe == nil {
 		o.Observe = observe.Join()
 	}
-	if o.Gates == nil {
-		o.Gates = &admission.Gates{}
+	if o.RangeLimiter == nil {
+		o.RangeLimiter = &admission.RangeLimiter{}
 	}
-	r := &Router{opts: o, store: o.Store, peers: o.Peers, gates: o.Gates, near: near{times: make(map[base.NodeID]time.Duration)}}
+	r := &Router{opts: o, store: o.Store, peers: o.Peers, gates: o.RangeLimiter, near: near{times: make(map[base.NodeID]time.Duration)}}
 	r.names.router, r.ending.clock = r, o.Store.Clock()
 	r.renew(0)
 	return r

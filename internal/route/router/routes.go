@@ -153,7 +153,7 @@ func (r *Router) Lookup(ctx context.Context, key []byte) (*Route, error) {
 	if rt, ok := r.Known(key); ok {
 		return rt, nil
 	}
-	q := &Request{Span: base.PointSpan(key), Task: Try(func(q *Request) { q.Answer(nil) })}
+	q := &Request{Span: base.PointSpan(key), Task: Attempt(func(q *Request) { q.HandleResponse(nil) })}
 	err := r.Do(ctx, q)
 	return q.route, err
 }

@@ -18,7 +18,7 @@ func TestScanOverRanges(t *testing.T) {
 	write := func(value string) {
 		for _, letter := range "abcdefghijklmnopqrst" {
 			for i := range 3 {
-				if _, _, err := c.Routers[0].Txn(t.Context(), base.Try{}, mvcc.OneOp(put(fmt.Sprint(string(letter), i), value))); err != nil {
+				if _, _, err := c.Routers[0].Txn(t.Context(), base.RequestAttempt{}, mvcc.OneOp(put(fmt.Sprint(string(letter), i), value))); err != nil {
 					t.Fatal(err)
 				}
 			}
@@ -61,7 +61,7 @@ func TestScanOverRanges(t *testing.T) {
 func TestScanWaitsForWritesUnderWay(t *testing.T) {
 	c := routertest.New(t, "m")
 	write := func(k, value string) base.Timestamp {
-		_, at, err := c.Routers[0].Txn(t.Context(), base.Try{}, mvcc.OneOp(put(k, value)))
+		_, at, err := c.Routers[0].Txn(t.Context(), base.RequestAttempt{}, mvcc.OneOp(put(k, value)))
 		if err != nil {
 			t.Error(err)
 		}

@@ -30,7 +30,7 @@ func (r *Router) splitAt(ctx context.Context, key []byte) error {
 	if err != nil || bytes.Equal(d.Span.Start, key) {
 		return err
 	}
-	_, err = r.AskPlacement(ctx, &wire.PlacementRequest{Split: &wire.Split{Key: key, SpanEpoch: d.SpanEpoch}}) // if there is no range, placement says why
+	_, err = r.CallPlacement(ctx, &wire.PlacementRequest{Split: &wire.Split{Key: key, SpanEpoch: d.SpanEpoch}}) // if there is no range, placement says why
 	return err
 }
 

@@ -63,7 +63,7 @@ func (r *Router) Ranges(ctx context.Context, in base.Span, limit int64) ([]base.
 }
 
 // Access reads who may do what, linearizably.
-func (r *Router) Access(ctx context.Context) (*rbac.Book, error) {
+func (r *Router) Access(ctx context.Context) (*rbac.Snapshot, error) {
 	t := newReading(wire.ReadRequest{Newest: true, Reads: []wire.Read{{Span: catalogue.AccessSpan()}}})
 	if err := r.do(ctx, &t.Request); err != nil {
 		return nil, reason(err)
@@ -74,16 +74,16 @@ func (r *Router) Access(ctx context.Context) (*rbac.Book, error) {
 			return nil, err
 		}
 	}
-	return all.Book(), nil
+	return all.AccessSnapshot(), nil
 }
 
 // placementTimeout bounds a change of the catalogue whose context has no nearer deadline:
 // new ranges must elect leaders.
 const placementTimeout = 15 * time.Second
 
-// AskPlacement sends a request to placement. A change that may have been made is tried again
+// CallPlacement sends a request to placement. A change that may have been made is tried again
 // only if a second time changes nothing more.
-func (r *Router) AskPlacement(ctx context.Context, req *wire.PlacementRequest) (*wire.PlacementReply, error) {
+func (r *Router) CallPlacement(ctx context.Context, req *wire.PlacementRequest) (*wire.PlacementReply, error) {
 	// A node that has just started knows no level yet. Then placement waits, or refuses the request.
 	if what, level := req.Newer(); r.store.Level() > 0 && r.store.Level() < level {
 		return nil, fault.New(fault.Unavailable, "not every node of the cluster is known to support %s", what).
@@ -91,7 +91,7 @@ func (r *Router) AskPlacement(ctx context.Context, req *wire.PlacementRequest) (
 	}
 	timeout := placementTimeout
 	if req.ChangeAccess != nil {
-		timeout += wire.RightsLast
+		timeout += wire.PermissionsValidity
 	}
 	body, err := r.callSystem(ctx, timeout, wire.MethodPlacement, req.Append(nil), &Request{
 		Writes: !req.Reads(),
@@ -138,16 +138,16 @@ func (r *Router) callSystem(ctx context.Context, timeout time.Duration, m wire.M
 		})
 	}
 	q.Span = base.PointSpan(r.opts.System().Span.Start)
-	q.Task = Try(func(q *Request) {
-		to, attempt := q.Orderer(), min(q.Left(), r.opts.Attempt)
+	q.Task = Attempt(func(q *Request) {
+		to, attempt := q.Leader(), min(q.Left(), r.opts.Attempt)
 		if m != wire.MethodPlacement {
 			r.peers.Call(to, m, base.SystemRange, body, attempt, answered)
 			return
 		}
-		r.peers.Call(to, wire.MethodBarrier, base.SystemRange, (&wire.Barrier{Newest: true}).Append(nil), attempt, func(_ []byte, err error) {
+		r.peers.Call(to, wire.MethodReadIndex, base.SystemRange, (&wire.ReadIndex{Newest: true}).Append(nil), attempt, func(_ []byte, err error) {
 			switch {
 			case err != nil:
-				q.Answer(err)
+				q.HandleResponse(err)
 			case q.Sent():
 				r.routes.led(base.SystemRange, to)
 				r.peers.Call(to, m, base.SystemRange, body, q.Left(), answered)

@@ -20,7 +20,7 @@ func TestSilentPlacement(t *testing.T) {
 		r.opts.System = func() base.RangeDescriptor { return desc(base.SystemRange, "a", "b", 1) }
 		leads := true
 		tap.answer = func(c *wire.Call) {
-			if c.Method == wire.MethodBarrier && leads {
+			if c.Method == wire.MethodReadIndex && leads {
 				r.peers.Receive(1, []wire.Message{{Reply: &wire.Reply{ID: c.ID}}})
 			}
 		}
@@ -34,7 +34,7 @@ func TestSilentPlacement(t *testing.T) {
 			{wire.PlacementRequest{Reports: true}, fault.Deadline},
 		} {
 			ctx, cancel := context.WithTimeout(t.Context(), 30*time.Millisecond)
-			if _, err := r.AskPlacement(ctx, &x.req); fault.KindOf(err) != x.kind {
+			if _, err := r.CallPlacement(ctx, &x.req); fault.KindOf(err) != x.kind {
 				t.Errorf("%+v: %v", x.req, err)
 			}
 			cancel()
@@ -43,7 +43,7 @@ func TestSilentPlacement(t *testing.T) {
 		leads = false
 		ctx, cancel := context.WithTimeout(t.Context(), 30*time.Millisecond)
 		defer cancel()
-		if _, err := r.AskPlacement(ctx, &wire.PlacementRequest{DeleteTopic: &wire.DeleteTopic{Name: "t"}}); fault.KindOf(err) != fault.Deadline {
+		if _, err := r.CallPlacement(ctx, &wire.PlacementRequest{DeleteTopic: &wire.DeleteTopic{Name: "t"}}); fault.KindOf(err) != fault.Deadline {
 			t.Errorf("never sent: %v", err)
 		}
 	})
@@ -60,7 +60,7 @@ func TestPlacementsReasonIsTold(t *testing.T) {
 			f := fault.New(fault.Unavailable, "only 1 of 3 nodes is alive").WithRemedy("bring nodes back")
 			r.peers.Receive(1, []wire.Message{{Reply: &wire.Reply{ID: c.ID, Fault: f}}})
 		}
-		_, err := r.AskPlacement(ctx, &wire.PlacementRequest{CreateTopic: &wire.CreateTopic{Name: "t"}})
+		_, err := r.CallPlacement(ctx, &wire.PlacementRequest{CreateTopic: &wire.CreateTopic{Name: "t"}})
 		if f := fault.As(err); f == nil || f.Kind != fault.Unavailable || !strings.Contains(f.Text, "1 of 3") || f.Remedy != "bring nodes back" {
 			t.Errorf("%v", err)
 		}

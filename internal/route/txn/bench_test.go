@@ -30,11 +30,11 @@ func BenchmarkCoordinatorDied(b *testing.B) {
 		wg.Go(func() {
 			id := base.NewAttempt(base.TimestampAt(at.Millis()+60_000), 9, uint64(i)) // there is no such node
 			low, high := "a"+strconv.Itoa(i), "z"+strconv.Itoa(i)
-			var by base.Try
+			var by base.RequestAttempt
 			c.Routers[0].NameRequest(&by.Request)
 			for _, msg := range twophase.NewCoordinator(id, at, nil, [][]mvcc.Write{{put(low, "5")}, {put(high, "5")}}, nil).Begin() {
 				p := msg.Body.(*twophase.Prewrite)
-				if _, err := c.Routers[0].Propose(b.Context(), base.PointSpan(p.Anchor()), command.Header{Kind: command.KindPrewrite, Try: by}, p); err != nil {
+				if _, err := c.Routers[0].Propose(b.Context(), base.PointSpan(p.Anchor()), command.Header{Kind: command.KindPrewrite, RequestAttempt: by}, p); err != nil {
 					b.Error(err)
 					return
 				}

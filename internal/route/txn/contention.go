@@ -26,11 +26,11 @@ const (
 func (t *Transactions) contend(
 	ctx context.Context, r Ranges, id base.RequestID, attempt func() (touched []base.Span, retry bool, err error),
 ) error {
-	turn, asked := &Turn{First: id, Request: id}, false
+	turn, asked := &Reservation{First: id, Request: id}, false
 	for failures, pause := 1, firstPause; ; failures, pause = failures+1, min(2*pause, maxPause) {
 		touched, retry, err := attempt()
 		if retry {
-			turn = &Turn{First: id, Request: id, Spans: base.Union(append(touched, turn.Spans...))}
+			turn = &Reservation{First: id, Request: id, Spans: base.Union(append(touched, turn.Spans...))}
 			reserve := failures >= reserveAfter && len(turn.Spans) > 0 && !plant.On(plant.NeverReserves)
 			asked = asked || reserve
 			if reserve && r.Reserve(ctx, turn) == nil || r.Pause(ctx, pause) {

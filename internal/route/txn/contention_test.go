@@ -25,23 +25,23 @@ type busyKey struct {
 	writes   int
 }
 
-func (b *busyKey) Reserve(ctx context.Context, turn *txn.Turn) error {
+func (b *busyKey) Reserve(ctx context.Context, turn *txn.Reservation) error {
 	err := b.Ranges.Reserve(ctx, turn)
 	b.reserved = err == nil && slices.ContainsFunc(turn.Spans, point(b.key).Overlaps)
 	return err
 }
 
-func (b *busyKey) Update(ctx context.Context, by base.Try, u *mvcc.Update, items []timeline.Item) (base.Timestamp, error) {
+func (b *busyKey) Commit(ctx context.Context, by base.RequestAttempt, u *mvcc.Update, items []timeline.Item) (base.Timestamp, error) {
 	const maxWrites = 10
 	if !b.reserved && b.writes < maxWrites {
 		if b.writes++; b.writes == maxWrites {
 			b.t.Errorf("the transaction starves: it lost to %d writes in a row", b.writes)
 		}
-		if _, _, err := b.c.Txns[0].Txn(b.t.Context(), base.Try{}, mvcc.OneOp(set(b.key, "1"))); err != nil {
+		if _, _, err := b.c.Txns[0].Txn(b.t.Context(), base.RequestAttempt{}, mvcc.OneOp(set(b.key, "1"))); err != nil {
 			b.t.Error(err)
 		}
 	}
-	return b.Ranges.Update(ctx, by, u, items)
+	return b.Ranges.Commit(ctx, by, u, items)
 }
 
 func TestOneShotFinishesOnBusyKey(t *testing.T) {
@@ -129,9 +129,9 @@ type inflow struct {
 	publish func()
 }
 
-func (f *inflow) Update(ctx context.Context, by base.Try, u *mvcc.Update, items []timeline.Item) (base.Timestamp, error) {
+func (f *inflow) Commit(ctx context.Context, by base.RequestAttempt, u *mvcc.Update, items []timeline.Item) (base.Timestamp, error) {
 	f.publish()
-	return f.Ranges.Update(ctx, by, u, items)
+	return f.Ranges.Commit(ctx, by, u, items)
 }
 
 func TestDecideReachesLaterPartitionsUnderLoad(t *testing.T) {

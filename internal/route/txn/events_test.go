@@ -28,7 +28,7 @@ func find(t *testing.T, c *routertest.Cluster, p base.Partition, ref timeline.Re
 
 func refusedItem(t *testing.T, err error, index uint32, answer uint8) {
 	t.Helper()
-	if f := fault.As(err); f == nil || f.Kind != fault.ItemRefused || f.Item == nil || f.Item.Index != index || f.Item.Answer != answer {
+	if f := fault.As(err); f == nil || f.Kind != fault.ItemRefused || f.Item == nil || f.Item.Index != index || f.Item.Result != answer {
 		t.Errorf("got %v, want item %d to be refused with answer %d", err, index, answer)
 	}
 }
@@ -38,7 +38,7 @@ func TestKeysAndEvents(t *testing.T) {
 	c := routertest.New(t, "m")
 	commit := func(items []timeline.Item, writes ...mvcc.Write) error {
 		t.Helper()
-		_, err := c.Txns[0].Update(t.Context(), base.Try{}, &mvcc.Update{Writes: writes}, items)
+		_, err := c.Txns[0].Commit(t.Context(), base.RequestAttempt{}, &mvcc.Update{Writes: writes}, items)
 		return err
 	}
 	later := time.Now().Add(time.Hour).UnixMilli()
@@ -59,7 +59,7 @@ func TestKeysAndEvents(t *testing.T) {
 
 	shipped := timeline.Ref{MessageID: "ship"}
 	err := commit([]timeline.Item{{Partition: partition(2), Cancel: &shipped}, {Partition: partition(0), Cancel: &timeline.Ref{MessageID: "none"}}}, put("a", "2"))
-	refusedItem(t, err, 1, uint8(timeline.AnswerNotFound))
+	refusedItem(t, err, 1, uint8(timeline.ResultNotFound))
 	if _, got := read(t, c, 1, 0, "a"); got[0] != 1 {
 		t.Errorf("a refused transaction wrote %v", got)
 	}
@@ -99,14 +99,14 @@ func TestOlderNodesKnowNoEventsInTransactions(t *testing.T) {
 	c := routertest.NewAt(t, command.TwophaseLevel-1, "m")
 	u := &mvcc.Update{Writes: []mvcc.Write{put("a", "1")}}
 	publish := []timeline.Item{{Partition: partition(0), Publish: &timeline.NewEvent{MessageID: "pay"}}}
-	if _, err := c.Txns[0].Update(t.Context(), base.Try{}, u, publish); fault.KindOf(err) != fault.Unimplemented || fault.As(err).Remedy == "" {
+	if _, err := c.Txns[0].Commit(t.Context(), base.RequestAttempt{}, u, publish); fault.KindOf(err) != fault.Unimplemented || fault.As(err).Remedy == "" {
 		t.Errorf("a transaction with an event is answered %v", err)
 	}
 	if _, got := read(t, c, 0, 0, "a"); got[0] != 0 || find(t, c, 0, timeline.Ref{MessageID: "pay"}) != nil {
 		t.Errorf("half of it was done: a is %v", got)
 	}
 	one := mvcc.OneOp(mvcc.Op{Kind: mvcc.OpPut, Span: point("a"), Value: []byte("1")})
-	if _, _, err := c.Txns[0].Txn(t.Context(), base.Try{}, one); err != nil {
+	if _, _, err := c.Txns[0].Txn(t.Context(), base.RequestAttempt{}, one); err != nil {
 		t.Error(err)
 	}
 }

@@ -50,7 +50,7 @@ func (k Keys) Guarding(ctx context.Context, name string) (base.KeyspaceID, error
 func (t *Transactions) decideAll(ranges Ranges, r base.RangeID) {
 	for more := true; more; {
 		d := &decider{
-			Transactions: t, ranges: ranges, of: r, dueMS: t.store.Stamps().OracleTime(), batch: maxDecisions,
+			Transactions: t, ranges: ranges, of: r, dueMS: t.store.Timestamps().OracleTime(), batch: maxDecisions,
 			postponed: make(map[eventID]bool), failing: make(map[string]bool),
 		}
 		progress := d.run()
@@ -243,7 +243,7 @@ func (t *Transactions) Undecided(atLeast time.Duration) (list []Undecided) {
 		causes[r] = t.stalled[r]
 	}
 	t.mu.Unlock()
-	nowMS := t.store.Stamps().OracleTime()
+	nowMS := t.store.Timestamps().OracleTime()
 	for _, r := range slices.Sorted(maps.Keys(causes)) {
 		u := Undecided{Range: r, Cause: causes[r]}
 		// An error of the store is the cause that the decider has recorded.
@@ -286,7 +286,7 @@ func (d *decider) decide(list []guarded) error {
 		if err != nil {
 			return nil, s.passed, err
 		}
-		_, err = d.ranges.Update(ctx, base.Try{}, u, items)
+		_, err = d.ranges.Commit(ctx, base.RequestAttempt{}, u, items)
 		return u.Reads, conflicts(err), err
 	})
 }

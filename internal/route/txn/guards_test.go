@@ -29,8 +29,8 @@ func publish(t *testing.T, c *routertest.Cluster, p base.Partition, events ...ti
 		t.Fatal(err)
 	}
 	for _, a := range res.Published {
-		if a.Refusal != nil {
-			t.Fatal(a.Refusal)
+		if a.Rejection != nil {
+			t.Fatal(a.Rejection)
 		}
 	}
 }
@@ -66,7 +66,7 @@ func TestRemindUnlessPaid(t *testing.T) {
 	for i := range 8 {
 		wg.Go(func() {
 			for n := i; n < orders; n += 16 { // half of them
-				at, err := c.Txns[i%2].Update(t.Context(), base.Try{}, &mvcc.Update{Writes: []mvcc.Write{put(fmt.Sprintf("paid/%d", n), "1"), put("a", "1")}}, nil)
+				at, err := c.Txns[i%2].Commit(t.Context(), base.RequestAttempt{}, &mvcc.Update{Writes: []mvcc.Write{put(fmt.Sprintf("paid/%d", n), "1"), put("a", "1")}}, nil)
 				if err != nil {
 					t.Errorf("payment %d: %v", n, err)
 				}
@@ -98,8 +98,8 @@ func TestAGuardIsDecidedOnce(t *testing.T) {
 		t.Fatal("the event was skipped, and nobody has paid")
 	}
 	again := []timeline.Item{{Partition: partition(0), Decide: &timeline.Decision{Position: e.Position, Skip: true}}}
-	_, err := c.Txns[0].Update(t.Context(), base.Try{}, &mvcc.Update{}, again)
-	refusedItem(t, err, 0, uint8(timeline.AnswerAlready))
+	_, err := c.Txns[0].Commit(t.Context(), base.RequestAttempt{}, &mvcc.Update{}, again)
+	refusedItem(t, err, 0, uint8(timeline.ResultAlreadyCancelled))
 	if now := decided(t, c, 0, "r"); now.Decided != e.Decided || now.Flags != e.Flags {
 		t.Errorf("it was %+v, and is %+v", e, now)
 	}

@@ -18,18 +18,22 @@ type Keys struct {
 // Keys returns what clients may do with keys.
 func (t *Transactions) Keys() Keys { return Keys{t.router, t} }
 
-// Update does an update of keys and events.
-func (k Keys) Update(ctx context.Context, by base.Try, u *mvcc.Update, items []timeline.Item) (base.Timestamp, error) {
-	return k.txns.Update(ctx, by, u, items)
+// Commit does an update of keys and events.
+func (k Keys) Commit(ctx context.Context, by base.RequestAttempt, u *mvcc.Update, items []timeline.Item) (base.Timestamp, error) {
+	return k.txns.Commit(ctx, by, u, items)
 }
 
 // Txn does a transaction of compares and operations.
-func (k Keys) Txn(ctx context.Context, by base.Try, txn *mvcc.Txn) (*mvcc.TxnResult, base.Timestamp, error) {
+func (k Keys) Txn(ctx context.Context, by base.RequestAttempt, txn *mvcc.Txn) (*mvcc.TxnResult, base.Timestamp, error) {
 	return k.txns.Txn(ctx, by, txn)
 }
 
-// Turn lets a transaction go first.
-func (k Keys) Turn(ctx context.Context, t *Turn) (base.Timestamp, error) { return k.txns.Turn(ctx, t) }
+// Reserve lets a transaction go first.
+func (k Keys) Reserve(ctx context.Context, t *Reservation) (base.Timestamp, error) {
+	return k.txns.ReserveAndValidate(ctx, t)
+}
 
-// EndTurn lets the others go on.
-func (k Keys) EndTurn(ctx context.Context, t *Turn) error { return k.txns.EndTurn(ctx, t) }
+// ReleaseReservation lets the others go on.
+func (k Keys) ReleaseReservation(ctx context.Context, t *Reservation) error {
+	return k.txns.ReleaseReservation(ctx, t)
+}

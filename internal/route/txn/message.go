@@ -17,20 +17,20 @@ import (
 // machine is a Coordinator or a Recovery.
 type machine interface {
 	Begin() []twophase.Message
-	Answer(m twophase.Message, a twophase.Answer, err error) []twophase.Message
+	HandleResponse(m twophase.Message, a twophase.Response, err error) []twophase.Message
 }
 
-// play sends the messages of a machine and brings it the answers. It calls after once after each of them, and says whether that was the last
+// runMachine sends the messages of a machine and brings it the answers. It calls after once after each of them, and says whether that was the last
 // one; after must not block.
-func (t *Transactions) play(m machine, by base.Try, after func(last bool)) {
+func (t *Transactions) runMachine(m machine, by base.RequestAttempt, after func(last bool)) {
 	var mu sync.Mutex
 	open := 0 // messages without an answer
 	var send func([]twophase.Message)
 	send = func(all []twophase.Message) {
 		for _, msg := range all {
-			t.send(msg, by, func(a twophase.Answer, err error) {
+			t.send(msg, by, func(a twophase.Response, err error) {
 				mu.Lock()
-				next := m.Answer(msg, a, err)
+				next := m.HandleResponse(msg, a, err)
 				open += len(next) - 1
 				after(open == 0)
 				mu.Unlock()
@@ -46,22 +46,22 @@ func (t *Transactions) play(m machine, by base.Try, after func(last bool)) {
 }
 
 // send has one message done.
-func (t *Transactions) send(m twophase.Message, by base.Try, done func(twophase.Answer, error)) {
+func (t *Transactions) send(m twophase.Message, by base.RequestAttempt, done func(twophase.Response, error)) {
 	switch b := m.Body.(type) {
 	case *twophase.Prewrite:
-		o := t.order(b.Anchor(), messageTime+time.Duration(b.Size())*time.Second/slowest, command.Header{Kind: command.KindPrewrite, Try: by}, func(*router.Route) any { return b })
+		o := t.order(b.Anchor(), messageTime+time.Duration(b.Size())*time.Second/slowest, command.Header{Kind: command.KindPrewrite, RequestAttempt: by}, func(*router.Route) any { return b })
 		part := b.Part()
-		o.Span, o.Looks = base.Span{Start: part.First, End: base.PointSpan(part.Last).End}, 1
+		o.Span, o.MaxLockRetries = base.Span{Start: part.First, End: base.PointSpan(part.Last).End}, 1
 		o.begin(func(res command.Result, err error) {
 			if err != nil {
-				done(twophase.Answer{Never: !o.mayWork(err)}, err)
+				done(twophase.Response{Never: !o.mayWork(err)}, err)
 				return
 			}
-			done(twophase.AnswerOf(res.Answers, nil))
+			done(twophase.ResponseOf(res.Responses, nil))
 		})
 	case *twophase.Probe:
 		o := t.order(b.Anchor, messageTime, command.Header{Kind: command.KindProbe}, func(*router.Route) any { return b })
-		o.begin(func(res command.Result, err error) { done(twophase.AnswerOf(res.Answers, err)) })
+		o.begin(func(res command.Result, err error) { done(twophase.ResponseOf(res.Responses, err)) })
 	case *twophase.Outcome:
 		t.resolve(&ending{Outcome: *b, decides: m.Decides, lazy: m.Lazy, done: done})
 	case *twophase.Check:
@@ -83,7 +83,7 @@ type lookup struct {
 }
 
 // Send implements router.Task.
-func (*lookup) Send(q *router.Request) { q.Answer(nil) }
+func (*lookup) Send(q *router.Request) { q.HandleResponse(nil) }
 
 // Done implements router.Task.
 func (l *lookup) Done(err error) { l.done(err) }
@@ -116,9 +116,9 @@ func (o *order) Send(q *router.Request) {
 	if !q.Sent() {
 		return
 	}
-	o.router.Order(q, q.TryTime(), o.header, o.body(q.Route()), func(res command.Result, err error) {
+	o.router.Order(q, q.AttemptTimeout(), o.header, o.body(q.Route()), func(res command.Result, err error) {
 		o.result, o.doubt = res, o.doubt || fault.KindOf(err) == fault.UnknownOutcome
-		q.Answer(router.Verdict(res, err))
+		q.HandleResponse(router.Verdict(res, err))
 	})
 }
 
@@ -141,7 +141,7 @@ func hull(writes []mvcc.Write) base.Span {
 }
 
 // check validates the reads of a transaction in all their ranges at once.
-func (t *Transactions) check(c *twophase.Check, done func(twophase.Answer, error)) {
+func (t *Transactions) check(c *twophase.Check, done func(twophase.Response, error)) {
 	asks := t.asks(c)
 	var mu sync.Mutex
 	left := len(asks)
@@ -158,7 +158,7 @@ func (t *Transactions) check(c *twophase.Check, done func(twophase.Answer, error
 			}
 			mu.Unlock()
 			if over {
-				done(twophase.Answer{}, err)
+				done(twophase.Response{}, err)
 			}
 		})
 	}

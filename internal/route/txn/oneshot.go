@@ -17,7 +17,7 @@ import (
 
 // Txn does a transaction of compares and operations, and returns its commit timestamp. If one range has all its keys, that range
 // evaluates it, in one log entry. Otherwise this node does so, as OneShot says.
-func (t *Transactions) Txn(ctx context.Context, by base.Try, txn *mvcc.Txn) (*mvcc.TxnResult, base.Timestamp, error) {
+func (t *Transactions) Txn(ctx context.Context, by base.RequestAttempt, txn *mvcc.Txn) (*mvcc.TxnResult, base.Timestamp, error) {
 	if !t.router.NameRequest(&by.Request) {
 		if err := t.router.CheckRequest(ctx, by.Request); err != nil {
 			return nil, 0, err
@@ -28,7 +28,7 @@ func (t *Transactions) Txn(ctx context.Context, by base.Try, txn *mvcc.Txn) (*mv
 	if err == nil || !errors.Is(err, fault.New(fault.CrossRange, "")) || t.store.Level() < command.TwophaseLevel {
 		return res, at, err
 	}
-	by.Again = by.Again || fault.KindOf(err) == fault.UnknownOutcome
+	by.IsRetry = by.IsRetry || fault.KindOf(err) == fault.UnknownOutcome
 	ctx, cancel := t.router.Bound(ctx)
 	defer cancel()
 	return t.OneShot(ctx, here{t}, by, txn)
@@ -40,10 +40,10 @@ type Ranges interface {
 	Range(ctx context.Context, reads []mvcc.Op, at base.Timestamp) ([]mvcc.RangeResult, base.Timestamp, error)
 	// Keyspaces returns all keyspaces that there are.
 	Keyspaces(ctx context.Context) ([]catalogue.Keyspace, error)
-	// Update does an update of keys and events, and returns its commit timestamp.
-	Update(ctx context.Context, by base.Try, u *mvcc.Update, items []timeline.Item) (base.Timestamp, error)
+	// Commit does an update of keys and events, and returns its commit timestamp.
+	Commit(ctx context.Context, by base.RequestAttempt, u *mvcc.Update, items []timeline.Item) (base.Timestamp, error)
 	// Reserve waits until other transactions may no longer write the spans of a turn.
-	Reserve(ctx context.Context, turn *Turn) error
+	Reserve(ctx context.Context, turn *Reservation) error
 	// Pause waits before the next evaluation. It returns false if no time is left.
 	Pause(ctx context.Context, d time.Duration) bool
 }
@@ -79,19 +79,19 @@ func (h here) Pause(ctx context.Context, d time.Duration) bool {
 // has changed. Otherwise it evaluates the transaction again.
 //
 // The request takes effect once, however many gateways execute it (K10). DESIGN.md explains why.
-func (t *Transactions) OneShot(ctx context.Context, r Ranges, by base.Try, txn *mvcc.Txn) (*mvcc.TxnResult, base.Timestamp, error) {
-	by.Again = by.Again && txn.FirstWrite() != nil
+func (t *Transactions) OneShot(ctx context.Context, r Ranges, by base.RequestAttempt, txn *mvcc.Txn) (*mvcc.TxnResult, base.Timestamp, error) {
+	by.IsRetry = by.IsRetry && txn.FirstWrite() != nil
 	x := &oneShot{r: r, ctx: ctx, by: by, txn: txn, legacy: t.store.Level() < command.TraceLevel}
 	var retry bool
 	err := t.contend(ctx, r, by.Request, func() (touched []base.Span, _ bool, err error) {
-		touched, retry, err = x.attempt()
+		touched, retry, err = x.commitAttempt()
 		return touched, retry, err
 	})
 	if retry {
 		err = fault.Wrap(fault.Busy, err, "other transactions kept changing the keys that this one reads").
 			WithRemedy("retry the transaction")
 	}
-	if err != nil && by.Again && !x.found && fault.KindOf(err) != fault.UnknownOutcome {
+	if err != nil && by.IsRetry && !x.found && fault.KindOf(err) != fault.UnknownOutcome {
 		err = fault.Wrap(fault.UnknownOutcome, err, "an earlier attempt of the transaction may have taken effect").
 			WithRemedy("retry with the same request id, or read the keys that it writes")
 	}
@@ -102,7 +102,7 @@ func (t *Transactions) OneShot(ctx context.Context, r Ranges, by base.Try, txn *
 type oneShot struct {
 	r      Ranges
 	ctx    context.Context
-	by     base.Try
+	by     base.RequestAttempt
 	txn    *mvcc.Txn
 	legacy bool // other gateways may commit an attempt without looking for this one
 
@@ -111,13 +111,13 @@ type oneShot struct {
 	at     base.Timestamp
 }
 
-// attempt evaluates the transaction at a fresh snapshot and commits it. See contend for its results.
-func (x *oneShot) attempt() (touched []base.Span, retry bool, err error) {
+// commitAttempt evaluates the transaction at a fresh snapshot and commits it. See contend for its results.
+func (x *oneShot) commitAttempt() (touched []base.Span, retry bool, err error) {
 	s := &snapshot{r: x.r, ctx: x.ctx}
 	if !plant.On(plant.TriesAnew) {
 		s.search = searches(x.txn, x.by.Request)
 	}
-	if x.by.Again { // by itself, because the transaction's own reads may fail
+	if x.by.IsRetry { // by itself, because the transaction's own reads may fail
 		if _, err = s.read(nil); err == nil && x.legacy {
 			err = fault.New(fault.Unavailable, "retries over several ranges need this version on all nodes")
 		}
@@ -130,10 +130,10 @@ func (x *oneShot) attempt() (touched []base.Span, retry bool, err error) {
 	switch {
 	case s.executed != 0:
 		return nil, false, x.replay(s.executed)
-	case s.failed || err != nil && (x.legacy || !x.by.Again):
+	case s.failed || err != nil && (x.legacy || !x.by.IsRetry):
 		return nil, s.passed, err
 	case err == nil && len(u.Writes) > 0:
-	case x.by.Again && !plant.On(plant.TraceOmitted):
+	case x.by.IsRetry && !plant.On(plant.TraceOmitted):
 		// The client will learn that nothing was written, so a delayed attempt must not write either.
 		u = &mvcc.Update{Reads: base.Union(s.spans), Writes: []mvcc.Write{{Key: x.txn.FirstWrite(), Trace: true}}}
 	case err != nil:
@@ -143,7 +143,7 @@ func (x *oneShot) attempt() (touched []base.Span, retry bool, err error) {
 		return nil, s.passed, err
 	}
 	u.Snapshot = s.at
-	at, err := x.r.Update(x.ctx, x.by, u, nil)
+	at, err := x.r.Commit(x.ctx, x.by, u, nil)
 	switch {
 	case conflicts(err):
 		touched = slices.Clone(u.Reads)
@@ -153,7 +153,7 @@ func (x *oneShot) attempt() (touched []base.Span, retry bool, err error) {
 		return touched, true, err
 	case err != nil:
 		return nil, false, err
-	case x.by.Again: // the ranges may have found an earlier attempt, which took another branch
+	case x.by.IsRetry: // the ranges may have found an earlier attempt, which took another branch
 		return nil, false, x.replay(at)
 	}
 	s.at = at

@@ -36,14 +36,14 @@ func (r *raced) Keyspaces(ctx context.Context) ([]catalogue.Keyspace, error) {
 	return r.Routers[0].Keyspaces(ctx)
 }
 
-func (r *raced) Update(ctx context.Context, by base.Try, u *mvcc.Update, items []timeline.Item) (base.Timestamp, error) {
+func (r *raced) Commit(ctx context.Context, by base.RequestAttempt, u *mvcc.Update, items []timeline.Item) (base.Timestamp, error) {
 	if r.updates++; r.updates == 1 {
 		r.other()
 	}
-	return r.Txns[0].Update(ctx, by, u, items)
+	return r.Txns[0].Commit(ctx, by, u, items)
 }
 
-func (r *raced) Reserve(ctx context.Context, turn *txn.Turn) error {
+func (r *raced) Reserve(ctx context.Context, turn *txn.Reservation) error {
 	return r.Txns[0].Reserve(ctx, turn)
 }
 
@@ -53,12 +53,12 @@ func (r *raced) Pause(ctx context.Context, _ time.Duration) bool { return ctx.Er
 func TestADeleteMissesNoKeyThatCame(t *testing.T) {
 	c := routertest.New(t, "m")
 	for _, k := range []string{"k1", "p1"} {
-		if _, _, err := c.Txns[0].Txn(t.Context(), base.Try{}, mvcc.OneOp(set(k, "1"))); err != nil {
+		if _, _, err := c.Txns[0].Txn(t.Context(), base.RequestAttempt{}, mvcc.OneOp(set(k, "1"))); err != nil {
 			t.Fatal(err)
 		}
 	}
 	r := &raced{Cluster: c, other: func() {
-		if _, _, err := c.Txns[1].Txn(t.Context(), base.Try{}, mvcc.OneOp(set("p2", "1"))); err != nil {
+		if _, _, err := c.Txns[1].Txn(t.Context(), base.RequestAttempt{}, mvcc.OneOp(set("p2", "1"))); err != nil {
 			t.Error(err)
 		}
 	}}
@@ -90,7 +90,7 @@ func (f *forgetful) Range(ctx context.Context, reads []mvcc.Op, at base.Timestam
 func TestASnapshotThatIsForgotten(t *testing.T) {
 	f := &forgetful{raced: raced{Cluster: routertest.New(t, "m")}}
 	ask := &mvcc.Txn{Compares: []mvcc.Compare{is("a", "1")}, Else: []mvcc.Op{{Kind: mvcc.OpRange, Span: point("z")}}}
-	var by base.Try
+	var by base.RequestAttempt
 	if !f.Routers[0].NameRequest(&by.Request) {
 		t.Fatal("the node knows no time")
 	}
@@ -102,7 +102,7 @@ func TestASnapshotThatIsForgotten(t *testing.T) {
 // A later try gets the answer that the first one got, although the keys have changed since.
 func TestALaterTryIsNotEvaluatedAnew(t *testing.T) {
 	c := routertest.New(t, "m")
-	if _, _, err := c.Txns[0].Txn(t.Context(), base.Try{}, mvcc.OneOp(set("a", "1"))); err != nil {
+	if _, _, err := c.Txns[0].Txn(t.Context(), base.RequestAttempt{}, mvcc.OneOp(set("a", "1"))); err != nil {
 		t.Fatal(err)
 	}
 	move := &mvcc.Txn{
@@ -110,7 +110,7 @@ func TestALaterTryIsNotEvaluatedAnew(t *testing.T) {
 		Then:     []mvcc.Op{set("a", "2"), {Kind: mvcc.OpPut, Span: point("z"), Value: []byte("2"), PrevKV: true}, {Kind: mvcc.OpRange, Span: point("a")}},
 		Else:     []mvcc.Op{{Kind: mvcc.OpRange, Span: point("a")}},
 	}
-	var by base.Try
+	var by base.RequestAttempt
 	if !c.Routers[0].NameRequest(&by.Request) {
 		t.Fatal("the node knows no time")
 	}
@@ -118,10 +118,10 @@ func TestALaterTryIsNotEvaluatedAnew(t *testing.T) {
 	if err != nil || !first.Succeeded || string(first.Ops[2].Range.KVs[0].Value) != "2" || first.Ops[2].Range.KVs[0].ModRevision != at {
 		t.Fatalf("%+v at %v, %v", first, at, err)
 	}
-	if _, _, err := c.Txns[1].Txn(t.Context(), base.Try{}, mvcc.OneOp(set("a", "3"))); err != nil {
+	if _, _, err := c.Txns[1].Txn(t.Context(), base.RequestAttempt{}, mvcc.OneOp(set("a", "3"))); err != nil {
 		t.Fatal(err)
 	}
-	by.Again = true
+	by.IsRetry = true
 	again, when, err := c.Txns[1].Txn(t.Context(), by, move)
 	if err != nil || when != at || !again.Succeeded || string(again.Ops[2].Range.KVs[0].Value) != "2" {
 		t.Errorf("the later try: %+v at %v, %v; the first one was at %v", again, when, err, at)
@@ -136,17 +136,17 @@ func TestAHugeDelete(t *testing.T) {
 		for i := range mvcc.MaxOps / 2 {
 			fill.Then = append(fill.Then, set("k"+strconv.Itoa(from+i), ""))
 		}
-		if _, _, err := c.Txns[0].Txn(t.Context(), base.Try{}, fill); err != nil {
+		if _, _, err := c.Txns[0].Txn(t.Context(), base.RequestAttempt{}, fill); err != nil {
 			t.Fatal(err)
 		}
 	}
 	all := base.Span{Start: logical("k"), End: logical("q")}
-	_, _, err := c.Txns[0].Txn(t.Context(), base.Try{}, mvcc.OneOp(mvcc.Op{Kind: mvcc.OpDelete, Span: all}))
+	_, _, err := c.Txns[0].Txn(t.Context(), base.RequestAttempt{}, mvcc.OneOp(mvcc.Op{Kind: mvcc.OpDelete, Span: all}))
 	if f := fault.As(err); f == nil || f.Kind != fault.TooLarge || f.Remedy == "" {
 		t.Errorf("deleted: %v", err)
 	}
 	part := base.Span{Start: logical("k9"), End: logical("q")}
-	res, _, err := c.Txns[0].Txn(t.Context(), base.Try{}, mvcc.OneOp(mvcc.Op{Kind: mvcc.OpDelete, Span: part}))
+	res, _, err := c.Txns[0].Txn(t.Context(), base.RequestAttempt{}, mvcc.OneOp(mvcc.Op{Kind: mvcc.OpDelete, Span: part}))
 	if err != nil || res.Ops[0].Deleted == 0 {
 		t.Errorf("a part: %+v, %v", res, err)
 	}
@@ -154,7 +154,7 @@ func TestAHugeDelete(t *testing.T) {
 
 func txnOneShot(t *testing.T, r *raced, x *mvcc.Txn) (*mvcc.TxnResult, base.Timestamp, error) {
 	t.Helper()
-	var by base.Try
+	var by base.RequestAttempt
 	if !r.Routers[0].NameRequest(&by.Request) {
 		t.Fatal("the node knows no time")
 	}

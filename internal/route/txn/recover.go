@@ -56,15 +56,15 @@ func (t *Transactions) Recover(h *base.Holder) {
 // recovered once more.
 func (t *Transactions) recover(h *base.Holder, done func()) {
 	m, told, over := twophase.NewRecovery(h), false, false
-	t.play(m, base.Try{}, func(last bool) {
+	t.runMachine(m, base.RequestAttempt{}, func(last bool) {
 		at, ended := m.Ended()
 		if ended && !told {
 			told = true
-			if !m.Unanswered() {
+			if !m.Unresponsive() {
 				t.recovered.Add(1)
 			}
 			switch {
-			case m.Unanswered():
+			case m.Unresponsive():
 				t.tell.Recovered(observe.Unanswered)
 			case at != 0:
 				t.tell.Recovered(observe.RecoveredCommitted)
@@ -72,7 +72,7 @@ func (t *Transactions) recover(h *base.Holder, done func()) {
 				t.tell.Recovered(observe.RecoveredAborted)
 			}
 		}
-		if !over && (last || m.Unanswered()) {
+		if !over && (last || m.Unresponsive()) {
 			over = true
 			done()
 		}

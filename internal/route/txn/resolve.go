@@ -26,14 +26,14 @@ type ending struct {
 	twophase.Outcome
 	decides bool
 	lazy    bool // nobody waits for the answer
-	done    func(twophase.Answer, error)
+	done    func(twophase.Response, error)
 	rest    []base.Span // behind the range that gets the outcome now
 }
 
 // resolve brings an outcome to its ranges.
 func (t *Transactions) resolve(e *ending) {
 	if e.Last {
-		now := time.Duration(t.store.Clock().Lately())
+		now := time.Duration(t.store.Clock().Coarse())
 		t.run.AfterFunc(lastWait-now%lastWait, func() { t.share(e) })
 		return
 	}
@@ -82,13 +82,13 @@ func (t *Transactions) end(list []*ending, over func()) {
 		if sent == nil || twophase.Gone(err) { // only the range of the first was looked for
 			sent, others = list[:1], list[1:]
 		}
-		if err == nil && len(res.Answers) != len(sent) {
-			err = fault.New(fault.Corrupt, "a range gave %d answers to %d outcomes of transactions", len(res.Answers), len(sent))
+		if err == nil && len(res.Responses) != len(sent) {
+			err = fault.New(fault.Corrupt, "a range gave %d answers to %d outcomes of transactions", len(res.Responses), len(sent))
 		}
 		for i, e := range sent {
 			own := res
 			if err == nil {
-				own.Answers = res.Answers[i : i+1]
+				own.Responses = res.Responses[i : i+1]
 			}
 			t.ended(e, own, err)
 		}
@@ -100,12 +100,12 @@ func (t *Transactions) end(list []*ending, over func()) {
 
 // ended takes the answer of a range, and goes on with the next one.
 func (t *Transactions) ended(e *ending, res command.Result, err error) {
-	a, err := twophase.AnswerOf(res.Answers, err)
+	a, err := twophase.ResponseOf(res.Responses, err)
 	rest, more := e.Next(e.rest, e.decides, a)
 	if err != nil || !more {
 		e.done(a, err)
 		return
 	}
-	next := &ending{Outcome: rest, lazy: e.lazy, done: func(_ twophase.Answer, err error) { e.done(a, err) }}
+	next := &ending{Outcome: rest, lazy: e.lazy, done: func(_ twophase.Response, err error) { e.done(a, err) }}
 	t.run.Background(func() { t.share(next) })
 }

@@ -12,17 +12,17 @@ import (
 )
 
 // newRequest returns the first attempt of a new request and its retry.
-func newRequest(t *testing.T, c *routertest.Cluster) (first, retry base.Try) {
+func newRequest(t *testing.T, c *routertest.Cluster) (first, retry base.RequestAttempt) {
 	t.Helper()
 	if !c.Routers[0].NameRequest(&first.Request) {
 		t.Fatal("the node has no timestamp yet")
 	}
-	return first, base.Try{Request: first.Request, Again: true}
+	return first, base.RequestAttempt{Request: first.Request, IsRetry: true}
 }
 
 func do(t *testing.T, c *routertest.Cluster, ops ...mvcc.Op) {
 	t.Helper()
-	if _, _, err := c.Txns[0].Txn(t.Context(), base.Try{}, &mvcc.Txn{Then: ops}); err != nil {
+	if _, _, err := c.Txns[0].Txn(t.Context(), base.RequestAttempt{}, &mvcc.Txn{Then: ops}); err != nil {
 		t.Fatal(err)
 	}
 }
@@ -55,11 +55,11 @@ func TestUpdateConflictIsFinal(t *testing.T) {
 			first, retry := newRequest(t, c)
 			u := &mvcc.Update{Snapshot: snapshot, Reads: []base.Span{span}, Writes: []mvcc.Write{put("payout", "40")}}
 			do(t, c, set("frozen", "1"))
-			if _, err := c.Txns[1].Update(t.Context(), retry, u, nil); fault.KindOf(err) != fault.Conflict {
+			if _, err := c.Txns[1].Commit(t.Context(), retry, u, nil); fault.KindOf(err) != fault.Conflict {
 				t.Fatalf("the retry returned %v, want a conflict", err)
 			}
 			do(t, c, del("frozen"))
-			if _, err := c.Txns[0].Update(t.Context(), first, u, nil); fault.KindOf(err) != fault.Conflict {
+			if _, err := c.Txns[0].Commit(t.Context(), first, u, nil); fault.KindOf(err) != fault.Conflict {
 				t.Errorf("the delayed attempt returned %v, want a conflict", err)
 			}
 			if kv := current(t, c, "payout"); kv.Version != 0 {
@@ -73,7 +73,7 @@ func TestUpdateRetriesOnGatewayWithoutRoutes(t *testing.T) {
 	c := routertest.New(t, "m")
 	_, retry := newRequest(t, c)
 	u := &mvcc.Update{Writes: []mvcc.Write{put("a", "1"), put("z", "1")}}
-	if _, err := c.Txns[1].Update(t.Context(), retry, u, nil); err != nil {
+	if _, err := c.Txns[1].Commit(t.Context(), retry, u, nil); err != nil {
 		t.Error(err)
 	}
 }
@@ -85,7 +85,7 @@ func TestTransactionsDuringRollingUpgrade(t *testing.T) {
 	snapshot, _ := read(t, c, 0, 0, "a", "y")
 	do(t, c, del("y"))
 	u := &mvcc.Update{Snapshot: snapshot, Reads: []base.Span{point("y")}, Writes: []mvcc.Write{put("a", "2")}}
-	if _, err := c.Txns[0].Update(t.Context(), base.Try{}, u, nil); fault.KindOf(err) != fault.Conflict {
+	if _, err := c.Txns[0].Commit(t.Context(), base.RequestAttempt{}, u, nil); fault.KindOf(err) != fault.Conflict {
 		t.Errorf("an update that read a deleted key returned %v", err)
 	}
 	both := &mvcc.Txn{Then: []mvcc.Op{set("b", "1"), set("z", "1")}}
@@ -130,7 +130,7 @@ func TestTxnExecutesRetryOfLostRequestOnce(t *testing.T) {
 					t.Fatalf("the retry returned %+v, %v", res, err)
 				}
 				do(t, c, set("b", "1"))
-				for _, by := range []base.Try{first, retry} {
+				for _, by := range []base.RequestAttempt{first, retry} {
 					res, again, err := c.Txns[0].Txn(t.Context(), by, &x.txn)
 					if fault.KindOf(err) != x.rejected || err == nil && (res.Succeeded != x.succeeded || again != at) {
 						t.Errorf("%+v returned %+v at %v, %v; the request was executed at %v", by, res, again, err, at)

@@ -12,8 +12,8 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/twophase"
 )
 
-// Turn asks that a transaction may go first.
-type Turn struct {
+// Reservation asks that a transaction may go first.
+type Reservation struct {
 	// Request names the present attempt, which will commit with it. First names the first one, and so says how old the transaction is.
 	First, Request base.RequestID
 	Spans          []base.Span // that only the transaction may write from now on
@@ -22,9 +22,9 @@ type Turn struct {
 	Reads    []base.Span
 }
 
-// Turn waits until the transaction has the turn on all its spans, for some seconds. It returns a newer snapshot, or a Conflict if
+// ReserveAndValidate waits until the transaction has the turn on all its spans, for some seconds. It returns a newer snapshot, or a Conflict if
 // somebody has changed what was read.
-func (t *Transactions) Turn(ctx context.Context, turn *Turn) (base.Timestamp, error) {
+func (t *Transactions) ReserveAndValidate(ctx context.Context, turn *Reservation) (base.Timestamp, error) {
 	ctx, cancel := t.router.Bound(ctx)
 	defer cancel()
 	if err := t.Reserve(ctx, turn); err != nil {
@@ -35,7 +35,7 @@ func (t *Transactions) Turn(ctx context.Context, turn *Turn) (base.Timestamp, er
 		return at, err
 	}
 	checked := make(chan error, 1)
-	t.check(&twophase.Check{Reads: turn.Reads, Snapshot: turn.Snapshot, At: at}, func(_ twophase.Answer, err error) { checked <- err })
+	t.check(&twophase.Check{Reads: turn.Reads, Snapshot: turn.Snapshot, At: at}, func(_ twophase.Response, err error) { checked <- err })
 	select {
 	case err := <-checked:
 		return at, err
@@ -46,16 +46,16 @@ func (t *Transactions) Turn(ctx context.Context, turn *Turn) (base.Timestamp, er
 }
 
 // Reserve waits until the transaction has reserved all its spans.
-func (t *Transactions) Reserve(ctx context.Context, turn *Turn) error {
+func (t *Transactions) Reserve(ctx context.Context, turn *Reservation) error {
 	return t.awaitTurn(ctx, turn, false)
 }
 
-// EndTurn releases the reservations of a transaction.
-func (t *Transactions) EndTurn(ctx context.Context, turn *Turn) error {
+// ReleaseReservation releases the reservations of a transaction.
+func (t *Transactions) ReleaseReservation(ctx context.Context, turn *Reservation) error {
 	return t.awaitTurn(ctx, turn, true)
 }
 
-func (t *Transactions) awaitTurn(ctx context.Context, turn *Turn, release bool) error {
+func (t *Transactions) awaitTurn(ctx context.Context, turn *Reservation, release bool) error {
 	ctx, cancel := t.router.Bound(ctx)
 	defer cancel()
 	until, _ := ctx.Deadline()
@@ -78,13 +78,13 @@ func unreserved(ctx context.Context) error {
 }
 
 // BeginReserve is Reserve without waiting. It calls done once, on a goroutine that must not block.
-func (t *Transactions) BeginReserve(timeout time.Duration, turn *Turn, done func(error)) {
+func (t *Transactions) BeginReserve(timeout time.Duration, turn *Reservation, done func(error)) {
 	t.beginTurn(context.Background(), timeout, turn, false, done)
 }
 
 // beginTurn reserves or releases spans at the leaders of their ranges, one range after another. All
 // transactions use key order.
-func (t *Transactions) beginTurn(ctx context.Context, timeout time.Duration, turn *Turn, release bool, done func(error)) {
+func (t *Transactions) beginTurn(ctx context.Context, timeout time.Duration, turn *Reservation, release bool, done func(error)) {
 	deadline := t.store.Clock().Mono().Add(timeout)
 	var next func(left []base.Span)
 	next = func(left []base.Span) {
@@ -115,7 +115,7 @@ func (t *Transactions) beginTurn(ctx context.Context, timeout time.Duration, tur
 type turnRequest struct {
 	router.Request
 	router      *router.Router
-	turn        *Turn
+	turn        *Reservation
 	spans, rest []base.Span // rest is in later ranges
 	release     bool
 	done        func(error)
@@ -123,11 +123,11 @@ type turnRequest struct {
 
 // Send implements router.Task.
 func (r *turnRequest) Send(q *router.Request) {
-	m := wire.Turn{First: r.turn.First, Request: r.turn.Request}
+	m := wire.Reservation{First: r.turn.First, Request: r.turn.Request}
 	if m.Spans, r.rest = cut(r.spans, q.Route().Desc.Span.End); r.release {
 		m.Spans = nil
 	}
-	r.router.Call(q, wire.MethodTurn, m.Append(nil), func(_ []byte, err error) { q.Answer(err) })
+	r.router.Call(q, wire.MethodReservation, m.Append(nil), func(_ []byte, err error) { q.HandleResponse(err) })
 }
 
 // Done implements router.Task.

@@ -26,7 +26,7 @@ func TestTurn(t *testing.T) {
 	for n, k := range []string{"a", "b", "y", "z"} {
 		wg.Go(func() {
 			for i := 0; stop.Err() == nil; i++ {
-				if _, err := c.Txns[n%2].Update(stop, base.Try{}, &mvcc.Update{Writes: []mvcc.Write{put(k, strconv.Itoa(i))}}, nil); err != nil && stop.Err() == nil {
+				if _, err := c.Txns[n%2].Commit(stop, base.RequestAttempt{}, &mvcc.Update{Writes: []mvcc.Write{put(k, strconv.Itoa(i))}}, nil); err != nil && stop.Err() == nil {
 					t.Errorf("a put beside a turn: %v", err)
 				}
 			}
@@ -35,24 +35,24 @@ func TestTurn(t *testing.T) {
 	all := []base.Span{{Start: logical("y"), End: logical("zz")}, {Start: logical("a"), End: logical("c")}}
 	var first base.RequestID
 	for round := range 3 {
-		var by base.Try
+		var by base.RequestAttempt
 		if !c.Routers[0].NameRequest(&by.Request) {
 			t.Fatal("the node knows no time")
 		}
 		if round == 0 {
 			first = by.Request
 		}
-		turn := &txn.Turn{First: first, Request: by.Request, Spans: all}
-		at, err := c.Txns[0].Turn(t.Context(), turn)
+		turn := &txn.Reservation{First: first, Request: by.Request, Spans: all}
+		at, err := c.Txns[0].ReserveAndValidate(t.Context(), turn)
 		if err != nil {
 			t.Fatal(err)
 		}
 		<-time.After(50 * time.Millisecond) // it reads and thinks
 		u := &mvcc.Update{Snapshot: at, Reads: all, Writes: []mvcc.Write{put("a", "mine"), put("z", "mine")}}
-		if _, err := c.Txns[0].Update(t.Context(), by, u, nil); err != nil {
+		if _, err := c.Txns[0].Commit(t.Context(), by, u, nil); err != nil {
 			t.Errorf("round %d: %v", round, err)
 		}
-		if err := c.Txns[1].EndTurn(t.Context(), turn); err != nil {
+		if err := c.Txns[1].ReleaseReservation(t.Context(), turn); err != nil {
 			t.Error(err)
 		}
 	}
@@ -63,16 +63,16 @@ func TestTurnComesTooLate(t *testing.T) {
 	c := routertest.New(t, "m")
 	at, _ := read(t, c, 0, 0, "a", "z")
 	turn := func() error {
-		var by base.Try
+		var by base.RequestAttempt
 		if !c.Routers[0].NameRequest(&by.Request) {
 			t.Fatal("the node knows no time")
 		}
-		ask := &txn.Turn{First: by.Request, Request: by.Request, Spans: []base.Span{point("a")}, Snapshot: at, Reads: []base.Span{point("a"), point("z")}}
-		now, err := c.Txns[0].Turn(t.Context(), ask)
+		ask := &txn.Reservation{First: by.Request, Request: by.Request, Spans: []base.Span{point("a")}, Snapshot: at, Reads: []base.Span{point("a"), point("z")}}
+		now, err := c.Txns[0].ReserveAndValidate(t.Context(), ask)
 		if err == nil && now <= at {
 			t.Errorf("a turn moves the snapshot from %v to %v", at, now)
 		}
-		if err := c.Txns[0].EndTurn(t.Context(), ask); err != nil {
+		if err := c.Txns[0].ReleaseReservation(t.Context(), ask); err != nil {
 			t.Error(err)
 		}
 		return err
@@ -80,7 +80,7 @@ func TestTurnComesTooLate(t *testing.T) {
 	if err := turn(); err != nil {
 		t.Fatal(err)
 	}
-	if _, err := c.Txns[0].Update(t.Context(), base.Try{}, &mvcc.Update{Writes: []mvcc.Write{put("z", "1")}}, nil); err != nil {
+	if _, err := c.Txns[0].Commit(t.Context(), base.RequestAttempt{}, &mvcc.Update{Writes: []mvcc.Write{put("z", "1")}}, nil); err != nil {
 		t.Fatal(err)
 	}
 	if err := turn(); fault.KindOf(err) != fault.Conflict {
@@ -91,12 +91,12 @@ func TestTurnComesTooLate(t *testing.T) {
 // If more writes wait for a transaction than a range has room for, the others try again until it is over, or hear how many there are.
 func TestTheLineIsFull(t *testing.T) {
 	c := routertest.New(t, "m")
-	var by base.Try
+	var by base.RequestAttempt
 	if !c.Routers[0].NameRequest(&by.Request) {
 		t.Fatal("the node knows no time")
 	}
-	turn := &txn.Turn{First: by.Request, Request: by.Request, Spans: []base.Span{point("a")}}
-	if _, err := c.Txns[0].Turn(t.Context(), turn); err != nil {
+	turn := &txn.Reservation{First: by.Request, Request: by.Request, Spans: []base.Span{point("a")}}
+	if _, err := c.Txns[0].ReserveAndValidate(t.Context(), turn); err != nil {
 		t.Fatal(err)
 	}
 	const most, clients = 128, 160
@@ -109,7 +109,7 @@ func TestTheLineIsFull(t *testing.T) {
 				ctx, cancel := context.WithTimeout(t.Context(), within)
 				defer cancel()
 				began := time.Now()
-				_, err := c.Txns[n%2].Update(ctx, base.Try{}, &mvcc.Update{Writes: []mvcc.Write{put("a", "x")}}, nil)
+				_, err := c.Txns[n%2].Commit(ctx, base.RequestAttempt{}, &mvcc.Update{Writes: []mvcc.Write{put("a", "x")}}, nil)
 				if took := time.Since(began); err != nil && took < within/2 {
 					t.Errorf("it was not tried again: %v after %v", err, took)
 				}
@@ -128,7 +128,7 @@ func TestTheLineIsFull(t *testing.T) {
 	}
 	clear(heard)
 	write(time.Minute)
-	if err := c.Txns[0].EndTurn(t.Context(), turn); err != nil {
+	if err := c.Txns[0].ReleaseReservation(t.Context(), turn); err != nil {
 		t.Error(err)
 	}
 	if wg.Wait(); heard[0] != clients {

@@ -96,11 +96,11 @@ const (
 	looks = 3
 )
 
-// Update does an update and returns its commit timestamp. If all its keys are in one range, that is one log entry. It is tried
+// Commit does an update and returns its commit timestamp. If all its keys are in one range, that is one log entry. It is tried
 // again until its time is over, and takes effect once (K10).
 //
 // items are what it does to events. One that cannot be done refuses all, with a fault of kind ItemRefused.
-func (t *Transactions) Update(ctx context.Context, by base.Try, u *mvcc.Update, items []timeline.Item) (at base.Timestamp, err error) {
+func (t *Transactions) Commit(ctx context.Context, by base.RequestAttempt, u *mvcc.Update, items []timeline.Item) (at base.Timestamp, err error) {
 	if err := timeline.ValidateItems(items); err != nil {
 		return 0, err
 	}
@@ -108,29 +108,29 @@ func (t *Transactions) Update(ctx context.Context, by base.Try, u *mvcc.Update, 
 		if len(items) > 0 {
 			return 0, errTooOld
 		}
-		return t.router.Update(ctx, by, u)
+		return t.router.Commit(ctx, by, u)
 	}
-	x, several, begun := t.newTransaction(ctx, by, u, items), true, t.store.Clock().Lately()
+	x, several, begun := t.newTransaction(ctx, by, u, items), true, t.store.Clock().Coarse()
 	if g, unknown := x.group(); len(items) == 0 && (g.alone || unknown != nil) {
-		at, err = t.router.Update(ctx, by, u)
+		at, err = t.router.Commit(ctx, by, u)
 		several = fault.KindOf(err) == fault.CrossRange
 		// After an attempt with an unknown outcome, only the same request id makes it safe to continue.
 		if err != nil && !several && by.Request != (base.RequestID{}) && errors.Is(err, fault.New(fault.CrossRange, "")) {
-			several, x.by.Again, x.doubt = true, true, true
+			several, x.by.IsRetry, x.doubt = true, true, true
 		}
 	}
 	if several {
-		at, err = x.update(ctx)
+		at, err = x.commit(ctx)
 	}
-	t.tell.Transacted(observe.Transaction{Several: several, End: endOf(err), Attempts: x.tried(), Took: t.store.Clock().Lately().Sub(begun)})
+	t.tell.Transacted(observe.Transaction{Several: several, End: endOf(err), Attempts: x.tried(), Took: t.store.Clock().Coarse().Sub(begun)})
 	return at, err
 }
 
 var errTooOld = fault.New(fault.Unimplemented, "nodes of this cluster run a version that does not know events in transactions").
 	WithRemedy("upgrade all nodes")
 
-// update does the update in several ranges. Only here does it wait at a gate, before anything is locked: those inside may wait for its locks.
-func (x *transaction) update(ctx context.Context) (base.Timestamp, error) {
+// commit does the update in several ranges. Only here does it wait at a gate, before anything is locked: those inside may wait for its locks.
+func (x *transaction) commit(ctx context.Context) (base.Timestamp, error) {
 	t := x.Transactions
 	if !t.router.NameRequest(&x.by.Request) {
 		if err := t.router.CheckRequest(ctx, x.by.Request); err != nil {
@@ -181,20 +181,20 @@ func tooMany(ranges int) error {
 
 // Begin begins an update that has a request id, and takes no place at a gate. done is called once, within timeout, on a goroutine
 // that must not be blocked.
-func (t *Transactions) Begin(timeout time.Duration, by base.Try, u *mvcc.Update, items []timeline.Item, done func(base.Timestamp, error)) {
+func (t *Transactions) Begin(timeout time.Duration, by base.RequestAttempt, u *mvcc.Update, items []timeline.Item, done func(base.Timestamp, error)) {
 	t.begin(t.newTransaction(context.Background(), by, u, items), timeout, done)
 }
 
 func (t *Transactions) begin(x *transaction, timeout time.Duration, done func(base.Timestamp, error)) {
 	x.deadline, x.done = t.store.Clock().Mono().Add(timeout), done
-	x.attempt()
+	x.commitAttempt()
 }
 
 // transaction is one request. Its attempts follow one another.
 type transaction struct {
 	*Transactions
 	ctx      context.Context // of its caller
-	by       base.Try
+	by       base.RequestAttempt
 	snapshot base.Timestamp
 	reads    []base.Span
 	writes   []mvcc.Write    // in the order of their keys
@@ -209,9 +209,9 @@ type transaction struct {
 	doubt    bool  // one may have committed, or still do so
 }
 
-func (t *Transactions) newTransaction(ctx context.Context, by base.Try, u *mvcc.Update, items []timeline.Item) *transaction {
+func (t *Transactions) newTransaction(ctx context.Context, by base.RequestAttempt, u *mvcc.Update, items []timeline.Item) *transaction {
 	x := &transaction{
-		Transactions: t, ctx: ctx, by: by, snapshot: u.Snapshot, reads: u.Reads, writes: slices.Clone(u.Writes), items: slices.Clone(items), doubt: by.Again,
+		Transactions: t, ctx: ctx, by: by, snapshot: u.Snapshot, reads: u.Reads, writes: slices.Clone(u.Writes), items: slices.Clone(items), doubt: by.IsRetry,
 	}
 	slices.SortFunc(x.writes, func(a, b mvcc.Write) int { return bytes.Compare(a.Key, b.Key) })
 	for i := range x.items {
@@ -270,47 +270,47 @@ func groupBy[T any](x *transaction, list []T, key func(*T) []byte) (groups [][]T
 	return groups, nil
 }
 
-// attempt tries once to commit.
-func (x *transaction) attempt() {
+// commitAttempt tries once to commit.
+func (x *transaction) commitAttempt() {
 	switch g, unknown := x.group(); {
 	case unknown != nil:
 		x.lookUp(unknown, func(err error) {
 			if err != nil {
-				x.failed(twophase.Verdict{Why: err})
+				x.failed(twophase.Verdict{Cause: err})
 				return
 			}
-			x.attempt()
+			x.commitAttempt()
 		})
 	case len(g.writes)+len(g.items) > MaxRanges:
-		x.failed(twophase.Verdict{Why: tooMany(len(g.writes) + len(g.items))})
+		x.failed(twophase.Verdict{Cause: tooMany(len(g.writes) + len(g.items))})
 	case g.alone:
-		x.whole()
+		x.commitOnePhase()
 	default:
-		x.coordinate(g)
+		x.commitTwoPhase(g)
 	}
 }
 
-// whole has the one range that holds all keys do the update.
-func (x *transaction) whole() {
+// commitOnePhase has the one range that holds all keys do the update.
+func (x *transaction) commitOnePhase() {
 	x.begins()
 	u := &mvcc.Update{Snapshot: x.snapshot, Reads: x.reads, Writes: x.writes}
-	o := x.order(x.writes[0].Key, x.left(), command.Header{Kind: command.KindUpdate, Try: x.try()}, func(*router.Route) any { return u })
+	o := x.order(x.writes[0].Key, x.left(), command.Header{Kind: command.KindUpdate, RequestAttempt: x.try()}, func(*router.Route) any { return u })
 	o.Span = hull(x.writes)
 	for _, read := range x.reads {
 		o.Span = router.Join(o.Span, read)
 	}
 	o.begin(func(res command.Result, err error) {
 		if err == nil {
-			x.done(res.Stamp, nil)
+			x.done(res.Timestamp, nil)
 			return
 		}
-		x.failed(twophase.Verdict{Why: err, Final: twophase.Final(err), Doubt: fault.KindOf(err) == fault.UnknownOutcome})
+		x.failed(twophase.Verdict{Cause: err, Final: twophase.Final(err), Ambiguous: fault.KindOf(err) == fault.UnknownOutcome})
 	})
 }
 
 // try names the request in a command.
-func (x *transaction) try() base.Try {
-	return base.Try{Request: x.by.Request, Again: x.by.Again || x.tried() > 1}
+func (x *transaction) try() base.RequestAttempt {
+	return base.RequestAttempt{Request: x.by.Request, IsRetry: x.by.IsRetry || x.tried() > 1}
 }
 
 // tried returns how many attempts there were, with the present one.
@@ -320,13 +320,13 @@ func (x *transaction) tried() int {
 	return 1 + x.attempts
 }
 
-// coordinate plays the coordinator of one attempt.
-func (x *transaction) coordinate(g grouped) {
+// commitTwoPhase plays the coordinator of one attempt.
+func (x *transaction) commitTwoPhase(g grouped) {
 	x.begins()
-	id := base.NewAttempt(base.TimestampAt(x.store.Stamps().OracleTime()+expires.Milliseconds()), x.store.Node(), x.number())
+	id := base.NewAttempt(base.TimestampAt(x.store.Timestamps().OracleTime()+expires.Milliseconds()), x.store.Node(), x.number())
 	m, told := twophase.NewCoordinator(id, x.snapshot, x.reads, g.writes, g.items), false
 	x.works(id, true)
-	x.play(m, x.try(), func(bool) {
+	x.runMachine(m, x.try(), func(bool) {
 		if m.Ended() {
 			x.works(id, false)
 		}
@@ -355,12 +355,12 @@ func (x *transaction) failed(v twophase.Verdict) {
 	x.mu.Lock()
 	d := min(2*time.Millisecond<<min(x.attempts, 8), maxPause)
 	x.attempts++
-	x.tries, x.last, x.doubt = false, v.Why, x.doubt || v.Doubt
-	why := fault.As(v.Why)
+	x.tries, x.last, x.doubt = false, v.Cause, x.doubt || v.Ambiguous
+	why := fault.As(v.Cause)
 	final := v.Ends(x.doubt)
 	x.mu.Unlock()
 	if final {
-		x.done(0, v.Why)
+		x.done(0, v.Cause)
 		return
 	}
 	if h := why.Holder; h != nil && h.Request == x.by.Request {
@@ -371,7 +371,7 @@ func (x *transaction) failed(v twophase.Verdict) {
 		x.done(0, x.outOfTime())
 		return
 	}
-	x.run.AfterFunc(d, x.attempt)
+	x.run.AfterFunc(d, x.commitAttempt)
 }
 
 // left is how long a request to a range may take at most.

@@ -60,14 +60,14 @@ func TestMostRanges(t *testing.T) {
 		}
 	}
 	c := routertest.New(t, cuts...)
-	_, err := c.Txns[0].Update(t.Context(), base.Try{}, &mvcc.Update{Writes: writes}, nil)
+	_, err := c.Txns[0].Commit(t.Context(), base.RequestAttempt{}, &mvcc.Update{Writes: writes}, nil)
 	if fault.KindOf(err) != fault.TooLarge || !strings.Contains(err.Error(), "129 ranges, and may write those of 128") {
 		t.Errorf("writes in %d ranges: %v", len(writes), err)
 	}
 	if _, values := read(t, c, 1, 0, "000", "128"); values[0]+values[1] != 0 {
 		t.Errorf("refused, and it wrote %v", values)
 	}
-	if _, err := c.Txns[0].Update(t.Context(), base.Try{}, &mvcc.Update{Writes: writes[1:]}, nil); err != nil {
+	if _, err := c.Txns[0].Commit(t.Context(), base.RequestAttempt{}, &mvcc.Update{Writes: writes[1:]}, nil); err != nil {
 		t.Error(err)
 	}
 	if _, values := read(t, c, 1, 0, "000", "001", "128"); values[0] != 0 || values[1]+values[2] != 2 {
@@ -93,7 +93,7 @@ func TestTransfers(t *testing.T) {
 					Snapshot: at, Reads: []base.Span{point(from), point(to)},
 					Writes: []mvcc.Write{put(from, strconv.Itoa(has[0]-1)), put(to, strconv.Itoa(has[1]+1))},
 				}
-				_, err := c.Txns[n%2].Update(t.Context(), base.Try{}, u, nil)
+				_, err := c.Txns[n%2].Commit(t.Context(), base.RequestAttempt{}, u, nil)
 				switch {
 				case err == nil:
 					done++
@@ -134,7 +134,7 @@ func TestWriteSkew(t *testing.T) {
 		var wg sync.WaitGroup
 		for i, x := range []mvcc.Write{put(a, "1"), put(z, "1")} {
 			wg.Go(func() {
-				_, results[i] = c.Txns[i].Update(t.Context(), base.Try{}, &mvcc.Update{Snapshot: at, Reads: []base.Span{all}, Writes: []mvcc.Write{x}}, nil)
+				_, results[i] = c.Txns[i].Commit(t.Context(), base.RequestAttempt{}, &mvcc.Update{Snapshot: at, Reads: []base.Span{all}, Writes: []mvcc.Write{x}}, nil)
 			})
 		}
 		wg.Wait()
@@ -158,16 +158,16 @@ func TestARequestTakesEffectOnce(t *testing.T) {
 		{Writes: []mvcc.Write{put("a", "2"), put("z", "2")}},
 		{Writes: []mvcc.Write{put("a", "3"), {Key: logical("none"), Delete: true}}},
 	} {
-		var by base.Try
+		var by base.RequestAttempt
 		if !c.Routers[0].NameRequest(&by.Request) {
 			t.Fatal("the node knows no time")
 		}
-		first, err := c.Txns[0].Update(t.Context(), by, u, nil)
+		first, err := c.Txns[0].Commit(t.Context(), by, u, nil)
 		if err != nil {
 			t.Fatal(err)
 		}
-		by.Again = true
-		if again, err := c.Txns[1].Update(t.Context(), by, u, nil); again != first || err != nil {
+		by.IsRetry = true
+		if again, err := c.Txns[1].Commit(t.Context(), by, u, nil); again != first || err != nil {
 			t.Errorf("done at %v, and again at %v, %v", first, again, err)
 		}
 	}
@@ -186,13 +186,13 @@ func TestACoordinatorDies(t *testing.T) {
 			}
 			id := base.Attempt{Expires: base.TimestampAt(at.Millis() + 10_000), Random: 7}
 			m := twophase.NewCoordinator(id, at, reads, [][]mvcc.Write{{put("a", "5")}, {put("z", "5")}}, nil)
-			var by base.Try
+			var by base.RequestAttempt
 			if !c.Routers[0].NameRequest(&by.Request) {
 				t.Fatal("the node knows no time")
 			}
 			for _, msg := range m.Begin() {
 				p := msg.Body.(*twophase.Prewrite)
-				if _, err := c.Routers[0].Propose(t.Context(), base.PointSpan(p.Anchor()), command.Header{Kind: command.KindPrewrite, Try: by}, p); err != nil {
+				if _, err := c.Routers[0].Propose(t.Context(), base.PointSpan(p.Anchor()), command.Header{Kind: command.KindPrewrite, RequestAttempt: by}, p); err != nil {
 					t.Fatal(err)
 				}
 			}
@@ -235,7 +235,7 @@ func TestASlowCommitIsNotGivenUp(t *testing.T) {
 	over := make(chan error, 1)
 	go func() {
 		large := mvcc.Write{Key: logical("z"), Value: make([]byte, 4<<20)}
-		_, err := c.Txns[1].Update(t.Context(), base.Try{}, &mvcc.Update{Writes: []mvcc.Write{put("a", "1"), large}}, nil)
+		_, err := c.Txns[1].Commit(t.Context(), base.RequestAttempt{}, &mvcc.Update{Writes: []mvcc.Write{put("a", "1"), large}}, nil)
 		over <- err
 	}()
 	if r := <-c.Recovered; r != observe.Alive {
@@ -267,7 +267,7 @@ func TestAPartIsSplitAmidItsCommit(t *testing.T) {
 	}
 	commit := base.Timestamp(0)
 	for i, msg := range m.Begin() {
-		commit = max(commit, propose([]string{"a", "n"}[i], command.KindPrewrite, msg.Body).Answers[0].At)
+		commit = max(commit, propose([]string{"a", "n"}[i], command.KindPrewrite, msg.Body).Responses[0].At)
 	}
 	outcome := func(k string) *twophase.Resolve {
 		return &twophase.Resolve{Outcomes: []twophase.Outcome{{Attempt: id, Anchor: logical(k), Committed: commit, Spans: []base.Span{point(k)}}}}

@@ -19,8 +19,8 @@ import (
 	"github.com/almanacdb/almanac/internal/network/ports"
 )
 
-// Formation is a node's part in forming its cluster. Safe for concurrent use.
-type Formation struct {
+// Bootstrapper is a node's part in forming its cluster. Safe for concurrent use.
+type Bootstrapper struct {
 	self     *Self
 	joins    []string // peer addresses in --join
 	dial     Dial
@@ -39,26 +39,26 @@ type Member struct {
 }
 
 // New returns the part of a node that forms a cluster with the nodes in joins.
-func New(self *Self, joins []string, dial Dial, logger *slog.Logger) *Formation {
-	return &Formation{self: self, joins: joins, dial: dial, logger: logger}
+func New(self *Self, joins []string, dial Dial, logger *slog.Logger) *Bootstrapper {
+	return &Bootstrapper{self: self, joins: joins, dial: dial, logger: logger}
 }
 
 // SetMember says that the node serves as a member, and can let others join.
-func (f *Formation) SetMember(m *Member) { f.member.Store(m) }
+func (f *Bootstrapper) SetMember(m *Member) { f.member.Store(m) }
 
 // address is the peer address by which others know this node.
-func (f *Formation) address() string { return f.self.reached.Peer }
+func (f *Bootstrapper) address() string { return f.self.reached.Peer }
 
 // founders returns the peer addresses that form the cluster, sorted: those of --join
 // and this node's own. The first decides.
-func (f *Formation) founders() []string {
+func (f *Bootstrapper) founders() []string {
 	list := append(slices.Clone(f.joins), f.address())
 	slices.Sort(list)
 	return slices.Compact(list)
 }
 
 // Init forms the cluster, or returns the one that was formed, and this node's id in it.
-func (f *Formation) Init(ctx context.Context) (base.ClusterID, base.NodeID, error) {
+func (f *Bootstrapper) Init(ctx context.Context) (base.ClusterID, base.NodeID, error) {
 	if _, err := f.init(ctx, nil); err != nil {
 		return base.ClusterID{}, 0, err
 	}
@@ -66,7 +66,7 @@ func (f *Formation) Init(ctx context.Context) (base.ClusterID, base.NodeID, erro
 }
 
 // joined returns the cluster and this node's id, once the node has them.
-func (f *Formation) joined(ctx context.Context) (base.ClusterID, base.NodeID, error) {
+func (f *Bootstrapper) joined(ctx context.Context) (base.ClusterID, base.NodeID, error) {
 	select {
 	case <-f.self.Joined():
 		id := f.self.Identity()
@@ -78,7 +78,7 @@ func (f *Formation) joined(ctx context.Context) (base.ClusterID, base.NodeID, er
 
 // init forms the cluster, or says that it is formed. It may be called on several nodes
 // at once and again after a failure: the first node in the sorted list decides, once.
-func (f *Formation) init(ctx context.Context, _ *struct{}) (*base.ClusterID, error) {
+func (f *Bootstrapper) init(ctx context.Context, _ *struct{}) (*base.ClusterID, error) {
 	founders := f.founders()
 	decides := founders[0] == f.address()
 	if id := f.self.Identity(); id != nil && (!decides || id.Node != 1 || len(id.Bootstrap.Nodes) == 1) {
@@ -100,7 +100,7 @@ func (f *Formation) init(ctx context.Context, _ *struct{}) (*base.ClusterID, err
 // decide makes the cluster's identity and this node's, and saves them before any other node gets
 // an offer. If the node has an identity already, decide returns that. The instance of a node that does
 // not answer is unknown. Its replicas never begin; when it registers, it gets others in their place.
-func (f *Formation) decide(ctx context.Context, founders []string) (*Identity, error) {
+func (f *Bootstrapper) decide(ctx context.Context, founders []string) (*Identity, error) {
 	f.deciding.Lock()
 	defer f.deciding.Unlock()
 	if id := f.self.Identity(); id != nil {
@@ -147,7 +147,7 @@ func noMajority(answered, of int) *fault.Error {
 }
 
 // known returns the cluster's nodes as this member knows them.
-func (f *Formation) known() []base.NodeDescriptor {
+func (f *Bootstrapper) known() []base.NodeDescriptor {
 	if m := f.member.Load(); m != nil {
 		return m.Directory.List()
 	}
@@ -155,7 +155,7 @@ func (f *Formation) known() []base.NodeDescriptor {
 }
 
 // offerAll offers the cluster to the founders; a majority must have accepted.
-func (f *Formation) offerAll(ctx context.Context, id *Identity) (*base.ClusterID, error) {
+func (f *Bootstrapper) offerAll(ctx context.Context, id *Identity) (*base.ClusterID, error) {
 	nodes := id.Bootstrap.Nodes
 	errs := make([]error, len(nodes))
 	var wg sync.WaitGroup
@@ -188,7 +188,7 @@ func (f *Formation) offerAll(ctx context.Context, id *Identity) (*base.ClusterID
 }
 
 // describe returns this node's descriptor and its cluster.
-func (f *Formation) describe(context.Context, *struct{}) (*describeReply, error) {
+func (f *Bootstrapper) describe(context.Context, *struct{}) (*describeReply, error) {
 	d := &describeReply{Node: f.self.Descriptor()}
 	if id := f.self.Identity(); id != nil {
 		d.Cluster, d.System = id.Bootstrap.Cluster, id.System
@@ -197,7 +197,7 @@ func (f *Formation) describe(context.Context, *struct{}) (*describeReply, error)
 }
 
 // offer accepts the first cluster offered, durably, and refuses others (R7).
-func (f *Formation) offer(_ context.Context, req *membership) (*struct{}, error) {
+func (f *Bootstrapper) offer(_ context.Context, req *membership) (*struct{}, error) {
 	f.deciding.Lock()
 	defer f.deciding.Unlock()
 	if err := req.Bootstrap.Check(); err != nil {
@@ -228,7 +228,7 @@ func (f *Formation) offer(_ context.Context, req *membership) (*struct{}, error)
 
 // register gives a node its id. Placement decides, except about a founding instance that has missed
 // the offer: the system range may need it for its majority.
-func (f *Formation) register(ctx context.Context, n *newcomer) (*membership, error) {
+func (f *Bootstrapper) register(ctx context.Context, n *newcomer) (*membership, error) {
 	id := f.self.Identity()
 	if id == nil {
 		return nil, fault.New(fault.Uninitialized, "node %s belongs to no cluster yet", f.address())

@@ -68,7 +68,7 @@ type place struct {
 
 // process is a node that can do nothing but form a cluster.
 type process struct {
-	*Formation
+	*Bootstrapper
 	dir  *datadir.Dir
 	log  *logstore.Store
 	stop func()
@@ -114,7 +114,7 @@ func (p *place) start(t *testing.T) *process {
 	if err != nil {
 		t.Fatal(err)
 	}
-	x := &process{Formation: New(self, p.joins, transport.Dial, slog.New(slog.DiscardHandler)), dir: dir, log: log}
+	x := &process{Bootstrapper: New(self, p.joins, transport.Dial, slog.New(slog.DiscardHandler)), dir: dir, log: log}
 	s := grpc.NewServer()
 	x.Register(s)
 	ctx, cancel := context.WithCancel(context.Background())

@@ -51,7 +51,7 @@ type outcome struct {
 }
 
 // Register adds the service to the server of the peer port.
-func (f *Formation) Register(s grpc.ServiceRegistrar) {
+func (f *Bootstrapper) Register(s grpc.ServiceRegistrar) {
 	s.RegisterService(&grpc.ServiceDesc{
 		ServiceName: serviceName,
 		HandlerType: (*any)(nil),

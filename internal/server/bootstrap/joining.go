@@ -14,7 +14,7 @@ import (
 // Join has the node join the cluster of the first peer that answers as a member, and returns the
 // cluster and this node's id. A node that is in that cluster already is well; one that is in another
 // stays there, and gets an error.
-func (f *Formation) Join(ctx context.Context, peers []string) (base.ClusterID, base.NodeID, error) {
+func (f *Bootstrapper) Join(ctx context.Context, peers []string) (base.ClusterID, base.NodeID, error) {
 	err := error(fault.New(fault.Invalid, "no peer is named").WithRemedy("name the peer address of a member"))
 	for _, addr := range peers {
 		if err = f.joinAt(ctx, addr); err == nil {
@@ -24,7 +24,7 @@ func (f *Formation) Join(ctx context.Context, peers []string) (base.ClusterID, b
 	return base.ClusterID{}, 0, err
 }
 
-func (f *Formation) joinAt(ctx context.Context, addr string) error {
+func (f *Bootstrapper) joinAt(ctx context.Context, addr string) error {
 	rep, err := describe(ctx, f.dial, addr)
 	if err != nil {
 		return err
@@ -48,7 +48,7 @@ func (f *Formation) joinAt(ctx context.Context, addr string) error {
 // Wait waits until the node has an identity, or ctx ends. The node that decides may offer
 // one; if a founder belongs to a cluster already, this node registers there. It returns an
 // error if the cluster needs a newer version.
-func (f *Formation) Wait(ctx context.Context) error {
+func (f *Bootstrapper) Wait(ctx context.Context) error {
 	t := time.NewTicker(300 * time.Millisecond)
 	defer t.Stop()
 	silent := silence{began: time.Now(), told: make(map[string]bool), logger: f.logger}
@@ -95,7 +95,7 @@ func (s *silence) tell(addr string, err error) {
 	}
 }
 
-func (f *Formation) registerAt(ctx context.Context, addr string) error {
+func (f *Bootstrapper) registerAt(ctx context.Context, addr string) error {
 	ctx, cancel := context.WithTimeout(ctx, 5*time.Second)
 	defer cancel()
 	rep, err := call[membership](ctx, f.dial, addr, "Register", newcomer{f.self.Descriptor(), command.Level})
@@ -117,7 +117,7 @@ func (f *Formation) registerAt(ctx context.Context, addr string) error {
 // that to learn. It also learns where the system range is now. Addresses may have changed while this node was down, and an operator writes
 // new ones in --join. Whatever --join says, a node with data stays in its cluster; it logs
 // an error if a node in --join belongs to another one.
-func (f *Formation) FindMoved(ctx context.Context, learn func([]base.NodeDescriptor)) {
+func (f *Bootstrapper) FindMoved(ctx context.Context, learn func([]base.NodeDescriptor)) {
 	t := time.NewTicker(time.Second)
 	defer t.Stop()
 	for left := slices.Clone(f.joins); ; {
@@ -134,7 +134,7 @@ func (f *Formation) FindMoved(ctx context.Context, learn func([]base.NodeDescrip
 }
 
 // find asks one node in --join; false if it did not answer as a member.
-func (f *Formation) find(ctx context.Context, addr string, learn func([]base.NodeDescriptor)) bool {
+func (f *Bootstrapper) find(ctx context.Context, addr string, learn func([]base.NodeDescriptor)) bool {
 	rep, err := describe(ctx, f.dial, addr)
 	if err != nil || rep.Cluster.IsZero() {
 		return false

@@ -14,7 +14,7 @@ const rootFormat = 1
 
 // SaveRoot keeps the records that authenticate root, so that root can use the node after a restart
 // without a quorum. It writes only if they have changed.
-func (s *Self) SaveRoot(b *rbac.Book) error {
+func (s *Self) SaveRoot(b *rbac.Snapshot) error {
 	record := encodeRoot(b.RootOnly())
 	if saved, _, _ := s.dir.Root(); bytes.Equal(saved, record) {
 		return nil
@@ -23,7 +23,7 @@ func (s *Self) SaveRoot(b *rbac.Book) error {
 }
 
 // SavedRoot returns the records of SaveRoot; nil if there are none.
-func (s *Self) SavedRoot() (*rbac.Book, error) {
+func (s *Self) SavedRoot() (*rbac.Snapshot, error) {
 	record, ok, err := s.dir.Root()
 	if err != nil || !ok {
 		return nil, err
@@ -31,7 +31,7 @@ func (s *Self) SavedRoot() (*rbac.Book, error) {
 	return decodeRoot(record)
 }
 
-func encodeRoot(b *rbac.Book) []byte {
+func encodeRoot(b *rbac.Snapshot) []byte {
 	root := b.Users[rbac.Root]
 	// A login is valid if its change number is at least root.Since. Saving that number instead of the
 	// latest one keeps the record the same when only other users change.
@@ -43,7 +43,7 @@ func encodeRoot(b *rbac.Book) []byte {
 	return rbac.AppendUser(record, root) // last, because it ends with optional fields
 }
 
-func decodeRoot(record []byte) (*rbac.Book, error) {
+func decodeRoot(record []byte) (*rbac.Snapshot, error) {
 	const what = "root's saved records"
 	r := codec.NewReader(record)
 	r.Format(rootFormat, what)
@@ -61,5 +61,5 @@ func decodeRoot(record []byte) (*rbac.Book, error) {
 	if err := r.End(what); err != nil {
 		return nil, err
 	}
-	return rbac.NewBook(rules, []*rbac.User{&root}, nil, tokens), nil
+	return rbac.NewSnapshot(rules, []*rbac.User{&root}, nil, tokens), nil
 }

@@ -11,8 +11,8 @@ import (
 func FuzzDecodeRoot(f *testing.F) {
 	rules := rbac.Rules{On: true, Changes: 9, Secrets: []rbac.Secret{{MadeMS: 1}}}
 	root := &rbac.User{Name: rbac.Root, Since: 3, SinceMS: 1000, Password: []byte("hash")}
-	f.Add(encodeRoot(rbac.NewBook(rules, nil, nil, nil).RootOnly()))
-	f.Add(encodeRoot(rbac.NewBook(rules, []*rbac.User{root}, nil, []*rbac.Token{{Name: "a", User: rbac.Root}})))
+	f.Add(encodeRoot(rbac.NewSnapshot(rules, nil, nil, nil).RootOnly()))
+	f.Add(encodeRoot(rbac.NewSnapshot(rules, []*rbac.User{root}, nil, []*rbac.Token{{Name: "a", User: rbac.Root}})))
 	f.Fuzz(func(t *testing.T, record []byte) {
 		b, err := decodeRoot(record)
 		if err != nil {

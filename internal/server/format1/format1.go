@@ -26,7 +26,7 @@ import (
 
 // Convert converts a data directory that is outdated. The old stores stay in a directory of their own.
 func Convert(d *datadir.Dir, logger *slog.Logger) error {
-	switch what, damaged, err := d.Damaged(); {
+	switch what, damaged, err := d.Corruption(); {
 	case err != nil:
 		return err
 	case damaged:

@@ -48,10 +48,10 @@ func Listener(log *slog.Logger) observe.Listener {
 				log.Error("a flush or compaction failed; it is tried again", "store", e.Store, "err", e.Err)
 			})
 		},
-		ConnectionRefused: func(c observe.Connections) {
+		ConnectionRejected: func(c observe.Connections) {
 			crowds(c.Port, func() {
 				log.Warn("connections were closed: they sent nothing, or there were too many",
-					"port", c.Port, "silent", c.Silent, "refused", c.Refused, "open", c.Open, "limit", c.Limit)
+					"port", c.Port, "silent", c.Idle, "refused", c.Rejected, "open", c.Open, "limit", c.Limit)
 			})
 		},
 		ConnectionCut: func(c observe.Cut) {
@@ -59,7 +59,7 @@ func Listener(log *slog.Logger) observe.Listener {
 				log.Warn("a connection was closed: "+c.Reason, "port", c.Port, "address", c.Address, "closed", c.Closed)
 			})
 		},
-		PeerRefused: func(c observe.PeerConnection) {
+		PeerRejected: func(c observe.PeerConnection) {
 			peers("refused", func() {
 				log.Warn("refused a peer's connection", "address", c.Address, "node", c.Node, "class", c.Class, "error", c.Err)
 			})

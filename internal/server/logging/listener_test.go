@@ -14,9 +14,9 @@ func TestCrowdsGetOneLine(t *testing.T) {
 	var b bytes.Buffer
 	l := observe.Join(Listener(slog.New(slog.NewTextHandler(&b, nil))))
 	for i := range 100 {
-		l.ConnectionRefused(observe.Connections{Port: "client", Refused: int64(i + 1), Open: 2, Limit: 2})
+		l.ConnectionRejected(observe.Connections{Port: "client", Rejected: int64(i + 1), Open: 2, Limit: 2})
 	}
-	l.ConnectionRefused(observe.Connections{Port: "peer", Silent: 1, Limit: 2})
+	l.ConnectionRejected(observe.Connections{Port: "peer", Idle: 1, Limit: 2})
 	for range 5 {
 		l.ConnectionCut(observe.Cut{Port: "client", Address: "a:1", Reason: "it takes nothing"})
 	}

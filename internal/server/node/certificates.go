@@ -42,7 +42,7 @@ func (n *Node) now() time.Time {
 	m := n.member
 	n.mu.Unlock()
 	if m != nil {
-		if ms := m.store.Stamps().OracleTime(); ms != 0 {
+		if ms := m.store.Timestamps().OracleTime(); ms != 0 {
 			return time.UnixMilli(ms)
 		}
 	}
@@ -87,8 +87,8 @@ func (n *Node) encrypt() error {
 		return cmp.Or(renewErr, err)
 	}
 	n.reportCerts(renewErr)
-	s.Judges = n.admin.Judges
-	n.ports.Seal(s)
+	s.ChecksUsers = n.admin.Judges
+	n.ports.EnableTLS(s)
 	n.seal, n.dial = s, s.Dial
 	return nil
 }
@@ -152,7 +152,7 @@ func (n *Node) followCerts(ctx context.Context) {
 // even if the renewal fails, because ca.crt may have revoked a CA.
 func (n *Node) reloadCerts() {
 	renewErr := n.renew(n.certs())
-	n.reportCerts(renewErr, n.seal.Look())
+	n.reportCerts(renewErr, n.seal.Reload())
 }
 
 // reportCerts replaces the problems with certificate files that the log and cluster status report.
@@ -183,10 +183,10 @@ func (n *Node) warnings(now time.Time) (list []string) {
 	if problems := n.certProblems.Load(); problems != nil {
 		list = append(list, *problems...)
 	}
-	if n.seal.Ends().Sub(now) <= warnBefore {
+	if n.seal.Expiry().Sub(now) <= warnBefore {
 		list = append(list, fmt.Sprintf(
 			"the certificate of the node at %s, or its CA, expires on %s: give the node a new one with almanac cert node",
-			n.PeerAddress(), n.seal.Ends().Format(time.DateOnly)))
+			n.PeerAddress(), n.seal.Expiry().Format(time.DateOnly)))
 	}
 	if n.opts.Insecure {
 		list = append(list, fmt.Sprintf("the node at %s also takes connections without encryption: once all nodes and clients encrypt, start it without --insecure",
@@ -200,7 +200,7 @@ func (n *Node) certificateEnds() time.Time {
 	if n.seal == nil {
 		return time.Time{}
 	}
-	return n.seal.Ends()
+	return n.seal.Expiry()
 }
 
 // Encrypts says whether the node's connections are encrypted.

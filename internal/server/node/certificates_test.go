@@ -242,7 +242,7 @@ func TestANewAuthorityUnderLoad(t *testing.T) {
 		step.user()
 		for _, n := range nodes {
 			step.node(n.opts.Certs)
-			poll.Until(t, 20*time.Second, step.what, func(context.Context) error { return errors.Join(n.renew(n.certs()), n.seal.Look()) }) // the node does so every 10 s
+			poll.Until(t, 20*time.Second, step.what, func(context.Context) error { return errors.Join(n.renew(n.certs()), n.seal.Reload()) }) // the node does so every 10 s
 		}
 		put(t, root, "a", step.what)
 	}

@@ -13,7 +13,7 @@ func newClock() *sleepless {
 	c := clock.NewSystem()
 	boot := sinceBoot()
 	if boot == nil {
-		boot = func() time.Duration { return time.Duration(c.Lately()) }
+		boot = func() time.Duration { return time.Duration(c.Coarse()) }
 	}
 	return newSleepless(c, c.Both, boot)
 }
@@ -59,7 +59,7 @@ const (
 )
 
 func newSleepless(s *clock.System, both func() (clock.Mono, time.Duration), boot func() time.Duration) *sleepless {
-	c := &sleepless{System: s, both: both, boot: boot, start: boot() - time.Duration(s.Lately())}
+	c := &sleepless{System: s, both: both, boot: boot, start: boot() - time.Duration(s.Coarse())}
 	c.last.Store(&look{})
 	return c
 }
@@ -80,9 +80,9 @@ func (c *sleepless) look(ahead, slept time.Duration) *look {
 	_, again := c.both()                               // before the kernel is asked, so that the next call notices a sleep in between
 	l := &look{ahead: max(ahead, again), slept: slept} // the thread may have lost its processor between the two clocks
 	for {
-		l.at = c.System.Lately()
+		l.at = c.System.Coarse()
 		kernel := clock.Mono(c.boot() - c.start)
-		least, most := kernel.Sub(c.System.Lately()), kernel.Sub(l.at)
+		least, most := kernel.Sub(c.System.Coarse()), kernel.Sub(l.at)
 		if least <= slept && slept <= most {
 			break
 		}
@@ -96,5 +96,5 @@ func (c *sleepless) look(ahead, slept time.Duration) *look {
 	return l
 }
 
-// Lately implements clock.Clock.
-func (c *sleepless) Lately() clock.Mono { return c.System.Lately().Add(c.last.Load().slept) }
+// Coarse implements clock.Clock.
+func (c *sleepless) Coarse() clock.Mono { return c.System.Coarse().Add(c.last.Load().slept) }

@@ -16,16 +16,16 @@ func TestTheNodesClockGoesOnWhileTheMachineSleeps(t *testing.T) {
 	c := newSleepless(awake, func() (clock.Mono, time.Duration) {
 		now, ahead := awake.Both()
 		return now, ahead + asleep + set
-	}, func() time.Duration { return time.Duration(awake.Lately()) + asleep })
+	}, func() time.Duration { return time.Duration(awake.Coarse()) + asleep })
 	before := c.Mono()
 	asleep = time.Hour
-	if lately := c.Lately(); lately.Sub(before) > time.Minute {
+	if lately := c.Coarse(); lately.Sub(before) > time.Minute {
 		t.Errorf("without a look, the clock has gone on by %v", lately.Sub(before))
 	}
 	if now := c.Mono(); now.Sub(before) < time.Hour || now.Sub(before) > time.Hour+time.Minute {
 		t.Errorf("the clock has gone on by %v in an hour", now.Sub(before))
 	}
-	if lately := c.Lately(); lately.Sub(before) < time.Hour {
+	if lately := c.Coarse(); lately.Sub(before) < time.Hour {
 		t.Errorf("after a look, the clock has gone on by %v", lately.Sub(before))
 	}
 	set = -time.Hour // somebody sets the clock
@@ -69,7 +69,7 @@ func BenchmarkClock(b *testing.B) {
 	})
 	b.Run("Lately", func(b *testing.B) {
 		for b.Loop() {
-			c.Lately()
+			c.Coarse()
 		}
 	})
 }

@@ -315,7 +315,7 @@ func TestAuthenticationDuringOutage(t *testing.T) {
 	revoked := tokenFor(s.ctx, t, s.ops, "revoked", "root")
 	s.revoke("root")
 	root, ann := tokenFor(s.ctx, t, s.ops, "roots", "root"), tokenFor(s.ctx, t, s.ops, "anns", "ann")
-	s.must(memberOf(s.Node).servers.gateway.ChangeAccess(s.ctx, func(_ *rbac.Book, to *wire.ChangeAccess) error {
+	s.must(memberOf(s.Node).servers.gateway.ChangeAccess(s.ctx, func(_ *rbac.Snapshot, to *wire.ChangeAccess) error {
 		to.Rules.On, to.Rules.Secrets = true, []rbac.Secret{{MadeMS: 1, Key: [32]byte{1}}} // due for renewal
 		return nil
 	}))

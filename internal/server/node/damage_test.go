@@ -402,7 +402,7 @@ func stageFile(t *testing.T, n *Node) {
 // markDamaged leaves what a node leaves that found damage while it ran.
 func markDamaged(t *testing.T, dir *datadir.Dir) {
 	t.Helper()
-	if err := dir.MarkDamaged("file 7 is damaged", time.Now()); err != nil {
+	if err := dir.MarkCorrupt("file 7 is damaged", time.Now()); err != nil {
 		t.Fatal(err)
 	}
 }

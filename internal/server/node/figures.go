@@ -38,11 +38,11 @@ const (
 
 func newFigures(m *member) *figures {
 	f := &figures{member: m, surveys: events.NewSurveys(m.events)}
-	m.peers.Handle(wire.MethodFigures, func(_ base.NodeID, _ *wire.Call, done rpc.Done) {
+	m.peers.Handle(wire.MethodStats, func(_ base.NodeID, _ *wire.Call, done rpc.Done) {
 		f.telling.Go(func() { done(f.tell(), nil) })
 	})
 	m.peers.Handle(wire.MethodGroupHour, func(_ base.NodeID, c *wire.Call, done rpc.Done) {
-		ask := &wire.GroupAsk{}
+		ask := &wire.GroupHourRequest{}
 		if err := ask.Decode(c.Body); err != nil {
 			done(nil, err)
 			return
@@ -94,7 +94,7 @@ func (f *figures) tell() []byte {
 	}
 	ctx, cancel := context.WithTimeout(context.Background(), figuresWait)
 	defer cancel()
-	x := &wire.Figures{}
+	x := &wire.Stats{}
 	x.Step, x.Series = f.node.admin.Series()
 	_, groups := f.surveys.Backlogs(ctx, figuresGroups)
 	for _, g := range groups {
@@ -104,26 +104,26 @@ func (f *figures) tell() []byte {
 	return f.body
 }
 
-// Figures implements the gateway's Node.
-func (s status) Figures(ctx context.Context, of base.NodeID) (*wire.Figures, error) {
-	x := &wire.Figures{}
-	return x, s.ask(ctx, of, wire.MethodFigures, nil, x)
+// Stats implements the gateway's Node.
+func (s status) Stats(ctx context.Context, of base.NodeID) (*wire.Stats, error) {
+	x := &wire.Stats{}
+	return x, s.ask(ctx, of, wire.MethodStats, nil, x)
 }
 
 // GroupHour implements the gateway's Node.
-func (s status) GroupHour(ctx context.Context, at base.NodeID, of *wire.GroupAsk) (*wire.GroupHour, error) {
+func (s status) GroupHour(ctx context.Context, at base.NodeID, of *wire.GroupHourRequest) (*wire.GroupHour, error) {
 	x := &wire.GroupHour{}
 	return x, s.ask(ctx, at, wire.MethodGroupHour, of.Append(nil), x)
 }
 
 // Locks implements the gateway's Node.
-func (s status) Locks(ctx context.Context, at base.NodeID, of *wire.LockAsk) (*wire.Locks, error) {
+func (s status) Locks(ctx context.Context, at base.NodeID, of *wire.LocksRequest) (*wire.Locks, error) {
 	x := &wire.Locks{}
 	return x, s.ask(ctx, at, wire.MethodLocks, of.Append(nil), x)
 }
 
 // Parts implements the gateway's Node.
-func (s status) Parts(ctx context.Context, at base.NodeID, of *wire.PartAsk) (*wire.Parts, error) {
+func (s status) Parts(ctx context.Context, at base.NodeID, of *wire.PartsRequest) (*wire.Parts, error) {
 	x := &wire.Parts{}
 	return x, s.ask(ctx, at, wire.MethodParts, of.Append(nil), x)
 }

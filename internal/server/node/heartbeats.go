@@ -45,7 +45,7 @@ func (h *heartbeats) run(ctx context.Context) {
 		select {
 		case <-ctx.Done():
 		case <-time.After(max(heartbeatEvery, time.Duration(len(h.directory.List()))*time.Millisecond)):
-		case <-h.store.News().Urgent: // placement should know at once
+		case <-h.store.Changes().Urgent: // placement should know at once
 		}
 	})
 }
@@ -55,7 +55,7 @@ func (h *heartbeats) beat(ctx context.Context) error {
 	defer cancel()
 	h.reporter.Stopping = h.stopping.Load()
 	asked, report := h.clock.Mono(), h.reporter.Report()
-	report.Rights, _ = h.guard.Known()
+	report.Permissions, _ = h.guard.Known()
 	reply, err := h.router.Heartbeat(ctx, report)
 	system := h.systemRange()
 	if err == nil && reply.Expelled {
@@ -69,21 +69,21 @@ func (h *heartbeats) beat(ctx context.Context) error {
 		}
 		h.learn(reply.Nodes)
 		system = reply.System
-		if err := h.heed(ctx, reply.Rights, asked); err != nil { // the next heartbeat tries again
+		if err := h.heed(ctx, reply.Permissions, asked); err != nil { // the next heartbeat tries again
 			h.node.opts.Logger.Warn("cannot read who may do what", "err", err)
 		}
 	}
 	if err != nil {
 		h.fallBackToRoot()
 	}
-	h.guard.JudgeStreams()
+	h.guard.AuthorizeStreams()
 	if h.node.seal != nil {
 		h.node.seal.CloseExpired()
 	}
 	if err := errors.Join(err, h.node.self.Remember(h.directory.List(), &system)); err != nil {
 		return err
 	}
-	if err := h.reporter.CarryOut(reply); err != nil {
+	if err := h.reporter.Execute(reply); err != nil {
 		h.node.opts.Logger.Warn("cannot do all that placement wants", "err", err)
 	}
 	if reply.Resend {

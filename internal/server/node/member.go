@@ -48,7 +48,7 @@ type member struct {
 	txns      *txn.Transactions
 	events    *events.Gateway
 	backups   *backups.Backups
-	guard     *auth.Guard
+	guard     *auth.Authorizer
 	figures   *figures
 	servers   *servers
 	stopping  atomic.Bool // placement should take this node's replicas out of their chains
@@ -69,7 +69,7 @@ func newMember(n *Node) (m *member, err error) {
 	if err != nil {
 		return nil, err
 	}
-	m.peers = rpc.New(rpc.Options{Node: id.Node, Clock: m.clock, Transport: m.transport, Answers: n.memory.requests})
+	m.peers = rpc.New(rpc.Options{Node: id.Node, Clock: m.clock, Transport: m.transport, Responses: n.memory.requests})
 	if err := m.openStore(id); err != nil {
 		m.transport.Close()
 		return nil, err
@@ -81,9 +81,9 @@ func newMember(n *Node) (m *member, err error) {
 		// clients all come through the node that leads the range. So there is room to fill a group
 		// commit many times over, or a link of 100 ms at 7,500 requests a second, and so little that
 		// nobody waits long.
-		Gates: &admission.Gates{
-			Inside: 768, Waiting: 12288, Patience: 250 * time.Millisecond, Standstill: time.Second,
-			Refused: func() { n.listener.Busy(observe.Range) },
+		RangeLimiter: &admission.RangeLimiter{
+			MaxInFlight: 768, MaxWaiting: 12288, MaxWait: 250 * time.Millisecond, StallGrace: time.Second,
+			OnReject: func() { n.listener.Busy(observe.Range) },
 		},
 		System: m.systemRange, Observe: n.listener,
 	})
@@ -91,8 +91,8 @@ func newMember(n *Node) (m *member, err error) {
 	m.events = events.New(events.Options{Router: m.router, Store: m.store, Peers: m.peers, Deliveries: n.memory.pushed})
 	m.backups = backups.New(backups.Options{Router: m.router, Store: m.store, Peers: m.peers, Events: m.events, Number: rand.Uint64})
 	m.guard = auth.New(auth.Options{
-		Mono: m.clock.Mono, OracleMS: func() int64 { return cmp.Or(m.store.Stamps().OracleTime(), m.clock.WallMS()) },
-		Lasts: wire.RightsLast * 9 / 10, Closed: id.Closed, Encrypted: n.seal != nil, Audit: n.audit.log,
+		Mono: m.clock.Mono, OracleMS: func() int64 { return cmp.Or(m.store.Timestamps().OracleTime(), m.clock.WallMS()) },
+		Validity: wire.PermissionsValidity * 9 / 10, Closed: id.Closed, Encrypted: n.seal != nil, Audit: n.audit.log,
 	})
 	m.figures = newFigures(m)
 	m.servers = newServers(m)
@@ -113,12 +113,12 @@ func (m *member) start(ctx context.Context) error {
 	if err := m.found(); err != nil {
 		return err
 	}
-	n.admin.SetGuard(m.guard)
+	n.admin.SetAuthorizer(m.guard)
 	n.admin.SetMember(struct {
 		*store.Store
 		*oracleclient.Fetcher
 		*events.Surveys
-	}{m.store, m.store.Stamps(), events.NewSurveys(m.events)})
+	}{m.store, m.store.Timestamps(), events.NewSurveys(m.events)})
 	h := newHeartbeats(m)
 	beating, silence := context.WithCancel(context.WithoutCancel(ctx)) // placement must hear of this node while it stops
 	m.silence = silence
@@ -257,12 +257,12 @@ func (m *member) openStore(id *bootstrap.Identity) (err error) {
 		Logger:      o.Logger,
 		Observe:     n.listener,
 		Dispatch:    dispatch.Options{Memory: n.memory.handout, TimerResolution: o.TimerResolution},
-		Limits:      store.Limits{HeadBytes: int(n.memory.heads), Scans: n.memory.scans},
+		Limits:      store.Limits{VersionCacheBytes: int(n.memory.heads), Scans: n.memory.scans},
 		Machines:    store.Machines{base.ProtocolRaft: n.raft, base.ProtocolChain: n.chain},
 		Proposals:   n.memory.proposals,
 		Unsaved:     n.memory.unsaved,
 		Snapshots:   n.memory.snapshots,
-		Reads:       &admission.Intake{Bytes: n.memory.requests},
+		Reads:       &admission.MemoryLimiter{Bytes: n.memory.requests},
 		Recover:     func(h *base.Holder) { m.txns.Recover(h) },
 		Decide:      func(r base.RangeID) { m.txns.Decide(r) },
 		SystemNodes: func() []base.NodeID { return systemNodes(m.systemRange()) },
@@ -323,7 +323,7 @@ func (m *member) found() error {
 
 // register asks placement for the id of a node.
 func (m *member) register(ctx context.Context, n *base.NodeDescriptor) (base.NodeID, []base.NodeDescriptor, error) {
-	reply, err := m.router.AskPlacement(ctx, &wire.PlacementRequest{Register: n})
+	reply, err := m.router.CallPlacement(ctx, &wire.PlacementRequest{Register: n})
 	if err != nil {
 		return 0, nil, err
 	}

@@ -38,11 +38,11 @@ type Node struct {
 	audit    auditor
 
 	ports     *ports.Ports
-	seal      *tlsconn.Seal  // nil: connections are not encrypted
+	seal      *tlsconn.Layer // nil: connections are not encrypted
 	dial      bootstrap.Dial // connects to other nodes
 	stores    stores
 	self      *bootstrap.Self
-	formation *bootstrap.Formation
+	formation *bootstrap.Bootstrapper
 
 	// certProblems describes what the last check found wrong with the certificate files.
 	certProblems atomic.Pointer[[]string]

@@ -52,9 +52,9 @@ type Options struct {
 	DownAfter     time.Duration
 	Tick          time.Duration // default 100 ms
 	ElectionTicks int           // default 10
-	// ClientPatience is how long a client may stop reading, or leave a call without its
+	// ClientTimeout is how long a client may stop reading, or leave a call without its
 	// message; default 30 s.
-	ClientPatience time.Duration
+	ClientTimeout time.Duration
 	// LargeEventDelay is the gateway's option of that name; for tests.
 	LargeEventDelay time.Duration
 
@@ -157,7 +157,7 @@ func (o *Options) setDefaults() {
 	if o.Now == nil {
 		o.Now = time.Now
 	}
-	if o.ClientPatience <= 0 {
-		o.ClientPatience = 30 * time.Second
+	if o.ClientTimeout <= 0 {
+		o.ClientTimeout = 30 * time.Second
 	}
 }

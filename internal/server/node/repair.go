@@ -30,7 +30,7 @@ func (s *stores) open(path string) (err error) {
 			return err
 		}
 	}
-	what, damaged, err := s.dir.Damaged()
+	what, damaged, err := s.dir.Corruption()
 	if err != nil {
 		return err
 	}
@@ -56,7 +56,7 @@ func (s *stores) repair(why error) error {
 	if err := s.closeEngines(); err != nil {
 		s.logger.Warn("closing a damaged store", "err", err)
 	}
-	if err := s.dir.MarkDamaged(why.Error(), time.Now()); err != nil {
+	if err := s.dir.MarkCorrupt(why.Error(), time.Now()); err != nil {
 		return err
 	}
 	if err := s.setAside(why.Error()); err != nil {
@@ -66,7 +66,7 @@ func (s *stores) repair(why error) error {
 }
 
 func (s *stores) setAside(what string) error {
-	aside, err := s.dir.SetAside(time.Now())
+	aside, err := s.dir.Quarantine(time.Now())
 	if err == nil {
 		err = bootstrap.Renew(s.dir)
 	}
@@ -114,7 +114,7 @@ func (s *stores) repairable(damage error) error {
 // damaged ends the node because a file of a store failed its checksum while it was read or
 // compacted, or a replica's log lost its end. The next start repairs the damage if it can.
 func (s *stores) damaged(store string, err error) {
-	s.listener.Damaged(observe.StoreError{Store: store, Err: err})
+	s.listener.Corrupted(observe.StoreError{Store: store, Err: err})
 	err = fault.Wrap(fault.Corrupt, err, "the %s store is damaged", store)
 	s.mu.Lock()
 	opening := s.opening
@@ -129,7 +129,7 @@ func (s *stores) damaged(store string, err error) {
 		s.fail(why)
 		return
 	}
-	if merr := s.dir.MarkDamaged(err.Error(), time.Now()); merr != nil {
+	if merr := s.dir.MarkCorrupt(err.Error(), time.Now()); merr != nil {
 		s.logger.Error("cannot note that a store is damaged", "err", merr)
 	}
 	s.fail(fault.Wrap(fault.Corrupt, err, "this node needs new stores").

@@ -196,7 +196,7 @@ func TestLostReplicasAreNamed(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		if err := errors.Join(dir.MarkDamaged("the test says so", time.Now()), dir.Close()); err != nil {
+		if err := errors.Join(dir.MarkCorrupt("the test says so", time.Now()), dir.Close()); err != nil {
 			t.Fatal(err)
 		}
 	}
@@ -253,7 +253,7 @@ func TestLostEndOfALogIsRepaired(t *testing.T) {
 	poll.Until(t, 20*time.Second, "a node leads nothing", func(context.Context) error {
 		follower = slices.IndexFunc(nodes, func(n *Node) bool {
 			m := memberOf(n) // nil: not part of the cluster yet
-			return m != nil && !slices.ContainsFunc(m.store.Replicas(), func(v *replica.Visible) bool { return v.Orderer || v.Leader == 0 })
+			return m != nil && !slices.ContainsFunc(m.store.Replicas(), func(v *replica.Visible) bool { return v.IsLeader || v.Leader == 0 })
 		})
 		if follower < 0 {
 			return errors.New("not yet")

@@ -39,18 +39,18 @@ func newServers(m *member) *servers {
 		client: grpc.NewServer(append(clientServerOptions(), n.admin.ServerOptions()...)...),
 		peer:   grpc.NewServer(peerServerOptions(n.Address())...),
 		health: n.admin.Checks(),
-		waits:  &admission.Waits{Now: time.Now, Patience: o.ClientPatience, Pressed: min(o.ClientPatience, 5*time.Second)},
+		waits:  &admission.Waits{Now: time.Now, MaxWait: o.ClientTimeout, Pressed: min(o.ClientTimeout, 5*time.Second)},
 	}
-	intake := &admission.Intake{Bytes: n.memory.requests, Streams: n.memory.streams, Refused: func() {
+	intake := &admission.MemoryLimiter{Bytes: n.memory.requests, Streams: n.memory.streams, OnReject: func() {
 		s.waits.Press()
 		n.listener.Busy(observe.Memory)
 	}}
 	// admitting registers services whose calls come out of the intake.
 	admitting := func(status func(context.Context, error) error) grpc.ServiceRegistrar {
-		return &admission.Registrar{Server: s.client, Intake: intake, Status: status, Unary: n.admin.Unary, Waits: s.waits}
+		return &admission.Registrar{Server: s.client, MemoryLimiter: intake, Status: status, Unary: n.admin.Unary, Waits: s.waits}
 	}
 	s.gateway = gateway.New(gateway.Options{
-		Guard: m.guard, Intake: intake, Keys: m.txns.Keys(), Events: gateway.EventsOf(m.events), Future: m.events, Groups: events.Groups{Gateway: m.events}, Backups: m.backups, Catalogue: m.router, Cluster: n.self.Identity().Bootstrap.Cluster, Node: status{m}, Formation: n.formation,
+		Authorizer: m.guard, MemoryLimiter: intake, Keys: m.txns.Keys(), Events: gateway.EventsOf(m.events), Timeline: m.events, Groups: events.Groups{Gateway: m.events}, Backups: m.backups, Catalogue: m.router, Cluster: n.self.Identity().Bootstrap.Cluster, Node: status{m}, Bootstrapper: n.formation,
 		LargeEventDelay: n.opts.LargeEventDelay,
 		Limits: gateway.Limits{
 			KeyBytes: l.KeyBytes, RequestBytes: l.BatchBytes, PayloadBytes: l.PayloadBytes,
@@ -59,11 +59,11 @@ func newServers(m *member) *servers {
 	})
 	s.gateway.Register(admitting(s.gateway.Status))
 	s.web = n.newWeb(httpapi.Options{
-		Node: n.self.Identity().Node, Intake: intake, Status: s.gateway.Status,
+		Node: n.self.Identity().Node, MemoryLimiter: intake, Status: s.gateway.Status,
 		RequestBytes: s.gateway.Limits().RequestBytes, PayloadBytes: s.gateway.Limits().PayloadBytes,
 	})
 	s.gateway.Register(s.web)
-	etcd.New(m.txns.Keys(), etcdStatus{m}, etcd.Options{Guard: m.guard, Access: s.gateway, Timeout: -1, MaxKey: l.KeyBytes, MaxRequest: l.EtcdBytes}).Register(admitting(etcd.StatusOf))
+	etcd.New(m.txns.Keys(), etcdStatus{m}, etcd.Options{Authorizer: m.guard, Access: s.gateway, Timeout: -1, MaxKey: l.KeyBytes, MaxRequest: l.EtcdBytes}).Register(admitting(etcd.StatusOf))
 	healthpb.RegisterHealthServer(s.client, s.health)
 	reflection.Register(s.client)
 	n.formation.Register(s.peer)
@@ -74,7 +74,7 @@ func newServers(m *member) *servers {
 // sweep closes, until ctx ends, the connections of clients that don't read or don't send their
 // messages.
 func (s *servers) sweep(ctx context.Context) {
-	every(ctx, max(min(time.Second, s.waits.Patience/4), time.Millisecond), s.waits.Sweep)
+	every(ctx, max(min(time.Second, s.waits.MaxWait/4), time.Millisecond), s.waits.Sweep)
 }
 
 // waiting serves a node that belongs to no cluster yet: it tells clients what to do, and lets
@@ -86,14 +86,14 @@ type waiting struct {
 
 func (n *Node) wait() {
 	api := gateway.NewUninitialized(n.formation, n.Address())
-	api.Guard = auth.New(auth.Options{Mono: func() clock.Mono { return 0 }, Lasts: 1, Audit: n.audit.log})
+	api.Authorizer = auth.New(auth.Options{Mono: func() clock.Mono { return 0 }, Validity: 1, Audit: n.audit.log})
 	if n.self.FormsClosed { // there are no records yet, and root needs none
-		api.Guard.Install(rbac.NewBook(rbac.Rules{On: true}, nil, nil, nil), 0)
+		api.Authorizer.Install(rbac.NewSnapshot(rbac.Rules{On: true}, nil, nil, nil), 0)
 	}
 	w := &waiting{
-		client: grpc.NewServer(append(clientServerOptions(), grpc.UnknownServiceHandler(api.Refuse))...),
+		client: grpc.NewServer(append(clientServerOptions(), grpc.UnknownServiceHandler(api.Reject))...),
 		peer:   grpc.NewServer(peerServerOptions(n.Address())...),
-		web:    n.newWeb(httpapi.Options{Intake: &admission.Intake{Bytes: n.memory.requests}, Status: api.Status}),
+		web:    n.newWeb(httpapi.Options{MemoryLimiter: &admission.MemoryLimiter{Bytes: n.memory.requests}, Status: api.Status}),
 	}
 	api.Register(w.client)
 	api.Register(w.web)
@@ -117,7 +117,7 @@ func (w *waiting) stop() {
 
 // newWeb returns a server of the API over HTTP, still without services.
 func (n *Node) newWeb(o httpapi.Options) *httpapi.Server {
-	o.Unary, o.Local, o.Streams, o.Patience = n.admin.Unary, n.ports.HTTP.Local(), n.ports.HTTP.Limit()/2, n.opts.ClientPatience
+	o.Unary, o.Local, o.Streams, o.MaxWait = n.admin.Unary, n.ports.HTTP.Local(), n.ports.HTTP.Limit()/2, n.opts.ClientTimeout
 	o.Authenticates = n.admin.Judges
 	return httpapi.New(o)
 }

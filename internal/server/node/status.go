@@ -59,7 +59,7 @@ func (s status) OracleNode() base.NodeID {
 }
 
 // OracleTime implements the gateway's Node.
-func (s status) OracleTime() int64 { return s.store.Stamps().OracleTime() }
+func (s status) OracleTime() int64 { return s.store.Timestamps().OracleTime() }
 
 // etcdStatus tells the etcd face about this node.
 type etcdStatus struct{ *member }
@@ -85,7 +85,7 @@ func (s etcdStatus) Status(ctx context.Context) (etcd.Status, error) {
 	if v == nil {
 		return st, nil
 	}
-	st.Leader, st.Applied, st.Revision = v.Leader, v.Applied.Index, v.LastStamp
+	st.Leader, st.Applied, st.Revision = v.Leader, v.Applied.Index, v.LastTimestamp
 	st.DiskFull = s.store.Disk().Scarce(base.DefaultRange) != nil
 	st.Commit = base.LogMark{Index: v.Commit, Term: v.Term}
 	for _, v := range s.store.Replicas() {
@@ -102,7 +102,7 @@ func (s etcdStatus) Status(ctx context.Context) (etcd.Status, error) {
 func (s etcdStatus) othersFull(ctx context.Context) (full []base.NodeID) {
 	ctx, cancel := context.WithTimeout(ctx, time.Second)
 	defer cancel()
-	reply, err := s.router.AskPlacement(ctx, &wire.PlacementRequest{Reports: true})
+	reply, err := s.router.CallPlacement(ctx, &wire.PlacementRequest{Reports: true})
 	if err != nil {
 		return nil
 	}
@@ -121,7 +121,7 @@ func (s etcdStatus) Members(ctx context.Context, linearizable bool) ([]base.Node
 			return known, nil
 		}
 	}
-	reply, err := s.router.AskPlacement(ctx, &wire.PlacementRequest{Reports: true})
+	reply, err := s.router.CallPlacement(ctx, &wire.PlacementRequest{Reports: true})
 	if err != nil {
 		return nil, err
 	}

@@ -31,7 +31,7 @@ func NewView(since clock.Mono, deadAfter time.Duration) *View {
 	v := &View{
 		Catalogue: catalogue.NewMemory(), Since: since, DeadAfter: deadAfter, Nodes: make(map[base.NodeID]*Node),
 		Moved: make(map[base.RangeID]Moved), Told: make(map[base.RangeID]*base.RangeDescriptor),
-		Leases: NewLeases(LeaseLength, since), Pasts: make(ChainPasts), Passing: make(map[base.RangeID]Passage),
+		Leases: NewLeases(LeaseLength, since), Pasts: make(ChainPasts), Passing: make(map[base.RangeID]ProtocolChange),
 		reports: make(reports), tallies: make(map[base.NodeID]tally), open: make(map[base.RangeID]bool), atOnce: seenAtOnce,
 	}
 	v.Catalogue.RangeChanged = func(was, is *base.RangeDescriptor) {
@@ -128,8 +128,8 @@ func (v *View) Report(from base.NodeID, full bool, replicas []Replica, gone []ba
 		was := list[i].Replica
 		n.compare(was, r)
 		list[i].Replica = r
-		v.stirred = v.stirred || r.Orderer != was.Orderer
-		if r.Orderer && v.Split != 0 && r.Bytes > v.Split || r.Active != was.Active || r.WaitsFor != 0 || r.Next != 0 {
+		v.stirred = v.stirred || r.IsLeader != was.IsLeader
+		if r.IsLeader && v.Split != 0 && r.Bytes > v.Split || r.Active != was.Active || r.WaitsFor != 0 || r.Next != 0 {
 			v.open[r.Range] = true
 		}
 	}
@@ -170,10 +170,10 @@ func (v *View) openAll(of base.NodeID) {
 
 // compare notes how a replica has changed.
 func (n *Node) compare(was, is Replica) {
-	if was.Orderer {
+	if was.IsLeader {
 		n.leaders--
 	}
-	if is.Orderer {
+	if is.IsLeader {
 		n.leaders++
 	}
 	if was.Active {
@@ -183,7 +183,7 @@ func (n *Node) compare(was, is Replica) {
 		n.active++
 	}
 	n.bytes += is.Bytes - was.Bytes
-	if was.Orderer != is.Orderer || was.Replica != is.Replica || was.SpanEpoch != is.SpanEpoch || was.ConfigEpoch != is.ConfigEpoch || was.Next != is.Next || was.Active != is.Active {
+	if was.IsLeader != is.IsLeader || was.Replica != is.Replica || was.SpanEpoch != is.SpanEpoch || was.ConfigEpoch != is.ConfigEpoch || was.Next != is.Next || was.Active != is.Active {
 		n.differ[is.Range] = true
 	}
 }
@@ -265,14 +265,14 @@ var nobody report
 func (v *View) orderer(of []report, now clock.Mono) *report {
 	best := &nobody
 	for i := range of {
-		if r := &of[i]; r.Orderer && r.Term > best.Term && v.Alive(r.node, now) {
+		if r := &of[i]; r.IsLeader && r.Term > best.Term && v.Alive(r.node, now) {
 			best = r
 		}
 	}
 	return best
 }
 
-// Orderer returns the node that orders a range, as far as the reports say; 0 if none does.
-func (v *View) Orderer(id base.RangeID, now clock.Mono) base.NodeID {
+// Leader returns the node that orders a range, as far as the reports say; 0 if none does.
+func (v *View) Leader(id base.RangeID, now clock.Mono) base.NodeID {
 	return v.orderer(v.reports.of(id), now).node
 }

@@ -32,7 +32,7 @@ func (v *View) again(t *testing.T) *View {
 	}
 	for id, n := range v.Nodes {
 		m := f.Report(id, true, v.held(id), nil)
-		m.Heard, m.Capacity = n.Heard, n.Capacity
+		m.LastHeard, m.Capacity = n.LastHeard, n.Capacity
 	}
 	maps.Copy(f.Moved, v.Moved)
 	return f
@@ -56,8 +56,8 @@ func (v *View) node(t *testing.T, d catalogue.Node) {
 // summary says all that a look has counted and found, and what each node should change. A look may see only a
 // few ranges, so summary looks until all were seen.
 func (v *View) summary(now clock.Mono) (s string) {
-	p := v.Look(now)
-	for rounds := 0; rounds < 2; p = v.Look(now) { // the first round may have begun in the middle
+	p := v.Pass(now)
+	for rounds := 0; rounds < 2; p = v.Pass(now) { // the first round may have begun in the middle
 		if v.seen == nil {
 			rounds++
 		}
@@ -89,7 +89,7 @@ func TestBooksAreRight(t *testing.T) {
 		for step := range 150 {
 			id, r := 1+base.NodeID(rng.IntN(nodes)), base.RangeID(1+rng.IntN(ranges))
 			span := keys.PartitionSpan(7, base.Partition(r), base.Partition(r+1))
-			replica := Replica{Range: r, Replica: base.ReplicaID(rng.IntN(5) + 1), Orderer: rng.IntN(3) == 0, Term: uint64(1 + 10*id),
+			replica := Replica{Range: r, Replica: base.ReplicaID(rng.IntN(5) + 1), IsLeader: rng.IntN(3) == 0, Term: uint64(1 + 10*id),
 				Last: uint64(rng.IntN(2000)), Bytes: uint64(rng.IntN(200)), ConfigEpoch: uint64(rng.IntN(3) + 1), SpanEpoch: uint64(rng.IntN(2) + 1)}
 			switch rng.IntN(12) {
 			case 0, 1, 2:
@@ -107,11 +107,11 @@ func TestBooksAreRight(t *testing.T) {
 				v.Report(id, false, nil, []base.RangeID{r})
 			case 8:
 				n := *v.Nodes[id]
-				v.Report(id, true, []Replica{replica}, nil).Heard = n.Heard
+				v.Report(id, true, []Replica{replica}, nil).LastHeard = n.LastHeard
 			case 9:
 				v.node(t, catalogue.Node{NodeDescriptor: base.NodeDescriptor{Node: id, Peer: []string{"", "a:1"}[rng.IntN(2)], Instance: base.InstanceID(rng.IntN(2))}})
 			case 10:
-				v.Nodes[id].Heard = minute - clock.Mono(rng.IntN(2)*int(2*v.DeadAfter))
+				v.Nodes[id].LastHeard = minute - clock.Mono(rng.IntN(2)*int(2*v.DeadAfter))
 				v.Moved[r] = Moved{To: base.ReplicaID(id), At: minute}
 			case 11:
 				v.order(t, catalogue.Drain{Node: id, OnlyLeaders: rng.IntN(2) == 0})
@@ -136,7 +136,7 @@ func TestLookSeesChangesAtOnce(t *testing.T) {
 		{"nothing", func(*View) {}, 0},
 		{"a node is drained", func(v *View) { v.order(t, catalogue.Drain{Node: 2}) }, 9},
 		{"a node should lead nothing", func(v *View) { v.order(t, catalogue.Drain{Node: 3, OnlyLeaders: true}) }, 9},
-		{"a range has grown", func(v *View) { v.set(1, Replica{Range: 15, Replica: 1, Orderer: true, Bytes: 101}) }, 1},
+		{"a range has grown", func(v *View) { v.set(1, Replica{Range: 15, Replica: 1, IsLeader: true, Bytes: 101}) }, 1},
 		{"a replica is lost", func(v *View) { v.Report(2, false, nil, []base.RangeID{16}) }, 1},
 		{"a user moves a range", func(v *View) { v.move(t, catalogue.Move{Range: 17, To: 2}) }, 1},
 		{"a range has a learner", func(v *View) {
@@ -151,10 +151,10 @@ func TestLookSeesChangesAtOnce(t *testing.T) {
 		}
 		v.report(t, 1, 2, 3)
 		v.Split, v.atOnce = 100, 100
-		v.Look(minute)
+		v.Pass(minute)
 		v.atOnce = 0
 		x.change(v)
-		if p := v.Look(minute); len(p.busy)+len(p.calm) != x.want {
+		if p := v.Pass(minute); len(p.busy)+len(p.calm) != x.want {
 			t.Errorf("%s: a look sees %d ranges, not %d", x.what, len(p.busy)+len(p.calm), x.want)
 		}
 	}
@@ -169,7 +169,7 @@ func TestLooksAtRestSeeFewRanges(t *testing.T) {
 	}
 	v.report(t, 1, 2, 3)
 	sees := func() int {
-		p := v.Look(minute)
+		p := v.Pass(minute)
 		return len(p.busy) + len(p.calm)
 	}
 	for _, x := range []struct {
@@ -177,7 +177,7 @@ func TestLooksAtRestSeeFewRanges(t *testing.T) {
 		change func()
 	}{
 		{"the first look", func() {}},
-		{"another range has another leader", func() { v.set(2, Replica{Range: 15, Replica: 2, Orderer: true, Term: 9}) }},
+		{"another range has another leader", func() { v.set(2, Replica{Range: 15, Replica: 2, IsLeader: true, Term: 9}) }},
 		{"a policy has changed", func() {
 			k := catalogue.Keyspace{ID: 5, Name: "k", Replicas: 3}
 			if err := v.Catalogue.Put(catalogue.KeyspaceKey(k.Name), catalogue.KeyspaceTable.Encode(&k)); err != nil {

@@ -28,7 +28,7 @@ type View struct {
 	Leases *Leases
 	Pasts  ChainPasts
 	// Passing are the ranges that change their protocols.
-	Passing map[base.RangeID]Passage
+	Passing map[base.RangeID]ProtocolChange
 
 	reports reports
 	tallies map[base.NodeID]tally
@@ -43,12 +43,12 @@ type View struct {
 
 // Node is what a node last reported.
 type Node struct {
-	Heard    clock.Mono
-	Knows    base.Timestamp // as of when the node knows the catalogue
-	Process  base.Incarnation
-	Number   uint64 // of the process's report
-	Capacity Capacity
-	Stopping bool // its process ends soon
+	LastHeard clock.Mono
+	Knows     base.Timestamp // as of when the node knows the catalogue
+	Process   base.Incarnation
+	Number    uint64 // of the process's report
+	Capacity  Capacity
+	Stopping  bool // its process ends soon
 
 	holds   map[base.RangeID]bool // ranges of which it has a replica
 	leaders int                   // replicas that order their ranges
@@ -79,7 +79,7 @@ func (c Capacity) Scarce() bool { return c.DiskFree < c.Reserve() }
 type Replica struct {
 	Range       base.RangeID
 	Replica     base.ReplicaID
-	Orderer     bool           // this replica orders the range's commands
+	IsLeader    bool           // this replica orders the range's commands
 	Leader      base.ReplicaID // the orderer, as far as this replica knows; 0: unknown
 	Term        uint64
 	Applied     uint64
@@ -94,8 +94,8 @@ type Replica struct {
 	Next base.Protocol
 	// Old is the bytes of versions that newer ones have replaced, and Horizon is where the range's history begins. Both are 0 if
 	// unknown, and below command.HistoryLevel.
-	Old     uint64
-	Horizon base.Timestamp
+	Old         uint64
+	GCThreshold base.Timestamp
 
 	// What follows is zero but for replicas of chains.
 
@@ -111,13 +111,13 @@ type Replica struct {
 // Alive says whether a node reported lately.
 func (v *View) Alive(id base.NodeID, now clock.Mono) bool {
 	n := v.Nodes[id]
-	return n != nil && now.Sub(n.Heard) <= v.DeadAfter
+	return n != nil && now.Sub(n.LastHeard) <= v.DeadAfter
 }
 
-// Heard says whether all living nodes have reported since then.
-func (v *View) Heard(since, now clock.Mono) bool {
+// LastHeard says whether all living nodes have reported since then.
+func (v *View) LastHeard(since, now clock.Mono) bool {
 	for id, n := range v.Nodes {
-		if n.Heard < since && v.Alive(id, now) {
+		if n.LastHeard < since && v.Alive(id, now) {
 			return false
 		}
 	}

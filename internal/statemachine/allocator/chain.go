@@ -33,17 +33,17 @@ type Chain struct {
 // Member is a replica of a chain, with what placement knows of it.
 type Member struct {
 	base.ReplicaDescriptor
-	Is     Replica    // as its node reported it last; zero if it did not in this term
-	Heard  clock.Mono // when its node reported last; 0: not in this term
-	Alive  bool       // its node reports
-	Lapsed bool       // its node surely holds no lease
-	Lost   string     // why it never comes back, or is not waited for any more; else empty
-	Fails  string     // why it should leave the write path at once; else empty
-	Stops  bool       // it fails because its node ends soon; until then it does all that it should
-	Scarce bool       // its node has no space to spare on its disk, so it should not be the head
-	Leaves string     // why others should take its place; else empty
-	Fenced bool       // it has answered that it takes no part in the chain's epoch, nor in earlier ones
-	Rests  bool       // it was put out often lately, so it does not join for a while, unless it would be the second copy
+	Is        Replica    // as its node reported it last; zero if it did not in this term
+	LastHeard clock.Mono // when its node reported last; 0: not in this term
+	Alive     bool       // its node reports
+	Lapsed    bool       // its node surely holds no lease
+	Lost      string     // why it never comes back, or is not waited for any more; else empty
+	Fails     string     // why it should leave the write path at once; else empty
+	Stops     bool       // it fails because its node ends soon; until then it does all that it should
+	Scarce    bool       // its node has no space to spare on its disk, so it should not be the head
+	Leaves    string     // why others should take its place; else empty
+	Fenced    bool       // it has answered that it takes no part in the chain's epoch, nor in earlier ones
+	Quiescent bool       // it was put out often lately, so it does not join for a while, unless it would be the second copy
 }
 
 // Decision is the next step of a chain. Without a record it says what the chain waits for, if anything.
@@ -56,7 +56,7 @@ type Decision struct {
 	Lapsed []base.ReplicaDescriptor
 	Fence  base.ReplicaDescriptor // to be fenced at the chain's epoch; its id is 0 if there is none
 	Waits  base.NodeID            // for which node the chain waits; 0: none
-	Why    string
+	Reason string
 	Cause  observe.Cause // the kind of reason that Why gives
 }
 
@@ -81,20 +81,20 @@ type changes []change
 var (
 	// mends keep the writes flowing through replicas that the chain has.
 	mends = changes{
-		{observe.Silent, (*Chain).withoutSilent}, {observe.Leaving, (*Chain).handedOver}, {observe.Failing, (*Chain).withoutFailing},
+		{observe.Unresponsive, (*Chain).withoutSilent}, {observe.Leaving, (*Chain).handedOver}, {observe.Failing, (*Chain).withoutFailing},
 		{observe.Restarted, (*Chain).resumed},
 	}
 	// improves bring the chain closer to what its policy wants.
 	improves = changes{
 		{observe.Repaired, (*Chain).promoted}, {observe.Replaced, (*Chain).replaced}, {observe.Unfed, (*Chain).refed},
-		{observe.Command, (*Chain).moved}, {observe.Balance, (*Chain).ordered}, {observe.Silent, (*Chain).bereft},
+		{observe.Command, (*Chain).moved}, {observe.Balance, (*Chain).ordered}, {observe.Unresponsive, (*Chain).bereft},
 	}
 )
 
 // Next returns the next step of a chain. It depends on the record and on reports alone, so a new placement goes on
 // where an earlier one stopped.
 func (c *Chain) Next() Decision {
-	if d := mends.first(c); d.Why != "" {
+	if d := mends.first(c); d.Reason != "" {
 		return d
 	}
 	return improves.first(c)
@@ -103,7 +103,7 @@ func (c *Chain) Next() Decision {
 // first returns the first of the changes that a chain needs, unless that waits for its last replica with all data.
 func (list changes) first(c *Chain) Decision {
 	if m := c.survivor(); m != nil {
-		return Decision{Waits: m.Node, Why: fmt.Sprintf("node %d has all its data and does not answer; others may lack acknowledged writes", m.Node)}
+		return Decision{Waits: m.Node, Reason: fmt.Sprintf("node %d has all its data and does not answer; others may lack acknowledged writes", m.Node)}
 	}
 	for _, x := range list {
 		if to, why := x.take(c); to != nil {
@@ -152,11 +152,11 @@ func (c *Chain) following(to []base.ReplicaDescriptor, orphans []Member) *replic
 
 // released has a record written once those that leave the write path answer no more reads.
 func (c *Chain) released(next *replication.Configuration, why string) Decision {
-	d := Decision{Record: next, Why: why}
+	d := Decision{Record: next, Reason: why}
 	if m := c.bound(next); m != nil && m.Alive && m.Lost == "" {
-		return Decision{Fence: m.ReplicaDescriptor, Waits: m.Node, Why: why}
+		return Decision{Fence: m.ReplicaDescriptor, Waits: m.Node, Reason: why}
 	} else if m != nil {
-		return Decision{Waits: m.Node, Why: why + ", and may still serve reads for some seconds"}
+		return Decision{Waits: m.Node, Reason: why + ", and may still serve reads for some seconds"}
 	}
 	for _, m := range c.leaving(next) {
 		if !m.fenced(c.Epoch) {
@@ -177,7 +177,7 @@ func (c *Chain) survivor() (last *Member) {
 		if m.reports() {
 			return nil
 		}
-		if last == nil || m.Heard > last.Heard {
+		if last == nil || m.LastHeard > last.LastHeard {
 			last = m
 		}
 	}
@@ -275,7 +275,7 @@ func (c *Chain) fails(m *Member) (why string, neighbour *Member) {
 		switch waited := o.waited(); {
 		case !o.Role.Writes() || !o.reports() || !o.Is.Active || o.Is.ConfigEpoch != c.Epoch || o.Is.WaitsFor != m.Replica:
 		case m.Is.WaitsFor != 0 && m.Is.WaitsFor != o.Replica && m.Is.WaitsFor != m.Replica: // it cannot help it
-		case o.Replica != m.Replica && waited >= blamedFor && m.Heard.Sub(o.Heard)+waited >= blamedFor:
+		case o.Replica != m.Replica && waited >= blamedFor && m.LastHeard.Sub(o.LastHeard)+waited >= blamedFor:
 			return fmt.Sprintf("node %d does not reach node %d", o.Node, m.Node), o
 		}
 	}
@@ -330,7 +330,7 @@ func (c *Chain) rests(m *Member) bool {
 			copies++
 		}
 	}
-	return m.Rests && (copies > 1 || plant.On(plant.RestsAsSecond))
+	return m.Quiescent && (copies > 1 || plant.On(plant.RestsAsSecond))
 }
 
 // replaced takes out a replica that others do without, or adds one that is missing.

@@ -16,7 +16,7 @@ import (
 func chained(text string) *Chain {
 	c := &Chain{Epoch: 7, Term: 5, Unused: 9, Spare: func() (base.NodeID, base.InstanceID, bool) { return 0, 0, false }}
 	for _, r := range recorded(text).Members {
-		c.Members = append(c.Members, Member{ReplicaDescriptor: r, Heard: minute, Alive: true, Is: Replica{
+		c.Members = append(c.Members, Member{ReplicaDescriptor: r, LastHeard: minute, Alive: true, Is: Replica{
 			Replica: r.Replica, ConfigEpoch: 7, Active: r.Role != base.RoleOut, Effective: true, Commit: 5000, Last: 5000,
 		}})
 		c.Wanted++
@@ -52,7 +52,7 @@ func roles(c *replication.Configuration) (s string) {
 // silence has the nodes of replicas report no more. Their leases are over.
 func (c *Chain) silence(ids ...base.ReplicaID) {
 	for _, id := range ids {
-		c.member(id).Alive, c.member(id).Lapsed, c.member(id).Heard = false, true, minute-10
+		c.member(id).Alive, c.member(id).Lapsed, c.member(id).LastHeard = false, true, minute-10
 	}
 }
 
@@ -75,13 +75,13 @@ func (c *Chain) fill(ids ...base.ReplicaID) {
 func (d Decision) String() string {
 	switch {
 	case d.Record != nil:
-		return strings.TrimSpace(fmt.Sprintf("%s in term %d: %s", roles(d.Record), d.Record.Term, d.Why))
+		return strings.TrimSpace(fmt.Sprintf("%s in term %d: %s", roles(d.Record), d.Record.Term, d.Reason))
 	case d.Fence.Replica != 0:
-		return fmt.Sprintf("fence %d: %s", d.Fence.Replica, d.Why)
+		return fmt.Sprintf("fence %d: %s", d.Fence.Replica, d.Reason)
 	case d.Waits != 0:
-		return fmt.Sprintf("wait for %d: %s", d.Waits, d.Why)
+		return fmt.Sprintf("wait for %d: %s", d.Waits, d.Reason)
 	}
-	return d.Why
+	return d.Reason
 }
 
 func TestChainSteps(t *testing.T) {
@@ -117,7 +117,7 @@ func TestChainSteps(t *testing.T) {
 		}, "fence 2: node 11 does not reach node 12"},
 		{"it died before it could say more", "1 2 3", func(c *Chain) {
 			c.member(1).Is.WaitsFor, c.member(1).Is.WaitedMS = 2, 1500
-			c.member(2).Heard = minute.Add(-time.Second)
+			c.member(2).LastHeard = minute.Add(-time.Second)
 		}, ""},
 		{"a disk saves nothing", "1 2 3", func(c *Chain) { c.member(1).Is.WaitsFor, c.member(1).Is.WaitedMS = 1, 3000 }, "fence 1: the disk of node 11 saves nothing"},
 		{"one saves nothing since before the record", "1 2 3", func(c *Chain) {
@@ -143,9 +143,9 @@ func TestChainSteps(t *testing.T) {
 		{"one is to leave", "1 2-", func(c *Chain) { c.member(2).Leaves = "node 12 is drained" }, "1 in term 5: node 12 is drained"},
 		{"one has almost all data", "1 2+ 3~", func(c *Chain) { c.member(3).Is.Commit, c.member(2).Is.Effective = 3976, false }, "1 2+ 3+ in term 5: node 13 has almost all data"},
 		{"one lacks much", "1 2~", func(c *Chain) { c.member(2).Is.Commit = 3975 }, ""},
-		{"one was put out often", "1 2 3~", func(c *Chain) { c.member(3).Rests = true }, ""},
-		{"it would be the second copy", "1 2~", func(c *Chain) { c.member(2).Rests = true }, "1 2+ in term 5: node 12 has almost all data"},
-		{"it would be the second copy that answers", "1 2- 3~", func(c *Chain) { c.silence(2); c.member(3).Rests = true }, "1 3+ 2- in term 5: node 13 has almost all data"},
+		{"one was put out often", "1 2 3~", func(c *Chain) { c.member(3).Quiescent = true }, ""},
+		{"it would be the second copy", "1 2~", func(c *Chain) { c.member(2).Quiescent = true }, "1 2+ in term 5: node 12 has almost all data"},
+		{"it would be the second copy that answers", "1 2- 3~", func(c *Chain) { c.silence(2); c.member(3).Quiescent = true }, "1 3+ 2- in term 5: node 13 has almost all data"},
 		{"one has all data", "1 2+", func(*Chain) {}, "1 2 in term 5: node 12 has all data"},
 		{"it had, in an earlier record", "1 2+", func(c *Chain) { c.member(2).Is.ConfigEpoch = 6 }, ""},
 
@@ -259,15 +259,15 @@ func TestChainPast(t *testing.T) {
 		if len(d.Lapsed) != 1 {
 			t.Errorf("the record does not rely on the lease: %+v", d)
 		}
-		if p.Recall(c, minute); c.member(2).Rests {
+		if p.Recall(c, minute); c.member(2).Quiescent {
 			t.Errorf("it rests after it was put out %d times", i)
 		}
 		p.Decided(c, d, minute)
 	}
-	if p.Recall(c, minute.Add(restsFor-1)); !c.member(2).Rests {
+	if p.Recall(c, minute.Add(restsFor-1)); !c.member(2).Quiescent {
 		t.Error("it joins again and again")
 	}
-	if p.Recall(c, minute.Add(restsFor)); c.member(2).Rests || c.Still {
+	if p.Recall(c, minute.Add(restsFor)); c.member(2).Quiescent || c.Still {
 		t.Error("it rests for ever")
 	}
 	c = chained("1 2 3")
@@ -276,7 +276,7 @@ func TestChainPast(t *testing.T) {
 		c.member(3).Fenced = true
 		p.Decided(c, c.Next(), minute)
 	}
-	if p.Recall(c, minute); c.member(3).Rests {
+	if p.Recall(c, minute); c.member(3).Quiescent {
 		t.Error("it rests because its node was stopped on purpose")
 	}
 	c = chained("1 2")

@@ -23,7 +23,7 @@ func TestLengthOfAChain(t *testing.T) {
 	report := func() {
 		for _, r := range d.Replicas {
 			is := Replica{Range: 10, Replica: r.Replica, ConfigEpoch: d.ConfigEpoch, Active: true, Effective: true, Commit: 9}
-			v.Report(r.Node, true, []Replica{is}, nil).Heard = minute
+			v.Report(r.Node, true, []Replica{is}, nil).LastHeard = minute
 		}
 	}
 	var steps []string
@@ -50,7 +50,7 @@ func TestLengthOfAChain(t *testing.T) {
 	order := func(do ChainVerb, on base.NodeID) {
 		t.Helper()
 		for more := true; more; {
-			s, _, err := v.Look(minute).Order(&ChainOrder{Range: 10, Do: do, Nodes: []base.NodeID{on}, At: at})
+			s, _, err := v.Pass(minute).Order(&ChainOrder{Range: 10, Do: do, Nodes: []base.NodeID{on}, At: at})
 			if err != nil {
 				t.Fatal(err)
 			}
@@ -58,7 +58,7 @@ func TestLengthOfAChain(t *testing.T) {
 			more = s.Record == nil || s.More
 		}
 		for i := 0; i < 9; i++ {
-			next := v.Look(minute).Chains()
+			next := v.Pass(minute).Chains()
 			if len(next) == 0 {
 				return
 			}
@@ -87,19 +87,19 @@ func TestLengthOfAChain(t *testing.T) {
 	if d.Replicas[0].Node != 2 || len(d.Replicas) != 3 {
 		t.Errorf("with another head: %+v, %q", d, steps)
 	}
-	if _, _, err := v.Look(minute).Order(&ChainOrder{Range: 10, Do: ExtendChain, Nodes: []base.NodeID{1}, At: 2}); fault.KindOf(err) != fault.Unavailable {
+	if _, _, err := v.Pass(minute).Order(&ChainOrder{Range: 10, Do: ExtendChain, Nodes: []base.NodeID{1}, At: 2}); fault.KindOf(err) != fault.Unavailable {
 		t.Errorf("a position while another replica is on its way to its own: %v", err)
 	}
-	if _, _, err := v.Look(minute).Order(&ChainOrder{Range: 10, Do: ExtendChain, Nodes: []base.NodeID{1}, At: 5}); fault.KindOf(err) != fault.Invalid || !strings.Contains(err.Error(), "no position 5") {
+	if _, _, err := v.Pass(minute).Order(&ChainOrder{Range: 10, Do: ExtendChain, Nodes: []base.NodeID{1}, At: 5}); fault.KindOf(err) != fault.Invalid || !strings.Contains(err.Error(), "no position 5") {
 		t.Errorf("a position beyond the end: %v", err)
 	}
-	if ended, why := v.Look(minute).Ended(); len(ended) != 1 || why[0] != "" {
+	if ended, why := v.Pass(minute).Ended(); len(ended) != 1 || why[0] != "" {
 		t.Errorf("ended: %v, %q", ended, why)
 	}
 	v.Catalogue.Delete(base.PointSpan(catalogue.MoveKey(10)))
 	at = 0
 	order(ShortenChain, 2)
-	v.Nodes[d.Replicas[1].Node].Heard -= clock.Mono(minute / 2)
+	v.Nodes[d.Replicas[1].Node].LastHeard -= clock.Mono(minute / 2)
 	for _, x := range []struct {
 		do   ChainVerb
 		on   base.NodeID
@@ -108,20 +108,20 @@ func TestLengthOfAChain(t *testing.T) {
 		{ExtendChain, d.Replicas[0].Node, "already"}, {ExtendChain, 5, "does not answer"}, {ExtendChain, 9, "no node 9"},
 		{ShortenChain, 1, "no replica on node 1"}, {ShortenChain, d.Replicas[0].Node, "no other node surely has all data"},
 	} {
-		_, _, err := v.Look(minute).Order(&ChainOrder{Range: 10, Do: x.do, Nodes: []base.NodeID{x.on}})
+		_, _, err := v.Pass(minute).Order(&ChainOrder{Range: 10, Do: x.do, Nodes: []base.NodeID{x.on}})
 		if !slices.Contains([]fault.Kind{fault.Invalid, fault.NotFound}, fault.KindOf(err)) || !strings.Contains(err.Error(), x.want) {
 			t.Errorf("%d on node %d: %v, want %q", x.do, x.on, err, x.want)
 		}
 	}
 	v.order(t, catalogue.Drain{Node: 1})
-	if _, _, err := v.Look(minute).Order(&ChainOrder{Range: 10, Do: ExtendChain, Nodes: []base.NodeID{1}}); err == nil || !strings.Contains(err.Error(), "node 1 is drained") {
+	if _, _, err := v.Pass(minute).Order(&ChainOrder{Range: 10, Do: ExtendChain, Nodes: []base.NodeID{1}}); err == nil || !strings.Contains(err.Error(), "node 1 is drained") {
 		t.Errorf("a replica on a drained node: %v", err)
 	}
 	is := v.replica(d.Replicas[0].Node, 10)
 	is.Next = base.ProtocolRaft
 	v.Report(d.Replicas[0].Node, false, []Replica{is}, nil)
 	for _, do := range []ChainVerb{ReorderChain, ExtendChain, ShortenChain} {
-		_, _, err := v.Look(minute).Order(&ChainOrder{Range: 10, Do: do, Nodes: []base.NodeID{d.Replicas[0].Node}})
+		_, _, err := v.Pass(minute).Order(&ChainOrder{Range: 10, Do: do, Nodes: []base.NodeID{d.Replicas[0].Node}})
 		if fault.KindOf(err) != fault.Unavailable || !strings.Contains(err.Error(), "changing its protocol") {
 			t.Errorf("%d while the protocol changes: %v", do, err)
 		}

@@ -31,7 +31,7 @@ const (
 
 // Order returns the next step towards what a user wants of a chain, and what the chain loses by it, in words. The step has no
 // reason if nothing is left to do.
-func (p *Look) Order(o *ChainOrder) (s ChainStep, loses string, err error) {
+func (p *Pass) Order(o *ChainOrder) (s ChainStep, loses string, err error) {
 	d, err := chainRange(p.View, o.Range)
 	if err != nil {
 		return s, "", err

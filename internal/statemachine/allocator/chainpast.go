@@ -11,7 +11,7 @@ import (
 
 // ChainPast is what placement remembers of a chain's steps in its term. If it forgets that, the chain only takes more steps.
 type ChainPast struct {
-	Why      string // the reason of the last step, or of the wait since
+	Reason   string // the reason of the last step, or of the wait since
 	fences   map[base.ReplicaID]fence
 	outs     map[base.ReplicaID][]clock.Mono // when a replica was put out, the last few times
 	followed base.NodeID                     // where the head went because most writes came from there; 0: it did not
@@ -75,7 +75,7 @@ func (p *ChainPast) Recall(c *Chain, now clock.Mono) {
 			}
 		}
 		outs := p.outs[m.Replica]
-		m.Rests = len(outs) == restlessOuts && now.Sub(outs[0]) < restlessFor && now.Sub(outs[restlessOuts-1]) < restsFor
+		m.Quiescent = len(outs) == restlessOuts && now.Sub(outs[0]) < restlessFor && now.Sub(outs[restlessOuts-1]) < restsFor
 	}
 }
 
@@ -84,9 +84,9 @@ func (p *ChainPast) Decided(c *Chain, d Decision, now clock.Mono) {
 	if p.fences == nil {
 		p.fences, p.outs = make(map[base.ReplicaID]fence), make(map[base.ReplicaID][]clock.Mono)
 	}
-	p.Why = d.Why
+	p.Reason = d.Reason
 	if d.Fence.Replica != 0 {
-		p.fences[d.Fence.Replica] = fence{epoch: c.Epoch, why: d.Why}
+		p.fences[d.Fence.Replica] = fence{epoch: c.Epoch, why: d.Reason}
 	}
 	if d.Record == nil {
 		return

@@ -20,10 +20,10 @@ func lossy(t *testing.T) (*View, base.RangeDescriptor) {
 	for i, role := range []base.Role{base.RoleServing, base.RoleOut, base.RoleOut} {
 		d.Replicas[i].Role = role
 		is := Replica{Range: 10, Replica: d.Replicas[i].Replica, ConfigEpoch: 7, Active: i == 0, Effective: i == 0, Last: 50 - 10*uint64(i), Commit: 20, Applied: 20}
-		v.Report(d.Replicas[i].Node, true, []Replica{is}, nil).Heard = minute
+		v.Report(d.Replicas[i].Node, true, []Replica{is}, nil).LastHeard = minute
 	}
 	v.hold(t, d)
-	v.Nodes[1].Heard -= clock.Mono(5 * LeaseLength)
+	v.Nodes[1].LastHeard -= clock.Mono(5 * LeaseLength)
 	return v, d
 }
 
@@ -50,11 +50,11 @@ func TestRecover(t *testing.T) {
 	v, d := lossy(t)
 	recover := &ChainOrder{Range: 10, Do: RecoverChain, Nodes: []base.NodeID{2}}
 	v.Leases.Grant(1, 0, minute-1)
-	if s, _, err := v.Look(minute).Order(recover); err != nil || s.Record != nil || s.Waits != 1 || !strings.Contains(s.Why, "may still serve reads") {
+	if s, _, err := v.Pass(minute).Order(recover); err != nil || s.Record != nil || s.Waits != 1 || !strings.Contains(s.Reason, "may still serve reads") {
 		t.Errorf("while node 1 may hold a lease: %v, %v", s, err)
 	}
 	v.Leases.last = make(map[holder]clock.Mono)
-	s, loses, err := v.Look(minute).Order(recover)
+	s, loses, err := v.Pass(minute).Order(recover)
 	if want := "2 1? 3? in term 8: a user has it go on with the data of node 2"; err != nil || s.String() != want || len(s.Lapsed) != 1 {
 		t.Fatalf("%v, %v, want %s", s, err, want)
 	}
@@ -62,19 +62,19 @@ func TestRecover(t *testing.T) {
 		t.Errorf("it loses %q, want %q", loses, want)
 	}
 	take(t, v, &d, s)
-	v.Nodes[1].Heard = minute // it is back
-	if steps := v.Look(minute).Chains(); len(steps) != 1 || steps[0].String() != "2 4~ 1? 3? in term 8: it has 1 replicas of 3" {
+	v.Nodes[1].LastHeard = minute // it is back
+	if steps := v.Pass(minute).Chains(); len(steps) != 1 || steps[0].String() != "2 4~ 1? 3? in term 8: it has 1 replicas of 3" {
 		t.Errorf("then %v", steps)
 	}
 	if v.Former(Replica{Range: 10, Replica: 1, ConfigEpoch: 7}, minute) {
 		t.Error("the orphan is destroyed")
 	}
 	for _, n := range []base.NodeID{2, 4} {
-		if _, _, err := v.Look(minute).Order(&ChainOrder{Range: 10, Do: DiscardChain, Nodes: []base.NodeID{n}}); fault.KindOf(err) != fault.Invalid {
+		if _, _, err := v.Pass(minute).Order(&ChainOrder{Range: 10, Do: DiscardChain, Nodes: []base.NodeID{n}}); fault.KindOf(err) != fault.Invalid {
 			t.Errorf("a discard on node %d: %v", n, err)
 		}
 	}
-	s, loses, err = v.Look(minute).Order(&ChainOrder{Range: 10, Do: DiscardChain, Nodes: []base.NodeID{1}})
+	s, loses, err = v.Pass(minute).Order(&ChainOrder{Range: 10, Do: DiscardChain, Nodes: []base.NodeID{1}})
 	if err != nil || s.String() != "2 3? in term 8: a user discards what node 1 kept" || loses == "" {
 		t.Fatalf("%v, %q, %v", s, loses, err)
 	}
@@ -92,17 +92,17 @@ func TestRefuseRecover(t *testing.T) {
 		change func(v *View)
 		want   string
 	}{
-		{"one that has all data answers", 2, func(v *View) { v.Nodes[1].Heard = minute }, "node 1 has all data"},
+		{"one that has all data answers", 2, func(v *View) { v.Nodes[1].LastHeard = minute }, "node 1 has all data"},
 		{"a node without a replica", 4, func(*View) {}, "no replica on node 4"},
 		{"a silent node", 1, func(*View) {}, "node 1 does not report"},
 		{"a replica without data", 2, func(v *View) {
-			v.Report(2, true, []Replica{{Range: 10, Replica: 2, ConfigEpoch: 7}}, nil).Heard = minute
+			v.Report(2, true, []Replica{{Range: 10, Replica: 2, ConfigEpoch: 7}}, nil).LastHeard = minute
 		}, "has no data yet"},
-		{"a node that has lost its replica", 2, func(v *View) { v.Report(2, true, nil, nil).Heard = minute }, "node 2 does not report"},
+		{"a node that has lost its replica", 2, func(v *View) { v.Report(2, true, nil, nil).LastHeard = minute }, "node 2 does not report"},
 	} {
 		v, _ := lossy(t)
 		x.change(v)
-		if _, _, err := v.Look(minute).Order(&ChainOrder{Range: 10, Do: RecoverChain, Nodes: []base.NodeID{x.from}}); fault.KindOf(err) != fault.Invalid || !strings.Contains(err.Error(), x.want) {
+		if _, _, err := v.Pass(minute).Order(&ChainOrder{Range: 10, Do: RecoverChain, Nodes: []base.NodeID{x.from}}); fault.KindOf(err) != fault.Invalid || !strings.Contains(err.Error(), x.want) {
 			t.Errorf("%s: %v, want %q", x.what, err, x.want)
 		}
 	}
@@ -150,17 +150,17 @@ func TestSurveyOfChains(t *testing.T) {
 // An orphan whose node has lost its stores, or was removed, leaves the record.
 func TestLostOrphan(t *testing.T) {
 	v, d := lossy(t)
-	s, _, err := v.Look(minute).Order(&ChainOrder{Range: 10, Do: RecoverChain, Nodes: []base.NodeID{2}})
+	s, _, err := v.Pass(minute).Order(&ChainOrder{Range: 10, Do: RecoverChain, Nodes: []base.NodeID{2}})
 	if err != nil {
 		t.Fatal(err)
 	}
 	take(t, v, &d, s)
-	v.Report(3, true, nil, nil).Heard = minute
+	v.Report(3, true, nil, nil).LastHeard = minute
 	v.DownAfter = 1 // node 1 is gone, and may come back
-	steps := v.Look(minute).Chains()
+	steps := v.Pass(minute).Chains()
 	for i := 0; i < 9 && len(steps) > 0; i++ {
 		take(t, v, &d, steps[0])
-		steps = v.Look(minute).Chains()
+		steps = v.Pass(minute).Chains()
 	}
 	r, there := d.ReplicaOn(1)
 	if again, _ := d.ReplicaOn(3); !there || r.Role != base.RoleOrphan || again.Replica == 3 {

@@ -37,18 +37,18 @@ type ChainStep struct {
 }
 
 // Chains returns the next steps of chains, and what the others wait for.
-func (p *Look) Chains() (steps []ChainStep) {
+func (p *Pass) Chains() (steps []ChainStep) {
 	if !p.Complete(p.now) {
 		return nil
 	}
 	for _, s := range p.chains {
 		c := p.chain(s)
 		d := c.Next()
-		p.open[s.Range] = d.Why != "" || !c.whole()
+		p.open[s.Range] = d.Reason != "" || !c.whole()
 		if !p.open[s.Range] {
 			delete(p.open, s.Range)
 		}
-		if d.Why != "" {
+		if d.Reason != "" {
 			steps = append(steps, ChainStep{Range: s.Range, Chain: c, Target: s.Target, Decision: d})
 		}
 	}
@@ -66,7 +66,7 @@ func Unavailable(steps []ChainStep) (n int) {
 }
 
 // chain returns what placement knows of a chain.
-func (p *Look) chain(s seen) *Chain {
+func (p *Pass) chain(s seen) *Chain {
 	d := s.RangeDescriptor
 	c := &Chain{Members: make([]Member, 0, len(d.Replicas)), Epoch: d.ConfigEpoch, Term: d.Term, Unused: d.NextReplica, Wanted: p.wanted(d), Move: p.moves[d.Range], Spare: func() (base.NodeID, base.InstanceID, bool) {
 		h, moves := p.movesTo(d)
@@ -100,7 +100,7 @@ func (p *Look) chain(s seen) *Chain {
 // place says where the ends of a chain should be. The head belongs where a user wants it, else where most writes come from, else
 // on a node that leads few ranges. A head that followed the writes stays with them: clients that look for the head would
 // make every head seem to be in the right place. The tail, which others ask, belongs on the node that leads the fewest ranges.
-func (p *Look) place(c *Chain, s seen, from *host) {
+func (p *Pass) place(c *Chain, s seen, from *host) {
 	past := p.Pasts.Of(s.Range)
 	if c.head().Is.Writes != (base.Shares{}) && c.writer() != past.followed {
 		past.followed = 0
@@ -149,7 +149,7 @@ func (c *Chain) share(i int) uint8 {
 }
 
 // member returns what placement knows of a replica that belongs to a chain.
-func (p *Look) member(d *base.RangeDescriptor, r base.ReplicaDescriptor) Member {
+func (p *Pass) member(d *base.RangeDescriptor, r base.ReplicaDescriptor) Member {
 	m := reported(p.View, d, r, p.now)
 	if n := p.Nodes[r.Node]; n != nil {
 		m.Scarce = n.Capacity.Scarce()
@@ -193,7 +193,7 @@ func noSpace(on base.NodeID) string {
 }
 
 // orphan returns what placement knows of a replica whose data was given up. It waits for its node for ever.
-func (p *Look) orphan(d *base.RangeDescriptor, r base.ReplicaDescriptor) Member {
+func (p *Pass) orphan(d *base.RangeDescriptor, r base.ReplicaDescriptor) Member {
 	m := reported(p.View, d, r, p.now)
 	if !p.returns(r) {
 		m.Lost = p.leaves(d, r)
@@ -207,7 +207,7 @@ func (p *Look) orphan(d *base.RangeDescriptor, r base.ReplicaDescriptor) Member 
 func reported(v *View, d *base.RangeDescriptor, r base.ReplicaDescriptor, now clock.Mono) Member {
 	m := Member{ReplicaDescriptor: r, Is: v.replica(r.Node, d.Range), Alive: v.Alive(r.Node, now), Lapsed: v.Leases.Over(r, now)}
 	if n := v.Nodes[r.Node]; n != nil {
-		m.Heard = n.Heard
+		m.LastHeard = n.LastHeard
 	}
 	return m
 }

@@ -32,7 +32,7 @@ type MemberState struct {
 	Is      Replica       // as its node reported it last; zero if it did not
 	Lease   time.Duration // until its node surely holds no lease; 0: it holds none
 	Writes  uint8         // the percentage of writes that came through its node lately
-	Why     string        // why it does not serve with all data; empty if it does
+	Reason  string        // why it does not serve with all data; empty if it does
 }
 
 // Lag returns about how many bytes of the head's log a member lacks, or of all data if it has none yet.
@@ -60,7 +60,7 @@ const (
 
 // ChainStates returns the states of the chains whose records are in a span. If there are too many ranges to look at once, next
 // is the record at which the others begin.
-func (p *Look) ChainStates(of base.Span) (list []ChainState, next []byte) {
+func (p *Pass) ChainStates(of base.Span) (list []ChainState, next []byte) {
 	looked := 0
 	for d := range p.Catalogue.Ranges.In(of) {
 		if looked == surveyed || len(list) == chainsAtOnce {
@@ -77,7 +77,7 @@ func (p *Look) ChainStates(of base.Span) (list []ChainState, next []byte) {
 const chainsAtOnce = 1 << 10
 
 // ChainState returns the state of a range that is a chain.
-func (p *Look) ChainState(id base.RangeID) (s ChainState, err error) {
+func (p *Pass) ChainState(id base.RangeID) (s ChainState, err error) {
 	d, err := chainRange(p.View, id)
 	if err != nil {
 		return s, err
@@ -97,12 +97,12 @@ func chainRange(v *View, id base.RangeID) (*base.RangeDescriptor, error) {
 	return d, nil
 }
 
-func (p *Look) chainState(d *base.RangeDescriptor) ChainState {
+func (p *Pass) chainState(d *base.RangeDescriptor) ChainState {
 	c := p.chain(p.see(d, p.now))
 	s := ChainState{Range: d.Range, Keyspace: d.Keyspace, Topic: d.Topic, Epoch: c.Epoch, Term: c.Term, Wanted: c.Wanted}
 	for i, m := range slices.Concat(c.Members, c.Orphans) {
 		s.Members = append(s.Members, MemberState{
-			Node: m.Node, Replica: m.Replica, Role: m.Role, Is: m.Is, Lease: p.Leases.Left(m.ReplicaDescriptor, p.now), Writes: c.share(i), Why: c.lacks(&m),
+			Node: m.Node, Replica: m.Replica, Role: m.Role, Is: m.Is, Lease: p.Leases.Left(m.ReplicaDescriptor, p.now), Writes: c.share(i), Reason: c.lacks(&m),
 		})
 	}
 	if !p.Complete(p.now) {
@@ -110,7 +110,7 @@ func (p *Look) chainState(d *base.RangeDescriptor) ChainState {
 		return s
 	}
 	if to := p.reports.next(d); to != 0 {
-		s.State, s.Waits = ChainSwitching, c.goesOn(d.Protocol, to, 0).Why
+		s.State, s.Waits = ChainSwitching, c.goesOn(d.Protocol, to, 0).Reason
 		return s
 	}
 	s.State, s.Waits = p.judge(d.Range, c)
@@ -118,7 +118,7 @@ func (p *Look) chainState(d *base.RangeDescriptor) ChainState {
 }
 
 // judge says how a chain is, and for what it waits.
-func (p *Look) judge(id base.RangeID, c *Chain) (state, waits string) {
+func (p *Pass) judge(id base.RangeID, c *Chain) (state, waits string) {
 	if m := c.survivor(); m != nil {
 		recover := ""
 		if next := c.fullest(); next != nil {
@@ -129,8 +129,8 @@ func (p *Look) judge(id base.RangeID, c *Chain) (state, waits string) {
 		}
 		return ChainUnavailable, m.called(p.now) + " has all data, and others may lack acknowledged writes; start it again" + recover
 	}
-	if next := c.Next(); next.Why != "" {
-		return ChainRepairing, next.Why + "; the chain goes on by itself"
+	if next := c.Next(); next.Reason != "" {
+		return ChainRepairing, next.Reason + "; the chain goes on by itself"
 	}
 	for i := range c.Members {
 		switch m := &c.Members[i]; {
@@ -166,14 +166,14 @@ func (c *Chain) fullest() (most *Member) {
 
 // called names the node of a replica, with its role and since when it is silent.
 func (m *Member) called(now clock.Mono) string {
-	if m.Alive || m.Heard == 0 {
+	if m.Alive || m.LastHeard == 0 {
 		return fmt.Sprintf("node %d (%v)", m.Node, m.Role)
 	}
-	return fmt.Sprintf("node %d (%v, silent for %v)", m.Node, m.Role, now.Sub(m.Heard).Round(time.Second))
+	return fmt.Sprintf("node %d (%v, silent for %v)", m.Node, m.Role, now.Sub(m.LastHeard).Round(time.Second))
 }
 
 // returns says whether a replica may come back with its data.
-func (p *Look) returns(r base.ReplicaDescriptor) bool { return p.hosts[r.Node] != nil && !p.Lost(r) }
+func (p *Pass) returns(r base.ReplicaDescriptor) bool { return p.hosts[r.Node] != nil && !p.Lost(r) }
 
 // lacks says why a replica does not serve with all data; empty if it does.
 func (c *Chain) lacks(m *Member) string {

@@ -36,13 +36,13 @@ func TestChainStates(t *testing.T) {
 		waits       string // parts of the sentence
 	}{
 		{"all is well", "1 2 3", func(*View) {}, ChainServing, ""},
-		{"one is away", "1 2 3-", func(v *View) { v.Nodes[13].Heard -= clock.Mono(20 * time.Second) }, ChainRepairing, "node 13 (out, silent for 20s)|start it again|5m0s after"},
+		{"one is away", "1 2 3-", func(v *View) { v.Nodes[13].LastHeard -= clock.Mono(20 * time.Second) }, ChainRepairing, "node 13 (out, silent for 20s)|start it again|5m0s after"},
 		{"one may hold a lease", "1 2 3", func(v *View) {
-			v.Nodes[13].Heard -= clock.Mono(4 * time.Second)
+			v.Nodes[13].LastHeard -= clock.Mono(4 * time.Second)
 			v.Leases.Grant(13, 0, minute)
 		}, ChainRepairing, "node 13 does not answer|by itself"},
 		{"one has been silent for a moment, and holds up its neighbour", "1 2 3", func(v *View) {
-			v.Nodes[13].Heard -= clock.Mono(2 * time.Second)
+			v.Nodes[13].LastHeard -= clock.Mono(2 * time.Second)
 			r := v.replica(12, id)
 			r.WaitsFor, r.WaitedMS = 3, 1500
 			v.Report(12, false, []Replica{r}, nil)
@@ -61,7 +61,7 @@ func TestChainStates(t *testing.T) {
 			v.Report(12, false, []Replica{r}, nil)
 		}, ChainSwitching, "node 11 has not reached the end of its log"},
 		{"one is missing, and no node is free", "1 2", func(*View) {}, ChainShort, "2 replicas of 3|--join"},
-		{"the last one with all data is silent", "1 2+ 3-", func(v *View) { v.Nodes[11].Heard -= clock.Mono(50 * time.Second) },
+		{"the last one with all data is silent", "1 2+ 3-", func(v *View) { v.Nodes[11].LastHeard -= clock.Mono(50 * time.Second) },
 			ChainUnavailable, "node 11 (serving, silent for 50s) has all data|start it again|recover 10 --from 12"},
 		{"the last one with all data has lost them", "1 2+ 3-", func(v *View) {
 			node(11, 5, v)
@@ -86,10 +86,10 @@ func TestChainStates(t *testing.T) {
 		for _, r := range d.Replicas {
 			node(r.Node, 0, v)
 			is := Replica{Range: id, Replica: r.Replica, ConfigEpoch: 7, Active: r.Role != base.RoleOut, Effective: r.Role == base.RoleServing, Commit: 5000}
-			v.Report(r.Node, true, []Replica{is}, nil).Heard = minute
+			v.Report(r.Node, true, []Replica{is}, nil).LastHeard = minute
 		}
 		x.change(v)
-		list, next := v.Look(minute).ChainStates(catalogue.RangesSpan())
+		list, next := v.Pass(minute).ChainStates(catalogue.RangesSpan())
 		if len(list) != 1 || next != nil || list[0].Range != id || list[0].Wanted != 3 || len(list[0].Members) != len(d.Replicas) {
 			t.Errorf("%s: %+v, %q", x.what, list, next)
 			continue
@@ -103,8 +103,8 @@ func TestChainStates(t *testing.T) {
 			}
 		}
 		for i, m := range list[0].Members {
-			if whole := d.Replicas[i].Role == base.RoleServing && x.state != ChainLost && v.Alive(d.Replicas[i].Node, minute); whole != (m.Why == "") {
-				t.Errorf("%s: of node %d it says %q", x.what, d.Replicas[i].Node, m.Why)
+			if whole := d.Replicas[i].Role == base.RoleServing && x.state != ChainLost && v.Alive(d.Replicas[i].Node, minute); whole != (m.Reason == "") {
+				t.Errorf("%s: of node %d it says %q", x.what, d.Replicas[i].Node, m.Reason)
 			}
 		}
 	}
@@ -121,7 +121,7 @@ func TestChainStatesByPart(t *testing.T) {
 	}
 	seen := 0
 	for of := catalogue.RangesSpan(); ; {
-		list, next := v.Look(minute).ChainStates(of)
+		list, next := v.Pass(minute).ChainStates(of)
 		for _, c := range list {
 			if c.Range != base.RangeID(10+seen) {
 				t.Fatalf("range %d comes after %d others", c.Range, seen)
@@ -140,10 +140,10 @@ func TestChainStatesByPart(t *testing.T) {
 func TestChainState(t *testing.T) {
 	v := view(t, 3, 1, 2, 3)
 	v.hold(t, catalogue.NewRange(10, keys.KeyspaceSpan(7), 7, 0, []base.NodeID{1, 2, 3}))
-	if _, err := v.Look(minute).ChainState(10); fault.KindOf(err) != fault.Invalid || !strings.Contains(err.Error(), "no chain") {
+	if _, err := v.Pass(minute).ChainState(10); fault.KindOf(err) != fault.Invalid || !strings.Contains(err.Error(), "no chain") {
 		t.Errorf("of a range with raft: %v", err)
 	}
-	if _, err := v.Look(minute).ChainState(11); fault.KindOf(err) != fault.NotFound {
+	if _, err := v.Pass(minute).ChainState(11); fault.KindOf(err) != fault.NotFound {
 		t.Errorf("of no range: %v", err)
 	}
 }
@@ -199,20 +199,20 @@ func TestMoveInAChain(t *testing.T) {
 		d.Replicas[i].Role = base.RoleServing
 	}
 	v.hold(t, d)
-	if err := v.Look(minute).MayMove(catalogue.Move{Range: 10, To: 2}); err == nil || !strings.Contains(fault.As(err).Remedy, "chain reorder") {
+	if err := v.Pass(minute).MayMove(catalogue.Move{Range: 10, To: 2}); err == nil || !strings.Contains(fault.As(err).Remedy, "chain reorder") {
 		t.Errorf("a transfer of leadership: %v", err)
 	}
 	order := catalogue.Move{Range: 10, From: 1, To: 4}
-	if err := v.Look(minute).MayMove(order); err != nil {
+	if err := v.Pass(minute).MayMove(order); err != nil {
 		t.Fatal(err)
 	}
 	v.move(t, order)
 	var steps []string
 	for range 10 {
 		for _, r := range d.Replicas {
-			v.Report(r.Node, true, []Replica{{Range: 10, Replica: r.Replica, ConfigEpoch: d.ConfigEpoch, Active: true, Effective: true, Commit: 9}}, nil).Heard = minute
+			v.Report(r.Node, true, []Replica{{Range: 10, Replica: r.Replica, ConfigEpoch: d.ConfigEpoch, Active: true, Effective: true, Commit: 9}}, nil).LastHeard = minute
 		}
-		look := v.Look(minute)
+		look := v.Pass(minute)
 		if ended, why := look.Ended(); len(ended) == 1 && why[0] == "" {
 			break
 		}
@@ -251,10 +251,10 @@ func TestAReplicaOfASplitHasTime(t *testing.T) {
 			if r.Replica != 3 {
 				is = []Replica{{Range: 10, Replica: r.Replica, ConfigEpoch: 8, Active: true}}
 			}
-			v.Report(r.Node, true, is, nil).Heard = now
+			v.Report(r.Node, true, is, nil).LastHeard = now
 		}
-		for _, s := range v.Look(now).Chains() {
-			why += s.Why
+		for _, s := range v.Pass(now).Chains() {
+			why += s.Reason
 		}
 		return why
 	}
@@ -269,7 +269,7 @@ func TestAReplicaOfASplitHasTime(t *testing.T) {
 // The head goes where most writes come from, and stays there; the tail is where the fewest ranges are led.
 func TestTheHeadFollowsTheWrites(t *testing.T) {
 	v := view(t, 3, 1, 2, 3)
-	now := v.Nodes[1].Heard.Add(10 * time.Second)
+	now := v.Nodes[1].LastHeard.Add(10 * time.Second)
 	order := []base.NodeID{1, 2, 3}
 	next := func(writes base.Shares) string {
 		t.Helper()
@@ -280,20 +280,20 @@ func TestTheHeadFollowsTheWrites(t *testing.T) {
 		}
 		v.hold(t, d)
 		for i, n := range order {
-			list := []Replica{{Range: 10, Replica: base.ReplicaID(n), ConfigEpoch: 7, Active: true, Effective: true, Commit: 9, Orderer: i == 0, Term: 7}}
+			list := []Replica{{Range: 10, Replica: base.ReplicaID(n), ConfigEpoch: 7, Active: true, Effective: true, Commit: 9, IsLeader: i == 0, Term: 7}}
 			if i == 0 {
 				list[0].Writes = writes
 			}
 			for r := range base.RangeID(n - 1) { // node 3 leads two other ranges, node 2 one
-				list = append(list, Replica{Range: 100*base.RangeID(n) + r, Replica: 1, Orderer: true, Term: 7})
+				list = append(list, Replica{Range: 100*base.RangeID(n) + r, Replica: 1, IsLeader: true, Term: 7})
 			}
-			v.Report(n, true, list, nil).Heard = now
+			v.Report(n, true, list, nil).LastHeard = now
 		}
 		now = now.Add(time.Minute)
 		for _, n := range order {
-			v.Nodes[n].Heard = now
+			v.Nodes[n].LastHeard = now
 		}
-		s := v.Look(now).Chains()
+		s := v.Pass(now).Chains()
 		if len(s) == 0 || s[0].Record == nil {
 			return ""
 		}
@@ -301,7 +301,7 @@ func TestTheHeadFollowsTheWrites(t *testing.T) {
 		for _, r := range s[0].Record.Members {
 			order = append(order, r.Node)
 		}
-		return s[0].Why
+		return s[0].Reason
 	}
 	for _, x := range []struct {
 		what   string
@@ -358,7 +358,7 @@ func TestOperatorOfAChain(t *testing.T) {
 			}
 			v.Report(r.Node, true, []Replica{{Range: 10, Replica: r.Replica, ConfigEpoch: 7, Commit: commit}}, nil)
 		}
-		if got := v.Look(minute).Operators(); !slices.Equal(got, x.want) {
+		if got := v.Pass(minute).Operators(); !slices.Equal(got, x.want) {
 			t.Errorf("%s: %+v, want %+v", x.chain, got, x.want)
 		}
 	}

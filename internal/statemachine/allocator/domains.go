@@ -99,7 +99,7 @@ type place struct {
 }
 
 // lowest returns the node in a place with the fewest replicas that can take another one; nil if there is none.
-func (p *Look) lowest(x place) *host {
+func (p *Pass) lowest(x place) *host {
 	best, known := p.low[x]
 	if known {
 		return best
@@ -120,7 +120,7 @@ type group struct {
 }
 
 // apart returns how near to each other the nodes of a range must be at least.
-func (p *Look) apart(x group) int64 {
+func (p *Pass) apart(x group) int64 {
 	sum, known := p.nearest[x]
 	if !known {
 		_, sum = farthest(slices.DeleteFunc(p.Catalogue.Nodes.All(), func(d *catalogue.Node) bool {
@@ -133,7 +133,7 @@ func (p *Look) apart(x group) int64 {
 }
 
 // voters returns the nodes that vote in a range; nil if a member is not alive.
-func (p *Look) voters(d *base.RangeDescriptor) (hosts []*host) {
+func (p *Pass) voters(d *base.RangeDescriptor) (hosts []*host) {
 	for _, r := range d.Replicas {
 		h := p.hosts[r.Node]
 		if h == nil || !h.alive {
@@ -148,7 +148,7 @@ func (p *Look) voters(d *base.RangeDescriptor) (hosts []*host) {
 
 // spare returns the node that should get another replica of a range: of those that can take it, the farthest
 // from the members that stay, and of these the one with the fewest replicas. It returns nil if there is none.
-func (p *Look) spare(d *base.RangeDescriptor) (best *host) {
+func (p *Pass) spare(d *base.RangeDescriptor) (best *host) {
 	var others []*host
 	for _, r := range d.Replicas {
 		if p.leaves(d, r) == "" && p.moves[d.Range].From != r.Node {
@@ -173,7 +173,7 @@ const searchesAtOnce = 256
 
 // farther returns the move of a replica after which the nodes of a range are farthest from each other; nil if
 // they cannot be farther than they are.
-func (p *Look) farther(d *base.RangeDescriptor, hosts []*host) (from, to *host) {
+func (p *Pass) farther(d *base.RangeDescriptor, hosts []*host) (from, to *host) {
 	least := nearness(hosts)
 	if least <= p.apart(group{len(hosts), p.domains(d).In}) || p.searched == searchesAtOnce {
 		return nil, nil
@@ -201,7 +201,7 @@ func (p *Look) farther(d *base.RangeDescriptor, hosts []*host) (from, to *host) 
 
 // evener returns the move of a replica that evens out the numbers on the nodes the most, and brings the nodes
 // of the range no nearer to each other; nil if the numbers are even enough.
-func (p *Look) evener(d *base.RangeDescriptor, hosts []*host) (from, to *host) {
+func (p *Pass) evener(d *base.RangeDescriptor, hosts []*host) (from, to *host) {
 	in, most := p.domains(d).In, p.slack
 	any := p.lowest(place{in: in})
 	for _, h := range hosts {
@@ -220,7 +220,7 @@ func (p *Look) evener(d *base.RangeDescriptor, hosts []*host) (from, to *host) {
 
 // leaver returns the node whose replica makes way for one that the range has already on another node; nil if
 // that would improve nothing.
-func (p *Look) leaver(d *base.RangeDescriptor, to *host) (from *host) {
+func (p *Pass) leaver(d *base.RangeDescriptor, to *host) (from *host) {
 	hosts := p.voters(d)
 	now := nearness(hosts)
 	least := now

@@ -36,7 +36,7 @@ func zoned(t *testing.T, ranges int, zones ...int) *simulated {
 	for i := range base.RangeID(ranges) {
 		d := catalogue.NewRange(10+i, keys.PartitionSpan(7, base.Partition(i), base.Partition(i+1)), 0, 7, []base.NodeID{1})
 		s.hold(t, d)
-		s.set(1, Replica{Range: d.Range, Replica: 1, Orderer: true, Term: 1, ConfigEpoch: 1, SpanEpoch: 1})
+		s.set(1, Replica{Range: d.Range, Replica: 1, IsLeader: true, Term: 1, ConfigEpoch: 1, SpanEpoch: 1})
 	}
 	return s
 }
@@ -178,7 +178,7 @@ func TestOuterLabelsFirst(t *testing.T) {
 	for i := range base.RangeID(30) {
 		s.hold(t, catalogue.NewRange(10+i, keys.PartitionSpan(7, base.Partition(i), base.Partition(i+1)), 0, 7, []base.NodeID{1, 2, 3, 4, 5}))
 		for n := range base.NodeID(5) {
-			s.set(n+1, Replica{Range: 10 + i, Replica: base.ReplicaID(n + 1), Orderer: n == 0, Term: 1, ConfigEpoch: 1, SpanEpoch: 1})
+			s.set(n+1, Replica{Range: 10 + i, Replica: base.ReplicaID(n + 1), IsLeader: n == 0, Term: 1, ConfigEpoch: 1, SpanEpoch: 1})
 		}
 	}
 	s.rest("the start")
@@ -211,7 +211,7 @@ func TestAsFarApartAsPossible(t *testing.T) {
 		s.policy(catalogue.Topic{Replicas: replicas})
 		for i := range base.RangeID(12) {
 			s.hold(t, catalogue.NewRange(10+i, keys.PartitionSpan(7, base.Partition(i), base.Partition(i+1)), 0, 7, []base.NodeID{1}))
-			s.set(1, Replica{Range: 10 + i, Replica: 1, Orderer: true, Term: 1, ConfigEpoch: 1, SpanEpoch: 1})
+			s.set(1, Replica{Range: 10 + i, Replica: 1, IsLeader: true, Term: 1, ConfigEpoch: 1, SpanEpoch: 1})
 		}
 		s.rest("the start")
 		for range 3 {
@@ -224,7 +224,7 @@ func TestAsFarApartAsPossible(t *testing.T) {
 			s.rest("nodes that say little joined")
 			continue
 		}
-		best := s.Look(s.now).apart(group{replicas, ""})
+		best := s.Pass(s.now).apart(group{replicas, ""})
 		for id, is := range s.state() {
 			if is.near != best || is.voters != replicas {
 				t.Errorf("seed %d: %d replicas of range %d are in %q: near %d, and could be %d", seed, replicas, id, s.localities(s.Catalogue.Range(id)), is.near, best)
@@ -247,7 +247,7 @@ func TestPolicyHolds(t *testing.T) {
 			s.policy(catalogue.Topic{Replicas: 3, Domains: catalogue.Domains{In: in, LeadersIn: in}})
 			s.rest(fmt.Sprint("policy ", in))
 			for _, d := range s.Catalogue.Ranges.All() {
-				if led := s.Catalogue.Nodes.Get(catalogue.NodeKey(s.Orderer(d.Range, s.now))); !s.state()[d.Range].held || !led.Locality.In(in) || len(d.Replicas) != 3 {
+				if led := s.Catalogue.Nodes.Get(catalogue.NodeKey(s.Leader(d.Range, s.now))); !s.state()[d.Range].held || !led.Locality.In(in) || len(d.Replicas) != 3 {
 					t.Fatalf("seed %d, policy %d, %q: range %d is in %q and led in %s", seed, i, in, d.Range, s.localities(d), led.Locality)
 				}
 			}
@@ -277,7 +277,7 @@ func TestLeadersPreferDomains(t *testing.T) {
 	s.down[3], s.down[4] = true, true
 	s.rest("the zone is lost")
 	for _, d := range s.Catalogue.Ranges.All() {
-		if s.Orderer(d.Range, s.now) == 0 {
+		if s.Leader(d.Range, s.now) == 0 {
 			t.Errorf("range %d has no leader", d.Range)
 		}
 	}
@@ -299,7 +299,7 @@ func TestDomainsAreRefused(t *testing.T) {
 		"5 replicas in zone=x need 5 more living nodes there":  hosts(5, "zone=x", ""),
 		"no living node that may have a replica is in zone=b":  hosts(3, "zone=a", "zone=b"),
 		"needs 1 more living nodes in zone=a":                  s.MayDrain(catalogue.Drain{Node: 1}, s.now),
-		"node 6 is not in zone=a, where the replicas of range": s.Look(s.now).MayMove(catalogue.Move{Range: 10, From: 1, To: 6}),
+		"node 6 is not in zone=a, where the replicas of range": s.Pass(s.now).MayMove(catalogue.Move{Range: 10, From: 1, To: 6}),
 	} {
 		if fault.KindOf(err) != fault.Invalid || !strings.Contains(err.Error(), want) || fault.As(err).Remedy == "" {
 			t.Errorf("got %v, want %q", err, want)
@@ -379,7 +379,7 @@ func learners(t *testing.T, nodes int, on ...base.NodeID) *simulated {
 	}
 	s.hold(t, d)
 	for _, r := range d.Replicas {
-		s.set(r.Node, Replica{Range: 10, Replica: r.Replica, Orderer: r.Node == 1, Term: 1, ConfigEpoch: 1, SpanEpoch: 1})
+		s.set(r.Node, Replica{Range: 10, Replica: r.Replica, IsLeader: r.Node == 1, Term: 1, ConfigEpoch: 1, SpanEpoch: 1})
 	}
 	return s
 }

@@ -19,13 +19,13 @@ const (
 // Aged is a range whose orderer should raise the horizon, so that old versions can go.
 type Aged struct {
 	*base.RangeDescriptor
-	Orderer base.NodeID
-	Keeps   int64 // ms of history that stay
+	Leader base.NodeID
+	Keeps  int64 // ms of history that stay
 }
 
 // Aged returns the ranges of this look that have more history than their keyspaces keep. A horizon rises only
 // if a quarter of the history goes, so a range that is idle is left alone.
-func (p *Look) Aged(nowMS int64) (list []Aged) {
+func (p *Pass) Aged(nowMS int64) (list []Aged) {
 	for _, d := range slices.Concat(p.busy, p.calm, p.chains) {
 		k := p.Catalogue.Keyspace(d.Keyspace)
 		if k == nil || k.History == catalogue.HistoryForever || d.leader.SpanEpoch != d.SpanEpoch || d.leader.Old < max(leastFreed, d.leader.Live/3) {
@@ -35,7 +35,7 @@ func (p *Look) Aged(nowMS int64) (list []Aged) {
 		if k.History == catalogue.HistoryAuto {
 			keeps = autoKeeps(d.leader.Old, d.leader.Live, p.crowded(d.RangeDescriptor))
 		}
-		if has := nowMS - d.leader.Horizon.Millis(); has-keeps >= has/4 {
+		if has := nowMS - d.leader.GCThreshold.Millis(); has-keeps >= has/4 {
 			list = append(list, Aged{d.RangeDescriptor, d.leader.node, keeps})
 		}
 	}
@@ -45,10 +45,10 @@ func (p *Look) Aged(nowMS int64) (list []Aged) {
 // autoKeeps returns for how many ms HistoryAuto keeps old versions. If they take twice as much as they may, it is half as long.
 func autoKeeps(old, live uint64, crowded bool) int64 {
 	if crowded {
-		return int64(catalogue.LeastHistory)
+		return int64(catalogue.MinHistory)
 	}
 	may := max(freeOld, 10*live)
-	return max(int64(autoHistory*min(1, float64(may)/float64(old))), int64(catalogue.LeastHistory))
+	return max(int64(autoHistory*min(1, float64(may)/float64(old))), int64(catalogue.MinHistory))
 }
 
 // crowded says whether the disk of a node with a replica is nearly full. Once it is full, the replica takes no entries, so it would

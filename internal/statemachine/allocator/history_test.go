@@ -22,9 +22,9 @@ func aged(t *testing.T, h catalogue.History, r Replica, nowMS int64, disk Capaci
 	}
 	v.hold(t, catalogue.NewRange(7, keys.KeyspaceSpan(7), 7, 0, []base.NodeID{1, 2, 3}))
 	v.Nodes[3].Capacity = disk
-	r.Range, r.Orderer, r.Term, r.SpanEpoch = 7, true, 1, 1
+	r.Range, r.IsLeader, r.Term, r.SpanEpoch = 7, true, 1, 1
 	v.set(1, r)
-	list := v.Look(minute).Aged(nowMS)
+	list := v.Pass(minute).Aged(nowMS)
 	if len(list) == 0 {
 		return 0
 	}
@@ -43,12 +43,12 @@ func TestAged(t *testing.T) {
 	}{
 		"forever":                    {catalogue.HistoryForever, Replica{Old: 1 << 40}, tight, 0},
 		"a day":                      {catalogue.HistoryAuto, Replica{Old: 64 * mib}, roomy, 24 * hourMS},
-		"a day of much data":         {catalogue.HistoryAuto, Replica{Old: 1000 * mib, Live: 100 * mib, Horizon: at(40)}, roomy, 24 * hourMS},
-		"half a day":                 {catalogue.HistoryAuto, Replica{Old: 128 * mib, Horizon: at(24)}, roomy, 12 * hourMS},
-		"10 minutes":                 {catalogue.HistoryAuto, Replica{Old: 1 << 40, Horizon: at(1)}, roomy, hourMS / 6},
-		"a disk that is nearly full": {catalogue.HistoryAuto, Replica{Old: 2 * mib, Horizon: at(1)}, tight, hourMS / 6},
-		"a promise on such a disk":   {30 * hourMS, Replica{Old: 1 << 40, Horizon: at(41)}, tight, 30 * hourMS},
-		"little would go yet":        {30 * hourMS, Replica{Old: 1 << 40, Horizon: at(39)}, roomy, 0},
+		"a day of much data":         {catalogue.HistoryAuto, Replica{Old: 1000 * mib, Live: 100 * mib, GCThreshold: at(40)}, roomy, 24 * hourMS},
+		"half a day":                 {catalogue.HistoryAuto, Replica{Old: 128 * mib, GCThreshold: at(24)}, roomy, 12 * hourMS},
+		"10 minutes":                 {catalogue.HistoryAuto, Replica{Old: 1 << 40, GCThreshold: at(1)}, roomy, hourMS / 6},
+		"a disk that is nearly full": {catalogue.HistoryAuto, Replica{Old: 2 * mib, GCThreshold: at(1)}, tight, hourMS / 6},
+		"a promise on such a disk":   {30 * hourMS, Replica{Old: 1 << 40, GCThreshold: at(41)}, tight, 30 * hourMS},
+		"little would go yet":        {30 * hourMS, Replica{Old: 1 << 40, GCThreshold: at(39)}, roomy, 0},
 		"few old bytes":              {catalogue.HistoryAuto, Replica{Old: mib - 1}, roomy, 0},
 		"few of many bytes":          {catalogue.HistoryAuto, Replica{Old: 10 * mib, Live: 31 * mib}, roomy, 0},
 	} {
@@ -61,13 +61,13 @@ func TestAged(t *testing.T) {
 // Whatever the state of a range and its disks, a duration is a promise, and auto keeps 10 minutes.
 func TestHistoryIsKept(t *testing.T) {
 	property.Check(t, func(r *rapid.T) {
-		h := catalogue.History(rapid.Int64Range(int64(catalogue.LeastHistory), 100*24*hourMS).Draw(r, "history"))
+		h := catalogue.History(rapid.Int64Range(int64(catalogue.MinHistory), 100*24*hourMS).Draw(r, "history"))
 		least := int64(h)
 		if rapid.Bool().Draw(r, "auto") {
-			h, least = catalogue.HistoryAuto, int64(catalogue.LeastHistory)
+			h, least = catalogue.HistoryAuto, int64(catalogue.MinHistory)
 		}
 		is := Replica{Old: rapid.Uint64Range(0, 1<<50).Draw(r, "old"), Live: rapid.Uint64Range(0, 1<<50).Draw(r, "live"),
-			Horizon: base.TimestampAt(rapid.Int64Range(0, 10_000*hourMS).Draw(r, "horizon"))}
+			GCThreshold: base.TimestampAt(rapid.Int64Range(0, 10_000*hourMS).Draw(r, "horizon"))}
 		disk := Capacity{DiskTotal: 1 << 40, DiskFree: rapid.Uint64Range(0, 1<<40).Draw(r, "free")}
 		if got := aged(t, h, is, 10_000*hourMS, disk); got != 0 && got < least {
 			r.Errorf("it keeps %d ms, not %d", got, least)

@@ -31,7 +31,7 @@ const (
 // drained, or whose disk has no space to spare, the system range's too. Else it goes where a user wants
 // it, or where the range's policy prefers it, or from a node that leads many ranges to one that leads fewer.
 // The oracle's node gets the first: a put there need not travel for its timestamp.
-func (p *Look) Leaders() map[base.NodeID][]Transfer {
+func (p *Pass) Leaders() map[base.NodeID][]Transfer {
 	transfers := make(map[base.NodeID][]Transfer)
 	early := p.now.Sub(p.Since) < transfersAfter
 	for _, d := range slices.Concat(p.busy, p.calm) {
@@ -54,7 +54,7 @@ func (p *Look) Leaders() map[base.NodeID][]Transfer {
 
 // successor returns the replica that should lead a range instead of the one on from, and its node; nil
 // if none should.
-func (p *Look) successor(d *base.RangeDescriptor, leader Replica, from *host) (next base.ReplicaDescriptor, to *host) {
+func (p *Pass) successor(d *base.RangeDescriptor, leader Replica, from *host) (next base.ReplicaDescriptor, to *host) {
 	wanted := p.wantedLeader(d.Range)
 	ordered := wanted != 0
 	prefers := p.domains(d).LeadersIn
@@ -82,7 +82,7 @@ func (p *Look) successor(d *base.RangeDescriptor, leader Replica, from *host) (n
 }
 
 // wantedLeader returns the node that should lead a range because a user wants it; 0 if there is none.
-func (p *Look) wantedLeader(id base.RangeID) base.NodeID {
+func (p *Pass) wantedLeader(id base.RangeID) base.NodeID {
 	if m := p.moves[id]; m.From == 0 && m.Position == 0 {
 		return m.To
 	}

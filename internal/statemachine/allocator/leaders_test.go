@@ -26,7 +26,7 @@ func TestLeaders(t *testing.T) {
 		want   string // transfers by node 1, which leads the system range, 10, 11 and 12
 	}{
 		{"to those that lead less", func(*View) {}, "[{10 2} {11 3}]"},
-		{"to the only one that is ready", func(v *View) { v.Report(2, true, nil, nil).Heard = minute }, "[{10 3}]"},
+		{"to the only one that is ready", func(v *View) { v.Report(2, true, nil, nil).LastHeard = minute }, "[{10 3}]"},
 		{"to nobody who is far behind", func(v *View) {
 			for _, r := range v.held(1) {
 				r.Last = 5000
@@ -54,7 +54,7 @@ func TestLeaders(t *testing.T) {
 		}
 		v.report(t, 1, 2, 3)
 		x.change(v)
-		if got := fmt.Sprint(v.Look(minute).Leaders()[1]); got != x.want {
+		if got := fmt.Sprint(v.Pass(minute).Leaders()[1]); got != x.want {
 			t.Errorf("%s: %s, want %s", x.what, got, x.want)
 		}
 	}
@@ -81,7 +81,7 @@ func TestTheOraclesNodeLeadsFirst(t *testing.T) {
 			v.hold(t, catalogue.NewRange(base.RangeID(10+i), keys.PartitionSpan(7, base.Partition(i), base.Partition(i+1)), 0, 7, nodes))
 		}
 		v.report(t, 1, 2, 3)
-		if got := fmt.Sprint(v.Look(minute).Leaders()); got != x.want {
+		if got := fmt.Sprint(v.Pass(minute).Leaders()); got != x.want {
 			t.Errorf("led by %v: %s, want %s", x.leaders, got, x.want)
 		}
 	}

@@ -35,7 +35,7 @@ func TestLostReplicasAreReplaced(t *testing.T) {
 		alive := []base.NodeID{1, 2, 3, 4}[:nodes]
 		v.report(t, alive...)
 		v.Report(3, false, nil, []base.RangeID{10})
-		first := v.Look(minute).Members()
+		first := v.Pass(minute).Members()
 		if len(first) != 1 || first[0].Members[2].Role != base.RoleOutgoing || len(first[0].Members) != 3 {
 			t.Fatalf("first %+v", first)
 		}

@@ -14,7 +14,7 @@ type Change struct {
 	Range base.RangeID
 	To    base.NodeID // the orderer's node
 	replication.Change
-	Why string
+	Reason string
 }
 
 // Members returns the next step of each range that has too few replicas or too many, or some that
@@ -22,7 +22,7 @@ type Change struct {
 // moves them. A step depends only on the range's state, so a new placement goes on where an earlier one
 // stopped: new replicas come as learners, and once they have caught up, they take their places in one
 // joint change. The range never has fewer voters meanwhile.
-func (p *Look) Members() []Change {
+func (p *Pass) Members() []Change {
 	if !p.Complete(p.now) {
 		return nil
 	}
@@ -43,7 +43,7 @@ func (p *Look) Members() []Change {
 }
 
 // next returns the members that should follow those of a range, and why; nil if nothing is to do now.
-func (p *Look) next(d *base.RangeDescriptor, leader Replica) ([]base.ReplicaDescriptor, string) {
+func (p *Pass) next(d *base.RangeDescriptor, leader Replica) ([]base.ReplicaDescriptor, string) {
 	if to, why := p.withoutLost(d); to != nil {
 		return to, why
 	}
@@ -111,7 +111,7 @@ func (p *Look) next(d *base.RangeDescriptor, leader Replica) ([]base.ReplicaDesc
 
 // movesTo returns the node to which a user moves a replica of a range, if the node has none yet. It is nil while that node gets
 // enough others.
-func (p *Look) movesTo(d *base.RangeDescriptor) (h *host, moves bool) {
+func (p *Pass) movesTo(d *base.RangeDescriptor) (h *host, moves bool) {
 	move := p.moves[d.Range]
 	if _, there := d.ReplicaOn(move.To); move.From == 0 || there {
 		return nil, false
@@ -141,7 +141,7 @@ func joint(d *base.RangeDescriptor, come, leave []base.ReplicaDescriptor) []base
 
 // surplus chooses the replica that a range can best do without: one that is near to the others, on the node
 // that has the most, and not the leader.
-func (p *Look) surplus(list []base.ReplicaDescriptor, leader Replica) (worst int) {
+func (p *Pass) surplus(list []base.ReplicaDescriptor, leader Replica) (worst int) {
 	hosts := make([]*host, len(list))
 	for i, r := range list {
 		hosts[i] = p.hosts[r.Node]
@@ -157,7 +157,7 @@ func (p *Look) surplus(list []base.ReplicaDescriptor, leader Replica) (worst int
 }
 
 // caughtUp says whether replicas of a range live and are close behind their leader.
-func (p *Look) caughtUp(leader Replica, replicas ...base.ReplicaDescriptor) bool {
+func (p *Pass) caughtUp(leader Replica, replicas ...base.ReplicaDescriptor) bool {
 	return !slices.ContainsFunc(replicas, func(r base.ReplicaDescriptor) bool {
 		h, is := p.hosts[r.Node], p.replica(r.Node, leader.Range)
 		return h == nil || !h.alive || is.Replica != r.Replica || !caughtUp(is, leader)

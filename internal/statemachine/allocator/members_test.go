@@ -21,7 +21,7 @@ func (v *View) report(t *testing.T, alive ...base.NodeID) {
 	}
 	for _, id := range alive {
 		n := v.Report(id, true, nil, nil)
-		n.Heard, n.Capacity = minute, Capacity{DiskTotal: 1 << 40, DiskFree: 1 << 39}
+		n.LastHeard, n.Capacity = minute, Capacity{DiskTotal: 1 << 40, DiskFree: 1 << 39}
 	}
 	for _, d := range v.Catalogue.Ranges.All() {
 		led := false
@@ -29,7 +29,7 @@ func (v *View) report(t *testing.T, alive ...base.NodeID) {
 			if n := v.Nodes[r.Node]; n != nil {
 				leads := !led && r.Role == base.RoleVoter
 				led = led || leads
-				v.set(r.Node, Replica{Range: d.Range, Replica: r.Replica, Orderer: leads, Term: 7, Last: 100, ConfigEpoch: d.ConfigEpoch, SpanEpoch: 1})
+				v.set(r.Node, Replica{Range: d.Range, Replica: r.Replica, IsLeader: leads, Term: 7, Last: 100, ConfigEpoch: d.ConfigEpoch, SpanEpoch: 1})
 			}
 		}
 	}
@@ -42,7 +42,7 @@ func (v *View) set(id base.NodeID, r Replica) { v.Report(id, false, []Replica{r}
 func (v *View) settle(t *testing.T, alive ...base.NodeID) (steps int) {
 	t.Helper()
 	for v.report(t, alive...); ; v.report(t, alive...) {
-		changes := v.Look(minute).Members()
+		changes := v.Pass(minute).Members()
 		if len(changes) == 0 {
 			return steps
 		}
@@ -54,7 +54,7 @@ func (v *View) settle(t *testing.T, alive ...base.NodeID) (steps int) {
 			c := replication.Configuration{Epoch: d.ConfigEpoch, Members: d.Replicas}
 			next, ok := c.After(&x.Change)
 			if !ok {
-				t.Fatalf("%v cannot follow %v (%s)", x.Members, d.Replicas, x.Why)
+				t.Fatalf("%v cannot follow %v (%s)", x.Members, d.Replicas, x.Reason)
 			}
 			if next.Joint() {
 				next = replication.Configuration{Epoch: next.Epoch + 1, Members: next.Settled()}

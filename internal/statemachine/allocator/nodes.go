@@ -94,7 +94,7 @@ func (v *View) gone(id base.NodeID, now clock.Mono) bool {
 	}
 	heard := v.Since
 	if n := v.Nodes[id]; n != nil {
-		heard = n.Heard
+		heard = n.LastHeard
 	}
 	return now.Sub(heard) > v.DownAfter
 }
@@ -115,7 +115,7 @@ func (v *View) MayDrain(drain catalogue.Drain, now clock.Mono) error {
 		}
 	}
 	missing, where, in := 0, base.RangeID(0), ""
-	p := v.Look(now)
+	p := v.Pass(now)
 	for _, d := range v.Catalogue.Ranges.All() {
 		if r, member := d.ReplicaOn(drain.Node); !member || r.Role == base.RoleLearner {
 			continue

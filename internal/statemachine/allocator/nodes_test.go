@@ -38,8 +38,8 @@ func TestStates(t *testing.T) {
 	v.order(t, catalogue.Drain{Node: 2})
 	v.order(t, catalogue.Drain{Node: 3, OnlyLeaders: true})
 	delete(v.Nodes, 4)
-	v.Nodes[5].Heard = minute - clock.Mono(2*v.DeadAfter)
-	v.Nodes[6].Heard = minute - clock.Mono(11*v.DeadAfter)
+	v.Nodes[5].LastHeard = minute - clock.Mono(2*v.DeadAfter)
+	v.Nodes[6].LastHeard = minute - clock.Mono(11*v.DeadAfter)
 	status := v.Status(minute)
 	for id, want := range map[base.NodeID]State{1: Up, 2: Draining, 3: Drained, 4: Joining, 5: Suspect, 6: Down} {
 		if got := status[id].State; got != want {
@@ -71,7 +71,7 @@ func TestRefusals(t *testing.T) {
 		{"to remove a node that a majority needs", held(t, 4, 1, 2, 3), catalogue.Drain{}, []base.NodeID{1, 3}, "only 1 of its 3 replicas are on other living nodes"},
 	} {
 		for _, id := range x.dead {
-			x.v.Nodes[id].Heard = 0
+			x.v.Nodes[id].LastHeard = 0
 		}
 		err := x.v.MayRemove(1, minute)
 		if x.drain.Node != 0 {

@@ -43,7 +43,7 @@ func (o *Operator) Steps() []string {
 }
 
 // Operators returns all operators that are known.
-func (p *Look) Operators() (list []Operator) {
+func (p *Pass) Operators() (list []Operator) {
 	for _, d := range p.busy {
 		list = append(list, p.raftOperator(d.RangeDescriptor, d.leader.Replica))
 	}
@@ -56,7 +56,7 @@ func (p *Look) Operators() (list []Operator) {
 }
 
 // chainOperator returns the operator of a chain that gets a replica. Its step is 0 if the chain gets none.
-func (p *Look) chainOperator(d *base.RangeDescriptor) Operator {
+func (p *Pass) chainOperator(d *base.RangeDescriptor) Operator {
 	o := Operator{Range: d.Range, Kind: KindAdd, Ordered: d.Target > 0, Runs: true}
 	serve, has, all := 0, uint64(0), uint64(0)
 	for _, r := range d.Replicas {
@@ -92,7 +92,7 @@ func ordered(move catalogue.Move) string {
 	return fmt.Sprintf("a user moves it from node %d to node %d", move.From, move.To)
 }
 
-func (p *Look) raftOperator(d *base.RangeDescriptor, leader Replica) Operator {
+func (p *Pass) raftOperator(d *base.RangeDescriptor, leader Replica) Operator {
 	o := Operator{Range: d.Range, Kind: KindAdd, Step: 1}
 	voters, wanted, left := 0, p.wanted(d), ""
 	for _, r := range d.Replicas {
@@ -134,7 +134,7 @@ func (p *Look) raftOperator(d *base.RangeDescriptor, leader Replica) Operator {
 }
 
 // MayMove says why a move cannot be done; nil if it can.
-func (p *Look) MayMove(m catalogue.Move) error {
+func (p *Pass) MayMove(m catalogue.Move) error {
 	d, to := p.Catalogue.Range(m.Range), p.hosts[m.To]
 	if d == nil {
 		return fault.New(fault.NotFound, "there is no range %d", m.Range).WithRemedy("see almanac cluster ranges")

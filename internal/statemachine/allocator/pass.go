@@ -10,9 +10,9 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 )
 
-// Look is one look at the nodes, and at the ranges that are due. What it plans counts as done in what it
+// Pass is one look at the nodes, and at the ranges that are due. What it plans counts as done in what it
 // plans afterwards. It ends with the turn that made it.
-type Look struct {
+type Pass struct {
 	*View
 	now    clock.Mono
 	busy   []seen // ranges that need other members, or another leader because a user wants it
@@ -54,9 +54,9 @@ type host struct {
 	leaders  int // without that of the system range
 }
 
-// Look looks at all nodes, at the ranges that have something to do, and at some of the others in turn.
-func (v *View) Look(now clock.Mono) *Look {
-	p := &Look{View: v, now: now, hosts: make(map[base.NodeID]*host), moves: make(map[base.RangeID]catalogue.Move)}
+// Pass looks at all nodes, at the ranges that have something to do, and at some of the others in turn.
+func (v *View) Pass(now clock.Mono) *Pass {
+	p := &Pass{View: v, now: now, hosts: make(map[base.NodeID]*host), moves: make(map[base.RangeID]catalogue.Move)}
 	p.low, p.nearest = make(map[place]*host), make(map[group]int64)
 	for _, m := range v.Catalogue.Moves.All() {
 		p.moves[m.Range] = *m
@@ -75,7 +75,7 @@ func (v *View) Look(now clock.Mono) *Look {
 	}
 	v.last = p.hosts
 	p.slack, p.slackLeaders = slack(total, p.stay), slack(v.Catalogue.Ranges.Len(), p.stay)
-	if p.oracle = p.hosts[v.Orderer(base.SystemRange, now)]; p.oracle != nil && p.oracle.leaders > 0 {
+	if p.oracle = p.hosts[v.Leader(base.SystemRange, now)]; p.oracle != nil && p.oracle.leaders > 0 {
 		p.oracle.leaders--
 	}
 	p.countTransfers()
@@ -128,12 +128,12 @@ func (v *View) host(n *catalogue.Node, now clock.Mono) *host {
 	return h
 }
 
-// NextSilence returns when the next node counts as dead, if none reports any more. That is also when the leases end that the nodes
+// NextTimeout returns when the next node counts as dead, if none reports any more. That is also when the leases end that the nodes
 // had got with their last reports, or from an earlier placement.
-func (p *Look) NextSilence() clock.Mono {
+func (p *Pass) NextTimeout() clock.Mono {
 	next := p.now.Add(p.DeadAfter) + 1
 	for _, n := range p.Nodes {
-		if at := n.Heard.Add(p.DeadAfter) + 1; at > p.now {
+		if at := n.LastHeard.Add(p.DeadAfter) + 1; at > p.now {
 			next = min(next, at)
 		}
 	}
@@ -144,14 +144,14 @@ func (p *Look) NextSilence() clock.Mono {
 }
 
 // countTransfers counts the leaders that are about to change as if they had.
-func (p *Look) countTransfers() {
+func (p *Pass) countTransfers() {
 	for id, m := range p.Moved {
 		d := p.Catalogue.Range(id)
 		if d == nil || p.now.Sub(m.At) >= transferAgain {
 			delete(p.Moved, id)
 			continue
 		}
-		from, to := p.hosts[p.Orderer(id, p.now)], p.hosts[d.NodeOf(m.To)]
+		from, to := p.hosts[p.Leader(id, p.now)], p.hosts[d.NodeOf(m.To)]
 		if to != nil && from != nil {
 			p.hand(id, from, to)
 		}
@@ -159,7 +159,7 @@ func (p *Look) countTransfers() {
 }
 
 // hand counts the leadership of a range at its next node.
-func (p *Look) hand(id base.RangeID, from, to *host) {
+func (p *Pass) hand(id base.RangeID, from, to *host) {
 	if id == base.SystemRange {
 		p.oracle = to
 		return
@@ -169,7 +169,7 @@ func (p *Look) hand(id base.RangeID, from, to *host) {
 }
 
 // leaves says why a replica should leave its range; empty if it should not.
-func (p *Look) leaves(d *base.RangeDescriptor, r base.ReplicaDescriptor) string {
+func (p *Pass) leaves(d *base.RangeDescriptor, r base.ReplicaDescriptor) string {
 	switch h := p.hosts[r.Node]; {
 	case h == nil:
 		return fmt.Sprintf("node %d was removed", r.Node)
@@ -184,7 +184,7 @@ func (p *Look) leaves(d *base.RangeDescriptor, r base.ReplicaDescriptor) string 
 
 // wanted returns how many voters a range should have (R6). The default rises with the number of nodes
 // and does not fall with it.
-func (p *Look) wanted(d *base.RangeDescriptor) int {
+func (p *Pass) wanted(d *base.RangeDescriptor) int {
 	switch t, k := p.Catalogue.Topic(d.Topic), p.Catalogue.Keyspace(d.Keyspace); {
 	case d.Target > 0:
 		return int(d.Target)
@@ -202,13 +202,13 @@ func (p *Look) wanted(d *base.RangeDescriptor) int {
 
 // takes says whether the policy of a range allows a replica on a node, and the node has none, nor one that has
 // left the range.
-func (p *Look) takes(h *host, d *base.RangeDescriptor) bool {
+func (p *Pass) takes(h *host, d *base.RangeDescriptor) bool {
 	_, member := d.ReplicaOn(h.id)
 	return !member && !p.Nodes[h.id].holds[d.Range] && h.at.In(p.domains(d).In)
 }
 
 // arrive counts a new replica on a node.
-func (p *Look) arrive(h *host) {
+func (p *Pass) arrive(h *host) {
 	h.replicas++
 	if h.arriving++; h.arriving >= p.Arrivals {
 		p.spares = slices.DeleteFunc(p.spares, func(o *host) bool { return o == h })

@@ -24,8 +24,8 @@ type Ending struct {
 	replication.Seal
 }
 
-// Passage is the change of a range to another protocol.
-type Passage struct {
+// ProtocolChange is the change of a range to another protocol.
+type ProtocolChange struct {
 	Since clock.Mono
 	Epoch uint64 // of the range's record before
 }
@@ -50,7 +50,7 @@ func (r reports) next(d *base.RangeDescriptor) base.Protocol {
 }
 
 // Endings returns the ranges whose logs should end now.
-func (p *Look) Endings() (list []Ending) {
+func (p *Pass) Endings() (list []Ending) {
 	if !p.Complete(p.now) {
 		return nil
 	}
@@ -65,14 +65,14 @@ func (p *Look) Endings() (list []Ending) {
 		if _, passes := p.Passing[d.Range]; to == d.Protocol || passes || len(p.Passing) >= passingAtOnce || p.unready(d) != "" {
 			continue
 		}
-		p.Passing[d.Range] = Passage{p.now, d.ConfigEpoch}
+		p.Passing[d.Range] = ProtocolChange{p.now, d.ConfigEpoch}
 		list = append(list, Ending{d.Range, s.leader.node, replication.Seal{To: to, SpanEpoch: d.SpanEpoch, ConfigEpoch: d.ConfigEpoch}})
 	}
 	return list
 }
 
 // unready says why a range cannot change its protocol now; empty if it can. All replicas must be whole, so that none is left behind.
-func (p *Look) unready(d *base.RangeDescriptor) string {
+func (p *Pass) unready(d *base.RangeDescriptor) string {
 	leader := p.see(d, p.now).leader
 	if leader.node == 0 || leader.SpanEpoch != d.SpanEpoch || leader.ConfigEpoch != d.ConfigEpoch {
 		return "nobody orders its commands, as far as placement knows"
@@ -90,7 +90,7 @@ func (p *Look) unready(d *base.RangeDescriptor) string {
 }
 
 // away says which replica of a range would be left behind if the range changed its protocol now; empty if none would.
-func (p *Look) away(d *base.RangeDescriptor) string {
+func (p *Pass) away(d *base.RangeDescriptor) string {
 	for _, r := range d.Replicas {
 		switch reason := p.leaves(d, r); {
 		case r.Role == base.RoleOrphan:
@@ -106,9 +106,9 @@ func (p *Look) away(d *base.RangeDescriptor) string {
 	return ""
 }
 
-// MayPass says why the ranges whose records are in a span should not change their protocol now; nil if they can. A change that is under way
+// MayChangeProtocol says why the ranges whose records are in a span should not change their protocol now; nil if they can. A change that is under way
 // can always be turned round.
-func (p *Look) MayPass(records base.Span, from base.Protocol) (err error) {
+func (p *Pass) MayChangeProtocol(records base.Span, from base.Protocol) (err error) {
 	for d := range p.Catalogue.Ranges.In(records) {
 		if d.Protocol != from || p.reports.next(d) != 0 {
 			return nil
@@ -121,8 +121,8 @@ func (p *Look) MayPass(records base.Span, from base.Protocol) (err error) {
 	return err
 }
 
-// Passages returns the next steps of the ranges whose logs have ended.
-func (p *Look) Passages() (steps []ChainStep) {
+// ProtocolChanges returns the next steps of the ranges whose logs have ended.
+func (p *Pass) ProtocolChanges() (steps []ChainStep) {
 	if !p.Complete(p.now) {
 		return nil
 	}
@@ -131,7 +131,7 @@ func (p *Look) Passages() (steps []ChainStep) {
 			continue
 		}
 		if _, known := p.Passing[s.Range]; !known { // an earlier placement ended its log
-			p.Passing[s.Range] = Passage{p.now, s.ConfigEpoch}
+			p.Passing[s.Range] = ProtocolChange{p.now, s.ConfigEpoch}
 		}
 		c := p.chain(s)
 		steps = append(steps, ChainStep{Range: s.Range, Chain: c, Target: s.Target, Decision: c.goesOn(s.Protocol, p.reports.next(s.RangeDescriptor), p.now.Sub(p.Passing[s.Range].Since))})
@@ -144,7 +144,7 @@ func (p *Look) Passages() (steps []ChainStep) {
 func (c *Chain) goesOn(from, to base.Protocol, waited time.Duration) (d Decision) {
 	patient := waited < endsWithin || waited < mostEndWithin && c.reached(to) <= len(c.Members)/2
 	if len(c.Orphans) > 0 { // no other protocol keeps them
-		return Decision{Waits: c.Orphans[0].Node, Why: fmt.Sprintf("node %d keeps an orphan of it; discard that, and the range goes on", c.Orphans[0].Node)}
+		return Decision{Waits: c.Orphans[0].Node, Reason: fmt.Sprintf("node %d keeps an orphan of it; discard that, and the range goes on", c.Orphans[0].Node)}
 	}
 	next := &replication.Configuration{Epoch: c.Epoch}
 	var first base.ReplicaID // the last orderer
@@ -156,15 +156,15 @@ func (c *Chain) goesOn(from, to base.Protocol, waited time.Duration) (d Decision
 			switch {
 			case m.reports() && patient:
 				if from == base.ProtocolChain {
-					if d := mends.first(c); d.Why != "" {
+					if d := mends.first(c); d.Reason != "" {
 						return d // only a whole chain tells this replica that the end is committed
 					}
 				}
-				return Decision{Waits: m.Node, Why: fmt.Sprintf("node %d has not reached the end of its log yet", m.Node)}
+				return Decision{Waits: m.Node, Reason: fmt.Sprintf("node %d has not reached the end of its log yet", m.Node)}
 			case from == base.ProtocolChain && m.Role.Writes() && !m.fenced(c.Epoch) && !m.Lapsed && m.reports():
-				return Decision{Fence: m.ReplicaDescriptor, Waits: m.Node, Why: fmt.Sprintf("node %d has not reached the end of its log in time", m.Node)}
+				return Decision{Fence: m.ReplicaDescriptor, Waits: m.Node, Reason: fmt.Sprintf("node %d has not reached the end of its log in time", m.Node)}
 			case from == base.ProtocolChain && m.Role.Writes() && !m.fenced(c.Epoch) && !m.Lapsed:
-				return Decision{Waits: m.Node, Why: fmt.Sprintf("node %d has not reached the end of its log, and may still serve reads for some seconds", m.Node)}
+				return Decision{Waits: m.Node, Reason: fmt.Sprintf("node %d has not reached the end of its log, and may still serve reads for some seconds", m.Node)}
 			case from == base.ProtocolChain && m.Role.Writes():
 				d.Lapsed = append(d.Lapsed, m.ReplicaDescriptor)
 			}
@@ -178,9 +178,9 @@ func (c *Chain) goesOn(from, to base.Protocol, waited time.Duration) (d Decision
 		}
 	}
 	if len(there) == 0 && len(away) > 0 {
-		return Decision{Waits: away[0].Node, Why: fmt.Sprintf("node %d has all its data and does not answer", away[0].Node)}
+		return Decision{Waits: away[0].Node, Reason: fmt.Sprintf("node %d has all its data and does not answer", away[0].Node)}
 	} else if len(there) == 0 {
-		return Decision{Why: "no replica is left that has all its data"}
+		return Decision{Reason: "no replica is left that has all its data"}
 	}
 	next.Epoch++
 	if i := slices.IndexFunc(there, func(r base.ReplicaDescriptor) bool { return r.Replica == first }); i > 0 {
@@ -190,7 +190,7 @@ func (c *Chain) goesOn(from, to base.Protocol, waited time.Duration) (d Decision
 	if to == base.ProtocolChain {
 		next.Term = next.Epoch
 	}
-	d.Record, d.Protocol, d.Cause, d.Why = next, to, observe.Protocol, fmt.Sprintf("it goes on by %v", to)
+	d.Record, d.Protocol, d.Cause, d.Reason = next, to, observe.Protocol, fmt.Sprintf("it goes on by %v", to)
 	return d
 }
 

@@ -78,7 +78,7 @@ func TestRangesChangeOneAfterTheOther(t *testing.T) {
 		t.Fatal(err)
 	}
 	report := func(id base.RangeID, node base.NodeID, next base.Protocol) {
-		r := Replica{Range: id, Replica: base.ReplicaID(node), Leader: 1, Orderer: node == 1 && next == 0, Term: 6, ConfigEpoch: 1, SpanEpoch: 1, Next: next}
+		r := Replica{Range: id, Replica: base.ReplicaID(node), Leader: 1, IsLeader: node == 1 && next == 0, Term: 6, ConfigEpoch: 1, SpanEpoch: 1, Next: next}
 		v.Report(node, false, []Replica{r}, nil)
 	}
 	ranges := []base.RangeID{21, 22, 23}
@@ -95,9 +95,9 @@ func TestRangesChangeOneAfterTheOther(t *testing.T) {
 	}
 	endings := func(now clock.Mono) (ids []base.RangeID) {
 		for id := range v.Nodes {
-			v.Nodes[id].Heard = now
+			v.Nodes[id].LastHeard = now
 		}
-		for _, e := range v.Look(now).Endings() {
+		for _, e := range v.Pass(now).Endings() {
 			if e.To != 1 || e.Seal.To != base.ProtocolChain || e.ConfigEpoch != 1 {
 				t.Errorf("%+v", e)
 			}
@@ -110,7 +110,7 @@ func TestRangesChangeOneAfterTheOther(t *testing.T) {
 		t.Errorf("ranges change while a node stops: %v", got)
 	}
 	records := catalogue.RangesOf(keys.KeyspaceSpan(7))
-	if err := v.Look(minute).MayPass(records, base.ProtocolRaft); fault.KindOf(err) != fault.Unavailable || !strings.Contains(err.Error(), "node 3 stops") {
+	if err := v.Pass(minute).MayChangeProtocol(records, base.ProtocolRaft); fault.KindOf(err) != fault.Unavailable || !strings.Contains(err.Error(), "node 3 stops") {
 		t.Errorf("a change is accepted while a node stops: %v", err)
 	}
 	v.Nodes[3].Stopping = false
@@ -121,17 +121,17 @@ func TestRangesChangeOneAfterTheOther(t *testing.T) {
 		t.Errorf("%v change before the others have", got)
 	}
 	report(21, 2, base.ProtocolChain)
-	if steps := v.Look(minute.Add(time.Second)).Passages(); len(steps) != 1 || steps[0].Waits != 1 {
+	if steps := v.Pass(minute.Add(time.Second)).ProtocolChanges(); len(steps) != 1 || steps[0].Waits != 1 {
 		t.Errorf("before its orderer has reached the end of the log: %+v", steps)
 	}
 	report(21, 1, base.ProtocolChain)
 	report(21, 3, base.ProtocolChain)
-	look := v.Look(minute.Add(time.Second))
-	steps := look.Passages()
+	look := v.Pass(minute.Add(time.Second))
+	steps := look.ProtocolChanges()
 	if len(steps) != 1 || steps[0].Range != 21 || steps[0].Protocol != base.ProtocolChain || len(look.Members())+len(look.Chains()) != 0 {
 		t.Fatalf("a range whose log has ended: %+v", steps)
 	}
-	if err := look.MayPass(records, base.ProtocolRaft); err != nil {
+	if err := look.MayChangeProtocol(records, base.ProtocolRaft); err != nil {
 		t.Errorf("a change cannot be turned round: %v", err)
 	}
 }

@@ -40,7 +40,7 @@ func (v *View) Review(from base.NodeID, now clock.Mono) (r Review) {
 			r.Remove = append(r.Remove, held)
 		// Of a range that was split off from one of a deleted topic, there may be too few replicas to elect
 		// an orderer: the others were destroyed before they applied the split.
-		case holds && d == nil, held.Orderer && (held.SpanEpoch > d.SpanEpoch || held.ConfigEpoch > d.ConfigEpoch):
+		case holds && d == nil, held.IsLeader && (held.SpanEpoch > d.SpanEpoch || held.ConfigEpoch > d.ConfigEpoch):
 			r.Describe = append(r.Describe, id)
 		// Once its members have changed, a range has a leader, from which a new replica gets its state.
 		case !holds && own.Replica != 0 && d.ConfigEpoch == 1 && !v.Lost(own):

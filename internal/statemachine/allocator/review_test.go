@@ -40,7 +40,7 @@ func TestLeasesCoverWhatTheRecordsName(t *testing.T) {
 			}
 		}
 		v.hold(t, d)
-		v.Report(1, false, []Replica{{Range: 10, Replica: 1, Orderer: true, ConfigEpoch: 8}}, nil)
+		v.Report(1, false, []Replica{{Range: 10, Replica: 1, IsLeader: true, ConfigEpoch: 8}}, nil)
 		v.Report(2, false, []Replica{{Range: 10, Replica: 2, ConfigEpoch: 6}}, nil) // so nobody needs to know yet that others have left
 		v.Report(3, false, []Replica{held}, nil)
 		for range 2 { // the second answer finds the books as the first one left them

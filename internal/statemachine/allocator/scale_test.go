@@ -43,7 +43,7 @@ func (c *large) place(i int, epoch uint64, distances ...int) {
 			r.Role = base.RoleLearner
 		}
 		d.Replicas = append(d.Replicas, r)
-		c.set(r.Node, Replica{Range: d.Range, Replica: r.Replica, Orderer: n == 0, Term: 1, ConfigEpoch: epoch, SpanEpoch: 1})
+		c.set(r.Node, Replica{Range: d.Range, Replica: r.Replica, IsLeader: n == 0, Term: 1, ConfigEpoch: epoch, SpanEpoch: 1})
 	}
 	c.hold(c.t, d)
 }
@@ -51,7 +51,7 @@ func (c *large) place(i int, epoch uint64, distances ...int) {
 // pass makes a look, and plans all that placement plans. It returns the number of changes.
 func (c *large) pass() int {
 	began := used()
-	look := c.Look(minute)
+	look := c.Pass(minute)
 	look.Operators()
 	look.Large()
 	look.Ended()
@@ -110,7 +110,7 @@ func BenchmarkScale(b *testing.B) {
 				break
 			}
 		}
-		if c.busy += used() - began; all.Ranges != largeRanges || all.Headless.Count != 0 {
+		if c.busy += used() - began; all.Ranges != largeRanges || all.Leaderless.Count != 0 {
 			b.Fatalf("%+v", all)
 		}
 	})

@@ -21,12 +21,12 @@ func (v *View) SplitBytes(d *base.RangeDescriptor) uint64 {
 // Large is a range that has grown, as its orderer reports it.
 type Large struct {
 	*base.RangeDescriptor
-	Orderer base.NodeID
-	Bytes   uint64
+	Leader base.NodeID
+	Bytes  uint64
 }
 
 // Large returns the ranges of this look that should split.
-func (p *Look) Large() (list []Large) {
+func (p *Pass) Large() (list []Large) {
 	for _, d := range slices.Concat(p.busy, p.calm, p.chains) {
 		if d.larger(p.SplitBytes(d.RangeDescriptor)) && !d.Orphaned() {
 			list = append(list, Large{d.RangeDescriptor, d.leader.node, d.leader.Bytes})

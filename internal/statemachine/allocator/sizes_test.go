@@ -29,25 +29,25 @@ func TestLarger(t *testing.T) {
 	}
 	v.hold(t, chain)
 	v.Report(1, false, []Replica{
-		{Range: 8, Orderer: true, Bytes: 103, SpanEpoch: 1, Term: 7},
-		{Range: 1, Orderer: true, Bytes: 500, SpanEpoch: 1, Term: 7},
-		{Range: 2, Orderer: true, Bytes: 500, SpanEpoch: 1, Term: 7},
-		{Range: 3, Orderer: true, Bytes: 100, SpanEpoch: 1, Term: 7},
-		{Range: 4, Orderer: true, Bytes: 101, SpanEpoch: 1, Term: 7},
-		{Range: 5, Orderer: true, Bytes: 101, SpanEpoch: 2, Term: 7}, // it has split since
+		{Range: 8, IsLeader: true, Bytes: 103, SpanEpoch: 1, Term: 7},
+		{Range: 1, IsLeader: true, Bytes: 500, SpanEpoch: 1, Term: 7},
+		{Range: 2, IsLeader: true, Bytes: 500, SpanEpoch: 1, Term: 7},
+		{Range: 3, IsLeader: true, Bytes: 100, SpanEpoch: 1, Term: 7},
+		{Range: 4, IsLeader: true, Bytes: 101, SpanEpoch: 1, Term: 7},
+		{Range: 5, IsLeader: true, Bytes: 101, SpanEpoch: 2, Term: 7}, // it has split since
 		{Range: 6, Bytes: 101, SpanEpoch: 1, Term: 7},
-		{Range: 7, Orderer: true, Bytes: 101, SpanEpoch: 1, Term: 7}, // node 2 orders it by now
+		{Range: 7, IsLeader: true, Bytes: 101, SpanEpoch: 1, Term: 7}, // node 2 orders it by now
 	}, nil)
-	v.set(2, Replica{Range: 7, Orderer: true, Bytes: 102, SpanEpoch: 1, Term: 8})
+	v.set(2, Replica{Range: 7, IsLeader: true, Bytes: 102, SpanEpoch: 1, Term: 8})
 	kept := chain
 	kept.Range, kept.Span, kept.Topic = 9, keys.PartitionSpan(9, 0, 1), 9
 	kept.Replicas = slices.Clone(chain.Replicas)
 	kept.Replicas[2].Role = base.RoleOrphan
 	v.hold(t, kept)
-	v.set(1, Replica{Range: 9, Orderer: true, Bytes: 104, SpanEpoch: 1, Term: 7}) // not while a node keeps data that was given up
+	v.set(1, Replica{Range: 9, IsLeader: true, Bytes: 104, SpanEpoch: 1, Term: 7}) // not while a node keeps data that was given up
 	var got []Large
-	for _, d := range v.Look(minute).Large() {
-		got = append(got, Large{nil, d.Orderer, d.Bytes})
+	for _, d := range v.Pass(minute).Large() {
+		got = append(got, Large{nil, d.Leader, d.Bytes})
 	}
 	if want := []Large{{nil, 1, 101}, {nil, 2, 102}, {nil, 1, 103}}; !slices.Equal(got, want) {
 		t.Errorf("%v are too large, not %v", got, want)

@@ -16,7 +16,7 @@ import (
 
 // spread returns the members of a range, with a new replica on a node where it is better off. Later looks see
 // that replica and let it take the place of another.
-func (p *Look) spread(d *base.RangeDescriptor, _ Replica) ([]base.ReplicaDescriptor, string) {
+func (p *Pass) spread(d *base.RangeDescriptor, _ Replica) ([]base.ReplicaDescriptor, string) {
 	if len(p.spares) == 0 || p.Still || p.stay < 3 {
 		return nil, ""
 	}
@@ -46,7 +46,7 @@ func arriving(d *base.RangeDescriptor, h *host) []base.ReplicaDescriptor {
 }
 
 // unsteady says whether a member does not vote, or should leave or move anyway.
-func (p *Look) unsteady(d *base.RangeDescriptor) bool {
+func (p *Pass) unsteady(d *base.RangeDescriptor) bool {
 	_, moves := p.moves[d.Range]
 	return moves || slices.ContainsFunc(d.Replicas, func(r base.ReplicaDescriptor) bool { return r.Role != base.RoleVoter || p.leaves(d, r) != "" })
 }
@@ -54,7 +54,7 @@ func (p *Look) unsteady(d *base.RangeDescriptor) bool {
 // countMove counts a move that is under way as done: the replica that leaves does not count. A user
 // ordered the move, or the planner began it. Then the range has a learner more than it needs, and that
 // takes the place of a voter, if that improves something.
-func (p *Look) countMove(d *base.RangeDescriptor) {
+func (p *Pass) countMove(d *base.RangeDescriptor) {
 	if m, ordered := p.moves[d.Range]; ordered {
 		if _, member := d.ReplicaOn(m.From); member && p.hosts[m.From] != nil {
 			p.hosts[m.From].replicas--
@@ -79,7 +79,7 @@ func (p *Look) countMove(d *base.RangeDescriptor) {
 
 // Ended returns the moves that users ordered and that are done, or cannot be done any more. Why is
 // empty for those that are done.
-func (p *Look) Ended() (ended []catalogue.Move, why []string) {
+func (p *Pass) Ended() (ended []catalogue.Move, why []string) {
 	if !p.Complete(p.now) {
 		return nil, nil
 	}
@@ -91,7 +91,7 @@ func (p *Look) Ended() (ended []catalogue.Move, why []string) {
 	return ended, why
 }
 
-func (p *Look) ended(m *catalogue.Move) (over bool, why string) {
+func (p *Pass) ended(m *catalogue.Move) (over bool, why string) {
 	d := p.Catalogue.Range(m.Range)
 	if d == nil {
 		return true, "the range does not exist any more"
@@ -101,7 +101,7 @@ func (p *Look) ended(m *catalogue.Move) (over bool, why string) {
 	h := p.hosts[m.To]
 	transfers := m.From == 0 && m.Position == 0
 	switch {
-	case transfers && p.Orderer(m.Range, p.now) == m.To, m.From != 0 && !stays && there && to.Role.Settled(),
+	case transfers && p.Leader(m.Range, p.now) == m.To, m.From != 0 && !stays && there && to.Role.Settled(),
 		m.Position > 0 && to.Role == base.RoleServing && positioned(d.Replicas, *m) == nil:
 		return true, ""
 	case h == nil || h.leaves != "" || transfers && !h.leads:

@@ -33,7 +33,7 @@ func simulate(t *testing.T, nodes, ranges int) *simulated {
 	for i := range base.RangeID(ranges) {
 		d := catalogue.NewRange(10+i, keys.PartitionSpan(7, base.Partition(i), base.Partition(i+1)), 0, 7, []base.NodeID{1})
 		s.hold(t, d)
-		s.set(1, Replica{Range: d.Range, Replica: 1, Orderer: true, Term: 1, ConfigEpoch: 1, SpanEpoch: 1})
+		s.set(1, Replica{Range: d.Range, Replica: 1, IsLeader: true, Term: 1, ConfigEpoch: 1, SpanEpoch: 1})
 	}
 	return s
 }
@@ -44,7 +44,7 @@ func (s *simulated) join() {
 		s.t.Fatal(err)
 	}
 	n := s.Report(d.Node, true, nil, nil)
-	n.Heard, n.Capacity = s.now, Capacity{DiskTotal: 1 << 40, DiskFree: 1 << 39}
+	n.LastHeard, n.Capacity = s.now, Capacity{DiskTotal: 1 << 40, DiskFree: 1 << 39}
 	s.next++
 }
 
@@ -53,11 +53,11 @@ func (s *simulated) second() int {
 	s.now = s.now.Add(time.Second)
 	for id, n := range s.Nodes {
 		if !s.down[id] {
-			n.Heard = s.now
+			n.LastHeard = s.now
 		}
 	}
 	s.elect()
-	look, before := s.Look(s.now), s.steps
+	look, before := s.Pass(s.now), s.steps
 	for from, transfers := range look.Leaders() {
 		for _, m := range transfers {
 			s.lead(from, m.Range, false)
@@ -74,7 +74,7 @@ func (s *simulated) second() int {
 
 func (s *simulated) lead(id base.NodeID, r base.RangeID, leads bool) {
 	x := s.replica(id, r)
-	x.Range, x.Orderer = r, leads
+	x.Range, x.IsLeader = r, leads
 	s.set(id, x)
 }
 
@@ -89,7 +89,7 @@ func (s *simulated) elect() {
 			}
 			voters = append(voters, r.Node)
 			if !s.down[r.Node] {
-				living, led = append(living, r.Node), led || s.replica(r.Node, d.Range).Orderer
+				living, led = append(living, r.Node), led || s.replica(r.Node, d.Range).IsLeader
 			}
 		}
 		for _, id := range voters {
@@ -110,7 +110,7 @@ func (s *simulated) change(x Change) {
 	c := replication.Configuration{Epoch: d.ConfigEpoch, Members: d.Replicas}
 	next, ok := c.After(&x.Change)
 	if !ok {
-		s.t.Fatalf("%v cannot follow %v (%s)", x.Members, d.Replicas, x.Why)
+		s.t.Fatalf("%v cannot follow %v (%s)", x.Members, d.Replicas, x.Reason)
 	}
 	if next.Joint() {
 		next = replication.Configuration{Epoch: next.Epoch + 1, Members: next.Settled()}
@@ -124,7 +124,7 @@ func (s *simulated) change(x Change) {
 		return n
 	}
 	if was, is := voters(d.Replicas), voters(next.Members); is < was {
-		s.t.Fatalf("range %d loses voters: %v after %v (%s)", d.Range, next.Members, d.Replicas, x.Why)
+		s.t.Fatalf("range %d loses voters: %v after %v (%s)", d.Range, next.Members, d.Replicas, x.Reason)
 	}
 	s.steps++
 	for _, r := range d.Replicas {
@@ -136,7 +136,7 @@ func (s *simulated) change(x Change) {
 	for _, r := range next.Members {
 		d.NextReplica = max(d.NextReplica, r.Replica+1)
 		has := s.replica(r.Node, d.Range)
-		s.set(r.Node, Replica{Range: d.Range, Replica: r.Replica, Orderer: has.Orderer, Term: 1, ConfigEpoch: next.Epoch, SpanEpoch: 1})
+		s.set(r.Node, Replica{Range: d.Range, Replica: r.Replica, IsLeader: has.IsLeader, Term: 1, ConfigEpoch: next.Epoch, SpanEpoch: 1})
 	}
 	s.hold(s.t, d)
 }
@@ -251,11 +251,11 @@ func TestMove(t *testing.T) {
 		}
 		from, to := d.Replicas[1].Node, free[0]
 		if crossed { // the range had begun to move to another node when the order came
-			s.change(Change{Range: 10, Change: replication.Change{Epoch: d.ConfigEpoch, Members: arriving(d, s.Look(s.now).hosts[free[1]])}})
+			s.change(Change{Range: 10, Change: replication.Change{Epoch: d.ConfigEpoch, Members: arriving(d, s.Pass(s.now).hosts[free[1]])}})
 		}
 		s.move(t, catalogue.Move{Range: 10, From: from, To: to})
 		for n := 0; ; n++ {
-			if ended, why := s.Look(s.now).Ended(); len(ended) > 0 {
+			if ended, why := s.Pass(s.now).Ended(); len(ended) > 0 {
 				if why[0] != "" {
 					t.Errorf("the move ended: %s", why[0])
 				}
@@ -279,11 +279,11 @@ func TestANewTermKeepsOrders(t *testing.T) {
 	v.hold(t, catalogue.NewRange(10, keys.PartitionSpan(7, 0, 1), 0, 7, []base.NodeID{1, 2, 3}))
 	v.move(t, catalogue.Move{Range: 10, To: 2})
 	v.Since = minute
-	if ended, why := v.Look(minute).Ended(); len(ended) > 0 {
+	if ended, why := v.Pass(minute).Ended(); len(ended) > 0 {
 		t.Errorf("only node 1 has reported: %v, %v", ended, why)
 	}
 	v.Since = 0
-	if ended, _ := v.Look(minute).Ended(); len(ended) != 1 {
+	if ended, _ := v.Pass(minute).Ended(); len(ended) != 1 {
 		t.Errorf("node 2 is silent, but the order stands")
 	}
 }

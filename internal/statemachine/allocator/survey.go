@@ -13,21 +13,21 @@ type Survey struct {
 	Ranges  uint32
 	Touched uint32 // ranges that have replicas on silent nodes
 
-	Headless Some // that no living node orders
-	Below    Some // that have fewer replicas than their policy wants
-	Replaced Some // that get new replicas in place of lost ones
-	Lost     Some // that have lost half of their replicas or more, for good
-	LostOn   []base.NodeID
-	Waiting  Some // chains of which no replica with all data answers
-	Bereft   Some // chains of which no replica with all data ever comes back
-	Orphaned Some // chains of which nodes keep data that was given up
+	Leaderless RangeSample // that no living node orders
+	Below      RangeSample // that have fewer replicas than their policy wants
+	Replaced   RangeSample // that get new replicas in place of lost ones
+	Lost       RangeSample // that have lost half of their replicas or more, for good
+	LostOn     []base.NodeID
+	Waiting    RangeSample // chains of which no replica with all data answers
+	Bereft     RangeSample // chains of which no replica with all data ever comes back
+	Orphaned   RangeSample // chains of which nodes keep data that was given up
 
 	Sums []Sum
 	Next []byte // the record at which the next part of the survey begins; nil: this was the last one
 }
 
-// Some are ranges of which a survey names only the first few.
-type Some struct {
+// RangeSample are ranges of which a survey names only the first few.
+type RangeSample struct {
 	Count uint32
 	First []base.RangeID
 }
@@ -35,12 +35,12 @@ type Some struct {
 // named is how many ranges Some names.
 const named = 5
 
-func (s *Some) add(o Some) {
+func (s *RangeSample) add(o RangeSample) {
 	s.Count += o.Count
 	s.First = append(s.First, o.First[:min(len(o.First), named-len(s.First))]...)
 }
 
-func one(id base.RangeID) Some { return Some{1, []base.RangeID{id}} }
+func one(id base.RangeID) RangeSample { return RangeSample{1, []base.RangeID{id}} }
 
 // Sum sums up the ranges of a keyspace or topic.
 type Sum struct {
@@ -56,7 +56,7 @@ type Sum struct {
 func (s *Survey) Add(o *Survey) {
 	s.Ranges += o.Ranges
 	s.Touched += o.Touched
-	s.Headless.add(o.Headless)
+	s.Leaderless.add(o.Leaderless)
 	s.Below.add(o.Below)
 	s.Replaced.add(o.Replaced)
 	s.Lost.add(o.Lost)
@@ -135,7 +135,7 @@ func (v *View) Survey(of base.Span, now clock.Mono) *Survey {
 		s.Ranges++
 		leader := v.orderer(v.reports.of(d.Range), now)
 		if leader.node == 0 {
-			s.Headless.add(one(d.Range))
+			s.Leaderless.add(one(d.Range))
 		}
 		if v.below(d, target) {
 			s.Below.add(one(d.Range))

@@ -26,7 +26,7 @@ func view(t *testing.T, n int, alive ...base.NodeID) *View {
 		}
 	}
 	for _, id := range alive {
-		v.Report(id, true, nil, nil).Heard = minute
+		v.Report(id, true, nil, nil).LastHeard = minute
 	}
 	return v
 }
@@ -75,7 +75,7 @@ func TestComplete(t *testing.T) {
 			t.Errorf("two of three have reported, and listening since %v: %v", since, !want)
 		}
 	}
-	v.Since, v.Report(2, true, nil, nil).Heard = minute, minute
+	v.Since, v.Report(2, true, nil, nil).LastHeard = minute, minute
 	if !v.Complete(minute) {
 		t.Error("all have reported")
 	}
@@ -83,7 +83,7 @@ func TestComplete(t *testing.T) {
 
 func TestAlive(t *testing.T) {
 	v := view(t, 3, 1, 2, 3)
-	v.Nodes[2].Heard = minute - clock.Mono(4*time.Second)
+	v.Nodes[2].LastHeard = minute - clock.Mono(4*time.Second)
 	if got := v.alive(minute); !slices.Equal(got, []base.NodeID{1, 3}) {
 		t.Errorf("%v", got)
 	}

@@ -24,22 +24,22 @@ type Table[T any] struct {
 
 // The tables.
 var (
-	ClusterTable  = Table[Cluster]{1, "the cluster's record", appendCluster, readCluster, 0}
-	CounterTable  = Table[Counters]{1, "the record of counters", appendCounters, readCounters, 0}
-	KeyspaceTable = Table[Keyspace]{3, "a keyspace's record", appendKeyspace, readKeyspace, 2}
-	HorizonTable  = Table[Horizon]{1, "a keyspace's horizon", appendHorizon, readHorizon, 0}
-	NodeTable     = Table[Node]{2, "a node's record", AppendNode, ReadNode, 2}
-	RangeTable    = Table[base.RangeDescriptor]{1, "a range's record", codec.AppendRange, (*codec.Reader).Range, 0}
-	TopicTable    = Table[Topic]{3, "a topic's record", AppendTopic, ReadTopic, 0}
-	GroupTable    = Table[Group]{2, "a group's record", AppendGroup, ReadGroup, 0}
-	DrainTable    = Table[Drain]{1, "the record of a drain", appendDrain, readDrain, 0}
-	DeletionTable = Table[Deletion]{1, "the record of a deletion", appendDeletion, readDeletion, 0}
-	SettingTable  = Table[Setting]{1, "the record of a setting", appendSetting, readSetting, 0}
-	MoveTable     = Table[Move]{2, "the record of a move", AppendMove, ReadMove, 1}
-	RulesTable    = Table[rbac.Rules]{1, "the record of access", rbac.AppendRules, rbac.ReadRules, 0}
-	UserTable     = Table[rbac.User]{1, "a user's record", rbac.AppendUser, rbac.ReadUser, 0}
-	RoleTable     = Table[rbac.Role]{1, "a role's record", rbac.AppendRole, rbac.ReadRole, 0}
-	TokenTable    = Table[rbac.Token]{1, "a token's record", rbac.AppendToken, rbac.ReadToken, 0}
+	ClusterTable     = Table[Cluster]{1, "the cluster's record", appendCluster, readCluster, 0}
+	CounterTable     = Table[Counters]{1, "the record of counters", appendCounters, readCounters, 0}
+	KeyspaceTable    = Table[Keyspace]{3, "a keyspace's record", appendKeyspace, readKeyspace, 2}
+	GCThresholdTable = Table[GCThreshold]{1, "a keyspace's horizon", appendHorizon, readHorizon, 0}
+	NodeTable        = Table[Node]{2, "a node's record", AppendNode, ReadNode, 2}
+	RangeTable       = Table[base.RangeDescriptor]{1, "a range's record", codec.AppendRange, (*codec.Reader).Range, 0}
+	TopicTable       = Table[Topic]{3, "a topic's record", AppendTopic, ReadTopic, 0}
+	GroupTable       = Table[Group]{2, "a group's record", AppendGroup, ReadGroup, 0}
+	DrainTable       = Table[Drain]{1, "the record of a drain", appendDrain, readDrain, 0}
+	DeletionTable    = Table[Deletion]{1, "the record of a deletion", appendDeletion, readDeletion, 0}
+	SettingTable     = Table[Setting]{1, "the record of a setting", appendSetting, readSetting, 0}
+	MoveTable        = Table[Move]{2, "the record of a move", AppendMove, ReadMove, 1}
+	RulesTable       = Table[rbac.Rules]{1, "the record of access", rbac.AppendRules, rbac.ReadRules, 0}
+	UserTable        = Table[rbac.User]{1, "a user's record", rbac.AppendUser, rbac.ReadUser, 0}
+	RoleTable        = Table[rbac.Role]{1, "a role's record", rbac.AppendRole, rbac.ReadRole, 0}
+	TokenTable       = Table[rbac.Token]{1, "a token's record", rbac.AppendToken, rbac.ReadToken, 0}
 )
 
 // Encode returns the value of a record.
@@ -161,9 +161,9 @@ func readDeletion(r *codec.Reader, d *Deletion) {
 	d.Keyspace, d.Topic = base.KeyspaceID(r.Uvarint()), base.TopicID(r.Uvarint())
 }
 
-func appendHorizon(b []byte, h *Horizon) []byte { return binary.AppendUvarint(b, uint64(h.At)) }
+func appendHorizon(b []byte, h *GCThreshold) []byte { return binary.AppendUvarint(b, uint64(h.At)) }
 
-func readHorizon(r *codec.Reader, h *Horizon) { h.At = base.Timestamp(r.Uvarint()) }
+func readHorizon(r *codec.Reader, h *GCThreshold) { h.At = base.Timestamp(r.Uvarint()) }
 
 // AppendTopic appends a topic, as it stands in its record and in messages.
 func AppendTopic(b []byte, t *Topic) []byte {

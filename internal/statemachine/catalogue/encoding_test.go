@@ -30,7 +30,7 @@ func TestRecordsOnDisk(t *testing.T) {
 			"03" + "07" + "016b" + "01" + "00" + "00" + "00" + "00" + "01"},
 		"keyspace with a longer history than before": {KeyspaceTable.Encode(&Keyspace{ID: 7, Name: "k", Protocol: base.ProtocolRaft, SinceMS: 300}),
 			"03" + "07" + "016b" + "01" + "00" + "00" + "00" + "00" + "00" + "ac02"},
-		"horizon": {HorizonTable.Encode(&Horizon{At: 300}), "01" + "ac02"},
+		"horizon": {GCThresholdTable.Encode(&GCThreshold{At: 300}), "01" + "ac02"},
 		"topic": {TopicTable.Encode(&Topic{ID: 3, Name: "t", Partitions: 16, Replicas: 3, Protocol: base.ProtocolRaft, Domains: Domains{"", "a=b"},
 			Limits: base.TopicPolicy{Version: 2, MaxEventBytes: 300, MaxHorizonMS: 5, DedupWindowMS: base.WhilePending, KeyIndex: true,
 				RetentionMS: 1000, RetentionBytes: 7, RetentionHard: true, QuotaBytes: 8, RateEvents: 9, RateBytes: 10}, Known: LimitsUnknown}),
@@ -94,7 +94,7 @@ func FuzzDecode(f *testing.F) {
 	seed(f, &ClusterTable)
 	seed(f, &CounterTable)
 	seed(f, &KeyspaceTable)
-	seed(f, &HorizonTable)
+	seed(f, &GCThresholdTable)
 	seed(f, &NodeTable)
 	seed(f, &RangeTable)
 	seed(f, &TopicTable)
@@ -112,7 +112,7 @@ func FuzzDecode(f *testing.F) {
 		roundTrip(t, &ClusterTable, b)
 		roundTrip(t, &CounterTable, b)
 		roundTrip(t, &KeyspaceTable, b)
-		roundTrip(t, &HorizonTable, b)
+		roundTrip(t, &GCThresholdTable, b)
 		roundTrip(t, &NodeTable, b)
 		roundTrip(t, &RangeTable, b)
 		roundTrip(t, &TopicTable, b)

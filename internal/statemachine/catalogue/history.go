@@ -15,8 +15,8 @@ const (
 	HistoryForever History = 0
 	// HistoryAuto keeps them for a day, or for less if they take much space.
 	HistoryAuto History = -1
-	// LeastHistory is the shortest history, in ms: reads that take long must end within it.
-	LeastHistory History = 10 * 60 * 1000
+	// MinHistory is the shortest history, in ms: reads that take long must end within it.
+	MinHistory History = 10 * 60 * 1000
 	// mostHistory is the longest, in ms: about 1000 years.
 	mostHistory History = 1 << 45
 )
@@ -27,7 +27,7 @@ func (h History) begins(nowMS int64) int64 {
 	case HistoryForever:
 		return 0
 	case HistoryAuto:
-		h = LeastHistory
+		h = MinHistory
 	}
 	return nowMS - int64(h)
 }
@@ -43,7 +43,7 @@ func (k *Keyspace) Alter(h History, nowMS int64) {
 
 // Check refuses histories that no keyspace can have.
 func (h History) Check() error {
-	if h == HistoryForever || h == HistoryAuto || h >= LeastHistory && h <= mostHistory {
+	if h == HistoryForever || h == HistoryAuto || h >= MinHistory && h <= mostHistory {
 		return nil
 	}
 	return fault.New(fault.Invalid, "a keyspace can't keep its history for %v", time.Duration(min(max(h, -mostHistory), mostHistory))*time.Millisecond).

@@ -108,9 +108,9 @@ func (m *Memory) Keyspace(id base.KeyspaceID) *Keyspace { return m.spaces[id] }
 // Deleting says whether a user has ordered a deletion that is not done yet.
 func (m *Memory) Deleting(d Deletion) bool { return m.Deletions.Get(DeletionKey(d)) != nil }
 
-// Book returns the records that say who may do what.
-func (m *Memory) Book() *rbac.Book {
-	return rbac.NewBook(m.Rules, m.Users.All(), m.Roles.All(), m.Tokens.All())
+// AccessSnapshot returns the records that say who may do what.
+func (m *Memory) AccessSnapshot() *rbac.Snapshot {
+	return rbac.NewSnapshot(m.Rules, m.Users.All(), m.Roles.All(), m.Tokens.All())
 }
 
 // Over returns the ranges that own a key in a span, in their order.

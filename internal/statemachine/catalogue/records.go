@@ -75,8 +75,8 @@ type Domains struct {
 	LeadersIn string // those on nodes with this label lead if they can
 }
 
-// Horizon is the history horizon that every range of a keyspace has reached (K8). Routers write it.
-type Horizon struct{ At base.Timestamp }
+// GCThreshold is the history horizon that every range of a keyspace has reached (K8). Routers write it.
+type GCThreshold struct{ At base.Timestamp }
 
 // Topic is a topic's policy.
 type Topic struct {
@@ -169,8 +169,8 @@ func KeyspaceKey(name string) []byte { return systemKey(tableKeyspace + name) }
 // KeyspacesSpan returns the span of all keyspace records.
 func KeyspacesSpan() base.Span { return tableSpan(tableKeyspace) }
 
-// HorizonKey returns the key of a keyspace's horizon.
-func HorizonKey(ks base.KeyspaceID) []byte { return orderedID(tableHorizon, uint64(ks)) }
+// GCThresholdKey returns the key of a keyspace's horizon.
+func GCThresholdKey(ks base.KeyspaceID) []byte { return orderedID(tableHorizon, uint64(ks)) }
 
 // TopicKey returns the key of a topic's record.
 func TopicKey(name string) []byte { return systemKey(tableTopic + name) }

@@ -116,7 +116,7 @@ func (m *Machine) Stop() {}
 func (m *Machine) Status() replication.Status {
 	p := &m.place
 	s := replication.Status{
-		Epoch: m.saving.epoch, Term: p.config.Term, Orderer: p.heads(),
+		Epoch: m.saving.epoch, Term: p.config.Term, IsLeader: p.heads(),
 		LastIndex: m.log.last.Index, LastTerm: m.log.last.Term,
 		Commit: m.commit, Applied: m.state.mark.Index, Pending: m.pending,
 		Role: p.role, Active: p.active && m.saving.epoch == m.epoch, Fenced: !p.active, Effective: m.effective(), Saved: m.saving.saved, EntrySize: m.log.taken.mean(),
@@ -124,13 +124,13 @@ func (m *Machine) Status() replication.Status {
 	if p.config.Epoch == m.epoch && (p.active || p.head != m.opts.Replica) {
 		s.Leader = p.head
 	}
-	if s.Orderer {
+	if s.IsLeader {
 		s.TermStart = m.termStart
 	}
 	s.WaitsFor, s.Since = m.waitsFor()
 	if p.active {
 		s.Keep = p.keep()
-		s.Commits, s.Rests = p.tail, !m.pending && p.rests(m.commit)
+		s.Commits, s.Quiescent = p.tail, !m.pending && p.rests(m.commit)
 		if p.role == base.RoleServing {
 			s.LeaseAfter = p.leaseAfter()
 		}

@@ -220,20 +220,20 @@ func TestTerms(t *testing.T) {
 		w.work()
 	}
 	next(func(c *replication.Configuration) { c.Members[2].Role = base.RoleOut })
-	if st := w.peer(1).status(); !st.Orderer || st.Term != firstEpoch || st.TermStart != firstIndex+1 || st.Epoch != firstEpoch+1 {
+	if st := w.peer(1).status(); !st.IsLeader || st.Term != firstEpoch || st.TermStart != firstIndex+1 || st.Epoch != firstEpoch+1 {
 		t.Errorf("a head that goes on: %+v", st)
 	}
 	w.crash(w.peer(1))
 	w.start(w.peer(1))
-	if st := w.peer(1).status(); st.Active || st.Orderer {
+	if st := w.peer(1).status(); st.Active || st.IsLeader {
 		t.Errorf("a head that restarted: %+v", st)
 	}
 	next(func(*replication.Configuration) {})
-	if st := w.peer(1).status(); st.Active || st.Orderer {
+	if st := w.peer(1).status(); st.Active || st.IsLeader {
 		t.Errorf("a head that restarted, in its old term: %+v", st)
 	}
 	next(func(c *replication.Configuration) { c.Term = c.Epoch })
-	if st := w.peer(1).status(); !st.Orderer || st.Term != firstEpoch+3 || !st.Effective {
+	if st := w.peer(1).status(); !st.IsLeader || st.Term != firstEpoch+3 || !st.Effective {
 		t.Errorf("a head in a new term: %+v", st)
 	}
 }

@@ -131,7 +131,7 @@ func (w *world) decide() {
 	w.past.Decided(c, d, w.now)
 	if d.Record != nil {
 		w.decided, w.lift = d.Record, w.placement.leases.Bar(d.Lapsed)
-		w.trace("placement decides on record %d: %s", d.Record.Epoch, d.Why)
+		w.trace("placement decides on record %d: %s", d.Record.Epoch, d.Reason)
 	}
 }
 
@@ -144,7 +144,7 @@ func (w *world) chain() *allocator.Chain {
 	for _, r := range w.latest().Members {
 		heard := w.heard[r.Replica]
 		m := allocator.Member{
-			ReplicaDescriptor: r, Is: w.known[r.Replica], Heard: heard,
+			ReplicaDescriptor: r, Is: w.known[r.Replica], LastHeard: heard,
 			Alive: heard != 0 && w.now.Sub(heard) <= allocator.LeaseLength, Lapsed: w.placement.leases.Over(r, w.now),
 		}
 		if m.Stops = w.stops == r.Replica; m.Stops {
@@ -179,7 +179,7 @@ func (w *world) any(c *allocator.Chain) allocator.Decision {
 	if c.Allows(next) != nil {
 		return allocator.Decision{}
 	}
-	d := allocator.Decision{Record: next, Why: "the rules allow it"}
+	d := allocator.Decision{Record: next, Reason: "the rules allow it"}
 	for _, m := range c.Members {
 		if fenced := m.Fenced || !m.Is.Active && m.Is.ConfigEpoch >= c.Epoch; !fenced && m.Role.Writes() && !role(next, m.Replica).Writes() {
 			d.Lapsed = append(d.Lapsed, m.ReplicaDescriptor)

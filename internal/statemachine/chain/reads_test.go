@@ -52,7 +52,7 @@ func (w *world) answer(p *peer) {
 		st := p.machine.Status()
 		r := *q.read // a question may have come twice
 		if q.stamp {
-			if !st.Orderer || st.Term != q.term {
+			if !st.IsLeader || st.Term != q.term {
 				return true
 			}
 			if p.applied < st.TermStart || !p.machine.Confirm(w.now, q.since, w.rng.IntN(2) == 0) {

@@ -99,7 +99,7 @@ func (w *world) fault(p *peer, k int) {
 
 func (w *world) propose(p *peer) {
 	st := p.machine.Status()
-	if !st.Orderer || st.LastIndex > p.applied+6 {
+	if !st.IsLeader || st.LastIndex > p.applied+6 {
 		return
 	}
 	data := fmt.Sprint(p.id, " at ", w.now)

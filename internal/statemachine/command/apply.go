@@ -25,17 +25,17 @@ type application struct {
 func (a *application) commit() mvcc.Commit {
 	st := a.state
 	return mvcc.Commit{
-		At: a.Stamp, Horizon: max(st.Horizon, st.Gaps.End()), Answer: a.Answer, Live: &st.Live, Old: &st.Old, Tries: a.Tries, Try: a.Try, Touches: a.spans, Closed: st.Closing,
+		At: a.Timestamp, GCThreshold: max(st.GCThreshold, st.Gaps.End()), Respond: a.Respond, Live: &st.Live, Old: &st.Old, RequestLog: a.RequestLog, RequestAttempt: a.RequestAttempt, Touches: a.spans, Closed: st.Closing,
 	}
 }
 
 // Local is what the replica that applies a command wants, and what it knows. It does not change the state.
 type Local struct {
-	Answer  bool            // a client waits for the result
-	Effects *Effects        // Apply adds the command's effects; nil: they are not wanted
-	Tries   mvcc.RangeTries // what is known of tries of the range's requests
-	Book    *twophase.Book  // Apply keeps it up to date; nil: the replica has none
-	Loader  Loader          // nil: records of a backup go through the view
+	Respond    bool                 // a client waits for the result
+	Effects    *Effects             // Apply adds the command's effects; nil: they are not wanted
+	RequestLog mvcc.RangeRequestLog // what is known of tries of the range's requests
+	TxnTable   *twophase.TxnTable   // Apply keeps it up to date; nil: the replica has none
+	Loader     Loader               // nil: records of a backup go through the view
 }
 
 // Loader stores records of a backup, which are in the order of their keys, beside the view that a command is applied to.
@@ -63,10 +63,10 @@ func Apply(v storage.View, st *State, env []byte, l Local) (Result, error) {
 		return refuse(st, RestoringError(st.Descriptor.Range)), nil
 	}
 	if k.raises {
-		st.Clock = max(st.Clock, c.Stamp, c.Time)
+		st.Clock = max(st.Clock, c.Timestamp, c.Time)
 	}
 	if k.stamped {
-		st.LastStamp = c.Stamp
+		st.LastTimestamp = c.Timestamp
 	}
 	a := application{Header: c.Header, Local: l, view: v, state: st}
 	if st.Locks > 0 {
@@ -79,21 +79,21 @@ func Apply(v storage.View, st *State, env []byte, l Local) (Result, error) {
 		}
 		return refuse(st, fault.As(err)), nil
 	}
-	if res.Refusal != nil {
-		return refuse(st, res.Refusal), nil
+	if res.Rejection != nil {
+		return refuse(st, res.Rejection), nil
 	}
-	res.Stamp, res.Clock = cmp.Or(res.Stamp, c.Stamp), st.Clock
+	res.Timestamp, res.Clock = cmp.Or(res.Timestamp, c.Timestamp), st.Clock
 	return res, nil
 }
 
 func refuse(st *State, f *fault.Error) Result {
 	own := *f // a fault may be shared
-	return Result{Refusal: own.OnRange(st.Descriptor.Range), Clock: st.Clock}
+	return Result{Rejection: own.OnRange(st.Descriptor.Range), Clock: st.Clock}
 }
 
 // fence returns why a command may have no effect at all; nil if it may.
 func fence(st *State, c *Command) *fault.Error {
-	if c.Stamp > base.MaxTimestamp || c.Time > base.MaxTimestamp {
+	if c.Timestamp > base.MaxTimestamp || c.Time > base.MaxTimestamp {
 		return fault.New(fault.Invalid, "a command's stamp or time is above the highest timestamp")
 	}
 	if f := misplaced(&st.Descriptor, c); f != nil && !plant.On(plant.SpanUnchecked) {
@@ -102,20 +102,20 @@ func fence(st *State, c *Command) *fault.Error {
 	switch {
 	case c.Timed && c.Time == 0 && !plant.On(plant.ClockStands):
 		return fault.New(fault.Invalid, "a command of kind %v got no time from its orderer", c.Kind)
-	case !c.Kind.Stamped():
-		if c.Stamp != 0 {
+	case !c.Kind.NeedsTimestamp():
+		if c.Timestamp != 0 {
 			return fault.New(fault.Invalid, "a command of kind %v has a stamp, which this kind does not carry", c.Kind)
 		}
 		if c.Kind == KindCancel { // it has no stamp, and the range's clock removes the records of old requests
 			return expired(c.Request, st.Clock)
 		}
-	case c.Stamp == 0:
+	case c.Timestamp == 0:
 		return fault.New(fault.Invalid, "a command of kind %v has no stamp", c.Kind)
-	case c.Stamp <= st.LastStamp && !plant.On(plant.ApplyUnchecked):
+	case c.Timestamp <= st.LastTimestamp && !plant.On(plant.ApplyUnchecked):
 		return fault.New(fault.Restamp, "stamp %d is not above the range's last, %d",
-			uint64(c.Stamp), uint64(st.LastStamp))
+			uint64(c.Timestamp), uint64(st.LastTimestamp))
 	}
-	return untimely(c.Request, c.Stamp)
+	return untimely(c.Request, c.Timestamp)
 }
 
 // misplaced returns why a command is not for the span that the range has now; nil if it is.

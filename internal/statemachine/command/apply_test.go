@@ -26,7 +26,7 @@ func newState() *State {
 		Descriptor: base.RangeDescriptor{
 			Range: 5, SpanEpoch: 3, Span: keys.UserSpan(base.DefaultKeyspace, nil, []byte("m")),
 		},
-		LastStamp: 100, Clock: 110, FeatureLevel: 1,
+		LastTimestamp: 100, Clock: 110, FeatureLevel: 1,
 	}
 }
 
@@ -76,36 +76,36 @@ func TestFences(t *testing.T) {
 		body any
 		want fault.Kind
 	}{
-		"older span epoch":       {Header{Kind: KindTxn, SpanEpoch: 2, Stamp: 200}, putTxn("a", "1"), fault.WrongRange},
-		"newer span epoch":       {Header{Kind: KindTxn, SpanEpoch: 4, Stamp: 200}, putTxn("a", "1"), fault.WrongRange},
-		"no span epoch":          {Header{Kind: KindTxn, Stamp: 200}, putTxn("a", "1"), fault.WrongRange},
-		"letters, no span epoch": {Header{Kind: KindLetters}, &timeline.Letters{}, fault.WrongRange},
+		"older span epoch":       {Header{Kind: KindTxn, SpanEpoch: 2, Timestamp: 200}, putTxn("a", "1"), fault.WrongRange},
+		"newer span epoch":       {Header{Kind: KindTxn, SpanEpoch: 4, Timestamp: 200}, putTxn("a", "1"), fault.WrongRange},
+		"no span epoch":          {Header{Kind: KindTxn, Timestamp: 200}, putTxn("a", "1"), fault.WrongRange},
+		"letters, no span epoch": {Header{Kind: KindDeadLetters}, &timeline.DeadLetterOp{}, fault.WrongRange},
 		"epoch of an advance":    {Header{Kind: KindAdvance, SpanEpoch: 4, Time: 200}, nil, fault.WrongRange},
-		"write outside":          {Header{Kind: KindTxn, SpanEpoch: 3, Stamp: 200}, putTxn("m", "1"), fault.WrongRange},
-		"read outside":           {Header{Kind: KindTxn, SpanEpoch: 3, Stamp: 200}, wide, fault.WrongRange},
-		"else branch outside":    {Header{Kind: KindTxn, SpanEpoch: 3, Stamp: 200}, elseOutside, fault.WrongRange},
-		"compare outside":        {Header{Kind: KindTxn, SpanEpoch: 3, Stamp: 200}, compareOutside, fault.WrongRange},
-		"partition outside":      {Header{Kind: KindPublish, SpanEpoch: 3, Stamp: 200}, outside, fault.WrongRange},
-		"stamp of before":        {Header{Kind: KindTxn, SpanEpoch: 3, Stamp: 99}, putTxn("a", "1"), fault.Restamp},
-		"last stamp again":       {Header{Kind: KindTxn, SpanEpoch: 3, Stamp: 100, Time: 300}, putTxn("a", "1"), fault.Restamp},
-		"restamped group":        {Header{Kind: KindCreateGroup, SpanEpoch: 3, Stamp: 100}, &timeline.CreateGroup{}, fault.Restamp},
+		"write outside":          {Header{Kind: KindTxn, SpanEpoch: 3, Timestamp: 200}, putTxn("m", "1"), fault.WrongRange},
+		"read outside":           {Header{Kind: KindTxn, SpanEpoch: 3, Timestamp: 200}, wide, fault.WrongRange},
+		"else branch outside":    {Header{Kind: KindTxn, SpanEpoch: 3, Timestamp: 200}, elseOutside, fault.WrongRange},
+		"compare outside":        {Header{Kind: KindTxn, SpanEpoch: 3, Timestamp: 200}, compareOutside, fault.WrongRange},
+		"partition outside":      {Header{Kind: KindPublish, SpanEpoch: 3, Timestamp: 200}, outside, fault.WrongRange},
+		"stamp of before":        {Header{Kind: KindTxn, SpanEpoch: 3, Timestamp: 99}, putTxn("a", "1"), fault.Restamp},
+		"last stamp again":       {Header{Kind: KindTxn, SpanEpoch: 3, Timestamp: 100, Time: 300}, putTxn("a", "1"), fault.Restamp},
+		"restamped group":        {Header{Kind: KindCreateGroup, SpanEpoch: 3, Timestamp: 100}, &timeline.CreateGroup{}, fault.Restamp},
 		"no stamp":               {Header{Kind: KindTxn, SpanEpoch: 3, Time: 300}, putTxn("a", "1"), fault.Invalid},
 		"publish, no stamp":      {Header{Kind: KindPublish, SpanEpoch: 3, Time: 300}, &timeline.Publish{}, fault.Invalid},
-		"unstamped with stamp":   {Header{Kind: KindSettle, SpanEpoch: 3, Stamp: 300}, &timeline.Settle{}, fault.Invalid},
-		"stamp too high":         {Header{Kind: KindTxn, SpanEpoch: 3, Stamp: base.MaxTimestamp + 1}, putTxn("a", "1"), fault.Invalid},
+		"unstamped with stamp":   {Header{Kind: KindSettle, SpanEpoch: 3, Timestamp: 300}, &timeline.Settle{}, fault.Invalid},
+		"stamp too high":         {Header{Kind: KindTxn, SpanEpoch: 3, Timestamp: base.MaxTimestamp + 1}, putTxn("a", "1"), fault.Invalid},
 		"time too high":          {Header{Kind: KindAdvance, SpanEpoch: 3, Time: base.MaxTimestamp + 1}, nil, fault.Invalid},
 	}
 	for name, tt := range tests {
 		t.Run(name, func(t *testing.T) {
 			v, st := newView(), newState()
-			res, err := Apply(v, st, mustEncode(t, tt.h, tt.body), Local{Answer: true})
-			if err != nil || res.Refusal == nil || res.Refusal.Kind != tt.want {
+			res, err := Apply(v, st, mustEncode(t, tt.h, tt.body), Local{Respond: true})
+			if err != nil || res.Rejection == nil || res.Rejection.Kind != tt.want {
 				t.Fatalf("got %+v, %v; want refusal %v", res, err, tt.want)
 			}
 			if !reflect.DeepEqual(st, newState()) || dump(t, v) != nil {
 				t.Errorf("a refused command changed the state: %+v, %q", st, dump(t, v))
 			}
-			if res.Clock != 110 || res.Stamp != 0 || res.Refusal.Range != 5 {
+			if res.Clock != 110 || res.Timestamp != 0 || res.Rejection.Range != 5 {
 				t.Errorf("result %+v", res)
 			}
 		})
@@ -117,7 +117,7 @@ func TestOwnCommandsNeedNoSpanEpoch(t *testing.T) {
 	for _, env := range [][]byte{
 		mustEncode(t, Header{Kind: KindAdvance, Time: 200}, nil), mustEncode(t, Header{Kind: KindSetBound}, &SetBound{Bound: 5}),
 	} {
-		if res, err := Apply(newView(), newState(), env, Local{Answer: true}); err != nil || res.Refusal != nil {
+		if res, err := Apply(newView(), newState(), env, Local{Respond: true}); err != nil || res.Rejection != nil {
 			t.Errorf("got %+v, %v", res, err)
 		}
 	}
@@ -131,9 +131,9 @@ func TestUnknownCommandsAreFatal(t *testing.T) {
 		"format":  func(env []byte) { env[offFormat] = envelopeFormat + 1 },
 	} {
 		v, st := newView(), newState()
-		env := mustEncode(t, Header{Kind: KindTxn, SpanEpoch: 3, Stamp: 200}, putTxn("a", "1"))
+		env := mustEncode(t, Header{Kind: KindTxn, SpanEpoch: 3, Timestamp: 200}, putTxn("a", "1"))
 		patch(env)
-		_, err := Apply(v, st, append(env, "a body of a later version"...), Local{Answer: true})
+		_, err := Apply(v, st, append(env, "a body of a later version"...), Local{Respond: true})
 		if f := fault.As(err); f == nil || f.Kind != fault.Unimplemented || f.Remedy == "" {
 			t.Errorf("%s: got %v", name, err)
 		}
@@ -150,26 +150,26 @@ func TestClockAndLastStamp(t *testing.T) {
 		body             any
 		clock, lastStamp base.Timestamp
 	}{
-		"stamp above the clock":     {Header{Kind: KindTxn, SpanEpoch: 3, Stamp: 200}, putTxn("a", "1"), 200, 200},
-		"stamp below the clock":     {Header{Kind: KindTxn, SpanEpoch: 3, Stamp: 105}, putTxn("a", "1"), 110, 105},
-		"stamp and a higher time":   {Header{Kind: KindTxn, SpanEpoch: 3, Stamp: 200, Time: 300}, putTxn("a", "1"), 300, 200},
-		"publish":                   {Header{Kind: KindPublish, SpanEpoch: 3, Stamp: 200}, &timeline.Publish{}, 200, 200},
-		"group":                     {Header{Kind: KindCreateGroup, SpanEpoch: 3, Stamp: 200}, &timeline.CreateGroup{Group: 1, Start: timeline.Start{Rule: timeline.StartLatest}}, 200, 200},
+		"stamp above the clock":     {Header{Kind: KindTxn, SpanEpoch: 3, Timestamp: 200}, putTxn("a", "1"), 200, 200},
+		"stamp below the clock":     {Header{Kind: KindTxn, SpanEpoch: 3, Timestamp: 105}, putTxn("a", "1"), 110, 105},
+		"stamp and a higher time":   {Header{Kind: KindTxn, SpanEpoch: 3, Timestamp: 200, Time: 300}, putTxn("a", "1"), 300, 200},
+		"publish":                   {Header{Kind: KindPublish, SpanEpoch: 3, Timestamp: 200}, &timeline.Publish{}, 200, 200},
+		"group":                     {Header{Kind: KindCreateGroup, SpanEpoch: 3, Timestamp: 200}, &timeline.CreateGroup{Group: 1, Start: timeline.Start{Rule: timeline.StartLatest}}, 200, 200},
 		"advance":                   {Header{Kind: KindAdvance, SpanEpoch: 3, Time: 200}, nil, 200, 100},
 		"late advance":              {Header{Kind: KindAdvance, SpanEpoch: 3, Time: 50}, nil, 110, 100},
 		"ack":                       {Header{Kind: KindSettle, SpanEpoch: 3, Time: 200}, &timeline.Settle{}, 200, 100},
 		"no-op":                     {Header{Kind: KindNoop, SpanEpoch: 3, Time: 200}, nil, 110, 100},
 		"bound":                     {Header{Kind: KindSetBound, SpanEpoch: 3, Time: 200}, &SetBound{Bound: 900}, 110, 100},
 		"feature":                   {Header{Kind: KindRaiseFeature, SpanEpoch: 3, Time: 200}, &RaiseFeature{Level: 1}, 200, 100},
-		"refused body still counts": {Header{Kind: KindTxn, SpanEpoch: 3, Stamp: 200}, readTxn("a", 300), 200, 200},
+		"refused body still counts": {Header{Kind: KindTxn, SpanEpoch: 3, Timestamp: 200}, readTxn("a", 300), 200, 200},
 	}
 	for name, tt := range tests {
 		t.Run(name, func(t *testing.T) {
 			st := newState()
-			res, err := Apply(newView(), st, mustEncode(t, tt.h, tt.body), Local{Answer: true})
-			if err != nil || st.Clock != tt.clock || st.LastStamp != tt.lastStamp || res.Clock != tt.clock {
+			res, err := Apply(newView(), st, mustEncode(t, tt.h, tt.body), Local{Respond: true})
+			if err != nil || st.Clock != tt.clock || st.LastTimestamp != tt.lastStamp || res.Clock != tt.clock {
 				t.Errorf("clock %d, last stamp %d, result %+v, %v; want %d, %d",
-					st.Clock, st.LastStamp, res, err, tt.clock, tt.lastStamp)
+					st.Clock, st.LastTimestamp, res, err, tt.clock, tt.lastStamp)
 			}
 		})
 	}
@@ -179,13 +179,13 @@ func TestTxnAnswers(t *testing.T) {
 	v, st := newView(), newState()
 	apply := func(stamp base.Timestamp, txn *mvcc.Txn) Result {
 		t.Helper()
-		res, err := Apply(v, st, mustEncode(t, Header{Kind: KindTxn, SpanEpoch: 3, Stamp: stamp}, txn), Local{Answer: true})
+		res, err := Apply(v, st, mustEncode(t, Header{Kind: KindTxn, SpanEpoch: 3, Timestamp: stamp}, txn), Local{Respond: true})
 		if err != nil {
 			t.Fatal(err)
 		}
 		return res
 	}
-	if res := apply(200, putTxn("a", "1")); res.Stamp != 200 || !res.Txn.Succeeded {
+	if res := apply(200, putTxn("a", "1")); res.Timestamp != 200 || !res.Txn.Succeeded {
 		t.Errorf("put: %+v", res)
 	}
 	apply(300, putTxn("a", "2"))
@@ -193,41 +193,41 @@ func TestTxnAnswers(t *testing.T) {
 	if string(kv.Value) != "1" || kv.ModRevision != 200 {
 		t.Errorf("read at 200: %+v", kv)
 	}
-	st.Horizon = 300
-	if res := apply(500, readTxn("a", 200)); fault.KindOf(res.Refusal) != fault.Compacted || res.Txn != nil || res.Stamp != 0 {
+	st.GCThreshold = 300
+	if res := apply(500, readTxn("a", 200)); fault.KindOf(res.Rejection) != fault.Compacted || res.Txn != nil || res.Timestamp != 0 {
 		t.Errorf("read below the horizon: %+v", res)
 	}
-	if st.LastStamp != 500 {
-		t.Errorf("last stamp %d after a refused body", st.LastStamp)
+	if st.LastTimestamp != 500 {
+		t.Errorf("last stamp %d after a refused body", st.LastTimestamp)
 	}
 }
 
 func TestSetHorizon(t *testing.T) {
 	own := newState().Descriptor.Span
 	for name, tt := range map[string]struct {
-		body SetHorizon
+		body SetGCThreshold
 		time base.Timestamp
 		want fault.Kind
 		now  base.Timestamp
 	}{
-		"raise":             {SetHorizon{own, 100}, 0, 0, 100},
-		"at the clock":      {SetHorizon{own, 110}, 0, 0, 110},
-		"time comes first":  {SetHorizon{own, 150}, 150, 0, 150},
-		"lower":             {SetHorizon{own, 10}, 0, 0, 50},
-		"the same":          {SetHorizon{own, 50}, 0, 0, 50},
-		"above the clock":   {SetHorizon{own, 111}, 0, fault.FutureRevision, 50},
-		"part of the range": {SetHorizon{point("a"), 100}, 0, fault.WrongRange, 50},
-		"whole keyspace":    {SetHorizon{keys.KeyspaceSpan(base.DefaultKeyspace), 100}, 0, fault.WrongRange, 50},
+		"raise":             {SetGCThreshold{own, 100}, 0, 0, 100},
+		"at the clock":      {SetGCThreshold{own, 110}, 0, 0, 110},
+		"time comes first":  {SetGCThreshold{own, 150}, 150, 0, 150},
+		"lower":             {SetGCThreshold{own, 10}, 0, 0, 50},
+		"the same":          {SetGCThreshold{own, 50}, 0, 0, 50},
+		"above the clock":   {SetGCThreshold{own, 111}, 0, fault.FutureRevision, 50},
+		"part of the range": {SetGCThreshold{point("a"), 100}, 0, fault.WrongRange, 50},
+		"whole keyspace":    {SetGCThreshold{keys.KeyspaceSpan(base.DefaultKeyspace), 100}, 0, fault.WrongRange, 50},
 	} {
 		st := newState()
-		st.Horizon = 50
-		res, err := Apply(newView(), st, mustEncode(t, Header{Kind: KindSetHorizon, SpanEpoch: 3, Time: tt.time}, &tt.body), Local{Answer: true})
+		st.GCThreshold = 50
+		res, err := Apply(newView(), st, mustEncode(t, Header{Kind: KindSetGCThreshold, SpanEpoch: 3, Time: tt.time}, &tt.body), Local{Respond: true})
 		var got fault.Kind
-		if res.Refusal != nil {
-			got = res.Refusal.Kind
+		if res.Rejection != nil {
+			got = res.Rejection.Kind
 		}
-		if err != nil || got != tt.want || st.Horizon != tt.now {
-			t.Errorf("%s: %+v, %v, horizon %d; want %d", name, res, err, st.Horizon, tt.now)
+		if err != nil || got != tt.want || st.GCThreshold != tt.now {
+			t.Errorf("%s: %+v, %v, horizon %d; want %d", name, res, err, st.GCThreshold, tt.now)
 		}
 	}
 }
@@ -240,7 +240,7 @@ func TestBoundAndFeatureOnlyRise(t *testing.T) {
 			KindSetBound:     &SetBound{Bound: base.Timestamp(n)},
 			KindRaiseFeature: &RaiseFeature{Level: uint32(n)},
 		} {
-			if res, err := Apply(newView(), st, mustEncode(t, Header{Kind: k, SpanEpoch: 3}, body), Local{}); err != nil || res.Refusal != nil {
+			if res, err := Apply(newView(), st, mustEncode(t, Header{Kind: k, SpanEpoch: 3}, body), Local{}); err != nil || res.Rejection != nil {
 				t.Fatalf("%+v, %v", res, err)
 			}
 		}
@@ -268,20 +268,20 @@ func TestEventsAreDelegated(t *testing.T) {
 	v, st := newView(), newState()
 	id := base.PartitionID{Topic: 4, Partition: 1}
 	st.Descriptor.Span = keys.PartitionSpan(4, 0, 2)
-	st.LastStamp, st.Clock = 0, 0
+	st.LastTimestamp, st.Clock = 0, 0
 	now := base.TimestampAt(1000)
 	apply := func(h Header, body any) Result {
 		t.Helper()
-		res, err := Apply(v, st, mustEncode(t, h, body), Local{Answer: true})
-		if err != nil || res.Refusal != nil {
+		res, err := Apply(v, st, mustEncode(t, h, body), Local{Respond: true})
+		if err != nil || res.Rejection != nil {
 			t.Fatalf("%+v, %v", res, err)
 		}
 		return res
 	}
-	apply(Header{Kind: KindCreateGroup, SpanEpoch: 3, Stamp: now - 1}, &timeline.CreateGroup{
+	apply(Header{Kind: KindCreateGroup, SpanEpoch: 3, Timestamp: now - 1}, &timeline.CreateGroup{
 		Group: 9, Start: timeline.Start{Rule: timeline.StartEarliest}, Partitions: []base.PartitionID{id},
 	})
-	pub := apply(Header{Kind: KindPublish, SpanEpoch: 3, Stamp: now}, &timeline.Publish{Batches: []timeline.Batch{{
+	pub := apply(Header{Kind: KindPublish, SpanEpoch: 3, Timestamp: now}, &timeline.Publish{Batches: []timeline.Batch{{
 		Partition: id, Events: []timeline.NewEvent{{Payload: []byte("past"), DueMS: 1}, {Payload: []byte("later"), DelayMS: 5}},
 	}}})
 	if len(pub.Published) != 2 || pub.Published[0].Position.DueMS != 1000 || pub.Published[1].Position.DueMS != 1005 {
@@ -308,13 +308,13 @@ func TestALevelIndexesDeadLetters(t *testing.T) {
 	apply := func(h Header, body any) Result {
 		t.Helper()
 		h.SpanEpoch = 3
-		if ms += 100; h.Kind.Stamped() {
-			h.Stamp = base.TimestampAt(ms)
+		if ms += 100; h.Kind.NeedsTimestamp() {
+			h.Timestamp = base.TimestampAt(ms)
 		} else if h.Timed {
 			h.Time = base.TimestampAt(ms)
 		}
-		res, err := Apply(v, st, mustEncode(t, h, body), Local{Answer: true})
-		if err != nil || res.Refusal != nil {
+		res, err := Apply(v, st, mustEncode(t, h, body), Local{Respond: true})
+		if err != nil || res.Rejection != nil {
 			t.Fatalf("%+v, %v", res, err)
 		}
 		return res
@@ -326,8 +326,8 @@ func TestALevelIndexesDeadLetters(t *testing.T) {
 	}}})
 	apply(Header{Kind: KindSweep, Timed: true}, &timeline.Sweep{Partitions: []base.PartitionID{id}})
 	cancel := &timeline.Cancel{Partition: id, Events: []timeline.Ref{{Position: at}}}
-	for _, want := range []timeline.Answer{timeline.AnswerNotFound, timeline.AnswerHandedOut} {
-		if got := apply(Header{Kind: KindCancel}, cancel).Changes[0].Answer; got != want {
+	for _, want := range []timeline.ChangeResult{timeline.ResultNotFound, timeline.ResultDelivered} {
+		if got := apply(Header{Kind: KindCancel}, cancel).Changes[0].Result; got != want {
 			t.Errorf("at level %d, a cancel is answered %d, want %d", st.FeatureLevel, got, want)
 		}
 		apply(Header{Kind: KindRaiseFeature}, &RaiseFeature{Level: timeline.Level})
@@ -339,11 +339,11 @@ func TestALevelIndexesDeadLetters(t *testing.T) {
 func drawRangeCommand(t *rapid.T, now base.Timestamp) []byte {
 	k := drawKind(t)
 	h := Header{Kind: k, SpanEpoch: 3}
-	if k.Stamped() {
-		h.Stamp = now
+	if k.NeedsTimestamp() {
+		h.Timestamp = now
 	}
 	if rapid.IntRange(0, 9).Draw(t, "late") == 0 {
-		h.Stamp = 1
+		h.Timestamp = 1
 	}
 	if rapid.Bool().Draw(t, "timed") {
 		h.Time = now + base.Timestamp(rapid.Uint64Range(0, 5).Draw(t, "time"))
@@ -365,8 +365,8 @@ func drawRangeCommand(t *rapid.T, now base.Timestamp) []byte {
 			})}}}
 	case KindCreateGroup:
 		body = &timeline.CreateGroup{Group: 1, Start: timeline.Start{Rule: timeline.StartEarliest}, Partitions: []base.PartitionID{id}}
-	case KindSetHorizon:
-		body = &SetHorizon{Horizon: now - 1}
+	case KindSetGCThreshold:
+		body = &SetGCThreshold{GCThreshold: now - 1}
 	default:
 		body = drawBody(t, k)
 	}
@@ -380,21 +380,21 @@ func TestReplicasAgree(t *testing.T) {
 		v1, v2 := newView(), newView()
 		st1, st2 := newState(), newState()
 		st1.Descriptor.Span, st2.Descriptor.Span = base.Span{}, base.Span{}
-		now := st1.LastStamp
+		now := st1.LastTimestamp
 		for range rapid.IntRange(1, 15).Draw(t, "commands") {
 			now += base.Timestamp(rapid.Uint64Range(0, 1<<base.LogicalBits).Draw(t, "step"))
 			env := drawRangeCommand(t, now)
 			before := bytes.Clone(env)
-			res1, err1 := Apply(v1, st1, env, Local{Answer: true})
+			res1, err1 := Apply(v1, st1, env, Local{Respond: true})
 			res2, err2 := Apply(v2, st2, env, Local{})
 			if err1 != nil || err2 != nil || !bytes.Equal(env, before) {
 				t.Fatalf("got %v and %v, envelope %x became %x", err1, err2, before, env)
 			}
-			if !reflect.DeepEqual(res1.Refusal, res2.Refusal) || res1.Clock != res2.Clock || res1.Stamp != res2.Stamp {
+			if !reflect.DeepEqual(res1.Rejection, res2.Rejection) || res1.Clock != res2.Clock || res1.Timestamp != res2.Timestamp {
 				t.Fatalf("with answer %+v, without %+v", res1, res2)
 			}
-			if st1.LastStamp > st1.Clock || st1.Horizon > st1.Clock {
-				t.Fatalf("last stamp %d, horizon %d, clock %d", st1.LastStamp, st1.Horizon, st1.Clock)
+			if st1.LastTimestamp > st1.Clock || st1.GCThreshold > st1.Clock {
+				t.Fatalf("last stamp %d, horizon %d, clock %d", st1.LastTimestamp, st1.GCThreshold, st1.Clock)
 			}
 		}
 		if !bytes.Equal(EncodeState(nil, st1), EncodeState(nil, st2)) || !reflect.DeepEqual(dump(t, v1), dump(t, v2)) {
@@ -411,7 +411,7 @@ func TestApplyTakesAnyBytes(t *testing.T) {
 		v, st := newView(), newState()
 		st.Descriptor.Span = base.Span{}
 		before := *st
-		if _, err := Apply(v, st, env, Local{Answer: true}); err != nil {
+		if _, err := Apply(v, st, env, Local{Respond: true}); err != nil {
 			k := fault.KindOf(err)
 			if k != fault.Corrupt && k != fault.Unimplemented || !reflect.DeepEqual(*st, before) || dump(t, v) != nil {
 				t.Fatalf("got %v, state %+v", err, st)
@@ -430,13 +430,13 @@ func (b brokenView) NewIter(_, _ []byte) (storage.Iterator, error) { return nil,
 
 // What befell this replica alone is never taken for a refusal that all replicas share.
 func TestLocalFailuresAreFatal(t *testing.T) {
-	env := mustEncode(t, Header{Kind: KindTxn, SpanEpoch: 3, Stamp: 200}, putTxn("a", "1"))
+	env := mustEncode(t, Header{Kind: KindTxn, SpanEpoch: 3, Timestamp: 200}, putTxn("a", "1"))
 	for _, err := range []error{
 		errors.New("disk"), fault.New(fault.Corrupt, "x"), fault.New(fault.Internal, "x"),
 		fault.New(fault.DiskFull, "x"), fault.New(fault.Stopped, "x"), fault.New(fault.Unavailable, "x"),
 		fault.New(fault.Deadline, "x"), fault.New(fault.Cancelled, "x"), fault.New(fault.UnknownOutcome, "x"),
 	} {
-		if res, got := Apply(brokenView{newView(), err}, newState(), env, Local{Answer: true}); !errors.Is(got, err) || res.Refusal != nil {
+		if res, got := Apply(brokenView{newView(), err}, newState(), env, Local{Respond: true}); !errors.Is(got, err) || res.Rejection != nil {
 			t.Errorf("%v: got %+v, %v", err, res, got)
 		}
 	}
@@ -445,7 +445,7 @@ func TestLocalFailuresAreFatal(t *testing.T) {
 // A refusal never writes to a fault that its maker may share.
 func TestRefusalIsACopy(t *testing.T) {
 	shared := fault.New(fault.Invalid, "shared")
-	if got := refuse(newState(), shared); got.Refusal.Range != 5 || shared.Range != 0 {
-		t.Errorf("refusal %+v, shared fault %+v", got.Refusal, shared)
+	if got := refuse(newState(), shared); got.Rejection.Range != 5 || shared.Range != 0 {
+		t.Errorf("refusal %+v, shared fault %+v", got.Rejection, shared)
 	}
 }

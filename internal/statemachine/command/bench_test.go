@@ -44,9 +44,9 @@ func BenchmarkApplyPut(b *testing.B) {
 	}
 	b.ReportAllocs()
 	for b.Loop() {
-		env := envs[int(st.LastStamp)%len(envs)]
-		SetStamp(env, st.LastStamp+1)
-		if res, err := Apply(v, st, env, Local{}); err != nil || res.Refusal != nil {
+		env := envs[int(st.LastTimestamp)%len(envs)]
+		SetTimestamp(env, st.LastTimestamp+1)
+		if res, err := Apply(v, st, env, Local{}); err != nil || res.Rejection != nil {
 			b.Fatal(res, err)
 		}
 	}

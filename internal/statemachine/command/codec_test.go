@@ -103,8 +103,8 @@ func TestPatchInPlace(t *testing.T) {
 		k := drawKind(t)
 		h, body := drawHeader(t, k), drawBody(t, k)
 		env := mustEncode(t, h, body)
-		h.Stamp, h.Time = drawStamp(t, "new stamp"), drawStamp(t, "new time")
-		SetStamp(env, h.Stamp)
+		h.Timestamp, h.Time = drawStamp(t, "new stamp"), drawStamp(t, "new time")
+		SetTimestamp(env, h.Timestamp)
 		SetTime(env, h.Time)
 		if want := mustEncode(t, h, body); !bytes.Equal(env, want) {
 			t.Fatalf("patched %x, want %x", env, want)
@@ -177,11 +177,11 @@ func TestUnknownVersionsAreNamed(t *testing.T) {
 
 func drawState(t *rapid.T) *State {
 	return &State{
-		Descriptor: drawDescriptor(t),
-		Replica:    base.ReplicaID(rapid.Uint64().Draw(t, "replica")),
-		Applied:    base.LogMark{Index: rapid.Uint64().Draw(t, "index"), Term: rapid.Uint64().Draw(t, "term")},
-		LastStamp:  drawStamp(t, "last stamp"), Clock: drawStamp(t, "clock"),
-		Horizon: drawStamp(t, "horizon"), Bound: drawStamp(t, "bound"),
+		Descriptor:    drawDescriptor(t),
+		Replica:       base.ReplicaID(rapid.Uint64().Draw(t, "replica")),
+		Applied:       base.LogMark{Index: rapid.Uint64().Draw(t, "index"), Term: rapid.Uint64().Draw(t, "term")},
+		LastTimestamp: drawStamp(t, "last stamp"), Clock: drawStamp(t, "clock"),
+		GCThreshold: drawStamp(t, "horizon"), Bound: drawStamp(t, "bound"),
 		FeatureLevel: rapid.Uint32Range(0, Level).Draw(t, "feature level"),
 		Policy:       drawPolicy(t),
 		Live:         rapid.Int64().Draw(t, "live"), LiveEpoch: rapid.Uint64().Draw(t, "live epoch"),
@@ -246,9 +246,9 @@ func TestDamagedState(t *testing.T) {
 }
 
 func drawResult(t *rapid.T) *Result {
-	r := &Result{Stamp: drawStamp(t, "stamp"), Clock: drawStamp(t, "clock")}
+	r := &Result{Timestamp: drawStamp(t, "stamp"), Clock: drawStamp(t, "clock")}
 	if rapid.Bool().Draw(t, "refused") {
-		r.Refusal = &fault.Error{
+		r.Rejection = &fault.Error{
 			Kind: fault.Kind(rapid.Byte().Draw(t, "kind")), Text: rapid.String().Draw(t, "text"),
 			Remedy: rapid.String().Draw(t, "remedy"), Leader: base.NodeID(rapid.Uint64().Draw(t, "leader")),
 			Range: base.RangeID(rapid.Uint64().Draw(t, "range")),
@@ -260,7 +260,7 @@ func drawResult(t *rapid.T) *Result {
 	r.Published = several(t, 3, "published", func(t *rapid.T) timeline.Published {
 		p := timeline.Published{Outcome: timeline.PublishOutcome(rapid.IntRange(1, 5).Draw(t, "outcome"))}
 		if p.Outcome >= timeline.OutcomeConflict {
-			p.LastSeq, p.Refusal = rapid.Int64().Draw(t, "last"), fault.New(fault.Conflict, "why")
+			p.LastSeq, p.Rejection = rapid.Int64().Draw(t, "last"), fault.New(fault.Conflict, "why")
 			return p
 		}
 		p.Position = base.Position{DueMS: rapid.Int64Min(0).Draw(t, "due"), Seq: rapid.Uint64().Draw(t, "seq")}
@@ -274,13 +274,13 @@ func drawResult(t *rapid.T) *Result {
 		return timeline.Outcome(rapid.Byte().Draw(t, "outcome"))
 	})
 	r.Changes = several(t, 3, "changes", func(t *rapid.T) timeline.Changed {
-		return timeline.Changed{Answer: timeline.Answer(rapid.Byte().Draw(t, "answer")), Position: drawPosition(t)}
+		return timeline.Changed{Result: timeline.ChangeResult(rapid.Byte().Draw(t, "answer")), Position: drawPosition(t)}
 	})
 	if rapid.Bool().Draw(t, "split") {
 		right := drawDescriptor(t)
 		r.Split = &right
 	}
-	r.Answers = several(t, 3, "answers", drawAnswer)
+	r.Responses = several(t, 3, "answers", drawAnswer)
 	return r
 }
 

@@ -101,7 +101,7 @@ func (fx *Effects) published(p *timeline.Publish, answers []timeline.Published, 
 			replaced = replaced || a.Outcome == timeline.OutcomeReplaced
 			events.Guarded = events.Guarded || len(b.Events[j].OnlyIf) > 0
 			events.add(a.Position.DueMS, clockMS)
-			if a.Refusal != nil && a.Refusal.Kind == fault.QuotaExceeded {
+			if a.Rejection != nil && a.Rejection.Kind == fault.QuotaExceeded {
 				fx.OverQuota++
 			}
 		}

@@ -15,7 +15,7 @@ func TestEffects(t *testing.T) {
 	v, st := newView(), newState()
 	p0, p1 := base.PartitionID{Topic: 4}, base.PartitionID{Topic: 4, Partition: 1}
 	st.Descriptor.Span = keys.PartitionSpan(4, 0, 2)
-	st.LastStamp, st.Clock = 0, 0
+	st.LastTimestamp, st.Clock = 0, 0
 	var fx Effects
 	apply := func(h Header, body any) Result {
 		t.Helper()
@@ -34,7 +34,7 @@ func TestEffects(t *testing.T) {
 		}
 		fx.Reset()
 	}
-	apply(Header{Kind: KindCreateGroup, SpanEpoch: 3, Stamp: 1}, &timeline.CreateGroup{
+	apply(Header{Kind: KindCreateGroup, SpanEpoch: 3, Timestamp: 1}, &timeline.CreateGroup{
 		Group: 9, Start: timeline.Start{Rule: timeline.StartEarliest}, Policy: timeline.Policy{}.WithDefaults(), Partitions: []base.PartitionID{p0},
 	})
 	want(nil, []GroupChange{{Partition: p0, Group: 9}})
@@ -43,9 +43,9 @@ func TestEffects(t *testing.T) {
 		{Partition: p0, Events: []timeline.NewEvent{{DelayMS: 50}, {}, {DelayMS: 20}}},
 		{Partition: p1, Events: []timeline.NewEvent{{OnlyIf: []byte("guard")}}},
 	}}
-	published := apply(Header{Kind: KindPublish, SpanEpoch: 3, Stamp: base.TimestampAt(1000)}, publish).Published
+	published := apply(Header{Kind: KindPublish, SpanEpoch: 3, Timestamp: base.TimestampAt(1000)}, publish).Published
 	want([]NewEvents{{Partition: p0, Due: true, PendingMS: 1020}, {Partition: p1, Due: true, Guarded: true}}, nil)
-	if res := apply(Header{Kind: KindPublish, SpanEpoch: 3, Stamp: 1}, publish); res.Refusal == nil {
+	if res := apply(Header{Kind: KindPublish, SpanEpoch: 3, Timestamp: 1}, publish); res.Rejection == nil {
 		t.Errorf("a late stamp was taken: %+v", res)
 	}
 	want(nil, nil)
@@ -69,7 +69,7 @@ func TestEffects(t *testing.T) {
 	counted(0, 0, 0)
 	want(nil, settled)
 
-	published = apply(Header{Kind: KindPublish, SpanEpoch: 3, Stamp: base.TimestampAt(2000)}, publish).Published
+	published = apply(Header{Kind: KindPublish, SpanEpoch: 3, Timestamp: base.TimestampAt(2000)}, publish).Published
 	fx.Reset()
 	fail := func(seq int, k timeline.FailureKind) timeline.Failure {
 		return timeline.Failure{Position: published[seq].Position, Kind: k, Attempt: 1}

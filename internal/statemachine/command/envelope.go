@@ -55,11 +55,11 @@ func Encode(h Header, body any) ([]byte, error) {
 	env[offFormat] = envelopeFormat
 	env[offKind] = byte(h.Kind)
 	env[offVersion] = h.Version
-	env[offFlags] = codec.Flag(flagAgain, h.Again) | codec.Flag(flagTimed, h.Timed) | codec.Flag(flagLazy, h.Lazy)
+	env[offFlags] = codec.Flag(flagAgain, h.IsRetry) | codec.Flag(flagTimed, h.Timed) | codec.Flag(flagLazy, h.Lazy)
 	binary.LittleEndian.PutUint64(env[offClient:], h.Request.Client)
 	binary.LittleEndian.PutUint64(env[offRequest:], h.Request.Number)
 	binary.LittleEndian.PutUint64(env[offSpanEpoch:], h.SpanEpoch)
-	SetStamp(env, h.Stamp)
+	SetTimestamp(env, h.Timestamp)
 	SetTime(env, h.Time)
 	for _, list := range [...][]base.Span{p.reads, p.writes} {
 		env = binary.AppendUvarint(env, uint64(len(list)))
@@ -78,8 +78,8 @@ func readSpans(d *codec.Reader) []base.Span {
 	return spans
 }
 
-// SetStamp sets the commit timestamp of an envelope that Encode made.
-func SetStamp(env []byte, stamp base.Timestamp) {
+// SetTimestamp sets the commit timestamp of an envelope that Encode made.
+func SetTimestamp(env []byte, stamp base.Timestamp) {
 	binary.LittleEndian.PutUint64(env[offStamp:], uint64(stamp))
 }
 
@@ -100,17 +100,17 @@ func DecodeHeader(env []byte) (Header, error) {
 	return Header{
 		Kind:    Kind(env[offKind]),
 		Version: env[offVersion],
-		Try: base.Try{
+		RequestAttempt: base.RequestAttempt{
 			Request: base.RequestID{
 				Client: binary.LittleEndian.Uint64(env[offClient:]),
 				Number: binary.LittleEndian.Uint64(env[offRequest:]),
 			},
-			Again: env[offFlags]&flagAgain != 0,
+			IsRetry: env[offFlags]&flagAgain != 0,
 		},
 		SpanEpoch: binary.LittleEndian.Uint64(env[offSpanEpoch:]),
 		Timed:     env[offFlags]&flagTimed != 0,
 		Lazy:      env[offFlags]&flagLazy != 0,
-		Stamp:     base.Timestamp(binary.LittleEndian.Uint64(env[offStamp:])),
+		Timestamp: base.Timestamp(binary.LittleEndian.Uint64(env[offStamp:])),
 		Time:      base.Timestamp(binary.LittleEndian.Uint64(env[offTime:])),
 	}, nil
 }

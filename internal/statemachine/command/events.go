@@ -87,14 +87,14 @@ func applyPublish(a application, p *timeline.Publish) (res Result, err error) {
 		batch := &p.Batches[i]
 		for j := range batch.Parts {
 			part := &batch.Parts[j]
-			if f := untimely(part.Request, a.Stamp); f != nil {
-				return Result{Refusal: f}, nil
+			if f := untimely(part.Request, a.Timestamp); f != nil {
+				return Result{Rejection: f}, nil
 			}
-			part.New = a.Tries.New(partName(batch.Partition.Partition, part), a.Stamp)
+			part.New = a.RequestLog.New(partName(batch.Partition.Partition, part), a.Timestamp)
 		}
 	}
 	p.Old, p.Marked = a.old(), a.state.Locks > 0
-	res.Published, err = timeline.ApplyPublish(a.view, a.state.Clock, a.Stamp, &a.state.Policy, p)
+	res.Published, err = timeline.ApplyPublish(a.view, a.state.Clock, a.Timestamp, &a.state.Policy, p)
 	if err == nil && a.Effects != nil {
 		a.Effects.published(p, res.Published, a.state.Clock.Millis())
 	}

@@ -58,8 +58,8 @@ func applyMove(a application, m *timeline.Move) (res Result, err error) {
 	m.Marked = a.state.Locks > 0
 	part := timeline.Part{Request: a.Request, Events: 1}
 	res.Changes, err = timeline.ChangeOnce(a.view, m.Partition, part, func() ([]timeline.Changed, error) {
-		c, err := timeline.ApplyMove(a.view, a.state.Clock, a.Stamp, &a.state.Policy, m)
-		if err == nil && a.Effects != nil && c.Answer == timeline.AnswerMoved {
+		c, err := timeline.ApplyMove(a.view, a.state.Clock, a.Timestamp, &a.state.Policy, m)
+		if err == nil && a.Effects != nil && c.Result == timeline.ResultMoved {
 			moved := NewEvents{Partition: m.Partition, Guarded: true} // perhaps
 			moved.add(c.Position.DueMS, a.state.Clock.Millis())
 			a.Effects.Published = append(a.Effects.Published, moved)

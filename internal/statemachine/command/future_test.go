@@ -24,14 +24,14 @@ func TestCancelAndMoveTakeEffectOnce(t *testing.T) {
 			if client != 0 {
 				h.Request = base.RequestID{Client: client, Number: base.RequestNumberAt(1000)}
 			}
-			if nowMS++; k.Stamped() {
-				h.Stamp = base.TimestampAt(nowMS)
+			if nowMS++; k.NeedsTimestamp() {
+				h.Timestamp = base.TimestampAt(nowMS)
 			}
 			env, err := Encode(h, body)
 			if err != nil {
 				t.Fatal(err)
 			}
-			res, err := Apply(v, st, env, Local{Answer: true})
+			res, err := Apply(v, st, env, Local{Respond: true})
 			if err != nil {
 				t.Fatal(err)
 			}
@@ -41,16 +41,16 @@ func TestCancelAndMoveTakeEffectOnce(t *testing.T) {
 
 		first := apply(kind, 1, body).Changes
 		apply(KindPublish, 0, publish)
-		if late := apply(kind, 1, body).Changes; first[0].Answer != timeline.AnswerNotFound || !slices.Equal(late, first) {
+		if late := apply(kind, 1, body).Changes; first[0].Result != timeline.ResultNotFound || !slices.Equal(late, first) {
 			t.Errorf("%v: got %v before the publish, and %v for a delayed attempt", kind, first, late)
 		}
 		first = apply(kind, 2, body).Changes
-		if retry := apply(kind, 2, body).Changes; first[0].Answer == timeline.AnswerNotFound || !slices.Equal(retry, first) {
+		if retry := apply(kind, 2, body).Changes; first[0].Result == timeline.ResultNotFound || !slices.Equal(retry, first) {
 			t.Errorf("%v: got %v for another request, and %v for its retry", kind, first, retry)
 		}
 		nowMS += 2 * RequestWindow.Milliseconds()
 		apply(KindPublish, 0, publish) // removes the records
-		if f := apply(kind, 1, body).Refusal; f == nil || f.Kind != fault.UnknownOutcome {
+		if f := apply(kind, 1, body).Rejection; f == nil || f.Kind != fault.UnknownOutcome {
 			t.Errorf("%v: got %v for an attempt whose record is gone", kind, f)
 		}
 	}

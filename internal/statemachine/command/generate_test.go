@@ -202,7 +202,7 @@ func drawBody(t *rapid.T, k Kind) any {
 			l.Records = Pack(l.Records)
 		}
 		if rapid.Bool().Draw(t, "opens") {
-			l.Opens, l.Horizon = true, drawStamp(t, "horizon")
+			l.Opens, l.GCThreshold = true, drawStamp(t, "horizon")
 			l.Gaps = several(t, 2, "gaps", func(t *rapid.T) Gap { return Gap{drawStamp(t, "after"), drawStamp(t, "before")} })
 		}
 		return l
@@ -233,8 +233,8 @@ func drawBody(t *rapid.T, k Kind) any {
 				}),
 			}
 		})}
-	case KindLetters:
-		return &timeline.Letters{
+	case KindDeadLetters:
+		return &timeline.DeadLetterOp{
 			Partition: drawPartition(t), Group: base.GroupID(rapid.Uint64().Draw(t, "group")),
 			Numbers: several(t, 3, "numbers", func(t *rapid.T) uint64 { return rapid.Uint64().Draw(t, "number") }),
 			Redrive: rapid.Bool().Draw(t, "redrive"), Replay: several(t, 3, "replayed", drawPosition),
@@ -245,8 +245,8 @@ func drawBody(t *rapid.T, k Kind) any {
 			To: timeline.Start{Behind: drawPosition(t)}, Partitions: several(t, 3, "partitions", drawPartition),
 		}
 	case KindOpenGroup:
-		return &timeline.OpenGroup{Lanes: several(t, 3, "lanes", func(t *rapid.T) timeline.Lane {
-			return timeline.Lane{Partition: drawPartition(t), Group: base.GroupID(rapid.Uint64().Draw(t, "group"))}
+		return &timeline.OpenGroup{Partitions: several(t, 3, "lanes", func(t *rapid.T) timeline.GroupPartition {
+			return timeline.GroupPartition{Partition: drawPartition(t), Group: base.GroupID(rapid.Uint64().Draw(t, "group"))}
 		})}
 	case KindCreateGroup:
 		return &timeline.CreateGroup{
@@ -255,8 +255,8 @@ func drawBody(t *rapid.T, k Kind) any {
 			Start:      timeline.Start{Rule: timeline.StartRule(rapid.Byte().Draw(t, "start")), Behind: drawPosition(t)},
 			Partitions: several(t, 3, "partitions", drawPartition),
 		}
-	case KindSetHorizon:
-		return &SetHorizon{Span: drawSpan(t), Horizon: drawStamp(t, "horizon")}
+	case KindSetGCThreshold:
+		return &SetGCThreshold{Span: drawSpan(t), GCThreshold: drawStamp(t, "horizon")}
 	case KindSetBound:
 		return &SetBound{Bound: drawStamp(t, "bound")}
 	case KindRaiseFeature:
@@ -286,8 +286,8 @@ func drawPart(t *rapid.T) twophase.Part {
 	return twophase.Part{First: drawBytes(t, "first"), Last: drawBytes(t, "last")}
 }
 
-func drawAnswer(t *rapid.T) twophase.Answer {
-	a := twophase.Answer{Done: rapid.Bool().Draw(t, "done"), Left: rapid.Bool().Draw(t, "left")}
+func drawAnswer(t *rapid.T) twophase.Response {
+	a := twophase.Response{Done: rapid.Bool().Draw(t, "done"), Left: rapid.Bool().Draw(t, "left")}
 	a.State, a.At = twophase.State(rapid.Byte().Draw(t, "state")), drawStamp(t, "at")
 	a.Primary, a.Implicit, a.Parts = rapid.Bool().Draw(t, "primary"), rapid.Bool().Draw(t, "implicit"), several(t, 3, "parts", drawPart)
 	return a
@@ -303,13 +303,13 @@ func drawKind(t *rapid.T) Kind {
 
 func drawHeader(t *rapid.T, k Kind) Header {
 	return Header{
-		Kind: k, Try: base.Try{
+		Kind: k, RequestAttempt: base.RequestAttempt{
 			Request: drawRequest(t),
-			Again:   rapid.Bool().Draw(t, "again"),
+			IsRetry: rapid.Bool().Draw(t, "again"),
 		},
 
 		SpanEpoch: rapid.Uint64().Draw(t, "span epoch"), Timed: rapid.Bool().Draw(t, "timed"),
-		Stamp: drawStamp(t, "stamp"), Time: drawStamp(t, "time"),
+		Timestamp: drawStamp(t, "stamp"), Time: drawStamp(t, "time"),
 	}
 }
 
@@ -341,13 +341,13 @@ func flatten(v any) any {
 		return *b
 	case *timeline.CreateGroup:
 		return *b
-	case *timeline.Letters:
+	case *timeline.DeadLetterOp:
 		return *b
 	case *timeline.ChangeGroup:
 		return *b
 	case *timeline.OpenGroup:
 		return *b
-	case *SetHorizon:
+	case *SetGCThreshold:
 		return *b
 	case *SetBound:
 		return *b

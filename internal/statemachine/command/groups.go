@@ -80,7 +80,7 @@ func applySettle(a application, s *timeline.Settle) (res Result, err error) {
 	return res, err
 }
 
-func encodeLetters(l *timeline.Letters) (p parts) {
+func encodeLetters(l *timeline.DeadLetterOp) (p parts) {
 	p.partition(l.Partition)
 	p.body = codec.AppendBool(binary.AppendUvarint(p.body, uint64(l.Group)), l.Redrive)
 	p.body = codec.AppendList(p.body, l.Numbers, func(b []byte, n *uint64) []byte { return binary.AppendUvarint(b, *n) })
@@ -88,15 +88,15 @@ func encodeLetters(l *timeline.Letters) (p parts) {
 	return p
 }
 
-func decodeLetters(d bodyDecoder) (*timeline.Letters, error) {
-	l := &timeline.Letters{Partition: d.partition(), Group: base.GroupID(d.Uvarint()), Redrive: d.Bool()}
+func decodeLetters(d bodyDecoder) (*timeline.DeadLetterOp, error) {
+	l := &timeline.DeadLetterOp{Partition: d.partition(), Group: base.GroupID(d.Uvarint()), Redrive: d.Bool()}
 	l.Numbers = codec.List(&d.Reader, 1, func(r *codec.Reader, n *uint64) { *n = r.Uvarint() })
 	l.Replay = codec.List(&d.Reader, 2, func(r *codec.Reader, pos *base.Position) { *pos = r.Position() })
 	return l, d.finish()
 }
 
-func applyLetters(a application, l *timeline.Letters) (Result, error) {
-	outcomes, retrying, err := timeline.ApplyLetters(a.view, l)
+func applyLetters(a application, l *timeline.DeadLetterOp) (Result, error) {
+	outcomes, retrying, err := timeline.ApplyDeadLetterOp(a.view, l)
 	if a.Effects != nil && len(retrying) > 0 {
 		a.Effects.Groups = append(a.Effects.Groups, GroupChange{Partition: l.Partition, Group: l.Group, Retrying: retrying})
 	}
@@ -140,8 +140,8 @@ func applyChangeGroup(a application, c *timeline.ChangeGroup) (Result, error) {
 }
 
 func encodeOpenGroup(o *timeline.OpenGroup) (p parts) {
-	p.body = binary.AppendUvarint(p.body, uint64(len(o.Lanes)))
-	for _, l := range o.Lanes {
+	p.body = binary.AppendUvarint(p.body, uint64(len(o.Partitions)))
+	for _, l := range o.Partitions {
 		p.partition(l.Partition)
 		p.body = binary.AppendUvarint(p.body, uint64(l.Group))
 	}
@@ -149,9 +149,9 @@ func encodeOpenGroup(o *timeline.OpenGroup) (p parts) {
 }
 
 func decodeOpenGroup(d bodyDecoder) (*timeline.OpenGroup, error) {
-	o := &timeline.OpenGroup{Lanes: codec.Make[timeline.Lane](&d.Reader, 1)}
-	for i := range o.Lanes {
-		o.Lanes[i] = timeline.Lane{Partition: d.partition(), Group: base.GroupID(d.Uvarint())}
+	o := &timeline.OpenGroup{Partitions: codec.Make[timeline.GroupPartition](&d.Reader, 1)}
+	for i := range o.Partitions {
+		o.Partitions[i] = timeline.GroupPartition{Partition: d.partition(), Group: base.GroupID(d.Uvarint())}
 	}
 	return o, d.finish()
 }
@@ -159,7 +159,7 @@ func decodeOpenGroup(d bodyDecoder) (*timeline.OpenGroup, error) {
 func applyOpenGroup(a application, o *timeline.OpenGroup) (Result, error) {
 	err := timeline.ApplyOpenGroup(a.view, o)
 	if err == nil && a.Effects != nil {
-		for _, l := range o.Lanes {
+		for _, l := range o.Partitions {
 			a.Effects.Groups = append(a.Effects.Groups, GroupChange{Partition: l.Partition, Group: l.Group})
 		}
 	}

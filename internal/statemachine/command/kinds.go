@@ -12,32 +12,32 @@ type Kind uint8
 // Kinds of command. To add one, give it a number here, a row in kinds, and the three
 // functions that the row names.
 const (
-	KindNoop          Kind = 1
-	KindTxn           Kind = 2
-	KindPublish       Kind = 3
-	KindAdvance       Kind = 4 // carries only a time (E2)
-	KindSettle        Kind = 5
-	KindCreateGroup   Kind = 6
-	KindSetHorizon    Kind = 7
-	KindSetBound      Kind = 8
-	KindRaiseFeature  Kind = 9
-	KindSplit         Kind = 10
-	KindLetters       Kind = 11
-	KindSetPolicy     Kind = 12
-	KindCancel        Kind = 13
-	KindMove          Kind = 14
-	KindChangeGroup   Kind = 15
-	KindCountLive     Kind = 16
-	KindOpenGroup     Kind = 17
-	KindSweep         Kind = 18
-	KindSettleSparing Kind = 19 // a KindSettle with timeline.FailureUntaken
-	KindUpdate        Kind = 20
-	KindPrewrite      Kind = 21
-	KindResolve       Kind = 22
-	KindProbe         Kind = 23
-	KindSweepAttempts Kind = 24
-	KindClose         Kind = 25
-	KindLoad          Kind = 35
+	KindNoop           Kind = 1
+	KindTxn            Kind = 2
+	KindPublish        Kind = 3
+	KindAdvance        Kind = 4 // carries only a time (E2)
+	KindSettle         Kind = 5
+	KindCreateGroup    Kind = 6
+	KindSetGCThreshold Kind = 7
+	KindSetBound       Kind = 8
+	KindRaiseFeature   Kind = 9
+	KindSplit          Kind = 10
+	KindDeadLetters    Kind = 11
+	KindSetPolicy      Kind = 12
+	KindCancel         Kind = 13
+	KindMove           Kind = 14
+	KindChangeGroup    Kind = 15
+	KindCountLive      Kind = 16
+	KindOpenGroup      Kind = 17
+	KindSweep          Kind = 18
+	KindSettleSparing  Kind = 19 // a KindSettle with timeline.FailureUntaken
+	KindUpdate         Kind = 20
+	KindPrewrite       Kind = 21
+	KindResolve        Kind = 22
+	KindProbe          Kind = 23
+	KindSweepAttempts  Kind = 24
+	KindClose          Kind = 25
+	KindLoad           Kind = 35
 )
 
 // kind is all that this package knows of one kind of command.
@@ -78,7 +78,7 @@ var kinds = [...]kind{
 		encodeSettle, decodeSettle, applySettle),
 	KindSettleSparing: withBody(kind{name: "settling of deliveries that nobody took", level: TakenLevel, raises: true, own: true},
 		encodeSettle, decodeSettle, applySettle),
-	KindLetters: withBody(kind{name: "change of dead letters"},
+	KindDeadLetters: withBody(kind{name: "change of dead letters"},
 		encodeLetters, decodeLetters, applyLetters),
 	KindCreateGroup: withBody(kind{name: "group creation", stamped: true, raises: true, changed: timeline.Level},
 		encodeCreateGroup, decodeCreateGroup, applyCreateGroup),
@@ -86,7 +86,7 @@ var kinds = [...]kind{
 		encodeChangeGroup, decodeChangeGroup, applyChangeGroup),
 	KindOpenGroup: withBody(kind{name: "opening of groups", own: true},
 		encodeOpenGroup, decodeOpenGroup, applyOpenGroup),
-	KindSetHorizon: withBody(kind{name: "horizon", raises: true},
+	KindSetGCThreshold: withBody(kind{name: "horizon", raises: true},
 		encodeSetHorizon, decodeSetHorizon, applySetHorizon),
 	KindSetBound: withBody(kind{name: "oracle bound", own: true}, // neither stamp nor time (T3)
 		encodeSetBound, decodeSetBound, applySetBound),
@@ -154,8 +154,8 @@ func (k Kind) String() string {
 	return k.row().name
 }
 
-// Stamped says whether commands of this kind carry a commit timestamp (K3).
-func (k Kind) Stamped() bool { return k.row().stamped }
+// NeedsTimestamp says whether commands of this kind carry a commit timestamp (K3).
+func (k Kind) NeedsTimestamp() bool { return k.row().stamped }
 
 // Gated says whether commands of this kind are clients' writes, which wait for their turn
 // at a range's gate.

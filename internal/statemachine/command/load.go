@@ -34,10 +34,10 @@ type Load struct {
 	Records []byte // from Pack
 	Loose   bool   // Records are as AppendRecord makes them, in any order, as earlier versions sent them
 	Opens   bool
-	// Horizon and Gaps say what a range lacks that opens, besides the time from Restore.Until to the command's: versions below the horizon, and
+	// GCThreshold and Gaps say what a range lacks that opens, besides the time from Restore.Until to the command's: versions below the horizon, and
 	// what the backup lacked already.
-	Horizon base.Timestamp
-	Gaps    Gaps
+	GCThreshold base.Timestamp
+	Gaps        Gaps
 }
 
 const (
@@ -52,7 +52,7 @@ func encodeLoad(l *Load) parts {
 		codec.Flag(loadPacked, len(l.Records) > 0 && !l.Loose)}
 	b = appendRestore(b, l.Restore)
 	if l.Opens {
-		b = codec.AppendList(binary.AppendUvarint(b, uint64(l.Horizon)), l.Gaps, AppendGap)
+		b = codec.AppendList(binary.AppendUvarint(b, uint64(l.GCThreshold)), l.Gaps, AppendGap)
 	}
 	return parts{writes: []base.Span{l.Span}, body: binary.AppendUvarint(b, uint64(len(l.Records))), tail: l.Records}
 }
@@ -65,7 +65,7 @@ func decodeLoad(d bodyDecoder) (*Load, error) {
 	}
 	l.Begins, l.Resumes, l.Opens = flags&loadBegins != 0, flags&loadResumes != 0, flags&loadOpens != 0
 	if l.Restore = readRestore(&d.Reader); l.Opens {
-		l.Horizon, l.Gaps = base.Timestamp(d.Uvarint()), codec.List(&d.Reader, 2, ReadGap)
+		l.GCThreshold, l.Gaps = base.Timestamp(d.Uvarint()), codec.List(&d.Reader, 2, ReadGap)
 	}
 	l.Records = d.Bytes()
 	if l.Loose = flags&loadPacked == 0 && len(l.Records) > 0; flags&loadPacked != 0 && len(l.Records) == 0 {
@@ -76,7 +76,7 @@ func decodeLoad(d bodyDecoder) (*Load, error) {
 
 func applyLoad(a application, l *Load) (Result, error) {
 	st := a.state
-	if l.Opens && max(l.Restore.Until, l.Horizon) >= a.Time {
+	if l.Opens && max(l.Restore.Until, l.GCThreshold) >= a.Time {
 		return Result{}, fault.New(fault.FutureRevision, "a range is to open at %d with what is from %d", a.Time, l.Restore.Until)
 	}
 	if l.Begins {
@@ -97,8 +97,8 @@ func applyLoad(a application, l *Load) (Result, error) {
 	if forgetful, ok := a.view.(storage.Forgetter); ok { // a reader that was late may have found some of the records
 		forgetful.Forget(keys.FamilySpan(keys.FamilyVersion, st.Descriptor.Span))
 	}
-	st.Loading, st.LastStamp, st.Horizon = Restore{}, max(st.LastStamp, a.Time), max(st.Horizon, l.Horizon)
-	st.Gaps = l.Gaps.with(Gap{After: l.Restore.Until, Before: a.Time}, st.Horizon)
+	st.Loading, st.LastTimestamp, st.GCThreshold = Restore{}, max(st.LastTimestamp, a.Time), max(st.GCThreshold, l.GCThreshold)
+	st.Gaps = l.Gaps.with(Gap{After: l.Restore.Until, Before: a.Time}, st.GCThreshold)
 	st.Live, st.LiveEpoch, st.Old, st.OldEpoch = 0, 0, 0, 0
 	return Result{}, nil
 }

@@ -20,7 +20,7 @@ func TestLoad(t *testing.T) {
 	load := func(at base.Timestamp, l Load) fault.Kind {
 		t.Helper()
 		l.Span = span
-		res, err := Apply(view, st, mustEncode(t, Header{Kind: KindLoad, SpanEpoch: st.Descriptor.SpanEpoch, Time: at}, &l), Local{Answer: true})
+		res, err := Apply(view, st, mustEncode(t, Header{Kind: KindLoad, SpanEpoch: st.Descriptor.SpanEpoch, Time: at}, &l), Local{Respond: true})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -29,7 +29,7 @@ func TestLoad(t *testing.T) {
 	put := func(at base.Timestamp, key string) fault.Kind {
 		t.Helper()
 		txn := &mvcc.Txn{Then: []mvcc.Op{{Kind: mvcc.OpPut, Span: point(key), Value: []byte("v")}}}
-		res, err := Apply(view, st, mustEncode(t, Header{Kind: KindTxn, SpanEpoch: st.Descriptor.SpanEpoch, Stamp: at}, txn), Local{Answer: true})
+		res, err := Apply(view, st, mustEncode(t, Header{Kind: KindTxn, SpanEpoch: st.Descriptor.SpanEpoch, Timestamp: at}, txn), Local{Respond: true})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -49,7 +49,7 @@ func TestLoad(t *testing.T) {
 		t.Fatalf("a range with keys: %v", k)
 	}
 	del := &mvcc.Txn{Then: []mvcc.Op{{Kind: mvcc.OpDelete, Span: point("a")}}}
-	if _, err := Apply(view, st, mustEncode(t, Header{Kind: KindTxn, SpanEpoch: st.Descriptor.SpanEpoch, Stamp: 1001}, del), Local{}); err != nil {
+	if _, err := Apply(view, st, mustEncode(t, Header{Kind: KindTxn, SpanEpoch: st.Descriptor.SpanEpoch, Timestamp: 1001}, del), Local{}); err != nil {
 		t.Fatal(err)
 	}
 	other, later := Restore{Name: 1099, Backup: 1000, Until: 1000}, Restore{Name: 2100, Backup: 2050, Until: 2050}
@@ -71,7 +71,7 @@ func TestLoad(t *testing.T) {
 		{"records that were there before", load(0, Load{Restore: resumed, Records: records, Resumes: true}), 0},
 		{"records of the interrupted one", load(0, Load{Restore: first, Records: records}), fault.Conflict},
 		{"an end before the backup", load(1000, Load{Restore: resumed, Opens: true}), fault.FutureRevision},
-		{"the end", load(2000, Load{Restore: resumed, Opens: true, Horizon: 300, Gaps: Gaps{{100, 200}, {350, 400}}}), 0},
+		{"the end", load(2000, Load{Restore: resumed, Opens: true, GCThreshold: 300, Gaps: Gaps{{100, 200}, {350, 400}}}), 0},
 		{"the end once more", load(2001, Load{Restore: resumed, Opens: true}), 0},
 		{"the beginning, later still", load(0, Load{Restore: first, Begins: true}), fault.Conflict},
 		{"it goes on although it has ended", load(0, Load{Restore: Restore{2002, 1000, 1000}, Begins: true, Resumes: true}), 0},
@@ -131,7 +131,7 @@ func TestRecordsOfALoad(t *testing.T) {
 			var got loader
 			res, err := Apply(view, st, mustEncode(t, Header{Kind: KindLoad, SpanEpoch: st.Descriptor.SpanEpoch}, &test.load), Local{Loader: &got})
 			if err != nil || fault.KindOf(res.Outcome(nil)) != test.want {
-				t.Fatalf("got %v, %v", res.Refusal, err)
+				t.Fatalf("got %v, %v", res.Rejection, err)
 			}
 			if want := (loader{"1", "2"}); test.want == 0 && !slices.Equal(got, want) || test.want != 0 && got != nil {
 				t.Errorf("stored %q", got)

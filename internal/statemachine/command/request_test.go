@@ -22,8 +22,8 @@ func TestRequests(t *testing.T) {
 	v, st := newView(), newState()
 	apply := func(atMS int64, txn *mvcc.Txn) Result {
 		t.Helper()
-		h := Header{Kind: KindTxn, SpanEpoch: 3, Try: base.Try{Request: id, Again: true}, Stamp: base.TimestampAt(atMS)}
-		res, err := Apply(v, st, mustEncode(t, h, txn), Local{Answer: true})
+		h := Header{Kind: KindTxn, SpanEpoch: 3, RequestAttempt: base.RequestAttempt{Request: id, IsRetry: true}, Timestamp: base.TimestampAt(atMS)}
+		res, err := Apply(v, st, mustEncode(t, h, txn), Local{Respond: true})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -31,14 +31,14 @@ func TestRequests(t *testing.T) {
 	}
 	refused := func(res Result, want fault.Kind) {
 		t.Helper()
-		if res.Refusal == nil || res.Refusal.Kind != want {
+		if res.Rejection == nil || res.Rejection.Kind != want {
 			t.Errorf("got %+v, want a refusal of kind %v", res, want)
 		}
 	}
 
 	refused(apply(100*minute-1, putTxn("a", "1")), fault.Unavailable)
 	for _, at := range []int64{100 * minute, 101 * minute, 105 * minute} {
-		if res := apply(at, putTxn("a", "1")); res.Refusal != nil || res.Stamp != base.TimestampAt(100*minute) {
+		if res := apply(at, putTxn("a", "1")); res.Rejection != nil || res.Timestamp != base.TimestampAt(100*minute) {
 			t.Errorf("at %d min: %+v", at/minute, res)
 		}
 	}
@@ -52,18 +52,18 @@ func TestRequests(t *testing.T) {
 func TestLaterTriesFindEarlierOnesAfterACollection(t *testing.T) {
 	const minute = 60_000
 	v, st := newView(), newState()
-	apply := func(atMS int64, txn *mvcc.Txn, try base.Try) Result {
+	apply := func(atMS int64, txn *mvcc.Txn, try base.RequestAttempt) Result {
 		t.Helper()
-		res, err := Apply(v, st, mustEncode(t, Header{Kind: KindTxn, SpanEpoch: 3, Try: try, Stamp: base.TimestampAt(atMS)}, txn), Local{Answer: true})
-		if err != nil || res.Refusal != nil {
-			t.Fatal(res.Refusal, err)
+		res, err := Apply(v, st, mustEncode(t, Header{Kind: KindTxn, SpanEpoch: 3, RequestAttempt: try, Timestamp: base.TimestampAt(atMS)}, txn), Local{Respond: true})
+		if err != nil || res.Rejection != nil {
+			t.Fatal(res.Rejection, err)
 		}
 		return res
 	}
-	try := base.Try{Request: base.RequestID{Client: 7, Number: base.RequestNumberAt(100 * minute)}}
+	try := base.RequestAttempt{Request: base.RequestID{Client: 7, Number: base.RequestNumberAt(100 * minute)}}
 	first := apply(100*minute, putTxn("a", "1"), try)
-	apply(101*minute, putTxn("a", "2"), base.Try{})
-	apply(105*minute-1, putTxn("b", "1"), base.Try{})
+	apply(101*minute, putTxn("a", "2"), base.RequestAttempt{})
+	apply(105*minute-1, putTxn("b", "1"), base.RequestAttempt{})
 	walk, err := mvcc.Collect(v, st.Descriptor.Span, Collectable(st.Clock, st.Clock))
 	if err != nil {
 		t.Fatal(err)
@@ -77,9 +77,9 @@ func TestLaterTriesFindEarlierOnesAfterACollection(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	try.Again = true
-	if again := apply(105*minute, putTxn("a", "1"), try); again.Stamp != first.Stamp {
-		t.Errorf("the second try was done at %v, after the first at %v", again.Stamp, first.Stamp)
+	try.IsRetry = true
+	if again := apply(105*minute, putTxn("a", "1"), try); again.Timestamp != first.Timestamp {
+		t.Errorf("the second try was done at %v, after the first at %v", again.Timestamp, first.Timestamp)
 	}
 }
 
@@ -89,13 +89,13 @@ func TestLostAnswer(t *testing.T) {
 	v, st := newView(), newState()
 	txn := putTxn("a", "1")
 	txn.Then = append(txn.Then, readTxn("b", 90).Then...)
-	h := Header{Kind: KindTxn, SpanEpoch: 3, Try: base.Try{Request: base.RequestID{Client: 7}}, Stamp: 200}
-	if res, err := Apply(v, st, mustEncode(t, h, txn), Local{Answer: true}); err != nil || res.Refusal != nil {
+	h := Header{Kind: KindTxn, SpanEpoch: 3, RequestAttempt: base.RequestAttempt{Request: base.RequestID{Client: 7}}, Timestamp: 200}
+	if res, err := Apply(v, st, mustEncode(t, h, txn), Local{Respond: true}); err != nil || res.Rejection != nil {
 		t.Fatal(res, err)
 	}
-	st.Horizon = 150
-	h.Stamp, h.Again = 300, true
-	if res, err := Apply(v, st, mustEncode(t, h, txn), Local{Answer: true}); err != nil || fault.KindOf(res.Outcome(nil)) != fault.UnknownOutcome {
+	st.GCThreshold = 150
+	h.Timestamp, h.IsRetry = 300, true
+	if res, err := Apply(v, st, mustEncode(t, h, txn), Local{Respond: true}); err != nil || fault.KindOf(res.Outcome(nil)) != fault.UnknownOutcome {
 		t.Errorf("got %+v, %v", res, err)
 	}
 }
@@ -117,7 +117,7 @@ func (s *searches) Get(key []byte) ([]byte, bool, error) {
 func TestNewPublishesAreNotSearchedFor(t *testing.T) {
 	v, st := &searches{View: newView()}, newState()
 	st.Descriptor.Span, st.Descriptor.Topic = keys.PartitionSpan(9, 0, 4), 9
-	tries := new(mvcc.Tries).Above(st.LastStamp)
+	tries := new(mvcc.RequestLog).Above(st.LastTimestamp)
 	publish := func(atMS int64, request uint64, times int) []timeline.Published {
 		t.Helper()
 		body := &timeline.Publish{}
@@ -129,9 +129,9 @@ func TestNewPublishesAreNotSearchedFor(t *testing.T) {
 			}
 			body.Batches = append(body.Batches, b)
 		}
-		h := Header{Kind: KindPublish, SpanEpoch: 3, Stamp: base.TimestampAt(atMS)}
-		res, err := Apply(v, st, mustEncode(t, h, body), Local{Answer: true, Tries: tries})
-		if err != nil || res.Refusal != nil {
+		h := Header{Kind: KindPublish, SpanEpoch: 3, Timestamp: base.TimestampAt(atMS)}
+		res, err := Apply(v, st, mustEncode(t, h, body), Local{Respond: true, RequestLog: tries})
+		if err != nil || res.Rejection != nil {
 			t.Fatal(res, err)
 		}
 		return res.Published

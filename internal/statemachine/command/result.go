@@ -15,8 +15,8 @@ const resultFormat = 1
 // another. A refusal's cause stays behind.
 func EncodeResult(b []byte, r *Result) []byte {
 	b = append(b, resultFormat)
-	b = codec.AppendFault(b, r.Refusal)
-	b = codec.AppendNumbers(b, uint64(r.Stamp), uint64(r.Clock))
+	b = codec.AppendFault(b, r.Rejection)
+	b = codec.AppendNumbers(b, uint64(r.Timestamp), uint64(r.Clock))
 	b = codec.AppendBool(b, r.Txn != nil)
 	if r.Txn != nil {
 		b = appendTxnResult(b, r.Txn)
@@ -26,7 +26,7 @@ func EncodeResult(b []byte, r *Result) []byte {
 	for _, a := range r.Outcomes {
 		b = append(b, byte(a))
 	}
-	return appendAnswers(appendSplit(timeline.AppendChanges(b, r.Changes), r.Split), r.Answers)
+	return appendAnswers(appendSplit(timeline.AppendChanges(b, r.Changes), r.Split), r.Responses)
 }
 
 // DecodeResult reads a result that EncodeResult appended. The result aliases b. Errors are
@@ -34,8 +34,8 @@ func EncodeResult(b []byte, r *Result) []byte {
 func DecodeResult(b []byte) (*Result, error) {
 	d := codec.NewReader(b)
 	d.Format(resultFormat, "a result")
-	r := &Result{Refusal: d.Fault()}
-	r.Stamp, r.Clock = base.Timestamp(d.Uvarint()), base.Timestamp(d.Uvarint())
+	r := &Result{Rejection: d.Fault()}
+	r.Timestamp, r.Clock = base.Timestamp(d.Uvarint()), base.Timestamp(d.Uvarint())
 	if d.Bool() {
 		r.Txn = readTxnResult(&d, 1)
 	}
@@ -46,7 +46,7 @@ func DecodeResult(b []byte) (*Result, error) {
 	}
 	r.Changes = timeline.ReadChanges(&d)
 	r.Split = readSplit(&d)
-	r.Answers = readAnswers(&d)
+	r.Responses = readAnswers(&d)
 	if err := d.End("a result"); err != nil {
 		return nil, err
 	}

@@ -9,31 +9,31 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// SetHorizon fences reads of Span below Horizon (K8), if they are not fenced off already; Span is the range's own.
-type SetHorizon struct {
-	Span    base.Span
-	Horizon base.Timestamp
+// SetGCThreshold fences reads of Span below Horizon (K8), if they are not fenced off already; Span is the range's own.
+type SetGCThreshold struct {
+	Span        base.Span
+	GCThreshold base.Timestamp
 }
 
-func encodeSetHorizon(h *SetHorizon) parts {
-	return parts{writes: []base.Span{h.Span}, body: binary.AppendUvarint(nil, uint64(h.Horizon))}
+func encodeSetHorizon(h *SetGCThreshold) parts {
+	return parts{writes: []base.Span{h.Span}, body: binary.AppendUvarint(nil, uint64(h.GCThreshold))}
 }
 
-func decodeSetHorizon(d bodyDecoder) (*SetHorizon, error) {
-	h := &SetHorizon{Span: d.next(&d.writes), Horizon: base.Timestamp(d.Uvarint())}
+func decodeSetHorizon(d bodyDecoder) (*SetGCThreshold, error) {
+	h := &SetGCThreshold{Span: d.next(&d.writes), GCThreshold: base.Timestamp(d.Uvarint())}
 	return h, d.finish()
 }
 
-func applySetHorizon(a application, h *SetHorizon) (Result, error) {
+func applySetHorizon(a application, h *SetGCThreshold) (Result, error) {
 	st, own := a.state, a.state.Descriptor.Span
 	if !bytes.Equal(h.Span.Start, own.Start) || !bytes.Equal(h.Span.End, own.End) {
 		return Result{}, fault.New(fault.WrongRange, "a horizon is for another span than the range's")
 	}
-	if h.Horizon > st.Clock {
+	if h.GCThreshold > st.Clock {
 		return Result{}, fault.New(fault.FutureRevision, "horizon %d is above the range's clock, %d",
-			uint64(h.Horizon), uint64(st.Clock))
+			uint64(h.GCThreshold), uint64(st.Clock))
 	}
-	st.Horizon = max(st.Horizon, h.Horizon)
+	st.GCThreshold = max(st.GCThreshold, h.GCThreshold)
 	return Result{}, nil
 }
 
@@ -75,7 +75,7 @@ func decodeRaiseFeature(d bodyDecoder) (*RaiseFeature, error) {
 
 func applyRaiseFeature(a application, r *RaiseFeature) (res Result, err error) {
 	if a.old() && r.Level >= timeline.Level {
-		err = timeline.IndexLetters(a.view, a.state.Descriptor.Span)
+		err = timeline.IndexDeadLetters(a.view, a.state.Descriptor.Span)
 	}
 	a.state.FeatureLevel = max(a.state.FeatureLevel, r.Level)
 	return res, err

@@ -41,7 +41,7 @@ func (r *ranges) owner(key []byte) *State {
 func (r *ranges) apply(t *rapid.T, key []byte, h Header, body any) Result {
 	st := r.owner(key)
 	h.SpanEpoch = st.Descriptor.SpanEpoch
-	res, err := Apply(r.view, st, mustEncode(t, h, body), Local{Answer: true})
+	res, err := Apply(r.view, st, mustEncode(t, h, body), Local{Respond: true})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -74,7 +74,7 @@ func TestSplitsChangeNoAnswer(t *testing.T) {
 		var given []timeline.SettleBatch
 		both := func(key []byte, h Header, body func() any) Result {
 			want, got := model.apply(t, key, h, body()), split.apply(t, key, h, body())
-			want.Refusal, got.Refusal = nil, nil // its text names the range
+			want.Rejection, got.Rejection = nil, nil // its text names the range
 			if !reflect.DeepEqual(got, want) {
 				t.Fatalf("%v at %q: %+v, unsplit %+v", h.Kind, key, got, want)
 			}
@@ -83,7 +83,7 @@ func TestSplitsChangeNoAnswer(t *testing.T) {
 		if kind == "events" {
 			for p := range base.Partition(parts) {
 				id := base.PartitionID{Topic: 7, Partition: p}
-				both(keys.Partition(id), Header{Kind: KindCreateGroup, Stamp: now}, func() any {
+				both(keys.Partition(id), Header{Kind: KindCreateGroup, Timestamp: now}, func() any {
 					return &timeline.CreateGroup{Group: 1, Start: timeline.Start{Rule: timeline.StartEarliest}, Partitions: []base.PartitionID{id}}
 				})
 				now++
@@ -98,18 +98,18 @@ func TestSplitsChangeNoAnswer(t *testing.T) {
 					key = keys.Partition(partition(t))
 				}
 				split.last++
-				if res := split.apply(t, key, Header{Kind: KindSplit}, &Split{Key: key, Right: split.last}); res.Refusal == nil {
+				if res := split.apply(t, key, Header{Kind: KindSplit}, &Split{Key: key, Right: split.last}); res.Rejection == nil {
 					splits++
 				}
 			case kind == "keys":
 				key := userKey(string(drawBytes(t, "key")))
 				txn := mvcc.Op{Kind: mvcc.OpKind(rapid.IntRange(int(mvcc.OpRange), int(mvcc.OpDelete)).Draw(t, "kind")), Span: base.PointSpan(key)}
 				txn.Value, txn.PrevKV = nil, true
-				both(key, Header{Kind: KindTxn, Stamp: now}, func() any { return &mvcc.Txn{Then: []mvcc.Op{txn}} })
+				both(key, Header{Kind: KindTxn, Timestamp: now}, func() any { return &mvcc.Txn{Then: []mvcc.Op{txn}} })
 			case op < 4:
 				id := partition(t)
 				event := timeline.NewEvent{MessageID: fmt.Sprint(rapid.IntRange(0, 9).Draw(t, "id")), DelayMS: rapid.Int64Range(0, 9).Draw(t, "delay")}
-				res := both(keys.Partition(id), Header{Kind: KindPublish, Stamp: now}, func() any {
+				res := both(keys.Partition(id), Header{Kind: KindPublish, Timestamp: now}, func() any {
 					return &timeline.Publish{Batches: []timeline.Batch{{Partition: id, Events: []timeline.NewEvent{event}}}}
 				})
 				for _, p := range res.Published {

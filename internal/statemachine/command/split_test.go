@@ -17,11 +17,11 @@ func TestSplit(t *testing.T) {
 	v, st := newView(), newState()
 	d := &st.Descriptor
 	d.ConfigEpoch, d.Replicas = 4, []base.ReplicaDescriptor{{Node: 1, Replica: 101, Role: base.RoleVoter}}
-	st.Replica, st.Horizon, st.Applied = 101, 50, base.LogMark{Index: 70, Term: 8}
+	st.Replica, st.GCThreshold, st.Applied = 101, 50, base.LogMark{Index: 70, Term: 8}
 	before := *st
 	env := mustEncode(t, Header{Kind: KindSplit, SpanEpoch: 3}, &Split{Key: userKey("g"), Right: 6, ConfigEpoch: 4})
-	res, err := Apply(v, st, env, Local{Answer: true})
-	if err != nil || res.Refusal != nil {
+	res, err := Apply(v, st, env, Local{Respond: true})
+	if err != nil || res.Rejection != nil {
 		t.Fatalf("%+v, %v", res, err)
 	}
 	clear(env)
@@ -42,8 +42,8 @@ func TestSplit(t *testing.T) {
 	// What was made for the range before the split has no effect on either side.
 	for name, state := range map[string]*State{"left": st, "right": &right} {
 		for _, k := range []string{"a", "h"} {
-			res, err := Apply(v, state, mustEncode(t, Header{Kind: KindTxn, SpanEpoch: 3, Stamp: 200}, putTxn(k, "1")), Local{Answer: true})
-			if err != nil || fault.KindOf(res.Refusal) != fault.WrongRange {
+			res, err := Apply(v, state, mustEncode(t, Header{Kind: KindTxn, SpanEpoch: 3, Timestamp: 200}, putTxn(k, "1")), Local{Respond: true})
+			if err != nil || fault.KindOf(res.Rejection) != fault.WrongRange {
 				t.Errorf("an older put of %s on the %s: %+v, %v", k, name, res, err)
 			}
 		}
@@ -54,8 +54,8 @@ func TestSplit(t *testing.T) {
 func TestSplitAChain(t *testing.T) {
 	st := newState()
 	st.Descriptor.Protocol, st.Descriptor.ConfigEpoch, st.Descriptor.Term = base.ProtocolChain, 9, 7
-	res, err := Apply(newView(), st, mustEncode(t, Header{Kind: KindSplit, SpanEpoch: 3}, &Split{Key: userKey("g"), Right: 6, ConfigEpoch: 9}), Local{Answer: true})
-	if err != nil || res.Refusal != nil || res.Split.ConfigEpoch != 10 || res.Split.Term != 10 || st.Descriptor.ConfigEpoch != 9 || st.Descriptor.Term != 7 {
+	res, err := Apply(newView(), st, mustEncode(t, Header{Kind: KindSplit, SpanEpoch: 3}, &Split{Key: userKey("g"), Right: 6, ConfigEpoch: 9}), Local{Respond: true})
+	if err != nil || res.Rejection != nil || res.Split.ConfigEpoch != 10 || res.Split.Term != 10 || st.Descriptor.ConfigEpoch != 9 || st.Descriptor.Term != 7 {
 		t.Errorf("%+v, %v: the left side is %+v, the right one %+v", res, err, st.Descriptor, res.Split)
 	}
 }
@@ -90,14 +90,14 @@ func TestSplitRefused(t *testing.T) {
 			Split{Key: keys.User(base.SystemKeyspace, []byte("k")), Right: 6}, fault.Invalid},
 	} {
 		st := &State{Descriptor: tt.d}
-		res, err := Apply(newView(), st, mustEncode(t, Header{Kind: KindSplit, SpanEpoch: tt.epoch}, &tt.s), Local{Answer: true})
-		if err != nil || res.Refusal == nil || res.Refusal.Kind != tt.want || !reflect.DeepEqual(st.Descriptor, tt.d) {
+		res, err := Apply(newView(), st, mustEncode(t, Header{Kind: KindSplit, SpanEpoch: tt.epoch}, &tt.s), Local{Respond: true})
+		if err != nil || res.Rejection == nil || res.Rejection.Kind != tt.want || !reflect.DeepEqual(st.Descriptor, tt.d) {
 			t.Errorf("%s: %+v, %v; the range is %+v", tt.name, res, err, st.Descriptor)
 		}
 	}
 	st := &State{Descriptor: topic}
-	res, err := Apply(newView(), st, mustEncode(t, Header{Kind: KindSplit, SpanEpoch: 3}, &Split{Key: partition(4), Right: 6}), Local{Answer: true})
-	if err != nil || res.Refusal != nil || !reflect.DeepEqual(res.Split.Span, keys.PartitionSpan(7, 4, 5)) {
+	res, err := Apply(newView(), st, mustEncode(t, Header{Kind: KindSplit, SpanEpoch: 3}, &Split{Key: partition(4), Right: 6}), Local{Respond: true})
+	if err != nil || res.Rejection != nil || !reflect.DeepEqual(res.Split.Span, keys.PartitionSpan(7, 4, 5)) {
 		t.Errorf("between partitions: %+v, %v", res, err)
 	}
 }

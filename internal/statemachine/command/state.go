@@ -43,9 +43,9 @@ func EncodeState(b []byte, st *State) []byte {
 	b = appendField(b, tagReplica, uint64(st.Replica))
 	b = appendField(b, tagAppliedIndex, st.Applied.Index)
 	b = appendField(b, tagAppliedTerm, st.Applied.Term)
-	b = appendField(b, tagLastStamp, uint64(st.LastStamp))
+	b = appendField(b, tagLastStamp, uint64(st.LastTimestamp))
 	b = appendField(b, tagClock, uint64(st.Clock))
-	b = appendField(b, tagHorizon, uint64(st.Horizon))
+	b = appendField(b, tagHorizon, uint64(st.GCThreshold))
 	b = appendField(b, tagBound, uint64(st.Bound))
 	b = appendField(b, tagFeatureLevel, uint64(st.FeatureLevel))
 	if st.Policy != (base.TopicPolicy{}) {
@@ -123,11 +123,11 @@ func (st *State) setField(tag uint64, value []byte) error {
 	case tagAppliedTerm:
 		st.Applied.Term = d.Uvarint()
 	case tagLastStamp:
-		st.LastStamp = base.Timestamp(d.Uvarint())
+		st.LastTimestamp = base.Timestamp(d.Uvarint())
 	case tagClock:
 		st.Clock = base.Timestamp(d.Uvarint())
 	case tagHorizon:
-		st.Horizon = base.Timestamp(d.Uvarint())
+		st.GCThreshold = base.Timestamp(d.Uvarint())
 	case tagBound:
 		st.Bound = base.Timestamp(d.Uvarint())
 	case tagFeatureLevel:

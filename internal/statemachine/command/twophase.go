@@ -219,22 +219,22 @@ const (
 )
 
 // appendAnswers appends the answers to a command about transactions over several ranges. Other results end before them.
-func appendAnswers(b []byte, answers []twophase.Answer) []byte {
+func appendAnswers(b []byte, answers []twophase.Response) []byte {
 	if len(answers) == 0 {
 		return b
 	}
-	return codec.AppendList(b, answers, func(b []byte, a *twophase.Answer) []byte {
+	return codec.AppendList(b, answers, func(b []byte, a *twophase.Response) []byte {
 		b = append(b, byte(a.State), codec.Flag(answerPrimary, a.Primary)|codec.Flag(answerImplicit, a.Implicit)|
 			codec.Flag(answerDone, a.Done)|codec.Flag(answerLeft, a.Left))
 		return twophase.AppendParts(binary.AppendUvarint(b, uint64(a.At)), a.Parts)
 	})
 }
 
-func readAnswers(d *codec.Reader) []twophase.Answer {
+func readAnswers(d *codec.Reader) []twophase.Response {
 	if d.Len() == 0 {
 		return nil
 	}
-	answers := codec.List(d, 4, func(d *codec.Reader, a *twophase.Answer) {
+	answers := codec.List(d, 4, func(d *codec.Reader, a *twophase.Response) {
 		a.State = twophase.State(d.Byte())
 		flags := d.Byte()
 		if flags >= answerLeft<<1 {
@@ -254,7 +254,7 @@ func readAnswers(d *codec.Reader) []twophase.Answer {
 func (a application) transactions() *twophase.Range {
 	st := a.state
 	r := &twophase.Range{
-		Commit: a.commit(), View: a.view, Span: st.Descriptor.Span, Clock: st.Clock, LastStamp: &st.LastStamp, Locks: &st.Locks, Book: a.Book,
+		Commit: a.commit(), View: a.view, Span: st.Descriptor.Span, Clock: st.Clock, LastTimestamp: &st.LastTimestamp, Locks: &st.Locks, TxnTable: a.TxnTable,
 	}
 	if st.Descriptor.Topic != 0 {
 		r.Policy = &st.Policy
@@ -280,7 +280,7 @@ func applyResolve(a application, r *twophase.Resolve) (res Result, err error) {
 		a.state.Clock = max(a.state.Clock, r.Outcomes[i].Committed)
 	}
 	in := a.transactions()
-	res.Answers, err = r.Apply(in)
+	res.Responses, err = r.Apply(in)
 	if err == nil && a.Effects != nil {
 		a.Effects.ended(in.Ended, a.state.Clock.Millis())
 	}
@@ -296,9 +296,9 @@ func applyClose(a application, c *twophase.Close) (Result, error) {
 	return answered(c.Apply(a.transactions()))
 }
 
-func answered(a twophase.Answer, err error) (Result, error) {
+func answered(a twophase.Response, err error) (Result, error) {
 	if err != nil {
 		return Result{}, err
 	}
-	return Result{Answers: []twophase.Answer{a}}, nil
+	return Result{Responses: []twophase.Response{a}}, nil
 }

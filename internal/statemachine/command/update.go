@@ -33,7 +33,7 @@ func decodeUpdate(d bodyDecoder) (*mvcc.Update, error) {
 }
 
 func applyUpdate(a application, u *mvcc.Update) (res Result, err error) {
-	res.Stamp, err = mvcc.ApplyUpdate(a.view, u, a.commit())
+	res.Timestamp, err = mvcc.ApplyUpdate(a.view, u, a.commit())
 	return res, err
 }
 

@@ -17,9 +17,9 @@ type unlimited struct{}
 func (unlimited) Take(int) bool { return true }
 func (unlimited) Put(int)       {}
 
-// Entries holds consecutive entries, up to a number of bytes. E is the form in which a
+// Cache holds consecutive entries, up to a number of bytes. E is the form in which a
 // machine keeps them.
-type Entries[E any] struct {
+type Cache[E any] struct {
 	share    Share
 	maxBytes int
 	size     func(E) int
@@ -34,16 +34,16 @@ const overhead = 128
 
 // New returns an empty memory, which takes at most maxBytes from the share. Without a share, only
 // maxBytes limits it. size returns the length of an entry's data.
-func New[E any](share Share, maxBytes int, size func(E) int) Entries[E] {
+func New[E any](share Share, maxBytes int, size func(E) int) Cache[E] {
 	if share == nil {
 		share = unlimited{}
 	}
-	return Entries[E]{share: share, maxBytes: maxBytes, size: size}
+	return Cache[E]{share: share, maxBytes: maxBytes, size: size}
 }
 
 // Put adds saved entries, the first of which has index first. They replace the entries at
 // that index and above; the oldest entries go if there is no room for all.
-func (r *Entries[E]) Put(first uint64, entries []E) {
+func (r *Cache[E]) Put(first uint64, entries []E) {
 	switch {
 	case len(entries) == 0:
 		return
@@ -73,13 +73,13 @@ func (r *Entries[E]) Put(first uint64, entries []E) {
 }
 
 // Forget drops all entries. A machine calls it before the log changes below them.
-func (r *Entries[E]) Forget() {
+func (r *Cache[E]) Forget() {
 	r.share.Put(r.bytes)
 	r.list, r.bytes = nil, 0
 }
 
 // free returns the memory of entries that are dropped.
-func (r *Entries[E]) free(dropped []E) {
+func (r *Cache[E]) free(dropped []E) {
 	for _, e := range dropped {
 		r.bytes -= r.cost(e)
 		r.share.Put(r.cost(e))
@@ -88,7 +88,7 @@ func (r *Entries[E]) free(dropped []E) {
 
 // From returns the entries from index i on; nil if that one is not held. The caller must not
 // change the slice, and nobody else will.
-func (r *Entries[E]) From(i uint64) []E {
+func (r *Cache[E]) From(i uint64) []E {
 	if i < r.first || i >= r.end() {
 		return nil
 	}
@@ -96,8 +96,8 @@ func (r *Entries[E]) From(i uint64) []E {
 }
 
 // First returns the index of the oldest entry held; false if there is none.
-func (r *Entries[E]) First() (uint64, bool) { return r.first, len(r.list) > 0 }
+func (r *Cache[E]) First() (uint64, bool) { return r.first, len(r.list) > 0 }
 
-func (r *Entries[E]) end() uint64 { return r.first + uint64(len(r.list)) }
+func (r *Cache[E]) end() uint64 { return r.first + uint64(len(r.list)) }
 
-func (r *Entries[E]) cost(e E) int { return r.size(e) + overhead }
+func (r *Cache[E]) cost(e E) int { return r.size(e) + overhead }

@@ -12,7 +12,7 @@ import (
 // entry has a running number, so that two at the same index differ.
 type entry struct{ number, size int }
 
-func newEntries(maxBytes int) Entries[entry] {
+func newEntries(maxBytes int) Cache[entry] {
 	return New(nil, maxBytes, func(e entry) int { return e.size })
 }
 
@@ -105,7 +105,7 @@ func (s *share) Put(n int) { s.used -= n }
 func TestEntriesOfManyRangesShareMemory(t *testing.T) {
 	const ranges = 1000
 	s := &share{limit: 100_000}
-	logs := make([]Entries[entry], ranges)
+	logs := make([]Cache[entry], ranges)
 	for i := range logs {
 		logs[i] = New(s, 10_000, func(e entry) int { return e.size })
 	}

@@ -25,7 +25,7 @@ func (o *oneKey) Set(key, value []byte) error {
 
 // Replicas apply every put, so what one allocates counts three times.
 func TestPutsShareTheirMemory(t *testing.T) {
-	at, tries := base.TimestampAt(1), new(Tries)
+	at, tries := base.TimestampAt(1), new(RequestLog)
 	txn := &Txn{Then: []Op{put("a", string(make([]byte, 256)))}}
 	v := &oneKey{
 		key:   keys.AppendVersion(nil, txn.Then[0].Span.Start, at),
@@ -33,7 +33,7 @@ func TestPutsShareTheirMemory(t *testing.T) {
 	}
 	allocated := testing.AllocsPerRun(1000, func() {
 		at += base.TimestampAt(1)
-		c := Commit{At: at, Tries: tries.Above(0), Try: base.Try{Request: base.RequestID{Client: 1, Number: base.RequestNumberAt(at.Millis())}}}
+		c := Commit{At: at, RequestLog: tries.Above(0), RequestAttempt: base.RequestAttempt{Request: base.RequestID{Client: 1, Number: base.RequestNumberAt(at.Millis())}}}
 		if _, _, err := Apply(v, txn, c); err != nil {
 			t.Fatal(err)
 		}

@@ -13,15 +13,15 @@ import (
 
 // Commit says how a transaction is committed.
 type Commit struct {
-	At      base.Timestamp // the commit timestamp, above that of every version in the view
-	Horizon base.Timestamp // reads below it are refused
-	Answer  bool           // a client waits for the result
-	Live    *int64         // Apply adds by how much it changes LiveBytes; nil: nobody counts them
-	Old     *int64         // the same of OldBytes
-	Tries   RangeTries     // what is known of other tries of the range's requests
-	Touches []base.Span    // what the transaction may read and write, if others may have locks in the range; else nil
-	Closed  bool           // the range takes no new writes
-	base.Try
+	At          base.Timestamp  // the commit timestamp, above that of every version in the view
+	GCThreshold base.Timestamp  // reads below it are refused
+	Respond     bool            // a client waits for the result
+	Live        *int64          // Apply adds by how much it changes LiveBytes; nil: nobody counts them
+	Old         *int64          // the same of OldBytes
+	RequestLog  RangeRequestLog // what is known of other tries of the range's requests
+	Touches     []base.Span     // what the transaction may read and write, if others may have locks in the range; else nil
+	Closed      bool            // the range takes no new writes
+	base.RequestAttempt
 }
 
 // Apply evaluates a transaction at its commit timestamp. All compares, nested ones included, see
@@ -45,18 +45,18 @@ func Apply(v storage.View, txn *Txn, c Commit) (*TxnResult, base.Timestamp, erro
 		if err := a.findEarlier(txn); err != nil {
 			return nil, 0, err
 		}
-		c.Tries.add(c.Request, c.At)
+		c.RequestLog.add(c.Request, c.At)
 	}
 	if a.read.redo == 0 && (c.Touches != nil || c.Closed) { // without a trace, because it may be tried again
 		if err := a.barred(); err != nil {
-			if c.Again && plant.On(plant.LockLeavesTrace) {
+			if c.IsRetry && plant.On(plant.LockLeavesTrace) {
 				_ = a.leaveTrace(txn)
 			}
 			return nil, 0, err
 		}
 	}
 	res, err := a.evaluate(txn)
-	if c.Again && !a.wrote && !plant.On(plant.TraceOmitted) {
+	if c.IsRetry && !a.wrote && !plant.On(plant.TraceOmitted) {
 		if e := a.leaveTrace(txn); e != nil {
 			err = e
 		}
@@ -78,7 +78,7 @@ type applier struct {
 
 // applier returns an applier for one command. end gives it back.
 func (c *Commit) applier(v storage.View) *applier {
-	a := c.Tries.applier()
+	a := c.RequestLog.applier()
 	a.Commit, a.view, a.read.r = *c, v, v
 	return a
 }
@@ -154,7 +154,7 @@ func (a *applier) check(op *Op, depth int) error {
 	}
 	switch op.Kind {
 	case OpRange:
-		return CheckAt(op.Range.At, a.Horizon, a.At)
+		return CheckAt(op.Range.At, a.GCThreshold, a.At)
 	case OpPut:
 		if !op.IgnoreValue && !op.IgnoreLease {
 			return nil
@@ -250,13 +250,13 @@ func (a *applier) run(txn *Txn, res *TxnResult) error {
 	res.Succeeded = a.branches[0]
 	a.branches = a.branches[1:]
 	ops := txn.Branch(res.Succeeded)
-	if a.Answer && len(ops) > 0 {
+	if a.Respond && len(ops) > 0 {
 		res.Ops = make([]OpResult, len(ops))
 	}
 	var unasked OpResult
 	for i := range ops {
 		out := &unasked
-		if a.Answer {
+		if a.Respond {
 			out = &res.Ops[i]
 		}
 		out.Kind = ops[i].Kind
@@ -270,7 +270,7 @@ func (a *applier) run(txn *Txn, res *TxnResult) error {
 func (a *applier) do(op *Op, out *OpResult) (err error) {
 	switch op.Kind {
 	case OpRange:
-		if a.Answer {
+		if a.Respond {
 			o := op.Range
 			if o.At == 0 {
 				o.At = a.At
@@ -289,7 +289,7 @@ func (a *applier) do(op *Op, out *OpResult) (err error) {
 }
 
 func (a *applier) put(op *Op, out *OpResult) error {
-	wantPrev := op.PrevKV && a.Answer
+	wantPrev := op.PrevKV && a.Respond
 	prev, size, err := a.previous(op.Span.Start, op.IgnoreValue || wantPrev)
 	if err != nil {
 		return err
@@ -345,7 +345,7 @@ func (a *applier) set(key, value []byte, old int) error {
 // delete writes a tombstone for each key that exists. The keys are collected before
 // the first write, so that no iterator is open across writes.
 func (a *applier) delete(op *Op, out *OpResult) error {
-	wantPrev := op.PrevKV && a.Answer
+	wantPrev := op.PrevKV && a.Respond
 	a.key = a.key[:0]
 	type end struct{ key, size, old int }
 	var ends []end

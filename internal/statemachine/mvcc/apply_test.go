@@ -44,7 +44,7 @@ func TestRefusedBeforeFirstWrite(t *testing.T) {
 				{Then: []Op{put("a", "1"), {Kind: OpTxn, Txn: &Txn{Then: []Op{put("b", "1"), tt.op}}}}},
 			} {
 				for _, answer := range []bool{true, false} {
-					_, _, err := Apply(v, txn, Commit{At: 10, Horizon: 5, Answer: answer})
+					_, _, err := Apply(v, txn, Commit{At: 10, GCThreshold: 5, Respond: answer})
 					if fault.KindOf(err) != tt.want {
 						t.Errorf("answer %v: got %v, want %v", answer, err, tt.want)
 					}
@@ -63,7 +63,7 @@ func TestHorizonAndOwnTimestampAreReadable(t *testing.T) {
 	v := newView()
 	mustApply(t, v, &Txn{Then: []Op{put("a", "old")}}, 5)
 	read := func(at base.Timestamp) Op { return Op{Kind: OpRange, Span: point("a"), Range: RangeOptions{At: at}} }
-	res, _, err := Apply(v, &Txn{Then: []Op{put("a", "new"), read(5), read(10), read(0)}}, Commit{At: 10, Horizon: 5, Answer: true})
+	res, _, err := Apply(v, &Txn{Then: []Op{put("a", "new"), read(5), read(10), read(0)}}, Commit{At: 10, GCThreshold: 5, Respond: true})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -227,7 +227,7 @@ func TestStorageErrorsSurface(t *testing.T) {
 		v := newView()
 		mustApply(t, v, &Txn{Then: []Op{put("a", "0"), put("b", "0"), put("x", "0")}}, 1)
 		f := &failing{v, n}
-		_, _, err := Apply(f, txn, Commit{At: 2, Answer: true})
+		_, _, err := Apply(f, txn, Commit{At: 2, Respond: true})
 		if f.n > 0 {
 			if err != nil || n < 20 {
 				t.Fatalf("no failure after %d steps: %v", n, err)

@@ -20,10 +20,10 @@ func benchmarkPutApply(b *testing.B, requests bool) {
 		txns[i] = &Txn{Then: []Op{put(fmt.Sprintf("key-%06d", i), "a value of a hundred bytes or so")}}
 	}
 	b.ReportAllocs()
-	at, tries := base.Timestamp(0), new(Tries)
+	at, tries := base.Timestamp(0), new(RequestLog)
 	for b.Loop() {
 		at += base.TimestampAt(1)
-		c := Commit{At: at, Tries: tries.Above(0)}
+		c := Commit{At: at, RequestLog: tries.Above(0)}
 		if requests {
 			c.Request = base.RequestID{Client: 1, Number: base.RequestNumberAt(at.Millis())}
 		}

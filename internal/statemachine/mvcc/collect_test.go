@@ -39,7 +39,7 @@ func TestCollectionChangesNoRead(t *testing.T) {
 				}
 				after := m.clone()
 				want := after.apply(m, txn, at)
-				got, _, err := Apply(v, txn, Commit{At: at, Answer: true, Old: &old})
+				got, _, err := Apply(v, txn, Commit{At: at, Respond: true, Old: &old})
 				if want == nil {
 					continue
 				}

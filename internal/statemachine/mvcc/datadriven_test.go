@@ -39,8 +39,8 @@ func TestTranscripts(t *testing.T) {
 					return fmt.Sprintf("invalid: %v\n", err)
 				}
 				res, answered, err := Apply(v, txn, Commit{
-					At: base.Timestamp(at), Horizon: base.Timestamp(horizon), Answer: true,
-					Try: base.Try{Request: by, Again: d.HasArg("again")},
+					At: base.Timestamp(at), GCThreshold: base.Timestamp(horizon), Respond: true,
+					RequestAttempt: base.RequestAttempt{Request: by, IsRetry: d.HasArg("again")},
 				})
 				if answered != base.Timestamp(at) {
 					fmt.Fprintf(&out, "answered as at %d\n", uint64(answered))

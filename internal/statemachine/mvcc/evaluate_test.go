@@ -60,7 +60,7 @@ func TestEvaluatedOutsideAsInside(t *testing.T) {
 			if withoutLeases(txn); Validate(txn) != nil {
 				continue
 			}
-			want, _, refused := Apply(one, txn, Commit{At: at, Answer: true})
+			want, _, refused := Apply(one, txn, Commit{At: at, Respond: true})
 			got, err := outside(several, txn, at)
 			if fault.KindOf(err) != fault.KindOf(refused) {
 				t.Fatalf("%v; in a single range: %v", err, refused)

@@ -124,7 +124,7 @@ func put(k, v string) Op { return Op{Kind: OpPut, Span: point(k), Value: []byte(
 
 func mustApply(t testing.TB, v storage.View, txn *Txn, at base.Timestamp) *TxnResult {
 	t.Helper()
-	res, _, err := Apply(v, txn, Commit{At: at, Answer: true})
+	res, _, err := Apply(v, txn, Commit{At: at, Respond: true})
 	if err != nil {
 		t.Fatalf("apply at %d: %v", at, err)
 	}

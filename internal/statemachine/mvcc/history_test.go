@@ -16,7 +16,7 @@ import (
 // are deletes of what was deleted already.
 func TestHistoryHasEachWrite(t *testing.T) {
 	property.Check(t, func(t *rapid.T) {
-		v, tries := newView(), new(Tries).Above(0)
+		v, tries := newView(), new(RequestLog).Above(0)
 		var want []string // the newest last
 		at := base.TimestampAt(1)
 		for i := range rapid.IntRange(0, 12).Draw(t, "writes") {
@@ -28,7 +28,7 @@ func TestHistoryHasEachWrite(t *testing.T) {
 			is := len(want) > 0 && !strings.HasSuffix(want[len(want)-1], "deleted")
 			request := base.RequestID{Client: 1, Number: base.RequestNumberAt(at.Millis()) + uint64(i)}
 			for _, again := range []bool{false, true}[:rapid.IntRange(1, 2).Draw(t, "tries")] {
-				c := Commit{At: at, Answer: true, Tries: tries, Try: base.Try{Request: request, Again: again}}
+				c := Commit{At: at, Respond: true, RequestLog: tries, RequestAttempt: base.RequestAttempt{Request: request, IsRetry: again}}
 				if _, _, err := Apply(v, OneOp(op), c); err != nil {
 					t.Fatal(err)
 				}

@@ -119,8 +119,8 @@ func CountLocks(r storage.Reader, span base.Span) (n uint64, err error) {
 	return n, err
 }
 
-// Tried returns the timestamp at which an earlier try did an update; 0 if none did.
-func Tried(v storage.View, u *Update, c Commit) (base.Timestamp, error) {
+// AlreadyApplied returns the timestamp at which an earlier try did an update; 0 if none did.
+func AlreadyApplied(v storage.View, u *Update, c Commit) (base.Timestamp, error) {
 	if plant.On(plant.PartForgotten) {
 		return 0, nil
 	}
@@ -184,7 +184,7 @@ func take(v storage.View, l *Lock, c Commit) error {
 		c.Request = base.RequestID{}
 	}
 	if c.Request != (base.RequestID{}) && !plant.On(plant.ResolveUntold) {
-		c.Tries.add(c.Request, c.At)
+		c.RequestLog.add(c.Request, c.At)
 	}
 	a := c.applier(v)
 	defer a.end()

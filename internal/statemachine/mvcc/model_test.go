@@ -307,7 +307,7 @@ func TestHistoriesMatchModel(t *testing.T) {
 			after := m.clone()
 			want := after.apply(m, txn, at)
 			before := v.writes
-			got, _, err := Apply(v, txn, Commit{At: at, Answer: true, Live: &live, Old: &old})
+			got, _, err := Apply(v, txn, Commit{At: at, Respond: true, Live: &live, Old: &old})
 			brief, _, silentErr := Apply(silent, txn, Commit{At: at})
 			if fault.KindOf(err) != fault.KindOf(silentErr) {
 				t.Fatalf("with answer: %v; without: %v", err, silentErr)

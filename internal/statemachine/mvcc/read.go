@@ -80,7 +80,7 @@ func (r *reader) versions(key []byte, at base.Timestamp) (lower, upper []byte) {
 func (r *reader) find(key []byte, at base.Timestamp) (suffix, value []byte, it storage.Iterator, err error) {
 	seek, upper := r.versions(key, at)
 	n, prefix := len(seek), len(upper)
-	heads, _ := r.r.(storage.Heads)
+	heads, _ := r.r.(storage.VersionCache)
 	var ticket storage.HeadTicket
 	if heads != nil {
 		suffix, value, t, ok := heads.Head(seek[:prefix])

@@ -80,7 +80,7 @@ func (n *newest) set(suffix, value []byte) (err error) {
 
 // writtenSpan is writtenKey for all keys of a span.
 func (a *applier) writtenSpan(span base.Span) (at base.Timestamp, err error) {
-	if a.Tries.first(a.Request) {
+	if a.RequestLog.first(a.Request) {
 		return 0, nil
 	}
 	_, at, err = a.read.writtenBy(span, a.Request)

@@ -47,7 +47,7 @@ func TestRepeatedRequestsMatchModel(t *testing.T) {
 	mostTries = 4
 	property.Check(t, func(t *rapid.T) {
 		v, silent, m := newView(), newView(), model{}
-		tries := new(Tries).Above(0)
+		tries := new(RequestLog).Above(0)
 		var list []*request
 		at := base.TimestampAt(1)
 		for range rapid.IntRange(1, 40).Draw(t, "tries") {
@@ -75,11 +75,11 @@ func TestRepeatedRequestsMatchModel(t *testing.T) {
 				first.Add(1)
 			}
 			if rapid.IntRange(0, 20).Draw(t, "restart") == 0 {
-				tries = new(Tries).Above(at - 1)
+				tries = new(RequestLog).Above(at - 1)
 			}
-			c := Commit{At: at, Answer: true, Tries: tries, Try: base.Try{Request: q.id, Again: again}}
+			c := Commit{At: at, Respond: true, RequestLog: tries, RequestAttempt: base.RequestAttempt{Request: q.id, IsRetry: again}}
 			got, gotAt, err := Apply(v, q.txn, c)
-			c.Answer, c.Tries = false, RangeTries{}
+			c.Respond, c.RequestLog = false, RangeRequestLog{}
 			if _, _, silentErr := Apply(silent, q.txn, c); fault.KindOf(err) != fault.KindOf(silentErr) {
 				t.Fatalf("with answer: %v; without: %v", err, silentErr)
 			}

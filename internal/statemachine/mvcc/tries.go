@@ -2,10 +2,10 @@ package mvcc
 
 import "github.com/almanacdb/almanac/internal/core/base"
 
-// Tries remembers which requests some ranges applied lately. Nearly every request is tried once, and Tries knows that
+// RequestLog remembers which requests some ranges applied lately. Nearly every request is tried once, and Tries knows that
 // without a search. The search is slow for keys that many clients write: it reads all versions since the request was
 // made. Each part of a publish counts as a request.
-type Tries struct {
+type RequestLog struct {
 	young, old triesUpTo
 	forgotten  base.Timestamp // all requests that were applied at later timestamps are remembered
 
@@ -23,16 +23,16 @@ type triesUpTo struct {
 var mostTries = 1 << 15 // tests lower it
 
 // Above returns what t knows of a range whose commands above a timestamp are all applied through the result.
-func (t *Tries) Above(at base.Timestamp) RangeTries { return RangeTries{t, at} }
+func (t *RequestLog) Above(at base.Timestamp) RangeRequestLog { return RangeRequestLog{t, at} }
 
-// RangeTries is what Tries knows of a range. The zero RangeTries knows nothing.
-type RangeTries struct {
-	all   *Tries
+// RangeRequestLog is what Tries knows of a range. The zero RangeRequestLog knows nothing.
+type RangeRequestLog struct {
+	all   *RequestLog
 	above base.Timestamp
 }
 
 // applier returns an applier that nobody uses.
-func (r RangeTries) applier() *applier {
+func (r RangeRequestLog) applier() *applier {
 	if r.all == nil {
 		return new(applier)
 	}
@@ -40,7 +40,7 @@ func (r RangeTries) applier() *applier {
 }
 
 // first says that no try of a request was applied. False means that one may have been.
-func (r RangeTries) first(id base.RequestID) bool {
+func (r RangeRequestLog) first(id base.RequestID) bool {
 	if r.all == nil || id.Since() <= r.above {
 		return false
 	}
@@ -51,14 +51,14 @@ func (r RangeTries) first(id base.RequestID) bool {
 }
 
 // New takes note of a try that is applied, and says whether it surely is the first one of its request.
-func (r RangeTries) New(id base.RequestID, at base.Timestamp) bool {
+func (r RangeRequestLog) New(id base.RequestID, at base.Timestamp) bool {
 	first := r.first(id)
 	r.add(id, at)
 	return first
 }
 
 // add takes note of a try that is applied.
-func (r RangeTries) add(id base.RequestID, at base.Timestamp) {
+func (r RangeRequestLog) add(id base.RequestID, at base.Timestamp) {
 	if r.all == nil {
 		return
 	}

@@ -37,7 +37,7 @@ func ApplyUpdate(v storage.View, u *Update, c Commit) (base.Timestamp, error) {
 		return at, err
 	}
 	if c.Request != (base.RequestID{}) {
-		c.Tries.add(c.Request, c.At)
+		c.RequestLog.add(c.Request, c.At)
 	}
 	err := a.admit(u)
 	if plant.On(plant.WholeUnchecked) && fault.KindOf(err) == fault.Conflict || plant.On(plant.WholePassesLocks) && fault.KindOf(err) == fault.Locked {
@@ -69,7 +69,7 @@ func (a *applier) admit(u *Update) error {
 		return err
 	}
 	if len(u.Reads) > 0 {
-		if err := CheckAt(u.Snapshot, a.Horizon, a.At); err != nil {
+		if err := CheckAt(u.Snapshot, a.GCThreshold, a.At); err != nil {
 			return err
 		}
 	}

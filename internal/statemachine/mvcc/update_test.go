@@ -28,7 +28,7 @@ func TestUpdatesRestOnWhatTheyRead(t *testing.T) {
 		refused bool
 	}
 	property.Check(t, func(t *rapid.T) {
-		v, tries := newView(), new(Tries).Above(0)
+		v, tries := newView(), new(RequestLog).Above(0)
 		written, values := map[string]base.Timestamp{}, map[string]string{}
 		var list []*tried
 		first := base.TimestampAt(1)
@@ -54,7 +54,7 @@ func TestUpdatesRestOnWhatTheyRead(t *testing.T) {
 				}
 			}
 			changed := slices.ContainsFunc(u.reads, func(k string) bool { return written[k] > u.Snapshot })
-			got, err := ApplyUpdate(v, &u.Update, Commit{At: at, Tries: tries, Try: base.Try{Request: u.by, Again: rapid.Bool().Draw(t, "known")}})
+			got, err := ApplyUpdate(v, &u.Update, Commit{At: at, RequestLog: tries, RequestAttempt: base.RequestAttempt{Request: u.by, IsRetry: rapid.Bool().Draw(t, "known")}})
 			switch {
 			case u.done != 0:
 				if got != u.done || err != nil {
@@ -101,7 +101,7 @@ func TestUpdatesThatCannotBe(t *testing.T) {
 	v := newView()
 	for kind, snapshot := range map[fault.Kind]base.Timestamp{fault.Compacted: 4, fault.FutureRevision: 11} {
 		u := &Update{Snapshot: snapshot, Reads: []base.Span{base.PointSpan(key)}, Writes: []Write{{Key: key}}}
-		if _, err := ApplyUpdate(v, u, Commit{At: 10, Horizon: 5}); fault.KindOf(err) != kind {
+		if _, err := ApplyUpdate(v, u, Commit{At: 10, GCThreshold: 5}); fault.KindOf(err) != kind {
 			t.Errorf("at %d: %v", snapshot, err)
 		}
 	}

@@ -421,7 +421,7 @@ func (c *cluster) check() {
 			continue
 		}
 		st := p.machine.Status()
-		if st.Orderer {
+		if st.IsLeader {
 			if _, ok := c.elected[st.Term]; !ok {
 				c.elected[st.Term] = c.now
 			}
@@ -430,7 +430,7 @@ func (c *cluster) check() {
 			continue
 		}
 		for _, q := range c.peers {
-			if q.machine != nil && q.machine.Status().Orderer && q.machine.Status().Term > st.Term {
+			if q.machine != nil && q.machine.Status().IsLeader && q.machine.Status().Term > st.Term {
 				c.violation = fmt.Sprintf("at %v replica %d holds a lease in term %d while %d leads term %d",
 					c.now, p.id, st.Term, q.id, q.machine.Status().Term)
 			}
@@ -449,7 +449,7 @@ func (c *cluster) run(d time.Duration) *cluster {
 func (c *cluster) leader() *peer {
 	var out *peer
 	for _, p := range c.peers {
-		if p.machine != nil && p.machine.Status().Orderer &&
+		if p.machine != nil && p.machine.Status().IsLeader &&
 			(out == nil || p.machine.Status().Term > out.machine.Status().Term) {
 			out = p
 		}

@@ -26,7 +26,7 @@ const (
 
 // handOver asks a replica to take over: the one that is wanted, or any if that is 0.
 func (m *Machine) handOver(wanted base.ReplicaID) {
-	if !m.status.Orderer || m.status.Successor != 0 {
+	if !m.status.IsLeader || m.status.Successor != 0 {
 		return
 	}
 	if to := m.successor(wanted); to != 0 {
@@ -59,7 +59,7 @@ func (m *Machine) successor(wanted base.ReplicaID) (best base.ReplicaID) {
 // its term, whether the transfer succeeds or not: a voter that was asked may still stand.
 func (m *Machine) transfer(to base.ReplicaID) {
 	_, voter := m.rounds.voters.IDs()[uint64(to)]
-	if !m.status.Orderer || !voter || to == m.opts.Replica && m.status.Successor == 0 {
+	if !m.status.IsLeader || !voter || to == m.opts.Replica && m.status.Successor == 0 {
 		return
 	}
 	m.flush()
@@ -70,7 +70,7 @@ func (m *Machine) transfer(to base.ReplicaID) {
 
 // watchHandover calls a transfer off that takes too long. It runs with every tick.
 func (m *Machine) watchHandover() {
-	if !m.status.Orderer || m.status.Successor == 0 {
+	if !m.status.IsLeader || m.status.Successor == 0 {
 		return
 	}
 	if m.handover.ticks++; m.handover.ticks < patience {

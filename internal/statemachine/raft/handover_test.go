@@ -182,7 +182,7 @@ func TestAFormerLeaderNamesItsSuccessor(t *testing.T) {
 	l := c.elect(1)
 	c.run(5 * testTick)
 	l.machine.Notice(c.clock(l), replication.HandOver{To: 3})
-	for l.machine.Status().Orderer {
+	for l.machine.Status().IsLeader {
 		if st := l.machine.Status(); st.Successor != 3 {
 			t.Fatalf("while it hands over: %+v", st)
 		}
@@ -220,7 +220,7 @@ func TestASuccessorStandsOnceItHasAppliedAChange(t *testing.T) {
 			t.Errorf("before it has applied the change: %v, %+v", err, m.Status())
 		}
 	}
-	if c.run(2 * testTick); !asked || !next.machine.Status().Orderer {
+	if c.run(2 * testTick); !asked || !next.machine.Status().IsLeader {
 		t.Errorf("asked: %v, then %+v", asked, next.machine.Status())
 	}
 }

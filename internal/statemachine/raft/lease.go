@@ -124,7 +124,7 @@ func (r *rounds) AckedIndex(id uint64) (quorum.Index, bool) {
 // voter's lease counts from the last time that the machine was told.
 func (m *Machine) leaseUntil() clock.Mono {
 	switch {
-	case !m.status.Orderer || m.rounds.transferred && !plant.On(plant.LeaseAfterTransfer) || m.rounds.quorum == 0:
+	case !m.status.IsLeader || m.rounds.transferred && !plant.On(plant.LeaseAfterTransfer) || m.rounds.quorum == 0:
 		return 0
 	case m.rounds.quorum == always:
 		return m.now.Add(m.promises.lease)
@@ -146,7 +146,7 @@ func (m *Machine) Confirm(now, since clock.Mono, byRound bool) bool {
 	m.at(now)
 	r := &m.rounds
 	switch {
-	case !m.status.Orderer:
+	case !m.status.IsLeader:
 		return false
 	case !byRound && m.leased():
 		return true
@@ -166,9 +166,9 @@ func (m *Machine) Confirm(now, since clock.Mono, byRound bool) bool {
 // commit index as of the last Ready: nobody else can know of a later one yet.
 func (m *Machine) Reads(now, since clock.Mono) replication.Reads {
 	switch {
-	case m.status.Orderer && m.shown >= m.status.TermStart && m.Confirm(now, since, false):
+	case m.status.IsLeader && m.shown >= m.status.TermStart && m.Confirm(now, since, false):
 		return replication.Reads{Way: replication.ReadHere, Index: m.shown}
-	case m.status.Orderer || m.Status().Standing:
+	case m.status.IsLeader || m.Status().Standing:
 		return replication.Reads{Way: replication.ReadLater}
 	}
 	if leader := cmp.Or(m.status.Leader, m.status.Successor); leader != 0 {

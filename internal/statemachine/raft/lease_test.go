@@ -38,7 +38,7 @@ func TestLeaseIsCountedFromTheSendTime(t *testing.T) {
 	c.latency = func() time.Duration { return 15 * time.Millisecond }
 	l := c.peer(1)
 	l.machine.stand()
-	for !l.machine.Status().Orderer {
+	for !l.machine.Status().IsLeader {
 		c.step()
 	}
 	elected := c.clock(l)
@@ -80,7 +80,7 @@ func TestAPausedMachineHoldsNoLease(t *testing.T) {
 	pause := 2 * time.Second
 	l.paused = c.now + pause
 	c.run(pause - time.Millisecond)
-	if !c.peer(2).machine.Status().Orderer && !c.peer(3).machine.Status().Orderer {
+	if !c.peer(2).machine.Status().IsLeader && !c.peer(3).machine.Status().IsLeader {
 		t.Fatal("nobody took over")
 	}
 	l.skew -= pause - time.Millisecond
@@ -222,7 +222,7 @@ func TestNoLeaseAfterTransfer(t *testing.T) {
 	c.heal()
 	c.run(500 * time.Millisecond)
 	st := l.machine.Status()
-	if !st.Orderer || st.Term != term {
+	if !st.IsLeader || st.Term != term {
 		t.Fatalf("the transfer was lost, yet %+v", st)
 	}
 	if c.holds(l) {

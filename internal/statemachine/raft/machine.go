@@ -125,23 +125,23 @@ func New(o Options) (*Machine, error) {
 // observe takes over upstream's state. Call it whenever that may have changed.
 func (m *Machine) observe() {
 	st := m.node.BasicStatus()
-	led, was := m.status.Orderer, m.status.Term
+	led, was := m.status.IsLeader, m.status.Term
 	s := &m.status
 	s.Term, s.Commit, s.Applied = st.GetTerm(), st.GetCommit(), st.Applied
-	s.Leader, s.Orderer = base.ReplicaID(st.Lead), st.RaftState == etcdraft.StateLeader
+	s.Leader, s.IsLeader = base.ReplicaID(st.Lead), st.RaftState == etcdraft.StateLeader
 	s.Pending = len(m.proposed) > 0 || m.node.HasReady()
-	if s.Orderer || s.Leader != 0 {
+	if s.IsLeader || s.Leader != 0 {
 		s.Successor = base.ReplicaID(st.LeadTransferee) // none at a follower
 	}
 	if s.Term != was {
 		m.rounds.reset(m.rounds.voters)
 		m.quiet, m.storage.members.changed, m.summons = 0, 0, nil
 	}
-	if !s.Orderer || s.Term != was {
+	if !s.IsLeader || s.Term != was {
 		m.notices = notices{}
 	}
 	switch {
-	case !s.Orderer:
+	case !s.IsLeader:
 		s.TermStart = 0
 	case !led || s.Term != was:
 		// A new leader knows its own match, the log's end before the no-op of the
@@ -189,7 +189,7 @@ func (m *Machine) tick() {
 		return // but if it hears of no leader until then, it need not wait as long again
 	}
 	m.storage.tick()
-	if m.status.Leader != 0 && !m.status.Orderer && m.now < m.promises.until {
+	if m.status.Leader != 0 && !m.status.IsLeader && m.now < m.promises.until {
 		// Most ticks find a follower whose leader lives. Nothing comes of them, so upstream gets them
 		// only once the leader has been silent for as long as a promise lasts.
 		m.standing = 0
@@ -236,7 +236,7 @@ func (m *Machine) Propose(t base.EntryType, data []byte) (base.LogMark, error) {
 	case len(data) == 0:
 		return base.LogMark{}, fault.New(fault.Invalid, "an entry of type %d and %d bytes cannot be proposed", t, len(data)).
 			OnRange(m.opts.Range)
-	case !m.status.Orderer:
+	case !m.status.IsLeader:
 		return base.LogMark{}, fault.NotLeaderOf(m.opts.Range, 0)
 	case m.status.Successor != 0:
 		return base.LogMark{}, fault.New(fault.NotLeader, "range %d is being handed over to another replica", m.opts.Range).

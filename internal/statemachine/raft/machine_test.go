@@ -64,7 +64,7 @@ func TestLeaderChange(t *testing.T) {
 		t.Fatal(err)
 	}
 	c.run(500 * time.Millisecond)
-	if old.machine.Status().Orderer {
+	if old.machine.Status().IsLeader {
 		t.Fatal("a leader without a quorum did not step down")
 	}
 	l := c.leader()

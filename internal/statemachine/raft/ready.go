@@ -101,7 +101,7 @@ func (m *Machine) end(rd *replication.Ready) {
 	if n := len(rd.Entries); n > 0 {
 		end = base.LogMark{Index: rd.Entries[n-1].Index, Term: rd.Entries[n-1].Term}
 	}
-	if m.status.Orderer && (end.Index != m.status.LastIndex || end.Term != m.status.LastTerm) {
+	if m.status.IsLeader && (end.Index != m.status.LastIndex || end.Term != m.status.LastTerm) {
 		m.broken("the log ends at %d in term %d, but proposals were told %d in term %d",
 			end.Index, end.Term, m.status.LastIndex, m.status.LastTerm)
 	}
@@ -124,7 +124,7 @@ func (m *Machine) messages(rd *etcdraft.Ready, out *replication.Ready) {
 			last := out.Committed[len(out.Committed)-1].Index
 			m.applying = append(m.applying, applying{last, msg.GetResponses()[0]})
 		default:
-			if !m.status.Orderer || !m.notices.hold(m.now, msg) {
+			if !m.status.IsLeader || !m.notices.hold(m.now, msg) {
 				out.Early = append(out.Early, m.message(msg))
 			}
 		}
@@ -170,7 +170,7 @@ func (m *Machine) message(in *pb.Message) replication.Outgoing {
 	switch own.kind {
 	case pb.MsgApp, pb.MsgHeartbeat:
 		// A message that was queued in an earlier term proves nothing about this one.
-		if current && m.status.Orderer {
+		if current && m.status.IsLeader {
 			m.rounds.sent = max(m.rounds.sent, m.now)
 			own.round = m.now
 		}

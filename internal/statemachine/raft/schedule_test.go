@@ -53,7 +53,7 @@ func chaos(c *cluster, d time.Duration) {
 			if c.members && rng.IntN(100) == 0 {
 				c.destroyFormer(p)
 			}
-			if st := p.machine.Status(); st.Orderer && p.paused <= c.now {
+			if st := p.machine.Status(); st.IsLeader && p.paused <= c.now {
 				if rng.IntN(4) == 0 {
 					_, _ = c.propose(p, fmt.Sprintf("%d at %v", p.id, c.now))
 				}
@@ -109,7 +109,7 @@ func (c *cluster) checkRounds(rounds []pendingRound) []pendingRound {
 	var keep []pendingRound
 	for _, r := range rounds {
 		st := r.machine.Status()
-		if r.p.machine != r.machine || !st.Orderer || st.Term != r.term {
+		if r.p.machine != r.machine || !st.IsLeader || st.Term != r.term {
 			continue
 		}
 		if r.p.paused > c.now || !c.confirmed(r.p, r.since) {

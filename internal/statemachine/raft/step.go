@@ -82,7 +82,7 @@ func (m *Machine) afterStep(msg *received) {
 		}
 	case pb.MsgAppResp, pb.MsgHeartbeatResp:
 		// A refused append was handled too.
-		if m.status.Orderer {
+		if m.status.IsLeader {
 			m.rounds.echo(msg.From, msg.round)
 			m.rounds.answered(msg.From, msg.declines)
 		}
@@ -112,13 +112,13 @@ func (m *Machine) check(msg *received) error {
 	case pb.MsgApp, pb.MsgHeartbeat, pb.MsgSnap:
 		return m.checkLeader(msg)
 	case pb.MsgAppResp:
-		if m.status.Orderer && msg.term == m.status.Term &&
+		if m.status.IsLeader && msg.term == m.status.Term &&
 			(msg.Prev.Index > m.status.LastIndex || msg.reject && msg.hint > msg.Prev.Index) {
 			return msg.refuse(fault.Corrupt, "acknowledges what was never sent")
 		}
 		fallthrough
 	case pb.MsgHeartbeatResp:
-		if m.status.Orderer && msg.term == m.status.Term && msg.round > m.rounds.sent {
+		if m.status.IsLeader && msg.term == m.status.Term && msg.round > m.rounds.sent {
 			return msg.refuse(fault.Corrupt, "echoes a round that was never sent")
 		}
 	case pb.MsgVote, pb.MsgVoteResp, pb.MsgPreVote, pb.MsgPreVoteResp, pb.MsgTimeoutNow:

@@ -19,13 +19,13 @@ type storage struct {
 	members members
 	applied base.LogMark // the last entry that a snapshot taken now holds
 
-	recent entrycache.Entries[*pb.Entry]
+	recent entrycache.Cache[*pb.Entry]
 	idle   int // ticks since the last entry was saved
 }
 
 var _ etcdraft.Storage = (*storage)(nil)
 
-func newRecent(share entrycache.Share, maxBytes int) entrycache.Entries[*pb.Entry] {
+func newRecent(share entrycache.Share, maxBytes int) entrycache.Cache[*pb.Entry] {
 	return entrycache.New(share, maxBytes, func(e *pb.Entry) int { return len(e.Data) })
 }
 

@@ -111,7 +111,7 @@ func TestALeaderThatLivesStays(t *testing.T) {
 			c.isolate(1, cut...)
 		}
 		c.told(1, 20*testElection*testTick)
-		if st := l.machine.Status(); !st.Orderer || st.Term != term || !c.holds(l) || c.violation != "" {
+		if st := l.machine.Status(); !st.IsLeader || st.Term != term || !c.holds(l) || c.violation != "" {
 			t.Errorf("cut off from %v: %+v, %s", cut, st, c.violation)
 		}
 		c.heal()

@@ -61,19 +61,19 @@ func OnKeyspace(a Action, name string) Grant { return Grant{Action: a, Keyspace:
 // OnCluster returns a grant on the cluster, or on all topics.
 func OnCluster(a Action) Grant { return Grant{Action: a} }
 
-// Rights are what several grants allow together. Nobody changes them.
-type Rights struct {
+// Permissions are what several grants allow together. Nobody changes them.
+type Permissions struct {
 	all   bool
 	views bool
 	spans [See + 1]map[string][]base.Span // by action and keyspace, in order; no two of a keyspace touch each other
 }
 
-// Everything is what root may do.
-func Everything() *Rights { return &Rights{all: true} }
+// AllPermissions is what root may do.
+func AllPermissions() *Permissions { return &Permissions{all: true} }
 
-// NewRights adds grants up.
-func NewRights(grants ...Grant) *Rights {
-	r := &Rights{}
+// NewPermissions adds grants up.
+func NewPermissions(grants ...Grant) *Permissions {
+	r := &Permissions{}
 	for _, g := range grants {
 		r.add(g.Action, g.Keyspace, g.Span)
 		switch {
@@ -93,7 +93,7 @@ func NewRights(grants ...Grant) *Rights {
 	return r
 }
 
-func (r *Rights) add(a Action, keyspace string, s base.Span) {
+func (r *Permissions) add(a Action, keyspace string, s base.Span) {
 	if r.spans[a] == nil {
 		r.spans[a] = make(map[string][]base.Span)
 	}
@@ -101,10 +101,10 @@ func (r *Rights) add(a Action, keyspace string, s base.Span) {
 }
 
 // empty reports whether the rights allow nothing. Every grant implies either View or See.
-func (r *Rights) empty() bool { return !r.all && !r.views && len(r.spans[See]) == 0 }
+func (r *Permissions) empty() bool { return !r.all && !r.views && len(r.spans[See]) == 0 }
 
 // Allow says whether the rights cover all that a call needs.
-func (r *Rights) Allow(need Grant) bool {
+func (r *Permissions) Allow(need Grant) bool {
 	if r.all || r.views && (need.Action == View || need.Action == See) {
 		return true
 	}
@@ -121,7 +121,7 @@ func (r *Rights) Allow(need Grant) bool {
 
 // Part returns what lies between the first and the last key of a need on which the rights allow it; ok is false if there is none. Its bounds
 // are those of grants, or keys on which the rights allow it too.
-func (r *Rights) Part(need Grant) (part base.Span, ok bool) {
+func (r *Permissions) Part(need Grant) (part base.Span, ok bool) {
 	part = need.Span
 	if r.all {
 		return part, true
@@ -144,7 +144,7 @@ func (r *Rights) Part(need Grant) (part base.Span, ok bool) {
 }
 
 // Grants returns the grants that the rights consist of.
-func (r *Rights) Grants() (list []Grant) {
+func (r *Permissions) Grants() (list []Grant) {
 	for action, of := range r.spans[:See] {
 		for keyspace, spans := range of {
 			for _, s := range spans {

@@ -42,7 +42,7 @@ func checkModel(t *rapid.T) {
 	for i := need.from; i < need.to; i++ {
 		all, some = all && pieces[i], some || pieces[i]
 	}
-	r := NewRights(grants...)
+	r := NewPermissions(grants...)
 	if got := r.Allow(OnKeys(Read, "shop", need.span())); got != all {
 		t.Fatalf("grants %v, need %v: %v", grants, OnKeys(Read, "shop", need.span()), got)
 	}
@@ -169,11 +169,11 @@ func grantsOf(t *testing.T, texts ...string) []Grant {
 
 func TestBook(t *testing.T) {
 	hash := func(n byte) (h [32]byte) { h[0] = n; return h }
-	b := NewBook(Rules{On: true, Changes: 9},
+	b := NewSnapshot(Rules{On: true, Changes: 9},
 		[]*User{{Name: "ann", Grants: grantsOf(t, "read:shop/a/*"), Roles: []string{"staff", "gone"}, Since: 4}},
 		[]*Role{{Name: "staff", Grants: grantsOf(t, "view", "write:shop/a/*")}},
 		[]*Token{{Name: "old", User: "ann", Hash: hash(1), Made: 3}, {Name: "new", User: "ann", Hash: hash(2), Made: 5}, {Name: "ben's", User: "ben", Hash: hash(3), Made: 5}})
-	ann := b.Rights("ann")
+	ann := b.Permissions("ann")
 	for text, want := range map[string]bool{
 		"read:shop/a/1": true, "write:shop/a/1": true, "view": true,
 		"read:shop/b": false, "read:shop/*": false, "admin": false, "publish:mail": false,
@@ -182,7 +182,7 @@ func TestBook(t *testing.T) {
 			t.Errorf("ann may %s: %v", text, got)
 		}
 	}
-	if !b.Rights(Root).Allow(OnCluster(Admin)) || b.Rights("ben").Allow(OnCluster(View)) {
+	if !b.Permissions(Root).Allow(OnCluster(Admin)) || b.Permissions("ben").Allow(OnCluster(View)) {
 		t.Error("root may not all, or an unknown user may something")
 	}
 	for n, want := range map[byte]string{1: "", 2: "new", 3: "", 4: ""} {
@@ -194,7 +194,7 @@ func TestBook(t *testing.T) {
 }
 
 func TestCallerOfLimitedToken(t *testing.T) {
-	c := Caller{User: "ann", Rights: NewRights(grantsOf(t, "read:shop/*")...), Only: NewRights(grantsOf(t, "read:shop/a", "view")...)}
+	c := Caller{User: "ann", Permissions: NewPermissions(grantsOf(t, "read:shop/*")...), Only: NewPermissions(grantsOf(t, "read:shop/a", "view")...)}
 	for text, want := range map[string]fault.Kind{"read:shop/a": 0, "read:shop/b": fault.PermissionDenied, "view": fault.PermissionDenied} {
 		if err := c.May(grantsOf(t, text)[0]); fault.KindOf(err) != want {
 			t.Errorf("%s: %v", text, err)
@@ -207,7 +207,7 @@ func BenchmarkAllow(b *testing.B) {
 	for i := range 200 {
 		grants = append(grants, OnKeys(Read, "shop", base.PointSpan(fmt.Appendf(nil, "orders/%03d", i))))
 	}
-	r, need := NewRights(grants...), OnKeys(Read, "shop", base.PointSpan([]byte("orders/117")))
+	r, need := NewPermissions(grants...), OnKeys(Read, "shop", base.PointSpan([]byte("orders/117")))
 	for b.Loop() {
 		if !r.Allow(need) {
 			b.Fatal("refused")

@@ -106,8 +106,8 @@ func checkGrants(list []Grant) error {
 	return nil
 }
 
-// Book has all records, as they were at one time. Nobody changes it.
-type Book struct {
+// Snapshot has all records, as they were at one time. Nobody changes it.
+type Snapshot struct {
 	Rules  Rules
 	Users  map[string]*User
 	Roles  map[string]*Role
@@ -119,9 +119,9 @@ type Book struct {
 	AsOfMS int64
 }
 
-// NewBook returns a book of the records.
-func NewBook(rules Rules, users []*User, roles []*Role, tokens []*Token) *Book {
-	b := &Book{
+// NewSnapshot returns a book of the records.
+func NewSnapshot(rules Rules, users []*User, roles []*Role, tokens []*Token) *Snapshot {
+	b := &Snapshot{
 		Rules: rules, Users: make(map[string]*User), Roles: make(map[string]*Role), Tokens: make(map[string]*Token), Former: make(map[string]*User),
 		byHash: make(map[[32]byte]*Token),
 	}
@@ -143,7 +143,7 @@ func NewBook(rules Rules, users []*User, roles []*Role, tokens []*Token) *Book {
 
 // User returns a copy of a user's record, or false if there is no such user. Root always exists:
 // without a stored record it has no password and no roles, and its revocations remain in force.
-func (b *Book) User(name string) (User, bool) {
+func (b *Snapshot) User(name string) (User, bool) {
 	if u := b.Users[name]; u != nil {
 		return *u, true
 	}
@@ -159,13 +159,13 @@ func (b *Book) User(name string) (User, bool) {
 
 // Taken reports whether adding a user of this name would overwrite another. A record of root that
 // holds only revocations is equivalent to none.
-func (b *Book) Taken(name string) bool {
+func (b *Snapshot) Taken(name string) bool {
 	u := b.Users[name]
 	return u != nil && (name != Root || len(u.Password) > 0 || len(u.Roles) > 0)
 }
 
 // RootOnly returns the records that are needed to authenticate root.
-func (b *Book) RootOnly() *Book {
+func (b *Snapshot) RootOnly() *Snapshot {
 	root, _ := b.User(Root)
 	var tokens []*Token
 	for _, t := range b.Tokens {
@@ -173,17 +173,17 @@ func (b *Book) RootOnly() *Book {
 			tokens = append(tokens, t)
 		}
 	}
-	return NewBook(b.Rules, []*User{&root}, nil, tokens)
+	return NewSnapshot(b.Rules, []*User{&root}, nil, tokens)
 }
 
-// Rights returns what a user may do. A user without a record may do nothing, but root everything.
-func (b *Book) Rights(user string) *Rights {
+// Permissions returns what a user may do. A user without a record may do nothing, but root everything.
+func (b *Snapshot) Permissions(user string) *Permissions {
 	if user == Root {
-		return Everything()
+		return AllPermissions()
 	}
 	u := b.Users[user]
 	if u == nil {
-		return NewRights()
+		return NewPermissions()
 	}
 	grants := slices.Clone(u.Grants)
 	for _, name := range u.Roles {
@@ -191,21 +191,21 @@ func (b *Book) Rights(user string) *Rights {
 			grants = append(grants, r.Grants...)
 		}
 	}
-	return NewRights(grants...)
+	return NewPermissions(grants...)
 }
 
 // Explain says whether a user may do something, and why.
-func (b *Book) Explain(user string, need Grant) (allowed bool, because string) {
+func (b *Snapshot) Explain(user string, need Grant) (allowed bool, because string) {
 	u := b.Users[user]
 	switch {
 	case user == Root:
 		return true, "root may do everything"
 	case u == nil:
 		return false, fmt.Sprintf("there is no user %q", user)
-	case !b.Rights(user).Allow(need):
+	case !b.Permissions(user).Allow(need):
 		return false, "no grant of his, or of his roles, covers it all"
 	}
-	covers := func(g Grant) bool { return NewRights(g).Allow(need) }
+	covers := func(g Grant) bool { return NewPermissions(g).Allow(need) }
 	if i := slices.IndexFunc(u.Grants, covers); i >= 0 {
 		return true, fmt.Sprintf("he has the grant %v", u.Grants[i])
 	}
@@ -220,7 +220,7 @@ func (b *Book) Explain(user string, need Grant) (allowed bool, because string) {
 }
 
 // Bearer returns whom a token proves, by its hash. The reason why it proves nobody is for the log: callers hear no more than that.
-func (b *Book) Bearer(hash [32]byte) (*Token, error) {
+func (b *Snapshot) Bearer(hash [32]byte) (*Token, error) {
 	t := b.byHash[hash]
 	if t == nil {
 		return nil, fault.New(fault.Unauthenticated, "the token is unknown")
@@ -232,7 +232,7 @@ func (b *Book) Bearer(hash [32]byte) (*Token, error) {
 }
 
 // Certified returns an error if a certificate that was made for a user at a time, in ms since 1970, was revoked.
-func (b *Book) Certified(user string, madeMS int64) error {
+func (b *Snapshot) Certified(user string, madeMS int64) error {
 	u := cmp.Or(b.Users[user], b.Former[user])
 	if u == nil || u.SinceMS == 0 || madeMS > u.SinceMS || plant.On(plant.TokenOutlivesUser) {
 		return nil
@@ -242,17 +242,17 @@ func (b *Book) Certified(user string, madeMS int64) error {
 
 // Caller is who makes a call, and what he may do.
 type Caller struct {
-	User   string
-	Proof  string // how he has proved that, for people; empty: he has not
-	Rights *Rights
-	Only   *Rights // what his token is limited to; nil: it is not
-	EndMS  int64   // when his proof ends, in ms since 1970; 0: never
+	User        string
+	Credential  string // how he has proved that, for people; empty: he has not
+	Permissions *Permissions
+	Only        *Permissions // what his token is limited to; nil: it is not
+	EndMS       int64        // when his proof ends, in ms since 1970; 0: never
 }
 
 // May says why the caller lacks one of some grants; nil if he has them all.
 func (c *Caller) May(needs ...Grant) error {
 	for _, need := range needs {
-		if !c.Rights.Allow(need) {
+		if !c.Permissions.Allow(need) {
 			return Denied(c.User, need)
 		}
 		if c.Only != nil && !c.Only.Allow(need) {
@@ -266,7 +266,7 @@ func (c *Caller) May(needs ...Grant) error {
 // Admitted returns an error if the caller is a stranger: it has no credentials, and the user
 // anonymous has no grants.
 func (c *Caller) Admitted() error {
-	if c.User != Anonymous || !c.Rights.empty() {
+	if c.User != Anonymous || !c.Permissions.empty() {
 		return nil
 	}
 	return fault.New(fault.Unauthenticated, "the call requires an authenticated user").
@@ -275,7 +275,7 @@ func (c *Caller) Admitted() error {
 
 // Part is Rights.Part for what the caller may do.
 func (c *Caller) Part(need Grant) (part base.Span, ok bool) {
-	if need.Span, ok = c.Rights.Part(need); ok && c.Only != nil {
+	if need.Span, ok = c.Permissions.Part(need); ok && c.Only != nil {
 		return c.Only.Part(need)
 	}
 	return need.Span, ok
@@ -284,9 +284,9 @@ func (c *Caller) Part(need Grant) (part base.Span, ok bool) {
 // Grants returns what the caller may do, unless he is root.
 func (c *Caller) Grants() []Grant {
 	if c.Only == nil {
-		return c.Rights.Grants()
+		return c.Permissions.Grants()
 	}
-	return slices.DeleteFunc(c.Only.Grants(), func(g Grant) bool { return !c.Rights.Allow(g) })
+	return slices.DeleteFunc(c.Only.Grants(), func(g Grant) bool { return !c.Permissions.Allow(g) })
 }
 
 // Denied is the error of a call that its caller may not make.

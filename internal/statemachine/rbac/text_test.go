@@ -49,7 +49,7 @@ func TestGrantStringCanBeGranted(t *testing.T) {
 		OnKeyspace(See, "shop"), OnTopic(See, "mail"), OnTopic(Manage, "a/b"), OnKeyspace(Manage, "my shop"),
 		OnKeyspace(Read, "a/b"),
 	} {
-		if !NewRights(grantsOf(t, need.String())...).Allow(need) {
+		if !NewPermissions(grantsOf(t, need.String())...).Allow(need) {
 			t.Errorf("the grant %v does not allow what it is named for", need)
 		}
 	}

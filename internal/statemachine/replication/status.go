@@ -9,7 +9,7 @@ import (
 type Status struct {
 	Epoch    uint64 // of the installed configuration; a chain shows it once it is saved
 	Term     uint64
-	Orderer  bool           // this replica orders the range's commands in Term
+	IsLeader bool           // this replica orders the range's commands in Term
 	Leader   base.ReplicaID // the replica that orders in Term; 0 if unknown
 	Standing bool           // this replica was asked to order, and nobody does yet
 	// Successor is the replica that this one asked to order in its place, until it is known
@@ -25,7 +25,7 @@ type Status struct {
 	Commit    uint64
 	Applied   uint64
 	Pending   bool       // Ready has something to return
-	Rests     bool       // ticks change nothing until something else comes
+	Quiescent bool       // ticks change nothing until something else comes
 	ReadyAt   clock.Mono // Ready has something to return from then on; 0: only after other calls
 
 	// What placement must know of a chain's replica; zero with other protocols.

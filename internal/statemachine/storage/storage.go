@@ -34,9 +34,9 @@ type Reader interface {
 	NewIter(lower, upper []byte) (Iterator, error)
 }
 
-// Heads is a Reader that may know the head of a prefix, the first key under it, without
+// VersionCache is a Reader that may know the head of a prefix, the first key under it, without
 // looking for it.
-type Heads interface {
+type VersionCache interface {
 	// Head returns what follows the prefix in its first key, and that key's value. They are
 	// shared and must not be changed. If ok is false, t lets Learn take what is found.
 	Head(prefix []byte) (suffix, value []byte, t HeadTicket, ok bool)

@@ -15,22 +15,22 @@ type Cancel struct {
 
 // Changed says what became of an event that was to be cancelled or moved.
 type Changed struct {
-	Answer   Answer
+	Result   ChangeResult
 	Position base.Position // of the event; zero if there is none
 }
 
-// Answer is what a cancel or a move did. On the wire between nodes; never renumber.
-type Answer uint8
+// ChangeResult is what a cancel or a move did. On the wire between nodes; never renumber.
+type ChangeResult uint8
 
 // Answers.
 const (
-	AnswerCancelled Answer = 1 // it was pending, and nobody gets it
-	AnswerWithdrawn Answer = 2 // it was due, and nobody has got it nor will; only an orderer can say so
-	AnswerHandedOut Answer = 3 // it was due, and a member may have it; groups that have not settled it are done with it
-	AnswerAlready   Answer = 4 // it was cancelled before
-	AnswerNotFound  Answer = 5 // there is no such event
-	AnswerMoved     Answer = 6
-	AnswerDue       Answer = 7 // it is due, so it stays
+	ResultCancelled        ChangeResult = 1 // it was pending, and nobody gets it
+	ResultWithdrawn        ChangeResult = 2 // it was due, and nobody has got it nor will; only an orderer can say so
+	ResultDelivered        ChangeResult = 3 // it was due, and a member may have it; groups that have not settled it are done with it
+	ResultAlreadyCancelled ChangeResult = 4 // it was cancelled before
+	ResultNotFound         ChangeResult = 5 // there is no such event
+	ResultMoved            ChangeResult = 6
+	ResultDue              ChangeResult = 7 // it is due, so it stays
 )
 
 // ApplyCancel cancels events and answers for each, in order. clock is the range's clock. A pending event is
@@ -57,7 +57,7 @@ func ApplyCancel(v storage.View, clock base.Timestamp, policy *base.TopicPolicy,
 		if changes[i], err = e.cancel(&c.Events[i]); err != nil {
 			return nil, fatal(err)
 		}
-		if changes[i].Position.DueMS <= e.clockMS && (changes[i].Answer == AnswerHandedOut || changes[i].Answer == AnswerCancelled) {
+		if changes[i].Position.DueMS <= e.clockMS && (changes[i].Result == ResultDelivered || changes[i].Result == ResultCancelled) {
 			due = append(due, changes[i].Position)
 		}
 	}
@@ -74,17 +74,17 @@ func (e *editor) cancel(ref *Ref) (c Changed, err error) {
 	if err != nil {
 		return c, err
 	}
-	if c.Answer == AnswerNotFound {
+	if c.Result == ResultNotFound {
 		return e.copied(higher(ev.Position, ref.Position))
 	}
 	if size == 0 {
 		return c, nil
 	}
-	c = Changed{AnswerCancelled, ev.Position}
+	c = Changed{ResultCancelled, ev.Position}
 	if ev.open(e.clockMS) {
 		return c, e.remove(&ev, size)
 	}
-	c.Answer, ev.Flags = AnswerHandedOut, ev.Flags|FlagCancelled
+	c.Result, ev.Flags = ResultDelivered, ev.Flags|FlagCancelled
 	e.value = appendEvent(e.value[:0], &ev)
 	return c, e.v.Set(e.p.eventKey(ev.Position), e.value)
 }
@@ -96,11 +96,11 @@ func (e *editor) copied(pos base.Position) (Changed, error) {
 	for i := 0; i < len(groups) && err == nil; i++ {
 		at, found, failed := e.p.copyOf(e.v, &groups[i], pos)
 		if found { // a repeated cancel must not find it, not even in the same command
-			return Changed{AnswerHandedOut, at}, e.withdraw([]base.Position{at})
+			return Changed{ResultDelivered, at}, e.withdraw([]base.Position{at})
 		}
 		err = failed
 	}
-	return Changed{Answer: AnswerNotFound}, err
+	return Changed{Result: ResultNotFound}, err
 }
 
 // changeable returns the event that ref names and the size of its value. The size is 0 if there is none or it is
@@ -117,9 +117,9 @@ func (e *editor) changeable(ref *Ref) (ev Event, size int, c Changed, err error)
 		}
 	}
 	if value != nil || taken && pos.Compare(e.meta.Floor) > 0 {
-		return ev, 0, Changed{AnswerAlready, pos}, nil
+		return ev, 0, Changed{ResultAlreadyCancelled, pos}, nil
 	}
-	return Event{Position: pos}, 0, Changed{Answer: AnswerNotFound}, nil
+	return Event{Position: pos}, 0, Changed{Result: ResultNotFound}, nil
 }
 
 // withdraw lets all groups go on without events that were due and are cancelled.

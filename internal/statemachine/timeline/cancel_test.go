@@ -16,17 +16,17 @@ func TestCancelReachesDeadLetters(t *testing.T) {
 		moved    bool
 		by       func(Published) Ref
 		old      bool // the letter was written below Level
-		answered Answer
+		answered ChangeResult
 	}{
-		"never":                 {1000, false, byPosition, false, AnswerHandedOut},
-		"after the cancel":      {300, false, byPosition, false, AnswerHandedOut},
-		"before the cancel":     {150, false, byPosition, false, AnswerHandedOut},
-		"by id, before":         {150, false, func(Published) Ref { return Ref{MessageID: "a"} }, false, AnswerHandedOut},
-		"moved, before":         {150, true, byPosition, false, AnswerHandedOut},
-		"old letter, after":     {300, false, byPosition, true, AnswerHandedOut},
-		"old letter, before":    {150, true, byPosition, true, AnswerHandedOut},
-		"an unknown id, before": {150, false, func(Published) Ref { return Ref{MessageID: "b"} }, false, AnswerNotFound},
-		"another event, before": {150, false, func(Published) Ref { return Ref{Position: pos(100, 7)} }, false, AnswerNotFound},
+		"never":                 {1000, false, byPosition, false, ResultDelivered},
+		"after the cancel":      {300, false, byPosition, false, ResultDelivered},
+		"before the cancel":     {150, false, byPosition, false, ResultDelivered},
+		"by id, before":         {150, false, func(Published) Ref { return Ref{MessageID: "a"} }, false, ResultDelivered},
+		"moved, before":         {150, true, byPosition, false, ResultDelivered},
+		"old letter, after":     {300, false, byPosition, true, ResultDelivered},
+		"old letter, before":    {150, true, byPosition, true, ResultDelivered},
+		"an unknown id, before": {150, false, func(Published) Ref { return Ref{MessageID: "b"} }, false, ResultNotFound},
+		"another event, before": {150, false, func(Published) Ref { return Ref{Position: pos(100, 7)} }, false, ResultNotFound},
 	} {
 		t.Run(name, func(t *testing.T) {
 			v := newView(t)
@@ -40,10 +40,10 @@ func TestCancelReachesDeadLetters(t *testing.T) {
 				_, err := ApplySweep(v, at(ms), &limits, &Sweep{Partitions: []base.PartitionID{testPartition}})
 				must(err)
 			}
-			cancel := func(ref Ref) Answer {
+			cancel := func(ref Ref) ChangeResult {
 				got, err := ApplyCancel(v, at(200), &limits, &Cancel{Partition: testPartition, Events: []Ref{ref}})
 				must(err)
-				return got[0].Answer
+				return got[0].Result
 			}
 			createGroup1(t, v, 50, StartEarliest)
 			res, err := ApplyPublish(v, at(50), at(50), &limits, &Publish{Batches: []Batch{{Partition: testPartition, Events: []NewEvent{{MessageID: "a", DueMS: 90}}}}})
@@ -58,7 +58,7 @@ func TestCancelReachesDeadLetters(t *testing.T) {
 			_, err = ApplySettle(v, at(100), &Settle{Batches: []SettleBatch{{Partition: testPartition, Group: 1, Failures: dead}}, Old: tt.old})
 			must(err)
 			if tt.old {
-				must(IndexLetters(v, keys.PartitionSpan(testPartition.Topic, 0, 100)))
+				must(IndexDeadLetters(v, keys.PartitionSpan(testPartition.Topic, 0, 100)))
 			}
 			if tt.sweptMS < 200 {
 				sweep(tt.sweptMS)
@@ -66,7 +66,7 @@ func TestCancelReachesDeadLetters(t *testing.T) {
 			if got := cancel(tt.by(res[0])); got != tt.answered {
 				t.Errorf("the cancel is answered %d, want %d", got, tt.answered)
 			}
-			if got := cancel(tt.by(res[0])); got != AnswerAlready && got != AnswerNotFound {
+			if got := cancel(tt.by(res[0])); got != ResultAlreadyCancelled && got != ResultNotFound {
 				t.Errorf("a second cancel is answered %d", got)
 			}
 			if tt.sweptMS > 200 && tt.sweptMS < 1000 {
@@ -75,9 +75,9 @@ func TestCancelReachesDeadLetters(t *testing.T) {
 			if g := group1(t, v); g.Dead != 1 {
 				t.Errorf("%d dead letters are left", g.Dead)
 			}
-			_, retrying, err := ApplyLetters(v, &Letters{Partition: testPartition, Group: 1, Numbers: []uint64{0}, Redrive: true})
+			_, retrying, err := ApplyDeadLetterOp(v, &DeadLetterOp{Partition: testPartition, Group: 1, Numbers: []uint64{0}, Redrive: true})
 			must(err)
-			if comes := len(retrying) > 0; comes != (tt.answered == AnswerNotFound) {
+			if comes := len(retrying) > 0; comes != (tt.answered == ResultNotFound) {
 				t.Errorf("the group gets %v again", retrying)
 			}
 			prefix := newPartition(testPartition).prefix(keys.FamilyDead)
@@ -134,11 +134,11 @@ func TestCancelOfWhatRetentionDeleted(t *testing.T) {
 		t.Fatal(err)
 	}
 	got, err := ApplyCancel(v, at(201), &limits, &Cancel{Partition: testPartition, Events: []Ref{{MessageID: "a"}}})
-	if err != nil || got[0] != (Changed{Answer: AnswerNotFound}) {
+	if err != nil || got[0] != (Changed{Result: ResultNotFound}) {
 		t.Errorf("the cancel is answered %+v, %v", got, err)
 	}
 	moved, err := ApplyMove(v, at(201), at(201), &limits, &Move{Partition: testPartition, Event: Ref{MessageID: "a"}, DueMS: 300})
-	if err != nil || moved != (Changed{Answer: AnswerNotFound}) {
+	if err != nil || moved != (Changed{Result: ResultNotFound}) {
 		t.Errorf("the move is answered %+v, %v", moved, err)
 	}
 }
@@ -161,15 +161,15 @@ func TestCancelTakesBackTheCopyOfAnOldEvent(t *testing.T) {
 	must(err)
 	_, err = ApplySweep(v, at(200), &limits, &Sweep{Partitions: []base.PartitionID{testPartition}})
 	must(err)
-	_, retrying, err := ApplyLetters(v, &Letters{Partition: testPartition, Group: 1, Numbers: []uint64{0}, Redrive: true})
+	_, retrying, err := ApplyDeadLetterOp(v, &DeadLetterOp{Partition: testPartition, Group: 1, Numbers: []uint64{0}, Redrive: true})
 	must(err)
 	if _, here, err := ReadEvent(v, testPartition, pos); here || err != nil || len(retrying) != 1 {
 		t.Fatalf("the timeline has the event: %v, %v; the group gets %v again", here, err, retrying)
 	}
-	for _, want := range []Answer{AnswerHandedOut, AnswerNotFound} {
+	for _, want := range []ChangeResult{ResultDelivered, ResultNotFound} {
 		got, err := ApplyCancel(v, at(200), &limits, &Cancel{Partition: testPartition, Events: []Ref{{Position: pos}}})
 		must(err)
-		if got[0].Answer != want {
+		if got[0].Result != want {
 			t.Errorf("answered %v, want %d", got, want)
 		}
 	}

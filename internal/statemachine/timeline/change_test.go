@@ -35,16 +35,16 @@ func (m *modelPartition) changeable(clockMS int64, ref Ref) (int, Changed) {
 	if ref.MessageID != "" {
 		known := m.ids[ref.MessageID]
 		if known.free <= clockMS {
-			return -1, Changed{Answer: AnswerNotFound}
+			return -1, Changed{Result: ResultNotFound}
 		}
 		if i = m.find(known.now); i < 0 && known.now.Compare(m.floor) > 0 {
-			return -1, Changed{AnswerAlready, known.now}
+			return -1, Changed{ResultAlreadyCancelled, known.now}
 		}
 	}
 	if i >= 0 && m.events[i].Flags&FlagCancelled != 0 {
-		return -1, Changed{AnswerAlready, m.events[i].Position}
+		return -1, Changed{ResultAlreadyCancelled, m.events[i].Position}
 	}
-	return i, Changed{Answer: AnswerNotFound}
+	return i, Changed{Result: ResultNotFound}
 }
 
 func (m *modelPartition) remove(i int) {
@@ -60,19 +60,19 @@ func (m *modelPartition) cancel(clockMS int64, ref Ref) Changed {
 		}
 		copies := m.copies()
 		named := func(c located) bool { return c.now == ref.Position || c.handle == ref.Position }
-		if at := slices.IndexFunc(copies, named); at >= 0 && answer.Answer == AnswerNotFound {
+		if at := slices.IndexFunc(copies, named); at >= 0 && answer.Result == ResultNotFound {
 			m.withdraw(clockMS, copies[at].now)
-			return Changed{AnswerHandedOut, copies[at].now}
+			return Changed{ResultDelivered, copies[at].now}
 		}
 		return answer
 	}
 	if pos := m.events[i].Position; pos.DueMS > clockMS {
 		m.remove(i)
-		return Changed{AnswerCancelled, pos}
+		return Changed{ResultCancelled, pos}
 	}
 	m.events[i].Flags = FlagCancelled
 	m.withdraw(clockMS, m.events[i].Position)
-	return Changed{AnswerHandedOut, m.events[i].Position}
+	return Changed{ResultDelivered, m.events[i].Position}
 }
 
 // copies returns the events that groups may still get although the timeline does not have them, in order. A handle leads only to dead letters.
@@ -139,9 +139,9 @@ func (m *machine) Move(t *rapid.T) {
 	refused := fault.Kind(0)
 	if i >= 0 {
 		e := &mp.events[i]
-		want = Changed{AnswerDue, e.Position}
+		want = Changed{ResultDue, e.Position}
 		if c.DueMS == e.Position.DueMS && (!c.Replace || string(c.Payload) == string(e.Payload)) {
-			want.Answer = AnswerMoved // before
+			want.Result = ResultMoved // before
 		}
 	}
 	if e := (Event{}); i >= 0 && want.Position.DueMS > clockMS {
@@ -157,7 +157,7 @@ func (m *machine) Move(t *rapid.T) {
 			e.Position, e.Revision = base.Position{DueMS: max(c.DueMS, clockMS, 1), Seq: mp.nextSeq}, m.clock
 			mp.nextSeq++
 			mp.add(e)
-			if want = (Changed{AnswerMoved, e.Position}); e.MessageID != "" {
+			if want = (Changed{ResultMoved, e.Position}); e.MessageID != "" {
 				mp.ids[e.MessageID] = modelID{max(e.Position.DueMS, clockMS+m.limits.Window()), located{e.Position, e.Handle}}
 			}
 		}

@@ -81,7 +81,7 @@ func conflict(expected, last int64) Published {
 	if last < 0 {
 		f.Text = "the ordering key has no event"
 	}
-	return Published{Outcome: OutcomeConflict, LastSeq: last, Refusal: f.WithRemedy("read what was published since, and decide again")}
+	return Published{Outcome: OutcomeConflict, LastSeq: last, Rejection: f.WithRemedy("read what was published since, and decide again")}
 }
 
 // dueMS returns when an event falls due: as asked for, but never before the clock, so

@@ -162,7 +162,7 @@ func AppendPublished(b []byte, p *Published) []byte {
 	if p.Outcome < OutcomeConflict {
 		return appendLocated(b, &located{p.Position, p.Handle})
 	}
-	return codec.AppendFault(binary.AppendVarint(b, p.LastSeq), p.Refusal)
+	return codec.AppendFault(binary.AppendVarint(b, p.LastSeq), p.Rejection)
 }
 
 // ReadPublished reads the answer to a NewEvent.
@@ -172,8 +172,8 @@ func ReadPublished(r *codec.Reader, p *Published) {
 	case OutcomePublished, OutcomeDuplicate, OutcomeReplaced:
 		at := readLocated(r)
 		p.Position, p.Handle = at.now, at.handle
-	case OutcomeConflict, OutcomeRefused:
-		if p.LastSeq, p.Refusal = r.Varint(), r.Fault(); p.Refusal == nil {
+	case OutcomeConflict, OutcomeRejected:
+		if p.LastSeq, p.Rejection = r.Varint(), r.Fault(); p.Rejection == nil {
 			r.Fail("an event was refused without a reason")
 		}
 	default:

@@ -54,12 +54,12 @@ func (m *machine) judge(t *rapid.T, id base.PartitionID, e *Event, s *Step) {
 	if f.State == Pending || e.Flags.Withdrawn() {
 		return
 	}
-	stands := func(any ...Standing) bool {
-		return slices.ContainsFunc(f.Groups, func(g GroupState) bool { return slices.Contains(any, g.Standing) })
+	stands := func(any ...DeliveryState) bool {
+		return slices.ContainsFunc(f.Groups, func(g GroupState) bool { return slices.Contains(any, g.DeliveryState) })
 	}
 	if stands(Unsettled, Retried) {
 		s.Waiting++
-	} else if stands(GivenUp) {
+	} else if stands(DeadLettered) {
 		s.Dead++
 	}
 }

@@ -125,8 +125,8 @@ func (p *partition) letters(r storage.Reader, g base.GroupID, from uint64, fn fu
 	return it.Error()
 }
 
-// Letters does something with dead letters of a group in one partition, and has the group get other events again.
-type Letters struct {
+// DeadLetterOp does something with dead letters of a group in one partition, and has the group get other events again.
+type DeadLetterOp struct {
 	Partition base.PartitionID
 	Group     base.GroupID
 	Numbers   []uint64
@@ -135,12 +135,12 @@ type Letters struct {
 }
 
 // Len returns the number of answers: first those to the numbers, then those to the replayed events.
-func (l *Letters) Len() int { return len(l.Numbers) + len(l.Replay) }
+func (l *DeadLetterOp) Len() int { return len(l.Numbers) + len(l.Replay) }
 
-// ApplyLetters carries out l and answers each item: Retrying or Done, NotFound if there is no such
+// ApplyDeadLetterOp carries out l and answers each item: Retrying or Done, NotFound if there is no such
 // letter or event, or Full if the retry list has no room for its event. retrying are the events that are in that list
 // now, or that the group gets anyway. Every error is fatal.
-func ApplyLetters(v storage.View, l *Letters) (out []Outcome, retrying []base.Position, err error) {
+func ApplyDeadLetterOp(v storage.View, l *DeadLetterOp) (out []Outcome, retrying []base.Position, err error) {
 	out = make([]Outcome, l.Len())
 	p := newPartition(l.Partition)
 	g, ok, err := p.readGroup(v, l.Group)

@@ -116,8 +116,8 @@ func (p *partition) cancelCopies(v storage.View, g *Group, pos base.Position) er
 	})
 }
 
-// IndexLetters makes the index for the dead letters of a span of partitions. Ranges below feature level 3 have none.
-func IndexLetters(v storage.View, span base.Span) error {
+// IndexDeadLetters makes the index for the dead letters of a span of partitions. Ranges below feature level 3 have none.
+func IndexDeadLetters(v storage.View, span base.Span) error {
 	return fatal(partitions(v, span, func(id base.PartitionID) error {
 		p := newPartition(id)
 		return p.groups(v, func(g Group) error {

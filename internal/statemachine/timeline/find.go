@@ -24,21 +24,21 @@ type Found struct {
 
 // GroupState says what became of an event in a group.
 type GroupState struct {
-	Group    base.GroupID
-	Standing Standing
-	Failures uint32 // of a Retried event, so far
-	NextMS   int64  // when the group may get a Retried event again
+	Group         base.GroupID
+	DeliveryState DeliveryState
+	Failures      uint32 // of a Retried event, so far
+	NextMS        int64  // when the group may get a Retried event again
 }
 
-// Standing is what became of an event in a group. On the wire between nodes; never renumber.
-type Standing uint8
+// DeliveryState is what became of an event in a group. On the wire between nodes; never renumber.
+type DeliveryState uint8
 
 // Standings.
 const (
-	Unsettled Standing = 1 // the group does not have it yet, or a member works on it
-	Acked     Standing = 2
-	Retried   Standing = 3 // in the retry list: the group gets it again
-	GivenUp   Standing = 4 // among the dead letters
+	Unsettled    DeliveryState = 1 // the group does not have it yet, or a member works on it
+	Acked        DeliveryState = 2
+	Retried      DeliveryState = 3 // in the retry list: the group gets it again
+	DeadLettered DeliveryState = 4 // among the dead letters
 )
 
 // Find returns the event that ref names; ok is false if there is none. clockMS is the range's clock.
@@ -68,7 +68,7 @@ func Find(r storage.Reader, id base.PartitionID, clockMS int64, ref *Ref) (f Fou
 
 // standing says what became of the event at pos in a group.
 func (p *partition) standing(r storage.Reader, g *Group, pos base.Position) (s GroupState, err error) {
-	s = GroupState{Group: g.Group, Standing: Unsettled}
+	s = GroupState{Group: g.Group, DeliveryState: Unsettled}
 	settled := pos.Compare(g.Cursor) <= 0
 	if !settled && g.Acked > 0 {
 		_, settled, err = r.Get(p.ackedKey(g.Group, pos))
@@ -78,17 +78,17 @@ func (p *partition) standing(r storage.Reader, g *Group, pos base.Position) (s G
 	}
 	if g.Retrying > 0 {
 		if e, failed, err := p.readRetry(r, g.Group, pos); failed || err != nil {
-			s.Standing, s.Failures, s.NextMS = Retried, e.Failures, e.NotBeforeMS
+			s.DeliveryState, s.Failures, s.NextMS = Retried, e.Failures, e.NotBeforeMS
 			return s, err
 		}
 	}
-	s.Standing = Acked
+	s.DeliveryState = Acked
 	if g.Dead > 0 {
 		err = ScanDead(r, p.id, g.Group, 0, func(d DeadLetter) bool {
 			if d.Event.Position == pos {
-				s.Standing = GivenUp
+				s.DeliveryState = DeadLettered
 			}
-			return s.Standing == Acked
+			return s.DeliveryState == Acked
 		})
 	}
 	return s, err

@@ -71,8 +71,8 @@ func (m *machine) checkFind(t *rapid.T, id base.PartitionID, mp *modelPartition)
 		wantSameEvent(t, f.Event, e)
 		for _, g := range f.Groups {
 			mg := mp.groups[g.Group]
-			want := GroupState{Group: g.Group, Standing: mg.standing(e.Position)}
-			if want.Standing == Retried {
+			want := GroupState{Group: g.Group, DeliveryState: mg.standing(e.Position)}
+			if want.DeliveryState == Retried {
 				want.Failures, want.NextMS = mg.retries[e.Position].Failures, mg.retries[e.Position].NotBeforeMS
 			}
 			if g != want {

@@ -53,7 +53,7 @@ func FuzzDecodeRecords(f *testing.F) {
 	f.Add(fullDead())
 	f.Add(appendMoved(nil, pos(5, 9)))
 	f.Add(appendCopies(nil, []uint64{3, 300}))
-	f.Add(AppendChanges([]byte{changesFormat}, []Changed{{AnswerMoved, pos(5, 9)}}))
+	f.Add(AppendChanges([]byte{changesFormat}, []Changed{{ResultMoved, pos(5, 9)}}))
 	f.Fuzz(func(t *testing.T, b []byte) {
 		same := func(again []byte) {
 			t.Helper()
@@ -111,7 +111,7 @@ func FuzzDecodeIntents(f *testing.F) {
 	f.Add(appendIntent(nil, &intent{marks: [][]byte{{kindEvent, 1}}, items: []intended{{one, pos(5, 9)}, {ack, base.Position{}}, {move, pos(5, 9)}, {drop, pos(5, 9)}}}))
 	f.Add(appendMark(nil, base.Attempt{Expires: 5, Random: 9}, true))
 	f.Add(appendEnded(nil, 5, nil))
-	f.Add(appendEnded(nil, 0, one.refused(uint8(OutcomeRefused), fault.New(fault.TooLarge, "large"), "no")))
+	f.Add(appendEnded(nil, 0, one.refused(uint8(OutcomeRejected), fault.New(fault.TooLarge, "large"), "no")))
 	f.Fuzz(func(t *testing.T, b []byte) {
 		same := func(again []byte) {
 			t.Helper()

@@ -105,9 +105,9 @@ func (a *publisher) refuseDecision(it *Item) (*fault.Error, error) {
 	case err != nil:
 		return nil, err
 	case !ok:
-		return it.refused(uint8(AnswerNotFound), nil, "there is no such event"), nil
+		return it.refused(uint8(ResultNotFound), nil, "there is no such event"), nil
 	case !ev.Undecided() && !plant.On(plant.DecidesTwice), ev.Position.DueMS > a.clockMS:
-		return it.refused(uint8(AnswerAlready), nil, "there is nothing to decide about the event"), nil
+		return it.refused(uint8(ResultAlreadyCancelled), nil, "there is nothing to decide about the event"), nil
 	}
 	return nil, nil
 }

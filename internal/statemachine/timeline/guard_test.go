@@ -18,7 +18,7 @@ func decide(t *testing.T, v storage.View, atMS int64, list ...Decision) error {
 	}
 	p, err := Prepare(v, at(atMS), &untilDue, items)
 	if err == nil {
-		err = p.Refused(base.RequestID{})
+		err = p.Rejected(base.RequestID{})
 	}
 	if err != nil {
 		return err
@@ -91,21 +91,21 @@ func TestGuardsAreDecidedOnce(t *testing.T) {
 // Until its guard is decided, an event is cancelled, moved and replaced as if it were pending, and groups go on without it. Sums stay exact.
 func TestOpenEventsChange(t *testing.T) {
 	id := Ref{MessageID: "r"}
-	for name, change := range map[string]func(storage.View) (Answer, error){
-		"cancel": func(v storage.View) (Answer, error) {
+	for name, change := range map[string]func(storage.View) (ChangeResult, error){
+		"cancel": func(v storage.View) (ChangeResult, error) {
 			got, err := ApplyCancel(v, at(150), &untilDue, &Cancel{Partition: testPartition, Events: []Ref{{Position: pos(110, 0)}}})
-			return got[0].Answer, err
+			return got[0].Result, err
 		},
-		"move": func(v storage.View) (Answer, error) {
+		"move": func(v storage.View) (ChangeResult, error) {
 			got, err := ApplyMove(v, at(150), at(150), &untilDue, &Move{Partition: testPartition, Event: Ref{Position: pos(110, 0)}, DueMS: 400})
-			return got.Answer, err
+			return got.Result, err
 		},
-		"replace": func(v storage.View) (Answer, error) {
+		"replace": func(v storage.View) (ChangeResult, error) {
 			got := publish(t, v, 150, NewEvent{MessageID: id.MessageID, Replace: true, DueMS: 400, OnlyIf: []byte("x")})
 			if got[0].Outcome != OutcomeReplaced {
 				t.Errorf("replaced: %+v", got)
 			}
-			return AnswerMoved, nil
+			return ResultMoved, nil
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -118,16 +118,16 @@ func TestOpenEventsChange(t *testing.T) {
 			}
 			ack(t, v, 120, pos(110, 1))
 			wantCursor(t, v, pos(0, 0), 1)
-			want := AnswerMoved
+			want := ResultMoved
 			if name == "cancel" {
-				want = AnswerCancelled
+				want = ResultCancelled
 			}
 			if got, err := change(v); got != want || err != nil {
 				t.Fatalf("answered %v, %v", got, err)
 			}
 			wantCursor(t, v, pos(110, 1), 0)
 			due, ok, err := NextGuard(v, testPartition, 0)
-			if moved := want == AnswerMoved; ok != moved || moved && due != 400 || err != nil {
+			if moved := want == ResultMoved; ok != moved || moved && due != 400 || err != nil {
 				t.Errorf("a guard is due at %d, %v, %v", due, ok, err)
 			}
 			s, _, err := newPartition(testPartition).readMeta(v)

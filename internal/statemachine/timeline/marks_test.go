@@ -22,13 +22,13 @@ func prepare(t *testing.T, v storage.View, request, attempt uint64, it Item) err
 	if err != nil {
 		t.Fatal(err)
 	}
-	if _, err := p.Tried(id); err != nil {
+	if _, err := p.AlreadyApplied(id); err != nil {
 		return err
 	}
 	if err := p.Locked(id); err != nil {
 		return err
 	}
-	if err := p.Refused(id); err != nil {
+	if err := p.Rejected(id); err != nil {
 		return err
 	}
 	if _, err := p.Mark(base.Holder{Attempt: base.Attempt{Random: attempt}, Request: id, At: at(1000)}); err != nil {

@@ -267,9 +267,9 @@ func (m *machine) AlterGroup(t *rapid.T) {
 
 // OpenGroup opens groups as a new orderer does.
 func (m *machine) OpenGroup(t *rapid.T) {
-	o := OpenGroup{Lanes: []Lane{{m.ids[0], 1}, {m.ids[1], 1}, {m.ids[0], 2}}}
+	o := OpenGroup{Partitions: []GroupPartition{{m.ids[0], 1}, {m.ids[1], 1}, {m.ids[0], 2}}}
 	m.apply(t, func(v storage.View) error { return ApplyOpenGroup(v, &o) })
-	for _, l := range o.Lanes {
+	for _, l := range o.Partitions {
 		if g := m.model[l.Partition].groups[l.Group]; g != nil && g.start != 0 && g.policy.Mode == Ordered {
 			g.resets++
 		}
@@ -380,9 +380,9 @@ func (m *modelPartition) settleAll(g *modelGroup, clockMS int64, b *SettleBatch)
 	return out
 }
 
-// Letters redrives and purges dead letters, and replays events.
-func (m *machine) Letters(t *rapid.T) {
-	l := Letters{
+// DeadLetterOp redrives and purges dead letters, and replays events.
+func (m *machine) DeadLetterOp(t *rapid.T) {
+	l := DeadLetterOp{
 		Partition: rapid.SampledFrom(m.ids).Draw(t, "partition"), Group: base.GroupID(rapid.Uint64Range(1, 3).Draw(t, "group")),
 		Numbers: rapid.SliceOfN(rapid.Uint64Range(0, 4), 0, 3).Draw(t, "numbers"), Redrive: rapid.Bool().Draw(t, "redrive"),
 	}
@@ -399,7 +399,7 @@ func (m *machine) Letters(t *rapid.T) {
 		want = append(want, mp.replay(g, pos))
 	}
 	m.apply(t, func(v storage.View) error {
-		got, _, err := ApplyLetters(v, &l)
+		got, _, err := ApplyDeadLetterOp(v, &l)
 		if err == nil && !slices.Equal(got, want) {
 			t.Fatalf("%+v is answered %v, want %v", l, got, want)
 		}
@@ -547,7 +547,7 @@ func (m *modelPartition) living() (n int) {
 	return n
 }
 
-func (g *modelGroup) standing(pos base.Position) Standing {
+func (g *modelGroup) standing(pos base.Position) DeliveryState {
 	_, listed := g.retries[pos]
 	switch {
 	case pos.Compare(g.cursor) > 0 && !g.settled[pos]:
@@ -555,7 +555,7 @@ func (g *modelGroup) standing(pos base.Position) Standing {
 	case listed:
 		return Retried
 	case slices.ContainsFunc(g.dead, func(d DeadLetter) bool { return d.Event.Position == pos }):
-		return GivenUp
+		return DeadLettered
 	}
 	return Acked
 }

@@ -193,15 +193,15 @@ func (m *machine) Publish(t *rapid.T) {
 // sameAnswer compares answers; of refusals only the kind.
 func sameAnswer(a, b Published) bool {
 	same := fault.KindOf(a.reason()) == fault.KindOf(b.reason())
-	a.Refusal, b.Refusal = nil, nil
+	a.Rejection, b.Rejection = nil, nil
 	return same && a == b
 }
 
 func (p *Published) reason() error {
-	if p.Refusal == nil {
+	if p.Rejection == nil {
 		return nil
 	}
-	return p.Refusal
+	return p.Rejection
 }
 
 // part publishes events one by one. Of an atomic part it first tries each alone.
@@ -219,9 +219,9 @@ func (m *modelPartition) part(by *machine, atomic bool, events []NewEvent) (answ
 				m.ahead += growth
 				m.instead[e.MessageID] = true
 			}
-			if bad.Refusal != nil {
+			if bad.Rejection != nil {
 				m.ahead = 0
-				answers = slices.Repeat([]Published{refused(bad.Refusal.Kind)}, len(events))
+				answers = slices.Repeat([]Published{refused(bad.Rejection.Kind)}, len(events))
 				answers[i] = bad
 				return answers
 			}
@@ -237,7 +237,7 @@ func (m *modelPartition) part(by *machine, atomic bool, events []NewEvent) (answ
 }
 
 func refused(k fault.Kind) Published {
-	return Published{Outcome: OutcomeRefused, Refusal: fault.New(k, "refused")}
+	return Published{Outcome: OutcomeRejected, Rejection: fault.New(k, "refused")}
 }
 
 // last returns the sequence of the last event of an ordering key.
@@ -286,7 +286,7 @@ func (m *modelPartition) publish(by *machine, e *NewEvent) Published {
 		return refused(fault.QuotaExceeded)
 	}
 	if last := m.last(e.OrderingKey); e.Expects && e.LastSeq != last {
-		return Published{Outcome: OutcomeConflict, LastSeq: last, Refusal: fault.New(fault.Conflict, "")}
+		return Published{Outcome: OutcomeConflict, LastSeq: last, Rejection: fault.New(fault.Conflict, "")}
 	}
 	pos := base.Position{DueMS: due, Seq: m.nextSeq}
 	m.nextSeq++
@@ -458,7 +458,7 @@ func runModel(t *rapid.T, e engine.Engine, topic base.TopicID, check string) {
 		"open":    m.OpenGroup,
 		"settle":  m.Settle,
 		"settle2": m.Settle, // twice as likely
-		"letters": m.Letters,
+		"letters": m.DeadLetterOp,
 		"sweep":   m.Sweep,
 		"cancel":  m.Cancel,
 		"move":    m.Move,

@@ -38,9 +38,9 @@ func ApplyMove(v storage.View, clock, stamp base.Timestamp, policy *base.TopicPo
 	}
 	if !ev.open(p.clockMS) {
 		if m.done(&ev) {
-			return Changed{AnswerMoved, ev.Position}, nil
+			return Changed{ResultMoved, ev.Position}, nil
 		}
-		return Changed{AnswerDue, ev.Position}, nil
+		return Changed{ResultDue, ev.Position}, nil
 	}
 	moved := m.apply(&ev)
 	if f := p.check(&moved, false); f != nil {
@@ -55,7 +55,7 @@ func ApplyMove(v storage.View, clock, stamp base.Timestamp, policy *base.TopicPo
 			return Changed{}, fatal(err)
 		}
 	}
-	return Changed{AnswerMoved, ev.Position}, fatal(p.close())
+	return Changed{ResultMoved, ev.Position}, fatal(p.close())
 }
 
 // apply returns what an event becomes.

@@ -26,11 +26,11 @@ func TestAMoveThatIsRepeatedLate(t *testing.T) {
 	}
 	to := Move{DueMS: 3000, Replace: true, Payload: []byte("y")}
 	first := move(1500, to)
-	if again := move(3500, to); first.Answer != AnswerMoved || again != first {
+	if again := move(3500, to); first.Result != ResultMoved || again != first {
 		t.Errorf("answered %v, and repeated %v", first, again)
 	}
 	for _, other := range []Move{{DueMS: 4000}, {DelayMS: 10}, {DueMS: 3000, Replace: true, Payload: []byte("z")}} {
-		if c := move(3600, other); c != (Changed{AnswerDue, first.Position}) {
+		if c := move(3600, other); c != (Changed{ResultDue, first.Position}) {
 			t.Errorf("%+v is answered %v", other, c)
 		}
 	}

@@ -52,13 +52,13 @@ func decodeChanges(id base.PartitionID, n uint64, value []byte) ([]Changed, erro
 // AppendChanges appends the results of a Cancel or a Move.
 func AppendChanges(b []byte, changes []Changed) []byte {
 	return codec.AppendList(b, changes, func(b []byte, c *Changed) []byte {
-		return codec.AppendPosition(append(b, byte(c.Answer)), c.Position)
+		return codec.AppendPosition(append(b, byte(c.Result)), c.Position)
 	})
 }
 
 // ReadChanges reads what AppendChanges has written.
 func ReadChanges(d *codec.Reader) []Changed {
 	return codec.List(d, 3, func(d *codec.Reader, c *Changed) {
-		c.Answer, c.Position = Answer(d.Byte()), d.Position()
+		c.Result, c.Position = ChangeResult(d.Byte()), d.Position()
 	})
 }

@@ -10,11 +10,11 @@ import (
 
 // OpenGroup lets an orderer hand out events to ordered groups. It ends all deliveries by earlier orderers.
 type OpenGroup struct {
-	Lanes []Lane
+	Partitions []GroupPartition
 }
 
-// Lane names a group in a partition.
-type Lane struct {
+// GroupPartition names a group in a partition.
+type GroupPartition struct {
 	Partition base.PartitionID
 	Group     base.GroupID
 }
@@ -22,7 +22,7 @@ type Lane struct {
 // ApplyOpenGroup raises the generation of the groups. It leaves out those that are not ordered, or were deleted. Every
 // error is fatal.
 func ApplyOpenGroup(v storage.View, o *OpenGroup) error {
-	for _, l := range o.Lanes {
+	for _, l := range o.Partitions {
 		p := newPartition(l.Partition)
 		g, ok, err := p.readGroup(v, l.Group)
 		if err == nil && ok && g.Policy.Mode == Ordered {

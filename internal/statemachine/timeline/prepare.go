@@ -58,8 +58,8 @@ func (t *Preparation) each(f func(*partition, []Item, []about) error) error {
 	return nil
 }
 
-// Tried returns when an earlier attempt of a request took effect; 0 if none did. If one was refused for an item, so are all later ones.
-func (t *Preparation) Tried(id base.RequestID) (at base.Timestamp, err error) {
+// AlreadyApplied returns when an earlier attempt of a request took effect; 0 if none did. If one was refused for an item, so are all later ones.
+func (t *Preparation) AlreadyApplied(id base.RequestID) (at base.Timestamp, err error) {
 	if id == (base.RequestID{}) {
 		return 0, nil
 	}
@@ -154,8 +154,8 @@ func (it *Item) ref() (ref *Ref, key []byte) {
 	}
 }
 
-// Refused returns a fault of kind ItemRefused if an item cannot be done. A record tells later attempts of the request.
-func (t *Preparation) Refused(id base.RequestID) error {
+// Rejected returns a fault of kind ItemRefused if an item cannot be done. A record tells later attempts of the request.
+func (t *Preparation) Rejected(id base.RequestID) error {
 	named := id != (base.RequestID{})
 	return t.each(func(p *partition, items []Item, about []about) error {
 		if err := once(items, about); err != nil {
@@ -236,8 +236,8 @@ func (a *publisher) refusePublish(it *Item) (*fault.Error, error) {
 	switch {
 	case err != nil:
 		return nil, err
-	case j.answer.Refusal != nil:
-		f := it.refused(uint8(j.answer.Outcome), j.answer.Refusal, "the event is not published")
+	case j.answer.Rejection != nil:
+		f := it.refused(uint8(j.answer.Outcome), j.answer.Rejection, "the event is not published")
 		f.Item.LastSeq = j.answer.LastSeq
 		return f, nil
 	case j.answer.Outcome == 0:
@@ -253,15 +253,15 @@ func (a *publisher) refuseChange(it *Item) (*fault.Error, error) {
 		return nil, err
 	}
 	if size > 0 && !ev.open(a.clockMS) {
-		c.Answer = AnswerDue
+		c.Result = ResultDue
 	}
-	switch c.Answer {
-	case AnswerNotFound:
-		return it.refused(uint8(c.Answer), nil, "there is no such event"), nil
-	case AnswerAlready:
-		return it.refused(uint8(c.Answer), nil, "the event was cancelled before"), nil
-	case AnswerDue:
-		return it.refused(uint8(c.Answer), nil, "the event is due, so it stays"), nil
+	switch c.Result {
+	case ResultNotFound:
+		return it.refused(uint8(c.Result), nil, "there is no such event"), nil
+	case ResultAlreadyCancelled:
+		return it.refused(uint8(c.Result), nil, "the event was cancelled before"), nil
+	case ResultDue:
+		return it.refused(uint8(c.Result), nil, "the event is due, so it stays"), nil
 	}
 	if it.Move != nil {
 		moved := it.Move.apply(&ev)
@@ -321,10 +321,10 @@ func acksOf(id base.PartitionID, items []Item) (list []*ackBatch) {
 // refused returns the fault of an item that cannot be done. answer is that of the plain command, and why may be nil.
 func (it *Item) refused(answer uint8, why *fault.Error, text string) *fault.Error {
 	f := fault.New(fault.ItemRefused, "%s", text)
-	f.Item = &fault.Item{Index: it.Index, Answer: answer}
+	f.Item = &fault.Item{Index: it.Index, Result: answer}
 	if why != nil {
 		f.Text += ": " + why.Text
-		f.Remedy, f.Item.Why = why.Remedy, why.Kind
+		f.Remedy, f.Item.Reason = why.Remedy, why.Kind
 	}
 	return f
 }

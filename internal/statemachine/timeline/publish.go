@@ -109,7 +109,7 @@ func (a *publisher) unlessLocked(atomic bool, events []NewEvent) (done bool, err
 		}
 		if err := lockedFor(a.v, base.TimestampAt(a.clockMS), items); fault.KindOf(err) == fault.Locked {
 			for range events {
-				a.answers = append(a.answers, Published{Outcome: OutcomeRefused, Refusal: fault.As(err)})
+				a.answers = append(a.answers, Published{Outcome: OutcomeRejected, Rejection: fault.As(err)})
 			}
 			return false, nil
 		} else if err != nil {
@@ -125,7 +125,7 @@ func (a *publisher) part(atomic bool, events []NewEvent) error {
 	if atomic {
 		for i := range events {
 			j, err := a.judge(&events[i], true)
-			if err != nil || j.answer.Refusal != nil {
+			if err != nil || j.answer.Rejection != nil {
 				a.quota.ahead = 0
 				a.refuseAll(len(events), i, j.answer)
 				return err
@@ -148,9 +148,9 @@ func (a *publisher) part(atomic bool, events []NewEvent) error {
 func (a *publisher) refuseAll(n, bad int, why Published) {
 	for i := range n {
 		answer := why
-		if i != bad && why.Refusal != nil {
-			answer = Published{Outcome: OutcomeRefused, Refusal: fault.New(why.Refusal.Kind,
-				"another event of the request, which is atomic, could not be published: %s", why.Refusal.Text)}
+		if i != bad && why.Rejection != nil {
+			answer = Published{Outcome: OutcomeRejected, Rejection: fault.New(why.Rejection.Kind,
+				"another event of the request, which is atomic, could not be published: %s", why.Rejection.Text)}
 		}
 		a.answers = append(a.answers, answer)
 	}
@@ -167,11 +167,11 @@ type judgement struct {
 // judge says what will become of an event. It writes nothing.
 func (a *publisher) judge(e *NewEvent, expects bool) (j judgement, err error) {
 	if e.RetryAfterMS > 0 {
-		j.answer = Published{Outcome: OutcomeRefused, Refusal: TooOften(e.RetryAfterMS)}
+		j.answer = Published{Outcome: OutcomeRejected, Rejection: RateLimited(e.RetryAfterMS)}
 		return j, nil
 	}
 	if f := a.check(e, expects); f != nil {
-		j.answer = Published{Outcome: OutcomeRefused, Refusal: f}
+		j.answer = Published{Outcome: OutcomeRejected, Rejection: f}
 		return j, nil
 	}
 	j.dueMS = dueMS(a.clockMS, e)
@@ -190,7 +190,7 @@ func (a *publisher) judge(e *NewEvent, expects bool) (j judgement, err error) {
 			return j, err
 		}
 		if f := a.overQuota(j.growth); f != nil {
-			j.answer = Published{Outcome: OutcomeRefused, Refusal: f}
+			j.answer = Published{Outcome: OutcomeRejected, Rejection: f}
 			return j, nil
 		}
 	}

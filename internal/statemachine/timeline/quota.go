@@ -89,12 +89,12 @@ func (f *Forecast) Known(part *Part) (ok bool, err error) {
 	return ok, err
 }
 
-// Takes returns how many of some events the partition will take, and their bytes. The events are one, or those of an atomic part. One whose key
+// Accepts returns how many of some events the partition will take, and their bytes. The events are one, or those of an atomic part. One whose key
 // should have another last event counts, because that one may be under way.
-func (f *Forecast) Takes(events []NewEvent) (n, bytes int, err error) {
+func (f *Forecast) Accepts(events []NewEvent) (n, bytes int, err error) {
 	for i := range events {
 		j, err := f.a.judge(&events[i], true)
-		if err != nil || j.answer.Outcome == OutcomeRefused {
+		if err != nil || j.answer.Outcome == OutcomeRejected {
 			return 0, 0, err
 		}
 		if j.answer.Outcome != OutcomeDuplicate {
@@ -113,8 +113,8 @@ func (f *Forecast) Pass(events []NewEvent) {
 	}
 }
 
-// TooOften is the error of events that come faster than a topic's limit allows.
-func TooOften(retryAfterMS int64) *fault.Error {
+// RateLimited is the error of events that come faster than a topic's limit allows.
+func RateLimited(retryAfterMS int64) *fault.Error {
 	f := fault.New(fault.RateLimited, "the topic gets more events than its limit allows").
 		WithRemedy("try again after %d ms, or raise rate_events or rate_bytes", retryAfterMS)
 	f.RetryAfterMS = retryAfterMS

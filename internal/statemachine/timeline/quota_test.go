@@ -22,8 +22,8 @@ func TestQuotaOfAnEventThatReplacesAnother(t *testing.T) {
 			t.Fatal(err)
 		}
 		for _, p := range res {
-			if answers = append(answers, p.Outcome); p.Refusal != nil && p.Refusal.Kind != fault.QuotaExceeded {
-				t.Error(p.Refusal)
+			if answers = append(answers, p.Outcome); p.Rejection != nil && p.Rejection.Kind != fault.QuotaExceeded {
+				t.Error(p.Rejection)
 			}
 		}
 		return answers
@@ -40,8 +40,8 @@ func TestQuotaOfAnEventThatReplacesAnother(t *testing.T) {
 	want(send(false, 1400, 1400), OutcomePublished, OutcomePublished)
 	want(send(false, 1400, 1400), OutcomeReplaced, OutcomeReplaced)
 	want(send(true, 1300, 1500), OutcomeReplaced, OutcomeReplaced)
-	want(send(true, 1300, 1800), OutcomeRefused, OutcomeRefused)
-	want(send(true, 1300, 1500, 200), OutcomeRefused, OutcomeRefused, OutcomeRefused)
+	want(send(true, 1300, 1800), OutcomeRejected, OutcomeRejected)
+	want(send(true, 1300, 1500, 200), OutcomeRejected, OutcomeRejected, OutcomeRejected)
 	limits.QuotaBytes = 1000
-	want(send(false, 1200, 1600), OutcomeReplaced, OutcomeRefused)
+	want(send(false, 1200, 1600), OutcomeReplaced, OutcomeRejected)
 }

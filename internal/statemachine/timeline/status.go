@@ -42,24 +42,24 @@ func Status(r storage.Reader, id base.PartitionID, g base.GroupID, clockMS int64
 	return s, true, nil
 }
 
-// LettersPage is a part of a group's dead letters in one partition.
-type LettersPage struct {
-	Letters []DeadLetter
-	Next    uint64 // number to go on from; 0: there are no more
+// DeadLetterPage is a part of a group's dead letters in one partition.
+type DeadLetterPage struct {
+	DeadLetters []DeadLetter
+	Next        uint64 // number to go on from; 0: there are no more
 }
 
-// ReadLetters returns a group's dead letters from a number on, as many as fit into a page, and at most limit if that is above 0.
-func ReadLetters(r storage.Reader, id base.PartitionID, g base.GroupID, from uint64, limit int) (page LettersPage, err error) {
+// ReadDeadLetters returns a group's dead letters from a number on, as many as fit into a page, and at most limit if that is above 0.
+func ReadDeadLetters(r storage.Reader, id base.PartitionID, g base.GroupID, from uint64, limit int) (page DeadLetterPage, err error) {
 	bytes := 0
 	err = ScanDead(r, id, g, from, func(d DeadLetter) bool {
 		size := d.Event.Weight() + len(d.Error)
-		n := len(page.Letters)
+		n := len(page.DeadLetters)
 		if n > 0 && (n >= MaxPageEvents || limit > 0 && n >= limit || bytes+size > MaxPageBytes) {
 			page.Next = d.Number
 			return false
 		}
 		bytes += size
-		page.Letters = append(page.Letters, d)
+		page.DeadLetters = append(page.DeadLetters, d)
 		return true
 	})
 	return page, err

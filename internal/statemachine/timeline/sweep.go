@@ -16,13 +16,13 @@ type Sweep struct {
 
 // Swept says what a Sweep did to a partition.
 type Swept struct {
-	Partition base.PartitionID
-	Freed     Sum            // events that retention deleted
-	Letters   uint64         // dead letters that were too old
-	Dropped   uint64         // events that retention deleted before a group had settled them, counted for each group
-	Overtaken []base.GroupID // groups with such events
-	Floor     base.Position  // retention has deleted all events up to here
-	More      bool           // there may be more to sweep at once
+	Partition   base.PartitionID
+	Freed       Sum            // events that retention deleted
+	DeadLetters uint64         // dead letters that were too old
+	Dropped     uint64         // events that retention deleted before a group had settled them, counted for each group
+	Overtaken   []base.GroupID // groups with such events
+	Floor       base.Position  // retention has deleted all events up to here
+	More        bool           // there may be more to sweep at once
 }
 
 // These bound the events that one Sweep reads.
@@ -123,7 +123,7 @@ func (s *sweeper) letters(g *Group) error {
 		return err
 	}
 	g.Dead, g.DeadBytes = g.Dead-uint64(len(old)), g.DeadBytes-size
-	s.did.Letters += uint64(len(old))
+	s.did.DeadLetters += uint64(len(old))
 	return s.v.Set(s.p.groupKey(g.Group), appendGroup(nil, g))
 }
 

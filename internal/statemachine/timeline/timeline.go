@@ -66,11 +66,11 @@ type Publish struct {
 
 // Published answers one NewEvent, in the order of the batches and their events.
 type Published struct {
-	Outcome  PublishOutcome
-	Position base.Position // where the event stands, or the one that has its id; zero if it was not published
-	Handle   base.Position // where it stood when it was published
-	LastSeq  int64         // of the ordering key, with OutcomeConflict; -1 if it has no event
-	Refusal  *fault.Error  // why it was not published, with OutcomeConflict and OutcomeRefused
+	Outcome   PublishOutcome
+	Position  base.Position // where the event stands, or the one that has its id; zero if it was not published
+	Handle    base.Position // where it stood when it was published
+	LastSeq   int64         // of the ordering key, with OutcomeConflict; -1 if it has no event
+	Rejection *fault.Error  // why it was not published, with OutcomeConflict and OutcomeRejected
 }
 
 // PublishOutcome is what became of a NewEvent. On disk; never renumber.
@@ -82,7 +82,7 @@ const (
 	OutcomeDuplicate PublishOutcome = 2 // its message id is taken; nothing was done
 	OutcomeReplaced  PublishOutcome = 3 // it took the place of the pending event with its message id
 	OutcomeConflict  PublishOutcome = 4 // the last event of its ordering key is another than expected
-	OutcomeRefused   PublishOutcome = 5 // the topic does not take it
+	OutcomeRejected  PublishOutcome = 5 // the topic does not take it
 )
 
 // Event is an event as it stands in a timeline.

@@ -214,7 +214,7 @@ func TestRefusedEventsRefuseOnlyThemselves(t *testing.T) {
 	}
 	for _, tt := range tests {
 		got := publish(t, newView(t), 100, NewEvent{}, tt.e, NewEvent{})
-		if bad := got[1]; bad.Outcome != OutcomeRefused || bad.Refusal.Kind != tt.kind || bad.Refusal.Remedy == "" {
+		if bad := got[1]; bad.Outcome != OutcomeRejected || bad.Rejection.Kind != tt.kind || bad.Rejection.Remedy == "" {
 			t.Errorf("%s: %+v", tt.name, bad)
 		}
 		if got[0].Position != pos(100, 0) || got[2].Position != pos(100, 1) {

@@ -12,10 +12,10 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// Book is what a replica keeps in memory of the attempts in its range: those that have locks there, or a record that others may
+// TxnTable is what a replica keeps in memory of the attempts in its range: those that have locks there, or a record that others may
 // need. Commands keep it up to date. Rebuild reads it from the store, after a start, a split and a snapshot. Nothing that a
 // command does depends on it.
-type Book struct {
+type TxnTable struct {
 	held   map[base.Attempt]*held
 	lowest base.Timestamp // below all locks; 0: unknown
 	sweep  base.Timestamp // the first attempt whose abort need not be remembered expires then; 0: none is
@@ -27,7 +27,7 @@ type held struct {
 	record bool // the primary's
 }
 
-func (b *Book) of(id base.Attempt) *held {
+func (b *TxnTable) of(id base.Attempt) *held {
 	h := b.held[id]
 	if h == nil {
 		if b.held == nil {
@@ -40,7 +40,7 @@ func (b *Book) of(id base.Attempt) *held {
 }
 
 // lock notes that an attempt has n more locks here.
-func (b *Book) lock(by *base.Holder, n int) {
+func (b *TxnTable) lock(by *base.Holder, n int) {
 	if b == nil {
 		return
 	}
@@ -53,7 +53,7 @@ func (b *Book) lock(by *base.Holder, n int) {
 }
 
 // unlock notes that n locks of an attempt are gone.
-func (b *Book) unlock(of base.Attempt, n int) {
+func (b *TxnTable) unlock(of base.Attempt, n int) {
 	if b == nil || n == 0 {
 		return
 	}
@@ -65,14 +65,14 @@ func (b *Book) unlock(of base.Attempt, n int) {
 	b.tidy(h)
 }
 
-func (b *Book) tidy(h *held) {
+func (b *TxnTable) tidy(h *held) {
 	if h.locks == 0 && !h.record {
 		delete(b.held, h.Attempt)
 	}
 }
 
 // record notes the record of a part; one without a state is gone.
-func (b *Book) record(of base.Attempt, anchor []byte, rec *Record) {
+func (b *TxnTable) record(of base.Attempt, anchor []byte, rec *Record) {
 	if b == nil {
 		return
 	}
@@ -91,8 +91,8 @@ func (b *Book) record(of base.Attempt, anchor []byte, rec *Record) {
 }
 
 // Rebuild reads the book of a range.
-func (b *Book) Rebuild(r storage.Reader, span base.Span) error {
-	*b = Book{}
+func (b *TxnTable) Rebuild(r storage.Reader, span base.Span) error {
+	*b = TxnTable{}
 	if err := mvcc.VisitLocks(r, span, func(l *mvcc.Lock) bool { b.lock(&l.Holder, 1); return true }); err != nil {
 		return err
 	}
@@ -104,7 +104,7 @@ func (b *Book) Rebuild(r storage.Reader, span base.Span) error {
 
 // Older returns who has been here since before a timestamp, the oldest first. A holder without a Key has no lock here any more, but
 // the primary's record is still to be finished.
-func (b *Book) Older(than base.Timestamp) []base.Holder {
+func (b *TxnTable) Older(than base.Timestamp) []base.Holder {
 	var old []base.Holder
 	for h := range maps.Values(b.held) {
 		if h.At < than {
@@ -118,7 +118,7 @@ func (b *Book) Older(than base.Timestamp) []base.Holder {
 }
 
 // Settled returns the timestamp up to which nothing will be written in the range any more, given its last stamp.
-func (b *Book) Settled(last base.Timestamp) base.Timestamp {
+func (b *TxnTable) Settled(last base.Timestamp) base.Timestamp {
 	if plant.On(plant.SettledIsLast) {
 		return last
 	}
@@ -134,23 +134,23 @@ func (b *Book) Settled(last base.Timestamp) base.Timestamp {
 }
 
 // swept forgets which aborts are remembered. The Sweep then notes those that stay.
-func (b *Book) swept() {
+func (b *TxnTable) swept() {
 	if b != nil {
 		b.sweep = 0
 	}
 }
 
 // Holds says whether an attempt has locks here.
-func (b *Book) Holds(id base.Attempt) bool {
+func (b *TxnTable) Holds(id base.Attempt) bool {
 	h := b.held[id]
 	return h != nil && h.locks > 0
 }
 
 // Sweeps says whether a Sweep would remove something at this time.
-func (b *Book) Sweeps(clock base.Timestamp) bool { return b.sweep != 0 && clock > b.sweep }
+func (b *TxnTable) Sweeps(clock base.Timestamp) bool { return b.sweep != 0 && clock > b.sweep }
 
 // Needed says whether a transaction has locks here, or may ask for the outcome.
-func (b *Book) Needed() bool { return len(b.held) > 0 }
+func (b *TxnTable) Needed() bool { return len(b.held) > 0 }
 
 // Empty says whether there is nothing to end and nothing to sweep.
-func (b *Book) Empty() bool { return len(b.held) == 0 && b.sweep == 0 }
+func (b *TxnTable) Empty() bool { return len(b.held) == 0 && b.sweep == 0 }

@@ -44,9 +44,9 @@ const (
 // Verdict is what a client may be told after an attempt.
 type Verdict struct {
 	Committed base.Timestamp // 0: it has not, or nobody knows
-	Why       error          // if it has not committed
+	Cause     error          // if it has not committed
 	Final     bool           // no other attempt of the request can commit either
-	Doubt     bool           // the attempt may have committed, or still do so
+	Ambiguous bool           // the attempt may have committed, or still do so
 }
 
 // Coordinator tries once to commit a transaction that writes several ranges, or reads elsewhere than it writes.
@@ -127,9 +127,9 @@ func (c *Coordinator) Verdict() *Verdict { return c.verdict }
 // Ended says whether the coordinator has nothing more to do than to let the primary forget the attempt.
 func (c *Coordinator) Ended() bool { return c.step == ended }
 
-// Answer takes the answer to a message and returns the next ones. An error says that there is none, or why a Prewrite was
+// HandleResponse takes the answer to a message and returns the next ones. An error says that there is none, or why a Prewrite was
 // refused.
-func (c *Coordinator) Answer(m Message, a Answer, err error) []Message {
+func (c *Coordinator) HandleResponse(m Message, a Response, err error) []Message {
 	send := c.answer(m, a, err)
 	for i := range send {
 		send[i].Lazy = c.verdict != nil && c.verdict.Committed != 0
@@ -137,7 +137,7 @@ func (c *Coordinator) Answer(m Message, a Answer, err error) []Message {
 	return send
 }
 
-func (c *Coordinator) answer(m Message, a Answer, err error) []Message {
+func (c *Coordinator) answer(m Message, a Response, err error) []Message {
 	if m.step != c.step {
 		return nil // it comes too late to matter
 	}
@@ -161,12 +161,12 @@ func (c *Coordinator) answer(m Message, a Answer, err error) []Message {
 // untilEnded tells why an attempt has failed only when its locks are gone, so that the next one does not meet them.
 func (c *Coordinator) untilEnded(send []Message) []Message {
 	if c.step == ended {
-		c.tell(Verdict{Why: c.why, Doubt: c.open})
+		c.tell(Verdict{Cause: c.why, Ambiguous: c.open})
 	}
 	return send
 }
 
-func (c *Coordinator) prepared(part int, a Answer, err error) []Message {
+func (c *Coordinator) prepared(part int, a Response, err error) []Message {
 	switch {
 	case err != nil && a.Never:
 		return c.refused(part, err)
@@ -209,7 +209,7 @@ func (c *Coordinator) prepared(part int, a Answer, err error) []Message {
 func (c *Coordinator) refused(part int, why error) []Message {
 	c.why, c.open = why, false
 	if Final(why) {
-		c.tell(Verdict{Why: why, Final: true})
+		c.tell(Verdict{Cause: why, Final: true})
 	}
 	return c.untilEnded(c.conclude(0, part))
 }
@@ -220,12 +220,12 @@ func (c *Coordinator) giveUp(why error) []Message {
 	return c.decide(0)
 }
 
-func (c *Coordinator) decided(a Answer, err error) []Message {
+func (c *Coordinator) decided(a Response, err error) []Message {
 	implicit := c.at != 0 && c.prewrites[0].Implicit
 	switch {
 	case err != nil: // those who meet the locks find out
 		c.step = ended
-		c.tell(Verdict{Why: orElse(c.why, err), Final: Final(c.why), Doubt: c.open && !Final(c.why)})
+		c.tell(Verdict{Cause: orElse(c.why, err), Final: Final(c.why), Ambiguous: c.open && !Final(c.why)})
 		return nil
 	case a.State == Committed:
 		c.tell(Verdict{Committed: a.At})
@@ -237,7 +237,7 @@ func (c *Coordinator) decided(a Answer, err error) []Message {
 		c.tell(Verdict{Committed: c.at})
 	}
 	if Final(c.why) {
-		c.tell(Verdict{Why: c.why, Final: true})
+		c.tell(Verdict{Cause: c.why, Final: true})
 	}
 	c.why = orElse(c.why, errGivenUp)
 	return c.untilEnded(c.decidedAs(0))

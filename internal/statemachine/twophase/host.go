@@ -12,16 +12,16 @@ import (
 // exists names itself in its errors.
 func Gone(err error) bool { return fault.KindOf(err) == fault.NotFound && fault.As(err).Range == 0 }
 
-// AnswerOf returns the answer to one message from the result of its command. A deleted range counts
+// ResponseOf returns the answer to one message from the result of its command. A deleted range counts
 // as having aborted the attempt.
-func AnswerOf(answers []Answer, err error) (Answer, error) {
+func ResponseOf(answers []Response, err error) (Response, error) {
 	switch {
 	case Gone(err):
-		return Answer{Record: Record{State: Aborted}}, nil
+		return Response{Record: Record{State: Aborted}}, nil
 	case err != nil:
-		return Answer{}, err
+		return Response{}, err
 	case len(answers) != 1:
-		return Answer{}, fault.New(fault.Corrupt, "a range returned %d results for one message", len(answers))
+		return Response{}, fault.New(fault.Corrupt, "a range returned %d results for one message", len(answers))
 	}
 	return answers[0], nil
 }
@@ -50,7 +50,7 @@ func (o *Outcome) Within(in base.Span) (own Outcome, rest []base.Span) {
 
 // Next returns the outcome for the remaining spans after a range has answered. It returns false if
 // no span remains, or if the outcome was a decision that the primary's record overruled.
-func (o *Outcome) Next(rest []base.Span, decides bool, a Answer) (Outcome, bool) {
+func (o *Outcome) Next(rest []base.Span, decides bool, a Response) (Outcome, bool) {
 	next := *o
 	next.Anchor, next.Spans = nil, rest
 	overruled := decides && (a.State == Committed) != (o.Committed != 0)
@@ -60,6 +60,6 @@ func (o *Outcome) Next(rest []base.Span, decides bool, a Answer) (Outcome, bool)
 // Ends reports whether a failed attempt ends its request, so that the client may be told that
 // nothing was written. doubt is set if any attempt of the request may have committed.
 func (v *Verdict) Ends(doubt bool) bool {
-	kind := fault.KindOf(v.Why)
+	kind := fault.KindOf(v.Cause)
 	return v.Final || !doubt && (kind == fault.NotFound || kind == fault.TooLarge)
 }

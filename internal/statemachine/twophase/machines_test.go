@@ -30,7 +30,7 @@ type world struct {
 func (w *world) part(anchor []byte) *part { return w.parts[string(anchor)] }
 
 // do is what a range does with a message.
-func (w *world) do(m Message) (a Answer, err error) {
+func (w *world) do(m Message) (a Response, err error) {
 	w.clock++
 	switch b := m.Body.(type) {
 	case *Prewrite:
@@ -38,11 +38,11 @@ func (w *world) do(m Message) (a Answer, err error) {
 		switch {
 		case p.record.State != 0:
 		case p.wrote != 0:
-			return Answer{Record: Record{At: p.wrote}, Done: true}, nil
+			return Response{Record: Record{At: p.wrote}, Done: true}, nil
 		default:
 			p.locked, p.record = true, Record{State: Prepared, At: w.clock, Primary: b.Parts != nil, Implicit: b.Implicit, Parts: b.Parts}
 		}
-		return Answer{Record: p.record}, nil
+		return Response{Record: p.record}, nil
 	case *Probe:
 		return w.resolve(&Outcome{Anchor: b.Anchor}, true), nil
 	case *Outcome:
@@ -55,7 +55,7 @@ func (w *world) do(m Message) (a Answer, err error) {
 	return a, nil
 }
 
-func (w *world) resolve(o *Outcome, probe bool) Answer {
+func (w *world) resolve(o *Outcome, probe bool) Response {
 	p := w.part(o.Anchor)
 	state := Aborted
 	if o.Committed != 0 {
@@ -65,11 +65,11 @@ func (w *world) resolve(o *Outcome, probe bool) Answer {
 	case p.record.State == 0 && state == Aborted:
 		p.record.State = Aborted
 	case p.record.State == 0:
-		return Answer{Record: Record{State: Aborted}}
+		return Response{Record: Record{State: Aborted}}
 	case p.record.State == Prepared && !probe:
 		p.record.State, p.record.At = state, o.Committed
 	}
-	a := Answer{Record: p.record}
+	a := Response{Record: p.record}
 	if probe || a.State != state {
 		return a
 	}
@@ -85,16 +85,16 @@ func (w *world) resolve(o *Outcome, probe bool) Answer {
 
 // send puts the messages of a machine on their way.
 func (w *world) send(m interface {
-	Answer(Message, Answer, error) []Message
+	HandleResponse(Message, Response, error) []Message
 }, all []Message) {
 	for _, msg := range all {
 		deliver := func() {
 			a, err := w.do(msg)
 			w.flying = append(w.flying, func() {
 				if w.r.IntN(12) == 0 {
-					a, err = Answer{}, fault.New(fault.UnknownOutcome, "no answer")
+					a, err = Response{}, fault.New(fault.UnknownOutcome, "no answer")
 				}
-				w.send(m, m.Answer(msg, a, err))
+				w.send(m, m.HandleResponse(msg, a, err))
 			})
 		}
 		w.flying = append(w.flying, deliver)
@@ -163,14 +163,14 @@ func TestAllPartsEndAlike(t *testing.T) {
 		case v == nil:
 		case v.Committed != 0:
 			end = "committed"
-		case v.Doubt:
+		case v.Ambiguous:
 			end = "doubt"
 		case v.Final:
 			end = "final"
 		default:
 			end = "again"
 		}
-		if v != nil && (v.Committed != 0 || !v.Doubt) && v.Committed != at {
+		if v != nil && (v.Committed != 0 || !v.Ambiguous) && v.Committed != at {
 			t.Fatalf("seed %d: the client heard %+v, and it took effect at %d", seed, v, at)
 		}
 		if at != 0 && w.changed {
@@ -220,16 +220,16 @@ func TestLazyMessages(t *testing.T) {
 			if c.fails && i == 1 {
 				err = fault.New(fault.Locked, "")
 			}
-			next = append(next, m.Answer(msg, Answer{Record: Record{State: Prepared, At: 9}}, err)...)
+			next = append(next, m.HandleResponse(msg, Response{Record: Record{State: Prepared, At: 9}}, err)...)
 		}
 		if c.reads != nil {
-			next = m.Answer(next[0], Answer{}, nil)
+			next = m.HandleResponse(next[0], Response{}, nil)
 		}
 		state := Committed
 		if c.fails {
 			state = Aborted
 		}
-		tell := m.Answer(next[0], Answer{Record: Record{State: state, At: 9}}, nil)
+		tell := m.HandleResponse(next[0], Response{Record: Record{State: state, At: 9}}, nil)
 		if next[0].Lazy != c.decide || len(tell) != 1 || tell[0].Lazy != c.tell {
 			t.Errorf("%s: the decision %+v, then %+v", name, next, tell)
 		}

@@ -18,58 +18,58 @@ const MaxLocks = 1 << 16
 
 // Range is the range that a command changes.
 type Range struct {
-	mvcc.Commit // how writes are done there
-	View        storage.View
-	Span        base.Span
-	Clock       base.Timestamp
-	LastStamp   *base.Timestamp
-	Locks       *uint64           // their number
-	Policy      *base.TopicPolicy // of the range's topic; nil: it has keys
-	Ended       []timeline.Ended  // what a Resolve did to events
-	Book        *Book             // of the replica; nil: it has none
+	mvcc.Commit   // how writes are done there
+	View          storage.View
+	Span          base.Span
+	Clock         base.Timestamp
+	LastTimestamp *base.Timestamp
+	Locks         *uint64           // their number
+	Policy        *base.TopicPolicy // of the range's topic; nil: it has keys
+	Ended         []timeline.Ended  // what a Resolve did to events
+	TxnTable      *TxnTable         // of the replica; nil: it has none
 }
 
 // Apply prepares a part. The order of its checks matters. An answer that is final for the request may come only after the search
 // for locks: until then, another attempt of the request may be prepared here, and be committed later.
-func (p *Prewrite) Apply(r *Range) (Answer, error) {
+func (p *Prewrite) Apply(r *Range) (Response, error) {
 	part := p.Part()
 	if err := p.check(r.Policy != nil, part.First); err != nil {
-		return Answer{}, err
+		return Response{}, err
 	}
 	rec, err := read(r.View, part.First, p.Attempt)
 	if err != nil || rec.State != 0 && !(rec.State == Aborted && plant.On(plant.RefusalIgnored)) {
-		return Answer{Record: rec}, err
+		return Response{Record: rec}, err
 	}
 	var in contents = keyed{&mvcc.Update{Snapshot: p.Snapshot, Reads: p.Reads, Writes: p.Writes}}
 	if r.Policy != nil {
 		t, err := timeline.Prepare(r.View, r.Clock, r.Policy, p.Items)
 		if err != nil {
-			return Answer{}, err
+			return Response{}, err
 		}
 		in = partitioned{t}
 	}
 	at, err := in.tried(r)
 	switch {
 	case err != nil:
-		return Answer{}, err
+		return Response{}, err
 	case at != 0:
-		return Answer{Record: Record{At: at}, Done: true}, nil
+		return Response{Record: Record{At: at}, Done: true}, nil
 	case r.Clock > p.Attempt.Expires && !plant.On(plant.ExpiryIgnored) && !(plant.On(plant.ExpiryByStamp) && r.At <= p.Attempt.Expires):
-		return Answer{Record: Record{State: Aborted}}, nil
+		return Response{Record: Record{State: Aborted}}, nil
 	case *r.Locks+uint64(len(p.Writes)+len(p.Items)) > MaxLocks:
-		return Answer{}, fault.New(fault.Busy, "transactions have %d locks in this range, and may have %d", *r.Locks, MaxLocks).
+		return Response{}, fault.New(fault.Busy, "transactions have %d locks in this range, and may have %d", *r.Locks, MaxLocks).
 			WithRemedy("back off and try again, or change less in a transaction")
 	}
 	by := base.Holder{Attempt: p.Attempt, Primary: p.Primary, Request: r.Request, At: r.At, First: part.First, Last: part.Last, Key: part.First}
 	n, err := in.lock(r, by)
 	if err != nil {
-		return Answer{}, err
+		return Response{}, err
 	}
 	*r.Locks += n
-	r.Book.lock(&by, int(n))
+	r.TxnTable.lock(&by, int(n))
 	if p.alone() && r.Request != (base.RequestID{}) { // later messages find what the request did
 		done := Outcome{Attempt: p.Attempt, Committed: r.At, Spans: []base.Span{{Start: part.First, End: base.PointSpan(part.Last).End}}}
-		return Answer{Record: Record{At: r.At}, Done: true}, done.unlock(r)
+		return Response{Record: Record{At: r.At}, Done: true}, done.unlock(r)
 	}
 	rec = Record{State: Prepared, At: r.At, Primary: len(p.Parts) > 0, Implicit: p.Implicit, Parts: p.Parts}
 	return r.write(part.First, p.Attempt, rec)
@@ -88,7 +88,9 @@ type contents interface {
 
 type keyed struct{ *mvcc.Update }
 
-func (k keyed) tried(r *Range) (base.Timestamp, error) { return mvcc.Tried(r.View, k.Update, r.Commit) }
+func (k keyed) tried(r *Range) (base.Timestamp, error) {
+	return mvcc.AlreadyApplied(r.View, k.Update, r.Commit)
+}
 
 func (k keyed) lock(r *Range, by base.Holder) (uint64, error) {
 	return uint64(len(k.Writes)), mvcc.LockUpdate(r.View, k.Update, by, r.Commit)
@@ -96,7 +98,7 @@ func (k keyed) lock(r *Range, by base.Holder) (uint64, error) {
 
 type partitioned struct{ *timeline.Preparation }
 
-func (p partitioned) tried(r *Range) (base.Timestamp, error) { return p.Tried(r.Request) }
+func (p partitioned) tried(r *Range) (base.Timestamp, error) { return p.AlreadyApplied(r.Request) }
 
 func (p partitioned) lock(r *Range, by base.Holder) (uint64, error) {
 	if *r.Locks > 0 {
@@ -108,10 +110,10 @@ func (p partitioned) lock(r *Range, by base.Holder) (uint64, error) {
 		return 0, fault.New(fault.NotFound, "the topic is being deleted")
 	}
 	id := r.Request
-	if plant.On(plant.FirstRefusalForgotten) && !r.Again {
+	if plant.On(plant.FirstRefusalForgotten) && !r.IsRetry {
 		id = base.RequestID{}
 	}
-	if err := p.Refused(id); err != nil {
+	if err := p.Rejected(id); err != nil {
 		return 0, err
 	}
 	return p.Mark(by)
@@ -140,47 +142,47 @@ func (p *Prewrite) check(partitions bool, anchor []byte) error {
 }
 
 // write sets the record of a part and answers it.
-func (r *Range) write(anchor []byte, of base.Attempt, rec Record) (Answer, error) {
-	r.Book.record(of, anchor, &rec)
-	return Answer{Record: rec}, r.View.Set(recordKey(anchor, of), appendRecord(nil, &rec))
+func (r *Range) write(anchor []byte, of base.Attempt, rec Record) (Response, error) {
+	r.TxnTable.record(of, anchor, &rec)
+	return Response{Record: rec}, r.View.Set(recordKey(anchor, of), appendRecord(nil, &rec))
 }
 
 // drop removes the record of a part.
 func (r *Range) drop(anchor []byte, of base.Attempt) error {
-	r.Book.record(of, anchor, &Record{})
+	r.TxnTable.record(of, anchor, &Record{})
 	return r.View.Delete(recordKey(anchor, of))
 }
 
 // refuse answers that a part was aborted, of which there is no record. It leaves one for as long as a late message could still
 // prepare the part.
-func (r *Range) refuse(anchor []byte, of base.Attempt) (Answer, error) {
+func (r *Range) refuse(anchor []byte, of base.Attempt) (Response, error) {
 	rec := Record{State: Aborted}
 	if r.Clock > of.Expires || plant.On(plant.ProbeLeavesNothing) {
-		return Answer{Record: rec}, nil
+		return Response{Record: rec}, nil
 	}
 	return r.write(anchor, of, rec)
 }
 
 // Apply answers the record of a part. If there is none, it sees to it that the part is never prepared.
-func (q *Probe) Apply(r *Range) (Answer, error) {
+func (q *Probe) Apply(r *Range) (Response, error) {
 	rec, err := read(r.View, q.Anchor, q.Attempt)
 	if err == nil && rec.State == 0 {
 		return r.refuse(q.Anchor, q.Attempt)
 	}
-	return Answer{Record: rec}, err
+	return Response{Record: rec}, err
 }
 
-// Look returns what a range knows of the part. Unlike Apply, it changes nothing: the part may still be prepared.
-func (q *Probe) Look(r storage.Reader) (Record, error) { return read(r, q.Anchor, q.Attempt) }
+// Inspect returns what a range knows of the part. Unlike Apply, it changes nothing: the part may still be prepared.
+func (q *Probe) Inspect(r storage.Reader) (Record, error) { return read(r, q.Anchor, q.Attempt) }
 
 // Apply lets outcomes take effect, and answers each.
-func (s *Resolve) Apply(r *Range) ([]Answer, error) {
+func (s *Resolve) Apply(r *Range) ([]Response, error) {
 	for i := range s.Outcomes {
 		if s.Outcomes[i].Committed > base.MaxTimestamp {
 			return nil, fault.New(fault.Invalid, "a transaction was committed above the highest timestamp")
 		}
 	}
-	answers := make([]Answer, len(s.Outcomes))
+	answers := make([]Response, len(s.Outcomes))
 	for i := range s.Outcomes {
 		a, err := s.Outcomes[i].apply(r)
 		if err != nil {
@@ -191,27 +193,27 @@ func (s *Resolve) Apply(r *Range) ([]Answer, error) {
 	return answers, nil
 }
 
-func (o *Outcome) apply(r *Range) (Answer, error) {
+func (o *Outcome) apply(r *Range) (Response, error) {
 	want := Record{State: Aborted}
 	if o.Committed != 0 {
 		want = Record{State: Committed, At: o.Committed}
 	}
 	if o.Anchor == nil {
-		return Answer{Record: want}, o.unlock(r)
+		return Response{Record: want}, o.unlock(r)
 	}
 	rec, err := read(r.View, o.Anchor, o.Attempt)
 	switch {
 	case err != nil:
-		return Answer{}, err
+		return Response{}, err
 	case rec.State == 0: // it was aborted and swept, or committed and dropped
 		return r.refuse(o.Anchor, o.Attempt)
 	case rec.State != Prepared && rec.State != want.State, rec.State == Prepared && want.At != 0 && want.At < rec.At:
-		return Answer{Record: rec}, nil
+		return Response{Record: rec}, nil
 	case rec.State == Committed: // a repeated message cannot change when
 		o.Committed = rec.At
 	}
 	if err := o.unlock(r); err != nil {
-		return Answer{}, err
+		return Response{}, err
 	}
 	was := rec
 	if rec.State = want.State; rec.State == Committed {
@@ -219,9 +221,9 @@ func (o *Outcome) apply(r *Range) (Answer, error) {
 	}
 	switch {
 	case rec.State == Committed && (!rec.Primary || o.Last || plant.On(plant.PrimaryDroppedEarly)), rec.State == Aborted && plant.On(plant.AbortForgotten):
-		return Answer{Record: rec}, r.drop(o.Anchor, o.Attempt) // the versions name the request from now on
+		return Response{Record: rec}, r.drop(o.Anchor, o.Attempt) // the versions name the request from now on
 	case was.State == rec.State:
-		return Answer{Record: rec}, nil
+		return Response{Record: rec}, nil
 	}
 	return r.write(o.Anchor, o.Attempt, rec)
 }
@@ -236,10 +238,10 @@ func (o *Outcome) unlock(r *Range) error {
 			return err
 		}
 		*r.Locks -= n
-		r.Book.unlock(o.Attempt, int(n))
+		r.TxnTable.unlock(o.Attempt, int(n))
 	}
 	if !plant.On(plant.ResolveKeepsStamp) {
-		*r.LastStamp = max(*r.LastStamp, o.Committed)
+		*r.LastTimestamp = max(*r.LastTimestamp, o.Committed)
 	}
 	return nil
 }
@@ -262,12 +264,12 @@ func (*Sweep) Apply(r *Range) error {
 		anchor []byte
 	}
 	var old []record
-	r.Book.swept()
+	r.TxnTable.swept()
 	err := visit(r.View, r.Span, func(of base.Attempt, anchor []byte, rec *Record) {
 		if (rec.State == Aborted || plant.On(plant.SweptUnfinished)) && r.Clock > of.Expires {
 			old = append(old, record{of, anchor})
 		} else {
-			r.Book.record(of, anchor, rec)
+			r.TxnTable.record(of, anchor, rec)
 		}
 	})
 	for i := 0; err == nil && i < len(old); i++ {
@@ -278,8 +280,8 @@ func (*Sweep) Apply(r *Range) error {
 
 // Apply says whether transactions still need the range: by a lock, or by a record from which others learn the outcome. The caller
 // has closed the range.
-func (*Close) Apply(r *Range) (Answer, error) {
-	a := Answer{Left: *r.Locks > 0 && !plant.On(plant.DestroyedLocked)}
+func (*Close) Apply(r *Range) (Response, error) {
+	a := Response{Left: *r.Locks > 0 && !plant.On(plant.DestroyedLocked)}
 	err := visit(r.View, r.Span, func(_ base.Attempt, _ []byte, rec *Record) {
 		a.Left = a.Left || rec.State != Aborted && !plant.On(plant.DestroyedEarly) && !(rec.State == Prepared && plant.On(plant.DestroyedLocked))
 	})

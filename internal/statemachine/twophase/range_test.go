@@ -21,7 +21,7 @@ type replica struct {
 	t     testing.TB
 	view  storage.View
 	state *command.State
-	book  twophase.Book
+	book  twophase.TxnTable
 	now   base.Timestamp
 }
 
@@ -38,8 +38,8 @@ func key(k string) []byte { return keys.User(base.DefaultKeyspace, []byte(k)) }
 func (r *replica) apply(kind command.Kind, request uint64, body any) command.Result {
 	r.t.Helper()
 	h := command.Header{Kind: kind, SpanEpoch: r.state.Descriptor.SpanEpoch}
-	if r.now++; kind.Stamped() {
-		h.Stamp = r.now
+	if r.now++; kind.NeedsTimestamp() {
+		h.Timestamp = r.now
 		if request != 0 {
 			h.Request = base.RequestID{Client: request, Number: base.RequestNumberAt(1000)}
 		}
@@ -48,11 +48,11 @@ func (r *replica) apply(kind command.Kind, request uint64, body any) command.Res
 	if err != nil {
 		r.t.Fatal(err)
 	}
-	res, err := command.Apply(r.view, r.state, env, command.Local{Answer: true, Book: &r.book})
+	res, err := command.Apply(r.view, r.state, env, command.Local{Respond: true, TxnTable: &r.book})
 	if err != nil {
 		r.t.Fatalf("%v: %v", kind, err)
 	}
-	var again twophase.Book
+	var again twophase.TxnTable
 	if err := again.Rebuild(r.view, r.state.Descriptor.Span); err != nil {
 		r.t.Fatal(err)
 	}
@@ -113,25 +113,25 @@ func TestMostLocks(t *testing.T) {
 		return r.apply(command.KindPrewrite, n, p)
 	}
 	for n := range uint64(8) {
-		if res := lock(n + 1); res.Refusal != nil {
-			t.Fatalf("with %d locks: %v", r.state.Locks, res.Refusal)
+		if res := lock(n + 1); res.Rejection != nil {
+			t.Fatalf("with %d locks: %v", r.state.Locks, res.Rejection)
 		}
 	}
-	if res := lock(9); fault.KindOf(res.Outcome(nil)) != fault.Busy || !strings.Contains(res.Refusal.Text, "65536 locks in this range, and may have 65536") {
-		t.Errorf("with %d locks: %v", r.state.Locks, res.Refusal)
+	if res := lock(9); fault.KindOf(res.Outcome(nil)) != fault.Busy || !strings.Contains(res.Rejection.Text, "65536 locks in this range, and may have 65536") {
+		t.Errorf("with %d locks: %v", r.state.Locks, res.Rejection)
 	}
 	r.apply(command.KindResolve, 0, &twophase.Resolve{Outcomes: []twophase.Outcome{{
 		Attempt: base.Attempt{Expires: base.TimestampAt(11000), Random: 1}, Anchor: key("1 000000"), Spans: []base.Span{{Start: key("1 "), End: key("2 ")}},
 	}}})
-	if res := lock(9); res.Refusal != nil {
-		t.Errorf("with %d locks: %v", r.state.Locks, res.Refusal)
+	if res := lock(9); res.Rejection != nil {
+		t.Errorf("with %d locks: %v", r.state.Locks, res.Rejection)
 	}
 }
 
 func TestAPartIsPreparedAndCommitted(t *testing.T) {
 	r := newReplica(t)
 	r.put("b", "old")
-	a := r.apply(command.KindPrewrite, 7, part(first, "a", "b")).Answers[0]
+	a := r.apply(command.KindPrewrite, 7, part(first, "a", "b")).Responses[0]
 	if a.State != twophase.Prepared || a.At != r.now || !a.Primary || len(a.Parts) != 2 {
 		t.Fatalf("prepared: %+v", a)
 	}
@@ -139,33 +139,33 @@ func TestAPartIsPreparedAndCommitted(t *testing.T) {
 		t.Errorf("settled up to %d while the keys are locked since %d", got, a.At)
 	}
 	res := r.put("b", "new")
-	if f := res.Refusal; f == nil || f.Kind != fault.Locked || f.Holder == nil || f.Holder.Attempt != first || string(f.Holder.Key) != string(key("b")) {
+	if f := res.Rejection; f == nil || f.Kind != fault.Locked || f.Holder == nil || f.Holder.Attempt != first || string(f.Holder.Key) != string(key("b")) {
 		t.Fatalf("a put of a locked key: %+v", res)
 	}
-	if again := r.apply(command.KindPrewrite, 7, part(first, "a", "b")).Answers[0]; !reflect.DeepEqual(again, a) {
+	if again := r.apply(command.KindPrewrite, 7, part(first, "a", "b")).Responses[0]; !reflect.DeepEqual(again, a) {
 		t.Errorf("the same message once more: %+v", again)
 	}
 	r.put("c", "free")
 	at := r.now + 5
 	for range 2 { // the answer may be lost
-		if a := r.apply(command.KindResolve, 0, outcome(first, at, "a")).Answers[0]; a.State != twophase.Committed || a.At != at {
+		if a := r.apply(command.KindResolve, 0, outcome(first, at, "a")).Responses[0]; a.State != twophase.Committed || a.At != at {
 			t.Fatalf("committed: %+v", a)
 		}
 	}
-	if r.get("a") != "1" || r.get("b") != "1" || r.state.LastStamp != at || r.state.Clock != at {
-		t.Errorf("a is %q, b is %q, the last stamp %d, the clock %d", r.get("a"), r.get("b"), r.state.LastStamp, r.state.Clock)
+	if r.get("a") != "1" || r.get("b") != "1" || r.state.LastTimestamp != at || r.state.Clock != at {
+		t.Errorf("a is %q, b is %q, the last stamp %d, the clock %d", r.get("a"), r.get("b"), r.state.LastTimestamp, r.state.Clock)
 	}
-	if a := r.apply(command.KindResolve, 0, outcome(first, 0, "a")).Answers[0]; a.State != twophase.Committed || a.At != at {
+	if a := r.apply(command.KindResolve, 0, outcome(first, 0, "a")).Responses[0]; a.State != twophase.Committed || a.At != at {
 		t.Errorf("an abort that comes too late: %+v", a)
 	}
 	r.now = at
-	if a := r.apply(command.KindPrewrite, 7, part(second, "a", "b")).Answers[0]; !a.Done || a.At != at {
+	if a := r.apply(command.KindPrewrite, 7, part(second, "a", "b")).Responses[0]; !a.Done || a.At != at {
 		t.Errorf("another attempt of the request: %+v", a)
 	}
 	last := outcome(first, at, "a")
 	last.Outcomes[0].Last = true
 	r.apply(command.KindResolve, 0, last)
-	if a := r.apply(command.KindClose, 0, &twophase.Close{}).Answers[0]; a.Left {
+	if a := r.apply(command.KindClose, 0, &twophase.Close{}).Responses[0]; a.Left {
 		t.Error("something is left")
 	}
 }
@@ -201,7 +201,7 @@ func TestRefusals(t *testing.T) {
 			r.put("m", "x")
 			r.apply(command.KindClose, 0, &twophase.Close{})
 		}, reads(part(first, "m"), 1), fault.NotFound},
-		"compacted and changed": {func(r *replica) { r.put("m", "x"); r.state.Horizon = 5 }, reads(part(first, "m"), 1), fault.Compacted},
+		"compacted and changed": {func(r *replica) { r.put("m", "x"); r.state.GCThreshold = 5 }, reads(part(first, "m"), 1), fault.Compacted},
 		"changed":               {func(r *replica) { r.put("m", "x") }, reads(part(first, "m"), 1), fault.Conflict},
 		"unordered":             {func(*replica) {}, part(first, "n", "m"), fault.Invalid},
 		"twice":                 {func(*replica) {}, part(first, "m", "m"), fault.Invalid},
@@ -213,10 +213,10 @@ func TestRefusals(t *testing.T) {
 			locks := r.state.Locks
 			res := r.apply(command.KindPrewrite, 7, x.p)
 			var got any
-			if res.Refusal != nil {
-				got = res.Refusal.Kind
+			if res.Rejection != nil {
+				got = res.Rejection.Kind
 			} else {
-				got = res.Answers[0].State
+				got = res.Responses[0].State
 			}
 			if got != x.want || r.state.Locks != locks {
 				t.Errorf("got %v, %+v", got, res)
@@ -263,8 +263,8 @@ func TestSplitAmidLocks(t *testing.T) {
 	r := newReplica(t)
 	r.apply(command.KindPrewrite, 7, part(first, "a", "b", "m"))
 	res := r.apply(command.KindSplit, 0, &command.Split{Key: key("g"), Right: 6})
-	if res.Refusal != nil {
-		t.Fatal(res.Refusal)
+	if res.Rejection != nil {
+		t.Fatal(res.Rejection)
 	}
 	right, err := r.state.Inherit(r.view, res.Split)
 	if err != nil || r.state.Locks != 2 || right.Locks != 1 {

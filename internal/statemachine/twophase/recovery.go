@@ -28,12 +28,12 @@ func (r *Recovery) Begin() []Message {
 // nobody knows yet.
 func (r *Recovery) Ended() (at base.Timestamp, over bool) { return r.at, r.step == ended }
 
-// Unanswered says that the recovery has ended without an outcome, because a range did not answer.
-func (r *Recovery) Unanswered() bool { return r.silent }
+// Unresponsive says that the recovery has ended without an outcome, because a range did not answer.
+func (r *Recovery) Unresponsive() bool { return r.silent }
 
-// Answer takes the answer to a message and returns the next ones. An error says that there is none: then the recovery ends, and
+// HandleResponse takes the answer to a message and returns the next ones. An error says that there is none: then the recovery ends, and
 // another one has to follow.
-func (r *Recovery) Answer(m Message, a Answer, err error) []Message {
+func (r *Recovery) HandleResponse(m Message, a Response, err error) []Message {
 	switch {
 	case m.step != r.step:
 		return nil // it comes too late to matter
@@ -56,7 +56,7 @@ func (r *Recovery) Answer(m Message, a Answer, err error) []Message {
 
 // found goes on from the primary's record. If that is committed or aborted, the ranges that have the primary's keys since a split
 // may not have heard of it.
-func (r *Recovery) found(a Answer) []Message {
+func (r *Recovery) found(a Response) []Message {
 	if r.parts = a.Parts; len(r.parts) == 0 { // the primary was never prepared
 		r.parts = []Part{r.from}
 	}
@@ -79,7 +79,7 @@ func (r *Recovery) found(a Answer) []Message {
 }
 
 // probed takes the record of another part. An attempt is committed if all its parts are prepared.
-func (r *Recovery) probed(a Answer) []Message {
+func (r *Recovery) probed(a Response) []Message {
 	switch a.State {
 	case Prepared:
 		r.at = max(r.at, a.At)

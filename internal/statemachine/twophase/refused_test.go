@@ -34,22 +34,22 @@ func TestRefusedParts(t *testing.T) {
 		if v := m.Verdict(); v != nil {
 			t.Fatal(name, v)
 		}
-		for next := m.Answer(refuses, Answer{Never: c.never}, fault.New(c.why, "no")); len(next) > 0; next = next[1:] {
+		for next := m.HandleResponse(refuses, Response{Never: c.never}, fault.New(c.why, "no")); len(next) > 0; next = next[1:] {
 			o := next[0].Body.(*Outcome)
 			if o.Committed != 0 || told[string(o.Anchor)] {
 				t.Errorf("%s: %s hears %+v", name, o.Anchor, o)
 			}
 			told[string(o.Anchor)] = true
-			next = append(next, m.Answer(next[0], Answer{Record: Record{State: Aborted}}, nil)...)
+			next = append(next, m.HandleResponse(next[0], Response{Record: Record{State: Aborted}}, nil)...)
 		}
 		v := m.Verdict()
-		if !m.Ended() || v == nil || v.Committed != 0 || v.Doubt != c.doubt || v.Final != (c.why == fault.Conflict) || fault.KindOf(v.Why) != c.why {
+		if !m.Ended() || v == nil || v.Committed != 0 || v.Ambiguous != c.doubt || v.Final != (c.why == fault.Conflict) || fault.KindOf(v.Cause) != c.why {
 			t.Errorf("%s: the client hears %+v", name, v)
 		}
 		if len(told) != c.told || c.never && told[c.keys[len(c.keys)-1:]] {
 			t.Errorf("%s: these hear of the end: %v", name, told)
 		}
-		if late := m.Answer(send[0], Answer{Record: Record{State: Prepared, At: 5}}, nil); late != nil {
+		if late := m.HandleResponse(send[0], Response{Record: Record{State: Prepared, At: 5}}, nil); late != nil {
 			t.Errorf("%s: a late answer leads to %+v", name, late)
 		}
 	}

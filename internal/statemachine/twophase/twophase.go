@@ -94,8 +94,8 @@ type Record struct {
 	Parts    []Part // of the primary
 }
 
-// Answer is the answer to a Prewrite, to a Probe, to each outcome of a Resolve, and to a Close.
-type Answer struct {
+// Response is the answer to a Prewrite, to a Probe, to each outcome of a Resolve, and to a Close.
+type Response struct {
 	Record      // as it stands after the command. Aborted also stands for a part that came too late to be prepared
 	Done   bool // of a Prewrite: the request took effect At this timestamp, by an earlier attempt or at once. The part is not prepared
 	Never  bool // of a Prewrite that ended with an error: the part is not prepared, and no message is under way that could still do so

@@ -19,7 +19,7 @@ import (
 // request is what a client wants: to append its name to some keys, if it has read them, and else to write it there.
 type request struct {
 	name       string
-	by         base.Try
+	by         base.RequestAttempt
 	reads      []string
 	writes     []string
 	deletes    string          // one of the writes; "": none
@@ -46,17 +46,17 @@ type reading struct {
 
 type machine interface {
 	Begin() []twophase.Message
-	Answer(twophase.Message, twophase.Answer, error) []twophase.Message
+	HandleResponse(twophase.Message, twophase.Response, error) []twophase.Message
 }
 
 // play hosts a machine until it dies. changed is called after each step.
-func (w *world) play(m machine, by base.Try, changed, dies func()) {
+func (w *world) play(m machine, by base.RequestAttempt, changed, dies func()) {
 	dead := false
 	var send func([]twophase.Message)
 	send = func(all []twophase.Message) {
 		for _, msg := range all {
 			answered := false
-			answer := func(a twophase.Answer, err error) {
+			answer := func(a twophase.Response, err error) {
 				w.fly(func() {
 					if answered || dead {
 						return
@@ -69,14 +69,14 @@ func (w *world) play(m machine, by base.Try, changed, dies func()) {
 						return
 					}
 					answered = true
-					next := m.Answer(msg, a, err)
+					next := m.HandleResponse(msg, a, err)
 					changed()
 					send(next)
 				})
 			}
 			sent, refused := 0, 0
 			try := func() {
-				w.deliver(msg, by, func(a twophase.Answer, err error) {
+				w.deliver(msg, by, func(a twophase.Response, err error) {
 					if err != nil {
 						refused++
 						a.Never = refused == sent
@@ -93,7 +93,7 @@ func (w *world) play(m machine, by base.Try, changed, dies func()) {
 				}
 			}
 			if lost || w.chance(25) {
-				answer(twophase.Answer{}, fault.New(fault.Unavailable, "no answer came in time"))
+				answer(twophase.Response{}, fault.New(fault.Unavailable, "no answer came in time"))
 			}
 		}
 	}
@@ -103,7 +103,7 @@ func (w *world) play(m machine, by base.Try, changed, dies func()) {
 func (w *world) recover(h *base.Holder) {
 	w.count["recovered"]++
 	w.log("recovery of %d led by %q", h.Attempt.Random, h.Key)
-	w.play(twophase.NewRecovery(h), base.Try{}, func() {}, func() {})
+	w.play(twophase.NewRecovery(h), base.RequestAttempt{}, func() {}, func() {})
 }
 
 // read reads a key at a timestamp, once no lock is in the way.
@@ -121,7 +121,7 @@ func (w *world) read(k string, at base.Timestamp, done func(string, error)) {
 
 func (w *world) readUnlocked(k string, at base.Timestamp, done func(string, error)) {
 	r := w.owner(logical(k))
-	if r.gone || at < r.state.Horizon {
+	if r.gone || at < r.state.GCThreshold {
 		done("", errGone)
 		return
 	}
@@ -228,22 +228,22 @@ const mostTries = 5
 // again begins another attempt, through another gateway as it were.
 func (w *world) again(q *request) {
 	if !q.over && q.tries < mostTries {
-		q.by.Again = true
+		q.by.IsRetry = true
 		w.fly(func() { w.attempt(q) })
 	}
 }
 
 // failed takes note of an attempt that did not commit.
 func (w *world) failed(q *request, v twophase.Verdict) {
-	q.doubt = q.doubt || v.Doubt
-	if fault.KindOf(v.Why) == fault.ItemRefused {
-		w.refusedItem(q, fault.As(v.Why))
+	q.doubt = q.doubt || v.Ambiguous
+	if fault.KindOf(v.Cause) == fault.ItemRefused {
+		w.refusedItem(q, fault.As(v.Cause))
 	}
 	if v.Ends(q.doubt) {
 		w.tell(q, 0)
 		return
 	}
-	if h := fault.As(v.Why).Holder; h != nil && (h.Request == q.by.Request || w.calm) {
+	if h := fault.As(v.Cause).Holder; h != nil && (h.Request == q.by.Request || w.calm) {
 		w.recover(h)
 	}
 	w.again(q)
@@ -305,7 +305,7 @@ func (w *world) attempt(q *request) {
 }
 
 // whole has one range do all.
-func (w *world) whole(q *request, by base.Try, writes []mvcc.Write, reads []base.Span) {
+func (w *world) whole(q *request, by base.RequestAttempt, writes []mvcc.Write, reads []base.Span) {
 	kind, body := command.KindUpdate, any(&mvcc.Update{Snapshot: q.snapshot, Reads: reads, Writes: writes})
 	if q.plain {
 		kind, body = command.KindTxn, mvcc.OneOp(mvcc.Op{Kind: mvcc.OpPut, Span: base.PointSpan(writes[0].Key), Value: writes[0].Value})
@@ -318,9 +318,9 @@ func (w *world) whole(q *request, by base.Try, writes []mvcc.Write, reads []base
 				q.doubt = true
 				w.again(q)
 			case err == nil:
-				w.tell(q, res.Stamp)
+				w.tell(q, res.Timestamp)
 			default:
-				w.failed(q, twophase.Verdict{Why: err, Final: twophase.Final(err)})
+				w.failed(q, twophase.Verdict{Cause: err, Final: twophase.Final(err)})
 			}
 		})
 	})
@@ -345,11 +345,11 @@ func (w *world) look(k string) {
 	}
 	switch w.r.IntN(3) {
 	case 0: // what is final here
-		if found.at, found.linearized = r.book.Settled(r.state.LastStamp), false; found.at >= r.state.Horizon {
+		if found.at, found.linearized = r.book.Settled(r.state.LastTimestamp), false; found.at >= r.state.GCThreshold {
 			done(w.value(k, found.at), nil)
 		}
 	case 1: // the newest version
-		found.at = max(r.state.LastStamp, 1) // 0 is another question
+		found.at = max(r.state.LastTimestamp, 1) // 0 is another question
 		newest := func() {
 			if mvcc.Locked(w.view, []base.Span{point(k)}, found.at) == nil || plant.On(plant.LocksPassed) {
 				done(w.value(k, found.at), nil)

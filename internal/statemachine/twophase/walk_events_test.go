@@ -86,7 +86,7 @@ func (w *world) addTopic() {
 	c := &timeline.CreateGroup{Group: group, Start: timeline.Start{Rule: timeline.StartEarliest}, Partitions: []base.PartitionID{partitionOf(0), partitionOf(1)}}
 	c.Policy = timeline.Policy{Version: 1, Mode: timeline.Mode(1 + w.r.IntN(2))}.WithDefaults()
 	w.ordered = c.Policy.Mode == timeline.Ordered
-	w.apply(r, command.Header{Kind: command.KindCreateGroup, SpanEpoch: 1, Stamp: w.fetch()}, c)
+	w.apply(r, command.Header{Kind: command.KindCreateGroup, SpanEpoch: 1, Timestamp: w.fetch()}, c)
 	for p := range 2 {
 		b := timeline.Batch{Partition: partitionOf(p)}
 		for n := range w.r.IntN(4) {
@@ -94,7 +94,7 @@ func (w *world) addTopic() {
 			b.Events = append(b.Events, e)
 			w.seen.plain = append(w.seen.plain, nameOfNew(b.Partition, &e))
 		}
-		w.apply(r, command.Header{Kind: command.KindPublish, SpanEpoch: 1, Stamp: w.fetch()}, &timeline.Publish{Batches: []timeline.Batch{b}})
+		w.apply(r, command.Header{Kind: command.KindPublish, SpanEpoch: 1, Timestamp: w.fetch()}, &timeline.Publish{Batches: []timeline.Batch{b}})
 	}
 }
 
@@ -198,7 +198,7 @@ func (w *world) handOut() {
 	r := w.owner(keys.Partition(p))
 	if by := (orderer{r, r.term}); w.ordered && w.seen.orderers[p.Partition] != by { // it ends what earlier orderers handed out
 		w.seen.orderers[p.Partition] = by
-		o := &timeline.OpenGroup{Lanes: []timeline.Lane{{Partition: p, Group: group}}}
+		o := &timeline.OpenGroup{Partitions: []timeline.GroupPartition{{Partition: p, Group: group}}}
 		w.apply(r, command.Header{Kind: command.KindOpenGroup, SpanEpoch: r.state.Descriptor.SpanEpoch}, o)
 	}
 	g, ok, err := timeline.ReadGroup(w.view, p, group)
@@ -239,13 +239,13 @@ func (w *world) handOut() {
 	}
 }
 
-func (w *world) standing(p base.PartitionID, at base.Position) timeline.Standing {
+func (w *world) standing(p base.PartitionID, at base.Position) timeline.DeliveryState {
 	f, ok, err := timeline.Find(w.view, p, 0, &timeline.Ref{Position: at})
 	if !ok || err != nil || len(f.Groups) != 1 {
 		w.fail("the event at %v is %+v, %v, %v", at, f, ok, err)
 		return 0
 	}
-	return f.Groups[0].Standing
+	return f.Groups[0].DeliveryState
 }
 
 // hand gives an event to a member.
@@ -394,7 +394,7 @@ func (w *world) notFound(p base.PartitionID, ref *timeline.Ref, by string, start
 // refusedItem looks at why a request cannot do one of its items.
 func (w *world) refusedItem(q *request, why *fault.Error) {
 	for _, it := range q.items {
-		if it.Index == why.Item.Index && it.Publish == nil && it.Ack == nil && it.Decide == nil && timeline.Answer(why.Item.Answer) == timeline.AnswerNotFound {
+		if it.Index == why.Item.Index && it.Publish == nil && it.Ack == nil && it.Decide == nil && timeline.ChangeResult(why.Item.Result) == timeline.ResultNotFound {
 			ref := it.Cancel
 			if it.Move != nil {
 				ref = &it.Move.Event
@@ -407,7 +407,7 @@ func (w *world) refusedItem(q *request, why *fault.Error) {
 // publish publishes an event without a transaction, unless one has marked its message id or its ordering key.
 func (w *world) publish(p base.PartitionID, e *timeline.NewEvent) {
 	b := timeline.Batch{Partition: p, Events: []timeline.NewEvent{*e}}
-	w.order(keys.Partition(p), command.KindPublish, base.Try{}, func(*span) any { return &timeline.Publish{Batches: []timeline.Batch{b}} }, func(res command.Result, _ error) {
+	w.order(keys.Partition(p), command.KindPublish, base.RequestAttempt{}, func(*span) any { return &timeline.Publish{Batches: []timeline.Batch{b}} }, func(res command.Result, _ error) {
 		if len(res.Published) > 0 && res.Published[0].Outcome == timeline.OutcomePublished {
 			w.seen.plain = append(w.seen.plain, nameOfNew(p, e))
 			w.count["published plainly"]++
@@ -436,14 +436,14 @@ func (w *world) plainEvents() {
 			}
 			key := keys.Partition(it.Partition)
 			if it.Cancel != nil {
-				w.order(key, command.KindCancel, base.Try{}, func(*span) any { return &timeline.Cancel{Partition: it.Partition, Events: []timeline.Ref{*it.Cancel}} }, func(res command.Result, err error) {
+				w.order(key, command.KindCancel, base.RequestAttempt{}, func(*span) any { return &timeline.Cancel{Partition: it.Partition, Events: []timeline.Ref{*it.Cancel}} }, func(res command.Result, err error) {
 					switch {
 					case fault.KindOf(res.Outcome(err)) == fault.Locked:
 						again()
 					case len(res.Changes) == 0:
-					case res.Changes[0].Answer == timeline.AnswerNotFound:
+					case res.Changes[0].Result == timeline.ResultNotFound:
 						w.notFound(it.Partition, it.Cancel, by, start)
-					case res.Changes[0].Answer == timeline.AnswerCancelled:
+					case res.Changes[0].Result == timeline.ResultCancelled:
 						once(w, w.seen.cancelled, w.nameOf(it.Partition, it.Cancel), by, "cancelled")
 						w.count["cancelled plainly"]++
 					}
@@ -453,7 +453,7 @@ func (w *world) plainEvents() {
 			b := timeline.SettleBatch{
 				Partition: it.Partition, Group: group, Generation: it.Ack.Generation, Acks: []base.Position{it.Ack.Position}, Attempts: []uint32{it.Ack.Attempt},
 			}
-			w.order(key, command.KindSettle, base.Try{}, func(*span) any { return &timeline.Settle{Batches: []timeline.SettleBatch{b}} }, func(res command.Result, err error) {
+			w.order(key, command.KindSettle, base.RequestAttempt{}, func(*span) any { return &timeline.Settle{Batches: []timeline.SettleBatch{b}} }, func(res command.Result, err error) {
 				if len(res.Outcomes) == 0 {
 					return
 				}

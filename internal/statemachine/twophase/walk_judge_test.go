@@ -115,7 +115,7 @@ func (w *world) took(q *request) (at base.Timestamp) {
 			w.fail("%v", err)
 			return 0
 		}
-		here, err := t.Tried(q.by.Request)
+		here, err := t.AlreadyApplied(q.by.Request)
 		if err != nil && fault.KindOf(err) != fault.ItemRefused {
 			w.fail("%v", err)
 		}

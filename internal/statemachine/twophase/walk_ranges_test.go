@@ -17,18 +17,18 @@ import (
 var errGone = fault.New(fault.NotFound, "no range has the key")
 
 // order has the range of a key apply a command. A stamped one gets its stamp when it arrives, and is appended later.
-func (w *world) order(key []byte, kind command.Kind, by base.Try, body func(*span) any, done func(command.Result, error)) {
+func (w *world) order(key []byte, kind command.Kind, by base.RequestAttempt, body func(*span) any, done func(command.Result, error)) {
 	r := w.owner(key)
 	if r.gone {
 		done(command.Result{}, errGone)
 		return
 	}
-	if !kind.Stamped() {
+	if !kind.NeedsTimestamp() {
 		done(w.apply(r, command.Header{Kind: kind, SpanEpoch: r.state.Descriptor.SpanEpoch}, body(r)), nil)
 		return
 	}
 	b, term := body(r), r.term
-	h := command.Header{Kind: kind, SpanEpoch: r.state.Descriptor.SpanEpoch, Try: by, Stamp: w.fetch()}
+	h := command.Header{Kind: kind, SpanEpoch: r.state.Descriptor.SpanEpoch, RequestAttempt: by, Timestamp: w.fetch()}
 	var appended func()
 	appended = func() {
 		switch {
@@ -38,14 +38,14 @@ func (w *world) order(key []byte, kind command.Kind, by base.Try, body func(*spa
 		case r.term != term: // another leader gives stamps of its own
 			w.order(key, kind, by, body, done)
 			return
-		case h.Stamp <= r.promised && !plant.On(plant.PromisedIgnored):
-			h.Stamp = w.fetch()
+		case h.Timestamp <= r.promised && !plant.On(plant.PromisedIgnored):
+			h.Timestamp = w.fetch()
 			w.fly(appended)
 			return
 		}
 		res := w.apply(r, h, b)
 		if fault.KindOf(res.Outcome(nil)) == fault.Restamp {
-			h.Stamp = w.fetch()
+			h.Timestamp = w.fetch()
 			w.fly(appended)
 			return
 		}
@@ -59,31 +59,31 @@ func (w *world) apply(r *span, h command.Header, body any) command.Result {
 	if err != nil {
 		panic(err)
 	}
-	res, err := command.Apply(w.view, r.state, env, command.Local{Answer: true, Tries: r.known, Book: &r.book})
+	res, err := command.Apply(w.view, r.state, env, command.Local{Respond: true, RequestLog: r.known, TxnTable: &r.book})
 	if err != nil {
 		w.fail("%v: %v", h.Kind, err)
-		return command.Result{Refusal: fault.As(err)}
+		return command.Result{Rejection: fault.As(err)}
 	}
 	if w.shown {
-		w.log("range %d: %v %v at %d: %v %+v", r.state.Descriptor.Range, h.Kind, h.Request.Client, h.Stamp/tick, res.Refusal, res.Answers)
+		w.log("range %d: %v %v at %d: %v %+v", r.state.Descriptor.Range, h.Kind, h.Request.Client, h.Timestamp/tick, res.Rejection, res.Responses)
 	}
 	return res
 }
 
 // deliver does what a machine of a transaction wants done.
-func (w *world) deliver(m twophase.Message, by base.Try, done func(twophase.Answer, error)) {
+func (w *world) deliver(m twophase.Message, by base.RequestAttempt, done func(twophase.Response, error)) {
 	switch b := m.Body.(type) {
 	case *twophase.Prewrite:
 		w.order(b.Anchor(), command.KindPrewrite, by, func(*span) any { return b }, func(res command.Result, err error) {
 			if err := res.Outcome(err); err != nil {
-				done(twophase.Answer{}, err)
+				done(twophase.Response{}, err)
 				return
 			}
-			done(twophase.AnswerOf(res.Answers, nil))
+			done(twophase.ResponseOf(res.Responses, nil))
 		})
 	case *twophase.Probe:
 		w.order(b.Anchor, command.KindProbe, by, func(*span) any { return b }, func(res command.Result, err error) {
-			done(twophase.AnswerOf(res.Answers, res.Outcome(err)))
+			done(twophase.ResponseOf(res.Responses, res.Outcome(err)))
 		})
 	case *twophase.Outcome:
 		w.resolve(*b, m.Decides, done)
@@ -93,14 +93,14 @@ func (w *world) deliver(m twophase.Message, by base.Try, done func(twophase.Answ
 }
 
 // resolve brings an outcome to the ranges that hold its span, one after another.
-func (w *world) resolve(o twophase.Outcome, decides bool, done func(twophase.Answer, error)) {
+func (w *world) resolve(o twophase.Outcome, decides bool, done func(twophase.Response, error)) {
 	var rest []base.Span
-	w.order(o.First(), command.KindResolve, base.Try{}, func(r *span) any {
+	w.order(o.First(), command.KindResolve, base.RequestAttempt{}, func(r *span) any {
 		var own twophase.Outcome
 		own, rest = o.Within(r.state.Descriptor.Span)
 		return &twophase.Resolve{Outcomes: []twophase.Outcome{own}}
 	}, func(res command.Result, err error) {
-		a, err := twophase.AnswerOf(res.Answers, res.Outcome(err))
+		a, err := twophase.ResponseOf(res.Responses, res.Outcome(err))
 		next, more := o.Next(rest, decides, a)
 		if err != nil || !more {
 			done(a, err)
@@ -108,18 +108,18 @@ func (w *world) resolve(o twophase.Outcome, decides bool, done func(twophase.Ans
 		}
 		w.fly(func() {
 			if !w.chance(20) { // else its sender is dead
-				w.resolve(next, false, func(_ twophase.Answer, err error) { done(a, err) })
+				w.resolve(next, false, func(_ twophase.Response, err error) { done(a, err) })
 			}
 		})
 	})
 }
 
 // check runs the queries of a check for the remaining spans. Each is one key, so one range has it.
-func (w *world) check(c *twophase.Check, left []base.Span, done func(twophase.Answer, error)) {
+func (w *world) check(c *twophase.Check, left []base.Span, done func(twophase.Response, error)) {
 	for ; len(left) > 0; left = left[1:] {
 		r := w.owner(left[0].Start)
 		if r.gone {
-			done(twophase.Answer{}, errGone)
+			done(twophase.Response{}, errGone)
 			return
 		}
 		r.promised = max(r.promised, c.At)
@@ -135,11 +135,11 @@ func (w *world) check(c *twophase.Check, left []base.Span, done func(twophase.An
 			err = c.Verify(left[0], a, b)
 		}
 		if err != nil {
-			done(twophase.Answer{}, err)
+			done(twophase.Response{}, err)
 			return
 		}
 	}
-	done(twophase.Answer{}, nil)
+	done(twophase.Response{}, nil)
 }
 
 // query reads a range at a timestamp, or at the one that the operation names.
@@ -147,7 +147,7 @@ func (w *world) query(r *span, op mvcc.Op, at base.Timestamp) (mvcc.RangeResult,
 	op.Range.At = cmp.Or(op.Range.At, at)
 	err := cmp.Or(
 		mvcc.Locked(w.view, []base.Span{op.Span}, op.Range.At),
-		mvcc.CheckAt(op.Range.At, r.state.Horizon, base.MaxTimestamp),
+		mvcc.CheckAt(op.Range.At, r.state.GCThreshold, base.MaxTimestamp),
 	)
 	if err != nil {
 		return mvcc.RangeResult{}, err
@@ -176,8 +176,8 @@ func (w *world) disturb() {
 	case n == 5:
 		w.split(r)
 	case n == 6 && w.r.IntN(4) == 0:
-		h.Kind = command.KindSetHorizon
-		w.apply(r, h, &command.SetHorizon{Span: d.Span, Horizon: r.state.Clock - min(r.state.Clock, tick*base.Timestamp(w.r.IntN(20)))})
+		h.Kind = command.KindSetGCThreshold
+		w.apply(r, h, &command.SetGCThreshold{Span: d.Span, GCThreshold: r.state.Clock - min(r.state.Clock, tick*base.Timestamp(w.r.IntN(20)))})
 	case n == 7:
 		h.Kind, h.Time = command.KindSweepAttempts, w.fetch()+tick*base.Timestamp(w.r.IntN(6)) // a range's clock may be ahead
 		w.apply(r, h, &twophase.Sweep{})
@@ -188,7 +188,7 @@ func (w *world) disturb() {
 	case d.Topic == 0 && d.Keyspace == w.deleted:
 		h.Kind = command.KindClose
 		res := w.apply(r, h, &twophase.Close{})
-		if r.empty = r.empty || len(res.Answers) == 1 && !res.Answers[0].Left; w.r.IntN(3) == 0 {
+		if r.empty = r.empty || len(res.Responses) == 1 && !res.Responses[0].Left; w.r.IntN(3) == 0 {
 			w.split(r)
 		}
 		w.destroy()
@@ -224,7 +224,7 @@ func (w *world) split(r *span) {
 
 // rebuild gives a range what its replica remembers, from the store.
 func (w *world) rebuild(r *span) {
-	r.tries, r.known = mvcc.Tries{}, r.tries.Above(r.state.LastStamp)
+	r.tries, r.known = mvcc.RequestLog{}, r.tries.Above(r.state.LastTimestamp)
 	if err := r.book.Rebuild(w.view, r.state.Descriptor.Span); err != nil {
 		w.fail("%v", err)
 	}

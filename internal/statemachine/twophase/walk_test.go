@@ -74,9 +74,9 @@ const tick = base.Timestamp(1 << (base.LogicalBits - 1))
 // span is a range of the world.
 type span struct {
 	state    *command.State
-	book     twophase.Book
-	tries    mvcc.Tries
-	known    mvcc.RangeTries
+	book     twophase.TxnTable
+	tries    mvcc.RequestLog
+	known    mvcc.RangeRequestLog
 	promised base.Timestamp // a read was allowed up to here
 	term     int
 	gone     bool // destroyed
@@ -183,7 +183,7 @@ func (w *world) step() {
 
 func (w *world) walk() {
 	for _, r := range w.ranges {
-		r.known = r.tries.Above(r.state.LastStamp)
+		r.known = r.tries.Above(r.state.LastTimestamp)
 	}
 	w.deleted = []base.KeyspaceID{0, 0, base.DefaultKeyspace, shop}[w.r.IntN(4)]
 	for n := 100 + w.r.IntN(400); n > 0 && w.bad == ""; n-- {

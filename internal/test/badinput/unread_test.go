@@ -60,7 +60,7 @@ func (l *logged) has(text string) bool {
 func impatient(t *testing.T) (*node.Node, *logged) {
 	t.Helper()
 	o, l := quick(t.TempDir()), &logged{}
-	o.ClientPatience, o.Logger = time.Second, slog.New(slog.NewTextHandler(l, nil))
+	o.ClientTimeout, o.Logger = time.Second, slog.New(slog.NewTextHandler(l, nil))
 	n, err := node.Start(o)
 	if err != nil {
 		t.Fatal(err)

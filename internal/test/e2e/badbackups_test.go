@@ -143,7 +143,7 @@ func TestAStoreThatRefusesBackups(t *testing.T) {
 	}{{http.StatusForbidden, "AccessDenied", "(permission_denied)"}, {http.StatusInsufficientStorage, "XMinioStorageFull", "(disk_full)"}} {
 		store.Spoil(func(w http.ResponseWriter, r *http.Request) {
 			if r.Method == http.MethodPut {
-				fakes3.Refuse(w, refusal.status, refusal.code)
+				fakes3.Reject(w, refusal.status, refusal.code)
 			}
 		})
 		if a := c.cli("backup", "create", place); a.code == 0 || !strings.Contains(a.err, refusal.want) || !strings.Contains(a.err, "remedy: ") {

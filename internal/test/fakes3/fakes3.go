@@ -61,8 +61,8 @@ func (s *Store) Spoil(f http.HandlerFunc) {
 	s.spoil.Store(&f)
 }
 
-// Refuse answers a request with an error of S3.
-func Refuse(w http.ResponseWriter, status int, code string) {
+// Reject answers a request with an error of S3.
+func Reject(w http.ResponseWriter, status int, code string) {
 	w.Header().Set("Content-Type", "application/xml")
 	w.WriteHeader(status)
 	_, _ = w.Write([]byte("<Error><Code>" + code + "</Code><Message>the store says so</Message></Error>"))

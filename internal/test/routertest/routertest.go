@@ -143,7 +143,7 @@ func NewAt(t testing.TB, level uint32, cuts ...string) *Cluster {
 	for i := range all {
 		records.Then = append(records.Then, put(catalogue.RangeKey(all[i].Span), catalogue.RangeTable.Encode(&all[i])))
 	}
-	if _, _, err := c.Routers[0].Txn(t.Context(), base.Try{}, records); err != nil {
+	if _, _, err := c.Routers[0].Txn(t.Context(), base.RequestAttempt{}, records); err != nil {
 		t.Fatal(err)
 	}
 	c.lease()
@@ -155,7 +155,7 @@ func (c *Cluster) lease() {
 	for i := range c.Ranges {
 		s := c.stores[c.Ranges[i].Replicas[0].Node-1]
 		for c.Ranges[i].Protocol == base.ProtocolChain && !s.Replica(c.Ranges[i].Range).Place.Active {
-			<-s.News().Urgent // which also says that a replica takes part in its chain
+			<-s.Changes().Urgent // which also says that a replica takes part in its chain
 		}
 		now := s.Clock().Mono()
 		s.Learn(store.Cluster{Lease: &store.Lease{Sent: now, Until: now.Add(time.Hour)}})

@@ -28,7 +28,7 @@ type backupClient struct {
 	life   int
 	began  clock.Mono // when it was asked for
 	ended  clock.Mono // when the answer came
-	moment *backups.Moment
+	moment *backups.Snapshot
 	saved  *engine.Mem
 }
 
@@ -74,7 +74,7 @@ func (c *backupClient) begin(within time.Duration) {
 	w := c.w
 	c.life, c.began = c.via.life, w.mono()
 	ctx := &caller{Context: context.Background()}
-	inside(w, c.via, within, func(answer func(*backups.Moment, error)) { c.service().Begin(ctx, nil, answer) }, func(m *backups.Moment, err error) {
+	inside(w, c.via, within, func(answer func(*backups.Snapshot, error)) { c.service().Begin(ctx, nil, answer) }, func(m *backups.Snapshot, err error) {
 		ctx.gone = true
 		if err != nil {
 			w.tracef("no backup through node %d: %v", c.via.id, err)
@@ -310,7 +310,7 @@ func (w *World) acking(p base.PartitionID, g base.GroupID, pos base.Position) *d
 		found, known, err := timeline.Find(c.saved, p, c.moment.At.Millis(), &timeline.Ref{Position: pos})
 		i := slices.IndexFunc(found.Groups, func(s timeline.GroupState) bool { return s.Group == g })
 		// Only of an ack that was answered is it known that nothing else settled the event.
-		return i >= 0 && found.Groups[i].Standing == timeline.Acked, known && d.answered != 0, err
+		return i >= 0 && found.Groups[i].DeliveryState == timeline.Acked, known && d.answered != 0, err
 	}
 	return d
 }

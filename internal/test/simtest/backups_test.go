@@ -54,14 +54,14 @@ func idleCluster(t *testing.T, nodes int) *World {
 }
 
 // backup looks for a moment through a node. It leaves out what is in some spans.
-func (w *World) backup(t *testing.T, via *node, without ...base.Span) (*backups.Moment, error) {
+func (w *World) backup(t *testing.T, via *node, without ...base.Span) (*backups.Snapshot, error) {
 	t.Helper()
 	c := &backupClient{w: w, via: via}
-	var found *backups.Moment
+	var found *backups.Snapshot
 	var why error
 	over := false
 	via.enter(func() {
-		c.service().Begin(t.Context(), without, func(m *backups.Moment, err error) { found, why, over = m, err, true })
+		c.service().Begin(t.Context(), without, func(m *backups.Snapshot, err error) { found, why, over = m, err, true })
 	})
 	if w.runUntil(w.mono().Add(5*time.Minute), func() bool { return over }); !over || len(w.broken) > 0 {
 		t.Fatalf("the backup does not end: %v", w.broken)
@@ -91,7 +91,7 @@ func (w *World) holds() *[]held {
 func TestAFrozenNodeHoldsUpNoBackup(t *testing.T) {
 	w := idleCluster(t, 5)
 	i := slices.IndexFunc(w.nodes, func(n *node) bool {
-		return !slices.ContainsFunc(n.store.Replicas(), func(v *replica.Visible) bool { return v.Orderer })
+		return !slices.ContainsFunc(n.store.Replicas(), func(v *replica.Visible) bool { return v.IsLeader })
 	})
 	if i < 0 {
 		t.Fatal("each of 5 nodes orders one of 4 ranges")
@@ -136,7 +136,7 @@ func TestABackupThatFindsNoMoment(t *testing.T) {
 	w := idleCluster(t, 3)
 	hung := w.orderer(base.DefaultRange)
 	hung.enter(func() {
-		hung.store.Ask(base.DefaultRange, &replica.Hold{Last: time.Hour, Done: func(base.Span, error) {}}) // as if another backup never let go
+		hung.store.Submit(base.DefaultRange, &replica.Hold{Last: time.Hour, Done: func(base.Span, error) {}}) // as if another backup never let go
 	})
 	via := w.nodes[0]
 	if via == w.orderer(base.SystemRange) {

@@ -63,7 +63,7 @@ func (n *node) descriptor() base.NodeDescriptor {
 func (n *node) place() {
 	n.placing = false
 	if n.w.catalogued {
-		n.placement.Turn()
+		n.placement.Iterate()
 	}
 }
 
@@ -122,7 +122,7 @@ func (n *node) heartbeat() {
 		if len(reply.Remove) > 0 {
 			n.dieRemoving()
 		}
-		if err := reporter.CarryOut(reply); n.failed { // else what failed comes again
+		if err := reporter.Execute(reply); n.failed { // else what failed comes again
 			n.fatal(err) // as Pebble does
 		}
 	})
@@ -185,10 +185,10 @@ func (w *World) recorded(n *node) []base.RangeDescriptor {
 // covered checks after each change of the system range that the ranges in the catalogue cover every
 // key exactly once (R1).
 func (o *watcher) covered(n *node, v *replica.Visible) {
-	if !o.w.catalogued || v.LastStamp <= o.catalogueAt {
+	if !o.w.catalogued || v.LastTimestamp <= o.catalogueAt {
 		return
 	}
-	o.catalogueAt = v.LastStamp
+	o.catalogueAt = v.LastTimestamp
 	ranges := o.w.recorded(n)
 	for i, d := range ranges {
 		first := i == 0 || ranges[i-1].Keyspace != d.Keyspace || ranges[i-1].Topic != d.Topic

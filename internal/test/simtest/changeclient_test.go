@@ -66,14 +66,14 @@ func (w *World) cancelled(e knownEvent, ref timeline.Ref, res *command.Result, e
 		return
 	}
 	if err == nil {
-		answer := res.Changes[0].Answer
+		answer := res.Changes[0].Result
 		w.tracef("the cancel of %s is answered %d", e.id, answer)
 		switch answer {
-		case timeline.AnswerCancelled, timeline.AnswerWithdrawn:
+		case timeline.ResultCancelled, timeline.ResultWithdrawn:
 			w.count.Cancelled++
-		case timeline.AnswerHandedOut:
+		case timeline.ResultDelivered:
 			late = true
-		case timeline.AnswerNotFound:
+		case timeline.ResultNotFound:
 			stands, moved := w.load.events.moved[e.id]
 			if !moved {
 				stands = e.handle
@@ -95,9 +95,9 @@ func (c *changer) move(e knownEvent, ref timeline.Ref) {
 	body := &timeline.Move{Partition: id, Event: ref, DueMS: max(1, w.trueMS()+w.rng.Int64N(4000)-500)}
 	begun, over := w.load.latest, w.load.events.moving(e.id, body.DueMS)
 	w.propose(c.leader, keys.Partition(id), command.Header{Kind: command.KindMove}, body, 2*time.Second, func(res *command.Result, err error) {
-		over(err == nil && res.Changes[0].Answer == timeline.AnswerMoved, fault.KindOf(err) == fault.UnknownOutcome)
+		over(err == nil && res.Changes[0].Result == timeline.ResultMoved, fault.KindOf(err) == fault.UnknownOutcome)
 		if err == nil {
-			w.stamped(begun, res.Stamp)
+			w.stamped(begun, res.Timestamp)
 		}
 		w.moved(e, body.DueMS, res, err)
 		c.over()
@@ -115,8 +115,8 @@ func (w *World) moved(e knownEvent, dueMS int64, res *command.Result, err error)
 		return
 	}
 	answer := res.Changes[0]
-	w.tracef("the move of %s is answered %d, %v", e.id, answer.Answer, answer.Position)
-	if answer.Answer != timeline.AnswerMoved {
+	w.tracef("the move of %s is answered %d, %v", e.id, answer.Result, answer.Position)
+	if answer.Result != timeline.ResultMoved {
 		return
 	}
 	w.count.Rescheduled++

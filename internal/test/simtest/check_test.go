@@ -80,7 +80,7 @@ func (w *World) checkReplicas() {
 				w.violated("node %d cannot read range %d: %v", n.id, d.Range, err)
 			case first == nil:
 				first, sum = n, s
-			case v.LastStamp != first.store.Replica(d.Range).LastStamp || s != sum:
+			case v.LastTimestamp != first.store.Replica(d.Range).LastTimestamp || s != sum:
 				w.violated("invariant 7: range %d differs between node %d at %v and node %d at %v",
 					d.Range, first.id, first.store.Replica(d.Range).Applied, n.id, v.Applied)
 			}
@@ -98,7 +98,7 @@ func (w *World) checkReplicas() {
 func (w *World) collectable(d *base.RangeDescriptor) (limit base.Timestamp) {
 	for _, rep := range d.Replicas {
 		if v := w.node(rep.Node).store.Replica(d.Range); v != nil {
-			limit = max(limit, command.Collectable(v.Horizon, v.Clock))
+			limit = max(limit, command.Collectable(v.GCThreshold, v.Clock))
 		}
 	}
 	return limit

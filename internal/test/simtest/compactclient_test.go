@@ -60,11 +60,11 @@ func (c *compactClient) compact(left base.Span, at base.Timestamp, tries int, th
 		then(tries > 0)
 		return
 	}
-	body := &command.SetHorizon{Span: c.w.owner(left.Start).Span, Horizon: at}
+	body := &command.SetGCThreshold{Span: c.w.owner(left.Start).Span, GCThreshold: at}
 	// No range's clock may be below its horizon.
-	h := command.Header{Kind: command.KindSetHorizon, Time: at}
+	h := command.Header{Kind: command.KindSetGCThreshold, Time: at}
 	c.w.propose(c.leader, left.Start, h, body, time.Second, func(_ *command.Result, err error) {
-		if err == nil || expected(command.KindSetHorizon, err) {
+		if err == nil || expected(command.KindSetGCThreshold, err) {
 			left.Start, tries = body.Span.End, tries+1
 		}
 		c.compact(left, at, tries-1, then)

@@ -179,7 +179,7 @@ func (p *publisher) next() {
 	w.propose(p.leader, keys.Partition(partition(part)), h, &timeline.Publish{Batches: []timeline.Batch{batch}}, 2*time.Second, func(res *command.Result, err error) {
 		p.busy = false
 		if err == nil {
-			w.stamped(begun, res.Stamp)
+			w.stamped(begun, res.Timestamp)
 		}
 		w.starved(err)
 		for i := range events {
@@ -204,7 +204,7 @@ func (p *publisher) answered(part base.Partition, e *timeline.NewEvent, i int, a
 		return
 	}
 	pub := res.Published[i]
-	if pub.Refusal != nil && pub.Refusal.Kind == fault.Locked { // a transaction is about to use the id or the key
+	if pub.Rejection != nil && pub.Rejection.Kind == fault.Locked { // a transaction is about to use the id or the key
 		w.count.Refused++
 		return
 	}

@@ -180,7 +180,7 @@ func (s *waiting) amid(items []timeline.Item) {
 		} else {
 			to := w.other(&d, s.node)
 			w.tracef("nemesis: node %d decides late about guards of range %d, which goes to node %d", s.id, d.Range, to.Node)
-			s.store.TransferOrderer(d.Range, to.Replica)
+			s.store.TransferLeadership(d.Range, to.Replica)
 			s.Pause(context.Background(), w.between(100*time.Millisecond, 3*time.Second))
 		}
 	}

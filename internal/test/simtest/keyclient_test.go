@@ -101,7 +101,7 @@ func (c *keyClient) put(key string) {
 	op := mvcc.Op{Kind: mvcc.OpPut, Span: base.PointSpan(logical(key)), Value: []byte(in.Value)}
 	c.write(in, &mvcc.Txn{Then: []mvcc.Op{op}}, func(res *command.Result) lincheck.Output {
 		c.note(key, in.Value)
-		c.w.load.acked = append(c.w.load.acked, ackedWrite{key: key, value: in.Value, stamp: res.Stamp, at: c.w.mono()})
+		c.w.load.acked = append(c.w.load.acked, ackedWrite{key: key, value: in.Value, stamp: res.Timestamp, at: c.w.mono()})
 		return lincheck.Output{}
 	})
 }
@@ -110,7 +110,7 @@ func (c *keyClient) del(key string) {
 	in := lincheck.Input{Op: lincheck.Delete, Key: key}
 	op := mvcc.Op{Kind: mvcc.OpDelete, Span: base.PointSpan(logical(key))}
 	c.write(in, &mvcc.Txn{Then: []mvcc.Op{op}}, func(res *command.Result) lincheck.Output {
-		c.w.load.acked = append(c.w.load.acked, ackedWrite{key: key, deleted: true, stamp: res.Stamp, at: c.w.mono()})
+		c.w.load.acked = append(c.w.load.acked, ackedWrite{key: key, deleted: true, stamp: res.Timestamp, at: c.w.mono()})
 		return lincheck.Output{Present: res.Txn.Ops[0].Deleted > 0}
 	})
 }
@@ -129,7 +129,7 @@ func (c *keyClient) swap(key string) {
 	c.write(in, &mvcc.Txn{Compares: []mvcc.Compare{cmp}, Then: []mvcc.Op{op}}, func(res *command.Result) lincheck.Output {
 		if res.Txn.Succeeded {
 			c.note(key, in.Value)
-			c.w.load.acked = append(c.w.load.acked, ackedWrite{key: key, value: in.Value, stamp: res.Stamp, at: c.w.mono()})
+			c.w.load.acked = append(c.w.load.acked, ackedWrite{key: key, value: in.Value, stamp: res.Timestamp, at: c.w.mono()})
 		}
 		return lincheck.Output{Swapped: res.Txn.Succeeded}
 	})
@@ -150,14 +150,14 @@ func (c *keyClient) update(key string) {
 		u := &mvcc.Update{Snapshot: reply.At, Reads: []base.Span{span}, Writes: []mvcc.Write{{Key: span.Start, Value: []byte(in.Value)}}}
 		w.after(w.between(0, 20*time.Millisecond), func() { // while the client decides
 			end, begun := w.operation(c.id, in), w.load.latest
-			h := command.Header{Kind: command.KindUpdate, Try: base.Try{Request: w.newRequest(c.id)}}
+			h := command.Header{Kind: command.KindUpdate, RequestAttempt: base.RequestAttempt{Request: w.newRequest(c.id)}}
 			w.propose(c.leader, span.Start, h, u, 2*time.Second, func(res *command.Result, err error) {
 				switch {
 				case err == nil:
-					w.stamped(begun, res.Stamp)
+					w.stamped(begun, res.Timestamp)
 					c.note(key, in.Value)
-					w.load.acked = append(w.load.acked, ackedWrite{key: key, value: in.Value, stamp: res.Stamp, at: w.mono()})
-					end(lincheck.Output{Swapped: true, Revision: uint64(res.Stamp)})
+					w.load.acked = append(w.load.acked, ackedWrite{key: key, value: in.Value, stamp: res.Timestamp, at: w.mono()})
+					end(lincheck.Output{Swapped: true, Revision: uint64(res.Timestamp)})
 				case fault.KindOf(err) == fault.UnknownOutcome:
 					end(lincheck.Output{Unknown: true})
 				default:
@@ -180,9 +180,9 @@ func (c *keyClient) write(in lincheck.Input, txn *mvcc.Txn, answer func(*command
 	done := func(res *command.Result, err error) {
 		switch {
 		case err == nil:
-			c.w.stamped(begun, res.Stamp)
+			c.w.stamped(begun, res.Timestamp)
 			out := answer(res)
-			out.Revision = uint64(res.Stamp)
+			out.Revision = uint64(res.Timestamp)
 			end(out)
 		case fault.KindOf(err) == fault.UnknownOutcome:
 			end(lincheck.Output{Unknown: true})
@@ -192,7 +192,7 @@ func (c *keyClient) write(in lincheck.Input, txn *mvcc.Txn, answer func(*command
 		c.later()
 	}
 	if c.routed {
-		c.w.routeTxn(h.Try, txn, done)
+		c.w.routeTxn(h.RequestAttempt, txn, done)
 		return
 	}
 	c.w.propose(c.leader, logical(in.Key), h, txn, 2*time.Second, done)
@@ -227,17 +227,17 @@ func (w *World) propose(l leaders, key []byte, h command.Header, body any, limit
 		w.ask(w.anyNode(), l.pick(w, r), wire.MethodPropose, r, env, func(b []byte, err error) {
 			var res *command.Result
 			if err == nil {
-				if res, err = command.DecodeResult(b); err == nil && res.Refusal != nil {
-					err = res.Refusal
+				if res, err = command.DecodeResult(b); err == nil && res.Rejection != nil {
+					err = res.Rejection
 				}
 			}
-			if w.forgets && h.Request != (base.RequestID{}) && !h.Again && w.chance(0.1) {
+			if w.forgets && h.Request != (base.RequestID{}) && !h.IsRetry && w.chance(0.1) {
 				err = errLost // the client misses the answer
 			}
 			unknown := fault.KindOf(err) == fault.UnknownOutcome
 			switch {
 			case err == nil || unknown && h.Request == (base.RequestID{}) || expected(h.Kind, err):
-				if h.Again {
+				if h.IsRetry {
 					w.count.Retried++
 				}
 				done(res, err)
@@ -246,7 +246,7 @@ func (w *World) propose(l leaders, key []byte, h command.Header, body any, limit
 				w.violated("a command of kind %d for range %d was answered: %v", h.Kind, r, err)
 				return
 			}
-			h.Again = h.Again || unknown
+			h.IsRetry = h.IsRetry || unknown
 			switch {
 			case w.mono() <= deadline:
 				l.learn(r, err)
@@ -255,7 +255,7 @@ func (w *World) propose(l leaders, key []byte, h command.Header, body any, limit
 					pause = w.between(0, command.RequestWindow) // until the first try is nearly old enough to be collected
 				}
 				w.after(pause, try)
-			case h.Again:
+			case h.IsRetry:
 				done(nil, errLost)
 			default:
 				done(nil, err)
@@ -350,9 +350,9 @@ func (w *World) read(l leaders, req wire.ReadRequest, limit time.Duration, done 
 func (w *World) readFollower(l leaders, r base.RangeID, req wire.ReadRequest, done func(*wire.ReadReply, error)) {
 	nodes := w.nodesOf(r)
 	gw := w.node(nodes[w.rng.IntN(len(nodes))])
-	body := (&wire.Barrier{At: req.At, Newest: req.Newest}).Append(nil)
-	w.ask(gw, l.pick(w, r), wire.MethodBarrier, r, body, func(b []byte, err error) {
-		var m wire.BarrierReply
+	body := (&wire.ReadIndex{At: req.At, Newest: req.Newest}).Append(nil)
+	w.ask(gw, l.pick(w, r), wire.MethodReadIndex, r, body, func(b []byte, err error) {
+		var m wire.ReadIndexReply
 		if err == nil {
 			err = m.Decode(b)
 		}
@@ -362,7 +362,7 @@ func (w *World) readFollower(l leaders, r base.RangeID, req wire.ReadRequest, do
 		}
 		const limit = time.Second
 		inside(w, gw, 2*limit, func(answer func(clock.Mono, error)) {
-			gw.store.Ask(r, &replica.Wait{Mark: m.Mark, Until: gw.clock.Mono().Add(limit), Done: func(err error) { answer(0, err) }})
+			gw.store.Submit(r, &replica.Wait{Mark: m.Mark, Until: gw.clock.Mono().Add(limit), Done: func(err error) { answer(0, err) }})
 		}, func(_ clock.Mono, err error) {
 			if err != nil {
 				done(nil, err)

@@ -92,8 +92,8 @@ func (c *letterClient) find(k eventFor, id base.PartitionID) {
 
 func (c *letterClient) redrive(k eventFor, id base.PartitionID, number uint64) {
 	w := c.w
-	body := &timeline.Letters{Partition: id, Group: k.group, Numbers: []uint64{number}, Redrive: true}
-	w.propose(c.leader, keys.Partition(id), command.Header{Kind: command.KindLetters}, body, 2*time.Second, func(res *command.Result, err error) {
+	body := &timeline.DeadLetterOp{Partition: id, Group: k.group, Numbers: []uint64{number}, Redrive: true}
+	w.propose(c.leader, keys.Partition(id), command.Header{Kind: command.KindDeadLetters}, body, 2*time.Second, func(res *command.Result, err error) {
 		if err != nil || res.Outcomes[0] == timeline.Full {
 			w.after(w.backoff(), func() { c.redrive(k, id, number) })
 			return

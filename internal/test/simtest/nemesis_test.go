@@ -203,7 +203,7 @@ func (w *World) orderer(r base.RangeID) *node {
 		if !n.up {
 			continue
 		}
-		if v := n.store.Replica(r); v != nil && v.Orderer {
+		if v := n.store.Replica(r); v != nil && v.IsLeader {
 			return n
 		}
 	}
@@ -277,7 +277,7 @@ func (m *nemesis) transfer() {
 	for _, rep := range d.Replicas {
 		n := w.node(rep.Node)
 		n.deliver(func() {
-			if v := n.store.Replica(d.Range); v != nil && v.Orderer {
+			if v := n.store.Replica(d.Range); v != nil && v.IsLeader {
 				w.tracef("nemesis: range %d is to be led by replica %d", d.Range, to)
 				_ = n.store.Post(d.Range, replica.Transfer{To: to})
 			}

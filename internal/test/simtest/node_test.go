@@ -413,7 +413,7 @@ func (n *node) turn(i int) {
 		return // resume schedules again
 	}
 	n.w.count.Turns++
-	n.enter(func() { n.workers[i].again = n.store.Workers()[i].Turn() })
+	n.enter(func() { n.workers[i].again = n.store.Workers()[i].Iterate() })
 	if n.up {
 		n.w.watch.turned(n)
 	}
@@ -558,8 +558,8 @@ func (c *nodeClock) wrong() time.Duration {
 	return wrong
 }
 
-// Lately implements clock.Clock.
-func (c *nodeClock) Lately() clock.Mono { return c.Mono() }
+// Coarse implements clock.Clock.
+func (c *nodeClock) Coarse() clock.Mono { return c.Mono() }
 
 func (c *nodeClock) monoAt(t clock.Mono) clock.Mono {
 	if c.stoppedAt != 0 {

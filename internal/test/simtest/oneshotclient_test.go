@@ -35,7 +35,7 @@ func (c *oneShotClient) next() {
 		c.stopped = true
 		return
 	}
-	t := &oneShot{by: base.Try{Request: w.newRequest(c.id)}, call: w.rec.Now(), until: w.mono().Add(requestTime)}
+	t := &oneShot{by: base.RequestAttempt{Request: w.newRequest(c.id)}, call: w.rec.Now(), until: w.mono().Add(requestTime)}
 	if t.by.Request == (base.RequestID{}) {
 		c.later()
 		return
@@ -133,7 +133,7 @@ func (c *oneShotClient) marked(done lincheck.Transaction, res *mvcc.TxnResult, a
 // oneShot is a transaction that nodes evaluate.
 type oneShot struct {
 	*mvcc.Txn
-	by    base.Try
+	by    base.RequestAttempt
 	call  time.Duration
 	until clock.Mono
 	doubt lincheck.Transaction // what may have been done if there is no answer
@@ -152,7 +152,7 @@ func (c *oneShotClient) do(t *oneShot) {
 		return a, err
 	}, func(a answered, err error) {
 		unknown := fault.KindOf(err) == fault.UnknownOutcome
-		t.by.Again = t.by.Again || unknown
+		t.by.IsRetry = t.by.IsRetry || unknown
 		switch {
 		case err == nil:
 			w.load.latest = max(w.load.latest, a.at)
@@ -164,7 +164,7 @@ func (c *oneShotClient) do(t *oneShot) {
 		case w.mono() < t.until:
 			w.after(w.backoff(), func() { c.do(t) })
 			return
-		case t.by.Again:
+		case t.by.IsRetry:
 			t.doubt.Client, t.doubt.Call, t.doubt.Unknown = c.id, t.call, true
 			w.rec.Transacted(t.doubt)
 			w.count.Unknown++

@@ -124,7 +124,7 @@ func (m *nemesis) handOver(d *base.RangeDescriptor, n *node, to base.ReplicaDesc
 			return
 		}
 		v := n.store.Replica(d.Range)
-		if v == nil || !v.Orderer {
+		if v == nil || !v.IsLeader {
 			return
 		}
 		n.deliver(func() { _ = n.store.Post(d.Range, replica.Transfer{To: to.Replica, Prepared: prepared}) })

@@ -73,15 +73,15 @@ func (c *stubborn) put(key string) {
 	w.ask(c.at, c.at.id, wire.MethodPropose, d.Range, env, func(b []byte, err error) {
 		var res *command.Result
 		if err == nil {
-			if res, err = command.DecodeResult(b); err == nil && res.Refusal != nil {
-				err = res.Refusal
+			if res, err = command.DecodeResult(b); err == nil && res.Rejection != nil {
+				err = res.Rejection
 			}
 		}
 		out := lincheck.Output{Refused: nothingDone(err), Unknown: fault.KindOf(err) == fault.UnknownOutcome}
 		if err == nil {
-			w.stamped(begun, res.Stamp)
-			out.Revision = uint64(res.Stamp)
-			w.load.acked = append(w.load.acked, ackedWrite{key: key, value: value, stamp: res.Stamp, at: w.mono()})
+			w.stamped(begun, res.Timestamp)
+			out.Revision = uint64(res.Timestamp)
+			w.load.acked = append(w.load.acked, ackedWrite{key: key, value: value, stamp: res.Timestamp, at: w.mono()})
 		}
 		c.done(end, out)
 	})

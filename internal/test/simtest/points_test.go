@@ -86,7 +86,7 @@ func (w *World) smallWorkload(d death) (passed []string) {
 		for i := range w.ranges {
 			for _, rep := range w.ranges[i].Replicas {
 				if n := w.node(rep.Node); n.up {
-					n.enter(func() { n.store.TransferOrderer(w.ranges[i].Range, 2) })
+					n.enter(func() { n.store.TransferLeadership(w.ranges[i].Range, 2) })
 				}
 			}
 		}

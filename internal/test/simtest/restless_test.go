@@ -178,13 +178,13 @@ func (c *resetter) settled(most int) (old []knownEvent) {
 func (c *resetter) replay() {
 	w, id := c.w, partition(c.part)
 	c.replayed, c.within = c.part, c.generation(c.part)
-	body := &timeline.Letters{Partition: id, Group: restless}
+	body := &timeline.DeadLetterOp{Partition: id, Group: restless}
 	events := c.settled(1 + w.rng.IntN(5))
 	for _, e := range events {
 		body.Replay = append(body.Replay, e.handle)
 		w.load.restless.again[e.id] = true
 	}
-	w.propose(c.leader, keys.Partition(id), command.Header{Kind: command.KindLetters}, body, 2*time.Second, func(res *command.Result, err error) {
+	w.propose(c.leader, keys.Partition(id), command.Header{Kind: command.KindDeadLetters}, body, 2*time.Second, func(res *command.Result, err error) {
 		for i, e := range events {
 			if err != nil || res.Outcomes[i] != timeline.Retrying { // retention may have been quicker
 				delete(w.load.restless.again, e.id)

@@ -69,7 +69,7 @@ func (w *reborn) fill(c *backupClient, d *base.RangeDescriptor) {
 	open := &command.Load{Opens: true}
 	for i := range c.moment.Ranges {
 		if r := &c.moment.Ranges[i]; r.Span.Overlaps(d.Span) {
-			open.Horizon = max(open.Horizon, r.Horizon)
+			open.GCThreshold = max(open.GCThreshold, r.GCThreshold)
 		}
 	}
 	w.do(d, open)
@@ -94,7 +94,7 @@ func (w *reborn) do(d *base.RangeDescriptor, l *command.Load) {
 		if err == nil {
 			res, err = command.DecodeResult(b)
 		}
-		if over = true; err != nil || res.Refusal != nil {
+		if over = true; err != nil || res.Rejection != nil {
 			w.violated("range %d does not load its records: %v, %+v", d.Range, err, res)
 		}
 	})

@@ -72,7 +72,7 @@ func (w *World) writeCatalogue() {
 		d := &w.ranges[i]
 		txn.Then = append(txn.Then, mvcc.Op{Kind: mvcc.OpPut, Span: base.PointSpan(catalogue.RangeKey(d.Span)), Value: catalogue.RangeTable.Encode(d)})
 	}
-	w.routeTxn(base.Try{}, txn, func(_ *command.Result, err error) {
+	w.routeTxn(base.RequestAttempt{}, txn, func(_ *command.Result, err error) {
 		if err != nil {
 			w.after(w.backoff(), w.writeCatalogue)
 		}
@@ -80,13 +80,13 @@ func (w *World) writeCatalogue() {
 }
 
 // routeTxn has a router commit a transaction. The error is UnknownOutcome, or it means that nothing was done.
-func (w *World) routeTxn(by base.Try, txn *mvcc.Txn, done func(*command.Result, error)) {
+func (w *World) routeTxn(by base.RequestAttempt, txn *mvcc.Txn, done func(*command.Result, error)) {
 	route(w, func(gw *node, answer func(*command.Result, error)) {
 		begun := gw.router.BeginTxn(context.Background(), routerTime, by, txn, func(res *mvcc.TxnResult, at base.Timestamp, err error) {
-			answer(&command.Result{Txn: res, Stamp: at}, err)
+			answer(&command.Result{Txn: res, Timestamp: at}, err)
 		})
 		if !begun { // the node has heard no time yet, with which it could name the request
-			gw.store.Stamps().FetchStamps(1, func(base.Timestamp, error) { answer(nil, errDown) })
+			gw.store.Timestamps().FetchTimestamps(1, func(base.Timestamp, error) { answer(nil, errDown) })
 		}
 	}, done)
 }

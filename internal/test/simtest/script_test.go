@@ -451,7 +451,7 @@ func (s *script) lead(a args) (string, error) {
 	for _, name := range strings.Split(a.at(0), ",") {
 		serves := func() bool {
 			v := n.store.Replica(rangeNamed(name))
-			return v != nil && v.Orderer && v.Serving
+			return v != nil && v.IsLeader && v.Serving
 		}
 		for range 50 {
 			if serves() {
@@ -491,7 +491,7 @@ func (s *script) expect(a args) (string, error) {
 				if !n.up {
 					continue
 				}
-				if v := n.store.Replica(rangeNamed(a.at(1))); v != nil && v.Orderer && v.Serving {
+				if v := n.store.Replica(rangeNamed(a.at(1))); v != nil && v.IsLeader && v.Serving {
 					return true
 				}
 			}

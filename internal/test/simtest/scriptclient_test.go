@@ -235,8 +235,8 @@ func (r *scriptRequest) propose(h command.Header, body any, at *attempt, done fu
 	r.send(wire.MethodPropose, env, func(b []byte, err error) {
 		var res *command.Result
 		if err == nil {
-			if res, err = command.DecodeResult(b); err == nil && res.Refusal != nil {
-				err = res.Refusal
+			if res, err = command.DecodeResult(b); err == nil && res.Rejection != nil {
+				err = res.Rejection
 			}
 		}
 		done(res, err)
@@ -263,7 +263,7 @@ func (r *scriptRequest) write(in lincheck.Input, op mvcc.Op, at *attempt, done f
 	if q.tries++; q.tries == 1 {
 		q.begun, q.end = r.w.load.latest, r.w.operation(scriptClient, in)
 	}
-	h.Try = base.Try{Request: q.id, Again: q.tries > 1}
+	h.RequestAttempt = base.RequestAttempt{Request: q.id, IsRetry: q.tries > 1}
 	begun, try := q.begun, q.tries
 	end := func(out lincheck.Output) {
 		if try == q.tries && q.end != nil {
@@ -274,9 +274,9 @@ func (r *scriptRequest) write(in lincheck.Input, op mvcc.Op, at *attempt, done f
 	r.propose(h, &mvcc.Txn{Then: []mvcc.Op{op}}, at, func(res *command.Result, err error) {
 		switch {
 		case err == nil:
-			r.w.stamped(begun, res.Stamp)
+			r.w.stamped(begun, res.Timestamp)
 			out := done(res)
-			out.Revision = uint64(res.Stamp)
+			out.Revision = uint64(res.Timestamp)
 			end(out)
 		case fault.KindOf(err) == fault.UnknownOutcome:
 			end(lincheck.Output{Unknown: true})
@@ -289,7 +289,7 @@ func (r *scriptRequest) write(in lincheck.Input, op mvcc.Op, at *attempt, done f
 func (r *scriptRequest) put(key, value string, at *attempt) {
 	op := mvcc.Op{Kind: mvcc.OpPut, Span: base.PointSpan(logical(key)), Value: []byte(value)}
 	r.write(lincheck.Input{Op: lincheck.Put, Key: key, Value: value}, op, at, func(res *command.Result) lincheck.Output {
-		r.w.load.acked = append(r.w.load.acked, ackedWrite{key: key, value: value, stamp: res.Stamp, at: r.w.mono()})
+		r.w.load.acked = append(r.w.load.acked, ackedWrite{key: key, value: value, stamp: res.Timestamp, at: r.w.mono()})
 		return lincheck.Output{}
 	})
 }
@@ -297,7 +297,7 @@ func (r *scriptRequest) put(key, value string, at *attempt) {
 func (r *scriptRequest) del(key string, at *attempt) {
 	op := mvcc.Op{Kind: mvcc.OpDelete, Span: base.PointSpan(logical(key))}
 	r.write(lincheck.Input{Op: lincheck.Delete, Key: key}, op, at, func(res *command.Result) lincheck.Output {
-		r.w.load.acked = append(r.w.load.acked, ackedWrite{key: key, deleted: true, stamp: res.Stamp, at: r.w.mono()})
+		r.w.load.acked = append(r.w.load.acked, ackedWrite{key: key, deleted: true, stamp: res.Timestamp, at: r.w.mono()})
 		return lincheck.Output{Present: res.Txn.Ops[0].Deleted > 0}
 	})
 }
@@ -343,9 +343,9 @@ func (r *scriptRequest) get(key string, newest bool, at *attempt) {
 
 // read asks for a barrier and reads at the gateway's replica.
 func (r *scriptRequest) read(req wire.ReadRequest, done func(*wire.ReadReply, error)) {
-	body := (&wire.Barrier{At: req.At, Newest: req.Newest}).Append(nil)
-	r.send(wire.MethodBarrier, body, func(b []byte, err error) {
-		var m wire.BarrierReply
+	body := (&wire.ReadIndex{At: req.At, Newest: req.Newest}).Append(nil)
+	r.send(wire.MethodReadIndex, body, func(b []byte, err error) {
+		var m wire.ReadIndexReply
 		if err == nil {
 			err = m.Decode(b)
 		}
@@ -355,7 +355,7 @@ func (r *scriptRequest) read(req wire.ReadRequest, done func(*wire.ReadReply, er
 		}
 		const limit = time.Second
 		inside(r.w, r.via, 2*limit, func(answer func(*wire.ReadReply, error)) {
-			r.via.store.Ask(r.range_, &replica.Wait{Mark: m.Mark, Until: r.via.clock.Mono().Add(limit), Done: func(err error) {
+			r.via.store.Submit(r.range_, &replica.Wait{Mark: m.Mark, Until: r.via.clock.Mono().Add(limit), Done: func(err error) {
 				if err != nil {
 					answer(nil, err)
 					return
@@ -433,9 +433,9 @@ func (r *scriptRequest) publish(a args, at *attempt) {
 }
 
 // changeAnswers are the answers to cancels and moves.
-var changeAnswers = map[timeline.Answer]string{
-	timeline.AnswerCancelled: "cancelled", timeline.AnswerWithdrawn: "withdrawn", timeline.AnswerHandedOut: "handed out",
-	timeline.AnswerAlready: "already cancelled", timeline.AnswerNotFound: "not found", timeline.AnswerMoved: "moved", timeline.AnswerDue: "already due",
+var changeAnswers = map[timeline.ChangeResult]string{
+	timeline.ResultCancelled: "cancelled", timeline.ResultWithdrawn: "withdrawn", timeline.ResultDelivered: "handed out",
+	timeline.ResultAlreadyCancelled: "already cancelled", timeline.ResultNotFound: "not found", timeline.ResultMoved: "moved", timeline.ResultDue: "already due",
 }
 
 // The command is: cancel e1 [part=0], or move e1 due=500ms [part=0].
@@ -444,7 +444,7 @@ func (r *scriptRequest) change(kind string, a args, at *attempt) {
 	r.range_ = rangeOf(e.partition)
 	say := func(res *command.Result, err error) {
 		if err == nil {
-			at.say(changeAnswers[res.Changes[0].Answer])
+			at.say(changeAnswers[res.Changes[0].Result])
 		}
 	}
 	if kind == "cancel" {

@@ -124,13 +124,13 @@ func (r *scriptRequest) letter(a args, at *attempt) error {
 	}
 	e := r.w.load.events.known[i]
 	r.range_ = rangeOf(e.partition)
-	l := &timeline.Letters{Partition: partition(e.partition), Group: base.GroupID(a.number("group")), Redrive: a.at(0) == "redrive"}
+	l := &timeline.DeadLetterOp{Partition: partition(e.partition), Group: base.GroupID(a.number("group")), Redrive: a.at(0) == "redrive"}
 	if a.at(0) == "replay" {
 		l.Replay = []base.Position{e.handle}
 	} else {
 		l.Numbers = []uint64{uint64(a.number("number"))}
 	}
-	r.propose(command.Header{Kind: command.KindLetters, SpanEpoch: 1}, l, at, func(res *command.Result, err error) {
+	r.propose(command.Header{Kind: command.KindDeadLetters, SpanEpoch: 1}, l, at, func(res *command.Result, err error) {
 		if err == nil {
 			at.say(outcomes[res.Outcomes[0]])
 		}

@@ -58,8 +58,8 @@ func (c *snapshotClient) next() {
 func (c *snapshotClient) elsewhere(then func(base.Timestamp)) {
 	w := c.w
 	r, begun := w.owner(keys.Partition(partition(base.Partition(w.rng.IntN(partitions))))).Range, w.load.latest
-	w.ask(w.anyNode(), c.leader.pick(w, r), wire.MethodBarrier, r, (&wire.Barrier{}).Append(nil), func(b []byte, err error) {
-		var m wire.BarrierReply
+	w.ask(w.anyNode(), c.leader.pick(w, r), wire.MethodReadIndex, r, (&wire.ReadIndex{}).Append(nil), func(b []byte, err error) {
+		var m wire.ReadIndexReply
 		if err == nil {
 			err = m.Decode(b)
 		}

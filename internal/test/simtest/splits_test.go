@@ -207,7 +207,7 @@ func expected(k command.Kind, err error) bool {
 	switch k {
 	case command.KindSplit:
 		return fault.KindOf(err) == fault.Invalid
-	case command.KindSetHorizon:
+	case command.KindSetGCThreshold:
 		return fault.KindOf(err) == fault.Compacted
 	case command.KindUpdate:
 		return fault.KindOf(err) == fault.Conflict || fault.KindOf(err) == fault.Compacted

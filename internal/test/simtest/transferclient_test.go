@@ -90,7 +90,7 @@ func (c *transferClient) next() {
 		}
 	}
 	gw, call := w.anyNode(), w.rec.Now()
-	inside(w, gw, routerTime, func(answer func(base.Timestamp, error)) { gw.store.Stamps().FetchStamps(1, answer) },
+	inside(w, gw, routerTime, func(answer func(base.Timestamp, error)) { gw.store.Timestamps().FetchTimestamps(1, answer) },
 		func(at base.Timestamp, err error) {
 			if err != nil {
 				c.later()

@@ -30,7 +30,7 @@ type wanted struct {
 	moved func(done, unknown bool) // set if it moves an event
 	done  func(at base.Timestamp, err error)
 
-	by    base.Try
+	by    base.RequestAttempt
 	call  time.Duration
 	begun base.Timestamp
 	until clock.Mono
@@ -48,7 +48,7 @@ func (t *wanted) lasting() (writes []mvcc.Write) {
 
 // commit asks nodes for a transaction until one knows its outcome, or its time is over. If nobody knows it, the error is UnknownOutcome.
 func (w *World) commit(t *wanted) {
-	t.by = base.Try{Request: w.newRequest(t.client)}
+	t.by = base.RequestAttempt{Request: w.newRequest(t.client)}
 	t.call, t.begun, t.until = w.rec.Now(), w.load.latest, w.mono().Add(requestTime)
 	if t.by.Request == (base.RequestID{}) { // nobody knows the time yet
 		w.after(time.Millisecond, func() { t.done(0, errDown) })
@@ -63,7 +63,7 @@ func (w *World) try(t *wanted) {
 		gw.txns.Begin(routerTime, t.by, &t.Update, t.items, answer)
 	}, func(at base.Timestamp, err error) {
 		unknown := fault.KindOf(err) == fault.UnknownOutcome
-		t.by.Again = t.by.Again || unknown
+		t.by.IsRetry = t.by.IsRetry || unknown
 		if err != nil {
 			w.tracef("client %d: %v is answered by node %d: %v", t.client, t.by.Request, gw.id, err)
 		}
@@ -79,7 +79,7 @@ func (w *World) try(t *wanted) {
 				w.after(w.backoff(), func() { w.try(t) })
 				return
 			}
-			if t.by.Again {
+			if t.by.IsRetry {
 				err = errLost
 			}
 		}
@@ -253,11 +253,11 @@ func (c *listClient) alone() {
 		in, op = lincheck.Change{Key: key, Delete: true}, mvcc.Op{Kind: mvcc.OpDelete, Span: op.Span}
 	}
 	call, begun := w.rec.Now(), w.load.latest
-	w.routeTxn(base.Try{Request: w.newRequest(c.id)}, &mvcc.Txn{Then: []mvcc.Op{op}}, func(res *command.Result, err error) {
+	w.routeTxn(base.RequestAttempt{Request: w.newRequest(c.id)}, &mvcc.Txn{Then: []mvcc.Op{op}}, func(res *command.Result, err error) {
 		t := lincheck.Transaction{Client: c.id, Changes: []lincheck.Change{in}, Call: call, Unknown: fault.KindOf(err) == fault.UnknownOutcome}
 		if err == nil {
-			w.stamped(begun, res.Stamp)
-			t.Revision = uint64(res.Stamp)
+			w.stamped(begun, res.Timestamp)
+			t.Revision = uint64(res.Timestamp)
 		}
 		if (err == nil || t.Unknown) && (t.Unknown || !in.Delete || res.Txn.Ops[0].Deleted > 0) {
 			w.rec.Transacted(t)

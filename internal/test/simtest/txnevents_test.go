@@ -97,7 +97,7 @@ func (m *member) consume(id string, d *wire.Delivery) {
 		case f.Kind == fault.UnknownOutcome, nothingDone(err):
 			again()
 			return
-		case f.Kind != fault.ItemRefused || timeline.Outcome(f.Item.Answer) != timeline.Already:
+		case f.Kind != fault.ItemRefused || timeline.Outcome(f.Item.Result) != timeline.Already:
 			w.violated("an ack of %s for group %d in a transaction was answered: %v", id, m.group, err)
 			return
 		}
@@ -105,7 +105,7 @@ func (m *member) consume(id string, d *wire.Delivery) {
 		w.rec.Acked(lincheck.Ack{EventID: eventID(id), Group: groupName(m.group), At: w.rec.Now()})
 	}
 	gw := w.anyNode() // tells what time it is, because nobody else may do so any more
-	inside(w, gw, routerTime, func(answer func(base.Timestamp, error)) { gw.store.Stamps().FetchStamps(1, answer) }, func(at base.Timestamp, err error) {
+	inside(w, gw, routerTime, func(answer func(base.Timestamp, error)) { gw.store.Timestamps().FetchTimestamps(1, answer) }, func(at base.Timestamp, err error) {
 		if err != nil {
 			again()
 			return

@@ -80,7 +80,7 @@ func within[T any](w *World, n *node, f func(*waiting) (T, error), done func(T, 
 func (s *waiting) Range(_ context.Context, reads []mvcc.Op, at base.Timestamp) (results []mvcc.RangeResult, _ base.Timestamp, err error) {
 	if at == 0 {
 		s.await(func(resume func()) {
-			s.store.Stamps().FetchStamps(1, func(t base.Timestamp, e error) {
+			s.store.Timestamps().FetchTimestamps(1, func(t base.Timestamp, e error) {
 				at, err = t, e
 				resume()
 			})
@@ -124,8 +124,8 @@ func (s *waiting) Keyspaces(ctx context.Context) ([]catalogue.Keyspace, error) {
 	return mvcc.DecodeValues(found[0].KVs, catalogue.KeyspaceTable.Decode)
 }
 
-// Update implements txn.Ranges.
-func (s *waiting) Update(_ context.Context, by base.Try, u *mvcc.Update, items []timeline.Item) (at base.Timestamp, err error) {
+// Commit implements txn.Ranges.
+func (s *waiting) Commit(_ context.Context, by base.RequestAttempt, u *mvcc.Update, items []timeline.Item) (at base.Timestamp, err error) {
 	if by.Request == (base.RequestID{}) && !s.router.NameRequest(&by.Request) {
 		return 0, errDown // the node has heard no time yet
 	}
@@ -140,7 +140,7 @@ func (s *waiting) Update(_ context.Context, by base.Try, u *mvcc.Update, items [
 }
 
 // Reserve implements txn.Ranges.
-func (s *waiting) Reserve(_ context.Context, turn *txn.Turn) (err error) {
+func (s *waiting) Reserve(_ context.Context, turn *txn.Reservation) (err error) {
 	s.await(func(resume func()) {
 		s.txns.BeginReserve(routerTime, turn, func(e error) {
 			err = e

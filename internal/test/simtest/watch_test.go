@@ -88,7 +88,7 @@ func (o *watcher) replica(n *node, v *replica.Visible) {
 		p = &progress{applied: n.logs.Log(r).First() - 1}
 		n.seen[r] = p
 	}
-	if was := p.visible; was != nil && v.Orderer && v.Descriptor.Protocol == base.ProtocolChain && v.Place.Epoch > was.Place.Epoch && v.Last > v.Applied.Index+1 {
+	if was := p.visible; was != nil && v.IsLeader && v.Descriptor.Protocol == base.ProtocolChain && v.Place.Epoch > was.Place.Epoch && v.Last > v.Applied.Index+1 {
 		o.w.count.Amid++ // there is more than the entry about the record
 	}
 	if was := p.visible; v.Locks > 0 || was != nil && was.Locks > 0 {
@@ -98,7 +98,7 @@ func (o *watcher) replica(n *node, v *replica.Visible) {
 		o.w.count.Collected++
 	}
 	p.visible = v
-	if v.Orderer {
+	if v.IsLeader {
 		o.leader(n, r, v.Term)
 	}
 	if v.Applied.Index < p.applied || v.Term < p.term {
@@ -106,11 +106,11 @@ func (o *watcher) replica(n *node, v *replica.Visible) {
 			r, n.id, p.applied, p.term, v.Applied.Index, v.Term)
 	}
 	p.term = v.Term
-	if v.LastStamp < p.stamp || v.Clock < p.clock {
+	if v.LastTimestamp < p.stamp || v.Clock < p.clock {
 		o.w.violated("K3: range %d on node %d fell from stamp %v, clock %v to %v, %v",
-			r, n.id, p.stamp, p.clock, v.LastStamp, v.Clock)
+			r, n.id, p.stamp, p.clock, v.LastTimestamp, v.Clock)
 	}
-	p.stamp, p.clock = v.LastStamp, v.Clock
+	p.stamp, p.clock = v.LastTimestamp, v.Clock
 	if first := n.logs.Log(r).First(); first > p.first {
 		if p.first != 0 {
 			o.w.count.Truncations++

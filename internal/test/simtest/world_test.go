@@ -174,7 +174,7 @@ func newWorld(cfg Config) *World {
 	w.flushEvery = w.between(100*time.Millisecond, 8*time.Second)
 	w.limits = store.Limits{
 		Mailbox: 64 << w.rng.IntN(6), MaxQueued: 2 << w.rng.IntN(10),
-		HeadBytes: [...]int{0, 64 << 10, 1 << 20}[w.flushEvery.Milliseconds()%3],
+		VersionCacheBytes: [...]int{0, 64 << 10, 1 << 20}[w.flushEvery.Milliseconds()%3],
 	}
 	w.raft = raft.Options{
 		CacheBytes: 256 << w.rng.IntN(10), MaxMessageBytes: 512 << w.rng.IntN(8),
@@ -195,7 +195,7 @@ func newWorld(cfg Config) *World {
 	w.updates = cfg.Plant.updating() || cfg.Plant == nil && cfg.Seed%3 == 1 && !cfg.Small
 	if cfg.Small {
 		w.keepEntries, w.flushEvery = 4, 100*time.Millisecond
-		w.limits = store.Limits{Mailbox: 1024, MaxQueued: 256, HeadBytes: 64 << 10}
+		w.limits = store.Limits{Mailbox: 1024, MaxQueued: 256, VersionCacheBytes: 64 << 10}
 		w.raft = raft.Options{CacheBytes: 4096, MaxMessageBytes: 8192, MaxInflightMessages: 16}
 		w.unsaved = 65536
 	}

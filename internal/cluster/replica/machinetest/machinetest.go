@@ -150,7 +150,7 @@ func (g *group) run(ms int, faults bool) {
 func (g *group) work(p *peer, faults bool) {
 	m := p.machine
 	st := m.Status()
-	if st.Orderer && g.rng.IntN(5) == 0 {
+	if st.IsLeader && g.rng.IntN(5) == 0 {
 		data := fmt.Sprint(p.id, " at ", g.now)
 		if mark, err := m.Propose(base.EntryCommand, []byte(data)); err == nil {
 			if g.proposed[mark] != "" {
@@ -161,7 +161,7 @@ func (g *group) work(p *peer, faults bool) {
 	}
 	if g.rng.IntN(20) == 0 && len(p.asks) < 10 {
 		a := ask{since: g.now, must: g.answered}
-		if st.Orderer && st.Applied >= st.TermStart && g.rng.IntN(2) == 0 {
+		if st.IsLeader && st.Applied >= st.TermStart && g.rng.IntN(2) == 0 {
 			a.last = m.Status().LastIndex
 		}
 		p.asks = append(p.asks, a)
@@ -193,10 +193,10 @@ func (g *group) work(p *peer, faults bool) {
 func (g *group) answer(p *peer, a ask) bool {
 	m := p.machine
 	if a.last != 0 {
-		if m.Status().Orderer && !m.Confirm(g.now, a.since, g.rng.IntN(2) == 0) {
+		if m.Status().IsLeader && !m.Confirm(g.now, a.since, g.rng.IntN(2) == 0) {
 			return false
 		}
-		if m.Status().Orderer && a.last < a.must {
+		if m.Status().IsLeader && a.last < a.must {
 			g.Fatalf("replica %d is confirmed with a log up to %d, and %d was answered before", p.id, a.last, a.must)
 		}
 		return true

@@ -99,8 +99,8 @@ func (p *Peers) start(id base.NodeID, change func(*transport.Options)) *peer {
 		Rand:     func() float64 { return 0 },
 		Listener: n.listener(),
 		Observe: observe.Join(observe.Listener{
-			PeerRefused: func(c observe.PeerConnection) { n.refuses <- c.Err },
-			PeerBroken:  func(c observe.PeerConnection) { n.broke <- c.Err },
+			PeerRejected: func(c observe.PeerConnection) { n.refuses <- c.Err },
+			PeerBroken:   func(c observe.PeerConnection) { n.broke <- c.Err },
 		}),
 	}
 	if change != nil {
