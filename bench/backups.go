@@ -11,37 +11,41 @@ import (
 	"github.com/almanacdb/almanac/internal/harness/workload"
 )
 
-// pauseMeasure has 64 writers put keys beside so many idle ranges, while one backup after another finds its moment. Nobody reads what these
-// backups have.
+// pauseMeasure has 64 writers put keys beside so many idle ranges, while one backup after another
+// finds its moment. Nobody reads what these backups have.
 func pauseMeasure(ranges int) measure {
-	return measure{system: almanac, name: fmt.Sprintf("moments of backups, %d ranges", ranges), run: func(ctx context.Context, b *bench, c *cluster) (figures, error) {
-		if err := c.idleRanges(ctx, ranges, "raft"); err != nil {
-			return nil, err
-		}
-		keys, err := c.keys(ctx, ownAPI, everywhere, policy{})
-		if err != nil {
-			return nil, err
-		}
-		defer closeAll(keys.Stores)
-		keys.Op = workload.Put
-		saver, err := c.savings(ctx)
-		if err != nil {
-			return nil, err
-		}
-		t, _, err := b.under(ctx, c, workload.Load{Clients: 64, Batch: 1, Seed: 1, Request: keys.Request})
-		pauses, failed := saver.stop()
-		switch {
-		case err != nil:
-			return nil, err
-		case failed != nil:
-			return nil, failed
-		case len(pauses) == 0:
-			return nil, fmt.Errorf("no backup found its moment in %v", b.duration)
-		}
-		return figures{
-			"p50": pauses.percentile(50), "p99": pauses.percentile(99), "errors": float64(t.Errors + t.Refused), "slowest": t.Quantile(100).Seconds(),
-		}, nil
-	}}
+	return measure{system: almanac, name: fmt.Sprintf("moments of backups, %d ranges", ranges),
+		run: func(ctx context.Context, b *bench, c *cluster) (figures, error) {
+			if err := c.idleRanges(ctx, ranges, "raft"); err != nil {
+				return nil, err
+			}
+			keys, err := c.keys(ctx, ownAPI, everywhere, policy{})
+			if err != nil {
+				return nil, err
+			}
+			defer closeAll(keys.Stores)
+			keys.Op = workload.Put
+			saver, err := c.savings(ctx)
+			if err != nil {
+				return nil, err
+			}
+			t, _, err := b.under(ctx, c, workload.Load{Clients: 64, Batch: 1, Seed: 1, Request: keys.Request})
+			pauses, failed := saver.stop()
+			switch {
+			case err != nil:
+				return nil, err
+			case failed != nil:
+				return nil, failed
+			case len(pauses) == 0:
+				return nil, fmt.Errorf("no backup found its moment in %v", b.duration)
+			}
+			return figures{
+				"p50":     pauses.percentile(50),
+				"p99":     pauses.percentile(99),
+				"errors":  float64(t.Errors + t.Refused),
+				"slowest": t.Quantile(100).Seconds(),
+			}, nil
+		}}
 }
 
 // savings finds the moment of one backup after another.

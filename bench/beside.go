@@ -20,39 +20,44 @@ import (
 
 // putsBesideBackups measures what backups cost 64 clients that put keys.
 func putsBesideBackups() measure {
-	return measure{system: almanac, name: "puts beside backups", run: func(ctx context.Context, b *bench, c *cluster) (figures, error) {
-		keys, err := c.keys(ctx, ownAPI, everywhere, policy{})
-		if err != nil {
-			return nil, err
-		}
-		defer closeAll(keys.Stores)
-		keys.Op = workload.Put
-		return b.besideBackups(ctx, c, keys.Request)
-	}}
+	return measure{system: almanac, name: "puts beside backups",
+		run: func(ctx context.Context, b *bench, c *cluster) (figures, error) {
+			keys, err := c.keys(ctx, ownAPI, everywhere, policy{})
+			if err != nil {
+				return nil, err
+			}
+			defer closeAll(keys.Stores)
+			keys.Op = workload.Put
+			return b.besideBackups(ctx, c, keys.Request)
+		}}
 }
 
 // publishesBesideBackups measures what they cost 64 clients that publish one event at a time.
 func publishesBesideBackups() measure {
-	return measure{system: almanac, name: "publishes beside backups", run: func(ctx context.Context, b *bench, c *cluster) (figures, error) {
-		events, done, err := c.topic(ctx, "beside-backups", client.TopicOptions{})
-		if err != nil {
-			return nil, err
-		}
-		defer done()
-		return b.besideBackups(ctx, c, events.Publish(workload.AtOnce))
-	}}
+	return measure{system: almanac, name: "publishes beside backups",
+		run: func(ctx context.Context, b *bench, c *cluster) (figures, error) {
+			events, done, err := c.topic(ctx, "beside-backups", client.TopicOptions{})
+			if err != nil {
+				return nil, err
+			}
+			defer done()
+			return b.besideBackups(ctx, c, events.Publish(workload.AtOnce))
+		}}
 }
 
 const (
-	// backupWindow is how long a load runs with backups, and then without. Each kind of window gets four times -duration in all, because the
-	// rate of a shared machine varies more from second to second than backups change it.
+	// backupWindow is how long a load runs with backups, and then without. Each kind of window gets
+	// four times -duration in all, because the rate of a shared machine varies more from second to
+	// second than backups change it.
 	backupWindow = 4 * time.Second
-	// savedKeys are so many keys of 1 KiB that every node has something to read throughout a window.
+	// savedKeys are so many keys of 1 KiB that every node has something to read throughout a
+	// window.
 	savedKeys = 150_000
 )
 
-// besideBackups runs one load, with "almanac backup create" beside it in every other window. So both rates come from the same data and the
-// same machine. The command runs here too, and writes to the disk of the nodes.
+// besideBackups runs one load, with "almanac backup create" beside it in every other window. So
+// both rates come from the same data and the same machine. The command runs here too, and writes to
+// the disk of the nodes.
 func (b *bench) besideBackups(ctx context.Context, c *cluster, request func(int) workload.Request) (figures, error) {
 	if err := c.fillEachNode(ctx); err != nil {
 		return nil, err
@@ -83,7 +88,8 @@ func (b *bench) besideBackups(ctx context.Context, c *cluster, request func(int)
 	var err error
 	to, pairs := filepath.Join(c.dir, "backups"), float64(max(1, 4*b.duration/backupWindow))
 	for n := 0.0; n < pairs && err == nil; n++ {
-		alone += rate(func() { pause(ctx, backupWindow/2) }) / 2 // on both sides, in case the load becomes slower as its data grows
+		// on both sides, in case the load becomes slower as its data grows
+		alone += rate(func() { pause(ctx, backupWindow/2) }) / 2
 		during += rate(func() { err = b.backUp(ctx, c, to) })
 		alone += rate(func() { pause(ctx, backupWindow/2) }) / 2
 		saved += bytesIn(to) / backupWindow.Seconds()
@@ -94,14 +100,16 @@ func (b *bench) besideBackups(ctx context.Context, c *cluster, request func(int)
 	case err != nil:
 		return nil, err
 	case t.Errors+t.Refused > 0 || saved == 0:
-		return nil, fmt.Errorf("%.0f bytes were saved, %d operations refused and %d failed, the first one: %v", saved, t.Refused, t.Errors, t.FirstError)
+		return nil, fmt.Errorf("%.0f bytes were saved, %d operations refused and %d failed, the first one: %v",
+			saved, t.Refused, t.Errors, t.FirstError)
 	}
 	return figures{"alone": alone / pairs, "during": during / pairs, "saved": saved / pairs}, nil
 }
 
 // fillEachNode writes the savedKeys, unless they are there, in as many ranges as there are nodes.
 func (c *cluster) fillEachNode(ctx context.Context) error {
-	keys, err := c.keys(ctx, ownAPI, everywhere, policy{protocol: "raft", replicas: nodes, ranges: nodes, keys: savedKeys})
+	keys, err := c.keys(ctx, ownAPI, everywhere,
+		policy{protocol: "raft", replicas: nodes, ranges: nodes, keys: savedKeys})
 	if err != nil {
 		return err
 	}
@@ -110,14 +118,17 @@ func (c *cluster) fillEachNode(ctx context.Context) error {
 	return keys.Fill(ctx, 64, 1, io.Discard)
 }
 
-// backUp makes backups for the time of a window, and interrupts the last one. Each has a directory of its own, so it sends everything.
+// backUp makes backups for the time of a window, and interrupts the last one. Each has a directory
+// of its own, so it sends everything.
 func (b *bench) backUp(ctx context.Context, c *cluster, below string) error {
 	ctx, cancel := context.WithTimeout(ctx, backupWindow)
 	defer cancel()
 	for n := 0; ctx.Err() == nil; n++ {
 		to := filepath.Join(below, fmt.Sprint(n))
-		command := exec.CommandContext(ctx, b.programs.almanac, "backup", "create", to, "--endpoints", strings.Join(c.endpoints, ","))
-		command.Cancel = func() error { return command.Process.Signal(os.Interrupt) } // so that nodes drop their snapshots
+		command := exec.CommandContext(ctx, b.programs.almanac, "backup", "create", to, "--endpoints",
+			strings.Join(c.endpoints, ","))
+		// so that nodes drop their snapshots
+		command.Cancel = func() error { return command.Process.Signal(os.Interrupt) }
 		if said, err := command.CombinedOutput(); err != nil && ctx.Err() == nil {
 			return fmt.Errorf("backup create: %w: %s", err, said)
 		}

@@ -58,9 +58,12 @@ func buildAgainst(ctx context.Context, root, commit, dir string) (programs, erro
 // tools/peers/build, in a directory.
 func build(ctx context.Context, root, dir string) (programs, error) {
 	p := programs{
-		almanac: filepath.Join(dir, "almanac"), etcd: filepath.Join(dir, "etcd"), nats: filepath.Join(dir, "nats-server"),
+		almanac: filepath.Join(dir, "almanac"),
+		etcd:    filepath.Join(dir, "etcd"),
+		nats:    filepath.Join(dir, "nats-server"),
 	}
-	if _, err := output(ctx, root, "env", "CGO_ENABLED=0", "go", "build", "-trimpath", "-o", p.almanac, "./cmd/almanac"); err != nil {
+	if _, err := output(ctx, root, "env", "CGO_ENABLED=0", "go", "build", "-trimpath", "-o", p.almanac,
+		"./cmd/almanac"); err != nil {
 		return p, err
 	}
 	if peers := os.Getenv("ALMANAC_PEERS"); peers != "" { // they were built before
@@ -123,7 +126,8 @@ func (p programs) start(ctx context.Context, s system, dir string) (*cluster, er
 	ctx, cancel := context.WithTimeout(ctx, time.Minute)
 	defer cancel()
 	if err := ready(ctx); err != nil {
-		err = fmt.Errorf("%s did not become ready: %w\nlast words of its first node:\n%s", s, err, c.nodes[0].LogTail(2000))
+		err = fmt.Errorf("%s did not become ready: %w\nlast words of its first node:\n%s",
+			s, err, c.nodes[0].LogTail(2000))
 		c.stop()
 		return nil, err
 	}

@@ -17,8 +17,8 @@ const deliverMembers = 4
 
 const handledEvents = 50_000
 
-// deliverMeasure publishes events for b.duration while the members of a group receive and ack them. The rate
-// counts the time until the last ack.
+// deliverMeasure publishes events for b.duration while the members of a group receive and ack them.
+// The rate counts the time until the last ack.
 func deliverMeasure(s system, publishers, batch int) measure {
 	return measure{system: s, name: "deliver", run: func(ctx context.Context, b *bench, c *cluster) (figures, error) {
 		deliver := c.deliverAlmanac
@@ -29,7 +29,8 @@ func deliverMeasure(s system, publishers, batch int) measure {
 		if err != nil {
 			return nil, err
 		}
-		acked, took, err := deliver(ctx, workload.Load{Clients: publishers, Batch: batch, Rate: b.calmly(6_000), Duration: b.duration, Seed: 1})
+		acked, took, err := deliver(ctx,
+			workload.Load{Clients: publishers, Batch: batch, Rate: b.calmly(6_000), Duration: b.duration, Seed: 1})
 		if err != nil {
 			return nil, err
 		}
@@ -43,26 +44,29 @@ func deliverMeasure(s system, publishers, batch int) measure {
 
 // handleMeasure handles events in transactions.
 func handleMeasure(members, batch int) measure {
-	return measure{system: almanac, name: "handle", run: func(ctx context.Context, _ *bench, c *cluster) (figures, error) {
-		events, done, err := c.topic(ctx, "handle", client.TopicOptions{})
-		if err != nil {
-			return nil, err
-		}
-		defer done()
-		before, err := c.cpu()
-		if err != nil {
-			return nil, err
-		}
-		t, err := events.Handle(ctx, "", workload.Load{Clients: members, Batch: batch, Count: handledEvents, Seed: 1}, io.Discard)
-		if err == nil && (t.Ops == 0 || t.Errors > 0) {
-			err = fmt.Errorf("%d events were handled, and %d not: %w", t.Ops, t.Errors, t.FirstError)
-		}
-		if err != nil {
-			return nil, err
-		}
-		after, err := c.cpu()
-		return figures{"rate": t.PerSecond(), "cpu": (after - before).Seconds() / float64(t.Ops)}, err
-	}}
+	return measure{system: almanac, name: "handle",
+		run: func(ctx context.Context, _ *bench, c *cluster) (figures, error) {
+			events, done, err := c.topic(ctx, "handle", client.TopicOptions{})
+			if err != nil {
+				return nil, err
+			}
+			defer done()
+			before, err := c.cpu()
+			if err != nil {
+				return nil, err
+			}
+			t, err := events.Handle(ctx, "",
+				workload.Load{Clients: members, Batch: batch, Count: handledEvents, Seed: 1},
+				io.Discard)
+			if err == nil && (t.Ops == 0 || t.Errors > 0) {
+				err = fmt.Errorf("%d events were handled, and %d not: %w", t.Ops, t.Errors, t.FirstError)
+			}
+			if err != nil {
+				return nil, err
+			}
+			after, err := c.cpu()
+			return figures{"rate": t.PerSecond(), "cpu": (after - before).Seconds() / float64(t.Ops)}, err
+		}}
 }
 
 func (c *cluster) deliverAlmanac(ctx context.Context, l workload.Load) (int64, time.Duration, error) {
@@ -86,13 +90,16 @@ func (c *cluster) deliverNATS(ctx context.Context, l workload.Load) (int64, time
 		return 0, 0, err
 	}
 	defer s.close()
-	config := jetstream.ConsumerConfig{Durable: "group", AckPolicy: jetstream.AckExplicitPolicy, MaxAckPending: deliverMembers * 10_000}
+	config := jetstream.ConsumerConfig{
+		Durable: "group", AckPolicy: jetstream.AckExplicitPolicy, MaxAckPending: deliverMembers * 10_000,
+	}
 	var group jetstream.Consumer
 	for _, js := range s.js[l.Clients:] {
 		if group, err = js.CreateOrUpdateConsumer(ctx, "deliver", config); err != nil {
 			return 0, 0, err
 		}
-		reading, err := group.Consume(func(m jetstream.Msg) { _ = m.Ack() }) // what is not acked keeps the loop below waiting
+		// what is not acked keeps the loop below waiting
+		reading, err := group.Consume(func(m jetstream.Msg) { _ = m.Ack() })
 		if err != nil {
 			return 0, 0, err
 		}

@@ -127,7 +127,8 @@ func (c *cluster) failover(ctx context.Context, probes []*probe, k *kills) (gap 
 	return gap, what, nil
 }
 
-// under makes a fault while probes run, and waits until all of them succeed again. Then each knows its longest gap.
+// under makes a fault while probes run, and waits until all of them succeed again. Then each knows
+// its longest gap.
 func under(ctx context.Context, probes []*probe, fault func()) error {
 	watching, stop := context.WithCancel(ctx)
 	var wg sync.WaitGroup
@@ -160,8 +161,8 @@ func under(ctx context.Context, probes []*probe, fault func()) error {
 	return nil
 }
 
-// probe is a client that writes or reads continuously. After a failure it uses the next endpoint. It
-// records when requests are answered.
+// probe is a client that writes or reads continuously. After a failure it uses the next endpoint.
+// It records when requests are answered.
 type probe struct {
 	what string
 	send []func(ctx context.Context) error // one for each endpoint
@@ -246,7 +247,9 @@ func (c *cluster) keyProbe(ctx context.Context, a api, in policy) (*probe, func(
 	}
 	p := &probe{what: "a put"}
 	for _, s := range keys.Stores {
-		p.send = append(p.send, func(ctx context.Context) error { return s.Put(ctx, [][]byte{workload.Key(0)}, keys.Values.Value(0)) })
+		p.send = append(p.send, func(ctx context.Context) error {
+			return s.Put(ctx, [][]byte{workload.Key(0)}, keys.Values.Value(0))
+		})
 	}
 	return p, func() { closeAll(keys.Stores) }, nil
 }

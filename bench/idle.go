@@ -15,32 +15,33 @@ import (
 
 // idleMeasure measures what ranges cost that nobody uses. They replicate by the protocol.
 func idleMeasure(ranges int, protocol string) measure {
-	return measure{system: almanac, name: fmt.Sprintf("%d idle ranges, %s", ranges, protocol), run: func(ctx context.Context, b *bench, c *cluster) (figures, error) {
-		if !pause(ctx, b.idle) {
-			return nil, ctx.Err()
-		}
-		fresh, err := c.rest(ctx, b.idle)
-		if err != nil {
-			return nil, err
-		}
-		if err := c.idleRanges(ctx, ranges, protocol); err != nil {
-			return nil, err
-		}
-		if !pause(ctx, b.idle) {
-			return nil, ctx.Err()
-		}
-		f, err := c.rest(ctx, b.idle)
-		if err != nil {
-			return nil, err
-		}
-		f["more cpu"], f["more messages"] = f["cpu"]-fresh["cpu"], f["messages"]-fresh["messages"]
-		f["memory"] -= fresh["memory"]
-		return f, nil
-	}}
+	return measure{system: almanac, name: fmt.Sprintf("%d idle ranges, %s", ranges, protocol),
+		run: func(ctx context.Context, b *bench, c *cluster) (figures, error) {
+			if !pause(ctx, b.idle) {
+				return nil, ctx.Err()
+			}
+			fresh, err := c.rest(ctx, b.idle)
+			if err != nil {
+				return nil, err
+			}
+			if err := c.idleRanges(ctx, ranges, protocol); err != nil {
+				return nil, err
+			}
+			if !pause(ctx, b.idle) {
+				return nil, ctx.Err()
+			}
+			f, err := c.rest(ctx, b.idle)
+			if err != nil {
+				return nil, err
+			}
+			f["more cpu"], f["more messages"] = f["cpu"]-fresh["cpu"], f["messages"]-fresh["messages"]
+			f["memory"] -= fresh["memory"]
+			return f, nil
+		}}
 }
 
-// rest looks at a cluster that does nothing: CPU time of a node and messages for replicas of all nodes, each in a second, and
-// the memory of the largest node.
+// rest looks at a cluster that does nothing: CPU time of a node and messages for replicas of all
+// nodes, each in a second, and the memory of the largest node.
 func (c *cluster) rest(ctx context.Context, while time.Duration) (figures, error) {
 	var cpu, messages [2]float64
 	start := time.Now()
@@ -50,7 +51,8 @@ func (c *cluster) rest(ctx context.Context, while time.Duration) (figures, error
 			return nil, err
 		}
 		cpu[i] = used.Seconds()
-		if messages[i], err = c.metric(ctx, `almanac_transport_messages_total{class="replication",direction="sent"}`); err != nil {
+		if messages[i], err = c.metric(ctx,
+			`almanac_transport_messages_total{class="replication",direction="sent"}`); err != nil {
 			return nil, err
 		}
 		if i == 0 && !pause(ctx, while) {
@@ -59,7 +61,11 @@ func (c *cluster) rest(ctx context.Context, while time.Duration) (figures, error
 	}
 	took := time.Since(start).Seconds()
 	most, err := c.largest()
-	return figures{"cpu": (cpu[1] - cpu[0]) / took / nodes, "messages": (messages[1] - messages[0]) / took, "memory": float64(most)}, err
+	return figures{
+		"cpu":      (cpu[1] - cpu[0]) / took / nodes,
+		"messages": (messages[1] - messages[0]) / took,
+		"memory":   float64(most),
+	}, err
 }
 
 // metric returns the sum of a series over all nodes.
@@ -124,7 +130,8 @@ func (c *cluster) idleRanges(ctx context.Context, ranges int, protocol string) e
 	for i := range callers {
 		wg.Go(func() {
 			for n := i; n < ranges/nodes; n += callers {
-				if _, err := a.Events.CreateTopic(ctx, fmt.Sprintf("idle-%d", n), client.TopicOptions{Partitions: nodes, Protocol: protocol}); err != nil {
+				if _, err := a.Events.CreateTopic(ctx, fmt.Sprintf("idle-%d", n),
+					client.TopicOptions{Partitions: nodes, Protocol: protocol}); err != nil {
 					failed <- err
 					return
 				}

@@ -32,7 +32,8 @@ const (
 	asShared   where = "one client"   // that knows all endpoints, and chooses among them
 )
 
-// policy says how a keyspace replicates, and which keys a load uses. One without a protocol stands for the default keyspace.
+// policy says how a keyspace replicates, and which keys a load uses. One without a protocol stands
+// for the default keyspace.
 type policy struct {
 	protocol string
 	replicas uint32
@@ -101,32 +102,35 @@ func keysMeasure(s system, a api, w where, in policy, op workload.Op, clients in
 	}
 }
 
-// steadyMeasure reads so many keys a second. The CPU time of a get is what the nodes use more than at rest.
+// steadyMeasure reads so many keys a second. The CPU time of a get is what the nodes use more than
+// at rest.
 func steadyMeasure(in policy, rate float64) measure {
-	return measure{system: almanac, name: fmt.Sprintf("%.0f gets a second, %s", rate, in), run: func(ctx context.Context, b *bench, c *cluster) (figures, error) {
-		keys, err := c.keys(ctx, ownAPI, asShared, in)
-		if err != nil {
-			return nil, err
-		}
-		defer closeAll(keys.Stores)
-		if err := keys.Fill(ctx, 64, 1, io.Discard); err != nil {
-			return nil, err
-		}
-		idle, err := c.rest(ctx, b.duration)
-		if err != nil {
-			return nil, err
-		}
-		keys.Op = workload.Get
-		f, err := b.drive(ctx, c, workload.Load{Clients: 256, Batch: 1, Rate: rate, Seed: 1, Request: keys.Request})
-		if err != nil {
-			return nil, err
-		}
-		f["cpu"] -= idle["cpu"] * nodes / f["rate"]
-		return f, nil
-	}}
+	return measure{system: almanac, name: fmt.Sprintf("%.0f gets a second, %s", rate, in),
+		run: func(ctx context.Context, b *bench, c *cluster) (figures, error) {
+			keys, err := c.keys(ctx, ownAPI, asShared, in)
+			if err != nil {
+				return nil, err
+			}
+			defer closeAll(keys.Stores)
+			if err := keys.Fill(ctx, 64, 1, io.Discard); err != nil {
+				return nil, err
+			}
+			idle, err := c.rest(ctx, b.duration)
+			if err != nil {
+				return nil, err
+			}
+			keys.Op = workload.Get
+			f, err := b.drive(ctx, c, workload.Load{Clients: 256, Batch: 1, Rate: rate, Seed: 1, Request: keys.Request})
+			if err != nil {
+				return nil, err
+			}
+			f["cpu"] -= idle["cpu"] * nodes / f["rate"]
+			return f, nil
+		}}
 }
 
-// keys opens the stores for a load on keys, with one connection for each endpoint. It creates the keyspace if need be.
+// keys opens the stores for a load on keys, with one connection for each endpoint. It creates the
+// keyspace if need be.
 func (c *cluster) keys(ctx context.Context, a api, w where, in policy) (workload.Keys, error) {
 	k := workload.Keys{Number: cmp.Or(in.keys, keyCount), Values: workload.NewFiller(1, size), Timeout: requestTimeout}
 	keyspace, err := c.keyspace(ctx, in)
@@ -181,7 +185,12 @@ func (c *cluster) keyspace(ctx context.Context, p policy) (name string, err erro
 	}
 	defer func() { _ = a.Close() }()
 	_, err = a.Keyspaces.Create(ctx, &almanacv1.KeyspacesCreateRequest{
-		Name: p.String(), Protocol: p.protocol, Replicas: p.replicas, SplitBytes: new(uint64), SplitAt: p.cuts(), IfNotExists: true,
+		Name:        p.String(),
+		Protocol:    p.protocol,
+		Replicas:    p.replicas,
+		SplitBytes:  new(uint64),
+		SplitAt:     p.cuts(),
+		IfNotExists: true,
 	})
 	return p.String(), err
 }

@@ -30,30 +30,37 @@ const (
 // latenessMeasure publishes events for later and measures the time from due time to receipt. It
 // first warms up with fewer events. A topic of Almanac replicates by the protocol.
 func latenessMeasure(s system, protocol string) measure {
-	return measure{system: s, name: "lateness, " + protocol, run: func(ctx context.Context, b *bench, c *cluster) (figures, error) {
-		fire := func(ctx context.Context, name string, count int64, over time.Duration) (workload.Fired, error) {
-			return c.fireAlmanac(ctx, name+"-"+protocol, count, over, protocol)
-		}
-		if s == nats {
-			fire = c.fireNATS
-		}
-		if b.warmup > 0 {
-			if _, err := fire(ctx, "warm", lateEvents/10, lateOver/10); err != nil {
+	return measure{system: s, name: "lateness, " + protocol,
+		run: func(ctx context.Context, b *bench, c *cluster) (figures, error) {
+			fire := func(ctx context.Context, name string, count int64, over time.Duration) (workload.Fired, error) {
+				return c.fireAlmanac(ctx, name+"-"+protocol, count, over, protocol)
+			}
+			if s == nats {
+				fire = c.fireNATS
+			}
+			if b.warmup > 0 {
+				if _, err := fire(ctx, "warm", lateEvents/10, lateOver/10); err != nil {
+					return nil, err
+				}
+			}
+			f, err := fire(ctx, "late", lateEvents, lateOver)
+			if err != nil {
 				return nil, err
 			}
-		}
-		f, err := fire(ctx, "late", lateEvents, lateOver)
-		if err != nil {
-			return nil, err
-		}
-		return figures{
-			"p50": f.Quantile(50).Seconds(), "p99": f.Quantile(99).Seconds(), "max": f.Quantile(100).Seconds(),
-			"soonest": f.Soonest.Seconds(), "early": float64(f.Early), "missing": float64(f.Missing + f.Refused + f.Errors),
-		}, nil
-	}}
+			return figures{
+				"p50":     f.Quantile(50).Seconds(),
+				"p99":     f.Quantile(99).Seconds(),
+				"max":     f.Quantile(100).Seconds(),
+				"soonest": f.Soonest.Seconds(),
+				"early":   float64(f.Early),
+				"missing": float64(f.Missing + f.Refused + f.Errors),
+			}, nil
+		}}
 }
 
-func (c *cluster) fireAlmanac(ctx context.Context, name string, count int64, over time.Duration, protocol string) (workload.Fired, error) {
+func (c *cluster) fireAlmanac(
+	ctx context.Context, name string, count int64, over time.Duration, protocol string,
+) (workload.Fired, error) {
 	events, done, err := c.topic(ctx, name, client.TopicOptions{Protocol: protocol})
 	if err != nil {
 		return workload.Fired{}, err

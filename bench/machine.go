@@ -17,21 +17,24 @@ import (
 
 // origin says what was measured, on which machine and when.
 type origin struct {
-	Commit     string    `json:"commit"`
-	Dirty      bool      `json:"dirty"` // the source had uncommitted changes
-	Date       time.Time `json:"date"`
-	Cores      int       `json:"cores"`
-	Memory     uint64    `json:"memory_bytes"`
-	Kernel     string    `json:"kernel"`
-	CPU        string    `json:"cpu"`
-	Go         string    `json:"go"`
-	Fdatasyncs *value    `json:"fdatasyncs_per_s"` // syncs of 4 KiB that are appended one after another, on the data's disk
-	Peers      []string  `json:"peers"`
+	Commit string    `json:"commit"`
+	Dirty  bool      `json:"dirty"` // the source had uncommitted changes
+	Date   time.Time `json:"date"`
+	Cores  int       `json:"cores"`
+	Memory uint64    `json:"memory_bytes"`
+	Kernel string    `json:"kernel"`
+	CPU    string    `json:"cpu"`
+	Go     string    `json:"go"`
+	// syncs of 4 KiB that are appended one after another, on the data's disk
+	Fdatasyncs *value   `json:"fdatasyncs_per_s"`
+	Peers      []string `json:"peers"`
 }
 
 // look collects information about the machine and the source.
 func look(ctx context.Context, root string) (origin, error) {
-	o := origin{Date: time.Now().UTC().Truncate(time.Second), Cores: runtime.NumCPU(), Go: runtime.Version(), CPU: cpuModel()}
+	o := origin{
+		Date: time.Now().UTC().Truncate(time.Second), Cores: runtime.NumCPU(), Go: runtime.Version(), CPU: cpuModel(),
+	}
 	commit, err := output(ctx, root, "git", "rev-parse", "HEAD")
 	if err != nil {
 		return o, err

@@ -66,16 +66,19 @@ func parse(args []string, p *plan, w io.Writer) (*settings, error) {
 	flags := flag.NewFlagSet("bench", flag.ContinueOnError)
 	flags.SetOutput(w)
 	only := flags.String("only", "", "workloads, separated by commas: "+strings.Join(p.workloads(), ", "))
-	flags.StringVar(&s.against, "against", "", "compare with Almanac as it was at this commit, and not with other systems")
+	flags.StringVar(&s.against, "against", "",
+		"compare with Almanac as it was at this commit, and not with other systems")
 	flags.StringVar(&s.output, "o", "markdown", "markdown or json")
 	flags.StringVar(&s.dir, "dir", "", "keep data below this directory (default: the system's temporary directory)")
 	flags.IntVar(&s.repeat, "repeat", 3, "how often each comparison is made; the table shows medians")
 	flags.DurationVar(&s.duration, "duration", 5*time.Second, "how long each load is measured")
 	flags.DurationVar(&s.warmup, "warmup", 2*time.Second, "how long each load runs before it is measured")
 	flags.DurationVar(&s.settle, "pause", time.Second, "how long the machine rests before each load")
-	flags.IntVar(&s.kills, "n", 50, "failover: how often each leader is killed; chain-failover: how often members go away")
+	flags.IntVar(&s.kills, "n", 50,
+		"failover: how often each leader is killed; chain-failover: how often members go away")
 	flags.Int64Var(&s.pending, "pending", 1_000_000, "pending: how many events")
-	flags.DurationVar(&s.idle, "idle", 30*time.Second, "pending, idle: how long nodes rest before their memory and CPU time are looked at")
+	flags.DurationVar(&s.idle, "idle", 30*time.Second,
+		"pending, idle: how long nodes rest before their memory and CPU time are looked at")
 	if err := flags.Parse(args); err != nil {
 		return nil, err
 	}
@@ -177,7 +180,8 @@ func (b *bench) say(format string, args ...any) {
 	fmt.Fprintf(b.log, time.Now().Format("15:04:05 ")+format+"\n", args...)
 }
 
-// phase lets the systems take turns. Two builds of one system run at the same moment, so that whatever else the machine does slows down both.
+// phase lets the systems take turns. Two builds of one system run at the same moment, so that
+// whatever else the machine does slows down both.
 func (b *bench) phase(ctx context.Context, ph phase) error {
 	repeat := b.repeat
 	if ph.once {
@@ -203,8 +207,9 @@ func (b *bench) phase(ctx context.Context, ph phase) error {
 	return nil
 }
 
-// turn takes the measures of a phase with new clusters of some systems, each measure at the same moment with all of them. It records
-// failed measurements, and returns an error only if the run was interrupted.
+// turn takes the measures of a phase with new clusters of some systems, each measure at the same
+// moment with all of them. It records failed measurements, and returns an error only if the run was
+// interrupted.
 func (b *bench) turn(ctx context.Context, ph phase, systems []system) error {
 	dir := filepath.Join(b.dir, "data")
 	defer os.RemoveAll(dir)
@@ -252,8 +257,9 @@ func (b *bench) record(m *measure, found figures, err error) {
 	}
 }
 
-// calmly returns the rate of a load while two builds run at once, about half a core's work for each: a build that gets less done would
-// be charged more for each operation. One build alone works as fast as it can.
+// calmly returns the rate of a load while two builds run at once, about half a core's work for
+// each: a build that gets less done would be charged more for each operation. One build alone works
+// as fast as it can.
 func (b *bench) calmly(rate float64) float64 {
 	if b.against == "" {
 		return 0
@@ -275,11 +281,15 @@ func (b *bench) drive(ctx context.Context, c *cluster, l workload.Load) (figures
 		return nil, err
 	}
 	if t.Ops == 0 || (t.Errors+t.Refused)*100 > t.Ops {
-		return nil, fmt.Errorf("%d operations were done, %d refused and %d failed, the first one: %v", t.Ops, t.Refused, t.Errors, t.FirstError)
+		return nil, fmt.Errorf("%d operations were done, %d refused and %d failed, the first one: %v",
+			t.Ops, t.Refused, t.Errors, t.FirstError)
 	}
 	return figures{
-		"rate": t.PerSecond(), "p50": t.Quantile(50).Seconds(), "p99": t.Quantile(99).Seconds(),
-		"cpu": cpu.Seconds() / float64(t.Ops), "uneven": float64(slices.Max(t.Each)) / float64(max(1, slices.Min(t.Each))),
+		"rate":   t.PerSecond(),
+		"p50":    t.Quantile(50).Seconds(),
+		"p99":    t.Quantile(99).Seconds(),
+		"cpu":    cpu.Seconds() / float64(t.Ops),
+		"uneven": float64(slices.Max(t.Each)) / float64(max(1, slices.Min(t.Each))),
 	}, nil
 }
 

@@ -11,7 +11,8 @@ import (
 func TestParse(t *testing.T) {
 	p := newPlan()
 	s, err := parse(strings.Fields("-only put,get -duration 2s -o json -repeat 5"), p, io.Discard)
-	if err != nil || !slices.Equal(s.only, []string{"put", "get"}) || s.duration != 2*time.Second || s.output != "json" || s.repeat != 5 {
+	if err != nil || !slices.Equal(s.only, []string{"put", "get"}) || s.duration != 2*time.Second ||
+		s.output != "json" || s.repeat != 5 {
 		t.Errorf("%+v, %v", s, err)
 	}
 	for _, bad := range []string{"-o text", "-repeat 0", "-duration 0s", "-warmup -1s", "put"} {
@@ -60,11 +61,13 @@ func TestPlan(t *testing.T) {
 	}
 }
 
-// With -against, every figure of Almanac is compared with the same one of the earlier build, and with nothing else.
+// With -against, every figure of Almanac is compared with the same one of the earlier build, and
+// with nothing else.
 func TestAgainst(t *testing.T) {
 	p := newPlan().againstEarlier()
 	for _, r := range p.rows {
-		if r.ours.m.system != almanac || r.theirs.m.system != earlier || r.ours.m.name != r.theirs.m.name || r.ours.figure != r.theirs.figure {
+		if r.ours.m.system != almanac || r.theirs.m.system != earlier || r.ours.m.name != r.theirs.m.name ||
+			r.ours.figure != r.theirs.figure {
 			t.Errorf("row %q compares %s with %s", r.title, r.ours.m, r.theirs.m)
 		}
 	}
@@ -81,7 +84,8 @@ func TestOnly(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if len(some.phases) != 1 || len(some.phases[0].measures) != 2 || !slices.Equal(some.phases[0].systems(), []system{nats, almanac}) {
+	if len(some.phases) != 1 || len(some.phases[0].measures) != 2 ||
+		!slices.Equal(some.phases[0].systems(), []system{nats, almanac}) {
 		t.Errorf("%+v", some.phases)
 	}
 	if len(p.phases[0].measures) < 10 {

@@ -35,31 +35,32 @@ func nthWay(n int) way {
 	}[n%5]
 }
 
-// outageMeasure takes members from a chain. It reports the longest gaps of writes, of reads at each of the other members, and
-// of such reads of the key that is being written.
+// outageMeasure takes members from a chain. It reports the longest gaps of writes, of reads at each
+// of the other members, and of such reads of the key that is being written.
 func outageMeasure() measure {
-	return measure{system: almanac, name: "members of a chain fail", run: func(ctx context.Context, b *bench, c *cluster) (figures, error) {
-		o, err := c.newOutage(ctx)
-		if err != nil {
-			return nil, err
-		}
-		defer o.close()
-		found := make(figures)
-		for n := range b.kills {
-			if !pause(ctx, b.settle) {
-				return nil, ctx.Err()
-			}
-			what, gaps, err := o.fail(ctx, nthWay(n))
+	return measure{system: almanac, name: "members of a chain fail",
+		run: func(ctx context.Context, b *bench, c *cluster) (figures, error) {
+			o, err := c.newOutage(ctx)
 			if err != nil {
-				return nil, fmt.Errorf("outage %d, %s: %w", n+1, what, err)
+				return nil, err
 			}
-			b.say("    outage %d, %s: %s", n+1, what, gaps)
-			for of, gap := range gaps {
-				found[what+" "+of] = max(found[what+" "+of], gap)
+			defer o.close()
+			found := make(figures)
+			for n := range b.kills {
+				if !pause(ctx, b.settle) {
+					return nil, ctx.Err()
+				}
+				what, gaps, err := o.fail(ctx, nthWay(n))
+				if err != nil {
+					return nil, fmt.Errorf("outage %d, %s: %w", n+1, what, err)
+				}
+				b.say("    outage %d, %s: %s", n+1, what, gaps)
+				for of, gap := range gaps {
+					found[what+" "+of] = max(found[what+" "+of], gap)
+				}
 			}
-		}
-		return found, nil
-	}}
+			return found, nil
+		}}
 }
 
 // outage is a chain whose members fail.
@@ -113,11 +114,13 @@ func (o *outage) close() {
 	}
 }
 
-// fail takes away a member of the chain, and brings it back. It returns the longest gaps, in seconds. A node that leads
-// the system range counts apart, because then the chain also waits for another leader there.
+// fail takes away a member of the chain, and brings it back. It returns the longest gaps, in
+// seconds. A node that leads the system range counts apart, because then the chain also waits for
+// another leader there.
 func (o *outage) fail(ctx context.Context, w way) (what string, gaps figures, err error) {
 	what = w.name
-	ctx, cancel := context.WithTimeout(ctx, 2*patience) // a member that failed often waits a minute before it may return
+	// a member that failed often waits a minute before it may return
+	ctx, cancel := context.WithTimeout(ctx, 2*patience)
 	defer cancel()
 	victim, err := o.member(ctx, w.place)
 	if err != nil {
@@ -153,7 +156,8 @@ func (o *outage) fail(ctx context.Context, w way) (what string, gaps figures, er
 	}
 	gaps = figures{"writes": o.writes.longest().Seconds(), "start": start.Seconds()}
 	for i := range reads {
-		gaps["reads"], gaps["hot"] = max(gaps["reads"], reads[i].longest().Seconds()), max(gaps["hot"], hot[i].longest().Seconds())
+		gaps["reads"], gaps["hot"] = max(gaps["reads"], reads[i].longest().Seconds()), max(gaps["hot"],
+			hot[i].longest().Seconds())
 	}
 	gaps["beyond start"] = gaps["writes"] - gaps["start"]
 	if err := node.Start(); err != nil {
@@ -170,7 +174,8 @@ func (o *outage) member(ctx context.Context, place int) (index int, err error) {
 			return err
 		}
 		serving := func(m *almanacv1.ChainMember) bool { return m.GetRole() == "serving" && m.GetWhy() == "" }
-		if len(now) != 1 || now[0].GetState() != "serving" || len(now[0].GetMembers()) != nodes || !all(now[0].GetMembers(), serving) {
+		if len(now) != 1 || now[0].GetState() != "serving" || len(now[0].GetMembers()) != nodes ||
+			!all(now[0].GetMembers(), serving) {
 			return fmt.Errorf("the chain is not whole: %v", now)
 		}
 		index, err = o.indexOf(ctx, o.client, now[0].GetMembers()[place].GetNodeId())
@@ -199,53 +204,57 @@ func (c *cluster) indexOf(ctx context.Context, a *client.Client, id uint64) (int
 // away is how long a member misses writes before it comes back.
 const away = 30 * time.Second
 
-// returnMeasure has clients write a thousand keys a second while a member is away, and measures how long it takes, after its
-// node's first report, until it serves again. It also counts the snapshots that the node needed.
+// returnMeasure has clients write a thousand keys a second while a member is away, and measures how
+// long it takes, after its node's first report, until it serves again. It also counts the snapshots
+// that the node needed.
 func returnMeasure() measure {
-	return measure{system: almanac, name: "a member comes back", run: func(ctx context.Context, b *bench, c *cluster) (figures, error) {
-		o, err := c.newOutage(ctx)
-		if err != nil {
-			return nil, err
-		}
-		defer o.close()
-		victim, err := o.member(ctx, 1)
-		if err != nil {
-			return nil, err
-		}
-		keys, err := c.keys(ctx, ownAPI, everywhere, chain3)
-		if err != nil {
-			return nil, err
-		}
-		defer closeAll(keys.Stores)
-		keys.Op = workload.Put
-		writing, end := context.WithCancel(ctx)
-		var work sync.WaitGroup
-		defer work.Wait()
-		defer end()
-		work.Go(func() {
-			_, _ = workload.Load{Clients: 64, Batch: 1, Rate: 1000, Seed: 1, Request: keys.Request}.Run(writing, io.Discard)
-		})
-		node := c.nodes[victim]
-		snapshots := func() int { return strings.Count(node.LogTail(1<<20), "installed a snapshot") }
-		before := snapshots() // when the cluster was made
-		node.Kill()
-		if !pause(ctx, away) {
-			return nil, ctx.Err()
-		}
-		if err := node.Start(); err != nil {
-			return nil, err
-		}
-		within, cancel := context.WithTimeout(ctx, patience)
-		defer cancel()
-		if err := until(within, func(ctx context.Context) error { return o.reports(ctx, victim) }); err != nil {
-			return nil, err
-		}
-		reported := time.Now()
-		if _, err := o.member(within, 1); err != nil {
-			return nil, err
-		}
-		return figures{"serving": time.Since(reported).Seconds(), "snapshots": float64(snapshots() - before)}, nil
-	}}
+	return measure{system: almanac, name: "a member comes back",
+		run: func(ctx context.Context, b *bench, c *cluster) (figures, error) {
+			o, err := c.newOutage(ctx)
+			if err != nil {
+				return nil, err
+			}
+			defer o.close()
+			victim, err := o.member(ctx, 1)
+			if err != nil {
+				return nil, err
+			}
+			keys, err := c.keys(ctx, ownAPI, everywhere, chain3)
+			if err != nil {
+				return nil, err
+			}
+			defer closeAll(keys.Stores)
+			keys.Op = workload.Put
+			writing, end := context.WithCancel(ctx)
+			var work sync.WaitGroup
+			defer work.Wait()
+			defer end()
+			work.Go(func() {
+				_, _ = workload.Load{
+					Clients: 64, Batch: 1, Rate: 1000, Seed: 1, Request: keys.Request,
+				}.Run(writing, io.Discard)
+			})
+			node := c.nodes[victim]
+			snapshots := func() int { return strings.Count(node.LogTail(1<<20), "installed a snapshot") }
+			before := snapshots() // when the cluster was made
+			node.Kill()
+			if !pause(ctx, away) {
+				return nil, ctx.Err()
+			}
+			if err := node.Start(); err != nil {
+				return nil, err
+			}
+			within, cancel := context.WithTimeout(ctx, patience)
+			defer cancel()
+			if err := until(within, func(ctx context.Context) error { return o.reports(ctx, victim) }); err != nil {
+				return nil, err
+			}
+			reported := time.Now()
+			if _, err := o.member(within, 1); err != nil {
+				return nil, err
+			}
+			return figures{"serving": time.Since(reported).Seconds(), "snapshots": float64(snapshots() - before)}, nil
+		}}
 }
 
 // reports returns an error until placement hears of a node again.

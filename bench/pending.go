@@ -16,42 +16,54 @@ import (
 // pendingMeasure publishes events that are due in an hour, and measures how much memory they
 // need and how they slow down a restart.
 func pendingMeasure() measure {
-	return measure{system: almanac, name: "pending events", run: func(ctx context.Context, b *bench, c *cluster) (figures, error) {
-		if !pause(ctx, b.idle) {
-			return nil, ctx.Err()
-		}
-		fresh, err := c.largest()
-		if err != nil {
-			return nil, err
-		}
-		events, done, err := c.topic(ctx, "pending", client.TopicOptions{})
-		if err != nil {
-			return nil, err
-		}
-		t, err := workload.Load{
-			Clients: 16, Batch: 500, Count: b.pending, Seed: 1, Request: events.Publish(workload.PendTimes(time.Now().Add(time.Hour))),
-		}.Run(ctx, io.Discard)
-		done()
-		if err != nil {
-			return nil, err
-		}
-		if t.Ops < b.pending {
-			return nil, fmt.Errorf("%d of %d events were not published, %d of them were refused, the first error: %v", b.pending-t.Ops, b.pending, t.Refused, t.FirstError)
-		}
-		if !pause(ctx, b.idle) {
-			return nil, ctx.Err()
-		}
-		loaded, err := c.largest()
-		if err != nil {
-			return nil, err
-		}
-		f := figures{"published": t.PerSecond(), "fresh": float64(fresh), "loaded": float64(loaded), "above": float64(loaded - fresh)}
-		if f["after SIGTERM"], err = c.restarts(ctx, syscall.SIGTERM); err != nil {
-			return nil, err
-		}
-		f["after kill"], err = c.restarts(ctx, syscall.SIGKILL)
-		return f, err
-	}}
+	return measure{system: almanac, name: "pending events",
+		run: func(ctx context.Context, b *bench, c *cluster) (figures, error) {
+			if !pause(ctx, b.idle) {
+				return nil, ctx.Err()
+			}
+			fresh, err := c.largest()
+			if err != nil {
+				return nil, err
+			}
+			events, done, err := c.topic(ctx, "pending", client.TopicOptions{})
+			if err != nil {
+				return nil, err
+			}
+			t, err := workload.Load{
+				Clients: 16,
+				Batch:   500,
+				Count:   b.pending,
+				Seed:    1,
+				Request: events.Publish(workload.PendTimes(time.Now().Add(time.Hour))),
+			}.Run(ctx, io.Discard)
+			done()
+			if err != nil {
+				return nil, err
+			}
+			if t.Ops < b.pending {
+				return nil, fmt.Errorf(
+					"%d of %d events were not published, %d of them were refused, the first error: %v",
+					b.pending-t.Ops, b.pending, t.Refused, t.FirstError)
+			}
+			if !pause(ctx, b.idle) {
+				return nil, ctx.Err()
+			}
+			loaded, err := c.largest()
+			if err != nil {
+				return nil, err
+			}
+			f := figures{
+				"published": t.PerSecond(),
+				"fresh":     float64(fresh),
+				"loaded":    float64(loaded),
+				"above":     float64(loaded - fresh),
+			}
+			if f["after SIGTERM"], err = c.restarts(ctx, syscall.SIGTERM); err != nil {
+				return nil, err
+			}
+			f["after kill"], err = c.restarts(ctx, syscall.SIGKILL)
+			return f, err
+		}}
 }
 
 // restarts stops and starts one node after another. It returns the longest time from the start

@@ -90,8 +90,9 @@ func (p *plan) only(workloads []string) (*plan, error) {
 	return left, nil
 }
 
-// againstEarlier returns a plan that compares Almanac with an earlier build of itself alone. No change may cost more than 3 %. Both run at
-// once and get the same load, so where the plan compares rates, this one compares processor time.
+// againstEarlier returns a plan that compares Almanac with an earlier build of itself alone. No
+// change may cost more than 3 %. Both run at once and get the same load, so where the plan compares
+// rates, this one compares processor time.
 func (p *plan) againstEarlier() *plan {
 	before := make(map[*measure]*measure)
 	out := &plan{}

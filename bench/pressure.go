@@ -21,54 +21,62 @@ const (
 // with the saturating number, just before and after, because the highest rate of the search is
 // also the luckiest.
 func pressureMeasure(s system, a api) measure {
-	return measure{system: s, name: "back-pressure, puts by " + string(a), run: func(ctx context.Context, b *bench, c *cluster) (figures, error) {
-		keys, err := c.keys(ctx, a, everywhere, policy{})
-		if err != nil {
-			return nil, err
-		}
-		defer closeAll(keys.Stores)
-		keys.Op = workload.Put
-		under := func(clients int) (workload.Tally, error) {
-			t, _, err := b.under(ctx, c, workload.Load{Clients: clients, Batch: 1, Seed: 1, Request: keys.Request})
-			return t, err
-		}
-		var search saturation
-		for clients := 16; !search.over() && clients <= mostClients; clients *= 2 {
-			t, err := under(clients)
+	return measure{system: s, name: "back-pressure, puts by " + string(a),
+		run: func(ctx context.Context, b *bench, c *cluster) (figures, error) {
+			keys, err := c.keys(ctx, a, everywhere, policy{})
 			if err != nil {
 				return nil, err
 			}
-			search.add(clients, t.PerSecond())
-		}
-		clients := search.found()
-		before, err := under(clients)
-		if err != nil {
-			return nil, err
-		}
-		t, err := under(overload * clients)
-		if err != nil {
-			return nil, err
-		}
-		// Requests arrive faster than the system completes them, and 350 ms of work can be in flight.
-		rate := before.PerSecond()
-		open, _, err := b.under(ctx, c, workload.Load{Clients: 768 + int(0.35*rate), Rate: overload * rate, Batch: 1, Seed: 1, Request: keys.Request})
-		if err != nil {
-			return nil, err
-		}
-		after, err := under(clients)
-		if err != nil {
-			return nil, err
-		}
-		peak := (before.PerSecond() + after.PerSecond()) / 2
-		if t.Ops == 0 || peak == 0 {
-			return nil, fmt.Errorf("nothing was done, the first error: %v", t.FirstError)
-		}
-		return figures{
-			"clients": float64(clients), "peak": peak, "share": t.PerSecond() / peak, "p99": t.Quantile(99).Seconds(),
-			"refused":    float64(t.Refused) / float64(t.Ops+t.Refused+t.Errors),
-			"open share": open.PerSecond() / peak, "recovered": after.PerSecond() / rate,
-		}, nil
-	}}
+			defer closeAll(keys.Stores)
+			keys.Op = workload.Put
+			under := func(clients int) (workload.Tally, error) {
+				t, _, err := b.under(ctx, c, workload.Load{Clients: clients, Batch: 1, Seed: 1, Request: keys.Request})
+				return t, err
+			}
+			var search saturation
+			for clients := 16; !search.over() && clients <= mostClients; clients *= 2 {
+				t, err := under(clients)
+				if err != nil {
+					return nil, err
+				}
+				search.add(clients, t.PerSecond())
+			}
+			clients := search.found()
+			before, err := under(clients)
+			if err != nil {
+				return nil, err
+			}
+			t, err := under(overload * clients)
+			if err != nil {
+				return nil, err
+			}
+			// Requests arrive faster than the system completes them, and 350 ms of work can be in
+			// flight.
+			rate := before.PerSecond()
+			open, _, err := b.under(ctx, c, workload.Load{
+				Clients: 768 + int(0.35*rate), Rate: overload * rate, Batch: 1, Seed: 1, Request: keys.Request,
+			})
+			if err != nil {
+				return nil, err
+			}
+			after, err := under(clients)
+			if err != nil {
+				return nil, err
+			}
+			peak := (before.PerSecond() + after.PerSecond()) / 2
+			if t.Ops == 0 || peak == 0 {
+				return nil, fmt.Errorf("nothing was done, the first error: %v", t.FirstError)
+			}
+			return figures{
+				"clients":    float64(clients),
+				"peak":       peak,
+				"share":      t.PerSecond() / peak,
+				"p99":        t.Quantile(99).Seconds(),
+				"refused":    float64(t.Refused) / float64(t.Ops+t.Refused+t.Errors),
+				"open share": open.PerSecond() / peak,
+				"recovered":  after.PerSecond() / rate,
+			}, nil
+		}}
 }
 
 // saturation collects the rates for growing numbers of clients.

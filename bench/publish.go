@@ -13,8 +13,8 @@ import (
 	"github.com/almanacdb/almanac/internal/harness/workload"
 )
 
-// publishMeasure publishes events that are due at once to a new topic, which replicates by a protocol, with one connection
-// for each endpoint.
+// publishMeasure publishes events that are due at once to a new topic, which replicates by a
+// protocol, with one connection for each endpoint.
 func publishMeasure(clients, batch int, protocol string) measure {
 	return publishing(fmt.Sprintf("publish-%d-%s", batch, protocol), clients, batch, protocol, false)
 }
@@ -38,13 +38,17 @@ func publishing(topic string, clients, batch int, protocol string, ids bool) mea
 			if batch > 1 {
 				rate = b.calmly(12_000)
 			}
-			return b.drive(ctx, c, workload.Load{Clients: clients, Batch: batch, Rate: rate, Seed: 1, Request: events.Publish(workload.AtOnce)})
+			return b.drive(ctx, c, workload.Load{
+				Clients: clients, Batch: batch, Rate: rate, Seed: 1, Request: events.Publish(workload.AtOnce),
+			})
 		},
 	}
 }
 
 // topic creates a topic, and clients that done closes.
-func (c *cluster) topic(ctx context.Context, name string, o client.TopicOptions) (events *workload.Events, done func(), err error) {
+func (c *cluster) topic(
+	ctx context.Context, name string, o client.TopicOptions,
+) (events *workload.Events, done func(), err error) {
 	events = &workload.Events{Topic: name, Payloads: workload.NewFiller(1, size)}
 	var opened []*client.Client
 	done = func() {
@@ -86,7 +90,9 @@ type natsStream struct {
 }
 
 // stream creates a stream. Each connection may have outstanding messages under way.
-func (c *cluster) stream(ctx context.Context, config jetstream.StreamConfig, clients, outstanding int) (*natsStream, error) {
+func (c *cluster) stream(
+	ctx context.Context, config jetstream.StreamConfig, clients, outstanding int,
+) (*natsStream, error) {
 	s := &natsStream{subject: config.Name + ".", payloads: workload.NewFiller(1, size)}
 	for i := range clients {
 		conn, err := natsgo.Connect(c.endpoints[i%len(c.endpoints)])
@@ -129,15 +135,16 @@ func natsSingles(clients int) measure {
 				return nil, err
 			}
 			defer s.close()
-			return b.drive(ctx, c, workload.Load{Clients: clients, Batch: 1, Seed: 1, Request: func(i int) workload.Request {
-				subject := s.subject + strconv.Itoa(i)
-				return func(ctx context.Context, random *rand.Rand, _ int) (int, error) {
-					ctx, cancel := context.WithTimeout(ctx, requestTimeout)
-					defer cancel()
-					_, err := s.js[i].Publish(ctx, subject, s.payloads.Value(random.Int64()))
-					return 1, err
-				}
-			}})
+			return b.drive(ctx, c, workload.Load{Clients: clients, Batch: 1, Seed: 1,
+				Request: func(i int) workload.Request {
+					subject := s.subject + strconv.Itoa(i)
+					return func(ctx context.Context, random *rand.Rand, _ int) (int, error) {
+						ctx, cancel := context.WithTimeout(ctx, requestTimeout)
+						defer cancel()
+						_, err := s.js[i].Publish(ctx, subject, s.payloads.Value(random.Int64()))
+						return 1, err
+					}
+				}})
 		},
 	}
 }
@@ -154,7 +161,9 @@ func natsBatches(publishers, outstanding int) measure {
 				return nil, err
 			}
 			defer s.close()
-			return b.drive(ctx, c, workload.Load{Clients: publishers, Batch: 1, Seed: 1, Request: s.window(outstanding)})
+			return b.drive(ctx, c, workload.Load{
+				Clients: publishers, Batch: 1, Seed: 1, Request: s.window(outstanding),
+			})
 		},
 	}
 }

@@ -20,45 +20,54 @@ const (
 	putsMeanwhile  = 500 // a second
 )
 
-// restoreMeasure makes a backup of many keys and events, and restores it in a new cluster, with the commands that users have.
+// restoreMeasure makes a backup of many keys and events, and restores it in a new cluster, with the
+// commands that users have.
 func restoreMeasure() measure {
-	return measure{system: almanac, name: "restore", run: func(ctx context.Context, b *bench, c *cluster) (figures, error) {
-		if err := c.fill(ctx); err != nil {
-			return nil, err
-		}
-		to := filepath.Join(c.dir, "backups")
-		began := time.Now()
-		made, err := output(ctx, "", b.programs.almanac, "backup", "create", to, "-o", "json", "--endpoints", strings.Join(c.endpoints, ","))
-		if err != nil {
-			return nil, err
-		}
-		took := time.Since(began)
-		var backup struct{ Bytes float64 }
-		if err := json.Unmarshal([]byte(made), &backup); err != nil {
-			return nil, fmt.Errorf("%q: %w", made, err)
-		}
-		c.stop()
-		fresh, err := b.programs.start(ctx, c.system, filepath.Join(c.dir, "fresh"))
-		if err != nil {
-			return nil, err
-		}
-		defer fresh.stop()
-		began = time.Now()
-		if _, err := output(ctx, "", b.programs.almanac, "restore", to, "--keyspace", "default=again", "--topic", "restored", "--endpoints", strings.Join(fresh.endpoints, ",")); err != nil {
-			return nil, err
-		}
-		restored := backup.Bytes / time.Since(began).Seconds()
-		puts, err := b.putsBesideRestore(ctx, fresh, to)
-		if err != nil {
-			return nil, err
-		}
-		return figures{
-			"bytes": backup.Bytes, "saved": backup.Bytes / took.Seconds(), "restored": restored, "p50": puts.Quantile(50).Seconds(), "p99": puts.Quantile(99).Seconds(),
-		}, nil
-	}}
+	return measure{system: almanac, name: "restore",
+		run: func(ctx context.Context, b *bench, c *cluster) (figures, error) {
+			if err := c.fill(ctx); err != nil {
+				return nil, err
+			}
+			to := filepath.Join(c.dir, "backups")
+			began := time.Now()
+			made, err := output(ctx, "", b.programs.almanac, "backup", "create", to, "-o", "json", "--endpoints",
+				strings.Join(c.endpoints, ","))
+			if err != nil {
+				return nil, err
+			}
+			took := time.Since(began)
+			var backup struct{ Bytes float64 }
+			if err := json.Unmarshal([]byte(made), &backup); err != nil {
+				return nil, fmt.Errorf("%q: %w", made, err)
+			}
+			c.stop()
+			fresh, err := b.programs.start(ctx, c.system, filepath.Join(c.dir, "fresh"))
+			if err != nil {
+				return nil, err
+			}
+			defer fresh.stop()
+			began = time.Now()
+			if _, err := output(ctx, "", b.programs.almanac, "restore", to, "--keyspace", "default=again", "--topic",
+				"restored", "--endpoints", strings.Join(fresh.endpoints, ",")); err != nil {
+				return nil, err
+			}
+			restored := backup.Bytes / time.Since(began).Seconds()
+			puts, err := b.putsBesideRestore(ctx, fresh, to)
+			if err != nil {
+				return nil, err
+			}
+			return figures{
+				"bytes":    backup.Bytes,
+				"saved":    backup.Bytes / took.Seconds(),
+				"restored": restored,
+				"p50":      puts.Quantile(50).Seconds(),
+				"p99":      puts.Quantile(99).Seconds(),
+			}, nil
+		}}
 }
 
-// putsBesideRestore puts keys while the topic of a backup is restored once more, as after somebody has dropped it.
+// putsBesideRestore puts keys while the topic of a backup is restored once more, as after somebody
+// has dropped it.
 func (b *bench) putsBesideRestore(ctx context.Context, c *cluster, from string) (workload.Tally, error) {
 	keys, err := c.keys(ctx, ownAPI, everywhere, policy{})
 	if err != nil {
@@ -68,10 +77,13 @@ func (b *bench) putsBesideRestore(ctx context.Context, c *cluster, from string) 
 	keys.Op = workload.Put
 	restoring, done := context.WithCancelCause(ctx)
 	go func() {
-		_, err := output(ctx, "", b.programs.almanac, "restore", from, "--topic", "restored=again", "--endpoints", strings.Join(c.endpoints, ","))
+		_, err := output(ctx, "", b.programs.almanac, "restore", from, "--topic", "restored=again", "--endpoints",
+			strings.Join(c.endpoints, ","))
 		done(cmp.Or(err, io.EOF))
 	}()
-	t, _ := workload.Load{Clients: 64, Batch: 1, Rate: putsMeanwhile, Seed: 1, Request: keys.Request}.Run(restoring, io.Discard)
+	t, _ := workload.Load{
+		Clients: 64, Batch: 1, Rate: putsMeanwhile, Seed: 1, Request: keys.Request,
+	}.Run(restoring, io.Discard)
 	if err := context.Cause(restoring); err != io.EOF {
 		return t, err
 	}
@@ -94,7 +106,13 @@ func (c *cluster) fill(ctx context.Context) error {
 		return err
 	}
 	defer done()
-	t, err := workload.Load{Clients: 16, Batch: 500, Count: restoredEvents, Seed: 1, Request: events.Publish(workload.PendTimes(time.Now().Add(time.Hour)))}.Run(ctx, io.Discard)
+	t, err := workload.Load{
+		Clients: 16,
+		Batch:   500,
+		Count:   restoredEvents,
+		Seed:    1,
+		Request: events.Publish(workload.PendTimes(time.Now().Add(time.Hour))),
+	}.Run(ctx, io.Discard)
 	if err == nil && t.Ops < restoredEvents {
 		err = fmt.Errorf("%d of %d events were published, the first error: %v", t.Ops, restoredEvents, t.FirstError)
 	}

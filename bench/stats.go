@@ -29,7 +29,8 @@ func (s sample) spread() (low, high float64) {
 	return slices.Min(s), slices.Max(s)
 }
 
-// percentile returns the smallest value that is not below p percent of all, or 0 if the sample is empty.
+// percentile returns the smallest value that is not below p percent of all, or 0 if the sample is
+// empty.
 func (s sample) percentile(p int) float64 {
 	if len(s) == 0 {
 		return 0

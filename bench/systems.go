@@ -19,7 +19,9 @@ import (
 // acknowledges a write after a majority has synced it. All other settings are the defaults.
 
 func (c *cluster) layOutAlmanac(p programs) error {
-	l, err := localcluster.New(localcluster.Options{Binary: p.almanac, Dir: c.dir, Nodes: nodes, Memory: "512MiB", Args: c.args})
+	l, err := localcluster.New(localcluster.Options{
+		Binary: p.almanac, Dir: c.dir, Nodes: nodes, Memory: "512MiB", Args: c.args,
+	})
 	if err != nil {
 		return err
 	}
@@ -70,7 +72,8 @@ func whole(ctx context.Context, a *client.Client) error {
 		return err
 	}
 	if s.GetNodesAlive() != nodes || s.GetRangesWithoutLeader() > 0 || s.GetRangesBelowTarget() > 0 {
-		return fmt.Errorf("%d nodes are alive, %d of %d ranges have no leader, %d are below target: %v", s.GetNodesAlive(),
+		return fmt.Errorf("%d nodes are alive, %d of %d ranges have no leader, %d are below target: %v",
+			s.GetNodesAlive(),
 			s.GetRangesWithoutLeader(), s.GetRanges(), s.GetRangesBelowTarget(), s.GetProblems())
 	}
 	return nil
@@ -139,7 +142,8 @@ func (c *cluster) layOutNATS(p programs) error {
 	for i := range nodes {
 		c.endpoints = append(c.endpoints, fmt.Sprintf("127.0.0.1:%d", ports[2*i]))
 		file := filepath.Join(c.dir, fmt.Sprintf("node%d.conf", i))
-		text := fmt.Sprintf(natsConfiguration, i, ports[2*i], filepath.Join(c.dir, fmt.Sprintf("node%d", i)), ports[2*i+1], strings.Join(routes, ", "))
+		text := fmt.Sprintf(natsConfiguration, i, ports[2*i], filepath.Join(c.dir, fmt.Sprintf("node%d", i)),
+			ports[2*i+1], strings.Join(routes, ", "))
 		if err := os.WriteFile(file, []byte(text), 0o644); err != nil {
 			return err
 		}

@@ -62,11 +62,15 @@ func TestReport(t *testing.T) {
 	flaky := &measure{system: almanac, name: "flaky"}
 	b := &bench{
 		samples: map[ref]sample{
-			ours.as("rate"): {3000, 1000, 2000}, peer.as("rate"): {1000}, ours.as("late"): {0.002}, flaky.as("rate"): {5},
+			ours.as("rate"): {3000, 1000, 2000}, peer.as("rate"): {1000}, ours.as("late"): {0.002},
+			flaky.as("rate"): {5},
 		},
 		failed: map[*measure]error{broken: errors.New("no such stream"), flaky: errors.New("timed out")},
 	}
-	r := report{Origin: origin{Commit: "abc", Dirty: true, Cores: 2, Date: time.Unix(0, 0).UTC(), Peers: []string{"etcd 3"}}, Repeat: 3, Duration: "1s", Warmup: "0s"}
+	r := report{
+		Origin: origin{Commit: "abc", Dirty: true, Cores: 2, Date: time.Unix(0, 0).UTC(), Peers: []string{"etcd 3"}},
+		Repeat: 3, Duration: "1s", Warmup: "0s",
+	}
 	for _, row := range []row{
 		{"put", "two of them", perSecond, ours.as("rate"), peer.as("rate"), ratioAtLeast(2.5)},
 		{"late", "one alone", seconds, ours.as("late"), ref{}, atMost(0.01)},

@@ -37,35 +37,46 @@ func (p *plan) keys() {
 	for _, clients := range []int{64, 256} {
 		peer := ph.add(putMeasure(etcd, etcdAPI, everywhere, clients))
 		ours := ph.add(putMeasure(almanac, etcdAPI, everywhere, clients))
-		p.row("put", fmt.Sprintf("put, etcd's API, all endpoints, %d clients", clients), perSecond, ours.as("rate"), peer.as("rate"), ratioAtLeast(1.3))
-		p.row("cpu", fmt.Sprintf("server CPU for each put, etcd's API, all endpoints, %d clients", clients), seconds, ours.as("cpu"), peer.as("cpu"), ratioAtMost(1))
+		p.row("put", fmt.Sprintf("put, etcd's API, all endpoints, %d clients", clients), perSecond, ours.as("rate"),
+			peer.as("rate"), ratioAtLeast(1.3))
+		p.row("cpu", fmt.Sprintf("server CPU for each put, etcd's API, all endpoints, %d clients", clients), seconds,
+			ours.as("cpu"), peer.as("cpu"), ratioAtMost(1))
 	}
 	for _, clients := range []int{64, 256} {
 		peer := ph.add(putMeasure(etcd, etcdAPI, atLeader, clients))
 		for _, where := range []where{atLeader, everywhere} {
 			ours := ph.add(putMeasure(almanac, ownAPI, where, clients))
 			title := fmt.Sprintf("put, our client at %s, etcd's at its leader, %d clients", where, clients)
-			p.row("put", title, perSecond, ours.as("rate"), peer.as("rate"), ratioAtLeast(map[int]float64{64: 2, 256: 2.5}[clients]))
+			p.row("put", title, perSecond, ours.as("rate"), peer.as("rate"),
+				ratioAtLeast(map[int]float64{64: 2, 256: 2.5}[clients]))
 			if where == atLeader {
-				p.row("cpu", fmt.Sprintf("server CPU for each put, each client at the leader, %d clients", clients), seconds, ours.as("cpu"), peer.as("cpu"), ratioAtMost(1))
+				p.row("cpu", fmt.Sprintf("server CPU for each put, each client at the leader, %d clients", clients),
+					seconds, ours.as("cpu"), peer.as("cpu"), ratioAtMost(1))
 			}
 		}
 	}
 	const ranges, many = 64, 512
-	one := ph.add(keysMeasure(almanac, ownAPI, everywhere, policy{protocol: "raft", replicas: 3, ranges: 1}, workload.Put, many))
-	cut := ph.add(keysMeasure(almanac, ownAPI, everywhere, policy{protocol: "raft", replicas: 3, ranges: ranges}, workload.Put, many))
-	p.row("ranges", fmt.Sprintf("put, our client, %d clients, over %d ranges against one", many, ranges), perSecond, cut.as("rate"), one.as("rate"), ratioAtLeast(0.6))
+	one := ph.add(keysMeasure(almanac, ownAPI, everywhere, policy{protocol: "raft", replicas: 3, ranges: 1},
+		workload.Put, many))
+	cut := ph.add(keysMeasure(almanac, ownAPI, everywhere, policy{protocol: "raft", replicas: 3, ranges: ranges},
+		workload.Put, many))
+	p.row("ranges", fmt.Sprintf("put, our client, %d clients, over %d ranges against one", many, ranges), perSecond,
+		cut.as("rate"), one.as("rate"), ratioAtLeast(0.6))
 	peer := ph.add(putMeasure(etcd, etcdAPI, atLeader, 1))
 	ours := ph.add(putMeasure(almanac, etcdAPI, atLeader, 1))
-	p.row("put", "put, etcd's API at the leader, 1 client, p50", seconds, ours.as("p50"), peer.as("p50"), ratioAtMost(1))
+	p.row("put", "put, etcd's API at the leader, 1 client, p50", seconds, ours.as("p50"), peer.as("p50"),
+		ratioAtMost(1))
 	ours = ph.add(putMeasure(almanac, ownAPI, atLeader, 1))
-	p.row("put", "put, each client at the leader, 1 client, p50", seconds, ours.as("p50"), peer.as("p50"), ratioAtMost(1))
+	p.row("put", "put, each client at the leader, 1 client, p50", seconds, ours.as("p50"), peer.as("p50"),
+		ratioAtMost(1))
 
 	peer = ph.add(getMeasure(etcd, etcdAPI, everywhere, 64))
 	ours = ph.add(getMeasure(almanac, etcdAPI, everywhere, 64))
-	p.row("get", "linearizable get, etcd's API, all endpoints, 64 clients", perSecond, ours.as("rate"), peer.as("rate"), ratioAtLeast(1.3))
+	p.row("get", "linearizable get, etcd's API, all endpoints, 64 clients", perSecond, ours.as("rate"), peer.as("rate"),
+		ratioAtLeast(1.3))
 	ours = ph.add(getMeasure(almanac, ownAPI, everywhere, 64))
-	p.row("get", "linearizable get, our client, all endpoints, 64 clients", perSecond, ours.as("rate"), peer.as("rate"), ratioAtLeast(5))
+	p.row("get", "linearizable get, our client, all endpoints, 64 clients", perSecond, ours.as("rate"), peer.as("rate"),
+		ratioAtLeast(5))
 	p.phases = append(p.phases, ph)
 }
 
@@ -83,12 +94,17 @@ func (p *plan) transactions() {
 	p.row("txn", "the same, 1 client, against a put, p50", seconds, ours.as("p50"), peer.as("p50"), ratioAtMost(3))
 	peer = ph.add(keysMeasure(etcd, etcdAPI, everywhere, policy{}, workload.Contend, 16))
 	ours = ph.add(keysMeasure(almanac, ownAPI, everywhere, two, workload.Contend, 16))
-	p.row("txn", "read and write the same key, 16 clients", perSecond, ours.as("rate"), peer.as("rate"), ratioAtLeast(1))
-	p.row("txn", "the same, the client that did most against the one that did fewest", count, ours.as("uneven"), peer.as("uneven"), atMost(3))
+	p.row("txn", "read and write the same key, 16 clients", perSecond, ours.as("rate"), peer.as("rate"),
+		ratioAtLeast(1))
+	p.row("txn", "the same, the client that did most against the one that did fewest", count, ours.as("uneven"),
+		peer.as("uneven"), atMost(3))
 	ours = ph.add(handleMeasure(16, 100))
-	p.row("txn", "ack events, and write a key and publish an event for each, 16 clients, batches of 100", perSecond, ours.as("rate"), ref{}, atLeast(5000))
+	p.row("txn", "ack events, and write a key and publish an event for each, 16 clients, batches of 100", perSecond,
+		ours.as("rate"), ref{}, atLeast(5000))
 	ours = ph.add(guardsMeasure())
-	p.row("guards", thousands(guardedEvents)+" events with guards, due within a second: all are decided so long after the last was due", seconds, ours.as("late"), ref{}, noTarget)
+	p.row("guards", thousands(guardedEvents)+
+		" events with guards, due within a second: all are decided so long after the last was due", seconds,
+		ours.as("late"), ref{}, noTarget)
 	p.phases = append(p.phases, ph)
 }
 
@@ -100,12 +116,14 @@ func (p *plan) events() {
 	title := fmt.Sprintf("publish, %d publishers, batches of %d", publishers, batch)
 	p.row("publish", title, perSecond, ours.as("rate"), peer.as("rate"), ratioAtLeast(2))
 	named := ph.add(publishNamedMeasure(publishers, batch))
-	p.row("publish", title+", with message ids against without", perSecond, named.as("rate"), ours.as("rate"), ratioAtLeast(0.6))
+	p.row("publish", title+", with message ids against without", perSecond, named.as("rate"), ours.as("rate"),
+		ratioAtLeast(0.6))
 	p.row("cpu", "server CPU for each event, "+title, seconds, ours.as("cpu"), peer.as("cpu"), noTarget)
 
 	peer = ph.add(deliverMeasure(nats, publishers, batch))
 	ours = ph.add(deliverMeasure(almanac, publishers, batch))
-	title = fmt.Sprintf("publish, deliver to a group of %d, ack; %d publishers, batches of %d", deliverMembers, publishers, batch)
+	title = fmt.Sprintf("publish, deliver to a group of %d, ack; %d publishers, batches of %d",
+		deliverMembers, publishers, batch)
 	p.row("deliver", title, perSecond, ours.as("rate"), peer.as("rate"), ratioAtLeast(1.2))
 	p.row("cpu", "server CPU for each event, "+title, seconds, ours.as("cpu"), peer.as("cpu"), noTarget)
 
@@ -135,9 +153,12 @@ func (p *plan) pendingEvents() {
 	ph := phase{name: "pending", once: true}
 	ours := ph.add(pendingMeasure())
 	p.row("pending", "publishing events due in an hour", perSecond, ours.as("published"), ref{}, noTarget)
-	p.row("pending", "memory of the largest node with them, above a fresh one", memory, ours.as("above"), ref{}, atMost(150e6))
-	p.row("pending", "start of a node with them until it is ready, after SIGTERM", seconds, ours.as("after SIGTERM"), ref{}, atMost(3))
-	p.row("pending", "start of a node with them until it is ready, after kill -9", seconds, ours.as("after kill"), ref{}, atMost(3))
+	p.row("pending", "memory of the largest node with them, above a fresh one", memory, ours.as("above"), ref{},
+		atMost(150e6))
+	p.row("pending", "start of a node with them until it is ready, after SIGTERM", seconds, ours.as("after SIGTERM"),
+		ref{}, atMost(3))
+	p.row("pending", "start of a node with them until it is ready, after kill -9", seconds, ours.as("after kill"),
+		ref{}, atMost(3))
 	p.phases = append(p.phases, ph)
 }
 
@@ -152,7 +173,8 @@ func (p *plan) failovers() {
 		title := fmt.Sprintf("kill -9 of %s gap of a writer, ", of.name)
 		p.row("failover", title+"p50", seconds, ours.as(of.kind+"p50"), peer.as("keys p50"), atMost(1.5))
 		p.row("failover", title+"max", seconds, ours.as(of.kind+"max"), peer.as("keys max"), atMost(3))
-		p.row("failover", fmt.Sprintf("SIGTERM to %s gap of a writer, p50", of.name), seconds, stopped.as(of.kind+"p50"), ref{}, atMost(0.6))
+		p.row("failover", fmt.Sprintf("SIGTERM to %s gap of a writer, p50", of.name), seconds,
+			stopped.as(of.kind+"p50"), ref{}, atMost(0.6))
 	}
 	p.phases = append(p.phases, ph)
 }
@@ -165,8 +187,10 @@ func (p *plan) pressure() {
 		title := fmt.Sprintf("puts by %s, %d times the clients that saturate, ", a, overload)
 		p.row("pressure", title+"share of the peak", share, ours.as("share"), peer.as("share"), atLeast(0.8))
 		p.row("pressure", title+"p99", seconds, ours.as("p99"), peer.as("p99"), atMost(3))
-		p.row("pressure", title+"share of the peak in an open loop", share, ours.as("open share"), peer.as("open share"), atLeast(1.0/3))
-		p.row("pressure", title+"rate afterwards, as a share of the rate before", share, ours.as("recovered"), peer.as("recovered"), atLeast(0.8))
+		p.row("pressure", title+"share of the peak in an open loop", share, ours.as("open share"),
+			peer.as("open share"), atLeast(1.0/3))
+		p.row("pressure", title+"rate afterwards, as a share of the rate before", share, ours.as("recovered"),
+			peer.as("recovered"), atLeast(0.8))
 		p.row("pressure", title+"refused", share, ours.as("refused"), peer.as("refused"), noTarget)
 	}
 	p.phases = append(p.phases, ph)
@@ -178,7 +202,8 @@ func (p *plan) idleRanges() {
 	ours := ph.add(idleMeasure(many, "raft"))
 	title := thousands(many) + " idle ranges: "
 	p.row("idle", title+"CPU of each node, as a share of a core", share, ours.as("cpu"), ref{}, atMost(0.1))
-	p.row("idle", title+"memory of the largest node, above a fresh one", memory, ours.as("memory"), ref{}, atMost(many*25<<10))
+	p.row("idle", title+"memory of the largest node, above a fresh one", memory, ours.as("memory"), ref{},
+		atMost(many*25<<10))
 	p.phases = append(p.phases, ph)
 
 	ph = phase{name: "beside idle ranges"}
@@ -196,31 +221,43 @@ func (p *plan) chains() {
 	ph := phase{name: "chains"}
 	gets := ph.add(keysMeasure(almanac, ownAPI, asShared, chain3, workload.Get, 64))
 	peer := ph.add(keysMeasure(almanac, ownAPI, atGateways, raft, workload.Get, 64))
-	p.row("chain", "newest get at all replicas of a chain, against raft at all nodes, 64 clients", perSecond, gets.as("rate"), peer.as("rate"), ratioAtLeast(1.5))
+	p.row("chain", "newest get at all replicas of a chain, against raft at all nodes, 64 clients", perSecond,
+		gets.as("rate"), peer.as("rate"), ratioAtLeast(1.5))
 	peer = ph.add(keysMeasure(almanac, ownAPI, asShared, raft, workload.Get, 64))
-	p.row("chain", "newest get at all replicas of a chain, against raft at the leader, 64 clients", perSecond, gets.as("rate"), peer.as("rate"), ratioAtLeast(1))
+	p.row("chain", "newest get at all replicas of a chain, against raft at the leader, 64 clients", perSecond,
+		gets.as("rate"), peer.as("rate"), ratioAtLeast(1))
 	const each = 4000
-	peer, ours := ph.add(steadyMeasure(policy{protocol: "chain", replicas: 1}, each)), ph.add(steadyMeasure(chain3, 3*each))
-	title := fmt.Sprintf("server CPU for each get, a chain of 3 against one of 1, %s gets/s for each replica", thousands(each))
+	peer, ours := ph.add(steadyMeasure(policy{protocol: "chain", replicas: 1}, each)),
+		ph.add(steadyMeasure(chain3, 3*each))
+	title := fmt.Sprintf("server CPU for each get, a chain of 3 against one of 1, %s gets/s for each replica",
+		thousands(each))
 	p.row("chain", title, seconds, ours.as("cpu"), peer.as("cpu"), ratioAtMost(1.1))
 
-	peer, ours = ph.add(keysMeasure(almanac, ownAPI, everywhere, raft, workload.Put, 64)), ph.add(keysMeasure(almanac, ownAPI, everywhere, chain3, workload.Put, 64))
-	p.row("chain", "put, a chain against raft, 64 clients", perSecond, ours.as("rate"), peer.as("rate"), ratioAtLeast(0.8))
-	peer, ours = ph.add(keysMeasure(almanac, ownAPI, everywhere, raft, workload.Put, 1)), ph.add(keysMeasure(almanac, ownAPI, everywhere, chain3, workload.Put, 1))
-	p.row("chain", "put, a chain against raft, 1 client, p50", seconds, ours.as("p50"), peer.as("p50"), ratioAtMost(1.6))
+	peer, ours = ph.add(keysMeasure(almanac, ownAPI, everywhere, raft, workload.Put, 64)),
+		ph.add(keysMeasure(almanac, ownAPI, everywhere, chain3, workload.Put, 64))
+	p.row("chain", "put, a chain against raft, 64 clients", perSecond, ours.as("rate"), peer.as("rate"),
+		ratioAtLeast(0.8))
+	peer, ours = ph.add(keysMeasure(almanac, ownAPI, everywhere, raft, workload.Put, 1)),
+		ph.add(keysMeasure(almanac, ownAPI, everywhere, chain3, workload.Put, 1))
+	p.row("chain", "put, a chain against raft, 1 client, p50", seconds, ours.as("p50"), peer.as("p50"),
+		ratioAtMost(1.6))
 
 	peer, ours = ph.add(publishMeasure(publishers, batch, "raft")), ph.add(publishMeasure(publishers, batch, "chain"))
-	p.row("chain", fmt.Sprintf("publish, chains against raft, %d publishers, batches of %d", publishers, batch), perSecond, ours.as("rate"), peer.as("rate"), ratioAtLeast(0.8))
+	p.row("chain", fmt.Sprintf("publish, chains against raft, %d publishers, batches of %d", publishers, batch),
+		perSecond, ours.as("rate"), peer.as("rate"), ratioAtLeast(0.8))
 	peer, ours = ph.add(latenessMeasure(almanac, "raft")), ph.add(latenessMeasure(almanac, "chain"))
-	p.row("chain", fmt.Sprintf("lateness of %s events over %v, chains against raft, p99", thousands(lateEvents), lateOver), seconds, ours.as("p99"), peer.as("p99"), ratioAtMost(1.5))
+	p.row("chain", fmt.Sprintf("lateness of %s events over %v, chains against raft, p99",
+		thousands(lateEvents), lateOver), seconds, ours.as("p99"), peer.as("p99"), ratioAtMost(1.5))
 	p.phases = append(p.phases, ph)
 
 	const many = 2001
 	ph = phase{name: "idle chains", once: true}
 	ours = ph.add(idleMeasure(many, "chain"))
 	title = thousands(many) + " idle chains: "
-	p.row("chain-idle", title+"CPU of each node above that of a fresh one, as a share of a core", share, ours.as("more cpu"), ref{}, atMost(0.01))
-	p.row("chain-idle", title+"more messages for replicas", perSecond, ours.as("more messages"), ref{}, atMost(2)) // the other ranges send some
+	p.row("chain-idle", title+"CPU of each node above that of a fresh one, as a share of a core", share,
+		ours.as("more cpu"), ref{}, atMost(0.01))
+	// the other ranges send some
+	p.row("chain-idle", title+"more messages for replicas", perSecond, ours.as("more messages"), ref{}, atMost(2))
 	p.phases = append(p.phases, ph)
 }
 
@@ -233,14 +270,20 @@ func (p *plan) outages() {
 		title := fmt.Sprintf("kill -9 of a chain's %s: longest gap of ", of.who)
 		p.row("chain-failover", title+"writes", seconds, ours.as(of.name+" writes"), ref{}, atMost(4))
 		p.row("chain-failover", title+"gets at the others", seconds, ours.as(of.name+" reads"), ref{}, atMost(0.1))
-		p.row("chain-failover", title+"gets of the key that is being written", seconds, ours.as(of.name+" hot"), ref{}, atMost(4))
+		p.row("chain-failover", title+"gets of the key that is being written", seconds, ours.as(of.name+" hot"), ref{},
+			atMost(4))
 	}
-	p.row("chain-failover", "SIGTERM of a chain's member: longest gap of writes", seconds, ours.as("stop writes"), ref{}, atMost(0.3))
-	p.row("chain-failover", "SIGTERM of a chain's member on the system range's leader: longest gap of writes", seconds, ours.as("stop system writes"), ref{}, atMost(0.3))
-	p.row("chain-failover", "kill -9 of a chain's member, which starts again at once: longest gap of writes, less the start", seconds, ours.as("restart beyond start"), ref{}, atMost(0.5))
+	p.row("chain-failover", "SIGTERM of a chain's member: longest gap of writes", seconds, ours.as("stop writes"),
+		ref{}, atMost(0.3))
+	p.row("chain-failover", "SIGTERM of a chain's member on the system range's leader: longest gap of writes", seconds,
+		ours.as("stop system writes"), ref{}, atMost(0.3))
+	p.row("chain-failover",
+		"kill -9 of a chain's member, which starts again at once: longest gap of writes, less the start", seconds,
+		ours.as("restart beyond start"), ref{}, atMost(0.5))
 	ours = ph.add(returnMeasure())
 	title := fmt.Sprintf("a chain's member comes back after %v under 1,000 puts/s: ", away)
-	p.row("chain-return", title+"from its node's first report until it serves", seconds, ours.as("serving"), ref{}, atMost(2))
+	p.row("chain-return", title+"from its node's first report until it serves", seconds, ours.as("serving"), ref{},
+		atMost(2))
 	p.row("chain-return", title+"snapshots", count, ours.as("snapshots"), ref{}, atMost(0))
 	p.phases = append(p.phases, ph)
 }
@@ -251,8 +294,10 @@ func (p *plan) transports() {
 	ours := ph.add(putMeasure(almanac, ownAPI, everywhere, 64))
 	for _, s := range []system{byGRPC, byHTTP} {
 		peer := ph.add(putMeasure(s, ownAPI, everywhere, 64))
-		p.row("transport", "put, 64 clients, TCP between nodes, against "+string(s), perSecond, ours.as("rate"), peer.as("rate"), noTarget)
-		p.row("transport", "server CPU for each put, TCP between nodes, against "+string(s), seconds, ours.as("cpu"), peer.as("cpu"), noTarget)
+		p.row("transport", "put, 64 clients, TCP between nodes, against "+string(s), perSecond, ours.as("rate"),
+			peer.as("rate"), noTarget)
+		p.row("transport", "server CPU for each put, TCP between nodes, against "+string(s), seconds, ours.as("cpu"),
+			peer.as("cpu"), noTarget)
 	}
 	p.phases = append(p.phases, ph)
 }
@@ -281,7 +326,8 @@ func (p *plan) backups() {
 		measure
 	}{{"put, 64 clients, ", putsBesideBackups()}, {"publish one at a time, 64 clients, ", publishesBesideBackups()}} {
 		ours := ph.add(work.measure)
-		p.row("backup", work.title+"during backups against without", perSecond, ours.as("during"), ours.as("alone"), ratioAtLeast(0.85))
+		p.row("backup", work.title+"during backups against without", perSecond, ours.as("during"), ours.as("alone"),
+			ratioAtLeast(0.85))
 		p.row("backup", work.title+"stored by the backups meanwhile", bytesPerSecond, ours.as("saved"), ref{}, noTarget)
 	}
 	p.phases = append(p.phases, ph)

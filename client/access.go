@@ -26,12 +26,15 @@ func call[R any, P interface {
 
 // WhoAmI returns the user that the client proves, and what he may do.
 func (a *Access) WhoAmI(ctx context.Context) (*almanacv1.WhoAmIResponse, error) {
-	return call[almanacv1.WhoAmIResponse](ctx, a, repeatable, almanacv1.Access_WhoAmI_FullMethodName, &almanacv1.WhoAmIRequest{})
+	return call[almanacv1.WhoAmIResponse](ctx, a, repeatable, almanacv1.Access_WhoAmI_FullMethodName,
+		&almanacv1.WhoAmIRequest{})
 }
 
-// Login returns a token that proves a user, if the password is his, and how long it counts: as long as asked for, or an hour if lasts is 0.
-// Options.User does this by itself.
-func (a *Access) Login(ctx context.Context, user, password string, lasts time.Duration) (token string, counts time.Duration, err error) {
+// Login returns a token that proves a user, if the password is his, and how long it counts: as long
+// as asked for, or an hour if lasts is 0. Options.User does this by itself.
+func (a *Access) Login(
+	ctx context.Context, user, password string, lasts time.Duration,
+) (token string, counts time.Duration, err error) {
 	r, err := call[almanacv1.LoginResponse](ctx, a, unhedged, almanacv1.Access_Login_FullMethodName,
 		&almanacv1.LoginRequest{User: user, Password: password, LastsMs: lasts.Milliseconds()})
 	return r.GetToken(), time.Duration(r.GetLastsMs()) * time.Millisecond, err
@@ -39,16 +42,20 @@ func (a *Access) Login(ctx context.Context, user, password string, lasts time.Du
 
 // Check says whether a user may do something, and why.
 func (a *Access) Check(ctx context.Context, user, grant string) (*almanacv1.AccessCheckResponse, error) {
-	return call[almanacv1.AccessCheckResponse](ctx, a, repeatable, almanacv1.Access_Check_FullMethodName, &almanacv1.AccessCheckRequest{User: user, Grant: grant})
+	return call[almanacv1.AccessCheckResponse](ctx, a, repeatable, almanacv1.Access_Check_FullMethodName,
+		&almanacv1.AccessCheckRequest{User: user, Grant: grant})
 }
 
 // Set switches access on or off.
 func (a *Access) Set(ctx context.Context, on bool) (*almanacv1.AccessSetResponse, error) {
-	return call[almanacv1.AccessSetResponse](ctx, a, changes, almanacv1.Access_Set_FullMethodName, &almanacv1.AccessSetRequest{On: on})
+	return call[almanacv1.AccessSetResponse](ctx, a, changes, almanacv1.Access_Set_FullMethodName,
+		&almanacv1.AccessSetRequest{On: on})
 }
 
 // CreateUser makes a user.
-func (a *Access) CreateUser(ctx context.Context, r *almanacv1.CreateUserRequest) (*almanacv1.CreateUserResponse, error) {
+func (a *Access) CreateUser(
+	ctx context.Context, r *almanacv1.CreateUserRequest,
+) (*almanacv1.CreateUserResponse, error) {
 	return call[almanacv1.CreateUserResponse](ctx, a, changes, almanacv1.Access_CreateUser_FullMethodName, r)
 }
 
@@ -59,17 +66,21 @@ func (a *Access) AlterUser(ctx context.Context, r *almanacv1.AlterUserRequest) (
 
 // DeleteUser deletes a user with all his tokens.
 func (a *Access) DeleteUser(ctx context.Context, name string) (*almanacv1.DeleteUserResponse, error) {
-	return call[almanacv1.DeleteUserResponse](ctx, a, changes, almanacv1.Access_DeleteUser_FullMethodName, &almanacv1.DeleteUserRequest{Name: name})
+	return call[almanacv1.DeleteUserResponse](ctx, a, changes, almanacv1.Access_DeleteUser_FullMethodName,
+		&almanacv1.DeleteUserRequest{Name: name})
 }
 
 // ListUsers returns all users, by name.
 func (a *Access) ListUsers(ctx context.Context) ([]*almanacv1.User, error) {
-	r, err := call[almanacv1.ListUsersResponse](ctx, a, repeatable, almanacv1.Access_ListUsers_FullMethodName, &almanacv1.ListUsersRequest{})
+	r, err := call[almanacv1.ListUsersResponse](ctx, a, repeatable, almanacv1.Access_ListUsers_FullMethodName,
+		&almanacv1.ListUsersRequest{})
 	return r.GetUsers(), err
 }
 
 // CreateRole makes a role.
-func (a *Access) CreateRole(ctx context.Context, r *almanacv1.CreateRoleRequest) (*almanacv1.CreateRoleResponse, error) {
+func (a *Access) CreateRole(
+	ctx context.Context, r *almanacv1.CreateRoleRequest,
+) (*almanacv1.CreateRoleResponse, error) {
 	return call[almanacv1.CreateRoleResponse](ctx, a, changes, almanacv1.Access_CreateRole_FullMethodName, r)
 }
 
@@ -80,27 +91,33 @@ func (a *Access) AlterRole(ctx context.Context, r *almanacv1.AlterRoleRequest) (
 
 // DeleteRole deletes a role, and takes it from all users.
 func (a *Access) DeleteRole(ctx context.Context, name string) (*almanacv1.DeleteRoleResponse, error) {
-	return call[almanacv1.DeleteRoleResponse](ctx, a, changes, almanacv1.Access_DeleteRole_FullMethodName, &almanacv1.DeleteRoleRequest{Name: name})
+	return call[almanacv1.DeleteRoleResponse](ctx, a, changes, almanacv1.Access_DeleteRole_FullMethodName,
+		&almanacv1.DeleteRoleRequest{Name: name})
 }
 
 // ListRoles returns all roles, by name.
 func (a *Access) ListRoles(ctx context.Context) ([]*almanacv1.Role, error) {
-	r, err := call[almanacv1.ListRolesResponse](ctx, a, repeatable, almanacv1.Access_ListRoles_FullMethodName, &almanacv1.ListRolesRequest{})
+	r, err := call[almanacv1.ListRolesResponse](ctx, a, repeatable, almanacv1.Access_ListRoles_FullMethodName,
+		&almanacv1.ListRolesRequest{})
 	return r.GetRoles(), err
 }
 
 // CreateToken makes a token. Only this answer has its secret.
-func (a *Access) CreateToken(ctx context.Context, r *almanacv1.CreateTokenRequest) (*almanacv1.CreateTokenResponse, error) {
+func (a *Access) CreateToken(
+	ctx context.Context, r *almanacv1.CreateTokenRequest,
+) (*almanacv1.CreateTokenResponse, error) {
 	return call[almanacv1.CreateTokenResponse](ctx, a, changes, almanacv1.Access_CreateToken_FullMethodName, r)
 }
 
 // DeleteToken ends a token.
 func (a *Access) DeleteToken(ctx context.Context, name string) (*almanacv1.DeleteTokenResponse, error) {
-	return call[almanacv1.DeleteTokenResponse](ctx, a, changes, almanacv1.Access_DeleteToken_FullMethodName, &almanacv1.DeleteTokenRequest{Name: name})
+	return call[almanacv1.DeleteTokenResponse](ctx, a, changes, almanacv1.Access_DeleteToken_FullMethodName,
+		&almanacv1.DeleteTokenRequest{Name: name})
 }
 
 // ListTokens returns all tokens, by name, without their secrets.
 func (a *Access) ListTokens(ctx context.Context) ([]*almanacv1.Token, error) {
-	r, err := call[almanacv1.ListTokensResponse](ctx, a, repeatable, almanacv1.Access_ListTokens_FullMethodName, &almanacv1.ListTokensRequest{})
+	r, err := call[almanacv1.ListTokensResponse](ctx, a, repeatable, almanacv1.Access_ListTokens_FullMethodName,
+		&almanacv1.ListTokensRequest{})
 	return r.GetTokens(), err
 }

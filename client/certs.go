@@ -28,9 +28,11 @@ const (
 // proof encrypts connections to a server, and proves who the program is.
 type proof struct{ *server }
 
-// ClientHandshake implements credentials.TransportCredentials. It reads the certificates anew for each connection, so a program goes by
-// new ones without a restart.
-func (p proof) ClientHandshake(ctx context.Context, authority string, raw net.Conn) (net.Conn, credentials.AuthInfo, error) {
+// ClientHandshake implements credentials.TransportCredentials. It reads the certificates anew for
+// each connection, so a program goes by new ones without a restart.
+func (p proof) ClientHandshake(
+	ctx context.Context, authority string, raw net.Conn,
+) (net.Conn, credentials.AuthInfo, error) {
 	conn, err := p.shake(ctx, authority, raw)
 	if err != nil {
 		last := p.dialed.Load()
@@ -40,15 +42,20 @@ func (p proof) ClientHandshake(ctx context.Context, authority string, raw net.Co
 	if last := p.dialed.Load(); last == nil || alertOf(last.err) == nil { // it stands until a node sends something
 		p.dialed.Store(&dialed{})
 	}
-	info := credentials.TLSInfo{State: conn.ConnectionState(), CommonAuthInfo: credentials.CommonAuthInfo{SecurityLevel: credentials.PrivacyAndIntegrity}}
+	info := credentials.TLSInfo{
+		State:          conn.ConnectionState(),
+		CommonAuthInfo: credentials.CommonAuthInfo{SecurityLevel: credentials.PrivacyAndIntegrity},
+	}
 	return &proven{Conn: conn, server: p.server}, info, nil
 }
 
 func (p proof) shake(ctx context.Context, authority string, raw net.Conn) (*tls.Conn, error) {
 	c, err := tlsConfig(p.certs)
 	if err != nil {
-		return nil, &Error{Reason: ReasonInvalid, Message: "the certificates in " + p.certs + " cannot be used: " + err.Error(),
-			Remedy: "name a directory with " + authorityFile + ", " + pairFile + " and " + pairKeyFile + " (--certs)", cause: err}
+		return nil, &Error{Reason: ReasonInvalid,
+			Message: "the certificates in " + p.certs + " cannot be used: " + err.Error(),
+			Remedy:  "name a directory with " + authorityFile + ", " + pairFile + " and " + pairKeyFile + " (--certs)",
+			cause:   err}
 	}
 	if c.ServerName, _, err = net.SplitHostPort(authority); err != nil {
 		c.ServerName = authority
@@ -70,11 +77,12 @@ func (p proof) Info() credentials.ProtocolInfo {
 // Clone implements credentials.TransportCredentials.
 func (p proof) Clone() credentials.TransportCredentials { return p }
 
-// OverrideServerName implements credentials.TransportCredentials. Its authority says what gRPC would set here.
+// OverrideServerName implements credentials.TransportCredentials. Its authority says what gRPC
+// would set here.
 func (p proof) OverrideServerName(string) error { return nil }
 
-// proven is a connection with TLS. A node judges the client's certificate after the client's part of the handshake, so a
-// refusal comes in place of the first answer.
+// proven is a connection with TLS. A node judges the client's certificate after the client's part
+// of the handshake, so a refusal comes in place of the first answer.
 type proven struct {
 	*tls.Conn
 	server *server
@@ -130,7 +138,8 @@ func readPEM(dir, name string) ([]byte, error) {
 	return bytes.ReplaceAll(text, []byte("----------BEGIN"), []byte("-----\n-----BEGIN")), err
 }
 
-// explain adds to e why no connection with TLS came about; false if that has nothing to do with certificates.
+// explain adds to e why no connection with TLS came about; false if that has nothing to do with
+// certificates.
 func (e *Error) explain(d *dialed, address, certs string) bool {
 	err := d.err
 	var own *Error
@@ -144,7 +153,8 @@ func (e *Error) explain(d *dialed, address, certs string) bool {
 		return false
 	case errors.As(err, &own):
 		e.Message, e.Remedy = own.Message, own.Remedy
-	case errors.As(err, &record) || errors.Is(err, syscall.ECONNRESET) && d.again: // one reset may come from a node that dies
+	case errors.As(err, &record) || errors.Is(err, syscall.ECONNRESET) && d.again:
+		// one reset may come from a node that dies
 		e.Message = address + " does not encrypt connections"
 		e.Remedy = "leave out the certificates (--certs), or start the node with --certs"
 	case errors.As(err, &host):
@@ -160,7 +170,8 @@ func (e *Error) explain(d *dialed, address, certs string) bool {
 		e.otherPort(address)
 	case alert != nil:
 		e.Message = address + " refuses the certificate in " + certs + ": " + alert.Error()
-		e.Remedy = "use a certificate of a user from the CA of this cluster (--certs): almanac cert user NAME makes them"
+		e.Remedy = "use a certificate of a user from the CA of this cluster (--certs): almanac cert user NAME " +
+			"makes them"
 	default:
 		return false
 	}

@@ -27,7 +27,8 @@ func authority(t *testing.T) (ca certs.Dir, user string) {
 	return ca, user
 }
 
-// encrypting returns the address of a node whose certificate is for a host and was made some years ago.
+// encrypting returns the address of a node whose certificate is for a host and was made some years
+// ago.
 func encrypting(t *testing.T, ca certs.Dir, host string, years int) string {
 	t.Helper()
 	ca.Now = func() time.Time { return time.Now().AddDate(-years, 0, 0) }
@@ -63,7 +64,9 @@ func TestCertificates(t *testing.T) {
 		"no files":                     {t.TempDir(), node, "cannot be used"},
 		"a node that encrypts nothing": {ada, l.Addr().String(), "does not encrypt"},
 	} {
-		c, err := Open(t.Context(), Options{Endpoints: []string{x.address}, Certs: x.certs, ConnectFor: 20 * time.Second, RetryFor: -1})
+		c, err := Open(t.Context(), Options{
+			Endpoints: []string{x.address}, Certs: x.certs, ConnectFor: 20 * time.Second, RetryFor: -1,
+		})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -79,7 +82,8 @@ func TestCertificates(t *testing.T) {
 	}
 }
 
-// A node that dies amid a handshake resets the connection, as one does that encrypts nothing. Only the latter does so each time.
+// A node that dies amid a handshake resets the connection, as one does that encrypts nothing. Only
+// the latter does so each time.
 func TestOneResetProvesNothing(t *testing.T) {
 	_, ada := authority(t)
 	l := listen(t)

@@ -6,8 +6,8 @@ import (
 	"google.golang.org/protobuf/encoding/protowire"
 )
 
-// chunk is a ScanResponse. A scan decodes it with a codec of its own, because the general one would take most of
-// the client's time.
+// chunk is a ScanResponse. A scan decodes it with a codec of its own, because the general one would
+// take most of the client's time.
 type chunk struct {
 	revision uint64
 	kvs      []KeyValue

@@ -11,12 +11,12 @@
 // client repeats them only if it is certain that nothing was done. It waits longer before each
 // attempt.
 //
-// Any node answers any call. A client that lives for a moment learns which node orders which keys and
-// events, and sends calls about them there, if it can connect to that node. It spreads reads of a chain's keys over all its
-// nodes. If a node does
-// not answer a read within a quarter of a second, the client also asks a second one. It goes around
-// nodes that stay silent. If the caller's time ran out, errors.Is(err, context.DeadlineExceeded) is
-// true, no matter where that was noticed first.
+// Any node answers any call. A client that lives for a moment learns which node orders which keys
+// and events, and sends calls about them there, if it can connect to that node. It spreads reads of
+// a chain's keys over all its nodes. If a node does not answer a read within a quarter of a second,
+// the client also asks a second one. It goes around nodes that stay silent. If the caller's time
+// ran out, errors.Is(err, context.DeadlineExceeded) is true, no matter where that was noticed
+// first.
 package client
 
 import (
@@ -49,11 +49,10 @@ const (
 
 // Options says how to reach a cluster.
 type Options struct {
-	// Endpoints are client addresses of some nodes, in any order: host:port, or just host for
-	// port 7400. An http:// in front and a slash at the end are ignored. Without endpoints the
-	// client uses DefaultEndpoint.
-	// The client connects to them directly, whatever variables such as HTTPS_PROXY say. To go through a proxy,
-	// set grpc.WithContextDialer in DialOptions.
+	// Endpoints are client addresses of some nodes, in any order: host:port, or just host for port
+	// 7400. An http:// in front and a slash at the end are ignored. Without endpoints the client
+	// uses DefaultEndpoint. The client connects to them directly, whatever variables such as
+	// HTTPS_PROXY say. To go through a proxy, set grpc.WithContextDialer in DialOptions.
 	Endpoints []string
 	// Timeout limits a call whose context has no deadline. 0 means 30 s, and a negative value
 	// means no limit. It does not apply to subscriptions.
@@ -68,13 +67,15 @@ type Options struct {
 	// which addresses it tries. The client calls it once each time that it loses all nodes. It
 	// must not block.
 	Trying func(addresses []string)
-	// Certs is a directory with certificates, for nodes that encrypt: ca.crt, with the CA of the cluster, and
-	// tls.crt and tls.key, which prove who the program is. "almanac cert user" makes them.
+	// Certs is a directory with certificates, for nodes that encrypt: ca.crt, with the CA of the
+	// cluster, and tls.crt and tls.key, which prove who the program is. "almanac cert user" makes
+	// them.
 	Certs string
-	// Token proves who makes the calls: see CreateToken in the API. The client sends it only over TLS or to nodes on this machine,
-	// unless Insecure is set.
+	// Token proves who makes the calls: see CreateToken in the API. The client sends it only over
+	// TLS or to nodes on this machine, unless Insecure is set.
 	Token string
-	// User and Password prove who makes the calls, in place of Token. The client logs in, and does so again before the login ends.
+	// User and Password prove who makes the calls, in place of Token. The client logs in, and does
+	// so again before the login ends.
 	User, Password string
 	// Insecure lets the client send Token or Password over connections that others may read.
 	Insecure bool
@@ -148,7 +149,11 @@ func Open(ctx context.Context, opts Options) (*Client, error) {
 	for _, endpoint := range opts.Endpoints {
 		address, bad := parseEndpoint(endpoint)
 		if bad == nil && opts.Certs == "" && encrypted(endpoint) {
-			bad = &Error{Reason: ReasonInvalid, Message: fmt.Sprintf("endpoint %q asks for encryption, and no certificates are given", endpoint), Remedy: remedyCerts}
+			bad = &Error{
+				Reason:  ReasonInvalid,
+				Message: fmt.Sprintf("endpoint %q asks for encryption, and no certificates are given", endpoint),
+				Remedy:  remedyCerts,
+			}
 		}
 		if bad != nil {
 			_ = c.Close()
@@ -232,8 +237,8 @@ func (c *Client) leave(s *server) {
 	}
 }
 
-// from returns first and then the other servers that the client may ask: the endpoints and the nodes
-// that it has learned of, beginning after first.
+// from returns first and then the other servers that the client may ask: the endpoints and the
+// nodes that it has learned of, beginning after first.
 func (c *Client) from(first *server) []*server {
 	c.mu.Lock()
 	all := append(c.endpoints[:len(c.endpoints):len(c.endpoints)], c.nodes...)
@@ -254,9 +259,10 @@ type server struct {
 	conn     *grpc.ClientConn
 	requests *requests
 	dialed   atomic.Pointer[dialed] // nil before the first attempt, or if DialOptions replace our dialer
-	http     atomic.Int32           // the status with which something at the address answers over HTTP/1; 0: nothing does
-	certs    string                 // Options.Certs
-	prover   *prover
+	// the status with which something at the address answers over HTTP/1; 0: nothing does
+	http   atomic.Int32
+	certs  string // Options.Certs
+	prover *prover
 
 	pace       pace
 	avoidUntil atomic.Int64 // no route leads here before; nanoseconds since 1970
@@ -271,41 +277,54 @@ func newServer(address string, requests *requests, opts Options) (*server, error
 		grpc.WithContextDialer(s.dial),
 		grpc.WithTransportCredentials(s.credentials()),
 		grpc.WithConnectParams(grpc.ConnectParams{
-			Backoff:           backoff.Config{BaseDelay: 50 * time.Millisecond, Multiplier: 1.6, Jitter: 0.2, MaxDelay: time.Second},
+			Backoff: backoff.Config{
+				BaseDelay: 50 * time.Millisecond, Multiplier: 1.6, Jitter: 0.2, MaxDelay: time.Second,
+			},
 			MinConnectTimeout: 3 * time.Second,
 		}),
 		grpc.WithKeepaliveParams(keepalive.ClientParameters{Time: 15 * time.Second, Timeout: 5 * time.Second}),
 		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(maxReceiveBytes)),
-		grpc.WithChainUnaryInterceptor(func(ctx context.Context, method string, r, reply any, conn *grpc.ClientConn, call grpc.UnaryInvoker, o ...grpc.CallOption) error {
-			ctx, err := opts.prover.proving(ctx, method, conn)
-			if err != nil {
-				return err
-			}
-			return opts.prover.heard(method, call(telling(ctx, o), method, r, reply, conn, o...))
-		}),
-		grpc.WithChainStreamInterceptor(func(ctx context.Context, d *grpc.StreamDesc, conn *grpc.ClientConn, method string, open grpc.Streamer, o ...grpc.CallOption) (grpc.ClientStream, error) {
-			ctx, err := opts.prover.proving(ctx, method, conn)
-			if err != nil {
-				return nil, err
-			}
-			stream, err := open(telling(ctx, o), d, conn, method, o...)
-			if err != nil {
-				return nil, err
-			}
-			return opts.prover.watch(method, stream), nil
-		}),
+		grpc.WithChainUnaryInterceptor(
+			func(
+				ctx context.Context, method string, r, reply any, conn *grpc.ClientConn, call grpc.UnaryInvoker,
+				o ...grpc.CallOption,
+			) error {
+				ctx, err := opts.prover.proving(ctx, method, conn)
+				if err != nil {
+					return err
+				}
+				return opts.prover.heard(method, call(telling(ctx, o), method, r, reply, conn, o...))
+			}),
+		grpc.WithChainStreamInterceptor(
+			func(
+				ctx context.Context, d *grpc.StreamDesc, conn *grpc.ClientConn, method string, open grpc.Streamer,
+				o ...grpc.CallOption,
+			) (grpc.ClientStream, error) {
+				ctx, err := opts.prover.proving(ctx, method, conn)
+				if err != nil {
+					return nil, err
+				}
+				stream, err := open(telling(ctx, o), d, conn, method, o...)
+				if err != nil {
+					return nil, err
+				}
+				return opts.prover.watch(method, stream), nil
+			}),
 		grpc.WithDisableServiceConfig(),
 		grpc.WithDisableRetry(), // the client itself decides what to repeat
 	}, opts.DialOptions...)
 	conn, err := grpc.NewClient("passthrough:///"+address, options...)
 	if err != nil {
-		return nil, &Error{Reason: ReasonInvalid, Message: "cannot use endpoint \"" + address + "\": " + err.Error(), cause: err}
+		return nil, &Error{
+			Reason: ReasonInvalid, Message: "cannot use endpoint \"" + address + "\": " + err.Error(), cause: err,
+		}
 	}
 	s.conn = conn
 	return s, nil
 }
 
-// credentials returns how connections to the server are encrypted: not, if the client has no certificates.
+// credentials returns how connections to the server are encrypted: not, if the client has no
+// certificates.
 func (s *server) credentials() credentials.TransportCredentials {
 	if s.certs == "" {
 		return insecure.NewCredentials()
@@ -313,7 +332,8 @@ func (s *server) credentials() credentials.TransportCredentials {
 	return proof{s}
 }
 
-// telling tells the server how large a message this client takes. The program may have changed that by DialOptions.
+// telling tells the server how large a message this client takes. The program may have changed that
+// by DialOptions.
 func telling(ctx context.Context, options []grpc.CallOption) context.Context {
 	for _, o := range slices.Backward(options) {
 		if most, ok := o.(grpc.MaxRecvMsgSizeCallOption); ok {

@@ -103,8 +103,11 @@ func TestKV(t *testing.T) {
 		t.Fatalf("got %+v", r)
 	}
 	txn := must[*TxnResult](t)(c.KV.Txn(ctx, Txn{
-		If:   []Compare{CompareValue([]byte("k"), Equal, []byte("2"))},
-		Then: []Op{OpPut([]byte("m"), []byte("y")), OpRange(From([]byte("l")), RangeOptions{}), OpTxn(Txn{Then: []Op{OpDelete(Key([]byte("l")))}})},
+		If: []Compare{CompareValue([]byte("k"), Equal, []byte("2"))},
+		Then: []Op{
+			OpPut([]byte("m"), []byte("y")), OpRange(From([]byte("l")), RangeOptions{}),
+			OpTxn(Txn{Then: []Op{OpDelete(Key([]byte("l")))}}),
+		},
 	}))
 	if !txn.Succeeded || len(txn.Results[1].Range.KVs) != 2 || txn.Results[2].Txn.Results[0].Deleted != 1 {
 		t.Fatalf("got %+v", txn)
@@ -124,7 +127,8 @@ func TestDeprecated(t *testing.T) {
 	if kv := must[*KeyValue](t)(c.KV.Get(ctx, k)); kv != nil {
 		t.Errorf("the default keyspace has %+v", kv)
 	}
-	if r := must[*RangeResult](t)(other.Range(ctx, Key(k), RangeOptions{Read: At(first)})); len(r.KVs) != 1 || string(r.KVs[0].Value) != "1" {
+	if r := must[*RangeResult](t)(other.Range(ctx, Key(k), RangeOptions{Read: At(first)})); len(r.KVs) != 1 ||
+		string(r.KVs[0].Value) != "1" {
 		t.Errorf("at the first revision: %+v", r)
 	}
 }
@@ -192,21 +196,28 @@ func TestRetryRules(t *testing.T) {
 				_, err := c.KV.Txn(ctx, Txn{Then: []Op{OpRange(Prefix(nil), RangeOptions{})}})
 				return err
 			})
-			check("change", test.change, func() error { _, err := c.Events.CreateTopic(ctx, "t", TopicOptions{}); return err })
-			check("topic that may exist", test.call, func() error { _, err := c.Events.CreateTopic(ctx, "t", TopicOptions{IfNotExists: true}); return err })
+			check("change", test.change, func() error {
+				_, err := c.Events.CreateTopic(ctx, "t", TopicOptions{})
+				return err
+			})
+			check("topic that may exist", test.call, func() error {
+				_, err := c.Events.CreateTopic(ctx, "t", TopicOptions{IfNotExists: true})
+				return err
+			})
 		})
 	}
 }
 
-// A definite error answers one attempt only: if an earlier one may have taken effect, the client says
-// so. An error that no attempt can pass holds for all.
+// A definite error answers one attempt only: if an earlier one may have taken effect, the client
+// says so. An error that no attempt can pass holds for all.
 func TestDoubtStays(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		for _, test := range []struct {
 			then string
 			want Reason
 		}{
-			{"busy", ReasonUnknownOutcome}, {"unavailable", ReasonUnknownOutcome}, {"compare_failed", ReasonCompareFailed},
+			{"busy", ReasonUnknownOutcome}, {"unavailable", ReasonUnknownOutcome},
+			{"compare_failed", ReasonCompareFailed},
 		} {
 			s, c := start(t)
 			c.opts.RetryFor = 20 * time.Millisecond
@@ -302,8 +313,8 @@ func TestFollowsLeaderHint(t *testing.T) {
 	}
 }
 
-// If the connection breaks before the answer comes, the client repeats the call. A write takes effect
-// once, and gets the first answer.
+// If the connection breaks before the answer comes, the client repeats the call. A write takes
+// effect once, and gets the first answer.
 func TestLostConnection(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s, c := start(t)
@@ -314,7 +325,8 @@ func TestLostConnection(t *testing.T) {
 			"put":    func() error { _, err := c.KV.Put(t.Context(), key, []byte("v")); return err },
 			"absent": func() error { _, err := c.KV.PutIfAbsent(t.Context(), []byte("new"), nil); return err },
 			"txn": func() error {
-				r, err := c.KV.Txn(t.Context(), Txn{If: []Compare{CompareVersion([]byte("n"), Equal, 0)}, Then: []Op{OpPut([]byte("n"), nil)}})
+				r, err := c.KV.Txn(t.Context(),
+					Txn{If: []Compare{CompareVersion([]byte("n"), Equal, 0)}, Then: []Op{OpPut([]byte("n"), nil)}})
 				if err == nil && !r.Succeeded {
 					return errors.New("the second attempt saw the first")
 				}
@@ -398,10 +410,13 @@ func TestDeadlineTellsTheFailureBefore(t *testing.T) {
 		s.Faults.Unary = func(string, any) error { return status() }
 		s.Faults.Open = func(*almanacv1.SubscribeOpen) error { return status() }
 		for name, call := range map[string]func(context.Context) error{
-			"get":     func(ctx context.Context) error { _, err := c.KV.Get(ctx, []byte("k")); return err },
-			"put":     func(ctx context.Context) error { _, err := c.KV.Put(ctx, []byte("k"), nil); return err },
-			"list":    func(ctx context.Context) error { _, err := c.Events.ListTopics(ctx); return err },
-			"create":  func(ctx context.Context) error { _, err := c.Events.CreateTopic(ctx, "t", TopicOptions{}); return err },
+			"get":  func(ctx context.Context) error { _, err := c.KV.Get(ctx, []byte("k")); return err },
+			"put":  func(ctx context.Context) error { _, err := c.KV.Put(ctx, []byte("k"), nil); return err },
+			"list": func(ctx context.Context) error { _, err := c.Events.ListTopics(ctx); return err },
+			"create": func(ctx context.Context) error {
+				_, err := c.Events.CreateTopic(ctx, "t", TopicOptions{})
+				return err
+			},
 			"publish": func(ctx context.Context) error { _, err := c.Events.Publish(ctx, "t", NewEvent{}); return err },
 			"subscribe": func(ctx context.Context) error {
 				_, err := c.Events.Subscribe(ctx, SubscribeOptions{Topic: "t", Group: "g"})
@@ -417,7 +432,8 @@ func TestDeadlineTellsTheFailureBefore(t *testing.T) {
 				want = ReasonUnknownOutcome // the second attempt is in flight
 			}
 			var e *Error
-			if !errors.As(err, &e) || e.Reason != want || !strings.HasPrefix(e.Remedy, "remedy of uninitialized") || e.Message != "the deadline passed; before that: not formed" {
+			if !errors.As(err, &e) || e.Reason != want || !strings.HasPrefix(e.Remedy, "remedy of uninitialized") ||
+				e.Message != "the deadline passed; before that: not formed" {
 				t.Errorf("%s: got %+v", name, e)
 			}
 		}
@@ -502,7 +518,8 @@ func TestReasonOf(t *testing.T) {
 		err  error
 		want Reason
 	}{
-		{nil, ""}, {none, ""}, {errors.New("x"), ReasonInternal}, {fmt.Errorf("x: %w", &Error{Reason: ReasonBusy}), ReasonBusy},
+		{nil, ""}, {none, ""}, {errors.New("x"), ReasonInternal},
+		{fmt.Errorf("x: %w", &Error{Reason: ReasonBusy}), ReasonBusy},
 	} {
 		if got := ReasonOf(test.err); got != test.want {
 			t.Errorf("%v: got %q, want %q", test.err, got, test.want)
@@ -522,7 +539,9 @@ func TestJitteredPause(t *testing.T) {
 func BenchmarkPut(b *testing.B) {
 	s := clienttest.Start()
 	defer s.Stop()
-	c, err := Open(b.Context(), Options{Endpoints: []string{"a:1"}, DialOptions: []grpc.DialOption{clienttest.Network{"a:1": s}.DialOption()}})
+	c, err := Open(b.Context(), Options{
+		Endpoints: []string{"a:1"}, DialOptions: []grpc.DialOption{clienttest.Network{"a:1": s}.DialOption()},
+	})
 	if err != nil {
 		b.Fatal(err)
 	}

@@ -56,7 +56,8 @@ func (k *Cluster) Status(ctx context.Context) (*almanacv1.StatusResponse, error)
 	return response, nil
 }
 
-// Overview returns what needs a person, and how busy the cluster is. The node that answers makes it at most once a second.
+// Overview returns what needs a person, and how busy the cluster is. The node that answers makes it
+// at most once a second.
 func (k *Cluster) Overview(ctx context.Context) (*almanacv1.OverviewResponse, error) {
 	response := new(almanacv1.OverviewResponse)
 	err := k.c.unary(ctx, repeatable, almanacv1.Cluster_Overview_FullMethodName, &almanacv1.OverviewRequest{}, response)
@@ -129,16 +130,18 @@ func (k *Cluster) Routes(ctx context.Context, keyspace string) (list []Route, er
 	for a := (attempts{c: k.c}); ; {
 		s, e := a.reach(ctx, a.server())
 		if e == nil {
-			e = s.followRoutes(ctx, keyspace, func(known map[uint64]*almanacv1.Route, addresses map[uint64]string) bool {
-				for _, r := range known {
-					list = append(list, Route{r, addresses[r.GetLeader()]})
-				}
-				return false
-			})
+			e = s.followRoutes(ctx, keyspace,
+				func(known map[uint64]*almanacv1.Route, addresses map[uint64]string) bool {
+					for _, r := range known {
+						list = append(list, Route{r, addresses[r.GetLeader()]})
+					}
+					return false
+				})
 		}
 		if e == nil {
 			slices.SortFunc(list, func(a, b Route) int {
-				return cmp.Or(cmp.Compare(a.GetKeyspace(), b.GetKeyspace()), cmp.Compare(a.GetTopic(), b.GetTopic()), cmp.Compare(a.first(), b.first()))
+				return cmp.Or(cmp.Compare(a.GetKeyspace(), b.GetKeyspace()), cmp.Compare(a.GetTopic(), b.GetTopic()),
+					cmp.Compare(a.first(), b.first()))
 			})
 			return list, nil
 		}
@@ -157,55 +160,62 @@ func (k *Cluster) Split(ctx context.Context, request *almanacv1.SplitRequest) (*
 	return response, nil
 }
 
-// Drain has other nodes take over the replicas of a node, or with onlyLeaders only its leadership of
-// ranges. It returns at once; Nodes shows the progress.
+// Drain has other nodes take over the replicas of a node, or with onlyLeaders only its leadership
+// of ranges. It returns at once; Nodes shows the progress.
 func (k *Cluster) Drain(ctx context.Context, node uint64, onlyLeaders bool) (*almanacv1.Node, error) {
 	response := new(almanacv1.DrainResponse)
-	err := k.c.unary(ctx, changes, almanacv1.Cluster_Drain_FullMethodName, &almanacv1.DrainRequest{NodeId: node, OnlyLeaders: onlyLeaders}, response)
+	err := k.c.unary(ctx, changes, almanacv1.Cluster_Drain_FullMethodName,
+		&almanacv1.DrainRequest{NodeId: node, OnlyLeaders: onlyLeaders}, response)
 	return response.GetNode(), err
 }
 
 // Undrain ends a drain.
 func (k *Cluster) Undrain(ctx context.Context, node uint64) (*almanacv1.Node, error) {
 	response := new(almanacv1.UndrainResponse)
-	err := k.c.unary(ctx, changes, almanacv1.Cluster_Undrain_FullMethodName, &almanacv1.UndrainRequest{NodeId: node}, response)
+	err := k.c.unary(ctx, changes, almanacv1.Cluster_Undrain_FullMethodName,
+		&almanacv1.UndrainRequest{NodeId: node}, response)
 	return response.GetNode(), err
 }
 
 // Remove takes a drained or lost node out of the cluster for good.
 func (k *Cluster) Remove(ctx context.Context, node uint64) (*almanacv1.Node, error) {
 	response := new(almanacv1.RemoveResponse)
-	err := k.c.unary(ctx, changes, almanacv1.Cluster_Remove_FullMethodName, &almanacv1.RemoveRequest{NodeId: node}, response)
+	err := k.c.unary(ctx, changes, almanacv1.Cluster_Remove_FullMethodName,
+		&almanacv1.RemoveRequest{NodeId: node}, response)
 	return response.GetNode(), err
 }
 
 // Leave has the node at the client's endpoint drained, and removes it once that is done. It returns
-// at once: repeat it with the node's id until the node is "removed". With more than one endpoint, use
-// node 0 only if any of them may leave.
+// at once: repeat it with the node's id until the node is "removed". With more than one endpoint,
+// use node 0 only if any of them may leave.
 func (k *Cluster) Leave(ctx context.Context, node uint64) (*almanacv1.Node, error) {
 	response := new(almanacv1.LeaveResponse)
-	err := k.c.unary(ctx, changes, almanacv1.Cluster_Leave_FullMethodName, &almanacv1.LeaveRequest{NodeId: node}, response)
+	err := k.c.unary(ctx, changes, almanacv1.Cluster_Leave_FullMethodName,
+		&almanacv1.LeaveRequest{NodeId: node}, response)
 	return response.GetNode(), err
 }
 
-// Move begins to move a replica of a range from one node to another. It returns the id of the operator
-// that does it; Operators shows the progress.
+// Move begins to move a replica of a range from one node to another. It returns the id of the
+// operator that does it; Operators shows the progress.
 func (k *Cluster) Move(ctx context.Context, rangeID, from, to uint64) (operator uint64, err error) {
 	response := new(almanacv1.MoveResponse)
-	err = k.c.unary(ctx, changes, almanacv1.Cluster_Move_FullMethodName, &almanacv1.MoveRequest{RangeId: rangeID, From: from, To: to}, response)
+	err = k.c.unary(ctx, changes, almanacv1.Cluster_Move_FullMethodName,
+		&almanacv1.MoveRequest{RangeId: rangeID, From: from, To: to}, response)
 	return response.GetOperatorId(), err
 }
 
 // TransferLeader has a node lead a range of which it has a replica, and returns when it does.
 func (k *Cluster) TransferLeader(ctx context.Context, rangeID, node uint64) error {
 	request := &almanacv1.TransferLeaderRequest{RangeId: rangeID, NodeId: node}
-	return k.c.unary(ctx, changes, almanacv1.Cluster_TransferLeader_FullMethodName, request, new(almanacv1.TransferLeaderResponse))
+	return k.c.unary(ctx, changes, almanacv1.Cluster_TransferLeader_FullMethodName, request,
+		new(almanacv1.TransferLeaderResponse))
 }
 
 // Operators returns what the cluster does with its ranges; with all, also what waits for its turn.
 func (k *Cluster) Operators(ctx context.Context, all bool) ([]*almanacv1.Operator, error) {
 	response := new(almanacv1.OperatorsResponse)
-	err := k.c.unary(ctx, repeatable, almanacv1.Cluster_Operators_FullMethodName, &almanacv1.OperatorsRequest{All: all}, response)
+	err := k.c.unary(ctx, repeatable, almanacv1.Cluster_Operators_FullMethodName,
+		&almanacv1.OperatorsRequest{All: all}, response)
 	return response.GetOperators(), err
 }
 
@@ -218,9 +228,11 @@ func (k *Cluster) Locks(ctx context.Context, request *almanacv1.LocksRequest) (*
 	return response, nil
 }
 
-// Chains returns the ranges that replicate by chains: all of them, or those of a keyspace or topic, or one by
-// its id.
-func (k *Cluster) Chains(ctx context.Context, rangeID uint64, keyspace, topic string) (list []*almanacv1.Chain, err error) {
+// Chains returns the ranges that replicate by chains: all of them, or those of a keyspace or topic,
+// or one by its id.
+func (k *Cluster) Chains(
+	ctx context.Context, rangeID uint64, keyspace, topic string,
+) (list []*almanacv1.Chain, err error) {
 	for request := (&almanacv1.ChainsRequest{RangeId: rangeID, Keyspace: keyspace, Topic: topic}); ; {
 		response := new(almanacv1.ChainsResponse)
 		if err := k.c.unary(ctx, repeatable, almanacv1.Cluster_Chains_FullMethodName, request, response); err != nil {
@@ -233,8 +245,11 @@ func (k *Cluster) Chains(ctx context.Context, rangeID uint64, keyspace, topic st
 	}
 }
 
-// ChangeChain changes a chain, and returns it as it is then. With DryRun it only says what would be lost.
-func (k *Cluster) ChangeChain(ctx context.Context, change *almanacv1.ChangeChainRequest) (*almanacv1.ChangeChainResponse, error) {
+// ChangeChain changes a chain, and returns it as it is then. With DryRun it only says what would be
+// lost.
+func (k *Cluster) ChangeChain(
+	ctx context.Context, change *almanacv1.ChangeChainRequest,
+) (*almanacv1.ChangeChainResponse, error) {
 	response := new(almanacv1.ChangeChainResponse)
 	return response, k.c.unary(ctx, changes, almanacv1.Cluster_ChangeChain_FullMethodName, change, response)
 }
@@ -242,7 +257,8 @@ func (k *Cluster) ChangeChain(ctx context.Context, change *almanacv1.ChangeChain
 // CancelOperator ends a move that was ordered.
 func (k *Cluster) CancelOperator(ctx context.Context, id uint64) error {
 	request := &almanacv1.CancelOperatorRequest{Id: id}
-	return k.c.unary(ctx, changes, almanacv1.Cluster_CancelOperator_FullMethodName, request, new(almanacv1.CancelOperatorResponse))
+	return k.c.unary(ctx, changes, almanacv1.Cluster_CancelOperator_FullMethodName, request,
+		new(almanacv1.CancelOperatorResponse))
 }
 
 // Settings returns the settings that hold for all nodes, by name.
@@ -255,6 +271,7 @@ func (k *Cluster) Settings(ctx context.Context) ([]*almanacv1.Setting, error) {
 // Set changes a setting for all nodes.
 func (k *Cluster) Set(ctx context.Context, name, value string) (*almanacv1.Setting, error) {
 	response := new(almanacv1.SetResponse)
-	err := k.c.unary(ctx, changes, almanacv1.Cluster_Set_FullMethodName, &almanacv1.SetRequest{Name: name, Value: value}, response)
+	err := k.c.unary(ctx, changes, almanacv1.Cluster_Set_FullMethodName,
+		&almanacv1.SetRequest{Name: name, Value: value}, response)
 	return response.GetSetting(), err
 }

@@ -11,8 +11,8 @@ import (
 type ConsumeOptions struct {
 	// Limit is the maximum number of events in a batch. 0 means 1.
 	Limit int
-	// OnError, if set, is called for each batch that fails, on the goroutine that consumes. It is not
-	// called for conflicts, or for events that another member has settled.
+	// OnError, if set, is called for each batch that fails, on the goroutine that consumes. It is
+	// not called for conflicts, or for events that another member has settled.
 	OnError func(ConsumeFailure)
 }
 
@@ -32,17 +32,18 @@ type ConsumeFailure struct {
 // exactly once for each event, and all its other effects at least once: f may run several times for
 // the same events. Events that another member has settled meanwhile are left out the next time.
 //
-// If f returns an error, or the cluster rejects the transaction, Consume bisects the batch and calls
-// f with each half. It nacks only an event that fails alone. The group gets that event again after a
-// delay, or moves it to its dead letters if it has failed too often.
+// If f returns an error, or the cluster rejects the transaction, Consume bisects the batch and
+// calls f with each half. It nacks only an event that fails alone. The group gets that event again
+// after a delay, or moves it to its dead letters if it has failed too often.
 //
-// A temporary error of the cluster, such as a range without a quorum or a full disk, is no failure of
-// an event. Consume keeps the batch and retries it until ctx ends. Options.Timeout limits each call to
-// the cluster, and does not limit f. If f sets a timeout of its own, a call that starts after it has
-// expired is an error of f. A call that times out while it waits for the cluster is a temporary error.
+// A temporary error of the cluster, such as a range without a quorum or a full disk, is no failure
+// of an event. Consume keeps the batch and retries it until ctx ends. Options.Timeout limits each
+// call to the cluster, and does not limit f. If f sets a timeout of its own, a call that starts
+// after it has expired is an error of f. A call that times out while it waits for the cluster is a
+// temporary error.
 //
-// A panic in f reaches the caller, and counts as an error of f. If the caller recovers, the next call
-// of Consume continues with the halves of the batch.
+// A panic in f reaches the caller, and counts as an error of f. If the caller recovers, the next
+// call of Consume continues with the halves of the batch.
 //
 // Use [Events.ConsumeWith] to log or count these errors.
 func (e *Events) Consume(ctx context.Context, s *Subscription, limit int, f func(*Tx, []*Event) error) error {
@@ -50,7 +51,9 @@ func (e *Events) Consume(ctx context.Context, s *Subscription, limit int, f func
 }
 
 // ConsumeWith is [Events.Consume] with options.
-func (e *Events) ConsumeWith(ctx context.Context, s *Subscription, o ConsumeOptions, f func(*Tx, []*Event) error) error {
+func (e *Events) ConsumeWith(
+	ctx context.Context, s *Subscription, o ConsumeOptions, f func(*Tx, []*Event) error,
+) error {
 	k := &consumer{c: e.c, s: s, f: f, onError: o.OnError, batches: s.takeUnfinished()}
 	defer func() { s.keepUnfinished(k.batches) }()
 	for ctx.Err() == nil {
@@ -138,7 +141,8 @@ func (k *consumer) step(ctx context.Context) error {
 		return nil
 	case own == nil && rejectedFor(err) == "quota_exceeded" && len(events) > 1:
 		return k.fail(events, err) // a smaller batch may fit
-	case own == nil && outage(err), own != nil && (outage(readErr) || clusterDown(own)): // f may hide the reason of a read's error
+	case own == nil && outage(err), own != nil && (outage(readErr) || clusterDown(own)):
+		// f may hide the reason of a read's error
 		if errors.Is(readErr, context.DeadlineExceeded) || errors.Is(own, context.DeadlineExceeded) {
 			k.bisect(events) // the batch may be too large for the timeout
 		} else {
@@ -172,8 +176,8 @@ func outage(err error) bool {
 	return passes(e)
 }
 
-// clusterDown reports whether a call that the function made outside its transaction met an outage. A
-// quota or the credentials of such a call say nothing about the next attempt.
+// clusterDown reports whether a call that the function made outside its transaction met an outage.
+// A quota or the credentials of such a call say nothing about the next attempt.
 func clusterDown(err error) bool {
 	reason := rejectedFor(err)
 	return outage(err) && reason != "quota_exceeded" && reason != ReasonUnauthenticated

@@ -209,11 +209,13 @@ func TestConsumeDropsSettledEventsAtOnce(t *testing.T) {
 		var sizes []int
 		t.consume(ConsumeOptions{Limit: 100}, func(tx *Tx, events []*Event) error {
 			if sizes = append(sizes, len(events)); len(sizes) == 1 {
-				// The subscription does not learn of these acks, as if another member had sent them.
+				// The subscription does not learn of these acks, as if another member had sent
+				// them.
 				ack := &almanacv1.TxnAck{Topic: "t", Group: "g"}
 				_ = t.sub.toAck(ack, events[:98])
 				commit := &almanacv1.CommitRequest{
-					RequestId: new(almanacv1.RequestId), Items: []*almanacv1.TxnItem{{Item: &almanacv1.TxnItem_Ack{Ack: ack}}},
+					RequestId: new(almanacv1.RequestId),
+					Items:     []*almanacv1.TxnItem{{Item: &almanacv1.TxnItem_Ack{Ack: ack}}},
 				}
 				call := &almanacv1.StreamCall{Request: &almanacv1.StreamCall_Commit{Commit: commit}}
 				must[*almanacv1.StreamReply](t.T)(t.c.KV.roundTrip(t.Context(), commit.RequestId, Leader, nil, call))

@@ -39,12 +39,14 @@ func TestErrorsUnwrapToTheContexts(t *testing.T) {
 			{name: "a read that gets no answer", call: get, reason: ReasonDeadline, faults: silent},
 			{name: "a write that gets no answer", call: put, reason: ReasonUnknownOutcome, faults: silent},
 			{name: "a publish that gets no answer", call: publish, reason: ReasonUnknownOutcome, faults: silent},
-			{name: "a unary call that gets no answer", call: list, reason: ReasonDeadline, faults: func(s *clienttest.Server) faults {
-				return faults{Unary: func(string, any) error { <-s.Stopped(); return nil }}
-			}},
-			{name: "a subscription that is not opened", call: join, reason: ReasonDeadline, faults: func(s *clienttest.Server) faults {
-				return faults{Open: func(*almanacv1.SubscribeOpen) error { <-s.Stopped(); return nil }}
-			}},
+			{name: "a unary call that gets no answer", call: list, reason: ReasonDeadline,
+				faults: func(s *clienttest.Server) faults {
+					return faults{Unary: func(string, any) error { <-s.Stopped(); return nil }}
+				}},
+			{name: "a subscription that is not opened", call: join, reason: ReasonDeadline,
+				faults: func(s *clienttest.Server) faults {
+					return faults{Open: func(*almanacv1.SubscribeOpen) error { <-s.Stopped(); return nil }}
+				}},
 			{name: "a pause between tries", call: put, reason: ReasonDeadline, faults: func(*clienttest.Server) faults {
 				return faults{Call: refuse(codes.ResourceExhausted, "busy")}
 			}},
@@ -93,7 +95,9 @@ func refuse(code codes.Code, reason string) func(*almanacv1.StreamCall) *almanac
 
 // A server may notice it first, and report it in several ways.
 func TestServersErrorsUnwrapToTheContexts(t *testing.T) {
-	for reason, want := range map[string]error{"deadline_exceeded": context.DeadlineExceeded, "cancelled": context.Canceled} {
+	for reason, want := range map[string]error{
+		"deadline_exceeded": context.DeadlineExceeded, "cancelled": context.Canceled,
+	} {
 		s, c := start(t)
 		s.Faults.Call = refuse(codes.Unknown, reason)
 		s.Faults.Unary = func(string, any) error { return clienttest.StatusError(codes.Unknown, reason, "failed") }
@@ -105,7 +109,9 @@ func TestServersErrorsUnwrapToTheContexts(t *testing.T) {
 			}
 		}
 	}
-	for code, want := range map[codes.Code]error{codes.DeadlineExceeded: context.DeadlineExceeded, codes.Canceled: context.Canceled} {
+	for code, want := range map[codes.Code]error{
+		codes.DeadlineExceeded: context.DeadlineExceeded, codes.Canceled: context.Canceled,
+	} {
 		if e := fromStatus(status.Error(code, "gRPC's own")); !errors.Is(e, want) {
 			t.Errorf("%v: %v", code, e)
 		}
@@ -138,9 +144,12 @@ func TestUnknownOutcomeUnwrapsToTheDeadline(t *testing.T) {
 				return clienttest.StatusError(codes.Unknown, "unknown_outcome", "perhaps")
 			}
 			for name, call := range map[string]func(context.Context) error{
-				"put":     func(ctx context.Context) error { _, err := c.KV.Put(ctx, []byte("k"), nil); return err },
-				"publish": func(ctx context.Context) error { _, err := c.Events.Publish(ctx, "t", NewEvent{}); return err },
-				"delete":  func(ctx context.Context) error { return c.Events.DeleteTopic(ctx, "t") },
+				"put": func(ctx context.Context) error { _, err := c.KV.Put(ctx, []byte("k"), nil); return err },
+				"publish": func(ctx context.Context) error {
+					_, err := c.Events.Publish(ctx, "t", NewEvent{})
+					return err
+				},
+				"delete": func(ctx context.Context) error { return c.Events.DeleteTopic(ctx, "t") },
 			} {
 				left := time.Minute
 				if late {

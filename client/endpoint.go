@@ -38,7 +38,9 @@ func parseEndpoint(endpoint string) (string, *Error) {
 		}
 	}
 	rest = strings.TrimSuffix(rest, "/")
-	if i := strings.IndexFunc(rest, func(r rune) bool { return r <= ' ' || strings.ContainsRune("/?#@,;", r) }); i >= 0 {
+	if i := strings.IndexFunc(rest, func(r rune) bool {
+		return r <= ' ' || strings.ContainsRune("/?#@,;", r)
+	}); i >= 0 {
 		return bad(fmt.Sprintf("has %q in it, which no host or port has", rest[i:i+1]))
 	}
 	host, port, err := net.SplitHostPort(rest)
@@ -162,7 +164,8 @@ func dialReason(err error) string {
 	return err.Error()
 }
 
-// speaksHTTP returns the status with which an HTTP/1 server at the address answers; 0 if there is none.
+// speaksHTTP returns the status with which an HTTP/1 server at the address answers; 0 if there is
+// none.
 func (s *server) speaksHTTP(ctx context.Context) int {
 	const patience = 500 * time.Millisecond
 	ctx, cancel := context.WithTimeout(ctx, patience)
@@ -178,7 +181,8 @@ func (s *server) speaksHTTP(ctx context.Context) int {
 		return 0
 	}
 	const head = 16 << 10
-	answer, err := http.ReadResponse(bufio.NewReader(io.LimitReader(conn, head)), &http.Request{Method: http.MethodHead})
+	answer, err := http.ReadResponse(bufio.NewReader(io.LimitReader(conn, head)),
+		&http.Request{Method: http.MethodHead})
 	if err != nil {
 		return 0
 	}

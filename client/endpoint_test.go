@@ -28,8 +28,9 @@ func TestEndpointsAreUnderstood(t *testing.T) {
 
 func TestOpenRefusesBadEndpoints(t *testing.T) {
 	for endpoint, why := range map[string]string{
-		"": "is empty", "http://": "is empty", "https://a:1": "encryption", "ftp://a:1": "scheme", "unix:///a": "scheme",
-		"a:0": "port", "a:65536": "port", "a:x": "port", "a:": "port", "a:1:2": "not an address",
+		"": "is empty", "http://": "is empty", "https://a:1": "encryption", "ftp://a:1": "scheme",
+		"unix:///a": "scheme",
+		"a:0":       "port", "a:65536": "port", "a:x": "port", "a:": "port", "a:1:2": "not an address",
 		"a:1/metrics": "'/'", "a b:1": "' '", "a:1,b:1": "','", "me@a:1": "'@'",
 	} {
 		_, err := Open(t.Context(), Options{Endpoints: []string{"b:1", endpoint}})
@@ -93,7 +94,8 @@ func each(t *testing.T, c *Client, check func(what string, err error)) {
 // If nothing listens at an address, the error says so soon and in our words.
 func TestNothingListens(t *testing.T) {
 	address, other := closedPort(), closedPort()
-	// once returns a client that looks at each address once, however long a slow machine takes for that.
+	// once returns a client that looks at each address once, however long a slow machine takes for
+	// that.
 	once := func(endpoints ...string) *Client {
 		c := dialing(t, endpoints...)
 		c.opts.ConnectFor, c.opts.RetryFor = time.Hour, -1
@@ -101,7 +103,8 @@ func TestNothingListens(t *testing.T) {
 	}
 	each(t, once(address), func(what string, err error) {
 		wantReason(t, err, ReasonUnavailable)
-		if want := "no node answers at " + address + ": connection refused"; err.Error() != want || err.(*Error).Remedy != RemedyUnreachable {
+		if want := "no node answers at " + address + ": connection refused"; err.Error() != want ||
+			err.(*Error).Remedy != RemedyUnreachable {
 			t.Errorf("%s: %q, want %q", what, err, want)
 		}
 	})
@@ -113,9 +116,12 @@ func TestNothingListens(t *testing.T) {
 	}
 }
 
-// A node that encrypts tells clients that do not. To one that does, it may have just come back, and the request is tried again.
+// A node that encrypts tells clients that do not. To one that does, it may have just come back, and
+// the request is tried again.
 func TestANodeThatEncryptsComesBack(t *testing.T) {
-	node := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) { w.WriteHeader(http.StatusUpgradeRequired) }))
+	node := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+		w.WriteHeader(http.StatusUpgradeRequired)
+	}))
 	defer node.Close()
 	for certs, want := range map[string]Reason{"": ReasonInvalid, "certs": ReasonUnavailable} {
 		s := &server{address: node.Listener.Addr().String(), certs: certs}
@@ -147,7 +153,8 @@ func TestHTTPPortIsRecognised(t *testing.T) {
 	c.opts.ConnectFor = time.Hour
 	each(t, c, func(what string, err error) {
 		wantReason(t, err, ReasonInvalid)
-		if e := err.(*Error); e.Message != address+" speaks HTTP/1.1, as the HTTP port of a node does" || !strings.Contains(e.Remedy, "client address") {
+		if e := err.(*Error); e.Message != address+" speaks HTTP/1.1, as the HTTP port of a node does" ||
+			!strings.Contains(e.Remedy, "client address") {
 			t.Errorf("%s: %+v", what, e)
 		}
 	})
@@ -193,7 +200,9 @@ func TestFirstConnectionGoesToWhoeverAnswers(t *testing.T) {
 
 // Every accepted endpoint becomes an address that parses to itself.
 func FuzzParseEndpoint(f *testing.F) {
-	for _, s := range []string{"a", "a:1", "http://a:1/", "https://a", "[::1]:7400", "::1", ":7400", "a:1:2", " a ", "[a:1"} {
+	for _, s := range []string{
+		"a", "a:1", "http://a:1/", "https://a", "[::1]:7400", "::1", ":7400", "a:1:2", " a ", "[a:1",
+	} {
 		f.Add(s)
 	}
 	f.Fuzz(func(t *testing.T, endpoint string) {

@@ -140,7 +140,8 @@ func remedyOf(r Reason) string {
 	case ReasonTooLarge:
 		return "send less in one request"
 	case ReasonUnimplemented:
-		return "if the nodes are of an older version than this client, upgrade them first; otherwise check that the endpoints are client addresses of nodes"
+		return "if the nodes are of an older version than this client, upgrade them first; otherwise check that the " +
+			"endpoints are client addresses of nodes"
 	}
 	return ""
 }

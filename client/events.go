@@ -58,8 +58,8 @@ type TopicOptions struct {
 
 	MaxEventBytes uint64        // of payload, headers, message id and ordering key
 	MaxHorizon    time.Duration // how far ahead events may fall due
-	// DedupWindow is how long a message id is taken after its publish, at least until its event falls due. 0
-	// frees it then; nil means 7 days.
+	// DedupWindow is how long a message id is taken after its publish, at least until its event
+	// falls due. 0 frees it then; nil means 7 days.
 	DedupWindow *time.Duration
 	KeyIndex    bool // keep an index of ordering keys, which ExpectLast needs; it cannot be changed later
 
@@ -98,14 +98,14 @@ type NewEvent struct {
 	OrderingKey []byte // events with the same key go to the same partition; may be empty
 	Due         time.Time
 	Delay       time.Duration
-	// Replace makes a pending event with this MessageID move and become this one. Otherwise this one is
-	// published, also if the id is taken.
+	// Replace makes a pending event with this MessageID move and become this one. Otherwise this
+	// one is published, also if the id is taken.
 	Replace bool
-	// ExpectLast publishes the event only if the last one of its OrderingKey has this sequence, or, with -1,
-	// if the key has none. The topic needs a KeyIndex.
+	// ExpectLast publishes the event only if the last one of its OrderingKey has this sequence, or,
+	// with -1, if the key has none. The topic needs a KeyIndex.
 	ExpectLast *int64
-	// OnlyIf decides, when the event is due, whether groups get it. Until then the event can be cancelled and moved. The zero Guard always
-	// holds.
+	// OnlyIf decides, when the event is due, whether groups get it. Until then the event can be
+	// cancelled and moved. The zero Guard always holds.
 	OnlyIf Guard
 }
 
@@ -167,7 +167,8 @@ func (e *Events) CreateTopic(ctx context.Context, name string, o TopicOptions) (
 // ListTopics returns all topics, by name.
 func (e *Events) ListTopics(ctx context.Context) ([]Topic, error) {
 	response := new(almanacv1.ListTopicsResponse)
-	err := e.c.unary(ctx, repeatable, almanacv1.Events_ListTopics_FullMethodName, &almanacv1.ListTopicsRequest{}, response)
+	err := e.c.unary(ctx, repeatable, almanacv1.Events_ListTopics_FullMethodName,
+		&almanacv1.ListTopicsRequest{}, response)
 	if err != nil {
 		return nil, err
 	}
@@ -201,17 +202,32 @@ func (e *Events) AlterTopic(ctx context.Context, request *almanacv1.AlterTopicRe
 // DeleteTopic deletes a topic with all its events and groups.
 func (e *Events) DeleteTopic(ctx context.Context, name string) error {
 	request := &almanacv1.DeleteTopicRequest{Name: name}
-	return e.c.unary(ctx, changes, almanacv1.Events_DeleteTopic_FullMethodName, request, new(almanacv1.DeleteTopicResponse))
+	return e.c.unary(ctx, changes, almanacv1.Events_DeleteTopic_FullMethodName, request,
+		new(almanacv1.DeleteTopicResponse))
 }
 
 func topic(t *almanacv1.Topic) Topic {
 	return Topic{
-		Name: t.GetName(), ID: t.GetTopicId(), Partitions: t.GetPartitions(), Protocol: t.GetProtocol(), Replicas: t.GetReplicas(),
-		Retention: duration(t.GetRetentionMs()), Ranges: t.GetRanges(), RangesLeft: t.GetRangesLeft(), Bytes: t.GetBytes(),
-		In: t.GetIn(), LeadersIn: t.GetLeadersIn(),
-		MaxEventBytes: t.GetMaxEventBytes(), MaxHorizon: duration(t.GetMaxHorizonMs()), DedupWindow: duration(t.GetDedupWindowMs()), KeyIndex: t.GetKeyIndex(),
-		RetentionBytes: t.GetRetentionBytes(), RetentionHard: t.GetRetentionHard(),
-		QuotaBytes: t.GetQuotaBytes(), RateEvents: t.GetRateEvents(), RateBytes: t.GetRateBytes(),
+		Name:           t.GetName(),
+		ID:             t.GetTopicId(),
+		Partitions:     t.GetPartitions(),
+		Protocol:       t.GetProtocol(),
+		Replicas:       t.GetReplicas(),
+		Retention:      duration(t.GetRetentionMs()),
+		Ranges:         t.GetRanges(),
+		RangesLeft:     t.GetRangesLeft(),
+		Bytes:          t.GetBytes(),
+		In:             t.GetIn(),
+		LeadersIn:      t.GetLeadersIn(),
+		MaxEventBytes:  t.GetMaxEventBytes(),
+		MaxHorizon:     duration(t.GetMaxHorizonMs()),
+		DedupWindow:    duration(t.GetDedupWindowMs()),
+		KeyIndex:       t.GetKeyIndex(),
+		RetentionBytes: t.GetRetentionBytes(),
+		RetentionHard:  t.GetRetentionHard(),
+		QuotaBytes:     t.GetQuotaBytes(),
+		RateEvents:     t.GetRateEvents(),
+		RateBytes:      t.GetRateBytes(),
 	}
 }
 
@@ -219,15 +235,15 @@ func topic(t *almanacv1.Topic) Topic {
 // and 4 MiB for each event. It returns one Published for each event, in the same order, and the
 // error of the first event that failed.
 //
-// Each event succeeds or fails alone. Publish repeats what failed and may succeed. Each event is added once,
-// even if a node died with the answer.
+// Each event succeeds or fails alone. Publish repeats what failed and may succeed. Each event is
+// added once, even if a node died with the answer.
 func (e *Events) Publish(ctx context.Context, topic string, events ...NewEvent) ([]Published, error) {
 	return e.publish(ctx, topic, false, events)
 }
 
-// PublishAtomic adds all events to a topic or none. They need to belong to one partition, so give them the same
-// ordering key. It takes at most 1,000 events and 1 MiB. What the events expect is compared with what stood
-// before the first of them.
+// PublishAtomic adds all events to a topic or none. They need to belong to one partition, so give
+// them the same ordering key. It takes at most 1,000 events and 1 MiB. What the events expect is
+// compared with what stood before the first of them.
 func (e *Events) PublishAtomic(ctx context.Context, topic string, events ...NewEvent) ([]Published, error) {
 	return e.publish(ctx, topic, true, events)
 }
@@ -236,7 +252,10 @@ func (e *Events) publish(ctx context.Context, topic string, atomic bool, events 
 	ctx, cancel := e.c.withTimeout(ctx)
 	defer cancel()
 	request := &almanacv1.PublishRequest{
-		Topic: topic, Events: make([]*almanacv1.NewEvent, len(events)), RequestId: new(almanacv1.RequestId), Atomic: atomic,
+		Topic:     topic,
+		Events:    make([]*almanacv1.NewEvent, len(events)),
+		RequestId: new(almanacv1.RequestId),
+		Atomic:    atomic,
 	}
 	results := make([]Published, len(events))
 	for i := range events {
@@ -252,7 +271,9 @@ func (e *Events) publish(ctx context.Context, topic string, atomic bool, events 
 		size += eventBytes(e)
 	}
 	e.c.followSoon()
-	a := attempts{c: e.c, id: request.RequestId, began: time.Now(), in: place{topic: topic}, key: e.c.direct(request, size)}
+	a := attempts{
+		c: e.c, id: request.RequestId, began: time.Now(), in: place{topic: topic}, key: e.c.direct(request, size),
+	}
 	for {
 		s, failure := a.reach(ctx, a.server())
 		var response *almanacv1.PublishResponse
@@ -326,7 +347,9 @@ func firstError(results []Published) error {
 const manyBytes = 64 << 10
 
 // publish makes one attempt to publish events of so many bytes.
-func (a *attempts) publish(ctx context.Context, s *server, request *almanacv1.PublishRequest, size int) (*almanacv1.PublishResponse, *Error) {
+func (a *attempts) publish(
+	ctx context.Context, s *server, request *almanacv1.PublishRequest, size int,
+) (*almanacv1.PublishResponse, *Error) {
 	if size > manyBytes {
 		response := new(almanacv1.PublishResponse)
 		return response, a.unaryNamed(ctx, s, almanacv1.Events_Publish_FullMethodName, request, response)
@@ -389,7 +412,9 @@ func settle(results []Published, answers []*almanacv1.Published, check func(*Err
 			continue
 		}
 		before := to.Err
-		*to = Published{Partition: p.GetPartition(), Outcome: PublishOutcome(p.GetOutcome()), LastSequence: p.GetLastSequence()}
+		*to = Published{
+			Partition: p.GetPartition(), Outcome: PublishOutcome(p.GetOutcome()), LastSequence: p.GetLastSequence(),
+		}
 		if p.GetError() == nil {
 			to.Position, to.Handle, to.Duplicate = position(p.GetPosition()), position(p.GetHandle()), p.GetDuplicate()
 			continue
@@ -408,7 +433,12 @@ func settle(results []Published, answers []*almanacv1.Published, check func(*Err
 
 func (n *NewEvent) proto() *almanacv1.NewEvent {
 	p := &almanacv1.NewEvent{
-		Payload: n.Payload, MessageId: n.MessageID, OrderingKey: n.OrderingKey, Replace: n.Replace, ExpectLast: n.ExpectLast, OnlyIf: n.OnlyIf.proto(),
+		Payload:     n.Payload,
+		MessageId:   n.MessageID,
+		OrderingKey: n.OrderingKey,
+		Replace:     n.Replace,
+		ExpectLast:  n.ExpectLast,
+		OnlyIf:      n.OnlyIf.proto(),
 	}
 	if !n.Due.IsZero() {
 		p.DueMs = dueMillis(n.Due)
@@ -444,7 +474,9 @@ func (c *Client) unary(ctx context.Context, k safety, method string, request, re
 }
 
 // unaryOnce makes a unary write that takes effect once. id is the request's empty request ID.
-func (c *Client) unaryOnce(ctx context.Context, id *almanacv1.RequestId, method string, request, response proto.Message) error {
+func (c *Client) unaryOnce(
+	ctx context.Context, id *almanacv1.RequestId, method string, request, response proto.Message,
+) error {
 	a := attempts{c: c, id: id}
 	return a.unary(ctx, method, request, response)
 }

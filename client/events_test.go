@@ -63,7 +63,8 @@ func TestPublishesAreRepeated(t *testing.T) {
 	}
 	must[Topic](t)(c.Events.CreateTopic(t.Context(), "t", TopicOptions{Partitions: 1}))
 	results, err := c.Events.Publish(t.Context(), "t",
-		NewEvent{Payload: []byte("good")}, NewEvent{Payload: []byte("unknown")}, NewEvent{Payload: []byte("busy")}, NewEvent{Payload: []byte("bad")})
+		NewEvent{Payload: []byte("good")}, NewEvent{Payload: []byte("unknown")}, NewEvent{Payload: []byte("busy")},
+		NewEvent{Payload: []byte("bad")})
 	wantReason(t, err, ReasonInvalid)
 	for i, want := range []uint64{0, 1, 2} {
 		if results[i].Err != nil || results[i].Position.Sequence != want {
@@ -73,8 +74,8 @@ func TestPublishesAreRepeated(t *testing.T) {
 	wantReason(t, results[3].Err, ReasonInvalid)
 }
 
-// If the connection breaks before the answer comes, the client publishes again, on the stream or in a
-// call of its own. If that does not help, the outcome is unknown.
+// If the connection breaks before the answer comes, the client publishes again, on the stream or in
+// a call of its own. If that does not help, the outcome is unknown.
 func TestPublishUnsure(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s, c := start(t)
@@ -122,7 +123,8 @@ func publish(t *testing.T, c *Client, n int) {
 
 func subscribe(t *testing.T, c *Client, prefetch int) *Subscription {
 	t.Helper()
-	s := must[*Subscription](t)(c.Events.Subscribe(t.Context(), SubscribeOptions{Topic: "t", Group: "g", Prefetch: prefetch}))
+	s := must[*Subscription](t)(c.Events.Subscribe(t.Context(),
+		SubscribeOptions{Topic: "t", Group: "g", Prefetch: prefetch}))
 	t.Cleanup(func() {
 		ctx, cancel := context.WithTimeout(context.Background(), time.Second)
 		defer cancel()

@@ -54,7 +54,8 @@ func (f *flow) publish(n int) {
 		f.published++
 		request.Events = append(request.Events, &almanacv1.NewEvent{MessageId: fmt.Sprint("id-", f.published)})
 	}
-	must[*almanacv1.CreateTopicResponse](f.T)(f.server.CreateTopic(f.Context(), &almanacv1.CreateTopicRequest{Name: "t", IfNotExists: true}))
+	must[*almanacv1.CreateTopicResponse](f.T)(f.server.CreateTopic(f.Context(),
+		&almanacv1.CreateTopicRequest{Name: "t", IfNotExists: true}))
 	must[*almanacv1.PublishResponse](f.T)(f.server.Publish(f.Context(), request))
 }
 

@@ -11,8 +11,8 @@ import (
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 )
 
-// EventRef names an event of a topic: by MessageID, and by OrderingKey if it has one, or by Partition
-// and Handle.
+// EventRef names an event of a topic: by MessageID, and by OrderingKey if it has one, or by
+// Partition and Handle.
 type EventRef struct {
 	MessageID   string
 	OrderingKey []byte
@@ -52,15 +52,23 @@ type StoredEvent struct {
 	Size        uint64 // bytes that it takes in its partition
 	OnlyIf      Guard  // see NewEvent; the guard of a deleted keyspace names that by its number
 	Decided     uint64 // the revision at which OnlyIf was evaluated; 0: not yet
-	// OnlyIfHidden is set if the event has a guard on keys that the caller may not read. OnlyIf is then empty.
+	// OnlyIfHidden is set if the event has a guard on keys that the caller may not read. OnlyIf is
+	// then empty.
 	OnlyIfHidden bool
 }
 
 func storedEvent(e *almanacv1.StoredEvent) StoredEvent {
 	to := StoredEvent{
-		Partition: e.GetPartition(), Position: position(e.GetPosition()), Handle: position(e.GetHandle()), State: EventDue,
-		MessageID: e.GetMessageId(), OrderingKey: e.GetOrderingKey(), Payload: e.GetPayload(), Size: e.GetSize(),
-		OnlyIf: guard(e.GetOnlyIf()), Decided: e.GetDecided(),
+		Partition:    e.GetPartition(),
+		Position:     position(e.GetPosition()),
+		Handle:       position(e.GetHandle()),
+		State:        EventDue,
+		MessageID:    e.GetMessageId(),
+		OrderingKey:  e.GetOrderingKey(),
+		Payload:      e.GetPayload(),
+		Size:         e.GetSize(),
+		OnlyIf:       guard(e.GetOnlyIf()),
+		Decided:      e.GetDecided(),
 		OnlyIfHidden: e.GetOnlyIf() != nil && len(e.GetOnlyIf().GetCompares()) == 0,
 	}
 	switch e.GetState() {
@@ -81,8 +89,8 @@ func storedEvent(e *almanacv1.StoredEvent) StoredEvent {
 type EventGroup struct {
 	Group string
 	State string // unsettled, in_flight, acked, retrying or dead
-	// Since and Until say since when a member has the event, and until when it must ack it. Until is zero while the member's
-	// application has not taken the event.
+	// Since and Until say since when a member has the event, and until when it must ack it. Until
+	// is zero while the member's application has not taken the event.
 	Since, Until time.Time
 	Failures     uint32    // how often it was nacked, or not acked in time, if the group is to try it again
 	Next         time.Time // when the group may get it again; zero if it does not wait for that
@@ -98,8 +106,12 @@ func (e *Events) Get(ctx context.Context, topic string, ref EventRef) (StoredEve
 	var groups []EventGroup
 	for _, g := range response.GetGroups() {
 		groups = append(groups, EventGroup{
-			Group: g.GetGroup(), State: strings.ToLower(strings.TrimPrefix(g.GetStanding().String(), "EVENT_STANDING_")),
-			Since: timeOf(g.GetSinceMs()), Until: timeOf(g.GetUntilMs()), Failures: g.GetFailures(), Next: timeOf(g.GetNextMs()),
+			Group:    g.GetGroup(),
+			State:    strings.ToLower(strings.TrimPrefix(g.GetStanding().String(), "EVENT_STANDING_")),
+			Since:    timeOf(g.GetSinceMs()),
+			Until:    timeOf(g.GetUntilMs()),
+			Failures: g.GetFailures(),
+			Next:     timeOf(g.GetNextMs()),
 		})
 	}
 	return storedEvent(response.GetEvent()), groups, nil
@@ -132,9 +144,9 @@ func (f *EventFilter) proto() *almanacv1.EventFilter {
 	return to
 }
 
-// List returns events of a topic in the order of their due times; at most limit, if that is above 0. It holds only a
-// few of them in memory. If a node fails, the list goes on at another one. If it ends early, its last pair has the error.
-// Without a deadline in ctx it may take any time.
+// List returns events of a topic in the order of their due times; at most limit, if that is above
+// 0. It holds only a few of them in memory. If a node fails, the list goes on at another one. If it
+// ends early, its last pair has the error. Without a deadline in ctx it may take any time.
 func (e *Events) List(ctx context.Context, topic string, f EventFilter, limit int) iter.Seq2[StoredEvent, error] {
 	filter := proto.CloneOf(f.proto()) // the caller may reuse its buffers while the list is read
 	return func(yield func(StoredEvent, error) bool) {
@@ -150,7 +162,9 @@ func (e *Events) List(ctx context.Context, topic string, f EventFilter, limit in
 }
 
 // list makes one attempt, and changes r to what is left.
-func (s *server) list(ctx context.Context, r *almanacv1.EventsListRequest, yield func(StoredEvent, error) bool) (found bool, e *Error) {
+func (s *server) list(
+	ctx context.Context, r *almanacv1.EventsListRequest, yield func(StoredEvent, error) bool,
+) (found bool, e *Error) {
 	return streamed(ctx, almanacv1.NewEventsClient(s.conn).List, r, func(piece *almanacv1.EventsListResponse) bool {
 		r.Token = piece.GetToken()
 		return yieldEvents(piece.GetEvents(), &r.Limit, yield) && len(r.Token) > 0
@@ -176,9 +190,10 @@ type EventAnswer string
 
 // Answers to Cancel and Reschedule.
 const (
-	AnswerCancelled        EventAnswer = "cancelled"         // it was pending, and nobody gets it
-	AnswerWithdrawn        EventAnswer = "withdrawn"         // it was due, but nobody had got it yet, nor will
-	AnswerHandedOut        EventAnswer = "handed_out"        // a subscriber may have got it; groups that have not acked it get it no more
+	AnswerCancelled EventAnswer = "cancelled" // it was pending, and nobody gets it
+	AnswerWithdrawn EventAnswer = "withdrawn" // it was due, but nobody had got it yet, nor will
+	// a subscriber may have got it; groups that have not acked it get it no more
+	AnswerHandedOut        EventAnswer = "handed_out"
 	AnswerAlreadyCancelled EventAnswer = "already_cancelled" // by an earlier call
 	AnswerNotFound         EventAnswer = "not_found"
 	AnswerMoved            EventAnswer = "moved"
@@ -197,15 +212,19 @@ func eventChange(c *almanacv1.EventChange) EventChange {
 	return EventChange{Answer: EventAnswer(name), Partition: c.GetPartition(), Position: position(c.GetPosition())}
 }
 
-// Cancel takes back events of a topic; by default at most 10,000 at once. It answers for each, in the same order. The
-// cancel takes effect once, however often the client retries it. After ReasonUnknownOutcome some of the events may be cancelled.
+// Cancel takes back events of a topic; by default at most 10,000 at once. It answers for each, in
+// the same order. The cancel takes effect once, however often the client retries it. After
+// ReasonUnknownOutcome some of the events may be cancelled.
 func (e *Events) Cancel(ctx context.Context, topic string, refs ...EventRef) ([]EventChange, error) {
-	request := &almanacv1.EventsCancelRequest{Topic: topic, Events: make([]*almanacv1.EventRef, len(refs)), RequestId: &almanacv1.RequestId{}}
+	request := &almanacv1.EventsCancelRequest{
+		Topic: topic, Events: make([]*almanacv1.EventRef, len(refs)), RequestId: &almanacv1.RequestId{},
+	}
 	for i := range refs {
 		request.Events[i] = refs[i].proto()
 	}
 	response := new(almanacv1.EventsCancelResponse)
-	if err := e.c.unaryOnce(ctx, request.RequestId, almanacv1.Events_Cancel_FullMethodName, request, response); err != nil {
+	if err := e.c.unaryOnce(ctx, request.RequestId, almanacv1.Events_Cancel_FullMethodName, request,
+		response); err != nil {
 		return nil, err
 	}
 	changes := make([]EventChange, len(response.GetResults()))
@@ -215,8 +234,8 @@ func (e *Events) Cancel(ctx context.Context, topic string, refs ...EventRef) ([]
 	return changes, nil
 }
 
-// Reschedule gives a pending event the due time of to: its Due, or its Delay from now, or at once. If to has a payload
-// that is not nil, the event gets that too. The rest of to is ignored.
+// Reschedule gives a pending event the due time of to: its Due, or its Delay from now, or at once.
+// If to has a payload that is not nil, the event gets that too. The rest of to is ignored.
 func (e *Events) Reschedule(ctx context.Context, topic string, ref EventRef, to NewEvent) (EventChange, error) {
 	request, response := rescheduling(topic, &ref, &to), new(almanacv1.EventsRescheduleResponse)
 	request.RequestId = &almanacv1.RequestId{}
@@ -226,7 +245,9 @@ func (e *Events) Reschedule(ctx context.Context, topic string, ref EventRef, to 
 
 func rescheduling(topic string, ref *EventRef, to *NewEvent) *almanacv1.EventsRescheduleRequest {
 	n := to.proto()
-	return &almanacv1.EventsRescheduleRequest{Topic: topic, Event: ref.proto(), DueMs: n.GetDueMs(), DelayMs: n.GetDelayMs(), Payload: to.Payload}
+	return &almanacv1.EventsRescheduleRequest{
+		Topic: topic, Event: ref.proto(), DueMs: n.GetDueMs(), DelayMs: n.GetDelayMs(), Payload: to.Payload,
+	}
 }
 
 // EventStep is the length of the steps of a count.
@@ -257,7 +278,9 @@ type EventCount struct {
 
 // Count counts events of a topic: all together, or those of each step that has some.
 func (e *Events) Count(ctx context.Context, topic string, f EventFilter, o CountOptions) ([]EventCount, error) {
-	request := &almanacv1.EventsCountRequest{Topic: topic, Filter: f.proto(), By: almanacv1.EventStep(o.By), TimeZone: o.TimeZone, Exact: o.Exact}
+	request := &almanacv1.EventsCountRequest{
+		Topic: topic, Filter: f.proto(), By: almanacv1.EventStep(o.By), TimeZone: o.TimeZone, Exact: o.Exact,
+	}
 	response := new(almanacv1.EventsCountResponse)
 	if err := e.c.unary(ctx, repeatable, almanacv1.Events_Count_FullMethodName, request, response); err != nil {
 		return nil, err
@@ -287,9 +310,11 @@ type CancelOptions struct {
 	Progress func(Cancels)
 }
 
-// CancelWhere takes back all pending events that a filter selects. If a node fails, it goes on at another one. Repeating it does
-// no harm. Without a deadline in ctx it may take any time.
-func (e *Events) CancelWhere(ctx context.Context, topic string, f EventFilter, o CancelOptions) (total Cancels, _ error) {
+// CancelWhere takes back all pending events that a filter selects. If a node fails, it goes on at
+// another one. Repeating it does no harm. Without a deadline in ctx it may take any time.
+func (e *Events) CancelWhere(
+	ctx context.Context, topic string, f EventFilter, o CancelOptions,
+) (total Cancels, _ error) {
 	r := &almanacv1.EventsCancelWhereRequest{Topic: topic, Filter: f.proto(), All: o.All, DryRun: o.DryRun}
 	if e := checkText(r); e != nil {
 		return total, e
@@ -310,16 +335,19 @@ func (e *Events) CancelWhere(ctx context.Context, topic string, f EventFilter, o
 }
 
 // cancelWhere makes one attempt, adds to total, and changes r to what is left.
-func (s *server) cancelWhere(ctx context.Context, r *almanacv1.EventsCancelWhereRequest, total *Cancels, progress func(Cancels)) *Error {
-	_, e := streamed(ctx, almanacv1.NewEventsClient(s.conn).CancelWhere, r, func(n *almanacv1.EventsCancelWhereResponse) bool {
-		total.Cancelled += n.GetCancelled()
-		total.Withdrawn += n.GetWithdrawn()
-		total.HandedOut += n.GetHandedOut()
-		if progress != nil {
-			progress(*total)
-		}
-		r.Token = n.GetToken()
-		return len(r.Token) > 0
-	})
+func (s *server) cancelWhere(
+	ctx context.Context, r *almanacv1.EventsCancelWhereRequest, total *Cancels, progress func(Cancels),
+) *Error {
+	_, e := streamed(ctx, almanacv1.NewEventsClient(s.conn).CancelWhere, r,
+		func(n *almanacv1.EventsCancelWhereResponse) bool {
+			total.Cancelled += n.GetCancelled()
+			total.Withdrawn += n.GetWithdrawn()
+			total.HandedOut += n.GetHandedOut()
+			if progress != nil {
+				progress(*total)
+			}
+			r.Token = n.GetToken()
+			return len(r.Token) > 0
+		})
 	return e
 }

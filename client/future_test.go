@@ -18,7 +18,10 @@ func TestListGoesOnAtAnotherNode(t *testing.T) {
 		t.Fatal(err)
 	}
 	for i := range 6 {
-		e := NewEvent{MessageID: fmt.Sprint("m", i), Delay: time.Duration(9-i) * time.Hour, Headers: []Header{{Name: "h", Value: []byte{byte(i / 3)}}}}
+		e := NewEvent{
+			MessageID: fmt.Sprint("m", i), Delay: time.Duration(9-i) * time.Hour,
+			Headers: []Header{{Name: "h", Value: []byte{byte(i / 3)}}},
+		}
 		if _, err := c.Events.Publish(t.Context(), "t", e); err != nil {
 			t.Fatal(err)
 		}
@@ -43,7 +46,8 @@ func TestListGoesOnAtAnotherNode(t *testing.T) {
 		t.Errorf("listed %v with %d breaks", ids, broken.Load())
 	}
 	healed.Store(true)
-	for e, err := range c.Events.List(t.Context(), "t", EventFilter{Headers: []Header{{Name: "h", Value: []byte{1}}}, IDPrefix: "m4"}, 0) {
+	for e, err := range c.Events.List(t.Context(), "t",
+		EventFilter{Headers: []Header{{Name: "h", Value: []byte{1}}}, IDPrefix: "m4"}, 0) {
 		if err != nil || e.MessageID != "m4" {
 			t.Error(e, err)
 		}

@@ -12,7 +12,8 @@ import (
 // Scans have their own codec, which decodes what servers send.
 func FuzzChunk(f *testing.F) {
 	b, err := proto.Marshal(&almanacv1.ScanResponse{Revision: 7, Kvs: []*almanacv1.KeyValue{
-		{Key: []byte("k"), Value: []byte("v"), CreateRevision: 5, ModRevision: 6, Version: 2, Lease: -3}, {Key: []byte("l")},
+		{Key: []byte("k"), Value: []byte("v"), CreateRevision: 5, ModRevision: 6, Version: 2, Lease: -3},
+		{Key: []byte("l")},
 	}})
 	if err != nil {
 		f.Fatal(err)
@@ -32,7 +33,8 @@ func FuzzChunk(f *testing.F) {
 		again := &almanacv1.ScanResponse{Revision: got.revision}
 		for _, kv := range got.kvs {
 			again.Kvs = append(again.Kvs, &almanacv1.KeyValue{
-				Key: kv.Key, Value: kv.Value, CreateRevision: kv.CreateRevision, ModRevision: kv.ModRevision, Version: kv.Version, Lease: kv.Lease,
+				Key: kv.Key, Value: kv.Value, CreateRevision: kv.CreateRevision, ModRevision: kv.ModRevision,
+				Version: kv.Version, Lease: kv.Lease,
 			})
 		}
 		dropUnknown(&want)
@@ -54,7 +56,9 @@ func FuzzUnmarshal(f *testing.F) {
 	for _, m := range []*almanacv1.StreamResponse{
 		{},
 		{Replies: []*almanacv1.StreamReply{
-			{Id: 7, Response: &almanacv1.StreamReply_Get{Get: &almanacv1.GetResponse{Kv: &almanacv1.KeyValue{Key: []byte("k"), Value: []byte("v")}}}},
+			{Id: 7, Response: &almanacv1.StreamReply_Get{
+				Get: &almanacv1.GetResponse{Kv: &almanacv1.KeyValue{Key: []byte("k"), Value: []byte("v")}},
+			}},
 			{Id: 8, Response: &almanacv1.StreamReply_Error{Error: &almanacv1.Error{}}},
 		}},
 	} {
@@ -67,7 +71,8 @@ func FuzzUnmarshal(f *testing.F) {
 	f.Fuzz(func(t *testing.T, b []byte) {
 		got, want := &almanacv1.StreamResponse{}, &almanacv1.StreamResponse{}
 		err := frameCodec{}.Unmarshal(mem.BufferSlice{mem.SliceBuffer(b)}, got)
-		if wantErr := proto.Unmarshal(b, want); (err == nil) != (wantErr == nil) || err == nil && !proto.Equal(got, want) {
+		if wantErr := proto.Unmarshal(b, want); (err == nil) != (wantErr == nil) ||
+			err == nil && !proto.Equal(got, want) {
 			t.Errorf("%x: %v, %v; want %v, %v", b, got, err, want, wantErr)
 		}
 	})

@@ -32,7 +32,8 @@ func (g *Groups) Alter(ctx context.Context, r *almanacv1.GroupsAlterRequest) (*a
 // List returns the groups of a topic, by name.
 func (g *Groups) List(ctx context.Context, topic string) ([]*almanacv1.Group, error) {
 	response := new(almanacv1.GroupsListResponse)
-	if err := g.c.unary(ctx, repeatable, almanacv1.Groups_List_FullMethodName, &almanacv1.GroupsListRequest{Topic: topic}, response); err != nil {
+	if err := g.c.unary(ctx, repeatable, almanacv1.Groups_List_FullMethodName,
+		&almanacv1.GroupsListRequest{Topic: topic}, response); err != nil {
 		return nil, err
 	}
 	return response.GetGroups(), nil
@@ -48,7 +49,8 @@ func (g *Groups) Describe(ctx context.Context, topic, group string) (*almanacv1.
 	return response, nil
 }
 
-// LastHour says what a group did in the last hour, minute by minute; without a group, what all groups of the topic did.
+// LastHour says what a group did in the last hour, minute by minute; without a group, what all
+// groups of the topic did.
 func (g *Groups) LastHour(ctx context.Context, topic, group string) ([]*almanacv1.GroupMinute, error) {
 	response := new(almanacv1.GroupsLastHourResponse)
 	request := &almanacv1.GroupsLastHourRequest{Topic: topic, Group: group}
@@ -76,9 +78,12 @@ func (g *Groups) Delete(ctx context.Context, topic, group string) error {
 // DeadLetters shows the events that a group gave up, and has the group try them again.
 type DeadLetters struct{ c *Client }
 
-// List returns the selected dead letters by partition and number; at most limit, if that is above 0. If a node fails, the list goes
-// on at another one. If it ends early, its last pair has the error.
-func (d *DeadLetters) List(ctx context.Context, s *almanacv1.DeadLetterSelection, limit int) iter.Seq2[*almanacv1.DeadLetter, error] {
+// List returns the selected dead letters by partition and number; at most limit, if that is above
+// 0. If a node fails, the list goes on at another one. If it ends early, its last pair has the
+// error.
+func (d *DeadLetters) List(
+	ctx context.Context, s *almanacv1.DeadLetterSelection, limit int,
+) iter.Seq2[*almanacv1.DeadLetter, error] {
 	return func(yield func(*almanacv1.DeadLetter, error) bool) {
 		r := &almanacv1.DeadLettersListRequest{Select: s, Limit: uint32(max(limit, 0))}
 		if e := checkText(r); e != nil {
@@ -89,7 +94,8 @@ func (d *DeadLetters) List(ctx context.Context, s *almanacv1.DeadLetterSelection
 		n := 0
 		take := func(piece *almanacv1.DeadLettersListResponse) bool {
 			for _, l := range piece.GetLetters() {
-				if last != nil && cmp.Or(cmp.Compare(l.GetPartition(), last.GetPartition()), cmp.Compare(l.GetNumber(), last.GetNumber())) <= 0 {
+				if last != nil && cmp.Or(cmp.Compare(l.GetPartition(), last.GetPartition()),
+					cmp.Compare(l.GetNumber(), last.GetNumber())) <= 0 {
 					continue // an earlier attempt got it
 				}
 				if last, n = l, n+1; !yield(l, nil) || n == limit {
@@ -112,22 +118,26 @@ func (d *DeadLetters) List(ctx context.Context, s *almanacv1.DeadLetterSelection
 // Get returns the dead letter with a number in a partition.
 func (d *DeadLetters) Get(ctx context.Context, s *almanacv1.DeadLetterSelection) (*almanacv1.DeadLetter, error) {
 	response := new(almanacv1.DeadLettersGetResponse)
-	if err := d.c.unary(ctx, repeatable, almanacv1.DeadLetters_Get_FullMethodName, &almanacv1.DeadLettersGetRequest{Select: s}, response); err != nil {
+	if err := d.c.unary(ctx, repeatable, almanacv1.DeadLetters_Get_FullMethodName,
+		&almanacv1.DeadLettersGetRequest{Select: s}, response); err != nil {
 		return nil, err
 	}
 	return response.GetLetter(), nil
 }
 
-// Redrive has the group get events again, at most rate in a second if that is above 0. It waits while the group has too many
-// events to try again. It calls progress with the number so far. After an error it may be called again: it goes on with what
-// is left.
-func (d *DeadLetters) Redrive(ctx context.Context, s *almanacv1.DeadLetterSelection, rate int, progress func(done uint64)) error {
+// Redrive has the group get events again, at most rate in a second if that is above 0. It waits
+// while the group has too many events to try again. It calls progress with the number so far. After
+// an error it may be called again: it goes on with what is left.
+func (d *DeadLetters) Redrive(
+	ctx context.Context, s *almanacv1.DeadLetterSelection, rate int, progress func(done uint64),
+) error {
 	r := &almanacv1.DeadLettersRedriveRequest{Select: s, Rate: uint32(max(rate, 0))}
 	return d.c.counted(ctx, progress, func(s *server, told func(uint64)) *Error {
-		_, e := streamed(ctx, almanacv1.NewDeadLettersClient(s.conn).Redrive, r, func(piece *almanacv1.DeadLettersRedriveResponse) bool {
-			told(piece.GetDone())
-			return true
-		})
+		_, e := streamed(ctx, almanacv1.NewDeadLettersClient(s.conn).Redrive, r,
+			func(piece *almanacv1.DeadLettersRedriveResponse) bool {
+				told(piece.GetDone())
+				return true
+			})
 		return e
 	})
 }
@@ -136,10 +146,11 @@ func (d *DeadLetters) Redrive(ctx context.Context, s *almanacv1.DeadLetterSelect
 func (d *DeadLetters) Purge(ctx context.Context, s *almanacv1.DeadLetterSelection, progress func(done uint64)) error {
 	r := &almanacv1.DeadLettersPurgeRequest{Select: s}
 	return d.c.counted(ctx, progress, func(s *server, told func(uint64)) *Error {
-		_, e := streamed(ctx, almanacv1.NewDeadLettersClient(s.conn).Purge, r, func(piece *almanacv1.DeadLettersPurgeResponse) bool {
-			told(piece.GetDone())
-			return true
-		})
+		_, e := streamed(ctx, almanacv1.NewDeadLettersClient(s.conn).Purge, r,
+			func(piece *almanacv1.DeadLettersPurgeResponse) bool {
+				told(piece.GetDone())
+				return true
+			})
 		return e
 	})
 }

@@ -11,7 +11,8 @@ import (
 	"github.com/almanacdb/almanac/client/clienttest"
 )
 
-// morgue has dead letters 0 to 4 of two partitions, and loses the connection after each piece of an answer.
+// morgue has dead letters 0 to 4 of two partitions, and loses the connection after each piece of an
+// answer.
 type morgue struct {
 	almanacv1.UnimplementedDeadLettersServer
 	left uint64 // letters to redrive
@@ -44,7 +45,8 @@ func (m *morgue) Redrive(_ *almanacv1.DeadLettersRedriveRequest, stream almanacv
 	return errLost
 }
 
-// Lists and redrives of dead letters go on after failures, and neither repeat a letter nor count it twice.
+// Lists and redrives of dead letters go on after failures, and neither repeat a letter nor count it
+// twice.
 func TestDeadLettersGoOn(t *testing.T) {
 	m := &morgue{}
 	c := openService(t, func(s *grpc.Server) { almanacv1.RegisterDeadLettersServer(s, m) })
@@ -60,7 +62,9 @@ func TestDeadLettersGoOn(t *testing.T) {
 	}
 	m.left = 5
 	var told []uint64
-	if err := c.DeadLetters.Redrive(t.Context(), &almanacv1.DeadLetterSelection{}, 0, func(done uint64) { told = append(told, done) }); err != nil {
+	if err := c.DeadLetters.Redrive(t.Context(), &almanacv1.DeadLetterSelection{}, 0, func(done uint64) {
+		told = append(told, done)
+	}); err != nil {
 		t.Fatal(err)
 	}
 	if fmt.Sprint(told) != "[1 2 3 4 5]" {

@@ -13,20 +13,22 @@ import (
 const (
 	readPatience  = 250 * time.Millisecond // the client also asks another endpoint
 	writePatience = time.Second            // later calls go elsewhere if the endpoint is silent
-	// surrender is for how many times writePatience a write stays with a silent endpoint, before the
-	// client repeats it elsewhere. It doubles with each attempt, so that a slow cluster does not get
-	// many writes twice.
+	// surrender is for how many times writePatience a write stays with a silent endpoint, before
+	// the client repeats it elsewhere. It doubles with each attempt, so that a slow cluster does
+	// not get many writes twice.
 	surrender = 2
 )
 
 // hedgeFor limits how long a read waits for a second server. After that it may ask another one.
 const hedgeFor = time.Second
 
-// ask makes one call on a stream of s. If the endpoint is silent for too long, for example
-// because its machine is frozen, later calls go elsewhere. ask repeats a read at another endpoint
-// while it waits, and gives it up once others found the endpoint silent too. It gives up a write, because only one answer
-// to it may count. It never gives up the last attempt.
-func (a *attempts) ask(ctx context.Context, s *server, m *mux, deadline time.Time, call *almanacv1.StreamCall) (*almanacv1.StreamReply, *Error) {
+// ask makes one call on a stream of s. If the endpoint is silent for too long, for example because
+// its machine is frozen, later calls go elsewhere. ask repeats a read at another endpoint while it
+// waits, and gives it up once others found the endpoint silent too. It gives up a write, because
+// only one answer to it may count. It never gives up the last attempt.
+func (a *attempts) ask(
+	ctx context.Context, s *server, m *mux, deadline time.Time, call *almanacv1.StreamCall,
+) (*almanacv1.StreamReply, *Error) {
 	c, patience := a.c, readPatience
 	if a.id != nil {
 		patience = writePatience
@@ -53,7 +55,8 @@ func (a *attempts) ask(ctx context.Context, s *server, m *mux, deadline time.Tim
 			c.leave(s)
 		}
 		switch {
-		case silent && a.server() != s && !a.last() && (a.id == nil && s.avoided() || a.id != nil && tries >= surrender<<min(a.n, 10)):
+		case silent && a.server() != s &&
+			!a.last() && (a.id == nil && s.avoided() || a.id != nil && tries >= surrender<<min(a.n, 10)):
 			if m.abandon(f, context.Canceled) == nil {
 				return m.outcome(f)
 			}
@@ -72,7 +75,9 @@ func (a *attempts) ask(ctx context.Context, s *server, m *mux, deadline time.Tim
 // hedge asks a second server and takes the answer that comes first. Only one read of a client
 // does this at a time, so that slow servers get little extra work. It returns false if the
 // first answer is still to come.
-func (c *Client) hedge(ctx context.Context, s *server, m *mux, f *flight, deadline time.Time, call *almanacv1.StreamCall, try int) (*almanacv1.StreamReply, *Error, bool) {
+func (c *Client) hedge(
+	ctx context.Context, s *server, m *mux, f *flight, deadline time.Time, call *almanacv1.StreamCall, try int,
+) (*almanacv1.StreamReply, *Error, bool) {
 	others := c.from(s)[1:]
 	if len(others) == 0 || !c.hedging.CompareAndSwap(false, true) {
 		return nil, nil, false
@@ -100,7 +105,8 @@ func (c *Client) hedge(ctx context.Context, s *server, m *mux, f *flight, deadli
 			return nil, nil, false
 		}
 		silent := m.silent(f)
-		_ = m.abandon(f, context.Canceled) // it does not matter if the first call was answered: the second answer is as good
+		// it does not matter if the first call was answered: the second answer is as good
+		_ = m.abandon(f, context.Canceled)
 		m.land(f)
 		if silent {
 			s.avoid()
@@ -111,7 +117,9 @@ func (c *Client) hedge(ctx context.Context, s *server, m *mux, f *flight, deadli
 }
 
 // call connects if necessary and makes one call.
-func (s *server) call(ctx context.Context, deadline time.Time, call *almanacv1.StreamCall) (*almanacv1.StreamReply, *Error) {
+func (s *server) call(
+	ctx context.Context, deadline time.Time, call *almanacv1.StreamCall,
+) (*almanacv1.StreamReply, *Error) {
 	m := s.live()
 	if m == nil {
 		if e := s.connected(ctx); e != nil {
@@ -131,11 +139,12 @@ func (s *server) call(ctx context.Context, deadline time.Time, call *almanacv1.S
 	return reply, e
 }
 
-// askUnary makes one attempt of a unary read. The endpoint may be frozen, so as long as there is another one,
-// the first attempts are short: 250 ms, 1 s, 4 s.
+// askUnary makes one attempt of a unary read. The endpoint may be frozen, so as long as there is
+// another one, the first attempts are short: 250 ms, 1 s, 4 s.
 func (a *attempts) askUnary(ctx context.Context, s *server, method string, request, response proto.Message) *Error {
 	patience := readPatience << (2 * a.n)
-	if deadline, ok := ctx.Deadline(); a.n > 2 || a.last() || len(a.c.from(s)) == 1 || ok && time.Until(deadline) < patience {
+	if deadline, ok := ctx.Deadline(); a.n > 2 || a.last() ||
+		len(a.c.from(s)) == 1 || ok && time.Until(deadline) < patience {
 		return s.unary(ctx, method, request, response)
 	}
 	short, cancel := context.WithTimeout(ctx, patience)

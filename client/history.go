@@ -9,14 +9,16 @@ import (
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 )
 
-// KeyVersion is what one write made of a key. If it deleted the key, only Key and ModRevision are set.
+// KeyVersion is what one write made of a key. If it deleted the key, only Key and ModRevision are
+// set.
 type KeyVersion struct {
 	KeyValue
 	Deleted bool
 	Written time.Time
 }
 
-// History returns the versions of a key, the newest first, as long as its keyspace keeps them. Deletes are versions too.
+// History returns the versions of a key, the newest first, as long as its keyspace keeps them.
+// Deletes are versions too.
 func (kv *KV) History(ctx context.Context, key []byte) iter.Seq2[KeyVersion, error] {
 	key = bytes.Clone(key)
 	return func(yield func(KeyVersion, error) bool) {
@@ -29,7 +31,11 @@ func (kv *KV) History(ctx context.Context, key []byte) iter.Seq2[KeyVersion, err
 			}
 			for _, v := range response.GetVersions() {
 				r.BeforeRevision = v.GetRevision()
-				x := KeyVersion{KeyValue: KeyValue{Key: bytes.Clone(key), ModRevision: v.GetRevision()}, Deleted: v.GetDeleted(), Written: time.UnixMilli(v.GetWrittenMs())}
+				x := KeyVersion{
+					KeyValue: KeyValue{Key: bytes.Clone(key), ModRevision: v.GetRevision()},
+					Deleted:  v.GetDeleted(),
+					Written:  time.UnixMilli(v.GetWrittenMs()),
+				}
 				if !x.Deleted {
 					x.KeyValue = keyValue(v.GetKv())
 				}

@@ -52,7 +52,8 @@ func (b *inbox) restart(now time.Time) {
 	b.credit, b.taken, b.told = 0, 0, 0
 }
 
-// tell returns the message that gives the free credits back, and says how many deliveries the application has taken.
+// tell returns the message that gives the free credits back, and says how many deliveries the
+// application has taken.
 func (b *inbox) tell() *almanacv1.SubscribeRequest {
 	m := &almanacv1.SubscribeCredit{Credits: b.credit, Taken: b.taken}
 	b.credit, b.told = 0, b.taken
@@ -65,8 +66,8 @@ func (b *inbox) overdue(d *delivery, now time.Time) bool {
 	return now.Sub(d.takenAt) >= b.timeout-min(b.timeout, cmp.Or(d.extendedBy, b.timeout))/10
 }
 
-// expire frees the places of events that the application has not acked in time, because the server gives them to somebody. A late
-// ack still counts, so the inbox remembers them for a while.
+// expire frees the places of events that the application has not acked in time, because the server
+// gives them to somebody. A late ack still counts, so the inbox remembers them for a while.
 func (b *inbox) expire(now time.Time) {
 	for id, d := range b.held {
 		if late := now.Sub(d.takenAt); !d.takenAt.IsZero() && late >= b.timeout {
@@ -137,8 +138,8 @@ func (b *inbox) next(now time.Time) *Event {
 	return &d.event
 }
 
-// ack records that the application is done with an event. It returns the attempt of its latest delivery, or 0 if
-// the event is not known here.
+// ack records that the application is done with an event. It returns the attempt of its latest
+// delivery, or 0 if the event is not known here.
 func (b *inbox) ack(id eventID) (attempt uint32) {
 	d := b.held[id]
 	if d == nil {

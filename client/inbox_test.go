@@ -37,7 +37,8 @@ func newInboxModel(prefetch int) *inboxModel {
 
 func (m *inboxModel) deliver(id eventID) {
 	m.credits--
-	m.b.arrive(&delivery{event: Event{Partition: id.partition, Position: id.position, ReceivedAt: m.now}}, m.unsettled[id])
+	m.b.arrive(&delivery{event: Event{Partition: id.partition, Position: id.position, ReceivedAt: m.now}},
+		m.unsettled[id])
 	m.sent = append(m.sent, id)
 }
 
@@ -144,7 +145,8 @@ func TestSettledAcksAreBounded(t *testing.T) {
 		}
 		s.add(ackBatch{ackKey: id.ackKey, positions: []Position{id.position}})
 	}
-	if s.n != 10 || len(s.batches) != 10 || !s.has(eventID{ackKey{partition: 1}, Position{Sequence: 91}}) || s.has(eventID{ackKey{partition: 1}, Position{Sequence: 90}}) {
+	if s.n != 10 || len(s.batches) != 10 || !s.has(eventID{ackKey{partition: 1}, Position{Sequence: 91}}) ||
+		s.has(eventID{ackKey{partition: 1}, Position{Sequence: 90}}) {
 		t.Fatalf("%d remembered in %d batches", s.n, len(s.batches))
 	}
 }

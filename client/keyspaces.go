@@ -6,7 +6,8 @@ import (
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 )
 
-// WithKeyspace returns a KV for the keyspace with this name. An empty name means the default keyspace.
+// WithKeyspace returns a KV for the keyspace with this name. An empty name means the default
+// keyspace.
 func (c *Client) WithKeyspace(name string) *KV { return &KV{c: c, keyspace: name} }
 
 // In returns a KV for another keyspace.
@@ -18,7 +19,9 @@ func (kv *KV) In(keyspace string) *KV { return kv.c.WithKeyspace(keyspace) }
 type Keyspaces struct{ c *Client }
 
 // Create makes a keyspace.
-func (k *Keyspaces) Create(ctx context.Context, r *almanacv1.KeyspacesCreateRequest) (*almanacv1.KeyspacesCreateResponse, error) {
+func (k *Keyspaces) Create(
+	ctx context.Context, r *almanacv1.KeyspacesCreateRequest,
+) (*almanacv1.KeyspacesCreateResponse, error) {
 	response, kind := new(almanacv1.KeyspacesCreateResponse), changes
 	if r.GetIfNotExists() {
 		kind = harmless
@@ -51,7 +54,8 @@ func (k *Keyspaces) Describe(ctx context.Context, name string) (*almanacv1.Keysp
 // List returns all keyspaces, by name.
 func (k *Keyspaces) List(ctx context.Context) ([]*almanacv1.Keyspace, error) {
 	response := new(almanacv1.KeyspacesListResponse)
-	if err := k.c.unary(ctx, repeatable, almanacv1.Keyspaces_List_FullMethodName, &almanacv1.KeyspacesListRequest{}, response); err != nil {
+	if err := k.c.unary(ctx, repeatable, almanacv1.Keyspaces_List_FullMethodName, &almanacv1.KeyspacesListRequest{},
+		response); err != nil {
 		return nil, err
 	}
 	return response.GetKeyspaces(), nil
@@ -60,11 +64,12 @@ func (k *Keyspaces) List(ctx context.Context) ([]*almanacv1.Keyspace, error) {
 // Delete destroys a keyspace with all its keys.
 func (k *Keyspaces) Delete(ctx context.Context, name string) error {
 	request := &almanacv1.KeyspacesDeleteRequest{Name: name}
-	return k.c.unary(ctx, changes, almanacv1.Keyspaces_Delete_FullMethodName, request, new(almanacv1.KeyspacesDeleteResponse))
+	return k.c.unary(ctx, changes, almanacv1.Keyspaces_Delete_FullMethodName, request,
+		new(almanacv1.KeyspacesDeleteResponse))
 }
 
-// Compact gives up the history of a keyspace below a revision, or all that is past if that is 0. It returns the oldest revision
-// at which reads still work.
+// Compact gives up the history of a keyspace below a revision, or all that is past if that is 0. It
+// returns the oldest revision at which reads still work.
 func (k *Keyspaces) Compact(ctx context.Context, name string, revision uint64) (uint64, error) {
 	response := new(almanacv1.KeyspacesCompactResponse)
 	request := &almanacv1.KeyspacesCompactRequest{Name: name, Revision: revision}

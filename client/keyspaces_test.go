@@ -15,14 +15,17 @@ type forgetful struct {
 	made int
 }
 
-func (f *forgetful) Create(context.Context, *almanacv1.KeyspacesCreateRequest) (*almanacv1.KeyspacesCreateResponse, error) {
+func (f *forgetful) Create(
+	context.Context, *almanacv1.KeyspacesCreateRequest,
+) (*almanacv1.KeyspacesCreateResponse, error) {
 	if f.made++; f.made == 1 {
 		return nil, errLost
 	}
 	return &almanacv1.KeyspacesCreateResponse{}, nil
 }
 
-// Making a keyspace that may exist is tried again; else the second try would find that of the first.
+// Making a keyspace that may exist is tried again; else the second try would find that of the
+// first.
 func TestKeyspaceThatMayExistIsTriedAgain(t *testing.T) {
 	for _, mayExist := range []bool{true, false} {
 		c := openService(t, func(s *grpc.Server) { almanacv1.RegisterKeyspacesServer(s, &forgetful{}) })

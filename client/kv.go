@@ -129,7 +129,8 @@ func (kv *KV) Range(ctx context.Context, span Span, options RangeOptions, read .
 	if to == Auto && o.consistency == 0 {
 		to = Leader // which says at which revision to read
 	}
-	reply, err := kv.roundTrip(ctx, nil, to, span.key, &almanacv1.StreamCall{Request: &almanacv1.StreamCall_Range{Range: r}})
+	reply, err := kv.roundTrip(ctx, nil, to, span.key,
+		&almanacv1.StreamCall{Request: &almanacv1.StreamCall_Range{Range: r}})
 	if err != nil {
 		return nil, err
 	}
@@ -171,7 +172,8 @@ func (kv *KV) put(ctx context.Context, key, value []byte, absent bool, last uint
 func (kv *KV) Delete(ctx context.Context, span Span) (DeleteResult, error) {
 	r := span.deleteRequest()
 	r.Keyspace, r.RequestId = kv.keyspace, new(almanacv1.RequestId)
-	reply, err := kv.roundTrip(ctx, r.RequestId, Leader, span.key, &almanacv1.StreamCall{Request: &almanacv1.StreamCall_Delete{Delete: r}})
+	reply, err := kv.roundTrip(ctx, r.RequestId, Leader, span.key,
+		&almanacv1.StreamCall{Request: &almanacv1.StreamCall_Delete{Delete: r}})
 	if err != nil {
 		return DeleteResult{}, err
 	}
@@ -180,8 +182,11 @@ func (kv *KV) Delete(ctx context.Context, span Span) (DeleteResult, error) {
 }
 
 // roundTrip makes a KV call and repeats it. It names a write in id, which is part of the call; a
-// read has none. If it knows one, it asks the node that to names, for the range of key. Its error is nil or an *Error.
-func (kv *KV) roundTrip(ctx context.Context, id *almanacv1.RequestId, to ReadSource, key []byte, call *almanacv1.StreamCall) (*almanacv1.StreamReply, error) {
+// read has none. If it knows one, it asks the node that to names, for the range of key. Its error
+// is nil or an *Error.
+func (kv *KV) roundTrip(
+	ctx context.Context, id *almanacv1.RequestId, to ReadSource, key []byte, call *almanacv1.StreamCall,
+) (*almanacv1.StreamReply, error) {
 	c := kv.c
 	deadline, bounded := ctx.Deadline()
 	if !bounded && c.opts.Timeout > 0 {

@@ -13,7 +13,8 @@ import (
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 )
 
-// prover gives calls the proof of who makes them: Options.Token, or that of a login, which it renews in time.
+// prover gives calls the proof of who makes them: Options.Token, or that of a login, which it
+// renews in time.
 type prover struct {
 	token          string
 	user, password string
@@ -22,14 +23,16 @@ type prover struct {
 	login  string
 	began  time.Time // when the client logged in
 	renews time.Time // when it does so again: after four fifths of the time that the login counts
-	// refusal is why the password was refused. Calls at the same time share it, because the node makes those that guess wait.
+	// refusal is why the password was refused. Calls at the same time share it, because the node
+	// makes those that guess wait.
 	refusal error
 	refused time.Time
 }
 
 // proving adds the proof to a call through conn.
 func (p *prover) proving(ctx context.Context, method string, conn *grpc.ClientConn) (context.Context, error) {
-	if method == almanacv1.Access_Login_FullMethodName { // earlier releases reject a login that carries an expired token
+	// earlier releases reject a login that carries an expired token
+	if method == almanacv1.Access_Login_FullMethodName {
 		return ctx, nil
 	}
 	token := p.token
@@ -45,7 +48,8 @@ func (p *prover) proving(ctx context.Context, method string, conn *grpc.ClientCo
 	return metadata.AppendToOutgoingContext(ctx, "authorization", "Bearer "+token), nil
 }
 
-// loggedIn returns the proof of a login, and logs in if there is none that still counts for a while.
+// loggedIn returns the proof of a login, and logs in if there is none that still counts for a
+// while.
 func (p *prover) loggedIn(ctx context.Context, conn *grpc.ClientConn) (string, error) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -72,7 +76,8 @@ func (p *prover) loggedIn(ctx context.Context, conn *grpc.ClientConn) (string, e
 	return p.login, nil
 }
 
-// beforeEnd calls f when the present login is to be renewed, with the time that it still counts then.
+// beforeEnd calls f when the present login is to be renewed, with the time that it still counts
+// then.
 func (p *prover) beforeEnd(f func(left time.Duration)) {
 	p.mu.Lock()
 	defer p.mu.Unlock()

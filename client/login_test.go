@@ -35,13 +35,15 @@ func (d *doorkeeper) Login(_ context.Context, r *almanacv1.LoginRequest) (*alman
 func (d *doorkeeper) WhoAmI(ctx context.Context, _ *almanacv1.WhoAmIRequest) (*almanacv1.WhoAmIResponse, error) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	if shown := metadata.ValueFromIncomingContext(ctx, "authorization"); len(shown) != 1 || shown[0] != "Bearer "+d.valid {
+	if shown := metadata.ValueFromIncomingContext(ctx, "authorization"); len(shown) != 1 ||
+		shown[0] != "Bearer "+d.valid {
 		return nil, status.Error(codes.Unauthenticated, "who?")
 	}
 	return &almanacv1.WhoAmIResponse{User: d.valid}, nil
 }
 
-// A client logs in once for all its calls, and again when a node no longer knows the login. It does not insist on a wrong password.
+// A client logs in once for all its calls, and again when a node no longer knows the login. It does
+// not insist on a wrong password.
 func TestLogins(t *testing.T) {
 	d := &doorkeeper{}
 	c := openService(t, func(s *grpc.Server) { almanacv1.RegisterAccessServer(s, d) })

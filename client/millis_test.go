@@ -44,7 +44,9 @@ func TestDurationsRoundAwayFromZero(t *testing.T) {
 			t.Errorf("%d ns: %d ms, want %d", d, got, want)
 		}
 	}
-	for ms, want := range map[int64]time.Duration{0: 0, 7: 7 * time.Millisecond, math.MaxInt64: math.MaxInt64, 9223372036855: math.MaxInt64} {
+	for ms, want := range map[int64]time.Duration{
+		0: 0, 7: 7 * time.Millisecond, math.MaxInt64: math.MaxInt64, 9223372036855: math.MaxInt64,
+	} {
 		if got := duration(ms); got != want {
 			t.Errorf("%d ms: %s, want %s", ms, got, want)
 		}

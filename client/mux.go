@@ -143,7 +143,9 @@ func (m *mux) begin(left time.Duration, call *almanacv1.StreamCall) (*flight, *E
 // wait waits for the reply and ends the flight. It also ends the flight when left (0: no limit)
 // has passed or ctx ends. If patience is above 0 and passes first, wait returns underWay =
 // true, and the flight continues.
-func (m *mux) wait(ctx context.Context, f *flight, left, patience time.Duration) (reply *almanacv1.StreamReply, e *Error, underWay bool) {
+func (m *mux) wait(
+	ctx context.Context, f *flight, left, patience time.Duration,
+) (reply *almanacv1.StreamReply, e *Error, underWay bool) {
 	var alarm <-chan time.Time
 	impatient := patience > 0 && (left == 0 || patience < left)
 	switch {
@@ -334,9 +336,10 @@ func (m *mux) receive() {
 	}
 }
 
-// fail ends the stream and all its calls. A call that was never given to the stream fails as
-// not sent. So does an unanswered call if the server is stopping, because a stopping server
-// answers every call that it has accepted, and if the server had no room for the stream. The outcome of all other calls is unknown.
+// fail ends the stream and all its calls. A call that was never given to the stream fails as not
+// sent. So does an unanswered call if the server is stopping, because a stopping server answers
+// every call that it has accepted, and if the server had no room for the stream. The outcome of all
+// other calls is unknown.
 func (m *mux) fail(e *Error) {
 	m.cancel()
 	m.mu.Lock()
@@ -362,8 +365,8 @@ func (m *mux) fail(e *Error) {
 	m.pace.frame.Store(0)
 }
 
-// failure returns the error for a call that cannot be sent because the stream has ended; nil while the
-// stream lives.
+// failure returns the error for a call that cannot be sent because the stream has ended; nil while
+// the stream lives.
 func (m *mux) failure() *Error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -380,7 +383,8 @@ func (m *mux) refusal() *Error {
 	return &e
 }
 
-// live returns the shared stream, or nil if there is none now. Each call asks for it, so it takes no lock.
+// live returns the shared stream, or nil if there is none now. Each call asks for it, so it takes
+// no lock.
 func (s *server) live() *mux {
 	m := s.mux.Load()
 	if m == nil {

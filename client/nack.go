@@ -14,11 +14,16 @@ type NackOptions struct {
 	Error  string        // why, for people who look at the dead letters; the cluster keeps the first 1,024 bytes
 }
 
-// Nack tells the group that the application could not handle the events. The group gets them again after a pause,
-// or they go to its dead letters if they have failed too often. Nack does not wait for that: Flush and Close do.
+// Nack tells the group that the application could not handle the events. The group gets them again
+// after a pause, or they go to its dead letters if they have failed too often. Nack does not wait
+// for that: Flush and Close do.
 func (s *Subscription) Nack(o NackOptions, events ...*Event) error {
 	if o.Delay < 0 {
-		return &Error{Reason: ReasonInvalid, Message: "the delay of a nack is negative", Remedy: "leave it out, or wait for some time"}
+		return &Error{
+			Reason:  ReasonInvalid,
+			Message: "the delay of a nack is negative",
+			Remedy:  "leave it out, or wait for some time",
+		}
 	}
 	if e := checkText(&almanacv1.Nack{Error: o.Error}); e != nil {
 		return e
@@ -63,8 +68,14 @@ func (s *Subscription) outgoingNacks() (nacks []*almanacv1.SubscribeRequest) {
 		s.lastAck++
 		s.flying[s.lastAck] = b
 		nack := &almanacv1.Nack{
-			AckId: s.lastAck, Partition: b.partition, Generation: b.generation, Positions: protoPositions(b.positions), Attempts: protoAttempts(b.attempts),
-			DelayMs: wholeMillis(b.nack.Delay), GiveUp: b.nack.GiveUp, Error: b.nack.Error,
+			AckId:      s.lastAck,
+			Partition:  b.partition,
+			Generation: b.generation,
+			Positions:  protoPositions(b.positions),
+			Attempts:   protoAttempts(b.attempts),
+			DelayMs:    wholeMillis(b.nack.Delay),
+			GiveUp:     b.nack.GiveUp,
+			Error:      b.nack.Error,
 		}
 		nacks = append(nacks, &almanacv1.SubscribeRequest{Request: &almanacv1.SubscribeRequest_Nacks{
 			Nacks: &almanacv1.SubscribeNacks{Nacks: []*almanacv1.Nack{nack}},
@@ -92,10 +103,13 @@ func protoPositions(from []Position) []*almanacv1.Position {
 	return to
 }
 
-// Extend gives the application more time to ack events: they must be acked within this time from now, at most a day.
+// Extend gives the application more time to ack events: they must be acked within this time from
+// now, at most a day.
 func (s *Subscription) Extend(by time.Duration, events ...*Event) error {
 	if by <= 0 {
-		return &Error{Reason: ReasonInvalid, Message: "the time to ack events is not above 0", Remedy: "name a time from now on"}
+		return &Error{
+			Reason: ReasonInvalid, Message: "the time to ack events is not above 0", Remedy: "name a time from now on",
+		}
 	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -114,7 +128,8 @@ func (s *Subscription) Extend(by time.Duration, events ...*Event) error {
 	return nil
 }
 
-// AckDeadline returns the time that the group allows for an ack after the application takes an event.
+// AckDeadline returns the time that the group allows for an ack after the application takes an
+// event.
 func (s *Subscription) AckDeadline() time.Duration {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -144,9 +159,12 @@ type extension struct {
 func (s *Subscription) outgoingExtensions() (requests []*almanacv1.SubscribeRequest) {
 	var last *almanacv1.SubscribeExtend
 	for _, e := range s.extended {
-		if last == nil || last.Partition != e.partition || last.ByMs != wholeMillis(e.by) || len(last.Positions) == ackPositions {
+		if last == nil || last.Partition != e.partition || last.ByMs != wholeMillis(e.by) ||
+			len(last.Positions) == ackPositions {
 			last = &almanacv1.SubscribeExtend{Partition: e.partition, ByMs: wholeMillis(e.by)}
-			requests = append(requests, &almanacv1.SubscribeRequest{Request: &almanacv1.SubscribeRequest_Extend{Extend: last}})
+			requests = append(requests, &almanacv1.SubscribeRequest{
+				Request: &almanacv1.SubscribeRequest_Extend{Extend: last},
+			})
 		}
 		last.Positions = append(last.Positions, e.position.proto())
 	}
@@ -154,8 +172,8 @@ func (s *Subscription) outgoingExtensions() (requests []*almanacv1.SubscribeRequ
 	return requests
 }
 
-// AckUpTo acks an event, and all events of its partition that the application has taken before it from this subscription and has
-// neither acked nor nacked.
+// AckUpTo acks an event, and all events of its partition that the application has taken before it
+// from this subscription and has neither acked nor nacked.
 func (s *Subscription) AckUpTo(e *Event) error {
 	events := []*Event{e}
 	s.mu.Lock()

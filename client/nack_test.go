@@ -47,8 +47,8 @@ func TestNack(t *testing.T) {
 	})
 }
 
-// AckUpTo acks what the application has taken before an event, and nothing behind it. An event that failed and comes again is
-// behind those that came meanwhile.
+// AckUpTo acks what the application has taken before an event, and nothing behind it. An event that
+// failed and comes again is behind those that came meanwhile.
 func TestAckUpTo(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		server, c := start(t)

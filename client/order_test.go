@@ -51,8 +51,8 @@ func TestOrderedGroup(t *testing.T) {
 	})
 }
 
-// The cluster delivers an event again that the application has. Its ack is about the latest delivery, or an ordered group
-// would not take it.
+// The cluster delivers an event again that the application has. Its ack is about the latest
+// delivery, or an ordered group would not take it.
 func TestAckNamesTheLatestDelivery(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		server, c := start(t)

@@ -18,9 +18,10 @@ type PublisherOptions struct {
 	Buffer     int           // most bytes that wait or are in flight; then Publish waits; default 16 MiB
 }
 
-// Publisher publishes events in the background, many in one request. Events with the same ordering key, or the same message id
-// without one, are published in the order of the calls. It is safe for concurrent use. It needs no Close, but events that
-// are not flushed are lost when the process ends.
+// Publisher publishes events in the background, many in one request. Events with the same ordering
+// key, or the same message id without one, are published in the order of the calls. It is safe for
+// concurrent use. It needs no Close, but events that are not flushed are lost when the process
+// ends.
 type Publisher struct {
 	events *Events
 	topic  string
@@ -54,16 +55,19 @@ type publishing struct {
 func (e *Events) Publisher(topic string, o PublisherOptions) *Publisher {
 	o.Linger, o.BatchBytes = cmp.Or(o.Linger, 5*time.Millisecond), cmp.Or(o.BatchBytes, 512<<10)
 	o.InFlight, o.Buffer = cmp.Or(o.InFlight, 4), cmp.Or(o.Buffer, 16<<20)
-	p := &Publisher{events: e, topic: topic, o: o, lanes: make([]publisherLane, max(o.InFlight, 1)), less: make(chan struct{})}
+	p := &Publisher{
+		events: e, topic: topic, o: o, lanes: make([]publisherLane, max(o.InFlight, 1)), less: make(chan struct{}),
+	}
 	for i := range p.lanes {
 		p.lanes[i].full = make(chan struct{}, 1)
 	}
 	return p
 }
 
-// Publish accepts an event, and waits while the buffer is full. It returns an error if ctx ends before, or if no server would take
-// the event. When the event's outcome is known, it is passed to done, which may be nil and should return soon. It may publish other
-// events. The event's slices belong to the Publisher until then.
+// Publish accepts an event, and waits while the buffer is full. It returns an error if ctx ends
+// before, or if no server would take the event. When the event's outcome is known, it is passed to
+// done, which may be nil and should return soon. It may publish other events. The event's slices
+// belong to the Publisher until then.
 func (p *Publisher) Publish(ctx context.Context, event NewEvent, done func(Published)) error {
 	proto := event.proto()
 	if e := checkEvents(&almanacv1.PublishRequest{Topic: p.topic, Events: []*almanacv1.NewEvent{proto}}); e != nil {
@@ -103,7 +107,8 @@ func (p *Publisher) until(ctx context.Context, holds func() bool) error {
 	return nil
 }
 
-// lane returns the lane for an event. Events without a name fill one lane after another. p.mu is held.
+// lane returns the lane for an event. Events without a name fill one lane after another. p.mu is
+// held.
 func (p *Publisher) lane(e *NewEvent) *publisherLane {
 	if name := cmp.Or(string(e.OrderingKey), e.MessageID); name != "" {
 		h := fnv.New64a()
@@ -194,8 +199,8 @@ func (p *Publisher) take(l *publisherLane) (batch []publishing) {
 	return batch
 }
 
-// Flush waits until the outcome of each event so far is known, and returns the first failure since the last Flush.
-// If ctx ends first, it fails with ReasonUnknownOutcome.
+// Flush waits until the outcome of each event so far is known, and returns the first failure since
+// the last Flush. If ctx ends first, it fails with ReasonUnknownOutcome.
 func (p *Publisher) Flush(ctx context.Context) error {
 	if err := p.until(ctx, func() bool { return p.held == 0 && p.untold == 0 }); err != nil {
 		return &Error{

@@ -26,14 +26,15 @@ func TestPublisher(t *testing.T) {
 	published, last := 0, map[byte]uint64{}
 	for i := range 500 {
 		key := byte('a' + i%7)
-		err := p.Publish(t.Context(), NewEvent{OrderingKey: []byte{key}, Payload: fmt.Append(nil, i)}, func(r Published) {
-			mu.Lock()
-			defer mu.Unlock()
-			if published++; r.Err != nil || r.Position.Sequence < last[key] {
-				t.Errorf("event %d of key %c: %+v after %d", i, key, r, last[key])
-			}
-			last[key] = r.Position.Sequence
-		})
+		err := p.Publish(t.Context(), NewEvent{OrderingKey: []byte{key}, Payload: fmt.Append(nil, i)},
+			func(r Published) {
+				mu.Lock()
+				defer mu.Unlock()
+				if published++; r.Err != nil || r.Position.Sequence < last[key] {
+					t.Errorf("event %d of key %c: %+v after %d", i, key, r, last[key])
+				}
+				last[key] = r.Position.Sequence
+			})
 		if err != nil {
 			t.Fatal(err)
 		}

@@ -6,8 +6,8 @@ import (
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 )
 
-// ReadOption says which state a read returns, from which node, or asks how it was served. Without options a read is
-// linearizable.
+// ReadOption says which state a read returns, from which node, or asks how it was served. Without
+// options a read is linearizable.
 type ReadOption struct {
 	consistency almanacv1.Consistency
 	revision    uint64
@@ -30,14 +30,14 @@ func atSnapshot(revision uint64) ReadOption {
 	return o
 }
 
-// Bounded reads a state that was the newest at most d before the read came; d is 1 ms to 1 h. Many such reads cost less than
-// linearizable ones.
+// Bounded reads a state that was the newest at most d before the read came; d is 1 ms to 1 h. Many
+// such reads cost less than linearizable ones.
 func Bounded(d time.Duration) ReadOption {
 	return ReadOption{consistency: almanacv1.Consistency_CONSISTENCY_BOUNDED, staleness: d.Milliseconds()}
 }
 
-// Versions reads a state that may lack up to n writes of the keys that are still under way; n is 1 to 1,000. In a range that
-// replicates by raft, the read is linearizable.
+// Versions reads a state that may lack up to n writes of the keys that are still under way; n is 1
+// to 1,000. In a range that replicates by raft, the read is linearizable.
 func Versions(n uint32) ReadOption {
 	return ReadOption{consistency: almanacv1.Consistency_CONSISTENCY_VERSIONS, behind: n}
 }
@@ -51,10 +51,11 @@ func Local() ReadOption {
 type ReadSource uint64
 
 const (
-	// Auto spreads reads over the nodes that can serve them by themselves, if the range is a chain. It prefers near and idle ones.
-	// It is the default.
+	// Auto spreads reads over the nodes that can serve them by themselves, if the range is a chain.
+	// It prefers near and idle ones. It is the default.
 	Auto ReadSource = 0
-	// Leader is the node that leads the range, or the head of its chain, as far as the client knows.
+	// Leader is the node that leads the range, or the head of its chain, as far as the client
+	// knows.
 	Leader ReadSource = 1<<64 - 1
 )
 
@@ -75,10 +76,12 @@ func (s ReadSource) node() uint64 {
 // ReadInfo says how a read was served.
 type ReadInfo struct {
 	Node uint64 // whose replica served it; 0: several, because several ranges hold the keys
-	// Path says whom that replica asked: "clean" and "local" nobody, because it knew of all writes or an old state was
-	// allowed; "tail" the tail of its chain; "orderer" the leader of the range or the head of its chain.
+	// Path says whom that replica asked: "clean" and "local" nobody, because it knew of all writes
+	// or an old state was allowed; "tail" the tail of its chain; "orderer" the leader of the range
+	// or the head of its chain.
 	Path string
-	// Staleness says that the state was the newest at most so long ago, in steps of 1 ms; negative: the node can't tell.
+	// Staleness says that the state was the newest at most so long ago, in steps of 1 ms; negative:
+	// the node can't tell.
 	Staleness time.Duration
 	Behind    uint32 // number of writes of the keys that the node knew of and that the answer lacks
 	Epoch     uint64 // of the range's replicas; 0: of several ranges

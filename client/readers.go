@@ -24,7 +24,8 @@ func (p *pace) end(began time.Time) {
 	p.took.Store(max(1, took+(int64(time.Since(began))-took)/8))
 }
 
-// server returns the node that a call about a key should go to, if the client knows it and is connected to it.
+// server returns the node that a call about a key should go to, if the client knows it and is
+// connected to it.
 func (r *routes) server(to ReadSource, in place, key []byte) *server {
 	switch to {
 	case Leader:
@@ -45,12 +46,13 @@ func (r *routes) server(to ReadSource, in place, key []byte) *server {
 	return r.leader(in, key)
 }
 
-// fewCalls is below how many calls a frame takes in reads that could also go to another server. A frame costs the client and the
-// server about as much as ten reads.
+// fewCalls is below how many calls a frame takes in reads that could also go to another server. A
+// frame costs the client and the server about as much as ten reads.
 const fewCalls = 32
 
-// idler returns the less busy of two random servers among the near ones: those that take at most twice as long as the fastest. If a
-// small frame is about to leave to a near one, the read joins it.
+// idler returns the less busy of two random servers among the near ones: those that take at most
+// twice as long as the fastest. If a small frame is about to leave to a near one, the read joins
+// it.
 func idler(all []*server) (best *server) {
 	var few [8]*server
 	list, fastest := few[:0], int64(math.MaxInt64/2)

@@ -9,8 +9,8 @@ import (
 	"github.com/almanacdb/almanac/client/clienttest"
 )
 
-// Reads of a chain's keys go to all nodes that can serve them, unless the caller wants one. Writes go to the leader. If a node
-// fails, the others serve its reads.
+// Reads of a chain's keys go to all nodes that can serve them, unless the caller wants one. Writes
+// go to the leader. If a node fails, the others serve its reads.
 func TestReadsGoToAllReaders(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		first, second := clienttest.Start(), clienttest.Start()
@@ -112,13 +112,16 @@ func TestReadsOutliveAFrozenReader(t *testing.T) {
 func TestOptionsOfReads(t *testing.T) {
 	var info ReadInfo
 	o := together([]ReadOption{Local(), Bounded(time.Second), ReadFrom(Node(3)), Explain(&info), {}})
-	if o.consistency != almanacv1.Consistency_CONSISTENCY_BOUNDED || o.staleness != 1000 || o.from.node() != 3 || o.info != &info {
+	if o.consistency != almanacv1.Consistency_CONSISTENCY_BOUNDED || o.staleness != 1000 ||
+		o.from.node() != 3 || o.info != &info {
 		t.Errorf("got %+v", o)
 	}
 	if Leader.node() != 0 || (&ReadOption{}).source() != Auto {
 		t.Error("a read names a node although any may serve it")
 	}
-	o.explain(&almanacv1.ReadInfo{NodeId: 3, Path: almanacv1.ReadPath_READ_PATH_TAIL, StalenessMs: -1, VersionsBehind: 2, ConfigEpoch: 6})
+	o.explain(&almanacv1.ReadInfo{
+		NodeId: 3, Path: almanacv1.ReadPath_READ_PATH_TAIL, StalenessMs: -1, VersionsBehind: 2, ConfigEpoch: 6,
+	})
 	if want := (ReadInfo{Node: 3, Path: "tail", Staleness: -time.Millisecond, Behind: 2, Epoch: 6}); info != want {
 		t.Errorf("got %+v", info)
 	}

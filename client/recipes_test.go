@@ -14,7 +14,8 @@ import (
 	"github.com/almanacdb/almanac/client/clienttest"
 )
 
-// The functions in this file are the Go code of docs/TRANSACTIONS.md; internal/test/lint checks that.
+// The functions in this file are the Go code of docs/TRANSACTIONS.md; internal/test/lint checks
+// that.
 
 func transfer(ctx context.Context, c *client.Client) (uint64, error) {
 	revision, err := c.Update(ctx, func(tx *client.Tx) error {
@@ -36,8 +37,12 @@ func order(ctx context.Context, c *client.Client, id string) error {
 	_, err := c.Update(ctx, func(tx *client.Tx) error {
 		tx.Put([]byte("orders/"+id), []byte("open"))
 		tx.Publish("orders", client.NewEvent{Payload: []byte(id)})
-		unpaid := client.Guard{Compares: []client.Compare{client.CompareValue([]byte("orders/"+id), client.Equal, []byte("open"))}}
-		tx.Publish("timeouts", client.NewEvent{MessageID: "pay/" + id, Payload: []byte(id), Delay: time.Hour, OnlyIf: unpaid})
+		unpaid := client.Guard{
+			Compares: []client.Compare{client.CompareValue([]byte("orders/"+id), client.Equal, []byte("open"))},
+		}
+		tx.Publish("timeouts", client.NewEvent{
+			MessageID: "pay/" + id, Payload: []byte(id), Delay: time.Hour, OnlyIf: unpaid,
+		})
 		return nil
 	})
 	return err
@@ -109,7 +114,9 @@ func TestRecipes(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := clienttest.Start()
 		defer s.Stop()
-		c, err := client.Open(t.Context(), client.Options{Endpoints: []string{"a:1"}, DialOptions: []grpc.DialOption{clienttest.Network{"a:1": s}.DialOption()}})
+		c, err := client.Open(t.Context(), client.Options{
+			Endpoints: []string{"a:1"}, DialOptions: []grpc.DialOption{clienttest.Network{"a:1": s}.DialOption()},
+		})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -127,7 +134,8 @@ func TestRecipes(t *testing.T) {
 		if _, err := transfer(ctx, c); err == nil {
 			t.Error("nothing was given")
 		}
-		if err := errors.Join(register(ctx, c, "ada", "a@example.org"), register(ctx, c, "bob", "b@example.org")); err != nil {
+		if err := errors.Join(register(ctx, c, "ada", "a@example.org"),
+			register(ctx, c, "bob", "b@example.org")); err != nil {
 			t.Error(err)
 		}
 		if err := register(ctx, c, "eve", "a@example.org"); err == nil {
@@ -136,7 +144,9 @@ func TestRecipes(t *testing.T) {
 		is("mails/a@example.org", "ada")
 
 		subscriptions := map[string]*client.Subscription{}
-		for topic, consume := range map[string]func(context.Context, *client.Client, *client.Subscription) error{"orders": count, "timeouts": giveUp} {
+		for topic, consume := range map[string]func(context.Context, *client.Client, *client.Subscription) error{
+			"orders": count, "timeouts": giveUp,
+		} {
 			if _, err := c.Events.CreateTopic(ctx, topic, client.TopicOptions{}); err != nil {
 				t.Fatal(err)
 			}
@@ -167,11 +177,13 @@ func TestRecipes(t *testing.T) {
 			t.Error("a payment came too late, and was taken")
 		}
 		for id, want := range map[string]client.EventState{"pay/1": client.EventDue, "pay/4": client.EventSkipped} {
-			if e, _, err := c.Events.Get(ctx, "timeouts", client.EventRef{MessageID: id}); err != nil || e.State != want || e.Decided == 0 {
+			if e, _, err := c.Events.Get(ctx, "timeouts", client.EventRef{MessageID: id}); err != nil ||
+				e.State != want || e.Decided == 0 {
 				t.Errorf("timeout %s is %+v, %v", id, e, err)
 			}
 		}
-		if e, _, err := c.Events.Get(ctx, "timeouts", client.EventRef{MessageID: "pay/2"}); client.ReasonOf(err) != client.ReasonNotFound {
+		if e, _, err := c.Events.Get(ctx, "timeouts",
+			client.EventRef{MessageID: "pay/2"}); client.ReasonOf(err) != client.ReasonNotFound {
 			t.Errorf("the timeout of the paid order is %+v, %v", e, err)
 		}
 		is("orders/1", "given up")

@@ -18,14 +18,14 @@ type ReplayOptions struct {
 	From      Position    // of Partition: the first event
 	Count     int         // most events; 0: all
 	Speed     float64     // times as fast as the events fell due; 0: as fast as possible
-	// Follow goes on with what falls due until ctx ends. Without Token, From and Filter.From it begins with the present. It goes with neither Speed nor
-	// Filter.To.
+	// Follow goes on with what falls due until ctx ends. Without Token, From and Filter.From it
+	// begins with the present. It goes with neither Speed nor Filter.To.
 	Follow bool
-	// Token is where the replay begins, if it is set and not empty. The replay keeps there where it is, so that another one can
-	// go on with the same options. It is empty after the last event.
+	// Token is where the replay begins, if it is set and not empty. The replay keeps there where it
+	// is, so that another one can go on with the same options. It is empty after the last event.
 	Token *[]byte
-	// Gone is called if the replay begins where the topic's retention has deleted events, before the first event comes, with the due
-	// time of the last that is gone; may be nil.
+	// Gone is called if the replay begins where the topic's retention has deleted events, before
+	// the first event comes, with the due time of the last that is gone; may be nil.
 	Gone func(time.Time)
 }
 
@@ -39,7 +39,12 @@ func (o *ReplayOptions) tell(goneMS int64) {
 
 func (o *ReplayOptions) proto(topic string) *almanacv1.EventsReplayRequest {
 	r := &almanacv1.EventsReplayRequest{
-		Topic: topic, Filter: o.Filter.proto(), Partition: o.Partition, Count: uint32(max(o.Count, 0)), Speed: o.Speed, Follow: o.Follow,
+		Topic:     topic,
+		Filter:    o.Filter.proto(),
+		Partition: o.Partition,
+		Count:     uint32(max(o.Count, 0)),
+		Speed:     o.Speed,
+		Follow:    o.Follow,
 	}
 	r.Filter.States = almanacv1.EventStates_EVENT_STATES_UNSPECIFIED
 	if o.From != (Position{}) {
@@ -51,9 +56,10 @@ func (o *ReplayOptions) proto(topic string) *almanacv1.EventsReplayRequest {
 	return r
 }
 
-// Replay returns events of a topic that were due when it began, in the order of their due times. Cancelled ones do not come
-// again. It holds only a few events in memory. If a node fails, the replay goes on at another one. If it ends early, its last
-// pair has the error. Without a deadline in ctx it may take any time.
+// Replay returns events of a topic that were due when it began, in the order of their due times.
+// Cancelled ones do not come again. It holds only a few events in memory. If a node fails, the
+// replay goes on at another one. If it ends early, its last pair has the error. Without a deadline
+// in ctx it may take any time.
 func (e *Events) Replay(ctx context.Context, topic string, o ReplayOptions) iter.Seq2[StoredEvent, error] {
 	filter := proto.CloneOf(o.proto(topic).GetFilter())
 	return func(yield func(StoredEvent, error) bool) {
@@ -77,7 +83,9 @@ func (e *Events) Replay(ctx context.Context, topic string, o ReplayOptions) iter
 }
 
 // replay makes one attempt, and changes r to what is left.
-func (s *server) replay(ctx context.Context, r *almanacv1.EventsReplayRequest, gone func(int64), yield func(StoredEvent, error) bool) (found bool, e *Error) {
+func (s *server) replay(
+	ctx context.Context, r *almanacv1.EventsReplayRequest, gone func(int64), yield func(StoredEvent, error) bool,
+) (found bool, e *Error) {
 	left := false // in the middle of a piece: another replay begins with the whole piece
 	take := func(e StoredEvent, err error) bool {
 		left = !yield(e, err)
@@ -93,25 +101,29 @@ func (s *server) replay(ctx context.Context, r *almanacv1.EventsReplayRequest, g
 	})
 }
 
-// Replay has a group get events again that were due when it began, whatever became of them, and at most rate in a second if
-// that is above 0. It waits while the group has too many events to try again. It calls progress with the number so far. If a
-// node fails, it goes on at another one; then the group may get some of the events once more.
-func (g *Groups) Replay(ctx context.Context, topic, group string, o ReplayOptions, rate int, progress func(done uint64)) error {
+// Replay has a group get events again that were due when it began, whatever became of them, and at
+// most rate in a second if that is above 0. It waits while the group has too many events to try
+// again. It calls progress with the number so far. If a node fails, it goes on at another one; then
+// the group may get some of the events once more.
+func (g *Groups) Replay(
+	ctx context.Context, topic, group string, o ReplayOptions, rate int, progress func(done uint64),
+) error {
 	r := o.proto(topic)
 	r.Group, r.Rate = group, uint32(max(rate, 0))
 	if e := checkText(r); e != nil {
 		return e
 	}
 	return g.c.counted(ctx, progress, func(s *server, told func(uint64)) *Error {
-		_, e := streamed(ctx, almanacv1.NewEventsClient(s.conn).Replay, r, func(piece *almanacv1.EventsReplayResponse) bool {
-			o.tell(piece.GetGoneMs())
-			r.Token = piece.GetToken()
-			if o.Token != nil {
-				*o.Token = bytes.Clone(r.Token)
-			}
-			told(piece.GetDone())
-			return len(r.Token) > 0
-		})
+		_, e := streamed(ctx, almanacv1.NewEventsClient(s.conn).Replay, r,
+			func(piece *almanacv1.EventsReplayResponse) bool {
+				o.tell(piece.GetGoneMs())
+				r.Token = piece.GetToken()
+				if o.Token != nil {
+					*o.Token = bytes.Clone(r.Token)
+				}
+				told(piece.GetDone())
+				return len(r.Token) > 0
+			})
 		return e
 	})
 }

@@ -20,7 +20,8 @@ func TestReplayGoesOn(t *testing.T) {
 		t.Fatal(err)
 	}
 	for i := range 6 {
-		if _, err := c.Events.Publish(t.Context(), "t", NewEvent{MessageID: fmt.Sprint("m", i), Due: time.UnixMilli(int64(10 + i))}); err != nil {
+		if _, err := c.Events.Publish(t.Context(), "t",
+			NewEvent{MessageID: fmt.Sprint("m", i), Due: time.UnixMilli(int64(10 + i))}); err != nil {
 			t.Fatal(err)
 		}
 	}
@@ -45,12 +46,14 @@ func TestReplayGoesOn(t *testing.T) {
 	if ids := replay(ReplayOptions{}); fmt.Sprint(ids) != "[m0 m1 m2 m3]" || broken.Load() < 3 || len(token) == 0 {
 		t.Errorf("replayed %v with %d breaks, and has the token %x", ids, broken.Load(), token)
 	}
-	if ids := replay(ReplayOptions{}); fmt.Sprint(ids) != "[m3 m4 m5]" || len(token) > 0 { // the piece with m3 was left half-way
+	// the piece with m3 was left half-way
+	if ids := replay(ReplayOptions{}); fmt.Sprint(ids) != "[m3 m4 m5]" || len(token) > 0 {
 		t.Errorf("the rest is %v, and the token %x", ids, token)
 	}
 }
 
-// Who follows a topic gets what falls due from then on, each event once although each breaks the stream.
+// Who follows a topic gets what falls due from then on, each event once although each breaks the
+// stream.
 func TestFollowGoesOn(t *testing.T) {
 	s, c := start(t)
 	if _, err := c.Events.CreateTopic(t.Context(), "t", TopicOptions{Partitions: 1}); err != nil {
@@ -66,7 +69,8 @@ func TestFollowGoesOn(t *testing.T) {
 	}
 	publish(0)
 	ids, token := "", []byte{}
-	for e, err := range c.Events.Replay(t.Context(), "t", ReplayOptions{Follow: true, Count: 3, Token: &token, Filter: EventFilter{From: time.UnixMilli(1)}}) {
+	for e, err := range c.Events.Replay(t.Context(), "t",
+		ReplayOptions{Follow: true, Count: 3, Token: &token, Filter: EventFilter{From: time.UnixMilli(1)}}) {
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -100,7 +104,8 @@ func TestReplayForASubscriber(t *testing.T) {
 			t.Fatal(err)
 		}
 		done := uint64(0)
-		if err := c.Groups.Replay(t.Context(), "t", "g", ReplayOptions{}, 0, func(so uint64) { done = so }); err != nil || done != 1 {
+		if err := c.Groups.Replay(t.Context(), "t", "g", ReplayOptions{}, 0,
+			func(so uint64) { done = so }); err != nil || done != 1 {
 			t.Fatal(done, err)
 		}
 	}

@@ -29,9 +29,9 @@ func newRequests() *requests {
 // counterBits is the size of the counter in a number.
 const counterBits = 20
 
-// tell takes the time from a server. It may be behind what the client expected, because another node
-// tells the time now. Numbers that go on from there would have to wait for it, so they begin anew
-// under another name.
+// tell takes the time from a server. It may be behind what the client expected, because another
+// node tells the time now. Numbers that go on from there would have to wait for it, so they begin
+// anew under another name.
 func (r *requests) tell(ms int64) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -69,11 +69,16 @@ func (r *requests) name(ctx context.Context, deadline time.Time, m *mux, id *alm
 		case <-m.ended:
 			return m.failure()
 		case <-r.old:
-			return &Error{Reason: ReasonUnimplemented, Message: "the node's version does not tell the time that writes of this client need", Remedy: remedyOf(ReasonUnimplemented)}
+			return &Error{
+				Reason:  ReasonUnimplemented,
+				Message: "the node's version does not tell the time that writes of this client need",
+				Remedy:  remedyOf(ReasonUnimplemented),
+			}
 		case <-ctx.Done():
 			e := gaveUp(ctx.Err(), &Error{
-				Message: "the server does not know the cluster's time: since it started, range 1 has had no leader with a majority of its replicas",
-				Remedy:  "see that a majority of the nodes runs: `almanac cluster status`",
+				Message: "the server does not know the cluster's time: since it started, range 1 has had no leader " +
+					"with a majority of its replicas",
+				Remedy: "see that a majority of the nodes runs: `almanac cluster status`",
 			})
 			e.notSent = true
 			return e

@@ -7,8 +7,8 @@ import (
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 )
 
-// The names of writes differ, and begin with the time that a server told last, even if that is behind
-// an earlier one.
+// The names of writes differ, and begin with the time that a server told last, even if that is
+// behind an earlier one.
 func TestNamesFollowTheClustersTime(t *testing.T) {
 	r := newRequests()
 	seen := map[[2]uint64]bool{}
@@ -20,7 +20,8 @@ func TestNamesFollowTheClustersTime(t *testing.T) {
 				t.Fatal(e)
 			}
 			name := [2]uint64{id.GetClientId(), id.GetNumber()}
-			if since := int64(id.GetNumber() >> counterBits); seen[name] || id.GetClientId() == 0 || since < ms || since > ms+60_000 {
+			if since := int64(id.GetNumber() >> counterBits); seen[name] || id.GetClientId() == 0 ||
+				since < ms || since > ms+60_000 {
 				t.Fatalf("%v begins with %d, the time is %d", name, since, ms)
 			}
 			seen[name] = true

@@ -19,7 +19,8 @@ type safety uint8
 const (
 	// repeatable calls are reads, and writes that have a name (request.go).
 	repeatable safety = iota
-	// unhedged calls change nothing, but are too expensive to send again while an attempt is in flight.
+	// unhedged calls change nothing, but are too expensive to send again while an attempt is in
+	// flight.
 	unhedged
 	// harmless calls are writes without a name that may be done twice, one after the other.
 	harmless
@@ -29,7 +30,8 @@ const (
 
 // mayRepeat says whether the client may repeat a call that failed with e.
 func (k safety) mayRepeat(e *Error) bool {
-	if e.Reason == ReasonDeadline || e.Reason == ReasonCancelled || e.Reason == ReasonClosed || e.Reason == ReasonUnauthenticated || e.ended != nil {
+	if e.Reason == ReasonDeadline || e.Reason == ReasonCancelled || e.Reason == ReasonClosed ||
+		e.Reason == ReasonUnauthenticated || e.ended != nil {
 		return false
 	}
 	if e.notSent {
@@ -95,14 +97,15 @@ func expired(ctx context.Context, left time.Duration) *Error {
 	return e
 }
 
-// neverStarted reports whether a call failed because its context had ended before its first attempt.
+// neverStarted reports whether a call failed because its context had ended before its first
+// attempt.
 func neverStarted(err error) bool {
 	var e *Error
 	return errors.As(err, &e) && e != nil && e.notSent && e.ended != nil && e.before == nil && e.cause == nil
 }
 
-// resume makes attempts of a call that goes on where the last one failed, until one returns nil. further says that
-// an attempt got anywhere.
+// resume makes attempts of a call that goes on where the last one failed, until one returns nil.
+// further says that an attempt got anywhere.
 func (c *Client) resume(ctx context.Context, k safety, attempt func(*server) (further bool, e *Error)) *Error {
 	a := attempts{c: c, kind: k}
 	for {
@@ -122,10 +125,12 @@ func (c *Client) resume(ctx context.Context, k safety, attempt func(*server) (fu
 	}
 }
 
-// streamed makes one attempt of a call that answers with a stream. It calls take with each message, until that wants no more. got
-// says that a message came.
+// streamed makes one attempt of a call that answers with a stream. It calls take with each message,
+// until that wants no more. got says that a message came.
 func streamed[Request, Response any](
-	ctx context.Context, call func(context.Context, *Request, ...grpc.CallOption) (grpc.ServerStreamingClient[Response], error), r *Request,
+	ctx context.Context, call func(
+		context.Context, *Request, ...grpc.CallOption,
+	) (grpc.ServerStreamingClient[Response], error), r *Request,
 	take func(*Response) (more bool),
 ) (got bool, e *Error) {
 	deadline, _ := ctx.Deadline()
@@ -154,9 +159,11 @@ func streamed[Request, Response any](
 	return got, e
 }
 
-// counted makes attempts of a call that goes on where the last one failed. attempt calls told with the number of events that it has
-// changed so far. progress gets their sum.
-func (c *Client) counted(ctx context.Context, progress func(done uint64), attempt func(s *server, told func(done uint64)) *Error) error {
+// counted makes attempts of a call that goes on where the last one failed. attempt calls told with
+// the number of events that it has changed so far. progress gets their sum.
+func (c *Client) counted(
+	ctx context.Context, progress func(done uint64), attempt func(s *server, told func(done uint64)) *Error,
+) error {
 	total := uint64(0)
 	failed := c.resume(ctx, harmless, func(s *server) (bool, *Error) {
 		before := total

@@ -129,9 +129,11 @@ func (c *Client) follow(ctx context.Context) {
 	}
 }
 
-// followRoutes calls f with the routes of a keyspace (empty: all) and the addresses of all nodes, by
-// their ids, whenever they have changed. It returns nil if f wants no more.
-func (s *server) followRoutes(ctx context.Context, keyspace string, f func(map[uint64]*almanacv1.Route, map[uint64]string) bool) *Error {
+// followRoutes calls f with the routes of a keyspace (empty: all) and the addresses of all nodes,
+// by their ids, whenever they have changed. It returns nil if f wants no more.
+func (s *server) followRoutes(
+	ctx context.Context, keyspace string, f func(map[uint64]*almanacv1.Route, map[uint64]string) bool,
+) *Error {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	stream, err := almanacv1.NewClusterClient(s.conn).Routes(ctx, &almanacv1.RoutesRequest{Keyspace: keyspace})
@@ -172,7 +174,9 @@ func (c *Client) learn(known map[uint64]*almanacv1.Route, addresses map[uint64]s
 	c.mu.Unlock()
 	t := table{make(map[place][]route), nodes}
 	for _, r := range known {
-		in, to := place{r.GetKeyspace(), r.GetTopic()}, route{r.GetStart(), r.GetEnd(), r.GetPartitions(), nodes[r.GetLeader()], nil}
+		in, to := place{r.GetKeyspace(), r.GetTopic()}, route{
+			r.GetStart(), r.GetEnd(), r.GetPartitions(), nodes[r.GetLeader()], nil,
+		}
 		for _, id := range r.GetReaders() {
 			if s := nodes[id]; s != nil {
 				to.readers = append(to.readers, s)

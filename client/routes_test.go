@@ -24,7 +24,9 @@ func TestCallsFollowTheRoutes(t *testing.T) {
 		first, second := clienttest.Start(), clienttest.Start()
 		defer first.Stop()
 		defer second.Stop()
-		first.NodeList = []*almanacv1.Node{{NodeId: 1, Address: "a:1"}, {NodeId: 2, Address: "b:1"}, {NodeId: 3, Address: "none:1"}}
+		first.NodeList = []*almanacv1.Node{
+			{NodeId: 1, Address: "a:1"}, {NodeId: 2, Address: "b:1"}, {NodeId: 3, Address: "none:1"},
+		}
 		first.RouteList = []*almanacv1.Route{
 			{RangeId: 4, Keyspace: "default", Start: []byte("y"), Leader: 3},
 			{RangeId: 3, Keyspace: "default", Start: []byte("m"), End: []byte("y"), Leader: 2},
@@ -55,7 +57,8 @@ func TestCallsFollowTheRoutes(t *testing.T) {
 		if got := c.from(c.current()); len(got) != 3 {
 			t.Errorf("the client knows %d servers", len(got))
 		}
-		if list := must[[]Route](t)(c.Cluster.Routes(t.Context(), "")); len(list) != 3 || string(list[1].Start) != "m" || list[1].LeaderAddress != "b:1" {
+		if list := must[[]Route](t)(c.Cluster.Routes(t.Context(), "")); len(list) != 3 ||
+			string(list[1].Start) != "m" || list[1].LeaderAddress != "b:1" {
 			t.Errorf("got %v", list)
 		}
 		_ = c.Close()
@@ -73,7 +76,8 @@ func TestPublishesFollowTheRoutes(t *testing.T) {
 		for i, address := range []string{"a:1", "b:1"} {
 			s := clienttest.Start()
 			defer s.Stop()
-			must[*almanacv1.CreateTopicResponse](t)(s.CreateTopic(t.Context(), &almanacv1.CreateTopicRequest{Name: "t", Partitions: partitions}))
+			must[*almanacv1.CreateTopicResponse](t)(s.CreateTopic(t.Context(),
+				&almanacv1.CreateTopicRequest{Name: "t", Partitions: partitions}))
 			s.NodeList = []*almanacv1.Node{{NodeId: 1, Address: "a:1"}, {NodeId: 2, Address: "b:1"}}
 			s.RouteList = []*almanacv1.Route{
 				{RangeId: 3, Topic: "t", Start: []byte("4"), Leader: 2, Partitions: partitions},
@@ -94,7 +98,9 @@ func TestPublishesFollowTheRoutes(t *testing.T) {
 		follow(t, c)
 		var leaders []*server
 		for _, p := range []uint32{0, 4} {
-			leader := func() *server { return c.routes.leader(place{topic: "t"}, binary.BigEndian.AppendUint32(nil, p)) }
+			leader := func() *server {
+				return c.routes.leader(place{topic: "t"}, binary.BigEndian.AppendUint32(nil, p))
+			}
 			s := leader()
 			for ; s == nil; s = leader() { // it connects
 				<-time.After(time.Millisecond)

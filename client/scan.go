@@ -31,7 +31,11 @@ func (kv *KV) Scan(ctx context.Context, span Span, o ScanOptions) iter.Seq2[KeyV
 func (kv *KV) scan(ctx context.Context, span Span, o ScanOptions, snapshot bool) iter.Seq2[KeyValue, error] {
 	return func(yield func(KeyValue, error) bool) {
 		r := &almanacv1.ScanRequest{
-			Keyspace: kv.keyspace, Revision: o.Revision, KeysOnly: o.KeysOnly, Reverse: o.Reverse, SameKeyspace: snapshot,
+			Keyspace:     kv.keyspace,
+			Revision:     o.Revision,
+			KeysOnly:     o.KeysOnly,
+			Reverse:      o.Reverse,
+			SameKeyspace: snapshot,
 		}
 		r.Start, r.End = span.bounds()
 		e := kv.c.resume(ctx, repeatable, func(s *server) (bool, *Error) {
@@ -49,10 +53,13 @@ func (kv *KV) scan(ctx context.Context, span Span, o ScanOptions, snapshot bool)
 
 // scan makes one attempt, and changes r to what is left. It returns nil if nothing is, or if yield
 // wants no more. found says that it got some keys.
-func (s *server) scan(ctx context.Context, r *almanacv1.ScanRequest, yield func(KeyValue, error) bool) (found bool, e *Error) {
+func (s *server) scan(
+	ctx context.Context, r *almanacv1.ScanRequest, yield func(KeyValue, error) bool,
+) (found bool, e *Error) {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
-	stream, err := almanacv1.NewKVClient(s.conn).Scan(ctx, r, grpc.ForceCodecV2(chunkCodec{encoding.GetCodecV2("proto")}))
+	stream, err := almanacv1.NewKVClient(s.conn).
+		Scan(ctx, r, grpc.ForceCodecV2(chunkCodec{encoding.GetCodecV2("proto")}))
 	for c := (chunk{}); err == nil; {
 		if err = stream.RecvMsg(&c); err != nil {
 			break

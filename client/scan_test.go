@@ -49,7 +49,8 @@ func TestBounds(t *testing.T) {
 		start, end string
 	}{
 		{Key([]byte("a")), "a", "a\x00"}, {Between([]byte("a"), []byte("b")), "a", "b"}, {From([]byte("a")), "a", ""},
-		{Prefix(nil), "", ""}, {Prefix([]byte("a")), "a", "b"}, {Prefix([]byte("a\xff")), "a\xff", "b"}, {Prefix([]byte("\xff")), "\xff", ""},
+		{Prefix(nil), "", ""}, {Prefix([]byte("a")), "a", "b"}, {Prefix([]byte("a\xff")), "a\xff", "b"},
+		{Prefix([]byte("\xff")), "\xff", ""},
 	} {
 		if start, end := test.span.bounds(); string(start) != test.start || string(end) != test.end {
 			t.Errorf("%+v: from %q to %q", test.span, start, end)

@@ -122,7 +122,11 @@ func (s *Subscription) session(ctx context.Context, server *server) *Error {
 	s.groupID = cmp.Or(s.groupID, opened.GetGroupId())
 	if id := opened.GetGroupId(); id != 0 && id != s.groupID { // the new group must not get the acks of the old one
 		s.mu.Unlock()
-		return &Error{Reason: ReasonNotFound, Message: fmt.Sprintf("group %q was deleted", s.options.Group), Remedy: "subscribe again to join the new one"}
+		return &Error{
+			Reason:  ReasonNotFound,
+			Message: fmt.Sprintf("group %q was deleted", s.options.Group),
+			Remedy:  "subscribe again to join the new one",
+		}
 	}
 	s.trouble = nil
 	if ms := opened.GetAckTimeoutMs(); ms > 0 {
@@ -222,10 +226,14 @@ func (s *Subscription) outgoing(tell bool) (requests []*almanacv1.SubscribeReque
 				attempts[i] = s.unsettled[eventID{key, p}].attempt
 			}
 			ack := &almanacv1.Ack{
-				AckId: s.lastAck, Partition: key.partition, Generation: key.generation, Positions: protoPositions(positions[:n]),
-				Attempts: protoAttempts(attempts),
+				AckId:      s.lastAck,
+				Partition:  key.partition,
+				Generation: key.generation,
+				Positions:  protoPositions(positions[:n]),
+				Attempts:   protoAttempts(attempts),
 			}
-			requests = append(requests, &almanacv1.SubscribeRequest{Request: &almanacv1.SubscribeRequest_Acks{ // one message each, because an ack can be large
+			// one message each, because an ack can be large
+			requests = append(requests, &almanacv1.SubscribeRequest{Request: &almanacv1.SubscribeRequest_Acks{
 				Acks: &almanacv1.SubscribeAcks{Acks: []*almanacv1.Ack{ack}},
 			}})
 			s.flying[s.lastAck] = ackBatch{ackKey: key, positions: positions[:n:n], attempts: attempts}
@@ -242,7 +250,8 @@ func (s *Subscription) outgoing(tell bool) (requests []*almanacv1.SubscribeReque
 	if b := &s.inbox; s.closing { // what the application has not taken does not count as delivered
 		b.credit = 0
 		return append(requests, b.tell()), true
-	} else if b.credit > 0 || (tell || len(s.extended) > 0) && b.taken > b.told { // the server extends what it knows to be taken
+	} else if b.credit > 0 || (tell || len(s.extended) > 0) && b.taken > b.told {
+		// the server extends what it knows to be taken
 		requests = append(requests, b.tell())
 	}
 	return append(requests, s.outgoingExtensions()...), false
@@ -296,8 +305,8 @@ func (s *Subscription) deliver(events []*almanacv1.Delivery) {
 	s.signal()
 }
 
-// settles says whether the application has settled an event that arrives. Its ack is about the latest delivery from now on.
-// s.mu is held.
+// settles says whether the application has settled an event that arrives. Its ack is about the
+// latest delivery from now on. s.mu is held.
 func (s *Subscription) settles(e *Event) bool {
 	was, ok := s.unsettled[e.id()]
 	if ok && !was.nack && e.Attempt > was.attempt {
@@ -320,8 +329,8 @@ func (s *Subscription) event(d *almanacv1.Delivery, now time.Time) Event {
 	return e
 }
 
-// settle handles the answer to an ack or a nack. Those that failed but may succeed later are sent again
-// after a pause. It returns an error that will not pass.
+// settle handles the answer to an ack or a nack. Those that failed but may succeed later are sent
+// again after a pause. It returns an error that will not pass.
 func (s *Subscription) settle(result *almanacv1.AckResult) *Error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -361,10 +370,11 @@ func (s *Subscription) settle(result *almanacv1.AckResult) *Error {
 	return nil
 }
 
-// confirm takes the outcomes of a batch and returns the events to ack once more: the ack found no room, or an ordered group had
-// delivered the event again meanwhile. s.mu is held.
+// confirm takes the outcomes of a batch and returns the events to ack once more: the ack found no
+// room, or an ordered group had delivered the event again meanwhile. s.mu is held.
 func (s *Subscription) confirm(batch ackBatch, outcomes []almanacv1.AckOutcome) (again []Position) {
-	done := ackBatch{ackKey: batch.ackKey, positions: batch.positions[:0]} // reuses the array: acks that are sent again are copied
+	// reuses the array: acks that are sent again are copied
+	done := ackBatch{ackKey: batch.ackKey, positions: batch.positions[:0]}
 	for i, p := range batch.positions {
 		id, told := eventID{batch.ackKey, p}, settling{batch.attempts[i], batch.nack != nil}
 		switch outcomes[min(i, len(outcomes)-1)] {

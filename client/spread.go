@@ -22,16 +22,16 @@ type spread struct {
 }
 
 const (
-	// A choice expires after this time or this many bytes. With 64 KiB, batches of events cost the nodes
-	// about a tenth more CPU than with 1 MiB. The time matters less.
+	// A choice expires after this time or this many bytes. With 64 KiB, batches of events cost the
+	// nodes about a tenth more CPU than with 1 MiB. The time matters less.
 	spreadFor   = 200 * time.Millisecond
 	spreadBytes = 1 << 20
 	// spreadAmong is how many partitions choose looks at to find one whose leader answers.
 	spreadAmong = 16
 )
 
-// choose returns the partition for a publish of so many bytes to a topic with these ranges. The client
-// may not know them.
+// choose returns the partition for a publish of so many bytes to a topic with these ranges. The
+// client may not know them.
 func (s *spread) choose(ranges []route, bytes int) uint32 {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -49,9 +49,9 @@ func (s *spread) choose(ranges []route, bytes int) uint32 {
 	return s.number
 }
 
-// direct names a partition for those events of a request that may go to any, so that each attempt uses
-// the same one. It returns the key of the first event's partition, whose leader should get the request;
-// nil if the client does not know the topic's ranges.
+// direct names a partition for those events of a request that may go to any, so that each attempt
+// uses the same one. It returns the key of the first event's partition, whose leader should get the
+// request; nil if the client does not know the topic's ranges.
 func (c *Client) direct(r *almanacv1.PublishRequest, bytes int) []byte {
 	ranges := c.routes.in(place{topic: r.GetTopic()})
 	number := c.spread.choose(ranges, bytes)
@@ -73,8 +73,8 @@ func partitionKey(ranges []route, number uint32) []byte {
 	return binary.BigEndian.AppendUint32(nil, number%ranges[0].partitions)
 }
 
-// partitionBound converts a bound of a topic's range, which is a number in decimal, to a key. No bound
-// stays none.
+// partitionBound converts a bound of a topic's range, which is a number in decimal, to a key. No
+// bound stays none.
 func partitionBound(decimal []byte) []byte {
 	n, err := strconv.ParseUint(string(decimal), 10, 32)
 	if err != nil {

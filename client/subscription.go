@@ -27,10 +27,11 @@ const (
 type SubscribeOptions struct {
 	Topic, Group string
 	Start        Start
-	// Mode says whether the events of an ordering key come one after the other. A group that exists must have the mode. If it
-	// is not set, a new group is shared.
+	// Mode says whether the events of an ordering key come one after the other. A group that exists
+	// must have the mode. If it is not set, a new group is shared.
 	Mode almanacv1.GroupMode
-	// Policy is that of a new group. A group that exists must have it in all fields that are set. Nil: any.
+	// Policy is that of a new group. A group that exists must have it in all fields that are set.
+	// Nil: any.
 	Policy *almanacv1.GroupPolicy
 	// Prefetch is the largest number of events that are delivered and not acked. 0 means 1,000.
 	Prefetch int
@@ -45,10 +46,12 @@ type Event struct {
 	OrderingKey []byte
 	Headers     []Header
 	Payload     []byte
-	Attempt     uint32    // number of this delivery to the group, as far as the cluster knows: 1 does not prove that it is the first
-	Replayed    bool      // the group had settled the event before, and somebody wants it handled again
-	Failures    uint32    // how often the event was nacked, or not acked in time, before
-	ReceivedAt  time.Time // in the time of this machine's clock
+	// number of this delivery to the group, as far as the cluster knows: 1 does not prove that it
+	// is the first
+	Attempt    uint32
+	Replayed   bool      // the group had settled the event before, and somebody wants it handled again
+	Failures   uint32    // how often the event was nacked, or not acked in time, before
+	ReceivedAt time.Time // in the time of this machine's clock
 
 	group      string
 	groupID    uint64 // 0 if the node did not report it
@@ -68,7 +71,8 @@ type ackKey struct {
 	generation uint64 // of the group, which rises when somebody resets it
 }
 
-// eventID identifies an event within a subscription. After a reset it is another one, to be handled again.
+// eventID identifies an event within a subscription. After a reset it is another one, to be handled
+// again.
 type eventID struct {
 	ackKey
 	position Position
@@ -169,9 +173,10 @@ func (e *Events) Subscribe(ctx context.Context, o SubscribeOptions) (*Subscripti
 	}
 }
 
-// Next waits for an event. Ack the event within 30 s, or the cluster delivers it again, here or
-// to another member. Until you ack it, it uses one place of Prefetch. With the first call, events begin to come, and those that
-// wait here for Next stay with this member as long as its connection lives.
+// Next waits for an event. Ack the event within 30 s, or the cluster delivers it again, here or to
+// another member. Until you ack it, it uses one place of Prefetch. With the first call, events
+// begin to come, and those that wait here for Next stay with this member as long as its connection
+// lives.
 func (s *Subscription) Next(ctx context.Context) (*Event, error) {
 	for {
 		e, err := s.takeUp()
@@ -197,8 +202,8 @@ func (s *Subscription) Next(ctx context.Context) (*Event, error) {
 	}
 }
 
-// Notice returns the last reason why the group got nothing, such as that somebody paused it; nil if there was none since the
-// last delivery.
+// Notice returns the last reason why the group got nothing, such as that somebody paused it; nil if
+// there was none since the last delivery.
 func (s *Subscription) Notice() error {
 	s.mu.Lock()
 	defer s.mu.Unlock()

@@ -30,14 +30,23 @@ func TestInvalidTextIsAnInvalidArgument(t *testing.T) {
 		{"topic", publish(bad, NewEvent{})},
 		{"topic", publish(bad, NewEvent{Payload: large})},
 		{"events[1].message_id", publish("t", NewEvent{}, NewEvent{MessageID: bad})},
-		{"events[0].headers[1].name", publish("t", NewEvent{Payload: large, Headers: []Header{{Name: "é"}, {Name: bad}}})},
-		{"events[0].only_if.keyspace", publish("t", NewEvent{Payload: large, OnlyIf: Guard{Keyspace: bad, Compares: []Compare{CompareVersion([]byte("k"), Equal, 0)}}})},
+		{"events[0].headers[1].name", publish("t",
+			NewEvent{Payload: large, Headers: []Header{{Name: "é"}, {Name: bad}}})},
+		{"events[0].only_if.keyspace",
+			publish("t", NewEvent{
+				Payload: large, OnlyIf: Guard{
+					Keyspace: bad, Compares: []Compare{CompareVersion([]byte("k"), Equal, 0)},
+				},
+			})},
 		{"topic", subscribe(SubscribeOptions{Topic: bad, Group: "g"})},
 		{"group", subscribe(SubscribeOptions{Topic: "t", Group: bad})},
 		{"keyspace", func() error { _, err := c.Cluster.Ranges(ctx, bad, ""); return err }},
 		{"topic", func() error { _, err := c.Cluster.Ranges(ctx, "", bad); return err }},
 		{"get.keyspace", func() error { _, err := c.WithKeyspace(bad).Get(ctx, []byte("k")); return err }},
-		{"range.keyspace", func() error { _, err := c.WithKeyspace(bad).Range(ctx, Prefix(nil), RangeOptions{}); return err }},
+		{"range.keyspace", func() error {
+			_, err := c.WithKeyspace(bad).Range(ctx, Prefix(nil), RangeOptions{})
+			return err
+		}},
 		{"put.keyspace", func() error { _, err := c.WithKeyspace(bad).Put(ctx, []byte("k"), nil); return err }},
 		{"delete.keyspace", func() error { _, err := c.WithKeyspace(bad).Delete(ctx, Key([]byte("k"))); return err }},
 		{"txn.keyspace", func() error { _, err := c.WithKeyspace(bad).Txn(ctx, Txn{}); return err }},
@@ -56,9 +65,13 @@ func TestInvalidTextIsAnInvalidArgument(t *testing.T) {
 // Maps have text as well, in their keys and in their values.
 func TestInvalidTextInMaps(t *testing.T) {
 	for field, m := range map[string]proto.Message{
-		"now":                    &almanacv1.NodeOverview{Now: map[string]float64{"bad\xff": 1}},
-		"targets[0].owner.topic": &almanacv1.BackupsLoadRequest{Targets: []*almanacv1.BackupTarget{{Keyspaces: map[uint64]uint64{1: 2}, Owner: &almanacv1.BackupOwner{Topic: "bad\xff"}}}},
-		"":                       &almanacv1.BackupTarget{Keyspaces: map[uint64]uint64{1: 2}},
+		"now": &almanacv1.NodeOverview{Now: map[string]float64{"bad\xff": 1}},
+		"targets[0].owner.topic": &almanacv1.BackupsLoadRequest{
+			Targets: []*almanacv1.BackupTarget{
+				{Keyspaces: map[uint64]uint64{1: 2}, Owner: &almanacv1.BackupOwner{Topic: "bad\xff"}},
+			},
+		},
+		"": &almanacv1.BackupTarget{Keyspaces: map[uint64]uint64{1: 2}},
 	} {
 		if got := badText(m.ProtoReflect()); got != field {
 			t.Errorf("got %q, not %q", got, field)
@@ -69,9 +82,11 @@ func TestInvalidTextInMaps(t *testing.T) {
 // Guards come from any server, and from programs in any language.
 func TestComparesAsText(t *testing.T) {
 	for want, c := range map[string]*almanacv1.Compare{
-		`a version = 3`:           {Key: []byte("a"), Number: 3},
-		`a to "b c" value != "x"`: {Key: []byte("a"), End: []byte("b c"), Target: almanacv1.Compare_TARGET_VALUE, Relation: almanacv1.Compare_RELATION_NOT_EQUAL, Value: []byte("x")},
-		`a mod 9 3`:               {Key: []byte("a"), Target: almanacv1.Compare_TARGET_MOD_REVISION, Relation: 9, Number: 3},
+		`a version = 3`: {Key: []byte("a"), Number: 3},
+		`a to "b c" value != "x"`: {Key: []byte("a"), End: []byte("b c"), Target: almanacv1.Compare_TARGET_VALUE,
+			Relation: almanacv1.Compare_RELATION_NOT_EQUAL, Value: []byte("x")},
+		`a mod 9 3`: {Key: []byte("a"), Target: almanacv1.Compare_TARGET_MOD_REVISION, Relation: 9,
+			Number: 3},
 	} {
 		if got := (Compare{c}).String(); got != want {
 			t.Errorf("got %s, not %s", got, want)

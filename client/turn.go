@@ -10,9 +10,10 @@ import (
 // turnAfter is how many attempts of a transaction others may spoil before it asks to go first.
 const turnAfter = 2
 
-// LockForUpdate waits until nobody else may write the keys of the spans, and moves the transaction's revision to that moment. It fails if
-// somebody has changed what the transaction had read before; [Client.Update] then begins anew. The others wait until the transaction is
-// over, for 3 s at most, so do it before you read, and do nothing slow behind it.
+// LockForUpdate waits until nobody else may write the keys of the spans, and moves the
+// transaction's revision to that moment. It fails if somebody has changed what the transaction had
+// read before; [Client.Update] then begins anew. The others wait until the transaction is over, for
+// 3 s at most, so do it before you read, and do nothing slow behind it.
 //
 // Few transactions need it: one that was spoiled twice goes first by itself.
 func (tx *Tx) LockForUpdate(ctx context.Context, spans ...Span) error {
@@ -41,7 +42,8 @@ func (t *transaction) takeTurn(ctx context.Context, spans []*almanacv1.RangeRequ
 		r.Snapshot = t.snapshot
 	}
 	t.turn = append(t.turn, spans...)
-	reply, err := t.c.KV.roundTrip(ctx, t.request, Auto, nil, &almanacv1.StreamCall{Request: &almanacv1.StreamCall_Turn{Turn: r}})
+	reply, err := t.c.KV.roundTrip(ctx, t.request, Auto, nil,
+		&almanacv1.StreamCall{Request: &almanacv1.StreamCall_Turn{Turn: r}})
 	if err == nil {
 		t.snapshot = reply.GetTurn().GetSnapshot()
 	}
@@ -56,11 +58,13 @@ func (t *transaction) endTurn() {
 	ctx, cancel := context.WithTimeout(context.Background(), time.Second)
 	defer cancel()
 	r := &almanacv1.TurnRequest{RequestId: t.request, First: t.first, Spans: t.turn, End: true}
-	_, _ = t.c.KV.roundTrip(ctx, t.request, Auto, nil, &almanacv1.StreamCall{Request: &almanacv1.StreamCall_Turn{Turn: r}})
+	_, _ = t.c.KV.roundTrip(ctx, t.request, Auto, nil,
+		&almanacv1.StreamCall{Request: &almanacv1.StreamCall_Turn{Turn: r}})
 }
 
-// touched returns what a transaction has read and written. wide adds the unread rest of its scans. That
-// delays more writers, but the next attempt may scan further, for example to the new head of a queue.
+// touched returns what a transaction has read and written. wide adds the unread rest of its scans.
+// That delays more writers, but the next attempt may scan further, for example to the new head of a
+// queue.
 func (t *transaction) touched(wide bool) []*almanacv1.RangeRequest {
 	all := t.reads
 	if wide {

@@ -14,8 +14,9 @@ import (
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 )
 
-// Tx is a transaction of [Client.Update]. It reads keys as they were at one revision, with its own writes, and notes what is to be
-// done to keys and events. Use it in one goroutine, until the function that got it returns.
+// Tx is a transaction of [Client.Update]. It reads keys as they were at one revision, with its own
+// writes, and notes what is to be done to keys and events. Use it in one goroutine, until the
+// function that got it returns.
 type Tx struct {
 	*transaction
 	keyspace string
@@ -42,8 +43,9 @@ type transaction struct {
 
 type txKey struct{ keyspace, key string }
 
-// Update calls f to read keys, to decide, and to say what to do to keys and events. Then it does all of that at once, and returns the
-// revision. It is as if nobody else had done anything between the first read and the last write.
+// Update calls f to read keys, to decide, and to say what to do to keys and events. Then it does
+// all of that at once, and returns the revision. It is as if nobody else had done anything between
+// the first read and the last write.
 //
 // If another writer changes what f has read, Update calls f again, until the context ends. So f may
 // run several times, and must have no effects but those of the Tx. If f returns an error, or the
@@ -63,7 +65,9 @@ func (c *Client) Update(ctx context.Context, f func(*Tx) error) (revision uint64
 func (c *Client) update(ctx context.Context, f func(*Tx) error) (uint64, error) {
 	var last *transaction
 	for n := 0; ; n++ {
-		t := &transaction{c: c, known: map[txKey]bool{}, writes: map[txKey]*almanacv1.TxnItem{}, request: &almanacv1.RequestId{}}
+		t := &transaction{
+			c: c, known: map[txKey]bool{}, writes: map[txKey]*almanacv1.TxnItem{}, request: &almanacv1.RequestId{},
+		}
 		if last != nil {
 			t.first = cmp.Or(last.first, last.request)
 		}
@@ -106,10 +110,11 @@ func (t *transaction) run(ctx context.Context, f func(*Tx) error) (uint64, error
 	return t.commit(ctx)
 }
 
-// Revision returns a revision that includes every write acknowledged before the call. Reads with [At] this revision agree, at whichever
-// node.
+// Revision returns a revision that includes every write acknowledged before the call. Reads with
+// [At] this revision agree, at whichever node.
 func (c *Client) Revision(ctx context.Context) (uint64, error) {
-	reply, err := c.KV.roundTrip(ctx, nil, Auto, nil, &almanacv1.StreamCall{Request: &almanacv1.StreamCall_Begin{Begin: &almanacv1.BeginRequest{}}})
+	reply, err := c.KV.roundTrip(ctx, nil, Auto, nil,
+		&almanacv1.StreamCall{Request: &almanacv1.StreamCall_Begin{Begin: &almanacv1.BeginRequest{}}})
 	return reply.GetBegin().GetSnapshot(), err
 }
 
@@ -122,7 +127,8 @@ func (tx *Tx) WithKeyspace(name string) *Tx {
 	return &Tx{tx.transaction, name}
 }
 
-// Get returns a key as the transaction sees it; nil if it does not exist. What the transaction has written itself has no revisions yet.
+// Get returns a key as the transaction sees it; nil if it does not exist. What the transaction has
+// written itself has no revisions yet.
 func (tx *Tx) Get(ctx context.Context, key []byte) (*KeyValue, error) {
 	if tx.ended {
 		return nil, errClosed("the transaction")
@@ -143,7 +149,8 @@ func (tx *Tx) Get(ctx context.Context, key []byte) (*KeyValue, error) {
 	return kv, nil
 }
 
-// read reads a key at the transaction's snapshot. The first read also chooses that, which spares a question.
+// read reads a key at the transaction's snapshot. The first read also chooses that, which spares a
+// question.
 func (tx *Tx) read(ctx context.Context, key []byte) (*KeyValue, error) {
 	ctx, kv := transactional(ctx), tx.c.WithKeyspace(tx.keyspace)
 	if tx.snapshot != 0 {
@@ -160,16 +167,20 @@ func (tx *Tx) read(ctx context.Context, key []byte) (*KeyValue, error) {
 	return nil, nil
 }
 
-// Scan returns all keys of a span as the transaction sees them, in order. o.Revision must be 0. If it ends early, its last pair has the
-// error.
+// Scan returns all keys of a span as the transaction sees them, in order. o.Revision must be 0. If
+// it ends early, its last pair has the error.
 //
 // The loop may write keys. The scan returns a key with the value that it has when the scan reaches
-// it, and skips deleted keys. It does not return keys that the loop creates, so it always ends. A key that the
-// transaction had deleted before the scan is returned if the loop puts it again.
+// it, and skips deleted keys. It does not return keys that the loop creates, so it always ends. A
+// key that the transaction had deleted before the scan is returned if the loop puts it again.
 func (tx *Tx) Scan(ctx context.Context, span Span, o ScanOptions) iter.Seq2[KeyValue, error] {
 	return func(yield func(KeyValue, error) bool) {
 		if o.Revision != 0 {
-			yield(KeyValue{}, &Error{Reason: ReasonInvalid, Message: "a scan of a transaction names a revision", Remedy: "leave it 0: a transaction has one of its own"})
+			yield(KeyValue{}, &Error{
+				Reason:  ReasonInvalid,
+				Message: "a scan of a transaction names a revision",
+				Remedy:  "leave it 0: a transaction has one of its own",
+			})
 			return
 		}
 		if err := tx.begin(ctx); err != nil {
@@ -258,7 +269,9 @@ func (tx *Tx) Delete(ctx context.Context, span Span) error {
 }
 
 func (tx *Tx) delete(key []byte) error {
-	return tx.write(key, &almanacv1.TxnItem{Item: &almanacv1.TxnItem_Delete{Delete: &almanacv1.DeleteRequest{Keyspace: tx.keyspace, Key: bytes.Clone(key)}}})
+	return tx.write(key, &almanacv1.TxnItem{
+		Item: &almanacv1.TxnItem_Delete{Delete: &almanacv1.DeleteRequest{Keyspace: tx.keyspace, Key: bytes.Clone(key)}},
+	})
 }
 
 func (tx *Tx) write(key []byte, item *almanacv1.TxnItem) error {
@@ -288,8 +301,8 @@ func written(w *almanacv1.TxnItem) *KeyValue {
 	return nil
 }
 
-// readFailed records the error of a read. A read that was not even started does not replace an earlier
-// error, which may say where the time went.
+// readFailed records the error of a read. A read that was not even started does not replace an
+// earlier error, which may say where the time went.
 func (t *transaction) readFailed(err error) {
 	if t.readErr == nil || !neverStarted(err) {
 		t.readErr = err
@@ -309,7 +322,8 @@ func (t *transaction) begin(ctx context.Context) (err error) {
 	return err
 }
 
-// commit does what the transaction has noted. One that changes nothing needs no commit: what it read was true at its snapshot.
+// commit does what the transaction has noted. One that changes nothing needs no commit: what it
+// read was true at its snapshot.
 func (t *transaction) commit(ctx context.Context) (uint64, error) {
 	if t.wrong != nil {
 		return 0, t.wrong
@@ -341,7 +355,8 @@ func (t *transaction) commit(ctx context.Context) (uint64, error) {
 		first = order[0]
 	}
 	call := &almanacv1.StreamCall{Request: &almanacv1.StreamCall_Commit{Commit: r}}
-	reply, err := t.c.WithKeyspace(first.keyspace).roundTrip(transactional(ctx), r.RequestId, Leader, []byte(first.key), call)
+	reply, err := t.c.WithKeyspace(first.keyspace).roundTrip(transactional(ctx), r.RequestId, Leader,
+		[]byte(first.key), call)
 	if err != nil {
 		return 0, err
 	}

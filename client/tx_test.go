@@ -58,7 +58,8 @@ func TestUpdateIsAsIfAlone(t *testing.T) {
 	}
 }
 
-// A transaction sees its own writes among what was there when it began, and nothing that came later.
+// A transaction sees its own writes among what was there when it began, and nothing that came
+// later.
 func TestTxSeesItsWrites(t *testing.T) {
 	_, c := start(t)
 	for _, k := range []string{"a", "c", "e"} {
@@ -123,10 +124,14 @@ func TestUpdateThatEndsOtherwise(t *testing.T) {
 	if _, err := after.Get(t.Context(), []byte("k")); ReasonOf(err) != ReasonClosed {
 		t.Errorf("a read after the end: %v", err)
 	}
-	if revision, err := c.Update(t.Context(), func(tx *Tx) error { _, err := tx.Get(t.Context(), []byte("k")); return err }); revision == 0 || err != nil {
+	if revision, err := c.Update(t.Context(), func(tx *Tx) error {
+		_, err := tx.Get(t.Context(), []byte("k"))
+		return err
+	}); revision == 0 || err != nil {
 		t.Errorf("a transaction that only reads: %d, %v", revision, err)
 	}
-	if _, err := c.Update(t.Context(), func(tx *Tx) error { tx.Put(nil, nil); return nil }); ReasonOf(err) != ReasonInvalid {
+	if _, err := c.Update(t.Context(),
+		func(tx *Tx) error { tx.Put(nil, nil); return nil }); ReasonOf(err) != ReasonInvalid {
 		t.Errorf("an empty key: %v", err)
 	}
 	ctx, cancel := context.WithCancel(t.Context())

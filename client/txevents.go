@@ -14,9 +14,13 @@ import (
 
 // Refusal says which event made a transaction impossible.
 type Refusal struct {
-	Call         int    // of Publish, Cancel, CancelIfPending, Reschedule or Ack, from 0; calls without events don't count
-	Event        int    // of the call, from 0
-	Answer       string // of the plain call: a PublishOutcome, an EventAnswer, or for an ack "already", "not_found" or "expired"
+	// of Publish, Cancel, CancelIfPending, Reschedule or Ack, from 0; calls without events don't
+	// count
+	Call  int
+	Event int // of the call, from 0
+	// of the plain call: a PublishOutcome, an EventAnswer, or for an ack "already", "not_found" or
+	// "expired"
+	Answer       string
 	Reason       Reason // why the topic does not take a published or moved event; else empty
 	LastSequence int64  // of the ordering key, if a published event expected another; -1 if the key has no event
 }
@@ -30,7 +34,11 @@ func refusalOf(r *almanacv1.RefusedItem) *Refusal {
 		answer = strings.TrimPrefix(answer, kind)
 	}
 	return &Refusal{
-		Call: int(r.GetItem()), Event: int(r.GetEvent()), Answer: strings.ToLower(answer), Reason: Reason(r.GetReason()), LastSequence: r.GetLastSequence(),
+		Call:         int(r.GetItem()),
+		Event:        int(r.GetEvent()),
+		Answer:       strings.ToLower(answer),
+		Reason:       Reason(r.GetReason()),
+		LastSequence: r.GetLastSequence(),
 	}
 }
 
@@ -41,11 +49,12 @@ type txAct struct {
 	acked []*Event
 }
 
-// Publish publishes events with the transaction. To cancel one later, give it a MessageID. If the id is taken, the event counts as
-// published. The transaction keeps copies. A guard that names no keyspace is evaluated in the
-// keyspace of tx.
+// Publish publishes events with the transaction. To cancel one later, give it a MessageID. If the
+// id is taken, the event counts as published. The transaction keeps copies. A guard that names no
+// keyspace is evaluated in the keyspace of tx.
 //
-// As of all methods that change events, you need not look at the error: Update returns it too, except after the transaction has ended.
+// As of all methods that change events, you need not look at the error: Update returns it too,
+// except after the transaction has ended.
 func (tx *Tx) Publish(topic string, events ...NewEvent) error {
 	r := &almanacv1.PublishRequest{Topic: topic, Events: make([]*almanacv1.NewEvent, len(events))}
 	for i := range events {
@@ -54,7 +63,8 @@ func (tx *Tx) Publish(topic string, events ...NewEvent) error {
 			g.Keyspace = tx.keyspace
 		}
 	}
-	return tx.act(len(events), checkEvents(r), txAct{item: &almanacv1.TxnItem{Item: &almanacv1.TxnItem_Publish{Publish: r}}})
+	return tx.act(len(events), checkEvents(r),
+		txAct{item: &almanacv1.TxnItem{Item: &almanacv1.TxnItem_Publish{Publish: r}}})
 }
 
 // Cancel cancels events with the transaction. If one is not pending, Update fails with
@@ -62,8 +72,8 @@ func (tx *Tx) Publish(topic string, events ...NewEvent) error {
 func (tx *Tx) Cancel(topic string, refs ...EventRef) error { return tx.cancel(topic, refs, false) }
 
 // CancelIfPending cancels those of the events that are pending when the transaction commits. The
-// transaction also commits if an event is already due, was cancelled or does not exist. An event that
-// is due is still delivered.
+// transaction also commits if an event is already due, was cancelled or does not exist. An event
+// that is due is still delivered.
 //
 // Until all nodes of the cluster support it, CancelIfPending behaves like [Tx.Cancel].
 func (tx *Tx) CancelIfPending(topic string, refs ...EventRef) error {
@@ -79,20 +89,22 @@ func (tx *Tx) cancel(topic string, refs []EventRef, ifPending bool) error {
 	return tx.act(len(refs), checkText(r), txAct{item: item})
 }
 
-// Reschedule moves a pending event with the transaction, as [Events.Reschedule] does. If the event is not pending any more, Update fails
-// with ReasonItemRefused.
+// Reschedule moves a pending event with the transaction, as [Events.Reschedule] does. If the event
+// is not pending any more, Update fails with ReasonItemRefused.
 func (tx *Tx) Reschedule(topic string, ref EventRef, to NewEvent) error {
 	r := rescheduling(topic, &ref, &to)
 	return tx.act(1, checkText(r), txAct{item: &almanacv1.TxnItem{Item: &almanacv1.TxnItem_Reschedule{Reschedule: r}}})
 }
 
-// Ack acks events of a subscription with the transaction, and extends their deadlines until it ends. If somebody else has settled one,
-// Update fails with ReasonItemRefused. [Events.Consume] does all that by itself.
+// Ack acks events of a subscription with the transaction, and extends their deadlines until it
+// ends. If somebody else has settled one, Update fails with ReasonItemRefused. [Events.Consume]
+// does all that by itself.
 func (tx *Tx) Ack(s *Subscription, events ...*Event) error {
 	events = slices.Clone(events)
 	r := &almanacv1.TxnAck{Topic: s.options.Topic, Group: s.options.Group}
 	wrong := s.toAck(r, events)
-	err := tx.act(len(events), wrong, txAct{item: &almanacv1.TxnItem{Item: &almanacv1.TxnItem_Ack{Ack: r}}, from: s, acked: events})
+	err := tx.act(len(events), wrong,
+		txAct{item: &almanacv1.TxnItem{Item: &almanacv1.TxnItem_Ack{Ack: r}}, from: s, acked: events})
 	if err == nil {
 		tx.holds = append(tx.holds, s.hold(events))
 	}
@@ -126,9 +138,12 @@ func (s *Subscription) toAck(r *almanacv1.TxnAck, events []*Event) *Error {
 	r.GroupId = s.groupID
 	var last *almanacv1.Ack
 	for i, e := range events {
-		if e.Topic != s.options.Topic || e.group != s.options.Group || e.groupID != 0 && s.groupID != 0 && e.groupID != s.groupID {
+		if e.Topic != s.options.Topic || e.group != s.options.Group ||
+			e.groupID != 0 && s.groupID != 0 && e.groupID != s.groupID {
 			return &Error{
-				Reason: ReasonInvalid, Message: fmt.Sprintf("event %d is not one of the subscription of %s to %s", i, s.options.Group, s.options.Topic),
+				Reason: ReasonInvalid,
+				Message: fmt.Sprintf("event %d is not one of the subscription of %s to %s",
+					i, s.options.Group, s.options.Topic),
 				Remedy: "ack events with the subscription that returned them",
 			}
 		}
@@ -173,8 +188,8 @@ func (s *Subscription) hold(events []*Event) (stop func()) {
 	return stop
 }
 
-// release forgets events that the application is done with, without an ack by this subscription. settled says that a transaction has acked
-// them: then copies that are on their way don't count.
+// release forgets events that the application is done with, without an ack by this subscription.
+// settled says that a transaction has acked them: then copies that are on their way don't count.
 func (s *Subscription) release(settled bool, events ...*Event) {
 	s.mu.Lock()
 	defer s.mu.Unlock()

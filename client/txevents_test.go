@@ -21,7 +21,8 @@ func topicWith(t *testing.T, c *Client, topic string, delay time.Duration, ids .
 		t.Fatal(err)
 	}
 	for _, id := range ids {
-		if _, err := c.Events.Publish(t.Context(), topic, NewEvent{MessageID: id, Payload: []byte(id), Delay: delay}); err != nil {
+		if _, err := c.Events.Publish(t.Context(), topic,
+			NewEvent{MessageID: id, Payload: []byte(id), Delay: delay}); err != nil {
 			t.Fatal(err)
 		}
 	}
@@ -50,9 +51,11 @@ func TestUpdateOfEvents(t *testing.T) {
 		_, err := c.Update(t.Context(), func(tx *Tx) error {
 			_ = tx.Put([]byte("order"), []byte("paid"))
 			_ = tx.Publish("reminders")
-			_ = tx.Publish("reminders", NewEvent{MessageID: "call", Payload: payload, Delay: time.Hour}, NewEvent{MessageID: "thank", Payload: payload, Delay: time.Hour})
+			_ = tx.Publish("reminders", NewEvent{MessageID: "call", Payload: payload, Delay: time.Hour},
+				NewEvent{MessageID: "thank", Payload: payload, Delay: time.Hour})
 			copy(payload, "old") // the transaction has its copy
-			_ = tx.Reschedule("reminders", EventRef{MessageID: "ship"}, NewEvent{Delay: 2 * time.Hour, Payload: []byte("later")})
+			_ = tx.Reschedule("reminders", EventRef{MessageID: "ship"},
+				NewEvent{Delay: 2 * time.Hour, Payload: []byte("later")})
 			_ = tx.Cancel("reminders", EventRef{MessageID: "pay"}, EventRef{MessageID: cancel})
 			return nil
 		})
@@ -62,7 +65,8 @@ func TestUpdateOfEvents(t *testing.T) {
 	before := ids(t, c, "reminders")
 	err := order("none")
 	var e *Error
-	if !errors.As(err, &e) || e.Reason != ReasonItemRefused || *e.Refused != (Refusal{Call: 2, Event: 1, Answer: "not_found"}) {
+	if !errors.As(err, &e) || e.Reason != ReasonItemRefused ||
+		*e.Refused != (Refusal{Call: 2, Event: 1, Answer: "not_found"}) {
 		t.Errorf("a cancel of no event: %+v", err)
 	}
 	if kv, err := c.KV.Get(t.Context(), []byte("order")); kv != nil || err != nil || ids(t, c, "reminders") != before {
@@ -98,10 +102,16 @@ func TestEventsThatATransactionCannotTake(t *testing.T) {
 		do   func(*Tx) error
 	}{
 		"ack of another subscription": {ReasonInvalid, func(tx *Tx) error { return tx.Ack(subs["stock"], mail) }},
-		"negative delay":              {ReasonInvalid, func(tx *Tx) error { return tx.Publish("orders", NewEvent{Delay: -1}) }},
-		"topic that is no text":       {ReasonInvalid, func(tx *Tx) error { return tx.Cancel("\xff", EventRef{MessageID: "1"}) }},
-		"id that is no text":          {ReasonInvalid, func(tx *Tx) error { return tx.Reschedule("orders", EventRef{MessageID: "\xff"}, NewEvent{}) }},
-		"unknown topic":               {ReasonNotFound, func(tx *Tx) error { return tx.Publish("none", NewEvent{}) }},
+		"negative delay": {ReasonInvalid, func(tx *Tx) error {
+			return tx.Publish("orders", NewEvent{Delay: -1})
+		}},
+		"topic that is no text": {ReasonInvalid, func(tx *Tx) error {
+			return tx.Cancel("\xff", EventRef{MessageID: "1"})
+		}},
+		"id that is no text": {ReasonInvalid, func(tx *Tx) error {
+			return tx.Reschedule("orders", EventRef{MessageID: "\xff"}, NewEvent{})
+		}},
+		"unknown topic": {ReasonNotFound, func(tx *Tx) error { return tx.Publish("none", NewEvent{}) }},
 	} {
 		if _, err := c.Update(t.Context(), func(tx *Tx) error {
 			ended = tx
@@ -122,7 +132,8 @@ func TestEventsThatATransactionCannotTake(t *testing.T) {
 	}
 }
 
-// Each event has one effect, although members of the group die with events, answers of commits get lost, and functions fail.
+// Each event has one effect, although members of the group die with events, answers of commits get
+// lost, and functions fail.
 func TestConsumeHasOneEffectForEachEvent(t *testing.T) {
 	s, c := start(t)
 	const number = 200
@@ -204,12 +215,14 @@ func value(kv *KeyValue) []byte {
 	return kv.Value
 }
 
-// Events that somebody else has settled are left out the next time, and those of a function that fails come again.
+// Events that somebody else has settled are left out the next time, and those of a function that
+// fails come again.
 func TestConsumeLeavesOutWhatIsSettled(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s, c := start(t)
 		topicWith(t, c, "orders", 0, "a", "b", "c")
-		sub := must[*Subscription](t)(c.Events.Subscribe(t.Context(), SubscribeOptions{Topic: "orders", Group: "stock"}))
+		sub := must[*Subscription](t)(c.Events.Subscribe(t.Context(),
+			SubscribeOptions{Topic: "orders", Group: "stock"}))
 		ctx, stop := context.WithCancel(t.Context())
 		go func() {
 			for s.Acked("orders", "stock") < 3 {
@@ -246,13 +259,15 @@ func TestConsumeLeavesOutWhatIsSettled(t *testing.T) {
 	})
 }
 
-// While a function works, its events stay with the member. Afterwards their places are free for others.
+// While a function works, its events stay with the member. Afterwards their places are free for
+// others.
 func TestATransactionHoldsItsEvents(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s, c := start(t)
 		s.AckTimeout = 300 * time.Millisecond
 		topicWith(t, c, "orders", 0, "a", "b")
-		sub := must[*Subscription](t)(c.Events.Subscribe(t.Context(), SubscribeOptions{Topic: "orders", Group: "stock", Prefetch: 1}))
+		sub := must[*Subscription](t)(c.Events.Subscribe(t.Context(),
+			SubscribeOptions{Topic: "orders", Group: "stock", Prefetch: 1}))
 		for range 2 {
 			e := must[*Event](t)(sub.Next(t.Context()))
 			<-time.After(200 * time.Millisecond)

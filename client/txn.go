@@ -50,7 +50,8 @@ func CompareValue(key []byte, r Relation, value []byte) Compare {
 	}}
 }
 
-// String returns the compare as scripts of almanac txn have it, such as orders/17 value = "paid". One of a span names its end too.
+// String returns the compare as scripts of almanac txn have it, such as orders/17 value = "paid".
+// One of a span names its end too.
 func (c Compare) String() string {
 	is := c.p.GetRelation().String() // of a later version
 	if known := [...]string{"=", ">", "<", "!="}; int(c.p.GetRelation()) < len(known) {
@@ -118,7 +119,9 @@ func guard(from *almanacv1.Guard) (g Guard) {
 }
 
 func compareNumber(t almanacv1.Compare_Target, key []byte, r Relation, n int64) Compare {
-	return Compare{&almanacv1.Compare{Key: bytes.Clone(key), Target: t, Relation: almanacv1.Compare_Relation(r), Number: n}}
+	return Compare{
+		&almanacv1.Compare{Key: bytes.Clone(key), Target: t, Relation: almanacv1.Compare_Relation(r), Number: n},
+	}
 }
 
 // Op is an operation of a transaction.
@@ -174,7 +177,8 @@ func (kv *KV) Txn(ctx context.Context, t Txn) (*TxnResult, error) {
 	if !t.reads() {
 		r.RequestId = new(almanacv1.RequestId)
 	}
-	reply, err := kv.roundTrip(ctx, r.RequestId, Leader, t.firstKey(), &almanacv1.StreamCall{Request: &almanacv1.StreamCall_Txn{Txn: r}})
+	reply, err := kv.roundTrip(ctx, r.RequestId, Leader, t.firstKey(),
+		&almanacv1.StreamCall{Request: &almanacv1.StreamCall_Txn{Txn: r}})
 	if err != nil {
 		return nil, err
 	}

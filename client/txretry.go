@@ -5,8 +5,8 @@ import (
 	"time"
 )
 
-// retryLimits are the values of Options.RetryFor and Options.ConnectFor that the program chose. Zero
-// means that it left the default.
+// retryLimits are the values of Options.RetryFor and Options.ConnectFor that the program chose.
+// Zero means that it left the default.
 type retryLimits struct{ retryFor, connectFor time.Duration }
 
 type transactionalKey struct{}

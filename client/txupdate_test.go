@@ -46,7 +46,8 @@ func TestTxPublishGuardUsesKeyspaceOfTx(t *testing.T) {
 		t.Fatal(err)
 	}
 	for id, want := range map[string]string{"implicit": "shop", "explicit": "mail", "unguarded": ""} {
-		if e, _, err := c.Events.Get(t.Context(), "t", EventRef{MessageID: id}); err != nil || e.OnlyIf.Keyspace != want {
+		if e, _, err := c.Events.Get(t.Context(), "t", EventRef{MessageID: id}); err != nil ||
+			e.OnlyIf.Keyspace != want {
 			t.Errorf("the guard of %s is in keyspace %q, %v; want %q", id, e.OnlyIf.Keyspace, err, want)
 		}
 	}
@@ -123,13 +124,15 @@ func TestUpdateRetriesUntilContextEnds(t *testing.T) {
 			recovery := time.Now().Add(time.Minute)
 			s.Faults.Call = func(call *almanacv1.StreamCall) *almanacv1.StreamReply {
 				m := call.ProtoReflect()
-				if kind := m.WhichOneof(m.Descriptor().Oneofs().Get(0)).Name(); string(kind) == x.call && time.Now().Before(recovery) {
+				if kind := m.WhichOneof(m.Descriptor().Oneofs().Get(0)).Name(); string(kind) == x.call &&
+					time.Now().Before(recovery) {
 					return clienttest.ErrorReply(codes.Unavailable, string(x.failure), "outage")
 				}
 				return nil
 			}
 			c := must[*Client](t)(Open(t.Context(), Options{
-				Endpoints: []string{"a:1"}, RetryFor: x.retryFor, DialOptions: []grpc.DialOption{clienttest.Network{"a:1": s}.DialOption()},
+				Endpoints: []string{"a:1"}, RetryFor: x.retryFor,
+				DialOptions: []grpc.DialOption{clienttest.Network{"a:1": s}.DialOption()},
 			}))
 			defer func() { _ = c.Close() }()
 			ctx, cancel := context.WithTimeout(t.Context(), time.Hour)

@@ -104,7 +104,9 @@ func TestWriteInFlightHasUnknownOutcome(t *testing.T) {
 
 // The rejection of a retry proves nothing about the attempt before it.
 func TestRejectedRetryKeepsUnknownOutcome(t *testing.T) {
-	for _, reason := range []string{"unauthenticated", "permission_denied", "disk_full", "not_found", "deadline_exceeded"} {
+	for _, reason := range []string{
+		"unauthenticated", "permission_denied", "disk_full", "not_found", "deadline_exceeded",
+	} {
 		for _, name := range []string{"put", "publish", "large publish", "cancel"} {
 			synctest.Test(t, func(t *testing.T) {
 				s, c := connected(t)
@@ -118,7 +120,9 @@ func TestRejectedRetryKeepsUnknownOutcome(t *testing.T) {
 				s.Faults.Call = func(*almanacv1.StreamCall) *almanacv1.StreamReply {
 					return clienttest.ErrorReply(codes.Unknown, next(), "failed")
 				}
-				s.Faults.Unary = func(string, any) error { return clienttest.StatusError(codes.Unknown, next(), "failed") }
+				s.Faults.Unary = func(string, any) error {
+					return clienttest.StatusError(codes.Unknown, next(), "failed")
+				}
 				if err := allWrites[name](t.Context(), c); ReasonOf(err) != ReasonUnknownOutcome {
 					t.Errorf("%s, then %s: %s: %v", name, reason, ReasonOf(err), err)
 				}
@@ -149,7 +153,8 @@ func TestPublishResultCoversAllAttempts(t *testing.T) {
 				}
 				return &almanacv1.Published{Error: clienttest.Error(codes.Unknown, list[0], "failed")}
 			}
-			results, err := c.Events.Publish(t.Context(), "t", NewEvent{MessageID: "watched"}, NewEvent{MessageID: "other"})
+			results, err := c.Events.Publish(t.Context(), "t", NewEvent{MessageID: "watched"},
+				NewEvent{MessageID: "other"})
 			if ReasonOf(results[0].Err) != test.want || ReasonOf(err) != test.want || results[1].Err != nil {
 				t.Errorf("%+v: %+v, %v", test, results, err)
 			}

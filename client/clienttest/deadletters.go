@@ -25,7 +25,8 @@ func (x deadLettersServer) selected(r *almanacv1.DeadLetterSelection) (*group, [
 		return nil, nil, invalid("a dead letter's number is one of a partition, and none is named")
 	}
 	return g, slices.DeleteFunc(slices.Clone(g.letters), func(l *almanacv1.DeadLetter) bool {
-		return r.Partition != nil && l.GetPartition() != r.GetPartition() || r.Number != nil && l.GetNumber() != r.GetNumber() ||
+		return r.Partition != nil && l.GetPartition() != r.GetPartition() ||
+			r.Number != nil && l.GetNumber() != r.GetNumber() ||
 			r.GetBeforeMs() != 0 && l.GetDiedMs() >= r.GetBeforeMs() || r.Error != nil && l.GetError() != r.GetError()
 	}), nil
 }
@@ -47,7 +48,9 @@ func (x deadLettersServer) List(r *almanacv1.DeadLettersListRequest, stream alma
 }
 
 // Get implements DeadLetters.
-func (x deadLettersServer) Get(_ context.Context, r *almanacv1.DeadLettersGetRequest) (*almanacv1.DeadLettersGetResponse, error) {
+func (x deadLettersServer) Get(
+	_ context.Context, r *almanacv1.DeadLettersGetRequest,
+) (*almanacv1.DeadLettersGetResponse, error) {
 	x.s.mu.Lock()
 	defer x.s.mu.Unlock()
 	_, letters, err := x.selected(r.GetSelect())
@@ -63,7 +66,9 @@ func (x deadLettersServer) Get(_ context.Context, r *almanacv1.DeadLettersGetReq
 }
 
 // Redrive implements DeadLetters. It does all at once, whatever the rate.
-func (x deadLettersServer) Redrive(r *almanacv1.DeadLettersRedriveRequest, stream almanacv1.DeadLetters_RedriveServer) error {
+func (x deadLettersServer) Redrive(
+	r *almanacv1.DeadLettersRedriveRequest, stream almanacv1.DeadLetters_RedriveServer,
+) error {
 	done, err := x.take(r.GetSelect(), r.GetDryRun(), true)
 	if done == 0 || err != nil {
 		return err
@@ -80,7 +85,8 @@ func (x deadLettersServer) Purge(r *almanacv1.DeadLettersPurgeRequest, stream al
 	return stream.Send(&almanacv1.DeadLettersPurgeResponse{Done: done})
 }
 
-// take removes dead letters, and has their group get the events again if redrive is set. With dry it only counts them.
+// take removes dead letters, and has their group get the events again if redrive is set. With dry
+// it only counts them.
 func (x deadLettersServer) take(r *almanacv1.DeadLetterSelection, dry, redrive bool) (done uint64, err error) {
 	x.s.mu.Lock()
 	defer x.s.mu.Unlock()

@@ -15,7 +15,8 @@ import (
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 )
 
-// eventsServer is the Events service. Some of its methods have the names of others in the KV service.
+// eventsServer is the Events service. Some of its methods have the names of others in the KV
+// service.
 type eventsServer struct {
 	*Server
 	unimplemented
@@ -48,10 +49,13 @@ func (s eventsServer) Get(_ context.Context, r *almanacv1.EventsGetRequest) (*al
 
 // message says what became of an event in the group with a name.
 func (p *progress) message(group string) *almanacv1.EventGroup {
-	out := &almanacv1.EventGroup{Group: group, Standing: max(p.standing, almanacv1.EventStanding_EVENT_STANDING_UNSETTLED)}
+	out := &almanacv1.EventGroup{
+		Group: group, Standing: max(p.standing, almanacv1.EventStanding_EVENT_STANDING_UNSETTLED),
+	}
 	switch {
 	case p.holder != nil:
-		out.Standing, out.SinceMs, out.UntilMs, out.Failures = almanacv1.EventStanding_EVENT_STANDING_IN_FLIGHT, p.sinceMS, p.untilMS, p.failures
+		out.Standing, out.SinceMs, out.UntilMs, out.Failures = almanacv1.EventStanding_EVENT_STANDING_IN_FLIGHT,
+			p.sinceMS, p.untilMS, p.failures
 	case p.standing == almanacv1.EventStanding_EVENT_STANDING_RETRYING:
 		out.Failures, out.NextMs = p.failures, p.nextMS
 	}
@@ -64,7 +68,8 @@ func (t *topic) find(ref *almanacv1.EventRef) *event {
 		return t.named(t.partitionOf(ref, 0), id)
 	}
 	i := slices.IndexFunc(t.events, func(e *event) bool {
-		return e.GetPartition() == ref.GetPartition() && (inOrder(e.handle, ref.GetHandle()) == 0 || inOrder(e.GetPosition(), ref.GetHandle()) == 0)
+		return e.GetPartition() == ref.GetPartition() &&
+			(inOrder(e.handle, ref.GetHandle()) == 0 || inOrder(e.GetPosition(), ref.GetHandle()) == 0)
 	})
 	if i < 0 {
 		return nil
@@ -82,9 +87,17 @@ func (e *event) stored() *almanacv1.StoredEvent {
 		state = almanacv1.EventState_EVENT_STATE_PENDING
 	}
 	return &almanacv1.StoredEvent{
-		Partition: e.GetPartition(), Position: e.GetPosition(), Handle: e.handle, State: state, MessageId: e.GetMessageId(),
-		OrderingKey: e.GetOrderingKey(), Headers: e.GetHeaders(), Payload: e.GetPayload(), Size: uint64(proto.Size(e.Delivery)),
-		OnlyIf: e.onlyIf, Decided: e.decided,
+		Partition:   e.GetPartition(),
+		Position:    e.GetPosition(),
+		Handle:      e.handle,
+		State:       state,
+		MessageId:   e.GetMessageId(),
+		OrderingKey: e.GetOrderingKey(),
+		Headers:     e.GetHeaders(),
+		Payload:     e.GetPayload(),
+		Size:        uint64(proto.Size(e.Delivery)),
+		OnlyIf:      e.onlyIf,
+		Decided:     e.decided,
 	}
 }
 
@@ -125,12 +138,14 @@ func (s *Server) list(r *almanacv1.EventsListRequest) ([]*almanacv1.StoredEvent,
 		return nil, err
 	}
 	from := new(almanacv1.Position)
-	if _, err := fmt.Sscanf(string(r.GetToken()), "%d-%d", &from.DueMs, &from.Sequence); err != nil && len(r.GetToken()) > 0 {
+	if _, err := fmt.Sscanf(string(r.GetToken()), "%d-%d", &from.DueMs, &from.Sequence); err != nil &&
+		len(r.GetToken()) > 0 {
 		return nil, StatusError(codes.InvalidArgument, "invalid_argument", "the token is none that a list has returned")
 	}
 	var list []*almanacv1.StoredEvent
 	for _, listed := range t.events {
-		if e := listed.stored(); selects(r.GetFilter(), e) && (len(r.GetToken()) == 0 || inOrder(e.GetPosition(), from) > 0) {
+		if e := listed.stored(); selects(r.GetFilter(), e) &&
+			(len(r.GetToken()) == 0 || inOrder(e.GetPosition(), from) > 0) {
 			list = append(list, e)
 		}
 	}
@@ -177,7 +192,8 @@ func (s *Server) due(r *almanacv1.EventsReplayRequest) ([]*almanacv1.StoredEvent
 		return nil, err
 	}
 	list = slices.DeleteFunc(list, func(e *almanacv1.StoredEvent) bool {
-		return e.GetState() == almanacv1.EventState_EVENT_STATE_CANCELLED || r.Partition != nil && (e.GetPartition() != r.GetPartition() || inOrder(e.GetPosition(), r.GetPosition()) < 0)
+		return e.GetState() == almanacv1.EventState_EVENT_STATE_CANCELLED || r.Partition != nil &&
+			(e.GetPartition() != r.GetPartition() || inOrder(e.GetPosition(), r.GetPosition()) < 0)
 	})
 	if n := int(r.GetCount()); n > 0 && n < len(list) {
 		list = list[:n]
@@ -255,7 +271,9 @@ func selects(f *almanacv1.EventFilter, e *almanacv1.StoredEvent) bool {
 }
 
 // Cancel implements Events.
-func (s eventsServer) Cancel(_ context.Context, r *almanacv1.EventsCancelRequest) (*almanacv1.EventsCancelResponse, error) {
+func (s eventsServer) Cancel(
+	_ context.Context, r *almanacv1.EventsCancelRequest,
+) (*almanacv1.EventsCancelResponse, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	t, err := s.topic(r.GetTopic())
@@ -274,7 +292,9 @@ func (t *topic) cancel(ref *almanacv1.EventRef) *almanacv1.EventChange {
 	if e == nil {
 		return &almanacv1.EventChange{Answer: almanacv1.EventAnswer_EVENT_ANSWER_NOT_FOUND}
 	}
-	out := &almanacv1.EventChange{Answer: almanacv1.EventAnswer_EVENT_ANSWER_WITHDRAWN, Partition: e.GetPartition(), Position: e.GetPosition()}
+	out := &almanacv1.EventChange{
+		Answer: almanacv1.EventAnswer_EVENT_ANSWER_WITHDRAWN, Partition: e.GetPartition(), Position: e.GetPosition(),
+	}
 	if e.cancelled {
 		out.Answer = almanacv1.EventAnswer_EVENT_ANSWER_ALREADY_CANCELLED
 		return out
@@ -296,7 +316,9 @@ func (t *topic) cancel(ref *almanacv1.EventRef) *almanacv1.EventChange {
 }
 
 // Reschedule implements Events.
-func (s eventsServer) Reschedule(_ context.Context, r *almanacv1.EventsRescheduleRequest) (*almanacv1.EventsRescheduleResponse, error) {
+func (s eventsServer) Reschedule(
+	_ context.Context, r *almanacv1.EventsRescheduleRequest,
+) (*almanacv1.EventsRescheduleResponse, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	t, err := s.topic(r.GetTopic())
@@ -316,7 +338,14 @@ func (t *topic) reschedule(r *almanacv1.EventsRescheduleRequest) (*almanacv1.Eve
 	if e == nil {
 		return &almanacv1.EventChange{Answer: almanacv1.EventAnswer_EVENT_ANSWER_NOT_FOUND}, nil
 	}
-	to := &almanacv1.NewEvent{DueMs: r.GetDueMs(), DelayMs: r.GetDelayMs(), Payload: e.GetPayload(), Headers: e.GetHeaders(), MessageId: e.GetMessageId(), OrderingKey: e.GetOrderingKey()}
+	to := &almanacv1.NewEvent{
+		DueMs:       r.GetDueMs(),
+		DelayMs:     r.GetDelayMs(),
+		Payload:     e.GetPayload(),
+		Headers:     e.GetHeaders(),
+		MessageId:   e.GetMessageId(),
+		OrderingKey: e.GetOrderingKey(),
+	}
 	if r.Payload != nil {
 		to.Payload = r.GetPayload()
 	}
@@ -345,13 +374,17 @@ func (t *topic) move(e *event, to *almanacv1.NewEvent) almanacv1.EventAnswer {
 }
 
 // Count implements Events. Steps begin at whole minutes, hours or days of UTC.
-func (s eventsServer) Count(_ context.Context, r *almanacv1.EventsCountRequest) (*almanacv1.EventsCountResponse, error) {
+func (s eventsServer) Count(
+	_ context.Context, r *almanacv1.EventsCountRequest,
+) (*almanacv1.EventsCountResponse, error) {
 	list, err := s.list(&almanacv1.EventsListRequest{Topic: r.GetTopic(), Filter: r.GetFilter()})
 	if err != nil {
 		return nil, err
 	}
 	length := map[almanacv1.EventStep]int64{
-		almanacv1.EventStep_EVENT_STEP_MINUTE: 60_000, almanacv1.EventStep_EVENT_STEP_HOUR: 3_600_000, almanacv1.EventStep_EVENT_STEP_DAY: 86_400_000,
+		almanacv1.EventStep_EVENT_STEP_MINUTE: 60_000,
+		almanacv1.EventStep_EVENT_STEP_HOUR:   3_600_000,
+		almanacv1.EventStep_EVENT_STEP_DAY:    86_400_000,
 	}[r.GetBy()]
 	out := &almanacv1.EventsCountResponse{}
 	if length == 0 {
@@ -373,11 +406,14 @@ func (s eventsServer) Count(_ context.Context, r *almanacv1.EventsCountRequest) 
 }
 
 // CancelWhere implements Events.
-func (s eventsServer) CancelWhere(r *almanacv1.EventsCancelWhereRequest, stream almanacv1.Events_CancelWhereServer) error {
+func (s eventsServer) CancelWhere(
+	r *almanacv1.EventsCancelWhereRequest, stream almanacv1.Events_CancelWhereServer,
+) error {
 	switch f := r.GetFilter(); {
 	case f.GetStates() > almanacv1.EventStates_EVENT_STATES_PENDING:
 		return invalid("only pending events are cancelled by a filter")
-	case !r.GetAll() && f.GetFromMs() == 0 && f.GetToMs() == 0 && f.GetIdPrefix() == "" && len(f.GetOrderingKey())+len(f.GetHeaders()) == 0:
+	case !r.GetAll() && f.GetFromMs() == 0 && f.GetToMs() == 0 && f.GetIdPrefix() == "" &&
+		len(f.GetOrderingKey())+len(f.GetHeaders()) == 0:
 		return invalid("the filter selects all pending events, and all is not set")
 	}
 	list, err := s.list(&almanacv1.EventsListRequest{Topic: r.GetTopic(), Filter: r.GetFilter()})

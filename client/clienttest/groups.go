@@ -43,7 +43,8 @@ type progress struct {
 
 // settled says whether the group is done with the event.
 func (p *progress) settled() bool {
-	return p.standing == almanacv1.EventStanding_EVENT_STANDING_ACKED || p.standing == almanacv1.EventStanding_EVENT_STANDING_DEAD
+	return p.standing == almanacv1.EventStanding_EVENT_STANDING_ACKED ||
+		p.standing == almanacv1.EventStanding_EVENT_STANDING_DEAD
 }
 
 func (g *group) at(e *event) *progress {
@@ -53,7 +54,8 @@ func (g *group) at(e *event) *progress {
 	return g.events[e]
 }
 
-// fail records that the last delivery of an event failed. The group gets the event again after a pause, or gives it up.
+// fail records that the last delivery of an event failed. The group gets the event again after a
+// pause, or gives it up.
 func (g *group) fail(e *event, why *almanacv1.Nack) almanacv1.AckOutcome {
 	p, policy, now := g.at(e), g.info.GetPolicy(), time.Now().UnixMilli()
 	p.holder, p.failed = nil, p.attempts
@@ -85,11 +87,19 @@ func (g *group) bury(e *event, why almanacv1.DeadReason) almanacv1.AckOutcome {
 	p, partition := g.at(e), e.GetPartition()
 	p.holder, p.standing = nil, almanacv1.EventStanding_EVENT_STANDING_DEAD
 	g.letters = append(g.letters, &almanacv1.DeadLetter{
-		Partition: partition, Number: g.numbers[partition], Event: e.stored(), Deliveries: p.attempts - p.untaken, Failures: p.failures,
-		Reason: why, Error: p.error, DiedMs: time.Now().UnixMilli(),
+		Partition:  partition,
+		Number:     g.numbers[partition],
+		Event:      e.stored(),
+		Deliveries: p.attempts - p.untaken,
+		Failures:   p.failures,
+		Reason:     why,
+		Error:      p.error,
+		DiedMs:     time.Now().UnixMilli(),
 	})
 	g.numbers[partition]++
-	slices.SortStableFunc(g.letters, func(a, b *almanacv1.DeadLetter) int { return int(a.GetPartition()) - int(b.GetPartition()) })
+	slices.SortStableFunc(g.letters, func(a, b *almanacv1.DeadLetter) int {
+		return int(a.GetPartition()) - int(b.GetPartition())
+	})
 	return almanacv1.AckOutcome_ACK_OUTCOME_DEAD
 }
 
@@ -124,7 +134,8 @@ func (t *topic) behind(m *almanacv1.GroupStart) (*almanacv1.Position, error) {
 	return out, nil
 }
 
-// begin has the group begin anew behind a position of a partition, unless dry is set, and says what that does.
+// begin has the group begin anew behind a position of a partition, unless dry is set, and says what
+// that does.
 func (g *group) begin(partition uint32, behind *almanacv1.Position, dry bool) *almanacv1.GroupReset {
 	out := &almanacv1.GroupReset{Partition: partition, Cursor: behind}
 	for _, e := range g.t.due() {
@@ -160,7 +171,8 @@ func policy(p, change *almanacv1.GroupPolicy) (*almanacv1.GroupPolicy, error) {
 	}{
 		{"mode", int64(p.GetMode()), 1, 2}, {"ack_deadline_ms", p.GetAckDeadlineMs(), 100, day},
 		{"max_attempts", int64(p.GetMaxAttempts()), 1, 1e6}, {"max_deliveries", int64(p.GetMaxDeliveries()), 1, 1e6},
-		{"backoff_ms", p.GetBackoffMs(), 1, 365 * day}, {"backoff_max_ms", p.GetBackoffMaxMs(), p.GetBackoffMs(), 365 * day},
+		{"backoff_ms", p.GetBackoffMs(), 1, 365 * day},
+		{"backoff_max_ms", p.GetBackoffMaxMs(), p.GetBackoffMs(), 365 * day},
 		{"window", int64(p.GetWindow()), 1, 1e6}, {"retry_limit", int64(p.GetRetryLimit()), 1, 1e6},
 		{"dead_retention_ms", p.GetDeadRetentionMs(), 0, 100 * 365 * day},
 	} {
@@ -172,14 +184,23 @@ func policy(p, change *almanacv1.GroupPolicy) (*almanacv1.GroupPolicy, error) {
 }
 
 // newGroup makes a group.
-func (s *Server) newGroup(t *topic, name string, start *almanacv1.GroupStart, as *almanacv1.GroupPolicy) (*group, error) {
+func (s *Server) newGroup(
+	t *topic, name string, start *almanacv1.GroupStart, as *almanacv1.GroupPolicy,
+) (*group, error) {
 	if err := checkName(name); err != nil {
 		return nil, err
 	}
 	defaults := &almanacv1.GroupPolicy{
-		Mode: almanacv1.GroupMode_GROUP_MODE_SHARED, AckDeadlineMs: new(int64(30_000)), MaxAttempts: new(uint32(5)), MaxDeliveries: new(uint32(20)),
-		BackoffMs: new(int64(1000)), BackoffMaxMs: new(max(300_000, as.GetBackoffMs())), Window: new(uint32(10_000)), RetryLimit: new(uint32(10_000)),
-		Paused: new(false), DeadRetentionMs: new(int64(0)),
+		Mode:            almanacv1.GroupMode_GROUP_MODE_SHARED,
+		AckDeadlineMs:   new(int64(30_000)),
+		MaxAttempts:     new(uint32(5)),
+		MaxDeliveries:   new(uint32(20)),
+		BackoffMs:       new(int64(1000)),
+		BackoffMaxMs:    new(max(300_000, as.GetBackoffMs())),
+		Window:          new(uint32(10_000)),
+		RetryLimit:      new(uint32(10_000)),
+		Paused:          new(false),
+		DeadRetentionMs: new(int64(0)),
 	}
 	if s.AckTimeout > 0 {
 		defaults.AckDeadlineMs = new(s.AckTimeout.Milliseconds())
@@ -226,7 +247,9 @@ type groupsServer struct {
 }
 
 // Create implements Groups.
-func (x groupsServer) Create(_ context.Context, r *almanacv1.GroupsCreateRequest) (*almanacv1.GroupsCreateResponse, error) {
+func (x groupsServer) Create(
+	_ context.Context, r *almanacv1.GroupsCreateRequest,
+) (*almanacv1.GroupsCreateResponse, error) {
 	x.s.mu.Lock()
 	defer x.s.mu.Unlock()
 	t, err := x.s.topic(r.GetTopic())
@@ -234,7 +257,8 @@ func (x groupsServer) Create(_ context.Context, r *almanacv1.GroupsCreateRequest
 		return nil, err
 	}
 	if t.groups[r.GetGroup()] != nil {
-		return nil, StatusError(codes.AlreadyExists, "already_exists", "topic "+r.GetTopic()+" has a group "+r.GetGroup())
+		return nil, StatusError(codes.AlreadyExists, "already_exists",
+			"topic "+r.GetTopic()+" has a group "+r.GetGroup())
 	}
 	g, err := x.s.newGroup(t, r.GetGroup(), r.GetStart(), r.GetPolicy())
 	if err != nil {
@@ -244,7 +268,9 @@ func (x groupsServer) Create(_ context.Context, r *almanacv1.GroupsCreateRequest
 }
 
 // Alter implements Groups.
-func (x groupsServer) Alter(_ context.Context, r *almanacv1.GroupsAlterRequest) (*almanacv1.GroupsAlterResponse, error) {
+func (x groupsServer) Alter(
+	_ context.Context, r *almanacv1.GroupsAlterRequest,
+) (*almanacv1.GroupsAlterResponse, error) {
 	x.s.mu.Lock()
 	defer x.s.mu.Unlock()
 	g, err := x.s.group(r.GetTopic(), r.GetGroup())
@@ -285,7 +311,9 @@ func (x groupsServer) List(_ context.Context, r *almanacv1.GroupsListRequest) (*
 }
 
 // Describe implements Groups.
-func (x groupsServer) Describe(_ context.Context, r *almanacv1.GroupsDescribeRequest) (*almanacv1.GroupsDescribeResponse, error) {
+func (x groupsServer) Describe(
+	_ context.Context, r *almanacv1.GroupsDescribeRequest,
+) (*almanacv1.GroupsDescribeResponse, error) {
 	x.s.mu.Lock()
 	defer x.s.mu.Unlock()
 	g, err := x.s.group(r.GetTopic(), r.GetGroup())
@@ -300,7 +328,9 @@ func (x groupsServer) Describe(_ context.Context, r *almanacv1.GroupsDescribeReq
 }
 
 func (g *group) describe(partition uint32) *almanacv1.GroupPartition {
-	out := &almanacv1.GroupPartition{Partition: partition, Cursor: &almanacv1.Position{}, State: almanacv1.GroupState_GROUP_STATE_RUNNING}
+	out := &almanacv1.GroupPartition{
+		Partition: partition, Cursor: &almanacv1.Position{}, State: almanacv1.GroupState_GROUP_STATE_RUNNING,
+	}
 	switch {
 	case g.info.GetPolicy().GetPaused():
 		out.State = almanacv1.GroupState_GROUP_STATE_PAUSED
@@ -337,7 +367,9 @@ func (g *group) describe(partition uint32) *almanacv1.GroupPartition {
 }
 
 // Reset implements Groups.
-func (x groupsServer) Reset(_ context.Context, r *almanacv1.GroupsResetRequest) (*almanacv1.GroupsResetResponse, error) {
+func (x groupsServer) Reset(
+	_ context.Context, r *almanacv1.GroupsResetRequest,
+) (*almanacv1.GroupsResetResponse, error) {
 	x.s.mu.Lock()
 	defer x.s.mu.Unlock()
 	g, err := x.s.group(r.GetTopic(), r.GetGroup())
@@ -367,7 +399,9 @@ func (x groupsServer) Reset(_ context.Context, r *almanacv1.GroupsResetRequest) 
 }
 
 // Delete implements Groups.
-func (x groupsServer) Delete(_ context.Context, r *almanacv1.GroupsDeleteRequest) (*almanacv1.GroupsDeleteResponse, error) {
+func (x groupsServer) Delete(
+	_ context.Context, r *almanacv1.GroupsDeleteRequest,
+) (*almanacv1.GroupsDeleteResponse, error) {
 	x.s.mu.Lock()
 	defer x.s.mu.Unlock()
 	g, err := x.s.group(r.GetTopic(), r.GetGroup())

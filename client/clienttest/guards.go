@@ -9,7 +9,8 @@ import (
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 )
 
-// decide evaluates the guards of events that are due. Whatever writes keys or looks at events calls it before. mu is held.
+// decide evaluates the guards of events that are due. Whatever writes keys or looks at events calls
+// it before. mu is held.
 func (s *Server) decide() {
 	now := time.Now().UnixMilli()
 	for _, t := range s.topics {
@@ -20,7 +21,9 @@ func (s *Server) decide() {
 			k := s.space(e.onlyIf.GetKeyspace())
 			s.revision++
 			e.decided = s.revision
-			e.skipped = slices.ContainsFunc(e.onlyIf.GetCompares(), func(c *almanacv1.Compare) bool { return !k.holds(c, s.revision) })
+			e.skipped = slices.ContainsFunc(e.onlyIf.GetCompares(), func(c *almanacv1.Compare) bool {
+				return !k.holds(c, s.revision)
+			})
 			for _, g := range t.groups {
 				if p := g.at(e); e.skipped && !p.settled() {
 					p.standing = almanacv1.EventStanding_EVENT_STANDING_ACKED

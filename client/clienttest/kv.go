@@ -115,30 +115,40 @@ func (s *Server) keyCall(call *almanacv1.StreamCall) (*almanacv1.StreamReply, er
 		if err = cmp.Or(checkRange(r.Range), err); err != nil {
 			return nil, err
 		}
-		return &almanacv1.StreamReply{Response: &almanacv1.StreamReply_Range{Range: s.space(r.Range.GetKeyspace()).read(r.Range, at)}}, nil
+		return &almanacv1.StreamReply{
+			Response: &almanacv1.StreamReply_Range{Range: s.space(r.Range.GetKeyspace()).read(r.Range, at)},
+		}, nil
 	case *almanacv1.StreamCall_Put:
 		k := s.space(r.Put.GetKeyspace())
 		return s.write(r.Put.GetRequestId(), checkPut(r.Put), func(reply *almanacv1.StreamReply) {
 			before := k.at(string(r.Put.GetKey()), s.revision)
-			if r.Put.GetIfAbsent() && before != nil || r.Put.GetIfRevision() != 0 && r.Put.GetIfRevision() != before.GetModRevision() {
-				reply.Response = ErrorReply(codes.FailedPrecondition, "compare_failed", "the compare did not hold").Response
+			if r.Put.GetIfAbsent() && before != nil ||
+				r.Put.GetIfRevision() != 0 && r.Put.GetIfRevision() != before.GetModRevision() {
+				reply.Response = ErrorReply(codes.FailedPrecondition, "compare_failed",
+					"the compare did not hold").Response
 				return
 			}
 			reply.Response = &almanacv1.StreamReply_Put{Put: k.put(r.Put, s.revision)}
 		})
 	case *almanacv1.StreamCall_Delete:
 		return s.write(r.Delete.GetRequestId(), checkSpan(r.Delete), func(reply *almanacv1.StreamReply) {
-			reply.Response = &almanacv1.StreamReply_Delete{Delete: s.space(r.Delete.GetKeyspace()).delete(r.Delete, s.revision)}
+			reply.Response = &almanacv1.StreamReply_Delete{
+				Delete: s.space(r.Delete.GetKeyspace()).delete(r.Delete, s.revision),
+			}
 		})
 	case *almanacv1.StreamCall_Begin:
 		s.revision++ // later than all writes so far, and earlier than the next one
-		return &almanacv1.StreamReply{Response: &almanacv1.StreamReply_Begin{Begin: &almanacv1.BeginResponse{Snapshot: s.revision}}}, nil
+		return &almanacv1.StreamReply{
+			Response: &almanacv1.StreamReply_Begin{Begin: &almanacv1.BeginResponse{Snapshot: s.revision}},
+		}, nil
 	case *almanacv1.StreamCall_Turn: // it is at once everybody's
 		if changed := s.changed(r.Turn.GetReads(), r.Turn.GetSnapshot()); changed != nil {
 			return changed, nil
 		}
 		s.revision++
-		return &almanacv1.StreamReply{Response: &almanacv1.StreamReply_Turn{Turn: &almanacv1.TurnResponse{Snapshot: s.revision}}}, nil
+		return &almanacv1.StreamReply{
+			Response: &almanacv1.StreamReply_Turn{Turn: &almanacv1.TurnResponse{Snapshot: s.revision}},
+		}, nil
 	case *almanacv1.StreamCall_Commit:
 		return s.write(r.Commit.GetRequestId(), checkCommit(r.Commit, s.revision), func(reply *almanacv1.StreamReply) {
 			reply.Response = s.commit(r.Commit).Response
@@ -154,8 +164,11 @@ func (s *Server) keyCall(call *almanacv1.StreamCall) (*almanacv1.StreamReply, er
 	return nil, invalid("the call has no request")
 }
 
-// write returns the reply to a write, which takes effect once, unless something is wrong with it. mu is held.
-func (s *Server) write(id *almanacv1.RequestId, wrong error, do func(*almanacv1.StreamReply)) (*almanacv1.StreamReply, error) {
+// write returns the reply to a write, which takes effect once, unless something is wrong with it.
+// mu is held.
+func (s *Server) write(
+	id *almanacv1.RequestId, wrong error, do func(*almanacv1.StreamReply),
+) (*almanacv1.StreamReply, error) {
 	if wrong != nil {
 		return nil, wrong
 	}
@@ -169,7 +182,8 @@ func (s *Server) write(id *almanacv1.RequestId, wrong error, do func(*almanacv1.
 	return &almanacv1.StreamReply{Response: first.Response}, nil // the caller sets its id
 }
 
-// stateOf returns the revision that a read asks for. All reads that may miss something get the newest state.
+// stateOf returns the revision that a read asks for. All reads that may miss something get the
+// newest state.
 func (s *Server) stateOf(r interface {
 	GetConsistency() almanacv1.Consistency
 	GetRevision() uint64
@@ -180,7 +194,8 @@ func (s *Server) stateOf(r interface {
 	switch c, at := r.GetConsistency(), r.GetRevision(); {
 	case c == almanacv1.Consistency_CONSISTENCY_AT && at == 0,
 		c == almanacv1.Consistency_CONSISTENCY_BOUNDED && (r.GetMaxStalenessMs() < 1 || r.GetMaxStalenessMs() > hour),
-		c == almanacv1.Consistency_CONSISTENCY_VERSIONS && (r.GetMaxVersionsBehind() < 1 || r.GetMaxVersionsBehind() > 1000):
+		c == almanacv1.Consistency_CONSISTENCY_VERSIONS &&
+			(r.GetMaxVersionsBehind() < 1 || r.GetMaxVersionsBehind() > 1000):
 		return 0, invalid("the read does not say how old its answer may be")
 	case at > s.revision:
 		return 0, StatusError(codes.OutOfRange, "future_revision", "the revision is above the newest issued")
@@ -250,7 +265,13 @@ func (s *Server) alone(call *almanacv1.StreamCall) (*almanacv1.StreamReply, erro
 
 // Scan implements KV.
 func (s *Server) Scan(r *almanacv1.ScanRequest, stream almanacv1.KV_ScanServer) error {
-	request := &almanacv1.RangeRequest{Key: r.GetStart(), End: r.GetEnd(), ToEnd: len(r.GetEnd()) == 0, KeysOnly: r.GetKeysOnly(), Revision: r.GetRevision()}
+	request := &almanacv1.RangeRequest{
+		Key:      r.GetStart(),
+		End:      r.GetEnd(),
+		ToEnd:    len(r.GetEnd()) == 0,
+		KeysOnly: r.GetKeysOnly(),
+		Revision: r.GetRevision(),
+	}
 	s.mu.Lock()
 	at, err := s.stateOf(request)
 	found := s.space(r.GetKeyspace()).read(request, at)
@@ -386,7 +407,13 @@ func (k keyspace) read(r *almanacv1.RangeRequest, revision uint64) *almanacv1.Ra
 func (k keyspace) put(r *almanacv1.PutRequest, revision uint64) *almanacv1.PutResponse {
 	key, out := string(r.GetKey()), &almanacv1.PutResponse{Revision: revision}
 	before := k.at(key, revision)
-	kv := &almanacv1.KeyValue{Key: r.GetKey(), Value: r.GetValue(), CreateRevision: revision, ModRevision: revision, Version: before.GetVersion() + 1}
+	kv := &almanacv1.KeyValue{
+		Key:            r.GetKey(),
+		Value:          r.GetValue(),
+		CreateRevision: revision,
+		ModRevision:    revision,
+		Version:        before.GetVersion() + 1,
+	}
 	if before != nil {
 		kv.CreateRevision = before.GetCreateRevision()
 	}
@@ -409,5 +436,6 @@ func (k keyspace) delete(r *almanacv1.DeleteRequest, revision uint64) *almanacv1
 	return out
 }
 
-// boundSize is the size of a span's bound without the zero byte that makes it the successor of a key.
+// boundSize is the size of a span's bound without the zero byte that makes it the successor of a
+// key.
 func boundSize(bound []byte) int { return len(bytes.TrimSuffix(bound, []byte{0})) }

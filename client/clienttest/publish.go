@@ -40,7 +40,9 @@ func inOrder(a, b *almanacv1.Position) int {
 
 // search returns where an event with a position is or would be.
 func (t *topic) search(p *almanacv1.Position) (int, bool) {
-	return slices.BinarySearchFunc(t.events, p, func(e *event, p *almanacv1.Position) int { return inOrder(e.GetPosition(), p) })
+	return slices.BinarySearchFunc(t.events, p, func(e *event, p *almanacv1.Position) int {
+		return inOrder(e.GetPosition(), p)
+	})
 }
 
 func (t *topic) insert(e *event) {
@@ -72,7 +74,9 @@ func (s *Server) Publish(_ context.Context, r *almanacv1.PublishRequest) (*alman
 			return nil, err
 		}
 		// A repeated request is not judged anew: it finds its own events.
-		out.Results = once(s, r.GetRequestId(), len(r.GetEvents()), func() []*almanacv1.Published { return t.judgeAll(r) })
+		out.Results = once(s, r.GetRequestId(), len(r.GetEvents()), func() []*almanacv1.Published {
+			return t.judgeAll(r)
+		})
 		if out.Results != nil {
 			return out, nil
 		}
@@ -83,7 +87,9 @@ func (s *Server) Publish(_ context.Context, r *almanacv1.PublishRequest) (*alman
 			p = s.Faults.Publish(e)
 		}
 		if p == nil {
-			p = once(s, r.GetRequestId(), i, func() *almanacv1.Published { return t.publish(e, r.GetPartition(), !r.GetAtomic()) })
+			p = once(s, r.GetRequestId(), i, func() *almanacv1.Published {
+				return t.publish(e, r.GetPartition(), !r.GetAtomic())
+			})
 		}
 		out.Results = append(out.Results, p)
 	}
@@ -101,14 +107,16 @@ func (t *topic) together(r *almanacv1.PublishRequest) error {
 	return nil
 }
 
-// judgeAll returns the answers to an atomic request if one of its events cannot be published, else nil.
+// judgeAll returns the answers to an atomic request if one of its events cannot be published, else
+// nil.
 func (t *topic) judgeAll(r *almanacv1.PublishRequest) (answers []*almanacv1.Published) {
 	for i, e := range r.GetEvents() {
 		bad := t.judge(e, t.partitionOf(e, r.GetPartition()), true)
 		if bad.GetError() == nil {
 			continue
 		}
-		why := Error(codes.Code(bad.GetError().GetCode()), bad.GetError().GetDetail().GetReason(), "another event of the request, which is atomic, could not be published")
+		why := Error(codes.Code(bad.GetError().GetCode()), bad.GetError().GetDetail().GetReason(),
+			"another event of the request, which is atomic, could not be published")
 		for range r.GetEvents() {
 			answers = append(answers, refused(why))
 		}
@@ -122,7 +130,8 @@ func refused(why *almanacv1.Error) *almanacv1.Published {
 	return &almanacv1.Published{Outcome: almanacv1.PublishOutcome_PUBLISH_OUTCOME_REFUSED, Error: why}
 }
 
-// judge returns the answer to an event that is not published; nil if it can be. expects says whether to look at its expect_last.
+// judge returns the answer to an event that is not published; nil if it can be. expects says
+// whether to look at its expect_last.
 func (t *topic) judge(e *almanacv1.NewEvent, partition uint32, expects bool) *almanacv1.Published {
 	if why := t.refusal(e); why != nil {
 		return refused(why)
@@ -156,9 +165,15 @@ func (t *topic) publish(e *almanacv1.NewEvent, partition uint32, expects bool) *
 	now := time.Now().UnixMilli()
 	at := &almanacv1.Position{DueMs: max(now, e.GetDueMs(), now+e.GetDelayMs()), Sequence: t.next}
 	t.next++
-	published := &event{onlyIf: e.GetOnlyIf(), handle: at, freeMS: now + t.info.GetDedupWindowMs(), Delivery: &almanacv1.Delivery{
-		Partition: partition, Position: at, MessageId: e.GetMessageId(), OrderingKey: e.GetOrderingKey(), Headers: e.GetHeaders(), Payload: e.GetPayload(),
-	}}
+	published := &event{onlyIf: e.GetOnlyIf(), handle: at, freeMS: now + t.info.GetDedupWindowMs(),
+		Delivery: &almanacv1.Delivery{
+			Partition:   partition,
+			Position:    at,
+			MessageId:   e.GetMessageId(),
+			OrderingKey: e.GetOrderingKey(),
+			Headers:     e.GetHeaders(),
+			Payload:     e.GetPayload(),
+		}}
 	outcome := almanacv1.PublishOutcome_PUBLISH_OUTCOME_PUBLISHED
 	if old := t.named(partition, e.GetMessageId()); old != nil && !old.gone && old.GetPosition().GetDueMs() > now {
 		outcome, published.handle, old.gone = almanacv1.PublishOutcome_PUBLISH_OUTCOME_REPLACED, old.handle, true
@@ -182,8 +197,8 @@ func (t *topic) named(partition uint32, id string) *event {
 	return e
 }
 
-// partitionOf returns the partition of an event, or of its name, with an ordering key or a message id; else the one that the
-// client chose.
+// partitionOf returns the partition of an event, or of its name, with an ordering key or a message
+// id; else the one that the client chose.
 func (t *topic) partitionOf(e interface {
 	GetOrderingKey() []byte
 	GetMessageId() string
@@ -200,7 +215,8 @@ func (t *topic) partitionOf(e interface {
 	return chosen % t.info.GetPartitions()
 }
 
-// lastOf returns the sequence of the last event that was published with an ordering key; -1 if there is none.
+// lastOf returns the sequence of the last event that was published with an ordering key; -1 if
+// there is none.
 func (t *topic) lastOf(partition uint32, key []byte) int64 {
 	last := int64(-1)
 	for _, e := range t.events {
@@ -240,7 +256,8 @@ func (t *topic) refusal(e *almanacv1.NewEvent) *almanacv1.Error {
 	problem := ""
 	switch {
 	case t.info.GetMaxEventBytes() > 0 && size > t.info.GetMaxEventBytes():
-		return Error(codes.ResourceExhausted, "too_large", fmt.Sprintf("an event of %d bytes is above the topic's limit", size))
+		return Error(codes.ResourceExhausted, "too_large",
+			fmt.Sprintf("an event of %d bytes is above the topic's limit", size))
 	case e.GetDueMs() < 0 || e.GetDelayMs() < 0 || e.GetDelayMs() > 0 && e.GetDueMs() > 0:
 		problem = "a due time or a delay is negative, or both are set"
 	case ahead > maxDueAhead.Milliseconds():
@@ -279,7 +296,8 @@ func (t *topic) overQuota(e *almanacv1.NewEvent, partition uint32) *almanacv1.Er
 	if used <= max(1, quota/uint64(t.info.GetPartitions())) {
 		return nil
 	}
-	return Error(codes.ResourceExhausted, "quota_exceeded", "the partition has no room left of its share of the topic's quota")
+	return Error(codes.ResourceExhausted, "quota_exceeded",
+		"the partition has no room left of its share of the topic's quota")
 }
 
 // contents returns the bytes of an event that limits count.
@@ -302,7 +320,8 @@ type bucket struct {
 	at   time.Time
 }
 
-// wait returns for how many ms nothing may be published. rate is the limit for a second; 0 means none.
+// wait returns for how many ms nothing may be published. rate is the limit for a second; 0 means
+// none.
 func (b *bucket) wait(rate uint64) int64 {
 	if rate == 0 {
 		return 0

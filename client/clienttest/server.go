@@ -1,8 +1,8 @@
 // Package clienttest is a server in memory, for tests of programs that use the client. It is a
 // small model of keys and events, and you can make it fail. It answers like a cluster, but does not
-// imitate its nodes. Every keyspace exists, and reads that may miss something miss nothing. The server
-// keeps all events and dead letters, whatever their retention says, and groups may have any number
-// of events to try again or acked out of order.
+// imitate its nodes. Every keyspace exists, and reads that may miss something miss nothing. The
+// server keeps all events and dead letters, whatever their retention says, and groups may have any
+// number of events to try again or acked out of order.
 package clienttest
 
 import (
@@ -53,8 +53,8 @@ type Server struct {
 
 	Faults Faults
 
-	// AckTimeout is the time to ack an event after the application has taken it, in groups whose policy does not say. 0 means
-	// 30 s.
+	// AckTimeout is the time to ack an event after the application has taken it, in groups whose
+	// policy does not say. 0 means 30 s.
 	AckTimeout time.Duration
 
 	// These are the answers of the Cluster service.
@@ -103,7 +103,9 @@ func Start() *Server {
 		revision: 1 << 60, spaces: map[string]keyspace{}, topics: map[string]*topic{}, answers: map[request]any{},
 	}
 	s.grpc = grpc.NewServer(grpc.UnaryInterceptor(s.intercept), grpc.MaxRecvMsgSize(64<<20),
-		grpc.KeepaliveEnforcementPolicy(keepalive.EnforcementPolicy{MinTime: 5 * time.Second, PermitWithoutStream: true}))
+		grpc.KeepaliveEnforcementPolicy(keepalive.EnforcementPolicy{
+			MinTime: 5 * time.Second, PermitWithoutStream: true,
+		}))
 	almanacv1.RegisterKVServer(s.grpc, s)
 	almanacv1.RegisterTransactionsServer(s.grpc, transactionsServer{s: s})
 	almanacv1.RegisterEventsServer(s.grpc, eventsServer{Server: s})
@@ -155,7 +157,9 @@ func (s *Server) broken() <-chan struct{} {
 // errBroken is the error of a broken stream. Like gRPC's own error it has no details.
 var errBroken = status.Error(codes.Unavailable, "the connection broke")
 
-func (s *Server) intercept(ctx context.Context, request any, info *grpc.UnaryServerInfo, do grpc.UnaryHandler) (any, error) {
+func (s *Server) intercept(
+	ctx context.Context, request any, info *grpc.UnaryServerInfo, do grpc.UnaryHandler,
+) (any, error) {
 	if s.Faults.Unary != nil {
 		if err := s.Faults.Unary(info.FullMethod, request); err != nil {
 			return nil, err
@@ -233,7 +237,9 @@ func (c clusterServer) Chains(context.Context, *almanacv1.ChainsRequest) (*alman
 	return &almanacv1.ChainsResponse{Chains: c.s.ChainList}, nil
 }
 
-func (c clusterServer) ChangeChain(_ context.Context, r *almanacv1.ChangeChainRequest) (*almanacv1.ChangeChainResponse, error) {
+func (c clusterServer) ChangeChain(
+	_ context.Context, r *almanacv1.ChangeChainRequest,
+) (*almanacv1.ChangeChainResponse, error) {
 	now := &almanacv1.Chain{RangeId: r.GetRangeId(), Epoch: 8, Effective: true}
 	members := r.GetReorder().GetNodeIds()
 	if n := r.GetRecover(); n != 0 {
@@ -249,7 +255,9 @@ func (c clusterServer) Routes(_ *almanacv1.RoutesRequest, stream almanacv1.Clust
 	if c.s.RouteList == nil {
 		return status.Error(codes.Unimplemented, "there are no routes")
 	}
-	if err := stream.Send(&almanacv1.RoutesResponse{Changed: c.s.RouteList, Nodes: c.s.NodeList, Complete: true}); err != nil {
+	if err := stream.Send(&almanacv1.RoutesResponse{
+		Changed: c.s.RouteList, Nodes: c.s.NodeList, Complete: true,
+	}); err != nil {
 		return err
 	}
 	<-stream.Context().Done()

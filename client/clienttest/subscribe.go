@@ -32,7 +32,9 @@ func (s *Server) count(topic, group string, fits func(*progress) bool) (n int) {
 
 // Acked returns how many events a group has acked, or passed over where it began.
 func (s *Server) Acked(topic, group string) int {
-	return s.count(topic, group, func(p *progress) bool { return p.standing == almanacv1.EventStanding_EVENT_STANDING_ACKED })
+	return s.count(topic, group, func(p *progress) bool {
+		return p.standing == almanacv1.EventStanding_EVENT_STANDING_ACKED
+	})
 }
 
 // HandedOut returns how many events the members of a group have received and not acked.
@@ -91,11 +93,15 @@ func (s *Server) Subscribe(stream almanacv1.Events_SubscribeServer) error {
 	opened := &almanacv1.SubscribeOpened{
 		Partitions: x.t.info.GetPartitions(), AckTimeoutMs: uint32(x.g.info.GetPolicy().GetAckDeadlineMs()),
 	}
-	if err := x.send(&almanacv1.SubscribeResponse{Response: &almanacv1.SubscribeResponse_Opened{Opened: opened}}); err != nil {
+	if err := x.send(&almanacv1.SubscribeResponse{
+		Response: &almanacv1.SubscribeResponse_Opened{Opened: opened},
+	}); err != nil {
 		return err
 	}
 	if s.Faults.Notice != nil {
-		if err := x.send(&almanacv1.SubscribeResponse{Response: &almanacv1.SubscribeResponse_Notice{Notice: s.Faults.Notice()}}); err != nil {
+		if err := x.send(&almanacv1.SubscribeResponse{
+			Response: &almanacv1.SubscribeResponse_Notice{Notice: s.Faults.Notice()},
+		}); err != nil {
 			return err
 		}
 	}
@@ -181,8 +187,9 @@ func (g *group) uncount(p *progress) {
 	}
 }
 
-// passOn takes an event from a member whose application has, for as long as it has to ack an event, neither taken one nor asked for
-// more time, because x can have it. It returns when to look again, or 0.
+// passOn takes an event from a member whose application has, for as long as it has to ack an event,
+// neither taken one nor asked for more time, because x can have it. It returns when to look again,
+// or 0.
 func (x *session) passOn(p *progress, now int64) (soonest int64) {
 	h := p.holder
 	if h == nil || h == x || p.untilMS > 0 {
@@ -198,8 +205,8 @@ func (x *session) passOn(p *progress, now int64) (soonest int64) {
 	return 0
 }
 
-// take returns events to deliver or a notice, if there is any, and channels that signal when to look again. It fails if the
-// group is gone.
+// take returns events to deliver or a notice, if there is any, and channels that signal when to
+// look again. It fails if the group is gone.
 func (x *session) take() (r *almanacv1.SubscribeResponse, changed <-chan struct{}, next <-chan time.Time, err error) {
 	x.s.mu.Lock()
 	defer x.s.mu.Unlock()
@@ -208,9 +215,15 @@ func (x *session) take() (r *almanacv1.SubscribeResponse, changed <-chan struct{
 	}
 	events, soonest := x.deliveries(time.Now().UnixMilli())
 	if paused := x.g.info.GetPolicy().GetPaused(); paused && !x.told {
-		r = &almanacv1.SubscribeResponse{Response: &almanacv1.SubscribeResponse_Notice{Notice: Error(codes.Unavailable, "unavailable", "the group is paused")}}
+		r = &almanacv1.SubscribeResponse{
+			Response: &almanacv1.SubscribeResponse_Notice{
+				Notice: Error(codes.Unavailable, "unavailable", "the group is paused"),
+			},
+		}
 	} else if len(events) > 0 {
-		r = &almanacv1.SubscribeResponse{Response: &almanacv1.SubscribeResponse_Deliveries{Deliveries: &almanacv1.Deliveries{Events: events}}}
+		r = &almanacv1.SubscribeResponse{
+			Response: &almanacv1.SubscribeResponse_Deliveries{Deliveries: &almanacv1.Deliveries{Events: events}},
+		}
 	}
 	x.told = x.g.info.GetPolicy().GetPaused()
 	if soonest != math.MaxInt64 {
@@ -313,13 +326,17 @@ func (x *session) listen() error {
 		x.extend(r.GetExtend())
 		for _, nack := range r.GetNacks().GetNacks() {
 			results := &almanacv1.AckResults{Results: []*almanacv1.AckResult{x.nack(nack)}}
-			_ = x.send(&almanacv1.SubscribeResponse{Response: &almanacv1.SubscribeResponse_AckResults{AckResults: results}})
+			_ = x.send(&almanacv1.SubscribeResponse{
+				Response: &almanacv1.SubscribeResponse_AckResults{AckResults: results},
+			})
 		}
 		for _, ack := range r.GetAcks().GetAcks() {
 			working.Go(func() {
 				results := &almanacv1.AckResults{Results: []*almanacv1.AckResult{x.ack(ack)}}
 				// The receiver notices a broken stream.
-				_ = x.send(&almanacv1.SubscribeResponse{Response: &almanacv1.SubscribeResponse_AckResults{AckResults: results}})
+				_ = x.send(&almanacv1.SubscribeResponse{
+					Response: &almanacv1.SubscribeResponse_AckResults{AckResults: results},
+				})
 			})
 		}
 	}
@@ -387,8 +404,11 @@ type settling interface {
 	GetAttempts() []uint32
 }
 
-// settle calls one for each event that an ack or a nack is about and that the group is not done with.
-func (x *session) settle(m settling, one func(e *event, p *progress, attempt uint32) almanacv1.AckOutcome) *almanacv1.AckResult {
+// settle calls one for each event that an ack or a nack is about and that the group is not done
+// with.
+func (x *session) settle(
+	m settling, one func(e *event, p *progress, attempt uint32) almanacv1.AckOutcome,
+) *almanacv1.AckResult {
 	result := &almanacv1.AckResult{AckId: m.GetAckId()}
 	if m.GetPartition() >= x.t.info.GetPartitions() {
 		result.Error = Error(codes.InvalidArgument, "invalid_argument", "the topic has no such partition")
@@ -423,7 +443,9 @@ func is(d *almanacv1.Delivery, partition uint32, at *almanacv1.Position) bool {
 // upTo returns the ack that names all deliveries that an ack with up_to is about.
 func (x *session) upTo(ack *almanacv1.Ack) *almanacv1.Ack {
 	out := &almanacv1.Ack{AckId: ack.GetAckId(), Partition: ack.GetPartition(), Generation: ack.GetGeneration()}
-	last := slices.IndexFunc(x.held, func(d *almanacv1.Delivery) bool { return is(d, ack.GetPartition(), ack.GetUpTo()) })
+	last := slices.IndexFunc(x.held, func(d *almanacv1.Delivery) bool {
+		return is(d, ack.GetPartition(), ack.GetUpTo())
+	})
 	if last < 0 {
 		out.Positions, out.Attempts = []*almanacv1.Position{ack.GetUpTo()}, ack.GetAttempts()
 		return out

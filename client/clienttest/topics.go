@@ -69,7 +69,9 @@ func with(t *almanacv1.Topic, request proto.Message) (*almanacv1.Topic, error) {
 }
 
 // CreateTopic implements Events.
-func (s *Server) CreateTopic(_ context.Context, r *almanacv1.CreateTopicRequest) (*almanacv1.CreateTopicResponse, error) {
+func (s *Server) CreateTopic(
+	_ context.Context, r *almanacv1.CreateTopicRequest,
+) (*almanacv1.CreateTopicResponse, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if err := checkName(r.GetName()); err != nil {
@@ -82,11 +84,15 @@ func (s *Server) CreateTopic(_ context.Context, r *almanacv1.CreateTopicRequest)
 		return nil, StatusError(codes.AlreadyExists, "already_exists", "topic "+r.GetName()+" exists already")
 	}
 	week := 7 * 24 * time.Hour
-	info, err := with(&almanacv1.Topic{TopicId: s.newID(), Partitions: 8, Protocol: "raft", Replicas: 3, DedupWindowMs: week.Milliseconds()}, r)
+	info, err := with(&almanacv1.Topic{
+		TopicId: s.newID(), Partitions: 8, Protocol: "raft", Replicas: 3, DedupWindowMs: week.Milliseconds(),
+	}, r)
 	if err != nil {
 		return nil, err
 	}
-	s.topics[r.GetName()] = &topic{info: info, ids: map[messageID]*event{}, groups: map[string]*group{}, changed: make(chan struct{})}
+	s.topics[r.GetName()] = &topic{
+		info: info, ids: map[messageID]*event{}, groups: map[string]*group{}, changed: make(chan struct{}),
+	}
 	return &almanacv1.CreateTopicResponse{Topic: info, Created: true}, nil
 }
 
@@ -121,7 +127,9 @@ func (s *Server) topic(name string) (*topic, error) {
 }
 
 // DescribeTopic implements Events.
-func (s *Server) DescribeTopic(_ context.Context, r *almanacv1.DescribeTopicRequest) (*almanacv1.DescribeTopicResponse, error) {
+func (s *Server) DescribeTopic(
+	_ context.Context, r *almanacv1.DescribeTopicRequest,
+) (*almanacv1.DescribeTopicResponse, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	t, err := s.topic(r.GetName())
@@ -148,7 +156,9 @@ func (s *Server) AlterTopic(_ context.Context, r *almanacv1.AlterTopicRequest) (
 }
 
 // DeleteTopic implements Events.
-func (s *Server) DeleteTopic(_ context.Context, r *almanacv1.DeleteTopicRequest) (*almanacv1.DeleteTopicResponse, error) {
+func (s *Server) DeleteTopic(
+	_ context.Context, r *almanacv1.DeleteTopicRequest,
+) (*almanacv1.DeleteTopicResponse, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	t, err := s.topic(r.GetName())

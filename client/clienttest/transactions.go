@@ -65,7 +65,8 @@ func checkCommit(r *almanacv1.CommitRequest, newest uint64) error {
 		keyspace := cmp.Or(put.GetKeyspace(), del.GetKeyspace(), "default")
 		key := string(put.GetKey()) + string(del.GetKey())
 		switch {
-		case put.GetIfAbsent() || put.GetIfRevision() != 0 || put.GetPrevKv() || del.GetPrevKv() || put.GetRequestId() != nil || del.GetRequestId() != nil:
+		case put.GetIfAbsent() || put.GetIfRevision() != 0 || put.GetPrevKv() || del.GetPrevKv() ||
+			put.GetRequestId() != nil || del.GetRequestId() != nil:
 			return invalid("a condition, a request id or the previous version is asked for in an item of a transaction")
 		case len(del.GetEnd()) > 0 || del.GetPrefix() || del.GetToEnd():
 			return invalid("an item of a transaction deletes a span of keys")
@@ -85,14 +86,17 @@ func (s *Server) changed(reads []*almanacv1.RangeRequest, snapshot uint64) *alma
 	for _, read := range reads {
 		for key, versions := range s.space(read.GetKeyspace()) {
 			if at := versions[len(versions)-1].GetModRevision(); in(key, read) && at > snapshot {
-				return ErrorReply(codes.FailedPrecondition, "conflict", fmt.Sprintf("key %q was written at revision %d, after the transaction had read it at %d", key, at, snapshot))
+				return ErrorReply(codes.FailedPrecondition, "conflict",
+					fmt.Sprintf("key %q was written at revision %d, after the transaction had read it at %d",
+						key, at, snapshot))
 			}
 		}
 	}
 	return nil
 }
 
-// commit does a transaction at the newest revision, unless something that it read has changed. mu is held.
+// commit does a transaction at the newest revision, unless something that it read has changed. mu
+// is held.
 func (s *Server) commit(r *almanacv1.CommitRequest) *almanacv1.StreamReply {
 	if changed := s.changed(r.GetReads(), r.GetSnapshot()); changed != nil {
 		return changed
@@ -114,5 +118,7 @@ func (s *Server) commit(r *almanacv1.CommitRequest) *almanacv1.StreamReply {
 	for _, t := range s.topics {
 		t.wake()
 	}
-	return &almanacv1.StreamReply{Response: &almanacv1.StreamReply_Commit{Commit: &almanacv1.CommitResponse{Revision: s.revision}}}
+	return &almanacv1.StreamReply{
+		Response: &almanacv1.StreamReply_Commit{Commit: &almanacv1.CommitResponse{Revision: s.revision}},
+	}
 }

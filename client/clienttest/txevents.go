@@ -8,7 +8,8 @@ import (
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 )
 
-// act is what an item of a transaction does to one event. judge returns what the plain call answers if it can't be done, else "".
+// act is what an item of a transaction does to one event. judge returns what the plain call answers
+// if it can't be done, else "".
 type act struct {
 	judge func() string
 	do    func()
@@ -48,7 +49,9 @@ func (s *Server) acts(item *almanacv1.TxnItem) (list []act, err error) {
 		x := &session{s: s, t: t, g: g}
 		for _, a := range ack.GetAcks() {
 			for i, at := range a.GetPositions() {
-				one := &almanacv1.Ack{Partition: a.GetPartition(), Generation: a.GetGeneration(), Positions: []*almanacv1.Position{at}}
+				one := &almanacv1.Ack{
+					Partition: a.GetPartition(), Generation: a.GetGeneration(), Positions: []*almanacv1.Position{at},
+				}
 				if n := len(a.GetAttempts()); n > 0 {
 					one.Attempts = a.GetAttempts()[min(i, n-1):][:1]
 				}

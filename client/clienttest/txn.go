@@ -33,7 +33,8 @@ func (w *writes) add(more writes) error {
 	return nil
 }
 
-// checkTxn refuses a transaction that a node would not try, and returns the keys that either branch may write.
+// checkTxn refuses a transaction that a node would not try, and returns the keys that either branch
+// may write.
 func checkTxn(r *almanacv1.TxnRequest, depth int) (all writes, err error) {
 	if depth > maxDepth {
 		return all, invalid("transactions are nested more than 16 deep")
@@ -42,7 +43,8 @@ func checkTxn(r *almanacv1.TxnRequest, depth int) (all writes, err error) {
 		if err := checkSpan(compared{c}); err != nil {
 			return all, err
 		}
-		if c.GetTarget() > almanacv1.Compare_TARGET_LEASE || c.GetRelation() > almanacv1.Compare_RELATION_NOT_EQUAL || min(int32(c.GetTarget()), int32(c.GetRelation())) < 0 {
+		if c.GetTarget() > almanacv1.Compare_TARGET_LEASE || c.GetRelation() > almanacv1.Compare_RELATION_NOT_EQUAL ||
+			min(int32(c.GetTarget()), int32(c.GetRelation())) < 0 {
 			return all, invalid("a compare has a target or a relation that the API does not name")
 		}
 	}
@@ -67,7 +69,8 @@ func checkOp(op *almanacv1.Op, depth int) (writes, error) {
 	misplaced := invalid("something is set inside a transaction that belongs outside")
 	switch o := op.GetOp().(type) {
 	case *almanacv1.Op_Range:
-		if r := o.Range; r.GetKeyspace() != "" || r.GetConsistency() != 0 || r.GetRevision() != 0 || r.GetMaxStalenessMs() != 0 || r.GetMaxVersionsBehind() != 0 || r.GetFromNodeId() != 0 || r.GetExplain() {
+		if r := o.Range; r.GetKeyspace() != "" || r.GetConsistency() != 0 || r.GetRevision() != 0 ||
+			r.GetMaxStalenessMs() != 0 || r.GetMaxVersionsBehind() != 0 || r.GetFromNodeId() != 0 || r.GetExplain() {
 			return writes{}, misplaced
 		}
 		return writes{}, checkRange(o.Range)
@@ -115,7 +118,8 @@ type compared struct{ *almanacv1.Compare }
 func (compared) GetPrefix() bool { return false }
 func (compared) GetToEnd() bool  { return false }
 
-// branches says for each transaction, also a nested one, whether its compares hold. All of them see the state before the first write.
+// branches says for each transaction, also a nested one, whether its compares hold. All of them see
+// the state before the first write.
 type branches map[*almanacv1.TxnRequest]bool
 
 func (b branches) decide(k keyspace, r *almanacv1.TxnRequest, revision uint64) {
@@ -135,7 +139,8 @@ func (b branches) ops(r *almanacv1.TxnRequest) []*almanacv1.Op {
 	return r.GetElse()
 }
 
-// holds says whether all keys of a compare relate to its operand. No key counts as one without a value.
+// holds says whether all keys of a compare relate to its operand. No key counts as one without a
+// value.
 func (k keyspace) holds(c *almanacv1.Compare, revision uint64) bool {
 	kvs := k.span(compared{c}, revision)
 	if len(kvs) == 0 {

@@ -36,7 +36,8 @@ func (s *etcdServer) Range(_ context.Context, r *etcdserverpb.RangeRequest) (*et
 	return &etcdserverpb.RangeResponse{Header: &etcdserverpb.ResponseHeader{}}, nil
 }
 
-// page returns the next keys of a scan, 40 at a time. Only the first page may be asked for without a revision.
+// page returns the next keys of a scan, 40 at a time. Only the first page may be asked for without
+// a revision.
 func (s *etcdServer) page(r *etcdserverpb.RangeRequest) *etcdserverpb.RangeResponse {
 	page := &etcdserverpb.RangeResponse{Header: &etcdserverpb.ResponseHeader{Revision: 7}}
 	if !bytes.Equal(r.Key, workload.Key(0)) && r.Revision != 7 {
@@ -73,7 +74,8 @@ func TestBenchEtcd(t *testing.T) {
 	s := newShell(t)
 	bench := func(line string) {
 		t.Helper()
-		args := append([]string{"bench", "kv", "--api", "etcd", "-o", "json", "--endpoints", listener.Addr().String()}, strings.Fields(line)...)
+		args := append([]string{"bench", "kv", "--api", "etcd", "-o", "json", "--endpoints", listener.Addr().String()},
+			strings.Fields(line)...)
 		var got struct{ Ops, Errors int }
 		if err := json.Unmarshal([]byte(s.ok(args...)), &got); err != nil || got.Ops != 100 || got.Errors != 0 {
 			t.Errorf("%s: %+v, %v", line, got, err)

@@ -50,7 +50,10 @@ addresses by which clients and other nodes reach the node. A node that has ca.ke
 			},
 		},
 		&cobra.Command{
-			Use: "user NAME", Short: "Make a certificate for a user, in a directory named as the user", Example: "almanac cert user root", Args: cli.CheckArgs,
+			Use:     "user NAME",
+			Short:   "Make a certificate for a user, in a directory named as the user",
+			Example: "almanac cert user root",
+			Args:    cli.CheckArgs,
 			RunE: func(_ *cobra.Command, args []string) error {
 				d := dir()
 				to := filepath.Join(d.Path, args[0])
@@ -61,8 +64,11 @@ addresses by which clients and other nodes reach the node. A node that has ca.ke
 			},
 		},
 		&cobra.Command{
-			Use: "show FILE...", Short: "Show whose certificates are in files, and when they end", Example: "almanac cert show certs/root/tls.crt", Args: some("FILE"),
-			RunE: func(_ *cobra.Command, files []string) error { return showCerts(a, files...) },
+			Use:     "show FILE...",
+			Short:   "Show whose certificates are in files, and when they end",
+			Example: "almanac cert show certs/root/tls.crt",
+			Args:    some("FILE"),
+			RunE:    func(_ *cobra.Command, files []string) error { return showCerts(a, files...) },
 		},
 	)
 	return cert

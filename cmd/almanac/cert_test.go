@@ -21,7 +21,8 @@ func TestCert(t *testing.T) {
 		}
 	}
 	for args, says := range map[string]string{"ca": "has a CA", "user|node": "not the name of a user"} {
-		if r := s.run(append([]string{"cert", "--certs", dir}, strings.Split(args, "|")...)...); r.code != 1 || !strings.Contains(r.err, says) {
+		if r := s.run(append([]string{"cert", "--certs", dir}, strings.Split(args, "|")...)...); r.code != 1 ||
+			!strings.Contains(r.err, says) {
 			t.Errorf("%s: exit %d, %s", args, r.code, r.err)
 		}
 	}

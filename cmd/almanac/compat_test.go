@@ -21,7 +21,8 @@ import (
 	"github.com/almanacdb/almanac/internal/test/compat"
 )
 
-var store = flag.String("store", "", "store what this program promises, in place of checking that today's program keeps it")
+var store = flag.String("store", "",
+	"store what this program promises, in place of checking that today's program keeps it")
 
 const promised = "../../internal/test/compat/testdata/commands.txt"
 
@@ -67,7 +68,8 @@ func TestPromises(t *testing.T) {
 	}
 }
 
-// TestPromisedSettings checks that the environment and the file still set what they set in the last release.
+// TestPromisedSettings checks that the environment and the file still set what they set in the last
+// release.
 func TestPromisedSettings(t *testing.T) {
 	before, err := compat.Read(promised)
 	if err != nil {

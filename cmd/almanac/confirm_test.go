@@ -19,7 +19,8 @@ func TestDeletingMuchAsks(t *testing.T) {
 		}
 		s.terminal = true
 		for _, no := range []string{"", "\n", "n\n", "nonsense\n"} {
-			if r := s.input(no, everything...); r.code != cli.ExitError || !strings.Contains(r.err, "nothing was done") {
+			if r := s.input(no, everything...); r.code != cli.ExitError ||
+				!strings.Contains(r.err, "nothing was done") {
 				t.Errorf("%q, answer %q: %+v", everything, no, r)
 			}
 		}
@@ -32,7 +33,8 @@ func TestDeletingMuchAsks(t *testing.T) {
 	}
 	s.terminal = true
 	s.ok("topic", "create", "t")
-	if r := s.input("n\n", "topic", "delete", "t"); r.code != cli.ExitError || !strings.Contains(r.err, "topic t with all its events") {
+	if r := s.input("n\n", "topic", "delete", "t"); r.code != cli.ExitError ||
+		!strings.Contains(r.err, "topic t with all its events") {
 		t.Errorf("%+v", r)
 	}
 	s.ok("topic", "delete", "t", "--yes")
@@ -82,7 +84,8 @@ func TestResultsThatCannotBeWritten(t *testing.T) {
 	var errOut bytes.Buffer
 	a := s.app("", full, &errOut)
 	code := run(t.Context(), a, []string{"kv", "put", "k", "v"})
-	if code != cli.ExitError || !strings.Contains(errOut.String(), "cannot write the result: no space left on device (output)") {
+	if code != cli.ExitError || !strings.Contains(errOut.String(),
+		"cannot write the result: no space left on device (output)") {
 		t.Errorf("exit %d: %s", code, errOut.String())
 	}
 }

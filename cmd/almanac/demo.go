@@ -46,7 +46,8 @@ the cluster stays up until Ctrl-C, unless --exit is given.`,
 	cmd.Flags().IntVar(&d.nodes, "nodes", 3, "number of nodes, 1 to 9")
 	cmd.Flags().BoolVar(&d.exit, "exit", false, "end after the tour")
 	cmd.Flags().BoolVar(&d.secure, "secure", false, "encrypt all connections, and use the cluster as root")
-	cmd.Flags().StringVar(&d.dir, "data-dir", "", "keep data and logs here (default: a temporary directory, removed at the end)")
+	cmd.Flags().StringVar(&d.dir, "data-dir", "",
+		"keep data and logs here (default: a temporary directory, removed at the end)")
 	return cmd
 }
 
@@ -90,7 +91,9 @@ func (d *demo) run(ctx context.Context) error {
 		}
 		args = append(args, "--certs", d.certs().Path)
 	}
-	d.cluster, err = localcluster.New(localcluster.Options{Binary: d.binary, Dir: d.dir, Nodes: d.nodes, BasePort: 7400, Args: args})
+	d.cluster, err = localcluster.New(localcluster.Options{
+		Binary: d.binary, Dir: d.dir, Nodes: d.nodes, BasePort: 7400, Args: args,
+	})
 	if err != nil {
 		return err
 	}
@@ -125,7 +128,8 @@ func (d *demo) makeCerts() error {
 	if !dir.Empty() {
 		return nil
 	}
-	return errors.Join(dir.NewAuthority(), dir.KeepNode("localhost", "127.0.0.1", "::1"), dir.NewUser(d.Certs, certs.Root))
+	return errors.Join(dir.NewAuthority(), dir.KeepNode("localhost", "127.0.0.1", "::1"),
+		dir.NewUser(d.Certs, certs.Root))
 }
 
 // dial opens a client with the certificate of root, if the nodes encrypt.
@@ -331,7 +335,8 @@ func (d *demo) readBack(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	d.say("   and a new write: users/ada = balance 90 (revision %d), %.1f s after the question", rev, time.Since(started).Seconds())
+	d.say("   and a new write: users/ada = balance 90 (revision %d), %.1f s after the question",
+		rev, time.Since(started).Seconds())
 	return nil
 }
 
@@ -370,7 +375,8 @@ func (d *demo) split(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	d.say("   range %d gave them to range %d within %d ms, and no data moved", r.GetRangeId(), r.GetNewRangeId(), time.Since(started).Milliseconds())
+	d.say("   range %d gave them to range %d within %d ms, and no data moved",
+		r.GetRangeId(), r.GetNewRangeId(), time.Since(started).Milliseconds())
 	return nil
 }
 
@@ -407,8 +413,10 @@ func (d *demo) replace(ctx context.Context) error {
 		return err
 	}
 	for _, r := range ranges {
-		d.say("   range %-2d of %-9s on nodes %v, led by %d", r.GetRangeId(), cmp.Or(r.GetKeyspace(), r.GetTopic()), r.GetReplicas(), r.GetLeader())
+		d.say("   range %-2d of %-9s on nodes %v, led by %d",
+			r.GetRangeId(), cmp.Or(r.GetKeyspace(), r.GetTopic()), r.GetReplicas(), r.GetLeader())
 	}
-	d.say("   Every range has all its replicas again. A node counts as lost after --down-after, here %v.", demoDownAfter)
+	d.say("   Every range has all its replicas again. A node counts as lost after --down-after, here %v.",
+		demoDownAfter)
 	return nil
 }

@@ -25,7 +25,9 @@ func (d *demo) sell(ctx context.Context) error {
 	}
 	reminders := make([]client.NewEvent, demoOrders)
 	for i := range reminders {
-		reminders[i] = client.NewEvent{MessageID: fmt.Sprintf("pay-%d", i+1), Payload: []byte("please pay"), Delay: time.Hour}
+		reminders[i] = client.NewEvent{
+			MessageID: fmt.Sprintf("pay-%d", i+1), Payload: []byte("please pay"), Delay: time.Hour,
+		}
 	}
 	if _, err := d.client.Events.Publish(ctx, demoTopic, reminders...); err != nil {
 		return err
@@ -46,7 +48,8 @@ func (d *demo) pay(ctx context.Context, c *client.Client, order int) error {
 		if err := tx.Put(fmt.Appendf(nil, "orders/%d", order), []byte("paid")); err != nil {
 			return err
 		}
-		if err := tx.Publish(demoReceipts, client.NewEvent{MessageID: fmt.Sprintf("order-%d", order), Payload: []byte("thank you")}); err != nil {
+		if err := tx.Publish(demoReceipts,
+			client.NewEvent{MessageID: fmt.Sprintf("order-%d", order), Payload: []byte("thank you")}); err != nil {
 			return err
 		}
 		return tx.CancelIfPending(demoTopic, client.EventRef{MessageID: fmt.Sprintf("pay-%d", order)})
@@ -67,7 +70,8 @@ func (d *demo) paid(ctx context.Context, order int) (bool, error) {
 		}
 		return failed == nil
 	}
-	receipt, reminder := exists(demoReceipts, fmt.Sprintf("order-%d", order)), exists(demoTopic, fmt.Sprintf("pay-%d", order))
+	receipt, reminder := exists(demoReceipts, fmt.Sprintf("order-%d", order)), exists(demoTopic,
+		fmt.Sprintf("pay-%d", order))
 	paid := kv != nil
 	switch {
 	case err != nil:
@@ -81,7 +85,8 @@ func (d *demo) paid(ctx context.Context, order int) (bool, error) {
 	return paid, err
 }
 
-// whilePaying kills the node at an address while it commits one order after the other, and shows what became of the one amid which it died.
+// whilePaying kills the node at an address while it commits one order after the other, and shows
+// what became of the one amid which it died.
 func (d *demo) whilePaying(ctx context.Context, address string, kill func() error) error {
 	c, err := d.dial(ctx, d.Options([]string{address}))
 	if err != nil {
@@ -114,7 +119,8 @@ func (d *demo) whilePaying(ctx context.Context, address string, kill func() erro
 	stop()
 	<-ended
 	d.say("   It was committing orders, each with a receipt and a cancelled reminder. The last one:")
-	// Another node may still be committing it, between one look and the next. A half that is there for good is a fault.
+	// Another node may still be committing it, between one look and the next. A half that is there
+	// for good is a fault.
 	for end := time.Now().Add(5 * time.Second); ; {
 		if _, err = d.paid(ctx, order); !errors.Is(err, errHalf) || time.Now().After(end) {
 			return err

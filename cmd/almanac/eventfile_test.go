@@ -24,7 +24,8 @@ func utf16(t testing.TB, text string, order unicode.Endianness, mark unicode.BOM
 
 // A file of events means the same however a program has saved it.
 func TestEventFilesAsProgramsSaveThem(t *testing.T) {
-	const clean = `{"payload":"für Ada","id":"a","at":"2100-01-01T00:00:00+00:00"}` + "\n" + `{"payload":"two","id":"b","at":4102444800000}` + "\n"
+	const clean = `{"payload":"für Ada","id":"a","at":"2100-01-01T00:00:00+00:00"}` + "\n" +
+		`{"payload":"two","id":"b","at":4102444800000}` + "\n"
 	windows := strings.ReplaceAll(clean, "\n", "\r\n")
 	for name, text := range map[string]string{
 		"clean":                 clean,
@@ -38,9 +39,11 @@ func TestEventFilesAsProgramsSaveThem(t *testing.T) {
 		"UTF-16 without a mark": utf16(t, clean, unicode.LittleEndian, unicode.IgnoreBOM),
 		"the same, big end":     utf16(t, clean, unicode.BigEndian, unicode.IgnoreBOM),
 		".NET's escapes":        strings.ReplaceAll(clean, "+00:00", `\u002B00:00`),
-		".NET's nulls":          strings.ReplaceAll(clean, `"id":`, `"key":null,"in":null,"headers":null,"replace":null,"expect_last":null,"id":`),
-		"numbers with a point":  strings.ReplaceAll(clean, "4102444800000", "4102444800000.0"),
-		"names in capitals":     strings.ReplaceAll(strings.ReplaceAll(clean, `"payload"`, `"Payload"`), `"at"`, `"At"`),
+		".NET's nulls": strings.ReplaceAll(clean, `"id":`,
+			`"key":null,"in":null,"headers":null,"replace":null,"expect_last":null,"id":`),
+		"numbers with a point": strings.ReplaceAll(clean, "4102444800000", "4102444800000.0"),
+		"names in capitals": strings.ReplaceAll(strings.ReplaceAll(clean, `"payload"`, `"Payload"`),
+			`"at"`, `"At"`),
 	} {
 		t.Run(name, func(t *testing.T) {
 			s := newShell(t)
@@ -50,7 +53,8 @@ func TestEventFilesAsProgramsSaveThem(t *testing.T) {
 				t.Fatal(err)
 			}
 			s.ok("event", "publish", "t", "--file", path)
-			const want = "t/0 4102444800000-0 due Fri 2100-01-01 00:00:00.000 UTC id=a für Ada\nt/0 4102444800000-1 due Fri 2100-01-01 00:00:00.000 UTC id=b two\n"
+			const want = "t/0 4102444800000-0 due Fri 2100-01-01 00:00:00.000 UTC id=a für Ada\nt/0 4102444800000-1 " +
+				"due Fri 2100-01-01 00:00:00.000 UTC id=b two\n"
 			if out := s.ok("event", "list", "t", "--tz", "UTC"); out != want {
 				t.Errorf("the topic has\n%s", out)
 			}
@@ -62,16 +66,20 @@ func TestFilesWithoutEvents(t *testing.T) {
 	s := newShell(t)
 	s.ok("topic", "create", "t")
 	for _, text := range []string{"", "\n", "\ufeff\r\n"} {
-		if r := s.input(text, "event", "publish", "t", "--file", "-"); r.code != cli.ExitDone || r.err != "the file has no events\n" {
+		if r := s.input(text, "event", "publish", "t", "--file", "-"); r.code != cli.ExitDone ||
+			r.err != "the file has no events\n" {
 			t.Errorf("%q: %+v", text, r)
 		}
 	}
-	if r := s.input("\x1f\x8b\x08\x00\x00\x00\x00\x00", "event", "publish", "t", "--file", "-"); r.code != cli.ExitUsage || !strings.Contains(r.err, "packed with gzip") || !strings.Contains(r.err, "gunzip") {
+	if r := s.input("\x1f\x8b\x08\x00\x00\x00\x00\x00", "event", "publish", "t", "--file",
+		"-"); r.code != cli.ExitUsage || !strings.Contains(r.err, "packed with gzip") ||
+		!strings.Contains(r.err, "gunzip") {
 		t.Errorf("got %+v", r)
 	}
 }
 
-// An import that ends at a bad line says how much of it is done. Where it says, it goes on without doubling an event.
+// An import that ends at a bad line says how much of it is done. Where it says, it goes on without
+// doubling an event.
 func TestImportGoesOnAfterABadLine(t *testing.T) {
 	s := newShell(t)
 	s.ok("topic", "create", "t")
@@ -82,16 +90,20 @@ func TestImportGoesOnAfterABadLine(t *testing.T) {
 	}
 	broken := strings.Replace(file.String(), `{"payload":"1800"`, `{"payload":1800`, 1)
 	r := s.input(broken, "event", "publish", "t", "--file", "-", "-o", "json")
-	if r.code != cli.ExitError || !strings.Contains(r.err, "line 1800: its payload is a number") || !strings.Contains(r.err, "the topic has 1799 events of the file") || !strings.Contains(r.err, "--from-line 1800") {
+	if r.code != cli.ExitError || !strings.Contains(r.err, "line 1800: its payload is a number") ||
+		!strings.Contains(r.err, "the topic has 1799 events of the file") ||
+		!strings.Contains(r.err, "--from-line 1800") {
 		t.Errorf("exit %d, %s", r.code, r.err)
 	}
-	if r := s.input(file.String(), "event", "publish", "t", "--file", "-", "--from-line", "1800"); r.code != cli.ExitDone {
+	if r := s.input(file.String(), "event", "publish", "t", "--file", "-", "--from-line",
+		"1800"); r.code != cli.ExitDone {
 		t.Errorf("exit %d, %s", r.code, r.err)
 	}
 	if n := strings.Count(s.ok("event", "list", "t"), "\n"); n != lines {
 		t.Errorf("the topic has %d events", n)
 	}
-	if r := s.input("{", "event", "publish", "t", "--file", "-"); r.code != cli.ExitUsage || strings.Contains(r.err, "--from-line") {
+	if r := s.input("{", "event", "publish", "t", "--file", "-"); r.code != cli.ExitUsage ||
+		strings.Contains(r.err, "--from-line") {
 		t.Errorf("the first line is bad: exit %d, %s", r.code, r.err)
 	}
 }

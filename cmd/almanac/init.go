@@ -23,7 +23,8 @@ decides, and it fails until a majority of them answers. Formed already, it says 
 					return err
 				}
 				rec := &cli.Record{}
-				rec.Str("cluster_id", r.GetClusterId()).Named("cluster").Node("node_id", r.GetNodeId()).Named("answered by node")
+				rec.Str("cluster_id", r.GetClusterId()).Named("cluster").Node("node_id", r.GetNodeId()).
+					Named("answered by node")
 				return a.Sheet(rec)
 			})
 		},

@@ -42,7 +42,8 @@ func TestEventFileRejectsEmptyGuardAndDelay(t *testing.T) {
 	for line, want := range map[string]string{
 		`{"only_if":""}`: "only_if is empty", `{"only_if":" "}`: "only_if is empty", `{"in":""}`: `in is ""`,
 	} {
-		if r := s.input(line, "event", "publish", "t", "--file", "-"); r.code != cli.ExitUsage || !strings.Contains(r.err, want) {
+		if r := s.input(line, "event", "publish", "t", "--file", "-"); r.code != cli.ExitUsage ||
+			!strings.Contains(r.err, want) {
 			t.Errorf("%s: %+v", line, r)
 		}
 	}

@@ -1,5 +1,5 @@
-// Command almanac is the only binary of Almanac. It runs a node, and it has the commands that
-// talk to nodes. Those with subcommands have packages of their own, and package cli has what all share.
+// Command almanac is the only binary of Almanac. It runs a node, and it has the commands that talk
+// to nodes. Those with subcommands have packages of their own, and package cli has what all share.
 package main
 
 import (

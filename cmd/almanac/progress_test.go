@@ -35,11 +35,13 @@ func (s *broken) RecvMsg(m any) error {
 	return nil
 }
 
-// Long work shows in a terminal how far it is. If it stops half-way, it says what was done, and how to go on.
+// Long work shows in a terminal how far it is. If it stops half-way, it says what was done, and how
+// to go on.
 func TestLongWorkThatIsInterrupted(t *testing.T) {
 	s := newShell(t)
 	s.dial = append(s.dial, grpc.WithStreamInterceptor(func(
-		ctx context.Context, d *grpc.StreamDesc, c *grpc.ClientConn, method string, call grpc.Streamer, o ...grpc.CallOption,
+		ctx context.Context, d *grpc.StreamDesc, c *grpc.ClientConn, method string, call grpc.Streamer,
+		o ...grpc.CallOption,
 	) (grpc.ClientStream, error) {
 		stream, err := call(ctx, d, c, method, o...)
 		return &broken{ClientStream: stream}, err
@@ -51,7 +53,8 @@ func TestLongWorkThatIsInterrupted(t *testing.T) {
 	} {
 		for _, s.terminal = range []bool{true, false} {
 			r := s.run(strings.Fields(x.args)...)
-			if r.code != cli.ExitError || r.out != x.done || !strings.Contains(r.err, "repeat the command: it goes on") {
+			if r.code != cli.ExitError || r.out != x.done ||
+				!strings.Contains(r.err, "repeat the command: it goes on") {
 				t.Errorf("%s: %+v", x.args, r)
 			}
 			if strings.Contains(r.err, "\r"+x.shown) != s.terminal {

@@ -18,7 +18,8 @@ const eventLines = `{"payload":"one","id":"a","key":"k","in":"1h"}
 {"payload":"five","id":"a","key":"k"}
 {"payload_base64":"AAE=","headers":{"h":"v"},"at":4102444800123}`
 
-// The id of a cancelled event stays taken. So the command says that nothing comes, and prints no due time.
+// The id of a cancelled event stays taken. So the command says that nothing comes, and prints no
+// due time.
 func TestPublishUnderACancelledID(t *testing.T) {
 	s := newShell(t)
 	s.ok("topic", "create", "t", "--partitions", "1")
@@ -28,10 +29,12 @@ func TestPublishUnderACancelledID(t *testing.T) {
 		t.Errorf("pending: %+v", r)
 	}
 	s.ok("event", "cancel", "t", "--id", "a")
-	if r := s.run(publish...); r.code != cli.ExitDone || r.out != "t/0 duplicate of a cancelled event id=a\n" || !strings.Contains(r.err, "event a was cancelled") {
+	if r := s.run(publish...); r.code != cli.ExitDone || r.out != "t/0 duplicate of a cancelled event id=a\n" ||
+		!strings.Contains(r.err, "event a was cancelled") {
 		t.Errorf("cancelled: %+v", r)
 	}
-	if r := s.run(append(publish, "-o", "json")...); !strings.Contains(r.out, `"due_ms":0,"outcome":"duplicate","cancelled":true}`) {
+	if r := s.run(append(publish, "-o", "json")...); !strings.Contains(r.out,
+		`"due_ms":0,"outcome":"duplicate","cancelled":true}`) {
 		t.Errorf("cancelled: %+v", r)
 	}
 	if r := s.run(append(publish, "--replace")...); r.err != "" || !strings.Contains(r.out, " due Fri 2100-01-01 ") {
@@ -44,7 +47,8 @@ func TestPublishUnderACancelledID(t *testing.T) {
 	}
 }
 
-// An import that a topic's limit slows down, and that is repeated, ends with all events in, once each.
+// An import that a topic's limit slows down, and that is repeated, ends with all events in, once
+// each.
 func TestPublishWaitsForTheTopicsLimit(t *testing.T) {
 	s := newShell(t)
 	s.ok("topic", "create", "t", "--partitions", "1", "--rate-events", "40")
@@ -54,7 +58,8 @@ func TestPublishWaitsForTheTopicsLimit(t *testing.T) {
 	}
 	for again := range 2 {
 		r := s.input(file.String(), "event", "publish", "t", "--file", "-", "-o", "json")
-		if r.code != cli.ExitDone || strings.Count(r.out, "\n") != 100 || strings.Count(r.err, "rate is limited") != 1-again {
+		if r.code != cli.ExitDone || strings.Count(r.out, "\n") != 100 ||
+			strings.Count(r.err, "rate is limited") != 1-again {
 			t.Errorf("exit %d, %d lines, %s", r.code, strings.Count(r.out, "\n"), r.err)
 		}
 	}
@@ -77,13 +82,17 @@ func TestPublishLines(t *testing.T) {
 		_, outcome, _ := strings.Cut(line, `"outcome":"`)
 		outcomes = append(outcomes, outcome[:strings.Index(outcome, `"`)])
 	}
-	if got := strings.Join(outcomes, " "); r.code != cli.ExitError || got != "published replaced published conflict duplicate published" {
+	if got := strings.Join(outcomes, " "); r.code != cli.ExitError ||
+		got != "published replaced published conflict duplicate published" {
 		t.Errorf("code %d, outcomes %s, %s", r.code, got, r.err)
 	}
-	if r := s.input("", "event", "publish", "t", "--file", path); r.code != cli.ExitError || !strings.Contains(r.out, "conflict: ") {
+	if r := s.input("", "event", "publish", "t", "--file", path); r.code != cli.ExitError ||
+		!strings.Contains(r.out, "conflict: ") {
 		t.Errorf("got %+v", r)
 	}
-	if r := s.run("event", "publish", "t", "x", "--key", "none", "--expect", "7", "-o", "json"); r.code != cli.ExitError || !strings.Contains(r.out, `"outcome":"conflict","last_sequence":-1,"error":`) {
+	if r := s.run("event", "publish", "t", "x", "--key", "none", "--expect", "7", "-o",
+		"json"); r.code != cli.ExitError ||
+		!strings.Contains(r.out, `"outcome":"conflict","last_sequence":-1,"error":`) {
 		t.Errorf("got %+v", r)
 	}
 }

@@ -51,7 +51,10 @@ func TestWaitingForInputEnds(t *testing.T) {
 	s := newShell(t)
 	s.terminal = true
 	s.ok("topic", "create", "t")
-	for _, args := range [][]string{{"kv", "put", "k", "-"}, {"event", "publish", "t", "-"}, {"kv", "del", "", "--prefix"}, {"topic", "delete", "t"}} {
+	for _, args := range [][]string{
+		{"kv", "put", "k", "-"}, {"event", "publish", "t", "-"}, {"kv", "del", "", "--prefix"},
+		{"topic", "delete", "t"},
+	} {
 		ctx, cancel := context.WithCancel(t.Context())
 		in, w := io.Pipe()
 		began := make(chan struct{})

@@ -59,7 +59,8 @@ func TestTheSecondSignalEndsACommandAtOnce(t *testing.T) {
 	for end := time.After(20 * time.Second); ; {
 		select {
 		case err := <-ended:
-			if s, ok := cmd.ProcessState.Sys().(syscall.WaitStatus); !ok || !s.Signaled() || s.Signal() != syscall.SIGTERM {
+			if s, ok := cmd.ProcessState.Sys().(syscall.WaitStatus); !ok || !s.Signaled() ||
+				s.Signal() != syscall.SIGTERM {
 				t.Errorf("it ended with %v", err)
 			}
 			return

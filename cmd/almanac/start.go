@@ -80,7 +80,8 @@ func start(ctx context.Context, a *cli.App, c *config.Config) error {
 	fmt.Fprintf(a.Err, "almanac %s: clients at %s, peers at %s, HTTP at %s://%s, data in %s\n",
 		version, n.Address(), n.PeerAddress(), scheme, n.HTTPAddress(), n.DataDir())
 	if root := n.RootCerts(); root != "" {
-		fmt.Fprintf(a.Err, "connections are encrypted; to use the cluster as root: almanac kv put hello world --certs %s --endpoints %s\n", fault.Word(root), n.Address())
+		fmt.Fprintf(a.Err, "connections are encrypted; to use the cluster as root: almanac kv put hello world "+
+			"--certs %s --endpoints %s\n", fault.Word(root), n.Address())
 	}
 	var failed error
 	select {
@@ -93,8 +94,8 @@ func start(ctx context.Context, a *cli.App, c *config.Config) error {
 	return failed
 }
 
-// keepWriting makes a log of a.err, and sends everything that the process writes to stderr through it. So a
-// reader of stderr that stops or goes away can neither block the node nor end it.
+// keepWriting makes a log of a.err, and sends everything that the process writes to stderr through
+// it. So a reader of stderr that stops or goes away can neither block the node nor end it.
 func keepWriting(a *cli.App) *logging.Writer {
 	signal.Ignore(syscall.SIGPIPE)
 	if a.Err == os.Stderr {

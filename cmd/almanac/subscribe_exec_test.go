@@ -30,10 +30,14 @@ func (s *shell) subscribe(args ...string) result {
 func TestSubscribeExecPassesPayloadAndMetadata(t *testing.T) {
 	t.Setenv("ALMANAC_EVENT_HEADER_STALE", "of an outer worker")
 	s := execShell(t)
-	s.input(`{"payload":"$(a b)\n","id":"i","key":"k\u0000","headers":{"trace-id":"7"}}`, "event", "publish", "t", "--file", "-")
-	r := s.subscribe("--count", "1", "--exec", `cat; env | grep ^ALMANAC_EVENT_ | grep -v -e POSITION= -e DUE_MS= | cut -c15- | sort`)
-	s.want(r.out, "$(a b)\nATTEMPT=1\nFAILURES=0\nGROUP=g\nHEADER_TRACE_ID=7\nID=i\nKEY_BASE64=awA=\nPARTITION=0\nREPLAYED=false\nTOPIC=t\n")
-	if got := s.ok("event", "get", "t", "--id", "i", "--key", "k\x00"); r.code != cli.ExitDone || !strings.Contains(got, "acked") {
+	s.input(`{"payload":"$(a b)\n","id":"i","key":"k\u0000","headers":{"trace-id":"7"}}`, "event", "publish", "t",
+		"--file", "-")
+	r := s.subscribe("--count", "1", "--exec",
+		`cat; env | grep ^ALMANAC_EVENT_ | grep -v -e POSITION= -e DUE_MS= | cut -c15- | sort`)
+	s.want(r.out, "$(a b)\nATTEMPT=1\nFAILURES=0\nGROUP=g\nHEADER_TRACE_ID=7\nID=i\nKEY_BASE64=awA=\nPARTITION=0\n"+
+		"REPLAYED=false\nTOPIC=t\n")
+	if got := s.ok("event", "get", "t", "--id", "i", "--key", "k\x00"); r.code != cli.ExitDone ||
+		!strings.Contains(got, "acked") {
 		t.Errorf("%+v, and the event is %s", r, got)
 	}
 }
@@ -46,7 +50,8 @@ func TestSubscribeExecNacksFailures(t *testing.T) {
 		t.Errorf("%+v", r)
 	}
 	dead := s.ok("dlq", "list", "t", "--group", "g", "-o", "json")
-	if strings.Count(dead, "\n") != 3 || !strings.Contains(dead, `"exit status 3: cannot parse"`) || !strings.Contains(dead, `"signal: killed"`) {
+	if strings.Count(dead, "\n") != 3 || !strings.Contains(dead, `"exit status 3: cannot parse"`) ||
+		!strings.Contains(dead, `"signal: killed"`) {
 		t.Errorf("the dead letters are %s", dead)
 	}
 	s.want(s.subscribe("--count", "1", "--exec", "cat").out, "later")
@@ -65,11 +70,14 @@ func TestSubscribeExecStopsAtUnusableCommand(t *testing.T) {
 		"/dev/null>out":          "/dev/null is not found or not executable",
 		"cat; ./no-such-program": "cannot run the command of --exec: exit status 127",
 	} {
-		if r := s.subscribe("--count", "2", "--give-up", "--exec", command); r.code != cli.ExitError || !strings.Contains(r.err, want) {
+		if r := s.subscribe("--count", "2", "--give-up", "--exec", command); r.code != cli.ExitError ||
+			!strings.Contains(r.err, want) {
 			t.Errorf("%s: %+v", command, r)
 		}
 	}
-	for _, command := range []string{"f () { cat; }; f", "A=1 cat", "2>&1 cat", "if true; then cat; fi", "no-such-program || cat", "cd /; cat"} {
+	for _, command := range []string{
+		"f () { cat; }; f", "A=1 cat", "2>&1 cat", "if true; then cat; fi", "no-such-program || cat", "cd /; cat",
+	} {
 		s.ok("event", "publish", "t", "more")
 		if r := s.subscribe("--count", "1", "--exec", command); r.code != 0 {
 			t.Errorf("%s: %+v", command, r)

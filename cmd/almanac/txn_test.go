@@ -20,7 +20,8 @@ func TestTxnReportsFailedCondition(t *testing.T) {
 		{lock + "else\nput waiting me", "--exit-code", 1, "a condition does not hold, so the else part was done"},
 	} {
 		r := s.input(x.script, "txn", x.flag)
-		if r.code != x.code || !strings.HasPrefix(r.out, x.out+", revision ") || strings.Contains(r.err, "compare_failed") != (x.code == 1) {
+		if r.code != x.code || !strings.HasPrefix(r.out, x.out+", revision ") ||
+			strings.Contains(r.err, "compare_failed") != (x.code == 1) {
 			t.Errorf("%q with %s: %+v", x.script, x.flag, r)
 		}
 	}

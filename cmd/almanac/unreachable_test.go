@@ -31,21 +31,26 @@ func TestNothingListens(t *testing.T) {
 		}},
 		{"json", []string{"topic", "list", "-o", "json"}, cli.ExitError, []string{
 			`{"trying":["` + address + `"]}`,
-			`{"error":"` + refused + "\",\"reason\":\"unavailable\",\"remedy\":\"start one with `almanac start`, or name others with --endpoints\"}",
+			`{"error":"` + refused + "\",\"reason\":\"unavailable\",\"remedy\":\"start one with `almanac start`, or " +
+				"name others with --endpoints\"}",
 		}},
 		{"init", []string{"init"}, cli.ExitError, []string{
-			"error: " + refused + " (unavailable)", "remedy: start one with `almanac start`, or name others with --endpoints",
+			"error: " + refused + " (unavailable)",
+			"remedy: start one with `almanac start`, or name others with --endpoints",
 		}},
 	} {
 		t.Run(test.name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				var out, errOut bytes.Buffer
 				began := time.Now()
-				code := run(t.Context(), &cli.App{In: strings.NewReader(""), Out: &out, Err: &errOut, Dial: client.Open}, append(test.args, "--endpoints", " http://"+address+"/ , "+address))
+				code := run(t.Context(), &cli.App{
+					In: strings.NewReader(""), Out: &out, Err: &errOut, Dial: client.Open,
+				}, append(test.args, "--endpoints", " http://"+address+"/ , "+address))
 				if took := time.Since(began); took > 3*time.Second {
 					t.Errorf("it took %s", took)
 				}
-				if want := strings.Join(test.stderr, "\n") + "\n"; code != test.code || errOut.String() != want || out.Len() != 0 {
+				if want := strings.Join(test.stderr, "\n") + "\n"; code != test.code || errOut.String() != want ||
+					out.Len() != 0 {
 					t.Errorf("exit %d, stderr %q, want %q", code, errOut.String(), want)
 				}
 			})
@@ -61,7 +66,8 @@ func TestRequestTimeoutEndsConnecting(t *testing.T) {
 		began := time.Now()
 		app := &cli.App{In: strings.NewReader(""), Out: io.Discard, Err: &errOut, Dial: client.Open}
 		code := run(t.Context(), app, []string{"kv", "get", "k", "--request-timeout", "50ms", "--endpoints", address})
-		if took := time.Since(began); code == cli.ExitDone || !strings.Contains(errOut.String(), "no node answers at "+address) || took > 50*time.Millisecond {
+		if took := time.Since(began); code == cli.ExitDone ||
+			!strings.Contains(errOut.String(), "no node answers at "+address) || took > 50*time.Millisecond {
 			t.Errorf("exit %d after %s: %s", code, took, errOut.String())
 		}
 	})

@@ -35,7 +35,8 @@ func words(line string) []string {
 // A value without its flag is told to which flag it belongs.
 func TestMissingFlagIsNamed(t *testing.T) {
 	r := newShell(t).run("event", "subscribe", "reminders", "me")
-	if r.code != cli.ExitUsage || !strings.Contains(r.err, "--group is missing") || !strings.Contains(r.err, "write --group me") {
+	if r.code != cli.ExitUsage || !strings.Contains(r.err, "--group is missing") ||
+		!strings.Contains(r.err, "write --group me") {
 		t.Error(r)
 	}
 }
@@ -72,7 +73,8 @@ func TestEveryCommandExplainsItself(t *testing.T) {
 			r := s.run(append(path, make([]string, n)...)...)
 			for _, says := range []string{names[n], "missing", "usage: " + cmd.CommandPath(), "example: almanac"} {
 				if r.code != cli.ExitUsage || !strings.Contains(r.err, says) {
-					t.Errorf("%s with %d arguments: exit %d, %q does not say %q", cmd.CommandPath(), n, r.code, r.err, says)
+					t.Errorf("%s with %d arguments: exit %d, %q does not say %q",
+						cmd.CommandPath(), n, r.code, r.err, says)
 				}
 			}
 		}
@@ -123,11 +125,13 @@ func TestUsageErrorsSayWhatWasMeant(t *testing.T) {
 func TestVersion(t *testing.T) {
 	s := newShell(t)
 	for _, args := range [][]string{{"version"}, {"--version"}} {
-		if out := s.ok(args...); out != versionText()+"\n" || !strings.Contains(out, "commit") || !strings.Contains(out, "go1.") {
+		if out := s.ok(args...); out != versionText()+"\n" || !strings.Contains(out, "commit") ||
+			!strings.Contains(out, "go1.") {
 			t.Errorf("%v: %q", args, out)
 		}
 	}
-	if out := s.ok("version", "-o", "json"); !strings.Contains(out, `"go":"go1.`) || !strings.Contains(out, `"commit":"`) {
+	if out := s.ok("version", "-o", "json"); !strings.Contains(out, `"go":"go1.`) ||
+		!strings.Contains(out, `"commit":"`) {
 		t.Errorf("%q", out)
 	}
 }

@@ -38,7 +38,8 @@ func archived(text string) (hash string, at time.Time, ok bool) {
 	return hash, time.Unix(n, 0).UTC(), err == nil
 }
 
-// source returns the commit from which the binary was built. It is empty if neither the build nor an archive recorded it.
+// source returns the commit from which the binary was built. It is empty if neither the build nor
+// an archive recorded it.
 func source() (commit, when string, modified bool) {
 	info, _ := debug.ReadBuildInfo()
 	if info == nil {
@@ -81,7 +82,8 @@ func newVersionCommand(a *cli.App) *cobra.Command {
 		Args:    cli.CheckArgs,
 		RunE: func(*cobra.Command, []string) error {
 			commit, when, modified := source()
-			r := (&cli.Record{}).Str("version", version).Str("commit", commit).Str("commit_time", when).Flag("modified", modified)
+			r := (&cli.Record{}).Str("version", version).Str("commit", commit).Str("commit_time", when).
+				Flag("modified", modified)
 			r.Str("go", runtime.Version()).Str("platform", runtime.GOOS+"/"+runtime.GOARCH)
 			return a.Emit(a.Out, r, versionText())
 		},

@@ -1,12 +1,13 @@
-// Package chain searches the states of a small chain for one that breaks a promise. It holds the same protocol
-// as chain.qnt, by the same names. README.md says what it leaves out.
+// Package chain searches the states of a small chain for one that breaks a promise. It holds the
+// same protocol as chain.qnt, by the same names. README.md says what it leaves out.
 package chain
 
 // size is the number of replicas.
 const size = 3
 
-// history is a log: a byte for each entry, the first one lowest. An entry holds its term, and what it is: the number
-// of a write, 8 plus the epoch that it configures, or the seal with which the log ends before the range changes its protocol.
+// history is a log: a byte for each entry, the first one lowest. An entry holds its term, and what
+// it is: the number of a write, 8 plus the epoch that it configures, or the seal with which the log
+// ends before the range changes its protocol.
 type history uint64
 
 func (h history) length() (n uint8) {
@@ -86,8 +87,8 @@ func (r *record) before(x uint8) (last uint8) {
 
 func (r *record) writes(x uint8) bool { return r.roles[x-1] >= joining }
 
-// said is what a replica tells its neighbours in an epoch. In one epoch it only grows, so a message that is late,
-// lost or doubled says no more than the newest one.
+// said is what a replica tells its neighbours in an epoch. In one epoch it only grows, so a message
+// that is late, lost or doubled says no more than the newest one.
 type said struct {
 	log    history // which surely equals the head's
 	saved  uint8   // of it
@@ -123,7 +124,8 @@ type state struct {
 	latest   uint8             // epoch
 	replicas [size]replica
 	past     [maxEpochs][size]said // in epochs that a replica has left
-	// leases has the epoch in which each replica was when its node asked for its lease; 0: it has none.
+	// leases has the epoch in which each replica was when its node asked for its lease; 0: it has
+	// none.
 	leases    [size]uint8
 	committed history // ever
 	written   uint8
@@ -243,10 +245,12 @@ func (s *state) check() promise {
 			continue
 		}
 		in := s.record(r.epoch)
-		if in.roles[x-1] == serving && s.leased(x) && (r.log.length() == r.applied() || omit("tail-query-skipped")) && r.applied() < all {
+		if in.roles[x-1] == serving && s.leased(x) && (r.log.length() == r.applied() || omit("tail-query-skipped")) &&
+			r.applied() < all {
 			return "cleanReadsAreNewest"
 		}
-		if in.tail() == x && (s.leased(x) || omit("tail-without-lease")) && (r.effective() || omit("tail-answers-early")) && r.commit < all {
+		if in.tail() == x && (s.leased(x) || omit("tail-without-lease")) &&
+			(r.effective() || omit("tail-answers-early")) && r.commit < all {
 			return "tailKnowsCommitted"
 		}
 		promised := r.log.length()

@@ -34,8 +34,8 @@ func (s *step) story() (lines []string) {
 	return lines
 }
 
-// search visits all states that can follow the first one, the nearest first. It returns how many there are, and the
-// shortest way to one that breaks a promise.
+// search visits all states that can follow the first one, the nearest first. It returns how many
+// there are, and the shortest way to one that breaks a promise.
 func search(first state, l limits) (states int, broken promise, story []string) {
 	type place struct {
 		state
@@ -84,7 +84,8 @@ func chainOf(roles ...role) state {
 	return s
 }
 
-// TestNoStateBreaksAPromise looks at every state of a chain that has three members, and of one that gets a third.
+// TestNoStateBreaksAPromise looks at every state of a chain that has three members, and of one that
+// gets a third.
 func TestNoStateBreaksAPromise(t *testing.T) {
 	if *epochs > maxEpochs || *writes >= configures {
 		t.Fatal("the search has no room for so many epochs or writes")

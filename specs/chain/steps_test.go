@@ -131,8 +131,8 @@ func (s *state) receive(x uint8) {
 	r.verified = next
 }
 
-// hear has a replica learn what is committed. The tail knows that of entries that all have saved, and the others hear it
-// from the tail.
+// hear has a replica learn what is committed. The tail knows that of entries that all have saved,
+// and the others hear it from the tail.
 func (s *state) hear(x uint8) {
 	r := s.replica(x)
 	in := s.record(r.epoch)
@@ -149,7 +149,8 @@ func (s *state) hear(x uint8) {
 	s.commit(x, all)
 }
 
-// crash leaves a replica its disk. It may have lost what it knew to be committed, but not that it has applied the end of the log.
+// crash leaves a replica its disk. It may have lost what it knew to be committed, but not that it
+// has applied the end of the log.
 func (s *state) crash(x uint8) {
 	applied := uint8(0)
 	if s.sealed(x) && !omit("end-forgotten") {
@@ -223,8 +224,8 @@ func (s *state) reconfigure(offer func(to record, why string, x uint8)) {
 	}
 }
 
-// succession returns the first record of the next protocol and its head. Those serve that have applied the end of the log, and
-// the others are fed. The head is 0 if nobody has.
+// succession returns the first record of the next protocol and its head. Those serve that have
+// applied the end of the log, and the others are fed. The head is 0 if nobody has.
 func (s *state) succession(now *record) (to record, head uint8) {
 	to = record{term: s.latest + 1, roles: now.roles}
 	n := 0

@@ -58,14 +58,16 @@ func installed(t *testing.T) string {
 			return path
 		}
 	}
-	t.Skipf("there is no browser, neither %s; on Debian: apt-get install chromium-headless-shell", strings.Join(browsers, " nor "))
+	t.Skipf("there is no browser, neither %s; on Debian: apt-get install chromium-headless-shell",
+		strings.Join(browsers, " nor "))
 	return ""
 }
 
 // open starts a browser with an empty tab.
 func open(t *testing.T, path string, n *localcluster.Node) *window {
 	t.Helper()
-	options := append(chromedp.DefaultExecAllocatorOptions[:], chromedp.ExecPath(path), chromedp.WSURLReadTimeout(2*time.Minute))
+	options := append(chromedp.DefaultExecAllocatorOptions[:], chromedp.ExecPath(path),
+		chromedp.WSURLReadTimeout(2*time.Minute))
 	if os.Geteuid() == 0 {
 		options = append(options, chromedp.NoSandbox)
 	}
@@ -100,16 +102,19 @@ func (w *window) do(what string, actions ...chromedp.Action[chromedp.Void]) {
 	}
 }
 
-// press uses a link or a button by keyboard. A mouse could miss it, because the page changes meanwhile.
+// press uses a link or a button by keyboard. A mouse could miss it, because the page changes
+// meanwhile.
 func (w *window) press(selector string) {
 	w.t.Helper()
 	w.do(selector, chromedp.Focus(selector), chromedp.KeyEvent(kb.Enter))
 }
 
-// choose sets a radio button. It looks whether that has worked, because the page may just have put another one in its place.
+// choose sets a radio button. It looks whether that has worked, because the page may just have put
+// another one in its place.
 func (w *window) choose(selector string) {
 	w.t.Helper()
-	w.until(fmt.Sprintf(`(e => { if (!e.checked) e.click(); return e.checked; })(document.querySelector(%q))`, selector))
+	w.until(fmt.Sprintf(`(e => { if (!e.checked) e.click(); return e.checked; })(document.querySelector(%q))`,
+		selector))
 }
 
 // goTo opens a page of the node.
@@ -134,7 +139,8 @@ func (w *window) until(expression string) {
 
 // text returns what the page shows.
 func (w *window) text() string {
-	text, err := chromedp.Run(w.ctx, chromedp.Evaluate[string](`document.body.innerText`)) // before the lock, which events need
+	// before the lock, which events need
+	text, err := chromedp.Run(w.ctx, chromedp.Evaluate[string](`document.body.innerText`))
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	return fmt.Sprintf("the page shows %q %v, and the browser says %q", text, err, w.faults)
@@ -143,7 +149,8 @@ func (w *window) text() string {
 // shows waits until an element has a text.
 func (w *window) shows(selector, text string) {
 	w.t.Helper()
-	w.until(fmt.Sprintf(`[...document.querySelectorAll(%q)].some(e => (e.innerText ?? e.textContent).includes(%q))`, selector, text))
+	w.until(fmt.Sprintf(`[...document.querySelectorAll(%q)].some(e => (e.innerText ?? e.textContent).includes(%q))`,
+		selector, text))
 }
 
 // picture keeps what the page looks like, if ALMANAC_PICTURES names a directory.
@@ -160,7 +167,8 @@ func (w *window) picture(name string) {
 	if *work > 0 {
 		picture = small(w.t, picture)
 	}
-	if err := errors.Join(os.MkdirAll(dir, 0o755), os.WriteFile(filepath.Join(dir, name+".png"), picture, 0o644)); err != nil {
+	if err := errors.Join(os.MkdirAll(dir, 0o755),
+		os.WriteFile(filepath.Join(dir, name+".png"), picture, 0o644)); err != nil {
 		w.t.Fatal(err)
 	}
 }
@@ -247,7 +255,8 @@ func (w *window) group(api *client.Client) {
 
 	// Events that a member gives up are there with their errors.
 	ctx := poll.Context(w.t, time.Minute)
-	if _, err := api.Events.Publish(ctx, hostileName, client.NewEvent{Payload: []byte(hostileText), MessageID: "<b>second"}); err != nil {
+	if _, err := api.Events.Publish(ctx, hostileName,
+		client.NewEvent{Payload: []byte(hostileText), MessageID: "<b>second"}); err != nil {
 		w.t.Fatal(err)
 	}
 	member, err := api.Events.Subscribe(ctx, client.SubscribeOptions{Topic: hostileName, Group: hostileGroup})
@@ -354,7 +363,8 @@ func cluster(t *testing.T) *proctest.Cluster {
 	t.Helper()
 	dir := t.TempDir()
 	binary := filepath.Join(dir, "almanac")
-	if out, err := exec.CommandContext(t.Context(), "env", "CGO_ENABLED=0", "go", "build", "-C", "../..", "-trimpath", "-o", binary, "./cmd/almanac").CombinedOutput(); err != nil {
+	if out, err := exec.CommandContext(t.Context(), "env", "CGO_ENABLED=0", "go", "build", "-C", "../..", "-trimpath",
+		"-o", binary, "./cmd/almanac").CombinedOutput(); err != nil {
 		t.Fatalf("%v: %s", err, out)
 	}
 	c := proctest.LayOut(t, localcluster.Options{Binary: binary, Dir: dir})
@@ -376,12 +386,18 @@ func TestDashboard(t *testing.T) {
 	w.picture("now-empty")
 
 	api := c.NewClient(client.Options{})
-	if _, err := api.Events.CreateTopic(ctx, hostileName, client.TopicOptions{IfNotExists: true, Partitions: 1}); err != nil {
+	if _, err := api.Events.CreateTopic(ctx, hostileName,
+		client.TopicOptions{IfNotExists: true, Partitions: 1}); err != nil {
 		t.Fatal(err)
 	}
-	events := []client.NewEvent{{Payload: []byte(hostileText), MessageID: "<b>first", OrderingKey: []byte{0xff, 0}, Delay: time.Hour}}
+	events := []client.NewEvent{
+		{Payload: []byte(hostileText), MessageID: "<b>first", OrderingKey: []byte{0xff, 0}, Delay: time.Hour},
+	}
 	for i := range 41 {
-		events = append(events, client.NewEvent{Payload: []byte(strings.Repeat("x", 4096)), MessageID: strings.Repeat("m", 200) + fmt.Sprint(i), Delay: 2 * time.Hour})
+		events = append(events, client.NewEvent{
+			Payload: []byte(strings.Repeat("x", 4096)), MessageID: strings.Repeat("m", 200) + fmt.Sprint(i),
+			Delay: 2 * time.Hour,
+		})
 	}
 	if _, err := api.Events.Publish(ctx, hostileName, events...); err != nil {
 		t.Fatal(err)
@@ -418,7 +434,9 @@ func TestDashboard(t *testing.T) {
 	w.shows("#about", "42 events to come")
 
 	// An event is found by its id, and by its key too if it has one.
-	if _, err := api.Events.Publish(ctx, hostileName, client.NewEvent{Payload: []byte("keyed"), MessageID: "m 1", OrderingKey: []byte("customer 17"), Delay: 4 * time.Hour}); err != nil {
+	if _, err := api.Events.Publish(ctx, hostileName, client.NewEvent{
+		Payload: []byte("keyed"), MessageID: "m 1", OrderingKey: []byte("customer 17"), Delay: 4 * time.Hour,
+	}); err != nil {
 		t.Fatal(err)
 	}
 	find := func(text string) {
@@ -458,7 +476,9 @@ func TestDashboard(t *testing.T) {
 	w.until(`document.querySelector("#live").hidden`)
 
 	// The page says what helps, and does it.
-	if _, err := api.Groups.Create(ctx, &almanacv1.GroupsCreateRequest{Topic: hostileName, Group: hostileGroup, Policy: &almanacv1.GroupPolicy{Paused: new(true)}}); err != nil {
+	if _, err := api.Groups.Create(ctx, &almanacv1.GroupsCreateRequest{
+		Topic: hostileName, Group: hostileGroup, Policy: &almanacv1.GroupPolicy{Paused: new(true)},
+	}); err != nil {
 		t.Fatal(err)
 	}
 	w.goTo("/")
@@ -488,7 +508,11 @@ func TestDashboard(t *testing.T) {
 	for _, width := range []int64{1280, 390} {
 		for _, theme := range []string{"dark", "light"} {
 			w.do("the window", chromedp.EmulateViewport(width, 900))
-			for name, path := range map[string]string{"now": "/?theme=" + theme, "topics": "/ui/topics?theme=" + theme, "topic": topicPath(hostileName) + "&theme=" + theme, "nodes": "/ui/nodes?theme=" + theme, "keys": keyPath + "&theme=" + theme, "group": groupPath(hostileName, hostileGroup) + "&theme=" + theme} {
+			for name, path := range map[string]string{
+				"now": "/?theme=" + theme, "topics": "/ui/topics?theme=" + theme,
+				"topic": topicPath(hostileName) + "&theme=" + theme, "nodes": "/ui/nodes?theme=" + theme,
+				"keys": keyPath + "&theme=" + theme, "group": groupPath(hostileName, hostileGroup) + "&theme=" + theme,
+			} {
 				w.goTo(path)
 				w.shows("main", hostileName)
 				w.until(`document.documentElement.scrollWidth <= innerWidth`)

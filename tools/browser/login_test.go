@@ -16,7 +16,8 @@ func TestLogin(t *testing.T) {
 	browser := installed(t)
 	c := cluster(t)
 	ctx := poll.Context(t, time.Minute)
-	if _, err := c.Client.Access.CreateUser(ctx, &almanacv1.CreateUserRequest{User: &almanacv1.User{Name: "root"}, Password: "secret"}); err != nil {
+	if _, err := c.Client.Access.CreateUser(ctx,
+		&almanacv1.CreateUserRequest{User: &almanacv1.User{Name: "root"}, Password: "secret"}); err != nil {
 		t.Fatal(err)
 	}
 	root := c.NewClient(client.Options{User: "root", Password: "secret"})
@@ -26,7 +27,8 @@ func TestLogin(t *testing.T) {
 	w := open(t, browser, c.Nodes[0])
 	w.goTo("/")
 	w.until(`document.querySelector("dialog[open] input[name=password]") !== null`)
-	w.do("a wrong password", chromedp.SendKeys("dialog input[name=user]", "root"), chromedp.SendKeys("dialog input[name=password]", "guess\r"))
+	w.do("a wrong password", chromedp.SendKeys("dialog input[name=user]", "root"),
+		chromedp.SendKeys("dialog input[name=password]", "guess\r"))
 	w.shows("dialog .fail", "with this password")
 	w.picture("login")
 	// The next try must wait, and the dialog says so until then.

@@ -65,8 +65,8 @@ func small(t *testing.T, whole []byte) []byte {
 	return b.Bytes()
 }
 
-// TestPictures makes pictures of a cluster that has worked for a while, for people who read about it. It runs only if a flag says for how
-// long; ALMANAC_PICTURES says where they go.
+// TestPictures makes pictures of a cluster that has worked for a while, for people who read about
+// it. It runs only if a flag says for how long; ALMANAC_PICTURES says where they go.
 func TestPictures(t *testing.T) {
 	if *work == 0 {
 		t.Skip("the flag -work is not set")
@@ -84,8 +84,9 @@ func TestPictures(t *testing.T) {
 			for range int(k.rate * (1.1 + math.Sin((hour-8)/12*math.Pi)) * (0.7 + 0.6*rng.Float64())) {
 				n := len(events) + 10_000
 				events = append(events, client.NewEvent{
-					Payload: fmt.Appendf(nil, k.payload, n), MessageID: fmt.Sprintf("%s-%d", k.id, n), OrderingKey: fmt.Appendf(nil, "customer-%d", rng.IntN(9000)),
-					Delay: time.Duration(minute)*time.Minute + time.Duration(rng.Int64N(int64(time.Minute))) + 1,
+					Payload: fmt.Appendf(nil, k.payload, n), MessageID: fmt.Sprintf("%s-%d", k.id, n),
+					OrderingKey: fmt.Appendf(nil, "customer-%d", rng.IntN(9000)),
+					Delay:       time.Duration(minute)*time.Minute + time.Duration(rng.Int64N(int64(time.Minute))) + 1,
 				})
 			}
 		}
@@ -95,13 +96,18 @@ func TestPictures(t *testing.T) {
 			}
 		}
 	}
-	if _, err := api.Groups.Create(ctx, &almanacv1.GroupsCreateRequest{Topic: "invoices", Group: "pdf", Policy: &almanacv1.GroupPolicy{Paused: new(true)}}); err != nil {
+	if _, err := api.Groups.Create(ctx, &almanacv1.GroupsCreateRequest{
+		Topic: "invoices", Group: "pdf", Policy: &almanacv1.GroupPolicy{Paused: new(true)},
+	}); err != nil {
 		t.Fatal(err)
 	}
 	working, stop := context.WithTimeout(ctx, *work)
 	defer stop()
 	begun := time.Now()
-	for _, g := range [][2]string{{"reminders", "mailer"}, {"reminders", "push"}, {"reminders", "audit"}, {"session-timeouts", "logout"}, {"price-changes", "shop"}} {
+	for _, g := range [][2]string{
+		{"reminders", "mailer"}, {"reminders", "push"}, {"reminders", "audit"}, {"session-timeouts", "logout"},
+		{"price-changes", "shop"},
+	} {
 		member, err := api.Events.Subscribe(ctx, client.SubscribeOptions{Topic: g[0], Group: g[1]})
 		if err != nil {
 			t.Fatal(err)
@@ -113,7 +119,9 @@ func TestPictures(t *testing.T) {
 					return
 				}
 				if g[1] == "mailer" && time.Since(begun) > *work*2/3 && n%3 == 0 {
-					_ = member.Nack(client.NackOptions{GiveUp: n%9 == 0, Delay: time.Hour, Error: "421 4.7.0 too many connections"}, e)
+					_ = member.Nack(client.NackOptions{
+						GiveUp: n%9 == 0, Delay: time.Hour, Error: "421 4.7.0 too many connections",
+					}, e)
 				} else {
 					_ = member.Ack(e)
 				}
@@ -133,7 +141,8 @@ func TestPictures(t *testing.T) {
 	}
 	w := open(t, browser, c.Nodes[0])
 	for name, page := range map[string]struct{ path, zoom string }{
-		"now": {"/", ""}, "topic": {"/ui/topic?name=reminders", `[data-zoom="hour"]`}, "group": {"/ui/group?topic=reminders&name=mailer", ""}, "nodes": {"/ui/nodes", ""},
+		"now": {"/", ""}, "topic": {"/ui/topic?name=reminders", `[data-zoom="hour"]`},
+		"group": {"/ui/group?topic=reminders&name=mailer", ""}, "nodes": {"/ui/nodes", ""},
 	} {
 		for _, theme := range []string{"light", "dark"} {
 			for _, width := range []int64{1280, 390} {
@@ -149,7 +158,8 @@ func TestPictures(t *testing.T) {
 					w.press("#due tbody button")
 					w.shows("#event", "In its groups")
 				}
-				w.until(`document.querySelectorAll("main svg path, main svg .bar-future").length > 2 || location.pathname === "/ui/nodes"`)
+				w.until(
+					`document.querySelectorAll("main svg path, main svg .bar-future").length > 2 || location.pathname === "/ui/nodes"`)
 				w.picture(fmt.Sprintf("%s-%s-%d", name, theme, width))
 			}
 		}

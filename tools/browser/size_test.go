@@ -23,11 +23,12 @@ import (
 var (
 	pending = flag.Int("pending", 0, "how many events are to come in the largest topic of TestSize")
 	topics  = flag.Int("topics", 100, "how many topics it has")
-	ranges  = flag.Int("ranges", 0, "how many ranges it has in keyspaces, a thousand in each. They replicate by chains, which cost little while they are idle")
+	ranges  = flag.Int("ranges", 0, "how many ranges it has in keyspaces, a thousand in each. They replicate by "+
+		"chains, which cost little while they are idle")
 )
 
-// TestSize looks at the pages of a cluster with very many events and topics, and reports how long they take, and what viewers cost. It runs
-// only if a flag says how many events.
+// TestSize looks at the pages of a cluster with very many events and topics, and reports how long
+// they take, and what viewers cost. It runs only if a flag says how many events.
 func TestSize(t *testing.T) {
 	if *pending == 0 {
 		t.Skip("the flag -pending is not set")
@@ -39,7 +40,8 @@ func TestSize(t *testing.T) {
 	for range 16 {
 		all.Go(func() {
 			for n := made.Add(1); n <= int64(*topics) && ctx.Err() == nil; n = made.Add(1) {
-				if _, err := api.Events.CreateTopic(ctx, fmt.Sprintf("topic-%04d", n), client.TopicOptions{Partitions: 1, IfNotExists: true}); err != nil {
+				if _, err := api.Events.CreateTopic(ctx, fmt.Sprintf("topic-%04d", n),
+					client.TopicOptions{Partitions: 1, IfNotExists: true}); err != nil {
 					t.Error(err)
 				}
 			}
@@ -47,7 +49,10 @@ func TestSize(t *testing.T) {
 	}
 	all.Wait()
 	for n := 0; n < *ranges; n += 1000 {
-		space := almanacv1.KeyspacesCreateRequest{Name: fmt.Sprintf("space-%d", n/1000), Ranges: uint32(min(1000, *ranges-n)), Protocol: "chain", IfNotExists: true}
+		space := almanacv1.KeyspacesCreateRequest{
+			Name: fmt.Sprintf("space-%d", n/1000), Ranges: uint32(min(1000, *ranges-n)), Protocol: "chain",
+			IfNotExists: true,
+		}
 		if _, err := api.Keyspaces.Create(ctx, &space); err != nil {
 			t.Fatal(err)
 		}
@@ -62,7 +67,9 @@ func TestSize(t *testing.T) {
 			events := make([]client.NewEvent, 1000)
 			for n := published.Add(1000); n <= int64(*pending) && ctx.Err() == nil; n = published.Add(1000) {
 				for i := range events {
-					events[i] = client.NewEvent{Payload: make([]byte, 200), Delay: time.Hour + time.Duration(n+int64(i))*(time.Hour/100_000)}
+					events[i] = client.NewEvent{
+						Payload: make([]byte, 200), Delay: time.Hour + time.Duration(n+int64(i))*(time.Hour/100_000),
+					}
 				}
 				if _, err := api.Events.Publish(ctx, "large", events...); err != nil {
 					t.Error(err)
@@ -114,22 +121,26 @@ func TestSize(t *testing.T) {
 	w := open(t, browser, c.Nodes[0])
 	w.do("the window", chromedp.EmulateViewport(1280, 900))
 	for _, page := range []struct{ path, selector, text string }{
-		{"/ui/topic?name=large", "svg[role=slider]", "to come"}, {"/ui/topic?name=large", "#about", "events to come"}, {"/", "#topics", "large"},
+		{"/ui/topic?name=large", "svg[role=slider]", "to come"}, {"/ui/topic?name=large", "#about", "events to come"},
+		{"/", "#topics", "large"},
 		{"/ui/topics", "#topics", "topic-0001"}, {"/ui/nodes", "#ranges", "large"}, {"/ui/keys", "#keys", "k1"},
 	} {
 		begun := time.Now()
 		w.goTo(page.path)
 		w.shows(page.selector, page.text)
 		whole := time.Since(begun)
-		paint, err := chromedp.Run(w.ctx, chromedp.Evaluate[float64](`performance.getEntriesByName("first-contentful-paint")[0]?.startTime ?? -1`))
-		t.Logf("%s: first paint after %.0f ms, %s after %v, %v", page.path, paint, page.selector, whole.Round(time.Millisecond), err)
+		paint, err := chromedp.Run(w.ctx,
+			chromedp.Evaluate[float64](`performance.getEntriesByName("first-contentful-paint")[0]?.startTime ?? -1`))
+		t.Logf("%s: first paint after %.0f ms, %s after %v, %v",
+			page.path, paint, page.selector, whole.Round(time.Millisecond), err)
 	}
 	var tabs []context.Context
 	for i := range 6 {
 		tab, cancel := chromedp.NewContext(w.ctx)
 		defer cancel()
 		tabs = append(tabs, tab)
-		if err := chromedp.Do(tab, chromedp.Navigate("http://"+c.Nodes[0].HTTP+[]string{"/", "/ui/topic?name=large", "/ui/nodes"}[i%3])); err != nil {
+		if err := chromedp.Do(tab, chromedp.Navigate(
+			"http://"+c.Nodes[0].HTTP+[]string{"/", "/ui/topic?name=large", "/ui/nodes"}[i%3])); err != nil {
 			t.Error(err)
 		}
 	}

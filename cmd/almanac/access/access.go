@@ -25,8 +25,15 @@ Grants are written like this:
 
 // NewCommand returns almanac access.
 func NewCommand(a *cli.App) *cobra.Command {
-	access := &cobra.Command{Use: "access", Example: "almanac access check ann read:shop/orders/17", Short: "Switch rights on and off, and explain them", Args: cobra.ArbitraryArgs, RunE: cli.Group}
-	access.AddCommand(newSetCommand(a, "on", true, "From now on, let users do only what they were granted"), newSetCommand(a, "off", false, "Let everybody do everything"), newCheckCommand(a))
+	access := &cobra.Command{
+		Use:     "access",
+		Example: "almanac access check ann read:shop/orders/17",
+		Short:   "Switch rights on and off, and explain them",
+		Args:    cobra.ArbitraryArgs,
+		RunE:    cli.Group,
+	}
+	access.AddCommand(newSetCommand(a, "on", true, "From now on, let users do only what they were granted"),
+		newSetCommand(a, "off", false, "Let everybody do everything"), newCheckCommand(a))
 	return access
 }
 
@@ -42,7 +49,8 @@ func newSetCommand(a *cli.App, name string, on bool, short string) *cobra.Comman
 				if err != nil {
 					return err
 				}
-				return a.Emit(a.Out, (&cli.Record{}).Flag("on", on).Str("pending", r.GetPending()), "access is "+name+but(r.GetPending()))
+				return a.Emit(a.Out, (&cli.Record{}).Flag("on", on).Str("pending", r.GetPending()),
+					"access is "+name+but(r.GetPending()))
 			})
 		},
 	}
@@ -80,7 +88,8 @@ func newCheckCommand(a *cli.App) *cobra.Command {
 				if !r.GetAllowed() {
 					is = "refused"
 				}
-				return a.Emit(a.Out, (&cli.Record{}).Flag("allowed", r.GetAllowed()).Str("because", r.GetBecause()), is+": "+r.GetBecause())
+				return a.Emit(a.Out, (&cli.Record{}).Flag("allowed", r.GetAllowed()).Str("because", r.GetBecause()),
+					is+": "+r.GetBecause())
 			})
 		},
 	}
@@ -128,7 +137,8 @@ func list[T any](a *cli.App, all []T, record func(T) *cli.Record) error {
 }
 
 func userRecord(u *almanacv1.User) *cli.Record {
-	return (&cli.Record{}).Str("user", u.GetName()).Texts("roles", u.GetRoles(), " ").Texts("grants", u.GetGrants(), " ")
+	return (&cli.Record{}).Str("user", u.GetName()).Texts("roles", u.GetRoles(), " ").
+		Texts("grants", u.GetGrants(), " ")
 }
 
 func roleRecord(r *almanacv1.Role) *cli.Record {
@@ -136,5 +146,6 @@ func roleRecord(r *almanacv1.Role) *cli.Record {
 }
 
 func tokenRecord(t *almanacv1.Token) *cli.Record {
-	return ends((&cli.Record{}).Str("token", t.GetName()).Str("user", t.GetUser()), t.GetEndMs()).Texts("grants", t.GetGrants(), " ")
+	return ends((&cli.Record{}).Str("token", t.GetName()).Str("user", t.GetUser()), t.GetEndMs()).
+		Texts("grants", t.GetGrants(), " ")
 }

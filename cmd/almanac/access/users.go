@@ -14,12 +14,19 @@ import (
 
 // NewUserCommand returns almanac user.
 func NewUserCommand(a *cli.App) *cobra.Command {
-	user := &cobra.Command{Use: "user", Example: "almanac user add ann read:shop/orders/*", Short: "Say what users may do", Args: cobra.ArbitraryArgs, RunE: cli.Group}
+	user := &cobra.Command{
+		Use:     "user",
+		Example: "almanac user add ann read:shop/orders/*",
+		Short:   "Say what users may do",
+		Args:    cobra.ArbitraryArgs,
+		RunE:    cli.Group,
+	}
 	user.AddCommand(newUserAddCommand(a), newUserAlterCommand(a),
-		newDeleteCommand(a, "user", "Delete a user with all his tokens", func(ctx context.Context, c *client.Client, name string) (string, error) {
-			r, err := c.Access.DeleteUser(ctx, name)
-			return r.GetPending(), err
-		}),
+		newDeleteCommand(a, "user", "Delete a user with all his tokens",
+			func(ctx context.Context, c *client.Client, name string) (string, error) {
+				r, err := c.Access.DeleteUser(ctx, name)
+				return r.GetPending(), err
+			}),
 		newListCommand(a, "user", func(ctx context.Context, c *client.Client) error {
 			users, err := c.Access.ListUsers(ctx)
 			if err != nil {
@@ -73,7 +80,8 @@ func newUserAlterCommand(a *cli.App) *cobra.Command {
 		RunE: func(cmd *cobra.Command, args []string) error {
 			r.Name, r.Grants = args[0], args[1:]
 			if noPassword && cmd.Flags().Changed(newPasswordFile) {
-				return cli.Usage(errors.New("--new-password-file and --no-password are both given"), "leave out one of them")
+				return cli.Usage(errors.New("--new-password-file and --no-password are both given"),
+					"leave out one of them")
 			}
 			password, err := readNewPassword(a, cmd, file)
 			if err != nil {
@@ -120,24 +128,33 @@ func readNewPassword(a *cli.App, cmd *cobra.Command, file string) (string, error
 	return password, err
 }
 
-// newPasswordFlag adds the flag for the password that a user gets. --password-file is that of the caller.
+// newPasswordFlag adds the flag for the password that a user gets. --password-file is that of the
+// caller.
 func newPasswordFlag(cmd *cobra.Command, file *string) {
 	cmd.Flags().StringVar(file, newPasswordFile, "", "read the new password from this file, or from stdin if it is -")
 }
 
-// removeFlag adds the flag for grants to take away. Spans contain commas, so each grant needs a flag.
+// removeFlag adds the flag for grants to take away. Spans contain commas, so each grant needs a
+// flag.
 func removeFlag(cmd *cobra.Command, grants *[]string) {
 	cmd.Flags().StringArrayVar(grants, "remove", nil, "a grant to take away, as it is listed")
 }
 
 // NewRoleCommand returns almanac role.
 func NewRoleCommand(a *cli.App) *cobra.Command {
-	role := &cobra.Command{Use: "role", Example: "almanac role add staff read:shop/*", Short: "Say what users with a role may do", Args: cobra.ArbitraryArgs, RunE: cli.Group}
+	role := &cobra.Command{
+		Use:     "role",
+		Example: "almanac role add staff read:shop/*",
+		Short:   "Say what users with a role may do",
+		Args:    cobra.ArbitraryArgs,
+		RunE:    cli.Group,
+	}
 	role.AddCommand(newRoleAddCommand(a), newRoleAlterCommand(a),
-		newDeleteCommand(a, "role", "Delete a role, and take it from all users", func(ctx context.Context, c *client.Client, name string) (string, error) {
-			r, err := c.Access.DeleteRole(ctx, name)
-			return r.GetPending(), err
-		}),
+		newDeleteCommand(a, "role", "Delete a role, and take it from all users",
+			func(ctx context.Context, c *client.Client, name string) (string, error) {
+				r, err := c.Access.DeleteRole(ctx, name)
+				return r.GetPending(), err
+			}),
 		newListCommand(a, "role", func(ctx context.Context, c *client.Client) error {
 			roles, err := c.Access.ListRoles(ctx)
 			if err != nil {
@@ -157,7 +174,8 @@ func newRoleAddCommand(a *cli.App) *cobra.Command {
 		Args:    cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			return a.With(cmd.Context(), func(c *client.Client) error {
-				r, err := c.Access.CreateRole(cmd.Context(), &almanacv1.CreateRoleRequest{Role: &almanacv1.Role{Name: args[0], Grants: args[1:]}})
+				r, err := c.Access.CreateRole(cmd.Context(),
+					&almanacv1.CreateRoleRequest{Role: &almanacv1.Role{Name: args[0], Grants: args[1:]}})
 				if err != nil {
 					return err
 				}
@@ -194,12 +212,19 @@ func newRoleAlterCommand(a *cli.App) *cobra.Command {
 
 // NewTokenCommand returns almanac token.
 func NewTokenCommand(a *cli.App) *cobra.Command {
-	token := &cobra.Command{Use: "token", Example: "almanac token add billing ann >billing.token", Short: "Make and end proofs of users for programs", Args: cobra.ArbitraryArgs, RunE: cli.Group}
+	token := &cobra.Command{
+		Use:     "token",
+		Example: "almanac token add billing ann >billing.token",
+		Short:   "Make and end proofs of users for programs",
+		Args:    cobra.ArbitraryArgs,
+		RunE:    cli.Group,
+	}
 	token.AddCommand(newTokenAddCommand(a),
-		newDeleteCommand(a, "token", "End a token", func(ctx context.Context, c *client.Client, name string) (string, error) {
-			r, err := c.Access.DeleteToken(ctx, name)
-			return r.GetPending(), err
-		}),
+		newDeleteCommand(a, "token", "End a token",
+			func(ctx context.Context, c *client.Client, name string) (string, error) {
+				r, err := c.Access.DeleteToken(ctx, name)
+				return r.GetPending(), err
+			}),
 		newListCommand(a, "token", func(ctx context.Context, c *client.Client) error {
 			tokens, err := c.Access.ListTokens(ctx)
 			if err != nil {
@@ -224,7 +249,8 @@ and over HTTP it stands in a header: "Authorization: Bearer TOKEN".
 		RunE: func(cmd *cobra.Command, args []string) error {
 			t := &almanacv1.Token{Name: args[0], User: args[1], Grants: args[2:]}
 			if lasts < 0 {
-				return cli.Usage(errors.New("--for must not be negative"), "leave it out for a token that never expires")
+				return cli.Usage(errors.New("--for must not be negative"),
+					"leave it out for a token that never expires")
 			}
 			if lasts > 0 {
 				t.EndMs = time.Now().Add(lasts).UnixMilli()
@@ -243,13 +269,17 @@ and over HTTP it stands in a header: "Authorization: Bearer TOKEN".
 	return cmd
 }
 
-func newDeleteCommand(a *cli.App, what, short string, do func(ctx context.Context, c *client.Client, name string) (pending string, err error)) *cobra.Command {
+func newDeleteCommand(
+	a *cli.App, what, short string,
+	do func(ctx context.Context, c *client.Client, name string) (pending string, err error),
+) *cobra.Command {
 	names := map[string]string{"user": "USER", "role": "ROLE", "token": "TOKEN"}
 	return &cobra.Command{
-		Use:     "delete " + names[what],
-		Short:   short,
-		Example: "almanac " + what + " delete " + map[string]string{"user": "ann", "role": "staff", "token": "billing"}[what],
-		Args:    cli.CheckArgs,
+		Use:   "delete " + names[what],
+		Short: short,
+		Example: "almanac " + what + " delete " +
+			map[string]string{"user": "ann", "role": "staff", "token": "billing"}[what],
+		Args: cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			return a.With(cmd.Context(), func(c *client.Client) error {
 				pending, err := do(cmd.Context(), c, args[0])

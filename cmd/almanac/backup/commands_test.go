@@ -30,7 +30,9 @@ type cluster struct {
 	loading, most, records int // chunks that are being loaded, at most so many at once, and in all
 }
 
-func (c *cluster) answer(ctx context.Context, _ string, request, response any, _ *grpc.ClientConn, _ grpc.UnaryInvoker, _ ...grpc.CallOption) error {
+func (c *cluster) answer(
+	ctx context.Context, _ string, request, response any, _ *grpc.ClientConn, _ grpc.UnaryInvoker, _ ...grpc.CallOption,
+) error {
 	switch r := response.(type) {
 	case *almanacv1.BackupsBeginResponse:
 		select {
@@ -71,10 +73,12 @@ func (c *cluster) run(t *testing.T, args ...string) (failure string) {
 	node := clienttest.Start()
 	defer node.Stop()
 	var said strings.Builder
-	a := &cli.App{Out: io.Discard, Err: &said, Dial: func(ctx context.Context, o client.Options) (*client.Client, error) {
-		o.DialOptions = append(o.DialOptions, clienttest.Network{"a:1": node}.DialOption(), grpc.WithChainUnaryInterceptor(c.answer))
-		return client.Open(ctx, o)
-	}}
+	a := &cli.App{Out: io.Discard, Err: &said,
+		Dial: func(ctx context.Context, o client.Options) (*client.Client, error) {
+			o.DialOptions = append(o.DialOptions, clienttest.Network{"a:1": node}.DialOption(),
+				grpc.WithChainUnaryInterceptor(c.answer))
+			return client.Open(ctx, o)
+		}}
 	root := &cobra.Command{Use: "almanac", SilenceErrors: true, SilenceUsage: true}
 	root.AddCommand(NewCommand(a), NewRestoreCommand(a))
 	a.Flags(root)
@@ -96,14 +100,16 @@ func TestHurry(t *testing.T) {
 			if failure := c.run(t, "backup", "create", dir, test.flag); failure != "" || c.hurried != test.hurried {
 				t.Fatalf("%s: %d chunks were asked for in a hurry; %s", test.flag, c.hurried, failure)
 			}
-			if failure := c.run(t, "restore", dir, test.flag); failure != "" || c.most != test.most || c.records != chunks {
+			if failure := c.run(t, "restore", dir, test.flag); failure != "" || c.most != test.most ||
+				c.records != chunks {
 				t.Errorf("%s: %d chunks were loaded, up to %d at once; %s", test.flag, c.records, c.most, failure)
 			}
 		})
 	}
 }
 
-// A node's ten tries take longer than a request may. The command waits for them, unless its user has set a limit.
+// A node's ten tries take longer than a request may. The command waits for them, unless its user
+// has set a limit.
 func TestTheCommandWaitsForAMoment(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := cluster{moment: 170 * time.Second}

@@ -24,7 +24,11 @@ import (
 // NewCommand returns almanac backup.
 func NewCommand(a *cli.App) *cobra.Command {
 	backup := &cobra.Command{
-		Use: "backup", Example: "almanac backup create /mnt/backups", Short: "Save all keys and events as of one moment", Args: cobra.ArbitraryArgs, RunE: cli.Group,
+		Use:     "backup",
+		Example: "almanac backup create /mnt/backups",
+		Short:   "Save all keys and events as of one moment",
+		Args:    cobra.ArbitraryArgs,
+		RunE:    cli.Group,
 	}
 	backup.AddCommand(newCreateCommand(a), newListCommand(a), newVerifyCommand(a), newPruneCommand(a))
 	return backup
@@ -45,8 +49,9 @@ sent again. Clients go first, so nodes on busy machines give their records slowl
 
 If a range has lost its majority, there is no such moment. --without leaves out the keyspace or
 topic that it belongs to, so that the rest can be saved.`,
-		Example: "almanac backup create /mnt/backups\nalmanac backup create s3://company-backups/almanac\nalmanac backup create /mnt/backups --without carts",
-		Args:    cli.CheckArgs,
+		Example: "almanac backup create /mnt/backups\nalmanac backup create s3://company-backups/almanac\nalmanac " +
+			"backup create /mnt/backups --without carts",
+		Args: cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			to, err := archive.Open(args[0])
 			if err != nil {
@@ -55,8 +60,10 @@ topic that it belongs to, so that the rest can be saved.`,
 			return a.With(cmd.Context(), func(c *client.Client) error { return s.create(cmd.Context(), a, c, to) })
 		},
 	}
-	cmd.Flags().StringArrayVar(&s.without, "without", nil, "leave out the keyspace and the topic of this name; may be repeated")
-	cmd.Flags().BoolVar(&s.hurry, "hurry", false, "read as fast as the nodes can, even if that slows their clients down")
+	cmd.Flags().StringArrayVar(&s.without, "without", nil,
+		"leave out the keyspace and the topic of this name; may be repeated")
+	cmd.Flags().BoolVar(&s.hurry, "hurry", false,
+		"read as fast as the nodes can, even if that slows their clients down")
 	return cmd
 }
 
@@ -80,8 +87,10 @@ func (s *saving) create(ctx context.Context, a *cli.App, c *client.Client, to *a
 		return err
 	}
 	s.warn()
-	r := (&cli.Record{}).Str("backup", s.manifest.Name).Revision("revision", s.manifest.Revision).Num("pause_ms", s.pause)
-	r.Num("bytes", int64(s.bytes)).As("size", cli.ByteCount(s.bytes)).Num("sent_bytes", int64(into.Sent())).As("sent", cli.ByteCount(into.Sent()))
+	r := (&cli.Record{}).Str("backup", s.manifest.Name).Revision("revision", s.manifest.Revision).
+		Num("pause_ms", s.pause)
+	r.Num("bytes", int64(s.bytes)).As("size", cli.ByteCount(s.bytes)).Num("sent_bytes", int64(into.Sent())).
+		As("sent", cli.ByteCount(into.Sent()))
 	return a.List([]*cli.Record{r})
 }
 
@@ -146,7 +155,8 @@ func (s *saving) begin(ctx context.Context) (*almanacv1.BackupsBeginResponse, er
 	ctx, cancel := s.app.Allow(ctx, allTries)
 	defer cancel()
 	notice := time.AfterFunc(15*time.Second, func() {
-		fmt.Fprintln(s.app.Err, "there was no moment yet at which all ranges were still; the node goes on looking for one")
+		fmt.Fprintln(s.app.Err,
+			"there was no moment yet at which all ranges were still; the node goes on looking for one")
 	})
 	defer notice.Stop()
 	return s.client.Backups.Begin(ctx, s.without...)
@@ -168,8 +178,12 @@ func (s *saving) moment(ctx context.Context) error {
 	}()
 	s.pause = int64(m.GetPauseMs())
 	s.manifest = archive.Manifest{
-		Cluster: m.GetClusterId(), Revision: m.GetRevision(), Made: time.Now().UTC().Truncate(time.Second), Users: m.GetUsers(), Roles: m.GetRoles(),
-		Omitted: s.omissions(m),
+		Cluster:  m.GetClusterId(),
+		Revision: m.GetRevision(),
+		Made:     time.Now().UTC().Truncate(time.Second),
+		Users:    m.GetUsers(),
+		Roles:    m.GetRoles(),
+		Omitted:  s.omissions(m),
 	}
 	for _, o := range m.GetOwners() {
 		s.manifest.Owners = append(s.manifest.Owners, archive.Owner{
@@ -201,8 +215,14 @@ func (s *saving) moment(ctx context.Context) error {
 func (s *saving) save(ctx context.Context, m *almanacv1.BackupsBeginResponse, i int) error {
 	from, r := m.GetRanges()[i], &s.manifest.Ranges[i]
 	*r = archive.Range{
-		ID: from.GetRangeId(), Keyspace: from.GetKeyspaceId(), Topic: from.GetTopicId(), Start: from.GetStart(), Partition: from.GetPartition(),
-		Index: from.GetLastIndex(), Term: from.GetLastTerm(), Horizon: from.GetHorizon(),
+		ID:        from.GetRangeId(),
+		Keyspace:  from.GetKeyspaceId(),
+		Topic:     from.GetTopicId(),
+		Start:     from.GetStart(),
+		Partition: from.GetPartition(),
+		Index:     from.GetLastIndex(),
+		Term:      from.GetLastTerm(),
+		Horizon:   from.GetHorizon(),
 	}
 	for _, g := range from.GetGaps() {
 		r.Gaps = append(r.Gaps, archive.Gap{After: g.GetAfter(), Before: g.GetBefore()})

@@ -41,7 +41,8 @@ func (k *guardedKeyspace) id() uint64 {
 	return uint64(catalogue.NameRef(k.owner.Keyspace))
 }
 
-// guardedKeyspaces returns the keyspaces that the backup knows, by each id that a guard may contain.
+// guardedKeyspaces returns the keyspaces that the backup knows, by each id that a guard may
+// contain.
 func (w *restoring) guardedKeyspaces(ctx context.Context) (map[uint64]*guardedKeyspace, error) {
 	list, err := w.client.Keyspaces.List(ctx)
 	if err != nil {
@@ -96,8 +97,9 @@ func (w *restoring) checkGuards(ctx context.Context) (err error) {
 		t := &w.targets[i]
 		if t.Name == t.owner.Keyspace && t.Name != "default" && !t.Complete && !t.GuardsCanWait {
 			if same, _ := w.sameCluster(ctx); same {
-				w.warn("some nodes run an earlier release, so guards in existing topics will treat keyspace %q as empty "+
-					"until all nodes are upgraded", t.Name)
+				w.warn(
+					"some nodes run an earlier release, so guards in existing topics will treat keyspace %q as empty "+
+						"until all nodes are upgraded", t.Name)
 			}
 		}
 		if t.owner.Topic == "" || t.Complete {
@@ -122,7 +124,8 @@ func (w *restoring) checkGuards(ctx context.Context) (err error) {
 func (w *restoring) checkGuarded(ctx context.Context, topic *target, id uint64) error {
 	switch k := w.keyspaces[id]; {
 	case k == nil && catalogue.IsNameRef(base.KeyspaceID(id)):
-		w.warn("guards in topic %q were waiting for their keyspace to be restored, and wait until it exists", topic.Name)
+		w.warn("guards in topic %q were waiting for their keyspace to be restored, and wait until it exists",
+			topic.Name)
 	case k == nil:
 		same, err := w.sameCluster(ctx)
 		if err == nil && !same {
@@ -131,7 +134,8 @@ func (w *restoring) checkGuarded(ctx context.Context, topic *target, id uint64) 
 		}
 		return err
 	case k.restored != nil && k.restored.Name != k.owner.Keyspace:
-		w.warn("guards in topic %q read the restored keyspace %q in place of %q", topic.Name, k.restored.Name, k.owner.Keyspace)
+		w.warn("guards in topic %q read the restored keyspace %q in place of %q",
+			topic.Name, k.restored.Name, k.owner.Keyspace)
 	case k.restored != nil:
 	case k.existing == 0 && !topic.GuardsCanWait:
 		return fault.New(fault.Invalid, "guards in topic %q read keyspace %q, which does not exist, "+
@@ -146,11 +150,13 @@ func (w *restoring) checkGuarded(ctx context.Context, topic *target, id uint64) 
 	return nil
 }
 
-// checkFilled rejects a topic whose guards would read an empty keyspace in place of one that had keys,
-// or may have had them. Guards only wait for a keyspace that does not exist.
+// checkFilled rejects a topic whose guards would read an empty keyspace in place of one that had
+// keys, or may have had them. Guards only wait for a keyspace that does not exist.
 func (w *restoring) checkFilled(ctx context.Context, topic *target, k *guardedKeyspace) error {
 	name := k.owner.Keyspace
-	if !k.omitted && !slices.ContainsFunc(w.backup.Of(k.owner), func(r *archive.Range) bool { return len(r.Chunks) > 0 }) {
+	if !k.omitted && !slices.ContainsFunc(w.backup.Of(k.owner), func(r *archive.Range) bool {
+		return len(r.Chunks) > 0
+	}) {
 		return nil
 	}
 	if same, err := w.sameCluster(ctx); same && k.existing == k.owner.ID || err != nil {

@@ -104,7 +104,8 @@ func TestPruneSpellsOutRetention(t *testing.T) {
 		}
 	}
 	for keep, want := range map[string]string{"6M": "6mo", "6": "6mo", "": "6mo", "999y": "6mo", "-1y": "negative"} {
-		if _, stderr, code := source.backup(t, "prune", dir, "--keep", keep); code == 0 || !strings.Contains(stderr, want) {
+		if _, stderr, code := source.backup(t, "prune", dir, "--keep", keep); code == 0 ||
+			!strings.Contains(stderr, want) {
 			t.Errorf("--keep %s: exit code %d, %s", keep, code, stderr)
 		}
 	}

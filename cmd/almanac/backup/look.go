@@ -61,14 +61,16 @@ func newVerifyCommand(a *cli.App) *cobra.Command {
 				return nil
 			})
 			if err == nil && whole == 0 {
-				err = fault.New(fault.NotFound, "there is no backup in %s", args[0]).WithRemedy("make one: almanac backup create %s", fault.Word(args[0]))
+				err = fault.New(fault.NotFound, "there is no backup in %s",
+					args[0]).WithRemedy("make one: almanac backup create %s", fault.Word(args[0]))
 			}
 			return err
 		},
 	}
 }
 
-// show lists the backups whose names pass a check, and returns their number. The error names all others.
+// show lists the backups whose names pass a check, and returns their number. The error names all
+// others.
 func show(ctx context.Context, a *cli.App, place string, check func(*archive.Archive, string) error) (int, error) {
 	from, err := archive.Open(place)
 	if err != nil {

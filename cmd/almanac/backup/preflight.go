@@ -15,8 +15,9 @@ import (
 	"github.com/almanacdb/almanac/internal/disk/archive"
 )
 
-// chooseBackup returns the backup with a name or, without a name, the latest one. There is no latest
-// one among the backups of several clusters: the newest may be that of the new, empty cluster.
+// chooseBackup returns the backup with a name or, without a name, the latest one. There is no
+// latest one among the backups of several clusters: the newest may be that of the new, empty
+// cluster.
 func chooseBackup(ctx context.Context, from *archive.Archive, name string) (*archive.Manifest, error) {
 	if name != "" {
 		return from.Read(ctx, strings.TrimSuffix(name, ".json")) // the name of its file is accepted too
@@ -36,10 +37,12 @@ func chooseBackup(ctx context.Context, from *archive.Archive, name string) (*arc
 	for _, e := range entries {
 		if e.Err == nil {
 			id := e.Manifest.Cluster
-			choices[slices.Index(clusters, id)] = fmt.Sprintf("--backup %s (cluster %s)", e.Name, cli.Printable([]byte(id)))
+			choices[slices.Index(clusters, id)] = fmt.Sprintf("--backup %s (cluster %s)",
+				e.Name, cli.Printable([]byte(id)))
 		}
 	}
-	return nil, cli.Usage(fmt.Errorf("the location holds backups of %d clusters, so you must name the backup", len(clusters)),
+	return nil, cli.Usage(fmt.Errorf("the location holds backups of %d clusters, so you must name the backup",
+		len(clusters)),
 		"add the latest of one cluster: "+strings.Join(choices, " or ")+"; almanac backup list shows all")
 }
 
@@ -97,14 +100,16 @@ func (w *restoring) confirmErasure(skipPrompt bool) error {
 			continue
 		}
 		last := time.UnixMilli(base.Timestamp(t.ErasesUntil).Millis()).UTC().Format(time.RFC3339)
-		w.warn("the restore erases the history of keyspace %q, which has changes that the backup lacks (the last at %s); "+
-			"to keep it, restore under another name: --keyspace %s=NAME", t.Name, last, fault.Word(t.Name))
+		w.warn(
+			"the restore erases the history of keyspace %q, which has changes that the backup lacks (the last at %s); "+
+				"to keep it, restore under another name: --keyspace %s=NAME", t.Name, last, fault.Word(t.Name))
 		return w.app.Confirm(skipPrompt, false, "erasing this history")
 	}
 	return nil
 }
 
-// warnOmitted names the keyspaces and topics that a restore of the entire backup does not bring back.
+// warnOmitted names the keyspaces and topics that a restore of the entire backup does not bring
+// back.
 func (w *restoring) warnOmitted() {
 	for i := range w.backup.Omitted {
 		o := &w.backup.Omitted[i]

@@ -55,7 +55,8 @@ still use them. Files that Almanac did not write are never deleted.`,
 			for _, spared := range pruned.Spared {
 				fmt.Fprintf(a.Err, "kept backup %s: %s\n", spared.Name, cli.Printable([]byte(spared.Reason)))
 			}
-			r := (&cli.Record{}).Num("backups", int64(len(pruned.Backups))).Num("bytes", int64(pruned.Bytes)).As("freed", cli.ByteCount(pruned.Bytes))
+			r := (&cli.Record{}).Num("backups", int64(len(pruned.Backups))).Num("bytes", int64(pruned.Bytes)).
+				As("freed", cli.ByteCount(pruned.Bytes))
 			return a.List([]*cli.Record{r})
 		},
 	}

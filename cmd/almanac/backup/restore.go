@@ -49,8 +49,10 @@ has changes that the backup lacks, and asks for confirmation on a terminal.
 If a restore was interrupted, run it again: it starts over, or continues with --resume. To abandon
 it, run "almanac restore --abort" without FROM. That deletes the keyspaces and topics named
 "NAME (being restored)" and makes default usable again.`,
-		Example: "almanac restore /mnt/backups\nalmanac restore /mnt/backups --topic reminders\nalmanac restore /mnt/backups --keyspace orders=orders-before\n" +
-			"almanac restore /mnt/backups --keyspace orders=orders-before --at 'yesterday 17:00'\nalmanac restore --abort",
+		Example: "almanac restore /mnt/backups\nalmanac restore /mnt/backups --topic reminders\nalmanac restore " +
+			"/mnt/backups --keyspace orders=orders-before\n" +
+			"almanac restore /mnt/backups --keyspace orders=orders-before --at 'yesterday 17:00'\nalmanac restore " +
+			"--abort",
 		Args: r.checkArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if !r.abort {
@@ -62,13 +64,18 @@ it, run "almanac restore --abort" without FROM. That deletes the keyspaces and t
 			return a.With(cmd.Context(), func(c *client.Client) error { return abortRestores(cmd.Context(), a, c) })
 		},
 	}
-	cmd.Flags().StringVar(&r.backup, "backup", "", "name of the backup (default: the latest, if all are of one cluster)")
-	cmd.Flags().StringArrayVar(&r.keyspaces, "keyspace", nil, "restore only this keyspace, or K=NEW to give it another name; may be repeated")
-	cmd.Flags().StringArrayVar(&r.topics, "topic", nil, "restore only this topic, or T=NEW to give it another name; may be repeated")
+	cmd.Flags().StringVar(&r.backup, "backup", "",
+		"name of the backup (default: the latest, if all are of one cluster)")
+	cmd.Flags().StringArrayVar(&r.keyspaces, "keyspace", nil,
+		"restore only this keyspace, or K=NEW to give it another name; may be repeated")
+	cmd.Flags().StringArrayVar(&r.topics, "topic", nil,
+		"restore only this topic, or T=NEW to give it another name; may be repeated")
 	cmd.Flags().StringVar(&r.at, "at", "", "restore keyspaces as of this time or revision, which is before the backup")
-	cmd.Flags().BoolVar(&r.users, "users", false, "also restore users, roles and passwords, but no tokens; root is never changed")
+	cmd.Flags().BoolVar(&r.users, "users", false,
+		"also restore users, roles and passwords, but no tokens; root is never changed")
 	cmd.Flags().BoolVar(&r.resume, "resume", false, "continue an interrupted restore of the same data")
-	cmd.Flags().BoolVar(&r.hurry, "hurry", false, "send more at a time; for a cluster that has no other clients, which would wait")
+	cmd.Flags().BoolVar(&r.hurry, "hurry", false,
+		"send more at a time; for a cluster that has no other clients, which would wait")
 	cmd.Flags().BoolVar(&r.dry, "dry-run", false, "check the cluster and read the backup, but change nothing")
 	cmd.Flags().BoolVar(&r.abort, "abort", false, "discard the data of all unfinished restores; takes no FROM")
 	cli.YesFlag(cmd, &r.yes)
@@ -82,7 +89,8 @@ func (r *restore) checkArgs(cmd *cobra.Command, args []string) error {
 	}
 	restoreFlags := []string{"backup", "keyspace", "topic", "at", "users", "resume", "hurry", "dry-run"}
 	if len(args) > 0 || slices.ContainsFunc(restoreFlags, cmd.Flags().Changed) {
-		return cli.Usage(errors.New("--abort discards all unfinished restores, and takes neither FROM nor a restore's flags"),
+		return cli.Usage(
+			errors.New("--abort discards all unfinished restores, and takes neither FROM nor a restore's flags"),
 			"run: almanac restore --abort")
 	}
 	return nil
@@ -123,7 +131,8 @@ func (r *restore) run(ctx context.Context, a *cli.App, location string) error {
 			err := w.run(ctx)
 			w.meter.Clear()
 			if err != nil {
-				return cli.Halfway(err, "run the command again with --resume to continue, or abandon it: almanac restore --abort")
+				return cli.Halfway(err,
+					"run the command again with --resume to continue, or abandon it: almanac restore --abort")
 			}
 		}
 		if err := a.List(results(m, targets)); err != nil {
@@ -163,7 +172,8 @@ func asOf(targets []target, when string) error {
 		}
 	}
 	if !found {
-		return cli.Usage(errors.New("--at needs a keyspace: only keys have a history"), "leave it out; topics come back as of the backup")
+		return cli.Usage(errors.New("--at needs a keyspace: only keys have a history"),
+			"leave it out; topics come back as of the backup")
 	}
 	return nil
 }
@@ -210,7 +220,8 @@ func (r *restore) targets(m *archive.Manifest) (list []target, err error) {
 				}
 			}
 			if !found {
-				return cli.Usage(fmt.Errorf("backup %s has no %s %q", m.Name, what, old), "it has "+cmp.Or(strings.Join(has, ", "), "none"))
+				return cli.Usage(fmt.Errorf("backup %s has no %s %q", m.Name, what, old),
+					"it has "+cmp.Or(strings.Join(has, ", "), "none"))
 			}
 		}
 		return nil
@@ -243,7 +254,8 @@ func results(m *archive.Manifest, targets []target) []*cli.Record {
 				bytes += uint64(c.Bytes)
 			}
 		}
-		list[i] = (&cli.Record{}).Str("kind", t.what()).Str("name", t.Name).Str("backup", m.Name).Revision("revision", t.Revision).
+		list[i] = (&cli.Record{}).Str("kind", t.what()).Str("name", t.Name).Str("backup", m.Name).
+			Revision("revision", t.Revision).
 			Num("groups", int64(len(t.owner.Groups))).Num("bytes", int64(bytes)).As("size", cli.ByteCount(bytes))
 	}
 	return list

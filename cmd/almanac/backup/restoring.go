@@ -45,10 +45,12 @@ type restoring struct {
 const (
 	// atOnce is how many targets are made at the same time, and how many chunks are under way.
 	atOnce = 8
-	// gently is how many of these chunks the cluster gets at the same time, unless the restore hurries. The workers of nodes store them one after
-	// another, and the requests of other clients wait behind them.
+	// gently is how many of these chunks the cluster gets at the same time, unless the restore
+	// hurries. The workers of nodes store them one after another, and the requests of other clients
+	// wait behind them.
 	gently = 2
-	// perRange is the time that a step gets for each range that it is about, on top of the usual one.
+	// perRange is the time that a step gets for each range that it is about, on top of the usual
+	// one.
 	perRange = 200 * time.Millisecond
 )
 
@@ -188,7 +190,8 @@ func (w *restoring) send(ctx context.Context, t *target, records []byte) error {
 	}
 	if len(list) < 2 {
 		return fault.New(fault.TooLarge, "%s %q has a record of %s, which is too large for the node: %v",
-			t.what(), t.Name, cli.ByteCount(uint64(len(records))), tooLarge).WithRemedy("restart the nodes with more --memory")
+			t.what(), t.Name, cli.ByteCount(uint64(len(records))), tooLarge).
+			WithRemedy("restart the nodes with more --memory")
 	}
 	// The halves go in order, because a resumed restore checks only the last record of a request.
 	for half := range slices.Chunk(list, (len(list)+1)/2) {
@@ -207,7 +210,8 @@ func (w *restoring) send(ctx context.Context, t *target, records []byte) error {
 func (w *restoring) notes() {
 	for _, t := range w.targets {
 		if t.Complete {
-			fmt.Fprintf(w.app.Err, "%s %q was already restored by an earlier run, and stays as it is\n", t.what(), t.Name)
+			fmt.Fprintf(w.app.Err, "%s %q was already restored by an earlier run, and stays as it is\n",
+				t.what(), t.Name)
 		} else if t.Note != "" {
 			fmt.Fprintf(w.app.Err, "%s; to change that: almanac %s alter %s\n", t.Note, t.what(), fault.Word(t.Name))
 		}
@@ -241,8 +245,10 @@ func (w *restoring) groups(ctx context.Context) error {
 				}
 			}
 			of := fault.Word(t.Name) + " --group " + fault.Word(g.GetName())
-			list = append(list, (&cli.Record{}).Str("topic", t.Name).Str("group", g.GetName()).Num("due", int64(due)).Shown(fmt.Sprint(due, more)).
-				Str("resume", "almanac group resume "+of).Named("paused; to let them come").Str("skip", "almanac group reset "+of+" --to latest").Named("to skip them first"))
+			list = append(list, (&cli.Record{}).Str("topic", t.Name).Str("group", g.GetName()).
+				Num("due", int64(due)).Shown(fmt.Sprint(due, more)).
+				Str("resume", "almanac group resume "+of).Named("paused; to let them come").
+				Str("skip", "almanac group reset "+of+" --to latest").Named("to skip them first"))
 		}
 	}
 	if len(list) == 0 {

@@ -39,11 +39,13 @@ func (r *retention) Set(text string) error {
 		return strconv.FormatFloat(n*days, 'f', -1, 64) + "d"
 	})
 	if calendar && minutes {
-		return fault.New(fault.Invalid, "in %q, m would mean minutes", text).WithRemedy("write mo for months, as in 1y6mo")
+		return fault.New(fault.Invalid, "in %q, m would mean minutes",
+			text).WithRemedy("write mo for months, as in 1y6mo")
 	}
 	duration, err := config.ParseSpan(inDays)
 	if err != nil {
-		return fault.New(fault.Invalid, "%q is not a duration", text).WithRemedy("write it like 36h, 30d, 2w, 6mo or 1y")
+		return fault.New(fault.Invalid, "%q is not a duration",
+			text).WithRemedy("write it like 36h, 30d, 2w, 6mo or 1y")
 	}
 	*r = retention{duration, fewMinutes.MatchString(text)}
 	return nil

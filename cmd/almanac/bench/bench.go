@@ -1,4 +1,5 @@
-// Package bench has the commands that make load and measure it, on any cluster or on chains of its own.
+// Package bench has the commands that make load and measure it, on any cluster or on chains of its
+// own.
 package bench
 
 import (
@@ -57,11 +58,19 @@ A scan counts each key that it reads. Missing keys are written first, --batch in
 
 // NewCommand returns almanac bench.
 func NewCommand(a *cli.App) *cobra.Command {
-	bench := &cobra.Command{Use: "bench", Example: "almanac bench kv", Short: "Make load and measure it", Long: benchHelp, Args: cobra.ArbitraryArgs, RunE: cli.Group}
+	bench := &cobra.Command{
+		Use:     "bench",
+		Example: "almanac bench kv",
+		Short:   "Make load and measure it",
+		Long:    benchHelp,
+		Args:    cobra.ArbitraryArgs,
+		RunE:    cli.Group,
+	}
 	bench.AddCommand(
 		newWorkCommand(a, "kv", "Put or get random keys", benchKV),
 		newWorkCommand(a, "txn", "Read keys and write them, in transactions", benchTxn),
-		newWorkCommand(a, "event", "Publish events that are due at once (put), receive them (get), or both (mixed)", benchEvent),
+		newWorkCommand(a, "event", "Publish events that are due at once (put), receive them (get), or both (mixed)",
+			benchEvent),
 		newWorkCommand(a, "timer", "Publish events that are due later and measure their lateness", benchTimer),
 		newChainCommand(a),
 	)
@@ -69,7 +78,9 @@ func NewCommand(a *cli.App) *cobra.Command {
 }
 
 // newWorkCommand returns one of the bench commands, with the flags that they share.
-func newWorkCommand(a *cli.App, work, short string, do func(context.Context, *cli.App, *benchFlags) (*cli.Record, error)) *cobra.Command {
+func newWorkCommand(
+	a *cli.App, work, short string, do func(context.Context, *cli.App, *benchFlags) (*cli.Record, error),
+) *cobra.Command {
 	f := &benchFlags{}
 	cmd := &cobra.Command{
 		Use:     work,
@@ -92,9 +103,12 @@ func newWorkCommand(a *cli.App, work, short string, do func(context.Context, *cl
 	}
 	f.register(cmd.Flags())
 	if work == "txn" {
-		cmd.Flags().StringVar(&f.op, "shape", "transfer", "transfer: each reads and writes two keys that are far apart; hot: all read and write the same key; consume: each acks --batch events, and writes a key and publishes an event for each")
+		cmd.Flags().StringVar(&f.op, "shape", "transfer", "transfer: each reads and writes two keys that are far "+
+			"apart; hot: all read and write the same key; consume: each acks --batch events, and writes a key and "+
+			"publishes an event for each")
 	} else {
-		cmd.Flags().StringVar(&f.op, "op", "put", "put, get or mixed (half of each); kv: also scan, which reads all keys")
+		cmd.Flags().StringVar(&f.op, "op", "put",
+			"put, get or mixed (half of each); kv: also scan, which reads all keys")
 	}
 	if work == "kv" || work == "txn" {
 		cli.KeyspaceVar(cmd.Flags(), &a.Keyspace)
@@ -108,22 +122,28 @@ func newWorkCommand(a *cli.App, work, short string, do func(context.Context, *cl
 
 func (f *benchFlags) register(flags *pflag.FlagSet) {
 	flags.StringVar(&f.api, "api", "almanac", "almanac, or etcd: any server that speaks etcd's API")
-	flags.StringVar(&f.target, "target", "auto", "auto: the client chooses a node for each request; all: each endpoint serves an equal share; leader: only the node that leads the range; kv: also the id of a node, whose replicas serve the reads")
+	flags.StringVar(&f.target, "target", "auto", "auto: the client chooses a node for each request; all: each "+
+		"endpoint serves an equal share; leader: only the node that leads the range; kv: also the id of a node, "+
+		"whose replicas serve the reads")
 	flags.IntVar(&f.clients, "clients", 16, "clients at the same time")
 	flags.IntVar(&f.batch, "batch", 0, "operations in one request (default 1; timer: 100)")
 	flags.IntVar(&f.size, "size", 256, "bytes of a value or payload")
 	flags.BoolVar(&f.ids, "ids", false, "event, timer: each event has a message id of 16 bytes")
 	flags.IntVar(&f.groups, "groups", 1, "event, timer: groups that receive the events; each gets all")
 	flags.IntVar(&f.members, "members", 1, "event, timer: members of each group")
-	flags.IntVar(&f.nacked, "nack-percent", 0, "event, timer: percent of the events that groups nack whenever they come")
-	flags.IntVar(&f.held, "hold", 0, "event, timer: the first member of each group acks its first events, so many, only after 30 s")
+	flags.IntVar(&f.nacked, "nack-percent", 0,
+		"event, timer: percent of the events that groups nack whenever they come")
+	flags.IntVar(&f.held, "hold", 0,
+		"event, timer: the first member of each group acks its first events, so many, only after 30 s")
 	flags.IntVar(&f.keys, "keys", 10_000, "number of different keys; event, timer: of ordering keys (default: none)")
-	flags.BoolVar(&f.ordered, "ordered", false, "event, timer: groups get the events of each ordering key one after the other")
+	flags.BoolVar(&f.ordered, "ordered", false,
+		"event, timer: groups get the events of each ordering key one after the other")
 	cli.SpanVar(flags, &f.duration, "duration", 10*time.Second, "how long")
 	flags.Int64Var(&f.count, "count", 0, "stop after this many operations; timer: number of events (default 10000)")
 	flags.Float64Var(&f.rate, "rate", 0, "operations a second in all, on a schedule; 0 means as many as possible")
 	cli.SpanVar(flags, &f.over, "over", 5*time.Second, "timer: spread the due times over this long")
-	flags.Int64Var(&f.pending, "pending", 0, "timer: publish this many events that stay pending, and report rate and memory")
+	flags.Int64Var(&f.pending, "pending", 0,
+		"timer: publish this many events that stay pending, and report rate and memory")
 	cli.SpanVar(flags, &f.dueIn, "due-in", time.Hour, "timer: when the pending events fall due")
 	flags.Uint64Var(&f.seed, "seed", 1, "of all random choices")
 }
@@ -165,12 +185,14 @@ func (f *benchFlags) check(work string) error {
 	case consumes && f.api == "etcd":
 		return cli.Usagef("etcd has no events: --api etcd does not go with --shape consume")
 	case work == "txn" && !consumes && (f.batch > 1 || f.keys < 2):
-		return cli.Usagef("a transaction is one operation, and needs two keys: leave out --batch, and let --keys be at least 2")
+		return cli.Usagef(
+			"a transaction is one operation, and needs two keys: leave out --batch, and let --keys be at least 2")
 	case work != "txn" && f.op != "put" && f.op != "get" && f.op != "mixed" && (f.op != "scan" || work != "kv"):
 		return cli.Usagef("--op is put, get, mixed or, with bench kv, scan, not %q", f.op)
 	case f.api != "almanac" && f.api != "etcd":
 		return cli.Usagef("--api is almanac or etcd, not %q", f.api)
-	case f.target != "auto" && f.target != "all" && f.target != "leader" && (f.node() == 0 || work != "kv" || f.api == "etcd"):
+	case f.target != "auto" && f.target != "all" && f.target != "leader" &&
+		(f.node() == 0 || work != "kv" || f.api == "etcd"):
 		return cli.Usagef("--target is auto, all, leader or, with bench kv, the id of a node, not %q", f.target)
 	case f.hot < 0 || f.hot > 0 && (f.hot > f.keys || f.hot < f.batch || f.op == "scan"):
 		return cli.Usagef("--hot is at least --batch and at most --keys, and does not go with scans")
@@ -214,7 +236,8 @@ func (f *benchFlags) record(work string, t workload.Tally) *cli.Record {
 	if work != "timer" {
 		r.Str("op", f.op).Named("operation")
 	}
-	r.Num("clients", int64(f.clients)).Num("batch", int64(f.batch)).Num("size", int64(f.size)).Shown(cli.ByteCount(uint64(f.size)))
+	r.Num("clients", int64(f.clients)).Num("batch", int64(f.batch)).Num("size", int64(f.size)).
+		Shown(cli.ByteCount(uint64(f.size)))
 	r.Num("ops", t.Ops).Named("operations").Num("refused", t.Refused).Num("errors", t.Errors)
 	r.Float("seconds", t.Elapsed.Seconds(), 3).As("took", cli.SpanText(t.Elapsed))
 	r.Float("ops_per_s", t.PerSecond(), 1).Named("operations a second")

@@ -77,7 +77,8 @@ func newChainCommand(a *cli.App) *cobra.Command {
 			}
 			for _, name := range args {
 				if !slices.Contains(figureNames(), name) {
-					return cli.Usagef("there is no figure %q; the figures are %s", name, strings.Join(figureNames(), ", "))
+					return cli.Usagef("there is no figure %q; the figures are %s",
+						name, strings.Join(figureNames(), ", "))
 				}
 			}
 			return nil
@@ -162,7 +163,9 @@ func (f *figure) show(ctx context.Context, a *cli.App, flags *chainFlags) error 
 }
 
 // points measures a figure with a chain of n members, which exists only for that.
-func (f *figure) points(ctx context.Context, a *cli.App, flags *chainFlags, n int, sizes []int) (points []*point, err error) {
+func (f *figure) points(
+	ctx context.Context, a *cli.App, flags *chainFlags, n int, sizes []int,
+) (points []*point, err error) {
 	c, err := startChain(ctx, a, flags, n)
 	if err != nil {
 		return nil, err
@@ -193,15 +196,26 @@ type point struct {
 	at                     float64 // ms since the load began
 
 	share float64 // of the writes that the chain takes; figure mixed
-	// The longest times without a write and without a read, since the node was killed; figure failure.
+	// The longest times without a write and without a read, since the node was killed; figure
+	// failure.
 	writeGap, readGap time.Duration
 }
 
 func newPoint(mode string, clients int) *point {
 	none := math.NaN()
 	return &point{
-		mode: mode, clients: clients, writes: none, reads: none, writeCPU: none, readCPU: none, clean: none, dirty: none,
-		p50: none, p95: none, p99: none, at: none,
+		mode:     mode,
+		clients:  clients,
+		writes:   none,
+		reads:    none,
+		writeCPU: none,
+		readCPU:  none,
+		clean:    none,
+		dirty:    none,
+		p50:      none,
+		p95:      none,
+		p99:      none,
+		at:       none,
 	}
 }
 

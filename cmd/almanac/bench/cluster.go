@@ -24,8 +24,8 @@ import (
 	"github.com/almanacdb/almanac/internal/network/wire"
 )
 
-// chain is a keyspace of one chain, in a cluster whose nodes all have a replica. Another keyspace replicates by raft, to
-// compare.
+// chain is a keyspace of one chain, in a cluster whose nodes all have a replica. Another keyspace
+// replicates by raft, to compare.
 type chain struct {
 	a       *cli.App
 	flags   *chainFlags
@@ -80,7 +80,9 @@ func startChain(ctx context.Context, a *cli.App, flags *chainFlags, n int) (_ *c
 	}
 	for _, node := range c.cluster.Nodes {
 		reader, err := a.Dial(ctx, client.Options{
-			Endpoints: []string{node.Address}, RetryFor: time.Minute, DialOptions: []grpc.DialOption{workload.OnlyAt(node.Address)},
+			Endpoints:   []string{node.Address},
+			RetryFor:    time.Minute,
+			DialOptions: []grpc.DialOption{workload.OnlyAt(node.Address)},
 		})
 		if err != nil {
 			return nil, err
@@ -169,10 +171,13 @@ func (c *chain) load(clients int, request func(int) workload.Request) workload.L
 
 // keys returns requests on random ones of n keys.
 func (c *chain) keys(op workworkload.Op, n, size int, stores ...load.Store) func(int) workload.Request {
-	return workload.Keys{Stores: stores, Op: op, Number: n, Values: workload.NewFiller(c.flags.seed, size), Timeout: time.Minute}.Request
+	return workload.Keys{
+		Stores: stores, Op: op, Number: n, Values: workload.NewFiller(c.flags.seed, size), Timeout: time.Minute,
+	}.Request
 }
 
-// measure makes loads at the same time. It returns what each did, and the CPU time that all nodes used.
+// measure makes loads at the same time. It returns what each did, and the CPU time that all nodes
+// used.
 func (c *chain) measure(ctx context.Context, loads ...workload.Load) ([]workload.Tally, time.Duration, error) {
 	before, err := c.cpu(ctx)
 	if err != nil {

@@ -195,8 +195,9 @@ func (o *outage) sample(ctx context.Context, holds func() bool) error {
 func compareFailure(points []*point) (lines []string) {
 	for _, p := range points {
 		if p.writeGap > 0 {
-			lines = append(lines, fmt.Sprintf("%s: the longest pause of writes was %.1f s, of reads of other keys %d ms.",
-				p.mode, p.writeGap.Seconds(), p.readGap.Milliseconds()))
+			lines = append(lines,
+				fmt.Sprintf("%s: the longest pause of writes was %.1f s, of reads of other keys %d ms.",
+					p.mode, p.writeGap.Seconds(), p.readGap.Milliseconds()))
 		}
 	}
 	return lines

@@ -24,7 +24,12 @@ var shares = []float64{0, 0.25, 0.5, 0.75, 1}
 
 // fill writes n keys of a keyspace, so that reads find them.
 func (c *chain) fill(ctx context.Context, keyspace string, n, size int) error {
-	keys := workload.Keys{Stores: []workload.Store{c.writer(keyspace)}, Number: n, Values: workload.NewFiller(c.flags.seed, size), Timeout: time.Minute}
+	keys := workload.Keys{
+		Stores:  []workload.Store{c.writer(keyspace)},
+		Number:  n,
+		Values:  workload.NewFiller(c.flags.seed, size),
+		Timeout: time.Minute,
+	}
 	return keys.Fill(ctx, 4, 100, io.Discard)
 }
 
@@ -88,8 +93,8 @@ func (c *chain) throughput(ctx context.Context, size int) (points []*point, err 
 	return points, nil
 }
 
-// compareAndSet returns requests that write a key if nobody else did since the last time. Each client has
-// a key of its own.
+// compareAndSet returns requests that write a key if nobody else did since the last time. Each
+// client has a key of its own.
 func (c *chain) compareAndSet(size int) func(int) workload.Request {
 	kv, values := c.client.WithKeyspace(byChain), workload.NewFiller(c.flags.seed, size)
 	return func(i int) workload.Request {
@@ -110,8 +115,8 @@ func (c *chain) compareAndSet(size int) func(int) workload.Request {
 	}
 }
 
-// compareThroughput says how reads would grow if each member had a machine of its own, by the CPU time that
-// a read costs.
+// compareThroughput says how reads would grow if each member had a machine of its own, by the CPU
+// time that a read costs.
 func compareThroughput(points []*point) (lines []string) {
 	for _, one := range points {
 		if one.members != 1 || one.mode != "craq" {
@@ -119,8 +124,10 @@ func compareThroughput(points []*point) (lines []string) {
 		}
 		for _, p := range points {
 			if p.mode == "craq" && p.size == one.size && p.members > 1 {
-				lines = append(lines, fmt.Sprintf("By the CPU time of a read, %d machines serve %.1f × the reads of one, at %d bytes.%s",
-					p.members, float64(p.members)*one.readCPU/p.readCPU, p.size, map[int]string{3: " The paper: 2.9 ×."}[p.members]))
+				lines = append(lines,
+					fmt.Sprintf("By the CPU time of a read, %d machines serve %.1f × the reads of one, at %d bytes.%s",
+						p.members, float64(p.members)*one.readCPU/p.readCPU, p.size,
+						map[int]string{3: " The paper: 2.9 ×."}[p.members]))
 			}
 		}
 	}
@@ -181,13 +188,16 @@ func (c *chain) mixed(ctx context.Context, size int) (points []*point, err error
 	return points, nil
 }
 
-// compareMixed says how many reads remain for the same CPU time while half of all possible writes go on.
+// compareMixed says how many reads remain for the same CPU time while half of all possible writes
+// go on.
 func compareMixed(points []*point) (lines []string) {
 	paper := map[string]string{"craq": "all members (the paper: 68 %)", "cr": "the tail alone (the paper: 34 %)"}
 	for _, half := range points {
 		for _, p := range points {
-			if half.share == 0.5 && half.readCPU > 0 && p.mode == half.mode && p.share == 0 && p.members == half.members && p.size == half.size {
-				lines = append(lines, fmt.Sprintf("While a chain of %d takes half of the writes that it can, a second of CPU serves %.0f %% as many reads as without writes, at %s.",
+			if half.share == 0.5 && half.readCPU > 0 && p.mode == half.mode && p.share == 0 &&
+				p.members == half.members && p.size == half.size {
+				lines = append(lines, fmt.Sprintf("While a chain of %d takes half of the writes that it can, a "+
+					"second of CPU serves %.0f %% as many reads as without writes, at %s.",
 					p.members, 100*p.readCPU/half.readCPU, paper[p.mode]))
 			}
 		}
@@ -195,8 +205,8 @@ func compareMixed(points []*point) (lines []string) {
 	return lines
 }
 
-// split counts clean and dirty reads at the members before the tail, while writes to the same keys rise. The tail has nobody
-// to ask.
+// split counts clean and dirty reads at the members before the tail, while writes to the same keys
+// rise. The tail has nobody to ask.
 func (c *chain) split(ctx context.Context, size int) (points []*point, err error) {
 	if err := c.fill(ctx, byChain, hotKeys, size); err != nil {
 		return nil, err
@@ -218,7 +228,9 @@ func (c *chain) split(ctx context.Context, size int) (points []*point, err error
 	most := done[0].PerSecond()
 	for _, share := range shares {
 		var clean, dirty atomic.Int64
-		loads := []workload.Load{c.load(n, pathCounted(slices.Delete(slices.Clone(c.readers), tail, tail+1), &clean, &dirty))}
+		loads := []workload.Load{
+			c.load(n, pathCounted(slices.Delete(slices.Clone(c.readers), tail, tail+1), &clean, &dirty)),
+		}
 		if writes.Rate = share * most; share == 1 {
 			writes.Rate = 0 // as many as possible
 		}
@@ -262,7 +274,9 @@ func pathCounted(readers []*client.Client, clean, dirty *atomic.Int64) func(int)
 func compareSplit(points []*point) (lines []string) {
 	for _, p := range points {
 		if p.share == 1 {
-			lines = append(lines, fmt.Sprintf("With as many writes as a chain of %d takes, %.0f %% of the reads were clean.", p.members, 100*p.clean/(p.clean+p.dirty)))
+			lines = append(lines,
+				fmt.Sprintf("With as many writes as a chain of %d takes, %.0f %% of the reads were clean.",
+					p.members, 100*p.clean/(p.clean+p.dirty)))
 		}
 	}
 	return lines
@@ -303,7 +317,8 @@ func compareLatency(points []*point) (lines []string) {
 			continue
 		}
 		if s := shorter[p.size]; s != nil && s.members < p.members {
-			lines = append(lines, fmt.Sprintf("A write of %d bytes takes %.2f × as long with %d members as with %d.", p.size, p.p50/s.p50, p.members, s.members))
+			lines = append(lines, fmt.Sprintf("A write of %d bytes takes %.2f × as long with %d members as with %d.",
+				p.size, p.p50/s.p50, p.members, s.members))
 		}
 		shorter[p.size] = p
 	}

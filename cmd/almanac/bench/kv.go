@@ -26,7 +26,13 @@ func benchKeys(ctx context.Context, a *cli.App, f *benchFlags, work string) (*cl
 		return nil, err
 	}
 	keys := workload.Keys{
-		Stores: stores, Op: workload.Op(f.op), Number: f.keys, Hot: f.hot, Values: workload.NewFiller(f.seed, f.size), Timeout: a.Timeout, Conflicts: &f.conflicts,
+		Stores:    stores,
+		Op:        workload.Op(f.op),
+		Number:    f.keys,
+		Hot:       f.hot,
+		Values:    workload.NewFiller(f.seed, f.size),
+		Timeout:   a.Timeout,
+		Conflicts: &f.conflicts,
 	}
 	if keys.Op != workload.Put {
 		if err := keys.Fill(ctx, f.clients, f.batch, a.Err); err != nil {
@@ -73,8 +79,9 @@ func benchUpdates(ctx context.Context, a *cli.App, f *benchFlags) (r *cli.Record
 	return r.Num("conflicts", f.conflicts.Load()), nil
 }
 
-// recoveries returns how many transactions of silent nodes each node has ended. Nodes that do not answer soon are left out: one may have died
-// under the load, which is no reason to lose the result.
+// recoveries returns how many transactions of silent nodes each node has ended. Nodes that do not
+// answer soon are left out: one may have died under the load, which is no reason to lose the
+// result.
 func recoveries(ctx context.Context, a *cli.App) map[uint64]int64 {
 	ctx, cancel := context.WithTimeout(ctx, 5*time.Second)
 	defer cancel()

@@ -1,5 +1,5 @@
-// Package cli has what the commands of almanac share: the connection to the cluster, results as text and as JSON, errors with
-// advice, and flags for values as people write them.
+// Package cli has what the commands of almanac share: the connection to the cluster, results as
+// text and as JSON, errors with advice, and flags for values as people write them.
 package cli
 
 import (
@@ -19,7 +19,8 @@ import (
 	"github.com/almanacdb/almanac/internal/server/config"
 )
 
-// App is what the commands of a run share: where they read and write, and how they reach the cluster.
+// App is what the commands of a run share: where they read and write, and how they reach the
+// cluster.
 type App struct {
 	In       io.Reader
 	Out, Err io.Writer
@@ -33,7 +34,8 @@ type App struct {
 	patient   bool // the user gave --request-timeout
 	trying    sync.Once
 
-	Terminal bool                                                                // set by tests: treat stdin and stderr as a terminal
+	// set by tests: treat stdin and stderr as a terminal
+	Terminal bool
 	Dial     func(ctx context.Context, o client.Options) (*client.Client, error) // replaced by tests
 }
 
@@ -130,8 +132,14 @@ func (a *App) tellTrying(addresses []string) {
 // Options returns how to reach a cluster at some addresses.
 func (a *App) Options(endpoints []string) client.Options {
 	o := client.Options{
-		Certs: a.Certs, Token: a.proof.token, User: a.proof.user, Password: a.proof.password, Insecure: a.proof.insecure,
-		Timeout: a.Timeout, ConnectFor: connectFor, Trying: a.tellTrying,
+		Certs:      a.Certs,
+		Token:      a.proof.token,
+		User:       a.proof.user,
+		Password:   a.proof.password,
+		Insecure:   a.proof.insecure,
+		Timeout:    a.Timeout,
+		ConnectFor: connectFor,
+		Trying:     a.tellTrying,
 	}
 	if a.patient { // the last failure says more than that the time is over, so tries end a little earlier
 		o.ConnectFor = a.Timeout - a.Timeout/10

@@ -41,7 +41,11 @@ func (a *App) Confirm(yes, all bool, doing string) error {
 		return err
 	}
 	if answer = strings.ToLower(strings.TrimSpace(answer)); answer != "y" && answer != "yes" {
-		return &client.Error{Reason: client.ReasonCancelled, Message: doing + " was not confirmed, and nothing was done", Remedy: "answer y, or add --yes"}
+		return &client.Error{
+			Reason:  client.ReasonCancelled,
+			Message: doing + " was not confirmed, and nothing was done",
+			Remedy:  "answer y, or add --yes",
+		}
 	}
 	return nil
 }
@@ -71,7 +75,8 @@ func (a *App) Content(arg, file, what string) (b []byte, err error) {
 		return nil, err
 	}
 	if err != nil {
-		return nil, Usage(fmt.Errorf("reading the %s: %w", what, err), "name a file that this user may read, or - for stdin")
+		return nil, Usage(fmt.Errorf("reading the %s: %w", what, err),
+			"name a file that this user may read, or - for stdin")
 	}
 	return b, nil
 }

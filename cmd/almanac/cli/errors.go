@@ -54,9 +54,15 @@ func describe(cmd *cobra.Command, err error) failure {
 	var out failure
 	switch {
 	case errors.As(err, &unwritten):
-		out = failure{Error: err.Error(), Reason: "output", Remedy: "look where the output goes; what was asked for may have been done all the same"}
+		out = failure{
+			Error:  err.Error(),
+			Reason: "output",
+			Remedy: "look where the output goes; what was asked for may have been done all the same",
+		}
 	case errors.As(err, &e):
-		out = failure{Error: err.Error(), Reason: string(e.Reason), Remedy: e.Remedy, RetryAfterMS: e.RetryAfter.Milliseconds()}
+		out = failure{
+			Error: err.Error(), Reason: string(e.Reason), Remedy: e.Remedy, RetryAfterMS: e.RetryAfter.Milliseconds(),
+		}
 	case errors.As(err, &f):
 		out = failure{Error: err.Error(), Reason: f.Kind.String(), Remedy: f.Remedy}
 	case errors.Is(err, context.DeadlineExceeded):
@@ -79,7 +85,8 @@ func describe(cmd *cobra.Command, err error) failure {
 		out.Remedy = remedies[out.Reason]
 	}
 	if partly {
-		out.Remedy = strings.TrimPrefix(out.Remedy+"; ", "; ") + cmp.Or(half.goOn, "repeat the command: it goes on with what is left")
+		out.Remedy = strings.TrimPrefix(out.Remedy+"; ", "; ") + cmp.Or(half.goOn,
+			"repeat the command: it goes on with what is left")
 	}
 	return out
 }
@@ -88,9 +95,10 @@ func describe(cmd *cobra.Command, err error) failure {
 // these errors come from this process or from the connection, so no server could give advice.
 var remedies = map[string]string{
 	string(client.ReasonUnavailable): "start one with `almanac start`, or name others with --endpoints",
-	string(client.ReasonDeadline):    "check that a node runs there, and --endpoints; or allow more time with --request-timeout",
-	string(client.ReasonInternal):    "see the logs of the nodes",
-	string(client.ReasonTooLarge):    "send less at once",
+	string(client.ReasonDeadline): "check that a node runs there, and --endpoints; or allow more time with " +
+		"--request-timeout",
+	string(client.ReasonInternal): "see the logs of the nodes",
+	string(client.ReasonTooLarge): "send less at once",
 }
 
 // report prints the error with which a command ended, as text or as JSON.

@@ -9,12 +9,14 @@ import (
 
 // KeyspaceVar adds the flag that chooses a keyspace for reading and writing keys.
 func KeyspaceVar(flags *pflag.FlagSet, name *string) {
-	flags.StringVar(name, "keyspace", config.Getenv("ALMANAC_KEYSPACE"), "keyspace of the keys; empty means default (env ALMANAC_KEYSPACE)")
+	flags.StringVar(name, "keyspace", config.Getenv("ALMANAC_KEYSPACE"),
+		"keyspace of the keys; empty means default (env ALMANAC_KEYSPACE)")
 }
 
 // DomainFlags adds the flags that say where replicas and leaders are.
 func DomainFlags(flags *pflag.FlagSet, in, leaders *string) {
-	flags.StringVar(in, "in", "", "keep all replicas on nodes with this locality label, such as region=eu; empty means anywhere")
+	flags.StringVar(in, "in", "",
+		"keep all replicas on nodes with this locality label, such as region=eu; empty means anywhere")
 	flags.StringVar(leaders, "leaders-in", "", "prefer leaders on nodes with this locality label; empty means anywhere")
 }
 

@@ -37,7 +37,9 @@ type field struct {
 }
 
 func (r *Record) add(name, text string, members ...string) *Record {
-	r.fields = append(r.fields, field{name: name, head: strings.ReplaceAll(name, "_", " "), text: text, json: strings.Join(members, ",")})
+	r.fields = append(r.fields, field{
+		name: name, head: strings.ReplaceAll(name, "_", " "), text: text, json: strings.Join(members, ","),
+	})
 	return r
 }
 
@@ -131,7 +133,8 @@ func (r *Record) Texts(name string, list []string, between string) *Record {
 	return r.add(name, strings.Join(list, between), member(name, "["+strings.Join(encoded, ",")+"]"))
 }
 
-// Headers adds an object of strings. Values that are not valid UTF-8 stand in another one, headers_base64.
+// Headers adds an object of strings. Values that are not valid UTF-8 stand in another one,
+// headers_base64.
 func (r *Record) Headers(headers []client.Header) *Record {
 	var texts, valid, others []string
 	for _, h := range headers {
@@ -158,7 +161,8 @@ func (r *Record) Objects(name, text string, list []*Record) *Record {
 	return r.add(name, text, member(name, "["+strings.Join(encoded, ",")+"]"))
 }
 
-// Column adds a text that says what several values mean together. JSON output has those values instead.
+// Column adds a text that says what several values mean together. JSON output has those values
+// instead.
 func (r *Record) Column(head, text string, values *Record) *Record {
 	members := make([]string, len(values.fields))
 	for i, f := range values.fields {

@@ -43,17 +43,23 @@ func TestTables(t *testing.T) {
 }
 
 func TestByteCount(t *testing.T) {
-	for n, want := range map[uint64]string{0: "0 B", 1023: "1023 B", 1536: "1.5 KiB", 3 << 20: "3.0 MiB", 5 << 40: "5.0 TiB", 5 << 50: "5120.0 TiB"} {
+	for n, want := range map[uint64]string{
+		0: "0 B", 1023: "1023 B", 1536: "1.5 KiB", 3 << 20: "3.0 MiB", 5 << 40: "5.0 TiB", 5 << 50: "5120.0 TiB",
+	} {
 		if got := ByteCount(n); got != want {
 			t.Errorf("%d: got %s, want %s", n, got, want)
 		}
 	}
 }
 
-// What was not measured is null for programs, and a column without any value is not shown to people.
+// What was not measured is null for programs, and a column without any value is not shown to
+// people.
 func TestWhatWasNotMeasured(t *testing.T) {
 	none := math.NaN()
-	records := []*Record{(&Record{}).Float("reads", 12, 0).Float("writes", none, 0).Float("ms", none, 1), (&Record{}).Float("reads", none, 0).Float("writes", 0, 0).Float("ms", none, 1)}
+	records := []*Record{
+		(&Record{}).Float("reads", 12, 0).Float("writes", none, 0).Float("ms", none, 1),
+		(&Record{}).Float("reads", none, 0).Float("writes", 0, 0).Float("ms", none, 1),
+	}
 	if got := string(records[1].appendJSON(nil)); got != `{"reads":null,"writes":0,"ms":null}`+"\n" {
 		t.Error(got)
 	}
@@ -64,7 +70,8 @@ func TestWhatWasNotMeasured(t *testing.T) {
 
 // A frame takes the place of the one before, and never more than the terminal has.
 func TestFrame(t *testing.T) {
-	if got, want := frame([]string{"wide line", "ok", "too much"}, 4, 3), "\x1b[Hwide\x1b[K\nok\x1b[K\n\x1b[J"; got != want {
+	if got, want := frame([]string{"wide line", "ok", "too much"}, 4,
+		3), "\x1b[Hwide\x1b[K\nok\x1b[K\n\x1b[J"; got != want {
 		t.Errorf("got %q, want %q", got, want)
 	}
 }

@@ -34,8 +34,8 @@ func (e halfDone) Unwrap() error { return e.error }
 // empty, the same command does it.
 func Halfway(err error, goOn string) error { return halfDone{err, goOn} }
 
-// Tally runs work that tells how many events it has changed, and shows it. The record r gets their number as done, also if the work
-// stopped half-way.
+// Tally runs work that tells how many events it has changed, and shows it. The record r gets their
+// number as done, also if the work stopped half-way.
 func (a *App) Tally(done string, r *Record, work func(progress func(uint64)) error) error {
 	n, m := uint64(0), NewMeter(a)
 	err := work(func(so uint64) {

@@ -23,7 +23,8 @@ type proof struct {
 
 func (p *proof) flags(root *cobra.Command) {
 	flags := root.PersistentFlags()
-	flags.StringVar(&p.tokenFile, "token-file", config.Getenv("ALMANAC_TOKEN_FILE"), "file with a token that proves who you are (env ALMANAC_TOKEN_FILE)")
+	flags.StringVar(&p.tokenFile, "token-file", config.Getenv("ALMANAC_TOKEN_FILE"),
+		"file with a token that proves who you are (env ALMANAC_TOKEN_FILE)")
 	flags.StringVar(&p.user, "user", "", "who you are, if a password proves it; the command asks for it")
 	flags.StringVar(&p.passwordFile, "password-file", "", "read the password from this file, or from stdin if it is -")
 	flags.BoolVar(&p.insecure, "insecure", false, "send tokens and passwords to other machines too, in clear text")
@@ -35,10 +36,12 @@ const fileWithToken = "name a file with the token that `almanac token add` or `a
 func (a *App) prove(cmd *cobra.Command) (err error) {
 	p := &a.proof
 	switch {
-	case cmd.CommandPath() == "almanac login" && p.user == "": // It needs no token, and may be replacing the token file.
+	case cmd.CommandPath() == "almanac login" && p.user == "":
+		// It needs no token, and may be replacing the token file.
 		return nil
 	case p.user != "" && cmd.Flags().Changed("token-file"):
-		return Usage(errors.New("--user and --token-file are both given"), "a token says who you are; leave out one of them")
+		return Usage(errors.New("--user and --token-file are both given"),
+			"a token says who you are; leave out one of them")
 	case p.user != "":
 		p.password, err = a.ReadPassword(cmd.Context(), p.passwordFile, "password of "+p.user)
 		return err
@@ -66,12 +69,14 @@ func (a *App) prove(cmd *cobra.Command) (err error) {
 	return nil
 }
 
-// ReadPassword reads a password from a file, from stdin if the file is -, or asks for it if there is none.
+// ReadPassword reads a password from a file, from stdin if the file is -, or asks for it if there
+// is none.
 func (a *App) ReadPassword(ctx context.Context, file, what string) (string, error) {
 	if file == "" {
 		in := terminal(a.In)
 		if in == nil {
-			return "", Usage(fmt.Errorf("nobody can be asked for the %s", what), "name a file that has it, or - for stdin")
+			return "", Usage(fmt.Errorf("nobody can be asked for the %s", what),
+				"name a file that has it, or - for stdin")
 		}
 		fmt.Fprintf(a.Err, "%s: ", what)
 		defer fmt.Fprintln(a.Err)

@@ -14,7 +14,9 @@ import (
 
 func TestWhoMakesTheCalls(t *testing.T) {
 	dir := t.TempDir()
-	for name, text := range map[string]string{"token": "secret\n", "password": "pens\r\n", "log": "a warning\nsecret\n"} {
+	for name, text := range map[string]string{
+		"token": "secret\n", "password": "pens\r\n", "log": "a warning\nsecret\n",
+	} {
 		if err := os.WriteFile(filepath.Join(dir, name), []byte(text), 0o600); err != nil {
 			t.Fatal(err)
 		}
@@ -35,10 +37,11 @@ func TestWhoMakesTheCalls(t *testing.T) {
 		var got client.Options
 		var out, said bytes.Buffer
 		a := &App{In: strings.NewReader("from stdin\n"), Out: &out, Err: &said}
-		root := &cobra.Command{Use: "almanac", SilenceErrors: true, SilenceUsage: true, RunE: func(*cobra.Command, []string) error {
-			got = a.Options(nil)
-			return nil
-		}}
+		root := &cobra.Command{Use: "almanac", SilenceErrors: true, SilenceUsage: true,
+			RunE: func(*cobra.Command, []string) error {
+				got = a.Options(nil)
+				return nil
+			}}
 		a.Flags(root)
 		code := a.Run(t.Context(), root, strings.Fields(strings.ReplaceAll(x.args, "DIR", dir)))
 		if got.Token != x.want.Token || got.User != x.want.User || got.Password != x.want.Password {

@@ -25,8 +25,11 @@ type Passing struct {
 	Ranges, Left uint32
 }
 
-// Show shows how far the change is, until all ranges have followed. now is its state, and look returns later ones.
-func (p *Passage) Show(ctx context.Context, a *App, kind, name string, now Passing, look func(context.Context) (Passing, error)) error {
+// Show shows how far the change is, until all ranges have followed. now is its state, and look
+// returns later ones.
+func (p *Passage) Show(
+	ctx context.Context, a *App, kind, name string, now Passing, look func(context.Context) (Passing, error),
+) error {
 	if err := p.Until(ctx, a, "see almanac "+kind+" describe", func(ctx context.Context) (string, bool, error) {
 		next, err := look(ctx)
 		if err == nil {

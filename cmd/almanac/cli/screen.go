@@ -8,8 +8,8 @@ import (
 	"github.com/charmbracelet/x/term"
 )
 
-// Frame shows lines in a terminal in place of what was there, as far as they fit. It reads no keys: so the terminal stays in its usual
-// mode, and the last frame stays when the command ends.
+// Frame shows lines in a terminal in place of what was there, as far as they fit. It reads no keys:
+// so the terminal stays in its usual mode, and the last frame stays when the command ends.
 func (a *App) Frame(lines []string) error {
 	width, height := 80, 24
 	if r, ok := a.Out.(*results); ok {
@@ -23,7 +23,8 @@ func (a *App) Frame(lines []string) error {
 	return err
 }
 
-// frame goes to the first line, and leaves nothing of what was there. The last line stays free, for the prompt.
+// frame goes to the first line, and leaves nothing of what was there. The last line stays free, for
+// the prompt.
 func frame(lines []string, width, height int) string {
 	const home, clearLine, clearRest = "\x1b[H", "\x1b[K\n", "\x1b[J"
 	var b strings.Builder

@@ -26,8 +26,9 @@ func DecodeText(b []byte) (string, error) {
 
 var errNotText = errors.New("the text is neither UTF-8 nor UTF-16")
 
-// UTF16Order reports whether a text that starts with these bytes is UTF-16, and in which byte order.
-// Without a byte-order mark, it recognizes UTF-16 by the zero byte of a first Latin character.
+// UTF16Order reports whether a text that starts with these bytes is UTF-16, and in which byte
+// order. Without a byte-order mark, it recognizes UTF-16 by the zero byte of a first Latin
+// character.
 func UTF16Order(start []byte) (unicode.Endianness, bool) {
 	switch {
 	case len(start) < 2:

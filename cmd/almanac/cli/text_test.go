@@ -35,9 +35,10 @@ func optionsWithFile(t *testing.T, content string, args ...string) (o client.Opt
 	}
 	var out bytes.Buffer
 	a := &App{In: strings.NewReader(""), Out: &out, Err: &out}
-	root := &cobra.Command{Use: "almanac", SilenceErrors: true, SilenceUsage: true, Run: func(*cobra.Command, []string) {
-		o = a.Options(nil)
-	}}
+	root := &cobra.Command{Use: "almanac", SilenceErrors: true, SilenceUsage: true,
+		Run: func(*cobra.Command, []string) {
+			o = a.Options(nil)
+		}}
 	a.Flags(root)
 	a.Run(t.Context(), root, args)
 	return o, out.String()

@@ -126,7 +126,8 @@ func flagError(cmd *cobra.Command, err error) error {
 		names, _ := Positional(cmd)
 		hint := ""
 		if len(names) > 0 {
-			hint = fmt.Sprintf("put -- before arguments that begin with a dash: %s -- %s", cmd.CommandPath(), strings.Join(names, " "))
+			hint = fmt.Sprintf("put -- before arguments that begin with a dash: %s -- %s",
+				cmd.CommandPath(), strings.Join(names, " "))
 		}
 		return Usage(fmt.Errorf("there is no flag %s", word), hint)
 	case errors.As(err, &unknown):
@@ -138,7 +139,8 @@ func flagError(cmd *cobra.Command, err error) error {
 		})
 		return Usage(fmt.Errorf("there is no flag --%s", unknown.GetSpecifiedName()), didYouMean(near))
 	case errors.As(err, &invalid):
-		return Usagef("--%s %q can't be read: %w", invalid.GetFlag().Name, invalid.GetValue(), plainer(invalid.Unwrap()))
+		return Usagef("--%s %q can't be read: %w",
+			invalid.GetFlag().Name, invalid.GetValue(), plainer(invalid.Unwrap()))
 	}
 	return Usage(err, "")
 }

@@ -19,15 +19,18 @@ type Waiting struct {
 // Flags adds the flags that say how long to wait.
 func (w *Waiting) Flags(cmd *cobra.Command) {
 	cmd.Flags().BoolVar(&w.Not, "no-wait", false, "only begin, and do not wait for the end")
-	SpanVar(cmd.Flags(), &w.timeout, "timeout", 0, "how long to wait; the cluster goes on after that. 0 means until it is done")
+	SpanVar(cmd.Flags(), &w.timeout, "timeout", 0,
+		"how long to wait; the cluster goes on after that. 0 means until it is done")
 }
 
 // lookAgain is the time between two looks at what a command waits for.
 const lookAgain = 300 * time.Millisecond
 
-// Until calls look until that is done, and prints how far it is whenever that changes. If the time is over
-// first, the error has the remedy: the cluster goes on.
-func (w *Waiting) Until(ctx context.Context, a *App, remedy string, look func(context.Context) (now string, done bool, err error)) error {
+// Until calls look until that is done, and prints how far it is whenever that changes. If the time
+// is over first, the error has the remedy: the cluster goes on.
+func (w *Waiting) Until(
+	ctx context.Context, a *App, remedy string, look func(context.Context) (now string, done bool, err error),
+) error {
 	if w.Not {
 		return nil
 	}

@@ -35,8 +35,8 @@ func ParseEarlier(s string) (time.Time, error) {
 	return ParsePast(s, time.Date(y, m, d, 0, 0, 0, 0, zone), zone)
 }
 
-// ParseRevision parses a revision, or a time that has passed: then it returns the first revision of that time. Numbers of
-// milliseconds are too small to be revisions.
+// ParseRevision parses a revision, or a time that has passed: then it returns the first revision of
+// that time. Numbers of milliseconds are too small to be revisions.
 func ParseRevision(s string) (uint64, error) {
 	if n, err := strconv.ParseUint(strings.TrimSpace(s), 10, 64); err == nil && base.Timestamp(n).Millis() >= year1973 {
 		return n, nil
@@ -45,8 +45,9 @@ func ParseRevision(s string) (uint64, error) {
 	return uint64(base.TimestampAt(min(at.UnixMilli(), base.MaxTimestamp.Millis()))), err
 }
 
-// ParseDue parses a due time, and refuses a day that has passed. What has an offset was written by a program, which may be late by up to
-// a day: then the event is due at once. So it is with milliseconds, however late.
+// ParseDue parses a due time, and refuses a day that has passed. What has an offset was written by
+// a program, which may be late by up to a day: then the event is due at once. So it is with
+// milliseconds, however late.
 func ParseDue(s string, now time.Time, zone *time.Location) (time.Time, error) {
 	s = strings.TrimSpace(s)
 	t, err := ParseWhen(s, now, zone)
@@ -59,7 +60,8 @@ func ParseDue(s string, now time.Time, zone *time.Location) (time.Time, error) {
 		first = now.AddDate(0, 0, -1)
 	}
 	if t.Before(first) {
-		return t, Usage(fmt.Errorf("time %q has passed: it was %s", s, ClockText(t.UnixMilli(), zone)), "name a time to come; an event without one is due at once")
+		return t, Usage(fmt.Errorf("time %q has passed: it was %s", s, ClockText(t.UnixMilli(), zone)),
+			"name a time to come; an event without one is due at once")
 	}
 	return t, nil
 }
@@ -73,7 +75,8 @@ const year1973 = 1e11
 func fromEpoch(s string, ms int64) (time.Time, error) {
 	if ms > 0 && ms < year1973 {
 		return time.Time{}, Usage(
-			fmt.Errorf("time %s: it is taken as milliseconds since 1970, which was %s", s, time.UnixMilli(ms).UTC().Format(time.DateTime)),
+			fmt.Errorf("time %s: it is taken as milliseconds since 1970, which was %s",
+				s, time.UnixMilli(ms).UTC().Format(time.DateTime)),
 			fmt.Sprintf("seconds were probably meant, %s: write %s000", time.Unix(ms, 0).UTC().Format(time.RFC3339), s),
 		)
 	}
@@ -140,7 +143,8 @@ func (c calendar) dayAndClock(s string) (day, clock time.Time, err error) {
 	case day.IsZero() || at < 0 && dayText == "":
 		return day, clock, Usage(fmt.Errorf("time %q can't be read", s), whenForms)
 	case at < 0:
-		return day, clock, Usage(fmt.Errorf("time %q names a day and no time of day", s), fmt.Sprintf("write %q, or RFC 3339", dayText+" 09:00"))
+		return day, clock, Usage(fmt.Errorf("time %q names a day and no time of day", s),
+			fmt.Sprintf("write %q, or RFC 3339", dayText+" 09:00"))
 	case day.Equal(c.now) && clock.Format(time.TimeOnly) < c.now.Format(time.TimeOnly):
 		return day, clock, Usage(
 			fmt.Errorf("time %q has passed today: it is %s", s, c.now.Format("15:04:05 MST")),
@@ -159,13 +163,15 @@ func timeOfDay(word string) (clock time.Time, err error) {
 	return clock, err
 }
 
-// day returns the day that words name, or the zero time. It returns c.now for today, unless the words are its date.
+// day returns the day that words name, or the zero time. It returns c.now for today, unless the
+// words are its date.
 func (c calendar) day(words []string) (time.Time, error) {
 	if len(words) > 1 { // such as Thu 2026-12-17, as this program prints it
 		if name, ok := weekday(words[0]); ok {
 			day, err := c.day(words[1:])
 			if err == nil && !day.IsZero() && day.Weekday() != name {
-				err = Usage(fmt.Errorf("%s is a %s, not a %s", day.Format(time.DateOnly), day.Weekday(), name), "correct one of them")
+				err = Usage(fmt.Errorf("%s is a %s, not a %s", day.Format(time.DateOnly), day.Weekday(), name),
+					"correct one of them")
 			}
 			return day, err
 		}
@@ -182,7 +188,10 @@ func (c calendar) day(words []string) (time.Time, error) {
 	if name, ok := weekday(text); ok {
 		return c.weekday(text, name)
 	}
-	for _, layout := range []string{"2006-1-2", "2006/1/2", "2.1.2006", "2 Jan 2006", "2-Jan-2006", "Jan 2 2006", "2 January 2006", "January 2 2006"} {
+	for _, layout := range []string{
+		"2006-1-2", "2006/1/2", "2.1.2006", "2 Jan 2006", "2-Jan-2006", "Jan 2 2006", "2 January 2006",
+		"January 2 2006",
+	} {
 		if day, err := time.Parse(layout, text); err == nil {
 			return day, nil
 		}
@@ -203,7 +212,8 @@ func (c calendar) weekday(text string, name time.Weekday) (time.Time, error) {
 		if c.towards < 0 {
 			other = "a week ago"
 		}
-		return week, Usage(fmt.Errorf("%q is today, or %s", text, other), fmt.Sprintf("say \"today\", or %s", week.Format(time.DateOnly)))
+		return week, Usage(fmt.Errorf("%q is today, or %s", text, other),
+			fmt.Sprintf("say \"today\", or %s", week.Format(time.DateOnly)))
 	}
 	for week.Weekday() != name {
 		week = week.AddDate(0, 0, -c.towards)
@@ -273,7 +283,8 @@ func onClock(s string, day, clock time.Time, zone *time.Location) (time.Time, er
 		return found[0], nil
 	case 0:
 		return time.Time{}, Usage(
-			fmt.Errorf("time %q does not exist in %s: clocks are put forward across it", s, zoneName(zone)), "choose a time before or after that",
+			fmt.Errorf("time %q does not exist in %s: clocks are put forward across it", s, zoneName(zone)),
+			"choose a time before or after that",
 		)
 	}
 	return time.Time{}, Usage(

@@ -117,15 +117,19 @@ func TestTimesThatHavePassed(t *testing.T) {
 			t.Errorf("%q was %v, %v; not %s", s, got, err, want)
 		}
 	}
-	if _, err := ParsePast("saturday 9:00", now, berlin); err == nil || !strings.Contains(err.(usageError).hint, "2026-11-21") {
+	if _, err := ParsePast("saturday 9:00", now, berlin); err == nil ||
+		!strings.Contains(err.(usageError).hint, "2026-11-21") {
 		t.Errorf("the day of today: %v", err)
 	}
 	// An event that was to come on a day that has passed is a mistake. A program may only be late.
 	for s, passed := range map[string]bool{
-		"yesterday 23:59": true, "2025-12-24 09:00": true, "27.11.2026 9:00": true, "2025-12-24T09:00:00Z": true, "2026-11-27 09:00 +0100": true,
-		"2026-11-28 09:00": false, "2026-11-28T09:00:00Z": false, "2026-11-27T23:59:59+01:00": false, "1766566800000": false,
+		"yesterday 23:59": true, "2025-12-24 09:00": true, "27.11.2026 9:00": true, "2025-12-24T09:00:00Z": true,
+		"2026-11-27 09:00 +0100": true,
+		"2026-11-28 09:00":       false, "2026-11-28T09:00:00Z": false, "2026-11-27T23:59:59+01:00": false,
+		"1766566800000": false,
 	} {
-		if _, err := ParseDue(s, now, berlin); (err != nil) != passed || err != nil && !strings.Contains(err.Error(), "has passed") {
+		if _, err := ParseDue(s, now, berlin); (err != nil) != passed ||
+			err != nil && !strings.Contains(err.Error(), "has passed") {
 			t.Errorf("due %s: %v", s, err)
 		}
 	}
@@ -134,7 +138,8 @@ func TestTimesThatHavePassed(t *testing.T) {
 func TestTimeZones(t *testing.T) {
 	noon := time.Date(2026, 12, 24, 12, 0, 0, 0, time.UTC)
 	for name, want := range map[string]string{
-		"Europe/Berlin": "13:00 CET", "+0530": "17:30 +05:30", "+05:30": "17:30 +05:30", "-05": "07:00 -05:00", "utc": "12:00 UTC", " Z ": "12:00 UTC",
+		"Europe/Berlin": "13:00 CET", "+0530": "17:30 +05:30", "+05:30": "17:30 +05:30", "-05": "07:00 -05:00",
+		"utc": "12:00 UTC", " Z ": "12:00 UTC",
 	} {
 		if zone, err := ZoneNamed(name); err != nil || noon.In(zone).Format("15:04 MST") != want {
 			t.Errorf("%q is %v, %v", name, zone, err)
@@ -151,8 +156,10 @@ func TestTimeZones(t *testing.T) {
 // A revision is itself, and a time is its first revision.
 func TestParseRevision(t *testing.T) {
 	for s, want := range map[string]uint64{
-		"471291478453780480": 471291478453780480, "1797834319439": 1797834319439 << 18, "2026-12-21T06:25:19.439Z": 1797834319439 << 18,
-		"1797834319439000": uint64(base.TimestampAt(base.MaxTimestamp.Millis())), "5": 0, "some day": 0, "": 0, "-1": 0,
+		"471291478453780480": 471291478453780480, "1797834319439": 1797834319439 << 18,
+		"2026-12-21T06:25:19.439Z": 1797834319439 << 18,
+		"1797834319439000":         uint64(base.TimestampAt(base.MaxTimestamp.Millis())), "5": 0, "some day": 0,
+		"": 0, "-1": 0,
 	} {
 		got, err := ParseRevision(s)
 		if _, usage := err.(usageError); want == 0 && !usage || want != 0 && (err != nil || got != want) {
@@ -163,9 +170,12 @@ func TestParseRevision(t *testing.T) {
 
 func FuzzParseWhen(f *testing.F) {
 	for _, s := range []string{
-		"2026-11-21T04:00:00Z", "1763683200123", "1763683200", "-1", "9223372036854775807", "1969-12-31T23:59:59.9999Z", "",
-		"2026-11-29 09:00", "tomorrow 9:00", "9:00:05", "monday 17:30", "3 pm", "2026-03-29 02:30", "2026-11-29t09:00 +01:00",
-		"24.12.2026 9:00", "01/02/2027 9am", "dec 24 9:00 UTC", "Thu 2026-12-17 14:48:08.444 CET", "feb 29 0:00", "12/24/2026, 9:00:00 AM", "9:00 +9999",
+		"2026-11-21T04:00:00Z", "1763683200123", "1763683200", "-1", "9223372036854775807",
+		"1969-12-31T23:59:59.9999Z", "",
+		"2026-11-29 09:00", "tomorrow 9:00", "9:00:05", "monday 17:30", "3 pm", "2026-03-29 02:30",
+		"2026-11-29t09:00 +01:00",
+		"24.12.2026 9:00", "01/02/2027 9am", "dec 24 9:00 UTC", "Thu 2026-12-17 14:48:08.444 CET", "feb 29 0:00",
+		"12/24/2026, 9:00:00 AM", "9:00 +9999",
 	} {
 		f.Add(s)
 	}

@@ -11,8 +11,8 @@ import (
 	_ "time/tzdata" // for machines without a database of time zones
 )
 
-// ZoneNamed returns the time zone that --tz names: one like Europe/Berlin, or an offset like +01:00. Without a name it is that of this
-// machine.
+// ZoneNamed returns the time zone that --tz names: one like Europe/Berlin, or an offset like
+// +01:00. Without a name it is that of this machine.
 func ZoneNamed(name string) (*time.Location, error) {
 	name = strings.TrimSpace(name)
 	if name == "" {
@@ -28,15 +28,17 @@ func ZoneNamed(name string) (*time.Location, error) {
 	return zone, nil
 }
 
-// unknownZone stands for a local time zone that TZ names and nobody knows. Times are printed in UTC then, which they say. Local times
-// that a user gives are refused.
+// unknownZone stands for a local time zone that TZ names and nobody knows. Times are printed in UTC
+// then, which they say. Local times that a user gives are refused.
 var unknownZone = time.FixedZone("UTC", 0)
 
 func errUnknownZone() error {
-	return Usage(fmt.Errorf("the local time zone is not known: there is none with the name TZ=%s", os.Getenv("TZ")), "name one like Europe/Berlin, in TZ or with --tz")
+	return Usage(fmt.Errorf("the local time zone is not known: there is none with the name TZ=%s", os.Getenv("TZ")),
+		"name one like Europe/Berlin, in TZ or with --tz")
 }
 
-// LocalZone returns the time zone of this machine. Go takes UTC, in silence, for a zone in TZ that it does not know.
+// LocalZone returns the time zone of this machine. Go takes UTC, in silence, for a zone in TZ that
+// it does not know.
 func LocalZone() *time.Location {
 	name := strings.TrimPrefix(os.Getenv("TZ"), ":")
 	if name == "" {
@@ -58,7 +60,8 @@ func LocalZone() *time.Location {
 // offsetBehind finds an offset from UTC behind a time of day.
 var offsetBehind = regexp.MustCompile(`(?i)^(.*(?::\d\d(?:[.,]\d+)?|[ap]m))\s*(z|utc|gmt|[+-]\d\d(?::?\d\d)?)$`)
 
-// offsetZone returns the time zone with an offset from UTC such as +05:30, +0530, +05 or Z; nil if there is none.
+// offsetZone returns the time zone with an offset from UTC such as +05:30, +0530, +05 or Z; nil if
+// there is none.
 func offsetZone(s string) *time.Location {
 	s = strings.ToUpper(s)
 	if s == "UTC" || s == "GMT" {
@@ -97,7 +100,8 @@ func NameOfZone(zone *time.Location) (string, error) {
 	case zone == unknownZone:
 		return "", errUnknownZone()
 	case err != nil || name == "":
-		return "", Usage(errors.New("nodes count by time zones that have names, and this one has none"), "name one with --tz, like Europe/Berlin")
+		return "", Usage(errors.New("nodes count by time zones that have names, and this one has none"),
+			"name one with --tz, like Europe/Berlin")
 	}
 	return name, nil
 }

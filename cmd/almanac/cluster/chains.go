@@ -45,7 +45,9 @@ orphan   its data was given up: recover or discard it with "almanac cluster chai
 				}
 				var records []*cli.Record
 				for _, x := range chains {
-					if node == 0 || slices.ContainsFunc(x.GetMembers(), func(m *almanacv1.ChainMember) bool { return m.GetNodeId() == node }) {
+					if node == 0 || slices.ContainsFunc(x.GetMembers(), func(m *almanacv1.ChainMember) bool {
+						return m.GetNodeId() == node
+					}) {
 						records = append(records, chainRecord(x))
 					}
 				}
@@ -60,8 +62,15 @@ orphan   its data was given up: recover or discard it with "almanac cluster chai
 }
 
 func newChainCommand(a *cli.App) *cobra.Command {
-	chain := &cobra.Command{Use: "chain", Example: "almanac cluster chain reorder 7 2 3 1", Short: "Change a chain", Args: cobra.ArbitraryArgs, RunE: cli.Group}
-	chain.AddCommand(newChainReorderCommand(a), newChainAddCommand(a), newChainRemoveCommand(a), newChainRecoverCommand(a), newChainDiscardCommand(a))
+	chain := &cobra.Command{
+		Use:     "chain",
+		Example: "almanac cluster chain reorder 7 2 3 1",
+		Short:   "Change a chain",
+		Args:    cobra.ArbitraryArgs,
+		RunE:    cli.Group,
+	}
+	chain.AddCommand(newChainReorderCommand(a), newChainAddCommand(a), newChainRemoveCommand(a),
+		newChainRecoverCommand(a), newChainDiscardCommand(a))
 	return chain
 }
 
@@ -73,7 +82,8 @@ func newChainReorderCommand(a *cli.App) *cobra.Command {
 		Short:   "Have writes pass through the nodes of a chain in this order, the head first",
 		Args: func(_ *cobra.Command, args []string) error {
 			if len(args) < 2 {
-				return cli.Usagef("nodes are missing: name the range, then all nodes that its writes pass through, as almanac cluster chains shows them")
+				return cli.Usagef("nodes are missing: name the range, then all nodes that its writes pass through, " +
+					"as almanac cluster chains shows them")
 			}
 			return nil
 		},
@@ -84,7 +94,8 @@ func newChainReorderCommand(a *cli.App) *cobra.Command {
 					return err
 				}
 			}
-			return changeChain(cmd.Context(), a, w, args[0], &almanacv1.ChangeChainRequest{Change: &almanacv1.ChangeChainRequest_Reorder{Reorder: order}})
+			return changeChain(cmd.Context(), a, w, args[0],
+				&almanacv1.ChangeChainRequest{Change: &almanacv1.ChangeChainRequest_Reorder{Reorder: order}})
 		},
 	}
 	w.Flags(cmd)
@@ -111,7 +122,9 @@ the tail, unless --at says where it goes once it has all data: 1 makes it the he
 			if change.RangeId, err = number("RANGE", args[0]); err != nil {
 				return err
 			}
-			return a.With(cmd.Context(), func(c *client.Client) error { return extendChain(cmd.Context(), a, c, w, change) })
+			return a.With(cmd.Context(), func(c *client.Client) error {
+				return extendChain(cmd.Context(), a, c, w, change)
+			})
 		},
 	}
 	cmd.Flags().Uint32Var(&at, "at", 0, "its position, 1 for the head; 0: the last")
@@ -120,7 +133,9 @@ the tail, unless --at says where it goes once it has all data: 1 makes it the he
 }
 
 // extendChain gives a node a replica, and waits until it serves at its position.
-func extendChain(ctx context.Context, a *cli.App, c *client.Client, w cli.Waiting, change *almanacv1.ChangeChainRequest) error {
+func extendChain(
+	ctx context.Context, a *cli.App, c *client.Client, w cli.Waiting, change *almanacv1.ChangeChainRequest,
+) error {
 	done, err := c.Cluster.ChangeChain(ctx, change)
 	if err != nil {
 		return err
@@ -134,11 +149,13 @@ func extendChain(ctx context.Context, a *cli.App, c *client.Client, w cli.Waitin
 		chain = now[0]
 		i := slices.IndexFunc(chain.GetMembers(), func(m *almanacv1.ChainMember) bool { return m.GetNodeId() == node })
 		if i < 0 {
-			return "", false, &client.Error{Reason: client.ReasonCancelled, Message: fmt.Sprintf("node %d is to have no replica any more", node),
-				Remedy: "somebody else ended that; see almanac cluster chains"}
+			return "", false, &client.Error{Reason: client.ReasonCancelled,
+				Message: fmt.Sprintf("node %d is to have no replica any more", node),
+				Remedy:  "somebody else ended that; see almanac cluster chains"}
 		}
 		m := chain.GetMembers()[i]
-		there := m.GetRole() == base.RoleServing.String() && (change.AddAt == 0 || m.GetPosition() == change.AddAt && chain.GetEffective())
+		there := m.GetRole() == base.RoleServing.String() &&
+			(change.AddAt == 0 || m.GetPosition() == change.AddAt && chain.GetEffective())
 		return fmt.Sprintf("node %d is %s, at position %d", node, m.GetRole(), m.GetPosition()), there, nil
 	}); err != nil {
 		return err
@@ -146,8 +163,11 @@ func extendChain(ctx context.Context, a *cli.App, c *client.Client, w cli.Waitin
 	return a.Sheet(changedRecord(chain))
 }
 
-// effective waits until the nodes of a chain have taken over its last change, and returns the chain as it is then.
-func effective(ctx context.Context, a *cli.App, c *client.Client, w cli.Waiting, chain *almanacv1.Chain) (*almanacv1.Chain, error) {
+// effective waits until the nodes of a chain have taken over its last change, and returns the chain
+// as it is then.
+func effective(
+	ctx context.Context, a *cli.App, c *client.Client, w cli.Waiting, chain *almanacv1.Chain,
+) (*almanacv1.Chain, error) {
 	err := w.Until(ctx, a, "see almanac cluster chains", func(ctx context.Context) (string, bool, error) {
 		if !chain.GetEffective() {
 			now, err := c.Cluster.Chains(ctx, chain.GetRangeId(), "", "")
@@ -173,7 +193,8 @@ func newChainRemoveCommand(a *cli.App) *cobra.Command {
 			if err != nil {
 				return err
 			}
-			return changeChain(cmd.Context(), a, w, args[0], &almanacv1.ChangeChainRequest{Change: &almanacv1.ChangeChainRequest_Remove{Remove: node}})
+			return changeChain(cmd.Context(), a, w, args[0],
+				&almanacv1.ChangeChainRequest{Change: &almanacv1.ChangeChainRequest_Remove{Remove: node}})
 		},
 	}
 	w.Flags(cmd)
@@ -195,9 +216,12 @@ changes nothing and says what would be lost.`,
 		Args: cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if from == 0 {
-				return cli.Usagef("--from is missing: name the node whose data to go on with; almanac cluster chains shows what each has")
+				return cli.Usagef("--from is missing: name the node whose data to go on with; almanac cluster chains " +
+					"shows what each has")
 			}
-			return changeChain(cmd.Context(), a, cli.Waiting{Not: true}, args[0], &almanacv1.ChangeChainRequest{Change: &almanacv1.ChangeChainRequest_Recover{Recover: from}, AcceptDataLoss: accept})
+			return changeChain(cmd.Context(), a, cli.Waiting{Not: true}, args[0], &almanacv1.ChangeChainRequest{
+				Change: &almanacv1.ChangeChainRequest_Recover{Recover: from}, AcceptDataLoss: accept,
+			})
 		},
 	}
 	cmd.Flags().Uint64Var(&from, "from", 0, "the node whose data to go on with")
@@ -217,7 +241,9 @@ func newChainDiscardCommand(a *cli.App) *cobra.Command {
 			if err != nil {
 				return err
 			}
-			return changeChain(cmd.Context(), a, cli.Waiting{Not: true}, args[0], &almanacv1.ChangeChainRequest{Change: &almanacv1.ChangeChainRequest_Discard{Discard: node}, AcceptDataLoss: accept})
+			return changeChain(cmd.Context(), a, cli.Waiting{Not: true}, args[0], &almanacv1.ChangeChainRequest{
+				Change: &almanacv1.ChangeChainRequest_Discard{Discard: node}, AcceptDataLoss: accept,
+			})
 		},
 	}
 	acceptVar(cmd, &accept)
@@ -228,8 +254,11 @@ func acceptVar(cmd *cobra.Command, accept *bool) {
 	cmd.Flags().BoolVar(accept, "accept-data-loss", false, "do it although acknowledged writes may be lost")
 }
 
-// changeChain changes the chain of a range, waits until its nodes have taken that over, and shows which nodes it has then.
-func changeChain(ctx context.Context, a *cli.App, w cli.Waiting, id string, change *almanacv1.ChangeChainRequest) (err error) {
+// changeChain changes the chain of a range, waits until its nodes have taken that over, and shows
+// which nodes it has then.
+func changeChain(
+	ctx context.Context, a *cli.App, w cli.Waiting, id string, change *almanacv1.ChangeChainRequest,
+) (err error) {
 	if change.RangeId, err = number("RANGE", id); err != nil {
 		return err
 	}
@@ -255,12 +284,14 @@ func changedRecord(c *almanacv1.Chain) *cli.Record {
 		}
 	}
 	r := &cli.Record{}
-	return r.Num("range_id", int64(c.GetRangeId())).Named("range").Num("epoch", int64(c.GetEpoch())).List("members", members)
+	return r.Num("range_id", int64(c.GetRangeId())).Named("range").Num("epoch", int64(c.GetEpoch())).
+		List("members", members)
 }
 
 func chainRecord(c *almanacv1.Chain) *cli.Record {
 	r := &cli.Record{}
-	r.Num("range_id", int64(c.GetRangeId())).Named("range").Str("keyspace", c.GetKeyspace()).Str("topic", c.GetTopic()).Num("epoch", int64(c.GetEpoch()))
+	r.Num("range_id", int64(c.GetRangeId())).Named("range").Str("keyspace", c.GetKeyspace()).Str("topic", c.GetTopic()).
+		Num("epoch", int64(c.GetEpoch()))
 	var path, others []string
 	var members []*cli.Record
 	for _, m := range c.GetMembers() {
@@ -274,7 +305,8 @@ func chainRecord(c *almanacv1.Chain) *cli.Record {
 		}
 		members = append(members, memberRecord(m))
 	}
-	values := (&cli.Record{}).Objects("members", "", members).Num("term", int64(c.GetTerm())).Flag("effective", c.GetEffective())
+	values := (&cli.Record{}).Objects("members", "", members).Num("term", int64(c.GetTerm())).
+		Flag("effective", c.GetEffective())
 	values.Node("head", c.GetHead()).Node("tail", c.GetTail()).Num("target_replicas", int64(c.GetTargetReplicas()))
 	r.Column("nodes", strings.Join(path, " → ")+strings.Join(others, ""), values)
 	return r.Str("state", c.GetState()).Str("waiting_for", c.GetWaitingFor())
@@ -282,8 +314,11 @@ func chainRecord(c *almanacv1.Chain) *cli.Record {
 
 func memberRecord(m *almanacv1.ChainMember) *cli.Record {
 	r := &cli.Record{}
-	r.Num("node_id", int64(m.GetNodeId())).Num("replica_id", int64(m.GetReplicaId())).Str("role", m.GetRole()).Num("position", int64(m.GetPosition()))
+	r.Num("node_id", int64(m.GetNodeId())).Num("replica_id", int64(m.GetReplicaId())).Str("role", m.GetRole()).
+		Num("position", int64(m.GetPosition()))
 	r.Num("epoch", int64(m.GetEpoch())).Flag("active", m.GetActive())
-	r.Num("last", int64(m.GetLast())).Num("saved", int64(m.GetSaved())).Num("commit", int64(m.GetCommit())).Num("applied", int64(m.GetApplied()))
-	return r.Num("dirty", int64(m.GetDirty())).Num("lag_bytes", int64(m.GetLagBytes())).Num("lease_ms", m.GetLeaseMs()).Num("writes_share", int64(m.GetWritesShare())).Str("why", m.GetWhy())
+	r.Num("last", int64(m.GetLast())).Num("saved", int64(m.GetSaved())).Num("commit", int64(m.GetCommit())).
+		Num("applied", int64(m.GetApplied()))
+	return r.Num("dirty", int64(m.GetDirty())).Num("lag_bytes", int64(m.GetLagBytes())).Num("lease_ms", m.GetLeaseMs()).
+		Num("writes_share", int64(m.GetWritesShare())).Str("why", m.GetWhy())
 }

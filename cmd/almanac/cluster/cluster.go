@@ -1,4 +1,5 @@
-// Package cluster has the commands that show the cluster and change it: its nodes, ranges, chains, settings and keyspaces.
+// Package cluster has the commands that show the cluster and change it: its nodes, ranges, chains,
+// settings and keyspaces.
 package cluster
 
 import (
@@ -16,8 +17,15 @@ import (
 
 // NewCommand returns almanac cluster.
 func NewCommand(a *cli.App) *cobra.Command {
-	cluster := &cobra.Command{Use: "cluster", Example: "almanac cluster status", Short: "Show the state of the cluster, and change its nodes and ranges", Args: cobra.ArbitraryArgs, RunE: cli.Group}
-	cluster.AddCommand(newStatusCommand(a), newNodesCommand(a), newRangesCommand(a), newChainsCommand(a), newChainCommand(a), newRoutingCommand(a), newLocksCommand(a), newSplitCommand(a),
+	cluster := &cobra.Command{
+		Use:     "cluster",
+		Example: "almanac cluster status",
+		Short:   "Show the state of the cluster, and change its nodes and ranges",
+		Args:    cobra.ArbitraryArgs,
+		RunE:    cli.Group,
+	}
+	cluster.AddCommand(newStatusCommand(a), newNodesCommand(a), newRangesCommand(a), newChainsCommand(a),
+		newChainCommand(a), newRoutingCommand(a), newLocksCommand(a), newSplitCommand(a),
 		newJoinCommand(a), newDrainCommand(a), newUndrainCommand(a), newRemoveCommand(a), newLeaveCommand(a),
 		newMoveCommand(a), newTransferCommand(a), newOperatorsCommand(a), newSettingsCommand(a), newSetCommand(a))
 	return cluster
@@ -109,7 +117,9 @@ keyspace says when they go.`,
 					})
 				}
 				if by == "bytes" {
-					slices.SortStableFunc(ranges, func(a, b *almanacv1.RangeInfo) int { return cmp.Compare(b.GetBytes(), a.GetBytes()) })
+					slices.SortStableFunc(ranges, func(a, b *almanacv1.RangeInfo) int {
+						return cmp.Compare(b.GetBytes(), a.GetBytes())
+					})
 				}
 				if limit > 0 {
 					ranges = ranges[:min(limit, len(ranges))]
@@ -117,10 +127,12 @@ keyspace says when they go.`,
 				records := make([]*cli.Record, len(ranges))
 				for i, g := range ranges {
 					r := &cli.Record{}
-					r.Num("range_id", int64(g.GetRangeId())).Named("range").Str("keyspace", g.GetKeyspace()).Str("topic", g.GetTopic())
+					r.Num("range_id", int64(g.GetRangeId())).Named("range").Str("keyspace", g.GetKeyspace()).
+						Str("topic", g.GetTopic())
 					r.Bytes("start", g.GetStart()).Bytes("end", g.GetEnd())
 					r.Num("span_epoch", int64(g.GetSpanEpoch())).Num("config_epoch", int64(g.GetConfigEpoch()))
-					r.Str("state", g.GetState()).Str("protocol", g.GetProtocol()).List("replicas", g.GetReplicas()).List("learners", g.GetLearners()).Node("leader", g.GetLeader())
+					r.Str("state", g.GetState()).Str("protocol", g.GetProtocol()).List("replicas", g.GetReplicas()).
+						List("learners", g.GetLearners()).Node("leader", g.GetLeader())
 					r.Num("bytes", int64(g.GetBytes())).As("size", cli.ByteCount(g.GetBytes()))
 					r.Num("live_bytes", int64(g.GetLiveBytes())).As("live", cli.ByteCount(g.GetLiveBytes()))
 					r.Num("old_bytes", int64(g.GetOldBytes())).As("old", cli.ByteCount(g.GetOldBytes()))
@@ -174,7 +186,9 @@ func newRoutingCommand(a *cli.App) *cobra.Command {
 	return cmd
 }
 
-func rangesOf(ctx context.Context, c *client.Client, keyspace, topic string, key []string) ([]*almanacv1.RangeInfo, error) {
+func rangesOf(
+	ctx context.Context, c *client.Client, keyspace, topic string, key []string,
+) ([]*almanacv1.RangeInfo, error) {
 	if len(key) == 0 {
 		return c.Cluster.Ranges(ctx, keyspace, topic)
 	}
@@ -204,7 +218,8 @@ same replicas, and no data moves.`,
 					return err
 				}
 				r := &cli.Record{}
-				r.Num("range_id", int64(s.GetRangeId())).Named("range").Num("new_range_id", int64(s.GetNewRangeId())).Named("new range")
+				r.Num("range_id", int64(s.GetRangeId())).Named("range").Num("new_range_id", int64(s.GetNewRangeId())).
+					Named("new range")
 				return a.Sheet(r.Bytes("start", s.GetStart()))
 			})
 		},

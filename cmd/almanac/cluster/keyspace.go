@@ -19,8 +19,15 @@ import (
 
 // NewKeyspaceCommand returns almanac keyspace.
 func NewKeyspaceCommand(a *cli.App) *cobra.Command {
-	keyspace := &cobra.Command{Use: "keyspace", Example: "almanac keyspace create orders", Short: "Make, change, show and delete keyspaces", Args: cobra.ArbitraryArgs, RunE: cli.Group}
-	keyspace.AddCommand(newKeyspaceCreateCommand(a), newKeyspaceAlterCommand(a), newKeyspaceDescribeCommand(a), newKeyspaceListCommand(a),
+	keyspace := &cobra.Command{
+		Use:     "keyspace",
+		Example: "almanac keyspace create orders",
+		Short:   "Make, change, show and delete keyspaces",
+		Args:    cobra.ArbitraryArgs,
+		RunE:    cli.Group,
+	}
+	keyspace.AddCommand(newKeyspaceCreateCommand(a), newKeyspaceAlterCommand(a), newKeyspaceDescribeCommand(a),
+		newKeyspaceListCommand(a),
 		newKeyspaceCompactCommand(a), newKeyspaceDeleteCommand(a))
 	return keyspace
 }
@@ -69,14 +76,16 @@ func (h *history) String() string {
 func (h *history) Type() string { return "duration" }
 
 func (p *policy) flags(flags *pflag.FlagSet) {
-	flags.Uint32Var(&p.replicas, "replicas", 0, "replicas of each range: 1, 3 or 5, chains 1 to 9; 0 means the cluster's default")
+	flags.Uint32Var(&p.replicas, "replicas", 0,
+		"replicas of each range: 1, 3 or 5, chains 1 to 9; 0 means the cluster's default")
 	p.split = 96 << 20
 	flags.Var(&p.split, "split-size", "size above which a range splits by itself: 8MiB to 1GiB, or 0 for never")
 	flags.Uint32Var(&p.ranges, "ranges", 0, "cut it into so many ranges, which share all possible keys evenly")
 	flags.StringSliceVar(&p.at, "split-at", nil, "keys at which further ranges start")
 	cli.DomainFlags(flags, &p.in, &p.leaders)
 	p.history = -1
-	flags.Var(&p.history, "history", "how long replaced versions of keys are kept: 10m or more, forever, or auto for a day and less if space is short")
+	flags.Var(&p.history, "history", "how long replaced versions of keys are kept: 10m or more, forever, or auto for "+
+		"a day and less if space is short")
 }
 
 func (p *policy) cuts() (cuts [][]byte) {
@@ -107,7 +116,8 @@ func newKeyspaceCreateCommand(a *cli.App) *cobra.Command {
 					return err
 				}
 				if made.GetPending() != "" {
-					fmt.Fprintf(a.Err, "keyspace %s exists, but %s; until then requests to it may wait\n", args[0], made.GetPending())
+					fmt.Fprintf(a.Err, "keyspace %s exists, but %s; until then requests to it may wait\n",
+						args[0], made.GetPending())
 				}
 				return a.List([]*cli.Record{keyspaceRecord(made.GetKeyspace())})
 			})
@@ -115,7 +125,8 @@ func newKeyspaceCreateCommand(a *cli.App) *cobra.Command {
 	}
 	p.flags(cmd.Flags())
 	cmd.Flags().StringVar(&request.Protocol, "protocol", "raft", "how its ranges replicate: raft, or chain")
-	cmd.Flags().BoolVar(&request.IfNotExists, "if-not-exists", false, "an existing keyspace is no error and stays as it is")
+	cmd.Flags().BoolVar(&request.IfNotExists, "if-not-exists", false,
+		"an existing keyspace is no error and stays as it is")
 	return cmd
 }
 
@@ -129,9 +140,15 @@ func newKeyspaceAlterCommand(a *cli.App) *cobra.Command {
 		Args:    cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			request := &almanacv1.KeyspacesAlterRequest{
-				Name: args[0], Ranges: p.ranges, SplitAt: p.cuts(), Replicas: cli.Given(cmd, "replicas", &p.replicas),
-				SplitBytes: (*uint64)(cli.Given(cmd, "split-size", &p.split)), In: cli.Given(cmd, "in", &p.in), LeadersIn: cli.Given(cmd, "leaders-in", &p.leaders),
-				Protocol: cli.Given(cmd, "protocol", &protocol.To), HistoryMs: (*int64)(cli.Given(cmd, "history", &p.history)),
+				Name:       args[0],
+				Ranges:     p.ranges,
+				SplitAt:    p.cuts(),
+				Replicas:   cli.Given(cmd, "replicas", &p.replicas),
+				SplitBytes: (*uint64)(cli.Given(cmd, "split-size", &p.split)),
+				In:         cli.Given(cmd, "in", &p.in),
+				LeadersIn:  cli.Given(cmd, "leaders-in", &p.leaders),
+				Protocol:   cli.Given(cmd, "protocol", &protocol.To),
+				HistoryMs:  (*int64)(cli.Given(cmd, "history", &p.history)),
 			}
 			return a.With(cmd.Context(), func(c *client.Client) error {
 				k, err := c.Keyspaces.Alter(cmd.Context(), request)
@@ -142,10 +159,11 @@ func newKeyspaceAlterCommand(a *cli.App) *cobra.Command {
 					at := func(k *almanacv1.Keyspace) cli.Passing {
 						return cli.Passing{Protocol: k.GetProtocol(), Ranges: k.GetRanges(), Left: k.GetRangesLeft()}
 					}
-					return protocol.Show(cmd.Context(), a, "keyspace", args[0], at(k), func(ctx context.Context) (cli.Passing, error) {
-						k, err := c.Keyspaces.Describe(ctx, args[0])
-						return at(k), err
-					})
+					return protocol.Show(cmd.Context(), a, "keyspace", args[0], at(k),
+						func(ctx context.Context) (cli.Passing, error) {
+							k, err := c.Keyspaces.Describe(ctx, args[0])
+							return at(k), err
+						})
 				}
 				return a.List([]*cli.Record{keyspaceRecord(k)})
 			})
@@ -218,7 +236,8 @@ space. Reads as of that time still work, and earlier ones fail. Disks shrink wit
 				if err != nil {
 					return err
 				}
-				return a.Emit(a.Out, (&cli.Record{}).Revision("revision", oldest), "revision "+strconv.FormatUint(oldest, 10))
+				return a.Emit(a.Out, (&cli.Record{}).Revision("revision", oldest),
+					"revision "+strconv.FormatUint(oldest, 10))
 			})
 		},
 	}
@@ -234,7 +253,8 @@ func newKeyspaceDeleteCommand(a *cli.App) *cobra.Command {
 		Example: "almanac keyspace delete orders",
 		Args:    cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {
-			if err := a.Confirm(yes, false, fmt.Sprintf("deleting keyspace %s with all its keys", cli.Printable([]byte(args[0])))); err != nil {
+			if err := a.Confirm(yes, false,
+				fmt.Sprintf("deleting keyspace %s with all its keys", cli.Printable([]byte(args[0])))); err != nil {
 				return err
 			}
 			return a.With(cmd.Context(), func(c *client.Client) error {
@@ -251,7 +271,8 @@ func newKeyspaceDeleteCommand(a *cli.App) *cobra.Command {
 
 func keyspaceRecord(k *almanacv1.Keyspace) *cli.Record {
 	r := &cli.Record{}
-	r.Str("keyspace", k.GetName()).Num("keyspace_id", int64(k.GetKeyspaceId())).Named("id").Str("protocol", k.GetProtocol())
+	r.Str("keyspace", k.GetName()).Num("keyspace_id", int64(k.GetKeyspaceId())).Named("id").
+		Str("protocol", k.GetProtocol())
 	r.Num("replicas", int64(k.GetReplicas()))
 	splits := "never"
 	if k.GetSplitBytes() != 0 {
@@ -264,7 +285,8 @@ func keyspaceRecord(k *almanacv1.Keyspace) *cli.Record {
 	if since := k.GetHistorySinceMs(); since != 0 {
 		history += " since " + cli.ClockText(since, cli.LocalZone())
 	}
-	r.Column("history", history, (&cli.Record{}).Num("history_ms", k.GetHistoryMs()).Num("history_since_ms", k.GetHistorySinceMs()))
+	r.Column("history", history, (&cli.Record{}).Num("history_ms", k.GetHistoryMs()).
+		Num("history_since_ms", k.GetHistorySinceMs()))
 	r.Num("ranges", int64(k.GetRanges()))
 	r.Num("bytes", int64(k.GetBytes())).As("size", cli.ByteCount(k.GetBytes()))
 	return r.Num("old_bytes", int64(k.GetOldBytes())).As("old", cli.ByteCount(k.GetOldBytes()))

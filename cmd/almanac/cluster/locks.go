@@ -57,7 +57,8 @@ column names them: bring their nodes back.`,
 	cmd.Flags().StringVar(&request.Keyspace, "keyspace", "", "only locks in this keyspace")
 	cmd.Flags().StringVar(&request.Topic, "topic", "", "only locks in this topic")
 	cmd.Flags().Uint64Var(&request.RangeId, "range", 0, "only locks in this range")
-	cmd.Flags().Uint32Var(&request.Limit, "limit", 0, "only so many; 0 means as many as a node tells at once, which is 256")
+	cmd.Flags().Uint32Var(&request.Limit, "limit", 0,
+		"only so many; 0 means as many as a node tells at once, which is 256")
 	return cmd
 }
 

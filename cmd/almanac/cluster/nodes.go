@@ -31,9 +31,12 @@ func newNodesCommand(a *cli.App) *cobra.Command {
 				records := make([]*cli.Record, len(nodes))
 				for i, n := range nodes {
 					r := &cli.Record{}
-					r.Num("node_id", int64(n.GetNodeId())).Named("node").Str("address", n.GetAddress()).Str("peer", n.GetPeerAddress())
+					r.Num("node_id", int64(n.GetNodeId())).Named("node").Str("address", n.GetAddress()).
+						Str("peer", n.GetPeerAddress())
 					r.Flag("alive", n.GetAlive()).Str("state", n.GetState()).Str("locality", n.GetLocality())
-					r.Num("ranges", int64(n.GetRanges())).Num("leaders", int64(n.GetLeaders())).Num("heads", int64(n.GetHeads())).Num("tails", int64(n.GetTails())).Num("replicas", int64(n.GetReplicas())).Num("learners", int64(n.GetLearners()))
+					r.Num("ranges", int64(n.GetRanges())).Num("leaders", int64(n.GetLeaders())).
+						Num("heads", int64(n.GetHeads())).Num("tails", int64(n.GetTails())).
+						Num("replicas", int64(n.GetReplicas())).Num("learners", int64(n.GetLearners()))
 					r.Num("bytes", int64(n.GetBytes())).As("size", cli.ByteCount(n.GetBytes()))
 					r.Num("free_bytes", int64(n.GetFreeBytes())).As("free", cli.ByteCount(n.GetFreeBytes()))
 					records[i] = r.Str("version", n.GetVersion())
@@ -63,16 +66,20 @@ cluster, as it does on an empty directory if its --join names nobody but itself.
 					return err
 				}
 				rec := &cli.Record{}
-				rec.Str("cluster_id", r.GetClusterId()).Named("cluster").Node("node_id", r.GetNodeId()).Named("joined as node")
+				rec.Str("cluster_id", r.GetClusterId()).Named("cluster").Node("node_id", r.GetNodeId()).
+					Named("joined as node")
 				return a.Sheet(rec)
 			})
 		},
 	}
 }
 
-// drained shows how far a node is, until it has the state that is waited for. n is its state now, and look
-// returns later ones.
-func drained(ctx context.Context, a *cli.App, w cli.Waiting, n *almanacv1.Node, until allocator.State, look func(context.Context) (*almanacv1.Node, error)) error {
+// drained shows how far a node is, until it has the state that is waited for. n is its state now,
+// and look returns later ones.
+func drained(
+	ctx context.Context, a *cli.App, w cli.Waiting, n *almanacv1.Node, until allocator.State,
+	look func(context.Context) (*almanacv1.Node, error),
+) error {
 	asked := true // for n
 	remedy := "see almanac cluster nodes; to stop it: almanac cluster undrain " + strconv.FormatUint(n.GetNodeId(), 10)
 	if err := w.Until(ctx, a, remedy, func(ctx context.Context) (string, bool, error) {
@@ -84,7 +91,8 @@ func drained(ctx context.Context, a *cli.App, w cli.Waiting, n *almanacv1.Node, 
 			n = next
 		}
 		asked = false
-		return fmt.Sprintf("node %d still has %d replicas and leads %d ranges", n.GetNodeId(), replicasLeft(n), n.GetLeaders()), n.GetState() == string(until), nil
+		return fmt.Sprintf("node %d still has %d replicas and leads %d ranges",
+			n.GetNodeId(), replicasLeft(n), n.GetLeaders()), n.GetState() == string(until), nil
 	}); err != nil {
 		return err
 	}
@@ -96,7 +104,9 @@ func drained(ctx context.Context, a *cli.App, w cli.Waiting, n *almanacv1.Node, 
 func replicasLeft(n *almanacv1.Node) uint32 { return max(n.GetRanges(), n.GetReplicas()) }
 
 // newNodeCommand returns a command about one node. do begins what the command is for.
-func newNodeCommand(a *cli.App, cmd *cobra.Command, do func(context.Context, *client.Client, uint64) error) *cobra.Command {
+func newNodeCommand(
+	a *cli.App, cmd *cobra.Command, do func(context.Context, *client.Client, uint64) error,
+) *cobra.Command {
 	cmd.Args = cli.CheckArgs
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		id, err := number("NODE", args[0])
@@ -124,7 +134,9 @@ short piece of work on the machine.`,
 		if err != nil {
 			return err
 		}
-		return drained(ctx, a, w, n, allocator.Drained, func(ctx context.Context) (*almanacv1.Node, error) { return nodeNow(ctx, c, id) })
+		return drained(ctx, a, w, n, allocator.Drained, func(ctx context.Context) (*almanacv1.Node, error) {
+			return nodeNow(ctx, c, id)
+		})
 	})
 	cmd.Flags().BoolVar(&leaders, "leaders", false, "only its leadership of ranges")
 	w.Flags(cmd)
@@ -138,12 +150,14 @@ func nodeNow(ctx context.Context, c *client.Client, id uint64) (*almanacv1.Node,
 		return nil, err
 	}
 	for _, n := range nodes {
-		if n.GetNodeId() == id && (n.GetState() == string(allocator.Draining) || n.GetState() == string(allocator.Drained)) {
+		if n.GetNodeId() == id &&
+			(n.GetState() == string(allocator.Draining) || n.GetState() == string(allocator.Drained)) {
 			return n, nil
 		}
 	}
-	return nil, &client.Error{Reason: client.ReasonCancelled, Message: fmt.Sprintf("node %d is not being drained any more", id),
-		Remedy: "somebody else ended that; see almanac cluster nodes"}
+	return nil, &client.Error{Reason: client.ReasonCancelled,
+		Message: fmt.Sprintf("node %d is not being drained any more", id),
+		Remedy:  "somebody else ended that; see almanac cluster nodes"}
 }
 
 func newUndrainCommand(a *cli.App) *cobra.Command {
@@ -196,7 +210,8 @@ code 0. If you interrupt the command, the node stays drained; the same command g
 					return err
 				}
 				id := n.GetNodeId()
-				return drained(cmd.Context(), a, w, n, allocator.Removed, func(ctx context.Context) (*almanacv1.Node, error) { return c.Cluster.Leave(ctx, id) })
+				return drained(cmd.Context(), a, w, n, allocator.Removed,
+					func(ctx context.Context) (*almanacv1.Node, error) { return c.Cluster.Leave(ctx, id) })
 			})
 		},
 	}

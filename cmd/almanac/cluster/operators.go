@@ -77,7 +77,9 @@ func arrived(ctx context.Context, c *client.Client, id, from, to uint64) error {
 			return nil
 		}
 	}
-	return &client.Error{Reason: client.ReasonCancelled, Message: fmt.Sprintf("range %d did not move to node %d: somebody ended that, or the node cannot take it any more", id, to),
+	return &client.Error{Reason: client.ReasonCancelled,
+		Message: fmt.Sprintf(
+			"range %d did not move to node %d: somebody ended that, or the node cannot take it any more", id, to),
 		Remedy: "see almanac cluster nodes, and try again"}
 }
 
@@ -123,10 +125,12 @@ func newOperatorsCommand(a *cli.App) *cobra.Command {
 				records := make([]*cli.Record, len(operators))
 				for i, o := range operators {
 					r := &cli.Record{}
-					r.Num("id", int64(o.GetId())).Num("range_id", int64(o.GetRangeId())).Named("range").Str("kind", o.GetKind()).Str("origin", o.GetOrigin()).Str("state", o.GetState())
+					r.Num("id", int64(o.GetId())).Num("range_id", int64(o.GetRangeId())).Named("range").
+						Str("kind", o.GetKind()).Str("origin", o.GetOrigin()).Str("state", o.GetState())
 					r.Texts("steps", o.GetSteps(), ", ").Num("step", int64(o.GetStep())).Str("reason", o.GetReason())
 					r.Num("progress", int64(o.GetProgress())).Shown(fmt.Sprintf("%d %%", o.GetProgress()))
-					records[i] = r.Num("age_ms", o.GetAgeMs()).As("age", cli.SpanText(time.Duration(o.GetAgeMs())*time.Millisecond))
+					records[i] = r.Num("age_ms", o.GetAgeMs()).
+						As("age", cli.SpanText(time.Duration(o.GetAgeMs())*time.Millisecond))
 				}
 				return a.List(records)
 			})
@@ -143,7 +147,9 @@ func newOperatorsCommand(a *cli.App) *cobra.Command {
 			if err != nil {
 				return err
 			}
-			return a.With(cmd.Context(), func(c *client.Client) error { return c.Cluster.CancelOperator(cmd.Context(), id) })
+			return a.With(cmd.Context(), func(c *client.Client) error {
+				return c.Cluster.CancelOperator(cmd.Context(), id)
+			})
 		},
 	})
 	return cmd

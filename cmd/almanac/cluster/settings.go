@@ -36,7 +36,8 @@ func newSettingsCommand(a *cli.App) *cobra.Command {
 }
 
 func settingRecord(s *almanacv1.Setting) *cli.Record {
-	return (&cli.Record{}).Str("name", s.GetName()).Str("value", s.GetValue()).Str("default", s.GetDefault()).Str("meaning", s.GetMeaning())
+	return (&cli.Record{}).Str("name", s.GetName()).Str("value", s.GetValue()).Str("default", s.GetDefault()).
+		Str("meaning", s.GetMeaning())
 }
 
 // sizeSettings are the settings that nodes accept in MiB.

@@ -8,7 +8,8 @@ import (
 func TestValuesForNodes(t *testing.T) {
 	for name, values := range map[string]map[string]string{
 		"split-size": {
-			"128MiB": "128", "1 GiB": "1024", "96": "96", "0": "0", "1000B": "1000b", "256Mi": "256", "64m": "64", "1G": "954",
+			"128MiB": "128", "1 GiB": "1024", "96": "96", "0": "0", "1000B": "1000b", "256Mi": "256", "64m": "64",
+			"1G": "954",
 		},
 		"down-after": {"1d": "24h0m0s", "10m": "10m0s"},
 		"balance":    {" ON": "on"},

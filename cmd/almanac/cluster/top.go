@@ -41,7 +41,8 @@ oldest event has waited longest.`,
 			return a.With(cmd.Context(), func(c *client.Client) error { return top(cmd.Context(), a, c, order, count) })
 		},
 	}
-	cmd.Flags().StringVar(&by, "by", "ops", "which nodes come first: those with the most ops (operations a second), bytes, or lag (events that wait for groups)")
+	cmd.Flags().StringVar(&by, "by", "ops", "which nodes come first: those with the most ops (operations a second), "+
+		"bytes, or lag (events that wait for groups)")
 	cmd.Flags().IntVar(&count, "count", 0, "end after so many pictures; 0 means never")
 	return cmd
 }
@@ -55,7 +56,8 @@ var topOrders = map[string]func(*almanacv1.NodeOverview) float64{
 
 // rates are the figures of a node that count as operations, by the names of their metrics.
 var rates = []struct{ name, metric string }{
-	{"writes", "almanac_writes_total"}, {"reads", "almanac_reads_total"}, {"published", "almanac_events_published_total"}, {"delivered", "almanac_events_delivered_total"},
+	{"writes", "almanac_writes_total"}, {"reads", "almanac_reads_total"},
+	{"published", "almanac_events_published_total"}, {"delivered", "almanac_events_delivered_total"},
 }
 
 func operations(n *almanacv1.NodeOverview) (sum float64) {
@@ -65,8 +67,11 @@ func operations(n *almanacv1.NodeOverview) (sum float64) {
 	return sum
 }
 
-// top shows count pictures, or one after the other until ctx ends. Once it has shown one, it waits for nodes that don't answer.
-func top(ctx context.Context, a *cli.App, c *client.Client, order func(*almanacv1.NodeOverview) float64, count int) error {
+// top shows count pictures, or one after the other until ctx ends. Once it has shown one, it waits
+// for nodes that don't answer.
+func top(
+	ctx context.Context, a *cli.App, c *client.Client, order func(*almanacv1.NodeOverview) float64, count int,
+) error {
 	lines := a.JSON() || !cli.IsTerminal(a.Out)
 	var last *almanacv1.OverviewResponse
 	tick := time.NewTicker(topEvery)
@@ -80,7 +85,9 @@ func top(ctx context.Context, a *cli.App, c *client.Client, order func(*almanacv
 			return err
 		case err == nil:
 			last = now
-			slices.SortStableFunc(now.Nodes, func(a, b *almanacv1.NodeOverview) int { return cmp.Compare(order(b), order(a)) })
+			slices.SortStableFunc(now.Nodes, func(a, b *almanacv1.NodeOverview) int {
+				return cmp.Compare(order(b), order(a))
+			})
 		}
 		if lines {
 			err = a.EmitJSON(topRecord(last))
@@ -101,7 +108,10 @@ func top(ctx context.Context, a *cli.App, c *client.Client, order func(*almanacv
 // topLines returns a picture for a terminal. silent says why it is not of now.
 func topLines(o *almanacv1.OverviewResponse, silent error) []string {
 	s := o.GetStatus()
-	lines := []string{fmt.Sprintf("%s   nodes up: %d of %d   topics: %d", cli.ClockText(o.GetMadeMs(), time.Local), s.GetNodesAlive(), s.GetNodesTotal(), o.GetTopicsTotal()), ""}
+	lines := []string{
+		fmt.Sprintf("%s   nodes up: %d of %d   topics: %d",
+			cli.ClockText(o.GetMadeMs(), time.Local), s.GetNodesAlive(), s.GetNodesTotal(), o.GetTopicsTotal()), "",
+	}
 	if silent != nil {
 		lines = append(lines, "No node answers: "+cli.Printable([]byte(silent.Error())), "")
 	}
@@ -126,13 +136,15 @@ func topRecord(o *almanacv1.OverviewResponse) *cli.Record {
 	for _, p := range o.GetProblems() {
 		problems = append(problems, p.GetText())
 	}
-	r := (&cli.Record{}).Num("made_ms", o.GetMadeMs()).Texts("problems", problems, "; ").Texts("missing", o.GetMissing(), "; ")
+	r := (&cli.Record{}).Num("made_ms", o.GetMadeMs()).Texts("problems", problems, "; ").
+		Texts("missing", o.GetMissing(), "; ")
 	return r.Objects("nodes", "", nodeRecords(o)).Objects("groups", "", groupRecords(o))
 }
 
 func nodeRecords(o *almanacv1.OverviewResponse) (list []*cli.Record) {
 	for _, n := range o.GetNodes() {
-		r := (&cli.Record{}).Num("node_id", int64(n.GetNode().GetNodeId())).Named("node").Str("state", n.GetNode().GetState())
+		r := (&cli.Record{}).Num("node_id", int64(n.GetNode().GetNodeId())).Named("node").
+			Str("state", n.GetNode().GetState())
 		r.Float("ops", operations(n), 1).Named("ops/s")
 		for _, x := range rates {
 			r.Float(x.name, n.GetNow()[x.metric], 1).Named(x.name + "/s")
@@ -148,7 +160,8 @@ func groupRecords(o *almanacv1.OverviewResponse) (list []*cli.Record) {
 	for _, g := range o.GetGroups() {
 		r := (&cli.Record{}).Str("topic", g.GetTopic()).Str("group", g.GetGroup())
 		r.Str("state", cli.WordOf(g.GetState(), "GROUP_STATE_")).Num("lag", int64(g.GetLag()))
-		r.Num("oldest_ms", g.GetOldestMs()).As("oldest waits", cli.SpanText(time.Duration(max(0, o.GetMadeMs()-g.GetOldestMs()))*time.Millisecond))
+		r.Num("oldest_ms", g.GetOldestMs()).
+			As("oldest waits", cli.SpanText(time.Duration(max(0, o.GetMadeMs()-g.GetOldestMs()))*time.Millisecond))
 		list = append(list, r.Num("retrying", int64(g.GetRetrying())).Num("dead", int64(g.GetDead())))
 	}
 	return list

@@ -13,18 +13,26 @@ import (
 // seen is what a cluster with names from elsewhere shows.
 func seen() *almanacv1.OverviewResponse {
 	return &almanacv1.OverviewResponse{
-		MadeMs: 60_000, Status: &almanacv1.StatusResponse{NodesAlive: 1, NodesTotal: 2}, Problems: []*almanacv1.Problem{{Text: "group \x1b[31mred of topic t is paused"}}, Missing: []string{"what node 2 does is missing"},
+		MadeMs: 60_000, Status: &almanacv1.StatusResponse{NodesAlive: 1, NodesTotal: 2}, Problems: []*almanacv1.Problem{
+			{Text: "group \x1b[31mred of topic t is paused"},
+		}, Missing: []string{"what node 2 does is missing"},
 		Nodes: []*almanacv1.NodeOverview{
-			{Node: &almanacv1.Node{NodeId: 1, Alive: true, State: "up", Bytes: 3 << 20}, Now: map[string]float64{"almanac_writes_total": 5, "almanac_reads_total": 2.5}, Waiting: 4},
+			{Node: &almanacv1.Node{NodeId: 1, Alive: true, State: "up", Bytes: 3 << 20},
+				Now: map[string]float64{"almanac_writes_total": 5, "almanac_reads_total": 2.5}, Waiting: 4},
 			{Node: &almanacv1.Node{NodeId: 2, State: "down", Bytes: 9 << 20}},
 		},
-		Groups: []*almanacv1.GroupOverview{{Topic: "t", Group: "\x1b[31mred", Lag: 4, OldestMs: 50_000, State: almanacv1.GroupState_GROUP_STATE_PAUSED}},
+		Groups: []*almanacv1.GroupOverview{
+			{Topic: "t", Group: "\x1b[31mred", Lag: 4, OldestMs: 50_000,
+				State: almanacv1.GroupState_GROUP_STATE_PAUSED},
+		},
 	}
 }
 
 func TestTopInATerminal(t *testing.T) {
 	text := strings.Join(topLines(seen(), errors.New("no\x1bthing")), "\n")
-	for _, says := range []string{"nodes up: 1 of 2", "No node answers", "! ", "? what node 2", "7.5", "3.0 MiB", "OLDEST WAITS", "10s", "paused"} {
+	for _, says := range []string{
+		"nodes up: 1 of 2", "No node answers", "! ", "? what node 2", "7.5", "3.0 MiB", "OLDEST WAITS", "10s", "paused",
+	} {
 		if !strings.Contains(text, says) {
 			t.Errorf("no %q in\n%s", says, text)
 		}
@@ -36,10 +44,13 @@ func TestTopInATerminal(t *testing.T) {
 
 // Whatever users call things, a terminal shows it as text, and in one line.
 func TestTopShowsNamesAsText(t *testing.T) {
-	for _, name := range []string{"\x1b[2J", "\u202edrawkcab", "two\nlines", "\u2028", "\u009b31m", "\a", strings.Repeat("x", 4096)} {
+	for _, name := range []string{
+		"\x1b[2J", "\u202edrawkcab", "two\nlines", "\u2028", "\u009b31m", "\a", strings.Repeat("x", 4096),
+	} {
 		o := seen()
 		clean := len(topLines(o, nil))
-		o.Groups[0].Topic, o.Groups[0].Group, o.Problems[0].Text, o.Missing[0] = name, name, "group "+name+" is paused", name
+		o.Groups[0].Topic, o.Groups[0].Group, o.Problems[0].Text, o.Missing[0] = name, name,
+			"group "+name+" is paused", name
 		lines := topLines(o, errors.New(name))
 		if len(lines) != clean+2 {
 			t.Errorf("%.20q takes %d lines, not %d", name, len(lines), clean+2)
@@ -54,7 +65,9 @@ func TestTopShowsNamesAsText(t *testing.T) {
 
 func TestTopOrders(t *testing.T) {
 	for by, first := range map[string]uint64{"ops": 1, "bytes": 2, "lag": 1} {
-		n := slices.MaxFunc(seen().Nodes, func(a, b *almanacv1.NodeOverview) int { return int(topOrders[by](a) - topOrders[by](b)) })
+		n := slices.MaxFunc(seen().Nodes, func(a, b *almanacv1.NodeOverview) int {
+			return int(topOrders[by](a) - topOrders[by](b))
+		})
 		if n.Node.NodeId != first {
 			t.Errorf("by %s, node %d comes first", by, n.Node.NodeId)
 		}

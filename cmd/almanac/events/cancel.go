@@ -30,15 +30,18 @@ message id stays taken.
 Without these flags, take back all events that are still to come and fit the other flags, or
 with --all every one. --dry-run only says how many there are. If the command is interrupted,
 repeat it: it goes on with the events that are left.`,
-		Example: "almanac event cancel reminders --id order-17/call\nalmanac event cancel reminders --id-prefix order-17/ --dry-run",
-		Args:    cli.CheckArgs,
+		Example: "almanac event cancel reminders --id order-17/call\nalmanac event cancel reminders --id-prefix " +
+			"order-17/ --dry-run",
+		Args: cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if f.ref.id != "" || f.ref.position != "" || cmd.Flags().Changed("partition") {
 				return f.cancelOne(cmd, a, args[0])
 			}
 			for _, name := range []string{"id", "at-position", "key", "id-prefix", "from", "to"} {
-				if flag := cmd.Flags().Lookup(name); flag.Changed && flag.Value.String() == "" { // probably an unset shell variable
-					return cli.Usage(fmt.Errorf("--%s must not be empty", name), "give it a value, or omit it to cancel more events")
+				// probably an unset shell variable
+				if flag := cmd.Flags().Lookup(name); flag.Changed && flag.Value.String() == "" {
+					return cli.Usage(fmt.Errorf("--%s must not be empty", name),
+						"give it a value, or omit it to cancel more events")
 				}
 			}
 			return f.cancelMany(cmd, a, args[0])
@@ -76,19 +79,24 @@ func (f *cancelFlags) cancelMany(cmd *cobra.Command, a *cli.App, topic string) e
 	if err != nil {
 		return err
 	}
-	some := !filter.From.IsZero() || !filter.To.IsZero() || filter.IDPrefix != "" || f.filter.key != "" || len(filter.Headers) > 0
+	some := !filter.From.IsZero() || !filter.To.IsZero() || filter.IDPrefix != "" || f.filter.key != "" ||
+		len(filter.Headers) > 0
 	switch {
 	case some && f.all:
 		return cli.Usagef("--all excludes flags that select some events")
 	case !some && !f.all:
-		return cli.Usage(fmt.Errorf("the events are not named"), "use --id for one, flags like --id-prefix or --to for some, or --all")
+		return cli.Usage(fmt.Errorf("the events are not named"),
+			"use --id for one, flags like --id-prefix or --to for some, or --all")
 	}
 	m := cli.NewMeter(a)
-	o := client.CancelOptions{All: f.all, DryRun: f.dryRun, Progress: func(n client.Cancels) { m.Show(n.Cancelled+n.Withdrawn+n.HandedOut, "events") }}
+	o := client.CancelOptions{All: f.all, DryRun: f.dryRun, Progress: func(n client.Cancels) {
+		m.Show(n.Cancelled+n.Withdrawn+n.HandedOut, "events")
+	}}
 	return a.With(cmd.Context(), func(c *client.Client) error {
 		n, err := c.Events.CancelWhere(cmd.Context(), topic, filter, o)
 		m.Clear()
-		r := (&cli.Record{}).Num("cancelled", int64(n.Cancelled)).Num("withdrawn", int64(n.Withdrawn)).Num("handed_out", int64(n.HandedOut))
+		r := (&cli.Record{}).Num("cancelled", int64(n.Cancelled)).Num("withdrawn", int64(n.Withdrawn)).
+			Num("handed_out", int64(n.HandedOut))
 		text := "cancelled " + events(n.Cancelled+n.Withdrawn)
 		if n.HandedOut > 0 {
 			text += fmt.Sprintf("; %s fell due meanwhile and may have been delivered", events(n.HandedOut))

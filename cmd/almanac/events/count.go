@@ -32,7 +32,9 @@ every event.`,
 			if err != nil {
 				return err
 			}
-			step, ok := map[string]client.EventStep{"": client.AllTogether, "minute": client.ByMinute, "hour": client.ByHour, "day": client.ByDay}[by]
+			step, ok := map[string]client.EventStep{
+				"": client.AllTogether, "minute": client.ByMinute, "hour": client.ByHour, "day": client.ByDay,
+			}[by]
 			if !ok {
 				return cli.Usagef("--by is minute, hour or day, not %q", by)
 			}
@@ -87,7 +89,9 @@ func showCounts(a *cli.App, counts []client.EventCount, step client.EventStep, z
 		most = max(most, c.Events)
 	}
 	const width = 50
-	layout := map[client.EventStep]string{client.ByMinute: "Mon 2006-01-02 15:04", client.ByHour: "Mon 2006-01-02 15:04", client.ByDay: "Mon 2006-01-02"}[step]
+	layout := map[client.EventStep]string{
+		client.ByMinute: "Mon 2006-01-02 15:04", client.ByHour: "Mon 2006-01-02 15:04", client.ByDay: "Mon 2006-01-02",
+	}[step]
 	records := make([]*cli.Record, len(counts))
 	for i, c := range counts {
 		r := &cli.Record{}
@@ -98,7 +102,8 @@ func showCounts(a *cli.App, counts []client.EventCount, step client.EventStep, z
 		if c.Estimated {
 			about = "~"
 		}
-		r.Num("count", int64(c.Events)).Shown(fmt.Sprint(about, c.Events)).Num("bytes", int64(c.Bytes)).Shown(about+cli.ByteCount(c.Bytes)).Flag("estimated", c.Estimated)
+		r.Num("count", int64(c.Events)).Shown(fmt.Sprint(about, c.Events)).Num("bytes", int64(c.Bytes)).
+			Shown(about+cli.ByteCount(c.Bytes)).Flag("estimated", c.Estimated)
 		if step != client.AllTogether && !a.JSON() && cli.IsTerminal(a.Out) {
 			r.Column("", strings.Repeat("█", int((c.Events*width+most-1)/most)), &cli.Record{})
 		}

@@ -15,8 +15,15 @@ import (
 
 // NewDeadLettersCommand returns almanac dlq.
 func NewDeadLettersCommand(a *cli.App) *cobra.Command {
-	dlq := &cobra.Command{Use: "dlq", Example: "almanac dlq list reminders --group mail", Short: "Show the events that a group gave up, and have it try them again", Args: cobra.ArbitraryArgs, RunE: cli.Group}
-	dlq.AddCommand(newLettersListCommand(a), newLettersShowCommand(a), newLettersRedriveCommand(a), newLettersPurgeCommand(a))
+	dlq := &cobra.Command{
+		Use:     "dlq",
+		Example: "almanac dlq list reminders --group mail",
+		Short:   "Show the events that a group gave up, and have it try them again",
+		Args:    cobra.ArbitraryArgs,
+		RunE:    cli.Group,
+	}
+	dlq.AddCommand(newLettersListCommand(a), newLettersShowCommand(a), newLettersRedriveCommand(a),
+		newLettersPurgeCommand(a))
 	return dlq
 }
 
@@ -32,13 +39,20 @@ func (f *letterFlags) add(cmd *cobra.Command) {
 	groupFlag(cmd, &f.group)
 	cmd.Flags().Uint32Var(&f.partition, "partition", 0, "only of this partition (default: all)")
 	cmd.Flags().Uint64Var(&f.number, "number", 0, "only the letter with this number of --partition")
-	cli.SpanVar(cmd.Flags(), &f.olderThan, "older-than", 0, "only those that the group gave up this long ago, or longer")
+	cli.SpanVar(cmd.Flags(), &f.olderThan, "older-than", 0,
+		"only those that the group gave up this long ago, or longer")
 }
 
 func (f *letterFlags) selection(cmd *cobra.Command, topic string) (*almanacv1.DeadLetterSelection, error) {
-	s := &almanacv1.DeadLetterSelection{Topic: topic, Group: f.group, Partition: cli.Given(cmd, "partition", &f.partition), Number: cli.Given(cmd, "number", &f.number)}
+	s := &almanacv1.DeadLetterSelection{
+		Topic:     topic,
+		Group:     f.group,
+		Partition: cli.Given(cmd, "partition", &f.partition),
+		Number:    cli.Given(cmd, "number", &f.number),
+	}
 	if s.Number != nil && s.Partition == nil {
-		return nil, cli.Usage(errors.New("--number goes with --partition"), "name both, as `almanac dlq list` shows them")
+		return nil, cli.Usage(errors.New("--number goes with --partition"),
+			"name both, as `almanac dlq list` shows them")
 	}
 	if f.olderThan > 0 {
 		s.BeforeMs = time.Now().Add(-f.olderThan).UnixMilli()
@@ -91,7 +105,8 @@ func newLettersShowCommand(a *cli.App) *cobra.Command {
 		RunE: func(cmd *cobra.Command, args []string) error {
 			s, err := f.selection(cmd, args[0])
 			if err == nil && s.Number == nil {
-				err = cli.Usage(errors.New("--number is missing"), "name --partition and --number, as `almanac dlq list` shows them")
+				err = cli.Usage(errors.New("--number is missing"),
+					"name --partition and --number, as `almanac dlq list` shows them")
 			}
 			if err != nil {
 				return err
@@ -124,9 +139,10 @@ interrupted, repeat it: it goes on with the letters that are left.`,
 			if rate < 0 {
 				return cli.Usagef("--rate is not negative")
 			}
-			return f.change(cmd, a, args[0], "redriven", func(c *client.Client, s *almanacv1.DeadLetterSelection, progress func(uint64)) error {
-				return c.DeadLetters.Redrive(cmd.Context(), s, rate, progress)
-			})
+			return f.change(cmd, a, args[0], "redriven",
+				func(c *client.Client, s *almanacv1.DeadLetterSelection, progress func(uint64)) error {
+					return c.DeadLetters.Redrive(cmd.Context(), s, rate, progress)
+				})
 		},
 	}
 	f.add(cmd)
@@ -145,12 +161,14 @@ command is interrupted, repeat it: it goes on with the letters that are left.`,
 		Example: "almanac dlq purge reminders --group mail --older-than 30d",
 		Args:    cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {
-			if err := a.Confirm(yes, false, "purging dead letters of group "+cli.Printable([]byte(f.group))); err != nil {
+			if err := a.Confirm(yes, false,
+				"purging dead letters of group "+cli.Printable([]byte(f.group))); err != nil {
 				return err
 			}
-			return f.change(cmd, a, args[0], "purged", func(c *client.Client, s *almanacv1.DeadLetterSelection, progress func(uint64)) error {
-				return c.DeadLetters.Purge(cmd.Context(), s, progress)
-			})
+			return f.change(cmd, a, args[0], "purged",
+				func(c *client.Client, s *almanacv1.DeadLetterSelection, progress func(uint64)) error {
+					return c.DeadLetters.Purge(cmd.Context(), s, progress)
+				})
 		},
 	}
 	f.add(cmd)
@@ -158,35 +176,40 @@ command is interrupted, repeat it: it goes on with the letters that are left.`,
 	return cmd
 }
 
-// change does something with the selected dead letters, and prints their number, also if it stopped half-way.
+// change does something with the selected dead letters, and prints their number, also if it stopped
+// half-way.
 func (f *letterFlags) change(
-	cmd *cobra.Command, a *cli.App, topic, done string, do func(*client.Client, *almanacv1.DeadLetterSelection, func(uint64)) error,
+	cmd *cobra.Command, a *cli.App, topic, done string,
+	do func(*client.Client, *almanacv1.DeadLetterSelection, func(uint64)) error,
 ) error {
 	s, err := f.selection(cmd, topic)
 	if err != nil {
 		return err
 	}
 	return a.With(cmd.Context(), func(c *client.Client) error {
-		return a.Tally(done, (&cli.Record{}).Str("topic", topic).Str("group", f.group), func(progress func(uint64)) error {
-			begun := false
-			err := do(c, s, func(n uint64) {
-				begun = n > 0
-				progress(n)
+		return a.Tally(done, (&cli.Record{}).Str("topic", topic).Str("group", f.group),
+			func(progress func(uint64)) error {
+				begun := false
+				err := do(c, s, func(n uint64) {
+					begun = n > 0
+					progress(n)
+				})
+				if err != nil && begun {
+					return cli.Halfway(err, "")
+				}
+				return err
 			})
-			if err != nil && begun {
-				return cli.Halfway(err, "")
-			}
-			return err
-		})
 	})
 }
 
 func letterRecord(topic string, d *almanacv1.DeadLetter) *cli.Record {
 	e := d.GetEvent()
 	at := client.Position{DueMS: e.GetPosition().GetDueMs(), Sequence: e.GetPosition().GetSequence()}
-	r := (&cli.Record{}).Str("topic", topic).Num("partition", int64(d.GetPartition())).Num("number", int64(d.GetNumber()))
+	r := (&cli.Record{}).Str("topic", topic).Num("partition", int64(d.GetPartition())).
+		Num("number", int64(d.GetNumber()))
 	r.Str("position", at.String()).Str("id", e.GetMessageId()).Bytes("key", e.GetOrderingKey())
-	r.Num("attempts", int64(d.GetDeliveries())).Num("failures", int64(d.GetFailures())).Str("reason", reasonText(d.GetReason()))
+	r.Num("attempts", int64(d.GetDeliveries())).Num("failures", int64(d.GetFailures())).
+		Str("reason", reasonText(d.GetReason()))
 	r.Str("error", d.GetError()).Num("died_ms", d.GetDiedMs()).As("died", cli.ClockText(d.GetDiedMs(), time.Local))
 	return r.Bytes("payload", e.GetPayload())
 }
@@ -195,7 +218,8 @@ func reasonText(r almanacv1.DeadReason) string { return cli.WordOf(r, "DEAD_REAS
 
 func letterText(topic string, d *almanacv1.DeadLetter) string {
 	e := d.GetEvent()
-	text := fmt.Sprintf("%s/%d #%d died %s, %d attempts, %s", topic, d.GetPartition(), d.GetNumber(), cli.ClockText(d.GetDiedMs(), time.Local), d.GetDeliveries(), reasonText(d.GetReason()))
+	text := fmt.Sprintf("%s/%d #%d died %s, %d attempts, %s", topic, d.GetPartition(), d.GetNumber(),
+		cli.ClockText(d.GetDiedMs(), time.Local), d.GetDeliveries(), reasonText(d.GetReason()))
 	if d.GetError() != "" {
 		text += ": " + cli.Printable([]byte(d.GetError()))
 	}

@@ -13,8 +13,15 @@ import (
 
 // NewEventCommand returns almanac event.
 func NewEventCommand(a *cli.App) *cobra.Command {
-	event := &cobra.Command{Use: "event", Example: "almanac event publish reminders 'call back' --in 5s", Short: "Publish and receive events", Args: cobra.ArbitraryArgs, RunE: cli.Group}
-	event.AddCommand(newEventPublishCommand(a), newEventSubscribeCommand(a), newEventListCommand(a), newEventGetCommand(a), newEventCountCommand(a),
+	event := &cobra.Command{
+		Use:     "event",
+		Example: "almanac event publish reminders 'call back' --in 5s",
+		Short:   "Publish and receive events",
+		Args:    cobra.ArbitraryArgs,
+		RunE:    cli.Group,
+	}
+	event.AddCommand(newEventPublishCommand(a), newEventSubscribeCommand(a), newEventListCommand(a),
+		newEventGetCommand(a), newEventCountCommand(a),
 		newEventCancelCommand(a), newEventRescheduleCommand(a), newEventReplayCommand(a), newEventTailCommand(a))
 	return event
 }
@@ -27,7 +34,8 @@ type whenFlags struct {
 
 func (f *whenFlags) add(flags *pflag.FlagSet) {
 	flags.StringVar(&f.at, "at", "", "due time, like \"09:00\", \"tomorrow 9:00\", \"2026-11-29 09:00\" or RFC 3339")
-	flags.StringVar(&f.tz, "tz", "", "time zone of --at and of what is printed, like Europe/Berlin or +01:00 (default: local)")
+	flags.StringVar(&f.tz, "tz", "",
+		"time zone of --at and of what is printed, like Europe/Berlin or +01:00 (default: local)")
 	cli.SpanVar(flags, &f.in, "in", 0, "due this long after it is accepted")
 }
 

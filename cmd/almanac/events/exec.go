@@ -27,7 +27,9 @@ const (
 
 // execute runs the command of --exec for one event after another. It ends after f.count events, or
 // when timed ends, but it always lets a running command finish. ctx ends at a signal.
-func (f *subscribeFlags) execute(ctx, timed context.Context, a *cli.App, s *client.Subscription) (received int, _ error) {
+func (f *subscribeFlags) execute(
+	ctx, timed context.Context, a *cli.App, s *client.Subscription,
+) (received int, _ error) {
 	succeeded := false
 	for ; (f.count == 0 || received < f.count) && timed.Err() == nil; received++ {
 		e, err := s.Next(timed)
@@ -80,7 +82,8 @@ func keepInFlight(s *client.Subscription, e *client.Event) (stop func()) {
 		ticker := time.NewTicker(extendInterval)
 		defer ticker.Stop()
 		for {
-			_ = s.Extend(max(3*extendInterval, s.AckDeadline()), e) // if the subscription has ended, the ack reports that
+			// if the subscription has ended, the ack reports that
+			_ = s.Extend(max(3*extendInterval, s.AckDeadline()), e)
 			select {
 			case <-ticker.C:
 			case <-ctx.Done():

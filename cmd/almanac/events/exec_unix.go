@@ -22,7 +22,8 @@ var firstProgram = regexp.MustCompile(`^\s*([\w./+-]+)(?:\s*$|\s+[^\s(]|[;<>|&])
 // otherwise "". A command with a fallback may work without its first program.
 func missingProgram(command string) string {
 	m := firstProgram.FindStringSubmatch(command)
-	if m == nil || strings.Contains(command, "||") || strings.Trim(m[1], "0123456789") == "" { // digits start a redirection
+	// digits start a redirection
+	if m == nil || strings.Contains(command, "||") || strings.Trim(m[1], "0123456789") == "" {
 		return ""
 	}
 	check := `command -v -- "$1"` // also finds keywords and builtins

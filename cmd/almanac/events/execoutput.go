@@ -11,7 +11,8 @@ const (
 	pipeTimeout = time.Second
 	// maxStderrBytes is how much of a command's last output to stderr is kept for a nack.
 	maxStderrBytes = 512
-	// maxPipeBytes exceeds what a pipe can hold, so any later output is that of background processes.
+	// maxPipeBytes exceeds what a pipe can hold, so any later output is that of background
+	// processes.
 	maxPipeBytes = 2 << 20
 )
 
@@ -26,7 +27,8 @@ type commandOutput struct {
 	err  error  // of the first write that failed
 }
 
-// forwardOutput starts to copy a new pipe to w. The caller closes exited when the command has exited.
+// forwardOutput starts to copy a new pipe to w. The caller closes exited when the command has
+// exited.
 func forwardOutput(w io.Writer, exited <-chan struct{}) (*commandOutput, error) {
 	r, pipe, err := os.Pipe()
 	if err != nil {

@@ -56,7 +56,8 @@ var packed = []struct{ begin, by, unpack string }{
 	{"\xfd7zXZ", "xz", "xz -dc"}, {"PK\x03\x04", "zip", "unzip -p"},
 }
 
-// readEvents returns the events of a file in UTF-8, or in UTF-16, which is what Windows PowerShell writes with >.
+// readEvents returns the events of a file in UTF-8, or in UTF-16, which is what Windows PowerShell
+// writes with >.
 func readEvents(from io.Reader) (*eventFile, error) {
 	f := &eventFile{raw: bufio.NewReaderSize(from, 1<<20)}
 	f.text = f.raw
@@ -66,7 +67,8 @@ func readEvents(from io.Reader) (*eventFile, error) {
 	begin, _ := f.raw.Peek(min(f.raw.Buffered(), 6))
 	for _, p := range packed {
 		if bytes.HasPrefix(begin, []byte(p.begin)) {
-			return nil, cli.Usage(fmt.Errorf("the file is packed with %s", p.by), "unpack it: "+p.unpack+" FILE | almanac event publish TOPIC --file -")
+			return nil, cli.Usage(fmt.Errorf("the file is packed with %s", p.by),
+				"unpack it: "+p.unpack+" FILE | almanac event publish TOPIC --file -")
 		}
 	}
 	order, isUTF16 := cli.UTF16Order(begin)
@@ -84,8 +86,9 @@ func ignoreEOF(err error) error {
 	return err
 }
 
-// next returns the next line that is not blank, without blanks around it and without a byte-order mark, which also stands in the
-// middle of a file that was put together from others. The error is io.EOF behind the last line.
+// next returns the next line that is not blank, without blanks around it and without a byte-order
+// mark, which also stands in the middle of a file that was put together from others. The error is
+// io.EOF behind the last line.
 func (f *eventFile) next() ([]byte, error) {
 	for {
 		f.line++
@@ -138,11 +141,14 @@ func decodeLine(line []byte) (l eventLine, err error) {
 	case len(line) == 0:
 		return l, errors.New("it is empty")
 	case !utf8.Valid(line):
-		return l, cli.Usage(errors.New("it is not UTF-8"), "save the file as UTF-8, or use payload_base64 for other bytes")
+		return l, cli.Usage(errors.New("it is not UTF-8"),
+			"save the file as UTF-8, or use payload_base64 for other bytes")
 	case line[0] == '[':
-		return l, cli.Usage(errors.New("it begins an array"), "write each event as an object on a line of its own, as jq -c '.[]' FILE does")
+		return l, cli.Usage(errors.New("it begins an array"),
+			"write each event as an object on a line of its own, as jq -c '.[]' FILE does")
 	case line[0] != '{':
-		return l, cli.Usage(fmt.Errorf("it is no JSON object of an event, and begins with %q", beginning(line)), `write events like {"payload":"call back","at":"tomorrow 9:00"}`)
+		return l, cli.Usage(fmt.Errorf("it is no JSON object of an event, and begins with %q", beginning(line)),
+			`write events like {"payload":"call back","at":"tomorrow 9:00"}`)
 	}
 	d := json.NewDecoder(bytes.NewReader(line))
 	d.DisallowUnknownFields()
@@ -152,15 +158,18 @@ func decodeLine(line []byte) (l eventLine, err error) {
 	case errors.As(err, &other):
 		return l, wrongType(other)
 	case errors.Is(err, io.ErrUnexpectedEOF):
-		return l, cli.Usage(errors.New("the event does not end on its line"), "write each event on one line, as jq -c . FILE does")
+		return l, cli.Usage(errors.New("the event does not end on its line"),
+			"write each event on one line, as jq -c . FILE does")
 	case errors.As(err, new(base64.CorruptInputError)):
 		return l, errors.New("payload_base64 is no base64")
 	case err != nil:
 		why := strings.TrimPrefix(err.Error(), "json: ")
-		return l, cli.Usage(fmt.Errorf("it is no JSON object of an event: %s", why), "an event has payload or payload_base64, id, key, at or in, headers, replace, expect_last, only_if")
+		return l, cli.Usage(fmt.Errorf("it is no JSON object of an event: %s", why),
+			"an event has payload or payload_base64, id, key, at or in, headers, replace, expect_last, only_if")
 	}
 	if rest := bytes.TrimSpace(line[d.InputOffset():]); len(rest) > 0 {
-		return l, cli.Usage(fmt.Errorf("%q follows the event", beginning(rest)), "write each event on a line of its own, with nothing behind it")
+		return l, cli.Usage(fmt.Errorf("%q follows the event", beginning(rest)),
+			"write each event on a line of its own, with nothing behind it")
 	}
 	return l, nil
 }
@@ -169,7 +178,9 @@ func decodeLine(line []byte) (l eventLine, err error) {
 func wrongType(e *json.UnmarshalTypeError) error {
 	field, _, _ := strings.Cut(e.Field, ".")
 	value, _, _ := strings.Cut(e.Value, " ") // without the number itself
-	is := map[string]string{"number": "a number", "object": "an object", "array": "an array", "bool": "true or false", "string": "text"}[value]
+	is := map[string]string{
+		"number": "a number", "object": "an object", "array": "an array", "bool": "true or false", "string": "text",
+	}[value]
 	switch field {
 	case "headers":
 		return errors.New(`its headers have to be an object of texts, like {"name":"value"}`)

@@ -37,9 +37,11 @@ func (f *refFlags) ref(cmd *cobra.Command) (client.EventRef, error) {
 	case f.id != "":
 		return client.EventRef{MessageID: f.id, OrderingKey: []byte(f.key)}, nil
 	case f.key != "":
-		return client.EventRef{}, cli.Usage(errors.New("--key alone names no event"), "name its message id with --id too")
+		return client.EventRef{}, cli.Usage(errors.New("--key alone names no event"),
+			"name its message id with --id too")
 	case f.position == "" || !placed:
-		return client.EventRef{}, cli.Usage(errors.New("the event is not named"), "use --id, or --at-position and --partition")
+		return client.EventRef{}, cli.Usage(errors.New("the event is not named"),
+			"use --id, or --at-position and --partition")
 	}
 	at, err := parsePosition(f.position)
 	return client.EventRef{Partition: f.partition, Handle: at}, err
@@ -54,7 +56,8 @@ func parsePosition(s string) (p client.Position, err error) {
 		p.Sequence, err = strconv.ParseUint(sequence, 10, 64)
 	}
 	if !ok || err != nil {
-		return p, cli.Usage(fmt.Errorf("%q is no position", s), "a position is written like 1797518888444-0, as event publish prints it")
+		return p, cli.Usage(fmt.Errorf("%q is no position", s),
+			"a position is written like 1797518888444-0, as event publish prints it")
 	}
 	return p, nil
 }
@@ -74,12 +77,14 @@ func (f *filterFlags) add(flags *pflag.FlagSet) {
 func (f *filterFlags) addOthers(flags *pflag.FlagSet) {
 	flags.StringVar(&f.from, "from", "", "due at this time or later, like \"tomorrow 9:00\"")
 	flags.StringVar(&f.to, "to", "", "due before this time")
-	flags.StringVar(&f.tz, "tz", "", "time zone of --from and --to and of what is printed, like Europe/Berlin or +01:00 (default: local)")
+	flags.StringVar(&f.tz, "tz", "",
+		"time zone of --from and --to and of what is printed, like Europe/Berlin or +01:00 (default: local)")
 	flags.StringVar(&f.idPrefix, "id-prefix", "", "the message id begins with this")
 	flags.StringArrayVar(&f.headers, "header", nil, "a header, NAME=VALUE; several must all be there")
 }
 
-// filter returns the filter that the flags describe, and the time zone of --tz. parse reads --from and --to.
+// filter returns the filter that the flags describe, and the time zone of --tz. parse reads --from
+// and --to.
 func (f *filterFlags) filter(parse cli.TimeParser) (filter client.EventFilter, zone *time.Location, err error) {
 	if zone, err = cli.ZoneNamed(f.tz); err != nil {
 		return filter, nil, err
@@ -123,8 +128,9 @@ func newEventListCommand(a *cli.App) *cobra.Command {
 		Long: `Print the events of a topic in the order of their due times: those that are still to
 come, or with --state due or all the others too. Events must fit all flags that are
 given.`,
-		Example: "almanac event list reminders --to 'tomorrow 9:00'\nalmanac event list reminders --id-prefix order-17/ --state all",
-		Args:    cli.CheckArgs,
+		Example: "almanac event list reminders --to 'tomorrow 9:00'\nalmanac event list reminders --id-prefix " +
+			"order-17/ --state all",
+		Args: cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			filter, zone, err := f.filter(timesOf(state))
 			if err != nil {
@@ -273,7 +279,8 @@ event, and event publish for those that name a time.`,
 				r, text := (&cli.Record{}).Str("answer", string(change.Answer)), string(change.Answer)
 				if change.Answer == client.AnswerMoved {
 					r.Str("position", change.Position.String()).Num("due_ms", change.Position.DueMS)
-					text = fmt.Sprintf("moved to %s/%d %s due %s", args[0], change.Partition, change.Position, cli.ClockText(change.Position.DueMS, zone))
+					text = fmt.Sprintf("moved to %s/%d %s due %s",
+						args[0], change.Partition, change.Position, cli.ClockText(change.Position.DueMS, zone))
 				}
 				return a.Emit(a.Out, r, text)
 			})

@@ -34,7 +34,9 @@ func FuzzParsePosition(f *testing.F) {
 
 // A place where a group begins is a rule, a time or a position.
 func FuzzParseStart(f *testing.F) {
-	for _, s := range []string{"", "earliest", "latest", "1797518888444-0", "1797518888444", "yesterday 9:00", "2026-11-29 09:00"} {
+	for _, s := range []string{
+		"", "earliest", "latest", "1797518888444-0", "1797518888444", "yesterday 9:00", "2026-11-29 09:00",
+	} {
 		f.Add(s)
 	}
 	f.Fuzz(func(t *testing.T, s string) {
@@ -92,7 +94,8 @@ func TestBadEventLines(t *testing.T) {
 			continue
 		}
 		err = atLine(7, err)
-		if text := err.Error() + "; " + cli.UsageRemedy(err); !strings.Contains(text, want) || !strings.HasPrefix(text, "line 7: ") || strings.Contains(text, "Go ") {
+		if text := err.Error() + "; " + cli.UsageRemedy(err); !strings.Contains(text, want) ||
+			!strings.HasPrefix(text, "line 7: ") || strings.Contains(text, "Go ") {
 			t.Errorf("%s: %s", line, text)
 		}
 	}
@@ -131,7 +134,9 @@ func FuzzDecodeLine(f *testing.F) {
 	for s := range strings.Lines(eventSeeds) {
 		f.Add(s)
 	}
-	for _, s := range []string{`{"at":4102444800000.0}`, `{"at":null}`, `{"at":"2100-01-01T00:00:00\u002B00:00"}`, `{"at":1e300}`, `[`} {
+	for _, s := range []string{
+		`{"at":4102444800000.0}`, `{"at":null}`, `{"at":"2100-01-01T00:00:00\u002B00:00"}`, `{"at":1e300}`, `[`,
+	} {
 		f.Add(s)
 	}
 	f.Fuzz(func(t *testing.T, s string) {

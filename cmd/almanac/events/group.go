@@ -20,9 +20,16 @@ import (
 
 // NewGroupCommand returns almanac group.
 func NewGroupCommand(a *cli.App) *cobra.Command {
-	g := &cobra.Command{Use: "group", Example: "almanac group describe reminders --group mail", Short: "Make, show, change, reset and delete consumer groups", Args: cobra.ArbitraryArgs, RunE: cli.Group}
+	g := &cobra.Command{
+		Use:     "group",
+		Example: "almanac group describe reminders --group mail",
+		Short:   "Make, show, change, reset and delete consumer groups",
+		Args:    cobra.ArbitraryArgs,
+		RunE:    cli.Group,
+	}
 	g.AddCommand(newGroupCreateCommand(a), newGroupAlterCommand(a), newGroupListCommand(a), newGroupDescribeCommand(a),
-		newGroupResetCommand(a), newGroupPauseCommand(a, true), newGroupPauseCommand(a, false), newGroupDeleteCommand(a))
+		newGroupResetCommand(a), newGroupPauseCommand(a, true), newGroupPauseCommand(a, false),
+		newGroupDeleteCommand(a))
 	return g
 }
 
@@ -32,7 +39,8 @@ func groupFlag(cmd *cobra.Command, name *string) {
 	run := cmd.RunE
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		if *name == "" {
-			return cli.Usage(errors.New("--group is missing"), "name the group; `almanac group list` shows those of a topic")
+			return cli.Usage(errors.New("--group is missing"),
+				"name the group; `almanac group list` shows those of a topic")
 		}
 		return run(cmd, args)
 	}
@@ -47,17 +55,21 @@ type policyFlags struct {
 }
 
 func (f *policyFlags) add(flags *pflag.FlagSet) {
-	cli.SpanVar(flags, &f.deadline, "ack-deadline", 30*time.Second, "time to ack an event after the application took it")
-	flags.Uint32Var(&f.attempts, "max-attempts", 5, "refusals and missed deadlines after which an event is a dead letter")
+	cli.SpanVar(flags, &f.deadline, "ack-deadline", 30*time.Second,
+		"time to ack an event after the application took it")
+	flags.Uint32Var(&f.attempts, "max-attempts", 5,
+		"refusals and missed deadlines after which an event is a dead letter")
 	flags.Uint32Var(&f.deliveries, "max-deliveries", 20, "deliveries after which it is one, whatever became of them")
-	cli.SpanVar(flags, &f.backoff, "retry-backoff", time.Second, "pause after the first failure; each further one doubles it")
+	cli.SpanVar(flags, &f.backoff, "retry-backoff", time.Second,
+		"pause after the first failure; each further one doubles it")
 	cli.SpanVar(flags, &f.backoffMax, "retry-backoff-max", 5*time.Minute, "the longest such pause")
 	flags.BoolVar(&f.ordered, "ordered", false, "events with the same key come one after the other")
 }
 
 // addLimits adds the flags that few need.
 func (f *policyFlags) addLimits(flags *pflag.FlagSet) {
-	flags.BoolVar(&f.shared, "shared", false, "members work on all events side by side, also on those with the same key (default)")
+	flags.BoolVar(&f.shared, "shared", false,
+		"members work on all events side by side, also on those with the same key (default)")
 	flags.Uint32Var(&f.window, "window", 10_000, "most events of a partition that are acked out of order")
 	flags.Uint32Var(&f.retryLimit, "retry-limit", 10_000, "most events of a partition that wait to be tried again")
 	cli.SpanVar(flags, &f.letters, "dead-retention", 0, "how long dead letters are kept; 0 means until they are purged")
@@ -81,9 +93,14 @@ func (f *policyFlags) policy(cmd *cobra.Command) (*almanacv1.GroupPolicy, error)
 	}
 	ms := func(name string, d time.Duration) *int64 { return cli.Given(cmd, name, new(d.Milliseconds())) }
 	p := &almanacv1.GroupPolicy{
-		Mode: f.mode(), AckDeadlineMs: ms("ack-deadline", f.deadline), BackoffMs: ms("retry-backoff", f.backoff), BackoffMaxMs: ms("retry-backoff-max", f.backoffMax),
-		MaxAttempts: cli.Given(cmd, "max-attempts", &f.attempts), MaxDeliveries: cli.Given(cmd, "max-deliveries", &f.deliveries),
-		Window: cli.Given(cmd, "window", &f.window), RetryLimit: cli.Given(cmd, "retry-limit", &f.retryLimit),
+		Mode:            f.mode(),
+		AckDeadlineMs:   ms("ack-deadline", f.deadline),
+		BackoffMs:       ms("retry-backoff", f.backoff),
+		BackoffMaxMs:    ms("retry-backoff-max", f.backoffMax),
+		MaxAttempts:     cli.Given(cmd, "max-attempts", &f.attempts),
+		MaxDeliveries:   cli.Given(cmd, "max-deliveries", &f.deliveries),
+		Window:          cli.Given(cmd, "window", &f.window),
+		RetryLimit:      cli.Given(cmd, "retry-limit", &f.retryLimit),
 		DeadRetentionMs: ms("dead-retention", f.letters),
 	}
 	if proto.Equal(p, &almanacv1.GroupPolicy{}) {
@@ -129,7 +146,8 @@ func newGroupCreateCommand(a *cli.App) *cobra.Command {
 				return err
 			}
 			return a.With(cmd.Context(), func(c *client.Client) error {
-				g, err := createGroup(cmd.Context(), c, a.Err, &almanacv1.GroupsCreateRequest{Topic: args[0], Group: name, Start: from, Policy: p})
+				g, err := createGroup(cmd.Context(), c, a.Err,
+					&almanacv1.GroupsCreateRequest{Topic: args[0], Group: name, Start: from, Policy: p})
 				if err != nil {
 					return err
 				}
@@ -145,7 +163,9 @@ func newGroupCreateCommand(a *cli.App) *cobra.Command {
 }
 
 // createGroup makes a group. If it starts where the topic has deleted events, warn says so.
-func createGroup(ctx context.Context, c *client.Client, warn io.Writer, r *almanacv1.GroupsCreateRequest) (*almanacv1.Group, error) {
+func createGroup(
+	ctx context.Context, c *client.Client, warn io.Writer, r *almanacv1.GroupsCreateRequest,
+) (*almanacv1.Group, error) {
 	g, err := c.Groups.Create(ctx, r)
 	if err != nil {
 		return nil, err
@@ -177,7 +197,8 @@ func newGroupAlterCommand(a *cli.App) *cobra.Command {
 				return err
 			}
 			if p == nil {
-				return cli.Usagef("nothing is to change: --max-attempts, --retry-backoff or another flag of the policy is missing")
+				return cli.Usagef(
+					"nothing is to change: --max-attempts, --retry-backoff or another flag of the policy is missing")
 			}
 			return alterGroup(cmd, a, args[0], name, p)
 		},
@@ -242,7 +263,8 @@ func newGroupListCommand(a *cli.App) *cobra.Command {
 func groupRecord(topic string, g *almanacv1.Group) *cli.Record {
 	p := g.GetPolicy()
 	span := func(ms int64) string { return cli.SpanText(time.Duration(ms) * time.Millisecond) }
-	r := (&cli.Record{}).Str("topic", topic).Str("group", g.GetName()).Str("mode", cli.WordOf(p.GetMode(), "GROUP_MODE_"))
+	r := (&cli.Record{}).Str("topic", topic).Str("group", g.GetName()).
+		Str("mode", cli.WordOf(p.GetMode(), "GROUP_MODE_"))
 	r.Flag("paused", p.GetPaused())
 	r.Num("ack_deadline_ms", p.GetAckDeadlineMs()).As("ack deadline", span(p.GetAckDeadlineMs()))
 	r.Num("max_attempts", int64(p.GetMaxAttempts())).Num("max_deliveries", int64(p.GetMaxDeliveries()))
@@ -288,7 +310,8 @@ them before they were settled.`,
 
 func progressRecord(topic, group string, p *almanacv1.GroupPartition) *cli.Record {
 	cursor := client.Position{DueMS: p.GetCursor().GetDueMs(), Sequence: p.GetCursor().GetSequence()}
-	r := (&cli.Record{}).Str("topic", topic).Str("group", group).Num("partition", int64(p.GetPartition())).Str("cursor", cursor.String())
+	r := (&cli.Record{}).Str("topic", topic).Str("group", group).Num("partition", int64(p.GetPartition())).
+		Str("cursor", cursor.String())
 	lag := strconv.FormatUint(p.GetLag(), 10)
 	if p.GetLagMore() {
 		lag = "over " + lag
@@ -298,7 +321,8 @@ func progressRecord(topic, group string, p *almanacv1.GroupPartition) *cli.Recor
 	if p.GetOldestMs() > 0 {
 		r.Shown(cli.ClockText(p.GetOldestMs(), time.Local))
 	}
-	r.Num("in_flight", int64(p.GetInFlight())).Num("retrying", int64(p.GetRetrying())).Num("dead", int64(p.GetDead())).Num("dropped", int64(p.GetDropped()))
+	r.Num("in_flight", int64(p.GetInFlight())).Num("retrying", int64(p.GetRetrying())).Num("dead", int64(p.GetDead())).
+		Num("dropped", int64(p.GetDropped()))
 	return r.Str("state", cli.WordOf(p.GetState(), "GROUP_STATE_"))
 }
 
@@ -309,7 +333,8 @@ func tellGone(to io.Writer, partitions []*almanacv1.GroupReset) {
 		gone = max(gone, p.GetGoneMs())
 	}
 	if gone > 0 {
-		fmt.Fprintf(to, "the topic has deleted events that fell due up to %s; the group begins behind them\n", cli.ClockText(gone, time.Local))
+		fmt.Fprintf(to, "the topic has deleted events that fell due up to %s; the group begins behind them\n",
+			cli.ClockText(gone, time.Local))
 	}
 }
 
@@ -329,17 +354,25 @@ skipped; with --dry-run nothing else happens.`,
 		Args:    cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if to == "" {
-				return cli.Usage(errors.New("--to is missing"), "use earliest, latest, a time, or a position with --partition")
+				return cli.Usage(errors.New("--to is missing"),
+					"use earliest, latest, a time, or a position with --partition")
 			}
 			place, err := parseStart(to)
 			if err != nil {
 				return err
 			}
-			if err := a.Confirm(yes || dryRun, false, fmt.Sprintf("resetting group %s", cli.Printable([]byte(name)))); err != nil {
+			if err := a.Confirm(yes || dryRun, false,
+				fmt.Sprintf("resetting group %s", cli.Printable([]byte(name)))); err != nil {
 				return err
 			}
 			return a.With(cmd.Context(), func(c *client.Client) error {
-				request := &almanacv1.GroupsResetRequest{Topic: args[0], Group: name, To: place, Partition: cli.Given(cmd, "partition", &partition), DryRun: dryRun}
+				request := &almanacv1.GroupsResetRequest{
+					Topic:     args[0],
+					Group:     name,
+					To:        place,
+					Partition: cli.Given(cmd, "partition", &partition),
+					DryRun:    dryRun,
+				}
 				partitions, err := c.Groups.Reset(cmd.Context(), request)
 				if err != nil {
 					return err
@@ -349,7 +382,8 @@ skipped; with --dry-run nothing else happens.`,
 				for _, p := range partitions {
 					again, skipped = again+p.GetAgain(), skipped+p.GetSkipped()
 				}
-				r := (&cli.Record{}).Str("topic", args[0]).Str("group", name).Flag("reset", !dryRun).Num("again", int64(again)).Num("skipped", int64(skipped))
+				r := (&cli.Record{}).Str("topic", args[0]).Str("group", name).Flag("reset", !dryRun).
+					Num("again", int64(again)).Num("skipped", int64(skipped))
 				done := "reset " + cli.Printable([]byte(name))
 				if dryRun {
 					done = "a reset of " + cli.Printable([]byte(name)) + " would do this"
@@ -375,14 +409,16 @@ func newGroupDeleteCommand(a *cli.App) *cobra.Command {
 		Example: "almanac group delete reminders --group mail",
 		Args:    cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {
-			if err := a.Confirm(yes, false, fmt.Sprintf("deleting group %s with its dead letters", cli.Printable([]byte(name)))); err != nil {
+			if err := a.Confirm(yes, false,
+				fmt.Sprintf("deleting group %s with its dead letters", cli.Printable([]byte(name)))); err != nil {
 				return err
 			}
 			return a.With(cmd.Context(), func(c *client.Client) error {
 				if err := c.Groups.Delete(cmd.Context(), args[0], name); err != nil {
 					return err
 				}
-				return a.Emit(a.Out, (&cli.Record{}).Str("topic", args[0]).Str("group", name).Flag("deleted", true), "deleted "+cli.Printable([]byte(name)))
+				return a.Emit(a.Out, (&cli.Record{}).Str("topic", args[0]).Str("group", name).Flag("deleted", true),
+					"deleted "+cli.Printable([]byte(name)))
 			})
 		},
 	}

@@ -9,7 +9,8 @@ import (
 )
 
 func TestStoredTextMarksHiddenGuard(t *testing.T) {
-	if text := storedText("mail", &client.StoredEvent{OnlyIfHidden: true}, time.UTC); !strings.Contains(text, "only if (hidden)") {
+	if text := storedText("mail", &client.StoredEvent{OnlyIfHidden: true}, time.UTC); !strings.Contains(text,
+		"only if (hidden)") {
 		t.Errorf("the event looks as if it had no guard: %s", text)
 	}
 }

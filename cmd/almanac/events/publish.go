@@ -85,7 +85,15 @@ almanac event publish reminders --file events.jsonl`,
 				defer opened.Close()
 			}
 			return a.With(cmd.Context(), func(c *client.Client) error {
-				p := &publishing{App: a, c: c, topic: args[0], keyspace: a.Keyspace, zone: zone, atomic: f.atomic, lists: f.file != "" || a.JSON()}
+				p := &publishing{
+					App:      a,
+					c:        c,
+					topic:    args[0],
+					keyspace: a.Keyspace,
+					zone:     zone,
+					atomic:   f.atomic,
+					lists:    f.file != "" || a.JSON(),
+				}
 				if f.file != "" {
 					return p.lines(cmd.Context(), file, f.fromLine, &pattern)
 				}
@@ -101,8 +109,10 @@ almanac event publish reminders --file events.jsonl`,
 	flags.StringVar(&f.key, "key", "", "ordering key: events with the same one share a partition")
 	flags.IntVar(&f.count, "count", 1, "number of events")
 	flags.BoolVar(&f.replace, "replace", false, "a pending event with the same id moves and becomes this one")
-	flags.Int64Var(&f.expect, "expect", 0, "publish only if the last event of the key has this sequence; -1: if it has none")
-	flags.StringVar(&f.onlyIf, "only-if", "", "groups get the event only if this holds when it is due, like 'orders/17 value = open and carts/17 absent'")
+	flags.Int64Var(&f.expect, "expect", 0,
+		"publish only if the last event of the key has this sequence; -1: if it has none")
+	flags.StringVar(&f.onlyIf, "only-if", "",
+		"groups get the event only if this holds when it is due, like 'orders/17 value = open and carts/17 absent'")
 	cli.KeyspaceVar(flags, &a.Keyspace)
 	flags.BoolVar(&f.atomic, "atomic", false, "publish all events or none; they need the same key")
 	return cmd
@@ -120,13 +130,16 @@ func (f *publishFlags) pattern(cmd *cobra.Command, keyspace string) (client.NewE
 	}
 	if cmd.Flags().Changed("only-if") {
 		if e.OnlyIf, err = keys.ParseGuard(f.onlyIf, keyspace); err != nil {
-			return e, nil, cli.Usage(fmt.Errorf("--only-if: %w", err), "write it like 'orders/17 value = open and carts/17 absent'")
+			return e, nil, cli.Usage(fmt.Errorf("--only-if: %w", err),
+				"write it like 'orders/17 value = open and carts/17 absent'")
 		}
 	}
 	many := cmd.Flags().Changed("count")
 	switch {
-	case f.file != "" && (!e.Due.IsZero() || cmd.Flags().Changed("in") || many || f.id != "" || f.key != "" || cmd.Flags().NArg() == 2):
-		err = cli.Usagef("the events of --file say themselves what they are: PAYLOAD, --at, --in, --id, --key and --count don't go with it")
+	case f.file != "" && (!e.Due.IsZero() || cmd.Flags().Changed("in") || many || f.id != "" ||
+		f.key != "" || cmd.Flags().NArg() == 2):
+		err = cli.Usagef("the events of --file say themselves what they are: PAYLOAD, --at, --in, --id, --key and " +
+			"--count don't go with it")
 	case f.fromLine < 1 || f.file == "" && cmd.Flags().Changed("from-line"):
 		err = cli.Usagef("--from-line is at least 1, and goes with --file")
 	case many && f.count < 1:
@@ -164,7 +177,8 @@ type publishing struct {
 	dead    sync.Once // tells that an event has the id of a cancelled one
 }
 
-// add sends the batch if the event does not fit, and adds the event to the next one. line is where it stands in a file.
+// add sends the batch if the event does not fit, and adds the event to the next one. line is where
+// it stands in a file.
 func (p *publishing) add(ctx context.Context, e client.NewEvent, line int) error {
 	size := eventWeight(&e)
 	if !p.atomic && (len(p.batch) == publishEvents || len(p.batch) > 0 && p.bytes+size > publishBytes) {
@@ -193,7 +207,9 @@ func (p *publishing) send(ctx context.Context) error {
 	cancelled := p.cancelled(ctx, results)
 	out := bufio.NewWriter(p.Out)
 	var failed error
-	next, twice := 0, false // the line with the first event that failed, and whether others from there on come twice if they are sent again
+	// the line with the first event that failed, and whether others from there on come twice if
+	// they are sent again
+	next, twice := 0, false
 	for i := range results {
 		r := &results[i]
 		if r.Err == nil {
@@ -271,11 +287,13 @@ func (p *publishing) cancelled(ctx context.Context, results []client.Published) 
 		asking.Go(func() error {
 			id := client.EventRef{MessageID: p.batch[i].MessageID, OrderingKey: p.batch[i].OrderingKey}
 			e, _, err := p.c.Events.Get(ctx, p.topic, id)
-			gone := client.ReasonOf(err) == client.ReasonNotFound && r.Position.DueMS > time.Now().UnixMilli() // what was due may have gone by retention
+			// what was due may have gone by retention
+			gone := client.ReasonOf(err) == client.ReasonNotFound && r.Position.DueMS > time.Now().UnixMilli()
 			cancelled[i] = gone || err == nil && e.State == client.EventCancelled
 			if cancelled[i] {
 				p.dead.Do(func() {
-					fmt.Fprintf(p.Err, "event %s was cancelled, and its id stays taken: nothing was published; --replace publishes it all the same\n", cli.Printable([]byte(id.MessageID)))
+					fmt.Fprintf(p.Err, "event %s was cancelled, and its id stays taken: nothing was published; "+
+						"--replace publishes it all the same\n", cli.Printable([]byte(id.MessageID)))
 				})
 			}
 			return nil
@@ -298,10 +316,12 @@ func (p *publishing) print(out io.Writer, e *client.NewEvent, result *client.Pub
 	r.Str("position", result.Position.String()).Str("handle", result.Handle.String()).Str("id", e.MessageID)
 	if cancelled {
 		r.Num("due_ms", 0).Str("outcome", result.Outcome.String()).Flag("cancelled", true)
-		return p.Emit(out, r, fmt.Sprintf("%s/%d %s of a cancelled event", p.topic, result.Partition, result.Outcome)+names(e.MessageID, e.OrderingKey))
+		return p.Emit(out, r, fmt.Sprintf("%s/%d %s of a cancelled event",
+			p.topic, result.Partition, result.Outcome)+names(e.MessageID, e.OrderingKey))
 	}
 	r.Num("due_ms", result.Position.DueMS).Str("outcome", result.Outcome.String())
-	text := fmt.Sprintf("%s/%d %s due %s", p.topic, result.Partition, result.Position, cli.ClockText(result.Position.DueMS, p.zone))
+	text := fmt.Sprintf("%s/%d %s due %s",
+		p.topic, result.Partition, result.Position, cli.ClockText(result.Position.DueMS, p.zone))
 	if result.Outcome != client.PublishDone {
 		text += " " + result.Outcome.String()
 	}
@@ -326,7 +346,8 @@ func (p *publishing) copies(ctx context.Context, pattern *client.NewEvent, count
 	return p.end(ctx)
 }
 
-// lines publishes the events of a file, beginning with a line. Those that come slowly through a pipe do not wait for each other.
+// lines publishes the events of a file, beginning with a line. Those that come slowly through a
+// pipe do not wait for each other.
 func (p *publishing) lines(ctx context.Context, file *eventFile, from int, pattern *client.NewEvent) error {
 	for {
 		line, err := file.next()
@@ -358,7 +379,8 @@ func (p *publishing) lines(ctx context.Context, file *eventFile, from int, patte
 	}
 }
 
-// unread ends the command at a line that cannot be read. It publishes the events before it, unless they are atomic.
+// unread ends the command at a line that cannot be read. It publishes the events before it, unless
+// they are atomic.
 func (p *publishing) unread(ctx context.Context, err error, line int) error {
 	if !p.atomic {
 		if err := p.send(ctx); err != nil {
@@ -368,8 +390,8 @@ func (p *publishing) unread(ctx context.Context, err error, line int) error {
 	return p.stopped(err, line, false)
 }
 
-// stopped returns an error that also says how many events of the file the topic has, and how to go on with a line. twice says that
-// events may come twice then.
+// stopped returns an error that also says how many events of the file the topic has, and how to go
+// on with a line. twice says that events may come twice then.
 func (p *publishing) stopped(err error, line int, twice bool) error {
 	if line == 0 || p.in == 0 && !twice {
 		return err

@@ -31,7 +31,8 @@ func (f *replayFlags) options(cmd *cobra.Command) (zone *time.Location, err erro
 	f.o.Partition = cli.Given(cmd, "partition", &f.partition)
 	switch {
 	case f.position != "" && f.o.Partition == nil:
-		return nil, cli.Usage(errors.New("--position goes with --partition"), "name both, as `almanac event list` shows them")
+		return nil, cli.Usage(errors.New("--position goes with --partition"),
+			"name both, as `almanac event list` shows them")
 	case f.position != "" && (f.filter.from != "" || f.token != ""):
 		return nil, cli.Usagef("--position, --from and --token each say where the replay begins")
 	case f.rate < 0 || f.rate == 0 && cmd.Flags().Changed("rate"):
@@ -41,7 +42,8 @@ func (f *replayFlags) options(cmd *cobra.Command) (zone *time.Location, err erro
 	case f.o.Count < 0 || f.o.Count == 0 && cmd.Flags().Changed("count"):
 		return nil, cli.Usagef("--count is at least 1")
 	case !(f.o.Speed >= 0) || math.IsInf(f.o.Speed, 0) || f.o.Speed == 0 && cmd.Flags().Changed("speed"):
-		return nil, cli.Usage(errors.New("--speed is above 0"), "1 is the rhythm in which the events fell due; leave it out for full speed")
+		return nil, cli.Usage(errors.New("--speed is above 0"),
+			"1 is the rhythm in which the events fell due; leave it out for full speed")
 	}
 	if f.position != "" {
 		if f.o.From, err = parsePosition(f.position); err != nil {
@@ -50,7 +52,8 @@ func (f *replayFlags) options(cmd *cobra.Command) (zone *time.Location, err erro
 	}
 	token, err := hex.DecodeString(f.token)
 	if err != nil {
-		return nil, cli.Usage(fmt.Errorf("--token %q is none", f.token), "use the one that an interrupted replay printed")
+		return nil, cli.Usage(fmt.Errorf("--token %q is none", f.token),
+			"use the one that an interrupted replay printed")
 	}
 	f.o.Token = &token
 	return zone, nil
@@ -70,23 +73,27 @@ With --group they are not printed: the group gets them again, whatever became of
 as fast as its members handle them. Other groups do not notice.
 
 A replay that is interrupted prints a token, with which the same command goes on.`,
-		Example: "almanac event replay reminders --from 'yesterday 9:00' --to 'yesterday 10:00' --speed 60\nalmanac event replay reminders --id-prefix order-17/ --group mail",
-		Args:    cli.CheckArgs,
+		Example: "almanac event replay reminders --from 'yesterday 9:00' --to 'yesterday 10:00' --speed 60\nalmanac " +
+			"event replay reminders --id-prefix order-17/ --group mail",
+		Args: cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			zone, err := f.options(cmd)
 			if err != nil {
 				return err
 			}
 			f.o.Gone = func(last time.Time) {
-				fmt.Fprintf(a.Err, "the topic has deleted events that fell due up to %s; the replay begins behind them\n", cli.ClockText(last.UnixMilli(), zone))
+				fmt.Fprintf(a.Err,
+					"the topic has deleted events that fell due up to %s; the replay begins behind them\n",
+					cli.ClockText(last.UnixMilli(), zone))
 			}
 			return a.With(cmd.Context(), func(c *client.Client) error {
 				if f.group == "" {
 					return replay(cmd, a, c, args[0], &f.o, zone)
 				}
-				err := a.Tally("replayed", (&cli.Record{}).Str("topic", args[0]).Str("group", f.group), func(progress func(uint64)) error {
-					return c.Groups.Replay(cmd.Context(), args[0], f.group, f.o, f.rate, progress)
-				})
+				err := a.Tally("replayed", (&cli.Record{}).Str("topic", args[0]).Str("group", f.group),
+					func(progress func(uint64)) error {
+						return c.Groups.Replay(cmd.Context(), args[0], f.group, f.o, f.rate, progress)
+					})
 				return interrupted(a, err, &f.o)
 			})
 		},
@@ -104,7 +111,9 @@ A replay that is interrupted prints a token, with which the same command goes on
 }
 
 // replay prints the events, each as soon as it comes.
-func replay(cmd *cobra.Command, a *cli.App, c *client.Client, topic string, o *client.ReplayOptions, zone *time.Location) error {
+func replay(
+	cmd *cobra.Command, a *cli.App, c *client.Client, topic string, o *client.ReplayOptions, zone *time.Location,
+) error {
 	out, n := bufio.NewWriter(a.Out), 0
 	for e, err := range c.Events.Replay(cmd.Context(), topic, *o) {
 		if err == nil {

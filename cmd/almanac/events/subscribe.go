@@ -63,7 +63,8 @@ almanac event subscribe jobs --group workers --exec ./handle-job`,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			switch {
 			case f.group == "":
-				return cli.Usage(errors.New("--group is missing"), "name the group whose progress counts; a new name makes a new group")
+				return cli.Usage(errors.New("--group is missing"),
+					"name the group whose progress counts; a new name makes a new group")
 			case cmd.Flags().Changed("count") && f.count < 1:
 				return cli.Usagef("--count is at least 1")
 			case cmd.Flags().Changed("timeout") && f.timeout <= 0:
@@ -95,13 +96,18 @@ almanac event subscribe jobs --group workers --exec ./handle-job`,
 	flags := cmd.Flags()
 	flags.StringVar(&f.group, "group", "", "the group to be a member of")
 	flags.IntVar(&f.count, "count", 0, "return after this many deliveries (default: never)")
-	cli.SpanVar(flags, &f.timeout, "timeout", 0, "return after this time; with fewer events than --count the exit code is 3")
-	flags.StringVar(&start, "start", "earliest", "where a new group starts: earliest, latest, a time, or with one partition a position")
+	cli.SpanVar(flags, &f.timeout, "timeout", 0,
+		"return after this time; with fewer events than --count the exit code is 3")
+	flags.StringVar(&start, "start", "earliest",
+		"where a new group starts: earliest, latest, a time, or with one partition a position")
 	f.limits.add(flags)
-	flags.StringVar(&f.exec, "exec", "", "shell command to run for each event, with the payload on stdin; exit status 0 acks")
+	flags.StringVar(&f.exec, "exec", "",
+		"shell command to run for each event, with the payload on stdin; exit status 0 acks")
 	flags.BoolVar(&f.refuse, "nack", false, "refuse the events instead of acking them")
-	cli.SpanVar(flags, &f.nack.Delay, "nack-delay", 0, "with --nack or --exec: pause before the next delivery (default: as the group's policy says)")
-	flags.BoolVar(&f.nack.GiveUp, "give-up", false, "with --nack or --exec: put the events into the dead letters at once")
+	cli.SpanVar(flags, &f.nack.Delay, "nack-delay", 0,
+		"with --nack or --exec: pause before the next delivery (default: as the group's policy says)")
+	flags.BoolVar(&f.nack.GiveUp, "give-up", false,
+		"with --nack or --exec: put the events into the dead letters at once")
 	flags.StringVar(&f.nack.Error, "error", "", "with --nack or --exec: why, for who looks at the dead letters")
 	return cmd
 }
@@ -138,7 +144,8 @@ func (f *subscribeFlags) subscribe(ctx context.Context, a *cli.App, c *client.Cl
 	defer cancel()
 	closeErr := s.Close(closing)
 	switch {
-	case timed.Err() == nil || err != nil && client.ReasonOf(err) != client.ReasonDeadline && client.ReasonOf(err) != client.ReasonCancelled:
+	case timed.Err() == nil || err != nil && client.ReasonOf(err) != client.ReasonDeadline &&
+		client.ReasonOf(err) != client.ReasonCancelled:
 		return errors.Join(err, closeErr)
 	case closeErr != nil:
 		return closeErr
@@ -150,7 +157,8 @@ func (f *subscribeFlags) subscribe(ctx context.Context, a *cli.App, c *client.Cl
 		return nil // programs count the lines
 	}
 	e := &client.Error{Reason: client.ReasonDeadline, Remedy: "allow more time with --timeout"}
-	if e.Message = fmt.Sprintf("%d of %d events came in %s", received, f.count, cli.SpanText(f.timeout)); received == 0 {
+	if e.Message = fmt.Sprintf("%d of %d events came in %s",
+		received, f.count, cli.SpanText(f.timeout)); received == 0 {
 		e.Message = fmt.Sprintf("no event came in %s", cli.SpanText(f.timeout))
 	}
 	var notice *client.Error
@@ -166,9 +174,11 @@ func (f *subscribeFlags) subscribe(ctx context.Context, a *cli.App, c *client.Cl
 	return e
 }
 
-// join makes the command a member of the group. A subscription can begin a group only at the earliest event or the latest, so join
-// first makes one that starts elsewhere.
-func (f *subscribeFlags) join(ctx context.Context, c *client.Client, topic string, warn io.Writer) (*client.Subscription, error) {
+// join makes the command a member of the group. A subscription can begin a group only at the
+// earliest event or the latest, so join first makes one that starts elsewhere.
+func (f *subscribeFlags) join(
+	ctx context.Context, c *client.Client, topic string, warn io.Writer,
+) (*client.Subscription, error) {
 	o := client.SubscribeOptions{Topic: topic, Group: f.group, Prefetch: min(f.count, publishEvents), Policy: f.policy}
 	if f.exec != "" {
 		o.Prefetch = 1 // events that wait behind a slow command could go to other members
@@ -177,7 +187,8 @@ func (f *subscribeFlags) join(ctx context.Context, c *client.Client, topic strin
 	case almanacv1.StartRule_START_RULE_LATEST:
 		o.Start = client.Latest
 	case almanacv1.StartRule_START_RULE_UNSPECIFIED:
-		_, err := createGroup(ctx, c, warn, &almanacv1.GroupsCreateRequest{Topic: topic, Group: f.group, Start: f.start, Policy: f.policy})
+		_, err := createGroup(ctx, c, warn,
+			&almanacv1.GroupsCreateRequest{Topic: topic, Group: f.group, Start: f.start, Policy: f.policy})
 		if err != nil && client.ReasonOf(err) != client.ReasonAlreadyExists {
 			return nil, err
 		}
@@ -206,7 +217,8 @@ func nextDue(ctx context.Context, c *client.Client, topic string) string {
 	return "; the next one falls due " + cli.ClockText(next, time.Local)
 }
 
-// drain prints events and acks or refuses them. It ends after f.count events, or never if that is 0.
+// drain prints events and acks or refuses them. It ends after f.count events, or never if that is
+// 0.
 func (f *subscribeFlags) drain(ctx context.Context, a *cli.App, s *client.Subscription) (received int, _ error) {
 	out, count := bufio.NewWriter(a.Out), f.count
 	for count == 0 || received < count {
@@ -251,7 +263,8 @@ func eventRecord(e *client.Event) *cli.Record {
 
 func eventText(e *client.Event) string {
 	late := e.ReceivedAt.UnixMilli() - e.Position.DueMS
-	text := fmt.Sprintf("%s/%d %s due %s %+dms", e.Topic, e.Partition, e.Position, cli.ClockText(e.Position.DueMS, time.Local), late)
+	text := fmt.Sprintf("%s/%d %s due %s %+dms",
+		e.Topic, e.Partition, e.Position, cli.ClockText(e.Position.DueMS, time.Local), late)
 	text += names(e.MessageID, e.OrderingKey)
 	if e.Attempt > 1 {
 		text += " attempt=" + strconv.Itoa(int(e.Attempt))

@@ -25,7 +25,8 @@ another one, without a gap.`,
 		Args:    cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if f.to != "" {
-				return cli.Usage(errors.New("--to does not go with what is still to fall due"), "use `almanac event replay`")
+				return cli.Usage(errors.New("--to does not go with what is still to fall due"),
+					"use `almanac event replay`")
 			}
 			if o.Count < 0 || o.Count == 0 && cmd.Flags().Changed("count") {
 				return cli.Usagef("--count is at least 1")
@@ -36,7 +37,8 @@ another one, without a gap.`,
 				return err
 			}
 			o.Gone = func(last time.Time) {
-				fmt.Fprintf(a.Err, "the topic has deleted events that fell due up to %s and were not shown\n", cli.ClockText(last.UnixMilli(), zone))
+				fmt.Fprintf(a.Err, "the topic has deleted events that fell due up to %s and were not shown\n",
+					cli.ClockText(last.UnixMilli(), zone))
 			}
 			return a.With(cmd.Context(), func(c *client.Client) error {
 				err := replay(cmd, a, c, args[0], &o, zone)

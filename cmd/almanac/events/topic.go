@@ -17,8 +17,15 @@ import (
 
 // NewTopicCommand returns almanac topic.
 func NewTopicCommand(a *cli.App) *cobra.Command {
-	topic := &cobra.Command{Use: "topic", Example: "almanac topic create reminders", Short: "Make, show, change and delete topics", Args: cobra.ArbitraryArgs, RunE: cli.Group}
-	topic.AddCommand(newTopicCreateCommand(a), newTopicListCommand(a), newTopicDescribeCommand(a), newTopicAlterCommand(a), newTopicDeleteCommand(a))
+	topic := &cobra.Command{
+		Use:     "topic",
+		Example: "almanac topic create reminders",
+		Short:   "Make, show, change and delete topics",
+		Args:    cobra.ArbitraryArgs,
+		RunE:    cli.Group,
+	}
+	topic.AddCommand(newTopicCreateCommand(a), newTopicListCommand(a), newTopicDescribeCommand(a),
+		newTopicAlterCommand(a), newTopicDeleteCommand(a))
 	return topic
 }
 
@@ -40,7 +47,8 @@ func newTopicCreateCommand(a *cli.App) *cobra.Command {
 			if err := l.check(); err != nil {
 				return err
 			}
-			o.MaxEventBytes, o.MaxHorizon, o.DedupWindow = uint64(l.event), l.horizon, cli.Given(cmd, "dedup-window", &l.window)
+			o.MaxEventBytes, o.MaxHorizon, o.DedupWindow = uint64(l.event), l.horizon, cli.Given(cmd, "dedup-window",
+				&l.window)
 			o.Retention, o.RetentionBytes, o.RetentionHard = l.retention, uint64(l.retained), l.hard
 			o.QuotaBytes, o.RateEvents, o.RateBytes = uint64(l.quota), l.events, uint64(l.bytes)
 			return a.With(cmd.Context(), func(c *client.Client) error {
@@ -49,7 +57,8 @@ func newTopicCreateCommand(a *cli.App) *cobra.Command {
 					return err
 				}
 				if t.Pending != "" {
-					fmt.Fprintf(a.Err, "topic %s exists, but %s; until then requests to it may wait\n", t.Name, t.Pending)
+					fmt.Fprintf(a.Err, "topic %s exists, but %s; until then requests to it may wait\n",
+						t.Name, t.Pending)
 				}
 				return a.List([]*cli.Record{topicRecord(t)})
 			})
@@ -61,7 +70,8 @@ func newTopicCreateCommand(a *cli.App) *cobra.Command {
 	flags.Uint32Var(&o.Replicas, "replicas", 0, "replicas of each range (default: the cluster's)")
 	cli.DomainFlags(flags, &o.In, &o.LeadersIn)
 	l.flags(flags)
-	flags.BoolVar(&o.KeyIndex, "key-index", false, "index events by ordering key, so that publishers can use --expect; fixed for the topic's life")
+	flags.BoolVar(&o.KeyIndex, "key-index", false,
+		"index events by ordering key, so that publishers can use --expect; fixed for the topic's life")
 	flags.BoolVar(&o.IfNotExists, "if-not-exists", false, "an existing topic is no error and stays as it is")
 	return cmd
 }
@@ -77,7 +87,8 @@ type topicLimits struct {
 func (l *topicLimits) flags(flags *pflag.FlagSet) {
 	flags.Var(&l.event, "max-event-bytes", "largest event, with headers, id and key; 0 means no limit of the topic")
 	cli.SpanVar(flags, &l.horizon, "max-horizon", 0, "how far ahead events may fall due; 0 means no limit of the topic")
-	cli.SpanVar(flags, &l.window, "dedup-window", 7*24*time.Hour, "how long a message id is taken, at least until its event falls due")
+	cli.SpanVar(flags, &l.window, "dedup-window", 7*24*time.Hour,
+		"how long a message id is taken, at least until its event falls due")
 	cli.SpanVar(flags, &l.retention, "retention", 0, "how long events are kept after they fell due; 0 means forever")
 	flags.Var(&l.retained, "retention-bytes", "the oldest events go if the topic has more bytes; 0 means no limit")
 	flags.BoolVar(&l.hard, "retention-hard", false, "events go also if a group has not settled them")
@@ -142,17 +153,24 @@ func newTopicAlterCommand(a *cli.App) *cobra.Command {
 	var l topicLimits
 	var protocol cli.Passage
 	cmd := &cobra.Command{
-		Use:     "alter TOPIC",
-		Short:   "Change the policy of a topic",
-		Example: "almanac topic alter reminders --replicas 5\nalmanac topic alter reminders --in region=eu\nalmanac topic alter reminders --dedup-window 1d",
-		Args:    cli.CheckArgs,
+		Use:   "alter TOPIC",
+		Short: "Change the policy of a topic",
+		Example: "almanac topic alter reminders --replicas 5\nalmanac topic alter reminders --in region=eu\nalmanac " +
+			"topic alter reminders --dedup-window 1d",
+		Args: cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			request := &almanacv1.AlterTopicRequest{Name: args[0], Replicas: cli.Given(cmd, "replicas", &replicas),
 				In: cli.Given(cmd, "in", &in), LeadersIn: cli.Given(cmd, "leaders-in", &leaders),
-				MaxEventBytes: (*uint64)(cli.Given(cmd, "max-event-bytes", &l.event)), MaxHorizonMs: cli.Given(cmd, "max-horizon", new(l.horizon.Milliseconds())),
-				DedupWindowMs: cli.Given(cmd, "dedup-window", new(l.window.Milliseconds())), RetentionMs: cli.Given(cmd, "retention", new(l.retention.Milliseconds())),
-				RetentionBytes: (*uint64)(cli.Given(cmd, "retention-bytes", &l.retained)), RetentionHard: cli.Given(cmd, "retention-hard", &l.hard),
-				QuotaBytes: (*uint64)(cli.Given(cmd, "quota-bytes", &l.quota)), RateEvents: cli.Given(cmd, "rate-events", &l.events), RateBytes: (*uint64)(cli.Given(cmd, "rate-bytes", &l.bytes)), Protocol: cli.Given(cmd, "protocol", &protocol.To)}
+				MaxEventBytes:  (*uint64)(cli.Given(cmd, "max-event-bytes", &l.event)),
+				MaxHorizonMs:   cli.Given(cmd, "max-horizon", new(l.horizon.Milliseconds())),
+				DedupWindowMs:  cli.Given(cmd, "dedup-window", new(l.window.Milliseconds())),
+				RetentionMs:    cli.Given(cmd, "retention", new(l.retention.Milliseconds())),
+				RetentionBytes: (*uint64)(cli.Given(cmd, "retention-bytes", &l.retained)),
+				RetentionHard:  cli.Given(cmd, "retention-hard", &l.hard),
+				QuotaBytes:     (*uint64)(cli.Given(cmd, "quota-bytes", &l.quota)),
+				RateEvents:     cli.Given(cmd, "rate-events", &l.events),
+				RateBytes:      (*uint64)(cli.Given(cmd, "rate-bytes", &l.bytes)),
+				Protocol:       cli.Given(cmd, "protocol", &protocol.To)}
 			if proto.Equal(request, &almanacv1.AlterTopicRequest{Name: args[0]}) {
 				return cli.Usagef("nothing is to change: name what is, such as --replicas, --leaders-in or --retention")
 			}
@@ -168,10 +186,11 @@ func newTopicAlterCommand(a *cli.App) *cobra.Command {
 					at := func(t client.Topic) cli.Passing {
 						return cli.Passing{Protocol: t.Protocol, Ranges: t.Ranges, Left: t.RangesLeft}
 					}
-					return protocol.Show(cmd.Context(), a, "topic", args[0], at(t), func(ctx context.Context) (cli.Passing, error) {
-						t, err := c.Events.DescribeTopic(ctx, args[0])
-						return at(t), err
-					})
+					return protocol.Show(cmd.Context(), a, "topic", args[0], at(t),
+						func(ctx context.Context) (cli.Passing, error) {
+							t, err := c.Events.DescribeTopic(ctx, args[0])
+							return at(t), err
+						})
 				}
 				return a.List([]*cli.Record{topicRecord(t)})
 			})
@@ -192,7 +211,8 @@ func newTopicDeleteCommand(a *cli.App) *cobra.Command {
 		Example: "almanac topic delete reminders",
 		Args:    cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {
-			if err := a.Confirm(yes, false, fmt.Sprintf("deleting topic %s with all its events", cli.Printable([]byte(args[0])))); err != nil {
+			if err := a.Confirm(yes, false,
+				fmt.Sprintf("deleting topic %s with all its events", cli.Printable([]byte(args[0])))); err != nil {
 				return err
 			}
 			return a.With(cmd.Context(), func(c *client.Client) error {
@@ -209,18 +229,21 @@ func newTopicDeleteCommand(a *cli.App) *cobra.Command {
 
 func topicRecord(t client.Topic) *cli.Record {
 	r := &cli.Record{}
-	r.Str("topic", t.Name).Num("partitions", int64(t.Partitions)).Str("protocol", t.Protocol).Num("replicas", int64(t.Replicas))
+	r.Str("topic", t.Name).Num("partitions", int64(t.Partitions)).Str("protocol", t.Protocol).
+		Num("replicas", int64(t.Replicas))
 	r.Column("kept", keptText(&t), (&cli.Record{}).Num("retention_ms", t.Retention.Milliseconds()).
 		Num("retention_bytes", int64(t.RetentionBytes)).Flag("retention_hard", t.RetentionHard))
 	r.Num("quota_bytes", int64(t.QuotaBytes)).As("quota", limitText(t.QuotaBytes, cli.ByteCount))
-	r.Column("rate", limitText(t.RateEvents, func(n uint64) string { return strconv.FormatUint(n, 10) })+", "+limitText(t.RateBytes, cli.ByteCount),
+	r.Column("rate", limitText(t.RateEvents,
+		func(n uint64) string { return strconv.FormatUint(n, 10) })+", "+limitText(t.RateBytes, cli.ByteCount),
 		(&cli.Record{}).Num("rate_events", int64(t.RateEvents)).Num("rate_bytes", int64(t.RateBytes)))
 	if t.RateEvents == 0 && t.RateBytes == 0 {
 		r.Shown("any")
 	}
 	r.Num("max_event_bytes", int64(t.MaxEventBytes)).As("max event", limitText(t.MaxEventBytes, cli.ByteCount))
 	r.Num("max_horizon_ms", t.MaxHorizon.Milliseconds()).As("max horizon", limitText(t.MaxHorizon, cli.SpanText))
-	r.Num("dedup_window_ms", t.DedupWindow.Milliseconds()).As("dedup window", cli.SpanText(t.DedupWindow)).Flag("key_index", t.KeyIndex)
+	r.Num("dedup_window_ms", t.DedupWindow.Milliseconds()).As("dedup window", cli.SpanText(t.DedupWindow)).
+		Flag("key_index", t.KeyIndex)
 	r.Str("in", t.In).Str("leaders_in", t.LeadersIn).Num("ranges", int64(t.Ranges))
 	return r.Num("bytes", int64(t.Bytes)).As("size", cli.ByteCount(t.Bytes))
 }

@@ -22,7 +22,9 @@ type comparison struct {
 	number uint64
 }
 
-var relations = map[string]client.Relation{"=": client.Equal, "!=": client.NotEqual, "<": client.Less, ">": client.Greater}
+var relations = map[string]client.Relation{
+	"=": client.Equal, "!=": client.NotEqual, "<": client.Less, ">": client.Greater,
+}
 
 // comparison takes KEY exists, KEY absent, or KEY, what of it is compared, how, and with what.
 func (p *parser) comparison() (c comparison, err error) {
@@ -38,7 +40,8 @@ func (p *parser) comparison() (c comparison, err error) {
 		return c, nil
 	case "value", "version", "create", "mod":
 	default:
-		return c, fmt.Errorf("column %d: a condition is about exists, absent, value, version, create or mod, not %q", what.column, what.text)
+		return c, fmt.Errorf("column %d: a condition is about exists, absent, value, version, create or mod, not %q",
+			what.column, what.text)
 	}
 	how, err := p.next("=, !=, < or >")
 	if err != nil {
@@ -73,7 +76,8 @@ func (c *comparison) in(keyspace string) condition {
 // holds says whether the comparison holds for a key; kv is nil if that does not exist.
 func (c *comparison) holds(kv *client.KeyValue) bool {
 	relates := func(d int) bool {
-		return c.how == client.Equal && d == 0 || c.how == client.NotEqual && d != 0 || c.how == client.Less && d < 0 || c.how == client.Greater && d > 0
+		return c.how == client.Equal && d == 0 || c.how == client.NotEqual && d != 0 || c.how == client.Less && d < 0 ||
+			c.how == client.Greater && d > 0
 	}
 	switch c.target {
 	case "exists":
@@ -86,7 +90,9 @@ func (c *comparison) holds(kv *client.KeyValue) bool {
 	if kv == nil {
 		kv = &client.KeyValue{}
 	}
-	has := map[string]uint64{"version": uint64(kv.Version), "create": kv.CreateRevision, "mod": kv.ModRevision}[c.target]
+	has := map[string]uint64{
+		"version": uint64(kv.Version), "create": kv.CreateRevision, "mod": kv.ModRevision,
+	}[c.target]
 	return relates(cmp.Compare(has, c.number))
 }
 

@@ -56,7 +56,8 @@ func (p *parser) cancel() error {
 	cancel := (*client.Tx).Cancel
 	if condition, ok := o["if"]; ok {
 		if !strings.EqualFold(condition.text, "pending") {
-			return fmt.Errorf("column %d: the only condition of a cancel is \"if pending\", not %q", condition.column, condition.text)
+			return fmt.Errorf("column %d: the only condition of a cancel is \"if pending\", not %q",
+				condition.column, condition.text)
 		}
 		cancel = (*client.Tx).CancelIfPending
 	}
@@ -105,26 +106,33 @@ func (p *parser) onceEvent(topic string, o options) error {
 }
 
 func (p *parser) addEvent(do func(*client.Tx) error) {
-	*p.into = append(*p.into, step{line: p.line, event: true, do: func(_ context.Context, tx *client.Tx) ([]client.KeyValue, error) { return nil, do(tx) }})
+	*p.into = append(*p.into, step{
+		line:  p.line,
+		event: true,
+		do:    func(_ context.Context, tx *client.Tx) ([]client.KeyValue, error) { return nil, do(tx) },
+	})
 }
 
 // options are pairs of a name and a value, such as id r-17.
 type options map[string]word
 
-// options takes all that is left of the line, or what stands before "only if", if that is one of the names.
+// options takes all that is left of the line, or what stands before "only if", if that is one of
+// the names.
 func (p *parser) options(names ...string) (options, error) {
 	o := options{}
 	for len(p.words) > 0 {
 		name, _ := p.next("")
 		known := strings.ToLower(name.text)
-		if known == "only" && len(p.words) > 0 && strings.EqualFold(p.words[0].text, "if") && slices.Contains(names, "only if") {
+		if known == "only" && len(p.words) > 0 && strings.EqualFold(p.words[0].text, "if") &&
+			slices.Contains(names, "only if") {
 			if p.words = p.words[1:]; len(p.words) == 0 {
 				return nil, p.wrong("the key is missing")
 			}
 			return o, nil
 		}
 		if _, twice := o[known]; twice || !slices.Contains(names, known) {
-			return nil, fmt.Errorf("column %d: here may stand %s, each once, not %q", name.column, strings.Join(names, ", "), name.text)
+			return nil, fmt.Errorf("column %d: here may stand %s, each once, not %q",
+				name.column, strings.Join(names, ", "), name.text)
 		}
 		value, err := p.next("what belongs to " + known)
 		if err != nil {
@@ -168,7 +176,8 @@ func (p *parser) ref(o options) (client.EventRef, error) {
 	return client.EventRef{MessageID: o["id"].text, OrderingKey: []byte(o["key"].text)}, nil
 }
 
-// refused adds the line of the statement to the error of a transaction that could not change an event.
+// refused adds the line of the statement to the error of a transaction that could not change an
+// event.
 func (s *script) refused(held bool, err error) error {
 	var e *client.Error
 	if !errors.As(err, &e) || e.Refused == nil {

@@ -46,7 +46,8 @@ keeps old versions is its --history: see almanac keyspace describe.`,
 }
 
 func versionRecord(v *client.KeyVersion) *cli.Record {
-	r := (&cli.Record{}).Num("written_ms", v.Written.UnixMilli()).As("written", cli.ClockText(v.Written.UnixMilli(), time.Local))
+	r := (&cli.Record{}).Num("written_ms", v.Written.UnixMilli()).
+		As("written", cli.ClockText(v.Written.UnixMilli(), time.Local))
 	r.Revision("mod_revision", v.ModRevision).Flag("deleted", v.Deleted)
 	if v.Deleted {
 		return r.Num("version", 0).Shown("-").Str("value", "").Shown("(deleted)")

@@ -16,7 +16,13 @@ import (
 
 // NewCommand returns almanac kv.
 func NewCommand(a *cli.App) *cobra.Command {
-	kv := &cobra.Command{Use: "kv", Example: "almanac kv get users/ada", Short: "Read and write keys", Args: cobra.ArbitraryArgs, RunE: cli.Group}
+	kv := &cobra.Command{
+		Use:     "kv",
+		Example: "almanac kv get users/ada",
+		Short:   "Read and write keys",
+		Args:    cobra.ArbitraryArgs,
+		RunE:    cli.Group,
+	}
 	cli.KeyspaceVar(kv.PersistentFlags(), &a.Keyspace)
 	kv.AddCommand(newGetCommand(a), newScanCommand(a), newHistoryCommand(a), newPutCommand(a), newDelCommand(a))
 	return kv
@@ -27,10 +33,11 @@ func newGetCommand(a *cli.App) *cobra.Command {
 	var read readFlags
 	var limit int64
 	cmd := &cobra.Command{
-		Use:     "get KEY [END]",
-		Short:   "Read a key, the keys from KEY up to END, or those with a prefix",
-		Example: "almanac kv get users/ada\nalmanac kv get users/ --prefix\nalmanac kv get users/ada --consistency bounded=5s --explain",
-		Args:    cli.CheckArgs,
+		Use:   "get KEY [END]",
+		Short: "Read a key, the keys from KEY up to END, or those with a prefix",
+		Example: "almanac kv get users/ada\nalmanac kv get users/ --prefix\nalmanac kv get users/ada --consistency " +
+			"bounded=5s --explain",
+		Args: cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			span, single, err := spanOf(args, prefix)
 			switch {

@@ -70,14 +70,16 @@ func ReadOption(s string) (client.ReadOption, error) {
 		if d, err := config.ParseSpan(operand); err == nil && d >= time.Millisecond && d <= time.Hour {
 			return client.Bounded(d), nil
 		}
-		return client.ReadOption{}, cli.Usagef("--consistency bounded=%s: the age is 1ms to 1h, as in bounded=5s", operand)
+		return client.ReadOption{}, cli.Usagef("--consistency bounded=%s: the age is 1ms to 1h, as in bounded=5s",
+			operand)
 	case "versions":
 		if n, err := strconv.ParseUint(operand, 10, 32); err == nil && n >= 1 && n <= 1000 {
 			return client.Versions(uint32(n)), nil
 		}
 		return client.ReadOption{}, cli.Usagef("--consistency versions=%s: the number is 1 to 1000", operand)
 	}
-	return client.ReadOption{}, cli.Usagef("--consistency %q is unknown; use linearizable, at=REVISION, bounded=AGE, versions=N or local", s)
+	return client.ReadOption{}, cli.Usagef(
+		"--consistency %q is unknown; use linearizable, at=REVISION, bounded=AGE, versions=N or local", s)
 }
 
 // explained adds how a read was served, if that was asked for.

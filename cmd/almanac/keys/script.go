@@ -30,7 +30,8 @@ type step struct {
 	do    func(context.Context, *client.Tx) ([]client.KeyValue, error)
 }
 
-// wipe is a delete without an upper bound. An unset shell variable is enough to write one by mistake.
+// wipe is a delete without an upper bound. An unset shell variable is enough to write one by
+// mistake.
 type wipe struct {
 	keyspace string
 	from     string // the first key; empty if every key is deleted
@@ -90,7 +91,8 @@ func (p *parser) wrong(format string, args ...any) error {
 // curlyQuotes are the quotes that word processors substitute for straight ones.
 const curlyQuotes = "‘’‚‛“”„‟«»‹›"
 
-// split cuts a line into words, which are bare or quoted. A word that begins with # starts a comment.
+// split cuts a line into words, which are bare or quoted. A word that begins with # starts a
+// comment.
 func (p *parser) split(line string) error {
 	p.words, p.end = p.words[:0], utf8.RuneCountInString(line)+1
 	for rest := line; ; {
@@ -119,8 +121,8 @@ func (p *parser) split(line string) error {
 	}
 }
 
-// firstWord returns the word with which text begins, and its length in text. Double quotes have Go's
-// escapes. Single quotes and backquotes have none.
+// firstWord returns the word with which text begins, and its length in text. Double quotes have
+// Go's escapes. Single quotes and backquotes have none.
 func firstWord(text string) (w word, n int, err error) {
 	switch first, _ := utf8.DecodeRuneInString(text); {
 	case first == '"' || first == '`':
@@ -136,7 +138,8 @@ func firstWord(text string) (w word, n int, err error) {
 		}
 		n = len(w.text) + 2
 	case strings.ContainsRune(curlyQuotes, first):
-		return w, 0, fmt.Errorf(`%c is a curly quote; use straight quotes (" or '), also around a word that begins with it`, first)
+		return w, 0, fmt.Errorf(
+			`%c is a curly quote; use straight quotes (" or '), also around a word that begins with it`, first)
 	default:
 		n = strings.IndexAny(text+" ", " \t")
 		w.text = text[:n]
@@ -144,13 +147,15 @@ func firstWord(text string) (w word, n int, err error) {
 	return w, n, nil
 }
 
-// once refuses a statement that changes what another one has changed before. Most likely one of them has a typing error.
+// once refuses a statement that changes what another one has changed before. Most likely one of
+// them has a typing error.
 func (p *parser) once(column int, what, of string) error {
 	if of != "" {
 		what += " of " + of
 	}
 	if line, twice := p.changed[what]; twice {
-		return fmt.Errorf("column %d: line %d changes %s already, and a transaction changes it once", column, line, what)
+		return fmt.Errorf("column %d: line %d changes %s already, and a transaction changes it once",
+			column, line, what)
 	}
 	if p.changed == nil {
 		p.changed = make(map[string]int)
@@ -159,7 +164,8 @@ func (p *parser) once(column int, what, of string) error {
 	return nil
 }
 
-// onceKey rejects a second change of a key, by whichever name the script calls the default keyspace.
+// onceKey rejects a second change of a key, by whichever name the script calls the default
+// keyspace.
 func (p *parser) onceKey(column int, key string) error {
 	keyspace := p.keyspace
 	if keyspace == "default" {
@@ -230,7 +236,8 @@ func (p *parser) span() (_ client.Span, unbounded bool, _ error) {
 		}
 		return client.Between(key, []byte(end.text)), false, err
 	}
-	return client.Span{}, false, fmt.Errorf("column %d: behind the key stands %q instead of prefix or to END", w.column, w.text)
+	return client.Span{}, false, fmt.Errorf("column %d: behind the key stands %q instead of prefix or to END",
+		w.column, w.text)
 }
 
 // statement adds the statement of a line to s.
@@ -308,12 +315,14 @@ func (p *parser) statement(s *script) error {
 	case "move":
 		return p.move()
 	default:
-		return fmt.Errorf("column %d: there is no statement %q; there are in, if, else, put, del, get, publish, cancel and move", name.column, name.text)
+		return fmt.Errorf("column %d: there is no statement %q; there are in, if, else, put, del, get, publish, "+
+			"cancel and move", name.column, name.text)
 	}
 	return nil
 }
 
-// run does the script in a transaction. It returns what each get found, and whether the conditions held.
+// run does the script in a transaction. It returns what each get found, and whether the conditions
+// held.
 func (s *script) run(ctx context.Context, tx *client.Tx) (found [][]client.KeyValue, held bool, err error) {
 	for _, c := range s.conditions {
 		if held, err = c(ctx, tx); err != nil || !held {

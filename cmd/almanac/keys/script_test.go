@@ -18,7 +18,9 @@ func open(t *testing.T) *client.Client {
 	t.Helper()
 	s := clienttest.Start()
 	t.Cleanup(s.Stop)
-	c, err := client.Open(t.Context(), client.Options{Endpoints: []string{"a:1"}, DialOptions: []grpc.DialOption{clienttest.Network{"a:1": s}.DialOption()}})
+	c, err := client.Open(t.Context(), client.Options{
+		Endpoints: []string{"a:1"}, DialOptions: []grpc.DialOption{clienttest.Network{"a:1": s}.DialOption()},
+	})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -32,14 +34,16 @@ func TestScripts(t *testing.T) {
 	if err := os.WriteFile(file, []byte("two pens\n"), 0o600); err != nil {
 		t.Fatal(err)
 	}
-	pay := "IF orders/17 value = open\nif orders/17 version < 2 # once\nput orders/17 \"paid\\n\"\nPut `receipts/17`  @" + file + "\n\nin shop\nput a 1\nin \"\"\nget orders/ prefix\nelse\nget orders/17"
+	pay := "IF orders/17 value = open\nif orders/17 version < 2 # once\nput orders/17 \"paid\\n\"\nPut " +
+		"`receipts/17`  @" + file + "\n\nin shop\nput a 1\nin \"\"\nget orders/ prefix\nelse\nget orders/17"
 	utf16, err := unicode.UTF16(unicode.LittleEndian, unicode.UseBOM).NewEncoder().String(pay)
 	if err != nil {
 		t.Fatal(err)
 	}
 	for name, text := range map[string]string{
 		"UTF-16": utf16,
-		"plain":  pay, "of Windows": "\ufeff" + strings.ReplaceAll(pay, "\n", "\r\n"), "of old": strings.ReplaceAll(pay, "\n", "\r"), "indented": "  " + strings.ReplaceAll(pay, "\n", "  \n\t"),
+		"plain":  pay, "of Windows": "\ufeff" + strings.ReplaceAll(pay, "\n", "\r\n"),
+		"of old": strings.ReplaceAll(pay, "\n", "\r"), "indented": "  " + strings.ReplaceAll(pay, "\n", "  \n\t"),
 	} {
 		c := open(t)
 		if _, err := c.KV.Put(t.Context(), []byte("orders/17"), []byte("open")); err != nil {
@@ -58,12 +62,16 @@ func TestScripts(t *testing.T) {
 			if _, err = c.Update(t.Context(), func(tx *client.Tx) (err error) {
 				found, held, err = s.run(t.Context(), tx)
 				return err
-			}); err != nil || held != want.held || len(found) != 1 || len(found[0]) != 1 || string(found[0][0].Value) != want.value {
+			}); err != nil || held != want.held || len(found) != 1 || len(found[0]) != 1 ||
+				string(found[0][0].Value) != want.value {
 				t.Errorf("%s: %v, %v, %v", name, held, found, err)
 			}
 		}
-		for _, k := range []struct{ keyspace, key, value string }{{"", "receipts/17", "two pens\n"}, {"shop", "a", "1"}} {
-			if kv, err := c.WithKeyspace(k.keyspace).Get(t.Context(), []byte(k.key)); err != nil || string(kv.Value) != k.value {
+		for _, k := range []struct{ keyspace, key, value string }{
+			{"", "receipts/17", "two pens\n"}, {"shop", "a", "1"},
+		} {
+			if kv, err := c.WithKeyspace(k.keyspace).Get(t.Context(), []byte(k.key)); err != nil ||
+				string(kv.Value) != k.value {
 				t.Errorf("%s: %s is %v, %v", name, k.key, kv, err)
 			}
 		}
@@ -88,10 +96,12 @@ func TestScriptsAboutEvents(t *testing.T) {
 		})
 		return s.refused(held, err)
 	}
-	if err := run("PUBLISH reminders \"two words\" in 1h id pay-17\npublish reminders x id ship-17 key 17 at `2090-01-02 9:00`"); err != nil {
+	if err := run("PUBLISH reminders \"two words\" in 1h id pay-17\npublish reminders x id ship-17 key 17 at " +
+		"`2090-01-02 9:00`"); err != nil {
 		t.Fatal(err)
 	}
-	if err := run("if a absent\nput a b\nmove reminders key 17 id ship-17 in 2h\n\ncancel reminders id ship-17"); err == nil || !strings.HasPrefix(err.Error(), "line 5: ") {
+	if err := run("if a absent\nput a b\nmove reminders key 17 id ship-17 in 2h\n\ncancel reminders id ship-17"); err ==
+		nil || !strings.HasPrefix(err.Error(), "line 5: ") {
 		t.Errorf("a cancel without the ordering key: %v", err)
 	}
 	if err := run("cancel reminders id pay-17\nmove reminders id ship-17 key 17 in 2h"); err != nil {
@@ -104,7 +114,8 @@ func TestScriptsAboutEvents(t *testing.T) {
 		}
 		left = append(left, e)
 	}
-	if len(left) != 1 || left[0].MessageID != "ship-17" || time.Until(time.UnixMilli(left[0].Position.DueMS)) > 2*time.Hour {
+	if len(left) != 1 || left[0].MessageID != "ship-17" ||
+		time.Until(time.UnixMilli(left[0].Position.DueMS)) > 2*time.Hour {
 		t.Errorf("left is %+v", left)
 	}
 }
@@ -112,7 +123,8 @@ func TestScriptsAboutEvents(t *testing.T) {
 // What an else does is another transaction, and keys with the same name in two keyspaces are two.
 func TestScriptsThatChangeEachOnce(t *testing.T) {
 	for _, text := range []string{
-		"if a absent\nput a b\nelse\nput a c", "put a b\nin shop\nput a c", "del a prefix\nput a b", "publish t p id a\npublish u p id a\npublish t p id a key x",
+		"if a absent\nput a b\nelse\nput a c", "put a b\nin shop\nput a c", "del a prefix\nput a b",
+		"publish t p id a\npublish u p id a\npublish t p id a key x",
 	} {
 		if _, err := parse([]byte(text), ""); err != nil {
 			t.Errorf("%q: %v", text, err)

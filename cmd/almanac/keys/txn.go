@@ -45,8 +45,9 @@ Put a word with spaces in straight quotes: "two words\n" has escapes, 'two words
 written before it, with 0 as its revision.
 
 The exit code is 0 whether or not the conditions hold, unless you pass --exit-code.`,
-		Example: "almanac txn --file pay.txt\nalmanac txn --keyspace shop --file pay.txt\nalmanac txn --exit-code --file lock.txt",
-		Args:    cli.CheckArgs,
+		Example: "almanac txn --file pay.txt\nalmanac txn --keyspace shop --file pay.txt\nalmanac txn --exit-code " +
+			"--file lock.txt",
+		Args: cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			text, err := a.Content("-", file, "script")
 			if err != nil {
@@ -84,8 +85,8 @@ The exit code is 0 whether or not the conditions hold, unless you pass --exit-co
 	return cmd
 }
 
-// warnOfWipes reports the unbounded deletes of a committed script, and how to read the deleted keys.
-// Unlike "kv del", a script cannot ask for confirmation: it may be the standard input.
+// warnOfWipes reports the unbounded deletes of a committed script, and how to read the deleted
+// keys. Unlike "kv del", a script cannot ask for confirmation: it may be the standard input.
 func warnOfWipes(a *cli.App, steps []step, committed uint64) {
 	for _, step := range steps {
 		w := step.wipes
@@ -97,7 +98,8 @@ func warnOfWipes(a *cli.App, steps []step, committed uint64) {
 			what += fmt.Sprintf(" from %q on", w.from)
 		}
 		warning := fmt.Sprintf("line %d deleted %s in keyspace %s; until the history is garbage-collected, "+
-			"you can read them with: almanac kv scan --keyspace %[3]s --rev %[4]d", step.line, what, w.keyspace, committed-1)
+			"you can read them with: almanac kv scan --keyspace %[3]s --rev %[4]d", step.line, what, w.keyspace,
+			committed-1)
 		if a.JSON() {
 			line, _ := json.Marshal(map[string]string{"warning": warning}) // encoding strings never fails
 			fmt.Fprintf(a.Err, "%s\n", printable.JSON(line))
@@ -113,7 +115,8 @@ func printTxn(a *cli.App, s *script, held bool, revision uint64, attempts int64,
 		for i, kvs := range found {
 			results[i] = (&cli.Record{}).Objects("kvs", "", records(kvs))
 		}
-		return a.EmitJSON((&cli.Record{}).Flag("succeeded", held).Revision("revision", revision).Num("attempts", attempts).Objects("results", "", results))
+		return a.EmitJSON((&cli.Record{}).Flag("succeeded", held).Revision("revision", revision).
+			Num("attempts", attempts).Objects("results", "", results))
 	}
 	for _, kvs := range found {
 		if err := a.List(records(kvs)); err != nil {

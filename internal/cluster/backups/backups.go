@@ -1,6 +1,6 @@
-// Package backups is a node's part in backups of the cluster. It holds the ranges that the node orders until all of them are still, takes
-// one snapshot of the engine for all of them (S7), and gives others the records in it. It refuses to know what a backup is for, and where
-// it goes.
+// Package backups is a node's part in backups of the cluster. It holds the ranges that the node
+// orders until all of them are still, takes one snapshot of the engine for all of them (S7), and
+// gives others the records in it. It refuses to know what a backup is for, and where it goes.
 package backups
 
 import (
@@ -64,7 +64,8 @@ type backup struct {
 	over     bool // the last reader closes the snapshot
 }
 
-// keptFor is how long a snapshot stays after the last question for it. It keeps old data on the disk.
+// keptFor is how long a snapshot stays after the last question for it. It keeps old data on the
+// disk.
 const keptFor = time.Minute
 
 // New returns Backups, which answer other nodes from now on.
@@ -100,12 +101,13 @@ func (b *Backups) hold(_ base.NodeID, c *wire.Call, done rpc.Done) {
 	until := b.opts.Clock.Mono().Add(last)
 	each(len(held.Ranges), func(i int, one func(error)) {
 		r := &held.Ranges[i]
-		b.store.Submit(r.Range, &replica.Hold{Backup: m.Backup, Last: last, Until: until, Done: func(span base.Span, err error) {
-			if r.Span, r.Reason = span, ""; err != nil {
-				r.Reason = fault.As(err).Text
-			}
-			one(nil)
-		}})
+		b.store.Submit(r.Range, &replica.Hold{Backup: m.Backup, Last: last, Until: until,
+			Done: func(span base.Span, err error) {
+				if r.Span, r.Reason = span, ""; err != nil {
+					r.Reason = fault.As(err).Text
+				}
+				one(nil)
+			}})
 	}, func(error) { done(held.Append(nil), nil) })
 }
 
@@ -147,7 +149,8 @@ func each(n int, do func(i int, one func(error)), done func(error)) {
 	one(nil)
 }
 
-// take takes a snapshot of the ranges that are held, and lets them go on. It counts only if all holds have lasted until then.
+// take takes a snapshot of the ranges that are held, and lets them go on. It counts only if all
+// holds have lasted until then.
 func (b *Backups) take(_ base.NodeID, c *wire.Call, done rpc.Done) {
 	var m wire.BackupTake
 	if err := m.Decode(c.Body); err != nil {
@@ -189,11 +192,23 @@ func describe(from engine.Snapshot, r base.RangeID) (wire.SavedRange, error) {
 		return wire.SavedRange{}, err
 	}
 	d := &st.Descriptor
-	return wire.SavedRange{Range: r, Span: d.Span, Keyspace: d.Keyspace, Topic: d.Topic, Applied: st.Applied, GCThreshold: st.GCThreshold, Gaps: st.Gaps.List()}, nil
+	return wire.SavedRange{
+		Range:       r,
+		Span:        d.Span,
+		Keyspace:    d.Keyspace,
+		Topic:       d.Topic,
+		Applied:     st.Applied,
+		GCThreshold: st.GCThreshold,
+		Gaps:        st.Gaps.List(),
+	}, nil
 }
 
-// release lets ranges go on that a backup has held. done learns for how long they were held, at most.
-func (b *Backups) release(number uint64, ranges []base.RangeID, at base.Timestamp, until clock.Mono, done func(lasted time.Duration, err error)) {
+// release lets ranges go on that a backup has held. done learns for how long they were held, at
+// most.
+func (b *Backups) release(
+	number uint64, ranges []base.RangeID, at base.Timestamp, until clock.Mono,
+	done func(lasted time.Duration, err error),
+) {
 	all := make([]replica.Release, len(ranges))
 	each(len(ranges), func(i int, one func(error)) {
 		q := &all[i]
@@ -242,8 +257,11 @@ func (b *Backups) read(_ base.NodeID, c *wire.Call, done rpc.Done) {
 	})
 }
 
-// records returns the answer to a question for records of a range, and whether the caller has them already.
-func (b *Backups) records(from engine.Snapshot, r base.RangeID, m *wire.BackupRead) (body []byte, same bool, err error) {
+// records returns the answer to a question for records of a range, and whether the caller has them
+// already.
+func (b *Backups) records(
+	from engine.Snapshot, r base.RangeID, m *wire.BackupRead,
+) (body []byte, same bool, err error) {
 	st, err := statestore.StateIn(from, r)
 	if err != nil {
 		return nil, false, err
@@ -283,7 +301,8 @@ func (b *Backups) use(number uint64) (*backup, error) {
 	defer b.mu.Unlock()
 	made := b.made[number]
 	if made == nil {
-		return nil, fault.New(fault.NotFound, "node %d has no snapshot for this backup any more: it has restarted, its disk has run low, or nobody asked for a minute",
+		return nil, fault.New(fault.NotFound, "node %d has no snapshot for this backup any more: it has restarted, "+
+			"its disk has run low, or nobody asked for a minute",
 			b.opts.Node).WithRemedy("make a new backup")
 	}
 	made.readers++
@@ -329,7 +348,8 @@ func (b *Backups) Tidy() {
 	b.dropIf(func(made *backup) bool { return made.used <= before && made.readers == 0 })
 }
 
-// DropAll drops all snapshots, so that the engine can free what was deleted since they were taken. Their backups look for another moment.
+// DropAll drops all snapshots, so that the engine can free what was deleted since they were taken.
+// Their backups look for another moment.
 func (b *Backups) DropAll() { b.dropIf(func(*backup) bool { return true }) }
 
 // Close closes all snapshots once nobody reads them. Then the engine can be closed.

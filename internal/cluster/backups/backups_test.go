@@ -30,13 +30,15 @@ func (s *slow) NewIter(lower, upper []byte) (storage.Iterator, error) {
 	return s.Snapshot.NewIter(lower, upper)
 }
 
-// A node that reads for a backup leaves time to its clients: the more, the longer reading takes and the fewer processors are idle. But no
-// caller waits in vain, and one that hurries does not wait at all.
+// A node that reads for a backup leaves time to its clients: the more, the longer reading takes and
+// the fewer processors are idle. But no caller waits in vain, and one that hurries does not wait at
+// all.
 func TestANodeRestsBetweenReads(t *testing.T) {
 	const r = 7
 	e := engine.NewMem(engine.MemOptions{})
 	batch := e.NewBatch(false)
-	state := command.EncodeState(nil, &command.State{Descriptor: base.RangeDescriptor{Range: r, Span: keys.KeyspaceSpan(base.DefaultKeyspace)}})
+	state := command.EncodeState(nil,
+		&command.State{Descriptor: base.RangeDescriptor{Range: r, Span: keys.KeyspaceSpan(base.DefaultKeyspace)}})
 	if err := batch.Set(keys.RangeState(r), state); err != nil {
 		t.Fatal(err)
 	}
@@ -47,11 +49,12 @@ func TestANodeRestsBetweenReads(t *testing.T) {
 	from := &slow{e.NewSnapshot(), now, 0}
 	var rested time.Duration
 	var spare float64
-	b := &Backups{made: map[uint64]*backup{1: {snapshot: from}}, opts: Options{Clock: now, Spare: func() float64 { return spare }, After: func(d time.Duration, f func()) {
-		rested = d
-		now.Advance(d)
-		f()
-	}}}
+	b := &Backups{made: map[uint64]*backup{1: {snapshot: from}},
+		opts: Options{Clock: now, Spare: func() float64 { return spare }, After: func(d time.Duration, f func()) {
+			rested = d
+			now.Advance(d)
+			f()
+		}}}
 	const ms = time.Millisecond
 	nothing := sha256.Sum256(nil)
 	for i, step := range []struct {

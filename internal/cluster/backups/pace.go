@@ -7,18 +7,20 @@ import (
 	"github.com/almanacdb/almanac/internal/core/clock"
 )
 
-// pace has a node rest between its reads for backups, so that clients go first. Safe for concurrent use.
+// pace has a node rest between its reads for backups, so that clients go first. Safe for concurrent
+// use.
 type pace struct {
 	mu    sync.Mutex
 	until clock.Mono // the node has read enough until then
 }
 
 const (
-	// With a whole processor to spare, a node rests calmRest times as long as it has worked for backups. With none it rests busyRest times
-	// as long.
+	// With a whole processor to spare, a node rests calmRest times as long as it has worked for
+	// backups. With none it rests busyRest times as long.
 	calmRest = 0.4
 	busyRest = 100
-	// sentCost is about how many times as much work records make that are read, sent and stored, as those that are only read.
+	// sentCost is about how many times as much work records make that are read, sent and stored, as
+	// those that are only read.
 	sentCost = 5
 	// Short rests are taken together, because a timer rings later than that.
 	shortestRest = 5 * time.Millisecond

@@ -12,18 +12,19 @@ import (
 
 // HandedOut says whether a due event may have been handed out by this Dispatcher, to any group.
 func (d *Dispatcher) HandedOut(p base.PartitionID, pos base.Position) bool {
-	return pos.Compare(d.handed[p]) <= 0 || slices.ContainsFunc(d.lanes[p], func(l *lane) bool { return l.handedOut(pos) })
+	return pos.Compare(d.handed[p]) <= 0 ||
+		slices.ContainsFunc(d.lanes[p], func(l *lane) bool { return l.handedOut(pos) })
 }
 
-// handedOut says whether a member may have got the event. A lane hands out new events in order, but for those that stand in the
-// line of their key.
+// handedOut says whether a member may have got the event. A lane hands out new events in order, but
+// for those that stand in the line of their key.
 func (l *lane) handedOut(pos base.Position) bool {
 	it := l.items[pos]
 	return pos.Compare(l.last) <= 0 && (it == nil || it.handed)
 }
 
-// forgetHandedOut has the Dispatcher remember that any event may have been handed out up to the lane's last one, because the lane
-// forgets its items.
+// forgetHandedOut has the Dispatcher remember that any event may have been handed out up to the
+// lane's last one, because the lane forgets its items.
 func (l *lane) forgetHandedOut() {
 	if l.last.Compare(l.of.handed[l.partition]) > 0 {
 		l.of.handed[l.partition] = l.last
@@ -37,7 +38,9 @@ func (d *Dispatcher) Cancelled(r storage.Reader, p base.PartitionID, positions [
 		return nil
 	}
 	for _, l := range slices.Clone(d.lanes[p]) {
-		if err := d.Changed(r, &command.GroupChange{Partition: p, Group: l.group.Group, Settled: positions}); err != nil {
+		if err := d.Changed(r, &command.GroupChange{
+			Partition: p, Group: l.group.Group, Settled: positions,
+		}); err != nil {
 			return err
 		}
 	}

@@ -44,11 +44,11 @@ type Options struct {
 	SessionTimeout time.Duration // a session ends if it is not refreshed for this time; default 6 s
 	BatchEvents    int           // most events in a batch; default 500
 	BatchBytes     int           // largest size of a batch without its last event; default 1 MiB
-	// TimerResolution is in whole milliseconds. What ends or begins at a time does so at the next multiple of it: deadlines here, due
-	// times and retries in the replica. 0: none is put off.
+	// TimerResolution is in whole milliseconds. What ends or begins at a time does so at the next
+	// multiple of it: deadlines here, due times and retries in the replica. 0: none is put off.
 	TimerResolution time.Duration
-	// Memory is the share of memory for events that Dispatchers remember. All of a node use the same.
-	// Nil: unbounded.
+	// Memory is the share of memory for events that Dispatchers remember. All of a node use the
+	// same. Nil: unbounded.
 	Memory *admission.Pool
 }
 
@@ -75,20 +75,23 @@ func (o *Options) deadline(now clock.Mono, ms int64) clock.Mono {
 
 // Dispatcher hands out the due events of a range.
 type Dispatcher struct {
-	// Marked says that transactions may keep events from groups. The owner sets it before it calls Pump.
+	// Marked says that transactions may keep events from groups. The owner sets it before it calls
+	// Pump.
 	Marked bool
 
 	opts     Options
-	sessions []*session                         // in order of opening
-	lanes    map[base.PartitionID][]*lane       // in order of opening
-	busy     []*lane                            // those that have something to hand out, or may have it
-	first    int                                // which of them Pump serves first next time
-	expiry   expiry                             // deadlines of the deliveries that applications have taken
-	opened   map[timeline.GroupPartition]bool   // lanes of ordered groups: whether the log has opened them for this orderer
-	sealed   []timeline.GroupPartition          // those that it is to open
-	load     Load                               // as of the last Expire
-	reports  []*item                            // whose last delivery failed, which the log is to know
-	handed   map[base.PartitionID]base.Position // all events up to there may have been handed out by lanes that do not remember it
+	sessions []*session                   // in order of opening
+	lanes    map[base.PartitionID][]*lane // in order of opening
+	busy     []*lane                      // those that have something to hand out, or may have it
+	first    int                          // which of them Pump serves first next time
+	expiry   expiry                       // deadlines of the deliveries that applications have taken
+	// lanes of ordered groups: whether the log has opened them for this orderer
+	opened  map[timeline.GroupPartition]bool
+	sealed  []timeline.GroupPartition // those that it is to open
+	load    Load                      // as of the last Expire
+	reports []*item                   // whose last delivery failed, which the log is to know
+	// all events up to there may have been handed out by lanes that do not remember it
+	handed map[base.PartitionID]base.Position
 }
 
 type session struct {
@@ -118,7 +121,10 @@ func (s *session) credit() int {
 func New(o Options) *Dispatcher {
 	o.setDefaults()
 	return &Dispatcher{
-		opts: o, lanes: make(map[base.PartitionID][]*lane), handed: make(map[base.PartitionID]base.Position), opened: make(map[timeline.GroupPartition]bool),
+		opts:   o,
+		lanes:  make(map[base.PartitionID][]*lane),
+		handed: make(map[base.PartitionID]base.Position),
+		opened: make(map[timeline.GroupPartition]bool),
 	}
 }
 
@@ -131,7 +137,9 @@ func (d *Dispatcher) Sessions() int { return len(d.sessions) }
 
 // Open opens a session without credits. It does nothing if the session is open. The group must
 // exist in every partition.
-func (d *Dispatcher) Open(now clock.Mono, r storage.Reader, id SessionID, parts []base.PartitionID, g base.GroupID) error {
+func (d *Dispatcher) Open(
+	now clock.Mono, r storage.Reader, id SessionID, parts []base.PartitionID, g base.GroupID,
+) error {
 	if d.session(id) != nil {
 		return nil
 	}
@@ -252,7 +260,8 @@ func (d *Dispatcher) extend(now clock.Mono, s *session, list []wire.Extension) {
 		if l == nil {
 			continue
 		}
-		if it := l.items[e.Position]; it != nil && it.flight != nil && it.flight.session == s && it.flight.deadline != 0 {
+		if it := l.items[e.Position]; it != nil && it.flight != nil && it.flight.session == s &&
+			it.flight.deadline != 0 {
 			d.expiry.add(d.opts.deadline(now, e.ByMS), it.flight)
 		}
 	}
@@ -301,8 +310,8 @@ func (d *Dispatcher) take(now clock.Mono, s *session, below uint64) {
 	}
 }
 
-// Close ends a session. All its deliveries return to their groups at once. Those below taken count, because the application had
-// them. returned never reached the member.
+// Close ends a session. All its deliveries return to their groups at once. Those below taken count,
+// because the application had them. returned never reached the member.
 func (d *Dispatcher) Close(id SessionID, returned []wire.Numbers, taken uint64) {
 	if s := d.session(id); s != nil {
 		s.giveBack(returned)
@@ -320,8 +329,9 @@ func (d *Dispatcher) drop(s *session, taken uint64) {
 	d.sessions = slices.DeleteFunc(d.sessions, func(t *session) bool { return t == s })
 }
 
-// passOn gives other members what waits for an application that has shown no sign of work for as long as it has to ack an event. It
-// may still take the events, so their next deliveries have other numbers, as in ordered groups.
+// passOn gives other members what waits for an application that has shown no sign of work for as
+// long as it has to ack an event. It may still take the events, so their next deliveries have other
+// numbers, as in ordered groups.
 func (d *Dispatcher) passOn(now clock.Mono, s *session) {
 	if plant.On(plant.HungKeeps) {
 		return
@@ -332,7 +342,8 @@ func (d *Dispatcher) passOn(now clock.Mono, s *session) {
 		}
 		l := del.item.lane
 		idle := func(o *session) bool { return o != s && o.credit() > 0 }
-		if d.opts.deadline(s.moved, l.group.Policy.AckDeadlineMS).Add(d.opts.SessionTimeout/2) >= now || !slices.ContainsFunc(l.sessions, idle) {
+		if d.opts.deadline(s.moved, l.group.Policy.AckDeadlineMS).Add(d.opts.SessionTimeout/2) >= now ||
+			!slices.ContainsFunc(l.sessions, idle) {
 			return false
 		}
 		s.hangs = true
@@ -407,7 +418,8 @@ func (d *Dispatcher) Changed(r storage.Reader, c *command.GroupChange) error {
 	if err != nil {
 		return err
 	}
-	if !ok || rec.Generation != l.group.Generation { // the group was deleted, reset or opened, so nothing under way counts
+	// the group was deleted, reset or opened, so nothing under way counts
+	if !ok || rec.Generation != l.group.Generation {
 		for _, it := range l.items {
 			l.end(it)
 		}
@@ -445,8 +457,9 @@ func (d *Dispatcher) Changed(r storage.Reader, c *command.GroupChange) error {
 	return err
 }
 
-// Released says that something is over that may have kept events of a partition from groups: a transaction, or the wait for a decision about a
-// guard. Cursors may have passed such events, and what was settled behind them.
+// Released says that something is over that may have kept events of a partition from groups: a
+// transaction, or the wait for a decision about a guard. Cursors may have passed such events, and
+// what was settled behind them.
 func (d *Dispatcher) Released(r storage.Reader, p base.PartitionID) error {
 	if plant.On(plant.MarkHoldsUp) {
 		return nil
@@ -508,8 +521,8 @@ func (d *Dispatcher) Expire(now clock.Mono, emit func(Batch)) {
 	}
 }
 
-// NextReady returns the oracle time at which an event can be handed out that only waits for its time, in ms since 1970; 0 if
-// there is none, or no member with credits.
+// NextReady returns the oracle time at which an event can be handed out that only waits for its
+// time, in ms since 1970; 0 if there is none, or no member with credits.
 func (d *Dispatcher) NextReady() int64 {
 	next := int64(math.MaxInt64)
 	for _, l := range d.busy {
@@ -529,10 +542,13 @@ func (d *Dispatcher) NextReady() int64 {
 	return next
 }
 
-// Pump hands out events that are due, to sessions with credits: those that the range's clock has passed, and also the oracle's
-// time, nowMS. Before it hands out anything it calls confirm, once. If confirm returns false, the
-// orderer may have lost its lease, and Pump hands out nothing. It returns true if more events are ready.
-func (d *Dispatcher) Pump(now clock.Mono, r storage.Reader, clockMS, nowMS int64, confirm func() bool, emit func(Batch)) (bool, error) {
+// Pump hands out events that are due, to sessions with credits: those that the range's clock has
+// passed, and also the oracle's time, nowMS. Before it hands out anything it calls confirm, once.
+// If confirm returns false, the orderer may have lost its lease, and Pump hands out nothing. It
+// returns true if more events are ready.
+func (d *Dispatcher) Pump(
+	now clock.Mono, r storage.Reader, clockMS, nowMS int64, confirm func() bool, emit func(Batch),
+) (bool, error) {
 	if !slices.ContainsFunc(d.sessions, func(s *session) bool { return s.credit() > 0 }) {
 		return false, nil
 	}
@@ -603,8 +619,8 @@ func (d *Dispatcher) handOut(now clock.Mono, nowMS int64, l *lane, picked []pick
 	}
 }
 
-// EndAll ends every session, because this replica no longer orders the range, or the range is about to be split. The Dispatcher
-// remembers only what it may have handed out.
+// EndAll ends every session, because this replica no longer orders the range, or the range is about
+// to be split. The Dispatcher remembers only what it may have handed out.
 func (d *Dispatcher) EndAll(why *fault.Error, emit func(Batch)) {
 	for _, s := range d.sessions {
 		emit(Batch{Session: s.id, End: why})

@@ -15,7 +15,8 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// fixture is a dispatcher with group 1 in some partitions, at clock 1000. The oracle's time goes on.
+// fixture is a dispatcher with group 1 in some partitions, at clock 1000. The oracle's time goes
+// on.
 type fixture struct {
 	t     *testing.T
 	e     engine.Engine
@@ -361,7 +362,8 @@ func TestWeightBoundsABatch(t *testing.T) {
 	f := newFixture(t, Options{BatchBytes: 1000}, timeline.Policy{})
 	header := func(n int) []timeline.Header { return []timeline.Header{{Name: "h", Value: make([]byte, n)}} }
 	publish(t, f.e, 1000, timeline.Batch{Partition: modelParts[0], Events: []timeline.NewEvent{
-		{Headers: header(5000)}, {Payload: make([]byte, 400)}, {Headers: header(300)}, {OrderingKey: make([]byte, 400)}, {Headers: header(5000)},
+		{Headers: header(5000)}, {Payload: make([]byte, 400)}, {Headers: header(300)}, {OrderingKey: make([]byte, 400)},
+		{Headers: header(5000)},
 	}})
 	for id := range uint64(2) {
 		f.open(id, 100, modelParts[0])
@@ -376,7 +378,8 @@ func TestWeightBoundsABatch(t *testing.T) {
 	}
 }
 
-// The range's clock may pass an event before its time. The lane then waits for the oracle, and does not lose sight of the event.
+// The range's clock may pass an event before its time. The lane then waits for the oracle, and does
+// not lose sight of the event.
 func TestADueEventWaitsForTheOracle(t *testing.T) {
 	f := newFixture(t, Options{}, timeline.Policy{})
 	f.nowMS = 990
@@ -400,9 +403,10 @@ func TestRetryWaitsForTheOracle(t *testing.T) {
 	if f.d.NextReady() != 0 {
 		t.Fatal("something is to be tried again, and nothing has failed")
 	}
-	f.settle(&timeline.Settle{Batches: []timeline.SettleBatch{{Partition: modelParts[0], Group: 1, Acks: ps[1:], Failures: []timeline.Failure{
-		{Position: ps[0], Kind: timeline.FailureNack, Attempt: 1},
-	}}}})
+	f.settle(&timeline.Settle{Batches: []timeline.SettleBatch{{Partition: modelParts[0], Group: 1, Acks: ps[1:],
+		Failures: []timeline.Failure{
+			{Position: ps[0], Kind: timeline.FailureNack, Attempt: 1},
+		}}}})
 	next := f.d.NextReady()
 	if next < 1800 || next > 2200 {
 		t.Fatalf("tried again at %d", next)
@@ -413,7 +417,8 @@ func TestRetryWaitsForTheOracle(t *testing.T) {
 	}
 	f.nowMS++
 	got := f.pump()[1]
-	if !slices.Equal(positions(got), ps[:1]) || got[0].Deliveries[0].Attempt != 2 || got[0].Deliveries[0].Failures != 1 {
+	if !slices.Equal(positions(got), ps[:1]) || got[0].Deliveries[0].Attempt != 2 ||
+		got[0].Deliveries[0].Failures != 1 {
 		t.Fatalf("got %+v", got)
 	}
 }
@@ -424,9 +429,10 @@ func TestRetriesOutliveTheOrderer(t *testing.T) {
 	ps := f.due(0, 1)
 	f.open(1, 9, modelParts[0])
 	f.pump()
-	f.settle(&timeline.Settle{Batches: []timeline.SettleBatch{{Partition: modelParts[0], Group: 1, Failures: []timeline.Failure{
-		{Position: ps[0], Kind: timeline.FailureNack, Attempt: 1},
-	}}}})
+	f.settle(&timeline.Settle{Batches: []timeline.SettleBatch{{Partition: modelParts[0], Group: 1,
+		Failures: []timeline.Failure{
+			{Position: ps[0], Kind: timeline.FailureNack, Attempt: 1},
+		}}}})
 	f.d = New(Options{})
 	f.open(2, 9, modelParts[0])
 	if got := f.pump(); len(got) != 0 {
@@ -438,8 +444,8 @@ func TestRetriesOutliveTheOrderer(t *testing.T) {
 	}
 }
 
-// A member that is slow with one event does not stop the partition: the event is set aside before the window is
-// full, and its ack counts as before.
+// A member that is slow with one event does not stop the partition: the event is set aside before
+// the window is full, and its ack counts as before.
 func TestSlowEventIsSetAside(t *testing.T) {
 	f := newFixture(t, Options{}, timeline.Policy{Window: 100})
 	ps := f.due(0, 1000)
@@ -467,7 +473,8 @@ func TestSlowEventIsSetAside(t *testing.T) {
 	}
 }
 
-// An event whose members always go away ends in the dead letters. What only waited beside it does not.
+// An event whose members always go away ends in the dead letters. What only waited beside it does
+// not.
 func TestEventThatKillsItsMembersDies(t *testing.T) {
 	f := newFixture(t, Options{}, timeline.Policy{MaxDeliveries: 3})
 	ps := f.due(0, 5)
@@ -514,7 +521,9 @@ func TestDeadlineRunsFromTheTaking(t *testing.T) {
 // Deadlines stand at multiples of the resolution, never earlier than the policy says.
 func TestDeadlinesHaveAResolution(t *testing.T) {
 	o := Options{TimerResolution: time.Second}
-	for _, x := range []struct{ now, ms, want int64 }{{5000, 30_000, 35_000}, {5001, 30_000, 36_000}, {5999, 1, 6000}, {5999, 2, 7000}} {
+	for _, x := range []struct{ now, ms, want int64 }{
+		{5000, 30_000, 35_000}, {5001, 30_000, 36_000}, {5999, 1, 6000}, {5999, 2, 7000},
+	} {
 		if got := o.deadline(clock.Mono(x.now*1e6), x.ms); got != clock.Mono(x.want*1e6) {
 			t.Errorf("%d ms after %d ms, the deadline is at %v, not %d ms", x.ms, x.now, time.Duration(got), x.want)
 		}
@@ -527,7 +536,9 @@ func TestExtendedDeadline(t *testing.T) {
 	ps := f.due(0, 2)
 	f.open(1, 2, modelParts[0])
 	f.pump()
-	f.tell(1, SessionUpdate{Extended: []wire.Extension{{Position: ps[0], ByMS: 30_000}, {Position: base.Position{DueMS: 7}, ByMS: 1}}})
+	f.tell(1, SessionUpdate{
+		Extended: []wire.Extension{{Position: ps[0], ByMS: 30_000}, {Position: base.Position{DueMS: 7}, ByMS: 1}},
+	})
 	f.open(2, 9, modelParts[0])
 	f.expire(10 * time.Second)
 	if got := positions(f.pump()[2]); !slices.Equal(got, ps[1:]) {

@@ -9,11 +9,12 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// itemBytes is about how much memory an event takes that a lane remembers, with its delivery and its deadline.
+// itemBytes is about how much memory an event takes that a lane remembers, with its delivery and
+// its deadline.
 const itemBytes = 256
 
-// item is an event that a lane remembers: it was handed out and is not settled, or it is in the group's
-// retry list. A session has it, or it waits, or its failure is being recorded.
+// item is an event that a lane remembers: it was handed out and is not settled, or it is in the
+// group's retry list. A session has it, or it waits, or its failure is being recorded.
 type item struct {
 	lane       *lane
 	pos        base.Position
@@ -27,7 +28,8 @@ type item struct {
 	replayed   bool  // the group had settled it before
 	handed     bool  // a member may have got it
 	flight     *delivery
-	report     timeline.FailureKind // of the last delivery, which the log does not know yet; 0: there is nothing to record
+	// of the last delivery, which the log does not know yet; 0: there is nothing to record
+	report timeline.FailureKind
 }
 
 // out says whether a member has it, or the log is to learn of its last delivery.
@@ -91,7 +93,9 @@ func (e *expiry) add(at clock.Mono, d *delivery) {
 	}
 	i := len(e.list)
 	if i > 0 && e.list[i-1].at > at {
-		i, _ = slices.BinarySearchFunc(e.list, at+1, func(x expiring, at clock.Mono) int { return cmp.Compare(x.at, at) })
+		i, _ = slices.BinarySearchFunc(e.list, at+1, func(x expiring, at clock.Mono) int {
+			return cmp.Compare(x.at, at)
+		})
 	}
 	e.list = slices.Insert(e.list, i, expiring{at, d})
 }

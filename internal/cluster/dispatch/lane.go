@@ -54,7 +54,10 @@ func (l *lane) begin(r storage.Reader, g timeline.Group) error {
 	l.unread = g.Retrying > 0 && !plant.On(plant.RetriesForgotten)
 	if plant.On(plant.EventsForgotten) {
 		last := base.Position{DueMS: math.MaxInt64}
-		if err := timeline.AckedAbove(r, l.partition, g.Group, g.Cursor, last, func(pos base.Position) bool { l.scan = pos; return true }); err != nil {
+		if err := timeline.AckedAbove(r, l.partition, g.Group, g.Cursor, last, func(pos base.Position) bool {
+			l.scan = pos
+			return true
+		}); err != nil {
 			return err
 		}
 	}
@@ -104,19 +107,20 @@ func (l *lane) nextSession() *session {
 
 // ready says whether there may be an event to hand out, and a session that may have it.
 func (l *lane) ready(nowMS int64) bool {
-	return (l.more && l.nextMS <= nowMS && l.hasRoom() || l.unread && !l.of.opts.Memory.Full() || l.waiting.ready(nowMS)) && l.open()
+	return (l.more && l.nextMS <= nowMS && l.hasRoom() || l.unread && !l.of.opts.Memory.Full() ||
+		l.waiting.ready(nowMS)) && l.open()
 }
 
-// open says whether the lane may hand out, and has a session with credits. An ordered lane must know the whole retry list,
-// because any event there may have to go first.
+// open says whether the lane may hand out, and has a session with credits. An ordered lane must
+// know the whole retry list, because any event there may have to go first.
 func (l *lane) open() bool {
 	unknown := l.ordered() && l.unread && l.of.opts.Memory.Full()
 	return !l.group.Policy.Paused && !l.sealed && !unknown && l.credit() > 0
 }
 
 // forgettable says whether the lane can be dropped without losing anything, including how often
-// events were handed out. What the log knows can be read again. If memory is short, a lane without members forgets what only
-// this orderer knows, as if a new one had taken over.
+// events were handed out. What the log knows can be read again. If memory is short, a lane without
+// members forgets what only this orderer knows, as if a new one had taken over.
 func (l *lane) forgettable() bool {
 	short := l.of.opts.Memory.Full()
 	if len(l.sessions) > 0 || l.unlisted > 0 && !short {
@@ -176,7 +180,8 @@ func (l *lane) leave(s *session) (held []*delivery) {
 			held = append(held, it.flight)
 		}
 	}
-	slices.SortFunc(held, func(a, b *delivery) int { return a.item.pos.Compare(b.item.pos) }) // the order of a map is random
+	// the order of a map is random
+	slices.SortFunc(held, func(a, b *delivery) int { return a.item.pos.Compare(b.item.pos) })
 	return held
 }
 
@@ -209,7 +214,8 @@ func (l *lane) giveBack(it *item) {
 	l.wait(it)
 }
 
-// wait has an event wait for a member, unless others of its key go first, or the log is to learn something of it before.
+// wait has an event wait for a member, unless others of its key go first, or the log is to learn
+// something of it before.
 func (l *lane) wait(it *item) {
 	if it.report == 0 && l.hasTurn(it) {
 		l.waiting.add(it)
@@ -231,7 +237,8 @@ func (l *lane) settled(positions []base.Position) {
 	}
 }
 
-// gone forgets the events up to a position that retention deleted, but for those of which the retry list has a copy.
+// gone forgets the events up to a position that retention deleted, but for those of which the retry
+// list has a copy.
 func (l *lane) gone(r storage.Reader, upTo base.Position) error {
 	var gone []*item
 	for pos, it := range l.items {
@@ -268,7 +275,8 @@ func (l *lane) retry(e *timeline.Retry) {
 		l.unlisted--
 	}
 	l.waiting.remove(it)
-	it.recorded, it.untaken, it.failures, it.readyMS, it.replayed = e.Deliveries, e.Untaken, e.Failures, e.NotBeforeMS, e.Replayed
+	it.recorded, it.untaken, it.failures, it.readyMS, it.replayed = e.Deliveries, e.Untaken, e.Failures, e.NotBeforeMS,
+		e.Replayed
 	if it.flight != nil && it.deliveries > e.Deliveries { // the session still has it
 		it.report = 0
 		return
@@ -290,10 +298,11 @@ func (l *lane) pause() wire.Pause {
 	return wire.NotPaused
 }
 
-// room returns how many new events may be handed out, and what limits them. There must be room for what becomes
-// of them: for acks in the window, and for failures in the retry list. The lowest unsettled event needs no room in the
-// window, because its ack moves the cursor. So even a full window empties again. Nor does the lowest one need room in the
-// retry list if events there wait until scan has reached them. If memory is short, the lane goes on with one event at a time.
+// room returns how many new events may be handed out, and what limits them. There must be room for
+// what becomes of them: for acks in the window, and for failures in the retry list. The lowest
+// unsettled event needs no room in the window, because its ack moves the cursor. So even a full
+// window empties again. Nor does the lowest one need room in the retry list if events there wait
+// until scan has reached them. If memory is short, the lane goes on with one event at a time.
 func (l *lane) room() (n int, limit wire.Pause) {
 	n, limit = int(l.group.Policy.Window)-int(l.group.Acked)-l.unlisted, wire.WindowFull
 	if l.unlisted == 0 {
@@ -370,8 +379,8 @@ func (l *lane) pickWaiting(r storage.Reader, nowMS int64, n, maxBytes int) (pick
 	return picked, bytes, nil
 }
 
-// keeps says whether an event is kept from the group: nobody has decided about its guard, or a transaction acks, cancels or moves it, and is
-// not over. Released lets the event go on.
+// keeps says whether an event is kept from the group: nobody has decided about its guard, or a
+// transaction acks, cancels or moves it, and is not over. Released lets the event go on.
 func (l *lane) keeps(r storage.Reader, it *item, ev *timeline.Event) (bool, error) {
 	if ev.Undecided() {
 		l.kept = append(l.kept, it)
@@ -443,8 +452,8 @@ func (l *lane) unsettled(r storage.Reader, from base.Position, events []timeline
 	return slices.DeleteFunc(events, func(ev timeline.Event) bool { return settled[ev.Position] }), err
 }
 
-// holding returns the events that hold the cursor back, in flight or in line, if the window is half full because of them.
-// They are those below the middle one of the acked events.
+// holding returns the events that hold the cursor back, in flight or in line, if the window is half
+// full because of them. They are those below the middle one of the acked events.
 func (l *lane) holding(r storage.Reader) (held []*item, err error) {
 	marks, half := int(l.group.Acked), int(l.group.Policy.Window)/2
 	if marks < max(half, 1) {

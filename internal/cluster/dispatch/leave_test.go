@@ -13,12 +13,13 @@ import (
 func (f *fixture) late(d *wire.Delivery) timeline.Outcome {
 	f.t.Helper()
 	return f.settle(&timeline.Settle{Batches: []timeline.SettleBatch{{
-		Partition: d.Partition, Group: 1, Generation: d.Generation, Acks: positions([]Batch{{Deliveries: []wire.Delivery{*d}}}), Attempts: []uint32{d.Attempt},
+		Partition: d.Partition, Group: 1, Generation: d.Generation,
+		Acks: positions([]Batch{{Deliveries: []wire.Delivery{*d}}}), Attempts: []uint32{d.Attempt},
 	}}})[0]
 }
 
-// A member of an ordered group closes its subscription while its ack is stuck. The ack may still come when another member has the
-// event, and must not let the next one of the key go out.
+// A member of an ordered group closes its subscription while its ack is stuck. The ack may still
+// come when another member has the event, and must not let the next one of the key go out.
 func TestLateAckOfAMemberThatLeft(t *testing.T) {
 	for _, taken := range []uint64{0, math.MaxUint64} {
 		f := newOrderedFixture(t, timeline.Policy{})
@@ -42,7 +43,8 @@ func TestLateAckOfAMemberThatLeft(t *testing.T) {
 	}
 }
 
-// Each member takes an event, acks it and leaves. What waits for it beside that does not age, however often that happens.
+// Each member takes an event, acks it and leaves. What waits for it beside that does not age,
+// however often that happens.
 func TestWhatNobodyTookDoesNotAge(t *testing.T) {
 	for mode := timeline.Shared; mode <= timeline.Ordered; mode++ {
 		f := newFixture(t, Options{}, timeline.Policy{Mode: mode, MaxDeliveries: 3})
@@ -90,7 +92,8 @@ func TestACrashLoopKillsOneEvent(t *testing.T) {
 	}
 }
 
-// An application takes an event and hangs. Another member gets what waits for it, and then all that comes, until it goes on.
+// An application takes an event and hangs. Another member gets what waits for it, and then all that
+// comes, until it goes on.
 func TestAHungMemberKeepsNothing(t *testing.T) {
 	for mode := timeline.Shared; mode <= timeline.Ordered; mode++ {
 		f := newFixture(t, Options{}, timeline.Policy{Mode: mode, AckDeadlineMS: 1000, BackoffMS: 1})
@@ -112,7 +115,8 @@ func TestAHungMemberKeepsNothing(t *testing.T) {
 		for _, o := range got {
 			for _, d := range o.Deliveries {
 				if d.Attempt != 2 {
-					t.Errorf("mode %d: %v may be handled twice, and comes as delivery %d", mode, d.Event.Position, d.Attempt)
+					t.Errorf("mode %d: %v may be handled twice, and comes as delivery %d",
+						mode, d.Event.Position, d.Attempt)
 				}
 			}
 		}
@@ -128,8 +132,8 @@ func TestAHungMemberKeepsNothing(t *testing.T) {
 	}
 }
 
-// An application is busy with events of other ranges, or with one that takes long. What waits for it stays with it, though another
-// member has nothing to do.
+// An application is busy with events of other ranges, or with one that takes long. What waits for
+// it stays with it, though another member has nothing to do.
 func TestASlowMemberLosesNothing(t *testing.T) {
 	f := newFixture(t, Options{}, timeline.Policy{AckDeadlineMS: 1000})
 	f.due(0, 3)

@@ -10,7 +10,8 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// A new orderer gives nobody an event that a transaction acks. When that is over, the group gets the event if it was not acked.
+// A new orderer gives nobody an event that a transaction acks. When that is over, the group gets
+// the event if it was not acked.
 func TestWhatATransactionAcksWaits(t *testing.T) {
 	for name, committed := range map[string]base.Timestamp{"committed": base.TimestampAt(2000), "aborted": 0} {
 		t.Run(name, func(t *testing.T) {
@@ -31,7 +32,9 @@ func TestWhatATransactionAcksWaits(t *testing.T) {
 				t.Fatalf("handed out are %v of %v", got, at)
 			}
 			b = f.e.NewBatch(true)
-			end := timeline.Ending{View: b, Clock: base.TimestampAt(1000), Policy: &base.TopicPolicy{}, Attempt: id, Committed: committed}
+			end := timeline.Ending{
+				View: b, Clock: base.TimestampAt(1000), Policy: &base.TopicPolicy{}, Attempt: id, Committed: committed,
+			}
 			ended, _, err := end.In(base.PointSpan(keys.Partition(modelParts[0])))
 			must(t, err)
 			must(t, b.Commit(false))
@@ -50,10 +53,13 @@ func TestWhatATransactionAcksWaits(t *testing.T) {
 	}
 }
 
-// Cursors pass an event whose guard does not hold, and all behind it that is settled. Nobody gets that again.
+// Cursors pass an event whose guard does not hold, and all behind it that is settled. Nobody gets
+// that again.
 func TestWhatWasSettledBehindAGuard(t *testing.T) {
 	f := newFixture(t, Options{}, timeline.Policy{})
-	list := publish(t, f.e, 1000, timeline.Batch{Partition: modelParts[0], Events: []timeline.NewEvent{{OnlyIf: []byte("x")}, {}, {}, {}}})
+	list := publish(t, f.e, 1000, timeline.Batch{
+		Partition: modelParts[0], Events: []timeline.NewEvent{{OnlyIf: []byte("x")}, {}, {}, {}},
+	})
 	f.ack(0, list[1].Position, list[2].Position)
 	f.open(1, 0, modelParts[0]) // the member takes nothing yet
 
@@ -64,7 +70,10 @@ func TestWhatWasSettledBehindAGuard(t *testing.T) {
 	must(t, p.Rejected(base.RequestID{}))
 	_, err = p.Mark(base.Holder{Attempt: id})
 	must(t, err)
-	end := timeline.Ending{View: b, Clock: base.TimestampAt(1000), Policy: &base.TopicPolicy{}, Attempt: id, Committed: base.TimestampAt(2000)}
+	end := timeline.Ending{
+		View: b, Clock: base.TimestampAt(1000), Policy: &base.TopicPolicy{}, Attempt: id,
+		Committed: base.TimestampAt(2000),
+	}
 	_, _, err = end.In(base.PointSpan(keys.Partition(modelParts[0])))
 	must(t, err)
 	must(t, b.Commit(false))

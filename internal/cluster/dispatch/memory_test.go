@@ -11,8 +11,8 @@ import (
 
 func (f *fixture) handOut(p int) wire.DeliveryStatus { return f.d.DeliveryStatus(modelParts[p], 1) }
 
-// Once the share of memory is used up, partitions go on with one event at a time, and say why. Without a member
-// a partition keeps no memory then.
+// Once the share of memory is used up, partitions go on with one event at a time, and say why.
+// Without a member a partition keeps no memory then.
 func TestShortMemory(t *testing.T) {
 	memory := admission.NewPool(3 * itemBytes)
 	f := newFixture(t, Options{Memory: memory, BatchEvents: 1}, timeline.Policy{})
@@ -30,7 +30,9 @@ func TestShortMemory(t *testing.T) {
 	}
 	f.open(2, 100, modelParts[1])
 	for i := range 3 {
-		if f.pump(); f.handOut(1) != (wire.DeliveryStatus{Partition: 1, Members: 1, InFlight: 1, Pause: wire.MemoryFull}) {
+		if f.pump(); f.handOut(1) != (wire.DeliveryStatus{
+			Partition: 1, Members: 1, InFlight: 1, Pause: wire.MemoryFull,
+		}) {
 			t.Fatalf("after %d events: %+v", i, f.handOut(1))
 		}
 		f.ack(1, second[i])
@@ -46,14 +48,17 @@ func TestShortMemory(t *testing.T) {
 	}
 }
 
-// While memory is short, a group in ordered mode waits until its whole retry list is read: any event there may have to go first.
+// While memory is short, a group in ordered mode waits until its whole retry list is read: any
+// event there may have to go first.
 func TestOrderedGroupKnowsItsRetries(t *testing.T) {
 	memory := admission.NewPool(2 * itemBytes)
 	f := newFixture(t, Options{Memory: memory}, timeline.Policy{Mode: timeline.Ordered})
 	events := f.due(0, 2)
-	f.settle(&timeline.Settle{Batches: []timeline.SettleBatch{{Partition: modelParts[0], Group: 1, Failures: []timeline.Failure{
-		{Position: events[0], Kind: timeline.FailureLost, Attempt: 1}, {Position: events[1], Kind: timeline.FailureLost, Attempt: 1},
-	}}}})
+	f.settle(&timeline.Settle{Batches: []timeline.SettleBatch{{Partition: modelParts[0], Group: 1,
+		Failures: []timeline.Failure{
+			{Position: events[0], Kind: timeline.FailureLost, Attempt: 1},
+			{Position: events[1], Kind: timeline.FailureLost, Attempt: 1},
+		}}}})
 	memory.Hold(2 * itemBytes)
 	f.open(1, 100, modelParts[0])
 	f.openGroup()
@@ -62,7 +67,8 @@ func TestOrderedGroupKnowsItsRetries(t *testing.T) {
 		t.Fatalf("with a part of the retry list came %+v", got)
 	}
 	memory.Put(2 * itemBytes)
-	if got := f.pump()[1]; len(got) != 1 || len(got[0].Deliveries) != 2 || got[0].Deliveries[0].Event.Position != events[0] {
+	if got := f.pump()[1]; len(got) != 1 || len(got[0].Deliveries) != 2 ||
+		got[0].Deliveries[0].Event.Position != events[0] {
 		t.Fatalf("with all of it came %+v", got)
 	}
 }

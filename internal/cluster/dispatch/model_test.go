@@ -26,7 +26,8 @@ import (
 const modelTimeout = time.Second
 
 var modelPolicy = timeline.Policy{
-	AckDeadlineMS: modelTimeout.Milliseconds(), Window: 12, RetryLimit: 9, MaxAttempts: 3, MaxDeliveries: 5, BackoffMS: 2, BackoffMaxMS: 4,
+	AckDeadlineMS: modelTimeout.Milliseconds(), Window: 12, RetryLimit: 9, MaxAttempts: 3, MaxDeliveries: 5,
+	BackoffMS: 2, BackoffMaxMS: 4,
 }
 
 func policyOf(g base.GroupID) timeline.Policy {
@@ -94,7 +95,8 @@ type model struct {
 func newModel(t *rapid.T) *model {
 	m := &model{
 		t: t, e: engine.NewMem(engine.MemOptions{}), now: clock.Mono(time.Second), clockMS: 1000,
-		events: make(map[base.PartitionID][]base.Position), keys: make(map[base.PartitionID]map[base.Position]string), lanes: make(map[laneKey]*modelLane),
+		events: make(map[base.PartitionID][]base.Position), keys: make(map[base.PartitionID]map[base.Position]string),
+		lanes: make(map[laneKey]*modelLane),
 		fresh: make(map[laneKey]bool),
 	}
 	if n := rapid.Int64Range(0, 20).Draw(t, "memory"); n > 0 {
@@ -103,7 +105,9 @@ func newModel(t *rapid.T) *model {
 	for g := base.GroupID(1); g <= 2; g++ {
 		createGroup(t, m.e, g, policyOf(g), modelParts...)
 		for _, p := range modelParts {
-			m.lanes[laneKey{p, g}] = &modelLane{settled: make(map[base.Position]bool), retries: make(map[base.Position]timeline.Retry)}
+			m.lanes[laneKey{p, g}] = &modelLane{
+				settled: make(map[base.Position]bool), retries: make(map[base.Position]timeline.Retry),
+			}
 		}
 	}
 	m.begin()
@@ -177,7 +181,8 @@ func (m *model) delivered(s *modelSession, p base.PartitionID, pos base.Position
 	case l.settled[pos]:
 		m.t.Fatalf("%v of %v was handed out after it was acked", pos, k)
 	case l.retries[pos].NotBeforeMS > m.nowMS:
-		m.t.Fatalf("%v of %v was handed out at %d and should wait until %d", pos, k, m.nowMS, l.retries[pos].NotBeforeMS)
+		m.t.Fatalf("%v of %v was handed out at %d and should wait until %d",
+			pos, k, m.nowMS, l.retries[pos].NotBeforeMS)
 	case held:
 		m.t.Fatalf("%v of %v was handed to %v while %v holds it", pos, k, s.id, h.session)
 	case attempt != l.attempts[pos]+1:
@@ -249,8 +254,8 @@ func someNumbers(t *rapid.T, s *modelSession) (list []wire.Numbers) {
 	return list
 }
 
-// forget ends a session whose application took the deliveries below a number. In the shared group, the others are as if they had
-// never been.
+// forget ends a session whose application took the deliveries below a number. In the shared group,
+// the others are as if they had never been.
 func (m *model) forget(s *modelSession, taken uint64) {
 	m.sessions = slices.DeleteFunc(m.sessions, func(t *modelSession) bool { return t == s })
 	for k, l := range m.lanes {
@@ -277,7 +282,8 @@ func (m *model) Publish(t *rapid.T) {
 	for range rapid.IntRange(1, 8).Draw(t, "events") {
 		batch.Events = append(batch.Events, timeline.NewEvent{
 			OrderingKey: []byte(rapid.SampledFrom([]string{"", "a", "b"}).Draw(t, "key")),
-			DueMS:       m.clockMS + rapid.Int64Range(-3, 6).Draw(t, "due"), Payload: make([]byte, rapid.IntRange(0, 90).Draw(t, "payload")),
+			DueMS:       m.clockMS + rapid.Int64Range(-3, 6).Draw(t, "due"),
+			Payload:     make([]byte, rapid.IntRange(0, 90).Draw(t, "payload")),
 		})
 	}
 	if m.keys[p] == nil {
@@ -329,7 +335,8 @@ func (m *model) Propose(t *rapid.T) {
 	}
 }
 
-// propose lets new lanes of the ordered group hand out, unless the command is lost. It returns false if there are none.
+// propose lets new lanes of the ordered group hand out, unless the command is lost. It returns
+// false if there are none.
 func (m *model) propose(t *rapid.T) bool {
 	o := m.d.Opening()
 	if o == nil {
@@ -363,9 +370,13 @@ func (m *model) Refresh(t *rapid.T) {
 	}
 	s := rapid.SampledFrom(m.sessions).Draw(t, "session")
 	// An old refresh may come late: the sum of credits only rises.
-	granted := s.granted + rapid.Uint64Range(0, 6).Draw(t, "more") - min(s.granted, rapid.Uint64Range(0, 2).Draw(t, "less"))
+	granted := s.granted + rapid.Uint64Range(0, 6).Draw(t, "more") - min(s.granted,
+		rapid.Uint64Range(0, 2).Draw(t, "less"))
 	s.granted, s.seen = max(s.granted, granted), m.now
-	n := SessionUpdate{Granted: granted, Taken: rapid.Uint64Range(0, s.sent).Draw(t, "taken"), Heartbeat: rapid.Uint64Range(0, s.pulse+1).Draw(t, "pulse"), Returned: someNumbers(t, s)}
+	n := SessionUpdate{
+		Granted: granted, Taken: rapid.Uint64Range(0, s.sent).Draw(t, "taken"),
+		Heartbeat: rapid.Uint64Range(0, s.pulse+1).Draw(t, "pulse"), Returned: someNumbers(t, s),
+	}
 	if n.Heartbeat > s.pulse {
 		s.pulse, s.moved = n.Heartbeat, m.now
 	}
@@ -404,13 +415,16 @@ func (m *model) Close(t *rapid.T) {
 
 // Nack refuses an event that a session has.
 func (m *model) Nack(t *rapid.T) {
-	k := laneKey{rapid.SampledFrom(modelParts).Draw(t, "partition"), base.GroupID(rapid.IntRange(1, 2).Draw(t, "group"))}
+	k := laneKey{
+		rapid.SampledFrom(modelParts).Draw(t, "partition"), base.GroupID(rapid.IntRange(1, 2).Draw(t, "group")),
+	}
 	l := m.lanes[k]
 	for _, pos := range m.events[k.part] {
 		if _, ok := l.held[pos]; ok && rapid.Bool().Draw(t, "nack") {
-			s := &timeline.Settle{Batches: []timeline.SettleBatch{{Partition: k.part, Group: k.group, Generation: l.generation, Failures: []timeline.Failure{
-				{Position: pos, Kind: timeline.FailureNack, Attempt: l.attempts[pos]},
-			}}}}
+			s := &timeline.Settle{Batches: []timeline.SettleBatch{{Partition: k.part, Group: k.group,
+				Generation: l.generation, Failures: []timeline.Failure{
+					{Position: pos, Kind: timeline.FailureNack, Attempt: l.attempts[pos]},
+				}}}}
 			if out := m.fail(s); out[0] == timeline.Full || out[0] == timeline.Already {
 				t.Fatalf("a nack of %v of %v was answered %d", pos, k, out[0])
 			}
@@ -420,15 +434,21 @@ func (m *model) Nack(t *rapid.T) {
 
 // Redrive gives a dead letter to its group once more.
 func (m *model) Redrive(t *rapid.T) {
-	k := laneKey{rapid.SampledFrom(modelParts).Draw(t, "partition"), base.GroupID(rapid.IntRange(1, 2).Draw(t, "group"))}
+	k := laneKey{
+		rapid.SampledFrom(modelParts).Draw(t, "partition"), base.GroupID(rapid.IntRange(1, 2).Draw(t, "group")),
+	}
 	var dead []timeline.DeadLetter
-	must(t, timeline.ScanDead(m.e, k.part, k.group, 0, func(d timeline.DeadLetter) bool { dead = append(dead, d); return true }))
+	must(t, timeline.ScanDead(m.e, k.part, k.group, 0, func(d timeline.DeadLetter) bool {
+		dead = append(dead, d)
+		return true
+	}))
 	if len(dead) == 0 {
 		t.Skip()
 	}
 	d := rapid.SampledFrom(dead).Draw(t, "letter")
 	b := m.e.NewBatch(true)
-	_, retrying, err := timeline.ApplyDeadLetterOp(b, &timeline.DeadLetterOp{Partition: k.part, Group: k.group, Numbers: []uint64{d.Number}, Redrive: true})
+	_, retrying, err := timeline.ApplyDeadLetterOp(b,
+		&timeline.DeadLetterOp{Partition: k.part, Group: k.group, Numbers: []uint64{d.Number}, Redrive: true})
 	must(t, err)
 	must(t, b.Commit(false))
 	for _, pos := range retrying {
@@ -486,7 +506,9 @@ func (m *model) Report(t *rapid.T) {
 
 // Ack acks any due event: one that a session has, one that returned, or one that nobody got.
 func (m *model) Ack(t *rapid.T) {
-	k := laneKey{rapid.SampledFrom(modelParts).Draw(t, "partition"), base.GroupID(rapid.IntRange(1, 2).Draw(t, "group"))}
+	k := laneKey{
+		rapid.SampledFrom(modelParts).Draw(t, "partition"), base.GroupID(rapid.IntRange(1, 2).Draw(t, "group")),
+	}
 	if len(m.events[k.part]) == 0 {
 		t.Skip()
 	}
@@ -514,7 +536,9 @@ func (m *model) ackOf(k laneKey, generation uint64, ps []base.Position, attempts
 		}
 	}
 	if !m.d.Idle() { // as a replica asks, to save itself the work
-		if err := m.d.Changed(m.e, &command.GroupChange{Partition: k.part, Group: k.group, Settled: settled(ps, out)}); err != nil {
+		if err := m.d.Changed(m.e, &command.GroupChange{
+			Partition: k.part, Group: k.group, Settled: settled(ps, out),
+		}); err != nil {
 			m.t.Fatal(err)
 		}
 	}
@@ -541,16 +565,19 @@ func (m *model) pump(lease bool) {
 		l := m.d.lane(k.part, k.group)
 		// If the window is full, only the lowest unsettled event may be delivered.
 		if marks := int(l.group.Acked); l.unlisted > 1 && marks+l.unlisted > int(modelPolicy.Window) {
-			m.t.Fatalf("%v: %d acks out of order, %d unsettled, the window is %d", k, marks, l.unlisted, modelPolicy.Window)
+			m.t.Fatalf("%v: %d acks out of order, %d unsettled, the window is %d",
+				k, marks, l.unlisted, modelPolicy.Window)
 		}
 		if len(l.items) > int(modelPolicy.RetryLimit) {
-			m.t.Fatalf("%v: %d events may have to be tried again, the limit is %d", k, len(l.items), modelPolicy.RetryLimit)
+			m.t.Fatalf("%v: %d events may have to be tried again, the limit is %d",
+				k, len(l.items), modelPolicy.RetryLimit)
 		}
 	}
 }
 
 func (m *model) Expire(t *rapid.T) {
-	m.now = m.now.Add(rapid.SampledFrom([]time.Duration{modelTimeout / 3, modelTimeout, 2 * modelTimeout}).Draw(t, "passed"))
+	m.now = m.now.Add(rapid.SampledFrom([]time.Duration{modelTimeout / 3, modelTimeout, 2 * modelTimeout}).
+		Draw(t, "passed"))
 	for _, l := range m.lanes {
 		for pos, h := range l.held {
 			if h.until != 0 && h.until <= m.now {
@@ -574,7 +601,8 @@ func (m *model) Expire(t *rapid.T) {
 	}
 }
 
-// LateAck repeats the ack of a delivery to the ordered group whose member is gone. It must not settle what another member has.
+// LateAck repeats the ack of a delivery to the ordered group whose member is gone. It must not
+// settle what another member has.
 func (m *model) LateAck(t *rapid.T) {
 	if len(m.gone) == 0 {
 		t.Skip()
@@ -595,7 +623,8 @@ type goneDelivery struct {
 	attempt    uint32
 }
 
-// spare ends a delivery that no application took. In the shared group it is as if it had never been.
+// spare ends a delivery that no application took. In the shared group it is as if it had never
+// been.
 func (m *model) spare(k laneKey, l *modelLane, pos base.Position) {
 	delete(l.held, pos)
 	if k.group == 1 {
@@ -604,8 +633,8 @@ func (m *model) spare(k laneKey, l *modelLane, pos base.Position) {
 	}
 }
 
-// StepDown ends the term. The next one starts with only the timelines. If the range is split instead, the dispatcher goes on, and
-// still knows what it may have handed out.
+// StepDown ends the term. The next one starts with only the timelines. If the range is split
+// instead, the dispatcher goes on, and still knows what it may have handed out.
 func (m *model) StepDown(t *rapid.T) {
 	ended := map[SessionID]bool{}
 	m.d.EndAll(fault.NotLeaderOf(1, 2), func(o Batch) { ended[o.Session] = o.End != nil })
@@ -763,14 +792,17 @@ func TestModel(t *testing.T) {
 
 func createGroup(t fataler, e engine.Engine, g base.GroupID, p timeline.Policy, parts ...base.PartitionID) {
 	b := e.NewBatch(true)
-	err := timeline.ApplyCreateGroup(b, 0, &timeline.CreateGroup{Group: g, Start: timeline.Start{Rule: timeline.StartEarliest}, Policy: p, Partitions: parts})
+	err := timeline.ApplyCreateGroup(b, 0, &timeline.CreateGroup{
+		Group: g, Start: timeline.Start{Rule: timeline.StartEarliest}, Policy: p, Partitions: parts,
+	})
 	must(t, err)
 	must(t, b.Commit(false))
 }
 
 func publish(t fataler, e engine.Engine, clockMS int64, batches ...timeline.Batch) []timeline.Published {
 	b := e.NewBatch(true)
-	done, err := timeline.ApplyPublish(b, base.TimestampAt(clockMS), 1, &base.TopicPolicy{}, &timeline.Publish{Batches: batches})
+	done, err := timeline.ApplyPublish(b, base.TimestampAt(clockMS), 1, &base.TopicPolicy{},
+		&timeline.Publish{Batches: batches})
 	must(t, err)
 	must(t, b.Commit(false))
 	return done

@@ -7,7 +7,8 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// A lane of an ordered group hands out one event of each ordering key at a time, in their order. The others stand in line.
+// A lane of an ordered group hands out one event of each ordering key at a time, in their order.
+// The others stand in line.
 
 // line holds the events of an ordering key that a lane remembers.
 type line struct {
@@ -20,8 +21,8 @@ func inOrder(a, b *item) int { return a.pos.Compare(b.pos) }
 // ordered says whether the group is in ordered mode.
 func (l *lane) ordered() bool { return l.lines != nil }
 
-// lineUp gives an event its place among those of its key. Events above scan get theirs later, because the lane does not know
-// yet which ones stand before them.
+// lineUp gives an event its place among those of its key. Events above scan get theirs later,
+// because the lane does not know yet which ones stand before them.
 func (l *lane) lineUp(it *item, key uint64) {
 	if it.key = key; l.more && it.pos.Compare(l.scan) > 0 {
 		i, _ := slices.BinarySearchFunc(l.ahead, it, inOrder)
@@ -92,8 +93,9 @@ func (l *lane) catchUp() {
 	l.ahead = slices.Delete(l.ahead, 0, n)
 }
 
-// Opening returns a command that must be applied before new lanes of ordered groups hand out anything; nil if there are
-// none. It ends what earlier orderers handed out. Call Opened with what became of it.
+// Opening returns a command that must be applied before new lanes of ordered groups hand out
+// anything; nil if there are none. It ends what earlier orderers handed out. Call Opened with what
+// became of it.
 func (d *Dispatcher) Opening() *timeline.OpenGroup {
 	if len(d.sealed) == 0 {
 		return nil
@@ -117,8 +119,9 @@ func (d *Dispatcher) Opened(o *timeline.OpenGroup, applied bool) {
 	}
 }
 
-// seal keeps a new lane of an ordered group from handing out anything until the log has raised the group's generation. That
-// is needed once, because the log learns of all deliveries of this orderer that are lost.
+// seal keeps a new lane of an ordered group from handing out anything until the log has raised the
+// group's generation. That is needed once, because the log learns of all deliveries of this orderer
+// that are lost.
 func (l *lane) seal() {
 	id := timeline.GroupPartition{Partition: l.partition, Group: l.group.Group}
 	opened, asked := l.of.opened[id]

@@ -5,8 +5,8 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// The log learns of failures from the orderer: of deliveries that are overdue, of events that were delivered
-// too often, and of events that are to be set aside.
+// The log learns of failures from the orderer: of deliveries that are overdue, of events that were
+// delivered too often, and of events that are to be set aside.
 
 // maxReport is the most failures in one command.
 const maxReport = 1000
@@ -17,16 +17,17 @@ func (d *Dispatcher) report(it *item, k timeline.FailureKind) {
 	d.reports = append(d.reports, it)
 }
 
-// lost ends a delivery that its member does not have any more. It counts if the application had taken it. The log learns of it if
-// there must be no further one. It always does in an ordered group: the next delivery has another number then, so that a late ack of
-// this one does not count.
+// lost ends a delivery that its member does not have any more. It counts if the application had
+// taken it. The log learns of it if there must be no further one. It always does in an ordered
+// group: the next delivery has another number then, so that a late ack of this one does not count.
 func (d *Dispatcher) lost(it *item, taken bool) {
 	why := timeline.FailureLost
 	if !taken {
 		why = timeline.FailureUntaken
 	}
 	switch {
-	case it.lane.ordered() && !plant.On(plant.NumberRepeats) || taken && it.deliveries-it.untaken >= it.lane.group.Policy.MaxDeliveries:
+	case it.lane.ordered() && !plant.On(plant.NumberRepeats) ||
+		taken && it.deliveries-it.untaken >= it.lane.group.Policy.MaxDeliveries:
 		it.lane.end(it)
 		d.report(it, why)
 		return
@@ -36,8 +37,9 @@ func (d *Dispatcher) lost(it *item, taken bool) {
 	it.lane.giveBack(it)
 }
 
-// Reports returns failures that the log does not know yet, for one command; nil if there are none. Call Reported
-// with the answers. sparing says whether the range's log may hold timeline.FailureUntaken. If not, such deliveries count.
+// Reports returns failures that the log does not know yet, for one command; nil if there are none.
+// Call Reported with the answers. sparing says whether the range's log may hold
+// timeline.FailureUntaken. If not, such deliveries count.
 func (d *Dispatcher) Reports(sparing bool) *timeline.Settle {
 	s, n := &timeline.Settle{}, 0
 	var last *lane
@@ -51,10 +53,13 @@ func (d *Dispatcher) Reports(sparing bool) *timeline.Settle {
 		}
 		if it.lane != last {
 			last = it.lane
-			s.Batches = append(s.Batches, timeline.SettleBatch{Partition: last.partition, Group: last.group.Group, Generation: last.group.Generation})
+			s.Batches = append(s.Batches, timeline.SettleBatch{
+				Partition: last.partition, Group: last.group.Group, Generation: last.group.Generation,
+			})
 		}
 		b := &s.Batches[len(s.Batches)-1]
-		b.Failures = append(b.Failures, timeline.Failure{Position: it.pos, Kind: it.report, Attempt: it.deliveries, Error: whyFailed[it.report]})
+		b.Failures = append(b.Failures,
+			timeline.Failure{Position: it.pos, Kind: it.report, Attempt: it.deliveries, Error: whyFailed[it.report]})
 	}
 	if d.reports = d.reports[n:]; len(s.Batches) == 0 {
 		return nil
@@ -70,8 +75,9 @@ var whyFailed = map[timeline.FailureKind]string{
 // reporting says that the item was not settled since its delivery failed.
 func (it *item) reporting() bool { return it.report != 0 && it.lane.items[it.pos] == it }
 
-// Reported takes the answers to a command of Reports. Without answers the log does not know of the failures, and
-// Reports returns them again. What the command did comes through Changed, before this.
+// Reported takes the answers to a command of Reports. Without answers the log does not know of the
+// failures, and Reports returns them again. What the command did comes through Changed, before
+// this.
 func (d *Dispatcher) Reported(s *timeline.Settle, answers []timeline.Outcome) {
 	n := 0
 	for i := range s.Batches {

@@ -40,11 +40,20 @@ type told struct {
 	again clock.Handle
 }
 
-// Report returns the next heartbeat. After a full one, it has only what has changed, and costs nothing for ranges that rest.
+// Report returns the next heartbeat. After a full one, it has only what has changed, and costs
+// nothing for ranges that rest.
 func (r *Reporter) Report() *wire.Heartbeat {
 	r.number++
-	r.sent = r.Store.Clock().Mono() // before it looks at the replicas, so that a lease covers only what they are by then
-	b := &wire.Heartbeat{Node: catalogue.Node{NodeDescriptor: r.Node(), Locality: r.Locality, Level: command.Level}, Knows: r.knows, Number: r.number, Full: r.told == nil, Capacity: r.Capacity(), Stopping: r.Stopping}
+	// before it looks at the replicas, so that a lease covers only what they are by then
+	r.sent = r.Store.Clock().Mono()
+	b := &wire.Heartbeat{
+		Node:     catalogue.Node{NodeDescriptor: r.Node(), Locality: r.Locality, Level: command.Level},
+		Knows:    r.knows,
+		Number:   r.number,
+		Full:     r.told == nil,
+		Capacity: r.Capacity(),
+		Stopping: r.Stopping,
+	}
 	b.Removed, _ = r.Store.Removed(wire.MaxRemoved) // after an error, the next heartbeat has them
 	for _, id := range r.due() {
 		was, known := r.told[id]
@@ -60,10 +69,26 @@ func (r *Reporter) Report() *wire.Heartbeat {
 		leader, _ := d.ReplicaOn(v.Leader)
 		size := r.Store.Size(id)
 		now := allocator.Replica{
-			Range: d.Range, Replica: v.Replica, IsLeader: v.Serving, Leader: leader.Replica,
-			Term: v.Term, Applied: v.Applied.Index, Commit: v.Commit, Last: v.Last, Bytes: size.Bytes, Live: size.Live,
-			ConfigEpoch: v.Epoch(), SpanEpoch: d.SpanEpoch, NextDueMS: v.NextDueMS, Next: v.Next,
-			Active: v.Place.Active, Effective: v.Place.Effective, Saved: v.Place.Saved, WaitsFor: v.Place.WaitsFor, Writes: v.Place.Writes, EntrySize: v.Place.EntrySize,
+			Range:       d.Range,
+			Replica:     v.Replica,
+			IsLeader:    v.Serving,
+			Leader:      leader.Replica,
+			Term:        v.Term,
+			Applied:     v.Applied.Index,
+			Commit:      v.Commit,
+			Last:        v.Last,
+			Bytes:       size.Bytes,
+			Live:        size.Live,
+			ConfigEpoch: v.Epoch(),
+			SpanEpoch:   d.SpanEpoch,
+			NextDueMS:   v.NextDueMS,
+			Next:        v.Next,
+			Active:      v.Place.Active,
+			Effective:   v.Place.Effective,
+			Saved:       v.Place.Saved,
+			WaitsFor:    v.Place.WaitsFor,
+			Writes:      v.Place.Writes,
+			EntrySize:   v.Place.EntrySize,
 		}
 		if r.Store.Level() >= command.HistoryLevel {
 			if now.GCThreshold = v.GCThreshold; v.OldCounted {
@@ -109,17 +134,21 @@ func (r *Reporter) Execute(reply *wire.HeartbeatReply) error {
 	r.knows = reply.AsOf
 	cluster := store.Cluster{Level: reply.Level, SnapshotRate: reply.SnapshotRate}
 	if reply.Lease {
-		cluster.Lease = &store.Lease{Sent: r.sent, Until: r.sent.Add(allocator.LeaseLength * 9 / 10), Except: excepted(reply)}
+		cluster.Lease = &store.Lease{
+			Sent: r.sent, Until: r.sent.Add(allocator.LeaseLength * 9 / 10), Except: excepted(reply),
+		}
 	}
 	r.Store.Learn(cluster)
 	r.describe = make(map[base.RangeID]bool)
 	for _, id := range reply.Describe {
 		r.describe[id] = true
 	}
-	// Busy: something else changes the range here, such as a split that makes it. Placement asks again if it has to.
+	// Busy: something else changes the range here, such as a split that makes it. Placement asks
+	// again if it has to.
 	var errs []error
 	for _, d := range reply.Create {
-		if err := r.Store.CreateReplica(d, reply.AsOf); err != nil && fault.KindOf(err) != fault.Invalid && fault.KindOf(err) != fault.Busy {
+		if err := r.Store.CreateReplica(d, reply.AsOf); err != nil && fault.KindOf(err) != fault.Invalid &&
+			fault.KindOf(err) != fault.Busy {
 			errs = append(errs, fault.Wrap(fault.KindOf(err), err, "cannot create a replica of range %d", d.Range))
 		}
 	}
@@ -134,8 +163,8 @@ func (r *Reporter) Execute(reply *wire.HeartbeatReply) error {
 	return errors.Join(append(errs, r.Store.Forget(reply.Forget, reply.AsOf))...)
 }
 
-// excepted returns the ranges that the lease in an answer does not cover. A placement of an earlier version does not list them: then
-// they are those of which it says anything.
+// excepted returns the ranges that the lease in an answer does not cover. A placement of an earlier
+// version does not list them: then they are those of which it says anything.
 func excepted(reply *wire.HeartbeatReply) []base.RangeID {
 	if reply.Level >= command.ExceptLevel {
 		return reply.Except

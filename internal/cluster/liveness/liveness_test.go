@@ -41,21 +41,30 @@ func newNode(t *testing.T, ranges int) *node {
 	}
 	n.Store, err = store.Open(store.Options{
 		Machines: store.Machines{
-			base.ProtocolRaft:  func(s replication.Start) (replica.Machine, error) { return raft.New(raft.Options{Start: s}) },
-			base.ProtocolChain: func(s replication.Start) (replica.Machine, error) { return chain.New(chain.Options{Start: s}) },
+			base.ProtocolRaft: func(s replication.Start) (replica.Machine, error) {
+				return raft.New(raft.Options{Start: s})
+			},
+			base.ProtocolChain: func(s replication.Start) (replica.Machine, error) {
+				return chain.New(chain.Options{Start: s})
+			},
 		},
 		Node: 1, Clock: n.clock, Log: logs, Engine: engine.NewMem(engine.MemOptions{}), Transport: nowhere{},
 		Peers:  rpc.New(rpc.Options{Node: 1, Clock: n.clock, Transport: nowhere{}}),
-		Logger: slog.New(slog.DiscardHandler), Fatal: func(err error) { t.Fatal(err) }, After: func(_ time.Duration, f func()) { f() },
+		Logger: slog.New(slog.DiscardHandler), Fatal: func(err error) { t.Fatal(err) },
+		After: func(_ time.Duration, f func()) { f() },
 	})
 	if err != nil {
 		t.Fatal(err)
 	}
-	n.Node, n.Capacity = func() base.NodeDescriptor { return base.NodeDescriptor{Node: 1} }, func() allocator.Capacity { return allocator.Capacity{} }
+	n.Node, n.Capacity = func() base.NodeDescriptor { return base.NodeDescriptor{Node: 1} }, func() allocator.Capacity {
+		return allocator.Capacity{}
+	}
 	for i := range ranges {
 		d := base.RangeDescriptor{
-			Range: base.RangeID(10 + i), Topic: 1, Span: keys.PartitionSpan(1, base.Partition(i), base.Partition(i+1)), SpanEpoch: 1, ConfigEpoch: 1,
-			NextReplica: 2, Protocol: base.ProtocolRaft, Replicas: []base.ReplicaDescriptor{{Node: 1, Replica: 1, Role: base.RoleVoter}},
+			Range: base.RangeID(10 + i), Topic: 1, Span: keys.PartitionSpan(1, base.Partition(i), base.Partition(i+1)),
+			SpanEpoch: 1, ConfigEpoch: 1,
+			NextReplica: 2, Protocol: base.ProtocolRaft,
+			Replicas: []base.ReplicaDescriptor{{Node: 1, Replica: 1, Role: base.RoleVoter}},
 		}
 		if err := n.Store.CreateReplica(d, base.MaxTimestamp); err != nil {
 			t.Fatal(err)
@@ -86,7 +95,8 @@ func (n *node) work() {
 // advance has a range change.
 func (n *node) advance(t *testing.T, id base.RangeID) {
 	t.Helper()
-	env, err := command.Encode(command.Header{Kind: command.KindAdvance, Time: base.TimestampAt(1_800_000_000_000)}, nil)
+	env, err := command.Encode(command.Header{Kind: command.KindAdvance, Time: base.TimestampAt(1_800_000_000_000)},
+		nil)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -98,7 +108,8 @@ func (n *node) advance(t *testing.T, id base.RangeID) {
 	n.pass(time.Second)
 }
 
-// remove removes a replica. The clock stands meanwhile: else the machine would decide how much time passes.
+// remove removes a replica. The clock stands meanwhile: else the machine would decide how much time
+// passes.
 func (n *node) remove(t *testing.T, id base.RangeID) {
 	t.Helper()
 	done := make(chan error)
@@ -116,7 +127,8 @@ func (n *node) remove(t *testing.T, id base.RangeID) {
 	}
 }
 
-// TestRangesAtRestCostReportsNothing checks that a report looks only at replicas that changed, or whose sizes are old.
+// TestRangesAtRestCostReportsNothing checks that a report looks only at replicas that changed, or
+// whose sizes are old.
 func TestRangesAtRestCostReportsNothing(t *testing.T) {
 	const ranges = 50
 	n := newNode(t, ranges)
@@ -141,24 +153,29 @@ func TestRangesAtRestCostReportsNothing(t *testing.T) {
 	}
 }
 
-// An order to create a range whose keys another one here still owns is in vain, and no failure: placement asks again.
+// An order to create a range whose keys another one here still owns is in vain, and no failure:
+// placement asks again.
 func TestOrdersThatComeTooEarly(t *testing.T) {
 	n := newNode(t, 1)
 	d := *n.Store.Replica(10).Descriptor
 	d.Range = 30
-	if err := n.Execute(&wire.HeartbeatReply{AsOf: base.MaxTimestamp, Create: []base.RangeDescriptor{d}}); err != nil || n.Store.Replica(30) != nil {
+	if err := n.Execute(&wire.HeartbeatReply{AsOf: base.MaxTimestamp, Create: []base.RangeDescriptor{d}}); err != nil ||
+		n.Store.Replica(30) != nil {
 		t.Errorf("the order ended with: %v", err)
 	}
 }
 
-// A replica that is about to save its first epoch of a chain does not say that it takes no part in it: placement would leave it out, and
-// grant its node a lease. That is so in a new chain, and in one that a split makes.
+// A replica that is about to save its first epoch of a chain does not say that it takes no part in
+// it: placement would leave it out, and grant its node a lease. That is so in a new chain, and in
+// one that a split makes.
 func TestAReplicaThatBeginsAnEpochSeemsToHaveNoPartInTheOneBefore(t *testing.T) {
 	n := newNode(t, 0)
 	n.Store.Learn(store.Cluster{Level: command.Level})
 	d := base.RangeDescriptor{
-		Range: 10, Topic: 1, Span: keys.PartitionSpan(1, 0, 4), SpanEpoch: 1, ConfigEpoch: base.FirstEpoch, Term: base.FirstEpoch,
-		NextReplica: 2, Protocol: base.ProtocolChain, Replicas: []base.ReplicaDescriptor{{Node: 1, Replica: 1, Role: base.RoleServing}},
+		Range: 10, Topic: 1, Span: keys.PartitionSpan(1, 0, 4), SpanEpoch: 1, ConfigEpoch: base.FirstEpoch,
+		Term:        base.FirstEpoch,
+		NextReplica: 2, Protocol: base.ProtocolChain,
+		Replicas: []base.ReplicaDescriptor{{Node: 1, Replica: 1, Role: base.RoleServing}},
 	}
 	says := func(id base.RangeID) allocator.Replica {
 		n.told = nil

@@ -244,7 +244,8 @@ func (o *Oracle) finishRound() (transfer base.NodeID) {
 	return o.handOver()
 }
 
-// worthAStep is how far behind oracle time must be to step forward. Running faster makes up for less.
+// worthAStep is how far behind oracle time must be to step forward. Running faster makes up for
+// less.
 const worthAStep = 10 * time.Millisecond
 
 // measure compares oracle time with the median us. If oracle time is ahead, it runs slower

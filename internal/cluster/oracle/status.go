@@ -54,10 +54,11 @@ const (
 	RoundFailed                             // only Voters answered, which is no majority
 	WaitingForBound                         // the bound of an earlier oracle is ahead of oracle time by By
 	ContinuedFromBound                      // oracle time moved forward by By, to the bound of an earlier oracle
-	Serving                                 // the oracle issues timestamps; this took By after the first entry of the term
-	SteppedForward                          // oracle time was too far behind and stepped forward by By
-	HandedOver                              // this node's clock is ahead of the median by By, so Node should lead
-	BoundRetried                            // a proposed bound was not applied within By
+	// the oracle issues timestamps; this took By after the first entry of the term
+	Serving
+	SteppedForward // oracle time was too far behind and stepped forward by By
+	HandedOver     // this node's clock is ahead of the median by By, so Node should lead
+	BoundRetried   // a proposed bound was not applied within By
 )
 
 var eventKinds = [...]string{

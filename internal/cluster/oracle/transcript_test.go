@@ -23,7 +23,10 @@ func TestTranscripts(t *testing.T) {
 			now := clock.Mono(num(t, d, "at") * int64(time.Millisecond))
 			switch d.Cmd {
 			case "new":
-				o = New(Options{MaxClockOffsetMS: num(t, d, "offset"), Election: time.Duration(num(t, d, "election")) * time.Millisecond})
+				o = New(Options{
+					MaxClockOffsetMS: num(t, d, "offset"),
+					Election:         time.Duration(num(t, d, "election")) * time.Millisecond,
+				})
 				return ""
 			case "lead":
 				var voters []base.NodeID

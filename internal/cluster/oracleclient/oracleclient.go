@@ -102,8 +102,8 @@ func (f *Fetcher) OracleTime() (now int64) {
 	return now
 }
 
-// reached calls use with a time that the oracle has surely reached, if there is one. mu is held then.
-// If the last oracle time is old, or there is none, reached fetches another one for later.
+// reached calls use with a time that the oracle has surely reached, if there is one. mu is held
+// then. If the last oracle time is old, or there is none, reached fetches another one for later.
 func (f *Fetcher) reached(use func(ms int64)) {
 	now := f.opts.Clock.Coarse()
 	f.mu.Lock()
@@ -135,16 +135,17 @@ func (f *Fetcher) fetch() {
 	to := f.candidate()
 	f.mu.Unlock()
 	m, began := wire.Timestamps{N: uint32(total)}, f.opts.Clock.Mono()
-	f.opts.Peers.Call(to, wire.MethodTimestamps, base.SystemRange, m.Append(nil), fetchTimeout, func(body []byte, err error) {
-		first, err := f.learn(to, began, body, err)
-		for _, r := range batch {
-			r.done(first, err)
-			if err == nil {
-				first += base.Timestamp(r.n)
+	f.opts.Peers.Call(to, wire.MethodTimestamps, base.SystemRange, m.Append(nil), fetchTimeout,
+		func(body []byte, err error) {
+			first, err := f.learn(to, began, body, err)
+			for _, r := range batch {
+				r.done(first, err)
+				if err == nil {
+					first += base.Timestamp(r.n)
+				}
 			}
-		}
-		f.fetch()
-	})
+			f.fetch()
+		})
 }
 
 // candidate returns the node most likely to run the oracle. mu is held.
@@ -168,7 +169,8 @@ func (f *Fetcher) candidate() base.NodeID {
 	return f.opts.Node
 }
 
-// learn takes the answer of a node: timestamps, or a failure that may name the oracle's node. began is when it was asked.
+// learn takes the answer of a node: timestamps, or a failure that may name the oracle's node. began
+// is when it was asked.
 func (f *Fetcher) learn(from base.NodeID, began clock.Mono, body []byte, err error) (first base.Timestamp, _ error) {
 	var m wire.TimestampsReply
 	if err == nil {
@@ -192,25 +194,27 @@ func (f *Fetcher) learn(from base.NodeID, began clock.Mono, body []byte, err err
 		f.stale = 0
 	}
 	if f.client == 0 || (base.RequestID{Number: f.number}).Since() > m.First {
-		// A new oracle may be behind the time that this node expected. Numbers that go on from there
-		// would have to wait for it, so they begin anew under another name.
+		// A new oracle may be behind the time that this node expected. Numbers that go on from
+		// there would have to wait for it, so they begin anew under another name.
 		f.client, f.number = uint64(m.First), 0
 	}
 	f.anchor(m.First.Millis(), began)
 	return m.First, nil
 }
 
-// anchor takes note of an oracle time that was fetched since began. Answers travel, so an earlier one may tell more. It stays then,
-// unless the oracle is behind what it told. mu is held.
+// anchor takes note of an oracle time that was fetched since began. Answers travel, so an earlier
+// one may tell more. It stays then, unless the oracle is behind what it told. mu is held.
 func (f *Fetcher) anchor(ms int64, began clock.Mono) {
 	now := f.opts.Clock.Mono()
 	ahead := func(at clock.Mono) time.Duration { // of ms
 		return time.Duration(f.anchorMS-ms)*time.Millisecond + surely(at.Sub(f.anchorAt))
 	}
-	if f.anchorMS == 0 || ms-f.anchorMS > anchorLife.Milliseconds() || ahead(now) <= 0 || ahead(began) > time.Millisecond {
+	if f.anchorMS == 0 || ms-f.anchorMS > anchorLife.Milliseconds() ||
+		ahead(now) <= 0 || ahead(began) > time.Millisecond {
 		f.anchorMS, f.anchorAt = ms, now
 	}
 }
 
-// surely returns how far the oracle has got while a node's clock went on for d. No oracle is slower (T2), and no clock so much faster.
+// surely returns how far the oracle has got while a node's clock went on for d. No oracle is slower
+// (T2), and no clock so much faster.
 func surely(d time.Duration) time.Duration { return d - d/500 }

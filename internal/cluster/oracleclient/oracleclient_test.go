@@ -23,7 +23,8 @@ func TestTheNamedNodeIsAskedNext(t *testing.T) {
 	var asked []base.NodeID
 	for _, err := range []error{
 		fault.NotLeaderOf(base.SystemRange, 3), fault.NotLeaderOf(base.SystemRange, 0),
-		fault.NotLeaderOf(base.SystemRange, 0), fault.NotLeaderOf(base.SystemRange, 2), fault.NotLeaderOf(base.SystemRange, 2),
+		fault.NotLeaderOf(base.SystemRange, 0), fault.NotLeaderOf(base.SystemRange, 2),
+		fault.NotLeaderOf(base.SystemRange, 2),
 	} {
 		_, _ = f.learn(1, 0, nil, err)
 		asked = append(asked, f.candidate())
@@ -33,8 +34,8 @@ func TestTheNamedNodeIsAskedNext(t *testing.T) {
 	}
 }
 
-// The replica here may have left the range, and then it names an old leader for ever. That costs one failure, not one
-// for each fetch.
+// The replica here may have left the range, and then it names an old leader for ever. That costs
+// one failure, not one for each fetch.
 func TestAnOldLeaderIsAskedOnce(t *testing.T) {
 	f := New(Options{
 		Node: 1, Clock: clock.NewManual(0), Leader: func() base.NodeID { return 2 },
@@ -102,7 +103,8 @@ func TestRequestsShareTheNextFetch(t *testing.T) {
 	}
 }
 
-// An orderer without an oracle time would hand out no failed event again. It only asks for the time that the node knows.
+// An orderer without an oracle time would hand out no failed event again. It only asks for the time
+// that the node knows.
 func TestWhoAsksForTheTimeHasItFetched(t *testing.T) {
 	w, hand := &wires{}, clock.NewManual(1e12)
 	f := New(Options{
@@ -114,7 +116,8 @@ func TestWhoAsksForTheTimeHasItFetched(t *testing.T) {
 	}
 }
 
-// An answer that took long tells less than an earlier one. But if the oracle is behind what a node knew, another one has taken over.
+// An answer that took long tells less than an earlier one. But if the oracle is behind what a node
+// knew, another one has taken over.
 func TestTheAnchorThatTellsMostStays(t *testing.T) {
 	hand := clock.NewManual(1e12)
 	f := New(Options{Clock: hand})
@@ -156,7 +159,9 @@ func TestNewRequests(t *testing.T) {
 		t.Fatalf("a node without a time asks %d times for one", len(w.calls))
 	}
 	seen := base.TimestampAt(5000) + 7
-	peers.Receive(2, []wire.Message{{Reply: &wire.Reply{ID: w.calls[0].ID, Body: (&wire.TimestampsReply{First: seen}).Append(nil)}}})
+	peers.Receive(2, []wire.Message{
+		{Reply: &wire.Reply{ID: w.calls[0].ID, Body: (&wire.TimestampsReply{First: seen}).Append(nil)}},
+	})
 
 	last, start := base.RequestID{}, hand.Mono()
 	for _, after := range []time.Duration{0, 0, time.Millisecond, 9 * time.Second, time.Minute, 0} {
@@ -176,7 +181,9 @@ func TestNewRequests(t *testing.T) {
 	}
 	// The next oracle is behind: numbers go on from its time, under another name.
 	behind := base.TimestampAt(last.Since().Millis() - 1000)
-	peers.Receive(2, []wire.Message{{Reply: &wire.Reply{ID: w.calls[1].ID, Body: (&wire.TimestampsReply{First: behind}).Append(nil)}}})
+	peers.Receive(2, []wire.Message{
+		{Reply: &wire.Reply{ID: w.calls[1].ID, Body: (&wire.TimestampsReply{First: behind}).Append(nil)}},
+	})
 	if id := f.NewRequest(); id.Since() > behind || id.Client == last.Client {
 		t.Errorf("%v follows %v, and the oracle is at %v", id, last, behind)
 	}

@@ -14,8 +14,9 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 )
 
-// changeAccess changes who may do what. It answers once the change is in force: when every node has reported that it goes by it, or
-// when the rights that silent nodes know have ended. If the caller's time is over before, the answer names these nodes.
+// changeAccess changes who may do what. It answers once the change is in force: when every node has
+// reported that it goes by it, or when the rights that silent nodes know have ended. If the
+// caller's time is over before, the answer names these nodes.
 func (t *owners) changeAccess(r *request, ask *wire.ChangeAccess) error {
 	if ready, err := t.reached(command.AccessLevel, "users and rights", r); !ready {
 		return err
@@ -60,8 +61,8 @@ type rightsOf struct {
 	heard  clock.Mono
 }
 
-// inForce answers r once all nodes go by a change of rights. Those before it end at a time, and before that at nodes that have been silent
-// since before the change.
+// inForce answers r once all nodes go by a change of rights. Those before it end at a time, and
+// before that at nodes that have been silent since before the change.
 func (t *owners) inForce(r *request, change uint64, ends clock.Mono) {
 	var silent []base.NodeID
 	last := t.now // when the rights before have ended at all nodes
@@ -78,9 +79,11 @@ func (t *owners) inForce(r *request, change uint64, ends clock.Mono) {
 	switch {
 	case len(silent) == 0:
 	case r.until != 0 && t.now.Add(answerEarly) >= r.until || t.now.Sub(r.came) > wire.PermissionsValidity:
-		reply.Pending = fmt.Sprintf("nodes %v have not heard of it, and let everybody do everything until they do", silent)
+		reply.Pending = fmt.Sprintf("nodes %v have not heard of it, and let everybody do everything until they do",
+			silent)
 		if last != never {
-			reply.Pending = fmt.Sprintf("nodes %v have not heard of it, and may go by the rights before for %v more", silent, last.Sub(t.now).Round(time.Second))
+			reply.Pending = fmt.Sprintf("nodes %v have not heard of it, and may go by the rights before for %v more",
+				silent, last.Sub(t.now).Round(time.Second))
 		}
 	default:
 		t.after(againAfter, func() { t.inForce(r, change, ends) })

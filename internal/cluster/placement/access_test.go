@@ -16,7 +16,8 @@ import (
 func changes(number uint64) *wire.PlacementRequest {
 	u := &rbac.User{Name: "ann"}
 	return &wire.PlacementRequest{ChangeAccess: &wire.ChangeAccess{
-		Rules: rbac.Rules{On: true, Changes: number}, Put: []catalogue.Record{{Key: catalogue.UserKey(u.Name), Value: catalogue.UserTable.Encode(u)}},
+		Rules: rbac.Rules{On: true, Changes: number},
+		Put:   []catalogue.Record{{Key: catalogue.UserKey(u.Name), Value: catalogue.UserTable.Encode(u)}},
 	}}
 }
 

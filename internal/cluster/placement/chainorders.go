@@ -9,15 +9,16 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/allocator"
 )
 
-// order changes a chain as a user wants, step by step, and answers once that is done. A change that may lose acknowledged
-// writes needs the user's consent.
+// order changes a chain as a user wants, step by step, and answers once that is done. A change that
+// may lose acknowledged writes needs the user's consent.
 func (t *chains) order(r *request, o *allocator.ChainOrder) error {
 	if !t.complete(r) {
 		return nil
 	}
 	again := func(why string) {
 		if r.until != 0 && t.now.Add(moveAgain) >= r.until {
-			r.answer(nil, fault.New(fault.Deadline, "range %d has not been changed yet: %s", o.Range, why).OnRange(o.Range).
+			r.answer(nil, fault.New(fault.Deadline, "range %d has not been changed yet: %s",
+				o.Range, why).OnRange(o.Range).
 				WithRemedy("see almanac cluster chains, and repeat the command"))
 			return
 		}
@@ -58,24 +59,28 @@ func (t *chains) show(r *request, id base.RangeID, loses string) {
 	r.answer(&wire.PlacementReply{Chains: []allocator.ChainState{c}, Loses: loses}, err)
 }
 
-// warn says what a chain would lose. The replica itself knows up to which revision it has all writes.
+// warn says what a chain would lose. The replica itself knows up to which revision it has all
+// writes.
 func (t *chains) warn(r *request, o *allocator.ChainOrder, loses string) {
 	ask := wire.ReadRequest{Local: true}
-	t.opts.Peers.Call(o.Nodes[0], wire.MethodRead, o.Range, ask.Append(nil), confirmTimeout, func(body []byte, err error) {
-		var has wire.ReadReply
-		if err == nil {
-			err = has.Decode(body)
-		}
-		t.box.post(func() {
+	t.opts.Peers.Call(o.Nodes[0], wire.MethodRead, o.Range, ask.Append(nil), confirmTimeout,
+		func(body []byte, err error) {
+			var has wire.ReadReply
 			if err == nil {
-				loses = fmt.Sprintf("node %d surely has all writes up to revision %d; %s", o.Nodes[0], has.At, loses)
+				err = has.Decode(body)
 			}
-			if o.Dry {
-				t.show(r, o.Range, loses)
-				return
-			}
-			r.answer(nil, fault.New(fault.Invalid, "acknowledged writes may be lost: %s", loses).OnRange(o.Range).
-				WithRemedy("nothing was changed; if you can do without them, repeat the command with --accept-data-loss"))
+			t.box.post(func() {
+				if err == nil {
+					loses = fmt.Sprintf("node %d surely has all writes up to revision %d; %s",
+						o.Nodes[0], has.At, loses)
+				}
+				if o.Dry {
+					t.show(r, o.Range, loses)
+					return
+				}
+				r.answer(nil, fault.New(fault.Invalid, "acknowledged writes may be lost: %s", loses).OnRange(o.Range).
+					WithRemedy(
+						"nothing was changed; if you can do without them, repeat the command with --accept-data-loss"))
+			})
 		})
-	})
 }

@@ -14,8 +14,8 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 )
 
-// chains carries out the next steps of ranges that are chains. What a step begins is done, or given up, before the
-// range takes another one.
+// chains carries out the next steps of ranges that are chains. What a step begins is done, or given
+// up, before the range takes another one.
 type chains struct{ *term }
 
 const (
@@ -37,8 +37,8 @@ func (t *chains) carryOut(steps []allocator.ChainStep) {
 	}
 }
 
-// begin remembers a step, and asks a replica to take no part any more if that is the step. It returns true if the step's record
-// is to be written.
+// begin remembers a step, and asks a replica to take no part any more if that is the step. It
+// returns true if the step's record is to be written.
 func (t *chains) begin(s allocator.ChainStep) bool {
 	past := t.view.Pasts.Of(s.Range)
 	news := past.Reason != s.Reason
@@ -53,7 +53,8 @@ func (t *chains) begin(s allocator.ChainStep) bool {
 	if s.Record != nil {
 		return true
 	}
-	t.opts.Logger.Info("a replica is to take no part in its chain", "range", s.Range, "node", s.Fence.Node, "why", s.Reason)
+	t.opts.Logger.Info("a replica is to take no part in its chain", "range", s.Range, "node", s.Fence.Node,
+		"why", s.Reason)
 	t.call(s.Fence.Node, wire.MethodFence, s.Range, &wire.Fence{Epoch: s.Chain.Epoch}, fenceTimeout, func(err error) {
 		delete(t.changing, s.Range)
 		if err != nil {
@@ -66,7 +67,8 @@ func (t *chains) begin(s allocator.ChainStep) bool {
 	return false
 }
 
-// endLogs has orderers end the logs of ranges that should change their protocols. If one does not, the next looks try again.
+// endLogs has orderers end the logs of ranges that should change their protocols. If one does not,
+// the next looks try again.
 func (t *chains) endLogs(list []allocator.Ending) {
 	for _, x := range list {
 		if t.changing[x.Range] || t.splitting[x.Range] || t.sizes.halving[x.Range] {
@@ -86,8 +88,8 @@ func (t *chains) endLogs(list []allocator.Ending) {
 	}
 }
 
-// write writes the next records of chains, and then calls done, with an error of kind Conflict if they came too late. Until the
-// outcome is known, no node gets a lease on whose end they rely.
+// write writes the next records of chains, and then calls done, with an error of kind Conflict if
+// they came too late. Until the outcome is known, no node gets a lease on whose end they rely.
 func (t *chains) write(steps []allocator.ChainStep, done func(error)) {
 	var lapsed []base.ReplicaDescriptor
 	for _, s := range steps {
@@ -116,7 +118,8 @@ func (t *chains) write(steps []allocator.ChainStep, done func(error)) {
 			next := *d
 			s.Record.Install(&next)
 			next.Protocol, next.Target = cmp.Or(s.Protocol, d.Protocol), s.Target
-			t.opts.Logger.Info("a chain gets its next record", "range", s.Range, "epoch", next.ConfigEpoch, "why", s.Reason, "members", next.Replicas)
+			t.opts.Logger.Info("a chain gets its next record", "range", s.Range, "epoch", next.ConfigEpoch, "why",
+				s.Reason, "members", next.Replicas)
 			ops = append(ops, put(catalogue.RangeKey(next.Span), catalogue.RangeTable.Encode(&next)))
 			if s.Then != nil {
 				ops = append(ops, put(catalogue.MoveKey(s.Range), catalogue.MoveTable.Encode(s.Then)))
@@ -139,36 +142,40 @@ func (t *chains) write(steps []allocator.ChainStep, done func(error)) {
 	})
 }
 
-// tellMembers sends new records to the nodes that have replicas. Those that do not hear of them get them with the answers to their reports.
+// tellMembers sends new records to the nodes that have replicas. Those that do not hear of them get
+// them with the answers to their reports.
 func (t *chains) tellMembers(written []base.RangeDescriptor, asOf base.Timestamp) {
 	for _, d := range written {
 		for _, r := range d.Replicas {
 			if r.Role == base.RoleOrphan {
 				continue // the answer to its node's report also tells the router there
 			}
-			t.call(r.Node, wire.MethodReplicaCreate, d.Range, &wire.ReplicaCreate{Descriptor: d, AsOf: asOf}, replicaTimeout, func(error) {})
+			t.call(r.Node, wire.MethodReplicaCreate, d.Range, &wire.ReplicaCreate{Descriptor: d, AsOf: asOf},
+				replicaTimeout, func(error) {})
 		}
 	}
 }
 
-// lease answers a report, with a lease if the node has active replicas of chains. Before the answer leaves,
-// this node makes sure that it still leads the system range: else another placement may rely on the lease's end, or on that of
-// the rights that the node goes by.
-// A node of an earlier version does not read exceptions, so it gets no lease while there are any.
+// lease answers a report, with a lease if the node has active replicas of chains. Before the answer
+// leaves, this node makes sure that it still leads the system range: else another placement may
+// rely on the lease's end, or on that of the rights that the node goes by. A node of an earlier
+// version does not read exceptions, so it gets no lease while there are any.
 func (t *chains) lease(r *request, from *catalogue.Node, reply *wire.HeartbeatReply) {
 	reads := from.Level >= command.ExceptLevel || len(reply.Except) == 0
 	if !reads {
 		reply.Except = nil
 	}
-	grants := !reply.Resend && reads && t.view.Nodes[from.Node].Chained() && t.view.Leases.Grant(from.Node, from.Instance, t.now)
+	grants := !reply.Resend && reads && t.view.Nodes[from.Node].Chained() &&
+		t.view.Leases.Grant(from.Node, from.Instance, t.now)
 	if !grants && reply.Permissions == 0 {
 		r.answer(reply, nil)
 		return
 	}
-	t.call(t.opts.Store.Node(), wire.MethodReadIndex, base.SystemRange, &wire.ReadIndex{Newest: true}, confirmTimeout, func(err error) {
-		if reply.Lease = grants && err == nil; err != nil {
-			reply.Permissions = 0
-		}
-		r.answer(reply, nil)
-	})
+	t.call(t.opts.Store.Node(), wire.MethodReadIndex, base.SystemRange, &wire.ReadIndex{Newest: true}, confirmTimeout,
+		func(err error) {
+			if reply.Lease = grants && err == nil; err != nil {
+				reply.Permissions = 0
+			}
+			r.answer(reply, nil)
+		})
 }

@@ -16,14 +16,16 @@ import (
 	"github.com/almanacdb/almanac/internal/test/poll"
 )
 
-// The replicas of a chain that have all restarted go on together. One that holds up its neighbour is asked to take no part, and
-// leaves the write path once its node's lease has run out.
+// The replicas of a chain that have all restarted go on together. One that holds up its neighbour
+// is asked to take no part, and leaves the write path once its node's lease has run out.
 func TestChains(t *testing.T) {
 	t.Parallel()
 	w := &swallow{}
 	p := leadOver(t, w)
 	for _, peer := range []string{"b:1", "c:1"} {
-		if _, err := p.do(&wire.PlacementRequest{Register: &base.NodeDescriptor{Peer: peer, Address: peer + "0", Instance: 7}}); err != nil {
+		if _, err := p.do(&wire.PlacementRequest{
+			Register: &base.NodeDescriptor{Peer: peer, Address: peer + "0", Instance: 7},
+		}); err != nil {
 			t.Fatal(err)
 		}
 	}
@@ -66,13 +68,17 @@ func TestChains(t *testing.T) {
 		})
 	}
 	hear()
-	created := p.doFor(20*time.Second, &wire.PlacementRequest{CreateKeyspace: &wire.CreateKeyspace{Name: "k", Protocol: base.ProtocolChain, Replicas: 3}})
+	created := p.doFor(20*time.Second, &wire.PlacementRequest{
+		CreateKeyspace: &wire.CreateKeyspace{Name: "k", Protocol: base.ProtocolChain, Replicas: 3},
+	})
 	poll.True(t, "a record", func() bool { return record().ConfigEpoch == base.FirstEpoch })
 	chain := record().Replicas
 	for _, r := range chain {
 		reports[r.Node] = allocator.Replica{Replica: r.Replica, ConfigEpoch: base.FirstEpoch} // they have restarted
 	}
-	poll.True(t, "a record in which they take part again", func() bool { return hear() == 0 && record().ConfigEpoch == base.FirstEpoch+1 })
+	poll.True(t, "a record in which they take part again", func() bool {
+		return hear() == 0 && record().ConfigEpoch == base.FirstEpoch+1
+	})
 	if d := record(); d.Term != base.FirstEpoch+1 || d.Replicas[2].Role != base.RoleServing {
 		t.Errorf("%+v", d)
 	}
@@ -87,7 +93,9 @@ func TestChains(t *testing.T) {
 		return n == 2 // and its own, which needs no message
 	})
 	for _, r := range chain {
-		reports[r.Node] = allocator.Replica{Replica: r.Replica, ConfigEpoch: base.FirstEpoch + 1, Active: true, Effective: true}
+		reports[r.Node] = allocator.Replica{
+			Replica: r.Replica, ConfigEpoch: base.FirstEpoch + 1, Active: true, Effective: true,
+		}
 	}
 	if n := hear(); n != 3 {
 		t.Errorf("%d nodes get leases", n)
@@ -95,10 +103,14 @@ func TestChains(t *testing.T) {
 	order := []base.NodeID{chain[1].Node, chain[0].Node, chain[2].Node}
 	poll.True(t, "another order", func() bool {
 		hear()
-		reply, err := p.do(&wire.PlacementRequest{ChainOrder: &allocator.ChainOrder{Range: id, Do: allocator.ReorderChain, Nodes: order}})
+		reply, err := p.do(&wire.PlacementRequest{
+			ChainOrder: &allocator.ChainOrder{Range: id, Do: allocator.ReorderChain, Nodes: order},
+		})
 		return err == nil && reply.Chains[0].Epoch == base.FirstEpoch+2 && reply.Chains[0].Members[0].Node == order[0]
 	})
-	if _, err := p.do(&wire.PlacementRequest{ChainOrder: &allocator.ChainOrder{Range: id, Do: allocator.ReorderChain, Nodes: order[:2]}}); fault.KindOf(err) != fault.Invalid {
+	if _, err := p.do(&wire.PlacementRequest{
+		ChainOrder: &allocator.ChainOrder{Range: id, Do: allocator.ReorderChain, Nodes: order[:2]},
+	}); fault.KindOf(err) != fault.Invalid {
 		t.Errorf("an order without the tail: %v", err)
 	}
 	for n, r := range reports {
@@ -124,7 +136,8 @@ func TestChains(t *testing.T) {
 	poll.True(t, "a record without it, although it reports and does not answer", func() bool {
 		hear()
 		d := record()
-		return d.ConfigEpoch == base.FirstEpoch+3 && d.Replicas[2].Replica == last.Replica && d.Replicas[2].Role == base.RoleOut
+		return d.ConfigEpoch == base.FirstEpoch+3 && d.Replicas[2].Replica == last.Replica &&
+			d.Replicas[2].Role == base.RoleOut
 	})
 	if _, err := created(); err != nil {
 		t.Error(err)
@@ -136,17 +149,23 @@ func TestChains(t *testing.T) {
 	}
 }
 
-// While the next record of a range is being written, nothing else about the range begins: its log might end before the record comes.
+// While the next record of a range is being written, nothing else about the range begins: its log
+// might end before the record comes.
 func TestOneChangeAtATime(t *testing.T) {
 	p := leadOver(t, &swallow{})
-	p.doFor(20*time.Second, &wire.PlacementRequest{CreateKeyspace: &wire.CreateKeyspace{Name: "k", Protocol: base.ProtocolChain, Replicas: 1}})
+	p.doFor(20*time.Second, &wire.PlacementRequest{
+		CreateKeyspace: &wire.CreateKeyspace{Name: "k", Protocol: base.ProtocolChain, Replicas: 1},
+	})
 	poll.True(t, "a record", func() bool { return in(p, func() bool { return p.term.view.Catalogue.Range(3) != nil }) })
 	written := make(chan error, 1)
 	free := in(p, func() bool {
 		d := p.term.view.Catalogue.Range(3)
 		next := replication.ConfigurationOf(d)
 		next.Epoch++
-		step := allocator.ChainStep{Range: d.Range, Chain: &allocator.Chain{Epoch: d.ConfigEpoch}, Decision: allocator.Decision{Record: &next, Reason: "a test"}}
+		step := allocator.ChainStep{
+			Range: d.Range, Chain: &allocator.Chain{Epoch: d.ConfigEpoch},
+			Decision: allocator.Decision{Record: &next, Reason: "a test"},
+		}
 		c := &p.term.chains
 		c.begin(step)
 		c.write([]allocator.ChainStep{step}, func(err error) { written <- err })
@@ -163,7 +182,8 @@ func TestOneChangeAtATime(t *testing.T) {
 	}
 }
 
-// Placement looks for ranges to change as soon as a node counts as dead, and soon if requests wait for that.
+// Placement looks for ranges to change as soon as a node counts as dead, and soon if requests wait
+// for that.
 func TestLooksThatRequestsWaitFor(t *testing.T) {
 	p := lead(t)
 	due := in(p, func() clock.Mono {
@@ -184,14 +204,18 @@ func TestLooksThatRequestsWaitFor(t *testing.T) {
 	poll.True(t, "a look", func() bool { return in(p, func() bool { return p.term.looks.last >= due }) })
 }
 
-// While a cluster is upgraded, a node of the earlier version does not read which ranges its lease leaves out. So it gets none.
+// While a cluster is upgraded, a node of the earlier version does not read which ranges its lease
+// leaves out. So it gets none.
 func TestAnEarlierVersionGetsNoLeaseWithExceptions(t *testing.T) {
 	p := lead(t)
 	for _, x := range []struct {
 		level  uint32
 		except []base.RangeID
 		lease  bool
-	}{{command.ExceptLevel, []base.RangeID{9}, true}, {command.ExceptLevel - 1, []base.RangeID{9}, false}, {command.ExceptLevel - 1, nil, true}} {
+	}{
+		{command.ExceptLevel, []base.RangeID{9}, true}, {command.ExceptLevel - 1, []base.RangeID{9}, false},
+		{command.ExceptLevel - 1, nil, true},
+	} {
 		answer := make(chan *wire.HeartbeatReply, 1)
 		r := &request{done: func(b []byte, err error) {
 			reply := &wire.HeartbeatReply{}
@@ -206,7 +230,8 @@ func TestAnEarlierVersionGetsNoLeaseWithExceptions(t *testing.T) {
 			p.term.chains.lease(r, node, &wire.HeartbeatReply{Except: x.except})
 		})
 		if reply := <-answer; reply.Lease != x.lease || !x.lease && len(reply.Except) > 0 {
-			t.Errorf("a node of level %d, and exceptions %v: lease %v, exceptions %v", x.level, x.except, reply.Lease, reply.Except)
+			t.Errorf("a node of level %d, and exceptions %v: lease %v, exceptions %v",
+				x.level, x.except, reply.Lease, reply.Except)
 		}
 	}
 }

@@ -40,7 +40,9 @@ func TestCreateTopicRetriesBusyNodeWithoutWarning(t *testing.T) {
 		return in(p, func() bool { return p.term != nil && p.term.ready })
 	})
 	p.beat(1)
-	if _, err := p.do(&wire.PlacementRequest{CreateTopic: &wire.CreateTopic{Name: "first", Partitions: 1}}); err != nil {
+	if _, err := p.do(&wire.PlacementRequest{
+		CreateTopic: &wire.CreateTopic{Name: "first", Partitions: 1},
+	}); err != nil {
 		t.Fatal(err)
 	}
 	if text := in(p, warnings.String); text != "" {

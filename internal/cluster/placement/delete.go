@@ -18,10 +18,12 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 )
 
-// A topic or keyspace is deleted in steps. First a record orders the deletion, so that it goes on if placement moves. Its ranges then take
-// part in no new transactions, and finish those that they are in: other ranges may learn from them how these end.
-// Then all ranges end their logs: they acknowledge nothing any more, and neither split nor change their members. Once all have, one write
-// takes the records of the topic or keyspace out of the catalogue, and its replicas are destroyed.
+// A topic or keyspace is deleted in steps. First a record orders the deletion, so that it goes on
+// if placement moves. Its ranges then take part in no new transactions, and finish those that they
+// are in: other ranges may learn from them how these end. Then all ranges end their logs: they
+// acknowledge nothing any more, and neither split nor change their members. Once all have, one
+// write takes the records of the topic or keyspace out of the catalogue, and its replicas are
+// destroyed.
 
 // deletion is the deletion of a topic or keyspace, as far as this placement has carried it.
 type deletion struct {
@@ -39,8 +41,8 @@ type deletion struct {
 }
 
 // drop deletes a topic or keyspace. It responds when no range acknowledges writes any more, or when
-// the request's own waiting time is over. Only one caller at a time waits for a deletion, so that the
-// next one finds nothing to delete.
+// the request's own waiting time is over. Only one caller at a time waits for a deletion, so that
+// the next one finds nothing to delete.
 func (t *owners) drop(r *request, order catalogue.Deletion) {
 	d, begun := t.deletions[order]
 	if !begun {
@@ -62,13 +64,14 @@ func (t *owners) drop(r *request, order catalogue.Deletion) {
 		return
 	}
 	t.deletions[order] = d
-	t.write([]mvcc.Op{put(catalogue.DeletionKey(order), catalogue.DeletionTable.Encode(&order))}, func(_ base.Timestamp, err error) {
-		if err != nil {
-			d.answer(halfDone(err))
-			return
-		}
-		d.look()
-	})
+	t.write([]mvcc.Op{put(catalogue.DeletionKey(order), catalogue.DeletionTable.Encode(&order))},
+		func(_ base.Timestamp, err error) {
+			if err != nil {
+				d.answer(halfDone(err))
+				return
+			}
+			d.look()
+		})
 }
 
 // goOn takes over the deletions that an earlier placement has left.
@@ -82,7 +85,8 @@ func (t *owners) goOn() {
 	}
 }
 
-// deletion returns the beginning of a deletion. If the catalogue has nothing else any more, only the order is left to delete.
+// deletion returns the beginning of a deletion. If the catalogue has nothing else any more, only
+// the order is left to delete.
 func (t *owners) deletion(order catalogue.Deletion) *deletion {
 	d := &deletion{term: t.term, order: order, ends: make(map[string][]byte), asked: make(map[base.NodeID]bool)}
 	if topic := t.view.Catalogue.Topic(order.Topic); topic != nil {
@@ -90,8 +94,11 @@ func (t *owners) deletion(order catalogue.Deletion) *deletion {
 		d.records = []base.Span{base.PointSpan(catalogue.TopicKey(topic.Name)), catalogue.GroupsSpan(topic.ID)}
 		d.records = append(d.records, base.PointSpan(catalogue.OriginKey(0, topic.ID)))
 	} else if k := t.view.Catalogue.Keyspace(order.Keyspace); k != nil {
-		d.what, d.reply, d.whole = fmt.Sprintf("keyspace %q", k.Name), &wire.PlacementReply{Keyspace: k}, keys.KeyspaceSpan(k.ID)
-		d.records = []base.Span{base.PointSpan(catalogue.KeyspaceKey(k.Name)), base.PointSpan(catalogue.GCThresholdKey(k.ID))}
+		d.what, d.reply, d.whole = fmt.Sprintf("keyspace %q",
+			k.Name), &wire.PlacementReply{Keyspace: k}, keys.KeyspaceSpan(k.ID)
+		d.records = []base.Span{
+			base.PointSpan(catalogue.KeyspaceKey(k.Name)), base.PointSpan(catalogue.GCThresholdKey(k.ID)),
+		}
 	}
 	return d
 }
@@ -102,9 +109,11 @@ func leaves(what, name string) error {
 		WithRemedy("try again in a moment; almanac cluster status says what a deletion waits for")
 }
 
-// halfDone is the error if placement may have moved during a deletion. A caller that tried again could find nothing to delete.
+// halfDone is the error if placement may have moved during a deletion. A caller that tried again
+// could find nothing to delete.
 func halfDone(err error) error {
-	return fault.Wrap(fault.UnknownOutcome, err, "the cluster got a new leader during the deletion, which goes on with it if it had begun")
+	return fault.Wrap(fault.UnknownOutcome, err,
+		"the cluster got a new leader during the deletion, which goes on with it if it had begun")
 }
 
 // answer tells the caller, if there is one, how the deletion went.
@@ -122,8 +131,9 @@ func (d *deletion) ranges() []*base.RangeDescriptor {
 // endTimeout bounds one question to a node which ranges have ended there.
 const endTimeout = time.Second
 
-// look asks all nodes that have replicas there, again and again, until no range acknowledges anything any more. While some node does not
-// know how a range ends for good, nothing can be asked, and the replicas are destroyed at once.
+// look asks all nodes that have replicas there, again and again, until no range acknowledges
+// anything any more. While some node does not know how a range ends for good, nothing can be asked,
+// and the replicas are destroyed at once.
 func (d *deletion) look() {
 	if d.Placement.term != d.term {
 		d.answer(halfDone(notReady()))
@@ -146,7 +156,8 @@ func (d *deletion) look() {
 	} else if d.now >= d.until {
 		d.answer(d.overdue(open))
 	}
-	if v := d.opts.Store.Replica(base.SystemRange); v != nil && v.Level >= command.EndLevel { // else it rises in a moment
+	// else it rises in a moment
+	if v := d.opts.Store.Replica(base.SystemRange); v != nil && v.Level >= command.EndLevel {
 		for _, x := range d.ranges() {
 			for _, r := range x.Replicas {
 				if !d.asked[r.Node] {
@@ -178,7 +189,8 @@ func (d *deletion) ask(node base.NodeID) {
 	})
 }
 
-// open returns a range that may still acknowledge writes, perhaps only when its nodes return; nil if there is none.
+// open returns a range that may still acknowledge writes, perhaps only when its nodes return; nil
+// if there is none.
 func (d *deletion) open() *base.RangeDescriptor {
 	for _, x := range d.ranges() {
 		if !d.over(x) {
@@ -188,8 +200,9 @@ func (d *deletion) open() *base.RangeDescriptor {
 	return nil
 }
 
-// over says whether the keys of a range acknowledge nothing any more: they are in ranges that have ended, which may be more than the
-// catalogue knows, or so many replicas are lost that the others can commit nothing.
+// over says whether the keys of a range acknowledge nothing any more: they are in ranges that have
+// ended, which may be more than the catalogue knows, or so many replicas are lost that the others
+// can commit nothing.
 func (d *deletion) over(x *base.RangeDescriptor) bool {
 	for at := x.Span.Start; bytes.Compare(at, x.Span.End) < 0; {
 		end, ended := d.ends[string(at)]
@@ -208,7 +221,8 @@ func (d *deletion) over(x *base.RangeDescriptor) bool {
 // overdue is the error for a caller whose deletion still waits for a range.
 func (d *deletion) overdue(open *base.RangeDescriptor) error {
 	return fault.New(fault.UnknownOutcome, "%s", d.waitsFor(open)).OnRange(open.Range).
-		WithRemedy("start these nodes, and the deletion continues by itself; remove those that are permanently lost: almanac cluster remove NODE")
+		WithRemedy("start these nodes, and the deletion continues by itself; remove those that are permanently lost: " +
+			"almanac cluster remove NODE")
 }
 
 // waitsFor says in a user's words that the deletion waits for a range.
@@ -221,7 +235,8 @@ func (d *deletion) waitsFor(open *base.RangeDescriptor) string {
 	if !d.closed {
 		why = "a transaction is not over there, or "
 	}
-	return fmt.Sprintf("%s is being deleted, and waits for range %d: %stoo few of its nodes %v answer", d.what, open.Range, why, nodes)
+	return fmt.Sprintf("%s is being deleted, and waits for range %d: %stoo few of its nodes %v answer",
+		d.what, open.Range, why, nodes)
 }
 
 // unfinished returns the deletions that nobody waits for any more, in a user's words.
@@ -237,36 +252,39 @@ func (t *owners) unfinished() (list []wire.Problem) {
 
 // finish takes the records out of the catalogue, after the writes before it.
 func (d *deletion) finish() {
-	d.submit(&request{waits: true, done: func(_ []byte, err error) { d.answer(halfDone(err)) }, do: func(now *term, r *request) {
-		if now != d.term {
-			r.answer(nil, notReady())
-			return
-		}
-		ops := []mvcc.Op{remove(base.PointSpan(catalogue.DeletionKey(d.order)))}
-		for _, s := range d.records {
-			ops = append(ops, remove(s))
-		}
-		if d.reply != nil && d.reply.Keyspace != nil {
-			// Guards may contain the id, and must find a keyspace that is restored under the name.
-			former := catalogue.Origin{Keyspace: d.order.Keyspace, Name: d.reply.Keyspace.Name}
-			ops = append(ops, put(catalogue.OriginKey(former.Keyspace, 0), catalogue.OriginTable.Encode(&former)))
-		}
-		ranges := d.ranges()
-		for _, x := range ranges {
-			ops = append(ops, remove(base.PointSpan(catalogue.RangeKey(x.Span))), put(catalogue.DroppedKey(x.Range), catalogue.RangeTable.Encode(x)))
-		}
-		d.write(ops, func(asOf base.Timestamp, err error) {
-			delete(d.owners.deletions, d.order)
-			switch {
-			case err != nil:
-				r.answer(nil, err)
-			case plant.On(plant.DeleteUnsealed):
-				d.answer(nil)
-			default:
-				d.clear(ranges, asOf)
+	d.submit(&request{waits: true, done: func(_ []byte, err error) { d.answer(halfDone(err)) },
+		do: func(now *term, r *request) {
+			if now != d.term {
+				r.answer(nil, notReady())
+				return
 			}
-		})
-	}})
+			ops := []mvcc.Op{remove(base.PointSpan(catalogue.DeletionKey(d.order)))}
+			for _, s := range d.records {
+				ops = append(ops, remove(s))
+			}
+			if d.reply != nil && d.reply.Keyspace != nil {
+				// Guards may contain the id, and must find a keyspace that is restored under the
+				// name.
+				former := catalogue.Origin{Keyspace: d.order.Keyspace, Name: d.reply.Keyspace.Name}
+				ops = append(ops, put(catalogue.OriginKey(former.Keyspace, 0), catalogue.OriginTable.Encode(&former)))
+			}
+			ranges := d.ranges()
+			for _, x := range ranges {
+				ops = append(ops, remove(base.PointSpan(catalogue.RangeKey(x.Span))),
+					put(catalogue.DroppedKey(x.Range), catalogue.RangeTable.Encode(x)))
+			}
+			d.write(ops, func(asOf base.Timestamp, err error) {
+				delete(d.owners.deletions, d.order)
+				switch {
+				case err != nil:
+					r.answer(nil, err)
+				case plant.On(plant.DeleteUnsealed):
+					d.answer(nil)
+				default:
+					d.clear(ranges, asOf)
+				}
+			})
+		}})
 }
 
 // clear destroys the replicas of deleted ranges, and answers the caller.
@@ -277,8 +295,10 @@ func (d *deletion) clear(ranges []*base.RangeDescriptor, asOf base.Timestamp) {
 	}
 	d.destroy(ranges, until, d.over, func(sealed int) {
 		if sealed < len(ranges) {
-			d.reply.Pending = fmt.Sprintf("%d of its %d ranges are still on a majority of their nodes", len(ranges)-sealed, len(ranges))
-			d.opts.Logger.Warn("deleted ranges are not gone yet: gateways that do not know may still write to them", "pending", d.reply.Pending)
+			d.reply.Pending = fmt.Sprintf("%d of its %d ranges are still on a majority of their nodes",
+				len(ranges)-sealed, len(ranges))
+			d.opts.Logger.Warn("deleted ranges are not gone yet: gateways that do not know may still write to them",
+				"pending", d.reply.Pending)
 		}
 		until := d.now // nodes don't remember the names of topics
 		if d.reply.Keyspace != nil {

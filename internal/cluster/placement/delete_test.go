@@ -29,20 +29,23 @@ func (p *Placement) propose(t *testing.T, r base.RangeID, h command.Header, body
 		err error
 	}
 	done := make(chan answer, 1)
-	p.opts.Store.Propose(0, r, env, p.opts.Store.Clock().Mono().Add(2*time.Second), func(res command.Result, err error) { done <- answer{res, err} })
+	p.opts.Store.Propose(0, r, env, p.opts.Store.Clock().Mono().Add(2*time.Second),
+		func(res command.Result, err error) { done <- answer{res, err} })
 	a := <-done
 	return a.res, a.res.Outcome(a.err)
 }
 
-// A range was split, and placement has not heard of the new one when its topic or keyspace is deleted. Once that is answered, no range
-// acknowledges anything.
+// A range was split, and placement has not heard of the new one when its topic or keyspace is
+// deleted. Once that is answered, no range acknowledges anything.
 func TestNothingIsAcknowledgedAfterADeletion(t *testing.T) {
 	t.Parallel()
 	for _, protocol := range []base.Protocol{base.ProtocolRaft, base.ProtocolChain} {
 		t.Run(protocol.String(), func(t *testing.T) {
 			t.Parallel()
 			p := lead(t)
-			poll.True(t, "the level at which there are chains", func() bool { return p.opts.Store.Replica(base.SystemRange).Level >= command.ChainLevel })
+			poll.True(t, "the level at which there are chains", func() bool {
+				return p.opts.Store.Replica(base.SystemRange).Level >= command.ChainLevel
+			})
 			for _, req := range []*wire.PlacementRequest{
 				{CreateTopic: &wire.CreateTopic{Name: "t", Partitions: 4, Protocol: protocol}},
 				{CreateKeyspace: &wire.CreateKeyspace{Name: "k", Protocol: protocol}},
@@ -53,7 +56,9 @@ func TestNothingIsAcknowledgedAfterADeletion(t *testing.T) {
 			}
 			at := base.PartitionID{Topic: 1, Partition: 2}
 			key := keys.User(4, []byte("m"))
-			publish := &timeline.Publish{Batches: []timeline.Batch{{Partition: at, Events: []timeline.NewEvent{{Payload: []byte("late")}}}}}
+			publish := &timeline.Publish{
+				Batches: []timeline.Batch{{Partition: at, Events: []timeline.NewEvent{{Payload: []byte("late")}}}},
+			}
 			write := &mvcc.Txn{Then: []mvcc.Op{put(key, []byte("late"))}}
 			for _, x := range []struct {
 				owns, splitOff base.RangeID
@@ -62,21 +67,28 @@ func TestNothingIsAcknowledgedAfterADeletion(t *testing.T) {
 				late           any
 				deletion       *wire.PlacementRequest
 			}{
-				{3, 101, keys.Partition(at), command.KindPublish, publish, &wire.PlacementRequest{DeleteTopic: &wire.DeleteTopic{Name: "t"}}},
-				{4, 102, key, command.KindTxn, write, &wire.PlacementRequest{DeleteKeyspace: &wire.DeleteKeyspace{Name: "k"}}},
+				{3, 101, keys.Partition(at), command.KindPublish, publish,
+					&wire.PlacementRequest{DeleteTopic: &wire.DeleteTopic{Name: "t"}}},
+				{4, 102, key, command.KindTxn, write,
+					&wire.PlacementRequest{DeleteKeyspace: &wire.DeleteKeyspace{Name: "k"}}},
 			} {
 				epoch := p.opts.Store.Replica(x.owns).Descriptor.ConfigEpoch
-				if _, err := p.propose(t, x.owns, command.Header{Kind: command.KindSplit, SpanEpoch: 1}, &command.Split{Key: x.key, Right: x.splitOff, ConfigEpoch: epoch}); err != nil {
+				if _, err := p.propose(t, x.owns, command.Header{Kind: command.KindSplit, SpanEpoch: 1},
+					&command.Split{Key: x.key, Right: x.splitOff, ConfigEpoch: epoch}); err != nil {
 					t.Fatal(err)
 				}
-				poll.True(t, "a leader of the range that was split off", func() bool { v := p.opts.Store.Replica(x.splitOff); return v != nil && v.Serving })
+				poll.True(t, "a leader of the range that was split off", func() bool {
+					v := p.opts.Store.Replica(x.splitOff)
+					return v != nil && v.Serving
+				})
 				if _, err := p.propose(t, x.splitOff, command.Header{Kind: x.kind, SpanEpoch: 2}, x.late); err != nil {
 					t.Fatal(err)
 				}
 				if reply, err := p.do(x.deletion); err != nil || reply.Pending != "" {
 					t.Errorf("%+v, %v", reply, err)
 				}
-				if res, err := p.propose(t, x.splitOff, command.Header{Kind: x.kind, SpanEpoch: 2}, x.late); err == nil {
+				if res, err := p.propose(t, x.splitOff, command.Header{Kind: x.kind, SpanEpoch: 2},
+					x.late); err == nil {
 					t.Errorf("after the deletion, range %d acknowledges a %v: %+v", x.splitOff, x.kind, res)
 				}
 			}
@@ -84,7 +96,8 @@ func TestNothingIsAcknowledgedAfterADeletion(t *testing.T) {
 	}
 }
 
-// Placement moves after the ranges of a topic have ended and before the catalogue forgets it. The next one goes on.
+// Placement moves after the ranges of a topic have ended and before the catalogue forgets it. The
+// next one goes on.
 func TestADeletionGoesOnAtTheNextPlacement(t *testing.T) {
 	p := lead(t)
 	report := reports(t, p)
@@ -94,7 +107,8 @@ func TestADeletionGoesOnAtTheNextPlacement(t *testing.T) {
 	order := catalogue.Deletion{Topic: 1}
 	asked := make(chan error, 1)
 	in(p, func() bool {
-		p.term.write([]mvcc.Op{put(catalogue.DeletionKey(order), catalogue.DeletionTable.Encode(&order))}, func(_ base.Timestamp, err error) { asked <- err })
+		p.term.write([]mvcc.Op{put(catalogue.DeletionKey(order), catalogue.DeletionTable.Encode(&order))},
+			func(_ base.Timestamp, err error) { asked <- err })
 		return true
 	})
 	if err := <-asked; err != nil {
@@ -109,20 +123,25 @@ func TestADeletionGoesOnAtTheNextPlacement(t *testing.T) {
 		p.term.end(notReady())
 		return true
 	})
-	poll.True(t, "the next placement", func() bool { return in(p, func() bool { return p.term != nil && p.term.ready }) })
+	poll.True(t, "the next placement", func() bool {
+		return in(p, func() bool { return p.term != nil && p.term.ready })
+	})
 	poll.True(t, "a catalogue without the topic", func() bool {
 		report()
 		return in(p, func() bool { return p.term.view.Catalogue.Topics.Get(catalogue.TopicKey("t")) == nil })
 	})
-	if _, err := p.do(&wire.PlacementRequest{DeleteTopic: &wire.DeleteTopic{Name: "t"}}); fault.KindOf(err) != fault.NotFound {
+	if _, err := p.do(&wire.PlacementRequest{DeleteTopic: &wire.DeleteTopic{Name: "t"}}); fault.KindOf(
+		err) != fault.NotFound {
 		t.Error(err)
 	}
-	if reply, err := p.do(&wire.PlacementRequest{CreateTopic: &wire.CreateTopic{Name: "t", Partitions: 4}}); err != nil || reply.Topic.ID != 2 {
+	if reply, err := p.do(&wire.PlacementRequest{CreateTopic: &wire.CreateTopic{Name: "t",
+		Partitions: 4}}); err != nil || reply.Topic.ID != 2 {
 		t.Errorf("%+v, %v", reply, err)
 	}
 }
 
-// Who can commit says whether a range is sealed: neither learners nor a chain's replicas without all data count.
+// Who can commit says whether a range is sealed: neither learners nor a chain's replicas without
+// all data count.
 func TestCommits(t *testing.T) {
 	const v, l, in, out = base.RoleVoter, base.RoleLearner, base.RoleIncoming, base.RoleOutgoing
 	const serving, syncing = base.RoleServing, base.RoleSyncing
@@ -164,14 +183,16 @@ func TestCommits(t *testing.T) {
 	}
 }
 
-// A chain that has lost a member commits nothing until placement puts that out, and may have the record of a committed transaction.
+// A chain that has lost a member commits nothing until placement puts that out, and may have the
+// record of a committed transaction.
 func TestADeletionWaitsForAChainThatHasLostAMember(t *testing.T) {
 	known := new(catalogue.Memory)
 	known.Counters.Node = 5 // node 4 was removed, and others are not known yet
 	d := &deletion{term: &term{view: &allocator.View{Catalogue: known}}}
 	x := &base.RangeDescriptor{Protocol: base.ProtocolChain, Span: keys.KeyspaceSpan(base.DefaultKeyspace)}
 	for node := base.NodeID(4); node < 7; node++ {
-		x.Replicas = append(x.Replicas, base.ReplicaDescriptor{Node: node, Replica: base.ReplicaID(node), Role: base.RoleServing})
+		x.Replicas = append(x.Replicas,
+			base.ReplicaDescriptor{Node: node, Replica: base.ReplicaID(node), Role: base.RoleServing})
 	}
 	if d.over(x) {
 		t.Error("it is destroyed while transactions may need it")
@@ -181,17 +202,22 @@ func TestADeletionWaitsForAChainThatHasLostAMember(t *testing.T) {
 	}
 }
 
-// A transaction that also writes elsewhere has locks in a keyspace, or intents in a topic. Until it has ended there, that refuses new
-// transactions and stays.
+// A transaction that also writes elsewhere has locks in a keyspace, or intents in a topic. Until it
+// has ended there, that refuses new transactions and stays.
 func TestADeletionWaitsForTransactions(t *testing.T) {
 	p := lead(t)
-	poll.True(t, "the level at which transactions span ranges", func() bool { return p.opts.Store.Replica(base.SystemRange).Level >= command.TwophaseLevel })
-	reply, err := p.do(&wire.PlacementRequest{CreateKeyspace: &wire.CreateKeyspace{Name: "k", Protocol: base.ProtocolRaft}})
+	poll.True(t, "the level at which transactions span ranges", func() bool {
+		return p.opts.Store.Replica(base.SystemRange).Level >= command.TwophaseLevel
+	})
+	reply, err := p.do(&wire.PlacementRequest{
+		CreateKeyspace: &wire.CreateKeyspace{Name: "k", Protocol: base.ProtocolRaft},
+	})
 	if err != nil || reply.Pending != "" {
 		t.Fatalf("%+v, %v", reply, err)
 	}
 	k := reply.Keyspace.ID
-	if reply, err = p.do(&wire.PlacementRequest{CreateTopic: &wire.CreateTopic{Name: "t", Partitions: 4}}); err != nil || reply.Pending != "" {
+	if reply, err = p.do(&wire.PlacementRequest{CreateTopic: &wire.CreateTopic{Name: "t",
+		Partitions: 4}}); err != nil || reply.Pending != "" {
 		t.Fatalf("%+v, %v", reply, err)
 	}
 	at := base.PartitionID{Topic: reply.Topic.ID, Partition: 1}
@@ -202,10 +228,17 @@ func TestADeletionWaitsForTransactions(t *testing.T) {
 		deletion *wire.PlacementRequest
 		record   func(*catalogue.Memory) bool
 	}{
-		{"keyspace", keys.User(k, []byte("m")), twophase.Prewrite{Writes: []mvcc.Write{{Key: keys.User(k, []byte("m")), Value: []byte("1")}}},
-			&wire.PlacementRequest{DeleteKeyspace: &wire.DeleteKeyspace{Name: "k"}}, func(c *catalogue.Memory) bool { return c.Keyspace(k) != nil }},
-		{"topic", keys.Partition(at), twophase.Prewrite{Items: []timeline.Item{{Partition: at, Publish: &timeline.NewEvent{}}}},
-			&wire.PlacementRequest{DeleteTopic: &wire.DeleteTopic{Name: "t"}}, func(c *catalogue.Memory) bool { return c.Topic(at.Topic) != nil }},
+		{"keyspace", keys.User(k, []byte("m")),
+			twophase.Prewrite{Writes: []mvcc.Write{{Key: keys.User(k, []byte("m")), Value: []byte("1")}}},
+			&wire.PlacementRequest{DeleteKeyspace: &wire.DeleteKeyspace{Name: "k"}}, func(c *catalogue.Memory) bool {
+				return c.Keyspace(k) != nil
+			}},
+		{"topic", keys.Partition(at), twophase.Prewrite{
+			Items: []timeline.Item{{Partition: at, Publish: &timeline.NewEvent{}}},
+		},
+			&wire.PlacementRequest{DeleteTopic: &wire.DeleteTopic{Name: "t"}}, func(c *catalogue.Memory) bool {
+				return c.Topic(at.Topic) != nil
+			}},
 	} {
 		t.Run(x.what, func(t *testing.T) {
 			var owns base.RangeID
@@ -232,20 +265,28 @@ func TestADeletionWaitsForTransactions(t *testing.T) {
 				_, err := p.do(x.deletion)
 				deleted <- err
 			}()
-			poll.True(t, "the range to close", func() bool { v := p.opts.Store.Replica(owns); return v == nil || v.Closing })
+			poll.True(t, "the range to close", func() bool {
+				v := p.opts.Store.Replica(owns)
+				return v == nil || v.Closing
+			})
 			if _, err := prepare(8); fault.KindOf(err) != fault.Locked && fault.KindOf(err) != fault.NotFound {
 				t.Errorf("a new transaction: %v", err)
 			}
-			ended, err := p.propose(t, owns, command.Header{Kind: command.KindResolve, SpanEpoch: 1}, &twophase.Resolve{Outcomes: []twophase.Outcome{
-				{Attempt: base.Attempt{Expires: base.MaxTimestamp, Random: 7}, Anchor: x.key, Committed: res.Responses[0].At, Spans: []base.Span{base.PointSpan(x.key)}, Last: true},
-			}})
+			ended, err := p.propose(t, owns, command.Header{Kind: command.KindResolve, SpanEpoch: 1},
+				&twophase.Resolve{Outcomes: []twophase.Outcome{
+					{Attempt: base.Attempt{Expires: base.MaxTimestamp, Random: 7}, Anchor: x.key,
+						Committed: res.Responses[0].At, Spans: []base.Span{base.PointSpan(x.key)}, Last: true},
+				}})
 			if err != nil || ended.Responses[0].State != twophase.Committed {
 				t.Errorf("the transaction ends: %+v, %v", ended, err)
 			}
-			if err := <-deleted; err != nil && fault.KindOf(err) != fault.UnknownOutcome { // it may take longer than its caller waits
+			// it may take longer than its caller waits
+			if err := <-deleted; err != nil && fault.KindOf(err) != fault.UnknownOutcome {
 				t.Errorf("the deletion: %v", err)
 			}
-			poll.True(t, "a catalogue without it", func() bool { return in(p, func() bool { return !x.record(p.term.view.Catalogue) }) })
+			poll.True(t, "a catalogue without it", func() bool {
+				return in(p, func() bool { return !x.record(p.term.view.Catalogue) })
+			})
 		})
 	}
 }

@@ -32,7 +32,8 @@ func (s *script) name() string { return []string{"t", "u", "default", "system", 
 
 func (s *script) id() uint64 { return uint64(s.n(8)) }
 
-// key returns a key where ranges start or may be split, in present, past and future keyspaces and topics.
+// key returns a key where ranges start or may be split, in present, past and future keyspaces and
+// topics.
 func (s *script) key() []byte {
 	switch s.n(8) {
 	case 0:
@@ -54,36 +55,63 @@ func optional[T int | int64 | uint64](s *script) *T {
 // requests has a maker for each kind of request to placement.
 var requests = []func(s *script) *wire.PlacementRequest{
 	func(s *script) *wire.PlacementRequest {
-		return &wire.PlacementRequest{CreateTopic: &wire.CreateTopic{Name: s.name(), Partitions: uint32(s.n(6)), Protocol: base.Protocol(s.n(4)), Replicas: s.n(3), IfNotExists: s.n(2) > 0}}
+		return &wire.PlacementRequest{
+			CreateTopic: &wire.CreateTopic{
+				Name: s.name(), Partitions: uint32(s.n(6)), Protocol: base.Protocol(s.n(4)), Replicas: s.n(3),
+				IfNotExists: s.n(2) > 0,
+			},
+		}
 	},
 	func(s *script) *wire.PlacementRequest {
-		return &wire.PlacementRequest{AlterTopic: &wire.AlterTopic{Name: s.name(), Protocol: base.Protocol(s.n(4)), Replicas: optional[int](s),
+		return &wire.PlacementRequest{AlterTopic: &wire.AlterTopic{Name: s.name(), Protocol: base.Protocol(s.n(4)),
+			Replicas:     optional[int](s),
 			LimitsChange: wire.LimitsChange{MaxEventBytes: optional[uint64](s), RetentionMS: optional[int64](s)}}}
 	},
 	func(s *script) *wire.PlacementRequest {
-		return &wire.PlacementRequest{TopicReady: &catalogue.Topic{ID: base.TopicID(s.id()), Name: s.name(), Limits: base.TopicPolicy{Version: s.id()}}}
+		return &wire.PlacementRequest{
+			TopicReady: &catalogue.Topic{
+				ID: base.TopicID(s.id()), Name: s.name(), Limits: base.TopicPolicy{Version: s.id()},
+			},
+		}
 	},
 	func(s *script) *wire.PlacementRequest {
 		return &wire.PlacementRequest{DeleteTopic: &wire.DeleteTopic{Name: s.name()}}
 	},
 	func(s *script) *wire.PlacementRequest {
-		return &wire.PlacementRequest{CreateGroup: &wire.CreateGroup{Topic: base.TopicID(s.id()), TopicName: s.name(), Name: s.name()}}
+		return &wire.PlacementRequest{
+			CreateGroup: &wire.CreateGroup{Topic: base.TopicID(s.id()), TopicName: s.name(), Name: s.name()},
+		}
 	},
 	func(s *script) *wire.PlacementRequest {
-		return &wire.PlacementRequest{SetGroup: &catalogue.Group{ID: base.GroupID(s.id()), Topic: base.TopicID(s.id()), Name: s.name(),
+		return &wire.PlacementRequest{SetGroup: &catalogue.Group{ID: base.GroupID(s.id()), Topic: base.TopicID(s.id()),
+			Name:   s.name(),
 			Policy: timeline.Policy{Version: s.id()}, Ready: s.n(2) > 0, Deleted: s.n(2) > 0}}
 	},
 	func(s *script) *wire.PlacementRequest {
-		return &wire.PlacementRequest{Register: &base.NodeDescriptor{Node: base.NodeID(s.id()), Peer: s.name(), Address: s.name(), Instance: base.InstanceID(s.n(3))}}
+		return &wire.PlacementRequest{
+			Register: &base.NodeDescriptor{
+				Node: base.NodeID(s.id()), Peer: s.name(), Address: s.name(), Instance: base.InstanceID(s.n(3)),
+			},
+		}
 	},
 	func(s *script) *wire.PlacementRequest {
 		return &wire.PlacementRequest{Split: &wire.Split{Key: s.key(), SpanEpoch: uint64(s.n(4))}}
 	},
 	func(s *script) *wire.PlacementRequest {
-		return &wire.PlacementRequest{CreateKeyspace: &wire.CreateKeyspace{Name: s.name(), Protocol: base.Protocol(s.n(4)), Replicas: s.n(3), SplitBytes: optional[uint64](s), IfNotExists: s.n(2) > 0}}
+		return &wire.PlacementRequest{
+			CreateKeyspace: &wire.CreateKeyspace{
+				Name: s.name(), Protocol: base.Protocol(s.n(4)), Replicas: s.n(3), SplitBytes: optional[uint64](s),
+				IfNotExists: s.n(2) > 0,
+			},
+		}
 	},
 	func(s *script) *wire.PlacementRequest {
-		return &wire.PlacementRequest{AlterKeyspace: &wire.AlterKeyspace{Name: s.name(), Protocol: base.Protocol(s.n(4)), Replicas: optional[int](s), SplitBytes: optional[uint64](s)}}
+		return &wire.PlacementRequest{
+			AlterKeyspace: &wire.AlterKeyspace{
+				Name: s.name(), Protocol: base.Protocol(s.n(4)), Replicas: optional[int](s),
+				SplitBytes: optional[uint64](s),
+			},
+		}
 	},
 	func(s *script) *wire.PlacementRequest {
 		return &wire.PlacementRequest{DeleteKeyspace: &wire.DeleteKeyspace{Name: s.name()}}
@@ -92,7 +120,12 @@ var requests = []func(s *script) *wire.PlacementRequest{
 		return &wire.PlacementRequest{NodeOrder: &wire.NodeOrder{Node: base.NodeID(s.n(5)), Do: wire.NodeVerb(s.n(6))}}
 	},
 	func(s *script) *wire.PlacementRequest {
-		return &wire.PlacementRequest{Move: &catalogue.Move{Range: base.RangeID(s.id()), From: base.NodeID(s.n(4)), To: base.NodeID(s.n(4)), Position: uint8(s.n(3))}}
+		return &wire.PlacementRequest{
+			Move: &catalogue.Move{
+				Range: base.RangeID(s.id()), From: base.NodeID(s.n(4)), To: base.NodeID(s.n(4)),
+				Position: uint8(s.n(3)),
+			},
+		}
 	},
 	func(s *script) *wire.PlacementRequest {
 		return &wire.PlacementRequest{CancelMove: base.RangeID(1 + s.id())}
@@ -100,7 +133,10 @@ var requests = []func(s *script) *wire.PlacementRequest{
 	func(*script) *wire.PlacementRequest { return &wire.PlacementRequest{Operators: true} },
 	func(*script) *wire.PlacementRequest { return &wire.PlacementRequest{Settings: true} },
 	func(s *script) *wire.PlacementRequest {
-		set := [][2]string{{"balance", "off"}, {"balance", "on"}, {"down-after", "10s"}, {"split-size", "8"}, {"moves-per-node", "0"}, {"x", ""}}[s.n(6)]
+		set := [][2]string{
+			{"balance", "off"}, {"balance", "on"}, {"down-after", "10s"}, {"split-size", "8"}, {"moves-per-node", "0"},
+			{"x", ""},
+		}[s.n(6)]
 		return &wire.PlacementRequest{Set: &catalogue.Setting{Name: set[0], Value: set[1]}}
 	},
 	func(s *script) *wire.PlacementRequest { return &wire.PlacementRequest{Reports: true, Of: s.records()} },
@@ -108,7 +144,10 @@ var requests = []func(s *script) *wire.PlacementRequest{
 	func(s *script) *wire.PlacementRequest { return &wire.PlacementRequest{Chains: true, Of: s.records()} },
 	func(s *script) *wire.PlacementRequest { return &wire.PlacementRequest{Chain: base.RangeID(1 + s.id())} },
 	func(s *script) *wire.PlacementRequest {
-		o := &allocator.ChainOrder{Range: base.RangeID(s.id()), Do: allocator.ChainVerb(s.n(7)), At: uint8(s.n(4)), Loses: s.n(2) > 0, Dry: s.n(2) > 0}
+		o := &allocator.ChainOrder{
+			Range: base.RangeID(s.id()), Do: allocator.ChainVerb(s.n(7)), At: uint8(s.n(4)), Loses: s.n(2) > 0,
+			Dry: s.n(2) > 0,
+		}
 		for range s.n(4) {
 			o.Nodes = append(o.Nodes, base.NodeID(s.n(4)))
 		}
@@ -116,7 +155,12 @@ var requests = []func(s *script) *wire.PlacementRequest{
 	},
 	func(*script) *wire.PlacementRequest { return &wire.PlacementRequest{Problems: true} },
 	func(s *script) *wire.PlacementRequest {
-		return &wire.PlacementRequest{ChangeAccess: &wire.ChangeAccess{Rules: rbac.Rules{On: s.n(2) > 0, Changes: s.id()}, Delete: [][]byte{catalogue.UserKey(s.name()), s.key()}[:s.n(3)]}}
+		return &wire.PlacementRequest{
+			ChangeAccess: &wire.ChangeAccess{
+				Rules:  rbac.Rules{On: s.n(2) > 0, Changes: s.id()},
+				Delete: [][]byte{catalogue.UserKey(s.name()), s.key()}[:s.n(3)],
+			},
+		}
 	},
 }
 
@@ -128,8 +172,9 @@ func (s *script) records() base.Span {
 	return base.Span{Start: s.key(), End: s.key()}
 }
 
-// Routers repeat requests, also long after others have changed what they are about, and then at the next placement. So no
-// request may end placement's process: each gets an answer or an error, and placement goes on.
+// Routers repeat requests, also long after others have changed what they are about, and then at the
+// next placement. So no request may end placement's process: each gets an answer or an error, and
+// placement goes on.
 func FuzzRequests(f *testing.F) {
 	for seed := range uint64(12) {
 		rng := rand.New(rand.NewPCG(seed, 1))
@@ -143,7 +188,8 @@ func FuzzRequests(f *testing.F) {
 		p := lead(t)
 		report := reports(t, p)
 		s := script(bytes)
-		if _, err := p.do(&wire.PlacementRequest{CreateTopic: &wire.CreateTopic{Name: "t", Partitions: 4}}); err != nil {
+		if _, err := p.do(&wire.PlacementRequest{CreateTopic: &wire.CreateTopic{Name: "t",
+			Partitions: 4}}); err != nil {
 			t.Fatal(err)
 		}
 		report()

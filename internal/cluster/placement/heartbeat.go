@@ -34,18 +34,19 @@ func (t *term) heartbeat(r *request, from base.NodeID, body []byte) error {
 		t.waiting = append(t.waiting, r)
 		return nil
 	}
-	t.write([]mvcc.Op{put(catalogue.NodeKey(from), catalogue.NodeTable.Encode(&report.Node))}, func(_ base.Timestamp, err error) {
-		if err != nil {
-			r.answer(nil, err)
-			return
-		}
-		t.chains.lease(r, &report.Node, t.hear(from, report))
-	})
+	t.write([]mvcc.Op{put(catalogue.NodeKey(from), catalogue.NodeTable.Encode(&report.Node))},
+		func(_ base.Timestamp, err error) {
+			if err != nil {
+				r.answer(nil, err)
+				return
+			}
+			t.chains.lease(r, &report.Node, t.hear(from, report))
+		})
 	return nil
 }
 
-// hear keeps a node's report. It returns the cluster's nodes if they have changed, and the changes that
-// the reporting node should make.
+// hear keeps a node's report. It returns the cluster's nodes if they have changed, and the changes
+// that the reporting node should make.
 func (t *term) hear(from base.NodeID, report *wire.Heartbeat) *wire.HeartbeatReply {
 	cat := t.view.Catalogue
 	t.rights[from] = rightsOf{report.Permissions, t.now}
@@ -63,7 +64,8 @@ func (t *term) hear(from base.NodeID, report *wire.Heartbeat) *wire.HeartbeatRep
 		t.tell(report.Described...)
 		t.later(func(t *term) { t.follow(func(error) {}) })
 	}
-	if node := t.view.Nodes[from]; !report.Full && (node == nil || report.Node.Incarnation != node.Process || report.Number != node.Number+1) {
+	if node := t.view.Nodes[from]; !report.Full &&
+		(node == nil || report.Node.Incarnation != node.Process || report.Number != node.Number+1) {
 		if node != nil {
 			node.LastHeard = t.now
 		}
@@ -87,21 +89,24 @@ func (t *term) hear(from base.NodeID, report *wire.Heartbeat) *wire.HeartbeatRep
 		reply.Remove = append(reply.Remove, wire.ReplicaRemove{Range: r.Range, Replica: r.Replica})
 	}
 	for _, r := range report.Removed {
-		if r.Range < cat.Counters.Range && cat.Range(r.Range) == nil && cat.Dropped.Get(catalogue.DroppedKey(r.Range)) == nil {
+		if r.Range < cat.Counters.Range && cat.Range(r.Range) == nil &&
+			cat.Dropped.Get(catalogue.DroppedKey(r.Range)) == nil {
 			reply.Forget = append(reply.Forget, r)
 		}
 	}
 	return reply
 }
 
-// reports returns what placement knows of each node, and of its replicas of ranges whose records are in a
-// span.
+// reports returns what placement knows of each node, and of its replicas of ranges whose records
+// are in a span.
 func (t *term) reports(of base.Span) []wire.NodeReport {
 	var list []wire.NodeReport
 	replicas := t.view.Replicas(t.view.Catalogue.Ranges.In(of))
 	status := t.view.Status(t.now)
 	for _, d := range t.view.Catalogue.Nodes.All() {
-		r := wire.NodeReport{Node: d.NodeDescriptor, Locality: d.Locality, Alive: t.view.Alive(d.Node, t.now), Status: status[d.Node]}
+		r := wire.NodeReport{
+			Node: d.NodeDescriptor, Locality: d.Locality, Alive: t.view.Alive(d.Node, t.now), Status: status[d.Node],
+		}
 		if n := t.view.Nodes[d.Node]; n != nil {
 			r.Heartbeat = wire.Heartbeat{Capacity: n.Capacity, Full: true, Replicas: replicas[d.Node]}
 		}

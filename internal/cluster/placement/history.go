@@ -42,7 +42,9 @@ func (t *histories) raise(look *allocator.Pass) {
 			continue
 		}
 		body := &command.SetGCThreshold{Span: d.Span, GCThreshold: base.TimestampAt(nowMS - d.Keeps)}
-		env, err := command.Encode(command.Header{Kind: command.KindSetGCThreshold, SpanEpoch: d.SpanEpoch, Time: base.TimestampAt(nowMS)}, body)
+		env, err := command.Encode(command.Header{
+			Kind: command.KindSetGCThreshold, SpanEpoch: d.SpanEpoch, Time: base.TimestampAt(nowMS),
+		}, body)
 		if err != nil {
 			t.opts.Logger.Warn("a horizon does not encode", "range", d.Range, "err", err)
 			continue
@@ -50,7 +52,8 @@ func (t *histories) raise(look *allocator.Pass) {
 		t.raising[d.Range] = true
 		t.opts.Peers.Call(d.Leader, wire.MethodPropose, d.Range, env, horizonTimeout, func(_ []byte, err error) {
 			t.box.post(func() {
-				t.opts.Logger.Debug("a range gives up history", "range", d.Range, "keeps", time.Duration(d.Keeps)*time.Millisecond, "err", err)
+				t.opts.Logger.Debug("a range gives up history", "range", d.Range, "keeps",
+					time.Duration(d.Keeps)*time.Millisecond, "err", err)
 				t.after(horizonKnown, func() { delete(t.raising, d.Range) })
 			})
 		})

@@ -24,13 +24,15 @@ func (t *owners) createKeyspace(r *request, ask *wire.CreateKeyspace) error {
 			return leaves("keyspace", ask.Name)
 		}
 		if !ask.IfNotExists {
-			return fault.New(fault.AlreadyExists, "keyspace %q exists already", ask.Name).WithRemedy("use another name, or --if-not-exists")
+			return fault.New(fault.AlreadyExists, "keyspace %q exists already",
+				ask.Name).WithRemedy("use another name, or --if-not-exists")
 		}
 		r.answer(&wire.PlacementReply{Keyspace: known}, nil)
 		return nil
 	}
 	if all.Len() >= catalogue.MaxKeyspaces {
-		return fault.New(fault.TooLarge, "there are %d keyspaces already", all.Len()).WithRemedy("delete one, or give keys a prefix instead")
+		return fault.New(fault.TooLarge, "there are %d keyspaces already",
+			all.Len()).WithRemedy("delete one, or give keys a prefix instead")
 	}
 	if !t.complete(r) {
 		return nil
@@ -51,9 +53,18 @@ func (t *owners) createKeyspace(r *request, ask *wire.CreateKeyspace) error {
 	}
 	c := t.view.Catalogue.Counters
 	ranges := allocator.Replicating(ask.Protocol, hosts.KeyspaceRanges(ask.Cuts, &c))
-	k := catalogue.Keyspace{ID: ranges[0].Keyspace, Name: ask.Name, Protocol: ask.Protocol, Replicas: ask.Replicas, SplitBytes: t.view.Split, Domains: ask.Domains, History: history}
+	k := catalogue.Keyspace{
+		ID:         ranges[0].Keyspace,
+		Name:       ask.Name,
+		Protocol:   ask.Protocol,
+		Replicas:   ask.Replicas,
+		SplitBytes: t.view.Split,
+		Domains:    ask.Domains,
+		History:    history,
+	}
 	wire.Change(&k.SplitBytes, ask.SplitBytes)
-	t.addOwner(r, &wire.PlacementReply{Keyspace: &k}, put(catalogue.KeyspaceKey(k.Name), catalogue.KeyspaceTable.Encode(&k)), ranges, &c)
+	t.addOwner(r, &wire.PlacementReply{Keyspace: &k},
+		put(catalogue.KeyspaceKey(k.Name), catalogue.KeyspaceTable.Encode(&k)), ranges, &c)
 	return nil
 }
 
@@ -92,7 +103,8 @@ func (t *owners) alterKeyspace(r *request, ask *wire.AlterKeyspace) error {
 		if ready, err := t.reached(command.HistoryLevel, limitedHistory, r); !ready {
 			return err
 		}
-		if t.histories.changes(k.ID) { // as the policy before allows; once this one is known, nothing more may go than it says
+		// as the policy before allows; once this one is known, nothing more may go than it says
+		if t.histories.changes(k.ID) {
 			t.after(moveAgain, func() { t.submit(r) })
 			return nil
 		}
@@ -104,10 +116,12 @@ func (t *owners) alterKeyspace(r *request, ask *wire.AlterKeyspace) error {
 		}
 	}
 	wire.Change(&k.SplitBytes, ask.SplitBytes)
-	return t.commit(r, &wire.PlacementReply{Keyspace: &k}, put(catalogue.KeyspaceKey(k.Name), catalogue.KeyspaceTable.Encode(&k)))
+	return t.commit(r, &wire.PlacementReply{Keyspace: &k},
+		put(catalogue.KeyspaceKey(k.Name), catalogue.KeyspaceTable.Encode(&k)))
 }
 
-// mayPass says whether the ranges of an owner can change their protocol now. If not, it returns why, or the request comes again in a moment.
+// mayPass says whether the ranges of an owner can change their protocol now. If not, it returns
+// why, or the request comes again in a moment.
 func (t *owners) mayPass(r *request, owned base.Span, from, to base.Protocol) (bool, error) {
 	if !t.complete(r) {
 		return false, nil
@@ -140,7 +154,8 @@ func (t *owners) ownKeyspace(name, done string) (*catalogue.Keyspace, error) {
 		return nil, catalogue.UnknownKeyspace(name)
 	}
 	if k.ID == base.SystemKeyspace {
-		return nil, fault.New(fault.Invalid, "the keyspace %q can't be %s: it holds the catalogue", name, done).WithRemedy("see almanac keyspace list")
+		return nil, fault.New(fault.Invalid, "the keyspace %q can't be %s: it holds the catalogue",
+			name, done).WithRemedy("see almanac keyspace list")
 	}
 	return k, nil
 }

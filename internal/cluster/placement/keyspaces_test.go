@@ -19,7 +19,11 @@ func TestKeyspaces(t *testing.T) {
 		return p.do(&wire.PlacementRequest{CreateKeyspace: &ask})
 	}
 	made, err := create(wire.CreateKeyspace{Name: "k", Cuts: [][]byte{[]byte("g"), []byte("p")}})
-	if err != nil || !made.Created || *made.Keyspace != (catalogue.Keyspace{ID: 3, Name: "k", Protocol: base.ProtocolRaft, SplitBytes: catalogue.DefaultSplitBytes, History: catalogue.HistoryAuto}) {
+	if err != nil || !made.Created ||
+		*made.Keyspace != (catalogue.Keyspace{
+			ID: 3, Name: "k", Protocol: base.ProtocolRaft, SplitBytes: catalogue.DefaultSplitBytes,
+			History: catalogue.HistoryAuto,
+		}) {
 		t.Fatalf("%+v, %v", made, err)
 	}
 	for id := base.RangeID(3); id <= 5; id++ {
@@ -27,12 +31,15 @@ func TestKeyspaces(t *testing.T) {
 			t.Errorf("range %d does not serve", id)
 		}
 	}
-	if again, err := create(wire.CreateKeyspace{Name: "k", IfNotExists: true}); err != nil || again.Created || again.Keyspace.ID != 3 {
+	if again, err := create(wire.CreateKeyspace{Name: "k", IfNotExists: true}); err != nil ||
+		again.Created || again.Keyspace.ID != 3 {
 		t.Errorf("if it does not exist: %+v, %v", again, err)
 	}
 	small, never := uint64(8<<20), uint64(0)
 	one, two, three := 1, 2, 3
-	altered, err := p.do(&wire.PlacementRequest{AlterKeyspace: &wire.AlterKeyspace{Name: "k", Replicas: &one, SplitBytes: &small}})
+	altered, err := p.do(&wire.PlacementRequest{
+		AlterKeyspace: &wire.AlterKeyspace{Name: "k", Replicas: &one, SplitBytes: &small},
+	})
 	if err != nil || altered.Keyspace.Replicas != 1 || altered.Keyspace.SplitBytes != small {
 		t.Errorf("%+v, %v", altered, err)
 	}
@@ -40,22 +47,48 @@ func TestKeyspaces(t *testing.T) {
 		ask  wire.PlacementRequest
 		kind fault.Kind
 	}{
-		"create again":               {wire.PlacementRequest{CreateKeyspace: &wire.CreateKeyspace{Protocol: base.ProtocolRaft, Name: "k"}}, fault.AlreadyExists},
-		"create default":             {wire.PlacementRequest{CreateKeyspace: &wire.CreateKeyspace{Protocol: base.ProtocolRaft, Name: "default"}}, fault.AlreadyExists},
-		"no name":                    {wire.PlacementRequest{CreateKeyspace: &wire.CreateKeyspace{}}, fault.Invalid},
-		"two replicas":               {wire.PlacementRequest{CreateKeyspace: &wire.CreateKeyspace{Protocol: base.ProtocolRaft, Name: "x", Replicas: 2}}, fault.Invalid},
-		"too few nodes":              {wire.PlacementRequest{CreateKeyspace: &wire.CreateKeyspace{Protocol: base.ProtocolRaft, Name: "x", Replicas: 3}}, fault.Invalid},
-		"cuts upside down":           {wire.PlacementRequest{CreateKeyspace: &wire.CreateKeyspace{Protocol: base.ProtocolRaft, Name: "x", Cuts: [][]byte{{2}, {1}}}}, fault.Invalid},
-		"too few nodes to alter":     {wire.PlacementRequest{AlterKeyspace: &wire.AlterKeyspace{Name: "k", Replicas: &three}}, fault.Invalid},
-		"two replicas later":         {wire.PlacementRequest{AlterKeyspace: &wire.AlterKeyspace{Name: "k", Replicas: &two}}, fault.Invalid},
-		"ten in a chain":             {wire.PlacementRequest{CreateKeyspace: &wire.CreateKeyspace{Protocol: base.ProtocolChain, Name: "x", Replicas: 10}}, fault.Invalid},
-		"alter what does not exist":  {wire.PlacementRequest{AlterKeyspace: &wire.AlterKeyspace{Name: "x"}}, fault.NotFound},
-		"alter system":               {wire.PlacementRequest{AlterKeyspace: &wire.AlterKeyspace{Name: "system", SplitBytes: &small}}, fault.Invalid},
-		"default splits by itself":   {wire.PlacementRequest{AlterKeyspace: &wire.AlterKeyspace{Name: "default", SplitBytes: &small}}, 0},
-		"default splits never":       {wire.PlacementRequest{AlterKeyspace: &wire.AlterKeyspace{Name: "default", SplitBytes: &never}}, 0},
-		"delete default":             {wire.PlacementRequest{DeleteKeyspace: &wire.DeleteKeyspace{Name: "default"}}, fault.Invalid},
-		"delete system":              {wire.PlacementRequest{DeleteKeyspace: &wire.DeleteKeyspace{Name: "system"}}, fault.Invalid},
-		"delete what does not exist": {wire.PlacementRequest{DeleteKeyspace: &wire.DeleteKeyspace{Name: "x"}}, fault.NotFound},
+		"create again": {wire.PlacementRequest{
+			CreateKeyspace: &wire.CreateKeyspace{Protocol: base.ProtocolRaft, Name: "k"},
+		}, fault.AlreadyExists},
+		"create default": {wire.PlacementRequest{
+			CreateKeyspace: &wire.CreateKeyspace{Protocol: base.ProtocolRaft, Name: "default"},
+		}, fault.AlreadyExists},
+		"no name": {wire.PlacementRequest{CreateKeyspace: &wire.CreateKeyspace{}}, fault.Invalid},
+		"two replicas": {wire.PlacementRequest{
+			CreateKeyspace: &wire.CreateKeyspace{Protocol: base.ProtocolRaft, Name: "x", Replicas: 2},
+		}, fault.Invalid},
+		"too few nodes": {wire.PlacementRequest{
+			CreateKeyspace: &wire.CreateKeyspace{Protocol: base.ProtocolRaft, Name: "x", Replicas: 3},
+		}, fault.Invalid},
+		"cuts upside down": {wire.PlacementRequest{
+			CreateKeyspace: &wire.CreateKeyspace{Protocol: base.ProtocolRaft, Name: "x", Cuts: [][]byte{{2}, {1}}},
+		}, fault.Invalid},
+		"too few nodes to alter": {wire.PlacementRequest{
+			AlterKeyspace: &wire.AlterKeyspace{Name: "k", Replicas: &three},
+		}, fault.Invalid},
+		"two replicas later": {wire.PlacementRequest{
+			AlterKeyspace: &wire.AlterKeyspace{Name: "k", Replicas: &two},
+		}, fault.Invalid},
+		"ten in a chain": {wire.PlacementRequest{
+			CreateKeyspace: &wire.CreateKeyspace{Protocol: base.ProtocolChain, Name: "x", Replicas: 10},
+		}, fault.Invalid},
+		"alter what does not exist": {wire.PlacementRequest{AlterKeyspace: &wire.AlterKeyspace{Name: "x"}},
+			fault.NotFound},
+		"alter system": {wire.PlacementRequest{
+			AlterKeyspace: &wire.AlterKeyspace{Name: "system", SplitBytes: &small},
+		}, fault.Invalid},
+		"default splits by itself": {wire.PlacementRequest{
+			AlterKeyspace: &wire.AlterKeyspace{Name: "default", SplitBytes: &small},
+		}, 0},
+		"default splits never": {wire.PlacementRequest{
+			AlterKeyspace: &wire.AlterKeyspace{Name: "default", SplitBytes: &never},
+		}, 0},
+		"delete default": {wire.PlacementRequest{DeleteKeyspace: &wire.DeleteKeyspace{Name: "default"}},
+			fault.Invalid},
+		"delete system": {wire.PlacementRequest{DeleteKeyspace: &wire.DeleteKeyspace{Name: "system"}},
+			fault.Invalid},
+		"delete what does not exist": {wire.PlacementRequest{DeleteKeyspace: &wire.DeleteKeyspace{Name: "x"}},
+			fault.NotFound},
 	} {
 		if _, err := p.do(&x.ask); fault.KindOf(err) != x.kind || err != nil && fault.As(err).Remedy == "" {
 			t.Errorf("%s: %v", what, err)
@@ -77,7 +110,9 @@ func TestKeyspaces(t *testing.T) {
 // Once a keyspace was deleted, no node takes its name for it, as nodes remember names.
 func TestDeletedNamesAreForgotten(t *testing.T) {
 	p := lead(t)
-	if _, err := p.do(&wire.PlacementRequest{CreateKeyspace: &wire.CreateKeyspace{Protocol: base.ProtocolRaft, Name: "k"}}); err != nil {
+	if _, err := p.do(&wire.PlacementRequest{
+		CreateKeyspace: &wire.CreateKeyspace{Protocol: base.ProtocolRaft, Name: "k"},
+	}); err != nil {
 		t.Fatal(err)
 	}
 	report := func() (gone bool) {
@@ -116,24 +151,28 @@ func TestTopicPolicy(t *testing.T) {
 			t.Errorf("%d replicas: %+v, %v", replicas, reply, err)
 		}
 	}
-	if _, err := p.do(&wire.PlacementRequest{AlterTopic: &wire.AlterTopic{Name: "x"}}); fault.KindOf(err) != fault.NotFound {
+	if _, err := p.do(&wire.PlacementRequest{AlterTopic: &wire.AlterTopic{Name: "x"}}); fault.KindOf(
+		err) != fault.NotFound {
 		t.Error(err)
 	}
 	for what, ask := range map[string]*wire.AlterTopic{
 		"an unknown protocol":          {Name: "t", Protocol: 9},
 		"more replicas than in chains": {Name: "t", Protocol: base.ProtocolChain, Replicas: new(base.MaxChain + 1)},
 	} {
-		if _, err := p.do(&wire.PlacementRequest{AlterTopic: ask}); fault.KindOf(err) != fault.Invalid || !strings.Contains(err.Error(), "a topic can't") {
+		if _, err := p.do(&wire.PlacementRequest{AlterTopic: ask}); fault.KindOf(err) != fault.Invalid ||
+			!strings.Contains(err.Error(), "a topic can't") {
 			t.Errorf("%s: %v", what, err)
 		}
 	}
 }
 
-// The ranges of a topic do not know its limits from a change on until somebody says that all know this version. As long as they know
-// none, a further change does not hide that.
+// The ranges of a topic do not know its limits from a change on until somebody says that all know
+// this version. As long as they know none, a further change does not hide that.
 func TestTopicLimits(t *testing.T) {
 	p := lead(t)
-	made, err := p.do(&wire.PlacementRequest{CreateTopic: &wire.CreateTopic{Name: "t", Partitions: 1, Limits: base.TopicPolicy{KeyIndex: true}}})
+	made, err := p.do(&wire.PlacementRequest{
+		CreateTopic: &wire.CreateTopic{Name: "t", Partitions: 1, Limits: base.TopicPolicy{KeyIndex: true}},
+	})
 	if err != nil || made.Topic.Known != catalogue.LimitsUnknown || made.Topic.Limits.Version != 1 {
 		t.Fatalf("%+v, %v", made, err)
 	}
@@ -141,7 +180,8 @@ func TestTopicLimits(t *testing.T) {
 		return p.do(&wire.PlacementRequest{AlterTopic: &wire.AlterTopic{Name: "t", LimitsChange: change}})
 	}
 	altered, err := alter(wire.LimitsChange{MaxEventBytes: new(uint64(9))})
-	if want := (base.TopicPolicy{Version: 2, MaxEventBytes: 9, KeyIndex: true}); err != nil || altered.Topic.Limits != want || altered.Topic.Known != catalogue.LimitsUnknown {
+	if want := (base.TopicPolicy{Version: 2, MaxEventBytes: 9, KeyIndex: true}); err != nil ||
+		altered.Topic.Limits != want || altered.Topic.Known != catalogue.LimitsUnknown {
 		t.Fatalf("%+v, %v", altered, err)
 	}
 	for version, known := range []catalogue.Knowledge{1: catalogue.LimitsUnknown, 2: catalogue.LimitsKnown} {
@@ -150,17 +190,21 @@ func TestTopicLimits(t *testing.T) {
 			ready.ID++
 		}
 		r, err := p.do(&wire.PlacementRequest{TopicReady: &ready})
-		if version == 0 && fault.KindOf(err) != fault.NotFound || version > 0 && (err != nil || r.Topic.Known != known) {
+		if version == 0 && fault.KindOf(err) != fault.NotFound ||
+			version > 0 && (err != nil || r.Topic.Known != known) {
 			t.Errorf("version %d: %+v, %v", version, r, err)
 		}
 	}
-	if same, err := alter(wire.LimitsChange{MaxEventBytes: new(uint64(9))}); err != nil || same.Topic.Known != catalogue.LimitsKnown {
+	if same, err := alter(wire.LimitsChange{MaxEventBytes: new(uint64(9))}); err != nil ||
+		same.Topic.Known != catalogue.LimitsKnown {
 		t.Errorf("nothing changed: %+v, %v", same, err)
 	}
-	if again, err := alter(wire.LimitsChange{MaxEventBytes: new(uint64(8))}); err != nil || again.Topic.Known != catalogue.LimitsOutdated {
+	if again, err := alter(wire.LimitsChange{MaxEventBytes: new(uint64(8))}); err != nil ||
+		again.Topic.Known != catalogue.LimitsOutdated {
 		t.Errorf("changed again: %+v, %v", again, err)
 	}
-	if _, err := alter(wire.LimitsChange{DedupWindowMS: new(int64(catalogue.MaxDedupWindowMS + 1))}); fault.KindOf(err) != fault.Invalid {
+	if _, err := alter(wire.LimitsChange{DedupWindowMS: new(int64(catalogue.MaxDedupWindowMS + 1))}); fault.KindOf(
+		err) != fault.Invalid {
 		t.Errorf("a window of more than a year: %v", err)
 	}
 }
@@ -181,21 +225,28 @@ func TestHistoryChangesBetweenHorizons(t *testing.T) {
 		return in(p, func() catalogue.History { return p.term.view.Catalogue.Keyspace(base.DefaultKeyspace).History })
 	}
 	raising(true)
-	ask := &wire.PlacementRequest{AlterKeyspace: &wire.AlterKeyspace{Name: "default", History: new(catalogue.MinHistory)}}
+	ask := &wire.PlacementRequest{
+		AlterKeyspace: &wire.AlterKeyspace{Name: "default", History: new(catalogue.MinHistory)},
+	}
 	altered := p.doFor(20*time.Second, ask)
 	// Requests are taken in order, so the first has been looked at once the second is answered.
-	if _, err := p.do(&wire.PlacementRequest{AlterKeyspace: &wire.AlterKeyspace{Name: "default"}}); err != nil || history() != catalogue.HistoryForever {
+	if _, err := p.do(&wire.PlacementRequest{AlterKeyspace: &wire.AlterKeyspace{Name: "default"}}); err != nil ||
+		history() != catalogue.HistoryForever {
 		t.Fatalf("it has the history %d: %v", history(), err)
 	}
 	raising(false)
 	if _, err := altered(); err != nil || history() != catalogue.MinHistory {
 		t.Errorf("it has the history %d: %v", history(), err)
 	}
-	// An order of an earlier leader of placement may arrive at any time. So a longer history does not promise what that one allowed to go.
+	// An order of an earlier leader of placement may arrive at any time. So a longer history does
+	// not promise what that one allowed to go.
 	before := p.opts.Store.Timestamps().OracleTime()
-	longer, err := p.do(&wire.PlacementRequest{AlterKeyspace: &wire.AlterKeyspace{Name: "default", History: new(catalogue.HistoryForever)}})
+	longer, err := p.do(&wire.PlacementRequest{
+		AlterKeyspace: &wire.AlterKeyspace{Name: "default", History: new(catalogue.HistoryForever)},
+	})
 	since := in(p, func() int64 { return p.term.view.Catalogue.Keyspace(base.DefaultKeyspace).SinceMS })
 	if err != nil || since < before-int64(catalogue.MinHistory) {
-		t.Errorf("%+v is complete since %d, %v; an order may raise the horizon to %d", longer, since, err, before-int64(catalogue.MinHistory))
+		t.Errorf("%+v is complete since %d, %v; an order may raise the horizon to %d",
+			longer, since, err, before-int64(catalogue.MinHistory))
 	}
 }

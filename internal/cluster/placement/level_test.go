@@ -32,27 +32,33 @@ func TestSupported(t *testing.T) {
 	}
 }
 
-// There are chains once all nodes run a version that knows them. From then on older versions are told that they are too old.
+// There are chains once all nodes run a version that knows them. From then on older versions are
+// told that they are too old.
 func TestChainsWaitForNewVersions(t *testing.T) {
 	p := found(t, nowhere{})
 	poll.True(t, "a leader", func() bool {
 		v := p.opts.Store.Replica(base.SystemRange)
 		return v != nil && v.Serving
 	})
-	old := catalogue.Node{NodeDescriptor: base.NodeDescriptor{Node: 7, Peer: "b:1", Address: "b:2"}, Level: command.ChainLevel - 1}
+	old := catalogue.Node{
+		NodeDescriptor: base.NodeDescriptor{Node: 7, Peer: "b:1", Address: "b:2"}, Level: command.ChainLevel - 1,
+	}
 	env, err := command.Encode(command.Header{Kind: command.KindTxn, SpanEpoch: 1},
 		&mvcc.Txn{Then: []mvcc.Op{put(catalogue.NodeKey(old.Node), catalogue.NodeTable.Encode(&old))}})
 	if err != nil {
 		t.Fatal(err)
 	}
 	written := make(chan error, 1)
-	p.opts.Store.Propose(1, base.SystemRange, env, p.opts.Store.Clock().Mono().Add(20*time.Second), func(_ command.Result, err error) { written <- err })
+	p.opts.Store.Propose(1, base.SystemRange, env, p.opts.Store.Clock().Mono().Add(20*time.Second),
+		func(_ command.Result, err error) { written <- err })
 	if err := <-written; err != nil {
 		t.Fatal(err)
 	}
 	p.Start()
 	t.Cleanup(p.Close)
-	poll.True(t, "a leader that knows the catalogue", func() bool { return in(p, func() bool { return p.term != nil && p.term.ready }) })
+	poll.True(t, "a leader that knows the catalogue", func() bool {
+		return in(p, func() bool { return p.term != nil && p.term.ready })
+	})
 	ask := func(req *wire.PlacementRequest) func() (*wire.PlacementReply, error) {
 		p.beat(1)
 		p.beat(old.Node)
@@ -63,16 +69,21 @@ func TestChainsWaitForNewVersions(t *testing.T) {
 		{CreateTopic: &wire.CreateTopic{Name: "t", Partitions: 1, Protocol: base.ProtocolChain}},
 		{AlterKeyspace: &wire.AlterKeyspace{Name: "default", Protocol: base.ProtocolChain}},
 		{AlterKeyspace: &wire.AlterKeyspace{Name: "default", History: new(catalogue.HistoryAuto)}},
-		{CreateKeyspace: &wire.CreateKeyspace{Name: "limited", Protocol: base.ProtocolRaft, History: new(catalogue.HistoryAuto)}},
+		{CreateKeyspace: &wire.CreateKeyspace{
+			Name: "limited", Protocol: base.ProtocolRaft, History: new(catalogue.HistoryAuto),
+		}},
 	}
 	for _, req := range requests {
-		if _, err := ask(req)(); fault.KindOf(err) != fault.Unimplemented || !strings.Contains(err.Error(), "node 7") || fault.As(err).Remedy == "" {
+		if _, err := ask(req)(); fault.KindOf(err) != fault.Unimplemented || !strings.Contains(err.Error(), "node 7") ||
+			fault.As(err).Remedy == "" {
 			t.Errorf("an old node: %v", err)
 		}
 	}
 	ask(&wire.PlacementRequest{CreateKeyspace: &wire.CreateKeyspace{Name: "plain", Protocol: base.ProtocolRaft}})
 	poll.True(t, "a keyspace that old nodes can read", func() bool {
-		k := in(p, func() *catalogue.Keyspace { return p.term.view.Catalogue.Keyspaces.Get(catalogue.KeyspaceKey("plain")) })
+		k := in(p, func() *catalogue.Keyspace {
+			return p.term.view.Catalogue.Keyspaces.Get(catalogue.KeyspaceKey("plain"))
+		})
 		return k != nil && k.History == catalogue.HistoryForever
 	})
 	hear := func(n catalogue.Node) uint32 {
@@ -107,7 +118,9 @@ func TestChainsWaitForNewVersions(t *testing.T) {
 	// Etcd's clients meet no boundary, unless somebody wants that.
 	upgraded.Level = command.Level
 	hear(upgraded)
-	poll.True(t, "the level of this version", func() bool { return p.opts.Store.Replica(base.SystemRange).Level == command.Level })
+	poll.True(t, "the level of this version", func() bool {
+		return p.opts.Store.Replica(base.SystemRange).Level == command.Level
+	})
 	if n := in(p, func() uint64 { return p.term.view.Catalogue.Keyspace(base.DefaultKeyspace).SplitBytes }); n != 0 {
 		t.Errorf("after an upgrade, the keyspace default splits above %d bytes", n)
 	}

@@ -8,8 +8,9 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/allocator"
 )
 
-// planEvery is how often placement looks for ranges that should change their members or split. It is as often
-// as nodes report: a node gets its next replica when a look sees that the last one is complete.
+// planEvery is how often placement looks for ranges that should change their members or split. It
+// is as often as nodes report: a node gets its next replica when a look sees that the last one is
+// complete.
 const planEvery = 300 * time.Millisecond
 
 // planAgain is the least time between two looks.
@@ -36,8 +37,8 @@ func (t *looks) at(at clock.Mono) {
 	})
 }
 
-// plan looks at ranges and nodes, and has orderers carry out what should change. Answers to heartbeats bring
-// them the transfers of leadership.
+// plan looks at ranges and nodes, and has orderers carry out what should change. Answers to
+// heartbeats bring them the transfers of leadership.
 func (t *looks) plan() {
 	t.last, t.due = t.now, t.now.Add(planEvery)
 	t.raiseLevel()
@@ -56,8 +57,8 @@ func (t *looks) plan() {
 	t.at(look.NextTimeout())
 }
 
-// changeMembers has orderers carry out the next steps of ranges that need other members. A change is
-// void if the range has gone on since, and the next look decides anew.
+// changeMembers has orderers carry out the next steps of ranges that need other members. A change
+// is void if the range has gone on since, and the next look decides anew.
 func (t *looks) changeMembers(changes []allocator.Change) {
 	for _, x := range changes {
 		if t.changing[x.Range] {

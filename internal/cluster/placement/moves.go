@@ -25,8 +25,8 @@ type operators struct {
 	ending  map[base.RangeID]bool // ranges whose moves have ended, until their records are deleted
 }
 
-// orderMove writes a user's order to move a range. It answers at once, but waits until the leadership has
-// moved if that is all: it takes a moment only.
+// orderMove writes a user's order to move a range. It answers at once, but waits until the
+// leadership has moved if that is all: it takes a moment only.
 func (t *operators) orderMove(r *request, m catalogue.Move) error {
 	if !t.complete(r) {
 		return nil
@@ -35,18 +35,20 @@ func (t *operators) orderMove(r *request, m catalogue.Move) error {
 		return err
 	}
 	settled := func(r base.ReplicaDescriptor) bool { return r.Role.Settled() }
-	if m.From != 0 && (t.changing[m.Range] || !allOf(t.view.Catalogue.Range(m.Range).Replicas, settled)) { // it changes its members now
+	// it changes its members now
+	if m.From != 0 && (t.changing[m.Range] || !allOf(t.view.Catalogue.Range(m.Range).Replicas, settled)) {
 		t.after(moveAgain, func() { t.submit(r) })
 		return nil
 	}
-	t.write([]mvcc.Op{put(catalogue.MoveKey(m.Range), catalogue.MoveTable.Encode(&m))}, func(_ base.Timestamp, err error) {
-		t.looks.at(t.now)
-		if err != nil || m.From != 0 {
-			r.answer(&wire.PlacementReply{}, err)
-			return
-		}
-		t.awaitTransfer(r, m)
-	})
+	t.write([]mvcc.Op{put(catalogue.MoveKey(m.Range), catalogue.MoveTable.Encode(&m))},
+		func(_ base.Timestamp, err error) {
+			t.looks.at(t.now)
+			if err != nil || m.From != 0 {
+				r.answer(&wire.PlacementReply{}, err)
+				return
+			}
+			t.awaitTransfer(r, m)
+		})
 	return nil
 }
 
@@ -61,10 +63,12 @@ func (t *operators) awaitTransfer(r *request, m catalogue.Move) {
 	case t.view.Leader(m.Range, t.now) == m.To:
 		r.answer(&wire.PlacementReply{}, nil)
 	case t.view.Catalogue.Moves.Get(catalogue.MoveKey(m.Range)) == nil:
-		r.answer(nil, fault.New(fault.Unavailable, "node %d could not take over range %d", m.To, m.Range).OnRange(m.Range).
+		r.answer(nil, fault.New(fault.Unavailable, "node %d could not take over range %d",
+			m.To, m.Range).OnRange(m.Range).
 			WithRemedy("see that the node runs, and try again"))
 	case r.until != 0 && t.now.Add(moveAgain) >= r.until:
-		r.answer(nil, fault.New(fault.Deadline, "node %d has not taken over range %d yet", m.To, m.Range).OnRange(m.Range).
+		r.answer(nil, fault.New(fault.Deadline, "node %d has not taken over range %d yet",
+			m.To, m.Range).OnRange(m.Range).
 			WithRemedy("it goes on: see almanac cluster operators"))
 	default:
 		t.after(moveAgain, func() { t.awaitTransfer(r, m) })
@@ -79,14 +83,17 @@ func (t *operators) cancelMove(r *request, id base.RangeID) error {
 	all := t.view.Pass(t.now).Operators()
 	i := slices.IndexFunc(all, func(o allocator.Operator) bool { return o.Range == id })
 	if i < 0 {
-		return fault.New(fault.NotFound, "there is no operator %d", id).WithRemedy("see almanac cluster operators --all")
+		return fault.New(fault.NotFound, "there is no operator %d",
+			id).WithRemedy("see almanac cluster operators --all")
 	}
 	if t.view.Catalogue.Range(id).Target > 0 {
 		return fault.New(fault.Invalid, "operator %d is no move: a user wants this number of replicas", id).OnRange(id).
 			WithRemedy("almanac cluster chain remove changes that")
 	}
-	return fault.New(fault.Invalid, "nobody ordered operator %d: it is there because %s", id, all[i].Reason).OnRange(id).
-		WithRemedy("end its reason: almanac cluster undrain ends a drain, almanac cluster set balance off keeps replicas where they are")
+	return fault.New(fault.Invalid, "nobody ordered operator %d: it is there because %s",
+		id, all[i].Reason).OnRange(id).
+		WithRemedy("end its reason: almanac cluster undrain ends a drain, almanac cluster set balance off keeps " +
+			"replicas where they are")
 }
 
 // endMoves deletes the records of moves that have ended.
@@ -96,9 +103,12 @@ func (t *operators) endMoves(moves []catalogue.Move, why []string) {
 			continue
 		}
 		t.ending[m.Range] = true
-		t.opts.Logger.Info("a move that was ordered has ended", "range", m.Range, "from", m.From, "to", m.To, "why", cmp.Or(why[i], "it is done"))
+		t.opts.Logger.Info("a move that was ordered has ended", "range", m.Range, "from", m.From, "to", m.To, "why",
+			cmp.Or(why[i], "it is done"))
 		t.later(func(t *term) {
-			t.write([]mvcc.Op{remove(base.PointSpan(catalogue.MoveKey(m.Range)))}, func(base.Timestamp, error) { delete(t.operators.ending, m.Range) })
+			t.write([]mvcc.Op{remove(base.PointSpan(catalogue.MoveKey(m.Range)))}, func(base.Timestamp, error) {
+				delete(t.operators.ending, m.Range)
+			})
 		})
 	}
 }
@@ -146,16 +156,21 @@ func (t *operators) unfinished() (list []wire.Problem) {
 	for _, d := range t.view.Catalogue.Drains.All() {
 		s := status[d.Node]
 		if s.State == allocator.Drained {
-			list = append(list, wire.Problem{Text: fmt.Sprintf("node %d is drained, until you remove or undrain it", d.Node), Nodes: []base.NodeID{d.Node}})
+			list = append(list, wire.Problem{
+				Text:  fmt.Sprintf("node %d is drained, until you remove or undrain it", d.Node),
+				Nodes: []base.NodeID{d.Node},
+			})
 			continue
 		}
 		list = append(list, wire.Problem{Nodes: []base.NodeID{d.Node},
-			Text: fmt.Sprintf("node %d is being drained: %d ranges still have replicas there, and it leads %d", d.Node, s.Ranges, s.Leaders)})
+			Text: fmt.Sprintf("node %d is being drained: %d ranges still have replicas there, and it leads %d",
+				d.Node, s.Ranges, s.Leaders)})
 	}
 	for _, o := range t.view.Pass(t.now).Operators() {
 		if t.stuck(o) {
 			list = append(list, wire.Problem{Ranges: []base.RangeID{o.Range},
-				Text: fmt.Sprintf("range %d should change its replicas because %s, and has made no progress for %v", o.Range, o.Reason, stuckAfter)})
+				Text: fmt.Sprintf("range %d should change its replicas because %s, and has made no progress for %v",
+					o.Range, o.Reason, stuckAfter)})
 		}
 	}
 	return list

@@ -46,7 +46,10 @@ func TestNodesLeave(t *testing.T) {
 	for _, x := range []struct {
 		do   wire.NodeVerb
 		want allocator.State
-	}{{wire.DrainNode, allocator.Drained}, {wire.Undrain, allocator.Up}, {wire.DrainLeaders, allocator.Drained}, {wire.RemoveNode, allocator.Removed}, {wire.RemoveNode, allocator.Removed}} {
+	}{
+		{wire.DrainNode, allocator.Drained}, {wire.Undrain, allocator.Up}, {wire.DrainLeaders, allocator.Drained},
+		{wire.RemoveNode, allocator.Removed}, {wire.RemoveNode, allocator.Removed},
+	} {
 		if got, err := order(node, x.do); got != x.want || err != nil {
 			t.Errorf("order %d: the node is %s, %v; want %s", x.do, got, err, x.want)
 		}
@@ -77,11 +80,14 @@ func TestNodesLeave(t *testing.T) {
 	}
 }
 
-// A node that died a moment ago still counts as living. Nobody removes another one for that before it is known.
+// A node that died a moment ago still counts as living. Nobody removes another one for that before
+// it is known.
 func TestRemoveWaitsForWordOfAllNodes(t *testing.T) {
 	p := lead(t)
 	for range 2 {
-		if _, err := p.do(&wire.PlacementRequest{Register: &base.NodeDescriptor{Peer: "b:1", Address: "b:1"}}); err != nil {
+		if _, err := p.do(&wire.PlacementRequest{
+			Register: &base.NodeDescriptor{Peer: "b:1", Address: "b:1"},
+		}); err != nil {
 			t.Fatal(err)
 		}
 	}
@@ -120,7 +126,8 @@ func TestMoves(t *testing.T) {
 		_, err := p.do(&wire.PlacementRequest{Move: &catalogue.Move{Range: r, From: from, To: to}})
 		return err
 	}
-	// While the range changes its members, an order waits: it would be about replicas that are just leaving.
+	// While the range changes its members, an order waits: it would be about replicas that are just
+	// leaving.
 	in(p, func() bool { p.term.changing[2] = true; return true })
 	wait := p.doFor(20*time.Second, &wire.PlacementRequest{Move: &catalogue.Move{Range: 2, From: 1, To: 2}})
 	<-time.After(100 * time.Millisecond)
@@ -154,7 +161,8 @@ func TestMoves(t *testing.T) {
 		}
 		return r.Operators
 	}
-	if list := operators(); len(list) != 1 || list[0].Range != 2 || list[0].Kind != allocator.KindMove || !list[0].Ordered {
+	if list := operators(); len(list) != 1 || list[0].Range != 2 || list[0].Kind != allocator.KindMove ||
+		!list[0].Ordered {
 		t.Errorf("operators: %+v", list)
 	}
 	cancel := func() error {

@@ -18,9 +18,11 @@ type owners struct {
 	deletions map[catalogue.Deletion]*deletion
 }
 
-// addOwner writes the record of a topic or keyspace, its ranges, and the counters that gave their ids.
-// It answers when all ranges have leaders, or when its time is over.
-func (t *owners) addOwner(r *request, reply *wire.PlacementReply, record mvcc.Op, ranges []base.RangeDescriptor, c *catalogue.Counters) {
+// addOwner writes the record of a topic or keyspace, its ranges, and the counters that gave their
+// ids. It answers when all ranges have leaders, or when its time is over.
+func (t *owners) addOwner(
+	r *request, reply *wire.PlacementReply, record mvcc.Op, ranges []base.RangeDescriptor, c *catalogue.Counters,
+) {
 	t.view.Bind(ranges)
 	ops := []mvcc.Op{putCounters(c), record}
 	for _, d := range ranges {
@@ -49,8 +51,8 @@ func (t *owners) addOwner(r *request, reply *wire.PlacementReply, record mvcc.Op
 	})
 }
 
-// nameFor is how long the deletion of a keyspace waits for nodes that remember its name. They are told with
-// their next heartbeats.
+// nameFor is how long the deletion of a keyspace waits for nodes that remember its name. They are
+// told with their next heartbeats.
 const nameFor = time.Second
 
 // known calls done once every living node knows the catalogue as of then, or when the time is over.

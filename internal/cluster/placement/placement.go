@@ -41,8 +41,8 @@ type Options struct {
 	// DownAfter is how long a node may be silent before other nodes take over its replicas.
 	// Default 5 min.
 	DownAfter time.Duration
-	// SplitBytes is the size above which a range splits by itself, unless its keyspace has a policy.
-	// Default 96 MiB.
+	// SplitBytes is the size above which a range splits by itself, unless its keyspace has a
+	// policy. Default 96 MiB.
 	SplitBytes uint64
 }
 
@@ -140,7 +140,9 @@ func (p *Placement) lead() (*term, error) {
 }
 
 // call asks a node. done is called in a later turn.
-func (p *Placement) call(to base.NodeID, m wire.Method, r base.RangeID, body wire.Body, timeout time.Duration, done func(error)) {
+func (p *Placement) call(
+	to base.NodeID, m wire.Method, r base.RangeID, body wire.Body, timeout time.Duration, done func(error),
+) {
 	p.opts.Peers.Call(to, m, r, body.Append(nil), timeout, func(_ []byte, err error) {
 		p.box.post(func() { done(err) })
 	})

@@ -76,7 +76,9 @@ func leadOver(t *testing.T, to transport.Transport) *Placement {
 	p := found(t, to)
 	p.Start()
 	t.Cleanup(p.Close)
-	poll.True(t, "a leader that knows the catalogue", func() bool { return in(p, func() bool { return p.term != nil && p.term.ready }) })
+	poll.True(t, "a leader that knows the catalogue", func() bool {
+		return in(p, func() bool { return p.term != nil && p.term.ready })
+	})
 	p.beat(1)
 	return p
 }
@@ -100,7 +102,9 @@ func (p *Placement) doFor(timeout time.Duration, req *wire.PlacementRequest) fun
 		err  error
 	}
 	ch := make(chan answer, 1)
-	p.opts.Peers.Call(1, wire.MethodPlacement, base.SystemRange, req.Append(nil), timeout, func(b []byte, err error) { ch <- answer{b, err} })
+	p.opts.Peers.Call(1, wire.MethodPlacement, base.SystemRange, req.Append(nil), timeout, func(b []byte, err error) {
+		ch <- answer{b, err}
+	})
 	return func() (*wire.PlacementReply, error) {
 		a := <-ch
 		if a.err != nil {
@@ -123,10 +127,15 @@ func found(t *testing.T, to transport.Transport) *Placement {
 	peers := rpc.New(rpc.Options{Node: 1, Clock: now, Transport: to})
 	s, err := store.Open(store.Options{
 		Machines: store.Machines{
-			base.ProtocolRaft:  func(s replication.Start) (replica.Machine, error) { return raft.New(raft.Options{Start: s}) },
-			base.ProtocolChain: func(s replication.Start) (replica.Machine, error) { return chain.New(chain.Options{Start: s}) },
+			base.ProtocolRaft: func(s replication.Start) (replica.Machine, error) {
+				return raft.New(raft.Options{Start: s})
+			},
+			base.ProtocolChain: func(s replication.Start) (replica.Machine, error) {
+				return chain.New(chain.Options{Start: s})
+			},
 		},
-		Node: 1, Clock: now, Peers: peers, Tick: 10 * time.Millisecond, Log: logs, Engine: engine.NewMem(engine.MemOptions{}),
+		Node: 1, Clock: now, Peers: peers, Tick: 10 * time.Millisecond, Log: logs,
+		Engine:    engine.NewMem(engine.MemOptions{}),
 		Transport: to, Logger: quiet, Fatal: func(err error) { t.Error(err) },
 	})
 	if err != nil {
@@ -175,9 +184,11 @@ func TestCreateTopic(t *testing.T) {
 		"too many partitions": {wire.CreateTopic{Name: "t", Partitions: catalogue.MaxPartitions + 1}, fault.Invalid},
 		"above the living":    {wire.CreateTopic{Name: "t", Partitions: 1, Replicas: 2}, fault.Invalid},
 		"negative replicas":   {wire.CreateTopic{Name: "t", Partitions: 1, Replicas: -1}, fault.Invalid},
-		"ten in a chain":      {wire.CreateTopic{Name: "t", Partitions: 1, Protocol: base.ProtocolChain, Replicas: 10}, fault.Invalid},
-		"no known protocol":   {wire.CreateTopic{Name: "t", Partitions: 1, Protocol: 9}, fault.Invalid},
-		"negative retention":  {wire.CreateTopic{Name: "t", Partitions: 1, Limits: base.TopicPolicy{RetentionMS: -1}}, fault.Invalid},
+		"ten in a chain": {wire.CreateTopic{Name: "t", Partitions: 1, Protocol: base.ProtocolChain, Replicas: 10},
+			fault.Invalid},
+		"no known protocol": {wire.CreateTopic{Name: "t", Partitions: 1, Protocol: 9}, fault.Invalid},
+		"negative retention": {wire.CreateTopic{Name: "t", Partitions: 1, Limits: base.TopicPolicy{RetentionMS: -1}},
+			fault.Invalid},
 	} {
 		if _, err := p.do(&wire.PlacementRequest{CreateTopic: &x.req}); fault.KindOf(err) != x.kind {
 			t.Errorf("%s: %v", name, err)
@@ -187,10 +198,13 @@ func TestCreateTopic(t *testing.T) {
 	if err != nil || made.Topic.ID != 1 {
 		t.Fatalf("%+v, %v", made, err)
 	}
-	if _, err := p.do(&wire.PlacementRequest{CreateTopic: &wire.CreateTopic{Name: "t", Partitions: 4}}); fault.KindOf(err) != fault.AlreadyExists {
+	if _, err := p.do(&wire.PlacementRequest{CreateTopic: &wire.CreateTopic{Name: "t", Partitions: 4}}); fault.KindOf(
+		err) != fault.AlreadyExists {
 		t.Errorf("again: %v", err)
 	}
-	again, err := p.do(&wire.PlacementRequest{CreateTopic: &wire.CreateTopic{Name: "t", Partitions: 4, IfNotExists: true}})
+	again, err := p.do(&wire.PlacementRequest{
+		CreateTopic: &wire.CreateTopic{Name: "t", Partitions: 4, IfNotExists: true},
+	})
 	if err != nil || *again.Topic != *made.Topic {
 		t.Errorf("if it does not exist: %+v, %v", again, err)
 	}
@@ -200,7 +214,8 @@ func TestCreateTopic(t *testing.T) {
 	if _, err := p.do(&wire.PlacementRequest{DeleteTopic: &wire.DeleteTopic{Name: "t"}}); err != nil {
 		t.Fatal(err)
 	}
-	if _, err := p.do(&wire.PlacementRequest{DeleteTopic: &wire.DeleteTopic{Name: "t"}}); fault.KindOf(err) != fault.NotFound {
+	if _, err := p.do(&wire.PlacementRequest{DeleteTopic: &wire.DeleteTopic{Name: "t"}}); fault.KindOf(
+		err) != fault.NotFound {
 		t.Errorf("deleted again: %v", err)
 	}
 	reborn, err := p.do(&wire.PlacementRequest{CreateTopic: &wire.CreateTopic{Name: "t", Partitions: 4}})
@@ -213,7 +228,9 @@ func TestRegister(t *testing.T) {
 	p := lead(t)
 	var ids []base.NodeID
 	for _, peer := range []string{"b:1", "c:1", "b:1", "d:1"} {
-		r, err := p.do(&wire.PlacementRequest{Register: &base.NodeDescriptor{Peer: peer, Address: peer + "0", Instance: 3}})
+		r, err := p.do(&wire.PlacementRequest{
+			Register: &base.NodeDescriptor{Peer: peer, Address: peer + "0", Instance: 3},
+		})
 		if err != nil || r.Bootstrap == nil {
 			t.Fatalf("%+v, %v", r, err)
 		}
@@ -222,20 +239,25 @@ func TestRegister(t *testing.T) {
 	if !slices.Equal(ids, []base.NodeID{2, 3, 2, 4}) {
 		t.Errorf("ids %v", ids)
 	}
-	// An empty data directory at the address of a node is a new node, and the old one is not there any more.
+	// An empty data directory at the address of a node is a new node, and the old one is not there
+	// any more.
 	r, err := p.do(&wire.PlacementRequest{Register: &base.NodeDescriptor{Peer: "c:1", Address: "c:10", Instance: 7}})
 	if err != nil || r.Node != 5 || r.Nodes[2].Node != 3 || r.Nodes[2].Peer != "" {
 		t.Errorf("%+v, %v", r, err)
 	}
 	// A founding node that was away then is still without an instance.
 	for _, instance := range []base.InstanceID{0, 8, 8} {
-		r, err := p.do(&wire.PlacementRequest{Register: &base.NodeDescriptor{Peer: "e:1", Address: "e:10", Instance: instance}})
+		r, err := p.do(&wire.PlacementRequest{
+			Register: &base.NodeDescriptor{Peer: "e:1", Address: "e:10", Instance: instance},
+		})
 		if err != nil || r.Node != 6 || r.Nodes[5].Instance != instance {
 			t.Errorf("%+v, %v", r, err)
 		}
 	}
 	// Node 1 was heard a moment ago; another process does not take its place.
-	if _, err := p.do(&wire.PlacementRequest{Register: &base.NodeDescriptor{Peer: "a:1", Address: "a:10"}}); fault.KindOf(err) != fault.Unavailable {
+	if _, err := p.do(&wire.PlacementRequest{
+		Register: &base.NodeDescriptor{Peer: "a:1", Address: "a:10"},
+	}); fault.KindOf(err) != fault.Unavailable {
 		t.Errorf("the place of a living node was given away: %v", err)
 	}
 }
@@ -255,7 +277,8 @@ func TestGroups(t *testing.T) {
 	if err != nil || !r.Group.Ready {
 		t.Errorf("%+v, %v", r, err)
 	}
-	if _, err := p.do(&wire.PlacementRequest{SetGroup: &catalogue.Group{ID: 2, Topic: 1, Name: "other"}}); fault.KindOf(err) != fault.NotFound {
+	if _, err := p.do(&wire.PlacementRequest{SetGroup: &catalogue.Group{ID: 2, Topic: 1, Name: "other"}}); fault.KindOf(
+		err) != fault.NotFound {
 		t.Errorf("%v", err)
 	}
 }
@@ -273,18 +296,23 @@ func TestGroupNeedsItsTopic(t *testing.T) {
 	}
 	refused("never made", 1)
 	for id := base.TopicID(1); id <= 2; id++ {
-		if r, err := p.do(&wire.PlacementRequest{CreateTopic: &wire.CreateTopic{Name: "t", Partitions: 1}}); err != nil || r.Topic.ID != id {
+		if r, err := p.do(&wire.PlacementRequest{CreateTopic: &wire.CreateTopic{Name: "t",
+			Partitions: 1}}); err != nil || r.Topic.ID != id {
 			t.Fatalf("%+v, %v", r, err)
 		}
 		refused("of another topic of the name", 3-id)
-		if _, err := p.do(&wire.PlacementRequest{CreateGroup: &wire.CreateGroup{Topic: id, TopicName: "t", Name: "g"}}); err != nil {
+		if _, err := p.do(&wire.PlacementRequest{
+			CreateGroup: &wire.CreateGroup{Topic: id, TopicName: "t", Name: "g"},
+		}); err != nil {
 			t.Fatal(err)
 		}
 		if _, err := p.do(&wire.PlacementRequest{DeleteTopic: &wire.DeleteTopic{Name: "t"}}); err != nil {
 			t.Fatal(err)
 		}
 		refused("deleted", id)
-		if r, err := p.do(&wire.PlacementRequest{SetGroup: &catalogue.Group{ID: 1, Topic: id, Name: "g", Ready: true}}); fault.KindOf(err) != fault.NotFound {
+		if r, err := p.do(&wire.PlacementRequest{
+			SetGroup: &catalogue.Group{ID: 1, Topic: id, Name: "g", Ready: true},
+		}); fault.KindOf(err) != fault.NotFound {
 			t.Errorf("ready, of a deleted topic: %+v, %v", r, err)
 		}
 	}
@@ -300,7 +328,8 @@ func TestHeartbeatAnswers(t *testing.T) {
 	reply := in(p, func() *wire.HeartbeatReply {
 		var ops []mvcc.Op
 		for _, d := range []base.RangeDescriptor{
-			catalogue.NewRange(4, span("a"), 2, 0, []base.NodeID{1, 2}), catalogue.NewRange(5, span("b"), 2, 0, []base.NodeID{2}),
+			catalogue.NewRange(4, span("a"), 2, 0, []base.NodeID{1, 2}),
+			catalogue.NewRange(5, span("b"), 2, 0, []base.NodeID{2}),
 		} {
 			ops = append(ops, put(catalogue.RangeKey(d.Span), catalogue.RangeTable.Encode(&d)))
 		}
@@ -311,7 +340,9 @@ func TestHeartbeatAnswers(t *testing.T) {
 		}
 		reply := p.term.hear(2, &wire.Heartbeat{Full: true,
 			Replicas: []allocator.Replica{{Range: 4, Replica: 2}, {Range: 6, Replica: 2}},
-			Removed:  []wire.ReplicaRemove{{Range: 4, Replica: 7}, {Range: 6, Replica: 1}, {Range: 7, Replica: 1}, {Range: 8, Replica: 1}},
+			Removed: []wire.ReplicaRemove{
+				{Range: 4, Replica: 7}, {Range: 6, Replica: 1}, {Range: 7, Replica: 1}, {Range: 8, Replica: 1},
+			},
 		})
 		p.term.view.Pass(p.now) // which finds what the node lacks
 		reply.Create = p.term.hear(2, &wire.Heartbeat{Number: 1}).Create
@@ -329,8 +360,8 @@ func TestHeartbeatAnswers(t *testing.T) {
 	}
 }
 
-// After a full report, a heartbeat has only what changed. If one is lost, or placement is new, the next
-// one is full again.
+// After a full report, a heartbeat has only what changed. If one is lost, or placement is new, the
+// next one is full again.
 func TestHeartbeatsAreDifferences(t *testing.T) {
 	p := lead(t)
 	r := reporter(p)
@@ -365,7 +396,8 @@ func TestHeartbeatsAreDifferences(t *testing.T) {
 		if of != 0 {
 			ask.Of = catalogue.RangesOf(keys.KeyspaceSpan(of))
 		}
-		if reply, err := p.do(ask); err != nil || len(reply.Reports) != 2 || len(reply.Reports[0].Heartbeat.Replicas) != want || reply.Reports[0].Status.Replicas != 2 {
+		if reply, err := p.do(ask); err != nil || len(reply.Reports) != 2 ||
+			len(reply.Reports[0].Heartbeat.Replicas) != want || reply.Reports[0].Status.Replicas != 2 {
 			t.Errorf("asked for the replicas of keyspace %d: %+v, %v", of, reply, err)
 		}
 	}
@@ -378,7 +410,8 @@ func TestHeartbeatsAreDifferences(t *testing.T) {
 	}
 }
 
-// Two processes of a node each lose a report, so that the second report of one seems to follow the first of the other.
+// Two processes of a node each lose a report, so that the second report of one seems to follow the
+// first of the other.
 func TestHeartbeatsOfTwoProcesses(t *testing.T) {
 	p := lead(t)
 	hear := func(h *wire.Heartbeat) *wire.HeartbeatReply {

@@ -79,14 +79,17 @@ const (
 func (t *term) split(r *request, ask *wire.Split) error {
 	owners := t.view.Catalogue.Over(base.PointSpan(ask.Key))
 	if len(owners) == 0 {
-		return fault.New(fault.NotFound, "no range owns the key: its topic was deleted").WithRemedy("see almanac cluster ranges")
+		return fault.New(fault.NotFound, "no range owns the key: its topic was deleted").
+			WithRemedy("see almanac cluster ranges")
 	}
 	d := owners[0]
 	left := t.view.Catalogue.Ranges.Get(catalogue.RangeKey(base.Span{End: ask.Key}))
-	first := left == nil || left.Keyspace != d.Keyspace || left.Topic != d.Topic // of its owner's ranges, so no split made it
+	// of its owner's ranges, so no split made it
+	first := left == nil || left.Keyspace != d.Keyspace || left.Topic != d.Topic
 	switch {
 	case d.Keyspace == base.SystemKeyspace:
-		return fault.New(fault.Invalid, "the system range cannot be split").WithRemedy("split the range of another keyspace, or of a topic")
+		return fault.New(fault.Invalid, "the system range cannot be split").
+			WithRemedy("split the range of another keyspace, or of a topic")
 	case !bytes.Equal(d.Span.Start, ask.Key):
 	case ask.SpanEpoch == 0 || d.SpanEpoch <= ask.SpanEpoch || first && !plant.On(plant.SplitOfTheFirst):
 		return fault.New(fault.Invalid, "range %d starts at this key already", d.Range).OnRange(d.Range).
@@ -111,7 +114,8 @@ func (t *term) split(r *request, ask *wire.Split) error {
 func (t *term) proposeSplit(r *request, d *base.RangeDescriptor, split *command.Split) {
 	orderer := t.view.Leader(d.Range, t.now)
 	if orderer == 0 {
-		t.splitLater(r, fault.New(fault.Unavailable, "range %d has no leader that placement has heard of", d.Range).OnRange(d.Range))
+		t.splitLater(r, fault.New(fault.Unavailable, "range %d has no leader that placement has heard of",
+			d.Range).OnRange(d.Range))
 		return
 	}
 	env, err := command.Encode(command.Header{Kind: command.KindSplit, SpanEpoch: d.SpanEpoch}, split)
@@ -167,7 +171,8 @@ func (t *term) splitLater(r *request, err error) {
 func (t *term) serves(r *request, left base.RangeID, right *base.RangeDescriptor) {
 	t.awaitLeader(right, r.settles(t.now), func(ok bool) {
 		if !ok {
-			r.answer(nil, fault.New(fault.Unavailable, "range %d was split, and range %d has no leader yet", left, right.Range).OnRange(right.Range))
+			r.answer(nil, fault.New(fault.Unavailable, "range %d was split, and range %d has no leader yet",
+				left, right.Range).OnRange(right.Range))
 			return
 		}
 		r.answer(&wire.PlacementReply{Halves: [2]base.RangeID{left, right.Range}}, nil)

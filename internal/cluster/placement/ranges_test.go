@@ -77,16 +77,21 @@ func TestSplit(t *testing.T) {
 		{"at the start of a topic", partition(0), 2, [2]base.RangeID{}, fault.Invalid},
 		{"at the start of a topic, as of before another split", partition(0), 1, [2]base.RangeID{}, fault.Invalid},
 		{"at the start of the keyspace, as of before another split", userKey(""), 1, [2]base.RangeID{}, fault.Invalid},
-		{"a topic that does not exist", keys.Partition(base.PartitionID{Topic: 9, Partition: 1}), 1, [2]base.RangeID{}, fault.NotFound},
+		{"a topic that does not exist", keys.Partition(base.PartitionID{Topic: 9, Partition: 1}), 1, [2]base.RangeID{},
+			fault.NotFound},
 	} {
-		if got, err := split(x.key, x.epoch); got != x.want || fault.KindOf(err) != x.kind || err != nil && fault.As(err).Remedy == "" {
+		if got, err := split(x.key, x.epoch); got != x.want || fault.KindOf(err) != x.kind ||
+			err != nil && fault.As(err).Remedy == "" {
 			t.Errorf("%s: %v, %v", x.what, got, err)
 		}
 		report()
 	}
 	for id := range base.RangeID(5) {
-		v, d := p.opts.Store.Replica(id+1), in(p, func() *base.RangeDescriptor { return p.term.view.Catalogue.Range(id + 1) })
-		if v == nil || !v.Serving || d == nil || string(d.Span.Start) != string(v.Descriptor.Span.Start) || string(d.Span.End) != string(v.Descriptor.Span.End) ||
+		v, d := p.opts.Store.Replica(id+1), in(p, func() *base.RangeDescriptor {
+			return p.term.view.Catalogue.Range(id + 1)
+		})
+		if v == nil || !v.Serving || d == nil || string(d.Span.Start) != string(v.Descriptor.Span.Start) ||
+			string(d.Span.End) != string(v.Descriptor.Span.End) ||
 			d.SpanEpoch != v.Descriptor.SpanEpoch {
 			t.Errorf("range %d is recorded as %+v", id+1, d)
 		}
@@ -99,9 +104,9 @@ func TestSplit(t *testing.T) {
 	}
 }
 
-// Placement may miss the answer to a split, for instance because another node leads the system range
-// now. Then the orderers of both halves tell. What is split off from a range of a deleted topic goes
-// too.
+// Placement may miss the answer to a split, for instance because another node leads the system
+// range now. Then the orderers of both halves tell. What is split off from a range of a deleted
+// topic goes too.
 func TestCatalogueFollowsOrderers(t *testing.T) {
 	p := lead(t)
 	report := reports(t, p)
@@ -109,17 +114,19 @@ func TestCatalogueFollowsOrderers(t *testing.T) {
 		t.Fatal(err)
 	}
 	split := func(r base.RangeID, key []byte, right base.RangeID) {
-		env, err := command.Encode(command.Header{Kind: command.KindSplit, SpanEpoch: 1}, &command.Split{Key: key, Right: right, ConfigEpoch: 1})
+		env, err := command.Encode(command.Header{Kind: command.KindSplit, SpanEpoch: 1},
+			&command.Split{Key: key, Right: right, ConfigEpoch: 1})
 		if err != nil {
 			t.Fatal(err)
 		}
 		done := make(chan error, 1)
-		p.opts.Store.Propose(0, r, env, p.opts.Store.Clock().Mono().Add(10*time.Second), func(res command.Result, err error) {
-			if err == nil && res.Rejection != nil {
-				err = res.Rejection
-			}
-			done <- err
-		})
+		p.opts.Store.Propose(0, r, env, p.opts.Store.Clock().Mono().Add(10*time.Second),
+			func(res command.Result, err error) {
+				if err == nil && res.Rejection != nil {
+					err = res.Rejection
+				}
+				done <- err
+			})
 		if err := <-done; err != nil {
 			t.Fatal(err)
 		}
@@ -139,8 +146,8 @@ func TestCatalogueFollowsOrderers(t *testing.T) {
 	})
 }
 
-// The last replica of a range that was split off from one of a deleted topic cannot be elected, and goes
-// all the same: the other nodes destroyed theirs before they had applied the split.
+// The last replica of a range that was split off from one of a deleted topic cannot be elected, and
+// goes all the same: the other nodes destroyed theirs before they had applied the split.
 func TestALonelyReplicaOfADeletedTopicGoes(t *testing.T) {
 	p := lead(t)
 	lonely := allocator.Replica{Range: 101, Replica: 2, SpanEpoch: 2, ConfigEpoch: 1}
@@ -150,7 +157,9 @@ func TestALonelyReplicaOfADeletedTopicGoes(t *testing.T) {
 	poll.True(t, "an order to remove the replica", func() bool {
 		reply := in(p, func() *wire.HeartbeatReply {
 			number++
-			return p.term.hear(2, &wire.Heartbeat{Number: number, Full: number == 1, Replicas: []allocator.Replica{lonely}, Described: described})
+			return p.term.hear(2, &wire.Heartbeat{
+				Number: number, Full: number == 1, Replicas: []allocator.Replica{lonely}, Described: described,
+			})
 		})
 		if slices.Contains(reply.Describe, 101) {
 			described = []base.RangeDescriptor{d}

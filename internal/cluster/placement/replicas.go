@@ -61,9 +61,11 @@ func (t *term) awaitLeader(d *base.RangeDescriptor, until clock.Mono, done func(
 	}, done)
 }
 
-// destroy destroys the replicas of dropped ranges, and calls done with the number of ranges that acknowledge nothing any more: they
-// have ended, or too few of their replicas are left in time.
-func (t *term) destroy(ranges []*base.RangeDescriptor, until clock.Mono, ended func(*base.RangeDescriptor) bool, done func(sealed int)) {
+// destroy destroys the replicas of dropped ranges, and calls done with the number of ranges that
+// acknowledge nothing any more: they have ended, or too few of their replicas are left in time.
+func (t *term) destroy(
+	ranges []*base.RangeDescriptor, until clock.Mono, ended func(*base.RangeDescriptor) bool, done func(sealed int),
+) {
 	count := counter{left: len(ranges), done: done}
 	for _, d := range ranges {
 		gone := t.lost(d)
@@ -77,7 +79,8 @@ func (t *term) destroy(ranges []*base.RangeDescriptor, until clock.Mono, ended f
 	}
 }
 
-// lost returns the replicas of a range that never come back, because their nodes have lost their stores or were removed.
+// lost returns the replicas of a range that never come back, because their nodes have lost their
+// stores or were removed.
 func (t *term) lost(d *base.RangeDescriptor) map[base.ReplicaID]bool {
 	lost := make(map[base.ReplicaID]bool)
 	for _, r := range d.Replicas {
@@ -88,11 +91,14 @@ func (t *term) lost(d *base.RangeDescriptor) map[base.ReplicaID]bool {
 	return lost
 }
 
-// commits says whether a range could still commit anything once some of its replicas are gone. All of a chain's write path must save
-// a write, and a majority of voters: while these change, a majority of both the old and the new ones.
+// commits says whether a range could still commit anything once some of its replicas are gone. All
+// of a chain's write path must save a write, and a majority of voters: while these change, a
+// majority of both the old and the new ones.
 func commits(d *base.RangeDescriptor, gone map[base.ReplicaID]bool) bool {
 	if d.Protocol == base.ProtocolChain {
-		return !slices.ContainsFunc(d.Replicas, func(r base.ReplicaDescriptor) bool { return r.Role.Writes() && gone[r.Replica] })
+		return !slices.ContainsFunc(d.Replicas, func(r base.ReplicaDescriptor) bool {
+			return r.Role.Writes() && gone[r.Replica]
+		})
 	}
 	for _, votes := range [...]func(base.Role) bool{base.Role.Stood, base.Role.Stays} {
 		all, left := 0, 0
@@ -111,10 +117,13 @@ func commits(d *base.RangeDescriptor, gone map[base.ReplicaID]bool) bool {
 	return true
 }
 
-// survives says whether a range can go on once some of its replicas are gone, or a chain once placement has put these out.
+// survives says whether a range can go on once some of its replicas are gone, or a chain once
+// placement has put these out.
 func survives(d *base.RangeDescriptor, gone map[base.ReplicaID]bool) bool {
 	if d.Protocol == base.ProtocolChain {
-		return slices.ContainsFunc(d.Replicas, func(r base.ReplicaDescriptor) bool { return r.Role.Newest() && !gone[r.Replica] })
+		return slices.ContainsFunc(d.Replicas, func(r base.ReplicaDescriptor) bool {
+			return r.Role.Newest() && !gone[r.Replica]
+		})
 	}
 	return commits(d, gone)
 }
@@ -138,7 +147,8 @@ func (c *counter) add(ok bool) {
 // these replicas campaigns: the first in the descriptor, if it is there in time.
 func (t *term) create(d *base.RangeDescriptor, asOf base.Timestamp) {
 	order := func(to base.NodeID, campaign bool, done func(error)) {
-		t.createOn(to, &wire.ReplicaCreate{Descriptor: *d, Campaign: campaign, AsOf: asOf}, t.now.Add(replicaTimeout), done)
+		t.createOn(to, &wire.ReplicaCreate{Descriptor: *d, Campaign: campaign, AsOf: asOf},
+			t.now.Add(replicaTimeout), done)
 	}
 	first := d.Replicas[0].Node
 	var have []base.NodeID
@@ -182,7 +192,10 @@ func (t *term) createOn(to base.NodeID, order *wire.ReplicaCreate, until clock.M
 
 // ask calls all replicas of a range side by side, each again a moment after it failed, until
 // enough calls have succeeded or the time is over. enough is told of each that has.
-func (t *term) ask(d *base.RangeDescriptor, enough func(base.ReplicaDescriptor) bool, until clock.Mono, call func(base.ReplicaDescriptor, func(error)), done func(ok bool)) {
+func (t *term) ask(
+	d *base.RangeDescriptor, enough func(base.ReplicaDescriptor) bool, until clock.Mono,
+	call func(base.ReplicaDescriptor, func(error)), done func(ok bool),
+) {
 	over := false
 	end := func(ok bool) {
 		if !over {
@@ -210,8 +223,11 @@ func (t *term) ask(d *base.RangeDescriptor, enough func(base.ReplicaDescriptor) 
 }
 
 // removeReplica asks a node to destroy its replica of a range.
-func (t *term) removeReplica(d *base.RangeDescriptor, r base.ReplicaDescriptor, timeout time.Duration, done func(error)) {
-	t.call(r.Node, wire.MethodReplicaRemove, d.Range, &wire.ReplicaRemove{Range: d.Range, Replica: r.Replica}, timeout, done)
+func (t *term) removeReplica(
+	d *base.RangeDescriptor, r base.ReplicaDescriptor, timeout time.Duration, done func(error),
+) {
+	t.call(r.Node, wire.MethodReplicaRemove, d.Range, &wire.ReplicaRemove{Range: d.Range, Replica: r.Replica},
+		timeout, done)
 }
 
 // forgetDropped removes records of dropped ranges that are of no more use. Because of such a
@@ -219,7 +235,9 @@ func (t *term) removeReplica(d *base.RangeDescriptor, r base.ReplicaDescriptor, 
 // Once every node has said that its replica is gone for good, the record may go: the node's
 // tombstone refuses to create the replica again, however late an order comes.
 func (t *term) forgetDropped() {
-	ranges := slices.Collect(t.view.Catalogue.Dropped.In(base.Span{Start: catalogue.DroppedKey(t.swept + 1), End: catalogue.DroppedSpan().End}))
+	ranges := slices.Collect(t.view.Catalogue.Dropped.In(base.Span{
+		Start: catalogue.DroppedKey(t.swept + 1), End: catalogue.DroppedSpan().End,
+	}))
 	t.swept = 0
 	if len(ranges) > forgetAtOnce {
 		ranges = ranges[:forgetAtOnce]
@@ -229,7 +247,8 @@ func (t *term) forgetDropped() {
 		gone := counter{left: len(d.Replicas), done: func(n int) {
 			if n == len(d.Replicas) {
 				t.later(func(t *term) {
-					t.write([]mvcc.Op{remove(base.PointSpan(catalogue.DroppedKey(d.Range)))}, func(base.Timestamp, error) {})
+					t.write([]mvcc.Op{remove(base.PointSpan(catalogue.DroppedKey(d.Range)))},
+						func(base.Timestamp, error) {})
 				})
 			}
 		}}

@@ -32,7 +32,9 @@ func (r *request) answer(reply wire.Body, err error) {
 }
 
 // handle registers what answers a method. Its requests wait for the writes before them, or not.
-func (p *Placement) handle(m wire.Method, waits bool, do func(t *term, r *request, from base.NodeID, body []byte) error) {
+func (p *Placement) handle(
+	m wire.Method, waits bool, do func(t *term, r *request, from base.NodeID, body []byte) error,
+) {
 	p.opts.Peers.Handle(m, func(from base.NodeID, c *wire.Call, done rpc.Done) {
 		r := &request{until: p.opts.Peers.Deadline(c), waits: waits, done: done}
 		r.do = func(t *term, r *request) {
@@ -44,7 +46,8 @@ func (p *Placement) handle(m wire.Method, waits bool, do func(t *term, r *reques
 			r.came = p.now
 			p.submit(r)
 		}) {
-			done(nil, fault.New(fault.Busy, "placement has too many requests waiting").WithRemedy("back off and try again"))
+			done(nil, fault.New(fault.Busy, "placement has too many requests waiting").
+				WithRemedy("back off and try again"))
 		}
 	})
 }
@@ -180,8 +183,9 @@ func (t *term) createGroup(r *request, ask *wire.CreateGroup) error {
 	return t.commit(r, &wire.PlacementReply{Group: &g}, putCounters(&c), put(key, catalogue.GroupTable.Encode(&g)))
 }
 
-// setGroup changes a group's record. Each change has the next version, so the news that all partitions know of one
-// does not undo a later one. Once they have all forgotten a deleted group, its record goes too.
+// setGroup changes a group's record. Each change has the next version, so the news that all
+// partitions know of one does not undo a later one. Once they have all forgotten a deleted group,
+// its record goes too.
 func (t *term) setGroup(r *request, g *catalogue.Group) error {
 	key := catalogue.GroupKey(g.Topic, g.Name)
 	now := t.view.Catalogue.Groups.Get(key)
@@ -203,10 +207,10 @@ func (t *term) setGroup(r *request, g *catalogue.Group) error {
 	return t.commit(r, &wire.PlacementReply{Group: g}, put(key, catalogue.GroupTable.Encode(g)))
 }
 
-// register gives a new instance its id, the same one if it asks twice. A founding node that nobody has
-// met yet takes its place. If another node had that address, it is not there any more: its record loses
-// the address, and other nodes take over its replicas at once. While that node is alive, register refuses
-// the new one.
+// register gives a new instance its id, the same one if it asks twice. A founding node that nobody
+// has met yet takes its place. If another node had that address, it is not there any more: its
+// record loses the address, and other nodes take over its replicas at once. While that node is
+// alive, register refuses the new one.
 func (t *term) register(r *request, n base.NodeDescriptor) error {
 	if n.Peer == "" || n.Address == "" {
 		return fault.New(fault.Invalid, "a node wants to register without saying how it is reached").
@@ -223,7 +227,8 @@ func (t *term) register(r *request, n base.NodeDescriptor) error {
 		case known.Peer != n.Peer:
 			continue
 		case t.view.Alive(known.Node, t.now):
-			return fault.New(fault.Unavailable, "node %d, which has that peer address, was heard less than %v ago", known.Node, t.opts.DeadAfter).
+			return fault.New(fault.Unavailable, "node %d, which has that peer address, was heard less than %v ago",
+				known.Node, t.opts.DeadAfter).
 				WithRemedy("wait a moment; if the node runs elsewhere, give the new one an address of its own")
 		case known.Instance == n.Instance:
 			reply.Node = known.Node

@@ -22,15 +22,16 @@ func (t *owners) fits(r *request, at *wire.Place) error {
 	return err
 }
 
-// openRestored gives restored keyspaces and topics their names, in one write. Until then they have names that say what they are, so nobody
-// takes half of one for the whole.
+// openRestored gives restored keyspaces and topics their names, in one write. Until then they have
+// names that say what they are, so nobody takes half of one for the whole.
 func (t *owners) openRestored(r *request, list []wire.Restored) error {
 	all, c := t.view.Catalogue, t.view.Catalogue.Counters
 	ops := []mvcc.Op{}
 	for i := range list {
 		o := &list[i]
 		if t.view.Catalogue.Deleting(catalogue.Deletion{Keyspace: o.Keyspace, Topic: o.Topic}) {
-			return fault.New(fault.NotFound, "what was restored for %q is being deleted", o.Name).WithRemedy("restore it again")
+			return fault.New(fault.NotFound, "what was restored for %q is being deleted",
+				o.Name).WithRemedy("restore it again")
 		}
 		switch k, topic := all.Keyspace(o.Keyspace), all.Topic(o.Topic); {
 		case k != nil && k.Name != o.Name:
@@ -49,7 +50,8 @@ func (t *owners) openRestored(r *request, list []wire.Restored) error {
 			named := *topic
 			named.Name = o.Name
 			ops = append(ops, put(catalogue.TopicKey(o.Name), catalogue.TopicTable.Encode(&named)))
-			// A group that was created under the interim name has no cursors, and may have a restored group's id.
+			// A group that was created under the interim name has no cursors, and may have a
+			// restored group's id.
 			for early := range all.Groups.In(catalogue.GroupsSpan(topic.ID)) {
 				if !slices.ContainsFunc(o.Groups, func(g catalogue.Group) bool { return g.Name == early.Name }) {
 					ops = append(ops, remove(base.PointSpan(catalogue.GroupKey(topic.ID, early.Name))))
@@ -61,7 +63,8 @@ func (t *owners) openRestored(r *request, list []wire.Restored) error {
 				ops = append(ops, put(catalogue.GroupKey(g.Topic, g.Name), catalogue.GroupTable.Encode(&g)))
 			}
 		case k == nil && topic == nil:
-			return fault.New(fault.NotFound, "what was restored for %q is not there any more", o.Name).WithRemedy("restore it again")
+			return fault.New(fault.NotFound, "what was restored for %q is not there any more",
+				o.Name).WithRemedy("restore it again")
 		}
 	}
 	if len(ops) == 0 { // an earlier try did it, or the default keyspace has its name already
@@ -72,5 +75,6 @@ func (t *owners) openRestored(r *request, list []wire.Restored) error {
 }
 
 func taken(what, name string) error {
-	return fault.New(fault.AlreadyExists, "%s %q exists already", what, name).WithRemedy("restore the one in the backup under another name")
+	return fault.New(fault.AlreadyExists, "%s %q exists already",
+		what, name).WithRemedy("restore the one in the backup under another name")
 }

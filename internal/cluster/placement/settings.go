@@ -11,13 +11,15 @@ import (
 // arrivals is how many new replicas a node gets at a time, unless a user says otherwise.
 const arrivals = 2
 
-// snapshotRate is how many bytes of snapshots a node sends, and receives, in a second, unless a user
-// says otherwise.
+// snapshotRate is how many bytes of snapshots a node sends, and receives, in a second, unless a
+// user says otherwise.
 const snapshotRate = 64 << 20
 
 // settings returns the cluster's settings: those of this process where no user has changed them.
 func (p *Placement) settings(changed []*catalogue.Setting) allocator.Settings {
-	s := allocator.Settings{DownAfter: p.opts.DownAfter, Split: p.opts.SplitBytes, Arrivals: arrivals, Snapshots: snapshotRate}
+	s := allocator.Settings{
+		DownAfter: p.opts.DownAfter, Split: p.opts.SplitBytes, Arrivals: arrivals, Snapshots: snapshotRate,
+	}
 	for _, x := range changed {
 		if err := s.Set(x.Name, x.Value); err != nil { // another release knows more of them
 			p.opts.Logger.Warn("a setting has no effect", "err", err)
@@ -32,11 +34,12 @@ func (t *term) set(r *request, ask *catalogue.Setting) error {
 	if err := changed.Set(ask.Name, ask.Value); err != nil {
 		return err
 	}
-	t.write([]mvcc.Op{put(catalogue.SettingKey(ask.Name), catalogue.SettingTable.Encode(ask))}, func(_ base.Timestamp, err error) {
-		if err == nil {
-			t.view.Settings = changed
-		}
-		r.answer(&wire.PlacementReply{Settings: changed.List(t.settings(nil))}, err)
-	})
+	t.write([]mvcc.Op{put(catalogue.SettingKey(ask.Name), catalogue.SettingTable.Encode(ask))},
+		func(_ base.Timestamp, err error) {
+			if err == nil {
+				t.view.Settings = changed
+			}
+			r.answer(&wire.PlacementReply{Settings: changed.List(t.settings(nil))}, err)
+		})
 	return nil
 }

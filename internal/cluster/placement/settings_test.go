@@ -13,7 +13,8 @@ import (
 // A setting holds at once, and in later terms.
 func TestSettingsStay(t *testing.T) {
 	p := lead(t)
-	if _, err := p.do(&wire.PlacementRequest{Set: &catalogue.Setting{Name: "down-after", Value: "1s"}}); fault.KindOf(err) != fault.Invalid {
+	if _, err := p.do(&wire.PlacementRequest{Set: &catalogue.Setting{Name: "down-after", Value: "1s"}}); fault.KindOf(
+		err) != fault.Invalid {
 		t.Errorf("a bad value: %v", err)
 	}
 	r, err := p.do(&wire.PlacementRequest{Set: &catalogue.Setting{Name: "down-after", Value: "1h"}})

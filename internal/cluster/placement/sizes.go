@@ -35,8 +35,8 @@ type sizes struct {
 	whole   map[base.RangeID]whole
 }
 
-// splitLarge splits ranges that have grown above the size of their policy. It tries one that can't be
-// split again only once that has grown by a quarter.
+// splitLarge splits ranges that have grown above the size of their policy. It tries one that can't
+// be split again only once that has grown by a quarter.
 func (t *sizes) splitLarge(ranges []allocator.Large) {
 	for _, d := range ranges {
 		if t.halving[d.Range] || d.Bytes < t.whole[d.Range].bytes*5/4 {
@@ -93,8 +93,11 @@ func (t *sizes) problems() (list []wire.Problem) {
 	}
 	for _, d := range t.view.Catalogue.Over(keys.KeyspaceSpan(base.DefaultKeyspace)) {
 		if n := t.view.Larger(d, t.view.Split, t.now); n > 0 {
-			list = append(list, wire.Problem{Ranges: []base.RangeID{d.Range}, Text: fmt.Sprintf("range %d of keyspace default has %d MiB, and this keyspace does not split by itself; "+
-				"if no client deletes more than 8192 keys at once, let it: almanac keyspace alter default --split-size %dMiB", d.Range, n>>20, t.view.Split>>20)})
+			list = append(list, wire.Problem{Ranges: []base.RangeID{d.Range},
+				Text: fmt.Sprintf(
+					"range %d of keyspace default has %d MiB, and this keyspace does not split by itself; "+
+						"if no client deletes more than 8192 keys at once, let it: almanac keyspace alter default "+
+						"--split-size %dMiB", d.Range, n>>20, t.view.Split>>20)})
 		}
 	}
 	return list

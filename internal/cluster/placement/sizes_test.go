@@ -14,8 +14,8 @@ import (
 	"github.com/almanacdb/almanac/internal/test/poll"
 )
 
-// A range that has grown splits until its parts are small enough, or have only one partition left. Such
-// a partition is named.
+// A range that has grown splits until its parts are small enough, or have only one partition left.
+// Such a partition is named.
 func TestRangesSplitBySize(t *testing.T) {
 	p := lead(t)
 	in(p, func() bool {
@@ -30,7 +30,8 @@ func TestRangesSplitBySize(t *testing.T) {
 	publish := &timeline.Publish{}
 	for n, bytes := range []int{1000, 1000, 30_000, 50_000} {
 		publish.Batches = append(publish.Batches, timeline.Batch{
-			Partition: partition(base.Partition(n)), Events: []timeline.NewEvent{{DueMS: 1 << 44, Payload: make([]byte, bytes)}},
+			Partition: partition(base.Partition(n)),
+			Events:    []timeline.NewEvent{{DueMS: 1 << 44, Payload: make([]byte, bytes)}},
 		})
 	}
 	env, err := command.Encode(command.Header{Kind: command.KindPublish, SpanEpoch: 1}, publish)
@@ -38,19 +39,21 @@ func TestRangesSplitBySize(t *testing.T) {
 		t.Fatal(err)
 	}
 	published := make(chan error, 1)
-	p.opts.Store.Propose(0, 3, env, p.opts.Store.Clock().Mono().Add(10*time.Second), func(res command.Result, err error) {
-		if err == nil && res.Rejection != nil {
-			err = res.Rejection
-		}
-		published <- err
-	})
+	p.opts.Store.Propose(0, 3, env, p.opts.Store.Clock().Mono().Add(10*time.Second),
+		func(res command.Result, err error) {
+			if err == nil && res.Rejection != nil {
+				err = res.Rejection
+			}
+			published <- err
+		})
 	if err := <-published; err != nil {
 		t.Fatal(err)
 	}
 	poll.True(t, "a partition that can't be split", func() bool {
 		report()
 		reply, err := p.do(&wire.PlacementRequest{Problems: true})
-		return err == nil && len(reply.Problems) == 1 && strings.Contains(reply.Problems[0].Text, "belong to one partition")
+		return err == nil && len(reply.Problems) == 1 &&
+			strings.Contains(reply.Problems[0].Text, "belong to one partition")
 	})
 	// Its nodes and ranges are fields too, but not for a node of a version that does not read them.
 	for level, names := range map[uint32]bool{command.NamesLevel - 1: false, command.NamesLevel: true} {
@@ -59,11 +62,13 @@ func TestRangesSplitBySize(t *testing.T) {
 			return true
 		})
 		reply, err := p.do(&wire.PlacementRequest{Problems: true})
-		if err != nil || slices.Equal(reply.Problems[0].Ranges, []base.RangeID{4}) != names || !names && reply.Problems[0].Ranges != nil {
+		if err != nil || slices.Equal(reply.Problems[0].Ranges, []base.RangeID{4}) != names ||
+			!names && reply.Problems[0].Ranges != nil {
 			t.Errorf("a node of level %d reads %+v, %v", level, reply, err)
 		}
 	}
-	if small, large := p.owner(keys.Partition(partition(2))), p.owner(keys.Partition(partition(3))); small.Range != 3 || large.Range != 4 {
+	if small, large := p.owner(keys.Partition(partition(2))), p.owner(keys.Partition(partition(3))); small.Range != 3 ||
+		large.Range != 4 {
 		t.Errorf("partitions 2 and 3 are in ranges %d and %d", small.Range, large.Range)
 	}
 	if n := in(p, func() int { return len(p.term.view.Catalogue.Ranges.All()) }); n != 4 {
@@ -74,7 +79,9 @@ func TestRangesSplitBySize(t *testing.T) {
 // Whoever keeps the keyspace default whole, as an earlier version did, hears that it has grown.
 func TestALargeDefaultIsNamed(t *testing.T) {
 	p := lead(t)
-	poll.True(t, "the level of this version", func() bool { return p.opts.Store.Replica(base.SystemRange).Level == command.Level })
+	poll.True(t, "the level of this version", func() bool {
+		return p.opts.Store.Replica(base.SystemRange).Level == command.Level
+	})
 	report := reports(t, p)
 	named := func() bool {
 		report()
@@ -85,12 +92,15 @@ func TestALargeDefaultIsNamed(t *testing.T) {
 			return true
 		})
 		reply, err := p.do(&wire.PlacementRequest{Problems: true})
-		return err == nil && len(reply.Problems) == 1 && strings.Contains(reply.Problems[0].Text, "keyspace default has 300 MiB")
+		return err == nil && len(reply.Problems) == 1 &&
+			strings.Contains(reply.Problems[0].Text, "keyspace default has 300 MiB")
 	}
 	if named() {
 		t.Error("it is named although it splits by itself")
 	}
-	if _, err := p.do(&wire.PlacementRequest{AlterKeyspace: &wire.AlterKeyspace{Name: "default", SplitBytes: new(uint64)}}); err != nil {
+	if _, err := p.do(&wire.PlacementRequest{
+		AlterKeyspace: &wire.AlterKeyspace{Name: "default", SplitBytes: new(uint64)},
+	}); err != nil {
 		t.Fatal(err)
 	}
 	if !named() {

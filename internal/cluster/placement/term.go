@@ -62,8 +62,12 @@ func notReady() *fault.Error {
 // begin takes over the catalogue. The first leader of the system range writes the first records.
 func (p *Placement) begin(number uint64) {
 	t := &term{
-		Placement: p, number: number, view: allocator.NewView(p.now, p.opts.DeadAfter),
-		changing: make(map[base.RangeID]bool), splitting: make(map[base.RangeID]bool), rights: make(map[base.NodeID]rightsOf),
+		Placement: p,
+		number:    number,
+		view:      allocator.NewView(p.now, p.opts.DeadAfter),
+		changing:  make(map[base.RangeID]bool),
+		splitting: make(map[base.RangeID]bool),
+		rights:    make(map[base.NodeID]rightsOf),
 	}
 	t.looks.term = t
 	t.sizes = sizes{term: t, halving: make(map[base.RangeID]bool), whole: make(map[base.RangeID]whole)}
@@ -77,7 +81,8 @@ func (p *Placement) begin(number uint64) {
 		takeOver.Then = append(takeOver.Then, put(r.Key, r.Value))
 	}
 	if p.opts.Closed {
-		takeOver.Then = append(takeOver.Then, put(catalogue.RulesKey(), catalogue.RulesTable.Encode(&rbac.Rules{On: true, Changes: 1})))
+		takeOver.Then = append(takeOver.Then,
+			put(catalogue.RulesKey(), catalogue.RulesTable.Encode(&rbac.Rules{On: true, Changes: 1})))
 	}
 	takeOver.Else = takeOver.Then[:1]
 	t.propose(takeOver, func(res command.Result, err error) {

@@ -45,7 +45,8 @@ func (t *owners) createTopic(r *request, ask *wire.CreateTopic) error {
 	}
 	c.Topic++
 	ranges := allocator.Replicating(topic.Protocol, hosts.Ranges(&topic, &c))
-	t.addOwner(r, &wire.PlacementReply{Topic: &topic}, put(catalogue.TopicKey(topic.Name), catalogue.TopicTable.Encode(&topic)), ranges, &c)
+	t.addOwner(r, &wire.PlacementReply{Topic: &topic},
+		put(catalogue.TopicKey(topic.Name), catalogue.TopicTable.Encode(&topic)), ranges, &c)
 	return nil
 }
 
@@ -88,7 +89,8 @@ func (t *owners) alterTopic(r *request, ask *wire.AlterTopic) error {
 			return err
 		}
 	}
-	return t.commit(r, &wire.PlacementReply{Topic: &topic}, put(catalogue.TopicKey(topic.Name), catalogue.TopicTable.Encode(&topic)))
+	return t.commit(r, &wire.PlacementReply{Topic: &topic},
+		put(catalogue.TopicKey(topic.Name), catalogue.TopicTable.Encode(&topic)))
 }
 
 // topicReady notes that all ranges of a topic know its limits, unless these have changed again.
@@ -103,7 +105,8 @@ func (t *owners) topicReady(r *request, ready *catalogue.Topic) error {
 		return nil
 	}
 	topic.Known = catalogue.LimitsKnown
-	return t.commit(r, &wire.PlacementReply{Topic: &topic}, put(catalogue.TopicKey(topic.Name), catalogue.TopicTable.Encode(&topic)))
+	return t.commit(r, &wire.PlacementReply{Topic: &topic},
+		put(catalogue.TopicKey(topic.Name), catalogue.TopicTable.Encode(&topic)))
 }
 
 // complete says whether placement knows which nodes are alive. If not, the request comes again in a

@@ -26,7 +26,9 @@ func stuck(t *testing.T, p *Placement, timeout time.Duration) (ended func() (*wi
 		}
 		p.beat(r.Node)
 	}
-	ended = p.doFor(timeout, &wire.PlacementRequest{CreateTopic: &wire.CreateTopic{Name: "stuck", Partitions: 3, Replicas: 3}})
+	ended = p.doFor(timeout, &wire.PlacementRequest{
+		CreateTopic: &wire.CreateTopic{Name: "stuck", Partitions: 3, Replicas: 3},
+	})
 	poll.True(t, "the topic's record", func() bool {
 		return in(p, func() bool { return p.term.view.Catalogue.Topics.Get(catalogue.TopicKey("stuck")) != nil })
 	})
@@ -55,13 +57,15 @@ func TestTopicWithoutLeadersHoldsUpNoOtherChange(t *testing.T) {
 func TestTopicWhoseRangesHaveNoLeaderYetIsMade(t *testing.T) {
 	p := lead(t)
 	reply, err := stuck(t, p, 300*time.Millisecond)()
-	if err != nil || !reply.Created || reply.Topic.Name != "stuck" || reply.Pending != "3 of its 3 ranges have no leader yet" {
+	if err != nil || !reply.Created || reply.Topic.Name != "stuck" ||
+		reply.Pending != "3 of its 3 ranges have no leader yet" {
 		t.Errorf("%+v, %v", reply, err)
 	}
 }
 
-// A topic whose ranges have no majority is deleted once their nodes are back, or once a user has removed these. Until then it is neither
-// deleted, as nobody knows what its nodes acknowledge, nor created anew.
+// A topic whose ranges have no majority is deleted once their nodes are back, or once a user has
+// removed these. Until then it is neither deleted, as nobody knows what its nodes acknowledge, nor
+// created anew.
 func TestADeletionWaitsForEachRange(t *testing.T) {
 	t.Parallel()
 	p := lead(t)
@@ -71,7 +75,8 @@ func TestADeletionWaitsForEachRange(t *testing.T) {
 	deletion := &wire.PlacementRequest{DeleteTopic: &wire.DeleteTopic{Name: "stuck"}}
 	for range 2 { // a user may repeat it
 		_, err := p.doFor(300*time.Millisecond, deletion)()
-		if f := fault.As(err); err == nil || f.Kind != fault.UnknownOutcome || f.Range == 0 || !strings.Contains(f.Text, "too few of its nodes") {
+		if f := fault.As(err); err == nil || f.Kind != fault.UnknownOutcome || f.Range == 0 ||
+			!strings.Contains(f.Text, "too few of its nodes") {
 			t.Errorf("%v", err)
 		}
 	}
@@ -79,7 +84,8 @@ func TestADeletionWaitsForEachRange(t *testing.T) {
 	if _, err := p.do(creation); fault.KindOf(err) != fault.AlreadyExists {
 		t.Errorf("created while it is being deleted: %v", err)
 	}
-	if reply, err := p.do(&wire.PlacementRequest{Problems: true}); err != nil || len(reply.Problems) != 1 || !strings.Contains(reply.Problems[0].Text, `topic "stuck" is being deleted`) {
+	if reply, err := p.do(&wire.PlacementRequest{Problems: true}); err != nil || len(reply.Problems) != 1 ||
+		!strings.Contains(reply.Problems[0].Text, `topic "stuck" is being deleted`) {
 		t.Errorf("%+v, %v", reply, err)
 	}
 	for _, id := range []base.NodeID{2, 3} {
@@ -88,7 +94,9 @@ func TestADeletionWaitsForEachRange(t *testing.T) {
 			return true
 		})
 		p.beat(1)
-		if _, err := p.do(&wire.PlacementRequest{NodeOrder: &wire.NodeOrder{Node: id, Do: wire.RemoveNode}}); err != nil {
+		if _, err := p.do(&wire.PlacementRequest{
+			NodeOrder: &wire.NodeOrder{Node: id, Do: wire.RemoveNode},
+		}); err != nil {
 			t.Errorf("removing a node that only the deleted topic needs: %v", err)
 		}
 	}
@@ -105,7 +113,9 @@ func TestADeletionWaitsForEachRange(t *testing.T) {
 // Requests behind a write that takes long hear in time that nothing was done for them.
 func TestChangeThatGetsNoTurnWasNotMade(t *testing.T) {
 	p := lead(t)
-	poll.True(t, "the last change that a new cluster makes by itself", func() bool { return p.opts.Store.Replica(base.SystemRange).Level == command.Level })
+	poll.True(t, "the last change that a new cluster makes by itself", func() bool {
+		return p.opts.Store.Replica(base.SystemRange).Level == command.Level
+	})
 	hold := func(writing bool) {
 		in(p, func() bool {
 			p.term.writing = writing
@@ -114,7 +124,8 @@ func TestChangeThatGetsNoTurnWasNotMade(t *testing.T) {
 		})
 	}
 	hold(true)
-	_, err := p.doFor(50*time.Millisecond, &wire.PlacementRequest{Register: &base.NodeDescriptor{Peer: "b:1", Address: "b:2"}})()
+	_, err := p.doFor(50*time.Millisecond,
+		&wire.PlacementRequest{Register: &base.NodeDescriptor{Peer: "b:1", Address: "b:2"}})()
 	if f := fault.As(err); f == nil || f.Kind != fault.Deadline || f.Remedy == "" {
 		t.Errorf("%v", err)
 	}
@@ -133,7 +144,9 @@ func TestOvertakenPlacementChangesNothing(t *testing.T) {
 	in(p, func() bool {
 		cluster := catalogue.ClusterTable.Encode(&catalogue.Cluster{ID: base.ClusterID{1}})
 		other := &mvcc.Txn{Then: []mvcc.Op{
-			put(catalogue.ClusterKey(), cluster), put(catalogue.NodeKey(7), catalogue.NodeTable.Encode(&catalogue.Node{NodeDescriptor: node})), putCounters(&catalogue.Counters{Node: 8}),
+			put(catalogue.ClusterKey(), cluster),
+			put(catalogue.NodeKey(7), catalogue.NodeTable.Encode(&catalogue.Node{NodeDescriptor: node})),
+			putCounters(&catalogue.Counters{Node: 8}),
 		}}
 		p.term.propose(other, func(_ command.Result, err error) { written <- err })
 		return true

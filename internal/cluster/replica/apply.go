@@ -14,8 +14,8 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 )
 
-// applier applies the committed entries of a replica to the state store, in their order. It parks at
-// an entry that this node cannot apply yet, and goes on in a later turn.
+// applier applies the committed entries of a replica to the state store, in their order. It parks
+// at an entry that this node cannot apply yet, and goes on in a later turn.
 type applier struct {
 	r     *Replica
 	queue []base.Entry // committed and not applied yet
@@ -46,7 +46,8 @@ type answer struct {
 // alone says whether an entry has a batch of its own, because what follows it relies on it.
 func alone(e base.Entry) bool {
 	kind := kindOf(e)
-	return e.Type == base.EntryConfiguration || e.Type == base.EntryProtocolSwitch || kind == command.KindSplit || kind == command.KindLoad
+	return e.Type == base.EntryConfiguration || e.Type == base.EntryProtocolSwitch || kind == command.KindSplit ||
+		kind == command.KindLoad
 }
 
 // run applies the queue.
@@ -60,7 +61,8 @@ func (a *applier) run(now clock.Mono) {
 		case n < 0:
 			n = len(a.queue)
 		case n == 0:
-			if e := &a.queue[0]; e.Type == base.EntryConfiguration && !a.remembers() || isSplit(*e) && !a.claimSplit(e) {
+			if e := &a.queue[0]; e.Type == base.EntryConfiguration && !a.remembers() ||
+				isSplit(*e) && !a.claimSplit(e) {
 				return // parked
 			}
 			n = 1
@@ -124,7 +126,8 @@ func (a *applier) applyTo(batch engine.Batch, entries []base.Entry) (answers []a
 	for i := range entries {
 		e := &entries[i]
 		if e.Index != r.state.Applied.Index+1 {
-			panic(fmt.Sprintf("invariant violated: range %d applies entry %d after %d", r.id, e.Index, r.state.Applied.Index))
+			panic(fmt.Sprintf("invariant violated: range %d applies entry %d after %d",
+				r.id, e.Index, r.state.Applied.Index))
 		}
 		if err := a.apply(batch, e, &answers); err != nil {
 			return answers, err
@@ -188,7 +191,8 @@ func (a *applier) apply(batch engine.Batch, e *base.Entry, answers *[]answer) er
 		}
 		if e.Type != base.EntryNoop {
 			return fault.New(fault.Unimplemented,
-				"range %d cannot apply entry %d: it is of type %d, which a later version of Almanac wrote and this one does not know", r.id, e.Index, e.Type).
+				"range %d cannot apply entry %d: it is of type %d, which a later version of Almanac wrote and this "+
+					"one does not know", r.id, e.Index, e.Type).
 				OnRange(r.id).WithRemedy("run that version, or a later one, on this node")
 		}
 	}
@@ -196,8 +200,9 @@ func (a *applier) apply(batch engine.Batch, e *base.Entry, answers *[]answer) er
 	return nil
 }
 
-// Load implements command.Loader. Nobody reads the records yet, so they go around the batch and the memtables, and compactions have
-// nothing to merge. They are durable before the state that describes them, and after a crash the replica loads them again.
+// Load implements command.Loader. Nobody reads the records yet, so they go around the batch and the
+// memtables, and compactions have nothing to merge. They are durable before the state that
+// describes them, and after a crash the replica loads them again.
 func (a *applier) Load(records []command.Record) error {
 	r := a.r
 	if a.loadsFrom > 0 { // a replay from before that entry would take the range for one in use

@@ -55,7 +55,8 @@ func TestACrashDuringARestore(t *testing.T) {
 		load(0, &command.Load{Records: command.Pack(record("b"))}), // its sender heard no answer
 		load(2000, &command.Load{Opens: true}),
 	}
-	// play applies entries to an engine, after those that its state already has, and returns what is there then.
+	// play applies entries to an engine, after those that its state already has, and returns what
+	// is there then.
 	play := func(e *engine.Mem, log [][]byte) (string, *command.State) {
 		t.Helper()
 		g := newRig(t, userRange, func(o *Options) {

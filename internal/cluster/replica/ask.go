@@ -8,8 +8,8 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
-// SnapshotRequest comes from a replica that never had a state. It forgot no vote and no entry, so the state
-// of any replica will do.
+// SnapshotRequest comes from a replica that never had a state. It forgot no vote and no entry, so
+// the state of any replica will do.
 type SnapshotRequest struct {
 	wire.SnapshotRequest
 	Done func(error) // called once, on the worker; it must not block
@@ -25,7 +25,8 @@ func (q *SnapshotRequest) deliver(r *Replica, _ clock.Mono) {
 	config := replication.ConfigurationOf(&r.state.Descriptor)
 	to, ok := config.Member(q.Replica)
 	if !ok || to.Instance != q.Instance || to.Replica == r.state.Replica {
-		q.Reject(fault.New(fault.Invalid, "range %d has no other replica %d at that instance", r.id, q.Replica).OnRange(r.id))
+		q.Reject(fault.New(fault.Invalid, "range %d has no other replica %d at that instance",
+			r.id, q.Replica).OnRange(r.id))
 		return
 	}
 	if r.snap.sending || !r.sendState(to) {
@@ -35,12 +36,16 @@ func (q *SnapshotRequest) deliver(r *Replica, _ clock.Mono) {
 	q.Done(nil)
 }
 
-// sendState sends a snapshot to a replica that has no state. It returns false if there is no room. The
-// message has no body, so that no machine takes it: the receiver's store alone does. The engine is
-// exactly at the applied mark, as nothing is applied before this returns.
+// sendState sends a snapshot to a replica that has no state. It returns false if there is no room.
+// The message has no body, so that no machine takes it: the receiver's store alone does. The engine
+// is exactly at the applied mark, as nothing is applied before this returns.
 func (r *Replica) sendState(to base.ReplicaDescriptor) bool {
 	r.snap.sending = r.env.SendSnapshot(replication.Outgoing{Node: to.Node, Message: replication.Message{
-		Range: r.id, From: r.state.Replica, To: to.Replica, Protocol: r.state.Descriptor.Protocol, Epoch: r.status.Epoch,
+		Range:    r.id,
+		From:     r.state.Replica,
+		To:       to.Replica,
+		Protocol: r.state.Descriptor.Protocol,
+		Epoch:    r.status.Epoch,
 		Snapshot: &replication.SnapshotMeta{Mark: r.state.Applied},
 	}})
 	return r.snap.sending

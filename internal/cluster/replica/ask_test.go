@@ -14,10 +14,11 @@ func TestSnapshotAsk(t *testing.T) {
 	g := newRig(t, userRange)
 	ask := func(of base.ReplicaID, instance base.InstanceID) (err error) {
 		done := 0
-		g.turn(&SnapshotRequest{SnapshotRequest: wire.SnapshotRequest{Replica: of, Instance: instance}, Done: func(e error) {
-			done++
-			err = e
-		}})
+		g.turn(&SnapshotRequest{SnapshotRequest: wire.SnapshotRequest{Replica: of, Instance: instance},
+			Done: func(e error) {
+				done++
+				err = e
+			}})
 		if done != 1 {
 			t.Errorf("replica %d got %d answers", of, done)
 		}
@@ -31,7 +32,8 @@ func TestSnapshotAsk(t *testing.T) {
 			t.Errorf("%+v: %v, sent %d", x, err, len(g.env.sent))
 		}
 	}
-	if err := ask(102, 0); err != nil || len(g.env.sent) != 1 || g.env.sent[0].To != 102 || g.env.sent[0].Snapshot.Mark != g.r.state.Applied {
+	if err := ask(102, 0); err != nil || len(g.env.sent) != 1 || g.env.sent[0].To != 102 ||
+		g.env.sent[0].Snapshot.Mark != g.r.state.Applied {
 		t.Errorf("%v, sent %+v", err, g.env.sent)
 	}
 	if err := ask(103, 0); fault.KindOf(err) != fault.Busy || len(g.env.sent) != 1 {

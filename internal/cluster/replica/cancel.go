@@ -8,13 +8,15 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// judgeCancels corrects the answers to cancels of events that were due (E8). An event that fell due in this term, and
-// that this orderer has not handed out, is withdrawn: no member has it, and none will get it.
+// judgeCancels corrects the answers to cancels of events that were due (E8). An event that fell due
+// in this term, and that this orderer has not handed out, is withdrawn: no member has it, and none
+// will get it.
 func (o *orderer) judgeCancels() {
 	for _, c := range o.effects.Cancelled {
 		for i := range c.Changes {
 			e := &c.Changes[i]
-			mayHaveIt := e.Position.DueMS <= o.beganMS || o.events.HandedOut(c.Partition, e.Position) && !plant.On(plant.WithdrawnBlindly)
+			mayHaveIt := e.Position.DueMS <= o.beganMS ||
+				o.events.HandedOut(c.Partition, e.Position) && !plant.On(plant.WithdrawnBlindly)
 			if e.Result == timeline.ResultDelivered && !mayHaveIt {
 				e.Result = timeline.ResultWithdrawn
 			}
@@ -27,7 +29,8 @@ func (o *orderer) cancelled() {
 	for _, c := range o.effects.Cancelled {
 		var due []base.Position
 		for _, e := range c.Changes {
-			open := e.Result == timeline.ResultCancelled && e.Position.DueMS <= o.r.state.Clock.Millis() // nobody had decided about its guard
+			// nobody had decided about its guard
+			open := e.Result == timeline.ResultCancelled && e.Position.DueMS <= o.r.state.Clock.Millis()
 			if e.Result == timeline.ResultDelivered || e.Result == timeline.ResultWithdrawn || open {
 				due = append(due, e.Position)
 			}

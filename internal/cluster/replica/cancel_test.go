@@ -59,7 +59,8 @@ func TestE11AMovedEventFallsDueAtItsNewTime(t *testing.T) {
 	env, err := command.Encode(command.Header{Kind: command.KindMove, SpanEpoch: 1}, &timeline.Move{
 		Partition: base.PartitionID{Topic: topic}, Event: timeline.Ref{MessageID: "e"}, DueMS: 2000})
 	g.must(err)
-	if c := g.do(env, base.TimestampAt(1500)).result.Changes[0]; c.Result != timeline.ResultMoved || c.Position.DueMS != 2000 {
+	if c := g.do(env, base.TimestampAt(1500)).result.Changes[0]; c.Result != timeline.ResultMoved ||
+		c.Position.DueMS != 2000 {
 		t.Fatalf("answered %+v", c)
 	}
 	if next := g.r.Visible().NextDueMS; next != 2000 {

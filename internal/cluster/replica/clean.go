@@ -13,9 +13,10 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
-// Clean says for which keys a replica may serve the newest versions at once, from its store as it is. A replica that
-// took part in every write knows each entry that might be committed: it accepted them all, and those that it has not
-// applied are in its suffix. Clean also remembers when the replica's state was surely the newest. Everyone may ask it.
+// Clean says for which keys a replica may serve the newest versions at once, from its store as it
+// is. A replica that took part in every write knows each entry that might be committed: it accepted
+// them all, and those that it has not applied are in its suffix. Clean also remembers when the
+// replica's state was surely the newest. Everyone may ask it.
 type Clean struct {
 	// lease returns the node's lease, and when the report was sent that it answers.
 	lease  func() (sent, until clock.Mono)
@@ -39,14 +40,15 @@ type dirty struct {
 	writes []base.Span
 }
 
-// Allows says whether the replica may serve a read within a span now, if that may lack so many writes. The clock is the
-// node's.
+// Allows says whether the replica may serve a read within a span now, if that may lack so many
+// writes. The clock is the node's.
 func (c *Clean) Allows(now func() clock.Mono, read base.Span, behind uint32) bool {
 	writes, known := c.Lacks(now, read)
 	return known && (writes <= behind || plant.On(plant.TailUnasked)) || behind > 0 && plant.On(plant.MissingUncounted)
 }
 
-// Lacks returns how many writes within a span might be committed and are not applied here; false if the replica can't tell.
+// Lacks returns how many writes within a span might be committed and are not applied here; false if
+// the replica can't tell.
 func (c *Clean) Lacks(now func() clock.Mono, read base.Span) (writes uint32, known bool) {
 	at := now()              // before the lease, which looks at what that found out about the clock
 	sent, until := c.lease() // before the suffix: a later lease may answer for a later epoch
@@ -66,7 +68,8 @@ func (c *Clean) Lacks(now func() clock.Mono, read base.Span) (writes uint32, kno
 	return writes, true
 }
 
-// NewestAt notes that the replica has applied what was committed at a time: when it sent the question up to where it had to.
+// NewestAt notes that the replica has applied what was committed at a time: when it sent the
+// question up to where it had to.
 func (c *Clean) NewestAt(t clock.Mono) {
 	for was := c.newest.Load(); was < int64(t) && !c.newest.CompareAndSwap(was, int64(t)); {
 		was = c.newest.Load()
@@ -76,8 +79,9 @@ func (c *Clean) NewestAt(t clock.Mono) {
 // Missed notes that a read waited in vain until the replica had applied up to a mark.
 func (c *Clean) Missed(mark base.LogMark) { c.missed.Store(&mark) }
 
-// Behind says whether the replica still lacks entries for which a read waited in vain, so that another one should serve the next. That
-// is never so of the orderer. In a later term, nobody may ever commit what was missing.
+// Behind says whether the replica still lacks entries for which a read waited in vain, so that
+// another one should serve the next. That is never so of the orderer. In a later term, nobody may
+// ever commit what was missing.
 func (v *Visible) Behind() bool {
 	if v.Clean == nil {
 		return false
@@ -86,13 +90,15 @@ func (v *Visible) Behind() bool {
 	return m != nil && v.Applied.Index < m.Index && v.Term <= m.Term && !v.IsLeader
 }
 
-// Age returns how long ago the replica's state was surely the newest; false if nobody has asked yet, or if the clock can't tell.
+// Age returns how long ago the replica's state was surely the newest; false if nobody has asked
+// yet, or if the clock can't tell.
 func (c *Clean) Age(now clock.Mono) (time.Duration, bool) {
 	at := clock.Mono(c.newest.Load())
 	return now.Sub(at), at != 0 && c.steady.Since(at)
 }
 
-// Dirty returns the number of entries that the replica has accepted and not applied, and that may change keys.
+// Dirty returns the number of entries that the replica has accepted and not applied, and that may
+// change keys.
 func (c *Clean) Dirty() int {
 	if s := c.suffix.Load(); s != nil {
 		return len(s.dirty)
@@ -100,8 +106,8 @@ func (c *Clean) Dirty() int {
 	return 0
 }
 
-// accept notes entries before they are saved, because others may commit them as soon as the save ends. They
-// replace all from the first one's index on.
+// accept notes entries before they are saved, because others may commit them as soon as the save
+// ends. They replace all from the first one's index on.
 func (c *Clean) accept(st *replication.Status, applied uint64, entries []base.Entry) {
 	s := c.suffix.Load()
 	switch {
@@ -175,7 +181,8 @@ func (c *Clean) prune(applied uint64) {
 	c.suffix.Store(&next)
 }
 
-// AtOnce says how the replica serves a read as its store is, without asking another one; 0: it can't. The clock is the node's.
+// AtOnce says how the replica serves a read as its store is, without asking another one; 0: it
+// can't. The clock is the node's.
 func (v *Visible) AtOnce(now func() clock.Mono, m *wire.ReadRequest) wire.ReadPath {
 	switch {
 	case m.Local:
@@ -200,7 +207,8 @@ func (v *Visible) Asked(m *wire.ReadRequest) wire.ReadPath {
 	return wire.PathLeader
 }
 
-// Explain says how the replica serves a read now, by the path that AtOnce or Asked returned. The caller fills in the node.
+// Explain says how the replica serves a read now, by the path that AtOnce or Asked returned. The
+// caller fills in the node.
 func (v *Visible) Explain(now func() clock.Mono, m *wire.ReadRequest, path wire.ReadPath) *wire.ReadInfo {
 	info := &wire.ReadInfo{Path: path, Epoch: max(v.Descriptor.ConfigEpoch, v.Place.Epoch)}
 	if path == wire.PathTail || path == wire.PathLeader {

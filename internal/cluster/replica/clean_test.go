@@ -76,7 +76,8 @@ func TestAKeyIsCleanOnceItsWriteIsVisible(t *testing.T) {
 // A split moves keys away, and nobody may read them here while it is under way.
 func TestNothingIsCleanDuringASplit(t *testing.T) {
 	g := chained(t)
-	env, err := command.Encode(command.Header{Kind: command.KindSplit, SpanEpoch: 1}, &command.Split{Key: key("m"), Right: 9, ConfigEpoch: 1})
+	env, err := command.Encode(command.Header{Kind: command.KindSplit, SpanEpoch: 1},
+		&command.Split{Key: key("m"), Right: 9, ConfigEpoch: 1})
 	g.must(err)
 	g.append(base.EntryCommand, env)
 	if g.clean("a") || g.clean("z") {
@@ -84,7 +85,8 @@ func TestNothingIsCleanDuringASplit(t *testing.T) {
 	}
 }
 
-// What another head ordered replaces entries that were not committed, and they touch nothing any more.
+// What another head ordered replaces entries that were not committed, and they touch nothing any
+// more.
 func TestReplacedEntriesLeaveKeysClean(t *testing.T) {
 	g := chained(t)
 	keep := g.m.st.LastIndex
@@ -160,7 +162,8 @@ func TestReadsThatMayLackWrites(t *testing.T) {
 	if allows(2) || !allows(3) {
 		t.Errorf("3 writes are missing; may go on if 2 may be: %v, if 3 may be: %v", allows(2), allows(3))
 	}
-	env, err := command.Encode(command.Header{Kind: command.KindSplit, SpanEpoch: 1}, &command.Split{Key: key("m"), Right: 9, ConfigEpoch: 1})
+	env, err := command.Encode(command.Header{Kind: command.KindSplit, SpanEpoch: 1},
+		&command.Split{Key: key("m"), Right: 9, ConfigEpoch: 1})
 	g.must(err)
 	if g.append(base.EntryCommand, env); allows(1000) {
 		t.Error("a read may go on during a split")
@@ -195,7 +198,8 @@ func TestAgeCountsFromTheLatestQuestion(t *testing.T) {
 	}
 }
 
-// What a replica gets that lacks data counts as repair, and the writes that pass through it later do not.
+// What a replica gets that lacks data counts as repair, and the writes that pass through it later
+// do not.
 func TestRepairsByTheLogAreCounted(t *testing.T) {
 	repaired := 0
 	g := newRig(t, userRange, func(o *Options) {

@@ -70,7 +70,8 @@ func (o *orderer) wakeAt(now clock.Mono, ms int64) clock.Mono {
 	return now.Add(time.Millisecond) // something else is missing
 }
 
-// report tells the log which deliveries failed without word from their members, and which groups are to be opened.
+// report tells the log which deliveries failed without word from their members, and which groups
+// are to be opened.
 func (o *orderer) report() {
 	if o.splitting() || o.r.holds() {
 		return
@@ -172,14 +173,17 @@ func (o *orderer) refreshSession(now clock.Mono, s *SessionOpen) (wire.SessionOp
 		}
 		o.report() // an ordered group waits for that
 	}
-	next, ok := o.events.Refresh(now, id, dispatch.SessionUpdate{Granted: m.Granted, Taken: m.Taken, Heartbeat: m.Heartbeat, Returned: m.Returned, Extended: m.Extended})
+	next, ok := o.events.Refresh(now, id, dispatch.SessionUpdate{
+		Granted: m.Granted, Taken: m.Taken, Heartbeat: m.Heartbeat, Returned: m.Returned, Extended: m.Extended,
+	})
 	if !ok {
 		return wire.SessionOpened{}, fault.New(fault.NotFound, "the session is not open").OnRange(o.r.id)
 	}
 	return wire.SessionOpened{Next: next, Pause: o.events.Pause(id)}, nil
 }
 
-// DeliveryStatuses asks how the members of a group get on in some partitions, or which groups' members have an event.
+// DeliveryStatuses asks how the members of a group get on in some partitions, or which groups'
+// members have an event.
 type DeliveryStatuses struct {
 	Request wire.EventRead
 	Until   clock.Mono                         // ends the wait; 0 means never
@@ -204,10 +208,12 @@ func (s *DeliveryStatuses) deliver(r *Replica, now clock.Mono) {
 		var m wire.DeliveryStatuses
 		if s.Request.Find != nil {
 			nowMS, _ := o.oracleTime(now)
-			m.Flights = o.events.Flights(now, nowMS, base.PartitionID{Topic: s.Request.Topic, Partition: s.Request.From}, s.Request.Find.Position)
+			m.Flights = o.events.Flights(now, nowMS,
+				base.PartitionID{Topic: s.Request.Topic, Partition: s.Request.From}, s.Request.Find.Position)
 		}
 		for p := s.Request.From; p < s.Request.To; p++ {
-			m.Partitions = append(m.Partitions, o.events.DeliveryStatus(base.PartitionID{Topic: s.Request.Topic, Partition: p}, s.Request.Status))
+			m.Partitions = append(m.Partitions,
+				o.events.DeliveryStatus(base.PartitionID{Topic: s.Request.Topic, Partition: p}, s.Request.Status))
 		}
 		s.Done(m, nil)
 	}

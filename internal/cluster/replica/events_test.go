@@ -78,7 +78,9 @@ func TestE2TheTimerAsksShortlyBeforeSomethingFallsDueByTheLastOracleTime(t *test
 		t.Fatalf("after the third: log ends at %d", g.m.st.LastIndex)
 	}
 	g.commit()
-	if g.r.state.Clock != base.TimestampAt(3000) || g.r.Visible().NextDueMS != 0 || g.r.Wake(g.now).Sub(g.now) < 30*time.Second { // a sweep may wake it later
+	// a sweep may wake it later
+	if g.r.state.Clock != base.TimestampAt(3000) || g.r.Visible().NextDueMS != 0 ||
+		g.r.Wake(g.now).Sub(g.now) < 30*time.Second {
 		t.Errorf("clock %v, next due %d, wake %v", g.r.state.Clock, g.r.Visible().NextDueMS, g.r.Wake(g.now))
 	}
 }
@@ -90,9 +92,12 @@ func TestE2TimersHaveAResolution(t *testing.T) {
 	g.anchored(1100)
 	g.do(publish("e", 2001), base.TimestampAt(1100))
 	if g.sleep(time.Minute); len(g.env.asks) != 1 || g.now.Sub(g.env.anchorAt) != (1400-firstLeadMS)*time.Millisecond {
-		t.Errorf("asks %v after %v, at 1100 ms, for an event that is due at 2001 ms", g.env.asks, g.now.Sub(g.env.anchorAt))
+		t.Errorf("asks %v after %v, at 1100 ms, for an event that is due at 2001 ms",
+			g.env.asks, g.now.Sub(g.env.anchorAt))
 	}
-	for _, x := range []struct{ now, at, pause int64 }{{1100, 1101, 400}, {1100, 1500, 400}, {1100, 1501, 900}, {1500, 1500, 0}, {1600, 1400, 0}, {1600, 1501, 400}} {
+	for _, x := range []struct{ now, at, pause int64 }{
+		{1100, 1101, 400}, {1100, 1500, 400}, {1100, 1501, 900}, {1500, 1500, 0}, {1600, 1400, 0}, {1600, 1501, 400},
+	} {
 		if got := until(x.now, x.at, 500*time.Millisecond).Milliseconds(); got != x.pause {
 			t.Errorf("at %d, the timer for %d rings after %d ms, not %d", x.now, x.at, got, x.pause)
 		}
@@ -113,8 +118,8 @@ func TestE2AdvancesAreApart(t *testing.T) {
 	}
 }
 
-// While the log saves slowly, one advance follows the other, so that the next save contains a recent one. But each brings something
-// new: an event that no advance under way reaches.
+// While the log saves slowly, one advance follows the other, so that the next save contains a
+// recent one. But each brings something new: an event that no advance under way reaches.
 func TestE2AdvancesFollowWhileSavesAreSlow(t *testing.T) {
 	g := newRig(t, topicRange)
 	g.serve()
@@ -133,7 +138,8 @@ func TestE2AdvancesFollowWhileSavesAreSlow(t *testing.T) {
 		began = append(began, oracle())
 		g.grant(base.TimestampAt(oracle()))
 	}
-	if n := len(began); n != 11 || g.m.st.LastIndex != last+11 || began[0] != 2000-firstLeadMS || began[10] != 2400-firstLeadMS {
+	if n := len(began); n != 11 || g.m.st.LastIndex != last+11 || began[0] != 2000-firstLeadMS ||
+		began[10] != 2400-firstLeadMS {
 		t.Fatalf("advances for 11 events began at %v, and the log got %d entries", began, g.m.st.LastIndex-last)
 	}
 	g.commit()
@@ -161,7 +167,8 @@ func TestE2AHungLogGetsFewAdvances(t *testing.T) {
 	}
 }
 
-// An advance of an earlier term may get lost. Its end must not be taken for that of this term's advance.
+// An advance of an earlier term may get lost. Its end must not be taken for that of this term's
+// advance.
 func TestE2AnAdvanceOfAnEarlierTermSaysNothingOfTheOneInFlight(t *testing.T) {
 	g := pending(t, 2000)
 	committed := g.m.st.Commit
@@ -278,7 +285,10 @@ func (g *rig) open(session uint64, group base.GroupID) *outcome {
 	g.t.Helper()
 	o := new(outcome)
 	g.turn(&SessionOpen{Gateway: 2, Request: wire.SessionOpen{Session: session, Topic: topic,
-		Partitions: []base.Partition{0, 1}, Group: group, Granted: 100}, Done: func(_ wire.SessionOpened, err error) { o.done++; o.err = err }})
+		Partitions: []base.Partition{0, 1}, Group: group, Granted: 100}, Done: func(_ wire.SessionOpened, err error) {
+		o.done++
+		o.err = err
+	}})
 	return o
 }
 
@@ -292,7 +302,8 @@ func (g *rig) deliveries() (ids []string) {
 	return ids
 }
 
-// A leader that tried to hand over has no lease for the rest of its term. It hands out events all the same, after a round.
+// A leader that tried to hand over has no lease for the rest of its term. It hands out events all
+// the same, after a round.
 func TestE7NothingIsHandedOutWithoutALeaseOrARound(t *testing.T) {
 	g := subscribed(t)
 	rounds := len(g.m.rounds)
@@ -340,7 +351,8 @@ func TestE7NotYetDueIsNotHandedOut(t *testing.T) {
 	}
 }
 
-// The range's clock passes an event before its time, so that the event can go out in the millisecond in which it falls due.
+// The range's clock passes an event before its time, so that the event can go out in the
+// millisecond in which it falls due.
 func TestE2TheClockRunsAheadAndHandOutWaits(t *testing.T) {
 	g := subscribed(t)
 	g.m.lease = true
@@ -365,7 +377,8 @@ func TestE2TheClockRunsAheadAndHandOutWaits(t *testing.T) {
 			t.Fatalf("%v went out at %d, want %+v", ids, oracle(), want)
 		}
 	}
-	// The next orderer does not know how far the clock is ahead. So it waits for as long as that may be.
+	// The next orderer does not know how far the clock is ahead. So it waits for as long as that
+	// may be.
 	g.do(publish("third", 0), base.TimestampAt(5010))
 	g.m.follow(102, 99)
 	g.commit()
@@ -419,7 +432,8 @@ func TestE7SessionsEndAtStepDownAndAtAStop(t *testing.T) {
 		g.open(1, 1)
 		g.env.outs = nil
 		end(g)
-		if len(g.env.outs) != 1 || g.env.outs[0].End == nil || g.env.outs[0].Session != (dispatch.SessionID{Gateway: 2, ID: 1}) {
+		if len(g.env.outs) != 1 || g.env.outs[0].End == nil ||
+			g.env.outs[0].Session != (dispatch.SessionID{Gateway: 2, ID: 1}) {
 			t.Errorf("%s: %+v", name, g.env.outs)
 		}
 		if name == "stop" {
@@ -450,8 +464,9 @@ func TestE7AnAckOfAnEarlierOrderersDeliveryCounts(t *testing.T) {
 	g.serve()
 	g.m.lease = true
 	g.env.outs = nil
-	ack, err := command.Encode(command.Header{Kind: command.KindSettle, SpanEpoch: 1}, &timeline.Settle{Batches: []timeline.SettleBatch{
-		{Partition: base.PartitionID{Topic: topic}, Group: 1, Acks: []base.Position{at}}}})
+	ack, err := command.Encode(command.Header{Kind: command.KindSettle, SpanEpoch: 1},
+		&timeline.Settle{Batches: []timeline.SettleBatch{
+			{Partition: base.PartitionID{Topic: topic}, Group: 1, Acks: []base.Position{at}}}})
 	g.must(err)
 	o := g.do(ack, 0)
 	if len(o.result.Outcomes) != 1 || o.result.Outcomes[0] != timeline.Done {
@@ -483,8 +498,8 @@ func TestE7ASessionThatComesEarlyIsHeld(t *testing.T) {
 	}
 }
 
-// The range's clock stands still while nothing happens. So a nack brings a time with it, and its event waits from
-// then on.
+// The range's clock stands still while nothing happens. So a nack brings a time with it, and its
+// event waits from then on.
 func TestE2ARefusedEventWaitsAlsoInAnIdleRange(t *testing.T) {
 	g := subscribed(t)
 	g.m.lease = true

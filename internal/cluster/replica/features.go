@@ -2,8 +2,8 @@ package replica
 
 import "sync/atomic"
 
-// Features is the feature level that all nodes of the cluster support, as far as this node knows. The
-// zero value knows of none. Safe for concurrent use.
+// Features is the feature level that all nodes of the cluster support, as far as this node knows.
+// The zero value knows of none. Safe for concurrent use.
 type Features struct{ level atomic.Uint32 }
 
 // Level returns the level.

@@ -11,8 +11,9 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// firing makes events fall due: the orderer's one timer for the range (E2, E11). It brings the range's clock past an event a
-// little before its time, so that the event only needs to be handed out then.
+// firing makes events fall due: the orderer's one timer for the range (E2, E11). It brings the
+// range's clock past an event a little before its time, so that the event only needs to be handed
+// out then.
 type firing struct {
 	o       *orderer
 	pending []int64        // ms of the first pending event of each partition; 0: it has none; nil: not looked up yet
@@ -42,8 +43,9 @@ func (f *firing) applied(now clock.Mono, reached base.Timestamp) {
 	}
 }
 
-// pause returns how long to wait from one advance to the next: half of the lead. So the next one finds the last one applied, unless
-// saves are slow. Then it follows nevertheless, because it may still share the next save. If saves hang, the pauses become longer.
+// pause returns how long to wait from one advance to the next: half of the lead. So the next one
+// finds the last one applied, unless saves are slow. Then it follows nevertheless, because it may
+// still share the next save. If saves hang, the pauses become longer.
 func (f *firing) pause() time.Duration {
 	pause := milliseconds(f.leadMS) / 2
 	if f.timed != 0 {
@@ -65,8 +67,8 @@ func (f *firing) wake() clock.Mono {
 	return max(at, f.last.Add(f.pause()), 1)
 }
 
-// unreached returns when the first pending event falls due that no advance under way reaches, in ms since 1970. It returns 0 if
-// there is none, and -1 if that is not looked up yet.
+// unreached returns when the first pending event falls due that no advance under way reaches, in ms
+// since 1970. It returns 0 if there is none, and -1 if that is not looked up yet.
 func (f *firing) unreached() int64 {
 	if f.reach > f.o.r.state.Clock {
 		return f.beyond
@@ -94,7 +96,8 @@ func (f *firing) ring(now clock.Mono) {
 	}
 }
 
-// advance proposes to raise the range's clock a little above t, the time of the oracle, if an event is due by then.
+// advance proposes to raise the range's clock a little above t, the time of the oracle, if an event
+// is due by then.
 func (f *firing) advance(now clock.Mono, t base.Timestamp) {
 	t = min(t+base.TimestampAt(f.leadMS), base.MaxTimestamp)
 	if plant.On(plant.FiresEarly) {
@@ -135,7 +138,8 @@ func earlier(a, b int64) int64 {
 	return a
 }
 
-// lookForDue finds the partitions whose first pending event has fallen due, and seeks their next ones.
+// lookForDue finds the partitions whose first pending event has fallen due, and seeks their next
+// ones.
 func (f *firing) lookForDue() error {
 	clockMS := f.o.r.state.Clock.Millis()
 	if f.pending == nil {
@@ -182,9 +186,10 @@ func (f *firing) lookBeyond() error {
 	return nil
 }
 
-// until returns how long after nowMS a timer for atMS rings. Both are times of the oracle, in ms since 1970. Timers ring at multiples
-// of the resolution, so those of many ranges ring together, and none early. The longest pause is about a day, so that a time far
-// off, or long past, does not overflow the clock.
+// until returns how long after nowMS a timer for atMS rings. Both are times of the oracle, in ms
+// since 1970. Timers ring at multiples of the resolution, so those of many ranges ring together,
+// and none early. The longest pause is about a day, so that a time far off, or long past, does not
+// overflow the clock.
 func until(nowMS, atMS int64, resolution time.Duration) time.Duration {
 	step := max(1, resolution.Milliseconds())
 	atMS = min(atMS, nowMS+(24*time.Hour).Milliseconds())

@@ -12,11 +12,12 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 )
 
-// Collect deletes versions that nobody can read any more from this replica's store (K8). It is no command: each replica
-// collects by itself, up to a time that its own state has left behind.
+// Collect deletes versions that nobody can read any more from this replica's store (K8). It is no
+// command: each replica collects by itself, up to a time that its own state has left behind.
 type Collect struct {
-	// Of is the descriptor that the replica had published when the pass began. It has another one after each snapshot, split
-	// and change of protocol. Then the store may hold versions again that the pass has deleted, so the pass is over.
+	// Of is the descriptor that the replica had published when the pass began. It has another one
+	// after each snapshot, split and change of protocol. Then the store may hold versions again
+	// that the pass has deleted, so the pass is over.
 	Of      *base.RangeDescriptor
 	Garbage mvcc.Garbage
 	// Counted says that the pass has found out what State.Old was short of.
@@ -33,7 +34,8 @@ func (c *Collect) Deadline() clock.Mono { return 0 }
 
 func (c *Collect) deliver(r *Replica, _ clock.Mono) {
 	if c.Of != &r.state.Descriptor && !plant.On(plant.PassOutlivesSnapshot) || r.state.Next != 0 {
-		c.Reject(fault.New(fault.Unavailable, "range %d has changed since the collection of its old versions began", r.id).OnRange(r.id))
+		c.Reject(fault.New(fault.Unavailable, "range %d has changed since the collection of its old versions began",
+			r.id).OnRange(r.id))
 		return
 	}
 	if err := c.commit(r); err != nil {

@@ -9,7 +9,8 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 )
 
-// collect returns a batch of a pass that began now. It deletes all that the pass would, and err says how that went.
+// collect returns a batch of a pass that began now. It deletes all that the pass would, and err
+// says how that went.
 func (g *rig) collect(limit base.Timestamp) (c *Collect, err *error) {
 	g.t.Helper()
 	d := g.r.Visible().Descriptor
@@ -35,12 +36,15 @@ func TestACollectionIsOneBatchWithItsStateRecord(t *testing.T) {
 	g.turn(c)
 	old, e := mvcc.OldBytes(g.eng, g.r.state.Descriptor.Span)
 	g.must(e)
-	if *err != nil || before == 0 || told != before || old != 0 || g.stored().Old != 0 || g.r.Visible().Old != 0 || g.value("a") != "2" {
-		t.Errorf("%v; %d old bytes before, then %d, %d in the record; a=%s", *err, before, old, g.stored().Old, g.value("a"))
+	if *err != nil || before == 0 || told != before || old != 0 || g.stored().Old != 0 || g.r.Visible().Old != 0 ||
+		g.value("a") != "2" {
+		t.Errorf("%v; %d old bytes before, then %d, %d in the record; a=%s",
+			*err, before, old, g.stored().Old, g.value("a"))
 	}
 }
 
-// K8: a snapshot may bring back versions that a pass has deleted. If the pass went on, it would delete the tombstone that hides them.
+// K8: a snapshot may bring back versions that a pass has deleted. If the pass went on, it would
+// delete the tombstone that hides them.
 func TestAPassEndsWithASnapshot(t *testing.T) {
 	g := newRig(t, userRange)
 	g.m.follow(102, 99, put("a", "1"))

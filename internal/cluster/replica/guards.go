@@ -2,10 +2,12 @@ package replica
 
 import "github.com/almanacdb/almanac/internal/statemachine/timeline"
 
-// guards has the node decide about events that are due and have a guard. The node reads which ones there are, and goes on until none is left.
+// guards has the node decide about events that are due and have a guard. The node reads which ones
+// there are, and goes on until none is left.
 type guards struct {
 	o *orderer
-	// firstMS is when the first event falls due whose guard is not decided, in ms since 1970. 0: there is none.
+	// firstMS is when the first event falls due whose guard is not decided, in ms since 1970. 0:
+	// there is none.
 	firstMS int64
 	known   bool // firstMS is up to date
 	told    bool // the node knows that some are due

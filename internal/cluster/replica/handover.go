@@ -11,7 +11,8 @@ import (
 // the other replica has taken over they are refused with its name, and nothing was done; if it
 // does not take over, they are appended here.
 
-// Retire says that the node is about to stop: the replica takes orderership no more, and the oracle prepares its move.
+// Retire says that the node is about to stop: the replica takes orderership no more, and the oracle
+// prepares its move.
 type Retire struct{ notice }
 
 func (Retire) deliver(r *Replica, now clock.Mono) {

@@ -119,8 +119,8 @@ func TestAReplicaWhoseNodeStopsTakesNoOrderership(t *testing.T) {
 	}
 }
 
-// A replica that stands for election serves the requests that come meanwhile, if it wins. Else they go to the
-// winner.
+// A replica that stands for election serves the requests that come meanwhile, if it wins. Else they
+// go to the winner.
 func TestRequestsWaitForAnElection(t *testing.T) {
 	for _, winner := range []base.ReplicaID{101, 102, 0} {
 		g := newRig(t, userRange)
@@ -145,7 +145,8 @@ func TestRequestsWaitForAnElection(t *testing.T) {
 	}
 }
 
-// The oracle moves once its successor would hardly have to wait for the bound. Nobody has to ask again.
+// The oracle moves once its successor would hardly have to wait for the bound. Nobody has to ask
+// again.
 func TestAPreparedHandoverOfTheOracle(t *testing.T) {
 	g := issuing(t)
 	g.turn(Transfer{To: 102, Prepared: true})

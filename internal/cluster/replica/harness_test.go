@@ -316,8 +316,10 @@ func newRig(t fatals, id base.RangeID, change ...func(*Options)) *rig {
 	b.Reset(log, beforeFirst)
 	g.must(b.Commit(true))
 	o := Options{
-		State: &command.State{Descriptor: descriptor(id), Replica: 101, Applied: beforeFirst, FeatureLevel: command.Level},
-		Node:  1, Machine: g.m, Log: log, Engine: g.eng, Env: g.env, Features: &Features{},
+		State: &command.State{
+			Descriptor: descriptor(id), Replica: 101, Applied: beforeFirst, FeatureLevel: command.Level,
+		},
+		Node: 1, Machine: g.m, Log: log, Engine: g.eng, Env: g.env, Features: &Features{},
 		Logger: slog.New(slog.DiscardHandler), Observe: observe.Join(), KeepEntries: 8, MaxQueued: 64,
 		Lease: func() (sent, until clock.Mono) { return g.leased[0], g.leased[1] },
 	}
@@ -496,8 +498,9 @@ func (g *rig) value(name string) string {
 
 // publish is a command with one event in partition 0.
 func publish(id string, dueMS int64) []byte {
-	env, err := command.Encode(command.Header{Kind: command.KindPublish, SpanEpoch: 1}, &timeline.Publish{Batches: []timeline.Batch{
-		{Partition: base.PartitionID{Topic: topic}, Events: []timeline.NewEvent{{MessageID: id, DueMS: dueMS}}}}})
+	env, err := command.Encode(command.Header{Kind: command.KindPublish, SpanEpoch: 1},
+		&timeline.Publish{Batches: []timeline.Batch{
+			{Partition: base.PartitionID{Topic: topic}, Events: []timeline.NewEvent{{MessageID: id, DueMS: dueMS}}}}})
 	if err != nil {
 		panic(err)
 	}
@@ -515,8 +518,9 @@ func createGroup(group base.GroupID) []byte {
 }
 
 func ack(group base.GroupID, p base.Position) []byte {
-	env, err := command.Encode(command.Header{Kind: command.KindSettle, SpanEpoch: 1}, &timeline.Settle{Batches: []timeline.SettleBatch{
-		{Partition: base.PartitionID{Topic: topic}, Group: group, Acks: []base.Position{p}}}})
+	env, err := command.Encode(command.Header{Kind: command.KindSettle, SpanEpoch: 1},
+		&timeline.Settle{Batches: []timeline.SettleBatch{
+			{Partition: base.PartitionID{Topic: topic}, Group: group, Acks: []base.Position{p}}}})
 	if err != nil {
 		panic(err)
 	}

@@ -12,17 +12,19 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 )
 
-// A backup shows all ranges as of one moment (S7). First every orderer holds its range: requests wait as in a handover, and only what ends
-// transactions goes on. Once all ranges are still the oracle issues the moment. Then each node takes a snapshot of its engine, and
-// each of its orderers confirms that the hold has lasted and that it still orders.
+// A backup shows all ranges as of one moment (S7). First every orderer holds its range: requests
+// wait as in a handover, and only what ends transactions goes on. Once all ranges are still the
+// oracle issues the moment. Then each node takes a snapshot of its engine, and each of its orderers
+// confirms that the hold has lasted and that it still orders.
 
-// Hold asks the orderer to hold its range for a backup. The answer comes once the range is still: its whole log is applied, and no
-// transaction has locks there.
+// Hold asks the orderer to hold its range for a backup. The answer comes once the range is still:
+// its whole log is applied, and no transaction has locks there.
 type Hold struct {
 	Backup uint64        // the number of the backup's try, which no other has
 	Last   time.Duration // the hold ends by itself after this time
 	Until  clock.Mono    // ends the wait; 0 means never
-	// Done is called once, on the worker; it must not block. It gets the span of the range that is still.
+	// Done is called once, on the worker; it must not block. It gets the span of the range that is
+	// still.
 	Done func(base.Span, error)
 }
 
@@ -39,7 +41,8 @@ func (h *Hold) deliver(r *Replica, now clock.Mono) {
 	case r.state.Restoring():
 		h.Reject(fault.New(fault.Unavailable, "range %d is being restored from a backup", r.id).OnRange(r.id))
 	case r.holds():
-		h.Reject(fault.New(fault.Busy, "range %d is held already, for a handover or another backup", r.id).OnRange(r.id))
+		h.Reject(fault.New(fault.Busy, "range %d is held already, for a handover or another backup",
+			r.id).OnRange(r.id))
 	default:
 		o.appendLazy()
 		o.hold = &hold{Hold: h, since: now, ends: now.Add(h.Last)} // this turn looks whether the range is still
@@ -58,7 +61,8 @@ type hold struct {
 // answerHold answers a Hold once the range is still.
 func (o *orderer) answerHold() {
 	h, r := o.hold, o.r
-	if h == nil || h.still || r.state.Applied.Index < r.machine.Status().LastIndex && !plant.On(plant.SavedBeforeStill) ||
+	if h == nil || h.still || r.state.Applied.Index < r.machine.Status().LastIndex &&
+		!plant.On(plant.SavedBeforeStill) ||
 		r.state.Locks > 0 && !plant.On(plant.LockSaved) {
 		return
 	}
@@ -79,13 +83,15 @@ func (o *orderer) endHold(now clock.Mono) {
 	h := o.hold
 	o.hold = nil
 	if !h.still {
-		h.Reject(fault.New(fault.Busy, "range %d was not still in time: a transaction or a slow disk has held it up", o.r.id).OnRange(o.r.id))
+		h.Reject(fault.New(fault.Busy, "range %d was not still in time: a transaction or a slow disk has held it up",
+			o.r.id).OnRange(o.r.id))
 	}
 	o.r.deliverHeld(now)
 }
 
-// Release ends the hold of a backup. If At is set, the node has taken its snapshot. Then the answer is nil only if the hold has
-// lasted until now, and if this replica surely still orders. All later writes get stamps above At, as after a read.
+// Release ends the hold of a backup. If At is set, the node has taken its snapshot. Then the answer
+// is nil only if the hold has lasted until now, and if this replica surely still orders. All later
+// writes get stamps above At, as after a read.
 type Release struct {
 	ReadIndex
 	Backup uint64
@@ -120,18 +126,21 @@ func (r *Replica) passes(k command.Kind) bool {
 	return r.status.Successor == 0 && (k.Unlocks() || k == command.KindSettle && plant.On(plant.SettleNotHeld))
 }
 
-// refusesPart refuses a part of a transaction during a backup, because the others may have locked their keys already, and would keep their
-// ranges from becoming still. It returns false for other commands.
+// refusesPart refuses a part of a transaction during a backup, because the others may have locked
+// their keys already, and would keep their ranges from becoming still. It returns false for other
+// commands.
 func (o *orderer) refusesPart(p *Proposal) bool {
 	refuses := o.hold != nil && p.prepares
 	if refuses {
 		o.forget(p)
-		p.Reject(fault.New(fault.Locked, "range %d is held for a moment, for a backup", o.r.id).OnRange(o.r.id).WithRemedy("try again"))
+		p.Reject(fault.New(fault.Locked, "range %d is held for a moment, for a backup",
+			o.r.id).OnRange(o.r.id).WithRemedy("try again"))
 	}
 	return refuses
 }
 
-// holdBack returns the writes that wait for the end of a hold, of those that wait for a timestamp or have got one.
+// holdBack returns the writes that wait for the end of a hold, of those that wait for a timestamp
+// or have got one.
 func (o *orderer) holdBack(writes []*Proposal) []*Proposal {
 	return slices.DeleteFunc(writes, o.refusesPart)
 }

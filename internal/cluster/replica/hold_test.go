@@ -29,7 +29,8 @@ func release(at base.Timestamp) (*Release, *outcome) {
 	return &Release{ReadIndex: *b, Backup: 1}, o
 }
 
-// What was appended before a hold is part of the backup, and what comes during it is not, also if it had its stamp before (S7).
+// What was appended before a hold is part of the backup, and what comes during it is not, also if
+// it had its stamp before (S7).
 func TestARangeIsHeldUntilItsSnapshotIsTaken(t *testing.T) {
 	g := newRig(t, userRange)
 	g.serve()
@@ -77,7 +78,8 @@ func TestAHeldRangeWaitsForTransactions(t *testing.T) {
 	g.lockKeys("a", "z")
 	env, err := command.Encode(command.Header{Kind: command.KindPrewrite, SpanEpoch: 1}, &twophase.Prewrite{
 		Attempt: base.Attempt{Expires: attempt.Expires, Random: 8}, Primary: key("b"), Implicit: true,
-		Parts: []twophase.Part{{First: key("b"), Last: key("b")}}, Writes: []mvcc.Write{{Key: key("b"), Value: []byte("1")}},
+		Parts:  []twophase.Part{{First: key("b"), Last: key("b")}},
+		Writes: []mvcc.Write{{Key: key("b"), Value: []byte("1")}},
 	})
 	g.must(err)
 	again := append([]byte(nil), env...)
@@ -90,9 +92,11 @@ func TestAHeldRangeWaitsForTransactions(t *testing.T) {
 	if o1.kind() != fault.Locked || o2.kind() != fault.Locked || still.done != 0 {
 		t.Fatalf("a transaction that waited for its timestamp: %v; one that came later: %v; still: %v", o1, o2, still)
 	}
-	resolve, err := command.Encode(command.Header{Kind: command.KindResolve, SpanEpoch: 1}, &twophase.Resolve{Outcomes: []twophase.Outcome{
-		{Attempt: attempt, Anchor: key("a"), Committed: 600, Spans: []base.Span{{Start: key("a"), End: key("zz")}}, Last: true},
-	}})
+	resolve, err := command.Encode(command.Header{Kind: command.KindResolve, SpanEpoch: 1},
+		&twophase.Resolve{Outcomes: []twophase.Outcome{
+			{Attempt: attempt, Anchor: key("a"), Committed: 600, Spans: []base.Span{{Start: key("a"), End: key("zz")}},
+				Last: true},
+		}})
 	g.must(err)
 	g.do(resolve, 0)
 	if still.done != 1 || still.err != nil {
@@ -129,7 +133,8 @@ func TestAHoldThatHasEnded(t *testing.T) {
 	}
 }
 
-// A replica that no longer orders may not know it. So it confirms that it did after the moment was issued.
+// A replica that no longer orders may not know it. So it confirms that it did after the moment was
+// issued.
 func TestAHolderIsConfirmed(t *testing.T) {
 	g := newRig(t, userRange)
 	g.serve()
@@ -144,7 +149,8 @@ func TestAHolderIsConfirmed(t *testing.T) {
 	}
 }
 
-// Reads go on during a hold, also behind a write that needs another stamp: transactions read before they unlock.
+// Reads go on during a hold, also behind a write that needs another stamp: transactions read before
+// they unlock.
 func TestReadsGoOnDuringAHold(t *testing.T) {
 	g := newRig(t, userRange)
 	g.serve()
@@ -160,7 +166,8 @@ func TestReadsGoOnDuringAHold(t *testing.T) {
 	}
 }
 
-// An ack that came after the moment of a backup is not part of it: the keys that its consumer wrote before are not either.
+// An ack that came after the moment of a backup is not part of it: the keys that its consumer wrote
+// before are not either.
 func TestAcksWaitForABackup(t *testing.T) {
 	g := newRig(t, topicRange)
 	g.serve()

@@ -7,8 +7,8 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 )
 
-// underWay are the commands that this orderer has appended and not applied yet, in the order of the log. By them it knows which reads need not
-// wait for the end of the log.
+// underWay are the commands that this orderer has appended and not applied yet, in the order of the
+// log. By them it knows which reads need not wait for the end of the log.
 type underWay []appendedCommand
 
 type appendedCommand struct {
@@ -36,7 +36,8 @@ func (c *appendedCommand) changes(read []base.Span) bool {
 		c.all = true
 		switch h, err := command.DecodeHeader(c.envelope); {
 		case err != nil:
-		case h.Kind == command.KindTxn, h.Kind == command.KindUpdate, h.Kind == command.KindPrewrite, h.Kind == command.KindResolve:
+		case h.Kind == command.KindTxn, h.Kind == command.KindUpdate, h.Kind == command.KindPrewrite,
+			h.Kind == command.KindResolve:
 			c.writes, c.all = command.Changes(c.envelope)
 		}
 		c.envelope = nil
@@ -52,8 +53,9 @@ func overlap(a, b []base.Span) bool {
 // maxJudged bounds how many commands are looked at for a read.
 const maxJudged = 256
 
-// upTo returns the last entry of the log that a read of some spans must see, if applied is what the orderer has applied and last the end of its
-// log. Entries that it did not append as commands, such as changes of members, may change anything, and so may what it does not know.
+// upTo returns the last entry of the log that a read of some spans must see, if applied is what the
+// orderer has applied and last the end of its log. Entries that it did not append as commands, such
+// as changes of members, may change anything, and so may what it does not know.
 func (u underWay) upTo(applied, last uint64, read []base.Span) uint64 {
 	if len(read) == 0 || last-applied > maxJudged {
 		return last

@@ -68,14 +68,16 @@ type Configure struct {
 
 func (c Configure) deliver(r *Replica, now clock.Mono) {
 	_, member := c.Configuration.Member(r.state.Replica)
-	if member && r.life.durable && r.life.next == nil && c.Protocol == r.state.Next && c.Configuration.Epoch > r.state.Descriptor.ConfigEpoch {
+	if member && r.life.durable && r.life.next == nil && c.Protocol == r.state.Next &&
+		c.Configuration.Epoch > r.state.Descriptor.ConfigEpoch {
 		r.life.succeed(&logstore.ProtocolEpoch{Protocol: c.Protocol, Configuration: c.Configuration})
 		return
 	}
 	r.machine.Notice(now, replication.Configure{Configuration: c.Configuration})
 }
 
-// Fence asks the replica to take no part in the chain of an epoch, nor in earlier ones. Visible says when that is sure.
+// Fence asks the replica to take no part in the chain of an epoch, nor in earlier ones. Visible
+// says when that is sure.
 type Fence struct {
 	notice
 	Epoch uint64

@@ -9,9 +9,10 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 )
 
-// lazy are commands for which nobody waits: the outcomes of transactions whose clients know them. They are appended before the next write, or
-// before a read that looks at their keys, so they need no message and no save of their own. Else the next transaction of a client would
-// wait until the outcome of its last one is saved.
+// lazy are commands for which nobody waits: the outcomes of transactions whose clients know them.
+// They are appended before the next write, or before a read that looks at their keys, so they need
+// no message and no save of their own. Else the next transaction of a client would wait until the
+// outcome of its last one is saved.
 type lazy struct {
 	list []*Proposal
 	ends clock.Mono // when they are appended in any case; 0: there are none
@@ -35,7 +36,8 @@ func (l *lazy) change(read []base.Span) bool {
 	})
 }
 
-// mayWait says whether lazy commands may wait: no write waits for their keys, and no consumer for their events.
+// mayWait says whether lazy commands may wait: no write waits for their keys, and no consumer for
+// their events.
 func (o *orderer) mayWait() bool { return !o.r.holds() && len(o.parked) == 0 && o.events == nil }
 
 // appendLazy appends all commands that wait for another one.
@@ -47,8 +49,8 @@ func (o *orderer) appendLazy() {
 	}
 }
 
-// appendUnstamped appends a command without a stamp. Writes behind outcomes of transactions get higher stamps than these, or they would be
-// refused when they are applied.
+// appendUnstamped appends a command without a stamp. Writes behind outcomes of transactions get
+// higher stamps than these, or they would be refused when they are applied.
 func (o *orderer) appendUnstamped(p *Proposal) {
 	o.append(p, 0)
 	o.lastStamp = max(o.lastStamp, command.CommitsUpTo(p.Envelope))

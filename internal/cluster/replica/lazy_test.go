@@ -9,7 +9,8 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/twophase"
 )
 
-// An outcome for which nobody waits goes into the log with the next write, or before a read that looks at its keys, or after a moment.
+// An outcome for which nobody waits goes into the log with the next write, or before a read that
+// looks at its keys, or after a moment.
 func TestLazyOutcomes(t *testing.T) {
 	read := func(k string) func(*rig) {
 		return func(g *rig) {
@@ -25,13 +26,22 @@ func TestLazyOutcomes(t *testing.T) {
 		meet     func(*rig)
 		appended uint64
 	}{
-		"nothing comes":              {appended: 0},
-		"somebody waits":             {hurried: true, appended: 1},
-		"a read of another key":      {meet: read("b"), appended: 0},
-		"a read of its key":          {meet: read("a"), appended: 1},
-		"a moment passes":            {meet: func(g *rig) { g.now = g.now.Add(lazyWait); g.r.Notify(g.now) }, appended: 1},
-		"a backup holds the range":   {meet: func(g *rig) { g.turn(&Hold{Backup: 1, Last: time.Second, Done: func(base.Span, error) {}}) }, appended: 1},
-		"a write, which comes after": {meet: func(g *rig) { p, _ := proposal(put("a", "2")); g.turn(p); g.grant(base.TimestampAt(800)) }, appended: 2},
+		"nothing comes":         {appended: 0},
+		"somebody waits":        {hurried: true, appended: 1},
+		"a read of another key": {meet: read("b"), appended: 0},
+		"a read of its key":     {meet: read("a"), appended: 1},
+		"a moment passes": {meet: func(g *rig) {
+			g.now = g.now.Add(lazyWait)
+			g.r.Notify(g.now)
+		}, appended: 1},
+		"a backup holds the range": {meet: func(g *rig) {
+			g.turn(&Hold{Backup: 1, Last: time.Second, Done: func(base.Span, error) {}})
+		}, appended: 1},
+		"a write, which comes after": {meet: func(g *rig) {
+			p, _ := proposal(put("a", "2"))
+			g.turn(p)
+			g.grant(base.TimestampAt(800))
+		}, appended: 2},
 	} {
 		t.Run(name, func(t *testing.T) {
 			g := newRig(t, userRange)
@@ -43,7 +53,8 @@ func TestLazyOutcomes(t *testing.T) {
 			if name == "a read of another key" {
 				outcome.Spans = []base.Span{base.PointSpan(key("a"))}
 			}
-			env, err := command.Encode(command.Header{Kind: command.KindResolve, SpanEpoch: 1, Lazy: !c.hurried}, &twophase.Resolve{Outcomes: []twophase.Outcome{outcome}})
+			env, err := command.Encode(command.Header{Kind: command.KindResolve, SpanEpoch: 1, Lazy: !c.hurried},
+				&twophase.Resolve{Outcomes: []twophase.Outcome{outcome}})
 			g.must(err)
 			p, o := proposal(env)
 			last := g.m.st.LastIndex
@@ -67,8 +78,9 @@ func TestLazyOutcomes(t *testing.T) {
 func TestLazyOutcomesOfAnEndedTerm(t *testing.T) {
 	g := newRig(t, userRange)
 	g.serve()
-	env, err := command.Encode(command.Header{Kind: command.KindResolve, SpanEpoch: 1, Lazy: true}, &twophase.Resolve{Outcomes: []twophase.Outcome{
-		{Attempt: attempt, Committed: 600, Spans: []base.Span{base.PointSpan(key("a"))}}}})
+	env, err := command.Encode(command.Header{Kind: command.KindResolve, SpanEpoch: 1, Lazy: true},
+		&twophase.Resolve{Outcomes: []twophase.Outcome{
+			{Attempt: attempt, Committed: 600, Spans: []base.Span{base.PointSpan(key("a"))}}}})
 	g.must(err)
 	p, o := proposal(env)
 	g.turn(p)

@@ -8,8 +8,8 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// A later level changed what a cancel does. While some nodes lack it, cancels do what they did before; then the range gets the level
-// first (K10).
+// A later level changed what a cancel does. While some nodes lack it, cancels do what they did
+// before; then the range gets the level first (K10).
 func TestAChangedCommandNeedsNoLevelAndBringsIt(t *testing.T) {
 	g := newRig(t, topicRange)
 	g.r.state.FeatureLevel, g.r.opts.Features = timeline.Level-1, &Features{}
@@ -24,7 +24,8 @@ func TestAChangedCommandNeedsNoLevelAndBringsIt(t *testing.T) {
 		g.commit()
 		g.commit()
 		if o.done != 1 || o.err != nil || o.result.Rejection != nil || g.r.state.FeatureLevel != all {
-			t.Errorf("with nodes of level %d, a cancel was %v, and the range has level %d", all, o, g.r.state.FeatureLevel)
+			t.Errorf("with nodes of level %d, a cancel was %v, and the range has level %d",
+				all, o, g.r.state.FeatureLevel)
 		}
 	}
 }

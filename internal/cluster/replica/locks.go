@@ -10,11 +10,12 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/twophase"
 )
 
-// locksLast is how long a transaction over several ranges may have locks until the orderer has it ended, if its coordinator does not say
-// that it is alive.
+// locksLast is how long a transaction over several ranges may have locks until the orderer has it
+// ended, if its coordinator does not say that it is alive.
 const locksLast = 500 * time.Millisecond
 
-// readBook reads which transactions have locks or records in the range, after the replica got its state from elsewhere.
+// readBook reads which transactions have locks or records in the range, after the replica got its
+// state from elsewhere.
 func (r *Replica) readBook() {
 	r.book = twophase.TxnTable{}
 	if r.state.FeatureLevel < command.TwophaseLevel {
@@ -25,7 +26,8 @@ func (r *Replica) readBook() {
 	}
 }
 
-// endOld has transactions ended that are here for long, and forgets those that were aborted long ago.
+// endOld has transactions ended that are here for long, and forgets those that were aborted long
+// ago.
 func (o *orderer) endOld(now clock.Mono) {
 	r := o.r
 	if r.book.Empty() {
@@ -37,6 +39,7 @@ func (o *orderer) endOld(now clock.Mono) {
 	}
 	if r.book.Sweeps(base.TimestampAt(ms)) && !o.forgetting && !o.splitting() && !r.holds() {
 		o.forgetting = true
-		o.order(command.Header{Kind: command.KindSweepAttempts, Timed: true}, &twophase.Sweep{}, 0, func(command.Result, error) { o.forgetting = false })
+		o.order(command.Header{Kind: command.KindSweepAttempts, Timed: true}, &twophase.Sweep{}, 0,
+			func(command.Result, error) { o.forgetting = false })
 	}
 }

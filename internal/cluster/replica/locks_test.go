@@ -26,12 +26,14 @@ func (g *rig) lockKeys(a, z string) {
 	}
 }
 
-// A chain's replica does not serve keys that a transaction may have locked, even before it has applied that.
+// A chain's replica does not serve keys that a transaction may have locked, even before it has
+// applied that.
 func TestKeysThatGetLockedAreNotClean(t *testing.T) {
 	g := chained(t)
-	env, err := command.Encode(command.Header{Kind: command.KindPrewrite, SpanEpoch: 1, Timestamp: 100}, &twophase.Prewrite{
-		Attempt: attempt, Primary: key("0"), Writes: []mvcc.Write{{Key: key("a"), Value: []byte("1")}},
-	})
+	env, err := command.Encode(command.Header{Kind: command.KindPrewrite, SpanEpoch: 1, Timestamp: 100},
+		&twophase.Prewrite{
+			Attempt: attempt, Primary: key("0"), Writes: []mvcc.Write{{Key: key("a"), Value: []byte("1")}},
+		})
 	g.must(err)
 	if g.append(base.EntryCommand, env); g.clean("a") || !g.clean("b") {
 		t.Errorf("a is being locked: clean %v; b is not: clean %v", g.clean("a"), g.clean("b"))
@@ -59,9 +61,11 @@ func TestTheLockBookIsSplit(t *testing.T) {
 	if right := g.env.split; right == nil || right.Locks != 1 || g.r.Visible().Locks != 1 {
 		t.Fatalf("%d locks on the left; the new range begins with %+v", g.r.Visible().Locks, right)
 	}
-	env, err := command.Encode(command.Header{Kind: command.KindResolve, SpanEpoch: 2}, &twophase.Resolve{Outcomes: []twophase.Outcome{
-		{Attempt: attempt, Anchor: key("a"), Committed: 600, Spans: []base.Span{{Start: key("a"), End: key("m")}}, Last: true},
-	}})
+	env, err := command.Encode(command.Header{Kind: command.KindResolve, SpanEpoch: 2},
+		&twophase.Resolve{Outcomes: []twophase.Outcome{
+			{Attempt: attempt, Anchor: key("a"), Committed: 600, Spans: []base.Span{{Start: key("a"), End: key("m")}},
+				Last: true},
+		}})
 	g.must(err)
 	g.do(env, 0)
 	if v := g.r.Visible(); v.Locks != 0 || v.Settled != 600 || g.r.book.Needed() || g.value("a") != "1" {
@@ -91,16 +95,19 @@ func TestTheLockBookComesWithASnapshot(t *testing.T) {
 	}
 }
 
-// A write whose timestamp is below a commit that stands in the log before it gets another one at once. Else it would be refused when it is
-// applied, and go through the log twice.
+// A write whose timestamp is below a commit that stands in the log before it gets another one at
+// once. Else it would be refused when it is applied, and go through the log twice.
 func TestWritesGetStampsAboveCommits(t *testing.T) {
 	g := newRig(t, userRange)
 	g.serve()
 	p, o := proposal(put("a", "1"))
 	g.turn(p)
 	early := g.take(0, 100, nil)
-	outcome := twophase.Outcome{Attempt: base.Attempt{Expires: 1, Random: 1}, Committed: 150, Spans: []base.Span{base.PointSpan(key("b"))}}
-	env, err := command.Encode(command.Header{Kind: command.KindResolve}, &twophase.Resolve{Outcomes: []twophase.Outcome{outcome}})
+	outcome := twophase.Outcome{
+		Attempt: base.Attempt{Expires: 1, Random: 1}, Committed: 150, Spans: []base.Span{base.PointSpan(key("b"))},
+	}
+	env, err := command.Encode(command.Header{Kind: command.KindResolve},
+		&twophase.Resolve{Outcomes: []twophase.Outcome{outcome}})
 	g.must(err)
 	resolve, _ := proposal(env)
 	g.turn(resolve)

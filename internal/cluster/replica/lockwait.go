@@ -12,17 +12,19 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 )
 
-// maxParked is how many commands may be parked in a range. Others are refused as busy, and their routers try again after a pause.
+// maxParked is how many commands may be parked in a range. Others are refused as busy, and their
+// routers try again after a pause.
 const maxParked = 128
 
 // fullPause is how long routers wait at least before they try a command again that found no place.
 const fullPause = 2 * time.Millisecond
 
-// parked is a command that met a lock of a transaction, or the turn of one. The orderer takes it up again when that transaction is over,
-// the oldest command first. Then it is judged as if it had just come, so no safety rests on this.
+// parked is a command that met a lock of a transaction, or the turn of one. The orderer takes it up
+// again when that transaction is over, the oldest command first. Then it is judged as if it had
+// just come, so no safety rests on this.
 //
-// It holds nothing. Only a part of a transaction may belong to one with locks elsewhere, and then it waits for a younger transaction alone. So no
-// two wait for each other.
+// It holds nothing. Only a part of a transaction may belong to one with locks elsewhere, and then
+// it waits for a younger transaction alone. So no two wait for each other.
 type parked struct {
 	*Proposal
 	request base.RequestID
@@ -31,14 +33,16 @@ type parked struct {
 	why     *fault.Error // names the holder of the lock; nobody if it met a turn
 }
 
-// park keeps a command that was refused, and had no effect. If it does not wait here, park returns why.
+// park keeps a command that was refused, and had no effect. If it does not wait here, park returns
+// why.
 func (o *orderer) park(now clock.Mono, p *Proposal, why *fault.Error) *fault.Error {
 	h, err := command.DecodeHeader(p.Envelope)
 	if err != nil || !waits(&h, why) {
 		return why
 	}
 	if len(o.parked) >= maxParked {
-		full := fault.New(fault.Busy, "%d writes wait for transactions in range %d, which is the most", maxParked, o.r.id).
+		full := fault.New(fault.Busy, "%d writes wait for transactions in range %d, which is the most",
+			maxParked, o.r.id).
 			OnRange(o.r.id).WithRemedy("write these keys less often, or from fewer clients")
 		full.RetryAfterMS = fullPause.Milliseconds()
 		return full
@@ -62,7 +66,8 @@ func waits(h *command.Header, why *fault.Error) bool {
 	}
 	switch holder := why.Holder; h.Kind {
 	case command.KindTxn, command.KindUpdate:
-		return holder == nil || holder.Request != h.Request || h.Request == (base.RequestID{}) // else an earlier try of it has the lock
+		// else an earlier try of it has the lock
+		return holder == nil || holder.Request != h.Request || h.Request == (base.RequestID{})
 	case command.KindPrewrite:
 		return holder != nil && reservation.Older(h.Request, holder.Request)
 	}

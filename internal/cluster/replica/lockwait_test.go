@@ -30,12 +30,14 @@ func (g *rig) encode(k command.Kind, by base.RequestAttempt, body any) []byte {
 func (g *rig) resolve(id base.Attempt, at base.Timestamp, a, z string) {
 	g.t.Helper()
 	g.do(g.encode(command.KindResolve, base.RequestAttempt{}, &twophase.Resolve{Outcomes: []twophase.Outcome{
-		{Attempt: id, Anchor: key(a), Committed: at, Spans: []base.Span{{Start: key(a), End: base.PointSpan(key(z)).End}}, Last: true},
+		{Attempt: id, Anchor: key(a), Committed: at,
+			Spans: []base.Span{{Start: key(a), End: base.PointSpan(key(z)).End}}, Last: true},
 	}}), 0)
 }
 
-// A write that meets a lock waits at the orderer, and is done when the lock is gone. So does a part of a transaction that is older than the one
-// with the lock. A younger one is refused, because it may hold locks that the other one waits for.
+// A write that meets a lock waits at the orderer, and is done when the lock is gone. So does a part
+// of a transaction that is older than the one with the lock. A younger one is refused, because it
+// may hold locks that the other one waits for.
 func TestWritesWaitForLocks(t *testing.T) {
 	g := newRig(t, userRange)
 	g.serve()
@@ -43,7 +45,8 @@ func TestWritesWaitForLocks(t *testing.T) {
 	part := func(id uint64, k string) []byte {
 		return g.encode(command.KindPrewrite, request(id), &twophase.Prewrite{
 			Attempt: base.Attempt{Expires: attempt.Expires, Random: id}, Primary: key(k), Implicit: true,
-			Parts: []twophase.Part{{First: key(k), Last: key(k)}}, Writes: []mvcc.Write{{Key: key(k), Value: []byte("part")}},
+			Parts:  []twophase.Part{{First: key(k), Last: key(k)}},
+			Writes: []mvcc.Write{{Key: key(k), Value: []byte("part")}},
 		})
 	}
 	ms := int64(500)
@@ -63,7 +66,8 @@ func TestWritesWaitForLocks(t *testing.T) {
 		t.Errorf("a younger transaction: %v", younger)
 	}
 	if older.done+plain.done != 0 || free.done != 1 || g.r.Visible().LockWaiters != 2 {
-		t.Fatalf("%d wait; an older transaction: %v, a put: %v, another key: %v", g.r.Visible().LockWaiters, older, plain, free)
+		t.Fatalf("%d wait; an older transaction: %v, a put: %v, another key: %v",
+			g.r.Visible().LockWaiters, older, plain, free)
 	}
 	g.resolve(base.Attempt{Expires: attempt.Expires, Random: 5}, base.TimestampAt(ms), "a", "a")
 	ms++
@@ -81,14 +85,17 @@ func TestWritesWaitForLocks(t *testing.T) {
 	}
 }
 
-// A write waits while another transaction has the turn, which ends when that has taken effect. A new orderer knows nothing of who waits.
+// A write waits while another transaction has the turn, which ends when that has taken effect. A
+// new orderer knows nothing of who waits.
 func TestWritesWaitForTurns(t *testing.T) {
 	g := newRig(t, userRange)
 	g.serve()
 	g.anchored(500)
 	first := request(1)
 	had := 0
-	g.turn(&Reservation{Request: wire.Reservation{First: first.Request, Request: first.Request, Spans: []base.Span{base.PointSpan(key("a"))}}, Done: func(err error) {
+	g.turn(&Reservation{Request: wire.Reservation{
+		First: first.Request, Request: first.Request, Spans: []base.Span{base.PointSpan(key("a"))},
+	}, Done: func(err error) {
 		g.must(err)
 		had++
 	}})
@@ -99,7 +106,8 @@ func TestWritesWaitForTurns(t *testing.T) {
 	if had != 1 || plain.done != 0 {
 		t.Fatalf("the turn was given %d times, and a put beside it was %v", had, plain)
 	}
-	g.do(g.encode(command.KindUpdate, first, &mvcc.Update{Writes: []mvcc.Write{{Key: key("a"), Value: []byte("mine")}}}), base.TimestampAt(502))
+	g.do(g.encode(command.KindUpdate, first,
+		&mvcc.Update{Writes: []mvcc.Write{{Key: key("a"), Value: []byte("mine")}}}), base.TimestampAt(502))
 	g.grant(base.TimestampAt(503))
 	g.commit()
 	if plain.done != 1 || plain.result.Rejection != nil || g.value("a") != "put" {
@@ -107,20 +115,24 @@ func TestWritesWaitForTurns(t *testing.T) {
 	}
 }
 
-// A part of a transaction that rests on keys that have changed since is refused for good although another one has the turn, so that its client can
-// begin anew and ask for a turn.
+// A part of a transaction that rests on keys that have changed since is refused for good although
+// another one has the turn, so that its client can begin anew and ask for a turn.
 func TestOutdatedPartsWaitForNoTurn(t *testing.T) {
 	g := newRig(t, userRange)
 	g.serve()
 	g.anchored(500)
 	g.do(put("a", "put"), base.TimestampAt(501))
 	by := request(1).Request
-	g.turn(&Reservation{Request: wire.Reservation{First: by, Request: by, Spans: []base.Span{base.PointSpan(key("a"))}}, Done: g.must})
+	g.turn(&Reservation{
+		Request: wire.Reservation{First: by, Request: by, Spans: []base.Span{base.PointSpan(key("a"))}}, Done: g.must,
+	})
 	for i, want := range []fault.Kind{fault.Conflict, fault.Locked} {
 		snapshot := 500 + int64(i)
 		p, o := proposal(g.encode(command.KindPrewrite, request(2), &twophase.Prewrite{
-			Attempt: attempt, Primary: key("a"), Implicit: true, Parts: []twophase.Part{{First: key("a"), Last: key("a")}},
-			Snapshot: base.TimestampAt(snapshot), Reads: []base.Span{base.PointSpan(key("a"))}, Writes: []mvcc.Write{{Key: key("a")}},
+			Attempt: attempt, Primary: key("a"), Implicit: true,
+			Parts:    []twophase.Part{{First: key("a"), Last: key("a")}},
+			Snapshot: base.TimestampAt(snapshot), Reads: []base.Span{base.PointSpan(key("a"))},
+			Writes: []mvcc.Write{{Key: key("a")}},
 		}))
 		g.turn(p)
 		g.grant(base.TimestampAt(snapshot + 10))
@@ -147,7 +159,8 @@ func TestWaitsAreBounded(t *testing.T) {
 			t.Fatalf("put %d: %v", i, o)
 		}
 	}
-	if f := last.result.Rejection; last.done != 1 || f == nil || f.Kind != fault.Busy || f.RetryAfterMS == 0 || !strings.Contains(f.Text, "128 writes") {
+	if f := last.result.Rejection; last.done != 1 || f == nil || f.Kind != fault.Busy || f.RetryAfterMS == 0 ||
+		!strings.Contains(f.Text, "128 writes") {
 		t.Errorf("one too many: %v", last)
 	}
 	if g.tick(2e9); g.r.Visible().LockWaiters != 0 {
@@ -155,7 +168,8 @@ func TestWaitsAreBounded(t *testing.T) {
 	}
 }
 
-// A transaction that is about events of one range alone is one command. If that comes again, it finds what it did.
+// A transaction that is about events of one range alone is one command. If that comes again, it
+// finds what it did.
 func TestEventsOfOneRangeAreOneCommand(t *testing.T) {
 	g := newRig(t, topicRange)
 	g.serve()

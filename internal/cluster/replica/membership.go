@@ -34,7 +34,8 @@ func (c *ChangeMembers) deliver(r *Replica, _ clock.Mono) {
 		_, member := d.ReplicaOn(m.Node)
 		return !member && m.Replica < d.NextReplica && !plant.On(plant.ReplicaReused)
 	}) {
-		c.Reject(fault.New(fault.Invalid, "range %d has had a replica with the id of a new one; the next id is %d", r.id, d.NextReplica).OnRange(r.id))
+		c.Reject(fault.New(fault.Invalid, "range %d has had a replica with the id of a new one; the next id is %d",
+			r.id, d.NextReplica).OnRange(r.id))
 		return
 	}
 	mark, err := r.machine.Propose(base.EntryConfiguration, c.Change.Append(nil))
@@ -42,7 +43,9 @@ func (c *ChangeMembers) deliver(r *Replica, _ clock.Mono) {
 		c.Reject(err)
 		return
 	}
-	r.appended.add(mark, &Proposal{Until: c.Until, Done: func(res command.Result, err error) { c.Done(res.Outcome(err)) }})
+	r.appended.add(mark, &Proposal{Until: c.Until, Done: func(res command.Result, err error) {
+		c.Done(res.Outcome(err))
+	}})
 }
 
 // settleMembers ends a joint configuration, whoever began it. If this replica leaves the group, it
@@ -68,7 +71,9 @@ func (a *applier) changeMembers(e *base.Entry) (command.Result, error) {
 		return command.Result{}, err
 	}
 	if !ok {
-		return command.Result{Rejection: fault.New(fault.CompareFailed, "the members of range %d changed before", a.r.id).OnRange(a.r.id)}, nil
+		return command.Result{
+			Rejection: fault.New(fault.CompareFailed, "the members of range %d changed before", a.r.id).OnRange(a.r.id),
+		}, nil
 	}
 	state := *a.r.state // others read the published descriptor, which must not change
 	next.Install(&state.Descriptor)

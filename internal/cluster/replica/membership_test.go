@@ -39,7 +39,8 @@ func TestMembersChange(t *testing.T) {
 		t.Fatal("answered before the change is applied")
 	}
 	g.commit()
-	if d := g.r.Visible().Descriptor; done.done != 1 || done.err != nil || d.ConfigEpoch != 2 || len(d.Replicas) != 4 || d.NextReplica != 105 {
+	if d := g.r.Visible().Descriptor; done.done != 1 || done.err != nil || d.ConfigEpoch != 2 || len(d.Replicas) != 4 ||
+		d.NextReplica != 105 {
 		t.Errorf("%v; the range is %+v", done, d)
 	}
 	if void.done != 1 || void.kind() != fault.CompareFailed {
@@ -54,7 +55,8 @@ func TestMembersChange(t *testing.T) {
 	}
 }
 
-// A chain's configuration entry says what its members are. The state record learns it with the entry.
+// A chain's configuration entry says what its members are. The state record learns it with the
+// entry.
 func TestAChainsConfigurationIsApplied(t *testing.T) {
 	g := newRig(t, userRange, func(o *Options) {
 		d := &o.State.Descriptor
@@ -67,7 +69,9 @@ func TestAChainsConfigurationIsApplied(t *testing.T) {
 	members := slices.Clone(g.r.Visible().Descriptor.Replicas)
 	members[2].Role = base.RoleOut
 	members = append(members, base.ReplicaDescriptor{Node: 4, Replica: 104, Role: base.RoleSyncing})
-	now, old := replication.Configuration{Epoch: 8, Term: 6, Members: members}, replication.Configuration{Epoch: 7, Term: 6, Members: members[:1]}
+	now, old := replication.Configuration{Epoch: 8, Term: 6, Members: members}, replication.Configuration{
+		Epoch: 7, Term: 6, Members: members[:1],
+	}
 	for _, c := range []replication.Configuration{now, old} {
 		g.m.push(base.EntryConfiguration, g.m.st.Term, c.Append(nil))
 	}
@@ -76,13 +80,14 @@ func TestAChainsConfigurationIsApplied(t *testing.T) {
 	g.must(err)
 	st, err := command.DecodeState(record)
 	g.must(err)
-	if d := &st.Descriptor; !reflect.DeepEqual(replication.ConfigurationOf(d), now) || d.NextReplica != 105 || st.Applied.Index != g.m.st.LastIndex {
+	if d := &st.Descriptor; !reflect.DeepEqual(replication.ConfigurationOf(d), now) || d.NextReplica != 105 ||
+		st.Applied.Index != g.m.st.LastIndex {
 		t.Errorf("the range is %+v, applied up to %v", d, st.Applied)
 	}
 }
 
-// Once others know of the change, former members may be destroyed. So a replica does not show it before
-// it would remember it after a crash.
+// Once others know of the change, former members may be destroyed. So a replica does not show it
+// before it would remember it after a crash.
 func TestMembersChangeOnceThatIsRemembered(t *testing.T) {
 	g := newRig(t, userRange)
 	g.m.telling = true

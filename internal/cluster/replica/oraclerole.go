@@ -134,7 +134,8 @@ func (w *oracleRole) step(now clock.Mono) {
 		r.env.Samples(r.id, nodes)
 	}
 	if fx.Bound != 0 {
-		w.o.order(command.Header{Kind: command.KindSetBound}, &command.SetBound{Bound: fx.Bound}, 0, func(command.Result, error) {})
+		w.o.order(command.Header{Kind: command.KindSetBound}, &command.SetBound{Bound: fx.Bound}, 0,
+			func(command.Result, error) {})
 	}
 	if fx.Transfer != 0 {
 		if rep, ok := r.state.Descriptor.ReplicaOn(fx.Transfer); ok {

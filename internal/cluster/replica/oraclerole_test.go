@@ -146,7 +146,8 @@ func TestT3TheOracleStepsDownBeforeEntriesOfALaterTermAreApplied(t *testing.T) {
 	q, o := stampRequest(1)
 	g.turn(q) // waits for a round
 	higher := bound + 1<<30
-	env, err := command.Encode(command.Header{Kind: command.KindSetBound, SpanEpoch: 1}, &command.SetBound{Bound: higher})
+	env, err := command.Encode(command.Header{Kind: command.KindSetBound, SpanEpoch: 1},
+		&command.SetBound{Bound: higher})
 	g.must(err)
 	g.m.follow(102, g.m.st.LastIndex, env)
 	g.m.commitTo(g.m.st.LastIndex)
@@ -243,8 +244,8 @@ func TestTheMachineIsToldThatALeaderIsGone(t *testing.T) {
 	}
 }
 
-// T2: the oracle asks those who vote now, not those who voted when its term began. Else, once these are gone, it never
-// has a majority of clocks again.
+// T2: the oracle asks those who vote now, not those who voted when its term began. Else, once these
+// are gone, it never has a majority of clocks again.
 func TestTheOracleAsksTheVotersOfNow(t *testing.T) {
 	g := issuing(t)
 	learner := []base.ReplicaDescriptor{{Node: 4, Replica: 104, Role: base.RoleLearner}}

@@ -54,7 +54,8 @@ type orderer struct {
 func (r *Replica) startOrdering(now clock.Mono) {
 	o := &orderer{r: r, lastStamp: r.state.LastTimestamp, beganMS: r.state.Clock.Millis()}
 	o.sweeps.o, o.guards.o = o, o
-	o.firing = firing{o: o, leadMS: firstLeadMS, passed: now.Add(milliseconds(MaxLeadMS + 1))} // an earlier orderer may have been ahead
+	// an earlier orderer may have been ahead
+	o.firing = firing{o: o, leadMS: firstLeadMS, passed: now.Add(milliseconds(MaxLeadMS + 1))}
 	if len(r.partitions) > 0 {
 		o.events = dispatch.New(r.opts.Dispatch)
 	}
@@ -124,8 +125,8 @@ func (r *Replica) ordering(q Item) *orderer {
 	return r.orderer
 }
 
-// holds says whether this replica holds the requests that need an entry in the log: another one is about to order, a backup is being
-// made, or the range is being restored from one.
+// holds says whether this replica holds the requests that need an entry in the log: another one is
+// about to order, a backup is being made, or the range is being restored from one.
 func (r *Replica) holds() bool {
 	return r.status.Successor != 0 || r.orderer != nil && r.orderer.hold != nil || r.state.Restoring()
 }
@@ -165,7 +166,8 @@ func (r *Replica) notReady(Item) *fault.Error {
 
 // stirred says whether something waits for a lease, or for the time.
 func (o *orderer) stirred() bool {
-	return o.oracle != nil || o.guards.told || !o.turns.Empty() || o.events != nil && o.events.Sessions() > 0 || o.reads.len() > 0 || o.wantsStamps()
+	return o.oracle != nil || o.guards.told || !o.turns.Empty() || o.events != nil && o.events.Sessions() > 0 ||
+		o.reads.len() > 0 || o.wantsStamps()
 }
 
 // tick follows the time: sessions that fell silent, and the oracle's status and its move.
@@ -247,7 +249,8 @@ func (o *orderer) applied(now clock.Mono) {
 	if fx.Acked+fx.Failed+fx.Dead > 0 {
 		o.r.opts.Observe.Settled(observe.Settled{Acked: fx.Acked, Failed: fx.Failed, Dead: fx.Dead})
 	}
-	// Events of transactions count when they are published. Those of plain commands have been counted.
+	// Events of transactions count when they are published. Those of plain commands have been
+	// counted.
 	o.rates.events.left -= float64(fx.Committed)
 	o.rates.bytes.left -= float64(fx.CommittedBytes)
 	if fx.OverQuota > 0 {

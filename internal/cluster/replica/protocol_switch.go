@@ -11,15 +11,17 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
-// A range changes its protocol in three steps. The orderer ends the log with a seal, and every replica that applies it
-// stops there. Once that is durable, the replica says so. Placement then writes a record of those that did, and each begins
-// another life with it: an empty log, another machine, the same state. Requests that come meanwhile wait.
+// A range changes its protocol in three steps. The orderer ends the log with a seal, and every
+// replica that applies it stops there. Once that is durable, the replica says so. Placement then
+// writes a record of those that did, and each begins another life with it: an empty log, another
+// machine, the same state. Requests that come meanwhile wait.
 
 // ProtocolSwitcher makes what a replica needs to pass from one protocol to the next.
 type ProtocolSwitcher interface {
 	// Flush makes all that the replica has applied durable. A Flushed follows.
 	Flush(r base.RangeID)
-	// Machine returns the machine of a replica that begins a life, by the protocol of the state's descriptor.
+	// Machine returns the machine of a replica that begins a life, by the protocol of the state's
+	// descriptor.
 	Machine(st *command.State, hs replication.HardState) (Machine, error)
 }
 
@@ -32,8 +34,8 @@ type succession struct {
 	save    uint64                  // the number of that save; 0: it did not begin
 }
 
-// Seal asks a range's orderer to end the log, so that the range can go on by another protocol, or so that its owner can be deleted. The
-// answer is nil once the seal is applied.
+// Seal asks a range's orderer to end the log, so that the range can go on by another protocol, or
+// so that its owner can be deleted. The answer is nil once the seal is applied.
 type Seal struct {
 	Seal  replication.Seal
 	Until clock.Mono  // ends the wait; 0 means never
@@ -59,7 +61,9 @@ func (s *Seal) deliver(r *Replica, _ clock.Mono) {
 		s.Reject(err)
 		return
 	}
-	r.appended.add(mark, &Proposal{Until: s.Until, Done: func(res command.Result, err error) { s.Done(res.Outcome(err)) }})
+	r.appended.add(mark, &Proposal{Until: s.Until, Done: func(res command.Result, err error) {
+		s.Done(res.Outcome(err))
+	}})
 	r.life.sealing = mark.Term
 	r.stopOrdering(r.notLeader()) // those who ask again are held
 }
@@ -68,13 +72,14 @@ func goesOn(r base.RangeID) *fault.Error {
 	return fault.New(fault.CompareFailed, "range %d has changed, or has the protocol already", r).OnRange(r)
 }
 
-// ends says whether the log has ended, or will once its last entry is committed. Then the replica serves nothing.
+// ends says whether the log has ended, or will once its last entry is committed. Then the replica
+// serves nothing.
 func (s *succession) ends() bool {
 	return s.r.state.Next != 0 || s.sealing != 0 && s.sealing == s.r.status.Term
 }
 
-// status returns that of the machine. At the end of the log, others may go on without this replica: it orders nothing any more, and
-// holds requests for the next orderer.
+// status returns that of the machine. At the end of the log, others may go on without this replica:
+// it orders nothing any more, and holds requests for the next orderer.
 func (s *succession) status() replication.Status {
 	st := s.r.machine.Status()
 	if s.r.state.Next != 0 {
@@ -113,8 +118,13 @@ func (s *succession) succeed(life *logstore.ProtocolEpoch) {
 	r, at := s.r, s.r.state.Applied
 	r.machine.Stop()
 	r.machine = resting{replication.Status{
-		Epoch: r.state.Descriptor.ConfigEpoch, Term: r.status.Term, Standing: life.Members[0].Replica == r.state.Replica,
-		LastIndex: at.Index, LastTerm: at.Term, Commit: at.Index, Applied: at.Index,
+		Epoch:     r.state.Descriptor.ConfigEpoch,
+		Term:      r.status.Term,
+		Standing:  life.Members[0].Replica == r.state.Replica,
+		LastIndex: at.Index,
+		LastTerm:  at.Term,
+		Commit:    at.Index,
+		Applied:   at.Index,
 	}}
 	r.status = s.status()
 	s.next = life

@@ -24,7 +24,10 @@ func (l *fakeLives) Flush(base.RangeID) { l.flushes++ }
 func (l *fakeLives) Machine(st *command.State, hs replication.HardState) (Machine, error) {
 	l.state, l.hard = st, hs
 	l.next = &fakeMachine{self: st.Replica, before: st.Applied, handed: st.Applied.Index}
-	l.next.st = replication.Status{Term: hs.Term, LastIndex: st.Applied.Index, LastTerm: st.Applied.Term, Commit: hs.Commit, Applied: hs.Commit, Standing: true}
+	l.next.st = replication.Status{
+		Term: hs.Term, LastIndex: st.Applied.Index, LastTerm: st.Applied.Term, Commit: hs.Commit, Applied: hs.Commit,
+		Standing: true,
+	}
 	return l.next, nil
 }
 
@@ -36,14 +39,16 @@ func newLives(t fatals) (*rig, *fakeLives) {
 // end asks for the end of the log.
 func (g *rig) end(to base.Protocol) *outcome {
 	d, o := g.r.Visible().Descriptor, new(outcome)
-	g.turn(&Seal{Seal: replication.Seal{To: to, SpanEpoch: d.SpanEpoch, ConfigEpoch: d.ConfigEpoch}, Done: func(err error) {
-		o.done++
-		o.err = err
-	}})
+	g.turn(&Seal{Seal: replication.Seal{To: to, SpanEpoch: d.SpanEpoch, ConfigEpoch: d.ConfigEpoch},
+		Done: func(err error) {
+			o.done++
+			o.err = err
+		}})
 	return o
 }
 
-// From the end of the log on, a replica serves nothing. It goes on with the record of the next life, and then serves what came meanwhile.
+// From the end of the log on, a replica serves nothing. It goes on with the record of the next
+// life, and then serves what came meanwhile.
 func TestARangeGoesOnByAnotherProtocol(t *testing.T) {
 	g, lives := newLives(t)
 	g.serve()
@@ -71,11 +76,13 @@ func TestARangeGoesOnByAnotherProtocol(t *testing.T) {
 		t.Fatal("a record of the life that ends began another one")
 	}
 	g.turn(Configure{Protocol: base.ProtocolChain, Configuration: record})
-	if life := g.r.opts.Log.ProtocolEpoch(); lives.next != nil || life == nil || life.Epoch != 40 || g.r.opts.Log.First() != end+1 {
+	if life := g.r.opts.Log.ProtocolEpoch(); lives.next != nil || life == nil || life.Epoch != 40 ||
+		g.r.opts.Log.First() != end+1 {
 		t.Fatalf("the next life is not saved before it begins: %+v", life)
 	}
 	g.saved()
-	if d := lives.state.Descriptor; d.Protocol != base.ProtocolChain || d.ConfigEpoch != 40 || lives.state.Next != 0 || lives.hard != (replication.HardState{Term: 39, Commit: end}) {
+	if d := lives.state.Descriptor; d.Protocol != base.ProtocolChain || d.ConfigEpoch != 40 ||
+		lives.state.Next != 0 || lives.hard != (replication.HardState{Term: 39, Commit: end}) {
 		t.Fatalf("the next life begins with %+v, %+v", lives.state, lives.hard)
 	}
 	g.m = lives.next
@@ -83,7 +90,8 @@ func TestARangeGoesOnByAnotherProtocol(t *testing.T) {
 	g.serve()
 	g.grant(base.Timestamp(1 << 40))
 	g.commit()
-	if written.done != 1 || written.err != nil || answered.done != 1 { // nobody led when the read was taken up: it is asked again
+	// nobody led when the read was taken up: it is asked again
+	if written.done != 1 || written.err != nil || answered.done != 1 {
 		t.Errorf("what waited for the next life got %v, %v", written, answered)
 	}
 }
@@ -97,7 +105,8 @@ func TestAVoidEnd(t *testing.T) {
 	ended := g.end(base.ProtocolChain)
 	write, written := proposal(put("a", "1"))
 	g.turn(write)
-	if g.commit(); changed.err != nil || ended.kind() != fault.CompareFailed || lives.flushes != 0 || !g.r.Visible().Serving {
+	if g.commit(); changed.err != nil || ended.kind() != fault.CompareFailed || lives.flushes != 0 ||
+		!g.r.Visible().Serving {
 		t.Fatalf("%v, then %v: %+v", changed, ended, g.r.Visible())
 	}
 	g.grant(base.Timestamp(1 << 40))
@@ -120,7 +129,8 @@ func (g *rig) goOnAsChain() {
 	g.saved()
 }
 
-// A message may come when the range has changed its protocol twice, and then says nothing that still holds.
+// A message may come when the range has changed its protocol twice, and then says nothing that
+// still holds.
 func TestMessagesOfEarlierLives(t *testing.T) {
 	g, _ := newLives(t)
 	g.serve()
@@ -134,7 +144,8 @@ func TestMessagesOfEarlierLives(t *testing.T) {
 	}
 }
 
-// A range may change its protocol again and again, so the machines of earlier lives must not stay in memory.
+// A range may change its protocol again and again, so the machines of earlier lives must not stay
+// in memory.
 func TestMachinesOfEarlierLivesGo(t *testing.T) {
 	g, lives := newLives(t)
 	g.serve()

@@ -261,7 +261,8 @@ func (w *world) checkReads() {
 		}
 		for _, v := range versions {
 			if v.stamp <= x.reply.At && v.index > x.reply.Mark.Index {
-				w.t.Errorf("K4: a read at %d was given %v; a version of %d stands at %d", x.reply.At, x.reply.Mark, v.stamp, v.index)
+				w.t.Errorf("K4: a read at %d was given %v; a version of %d stands at %d",
+					x.reply.At, x.reply.Mark, v.stamp, v.index)
 			}
 		}
 	}

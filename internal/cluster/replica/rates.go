@@ -12,19 +12,21 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/twophase"
 )
 
-// rates hold publishes to the topic's limits. Each orderer has its partitions' share of them, and lets pass what a second allows
-// at once.
+// rates hold publishes to the topic's limits. Each orderer has its partitions' share of them, and
+// lets pass what a second allows at once.
 type rates struct {
 	events, bytes bucket
 }
 
-// bucket is what may pass now. An event that is larger than what is left may pass too, and the next ones wait for longer.
+// bucket is what may pass now. An event that is larger than what is left may pass too, and the next
+// ones wait for longer.
 type bucket struct {
 	left float64
 	at   clock.Mono
 }
 
-// wait returns for how many ms nothing may pass. rate is what may pass in a second; 0: there is no limit.
+// wait returns for how many ms nothing may pass. rate is what may pass in a second; 0: there is no
+// limit.
 func (b *bucket) wait(now clock.Mono, rate float64) int64 {
 	if rate == 0 {
 		return 0
@@ -36,8 +38,9 @@ func (b *bucket) wait(now clock.Mono, rate float64) int64 {
 	return 1 + int64(math.Ceil(-b.left/rate*1000))
 }
 
-// limit marks the events of a publish that come too fast, so that only these are refused. An atomic part passes as one. Events that the topic
-// will not take, because it has them already for example, cost nothing and pass.
+// limit marks the events of a publish that come too fast, so that only these are refused. An atomic
+// part passes as one. Events that the topic will not take, because it has them already for example,
+// cost nothing and pass.
 func (o *orderer) limit(now clock.Mono, p *Proposal) error {
 	policy := &o.r.state.Policy
 	if policy.RateEvents == 0 && policy.RateBytes == 0 {
@@ -83,11 +86,12 @@ func (o *orderer) limit(now clock.Mono, p *Proposal) error {
 func (o *orderer) rateWait(now clock.Mono) int64 {
 	policy := &o.r.state.Policy
 	share := float64(len(o.r.partitions)) / float64(max(1, policy.Partitions))
-	return max(o.rates.events.wait(now, float64(policy.RateEvents)*share), o.rates.bytes.wait(now, float64(policy.RateBytes)*share))
+	return max(o.rates.events.wait(now, float64(policy.RateEvents)*share),
+		o.rates.bytes.wait(now, float64(policy.RateBytes)*share))
 }
 
-// limitPart refuses a part of a transaction that publishes events while none may pass. Its events count once they are published, because
-// the transaction may still be given up.
+// limitPart refuses a part of a transaction that publishes events while none may pass. Its events
+// count once they are published, because the transaction may still be given up.
 func (o *orderer) limitPart(now clock.Mono, p *Proposal) error {
 	if policy := &o.r.state.Policy; policy.RateEvents == 0 && policy.RateBytes == 0 {
 		return nil
@@ -108,9 +112,11 @@ func (o *orderer) limitPart(now clock.Mono, p *Proposal) error {
 	return timeline.RateLimited(wait)
 }
 
-// eachPart calls pass with the events of a batch: with those of each atomic part together, and with others one by one. It leaves out
-// parts that an earlier try published.
-func eachPart(r storage.Reader, st *command.State, b *timeline.Batch, pass func(*timeline.Forecast, []timeline.NewEvent) error) error {
+// eachPart calls pass with the events of a batch: with those of each atomic part together, and with
+// others one by one. It leaves out parts that an earlier try published.
+func eachPart(
+	r storage.Reader, st *command.State, b *timeline.Batch, pass func(*timeline.Forecast, []timeline.NewEvent) error,
+) error {
 	f, err := timeline.NewForecast(r, st.Clock, &st.Policy, b)
 	if err != nil {
 		return err

@@ -14,7 +14,8 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/twophase"
 )
 
-// A range lets pass its share of what a second allows, refuses the other events one by one, and says when to come again.
+// A range lets pass its share of what a second allows, refuses the other events one by one, and
+// says when to come again.
 func TestRatesRefuseSingleEvents(t *testing.T) {
 	g := newRig(t, topicRange, func(o *Options) { o.State.Policy.RateEvents, o.State.Policy.Partitions = 20, 4 })
 	g.serve()
@@ -25,7 +26,8 @@ func TestRatesRefuseSingleEvents(t *testing.T) {
 		if atomic {
 			batch.Parts = []timeline.Part{{Events: uint32(n), Atomic: true}}
 		}
-		env, err := command.Encode(command.Header{Kind: command.KindPublish, SpanEpoch: 1}, &timeline.Publish{Batches: []timeline.Batch{batch}})
+		env, err := command.Encode(command.Header{Kind: command.KindPublish, SpanEpoch: 1},
+			&timeline.Publish{Batches: []timeline.Batch{batch}})
 		g.must(err)
 		p, got := proposal(env)
 		g.turn(p)
@@ -61,8 +63,9 @@ func TestRatesRefuseSingleEvents(t *testing.T) {
 	}
 }
 
-// Events that the topic does not take use up nothing of its rate: those that it has already, that it refuses, and that an earlier try of
-// the request published. So an import that is repeated gets on.
+// Events that the topic does not take use up nothing of its rate: those that it has already, that
+// it refuses, and that an earlier try of the request published. So an import that is repeated gets
+// on.
 func TestRatesCountWhatTheTopicTakes(t *testing.T) {
 	const perSecond = 10
 	with := func(n int, f func(i int) timeline.NewEvent) []timeline.NewEvent {
@@ -73,10 +76,14 @@ func TestRatesCountWhatTheTopicTakes(t *testing.T) {
 		return events
 	}
 	plain := with(perSecond/2, func(int) timeline.NewEvent { return timeline.NewEvent{} })
-	twice := with(perSecond, func(i int) timeline.NewEvent { return timeline.NewEvent{MessageID: fmt.Sprint("m", i/2)} })
+	twice := with(perSecond, func(i int) timeline.NewEvent {
+		return timeline.NewEvent{MessageID: fmt.Sprint("m", i/2)}
+	})
 	invalid := with(perSecond, func(int) timeline.NewEvent { return timeline.NewEvent{Replace: true} })
 	all := with(3*perSecond, func(i int) timeline.NewEvent { return timeline.NewEvent{MessageID: fmt.Sprint("m", i)} })
-	again := []timeline.Part{{Request: base.RequestID{Client: 1, Number: base.RequestNumberAt(1000)}, Events: uint32(len(plain))}}
+	again := []timeline.Part{
+		{Request: base.RequestID{Client: 1, Number: base.RequestNumberAt(1000)}, Events: uint32(len(plain))},
+	}
 	type send struct {
 		after  time.Duration
 		events []timeline.NewEvent
@@ -84,20 +91,24 @@ func TestRatesCountWhatTheTopicTakes(t *testing.T) {
 		late   int // events that come too fast
 	}
 	for name, sends := range map[string][]send{
-		"import":         {{0, all, nil, 2 * perSecond}, {time.Second, all, nil, perSecond}, {time.Second, all, nil, 0}, {0, all, nil, 0}},
+		"import": {{0, all, nil, 2 * perSecond}, {time.Second, all, nil, perSecond}, {time.Second, all, nil, 0},
+			{0, all, nil, 0}},
 		"retried":        {{0, plain, again, 0}, {0, plain, again, 0}, {0, plain, nil, 0}, {0, plain, nil, len(plain)}},
 		"refused":        {{0, invalid, nil, 0}, {0, plain, nil, 0}, {0, plain, nil, 0}, {0, plain, nil, len(plain)}},
 		"twice in one":   {{0, twice, nil, 0}, {0, plain, nil, 0}, {0, plain, nil, len(plain)}},
 		"twice too fast": {{0, plain, nil, 0}, {0, plain, nil, 0}, {0, twice, nil, len(twice)}},
 	} {
 		t.Run(name, func(t *testing.T) {
-			g := newRig(t, topicRange, func(o *Options) { o.State.Policy.RateEvents, o.State.Policy.Partitions = 2*perSecond, 4 })
+			g := newRig(t, topicRange, func(o *Options) {
+				o.State.Policy.RateEvents, o.State.Policy.Partitions = 2*perSecond, 4
+			})
 			g.serve()
 			g.anchored(1000)
 			for i, s := range sends {
 				g.now = g.now.Add(s.after)
 				batch := timeline.Batch{Partition: base.PartitionID{Topic: topic}, Events: s.events, Parts: s.parts}
-				env, err := command.Encode(command.Header{Kind: command.KindPublish, SpanEpoch: 1}, &timeline.Publish{Batches: []timeline.Batch{batch}})
+				env, err := command.Encode(command.Header{Kind: command.KindPublish, SpanEpoch: 1},
+					&timeline.Publish{Batches: []timeline.Batch{batch}})
 				g.must(err)
 				p, got := proposal(env)
 				g.turn(p)
@@ -118,7 +129,8 @@ func TestRatesCountWhatTheTopicTakes(t *testing.T) {
 	}
 }
 
-// Events that a transaction publishes count once it is committed. While none may pass, a part that publishes is refused, and others are not.
+// Events that a transaction publishes count once it is committed. While none may pass, a part that
+// publishes is refused, and others are not.
 func TestRatesCountEventsOfTransactions(t *testing.T) {
 	g := newRig(t, topicRange, func(o *Options) { o.State.Policy.RateEvents, o.State.Policy.Partitions = 20, 4 })
 	g.serve()
@@ -143,9 +155,11 @@ func TestRatesCountEventsOfTransactions(t *testing.T) {
 		return got.result.Outcome(got.err)
 	}
 	end := func(id uint64, at base.Timestamp) {
-		env, err := command.Encode(command.Header{Kind: command.KindResolve, SpanEpoch: 1}, &twophase.Resolve{Outcomes: []twophase.Outcome{
-			{Attempt: base.Attempt{Expires: base.TimestampAt(1 << 40), Random: id}, Anchor: anchor, Committed: at, Spans: []base.Span{base.PointSpan(anchor)}, Last: true},
-		}})
+		env, err := command.Encode(command.Header{Kind: command.KindResolve, SpanEpoch: 1},
+			&twophase.Resolve{Outcomes: []twophase.Outcome{
+				{Attempt: base.Attempt{Expires: base.TimestampAt(1 << 40), Random: id}, Anchor: anchor, Committed: at,
+					Spans: []base.Span{base.PointSpan(anchor)}, Last: true},
+			}})
 		g.must(err)
 		g.do(env, 0)
 	}
@@ -160,10 +174,12 @@ func TestRatesCountEventsOfTransactions(t *testing.T) {
 		end(uint64(id), committed)
 	}
 	ms = 1010
-	if f := fault.As(prepare(2, slices.Clone(events)...)); f == nil || f.Kind != fault.RateLimited || f.RetryAfterMS < 400 || f.RetryAfterMS > 600 {
+	if f := fault.As(prepare(2, slices.Clone(events)...)); f == nil || f.Kind != fault.RateLimited ||
+		f.RetryAfterMS < 400 || f.RetryAfterMS > 600 {
 		t.Errorf("15 events were published where 10 may pass, and then %v", f)
 	}
-	if err := prepare(3, timeline.Item{Cancel: &timeline.Ref{MessageID: "none"}}); fault.KindOf(err) != fault.ItemRefused {
+	if err := prepare(3, timeline.Item{Cancel: &timeline.Ref{MessageID: "none"}}); fault.KindOf(
+		err) != fault.ItemRefused {
 		t.Errorf("a part that publishes nothing hears %v", err)
 	}
 	g.now = g.now.Add(600 * time.Millisecond)

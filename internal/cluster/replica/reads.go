@@ -18,7 +18,8 @@ type ReadIndex struct {
 	At base.Timestamp
 	// Newest asks for no timestamp: the read takes the newest versions of one range.
 	Newest bool
-	// Spans are the keys that the read looks at, if it has a timestamp. It then waits for no writes of others; none means all keys.
+	// Spans are the keys that the read looks at, if it has a timestamp. It then waits for no writes
+	// of others; none means all keys.
 	Spans []base.Span
 	// Apply asks to be answered only when this replica has applied up to the mark.
 	Apply bool

@@ -37,12 +37,14 @@ func TestK4ABarrierCountsAllThatWasAppended(t *testing.T) {
 	// at the index that the read is given.
 	b, read := barrier(150)
 	g.turn(g.take(0, 100, nil), b)
-	if read.done != 1 || read.reply.Mark != (base.LogMark{Index: g.m.st.LastIndex, Term: g.m.st.Term}) || g.stampOf(read.reply.Mark.Index) != 100 {
+	if read.done != 1 || read.reply.Mark != (base.LogMark{Index: g.m.st.LastIndex, Term: g.m.st.Term}) ||
+		g.stampOf(read.reply.Mark.Index) != 100 {
 		t.Errorf("%v", read)
 	}
 }
 
-// A read waits for the writes that may change what it finds, and for entries of which nobody knows that.
+// A read waits for the writes that may change what it finds, and for entries of which nobody knows
+// that.
 func TestK4AReadWaitsForNoWritesOfOtherKeys(t *testing.T) {
 	g := newRig(t, userRange)
 	g.serve()
@@ -285,7 +287,8 @@ func TestK4AReadThatASnapshotAnswersSeesItsState(t *testing.T) {
 func TestWritesOfAnotherKindNeedNoStamp(t *testing.T) {
 	g := newRig(t, userRange)
 	g.serve()
-	env, err := command.Encode(command.Header{Kind: command.KindRaiseFeature, SpanEpoch: 1}, &command.RaiseFeature{Level: command.Level})
+	env, err := command.Encode(command.Header{Kind: command.KindRaiseFeature, SpanEpoch: 1},
+		&command.RaiseFeature{Level: command.Level})
 	g.must(err)
 	p, o := proposal(env)
 	g.turn(p)

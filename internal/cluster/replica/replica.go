@@ -76,9 +76,9 @@ type Env interface {
 	SendSnapshot(out replication.Outgoing) bool
 	// DurableApplied returns the applied index that a crash would leave.
 	DurableApplied(r base.RangeID) (uint64, error)
-	// ClaimSplit reserves the range that a split of this one makes, on this node and until EndSplit.
-	// ok is false while something else changes that range or its keys here: ask again in a later
-	// turn. removed says that this node's replica of it was removed before it began.
+	// ClaimSplit reserves the range that a split of this one makes, on this node and until
+	// EndSplit. ok is false while something else changes that range or its keys here: ask again in
+	// a later turn. removed says that this node's replica of it was removed before it began.
 	ClaimSplit(r base.RangeID, s *command.Split) (removed, ok bool)
 	// EndSplit lets the new range's replica begin with a state that is in the engine; nil: there is
 	// none. It stands for election at once if lead is set.
@@ -87,7 +87,8 @@ type Env interface {
 	Recover(*base.Holder)
 	// Decide has the guards evaluated of events that are due here.
 	Decide(base.RangeID)
-	// Changed says that Visible returns something else from now on, and whether this replica began or ceased to serve.
+	// Changed says that Visible returns something else from now on, and whether this replica began
+	// or ceased to serve.
 	Changed(r base.RangeID, serving bool)
 	// Fatal stops the node: its state can't be trusted to go on.
 	Fatal(err error)
@@ -120,7 +121,8 @@ type Options struct {
 	Observe          *observe.Listener
 	// KeepEntries is how many applied entries stay in the log for slow followers.
 	KeepEntries uint64
-	// Unsaved is the share of the node's memory for entries that no log has saved yet. Nil: no limit.
+	// Unsaved is the share of the node's memory for entries that no log has saved yet. Nil: no
+	// limit.
 	Unsaved *admission.Pool
 	// MaxQueued bounds requests that wait for a timestamp or for the first entry of
 	// the term.
@@ -270,7 +272,8 @@ func (r *Replica) Wake(now clock.Mono) clock.Mono {
 	if o == nil {
 		return r.status.ReadyAt
 	}
-	at := earliest(r.status.ReadyAt, o.holdEnds(), o.lazy.ends, o.firing.wake(), o.handOutWake(now), o.sweeps.wake(now), o.asks.retryAt)
+	at := earliest(r.status.ReadyAt, o.holdEnds(), o.lazy.ends, o.firing.wake(), o.handOutWake(now), o.sweeps.wake(now),
+		o.asks.retryAt)
 	if o.oracle != nil {
 		at = earliest(at, o.oracle.oracle.NextWake(now))
 	}

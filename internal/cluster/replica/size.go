@@ -14,7 +14,8 @@ import (
 // Size says how much data a range has.
 type Size struct {
 	Bytes uint64 // estimate of the disk space that it uses on this node
-	// Live is the bytes of its keys and their newest values, or of its events; 0 while they are unknown.
+	// Live is the bytes of its keys and their newest values, or of its events; 0 while they are
+	// unknown.
 	Live uint64
 	// Until is when the size may differ, even if the replica looks the same.
 	Until clock.Mono
@@ -30,9 +31,11 @@ type size struct {
 }
 
 const (
-	// sizeLasts is how long an estimate lasts while the range changes. An engine takes some microseconds for each one.
+	// sizeLasts is how long an estimate lasts while the range changes. An engine takes some
+	// microseconds for each one.
 	sizeLasts = 10 * time.Second
-	// sizeLastsMost is how long it lasts if nothing was written for long. What an engine does by itself changes sizes, too.
+	// sizeLastsMost is how long it lasts if nothing was written for long. What an engine does by
+	// itself changes sizes, too.
 	sizeLastsMost = 5 * time.Minute
 )
 
@@ -68,7 +71,8 @@ func (r *Replica) Size(now clock.Mono) Size {
 	return Size{Bytes: s.bytes, Live: live, Until: s.until(applied)}
 }
 
-// doubtful is an estimate that may come from neighbours alone: an engine counts whole blocks of its files.
+// doubtful is an estimate that may come from neighbours alone: an engine counts whole blocks of its
+// files.
 const doubtful = 1 << 20
 
 // used estimates how many bytes the data of a span uses on disk.

@@ -28,7 +28,8 @@ func TestSizeIsAskedForNowAndThen(t *testing.T) {
 	}
 }
 
-// TestEmptyRangeHasNoSize checks that a range without keys uses nothing, although its neighbours' data lies in the same block.
+// TestEmptyRangeHasNoSize checks that a range without keys uses nothing, although its neighbours'
+// data lies in the same block.
 func TestEmptyRangeHasNoSize(t *testing.T) {
 	e, err := engine.OpenPebble("", engine.Options{FS: vfs.NewMem()})
 	if err != nil {
@@ -52,7 +53,8 @@ func TestEmptyRangeHasNoSize(t *testing.T) {
 	}
 }
 
-// TestSizesOfRangesAtRestLastLonger checks that the engine is asked less and less often about a range, until something is written.
+// TestSizesOfRangesAtRestLastLonger checks that the engine is asked less and less often about a
+// range, until something is written.
 func TestSizesOfRangesAtRestLastLonger(t *testing.T) {
 	g := newRig(t, userRange)
 	g.serve()

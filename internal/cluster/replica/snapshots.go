@@ -116,12 +116,12 @@ func (r *Replica) install(t *scheduler.Iteration, meta *replication.SnapshotMeta
 	r.opts.Observe.SnapshotInstalled(observe.Snapshot{Range: r.id, Index: meta.Mark.Index, To: r.state.Replica})
 }
 
-// deleteLost deletes the data behind the end of the span that a snapshot brought. The snapshot holds a
-// split that was not applied here, and the new range's replica, if this node has one, begins with a
-// snapshot of its own. It cannot begin before this one is published.
+// deleteLost deletes the data behind the end of the span that a snapshot brought. The snapshot
+// holds a split that was not applied here, and the new range's replica, if this node has one,
+// begins with a snapshot of its own. It cannot begin before this one is published.
 //
-// A crash before the next flush brings the data back. Then it takes space, and nobody reads it: a range that owns it
-// later begins here with a snapshot, which deletes the whole span first.
+// A crash before the next flush brings the data back. Then it takes space, and nobody reads it: a
+// range that owns it later begins here with a snapshot, which deletes the whole span first.
 func (r *Replica) deleteLost(now base.Span) error {
 	was := r.state.Descriptor.Span
 	if len(now.End) == 0 || len(was.End) > 0 && bytes.Compare(now.End, was.End) >= 0 {

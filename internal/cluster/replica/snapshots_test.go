@@ -36,7 +36,8 @@ func TestS1TheStateRecordIsInTheBatchThatItDescribes(t *testing.T) {
 		p, o := proposal(put(name, "1"))
 		done := p.Done
 		p.Done = func(res command.Result, err error) {
-			if st := g.stored(); g.value(name) != "1" || st.LastTimestamp != res.Timestamp || st.Applied.Index < g.m.st.LastIndex {
+			if st := g.stored(); g.value(name) != "1" || st.LastTimestamp != res.Timestamp ||
+				st.Applied.Index < g.m.st.LastIndex {
 				t.Errorf("in the answer to %s: value %q, record %+v", name, g.value(name), st)
 			}
 			done(res, err)
@@ -59,7 +60,8 @@ func TestS1TheStateRecordIsInTheBatchThatItDescribes(t *testing.T) {
 	g.must(err)
 	g.eng = cut
 	if st.Applied != durable || g.value("k9") != "" || g.value("k4") != "1" {
-		t.Errorf("after a power cut: applied %v, flushed %v, values %q %q", st.Applied, durable, g.value("k9"), g.value("k4"))
+		t.Errorf("after a power cut: applied %v, flushed %v, values %q %q",
+			st.Applied, durable, g.value("k9"), g.value("k4"))
 	}
 }
 
@@ -114,7 +116,9 @@ func TestTheLogKeepsWhatTheNextReplicaMayNeed(t *testing.T) {
 func TestTheLogIsKeptForAMemberThatIsOut(t *testing.T) {
 	g := newRig(t, userRange)
 	g.serve()
-	g.r.state.Descriptor.Replicas = []base.ReplicaDescriptor{{Node: 1, Replica: 101, Role: base.RoleServing}, {Node: 2, Replica: 102, Role: base.RoleOut}}
+	g.r.state.Descriptor.Replicas = []base.ReplicaDescriptor{
+		{Node: 1, Replica: 101, Role: base.RoleServing}, {Node: 2, Replica: 102, Role: base.RoleOut},
+	}
 	g.fill(40)
 	g.must(g.eng.Flush())
 	g.fill(4)
@@ -133,7 +137,9 @@ func TestS1NothingIsTruncatedWhileASnapshotIsSent(t *testing.T) {
 	g.turn(p)
 	g.m.commitTo(g.m.st.LastIndex)
 	snap := func(to base.ReplicaID) replication.Outgoing {
-		return replication.Outgoing{Message: replication.Message{Range: userRange, From: 101, To: to, Snapshot: &replication.SnapshotMeta{}}}
+		return replication.Outgoing{
+			Message: replication.Message{Range: userRange, From: 101, To: to, Snapshot: &replication.SnapshotMeta{}},
+		}
 	}
 	g.m.early = []replication.Outgoing{snap(102), snap(103)}
 	g.grant(base.Timestamp(100 + g.m.st.LastIndex)) // with entries that are applied in the same turn
@@ -222,12 +228,14 @@ func TestS2ASnapshotThatDoesNotMatchIsDropped(t *testing.T) {
 		s, f := c.make(g)
 		g.turn(s)
 		if f.installed != 0 || f.aborted != 1 || g.r.state.Applied.Index >= 40 || g.env.fatal != nil {
-			t.Errorf("%s: installed %d, aborted %d, applied %v, %v", c.name, f.installed, f.aborted, g.r.state.Applied, g.env.fatal)
+			t.Errorf("%s: installed %d, aborted %d, applied %v, %v",
+				c.name, f.installed, f.aborted, g.r.state.Applied, g.env.fatal)
 		}
 	}
 }
 
-// Two snapshots may arrive in one turn. The one that the machine accepted is installed, not the last one.
+// Two snapshots may arrive in one turn. The one that the machine accepted is installed, not the
+// last one.
 func TestS2OfTwoSnapshotsInATurnTheMachinesIsInstalled(t *testing.T) {
 	g := newRig(t, userRange)
 	g.m.follow(102, 99)
@@ -239,7 +247,8 @@ func TestS2OfTwoSnapshotsInATurnTheMachinesIsInstalled(t *testing.T) {
 	g.m.accept = false // the machine keeps the newer one
 	g.turn(s2)
 	if g.env.fatal != nil || f1.installed != 1 || f2.installed != 0 || f2.aborted != 1 {
-		t.Errorf("first installed %d, second installed %d and aborted %d: %v", f1.installed, f2.installed, f2.aborted, g.env.fatal)
+		t.Errorf("first installed %d, second installed %d and aborted %d: %v",
+			f1.installed, f2.installed, f2.aborted, g.env.fatal)
 	}
 }
 
@@ -275,8 +284,8 @@ func TestAStopDropsWhatIsStaged(t *testing.T) {
 	}
 }
 
-// A snapshot may come while the replica waits for a save before it applies a change of members. It ends that wait, and the next change
-// waits for its own save.
+// A snapshot may come while the replica waits for a save before it applies a change of members. It
+// ends that wait, and the next change waits for its own save.
 func TestMembersChangeOnceThatIsRememberedAfterASnapshot(t *testing.T) {
 	g := newRig(t, userRange)
 	g.m.telling = true

@@ -75,7 +75,8 @@ func (a *applier) splitOff(batch engine.Batch, right *base.RangeDescriptor) erro
 	return batch.Set(key, command.EncodeState(nil, a.split.first))
 }
 
-// endSplit lets the new range begin, once the batch is visible. It is led from here if this range is.
+// endSplit lets the new range begin, once the batch is visible. It is led from here if this range
+// is.
 func (a *applier) endSplit(now clock.Mono) {
 	r, s := a.r, a.split
 	a.split = split{}

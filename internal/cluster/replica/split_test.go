@@ -12,7 +12,8 @@ import (
 )
 
 func splitAt(key []byte) []byte {
-	env, err := command.Encode(command.Header{Kind: command.KindSplit, SpanEpoch: 1}, &command.Split{Key: key, Right: 20, ConfigEpoch: 1})
+	env, err := command.Encode(command.Header{Kind: command.KindSplit, SpanEpoch: 1},
+		&command.Split{Key: key, Right: 20, ConfigEpoch: 1})
 	if err != nil {
 		panic(err)
 	}
@@ -37,13 +38,15 @@ func TestAParkedSplitIsAppliedLater(t *testing.T) {
 	g.env.busy = false
 	g.turn()
 	v := g.r.Visible()
-	if v.Applied.Index != at.Index+2 || g.value("a") != "1" || v.Descriptor.SpanEpoch != 2 || string(v.Descriptor.Span.End) != string(key("m")) {
+	if v.Applied.Index != at.Index+2 || g.value("a") != "1" || v.Descriptor.SpanEpoch != 2 ||
+		string(v.Descriptor.Span.End) != string(key("m")) {
 		t.Errorf("after the split: %+v, a=%s", v, g.value("a"))
 	}
 	if before.Descriptor.SpanEpoch != 1 || len(before.Descriptor.Span.End) != len(keys.KeyspaceSpan(2).End) {
 		t.Errorf("what others read was changed: %+v", before.Descriptor)
 	}
-	if st := g.env.split; st == nil || st.Descriptor.Range != 20 || st.LastTimestamp != 500 || st.Applied != command.FirstMark || !g.env.leads {
+	if st := g.env.split; st == nil || st.Descriptor.Range != 20 || st.LastTimestamp != 500 ||
+		st.Applied != command.FirstMark || !g.env.leads {
 		t.Errorf("the new range begins with %+v", st)
 	}
 }
@@ -98,8 +101,8 @@ func TestASplitRaisesTheFeatureLevel(t *testing.T) {
 	}
 }
 
-// While a majority is missing, a split whose range must raise its feature level first is answered at its
-// deadline, like any other command.
+// While a majority is missing, a split whose range must raise its feature level first is answered
+// at its deadline, like any other command.
 func TestACommandThatRaisesTheFeatureLevelEndsInTime(t *testing.T) {
 	g := newRig(t, userRange)
 	g.r.state.FeatureLevel = 0
@@ -121,8 +124,9 @@ func TestNothingIsHandedOutDuringASplit(t *testing.T) {
 	g.m.lease = true
 	g.do(createGroup(4), 500)
 	open := func() (opened bool) {
-		g.turn(&SessionOpen{Gateway: 3, Request: wire.SessionOpen{Session: 9, Topic: topic, Partitions: []base.Partition{0}, Group: 4, Granted: 10},
-			Done: func(_ wire.SessionOpened, err error) { opened = err == nil }})
+		g.turn(&SessionOpen{Gateway: 3,
+			Request: wire.SessionOpen{Session: 9, Topic: topic, Partitions: []base.Partition{0}, Group: 4, Granted: 10},
+			Done:    func(_ wire.SessionOpened, err error) { opened = err == nil }})
 		return opened
 	}
 	if !open() {
@@ -135,8 +139,9 @@ func TestNothingIsHandedOutDuringASplit(t *testing.T) {
 	}
 	g.env.outs = nil
 	held := false
-	g.turn(&SessionOpen{Gateway: 3, Request: wire.SessionOpen{Session: 10, Topic: topic, Partitions: []base.Partition{0}, Group: 4, Granted: 10},
-		Done: func(_ wire.SessionOpened, err error) { held = err == nil }})
+	g.turn(&SessionOpen{Gateway: 3,
+		Request: wire.SessionOpen{Session: 10, Topic: topic, Partitions: []base.Partition{0}, Group: 4, Granted: 10},
+		Done:    func(_ wire.SessionOpened, err error) { held = err == nil }})
 	if held {
 		t.Error("a session was opened during a split")
 	}

@@ -10,8 +10,8 @@ import (
 )
 
 // SplitKey returns the key where a split halves the bytes of the range. Keys are divided between
-// logical keys, and a topic between partitions. Middle reads no data, only the engine's estimates. It
-// may take milliseconds, so don't call it in a turn. If almost all bytes belong to one key or
+// logical keys, and a topic between partitions. Middle reads no data, only the engine's estimates.
+// It may take milliseconds, so don't call it in a turn. If almost all bytes belong to one key or
 // partition, it returns an error of kind Invalid.
 func (r *Replica) SplitKey() ([]byte, error) {
 	d := r.Visible().Descriptor
@@ -32,7 +32,8 @@ func (r *Replica) SplitKey() ([]byte, error) {
 		if d.Topic != 0 {
 			what = "partition"
 		}
-		return nil, fault.New(fault.Invalid, "almost all of the %d MiB in range %d belong to one %s", total>>20, r.id, what).OnRange(r.id)
+		return nil, fault.New(fault.Invalid, "almost all of the %d MiB in range %d belong to one %s",
+			total>>20, r.id, what).OnRange(r.id)
 	}
 	return m.key, nil
 }
@@ -83,7 +84,9 @@ func (m *middle) searchPartitions() {
 		return
 	}
 	sort.Search(int(last.Partition-first.Partition), func(i int) bool {
-		return m.reaches(keys.Partition(base.PartitionID{Topic: first.Topic, Partition: first.Partition + base.Partition(i)}))
+		return m.reaches(keys.Partition(base.PartitionID{
+			Topic: first.Topic, Partition: first.Partition + base.Partition(i),
+		}))
 	})
 }
 

@@ -173,5 +173,6 @@ func (o *orderer) noStamp() *fault.Error {
 		why = o.asks.lastErr.Error()
 	}
 	return fault.New(fault.Deadline, "no timestamp could be had for range %d: %s", o.r.id, why).
-		OnRange(base.SystemRange).WithRemedy("see `almanac cluster status`: the system range needs a majority of its replicas")
+		OnRange(base.SystemRange).WithRemedy(
+		"see `almanac cluster status`: the system range needs a majority of its replicas")
 }

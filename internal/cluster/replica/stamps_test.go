@@ -78,7 +78,8 @@ func TestK3StampsOfAnEarlierTermAreNotUsed(t *testing.T) {
 	}
 }
 
-// An answer with stamps may arrive after the replica that asked was removed and the range got another one on this node.
+// An answer with stamps may arrive after the replica that asked was removed and the range got
+// another one on this node.
 func TestK3StampsAskedForByAnEarlierReplicaOfTheRangeAreNotUsed(t *testing.T) {
 	removed, made := newRig(t, userRange), newRig(t, userRange)
 	for _, g := range []*rig{removed, made} {
@@ -190,7 +191,8 @@ func TestAWriteThatWaitedForTheDiskSaysSo(t *testing.T) {
 	p.Until = g.now.Add(time.Second)
 	g.turn(p)
 	g.tick(2 * time.Second)
-	if o.kind() != fault.Deadline || !strings.Contains(o.err.Error(), "the disk of node 1") || fault.As(o.err).Range != userRange {
+	if o.kind() != fault.Deadline || !strings.Contains(o.err.Error(), "the disk of node 1") ||
+		fault.As(o.err).Range != userRange {
 		t.Errorf("the answer was %v", o.err)
 	}
 }
@@ -204,7 +206,8 @@ func refusedAtApply(g *rig, o *outcome, p *Proposal) {
 	g.r.state.LastTimestamp = 150
 }
 
-// A write whose stamp apply refused becomes a new entry. The old one in memory must not change, because followers are fed from there.
+// A write whose stamp apply refused becomes a new entry. The old one in memory must not change,
+// because followers are fed from there.
 func TestK3AStampRefusedAtApplyIsTriedAgain(t *testing.T) {
 	g := newRig(t, userRange)
 	g.serve()
@@ -304,7 +307,8 @@ func TestK3AnswersFollowWhatIsAppliedAtTheIndex(t *testing.T) {
 	}
 }
 
-// Nobody may ever write to the range again, so a write cannot wait for what is applied at its index.
+// Nobody may ever write to the range again, so a write cannot wait for what is applied at its
+// index.
 func TestK3AWriteIsRefusedOnceALaterTermIsCommittedBelowIt(t *testing.T) {
 	for name, end := range map[string]func(g *rig){
 		"applied": func(g *rig) { g.commit() },
@@ -351,7 +355,10 @@ func TestK10WhatWasNotAppendedIsDefinitelyNotDone(t *testing.T) {
 			g.grant(100)
 		}, fault.Busy},
 		{"the orderer stepped down", func(g *rig) { g.m.follow(102, 99); g.turn() }, fault.NotLeader},
-		{"the orderer stepped down in the turn of the grant", func(g *rig) { g.m.follow(102, 99); g.grant(100) }, fault.NotLeader},
+		{"the orderer stepped down in the turn of the grant", func(g *rig) {
+			g.m.follow(102, 99)
+			g.grant(100)
+		}, fault.NotLeader},
 		{"a stop", func(g *rig) { g.r.Stop() }, fault.Stopped},
 	}
 	for _, c := range cases {

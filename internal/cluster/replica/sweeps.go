@@ -10,8 +10,8 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// sweeps are the orderer's plan of when it looks at each partition for what can be removed (E10). A partition that does
-// not change is looked at only when something in it becomes old.
+// sweeps are the orderer's plan of when it looks at each partition for what can be removed (E10). A
+// partition that does not change is looked at only when something in it becomes old.
 type sweeps struct {
 	o      *orderer
 	at     []int64 // oracle ms of the next look at each partition; 0: none is planned; nil: nothing is planned yet
@@ -41,8 +41,8 @@ func (s *sweeps) wake(now clock.Mono) clock.Mono {
 	return s.o.wakeAt(now, s.next)
 }
 
-// work looks at the partitions whose time has come, and orders a Sweep of those that need one. True means that there is
-// more to do at once.
+// work looks at the partitions whose time has come, and orders a Sweep of those that need one. True
+// means that there is more to do at once.
 func (s *sweeps) work(now clock.Mono) bool {
 	if s.rest() {
 		return false
@@ -66,7 +66,9 @@ func (s *sweeps) work(now clock.Mono) bool {
 	}
 	if len(sweep.Partitions) > 0 {
 		s.flying = true
-		o.order(command.Header{Kind: command.KindSweep, Timed: true}, sweep, 0, func(command.Result, error) { s.flying = false })
+		o.order(command.Header{Kind: command.KindSweep, Timed: true}, sweep, 0, func(command.Result, error) {
+			s.flying = false
+		})
 	}
 	return s.next != 0 && s.next <= nowMS
 }
@@ -101,7 +103,8 @@ func (s *sweeps) plan(i int, atMS int64) {
 	s.at[i], s.next = earlier(s.at[i], atMS), earlier(s.next, atMS)
 }
 
-// applied plans looks at the partitions that commands have changed, and goes on where a Sweep left something.
+// applied plans looks at the partitions that commands have changed, and goes on where a Sweep left
+// something.
 func (s *sweeps) applied(now clock.Mono) {
 	if s.at == nil {
 		return

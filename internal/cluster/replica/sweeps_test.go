@@ -8,7 +8,8 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// An old event goes although nothing else happens in its range. After that nothing wakes the range any more.
+// An old event goes although nothing else happens in its range. After that nothing wakes the range
+// any more.
 func TestE10AnIdleRangeIsSweptAndRests(t *testing.T) {
 	g := newRig(t, topicRange, func(o *Options) { o.State.Policy.RetentionMS = 100_000 })
 	g.serve()
@@ -16,7 +17,8 @@ func TestE10AnIdleRangeIsSweptAndRests(t *testing.T) {
 	g.do(publish("", 1000), base.TimestampAt(1000))
 	from := g.now
 	events := func() uint64 {
-		list, err := timeline.ReadCount(g.eng, g.eng.DiskUsage, topic, 0, 2, g.r.state.Clock.Millis(), &timeline.Count{Filter: timeline.Filter{States: timeline.Pending | timeline.Due}})
+		list, err := timeline.ReadCount(g.eng, g.eng.DiskUsage, topic, 0, 2, g.r.state.Clock.Millis(),
+			&timeline.Count{Filter: timeline.Filter{States: timeline.Pending | timeline.Due}})
 		g.must(err)
 		if len(list) == 0 {
 			return 0

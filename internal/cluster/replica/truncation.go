@@ -26,8 +26,8 @@ func (t *truncation) grew(entries []base.Entry) (bytes int) {
 	return bytes
 }
 
-// keeps returns how many entries and bytes of the log stay. There are more while a member is out of a chain, so that it can come
-// back without a snapshot.
+// keeps returns how many entries and bytes of the log stay. There are more while a member is out of
+// a chain, so that it can come back without a snapshot.
 func (t *truncation) keeps(r *Replica) (entries uint64, bytes int) {
 	out := func(d base.ReplicaDescriptor) bool { return d.Role == base.RoleOut || d.Role == base.RoleSyncing }
 	if slices.ContainsFunc(r.state.Descriptor.Replicas, out) {

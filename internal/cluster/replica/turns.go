@@ -38,12 +38,15 @@ func (t *Reservation) deliver(r *Replica, now clock.Mono) {
 		o.turns.End(now, t.Request.First)
 		t.Done(nil)
 	} else {
-		o.turns.Take(now, reservation.Waiter{Reservation: reservation.Reservation(t.Request), Until: t.Until, Done: t.Done})
+		o.turns.Take(now, reservation.Waiter{
+			Reservation: reservation.Reservation(t.Request), Until: t.Until, Done: t.Done,
+		})
 	}
 	o.unpark(now)
 }
 
-// endTurn lets others write the keys of a transaction that took effect in one command. Its client need not say so.
+// endTurn lets others write the keys of a transaction that took effect in one command. Its client
+// need not say so.
 func (o *orderer) endTurn(now clock.Mono, p *Proposal) {
 	if o.turns.Empty() {
 		return
@@ -73,8 +76,9 @@ func (o *orderer) allow(now clock.Mono, p *Proposal) error {
 	return why
 }
 
-// outdated says whether a part of a transaction rests on keys that have changed since its client read them. Such a part cannot wait for turns
-// here, and need not: once it is refused for good, its client begins anew, and may ask for a turn itself.
+// outdated says whether a part of a transaction rests on keys that have changed since its client
+// read them. Such a part cannot wait for turns here, and need not: once it is refused for good, its
+// client begins anew, and may ask for a turn itself.
 func (o *orderer) outdated(p *Proposal) bool {
 	c, err := command.Decode(p.Envelope)
 	if err != nil {

@@ -9,16 +9,17 @@ import (
 )
 
 // unsaved counts the entries that came to a replica and that its log has not saved yet: proposals,
-// and appends of the orderer. All replicas of a node take room for them from one share of its memory.
-// So a slow disk makes writes busy and delays replication, but does not fill the memory.
+// and appends of the orderer. All replicas of a node take room for them from one share of its
+// memory. So a slow disk makes writes busy and delays replication, but does not fill the memory.
 type unsaved struct {
 	share  *admission.Pool
 	coming int   // bytes that no save contains yet
 	saving []int // bytes in each save under way, oldest first
 }
 
-// Arrive returns the item for a message from another replica. Its entries take their room in the share now, because they may wait long
-// for a worker that waits for the disk. False says that there is none: the message counts as lost. The share is that of Options.Unsaved.
+// Arrive returns the item for a message from another replica. Its entries take their room in the
+// share now, because they may wait long for a worker that waits for the disk. False says that there
+// is none: the message counts as lost. The share is that of Options.Unsaved.
 func Arrive(m *replication.Message, share *admission.Pool) (Item, bool) {
 	if len(m.Entries) == 0 {
 		return (*Message)(m), true

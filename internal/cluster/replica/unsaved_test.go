@@ -45,7 +45,9 @@ func TestUnsavedEntriesAreBounded(t *testing.T) {
 			g.turn(item)
 		}
 	}
-	appended := &replication.Message{Range: userRange, Entries: []base.Entry{{Index: 99, Term: 9, Data: make([]byte, 400)}}}
+	appended := &replication.Message{
+		Range: userRange, Entries: []base.Entry{{Index: 99, Term: 9, Data: make([]byte, 400)}},
+	}
 	if arrive(appended); g.m.stepped != 0 {
 		t.Error("an append got through")
 	}

@@ -36,7 +36,8 @@ type Visible struct {
 	// Live is the bytes of its keys and of their newest values, if they are Counted.
 	Live    uint64
 	Counted bool
-	// Old is the bytes of the versions in this store that newer ones have replaced, if they are counted.
+	// Old is the bytes of the versions in this store that newer ones have replaced, if they are
+	// counted.
 	Old         int64
 	OldCounted  bool
 	Locks       uint64         // of transactions over several ranges, on its keys
@@ -47,25 +48,29 @@ type Visible struct {
 	Closing     bool           // it takes no new writes, because its keyspace is being deleted
 	Closed      bool           // and no transaction needs it any more
 	Clean       *Clean         // changes without another Visible
-	// Next is the protocol by which the range goes on. This replica waits for that, and a crash does not undo it. 0: it does not.
+	// Next is the protocol by which the range goes on. This replica waits for that, and a crash
+	// does not undo it. 0: it does not.
 	Next base.Protocol
 }
 
 // Place is what a replica knows of its place in a chain; zero with other protocols.
 type Place struct {
-	Epoch     uint64         // of the latest record or fence that it took
-	Role      base.Role      // in that record
-	Active    bool           // it takes part in that epoch
-	Effective bool           // it has applied the configuration of that epoch
-	Saved     uint64         // the end of the log that is durable
-	WaitsFor  base.ReplicaID // the neighbour that owes it an answer since Since, or itself if its disk saves nothing; 0: none
+	Epoch     uint64    // of the latest record or fence that it took
+	Role      base.Role // in that record
+	Active    bool      // it takes part in that epoch
+	Effective bool      // it has applied the configuration of that epoch
+	Saved     uint64    // the end of the log that is durable
+	// the neighbour that owes it an answer since Since, or itself if its disk saves nothing; 0:
+	// none
+	WaitsFor  base.ReplicaID
 	Since     clock.Mono
 	Writes    base.Shares // of the head's writes
 	EntrySize uint64      // the average of the log's entries, in bytes
 }
 
-// Epoch returns the latest epoch of the range's configuration that the replica has begun. The descriptor of a new chain names the one
-// that it is about to begin: until that is saved, nobody may think that the replica takes no part in it.
+// Epoch returns the latest epoch of the range's configuration that the replica has begun. The
+// descriptor of a new chain names the one that it is about to begin: until that is saved, nobody
+// may think that the replica takes no part in it.
 func (v *Visible) Epoch() uint64 {
 	if chained := v.Fenced || v.Place.Role != 0; chained && !plant.On(plant.EpochNotBegun) {
 		return v.Place.Epoch
@@ -97,7 +102,9 @@ func (r *Replica) publish() {
 		Clean:         &r.clean,
 	}
 	if st := &r.status; st.Role != 0 || st.Fenced {
-		v.Place = Place{st.Epoch, st.Role, st.Active, st.Effective, st.Saved, st.WaitsFor, st.Since, base.Shares{}, st.EntrySize}
+		v.Place = Place{
+			st.Epoch, st.Role, st.Active, st.Effective, st.Saved, st.WaitsFor, st.Since, base.Shares{}, st.EntrySize,
+		}
 		if r.orderer != nil {
 			v.Place.Writes = r.orderer.origins.shares
 		}
@@ -130,9 +137,11 @@ func (r *Replica) publish() {
 	r.visible.Store(&changed)
 	r.clean.prune(v.Applied.Index)
 	if old != nil {
-		if d := old.Descriptor; d.SpanEpoch != v.Descriptor.SpanEpoch || d.ConfigEpoch != v.Descriptor.ConfigEpoch || r.state.Next != 0 {
+		if d := old.Descriptor; d.SpanEpoch != v.Descriptor.SpanEpoch || d.ConfigEpoch != v.Descriptor.ConfigEpoch ||
+			r.state.Next != 0 {
 			r.machine.Notice(0, replication.Awaited{Index: v.Applied.Index}) // others have something to do too
 		}
-		r.env.Changed(r.id, old.Serving != v.Serving || old.Next != v.Next || old.Place.Epoch != v.Place.Epoch || old.Place.Active != v.Place.Active || old.Place.Effective != v.Place.Effective)
+		r.env.Changed(r.id, old.Serving != v.Serving || old.Next != v.Next || old.Place.Epoch != v.Place.Epoch ||
+			old.Place.Active != v.Place.Active || old.Place.Effective != v.Place.Effective)
 	}
 }

@@ -45,13 +45,15 @@ func (p *Proposal) deliver(r *Replica, now clock.Mono) {
 		p.Reject(err)
 		return
 	}
-	p.stamped, p.timed, p.splits, p.savesBegun = h.Kind.NeedsTimestamp(), h.Timed, h.Kind == command.KindSplit, r.savesBegun
+	p.stamped, p.timed, p.splits, p.savesBegun = h.Kind.NeedsTimestamp(), h.Timed, h.Kind == command.KindSplit,
+		r.savesBegun
 	p.prepares = h.Kind == command.KindPrewrite
 	o := r.ordering(p)
 	switch {
 	case o == nil:
 	case r.state.Restoring() && !h.Kind.Loads():
-		// A restore can outlast any deadline, and a write that timed out here would have an unknown outcome.
+		// A restore can outlast any deadline, and a write that timed out here would have an unknown
+		// outcome.
 		p.Reject(command.RestoringError(r.id))
 	case r.holds() && !r.passes(h.Kind):
 		if !o.refusesPart(p) {
@@ -85,17 +87,21 @@ func (p *Proposal) deliver(r *Replica, now clock.Mono) {
 func (o *orderer) raise(now clock.Mono, level uint32, p *Proposal) {
 	r := o.r
 	if all := r.opts.Features.Level(); all < level {
-		p.Reject(fault.New(fault.Unavailable, "not every node of the cluster is known to support this: it needs feature level %d, and they have %d", level, all).
+		p.Reject(fault.New(fault.Unavailable,
+			"not every node of the cluster is known to support this: it needs feature level %d, and they have %d",
+			level, all).
 			OnRange(r.id).WithRemedy("try again in a moment; if it stays so, run this version on all nodes"))
 		return
 	}
-	o.order(command.Header{Kind: command.KindRaiseFeature}, &command.RaiseFeature{Level: level}, p.Until, func(res command.Result, err error) {
-		if res.Outcome(err) != nil {
-			p.Reject(fault.New(fault.Unavailable, "range %d could not raise its feature level to %d", r.id, level).OnRange(r.id).WithRemedy("try again"))
-			return
-		}
-		p.deliver(r, now)
-	})
+	o.order(command.Header{Kind: command.KindRaiseFeature}, &command.RaiseFeature{Level: level}, p.Until,
+		func(res command.Result, err error) {
+			if res.Outcome(err) != nil {
+				p.Reject(fault.New(fault.Unavailable, "range %d could not raise its feature level to %d",
+					r.id, level).OnRange(r.id).WithRemedy("try again"))
+				return
+			}
+			p.deliver(r, now)
+		})
 }
 
 func (r *Replica) busy() *fault.Error {
@@ -103,8 +109,9 @@ func (r *Replica) busy() *fault.Error {
 		OnRange(r.id).WithRemedy("slow down and try again")
 }
 
-// append puts a proposal into the log. The caller has checked in this turn that the stamp is
-// above promised and above every stamp appended before (K4). A command that needs only a time gets the stamp as that.
+// append puts a proposal into the log. The caller has checked in this turn that the stamp is above
+// promised and above every stamp appended before (K4). A command that needs only a time gets the
+// stamp as that.
 func (o *orderer) append(p *Proposal, stamp base.Timestamp) {
 	o.forget(p)
 	if p.stamped {
@@ -135,8 +142,8 @@ func (o *orderer) append(p *Proposal, stamp base.Timestamp) {
 	o.r.appended.add(mark, p)
 }
 
-// order appends a command of the orderer's own, which carries no stamp. If until is not 0, done hears by
-// then that the outcome is unknown.
+// order appends a command of the orderer's own, which carries no stamp. If until is not 0, done
+// hears by then that the outcome is unknown.
 func (o *orderer) order(h command.Header, body any, until clock.Mono, done func(command.Result, error)) {
 	env, err := command.Encode(h, body)
 	if err != nil {
@@ -150,11 +157,13 @@ func (o *orderer) order(h command.Header, body any, until clock.Mono, done func(
 	o.append(p, 0)
 }
 
-// stampable says whether a write may carry the stamp (K4). One far below the range's clock won't do: the write may be a later
-// try, and the versions by which it would find the first may have been collected (K8).
+// stampable says whether a write may carry the stamp (K4). One far below the range's clock won't
+// do: the write may be a later try, and the versions by which it would find the first may have been
+// collected (K8).
 func (o *orderer) stampable(stamp base.Timestamp) bool {
 	late := max(o.lastTime, o.r.state.Clock).Millis() - stamp.Millis()
-	return late <= (command.HistoryKept-command.RequestWindow).Milliseconds() && (stamp > o.promised || plant.On(plant.PromisedIgnored)) &&
+	return late <= (command.HistoryKept-command.RequestWindow).Milliseconds() &&
+		(stamp > o.promised || plant.On(plant.PromisedIgnored)) &&
 		(stamp > o.lastStamp || plant.On(plant.StampUnchecked))
 }
 
@@ -183,7 +192,8 @@ func (o *orderer) giveUp(p *Proposal) *fault.Error {
 	if !o.waitsForSave(p) {
 		return o.noStamp()
 	}
-	return fault.New(fault.Deadline, "the disk of node %d did not save in time what range %d appended before", o.r.opts.Node, o.r.id).
+	return fault.New(fault.Deadline, "the disk of node %d did not save in time what range %d appended before",
+		o.r.opts.Node, o.r.id).
 		OnRange(o.r.id).WithRemedy("look at the disk of that node: it is slow or overloaded")
 }
 
@@ -230,8 +240,9 @@ func (a *appendedWrites) take(mark base.LogMark, why func() *fault.Error) *Propo
 	return nil
 }
 
-// outdate refuses the writes of earlier terms than term, of which an entry was committed: who orders from now on has
-// that entry, and behind it none of theirs. Nobody might ever write at their index.
+// outdate refuses the writes of earlier terms than term, of which an entry was committed: who
+// orders from now on has that entry, and behind it none of theirs. Nobody might ever write at their
+// index.
 func (a *appendedWrites) outdate(term uint64, why error) {
 	a.list = slices.DeleteFunc(a.list, func(w appendedWrite) bool {
 		old := w.mark.Term < term
@@ -258,7 +269,8 @@ func (a *appendedWrites) expire(now clock.Mono, r base.RangeID) {
 
 func unknownOutcome(r base.RangeID) *fault.Error {
 	return fault.New(fault.UnknownOutcome,
-		"range %d did not commit the write in time (is a majority of its replicas alive?); it may or may not take effect", r).
+		"range %d did not commit the write in time (is a majority of its replicas alive?); it may or may not "+
+			"take effect", r).
 		OnRange(r).WithRemedy("read the key back before trying again")
 }
 

@@ -1,6 +1,7 @@
-// Package reservation lets a transaction that was refused again and again go first. While one has the turn on keys, nobody else may write
-// them. Turns belong to the orderer of a range and to its term, and last for 3 s at most. The package is pure. No safety rests on it:
-// whoever writes is judged when his command is applied, as without turns.
+// Package reservation lets a transaction that was refused again and again go first. While one has
+// the turn on keys, nobody else may write them. Turns belong to the orderer of a range and to its
+// term, and last for 3 s at most. The package is pure. No safety rests on it: whoever writes is
+// judged when his command is applied, as without turns.
 package reservation
 
 import (
@@ -26,7 +27,8 @@ const (
 
 // Reservation is what a transaction wants a turn for.
 type Reservation struct {
-	// First names the first attempt of the transaction, and so says how old it is. All its attempts have the same.
+	// First names the first attempt of the transaction, and so says how old it is. All its attempts
+	// have the same.
 	First base.RequestID
 	// Request names the present attempt. Only that may write the keys.
 	Request base.RequestID
@@ -65,8 +67,8 @@ func byAge(a, b base.RequestID) int {
 // Empty says whether nobody has a turn and nobody waits for one.
 func (t *Table) Empty() bool { return len(t.had)+len(t.waiting)+len(t.lost) == 0 }
 
-// Take gives a transaction its turn as soon as no older one has it on any of the keys. It takes younger ones' away, so no two
-// transactions wait for each other.
+// Take gives a transaction its turn as soon as no older one has it on any of the keys. It takes
+// younger ones' away, so no two transactions wait for each other.
 func (t *Table) Take(now clock.Mono, w Waiter) {
 	if len(t.waiting) >= most {
 		w.Done(fault.New(fault.Busy, "too many transactions wait for their turn").WithRemedy("back off and try again"))
@@ -76,7 +78,8 @@ func (t *Table) Take(now clock.Mono, w Waiter) {
 	t.next(now)
 }
 
-// next gives turns to those that wait, the oldest first. What an older one takes away may let a younger one go on.
+// next gives turns to those that wait, the oldest first. What an older one takes away may let a
+// younger one go on.
 func (t *Table) next(now clock.Mono) {
 	slices.SortStableFunc(t.waiting, func(a, b Waiter) int { return byAge(a.First, b.First) })
 	t.waiting = slices.DeleteFunc(t.waiting, func(w Waiter) bool {
@@ -90,7 +93,9 @@ func (t *Table) next(now clock.Mono) {
 
 func (t *Table) take(now clock.Mono, a *Reservation) bool {
 	other := func(h *turn) bool { return h.until > now && h.First != a.First && overlap(h.Spans, a.Spans) }
-	if len(t.had) >= most || slices.ContainsFunc(t.had, func(h turn) bool { return other(&h) && byAge(h.First, a.First) < 0 }) {
+	if len(t.had) >= most || slices.ContainsFunc(t.had, func(h turn) bool {
+		return other(&h) && byAge(h.First, a.First) < 0
+	}) {
 		return false
 	}
 	t.forget(func(h *turn) bool { return h.First == a.First })
@@ -158,8 +163,9 @@ func (t *Table) end(now clock.Mono, over func(*turn) bool) {
 	}
 }
 
-// Allow returns an error if a request may not write now, because another one has the turn on a part of that. A younger one does not hold up who has
-// lost his turn here: it may wait for him in another range.
+// Allow returns an error if a request may not write now, because another one has the turn on a part
+// of that. A younger one does not hold up who has lost his turn here: it may wait for him in
+// another range.
 func (t *Table) Allow(now clock.Mono, request base.RequestID, writes []base.Span) error {
 	var first base.RequestID // of a transaction that has lost its turn
 	if i := slices.IndexFunc(t.lost, func(h turn) bool { return h.Request == request }); i >= 0 {
@@ -171,7 +177,8 @@ func (t *Table) Allow(now clock.Mono, request base.RequestID, writes []base.Span
 			continue
 		}
 		if overlap(h.Spans, writes) {
-			return fault.New(fault.Locked, "a transaction that was refused before has the turn on these keys").WithRemedy("try again")
+			return fault.New(fault.Locked, "a transaction that was refused before has the turn on these keys").
+				WithRemedy("try again")
 		}
 	}
 	return nil

@@ -16,8 +16,8 @@ import (
 
 func point(k byte) base.Span { return base.PointSpan([]byte{'a' + k}) }
 
-// Transactions take turns and wait for others, in any order: only one has the turn on a key, who waits hears so once, nobody waits for a
-// younger one, and when all are over nobody is left.
+// Transactions take turns and wait for others, in any order: only one has the turn on a key, who
+// waits hears so once, nobody waits for a younger one, and when all are over nobody is left.
 func TestTurns(t *testing.T) {
 	property.Check(t, func(rt *rapid.T) {
 		const clients, keys = 5, 6
@@ -38,14 +38,22 @@ func TestTurns(t *testing.T) {
 					return
 				}
 				attempt++
-				a := &ask{Reservation: Reservation{First: base.RequestID{Client: 9, Number: uint64(n + 1)}, Request: base.RequestID{Client: 9, Number: 100 + attempt}}}
+				a := &ask{
+					Reservation: Reservation{
+						First:   base.RequestID{Client: 9, Number: uint64(n + 1)},
+						Request: base.RequestID{Client: 9, Number: 100 + attempt},
+					},
+				}
 				for k := range byte(keys) {
 					if rapid.Bool().Draw(rt, "key") {
 						a.Spans = append(a.Spans, point(k))
 					}
 				}
 				last[n] = a
-				ts.Take(now, Waiter{Reservation: a.Reservation, Until: now.Add(time.Second), Done: func(err error) { a.answers++; a.err = err }})
+				ts.Take(now, Waiter{Reservation: a.Reservation, Until: now.Add(time.Second), Done: func(err error) {
+					a.answers++
+					a.err = err
+				}})
 			},
 			"end": func(rt *rapid.T) {
 				n := rapid.IntRange(0, clients-1).Draw(rt, "client")
@@ -69,7 +77,9 @@ func TestTurns(t *testing.T) {
 					if a.answers == 1 {
 						continue
 					}
-					older := slices.ContainsFunc(ts.had, func(h turn) bool { return h.First.Number < a.First.Number && overlap(h.Spans, a.Spans) })
+					older := slices.ContainsFunc(ts.had, func(h turn) bool {
+						return h.First.Number < a.First.Number && overlap(h.Spans, a.Spans)
+					})
 					if !older {
 						rt.Fatalf("transaction %d waits for nobody older", n)
 					}
@@ -79,7 +89,9 @@ func TestTurns(t *testing.T) {
 					lost := func(a *ask) bool {
 						return slices.ContainsFunc(ts.lost, func(h turn) bool { return h.Request == a.Request })
 					}
-					if can := slices.DeleteFunc(slices.Clone(last), func(a *ask) bool { return a == nil || lost(a) || !writes(a, k) }); !free && len(can) > 1 {
+					if can := slices.DeleteFunc(slices.Clone(last), func(a *ask) bool {
+						return a == nil || lost(a) || !writes(a, k)
+					}); !free && len(can) > 1 {
 						rt.Fatalf("%d transactions may write key %d", len(can), k)
 					}
 				}
@@ -98,8 +110,9 @@ func TestTurns(t *testing.T) {
 	})
 }
 
-// Transactions ask several ranges for their turn, one after another, and then write in all of them. All get through although no turn expires:
-// one that lost a turn to an older transaction does not know that, and must not wait for a younger one, which waits for it elsewhere.
+// Transactions ask several ranges for their turn, one after another, and then write in all of them.
+// All get through although no turn expires: one that lost a turn to an older transaction does not
+// know that, and must not wait for a younger one, which waits for it elsewhere.
 func TestNoCycles(t *testing.T) {
 	property.Check(t, func(rt *rapid.T) {
 		ranges, left := make([]Table, 2), 4
@@ -125,7 +138,10 @@ func TestNoCycles(t *testing.T) {
 			case x == nil || x.asks:
 			case x.has < len(ranges):
 				x.asks = true
-				ranges[x.has].Take(0, Waiter{Reservation: x.Reservation, Until: 1, Done: func(error) { x.has++; x.asks = false }})
+				ranges[x.has].Take(0, Waiter{Reservation: x.Reservation, Until: 1, Done: func(error) {
+					x.has++
+					x.asks = false
+				}})
 			case ranges[0].Allow(0, x.Request, x.Spans) == nil && ranges[1].Allow(0, x.Request, x.Spans) == nil:
 				for i := range ranges {
 					ranges[i].End(0, x.First)
@@ -141,7 +157,10 @@ func TestLimits(t *testing.T) {
 	var ts Table
 	var last error
 	for i := range uint64(2*most + 1) {
-		a := Reservation{First: base.RequestID{Number: 1 + i}, Request: base.RequestID{Number: 1 + i}, Spans: []base.Span{{Start: fmt.Append(nil, i), End: fmt.Append(nil, i, "!")}}}
+		a := Reservation{
+			First: base.RequestID{Number: 1 + i}, Request: base.RequestID{Number: 1 + i},
+			Spans: []base.Span{{Start: fmt.Append(nil, i), End: fmt.Append(nil, i, "!")}},
+		}
 		ts.Take(0, Waiter{Reservation: a, Until: 1, Done: func(err error) { last = err }})
 	}
 	if fault.KindOf(last) != fault.Busy || len(ts.had) != most || len(ts.waiting) != most {

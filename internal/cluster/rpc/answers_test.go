@@ -34,7 +34,9 @@ func partsOf(t *testing.T, id uint64, body []byte) []wire.Message {
 func TestALongAnswerComesInParts(t *testing.T) {
 	c := newCaller(clock.NewManual(1e12))
 	var got []byte
-	c.Call(2, wire.MethodRead, 2, nil, time.Second, func(body []byte, err error) { got, c.answers = body, append(c.answers, err) })
+	c.Call(2, wire.MethodRead, 2, nil, time.Second, func(body []byte, err error) {
+		got, c.answers = body, append(c.answers, err)
+	})
 	msgs := partsOf(t, c.out.sent[0].ID, long())
 	c.Receive(3, msgs) // of another node's call
 	c.Receive(2, msgs[:2])
@@ -138,10 +140,13 @@ func TestAnswersThatWaitAreBounded(t *testing.T) {
 	}
 }
 
-// A command that no message can carry is refused before it is appended: it would never reach a follower.
+// A command that no message can carry is refused before it is appended: it would never reach a
+// follower.
 func TestARequestThatIsTooLongForAMessageIsRefusedAtOnce(t *testing.T) {
 	c := newCaller(clock.NewManual(1e12))
-	c.Call(2, wire.MethodPropose, 2, make([]byte, transport.MaxMessage), time.Second, func(_ []byte, err error) { c.answers = append(c.answers, err) })
+	c.Call(2, wire.MethodPropose, 2, make([]byte, transport.MaxMessage), time.Second, func(_ []byte, err error) {
+		c.answers = append(c.answers, err)
+	})
 	c.wants(t, fault.TooLarge)
 	if len(c.out.sent) != 0 {
 		t.Error("it was sent")

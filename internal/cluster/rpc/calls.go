@@ -65,9 +65,9 @@ func (b *calls) take(to base.NodeID, id uint64) *call {
 	return c
 }
 
-// takeAll takes all calls for which over returns true from those under way, and returns them, oldest
-// first. It looks at every call. It runs so rarely that this costs less than to keep the calls in
-// the order of their deadlines.
+// takeAll takes all calls for which over returns true from those under way, and returns them,
+// oldest first. It looks at every call. It runs so rarely that this costs less than to keep the
+// calls in the order of their deadlines.
 func (b *calls) takeAll(over func(*call) bool) (list []*call) {
 	b.mu.Lock()
 	for id, c := range b.pending {

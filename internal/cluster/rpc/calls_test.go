@@ -45,7 +45,9 @@ type caller struct {
 
 func newCaller(c *clock.Manual) *caller {
 	out, share := &outbox{}, admission.NewPool(8<<20)
-	return &caller{Peers: New(Options{Node: 1, Clock: c, Transport: out, Responses: share}), out: out, clock: c, share: share}
+	return &caller{
+		Peers: New(Options{Node: 1, Clock: c, Transport: out, Responses: share}), out: out, clock: c, share: share,
+	}
 }
 
 func (c *caller) ask(to base.NodeID, m wire.Method, timeout time.Duration) (id uint64) {
@@ -184,7 +186,8 @@ func TestNumbersOfEarlierLivesAreNotUsedAgain(t *testing.T) {
 	for range 100 {
 		id, session := second.ask(2, wire.MethodPropose, time.Second), second.Number()
 		if id <= calls[len(calls)-1] || session <= sessions[len(sessions)-1] {
-			t.Fatalf("call %d and session %d after %d and %d", id, session, calls[len(calls)-1], sessions[len(sessions)-1])
+			t.Fatalf("call %d and session %d after %d and %d",
+				id, session, calls[len(calls)-1], sessions[len(sessions)-1])
 		}
 	}
 	for _, id := range calls {

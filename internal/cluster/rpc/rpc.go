@@ -112,7 +112,9 @@ func (p *Peers) CallBulk(to base.NodeID, m wire.Method, r base.RangeID, body []b
 	p.call(transport.ClassBulk, to, m, r, body, timeout, done)
 }
 
-func (p *Peers) call(class transport.Class, to base.NodeID, m wire.Method, r base.RangeID, body []byte, timeout time.Duration, done Done) {
+func (p *Peers) call(
+	class transport.Class, to base.NodeID, m wire.Method, r base.RangeID, body []byte, timeout time.Duration, done Done,
+) {
 	c := &wire.Call{Method: m, Range: r, Body: body, TimeoutMS: uint32(max(1, timeout.Milliseconds()))}
 	if to == p.opts.Node {
 		p.handle(to, c, done)
@@ -187,7 +189,8 @@ func (p *Peers) Unsent(n base.NodeID, msgs []wire.Message) {
 
 // TooLarge returns the error of a request that is longer than a message between nodes may be.
 func TooLarge(bytes int) *fault.Error {
-	return fault.New(fault.TooLarge, "a request of %d bytes is above the limit of %d between nodes", bytes, transport.MaxMessage).
+	return fault.New(fault.TooLarge, "a request of %d bytes is above the limit of %d between nodes",
+		bytes, transport.MaxMessage).
 		WithRemedy("split the request")
 }
 

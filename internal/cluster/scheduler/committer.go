@@ -38,8 +38,9 @@ type Committer struct {
 	failed error // first error of the log store; after it, nothing is written or sent any more (S6)
 }
 
-// maxLate is how many messages may wait for saves before those of further turns are dropped. While a sync hangs, other nodes go on
-// asking, and each question leaves an answer here. They ask again, as if it had been lost on the way.
+// maxLate is how many messages may wait for saves before those of further turns are dropped. While
+// a sync hangs, other nodes go on asking, and each question leaves an answer here. They ask again,
+// as if it had been lost on the way.
 const maxLate = 1 << 16
 
 // NewCommitter returns a committer. It uses t to send the messages that waited for a save. It

@@ -1,10 +1,10 @@
-// Package scheduler runs replicas. It has a fixed number of workers, and each owns replicas by range
-// id. In a turn, a worker empties its mailbox, runs the state machines, sends messages that
-// need not wait for a save, gives the data to save to the node's committer, and lets replicas
-// apply committed entries. The committer writes the batches of all workers in order, with one
-// sync for all that wait. Then it sends the messages that had to wait, and tells the workers.
-// Turns and commits are plain functions of their inputs, so a simulator can call the same code.
-// The package does not know what a replica does in its turn.
+// Package scheduler runs replicas. It has a fixed number of workers, and each owns replicas by
+// range id. In a turn, a worker empties its mailbox, runs the state machines, sends messages that
+// need not wait for a save, gives the data to save to the node's committer, and lets replicas apply
+// committed entries. The committer writes the batches of all workers in order, with one sync for
+// all that wait. Then it sends the messages that had to wait, and tells the workers. Turns and
+// commits are plain functions of their inputs, so a simulator can call the same code. The package
+// does not know what a replica does in its turn.
 package scheduler
 
 import (
@@ -33,13 +33,14 @@ type Item interface{ Reject(why error) }
 // its methods, in the order of a turn.
 type Replica interface {
 	Range() base.RangeID
-	// Deliver handles an item from the mailbox. It returns whether the replica has something to do in
-	// the turn.
+	// Deliver handles an item from the mailbox. It returns whether the replica has something to do
+	// in the turn.
 	Deliver(now clock.Mono, item Item) bool
-	// Tick is called once per tick interval, or less often while the replica rests. Missed ticks are not repeated. It
-	// returns the same as Deliver.
+	// Tick is called once per tick interval, or less often while the replica rests. Missed ticks
+	// are not repeated. It returns the same as Deliver.
 	Tick(now clock.Mono) bool
-	// Quiescent says, after a tick, whether the replica needs no other one for long, unless it gets something meanwhile.
+	// Quiescent says, after a tick, whether the replica needs no other one for long, unless it gets
+	// something meanwhile.
 	Quiescent() bool
 	// Notify is called at the time that Wake returned, or later.
 	Notify(now clock.Mono)

@@ -264,7 +264,8 @@ func TestLateWithoutASave(t *testing.T) {
 	b.wants("commit", "sync", "send to 8: 1/1", "send to 7: 1/5")
 }
 
-// While a sync hangs, answers to other nodes use no more than so much memory. Afterwards none are lost.
+// While a sync hangs, answers to other nodes use no more than so much memory. Afterwards none are
+// lost.
 func TestLateMessagesAreBounded(t *testing.T) {
 	b := newBench(t, Options{})
 	f := b.add(1)
@@ -376,7 +377,10 @@ func TestFailedCommitEndsTheWorker(t *testing.T) {
 		if b.w.Iterate() || !b.w.Failed() {
 			t.Fatal("goes on after its log failed")
 		}
-		want := []string{"1 collect", "2 collect", "send to 9: 1/1", "1 finish", "2 finish", "commit", "sync", "fatal", "refused 1 a"}
+		want := []string{
+			"1 collect", "2 collect", "send to 9: 1/1", "1 finish", "2 finish", "commit", "sync", "fatal",
+			"refused 1 a",
+		}
 		if op == engine.OpCommit {
 			want = slices.Delete(want, 6, 7)
 		}
@@ -423,7 +427,8 @@ func TestPanicIsFatalAndNamesTheRange(t *testing.T) {
 				t.Fatalf("told %v", b.fatal)
 			}
 			e := fault.As(b.fatal[0])
-			if e.Kind != fault.Internal || e.Range != 7 || !strings.Contains(e.Text, "range 7") || !strings.Contains(e.Text, "the log is broken") {
+			if e.Kind != fault.Internal || e.Range != 7 || !strings.Contains(e.Text, "range 7") ||
+				!strings.Contains(e.Text, "the log is broken") {
 				t.Errorf("told %v: %s", e.Kind, e.Text)
 			}
 			if !strings.Contains(e.Error(), "host_test.go") {

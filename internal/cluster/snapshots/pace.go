@@ -7,8 +7,8 @@ import (
 	"github.com/almanacdb/almanac/internal/core/clock"
 )
 
-// pace leaves clients their part of the network and the disks. It tells each file how long to wait, so
-// that all of them together keep a rate. The zero value has no limit.
+// pace leaves clients their part of the network and the disks. It tells each file how long to wait,
+// so that all of them together keep a rate. The zero value has no limit.
 type pace struct {
 	mu   sync.Mutex
 	rate uint64     // bytes a second; 0: no limit

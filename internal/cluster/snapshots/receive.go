@@ -91,7 +91,8 @@ func (b *arrivals) drop(which func(base.RangeID, *incoming) bool) {
 	}
 }
 
-// abandoned is how long after its last file a snapshot counts as given up: longer than a sender repeats a file.
+// abandoned is how long after its last file a snapshot counts as given up: longer than a sender
+// repeats a file.
 const abandoned = 2 * fileTries * (fileTimeout + tryFileAgain)
 
 // Tidy deletes the files of snapshots whose senders have fallen silent. Call it now and then.
@@ -124,15 +125,19 @@ func (s *Snapshots) expect(m *wire.SnapshotFile) error {
 	return s.store.Expect(st, m.To)
 }
 
-// receive takes a file. If it refuses one, the sender gives up the whole snapshot, and so does this node.
+// receive takes a file. If it refuses one, the sender gives up the whole snapshot, and so does this
+// node.
 func (s *Snapshots) receive(from base.NodeID, c *wire.Call) error {
 	var m wire.SnapshotFile
 	err := m.Decode(c.Body)
 	if err == nil {
 		err = s.takeFile(from, &m)
 	}
-	if err != nil && fault.KindOf(err) != fault.Invalid { // a late copy of an earlier file is invalid, and the sender does not ask for it
-		s.incoming.drop(func(r base.RangeID, in *incoming) bool { return r == m.Range && in.from == from && in.id == m.ID })
+	// a late copy of an earlier file is invalid, and the sender does not ask for it
+	if err != nil && fault.KindOf(err) != fault.Invalid {
+		s.incoming.drop(func(r base.RangeID, in *incoming) bool {
+			return r == m.Range && in.from == from && in.id == m.ID
+		})
 	}
 	return err
 }

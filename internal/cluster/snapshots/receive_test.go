@@ -53,20 +53,23 @@ func TestSnapshotsFromTwoSendersAtOnce(t *testing.T) {
 	}
 }
 
-// A sender dies amid a snapshot, or the receiver refuses a file because its disk is full. What has come of the snapshot goes.
+// A sender dies amid a snapshot, or the receiver refuses a file because its disk is full. What has
+// come of the snapshot goes.
 func TestHalfASnapshotIsDeleted(t *testing.T) {
 	for _, full := range []bool{false, true} {
 		p := newPair()
 		from, to := p.nodes[1], p.nodes[2]
 		st := &command.State{Replica: 1, Applied: base.LogMark{Index: 9, Term: 1}, Descriptor: base.RangeDescriptor{
-			Range: ranged, Span: keys.KeyspaceSpan(base.DefaultKeyspace), SpanEpoch: 1, ConfigEpoch: 1, Protocol: base.ProtocolRaft, Keyspace: base.DefaultKeyspace,
+			Range: ranged, Span: keys.KeyspaceSpan(base.DefaultKeyspace), SpanEpoch: 1, ConfigEpoch: 1,
+			Protocol: base.ProtocolRaft, Keyspace: base.DefaultKeyspace,
 		}}
 		b := from.engine.NewBatch(false)
 		if err := b.Set(keys.RangeState(ranged), command.EncodeState(nil, st)); err != nil {
 			t.Fatal(err)
 		}
 		for i := range byte(12) {
-			if err := b.Set(keys.AppendPrefix(nil, keys.FamilyVersion, keys.User(base.DefaultKeyspace, []byte{i})), make([]byte, 1<<20)); err != nil {
+			if err := b.Set(keys.AppendPrefix(nil, keys.FamilyVersion, keys.User(base.DefaultKeyspace, []byte{i})),
+				make([]byte, 1<<20)); err != nil {
 				t.Fatal(err)
 			}
 		}

@@ -89,21 +89,26 @@ func newPair() *pair {
 		h := &half{pair: p, id: id, engine: engine.NewMem(engine.MemOptions{})}
 		h.peers = rpc.New(rpc.Options{Node: id, Clock: p.clock, Transport: h})
 		h.snapshots = New(Options{
-			Node: id, Clock: p.clock, States: statestore.New(h.engine), Peers: h.peers, Transport: h, After: p.after, Observe: observe.Join(),
+			Node: id, Clock: p.clock, States: statestore.New(h.engine), Peers: h.peers, Transport: h, After: p.after,
+			Observe: observe.Join(),
 		}, h)
 		p.nodes[id] = h
 	}
 	return p
 }
 
-// A snapshot of several files arrives although calls get lost, and no faster than the cluster allows.
+// A snapshot of several files arrives although calls get lost, and no faster than the cluster
+// allows.
 func TestSnapshotOutlivesLostCalls(t *testing.T) {
 	p := newPair()
 	from, to := p.nodes[1], p.nodes[2]
 	span := base.Span{Start: keys.User(base.DefaultKeyspace, nil), End: keys.User(base.DefaultKeyspace+1, nil)}
 	st := &command.State{Replica: 1, Applied: base.LogMark{Index: 9, Term: 1}, Descriptor: base.RangeDescriptor{
-		Range: ranged, Span: span, SpanEpoch: 1, ConfigEpoch: 1, Protocol: base.ProtocolRaft, Keyspace: base.DefaultKeyspace,
-		Replicas: []base.ReplicaDescriptor{{Node: 1, Replica: 1, Role: base.RoleVoter}, {Node: 2, Replica: 2, Role: base.RoleLearner}},
+		Range: ranged, Span: span, SpanEpoch: 1, ConfigEpoch: 1, Protocol: base.ProtocolRaft,
+		Keyspace: base.DefaultKeyspace,
+		Replicas: []base.ReplicaDescriptor{
+			{Node: 1, Replica: 1, Role: base.RoleVoter}, {Node: 2, Replica: 2, Role: base.RoleLearner},
+		},
 	}}
 	b, random := from.engine.NewBatch(false), rand.NewChaCha8([32]byte{})
 	if err := b.Set(keys.RangeState(ranged), command.EncodeState(nil, st)); err != nil {

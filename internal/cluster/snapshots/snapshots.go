@@ -1,6 +1,6 @@
 // Package snapshots carries the state of a range from one node to another: to a new replica, and to
-// a follower that is too far behind. It owns the snapshots under way in both directions. It refuses to
-// know how a range keeps its logs equal.
+// a follower that is too far behind. It owns the snapshots under way in both directions. It refuses
+// to know how a range keeps its logs equal.
 package snapshots
 
 import (

@@ -43,20 +43,23 @@ func (c *chained) order(k command.Kind, body any) {
 	}
 }
 
-// The head goes on handing out while another replica leaves the chain and comes back. No session ends, and no event comes again.
-// Another head begins anew.
+// The head goes on handing out while another replica leaves the chain and comes back. No session
+// ends, and no event comes again. Another head begins anew.
 func TestAMemberThatRestartsCostsNoRedelivery(t *testing.T) {
 	const serving, joining, syncing, out = base.RoleServing, base.RoleJoining, base.RoleSyncing, base.RoleOut
 	part := base.PartitionID{Topic: 3}
 	d := descriptor(7, 0, 1, 2, 3)
 	d.Topic, d.Span = part.Topic, keys.PartitionSpan(part.Topic, 0, 1)
 	c := newChainOf(t, d)
-	c.order(command.KindCreateGroup, &timeline.CreateGroup{Group: 1, Start: timeline.Start{Rule: timeline.StartEarliest}, Partitions: []base.PartitionID{part}})
+	c.order(command.KindCreateGroup, &timeline.CreateGroup{
+		Group: 1, Start: timeline.Start{Rule: timeline.StartEarliest}, Partitions: []base.PartitionID{part},
+	})
 	member := &inbox{make(chan string, 100), make(chan *fault.Error, 1)}
 	gateway := c.members[0].store
 	_, err := await(t, func(done func(wire.SessionOpened, error)) {
 		gateway.Submit(d.Range, &replica.SessionOpen{Gateway: 1, Done: done, Request: wire.SessionOpen{
-			Session: gateway.Sessions().Open(member), Topic: part.Topic, Partitions: []base.Partition{0}, Group: 1, Granted: 100,
+			Session: gateway.Sessions().Open(member), Topic: part.Topic, Partitions: []base.Partition{0}, Group: 1,
+			Granted: 100,
 		}})
 	})
 	if err != nil {
@@ -64,7 +67,9 @@ func TestAMemberThatRestartsCostsNoRedelivery(t *testing.T) {
 	}
 	comes := func(id string) {
 		t.Helper()
-		c.order(command.KindPublish, &timeline.Publish{Batches: []timeline.Batch{{Partition: part, Events: []timeline.NewEvent{{MessageID: id}}}}})
+		c.order(command.KindPublish, &timeline.Publish{
+			Batches: []timeline.Batch{{Partition: part, Events: []timeline.NewEvent{{MessageID: id}}}},
+		})
 		select {
 		case got := <-member.got:
 			if got != id {

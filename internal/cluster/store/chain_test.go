@@ -42,7 +42,8 @@ func newChainOf(t *testing.T, d base.RangeDescriptor) *chained {
 	return c
 }
 
-// write writes the next record, in which each replica has a role, and tells all. The head begins a term unless it stays.
+// write writes the next record, in which each replica has a role, and tells all. The head begins a
+// term unless it stays.
 func (c *chained) write(stays bool, roles ...base.Role) {
 	c.record.ConfigEpoch++
 	if !stays {
@@ -67,7 +68,8 @@ func (c *chained) effective(m *member) {
 	})
 }
 
-// latest reads the newest version of a key at a member, as routers do. clean waits until that needs nobody else.
+// latest reads the newest version of a key at a member, as routers do. clean waits until that needs
+// nobody else.
 func (m *member) latest(k string, clean bool) (value string) {
 	t, span, id := m.c.t, base.PointSpan(key(k)), m.c.owner(k).Range
 	t.Helper()
@@ -80,7 +82,8 @@ func (m *member) latest(k string, clean bool) (value string) {
 			}
 		} else {
 			_, err = await(t, func(done func(base.Timestamp, error)) {
-				m.store.Allow(id, m.store.Replica(id).Leader, replica.ReadIndex{Newest: true, Until: m.Mono().Add(time.Second)}, done)
+				m.store.Allow(id, m.store.Replica(id).Leader,
+					replica.ReadIndex{Newest: true, Until: m.Mono().Add(time.Second)}, done)
 			})
 		}
 		if err != nil {
@@ -110,8 +113,8 @@ func (c *chained) wantEverywhere(k, value string) {
 	}
 }
 
-// Every member of a chain answers reads of the newest versions: with a lease from its own store, else after a question to
-// the tail. The chain goes on without its tail, and takes it back.
+// Every member of a chain answers reads of the newest versions: with a lease from its own store,
+// else after a question to the tail. The chain goes on without its tail, and takes it back.
 func TestAChainServesReadsAtEachMember(t *testing.T) {
 	const serving, joining, syncing, out = base.RoleServing, base.RoleJoining, base.RoleSyncing, base.RoleOut
 	c := newChain(t)
@@ -148,15 +151,18 @@ func TestReadsAreCounted(t *testing.T) {
 	span := wire.Read{Span: base.PointSpan(key("a"))}
 	for _, x := range []struct{ path, counts wire.ReadPath }{{wire.PathClean, wire.PathClean}, {0, wire.PathTail}} {
 		before := m.store.Reads()
-		reply, err := m.store.Serve(nil, base.DefaultRange, &wire.ReadRequest{Newest: true, Explain: true, Reads: []wire.Read{span}}, 0, x.path)
-		if after := m.store.Reads(); err != nil || reply.Info.Path != x.counts || after.Served[x.counts] != before.Served[x.counts]+1 || after.Lease <= 0 {
+		reply, err := m.store.Serve(nil, base.DefaultRange,
+			&wire.ReadRequest{Newest: true, Explain: true, Reads: []wire.Read{span}}, 0, x.path)
+		if after := m.store.Reads(); err != nil || reply.Info.Path != x.counts ||
+			after.Served[x.counts] != before.Served[x.counts]+1 || after.Lease <= 0 {
 			t.Errorf("a read by %v: %+v, %v; %+v", x.counts, reply.Info, err, after)
 		}
 	}
 }
 
-// A node that stops is needed until it knows the record without its replica. An answer to a fence is not enough: another placement may
-// not have heard it, and would wait for the end of the node's lease.
+// A node that stops is needed until it knows the record without its replica. An answer to a fence
+// is not enough: another placement may not have heard it, and would wait for the end of the node's
+// lease.
 func TestLeavingAChain(t *testing.T) {
 	c := newChain(t)
 	c.put("a", "1")
@@ -165,7 +171,8 @@ func TestLeavingAChain(t *testing.T) {
 		t.Error("a node could stop although writes pass through it")
 	}
 	if _, err := await(t, func(done func([]byte, error)) {
-		c.members[0].peers.Call(leaves.id, wire.MethodFence, base.DefaultRange, (&wire.Fence{Epoch: c.record.ConfigEpoch}).Append(nil), patience, done)
+		c.members[0].peers.Call(leaves.id, wire.MethodFence, base.DefaultRange,
+			(&wire.Fence{Epoch: c.record.ConfigEpoch}).Append(nil), patience, done)
 	}); err != nil || leaves.store.Replica(base.DefaultRange).Place.Active {
 		t.Errorf("after a fence: %+v, %v", leaves.store.Replica(base.DefaultRange).Place, err)
 	}
@@ -181,8 +188,8 @@ func TestLeavingAChain(t *testing.T) {
 	poll.True(t, "the last one to end without a successor", func() bool { return alone.store.HandOver(0) == 0 })
 }
 
-// Placement stays on a node that stops until the node's replicas have left their chains, or a while has passed: the next placement would
-// first have to hear all nodes.
+// Placement stays on a node that stops until the node's replicas have left their chains, or a while
+// has passed: the next placement would first have to hear all nodes.
 func TestPlacementStaysUntilChainsAreLeft(t *testing.T) {
 	c := newChain(t)
 	c.put("a", "1")
@@ -223,12 +230,14 @@ func TestOnlyTheFirstRecordMakesReplicas(t *testing.T) {
 	d := c.record
 	d.Range, d.Span = 77, keys.KeyspaceSpan(77)
 	d.ConfigEpoch++
-	if err := c.members[0].store.CreateReplica(d, base.MaxTimestamp); err == nil || c.members[0].store.Replica(77) != nil {
+	if err := c.members[0].store.CreateReplica(d, base.MaxTimestamp); err == nil ||
+		c.members[0].store.Replica(77) != nil {
 		t.Errorf("the second record made a replica: %v", err)
 	}
 }
 
-// A chain that lost its power everywhere goes on with all that was acknowledged, once a record says so.
+// A chain that lost its power everywhere goes on with all that was acknowledged, once a record says
+// so.
 func TestAChainSurvivesAPowerCut(t *testing.T) {
 	c := newChain(t)
 	c.put("a", "1")
@@ -244,7 +253,8 @@ func TestAChainSurvivesAPowerCut(t *testing.T) {
 	c.wantEverywhere("a", "2")
 }
 
-// A split makes another chain of the same replicas. A replica that took part in it does so again only with a new record.
+// A split makes another chain of the same replicas. A replica that took part in it does so again
+// only with a new record.
 func TestAChainSplits(t *testing.T) {
 	c := newChain(t)
 	c.put("a", "1")
@@ -255,7 +265,8 @@ func TestAChainSplits(t *testing.T) {
 	c.put("a", "2")
 	c.wantEverywhere("z", "2")
 	c.wantEverywhere("a", "2")
-	if d := c.owner("z"); d.Range != 10 || d.ConfigEpoch != c.record.ConfigEpoch+1 || d.Term != d.ConfigEpoch || len(d.Replicas) != 3 {
+	if d := c.owner("z"); d.Range != 10 || d.ConfigEpoch != c.record.ConfigEpoch+1 || d.Term != d.ConfigEpoch ||
+		len(d.Replicas) != 3 {
 		t.Errorf("the new chain is %+v", d)
 	}
 	for _, m := range c.members {
@@ -267,7 +278,9 @@ func TestAChainSplits(t *testing.T) {
 	for _, k := range []string{"a", "z"} {
 		c.record = c.owner(k)
 		for _, m := range c.members {
-			poll.True(t, "the replica of a split that is applied again", func() bool { return m.store.Replica(c.record.Range) != nil })
+			poll.True(t, "the replica of a split that is applied again", func() bool {
+				return m.store.Replica(c.record.Range) != nil
+			})
 			if p := m.store.Replica(c.record.Range).Place; p.Active || p.Epoch != c.record.ConfigEpoch {
 				t.Errorf("range %d on node %d goes on by itself: %+v", c.record.Range, m.id, p)
 			}

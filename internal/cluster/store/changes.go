@@ -8,8 +8,8 @@ import (
 	"github.com/almanacdb/almanac/internal/core/base"
 )
 
-// ChangeSet is what has changed among a node's replicas since somebody last took it. So a report to placement costs nothing for ranges
-// that rest.
+// ChangeSet is what has changed among a node's replicas since somebody last took it. So a report to
+// placement costs nothing for ranges that rest.
 type ChangeSet struct {
 	Urgent chan struct{} // has a token if placement should know at once
 

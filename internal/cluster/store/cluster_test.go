@@ -156,9 +156,14 @@ func (m *member) open() error {
 	m.peers = rpc.New(rpc.Options{Node: m.id, Clock: m, Transport: m.port})
 	m.port.peers = m.peers
 	o := Options{
-		Machines: Machines{base.ProtocolRaft: func(s replication.Start) (replica.Machine, error) { return raft.New(raft.Options{Start: s}) }},
-		Node:     m.id, Clock: m, Tick: 20 * time.Millisecond, Log: logs, Engine: m.state, Transport: m.port, Peers: m.peers,
-		Logger: slog.New(slog.DiscardHandler), Fatal: func(err error) { t.Errorf("node %d calls itself broken: %v", m.id, err) },
+		Machines: Machines{base.ProtocolRaft: func(s replication.Start) (replica.Machine, error) {
+			return raft.New(raft.Options{Start: s})
+		}},
+		Node: m.id, Clock: m, Tick: 20 * time.Millisecond, Log: logs, Engine: m.state, Transport: m.port,
+		Peers:  m.peers,
+		Logger: slog.New(slog.DiscardHandler), Fatal: func(err error) {
+			t.Errorf("node %d calls itself broken: %v", m.id, err)
+		},
 		SystemNodes: func() []base.NodeID { return m.c.ids() }, Instance: m.instance,
 	}
 	if m.c.opts != nil {
@@ -213,9 +218,12 @@ func (c *cluster) isolate(id base.NodeID, cut bool) {
 }
 
 func descriptor(id base.RangeID, ks base.KeyspaceID, nodes ...base.NodeID) base.RangeDescriptor {
-	d := base.RangeDescriptor{Range: id, Span: keys.KeyspaceSpan(ks), SpanEpoch: 1, ConfigEpoch: 1, Protocol: base.ProtocolRaft, Keyspace: ks}
+	d := base.RangeDescriptor{
+		Range: id, Span: keys.KeyspaceSpan(ks), SpanEpoch: 1, ConfigEpoch: 1, Protocol: base.ProtocolRaft, Keyspace: ks,
+	}
 	for i, n := range nodes {
-		d.Replicas = append(d.Replicas, base.ReplicaDescriptor{Node: n, Replica: base.ReplicaID(i + 1), Role: base.RoleVoter})
+		d.Replicas = append(d.Replicas,
+			base.ReplicaDescriptor{Node: n, Replica: base.ReplicaID(i + 1), Role: base.RoleVoter})
 	}
 	return d
 }
@@ -389,7 +397,9 @@ func (m *member) stamps(n int) (first base.Timestamp) {
 	m.c.t.Helper()
 	poll.True(m.c.t, "a timestamp", func() bool {
 		var err error
-		first, err = await(m.c.t, func(done func(base.Timestamp, error)) { m.store.Timestamps().FetchTimestamps(n, done) })
+		first, err = await(m.c.t, func(done func(base.Timestamp, error)) {
+			m.store.Timestamps().FetchTimestamps(n, done)
+		})
 		return err == nil
 	})
 	return first

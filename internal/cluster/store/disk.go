@@ -10,8 +10,8 @@ import (
 )
 
 // Disk knows how much space the node's disk has left. While that is less than the reserve, the
-// ranges that this node orders take no new data; deletes, acks and other commands that free space go
-// on, and so do reads. With half the reserve gone, the node's followers stand still too, because
+// ranges that this node orders take no new data; deletes, acks and other commands that free space
+// go on, and so do reads. With half the reserve gone, the node's followers stand still too, because
 // a write-ahead log that finds no room ends the node. Both end by themselves when there is space
 // again. Safe for concurrent use.
 //
@@ -28,7 +28,8 @@ type Disk struct {
 func (d *Disk) Set(c allocator.Capacity) {
 	var f *fault.Error
 	if c.Scarce() {
-		f = fault.New(fault.DiskFull, "the disk of node %d has %d MiB left and keeps %d MiB in reserve; it takes no new data",
+		f = fault.New(fault.DiskFull,
+			"the disk of node %d has %d MiB left and keeps %d MiB in reserve; it takes no new data",
 			d.node, c.DiskFree>>20, c.Reserve()>>20).
 			WithRemedy("free space on that disk, or delete what is not needed; writes go on by themselves after that")
 	}

@@ -11,8 +11,9 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/twophase"
 )
 
-// endRanges ends the logs of the ranges in a span that this node orders, and says which have ended already. Or it closes them, and says which
-// are closed and needed by no transaction. The replicas here tell which ranges there are: placement may not have heard of the last split.
+// endRanges ends the logs of the ranges in a span that this node orders, and says which have ended
+// already. Or it closes them, and says which are closed and needed by no transaction. The replicas
+// here tell which ranges there are: placement may not have heard of the last split.
 func (h handlers) endRanges(_ base.NodeID, c *wire.Call, done rpc.Done) {
 	var m wire.EndRanges
 	if err := m.Decode(c.Body); err != nil {

@@ -15,8 +15,8 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// ReadEvents answers a question about events from one snapshot of a local replica, which has applied as far as
-// a barrier said.
+// ReadEvents answers a question about events from one snapshot of a local replica, which has
+// applied as far as a barrier said.
 func (s *Store) ReadEvents(r base.RangeID, ask *wire.EventRead) (*wire.EventReadReply, error) {
 	snapshot := s.opts.Engine.NewSnapshot()
 	defer snapshot.Close()
@@ -27,7 +27,8 @@ func (s *Store) ReadEvents(r base.RangeID, ask *wire.EventRead) (*wire.EventRead
 	return reply, s.redirect(err, r, ask.Span())
 }
 
-// Survey says how many events of a topic's range are pending, and how far its groups are behind, as its replica on this node knows.
+// Survey says how many events of a topic's range are pending, and how far its groups are behind, as
+// its replica on this node knows.
 func (s *Store) Survey(r base.RangeID) (timeline.Survey, error) {
 	snapshot := s.opts.Engine.NewSnapshot()
 	defer snapshot.Close()
@@ -53,7 +54,9 @@ func stateOf(snapshot storage.Reader, r base.RangeID) (*command.State, error) {
 	return command.DecodeState(record)
 }
 
-func readEvents(snapshot storage.Reader, sizes timeline.Sizes, r base.RangeID, ask *wire.EventRead) (*wire.EventReadReply, error) {
+func readEvents(
+	snapshot storage.Reader, sizes timeline.Sizes, r base.RangeID, ask *wire.EventRead,
+) (*wire.EventReadReply, error) {
 	st, err := stateOf(snapshot, r)
 	if err != nil {
 		return nil, err
@@ -69,7 +72,8 @@ func readEvents(snapshot storage.Reader, sizes timeline.Sizes, r base.RangeID, a
 	reply, clockMS := new(wire.EventReadReply), st.Clock.Millis()
 	switch {
 	case ask.Find != nil:
-		found, ok, err := timeline.Find(snapshot, base.PartitionID{Topic: ask.Topic, Partition: ask.From}, clockMS, ask.Find)
+		found, ok, err := timeline.Find(snapshot, base.PartitionID{Topic: ask.Topic, Partition: ask.From},
+			clockMS, ask.Find)
 		if ok {
 			reply.Found = &found
 		}
@@ -88,7 +92,8 @@ func readEvents(snapshot storage.Reader, sizes timeline.Sizes, r base.RangeID, a
 		return reply, err
 	case ask.Reset != nil:
 		for p := ask.From; p < ask.To; p++ {
-			e, ok, err := timeline.ReadReset(snapshot, base.PartitionID{Topic: ask.Topic, Partition: p}, ask.Status, clockMS, ask.Reset)
+			e, ok, err := timeline.ReadReset(snapshot, base.PartitionID{Topic: ask.Topic, Partition: p}, ask.Status,
+				clockMS, ask.Reset)
 			if err != nil {
 				return nil, err
 			}
@@ -99,7 +104,8 @@ func readEvents(snapshot storage.Reader, sizes timeline.Sizes, r base.RangeID, a
 		return reply, nil
 	case ask.Status != 0:
 		for p := ask.From; p < ask.To; p++ {
-			s, ok, err := timeline.Status(snapshot, base.PartitionID{Topic: ask.Topic, Partition: p}, ask.Status, clockMS)
+			s, ok, err := timeline.Status(snapshot, base.PartitionID{Topic: ask.Topic, Partition: p},
+				ask.Status, clockMS)
 			if err != nil {
 				return nil, err
 			}
@@ -120,7 +126,9 @@ func (h handlers) readEvents(_ base.NodeID, c *wire.Call, done rpc.Done) {
 		done(nil, err)
 		return
 	}
-	h.store.Allow(c.Range, h.store.Node(), replica.ReadIndex{At: ask.At, Newest: ask.At == 0, Until: h.peers.Deadline(c)}, func(_ base.Timestamp, err error) {
+	h.store.Allow(c.Range, h.store.Node(), replica.ReadIndex{
+		At: ask.At, Newest: ask.At == 0, Until: h.peers.Deadline(c),
+	}, func(_ base.Timestamp, err error) {
 		if err != nil {
 			done(nil, h.store.redirect(err, c.Range, ask.Span()))
 			return

@@ -16,12 +16,15 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 )
 
-// Collect says when and how old versions of keys are collected. The zero value works; a simulator collects more often.
+// Collect says when and how old versions of keys are collected. The zero value works; a simulator
+// collects more often.
 type Collect struct {
 	Every time.Duration // between the starts of two rounds over all ranges; default 10 s
 	Least int64         // bytes of old versions that are worth a pass; default 1 MiB
 	Looks int           // versions that a step looks at; default 1024
-	Piece int64         // bytes of versions after which a pass frees the disk space of what it has deleted; default 64 MiB
+	// bytes of versions after which a pass frees the disk space of what it has deleted; default 64
+	// MiB
+	Piece int64
 	Pause time.Duration // between two steps of a pass, for the worker and the disk to serve clients; default 5 ms
 }
 
@@ -33,8 +36,9 @@ func (c *Collect) setDefaults() {
 	c.Pause = cmp.Or(c.Pause, 5*time.Millisecond)
 }
 
-// collector deletes the versions of keys that nobody can read any more (K8), in one range at a time, in the background. A
-// pass over a range goes in steps. Each reads some versions and mails what is to be deleted to the replica.
+// collector deletes the versions of keys that nobody can read any more (K8), in one range at a
+// time, in the background. A pass over a range goes in steps. Each reads some versions and mails
+// what is to be deleted to the replica.
 type collector struct {
 	s *Store
 
@@ -46,13 +50,15 @@ type collector struct {
 	last   map[base.RangeID]passed
 }
 
-// passed is what the last pass over a range has left: versions between its limit and the range's clock.
+// passed is what the last pass over a range has left: versions between its limit and the range's
+// clock.
 type passed struct {
 	limit, clock base.Timestamp
 	at           clock.Mono
 }
 
-// pass is a walk through the versions of a range, in pieces. Each piece sees the store at one moment.
+// pass is a walk through the versions of a range, in pieces. Each piece sees the store at one
+// moment.
 type pass struct {
 	of    *replica.Visible // when the pass began
 	limit base.Timestamp
@@ -121,8 +127,8 @@ func (c *collector) oracleMS(now clock.Mono) int64 {
 	return ms + now.Sub(at).Milliseconds()
 }
 
-// worthIt says whether a range has many old versions, and enough of them can go. If it is unknown how many it has, a pass
-// counts them.
+// worthIt says whether a range has many old versions, and enough of them can go. If it is unknown
+// how many it has, a pass counts them.
 func (c *collector) worthIt(now clock.Mono, rep *replica.Replica, v *replica.Visible) bool {
 	least := c.s.opts.Collect.Least
 	if !v.OldCounted {
@@ -140,8 +146,8 @@ func (c *collector) worthIt(now clock.Mono, rep *replica.Replica, v *replica.Vis
 	return limit > last.limit && (rest || limit-last.limit >= (last.clock-last.limit)/4)
 }
 
-// raiseClock raises the clock of a range without writes once all that is below its horizon is old enough to go. Else the
-// youngest part of that would stay for ever.
+// raiseClock raises the clock of a range without writes once all that is below its horizon is old
+// enough to go. Else the youngest part of that would stay for ever.
 func (c *collector) raiseClock(now clock.Mono, v *replica.Visible) {
 	enough := v.GCThreshold.Millis() + command.HistoryKept.Milliseconds()
 	if v.Clock.Millis() > enough || c.oracleMS(now) <= enough {
@@ -180,7 +186,8 @@ func (c *collector) step(err error) {
 	c.beginNextPass()
 }
 
-// walk looks at some versions and mails the garbage among them to the replica. The next step follows.
+// walk looks at some versions and mails the garbage among them to the replica. The next step
+// follows.
 func (c *collector) walk() (err error) {
 	p, o := c.pass, &c.s.opts
 	if p.walk == nil {
@@ -227,7 +234,8 @@ func (p *pass) endPiece(next []byte) {
 	p.walk, p.freed, p.left.Start = nil, 0, next
 }
 
-// free returns the disk space of the last piece. That may take a minute, so close does not wait for it.
+// free returns the disk space of the last piece. That may take a minute, so close does not wait for
+// it.
 func (c *collector) free() error {
 	span := c.pass.empty
 	if span == nil {

@@ -49,10 +49,13 @@ func (c *cluster) compactRange(d base.RangeDescriptor, at base.Timestamp) {
 	}
 }
 
-// K8: once the horizon has passed old versions, every replica deletes them, also if nobody writes any more.
+// K8: once the horizon has passed old versions, every replica deletes them, also if nobody writes
+// any more.
 func TestOldVersionsGo(t *testing.T) {
 	keepHistory(t, 300*time.Millisecond)
-	c := newCluster(t, 3, func(o *Options) { o.Collect = Collect{Every: time.Millisecond, Least: 1, Looks: 7, Piece: 200} })
+	c := newCluster(t, 3, func(o *Options) {
+		o.Collect = Collect{Every: time.Millisecond, Least: 1, Looks: 7, Piece: 200}
+	})
 	c.found()
 	var last base.Timestamp
 	for i := range 100 {
@@ -62,7 +65,9 @@ func TestOldVersionsGo(t *testing.T) {
 	span := keys.KeyspaceSpan(base.DefaultKeyspace)
 	for _, m := range c.members { // as if a pass had ended just below the horizon
 		m.store.old.mu.Lock()
-		m.store.old.last[base.DefaultRange] = passed{limit: last - 1, clock: last + base.TimestampAt(time.Hour.Milliseconds())}
+		m.store.old.last[base.DefaultRange] = passed{
+			limit: last - 1, clock: last + base.TimestampAt(time.Hour.Milliseconds()),
+		}
 		m.store.old.mu.Unlock()
 	}
 	for _, m := range c.members {
@@ -83,10 +88,12 @@ func TestOldVersionsGo(t *testing.T) {
 	}
 }
 
-// Nobody knows how many old versions a range has after a split, or if an earlier release wrote it. A pass counts them, also if none of
-// them can go.
+// Nobody knows how many old versions a range has after a split, or if an earlier release wrote it.
+// A pass counts them, also if none of them can go.
 func TestOldVersionsAreCounted(t *testing.T) {
-	c := newCluster(t, 1, func(o *Options) { o.Collect = Collect{Every: time.Millisecond, Least: 1, Looks: 2, Piece: 20} })
+	c := newCluster(t, 1, func(o *Options) {
+		o.Collect = Collect{Every: time.Millisecond, Least: 1, Looks: 2, Piece: 20}
+	})
 	c.found()
 	m := c.members[0]
 	for i := range 20 {
@@ -126,10 +133,13 @@ func TestOldVersionsAreCounted(t *testing.T) {
 	counted(10)
 }
 
-// Whenever the power is cut, the keys are as they were written, deleted ones stay deleted, and the state record knows what is left.
+// Whenever the power is cut, the keys are as they were written, deleted ones stay deleted, and the
+// state record knows what is left.
 func TestPowerCutsAmidCollections(t *testing.T) {
 	keepHistory(t, time.Millisecond)
-	c := newCluster(t, 1, func(o *Options) { o.Collect = Collect{Every: time.Millisecond, Least: 1, Looks: 2, Piece: 200} })
+	c := newCluster(t, 1, func(o *Options) {
+		o.Collect = Collect{Every: time.Millisecond, Least: 1, Looks: 2, Piece: 200}
+	})
 	c.found()
 	m := c.members[0]
 	for round := range 12 {
@@ -180,7 +190,8 @@ func (c *cluster) remove(k string) base.Timestamp {
 	return res.Timestamp
 }
 
-// One key that is overwritten again and again takes little disk space, as long as the horizon follows.
+// One key that is overwritten again and again takes little disk space, as long as the horizon
+// follows.
 func TestAKeyThatIsOverwrittenForEverStaysSmall(t *testing.T) {
 	keepHistory(t, time.Millisecond)
 	disk, err := engine.OpenPebble("db", engine.Options{FS: vfs.NewMem(), MemtableBytes: 1 << 20})
@@ -236,8 +247,8 @@ func TestAReadOfNewestVersionsBeginsAnewWhenTheHorizonPassesIt(t *testing.T) {
 	}
 }
 
-// K8: a replica that lags keeps the versions by which the commands that it has yet to apply may find an earlier try of theirs. So it
-// goes by the clock of its own state, whatever the time is.
+// K8: a replica that lags keeps the versions by which the commands that it has yet to apply may
+// find an earlier try of theirs. So it goes by the clock of its own state, whatever the time is.
 func TestAReplicaCollectsByItsOwnClock(t *testing.T) {
 	c := newCluster(t, 3, nil)
 	c.found()
@@ -255,7 +266,9 @@ func TestAReplicaCollectsByItsOwnClock(t *testing.T) {
 
 // A transaction that has locks may yet write below the horizon.
 func TestVersionsStayAboveTheOldestLock(t *testing.T) {
-	v := &replica.Visible{GCThreshold: base.TimestampAt(1000), Clock: base.TimestampAt(1 << 30), Locks: 1, Settled: base.TimestampAt(900)}
+	v := &replica.Visible{
+		GCThreshold: base.TimestampAt(1000), Clock: base.TimestampAt(1 << 30), Locks: 1, Settled: base.TimestampAt(900),
+	}
 	if got := new(collector).limit(0, v); got != v.Settled {
 		t.Errorf("versions up to %v go", got)
 	}

@@ -13,8 +13,9 @@ type OpenEvent struct {
 	OnlyIf    []byte // see mvcc.Guard
 }
 
-// OpenEvents calls fn with the events of a range that wait for such a decision, until fn returns false. It finds none if another node orders
-// the range. The range's clock may be ahead of the oracle, and then events wait for that: so all timestamps below their due time are taken, and
+// OpenEvents calls fn with the events of a range that wait for such a decision, until fn returns
+// false. It finds none if another node orders the range. The range's clock may be ahead of the
+// oracle, and then events wait for that: so all timestamps below their due time are taken, and
 // whatever was written before they were due counts.
 func (s *Store) OpenEvents(r base.RangeID, fn func(OpenEvent) bool) error {
 	if v := s.Replica(r); v == nil || !v.Serving {

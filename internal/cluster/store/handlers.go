@@ -121,7 +121,8 @@ func (h handlers) read(_ base.NodeID, c *wire.Call, done rpc.Done) {
 			orderer = cmp.Or(v.Leader, orderer)
 		}
 	}
-	h.store.Allow(c.Range, orderer, replica.ReadIndex{At: m.At, Newest: m.Newest, Spans: m.Spans(), Until: h.peers.Deadline(c)}, read)
+	h.store.Allow(c.Range, orderer,
+		replica.ReadIndex{At: m.At, Newest: m.Newest, Spans: m.Spans(), Until: h.peers.Deadline(c)}, read)
 }
 
 func (h handlers) stamps(_ base.NodeID, c *wire.Call, done rpc.Done) {
@@ -167,8 +168,8 @@ func (h handlers) remove(_ base.NodeID, c *wire.Call, done rpc.Done) {
 	})
 }
 
-// fence has a replica take no part in its chain any more, and answers once that is durable. The chain's writes wait for
-// the answer.
+// fence has a replica take no part in its chain any more, and answers once that is durable. The
+// chain's writes wait for the answer.
 func (h handlers) fence(_ base.NodeID, c *wire.Call, done rpc.Done) {
 	var m wire.Fence
 	err := m.Decode(c.Body)
@@ -192,7 +193,8 @@ func (h handlers) awaitFence(id base.RangeID, epoch uint64, until clock.Mono, do
 	case !v.Place.Active && v.Place.Epoch >= epoch:
 		done(nil, nil)
 	case h.store.Clock().Mono() >= until:
-		done(nil, fault.New(fault.Busy, "the replica of range %d still takes part in epoch %d", id, epoch).OnRange(id).WithRemedy("ask again"))
+		done(nil, fault.New(fault.Busy, "the replica of range %d still takes part in epoch %d",
+			id, epoch).OnRange(id).WithRemedy("ask again"))
 	default:
 		h.store.opts.After(fencedAgain, func() { h.awaitFence(id, epoch, until, done) })
 	}

@@ -36,8 +36,8 @@ func TestUnknownCommandsAreNotOrdered(t *testing.T) {
 	}
 }
 
-// A node that cannot serve a request says which ranges it knows: the asked one, and those that hold the asked
-// keys here (R5).
+// A node that cannot serve a request says which ranges it knows: the asked one, and those that hold
+// the asked keys here (R5).
 func TestErrorsNameTheRanges(t *testing.T) {
 	c := newCluster(t, 1, nil)
 	c.found()
@@ -66,11 +66,16 @@ func TestErrorsNameTheRanges(t *testing.T) {
 		kind fault.Kind
 		want []base.RangeID
 	}{
-		"write of a key beyond the range": {call(wire.MethodPropose, base.DefaultRange, putEnvelope(t, "z", "1")), fault.WrongRange, []base.RangeID{6, base.DefaultRange}},
-		"write into a range of the past":  {call(wire.MethodPropose, 9, putEnvelope(t, "z", "1")), fault.RangeNotFound, []base.RangeID{6}},
-		"read of a key beyond the range":  {call(wire.MethodRead, base.DefaultRange, read.Append(nil)), fault.WrongRange, []base.RangeID{6, base.DefaultRange}},
-		"session beyond the range":        {call(wire.MethodSessionOpen, 7, session.Append(nil)), fault.WrongRange, []base.RangeID{7}},
-		"question for a range elsewhere":  {call(wire.MethodReadIndex, 9, (&wire.ReadIndex{}).Append(nil)), fault.RangeNotFound, nil},
+		"write of a key beyond the range": {call(wire.MethodPropose, base.DefaultRange, putEnvelope(t, "z", "1")),
+			fault.WrongRange, []base.RangeID{6, base.DefaultRange}},
+		"write into a range of the past": {call(wire.MethodPropose, 9, putEnvelope(t, "z", "1")), fault.RangeNotFound,
+			[]base.RangeID{6}},
+		"read of a key beyond the range": {call(wire.MethodRead, base.DefaultRange, read.Append(nil)),
+			fault.WrongRange, []base.RangeID{6, base.DefaultRange}},
+		"session beyond the range": {call(wire.MethodSessionOpen, 7, session.Append(nil)), fault.WrongRange,
+			[]base.RangeID{7}},
+		"question for a range elsewhere": {call(wire.MethodReadIndex, 9, (&wire.ReadIndex{}).Append(nil)),
+			fault.RangeNotFound, nil},
 	} {
 		var got []base.RangeID
 		if x.f != nil {

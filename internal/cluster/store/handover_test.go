@@ -28,7 +28,8 @@ func TestHandOver(t *testing.T) {
 		load.Go(func() {
 			for n := 0; ctx.Err() == nil; n++ {
 				answered := make(chan error, 1)
-				leaves.store.Propose(0, base.DefaultRange, putEnvelope(t, fmt.Sprint(i), fmt.Sprint(n)), leaves.store.Clock().Mono().Add(patience),
+				leaves.store.Propose(0, base.DefaultRange, putEnvelope(t, fmt.Sprint(i), fmt.Sprint(n)),
+					leaves.store.Clock().Mono().Add(patience),
 					func(_ command.Result, err error) { answered <- err })
 				switch err := <-answered; {
 				case err == nil:

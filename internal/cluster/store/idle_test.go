@@ -64,9 +64,13 @@ func newStill(t testing.TB, ranges int, opts func(*Options)) *still {
 		n.logs = logs
 		n.peers = rpc.New(rpc.Options{Node: n.id, Clock: c.clock, Transport: n})
 		o := Options{
-			Machines: Machines{base.ProtocolRaft: func(s replication.Start) (replica.Machine, error) { return raft.New(raft.Options{Start: s}) }},
-			Node:     n.id, Clock: c.clock, Log: logs, Engine: engine.NewMem(engine.MemOptions{}), Transport: n, Peers: n.peers,
-			Logger: slog.New(slog.DiscardHandler), Fatal: func(err error) { t.Fatal(err) }, After: func(_ time.Duration, f func()) { f() },
+			Machines: Machines{base.ProtocolRaft: func(s replication.Start) (replica.Machine, error) {
+				return raft.New(raft.Options{Start: s})
+			}},
+			Node: n.id, Clock: c.clock, Log: logs, Engine: engine.NewMem(engine.MemOptions{}), Transport: n,
+			Peers:  n.peers,
+			Logger: slog.New(slog.DiscardHandler), Fatal: func(err error) { t.Fatal(err) },
+			After:       func(_ time.Duration, f func()) { f() },
 			SystemNodes: func() []base.NodeID { return []base.NodeID{1, 2, 3} },
 		}
 		if opts != nil {
@@ -170,8 +174,8 @@ func TestMemoryOfIdleRanges(t *testing.T) {
 	}
 }
 
-// TestLogsOfManyRangesShareMemory writes to a thousand ranges while the disk of a node stands still. Its
-// memory stays within the shares, and it catches up afterwards.
+// TestLogsOfManyRangesShareMemory writes to a thousand ranges while the disk of a node stands
+// still. Its memory stays within the shares, and it catches up afterwards.
 func TestLogsOfManyRangesShareMemory(t *testing.T) {
 	const ranges, size = 1000, 4 << 10
 	unsaved, recent := admission.NewPool(1<<20), admission.NewPool(1<<20)
@@ -193,13 +197,14 @@ func TestLogsOfManyRangesShareMemory(t *testing.T) {
 			if d.Topic == 0 || v.Leader == slow.id {
 				continue
 			}
-			c.nodes[v.Leader-1].store.Propose(0, d.Range, publishEnvelope(t, d, size), 0, func(_ command.Result, err error) {
-				if err != nil {
-					refused++
-				} else {
-					written++
-				}
-			})
+			c.nodes[v.Leader-1].store.Propose(0, d.Range, publishEnvelope(t, d, size), 0,
+				func(_ command.Result, err error) {
+					if err != nil {
+						refused++
+					} else {
+						written++
+					}
+				})
 		}
 		c.pass(500 * time.Millisecond)
 		held := int64(0)
@@ -213,13 +218,15 @@ func TestLogsOfManyRangesShareMemory(t *testing.T) {
 		}
 	}
 	if refused > 0 || written*size < 4*int(unsaved.Limit()) || unsaved.Used() < unsaved.Limit()/2 {
-		t.Fatalf("%d writes were done and %d refused, with %d bytes unsaved at the slow node", written, refused, unsaved.Used())
+		t.Fatalf("%d writes were done and %d refused, with %d bytes unsaved at the slow node",
+			written, refused, unsaved.Used())
 	}
 	slow.stalled = false
 	c.pass(10 * time.Second)
 	for _, v := range c.nodes[0].store.Replicas() {
 		if w := slow.store.Replica(v.Descriptor.Range); w.Applied.Index < v.Applied.Index {
-			t.Errorf("range %d: applied %d, and %d at the slow node", v.Descriptor.Range, v.Applied.Index, w.Applied.Index)
+			t.Errorf("range %d: applied %d, and %d at the slow node",
+				v.Descriptor.Range, v.Applied.Index, w.Applied.Index)
 		}
 	}
 	if unsaved.Used() != 0 || recent.Used() > 16<<10 { // the system range is never idle
@@ -230,15 +237,17 @@ func TestLogsOfManyRangesShareMemory(t *testing.T) {
 // publishEnvelope returns a command that publishes an event of a size in a range.
 func publishEnvelope(t *testing.T, d *base.RangeDescriptor, size int) []byte {
 	part, _ := keys.DecodePartition(d.Span.Start)
-	env, err := command.Encode(command.Header{Kind: command.KindPublish, SpanEpoch: 1}, &timeline.Publish{Batches: []timeline.Batch{
-		{Partition: part, Events: []timeline.NewEvent{{Payload: make([]byte, size)}}}}})
+	env, err := command.Encode(command.Header{Kind: command.KindPublish, SpanEpoch: 1},
+		&timeline.Publish{Batches: []timeline.Batch{
+			{Partition: part, Events: []timeline.NewEvent{{Payload: make([]byte, size)}}}}})
 	if err != nil {
 		t.Fatal(err)
 	}
 	return env
 }
 
-// Entries that wait for a worker count as unsaved, so a node whose workers are stuck does not pile up what the leaders of its ranges send.
+// Entries that wait for a worker count as unsaved, so a node whose workers are stuck does not pile
+// up what the leaders of its ranges send.
 func TestEntriesDoNotPileUpBeforeAWorker(t *testing.T) {
 	const ranges, size = 60, 1 << 20
 	unsaved := admission.NewPool(4 << 20)
@@ -251,7 +260,8 @@ func TestEntriesDoNotPileUpBeforeAWorker(t *testing.T) {
 	slow.stuck = true
 	for _, v := range c.nodes[0].store.Replicas() {
 		if d := v.Descriptor; d.Topic != 0 && v.Leader != slow.id {
-			c.nodes[v.Leader-1].store.Propose(0, d.Range, publishEnvelope(t, d, size), 0, func(command.Result, error) {})
+			c.nodes[v.Leader-1].store.Propose(0, d.Range, publishEnvelope(t, d, size), 0,
+				func(command.Result, error) {})
 		}
 	}
 	c.pass(100 * time.Millisecond)
@@ -262,10 +272,12 @@ func TestEntriesDoNotPileUpBeforeAWorker(t *testing.T) {
 	c.pass(10 * time.Second)
 	for _, v := range c.nodes[0].store.Replicas() {
 		if w := slow.store.Replica(v.Descriptor.Range); w.Applied.Index < v.Applied.Index {
-			t.Errorf("range %d: applied %d, and %d at the slow node", v.Descriptor.Range, v.Applied.Index, w.Applied.Index)
+			t.Errorf("range %d: applied %d, and %d at the slow node",
+				v.Descriptor.Range, v.Applied.Index, w.Applied.Index)
 		}
 	}
-	// Entries that no replica takes keep no room: those of a range that is not here, and those that wait when their replica goes.
+	// Entries that no replica takes keep no room: those of a range that is not here, and those that
+	// wait when their replica goes.
 	entries := []base.Entry{{Index: 99, Term: 9, Data: make([]byte, size)}}
 	handlers{slow.store, slow.peers}.replicated(&replication.Message{Range: 999, Entries: entries})
 	slow.store.worker(10).Do(func(w *scheduler.Worker) { w.Remove(10) })

@@ -21,8 +21,9 @@ func (m *member) loseDisks() {
 	m.instance++
 }
 
-// A node that lost its disks holds none of its replicas again, whoever asks for that: it would vote and
-// acknowledge anew what it has forgotten. Its ranges take the lost replica out and make a new one there.
+// A node that lost its disks holds none of its replicas again, whoever asks for that: it would vote
+// and acknowledge anew what it has forgotten. Its ranges take the lost replica out and make a new
+// one there.
 func TestALostReplicaIsReplaced(t *testing.T) {
 	c := newCluster(t, 3, nil)
 	c.found()
@@ -31,7 +32,8 @@ func TestALostReplicaIsReplaced(t *testing.T) {
 	lost.loseDisks()
 	lost.start()
 	old := descriptor(base.DefaultRange, base.DefaultKeyspace, c.ids()...)
-	if err := lost.store.CreateReplica(old, base.MaxTimestamp); fault.KindOf(err) != fault.Invalid || !strings.Contains(err.Error(), "was lost with the stores of node 1") {
+	if err := lost.store.CreateReplica(old, base.MaxTimestamp); fault.KindOf(err) != fault.Invalid ||
+		!strings.Contains(err.Error(), "was lost with the stores of node 1") {
 		t.Errorf("a late order makes the lost replica again: %v", err)
 	}
 	c.put("a", "2")
@@ -40,7 +42,8 @@ func TestALostReplicaIsReplaced(t *testing.T) {
 		v := c.members[2].store.Replica(base.DefaultRange)
 		return v.Leader == 0 && !v.IsLeader
 	})
-	if _, err := c.members[2].propose("a", "3", time.Second); err == nil || lost.store.Replica(base.DefaultRange) != nil {
+	if _, err := c.members[2].propose("a", "3", time.Second); err == nil ||
+		lost.store.Replica(base.DefaultRange) != nil {
 		t.Errorf("one replica of three and a forgetful one acknowledge a write: %v", err)
 	}
 	c.members[1].start()
@@ -51,7 +54,9 @@ func TestALostReplicaIsReplaced(t *testing.T) {
 			return list
 		})
 		c.changeMembers(r, func(list []base.ReplicaDescriptor) []base.ReplicaDescriptor {
-			return append(list, base.ReplicaDescriptor{Node: 1, Instance: lost.instance, Replica: 4, Role: base.RoleLearner})
+			return append(list, base.ReplicaDescriptor{
+				Node: 1, Instance: lost.instance, Replica: 4, Role: base.RoleLearner,
+			})
 		})
 		poll.True(t, "a new replica", func() bool { return lost.store.Replica(r) != nil })
 		c.changeMembers(r, func(list []base.ReplicaDescriptor) []base.ReplicaDescriptor {
@@ -59,10 +64,13 @@ func TestALostReplicaIsReplaced(t *testing.T) {
 			list[i].Role = base.RoleIncoming
 			return list
 		})
-		poll.True(t, "the end of the joint configuration at all members", func() bool { // who does not know of it still counts on the old ones
+		// who does not know of it still counts on the old ones
+		poll.True(t, "the end of the joint configuration at all members", func() bool {
 			return !slices.ContainsFunc(c.members, func(m *member) bool {
 				d := m.store.Replica(r).Descriptor
-				return len(d.Replicas) != 3 || slices.ContainsFunc(d.Replicas, func(m base.ReplicaDescriptor) bool { return m.Role != base.RoleVoter })
+				return len(d.Replicas) != 3 || slices.ContainsFunc(d.Replicas, func(m base.ReplicaDescriptor) bool {
+					return m.Role != base.RoleVoter
+				})
 			})
 		})
 	}
@@ -95,7 +103,8 @@ func TestLostStoreIsFound(t *testing.T) {
 					t.Fatal(err)
 				}
 			}
-			if err := m.open(); fault.KindOf(err) != fault.Corrupt || !strings.Contains(err.Error(), "the "+store+" store holds nothing of range 1") {
+			if err := m.open(); fault.KindOf(err) != fault.Corrupt ||
+				!strings.Contains(err.Error(), "the "+store+" store holds nothing of range 1") {
 				t.Errorf("opened: %v", err)
 			}
 		})

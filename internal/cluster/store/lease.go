@@ -8,8 +8,8 @@ import (
 	"github.com/almanacdb/almanac/internal/core/clock"
 )
 
-// Lease lets the replicas of chains on a node serve reads without asking others. Placement grants it in its answer to a
-// report of the node, and puts nobody out of a chain while it lasts.
+// Lease lets the replicas of chains on a node serve reads without asking others. Placement grants
+// it in its answer to a report of the node, and puts nobody out of a chain while it lasts.
 type Lease struct {
 	Sent   clock.Mono // when the node sent the report
 	Until  clock.Mono
@@ -22,7 +22,8 @@ type lease struct {
 	steady clock.Steady
 }
 
-// present returns the lease; nil if there is none, or if the clock did not go on since it began. Read the clock before.
+// present returns the lease; nil if there is none, or if the clock did not go on since it began.
+// Read the clock before.
 func (l *lease) present() *Lease {
 	if last := l.last.Load(); last != nil && l.steady.Since(last.Sent) {
 		return last

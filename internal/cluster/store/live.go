@@ -12,14 +12,15 @@ import (
 // countTimeout bounds the command that ends a count of live bytes.
 const countTimeout = 5 * time.Second
 
-// census counts the live bytes of ranges that this node orders, one range at a time, in the background. They are
-// unknown in a new range and after a split.
+// census counts the live bytes of ranges that this node orders, one range at a time, in the
+// background. They are unknown in a new range and after a split.
 type census struct {
 	busy   sync.Mutex // held during a count
 	closed atomic.Bool
 }
 
-// begin counts the live bytes of a range, unless another count is under way. If it fails, the next call begins anew.
+// begin counts the live bytes of a range, unless another count is under way. If it fails, the next
+// call begins anew.
 func (c *census) begin(s *Store, r base.RangeID) {
 	if !c.busy.TryLock() {
 		return

@@ -49,9 +49,18 @@ func (l *lives) machine(st *command.State, hs replication.HardState, restarted b
 		return nil, err
 	}
 	return newMachine(replication.Start{
-		Range: d.Range, Replica: st.Replica, Config: replication.ConfigurationOf(d),
-		HardState: hs, Applied: st.Applied.Index, Log: o.Log.Log(d.Range),
-		Lease: l.lease.of(d.Range), Steady: o.Steady, Tick: o.Tick, ElectionTicks: o.ElectionTicks, Restarted: restarted, Started: l.begun,
+		Range:         d.Range,
+		Replica:       st.Replica,
+		Config:        replication.ConfigurationOf(d),
+		HardState:     hs,
+		Applied:       st.Applied.Index,
+		Log:           o.Log.Log(d.Range),
+		Lease:         l.lease.of(d.Range),
+		Steady:        o.Steady,
+		Tick:          o.Tick,
+		ElectionTicks: o.ElectionTicks,
+		Restarted:     restarted,
+		Started:       l.begun,
 	})
 }
 

@@ -13,7 +13,8 @@ import (
 	"github.com/almanacdb/almanac/internal/test/poll"
 )
 
-// seal ends the log of the default range, and waits until members say for good that they applied the end.
+// seal ends the log of the default range, and waits until members say for good that they applied
+// the end.
 func (c *chained) seal(to base.Protocol, members ...*member) {
 	c.t.Helper()
 	seal := func(m *member) error {
@@ -33,7 +34,9 @@ func (c *chained) seal(to base.Protocol, members ...*member) {
 		return false
 	})
 	for _, m := range members {
-		poll.True(c.t, fmt.Sprintf("node %d at the end", m.id), func() bool { return m.store.Replica(base.DefaultRange).Next == to })
+		poll.True(c.t, fmt.Sprintf("node %d at the end", m.id), func() bool {
+			return m.store.Replica(base.DefaultRange).Next == to
+		})
 	}
 }
 
@@ -83,7 +86,8 @@ func TestARangeChangesItsProtocol(t *testing.T) {
 	c.wantEverywhere("a", "4")
 }
 
-// A node may lose its power at every step of a change. It knows afterwards what it had promised, and goes on.
+// A node may lose its power at every step of a change. It knows afterwards what it had promised,
+// and goes on.
 func TestAChangeOfProtocolSurvivesPowerCuts(t *testing.T) {
 	for _, to := range []base.Protocol{base.ProtocolRaft, base.ProtocolChain} {
 		t.Run(to.String(), func(t *testing.T) {
@@ -104,7 +108,9 @@ func TestAChangeOfProtocolSurvivesPowerCuts(t *testing.T) {
 			}
 			c.succeed(to, c.members...)
 			for _, m := range c.members {
-				poll.True(t, "the next life", func() bool { return m.store.Replica(base.DefaultRange).Descriptor.Protocol == to })
+				poll.True(t, "the next life", func() bool {
+					return m.store.Replica(base.DefaultRange).Descriptor.Protocol == to
+				})
 				m.crash()
 				m.start()
 				if v := m.store.Replica(base.DefaultRange); v.Descriptor.Protocol != to || v.Next != 0 {
@@ -157,5 +163,7 @@ func TestAChangeOfProtocolWaitsForSpace(t *testing.T) {
 		t.Error("a node says that it has reached the end of the log for good, and has not saved that")
 	}
 	disk.full.Store(false)
-	poll.True(t, "the end of the log on the last node", func() bool { return m.store.Replica(base.DefaultRange).Next != 0 })
+	poll.True(t, "the end of the log on the last node", func() bool {
+		return m.store.Replica(base.DefaultRange).Next != 0
+	})
 }

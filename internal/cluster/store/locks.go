@@ -20,7 +20,8 @@ func (h handlers) locks(_ base.NodeID, c *wire.Call, done rpc.Done) {
 		for _, span := range ask.Spans {
 			for _, rep := range h.store.spans.in(span) {
 				v := rep.Visible()
-				if !v.Serving || v.Locks == 0 || v.Settled+1 >= ask.Before || ask.Range != 0 && v.Descriptor.Range != ask.Range {
+				if !v.Serving || v.Locks == 0 || v.Settled+1 >= ask.Before ||
+					ask.Range != 0 && v.Descriptor.Range != ask.Range {
 					continue
 				}
 				if err := found.visit(h.store, v.Descriptor, ask); err != nil {
@@ -44,16 +45,21 @@ func (o *oldest) visit(s *Store, d *base.RangeDescriptor, ask *wire.LocksRequest
 	add := func(kind wire.LockKind, by *base.Holder) bool {
 		if by.At < ask.Before {
 			o.Total++
-			if o.List = append(o.List, wire.Lock{Range: d.Range, Kind: kind, Holder: by.Clone()}); len(o.List) >= 2*o.limit {
+			if o.List = append(o.List, wire.Lock{Range: d.Range, Kind: kind, Holder: by.Clone()}); len(
+				o.List) >= 2*o.limit {
 				o.cut()
 			}
 		}
 		return true
 	}
-	if err := mvcc.VisitLocks(s.opts.Engine, d.Span, func(l *mvcc.Lock) bool { return add(wire.KeyLock, &l.Holder) }); err != nil {
+	if err := mvcc.VisitLocks(s.opts.Engine, d.Span, func(l *mvcc.Lock) bool {
+		return add(wire.KeyLock, &l.Holder)
+	}); err != nil {
 		return err
 	}
-	return timeline.VisitIntents(s.opts.Engine, d.Span, func(by *base.Holder, _ uint64) bool { return add(wire.EventLock, by) })
+	return timeline.VisitIntents(s.opts.Engine, d.Span, func(by *base.Holder, _ uint64) bool {
+		return add(wire.EventLock, by)
+	})
 }
 
 func (o *oldest) cut() { o.List = wire.Oldest(o.List, o.limit) }

@@ -11,14 +11,17 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/twophase"
 )
 
-// A node tells the oldest locks in its ranges and what they know of transactions, and that question changes nothing.
+// A node tells the oldest locks in its ranges and what they know of transactions, and that question
+// changes nothing.
 func TestLocksAreTold(t *testing.T) {
 	c := newCluster(t, 1, nil)
 	c.found()
 	leader := c.leader(base.DefaultRange)
 	call := func(m wire.Method, ask, reply wire.Body) {
 		t.Helper()
-		b, err := await(t, func(done func([]byte, error)) { leader.peers.Call(leader.id, m, 0, ask.Append(nil), patience, done) })
+		b, err := await(t, func(done func([]byte, error)) {
+			leader.peers.Call(leader.id, m, 0, ask.Append(nil), patience, done)
+		})
 		if err == nil {
 			err = reply.Decode(b)
 		}
@@ -50,7 +53,8 @@ func TestLocksAreTold(t *testing.T) {
 	var all, some, none wire.Locks
 	everywhere := []base.Span{{}}
 	call(wire.MethodLocks, &wire.LocksRequest{Spans: everywhere, Before: base.MaxTimestamp, Limit: 3}, &all)
-	if len(all.List) != 3 || all.Total != 4 || all.List[0].Range != base.DefaultRange || string(all.List[0].Key) != string(key("a")) || string(all.List[2].Key) != string(key("m")) {
+	if len(all.List) != 3 || all.Total != 4 || all.List[0].Range != base.DefaultRange ||
+		string(all.List[0].Key) != string(key("a")) || string(all.List[2].Key) != string(key("m")) {
 		t.Fatalf("%+v", all)
 	}
 	call(wire.MethodLocks, &wire.LocksRequest{Spans: everywhere, Before: all.List[2].At, Limit: 3}, &some)
@@ -63,8 +67,13 @@ func TestLocksAreTold(t *testing.T) {
 	}
 	for range 2 { // the second time, the first question would show
 		var told wire.Parts
-		call(wire.MethodParts, &wire.PartsRequest{Parts: []twophase.Probe{{Attempt: all.List[0].Attempt, Anchor: key("a")}, {Attempt: all.List[0].Attempt, Anchor: key("x")}}}, &told)
-		if p := told.List; len(p) != 2 || p[0].State != twophase.Prepared || len(p[0].Parts) != 2 || p[1].Range != base.DefaultRange || p[1].State != 0 {
+		call(wire.MethodParts, &wire.PartsRequest{
+			Parts: []twophase.Probe{
+				{Attempt: all.List[0].Attempt, Anchor: key("a")}, {Attempt: all.List[0].Attempt, Anchor: key("x")},
+			},
+		}, &told)
+		if p := told.List; len(p) != 2 || p[0].State != twophase.Prepared || len(p[0].Parts) != 2 ||
+			p[1].Range != base.DefaultRange || p[1].State != 0 {
 			t.Errorf("%+v", told)
 		}
 	}

@@ -20,7 +20,9 @@ func (c *cluster) changeMembers(r base.RangeID, to func([]base.ReplicaDescriptor
 		d := l.store.Replica(r).Descriptor
 		change := replication.Change{Epoch: d.ConfigEpoch, Members: to(slices.Clone(d.Replicas))}
 		answer := make(chan error, 1)
-		l.peers.Call(l.id, wire.MethodChangeMembers, r, change.Append(nil), time.Second, func(_ []byte, err error) { answer <- err })
+		l.peers.Call(l.id, wire.MethodChangeMembers, r, change.Append(nil), time.Second, func(_ []byte, err error) {
+			answer <- err
+		})
 		return <-answer == nil
 	})
 }
@@ -35,7 +37,9 @@ func TestAReplicaMoves(t *testing.T) {
 		c.put(fmt.Sprintf("k%02d", i), "before")
 	}
 	learner := base.ReplicaDescriptor{Node: 4, Replica: 4, Role: base.RoleLearner}
-	c.changeMembers(base.DefaultRange, func(list []base.ReplicaDescriptor) []base.ReplicaDescriptor { return append(list, learner) })
+	c.changeMembers(base.DefaultRange, func(list []base.ReplicaDescriptor) []base.ReplicaDescriptor {
+		return append(list, learner)
+	})
 	poll.True(t, "the learner's state", func() bool {
 		v := c.members[3].store.Replica(base.DefaultRange)
 		return v != nil && v.Applied.Index >= c.leader(base.DefaultRange).store.Replica(base.DefaultRange).Commit
@@ -44,7 +48,8 @@ func TestAReplicaMoves(t *testing.T) {
 		list[0].Role, list[3].Role = base.RoleOutgoing, base.RoleIncoming
 		return list
 	})
-	poll.True(t, "the end of the joint configuration at all members", func() bool { // a store keeps its replica until then (R8)
+	// a store keeps its replica until then (R8)
+	poll.True(t, "the end of the joint configuration at all members", func() bool {
 		return !slices.ContainsFunc(c.members[1:], func(m *member) bool {
 			d := m.store.Replica(base.DefaultRange).Descriptor
 			return d.ConfigEpoch != 4 || len(d.Replicas) != 3

@@ -35,9 +35,23 @@ func (s *Store) newReplica(st *command.State, hs replication.HardState, restarte
 		return nil, err
 	}
 	o := replica.Options{
-		State: st, Node: s.opts.Node, Machine: m, Log: s.opts.Log.Log(d.Range), Engine: s.opts.Engine, Env: env{s}, ProtocolSwitcher: &s.lives, Lease: s.lease.of(d.Range), Steady: s.opts.Steady,
-		Dispatch: s.opts.Dispatch, Features: &s.features, RequestLog: &s.tries[home(d.Range, len(s.tries))], Logger: s.opts.Logger, Observe: s.opts.Observe, KeepEntries: cmp.Or(s.opts.KeepEntries, keepEntries(s.spans.count())),
-		MaxQueued: s.opts.Limits.MaxQueued, Unsaved: s.unsaved(d.Range),
+		State:            st,
+		Node:             s.opts.Node,
+		Machine:          m,
+		Log:              s.opts.Log.Log(d.Range),
+		Engine:           s.opts.Engine,
+		Env:              env{s},
+		ProtocolSwitcher: &s.lives,
+		Lease:            s.lease.of(d.Range),
+		Steady:           s.opts.Steady,
+		Dispatch:         s.opts.Dispatch,
+		Features:         &s.features,
+		RequestLog:       &s.tries[home(d.Range, len(s.tries))],
+		Logger:           s.opts.Logger,
+		Observe:          s.opts.Observe,
+		KeepEntries:      cmp.Or(s.opts.KeepEntries, keepEntries(s.spans.count())),
+		MaxQueued:        s.opts.Limits.MaxQueued,
+		Unsaved:          s.unsaved(d.Range),
 	}
 	if d.Range == base.SystemRange {
 		o.Oracle = oracle.New(s.opts.Oracle)
@@ -53,19 +67,21 @@ func (s *Store) unsaved(r base.RangeID) *admission.Pool {
 	return s.opts.Unsaved
 }
 
-// keepEntries returns how many applied entries the next log keeps for slow followers. The log store holds the place of each in memory, so
-// nodes with many replicas keep fewer: about a million in all.
+// keepEntries returns how many applied entries the next log keeps for slow followers. The log store
+// holds the place of each in memory, so nodes with many replicas keep fewer: about a million in
+// all.
 func keepEntries(replicas int) uint64 { return uint64(min(max((1<<20)/(replicas+1), 128), 4096)) }
 
-// own returns the replica of a range that belongs here. A replica of an earlier instance of this node
-// does not: it may have voted and acknowledged entries, and nobody here remembers.
+// own returns the replica of a range that belongs here. A replica of an earlier instance of this
+// node does not: it may have voted and acknowledged entries, and nobody here remembers.
 func (s *Store) own(d *base.RangeDescriptor) (base.ReplicaDescriptor, error) {
 	r, ok := d.ReplicaOn(s.opts.Node)
 	if !ok {
 		return r, fault.New(fault.Invalid, "range %d has no replica on node %d", d.Range, s.opts.Node).OnRange(d.Range)
 	}
 	if r.Instance != s.opts.Instance && !plant.On(plant.InstanceIgnored) {
-		return r, fault.New(fault.Invalid, "replica %d of range %d was lost with the stores of node %d", r.Replica, d.Range, s.opts.Node).OnRange(d.Range)
+		return r, fault.New(fault.Invalid, "replica %d of range %d was lost with the stores of node %d",
+			r.Replica, d.Range, s.opts.Node).OnRange(d.Range)
 	}
 	return r, nil
 }
@@ -83,7 +99,8 @@ func (s *Store) CreateReplica(d base.RangeDescriptor, asOf base.Timestamp) error
 		return holder{s}.follow(&d, own)
 	}
 	if !command.First(&d) {
-		return fault.New(fault.Invalid, "range %d has changed since it was made: a new replica of it needs a snapshot", d.Range).OnRange(d.Range)
+		return fault.New(fault.Invalid, "range %d has changed since it was made: a new replica of it needs a snapshot",
+			d.Range).OnRange(d.Range)
 	}
 	// Before anything is on disk, from where every start would bring it back.
 	if _, err := s.opts.Machines.of(&d); err != nil {
@@ -104,7 +121,9 @@ func (s *Store) CreateReplica(d base.RangeDescriptor, asOf base.Timestamp) error
 		return err
 	}
 	if asOf < forgotten && !plant.On(plant.OrderOutdated) {
-		return fault.New(fault.Invalid, "the order to create a replica of range %d is older than what this node knows of removed replicas", d.Range).OnRange(d.Range)
+		return fault.New(fault.Invalid,
+			"the order to create a replica of range %d is older than what this node knows of removed replicas",
+			d.Range).OnRange(d.Range)
 	}
 	st := &command.State{Descriptor: d, Replica: own.Replica, Applied: command.FirstMark, OldEpoch: d.SpanEpoch}
 	hs := replication.HardState{Term: command.FirstMark.Term, Commit: command.FirstMark.Index}
@@ -119,8 +138,12 @@ func (s *Store) CreateReplica(d base.RangeDescriptor, asOf base.Timestamp) error
 	if err := s.add(st, hs, false); err != nil {
 		return err
 	}
-	s.opts.Observe.ReplicaCreated(observe.Replica{Range: d.Range, Replica: own.Replica, Index: hs.Commit, Term: hs.Term})
-	if err := s.Post(d.Range, replica.Configure{Protocol: d.Protocol, Configuration: replication.ConfigurationOf(&d)}); err != nil {
+	s.opts.Observe.ReplicaCreated(observe.Replica{
+		Range: d.Range, Replica: own.Replica, Index: hs.Commit, Term: hs.Term,
+	})
+	if err := s.Post(d.Range, replica.Configure{
+		Protocol: d.Protocol, Configuration: replication.ConfigurationOf(&d),
+	}); err != nil {
 		return err
 	}
 	if d.Replicas[0].Node == s.opts.Node {
@@ -129,14 +152,16 @@ func (s *Store) CreateReplica(d base.RangeDescriptor, asOf base.Timestamp) error
 	return nil
 }
 
-// follow has this node's replica of a chain install a record. If the replica is new, it begins with a snapshot of the tail,
-// and installs the next record that comes.
+// follow has this node's replica of a chain install a record. If the replica is new, it begins with
+// a snapshot of the tail, and installs the next record that comes.
 func (s holder) follow(d *base.RangeDescriptor, own base.ReplicaDescriptor) error {
 	if v := s.Replica(d.Range); v != nil && v.Replica == own.Replica {
 		return s.Post(d.Range, replica.Configure{Protocol: d.Protocol, Configuration: replication.ConfigurationOf(d)})
 	}
 	if own.Role != base.RoleSyncing {
-		return fault.New(fault.Invalid, "the chain of range %d has gone on since it was made: a new replica of it needs a snapshot", d.Range).OnRange(d.Range)
+		return fault.New(fault.Invalid,
+			"the chain of range %d has gone on since it was made: a new replica of it needs a snapshot",
+			d.Range).OnRange(d.Range)
 	}
 	if err := s.mayBegin(d.Range, own.Replica); err != nil {
 		return err
@@ -144,7 +169,8 @@ func (s holder) follow(d *base.RangeDescriptor, own base.ReplicaDescriptor) erro
 	ask := wire.SnapshotRequest{Replica: own.Replica, Instance: s.opts.Instance}
 	for _, r := range slices.Backward(d.Replicas) {
 		if r.Role == base.RoleServing {
-			s.opts.Peers.Call(r.Node, wire.MethodSnapshotRequest, d.Range, ask.Append(nil), s.opts.ElectionTimeout(), func([]byte, error) {})
+			s.opts.Peers.Call(r.Node, wire.MethodSnapshotRequest, d.Range, ask.Append(nil), s.opts.ElectionTimeout(),
+				func([]byte, error) {})
 			break
 		}
 	}

@@ -32,8 +32,8 @@ type earlyMessage struct {
 const (
 	// maxEarly bounds the ranges in early.
 	maxEarly = 1024
-	// silence is how many times as long as a message counts the next one may take. Those who stand for
-	// election in vain ask again after up to two election timeouts.
+	// silence is how many times as long as a message counts the next one may take. Those who stand
+	// for election in vain ask again after up to two election timeouts.
 	silence = 4
 )
 
@@ -78,16 +78,17 @@ func (e *early) take(now clock.Mono, r base.RangeID, long time.Duration) *replic
 	return last.message
 }
 
-// notHere takes a message for a replica that is not here. If no split makes it soon, the range lacks a
-// replica: the split was part of a snapshot, or the order to create the range came too late. Then the
-// node asks the sender for a snapshot, from which the replica begins.
+// notHere takes a message for a replica that is not here. If no split makes it soon, the range
+// lacks a replica: the split was part of a snapshot, or the order to create the range came too
+// late. Then the node asks the sender for a snapshot, from which the replica begins.
 func (h handlers) notHere(m *replication.Message) {
 	s := h.store
 	if !s.early.keep(s.opts.Clock.Mono(), m, s.opts.ElectionTimeout()) || s.mayBegin(m.Range, m.To) != nil {
 		return
 	}
 	ask := wire.SnapshotRequest{Replica: m.To, Instance: s.opts.Instance}
-	s.opts.Peers.Call(m.Node, wire.MethodSnapshotRequest, m.Range, ask.Append(nil), s.opts.ElectionTimeout(), func([]byte, error) {})
+	s.opts.Peers.Call(m.Node, wire.MethodSnapshotRequest, m.Range, ask.Append(nil), s.opts.ElectionTimeout(),
+		func([]byte, error) {})
 }
 
 // mayBegin returns why a replica that is not here may not begin here; nil if it may.
@@ -116,7 +117,8 @@ func (h holder) claimFor(st *command.State, id base.ReplicaID) error {
 		return err
 	}
 	if own.Replica != id {
-		return fault.New(fault.Invalid, "replica %d of range %d does not belong on node %d", id, d.Range, h.opts.Node).OnRange(d.Range)
+		return fault.New(fault.Invalid, "replica %d of range %d does not belong on node %d",
+			id, d.Range, h.opts.Node).OnRange(d.Range)
 	}
 	if err := h.spans.claim(d.Range, d.Span); err != nil {
 		return err
@@ -147,8 +149,8 @@ func (h holder) Begin(st *command.State, id base.ReplicaID, files replica.Instal
 	h.begin(&first, false)
 }
 
-// prepareLog makes the log of a claimed range exist before its state does. A state without a log would
-// mean after a crash that the log store was lost.
+// prepareLog makes the log of a claimed range exist before its state does. A state without a log
+// would mean after a crash that the log store was lost.
 func (h holder) prepareLog(r base.RangeID) error {
 	log := h.opts.Log.Log(r)
 	if log.Exists() {

@@ -10,9 +10,12 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 )
 
-// Propose asks the local replica of a range to order a command; see replica.Proposal.
-// from is the node through which a client sent it; 0 if no client did. It holds a part of the share for proposals until it is answered.
-func (s *Store) Propose(from base.NodeID, r base.RangeID, env []byte, deadline clock.Mono, done func(command.Result, error)) {
+// Propose asks the local replica of a range to order a command; see replica.Proposal. from is the
+// node through which a client sent it; 0 if no client did. It holds a part of the share for
+// proposals until it is answered.
+func (s *Store) Propose(
+	from base.NodeID, r base.RangeID, env []byte, deadline clock.Mono, done func(command.Result, error),
+) {
 	if len(env) > maxCommand {
 		done(command.Result{}, rpc.TooLarge(len(env)))
 		return
@@ -29,7 +32,8 @@ func (s *Store) Propose(from base.NodeID, r base.RangeID, env []byte, deadline c
 	}
 	size := proposalForms*len(env) + proposalBytes
 	if !held.Take(size) {
-		done(command.Result{}, fault.New(fault.Busy, "the memory of node %d that is for proposals is used up", s.opts.Node).OnRange(r).
+		done(command.Result{}, fault.New(fault.Busy, "the memory of node %d that is for proposals is used up",
+			s.opts.Node).OnRange(r).
 			WithRemedy("back off and try again, or give the node more memory with --memory"))
 		return
 	}

@@ -59,7 +59,8 @@ func TestAnswersOfManyMegabytesTravel(t *testing.T) {
 	}
 	kvs("a read", reply.Results[0].KVs)
 
-	env, err := command.Encode(command.Header{Kind: command.KindTxn, SpanEpoch: 1}, &mvcc.Txn{Then: []mvcc.Op{{Kind: mvcc.OpDelete, Span: span, PrevKV: true}}})
+	env, err := command.Encode(command.Header{Kind: command.KindTxn, SpanEpoch: 1},
+		&mvcc.Txn{Then: []mvcc.Op{{Kind: mvcc.OpDelete, Span: span, PrevKV: true}}})
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -17,14 +17,18 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
 )
 
-// lagPatience is how long a read waits for a replica that lags, at most. A healthy one hears within a few milliseconds what is committed,
-// and with the next heartbeat of the leader if that message got lost.
+// lagPatience is how long a read waits for a replica that lags, at most. A healthy one hears within
+// a few milliseconds what is committed, and with the next heartbeat of the leader if that message
+// got lost.
 const lagPatience = 300 * time.Millisecond
 
-// Allow gets a barrier from the node that knows it, which is the range's orderer or, for the newest versions, whoever
-// learns first what is committed. It calls done once the local replica has applied up to there. If that takes
-// too long, the replica counts as behind, and the next try should go to another one.
-func (s *Store) Allow(r base.RangeID, orderer base.NodeID, b replica.ReadIndex, done func(at base.Timestamp, err error)) {
+// Allow gets a barrier from the node that knows it, which is the range's orderer or, for the newest
+// versions, whoever learns first what is committed. It calls done once the local replica has
+// applied up to there. If that takes too long, the replica counts as behind, and the next try
+// should go to another one.
+func (s *Store) Allow(
+	r base.RangeID, orderer base.NodeID, b replica.ReadIndex, done func(at base.Timestamp, err error),
+) {
 	v, sent := s.Replica(r), s.opts.Clock.Coarse()
 	if b.Newest && v != nil && v.Commits != 0 {
 		orderer = v.Commits
@@ -42,39 +46,44 @@ func (s *Store) Allow(r base.RangeID, orderer base.NodeID, b replica.ReadIndex, 
 		b.Spans = nil // the orderer may not know them
 	}
 	body := (&wire.ReadIndex{At: b.At, Newest: b.Newest, Spans: b.Spans}).Append(nil)
-	s.opts.Peers.Call(orderer, wire.MethodReadIndex, r, body, b.Until.Sub(s.opts.Clock.Mono()), func(body []byte, err error) {
-		var m wire.ReadIndexReply
-		if err == nil {
-			err = m.Decode(body)
-		}
-		if err != nil {
-			done(0, err)
-			return
-		}
-		now := s.opts.Clock.Mono()
-		until := now.Add(min(lagPatience, b.Until.Sub(now)/3)) // so there is time for another replica
-		s.Submit(r, &replica.Wait{Mark: m.Mark, Until: until, Done: func(err error) {
-			if v != nil && fault.KindOf(err) == fault.Deadline {
-				v.Clean.Missed(m.Mark)
-				err = fault.New(fault.Deadline, "the replica of range %d on node %d lacks the latest writes", r, s.opts.Node).OnRange(r).
-					WithRemedy("read through another node, or try again")
+	s.opts.Peers.Call(orderer, wire.MethodReadIndex, r, body, b.Until.Sub(s.opts.Clock.Mono()),
+		func(body []byte, err error) {
+			var m wire.ReadIndexReply
+			if err == nil {
+				err = m.Decode(body)
 			}
-			applied(v, sent, err)
-			done(m.At, err)
-		}})
-	})
+			if err != nil {
+				done(0, err)
+				return
+			}
+			now := s.opts.Clock.Mono()
+			until := now.Add(min(lagPatience, b.Until.Sub(now)/3)) // so there is time for another replica
+			s.Submit(r, &replica.Wait{Mark: m.Mark, Until: until, Done: func(err error) {
+				if v != nil && fault.KindOf(err) == fault.Deadline {
+					v.Clean.Missed(m.Mark)
+					err = fault.New(fault.Deadline, "the replica of range %d on node %d lacks the latest writes",
+						r, s.opts.Node).OnRange(r).
+						WithRemedy("read through another node, or try again")
+				}
+				applied(v, sent, err)
+				done(m.At, err)
+			}})
+		})
 }
 
-// applied notes that a replica has applied up to where a barrier of this time said, unless that failed.
+// applied notes that a replica has applied up to where a barrier of this time said, unless that
+// failed.
 func applied(v *replica.Visible, sent clock.Mono, err error) {
 	if err == nil && v != nil {
 		v.Clean.NewestAt(sent)
 	}
 }
 
-// Serve evaluates a read on the local replica, as ReadLocal does, and says how if it is asked to. The path is that of
-// replica.Visible.AtOnce.
-func (s *Store) Serve(room func(bytes int) error, r base.RangeID, m *wire.ReadRequest, at base.Timestamp, path wire.ReadPath) (wire.ReadReply, error) {
+// Serve evaluates a read on the local replica, as ReadLocal does, and says how if it is asked to.
+// The path is that of replica.Visible.AtOnce.
+func (s *Store) Serve(
+	room func(bytes int) error, r base.RangeID, m *wire.ReadRequest, at base.Timestamp, path wire.ReadPath,
+) (wire.ReadReply, error) {
 	var info *wire.ReadInfo
 	if v := s.Replica(r); v != nil {
 		path = cmp.Or(path, v.Asked(m))
@@ -95,12 +104,17 @@ func (s *Store) Serve(room func(bytes int) error, r base.RangeID, m *wire.ReadRe
 // which the replica has applied; at 0 it reads the newest versions. It runs on the caller's
 // goroutine, because versions at or below at do not change any more. ReadLocal calls room, unless
 // that is nil, before the answer grows by so many bytes, and ends with its error.
-func (s *Store) ReadLocal(room func(bytes int) error, r base.RangeID, reads []wire.Read, at base.Timestamp) (wire.ReadReply, error) {
+func (s *Store) ReadLocal(
+	room func(bytes int) error, r base.RangeID, reads []wire.Read, at base.Timestamp,
+) (wire.ReadReply, error) {
 	return s.readLocal(room, r, reads, at, false)
 }
 
-// readLocal is ReadLocal, and says whether the read takes what is final here (K9) instead of the newest versions.
-func (s *Store) readLocal(room func(bytes int) error, r base.RangeID, reads []wire.Read, at base.Timestamp, local bool) (wire.ReadReply, error) {
+// readLocal is ReadLocal, and says whether the read takes what is final here (K9) instead of the
+// newest versions.
+func (s *Store) readLocal(
+	room func(bytes int) error, r base.RangeID, reads []wire.Read, at base.Timestamp, local bool,
+) (wire.ReadReply, error) {
 	reply, err := s.evaluate(room, r, reads, at, local)
 	if err != nil {
 		err = s.redirect(err, r, (&wire.ReadRequest{Reads: reads}).Spans()...)
@@ -108,7 +122,9 @@ func (s *Store) readLocal(room func(bytes int) error, r base.RangeID, reads []wi
 	return reply, err
 }
 
-func (s *Store) evaluate(room func(bytes int) error, r base.RangeID, reads []wire.Read, at base.Timestamp, local bool) (wire.ReadReply, error) {
+func (s *Store) evaluate(
+	room func(bytes int) error, r base.RangeID, reads []wire.Read, at base.Timestamp, local bool,
+) (wire.ReadReply, error) {
 	v := s.Replica(r)
 	if v == nil {
 		return wire.ReadReply{}, scheduler.NotHosted(r)
@@ -137,7 +153,9 @@ func (s *Store) evaluate(room func(bytes int) error, r base.RangeID, reads []wir
 			return reply, Compacted(asked, v.GCThreshold)
 		}
 		if gap, ok := v.Gaps.Around(cmp.Or(o.At, at)); ok {
-			return reply, fault.New(fault.Compacted, "revision %d is between the backup from which the keys were restored and their return", cmp.Or(o.At, at)).
+			return reply, fault.New(fault.Compacted,
+				"revision %d is between the backup from which the keys were restored and their return",
+				cmp.Or(o.At, at)).
 				WithRemedy("read at revision %d or earlier, or at %d or later", gap.After, gap.Before)
 		}
 		o.At = cmp.Or(o.At, reply.At)
@@ -156,8 +174,10 @@ func (s *Store) evaluate(room func(bytes int) error, r base.RangeID, reads []wir
 	if v = s.Replica(r); v == nil {
 		return wire.ReadReply{}, scheduler.NotHosted(r)
 	}
-	if (v.Replica != before.Replica || v.Descriptor.SpanEpoch != before.Descriptor.SpanEpoch) && !plant.On(plant.ReadOvertaken) {
-		return wire.ReadReply{}, fault.New(fault.WrongRange, "the span of range %d changed during the read", r).OnRange(r)
+	if (v.Replica != before.Replica || v.Descriptor.SpanEpoch != before.Descriptor.SpanEpoch) &&
+		!plant.On(plant.ReadOvertaken) {
+		return wire.ReadReply{}, fault.New(fault.WrongRange, "the span of range %d changed during the read",
+			r).OnRange(r)
 	}
 	for i := range reads {
 		if asked := cmp.Or(reads[i].Options.At, at); asked != 0 && asked < v.GCThreshold {
@@ -170,16 +190,21 @@ func (s *Store) evaluate(room func(bytes int) error, r base.RangeID, reads []wir
 	return reply, nil
 }
 
-// passLocks looks whether transactions that are being committed have locked what is read. One whose lock is above the timestamp of the read
-// commits above it too. passLocks may change where and at which timestamp the versions are to be read.
-func (s *Store) passLocks(v *replica.Visible, reads []wire.Read, at base.Timestamp, local bool, from *storage.Reader, reply *wire.ReadReply) (end func(), err error) {
+// passLocks looks whether transactions that are being committed have locked what is read. One whose
+// lock is above the timestamp of the read commits above it too. passLocks may change where and at
+// which timestamp the versions are to be read.
+func (s *Store) passLocks(
+	v *replica.Visible, reads []wire.Read, at base.Timestamp, local bool, from *storage.Reader, reply *wire.ReadReply,
+) (end func(), err error) {
 	end = func() {}
 	switch {
 	case at != 0: // what is committed up to there no longer changes once its locks are gone
 	case local && v.Settled >= v.GCThreshold:
 		reply.At = v.Settled
 		return end, nil
-	default: // last stamp, locks and versions must be of one moment, because a transaction commits above the stamps of its locks
+		// last stamp, locks and versions must be of one moment, because a transaction commits above
+		// the stamps of its locks
+	default:
 		snapshot := s.opts.Engine.NewSnapshot()
 		end = func() { _ = snapshot.Close() }
 		*from = snapshot

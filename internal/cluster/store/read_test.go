@@ -86,14 +86,16 @@ func TestBoundedReadsNeedNobodyForAWhile(t *testing.T) {
 		m = c.members[1]
 	}
 	path := func(age time.Duration) wire.ReadPath {
-		return m.store.Replica(base.DefaultRange).AtOnce(m.Mono, &wire.ReadRequest{Newest: true, Age: age, Reads: []wire.Read{{Span: base.PointSpan(key("a"))}}})
+		return m.store.Replica(base.DefaultRange).AtOnce(m.Mono,
+			&wire.ReadRequest{Newest: true, Age: age, Reads: []wire.Read{{Span: base.PointSpan(key("a"))}}})
 	}
 	if path(time.Hour) != 0 {
 		t.Error("a follower serves a read although it never asked what is committed")
 	}
 	poll.True(t, "a barrier", func() bool {
 		_, err := await(t, func(done func(base.Timestamp, error)) {
-			m.store.Allow(base.DefaultRange, leader.id, replica.ReadIndex{Newest: true, Until: m.Mono().Add(patience)}, done)
+			m.store.Allow(base.DefaultRange, leader.id,
+				replica.ReadIndex{Newest: true, Until: m.Mono().Add(patience)}, done)
 		})
 		return err == nil
 	})

@@ -17,7 +17,8 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 )
 
-// recover brings back the replicas found in the two stores, and deletes what is left of those that were removed.
+// recover brings back the replicas found in the two stores, and deletes what is left of those that
+// were removed.
 func (s *Store) recover() error {
 	states, err := readStates(s.state)
 	if err != nil {
@@ -60,7 +61,8 @@ func readStates(store *statestore.Store) (map[base.RangeID]*command.State, error
 	return states, nil
 }
 
-// firstState returns the state with which the replica began that a log belongs to; nil if the log has none.
+// firstState returns the state with which the replica began that a log belongs to; nil if the log
+// has none.
 func firstState(log *logstore.Log) (*command.State, error) {
 	record, ok, err := log.Initial()
 	if err != nil || !ok {
@@ -73,15 +75,16 @@ func firstState(log *logstore.Log) (*command.State, error) {
 	return st, nil
 }
 
-// leftovers are what a start finds in the two stores, until only replicas that go on are left of it.
+// leftovers are what a start finds in the two stores, until only replicas that go on are left of
+// it.
 type leftovers struct {
 	log    *logstore.Store
 	engine engine.Engine
 	states map[base.RangeID]*command.State
 }
 
-// finishRemovals deletes the states of removed replicas. A range may have begun another replica here since, with a log that
-// has its first state.
+// finishRemovals deletes the states of removed replicas. A range may have begun another replica
+// here since, with a log that has its first state.
 func (l *leftovers) finishRemovals() error {
 	tombstones, err := l.log.Tombstones()
 	if err != nil {
@@ -109,8 +112,9 @@ func (l *leftovers) finishRemovals() error {
 	return nil
 }
 
-// addFirstStates adds the replicas that were created and never flushed: only their logs have a state. The log of a removed
-// replica says nothing: its state is deleted already, and others may own what it began with.
+// addFirstStates adds the replicas that were created and never flushed: only their logs have a
+// state. The log of a removed replica says nothing: its state is deleted already, and others may
+// own what it began with.
 func (l *leftovers) addFirstStates() error {
 	for _, id := range l.log.Ranges() {
 		if l.states[id] != nil {
@@ -141,8 +145,8 @@ func (l *leftovers) addFirstStates() error {
 	return nil
 }
 
-// deleteLog deletes the log of a removed replica. Only a build that deleted states first can have left one, when it crashed
-// during a removal.
+// deleteLog deletes the log of a removed replica. Only a build that deleted states first can have
+// left one, when it crashed during a removal.
 func (l *leftovers) deleteLog(r base.RangeID) error {
 	b := l.log.NewBatch()
 	b.DeleteRange(r)
@@ -171,9 +175,9 @@ func (s *Store) reopen(st *command.State) (*replica.Replica, error) {
 	return s.newReplica(st, rec.HardState, !plant.On(plant.SplitForgetsPromise) || st.Applied != command.FirstMark)
 }
 
-// lostHalf refuses a start without a part of a store. One half of a replica alone is no damage if it
-// is new (S3): a crash may take the log of a range that was just split off, or its state, which the
-// replay of the split makes anew.
+// lostHalf refuses a start without a part of a store. One half of a replica alone is no damage if
+// it is new (S3): a crash may take the log of a range that was just split off, or its state, which
+// the replay of the split makes anew.
 func (l *leftovers) lostHalf() error {
 	tombstones, err := l.log.Tombstones()
 	if err != nil {
@@ -182,12 +186,14 @@ func (l *leftovers) lostHalf() error {
 	for _, r := range l.log.Ranges() {
 		removed := slices.ContainsFunc(tombstones, func(t logstore.Tombstone) bool { return t.Range == r })
 		if l.states[r] == nil && !removed && l.log.Log(r).Truncated().Index > command.FirstMark.Index {
-			return fault.New(fault.Corrupt, "the state store holds nothing of range %d, which the log store holds", r).OnRange(r)
+			return fault.New(fault.Corrupt, "the state store holds nothing of range %d, which the log store holds",
+				r).OnRange(r)
 		}
 	}
 	for _, r := range slices.Sorted(maps.Keys(l.states)) {
 		if !l.log.Log(r).Exists() && l.states[r].Applied != command.FirstMark {
-			return fault.New(fault.Corrupt, "the log store holds nothing of range %d, which the state store holds", r).OnRange(r)
+			return fault.New(fault.Corrupt, "the log store holds nothing of range %d, which the state store holds",
+				r).OnRange(r)
 		}
 	}
 	return nil

@@ -14,7 +14,8 @@ import (
 	"github.com/almanacdb/almanac/internal/test/poll"
 )
 
-// powerCut copies what is on a node's disks at one of their steps: before or after a write, a sync or a flush of either store.
+// powerCut copies what is on a node's disks at one of their steps: before or after a write, a sync
+// or a flush of either store.
 type powerCut struct {
 	m       *member
 	survive func(int) int // see engine.Mem.Crash
@@ -35,8 +36,8 @@ func (p *powerCut) step() {
 	}
 }
 
-// during arms the cut for a step of act. It returns false if act has fewer steps. Else the node starts again with what was on its
-// disks.
+// during arms the cut for a step of act. It returns false if act has fewer steps. Else the node
+// starts again with what was on its disks.
 func (p *powerCut) during(step int, act func() error) bool {
 	p.mu.Lock()
 	p.left = step
@@ -132,8 +133,8 @@ func (m *member) leavesNothing() {
 	}
 }
 
-// A node loses its power at any step of a removal. Its next start finds the whole replica or finishes the removal, and the
-// range that was split off has all its keys.
+// A node loses its power at any step of a removal. Its next start finds the whole replica or
+// finishes the removal, and the range that was split off has all its keys.
 func TestAPowerCutAtAnyStepOfARemoval(t *testing.T) {
 	none, all := func(int) int { return 0 }, func(n int) int { return n }
 	for _, x := range []struct {
@@ -216,7 +217,8 @@ func chainRemoval(t *testing.T, step int, survive func(int) int) (cut bool) {
 	return cut
 }
 
-// A build that deleted the state of a replica first could leave its log, with the span from before a split.
+// A build that deleted the state of a replica first could leave its log, with the span from before
+// a split.
 func TestTheLogOfARemovedReplicaSaysNothing(t *testing.T) {
 	c := newCluster(t, 1, nil)
 	c.found()
@@ -224,7 +226,8 @@ func TestTheLogOfARemovedReplicaSaysNothing(t *testing.T) {
 	c.split("m", 10)
 	c.put("z", "2")
 	m := c.members[0]
-	if err := errors.Join(erase(m.store.opts.Engine, m.store.Replica(base.DefaultRange).Descriptor), m.state.Flush()); err != nil {
+	if err := errors.Join(erase(m.store.opts.Engine, m.store.Replica(base.DefaultRange).Descriptor),
+		m.state.Flush()); err != nil {
 		t.Fatal(err)
 	}
 	b := m.store.opts.Log.NewBatch()
@@ -238,8 +241,8 @@ func TestTheLogOfARemovedReplicaSaysNothing(t *testing.T) {
 	m.wants("z", "2")
 }
 
-// A crash may take what a node applied last. A replica that has yet to apply a split again may not be removed: it owns the keys of
-// the new range until then.
+// A crash may take what a node applied last. A replica that has yet to apply a split again may not
+// be removed: it owns the keys of the new range until then.
 func TestARemovalWaitsForTheReplayOfASplit(t *testing.T) {
 	c := newCluster(t, 1, nil)
 	c.found()
@@ -249,7 +252,8 @@ func TestARemovalWaitsForTheReplayOfASplit(t *testing.T) {
 	}
 	c.split("m", 10)
 	c.put("z", "2")
-	// Placement removes only what has left its range. With a change of members, a node saves what is committed.
+	// Placement removes only what has left its range. With a change of members, a node saves what
+	// is committed.
 	c.changeMembers(base.DefaultRange, func(list []base.ReplicaDescriptor) []base.ReplicaDescriptor {
 		return append(list, base.ReplicaDescriptor{Node: 2, Replica: 2, Role: base.RoleLearner})
 	})

@@ -17,13 +17,14 @@ import (
 	"github.com/almanacdb/almanac/internal/network/wire"
 )
 
-// A removal (S3) has one moment from which it is final: one synced batch of the log store deletes the replica's log and
-// writes its tombstone. Before, a crash leaves the whole replica. After, it leaves a tombstone and perhaps the replica's
-// state, which the next start deletes. The span to delete is that of the state record, which goes with the data in one
-// batch. No other record describes what a removed replica owned.
+// A removal (S3) has one moment from which it is final: one synced batch of the log store deletes
+// the replica's log and writes its tombstone. Before, a crash leaves the whole replica. After, it
+// leaves a tombstone and perhaps the replica's state, which the next start deletes. The span to
+// delete is that of the state record, which goes with the data in one batch. No other record
+// describes what a removed replica owned.
 
-// RemoveReplica destroys this node's replica of a range for good. Under a simulator, whose workers run on this very
-// goroutine, it returns before the workers have done their part.
+// RemoveReplica destroys this node's replica of a range for good. Under a simulator, whose workers
+// run on this very goroutine, it returns before the workers have done their part.
 func (s *Store) RemoveReplica(r base.RangeID, id base.ReplicaID) error {
 	if err := s.spans.claim(r); err != nil {
 		return err
@@ -33,12 +34,14 @@ func (s *Store) RemoveReplica(r base.RangeID, id base.ReplicaID) error {
 		defer s.spans.release(r)
 		return s.refuseLater(r, id)
 	}
-	// What is deleted must not be the span from before the last split: another range owns a part of it now. So the replica first
-	// applies all splits that it had applied before a crash, and the claim keeps it from applying another one. The next start may
-	// have to delete what the durable state owns.
+	// What is deleted must not be the span from before the last split: another range owns a part of
+	// it now. So the replica first applies all splits that it had applied before a crash, and the
+	// claim keeps it from applying another one. The next start may have to delete what the durable
+	// state owns.
 	if s.spans.replaying(rep) {
 		s.spans.release(r)
-		return fault.New(fault.Busy, "the replica of range %d still applies what it had applied before this node restarted", r).
+		return fault.New(fault.Busy,
+			"the replica of range %d still applies what it had applied before this node restarted", r).
 			OnRange(r).WithRemedy("ask again in a moment")
 	}
 	if !plant.On(plant.TombstoneEarly) {
@@ -53,7 +56,8 @@ func (s *Store) RemoveReplica(r base.RangeID, id base.ReplicaID) error {
 		s.spans.release(r)
 		ended <- err
 	}
-	// A save after the removal would bring entries back, and the log's handle belongs to the worker until then.
+	// A save after the removal would bring entries back, and the log's handle belongs to the worker
+	// until then.
 	if !s.worker(r).Do(func(w *scheduler.Worker) {
 		w.Remove(r)
 		w.AfterSaves(func(err error) {
@@ -72,7 +76,8 @@ func (s *Store) RemoveReplica(r base.RangeID, id base.ReplicaID) error {
 	return <-ended
 }
 
-// refuseLater writes the tombstone of a replica that is not here, so that a late order does not make it.
+// refuseLater writes the tombstone of a replica that is not here, so that a late order does not
+// make it.
 func (s *Store) refuseLater(r base.RangeID, id base.ReplicaID) error {
 	t := logstore.Tombstone{Range: r, Replica: id}
 	if gone, err := s.opts.Log.HasTombstone(t); gone || err != nil {
@@ -111,15 +116,17 @@ func (s *Store) destroy(v *replica.Visible) error {
 		err = erase(s.opts.Engine, &d)
 	}
 	if err == nil {
-		s.opts.Observe.ReplicaRemoved(observe.Replica{Range: d.Range, Replica: v.Replica, Index: v.Applied.Index, Term: v.Term})
+		s.opts.Observe.ReplicaRemoved(observe.Replica{
+			Range: d.Range, Replica: v.Replica, Index: v.Applied.Index, Term: v.Term,
+		})
 	} else if fault.KindOf(err) != fault.Stopped {
 		s.opts.Fatal(err)
 	}
 	return err
 }
 
-// erase deletes the state of a removed replica. Until a flush covers that, a crash brings the state back, and the
-// tombstone has the next start delete it.
+// erase deletes the state of a removed replica. Until a flush covers that, a crash brings the state
+// back, and the tombstone has the next start delete it.
 func erase(e engine.Engine, d *base.RangeDescriptor) error {
 	b := e.NewBatch(true)
 	defer b.Close()
@@ -129,8 +136,9 @@ func erase(e engine.Engine, d *base.RangeDescriptor) error {
 	return b.Commit(false)
 }
 
-// Removed returns some of the replicas whose removal this node remembers, n at most. Each call goes on after the last one:
-// a removal is remembered for as long as its range lives, and must not keep others from being named.
+// Removed returns some of the replicas whose removal this node remembers, n at most. Each call goes
+// on after the last one: a removal is remembered for as long as its range lives, and must not keep
+// others from being named.
 func (s *Store) Removed(n int) ([]wire.ReplicaRemove, error) {
 	list, err := s.opts.Log.Tombstones()
 	if err != nil || len(list) == 0 {

@@ -41,7 +41,9 @@ func (b *gatedBatch) Commit(sync bool) error {
 // erasure, it would bring entries back that nothing removes. Run with -race, too: the worker
 // publishes that save into the log's handle.
 func TestAReplicaIsErasedAfterItsLastSave(t *testing.T) {
-	g := &gate{Engine: engine.NewMem(engine.MemOptions{WAL: true}), reached: make(chan struct{}), open: make(chan struct{})}
+	g := &gate{
+		Engine: engine.NewMem(engine.MemOptions{WAL: true}), reached: make(chan struct{}), open: make(chan struct{}),
+	}
 	c := newCluster(t, 1, func(o *Options) {
 		var err error
 		if o.Log, err = logstore.Open(g); err != nil {

@@ -12,8 +12,8 @@ import (
 // learns the others from later errors or from the catalogue.
 const maxRoutes = 16
 
-// redirect completes an error that sends its caller elsewhere with the ranges that this node knows: the
-// asked one, and those here that hold any of the asked keys (R5).
+// redirect completes an error that sends its caller elsewhere with the ranges that this node knows:
+// the asked one, and those here that hold any of the asked keys (R5).
 func (s *Store) redirect(err error, asked base.RangeID, spans ...base.Span) error {
 	switch fault.KindOf(err) {
 	case fault.NotLeader, fault.RangeNotFound, fault.WrongRange:
@@ -42,8 +42,8 @@ type route struct {
 	leader base.NodeID // 0: unknown
 }
 
-// known returns a range, and then others that own a key in the spans, up to maxRoutes. Each has a replica here,
-// or gets one in a moment.
+// known returns a range, and then others that own a key in the spans, up to maxRoutes. Each has a
+// replica here, or gets one in a moment.
 func (t *spanTable) known(r base.RangeID, spans []base.Span) []route {
 	t.mu.RLock()
 	defer t.mu.RUnlock()

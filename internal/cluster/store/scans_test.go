@@ -11,7 +11,8 @@ import (
 	"github.com/almanacdb/almanac/internal/network/wire"
 )
 
-// A scan for another node waits like one for a client here, and that node hears in time why it did not run.
+// A scan for another node waits like one for a client here, and that node hears in time why it did
+// not run.
 func TestScansOfOtherNodesWait(t *testing.T) {
 	c := newCluster(t, 1, func(o *Options) { o.Limits.Scans = 1 })
 	c.found()
@@ -19,7 +20,9 @@ func TestScansOfOtherNodesWait(t *testing.T) {
 	m := c.leader(base.DefaultRange)
 	read := func(r base.RangeID, span base.Span, within time.Duration) error {
 		ask := wire.ReadRequest{Local: true, Reads: []wire.Read{{Span: span}}}
-		_, err := await(t, func(done func([]byte, error)) { m.peers.Call(1, wire.MethodRead, r, ask.Append(nil), within, done) })
+		_, err := await(t, func(done func([]byte, error)) {
+			m.peers.Call(1, wire.MethodRead, r, ask.Append(nil), within, done)
+		})
 		return err
 	}
 	end, err := m.store.BeginScan(t.Context(), base.DefaultRange, 0)
@@ -27,7 +30,8 @@ func TestScansOfOtherNodesWait(t *testing.T) {
 		t.Fatal(err)
 	}
 	all := keys.KeyspaceSpan(base.DefaultKeyspace)
-	if err := read(base.DefaultRange, all, 2*time.Second); fault.KindOf(err) != fault.Busy || !strings.Contains(err.Error(), "1 at a time") {
+	if err := read(base.DefaultRange, all, 2*time.Second); fault.KindOf(err) != fault.Busy ||
+		!strings.Contains(err.Error(), "1 at a time") {
 		t.Errorf("a second scan: %v", err)
 	}
 	if err := read(base.DefaultRange, base.PointSpan(key("a")), patience); err != nil {

@@ -13,7 +13,8 @@ import (
 // newest asks a node for a barrier that a lease alone confirms.
 func (m *member) newest(within time.Duration) error {
 	_, err := await(m.c.t, func(done func([]byte, error)) {
-		m.peers.Call(m.id, wire.MethodReadIndex, base.DefaultRange, (&wire.ReadIndex{Newest: true}).Append(nil), within, done)
+		m.peers.Call(m.id, wire.MethodReadIndex, base.DefaultRange, (&wire.ReadIndex{Newest: true}).Append(nil),
+			within, done)
 	})
 	return err
 }

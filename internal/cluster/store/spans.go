@@ -30,8 +30,8 @@ type spanTable struct {
 // claim reserves a range on this node.
 type claim struct {
 	spans []base.Span
-	// begins describes a range that was split off and whose replica begins in a moment: its worker already
-	// takes mail for it. Nil for other claims.
+	// begins describes a range that was split off and whose replica begins in a moment: its worker
+	// already takes mail for it. Nil for other claims.
 	begins *base.RangeDescriptor
 }
 

@@ -39,9 +39,9 @@ func (e env) EndSplit(right base.RangeID, first *command.State, lead bool) {
 	e.store.begin(first, lead)
 }
 
-// begin makes the replica of a claimed range from a state that is in the engine, and ends the claim.
-// The worker that will own the replica does so, because it alone uses the range's log. What the log
-// holds from an earlier life stays: entries and a vote that others rely on.
+// begin makes the replica of a claimed range from a state that is in the engine, and ends the
+// claim. The worker that will own the replica does so, because it alone uses the range's log. What
+// the log holds from an earlier life stays: entries and a vote that others rely on.
 func (s *Store) begin(st *command.State, lead bool) {
 	r := st.Descriptor.Range
 	s.worker(r).Do(func(w *scheduler.Worker) {
@@ -58,13 +58,17 @@ func (s *Store) begin(st *command.State, lead bool) {
 		}
 		s.spans.add(rep)
 		now := s.opts.Clock.Mono()
-		rep.Deliver(now, replica.Configure{Protocol: st.Descriptor.Protocol, Configuration: replication.ConfigurationOf(&st.Descriptor)})
+		rep.Deliver(now, replica.Configure{
+			Protocol: st.Descriptor.Protocol, Configuration: replication.ConfigurationOf(&st.Descriptor),
+		})
 		if lead { // before requests that are in the mailbox already, so that they wait for the election
 			rep.Deliver(now, replica.Campaign{})
 		}
 		w.Add(rep)
 		v := rep.Visible()
-		s.opts.Observe.ReplicaCreated(observe.Replica{Range: r, Replica: v.Replica, Index: v.Applied.Index, Term: v.Term})
+		s.opts.Observe.ReplicaCreated(observe.Replica{
+			Range: r, Replica: v.Replica, Index: v.Applied.Index, Term: v.Term,
+		})
 		if m := s.early.take(now, r, s.opts.ElectionTimeout()); m != nil {
 			_ = s.Post(r, (*replica.Message)(m))
 		}

@@ -79,8 +79,8 @@ func TestSplit(t *testing.T) {
 	}
 }
 
-// A follower whose snapshot holds a split never applies the split itself. The replica of the new range
-// begins with a snapshot of its own.
+// A follower whose snapshot holds a split never applies the split itself. The replica of the new
+// range begins with a snapshot of its own.
 func TestASplitWithinASnapshot(t *testing.T) {
 	c := newCluster(t, 3, func(o *Options) { o.KeepEntries = 8 })
 	c.found()
@@ -103,8 +103,8 @@ func TestASplitWithinASnapshot(t *testing.T) {
 	late.wants("b", "1")
 }
 
-// The replay of a split may make a replica that has promised something before the node restarted. So it
-// counts as restarted when the process started, and not as new.
+// The replay of a split may make a replica that has promised something before the node restarted.
+// So it counts as restarted when the process started, and not as new.
 func TestAReplicaFromASplitCountsAsRestarted(t *testing.T) {
 	starts := make(chan replication.Start, 10)
 	c := newCluster(t, 1, func(o *Options) {
@@ -124,8 +124,8 @@ func TestAReplicaFromASplitCountsAsRestarted(t *testing.T) {
 	}
 }
 
-// A node dies while it removes a range that was just split. The next start erases what the range owned
-// last, and not the new range.
+// A node dies while it removes a range that was just split. The next start erases what the range
+// owned last, and not the new range.
 func TestARemovalAfterASplitSparesTheNewRange(t *testing.T) {
 	var g *gate
 	c := newCluster(t, 1, func(o *Options) {
@@ -159,8 +159,8 @@ func TestARemovalAfterASplitSparesTheNewRange(t *testing.T) {
 	m.wants("z", "2")
 }
 
-// Nobody can lead the new range without the vote of the replica that lacks a state. So any other one
-// gives it the state.
+// Nobody can lead the new range without the vote of the replica that lacks a state. So any other
+// one gives it the state.
 func TestASplitWithinASnapshotAndNoLeader(t *testing.T) {
 	c := newCluster(t, 3, func(o *Options) { o.KeepEntries = 8 })
 	c.found()
@@ -184,8 +184,8 @@ func TestASplitWithinASnapshotAndNoLeader(t *testing.T) {
 	late.wants("z", "2")
 }
 
-// A write that a split overtakes learns where its key is now. The new range takes it there at once, although
-// its leader is not elected yet.
+// A write that a split overtakes learns where its key is now. The new range takes it there at once,
+// although its leader is not elected yet.
 func TestAWriteFollowsASplit(t *testing.T) {
 	c := newCluster(t, 3, nil)
 	c.found()
@@ -203,17 +203,20 @@ func TestAWriteFollowsASplit(t *testing.T) {
 		}
 		written := make(chan error, 1)
 		s.Propose(0, d.Range, split, s.Clock().Mono().Add(patience), func(command.Result, error) {})
-		s.Propose(0, d.Range, putAt(t, d.SpanEpoch, "z", at), s.Clock().Mono().Add(patience), func(res command.Result, err error) {
-			err = res.Outcome(err)
-			if fault.KindOf(err) != fault.WrongRange || len(fault.As(err).Routes) != 2 || fault.As(err).Routes[1].Range != right {
-				written <- fmt.Errorf("a write behind the split was answered: %w", err)
-				return
-			}
-			routes := fault.As(err).Routes
-			s.Propose(0, right, putAt(t, routes[1].SpanEpoch, "z", at), s.Clock().Mono().Add(patience), func(res command.Result, err error) {
-				written <- res.Outcome(err)
+		s.Propose(0, d.Range, putAt(t, d.SpanEpoch, "z", at), s.Clock().Mono().Add(patience),
+			func(res command.Result, err error) {
+				err = res.Outcome(err)
+				if fault.KindOf(err) != fault.WrongRange || len(fault.As(err).Routes) != 2 ||
+					fault.As(err).Routes[1].Range != right {
+					written <- fmt.Errorf("a write behind the split was answered: %w", err)
+					return
+				}
+				routes := fault.As(err).Routes
+				s.Propose(0, right, putAt(t, routes[1].SpanEpoch, "z", at), s.Clock().Mono().Add(patience),
+					func(res command.Result, err error) {
+						written <- res.Outcome(err)
+					})
 			})
-		})
 		if err := <-written; err != nil {
 			t.Fatalf("split %d: %v", i, err)
 		}

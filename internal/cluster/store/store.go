@@ -58,8 +58,8 @@ type Options struct {
 	// Proposals is the share of memory that commands hold from their arrival until their
 	// answer; Reads bounds the memory of reads for other nodes. Nil: unbounded.
 	Proposals *admission.Pool
-	// Unsaved is the share of memory for log entries that are not saved yet, see replica.Options. The
-	// system range needs no room in it.
+	// Unsaved is the share of memory for log entries that are not saved yet, see replica.Options.
+	// The system range needs no room in it.
 	Unsaved *admission.Pool
 	Reads   *admission.MemoryLimiter
 	// Snapshots is the share that snapshots on their way to other nodes take from.
@@ -70,14 +70,16 @@ type Options struct {
 	Observe   *observe.Listener // from observe.Join; nil: nobody listens
 	// Recover ends a transaction whose coordinator is silent. It must not block. Nil: nobody does.
 	Recover func(*base.Holder)
-	// Decide evaluates the guards of a range's events that are due. It must not block. Nil: nobody does.
+	// Decide evaluates the guards of a range's events that are due. It must not block. Nil: nobody
+	// does.
 	Decide func(base.RangeID)
 	// SystemNodes returns where the system range's replicas were last known to be.
 	SystemNodes func() []base.NodeID
-	// After runs work that may block, after a time and off the caller's goroutine. The default starts a
-	// goroutine. A simulator runs what has no time to wait in place.
+	// After runs work that may block, after a time and off the caller's goroutine. The default
+	// starts a goroutine. A simulator runs what has no time to wait in place.
 	After func(time.Duration, func())
-	// Spare returns how many processors were idle lately. Backups slow down if there is less than one. Nil: there always is one.
+	// Spare returns how many processors were idle lately. Backups slow down if there is less than
+	// one. Nil: there always is one.
 	Spare func() float64
 	// Fatal is called when the node can't go on: it must stop (S6).
 	Fatal func(error)
@@ -95,7 +97,8 @@ func (m Machines) of(d *base.RangeDescriptor) (func(replication.Start) (replica.
 	if newMachine := m[d.Protocol]; newMachine != nil {
 		return newMachine, nil
 	}
-	return nil, fault.New(fault.Unimplemented, "range %d replicates by %s, which this version does not know", d.Range, d.Protocol).
+	return nil, fault.New(fault.Unimplemented, "range %d replicates by %s, which this version does not know",
+		d.Range, d.Protocol).
 		OnRange(d.Range).WithRemedy("run a version that does")
 }
 
@@ -188,7 +191,12 @@ func Open(o Options) (*Store, error) {
 	s := &Store{
 		opts:  o,
 		state: statestore.New(o.Engine),
-		spans: spanTable{ranges: make(map[base.RangeID]*replica.Replica), claims: make(map[base.RangeID]claim), replays: make(map[base.RangeID]uint64), news: newNews()},
+		spans: spanTable{
+			ranges:  make(map[base.RangeID]*replica.Replica),
+			claims:  make(map[base.RangeID]claim),
+			replays: make(map[base.RangeID]uint64),
+			news:    newNews(),
+		},
 		disk:  &Disk{node: o.Node, observe: o.Observe},
 		begun: o.Clock.Mono(),
 		early: early{ranges: make(map[base.RangeID]earlyMessage)},
@@ -211,7 +219,9 @@ func Open(o Options) (*Store, error) {
 		Node: o.Node, Clock: o.Clock, States: s.state, Peers: o.Peers, Transport: o.Transport, Memory: o.Snapshots,
 		After: o.After, Logger: o.Logger, Observe: o.Observe,
 	}, holder{s})
-	s.backups = backups.New(backups.Options{Node: o.Node, Clock: o.Clock, Engine: o.Engine, Peers: o.Peers, After: o.After, Spare: o.Spare}, s)
+	s.backups = backups.New(backups.Options{
+		Node: o.Node, Clock: o.Clock, Engine: o.Engine, Peers: o.Peers, After: o.After, Spare: o.Spare,
+	}, s)
 	s.disk.free = s.backups.DropAll
 	s.commits = scheduler.NewCommitter(o.Transport, o.Fatal)
 	s.tries = make([]mvcc.RequestLog, 1+o.Workers)
@@ -225,8 +235,8 @@ func Open(o Options) (*Store, error) {
 	return s, s.recover()
 }
 
-// Start runs the workers and the committer on goroutines of their own. A simulator calls Workers and
-// Committer instead.
+// Start runs the workers and the committer on goroutines of their own. A simulator calls Workers
+// and Committer instead.
 func (s *Store) Start() {
 	s.started.Store(true)
 	go s.commits.Run()
@@ -296,8 +306,8 @@ func (s *Store) Clock() clock.Clock { return s.opts.Clock }
 // Timestamps returns the fetcher of timestamps that all parts of the node share.
 func (s *Store) Timestamps() *oracleclient.Fetcher { return s.stamps }
 
-// home returns the number of the worker that owns a range, of so many. The system range has the first to
-// itself: the oracle answers every write and read of the cluster, and must not wait for
+// home returns the number of the worker that owns a range, of so many. The system range has the
+// first to itself: the oracle answers every write and read of the cluster, and must not wait for
 // another range's sync.
 func home(r base.RangeID, workers int) int {
 	if r == base.SystemRange {
@@ -352,15 +362,16 @@ func (s *Store) Replicas() []*replica.Visible {
 	return list
 }
 
-// Size returns how much data a range has on this node. It may be a little old. If the live bytes are unknown and
-// the range is ordered here, Size has them counted in the background.
+// Size returns how much data a range has on this node. It may be a little old. If the live bytes
+// are unknown and the range is ordered here, Size has them counted in the background.
 func (s *Store) Size(r base.RangeID) replica.Size {
 	rep := s.spans.get(r)
 	if rep == nil {
 		return replica.Size{}
 	}
 	size := rep.Size(s.opts.Clock.Coarse())
-	if v := rep.Visible(); v.Serving && !v.Counted && !v.Loading && v.Descriptor.Topic == 0 { // one that is being restored would refuse the count
+	// one that is being restored would refuse the count
+	if v := rep.Visible(); v.Serving && !v.Counted && !v.Loading && v.Descriptor.Topic == 0 {
 		s.census.begin(s, r)
 		size.Until = 0 // another count may be under way
 	}
@@ -381,11 +392,11 @@ func (s *Store) panicked(err error) {
 // move: a little more than an election timeout.
 const oraclePrepares = 25
 
-// HandOver has every range that this node orders taken over by another replica, and none
-// given to it any more. It returns how many ranges still need this node, which could do
-// without: those that it orders, or that nobody orders as far as it knows, those with a
-// write that it has yet to answer, and chains whose writes pass through it. Call it again until there are none.
-// Placement takes replicas out of their chains, once it knows that the node stops.
+// HandOver has every range that this node orders taken over by another replica, and none given to
+// it any more. It returns how many ranges still need this node, which could do without: those that
+// it orders, or that nobody orders as far as it knows, those with a write that it has yet to
+// answer, and chains whose writes pass through it. Call it again until there are none. Placement
+// takes replicas out of their chains, once it knows that the node stops.
 func (s *Store) HandOver(attempt int) int {
 	n, replicas := 0, s.Replicas()
 	for _, v := range replicas {
@@ -410,9 +421,10 @@ func (s *Store) HandOver(attempt int) int {
 	return n
 }
 
-// inChain says whether the writes of a chain pass through a node's replica, and others could serve without it. That is also so
-// while the replica saves a new epoch, and is not active yet. One that was fenced waits for the record without it: if placement
-// moves before it writes that, the next one needs the node's report.
+// inChain says whether the writes of a chain pass through a node's replica, and others could serve
+// without it. That is also so while the replica saves a new epoch, and is not active yet. One that
+// was fenced waits for the record without it: if placement moves before it writes that, the next
+// one needs the node's report.
 func inChain(v *replica.Visible, node base.NodeID) bool {
 	own, _ := v.Descriptor.ReplicaOn(node)
 	return own.Role.Writes() && (!v.Fenced || v.Place.Role.Writes()) && elsewhere(v, node, base.RoleServing)
@@ -420,7 +432,9 @@ func inChain(v *replica.Visible, node base.NodeID) bool {
 
 // elsewhere says whether another node has a replica with a role.
 func elsewhere(v *replica.Visible, node base.NodeID, role base.Role) bool {
-	return slices.ContainsFunc(v.Descriptor.Replicas, func(r base.ReplicaDescriptor) bool { return r.Node != node && r.Role == role })
+	return slices.ContainsFunc(v.Descriptor.Replicas, func(r base.ReplicaDescriptor) bool {
+		return r.Node != node && r.Role == role
+	})
 }
 
 // TransferLeadership asks a range's orderer, if it is here, to hand over to a replica.

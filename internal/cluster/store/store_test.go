@@ -34,7 +34,8 @@ func TestSingleNode(t *testing.T) {
 	if err != nil || string(reply.Results[0].KVs[0].Value) != "1" {
 		t.Errorf("at the first stamp: %+v, %v", reply, err)
 	}
-	_, err = m.store.ReadLocal(nil, base.DefaultRange, []wire.Read{{Span: base.PointSpan(keys.User(base.SystemKeyspace, nil))}}, 0)
+	_, err = m.store.ReadLocal(nil, base.DefaultRange,
+		[]wire.Read{{Span: base.PointSpan(keys.User(base.SystemKeyspace, nil))}}, 0)
 	if fault.KindOf(err) != fault.WrongRange {
 		t.Errorf("another range's key: %v", err)
 	}
@@ -61,9 +62,12 @@ func TestThreeNodes(t *testing.T) {
 		if m == leader {
 			continue
 		}
-		poll.True(t, "word of the leader", func() bool { return m.store.Replica(base.DefaultRange).Leader == leader.id })
+		poll.True(t, "word of the leader", func() bool {
+			return m.store.Replica(base.DefaultRange).Leader == leader.id
+		})
 		_, err := m.propose("x", "y", time.Second)
-		if f := fault.As(err); f == nil || f.Kind != fault.NotLeader || f.Leader != leader.id || f.Range != base.DefaultRange {
+		if f := fault.As(err); f == nil || f.Kind != fault.NotLeader || f.Leader != leader.id ||
+			f.Range != base.DefaultRange {
 			t.Errorf("a follower answers %+v", f)
 		}
 		// The same over the wire, leader's hint included.
@@ -74,7 +78,8 @@ func TestThreeNodes(t *testing.T) {
 			t.Errorf("a follower answers its caller %+v", f)
 		}
 		body, err := await(t, func(done func([]byte, error)) {
-			m.peers.Call(leader.id, wire.MethodPropose, base.DefaultRange, putEnvelope(t, "x", fmt.Sprint(m.id)), 5*time.Second, done)
+			m.peers.Call(leader.id, wire.MethodPropose, base.DefaultRange, putEnvelope(t, "x", fmt.Sprint(m.id)),
+				5*time.Second, done)
 		})
 		if err != nil {
 			t.Fatal(err)
@@ -284,7 +289,8 @@ func TestForgottenRemovalsRefuseOlderOrders(t *testing.T) {
 	}
 }
 
-// Removals from ranges that live on stay on record. They must not keep those of dropped ranges from being named.
+// Removals from ranges that live on stay on record. They must not keep those of dropped ranges from
+// being named.
 func TestEachRemovalIsNamedInTurn(t *testing.T) {
 	c := newCluster(t, 1, nil)
 	s, named := c.members[0].store, make(map[base.RangeID]int)
@@ -369,8 +375,8 @@ func TestCreateReplica(t *testing.T) {
 	}
 }
 
-// leaveBehind cuts off a follower of all ranges until the log of the default range does not hold any
-// more what it missed.
+// leaveBehind cuts off a follower of all ranges until the log of the default range does not hold
+// any more what it missed.
 func (c *cluster) leaveBehind(meanwhile func()) *member {
 	c.t.Helper()
 	leader := c.leader(base.DefaultRange)
@@ -390,7 +396,9 @@ func (c *cluster) leaveBehind(meanwhile func()) *member {
 		}
 		c.put("a", "and more")
 		first := make(chan uint64, 1) // logs are their worker's
-		l.store.worker(base.DefaultRange).Do(func(*scheduler.Worker) { first <- l.store.opts.Log.Log(base.DefaultRange).First() })
+		l.store.worker(base.DefaultRange).Do(func(*scheduler.Worker) {
+			first <- l.store.opts.Log.Log(base.DefaultRange).First()
+		})
 		return <-first > missed+1
 	})
 	return late
@@ -472,7 +480,9 @@ func TestAppendedAndNotCommittedIsUnknown(t *testing.T) {
 	// A read that can't be confirmed gives no answer at all.
 	_, err = await(t, func(done func(wire.ReadIndexReply, error)) {
 		s := c.members[0].store
-		s.Submit(base.DefaultRange, &replica.ReadIndex{Apply: true, Until: s.Clock().Mono().Add(300 * time.Millisecond), Done: done})
+		s.Submit(base.DefaultRange, &replica.ReadIndex{
+			Apply: true, Until: s.Clock().Mono().Add(300 * time.Millisecond), Done: done,
+		})
 	})
 	if k := fault.KindOf(err); k != fault.Deadline && k != fault.NotLeader {
 		t.Errorf("a read without a majority: %v", err)
@@ -495,7 +505,9 @@ func TestCloseAnswersWaiters(t *testing.T) {
 	last := m.store.Replica(base.DefaultRange).Last
 	errs := make(chan error, 2)
 	for range 2 {
-		m.store.Propose(0, base.DefaultRange, putEnvelope(t, "a", "2"), 0, func(_ command.Result, err error) { errs <- err })
+		m.store.Propose(0, base.DefaultRange, putEnvelope(t, "a", "2"), 0, func(_ command.Result, err error) {
+			errs <- err
+		})
 	}
 	poll.True(t, "two appended writes", func() bool { return m.store.Replica(base.DefaultRange).Last == last+2 })
 	m.stop()

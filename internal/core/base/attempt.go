@@ -13,7 +13,8 @@ func NewAttempt(expires Timestamp, coordinator NodeID, random uint64) Attempt {
 	return Attempt{Expires: expires, Random: random<<16 | uint64(coordinator)&0xffff}
 }
 
-// Coordinator returns the node that probably coordinates the attempt. Beyond 65,535 nodes, it may be another one.
+// Coordinator returns the node that probably coordinates the attempt. Beyond 65,535 nodes, it may
+// be another one.
 func (a Attempt) Coordinator() NodeID { return NodeID(a.Random & 0xffff) }
 
 // Holder names the transaction that has locked a key.
@@ -30,6 +31,7 @@ type Holder struct {
 // Clone returns a Holder that shares no memory with h.
 func (h *Holder) Clone() Holder {
 	c := *h
-	c.Primary, c.First, c.Last, c.Key = bytes.Clone(h.Primary), bytes.Clone(h.First), bytes.Clone(h.Last), bytes.Clone(h.Key)
+	c.Primary, c.First, c.Last, c.Key = bytes.Clone(h.Primary), bytes.Clone(h.First), bytes.Clone(h.Last),
+		bytes.Clone(h.Key)
 	return c
 }

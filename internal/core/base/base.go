@@ -130,7 +130,8 @@ func (s Span) Overlaps(t Span) bool {
 		(len(s.End) == 0 || bytes.Compare(t.Start, s.End) < 0)
 }
 
-// Union returns spans, in order, that together hold what the given ones hold. No two of them touch each other.
+// Union returns spans, in order, that together hold what the given ones hold. No two of them touch
+// each other.
 func Union(spans []Span) []Span {
 	if len(spans) == 0 {
 		return nil

@@ -7,8 +7,8 @@ type Protocol uint8
 const (
 	ProtocolRaft  Protocol = 1
 	ProtocolChain Protocol = 2
-	// NoProtocol follows when the log of a range ends for good, because its topic or keyspace is being deleted. It is the highest number,
-	// because records of states have one byte for it.
+	// NoProtocol follows when the log of a range ends for good, because its topic or keyspace is
+	// being deleted. It is the highest number, because records of states have one byte for it.
 	NoProtocol Protocol = 127
 )
 
@@ -23,7 +23,8 @@ func (p Protocol) String() string {
 	return "unknown"
 }
 
-// Has says whether replicas can have this role under the protocol. A protocol of a later version may have any.
+// Has says whether replicas can have this role under the protocol. A protocol of a later version
+// may have any.
 func (p Protocol) Has(r Role) bool {
 	switch p {
 	case ProtocolRaft:
@@ -51,14 +52,16 @@ const (
 	RoleJoining Role = 7 // in the write path, but may lack committed entries
 	RoleSyncing Role = 8 // the tail feeds it, and it counts for nothing
 	RoleOut     Role = 9 // has old data and takes no part
-	// RoleOrphan is that of a replica whose data was given up. It keeps them and serves nothing, until a user wants them or not.
+	// RoleOrphan is that of a replica whose data was given up. It keeps them and serves nothing,
+	// until a user wants them or not.
 	RoleOrphan Role = 10
 )
 
 // String returns the name of the role, as users see it.
 func (r Role) String() string {
-	names := [...]string{RoleVoter: "voter", RoleLearner: "learner", RoleIncoming: "incoming", RoleOutgoing: "outgoing", RoleDemoting: "demoting",
-		RoleServing: "serving", RoleJoining: "joining", RoleSyncing: "syncing", RoleOut: "out", RoleOrphan: "orphan"}
+	names := [...]string{RoleVoter: "voter", RoleLearner: "learner", RoleIncoming: "incoming", RoleOutgoing: "outgoing",
+		RoleDemoting: "demoting",
+		RoleServing:  "serving", RoleJoining: "joining", RoleSyncing: "syncing", RoleOut: "out", RoleOrphan: "orphan"}
 	if r == 0 || int(r) >= len(names) {
 		return "unknown"
 	}
@@ -71,7 +74,8 @@ func (r Role) Writes() bool { return r == RoleServing || r == RoleJoining }
 // Reads says whether replicas with this role serve reads.
 func (r Role) Reads() bool { return r.Newest() || r.Stood() || r.Stays() }
 
-// Newest says whether replicas with this role serve reads of the newest versions without the orderer.
+// Newest says whether replicas with this role serve reads of the newest versions without the
+// orderer.
 func (r Role) Newest() bool { return r == RoleServing }
 
 // Joint says whether replicas with this role exist in joint configurations only.
@@ -114,12 +118,12 @@ type RangeDescriptor struct {
 // MaxChain is the greatest number of replicas of a chain.
 const MaxChain = 9
 
-// FirstEpoch is the configuration epoch with which a chain begins, and the head's first term. It is above the term with which all
-// logs begin.
+// FirstEpoch is the configuration epoch with which a chain begins, and the head's first term. It is
+// above the term with which all logs begin.
 const FirstEpoch = 6
 
-// Shares say through which nodes the writes of a chain came in the last whole minute: percent, by the replicas in their order.
-// They are zero if there were few.
+// Shares say through which nodes the writes of a chain came in the last whole minute: percent, by
+// the replicas in their order. They are zero if there were few.
 type Shares [MaxChain]uint8
 
 // ReplicaOn returns the replica on a node.
@@ -132,8 +136,8 @@ func (d *RangeDescriptor) ReplicaOn(n NodeID) (ReplicaDescriptor, bool) {
 	return ReplicaDescriptor{}, false
 }
 
-// Voters returns the number of replicas that vote, or that serve in a chain. While voters change, the old ones and the new ones must agree, and the smaller
-// number counts.
+// Voters returns the number of replicas that vote, or that serve in a chain. While voters change,
+// the old ones and the new ones must agree, and the smaller number counts.
 func (d *RangeDescriptor) Voters() int {
 	old, next := 0, 0
 	for i := range d.Replicas {

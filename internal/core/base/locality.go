@@ -2,8 +2,8 @@ package base
 
 import "strings"
 
-// Locality says where a node is, by labels such as region=eu,zone=a, the outermost first. Empty: nobody
-// has said.
+// Locality says where a node is, by labels such as region=eu,zone=a, the outermost first. Empty:
+// nobody has said.
 type Locality string
 
 // Labels returns the labels, the outermost first.
@@ -27,8 +27,8 @@ func (l Locality) In(label string) bool {
 	return false
 }
 
-// Shared returns how many labels two localities have in common, from the outermost on. Same says that
-// they do not differ at all, as far as somebody has said: one without labels may be anywhere.
+// Shared returns how many labels two localities have in common, from the outermost on. Same says
+// that they do not differ at all, as far as somebody has said: one without labels may be anywhere.
 func (l Locality) Shared(o Locality) (labels int, same bool) {
 	if len(l) > len(o) {
 		l, o = o, l
@@ -47,8 +47,8 @@ func (l Locality) Shared(o Locality) (labels int, same bool) {
 	return labels, false
 }
 
-// Around returns the places that the locality is in, the innermost first: itself, then with ever fewer
-// labels. The last one is empty and means anywhere.
+// Around returns the places that the locality is in, the innermost first: itself, then with ever
+// fewer labels. The last one is empty and means anywhere.
 func (l Locality) Around() []Locality {
 	list := []Locality{l}
 	for l != "" {

@@ -1,13 +1,14 @@
 package base
 
-// TopicPolicy is the part of a topic's policy that its ranges enforce. The zero value is the policy of a
-// topic for which nothing was asked.
+// TopicPolicy is the part of a topic's policy that its ranges enforce. The zero value is the policy
+// of a topic for which nothing was asked.
 type TopicPolicy struct {
 	Version       uint64 // rises with each change
 	MaxEventBytes uint64 // of one event: payload, headers, id and key; 0: no limit
 	MaxHorizonMS  int64  // how far ahead an event may fall due; 0: no limit
-	// DedupWindowMS is how long a message id is taken after its publish, or until its event falls due, if
-	// that is later. 0 means DefaultDedupWindowMS, WhilePending that only the due time counts.
+	// DedupWindowMS is how long a message id is taken after its publish, or until its event falls
+	// due, if that is later. 0 means DefaultDedupWindowMS, WhilePending that only the due time
+	// counts.
 	DedupWindowMS int64
 	KeyIndex      bool // the events of each ordering key can be found; fixed at creation
 
@@ -17,8 +18,8 @@ type TopicPolicy struct {
 	QuotaBytes     uint64 // publishes are refused if the topic has more; 0: no limit
 	RateEvents     uint64 // published a second; 0: no limit
 	RateBytes      uint64 // published a second; 0: no limit
-	// Partitions is how many the topic has. Each has an equal share of the limits that are for the whole topic. Only
-	// ranges have this number.
+	// Partitions is how many the topic has. Each has an equal share of the limits that are for the
+	// whole topic. Only ranges have this number.
 	Partitions uint32
 }
 

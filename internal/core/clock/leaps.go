@@ -16,9 +16,9 @@ func (s Steady) Since(t Mono) bool { return s == nil || s(t) }
 // Never is for nodes that trust no clock: they hold no lease, and ask others each time.
 func Never(Mono) bool { return false }
 
-// Leaps notices that a machine was paused. If a hypervisor does that, for a snapshot or a migration,
-// monotonic time stands still with the machine. When the machine's wall clock is set right
-// afterwards, it leaps ahead of monotonic time. A pause that leaves both clocks behind goes
+// Leaps notices that a machine was paused. If a hypervisor does that, for a snapshot or a
+// migration, monotonic time stands still with the machine. When the machine's wall clock is set
+// right afterwards, it leaps ahead of monotonic time. A pause that leaves both clocks behind goes
 // unnoticed. Safe for concurrent use.
 type Leaps struct {
 	ahead atomic.Int64 // how far wall time was ahead of monotonic time, in ns

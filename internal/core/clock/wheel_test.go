@@ -270,7 +270,8 @@ func BenchmarkWheelAddAdvance(b *testing.B) {
 	}
 }
 
-// BenchmarkWheelMillion adds two timers in each operation, among a million. One is cancelled half way, the other expires.
+// BenchmarkWheelMillion adds two timers in each operation, among a million. One is cancelled half
+// way, the other expires.
 func BenchmarkWheelMillion(b *testing.B) {
 	const ahead = 700_000 // operations until a timer expires
 	w := NewWheel[int](tick, 0)

@@ -38,7 +38,9 @@ func (x *all) append(b []byte) []byte {
 	b = AppendBytes(AppendBytes(b, x.Bytes), x.Text)
 	b = AppendMark(AppendPosition(AppendSpan(b, x.Span), x.Position), x.Mark)
 	b = AppendList(AppendList(b, x.Ranges, AppendRange), x.Nodes, AppendNode)
-	b = AppendList(AppendFault(b, x.Fault), x.LongList, func(b []byte, n *uint64) []byte { return binary.AppendUvarint(b, *n) })
+	b = AppendList(AppendFault(b, x.Fault), x.LongList, func(b []byte, n *uint64) []byte {
+		return binary.AppendUvarint(b, *n)
+	})
 	return AppendSpan(b, x.PointSpan)
 }
 
@@ -89,7 +91,9 @@ var allGen = rapid.Custom(func(t *rapid.T) *all {
 		}
 		switch rapid.SampledFrom([]string{"", "locked", "refused"}).Draw(t, "more") {
 		case "refused":
-			x.Fault.Item = &fault.Item{Index: 300, Result: 4, Reason: fault.Conflict, LastSeq: rapid.Int64().Draw(t, "last")}
+			x.Fault.Item = &fault.Item{
+				Index: 300, Result: 4, Reason: fault.Conflict, LastSeq: rapid.Int64().Draw(t, "last"),
+			}
 		case "locked":
 			x.Fault.Holder = &base.Holder{
 				Attempt: rapid.Make[base.Attempt]().Draw(t, "attempt"), Primary: bytesOrNil(t, "primary"),
@@ -193,14 +197,17 @@ func TestRolesFitTheProtocol(t *testing.T) {
 		base.ProtocolRaft: {base.RoleDemoting, base.RoleServing}, base.ProtocolChain: {base.RoleOut, base.RoleVoter},
 	} {
 		for i, role := range roles {
-			want := base.RangeDescriptor{Range: 7, Protocol: p, Replicas: []base.ReplicaDescriptor{{Node: 1, Replica: 1, Role: role}}}
+			want := base.RangeDescriptor{
+				Range: 7, Protocol: p, Replicas: []base.ReplicaDescriptor{{Node: 1, Replica: 1, Role: role}},
+			}
 			if p == base.ProtocolChain {
 				want.Term = 300
 			}
 			r := NewReader(AppendRange(nil, &want))
 			var got base.RangeDescriptor
 			r.Range(&got)
-			if err := r.End("it"); i == 0 && (err != nil || !reflect.DeepEqual(got, want)) || i == 1 && fault.KindOf(err) != fault.Corrupt {
+			if err := r.End("it"); i == 0 && (err != nil || !reflect.DeepEqual(got, want)) ||
+				i == 1 && fault.KindOf(err) != fault.Corrupt {
 				t.Errorf("%s with role %d: %+v, %v", p, role, got, err)
 			}
 		}

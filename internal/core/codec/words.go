@@ -64,7 +64,8 @@ func AppendPosition(b []byte, p base.Position) []byte {
 // Position reads a position.
 func (r *Reader) Position() base.Position { return base.Position{DueMS: r.Varint(), Seq: r.Uvarint()} }
 
-// AppendRequest appends the id of a request, in 16 bytes whose order is that of clients, then numbers.
+// AppendRequest appends the id of a request, in 16 bytes whose order is that of clients, then
+// numbers.
 func AppendRequest(b []byte, id base.RequestID) []byte {
 	return binary.BigEndian.AppendUint64(binary.BigEndian.AppendUint64(b, id.Client), id.Number)
 }
@@ -98,7 +99,8 @@ func AppendRange(b []byte, d *base.RangeDescriptor) []byte {
 	return b
 }
 
-// Range reads a range descriptor, which takes at least MinRange bytes. It refuses replicas with roles of another protocol.
+// Range reads a range descriptor, which takes at least MinRange bytes. It refuses replicas with
+// roles of another protocol.
 func (r *Reader) Range(d *base.RangeDescriptor) {
 	d.Range = base.RangeID(r.Uvarint())
 	d.Span = r.Span()

@@ -14,37 +14,38 @@ import (
 type Kind uint8
 
 const (
-	Internal         Kind = iota + 1 // a broken invariant or an unexpected failure
-	Invalid                          // the request can never succeed as it is
-	NotFound                         // the named thing does not exist
-	AlreadyExists                    // the named thing exists already
-	CompareFailed                    // a compare in the request did not hold
-	TooLarge                         // above a documented limit
-	NotLeader                        // this replica is not the range's orderer; see Leader
-	RangeNotFound                    // this node has no replica of the range
-	WrongRange                       // the range does not own the key, or its span epoch has changed
-	Restamp                          // apply refused a stamp that is not above the range's last one
-	Locked                           // another transaction holds a lock
-	UnknownOutcome                   // the write may or may not have been done
-	Unavailable                      // there is no quorum, no oracle or no connection; try again later
-	Deadline                         // the caller's time ran out; the text says what the node waited for
-	Busy                             // a bounded queue is full; wait before trying again
-	Compacted                        // a read below the horizon of history
-	FutureRevision                   // a read above what the oracle has issued
-	Corrupt                          // data has a wrong checksum or cannot be parsed
-	WrongCluster                     // the peer belongs to another cluster
-	Uninitialized                    // this node belongs to no cluster yet
-	Unimplemented                    // not built yet
-	Stopped                          // the node is shutting down
-	DiskFull                         // the disk has no space for writes
-	Cancelled                        // the caller gave up
-	CrossRange                       // a transaction touches keys of several ranges, and not all nodes know how to do that
-	Conflict                         // something changed since the caller last saw it
-	QuotaExceeded                    // a topic has as many bytes as it may
-	RateLimited                      // a topic gets more events than it may; see RetryAfterMS
-	Unauthenticated                  // the caller does not prove who he is
-	PermissionDenied                 // the caller has no grant for it
-	ItemRefused                      // a transaction's publish, cancel, move or ack cannot be done; see Item
+	Internal       Kind = iota + 1 // a broken invariant or an unexpected failure
+	Invalid                        // the request can never succeed as it is
+	NotFound                       // the named thing does not exist
+	AlreadyExists                  // the named thing exists already
+	CompareFailed                  // a compare in the request did not hold
+	TooLarge                       // above a documented limit
+	NotLeader                      // this replica is not the range's orderer; see Leader
+	RangeNotFound                  // this node has no replica of the range
+	WrongRange                     // the range does not own the key, or its span epoch has changed
+	Restamp                        // apply refused a stamp that is not above the range's last one
+	Locked                         // another transaction holds a lock
+	UnknownOutcome                 // the write may or may not have been done
+	Unavailable                    // there is no quorum, no oracle or no connection; try again later
+	Deadline                       // the caller's time ran out; the text says what the node waited for
+	Busy                           // a bounded queue is full; wait before trying again
+	Compacted                      // a read below the horizon of history
+	FutureRevision                 // a read above what the oracle has issued
+	Corrupt                        // data has a wrong checksum or cannot be parsed
+	WrongCluster                   // the peer belongs to another cluster
+	Uninitialized                  // this node belongs to no cluster yet
+	Unimplemented                  // not built yet
+	Stopped                        // the node is shutting down
+	DiskFull                       // the disk has no space for writes
+	Cancelled                      // the caller gave up
+	// a transaction touches keys of several ranges, and not all nodes know how to do that
+	CrossRange
+	Conflict         // something changed since the caller last saw it
+	QuotaExceeded    // a topic has as many bytes as it may
+	RateLimited      // a topic gets more events than it may; see RetryAfterMS
+	Unauthenticated  // the caller does not prove who he is
+	PermissionDenied // the caller has no grant for it
+	ItemRefused      // a transaction's publish, cancel, move or ack cannot be done; see Item
 )
 
 var reasons = [...]string{
@@ -80,19 +81,23 @@ type Error struct {
 	// Routes are ranges as the answering node knows them. An error that sends the caller elsewhere
 	// has them, so that the caller can correct its routes.
 	Routes []base.RangeDescriptor
-	// RetryAfterMS is how long the caller should wait before it tries again, in milliseconds; 0 if that is unknown.
+	// RetryAfterMS is how long the caller should wait before it tries again, in milliseconds; 0 if
+	// that is unknown.
 	RetryAfterMS int64
-	Holder       *base.Holder // of the lock that a Locked error is about, if it is one of a transaction over several ranges
-	Item         *Item        // which item an ItemRefused error is about
-	Cause        error        // may be nil; other nodes don't get it
+	// of the lock that a Locked error is about, if it is one of a transaction over several ranges
+	Holder *base.Holder
+	Item   *Item // which item an ItemRefused error is about
+	Cause  error // may be nil; other nodes don't get it
 }
 
 // Item says which item of a transaction was refused, and what the plain call would have answered.
 type Item struct {
-	Index   uint32 // in the transaction's list
-	Result  uint8  // timeline.PublishOutcome to a publish, timeline.Answer to a cancel or a move, timeline.Outcome to an ack
-	Reason  Kind   // of a publish or a move that the topic does not take; else 0
-	LastSeq int64  // of the ordering key, if a publish expected another; -1 if it has no event
+	Index uint32 // in the transaction's list
+	// timeline.PublishOutcome to a publish, timeline.Answer to a cancel or a move, timeline.Outcome
+	// to an ack
+	Result  uint8
+	Reason  Kind  // of a publish or a move that the topic does not take; else 0
+	LastSeq int64 // of the ordering key, if a publish expected another; -1 if it has no event
 }
 
 // Error implements error.

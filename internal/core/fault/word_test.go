@@ -4,7 +4,8 @@ import "testing"
 
 func TestWord(t *testing.T) {
 	for text, want := range map[string]string{
-		"s3://büro/a_b-1.0": "s3://büro/a_b-1.0", "": "''", "a b": "'a b'", "$(reboot)": "'$(reboot)'", "it's": `'it'\''s'`, "~": "'~'",
+		"s3://büro/a_b-1.0": "s3://büro/a_b-1.0", "": "''", "a b": "'a b'", "$(reboot)": "'$(reboot)'",
+		"it's": `'it'\''s'`, "~": "'~'",
 	} {
 		if got := Word(text); got != want {
 			t.Errorf("%q is written %s, not %s", text, got, want)

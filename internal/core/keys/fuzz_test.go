@@ -33,7 +33,8 @@ func FuzzDecode(f *testing.F) {
 		if ts, err := VersionTimestamp(suffix); err == nil && !bytes.Equal(AppendVersionSuffix(nil, ts), suffix) {
 			t.Errorf("suffix %x is taken for %v", suffix, ts)
 		}
-		if pos, rest, err := DecodePosition(suffix); err == nil && !bytes.Equal(append(AppendPosition(nil, pos), rest...), suffix) {
+		if pos, rest, err := DecodePosition(suffix); err == nil &&
+			!bytes.Equal(append(AppendPosition(nil, pos), rest...), suffix) {
 			t.Errorf("suffix %x is taken for %v", suffix, pos)
 		}
 	})

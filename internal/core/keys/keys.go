@@ -34,10 +34,11 @@ const (
 	FamilyDead       Family = 0x27 // dead letters; the suffix is group id and number
 	FamilyIntent     Family = 0x29 // what transactions will do to events, and marks of what they are about
 	FamilyTimer      Family = 0x2a // † timers
-	FamilyRequest    Family = 0x2b // requests that published; the suffix is minute, request, first event, number of events
-	FamilyMilestone  Family = 0x2c // number of the events up to a position below the clock; the suffix is the position
-	FamilyKeyIndex   Family = 0x2d // events by ordering key and sequence, in topics that ask for it
-	FamilyGuard      Family = 0x2e // events whose guard is not decided; the suffix is the position
+	// requests that published; the suffix is minute, request, first event, number of events
+	FamilyRequest   Family = 0x2b
+	FamilyMilestone Family = 0x2c // number of the events up to a position below the clock; the suffix is the position
+	FamilyKeyIndex  Family = 0x2d // events by ordering key and sequence, in topics that ask for it
+	FamilyGuard     Family = 0x2e // events whose guard is not decided; the suffix is the position
 )
 
 // SpanFamilies are the families that belong to the logical span of a range, in the order of
@@ -48,7 +49,8 @@ var SpanFamilies = []Family{
 	FamilyIntent, FamilyTimer, FamilyRequest, FamilyMilestone, FamilyKeyIndex, FamilyGuard,
 }
 
-// LastingFamilies are the SpanFamilies without those that only say which transactions are under way.
+// LastingFamilies are the SpanFamilies without those that only say which transactions are under
+// way.
 var LastingFamilies = slices.DeleteFunc(slices.Clone(SpanFamilies), func(f Family) bool {
 	return f == FamilyLock || f == FamilyTxn || f == FamilyIntent
 })
@@ -103,8 +105,8 @@ func DecodeUser(logical []byte) (ks base.KeyspaceID, key []byte, err error) {
 	return base.KeyspaceID(n), rest, err
 }
 
-// UserKey returns the user's key in a logical key from User, as a part of it. Of other keys it returns
-// less.
+// UserKey returns the user's key in a logical key from User, as a part of it. Of other keys it
+// returns less.
 func UserKey(logical []byte) []byte {
 	if len(logical) < 2 {
 		return nil

@@ -174,7 +174,8 @@ func TestPartitionKeys(t *testing.T) {
 		}
 		from, to := draw("from").Partition, draw("to").Partition
 		in := p.Partition >= from && p.Partition < to
-		if PartitionSpan(p.Topic, from, to).ContainsKey(a) != in || q.Topic != p.Topic && PartitionSpan(q.Topic, 0, math.MaxUint32).ContainsKey(a) {
+		if PartitionSpan(p.Topic, from, to).ContainsKey(a) != in ||
+			q.Topic != p.Topic && PartitionSpan(q.Topic, 0, math.MaxUint32).ContainsKey(a) {
 			t.Fatalf("partition %v, span [%d, %d): want contained %v", p, from, to, in)
 		}
 		if _, _, err := DecodeUser(a); err == nil {

@@ -9,9 +9,9 @@ import (
 	"github.com/almanacdb/almanac/internal/core/base"
 )
 
-// Listener has a function for each kind of event in a node. Workers call its functions in the middle of a
-// turn, several at a time, so a function must neither block nor take long. A listener sets
-// the functions that it needs; Join makes the Listener that a node's parts call.
+// Listener has a function for each kind of event in a node. Workers call its functions in the
+// middle of a turn, several at a time, so a function must neither block nor take long. A listener
+// sets the functions that it needs; Join makes the Listener that a node's parts call.
 type Listener struct {
 	LeadershipWon  func(Leadership) // a replica here orders its range
 	LeadershipLost func(Leadership) // it no longer does
@@ -185,7 +185,9 @@ const (
 
 // String returns the name of the cause in metrics.
 func (c Cause) String() string {
-	return [Causes]string{"command", "silent", "leaving", "failing", "restarted", "repaired", "replaced", "unfed", "balance", "protocol"}[c]
+	return [Causes]string{
+		"command", "silent", "leaving", "failing", "restarted", "repaired", "replaced", "unfed", "balance", "protocol",
+	}[c]
 }
 
 // Space is the free space on the disk of the data directory, in bytes.

@@ -16,10 +16,11 @@ func TestJoinTellsEverybody(t *testing.T) {
 		var all []Listener
 		for n := range 2 {
 			one := Listener{}
-			reflect.ValueOf(&one).Elem().Field(i).Set(reflect.MakeFunc(l.Field(i).Type, func([]reflect.Value) []reflect.Value {
-				order = append(order, n)
-				return nil
-			}))
+			reflect.ValueOf(&one).Elem().Field(i).
+				Set(reflect.MakeFunc(l.Field(i).Type, func([]reflect.Value) []reflect.Value {
+					order = append(order, n)
+					return nil
+				}))
 			all = append(all, one, Listener{})
 		}
 		f := reflect.ValueOf(Join(all...)).Elem().Field(i)

@@ -11,8 +11,8 @@ import (
 	"testing"
 )
 
-// Some bugs need an order of events that whole clusters hardly ever come to, or another check hides them
-// there. Tests of single packages create that order, and must fail with the bug.
+// Some bugs need an order of events that whole clusters hardly ever come to, or another check hides
+// them there. Tests of single packages create that order, and must fail with the bug.
 func TestPlanted(t *testing.T) {
 	if !Built {
 		t.Skip("needs the build tag plant")
@@ -111,7 +111,8 @@ func TestPlanted(t *testing.T) {
 			run := exec.Command(filepath.Join(programs, path.Base(x.pkg)+".test"), args...)
 			run.Dir, run.Env = "../../"+x.pkg, append(os.Environ(), fmt.Sprintf("ALMANAC_PLANT=%d", x.bug))
 			out, err := run.CombinedOutput()
-			if err == nil || !strings.Contains(string(out), "--- FAIL: "+x.test) && !strings.Contains(string(out), "panic: ") {
+			if err == nil || !strings.Contains(string(out), "--- FAIL: "+x.test) &&
+				!strings.Contains(string(out), "panic: ") {
 				t.Errorf("it does not find the bug: %v\n%s", err, out)
 			}
 		})

@@ -10,7 +10,8 @@ import (
 // Built says whether this build can switch on bugs.
 const Built = true
 
-// enabled says of each bug whether it is on. ALMANAC_PLANT has the number of the one that is on at the start.
+// enabled says of each bug whether it is on. ALMANAC_PLANT has the number of the one that is on at
+// the start.
 var enabled = func() (on [256]bool) {
 	if b, err := strconv.ParseUint(os.Getenv("ALMANAC_PLANT"), 10, 8); err == nil {
 		on[b] = true

@@ -44,7 +44,8 @@ func hooks(t *testing.T) (lines map[string]map[int]bool, n int) {
 				if lines[file] == nil {
 					lines[file] = make(map[int]bool)
 				}
-				for l := set.Position(s.Body.List[0].Pos()).Line; l <= set.Position(s.Body.List[len(s.Body.List)-1].End()).Line; l++ {
+				for l := set.Position(s.Body.List[0].Pos()).Line; l <= set.Position(
+					s.Body.List[len(s.Body.List)-1].End()).Line; l++ {
 					lines[file][l] = true
 				}
 			}
@@ -135,7 +136,8 @@ func eachLine(t *testing.T, f *elf.File, fn func(file string, line int)) (n int)
 		if unit == nil {
 			return n
 		}
-		if name, _ := unit.Val(dwarf.AttrName).(string); unit.Tag != dwarf.TagCompileUnit || !strings.Contains(name, "almanac/internal/") {
+		if name, _ := unit.Val(dwarf.AttrName).(string); unit.Tag != dwarf.TagCompileUnit ||
+			!strings.Contains(name, "almanac/internal/") {
 			units.SkipChildren()
 			continue
 		}

@@ -8,7 +8,8 @@ import (
 
 func TestJSONEscapesControlCharacters(t *testing.T) {
 	for text, want := range map[string]string{
-		"plain, gr\u00fcn, \u05d0, \U0001f469\u200d\U0001f4bb": "\"plain, gr\u00fcn, \u05d0, \U0001f469\u200d\U0001f4bb\"",
+		"plain, gr\u00fcn, \u05d0, \U0001f469\u200d\U0001f4bb": "\"plain, gr\u00fcn, \u05d0, " +
+			"\U0001f469\u200d\U0001f4bb\"",
 
 		"a\u009b2Jb":               `"a\u009b2Jb"`,
 		"\x7f\u0080\u0085\u009f":   `"\u007f\u0080\u0085\u009f"`,

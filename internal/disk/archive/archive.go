@@ -1,5 +1,5 @@
-// Package archive stores backups. Each has a manifest, which says what is in it, and chunks with records. The package refuses to know where
-// they come from and go to.
+// Package archive stores backups. Each has a manifest, which says what is in it, and chunks with
+// records. The package refuses to know where they come from and go to.
 package archive
 
 import (
@@ -23,7 +23,8 @@ import (
 	"github.com/almanacdb/almanac/internal/disk/datadir"
 )
 
-// Format is the version of the manifests and chunks that this version writes. It reads all up to there.
+// Format is the version of the manifests and chunks that this version writes. It reads all up to
+// there.
 const Format = 1
 
 // Manifest says what is in a backup. It is written last, so a backup that was interrupted has none.
@@ -43,7 +44,8 @@ type Manifest struct {
 	Complete bool `json:"complete,omitempty"`
 }
 
-// Owner is a keyspace or a topic. The name of the other one is empty. Record and Groups are as in the API.
+// Owner is a keyspace or a topic. The name of the other one is empty. Record and Groups are as in
+// the API.
 type Owner struct {
 	Keyspace string   `json:"keyspace,omitempty"`
 	Topic    string   `json:"topic,omitempty"`
@@ -63,8 +65,8 @@ func (o *Owner) String() string {
 	return fmt.Sprintf("keyspace %q", o.Keyspace)
 }
 
-// Range has the chunks of a range, in the order of their records. Index and Term are those of the last entry of its log: while that is the
-// same, so are the records.
+// Range has the chunks of a range, in the order of their records. Index and Term are those of the
+// last entry of its log: while that is the same, so are the records.
 type Range struct {
 	ID        uint64  `json:"id"`
 	Index     uint64  `json:"index"`
@@ -109,13 +111,15 @@ type Archive struct {
 	opener *zstd.Decoder
 }
 
-// Open returns the archive in a directory, which need not exist yet, or in S3 at s3://BUCKET/PREFIX.
+// Open returns the archive in a directory, which need not exist yet, or in S3 at
+// s3://BUCKET/PREFIX.
 func Open(place string) (*Archive, error) {
 	at, err := openFiles(place)
 	if err != nil {
 		return nil, err
 	}
-	packer, err := zstd.NewWriter(nil, zstd.WithEncoderLevel(zstd.SpeedFastest), zstd.WithEncoderCRC(false)) // chunks have their SHA-256
+	// chunks have their SHA-256
+	packer, err := zstd.NewWriter(nil, zstd.WithEncoderLevel(zstd.SpeedFastest), zstd.WithEncoderCRC(false))
 	if err != nil {
 		return nil, err
 	}
@@ -137,10 +141,12 @@ func openFiles(place string) (files, error) {
 	return &dir{path}, err
 }
 
-// maxChunk bounds the records of a chunk, so that a damaged one takes no more memory. A record can be as large as a request.
+// maxChunk bounds the records of a chunk, so that a damaged one takes no more memory. A record can
+// be as large as a request.
 const maxChunk = 64 << 20
 
-// Name returns the name of a backup that begins at a time. Later ones have higher names, and the number tells two of one moment apart.
+// Name returns the name of a backup that begins at a time. Later ones have higher names, and the
+// number tells two of one moment apart.
 func Name(at time.Time, number uint16) string {
 	return strings.Replace(at.UTC().Format("20060102-150405.000"), ".", "-", 1) + fmt.Sprintf("-%04x", number)
 }
@@ -157,7 +163,8 @@ func (a *Archive) Get(ctx context.Context, c *Chunk) ([]byte, error) {
 	records, err := a.opener.DecodeAll(packed, nil)
 	if sum := sha256.Sum256(records); err != nil || hex.EncodeToString(sum[:]) != c.Sum {
 		return nil, fault.New(fault.Corrupt, "chunk %s of the backup has changed since it was written", c.path()).
-			WithRemedy("restore an earlier backup; almanac backup verify says which are whole; move that file away, so that new backups do not build on it")
+			WithRemedy("restore an earlier backup; almanac backup verify says which are whole; move that file away, " +
+				"so that new backups do not build on it")
 	}
 	return records, nil
 }
@@ -214,7 +221,8 @@ func (a *Archive) Read(ctx context.Context, name string) (*Manifest, error) {
 	}
 	text, err := a.files.read(ctx, manifests+name+".json")
 	if errors.Is(err, fs.ErrNotExist) {
-		return nil, fault.New(fault.NotFound, "there is no backup %q in %s", name, a.place).WithRemedy("see almanac backup list %s", fault.Word(a.place))
+		return nil, fault.New(fault.NotFound, "there is no backup %q in %s",
+			name, a.place).WithRemedy("see almanac backup list %s", fault.Word(a.place))
 	}
 	if err != nil {
 		return nil, err
@@ -228,7 +236,8 @@ func (a *Archive) noBackup() error {
 }
 
 func decode(name string, text []byte) (*Manifest, error) {
-	damaged := fault.New(fault.Corrupt, "the manifest of backup %s has changed since it was written", name).WithRemedy("restore another backup")
+	damaged := fault.New(fault.Corrupt, "the manifest of backup %s has changed since it was written",
+		name).WithRemedy("restore another backup")
 	text, rest, _ := bytes.Cut(text, []byte("\n"))
 	if sum := sha256.Sum256(text); hex.EncodeToString(sum[:]) != strings.TrimSpace(string(rest)) {
 		return nil, damaged
@@ -238,7 +247,8 @@ func decode(name string, text []byte) (*Manifest, error) {
 		return nil, damaged
 	}
 	if m.Format > Format {
-		return nil, fault.New(fault.Unimplemented, "backup %s has format %d, and this version of almanac reads formats up to %d", name, m.Format, Format).
+		return nil, fault.New(fault.Unimplemented,
+			"backup %s has format %d, and this version of almanac reads formats up to %d", name, m.Format, Format).
 			WithRemedy("use the version that made the backup, or a later one")
 	}
 	for c := range m.Chunks() {

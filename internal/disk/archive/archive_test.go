@@ -21,7 +21,10 @@ func made(t testing.TB) (*Archive, string, *Manifest) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	m := &Manifest{Name: b1, Revision: 7, Made: time.Unix(0, 0).UTC(), Owners: []Owner{{Topic: "t", ID: 3, Record: []byte{1}, Groups: [][]byte{{2}}}, {Keyspace: "k", ID: 3}}}
+	m := &Manifest{
+		Name: b1, Revision: 7, Made: time.Unix(0, 0).UTC(),
+		Owners: []Owner{{Topic: "t", ID: 3, Record: []byte{1}, Groups: [][]byte{{2}}}, {Keyspace: "k", ID: 3}},
+	}
 	s, err := a.Begin(t.Context(), m.Name, m.Made)
 	must(t, err)
 	for _, r := range []Range{{ID: 9, Topic: 3}, {ID: 10, Keyspace: 3}} {
@@ -52,7 +55,8 @@ func TestABackupComesBack(t *testing.T) {
 		if len(r) != 1 || r[0].ID != uint64(want) {
 			t.Fatalf("owner %d has %+v", i, r)
 		}
-		if records, err := a.Get(t.Context(), &r[0].Chunks[0]); err != nil || !bytes.Equal(records, bytes.Repeat([]byte{want}, 1000)) {
+		if records, err := a.Get(t.Context(), &r[0].Chunks[0]); err != nil ||
+			!bytes.Equal(records, bytes.Repeat([]byte{want}, 1000)) {
 			t.Errorf("%d bytes, %v", len(records), err)
 		}
 	}
@@ -80,7 +84,8 @@ func TestDamage(t *testing.T) {
 			a, path, m := made(t)
 			c := &m.Ranges[0].Chunks[0]
 			test.spoil(t, path, filepath.Join(path, c.path()))
-			if _, err := a.Get(t.Context(), c); fault.KindOf(err) != test.kind || !strings.Contains(err.Error(), c.Sum) {
+			if _, err := a.Get(t.Context(), c); fault.KindOf(err) != test.kind ||
+				!strings.Contains(err.Error(), c.Sum) {
 				t.Errorf("got %v", err)
 			}
 		})
@@ -106,7 +111,8 @@ func TestDamage(t *testing.T) {
 func TestDirFails(t *testing.T) {
 	d := &dir{"/mnt/backups"}
 	for cause, kind := range map[error]fault.Kind{
-		syscall.EACCES: fault.PermissionDenied, syscall.EROFS: fault.PermissionDenied, syscall.ENOSPC: fault.DiskFull, syscall.EDQUOT: fault.DiskFull,
+		syscall.EACCES: fault.PermissionDenied, syscall.EROFS: fault.PermissionDenied, syscall.ENOSPC: fault.DiskFull,
+		syscall.EDQUOT:  fault.DiskFull,
 		syscall.ENOTDIR: fault.Invalid, syscall.EIO: fault.Unavailable,
 	} {
 		err := d.explained(&os.PathError{Op: "write", Path: d.path, Err: cause})

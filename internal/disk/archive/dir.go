@@ -47,7 +47,8 @@ func (d *dir) replace(name string, data []byte) error {
 	return syncDir(filepath.Dir(d.at(name)))
 }
 
-// syncDir makes the names in a directory durable, where that is possible: Windows and some network file systems sync only files.
+// syncDir makes the names in a directory durable, where that is possible: Windows and some network
+// file systems sync only files.
 func syncDir(path string) error {
 	if runtime.GOOS == "windows" {
 		return nil
@@ -99,7 +100,8 @@ func (d *dir) list(ctx context.Context, folder string) (all []file, err error) {
 func (d *dir) remove(_ context.Context, name string) error {
 	err := os.Remove(d.at(name))
 	if folder := path.Dir(name); chunkFolder.MatchString(folder) {
-		// Rmdir fails unless the folder is empty. os.Remove would also delete a symbolic link to it.
+		// Rmdir fails unless the folder is empty. os.Remove would also delete a symbolic link to
+		// it.
 		_ = syscall.Rmdir(d.at(folder))
 	}
 	if errors.Is(err, fs.ErrNotExist) {
@@ -114,11 +116,15 @@ func (d *dir) explained(err error) error {
 	case err == nil:
 		return nil
 	case errors.Is(err, fs.ErrPermission), errors.Is(err, syscall.EROFS):
-		return fault.Wrap(fault.PermissionDenied, err, "no access to %s", d.path).WithRemedy("run the command as a user who may read and write there")
+		return fault.Wrap(fault.PermissionDenied, err, "no access to %s",
+			d.path).WithRemedy("run the command as a user who may read and write there")
 	case errors.Is(err, syscall.ENOSPC), errors.Is(err, syscall.EDQUOT):
-		return fault.Wrap(fault.DiskFull, err, "no space left in %s", d.path).WithRemedy("make room in %s: almanac backup prune %s --keep 30d", d.path, fault.Word(d.path))
+		return fault.Wrap(fault.DiskFull, err, "no space left in %s",
+			d.path).WithRemedy("make room in %s: almanac backup prune %s --keep 30d", d.path, fault.Word(d.path))
 	case errors.Is(err, syscall.ENOTDIR):
-		return fault.Wrap(fault.Invalid, err, "%s is no directory", d.path).WithRemedy("name one; it need not exist yet")
+		return fault.Wrap(fault.Invalid, err, "%s is no directory",
+			d.path).WithRemedy("name one; it need not exist yet")
 	}
-	return fault.Wrap(fault.Unavailable, err, "%s cannot be used", d.path).WithRemedy("look at that disk, or name another directory")
+	return fault.Wrap(fault.Unavailable, err, "%s cannot be used",
+		d.path).WithRemedy("look at that disk, or name another directory")
 }

@@ -85,7 +85,8 @@ func (p *pruning) choose(ctx context.Context, cutoff time.Time) (obsolete []stri
 			return nil, unreadable(manifests+e.Name+".json", e.Err)
 		}
 		m := e.Manifest
-		// The revision is the cluster's time, so one clock that was behind does not expire a backup.
+		// The revision is the cluster's time, so one clock that was behind does not expire a
+		// backup.
 		if m.Made.Before(cutoff) && base.Timestamp(m.Revision).Millis() <= cutoff.UnixMilli() {
 			reason, err := p.reasonToKeep(ctx, e, kept[m.Cluster])
 			if err != nil {
@@ -132,7 +133,8 @@ func lacks(later, old *Manifest) *Owner {
 	for i := range old.Owners {
 		o := &old.Owners[i]
 		same := func(other Owner) bool { return other.Keyspace == o.Keyspace && other.Topic == o.Topic }
-		if slices.ContainsFunc(later.Omitted, same) || !later.OmissionsKnown() && !slices.ContainsFunc(later.Owners, same) {
+		if slices.ContainsFunc(later.Omitted, same) ||
+			!later.OmissionsKnown() && !slices.ContainsFunc(later.Owners, same) {
 			return o
 		}
 	}
@@ -195,7 +197,8 @@ func (p *pruning) markNeeded(ctx context.Context) error {
 					return unreadable(f.name, err)
 				}
 			case path.Dir(f.name)+"/" == manifests && path.Ext(f.name) == ".json" && f.bytes <= maxRenamedManifest:
-				// A manifest that a user has renamed can still be restored by name, so it keeps its chunks.
+				// A manifest that a user has renamed can still be restored by name, so it keeps its
+				// chunks.
 				err := p.markChunks(ctx, f)
 				if kind := fault.KindOf(err); err != nil && kind != fault.Corrupt && kind != fault.PermissionDenied {
 					return err

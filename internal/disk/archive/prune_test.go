@@ -18,7 +18,8 @@ var b1, b2, b3, b4, b5 = nthName(1), nthName(2), nthName(3), nthName(4), nthName
 
 func nthName(n uint16) string { return Name(time.Unix(0, 0), n) }
 
-// saved makes a backup of one range whose chunks have these letters, and sends only what the last backup has not.
+// saved makes a backup of one range whose chunks have these letters, and sends only what the last
+// backup has not.
 func saved(t *testing.T, a *Archive, name string, at time.Time, letters string) *Saving {
 	t.Helper()
 	s, err := a.Begin(t.Context(), name, at)
@@ -120,7 +121,8 @@ func TestUnchangedRanges(t *testing.T) {
 	must(t, err)
 	r := chunked(t, s, "ab")
 	r.Index, r.Term = 5, 2
-	if _, err := s.Finish(t.Context(), &Manifest{Cluster: "c", Made: time.Now(), Ranges: []Range{r}}, time.Now()); err != nil {
+	if _, err := s.Finish(t.Context(), &Manifest{Cluster: "c", Made: time.Now(), Ranges: []Range{r}},
+		time.Now()); err != nil {
 		t.Fatal(err)
 	}
 	same := func(cluster string, r Range) bool {
@@ -158,7 +160,8 @@ func TestPrune(t *testing.T) {
 		t.Errorf("pruned %+v, and there are %q", done, chunkFiles(t, path))
 	}
 	aged(t, path, 8*day)
-	if done, err = a.Prune(t.Context(), now.Add(-30*day), now); err != nil || done.Bytes == 0 || len(chunkFiles(t, path)) != 3 {
+	if done, err = a.Prune(t.Context(), now.Add(-30*day), now); err != nil || done.Bytes == 0 ||
+		len(chunkFiles(t, path)) != 3 {
 		t.Errorf("pruned %+v, %v, and there are %q", done, err, chunkFiles(t, path))
 	}
 	whole(t, a, b3, "axy")
@@ -181,7 +184,10 @@ func TestPruneWithoutAManifest(t *testing.T) {
 	for name, test := range map[string]struct {
 		text []byte
 		kind fault.Kind
-	}{"damaged": {[]byte("{}\n"), fault.Corrupt}, "later": {encode(&Manifest{Format: Format + 1}), fault.Unimplemented}} {
+	}{
+		"damaged": {[]byte("{}\n"), fault.Corrupt},
+		"later":   {encode(&Manifest{Format: Format + 1}), fault.Unimplemented},
+	} {
 		must(t, os.WriteFile(filepath.Join(path, "backups", b3+".json"), test.text, 0o600))
 		if _, err := a.Prune(t.Context(), now, now); fault.KindOf(err) != test.kind {
 			t.Errorf("%s: %v", name, err)

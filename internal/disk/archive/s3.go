@@ -43,10 +43,12 @@ func openBucket(place string) (*bucket, error) {
 	}
 	if err != nil || u.Host == "" || u.RawQuery != "" && u.RawQuery != "credentials=machine" {
 		return nil, fault.New(fault.Invalid, "%q is not a valid S3 location", place).
-			WithRemedy("write s3://BUCKET/PREFIX, with %%25 for %% and %%3F for ?; the only option is ?credentials=machine")
+			WithRemedy(
+				"write s3://BUCKET/PREFIX, with %%25 for %% and %%3F for ?; the only option is ?credentials=machine")
 	}
 	if err := s3utils.CheckValidBucketName(u.Host); err != nil {
-		return nil, fault.Wrap(fault.Invalid, err, "%q cannot be a bucket", u.Host).WithRemedy("write s3://BUCKET/PREFIX")
+		return nil, fault.Wrap(fault.Invalid, err, "%q cannot be a bucket",
+			u.Host).WithRemedy("write s3://BUCKET/PREFIX")
 	}
 	b := &bucket{name: u.Host, prefix: strings.Trim(u.Path, "/")}
 	if b.prefix != "" {
@@ -59,7 +61,8 @@ func openBucket(place string) (*bucket, error) {
 	b.server = config.endpoint
 	if path := strings.Trim(b.server.Path, "/"); path != "" && path != b.name {
 		return nil, fault.New(fault.Invalid, "the S3 endpoint %s has a path, which is not supported", b.server).
-			WithRemedy("use an endpoint with only a host and a port, and put the bucket and the prefix into the location")
+			WithRemedy(
+				"use an endpoint with only a host and a port, and put the bucket and the prefix into the location")
 	}
 	if b.transport, err = config.transport(); err != nil {
 		return nil, err
@@ -90,7 +93,8 @@ func (b *bucket) useRegion(region string) error {
 // upload but not in listings, and a variable that no shell has expanded names the wrong location.
 func (b *bucket) checkPrefix() error {
 	if syntax := datadir.ShellSyntax("/" + b.prefix); syntax != "" {
-		return fault.New(fault.Invalid, "the S3 prefix %q contains %s, which only a shell interprets", b.prefix, syntax).
+		return fault.New(fault.Invalid, "the S3 prefix %q contains %s, which only a shell interprets",
+			b.prefix, syntax).
 			WithRemedy("write the prefix without variables")
 	}
 	for segment := range strings.SplitSeq(strings.TrimSuffix(b.prefix, "/"), "/") {
@@ -102,7 +106,8 @@ func (b *bucket) checkPrefix() error {
 	return nil
 }
 
-// providers returns where credentials come from, the first one first. Only users who want it have the cloud asked for those of the machine.
+// providers returns where credentials come from, the first one first. Only users who want it have
+// the cloud asked for those of the machine.
 func providers(machine bool) []credentials.Provider {
 	if machine {
 		return []credentials.Provider{&credentials.IAM{Client: &http.Client{Timeout: 5 * time.Second}}}
@@ -112,7 +117,8 @@ func providers(machine bool) []credentials.Provider {
 
 func (b *bucket) write(ctx context.Context, name string, data []byte) error {
 	return b.retry(ctx, func(client *minio.Client) error {
-		o := minio.PutObjectOptions{SendContentMd5: true, DisableMultipart: true} // so it is there as a whole, or not at all
+		// so it is there as a whole, or not at all
+		o := minio.PutObjectOptions{SendContentMd5: true, DisableMultipart: true}
 		_, err := client.PutObject(ctx, b.name, b.prefix+name, bytes.NewReader(data), int64(len(data)), o)
 		return err
 	})
@@ -176,7 +182,8 @@ func (b *bucket) retry(ctx context.Context, request func(*minio.Client) error) e
 		if err == nil {
 			return nil
 		}
-		// A profile's region need not be that of the bucket. The AWS CLI also follows the store's hint.
+		// A profile's region need not be that of the bucket. The AWS CLI also follows the store's
+		// hint.
 		if isWrongRegion(response) && !redirected {
 			if err := b.useRegion(response.Region); err != nil {
 				return err
@@ -231,7 +238,8 @@ func isWrongRegion(response minio.ErrorResponse) bool {
 func isUntrusted(err error) bool { return errors.As(err, new(*tls.CertificateVerificationError)) }
 
 func isFull(answer minio.ErrorResponse) bool {
-	return answer.StatusCode == http.StatusInsufficientStorage || answer.Code == "XMinioStorageFull" || strings.Contains(answer.Code, "Quota")
+	return answer.StatusCode == http.StatusInsufficientStorage || answer.Code == "XMinioStorageFull" ||
+		strings.Contains(answer.Code, "Quota")
 }
 
 // explained says what users can do about an error.
@@ -244,12 +252,14 @@ func (b *bucket) explained(ctx context.Context, err error) error {
 	case answer.Code == minio.NoSuchKey:
 		return fmt.Errorf("%w: %w", fs.ErrNotExist, err)
 	case answer.Code == minio.NoSuchBucket:
-		return fault.New(fault.NotFound, "there is no bucket %q at %s", b.name, b.server).WithRemedy("make it, or name another one")
+		return fault.New(fault.NotFound, "there is no bucket %q at %s",
+			b.name, b.server).WithRemedy("make it, or name another one")
 	case answer.StatusCode == http.StatusForbidden, answer.StatusCode == http.StatusUnauthorized:
 		return fault.Wrap(fault.PermissionDenied, err, "no access to bucket %q at %s", b.name, b.server).
 			WithRemedy("look at the credentials, and whether they may list, read, write and delete there")
 	case isFull(answer):
-		return fault.Wrap(fault.DiskFull, err, "no space left in bucket %q at %s", b.name, b.server).WithRemedy("make room there; almanac backup prune deletes old backups")
+		return fault.Wrap(fault.DiskFull, err, "no space left in bucket %q at %s",
+			b.name, b.server).WithRemedy("make room there; almanac backup prune deletes old backups")
 	case strings.HasPrefix(answer.Code, "ExpiredToken"):
 		return fault.Wrap(fault.Unauthenticated, err, "the credentials for %s have expired", b.server).
 			WithRemedy("renew them, and run the command again")
@@ -259,7 +269,8 @@ func (b *bucket) explained(ctx context.Context, err error) error {
 	case isThrottled(answer):
 		return fault.Wrap(fault.Unavailable, err, "%s keeps throttling requests", b.server).WithRemedy("retry later")
 	case isTransient(err):
-		return fault.Wrap(fault.Unavailable, err, "%s does not answer", b.server).WithRemedy("look at AWS_ENDPOINT_URL and the network, and try again")
+		return fault.Wrap(fault.Unavailable, err, "%s does not answer",
+			b.server).WithRemedy("look at AWS_ENDPOINT_URL and the network, and try again")
 	}
 	return fault.Wrap(fault.Invalid, err, "%s refuses a request", b.server)
 }

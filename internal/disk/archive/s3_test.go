@@ -88,7 +88,8 @@ func TestS3Refuses(t *testing.T) {
 			a, store := inS3(t)
 			store.Spoil(func(w http.ResponseWriter, _ *http.Request) { fakes3.Reject(w, test.status, test.code) })
 			_, err := a.Begin(t.Context(), b1, time.Now())
-			if fault.KindOf(err) != test.kind || !strings.Contains(err.Error(), store.Server.URL) || fault.As(err).Remedy == "" {
+			if fault.KindOf(err) != test.kind || !strings.Contains(err.Error(), store.Server.URL) ||
+				fault.As(err).Remedy == "" {
 				t.Errorf("got %v", err)
 			}
 			store.Spoil(nil)
@@ -122,7 +123,10 @@ func TestS3Interrupted(t *testing.T) {
 
 func TestPlaces(t *testing.T) {
 	fakes3.New(t)
-	for _, place := range []string{"", "s3:/bucket/a", "s3:bucket", "s3://", "s3:///a", "s3://b/a", "gs://bucket/a", "https://bucket.example.com", "s3://bucket/a?credentials=", "s3://bucket/a?x=y", "s3://b!/a%zz"} {
+	for _, place := range []string{
+		"", "s3:/bucket/a", "s3:bucket", "s3://", "s3:///a", "s3://b/a", "gs://bucket/a", "https://bucket.example.com",
+		"s3://bucket/a?credentials=", "s3://bucket/a?x=y", "s3://b!/a%zz",
+	} {
 		if _, err := Open(place); fault.KindOf(err) != fault.Invalid {
 			t.Errorf("%s: %v", place, err)
 		}
@@ -133,7 +137,8 @@ func TestPlaces(t *testing.T) {
 	}
 }
 
-// Without credentials nobody is asked for anything, least of all the cloud for those of the machine.
+// Without credentials nobody is asked for anything, least of all the cloud for those of the
+// machine.
 func TestS3WithoutCredentials(t *testing.T) {
 	store := fakes3.New(t)
 	store.Spoil(func(w http.ResponseWriter, r *http.Request) {

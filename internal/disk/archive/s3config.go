@@ -45,7 +45,8 @@ func loadS3Config() (c s3Config, err error) {
 	c.endpoint, err = url.Parse(endpoint)
 	if err != nil || c.endpoint.Host == "" || c.endpoint.Scheme != "http" && c.endpoint.Scheme != "https" {
 		return c, fault.New(fault.Invalid, "%q is not a valid S3 endpoint", endpoint).
-			WithRemedy("set AWS_ENDPOINT_URL, or the profile's endpoint_url, to a URL such as https://storage.example.com")
+			WithRemedy(
+				"set AWS_ENDPOINT_URL, or the profile's endpoint_url, to a URL such as https://storage.example.com")
 	}
 	c.region = cmp.Or(os.Getenv("AWS_REGION"), os.Getenv("AWS_DEFAULT_REGION"), profile["region"])
 	c.caBundle = cmp.Or(os.Getenv("AWS_CA_BUNDLE"), profile["ca_bundle"])
@@ -55,7 +56,8 @@ func loadS3Config() (c s3Config, err error) {
 // s3EndpointKey is the key under which loadProfile returns the S3 endpoint of the services section.
 const s3EndpointKey = "s3.endpoint_url"
 
-// loadProfile returns the settings of a profile in the shared AWS files, or nil if it is in neither.
+// loadProfile returns the settings of a profile in the shared AWS files, or nil if it is in
+// neither.
 func loadProfile(name string) (profile map[string]string, err error) {
 	config, err := loadAWSFile("AWS_CONFIG_FILE", "config")
 	if err != nil {

@@ -50,7 +50,8 @@ s3 =
 		{"AWS_PROFILE=plain", "http://127.0.0.1:1 plain-region /plain.pem"},
 		{"AWS_PROFILE=service", "http://127.0.0.1:2  "},
 		{"AWS_PROFILE=keys", "http://127.0.0.1:3 keys-region "},
-		{"AWS_PROFILE=plain AWS_ENDPOINT_URL=http://127.0.0.1:4 AWS_REGION=r AWS_CA_BUNDLE=/e", "http://127.0.0.1:4 r /e"},
+		{"AWS_PROFILE=plain AWS_ENDPOINT_URL=http://127.0.0.1:4 AWS_REGION=r AWS_CA_BUNDLE=/e",
+			"http://127.0.0.1:4 r /e"},
 		{"AWS_PROFILE=service AWS_ENDPOINT_URL_S3=http://127.0.0.1:5 AWS_DEFAULT_REGION=d", "http://127.0.0.1:5 d "},
 		{"AWS_PROFILE=service AWS_IGNORE_CONFIGURED_ENDPOINT_URLS=true", "https://s3.amazonaws.com  "},
 		{"AWS_PROFILE=typo", `the AWS profile "typo" does not exist`},
@@ -60,7 +61,8 @@ s3 =
 			t.Setenv("AWS_ENDPOINT_URL", "")
 			t.Setenv("AWS_REGION", "")
 			setFile(t, "AWS_CONFIG_FILE", config)
-			setFile(t, "AWS_SHARED_CREDENTIALS_FILE", "[keys]\r\nendpoint_url=http://127.0.0.1:3\r\nregion=keys-region\r\n")
+			setFile(t, "AWS_SHARED_CREDENTIALS_FILE",
+				"[keys]\r\nendpoint_url=http://127.0.0.1:3\r\nregion=keys-region\r\n")
 			for setting := range strings.FieldsSeq(test.environment) {
 				name, value, _ := strings.Cut(setting, "=")
 				t.Setenv(name, value)

@@ -116,7 +116,8 @@ func TestS3RetriesThrottlingAndTimeouts(t *testing.T) {
 		"RequestTimeout": {400, 2}, "IncompleteBody": {400, 2}, "OperationAborted": {409, 2},
 		"408": {408, 2}, "499": {499, 2},
 		// A store that throttles exists, so even its first request is retried for the full time.
-		"Throttling": {400, 10}, "RequestThrottled": {403, 10}, "RequestLimitExceeded": {400, 10}, "SlowDown": {503, 10},
+		"Throttling": {400, 10}, "RequestThrottled": {403, 10}, "RequestLimitExceeded": {400, 10},
+		"SlowDown": {503, 10},
 	} {
 		t.Run(code+"-"+strconv.Itoa(test.status), func(t *testing.T) {
 			inSimulatedS3(t, func(t *testing.T, a *Archive, store *fakes3.Store) {

@@ -13,8 +13,8 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 )
 
-// Saving is a backup that is being made. What the last backup has already is not stored again. Safe for concurrent
-// use until Finish.
+// Saving is a backup that is being made. What the last backup has already is not stored again. Safe
+// for concurrent use until Finish.
 type Saving struct {
 	*Archive
 	name  string
@@ -30,7 +30,8 @@ type Saving struct {
 	sent  uint64
 }
 
-// unnamed is how long files stay that no backup needs. One that is being made may name them at its end.
+// unnamed is how long files stay that no backup needs. One that is being made may name them at its
+// end.
 const unnamed = 7 * 24 * time.Hour
 
 // Begin begins to make a backup.
@@ -85,7 +86,8 @@ func sizes(files []file) map[string]int64 {
 	return all
 }
 
-// beginning names the place where a chunk begins. A range that was split has the chunks of the whole from the next such place on.
+// beginning names the place where a chunk begins. A range that was split has the chunks of the
+// whole from the next such place on.
 func beginning(r uint64, from []byte) string {
 	if len(from) == 0 {
 		return strconv.FormatUint(r, 10)
@@ -99,7 +101,8 @@ func (s *Saving) Same(cluster string, now Range) (r Range, ok bool) {
 	return r, ok && s.of == cluster && r.Index == now.Index && r.Term == now.Term
 }
 
-// Known returns the chunk that an earlier backup, or an earlier attempt, has from a key of a range on. Its sum is nil if there is none.
+// Known returns the chunk that an earlier backup, or an earlier attempt, has from a key of a range
+// on. Its sum is nil if there is none.
 func (s *Saving) Known(r uint64, from []byte) (c Chunk, sum []byte) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -112,7 +115,9 @@ func (s *Saving) Known(r uint64, from []byte) (c Chunk, sum []byte) {
 func (s *Saving) Put(ctx context.Context, r uint64, from, records []byte) (Chunk, error) {
 	sum := sha256.Sum256(records)
 	packed := s.packer.EncodeAll(records, make([]byte, 0, s.packer.MaxEncodedSize(len(records))))
-	c := Chunk{Backup: s.name, Sum: hex.EncodeToString(sum[:]), From: from, Bytes: len(records), Stored: int64(len(packed))}
+	c := Chunk{
+		Backup: s.name, Sum: hex.EncodeToString(sum[:]), From: from, Bytes: len(records), Stored: int64(len(packed)),
+	}
 	if err := s.files.write(ctx, c.path(), packed); err != nil {
 		return c, err
 	}
@@ -130,17 +135,20 @@ func (s *Saving) Sent() uint64 {
 	return s.sent
 }
 
-// Finish stores the manifest. From then on the backup exists. It does not if the last backup was deleted meanwhile, and perhaps chunks with it:
-// then Finish returns false, and the caller saves all ranges again. Only what came from the last backup is sent.
+// Finish stores the manifest. From then on the backup exists. It does not if the last backup was
+// deleted meanwhile, and perhaps chunks with it: then Finish returns false, and the caller saves
+// all ranges again. Only what came from the last backup is sent.
 func (s *Saving) Finish(ctx context.Context, m *Manifest, now time.Time) (bool, error) {
 	if now.Sub(s.began) > unnamed {
-		return false, fault.New(fault.Deadline, "the backup has taken more than a week, and chunks of it may have been pruned").
+		return false, fault.New(fault.Deadline,
+			"the backup has taken more than a week, and chunks of it may have been pruned").
 			WithRemedy("make another one, from a machine that is nearer to the store")
 	}
 	m.Format, m.Name, m.Complete = Format, s.name, len(m.Omitted) == 0
 	text := encode(m)
 	file := m.Name + ".json"
-	// The draft comes first. Prune deletes backups first, and then looks what the others need: it finds the draft, or the last backup is gone here.
+	// The draft comes first. Prune deletes backups first, and then looks what the others need: it
+	// finds the draft, or the last backup is gone here.
 	if err := s.files.write(ctx, drafts+file, text); err != nil {
 		return false, err
 	}

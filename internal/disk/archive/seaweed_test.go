@@ -21,7 +21,8 @@ import (
 
 var seaweedPort = flag.Int("seaweed-port", 23600, "the first of four loopback ports for SeaweedFS; gRPC adds 10000")
 
-// startSeaweedFS runs a real S3 server with one bucket on loopback, and points the environment to it.
+// startSeaweedFS runs a real S3 server with one bucket on loopback, and points the environment to
+// it.
 func startSeaweedFS(t *testing.T, bucketName string) {
 	program := os.Getenv("ALMANAC_WEED")
 	if program == "" {

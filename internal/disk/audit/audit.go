@@ -1,5 +1,5 @@
-// Package audit writes down who was refused, who logged in, and who changed the cluster: a JSON object a line. It does not know what
-// calls do, or what their callers may do.
+// Package audit writes down who was refused, who logged in, and who changed the cluster: a JSON
+// object a line. It does not know what calls do, or what their callers may do.
 package audit
 
 import (
@@ -93,7 +93,8 @@ func (l *Log) first(e Entry) bool {
 	return false
 }
 
-// Repeat writes which failures have come again since the last call, and how often. Call it once a minute.
+// Repeat writes which failures have come again since the last call, and how often. Call it once a
+// minute.
 func (l *Log) Repeat() {
 	l.mu.Lock()
 	again := make(map[Entry]int)

@@ -37,7 +37,8 @@ func TestEqualRefusalsAreCounted(t *testing.T) {
 	l.Add(ann)
 	changed := `{"user":"root","outcome":"done","request":{"name":"ann"}}` + "\n"
 	refused := `{"user":"ann","needs":"read:shop/a","outcome":"refused"`
-	want(t, out.String(), refused+"}\n"+changed+changed+changed+refused+`,"times":2}`+"\n"+refused+`,"times":1}`+"\n"+refused+"}\n")
+	want(t, out.String(), refused+"}\n"+changed+changed+changed+refused+`,"times":2}`+"\n"+
+		refused+`,"times":1}`+"\n"+refused+"}\n")
 }
 
 // Somebody who tries all names fills neither memory nor disk.

@@ -5,8 +5,8 @@ import (
 	"os"
 )
 
-// File appends lines to a file. It opens the file for each write: so once somebody has renamed or removed it, the next line begins a
-// new one.
+// File appends lines to a file. It opens the file for each write: so once somebody has renamed or
+// removed it, the next line begins a new one.
 type File struct {
 	Path string
 	// Failed is called when lines get lost, once until writing works again.

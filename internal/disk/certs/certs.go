@@ -1,5 +1,6 @@
-// Package certs reads, checks and makes the certificates of nodes and users. They stand in directories
-// whose files have the names that Kubernetes gives them. The package opens no connection.
+// Package certs reads, checks and makes the certificates of nodes and users. They stand in
+// directories whose files have the names that Kubernetes gives them. The package opens no
+// connection.
 package certs
 
 import (
@@ -63,8 +64,8 @@ func (d Dir) Empty() bool { return !d.has(authorityFile, authorityKeyFile, pairF
 // CanIssue says whether the directory has the key of a CA.
 func (d Dir) CanIssue() bool { return d.has(authorityKeyFile) }
 
-// Load reads the directory. It returns an Invalid error that names the file at fault if a certificate
-// does not fit its key, does not come from a CA in ca.crt, or is not valid now.
+// Load reads the directory. It returns an Invalid error that names the file at fault if a
+// certificate does not fit its key, does not come from a CA in ca.crt, or is not valid now.
 func (d Dir) Load() (*Set, error) {
 	s, err := d.loadAuthorities()
 	if err != nil {
@@ -162,15 +163,20 @@ func checkUnencrypted(path string, key []byte) error {
 		WithRemedy("replace the file with the output of `openssl pkey -in %s`", fault.Word(path))
 }
 
-// counts returns an error if a certificate has ended, or not begun. Who reads it can't know whether the certificate or the clock is wrong.
+// counts returns an error if a certificate has ended, or not begun. Who reads it can't know whether
+// the certificate or the clock is wrong.
 func counts(c *x509.Certificate, path string, now time.Time) error {
 	switch {
 	case now.After(c.NotAfter):
-		return fault.New(fault.Invalid, "%s has a certificate that ended on %s, and now it is %s", path, stamp(c.NotAfter), stamp(now)).
-			WithRemedy("set the clock of this machine if that is wrong; else make a new certificate with `almanac cert`")
+		return fault.New(fault.Invalid, "%s has a certificate that ended on %s, and now it is %s",
+			path, stamp(c.NotAfter), stamp(now)).
+			WithRemedy(
+				"set the clock of this machine if that is wrong; else make a new certificate with `almanac cert`")
 	case now.Before(c.NotBefore):
-		return fault.New(fault.Invalid, "%s has a certificate that begins on %s, and now it is %s", path, stamp(c.NotBefore), stamp(now)).
-			WithRemedy("set the clock of this machine if that is wrong; else the one of the machine that made the certificate, and make a new one")
+		return fault.New(fault.Invalid, "%s has a certificate that begins on %s, and now it is %s",
+			path, stamp(c.NotBefore), stamp(now)).
+			WithRemedy("set the clock of this machine if that is wrong; else the one of the machine that made the " +
+				"certificate, and make a new one")
 	}
 	return nil
 }
@@ -210,7 +216,9 @@ func (s *Set) Pool() *x509.CertPool { return s.pool }
 
 // Is says whether the set belongs to this name, and proves all of these hosts.
 func (s *Set) Is(name string, hosts []string) bool {
-	return s.Pair.Leaf.Subject.CommonName == name && !slices.ContainsFunc(hosts, func(host string) bool { return s.Pair.Leaf.VerifyHostname(host) != nil })
+	return s.Pair.Leaf.Subject.CommonName == name && !slices.ContainsFunc(hosts, func(host string) bool {
+		return s.Pair.Leaf.VerifyHostname(host) != nil
+	})
 }
 
 func (d Dir) read(name string) ([]byte, error) { return read(filepath.Join(d.Path, name)) }
@@ -219,7 +227,8 @@ func read(path string) ([]byte, error) {
 	b, err := os.ReadFile(path)
 	if err != nil {
 		return nil, fault.Wrap(fault.Invalid, err, "cannot read a certificate").
-			WithRemedy("%s needs %s, %s and %s; `almanac cert` makes them", filepath.Dir(path), authorityFile, pairFile, pairKeyFile)
+			WithRemedy("%s needs %s, %s and %s; `almanac cert` makes them",
+				filepath.Dir(path), authorityFile, pairFile, pairKeyFile)
 	}
 	return plainPEM(b), nil
 }
@@ -255,12 +264,14 @@ func certificates(path string, rest []byte) ([]*x509.Certificate, error) {
 		}
 		c, err := x509.ParseCertificate(block.Bytes)
 		if err != nil {
-			return nil, fault.Wrap(fault.Invalid, err, "%s has a certificate that cannot be read", path).WithRemedy("copy the file again")
+			return nil, fault.Wrap(fault.Invalid, err, "%s has a certificate that cannot be read",
+				path).WithRemedy("copy the file again")
 		}
 		list = append(list, c)
 	}
 	if len(list) == 0 {
-		return nil, fault.New(fault.Invalid, "%s has no certificate", path).WithRemedy("name a file that begins with -----BEGIN CERTIFICATE-----")
+		return nil, fault.New(fault.Invalid, "%s has no certificate",
+			path).WithRemedy("name a file that begins with -----BEGIN CERTIFICATE-----")
 	}
 	return list, nil
 }
@@ -320,8 +331,10 @@ func certificatePEM(der []byte) []byte {
 
 // CheckUser returns an error if no certificate may have this name of a user.
 func CheckUser(name string) error {
-	if name == "" || name == Node || len(name) > 64 || strings.ContainsAny(name, `/\:`) || strings.HasPrefix(name, ".") {
-		return fault.New(fault.Invalid, "%q is not the name of a user", name).WithRemedy("use up to 64 letters and digits, and not the name %s", Node)
+	if name == "" || name == Node || len(name) > 64 || strings.ContainsAny(name, `/\:`) ||
+		strings.HasPrefix(name, ".") {
+		return fault.New(fault.Invalid, "%q is not the name of a user",
+			name).WithRemedy("use up to 64 letters and digits, and not the name %s", Node)
 	}
 	return nil
 }

@@ -43,12 +43,16 @@ func TestACertificateCountsInItsTimeForItsHosts(t *testing.T) {
 	for _, x := range []struct {
 		after time.Duration
 		ok    bool
-	}{{-2 * time.Hour, false}, {-30 * time.Minute, true}, {0, true}, {700 * 24 * time.Hour, true}, {800 * 24 * time.Hour, false}} {
+	}{
+		{-2 * time.Hour, false}, {-30 * time.Minute, true}, {0, true}, {700 * 24 * time.Hour, true},
+		{800 * 24 * time.Hour, false},
+	} {
 		set, err := Dir{Path: d.Path, Now: func() time.Time { return now.Add(x.after) }}.Load()
 		if (err == nil) != x.ok {
 			t.Errorf("after %v: %v", x.after, err)
 		}
-		if err == nil && (!set.Is(Node, []string{"db.example", "10.0.0.1"}) || set.Is(Node, []string{"other.example"}) || set.Is("ada", nil)) {
+		if err == nil && (!set.Is(Node, []string{"db.example", "10.0.0.1"}) ||
+			set.Is(Node, []string{"other.example"}) || set.Is("ada", nil)) {
 			t.Error("it proves something else")
 		}
 	}
@@ -65,19 +69,32 @@ func TestFilesThatDoNotFit(t *testing.T) {
 		spoil func(Dir) error
 		says  string
 	}{
-		"a key without its certificate": {func(d Dir) error { return os.Remove(filepath.Join(d.Path, pairFile)) }, pairFile},
-		"a certificate without its key": {func(d Dir) error { return os.Remove(filepath.Join(d.Path, pairKeyFile)) }, pairKeyFile},
-		"no CA":                         {func(d Dir) error { return os.Remove(filepath.Join(d.Path, authorityFile)) }, authorityFile},
-		"another key":                   {func(d Dir) error { move(t, other, d, pairKeyFile); return nil }, "do not fit"},
-		"one of another CA":             {func(d Dir) error { move(t, other, d, pairFile, pairKeyFile); return nil }, "comes from no CA"},
-		"garbage":                       {func(d Dir) error { return os.WriteFile(filepath.Join(d.Path, authorityFile), []byte("x"), 0o600) }, "has no certificate"},
+		"a key without its certificate": {func(d Dir) error {
+			return os.Remove(filepath.Join(d.Path, pairFile))
+		}, pairFile},
+		"a certificate without its key": {func(d Dir) error {
+			return os.Remove(filepath.Join(d.Path, pairKeyFile))
+		}, pairKeyFile},
+		"no CA": {func(d Dir) error {
+			return os.Remove(filepath.Join(d.Path, authorityFile))
+		}, authorityFile},
+		"another key": {func(d Dir) error { move(t, other, d, pairKeyFile); return nil },
+			"do not fit"},
+		"one of another CA": {func(d Dir) error {
+			move(t, other, d, pairFile, pairKeyFile)
+			return nil
+		}, "comes from no CA"},
+		"garbage": {func(d Dir) error {
+			return os.WriteFile(filepath.Join(d.Path, authorityFile), []byte("x"), 0o600)
+		}, "has no certificate"},
 	} {
 		d := at(t, now)
 		if err := x.spoil(d); err != nil {
 			t.Fatal(err)
 		}
 		_, err := d.Load()
-		if f := fault.As(err); f == nil || f.Kind != fault.Invalid || !strings.Contains(f.Error(), x.says) || f.Remedy == "" {
+		if f := fault.As(err); f == nil || f.Kind != fault.Invalid || !strings.Contains(f.Error(), x.says) ||
+			f.Remedy == "" {
 			t.Errorf("%s: %v", what, err)
 		}
 	}
@@ -99,7 +116,8 @@ func TestWhatAnAuthorityRefuses(t *testing.T) {
 	}
 }
 
-// A machine whose clock is wrong makes no certificate that counts nowhere, and leaves the one that it has.
+// A machine whose clock is wrong makes no certificate that counts nowhere, and leaves the one that
+// it has.
 func TestAWrongClockIsNamed(t *testing.T) {
 	for what, off := range map[string]time.Duration{"behind": -48 * time.Hour, "ahead": 11 * 365 * 24 * time.Hour} {
 		d := at(t, now)
@@ -108,7 +126,8 @@ func TestAWrongClockIsNamed(t *testing.T) {
 			t.Fatal(err)
 		}
 		d.Now = func() time.Time { return now.Add(off) }
-		if f := fault.As(d.KeepNode("db.example")); f == nil || f.Kind != fault.Invalid || !strings.Contains(f.Remedy, "clock") {
+		if f := fault.As(d.KeepNode("db.example")); f == nil || f.Kind != fault.Invalid ||
+			!strings.Contains(f.Remedy, "clock") {
 			t.Errorf("%s: %v", what, f)
 		}
 		if after, err := d.read(pairFile); err != nil || string(after) != string(before) {
@@ -134,7 +153,10 @@ func TestANodeKeepsItsCertificate(t *testing.T) {
 		{"it ends in 50 days", func() { clock = now.AddDate(2, 0, -50) }, []string{"new.example"}, true},
 		{"the CA ends in 50 days", func() { clock = now.AddDate(10, 0, -50) }, []string{"new.example"}, true},
 		{"the CA still ends in 50 days", func() {}, []string{"new.example"}, false},
-		{"another CA", func() { clock = now; move(t, other, d, authorityFile, authorityKeyFile) }, []string{"new.example"}, true},
+		{"another CA", func() {
+			clock = now
+			move(t, other, d, authorityFile, authorityKeyFile)
+		}, []string{"new.example"}, true},
 		{"the pair is gone", func() { _ = os.Remove(filepath.Join(d.Path, pairFile)) }, []string{"new.example"}, true},
 	} {
 		x.change()
@@ -152,7 +174,8 @@ func TestANodeKeepsItsCertificate(t *testing.T) {
 	}
 }
 
-// A certificate begins before it is made, and still says when that was. Those of others say when they begin.
+// A certificate begins before it is made, and still says when that was. Those of others say when
+// they begin.
 func TestWhenACertificateWasMade(t *testing.T) {
 	made := now.Add(123 * time.Millisecond)
 	list, err := Read(filepath.Join(at(t, made).Path, pairFile))

@@ -131,7 +131,8 @@ func TestKeepNodeAcceptsCommonKeyFormats(t *testing.T) {
 
 func TestEncryptedKeyIsNamed(t *testing.T) {
 	d, encrypted := at(t, now), pemBlock("ENCRYPTED PRIVATE KEY", []byte("x"))
-	move(t, dirWith(t, map[string][]byte{authorityKeyFile: encrypted, pairKeyFile: encrypted}), d, authorityKeyFile, pairKeyFile)
+	move(t, dirWith(t, map[string][]byte{authorityKeyFile: encrypted, pairKeyFile: encrypted}), d, authorityKeyFile,
+		pairKeyFile)
 	_, loadErr := d.Load()
 	for _, err := range []error{loadErr, d.KeepNode("db.example")} {
 		if err == nil || !strings.Contains(err.Error(), "passphrase") {
@@ -149,11 +150,14 @@ func TestKeepNodeFollowsTheFileInstalledLast(t *testing.T) {
 		order   []string // in which the files were installed
 		kept    bool
 	}{
-		"a new certificate":      {bundle(old, fresh), valid, []string{authorityKeyFile, pairFile, authorityFile}, true},
-		"one ahead of its CA":    {bundle(old), valid, []string{authorityKeyFile, authorityFile, pairFile}, true},
-		"a new ca.key":           {bundle(old, fresh), valid, []string{pairFile, authorityFile, authorityKeyFile}, false},
-		"its CA was removed":     {bundle(old), valid, []string{authorityKeyFile, pairFile, authorityFile}, false},
-		"an expired certificate": {bundle(old, fresh), expired, []string{authorityKeyFile, authorityFile, pairFile}, false},
+		"a new certificate": {bundle(old, fresh), valid,
+			[]string{authorityKeyFile, pairFile, authorityFile}, true},
+		"one ahead of its CA": {bundle(old), valid, []string{authorityKeyFile, authorityFile, pairFile}, true},
+		"a new ca.key": {bundle(old, fresh), valid,
+			[]string{pairFile, authorityFile, authorityKeyFile}, false},
+		"its CA was removed": {bundle(old), valid, []string{authorityKeyFile, pairFile, authorityFile}, false},
+		"an expired certificate": {bundle(old, fresh), expired,
+			[]string{authorityKeyFile, authorityFile, pairFile}, false},
 	} {
 		d := dirWith(t, map[string][]byte{
 			authorityFile: x.trusted, authorityKeyFile: pkcs8(old.key),
@@ -174,7 +178,9 @@ func TestKeepNodeFollowsTheFileInstalledLast(t *testing.T) {
 func TestReloadFollowsAuthoritiesDespiteInvalidPair(t *testing.T) {
 	for name, spoil := range map[string]func(d, next Dir) error{
 		"a certificate of the removed CA": func(Dir, Dir) error { return nil },
-		"a missing key":                   func(d, _ Dir) error { return os.Remove(filepath.Join(d.Path, pairKeyFile)) },
+		"a missing key": func(d, _ Dir) error {
+			return os.Remove(filepath.Join(d.Path, pairKeyFile))
+		},
 		"a user's certificate": func(d, next Dir) error {
 			err := next.NewUser(next.Path, "ann")
 			move(t, next, d, pairFile, pairKeyFile)
@@ -188,7 +194,8 @@ func TestReloadFollowsAuthoritiesDespiteInvalidPair(t *testing.T) {
 			t.Fatal(err)
 		}
 		set, err := d.Reload(last)
-		if err == nil || set.Pair.Leaf != last.Pair.Leaf || set.Verify([]*x509.Certificate{last.Pair.Leaf}, now) == nil {
+		if err == nil || set.Pair.Leaf != last.Pair.Leaf ||
+			set.Verify([]*x509.Certificate{last.Pair.Leaf}, now) == nil {
 			t.Errorf("%s: want an error, the last certificate and only the new CA: %v", name, err)
 		}
 	}

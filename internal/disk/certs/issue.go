@@ -41,9 +41,13 @@ func (d Dir) NewAuthority() error {
 	}
 	now := d.Now()
 	c := &x509.Certificate{
-		Subject:   pkix.Name{CommonName: "almanac CA of " + now.UTC().Format(time.DateOnly)},
-		NotBefore: now.Add(-early), NotAfter: now.AddDate(authorityYears, 0, 0),
-		KeyUsage: x509.KeyUsageCertSign | x509.KeyUsageCRLSign, IsCA: true, BasicConstraintsValid: true, MaxPathLenZero: true,
+		Subject:               pkix.Name{CommonName: "almanac CA of " + now.UTC().Format(time.DateOnly)},
+		NotBefore:             now.Add(-early),
+		NotAfter:              now.AddDate(authorityYears, 0, 0),
+		KeyUsage:              x509.KeyUsageCertSign | x509.KeyUsageCRLSign,
+		IsCA:                  true,
+		BasicConstraintsValid: true,
+		MaxPathLenZero:        true,
 	}
 	cert, err := sign(c, c, &key.PublicKey, key)
 	if err != nil {
@@ -52,7 +56,8 @@ func (d Dir) NewAuthority() error {
 	return d.write(file{authorityKeyFile, text}, file{authorityFile, string(certificatePEM(cert.Raw))})
 }
 
-// NewNode has the CA make a certificate for a node, which others reach at these hosts, and puts it with ca.crt into the directory to.
+// NewNode has the CA make a certificate for a node, which others reach at these hosts, and puts it
+// with ca.crt into the directory to.
 func (d Dir) NewNode(to string, hosts ...string) error {
 	for _, host := range hosts {
 		if _, err := netip.ParseAddr(host); err != nil && !hostName.MatchString(host) {
@@ -189,7 +194,8 @@ type file struct{ name, text string }
 // write puts files into the directory. Only their owner can read keys.
 func (d Dir) write(files ...file) error {
 	if err := os.MkdirAll(d.Path, 0o750); err != nil {
-		return fault.Wrap(fault.Invalid, err, "cannot make a directory for certificates").WithRemedy("name one that this user may write to")
+		return fault.Wrap(fault.Invalid, err, "cannot make a directory for certificates").
+			WithRemedy("name one that this user may write to")
 	}
 	for _, f := range files {
 		mode := os.FileMode(0o644)
@@ -212,12 +218,12 @@ func newKey() (key *ecdsa.PrivateKey, text string, err error) {
 	return key, string(pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: b})), err
 }
 
-// serialRandom is how many bits of a serial number are random. Those before say when the certificate was made, in ms since 1970, as in a
-// UUID of version 7.
+// serialRandom is how many bits of a serial number are random. Those before say when the
+// certificate was made, in ms since 1970, as in a UUID of version 7.
 const serialRandom = 79
 
-// Made returns when a certificate was made. One of ours begins earlier than that, and says it in its serial number. Of others nothing is
-// known but their beginning.
+// Made returns when a certificate was made. One of ours begins earlier than that, and says it in
+// its serial number. Of others nothing is known but their beginning.
 func Made(c *x509.Certificate) time.Time {
 	made := time.UnixMilli(new(big.Int).Rsh(c.SerialNumber, serialRandom).Int64())
 	if made.Add(-early).Truncate(time.Second).Equal(c.NotBefore) {

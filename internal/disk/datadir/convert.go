@@ -15,7 +15,8 @@ import (
 const (
 	// First is the format of the first release, which Convert replaces.
 	First = 1
-	// withOldLog is the last format in which the log store was of another kind, in another place. ReplaceLog ends it.
+	// withOldLog is the last format in which the log store was of another kind, in another place.
+	// ReplaceLog ends it.
 	withOldLog = 8
 )
 
@@ -29,7 +30,8 @@ const (
 func (d *Dir) OldLog() string { return filepath.Join(d.path, "log") }
 
 // pebbleFile matches the names of the entries in the directory of a Pebble store.
-var pebbleFile = regexp.MustCompile(`^(\d{6,}\.(log|sst)|(MANIFEST|OPTIONS)-\d+|marker\.[a-z-]+\.\d+\..+|LOCK|staging)$`)
+var pebbleFile = regexp.MustCompile(
+	`^(\d{6,}\.(log|sst)|(MANIFEST|OPTIONS)-\d+|marker\.[a-z-]+\.\d+\..+|LOCK|staging)$`)
 
 // isPebbleStore reports whether a directory holds a Pebble store, intact or not. An empty mount
 // point does not, nor does a directory in which an operator keeps log files.
@@ -49,7 +51,8 @@ func (d *Dir) checkOldLog() error {
 	if d.format > withOldLog || d.HasOldLog() || exists(d.Log()) || !exists(d.State()) {
 		return nil
 	}
-	return fault.New(fault.Corrupt, "data directory %s has format %d, but its log store %s is missing", d.path, d.format, d.OldLog()).
+	return fault.New(fault.Corrupt, "data directory %s has format %d, but its log store %s is missing",
+		d.path, d.format, d.OldLog()).
 		WithRemedy("mount or copy the log store there, then start the node again")
 }
 
@@ -71,7 +74,8 @@ func (d *Dir) Upgrade() error {
 // existing journal, if any, holds no records. After a crash the directory has either the complete
 // copy or a journal without records, and then the next start converts OldLog again.
 //
-// This is the only place that deletes the old log store, because only here is it known to be obsolete.
+// This is the only place that deletes the old log store, because only here is it known to be
+// obsolete.
 func (d *Dir) ReplaceLog(from string) error {
 	if err := d.Upgrade(); err != nil {
 		return err
@@ -121,12 +125,14 @@ func exists(path string) bool {
 	return err == nil
 }
 
-// Outdated says whether the directory has the first format. Then Convert must run before anything else reads the stores.
+// Outdated says whether the directory has the first format. Then Convert must run before anything
+// else reads the stores.
 func (d *Dir) Outdated() bool { return d.format == First }
 
-// Convert replaces the stores and the identity of an outdated directory. write puts the new ones into an empty directory. The
-// old ones stay, as a directory of their own that their release can open. A crash may interrupt Convert at any point: the next
-// Open finishes it, or leaves the directory outdated.
+// Convert replaces the stores and the identity of an outdated directory. write puts the new ones
+// into an empty directory. The old ones stay, as a directory of their own that their release can
+// open. A crash may interrupt Convert at any point: the next Open finishes it, or leaves the
+// directory outdated.
 func (d *Dir) Convert(write func(to *Dir) error) error {
 	if err := d.checkOldLog(); err != nil {
 		return err
@@ -160,8 +166,8 @@ func (d *Dir) Convert(write func(to *Dir) error) error {
 // Former returns the directory that has what Convert replaced.
 func (d *Dir) Former() string { return filepath.Join(d.path, formerDir+strconv.Itoa(First)) }
 
-// takeOver moves a complete new directory to its place, if there is one. FORMAT comes first, so that the old release refuses a mixture
-// of both.
+// takeOver moves a complete new directory to its place, if there is one. FORMAT comes first, so
+// that the old release refuses a mixture of both.
 func (d *Dir) takeOver() error {
 	from := filepath.Join(d.path, convertedDir)
 	former := &Dir{path: d.Former()}
@@ -178,7 +184,8 @@ func (d *Dir) takeOver() error {
 	file := func(name string) func(*Dir) string { return func(d *Dir) string { return filepath.Join(d.path, name) } }
 	next := &Dir{path: from}
 	for _, part := range []struct{ old, new func(*Dir) string }{
-		{file(identityFile), file(identityFile)}, {file(instanceFile), file(instanceFile)}, {(*Dir).OldLog, (*Dir).Log}, {(*Dir).State, (*Dir).State},
+		{file(identityFile), file(identityFile)}, {file(instanceFile), file(instanceFile)}, {(*Dir).OldLog, (*Dir).Log},
+		{(*Dir).State, (*Dir).State},
 	} {
 		if _, err := os.Stat(part.new(next)); errors.Is(err, os.ErrNotExist) {
 			continue // it is in its place already

@@ -20,7 +20,8 @@ func outdated(t *testing.T) string {
 		t.Fatal(err)
 	}
 	manifest := d.writeFile("log/MANIFEST-000001", "old")
-	if err := errors.Join(manifest, d.SaveIdentity([]byte("old")), d.writeFile(formatFile, formatText(First))); err != nil {
+	if err := errors.Join(manifest, d.SaveIdentity([]byte("old")),
+		d.writeFile(formatFile, formatText(First))); err != nil {
 		t.Fatal(err)
 	}
 	return path
@@ -92,7 +93,8 @@ func TestConvertGoesOnAfterACrash(t *testing.T) {
 	for done := range len(steps) + 1 {
 		path := outdated(t)
 		next := open(t, filepath.Join(t.TempDir(), "next"))
-		if err := errors.Join(writeNew(t)(next), next.Close(), os.Rename(next.Path(), filepath.Join(path, "converted"))); err != nil {
+		if err := errors.Join(writeNew(t)(next), next.Close(),
+			os.Rename(next.Path(), filepath.Join(path, "converted"))); err != nil {
 			t.Fatal(err)
 		}
 		for _, step := range steps[:done] {
@@ -153,7 +155,8 @@ func TestDirKeepsForeignDirectories(t *testing.T) {
 	fill(t, d, "data")
 	names := []string{"log", convertedDir, convertingDir}
 	for _, name := range names {
-		if err := errors.Join(os.Mkdir(filepath.Join(path, name), 0o750), d.writeFile(name+"/audit.json", "kept")); err != nil {
+		if err := errors.Join(os.Mkdir(filepath.Join(path, name), 0o750),
+			d.writeFile(name+"/audit.json", "kept")); err != nil {
 			t.Fatal(err)
 		}
 	}

@@ -40,7 +40,8 @@ func (d *Dir) Identity() (record []byte, ok bool, err error) {
 	var sum uint32
 	head, body, _ := strings.Cut(text, "\n")
 	record = []byte(strings.TrimSuffix(body, "\n"))
-	if n, err := fmt.Sscanf(head, identityWord+"%x", &sum); n != 1 || err != nil || sum != crc32.Checksum(record, castagnoli) {
+	if n, err := fmt.Sscanf(head, identityWord+"%x", &sum); n != 1 ||
+		err != nil || sum != crc32.Checksum(record, castagnoli) {
 		return nil, false, fault.New(fault.Corrupt, "data directory %s: its IDENTITY file is damaged", d.path).
 			WithRemedy("restore %s from a copy", filepath.Join(d.path, identityFile))
 	}
@@ -66,9 +67,9 @@ func (d *Dir) Corruption() (what string, ok bool, err error) {
 	return rest, ok, err
 }
 
-// Quarantine renames both damaged stores, so that new ones can be created. Call Renewed when the node
-// has the identity for these. If that is interrupted, begin again. Nothing removes what was set aside:
-// it may hold the only copy of something.
+// Quarantine renames both damaged stores, so that new ones can be created. Call Renewed when the
+// node has the identity for these. If that is interrupted, begin again. Nothing removes what was
+// set aside: it may hold the only copy of something.
 func (d *Dir) Quarantine(now time.Time) (aside []string, err error) {
 	text, ok, err := d.readFile(damagedFile)
 	if err != nil || !ok {

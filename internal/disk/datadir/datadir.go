@@ -20,9 +20,8 @@ import (
 // goes up.
 //
 // Raise it with every change that a binary of the format before would misread, and have every
-// released format converted: 1, 8 and 9 so far (convert.go). A
-// record begins with a format version of its own, so one whose reader still knows the version before
-// can stay as it is.
+// released format converted: 1, 8 and 9 so far (convert.go). A record begins with a format version
+// of its own, so one whose reader still knows the version before can stay as it is.
 //
 // A command in a log is no matter of this version: new ones wait for the range's feature level
 // (K10).
@@ -83,14 +82,16 @@ func (d *Dir) Log() string { return filepath.Join(d.path, "journal") }
 // State returns the directory of the state store.
 func (d *Dir) State() string { return filepath.Join(d.path, "state") }
 
-// Certs returns where the certificates of a node are by default. An operator may put them there before the first start.
+// Certs returns where the certificates of a node are by default. An operator may put them there
+// before the first start.
 func Certs(dir string) string { return filepath.Join(dir, certsDir) }
 
 // Close unlocks the directory. Close the stores in it first.
 func (d *Dir) Close() error { return d.lock.Close() }
 
 func ioFault(err error, format string, args ...any) error {
-	f := fault.Wrap(fault.Internal, err, format, args...).WithRemedy("check the disk, and that this user may read and write there")
+	f := fault.Wrap(fault.Internal, err, format, args...).
+		WithRemedy("check the disk, and that this user may read and write there")
 	if errors.Is(err, syscall.ENOSPC) || errors.Is(err, syscall.EDQUOT) {
 		f.Kind, f.Remedy = fault.DiskFull, "free space or add a disk"
 	}
@@ -155,13 +156,18 @@ func (d *Dir) checkFormat() error {
 	switch {
 	case !ok || n == First && exists(d.Log()):
 		return fault.New(fault.Corrupt, "data directory %s: its FORMAT file is damaged", d.path).
-			WithRemedy("copy %s from another node of the same version; nothing else was read", filepath.Join(d.path, formatFile))
+			WithRemedy("copy %s from another node of the same version; nothing else was read",
+				filepath.Join(d.path, formatFile))
 	case n > Format:
-		return fault.New(fault.Unimplemented, "data directory %s has format %d, says its FORMAT file; this binary knows up to %d", d.path, n, Format).
-			WithRemedy("start the version of Almanac that last used it, or a newer one; if none has that format the file is damaged: copy another node's")
+		return fault.New(fault.Unimplemented,
+			"data directory %s has format %d, says its FORMAT file; this binary knows up to %d", d.path, n, Format).
+			WithRemedy("start the version of Almanac that last used it, or a newer one; if none has that format the " +
+				"file is damaged: copy another node's")
 	case n < withOldLog && n != First:
-		return fault.New(fault.Unimplemented, "data directory %s has format %d, says its FORMAT file, which no release of Almanac wrote", d.path, n).
-			WithRemedy("start the build of Almanac that wrote it, or give the node an empty --data-dir: it gets replicas from the others")
+		return fault.New(fault.Unimplemented,
+			"data directory %s has format %d, says its FORMAT file, which no release of Almanac wrote", d.path, n).
+			WithRemedy("start the build of Almanac that wrote it, or give the node an empty --data-dir: it gets " +
+				"replicas from the others")
 	}
 	return nil
 }

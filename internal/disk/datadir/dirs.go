@@ -47,7 +47,8 @@ func makeDir(path string) error {
 		return fault.New(fault.Invalid, "data directory %s: it, or something above it, is not a directory", path).
 			WithRemedy("name a directory, or a path that does not exist yet")
 	case errors.Is(err, fs.ErrPermission) && errors.As(err, &at):
-		return fault.As(ioFault(err, "cannot create data directory %s", path)).WithRemedy("check that this user may write to %s", filepath.Dir(at.Path))
+		return fault.As(ioFault(err, "cannot create data directory %s", path)).
+			WithRemedy("check that this user may write to %s", filepath.Dir(at.Path))
 	}
 	return ioFault(err, "cannot create data directory %s", path)
 }

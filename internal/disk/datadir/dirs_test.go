@@ -9,7 +9,8 @@ import (
 // A new directory is durable only once the one above it is synced.
 func TestEachNewDirectoryIsSynced(t *testing.T) {
 	top := t.TempDir()
-	for _, want := range [][]string{{top, filepath.Join(top, "a"), filepath.Join(top, "a", "b")}, nil} { // the second time it is there
+	// the second time it is there
+	for _, want := range [][]string{{top, filepath.Join(top, "a"), filepath.Join(top, "a", "b")}, nil} {
 		var synced []string
 		err := MakeDir(filepath.Join(top, "a", "b", "c"), 0o700, func(dir string) error {
 			synced = append(synced, dir)

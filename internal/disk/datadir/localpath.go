@@ -37,7 +37,8 @@ func LocalPath(path string) (string, error) {
 	hasHost := hostPrefix.MatchString(path) && !timeOfDay.MatchString(path)
 	if !hasVolume && (remotePath.MatchString(path) || hasHost && !exists) {
 		return "", fault.New(fault.Invalid, "%q is a remote location, not a path on this machine", path).
-			WithRemedy("mount it and use the mount point; for a local path with this name, write %s", fault.Word("./"+path))
+			WithRemedy("mount it and use the mount point; for a local path with this name, write %s",
+				fault.Word("./"+path))
 	}
 	if exists {
 		return path, nil
@@ -52,7 +53,8 @@ func LocalPath(path string) (string, error) {
 	}
 	if syntax := ShellSyntax(path); syntax != "" {
 		return "", fault.New(fault.Invalid, "the path %q contains %s, which only a shell interprets", path, syntax).
-			WithRemedy("write the full path without variables or quotes; if the name is meant literally, create it first")
+			WithRemedy(
+				"write the full path without variables or quotes; if the name is meant literally, create it first")
 	}
 	return path, nil
 }

@@ -12,7 +12,8 @@ import (
 func TestLocalPathAcceptsOrdinaryPaths(t *testing.T) {
 	t.Chdir(t.TempDir())
 	for _, path := range []string{
-		"", "data", "/var/lib/almanac", "night runs", "a#b%20c?d", "gr%C3%B6%C3%9Fe", "[x]*", "/mnt/c$/db", "a/~b", "./~b",
+		"", "data", "/var/lib/almanac", "night runs", "a#b%20c?d", "gr%C3%B6%C3%9Fe",
+		"[x]*", "/mnt/c$/db", "a/~b", "./~b",
 		"./keeper@localhost:/srv", "/srv/a:b", "backup-12:30", "2026-01-02T12:30:00Z/db", "keeper@localhost", "o'neill",
 	} {
 		if got, err := LocalPath(path); got != path || err != nil {
@@ -41,16 +42,19 @@ func TestLocalPathRejectsShellSyntaxAndRemoteLocations(t *testing.T) {
 	t.Setenv("HOME", t.TempDir())
 	for cause, paths := range map[string][]string{
 		"shell": {
-			"$HOME/db", "$1/db", "${HOME}/db", "/data/$(POD_NAME)", "/mnt/`date`", "~keeper/db", "~/$USER", `%APPDATA%\db`,
+			"$HOME/db", "$1/db", "${HOME}/db", "/data/$(POD_NAME)", "/mnt/`date`", "~keeper/db", "~/$USER",
+			`%APPDATA%\db`,
 			`"/var/db"`, "'/var/db'", "“/var/db”",
 		},
 		"remote": {
 			"keeper@localhost:/srv", "keeper@localhost:srv", "localhost:/srv", "localhost:srv", "127.0.0.12:22/srv",
-			"[::1]:/srv", "sftp://localhost/srv", "sftp:keeper@localhost:/srv", "b2:pail:db", `\\localhost\share`, `C:\db`,
+			"[::1]:/srv", "sftp://localhost/srv", "sftp:keeper@localhost:/srv", "b2:pail:db",
+			`\\localhost\share`, `C:\db`,
 		},
 	} {
 		for _, path := range paths {
-			if got, err := LocalPath(path); fault.KindOf(err) != fault.Invalid || !strings.Contains(err.Error(), cause) {
+			if got, err := LocalPath(path); fault.KindOf(err) != fault.Invalid ||
+				!strings.Contains(err.Error(), cause) {
 				t.Errorf("LocalPath(%q) = %q, %v; want an error that mentions %q", path, got, err, cause)
 			}
 		}

@@ -1,19 +1,20 @@
-// Package engine stores keys and values in order on one node. It has three implementations: Pebble for state stores, a journal for log
-// stores, and a small one in memory for both, whose flushes, syncs and crashes a simulator controls (S5).
-// The same conformance suite tests the first and the last. To the engine, keys are only bytes, with the division
-// into prefix and suffix that package keys defines.
+// Package engine stores keys and values in order on one node. It has three implementations: Pebble
+// for state stores, a journal for log stores, and a small one in memory for both, whose flushes,
+// syncs and crashes a simulator controls (S5). The same conformance suite tests the first and the
+// last. To the engine, keys are only bytes, with the division into prefix and suffix that package
+// keys defines.
 package engine
 
 import "github.com/almanacdb/almanac/internal/statemachine/storage"
 
-// KV is what all engines can do, and all that a log store needs: there a synced commit is durable when it returns. Its methods are safe for
-// concurrent use unless a comment says otherwise.
+// KV is what all engines can do, and all that a log store needs: there a synced commit is durable
+// when it returns. Its methods are safe for concurrent use unless a comment says otherwise.
 type KV interface {
 	// Get returns the value of key, owned by the caller; ok is false if there is none.
 	Get(key []byte) (value []byte, ok bool, err error)
 
-	// Scan calls visit for all keys in [lower, upper) of one moment, in order, until it returns an error, and returns that. nil is no
-	// bound. Keys and values are valid during the call.
+	// Scan calls visit for all keys in [lower, upper) of one moment, in order, until it returns an
+	// error, and returns that. nil is no bound. Keys and values are valid during the call.
 	Scan(lower, upper []byte, visit func(key, value []byte) error) error
 
 	// NewBatch returns an empty batch. An indexed batch can be read: it shows its own writes on
@@ -24,7 +25,8 @@ type KV interface {
 	Close() error
 }
 
-// Engine is the engine of a state store. There a commit is durable only after a later Flush or ingest.
+// Engine is the engine of a state store. There a commit is durable only after a later Flush or
+// ingest.
 type Engine interface {
 	KV
 	storage.Reader
@@ -52,12 +54,13 @@ type Engine interface {
 	Unstage(names ...string)
 
 	// Ingest makes staged files visible, atomically and durably, and removes them from staging.
-	// Their range deletes cover everything older (S2). The files must not overlap. The versions that
-	// they write or delete lie in [lower, upper), but for those that are forgotten before somebody reads them (storage.Forgetter).
+	// Their range deletes cover everything older (S2). The files must not overlap. The versions
+	// that they write or delete lie in [lower, upper), but for those that are forgotten before
+	// somebody reads them (storage.Forgetter).
 	Ingest(lower, upper []byte, names ...string) error
 
-	// Compact frees the disk space of what was deleted in [lower, upper). It may take a minute, and changes nothing else. It is over
-	// early if the engine is closed.
+	// Compact frees the disk space of what was deleted in [lower, upper). It may take a minute, and
+	// changes nothing else. It is over early if the engine is closed.
 	Compact(lower, upper []byte) error
 
 	// DiskUsage estimates the size of [lower, upper) on disk, in bytes.

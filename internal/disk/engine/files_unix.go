@@ -4,8 +4,8 @@ package engine
 
 import "golang.org/x/sys/unix"
 
-// mayOpen returns how many files this process may have open, connections included. At its start, Go has raised that as far as the
-// system allows.
+// mayOpen returns how many files this process may have open, connections included. At its start, Go
+// has raised that as far as the system allows.
 func mayOpen() int {
 	var files unix.Rlimit
 	if err := unix.Getrlimit(unix.RLIMIT_NOFILE, &files); err != nil {

@@ -47,7 +47,8 @@ func FuzzParseMemFile(f *testing.F) {
 func FuzzJournal(f *testing.F) {
 	j := &Journal{}
 	b := j.NewBatch(false).(*journalBatch)
-	_ = errors.Join(b.Set([]byte("key"), []byte("value")), b.Delete([]byte("a")), b.DeleteRange([]byte("b"), []byte("c")))
+	_ = errors.Join(b.Set([]byte("key"), []byte("value")), b.Delete([]byte("a")),
+		b.DeleteRange([]byte("b"), []byte("c")))
 	f.Add((*b.frame)[headerBytes:])
 	f.Add([]byte{writeNothing})
 	f.Fuzz(func(t *testing.T, writes []byte) {

@@ -11,11 +11,13 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 )
 
-// Journal is the engine of a log store. It appends each commit to a file, and keeps keys in memory with the places of their values. So a synced
-// commit costs one write and one sync, and reading a value costs one read.
+// Journal is the engine of a log store. It appends each commit to a file, and keeps keys in memory
+// with the places of their values. So a synced commit costs one write and one sync, and reading a
+// value costs one read.
 //
-// Most of what a log store writes is soon deleted again, in the order in which it was written. Files go from the oldest on. What one of them still
-// has when it must go is appended again, so a record that outlives its neighbours never keeps them. That file is then used for later commits,
+// Most of what a log store writes is soon deleted again, in the order in which it was written.
+// Files go from the oldest on. What one of them still has when it must go is appended again, so a
+// record that outlives its neighbours never keeps them. That file is then used for later commits,
 // because a sync is quicker in a file that keeps its size.
 type Journal struct {
 	opts     Options
@@ -63,10 +65,17 @@ func (p place) weight() int64 { return int64(p.length) + 32 }
 
 var _ KV = (*Journal)(nil)
 
-// OpenJournal opens the journal in a directory, and creates the directory if necessary. It fails with fault.Corrupt if files are damaged
-// or missing.
+// OpenJournal opens the journal in a directory, and creates the directory if necessary. It fails
+// with fault.Corrupt if files are damaged or missing.
 func OpenJournal(dir string, opts Options) (KV, error) {
-	j := &Journal{opts: opts, dir: dir, full: cmp.Or(opts.PartBytes, partBytes), places: newIndex(), tidying: make(chan struct{}, 1), tidied: make(chan struct{})}
+	j := &Journal{
+		opts:    opts,
+		dir:     dir,
+		full:    cmp.Or(opts.PartBytes, partBytes),
+		places:  newIndex(),
+		tidying: make(chan struct{}, 1),
+		tidied:  make(chan struct{}),
+	}
 	j.fs, j.fsCloser = watchedFS(opts)
 	err := j.fs.MkdirAll(dir, 0o750)
 	if err == nil {

@@ -8,7 +8,8 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
 )
 
-// These are the writes in a frame, on disk for ever. Each is followed by byte strings with their lengths.
+// These are the writes in a frame, on disk for ever. Each is followed by byte strings with their
+// lengths.
 const (
 	writeBegin       = 1 // the only write in the first frame of a part: see partStart
 	writeSet         = 2 // key, value
@@ -55,7 +56,9 @@ func (b *journalBatch) Delete(key []byte) error     { return b.add(writeDelete, 
 func (b *journalBatch) DeleteRange(lower, upper []byte) error {
 	return b.add(writeDeleteRange, lower, upper)
 }
-func (b *journalBatch) Empty() bool                                   { return b.frame == nil || len(*b.frame) == headerBytes }
+func (b *journalBatch) Empty() bool {
+	return b.frame == nil || len(*b.frame) == headerBytes
+}
 func (b *journalBatch) Get([]byte) ([]byte, bool, error)              { return nil, false, errNotIndexed }
 func (b *journalBatch) NewIter(_, _ []byte) (storage.Iterator, error) { return nil, errNotIndexed }
 
@@ -79,8 +82,8 @@ func (b *journalBatch) Close() error {
 	return nil
 }
 
-// commit appends a frame, unless it is empty, and makes its writes visible. With sync, it and all earlier ones are durable afterwards.
-// writing is held.
+// commit appends a frame, unless it is empty, and makes its writes visible. With sync, it and all
+// earlier ones are durable afterwards. writing is held.
 func (j *Journal) commit(frame []byte, sync bool) error {
 	if j.failed != nil {
 		return j.failed
@@ -118,7 +121,8 @@ func (j *Journal) write(frame []byte, sync bool) error {
 	return j.sync()
 }
 
-// apply does the writes of a frame whose writes begin at an offset of p. mu is held, or nobody else knows the journal yet.
+// apply does the writes of a frame whose writes begin at an offset of p. mu is held, or nobody else
+// knows the journal yet.
 func (j *Journal) apply(p *part, at int64, writes []byte) error {
 	r := codec.NewReader(writes)
 	for r.Len() > 0 && !r.Failed() {

@@ -22,7 +22,8 @@ func (j *Journal) tidyLater() {
 	}
 }
 
-// tidy gives old parts back. It is the journal's goroutine, because commits must not wait for files to be removed.
+// tidy gives old parts back. It is the journal's goroutine, because commits must not wait for files
+// to be removed.
 func (j *Journal) tidy() {
 	defer close(j.tidied)
 	for range j.tidying {
@@ -31,7 +32,8 @@ func (j *Journal) tidy() {
 	}
 }
 
-// tidyOne gives back the oldest part if there is excess. If it cannot, the part stays for a later try.
+// tidyOne gives back the oldest part if there is excess. If it cannot, the part stays for a later
+// try.
 func (j *Journal) tidyOne() bool {
 	j.mu.Lock()
 	p, due := j.parts[0], j.excess() && !j.closed
@@ -129,7 +131,8 @@ func (j *Journal) pass(p *part) error {
 // giveBack makes the file of a part that is gone the spare one.
 func (j *Journal) giveBack(p *part) {
 	err := p.file.Close()
-	if path := j.path(p.number); err != nil || p.size > 2*j.full || j.fs.Rename(path, j.fs.PathJoin(j.dir, spareName)) != nil {
+	if path := j.path(p.number); err != nil || p.size > 2*j.full ||
+		j.fs.Rename(path, j.fs.PathJoin(j.dir, spareName)) != nil {
 		_ = j.fs.Remove(path) // if this fails, the next start does it
 	}
 }

@@ -250,14 +250,16 @@ func (j *Journal) syncDir(path string) error {
 	return d.Sync()
 }
 
-// fill puts zeros ahead of the frames, as many as the part has already, so that small parts stay small. To sync a write into a new part of a
-// file, the file system also commits the file's new size and blocks to its own journal, which takes as long again.
+// fill puts zeros ahead of the frames, as many as the part has already, so that small parts stay
+// small. To sync a write into a new part of a file, the file system also commits the file's new
+// size and blocks to its own journal, which takes as long again.
 func (j *Journal) fill(from int64) {
 	if j.zeros == nil {
 		j.zeros = make([]byte, zeroBytes)
 	}
 	clear(j.zeros)
-	if n, err := j.writer.WriteAt(j.zeros[:min(from, zeroBytes)], from); err == nil { // else syncs take longer, and nothing is lost
+	// else syncs take longer, and nothing is lost
+	if n, err := j.writer.WriteAt(j.zeros[:min(from, zeroBytes)], from); err == nil {
 		j.room = from + int64(n)
 	}
 }

@@ -12,8 +12,9 @@ import (
 // place is where the journal has a value.
 type place struct{ part, at, length uint32 }
 
-// run has the places of consecutive keys: each key is the one before, with its last 8 bytes raised by one. A log is a sequence of such keys, so
-// an entry costs little more than its place. Clones of an index share runs, so what is in places never changes, but more may be appended.
+// run has the places of consecutive keys: each key is the one before, with its last 8 bytes raised
+// by one. A log is a sequence of such keys, so an entry costs little more than its place. Clones of
+// an index share runs, so what is in places never changes, but more may be appended.
 type run struct {
 	key    []byte // the first one
 	places []place
@@ -60,7 +61,8 @@ func (r *run) from(key []byte) int {
 	})
 }
 
-// near returns the run that has a key, or would have it as its next one, and the number of its place.
+// near returns the run that has a key, or would have it as its next one, and the number of its
+// place.
 func (x index) near(key []byte) (r run, i int, ok bool) {
 	x.DescendLessOrEqual(run{key: key}, func(it run) bool {
 		if n, related := steps(it.key, key); related && n <= uint64(len(it.places)) {
@@ -127,7 +129,8 @@ func (x index) remove(lower, upper []byte, forget func(place)) {
 	}
 }
 
-// each calls visit for the keys in [lower, upper) until it returns false. nil is no bound. The key is valid during the call.
+// each calls visit for the keys in [lower, upper) until it returns false. nil is no bound. The key
+// is valid during the call.
 func (x index) each(lower, upper []byte, visit func(key []byte, p place) bool) {
 	first := lower
 	x.DescendLessOrEqual(run{key: lower}, func(r run) bool {

@@ -15,7 +15,10 @@ import (
 func TestIndexModel(t *testing.T) {
 	key := rapid.Custom(func(t *rapid.T) string {
 		k := rapid.SampledFrom([]string{"", "a", "abcdefgh", "abcdefg", "\x01abcdefgh"}).Draw(t, "prefix")
-		return k + string([]byte{byte(rapid.IntRange(0, 2).Draw(t, "high")), byte(rapid.SampledFrom([]int{0, 1, 2, 3, 4, 5, 254, 255}).Draw(t, "low"))})
+		return k + string([]byte{
+			byte(rapid.IntRange(0, 2).Draw(t, "high")),
+			byte(rapid.SampledFrom([]int{0, 1, 2, 3, 4, 5, 254, 255}).Draw(t, "low")),
+		})
 	})
 	contents := func(x index) map[string]place {
 		got, last := map[string]place{}, ""
@@ -83,7 +86,10 @@ func TestIndexModel(t *testing.T) {
 					rt.Fatalf("%x is at %v %v", k, p, ok)
 				}
 				var got []string
-				x.each([]byte(k), []byte(upper), func(k []byte, _ place) bool { got = append(got, string(k)); return true })
+				x.each([]byte(k), []byte(upper), func(k []byte, _ place) bool {
+					got = append(got, string(k))
+					return true
+				})
 				span := slices.Sorted(maps.Keys(want))
 				span = slices.DeleteFunc(span, func(x string) bool { return x < k || x >= upper })
 				if !slices.Equal(got, span) {
@@ -94,7 +100,8 @@ func TestIndexModel(t *testing.T) {
 	})
 }
 
-// A long log costs little more than its places, and a step over the end of the last byte is one too.
+// A long log costs little more than its places, and a step over the end of the last byte is one
+// too.
 func TestIndexHoldsLogsInRuns(t *testing.T) {
 	x, key := newIndex(), bytes.Repeat([]byte{1}, 18)
 	for i := range 10_000 {

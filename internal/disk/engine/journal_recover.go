@@ -9,13 +9,13 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 )
 
-// headName is the file that records the newest part, a length up to which it is durable, and the size
-// of its file. No part refers to its successor, so without this record a journal that lost its newest
-// file, or the end of it, would look like an intact, older journal.
+// headName is the file that records the newest part, a length up to which it is durable, and the
+// size of its file. No part refers to its successor, so without this record a journal that lost its
+// newest file, or the end of it, would look like an intact, older journal.
 //
 // The record is a frame with the part number headNumber, whose content is the file size. It holds
-// lower bounds that are only written after the data they describe is durable. A missing or torn record
-// therefore loses nothing, and the journal opens without it.
+// lower bounds that are only written after the data they describe is durable. A missing or torn
+// record therefore loses nothing, and the journal opens without it.
 const (
 	headName   = "HEAD"
 	headNumber = 0
@@ -170,7 +170,8 @@ func (j *Journal) loadPart(number uint32) error {
 	case c.size == 0:
 		return damaged(path, fault.New(fault.Corrupt, "its first frame is broken"))
 	case previous != nil && previous.size != c.previousSize:
-		err = fault.New(fault.Corrupt, "its commits end at %d, but were durable up to %d", previous.size, c.previousSize)
+		err = fault.New(fault.Corrupt, "its commits end at %d, but were durable up to %d",
+			previous.size, c.previousSize)
 		return damaged(j.path(previous.number), err)
 	}
 	p.size = c.size

@@ -80,15 +80,18 @@ func journalBytes(t failer, fs vfs.FS) (total int64) {
 	return total
 }
 
-// TestJournalModel compares a journal with a map, across kills, power cuts that keep any part of what was not synced, and files that go. After
-// a power cut the journal has the first commits, and all those up to the last sync.
+// TestJournalModel compares a journal with a map, across kills, power cuts that keep any part of
+// what was not synced, and files that go. After a power cut the journal has the first commits, and
+// all those up to the last sync.
 func TestJournalModel(t *testing.T) {
 	property.Check(t, func(rt *rapid.T) {
 		o := Options{PartBytes: int64(rapid.SampledFrom([]int{1, 200, 4000, 1 << 20}).Draw(rt, "part"))}
 		fs := vfs.NewCrashableMem()
 		j := openTestJournal(rt, fs, o)
 		states := []map[string]string{{}} // after the last synced commit, and after each later one
-		key := rapid.Custom(func(t *rapid.T) string { return fmt.Sprintf("%02d", rapid.IntRange(0, 30).Draw(t, "key")) })
+		key := rapid.Custom(func(t *rapid.T) string {
+			return fmt.Sprintf("%02d", rapid.IntRange(0, 30).Draw(t, "key"))
+		})
 		now := func() map[string]string { return states[len(states)-1] }
 		rt.Repeat(map[string]func(*rapid.T){
 			"commit": func(rt *rapid.T) {
@@ -105,7 +108,8 @@ func TestJournalModel(t *testing.T) {
 						maps.DeleteFunc(next, func(x, _ string) bool { return k <= x && x < upper })
 						err = b.DeleteRange([]byte(k), []byte(upper))
 					default:
-						next[k] = strings.Repeat(rapid.StringN(1, 1, 4).Draw(rt, "v"), rapid.SampledFrom([]int{0, 1, 300, 5000}).Draw(rt, "n"))
+						next[k] = strings.Repeat(rapid.StringN(1, 1, 4).Draw(rt, "v"),
+							rapid.SampledFrom([]int{0, 1, 300, 5000}).Draw(rt, "n"))
 						err = b.Set([]byte(k), []byte(next[k]))
 					}
 					if err != nil {
@@ -227,7 +231,9 @@ func TestJournalGivesFilesBack(t *testing.T) {
 	key := func(i int) []byte { return fmt.Appendf(nil, "e%09d", i) }
 	value, keep := make([]byte, 1000), 100
 	for i := range 5000 {
-		write(t, j, i%10 == 0, func(b Batch) error { return errors.Join(b.Set(key(i), value), b.DeleteRange(key(0), key(i-keep))) })
+		write(t, j, i%10 == 0, func(b Batch) error {
+			return errors.Join(b.Set(key(i), value), b.DeleteRange(key(0), key(i-keep)))
+		})
 	}
 	if err := j.Close(); err != nil {
 		t.Fatal(err)
@@ -251,7 +257,8 @@ func TestJournalGivesFilesBack(t *testing.T) {
 	}
 }
 
-// A byte that changes on disk is damage, or took only what came after the last commit that says it was durable.
+// A byte that changes on disk is damage, or took only what came after the last commit that says it
+// was durable.
 func TestJournalNoticesDamage(t *testing.T) {
 	fs := vfs.NewMem()
 	o := Options{PartBytes: 500}

@@ -139,7 +139,8 @@ func BenchmarkMemApply(b *testing.B) {
 	}
 }
 
-// An iterator over a batch shows what was there when it began, whatever the batch and the engine do meanwhile.
+// An iterator over a batch shows what was there when it began, whatever the batch and the engine do
+// meanwhile.
 func TestMemIteratorsStand(t *testing.T) {
 	m := NewMem(MemOptions{})
 	b := m.NewBatch(true)

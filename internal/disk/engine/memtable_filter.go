@@ -10,14 +10,16 @@ import (
 	"github.com/almanacdb/almanac/internal/core/keys"
 )
 
-// sieve knows which keys may be in memtables: those that were written since the last flush but one. A
-// search for any other key can leave out the memtables, where it would take longest, because nothing
-// filters them. What is flushed has filters of its own.
+// sieve knows which keys may be in memtables: those that were written since the last flush but one.
+// A search for any other key can leave out the memtables, where it would take longest, because
+// nothing filters them. What is flushed has filters of its own.
 //
-// Two Bloom filters take turns. Before a flush begins, the sieve turns: later writes go to the other filter.
-// Once everything before the turn is flushed, that filter is emptied. It is safe for concurrent use.
+// Two Bloom filters take turns. Before a flush begins, the sieve turns: later writes go to the
+// other filter. Once everything before the turn is flushed, that filter is emptied. It is safe for
+// concurrent use.
 type sieve struct {
-	// mu is read-locked while a batch is committed, so that no commit is under way when the sieve turns.
+	// mu is read-locked while a batch is committed, so that no commit is under way when the sieve
+	// turns.
 	mu     sync.RWMutex
 	turns  atomic.Uint64 // number of turns; its last bit says which filter takes the writes
 	full   bool          // the other filter is not empty
@@ -26,9 +28,11 @@ type sieve struct {
 	filter [2]filter
 }
 
-// filter is a Bloom filter of keys, each without its suffix, and of families in which spans were deleted.
+// filter is a Bloom filter of keys, each without its suffix, and of families in which spans were
+// deleted.
 type filter struct {
-	bits     [1 << 14]atomic.Uint64 // 128 KiB: of the 60,000 keys of three busy seconds, it takes one in a hundred for another
+	// 128 KiB: of the 60,000 keys of three busy seconds, it takes one in a hundred for another
+	bits     [1 << 14]atomic.Uint64
 	families atomic.Uint64
 }
 
@@ -48,8 +52,8 @@ func (f *filter) empty() {
 	f.families.Store(0)
 }
 
-// turn has later writes go to the other filter. wait says that the caller must tell with flushed how the
-// flush ended that it begins now.
+// turn has later writes go to the other filter. wait says that the caller must tell with flushed
+// how the flush ended that it begins now.
 func (s *sieve) turn() (wait bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -75,7 +79,8 @@ func (s *sieve) flushed(ok bool) {
 	}
 }
 
-// sifted is a batch's use of the sieve. It ends when keys are forgotten: then the batch searches everywhere.
+// sifted is a batch's use of the sieve. It ends when keys are forgotten: then the batch searches
+// everywhere.
 type sifted struct {
 	s            *sieve
 	turns, epoch uint64 // of the sieve when the batch began
@@ -83,8 +88,8 @@ type sifted struct {
 
 func (s *sieve) begin() sifted { return sifted{s, s.turns.Load(), s.epoch.Load()} }
 
-// sifts says whether the sieve is about keys of this family: those that commands look for and mostly do not find. Others
-// would only fill it.
+// sifts says whether the sieve is about keys of this family: those that commands look for and
+// mostly do not find. Others would only fill it.
 func sifts(key []byte) bool {
 	return len(key) > 0 && (keys.Family(key[0]) == keys.FamilyVersion || keys.Family(key[0]) == keys.FamilyMessageID)
 }
@@ -96,11 +101,12 @@ func (b sifted) add(key []byte) {
 	}
 }
 
-// commit makes sure that the sieve knows all writes of the batch until they are flushed. The caller commits the
-// batch, and then calls done.
+// commit makes sure that the sieve knows all writes of the batch until they are flushed. The caller
+// commits the batch, and then calls done.
 func (b sifted) commit(batch *pebble.Batch) (done func()) {
 	b.s.mu.RLock()
-	if turns := b.s.turns.Load(); turns != b.turns { // the filter that knows them may be emptied before they are flushed
+	// the filter that knows them may be emptied before they are flushed
+	if turns := b.s.turns.Load(); turns != b.turns {
 		b.turns = turns
 		r := batch.Reader()
 		for kind, key, value, ok, _ := r.Next(); ok; kind, key, value, ok, _ = r.Next() {

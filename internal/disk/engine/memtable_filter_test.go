@@ -13,7 +13,8 @@ import (
 	"github.com/almanacdb/almanac/internal/core/keys"
 )
 
-// Whatever is in memtables, being flushed or flushed, a batch reads the newest version of a key, its own writes included.
+// Whatever is in memtables, being flushed or flushed, a batch reads the newest version of a key,
+// its own writes included.
 func TestBatchesReadTheNewestWhateverIsFlushed(t *testing.T) {
 	for seed := range uint64(30) {
 		t.Run(fmt.Sprint(seed), func(t *testing.T) { readAmidFlushes(t, rand.New(rand.NewPCG(seed, 0))) })
@@ -46,7 +47,8 @@ func readAmidFlushes(t *testing.T, r *rand.Rand) {
 				}
 			case 1:
 				if r.IntN(20) == 0 {
-					must(t, b.DeleteRange(keys.FamilySpan(keys.FamilyVersion, base.Span{Start: key(i), End: key(i + 20)})))
+					must(t,
+						b.DeleteRange(keys.FamilySpan(keys.FamilyVersion, base.Span{Start: key(i), End: key(i + 20)})))
 					for j := i; j < i+20; j++ {
 						newest[j] = 0
 					}

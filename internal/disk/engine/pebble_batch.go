@@ -139,8 +139,8 @@ func (b *pebbleBatch) readable() error {
 	return b.p.use()
 }
 
-// Get does not use the spare iterator, which would look for the key everywhere. Pebble's Get stops where it finds the
-// key, and most of the records that commands read were just written.
+// Get does not use the spare iterator, which would look for the key everywhere. Pebble's Get stops
+// where it finds the key, and most of the records that commands read were just written.
 func (b *pebbleBatch) Get(key []byte) ([]byte, bool, error) {
 	if err := b.readable(); err != nil {
 		return nil, false, err
@@ -199,7 +199,8 @@ func (b *pebbleBatch) iter(lower, upper []byte) (*pebbleIter, error) {
 	return it, nil
 }
 
-// flushedIter returns an iterator for keys that no memtable and no write of the batch has. Those of a batch share one of Pebble's.
+// flushedIter returns an iterator for keys that no memtable and no write of the batch has. Those of
+// a batch share one of Pebble's.
 func (b *pebbleBatch) flushedIter(lower, upper []byte) (*pebbleIter, error) {
 	o := iterOptions(lower, upper)
 	o.OnlyReadGuaranteedDurable = true

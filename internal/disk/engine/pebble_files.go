@@ -19,10 +19,12 @@ const (
 // openTables returns how many sorted files an engine keeps open.
 func openTables() int { return min(tableOpen, mayOpen()/4) }
 
-// SpareFiles returns how many files the process may open beside those of so many engines. A flush fails that cannot open its file.
+// SpareFiles returns how many files the process may open beside those of so many engines. A flush
+// fails that cannot open its file.
 func SpareFiles(engines int) int { return mayOpen() - engines*(openTables()+alsoOpen) }
 
-// flushAgain is the pause after a failed flush or compaction. Pebble itself tries again at once, a thousand times a second.
+// flushAgain is the pause after a failed flush or compaction. Pebble itself tries again at once, a
+// thousand times a second.
 const flushAgain = time.Second
 
 // patientFS keeps Pebble from writing sorted files until it is time to try again.
@@ -44,8 +46,8 @@ func (f patientFS) Create(path string, c vfs.DiskWriteCategory) (vfs.File, error
 	return f.FS.Create(path, c)
 }
 
-// watchedFS returns the file system of an engine: it tells the listener of slow operations and of a full disk, and its errors name the
-// file. Close the closer after the engine, unless it is nil.
+// watchedFS returns the file system of an engine: it tells the listener of slow operations and of a
+// full disk, and its errors name the file. Close the closer after the engine, unless it is nil.
 func watchedFS(o Options) (vfs.FS, io.Closer) {
 	fs, closer, l := o.FS, io.Closer(nil), o.Listener
 	if fs == nil {

@@ -22,10 +22,12 @@ type Cache = pebble.Cache
 // it.
 func NewCache(bytes int64) *Cache { return pebble.NewCache(bytes) }
 
-// Options are the settings of an engine on disk. The zero value works. A journal uses PartBytes, and those about files and failures.
+// Options are the settings of an engine on disk. The zero value works. A journal uses PartBytes,
+// and those about files and failures.
 type Options struct {
-	// WAL gives Pebble a write-ahead log, so that synced commits are durable. Without it, data becomes durable by Flush, Ingest, and
-	// flushes that Pebble starts because of size or age. Only the log stores of earlier releases have one.
+	// WAL gives Pebble a write-ahead log, so that synced commits are durable. Without it, data
+	// becomes durable by Flush, Ingest, and flushes that Pebble starts because of size or age. Only
+	// the log stores of earlier releases have one.
 	WAL bool
 	// Cache is the shared cache of blocks. If it is nil, the engine creates one of CacheBytes.
 	Cache *Cache
@@ -57,7 +59,8 @@ type Options struct {
 // Listener has functions that the engine calls when something happens. Each may be nil. The
 // engine's goroutines call them, so they must return soon and do no I/O.
 type Listener struct {
-	WriteStall      func(stalled bool, reason string)            // writes wait for flushes or compactions, or no longer do
+	// writes wait for flushes or compactions, or no longer do
+	WriteStall      func(stalled bool, reason string)
 	DiskSlow        func(path, op string, elapsed time.Duration) // an operation took too long
 	DiskFull        func()                                       // an operation failed because the disk is full
 	BackgroundError func(error)                                  // a flush or compaction failed; Pebble repeats it
@@ -76,15 +79,16 @@ const (
 	// costs less for each byte. But every flushed file is another place where reads must look.
 	compactAt = 8
 
-	// This is how many flushed files may rest beside each other before Pebble moves them down. Pebble drops
-	// deleted files as a whole only below the first level, so this bounds how much space events keep after
-	// they were deleted: about 128 MiB. With a smaller number, compactions rewrite more.
+	// This is how many flushed files may rest beside each other before Pebble moves them down.
+	// Pebble drops deleted files as a whole only below the first level, so this bounds how much
+	// space events keep after they were deleted: about 128 MiB. With a smaller number, compactions
+	// rewrite more.
 	moveAt = 64
 
 	// These are the sizes of sorted files: flushedFile for flushed memtables, baseFile for the
-	// first level below. Each further level has files of twice the size. A compaction also
-	// takes flushed files that overlap nothing below, as long as it takes less than 25 times
-	// baseFile in total. This must be less than the flushes that start a compaction, or compactions rewrite
+	// first level below. Each further level has files of twice the size. A compaction also takes
+	// flushed files that overlap nothing below, as long as it takes less than 25 times baseFile in
+	// total. This must be less than the flushes that start a compaction, or compactions rewrite
 	// files that Pebble can just move.
 	flushedFile = 2 << 20
 	baseFile    = 512 << 10

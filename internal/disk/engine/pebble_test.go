@@ -428,7 +428,8 @@ func TestAFailedFlushIsNotRepeatedAtOnce(t *testing.T) {
 		t.Fatalf("flush: %v", err)
 	}
 	<-time.After(flushAgain / 2)
-	if n, took := tries.Load(), time.Since(began); n > 4+2*int32(took/flushAgain) { // Pebble's file system repeats each once
+	// Pebble's file system repeats each once
+	if n, took := tries.Load(), time.Since(began); n > 4+2*int32(took/flushAgain) {
 		t.Errorf("%d tries in %v", n, took)
 	}
 	full.Store(false)

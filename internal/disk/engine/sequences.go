@@ -30,8 +30,8 @@ type sequence struct {
 	lately int64        // bytes per flush: rises at once with the writes, and halves at each flush with fewer
 }
 
-// busyBytes is how much of a sequence a flush must contain to give the sequence its own file. A flush has
-// about 11 MiB, so this is enough for 16 sequences that grow side by side.
+// busyBytes is how much of a sequence a flush must contain to give the sequence its own file. A
+// flush has about 11 MiB, so this is enough for 16 sequences that grow side by side.
 const busyBytes = 512 << 10
 
 func newSequences() *sequences { return &sequences{all: make(map[string]*sequence)} }

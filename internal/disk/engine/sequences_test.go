@@ -63,9 +63,9 @@ func TestSequencesCut(t *testing.T) {
 	}
 }
 
-// When events are appended to 16 partitions at the same time, compactions mostly move their files and hardly
-// rewrite them. All events can be read. Without files of their own they would be written about two more
-// times.
+// When events are appended to 16 partitions at the same time, compactions mostly move their files
+// and hardly rewrite them. All events can be read. Without files of their own they would be written
+// about two more times.
 func TestSequencesAreHardlyRewritten(t *testing.T) {
 	e := mustOpenPebble(t, Options{MemtableBytes: 16 << 20, FlushAge: time.Hour, FS: vfs.NewMem()})
 	defer e.Close()
@@ -111,7 +111,8 @@ func TestSequencesAreHardlyRewritten(t *testing.T) {
 		flushed += m.Levels[i].TableBytesFlushed
 		rewritten += m.Levels[i].TableBytesCompacted
 	}
-	t.Logf("%d flushes of %d KiB, %d compactions, %d of them moves, wrote %d KiB", m.Flush.Count, flushed>>10, m.Compact.Count, m.Compact.MoveCount, rewritten>>10)
+	t.Logf("%d flushes of %d KiB, %d compactions, %d of them moves, wrote %d KiB",
+		m.Flush.Count, flushed>>10, m.Compact.Count, m.Compact.MoveCount, rewritten>>10)
 	if m.Compact.Count == 0 || rewritten > flushed/5 {
 		t.Errorf("flushes wrote %d bytes, and %d compactions %d", flushed, m.Compact.Count, rewritten)
 	}
@@ -122,7 +123,8 @@ func TestSequencesAreHardlyRewritten(t *testing.T) {
 	mixed := 0
 	for _, level := range tables {
 		for _, f := range level {
-			if bytes.Compare(f.Smallest.UserKey, timeline(1)) < 0 && bytes.Compare(f.Largest.UserKey, timeline(1)) > 0 && f.Size > 64<<10 {
+			if bytes.Compare(f.Smallest.UserKey, timeline(1)) < 0 &&
+				bytes.Compare(f.Largest.UserKey, timeline(1)) > 0 && f.Size > 64<<10 {
 				mixed++
 			}
 		}

@@ -195,8 +195,8 @@ func (h *heads) forget(prefix, suffix []byte, touched *uint16) {
 	}
 }
 
-// forgetSpan forgets the heads of the keys that have versions in [lower, upper), because a batch or an
-// ingest may delete or replace these.
+// forgetSpan forgets the heads of the keys that have versions in [lower, upper), because a batch or
+// an ingest may delete or replace these.
 func (h *heads) forgetSpan(lower, upper []byte, touched *uint16) {
 	from, to := string(lower), string(upper)
 	within := func(prefix string) bool { return prefix < to && (prefix >= from || strings.HasPrefix(from, prefix)) }
@@ -303,7 +303,8 @@ func (b *headedBatch) Delete(key []byte) error {
 
 // DeleteRange implements storage.View.
 func (b *headedBatch) DeleteRange(lower, upper []byte) error {
-	if bytes.Compare(lower, []byte{byte(keys.FamilyVersion) + 1}) < 0 && bytes.Compare(upper, []byte{byte(keys.FamilyVersion)}) > 0 {
+	if bytes.Compare(lower, []byte{byte(keys.FamilyVersion) + 1}) < 0 &&
+		bytes.Compare(upper, []byte{byte(keys.FamilyVersion)}) > 0 {
 		b.heads.forgetSpan(lower, upper, &b.touched)
 	}
 	return b.Batch.DeleteRange(lower, upper)

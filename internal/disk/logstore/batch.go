@@ -167,8 +167,8 @@ func (b *Batch) SetInitial(l *Log, record []byte) {
 	b.set(appendRecord(b.key[:0], l.r, recordInitial), append(sealed(b.val), record...))
 }
 
-// DeleteRange deletes everything about a range except tombstones. Rule S3 says when to call it. Don't use the range's handle after
-// the batch: Store.Log returns another one.
+// DeleteRange deletes everything about a range except tombstones. Rule S3 says when to call it.
+// Don't use the range's handle after the batch: Store.Log returns another one.
 func (b *Batch) DeleteRange(r base.RangeID) {
 	m := b.touch(b.s.Log(r))
 	b.keep(b.b.DeleteRange(appendRange(nil, r), appendRecord(nil, r, 0xff)))

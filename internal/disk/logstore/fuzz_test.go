@@ -16,7 +16,10 @@ func FuzzDecodeRecords(f *testing.F) {
 	f.Add(appendEntryKey(nil, 7, 42), entry)
 	f.Add(appendRecord(nil, 7, recordHard), append(appendNumbers(nil, 5, 1<<40), 1, 2))
 	f.Add(appendRecord(nil, 7, recordTruncated), appendNumbers(nil, 9, 3))
-	f.Add(appendRecord(nil, 7, recordLife), (&ProtocolEpoch{Protocol: base.ProtocolChain, Configuration: replication.Configuration{Epoch: 300, Term: 7}}).append(nil))
+	f.Add(appendRecord(nil, 7, recordLife),
+		(&ProtocolEpoch{
+			Protocol: base.ProtocolChain, Configuration: replication.Configuration{Epoch: 300, Term: 7},
+		}).append(nil))
 	f.Add([]byte{keyNode}, []byte(`{"node":1}`))
 	f.Fuzz(func(t *testing.T, key, body []byte) {
 		if _, err := (&Log{r: 7}).entryIndex(key); err != nil && fault.KindOf(err) != fault.Corrupt {
@@ -39,7 +42,8 @@ func FuzzDecodeRecords(f *testing.F) {
 		hs, err := decodeHard(7, key, value)
 		if err == nil {
 			var again replication.HardState
-			again, err = decodeHard(7, key, seal(key, codec.AppendBytes(appendNumbers(sealed(nil), hs.Term, hs.Commit), hs.Body)))
+			again, err = decodeHard(7, key,
+				seal(key, codec.AppendBytes(appendNumbers(sealed(nil), hs.Term, hs.Commit), hs.Body)))
 			if err != nil || again != hs {
 				t.Errorf("%x is %+v, then %+v, %v", body, hs, again, err)
 			}
@@ -57,7 +61,8 @@ func FuzzDecodeRecords(f *testing.F) {
 			t.Errorf("life: %v", err)
 		}
 		var index, term uint64
-		if err := decodeNumbers(7, "mark", key, value, &index, &term); err != nil && fault.KindOf(err) != fault.Corrupt {
+		if err := decodeNumbers(7, "mark", key, value, &index, &term); err != nil &&
+			fault.KindOf(err) != fault.Corrupt {
 			t.Errorf("mark: %v", err)
 		}
 		value[0] ^= 1

@@ -6,14 +6,15 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
-// ProtocolEpoch is the time in which one protocol keeps the logs of a range equal. A range that changes its protocol
-// begins another life, and its log then has the entries of that one alone.
+// ProtocolEpoch is the time in which one protocol keeps the logs of a range equal. A range that
+// changes its protocol begins another life, and its log then has the entries of that one alone.
 //
-// The state store learns of a life with the first entry that is applied in it. Until then, and after a crash, only this record
-// says by which protocol the range goes on, and with whom.
+// The state store learns of a life with the first entry that is applied in it. Until then, and
+// after a crash, only this record says by which protocol the range goes on, and with whom.
 type ProtocolEpoch struct {
 	Protocol base.Protocol
-	// Configuration is that with which the life began. Messages of lower epochs belong to earlier lives.
+	// Configuration is that with which the life began. Messages of lower epochs belong to earlier
+	// lives.
 	replication.Configuration
 }
 

@@ -65,7 +65,8 @@ func (l *Log) Truncated() base.LogMark { return l.now.truncated }
 // HardState returns the saved hard state, or zero if there is none.
 func (l *Log) HardState() replication.HardState { return l.now.hard }
 
-// ProtocolEpoch returns what began when the range last changed its protocol; nil if it never did. The caller must not change it.
+// ProtocolEpoch returns what began when the range last changed its protocol; nil if it never did.
+// The caller must not change it.
 func (l *Log) ProtocolEpoch() *ProtocolEpoch { return l.now.life }
 
 // Exists says whether the store has any record of the range.
@@ -166,8 +167,8 @@ func (l *Log) entryIndex(key []byte) (uint64, error) {
 	return binary.BigEndian.Uint64(key[10:]), nil
 }
 
-// load is told all records of the log, in order, when the store opens. It checks the entries, too: it is better to find damage at start than when a
-// slow follower needs an entry.
+// load is told all records of the log, in order, when the store opens. It checks the entries, too:
+// it is better to find damage at start than when a slow follower needs an entry.
 func (l *Log) load(key, value []byte) (err error) {
 	m := &l.now
 	switch key[9] {

@@ -1,7 +1,7 @@
-// Package logstore keeps the logs of all ranges of a node in one engine.
-// It also keeps what each group of replicas must remember (hard state, truncated mark, first
-// state record, life), the node record, and the tombstones of removed replicas. It defines the layout
-// of that engine. It does not know what entries mean or which protocol ordered them.
+// Package logstore keeps the logs of all ranges of a node in one engine. It also keeps what each
+// group of replicas must remember (hard state, truncated mark, first state record, life), the node
+// record, and the tombstones of removed replicas. It defines the layout of that engine. It does not
+// know what entries mean or which protocol ordered them.
 package logstore
 
 import (
@@ -25,8 +25,8 @@ type Store struct {
 	failed error // error of the first failed write; all later writes return it (S6)
 }
 
-// Open opens the log store on an engine where synced commits are durable. It checks every entry. The
-// caller closes the engine.
+// Open opens the log store on an engine where synced commits are durable. It checks every entry.
+// The caller closes the engine.
 func Open(e engine.KV) (*Store, error) {
 	s := &Store{e: e, logs: map[base.RangeID]*Log{}}
 	var l *Log
@@ -56,7 +56,8 @@ func (s *Store) Log(r base.RangeID) *Log {
 	return l
 }
 
-// Has says whether the store has any record of a range. Call it only while nobody uses the range's log.
+// Has says whether the store has any record of a range. Call it only while nobody uses the range's
+// log.
 func (s *Store) Has(r base.RangeID) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -64,7 +65,8 @@ func (s *Store) Has(r base.RangeID) bool {
 	return l != nil && l.now.exists
 }
 
-// release forgets the handle of a log that was deleted, or the store would keep one for each range that it ever had.
+// release forgets the handle of a log that was deleted, or the store would keep one for each range
+// that it ever had.
 func (s *Store) release(l *Log) {
 	s.mu.Lock()
 	defer s.mu.Unlock()

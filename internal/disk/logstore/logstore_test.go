@@ -32,7 +32,9 @@ func open(t testing.TB, e engine.KV) *Store {
 func entries(lo, n, term uint64) []base.Entry {
 	var es []base.Entry
 	for i := lo; i < lo+n; i++ {
-		es = append(es, base.Entry{Index: i, Term: term, Type: base.EntryCommand, Data: fmt.Appendf(nil, "%d@%d", i, term)})
+		es = append(es, base.Entry{
+			Index: i, Term: term, Type: base.EntryCommand, Data: fmt.Appendf(nil, "%d@%d", i, term),
+		})
 	}
 	return es
 }

@@ -17,7 +17,8 @@ import (
 
 var steps = flag.Int("steps", 20_000, "how many steps TestRangesMatchModel takes")
 
-// space is a key space and a topic, cut into ranges on two nodes. The maps are the model of what they hold.
+// space is a key space and a topic, cut into ranges on two nodes. The maps are the model of what
+// they hold.
 type space struct {
 	t      *testing.T
 	rng    *rand.Rand
@@ -46,7 +47,10 @@ func place(st *command.State, e engine.Engine) *placed {
 }
 
 func newSpace(t *testing.T, seed uint64) *space {
-	s := &space{t: t, rng: rand.New(rand.NewPCG(seed, 1)), now: base.TimestampAt(1_000_000), values: map[string]string{}, events: map[base.PartitionID][]base.Position{}}
+	s := &space{
+		t: t, rng: rand.New(rand.NewPCG(seed, 1)), now: base.TimestampAt(1_000_000), values: map[string]string{},
+		events: map[base.PartitionID][]base.Position{},
+	}
 	for i, d := range []base.RangeDescriptor{
 		{Keyspace: base.DefaultKeyspace, Span: keys.KeyspaceSpan(base.DefaultKeyspace)},
 		{Topic: 7, Span: keys.PartitionSpan(7, 0, 8)},
@@ -136,7 +140,8 @@ func (s *space) publish() {
 	p := base.PartitionID{Topic: 7, Partition: base.Partition(s.rng.IntN(8))}
 	n := 1 + s.rng.IntN(3)
 	body := &timeline.Publish{Batches: []timeline.Batch{{
-		Partition: p, Events: make([]timeline.NewEvent, n), Parts: []timeline.Part{{Request: s.request(), Events: uint32(n)}},
+		Partition: p, Events: make([]timeline.NewEvent, n),
+		Parts: []timeline.Part{{Request: s.request(), Events: uint32(n)}},
 	}}}
 	for i := range n {
 		body.Batches[0].Events[i].DelayMS = s.rng.Int64N(10_000)
@@ -165,7 +170,8 @@ func (s *space) split() {
 		key = keys.User(base.DefaultKeyspace, fmt.Appendf(nil, "k%02d", s.rng.IntN(40)))
 	}
 	if d := &s.owner(key).Descriptor; string(d.Span.Start) != string(key) {
-		s.apply(key, command.Header{Kind: command.KindSplit}, &command.Split{Key: key, Right: base.RangeID(len(s.ranges) + 2), ConfigEpoch: 1})
+		s.apply(key, command.Header{Kind: command.KindSplit},
+			&command.Split{Key: key, Right: base.RangeID(len(s.ranges) + 2), ConfigEpoch: 1})
 	}
 }
 
@@ -202,8 +208,8 @@ func (s *space) move() {
 	*p = *place(p.State, to)
 }
 
-// count begins to count the live bytes of a range of keys, or ends a count. Meanwhile, keys are written, and the range may
-// split or move.
+// count begins to count the live bytes of a range of keys, or ends a count. Meanwhile, keys are
+// written, and the range may split or move.
 func (s *space) count() {
 	if len(s.counts) > 3 {
 		s.counts[0]()
@@ -260,8 +266,8 @@ func (s *space) check() {
 	}
 }
 
-// Keys and events stay what a pure model says while their ranges split and move within snapshots, and a
-// repeated request has one effect and one answer. For a long run use -steps 1000000.
+// Keys and events stay what a pure model says while their ranges split and move within snapshots,
+// and a repeated request has one effect and one answer. For a long run use -steps 1000000.
 func TestRangesMatchModel(t *testing.T) {
 	const atOnce = 5000
 	for seed := range uint64(max(1, *steps/atOnce)) {

@@ -17,7 +17,8 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
 )
 
-// StateIn returns the state of a range in a view of the engine. It fails with RangeNotFound if there is none.
+// StateIn returns the state of a range in a view of the engine. It fails with RangeNotFound if
+// there is none.
 func StateIn(from storage.Reader, r base.RangeID) (*command.State, error) {
 	record, ok, err := from.Get(keys.RangeState(r))
 	if err != nil {
@@ -29,12 +30,16 @@ func StateIn(from storage.Reader, r base.RangeID) (*command.State, error) {
 	return command.DecodeState(record)
 }
 
-// ReadRecords returns the records of a range that a backup has, as command.Load takes them, from a key on. next is the key of the record
-// behind them; nil if there is none. They have size bytes on average. Where they end depends on nothing but the last record, so that later
-// backups cut unchanged records at the same places. They use the memory of buf, as far as it goes.
+// ReadRecords returns the records of a range that a backup has, as command.Load takes them, from a
+// key on. next is the key of the record behind them; nil if there is none. They have size bytes on
+// average. Where they end depends on nothing but the last record, so that later backups cut
+// unchanged records at the same places. They use the memory of buf, as far as it goes.
 //
-// Versions that may be collected are left out. Each replica deletes them in its own time, and all are to give the same records. st has no locks.
-func ReadRecords(buf []byte, r storage.Reader, st *command.State, from []byte, size int) (records, next []byte, err error) {
+// Versions that may be collected are left out. Each replica deletes them in its own time, and all
+// are to give the same records. st has no locks.
+func ReadRecords(
+	buf []byte, r storage.Reader, st *command.State, from []byte, size int,
+) (records, next []byte, err error) {
 	records = buf[:0]
 	for _, f := range keys.LastingFamilies {
 		lower, upper := keys.FamilySpan(f, st.Descriptor.Span)
@@ -75,21 +80,25 @@ func readFamily(it storage.Iterator, records []byte, size int) (_, next []byte, 
 	return records, nil, it.Error()
 }
 
-// largest is how many times as large as the average some records may become together. One in 20 is cut there.
+// largest is how many times as large as the average some records may become together. One in 20 is
+// cut there.
 const largest = 3
 
-// endsAt says whether records end with this one, which has so many bytes. Of all bytes, one in size is the last one.
+// endsAt says whether records end with this one, which has so many bytes. Of all bytes, one in size
+// is the last one.
 func endsAt(key []byte, bytes, size int) bool {
 	return xxhash.Sum64(key) < uint64(bytes)*(math.MaxUint64/uint64(bytes+size))
 }
 
-// Load makes records visible and durable that belong to a range and are in the order of their keys. Nobody may have read there before.
+// Load makes records visible and durable that belong to a range and are in the order of their keys.
+// Nobody may have read there before.
 func Load(e engine.Engine, r base.RangeID, records []command.Record) (err error) {
 	var files []string
 	for len(records) > 0 && err == nil { // a file for each family, because keys of other ranges lie between
 		files = append(files, fmt.Sprintf("load-%d-%d", r, len(files)))
 		err = e.StageSST(files[len(files)-1], func(w engine.SSTWriter) (err error) {
-			for family := records[0].Key[0]; len(records) > 0 && records[0].Key[0] == family && err == nil; records = records[1:] {
+			for family := records[0].Key[0]; len(records) > 0 && records[0].Key[0] == family &&
+				err == nil; records = records[1:] {
 				err = w.Set(records[0].Key, records[0].Value)
 			}
 			return err

@@ -17,12 +17,16 @@ func wholeKeyspace() *command.State {
 	return &command.State{Descriptor: base.RangeDescriptor{Span: keys.KeyspaceSpan(base.DefaultKeyspace)}}
 }
 
-// A replica that has collected old versions gives the same records as one that has not, wherever they are cut.
+// A replica that has collected old versions gives the same records as one that has not, wherever
+// they are cut.
 func TestReplicasGiveTheSameRecords(t *testing.T) {
 	forEachEngine(t, func(t *testing.T, open func() *disk) {
 		e, st := open(), wholeKeyspace()
 		for at := range base.Timestamp(600) {
-			op := mvcc.Op{Kind: mvcc.OpPut, Span: base.PointSpan(keys.User(base.DefaultKeyspace, fmt.Append(nil, at*at%101))), Value: []byte("v")}
+			op := mvcc.Op{
+				Kind: mvcc.OpPut, Span: base.PointSpan(keys.User(base.DefaultKeyspace, fmt.Append(nil, at*at%101))),
+				Value: []byte("v"),
+			}
 			if at%3 == 0 {
 				op.Kind, op.Value = mvcc.OpDelete, nil
 			}
@@ -60,13 +64,16 @@ func TestReplicasGiveTheSameRecords(t *testing.T) {
 			}
 		})
 		st.GCThreshold = 0
-		if left := read(1 << 20); !bytes.Equal(whole, left) || !bytes.Equal(cut, left) || len(left) > len(everything)/2 {
-			t.Errorf("of %d bytes %d are left, and before there were %d, or %d in small parts", len(everything), len(left), len(whole), len(cut))
+		if left := read(1 << 20); !bytes.Equal(whole, left) ||
+			!bytes.Equal(cut, left) || len(left) > len(everything)/2 {
+			t.Errorf("of %d bytes %d are left, and before there were %d, or %d in small parts",
+				len(everything), len(left), len(whole), len(cut))
 		}
 	})
 }
 
-// Records are cut into parts of about the size that was asked for, and a new record moves no cut but those beside it.
+// Records are cut into parts of about the size that was asked for, and a new record moves no cut
+// but those beside it.
 func TestCuts(t *testing.T) {
 	e := engine.NewMem(engine.MemOptions{})
 	put := func(i int) {

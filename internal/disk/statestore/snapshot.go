@@ -74,8 +74,8 @@ func (r *SnapshotReader) State() []byte { return r.state }
 // Next returns the next file, which belongs to the caller. Don't call it again after the file
 // with Last set: it would fail with Internal.
 //
-// A file has several families only if no keys of other ranges lie between. Else the engine would have to
-// flush those keys before it takes the file, and all writes would wait.
+// A file has several families only if no keys of other ranges lie between. Else the engine would
+// have to flush those keys before it takes the file, and all writes would wait.
 func (r *SnapshotReader) Next() (File, error) {
 	if r.finished {
 		return File{}, fault.New(fault.Internal, "read a snapshot past its last file")
@@ -112,8 +112,8 @@ func (r *SnapshotReader) joins() (bool, error) {
 	return !it.First(), it.Error()
 }
 
-// fill adds the rest of the current family to the file. If the file becomes full first, it
-// returns true. No iterator stays open from file to file: it would keep the engine's memtables in memory
+// fill adds the rest of the current family to the file. If the file becomes full first, it returns
+// true. No iterator stays open from file to file: it would keep the engine's memtables in memory
 // after their flush, for as long as the snapshot is on its way.
 func (r *SnapshotReader) fill(w engine.SSTWriter) (full bool, err error) {
 	lower, upper := keys.FamilySpan(keys.SpanFamilies[r.family], r.span)
@@ -177,9 +177,9 @@ func (s *Store) NewInstaller(r base.RangeID) *Installer {
 	return &Installer{s: s, r: r, prefix: fmt.Sprintf("snapshot-%d-%d", r, s.staged.Add(1))}
 }
 
-// Add stages the next file durably; the last one may come again, because its sender did not hear the
-// answer. It fails with Corrupt if the checksum is wrong, and with Invalid if this is not the next
-// file. Call Abort after an error.
+// Add stages the next file durably; the last one may come again, because its sender did not hear
+// the answer. It fails with Corrupt if the checksum is wrong, and with Invalid if this is not the
+// next file. Call Abort after an error.
 func (i *Installer) Add(f File) error {
 	if !i.done && len(i.staged) > 0 && int(f.Seq) == len(i.staged)-1 {
 		return nil

@@ -299,7 +299,8 @@ func (it countedIter) Close() error {
 	return it.Iterator.Close()
 }
 
-// A snapshot may be on its way for minutes. An iterator would keep the memtables of its time, and no share of the memory counts those.
+// A snapshot may be on its way for minutes. An iterator would keep the memtables of its time, and
+// no share of the memory counts those.
 func TestNoIteratorStaysOpenBetweenFiles(t *testing.T) {
 	e := &counter{Engine: engine.NewMem(engine.MemOptions{})}
 	fill(t, e, "x", 30)
@@ -329,7 +330,8 @@ func TestRangeDeletesCoverTheSpanOnce(t *testing.T) {
 		}
 		r.limit = limit
 		fs := files(t, r)
-		if r.Close(); limit == FileBytes && len(fs) != 5 { // keys of others lie after versions and locks, and before and after timers
+		// keys of others lie after versions and locks, and before and after timers
+		if r.Close(); limit == FileBytes && len(fs) != 5 {
 
 			t.Fatalf("%d files", len(fs))
 		}
@@ -515,13 +517,15 @@ func TestDestroyRange(t *testing.T) {
 			t.Fatal("more or less was destroyed than the range")
 		}
 		rs, err := New(e).Records()
-		if err != nil || len(rs) != 2 || rs[0].Range != 6 || rs[1].Range != 8 || !bytes.Equal(rs[1].State, state(8, 1, 1)) {
+		if err != nil || len(rs) != 2 || rs[0].Range != 6 ||
+			rs[1].Range != 8 || !bytes.Equal(rs[1].State, state(8, 1, 1)) {
 			t.Fatal(rs, err)
 		}
 	})
 }
 
-// While other ranges are written, a new replica takes a snapshot, which flushes nothing: all writes would wait.
+// While other ranges are written, a new replica takes a snapshot, which flushes nothing: all writes
+// would wait.
 func TestASnapshotFlushesNothing(t *testing.T) {
 	if n := installSmall(t, 3, func() bool { return true }); n != 0 {
 		t.Errorf("%d flushes", n)
@@ -532,10 +536,12 @@ func BenchmarkSmallSnapshot(b *testing.B) {
 	b.ReportMetric(float64(installSmall(b, b.N, b.Loop)), "flushes")
 }
 
-// installSmall installs a snapshot of a few KB at most n times, on disk, and returns the number of flushes.
+// installSmall installs a snapshot of a few KB at most n times, on disk, and returns the number of
+// flushes.
 func installSmall(t testing.TB, n int, more func() bool) int64 {
 	var flushes atomic.Int64
-	e, err := engine.OpenPebble(t.TempDir(), engine.Options{FlushAge: time.Hour, Listener: engine.Listener{Flushed: func() { flushes.Add(1) }}})
+	e, err := engine.OpenPebble(t.TempDir(),
+		engine.Options{FlushAge: time.Hour, Listener: engine.Listener{Flushed: func() { flushes.Add(1) }}})
 	must := func(err error) {
 		if err != nil {
 			t.Fatal(err)
@@ -546,7 +552,8 @@ func installSmall(t testing.TB, n int, more func() bool) int64 {
 	put := func(where string) {
 		b := e.NewBatch(false)
 		for i := range 50 {
-			k := keys.AppendPrefix(nil, keys.FamilyVersion, keys.User(base.DefaultKeyspace, fmt.Appendf(nil, "%s%d", where, i)))
+			k := keys.AppendPrefix(nil, keys.FamilyVersion,
+				keys.User(base.DefaultKeyspace, fmt.Appendf(nil, "%s%d", where, i)))
 			must(b.Set(k, make([]byte, 100)))
 		}
 		must(b.Commit(false))

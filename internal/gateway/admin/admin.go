@@ -84,7 +84,12 @@ func New(o Options) *Server {
 	if o.Failed == nil {
 		o.Failed = func() error { return nil }
 	}
-	s := &Server{opts: o, registry: prometheus.NewRegistry(), history: newHistory(), groups: groupHours{of: make(map[groupName]*groupHour)}}
+	s := &Server{
+		opts:     o,
+		registry: prometheus.NewRegistry(),
+		history:  newHistory(),
+		groups:   groupHours{of: make(map[groupName]*groupHour)},
+	}
 	s.metrics = newMetrics(s.registry)
 	s.registry.MustRegister(
 		collectors.NewGoCollector(),
@@ -114,8 +119,8 @@ func (s *Server) SetAPI(h http.Handler) { s.api.Store(&h) }
 // SetAuthorizer says who decides who may see metrics and profiles. Before, everybody may.
 func (s *Server) SetAuthorizer(g *auth.Authorizer) { s.guard.Store(g) }
 
-// Withhold rejects requests for metrics and profiles until SetAuthorizer. It is for a node that starts in a
-// cluster with access control.
+// Withhold rejects requests for metrics and profiles until SetAuthorizer. It is for a node that
+// starts in a cluster with access control.
 func (s *Server) Withhold() { s.withheld.Store(true) }
 
 // Judges says whether rights are looked at.
@@ -174,15 +179,18 @@ func (s *Server) routes() http.Handler {
 	}
 	mux.HandleFunc("GET /healthz", s.healthz)
 	mux.HandleFunc("GET /readyz", s.readyz)
-	for path, profile := range map[string]http.HandlerFunc{"": pprof.Index, "profile": pprof.Profile, "trace": pprof.Trace} {
+	for path, profile := range map[string]http.HandlerFunc{
+		"": pprof.Index, "profile": pprof.Profile, "trace": pprof.Trace,
+	} {
 		mux.Handle("GET /debug/pprof/"+path, s.guarded(rbac.OnCluster(rbac.Admin), profile)) // they show users' data
 	}
-	mux.Handle("GET /metrics", s.guarded(rbac.OnCluster(rbac.View), promhttp.HandlerFor(s.registry, promhttp.HandlerOpts{
-		ErrorLog:            slog.NewLogLogger(s.opts.Logger.Handler(), slog.LevelWarn),
-		ErrorHandling:       promhttp.ContinueOnError,
-		MaxRequestsInFlight: 4,
-		Timeout:             20 * time.Second,
-	})))
+	mux.Handle("GET /metrics", s.guarded(rbac.OnCluster(rbac.View),
+		promhttp.HandlerFor(s.registry, promhttp.HandlerOpts{
+			ErrorLog:            slog.NewLogLogger(s.opts.Logger.Handler(), slog.LevelWarn),
+			ErrorHandling:       promhttp.ContinueOnError,
+			MaxRequestsInFlight: 4,
+			Timeout:             20 * time.Second,
+		})))
 	return mux
 }
 
@@ -194,7 +202,8 @@ func (s *Server) withAPI(next http.Handler) http.Handler {
 		case !strings.HasPrefix(r.URL.Path, "/v1/") && !strings.HasPrefix(r.URL.Path, "/almanac.v1."):
 			next.ServeHTTP(w, r)
 		case api == nil:
-			say(w, http.StatusServiceUnavailable, "this node does not serve the API over HTTP: it is starting, or runs with --http-api=false")
+			say(w, http.StatusServiceUnavailable,
+				"this node does not serve the API over HTTP: it is starting, or runs with --http-api=false")
 		default:
 			(*api).ServeHTTP(w, r)
 		}

@@ -125,13 +125,15 @@ func TestReady(t *testing.T) {
 		stop   bool
 		want   string // empty: ready
 	}{
-		{name: "uninitialised", want: "this node belongs to no cluster yet; form one with: almanac init --endpoints 10.0.0.1:7400"},
+		{name: "uninitialised",
+			want: "this node belongs to no cluster yet; form one with: almanac init --endpoints 10.0.0.1:7400"},
 		{name: "ready", member: newCluster(replicaOf(1, 2), replicaOf(2, 1))},
 		{name: "holds nothing", member: newCluster()},
 		{name: "system range", member: newCluster(replicaOf(1, 0), replicaOf(2, 1)),
 			want: "the system range has no known leader; a majority of its nodes must be up and reach one another"},
 		{name: "one range", member: newCluster(replicaOf(1, 2), replicaOf(5, 0)), want: "range 5 has no known leader"},
-		{name: "two ranges", member: newCluster(replicaOf(5, 0), replicaOf(6, 0)), want: "ranges 5, 6 have no known leader"},
+		{name: "two ranges", member: newCluster(replicaOf(5, 0), replicaOf(6, 0)),
+			want: "ranges 5, 6 have no known leader"},
 		{name: "many ranges", member: many,
 			want: "1998 ranges have no known leader, among them 2, 3, 4, 5, 6, 7, 8, 9, 10, 11"},
 		{name: "all at once", member: noOracle,
@@ -150,7 +152,8 @@ func TestReady(t *testing.T) {
 		if tt.stop {
 			s.Stopping()
 		}
-		if is, err := s.Checks().Check(t.Context(), &healthpb.HealthCheckRequest{}); err != nil || (is.Status == healthpb.HealthCheckResponse_SERVING) != (tt.want == "") {
+		if is, err := s.Checks().Check(t.Context(), &healthpb.HealthCheckRequest{}); err != nil ||
+			(is.Status == healthpb.HealthCheckResponse_SERVING) != (tt.want == "") {
 			t.Errorf("%s: gRPC's health check says %v, %v", tt.name, is, err)
 		}
 		wantCode, want := http.StatusServiceUnavailable, tt.want
@@ -174,7 +177,8 @@ func TestReadyWithSilentOracle(t *testing.T) {
 	s.SetMember(m)
 	w := httptest.NewRecorder()
 	s.Handler().ServeHTTP(w, httptest.NewRequest("GET", "/readyz", nil).WithContext(ctx))
-	if want := "the oracle issues no timestamps: it did not answer within 1s\n"; w.Code != 503 || w.Body.String() != want {
+	if want := "the oracle issues no timestamps: it did not answer within 1s\n"; w.Code != 503 ||
+		w.Body.String() != want {
 		t.Errorf("got %d %q, want %q", w.Code, w.Body, want)
 	}
 	late(1, nil)

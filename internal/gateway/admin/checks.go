@@ -53,7 +53,9 @@ func (c *Checks) List(ctx context.Context, r *healthpb.HealthListRequest) (*heal
 }
 
 // Watch implements healthpb.HealthServer.
-func (c *Checks) Watch(r *healthpb.HealthCheckRequest, stream grpc.ServerStreamingServer[healthpb.HealthCheckResponse]) error {
+func (c *Checks) Watch(
+	r *healthpb.HealthCheckRequest, stream grpc.ServerStreamingServer[healthpb.HealthCheckResponse],
+) error {
 	ctx, cancel := context.WithCancel(stream.Context())
 	defer cancel()
 	c.look(ctx)

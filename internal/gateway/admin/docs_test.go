@@ -76,7 +76,9 @@ func TestMetricsDocNamesKnownMetrics(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	for _, word := range strings.FieldsFunc(string(page), func(r rune) bool { return r != '_' && (r < 'a' || r > 'z') }) {
+	for _, word := range strings.FieldsFunc(string(page), func(r rune) bool {
+		return r != '_' && (r < 'a' || r > 'z')
+	}) {
 		if !strings.HasPrefix(word, "almanac_") {
 			continue
 		}

@@ -9,7 +9,8 @@ import (
 	"github.com/almanacdb/almanac/internal/route/events"
 )
 
-// hourGroups is of how many groups a node remembers the last hour. Others begin when one of these has been idle for that long.
+// hourGroups is of how many groups a node remembers the last hour. Others begin when one of these
+// has been idle for that long.
 const hourGroups = 180
 
 // minutes is how many points the last hour of a group has.
@@ -95,7 +96,12 @@ func (s *Server) GroupHour(of *wire.GroupHourRequest) *wire.GroupHour {
 		}
 		for i, m := range g.ended {
 			to := &x.Minutes[i]
-			*to = wire.GroupMinute{Delivered: to.Delivered + m.Delivered, Acked: to.Acked + m.Acked, Lag: to.Lag + m.Lag, LateMS: max(to.LateMS, m.LateMS)}
+			*to = wire.GroupMinute{
+				Delivered: to.Delivered + m.Delivered,
+				Acked:     to.Acked + m.Acked,
+				Lag:       to.Lag + m.Lag,
+				LateMS:    max(to.LateMS, m.LateMS),
+			}
 		}
 	}
 	return x

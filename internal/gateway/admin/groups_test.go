@@ -13,29 +13,39 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// A node remembers what its clients did in a group, and what the group still had to do, for each minute of an hour.
+// A node remembers what its clients did in a group, and what the group still had to do, for each
+// minute of an hour.
 func TestTheLastHourOfAGroup(t *testing.T) {
 	s, c := New(Options{}), newCluster()
 	s.SetMember(c)
 	minute := func(lag uint64) {
-		c.backlogs = []events.Backlog{{Topic: "t", Group: "g", Backlog: timeline.Backlog{Lag: lag}}, {Backlog: timeline.Backlog{Lag: 9}}}
+		c.backlogs = []events.Backlog{
+			{Topic: "t", Group: "g", Backlog: timeline.Backlog{Lag: lag}}, {Backlog: timeline.Backlog{Lag: 9}},
+		}
 		for ended := s.groups.minute; s.groups.minute == ended; {
 			c.clock.Advance(s.Sample())
 		}
 	}
 	minute(0)
 	for n := range 3 {
-		open := &almanacv1.SubscribeRequest{Request: &almanacv1.SubscribeRequest_Open{Open: &almanacv1.SubscribeOpen{Topic: "t", Group: "g"}}}
+		open := &almanacv1.SubscribeRequest{
+			Request: &almanacv1.SubscribeRequest_Open{Open: &almanacv1.SubscribeOpen{Topic: "t", Group: "g"}},
+		}
 		acks := &almanacv1.SubscribeRequest{Request: &almanacv1.SubscribeRequest_Acks{Acks: &almanacv1.SubscribeAcks{
 			Acks: []*almanacv1.Ack{{AckId: 1, Positions: make([]*almanacv1.Position, n+1)}}}}}
 		_ = streamed(s, almanacv1.Events_Subscribe_FullMethodName, &script{in: []any{open, acks}},
 			&almanacv1.SubscribeResponse{Response: &almanacv1.SubscribeResponse_Deliveries{Deliveries: &almanacv1.Deliveries{
 				Events: []*almanacv1.Delivery{delivery(oracleNow(c).Milliseconds()-int64(70+n), 1), delivery(1, 2)}}}},
 			&almanacv1.SubscribeResponse{Response: &almanacv1.SubscribeResponse_AckResults{AckResults: &almanacv1.AckResults{
-				Results: []*almanacv1.AckResult{{AckId: 1, Outcomes: []almanacv1.AckOutcome{almanacv1.AckOutcome_ACK_OUTCOME_DONE}}}}}})
+				Results: []*almanacv1.AckResult{
+					{AckId: 1, Outcomes: []almanacv1.AckOutcome{almanacv1.AckOutcome_ACK_OUTCOME_DONE}},
+				}}}})
 		minute(uint64(5 - n))
 	}
-	want := []wire.GroupMinute{{}, {Delivered: 2, Acked: 1, Lag: 5, LateMS: 70}, {Delivered: 2, Acked: 2, Lag: 4, LateMS: 71}, {Delivered: 2, Acked: 3, Lag: 3, LateMS: 72}}
+	want := []wire.GroupMinute{
+		{}, {Delivered: 2, Acked: 1, Lag: 5, LateMS: 70}, {Delivered: 2, Acked: 2, Lag: 4, LateMS: 71},
+		{Delivered: 2, Acked: 3, Lag: 3, LateMS: 72},
+	}
 	for _, ask := range []*wire.GroupHourRequest{{Topic: "t", Group: "g"}, {Topic: "t"}} {
 		if got := s.GroupHour(ask); len(got.Minutes) != minutes || !slices.Equal(got.Minutes[minutes-4:], want) {
 			t.Errorf("%+v: %+v", ask, got)

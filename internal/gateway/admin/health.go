@@ -43,7 +43,8 @@ func (s *Server) healthz(w http.ResponseWriter, _ *http.Request) {
 	}
 	lines := []string{"ok"}
 	if c := s.disk(); c.Scarce() {
-		lines = append(lines, fmt.Sprintf("the disk of the data directory has %d MiB left and keeps %d MiB in reserve; the ranges led here take no new data until it has more",
+		lines = append(lines, fmt.Sprintf("the disk of the data directory has %d MiB left and keeps %d MiB in "+
+			"reserve; the ranges led here take no new data until it has more",
 			c.DiskFree>>20, c.Reserve()>>20))
 	}
 	say(w, http.StatusOK, lines...)
@@ -77,7 +78,9 @@ func (s *Server) unready(ctx context.Context) []string {
 	}
 	m := s.joined()
 	if m == nil {
-		return []string{"this node belongs to no cluster yet; form one with: almanac init --endpoints " + s.opts.Address()}
+		return []string{
+			"this node belongs to no cluster yet; form one with: almanac init --endpoints " + s.opts.Address(),
+		}
 	}
 	why := leaderless(m.Replicas())
 	if err := oracleIssues(ctx, m); err != nil {
@@ -86,8 +89,8 @@ func (s *Server) unready(ctx context.Context) []string {
 	return append(why, behind(ctx, m)...)
 }
 
-// behind says whether this node is too far behind to be of use. A replica that lacks writes is no reason by itself, because the node
-// passes reads on to others. It is one if such a read fails.
+// behind says whether this node is too far behind to be of use. A replica that lacks writes is no
+// reason by itself, because the node passes reads on to others. It is one if such a read fails.
 func behind(ctx context.Context, m Member) []string {
 	n, last := 0, (*replica.Visible)(nil)
 	all := m.Replicas()
@@ -102,7 +105,10 @@ func behind(ctx context.Context, m Member) []string {
 	ctx, cancel := context.WithTimeout(ctx, readWait)
 	defer cancel()
 	if err := m.Readable(ctx, last.Descriptor); err != nil {
-		return []string{fmt.Sprintf("replicas on this node are far behind (%d of %d), and it cannot read from others in their place: %s", n, len(all), explain(err))}
+		return []string{
+			fmt.Sprintf("replicas on this node are far behind (%d of %d), and it cannot read from others in their "+
+				"place: %s", n, len(all), explain(err)),
+		}
 	}
 	return nil
 }
@@ -115,7 +121,8 @@ func leaderless(replicas []*replica.Visible) (why []string) {
 		switch {
 		case v.Leader != 0:
 		case v.Descriptor.Range == base.SystemRange:
-			why = append(why, "the system range has no known leader; a majority of its nodes must be up and reach one another")
+			why = append(why,
+				"the system range has no known leader; a majority of its nodes must be up and reach one another")
 		default:
 			others = append(others, fmt.Sprint(v.Descriptor.Range))
 		}
@@ -124,7 +131,8 @@ func leaderless(replicas []*replica.Visible) (why []string) {
 	case n == 1:
 		why = append(why, fmt.Sprintf("range %s has no known leader", others[0]))
 	case n > maxNamed:
-		why = append(why, fmt.Sprintf("%d ranges have no known leader, among them %s", n, strings.Join(others[:maxNamed], ", ")))
+		why = append(why, fmt.Sprintf("%d ranges have no known leader, among them %s",
+			n, strings.Join(others[:maxNamed], ", ")))
 	case n > 1:
 		why = append(why, fmt.Sprintf("ranges %s have no known leader", strings.Join(others, ", ")))
 	}

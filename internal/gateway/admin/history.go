@@ -37,7 +37,8 @@ func newHistory() *history {
 	return h
 }
 
-// Sample adds a point to each chart if its step has ended since the last call. It returns the time until the next one ends.
+// Sample adds a point to each chart if its step has ended since the last call. It returns the time
+// until the next one ends.
 func (s *Server) Sample() time.Duration {
 	m := s.joined()
 	if m == nil {
@@ -75,7 +76,8 @@ func (h *history) add(ended int64, sofar func(*metric) uint64) {
 	h.step = ended
 }
 
-// sofar returns what a metric with a chart has counted so far, or the longest time since the last call.
+// sofar returns what a metric with a chart has counted so far, or the longest time since the last
+// call.
 func (s *Server) sofar(m Member, of *metric) (n uint64) {
 	switch of {
 	case readsServed:
@@ -97,7 +99,9 @@ func (s *Server) Series() (step int64, list []wire.Series) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	for _, d := range h.charts {
-		list = append(list, wire.Series{Metric: d.name, Worst: d.chart == longest, Points: append([]uint64(nil), d.points...)})
+		list = append(list, wire.Series{
+			Metric: d.name, Worst: d.chart == longest, Points: append([]uint64(nil), d.points...),
+		})
 	}
 	return h.step, list
 }

@@ -32,14 +32,17 @@ func TestHistory(t *testing.T) {
 		}
 		c.reads.Served[wire.PathLocal] += uint64(2 * puts)
 		s.delivered(&almanacv1.Deliveries{Events: []*almanacv1.Delivery{
-			{Position: &almanacv1.Position{DueMs: oracleNow(c).Milliseconds() - late}}, {Position: &almanacv1.Position{DueMs: oracleNow(c).Milliseconds()}},
+			{Position: &almanacv1.Position{DueMs: oracleNow(c).Milliseconds() - late}},
+			{Position: &almanacv1.Position{DueMs: oracleNow(c).Milliseconds()}},
 		}})
 	}
 	step(1, 1)
 	step(3, 70)
 	step(2, 5)
 	step(0, 0)
-	for metric, want := range map[*metric][]uint64{writes: {0, 1, 3, 2}, readsServed: {0, 2, 6, 4}, eventsDelivered: {0, 2, 2, 2}, deliveryLateness: {0, 1, 70, 5}} {
+	for metric, want := range map[*metric][]uint64{
+		writes: {0, 1, 3, 2}, readsServed: {0, 2, 6, 4}, eventsDelivered: {0, 2, 2, 2}, deliveryLateness: {0, 1, 70, 5},
+	} {
 		if got := points(metric); !slices.Equal(got, want) {
 			t.Errorf("%s: %v, want %v", metric.name, got, want)
 		}

@@ -24,10 +24,13 @@ func (s *Server) TransportListener() transport.Listener {
 	for c := transport.ClassReplication; c <= transport.ClassBulk; c++ {
 		name := c.String()
 		counts = append(counts, traffic{
-			sent: m.counters[transportMessages].WithLabelValues(name, "sent"), received: m.counters[transportMessages].WithLabelValues(name, "received"),
-			sentBytes: m.counters[transportBytes].WithLabelValues(name, "sent"), receivedBytes: m.counters[transportBytes].WithLabelValues(name, "received"),
-			dropped: m.counters[transportDropped].WithLabelValues(name), connects: m.counters[transportConnects].WithLabelValues(name),
-			connections: m.gauges[transportConnections].WithLabelValues(name),
+			sent:          m.counters[transportMessages].WithLabelValues(name, "sent"),
+			received:      m.counters[transportMessages].WithLabelValues(name, "received"),
+			sentBytes:     m.counters[transportBytes].WithLabelValues(name, "sent"),
+			receivedBytes: m.counters[transportBytes].WithLabelValues(name, "received"),
+			dropped:       m.counters[transportDropped].WithLabelValues(name),
+			connects:      m.counters[transportConnects].WithLabelValues(name),
+			connections:   m.gauges[transportConnections].WithLabelValues(name),
 		})
 	}
 	return transport.Listener{
@@ -69,9 +72,11 @@ func (s *Server) Listener() observe.Listener {
 		repaired[by] = m.counters[repairBytes].WithLabelValues(observe.Means(by).String())
 	}
 	unavailable := m.gauges[chainsUnavailable].WithLabelValues()
-	swept, freed, dropped := m.counters[sweeps].WithLabelValues(), m.counters[retentionFreed].WithLabelValues(), m.counters[eventsDropped].WithLabelValues()
+	swept, freed, dropped := m.counters[sweeps].WithLabelValues(), m.counters[retentionFreed].WithLabelValues(),
+		m.counters[eventsDropped].WithLabelValues()
 	collected := m.counters[historyFreed].WithLabelValues()
-	acked, failed, dead := m.counters[eventsSettled].WithLabelValues("acked"), m.counters[eventsSettled].WithLabelValues("failed"), m.counters[eventsSettled].WithLabelValues("dead")
+	acked, failed, dead := m.counters[eventsSettled].WithLabelValues("acked"),
+		m.counters[eventsSettled].WithLabelValues("failed"), m.counters[eventsSettled].WithLabelValues("dead")
 	var ends [2][observe.Ends]prometheus.Counter
 	var took [2]prometheus.Observer
 	for form, ranges := range []string{"one", "several"} {

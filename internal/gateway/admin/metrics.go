@@ -19,7 +19,8 @@ type metrics struct {
 	inFlight                        prometheus.Gauge
 	duration                        *prometheus.HistogramVec
 	lateness                        prometheus.Observer
-	latest                          atomic.Int64 // lateness of the latest delivery since the last point of its chart, in ms
+	// lateness of the latest delivery since the last point of its chart, in ms
+	latest atomic.Int64
 }
 
 // These are the buckets in seconds. They cover requests from a read in memory up to the
@@ -46,7 +47,9 @@ func newMetrics(r *prometheus.Registry) *metrics {
 			m.gauges[d] = prometheus.NewGaugeVec(prometheus.GaugeOpts{Name: d.name, Help: d.help}, d.labels)
 			r.MustRegister(m.gauges[d])
 		case d.kind == histogram:
-			m.histograms[d] = prometheus.NewHistogramVec(prometheus.HistogramOpts{Name: d.name, Help: d.help, Buckets: d.bounds}, d.labels)
+			m.histograms[d] = prometheus.NewHistogramVec(prometheus.HistogramOpts{
+				Name: d.name, Help: d.help, Buckets: d.bounds,
+			}, d.labels)
 			r.MustRegister(m.histograms[d])
 		}
 	}
@@ -69,7 +72,9 @@ func newMetrics(r *prometheus.Registry) *metrics {
 	for a := almanacv1.EventAnswer_EVENT_ANSWER_CANCELLED; a <= almanacv1.EventAnswer_EVENT_ANSWER_NOT_FOUND; a++ {
 		m.counters[eventsCancelled].WithLabelValues(cancelAnswer(a))
 	}
-	for _, outcome := range []string{"done", "already", "not_found", "window_full", "expired", "retrying", "dead", "failed"} {
+	for _, outcome := range []string{
+		"done", "already", "not_found", "window_full", "expired", "retrying", "dead", "failed",
+	} {
 		m.counters[eventsAcked].WithLabelValues(outcome)
 	}
 	return m

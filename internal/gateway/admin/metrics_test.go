@@ -74,7 +74,9 @@ func TestRegisteredAreThoseInTheTable(t *testing.T) {
 func exercised(m Member) *Server {
 	s := New(Options{
 		Version: "v1", Memory: 1 << 30,
-		Parts:           func() []MemoryPart { return []MemoryPart{{Name: "requests", Budget: 10, Used: 1, Counted: true}} },
+		Parts: func() []MemoryPart {
+			return []MemoryPart{{Name: "requests", Budget: 10, Used: 1, Counted: true}}
+		},
 		Disk:            func() (uint64, uint64) { return 100, 60 },
 		StoreBytes:      func() uint64 { return 40 },
 		LogDropped:      func() uint64 { return 3 },
@@ -219,7 +221,8 @@ func TestSummary(t *testing.T) {
 	ahead.Applied.Index, ahead.Commit = 9, 8
 	got := summarize([]*replica.Visible{follower, led, elected, ahead}, 3000)
 	want := summary{
-		held: 4, led: 2, serving: 1, leaderless: 1, applyLag: 20, uncommitted: 5, old: 70, sessions: 3, overdueMS: 2000, handOut: led.Dispatch,
+		held: 4, led: 2, serving: 1, leaderless: 1, applyLag: 20, uncommitted: 5, old: 70, sessions: 3, overdueMS: 2000,
+		handOut: led.Dispatch,
 	}
 	if got != want {
 		t.Errorf("got  %+v\nwant %+v", got, want)
@@ -329,7 +332,8 @@ func TestGroupsAreShown(t *testing.T) {
 	for _, line := range []string{
 		`almanac_group_lag_events{group="other",topic="t"} 9`, `almanac_group_lag_seconds{group="other",topic="t"} 1.5`,
 		`almanac_group_lag_events{group="other",topic=""} 4`, `almanac_group_lag_seconds{group="other",topic=""} 0`,
-		"almanac_events_pending 7", "almanac_events_retrying 2", "almanac_events_dead 3", "almanac_events_undelivered 11",
+		"almanac_events_pending 7", "almanac_events_retrying 2", "almanac_events_dead 3",
+		"almanac_events_undelivered 11",
 	} {
 		if !strings.Contains(body, line+"\n") {
 			t.Errorf("%s is not shown", line)
@@ -340,7 +344,8 @@ func TestGroupsAreShown(t *testing.T) {
 func TestSettledEventsAreCounted(t *testing.T) {
 	s := exercised(newCluster())
 	s.Listener().Settled(observe.Settled{Acked: 5, Failed: 2, Dead: 1})
-	expect(t, s, `almanac_events_settled_total{as="acked"} 5`, `almanac_events_settled_total{as="failed"} 2`, `almanac_events_settled_total{as="dead"} 1`)
+	expect(t, s, `almanac_events_settled_total{as="acked"} 5`, `almanac_events_settled_total{as="failed"} 2`,
+		`almanac_events_settled_total{as="dead"} 1`)
 }
 
 func TestCollectedHistoryIsCounted(t *testing.T) {
@@ -358,19 +363,26 @@ func TestReadsAndChains(t *testing.T) {
 		return v
 	}
 	m := newCluster(leading(),
-		chained(replica.Place{Role: base.RoleServing, Active: true}), chained(replica.Place{Role: base.RoleSyncing, Active: true}),
+		chained(replica.Place{Role: base.RoleServing, Active: true}),
+		chained(replica.Place{Role: base.RoleSyncing, Active: true}),
 		chained(replica.Place{Role: base.RoleServing})) // it has started, and waits for a record
-	m.reads = store.Reads{Served: [wire.ReadPaths]uint64{wire.PathClean: 5, wire.PathTail: 4, wire.PathLeader: 3, wire.PathLocal: 2}, Asked: 1, Lease: 2500 * time.Millisecond}
+	m.reads = store.Reads{
+		Served: [wire.ReadPaths]uint64{wire.PathClean: 5, wire.PathTail: 4, wire.PathLeader: 3, wire.PathLocal: 2},
+		Asked:  1, Lease: 2500 * time.Millisecond,
+	}
 	s := exercised(m)
 	l := s.Listener()
 	l.ChainChanged(observe.Unresponsive)
 	l.ChainsUnavailable(7)
 	l.Repaired(observe.Repair{By: observe.ByLog, Bytes: 100})
 	expect(t, s,
-		`almanac_reads_total{path="clean"} 5`, `almanac_reads_total{path="tail"} 4`, `almanac_reads_total{path="orderer"} 3`, `almanac_reads_total{path="local"} 2`,
+		`almanac_reads_total{path="clean"} 5`, `almanac_reads_total{path="tail"} 4`,
+		`almanac_reads_total{path="orderer"} 3`, `almanac_reads_total{path="local"} 2`,
 		"almanac_chain_questions_total 1", "almanac_chain_lease_seconds 2.5", "almanac_chain_dirty_entries 0",
-		`almanac_chain_replicas{role="serving"} 1`, `almanac_chain_replicas{role="joining"} 0`, `almanac_chain_replicas{role="syncing"} 1`, `almanac_chain_replicas{role="out"} 1`,
-		`almanac_chain_changes_total{cause="silent"} 1`, `almanac_chain_changes_total{cause="command"} 0`, "almanac_chains_unavailable 7",
+		`almanac_chain_replicas{role="serving"} 1`, `almanac_chain_replicas{role="joining"} 0`,
+		`almanac_chain_replicas{role="syncing"} 1`, `almanac_chain_replicas{role="out"} 1`,
+		`almanac_chain_changes_total{cause="silent"} 1`, `almanac_chain_changes_total{cause="command"} 0`,
+		"almanac_chains_unavailable 7",
 		`almanac_repair_bytes_total{by="log"} 100`, `almanac_repair_bytes_total{by="snapshot"} 0`,
 	)
 }

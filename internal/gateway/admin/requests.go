@@ -23,7 +23,9 @@ func (s *Server) ServerOptions() []grpc.ServerOption {
 
 // Unary counts and times a call. ServerOptions contains it. Use it directly for services whose
 // unary methods are registered as streams.
-func (s *Server) Unary(ctx context.Context, req any, info *grpc.UnaryServerInfo, handle grpc.UnaryHandler) (any, error) {
+func (s *Server) Unary(
+	ctx context.Context, req any, info *grpc.UnaryServerInfo, handle grpc.UnaryHandler,
+) (any, error) {
 	begun := time.Now()
 	s.metrics.inFlight.Inc()
 	defer s.metrics.inFlight.Dec()

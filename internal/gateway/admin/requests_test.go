@@ -42,15 +42,17 @@ func TestUnaryCallsAreTimed(t *testing.T) {
 
 func TestCallsUnderWayAreCounted(t *testing.T) {
 	s := New(Options{})
-	_, _ = s.Unary(context.Background(), nil, &grpc.UnaryServerInfo{FullMethod: "/a/b"}, func(context.Context, any) (any, error) {
-		expect(t, s, "almanac_requests_in_flight 1")
-		return nil, nil
-	})
+	_, _ = s.Unary(context.Background(), nil, &grpc.UnaryServerInfo{FullMethod: "/a/b"},
+		func(context.Context, any) (any, error) {
+			expect(t, s, "almanac_requests_in_flight 1")
+			return nil, nil
+		})
 	func() {
 		defer func() { _ = recover() }()
-		_, _ = s.Unary(context.Background(), nil, &grpc.UnaryServerInfo{FullMethod: "/a/b"}, func(context.Context, any) (any, error) {
-			panic("a handler's")
-		})
+		_, _ = s.Unary(context.Background(), nil, &grpc.UnaryServerInfo{FullMethod: "/a/b"},
+			func(context.Context, any) (any, error) {
+				panic("a handler's")
+			})
 	}()
 	expect(t, s, "almanac_requests_in_flight 0")
 }
@@ -66,7 +68,8 @@ func TestPublishedEventsAreCounted(t *testing.T) {
 		`almanac_events_published_total{result="accepted"} 3`, `almanac_events_published_total{result="duplicate"} 1`,
 		`almanac_events_published_total{result="failed"} 2`)
 	call1(s, almanacv1.Events_Publish_FullMethodName, req, nil, status.Error(codes.Unavailable, "no leader"))
-	expect(t, s, `almanac_events_published_total{result="accepted"} 3`, `almanac_events_published_total{result="failed"} 8`)
+	expect(t, s, `almanac_events_published_total{result="accepted"} 3`,
+		`almanac_events_published_total{result="failed"} 8`)
 }
 
 // Publishes on a KV stream count like unary ones.
@@ -113,19 +116,20 @@ func (c *script) SendMsg(any) error {
 // streamed runs a handler that receives all of in, then sends all of out.
 func streamed(s *Server, method string, c *script, out ...any) error {
 	in := c.in
-	return s.stream(nil, c, &grpc.StreamServerInfo{FullMethod: method, IsServerStream: true}, func(_ any, ss grpc.ServerStream) error {
-		for _, m := range in {
-			if err := ss.RecvMsg(m); err != nil {
-				return err
+	return s.stream(nil, c, &grpc.StreamServerInfo{FullMethod: method, IsServerStream: true},
+		func(_ any, ss grpc.ServerStream) error {
+			for _, m := range in {
+				if err := ss.RecvMsg(m); err != nil {
+					return err
+				}
 			}
-		}
-		for _, m := range out {
-			if err := ss.SendMsg(m); err != nil {
-				return err
+			for _, m := range out {
+				if err := ss.SendMsg(m); err != nil {
+					return err
+				}
 			}
-		}
-		return ss.RecvMsg(nil)
-	})
+			return ss.RecvMsg(nil)
+		})
 }
 
 func TestCallsInsideStreamsAreTimed(t *testing.T) {
@@ -146,7 +150,9 @@ func TestCallsInsideStreamsAreTimed(t *testing.T) {
 	err := streamed(s, almanacv1.KV_Stream_FullMethodName, in,
 		&almanacv1.StreamResponse{Replies: []*almanacv1.StreamReply{{Id: 5}, {Id: 1}, {Id: 4}, {Id: 3}}},
 		&almanacv1.StreamResponse{Replies: []*almanacv1.StreamReply{
-			{Id: 2, Response: &almanacv1.StreamReply_Error{Error: &almanacv1.Error{Code: int32(codes.FailedPrecondition)}}},
+			{Id: 2, Response: &almanacv1.StreamReply_Error{
+				Error: &almanacv1.Error{Code: int32(codes.FailedPrecondition)},
+			}},
 			{Id: 6, Response: &almanacv1.StreamReply_Error{Error: &almanacv1.Error{Code: 1234}}},
 			{Id: 6}, {Id: 99}, // answers to nothing
 		}},
@@ -261,7 +267,8 @@ func TestRequestLabelsAreBounded(t *testing.T) {
 	kv := almanacv1.NewKVClient(conn)
 	for i := range 50 {
 		method := fmt.Sprintf("/almanac.v1.KV/Invented%d", i)
-		if err := conn.Invoke(context.Background(), method, &almanacv1.GetRequest{}, &almanacv1.GetResponse{}); status.Code(err) != codes.Unimplemented {
+		if err := conn.Invoke(context.Background(), method, &almanacv1.GetRequest{},
+			&almanacv1.GetResponse{}); status.Code(err) != codes.Unimplemented {
 			t.Fatal(err)
 		}
 	}
@@ -295,9 +302,12 @@ func TestCancelsAreCountedByAnswer(t *testing.T) {
 		{Answer: almanacv1.EventAnswer_EVENT_ANSWER_CANCELLED},
 	}}
 	info := &grpc.UnaryServerInfo{FullMethod: almanacv1.Events_Cancel_FullMethodName}
-	if _, err := s.Unary(t.Context(), &almanacv1.EventsCancelRequest{}, info, func(context.Context, any) (any, error) { return answer, nil }); err != nil {
+	if _, err := s.Unary(t.Context(), &almanacv1.EventsCancelRequest{}, info, func(context.Context, any) (any, error) {
+		return answer, nil
+	}); err != nil {
 		t.Fatal(err)
 	}
-	expect(t, s, `almanac_events_cancelled_total{answer="cancelled"} 2`, `almanac_events_cancelled_total{answer="handed_out"} 1`,
+	expect(t, s, `almanac_events_cancelled_total{answer="cancelled"} 2`,
+		`almanac_events_cancelled_total{answer="handed_out"} 1`,
 		`almanac_events_cancelled_total{answer="withdrawn"} 0`)
 }

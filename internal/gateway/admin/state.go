@@ -155,13 +155,15 @@ type summary struct {
 	oracle                         *oracle.Status // nil if the oracle runs on another node
 }
 
-// openEvents returns how many events wait for the decision about their guards, in the ranges that are led here.
+// openEvents returns how many events wait for the decision about their guards, in the ranges that
+// are led here.
 func openEvents(m Member, replicas []*replica.Visible) (n int) {
 	const most = 1000 // of a range
 	for _, v := range replicas {
 		if v.Serving && v.Descriptor.Topic != 0 {
 			left := most
-			_ = m.OpenEvents(v.Descriptor.Range, func(store.OpenEvent) bool { // what cannot be read is reported by others
+			// what cannot be read is reported by others
+			_ = m.OpenEvents(v.Descriptor.Range, func(store.OpenEvent) bool {
 				n++
 				left--
 				return left > 0

@@ -151,7 +151,8 @@ func (s *Server) delivered(d *almanacv1.Deliveries) (latest time.Duration) {
 		s.metrics.lateness.Observe(max(0, late).Seconds())
 		latest = max(latest, late)
 	}
-	for known := s.metrics.latest.Load(); latest.Milliseconds() > known && !s.metrics.latest.CompareAndSwap(known, latest.Milliseconds()); {
+	for known := s.metrics.latest.Load(); latest.Milliseconds() > known &&
+		!s.metrics.latest.CompareAndSwap(known, latest.Milliseconds()); {
 		known = s.metrics.latest.Load()
 	}
 	s.metrics.delivered.Add(float64(len(d.GetEvents())))
@@ -159,7 +160,8 @@ func (s *Server) delivered(d *almanacv1.Deliveries) (latest time.Duration) {
 	return latest
 }
 
-// ack counts the results for the events of an ack, and returns how many are done. One outcome may stand for all events.
+// ack counts the results for the events of an ack, and returns how many are done. One outcome may
+// stand for all events.
 func (m *metrics) ack(r *almanacv1.AckResult, events int) (done int) {
 	count := func(n int, o almanacv1.AckOutcome) {
 		m.add(eventsAcked, n, cmp.Or(outcomeNames[o], "failed"))

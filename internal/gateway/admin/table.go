@@ -24,7 +24,8 @@ type metric struct {
 	bounds []float64 // of the buckets of a histogram
 }
 
-// chart says what a point of a metric's chart in the dashboard shows. Each node remembers the points of the last hour.
+// chart says what a point of a metric's chart in the dashboard shows. Each node remembers the
+// points of the last hour.
 type chart uint8
 
 const (
@@ -63,7 +64,8 @@ func (m *metric) draw(c chart, labels ...string) *metric {
 	return m
 }
 
-// These are the metrics. Only those of groups have labels with names that users choose, and Options.Groups bounds their number.
+// These are the metrics. Only those of groups have labels with names that users choose, and
+// Options.Groups bounds their number.
 var (
 	nodeInfo = read("almanac_node_info", gauge, "", []string{"version"},
 		"Always 1. The label is the node's version.")
@@ -103,12 +105,15 @@ var (
 	rangesUncommitted = read("almanac_ranges_max_uncommitted_entries", gauge, "log entries", nil,
 		"Log entries that wait for a majority, in the worst range led here.")
 	historyBytes = read("almanac_history_bytes", gauge, "bytes", nil,
-		"Old versions of keys in ranges led here: those that were replaced or deleted, and that history still keeps or that are about to go.")
+		"Old versions of keys in ranges led here: those that were replaced or deleted, and that history still keeps "+
+			"or that are about to go.")
 	historyFreed = counted("almanac_history_freed_bytes_total", counter, "bytes", nil,
 		"Bytes of old versions of keys that were deleted here, because history no longer reaches back to them.")
 
 	readsServed = read("almanac_reads_total", counter, "reads", []string{"path"},
-		"Reads served by replicas here, by whom they asked first: clean (nobody: they knew of every write), tail (of their chain), orderer (the leader or head) or local (nobody: the reads allowed an old state).").draw(rising)
+		"Reads served by replicas here, by whom they asked first: clean (nobody: they knew of every write), tail (of "+
+			"their chain), orderer (the leader or head) or local (nobody: the reads allowed an old state).").
+		draw(rising)
 	chainQuestions = read("almanac_chain_questions_total", counter, "questions", nil,
 		"Times that replicas here asked the tail of their chain. Several reads may share a question.")
 	chainLease = read("almanac_chain_lease_seconds", gauge, "seconds", nil,
@@ -116,16 +121,22 @@ var (
 	chainReplicas = read("almanac_chain_replicas", gauge, "replicas", []string{"role"},
 		"Replicas of chains here, by role: serving, joining, syncing or out.")
 	chainDirty = read("almanac_chain_dirty_entries", gauge, "log entries", nil,
-		"Log entries that replicas of chains here have accepted and not applied. Reads of their keys must ask the tail.")
+		"Log entries that replicas of chains here have accepted and not applied. Reads of their keys must ask "+
+			"the tail.")
 	chainChanges = counted("almanac_chain_changes_total", counter, "changes", []string{"cause"},
-		"Changes of chains, by cause: command (of a user), silent (a node does not answer or has lost its data), leaving (the head is about to leave), failing (a replica holds up the others, or its node stops), restarted, repaired, replaced, unfed (the tail does not reach a replica that lacks data), balance (another node should be the head) or protocol. Only the leader of the system range counts them.")
+		"Changes of chains, by cause: command (of a user), silent (a node does not answer or has lost its data), "+
+			"leaving (the head is about to leave), failing (a replica holds up the others, or its node stops), "+
+			"restarted, repaired, replaced, unfed (the tail does not reach a replica that lacks data), balance "+
+			"(another node should be the head) or protocol. Only the leader of the system range counts them.")
 	chainsUnavailable = counted("almanac_chains_unavailable", gauge, "chains", nil,
-		"Chains that serve nothing, because no replica that surely has all data answers. Only the leader of the system range counts them.")
+		"Chains that serve nothing, because no replica that surely has all data answers. Only the leader of the "+
+			"system range counts them.")
 	repairBytes = counted("almanac_repair_bytes_total", counter, "bytes", []string{"by"},
 		"Bytes that replicas here got because they lacked data, by snapshot or log.")
 
 	oraclePhase = read("almanac_oracle_phase", gauge, "", []string{"phase"},
-		"1 for the phase of this node's oracle: idle (another node leads the system range), anchoring, starting, waiting or issuing.")
+		"1 for the phase of this node's oracle: idle (another node leads the system range), anchoring, starting, "+
+			"waiting or issuing.")
 	oracleIssued = read("almanac_oracle_issued_total", counter, "timestamps", nil,
 		"Timestamps issued. This and the next metrics exist only on the leader of the system range.")
 	oracleOffset = read("almanac_oracle_clock_offset_seconds", gauge, "seconds", []string{"node"},
@@ -164,9 +175,11 @@ var (
 	eventsDead = read("almanac_events_dead", gauge, "events", nil,
 		"Dead letters, in ranges led here.")
 	partitionsPaused = read("almanac_partitions_paused", gauge, "partitions", []string{"reason"},
-		"Partitions of which a group with members gets nothing new, by reason: paused (by a user), window_full, retry_full or memory.")
+		"Partitions of which a group with members gets nothing new, by reason: paused (by a user), window_full, "+
+			"retry_full or memory.")
 	groupLag = read("almanac_group_lag_events", gauge, "events", []string{"topic", "group"},
-		"Due events that a group has not settled, in ranges led here. The group other, without a topic, sums up those beyond --metrics-groups.")
+		"Due events that a group has not settled, in ranges led here. The group other, without a topic, sums up "+
+			"those beyond --metrics-groups.")
 	groupAge = read("almanac_group_lag_seconds", gauge, "seconds", []string{"topic", "group"},
 		"How long the oldest of those events has been due.")
 	eventsPublished = counted("almanac_events_published_total", counter, "events", []string{"result"},
@@ -178,9 +191,11 @@ var (
 	eventsRedelivered = counted("almanac_events_redelivered_total", counter, "events", nil,
 		"Deliveries that were not the first of the event to its group.")
 	deliveryLateness = measured("almanac_delivery_lateness_seconds", latenessBuckets, "seconds", nil,
-		"Time from an event's due time to its first delivery to a group, in whole milliseconds. The backlog of a new group counts too.").draw(longest)
+		"Time from an event's due time to its first delivery to a group, in whole milliseconds. The backlog of a new "+
+			"group counts too.").draw(longest)
 	eventsAcked = counted("almanac_events_acked_total", counter, "events", []string{"outcome"},
-		"Events that subscribers of this node acked or refused: done, already (settled before), not_found, window_full, expired (the delivery no longer counts), retrying, dead or failed.")
+		"Events that subscribers of this node acked or refused: done, already (settled before), not_found, "+
+			"window_full, expired (the delivery no longer counts), retrying, dead or failed.")
 
 	eventsSettled = counted("almanac_events_settled_total", counter, "events", []string{"as"},
 		"What became of events in groups, in ranges led here: acked, failed (to be tried again) or dead.")
@@ -193,16 +208,21 @@ var (
 	sweeps = counted("almanac_sweeps_total", counter, "partitions", nil,
 		"Times that a partition was rid of old events, message ids, dead letters and records of requests.")
 
-	requestDuration = measured("almanac_request_duration_seconds", durationBuckets, "seconds", []string{"service", "method", "code"},
-		"Time from the receipt of a call to its answer, also of calls in KV.Stream and of acks in Events.Subscribe (method Ack).")
+	requestDuration = measured("almanac_request_duration_seconds", durationBuckets, "seconds",
+		[]string{"service", "method", "code"},
+		"Time from the receipt of a call to its answer, also of calls in KV.Stream and of acks in Events.Subscribe "+
+			"(method Ack).")
 	writes = counted("almanac_writes_total", counter, "writes", nil,
 		"Requests of this node's clients that wrote keys. Every transaction counts as a write.").draw(rising)
 	transactions = counted("almanac_transactions_total", counter, "transactions", []string{"ranges", "end"},
-		"Transactions of this node's clients that rest on earlier reads, by ranges (one or several) and end: committed, conflict (somebody wrote what they had read), unknown (their time was over) or refused.")
+		"Transactions of this node's clients that rest on earlier reads, by ranges (one or several) and end: "+
+			"committed, conflict (somebody wrote what they had read), unknown (their time was over) or refused.")
 	transactionAttempts = measured("almanac_transaction_attempts", attemptBuckets, "attempts", nil,
 		"How often this node tried to commit each of these. More than one: others were in its way.")
-	transactionDuration = measured("almanac_transaction_duration_seconds", durationBuckets, "seconds", []string{"ranges"},
-		"How long this node took to commit a transaction, from its receipt, by ranges. Those that did not commit are left out.")
+	transactionDuration = measured("almanac_transaction_duration_seconds", durationBuckets, "seconds",
+		[]string{"ranges"},
+		"How long this node took to commit a transaction, from its receipt, by ranges. Those that did not commit are "+
+			"left out.")
 	lockWait = measured("almanac_lock_wait_seconds", durationBuckets, "seconds", nil,
 		"How long requests waited at this node for locks of transactions. Those that met none are left out.")
 	locksHeld = read("almanac_locks", gauge, "locks", nil,
@@ -212,13 +232,18 @@ var (
 	commandsParked = read("almanac_commands_parked", gauge, "commands", nil,
 		"Writes that wait, in ranges led here, until a transaction is over that is in their way.")
 	guardsWaiting = read("almanac_guards_waiting", gauge, "events", nil,
-		"Events in ranges led here that are due and wait until somebody evaluates their guards. At most 1,000 of each range are counted.")
-	transactionRecoveries = counted("almanac_transaction_recoveries_total", counter, "transactions", []string{"outcome"},
-		"Transactions that this node ended because whoever committed them was silent, by outcome: committed, aborted, unanswered (a range did not answer, so a node tries again), or alive (it was still being committed, so it was left alone).")
+		"Events in ranges led here that are due and wait until somebody evaluates their guards. At most 1,000 of "+
+			"each range are counted.")
+	transactionRecoveries = counted("almanac_transaction_recoveries_total", counter, "transactions",
+		[]string{"outcome"},
+		"Transactions that this node ended because whoever committed them was silent, by outcome: committed, "+
+			"aborted, unanswered (a range did not answer, so a node tries again), or alive (it was still being "+
+			"committed, so it was left alone).")
 	requestsInFlight = counted("almanac_requests_in_flight", gauge, "requests", nil,
 		"Calls under way, without those in streams.")
 	requestsRefused = counted("almanac_requests_refused_total", counter, "requests", []string{"by"},
-		"Requests that were refused as busy, by reason: memory (the share for requests is full) or range (it has more than it can answer).")
+		"Requests that were refused as busy, by reason: memory (the share for requests is full) or range (it has "+
+			"more than it can answer).")
 	streamsOpen = counted("almanac_streams_open", gauge, "streams", []string{"service", "method"},
 		"Open streams of clients.")
 	streamsEnded = counted("almanac_streams_ended_total", counter, "streams", []string{"service", "method", "code"},

@@ -16,7 +16,8 @@ type Member interface {
 	Clock() clock.Clock
 	// Replicas describes all replicas on this node.
 	Replicas() []*replica.Visible
-	// OpenEvents calls fn with the events of a range that wait for the decision about their guards, until fn returns false.
+	// OpenEvents calls fn with the events of a range that wait for the decision about their guards,
+	// until fn returns false.
 	OpenEvents(r base.RangeID, fn func(store.OpenEvent) bool) error
 	// Reads says how these have served reads.
 	Reads() store.Reads
@@ -27,7 +28,7 @@ type Member interface {
 	FetchTimestamps(n int, done func(first base.Timestamp, err error))
 	// Readable returns nil if a read of a range succeeds through this node, wherever it is served.
 	Readable(ctx context.Context, of *base.RangeDescriptor) error
-	// Backlogs returns the number of pending events and the groups with the most lag, in the partitions that this node leads. The
-	// last one sums up all others.
+	// Backlogs returns the number of pending events and the groups with the most lag, in the
+	// partitions that this node leads. The last one sums up all others.
 	Backlogs(ctx context.Context, most int) (pending uint64, groups []events.Backlog)
 }

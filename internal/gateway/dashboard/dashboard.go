@@ -19,13 +19,16 @@ import (
 //go:embed ui
 var files embed.FS
 
-// policy allows a page what its own node serves and nothing else. Scripts can't make markup of text,
-// so names, keys and payloads stay text.
-const policy = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; form-action 'self'; " +
+// policy allows a page what its own node serves and nothing else. Scripts can't make markup of
+// text, so names, keys and payloads stay text.
+const policy = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; " +
+	"form-action 'self'; " +
 	"base-uri 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'; trusted-types 'none'"
 
 // types are the media types of the files, by extension.
-var types = map[string]string{".css": "text/css; charset=utf-8", ".js": "text/javascript; charset=utf-8", ".svg": "image/svg+xml"}
+var types = map[string]string{
+	".css": "text/css; charset=utf-8", ".js": "text/javascript; charset=utf-8", ".svg": "image/svg+xml",
+}
 
 // New returns the handler of the pages: of the first one at /, and of all else below /ui/.
 func New() http.Handler {
@@ -69,8 +72,8 @@ func file(w http.ResponseWriter, r *http.Request) {
 	send(w, r, t, b)
 }
 
-// send answers with content that a browser may keep, but not use without asking whether it is still the
-// same: after an upgrade all parts of a page are new at once.
+// send answers with content that a browser may keep, but not use without asking whether it is still
+// the same: after an upgrade all parts of a page are new at once.
 func send(w http.ResponseWriter, r *http.Request, contentType string, b []byte) {
 	h := w.Header()
 	h.Set("Content-Type", contentType)

@@ -21,7 +21,8 @@ func get(t *testing.T, path string, headers ...string) (*http.Response, string) 
 	return w.Result(), w.Body.String()
 }
 
-// Each page has a policy that lets it load only what the node serves, and all that it names is there.
+// Each page has a policy that lets it load only what the node serves, and all that it names is
+// there.
 func TestPages(t *testing.T) {
 	names := regexp.MustCompile(`(?:src|href|action)="(/[^"?]*)|from '\./([^']*)`)
 	seen := map[string]bool{}
@@ -35,7 +36,10 @@ func TestPages(t *testing.T) {
 		if a.StatusCode != 200 || len(body) == 0 {
 			t.Errorf("%s: status %d, %d bytes", path, a.StatusCode, len(body))
 		}
-		for name, want := range map[string]string{"Content-Security-Policy": "default-src 'none'; script-src 'self';", "X-Content-Type-Options": "nosniff", "Cache-Control": "no-cache"} {
+		for name, want := range map[string]string{
+			"Content-Security-Policy": "default-src 'none'; script-src 'self';", "X-Content-Type-Options": "nosniff",
+			"Cache-Control": "no-cache",
+		} {
 			if got := a.Header.Get(name); !strings.HasPrefix(got, want) {
 				t.Errorf("%s: %s is %q", path, name, got)
 			}
@@ -60,7 +64,8 @@ func TestNothingMakesMarkupOfText(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	forbidden := regexp.MustCompile(`innerHTML|outerHTML|insertAdjacentHTML|document\.write|\beval\(|new Function|style="|<style|<script>|\son[a-z]+="|https?://(?:[^w]|w[^w])`)
+	forbidden := regexp.MustCompile(
+		`innerHTML|outerHTML|insertAdjacentHTML|document\.write|\beval\(|new Function|style="|<style|<script>|\son[a-z]+="|https?://(?:[^w]|w[^w])`)
 	for _, f := range list {
 		b, err := files.ReadFile("ui/" + f.Name())
 		if err != nil {
@@ -74,7 +79,8 @@ func TestNothingMakesMarkupOfText(t *testing.T) {
 
 // No page asks for a list without an end.
 func TestPagesAskForParts(t *testing.T) {
-	lists := regexp.MustCompile(`call\('(Events/ListTopics|(?:Groups|Keyspaces)/List|Cluster/(?:Nodes|Operators|Ranges))'[^\n]*`)
+	lists := regexp.MustCompile(
+		`call\('(Events/ListTopics|(?:Groups|Keyspaces)/List|Cluster/(?:Nodes|Operators|Ranges))'[^\n]*`)
 	bounded := regexp.MustCompile(`limit|largest|rangeIds|key: write`)
 	pages, err := files.ReadDir("ui")
 	if err != nil {
@@ -99,7 +105,8 @@ func TestPagesAskForParts(t *testing.T) {
 
 func TestTheme(t *testing.T) {
 	for query, want := range map[string]string{
-		"": `<html lang="en">`, "?theme=dark": `<html lang="en" class="dark">`, "?theme=light": `<html lang="en" class="light">`,
+		"": `<html lang="en">`, "?theme=dark": `<html lang="en" class="dark">`,
+		"?theme=light":              `<html lang="en" class="light">`,
 		"?theme=%22%3E%3Cscript%3E": `<html lang="en">`,
 	} {
 		if _, body := get(t, "/"+query); !strings.Contains(body, want) || strings.Contains(body, "<script>") {
@@ -114,7 +121,8 @@ func TestTheme(t *testing.T) {
 // A browser that has a page gets it again only if it has changed.
 func TestUnchanged(t *testing.T) {
 	a, _ := get(t, "/ui/now.js")
-	if again, body := get(t, "/ui/now.js", "If-None-Match: "+a.Header.Get("ETag")); again.StatusCode != 304 || body != "" {
+	if again, body := get(t, "/ui/now.js", "If-None-Match: "+a.Header.Get("ETag")); again.StatusCode != 304 ||
+		body != "" {
 		t.Errorf("status %d with %d bytes", again.StatusCode, len(body))
 	}
 	if a, _ := get(t, "/ui/frame.html"); a.StatusCode != 404 {

@@ -20,14 +20,16 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/rbac"
 )
 
-// authServer is etcd's Auth service. It works on the same users and roles as our own Access service. etcd knows no grants of a user
-// himself, and only those on keys of one keyspace, so it neither shows nor changes any others.
+// authServer is etcd's Auth service. It works on the same users and roles as our own Access
+// service. etcd knows no grants of a user himself, and only those on keys of one keyspace, so it
+// neither shows nor changes any others.
 type authServer struct {
 	*Server
 	pb.UnimplementedAuthServer
 }
 
-// rootRole is the role whose users may do everything. etcd's clients give it to the user root before they switch access on.
+// rootRole is the role whose users may do everything. etcd's clients give it to the user root
+// before they switch access on.
 const rootRole = "root"
 
 // newRole returns a role as etcd's clients expect a new one: empty, unless it is root's.
@@ -46,10 +48,13 @@ func newRole(name, keyspace string) *rbac.Role {
 }
 
 // change changes users and roles.
-func (s *authServer) change(ctx context.Context, f func(*rbac.Snapshot, *wire.ChangeAccess) error) (*pb.ResponseHeader, error) {
+func (s *authServer) change(
+	ctx context.Context, f func(*rbac.Snapshot, *wire.ChangeAccess) error,
+) (*pb.ResponseHeader, error) {
 	pending, err := s.access.ChangeAccess(ctx, f)
 	switch kind := fault.KindOf(err); {
-	case kind == fault.PermissionDenied || kind == fault.TooLarge: // etcd's errors are about the call, and these about what it would lead to
+	case kind == fault.PermissionDenied || kind == fault.TooLarge:
+		// etcd's errors are about the call, and these about what it would lead to
 		return nil, status.Error(codes.FailedPrecondition, sentence(fault.As(err)))
 	case err != nil:
 		return nil, StatusOf(ctx, err)
@@ -60,7 +65,9 @@ func (s *authServer) change(ctx context.Context, f func(*rbac.Snapshot, *wire.Ch
 }
 
 // changeUser changes a user, who must exist.
-func (s *authServer) changeUser(ctx context.Context, name string, f func(*rbac.Snapshot, *wire.ChangeAccess, *rbac.User) error) (*pb.ResponseHeader, error) {
+func (s *authServer) changeUser(
+	ctx context.Context, name string, f func(*rbac.Snapshot, *wire.ChangeAccess, *rbac.User) error,
+) (*pb.ResponseHeader, error) {
 	return s.change(ctx, func(b *rbac.Snapshot, to *wire.ChangeAccess) error {
 		if b.Users[name] == nil {
 			return rpctypes.ErrGRPCUserNotFound
@@ -74,8 +81,11 @@ func (s *authServer) changeUser(ctx context.Context, name string, f func(*rbac.S
 	})
 }
 
-// changeRole changes what a role allows on the keys that are called like this. f returns etcd's permissions on them, given those until now.
-func (s *authServer) changeRole(ctx context.Context, name string, key, rangeEnd []byte, f func(had []rbac.Action) ([]rbac.Action, error)) (*pb.ResponseHeader, error) {
+// changeRole changes what a role allows on the keys that are called like this. f returns etcd's
+// permissions on them, given those until now.
+func (s *authServer) changeRole(
+	ctx context.Context, name string, key, rangeEnd []byte, f func(had []rbac.Action) ([]rbac.Action, error),
+) (*pb.ResponseHeader, error) {
 	_, keyspace, err := s.chosen(ctx)
 	if err != nil {
 		return nil, err
@@ -181,7 +191,8 @@ func (s *authServer) AuthStatus(context.Context, *pb.AuthStatusRequest) (*pb.Aut
 	return &pb.AuthStatusResponse{Header: s.header(0), Enabled: !s.guard.Open(), AuthRevision: 1 + changes}, nil
 }
 
-// Authenticate implements pb.AuthServer. While access is off, a client with a user name hears that, and goes on without a token.
+// Authenticate implements pb.AuthServer. While access is off, a client with a user name hears that,
+// and goes on without a token.
 func (s *authServer) Authenticate(ctx context.Context, r *pb.AuthenticateRequest) (*pb.AuthenticateResponse, error) {
 	if s.guard.Open() {
 		return nil, rpctypes.ErrGRPCAuthNotEnabled
@@ -196,7 +207,8 @@ func (s *authServer) Authenticate(ctx context.Context, r *pb.AuthenticateRequest
 	return &pb.AuthenticateResponse{Header: s.header(0), Token: token}, nil
 }
 
-// hash returns what a user's record has of a password, which may come as a hash that etcd has made. Without either he has no password.
+// hash returns what a user's record has of a password, which may come as a hash that etcd has made.
+// Without either he has no password.
 func (s *authServer) hash(ctx context.Context, password, hashed string) ([]byte, error) {
 	if password != "" {
 		hash, err := s.access.HashPassword(ctx, password)
@@ -277,7 +289,9 @@ func (s *authServer) UserDelete(ctx context.Context, r *pb.AuthUserDeleteRequest
 }
 
 // UserChangePassword implements pb.AuthServer.
-func (s *authServer) UserChangePassword(ctx context.Context, r *pb.AuthUserChangePasswordRequest) (*pb.AuthUserChangePasswordResponse, error) {
+func (s *authServer) UserChangePassword(
+	ctx context.Context, r *pb.AuthUserChangePasswordRequest,
+) (*pb.AuthUserChangePasswordResponse, error) {
 	hash, err := s.hash(ctx, r.Password, r.HashedPassword)
 	if err != nil {
 		return nil, err
@@ -290,7 +304,9 @@ func (s *authServer) UserChangePassword(ctx context.Context, r *pb.AuthUserChang
 }
 
 // UserGrantRole implements pb.AuthServer. As in etcd, the role root need not exist.
-func (s *authServer) UserGrantRole(ctx context.Context, r *pb.AuthUserGrantRoleRequest) (*pb.AuthUserGrantRoleResponse, error) {
+func (s *authServer) UserGrantRole(
+	ctx context.Context, r *pb.AuthUserGrantRoleRequest,
+) (*pb.AuthUserGrantRoleResponse, error) {
 	_, keyspace, err := s.chosen(ctx)
 	if err != nil {
 		return nil, err
@@ -309,7 +325,9 @@ func (s *authServer) UserGrantRole(ctx context.Context, r *pb.AuthUserGrantRoleR
 }
 
 // UserRevokeRole implements pb.AuthServer.
-func (s *authServer) UserRevokeRole(ctx context.Context, r *pb.AuthUserRevokeRoleRequest) (*pb.AuthUserRevokeRoleResponse, error) {
+func (s *authServer) UserRevokeRole(
+	ctx context.Context, r *pb.AuthUserRevokeRoleRequest,
+) (*pb.AuthUserRevokeRoleResponse, error) {
 	header, err := s.changeUser(ctx, r.Name, func(b *rbac.Snapshot, _ *wire.ChangeAccess, u *rbac.User) error {
 		i := slices.Index(u.Roles, r.Role)
 		switch {
@@ -385,8 +403,11 @@ func (s *authServer) RoleDelete(ctx context.Context, r *pb.AuthRoleDeleteRequest
 	return &pb.AuthRoleDeleteResponse{Header: header}, err
 }
 
-// RoleGrantPermission implements pb.AuthServer. A role has one permission on the same keys, so a new one takes the place of the old.
-func (s *authServer) RoleGrantPermission(ctx context.Context, r *pb.AuthRoleGrantPermissionRequest) (*pb.AuthRoleGrantPermissionResponse, error) {
+// RoleGrantPermission implements pb.AuthServer. A role has one permission on the same keys, so a
+// new one takes the place of the old.
+func (s *authServer) RoleGrantPermission(
+	ctx context.Context, r *pb.AuthRoleGrantPermissionRequest,
+) (*pb.AuthRoleGrantPermissionResponse, error) {
 	if r.Perm == nil {
 		return nil, rpctypes.ErrGRPCPermissionNotGiven
 	}
@@ -397,12 +418,16 @@ func (s *authServer) RoleGrantPermission(ctx context.Context, r *pb.AuthRoleGran
 	if len(key) == 0 || len(end) > 0 && !isFromKey(end) && bytes.Compare(key, end) >= 0 || actions == nil {
 		return nil, rpctypes.ErrGRPCInvalidAuthMgmt
 	}
-	header, err := s.changeRole(ctx, r.Name, key, end, func([]rbac.Action) ([]rbac.Action, error) { return actions, nil })
+	header, err := s.changeRole(ctx, r.Name, key, end, func([]rbac.Action) ([]rbac.Action, error) {
+		return actions, nil
+	})
 	return &pb.AuthRoleGrantPermissionResponse{Header: header}, err
 }
 
 // RoleRevokePermission implements pb.AuthServer.
-func (s *authServer) RoleRevokePermission(ctx context.Context, r *pb.AuthRoleRevokePermissionRequest) (*pb.AuthRoleRevokePermissionResponse, error) {
+func (s *authServer) RoleRevokePermission(
+	ctx context.Context, r *pb.AuthRoleRevokePermissionRequest,
+) (*pb.AuthRoleRevokePermissionResponse, error) {
 	header, err := s.changeRole(ctx, r.Role, r.Key, r.RangeEnd, func(had []rbac.Action) ([]rbac.Action, error) {
 		if len(had) == 0 {
 			return nil, rpctypes.ErrGRPCPermissionNotGranted

@@ -20,8 +20,8 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/rbac"
 )
 
-// authScript has calls, each after the name of the user who makes it, and what etcd answers. A key may have an end after a comma; 0 is the
-// byte 0 and _ nothing.
+// authScript has calls, each after the name of the user who makes it, and what etcd answers. A key
+// may have an end after a comma; 0 is the byte 0 and _ nothing.
 var authScript = []struct{ user, call, want string }{
 	{"_", "enable", "root user does not exist"},
 	{"_", "user add root secret", ""},
@@ -143,7 +143,9 @@ func (a asking) do(ctx context.Context, call string) (said string, err error) {
 		first, end := key(words[1])
 		_, err = a.kv.Range(ctx, &pb.RangeRequest{Key: first, RangeEnd: end})
 	case "user add":
-		_, err = a.auth.UserAdd(ctx, &pb.AuthUserAddRequest{Name: name, Password: more, Options: &authpb.UserAddOptions{NoPassword: more == ""}})
+		_, err = a.auth.UserAdd(ctx, &pb.AuthUserAddRequest{
+			Name: name, Password: more, Options: &authpb.UserAddOptions{NoPassword: more == ""},
+		})
 	case "user get":
 		var r *pb.AuthUserGetResponse
 		r, err = a.auth.UserGet(ctx, &pb.AuthUserGetRequest{Name: name})
@@ -175,10 +177,13 @@ func (a asking) do(ctx context.Context, call string) (said string, err error) {
 	case "role permit":
 		first, end := key(words[4])
 		kind := authpb.Permission_Type(authpb.Permission_Type_value[strings.ToUpper(more)])
-		_, err = a.auth.RoleGrantPermission(ctx, &pb.AuthRoleGrantPermissionRequest{Name: name, Perm: &authpb.Permission{PermType: kind, Key: first, RangeEnd: end}})
+		_, err = a.auth.RoleGrantPermission(ctx, &pb.AuthRoleGrantPermissionRequest{
+			Name: name, Perm: &authpb.Permission{PermType: kind, Key: first, RangeEnd: end},
+		})
 	case "role forbid":
 		first, end := key(more)
-		_, err = a.auth.RoleRevokePermission(ctx, &pb.AuthRoleRevokePermissionRequest{Role: name, Key: first, RangeEnd: end})
+		_, err = a.auth.RoleRevokePermission(ctx,
+			&pb.AuthRoleRevokePermissionRequest{Role: name, Key: first, RangeEnd: end})
 	default:
 		panic(call)
 	}
@@ -238,7 +243,9 @@ func TestAuthOfEtcd(t *testing.T) { follow(t, startEtcd(t)) }
 func TestPermissionsLeaveOtherGrantsAlone(t *testing.T) {
 	a := newFakeAccess()
 	conn := newRigWith(t, Options{Authorizer: a.guard, Access: a}).conn
-	grants, err := rbac.ParseAll([]string{"publish:mail", "read:default/*", "read:shop/a", "view", "write:default/[a,m)"})
+	grants, err := rbac.ParseAll([]string{
+		"publish:mail", "read:default/*", "read:shop/a", "view", "write:default/[a,m)",
+	})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -254,7 +261,8 @@ func TestPermissionsLeaveOtherGrantsAlone(t *testing.T) {
 			t.Errorf("%s: %q, %v", step.call, said, err)
 		}
 	}
-	if got := fmt.Sprint(a.book.Roles["staff"].Grants); got != "[read:default/[a,m) read:shop/a write:default/[a,m) publish:mail view]" {
+	if got := fmt.Sprint(a.book.Roles["staff"].Grants); got !=
+		"[read:default/[a,m) read:shop/a write:default/[a,m) publish:mail view]" {
 		t.Error(got)
 	}
 }
@@ -268,7 +276,8 @@ func TestHashedPassword(t *testing.T) {
 		t.Fatal(err)
 	}
 	for hashed, ok := range map[string]bool{base64.StdEncoding.EncodeToString(hash): true, "pens": false, "?": false} {
-		if _, err := auth.UserAdd(t.Context(), &pb.AuthUserAddRequest{Name: "ann", HashedPassword: hashed}); (err == nil) != ok {
+		if _, err := auth.UserAdd(t.Context(),
+			&pb.AuthUserAddRequest{Name: "ann", HashedPassword: hashed}); (err == nil) != ok {
 			t.Errorf("%s: %v", hashed, err)
 		}
 	}
@@ -282,7 +291,8 @@ func TestClientLogsInOnceAccessIsOn(t *testing.T) {
 	a := newFakeAccess()
 	r := newRigWith(t, Options{Authorizer: a.guard, Access: a})
 	c, err := clientv3.New(clientv3.Config{
-		Endpoints: []string{"passthrough:///almanac"}, DialOptions: r.dial, Context: r.ctx(), Username: "root", Password: "secret",
+		Endpoints: []string{"passthrough:///almanac"}, DialOptions: r.dial, Context: r.ctx(), Username: "root",
+		Password: "secret",
 	})
 	if err != nil {
 		t.Fatal(err)

@@ -94,15 +94,18 @@ func TestRequestChecks(t *testing.T) {
 		{"sort order", rng(&pb.RangeRequest{Key: key, SortOrder: 3}), rpctypes.ErrInvalidSortOption},
 		{"sort target", rng(&pb.RangeRequest{Key: key, SortTarget: -1}), rpctypes.ErrInvalidSortOption},
 		{"compacted", rng(&pb.RangeRequest{Key: key, Revision: past}), rpctypes.ErrCompacted},
-		{"compacted serializable", rng(&pb.RangeRequest{Key: key, Revision: past, Serializable: true}), rpctypes.ErrCompacted},
+		{"compacted serializable", rng(&pb.RangeRequest{Key: key, Revision: past, Serializable: true}),
+			rpctypes.ErrCompacted},
 		{"future", rng(&pb.RangeRequest{Key: key, Revision: future}), rpctypes.ErrFutureRev},
 
 		{"put without key", pt(&pb.PutRequest{Value: key}), rpctypes.ErrEmptyKey},
 		{"value provided", pt(&pb.PutRequest{Key: key, Value: key, IgnoreValue: true}), rpctypes.ErrValueProvided},
 		{"lease provided", pt(&pb.PutRequest{Key: key, Lease: 5, IgnoreLease: true}), rpctypes.ErrLeaseProvided},
 		{"no such lease", pt(&pb.PutRequest{Key: key, Lease: 5}), rpctypes.ErrLeaseNotFound},
-		{"ignored value of no key", pt(&pb.PutRequest{Key: []byte("none"), IgnoreValue: true}), rpctypes.ErrKeyNotFound},
-		{"ignored lease of no key", pt(&pb.PutRequest{Key: []byte("none"), IgnoreLease: true}), rpctypes.ErrKeyNotFound},
+		{"ignored value of no key", pt(&pb.PutRequest{Key: []byte("none"), IgnoreValue: true}),
+			rpctypes.ErrKeyNotFound},
+		{"ignored lease of no key", pt(&pb.PutRequest{Key: []byte("none"), IgnoreLease: true}),
+			rpctypes.ErrKeyNotFound},
 		{"too large", pt(&pb.PutRequest{Key: key, Value: big}), rpctypes.ErrRequestTooLarge},
 		{"just fits", pt(&pb.PutRequest{Key: key, Value: big[:len(big)-16]}), nil},
 
@@ -119,30 +122,43 @@ func TestRequestChecks(t *testing.T) {
 		{"txn range without key", then(get("")), rpctypes.ErrEmptyKey},
 		{"txn delete without key", then(del("", "z")), rpctypes.ErrEmptyKey},
 		{"txn else is checked", txn(&pb.TxnRequest{Failure: ops{put("")}}), rpctypes.ErrEmptyKey},
-		{"txn value provided", then(putReq(&pb.PutRequest{Key: key, Value: key, IgnoreValue: true})), rpctypes.ErrValueProvided},
-		{"txn lease provided", then(putReq(&pb.PutRequest{Key: key, Lease: 1, IgnoreLease: true})), rpctypes.ErrLeaseProvided},
+		{"txn value provided", then(putReq(&pb.PutRequest{Key: key, Value: key, IgnoreValue: true})),
+			rpctypes.ErrValueProvided},
+		{"txn lease provided", then(putReq(&pb.PutRequest{Key: key, Lease: 1, IgnoreLease: true})),
+			rpctypes.ErrLeaseProvided},
 		{"txn no such lease", then(putReq(&pb.PutRequest{Key: key, Lease: 1})), rpctypes.ErrLeaseNotFound},
 		{"txn sort", then(rangeReq(&pb.RangeRequest{Key: key, SortTarget: 9})), rpctypes.ErrInvalidSortOption},
 		{"empty operation", then(&pb.RequestOp{}), rpctypes.ErrKeyNotFound},
 		{"empty put", then(putReq(nil)), rpctypes.ErrEmptyKey},
 		{"nested put without key", then(nest(nil, ops{put("")})), rpctypes.ErrEmptyKey},
-		{"ignored value of no key in txn", then(putReq(&pb.PutRequest{Key: []byte("none"), IgnoreValue: true})), rpctypes.ErrKeyNotFound},
-		{"write txn reads the compacted", then(put("x"), rangeReq(&pb.RangeRequest{Key: key, Revision: past})), rpctypes.ErrCompacted},
-		{"write txn reads before all", then(put("x"), rangeReq(&pb.RangeRequest{Key: key, Revision: -1})), rpctypes.ErrCompacted},
-		{"write txn reads the future", then(put("x"), rangeReq(&pb.RangeRequest{Key: key, Revision: future})), rpctypes.ErrFutureRev},
-		{"read txn reads the compacted", then(rangeReq(&pb.RangeRequest{Key: key, Revision: past})), rpctypes.ErrCompacted},
-		{"read txn reads the future", then(rangeReq(&pb.RangeRequest{Key: key, Revision: future})), rpctypes.ErrFutureRev},
+		{"ignored value of no key in txn", then(putReq(&pb.PutRequest{Key: []byte("none"), IgnoreValue: true})),
+			rpctypes.ErrKeyNotFound},
+		{"write txn reads the compacted", then(put("x"), rangeReq(&pb.RangeRequest{Key: key, Revision: past})),
+			rpctypes.ErrCompacted},
+		{"write txn reads before all", then(put("x"), rangeReq(&pb.RangeRequest{Key: key, Revision: -1})),
+			rpctypes.ErrCompacted},
+		{"write txn reads the future", then(put("x"), rangeReq(&pb.RangeRequest{Key: key, Revision: future})),
+			rpctypes.ErrFutureRev},
+		{"read txn reads the compacted", then(rangeReq(&pb.RangeRequest{Key: key, Revision: past})),
+			rpctypes.ErrCompacted},
+		{"read txn reads the future", then(rangeReq(&pb.RangeRequest{Key: key, Revision: future})),
+			rpctypes.ErrFutureRev},
 		{"compared read txn reads the future", txn(&pb.TxnRequest{
 			Compare: []*pb.Compare{{Key: key, Target: pb.Compare_VERSION, Result: pb.Compare_GREATER}},
 			Success: ops{rangeReq(&pb.RangeRequest{Key: key, Revision: future})}}), rpctypes.ErrFutureRev},
 		{"txn too large", then(putReq(&pb.PutRequest{Key: key, Value: big})), rpctypes.ErrRequestTooLarge},
 
 		{"128 operations", then(repeat(128, func(i int) *pb.RequestOp { return put(fmt.Sprint(i)) })...), nil},
-		{"129 operations", then(repeat(129, func(i int) *pb.RequestOp { return put(fmt.Sprint(i)) })...), rpctypes.ErrTooManyOps},
-		{"129 in else", txn(&pb.TxnRequest{Failure: repeat(129, func(int) *pb.RequestOp { return get("k") })}), rpctypes.ErrTooManyOps},
+		{"129 operations", then(repeat(129, func(i int) *pb.RequestOp { return put(fmt.Sprint(i)) })...),
+			rpctypes.ErrTooManyOps},
+		{"129 in else", txn(&pb.TxnRequest{Failure: repeat(129, func(int) *pb.RequestOp { return get("k") })}),
+			rpctypes.ErrTooManyOps},
 		{"nested 1 + 127", then(nest(repeat(127, func(i int) *pb.RequestOp { return put(fmt.Sprint(i)) }), nil)), nil},
-		{"nested 1 + 128", then(nest(repeat(128, func(i int) *pb.RequestOp { return put(fmt.Sprint(i)) }), nil)), rpctypes.ErrTooManyOps},
-		{"nested 128 + 1", then(repeat(128, func(i int) *pb.RequestOp { return nest(ops{put(fmt.Sprint(i))}, nil) })...), rpctypes.ErrTooManyOps},
+		{"nested 1 + 128", then(nest(repeat(128, func(i int) *pb.RequestOp { return put(fmt.Sprint(i)) }), nil)),
+			rpctypes.ErrTooManyOps},
+		{"nested 128 + 1", then(repeat(128, func(i int) *pb.RequestOp {
+			return nest(ops{put(fmt.Sprint(i))}, nil)
+		})...), rpctypes.ErrTooManyOps},
 
 		{"two puts", then(put("a"), put("a")), rpctypes.ErrDuplicateKey},
 		{"put and delete", then(put("a"), del("a", "")), rpctypes.ErrDuplicateKey},
@@ -194,7 +210,8 @@ func TestDeepNestingIsRefused(t *testing.T) {
 func TestUnknownCompareIsRefused(t *testing.T) {
 	r := newRig(t)
 	for _, c := range []*pb.Compare{
-		{Key: []byte("k"), Target: 5}, {Key: []byte("k"), Result: 4}, {Key: []byte("k"), Target: -1}, {Key: []byte("k"), Result: -1},
+		{Key: []byte("k"), Target: 5}, {Key: []byte("k"), Result: 4}, {Key: []byte("k"), Target: -1},
+		{Key: []byte("k"), Result: -1},
 	} {
 		_, err := pb.NewKVClient(r.conn).Txn(r.ctx(), &pb.TxnRequest{Compare: []*pb.Compare{c}})
 		if status.Code(err) != codes.InvalidArgument {
@@ -217,7 +234,8 @@ func TestFaultsBecomeEtcdErrors(t *testing.T) {
 	plain := map[fault.Kind]codes.Code{
 		fault.Internal: codes.Internal, fault.Invalid: codes.InvalidArgument, fault.AlreadyExists: codes.AlreadyExists,
 		fault.CompareFailed: codes.FailedPrecondition, fault.Locked: codes.Unavailable,
-		fault.Uninitialized: codes.Unavailable, fault.Unimplemented: codes.Unimplemented, fault.Cancelled: codes.Canceled,
+		fault.Uninitialized: codes.Unavailable, fault.Unimplemented: codes.Unimplemented,
+		fault.Cancelled: codes.Canceled,
 	}
 	for k := fault.Internal; k <= fault.Cancelled; k++ {
 		err := StatusOf(context.Background(), fault.New(k, "it broke").WithRemedy("mend it"))
@@ -257,10 +275,12 @@ func TestRequestsAreBoundedInTime(t *testing.T) {
 	r := newRigWith(t, Options{Timeout: 20 * time.Millisecond})
 	r.keys.block = true
 	kv := pb.NewKVClient(r.conn)
-	if _, err := kv.Range(r.ctx(), &pb.RangeRequest{Key: []byte("k")}); !errors.Is(rpctypes.Error(err), rpctypes.ErrTimeout) {
+	if _, err := kv.Range(r.ctx(), &pb.RangeRequest{Key: []byte("k")}); !errors.Is(rpctypes.Error(err),
+		rpctypes.ErrTimeout) {
 		t.Errorf("range: %v", err)
 	}
-	if _, err := kv.Put(r.ctx(), &pb.PutRequest{Key: []byte("k")}); !errors.Is(rpctypes.Error(err), rpctypes.ErrTimeout) {
+	if _, err := kv.Put(r.ctx(), &pb.PutRequest{Key: []byte("k")}); !errors.Is(rpctypes.Error(err),
+		rpctypes.ErrTimeout) {
 		t.Errorf("put: %v", err)
 	}
 	unbounded := New(r.keys, r.node, Options{Timeout: -1})

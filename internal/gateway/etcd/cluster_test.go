@@ -25,7 +25,8 @@ func TestMemberList(t *testing.T) {
 		t.Fatalf("%v %v", resp, err)
 	}
 	m := resp.Members[1]
-	if m.ID != 3 || m.Name != "node-3" || m.ClientURLs[0] != "http://10.0.0.3:7001" || m.PeerURLs[0] != "http://10.0.0.3:7002" {
+	if m.ID != 3 || m.Name != "node-3" || m.ClientURLs[0] != "http://10.0.0.3:7001" ||
+		m.PeerURLs[0] != "http://10.0.0.3:7002" {
 		t.Errorf("%v", m)
 	}
 	if m := resp.Members[2]; len(m.ClientURLs)+len(m.PeerURLs) != 0 {
@@ -53,7 +54,8 @@ func TestStatus(t *testing.T) {
 		t.Errorf("%v %v", resp, err)
 	}
 	r.node.err = fault.New(fault.Stopped, "the node is shutting down")
-	if _, err = pb.NewMaintenanceClient(r.conn).Status(r.ctx(), &pb.StatusRequest{}); status.Code(err) != codes.Unavailable {
+	if _, err = pb.NewMaintenanceClient(r.conn).
+		Status(r.ctx(), &pb.StatusRequest{}); status.Code(err) != codes.Unavailable {
 		t.Error(err)
 	}
 }
@@ -69,7 +71,8 @@ func TestHealth(t *testing.T) {
 		t.Errorf("%v %v", resp, err)
 	}
 	r.node.status.DiskFull = true
-	if resp, err = r.cli.AlarmList(r.ctx()); err != nil || len(resp.Alarms) != 1 || resp.Alarms[0].Alarm != pb.AlarmType_NOSPACE {
+	if resp, err = r.cli.AlarmList(r.ctx()); err != nil || len(resp.Alarms) != 1 ||
+		resp.Alarms[0].Alarm != pb.AlarmType_NOSPACE {
 		t.Errorf("%v %v", resp, err)
 	}
 	r.node.status.DiskFull, r.node.status.AlsoFull = false, []base.NodeID{1, 4} // any node tells the alarms of all
@@ -82,7 +85,8 @@ func TestHealth(t *testing.T) {
 func TestClientWithAUserName(t *testing.T) {
 	r := newRig(t)
 	c, err := clientv3.New(clientv3.Config{
-		Endpoints: []string{"passthrough:///almanac"}, DialOptions: r.dial, Context: r.ctx(), Username: "root", Password: "secret",
+		Endpoints: []string{"passthrough:///almanac"}, DialOptions: r.dial, Context: r.ctx(), Username: "root",
+		Password: "secret",
 	})
 	if err != nil {
 		t.Fatal(err)
@@ -132,7 +136,8 @@ func TestUnbuiltMethodsSaySo(t *testing.T) {
 	if unbuilt < 15 {
 		t.Errorf("only %d methods tried", unbuilt)
 	}
-	if _, err := r.cli.Grant(r.ctx(), 10); status.Code(err) != codes.Unimplemented && !strings.Contains(err.Error(), "LeaseGrant") {
+	if _, err := r.cli.Grant(r.ctx(), 10); status.Code(err) != codes.Unimplemented &&
+		!strings.Contains(err.Error(), "LeaseGrant") {
 		t.Error(err)
 	}
 }

@@ -1,5 +1,5 @@
-// Package etcd serves the keys, users and roles of etcd's v3 API. It checks requests as etcd does and
-// translates messages, keys, revisions and errors: a revision is a timestamp. It does not know
+// Package etcd serves the keys, users and roles of etcd's v3 API. It checks requests as etcd does
+// and translates messages, keys, revisions and errors: a revision is a timestamp. It does not know
 // where keys are, how they are replicated, or where timestamps come from: the router does.
 package etcd
 
@@ -86,7 +86,9 @@ func New(k Keys, n Node, o Options) *Server {
 
 // Register adds every service of the etcd API to r.
 func (s *Server) Register(r grpc.ServiceRegistrar) {
-	r = &auth.Registrar{ServiceRegistrar: r, Authorizer: s.guard, Rules: s.rules(), AuditFields: auditFields, Status: StatusOf}
+	r = &auth.Registrar{
+		ServiceRegistrar: r, Authorizer: s.guard, Rules: s.rules(), AuditFields: auditFields, Status: StatusOf,
+	}
 	register(r, pb.KV_ServiceDesc, &kvServer{Server: s})
 	register(r, pb.Cluster_ServiceDesc, &clusterServer{Server: s})
 	register(r, pb.Maintenance_ServiceDesc, &maintenanceServer{Server: s})

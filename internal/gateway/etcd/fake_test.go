@@ -64,7 +64,9 @@ func (f *fakeKeys) issue() base.Timestamp {
 	return f.clock
 }
 
-func (f *fakeKeys) Range(ctx context.Context, reads []mvcc.Op, at base.Timestamp, local bool) ([]mvcc.RangeResult, base.Timestamp, error) {
+func (f *fakeKeys) Range(
+	ctx context.Context, reads []mvcc.Op, at base.Timestamp, local bool,
+) ([]mvcc.RangeResult, base.Timestamp, error) {
 	if err := f.enter(ctx); err != nil {
 		return nil, 0, err
 	}
@@ -96,7 +98,9 @@ func (f *fakeKeys) Range(ctx context.Context, reads []mvcc.Op, at base.Timestamp
 	return results, at, nil
 }
 
-func (f *fakeKeys) Txn(ctx context.Context, _ base.RequestAttempt, txn *mvcc.Txn) (*mvcc.TxnResult, base.Timestamp, error) {
+func (f *fakeKeys) Txn(
+	ctx context.Context, _ base.RequestAttempt, txn *mvcc.Txn,
+) (*mvcc.TxnResult, base.Timestamp, error) {
 	if err := f.enter(ctx); err != nil {
 		return nil, 0, err
 	}
@@ -159,7 +163,9 @@ func (f *fakeAccess) Access(context.Context) (*rbac.Snapshot, error) {
 	return f.book, nil
 }
 
-func (f *fakeAccess) ChangeAccess(_ context.Context, change func(*rbac.Snapshot, *wire.ChangeAccess) error) (string, error) {
+func (f *fakeAccess) ChangeAccess(
+	_ context.Context, change func(*rbac.Snapshot, *wire.ChangeAccess) error,
+) (string, error) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	to := &wire.ChangeAccess{Rules: f.book.Rules}
@@ -247,7 +253,9 @@ func newRigOn(t *testing.T, keys Keys, o Options) *rig {
 		grpc.WithContextDialer(func(ctx context.Context, _ string) (net.Conn, error) { return lis.DialContext(ctx) }),
 	}
 	var err error
-	if r.cli, err = clientv3.New(clientv3.Config{Endpoints: []string{"passthrough:///almanac"}, DialOptions: r.dial}); err != nil {
+	if r.cli, err = clientv3.New(clientv3.Config{
+		Endpoints: []string{"passthrough:///almanac"}, DialOptions: r.dial,
+	}); err != nil {
 		t.Fatal(err)
 	}
 	if r.conn, err = grpc.NewClient("passthrough:///almanac", r.dial...); err != nil {

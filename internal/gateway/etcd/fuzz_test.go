@@ -14,13 +14,35 @@ import (
 // The server answers every request or refuses it with a proper code. Every request that it
 // accepts can be encoded as a command.
 func FuzzTxn(f *testing.F) {
-	put := &pb.RequestOp{Request: &pb.RequestOp_RequestPut{RequestPut: &pb.PutRequest{Key: []byte("k"), Value: []byte("v"), PrevKv: true}}}
-	get := &pb.RequestOp{Request: &pb.RequestOp_RequestRange{RequestRange: &pb.RangeRequest{Key: []byte("k"), RangeEnd: []byte{0}, Limit: 3, SortTarget: pb.RangeRequest_VALUE}}}
-	del := &pb.RequestOp{Request: &pb.RequestOp_RequestDeleteRange{RequestDeleteRange: &pb.DeleteRangeRequest{Key: []byte{0}, RangeEnd: []byte{0}}}}
-	nested := &pb.RequestOp{Request: &pb.RequestOp_RequestTxn{RequestTxn: &pb.TxnRequest{Success: []*pb.RequestOp{get}, Failure: []*pb.RequestOp{put}}}}
-	compare := &pb.Compare{Key: []byte("k"), Target: pb.Compare_VALUE, Result: pb.Compare_GREATER, TargetUnion: &pb.Compare_Value{Value: []byte("v")}}
+	put := &pb.RequestOp{
+		Request: &pb.RequestOp_RequestPut{
+			RequestPut: &pb.PutRequest{Key: []byte("k"), Value: []byte("v"), PrevKv: true},
+		},
+	}
+	get := &pb.RequestOp{
+		Request: &pb.RequestOp_RequestRange{
+			RequestRange: &pb.RangeRequest{
+				Key: []byte("k"), RangeEnd: []byte{0}, Limit: 3, SortTarget: pb.RangeRequest_VALUE,
+			},
+		},
+	}
+	del := &pb.RequestOp{
+		Request: &pb.RequestOp_RequestDeleteRange{
+			RequestDeleteRange: &pb.DeleteRangeRequest{Key: []byte{0}, RangeEnd: []byte{0}},
+		},
+	}
+	nested := &pb.RequestOp{
+		Request: &pb.RequestOp_RequestTxn{
+			RequestTxn: &pb.TxnRequest{Success: []*pb.RequestOp{get}, Failure: []*pb.RequestOp{put}},
+		},
+	}
+	compare := &pb.Compare{
+		Key: []byte("k"), Target: pb.Compare_VALUE, Result: pb.Compare_GREATER,
+		TargetUnion: &pb.Compare_Value{Value: []byte("v")},
+	}
 	for _, r := range []*pb.TxnRequest{
-		{}, {Success: []*pb.RequestOp{put, get}}, {Compare: []*pb.Compare{compare}, Success: []*pb.RequestOp{nested}, Failure: []*pb.RequestOp{del}},
+		{}, {Success: []*pb.RequestOp{put, get}},
+		{Compare: []*pb.Compare{compare}, Success: []*pb.RequestOp{nested}, Failure: []*pb.RequestOp{del}},
 		{Success: []*pb.RequestOp{{}}}, {Compare: []*pb.Compare{{}}},
 	} {
 		b, err := proto.Marshal(r)

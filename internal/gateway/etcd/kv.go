@@ -23,8 +23,8 @@ type kvServer struct {
 	pb.UnimplementedKVServer
 }
 
-// keyspaceHeader is the metadata with which clients choose a keyspace by name. Metadata is ASCII, so other names come
-// percent-encoded, as in a URL.
+// keyspaceHeader is the metadata with which clients choose a keyspace by name. Metadata is ASCII,
+// so other names come percent-encoded, as in a URL.
 const keyspaceHeader = "almanac-keyspace"
 
 // in returns the service for the keyspace that the caller has chosen.
@@ -163,7 +163,9 @@ func (s *kvServer) Compact(ctx context.Context, r *pb.CompactionRequest) (*pb.Co
 }
 
 // commit checks the size of a write request r and commits its transaction.
-func (s *kvServer) commit(ctx context.Context, r proto.Message, txn *mvcc.Txn) (*mvcc.TxnResult, *pb.ResponseHeader, error) {
+func (s *kvServer) commit(
+	ctx context.Context, r proto.Message, txn *mvcc.Txn,
+) (*mvcc.TxnResult, *pb.ResponseHeader, error) {
 	if err := s.checkSize(r, txn); err != nil {
 		return nil, nil, err
 	}

@@ -262,7 +262,8 @@ func TestKeyspaces(t *testing.T) {
 	if _, err := r.cli.Get(in(url.PathEscape("bücher 100%")), "k"); err != nil { // metadata is ASCII
 		t.Error(err)
 	}
-	if _, err := r.cli.Get(in("x"), "k"); status.Code(err) != codes.NotFound || !strings.Contains(err.Error(), `keyspace "x" does not exist; create it`) {
+	if _, err := r.cli.Get(in("x"), "k"); status.Code(err) != codes.NotFound ||
+		!strings.Contains(err.Error(), `keyspace "x" does not exist; create it`) {
 		t.Errorf("unknown: %v", err)
 	}
 }

@@ -49,7 +49,8 @@ func startEtcd(t *testing.T) *grpc.ClientConn {
 	}
 	cmd := exec.Command(program, "--data-dir", t.TempDir(), "--unsafe-no-fsync", "--log-level", "error",
 		"--listen-client-urls", urls[0], "--advertise-client-urls", urls[0],
-		"--listen-peer-urls", urls[1], "--initial-advertise-peer-urls", urls[1], "--initial-cluster", "default="+urls[1])
+		"--listen-peer-urls", urls[1], "--initial-advertise-peer-urls", urls[1], "--initial-cluster",
+		"default="+urls[1])
 	cmd.Stderr = t.Output()
 	if err := cmd.Start(); err != nil {
 		t.Fatal(err)
@@ -58,14 +59,16 @@ func startEtcd(t *testing.T) *grpc.ClientConn {
 		_ = cmd.Process.Kill()
 		_ = cmd.Wait()
 	})
-	conn, err := grpc.NewClient(strings.TrimPrefix(urls[0], "http://"), grpc.WithTransportCredentials(insecure.NewCredentials()))
+	conn, err := grpc.NewClient(strings.TrimPrefix(urls[0], "http://"),
+		grpc.WithTransportCredentials(insecure.NewCredentials()))
 	if err != nil {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() { _ = conn.Close() })
 	ctx, cancel := context.WithTimeout(t.Context(), 30*time.Second)
 	defer cancel()
-	if _, err := pb.NewKVClient(conn).Range(ctx, &pb.RangeRequest{Key: []byte("health")}, grpc.WaitForReady(true)); err != nil {
+	if _, err := pb.NewKVClient(conn).
+		Range(ctx, &pb.RangeRequest{Key: []byte("health")}, grpc.WaitForReady(true)); err != nil {
 		t.Fatal(err)
 	}
 	return conn
@@ -111,7 +114,8 @@ func (s *system) show(kvs []*mvccpb.KeyValue) string {
 func (s *system) showOp(op *pb.ResponseOp) string {
 	switch r := op.Response.(type) {
 	case *pb.ResponseOp_ResponseRange:
-		return fmt.Sprintf("range%s count %d more %v", s.show(r.ResponseRange.Kvs), r.ResponseRange.Count, r.ResponseRange.More)
+		return fmt.Sprintf("range%s count %d more %v",
+			s.show(r.ResponseRange.Kvs), r.ResponseRange.Count, r.ResponseRange.More)
 	case *pb.ResponseOp_ResponsePut:
 		if kv := r.ResponsePut.PrevKv; kv != nil {
 			return "put" + s.show([]*mvccpb.KeyValue{kv})
@@ -173,13 +177,16 @@ func (s *system) plain(ctx context.Context, op *pb.RequestOp) (*pb.ResponseOp, i
 	switch {
 	case op.GetRequestRange() != nil:
 		r, err := s.kv.Range(ctx, op.GetRequestRange())
-		return &pb.ResponseOp{Response: &pb.ResponseOp_ResponseRange{ResponseRange: r}}, r.GetHeader().GetRevision(), err
+		return &pb.ResponseOp{Response: &pb.ResponseOp_ResponseRange{ResponseRange: r}}, r.GetHeader().
+			GetRevision(), err
 	case op.GetRequestPut() != nil:
 		r, err := s.kv.Put(ctx, op.GetRequestPut())
 		return &pb.ResponseOp{Response: &pb.ResponseOp_ResponsePut{ResponsePut: r}}, r.GetHeader().GetRevision(), err
 	default:
 		r, err := s.kv.DeleteRange(ctx, op.GetRequestDeleteRange())
-		return &pb.ResponseOp{Response: &pb.ResponseOp_ResponseDeleteRange{ResponseDeleteRange: r}}, r.GetHeader().GetRevision(), err
+		return &pb.ResponseOp{
+			Response: &pb.ResponseOp_ResponseDeleteRange{ResponseDeleteRange: r},
+		}, r.GetHeader().GetRevision(), err
 	}
 }
 
@@ -311,7 +318,9 @@ func (b *builder) txn(depth int) *pb.TxnRequest {
 }
 
 func (b *builder) compare() *pb.Compare {
-	c := &pb.Compare{Key: b.key(), Result: pb.Compare_CompareResult(b.IntN(4)), Target: pb.Compare_CompareTarget(b.IntN(5))}
+	c := &pb.Compare{
+		Key: b.key(), Result: pb.Compare_CompareResult(b.IntN(4)), Target: pb.Compare_CompareTarget(b.IntN(5)),
+	}
 	if b.IntN(3) == 0 {
 		c.RangeEnd = b.end(c.Key, false)
 	}
@@ -339,7 +348,8 @@ func TestAgreesWithEtcd(t *testing.T) {
 	agree(t, newRig(t).conn, etcd, 3000)
 }
 
-// TestAgreesWithEtcdOverRanges is TestAgreesWithEtcd of a keyspace with a range for about every key.
+// TestAgreesWithEtcdOverRanges is TestAgreesWithEtcd of a keyspace with a range for about every
+// key.
 func TestAgreesWithEtcdOverRanges(t *testing.T) {
 	etcd := startEtcd(t)
 	agree(t, overRanges(t), etcd, 3000)
@@ -350,12 +360,13 @@ func TestAgreesOverRanges(t *testing.T) { agree(t, overRanges(t), newRig(t).conn
 
 // overRanges serves the keys of a real router, which lie in 17 ranges on two nodes.
 func overRanges(t *testing.T) *grpc.ClientConn {
-	c := routertest.New(t, "\x01", "a", "a\x00", "a\x01", "a5", "aa", "ab", "b", "b\x00", "bb", "c", "c\x00", "d", "d\x00", "z", "\xff")
+	c := routertest.New(t, "\x01", "a", "a\x00", "a\x01", "a5", "aa", "ab", "b", "b\x00", "bb", "c", "c\x00", "d",
+		"d\x00", "z", "\xff")
 	return newRigOn(t, c.Txns[1].Keys(), Options{}).conn
 }
 
-// agree sends the same random requests to two systems. The answers and errors must be the same, with revisions
-// compared as numbers of writes.
+// agree sends the same random requests to two systems. The answers and errors must be the same,
+// with revisions compared as numbers of writes.
 func agree(t *testing.T, one, other *grpc.ClientConn, requests int) {
 	ours, theirs := &system{kv: pb.NewKVClient(one)}, &system{kv: pb.NewKVClient(other)}
 	errs := 0
@@ -400,7 +411,8 @@ func TestLargeAnswersAreAsInEtcd(t *testing.T) {
 			}
 		}
 		all := &pb.RangeRequest{Key: []byte{0}, RangeEnd: []byte{0}}
-		if _, err := kv.Range(ctx, all); status.Code(err) != codes.ResourceExhausted || !strings.Contains(err.Error(), "larger than max") {
+		if _, err := kv.Range(ctx, all); status.Code(err) != codes.ResourceExhausted ||
+			!strings.Contains(err.Error(), "larger than max") {
 			t.Errorf("%s: a client with the default limit gets %v", name, err)
 		}
 		if r, err := kv.Range(ctx, all, grpc.MaxCallRecvMsgSize(8<<20)); err != nil || len(r.Kvs) != 4 {
@@ -437,7 +449,8 @@ func TestEtcdctl(t *testing.T) {
 		{"lease grant 10", "LeaseGrant"},
 		{"compaction 9223372036854775807", "required revision is a future revision"},
 	} {
-		cmd := exec.CommandContext(r.ctx(), program, append([]string{"--endpoints", lis.Addr().String()}, strings.Fields(tc.args)...)...)
+		cmd := exec.CommandContext(r.ctx(), program,
+			append([]string{"--endpoints", lis.Addr().String()}, strings.Fields(tc.args)...)...)
 		out, err := cmd.CombinedOutput()
 		var exit *exec.ExitError
 		if err != nil && !errors.As(err, &exit) || !strings.Contains(string(out), tc.want) {

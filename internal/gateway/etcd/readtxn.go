@@ -47,7 +47,9 @@ func (s *Server) readTxn(ctx context.Context, txn *mvcc.Txn, local bool) (*mvcc.
 		err = e.Finish(0, read)
 	}
 	if err == nil && at == 0 { // there was nothing to read, but the answer needs a revision: read any key
-		_, err = read([]mvcc.Op{{Kind: mvcc.OpRange, Span: s.span([]byte{0}, nil), Range: mvcc.RangeOptions{CountOnly: true}}})
+		_, err = read([]mvcc.Op{
+			{Kind: mvcc.OpRange, Span: s.span([]byte{0}, nil), Range: mvcc.RangeOptions{CountOnly: true}},
+		})
 	}
 	if err != nil {
 		return nil, 0, err

@@ -39,7 +39,10 @@ func (s *Server) rules() map[string]auth.Rule {
 			rules[name] = administering
 		}
 	}
-	for _, d := range []grpc.ServiceDesc{pb.KV_ServiceDesc, pb.Cluster_ServiceDesc, pb.Maintenance_ServiceDesc, pb.Watch_ServiceDesc, pb.Lease_ServiceDesc} {
+	for _, d := range []grpc.ServiceDesc{
+		pb.KV_ServiceDesc, pb.Cluster_ServiceDesc, pb.Maintenance_ServiceDesc, pb.Watch_ServiceDesc,
+		pb.Lease_ServiceDesc,
+	} {
 		for _, m := range d.Methods {
 			if _, ok := unbuilt[m.MethodName]; ok {
 				rules["/"+d.ServiceName+"/"+m.MethodName] = auth.Always()
@@ -54,7 +57,8 @@ func (s *Server) rules() map[string]auth.Rule {
 	return rules
 }
 
-// unlessOwn is the rule of calls that show a user or a role. Everybody may look at himself and at the roles that he has.
+// unlessOwn is the rule of calls that show a user or a role. Everybody may look at himself and at
+// the roles that he has.
 func (s *Server) unlessOwn(ctx context.Context, request any) ([]rbac.Grant, error) {
 	c, err := s.guard.Authenticate(ctx)
 	if err != nil {

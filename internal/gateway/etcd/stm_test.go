@@ -16,8 +16,9 @@ import (
 	"github.com/almanacdb/almanac/internal/test/routertest"
 )
 
-// Transactions of etcd's client library move amounts between keys of 16 ranges, while these split. Nothing gets lost, at no revision, and a
-// transaction that deletes and reads them all gets what the others have left.
+// Transactions of etcd's client library move amounts between keys of 16 ranges, while these split.
+// Nothing gets lost, at no revision, and a transaction that deletes and reads them all gets what
+// the others have left.
 func TestSTMOverRanges(t *testing.T) {
 	var cuts, accounts []string
 	for c := 'a'; c <= 'p'; c++ {
@@ -57,16 +58,24 @@ func TestSTMOverRanges(t *testing.T) {
 	for i, k := range accounts[:4] {
 		at, d := keys.User(base.DefaultKeyspace, []byte(k)), c.Ranges[i]
 		split := &command.Split{Key: at, Right: base.RangeID(900 + i), ConfigEpoch: d.ConfigEpoch}
-		if _, err := c.Routers[0].Propose(t.Context(), base.PointSpan(at), command.Header{Kind: command.KindSplit}, split); err != nil {
+		if _, err := c.Routers[0].Propose(t.Context(), base.PointSpan(at), command.Header{Kind: command.KindSplit},
+			split); err != nil {
 			t.Error(err)
 		}
 		r.wantSum(t.Context(), len(accounts))
 	}
 	wg.Wait()
 	r.wantSum(t.Context(), len(accounts))
-	resp := r.txn([]clientv3.Cmp{clientv3.Compare(clientv3.CreateRevision("a"), "<", 1).WithRange("b"), clientv3.Compare(clientv3.Version("p5"), ">", 0)},
-		nil, []clientv3.Op{clientv3.OpDelete("a", clientv3.WithRange("q"), clientv3.WithPrevKV()), clientv3.OpGet("a", clientv3.WithRange("q"))})
-	if gone, left := resp.Responses[0].GetResponseDeleteRange(), resp.Responses[1].GetResponseRange(); resp.Succeeded || int(gone.Deleted) != len(accounts) ||
+	resp := r.txn([]clientv3.Cmp{
+		clientv3.Compare(clientv3.CreateRevision("a"), "<", 1).WithRange("b"),
+		clientv3.Compare(clientv3.Version("p5"), ">", 0),
+	},
+		nil, []clientv3.Op{
+			clientv3.OpDelete("a", clientv3.WithRange("q"), clientv3.WithPrevKV()),
+			clientv3.OpGet("a", clientv3.WithRange("q")),
+		})
+	if gone, left := resp.Responses[0].GetResponseDeleteRange(), resp.Responses[1].GetResponseRange(); resp.Succeeded ||
+		int(gone.Deleted) != len(accounts) ||
 		len(gone.PrevKvs) != len(accounts) || left.Count != 0 || left.Header.Revision != resp.Header.Revision {
 		t.Errorf("deleted: %v", resp)
 	}

@@ -20,13 +20,16 @@ func TestTxnCommits(t *testing.T) {
 	r := newRig(t)
 	r.put("a", "1")
 	resp := r.txn(
-		[]clientv3.Cmp{clientv3.Compare(clientv3.Value("a"), "=", "1"), clientv3.Compare(clientv3.CreateRevision("b"), "=", 0)},
+		[]clientv3.Cmp{
+			clientv3.Compare(clientv3.Value("a"), "=", "1"), clientv3.Compare(clientv3.CreateRevision("b"), "=", 0),
+		},
 		[]clientv3.Op{
 			clientv3.OpPut("b", "2", clientv3.WithPrevKV()),
 			clientv3.OpGet("b"),
 			clientv3.OpDelete("a", clientv3.WithPrevKV()),
 			clientv3.OpTxn([]clientv3.Cmp{clientv3.Compare(clientv3.Version("b"), ">", 0)},
-				[]clientv3.Op{clientv3.OpPut("c", "then")}, []clientv3.Op{clientv3.OpPut("c", "else"), clientv3.OpGet("a")}),
+				[]clientv3.Op{clientv3.OpPut("c", "then")},
+				[]clientv3.Op{clientv3.OpPut("c", "else"), clientv3.OpGet("a")}),
 		}, nil)
 	stamp := int64(r.keys.applied)
 	if !resp.Succeeded || len(resp.Responses) != 4 || resp.Header.Revision != stamp {
@@ -102,10 +105,12 @@ func TestReadOnlyTxnRounds(t *testing.T) {
 		{"empty", nil, nil, 1, false},
 		{"compares only", []clientv3.Cmp{clientv3.Compare(clientv3.Version("a"), "=", 1)}, nil, 1, false},
 		{"reads only", nil, []clientv3.Op{clientv3.OpGet("a")}, 1, false},
-		{"both", []clientv3.Cmp{clientv3.Compare(clientv3.Version("a"), "=", 1)}, []clientv3.Op{clientv3.OpGet("a")}, 2, false},
+		{"both", []clientv3.Cmp{clientv3.Compare(clientv3.Version("a"), "=", 1)}, []clientv3.Op{clientv3.OpGet("a")},
+			2, false},
 		{"serializable", nil, []clientv3.Op{clientv3.OpGet("a", clientv3.WithSerializable())}, 1, true},
 		{"mixed", nil, []clientv3.Op{clientv3.OpGet("a", clientv3.WithSerializable()), clientv3.OpGet("b")}, 1, false},
-		{"serializable with compares", []clientv3.Cmp{clientv3.Compare(clientv3.Version("a"), "=", 1)}, []clientv3.Op{clientv3.OpGet("a", clientv3.WithSerializable())}, 2, true},
+		{"serializable with compares", []clientv3.Cmp{clientv3.Compare(clientv3.Version("a"), "=", 1)},
+			[]clientv3.Op{clientv3.OpGet("a", clientv3.WithSerializable())}, 2, true},
 	} {
 		r.keys.ranges = 0
 		resp := r.txn(tc.cmps, tc.then, nil)
@@ -129,7 +134,9 @@ func TestComparesOfReadsAndWritesAgree(t *testing.T) {
 	}
 	var compares []*pb.Compare
 	for relation := range pb.Compare_CompareResult_name {
-		for _, sp := range [][2]string{{"a", ""}, {"none", ""}, {"z", ""}, {"a", "c"}, {"c", "d"}, {"b", "a"}, {"a", "\x00"}} {
+		for _, sp := range [][2]string{
+			{"a", ""}, {"none", ""}, {"z", ""}, {"a", "c"}, {"c", "d"}, {"b", "a"}, {"a", "\x00"},
+		} {
 			add := func(c *pb.Compare) {
 				c.Key, c.RangeEnd, c.Result = []byte(sp[0]), []byte(sp[1]), pb.Compare_CompareResult(relation)
 				compares = append(compares, c)
@@ -149,8 +156,10 @@ func TestComparesOfReadsAndWritesAgree(t *testing.T) {
 					}
 					add(c)
 				}
-				add(&pb.Compare{Target: target})                                                           // no operand: zero
-				add(&pb.Compare{Target: target, TargetUnion: &pb.Compare_Value{Value: []byte("foreign")}}) // another's: zero
+				// no operand: zero
+				add(&pb.Compare{Target: target})
+				// another's: zero
+				add(&pb.Compare{Target: target, TargetUnion: &pb.Compare_Value{Value: []byte("foreign")}})
 			}
 			for _, v := range []string{"", "5", "6"} {
 				add(&pb.Compare{Target: pb.Compare_VALUE, TargetUnion: &pb.Compare_Value{Value: []byte(v)}})

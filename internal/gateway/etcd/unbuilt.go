@@ -49,7 +49,9 @@ func register(r grpc.ServiceRegistrar, d grpc.ServiceDesc, server any) {
 	d.Methods, d.Streams = slices.Clone(d.Methods), slices.Clone(d.Streams)
 	for i, m := range d.Methods {
 		if u, ok := unbuilt[m.MethodName]; ok {
-			d.Methods[i].Handler = func(server any, ctx context.Context, receive func(any) error, around grpc.UnaryServerInterceptor) (any, error) {
+			d.Methods[i].Handler = func(
+				server any, ctx context.Context, receive func(any) error, around grpc.UnaryServerInterceptor,
+			) (any, error) {
 				_, err := m.Handler(server, ctx, receive, around)
 				if status.Code(err) == codes.Unimplemented {
 					err = u.refusal(m.MethodName)

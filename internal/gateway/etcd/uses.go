@@ -26,11 +26,15 @@ type Keys interface {
 	// A read with its own Range.At is exact at that timestamp. If at is 0 and the oracle has
 	// not issued a Range.At, Range fails with FutureRevision (K5). If at is not 0, every
 	// Range.At must be at or below it.
-	Range(ctx context.Context, reads []mvcc.Op, at base.Timestamp, local bool) (results []mvcc.RangeResult, revision base.Timestamp, err error)
+	Range(
+		ctx context.Context, reads []mvcc.Op, at base.Timestamp, local bool,
+	) (results []mvcc.RangeResult, revision base.Timestamp, err error)
 
 	// Txn evaluates txn in one log entry and returns its commit timestamp. It fails with
 	// NotFound if a put should keep the value or lease of a key that does not exist.
-	Txn(ctx context.Context, by base.RequestAttempt, txn *mvcc.Txn) (result *mvcc.TxnResult, revision base.Timestamp, err error)
+	Txn(
+		ctx context.Context, by base.RequestAttempt, txn *mvcc.Txn,
+	) (result *mvcc.TxnResult, revision base.Timestamp, err error)
 
 	// Compact raises a keyspace's horizon of history to at. It returns once every range has
 	// applied that (K8). The revision is at or above at, and the oracle has issued it. Compact
@@ -38,7 +42,8 @@ type Keys interface {
 	Compact(ctx context.Context, ks base.KeyspaceID, at base.Timestamp) (revision base.Timestamp, err error)
 }
 
-// Access has the records that say who may do what. All errors are faults, or those of the caller's functions.
+// Access has the records that say who may do what. All errors are faults, or those of the caller's
+// functions.
 type Access interface {
 	// LogInForAnHour returns a token that proves a user for an hour, if the password is his.
 	LogInForAnHour(ctx context.Context, user, password string) (string, error)
@@ -46,8 +51,8 @@ type Access interface {
 	HashPassword(ctx context.Context, password string) ([]byte, error)
 	// Access returns all records.
 	Access(ctx context.Context) (*rbac.Snapshot, error)
-	// ChangeAccess changes records. f adds the changes to what is there. It is called again if somebody else was quicker. The result
-	// says which nodes do not go by the change yet.
+	// ChangeAccess changes records. f adds the changes to what is there. It is called again if
+	// somebody else was quicker. The result says which nodes do not go by the change yet.
 	ChangeAccess(ctx context.Context, f func(*rbac.Snapshot, *wire.ChangeAccess) error) (pending string, err error)
 }
 

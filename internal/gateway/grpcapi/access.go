@@ -35,7 +35,9 @@ func (s *accessServer) WhoAmI(ctx context.Context, _ *almanacv1.WhoAmIRequest) (
 }
 
 // Check implements almanacv1.AccessServer.
-func (s *accessServer) Check(ctx context.Context, r *almanacv1.AccessCheckRequest) (*almanacv1.AccessCheckResponse, error) {
+func (s *accessServer) Check(
+	ctx context.Context, r *almanacv1.AccessCheckRequest,
+) (*almanacv1.AccessCheckResponse, error) {
 	need, err := rbac.Parse(r.Grant)
 	if err != nil {
 		return nil, s.status(err)
@@ -57,7 +59,9 @@ func (s *accessServer) Set(ctx context.Context, r *almanacv1.AccessSetRequest) (
 	return &almanacv1.AccessSetResponse{Pending: pending}, err
 }
 
-func (s *accessServer) change(ctx context.Context, f func(*rbac.Snapshot, *wire.ChangeAccess) error) (pending string, err error) {
+func (s *accessServer) change(
+	ctx context.Context, f func(*rbac.Snapshot, *wire.ChangeAccess) error,
+) (pending string, err error) {
 	pending, err = s.ChangeAccess(ctx, f)
 	return pending, s.status(err)
 }
@@ -65,9 +69,11 @@ func (s *accessServer) change(ctx context.Context, f func(*rbac.Snapshot, *wire.
 // Access returns who may do what.
 func (s *Server) Access(ctx context.Context) (*rbac.Snapshot, error) { return s.catalogue.Access(ctx) }
 
-// ChangeAccess changes who may do what. f adds the changes to what is there. It is called again if somebody else was quicker. The
-// result says which nodes do not go by the change yet.
-func (s *Server) ChangeAccess(ctx context.Context, f func(*rbac.Snapshot, *wire.ChangeAccess) error) (pending string, err error) {
+// ChangeAccess changes who may do what. f adds the changes to what is there. It is called again if
+// somebody else was quicker. The result says which nodes do not go by the change yet.
+func (s *Server) ChangeAccess(
+	ctx context.Context, f func(*rbac.Snapshot, *wire.ChangeAccess) error,
+) (pending string, err error) {
 	for {
 		book, err := s.catalogue.Access(ctx)
 		if err != nil {
@@ -97,8 +103,8 @@ func (s *Server) ChangeAccess(ctx context.Context, f func(*rbac.Snapshot, *wire.
 	}
 }
 
-// keeps refuses a change that its caller could not take back, so that nobody locks the cluster for good. Whoever switches access on
-// can do it as root, if root has a password.
+// keeps refuses a change that its caller could not take back, so that nobody locks the cluster for
+// good. Whoever switches access on can do it as root, if root has a password.
 func (s *Server) keeps(ctx context.Context, book *rbac.Snapshot, to *wire.ChangeAccess) error {
 	if !to.Rules.On {
 		return nil
@@ -110,12 +116,14 @@ func (s *Server) keeps(ctx context.Context, book *rbac.Snapshot, to *wire.Change
 	if root := after.Users[rbac.Root]; !book.Rules.On && root != nil && len(root.Password) > 0 {
 		return nil
 	}
-	remedy := "prove by something that lasts that you may administer the cluster: almanac token add roots root >FILE, then --token-file FILE"
+	remedy := "prove by something that lasts that you may administer the cluster: almanac token add roots root " +
+		">FILE, then --token-file FILE"
 	was, _ := book.User(rbac.Root)
 	if root, _ := after.User(rbac.Root); root.Since != was.Since { // it would revoke a new token too
 		remedy = "authenticate with a password (--user root), or as another user that has admin"
 	}
-	return fault.New(fault.PermissionDenied, "once this is done, who makes the call could not take it back").WithRemedy("%s", remedy)
+	return fault.New(fault.PermissionDenied, "once this is done, who makes the call could not take it back").
+		WithRemedy("%s", remedy)
 }
 
 func unknown(what, name string) error {
@@ -133,7 +141,9 @@ func roles(b *rbac.Snapshot, names []string) error {
 }
 
 // CreateUser implements almanacv1.AccessServer.
-func (s *accessServer) CreateUser(ctx context.Context, r *almanacv1.CreateUserRequest) (*almanacv1.CreateUserResponse, error) {
+func (s *accessServer) CreateUser(
+	ctx context.Context, r *almanacv1.CreateUserRequest,
+) (*almanacv1.CreateUserResponse, error) {
 	u := &rbac.User{Name: r.GetUser().GetName(), Roles: sorted(r.GetUser().GetRoles())}
 	err := catalogue.CheckName("user", u.Name)
 	if err == nil {
@@ -155,7 +165,9 @@ func (s *accessServer) CreateUser(ctx context.Context, r *almanacv1.CreateUserRe
 }
 
 // AlterUser implements almanacv1.AccessServer.
-func (s *accessServer) AlterUser(ctx context.Context, r *almanacv1.AlterUserRequest) (*almanacv1.AlterUserResponse, error) {
+func (s *accessServer) AlterUser(
+	ctx context.Context, r *almanacv1.AlterUserRequest,
+) (*almanacv1.AlterUserResponse, error) {
 	var u rbac.User
 	var password []byte
 	if r.GetPassword() != "" {
@@ -175,7 +187,9 @@ func (s *accessServer) AlterUser(ctx context.Context, r *almanacv1.AlterUserRequ
 		if err := roles(b, r.Roles); err != nil {
 			return err
 		}
-		u.Roles = sorted(slices.DeleteFunc(slices.Concat(u.Roles, r.Roles), func(name string) bool { return slices.Contains(r.RemoveRoles, name) }))
+		u.Roles = sorted(slices.DeleteFunc(slices.Concat(u.Roles, r.Roles), func(name string) bool {
+			return slices.Contains(r.RemoveRoles, name)
+		}))
 		if r.Password != nil {
 			u.Password = password
 		}
@@ -201,7 +215,8 @@ func changed(have []rbac.Grant, add, remove []string) ([]rbac.Grant, error) {
 	for _, g := range gone {
 		i := slices.Index(texts, g.String())
 		if i < 0 {
-			return nil, fault.New(fault.NotFound, "there is no grant %v to take away", g).WithRemedy("take away those that are listed, and grant anew what should stay")
+			return nil, fault.New(fault.NotFound, "there is no grant %v to take away",
+				g).WithRemedy("take away those that are listed, and grant anew what should stay")
 		}
 		texts = slices.Delete(texts, i, i+1)
 	}
@@ -212,7 +227,9 @@ func changed(have []rbac.Grant, add, remove []string) ([]rbac.Grant, error) {
 func sorted(names []string) []string { return slices.Compact(slices.Sorted(slices.Values(names))) }
 
 // DeleteUser implements almanacv1.AccessServer.
-func (s *accessServer) DeleteUser(ctx context.Context, r *almanacv1.DeleteUserRequest) (*almanacv1.DeleteUserResponse, error) {
+func (s *accessServer) DeleteUser(
+	ctx context.Context, r *almanacv1.DeleteUserRequest,
+) (*almanacv1.DeleteUserResponse, error) {
 	pending, err := s.change(ctx, func(b *rbac.Snapshot, to *wire.ChangeAccess) error {
 		if _, exists := b.User(r.Name); !exists {
 			return unknown("user", r.Name)
@@ -224,7 +241,9 @@ func (s *accessServer) DeleteUser(ctx context.Context, r *almanacv1.DeleteUserRe
 }
 
 // ListUsers implements almanacv1.AccessServer.
-func (s *accessServer) ListUsers(ctx context.Context, _ *almanacv1.ListUsersRequest) (*almanacv1.ListUsersResponse, error) {
+func (s *accessServer) ListUsers(
+	ctx context.Context, _ *almanacv1.ListUsersRequest,
+) (*almanacv1.ListUsersResponse, error) {
 	b, err := s.catalogue.Access(ctx)
 	if err != nil {
 		return nil, s.status(err)
@@ -252,7 +271,9 @@ func texts(grants []rbac.Grant) (list []string) {
 }
 
 // CreateRole implements almanacv1.AccessServer.
-func (s *accessServer) CreateRole(ctx context.Context, r *almanacv1.CreateRoleRequest) (*almanacv1.CreateRoleResponse, error) {
+func (s *accessServer) CreateRole(
+	ctx context.Context, r *almanacv1.CreateRoleRequest,
+) (*almanacv1.CreateRoleResponse, error) {
 	role := &rbac.Role{Name: r.GetRole().GetName()}
 	err := catalogue.CheckName("role", role.Name)
 	if err == nil {
@@ -268,7 +289,9 @@ func (s *accessServer) CreateRole(ctx context.Context, r *almanacv1.CreateRoleRe
 }
 
 // AlterRole implements almanacv1.AccessServer.
-func (s *accessServer) AlterRole(ctx context.Context, r *almanacv1.AlterRoleRequest) (*almanacv1.AlterRoleResponse, error) {
+func (s *accessServer) AlterRole(
+	ctx context.Context, r *almanacv1.AlterRoleRequest,
+) (*almanacv1.AlterRoleResponse, error) {
 	var role rbac.Role
 	pending, err := s.change(ctx, func(b *rbac.Snapshot, to *wire.ChangeAccess) (err error) {
 		if b.Roles[r.Name] == nil {
@@ -285,7 +308,9 @@ func (s *accessServer) AlterRole(ctx context.Context, r *almanacv1.AlterRoleRequ
 }
 
 // DeleteRole implements almanacv1.AccessServer.
-func (s *accessServer) DeleteRole(ctx context.Context, r *almanacv1.DeleteRoleRequest) (*almanacv1.DeleteRoleResponse, error) {
+func (s *accessServer) DeleteRole(
+	ctx context.Context, r *almanacv1.DeleteRoleRequest,
+) (*almanacv1.DeleteRoleResponse, error) {
 	pending, err := s.change(ctx, func(b *rbac.Snapshot, to *wire.ChangeAccess) error {
 		if b.Roles[r.Name] == nil {
 			return unknown("role", r.Name)
@@ -297,7 +322,9 @@ func (s *accessServer) DeleteRole(ctx context.Context, r *almanacv1.DeleteRoleRe
 }
 
 // ListRoles implements almanacv1.AccessServer.
-func (s *accessServer) ListRoles(ctx context.Context, _ *almanacv1.ListRolesRequest) (*almanacv1.ListRolesResponse, error) {
+func (s *accessServer) ListRoles(
+	ctx context.Context, _ *almanacv1.ListRolesRequest,
+) (*almanacv1.ListRolesResponse, error) {
 	b, err := s.catalogue.Access(ctx)
 	if err != nil {
 		return nil, s.status(err)
@@ -310,9 +337,16 @@ func roleInfo(r *rbac.Role) *almanacv1.Role {
 }
 
 // CreateToken implements almanacv1.AccessServer.
-func (s *accessServer) CreateToken(ctx context.Context, r *almanacv1.CreateTokenRequest) (*almanacv1.CreateTokenResponse, error) {
+func (s *accessServer) CreateToken(
+	ctx context.Context, r *almanacv1.CreateTokenRequest,
+) (*almanacv1.CreateTokenResponse, error) {
 	secret := "almanac-" + rand.Text()
-	t := &rbac.Token{Name: r.GetToken().GetName(), User: r.GetToken().GetUser(), EndMS: r.GetToken().GetEndMs(), Hash: sha256.Sum256([]byte(secret))}
+	t := &rbac.Token{
+		Name:  r.GetToken().GetName(),
+		User:  r.GetToken().GetUser(),
+		EndMS: r.GetToken().GetEndMs(),
+		Hash:  sha256.Sum256([]byte(secret)),
+	}
 	err := catalogue.CheckName("token", t.Name)
 	if err == nil {
 		t.Grants, err = rbac.ParseAll(r.GetToken().GetGrants())
@@ -336,7 +370,9 @@ func (s *accessServer) CreateToken(ctx context.Context, r *almanacv1.CreateToken
 }
 
 // DeleteToken implements almanacv1.AccessServer.
-func (s *accessServer) DeleteToken(ctx context.Context, r *almanacv1.DeleteTokenRequest) (*almanacv1.DeleteTokenResponse, error) {
+func (s *accessServer) DeleteToken(
+	ctx context.Context, r *almanacv1.DeleteTokenRequest,
+) (*almanacv1.DeleteTokenResponse, error) {
 	pending, err := s.change(ctx, func(b *rbac.Snapshot, to *wire.ChangeAccess) error {
 		if b.Tokens[r.Name] == nil {
 			return unknown("token", r.Name)
@@ -348,7 +384,9 @@ func (s *accessServer) DeleteToken(ctx context.Context, r *almanacv1.DeleteToken
 }
 
 // ListTokens implements almanacv1.AccessServer.
-func (s *accessServer) ListTokens(ctx context.Context, _ *almanacv1.ListTokensRequest) (*almanacv1.ListTokensResponse, error) {
+func (s *accessServer) ListTokens(
+	ctx context.Context, _ *almanacv1.ListTokensRequest,
+) (*almanacv1.ListTokensResponse, error) {
 	b, err := s.catalogue.Access(ctx)
 	if err != nil {
 		return nil, s.status(err)

@@ -75,11 +75,14 @@ func (a *acker) ack(m *almanacv1.Ack) error {
 	one := ack{id: m.GetAckId(), upTo: m.GetUpTo() != nil}
 	if one.upTo {
 		if len(m.GetPositions()) > 0 {
-			return a.refuse(one.id, fault.New(fault.Invalid, "an ack has both positions and up_to").WithRemedy("send two acks"))
+			return a.refuse(one.id, fault.New(fault.Invalid, "an ack has both positions and up_to").
+				WithRemedy("send two acks"))
 		}
 		one.batch = a.to.held.upTo(m)
 	} else {
-		one.batch = timeline.SettleBatch{Generation: m.GetGeneration(), Acks: positions(m.GetPositions()), Attempts: m.GetAttempts()}
+		one.batch = timeline.SettleBatch{
+			Generation: m.GetGeneration(), Acks: positions(m.GetPositions()), Attempts: m.GetAttempts(),
+		}
 		a.to.held.remove(m.GetPartition(), one.batch.Acks)
 	}
 	return a.add(one, m.GetPartition())
@@ -100,17 +103,20 @@ func (a *acker) nack(m *almanacv1.Nack) error {
 		return a.refuse(m.GetAckId(), err)
 	}
 	a.to.held.remove(m.GetPartition(), positions(m.GetPositions()))
-	return a.add(ack{id: m.GetAckId(), batch: timeline.SettleBatch{Generation: m.GetGeneration(), Failures: failures}}, m.GetPartition())
+	return a.add(ack{id: m.GetAckId(), batch: timeline.SettleBatch{Generation: m.GetGeneration(), Failures: failures}},
+		m.GetPartition())
 }
 
 func failuresOf(m *almanacv1.Nack) ([]timeline.Failure, error) {
 	positions, attempts := m.GetPositions(), m.GetAttempts()
 	if len(attempts) != 1 && len(attempts) != len(positions) || slices.Contains(attempts, 0) {
-		return nil, fault.New(fault.Invalid, "a nack of %d deliveries names %d attempts, or attempt 0", len(positions), len(attempts)).
+		return nil, fault.New(fault.Invalid, "a nack of %d deliveries names %d attempts, or attempt 0",
+			len(positions), len(attempts)).
 			WithRemedy("repeat the attempt that came with each delivery")
 	}
 	if d := m.GetDelayMs(); d < 0 || d > maxNackDelayMS {
-		return nil, fault.New(fault.Invalid, "the delay of a nack is %d ms, but must be between 0 and %d", d, maxNackDelayMS)
+		return nil, fault.New(fault.Invalid, "the delay of a nack is %d ms, but must be between 0 and %d",
+			d, maxNackDelayMS)
 	}
 	kind := timeline.FailureNack
 	if m.GetGiveUp() {
@@ -119,7 +125,13 @@ func failuresOf(m *almanacv1.Nack) ([]timeline.Failure, error) {
 	why := strings.ToValidUTF8(m.GetError()[:min(len(m.GetError()), timeline.MaxFailureError)], "")
 	failures := make([]timeline.Failure, len(positions))
 	for i, p := range positions {
-		failures[i] = timeline.Failure{Position: position(p), Kind: kind, Attempt: attempts[min(i, len(attempts)-1)], DelayMS: m.GetDelayMs(), Error: why}
+		failures[i] = timeline.Failure{
+			Position: position(p),
+			Kind:     kind,
+			Attempt:  attempts[min(i, len(attempts)-1)],
+			DelayMS:  m.GetDelayMs(),
+			Error:    why,
+		}
 	}
 	return failures, nil
 }
@@ -128,7 +140,8 @@ func failuresOf(m *almanacv1.Nack) ([]timeline.Failure, error) {
 func (a *acker) add(one ack, partition uint32) error {
 	topic := a.to.sub.Topic()
 	if partition >= topic.Partitions {
-		return a.refuse(one.id, fault.New(fault.Invalid, "topic %q has no partition %d, only %d", topic.Name, partition, topic.Partitions))
+		return a.refuse(one.id, fault.New(fault.Invalid, "topic %q has no partition %d, only %d",
+			topic.Name, partition, topic.Partitions))
 	}
 	one.batch.Partition = base.PartitionID{Topic: topic.ID, Partition: base.Partition(partition)}
 	one.batch.Group = a.to.sub.Group().ID

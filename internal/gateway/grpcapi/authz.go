@@ -82,50 +82,52 @@ var rules = map[string]auth.Rule{
 	almanacv1.KV_Stream_FullMethodName: auth.Always(), // each call in it is judged by its own rule
 
 	almanacv1.Transactions_Begin_FullMethodName: auth.Authenticated,
-	almanacv1.Transactions_Turn_FullMethodName: auth.Needs(func(r *almanacv1.TurnRequest) (all []rbac.Grant, err error) {
-		for _, span := range r.GetSpans() { // others have to wait, as for a write
-			grants, err := needsOf(span.GetKeyspace()).add(rbac.Write, span)
-			if all = append(all, grants...); err != nil {
-				return nil, err
+	almanacv1.Transactions_Turn_FullMethodName: auth.Needs(
+		func(r *almanacv1.TurnRequest) (all []rbac.Grant, err error) {
+			for _, span := range r.GetSpans() { // others have to wait, as for a write
+				grants, err := needsOf(span.GetKeyspace()).add(rbac.Write, span)
+				if all = append(all, grants...); err != nil {
+					return nil, err
+				}
 			}
-		}
-		for _, read := range r.GetReads() {
-			grants, err := needsOf(read.GetKeyspace()).add(rbac.Read, read)
-			if all = append(all, grants...); err != nil {
-				return nil, err
+			for _, read := range r.GetReads() {
+				grants, err := needsOf(read.GetKeyspace()).add(rbac.Read, read)
+				if all = append(all, grants...); err != nil {
+					return nil, err
+				}
 			}
-		}
-		return all, nil
-	}),
-	almanacv1.Transactions_Commit_FullMethodName: auth.Needs(func(r *almanacv1.CommitRequest) (all []rbac.Grant, err error) {
-		for _, read := range r.GetReads() {
-			grants, err := needsOf(read.GetKeyspace()).add(rbac.Read, read)
-			if all = append(all, grants...); err != nil {
-				return nil, err
+			return all, nil
+		}),
+	almanacv1.Transactions_Commit_FullMethodName: auth.Needs(
+		func(r *almanacv1.CommitRequest) (all []rbac.Grant, err error) {
+			for _, read := range r.GetReads() {
+				grants, err := needsOf(read.GetKeyspace()).add(rbac.Read, read)
+				if all = append(all, grants...); err != nil {
+					return nil, err
+				}
 			}
-		}
-		for _, item := range r.GetItems() {
-			var grants []rbac.Grant
-			switch o := item.GetItem().(type) {
-			case *almanacv1.TxnItem_Put:
-				grants = needsOf(o.Put.GetKeyspace()).put(o.Put)
-			case *almanacv1.TxnItem_Delete:
-				grants, err = needsOf(o.Delete.GetKeyspace()).delete(o.Delete)
-			case *almanacv1.TxnItem_Publish:
-				grants, err = publishing(o.Publish)
-			case *almanacv1.TxnItem_Cancel:
-				grants = []rbac.Grant{rbac.OnTopic(rbac.Publish, o.Cancel.GetTopic())}
-			case *almanacv1.TxnItem_Reschedule:
-				grants = []rbac.Grant{rbac.OnTopic(rbac.Publish, o.Reschedule.GetTopic())}
-			case *almanacv1.TxnItem_Ack:
-				grants = []rbac.Grant{rbac.OnTopic(rbac.Subscribe, o.Ack.GetTopic())}
+			for _, item := range r.GetItems() {
+				var grants []rbac.Grant
+				switch o := item.GetItem().(type) {
+				case *almanacv1.TxnItem_Put:
+					grants = needsOf(o.Put.GetKeyspace()).put(o.Put)
+				case *almanacv1.TxnItem_Delete:
+					grants, err = needsOf(o.Delete.GetKeyspace()).delete(o.Delete)
+				case *almanacv1.TxnItem_Publish:
+					grants, err = publishing(o.Publish)
+				case *almanacv1.TxnItem_Cancel:
+					grants = []rbac.Grant{rbac.OnTopic(rbac.Publish, o.Cancel.GetTopic())}
+				case *almanacv1.TxnItem_Reschedule:
+					grants = []rbac.Grant{rbac.OnTopic(rbac.Publish, o.Reschedule.GetTopic())}
+				case *almanacv1.TxnItem_Ack:
+					grants = []rbac.Grant{rbac.OnTopic(rbac.Subscribe, o.Ack.GetTopic())}
+				}
+				if all = append(all, grants...); err != nil {
+					return nil, err
+				}
 			}
-			if all = append(all, grants...); err != nil {
-				return nil, err
-			}
-		}
-		return all, nil
-	}),
+			return all, nil
+		}),
 
 	almanacv1.Events_CreateTopic_FullMethodName:   onNamedTopic(rbac.Manage),
 	almanacv1.Events_AlterTopic_FullMethodName:    onNamedTopic(rbac.Manage),
@@ -241,7 +243,8 @@ func (n *keyNeeds) add(a rbac.Action, r spanned) ([]rbac.Grant, error) {
 	return n.grants, err
 }
 
-// put adds what a put needs. Its conditions tell whether there is a key, so they need the right to read it.
+// put adds what a put needs. Its conditions tell whether there is a key, so they need the right to
+// read it.
 func (n *keyNeeds) put(r *almanacv1.PutRequest) []rbac.Grant {
 	n.grants = append(n.grants, onKey(rbac.Write, n.keyspace, r.GetKey()))
 	if r.GetPrevKv() || r.GetIfAbsent() || r.GetIfRevision() != 0 {
@@ -316,7 +319,8 @@ func seen[T any](ctx context.Context, g *auth.Authorizer, all []T, need func(*T)
 	return list
 }
 
-// visible returns the key at which a range begins or ends, or nothing if the caller may not read it.
+// visible returns the key at which a range begins or ends, or nothing if the caller may not read
+// it.
 func (s *Server) visible(ctx context.Context, keyspace string, bound []byte) []byte {
 	if keyspace == "" || len(bound) == 0 || s.guard.May(ctx, onKey(rbac.Read, keyspace, bound)) {
 		return bound // that of a topic's range is a partition
@@ -324,8 +328,9 @@ func (s *Server) visible(ctx context.Context, keyspace string, bound []byte) []b
 	return nil
 }
 
-// visibleRoutes returns the routes that the caller may know. Ends of ranges are keys, so he gets the part that he may read or write of a range
-// whose ends he may not read. Calls about other keys go through any node, and take longer.
+// visibleRoutes returns the routes that the caller may know. Ends of ranges are keys, so he gets
+// the part that he may read or write of a range whose ends he may not read. Calls about other keys
+// go through any node, and take longer.
 func (s *Server) visibleRoutes(ctx context.Context, all []*almanacv1.Route) (list []*almanacv1.Route) {
 	c, err := s.guard.Caller(ctx)
 	if err != nil {
@@ -360,7 +365,8 @@ func (s *Server) visibleRoute(ctx context.Context, c *rbac.Caller, r *almanacv1.
 	part, ok := c.Part(rbac.OnKeys(rbac.Read, r.Keyspace, whole))
 	// What he may write ends where a grant does, or where the range does.
 	written, also := c.Part(rbac.OnKeys(rbac.Write, r.Keyspace, whole))
-	if also && !(startHidden && bytes.Equal(written.Start, r.Start)) && !(endHidden && bytes.Equal(written.End, r.End)) {
+	if also && !(startHidden && bytes.Equal(written.Start, r.Start)) &&
+		!(endHidden && bytes.Equal(written.End, r.End)) {
 		if ok {
 			written = router.Join(part, written)
 		}

@@ -32,8 +32,8 @@ func (s *backupsServer) addAccess(ctx context.Context, at base.Timestamp, to *al
 	return nil
 }
 
-// restoreAccess creates the users and roles of a backup in one change, or only checks that it could.
-// Those that already exist must be identical, so that a restore can be run again.
+// restoreAccess creates the users and roles of a backup in one change, or only checks that it
+// could. Those that already exist must be identical, so that a restore can be run again.
 func (s *backupsServer) restoreAccess(ctx context.Context, r *almanacv1.BackupsLoadRequest) error {
 	var users []rbac.User
 	var roles []rbac.Role
@@ -53,7 +53,8 @@ func (s *backupsServer) restoreAccess(ctx context.Context, r *almanacv1.BackupsL
 	}
 	add := func(b *rbac.Snapshot, to *wire.ChangeAccess) error {
 		for i := range roles {
-			if had := b.Roles[roles[i].Name]; had != nil && bytes.Equal(catalogue.RoleTable.Encode(had), catalogue.RoleTable.Encode(&roles[i])) {
+			if had := b.Roles[roles[i].Name]; had != nil &&
+				bytes.Equal(catalogue.RoleTable.Encode(had), catalogue.RoleTable.Encode(&roles[i])) {
 				continue
 			}
 			if err := to.AddRole(b, &roles[i]); err != nil {

@@ -24,7 +24,9 @@ type backupsServer struct {
 const chunkBytes = 1 << 20
 
 // Begin implements almanacv1.BackupsServer.
-func (s *backupsServer) Begin(ctx context.Context, r *almanacv1.BackupsBeginRequest) (*almanacv1.BackupsBeginResponse, error) {
+func (s *backupsServer) Begin(
+	ctx context.Context, r *almanacv1.BackupsBeginRequest,
+) (*almanacv1.BackupsBeginResponse, error) {
 	without, err := s.backups.ExcludedSpans(ctx, r.Without)
 	if err != nil {
 		return nil, s.status(err)
@@ -40,7 +42,9 @@ func (s *backupsServer) Begin(ctx context.Context, r *almanacv1.BackupsBeginRequ
 		return nil, s.status(s.backups.Explain(ctx, f.err))
 	}
 	m := f.moment
-	resp := &almanacv1.BackupsBeginResponse{Id: m.Number, Revision: uint64(m.At), PauseMs: uint32(m.Pause.Milliseconds()), ClusterId: s.cluster.String()}
+	resp := &almanacv1.BackupsBeginResponse{
+		Id: m.Number, Revision: uint64(m.At), PauseMs: uint32(m.Pause.Milliseconds()), ClusterId: s.cluster.String(),
+	}
 	owners, err := s.backups.Catalogue(ctx, m.At)
 	if err == nil {
 		err = s.addAccess(ctx, m.At, resp)
@@ -68,8 +72,13 @@ func (s *backupsServer) Begin(ctx context.Context, r *almanacv1.BackupsBeginRequ
 
 func rangeMessage(r *backups.Range) *almanacv1.BackupRange {
 	m := &almanacv1.BackupRange{
-		RangeId: uint64(r.Range), NodeId: uint64(r.Node), KeyspaceId: uint64(r.Keyspace), TopicId: uint64(r.Topic), Horizon: uint64(r.GCThreshold),
-		LastIndex: r.Applied.Index, LastTerm: r.Applied.Term,
+		RangeId:    uint64(r.Range),
+		NodeId:     uint64(r.Node),
+		KeyspaceId: uint64(r.Keyspace),
+		TopicId:    uint64(r.Topic),
+		Horizon:    uint64(r.GCThreshold),
+		LastIndex:  r.Applied.Index,
+		LastTerm:   r.Applied.Term,
 	}
 	if p, err := keys.DecodePartition(r.Span.Start); err == nil {
 		m.Partition = uint32(p.Partition)
@@ -84,13 +93,17 @@ func rangeMessage(r *backups.Range) *almanacv1.BackupRange {
 
 func ownerMessage(o *backups.Owner) *almanacv1.BackupOwner {
 	if k := o.Keyspace; k != nil {
-		m := &almanacv1.BackupOwner{Keyspace: k.Name, Id: uint64(k.ID), Record: catalogue.KeyspaceTable.Encode(k), Made: uint64(o.Made)}
+		m := &almanacv1.BackupOwner{
+			Keyspace: k.Name, Id: uint64(k.ID), Record: catalogue.KeyspaceTable.Encode(k), Made: uint64(o.Made),
+		}
 		for _, id := range o.Former {
 			m.FormerIds = append(m.FormerIds, uint64(id))
 		}
 		return m
 	}
-	m := &almanacv1.BackupOwner{Topic: o.Topic.Name, Id: uint64(o.Topic.ID), Record: catalogue.TopicTable.Encode(o.Topic)}
+	m := &almanacv1.BackupOwner{
+		Topic: o.Topic.Name, Id: uint64(o.Topic.ID), Record: catalogue.TopicTable.Encode(o.Topic),
+	}
 	for i := range o.Groups {
 		m.Groups = append(m.Groups, catalogue.GroupTable.Encode(&o.Groups[i]))
 	}
@@ -101,7 +114,8 @@ func ownerOf(m *almanacv1.BackupOwner) (o backups.Owner, err error) {
 	if m.GetTopic() == "" {
 		k, err := catalogue.KeyspaceTable.Decode(m.GetRecord())
 		if err == nil && k.ID == base.SystemKeyspace {
-			err = fault.New(fault.Invalid, "the keyspace %q holds the catalogue, which is never restored as a whole", k.Name)
+			err = fault.New(fault.Invalid, "the keyspace %q holds the catalogue, which is never restored as a whole",
+				k.Name)
 		}
 		o.Keyspace, o.Made = &k, base.Timestamp(m.GetMade())
 		return o, err
@@ -117,7 +131,9 @@ func ownerOf(m *almanacv1.BackupOwner) (o backups.Owner, err error) {
 }
 
 // Chunk implements almanacv1.BackupsServer.
-func (s *backupsServer) Chunk(ctx context.Context, r *almanacv1.BackupsChunkRequest) (*almanacv1.BackupsChunkResponse, error) {
+func (s *backupsServer) Chunk(
+	ctx context.Context, r *almanacv1.BackupsChunkRequest,
+) (*almanacv1.BackupsChunkResponse, error) {
 	ask := &wire.BackupRead{Backup: r.Id, From: r.From, Bytes: chunkBytes, Known: r.Known, NoThrottle: r.Hurry}
 	c, err := s.backups.Read(ctx, base.NodeID(r.NodeId), base.RangeID(r.RangeId), ask)
 	return &almanacv1.BackupsChunkResponse{Records: c.Records, Next: c.Next, Same: c.Same}, s.status(err)
@@ -134,7 +150,9 @@ func (s *backupsServer) End(_ context.Context, r *almanacv1.BackupsEndRequest) (
 }
 
 // Load implements almanacv1.BackupsServer.
-func (s *backupsServer) Load(ctx context.Context, r *almanacv1.BackupsLoadRequest) (*almanacv1.BackupsLoadResponse, error) {
+func (s *backupsServer) Load(
+	ctx context.Context, r *almanacv1.BackupsLoadRequest,
+) (*almanacv1.BackupsLoadResponse, error) {
 	if r.Abort {
 		return s.abort(ctx)
 	}

@@ -60,7 +60,9 @@ func (s *clusterServer) Chains(ctx context.Context, r *almanacv1.ChainsRequest) 
 }
 
 // ChangeChain implements almanacv1.ClusterServer.
-func (s *clusterServer) ChangeChain(ctx context.Context, r *almanacv1.ChangeChainRequest) (*almanacv1.ChangeChainResponse, error) {
+func (s *clusterServer) ChangeChain(
+	ctx context.Context, r *almanacv1.ChangeChainRequest,
+) (*almanacv1.ChangeChainResponse, error) {
 	ask := &allocator.ChainOrder{Range: base.RangeID(r.RangeId), Loses: r.AcceptDataLoss, Dry: r.DryRun}
 	nodes := make([]uint64, 1)
 	switch change := r.Change.(type) {
@@ -75,7 +77,8 @@ func (s *clusterServer) ChangeChain(ctx context.Context, r *almanacv1.ChangeChai
 	case *almanacv1.ChangeChainRequest_Discard:
 		ask.Do, nodes[0] = allocator.DiscardChain, change.Discard
 	default:
-		return nil, s.status(fault.New(fault.Invalid, "the request does not say what becomes of the chain").WithRemedy("set one of the changes"))
+		return nil, s.status(fault.New(fault.Invalid, "the request does not say what becomes of the chain").
+			WithRemedy("set one of the changes"))
 	}
 	for _, n := range nodes {
 		ask.Nodes = append(ask.Nodes, base.NodeID(n))
@@ -86,7 +89,8 @@ func (s *clusterServer) ChangeChain(ctx context.Context, r *almanacv1.ChangeChai
 	}
 	now, err := s.Chains(ctx, &almanacv1.ChainsRequest{RangeId: r.RangeId})
 	if err != nil && !r.DryRun {
-		return nil, s.status(fault.Partial(err, "the chain may have been changed, but cannot be described", "see `almanac cluster chains`"))
+		return nil, s.status(fault.Partial(err, "the chain may have been changed, but cannot be described",
+			"see `almanac cluster chains`"))
 	}
 	if err != nil {
 		return nil, err
@@ -96,14 +100,31 @@ func (s *clusterServer) ChangeChain(ctx context.Context, r *almanacv1.ChangeChai
 
 func chainInfo(c *allocator.ChainState) *almanacv1.Chain {
 	x := &almanacv1.Chain{
-		RangeId: uint64(c.Range), Epoch: c.Epoch, Term: c.Term, Effective: true, State: c.State, WaitingFor: c.Waits, TargetReplicas: uint32(c.Wanted),
+		RangeId:        uint64(c.Range),
+		Epoch:          c.Epoch,
+		Term:           c.Term,
+		Effective:      true,
+		State:          c.State,
+		WaitingFor:     c.Waits,
+		TargetReplicas: uint32(c.Wanted),
 	}
 	for i := range c.Members {
 		m := &c.Members[i]
 		info := &almanacv1.ChainMember{
-			NodeId: uint64(m.Node), ReplicaId: uint64(m.Replica), Role: m.Role.String(), Epoch: m.Is.ConfigEpoch, Active: m.Is.Active,
-			Last: m.Is.Last, Saved: m.Is.Saved, Commit: m.Is.Commit, Applied: m.Is.Applied, Dirty: m.Is.Last - min(m.Is.Applied, m.Is.Last),
-			LeaseMs: m.Lease.Milliseconds(), Why: m.Reason, WritesShare: uint32(m.Writes), LagBytes: c.Lag(m),
+			NodeId:      uint64(m.Node),
+			ReplicaId:   uint64(m.Replica),
+			Role:        m.Role.String(),
+			Epoch:       m.Is.ConfigEpoch,
+			Active:      m.Is.Active,
+			Last:        m.Is.Last,
+			Saved:       m.Is.Saved,
+			Commit:      m.Is.Commit,
+			Applied:     m.Is.Applied,
+			Dirty:       m.Is.Last - min(m.Is.Applied, m.Is.Last),
+			LeaseMs:     m.Lease.Milliseconds(),
+			Why:         m.Reason,
+			WritesShare: uint32(m.Writes),
+			LagBytes:    c.Lag(m),
 		}
 		if m.Role.Writes() {
 			if x.Head == 0 {

@@ -17,19 +17,25 @@ func TestChains(t *testing.T) {
 	for i, role := range []base.Role{base.RoleServing, base.RoleJoining, base.RoleOut} {
 		chain.Replicas[i].Role = role
 	}
-	r.reports[1].Heartbeat.Replicas[2] = allocator.Replica{Range: 9, Replica: 1, ConfigEpoch: 8, Active: true, Effective: true, Last: 9, Saved: 8, Commit: 7, Applied: 6}
+	r.reports[1].Heartbeat.Replicas[2] = allocator.Replica{
+		Range: 9, Replica: 1, ConfigEpoch: 8, Active: true, Effective: true, Last: 9, Saved: 8, Commit: 7, Applied: 6,
+	}
 	c := almanacv1.NewClusterClient(serve(t, r, Limits{}))
-	for _, ask := range []*almanacv1.ChainsRequest{{}, {Keyspace: "default"}, {RangeId: 9}, {RangeId: 9, Keyspace: "default"}} {
+	for _, ask := range []*almanacv1.ChainsRequest{
+		{}, {Keyspace: "default"}, {RangeId: 9}, {RangeId: 9, Keyspace: "default"},
+	} {
 		list, err := c.Chains(testContext(t), ask)
 		if err != nil || len(list.Chains) != 1 || len(list.Next) > 0 {
 			t.Fatalf("%v: %v, %v", ask, list, err)
 		}
 		x := list.Chains[0]
-		if x.RangeId != 9 || x.Keyspace != "default" || x.Epoch != 8 || x.Term != 7 || x.Head != 1 || x.Tail != 2 || x.Effective || x.State != allocator.ChainRepairing || x.WaitingFor == "" {
+		if x.RangeId != 9 || x.Keyspace != "default" || x.Epoch != 8 || x.Term != 7 || x.Head != 1 ||
+			x.Tail != 2 || x.Effective || x.State != allocator.ChainRepairing || x.WaitingFor == "" {
 			t.Errorf("%v: %v", ask, x)
 		}
 		head, out := x.Members[0], x.Members[2]
-		if head.Position != 1 || head.Role != "serving" || !head.Active || head.Dirty != 3 || head.Saved != 8 || head.Why != "" {
+		if head.Position != 1 || head.Role != "serving" || !head.Active || head.Dirty != 3 ||
+			head.Saved != 8 || head.Why != "" {
 			t.Errorf("the head is %v", head)
 		}
 		if out.NodeId != 3 || out.ReplicaId != 3 || out.Position != 0 || out.Role != "out" || out.Why == "" {
@@ -37,7 +43,9 @@ func TestChains(t *testing.T) {
 		}
 	}
 	order := func(id uint64, nodes ...uint64) (*almanacv1.ChangeChainResponse, error) {
-		return c.ChangeChain(testContext(t), &almanacv1.ChangeChainRequest{RangeId: id, Change: &almanacv1.ChangeChainRequest_Reorder{Reorder: &almanacv1.ChainOrder{NodeIds: nodes}}})
+		return c.ChangeChain(testContext(t), &almanacv1.ChangeChainRequest{
+			RangeId: id, Change: &almanacv1.ChangeChainRequest_Reorder{Reorder: &almanacv1.ChainOrder{NodeIds: nodes}},
+		})
 	}
 	if now, err := order(9, 1, 2); err != nil || now.Chain.RangeId != 9 || r.asked.Chain != 9 {
 		t.Errorf("%v, %v", now, err)
@@ -54,25 +62,33 @@ func TestChains(t *testing.T) {
 		wantReason(t, err, fault.Invalid)
 	}
 	chain.Replicas[0], chain.Replicas[1] = chain.Replicas[1], chain.Replicas[0]
-	if list, err := c.Ranges(testContext(t), &almanacv1.RangesRequest{Keyspace: "default"}); err != nil || !slices.ContainsFunc(list.Ranges, func(x *almanacv1.RangeInfo) bool {
-		return x.Protocol == "chain" && slices.Equal(x.Replicas, []uint64{2, 1}) && slices.Equal(x.Learners, []uint64{3})
-	}) {
+	if list, err := c.Ranges(testContext(t), &almanacv1.RangesRequest{Keyspace: "default"}); err != nil ||
+		!slices.ContainsFunc(list.Ranges, func(x *almanacv1.RangeInfo) bool {
+			return x.Protocol == "chain" && slices.Equal(x.Replicas, []uint64{2, 1}) &&
+				slices.Equal(x.Learners, []uint64{3})
+		}) {
 		t.Errorf("ranges do not show the order of the chain: %v, %v", list, err)
 	}
 	chain.Replicas[2].Role = base.RoleOrphan
-	discard := &almanacv1.ChangeChainRequest{RangeId: 9, DryRun: true, Change: &almanacv1.ChangeChainRequest_Discard{Discard: 3}}
-	if now, err := c.ChangeChain(testContext(t), discard); err != nil || now.Loses == "" || now.Chain.Members[2].Role != "orphan" {
+	discard := &almanacv1.ChangeChainRequest{
+		RangeId: 9, DryRun: true, Change: &almanacv1.ChangeChainRequest_Discard{Discard: 3},
+	}
+	if now, err := c.ChangeChain(testContext(t), discard); err != nil || now.Loses == "" ||
+		now.Chain.Members[2].Role != "orphan" {
 		t.Errorf("%v, %v", now, err)
 	}
-	if other, err := c.Chains(testContext(t), &almanacv1.ChainsRequest{Keyspace: "other"}); err != nil || len(other.Chains) != 0 {
+	if other, err := c.Chains(testContext(t), &almanacv1.ChainsRequest{Keyspace: "other"}); err != nil ||
+		len(other.Chains) != 0 {
 		t.Errorf("%v, %v", other, err)
 	}
 	r.ranges[1].Protocol, r.ranges[1].Replicas = base.ProtocolChain, chain.Replicas // range 7, of a topic
-	if list, err := c.Chains(testContext(t), &almanacv1.ChainsRequest{Topic: "orders"}); err != nil || len(list.Chains) != 1 || list.Chains[0].Topic != "orders" || list.Chains[0].Keyspace != "" {
+	if list, err := c.Chains(testContext(t), &almanacv1.ChainsRequest{Topic: "orders"}); err != nil ||
+		len(list.Chains) != 1 || list.Chains[0].Topic != "orders" || list.Chains[0].Keyspace != "" {
 		t.Errorf("%v, %v", list, err)
 	}
 	for ask, kind := range map[*almanacv1.ChainsRequest]fault.Kind{
-		{RangeId: 2}: fault.Invalid, {RangeId: 99}: fault.NotFound, {Keyspace: "x"}: fault.NotFound, {Topic: "x"}: fault.NotFound,
+		{RangeId: 2}: fault.Invalid, {RangeId: 99}: fault.NotFound, {Keyspace: "x"}: fault.NotFound,
+		{Topic: "x"}: fault.NotFound,
 	} {
 		_, err := c.Chains(testContext(t), ask)
 		wantReason(t, err, kind)

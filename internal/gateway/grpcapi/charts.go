@@ -10,7 +10,8 @@ import (
 	"github.com/almanacdb/almanac/internal/network/wire"
 )
 
-// point returns a point as the API has it: how much a counter rose in a second, or a time in seconds.
+// point returns a point as the API has it: how much a counter rose in a second, or a time in
+// seconds.
 func point(s *wire.Series, n uint64) float64 {
 	if s.Worst {
 		return (time.Duration(n) * time.Millisecond).Seconds()
@@ -56,7 +57,8 @@ func charts(of map[base.NodeID]*wire.Stats, end int64) []*almanacv1.Series {
 	return list
 }
 
-// addPoints adds the points of a node to a sum, which has the newest point first. The node's last point is late by so many steps.
+// addPoints adds the points of a node to a sum, which has the newest point first. The node's last
+// point is late by so many steps.
 func addPoints(sum []float64, s *wire.Series, late int64) []float64 {
 	const most = int64(time.Hour / wire.SeriesStep)
 	for i, n := range s.Points {

@@ -50,7 +50,8 @@ type spanned interface {
 // span returns the logical span that a request selects.
 func (s space) span(r spanned) (base.Span, error) {
 	for _, bound := range [...][]byte{r.GetKey(), r.GetEnd()} {
-		// The bound just after a key is that key with a zero byte appended, even for the longest key.
+		// The bound just after a key is that key with a zero byte appended, even for the longest
+		// key.
 		if len(bound) == s.limits.KeyBytes+1 && bound[len(bound)-1] == 0 {
 			continue
 		}
@@ -77,7 +78,8 @@ func selected(r spanned) (base.Span, error) {
 		}
 	}
 	if named > 1 {
-		return base.Span{}, fault.New(fault.Invalid, "of end, prefix and to_end more than one is set").WithRemedy("set one of them")
+		return base.Span{}, fault.New(fault.Invalid, "of end, prefix and to_end more than one is set").
+			WithRemedy("set one of them")
 	}
 	switch {
 	case r.GetPrefix():
@@ -115,7 +117,8 @@ type consistent interface {
 
 // readRequest converts all of a request but its spans.
 func readRequest(r consistent) (ask wire.ReadRequest, err error) {
-	c, revision, staleness, behind := r.GetConsistency(), r.GetRevision(), r.GetMaxStalenessMs(), r.GetMaxVersionsBehind()
+	c, revision, staleness, behind := r.GetConsistency(), r.GetRevision(), r.GetMaxStalenessMs(),
+		r.GetMaxVersionsBehind()
 	if c == almanacv1.Consistency_CONSISTENCY_UNSPECIFIED {
 		if c = almanacv1.Consistency_CONSISTENCY_LINEARIZABLE; revision != 0 {
 			c = almanacv1.Consistency_CONSISTENCY_AT
@@ -126,11 +129,14 @@ func readRequest(r consistent) (ask wire.ReadRequest, err error) {
 	}
 	switch {
 	case revision != 0 && c != almanacv1.Consistency_CONSISTENCY_AT:
-		return invalid("use CONSISTENCY_AT, or leave revision 0", "a revision is set, and the read is not at a revision")
+		return invalid("use CONSISTENCY_AT, or leave revision 0",
+			"a revision is set, and the read is not at a revision")
 	case staleness != 0 && c != almanacv1.Consistency_CONSISTENCY_BOUNDED:
-		return invalid("use CONSISTENCY_BOUNDED, or leave max_staleness_ms 0", "max_staleness_ms is set, and the read is not bounded")
+		return invalid("use CONSISTENCY_BOUNDED, or leave max_staleness_ms 0",
+			"max_staleness_ms is set, and the read is not bounded")
 	case behind != 0 && c != almanacv1.Consistency_CONSISTENCY_VERSIONS:
-		return invalid("use CONSISTENCY_VERSIONS, or leave max_versions_behind 0", "max_versions_behind is set, and the read allows no missing versions")
+		return invalid("use CONSISTENCY_VERSIONS, or leave max_versions_behind 0",
+			"max_versions_behind is set, and the read allows no missing versions")
 	}
 	ask = wire.ReadRequest{From: base.NodeID(r.GetFromNodeId()), Explain: r.GetExplain()}
 	switch c {

@@ -118,10 +118,12 @@ func (s *clusterServer) Ranges(ctx context.Context, r *almanacv1.RangesRequest) 
 	return resp, nil
 }
 
-// largest looks at all ranges, a page at a time, and returns the largest ones that the request selects.
+// largest looks at all ranges, a page at a time, and returns the largest ones that the request
+// selects.
 func (s *clusterServer) largest(ctx context.Context, r *almanacv1.RangesRequest) (*almanacv1.RangesResponse, error) {
 	if r.Largest > rangesSorted || len(r.RangeIds) > rangesSorted {
-		return nil, s.status(fault.New(fault.Invalid, "more than %d ranges are asked for, by size", rangesSorted).WithRemedy("ask for fewer"))
+		return nil, s.status(fault.New(fault.Invalid, "more than %d ranges are asked for, by size",
+			rangesSorted).WithRemedy("ask for fewer"))
 	}
 	page := &almanacv1.RangesRequest{Keyspace: r.Keyspace, Topic: r.Topic, Key: r.Key, Page: r.Page}
 	most, resp := cmp.Or(int(r.Largest), rangesSorted), &almanacv1.RangesResponse{}
@@ -146,9 +148,11 @@ func (s *clusterServer) largest(ctx context.Context, r *almanacv1.RangesRequest)
 const (
 	// rangesSorted is how many ranges an answer has at most that is sorted by size.
 	rangesSorted = 1000
-	// rangesAtOnce is how many ranges an answer names. A million of them would be too much for one message.
+	// rangesAtOnce is how many ranges an answer names. A million of them would be too much for one
+	// message.
 	rangesAtOnce = 4096
-	// rangesBytes is how much they take. The other half of what a client takes has room for the rest of the message.
+	// rangesBytes is how much they take. The other half of what a client takes has room for the
+	// rest of the message.
 	rangesBytes = defaultTakes / 2
 )
 
@@ -162,7 +166,8 @@ func (s *clusterServer) Split(ctx context.Context, r *almanacv1.SplitRequest) (*
 	if err != nil {
 		return nil, s.status(err)
 	}
-	reply, err := s.catalogue.CallPlacement(ctx, &wire.PlacementRequest{Split: &wire.Split{Key: key, SpanEpoch: d.SpanEpoch}})
+	reply, err := s.catalogue.CallPlacement(ctx,
+		&wire.PlacementRequest{Split: &wire.Split{Key: key, SpanEpoch: d.SpanEpoch}})
 	if err != nil {
 		return nil, s.status(err)
 	}
@@ -170,14 +175,17 @@ func (s *clusterServer) Split(ctx context.Context, r *almanacv1.SplitRequest) (*
 	if r.Topic != "" {
 		start = strconv.AppendUint(nil, uint64(r.Partition), 10)
 	}
-	return &almanacv1.SplitResponse{RangeId: uint64(reply.Halves[0]), NewRangeId: uint64(reply.Halves[1]), Start: start}, nil
+	return &almanacv1.SplitResponse{
+		RangeId: uint64(reply.Halves[0]), NewRangeId: uint64(reply.Halves[1]), Start: start,
+	}, nil
 }
 
 // splitKey returns the first logical key of the range that a split should make.
 func (s *clusterServer) splitKey(ctx context.Context, r *almanacv1.SplitRequest) ([]byte, error) {
 	if r.Topic != "" {
 		if len(r.Key) > 0 || r.Keyspace != "" {
-			return nil, fault.New(fault.Invalid, "a split names a topic, and a key or keyspace too").WithRemedy("name a key, or a topic and a partition")
+			return nil, fault.New(fault.Invalid, "a split names a topic, and a key or keyspace too").
+				WithRemedy("name a key, or a topic and a partition")
 		}
 		t, err := s.topicNamed(ctx, r.Topic)
 		if err != nil {
@@ -185,7 +193,8 @@ func (s *clusterServer) splitKey(ctx context.Context, r *almanacv1.SplitRequest)
 		}
 		if r.Partition >= t.Partitions {
 			return nil, fault.New(fault.Invalid, "topic %q has no partition %d", t.Name, r.Partition).
-				WithRemedy("name one from 1 to %d; they are numbered from 0, where the first range starts", t.Partitions-1)
+				WithRemedy("name one from 1 to %d; they are numbered from 0, where the first range starts",
+					t.Partitions-1)
 		}
 		return keys.Partition(base.PartitionID{Topic: t.ID, Partition: base.Partition(r.Partition)}), nil
 	}
@@ -221,8 +230,8 @@ type ordered struct {
 	nextDueMS int64
 }
 
-// view returns the ranges whose records are in a span, where they are, and to whom they belong. Unless limit is 0, it
-// returns at most so many.
+// view returns the ranges whose records are in a span, where they are, and to whom they belong.
+// Unless limit is 0, it returns at most so many.
 func (s *Server) view(ctx context.Context, records base.Span, limit int64) (*view, error) {
 	v := &view{orderer: make(map[base.RangeID]ordered)}
 	var err error
@@ -286,7 +295,14 @@ func (v *view) hear(r *wire.NodeReport) {
 	for i := range r.Heartbeat.Replicas {
 		rep := &r.Heartbeat.Replicas[i]
 		if known, ok := v.orderer[rep.Range]; rep.IsLeader && (!ok || rep.Term > known.term) {
-			v.orderer[rep.Range] = ordered{node: r.Node.Node, term: rep.Term, bytes: rep.Bytes, live: rep.Live, old: rep.Old, nextDueMS: rep.NextDueMS}
+			v.orderer[rep.Range] = ordered{
+				node:      r.Node.Node,
+				term:      rep.Term,
+				bytes:     rep.Bytes,
+				live:      rep.Live,
+				old:       rep.Old,
+				nextDueMS: rep.NextDueMS,
+			}
 		}
 	}
 }
@@ -305,8 +321,16 @@ func (v *view) target(d *base.RangeDescriptor) uint32 {
 func (v *view) info(d *base.RangeDescriptor) *almanacv1.RangeInfo {
 	o := v.orderer[d.Range]
 	info := &almanacv1.RangeInfo{
-		RangeId: uint64(d.Range), SpanEpoch: d.SpanEpoch, ConfigEpoch: d.ConfigEpoch, Protocol: d.Protocol.String(),
-		Leader: uint64(o.node), Bytes: o.bytes, LiveBytes: o.live, OldBytes: o.old, TargetReplicas: v.target(d), NextDueMs: o.nextDueMS,
+		RangeId:        uint64(d.Range),
+		SpanEpoch:      d.SpanEpoch,
+		ConfigEpoch:    d.ConfigEpoch,
+		Protocol:       d.Protocol.String(),
+		Leader:         uint64(o.node),
+		Bytes:          o.bytes,
+		LiveBytes:      o.live,
+		OldBytes:       o.old,
+		TargetReplicas: v.target(d),
+		NextDueMs:      o.nextDueMS,
 	}
 	for _, r := range d.Replicas {
 		switch r.Role {

@@ -24,7 +24,10 @@ import (
 func threeNodes() *routes {
 	report := func(n base.NodeID, alive bool, list ...allocator.Replica) wire.NodeReport {
 		status := allocator.Status{State: allocator.Up, Leaders: uint32(len(list))}
-		return wire.NodeReport{Node: base.NodeDescriptor{Node: n, Address: "x", Peer: "x"}, Alive: alive, Status: status, Heartbeat: wire.Heartbeat{Replicas: list}}
+		return wire.NodeReport{
+			Node: base.NodeDescriptor{Node: n, Address: "x", Peer: "x"}, Alive: alive, Status: status,
+			Heartbeat: wire.Heartbeat{Replicas: list},
+		}
 	}
 	on := func(nodes ...base.NodeID) (list []base.ReplicaDescriptor) {
 		for i, n := range nodes {
@@ -39,13 +42,18 @@ func threeNodes() *routes {
 		ranges: []base.RangeDescriptor{
 			{Range: 8, Span: keys.PartitionSpan(5, 2, 4), Topic: 5, Replicas: on(3)},
 			{Range: 7, Span: keys.PartitionSpan(5, 0, 2), Topic: 5, Replicas: on(2, 1, 3)},
-			{Range: 9, Span: base.Span{Start: logical("m"), End: user.End}, Keyspace: base.DefaultKeyspace, Replicas: on(1, 2, 3)},
-			{Range: 2, Span: base.Span{Start: user.Start, End: logical("m")}, Keyspace: base.DefaultKeyspace, Replicas: on(1, 2, 3)},
-			{Range: 1, Span: keys.KeyspaceSpan(base.SystemKeyspace), Keyspace: base.SystemKeyspace, Replicas: on(1, 2, 3)},
+			{Range: 9, Span: base.Span{Start: logical("m"), End: user.End}, Keyspace: base.DefaultKeyspace,
+				Replicas: on(1, 2, 3)},
+			{Range: 2, Span: base.Span{Start: user.Start, End: logical("m")}, Keyspace: base.DefaultKeyspace,
+				Replicas: on(1, 2, 3)},
+			{Range: 1, Span: keys.KeyspaceSpan(base.SystemKeyspace), Keyspace: base.SystemKeyspace,
+				Replicas: on(1, 2, 3)},
 		},
 		reports: []wire.NodeReport{
-			report(2, true, allocator.Replica{Range: 7, Term: 1, IsLeader: true, Bytes: 70, Live: 50, NextDueMS: 7000}, allocator.Replica{Range: 2, Term: 3, IsLeader: true}),
-			report(1, true, allocator.Replica{Range: 1, Term: 1, IsLeader: true}, allocator.Replica{Range: 2, Term: 4, IsLeader: true},
+			report(2, true, allocator.Replica{Range: 7, Term: 1, IsLeader: true, Bytes: 70, Live: 50, NextDueMS: 7000},
+				allocator.Replica{Range: 2, Term: 3, IsLeader: true}),
+			report(1, true, allocator.Replica{Range: 1, Term: 1, IsLeader: true},
+				allocator.Replica{Range: 2, Term: 4, IsLeader: true},
 				allocator.Replica{Range: 9, Term: 1, IsLeader: true}),
 			report(3, false, allocator.Replica{Range: 8, Term: 1, IsLeader: true}),
 		},
@@ -62,7 +70,8 @@ func TestRangesAsUsersWriteThem(t *testing.T) {
 		{RangeId: 1, Keyspace: "system", Leader: 1, State: "up"},
 		{RangeId: 2, Keyspace: "default", End: []byte("m"), Leader: 1, State: "up"},
 		{RangeId: 9, Keyspace: "default", Start: []byte("m"), Leader: 1, State: "up"},
-		{RangeId: 7, Topic: "orders", Start: []byte("0"), End: []byte("2"), Leader: 2, Bytes: 70, LiveBytes: 50, NextDueMs: 7000, State: "up"},
+		{RangeId: 7, Topic: "orders", Start: []byte("0"), End: []byte("2"), Leader: 2, Bytes: 70, LiveBytes: 50,
+			NextDueMs: 7000, State: "up"},
 		{RangeId: 8, Topic: "orders", Start: []byte("2"), State: "no_leader"},
 	}
 	if len(r.Ranges) != len(want) {
@@ -70,18 +79,23 @@ func TestRangesAsUsersWriteThem(t *testing.T) {
 	}
 	for i := range want {
 		g, w := r.Ranges[i], &want[i]
-		if g.RangeId != w.RangeId || g.Keyspace != w.Keyspace || g.Topic != w.Topic || string(g.Start) != string(w.Start) ||
-			string(g.End) != string(w.End) || g.Leader != w.Leader || g.Bytes != w.Bytes || g.LiveBytes != w.LiveBytes || g.NextDueMs != w.NextDueMs || g.TargetReplicas != 3 || g.State != w.State {
+		if g.RangeId != w.RangeId || g.Keyspace != w.Keyspace ||
+			g.Topic != w.Topic || string(g.Start) != string(w.Start) ||
+			string(g.End) != string(w.End) || g.Leader != w.Leader || g.Bytes != w.Bytes ||
+			g.LiveBytes != w.LiveBytes || g.NextDueMs != w.NextDueMs || g.TargetReplicas != 3 || g.State != w.State {
 			t.Errorf("got %v, want %v", g, w)
 		}
 	}
-	for filter, n := range map[*almanacv1.RangesRequest]int{{Topic: "orders"}: 2, {Keyspace: "default"}: 2, {Keyspace: "default", Topic: "orders"}: 4} {
+	for filter, n := range map[*almanacv1.RangesRequest]int{
+		{Topic: "orders"}: 2, {Keyspace: "default"}: 2, {Keyspace: "default", Topic: "orders"}: 4,
+	} {
 		if r, err := c.Ranges(testContext(t), filter); err != nil || len(r.Ranges) != n {
 			t.Errorf("%v: %v, %v", filter, r, err)
 		}
 	}
 	for key, id := range map[string]uint64{"": 2, "a": 2, "m": 9, "z": 9} {
-		if r, err := c.Ranges(testContext(t), &almanacv1.RangesRequest{Key: []byte(key)}); err != nil || len(r.Ranges) != 1 || r.Ranges[0].RangeId != id {
+		if r, err := c.Ranges(testContext(t), &almanacv1.RangesRequest{Key: []byte(key)}); err != nil ||
+			len(r.Ranges) != 1 || r.Ranges[0].RangeId != id {
 			t.Errorf("the range of %q: %v, %v", key, r, err)
 		}
 	}
@@ -90,7 +104,8 @@ func TestRangesAsUsersWriteThem(t *testing.T) {
 		wantReason(t, err, fault.NotFound)
 	}
 	nodes, err := c.Nodes(testContext(t), &almanacv1.NodesRequest{})
-	if err != nil || len(nodes.Nodes) != 3 || nodes.Nodes[0].NodeId != 1 || nodes.Nodes[0].Leaders != 3 || nodes.Nodes[2].Alive {
+	if err != nil || len(nodes.Nodes) != 3 || nodes.Nodes[0].NodeId != 1 || nodes.Nodes[0].Leaders != 3 ||
+		nodes.Nodes[2].Alive {
 		t.Fatal(nodes, err)
 	}
 }
@@ -107,7 +122,9 @@ func rangesByPage(t *testing.T, digits int) {
 	r.ranges = nil
 	at := func(i int) []byte { return keys.User(base.DefaultKeyspace, fmt.Appendf(nil, "%0*d", digits, i)) }
 	for i := range many {
-		r.ranges = append(r.ranges, base.RangeDescriptor{Range: base.RangeID(i + 1), Keyspace: base.DefaultKeyspace, Span: base.Span{Start: at(i), End: at(i + 1)}})
+		r.ranges = append(r.ranges, base.RangeDescriptor{
+			Range: base.RangeID(i + 1), Keyspace: base.DefaultKeyspace, Span: base.Span{Start: at(i), End: at(i + 1)},
+		})
 	}
 	c, seen := almanacv1.NewClusterClient(serve(t, r, Limits{})), 0
 	for ask := (&almanacv1.RangesRequest{Keyspace: "default"}); seen == 0 || len(ask.Page) > 0; {
@@ -126,7 +143,8 @@ func rangesByPage(t *testing.T, digits int) {
 		t.Errorf("%d of %d ranges", seen, many)
 	}
 	last := fmt.Appendf(nil, "%0*d", digits, many-1)
-	if answer, err := c.Ranges(testContext(t), &almanacv1.RangesRequest{Key: last}); err != nil || len(answer.Ranges) != 1 || answer.Ranges[0].RangeId != uint64(many) {
+	if answer, err := c.Ranges(testContext(t), &almanacv1.RangesRequest{Key: last}); err != nil ||
+		len(answer.Ranges) != 1 || answer.Ranges[0].RangeId != uint64(many) {
 		t.Errorf("the range of the last key: %v, %v", answer, err)
 	}
 }
@@ -136,10 +154,15 @@ func TestLargestRanges(t *testing.T) {
 	r, many := threeNodes(), 2*rangesAtOnce+5
 	r.ranges, r.reports = nil, r.reports[:1]
 	for i := range many {
-		start, end := keys.User(base.DefaultKeyspace, fmt.Appendf(nil, "%06d", i)), keys.User(base.DefaultKeyspace, fmt.Appendf(nil, "%06d", i+1))
-		r.ranges = append(r.ranges, base.RangeDescriptor{Range: base.RangeID(i + 1), Keyspace: base.DefaultKeyspace, Span: base.Span{Start: start, End: end}})
+		start, end := keys.User(base.DefaultKeyspace, fmt.Appendf(nil, "%06d", i)), keys.User(base.DefaultKeyspace,
+			fmt.Appendf(nil, "%06d", i+1))
+		r.ranges = append(r.ranges, base.RangeDescriptor{
+			Range: base.RangeID(i + 1), Keyspace: base.DefaultKeyspace, Span: base.Span{Start: start, End: end},
+		})
 	}
-	r.reports[0].Heartbeat.Replicas = []allocator.Replica{{Range: 5, Term: 1, IsLeader: true, Bytes: 50}, {Range: base.RangeID(many), Term: 1, IsLeader: true, Bytes: 70}}
+	r.reports[0].Heartbeat.Replicas = []allocator.Replica{
+		{Range: 5, Term: 1, IsLeader: true, Bytes: 50}, {Range: base.RangeID(many), Term: 1, IsLeader: true, Bytes: 70},
+	}
 	c := almanacv1.NewClusterClient(serve(t, r, Limits{}))
 	for _, x := range []struct {
 		ask  *almanacv1.RangesRequest
@@ -173,7 +196,8 @@ func TestSplit(t *testing.T) {
 		kind  fault.Kind
 	}{
 		{&almanacv1.SplitRequest{Key: []byte("p")}, logical("p"), 7, "p", 0},
-		{&almanacv1.SplitRequest{Topic: "orders", Partition: 3}, keys.Partition(base.PartitionID{Topic: 5, Partition: 3}), 0, "3", 0},
+		{&almanacv1.SplitRequest{Topic: "orders", Partition: 3},
+			keys.Partition(base.PartitionID{Topic: 5, Partition: 3}), 0, "3", 0},
 		{&almanacv1.SplitRequest{}, nil, 0, "", fault.Invalid},
 		{&almanacv1.SplitRequest{Keyspace: "x", Key: []byte("p")}, nil, 0, "", fault.NotFound},
 		{&almanacv1.SplitRequest{Topic: "x", Partition: 3}, nil, 0, "", fault.NotFound},
@@ -189,7 +213,8 @@ func TestSplit(t *testing.T) {
 			}
 			continue
 		}
-		if err != nil || got.RangeId != 2 || got.NewRangeId != 30 || string(got.Start) != x.start || !bytes.Equal(r.split.Key, x.key) || r.split.SpanEpoch != x.epoch {
+		if err != nil || got.RangeId != 2 || got.NewRangeId != 30 || string(got.Start) != x.start ||
+			!bytes.Equal(r.split.Key, x.key) || r.split.SpanEpoch != x.epoch {
 			t.Errorf("%v: %v, %v; placement was asked for %+v", x.ask, got, err, r.split)
 		}
 	}
@@ -202,7 +227,8 @@ func TestStatusSaysWhatIsWrong(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if st.ClusterId != testCluster.String() || st.NodesAlive != 2 || st.NodesTotal != 3 || st.Ranges != 5 || st.RangesBelowTarget != 1 ||
+	if st.ClusterId != testCluster.String() || st.NodesAlive != 2 || st.NodesTotal != 3 ||
+		st.Ranges != 5 || st.RangesBelowTarget != 1 ||
 		st.RangesWithoutLeader != 1 || st.Oracle != almanacv1.OracleState_ORACLE_STATE_READY || st.OracleNodeId != 1 ||
 		st.Revision != 77 || st.Node.NodeId != 1 || st.Node.UptimeMs != 3000 {
 		t.Errorf("got %v", st)
@@ -216,7 +242,8 @@ func TestStatusSaysWhatIsWrong(t *testing.T) {
 	r.broken = fault.New(fault.Deadline, "range 1 has no leader").WithRemedy("bring nodes back")
 	r.stamp = func() (base.Timestamp, error) { return 0, r.broken }
 	st, err = c.Status(testContext(t), &almanacv1.StatusRequest{})
-	if err != nil || st.Oracle != almanacv1.OracleState_ORACLE_STATE_WAITING || len(st.Problems) != 2 || st.Node.NodeId != 1 {
+	if err != nil || st.Oracle != almanacv1.OracleState_ORACLE_STATE_WAITING || len(st.Problems) != 2 ||
+		st.Node.NodeId != 1 {
 		t.Fatal(st, err)
 	}
 	if s, _ := oracleState(0, r.broken); s != almanacv1.OracleState_ORACLE_STATE_UNAVAILABLE {
@@ -261,13 +288,16 @@ func TestUninitialized(t *testing.T) {
 			t.Errorf("the remedy is %q", r)
 		}
 	}
-	if st, err := cluster.Status(ctx, &almanacv1.StatusRequest{}); err != nil || st.ClusterId != "" || len(st.Problems) != 1 {
+	if st, err := cluster.Status(ctx, &almanacv1.StatusRequest{}); err != nil || st.ClusterId != "" ||
+		len(st.Problems) != 1 {
 		t.Error(st, err)
 	}
-	if r, err := cluster.Init(ctx, &almanacv1.InitRequest{}); err != nil || r.ClusterId != testCluster.String() || r.NodeId != 1 {
+	if r, err := cluster.Init(ctx, &almanacv1.InitRequest{}); err != nil || r.ClusterId != testCluster.String() ||
+		r.NodeId != 1 {
 		t.Error(r, err)
 	}
-	if r, err := cluster.Join(ctx, &almanacv1.JoinRequest{Peers: []string{"there:7401"}}); err != nil || r.ClusterId != testCluster.String() || r.NodeId != 4 {
+	if r, err := cluster.Join(ctx, &almanacv1.JoinRequest{Peers: []string{"there:7401"}}); err != nil ||
+		r.ClusterId != testCluster.String() || r.NodeId != 4 {
 		t.Error(r, err)
 	}
 }
@@ -277,7 +307,8 @@ func TestLostRangesAreNamed(t *testing.T) {
 	on := func(id base.RangeID, instances ...base.InstanceID) *base.RangeDescriptor {
 		d := &base.RangeDescriptor{Range: id}
 		for i, instance := range instances {
-			d.Replicas = append(d.Replicas, base.ReplicaDescriptor{Node: base.NodeID(i + 1), Instance: instance, Role: base.RoleVoter})
+			d.Replicas = append(d.Replicas,
+				base.ReplicaDescriptor{Node: base.NodeID(i + 1), Instance: instance, Role: base.RoleVoter})
 		}
 		return d
 	}
@@ -301,7 +332,9 @@ func TestLostRangesAreNamed(t *testing.T) {
 		t.Errorf("half of the old voters are lost, and it says %q", got)
 	}
 	got := say(on(4, 1, 2, 9), on(5, 1, 9, 9), on(6, 9), on(7, 1, 2, 3))
-	for _, want := range []string{"nodes 1, 2 and 3 have lost", "range 4 is about to get new replicas", "ranges 5 and 6 are lost for good"} {
+	for _, want := range []string{
+		"nodes 1, 2 and 3 have lost", "range 4 is about to get new replicas", "ranges 5 and 6 are lost for good",
+	} {
 		if !strings.Contains(got, want) {
 			t.Errorf("%q does not say %q", got, want)
 		}
@@ -318,7 +351,9 @@ func TestSurveyInParts(t *testing.T) {
 	r.ranges = r.ranges[:2] // of topic orders
 	at := func(i int) []byte { return keys.User(base.DefaultKeyspace, fmt.Appendf(nil, "%06d", i)) }
 	for i := range many {
-		r.ranges = append(r.ranges, base.RangeDescriptor{Range: base.RangeID(i + 100), Keyspace: base.DefaultKeyspace, Span: base.Span{Start: at(i), End: at(i + 1)}})
+		r.ranges = append(r.ranges, base.RangeDescriptor{
+			Range: base.RangeID(i + 100), Keyspace: base.DefaultKeyspace, Span: base.Span{Start: at(i), End: at(i + 1)},
+		})
 	}
 	conn := serve(t, r, Limits{})
 	list, err := almanacv1.NewKeyspacesClient(conn).List(testContext(t), &almanacv1.KeyspacesListRequest{})
@@ -330,7 +365,9 @@ func TestSurveyInParts(t *testing.T) {
 		t.Errorf("%v, %v", topics, err)
 	}
 	st, err := almanacv1.NewClusterClient(conn).Status(testContext(t), &almanacv1.StatusRequest{})
-	if err != nil || st.Ranges != uint32(many+2) || st.RangesBelowTarget != uint32(many+1) || !strings.Contains(strings.Join(st.Problems, "\n"), "ranges 100, 101, 102, 103, 104 and 8996 more have no leader") {
+	if err != nil || st.Ranges != uint32(many+2) || st.RangesBelowTarget != uint32(many+1) ||
+		!strings.Contains(strings.Join(st.Problems, "\n"),
+			"ranges 100, 101, 102, 103, 104 and 8996 more have no leader") {
 		t.Errorf("%v, %v", st, err)
 	}
 }

@@ -22,8 +22,8 @@ func (s *Server) in(ctx context.Context, name string) (space, error) {
 	return space{s, id}, err
 }
 
-// inAt is in for a read that must find the keyspace that had the name at a snapshot. It fails with a
-// conflict if the keyspace is newer. With snapshot 0 any keyspace matches.
+// inAt is in for a read that must find the keyspace that had the name at a snapshot. It fails with
+// a conflict if the keyspace is newer. With snapshot 0 any keyspace matches.
 func (s *Server) inAt(ctx context.Context, name string, snapshot uint64) (space, error) {
 	id, since, err := s.keys.KeyspaceSince(ctx, name)
 	if err == nil && snapshot != 0 && uint64(since) > snapshot {
@@ -74,7 +74,8 @@ func (s space) putOp(r *almanacv1.PutRequest) (mvcc.Op, error) {
 }
 
 func noLease(id int64) error {
-	return fault.New(fault.NotFound, "lease %d does not exist", id).WithRemedy("leave lease 0; leases are not built yet")
+	return fault.New(fault.NotFound, "lease %d does not exist",
+		id).WithRemedy("leave lease 0; leases are not built yet")
 }
 
 func (s space) deleteOp(r *almanacv1.DeleteRequest) (mvcc.Op, error) {
@@ -121,7 +122,8 @@ func (s space) compare(c *almanacv1.Compare) (mvcc.Compare, error) {
 	}
 	if c.GetTarget() < 0 || c.GetTarget() > almanacv1.Compare_TARGET_LEASE ||
 		c.GetRelation() < 0 || c.GetRelation() > almanacv1.Compare_RELATION_NOT_EQUAL {
-		return mvcc.Compare{}, fault.New(fault.Invalid, "a compare has target %d and relation %d", c.GetTarget(), c.GetRelation())
+		return mvcc.Compare{}, fault.New(fault.Invalid, "a compare has target %d and relation %d",
+			c.GetTarget(), c.GetRelation())
 	}
 	return mvcc.Compare{
 		Span: span, Target: mvcc.Target(c.GetTarget()), Relation: mvcc.Relation(c.GetRelation()),
@@ -150,7 +152,8 @@ func (s space) op(op *almanacv1.Op, depth int) (mvcc.Op, error) {
 		switch r := o.Range; {
 		case r.GetKeyspace() != "":
 			return misplaced("keyspace")
-		case r.GetConsistency() != 0 || r.GetRevision() != 0 || r.GetMaxStalenessMs() != 0 || r.GetMaxVersionsBehind() != 0:
+		case r.GetConsistency() != 0 || r.GetRevision() != 0 || r.GetMaxStalenessMs() != 0 ||
+			r.GetMaxVersionsBehind() != 0:
 			return misplaced("consistency")
 		case r.GetFromNodeId() != 0 || r.GetExplain():
 			return misplaced("from_node_id or explain")
@@ -251,7 +254,8 @@ func txnResponse(r *mvcc.TxnResult, revision base.Timestamp) (*almanacv1.TxnResp
 			}
 			to.Result = &almanacv1.OpResult_Txn{Txn: inner}
 		default:
-			return nil, fault.New(fault.Internal, "the transaction was committed, and its answer has the unknown kind %d", op.Kind)
+			return nil, fault.New(fault.Internal,
+				"the transaction was committed, and its answer has the unknown kind %d", op.Kind)
 		}
 		resp.Results[i] = to
 	}

@@ -11,7 +11,9 @@ import (
 )
 
 // Count implements almanacv1.EventsServer.
-func (s *eventsServer) Count(ctx context.Context, r *almanacv1.EventsCountRequest) (*almanacv1.EventsCountResponse, error) {
+func (s *eventsServer) Count(
+	ctx context.Context, r *almanacv1.EventsCountRequest,
+) (*almanacv1.EventsCountResponse, error) {
 	resp, err := s.count(ctx, r)
 	return resp, s.status(err)
 }
@@ -26,13 +28,15 @@ func (s *Server) count(ctx context.Context, r *almanacv1.EventsCountRequest) (*a
 	}
 	zone, err := time.LoadLocation(r.TimeZone)
 	if err != nil || r.TimeZone == "Local" {
-		return nil, fault.New(fault.Invalid, "there is no time zone %q", r.TimeZone).WithRemedy("name one like Europe/Berlin or UTC")
+		return nil, fault.New(fault.Invalid, "there is no time zone %q",
+			r.TimeZone).WithRemedy("name one like Europe/Berlin or UTC")
 	}
 	c := &timeline.Count{Filter: filter, Exact: r.Exact, Outcomes: r.Outcomes}
 	var begin func(int64) int64
 	if r.StepMs != 0 {
 		if r.By != almanacv1.EventStep_EVENT_STEP_UNSPECIFIED || r.StepMs < time.Second.Milliseconds() {
-			return nil, fault.New(fault.Invalid, "events are not counted in steps of %d ms", r.StepMs).WithRemedy("set step_ms to 1000 or more, without by")
+			return nil, fault.New(fault.Invalid, "events are not counted in steps of %d ms",
+				r.StepMs).WithRemedy("set step_ms to 1000 or more, without by")
 		}
 		c.StepMS, begin = r.StepMs, func(ms int64) int64 { return ms }
 	}
@@ -69,10 +73,13 @@ func (s *Server) count(ctx context.Context, r *almanacv1.EventsCountRequest) (*a
 }
 
 func eventCount(s *timeline.Step) *almanacv1.EventCount {
-	return &almanacv1.EventCount{StartMs: s.FromMS, Count: s.Events, Bytes: s.Bytes, Estimated: s.Estimated, Waiting: s.Waiting, Dead: s.Dead}
+	return &almanacv1.EventCount{
+		StartMs: s.FromMS, Count: s.Events, Bytes: s.Bytes, Estimated: s.Estimated, Waiting: s.Waiting, Dead: s.Dead,
+	}
 }
 
-// hourIn returns the longest step in ms, up to an hour, whose multiples since 1970 are the beginnings of hours in a zone.
+// hourIn returns the longest step in ms, up to an hour, whose multiples since 1970 are the
+// beginnings of hours in a zone.
 func hourIn(zone *time.Location, now time.Time) int64 {
 	for _, t := range []time.Time{now, now.AddDate(0, 6, 0)} { // a few zones change by half an hour in summer
 		if _, offset := t.In(zone).Zone(); offset%3600 != 0 {

@@ -39,7 +39,9 @@ func (s *deadLettersServer) List(r *almanacv1.DeadLettersListRequest, stream alm
 }
 
 // Get implements almanacv1.DeadLettersServer.
-func (s *deadLettersServer) Get(ctx context.Context, r *almanacv1.DeadLettersGetRequest) (*almanacv1.DeadLettersGetResponse, error) {
+func (s *deadLettersServer) Get(
+	ctx context.Context, r *almanacv1.DeadLettersGetRequest,
+) (*almanacv1.DeadLettersGetResponse, error) {
 	resp := &almanacv1.DeadLettersGetResponse{}
 	err := s.selected(ctx, r.Select, func(ctx context.Context, l *events.DeadLetterSelection) error {
 		if l.Number == nil {
@@ -50,7 +52,8 @@ func (s *deadLettersServer) Get(ctx context.Context, r *almanacv1.DeadLettersGet
 			return nil
 		})
 		if err == nil && resp.Letter == nil {
-			err = fault.New(fault.NotFound, "group %q has no dead letter %d in partition %d", l.Group, *l.Number, *l.Partition)
+			err = fault.New(fault.NotFound, "group %q has no dead letter %d in partition %d",
+				l.Group, *l.Number, *l.Partition)
 		}
 		return err
 	})
@@ -58,7 +61,9 @@ func (s *deadLettersServer) Get(ctx context.Context, r *almanacv1.DeadLettersGet
 }
 
 // Redrive implements almanacv1.DeadLettersServer.
-func (s *deadLettersServer) Redrive(r *almanacv1.DeadLettersRedriveRequest, stream almanacv1.DeadLetters_RedriveServer) error {
+func (s *deadLettersServer) Redrive(
+	r *almanacv1.DeadLettersRedriveRequest, stream almanacv1.DeadLetters_RedriveServer,
+) error {
 	return s.selected(stream.Context(), r.Select, func(ctx context.Context, l *events.DeadLetterSelection) error {
 		tell := func(done uint64) error { return stream.Send(&almanacv1.DeadLettersRedriveResponse{Done: done}) }
 		if r.DryRun {
@@ -69,7 +74,9 @@ func (s *deadLettersServer) Redrive(r *almanacv1.DeadLettersRedriveRequest, stre
 }
 
 // Purge implements almanacv1.DeadLettersServer.
-func (s *deadLettersServer) Purge(r *almanacv1.DeadLettersPurgeRequest, stream almanacv1.DeadLetters_PurgeServer) error {
+func (s *deadLettersServer) Purge(
+	r *almanacv1.DeadLettersPurgeRequest, stream almanacv1.DeadLetters_PurgeServer,
+) error {
 	return s.selected(stream.Context(), r.Select, func(ctx context.Context, l *events.DeadLetterSelection) error {
 		tell := func(done uint64) error { return stream.Send(&almanacv1.DeadLettersPurgeResponse{Done: done}) }
 		if r.DryRun {
@@ -80,7 +87,9 @@ func (s *deadLettersServer) Purge(r *almanacv1.DeadLettersPurgeRequest, stream a
 }
 
 // countLetters tells how many dead letters a change would concern, as the change would.
-func (s *deadLettersServer) countLetters(ctx context.Context, l *events.DeadLetterSelection, tell func(uint64) error) error {
+func (s *deadLettersServer) countLetters(
+	ctx context.Context, l *events.DeadLetterSelection, tell func(uint64) error,
+) error {
 	n := 0
 	return s.groups.DeadLetters(ctx, l, 0, func(_ base.Partition, letters []timeline.DeadLetter) error {
 		n += len(letters)
@@ -89,18 +98,26 @@ func (s *deadLettersServer) countLetters(ctx context.Context, l *events.DeadLett
 }
 
 // selected checks a selection and calls do with it. It ends ctx when the server stops.
-func (s *deadLettersServer) selected(ctx context.Context, m *almanacv1.DeadLetterSelection, do func(context.Context, *events.DeadLetterSelection) error) error {
+func (s *deadLettersServer) selected(
+	ctx context.Context, m *almanacv1.DeadLetterSelection, do func(context.Context, *events.DeadLetterSelection) error,
+) error {
 	if m == nil {
 		m = &almanacv1.DeadLetterSelection{}
 	}
 	if m.Number != nil && m.Partition == nil {
-		return s.status(fault.New(fault.Invalid, "a dead letter's number is one of a partition, and none is named").WithRemedy("name the partition"))
+		return s.status(fault.New(fault.Invalid, "a dead letter's number is one of a partition, and none is named").
+			WithRemedy("name the partition"))
 	}
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
 	defer context.AfterFunc(s.stopping, func() { cancel(errStopping()) })()
 	err := do(ctx, &events.DeadLetterSelection{
-		Topic: m.Topic, Group: m.Group, Partition: partitionOf(m.Partition), Number: m.Number, BeforeMS: m.BeforeMs, Error: m.Error,
+		Topic:     m.Topic,
+		Group:     m.Group,
+		Partition: partitionOf(m.Partition),
+		Number:    m.Number,
+		BeforeMS:  m.BeforeMs,
+		Error:     m.Error,
 	})
 	if err != nil && ctx.Err() != nil {
 		err = context.Cause(ctx)
@@ -110,7 +127,13 @@ func (s *deadLettersServer) selected(ctx context.Context, m *almanacv1.DeadLette
 
 func letter(p base.Partition, d *timeline.DeadLetter) *almanacv1.DeadLetter {
 	return &almanacv1.DeadLetter{
-		Partition: uint32(p), Number: d.Number, Deliveries: d.Deliveries, Failures: d.Failures, Reason: almanacv1.DeadReason(d.Reason),
-		Error: d.Error, DiedMs: d.DiedMS, Event: storedEvent(&timeline.Listed{Event: d.Event, Partition: p, State: timeline.Due}),
+		Partition:  uint32(p),
+		Number:     d.Number,
+		Deliveries: d.Deliveries,
+		Failures:   d.Failures,
+		Reason:     almanacv1.DeadReason(d.Reason),
+		Error:      d.Error,
+		DiedMs:     d.DiedMS,
+		Event:      storedEvent(&timeline.Listed{Event: d.Event, Partition: p, State: timeline.Due}),
 	}
 }

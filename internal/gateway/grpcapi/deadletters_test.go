@@ -19,7 +19,9 @@ type morgue struct {
 	changed int
 }
 
-func (m *morgue) DeadLetters(_ context.Context, s *events.DeadLetterSelection, _ int, found func(base.Partition, []timeline.DeadLetter) error) error {
+func (m *morgue) DeadLetters(
+	_ context.Context, s *events.DeadLetterSelection, _ int, found func(base.Partition, []timeline.DeadLetter) error,
+) error {
 	m.asked = *s
 	letter := timeline.DeadLetter{Event: timeline.Event{Payload: []byte("payload")}}
 	return errors.Join(found(0, []timeline.DeadLetter{letter, letter}), found(1, []timeline.DeadLetter{letter}))
@@ -75,7 +77,9 @@ func TestChangesOfDeadLettersRunDry(t *testing.T) {
 // A page that shows many letters need not load all of them whole.
 func TestPayloadsOfDeadLettersAreCut(t *testing.T) {
 	c := almanacv1.NewDeadLettersClient(dial(t, New(with(&routes{}, Options{Node: node{}, Groups: &morgue{}}))))
-	list, err := c.List(testContext(t), &almanacv1.DeadLettersListRequest{Select: &almanacv1.DeadLetterSelection{Topic: "t", Group: "g"}, PayloadBytes: 3})
+	list, err := c.List(testContext(t), &almanacv1.DeadLettersListRequest{
+		Select: &almanacv1.DeadLetterSelection{Topic: "t", Group: "g"}, PayloadBytes: 3,
+	})
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -28,22 +28,29 @@ type Keys interface {
 	KnownKeyspace(name string) (id base.KeyspaceID, ok bool)
 	// KeyspaceName returns the name of a keyspace, or "" if this node does not remember it.
 	KeyspaceName(id base.KeyspaceID) string
-	// Guarding is Keyspace for the keys that guards of new events look at. It fails if a node of the cluster does not know guards.
+	// Guarding is Keyspace for the keys that guards of new events look at. It fails if a node of
+	// the cluster does not know guards.
 	Guarding(ctx context.Context, name string) (base.KeyspaceID, error)
 	Read(ctx context.Context, ask wire.ReadRequest) (wire.ReadReply, error)
 	Range(ctx context.Context, ops []mvcc.Op, at base.Timestamp, local bool) ([]mvcc.RangeResult, base.Timestamp, error)
-	// Compact gives up the history of a keyspace below a timestamp, or below the one that it returns if that is 0.
+	// Compact gives up the history of a keyspace below a timestamp, or below the one that it
+	// returns if that is 0.
 	Compact(ctx context.Context, ks base.KeyspaceID, at base.Timestamp) (now base.Timestamp, err error)
-	Scan(ctx context.Context, span base.Span, o mvcc.RangeOptions, found func(base.Timestamp, []mvcc.KeyValue) error) error
+	Scan(
+		ctx context.Context, span base.Span, o mvcc.RangeOptions, found func(base.Timestamp, []mvcc.KeyValue) error,
+	) error
 	Txn(ctx context.Context, by base.RequestAttempt, txn *mvcc.Txn) (*mvcc.TxnResult, base.Timestamp, error)
-	// Commit does an update of keys, and the items, which are about events. It fails with a Conflict if somebody wrote what it had read,
-	// and with ItemRefused if an item can't be done.
+	// Commit does an update of keys, and the items, which are about events. It fails with a
+	// Conflict if somebody wrote what it had read, and with ItemRefused if an item can't be done.
 	Commit(ctx context.Context, by base.RequestAttempt, u *mvcc.Update, items []timeline.Item) (base.Timestamp, error)
 	// Reserve lets a transaction go first, and ReleaseReservation the others again.
 	Reserve(ctx context.Context, turn *txn.Reservation) (base.Timestamp, error)
 	ReleaseReservation(ctx context.Context, turn *txn.Reservation) error
 	BeginRead(ctx context.Context, timeout time.Duration, ask wire.ReadRequest, done func(wire.ReadReply, error)) bool
-	BeginTxn(ctx context.Context, timeout time.Duration, by base.RequestAttempt, txn *mvcc.Txn, done func(*mvcc.TxnResult, base.Timestamp, error)) bool
+	BeginTxn(
+		ctx context.Context, timeout time.Duration, by base.RequestAttempt, txn *mvcc.Txn,
+		done func(*mvcc.TxnResult, base.Timestamp, error),
+	) bool
 }
 
 // Events is the part of the node's gateway for events that the Events service uses. EventsOf makes
@@ -65,12 +72,20 @@ type Groups interface {
 	Create(ctx context.Context, topic, name string, as events.NewGroup) (catalogue.Group, error)
 	Alter(ctx context.Context, topic, name string, alter func(*timeline.Policy)) (catalogue.Group, error)
 	Delete(ctx context.Context, topic, name string) error
-	Reset(ctx context.Context, topic, name string, only *base.Partition, to timeline.Start, dry bool) ([]timeline.ResetEffect, error)
+	Reset(
+		ctx context.Context, topic, name string, only *base.Partition, to timeline.Start, dry bool,
+	) ([]timeline.ResetEffect, error)
 	List(ctx context.Context, topic string) ([]catalogue.Group, error)
 	Describe(ctx context.Context, topic, name string) (catalogue.Group, []events.Progress, error)
 
-	Replay(ctx context.Context, topic, name string, from events.Mark, r events.Replay, rate int, progress func(done uint64, next events.Mark) error) error
-	DeadLetters(ctx context.Context, s *events.DeadLetterSelection, limit int, found func(base.Partition, []timeline.DeadLetter) error) error
+	Replay(
+		ctx context.Context, topic, name string, from events.Mark, r events.Replay, rate int,
+		progress func(done uint64, next events.Mark) error,
+	) error
+	DeadLetters(
+		ctx context.Context, s *events.DeadLetterSelection, limit int,
+		found func(base.Partition, []timeline.DeadLetter) error,
+	) error
 	Redrive(ctx context.Context, s *events.DeadLetterSelection, rate int, progress func(done uint64) error) error
 	Purge(ctx context.Context, s *events.DeadLetterSelection, progress func(done uint64) error) error
 }
@@ -105,12 +120,24 @@ type Topics interface {
 // Timeline is the part of the node's gateway for events that reads and changes what is published.
 type Timeline interface {
 	Find(ctx context.Context, topic string, ref *events.Ref) (*events.Found, error)
-	List(ctx context.Context, topic string, only *base.Partition, from events.Mark, l timeline.List, found func([]timeline.Listed, events.Mark) error) error
-	Replay(ctx context.Context, topic string, from events.Mark, r events.Replay, found func([]timeline.Listed, events.Mark) error) error
-	Follow(ctx context.Context, topic string, from events.Mark, r events.Replay, found func([]timeline.Listed, events.Mark) error) (events.Mark, error)
+	List(
+		ctx context.Context, topic string, only *base.Partition, from events.Mark, l timeline.List,
+		found func([]timeline.Listed, events.Mark) error,
+	) error
+	Replay(
+		ctx context.Context, topic string, from events.Mark, r events.Replay,
+		found func([]timeline.Listed, events.Mark) error,
+	) error
+	Follow(
+		ctx context.Context, topic string, from events.Mark, r events.Replay,
+		found func([]timeline.Listed, events.Mark) error,
+	) (events.Mark, error)
 	Count(ctx context.Context, topic string, c *timeline.Count) ([]timeline.Step, error)
 	Cancel(ctx context.Context, id base.RequestID, topic string, refs []events.Ref) ([]events.Changed, error)
-	CancelWhere(ctx context.Context, topic string, from events.Mark, f timeline.Filter, dry bool, told func(events.Cancels, events.Mark) error) error
+	CancelWhere(
+		ctx context.Context, topic string, from events.Mark, f timeline.Filter, dry bool,
+		told func(events.Cancels, events.Mark) error,
+	) error
 	Move(ctx context.Context, id base.RequestID, topic string, ref *events.Ref, m timeline.Move) (events.Changed, error)
 }
 
@@ -119,7 +146,8 @@ type Catalogue interface {
 	Ranges(ctx context.Context, in base.Span, limit int64) ([]base.RangeDescriptor, error)
 	RangeAt(ctx context.Context, key []byte) (base.RangeDescriptor, error)
 	Keyspaces(ctx context.Context) ([]catalogue.Keyspace, error)
-	// Successors maps the ids in guards that no keyspace has to the keyspaces that those guards read.
+	// Successors maps the ids in guards that no keyspace has to the keyspaces that those guards
+	// read.
 	Successors(ctx context.Context) (map[base.KeyspaceID]base.KeyspaceID, error)
 	CallPlacement(ctx context.Context, req *wire.PlacementRequest) (*wire.PlacementReply, error)
 	// SplitAt has a range start at each of some logical keys, which are in order.
@@ -135,22 +163,24 @@ type Subscription interface {
 	Group() catalogue.Group
 	// Grant allows Next to return n more deliveries.
 	Grant(n int)
-	// SetDemand allows Next to return n deliveries in all, and no more. It is for clients that ask anew each time, in place of Grant.
+	// SetDemand allows Next to return n deliveries in all, and no more. It is for clients that ask
+	// anew each time, in place of Grant.
 	SetDemand(n int)
-	// Next waits for at least one delivery and returns as many as the credits allow. It returns none
-	// when Pause has changed.
+	// Next waits for at least one delivery and returns as many as the credits allow. It returns
+	// none when Pause has changed.
 	Next(ctx context.Context) ([]wire.Delivery, error)
 	// Pause says why the group gets nothing new of some partition.
 	Pause() wire.Pause
 	// Taken says that the client's application has taken the next n deliveries that Next
 	// returned. From then on the time to ack them runs.
 	Taken(n int)
-	// AssumeTaken says that the client does not tell what its application takes. So the time to ack runs as soon as Next returns a
-	// delivery.
+	// AssumeTaken says that the client does not tell what its application takes. So the time to ack
+	// runs as soon as Next returns a delivery.
 	AssumeTaken()
 	// Extend asks for more time to ack deliveries of a partition.
 	Extend(p base.Partition, positions []base.Position, by time.Duration)
-	// Close returns all unacked deliveries to the group at once. Those that the application has not taken don't count.
+	// Close returns all unacked deliveries to the group at once. Those that the application has not
+	// taken don't count.
 	Close()
 }
 

@@ -45,22 +45,37 @@ func codeOf(k fault.Kind) codes.Code {
 
 // remedies are the defaults for faults without a remedy, by kind.
 var remedies = [...]string{
-	fault.Internal: "see the log of the node", fault.Invalid: "correct the request", fault.NotFound: "check the name",
-	fault.AlreadyExists: "use what is there, or another name", fault.CompareFailed: "read again, and decide anew",
-	fault.TooLarge: "split the request", fault.NotLeader: "try again", fault.RangeNotFound: "try again",
-	fault.WrongRange: "try again", fault.Restamp: "try again", fault.Locked: "try again",
+	fault.Internal:       "see the log of the node",
+	fault.Invalid:        "correct the request",
+	fault.NotFound:       "check the name",
+	fault.AlreadyExists:  "use what is there, or another name",
+	fault.CompareFailed:  "read again, and decide anew",
+	fault.TooLarge:       "split the request",
+	fault.NotLeader:      "try again",
+	fault.RangeNotFound:  "try again",
+	fault.WrongRange:     "try again",
+	fault.Restamp:        "try again",
+	fault.Locked:         "try again",
 	fault.UnknownOutcome: "read what was written before repeating it",
-	fault.Unavailable:    "try again, and see `almanac cluster status`", fault.Deadline: "allow more time, and see `almanac cluster status`",
-	fault.Busy: "slow down and try again", fault.Compacted: "read at a newer revision",
+	fault.Unavailable:    "try again, and see `almanac cluster status`",
+	fault.Deadline:       "allow more time, and see `almanac cluster status`",
+	fault.Busy:           "slow down and try again",
+	fault.Compacted:      "read at a newer revision",
 	fault.FutureRevision: "use a revision that a read or write returned",
-	fault.Corrupt:        "see the log of the node: of three, one gets new replicas from the others when it starts again, also on an empty data directory",
-	fault.WrongCluster:   "check the addresses", fault.Uninitialized: "form a cluster: almanac init",
-	fault.Unimplemented: "run a newer version on every node", fault.Stopped: "ask another node, or wait until this one is back",
-	fault.DiskFull: "free space or add a disk", fault.CrossRange: "run a newer version on every node",
-	fault.Conflict:      "read what has changed, and decide anew",
-	fault.QuotaExceeded: "raise the topic's quota, or delete what it no longer needs", fault.RateLimited: "wait as long as it says, and try again",
-	fault.Unauthenticated: "send a token that is valid", fault.PermissionDenied: "ask somebody who may administer the cluster",
-	fault.ItemRefused: "look at the event, and decide anew",
+	fault.Corrupt: "see the log of the node: of three, one gets new replicas from the others when it starts " +
+		"again, also on an empty data directory",
+	fault.WrongCluster:     "check the addresses",
+	fault.Uninitialized:    "form a cluster: almanac init",
+	fault.Unimplemented:    "run a newer version on every node",
+	fault.Stopped:          "ask another node, or wait until this one is back",
+	fault.DiskFull:         "free space or add a disk",
+	fault.CrossRange:       "run a newer version on every node",
+	fault.Conflict:         "read what has changed, and decide anew",
+	fault.QuotaExceeded:    "raise the topic's quota, or delete what it no longer needs",
+	fault.RateLimited:      "wait as long as it says, and try again",
+	fault.Unauthenticated:  "send a token that is valid",
+	fault.PermissionDenied: "ask somebody who may administer the cluster",
+	fault.ItemRefused:      "look at the event, and decide anew",
 }
 
 // remedy returns advice for a fault.
@@ -117,15 +132,16 @@ func (s *Server) route(d *base.RangeDescriptor) *almanacv1.Route {
 	return r
 }
 
-// Some of gRPC's clients take only 8 KiB of metadata and lose what an error says if it is longer. A status contains its message
-// twice: as text, in which a byte may take three, and with the detail, in base64.
+// Some of gRPC's clients take only 8 KiB of metadata and lose what an error says if it is longer. A
+// status contains its message twice: as text, in which a byte may take three, and with the detail,
+// in base64.
 const (
 	messageBytes = 1 << 10 // of the message, and of the remedy
 	detailBytes  = 2 << 10 // of the detail, remedy included
 )
 
-// shorten makes an error fit into metadata. The routes in it only save the caller a question, so it keeps as many as there is
-// room for.
+// shorten makes an error fit into metadata. The routes in it only save the caller a question, so it
+// keeps as many as there is room for.
 func shorten(m *almanacv1.Error) {
 	d := m.Detail
 	m.Message, d.Remedy = brief(m.Message, messageBytes), brief(d.Remedy, messageBytes)
@@ -134,7 +150,8 @@ func shorten(m *almanacv1.Error) {
 	}
 }
 
-// brief returns a text of at most so many bytes. It cuts longer ones between two characters, and marks that.
+// brief returns a text of at most so many bytes. It cuts longer ones between two characters, and
+// marks that.
 func brief(text string, bytes int) string {
 	const mark = "..."
 	if len(text) <= bytes {

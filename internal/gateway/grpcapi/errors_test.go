@@ -61,14 +61,16 @@ func TestErrorsCarryWhatClientsMatchOn(t *testing.T) {
 func TestErrorsNameRanges(t *testing.T) {
 	f := fault.NotLeaderOf(7, 2)
 	f.Routes = []base.RangeDescriptor{
-		{Range: 7, Keyspace: base.DefaultKeyspace, Span: keys.UserSpan(base.DefaultKeyspace, []byte("a"), []byte("m")), SpanEpoch: 3, ConfigEpoch: 4,
+		{Range: 7, Keyspace: base.DefaultKeyspace, Span: keys.UserSpan(base.DefaultKeyspace, []byte("a"), []byte("m")),
+			SpanEpoch: 3, ConfigEpoch: 4,
 			Replicas: []base.ReplicaDescriptor{{Node: 2}, {Node: 5}}},
 		{Range: 8, Topic: 1, Span: keys.PartitionSpan(1, 2, 8)},
 	}
 	r := &routes{topics: []catalogue.Topic{{ID: 1, Name: "t", Partitions: 8}}}
 	d := detail(t, New(with(r, Options{Node: node{}})).status(f))
 	want := []*almanacv1.Route{
-		{RangeId: 7, Keyspace: "default", Start: []byte("a"), End: []byte("m"), SpanEpoch: 3, ConfigEpoch: 4, Leader: 2, Replicas: []uint64{2, 5}},
+		{RangeId: 7, Keyspace: "default", Start: []byte("a"), End: []byte("m"), SpanEpoch: 3, ConfigEpoch: 4, Leader: 2,
+			Replicas: []uint64{2, 5}},
 		{RangeId: 8, Topic: "t", Start: []byte("2"), Partitions: 8},
 	}
 	if !slices.EqualFunc(d.Routes, want, func(a, b *almanacv1.Route) bool { return proto.Equal(a, b) }) {
@@ -106,9 +108,12 @@ func TestErrorsFitIntoMetadata(t *testing.T) {
 	long := fault.New(fault.NotLeader, "%s", strings.Repeat("ü", 3000)).WithRemedy("%s", strings.Repeat("ä", 3000))
 	for i := range 100 {
 		key := keys.User(base.DefaultKeyspace, []byte(strings.Repeat("k", 100*i)))
-		long.Routes = append(long.Routes, base.RangeDescriptor{Range: base.RangeID(i), Keyspace: base.DefaultKeyspace, Span: base.PointSpan(key)})
+		long.Routes = append(long.Routes,
+			base.RangeDescriptor{Range: base.RangeID(i), Keyspace: base.DefaultKeyspace, Span: base.PointSpan(key)})
 	}
-	r := &routes{read: func(context.Context, wire.ReadRequest) (wire.ReadReply, error) { return wire.ReadReply{}, long }}
+	r := &routes{read: func(context.Context, wire.ReadRequest) (wire.ReadReply, error) {
+		return wire.ReadReply{}, long
+	}}
 	conn := dial(t, New(with(r, Options{Node: node{}})), grpc.WithMaxHeaderListSize(8<<10))
 	_, err := almanacv1.NewKVClient(conn).Get(testContext(t), &almanacv1.GetRequest{Key: []byte("k")})
 	wantReason(t, err, fault.NotLeader)

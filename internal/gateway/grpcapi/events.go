@@ -30,14 +30,20 @@ type eventsServer struct {
 const defaultPartitions = 8
 
 // CreateTopic implements almanacv1.EventsServer.
-func (s *eventsServer) CreateTopic(ctx context.Context, r *almanacv1.CreateTopicRequest) (*almanacv1.CreateTopicResponse, error) {
+func (s *eventsServer) CreateTopic(
+	ctx context.Context, r *almanacv1.CreateTopicRequest,
+) (*almanacv1.CreateTopicResponse, error) {
 	protocol, err := protocolOf(r.Protocol)
 	if err != nil {
 		return nil, s.status(err)
 	}
 	req := wire.CreateTopic{
-		Name: r.Name, Partitions: r.Partitions, Protocol: protocol, Replicas: int(r.Replicas), IfNotExists: r.IfNotExists,
-		Domains: catalogue.Domains{In: r.In, LeadersIn: r.LeadersIn},
+		Name:        r.Name,
+		Partitions:  r.Partitions,
+		Protocol:    protocol,
+		Replicas:    int(r.Replicas),
+		IfNotExists: r.IfNotExists,
+		Domains:     catalogue.Domains{In: r.In, LeadersIn: r.LeadersIn},
 		Limits: base.TopicPolicy{
 			MaxEventBytes: r.MaxEventBytes, MaxHorizonMS: r.MaxHorizonMs, KeyIndex: r.KeyIndex,
 			RetentionMS: r.RetentionMs, RetentionBytes: r.RetentionBytes, RetentionHard: r.RetentionHard,
@@ -57,7 +63,8 @@ func (s *eventsServer) CreateTopic(ctx context.Context, r *almanacv1.CreateTopic
 	if err != nil {
 		return nil, s.status(err)
 	}
-	v, _ := s.survey(ctx, catalogue.RangesOf(made.Topic.Span())) // the topic exists, so don't fail if its size is unknown
+	// the topic exists, so don't fail if its size is unknown
+	v, _ := s.survey(ctx, catalogue.RangesOf(made.Topic.Span()))
 	return &almanacv1.CreateTopicResponse{Topic: v.topic(made.Topic), Created: made.Created, Pending: made.Pending}, nil
 }
 
@@ -67,7 +74,8 @@ func checkTopic(r *wire.CreateTopic) error {
 		return err
 	}
 	if r.Partitions > catalogue.MaxPartitions {
-		return fault.New(fault.Invalid, "%d partitions are above the limit of %d", r.Partitions, catalogue.MaxPartitions).
+		return fault.New(fault.Invalid, "%d partitions are above the limit of %d",
+			r.Partitions, catalogue.MaxPartitions).
 			WithRemedy("ask for fewer; a topic's partitions share its ranges anyway")
 	}
 	if err := catalogue.CheckLimits(&r.Limits); err != nil {
@@ -88,7 +96,9 @@ func dedupWindow(ms *int64) *int64 {
 }
 
 // ListTopics implements almanacv1.EventsServer.
-func (s *eventsServer) ListTopics(ctx context.Context, r *almanacv1.ListTopicsRequest) (*almanacv1.ListTopicsResponse, error) {
+func (s *eventsServer) ListTopics(
+	ctx context.Context, r *almanacv1.ListTopicsRequest,
+) (*almanacv1.ListTopicsResponse, error) {
 	all, err := s.events.Topics(ctx)
 	if err != nil {
 		return nil, s.status(err)
@@ -110,7 +120,9 @@ func (s *eventsServer) ListTopics(ctx context.Context, r *almanacv1.ListTopicsRe
 }
 
 // DescribeTopic implements almanacv1.EventsServer.
-func (s *eventsServer) DescribeTopic(ctx context.Context, r *almanacv1.DescribeTopicRequest) (*almanacv1.DescribeTopicResponse, error) {
+func (s *eventsServer) DescribeTopic(
+	ctx context.Context, r *almanacv1.DescribeTopicRequest,
+) (*almanacv1.DescribeTopicResponse, error) {
 	t, err := s.topicNamed(ctx, r.Name)
 	if err != nil {
 		return nil, s.status(err)
@@ -123,7 +135,9 @@ func (s *eventsServer) DescribeTopic(ctx context.Context, r *almanacv1.DescribeT
 }
 
 // AlterTopic implements almanacv1.EventsServer.
-func (s *eventsServer) AlterTopic(ctx context.Context, r *almanacv1.AlterTopicRequest) (*almanacv1.AlterTopicResponse, error) {
+func (s *eventsServer) AlterTopic(
+	ctx context.Context, r *almanacv1.AlterTopicRequest,
+) (*almanacv1.AlterTopicResponse, error) {
 	ask := wire.AlterTopic{
 		Name: r.Name, DomainChange: wire.DomainChange{In: r.In, LeadersIn: r.LeadersIn},
 		LimitsChange: wire.LimitsChange{
@@ -159,7 +173,9 @@ func (s *Server) topicNamed(ctx context.Context, name string) (catalogue.Topic, 
 }
 
 // DeleteTopic implements almanacv1.EventsServer.
-func (s *eventsServer) DeleteTopic(ctx context.Context, r *almanacv1.DeleteTopicRequest) (*almanacv1.DeleteTopicResponse, error) {
+func (s *eventsServer) DeleteTopic(
+	ctx context.Context, r *almanacv1.DeleteTopicRequest,
+) (*almanacv1.DeleteTopicResponse, error) {
 	if err := catalogue.CheckName("topic", r.Name); err != nil {
 		return nil, s.status(err)
 	}
@@ -185,10 +201,22 @@ func target(replicas, nodes int) uint32 {
 func (v *survey) topic(t *catalogue.Topic) *almanacv1.Topic {
 	l := &t.Limits
 	to := &almanacv1.Topic{
-		Name: t.Name, TopicId: uint64(t.ID), Partitions: t.Partitions, Protocol: t.Protocol.String(), In: t.In, LeadersIn: t.LeadersIn,
-		MaxEventBytes: l.MaxEventBytes, MaxHorizonMs: l.MaxHorizonMS, DedupWindowMs: l.Window(), KeyIndex: l.KeyIndex,
-		RetentionMs: l.RetentionMS, RetentionBytes: l.RetentionBytes, RetentionHard: l.RetentionHard,
-		QuotaBytes: l.QuotaBytes, RateEvents: l.RateEvents, RateBytes: l.RateBytes,
+		Name:           t.Name,
+		TopicId:        uint64(t.ID),
+		Partitions:     t.Partitions,
+		Protocol:       t.Protocol.String(),
+		In:             t.In,
+		LeadersIn:      t.LeadersIn,
+		MaxEventBytes:  l.MaxEventBytes,
+		MaxHorizonMs:   l.MaxHorizonMS,
+		DedupWindowMs:  l.Window(),
+		KeyIndex:       l.KeyIndex,
+		RetentionMs:    l.RetentionMS,
+		RetentionBytes: l.RetentionBytes,
+		RetentionHard:  l.RetentionHard,
+		QuotaBytes:     l.QuotaBytes,
+		RateEvents:     l.RateEvents,
+		RateBytes:      l.RateBytes,
 	}
 	if v == nil {
 		to.Replicas = target(t.Replicas, 0)
@@ -220,7 +248,10 @@ func (s *Server) publish(ctx context.Context, r *almanacv1.PublishRequest) (*alm
 
 // beginPublish publishes without waiting. It later calls done once with the answer; done must
 // not block. If it returns false, the caller must use publish.
-func (s *Server) beginPublish(ctx context.Context, timeout time.Duration, r *almanacv1.PublishRequest, done func(*almanacv1.PublishResponse, error)) bool {
+func (s *Server) beginPublish(
+	ctx context.Context, timeout time.Duration, r *almanacv1.PublishRequest,
+	done func(*almanacv1.PublishResponse, error),
+) bool {
 	if slices.ContainsFunc(r.Events, func(e *almanacv1.NewEvent) bool { return e.GetOnlyIf() != nil }) {
 		return false // its keyspace may have to be looked up
 	}
@@ -246,7 +277,8 @@ func (s *Server) batch(ctx context.Context, r *almanacv1.PublishRequest) (b even
 		return b, err
 	}
 	if n, size := len(r.Events), proto.Size(r); r.Atomic && (n > atomicEvents || size > atomicBytes) {
-		return b, fault.New(fault.TooLarge, "an atomic request has %d events and %d bytes; the limits are %d and %d", n, size, atomicEvents, atomicBytes).
+		return b, fault.New(fault.TooLarge, "an atomic request has %d events and %d bytes; the limits are %d and %d",
+			n, size, atomicEvents, atomicBytes).
 			WithRemedy("publish fewer at once")
 	}
 	by, err := tryOf(r.RequestId)
@@ -283,14 +315,15 @@ func (s *Server) published(count int, results []events.Published, err error) (*a
 	return resp, nil
 }
 
-// newEvents checks and converts the events of a request. An invalid one is refused alone, unless the batch
-// is atomic.
+// newEvents checks and converts the events of a request. An invalid one is refused alone, unless
+// the batch is atomic.
 func (s *Server) newEvents(ctx context.Context, r *almanacv1.PublishRequest, b *events.Batch) error {
 	if err := catalogue.CheckName("topic", r.Topic); err != nil {
 		return err
 	}
 	if n := len(r.Events); n > s.limits.PublishEvents {
-		return fault.New(fault.TooLarge, "%d events in one request are above the limit of %d", n, s.limits.PublishEvents).
+		return fault.New(fault.TooLarge, "%d events in one request are above the limit of %d",
+			n, s.limits.PublishEvents).
 			WithRemedy("publish them in several requests")
 	}
 	if err := s.checkRequest(r); err != nil {
@@ -360,7 +393,8 @@ func tooFar(field string, ms, latestMS int64, ahead time.Duration) *fault.Error 
 	if ahead >= year {
 		limit = fmt.Sprintf("%d years", ahead/year)
 	}
-	return fault.New(fault.Invalid, "%s %d is above %d: an event falls due at most %s ahead", field, ms, latestMS, limit).
+	return fault.New(fault.Invalid, "%s %d is above %d: an event falls due at most %s ahead",
+		field, ms, latestMS, limit).
 		WithRemedy("use milliseconds, and check that microseconds or nanoseconds were not passed instead")
 }
 

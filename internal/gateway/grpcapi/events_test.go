@@ -19,28 +19,36 @@ func TestPublishRefusesWhatCanNeverBe(t *testing.T) {
 	publish := func(_ string, list []timeline.NewEvent) ([]events.Published, error) {
 		return make([]events.Published, len(list)), nil
 	}
-	s := New(with(&routes{publish: publish}, Options{Node: node{}, Limits: Limits{PayloadBytes: 10, PublishEvents: 2, RequestBytes: 3000}}))
+	s := New(with(&routes{publish: publish},
+		Options{Node: node{}, Limits: Limits{PayloadBytes: 10, PublishEvents: 2, RequestBytes: 3000}}))
 	e := &eventsServer{Server: s}
 	century := time.Now().AddDate(101, 0, 0).UnixMilli()
 	for name, c := range map[string]struct {
 		event *almanacv1.NewEvent
 		want  fault.Kind
 	}{
-		"payload":        {&almanacv1.NewEvent{Payload: make([]byte, 11)}, fault.TooLarge},
-		"message id":     {&almanacv1.NewEvent{MessageId: strings.Repeat("x", timeline.MaxMessageID+1)}, fault.TooLarge},
-		"ordering key":   {&almanacv1.NewEvent{OrderingKey: make([]byte, timeline.MaxOrderingKey+1)}, fault.TooLarge},
-		"headers":        {&almanacv1.NewEvent{Headers: make([]*almanacv1.Header, timeline.MaxHeaders+1)}, fault.TooLarge},
-		"headers' bytes": {&almanacv1.NewEvent{Headers: []*almanacv1.Header{{Name: "four", Value: make([]byte, 4)}, {Name: "two"}}}, fault.TooLarge},
-		"both":           {&almanacv1.NewEvent{DueMs: 1, DelayMs: 1}, fault.Invalid},
-		"negative":       {&almanacv1.NewEvent{DueMs: -1}, fault.Invalid},
-		"backwards":      {&almanacv1.NewEvent{DelayMs: -1}, fault.Invalid},
-		"far":            {&almanacv1.NewEvent{DueMs: century}, fault.Invalid},
-		"late":           {&almanacv1.NewEvent{DelayMs: 1 << 62}, fault.Invalid},
-		"no id":          {&almanacv1.NewEvent{Replace: true}, fault.Invalid},
-		"no key":         {&almanacv1.NewEvent{ExpectLast: new(int64(3))}, fault.Invalid},
-		"empty guard":    {&almanacv1.NewEvent{OnlyIf: &almanacv1.Guard{}}, fault.Invalid},
-		"guard on none":  {&almanacv1.NewEvent{OnlyIf: &almanacv1.Guard{Keyspace: "none", Compares: make([]*almanacv1.Compare, 1)}}, fault.NotFound},
-		"long guard":     {&almanacv1.NewEvent{OnlyIf: &almanacv1.Guard{Compares: make([]*almanacv1.Compare, 17)}}, fault.TooLarge},
+		"payload": {&almanacv1.NewEvent{Payload: make([]byte, 11)}, fault.TooLarge},
+		"message id": {&almanacv1.NewEvent{MessageId: strings.Repeat("x", timeline.MaxMessageID+1)},
+			fault.TooLarge},
+		"ordering key": {&almanacv1.NewEvent{OrderingKey: make([]byte, timeline.MaxOrderingKey+1)}, fault.TooLarge},
+		"headers": {&almanacv1.NewEvent{Headers: make([]*almanacv1.Header, timeline.MaxHeaders+1)},
+			fault.TooLarge},
+		"headers' bytes": {&almanacv1.NewEvent{
+			Headers: []*almanacv1.Header{{Name: "four", Value: make([]byte, 4)}, {Name: "two"}},
+		}, fault.TooLarge},
+		"both":        {&almanacv1.NewEvent{DueMs: 1, DelayMs: 1}, fault.Invalid},
+		"negative":    {&almanacv1.NewEvent{DueMs: -1}, fault.Invalid},
+		"backwards":   {&almanacv1.NewEvent{DelayMs: -1}, fault.Invalid},
+		"far":         {&almanacv1.NewEvent{DueMs: century}, fault.Invalid},
+		"late":        {&almanacv1.NewEvent{DelayMs: 1 << 62}, fault.Invalid},
+		"no id":       {&almanacv1.NewEvent{Replace: true}, fault.Invalid},
+		"no key":      {&almanacv1.NewEvent{ExpectLast: new(int64(3))}, fault.Invalid},
+		"empty guard": {&almanacv1.NewEvent{OnlyIf: &almanacv1.Guard{}}, fault.Invalid},
+		"guard on none": {&almanacv1.NewEvent{
+			OnlyIf: &almanacv1.Guard{Keyspace: "none", Compares: make([]*almanacv1.Compare, 1)},
+		}, fault.NotFound},
+		"long guard": {&almanacv1.NewEvent{OnlyIf: &almanacv1.Guard{Compares: make([]*almanacv1.Compare, 17)}},
+			fault.TooLarge},
 	} {
 		request := &almanacv1.PublishRequest{Topic: "orders", Events: []*almanacv1.NewEvent{{}, c.event}, Atomic: true}
 		_, err := e.Publish(t.Context(), request) // all or nothing
@@ -57,7 +65,8 @@ func TestPublishRefusesWhatCanNeverBe(t *testing.T) {
 	_, err = e.Publish(t.Context(), &almanacv1.PublishRequest{Topic: "nowhere"})
 	wantReason(t, err, fault.NotFound)
 	var b events.Batch
-	if err := s.newEvents(t.Context(), &almanacv1.PublishRequest{Topic: "orders", Events: []*almanacv1.NewEvent{{}, {DueMs: -1}}}, &b); err != nil ||
+	if err := s.newEvents(t.Context(),
+		&almanacv1.PublishRequest{Topic: "orders", Events: []*almanacv1.NewEvent{{}, {DueMs: -1}}}, &b); err != nil ||
 		b.Rejected[0] != nil || b.Rejected[1].Kind != fault.Invalid {
 		t.Errorf("one bad event of two: %v, %v", b.Rejected, err)
 	}
@@ -65,31 +74,37 @@ func TestPublishRefusesWhatCanNeverBe(t *testing.T) {
 
 func TestPublishAnswersEachEvent(t *testing.T) {
 	var got []timeline.NewEvent
-	events := almanacv1.NewEventsClient(serve(t, &routes{publish: func(topic string, e []timeline.NewEvent) ([]events.Published, error) {
-		if topic != "orders" {
-			return nil, catalogue.UnknownTopic(topic)
-		}
-		got = e
-		return []events.Published{
-			{Partition: 3, Published: timeline.Published{Outcome: timeline.OutcomeDuplicate, Position: base.Position{DueMS: 9, Seq: 4}}},
-			{Partition: 1, Err: fault.New(fault.UnknownOutcome, "no answer")},
-		}, nil
-	}}, Limits{}))
+	events := almanacv1.NewEventsClient(
+		serve(t, &routes{publish: func(topic string, e []timeline.NewEvent) ([]events.Published, error) {
+			if topic != "orders" {
+				return nil, catalogue.UnknownTopic(topic)
+			}
+			got = e
+			return []events.Published{
+				{Partition: 3, Published: timeline.Published{
+					Outcome: timeline.OutcomeDuplicate, Position: base.Position{DueMS: 9, Seq: 4},
+				}},
+				{Partition: 1, Err: fault.New(fault.UnknownOutcome, "no answer")},
+			}, nil
+		}}, Limits{}))
 	list := []*almanacv1.NewEvent{
-		{Payload: []byte("p"), MessageId: "m", OrderingKey: []byte("o"), DueMs: 9, Headers: []*almanacv1.Header{{Name: "h", Value: []byte("v")}}},
+		{Payload: []byte("p"), MessageId: "m", OrderingKey: []byte("o"), DueMs: 9,
+			Headers: []*almanacv1.Header{{Name: "h", Value: []byte("v")}}},
 		{DelayMs: 5},
 	}
 	r, err := events.Publish(testContext(t), &almanacv1.PublishRequest{Topic: "orders", Events: list})
 	if err != nil {
 		t.Fatal(err)
 	}
-	if a := r.Results[0]; a.Partition != 3 || a.Position.DueMs != 9 || a.Position.Sequence != 4 || !a.Duplicate || a.Error != nil {
+	if a := r.Results[0]; a.Partition != 3 || a.Position.DueMs != 9 || a.Position.Sequence != 4 ||
+		!a.Duplicate || a.Error != nil {
 		t.Errorf("got %v", a)
 	}
 	if b := r.Results[1]; b.Partition != 1 || b.Position != nil || b.Error.Detail.Reason != "unknown_outcome" {
 		t.Errorf("got %v", b)
 	}
-	if e := got[0]; e.MessageID != "m" || string(e.OrderingKey) != "o" || e.DueMS != 9 || e.Headers[0].Name != "h" || got[1].DelayMS != 5 {
+	if e := got[0]; e.MessageID != "m" || string(e.OrderingKey) != "o" || e.DueMS != 9 || e.Headers[0].Name != "h" ||
+		got[1].DelayMS != 5 {
 		t.Errorf("published %+v", got)
 	}
 	_, err = events.Publish(testContext(t), &almanacv1.PublishRequest{Topic: "x", Events: list})
@@ -109,7 +124,9 @@ func TestTopics(t *testing.T) {
 	}
 	events, ctx := almanacv1.NewEventsClient(serve(t, r, Limits{})), testContext(t)
 	made, err := events.CreateTopic(ctx, &almanacv1.CreateTopicRequest{Name: "c", Protocol: "chain", RetentionMs: 7})
-	if err != nil || !made.Created || made.Pending != "much" || made.Topic.Partitions != 8 || made.Topic.Protocol != "chain" || made.Topic.Replicas != 3 || made.Topic.RetentionMs != 7 || asked.Replicas != 0 {
+	if err != nil || !made.Created || made.Pending != "much" || made.Topic.Partitions != 8 ||
+		made.Topic.Protocol != "chain" || made.Topic.Replicas != 3 || made.Topic.RetentionMs != 7 ||
+		asked.Replicas != 0 {
 		t.Fatal(made, err)
 	}
 	list, err := events.ListTopics(ctx, &almanacv1.ListTopicsRequest{})
@@ -124,7 +141,10 @@ func TestTopics(t *testing.T) {
 	wantReason(t, err, fault.NotFound)
 	_, err = events.DeleteTopic(ctx, &almanacv1.DeleteTopicRequest{Name: "z"})
 	wantReason(t, err, fault.NotFound)
-	for _, c := range []*almanacv1.CreateTopicRequest{{}, {Name: "a/b"}, {Name: "c", Partitions: 5000}, {Name: "c", Protocol: "paxos"}, {Name: "c", RetentionMs: -1}, {Name: "c", RetentionMs: math.MaxInt64}} {
+	for _, c := range []*almanacv1.CreateTopicRequest{
+		{}, {Name: "a/b"}, {Name: "c", Partitions: 5000}, {Name: "c", Protocol: "paxos"}, {Name: "c", RetentionMs: -1},
+		{Name: "c", RetentionMs: math.MaxInt64},
+	} {
 		_, err := events.CreateTopic(ctx, c)
 		wantReason(t, err, fault.Invalid)
 	}

@@ -55,7 +55,9 @@ type routes struct {
 	begins    bool                   // reads and transactions can be begun without waiting
 }
 
-func (r *routes) BeginRead(ctx context.Context, timeout time.Duration, ask wire.ReadRequest, done func(wire.ReadReply, error)) bool {
+func (r *routes) BeginRead(
+	ctx context.Context, timeout time.Duration, ask wire.ReadRequest, done func(wire.ReadReply, error),
+) bool {
 	if r.begins {
 		go func() {
 			ctx, cancel := context.WithTimeout(ctx, timeout)
@@ -66,14 +68,19 @@ func (r *routes) BeginRead(ctx context.Context, timeout time.Duration, ask wire.
 	return r.begins
 }
 
-func (r *routes) BeginPublish(_ context.Context, _ time.Duration, b events.Batch, done func([]events.Published, error)) bool {
+func (r *routes) BeginPublish(
+	_ context.Context, _ time.Duration, b events.Batch, done func([]events.Published, error),
+) bool {
 	if r.begins {
 		done(r.publish(b.Topic, b.Events))
 	}
 	return r.begins
 }
 
-func (r *routes) BeginTxn(ctx context.Context, _ time.Duration, by base.RequestAttempt, txn *mvcc.Txn, done func(*mvcc.TxnResult, base.Timestamp, error)) bool {
+func (r *routes) BeginTxn(
+	ctx context.Context, _ time.Duration, by base.RequestAttempt, txn *mvcc.Txn,
+	done func(*mvcc.TxnResult, base.Timestamp, error),
+) bool {
 	if r.begins {
 		r.tried.Store(by)
 		done(r.txn(ctx, txn))
@@ -86,7 +93,9 @@ func (r *routes) Read(ctx context.Context, ask wire.ReadRequest) (wire.ReadReply
 }
 
 // Scan finds one key in each of some pieces.
-func (r *routes) Scan(ctx context.Context, span base.Span, o mvcc.RangeOptions, found func(base.Timestamp, []mvcc.KeyValue) error) error {
+func (r *routes) Scan(
+	ctx context.Context, span base.Span, o mvcc.RangeOptions, found func(base.Timestamp, []mvcc.KeyValue) error,
+) error {
 	err := found(9, nil)
 	for i := 0; i < 3 && err == nil; i++ {
 		err = found(9, []mvcc.KeyValue{{Key: span.Start, ModRevision: base.Timestamp(o.Bytes)}})
@@ -97,16 +106,22 @@ func (r *routes) Scan(ctx context.Context, span base.Span, o mvcc.RangeOptions, 
 	return err
 }
 
-func (r *routes) Range(_ context.Context, ops []mvcc.Op, at base.Timestamp, local bool) ([]mvcc.RangeResult, base.Timestamp, error) {
+func (r *routes) Range(
+	_ context.Context, ops []mvcc.Op, at base.Timestamp, local bool,
+) ([]mvcc.RangeResult, base.Timestamp, error) {
 	return r.scan(ops, at, local)
 }
 
-func (r *routes) Txn(ctx context.Context, by base.RequestAttempt, txn *mvcc.Txn) (*mvcc.TxnResult, base.Timestamp, error) {
+func (r *routes) Txn(
+	ctx context.Context, by base.RequestAttempt, txn *mvcc.Txn,
+) (*mvcc.TxnResult, base.Timestamp, error) {
 	r.tried.Store(by)
 	return r.txn(ctx, txn)
 }
 
-func (r *routes) Commit(_ context.Context, _ base.RequestAttempt, u *mvcc.Update, items []timeline.Item) (base.Timestamp, error) {
+func (r *routes) Commit(
+	_ context.Context, _ base.RequestAttempt, u *mvcc.Update, items []timeline.Item,
+) (base.Timestamp, error) {
 	return r.update(u, items)
 }
 
@@ -145,7 +160,9 @@ func (r *routes) Settle(ctx context.Context, batches []timeline.SettleBatch) ([]
 }
 
 // WithTxnItems puts everything into partition 7.
-func (r *routes) WithTxnItems(_ context.Context, _ base.RequestID, acts []events.Op, commit func([]timeline.Item) error) error {
+func (r *routes) WithTxnItems(
+	_ context.Context, _ base.RequestID, acts []events.Op, commit func([]timeline.Item) error,
+) error {
 	var items []timeline.Item
 	for _, a := range acts {
 		for range a.Len() {
@@ -265,7 +282,9 @@ func (r *routes) CallPlacement(_ context.Context, ask *wire.PlacementRequest) (*
 		c, err := r.view().Pass(1000).ChainState(ask.Chain)
 		return &wire.PlacementReply{Chains: []allocator.ChainState{c}}, err
 	}
-	return &wire.PlacementReply{Reports: r.reports, Operators: r.operators, Settings: r.settings, Problems: r.problems}, r.broken
+	return &wire.PlacementReply{
+		Reports: r.reports, Operators: r.operators, Settings: r.settings, Problems: r.problems,
+	}, r.broken
 }
 
 func (r *routes) SplitAt(_ context.Context, keys [][]byte) error {
@@ -283,7 +302,8 @@ func (r *routes) view() *allocator.View {
 	}
 	for i := range r.reports {
 		n := &r.reports[i]
-		_ = v.Catalogue.Put(catalogue.NodeKey(n.Node.Node), catalogue.NodeTable.Encode(&catalogue.Node{NodeDescriptor: n.Node}))
+		_ = v.Catalogue.Put(catalogue.NodeKey(n.Node.Node),
+			catalogue.NodeTable.Encode(&catalogue.Node{NodeDescriptor: n.Node}))
 		if is := v.Report(n.Node.Node, true, n.Heartbeat.Replicas, nil); n.Alive {
 			is.LastHeard = 1000
 		}
@@ -347,9 +367,12 @@ func dial(t *testing.T, s registrar, o ...grpc.DialOption) *grpc.ClientConn {
 		defer close(served)
 		_ = server.Serve(listener)
 	}()
-	conn, err := grpc.NewClient("passthrough:///memory", append(o, grpc.WithTransportCredentials(insecure.NewCredentials()),
-		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(64<<20)),
-		grpc.WithContextDialer(func(ctx context.Context, _ string) (net.Conn, error) { return listener.DialContext(ctx) }))...)
+	conn, err := grpc.NewClient("passthrough:///memory",
+		append(o, grpc.WithTransportCredentials(insecure.NewCredentials()),
+			grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(64<<20)),
+			grpc.WithContextDialer(func(ctx context.Context, _ string) (net.Conn, error) {
+				return listener.DialContext(ctx)
+			}))...)
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -50,7 +50,8 @@ func refusing(t *testing.T) *routes {
 			return nil, 0, refusal
 		},
 		update: func(u *mvcc.Update, items []timeline.Item) (base.Timestamp, error) {
-			if _, err := command.Encode(command.Header{Kind: command.KindUpdate}, u); err != nil && (len(u.Writes) > 0 || len(items) == 0) {
+			if _, err := command.Encode(command.Header{Kind: command.KindUpdate}, u); err != nil &&
+				(len(u.Writes) > 0 || len(items) == 0) {
 				t.Errorf("%+v was let through: %v", u, err)
 			}
 			return 0, refusal
@@ -72,19 +73,30 @@ func FuzzStreamCall(f *testing.F) {
 	put := &almanacv1.PutRequest{Key: key, Value: []byte("v"), IfRevision: 7}
 	scan := &almanacv1.RangeRequest{Key: key, Limit: 3}
 	addMessages(f,
-		&almanacv1.StreamCall{Id: 1, TimeoutMs: 5, Request: &almanacv1.StreamCall_Get{Get: &almanacv1.GetRequest{Key: key}}},
+		&almanacv1.StreamCall{
+			Id: 1, TimeoutMs: 5, Request: &almanacv1.StreamCall_Get{Get: &almanacv1.GetRequest{Key: key}},
+		},
 		&almanacv1.StreamCall{Request: &almanacv1.StreamCall_Put{Put: put}},
 		&almanacv1.StreamCall{Request: &almanacv1.StreamCall_Range{Range: scan}},
 		&almanacv1.StreamCall{Request: &almanacv1.StreamCall_Delete{Delete: &almanacv1.DeleteRequest{}}},
 		&almanacv1.StreamCall{Request: &almanacv1.StreamCall_Txn{Txn: &almanacv1.TxnRequest{}}},
 		&almanacv1.StreamCall{Request: &almanacv1.StreamCall_Begin{Begin: &almanacv1.BeginRequest{}}},
 		&almanacv1.StreamCall{Request: &almanacv1.StreamCall_Commit{Commit: &almanacv1.CommitRequest{
-			Snapshot: 5, Reads: []*almanacv1.RangeRequest{{Key: key}}, Items: []*almanacv1.TxnItem{{Item: &almanacv1.TxnItem_Put{Put: &almanacv1.PutRequest{Key: key}}}},
+			Snapshot: 5, Reads: []*almanacv1.RangeRequest{{Key: key}},
+			Items: []*almanacv1.TxnItem{{Item: &almanacv1.TxnItem_Put{Put: &almanacv1.PutRequest{Key: key}}}},
 		}}},
 		&almanacv1.StreamCall{Request: &almanacv1.StreamCall_Commit{Commit: &almanacv1.CommitRequest{Items: []*almanacv1.TxnItem{
-			{Item: &almanacv1.TxnItem_Publish{Publish: &almanacv1.PublishRequest{Topic: "t", Events: []*almanacv1.NewEvent{{MessageId: "id"}}}}},
-			{Item: &almanacv1.TxnItem_Reschedule{Reschedule: &almanacv1.EventsRescheduleRequest{Topic: "t", Event: &almanacv1.EventRef{MessageId: "id"}}}},
-			{Item: &almanacv1.TxnItem_Ack{Ack: &almanacv1.TxnAck{Topic: "t", Group: "g", Acks: []*almanacv1.Ack{{Positions: []*almanacv1.Position{{DueMs: 1}}}}}}},
+			{Item: &almanacv1.TxnItem_Publish{
+				Publish: &almanacv1.PublishRequest{Topic: "t", Events: []*almanacv1.NewEvent{{MessageId: "id"}}},
+			}},
+			{Item: &almanacv1.TxnItem_Reschedule{
+				Reschedule: &almanacv1.EventsRescheduleRequest{Topic: "t", Event: &almanacv1.EventRef{MessageId: "id"}},
+			}},
+			{Item: &almanacv1.TxnItem_Ack{
+				Ack: &almanacv1.TxnAck{
+					Topic: "t", Group: "g", Acks: []*almanacv1.Ack{{Positions: []*almanacv1.Position{{DueMs: 1}}}},
+				},
+			}},
 		}}}},
 	)
 	f.Fuzz(func(t *testing.T, b []byte) {
@@ -108,7 +120,8 @@ func FuzzStreamCall(f *testing.F) {
 func FuzzPublish(f *testing.F) {
 	addMessages(f,
 		&almanacv1.PublishRequest{Topic: "t", Events: []*almanacv1.NewEvent{
-			{Payload: []byte("p"), OrderingKey: []byte("k"), MessageId: "id", Headers: []*almanacv1.Header{{Name: "n", Value: []byte("v")}}}, {},
+			{Payload: []byte("p"), OrderingKey: []byte("k"), MessageId: "id",
+				Headers: []*almanacv1.Header{{Name: "n", Value: []byte("v")}}}, {},
 		}},
 		&almanacv1.PublishRequest{Topic: "t\x00"},
 	)
@@ -148,7 +161,9 @@ func FuzzToken(f *testing.F) {
 
 // Clients bring the ids of deliveries back, to any node.
 func FuzzDeliveryID(f *testing.F) {
-	id := deliveryID{base.PartitionID{Topic: 5, Partition: 300}, 9, 3, 2, base.Position{DueMS: 1_797_873_670_417, Seq: 7}}
+	id := deliveryID{
+		base.PartitionID{Topic: 5, Partition: 300}, 9, 3, 2, base.Position{DueMS: 1_797_873_670_417, Seq: 7},
+	}
 	if got := id.String(); got != "BawCCQMCouT4mdNoB-kUdL8" {
 		f.Errorf("the id of the delivery is %s", got)
 	}

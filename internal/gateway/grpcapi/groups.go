@@ -21,7 +21,9 @@ type groupsServer struct {
 }
 
 // Create implements almanacv1.GroupsServer.
-func (s *groupsServer) Create(ctx context.Context, r *almanacv1.GroupsCreateRequest) (*almanacv1.GroupsCreateResponse, error) {
+func (s *groupsServer) Create(
+	ctx context.Context, r *almanacv1.GroupsCreateRequest,
+) (*almanacv1.GroupsCreateResponse, error) {
 	start, err := startOf(r.Start)
 	if err == nil {
 		err = checkPolicy(r.Policy)
@@ -39,7 +41,9 @@ func (s *groupsServer) Create(ctx context.Context, r *almanacv1.GroupsCreateRequ
 }
 
 // Alter implements almanacv1.GroupsServer.
-func (s *groupsServer) Alter(ctx context.Context, r *almanacv1.GroupsAlterRequest) (*almanacv1.GroupsAlterResponse, error) {
+func (s *groupsServer) Alter(
+	ctx context.Context, r *almanacv1.GroupsAlterRequest,
+) (*almanacv1.GroupsAlterResponse, error) {
 	if err := checkPolicy(r.Policy); err != nil {
 		return nil, s.status(err)
 	}
@@ -51,7 +55,9 @@ func (s *groupsServer) Alter(ctx context.Context, r *almanacv1.GroupsAlterReques
 }
 
 // List implements almanacv1.GroupsServer.
-func (s *groupsServer) List(ctx context.Context, r *almanacv1.GroupsListRequest) (*almanacv1.GroupsListResponse, error) {
+func (s *groupsServer) List(
+	ctx context.Context, r *almanacv1.GroupsListRequest,
+) (*almanacv1.GroupsListResponse, error) {
 	all, err := s.groups.List(ctx, r.Topic)
 	all = slices.DeleteFunc(all, func(g catalogue.Group) bool { return g.Deleted })
 	groups, total := listed(r, all, func(g *catalogue.Group) string { return g.Name })
@@ -63,7 +69,9 @@ func (s *groupsServer) List(ctx context.Context, r *almanacv1.GroupsListRequest)
 }
 
 // Describe implements almanacv1.GroupsServer.
-func (s *groupsServer) Describe(ctx context.Context, r *almanacv1.GroupsDescribeRequest) (*almanacv1.GroupsDescribeResponse, error) {
+func (s *groupsServer) Describe(
+	ctx context.Context, r *almanacv1.GroupsDescribeRequest,
+) (*almanacv1.GroupsDescribeResponse, error) {
 	group, parts, err := s.groups.Describe(ctx, r.Topic, r.Group)
 	if err != nil {
 		return nil, s.status(err)
@@ -101,10 +109,13 @@ func groupState(p *events.Progress) almanacv1.GroupState {
 }
 
 // Reset implements almanacv1.GroupsServer.
-func (s *groupsServer) Reset(ctx context.Context, r *almanacv1.GroupsResetRequest) (*almanacv1.GroupsResetResponse, error) {
+func (s *groupsServer) Reset(
+	ctx context.Context, r *almanacv1.GroupsResetRequest,
+) (*almanacv1.GroupsResetResponse, error) {
 	to, err := startOf(r.To)
 	if err == nil && r.To.GetPosition() != nil && r.Partition == nil {
-		err = fault.New(fault.Invalid, "a position is one of a partition, and none is named").WithRemedy("name the partition")
+		err = fault.New(fault.Invalid, "a position is one of a partition, and none is named").
+			WithRemedy("name the partition")
 	}
 	if err != nil {
 		return nil, s.status(err)
@@ -113,14 +124,20 @@ func (s *groupsServer) Reset(ctx context.Context, r *almanacv1.GroupsResetReques
 	resp := &almanacv1.GroupsResetResponse{}
 	for _, e := range effects {
 		resp.Partitions = append(resp.Partitions, &almanacv1.GroupReset{
-			Partition: uint32(e.Partition), Cursor: &almanacv1.Position{DueMs: e.Cursor.DueMS, Sequence: e.Cursor.Seq}, Again: e.Again, Skipped: e.Skipped, GoneMs: e.GoneMS(&to),
+			Partition: uint32(e.Partition),
+			Cursor:    &almanacv1.Position{DueMs: e.Cursor.DueMS, Sequence: e.Cursor.Seq},
+			Again:     e.Again,
+			Skipped:   e.Skipped,
+			GoneMs:    e.GoneMS(&to),
 		})
 	}
 	return resp, s.status(err)
 }
 
 // Delete implements almanacv1.GroupsServer.
-func (s *groupsServer) Delete(ctx context.Context, r *almanacv1.GroupsDeleteRequest) (*almanacv1.GroupsDeleteResponse, error) {
+func (s *groupsServer) Delete(
+	ctx context.Context, r *almanacv1.GroupsDeleteRequest,
+) (*almanacv1.GroupsDeleteResponse, error) {
 	return &almanacv1.GroupsDeleteResponse{}, s.status(s.groups.Delete(ctx, r.Topic, r.Group))
 }
 
@@ -142,20 +159,26 @@ func startOf(m *almanacv1.GroupStart) (timeline.Start, error) {
 	}
 	switch {
 	case set > 1:
-		return timeline.Start{}, fault.New(fault.Invalid, "a group begins at a rule, at a time or at a position, and several are set")
+		return timeline.Start{}, fault.New(fault.Invalid,
+			"a group begins at a rule, at a time or at a position, and several are set")
 	case m.GetAtMs() < 0 || at.GetDueMs() < 0:
 		return timeline.Start{}, fault.New(fault.Invalid, "a group cannot begin before 1970")
 	case at != nil && at.GetSequence() > 0:
-		return timeline.Start{Rule: timeline.StartBehind, Behind: base.Position{DueMS: at.GetDueMs(), Seq: at.GetSequence() - 1}}, nil
+		return timeline.Start{
+			Rule: timeline.StartBehind, Behind: base.Position{DueMS: at.GetDueMs(), Seq: at.GetSequence() - 1},
+		}, nil
 	case at != nil || m.GetAtMs() != 0:
 		before := max(at.GetDueMs()+m.GetAtMs(), 1) - 1
-		return timeline.Start{Rule: timeline.StartBehind, Behind: base.Position{DueMS: before, Seq: math.MaxUint64}}, nil
+		return timeline.Start{
+			Rule: timeline.StartBehind, Behind: base.Position{DueMS: before, Seq: math.MaxUint64},
+		}, nil
 	case rule == almanacv1.StartRule_START_RULE_LATEST:
 		return timeline.Start{Rule: timeline.StartLatest}, nil
 	case rule <= almanacv1.StartRule_START_RULE_EARLIEST:
 		return timeline.Start{Rule: timeline.StartEarliest}, nil
 	}
-	return timeline.Start{}, fault.New(fault.Invalid, "start rule %d is unknown", rule).WithRemedy("use earliest or latest")
+	return timeline.Start{}, fault.New(fault.Invalid, "start rule %d is unknown",
+		rule).WithRemedy("use earliest or latest")
 }
 
 // checkPolicy refuses limits that are set to 0, because a policy takes that for its default.
@@ -167,8 +190,10 @@ func checkPolicy(m *almanacv1.GroupPolicy) error {
 		name string
 		zero bool
 	}{
-		{"ack_deadline_ms", isZero(m.AckDeadlineMs)}, {"max_attempts", isZero(m.MaxAttempts)}, {"max_deliveries", isZero(m.MaxDeliveries)},
-		{"backoff_ms", isZero(m.BackoffMs)}, {"backoff_max_ms", isZero(m.BackoffMaxMs)}, {"window", isZero(m.Window)}, {"retry_limit", isZero(m.RetryLimit)},
+		{"ack_deadline_ms", isZero(m.AckDeadlineMs)}, {"max_attempts", isZero(m.MaxAttempts)},
+		{"max_deliveries", isZero(m.MaxDeliveries)},
+		{"backoff_ms", isZero(m.BackoffMs)}, {"backoff_max_ms", isZero(m.BackoffMaxMs)}, {"window", isZero(m.Window)},
+		{"retry_limit", isZero(m.RetryLimit)},
 	} {
 		if f.zero {
 			return fault.New(fault.Invalid, "%s is 0", f.name).WithRemedy("use a number above 0, or leave it out")
@@ -203,8 +228,15 @@ func modeOf(m almanacv1.GroupMode) timeline.Mode { return timeline.Mode(min(uint
 func groupMessage(g *catalogue.Group) *almanacv1.Group {
 	p := g.Policy
 	return &almanacv1.Group{Name: g.Name, GroupId: uint64(g.ID), Policy: &almanacv1.GroupPolicy{
-		Mode: almanacv1.GroupMode(p.Mode), AckDeadlineMs: &p.AckDeadlineMS, MaxAttempts: &p.MaxAttempts, MaxDeliveries: &p.MaxDeliveries,
-		BackoffMs: &p.BackoffMS, BackoffMaxMs: &p.BackoffMaxMS, Window: &p.Window, RetryLimit: &p.RetryLimit, Paused: &p.Paused,
+		Mode:            almanacv1.GroupMode(p.Mode),
+		AckDeadlineMs:   &p.AckDeadlineMS,
+		MaxAttempts:     &p.MaxAttempts,
+		MaxDeliveries:   &p.MaxDeliveries,
+		BackoffMs:       &p.BackoffMS,
+		BackoffMaxMs:    &p.BackoffMaxMS,
+		Window:          &p.Window,
+		RetryLimit:      &p.RetryLimit,
+		Paused:          &p.Paused,
 		DeadRetentionMs: &p.DeadRetentionMS,
 	}}
 }

@@ -53,7 +53,8 @@ func TestStartsAreChecked(t *testing.T) {
 		want timeline.Start
 	}{
 		{nil, timeline.Start{Rule: timeline.StartEarliest}},
-		{&almanacv1.GroupStart{Rule: almanacv1.StartRule_START_RULE_LATEST}, timeline.Start{Rule: timeline.StartLatest}},
+		{&almanacv1.GroupStart{Rule: almanacv1.StartRule_START_RULE_LATEST},
+			timeline.Start{Rule: timeline.StartLatest}},
 		{&almanacv1.GroupStart{AtMs: 5}, behind(4, math.MaxUint64)},
 		{&almanacv1.GroupStart{Position: at(5, 0)}, behind(4, math.MaxUint64)},
 		{&almanacv1.GroupStart{Position: at(5, 3)}, behind(5, 2)},
@@ -70,12 +71,18 @@ type resets struct {
 	effect timeline.ResetEffect
 }
 
-func (r resets) Reset(context.Context, string, string, *base.Partition, timeline.Start, bool) ([]timeline.ResetEffect, error) {
+func (r resets) Reset(
+	context.Context, string, string, *base.Partition, timeline.Start, bool,
+) ([]timeline.ResetEffect, error) {
 	return []timeline.ResetEffect{r.effect}, nil
 }
 
 func TestResetBelowTheOldestEvent(t *testing.T) {
-	s := &groupsServer{Server: New(Options{Groups: resets{effect: timeline.ResetEffect{Cursor: base.Position{DueMS: 7, Seq: 3}, Again: 2}}})}
+	s := &groupsServer{
+		Server: New(Options{
+			Groups: resets{effect: timeline.ResetEffect{Cursor: base.Position{DueMS: 7, Seq: 3}, Again: 2}},
+		}),
+	}
 	for at, want := range map[int64]int64{0: 7, 5: 7, 8: 0} {
 		got, err := s.Reset(t.Context(), &almanacv1.GroupsResetRequest{To: &almanacv1.GroupStart{AtMs: at}})
 		if err != nil || got.Partitions[0].GoneMs != want || got.Partitions[0].Again != 2 {

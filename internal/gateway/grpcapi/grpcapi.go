@@ -31,7 +31,8 @@ type Node interface {
 	OracleTime() int64
 	// Stats asks a node, which may be this one, what it does.
 	Stats(context.Context, base.NodeID) (*wire.Stats, error)
-	// GroupHour asks a node what a group did there in the last hour. Without a name, it is all groups of the topic.
+	// GroupHour asks a node what a group did there in the last hour. Without a name, it is all
+	// groups of the topic.
 	GroupHour(context.Context, base.NodeID, *wire.GroupHourRequest) (*wire.GroupHour, error)
 	// Problems asks a node what it finds wrong with itself.
 	Problems(context.Context, base.NodeID) ([]string, error)
@@ -50,13 +51,14 @@ type NodeStatus struct {
 	HeapBytes uint64 // heap in use
 	DiskBytes uint64 // size of the stores in the data directory
 	Recovered uint64 // transactions of silent nodes that this one has ended
-	// System is the system range, and Nodes are the cluster's nodes, as this node last heard of them.
+	// System is the system range, and Nodes are the cluster's nodes, as this node last heard of
+	// them.
 	System base.RangeDescriptor
 	Nodes  []base.NodeDescriptor
 }
 
-// Bootstrapper gives a node its cluster. Both methods return that and the node's id, also if the node
-// has been in it already.
+// Bootstrapper gives a node its cluster. Both methods return that and the node's id, also if the
+// node has been in it already.
 type Bootstrapper interface {
 	// Init forms a cluster of the nodes that name each other.
 	Init(context.Context) (base.ClusterID, base.NodeID, error)
@@ -152,8 +154,20 @@ type Server struct {
 func New(o Options) *Server {
 	o.Limits.setDefaults()
 	s := &Server{
-		keys: o.Keys, events: o.Events, future: o.Timeline, groups: o.Groups, backups: o.Backups, catalogue: o.Catalogue, cluster: o.Cluster, node: o.Node,
-		formation: o.Bootstrapper, limits: o.Limits, passwords: newPasswords(), intake: o.MemoryLimiter, guard: o.Authorizer, now: time.Now,
+		keys:      o.Keys,
+		events:    o.Events,
+		future:    o.Timeline,
+		groups:    o.Groups,
+		backups:   o.Backups,
+		catalogue: o.Catalogue,
+		cluster:   o.Cluster,
+		node:      o.Node,
+		formation: o.Bootstrapper,
+		limits:    o.Limits,
+		passwords: newPasswords(),
+		intake:    o.MemoryLimiter,
+		guard:     o.Authorizer,
+		now:       time.Now,
 	}
 	if s.guard == nil {
 		s.guard = auth.New(auth.Options{})
@@ -179,7 +193,9 @@ func errStopping() error { return fault.New(fault.Stopped, "the node is shutting
 
 // Register adds every service of the API to r.
 func (s *Server) Register(r grpc.ServiceRegistrar) {
-	r = &auth.Registrar{ServiceRegistrar: r, Authorizer: s.guard, Rules: rules, AuditFields: auditFields, Status: s.Status}
+	r = &auth.Registrar{
+		ServiceRegistrar: r, Authorizer: s.guard, Rules: rules, AuditFields: auditFields, Status: s.Status,
+	}
 	r = fitting{r, s.status}
 	almanacv1.RegisterKVServer(r, &kvServer{Server: s})
 	almanacv1.RegisterTransactionsServer(r, &transactionsServer{Server: s})

@@ -91,8 +91,8 @@ func (s *clusterServer) inspect(ctx context.Context) *inspection {
 	return state
 }
 
-// ownProblems asks each node what it finds wrong with itself; only this one if found is nil. It leaves out nodes that don't answer: they
-// are down, or of a version that can't tell.
+// ownProblems asks each node what it finds wrong with itself; only this one if found is nil. It
+// leaves out nodes that don't answer: they are down, or of a version that can't tell.
 func (s *clusterServer) ownProblems(ctx context.Context, found *survey) (problems []wire.Problem) {
 	asked := []base.NodeID{s.node.Status().ID}
 	if found != nil {
@@ -122,8 +122,10 @@ func oracleState(leader base.NodeID, err error) (almanacv1.OracleState, []wire.P
 	case err == nil:
 		return almanacv1.OracleState_ORACLE_STATE_READY, nil
 	case leader != 0:
-		return almanacv1.OracleState_ORACLE_STATE_WAITING, []wire.Problem{{Nodes: []base.NodeID{leader}, Text: fmt.Sprintf(
-			"the oracle on node %d issues no timestamps, so nothing is written and nothing fires: %v", leader, err)}}
+		return almanacv1.OracleState_ORACLE_STATE_WAITING, []wire.Problem{{Nodes: []base.NodeID{leader},
+			Text: fmt.Sprintf(
+				"the oracle on node %d issues no timestamps, so nothing is written and nothing fires: %v",
+				leader, err)}}
 	}
 	return almanacv1.OracleState_ORACLE_STATE_UNAVAILABLE, []wire.Problem{{Text: fmt.Sprintf(
 		"the system range has no leader that this node knows, so nothing is written and nothing fires: %v", err)}}
@@ -135,8 +137,8 @@ type survey struct {
 	nodes []wire.NodeReport
 }
 
-// survey sums up the ranges whose records are in a span. It asks for a part at a time, so that placement can answer
-// others in between.
+// survey sums up the ranges whose records are in a span. It asks for a part at a time, so that
+// placement can answer others in between.
 func (s *Server) survey(ctx context.Context, of base.Span) (*survey, error) {
 	reply, err := s.catalogue.CallPlacement(ctx, &wire.PlacementRequest{Reports: true})
 	if err != nil {
@@ -179,8 +181,9 @@ func (v *survey) judge(resp *almanacv1.StatusResponse) (problems []wire.Problem)
 		problems = append(problems, wire.Problem{Text: text, Nodes: first(down, enumerated)})
 	}
 	if len(scarce) > 0 {
-		problems = append(problems, wire.Problem{Nodes: first(scarce, enumerated), Text: enumerate("node", "has", "have", scarce) +
-			" no space to spare on the disk; ranges led there take no new data; free space there"})
+		problems = append(problems, wire.Problem{Nodes: first(scarce, enumerated),
+			Text: enumerate("node", "has", "have", scarce) +
+				" no space to spare on the disk; ranges led there take no new data; free space there"})
 	}
 	for _, kind := range []struct {
 		of              allocator.RangeSample
@@ -188,12 +191,17 @@ func (v *survey) judge(resp *almanacv1.StatusResponse) (problems []wire.Problem)
 	}{
 		{v.Leaderless, "has", "have", "no leader that placement has heard of"},
 		{v.Below, "has", "have", "fewer replicas than the policy wants"},
-		{v.Waiting, "waits", "wait", "for nodes that alone have all data; almanac cluster chains says for which, and what to do if they are lost"},
-		{v.Bereft, "has", "have", "lost all replicas that surely had all data; almanac cluster chains says how to go on with what is left"},
-		{v.Orphaned, "has", "have", "orphans, which keep data that was given up; almanac cluster chain discard destroys them"},
+		{v.Waiting, "waits", "wait", "for nodes that alone have all data; almanac cluster chains says for which, and " +
+			"what to do if they are lost"},
+		{v.Bereft, "has", "have",
+			"lost all replicas that surely had all data; almanac cluster chains says how to go on with what is left"},
+		{v.Orphaned, "has", "have",
+			"orphans, which keep data that was given up; almanac cluster chain discard destroys them"},
 	} {
 		if kind.of.Count > 0 {
-			problems = append(problems, wire.Problem{Text: ranges(kind.of, kind.one, kind.many) + " " + kind.text, Ranges: kind.of.First})
+			problems = append(problems, wire.Problem{
+				Text: ranges(kind.of, kind.one, kind.many) + " " + kind.text, Ranges: kind.of.First,
+			})
 		}
 	}
 	return append(problems, lostRanges(&v.Survey)...)
@@ -215,14 +223,18 @@ func lostSystem(own NodeStatus) *allocator.Survey {
 // lostRanges describes the replicas that were lost with the stores of their nodes.
 func lostRanges(s *allocator.Survey) (problems []wire.Problem) {
 	if s.Replaced.Count > 0 {
-		problems = append(problems, wire.Problem{Nodes: first(s.LostOn, enumerated), Ranges: s.Replaced.First, Text: fmt.Sprintf(
-			"%s lost stores; %s about to get new replicas in place of the lost ones", enumerate("node", "has", "have", s.LostOn), ranges(s.Replaced, "is", "are"))})
+		problems = append(problems, wire.Problem{Nodes: first(s.LostOn, enumerated), Ranges: s.Replaced.First,
+			Text: fmt.Sprintf(
+				"%s lost stores; %s about to get new replicas in place of the lost ones",
+				enumerate("node", "has", "have", s.LostOn), ranges(s.Replaced, "is", "are"))})
 	}
 	if s.Lost.Count > 0 {
-		problems = append(problems, wire.Problem{Nodes: first(s.LostOn, enumerated), Ranges: s.Lost.First, Text: fmt.Sprintf(
-			"%s lost for good, because half of the replicas or more were in the stores that %s lost; "+
-				"what those held is in the directories that were set aside; restore the cluster from a copy, or delete the topic",
-			ranges(s.Lost, "is", "are"), enumerate("node", "has", "have", s.LostOn))})
+		problems = append(problems, wire.Problem{Nodes: first(s.LostOn, enumerated), Ranges: s.Lost.First,
+			Text: fmt.Sprintf(
+				"%s lost for good, because half of the replicas or more were in the stores that %s lost; "+
+					"what those held is in the directories that were set aside; restore the cluster from a copy, or "+
+					"delete the topic",
+				ranges(s.Lost, "is", "are"), enumerate("node", "has", "have", s.LostOn))})
 	}
 	return problems
 }

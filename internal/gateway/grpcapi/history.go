@@ -11,10 +11,12 @@ import (
 )
 
 const (
-	// mostVersions is how many versions of a key an answer may have, and someVersions how many it has if the request does not say.
+	// mostVersions is how many versions of a key an answer may have, and someVersions how many it
+	// has if the request does not say.
 	mostVersions = 1000
 	someVersions = 100
-	// versionsBytes is the size at which an answer ends: clients take 4 MiB, and a version may be large.
+	// versionsBytes is the size at which an answer ends: clients take 4 MiB, and a version may be
+	// large.
 	versionsBytes = 1 << 20
 )
 
@@ -33,10 +35,12 @@ func (s *kvServer) history(ctx context.Context, r *almanacv1.HistoryRequest) (*a
 		return nil, err
 	}
 	if r.Limit > mostVersions {
-		return nil, fault.New(fault.Invalid, "limit %d is above %d", r.Limit, mostVersions).WithRemedy("ask for less, and go on with before_revision")
+		return nil, fault.New(fault.Invalid, "limit %d is above %d",
+			r.Limit, mostVersions).WithRemedy("ask for less, and go on with before_revision")
 	}
 	if r.BeforeRevision == 1 || r.BeforeRevision > uint64(base.MaxTimestamp) {
-		return nil, fault.New(fault.Invalid, "before_revision %d is no revision that a write had", r.BeforeRevision).WithRemedy("use a revision that an answer returned")
+		return nil, fault.New(fault.Invalid, "before_revision %d is no revision that a write had",
+			r.BeforeRevision).WithRemedy("use a revision that an answer returned")
 	}
 	o := mvcc.RangeOptions{History: true, Limit: someVersions, Bytes: versionsBytes}
 	if r.Limit > 0 {
@@ -54,7 +58,9 @@ func (s *kvServer) history(ctx context.Context, r *almanacv1.HistoryRequest) (*a
 	resp := &almanacv1.HistoryResponse{More: res.More, CompleteSince: uint64(reply.GCThreshold)}
 	for i := range res.KVs {
 		kv := &res.KVs[i]
-		v := &almanacv1.KeyVersion{Revision: uint64(kv.ModRevision), WrittenMs: kv.ModRevision.Millis(), Deleted: kv.Version == 0}
+		v := &almanacv1.KeyVersion{
+			Revision: uint64(kv.ModRevision), WrittenMs: kv.ModRevision.Millis(), Deleted: kv.Version == 0,
+		}
 		if v.Deleted && i == len(res.KVs)-1 && !res.More && kv.ModRevision > reply.GCThreshold {
 			break // a try to delete a key that never was
 		}

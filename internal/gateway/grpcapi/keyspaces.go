@@ -23,13 +23,16 @@ type keyspacesServer struct {
 }
 
 // Create implements almanacv1.KeyspacesServer.
-func (s *keyspacesServer) Create(ctx context.Context, r *almanacv1.KeyspacesCreateRequest) (*almanacv1.KeyspacesCreateResponse, error) {
+func (s *keyspacesServer) Create(
+	ctx context.Context, r *almanacv1.KeyspacesCreateRequest,
+) (*almanacv1.KeyspacesCreateResponse, error) {
 	protocol, err := protocolOf(r.Protocol)
 	if err != nil {
 		return nil, s.status(err)
 	}
-	ask := &wire.CreateKeyspace{Name: r.Name, Protocol: protocol, Replicas: int(r.Replicas), SplitBytes: r.SplitBytes, IfNotExists: r.IfNotExists,
-		Domains: catalogue.Domains{In: r.In, LeadersIn: r.LeadersIn}, History: (*catalogue.History)(r.HistoryMs)}
+	ask := &wire.CreateKeyspace{Name: r.Name, Protocol: protocol, Replicas: int(r.Replicas), SplitBytes: r.SplitBytes,
+		IfNotExists: r.IfNotExists,
+		Domains:     catalogue.Domains{In: r.In, LeadersIn: r.LeadersIn}, History: (*catalogue.History)(r.HistoryMs)}
 	if ask.Cuts, err = s.cuts(r.Ranges, r.SplitAt); err == nil {
 		err = ask.Check()
 	}
@@ -66,9 +69,12 @@ func otherProtocol(name *string) (base.Protocol, error) {
 }
 
 // Alter implements almanacv1.KeyspacesServer.
-func (s *keyspacesServer) Alter(ctx context.Context, r *almanacv1.KeyspacesAlterRequest) (*almanacv1.KeyspacesAlterResponse, error) {
-	ask := &wire.AlterKeyspace{Name: r.Name, SplitBytes: r.SplitBytes, DomainChange: wire.DomainChange{In: r.In, LeadersIn: r.LeadersIn},
-		History: (*catalogue.History)(r.HistoryMs)}
+func (s *keyspacesServer) Alter(
+	ctx context.Context, r *almanacv1.KeyspacesAlterRequest,
+) (*almanacv1.KeyspacesAlterResponse, error) {
+	ask := &wire.AlterKeyspace{Name: r.Name, SplitBytes: r.SplitBytes,
+		DomainChange: wire.DomainChange{In: r.In, LeadersIn: r.LeadersIn},
+		History:      (*catalogue.History)(r.HistoryMs)}
 	if r.Replicas != nil {
 		n := int(*r.Replicas)
 		ask.Replicas = &n
@@ -92,7 +98,8 @@ func (s *keyspacesServer) Alter(ctx context.Context, r *almanacv1.KeyspacesAlter
 		cuts[i] = keys.User(reply.Keyspace.ID, cut)
 	}
 	if err := s.catalogue.SplitAt(ctx, slices.CompactFunc(cuts, bytes.Equal)); err != nil {
-		return nil, s.status(fault.Partial(err, "the keyspace was changed, but not all its ranges were split", "repeat the change"))
+		return nil, s.status(fault.Partial(err, "the keyspace was changed, but not all its ranges were split",
+			"repeat the change"))
 	}
 	k, err := s.describe(ctx, r.Name)
 	err = fault.Partial(err, "the keyspace was changed, but cannot be described", "see `almanac keyspace list`")
@@ -100,13 +107,17 @@ func (s *keyspacesServer) Alter(ctx context.Context, r *almanacv1.KeyspacesAlter
 }
 
 // Describe implements almanacv1.KeyspacesServer.
-func (s *keyspacesServer) Describe(ctx context.Context, r *almanacv1.KeyspacesDescribeRequest) (*almanacv1.KeyspacesDescribeResponse, error) {
+func (s *keyspacesServer) Describe(
+	ctx context.Context, r *almanacv1.KeyspacesDescribeRequest,
+) (*almanacv1.KeyspacesDescribeResponse, error) {
 	k, err := s.describe(ctx, r.Name)
 	return &almanacv1.KeyspacesDescribeResponse{Keyspace: k}, s.status(err)
 }
 
 // List implements almanacv1.KeyspacesServer.
-func (s *keyspacesServer) List(ctx context.Context, r *almanacv1.KeyspacesListRequest) (*almanacv1.KeyspacesListResponse, error) {
+func (s *keyspacesServer) List(
+	ctx context.Context, r *almanacv1.KeyspacesListRequest,
+) (*almanacv1.KeyspacesListResponse, error) {
 	all, err := s.catalogue.Keyspaces(ctx)
 	if err != nil {
 		return nil, s.status(err)
@@ -125,7 +136,9 @@ func (s *keyspacesServer) List(ctx context.Context, r *almanacv1.KeyspacesListRe
 }
 
 // Delete implements almanacv1.KeyspacesServer.
-func (s *keyspacesServer) Delete(ctx context.Context, r *almanacv1.KeyspacesDeleteRequest) (*almanacv1.KeyspacesDeleteResponse, error) {
+func (s *keyspacesServer) Delete(
+	ctx context.Context, r *almanacv1.KeyspacesDeleteRequest,
+) (*almanacv1.KeyspacesDeleteResponse, error) {
 	if err := catalogue.CheckName("keyspace", r.Name); err != nil {
 		return nil, s.status(err)
 	}
@@ -134,7 +147,9 @@ func (s *keyspacesServer) Delete(ctx context.Context, r *almanacv1.KeyspacesDele
 }
 
 // Compact implements almanacv1.KeyspacesServer.
-func (s *keyspacesServer) Compact(ctx context.Context, r *almanacv1.KeyspacesCompactRequest) (*almanacv1.KeyspacesCompactResponse, error) {
+func (s *keyspacesServer) Compact(
+	ctx context.Context, r *almanacv1.KeyspacesCompactRequest,
+) (*almanacv1.KeyspacesCompactResponse, error) {
 	id, err := s.keys.Keyspace(ctx, r.Name)
 	if err != nil {
 		return nil, s.status(err)
@@ -161,20 +176,31 @@ func (s *Server) describe(ctx context.Context, name string) (*almanacv1.Keyspace
 func (v *survey) keyspace(k *catalogue.Keyspace) *almanacv1.Keyspace {
 	sum := v.Of(k.ID, 0)
 	return &almanacv1.Keyspace{
-		Name: k.Name, KeyspaceId: uint64(k.ID), Protocol: k.Protocol.String(), Replicas: target(k.Replicas, len(v.nodes)), SplitBytes: k.SplitBytes,
-		In: k.In, LeadersIn: k.LeadersIn, Ranges: sum.Ranges, RangesLeft: sum.Left, Bytes: sum.Bytes,
-		HistoryMs: int64(k.History), HistorySinceMs: k.SinceMS, OldBytes: sum.Old,
+		Name:           k.Name,
+		KeyspaceId:     uint64(k.ID),
+		Protocol:       k.Protocol.String(),
+		Replicas:       target(k.Replicas, len(v.nodes)),
+		SplitBytes:     k.SplitBytes,
+		In:             k.In,
+		LeadersIn:      k.LeadersIn,
+		Ranges:         sum.Ranges,
+		RangesLeft:     sum.Left,
+		Bytes:          sum.Bytes,
+		HistoryMs:      int64(k.History),
+		HistorySinceMs: k.SinceMS,
+		OldBytes:       sum.Old,
 	}
 }
 
-// cuts returns the keys at which ranges should start besides the first one: those that a request names,
-// or those that share all possible keys evenly among n ranges.
+// cuts returns the keys at which ranges should start besides the first one: those that a request
+// names, or those that share all possible keys evenly among n ranges.
 func (s *Server) cuts(n uint32, at [][]byte) ([][]byte, error) {
 	switch {
 	case n > 0 && len(at) > 0:
 		return nil, fault.New(fault.Invalid, "ranges and split_at are both set").WithRemedy("set one of them")
 	case n > catalogue.MaxCuts+1:
-		return nil, fault.New(fault.Invalid, "%d ranges are too many", n).WithRemedy("ask for at most %d; they split by themselves as they grow", catalogue.MaxCuts)
+		return nil, fault.New(fault.Invalid, "%d ranges are too many",
+			n).WithRemedy("ask for at most %d; they split by themselves as they grow", catalogue.MaxCuts)
 	}
 	cuts := slices.SortedFunc(slices.Values(at), bytes.Compare)
 	for _, key := range cuts {

@@ -22,7 +22,8 @@ func TestOtherKeyspace(t *testing.T) {
 	}}
 	c := almanacv1.NewKVClient(serve(t, r, Limits{}))
 	put, err := c.Put(testContext(t), &almanacv1.PutRequest{Keyspace: "other", Key: []byte("k"), PrevKv: true})
-	if err != nil || string(put.PrevKv.Key) != "k" || string(got.Then[0].Span.Start) != string(keys.User(300, []byte("k"))) {
+	if err != nil || string(put.PrevKv.Key) != "k" ||
+		string(got.Then[0].Span.Start) != string(keys.User(300, []byte("k"))) {
 		t.Errorf("%v, %v; it wrote %x", put, err, got.Then[0].Span.Start)
 	}
 }
@@ -31,18 +32,21 @@ func TestKeyspaces(t *testing.T) {
 	r := threeNodes()
 	c := almanacv1.NewKeyspacesClient(serve(t, r, Limits{}))
 	list, err := c.List(testContext(t), &almanacv1.KeyspacesListRequest{})
-	if err != nil || len(list.Keyspaces) != 3 || list.Keyspaces[0].Name != "default" || list.Keyspaces[0].Ranges != 2 || list.Keyspaces[0].Replicas != 3 {
+	if err != nil || len(list.Keyspaces) != 3 || list.Keyspaces[0].Name != "default" || list.Keyspaces[0].Ranges != 2 ||
+		list.Keyspaces[0].Replicas != 3 {
 		t.Errorf("%v, %v", list, err)
 	}
 	one, err := c.Describe(testContext(t), &almanacv1.KeyspacesDescribeRequest{Name: "other"})
-	if err != nil || one.Keyspace.KeyspaceId != 300 || one.Keyspace.Replicas != 1 || one.Keyspace.SplitBytes != 8<<20 || one.Keyspace.Protocol != "raft" {
+	if err != nil || one.Keyspace.KeyspaceId != 300 || one.Keyspace.Replicas != 1 || one.Keyspace.SplitBytes != 8<<20 ||
+		one.Keyspace.Protocol != "raft" {
 		t.Errorf("%v, %v", one, err)
 	}
 	_, err = c.Describe(testContext(t), &almanacv1.KeyspacesDescribeRequest{Name: "x"})
 	wantReason(t, err, fault.NotFound)
 
 	at := [][]byte{[]byte("m"), []byte("c")}
-	if made, err := c.Create(testContext(t), &almanacv1.KeyspacesCreateRequest{Name: "other", SplitAt: at}); err != nil || !made.Created || made.Keyspace.Name != "other" {
+	if made, err := c.Create(testContext(t), &almanacv1.KeyspacesCreateRequest{Name: "other",
+		SplitAt: at}); err != nil || !made.Created || made.Keyspace.Name != "other" {
 		t.Errorf("%v, %v", made, err)
 	}
 	for _, x := range []struct {
@@ -67,11 +71,14 @@ func TestKeyspaces(t *testing.T) {
 			t.Errorf("%v: %v; placement was asked for %+v", x.ask, err, r.asked)
 		}
 	}
-	altered, err := c.Alter(testContext(t), &almanacv1.KeyspacesAlterRequest{Name: "other", Replicas: new(uint32(3)), SplitAt: [][]byte{[]byte("g")}})
-	if err != nil || altered.Keyspace.Name != "other" || r.split == nil || string(r.split.Key) != string(keys.User(300, []byte("g"))) {
+	altered, err := c.Alter(testContext(t),
+		&almanacv1.KeyspacesAlterRequest{Name: "other", Replicas: new(uint32(3)), SplitAt: [][]byte{[]byte("g")}})
+	if err != nil || altered.Keyspace.Name != "other" || r.split == nil ||
+		string(r.split.Key) != string(keys.User(300, []byte("g"))) {
 		t.Errorf("%v, %v, %+v", altered, err, r.split)
 	}
-	_, err = c.Alter(testContext(t), &almanacv1.KeyspacesAlterRequest{Name: "other", SplitBytes: new(uint64(8<<20 - 1))})
+	_, err = c.Alter(testContext(t),
+		&almanacv1.KeyspacesAlterRequest{Name: "other", SplitBytes: new(uint64(8<<20 - 1))})
 	wantReason(t, err, fault.Invalid)
 	_, err = c.Delete(testContext(t), &almanacv1.KeyspacesDeleteRequest{})
 	wantReason(t, err, fault.Invalid)
@@ -79,7 +86,9 @@ func TestKeyspaces(t *testing.T) {
 
 func TestCuts(t *testing.T) {
 	s := New(with(&routes{}, Options{Node: node{}}))
-	for n, want := range map[uint32]string{0: `[]`, 1: `[]`, 2: `["\x80"]`, 3: `["UU" "\xaa\xaa"]`, 4: `["@" "\x80" "\xc0"]`} {
+	for n, want := range map[uint32]string{
+		0: `[]`, 1: `[]`, 2: `["\x80"]`, 3: `["UU" "\xaa\xaa"]`, 4: `["@" "\x80" "\xc0"]`,
+	} {
 		if cuts, err := s.cuts(n, nil); err != nil || fmt.Sprintf("%q", cuts) != want {
 			t.Errorf("%d ranges: %q, %v; not %s", n, cuts, err, want)
 		}

@@ -80,7 +80,9 @@ func getResponse(ask *wire.ReadRequest, reply *wire.ReadReply, err error) (*alma
 
 // beginGet starts a get without waiting. It later calls done once with the answer; done must
 // not block. If it returns false, the caller must use get.
-func (s *kvServer) beginGet(ctx context.Context, timeout time.Duration, r *almanacv1.GetRequest, done func(*almanacv1.GetResponse, error)) bool {
+func (s *kvServer) beginGet(
+	ctx context.Context, timeout time.Duration, r *almanacv1.GetRequest, done func(*almanacv1.GetResponse, error),
+) bool {
 	id, known := s.keys.KnownKeyspace(r.Keyspace)
 	if !known || s.checkKey(r.Key) != nil {
 		return false
@@ -111,8 +113,8 @@ func (s *kvServer) scan(ctx context.Context, r *almanacv1.RangeRequest) (*almana
 	ask.Reads = []wire.Read{{Span: op.Span, Options: op.Range}}
 	reply, err := s.keys.Read(ctx, ask)
 	if err == nil && ask.Newest && reply.At < max(1, reply.GCThreshold) {
-		// Nobody has written to the range since its history was collected. The caller may read more at this revision, so it gets
-		// one that has a history.
+		// Nobody has written to the range since its history was collected. The caller may read more
+		// at this revision, so it gets one that has a history.
 		ask.Newest, ask.Age, ask.Behind = false, 0, 0
 		reply, err = s.keys.Read(ctx, ask)
 	}
@@ -125,9 +127,9 @@ func (s *kvServer) scan(ctx context.Context, r *almanacv1.RangeRequest) (*almana
 	return resp, nil
 }
 
-// single returns the result of the only read in a reply, and the revision of the state that it read. A read
-// of the newest versions needs no timestamp of its own: its revision is the last stamp of the range, or the
-// revision of the newest version that it found if that is higher.
+// single returns the result of the only read in a reply, and the revision of the state that it
+// read. A read of the newest versions needs no timestamp of its own: its revision is the last stamp
+// of the range, or the revision of the newest version that it found if that is higher.
 func single(reply *wire.ReadReply, err error) (mvcc.RangeResult, base.Timestamp, error) {
 	if err != nil {
 		return mvcc.RangeResult{}, 0, err
@@ -155,7 +157,9 @@ func (s *kvServer) put(ctx context.Context, r *almanacv1.PutRequest) (*almanacv1
 }
 
 // beginPut starts a put without waiting. See beginGet.
-func (s *kvServer) beginPut(ctx context.Context, timeout time.Duration, r *almanacv1.PutRequest, done func(*almanacv1.PutResponse, error)) bool {
+func (s *kvServer) beginPut(
+	ctx context.Context, timeout time.Duration, r *almanacv1.PutRequest, done func(*almanacv1.PutResponse, error),
+) bool {
 	id, known := s.keys.KnownKeyspace(r.Keyspace)
 	if !known {
 		return false
@@ -188,7 +192,9 @@ func (s space) putTxn(r *almanacv1.PutRequest) (*mvcc.Txn, base.RequestAttempt, 
 	case r.IfRevision > uint64(base.MaxTimestamp):
 		return nil, by, fault.New(fault.Invalid, "if_revision %d is no revision", r.IfRevision)
 	case r.IfRevision != 0:
-		txn.Compares = []mvcc.Compare{{Span: op.Span, Target: mvcc.TargetMod, Relation: mvcc.Equal, Number: int64(r.IfRevision)}}
+		txn.Compares = []mvcc.Compare{
+			{Span: op.Span, Target: mvcc.TargetMod, Relation: mvcc.Equal, Number: int64(r.IfRevision)},
+		}
 	}
 	return txn, by, nil
 }
@@ -206,7 +212,9 @@ func tryOf(id *almanacv1.RequestId) (base.RequestAttempt, error) {
 }
 
 // putAnswer returns a function that converts the result of a put's transaction.
-func putAnswer(r *almanacv1.PutRequest, txn *mvcc.Txn) func(*mvcc.TxnResult, base.Timestamp, error) (*almanacv1.PutResponse, error) {
+func putAnswer(
+	r *almanacv1.PutRequest, txn *mvcc.Txn,
+) func(*mvcc.TxnResult, base.Timestamp, error) (*almanacv1.PutResponse, error) {
 	return func(res *mvcc.TxnResult, revision base.Timestamp, err error) (*almanacv1.PutResponse, error) {
 		if err == nil {
 			err = fits(txn, res)
@@ -288,7 +296,9 @@ func onlyReads(txn *mvcc.Txn) bool {
 }
 
 // commit commits a transaction and checks that the result matches it.
-func (s *kvServer) commit(ctx context.Context, id *almanacv1.RequestId, txn *mvcc.Txn) (*mvcc.TxnResult, base.Timestamp, error) {
+func (s *kvServer) commit(
+	ctx context.Context, id *almanacv1.RequestId, txn *mvcc.Txn,
+) (*mvcc.TxnResult, base.Timestamp, error) {
 	by, err := tryOf(id)
 	if err != nil {
 		return nil, 0, err

@@ -21,13 +21,17 @@ func logical(key string) []byte { return keys.User(base.DefaultKeyspace, []byte(
 func TestReadsByConsistency(t *testing.T) {
 	var asked wire.ReadRequest
 	kv := mvcc.KeyValue{Key: logical("k"), Value: []byte("v"), CreateRevision: 3, ModRevision: 4, Version: 2}
-	kvs := almanacv1.NewKVClient(serve(t, &routes{read: func(_ context.Context, ask wire.ReadRequest) (wire.ReadReply, error) {
-		asked = ask
-		asked.Reads = nil
-		return wire.ReadReply{At: cmp.Or(ask.At, 100), Results: []mvcc.RangeResult{{KVs: []mvcc.KeyValue{kv}, Count: 9, More: true}}}, nil
-	}}, Limits{}))
+	kvs := almanacv1.NewKVClient(serve(t,
+		&routes{read: func(_ context.Context, ask wire.ReadRequest) (wire.ReadReply, error) {
+			asked = ask
+			asked.Reads = nil
+			return wire.ReadReply{
+				At: cmp.Or(ask.At, 100), Results: []mvcc.RangeResult{{KVs: []mvcc.KeyValue{kv}, Count: 9, More: true}},
+			}, nil
+		}}, Limits{}))
 	newest := wire.ReadRequest{Newest: true}
-	bounded, versions := wire.ReadRequest{Newest: true, Age: 5 * time.Millisecond}, wire.ReadRequest{Newest: true, Behind: 3}
+	bounded, versions := wire.ReadRequest{Newest: true, Age: 5 * time.Millisecond}, wire.ReadRequest{Newest: true,
+		Behind: 3}
 	for _, c := range []struct {
 		name        string
 		consistency almanacv1.Consistency
@@ -59,10 +63,12 @@ func TestReadsByConsistency(t *testing.T) {
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			get, getErr := kvs.Get(testContext(t), &almanacv1.GetRequest{
-				Key: []byte("k"), Consistency: c.consistency, Revision: c.revision, MaxStalenessMs: c.staleness, MaxVersionsBehind: c.behind})
+				Key: []byte("k"), Consistency: c.consistency, Revision: c.revision, MaxStalenessMs: c.staleness,
+				MaxVersionsBehind: c.behind})
 			askedGet := asked
 			scan, scanErr := kvs.Range(testContext(t), &almanacv1.RangeRequest{
-				Key: []byte("k"), Consistency: c.consistency, Revision: c.revision, MaxStalenessMs: c.staleness, MaxVersionsBehind: c.behind})
+				Key: []byte("k"), Consistency: c.consistency, Revision: c.revision, MaxStalenessMs: c.staleness,
+				MaxVersionsBehind: c.behind})
 			if c.refused {
 				wantReason(t, getErr, fault.Invalid)
 				wantReason(t, scanErr, fault.Invalid)
@@ -72,24 +78,28 @@ func TestReadsByConsistency(t *testing.T) {
 				t.Fatal(getErr, scanErr)
 			}
 			want := cmp.Or(c.revision, 100)
-			if !reflect.DeepEqual(askedGet, c.ask) || !reflect.DeepEqual(asked, c.ask) || get.Revision != want || scan.Revision != want {
+			if !reflect.DeepEqual(askedGet, c.ask) || !reflect.DeepEqual(asked, c.ask) || get.Revision != want ||
+				scan.Revision != want {
 				t.Fatalf("asked %+v and %+v, revisions %d and %d", askedGet, asked, get.Revision, scan.Revision)
 			}
-			if string(get.Kv.Key) != "k" || get.Kv.Version != 2 || string(scan.Kvs[0].Key) != "k" || scan.Count != 9 || !scan.More {
+			if string(get.Kv.Key) != "k" || get.Kv.Version != 2 || string(scan.Kvs[0].Key) != "k" ||
+				scan.Count != 9 || !scan.More {
 				t.Fatalf("got %v and %v", get, scan)
 			}
 		})
 	}
 }
 
-// A client may read more at the revision of an answer. So that has a history, although nobody has written for long.
+// A client may read more at the revision of an answer. So that has a history, although nobody has
+// written for long.
 func TestRangeWithoutLateWrites(t *testing.T) {
-	kvs := almanacv1.NewKVClient(serve(t, &routes{read: func(_ context.Context, ask wire.ReadRequest) (wire.ReadReply, error) {
-		if ask.Newest {
-			return wire.ReadReply{At: 7, GCThreshold: 50, Results: make([]mvcc.RangeResult, 1)}, nil
-		}
-		return wire.ReadReply{At: 100, GCThreshold: 50, Results: make([]mvcc.RangeResult, 1)}, nil
-	}}, Limits{}))
+	kvs := almanacv1.NewKVClient(serve(t,
+		&routes{read: func(_ context.Context, ask wire.ReadRequest) (wire.ReadReply, error) {
+			if ask.Newest {
+				return wire.ReadReply{At: 7, GCThreshold: 50, Results: make([]mvcc.RangeResult, 1)}, nil
+			}
+			return wire.ReadReply{At: 100, GCThreshold: 50, Results: make([]mvcc.RangeResult, 1)}, nil
+		}}, Limits{}))
 	r, err := kvs.Range(testContext(t), &almanacv1.RangeRequest{Key: []byte("k")})
 	if err != nil || r.Revision != 100 {
 		t.Errorf("%v, error %v", r, err)
@@ -104,16 +114,24 @@ func TestExplainedReads(t *testing.T) {
 		is    almanacv1.Consistency
 		stale int64
 	}{
-		{wire.ReadRequest{Newest: true}, wire.ReadInfo{Path: wire.PathClean}, almanacv1.Consistency_CONSISTENCY_LINEARIZABLE, 0},
-		{wire.ReadRequest{Newest: true, Behind: 3}, wire.ReadInfo{Path: wire.PathClean}, almanacv1.Consistency_CONSISTENCY_LINEARIZABLE, 0},
-		{wire.ReadRequest{Newest: true, Behind: 3}, wire.ReadInfo{Path: wire.PathClean, Behind: 2, Age: -1}, almanacv1.Consistency_CONSISTENCY_VERSIONS, -1},
-		{wire.ReadRequest{Newest: true, Behind: 3}, wire.ReadInfo{Path: wire.PathTail}, almanacv1.Consistency_CONSISTENCY_LINEARIZABLE, 0},
-		{wire.ReadRequest{Newest: true, Age: time.Second}, wire.ReadInfo{Path: wire.PathLeader}, almanacv1.Consistency_CONSISTENCY_LINEARIZABLE, 0},
-		{wire.ReadRequest{Newest: true, Age: time.Second}, wire.ReadInfo{Path: wire.PathLocal, Age: 1}, almanacv1.Consistency_CONSISTENCY_BOUNDED, 1},
-		{wire.ReadRequest{Local: true}, wire.ReadInfo{Path: wire.PathLocal, Age: -1}, almanacv1.Consistency_CONSISTENCY_LOCAL, -1},
+		{wire.ReadRequest{Newest: true}, wire.ReadInfo{Path: wire.PathClean},
+			almanacv1.Consistency_CONSISTENCY_LINEARIZABLE, 0},
+		{wire.ReadRequest{Newest: true, Behind: 3}, wire.ReadInfo{Path: wire.PathClean},
+			almanacv1.Consistency_CONSISTENCY_LINEARIZABLE, 0},
+		{wire.ReadRequest{Newest: true, Behind: 3}, wire.ReadInfo{Path: wire.PathClean, Behind: 2, Age: -1},
+			almanacv1.Consistency_CONSISTENCY_VERSIONS, -1},
+		{wire.ReadRequest{Newest: true, Behind: 3}, wire.ReadInfo{Path: wire.PathTail},
+			almanacv1.Consistency_CONSISTENCY_LINEARIZABLE, 0},
+		{wire.ReadRequest{Newest: true, Age: time.Second}, wire.ReadInfo{Path: wire.PathLeader},
+			almanacv1.Consistency_CONSISTENCY_LINEARIZABLE, 0},
+		{wire.ReadRequest{Newest: true, Age: time.Second}, wire.ReadInfo{Path: wire.PathLocal, Age: 1},
+			almanacv1.Consistency_CONSISTENCY_BOUNDED, 1},
+		{wire.ReadRequest{Local: true}, wire.ReadInfo{Path: wire.PathLocal, Age: -1},
+			almanacv1.Consistency_CONSISTENCY_LOCAL, -1},
 		{wire.ReadRequest{At: 7}, wire.ReadInfo{Path: wire.PathLeader}, almanacv1.Consistency_CONSISTENCY_AT, 0},
 	} {
-		if got := readInfo(&c.ask, &c.info); got.Consistency != c.is || got.StalenessMs != c.stale || int(got.Path) != int(c.info.Path) {
+		if got := readInfo(&c.ask, &c.info); got.Consistency != c.is || got.StalenessMs != c.stale ||
+			int(got.Path) != int(c.info.Path) {
 			t.Errorf("%+v, %+v: got %v", c.ask, c.info, got)
 		}
 	}
@@ -161,20 +179,26 @@ func TestSpans(t *testing.T) {
 func TestPut(t *testing.T) {
 	var got *mvcc.Txn
 	holds := true
-	kvs := almanacv1.NewKVClient(serve(t, &routes{txn: func(_ context.Context, txn *mvcc.Txn) (*mvcc.TxnResult, base.Timestamp, error) {
-		got = txn
-		if !holds {
-			return &mvcc.TxnResult{}, 8, nil
-		}
-		prev := mvcc.KeyValue{Key: logical("k"), Value: []byte("old")}
-		return &mvcc.TxnResult{Succeeded: true, Ops: []mvcc.OpResult{{Kind: mvcc.OpPut, Prev: []mvcc.KeyValue{prev}}}}, 8, nil
-	}}, Limits{RequestBytes: 100}))
+	kvs := almanacv1.NewKVClient(serve(t,
+		&routes{txn: func(_ context.Context, txn *mvcc.Txn) (*mvcc.TxnResult, base.Timestamp, error) {
+			got = txn
+			if !holds {
+				return &mvcc.TxnResult{}, 8, nil
+			}
+			prev := mvcc.KeyValue{Key: logical("k"), Value: []byte("old")}
+			return &mvcc.TxnResult{
+				Succeeded: true, Ops: []mvcc.OpResult{{Kind: mvcc.OpPut, Prev: []mvcc.KeyValue{prev}}},
+			}, 8, nil
+		}}, Limits{RequestBytes: 100}))
 	ctx := testContext(t)
-	r, err := kvs.Put(ctx, &almanacv1.PutRequest{Key: []byte("k"), Value: []byte("v"), PrevKv: true, Keyspace: "default"})
+	r, err := kvs.Put(ctx, &almanacv1.PutRequest{
+		Key: []byte("k"), Value: []byte("v"), PrevKv: true, Keyspace: "default",
+	})
 	if err != nil || r.Revision != 8 || string(r.PrevKv.Key) != "k" || string(r.PrevKv.Value) != "old" {
 		t.Fatal(r, err)
 	}
-	if op := got.Then[0]; len(got.Compares) != 0 || op.Kind != mvcc.OpPut || !op.PrevKV || string(op.Span.Start) != string(logical("k")) {
+	if op := got.Then[0]; len(got.Compares) != 0 || op.Kind != mvcc.OpPut || !op.PrevKV ||
+		string(op.Span.Start) != string(logical("k")) {
 		t.Fatalf("proposed %+v", got)
 	}
 	holds = false
@@ -227,7 +251,8 @@ func TestRequestIDs(t *testing.T) {
 	} {
 		r.tried.Store(base.RequestAttempt{})
 		want := base.RequestAttempt{Request: base.RequestID{Client: 7, Number: 8}, IsRetry: true}
-		if err := write(&almanacv1.RequestId{ClientId: 7, Number: 8, Again: true}); err != nil || r.tried.Load() != want {
+		if err := write(&almanacv1.RequestId{ClientId: 7, Number: 8, Again: true}); err != nil ||
+			r.tried.Load() != want {
 			t.Errorf("%s: %v, %v", name, r.tried.Load(), err)
 		}
 		wantReason(t, write(&almanacv1.RequestId{Number: 8}), fault.Invalid)
@@ -246,7 +271,9 @@ func TestTxn(t *testing.T) {
 				return nil, 0, err
 			}
 			inner := &mvcc.TxnResult{Ops: []mvcc.OpResult{{Kind: mvcc.OpDelete, Deleted: 3}}}
-			return &mvcc.TxnResult{Succeeded: true, Ops: []mvcc.OpResult{{Kind: mvcc.OpPut}, {Kind: mvcc.OpTxn, Txn: inner}}}, 8, nil
+			return &mvcc.TxnResult{
+				Succeeded: true, Ops: []mvcc.OpResult{{Kind: mvcc.OpPut}, {Kind: mvcc.OpTxn, Txn: inner}},
+			}, 8, nil
 		},
 		scan: func(ops []mvcc.Op, at base.Timestamp, local bool) ([]mvcc.RangeResult, base.Timestamp, error) {
 			return make([]mvcc.RangeResult, len(ops)), 7, nil
@@ -260,7 +287,8 @@ func TestTxn(t *testing.T) {
 		t.Fatal(r, err)
 	}
 	r, err = kvs.Txn(ctx, &almanacv1.TxnRequest{Then: []*almanacv1.Op{read, read}})
-	if err != nil || !r.Succeeded || r.Revision != 7 || len(r.Results) != 2 || r.Results[1].GetRange().GetRevision() != 7 {
+	if err != nil || !r.Succeeded || r.Revision != 7 || len(r.Results) != 2 ||
+		r.Results[1].GetRange().GetRevision() != 7 {
 		t.Fatal(r, err)
 	}
 	deep := put("k")
@@ -273,10 +301,12 @@ func TestTxn(t *testing.T) {
 		"consistency": {Op: &almanacv1.Op_Range{Range: &almanacv1.RangeRequest{Consistency: 1, Key: []byte("k")}}},
 		"revision":    {Op: &almanacv1.Op_Range{Range: &almanacv1.RangeRequest{Revision: 1, Key: []byte("k")}}},
 		"condition":   {Op: &almanacv1.Op_Put{Put: &almanacv1.PutRequest{IfAbsent: true, Key: []byte("k")}}},
-		"request_id":  {Op: &almanacv1.Op_Put{Put: &almanacv1.PutRequest{RequestId: &almanacv1.RequestId{}, Key: []byte("k")}}},
-		"limit":       {Op: &almanacv1.Op_Range{Range: &almanacv1.RangeRequest{Limit: -1, Key: []byte("k")}}},
-		"twice":       put("dup"),
-		"deep":        deep,
+		"request_id": {Op: &almanacv1.Op_Put{
+			Put: &almanacv1.PutRequest{RequestId: &almanacv1.RequestId{}, Key: []byte("k")},
+		}},
+		"limit": {Op: &almanacv1.Op_Range{Range: &almanacv1.RangeRequest{Limit: -1, Key: []byte("k")}}},
+		"twice": put("dup"),
+		"deep":  deep,
 	} {
 		_, err := kvs.Txn(ctx, &almanacv1.TxnRequest{Then: []*almanacv1.Op{put("dup"), op}})
 		if err == nil {
@@ -285,8 +315,12 @@ func TestTxn(t *testing.T) {
 		}
 		wantReason(t, err, fault.Invalid)
 	}
-	for _, c := range []*almanacv1.Compare{{}, {Key: []byte("k"), Target: 5}, {Key: []byte("k"), Relation: 4}, {Key: []byte("k"), Relation: -1}} {
-		_, err := kvs.Txn(ctx, &almanacv1.TxnRequest{Compares: []*almanacv1.Compare{c}, Then: []*almanacv1.Op{put("a")}})
+	for _, c := range []*almanacv1.Compare{
+		{}, {Key: []byte("k"), Target: 5}, {Key: []byte("k"), Relation: 4}, {Key: []byte("k"), Relation: -1},
+	} {
+		_, err := kvs.Txn(ctx, &almanacv1.TxnRequest{
+			Compares: []*almanacv1.Compare{c}, Then: []*almanacv1.Op{put("a")},
+		})
 		wantReason(t, err, fault.Invalid)
 	}
 }

@@ -13,7 +13,9 @@ import (
 )
 
 // LastHour implements almanacv1.GroupsServer.
-func (s *groupsServer) LastHour(ctx context.Context, r *almanacv1.GroupsLastHourRequest) (*almanacv1.GroupsLastHourResponse, error) {
+func (s *groupsServer) LastHour(
+	ctx context.Context, r *almanacv1.GroupsLastHourRequest,
+) (*almanacv1.GroupsLastHourResponse, error) {
 	if err := catalogue.CheckName("topic", r.Topic); err != nil {
 		return nil, s.status(err)
 	}
@@ -34,8 +36,8 @@ func (s *groupsServer) LastHour(ctx context.Context, r *almanacv1.GroupsLastHour
 	return &almanacv1.GroupsLastHourResponse{Minutes: together(told)}, nil
 }
 
-// together adds up what nodes have told. It ends with the last minute that has ended at each of them, unless one is far behind. A node that
-// did not answer adds nothing.
+// together adds up what nodes have told. It ends with the last minute that has ended at each of
+// them, unless one is far behind. A node that did not answer adds nothing.
 func together(told []*wire.GroupHour) []*almanacv1.GroupMinute {
 	told = slices.DeleteFunc(told, func(h *wire.GroupHour) bool { return h == nil || len(h.Minutes) == 0 })
 	if len(told) == 0 {

@@ -9,14 +9,16 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 )
 
-// The answer to an event that came too fast says when to try again, in gRPC and in the JSON of HTTP, and so does the status of a call.
+// The answer to an event that came too fast says when to try again, in gRPC and in the JSON of
+// HTTP, and so does the status of a call.
 func TestErrorsSayWhenToTryAgain(t *testing.T) {
 	a := New(with(&routes{}, Options{Node: node{}}))
 	f := fault.New(fault.RateLimited, "too fast")
 	f.RetryAfterMS = 300
 	m := a.message(f)
 	text, err := protojson.Marshal(m)
-	if err != nil || m.Detail.RetryAfterMs != 300 || !strings.Contains(strings.ReplaceAll(string(text), " ", ""), `"retryAfterMs":"300"`) {
+	if err != nil || m.Detail.RetryAfterMs != 300 ||
+		!strings.Contains(strings.ReplaceAll(string(text), " ", ""), `"retryAfterMs":"300"`) {
 		t.Errorf("%s, %v", text, err)
 	}
 	if d := detail(t, a.status(f)); d.RetryAfterMs != 300 || d.Reason != "rate_limited" {

@@ -18,13 +18,18 @@ import (
 const (
 	// locksAtOnce is how many locks an answer has at most.
 	locksAtOnce = 256
-	// locksLast is how long locks of a transaction may last before people hear of it. Nodes end it within about a second, if they can.
+	// locksLast is how long locks of a transaction may last before people hear of it. Nodes end it
+	// within about a second, if they can.
 	locksLast = 10 * time.Second
 )
 
 // Locks implements almanacv1.ClusterServer.
 func (s *clusterServer) Locks(ctx context.Context, r *almanacv1.LocksRequest) (*almanacv1.LocksResponse, error) {
-	ask := &wire.LocksRequest{Range: base.RangeID(r.RangeId), Before: base.MaxTimestamp, Limit: min(cmp.Or(r.Limit, locksAtOnce), locksAtOnce)}
+	ask := &wire.LocksRequest{
+		Range:  base.RangeID(r.RangeId),
+		Before: base.MaxTimestamp,
+		Limit:  min(cmp.Or(r.Limit, locksAtOnce), locksAtOnce),
+	}
 	if r.Keyspace != "" {
 		k, err := s.keyspaceNamed(ctx, r.Keyspace)
 		if err != nil {
@@ -61,8 +66,12 @@ func (s *clusterServer) Locks(ctx context.Context, r *almanacv1.LocksRequest) (*
 	for i := range found.list {
 		l := &found.list[i]
 		x := &almanacv1.Lock{
-			RangeId: uint64(l.Range), Kind: lockKinds[l.Kind], Id: fmt.Sprintf("%016x", l.Attempt.Random), HeldMs: l.held.Milliseconds(),
-			PrimaryRangeId: uint64(l.primary), State: l.state,
+			RangeId:        uint64(l.Range),
+			Kind:           lockKinds[l.Kind],
+			Id:             fmt.Sprintf("%016x", l.Attempt.Random),
+			HeldMs:         l.held.Milliseconds(),
+			PrimaryRangeId: uint64(l.primary),
+			State:          l.state,
 		}
 		if in, key, err := keys.DecodeUser(l.Key); err == nil {
 			x.Keyspace = names.keyspaces[in].Name
@@ -95,7 +104,9 @@ type heldLock struct {
 }
 
 // locks asks the nodes for locks, and then for the transactions that have them.
-func (s *clusterServer) locks(ctx context.Context, nodes []wire.NodeReport, ask *wire.LocksRequest) (*heldLocks, error) {
+func (s *clusterServer) locks(
+	ctx context.Context, nodes []wire.NodeReport, ask *wire.LocksRequest,
+) (*heldLocks, error) {
 	told, silent := askNodes(nodes, func(n base.NodeID) (*wire.Locks, error) { return s.node.Locks(ctx, n, ask) })
 	found, list := &heldLocks{silent: silent}, []wire.Lock(nil)
 	for _, x := range told {
@@ -105,7 +116,8 @@ func (s *clusterServer) locks(ctx context.Context, nodes []wire.NodeReport, ask 
 	now := s.node.OracleTime()
 	for _, l := range wire.Oldest(list, int(ask.Limit)) {
 		look.want(l.Attempt, l.Primary)
-		found.list = append(found.list, heldLock{Lock: l, held: max(0, time.Duration(now-l.At.Millis())*time.Millisecond)})
+		found.list = append(found.list,
+			heldLock{Lock: l, held: max(0, time.Duration(now-l.At.Millis())*time.Millisecond)})
 	}
 	look.ask()
 	for i := range found.list {
@@ -125,7 +137,8 @@ func (s *clusterServer) locks(ctx context.Context, nodes []wire.NodeReport, ask 
 	return found, nil
 }
 
-// askNodes asks all living nodes at the same time. It returns the answers, and the nodes that gave none.
+// askNodes asks all living nodes at the same time. It returns the answers, and the nodes that gave
+// none.
 func askNodes[T any](nodes []wire.NodeReport, ask func(base.NodeID) (*T, error)) (told []*T, silent []base.NodeID) {
 	var mu sync.Mutex
 	var asked sync.WaitGroup
@@ -190,10 +203,12 @@ func (k *looks) ask() {
 	k.next = nil
 }
 
-// explain says what the primary range knows of a lock's transaction, and if the lock is there for long, which ranges do not answer.
+// explain says what the primary range knows of a lock's transaction, and if the lock is there for
+// long, which ranges do not answer.
 func (k *looks) explain(l *heldLock) error {
 	primary := k.at(l.Attempt, l.Primary)
-	l.primary, l.state = primary.Range, [...]string{"beginning", "prepared", "committed", "aborted"}[min(primary.State, twophase.Aborted)]
+	l.primary, l.state = primary.Range,
+		[...]string{"beginning", "prepared", "committed", "aborted"}[min(primary.State, twophase.Aborted)]
 	if primary.Range == 0 {
 		d, err := k.s.catalogue.RangeAt(k.ctx, l.Primary)
 		if err != nil {
@@ -224,7 +239,9 @@ func (s *clusterServer) oldLocks(ctx context.Context, nodes []wire.NodeReport) [
 	if now == 0 {
 		return nil
 	}
-	found, err := s.locks(ctx, nodes, &wire.LocksRequest{Spans: []base.Span{{}}, Before: base.TimestampAt(now - locksLast.Milliseconds()), Limit: locksAtOnce})
+	found, err := s.locks(ctx, nodes, &wire.LocksRequest{
+		Spans: []base.Span{{}}, Before: base.TimestampAt(now - locksLast.Milliseconds()), Limit: locksAtOnce,
+	})
 	if err != nil || len(found.list) == 0 {
 		return nil // if the catalogue can't be read, that is a problem of its own
 	}
@@ -237,8 +254,9 @@ func (s *clusterServer) oldLocks(ctx context.Context, nodes []wire.NodeReport) [
 	if len(waitsFor) > 0 {
 		why = "because " + enumerate("range", "does", "do", waitsFor) + " not answer, which may know how it ends"
 	}
-	return []wire.Problem{{Ranges: first(in, enumerated), Text: fmt.Sprintf("%s had keys locked by a transaction for up to %v, %s; see almanac cluster locks",
-		enumerate("range", "has", "have", in), found.list[0].held.Truncate(time.Second), why)}}
+	return []wire.Problem{{Ranges: first(in, enumerated),
+		Text: fmt.Sprintf("%s had keys locked by a transaction for up to %v, %s; see almanac cluster locks",
+			enumerate("range", "has", "have", in), found.list[0].held.Truncate(time.Second), why)}}
 }
 
 // distinct sorts ids and leaves each in once.

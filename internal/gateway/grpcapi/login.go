@@ -23,17 +23,19 @@ const (
 	// loginLasts is how long a login counts, and loginMost the most that a client can ask for.
 	loginLasts = time.Hour
 	loginMost  = 8 * time.Hour
-	// secretLasts is how long a secret signs logins. What it has signed ends long before the second secret after it.
+	// secretLasts is how long a secret signs logins. What it has signed ends long before the second
+	// secret after it.
 	secretLasts = 24 * time.Hour
 
-	// renewTimeout bounds how long a login waits for a new secret. Placement would otherwise wait up to
-	// a minute for a node that is down.
+	// renewTimeout bounds how long a login waits for a new secret. Placement would otherwise wait
+	// up to a minute for a node that is down.
 	renewTimeout = 1500 * time.Millisecond
 
 	// maxPasswordBytes is bcrypt's limit. It ignores further bytes when it compares.
 	maxPasswordBytes = 72
 
-	// After a wrong password, the same user must wait at the same address: a second, then twice as long each time.
+	// After a wrong password, the same user must wait at the same address: a second, then twice as
+	// long each time.
 	firstPause, longestPause = time.Second, time.Minute
 	mostPauses               = 10_000
 )
@@ -81,7 +83,8 @@ func (s *Server) HashPassword(ctx context.Context, password string) ([]byte, err
 
 func (p *passwords) hash(ctx context.Context, password string) ([]byte, error) {
 	if len(password) > maxPasswordBytes {
-		return nil, fault.New(fault.TooLarge, "the password has %d bytes", len(password)).WithRemedy("use one of up to %d", maxPasswordBytes)
+		return nil, fault.New(fault.TooLarge, "the password has %d bytes",
+			len(password)).WithRemedy("use one of up to %d", maxPasswordBytes)
 	}
 	done, err := p.turn(ctx)
 	if err != nil {
@@ -99,7 +102,8 @@ func (p *passwords) paused(by attempt, now time.Time) error {
 	if wait <= 0 {
 		return nil
 	}
-	e := fault.New(fault.RateLimited, "the last password was wrong").WithRemedy("wait for %v before the next try", wait.Round(time.Second)+time.Second)
+	e := fault.New(fault.RateLimited, "the last password was wrong").WithRemedy("wait for %v before the next try",
+		wait.Round(time.Second)+time.Second)
 	e.RetryAfterMS = wait.Milliseconds() + 1
 	return e
 }
@@ -124,7 +128,8 @@ func (p *passwords) check(ctx context.Context, u *rbac.User, by attempt, passwor
 	if u != nil && len(u.Password) > 0 {
 		hash = u.Password
 	}
-	// Release 2026-12-25 kept the byte order mark of a password file, which the command line now drops.
+	// Release 2026-12-25 kept the byte order mark of a password file, which the command line now
+	// drops.
 	wrong := !matches(hash, password) && !matches(hash, "\uFEFF"+password)
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -151,7 +156,8 @@ func matches(hash []byte, password string) bool {
 }
 
 func wrongPassword(user string) error {
-	return fault.New(fault.Unauthenticated, "there is no user %.100q with this password", user).WithRemedy("check the name and the password")
+	return fault.New(fault.Unauthenticated, "there is no user %.100q with this password",
+		user).WithRemedy("check the name and the password")
 }
 
 // Login implements almanacv1.AccessServer.
@@ -201,9 +207,9 @@ func (s *Server) logIn(ctx context.Context, user, password string, lasts time.Du
 	return auth.Sign(&checked, user, now, lasts)
 }
 
-// loginRecords returns the records against which to check a password. While access control is enabled,
-// it uses the node's own copy: root can then log in without a quorum, and an unauthenticated caller
-// cannot make the cluster read all records.
+// loginRecords returns the records against which to check a password. While access control is
+// enabled, it uses the node's own copy: root can then log in without a quorum, and an
+// unauthenticated caller cannot make the cluster read all records.
 func (s *Server) loginRecords(ctx context.Context, user string) (*rbac.Snapshot, error) {
 	if s.guard.Open() {
 		return s.catalogue.Access(ctx)
@@ -211,9 +217,9 @@ func (s *Server) loginRecords(ctx context.Context, user string) (*rbac.Snapshot,
 	return s.guard.Records(ctx, user)
 }
 
-// loginSecrets returns the secrets for auth.Sign, and adds a new one to the cluster's if that is due.
-// The old secret signs until all nodes know the new one, so a renewal that fails does no harm: the
-// next login tries again.
+// loginSecrets returns the secrets for auth.Sign, and adds a new one to the cluster's if that is
+// due. The old secret signs until all nodes know the new one, so a renewal that fails does no harm:
+// the next login tries again.
 func (s *Server) loginSecrets(ctx context.Context, rules rbac.Rules, now int64) ([]rbac.Secret, error) {
 	old := rules.Secrets
 	if len(old) > 0 && now-old[0].MadeMS <= secretLasts.Milliseconds() {

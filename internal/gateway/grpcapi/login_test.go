@@ -13,7 +13,8 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/rbac"
 )
 
-// Whoever guesses must wait longer each time. Nobody else does, and an unknown user is no different.
+// Whoever guesses must wait longer each time. Nobody else does, and an unknown user is no
+// different.
 func TestGuessersWait(t *testing.T) {
 	hash, err := bcrypt.GenerateFromPassword([]byte("right"), bcrypt.MinCost)
 	if err != nil {

@@ -30,7 +30,8 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/rbac"
 )
 
-// idle has all services, none of which does anything: a call that is let through ends as unimplemented.
+// idle has all services, none of which does anything: a call that is let through ends as
+// unimplemented.
 type idle struct{ *Server }
 
 // Register implements registrar.
@@ -47,20 +48,25 @@ func (s idle) Register(r grpc.ServiceRegistrar) {
 	almanacv1.RegisterBackupsServer(r, almanacv1.UnimplementedBackupsServer{})
 }
 
-// Each method that needs something lets through whoever proves that he has it, and nobody else, over gRPC, over HTTP and, if it may be called
-// there, within KV.Stream.
+// Each method that needs something lets through whoever proves that he has it, and nobody else,
+// over gRPC, over HTTP and, if it may be called there, within KV.Stream.
 func TestEveryMethodWantsProof(t *testing.T) {
-	g := auth.New(auth.Options{Mono: func() clock.Mono { return 1 }, OracleMS: func() int64 { return 10 }, Validity: time.Minute})
+	g := auth.New(auth.Options{
+		Mono: func() clock.Mono { return 1 }, OracleMS: func() int64 { return 10 }, Validity: time.Minute,
+	})
 	s := New(with(&routes{}, Options{Cluster: testCluster, Node: node{}, Authorizer: g}))
 	idling, conn := dial(t, idle{s}), dial(t, s)
 	around := func(ctx context.Context, request any, _ *grpc.UnaryServerInfo, do grpc.UnaryHandler) (any, error) {
 		return do(ctx, request)
 	}
-	pages := httpapi.New(httpapi.Options{MemoryLimiter: &admission.MemoryLimiter{}, Status: s.Status, Unary: around, Streams: 1, MaxWait: time.Minute})
+	pages := httpapi.New(httpapi.Options{
+		MemoryLimiter: &admission.MemoryLimiter{}, Status: s.Status, Unary: around, Streams: 1, MaxWait: time.Minute,
+	})
 	idle{s}.Register(pages)
 
 	within := make(map[protoreflect.FullName]protoreflect.FieldDescriptor) // calls of KV.Stream, by their requests
-	for all, i := (&almanacv1.StreamCall{}).ProtoReflect().Descriptor().Oneofs().Get(0).Fields(), 0; i < all.Len(); i++ {
+	for all, i := (&almanacv1.StreamCall{}).ProtoReflect().Descriptor().
+		Oneofs().Get(0).Fields(), 0; i < all.Len(); i++ {
 		within[all.Get(i).Message().FullName()] = all.Get(i)
 	}
 	made := make(map[string]int)
@@ -80,7 +86,8 @@ func TestEveryMethodWantsProof(t *testing.T) {
 		g.Install(bookOf(needs, half), 1)
 		for proof, want := range map[string]codes.Code{
 			"": codes.Unauthenticated, "unknown": codes.Unauthenticated, "ended": codes.Unauthenticated,
-			"other": codes.PermissionDenied, "half": codes.PermissionDenied, "right": codes.Unimplemented, "root": codes.Unimplemented,
+			"other": codes.PermissionDenied, "half": codes.PermissionDenied, "right": codes.Unimplemented,
+			"root": codes.Unimplemented,
 		} {
 			if proof == "half" && !cut {
 				continue
@@ -108,9 +115,13 @@ func TestEveryMethodWantsProof(t *testing.T) {
 	}
 }
 
-// bookOf returns the records of users who may do exactly what a call needs, half of that, or something else. Each has a token of his name.
+// bookOf returns the records of users who may do exactly what a call needs, half of that, or
+// something else. Each has a token of his name.
 func bookOf(needs, half []rbac.Grant) *rbac.Snapshot {
-	users := []*rbac.User{{Name: "right", Grants: needs}, {Name: "half", Grants: half}, {Name: "other", Grants: []rbac.Grant{rbac.OnTopic(rbac.Publish, "none")}}}
+	users := []*rbac.User{
+		{Name: "right", Grants: needs}, {Name: "half", Grants: half},
+		{Name: "other", Grants: []rbac.Grant{rbac.OnTopic(rbac.Publish, "none")}},
+	}
 	tokens := []*rbac.Token{{Name: "ended", User: rbac.Root, EndMS: 9}, {Name: "root", User: rbac.Root}}
 	for _, u := range users {
 		tokens = append(tokens, &rbac.Token{Name: u.Name, User: u.Name})
@@ -211,7 +222,8 @@ func methodOf(t *testing.T, method string) protoreflect.MethodDescriptor {
 	return d.(protoreflect.MethodDescriptor)
 }
 
-// filled returns a request with something in all messages that it has, down to some depth, and with a span of keys wherever it can have one.
+// filled returns a request with something in all messages that it has, down to some depth, and with
+// a span of keys wherever it can have one.
 func filled(t *testing.T, d protoreflect.MessageDescriptor, depth int) proto.Message {
 	t.Helper()
 	kind, err := protoregistry.GlobalTypes.FindMessageByName(d.FullName())
@@ -231,11 +243,13 @@ func filled(t *testing.T, d protoreflect.MessageDescriptor, depth int) proto.Mes
 				m.Set(f, sub)
 			}
 		case f.IsList():
-		case f.Name() == "key" && f.Kind() == protoreflect.BytesKind, f.Name() == "start" && f.Kind() == protoreflect.BytesKind:
+		case f.Name() == "key" && f.Kind() == protoreflect.BytesKind, f.Name() == "start" &&
+			f.Kind() == protoreflect.BytesKind:
 			m.Set(f, protoreflect.ValueOfBytes([]byte("a")))
 		case f.Name() == "end" && f.Kind() == protoreflect.BytesKind:
 			m.Set(f, protoreflect.ValueOfBytes([]byte("c")))
-		case f.Name() == "topic" && f.Kind() == protoreflect.StringKind, f.Name() == "name" && f.Kind() == protoreflect.StringKind:
+		case f.Name() == "topic" && f.Kind() == protoreflect.StringKind, f.Name() == "name" &&
+			f.Kind() == protoreflect.StringKind:
 			m.Set(f, protoreflect.ValueOfString("mail"))
 		}
 	}

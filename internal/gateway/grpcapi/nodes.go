@@ -48,7 +48,8 @@ func (s *clusterServer) Leave(ctx context.Context, r *almanacv1.LeaveRequest) (*
 
 // orderNode has placement carry out an order about a node, and returns the node's state.
 func (s *clusterServer) orderNode(ctx context.Context, id uint64, do wire.NodeVerb) (*almanacv1.Node, error) {
-	reply, err := s.catalogue.CallPlacement(ctx, &wire.PlacementRequest{NodeOrder: &wire.NodeOrder{Node: base.NodeID(id), Do: do}})
+	reply, err := s.catalogue.CallPlacement(ctx,
+		&wire.PlacementRequest{NodeOrder: &wire.NodeOrder{Node: base.NodeID(id), Do: do}})
 	if err != nil {
 		return nil, s.status(err)
 	}

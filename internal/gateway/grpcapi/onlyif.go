@@ -22,7 +22,8 @@ import (
 func (s *Server) onlyIf(ctx context.Context, r *almanacv1.Guard) ([]byte, *fault.Error) {
 	switch n := len(r.GetCompares()); {
 	case n == 0:
-		return nil, fault.New(fault.Invalid, "the guard compares nothing").WithRemedy("set compares, or leave only_if out")
+		return nil, fault.New(fault.Invalid, "the guard compares nothing").
+			WithRemedy("set compares, or leave only_if out")
 	case n > mvcc.MaxGuardCompares:
 		return nil, fault.New(fault.TooLarge, "the guard has %d compares, and may have %d", n, mvcc.MaxGuardCompares).
 			WithRemedy("compare a span, or one key that sums up the others")
@@ -40,7 +41,8 @@ func (s *Server) onlyIf(ctx context.Context, r *almanacv1.Guard) ([]byte, *fault
 	return g.Append(nil), nil
 }
 
-// publishing returns what a publish needs: to publish in the topic, and to read what guards look at.
+// publishing returns what a publish needs: to publish in the topic, and to read what guards look
+// at.
 func publishing(r *almanacv1.PublishRequest) ([]rbac.Grant, error) {
 	grants := []rbac.Grant{rbac.OnTopic(rbac.Publish, r.GetTopic())}
 	for _, e := range r.GetEvents() {
@@ -128,7 +130,8 @@ func (s *Server) authorizeMove(ctx context.Context, method, topic string, ref *e
 	return err
 }
 
-// nameOf returns the name of the keyspace that a guard with this id reads, or else describes the id.
+// nameOf returns the name of the keyspace that a guard with this id reads, or else describes the
+// id.
 func (s *Server) nameOf(ctx context.Context, id base.KeyspaceID) (string, error) {
 	if name := s.keys.KeyspaceName(id); name != "" {
 		return name, nil
@@ -151,7 +154,11 @@ func (s *Server) nameOf(ctx context.Context, id base.KeyspaceID) (string, error)
 
 func compared(c *mvcc.Compare) *almanacv1.Compare {
 	to := &almanacv1.Compare{
-		Key: keys.UserKey(c.Span.Start), Target: almanacv1.Compare_Target(c.Target), Relation: almanacv1.Compare_Relation(c.Relation), Number: c.Number, Value: c.Value,
+		Key:      keys.UserKey(c.Span.Start),
+		Target:   almanacv1.Compare_Target(c.Target),
+		Relation: almanacv1.Compare_Relation(c.Relation),
+		Number:   c.Number,
+		Value:    c.Value,
 	}
 	if !c.Span.IsPoint() {
 		to.End = keys.UserKey(c.Span.End)

@@ -22,14 +22,18 @@ func (s *clusterServer) Move(ctx context.Context, r *almanacv1.MoveRequest) (*al
 }
 
 // TransferLeader implements almanacv1.ClusterServer.
-func (s *clusterServer) TransferLeader(ctx context.Context, r *almanacv1.TransferLeaderRequest) (*almanacv1.TransferLeaderResponse, error) {
+func (s *clusterServer) TransferLeader(
+	ctx context.Context, r *almanacv1.TransferLeaderRequest,
+) (*almanacv1.TransferLeaderResponse, error) {
 	m := &catalogue.Move{Range: base.RangeID(r.RangeId), To: base.NodeID(r.NodeId)}
 	_, err := s.catalogue.CallPlacement(ctx, &wire.PlacementRequest{Move: m})
 	return &almanacv1.TransferLeaderResponse{}, s.status(err)
 }
 
 // Operators implements almanacv1.ClusterServer.
-func (s *clusterServer) Operators(ctx context.Context, r *almanacv1.OperatorsRequest) (*almanacv1.OperatorsResponse, error) {
+func (s *clusterServer) Operators(
+	ctx context.Context, r *almanacv1.OperatorsRequest,
+) (*almanacv1.OperatorsResponse, error) {
 	reply, err := s.catalogue.CallPlacement(ctx, &wire.PlacementRequest{Operators: true})
 	if err != nil {
 		return nil, s.status(err)
@@ -47,8 +51,16 @@ func (s *clusterServer) Operators(ctx context.Context, r *almanacv1.OperatorsReq
 
 func operator(o *wire.Operator) *almanacv1.Operator {
 	x := &almanacv1.Operator{
-		Id: uint64(o.Range), RangeId: uint64(o.Range), Kind: o.Kind, Origin: "planner", State: "waiting",
-		Steps: o.Steps(), Step: uint32(o.Step), Reason: o.Reason, Progress: uint32(o.Percent), AgeMs: o.Age.Milliseconds(),
+		Id:       uint64(o.Range),
+		RangeId:  uint64(o.Range),
+		Kind:     o.Kind,
+		Origin:   "planner",
+		State:    "waiting",
+		Steps:    o.Steps(),
+		Step:     uint32(o.Step),
+		Reason:   o.Reason,
+		Progress: uint32(o.Percent),
+		AgeMs:    o.Age.Milliseconds(),
 	}
 	if o.Ordered {
 		x.Origin = "user"
@@ -62,9 +74,12 @@ func operator(o *wire.Operator) *almanacv1.Operator {
 }
 
 // CancelOperator implements almanacv1.ClusterServer.
-func (s *clusterServer) CancelOperator(ctx context.Context, r *almanacv1.CancelOperatorRequest) (*almanacv1.CancelOperatorResponse, error) {
+func (s *clusterServer) CancelOperator(
+	ctx context.Context, r *almanacv1.CancelOperatorRequest,
+) (*almanacv1.CancelOperatorResponse, error) {
 	if r.Id == 0 {
-		return nil, s.status(fault.New(fault.Invalid, "the request names no operator").WithRemedy("see almanac cluster operators"))
+		return nil, s.status(fault.New(fault.Invalid, "the request names no operator").
+			WithRemedy("see almanac cluster operators"))
 	}
 	_, err := s.catalogue.CallPlacement(ctx, &wire.PlacementRequest{CancelMove: base.RangeID(r.Id)})
 	return &almanacv1.CancelOperatorResponse{}, s.status(err)

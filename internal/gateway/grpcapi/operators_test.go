@@ -13,7 +13,9 @@ import (
 func TestOperators(t *testing.T) {
 	r := threeNodes()
 	r.operators = []wire.Operator{
-		{Operator: allocator.Operator{Range: 2, Kind: allocator.KindMove, Ordered: true, Runs: true, Step: 2, Percent: 40}, Age: time.Second},
+		{Operator: allocator.Operator{
+			Range: 2, Kind: allocator.KindMove, Ordered: true, Runs: true, Step: 2, Percent: 40,
+		}, Age: time.Second},
 		{Operator: allocator.Operator{Range: 7, Kind: allocator.KindReplace, Runs: true, Step: 1}, Stuck: true},
 		{Operator: allocator.Operator{Range: 8, Kind: allocator.KindReduce, Step: 1}},
 	}
@@ -22,12 +24,16 @@ func TestOperators(t *testing.T) {
 	if err != nil || len(all.Operators) != 3 {
 		t.Fatal(all, err)
 	}
-	for i, want := range []struct{ origin, state, step string }{{"user", "running", "copy the data"}, {"planner", "stuck", "add a replica"}, {"planner", "waiting", "change the members"}} {
+	for i, want := range []struct{ origin, state, step string }{
+		{"user", "running", "copy the data"}, {"planner", "stuck", "add a replica"},
+		{"planner", "waiting", "change the members"},
+	} {
 		if o := all.Operators[i]; o.Origin != want.origin || o.State != want.state || o.Steps[o.Step-1] != want.step {
 			t.Errorf("%v, want %+v", o, want)
 		}
 	}
-	if begun, err := c.Operators(testContext(t), &almanacv1.OperatorsRequest{}); err != nil || len(begun.Operators) != 2 {
+	if begun, err := c.Operators(testContext(t), &almanacv1.OperatorsRequest{}); err != nil ||
+		len(begun.Operators) != 2 {
 		t.Errorf("%v, %v", begun, err)
 	}
 	_, err = c.Move(testContext(t), &almanacv1.MoveRequest{RangeId: 2, To: 1})
@@ -43,7 +49,8 @@ func TestSettings(t *testing.T) {
 	if list, err := c.Settings(testContext(t), &almanacv1.SettingsRequest{}); err != nil || len(list.Settings) != 2 {
 		t.Errorf("%v, %v", list, err)
 	}
-	if s, err := c.Set(testContext(t), &almanacv1.SetRequest{Name: "b", Value: "2"}); err != nil || s.Setting.Value != "2" || s.Setting.Default != "3" {
+	if s, err := c.Set(testContext(t), &almanacv1.SetRequest{Name: "b", Value: "2"}); err != nil ||
+		s.Setting.Value != "2" || s.Setting.Default != "3" {
 		t.Errorf("%v, %v", s, err)
 	}
 }

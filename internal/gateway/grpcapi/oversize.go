@@ -16,9 +16,10 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// largest is what a subscriber's client takes. An event cannot be cut, and a client that gets one above its limit ends the stream.
-// If it has not said what it takes, the server tries with the first large event. It sends nothing else meanwhile, so that
-// no other event is lost with the stream, and remembers the result for the connection.
+// largest is what a subscriber's client takes. An event cannot be cut, and a client that gets one
+// above its limit ends the stream. If it has not said what it takes, the server tries with the
+// first large event. It sends nothing else meanwhile, so that no other event is lost with the
+// stream, and remembers the result for the connection.
 type largest struct {
 	bytes   int          // it takes messages of this size
 	said    bool         // the client said so, and that it takes none above
@@ -45,7 +46,8 @@ func largestOf(ctx context.Context) (largest, error) {
 	return l, err
 }
 
-// sendOne sends a message with a single delivery, or refuses the delivery for a client that would not take it.
+// sendOne sends a message with a single delivery, or refuses the delivery for a client that would
+// not take it.
 func (c *subscriber) sendOne(ctx context.Context, d *wire.Delivery) error {
 	m := deliveries([]wire.Delivery{*d})
 	size := proto.Size(m)
@@ -78,11 +80,13 @@ func (c *subscriber) sendOne(ctx context.Context, d *wire.Delivery) error {
 func (c *subscriber) refuse(ctx context.Context, d *wire.Delivery, why *fault.Error) error {
 	c.failed(ctx, d, why)
 	c.skipped()
-	return c.send(&almanacv1.SubscribeResponse{Response: &almanacv1.SubscribeResponse_Notice{Notice: c.server.message(why)}})
+	return c.send(&almanacv1.SubscribeResponse{
+		Response: &almanacv1.SubscribeResponse_Notice{Notice: c.server.message(why)},
+	})
 }
 
-// failed tells the group that a delivery has failed, as the client would with a nack. So other members may get the event, and if
-// none takes it, it is among the dead letters, with the reason.
+// failed tells the group that a delivery has failed, as the client would with a nack. So other
+// members may get the event, and if none takes it, it is among the dead letters, with the reason.
 func (c *subscriber) failed(ctx context.Context, d *wire.Delivery, why *fault.Error) {
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), 5*time.Second)
 	defer cancel()
@@ -90,7 +94,10 @@ func (c *subscriber) failed(ctx context.Context, d *wire.Delivery, why *fault.Er
 	_, _ = c.server.events.Settle(ctx, []timeline.SettleBatch{{
 		Partition: d.Partition, Group: c.sub.Group().ID, Generation: d.Generation,
 		Failures: []timeline.Failure{{
-			Position: d.Event.Position, Kind: timeline.FailureNack, Attempt: d.Attempt, Error: why.Text + "; " + why.Remedy,
+			Position: d.Event.Position,
+			Kind:     timeline.FailureNack,
+			Attempt:  d.Attempt,
+			Error:    why.Text + "; " + why.Remedy,
 		}},
 	}})
 }

@@ -31,8 +31,8 @@ const (
 	overviewProblems = 200
 	// overviewAsks is how many questions about them are under way at once.
 	overviewAsks = 8
-	// surveyRest and countsRest are how many times longer than it took to look at all ranges, and to count events, the results are
-	// used. So large clusters are not busy with being looked at.
+	// surveyRest and countsRest are how many times longer than it took to look at all ranges, and
+	// to count events, the results are used. So large clusters are not busy with being looked at.
 	surveyRest = 4
 	countsRest = 30
 	// countsPatience is how long an overview waits for counts. Later ones have them.
@@ -69,7 +69,9 @@ type topicCounts struct {
 }
 
 // Overview implements almanacv1.ClusterServer.
-func (s *clusterServer) Overview(ctx context.Context, _ *almanacv1.OverviewRequest) (*almanacv1.OverviewResponse, error) {
+func (s *clusterServer) Overview(
+	ctx context.Context, _ *almanacv1.OverviewRequest,
+) (*almanacv1.OverviewResponse, error) {
 	o := &s.overviews
 	o.mu.Lock()
 	defer o.mu.Unlock()
@@ -103,10 +105,13 @@ func (s *clusterServer) overview(ctx context.Context, o *overviews) (*almanacv1.
 	}
 	status.Problems = first(status.Problems, overviewProblems)
 	if more := len(problems) - len(resp.Problems); more > 0 {
-		resp.Problems = append(resp.Problems, &almanacv1.Problem{Text: fmt.Sprintf("there are %d more problems; almanac cluster status lists them", more)})
+		resp.Problems = append(resp.Problems, &almanacv1.Problem{
+			Text: fmt.Sprintf("there are %d more problems; almanac cluster status lists them", more),
+		})
 	}
 	if found == nil {
-		resp.Missing = append(resp.Missing, "nodes, groups, topics and charts are missing, because the catalogue cannot be read")
+		resp.Missing = append(resp.Missing,
+			"nodes, groups, topics and charts are missing, because the catalogue cannot be read")
 		return resp, 0
 	}
 	ctx, cancel := context.WithTimeout(ctx, statusTimeout)
@@ -194,7 +199,9 @@ func (o *overviews) addNodes(state *inspection, resp *almanacv1.OverviewResponse
 	byID := func(a, b *almanacv1.NodeOverview) int { return cmp.Compare(a.Node.NodeId, b.Node.NodeId) }
 	slices.SortFunc(resp.Nodes, byID)
 	if len(resp.Nodes) > overviewNodes {
-		silent := slices.DeleteFunc(slices.Clone(resp.Nodes), func(n *almanacv1.NodeOverview) bool { return n.Node.Alive })
+		silent := slices.DeleteFunc(slices.Clone(resp.Nodes), func(n *almanacv1.NodeOverview) bool {
+			return n.Node.Alive
+		})
 		others := slices.DeleteFunc(resp.Nodes, func(n *almanacv1.NodeOverview) bool { return !n.Node.Alive })
 		resp.Nodes = append(silent, others...)[:overviewNodes]
 		slices.SortFunc(resp.Nodes, byID)
@@ -203,10 +210,19 @@ func (o *overviews) addNodes(state *inspection, resp *almanacv1.OverviewResponse
 }
 
 // furthest returns the groups that are furthest behind, with their states.
-func (s *clusterServer) furthest(ctx context.Context, lags map[groupName]timeline.Backlog) (groups []*almanacv1.GroupOverview) {
+func (s *clusterServer) furthest(
+	ctx context.Context, lags map[groupName]timeline.Backlog,
+) (groups []*almanacv1.GroupOverview) {
 	for name, b := range lags {
 		if b.Lag > 0 {
-			groups = append(groups, &almanacv1.GroupOverview{Topic: name.topic, Group: name.group, Lag: b.Lag, OldestMs: b.OldestMS, Retrying: b.Retrying, Dead: b.Dead})
+			groups = append(groups, &almanacv1.GroupOverview{
+				Topic:    name.topic,
+				Group:    name.group,
+				Lag:      b.Lag,
+				OldestMs: b.OldestMS,
+				Retrying: b.Retrying,
+				Dead:     b.Dead,
+			})
 		}
 	}
 	slices.SortFunc(groups, func(a, b *almanacv1.GroupOverview) int {
@@ -247,15 +263,17 @@ func (state *inspection) groupProblems() (problems []*almanacv1.Problem) {
 	}
 	if len(problems) > 0 && unchecked > 0 {
 		problems = append(problems, &almanacv1.Problem{Text: fmt.Sprintf(
-			"of the groups that have events waiting, %d more were not checked; almanac group describe shows the state of each", unchecked)})
+			"of the groups that have events waiting, %d more were not checked; almanac group describe shows the "+
+				"state of each", unchecked)})
 	}
 	return problems
 }
 
 // hindrances say why a group gets no further.
 var hindrances = map[almanacv1.GroupState]string{
-	almanacv1.GroupState_GROUP_STATE_PAUSED:      "is paused",
-	almanacv1.GroupState_GROUP_STATE_RETRY_FULL:  "gets nothing new, because too many events failed and wait to be tried again",
+	almanacv1.GroupState_GROUP_STATE_PAUSED: "is paused",
+	almanacv1.GroupState_GROUP_STATE_RETRY_FULL: "gets nothing new, because too many events failed and wait to be " +
+		"tried again",
 	almanacv1.GroupState_GROUP_STATE_WINDOW_FULL: "gets nothing new, because one event holds up too many that are done",
 	almanacv1.GroupState_GROUP_STATE_MEMORY:      "gets nothing new, because its members have too many events",
 	almanacv1.GroupState_GROUP_STATE_NO_MEMBERS:  "has no subscriber",
@@ -264,15 +282,20 @@ var hindrances = map[almanacv1.GroupState]string{
 // worse returns the state that matters more.
 func worse(a, b almanacv1.GroupState) almanacv1.GroupState {
 	order := []almanacv1.GroupState{
-		almanacv1.GroupState_GROUP_STATE_UNSPECIFIED, almanacv1.GroupState_GROUP_STATE_RUNNING, almanacv1.GroupState_GROUP_STATE_NO_MEMBERS,
-		almanacv1.GroupState_GROUP_STATE_MEMORY, almanacv1.GroupState_GROUP_STATE_WINDOW_FULL, almanacv1.GroupState_GROUP_STATE_RETRY_FULL,
+		almanacv1.GroupState_GROUP_STATE_UNSPECIFIED, almanacv1.GroupState_GROUP_STATE_RUNNING,
+		almanacv1.GroupState_GROUP_STATE_NO_MEMBERS,
+		almanacv1.GroupState_GROUP_STATE_MEMORY, almanacv1.GroupState_GROUP_STATE_WINDOW_FULL,
+		almanacv1.GroupState_GROUP_STATE_RETRY_FULL,
 		almanacv1.GroupState_GROUP_STATE_PAUSED,
 	}
 	return order[max(slices.Index(order, a), slices.Index(order, b))]
 }
 
 // countTopics chooses topics and counts their events, unless the last counts still hold.
-func (s *clusterServer) countTopics(ctx context.Context, o *overviews, found *survey, lags map[groupName]timeline.Backlog, resp *almanacv1.OverviewResponse) error {
+func (s *clusterServer) countTopics(
+	ctx context.Context, o *overviews, found *survey, lags map[groupName]timeline.Backlog,
+	resp *almanacv1.OverviewResponse,
+) error {
 	all, err := s.events.Topics(ctx)
 	if err != nil {
 		return err
@@ -285,7 +308,8 @@ func (s *clusterServer) countTopics(ctx context.Context, o *overviews, found *su
 		return 1
 	}
 	slices.SortFunc(all, func(a, b catalogue.Topic) int {
-		return cmp.Or(quiet(&a)-quiet(&b), cmp.Compare(found.Of(0, b.ID).Bytes, found.Of(0, a.ID).Bytes), cmp.Compare(a.Name, b.Name))
+		return cmp.Or(quiet(&a)-quiet(&b), cmp.Compare(found.Of(0, b.ID).Bytes, found.Of(0, a.ID).Bytes),
+			cmp.Compare(a.Name, b.Name))
 	})
 	var names []string
 	for _, t := range all[:min(overviewTopics, len(all))] {
@@ -313,7 +337,8 @@ func (s *clusterServer) countTopics(ctx context.Context, o *overviews, found *su
 			continue
 		}
 		if c.failed != nil {
-			resp.Missing = append(resp.Missing, fmt.Sprintf("what is to come in topic %s is missing: %s", name, sentence(c.failed)))
+			resp.Missing = append(resp.Missing,
+				fmt.Sprintf("what is to come in topic %s is missing: %s", name, sentence(c.failed)))
 		}
 		t := &almanacv1.TopicOverview{Name: name, Pending: eventCount(&c.all), Hours: c.hours[:], NextDueMs: c.nextMS}
 		var sum timeline.Backlog
@@ -363,9 +388,17 @@ func (s *clusterServer) countTopic(ctx context.Context, topic string, c *topicCo
 		timeline.Count
 	}{
 		{&all, timeline.Count{Filter: timeline.Filter{States: timeline.Pending}}},
-		{&hours, timeline.Count{Filter: timeline.Filter{States: timeline.Pending, ToMS: first + 24*hour}, StepMS: hour}},
-		{&c.due, timeline.Count{Filter: timeline.Filter{States: timeline.Due | timeline.Cancelled, FromMS: max(1, now-hour)}, StepMS: minute, Outcomes: true}},
-		{&c.pending, timeline.Count{Filter: timeline.Filter{States: timeline.Pending, ToMS: now + hour}, StepMS: minute}},
+		{&hours, timeline.Count{
+			Filter: timeline.Filter{States: timeline.Pending, ToMS: first + 24*hour}, StepMS: hour,
+		}},
+		{&c.due, timeline.Count{
+			Filter:   timeline.Filter{States: timeline.Due | timeline.Cancelled, FromMS: max(1, now-hour)},
+			StepMS:   minute,
+			Outcomes: true,
+		}},
+		{&c.pending, timeline.Count{
+			Filter: timeline.Filter{States: timeline.Pending, ToMS: now + hour}, StepMS: minute,
+		}},
 	} {
 		var err error
 		if *ask.to, err = s.future.Count(ctx, topic, &ask.Count); err != nil {

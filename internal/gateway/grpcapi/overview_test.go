@@ -43,7 +43,8 @@ func (w *watched) Stats(_ context.Context, n base.NodeID) (*wire.Stats, error) {
 	if f := w.figures[n]; f != nil {
 		return f, nil
 	}
-	return nil, fault.New(fault.Unimplemented, "node %d does not know method 24", n).WithRemedy("run the same version on every node")
+	return nil, fault.New(fault.Unimplemented, "node %d does not know method 24",
+		n).WithRemedy("run the same version on every node")
 }
 
 func (w *watched) Problems(_ context.Context, n base.NodeID) ([]string, error) {
@@ -69,7 +70,10 @@ func (w *watched) Count(_ context.Context, topic string, c *timeline.Count) ([]t
 	return []timeline.Step{{FromMS: 0, Events: 2}, {FromMS: c.StepMS, Events: 3}}, nil
 }
 
-func (w *watched) List(_ context.Context, _ string, _ *base.Partition, _ events.Mark, _ timeline.List, found func([]timeline.Listed, events.Mark) error) error {
+func (w *watched) List(
+	_ context.Context, _ string, _ *base.Partition, _ events.Mark, _ timeline.List,
+	found func([]timeline.Listed, events.Mark) error,
+) error {
 	w.asked.Add(1)
 	return found([]timeline.Listed{{Event: timeline.Event{Position: base.Position{DueMS: 7000}}}}, events.Mark{})
 }
@@ -89,12 +93,15 @@ func (g groupsOf) Describe(_ context.Context, _, name string) (catalogue.Group, 
 
 func (w *watched) OracleTime() int64 { return 5000 }
 
-// overviewed returns a server of such a cluster, whose clock the test moves. Node 2 is of an older version, and node 3 is down. Unless
-// patience is set, overviews wait for counts.
+// overviewed returns a server of such a cluster, whose clock the test moves. Node 2 is of an older
+// version, and node 3 is down. Unless patience is set, overviews wait for counts.
 func overviewed(t *testing.T, patience ...time.Duration) (*watched, almanacv1.ClusterClient, func(time.Duration)) {
 	w := &watched{routes: threeNodes(), figures: map[base.NodeID]*wire.Stats{1: {
 		Step: 7, Series: []wire.Series{{Metric: "writes", Points: []uint64{100, 50}}},
-		Groups: []wire.GroupLag{{Topic: "orders", Group: "mailer", Lag: 4, OldestMS: 4000}, {Topic: "orders", Group: "pdf", Lag: 3, OldestMS: 1000, Dead: 2}, {Lag: 1}},
+		Groups: []wire.GroupLag{
+			{Topic: "orders", Group: "mailer", Lag: 4, OldestMS: 4000},
+			{Topic: "orders", Group: "pdf", Lag: 3, OldestMS: 1000, Dead: 2}, {Lag: 1},
+		},
 	}}}
 	o := with(w.routes, Options{Cluster: testCluster, Node: w, Timeline: w, Groups: groupsOf{asked: &w.asked}})
 	o.Catalogue = w
@@ -141,20 +148,26 @@ func TestOverview(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if len(r.Nodes) != 3 || r.Nodes[0].Now["writes"] != 5 || r.Nodes[0].Waiting != 8 || len(r.Nodes[1].Now) != 0 || r.Nodes[2].Node.Alive {
+	if len(r.Nodes) != 3 || r.Nodes[0].Now["writes"] != 5 || r.Nodes[0].Waiting != 8 || len(r.Nodes[1].Now) != 0 ||
+		r.Nodes[2].Node.Alive {
 		t.Errorf("nodes: %v", r.Nodes)
 	}
-	if len(r.Missing) != 1 || !strings.Contains(r.Missing[0], "node 2") || !strings.Contains(r.Missing[0], "the same version") {
+	if len(r.Missing) != 1 || !strings.Contains(r.Missing[0], "node 2") ||
+		!strings.Contains(r.Missing[0], "the same version") {
 		t.Errorf("missing: %q", r.Missing)
 	}
-	if len(r.Groups) != 2 || r.Groups[0].Group != "pdf" || r.Groups[0].State != almanacv1.GroupState_GROUP_STATE_PAUSED || r.Groups[1].State != almanacv1.GroupState_GROUP_STATE_NO_MEMBERS {
+	if len(r.Groups) != 2 || r.Groups[0].Group != "pdf" ||
+		r.Groups[0].State != almanacv1.GroupState_GROUP_STATE_PAUSED ||
+		r.Groups[1].State != almanacv1.GroupState_GROUP_STATE_NO_MEMBERS {
 		t.Errorf("groups: %v", r.Groups)
 	}
 	if len(r.Series) != 1 || !slices.Equal(r.Series[0].Points, []float64{10, 5}) || r.Series[0].StepMs != 10_000 {
 		t.Errorf("series: %v", r.Series)
 	}
 	topic := r.Topics[0]
-	if r.TopicsTotal != 1 || topic.Name != "orders" || topic.Pending.Count != 9 || topic.Waiting != 7 || topic.OldestMs != 1000 || topic.Dead != 2 || topic.NextDueMs != 7000 || !slices.Equal(topic.Hours[:3], []uint64{2, 3, 0}) {
+	if r.TopicsTotal != 1 || topic.Name != "orders" || topic.Pending.Count != 9 || topic.Waiting != 7 ||
+		topic.OldestMs != 1000 || topic.Dead != 2 || topic.NextDueMs != 7000 ||
+		!slices.Equal(topic.Hours[:3], []uint64{2, 3, 0}) {
 		t.Errorf("topics: %v", r.Topics)
 	}
 	if len(r.Pending) != 2 || r.Pending[1].StartMs != 60_000 || len(r.Due) != 0 {
@@ -162,7 +175,8 @@ func TestOverview(t *testing.T) {
 	}
 	found := 0
 	for _, p := range r.Problems {
-		if slices.Equal(p.NodeIds, []uint64{3}) && strings.Contains(p.Text, "node 3 has not been heard from") || p.Group == "pdf" && p.Text == "group pdf of topic orders is paused" {
+		if slices.Equal(p.NodeIds, []uint64{3}) && strings.Contains(p.Text, "node 3 has not been heard from") ||
+			p.Group == "pdf" && p.Text == "group pdf of topic orders is paused" {
 			found++
 		}
 	}
@@ -176,7 +190,8 @@ func TestOverviewWithABrokenTopic(t *testing.T) {
 	w, c, _ := overviewed(t)
 	w.topics = append(w.topics, catalogue.Topic{ID: 9, Name: "broken", Partitions: 1})
 	r, err := c.Overview(testContext(t), &almanacv1.OverviewRequest{})
-	if err != nil || len(r.Topics) != 2 || r.Topics[0].Pending.Count != 9 || !slices.ContainsFunc(r.Missing, func(m string) bool { return strings.Contains(m, "topic broken is missing: its range") }) {
+	if err != nil || len(r.Topics) != 2 || r.Topics[0].Pending.Count != 9 || !slices.ContainsFunc(r.Missing,
+		func(m string) bool { return strings.Contains(m, "topic broken is missing: its range") }) {
 		t.Errorf("%v, %v", r, err)
 	}
 }
@@ -191,7 +206,9 @@ func TestOverviewWithASlowTopic(t *testing.T) {
 		if err != nil || len(r.Nodes) != 3 || len(r.Problems) < 2 || len(r.Topics) != 2 {
 			t.Fatalf("%v, %v", r, err)
 		}
-		return slices.ContainsFunc(r.Missing, func(m string) bool { return strings.Contains(m, "topic slow is missing: its events are being counted") })
+		return slices.ContainsFunc(r.Missing, func(m string) bool {
+			return strings.Contains(m, "topic slow is missing: its events are being counted")
+		})
 	}
 	if !missing() {
 		t.Error("an overview has counts that nobody has finished")
@@ -221,7 +238,8 @@ func TestOverviewIsBounded(t *testing.T) {
 	}
 }
 
-// In a cluster with 10,000 ranges, 1,000 topics and 1,000 nodes, what the pages ask for stays small, and few questions make it.
+// In a cluster with 10,000 ranges, 1,000 topics and 1,000 nodes, what the pages ask for stays
+// small, and few questions make it.
 func TestLargeClustersHaveSmallAnswers(t *testing.T) {
 	const most = 100 << 10 // bytes
 	w, c, _ := overviewed(t)
@@ -229,18 +247,25 @@ func TestLargeClustersHaveSmallAnswers(t *testing.T) {
 	for i := range 1000 {
 		topic := catalogue.Topic{ID: base.TopicID(100 + i), Name: fmt.Sprintf("topic-%03d", i), Partitions: 10}
 		w.topics = append(w.topics, topic)
-		node := wire.NodeReport{Node: base.NodeDescriptor{Node: base.NodeID(i + 1), Address: "10.0.0.1:7400"}, Alive: i%2 == 0}
+		node := wire.NodeReport{
+			Node: base.NodeDescriptor{Node: base.NodeID(i + 1), Address: "10.0.0.1:7400"}, Alive: i%2 == 0,
+		}
 		for p := range uint32(10) {
 			id := base.RangeID(10*i + int(p) + 10)
-			w.ranges = append(w.ranges, base.RangeDescriptor{Range: id, Topic: topic.ID, Span: keys.PartitionSpan(topic.ID, base.Partition(p), base.Partition(p+1))})
-			node.Heartbeat.Replicas = append(node.Heartbeat.Replicas, allocator.Replica{Range: id, Term: 1, IsLeader: true, Bytes: uint64(id)})
-			w.problems = append(w.problems, wire.Problem{Text: fmt.Sprintf("range %d is too large", id), Ranges: []base.RangeID{id}})
+			w.ranges = append(w.ranges, base.RangeDescriptor{
+				Range: id, Topic: topic.ID, Span: keys.PartitionSpan(topic.ID, base.Partition(p), base.Partition(p+1)),
+			})
+			node.Heartbeat.Replicas = append(node.Heartbeat.Replicas,
+				allocator.Replica{Range: id, Term: 1, IsLeader: true, Bytes: uint64(id)})
+			w.problems = append(w.problems,
+				wire.Problem{Text: fmt.Sprintf("range %d is too large", id), Ranges: []base.RangeID{id}})
 		}
 		w.reports = append(w.reports, node)
 	}
 	begun := w.asked.Load()
 	o, err := c.Overview(testContext(t), &almanacv1.OverviewRequest{})
-	if err != nil || proto.Size(o) > most || len(o.Nodes) != overviewNodes || o.Nodes[0].Node.NodeId != 2 || o.Status.NodesTotal != 1000 {
+	if err != nil || proto.Size(o) > most || len(o.Nodes) != overviewNodes || o.Nodes[0].Node.NodeId != 2 ||
+		o.Status.NodesTotal != 1000 {
 		t.Errorf("an overview of %d bytes with %d nodes, %v", proto.Size(o), len(o.GetNodes()), err)
 	}
 	more := func(p *almanacv1.Problem) bool { return strings.Contains(p.Text, "more problems") }
@@ -256,8 +281,8 @@ func TestLargeClustersHaveSmallAnswers(t *testing.T) {
 	}
 }
 
-// A problem has what it names as fields, whether this node or placement found it. An older placement names nothing, and nobody reads
-// its sentences for numbers.
+// A problem has what it names as fields, whether this node or placement found it. An older
+// placement names nothing, and nobody reads its sentences for numbers.
 func TestProblemsNameThings(t *testing.T) {
 	w, c, _ := overviewed(t)
 	w.problems = []wire.Problem{
@@ -273,7 +298,8 @@ func TestProblemsNameThings(t *testing.T) {
 		got[strings.Join(strings.Fields(p.Text)[:4], " ")] = fmt.Sprint(p.NodeIds, p.RangeIds)
 	}
 	for text, want := range map[string]string{
-		"node 3 has not": "[3] []", "range 8 has no": "[] [8]", "node 2 is being": "[2] []", "range 9 should change": "[] []",
+		"node 3 has not": "[3] []", "range 8 has no": "[] [8]", "node 2 is being": "[2] []",
+		"range 9 should change":   "[] []",
 		"a certificate ends soon": "[1] []",
 	} {
 		if got[text] != want {
@@ -282,18 +308,24 @@ func TestProblemsNameThings(t *testing.T) {
 	}
 }
 
-// A node that was asked a moment earlier than others, or that is down, keeps its place in the charts.
+// A node that was asked a moment earlier than others, or that is down, keeps its place in the
+// charts.
 func TestChartsAddUp(t *testing.T) {
 	of := func(step int64, points ...uint64) *wire.Stats {
-		return &wire.Stats{Step: step, Series: []wire.Series{{Metric: "m", Points: points}, {Metric: "late", Worst: true, Points: points}}}
+		return &wire.Stats{
+			Step: step, Series: []wire.Series{
+				{Metric: "m", Points: points}, {Metric: "late", Worst: true, Points: points},
+			},
+		}
 	}
 	for name, x := range map[string]struct {
 		nodes map[base.NodeID]*wire.Stats
 		want  string
 	}{
-		"alike":         {map[base.NodeID]*wire.Stats{1: of(50, 10, 20), 2: of(50, 30)}, "[1 5] [0.01 0.03]"},
-		"asked early":   {map[base.NodeID]*wire.Stats{1: of(50, 10, 20, 70), 2: of(49, 30)}, "[1 5] [0.01 0.03]"},
-		"down":          {map[base.NodeID]*wire.Stats{1: of(50, 10, 20), 2: of(47, 30)}, "[3 0 1 2] [0.03 0 0.01 0.02]"},
+		"alike":       {map[base.NodeID]*wire.Stats{1: of(50, 10, 20), 2: of(50, 30)}, "[1 5] [0.01 0.03]"},
+		"asked early": {map[base.NodeID]*wire.Stats{1: of(50, 10, 20, 70), 2: of(49, 30)}, "[1 5] [0.01 0.03]"},
+		"down": {map[base.NodeID]*wire.Stats{1: of(50, 10, 20), 2: of(47, 30)},
+			"[3 0 1 2] [0.03 0 0.01 0.02]"},
 		"down for long": {map[base.NodeID]*wire.Stats{1: of(500, 10), 2: of(47, 30)}, "[1] [0.01]"},
 	} {
 		if got := charts(x.nodes, x.nodes[1].Step); fmt.Sprint(got[0].Points, got[1].Points) != x.want {

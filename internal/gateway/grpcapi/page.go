@@ -18,7 +18,9 @@ type listRequest interface {
 // listed returns what a request selects of a list, by name, and how many there are on all pages.
 func listed[T any](r listRequest, list []T, name func(*T) string) (page []T, total uint32) {
 	part := strings.ToLower(r.GetContains())
-	page = slices.DeleteFunc(slices.Clone(list), func(x T) bool { return !strings.Contains(strings.ToLower(name(&x)), part) })
+	page = slices.DeleteFunc(slices.Clone(list), func(x T) bool {
+		return !strings.Contains(strings.ToLower(name(&x)), part)
+	})
 	slices.SortFunc(page, func(a, b T) int { return strings.Compare(name(&a), name(&b)) })
 	total = uint32(len(page))
 	if r.GetAfter() != "" {

@@ -37,15 +37,21 @@ func TestListsHavePages(t *testing.T) {
 		name, start := fmt.Sprintf("Thing%03d", many-1-i), keys.User(base.DefaultKeyspace, fmt.Appendf(nil, "%03d", i))
 		groups.names = append(groups.names, name)
 		r.topics = append(r.topics, catalogue.Topic{ID: base.TopicID(i + 1), Name: name, Partitions: 1})
-		r.ranges = append(r.ranges, base.RangeDescriptor{Range: base.RangeID(i + 1), Keyspace: base.DefaultKeyspace, Span: base.Span{Start: start, End: append(start, 0)}})
+		r.ranges = append(r.ranges, base.RangeDescriptor{
+			Range: base.RangeID(i + 1), Keyspace: base.DefaultKeyspace,
+			Span: base.Span{Start: start, End: append(start, 0)},
+		})
 		r.reports = append(r.reports, wire.NodeReport{Node: base.NodeDescriptor{Node: base.NodeID(many - i)}})
-		r.operators = append(r.operators, wire.Operator{Operator: allocator.Operator{Range: base.RangeID(i + 1), Runs: true}})
+		r.operators = append(r.operators,
+			wire.Operator{Operator: allocator.Operator{Range: base.RangeID(i + 1), Runs: true}})
 	}
 	o := with(r, Options{Cluster: testCluster, Groups: groups})
 	conn, ctx := dial(t, New(o)), testContext(t)
-	events, cluster, all := almanacv1.NewEventsClient(conn), almanacv1.NewClusterClient(conn), almanacv1.NewGroupsClient(conn)
+	events, cluster, all := almanacv1.NewEventsClient(conn), almanacv1.NewClusterClient(conn),
+		almanacv1.NewGroupsClient(conn)
 
-	// Each returns how many things a page has, how many there are in all, and where the next page begins.
+	// Each returns how many things a page has, how many there are in all, and where the next page
+	// begins.
 	var page []byte
 	for name, ask := range map[string]func(limit uint32, after string) (n int, total uint32, last string){
 		"topics": func(limit uint32, after string) (int, uint32, string) {
@@ -56,7 +62,9 @@ func TestListsHavePages(t *testing.T) {
 			return len(a.Topics), a.Total, a.Topics[len(a.Topics)-1].Name
 		},
 		"groups": func(limit uint32, after string) (int, uint32, string) {
-			a, err := all.List(ctx, &almanacv1.GroupsListRequest{Topic: "Thing001", Contains: "hING", After: after, Limit: limit})
+			a, err := all.List(ctx, &almanacv1.GroupsListRequest{
+				Topic: "Thing001", Contains: "hING", After: after, Limit: limit,
+			})
 			if err != nil {
 				t.Fatal(err)
 			}
@@ -99,13 +107,16 @@ func TestListsHavePages(t *testing.T) {
 	if err != nil || len(some.Topics) != 14 || some.Total != 14 || some.Topics[0].Name != "Thing044" {
 		t.Errorf("%v, %v", some, err)
 	}
-	if gone, err := events.ListTopics(ctx, &almanacv1.ListTopicsRequest{After: "Thing0445", Limit: 1}); err != nil || len(gone.Topics) != 1 || gone.Topics[0].Name != "Thing045" {
+	if gone, err := events.ListTopics(ctx, &almanacv1.ListTopicsRequest{After: "Thing0445", Limit: 1}); err != nil ||
+		len(gone.Topics) != 1 || gone.Topics[0].Name != "Thing045" {
 		t.Errorf("behind a topic that was deleted: %v, %v", gone, err)
 	}
-	if few, err := cluster.Operators(ctx, &almanacv1.OperatorsRequest{Limit: 10}); err != nil || len(few.Operators) != 10 || few.Total != many {
+	if few, err := cluster.Operators(ctx, &almanacv1.OperatorsRequest{Limit: 10}); err != nil ||
+		len(few.Operators) != 10 || few.Total != many {
 		t.Errorf("%v, %v", few, err)
 	}
-	spaces, err := almanacv1.NewKeyspacesClient(conn).List(ctx, &almanacv1.KeyspacesListRequest{After: "default", Limit: 1})
+	spaces, err := almanacv1.NewKeyspacesClient(conn).
+		List(ctx, &almanacv1.KeyspacesListRequest{After: "default", Limit: 1})
 	if err != nil || len(spaces.Keyspaces) != 1 || spaces.Keyspaces[0].Name != "other" || spaces.Total != 3 {
 		t.Errorf("%v, %v", spaces, err)
 	}

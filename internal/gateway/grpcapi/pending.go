@@ -35,7 +35,8 @@ func (s *Server) get(ctx context.Context, r *almanacv1.EventsGetRequest) (*alman
 	}
 	if found == nil {
 		return nil, fault.New(fault.NotFound, "topic %q has no such event", r.Topic).
-			WithRemedy("an event with an ordering key is found by its message id and that key, or by partition and position")
+			WithRemedy(
+				"an event with an ordering key is found by its message id and that key, or by partition and position")
 	}
 	event, err := s.storedEvents(ctx, found.Listed)
 	if err != nil {
@@ -52,7 +53,9 @@ func (s *Server) get(ctx context.Context, r *almanacv1.EventsGetRequest) (*alman
 }
 
 func eventGroup(name string, g *timeline.GroupState, flights []wire.Flight) *almanacv1.EventGroup {
-	to := &almanacv1.EventGroup{Group: name, Standing: almanacv1.EventStanding(g.DeliveryState), Failures: g.Failures, NextMs: g.NextMS}
+	to := &almanacv1.EventGroup{
+		Group: name, Standing: almanacv1.EventStanding(g.DeliveryState), Failures: g.Failures, NextMs: g.NextMS,
+	}
 	i := slices.IndexFunc(flights, func(f wire.Flight) bool { return f.Group == g.Group })
 	if i >= 0 && (g.DeliveryState == timeline.Unsettled || g.DeliveryState == timeline.Retried) {
 		to.Standing, to.NextMs = almanacv1.EventStanding_EVENT_STANDING_IN_FLIGHT, 0
@@ -66,11 +69,13 @@ func eventRef(r *almanacv1.EventRef) (ref events.Ref, err error) {
 	named, placed := r.GetMessageId() != "", r.GetHandle() != nil
 	switch {
 	case named == placed:
-		return ref, fault.New(fault.Invalid, "an event is named by its message id or by its handle").WithRemedy("set one of them")
+		return ref, fault.New(fault.Invalid, "an event is named by its message id or by its handle").
+			WithRemedy("set one of them")
 	case placed && len(r.GetOrderingKey()) > 0, named && r.GetPartition() != 0:
 		return ref, fault.New(fault.Invalid, "an ordering key goes with a message id, and a partition with a handle")
 	case r.GetHandle().GetDueMs() < 0:
-		return ref, fault.New(fault.Invalid, "the handle's due_ms is negative").WithRemedy("use the position that publish answered")
+		return ref, fault.New(fault.Invalid, "the handle's due_ms is negative").
+			WithRemedy("use the position that publish answered")
 	}
 	return events.Ref{
 		Ref:         timeline.Ref{MessageID: r.GetMessageId(), Position: position(r.GetHandle())},
@@ -118,7 +123,9 @@ func (s *Server) untilStopped(ctx context.Context, run func(context.Context) err
 	return s.status(err)
 }
 
-func (s *Server) list(ctx context.Context, r *almanacv1.EventsListRequest, send func(*almanacv1.EventsListResponse) error) error {
+func (s *Server) list(
+	ctx context.Context, r *almanacv1.EventsListRequest, send func(*almanacv1.EventsListResponse) error,
+) error {
 	if err := catalogue.CheckName("topic", r.Topic); err != nil {
 		return err
 	}
@@ -148,7 +155,11 @@ func (s *Server) list(ctx context.Context, r *almanacv1.EventsListRequest, send 
 // eventFilter checks and converts a filter. None selects all pending events.
 func eventFilter(f *almanacv1.EventFilter) (timeline.Filter, error) {
 	to := timeline.Filter{
-		States: timeline.Pending, FromMS: f.GetFromMs(), ToMS: f.GetToMs(), IDPrefix: f.GetIdPrefix(), OrderingKey: f.GetOrderingKey(),
+		States:      timeline.Pending,
+		FromMS:      f.GetFromMs(),
+		ToMS:        f.GetToMs(),
+		IDPrefix:    f.GetIdPrefix(),
+		OrderingKey: f.GetOrderingKey(),
 	}
 	switch f.GetStates() {
 	case almanacv1.EventStates_EVENT_STATES_UNSPECIFIED, almanacv1.EventStates_EVENT_STATES_PENDING:
@@ -174,7 +185,8 @@ func token(m events.Mark) []byte {
 	if m.Place == timeline.EndOfList {
 		return nil
 	}
-	return codec.AppendNumbers(nil, uint64(m.Topic), uint64(m.Place.DueMS), uint64(m.Place.Partition), m.Place.Seq, uint64(m.EndMS))
+	return codec.AppendNumbers(nil, uint64(m.Topic), uint64(m.Place.DueMS), uint64(m.Place.Partition), m.Place.Seq,
+		uint64(m.EndMS))
 }
 
 func markOf(token []byte) (m events.Mark, err error) {
@@ -186,18 +198,23 @@ func markOf(token []byte) (m events.Mark, err error) {
 	m.Place = timeline.Place{DueMS: int64(d.Uvarint()), Partition: base.Partition(d.Uint32()), Seq: d.Uvarint()}
 	m.EndMS = int64(d.Uvarint())
 	if err := d.End("a token"); err != nil || m.Topic == 0 || m.Place.DueMS < 0 || m.EndMS < 0 {
-		return m, fault.New(fault.Invalid, "the token is none that a list has returned").WithRemedy("leave it empty to begin anew")
+		return m, fault.New(fault.Invalid, "the token is none that a list has returned").
+			WithRemedy("leave it empty to begin anew")
 	}
 	return m, nil
 }
 
 // Cancel implements almanacv1.EventsServer.
-func (s *eventsServer) Cancel(ctx context.Context, r *almanacv1.EventsCancelRequest) (*almanacv1.EventsCancelResponse, error) {
+func (s *eventsServer) Cancel(
+	ctx context.Context, r *almanacv1.EventsCancelRequest,
+) (*almanacv1.EventsCancelResponse, error) {
 	resp, err := s.cancel(ctx, r)
 	return resp, s.status(err)
 }
 
-func (s *Server) cancel(ctx context.Context, r *almanacv1.EventsCancelRequest) (*almanacv1.EventsCancelResponse, error) {
+func (s *Server) cancel(
+	ctx context.Context, r *almanacv1.EventsCancelRequest,
+) (*almanacv1.EventsCancelResponse, error) {
 	refs, err := s.cancelled(r)
 	if err != nil {
 		return nil, err
@@ -223,7 +240,8 @@ func (s *Server) cancelled(r *almanacv1.EventsCancelRequest) ([]events.Ref, erro
 		return nil, err
 	}
 	if n := len(r.Events); n > s.limits.PublishEvents {
-		return nil, fault.New(fault.TooLarge, "%d events in one request are above the limit of %d", n, s.limits.PublishEvents).
+		return nil, fault.New(fault.TooLarge, "%d events in one request are above the limit of %d",
+			n, s.limits.PublishEvents).
 			WithRemedy("cancel them in several requests")
 	}
 	refs := make([]events.Ref, len(r.Events))
@@ -237,11 +255,17 @@ func (s *Server) cancelled(r *almanacv1.EventsCancelRequest) ([]events.Ref, erro
 }
 
 // CancelWhere implements almanacv1.EventsServer.
-func (s *eventsServer) CancelWhere(r *almanacv1.EventsCancelWhereRequest, stream almanacv1.Events_CancelWhereServer) error {
-	return s.untilStopped(stream.Context(), func(ctx context.Context) error { return s.cancelWhere(ctx, r, stream.Send) })
+func (s *eventsServer) CancelWhere(
+	r *almanacv1.EventsCancelWhereRequest, stream almanacv1.Events_CancelWhereServer,
+) error {
+	return s.untilStopped(stream.Context(), func(ctx context.Context) error {
+		return s.cancelWhere(ctx, r, stream.Send)
+	})
 }
 
-func (s *Server) cancelWhere(ctx context.Context, r *almanacv1.EventsCancelWhereRequest, send func(*almanacv1.EventsCancelWhereResponse) error) error {
+func (s *Server) cancelWhere(
+	ctx context.Context, r *almanacv1.EventsCancelWhereRequest, send func(*almanacv1.EventsCancelWhereResponse) error,
+) error {
 	if err := catalogue.CheckName("topic", r.Topic); err != nil {
 		return err
 	}
@@ -251,7 +275,8 @@ func (s *Server) cancelWhere(ctx context.Context, r *almanacv1.EventsCancelWhere
 	}
 	switch {
 	case filter.States != timeline.Pending:
-		return fault.New(fault.Invalid, "only pending events are cancelled by a filter").WithRemedy("name those that are due one by one")
+		return fault.New(fault.Invalid, "only pending events are cancelled by a filter").
+			WithRemedy("name those that are due one by one")
 	case filter.All() && filter.FromMS == 0 && filter.ToMS == 0 && !r.All:
 		return fault.New(fault.Invalid, "the filter selects all pending events").WithRemedy("set all if they are meant")
 	}
@@ -265,7 +290,9 @@ func (s *Server) cancelWhere(ctx context.Context, r *almanacv1.EventsCancelWhere
 		return err
 	}
 	return s.future.CancelWhere(ctx, r.Topic, from, filter, r.DryRun, func(n events.Cancels, next events.Mark) error {
-		return send(&almanacv1.EventsCancelWhereResponse{Cancelled: n.Cancelled, Withdrawn: n.Withdrawn, HandedOut: n.HandedOut, Token: token(next)})
+		return send(&almanacv1.EventsCancelWhereResponse{
+			Cancelled: n.Cancelled, Withdrawn: n.Withdrawn, HandedOut: n.HandedOut, Token: token(next),
+		})
 	})
 }
 
@@ -279,12 +306,16 @@ func eventChange(c *events.Changed) *almanacv1.EventChange {
 }
 
 // Reschedule implements almanacv1.EventsServer.
-func (s *eventsServer) Reschedule(ctx context.Context, r *almanacv1.EventsRescheduleRequest) (*almanacv1.EventsRescheduleResponse, error) {
+func (s *eventsServer) Reschedule(
+	ctx context.Context, r *almanacv1.EventsRescheduleRequest,
+) (*almanacv1.EventsRescheduleResponse, error) {
 	resp, err := s.reschedule(ctx, r)
 	return resp, s.status(err)
 }
 
-func (s *Server) reschedule(ctx context.Context, r *almanacv1.EventsRescheduleRequest) (*almanacv1.EventsRescheduleResponse, error) {
+func (s *Server) reschedule(
+	ctx context.Context, r *almanacv1.EventsRescheduleRequest,
+) (*almanacv1.EventsRescheduleResponse, error) {
 	ref, to, err := s.moved(r)
 	if err == nil {
 		err = s.authorizeMove(ctx, almanacv1.Events_Reschedule_FullMethodName, r.Topic, &ref)

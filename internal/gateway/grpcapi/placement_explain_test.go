@@ -17,7 +17,10 @@ func TestWhy(t *testing.T) {
 		r.reports[i].Locality = base.Locality("zone=" + string(rune('a'+i)))
 	}
 	r.reports[2].Locality = ""
-	r.operators = []wire.Operator{{Operator: allocator.Operator{Range: 9, Reason: "node 3 is gone"}}, {Operator: allocator.Operator{Range: 1, Reason: "no reason of this range"}}}
+	r.operators = []wire.Operator{
+		{Operator: allocator.Operator{Range: 9, Reason: "node 3 is gone"}},
+		{Operator: allocator.Operator{Range: 1, Reason: "no reason of this range"}},
+	}
 	c := almanacv1.NewClusterClient(serve(t, r, Limits{}))
 	got, err := c.Ranges(testContext(t), &almanacv1.RangesRequest{Key: []byte("m")})
 	if err != nil {

@@ -23,7 +23,8 @@ func TestStatusNamesTheProblemsOfTheOverview(t *testing.T) {
 	for _, p := range overview.Problems {
 		want = append(want, p.Text)
 	}
-	if !slices.Equal(status.Problems, want) || !slices.Contains(want, "group mailer of topic orders has no subscriber") {
+	if !slices.Equal(status.Problems, want) ||
+		!slices.Contains(want, "group mailer of topic orders has no subscriber") {
 		t.Errorf("the status has %q, and the overview has %q", status.Problems, want)
 	}
 }
@@ -32,10 +33,12 @@ func TestGroupProblemsCountUncheckedGroups(t *testing.T) {
 	state := &inspection{
 		groups: []*almanacv1.GroupOverview{{Topic: "t", Group: "a", State: almanacv1.GroupState_GROUP_STATE_PAUSED}},
 		lags: map[groupName]timeline.Backlog{
-			{topic: "t", group: "a"}: {Lag: 1}, {topic: "t", group: "b"}: {Lag: 1}, {topic: "t", group: "c"}: {Lag: 1}, {topic: "t", group: "d"}: {},
+			{topic: "t", group: "a"}: {Lag: 1}, {topic: "t", group: "b"}: {Lag: 1}, {topic: "t", group: "c"}: {Lag: 1},
+			{topic: "t", group: "d"}: {},
 		},
 	}
-	if problems := state.groupProblems(); len(problems) != 2 || !strings.Contains(problems[1].Text, "2 more were not checked") {
+	if problems := state.groupProblems(); len(problems) != 2 ||
+		!strings.Contains(problems[1].Text, "2 more were not checked") {
 		t.Errorf("got %v", problems)
 	}
 }

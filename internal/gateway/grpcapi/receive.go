@@ -16,18 +16,21 @@ import (
 )
 
 const (
-	// receiveWait is how long a Receive waits for the first event if the client does not say it, and longestWait the most that it can say.
+	// receiveWait is how long a Receive waits for the first event if the client does not say it,
+	// and longestWait the most that it can say.
 	receiveWait = 20 * time.Second
 	longestWait = time.Minute
-	// receiveMore is how long it then waits for further events: the ranges of a topic do not answer at the same moment.
+	// receiveMore is how long it then waits for further events: the ranges of a topic do not answer
+	// at the same moment.
 	receiveMore = 20 * time.Millisecond
 )
 
 // membership is a group of a topic, by name.
 type membership struct{ topic, group string }
 
-// receivers are subscriptions for clients that keep no stream open. Between two calls nobody uses them, but the group counts on
-// their members: a subscription ends only when the time to ack its last deliveries is over.
+// receivers are subscriptions for clients that keep no stream open. Between two calls nobody uses
+// them, but the group counts on their members: a subscription ends only when the time to ack its
+// last deliveries is over.
 type receivers struct {
 	mu    sync.Mutex
 	idle  map[membership][]*receiver
@@ -125,7 +128,8 @@ func (s *Server) receive(ctx context.Context, r *almanacv1.ReceiveRequest) (*alm
 	fresh := member == nil
 	for {
 		if fresh {
-			sub, err := s.events.Subscribe(ctx, r.Topic, r.Group, events.NewGroup{Start: timeline.Start{Rule: timeline.StartEarliest}})
+			sub, err := s.events.Subscribe(ctx, r.Topic, r.Group,
+				events.NewGroup{Start: timeline.Start{Rule: timeline.StartEarliest}})
 			if err != nil {
 				return nil, err
 			}
@@ -145,7 +149,9 @@ func (s *Server) receive(ctx context.Context, r *almanacv1.ReceiveRequest) (*alm
 }
 
 // collect waits for deliveries to a member. Those that it returns are with the client from then on.
-func (s *Server) collect(ctx context.Context, member *receiver, most int, wait time.Duration) (batch []wire.Delivery, err error) {
+func (s *Server) collect(
+	ctx context.Context, member *receiver, most int, wait time.Duration,
+) (batch []wire.Delivery, err error) {
 	member.SetDemand(most)
 	defer member.SetDemand(0)
 	size, until := 0, time.Now().Add(wait)

@@ -23,7 +23,8 @@ func (named) List(context.Context, string) ([]catalogue.Group, error) {
 
 func due(partition base.Partition, seq uint64) wire.Delivery {
 	return wire.Delivery{
-		Partition: base.PartitionID{Topic: 5, Partition: partition}, Generation: 3, Attempt: 2, Event: timeline.Event{Position: base.Position{DueMS: 7, Seq: seq}},
+		Partition: base.PartitionID{Topic: 5, Partition: partition}, Generation: 3, Attempt: 2,
+		Event: timeline.Event{Position: base.Position{DueMS: 7, Seq: seq}},
 	}
 }
 
@@ -35,7 +36,8 @@ func member(t *testing.T, sub *subscription) (*Server, *routes) {
 	return New(with(r, Options{Cluster: testCluster, Node: node{}, Groups: named{}})), r
 }
 
-// A member gets what is due, at most as many as it asks for. The subscription stays for its next call, and ends when the time to ack is over.
+// A member gets what is due, at most as many as it asks for. The subscription stays for its next
+// call, and ends when the time to ack is over.
 func TestReceive(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		sub := newSubscription(4)
@@ -59,7 +61,9 @@ func TestReceive(t *testing.T) {
 		default:
 		}
 		<-sub.closed
-		for _, bad := range []*almanacv1.ReceiveRequest{{Max: 1001}, {WaitMs: new(int64(-1))}, {WaitMs: new(int64(60_001))}} {
+		for _, bad := range []*almanacv1.ReceiveRequest{
+			{Max: 1001}, {WaitMs: new(int64(-1))}, {WaitMs: new(int64(60_001))},
+		} {
 			if _, err := s.receive(t.Context(), bad); fault.KindOf(err) != fault.Invalid {
 				t.Errorf("%v: %v", bad, err)
 			}
@@ -86,7 +90,8 @@ func TestStopEndsReceive(t *testing.T) {
 	})
 }
 
-// Acks and refusals are settled together, each by the id that came with the event. Ids that are made up, or of another group or topic, settle nothing.
+// Acks and refusals are settled together, each by the id that came with the event. Ids that are
+// made up, or of another group or topic, settle nothing.
 func TestSettle(t *testing.T) {
 	s, r := member(t, newSubscription(4))
 	var settled []timeline.SettleBatch
@@ -97,20 +102,26 @@ func TestSettle(t *testing.T) {
 	}
 	id := func(d wire.Delivery, group base.GroupID) string { return idOf(&d, group).String() }
 	good := id(due(1, 1), 9)
-	resp, err := s.settle(t.Context(), &almanacv1.SettleRequest{Topic: "orders", Group: "g", Settlements: []*almanacv1.Settlement{
-		{Id: good}, {Id: "made up"}, {Id: id(due(2, 2), 9), Error: new("no"), DelayMs: new(int64(5))}, {Id: id(due(1, 3), 10)}, {Id: id(due(1, 4), 9)}, {Id: "C" + good[1:]}, {Id: id(due(1, 4), 9), DelayMs: new(int64(-5))},
-	}})
+	resp, err := s.settle(t.Context(),
+		&almanacv1.SettleRequest{Topic: "orders", Group: "g", Settlements: []*almanacv1.Settlement{
+			{Id: good}, {Id: "made up"}, {Id: id(due(2, 2), 9), Error: new("no"), DelayMs: new(int64(5))},
+			{Id: id(due(1, 3), 10)}, {Id: id(due(1, 4), 9)}, {Id: "C" + good[1:]},
+			{Id: id(due(1, 4), 9), DelayMs: new(int64(-5))},
+		}})
 	if err != nil {
 		t.Fatal(err)
 	}
-	done, retrying, none := almanacv1.AckOutcome_ACK_OUTCOME_DONE, almanacv1.AckOutcome_ACK_OUTCOME_RETRYING, almanacv1.AckOutcome_ACK_OUTCOME_UNSPECIFIED
+	done, retrying, none := almanacv1.AckOutcome_ACK_OUTCOME_DONE, almanacv1.AckOutcome_ACK_OUTCOME_RETRYING,
+		almanacv1.AckOutcome_ACK_OUTCOME_UNSPECIFIED
 	for i, want := range []almanacv1.AckOutcome{done, none, retrying, none, done, none, none} {
 		got := resp.Results[i]
-		if got.Outcome != want || (got.Error != nil) != (want == none) || got.Error != nil && got.Error.Detail.Reason != fault.Invalid.String() {
+		if got.Outcome != want || (got.Error != nil) != (want == none) ||
+			got.Error != nil && got.Error.Detail.Reason != fault.Invalid.String() {
 			t.Errorf("settlement %d: %v, want %v", i, got, want)
 		}
 	}
-	if len(settled) != 2 || len(settled[0].Acks) != 2 || settled[0].Group != 9 || settled[0].Generation != 3 || !slices.Equal(settled[0].Attempts, []uint32{2, 2}) ||
+	if len(settled) != 2 || len(settled[0].Acks) != 2 || settled[0].Group != 9 || settled[0].Generation != 3 ||
+		!slices.Equal(settled[0].Attempts, []uint32{2, 2}) ||
 		len(settled[1].Failures) != 1 || settled[1].Failures[0].DelayMS != 5 || settled[1].Partition.Partition != 2 {
 		t.Errorf("settled %+v", settled)
 	}
@@ -120,7 +131,8 @@ func TestSettle(t *testing.T) {
 			t.Errorf("as a member of %s of %s: %v, %v", of.Group, of.Topic, resp, err)
 		}
 	}
-	if _, err := s.settle(t.Context(), &almanacv1.SettleRequest{Topic: "orders", Group: "none"}); fault.KindOf(err) != fault.NotFound {
+	if _, err := s.settle(t.Context(),
+		&almanacv1.SettleRequest{Topic: "orders", Group: "none"}); fault.KindOf(err) != fault.NotFound {
 		t.Error(err)
 	}
 }

@@ -13,17 +13,18 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 )
 
-// A client of gRPC refuses messages above its own limit, which the server does not see. So the server cuts what it can cut into
-// messages below the default limit. An answer that cannot be cut goes to clients that may have raised their limit, unless they say
-// in this header how many bytes they take. Then the server refuses a larger answer with a sentence that helps, and other calls on
+// A client of gRPC refuses messages above its own limit, which the server does not see. So the
+// server cuts what it can cut into messages below the default limit. An answer that cannot be cut
+// goes to clients that may have raised their limit, unless they say in this header how many bytes
+// they take. Then the server refuses a larger answer with a sentence that helps, and other calls on
 // the same stream go on.
 const takesHeader = "almanac-max-receive-bytes"
 
 // defaultTakes is the largest message that clients of gRPC take by default, in bytes.
 const defaultTakes = 4 << 20
 
-// takes returns the size of the largest message that a client says it takes, and at least the default. said is false if it
-// has not said anything.
+// takes returns the size of the largest message that a client says it takes, and at least the
+// default. said is false if it has not said anything.
 func takes(ctx context.Context) (bytes int, said bool, err error) {
 	values := metadata.ValueFromIncomingContext(ctx, takesHeader)
 	if len(values) == 0 {
@@ -40,11 +41,13 @@ func takes(ctx context.Context) (bytes int, said bool, err error) {
 // tooLarge is the fault of an answer that its client would not take.
 func tooLarge(what string, size, takes int) *fault.Error {
 	return fault.New(fault.TooLarge, "%s has %d bytes, and the client takes messages of %d", what, size, takes).
-		WithRemedy("raise the client's maximum size of a received message (in Go: grpc.MaxCallRecvMsgSize) and its header %s", takesHeader)
+		WithRemedy("raise the client's maximum size of a received message (in Go: grpc.MaxCallRecvMsgSize) and its "+
+			"header %s", takesHeader)
 }
 
-// fitting registers services. It refuses the answers of unary calls, and the messages of streams that only the server sends, if
-// the client says that it does not take them. Other streams see to that themselves.
+// fitting registers services. It refuses the answers of unary calls, and the messages of streams
+// that only the server sends, if the client says that it does not take them. Other streams see to
+// that themselves.
 type fitting struct {
 	grpc.ServiceRegistrar
 	status func(error) error
@@ -66,7 +69,9 @@ func (f fitting) RegisterService(d *grpc.ServiceDesc, service any) {
 }
 
 func (f fitting) unary(handle grpc.MethodHandler) grpc.MethodHandler {
-	return func(service any, ctx context.Context, receive func(any) error, around grpc.UnaryServerInterceptor) (any, error) {
+	return func(
+		service any, ctx context.Context, receive func(any) error, around grpc.UnaryServerInterceptor,
+	) (any, error) {
 		most, said, err := takes(ctx)
 		if err != nil {
 			return nil, f.status(err)

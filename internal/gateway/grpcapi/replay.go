@@ -17,7 +17,9 @@ func (s *eventsServer) Replay(r *almanacv1.EventsReplayRequest, stream almanacv1
 	return s.untilStopped(stream.Context(), func(ctx context.Context) error { return s.replay(ctx, r, stream.Send) })
 }
 
-func (s *Server) replay(ctx context.Context, r *almanacv1.EventsReplayRequest, send func(*almanacv1.EventsReplayResponse) error) error {
+func (s *Server) replay(
+	ctx context.Context, r *almanacv1.EventsReplayRequest, send func(*almanacv1.EventsReplayResponse) error,
+) error {
 	what, from, err := replayOf(r)
 	if err != nil {
 		return err
@@ -34,9 +36,10 @@ func (s *Server) replay(ctx context.Context, r *almanacv1.EventsReplayRequest, s
 		return err
 	}
 	if r.Group != "" {
-		return s.groups.Replay(ctx, r.Topic, r.Group, from, what, int(r.Rate), func(done uint64, next events.Mark) error {
-			return send(&almanacv1.EventsReplayResponse{Done: done, Token: token(next), GoneMs: next.GoneMS})
-		})
+		return s.groups.Replay(ctx, r.Topic, r.Group, from, what, int(r.Rate),
+			func(done uint64, next events.Mark) error {
+				return send(&almanacv1.EventsReplayResponse{Done: done, Token: token(next), GoneMs: next.GoneMS})
+			})
 	}
 	return s.future.Replay(ctx, r.Topic, from, what, func(found []timeline.Listed, next events.Mark) error {
 		list, err := s.storedEvents(ctx, found...)
@@ -58,17 +61,23 @@ func replayOf(r *almanacv1.EventsReplayRequest) (what events.Replay, from events
 	at := r.GetPosition()
 	switch {
 	case r.GetFilter().GetStates() != almanacv1.EventStates_EVENT_STATES_UNSPECIFIED:
-		return what, from, fault.New(fault.Invalid, "a replay is of events that are due, and the filter names states").WithRemedy("leave states out")
+		return what, from, fault.New(fault.Invalid, "a replay is of events that are due, and the filter names states").
+			WithRemedy("leave states out")
 	case !(r.Speed >= 0) || math.IsInf(r.Speed, 0):
-		return what, from, fault.New(fault.Invalid, "a replay cannot have the speed %v", r.Speed).WithRemedy("use 1 for the rhythm in which the events fell due, 0 for full speed")
+		return what, from, fault.New(fault.Invalid, "a replay cannot have the speed %v",
+			r.Speed).WithRemedy("use 1 for the rhythm in which the events fell due, 0 for full speed")
 	case r.Rate > 0 && r.Group == "":
-		return what, from, fault.New(fault.Invalid, "a rate goes with a group, and none is named").WithRemedy("name the group, or use speed")
+		return what, from, fault.New(fault.Invalid, "a rate goes with a group, and none is named").
+			WithRemedy("name the group, or use speed")
 	case r.Follow && (r.Speed > 0 || r.Group != "" || r.GetFilter().GetToMs() > 0):
-		return what, from, fault.New(fault.Invalid, "what falls due has neither an end, a speed nor a group").WithRemedy("leave out follow, or to_ms, speed and group")
+		return what, from, fault.New(fault.Invalid, "what falls due has neither an end, a speed nor a group").
+			WithRemedy("leave out follow, or to_ms, speed and group")
 	case at != nil && r.Partition == nil:
-		return what, from, fault.New(fault.Invalid, "a position is one of a partition, and none is named").WithRemedy("name the partition")
+		return what, from, fault.New(fault.Invalid, "a position is one of a partition, and none is named").
+			WithRemedy("name the partition")
 	case at.GetDueMs() < 0:
-		return what, from, fault.New(fault.Invalid, "the position's due_ms is negative").WithRemedy("use a position that publish or list answered")
+		return what, from, fault.New(fault.Invalid, "the position's due_ms is negative").
+			WithRemedy("use a position that publish or list answered")
 	}
 	what.Partition, what.Count, what.Speed = partitionOf(r.Partition), int(r.Count), r.Speed
 	if from, err = markOf(r.Token); from.Topic == 0 && at != nil {

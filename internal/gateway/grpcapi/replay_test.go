@@ -14,9 +14,12 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-func (f *table) Replay(_ context.Context, _ string, from events.Mark, r events.Replay, found func([]timeline.Listed, events.Mark) error) error {
+func (f *table) Replay(
+	_ context.Context, _ string, from events.Mark, r events.Replay, found func([]timeline.Listed, events.Mark) error,
+) error {
 	f.from, f.replay = from, r
-	return found([]timeline.Listed{f.event}, events.Mark{Topic: 4, Place: timeline.Place{DueMS: 9, Partition: 3, Seq: 8}, EndMS: 77})
+	return found([]timeline.Listed{f.event},
+		events.Mark{Topic: 4, Place: timeline.Place{DueMS: 9, Partition: 3, Seq: 8}, EndMS: 77})
 }
 
 func TestReplay(t *testing.T) {
@@ -31,22 +34,26 @@ func TestReplay(t *testing.T) {
 	}
 	three := uint32(3)
 	r := &almanacv1.EventsReplayRequest{
-		Topic: "t", Filter: &almanacv1.EventFilter{IdPrefix: "i"}, Partition: &three, Position: &almanacv1.Position{DueMs: 5, Sequence: 6}, Count: 7, Speed: 0.5,
+		Topic: "t", Filter: &almanacv1.EventFilter{IdPrefix: "i"}, Partition: &three,
+		Position: &almanacv1.Position{DueMs: 5, Sequence: 6}, Count: 7, Speed: 0.5,
 	}
 	got, err := ask(r)
 	if err != nil || len(got.Events) != 1 {
 		t.Fatal(got, err)
 	}
-	if r := f.replay; *r.Partition != 3 || r.IDPrefix != "i" || r.Count != 7 || r.Speed != 0.5 || f.from.Place != (timeline.Place{DueMS: 5, Partition: 3, Seq: 6}) {
+	if r := f.replay; *r.Partition != 3 || r.IDPrefix != "i" || r.Count != 7 || r.Speed != 0.5 ||
+		f.from.Place != (timeline.Place{DueMS: 5, Partition: 3, Seq: 6}) {
 		t.Errorf("asked for %+v from %+v", r, f.from)
 	}
 	r.Token = got.Token
-	if _, err = ask(r); err != nil || f.from != (events.Mark{Topic: 4, Place: timeline.Place{DueMS: 9, Partition: 3, Seq: 8}, EndMS: 77}) {
+	if _, err = ask(r); err != nil ||
+		f.from != (events.Mark{Topic: 4, Place: timeline.Place{DueMS: 9, Partition: 3, Seq: 8}, EndMS: 77}) {
 		t.Errorf("goes on at %+v, %v", f.from, err)
 	}
 	for name, r := range map[string]*almanacv1.EventsReplayRequest{
-		"no topic":                     {},
-		"states":                       {Topic: "t", Filter: &almanacv1.EventFilter{States: almanacv1.EventStates_EVENT_STATES_PENDING}},
+		"no topic": {},
+		"states": {Topic: "t",
+			Filter: &almanacv1.EventFilter{States: almanacv1.EventStates_EVENT_STATES_PENDING}},
 		"empty span":                   {Topic: "t", Filter: &almanacv1.EventFilter{FromMs: 5, ToMs: 5}},
 		"position without a partition": {Topic: "t", Position: &almanacv1.Position{DueMs: 5}},
 		"negative position":            {Topic: "t", Partition: &three, Position: &almanacv1.Position{DueMs: -5}},
@@ -71,17 +78,22 @@ type falls struct {
 	looks []events.Mark
 }
 
-func (f *falls) Follow(_ context.Context, _ string, from events.Mark, r events.Replay, found func([]timeline.Listed, events.Mark) error) (events.Mark, error) {
+func (f *falls) Follow(
+	_ context.Context, _ string, from events.Mark, r events.Replay, found func([]timeline.Listed, events.Mark) error,
+) (events.Mark, error) {
 	f.looks = append(f.looks, from)
 	var due []timeline.Listed
 	for i := range min(2, max(r.Count, 2*len(f.looks)-2)) {
-		due = append(due, timeline.Listed{State: timeline.Due, Event: timeline.Event{Position: base.Position{DueMS: int64(10*len(f.looks) + i)}}})
+		due = append(due, timeline.Listed{
+			State: timeline.Due, Event: timeline.Event{Position: base.Position{DueMS: int64(10*len(f.looks) + i)}},
+		})
 	}
 	next := events.Mark{Topic: 4, Place: timeline.Place{DueMS: int64(10*len(f.looks) + 9)}}
 	return next, found(due, next)
 }
 
-// Whoever follows a topic first gets a token, then each event in a piece of its own, whose token goes on behind it.
+// Whoever follows a topic first gets a token, then each event in a piece of its own, whose token
+// goes on behind it.
 func TestFollow(t *testing.T) {
 	f := &falls{}
 	s := New(with(&routes{}, Options{Node: node{}, Timeline: f}))
@@ -96,7 +108,8 @@ func TestFollow(t *testing.T) {
 			t.Fatal(err)
 		}
 		next, err := markOf(piece.Token)
-		if err != nil || next.Place.DueMS != want.next || len(piece.Events) > 1 || (len(piece.Events) == 1) != (want.due > 0) || want.due > 0 && piece.Events[0].Position.DueMs != want.due {
+		if err != nil || next.Place.DueMS != want.next || len(piece.Events) > 1 ||
+			(len(piece.Events) == 1) != (want.due > 0) || want.due > 0 && piece.Events[0].Position.DueMs != want.due {
 			t.Fatalf("got %v, which goes on at %+v, %v; want %+v", piece, next, err, want)
 		}
 	}
@@ -109,7 +122,8 @@ func TestFollow(t *testing.T) {
 
 // One that wants a number of events gets no more.
 func TestFollowCounts(t *testing.T) {
-	stream, err := serveFuture(t, &falls{}).Replay(testContext(t), &almanacv1.EventsReplayRequest{Topic: "t", Follow: true, Count: 2})
+	stream, err := serveFuture(t, &falls{}).
+		Replay(testContext(t), &almanacv1.EventsReplayRequest{Topic: "t", Follow: true, Count: 2})
 	if err != nil {
 		t.Fatal(err)
 	}

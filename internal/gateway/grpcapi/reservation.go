@@ -46,11 +46,14 @@ func (s *Server) turnOf(ctx context.Context, r *almanacv1.TurnRequest) (*txn.Res
 	}
 	switch none := by.Request == (base.RequestID{}); {
 	case none:
-		return nil, fault.New(fault.Invalid, "the turn has no request id").WithRemedy("name the request with which the transaction will commit")
+		return nil, fault.New(fault.Invalid, "the turn has no request id").
+			WithRemedy("name the request with which the transaction will commit")
 	case len(r.GetSpans()) == 0 || len(r.GetSpans()) > mvcc.MaxOps || len(r.GetReads()) > mvcc.MaxOps:
-		return nil, fault.New(fault.Invalid, "a turn is for 1 to %d spans of keys, after at most as many reads", mvcc.MaxOps)
+		return nil, fault.New(fault.Invalid, "a turn is for 1 to %d spans of keys, after at most as many reads",
+			mvcc.MaxOps)
 	case r.GetSnapshot() > uint64(base.MaxTimestamp), len(r.GetReads()) > 0 && r.GetSnapshot() == 0:
-		return nil, fault.New(fault.Invalid, "snapshot %d is no revision at which a transaction can have read", r.GetSnapshot()).
+		return nil, fault.New(fault.Invalid, "snapshot %d is no revision at which a transaction can have read",
+			r.GetSnapshot()).
 			WithRemedy("use the one that Begin returned")
 	}
 	turn := &txn.Reservation{First: first.Request, Request: by.Request, Snapshot: base.Timestamp(r.GetSnapshot())}

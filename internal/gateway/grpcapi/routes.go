@@ -15,10 +15,12 @@ import (
 const (
 	// routesEvery is how often a node looks for changed routes while clients follow them.
 	routesEvery = time.Second
-	// routeTakes is the time between two looks for each range. The system range's leader sends about 120 bytes
-	// a range, to every node. A client whose routes are outdated goes through another node.
+	// routeTakes is the time between two looks for each range. The system range's leader sends
+	// about 120 bytes a range, to every node. A client whose routes are outdated goes through
+	// another node.
 	routeTakes = time.Millisecond
-	// routesAtOnce is the number of routes in a response, and routeKeys how many bytes their bounds have about.
+	// routesAtOnce is the number of routes in a response, and routeKeys how many bytes their bounds
+	// have about.
 	routesAtOnce = 1000
 	routeKeys    = 1 << 20
 )
@@ -120,7 +122,9 @@ type follower struct {
 }
 
 // tell sends the difference between the table and what the client knows.
-func (f *follower) tell(routes []*almanacv1.Route, nodes []*almanacv1.Node, send func(*almanacv1.RoutesResponse) error) error {
+func (f *follower) tell(
+	routes []*almanacv1.Route, nodes []*almanacv1.Node, send func(*almanacv1.RoutesResponse) error,
+) error {
 	first := f.nodes == nil
 	m := &almanacv1.RoutesResponse{}
 	if !slices.Equal(nodes, f.nodes) {
@@ -133,7 +137,8 @@ func (f *follower) tell(routes []*almanacv1.Route, nodes []*almanacv1.Node, send
 				continue
 			}
 			there[r.RangeId] = true
-			if old := f.known[r.RangeId]; old == r || proto.Equal(old, r) { // one that was cut for the client is always new
+			// one that was cut for the client is always new
+			if old := f.known[r.RangeId]; old == r || proto.Equal(old, r) {
 				continue
 			}
 			f.known[r.RangeId] = r

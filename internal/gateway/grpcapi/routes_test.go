@@ -21,7 +21,8 @@ func TestRoutesAreFollowed(t *testing.T) {
 	key := func(i int) []byte { return keys.User(base.DefaultKeyspace, fmt.Appendf(nil, "%05d", i)) }
 	for i := range routesAtOnce + 10 {
 		r.ranges = append(r.ranges, base.RangeDescriptor{
-			Range: base.RangeID(i + 1), Keyspace: base.DefaultKeyspace, SpanEpoch: 1, Span: base.Span{Start: key(i), End: key(i + 1)},
+			Range: base.RangeID(i + 1), Keyspace: base.DefaultKeyspace, SpanEpoch: 1,
+			Span: base.Span{Start: key(i), End: key(i + 1)},
 		})
 	}
 	s := New(with(r, Options{Node: node{}}))
@@ -39,7 +40,8 @@ func TestRoutesAreFollowed(t *testing.T) {
 		return got
 	}
 	first := follow()
-	if len(first) != 2 || len(first[0].Changed) != routesAtOnce || first[0].Complete || len(first[1].Changed) != 10 || !first[1].Complete ||
+	if len(first) != 2 || len(first[0].Changed) != routesAtOnce || first[0].Complete || len(first[1].Changed) != 10 ||
+		!first[1].Complete ||
 		len(first[0].Nodes) != 1 || string(first[0].Changed[1].Start) != "00001" {
 		t.Fatalf("%d responses", len(first))
 	}
@@ -49,7 +51,8 @@ func TestRoutesAreFollowed(t *testing.T) {
 	r.ranges = r.ranges[:len(r.ranges)-1]
 	r.ranges[7].SpanEpoch++
 	r.reports[0].Node.Address = "moved:7400"
-	if m := follow(); len(m) != 1 || len(m[0].Changed) != 1 || m[0].Changed[0].RangeId != 8 || len(m[0].Gone) != 1 || m[0].Nodes[0].Address != "moved:7400" {
+	if m := follow(); len(m) != 1 || len(m[0].Changed) != 1 || m[0].Changed[0].RangeId != 8 ||
+		len(m[0].Gone) != 1 || m[0].Nodes[0].Address != "moved:7400" {
 		t.Errorf("got %v", m)
 	}
 }
@@ -72,7 +75,11 @@ func TestRoutesBetweenLongKeys(t *testing.T) {
 }
 
 func TestRoutesOfAKeyspace(t *testing.T) {
-	r := &routes{ranges: []base.RangeDescriptor{{Range: 1, Keyspace: base.SystemKeyspace}, {Range: 2, Keyspace: base.DefaultKeyspace}}}
+	r := &routes{
+		ranges: []base.RangeDescriptor{
+			{Range: 1, Keyspace: base.SystemKeyspace}, {Range: 2, Keyspace: base.DefaultKeyspace},
+		},
+	}
 	cluster := almanacv1.NewClusterClient(serve(t, r, Limits{}))
 	ctx, cancel := context.WithCancel(testContext(t))
 	defer cancel()

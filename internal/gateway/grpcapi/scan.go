@@ -31,7 +31,9 @@ func (s *kvServer) Scan(r *almanacv1.ScanRequest, stream almanacv1.KV_ScanServer
 }
 
 // scanAll reads one chunk while it sends the one before.
-func (s *kvServer) scanAll(ctx context.Context, r *almanacv1.ScanRequest, send func(*almanacv1.ScanResponse) error) error {
+func (s *kvServer) scanAll(
+	ctx context.Context, r *almanacv1.ScanRequest, send func(*almanacv1.ScanResponse) error,
+) error {
 	span, err := s.scanSpan(ctx, r)
 	if err != nil {
 		return err
@@ -49,7 +51,9 @@ func (s *kvServer) scanAll(ctx context.Context, r *almanacv1.ScanRequest, send f
 	group, ctx := errgroup.WithContext(ctx)
 	group.Go(func() error {
 		defer close(chunks)
-		o := mvcc.RangeOptions{At: base.Timestamp(r.Revision), Bytes: int64(chunk), KeysOnly: r.KeysOnly, Reverse: r.Reverse}
+		o := mvcc.RangeOptions{
+			At: base.Timestamp(r.Revision), Bytes: int64(chunk), KeysOnly: r.KeysOnly, Reverse: r.Reverse,
+		}
 		return s.keys.Scan(ctx, span, o, func(at base.Timestamp, kvs []mvcc.KeyValue) error {
 			select {
 			case chunks <- piece{at, kvs}:
@@ -61,8 +65,8 @@ func (s *kvServer) scanAll(ctx context.Context, r *almanacv1.ScanRequest, send f
 	})
 	group.Go(func() error {
 		for c := range chunks {
-			// A chunk ends with the key that reaches its size. If that makes it too large for some clients, the key gets a message of
-			// its own.
+			// A chunk ends with the key that reaches its size. If that makes it too large for some
+			// clients, the key gets a message of its own.
 			if last := len(c.kvs) - 1; last > 0 && c.size() > defaultTakes {
 				if err := send(piece{c.at, c.kvs[:last]}.response()); err != nil {
 					return err
@@ -93,8 +97,8 @@ func (p piece) size() int {
 	return size
 }
 
-// response encodes the keys itself and adds them as unknown fields, which look the same on the wire. Conversion and
-// gRPC's encoding would take several times as long.
+// response encodes the keys itself and adds them as unknown fields, which look the same on the
+// wire. Conversion and gRPC's encoding would take several times as long.
 func (p piece) response() *almanacv1.ScanResponse {
 	b := make([]byte, 0, p.size())
 	for i := range p.kvs {
@@ -105,7 +109,8 @@ func (p piece) response() *almanacv1.ScanResponse {
 	return r
 }
 
-// mostFrame is the most that an encoded KeyValue has besides key and value: seven tags, three lengths, four numbers.
+// mostFrame is the most that an encoded KeyValue has besides key and value: seven tags, three
+// lengths, four numbers.
 const mostFrame = 7 + 3*5 + 4*10
 
 // appendKeyValue appends an encoded KeyValue as a field of the message around it.
@@ -132,7 +137,8 @@ func (s *kvServer) scanSpan(ctx context.Context, r *almanacv1.ScanRequest) (base
 		return base.Span{}, err
 	}
 	if r.Revision > uint64(base.MaxTimestamp) {
-		return base.Span{}, fault.New(fault.Invalid, "%d is no revision", r.Revision).WithRemedy("use a revision that a read or write returned")
+		return base.Span{}, fault.New(fault.Invalid, "%d is no revision",
+			r.Revision).WithRemedy("use a revision that a read or write returned")
 	}
 	return in.span(scanned(r))
 }

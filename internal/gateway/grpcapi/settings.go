@@ -9,7 +9,9 @@ import (
 )
 
 // Settings implements almanacv1.ClusterServer.
-func (s *clusterServer) Settings(ctx context.Context, _ *almanacv1.SettingsRequest) (*almanacv1.SettingsResponse, error) {
+func (s *clusterServer) Settings(
+	ctx context.Context, _ *almanacv1.SettingsRequest,
+) (*almanacv1.SettingsResponse, error) {
 	list, err := s.settings(ctx, &wire.PlacementRequest{Settings: true})
 	return &almanacv1.SettingsResponse{Settings: list}, err
 }
@@ -26,7 +28,9 @@ func (s *clusterServer) Set(ctx context.Context, r *almanacv1.SetRequest) (*alma
 	return resp, err
 }
 
-func (s *clusterServer) settings(ctx context.Context, ask *wire.PlacementRequest) (list []*almanacv1.Setting, err error) {
+func (s *clusterServer) settings(
+	ctx context.Context, ask *wire.PlacementRequest,
+) (list []*almanacv1.Setting, err error) {
 	reply, err := s.catalogue.CallPlacement(ctx, ask)
 	if err != nil {
 		return nil, s.status(err)

@@ -32,7 +32,8 @@ func idOf(d *wire.Delivery, to base.GroupID) deliveryID {
 
 // String returns the id as clients know it, with a checksum.
 func (d deliveryID) String() string {
-	b := codec.AppendNumbers(nil, uint64(d.partition.Topic), uint64(d.partition.Partition), uint64(d.group), d.generation, uint64(d.attempt))
+	b := codec.AppendNumbers(nil, uint64(d.partition.Topic), uint64(d.partition.Partition), uint64(d.group),
+		d.generation, uint64(d.attempt))
 	b = codec.AppendPosition(b, d.position)
 	return base64.RawURLEncoding.EncodeToString(binary.BigEndian.AppendUint32(b, crc32.ChecksumIEEE(b)))
 }
@@ -47,7 +48,8 @@ func parseDeliveryID(text string) (d deliveryID, err error) {
 			return d, nil
 		}
 	}
-	return d, fault.New(fault.Invalid, "%.100q is not the id of a delivery", text).WithRemedy("repeat the id that came with the event")
+	return d, fault.New(fault.Invalid, "%.100q is not the id of a delivery",
+		text).WithRemedy("repeat the id that came with the event")
 }
 
 // Settle implements almanacv1.EventsServer.
@@ -58,7 +60,8 @@ func (s *eventsServer) Settle(ctx context.Context, r *almanacv1.SettleRequest) (
 
 func (s *Server) settle(ctx context.Context, r *almanacv1.SettleRequest) (*almanacv1.SettleResponse, error) {
 	if n := len(r.Settlements); n > s.limits.PublishEvents {
-		return nil, fault.New(fault.TooLarge, "%d events in one request are above the limit of %d", n, s.limits.PublishEvents).
+		return nil, fault.New(fault.TooLarge, "%d events in one request are above the limit of %d",
+			n, s.limits.PublishEvents).
 			WithRemedy("settle them in several requests")
 	}
 	topic, err := s.topicNamed(ctx, r.Topic)
@@ -123,16 +126,24 @@ func (x *settling) add(i int, m *almanacv1.Settlement) error {
 		return err
 	}
 	if (id.partition.Topic != x.topic || id.group != x.group) && !plant.On(plant.SettlesForOthers) {
-		return fault.New(fault.Invalid, "the delivery is one to another group, or of another topic").WithRemedy("name the topic and the group from which the event came")
+		return fault.New(fault.Invalid, "the delivery is one to another group, or of another topic").
+			WithRemedy("name the topic and the group from which the event came")
 	}
 	lane := settledLane{id.partition.Partition, id.generation, m.Error != nil || m.DelayMs != nil}
 	b := x.batches[lane]
 	if b == nil {
-		b = &settledBatch{SettleBatch: timeline.SettleBatch{Partition: id.partition, Group: id.group, Generation: id.generation}}
+		b = &settledBatch{
+			SettleBatch: timeline.SettleBatch{Partition: id.partition, Group: id.group, Generation: id.generation},
+		}
 	}
 	if lane.refused {
 		at := &almanacv1.Position{DueMs: id.position.DueMS, Sequence: id.position.Seq}
-		failures, err := failuresOf(&almanacv1.Nack{Positions: []*almanacv1.Position{at}, Attempts: []uint32{id.attempt}, DelayMs: m.GetDelayMs(), Error: m.GetError()})
+		failures, err := failuresOf(&almanacv1.Nack{
+			Positions: []*almanacv1.Position{at},
+			Attempts:  []uint32{id.attempt},
+			DelayMs:   m.GetDelayMs(),
+			Error:     m.GetError(),
+		})
 		if err != nil {
 			return err
 		}

@@ -25,7 +25,8 @@ const (
 	frameBytes   = 1 << 20
 )
 
-// heldCalls is how many calls the reader begins at most before it sends the replies to those that are done.
+// heldCalls is how many calls the reader begins at most before it sends the replies to those that
+// are done.
 const heldCalls = 64
 
 // kvStream is a KV stream. Its reader goroutine reads frames. It only begins calls that need no
@@ -73,7 +74,13 @@ func (s *kvServer) Stream(stream almanacv1.KV_StreamServer) error {
 	if err != nil {
 		return s.status(err)
 	}
-	k := &kvStream{kv: s, stream: stream, intake: s.intake.Part(), work: make(chan *almanacv1.StreamCall, s.limits.StreamCalls), most: most}
+	k := &kvStream{
+		kv:     s,
+		stream: stream,
+		intake: s.intake.Part(),
+		work:   make(chan *almanacv1.StreamCall, s.limits.StreamCalls),
+		most:   most,
+	}
 	k.room.L = &k.mu
 	stop := context.AfterFunc(stream.Context(), func() { k.fail(stream.Context().Err()) })
 	defer stop()
@@ -173,8 +180,8 @@ func (k *kvStream) start(calls []*almanacv1.StreamCall) error {
 	return nil
 }
 
-// release sends the replies that the reader has held back. Another goroutine sends those that come meanwhile, so that
-// the reader can go on. mu is held.
+// release sends the replies that the reader has held back. Another goroutine sends those that come
+// meanwhile, so that the reader can go on. mu is held.
 func (k *kvStream) release() {
 	k.holding = false
 	if k.sending || !k.waits() {
@@ -190,7 +197,8 @@ func (k *kvStream) release() {
 // admit waits until there is room for another call. mu is held.
 func (k *kvStream) admit(weight int) error {
 	limits := &k.kv.limits
-	for k.err == nil && !k.ending && k.calls > 0 && (k.calls >= limits.StreamCalls || k.bytes+weight > limits.StreamBytes) {
+	for k.err == nil && !k.ending &&
+		k.calls > 0 && (k.calls >= limits.StreamCalls || k.bytes+weight > limits.StreamBytes) {
 		if k.holding {
 			k.release() // which makes room
 		} else {
@@ -235,7 +243,8 @@ func (k *kvStream) begin(ctx context.Context, call *almanacv1.StreamCall) bool {
 		})
 	case *almanacv1.StreamCall_Publish:
 		begun = k.kv.beginPublish(ctx, timeout, r.Publish, func(resp *almanacv1.PublishResponse, err error) {
-			k.complete(call, admitted, &almanacv1.StreamReply{Response: &almanacv1.StreamReply_Publish{Publish: resp}}, err)
+			k.complete(call, admitted, &almanacv1.StreamReply{Response: &almanacv1.StreamReply_Publish{Publish: resp}},
+				err)
 		})
 	}
 	if !begun {
@@ -294,7 +303,9 @@ func (k *kvStream) queue(call *almanacv1.StreamCall, admitted *admission.Call, m
 	m.Id = call.GetId()
 	own := replyWeight(m)
 	if own > k.most {
-		m.Response = &almanacv1.StreamReply_Error{Error: k.kv.message(tooLarge("the call was carried out, but its answer", own, k.most))}
+		m.Response = &almanacv1.StreamReply_Error{
+			Error: k.kv.message(tooLarge("the call was carried out, but its answer", own, k.most)),
+		}
 		own = replyWeight(m)
 	}
 	k.replies = append(k.replies, reply{message: m, own: own, held: own + weight(call), call: admitted})
@@ -393,7 +404,9 @@ func callTimeout(call *almanacv1.StreamCall) time.Duration {
 }
 
 // answer runs a call and returns its reply.
-func (s *kvServer) answer(ctx context.Context, admitted *admission.Call, call *almanacv1.StreamCall) *almanacv1.StreamReply {
+func (s *kvServer) answer(
+	ctx context.Context, admitted *admission.Call, call *almanacv1.StreamCall,
+) *almanacv1.StreamReply {
 	if err := admitted.Hold(callBytes + 2*weight(call)); err != nil {
 		return &almanacv1.StreamReply{Response: &almanacv1.StreamReply_Error{Error: s.message(err)}}
 	}

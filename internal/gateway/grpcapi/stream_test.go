@@ -50,7 +50,9 @@ func (g *gate) behind(r *routes) *routes {
 }
 
 func getCall(id uint64, key string) *almanacv1.StreamCall {
-	return &almanacv1.StreamCall{Id: id, Request: &almanacv1.StreamCall_Get{Get: &almanacv1.GetRequest{Key: []byte(key)}}}
+	return &almanacv1.StreamCall{
+		Id: id, Request: &almanacv1.StreamCall_Get{Get: &almanacv1.GetRequest{Key: []byte(key)}},
+	}
 }
 
 func openStream(t *testing.T, r *routes, l Limits) (almanacv1.KV_StreamClient, context.CancelFunc) {
@@ -125,10 +127,11 @@ func testStreamAnswersAsCallsAreDone(t *testing.T, r *routes) {
 
 // Calls of a frame that are done at once are answered in one frame.
 func TestStreamAnswersTogether(t *testing.T) {
-	stream, _ := openStream(t, &routes{begins: true, txn: func(context.Context, *mvcc.Txn) (*mvcc.TxnResult, base.Timestamp, error) {
-		<-time.After(time.Millisecond) // others could send meanwhile
-		return &mvcc.TxnResult{Succeeded: true, Ops: []mvcc.OpResult{{Kind: mvcc.OpPut}}}, 5, nil
-	}}, Limits{})
+	stream, _ := openStream(t, &routes{begins: true,
+		txn: func(context.Context, *mvcc.Txn) (*mvcc.TxnResult, base.Timestamp, error) {
+			<-time.After(time.Millisecond) // others could send meanwhile
+			return &mvcc.TxnResult{Succeeded: true, Ops: []mvcc.OpResult{{Kind: mvcc.OpPut}}}, 5, nil
+		}}, Limits{})
 	var calls []*almanacv1.StreamCall
 	for id := range uint64(heldCalls) {
 		put := &almanacv1.PutRequest{Key: []byte("k"), Value: []byte("v")}
@@ -214,7 +217,8 @@ func testStreamManyCalls(t *testing.T, r *routes) {
 		if len(txn.Then[0].Value) == 0 {
 			return nil, 0, fault.New(fault.Busy, "too much to do")
 		}
-		return &mvcc.TxnResult{Succeeded: true, Ops: []mvcc.OpResult{{Kind: mvcc.OpPut}}}, base.Timestamp(txn.Then[0].Value[0]), nil
+		return &mvcc.TxnResult{Succeeded: true,
+			Ops: []mvcc.OpResult{{Kind: mvcc.OpPut}}}, base.Timestamp(txn.Then[0].Value[0]), nil
 	}
 	stream, _ := openStream(t, r, Limits{StreamCalls: 16})
 	const frames, perFrame = 40, 100

@@ -37,12 +37,14 @@ type subscriber struct {
 	ended   bool // the handler is about to return; guarded by sending
 
 	mu      sync.Mutex
-	surplus uint64   // credits from the client above the limit for deliveries under way
-	granted int      // credits that the subscription has
-	tells   bool     // the client reports the deliveries that its application has taken
-	sent    uint64   // number of deliveries sent
-	taken   uint64   // number of those that the application has taken
-	skips   []uint64 // for each delivery that was refused for the client and not passed yet: how many were sent before it
+	surplus uint64 // credits from the client above the limit for deliveries under way
+	granted int    // credits that the subscription has
+	tells   bool   // the client reports the deliveries that its application has taken
+	sent    uint64 // number of deliveries sent
+	taken   uint64 // number of those that the application has taken
+	// for each delivery that was refused for the client and not passed yet: how many were sent
+	// before it
+	skips []uint64
 }
 
 // Subscribe implements almanacv1.EventsServer.
@@ -59,7 +61,8 @@ func (s *eventsServer) Subscribe(stream almanacv1.Events_SubscribeServer) error 
 	setPolicy(&as.Policy, open.GetPolicy())
 	if mode := modeOf(open.GetMode()); mode != 0 {
 		if set := as.Policy.Mode; set != 0 && set != mode {
-			return s.status(fault.New(fault.Invalid, "the mode is %v, and that of the policy is %v", mode, set).WithRemedy("set one of them"))
+			return s.status(fault.New(fault.Invalid, "the mode is %v, and that of the policy is %v",
+				mode, set).WithRemedy("set one of them"))
 		}
 		as.Policy.Mode = mode
 	}
@@ -98,7 +101,8 @@ func receiveOpen(stream almanacv1.Events_SubscribeServer) (*almanacv1.SubscribeO
 	case almanacv1.StartRule_START_RULE_LATEST:
 		return open, timeline.StartLatest, nil
 	}
-	return nil, 0, fault.New(fault.Invalid, "start rule %d is unknown", open.GetStart()).WithRemedy("use earliest or latest")
+	return nil, 0, fault.New(fault.Invalid, "start rule %d is unknown",
+		open.GetStart()).WithRemedy("use earliest or latest")
 }
 
 // run delivers events. It returns nil if the client half-closes the stream, and an error if the
@@ -110,7 +114,9 @@ func (c *subscriber) run(credits uint32) error {
 	topic := c.sub.Topic()
 	err := c.send(&almanacv1.SubscribeResponse{Response: &almanacv1.SubscribeResponse_Opened{
 		Opened: &almanacv1.SubscribeOpened{
-			Partitions: topic.Partitions, AckTimeoutMs: uint32(c.sub.Group().Policy.AckDeadlineMS), GroupId: uint64(c.sub.Group().ID),
+			Partitions:   topic.Partitions,
+			AckTimeoutMs: uint32(c.sub.Group().Policy.AckDeadlineMS),
+			GroupId:      uint64(c.sub.Group().ID),
 		},
 	}})
 	var received error // why receiving ended; io.EOF if the client half-closed the stream
@@ -184,7 +190,8 @@ func (c *subscriber) extend(m *almanacv1.SubscribeExtend) error {
 		return fault.New(fault.Invalid, "%d deadlines cannot be moved by %d ms", len(m.GetPositions()), m.GetByMs()).
 			WithRemedy("name up to %d events, and a time of up to a day", c.server.limits.Credits)
 	}
-	c.sub.Extend(base.Partition(m.GetPartition()), positions(m.GetPositions()), time.Duration(m.GetByMs())*time.Millisecond)
+	c.sub.Extend(base.Partition(m.GetPartition()), positions(m.GetPositions()),
+		time.Duration(m.GetByMs())*time.Millisecond)
 	return nil
 }
 
@@ -202,7 +209,8 @@ func (c *subscriber) used(n int) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.sent += uint64(n)
-	if known := uint64(c.server.limits.Credits); !c.tells && c.sent > known { // else the subscription would remember all that it ever passed on
+	// else the subscription would remember all that it ever passed on
+	if known := uint64(c.server.limits.Credits); !c.tells && c.sent > known {
 		c.pass(c.sent - known)
 	}
 	c.granted -= n
@@ -218,8 +226,8 @@ func (c *subscriber) took(n uint64) {
 	}
 }
 
-// pass tells the subscription how many more deliveries the application has taken. Those that were refused for the client count
-// as taken after all before them. mu is held.
+// pass tells the subscription how many more deliveries the application has taken. Those that were
+// refused for the client count as taken after all before them. mu is held.
 func (c *subscriber) pass(taken uint64) {
 	more := 0
 	if taken > c.taken {
@@ -246,8 +254,9 @@ func (c *subscriber) skipped() {
 	c.pass(c.taken)
 }
 
-// suspect says that the application has taken the first event that the client has neither acked nor refused. The client died without
-// a word, and that event may have killed it before the client could tell that it was taken.
+// suspect says that the application has taken the first event that the client has neither acked nor
+// refused. The client died without a word, and that event may have killed it before the client
+// could tell that it was taken.
 func (c *subscriber) suspect() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -275,7 +284,9 @@ func (c *subscriber) deliver(ctx context.Context) error {
 			return err
 		}
 		if why := paused[c.sub.Pause()]; len(batch) == 0 && why != nil {
-			if err := c.send(&almanacv1.SubscribeResponse{Response: &almanacv1.SubscribeResponse_Notice{Notice: c.server.message(why)}}); err != nil {
+			if err := c.send(&almanacv1.SubscribeResponse{
+				Response: &almanacv1.SubscribeResponse_Notice{Notice: c.server.message(why)},
+			}); err != nil {
 				return err
 			}
 		}
@@ -303,10 +314,14 @@ func (c *subscriber) sendDeliveries(ctx context.Context, batch []wire.Delivery) 
 
 // paused are the notices to clients whose group gets nothing new.
 var paused = map[wire.Pause]*fault.Error{
-	wire.Paused:     fault.New(fault.Unavailable, "the group is paused").WithRemedy("let it go on with `almanac group resume`"),
-	wire.WindowFull: fault.New(fault.Busy, "too many events are acked above one that is not").WithRemedy("ack the oldest events, or raise the group's window"),
-	wire.RetryFull:  fault.New(fault.Busy, "too many events of the group are to be tried again").WithRemedy("see why they fail, or raise the group's retry limit"),
-	wire.MemoryFull: fault.New(fault.Busy, "a node has no memory for more events that are not acked").WithRemedy("ack events sooner, prefetch fewer, or give the nodes more --memory"),
+	wire.Paused: fault.New(fault.Unavailable, "the group is paused").
+		WithRemedy("let it go on with `almanac group resume`"),
+	wire.WindowFull: fault.New(fault.Busy, "too many events are acked above one that is not").
+		WithRemedy("ack the oldest events, or raise the group's window"),
+	wire.RetryFull: fault.New(fault.Busy, "too many events of the group are to be tried again").
+		WithRemedy("see why they fail, or raise the group's retry limit"),
+	wire.MemoryFull: fault.New(fault.Busy, "a node has no memory for more events that are not acked").
+		WithRemedy("ack events sooner, prefetch fewer, or give the nodes more --memory"),
 }
 
 // deliveriesIn returns how many deliveries of a batch fit into one message. The batch is not
@@ -332,7 +347,8 @@ func deliveries(batch []wire.Delivery) *almanacv1.SubscribeResponse {
 		from, to, at := &batch[i], &all[i].delivery, &all[i].position
 		at.DueMs, at.Sequence = from.Event.Position.DueMS, from.Event.Position.Seq
 		to.Partition, to.Position, to.Attempt = uint32(from.Partition.Partition), at, from.Attempt
-		to.Generation, to.Failures, to.DeadlineMs, to.Replayed = from.Generation, from.Failures, from.DeadlineMS, from.Replayed
+		to.Generation, to.Failures, to.DeadlineMs, to.Replayed = from.Generation, from.Failures, from.DeadlineMS,
+			from.Replayed
 		to.MessageId, to.OrderingKey, to.Payload = from.Event.MessageID, from.Event.OrderingKey, from.Event.Payload
 		if n := len(from.Event.Headers); n > 0 {
 			to.Headers = make([]*almanacv1.Header, n)

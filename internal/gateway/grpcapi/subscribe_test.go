@@ -27,7 +27,9 @@ func delivery(seq uint64) wire.Delivery {
 }
 
 func acks(list ...*almanacv1.Ack) *almanacv1.SubscribeRequest {
-	return &almanacv1.SubscribeRequest{Request: &almanacv1.SubscribeRequest_Acks{Acks: &almanacv1.SubscribeAcks{Acks: list}}}
+	return &almanacv1.SubscribeRequest{
+		Request: &almanacv1.SubscribeRequest_Acks{Acks: &almanacv1.SubscribeAcks{Acks: list}},
+	}
 }
 
 func ackOf(id uint64, partition uint32, seqs ...uint64) *almanacv1.Ack {
@@ -39,7 +41,9 @@ func ackOf(id uint64, partition uint32, seqs ...uint64) *almanacv1.Ack {
 }
 
 func credit(n uint32) *almanacv1.SubscribeRequest {
-	return &almanacv1.SubscribeRequest{Request: &almanacv1.SubscribeRequest_Credit{Credit: &almanacv1.SubscribeCredit{Credits: n}}}
+	return &almanacv1.SubscribeRequest{
+		Request: &almanacv1.SubscribeRequest_Credit{Credit: &almanacv1.SubscribeCredit{Credits: n}},
+	}
 }
 
 type subscribed struct {
@@ -374,11 +378,13 @@ func taken(credits uint32, n uint64) *almanacv1.SubscribeRequest {
 	}}
 }
 
-// A delivery counts as taken when the client says so. The subscription knows of a client that never says so.
+// A delivery counts as taken when the client says so. The subscription knows of a client that never
+// says so.
 func TestTakenIsPassedOn(t *testing.T) {
 	for _, tells := range []bool{true, false} {
 		sub := newSubscription(4)
-		s := openSubscriptionAs(t, withSubscription(sub), Limits{}, &almanacv1.SubscribeOpen{Credits: 5, TellsTaken: tells})
+		s := openSubscriptionAs(t, withSubscription(sub), Limits{},
+			&almanacv1.SubscribeOpen{Credits: 5, TellsTaken: tells})
 		if ms := s.receive().GetOpened().GetAckTimeoutMs(); ms != 30_000 {
 			t.Fatalf("acks must come in %d ms", ms)
 		}
@@ -400,7 +406,8 @@ func TestTakenIsPassedOn(t *testing.T) {
 	}
 }
 
-// The subscription remembers what it passed on until the client has taken it. If the client never tells, it forgets the oldest.
+// The subscription remembers what it passed on until the client has taken it. If the client never
+// tells, it forgets the oldest.
 func TestASilentClientCostsNoMemory(t *testing.T) {
 	sub := newSubscription(4)
 	s := openSubscription(t, withSubscription(sub), Limits{Credits: 3}, 1<<31)
@@ -416,8 +423,8 @@ func TestASilentClientCostsNoMemory(t *testing.T) {
 	}
 }
 
-// A client may die at an event before it can tell that its application took it. So the first one counts that it has not settled. If
-// it leaves in order, nobody has to guess.
+// A client may die at an event before it can tell that its application took it. So the first one
+// counts that it has not settled. If it leaves in order, nobody has to guess.
 func TestADeadClientHadTheNextEvent(t *testing.T) {
 	for _, c := range []struct {
 		name        string

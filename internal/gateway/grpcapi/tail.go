@@ -14,7 +14,8 @@ import (
 )
 
 const (
-	// followPause is the least time between two looks at what has fallen due, and followRest the longest: a look that takes long is dear.
+	// followPause is the least time between two looks at what has fallen due, and followRest the
+	// longest: a look that takes long is dear.
 	followPause = 100 * time.Millisecond
 	followRest  = time.Second
 	// followSilence is how long a client hears nothing while nothing falls due.
@@ -27,8 +28,9 @@ type tails struct {
 	each map[base.TopicID]*tail
 }
 
-// tail looks at a topic as long as clients follow it. It waits for none of them and keeps only the last look. A client that was too slow
-// for it looks for itself, from where it is, until it has caught up.
+// tail looks at a topic as long as clients follow it. It waits for none of them and keeps only the
+// last look. A client that was too slow for it looks for itself, from where it is, until it has
+// caught up.
 type tail struct {
 	followers int // guarded by tails.mu
 	stop      context.CancelFunc
@@ -48,7 +50,10 @@ type look struct {
 var errEnough = errors.New("the client has as many events as it wants")
 
 // follow sends what falls due until ctx ends, or with errEnough.
-func (s *Server) follow(ctx context.Context, topic string, from events.Mark, what events.Replay, send func(*almanacv1.EventsReplayResponse) error) error {
+func (s *Server) follow(
+	ctx context.Context, topic string, from events.Mark, what events.Replay,
+	send func(*almanacv1.EventsReplayResponse) error,
+) error {
 	limited, heard := what.Count > 0, time.Time{}
 	tell := func(e []*almanacv1.StoredEvent, next events.Mark) error {
 		heard = time.Now()
@@ -89,7 +94,8 @@ func (s *Server) follow(ctx context.Context, topic string, from events.Mark, wha
 		case from.Place.Compare(last.next.Place) < 0:
 			err = s.share(last, from, &what, pass)
 		}
-		if err == nil && time.Since(heard) >= followSilence { // at first, too: the client has a token before anything falls due
+		// at first, too: the client has a token before anything falls due
+		if err == nil && time.Since(heard) >= followSilence {
 			err = tell(nil, from)
 		}
 		if err != nil {
@@ -103,8 +109,12 @@ func (s *Server) follow(ctx context.Context, topic string, from events.Mark, wha
 	}
 }
 
-// lookAt calls found with what has fallen due in a topic since a mark. It holds memory only meanwhile.
-func (s *Server) lookAt(ctx context.Context, topic string, from events.Mark, what events.Replay, found func([]timeline.Listed, events.Mark) error) error {
+// lookAt calls found with what has fallen due in a topic since a mark. It holds memory only
+// meanwhile.
+func (s *Server) lookAt(
+	ctx context.Context, topic string, from events.Mark, what events.Replay,
+	found func([]timeline.Listed, events.Mark) error,
+) error {
 	admitted := s.intake.Begin()
 	defer admitted.Leave()
 	if err := admitted.Hold(4 * timeline.MaxPageBytes); err != nil { // as in a list
@@ -115,12 +125,15 @@ func (s *Server) lookAt(ctx context.Context, topic string, from events.Mark, wha
 }
 
 // share calls found with what a client wants of a look that others get too.
-func (s *Server) share(l *look, from events.Mark, what *events.Replay, found func([]timeline.Listed, events.Mark) error) error {
+func (s *Server) share(
+	l *look, from events.Mark, what *events.Replay, found func([]timeline.Listed, events.Mark) error,
+) error {
 	next := l.next
 	var wanted []timeline.Listed
 	for i := range l.due {
 		e := &l.due[i]
-		if e.Place().Compare(from.Place) < 0 || what.Partition != nil && *what.Partition != e.Partition || !what.SelectsDue(&e.Event) {
+		if e.Place().Compare(from.Place) < 0 || what.Partition != nil && *what.Partition != e.Partition ||
+			!what.SelectsDue(&e.Event) {
 			continue
 		}
 		if what.Count > 0 && len(wanted) == what.Count {
@@ -146,7 +159,8 @@ func (s *Server) join(topic string, from events.Mark) (t *tail, leave func()) {
 	if t = s.tails.each[from.Topic]; t == nil {
 		ctx, stop := context.WithCancel(s.stopping)
 		t = &tail{stop: stop}
-		if reached := (timeline.Place{DueMS: s.node.OracleTime()}); from.Place.Compare(reached) > 0 { // the client waits for a position to come
+		// the client waits for a position to come
+		if reached := (timeline.Place{DueMS: s.node.OracleTime()}); from.Place.Compare(reached) > 0 {
 			from.Place = reached
 		}
 		t.last.Store(&look{from: from, next: from, over: make(chan struct{})})

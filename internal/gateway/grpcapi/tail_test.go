@@ -35,7 +35,9 @@ func (f *ticks) fall(e timeline.Event) {
 	f.due = append(f.due, timeline.Listed{State: timeline.Due, Partition: base.Partition(len(f.due) % 2), Event: e})
 }
 
-func (f *ticks) Follow(ctx context.Context, _ string, from events.Mark, r events.Replay, found func([]timeline.Listed, events.Mark) error) (events.Mark, error) {
+func (f *ticks) Follow(
+	ctx context.Context, _ string, from events.Mark, r events.Replay, found func([]timeline.Listed, events.Mark) error,
+) (events.Mark, error) {
 	if from.Topic != 0 && f.steps != nil {
 		select {
 		case <-ctx.Done():
@@ -57,7 +59,9 @@ func (f *ticks) Follow(ctx context.Context, _ string, from events.Mark, r events
 }
 
 // follow has a client follow the topic, and returns once it does.
-func (f *ticks) follow(t *testing.T, client almanacv1.EventsClient, r *almanacv1.EventsReplayRequest) almanacv1.Events_ReplayClient {
+func (f *ticks) follow(
+	t *testing.T, client almanacv1.EventsClient, r *almanacv1.EventsReplayRequest,
+) almanacv1.Events_ReplayClient {
 	t.Helper()
 	r.Topic, r.Follow = "t", true
 	stream, err := client.Replay(testContext(t), r)
@@ -90,7 +94,10 @@ func TestFollowersShareLooks(t *testing.T) {
 	f := &ticks{steps: make(chan struct{})}
 	client := serveFuture(t, f)
 	partition := uint32(0)
-	f.follow(t, client, &almanacv1.EventsReplayRequest{Partition: &partition, Position: &almanacv1.Position{DueMs: firstMS + 1e6}}) // it waits
+	// it waits
+	f.follow(t, client, &almanacv1.EventsReplayRequest{
+		Partition: &partition, Position: &almanacv1.Position{DueMs: firstMS + 1e6},
+	})
 	var all []almanacv1.Events_ReplayClient
 	for range 20 {
 		all = append(all, f.follow(t, client, &almanacv1.EventsReplayRequest{}))
@@ -136,7 +143,8 @@ func TestFollowersChoose(t *testing.T) {
 func TestSlowFollower(t *testing.T) {
 	f := &ticks{}
 	client := serveFuture(t, f)
-	slow, quick := f.follow(t, client, &almanacv1.EventsReplayRequest{}), f.follow(t, client, &almanacv1.EventsReplayRequest{})
+	slow, quick := f.follow(t, client, &almanacv1.EventsReplayRequest{}), f.follow(t, client,
+		&almanacv1.EventsReplayRequest{})
 	large := make([]byte, 1<<20) // fills the window of a stream
 	for n := range 5 {
 		f.fall(timeline.Event{MessageID: fmt.Sprint(n), Payload: large})
@@ -152,7 +160,10 @@ func TestFollowersHearOfFailures(t *testing.T) {
 	f := &ends{ticks: ticks{steps: make(chan struct{})}}
 	client := serveFuture(t, f)
 	for range 2 {
-		all := []almanacv1.Events_ReplayClient{f.follow(t, client, &almanacv1.EventsReplayRequest{}), f.follow(t, client, &almanacv1.EventsReplayRequest{})}
+		all := []almanacv1.Events_ReplayClient{
+			f.follow(t, client, &almanacv1.EventsReplayRequest{}),
+			f.follow(t, client, &almanacv1.EventsReplayRequest{}),
+		}
 		f.steps <- struct{}{}
 		for _, stream := range all {
 			_, err := stream.Recv()
@@ -164,7 +175,10 @@ func TestFollowersHearOfFailures(t *testing.T) {
 // ends is a topic that cannot be followed for long.
 type ends struct{ ticks }
 
-func (f *ends) Follow(ctx context.Context, topic string, from events.Mark, r events.Replay, found func([]timeline.Listed, events.Mark) error) (events.Mark, error) {
+func (f *ends) Follow(
+	ctx context.Context, topic string, from events.Mark, r events.Replay,
+	found func([]timeline.Listed, events.Mark) error,
+) (events.Mark, error) {
 	next, err := f.ticks.Follow(ctx, topic, from, r, found)
 	if err == nil && from.Topic != 0 {
 		err = fault.New(fault.NotFound, "the topic is gone")

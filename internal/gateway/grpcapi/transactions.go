@@ -25,7 +25,9 @@ func (s *transactionsServer) Begin(ctx context.Context, _ *almanacv1.BeginReques
 }
 
 // Commit implements almanacv1.TransactionsServer.
-func (s *transactionsServer) Commit(ctx context.Context, r *almanacv1.CommitRequest) (*almanacv1.CommitResponse, error) {
+func (s *transactionsServer) Commit(
+	ctx context.Context, r *almanacv1.CommitRequest,
+) (*almanacv1.CommitResponse, error) {
 	resp, err := s.commitTxn(ctx, r)
 	return resp, s.status(err)
 }
@@ -70,9 +72,9 @@ func (s *Server) commitTxn(ctx context.Context, r *almanacv1.CommitRequest) (*al
 	return resp, refused(acts, err)
 }
 
-// undecidable is the error of a retried commit whose keyspace, topic or group was deleted. An earlier
-// attempt may have committed before that, so the client must neither run the transaction again nor
-// conclude that nothing was written.
+// undecidable is the error of a retried commit whose keyspace, topic or group was deleted. An
+// earlier attempt may have committed before that, so the client must neither run the transaction
+// again nor conclude that nothing was written.
 func undecidable(cause error) error {
 	return fault.Wrap(fault.UnknownOutcome, cause, "an earlier attempt of the transaction may have committed").
 		WithRemedy("read what it should have written")
@@ -81,10 +83,12 @@ func undecidable(cause error) error {
 // updateOf converts a transaction: what it does to keys, and to events.
 func (s *Server) updateOf(ctx context.Context, r *almanacv1.CommitRequest) (*mvcc.Update, []act, error) {
 	if len(r.Items) == 0 {
-		return nil, nil, fault.New(fault.Invalid, "the transaction changes nothing").WithRemedy("what was read at its snapshot needs no commit")
+		return nil, nil, fault.New(fault.Invalid, "the transaction changes nothing").
+			WithRemedy("what was read at its snapshot needs no commit")
 	}
 	if r.Snapshot > uint64(base.MaxTimestamp) {
-		return nil, nil, fault.New(fault.Invalid, "snapshot %d is no revision", r.Snapshot).WithRemedy("use the one that Begin returned")
+		return nil, nil, fault.New(fault.Invalid, "snapshot %d is no revision",
+			r.Snapshot).WithRemedy("use the one that Begin returned")
 	}
 	u := &mvcc.Update{Snapshot: base.Timestamp(r.Snapshot)}
 	var err error
@@ -95,7 +99,8 @@ func (s *Server) updateOf(ctx context.Context, r *almanacv1.CommitRequest) (*mvc
 	things := 0
 	for i, item := range r.Items {
 		if item.GetIfPending() && item.GetCancel() == nil {
-			return nil, nil, fault.New(fault.Invalid, "item %d of the transaction sets if_pending and is not a cancel", i).
+			return nil, nil, fault.New(fault.Invalid, "item %d of the transaction sets if_pending and is not a cancel",
+				i).
 				WithRemedy("set if_pending only together with cancel")
 		}
 		switch item.GetItem().(type) {
@@ -116,7 +121,8 @@ func (s *Server) updateOf(ctx context.Context, r *almanacv1.CommitRequest) (*mvc
 		}
 	}
 	if things > mvcc.MaxOps {
-		return nil, nil, fault.New(fault.TooLarge, "the transaction is about %d keys and events, and may be about %d", things, mvcc.MaxOps).
+		return nil, nil, fault.New(fault.TooLarge, "the transaction is about %d keys and events, and may be about %d",
+			things, mvcc.MaxOps).
 			WithRemedy("do it in several transactions")
 	}
 	return u, acts, mvcc.ValidateUpdate(u)
@@ -130,7 +136,9 @@ func (s *Server) spans(ctx context.Context, all []*almanacv1.RangeRequest) ([]ba
 // readSet returns the logical spans that a transaction has read at a snapshot. It fails with a
 // conflict if one of their keyspaces was recreated since, because validation would then check keys
 // other than those that were read.
-func (s *Server) readSet(ctx context.Context, all []*almanacv1.RangeRequest, snapshot base.Timestamp) ([]base.Span, error) {
+func (s *Server) readSet(
+	ctx context.Context, all []*almanacv1.RangeRequest, snapshot base.Timestamp,
+) ([]base.Span, error) {
 	list := make([]base.Span, len(all))
 	for i, r := range all {
 		in, err := s.inAt(ctx, r.GetKeyspace(), uint64(snapshot))
@@ -144,7 +152,8 @@ func (s *Server) readSet(ctx context.Context, all []*almanacv1.RangeRequest, sna
 	return list, nil
 }
 
-var errMisplaced = fault.New(fault.Invalid, "a condition, a request id or the previous version is asked for in an item of a transaction").
+var errMisplaced = fault.New(fault.Invalid,
+	"a condition, a request id or the previous version is asked for in an item of a transaction").
 	WithRemedy("read the key at the snapshot, and name the transaction")
 
 // write converts an item that writes a key.
@@ -163,7 +172,8 @@ func (s *Server) write(ctx context.Context, item *almanacv1.TxnItem) (w mvcc.Wri
 	case *almanacv1.TxnItem_Delete:
 		r := o.Delete
 		if len(r.GetEnd()) > 0 || r.GetPrefix() || r.GetToEnd() {
-			return w, fault.New(fault.Invalid, "an item of a transaction deletes a span of keys").WithRemedy("read the span, and delete each key")
+			return w, fault.New(fault.Invalid, "an item of a transaction deletes a span of keys").
+				WithRemedy("read the span, and delete each key")
 		}
 		if r.GetRequestId() != nil || r.GetPrevKv() {
 			return w, errMisplaced

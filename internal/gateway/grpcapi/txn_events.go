@@ -24,7 +24,8 @@ type act struct {
 
 // act converts an item that is about events.
 func (s *Server) act(ctx context.Context, number int, item *almanacv1.TxnItem) (a act, err error) {
-	if cmp.Or(item.GetPublish().GetRequestId(), item.GetCancel().GetRequestId(), item.GetReschedule().GetRequestId()) != nil {
+	if cmp.Or(item.GetPublish().GetRequestId(), item.GetCancel().GetRequestId(),
+		item.GetReschedule().GetRequestId()) != nil {
 		return a, errMisplaced
 	}
 	a.item = number
@@ -104,7 +105,8 @@ func acked(r *almanacv1.TxnAck) (list []events.Acked, err error) {
 	return list, nil
 }
 
-// refusedItem is the fault of a transaction with an item that can't be done, and what clients hear about that.
+// refusedItem is the fault of a transaction with an item that can't be done, and what clients hear
+// about that.
 type refusedItem struct {
 	why  *fault.Error
 	item *almanacv1.RefusedItem
@@ -116,7 +118,8 @@ func (r *refusedItem) Error() string { return r.why.Error() }
 // Unwrap returns the fault.
 func (r *refusedItem) Unwrap() error { return r.why }
 
-// refused finds the item of the request that a transaction failed for. Other errors it returns as they are.
+// refused finds the item of the request that a transaction failed for. Other errors it returns as
+// they are.
 func refused(acts []act, err error) error {
 	var why *fault.Error
 	if !errors.As(err, &why) || why.Item == nil {
@@ -128,7 +131,12 @@ func refused(acts []act, err error) error {
 			n -= acts[i].Len()
 			continue
 		}
-		item := &almanacv1.RefusedItem{Item: uint32(acts[i].item), Event: uint32(n), Answer: acts[i].name(why.Item.Result), LastSequence: why.Item.LastSeq}
+		item := &almanacv1.RefusedItem{
+			Item:         uint32(acts[i].item),
+			Event:        uint32(n),
+			Answer:       acts[i].name(why.Item.Result),
+			LastSequence: why.Item.LastSeq,
+		}
 		if why.Item.Reason != 0 {
 			item.Reason = why.Item.Reason.String()
 		}

@@ -10,8 +10,8 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// held are the last deliveries of a stream that the client has neither acked nor refused. They say which events an ack with
-// up_to is about.
+// held are the last deliveries of a stream that the client has neither acked nor refused. They say
+// which events an ack with up_to is about.
 type held struct {
 	limit int // number of deliveries to remember
 
@@ -41,7 +41,8 @@ func (h *held) first() (number uint64, ok bool) {
 	return number, ok
 }
 
-// add remembers deliveries that are about to be sent. If there are too many, it forgets earlier ones of the same partitions.
+// add remembers deliveries that are about to be sent. If there are too many, it forgets earlier
+// ones of the same partitions.
 func (h *held) add(batch []wire.Delivery) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -100,15 +101,18 @@ func (h *held) keep(partition uint32, list []heldEvent, before int) {
 	h.partitions[base.Partition(partition)] = list
 }
 
-// upTo takes the events out that an ack with up_to is about, and returns them as the list that the client did not send. If the
-// client settled the event before, or got it from another stream, the ack is about this event alone.
+// upTo takes the events out that an ack with up_to is about, and returns them as the list that the
+// client did not send. If the client settled the event before, or got it from another stream, the
+// ack is about this event alone.
 func (h *held) upTo(m *almanacv1.Ack) timeline.SettleBatch {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	list, last := h.partitions[base.Partition(m.GetPartition())], position(m.GetUpTo())
 	end := indexOf(list, last) + 1
 	if end == 0 {
-		return timeline.SettleBatch{Generation: m.GetGeneration(), Acks: []base.Position{last}, Attempts: m.GetAttempts()}
+		return timeline.SettleBatch{
+			Generation: m.GetGeneration(), Acks: []base.Position{last}, Attempts: m.GetAttempts(),
+		}
 	}
 	batch := timeline.SettleBatch{Generation: list[end-1].generation}
 	for _, e := range list[:end] {
@@ -120,8 +124,8 @@ func (h *held) upTo(m *almanacv1.Ack) timeline.SettleBatch {
 	return batch
 }
 
-// restore remembers the events again that an ack with up_to did not settle, so that the client can repeat it. Without outcomes it
-// settled none.
+// restore remembers the events again that an ack with up_to did not settle, so that the client can
+// repeat it. Without outcomes it settled none.
 func (h *held) restore(b *timeline.SettleBatch, outcomes []timeline.Outcome) {
 	h.mu.Lock()
 	defer h.mu.Unlock()

@@ -10,7 +10,8 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// An ack with up_to is about what the stream delivered and the client has not settled, and can be repeated after a failure.
+// An ack with up_to is about what the stream delivered and the client has not settled, and can be
+// repeated after a failure.
 func TestAckUpTo(t *testing.T) {
 	sub := newSubscription(4)
 	r := withSubscription(sub)
@@ -45,14 +46,18 @@ func TestAckUpTo(t *testing.T) {
 		}
 	}
 	upTo := func(seq uint64) *almanacv1.SubscribeRequest {
-		return acks(&almanacv1.Ack{AckId: id + 1, Partition: 1, UpTo: &almanacv1.Position{DueMs: 100, Sequence: seq}, Attempts: []uint32{7}})
+		return acks(&almanacv1.Ack{
+			AckId: id + 1, Partition: 1, UpTo: &almanacv1.Position{DueMs: 100, Sequence: seq}, Attempts: []uint32{7},
+		})
 	}
 	first := ackOf(1, 1, 0)
 	first.Attempts = []uint32{2}
 	settled(acks(first), nil, "0/2 0")
-	settled(&almanacv1.SubscribeRequest{Request: &almanacv1.SubscribeRequest_Nacks{Nacks: &almanacv1.SubscribeNacks{Nacks: []*almanacv1.Nack{
-		{AckId: 2, Partition: 1, Positions: []*almanacv1.Position{{DueMs: 100, Sequence: 1}}, Attempts: []uint32{2}},
-	}}}}, nil, "1")
+	settled(
+		&almanacv1.SubscribeRequest{Request: &almanacv1.SubscribeRequest_Nacks{Nacks: &almanacv1.SubscribeNacks{Nacks: []*almanacv1.Nack{
+			{AckId: 2, Partition: 1, Positions: []*almanacv1.Position{{DueMs: 100, Sequence: 1}},
+				Attempts: []uint32{2}},
+		}}}}, nil, "1")
 	settled(upTo(4), nil, "2/2 3/2 4/2 0") // there is no room for the ack of 3
 	settled(upTo(5), fault.New(fault.Unavailable, "no majority"), "3/2 5/2 0")
 	settled(upTo(5), nil, "3/2 5/2 0")
@@ -73,7 +78,9 @@ func TestHeldDeliveriesAreBounded(t *testing.T) {
 		d := delivery(seq)
 		h.add([]wire.Delivery{d})
 	}
-	if b := h.upTo(&almanacv1.Ack{Partition: 1, UpTo: &almanacv1.Position{DueMs: 100, Sequence: 4}}); len(b.Acks) != 3 || b.Acks[0].Seq != 2 || h.n != 0 {
+	if b := h.upTo(&almanacv1.Ack{
+		Partition: 1, UpTo: &almanacv1.Position{DueMs: 100, Sequence: 4},
+	}); len(b.Acks) != 3 || b.Acks[0].Seq != 2 || h.n != 0 {
 		t.Fatalf("an ack is about %v, and %d are left", b.Acks, h.n)
 	}
 }

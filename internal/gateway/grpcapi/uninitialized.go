@@ -17,7 +17,8 @@ import (
 type Uninitialized struct {
 	// Node describes this node; it may be nil. Set it before you call Register.
 	Node Node
-	// Authorizer judges the calls that are answered. Set it before you call Register; else everybody may make them.
+	// Authorizer judges the calls that are answered. Set it before you call Register; else
+	// everybody may make them.
 	Authorizer *auth.Authorizer
 
 	formation Bootstrapper
@@ -32,7 +33,9 @@ func NewUninitialized(f Bootstrapper, address string) *Uninitialized {
 
 // Register adds every service of the API to r.
 func (u *Uninitialized) Register(r grpc.ServiceRegistrar) {
-	for _, d := range []grpc.ServiceDesc{almanacv1.KV_ServiceDesc, almanacv1.Events_ServiceDesc, almanacv1.Keyspaces_ServiceDesc} {
+	for _, d := range []grpc.ServiceDesc{
+		almanacv1.KV_ServiceDesc, almanacv1.Events_ServiceDesc, almanacv1.Keyspaces_ServiceDesc,
+	} {
 		refused := grpc.ServiceDesc{ServiceName: d.ServiceName, HandlerType: (*any)(nil), Metadata: d.Metadata}
 		for _, m := range d.Methods {
 			refused.Methods = append(refused.Methods, grpc.MethodDesc{MethodName: m.MethodName, Handler: u.refuse})
@@ -56,7 +59,9 @@ func (u *Uninitialized) Register(r grpc.ServiceRegistrar) {
 	for i := range cluster.Streams {
 		cluster.Streams[i].Handler = func(any, grpc.ServerStream) error { return u.refusal() }
 	}
-	r = &auth.Registrar{ServiceRegistrar: r, Authorizer: u.Authorizer, Rules: rules, AuditFields: auditFields, Status: u.Status}
+	r = &auth.Registrar{
+		ServiceRegistrar: r, Authorizer: u.Authorizer, Rules: rules, AuditFields: auditFields, Status: u.Status,
+	}
 	r.RegisterService(&cluster, &lonelyCluster{u: u})
 }
 
@@ -66,7 +71,8 @@ func (u *Uninitialized) refuse(any, context.Context, func(any) error, grpc.Unary
 
 func (u *Uninitialized) fault() *fault.Error {
 	return fault.New(fault.Uninitialized, "this node belongs to no cluster yet").
-		WithRemedy("form one: almanac init --endpoints %s; or join one: almanac cluster join PEER --endpoints %s", u.address, u.address)
+		WithRemedy("form one: almanac init --endpoints %s; or join one: almanac cluster join PEER --endpoints %s",
+			u.address, u.address)
 }
 
 // Reject answers calls of services that are not registered; use it with
@@ -108,7 +114,9 @@ func (c *lonelyCluster) Status(context.Context, *almanacv1.StatusRequest) (*alma
 }
 
 // Overview implements almanacv1.ClusterServer.
-func (c *lonelyCluster) Overview(ctx context.Context, _ *almanacv1.OverviewRequest) (*almanacv1.OverviewResponse, error) {
+func (c *lonelyCluster) Overview(
+	ctx context.Context, _ *almanacv1.OverviewRequest,
+) (*almanacv1.OverviewResponse, error) {
 	status, err := c.Status(ctx, nil)
 	return &almanacv1.OverviewResponse{Status: status, Problems: []*almanacv1.Problem{{Text: status.Problems[0]}}}, err
 }
@@ -121,7 +129,9 @@ func initCluster(ctx context.Context, f Bootstrapper, s *Server) (*almanacv1.Ini
 	return &almanacv1.InitResponse{ClusterId: cluster.String(), NodeId: uint64(node)}, nil
 }
 
-func joinCluster(ctx context.Context, f Bootstrapper, r *almanacv1.JoinRequest, s *Server) (*almanacv1.JoinResponse, error) {
+func joinCluster(
+	ctx context.Context, f Bootstrapper, r *almanacv1.JoinRequest, s *Server,
+) (*almanacv1.JoinResponse, error) {
 	cluster, node, err := f.Join(ctx, r.Peers)
 	if err != nil {
 		return nil, s.status(err)

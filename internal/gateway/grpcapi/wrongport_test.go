@@ -34,7 +34,8 @@ func TestPeerPortNamesTheClientAddress(t *testing.T) {
 	_, call := stream.Recv()
 	for _, err := range []error{get, call} {
 		wantReason(t, err, fault.Unimplemented)
-		if !strings.Contains(err.Error(), "peer port") || !strings.Contains(err.Error(), "db:7400") || detail(t, err).Remedy == "" {
+		if !strings.Contains(err.Error(), "peer port") || !strings.Contains(err.Error(), "db:7400") ||
+			detail(t, err).Remedy == "" {
 			t.Errorf("got %v", err)
 		}
 	}

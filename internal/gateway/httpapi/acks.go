@@ -38,8 +38,8 @@ type ackResult struct {
 // ackItemBytes is about how much memory an item and its line of the response need.
 const ackItemBytes = 512
 
-// settle acks and nacks deliveries, and responds with one line for each. An item that fails does not
-// affect the others. If all items fail, the response has the status of the first error.
+// settle acks and nacks deliveries, and responds with one line for each. An item that fails does
+// not affect the others. If all items fail, the response has the status of the first error.
 func (x *exchange) settle(topic, group string) error {
 	if err := x.allow(http.MethodPost); err != nil {
 		return err
@@ -59,7 +59,8 @@ func (x *exchange) settle(topic, group string) error {
 		}
 		items = append(items, item)
 		if item.err == nil {
-			q.Settlements = append(q.Settlements, &almanacv1.Settlement{Id: item.ID, Error: item.Error, DelayMs: item.DelayMS})
+			q.Settlements = append(q.Settlements,
+				&almanacv1.Settlement{Id: item.ID, Error: item.Error, DelayMs: item.DelayMS})
 		}
 	}
 	reply, err := x.call(almanacv1.Events_Settle_FullMethodName, with(q))
@@ -98,8 +99,9 @@ func (x *exchange) settle(topic, group string) error {
 	return nil
 }
 
-// parseAcks returns the items in a sequence of JSON objects, or of arrays of them, in any layout. If
-// the body has a syntax error, it parses each line separately, so that only the broken lines fail.
+// parseAcks returns the items in a sequence of JSON objects, or of arrays of them, in any layout.
+// If the body has a syntax error, it parses each line separately, so that only the broken lines
+// fail.
 func parseAcks(body []byte) iter.Seq[ackItem] {
 	return func(yield func(ackItem) bool) {
 		pieces := bytes.Lines(body)
@@ -132,8 +134,8 @@ func syntaxError(text []byte) error {
 	return parseValues(text, func(int, []byte) bool { return true })
 }
 
-// parseValues calls visit with each JSON value in text and its offset, until visit returns false. It
-// visits the elements of a top-level array instead of the array.
+// parseValues calls visit with each JSON value in text and its offset, until visit returns false.
+// It visits the elements of a top-level array instead of the array.
 func parseValues(text []byte, visit func(offset int, value []byte) bool) error {
 	decoder := json.NewDecoder(bytes.NewReader(text))
 	var value json.RawMessage

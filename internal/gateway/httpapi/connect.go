@@ -67,7 +67,8 @@ func (x *exchange) connect() error {
 	if ms := h.Get("Connect-Timeout-Ms"); ms != "" {
 		n, err := strconv.ParseUint(ms, 10, 64)
 		if err != nil || len(ms) > 10 {
-			return fault.New(fault.Invalid, "the header Connect-Timeout-Ms is %q", ms).WithRemedy("give milliseconds, in at most ten digits")
+			return fault.New(fault.Invalid, "the header Connect-Timeout-Ms is %q",
+				ms).WithRemedy("give milliseconds, in at most ten digits")
 		}
 		ctx, cancel := context.WithTimeout(x.r.Context(), time.Duration(n)*time.Millisecond)
 		defer cancel()
@@ -101,9 +102,11 @@ func (x *exchange) connect() error {
 
 // unknown returns the error for a method that can't be called.
 func (x *exchange) unknown(method string) error {
-	f := fault.New(fault.Unimplemented, "there is no call %s", method).WithRemedy("see the .proto files in api/almanac/v1")
+	f := fault.New(fault.Unimplemented, "there is no call %s",
+		method).WithRemedy("see the .proto files in api/almanac/v1")
 	if s, ok := x.streams[method]; ok && s.twoWay {
-		f = fault.New(fault.Unimplemented, "%s is a stream in both directions", method).WithRemedy("use gRPC, at the client address")
+		f = fault.New(fault.Unimplemented, "%s is a stream in both directions",
+			method).WithRemedy("use gRPC, at the client address")
 	} else if ok {
 		f = fault.New(fault.Unimplemented, "%s answers with a stream", method).
 			WithRemedy("use gRPC, at the client address, or send the header Accept: %s, or %s", linesType, eventsType)
@@ -130,7 +133,8 @@ func (x *exchange) failConnect(err error) {
 			readable, _ = protojson.MarshalOptions{UseProtoNames: true}.Marshal(m)
 		}
 		_, name, _ := strings.Cut(d.GetTypeUrl(), "/")
-		body.Details = append(body.Details, detail{Type: name, Value: base64.RawStdEncoding.EncodeToString(d.GetValue()), Debug: readable})
+		body.Details = append(body.Details,
+			detail{Type: name, Value: base64.RawStdEncoding.EncodeToString(d.GetValue()), Debug: readable})
 	}
 	encoded, _ := json.Marshal(body) // strings always encode
 	x.answer("application/json", code.http, append(encoded, '\n'))

@@ -17,10 +17,15 @@ func TestConnectClient(t *testing.T) {
 	kv := &store{}
 	server := httptest.NewServer(newServer(kv, Options{}))
 	defer server.Close()
-	for name, o := range map[string]connect.ClientOption{"json": connect.WithProtoJSON(), "proto": connect.WithClientOptions()} {
-		put := connect.NewClient[almanacv1.PutRequest, almanacv1.PutResponse](server.Client(), server.URL+almanacv1.KV_Put_FullMethodName, o)
-		get := connect.NewClient[almanacv1.GetRequest, almanacv1.GetResponse](server.Client(), server.URL+almanacv1.KV_Get_FullMethodName, o)
-		if _, err := put.CallUnary(t.Context(), connect.NewRequest(&almanacv1.PutRequest{Key: []byte(name), Value: []byte("v\xff")})); err != nil {
+	for name, o := range map[string]connect.ClientOption{
+		"json": connect.WithProtoJSON(), "proto": connect.WithClientOptions(),
+	} {
+		put := connect.NewClient[almanacv1.PutRequest, almanacv1.PutResponse](server.Client(),
+			server.URL+almanacv1.KV_Put_FullMethodName, o)
+		get := connect.NewClient[almanacv1.GetRequest, almanacv1.GetResponse](server.Client(),
+			server.URL+almanacv1.KV_Get_FullMethodName, o)
+		if _, err := put.CallUnary(t.Context(),
+			connect.NewRequest(&almanacv1.PutRequest{Key: []byte(name), Value: []byte("v\xff")})); err != nil {
 			t.Fatalf("%s: %v", name, err)
 		}
 		got, err := get.CallUnary(t.Context(), connect.NewRequest(&almanacv1.GetRequest{Key: []byte(name)}))
@@ -28,18 +33,23 @@ func TestConnectClient(t *testing.T) {
 			t.Errorf("%s: %v, %v", name, got, err)
 		}
 
-		_, err = put.CallUnary(t.Context(), connect.NewRequest(&almanacv1.PutRequest{Key: []byte(name), IfAbsent: true}))
+		_, err = put.CallUnary(t.Context(),
+			connect.NewRequest(&almanacv1.PutRequest{Key: []byte(name), IfAbsent: true}))
 		var failed *connect.Error
-		if !errors.As(err, &failed) || failed.Code() != connect.CodeFailedPrecondition || failed.Message() != "the key exists" || len(failed.Details()) != 1 {
+		if !errors.As(err, &failed) || failed.Code() != connect.CodeFailedPrecondition ||
+			failed.Message() != "the key exists" || len(failed.Details()) != 1 {
 			t.Fatalf("%s: %v", name, err)
 		}
 		detail, err := failed.Details()[0].Value()
-		if d, ok := detail.(*almanacv1.ErrorDetail); !ok || d.GetReason() != "compare_failed" || d.GetRemedy() != "think" {
+		if d, ok := detail.(*almanacv1.ErrorDetail); !ok || d.GetReason() != "compare_failed" ||
+			d.GetRemedy() != "think" {
 			t.Errorf("%s: detail %v, %v", name, detail, err)
 		}
 
-		missing := connect.NewClient[almanacv1.GetRequest, almanacv1.GetResponse](server.Client(), server.URL+"/almanac.v1.KV/None", o)
-		if _, err := missing.CallUnary(t.Context(), connect.NewRequest(&almanacv1.GetRequest{})); connect.CodeOf(err) != connect.CodeUnimplemented {
+		missing := connect.NewClient[almanacv1.GetRequest, almanacv1.GetResponse](server.Client(),
+			server.URL+"/almanac.v1.KV/None", o)
+		if _, err := missing.CallUnary(t.Context(),
+			connect.NewRequest(&almanacv1.GetRequest{})); connect.CodeOf(err) != connect.CodeUnimplemented {
 			t.Errorf("%s: a call that does not exist: %v", name, err)
 		}
 	}
@@ -51,7 +61,8 @@ func TestTimeout(t *testing.T) {
 		<-ctx.Done()
 		return status.FromContextError(ctx.Err()).Err()
 	}}, Options{})
-	do(t, s, "POST", "/almanac.v1.KV/Get", "{}", "Content-Type: application/json", "Connect-Timeout-Ms: 5").wants(t, 504, `"code":"deadline_exceeded"`)
+	do(t, s, "POST", "/almanac.v1.KV/Get", "{}", "Content-Type: application/json", "Connect-Timeout-Ms: 5").
+		wants(t, 504, `"code":"deadline_exceeded"`)
 }
 
 func TestBadCalls(t *testing.T) {

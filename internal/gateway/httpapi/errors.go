@@ -29,12 +29,22 @@ type code struct {
 
 // statusCodes are by gRPC's codes.
 var statusCodes = [...]code{
-	codes.Canceled: {"canceled", 499}, codes.Unknown: {"unknown", 500}, codes.InvalidArgument: {"invalid_argument", 400},
-	codes.DeadlineExceeded: {"deadline_exceeded", 504}, codes.NotFound: {"not_found", 404}, codes.AlreadyExists: {"already_exists", 409},
-	codes.PermissionDenied: {"permission_denied", 403}, codes.ResourceExhausted: {"resource_exhausted", 429},
-	codes.FailedPrecondition: {"failed_precondition", 400}, codes.Aborted: {"aborted", 409}, codes.OutOfRange: {"out_of_range", 400},
-	codes.Unimplemented: {"unimplemented", 501}, codes.Internal: {"internal", 500}, codes.Unavailable: {"unavailable", 503},
-	codes.DataLoss: {"data_loss", 500}, codes.Unauthenticated: {"unauthenticated", 401},
+	codes.Canceled:           {"canceled", 499},
+	codes.Unknown:            {"unknown", 500},
+	codes.InvalidArgument:    {"invalid_argument", 400},
+	codes.DeadlineExceeded:   {"deadline_exceeded", 504},
+	codes.NotFound:           {"not_found", 404},
+	codes.AlreadyExists:      {"already_exists", 409},
+	codes.PermissionDenied:   {"permission_denied", 403},
+	codes.ResourceExhausted:  {"resource_exhausted", 429},
+	codes.FailedPrecondition: {"failed_precondition", 400},
+	codes.Aborted:            {"aborted", 409},
+	codes.OutOfRange:         {"out_of_range", 400},
+	codes.Unimplemented:      {"unimplemented", 501},
+	codes.Internal:           {"internal", 500},
+	codes.Unavailable:        {"unavailable", 503},
+	codes.DataLoss:           {"data_loss", 500},
+	codes.Unauthenticated:    {"unauthenticated", 401},
 }
 
 // statusOf converts an error into the status that gRPC's clients would get.
@@ -57,5 +67,8 @@ func (x *exchange) allow(methods ...string) error {
 	}
 	list := strings.Join(methods, ", ")
 	x.w.Header().Set("Allow", list)
-	return refusal{http.StatusMethodNotAllowed, fault.New(fault.Invalid, "the method %s is not for this path", x.r.Method).WithRemedy("use %s", list)}
+	return refusal{
+		http.StatusMethodNotAllowed, fault.New(fault.Invalid, "the method %s is not for this path",
+			x.r.Method).WithRemedy("use %s", list),
+	}
 }

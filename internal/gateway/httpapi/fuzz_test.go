@@ -43,7 +43,8 @@ func FuzzSettlement(f *testing.F) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		if other, err := parseSettlement(again); err != nil || other.ID != s.ID || (other.Error == nil) != (s.Error == nil) || (other.DelayMS == nil) != (s.DelayMS == nil) {
+		if other, err := parseSettlement(again); err != nil || other.ID != s.ID ||
+			(other.Error == nil) != (s.Error == nil) || (other.DelayMS == nil) != (s.DelayMS == nil) {
 			t.Errorf("%s is %+v, and written again %+v, %v", line, s, other, err)
 		}
 	})

@@ -12,7 +12,8 @@ import (
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 )
 
-// receive answers with due events for a member of a group, one in each line. The answer is empty if none comes in time.
+// receive answers with due events for a member of a group, one in each line. The answer is empty if
+// none comes in time.
 func (x *exchange) receive(topic, group string) error {
 	if err := x.allow(http.MethodGet); err != nil {
 		return err

@@ -1,8 +1,8 @@
 // Package httpapi serves the API almanac.v1 over HTTP/1.1. Programs make unary calls in Connect's
-// protocol, and get the streams of other calls as JSON lines or as server-sent events. curl reads and
-// writes keys, and gets the overview, at paths of their own. All reach the handlers that the services register, with the same
-// admission, metrics and errors as gRPC. The package does not know what a call does, except for those
-// on single keys.
+// protocol, and get the streams of other calls as JSON lines or as server-sent events. curl reads
+// and writes keys, and gets the overview, at paths of their own. All reach the handlers that the
+// services register, with the same admission, metrics and errors as gRPC. The package does not know
+// what a call does, except for those on single keys.
 package httpapi
 
 import (
@@ -41,8 +41,8 @@ type Options struct {
 	Local bool
 	// Authenticates reports whether access control is enabled. Nil means that it is not.
 	Authenticates func() bool
-	// Streams is how many calls may answer with a stream at the same time. Each keeps a connection for
-	// as long as it lasts, and other requests need some too.
+	// Streams is how many calls may answer with a stream at the same time. Each keeps a connection
+	// for as long as it lasts, and other requests need some too.
 	Streams int
 	// RequestBytes and PayloadBytes are the limits that the services enforce for a request and for
 	// an event's payload. The server does not keep a body that exceeds them. 0 means maxBody.
@@ -79,7 +79,12 @@ type stream struct {
 // New returns a server without services.
 func New(o Options) *Server {
 	o.RequestBytes, o.PayloadBytes = cmp.Or(o.RequestBytes, maxBody), cmp.Or(o.PayloadBytes, maxBody)
-	s := &Server{opts: o, calls: make(map[string]call), streams: make(map[string]stream), browsers: http.NewCrossOriginProtection()}
+	s := &Server{
+		opts:     o,
+		calls:    make(map[string]call),
+		streams:  make(map[string]stream),
+		browsers: http.NewCrossOriginProtection(),
+	}
 	s.ending, s.end = context.WithCancel(context.Background())
 	return s
 }
@@ -185,8 +190,10 @@ func (s *Server) fromProgram(r *http.Request) error {
 		public.Host = strings.TrimSpace(forwarded)
 	}
 	if err := s.browsers.Check(&public); err != nil {
-		return refusal{http.StatusForbidden, fault.Wrap(fault.Invalid, err, "a page of another site makes this request").
-			WithRemedy("call the API from a program, not from a page; a reverse proxy must pass on the Host header")}
+		return refusal{http.StatusForbidden,
+			fault.Wrap(fault.Invalid, err, "a page of another site makes this request").
+				WithRemedy(
+					"call the API from a program, not from a page; a reverse proxy must pass on the Host header")}
 	}
 	host, _, err := net.SplitHostPort(r.Host)
 	if err != nil {
@@ -196,8 +203,10 @@ func (s *Server) fromProgram(r *http.Request) error {
 	case !s.opts.Local || host == "localhost" || net.ParseIP(host) != nil:
 		return nil
 	case s.opts.Authenticates == nil || !s.opts.Authenticates():
-		return refusal{http.StatusForbidden, fault.New(fault.Invalid, "the request is for the host %q, and only this machine reaches the node", host).
-			WithRemedy("use localhost or an address in the URL; behind a reverse proxy, run `almanac access on` first")}
+		return refusal{http.StatusForbidden,
+			fault.New(fault.Invalid, "the request is for the host %q, and only this machine reaches the node", host).
+				WithRemedy(
+					"use localhost or an address in the URL; behind a reverse proxy, run `almanac access on` first")}
 	case r.URL.Path == loginPath || auth.Token(auth.WithHeader(r.Context(), r.Header)) != "":
 		return nil // a reverse proxy has passed on the Host header; a rebinding page has no valid token
 	}

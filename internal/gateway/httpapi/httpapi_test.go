@@ -52,7 +52,9 @@ func (s *store) Get(ctx context.Context, r *almanacv1.GetRequest) (*almanacv1.Ge
 	if !ok {
 		return &almanacv1.GetResponse{Revision: s.revision}, nil
 	}
-	return &almanacv1.GetResponse{Revision: s.revision + 1, Kv: &almanacv1.KeyValue{Key: r.GetKey(), Value: []byte(v), ModRevision: s.revision}}, nil
+	return &almanacv1.GetResponse{
+		Revision: s.revision + 1, Kv: &almanacv1.KeyValue{Key: r.GetKey(), Value: []byte(v), ModRevision: s.revision},
+	}, nil
 }
 
 func (s *store) Put(ctx context.Context, r *almanacv1.PutRequest) (*almanacv1.PutResponse, error) {
@@ -83,7 +85,9 @@ func (s *store) Scan(r *almanacv1.ScanRequest, to grpc.ServerStreamingServer[alm
 		return err
 	}
 	for c := byte('a'); c < 'z'; c += 2 {
-		b, _ := proto.Marshal(&almanacv1.ScanResponse{Kvs: []*almanacv1.KeyValue{{Key: []byte{c}, ModRevision: 5}, {Key: []byte{c + 1}, Value: []byte{0xff}}}})
+		b, _ := proto.Marshal(&almanacv1.ScanResponse{
+			Kvs: []*almanacv1.KeyValue{{Key: []byte{c}, ModRevision: 5}, {Key: []byte{c + 1}, Value: []byte{0xff}}},
+		})
 		part := &almanacv1.ScanResponse{Revision: 7}
 		part.ProtoReflect().SetUnknown(b)
 		if err := to.Send(part); err != nil {
@@ -100,9 +104,11 @@ func toStatus(_ context.Context, err error) error {
 	}
 	f := fault.As(err)
 	code := map[fault.Kind]codes.Code{
-		fault.Invalid: codes.InvalidArgument, fault.NotFound: codes.NotFound, fault.CompareFailed: codes.FailedPrecondition,
-		fault.TooLarge: codes.ResourceExhausted, fault.Busy: codes.ResourceExhausted, fault.Unimplemented: codes.Unimplemented,
-		fault.Unavailable: codes.Unavailable, fault.Stopped: codes.Unavailable, fault.Cancelled: codes.Canceled,
+		fault.Invalid: codes.InvalidArgument, fault.NotFound: codes.NotFound,
+		fault.CompareFailed: codes.FailedPrecondition,
+		fault.TooLarge:      codes.ResourceExhausted, fault.Busy: codes.ResourceExhausted,
+		fault.Unimplemented: codes.Unimplemented,
+		fault.Unavailable:   codes.Unavailable, fault.Stopped: codes.Unavailable, fault.Cancelled: codes.Canceled,
 	}[f.Kind]
 	s, _ := status.New(code, f.Error()).WithDetails(&almanacv1.ErrorDetail{Reason: f.Kind.String(), Remedy: f.Remedy})
 	return s.Err()
@@ -185,7 +191,8 @@ func TestPagesOfOtherSites(t *testing.T) {
 		{"a name that points to this machine", true, "GET", []string{"Host: evil.example:7402"}, 403},
 		{"a node's name in a network", false, "PUT", []string{"Host: node-1:7402"}, 204},
 		{"a page of another site", true, "PUT", []string{"Host: localhost", "Sec-Fetch-Site: cross-site"}, 403},
-		{"a page of another site, in an old browser", false, "PUT", []string{"Host: node-1", "Origin: https://evil.example"}, 403},
+		{"a page of another site, in an old browser", false, "PUT",
+			[]string{"Host: node-1", "Origin: https://evil.example"}, 403},
 		{"a page of this site", true, "PUT", []string{"Host: localhost:7402", "Origin: http://localhost:7402"}, 204},
 	} {
 		s := newServer(&store{values: map[string]string{"k": "v"}}, Options{Local: tt.local})

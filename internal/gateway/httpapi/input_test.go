@@ -29,7 +29,8 @@ func TestPublishAcceptsUnescapedOffset(t *testing.T) {
 }
 
 func TestConnectIgnoresByteOrderMark(t *testing.T) {
-	do(t, newServer(&store{}, Options{}), "POST", "/almanac.v1.KV/Get", "\ufeff"+`{"key":"YQ=="}`, isJSON).wants(t, 200, "")
+	do(t, newServer(&store{}, Options{}), "POST", "/almanac.v1.KV/Get", "\ufeff"+`{"key":"YQ=="}`, isJSON).
+		wants(t, 200, "")
 }
 
 // quietTopic sends two heartbeats and an event.
@@ -38,7 +39,9 @@ type quietTopic struct {
 	payload string
 }
 
-func (q quietTopic) Replay(_ *almanacv1.EventsReplayRequest, to grpc.ServerStreamingServer[almanacv1.EventsReplayResponse]) error {
+func (q quietTopic) Replay(
+	_ *almanacv1.EventsReplayRequest, to grpc.ServerStreamingServer[almanacv1.EventsReplayResponse],
+) error {
 	for _, events := range [][]*almanacv1.StoredEvent{nil, nil, {{Payload: []byte(q.payload)}}} {
 		if err := to.Send(&almanacv1.EventsReplayResponse{Events: events}); err != nil {
 			return err

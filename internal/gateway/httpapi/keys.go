@@ -28,8 +28,9 @@ func (x *exchange) keys() error {
 	key, badKey := url.PathUnescape(rest)
 	switch {
 	case !ok || keyspace == "" || err != nil || badKey != nil:
-		return refusal{http.StatusNotFound, fault.New(fault.Invalid, "the path %q names no keyspace and key", x.r.URL.Path).
-			WithRemedy("write it like %sdefault/KEY, or like %sdefault/ for a list", keysPath, keysPath)}
+		return refusal{http.StatusNotFound,
+			fault.New(fault.Invalid, "the path %q names no keyspace and key", x.r.URL.Path).
+				WithRemedy("write it like %sdefault/KEY, or like %sdefault/ for a list", keysPath, keysPath)}
 	case key == "":
 		if err := x.allow(http.MethodGet, http.MethodHead); err != nil {
 			return err
@@ -73,7 +74,8 @@ func (x *exchange) get(keyspace string, key []byte) error {
 		x.w.Header().Set("Almanac-Path", strings.ToLower(strings.TrimPrefix(info.GetPath().String(), "READ_PATH_")))
 	}
 	if kv == nil {
-		return fault.New(fault.NotFound, "the key does not exist").WithRemedy("list keys with %s%s/?prefix=", keysPath, url.PathEscape(keyspace))
+		return fault.New(fault.NotFound, "the key does not exist").WithRemedy("list keys with %s%s/?prefix=",
+			keysPath, url.PathEscape(keyspace))
 	}
 	x.setRevision(kv.GetModRevision())
 	x.answer("application/octet-stream", http.StatusOK, kv.GetValue())
@@ -139,7 +141,9 @@ func (x *exchange) delete(keyspace string, key []byte) error {
 	}}
 	err := x.parameters(map[string]func(string) error{"if_revision": func(v string) error {
 		revision, err := strconv.ParseUint(v, 10, 63)
-		q.Compares = []*almanacv1.Compare{{Key: key, Target: almanacv1.Compare_TARGET_MOD_REVISION, Number: int64(revision)}}
+		q.Compares = []*almanacv1.Compare{
+			{Key: key, Target: almanacv1.Compare_TARGET_MOD_REVISION, Number: int64(revision)},
+		}
 		return err
 	}})
 	if err != nil {
@@ -151,7 +155,8 @@ func (x *exchange) delete(keyspace string, key []byte) error {
 	}
 	txn := reply.(*almanacv1.TxnResponse)
 	if !txn.GetSucceeded() {
-		return fault.New(fault.CompareFailed, "the key's revision is not %d", q.Compares[0].Number).WithRemedy("read the key and decide anew")
+		return fault.New(fault.CompareFailed, "the key's revision is not %d",
+			q.Compares[0].Number).WithRemedy("read the key and decide anew")
 	}
 	return x.done(txn.GetRevision())
 }
@@ -183,7 +188,8 @@ func with(q proto.Message) func(proto.Message) error {
 func (x *exchange) parameters(read map[string]func(string) error) error {
 	given, err := url.ParseQuery(x.r.URL.RawQuery)
 	if err != nil {
-		return fault.Wrap(fault.Invalid, err, "the parameters can't be read").WithRemedy("write them like ?name=value&name=value, percent-encoded")
+		return fault.Wrap(fault.Invalid, err, "the parameters can't be read").
+			WithRemedy("write them like ?name=value&name=value, percent-encoded")
 	}
 	for _, name := range slices.Sorted(maps.Keys(given)) {
 		set, ok := read[name]
@@ -192,7 +198,8 @@ func (x *exchange) parameters(read map[string]func(string) error) error {
 			return fault.New(fault.Invalid, "there is no parameter %q for this request", name).
 				WithRemedy("use %s", strings.Join(slices.Sorted(maps.Keys(read)), ", "))
 		case len(given[name]) > 1:
-			return fault.New(fault.Invalid, "the parameter %s is given %d times", name, len(given[name])).WithRemedy("give it once")
+			return fault.New(fault.Invalid, "the parameter %s is given %d times",
+				name, len(given[name])).WithRemedy("give it once")
 		}
 		var explained *fault.Error
 		if err := set(given[name][0]); errors.As(err, &explained) {

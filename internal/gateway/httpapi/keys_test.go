@@ -24,26 +24,43 @@ func TestKeys(t *testing.T) {
 		revision       string
 		asks           proto.Message
 	}{
-		{"GET", "/v1/kv/default/there", 200, "4", &almanacv1.GetRequest{Keyspace: "default", Key: []byte("there"), Explain: true}},
-		{"HEAD", "/v1/kv/default/there", 200, "4", &almanacv1.GetRequest{Keyspace: "default", Key: []byte("there"), Explain: true}},
+		{"GET", "/v1/kv/default/there", 200, "4",
+			&almanacv1.GetRequest{Keyspace: "default", Key: []byte("there"), Explain: true}},
+		{"HEAD", "/v1/kv/default/there", 200, "4",
+			&almanacv1.GetRequest{Keyspace: "default", Key: []byte("there"), Explain: true}},
 		{"GET", "/v1/kv/a%2Fb/a/b%00%FF%25", 404, "", &almanacv1.GetRequest{Keyspace: "a/b", Key: key, Explain: true}},
-		{"GET", "/v1/kv/o/../a//b/", 404, "", &almanacv1.GetRequest{Keyspace: "o", Key: []byte("../a//b/"), Explain: true}},
-		{"GET", "/v1/kv/o/k?consistency=linearizable", 404, "", &almanacv1.GetRequest{Keyspace: "o", Key: []byte("k"), Consistency: 1, Explain: true}},
-		{"GET", "/v1/kv/o/k?consistency=at=77", 404, "", &almanacv1.GetRequest{Keyspace: "o", Key: []byte("k"), Consistency: 2, Revision: 77, Explain: true}},
-		{"GET", "/v1/kv/o/k?consistency=bounded=1.5s", 404, "", &almanacv1.GetRequest{Keyspace: "o", Key: []byte("k"), Consistency: 3, MaxStalenessMs: 1500, Explain: true}},
-		{"GET", "/v1/kv/o/k?consistency=versions=5&from=2", 404, "", &almanacv1.GetRequest{Keyspace: "o", Key: []byte("k"), Consistency: 5, MaxVersionsBehind: 5, FromNodeId: 2, Explain: true}},
-		{"GET", "/v1/kv/o/k?consistency=local", 404, "", &almanacv1.GetRequest{Keyspace: "o", Key: []byte("k"), Consistency: 4, Explain: true}},
-		{"PUT", "/v1/kv/o/a%2Fb%00%FF%25", 204, "5", &almanacv1.PutRequest{Keyspace: "o", Key: key, Value: []byte("body")}},
-		{"PUT", "/v1/kv/o/new?if_absent=true", 204, "6", &almanacv1.PutRequest{Keyspace: "o", Key: []byte("new"), Value: []byte("body"), IfAbsent: true}},
-		{"PUT", "/v1/kv/o/new?if_revision=6", 204, "7", &almanacv1.PutRequest{Keyspace: "o", Key: []byte("new"), Value: []byte("body"), IfRevision: 6}},
-		{"PUT", "/v1/kv/o/new?if_revision=0", 412, "", &almanacv1.PutRequest{Keyspace: "o", Key: []byte("new"), Value: []byte("body"), IfAbsent: true}},
+		{"GET", "/v1/kv/o/../a//b/", 404, "",
+			&almanacv1.GetRequest{Keyspace: "o", Key: []byte("../a//b/"), Explain: true}},
+		{"GET", "/v1/kv/o/k?consistency=linearizable", 404, "",
+			&almanacv1.GetRequest{Keyspace: "o", Key: []byte("k"), Consistency: 1, Explain: true}},
+		{"GET", "/v1/kv/o/k?consistency=at=77", 404, "",
+			&almanacv1.GetRequest{Keyspace: "o", Key: []byte("k"), Consistency: 2, Revision: 77, Explain: true}},
+		{"GET", "/v1/kv/o/k?consistency=bounded=1.5s", 404, "", &almanacv1.GetRequest{
+			Keyspace: "o", Key: []byte("k"), Consistency: 3, MaxStalenessMs: 1500, Explain: true,
+		}},
+		{"GET", "/v1/kv/o/k?consistency=versions=5&from=2", 404, "", &almanacv1.GetRequest{
+			Keyspace: "o", Key: []byte("k"), Consistency: 5, MaxVersionsBehind: 5, FromNodeId: 2, Explain: true,
+		}},
+		{"GET", "/v1/kv/o/k?consistency=local", 404, "",
+			&almanacv1.GetRequest{Keyspace: "o", Key: []byte("k"), Consistency: 4, Explain: true}},
+		{"PUT", "/v1/kv/o/a%2Fb%00%FF%25",
+			204, "5", &almanacv1.PutRequest{Keyspace: "o", Key: key, Value: []byte("body")}},
+		{"PUT", "/v1/kv/o/new?if_absent=true", 204, "6",
+			&almanacv1.PutRequest{Keyspace: "o", Key: []byte("new"), Value: []byte("body"), IfAbsent: true}},
+		{"PUT", "/v1/kv/o/new?if_revision=6", 204, "7",
+			&almanacv1.PutRequest{Keyspace: "o", Key: []byte("new"), Value: []byte("body"), IfRevision: 6}},
+		{"PUT", "/v1/kv/o/new?if_revision=0", 412, "",
+			&almanacv1.PutRequest{Keyspace: "o", Key: []byte("new"), Value: []byte("body"), IfAbsent: true}},
 		{"DELETE", "/v1/kv/o/a%2Fb%00%FF%25", 204, "9", &almanacv1.TxnRequest{Keyspace: "o", Then: del}},
 		{"DELETE", "/v1/kv/o/a%2Fb%00%FF%25?if_revision=8", 412, "", &almanacv1.TxnRequest{
-			Keyspace: "o", Then: del, Compares: []*almanacv1.Compare{{Key: key, Target: almanacv1.Compare_TARGET_MOD_REVISION, Number: 8}},
+			Keyspace: "o", Then: del, Compares: []*almanacv1.Compare{
+				{Key: key, Target: almanacv1.Compare_TARGET_MOD_REVISION, Number: 8},
+			},
 		}},
 	} {
 		a := do(t, s, tt.method, tt.target, "body")
-		if a.StatusCode != tt.status || a.Header.Get("Almanac-Revision") != tt.revision || a.Header.Get("Almanac-Node") != "3" {
+		if a.StatusCode != tt.status || a.Header.Get("Almanac-Revision") != tt.revision ||
+			a.Header.Get("Almanac-Node") != "3" {
 			t.Errorf("%s %s: %d %v %s", tt.method, tt.target, a.StatusCode, a.Header, a.body)
 		}
 		if !proto.Equal(kv.last, tt.asks) {
@@ -85,7 +102,8 @@ func TestBadRequestsForKeys(t *testing.T) {
 		a := do(t, s, tt.method, tt.target, "body")
 		a.wants(t, tt.status, tt.says)
 		var f struct{ Error, Reason, Remedy string }
-		if err := json.Unmarshal([]byte(a.body), &f); err != nil || f.Error == "" || f.Reason != "invalid_argument" || f.Remedy == "" {
+		if err := json.Unmarshal([]byte(a.body), &f); err != nil || f.Error == "" || f.Reason != "invalid_argument" ||
+			f.Remedy == "" {
 			t.Errorf("%s %s: %s: %v", tt.method, tt.target, a.body, err)
 		}
 		if kv.last != nil {
@@ -105,14 +123,16 @@ func TestList(t *testing.T) {
 	if a.StatusCode != 200 || a.body != want || a.Header.Get("Almanac-Revision") != "7" {
 		t.Errorf("%d %v\n%s", a.StatusCode, a.Header, a.body)
 	}
-	if asks := (&almanacv1.ScanRequest{Keyspace: "o", Start: []byte("users/"), End: []byte("users0")}); !proto.Equal(kv.last, asks) {
+	if asks := (&almanacv1.ScanRequest{Keyspace: "o", Start: []byte("users/"), End: []byte("users0")}); !proto.Equal(
+		kv.last, asks) {
 		t.Errorf("it asks for %v, want %v", kv.last, asks)
 	}
 
 	// A list that ends early says so in its last line.
 	a = do(t, s, "GET", "/v1/kv/o/", "")
 	lines := strings.Split(strings.TrimSpace(a.body), "\n")
-	if last := lines[len(lines)-1]; len(lines) != 27 || !strings.HasPrefix(last, `{"error":"no quorum","reason":"unavailable"`) {
+	if last := lines[len(lines)-1]; len(lines) != 27 ||
+		!strings.HasPrefix(last, `{"error":"no quorum","reason":"unavailable"`) {
 		t.Errorf("%d lines, the last is %s", len(lines), last)
 	}
 }

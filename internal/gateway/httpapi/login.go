@@ -19,8 +19,8 @@ const loginPath = "/v1/login"
 // sessionLasts is how long a browser stays logged in.
 const sessionLasts = 8 * time.Hour
 
-// login gives a browser a cookie that proves a user, for a name and a password, and takes it back with DELETE. Scripts cannot read the
-// cookie, and pages of other sites cannot use it.
+// login gives a browser a cookie that proves a user, for a name and a password, and takes it back
+// with DELETE. Scripts cannot read the cookie, and pages of other sites cannot use it.
 func (x *exchange) login() error {
 	if err := x.allow(http.MethodPost, http.MethodDelete); err != nil {
 		return err
@@ -48,8 +48,8 @@ func (x *exchange) login() error {
 	return nil
 }
 
-// overTLS reports whether the browser uses TLS, to this node or to a reverse proxy in front of it. The
-// headers need no trust: a false one only restricts the sender's own cookie.
+// overTLS reports whether the browser uses TLS, to this node or to a reverse proxy in front of it.
+// The headers need no trust: a false one only restricts the sender's own cookie.
 func overTLS(r *http.Request) bool {
 	if p, ok := peer.FromContext(r.Context()); ok {
 		if c, ok := p.Addr.(interface{ Encrypted() bool }); ok && c.Encrypted() {

@@ -29,8 +29,11 @@ func streamType(accept string) string {
 	return ""
 }
 
-// follow answers a call with the messages of its stream, as they come. encode returns what the client reads of each.
-func (x *exchange) follow(method string, fill func(proto.Message) error, encode func(proto.Message) ([]byte, error)) error {
+// follow answers a call with the messages of its stream, as they come. encode returns what the
+// client reads of each.
+func (x *exchange) follow(
+	method string, fill func(proto.Message) error, encode func(proto.Message) ([]byte, error),
+) error {
 	leave, err := x.stay()
 	if err != nil {
 		return err
@@ -70,7 +73,8 @@ func (x *exchange) stay() (leave func(), err error) {
 	leave = func() { x.following.Add(-1) }
 	if x.following.Add(1) > int64(x.opts.Streams) {
 		leave()
-		return nil, fault.New(fault.Busy, "%d streams are open over HTTP, which is all that this node allows", x.opts.Streams).
+		return nil, fault.New(fault.Busy, "%d streams are open over HTTP, which is all that this node allows",
+			x.opts.Streams).
 			WithRemedy("close streams, ask another node, or use gRPC, at the client address")
 	}
 	return leave, nil
@@ -91,7 +95,8 @@ func (x *exchange) framed(event string, line []byte) []byte {
 // errEnough ends a stream of which the client wants no more.
 var errEnough = errors.New("the client wants no more")
 
-// stream makes a call that answers with a stream. fill fills in the request, and send gets each message.
+// stream makes a call that answers with a stream. fill fills in the request, and send gets each
+// message.
 func (x *exchange) stream(method string, fill, send func(proto.Message) error) error {
 	s := x.streams[method]
 	to := &answers{exchange: x, fill: fill, send: send}

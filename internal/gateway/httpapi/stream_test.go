@@ -16,18 +16,23 @@ import (
 
 const isJSON = "Content-Type: application/json"
 
-// A call that answers with a stream sends a message a line, or an event each. If the stream breaks, the last one says why.
+// A call that answers with a stream sends a message a line, or an event each. If the stream breaks,
+// the last one says why.
 func TestStreams(t *testing.T) {
 	for accept, want := range map[string]struct{ starts, last string }{
-		"application/x-ndjson":             {`{"revision":"7"}` + "\n" + `{"revision":"7","kvs":[{"key":"YQ=="`, `{"error":"no quorum","reason":"unavailable","remedy":""}` + "\n"},
-		"text/html, text/event-stream;q=1": {`data: {"revision":"7"}` + "\n\n" + `data: {"revision":"7","kvs":[{"key":"YQ=="`, "event: error\n" + `data: {"error":"no quorum","reason":"unavailable","remedy":""}` + "\n\n"},
+		"application/x-ndjson": {`{"revision":"7"}` + "\n" + `{"revision":"7","kvs":[{"key":"YQ=="`,
+			`{"error":"no quorum","reason":"unavailable","remedy":""}` + "\n"},
+		"text/html, text/event-stream;q=1": {`data: {"revision":"7"}` +
+			"\n\n" + `data: {"revision":"7","kvs":[{"key":"YQ=="`,
+			"event: error\n" + `data: {"error":"no quorum","reason":"unavailable","remedy":""}` + "\n\n"},
 	} {
 		kv := &store{}
 		s := newServer(kv, Options{Streams: 1})
 		a := do(t, s, "POST", "/almanac.v1.KV/Scan", `{"keyspace":"o","keysOnly":true}`, isJSON, "Accept: "+accept)
 		body := strings.ReplaceAll(a.body, `", "`, `","`)
 		body = strings.ReplaceAll(strings.ReplaceAll(body, `": `, `":`), `, "`, `,"`) // protojson varies its spaces
-		if a.StatusCode != 200 || !strings.Contains(accept, a.Header.Get("Content-Type")) || !strings.HasPrefix(body, want.starts) || !strings.HasSuffix(body, want.last) {
+		if a.StatusCode != 200 || !strings.Contains(accept, a.Header.Get("Content-Type")) ||
+			!strings.HasPrefix(body, want.starts) || !strings.HasSuffix(body, want.last) {
 			t.Errorf("%s: %d %v\n%s", accept, a.StatusCode, a.Header, a.body)
 		}
 		if asks := (&almanacv1.ScanRequest{Keyspace: "o", KeysOnly: true}); !proto.Equal(kv.last, asks) {
@@ -36,7 +41,8 @@ func TestStreams(t *testing.T) {
 	}
 }
 
-// An error before the first message has a status of its own, and no request that can't be read reaches the service.
+// An error before the first message has a status of its own, and no request that can't be read
+// reaches the service.
 func TestStreamsThatFailAtOnce(t *testing.T) {
 	kv := &store{}
 	s := newServer(kv, Options{Streams: 1})
@@ -44,8 +50,10 @@ func TestStreamsThatFailAtOnce(t *testing.T) {
 	do(t, s, "POST", "/almanac.v1.KV/Scan", `{"limit":1}`, isJSON, lines).wants(t, 400, `"code":"invalid_argument"`)
 	do(t, s, "GET", "/almanac.v1.KV/Scan", "", isJSON, lines).wants(t, 405, "use POST")
 	do(t, s, "POST", "/almanac.v1.KV/Stream", "{}", isJSON, lines).wants(t, 404, "use gRPC")
-	do(t, s, "POST", "/almanac.v1.KV/Scan", "{}", isJSON, "Accept: */*").wants(t, 404, "send the header Accept: application/x-ndjson")
-	do(t, newServer(kv, Options{}), "POST", "/almanac.v1.KV/Scan", "{}", isJSON, lines).wants(t, 429, "0 streams are open")
+	do(t, s, "POST", "/almanac.v1.KV/Scan", "{}", isJSON, "Accept: */*").
+		wants(t, 404, "send the header Accept: application/x-ndjson")
+	do(t, newServer(kv, Options{}), "POST", "/almanac.v1.KV/Scan", "{}", isJSON, lines).
+		wants(t, 429, "0 streams are open")
 	if kv.last != nil {
 		t.Errorf("%v is let through", kv.last)
 	}

@@ -16,8 +16,9 @@ import (
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 )
 
-// tail answers with what falls due in a topic, an event a line or as server-sent events, until the client goes away. The id of an event tells
-// where to go on behind it, also at another node: a browser that reconnects names it in the header Last-Event-ID.
+// tail answers with what falls due in a topic, an event a line or as server-sent events, until the
+// client goes away. The id of an event tells where to go on behind it, also at another node: a
+// browser that reconnects names it in the header Last-Event-ID.
 func (x *exchange) tail(topic string) error {
 	if err := x.allow(http.MethodGet); err != nil {
 		return err
@@ -67,7 +68,8 @@ func (x *exchange) tail(topic string) error {
 			b.WriteByte('\n')
 		}
 		if b.Len() == 0 && x.began && x.proxied() {
-			// A proxy closes an idle stream, nginx after 60 s. JSON allows spaces before the next event.
+			// A proxy closes an idle stream, nginx after 60 s. JSON allows spaces before the next
+			// event.
 			b.WriteByte(' ')
 		}
 		return b.Bytes(), nil
@@ -102,7 +104,11 @@ type stored interface {
 func eventOf(id string, e stored) *event {
 	at := e.GetPosition()
 	to := &event{
-		ID: id, Partition: e.GetPartition(), Position: positionText(at), DueMS: at.GetDueMs(), MessageID: e.GetMessageId(),
+		ID:        id,
+		Partition: e.GetPartition(),
+		Position:  positionText(at),
+		DueMS:     at.GetDueMs(),
+		MessageID: e.GetMessageId(),
 	}
 	if key := e.GetOrderingKey(); utf8.Valid(key) {
 		to.Key = string(key)

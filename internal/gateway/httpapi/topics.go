@@ -71,7 +71,8 @@ func (x *exchange) publish(topic string) error {
 	if e.Payload, err = x.content("payload", min(x.opts.PayloadBytes, x.opts.RequestBytes)); err != nil {
 		return err
 	}
-	reply, err := x.call(almanacv1.Events_Publish_FullMethodName, with(&almanacv1.PublishRequest{Topic: topic, Events: []*almanacv1.NewEvent{e}}))
+	reply, err := x.call(almanacv1.Events_Publish_FullMethodName,
+		with(&almanacv1.PublishRequest{Topic: topic, Events: []*almanacv1.NewEvent{e}}))
 	if err != nil {
 		return err
 	}
@@ -122,7 +123,8 @@ func delay(v string) (ms int64, err error) {
 	return d.Milliseconds(), err
 }
 
-// instant reads a time, in milliseconds since 1970. A node does not know the time zone of its clients, so the time must have an offset.
+// instant reads a time, in milliseconds since 1970. A node does not know the time zone of its
+// clients, so the time must have an offset.
 func instant(v string) (ms int64, err error) {
 	if ms, err = strconv.ParseInt(v, 10, 64); err == nil {
 		return ms, checkMillis("at", ms, 1)

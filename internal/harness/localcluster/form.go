@@ -9,9 +9,11 @@ import (
 	"github.com/almanacdb/almanac/client"
 )
 
-// Form waits until the processes of a new cluster answer, forms the cluster, and returns a client that
-// waits out elections. dial opens that client.
-func (c *Cluster) Form(ctx context.Context, dial func(context.Context, client.Options) (*client.Client, error)) (*client.Client, error) {
+// Form waits until the processes of a new cluster answer, forms the cluster, and returns a client
+// that waits out elections. dial opens that client.
+func (c *Cluster) Form(
+	ctx context.Context, dial func(context.Context, client.Options) (*client.Client, error),
+) (*client.Client, error) {
 	if err := Until(ctx, "the nodes to answer", func() (bool, error) {
 		for _, n := range c.Nodes {
 			if !n.Running() {

@@ -119,8 +119,9 @@ func choosePorts(base, nodes int) (ports []int, moved bool, err error) {
 	return ports, base != 0, err
 }
 
-// given keeps the numbers that FreePorts has returned from being returned again, also by other processes: a node may not have begun
-// to listen, or may be down for a while. Nodes use TCP, so UDP sockets can hold the numbers until the process ends.
+// given keeps the numbers that FreePorts has returned from being returned again, also by other
+// processes: a node may not have begun to listen, or may be down for a while. Nodes use TCP, so UDP
+// sockets can hold the numbers until the process ends.
 var given struct {
 	sync.Mutex
 	sockets []net.PacketConn

@@ -12,7 +12,8 @@ import (
 	"github.com/almanacdb/almanac/client"
 )
 
-// OnlyAt keeps a client from all nodes but the one at address. Otherwise it also sends calls to the nodes that lead ranges.
+// OnlyAt keeps a client from all nodes but the one at address. Otherwise it also sends calls to the
+// nodes that lead ranges.
 func OnlyAt(address string) grpc.DialOption {
 	return grpc.WithContextDialer(func(ctx context.Context, to string) (net.Conn, error) {
 		if to != address {
@@ -30,8 +31,8 @@ type almanacStore struct {
 	read []client.ReadOption
 }
 
-// Almanac returns a store that uses the keys of a keyspace; an empty name means the default one. The options are for
-// gets of one key. Closing the store closes the client.
+// Almanac returns a store that uses the keys of a keyspace; an empty name means the default one.
+// The options are for gets of one key. Closing the store closes the client.
 func Almanac(c *client.Client, keyspace string, read ...client.ReadOption) Store {
 	return almanacStore{c, keyspace, c.WithKeyspace(keyspace), read}
 }

@@ -109,8 +109,8 @@ func (e *Events) Consume(ctx context.Context, published int64, while time.Durati
 	return t, err
 }
 
-// Through publishes events as l says and receives them at the same time. Its operations are what the groups
-// received. Latencies are from the due time to the receipt.
+// Through publishes events as l says and receives them at the same time. Its operations are what
+// the groups received. Latencies are from the due time to the receipt.
 func (e *Events) Through(ctx context.Context, l Load, w io.Writer) (Tally, error) {
 	r, err := e.subscribe(ctx)
 	if err != nil {
@@ -181,7 +181,8 @@ func (e *Events) Fire(ctx context.Context, l Load, over time.Duration, w io.Writ
 	l.Request = e.Publish(FireTimes(start, l.Count, over))
 	published, err := l.Run(ctx, w)
 	if late := time.Since(start); late > 0 {
-		fmt.Fprintf(w, "publishing took %s longer than planned; late events were due at once\n", late.Round(time.Millisecond))
+		fmt.Fprintf(w, "publishing took %s longer than planned; late events were due at once\n",
+			late.Round(time.Millisecond))
 	}
 	if receiveErr := <-received; err == nil {
 		err = receiveErr

@@ -12,17 +12,22 @@ import (
 	"github.com/almanacdb/almanac/client"
 )
 
-// Handle publishes events, and then has the clients of l handle l.Count of them as members of one group. A transaction acks a batch, writes a key
-// for each event and publishes another event for it. Latencies are those of batches, from their arrival to the commit.
+// Handle publishes events, and then has the clients of l handle l.Count of them as members of one
+// group. A transaction acks a batch, writes a key for each event and publishes another event for
+// it. Latencies are those of batches, from their arrival to the commit.
 func (e *Events) Handle(ctx context.Context, keyspace string, l Load, w io.Writer) (Tally, error) {
 	fmt.Fprintln(w, "publishing the events")
-	first := Load{Clients: 16, Batch: 1000, Count: l.Count + int64(3*l.Clients*l.Batch), Seed: l.Seed, Request: e.Publish(AtOnce)} // members that are done keep some
+	// members that are done keep some
+	first := Load{
+		Clients: 16, Batch: 1000, Count: l.Count + int64(3*l.Clients*l.Batch), Seed: l.Seed, Request: e.Publish(AtOnce),
+	}
 	if t, err := first.Run(ctx, io.Discard); err != nil || t.FirstError != nil {
 		return Tally{}, cmp.Or(err, t.FirstError)
 	}
 	r := &receiver{}
 	for range l.Clients {
-		s, err := e.Subscriber.Events.Subscribe(ctx, client.SubscribeOptions{Topic: e.Topic, Group: "bench", Prefetch: 2 * l.Batch})
+		s, err := e.Subscriber.Events.Subscribe(ctx,
+			client.SubscribeOptions{Topic: e.Topic, Group: "bench", Prefetch: 2 * l.Batch})
 		if err != nil {
 			return Tally{}, r.leave(ctx, err)
 		}
@@ -51,7 +56,8 @@ func (e *Events) Handle(ctx context.Context, keyspace string, l Load, w io.Write
 	return t, r.leave(ctx, err)
 }
 
-// handle does in a transaction what a service does with events: it notes a result for each, and what is to follow in an hour.
+// handle does in a transaction what a service does with events: it notes a result for each, and
+// what is to follow in an hour.
 func handle(tx *client.Tx, s *client.Subscription, topic string, batch []*client.Event) error {
 	next := make([]client.NewEvent, len(batch))
 	for i, e := range batch {

@@ -16,9 +16,11 @@ import (
 type Store interface {
 	Put(ctx context.Context, keys [][]byte, value []byte) error
 	Get(ctx context.Context, keys [][]byte) error
-	// Update reads keys and then writes them, in a transaction that is tried again until nobody is in its way. It calls begins for each try.
+	// Update reads keys and then writes them, in a transaction that is tried again until nobody is
+	// in its way. It calls begins for each try.
 	Update(ctx context.Context, keys [][]byte, value []byte, begins func()) error
-	// Scan reads all keys from first up to end, with their values, as of one revision, and returns their number.
+	// Scan reads all keys from first up to end, with their values, as of one revision, and returns
+	// their number.
 	Scan(ctx context.Context, first, end []byte) (int, error)
 	Close() error
 }
@@ -26,8 +28,9 @@ type Store interface {
 // Op says which operations a load does.
 type Op string
 
-// These are the operations. Mixed is half gets and half puts. A Scan reads all keys of the load, and each key counts. A Transfer updates
-// a key of the lower half of all keys and one of the upper half, so that two ranges may take part. Contend updates the first key.
+// These are the operations. Mixed is half gets and half puts. A Scan reads all keys of the load,
+// and each key counts. A Transfer updates a key of the lower half of all keys and one of the upper
+// half, so that two ranges may take part. Contend updates the first key.
 const (
 	Put      Op = "put"
 	Get      Op = "get"
@@ -46,7 +49,8 @@ type Keys struct {
 	Values Filler
 	// Timeout limits each request.
 	Timeout time.Duration
-	// Conflicts counts how often transactions began anew, because others had changed what they had read; nil: nobody asks.
+	// Conflicts counts how often transactions began anew, because others had changed what they had
+	// read; nil: nobody asks.
 	Conflicts *atomic.Int64
 }
 

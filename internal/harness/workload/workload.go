@@ -90,12 +90,14 @@ func (l Load) Run(ctx context.Context, w io.Writer) (Tally, error) {
 		})
 	}
 	quiet := progress(w, func(since time.Duration) string {
-		return fmt.Sprintf("%.0fs  %d operations, %d refused, %d errors", since.Seconds(), r.ops.Load(), r.refused.Load(), r.failed.Load())
+		return fmt.Sprintf("%.0fs  %d operations, %d refused, %d errors",
+			since.Seconds(), r.ops.Load(), r.refused.Load(), r.failed.Load())
 	})
 	wg.Wait()
 	quiet()
 	total := r.total
-	total.Ops, total.Refused, total.Errors, total.Elapsed = r.ops.Load(), r.refused.Load(), r.failed.Load(), time.Since(r.start)
+	total.Ops, total.Refused, total.Errors, total.Elapsed = r.ops.Load(), r.refused.Load(), r.failed.Load(),
+		time.Since(r.start)
 	if l.warms() {
 		total.Elapsed = l.Duration
 	}

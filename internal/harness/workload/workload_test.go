@@ -43,7 +43,9 @@ func TestCounts(t *testing.T) {
 
 // Refusals by a busy server don't count as failures, for either API.
 func TestRefusalsAreCountedApart(t *testing.T) {
-	outcomes := []error{&client.Error{Reason: client.ReasonBusy}, rpctypes.ErrTooManyRequests, errors.New("broken"), nil}
+	outcomes := []error{
+		&client.Error{Reason: client.ReasonBusy}, rpctypes.ErrTooManyRequests, errors.New("broken"), nil,
+	}
 	l := Load{Clients: 1, Batch: 1, Count: 4, Request: func(int) Request {
 		return func(context.Context, *rand.Rand, int) (int, error) {
 			err := outcomes[0]
@@ -156,7 +158,8 @@ func TestLateness(t *testing.T) {
 	for _, late := range []time.Duration{3 * time.Millisecond, -time.Millisecond, time.Millisecond} {
 		l.Observe(late)
 	}
-	if f := l.Fired(); f.Ops != 3 || f.Early != 1 || f.Soonest != -time.Millisecond || f.Quantile(100).Round(time.Millisecond) != 3*time.Millisecond {
+	if f := l.Fired(); f.Ops != 3 || f.Early != 1 || f.Soonest != -time.Millisecond ||
+		f.Quantile(100).Round(time.Millisecond) != 3*time.Millisecond {
 		t.Errorf("%+v", f)
 	}
 }

@@ -134,7 +134,9 @@ func TestGatesWaitForARangeThatStandsStill(t *testing.T) {
 	} {
 		t.Run(tc.name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				g := &RangeLimiter{MaxInFlight: 1, MaxWaiting: 2, MaxWait: 200 * time.Millisecond, StallGrace: time.Second}
+				g := &RangeLimiter{
+					MaxInFlight: 1, MaxWaiting: 2, MaxWait: 200 * time.Millisecond, StallGrace: time.Second,
+				}
 				_ = g.Enter(t.Context(), 7)
 				began := time.Now()
 				if tc.answers > 0 {
@@ -145,7 +147,8 @@ func TestGatesWaitForARangeThatStandsStill(t *testing.T) {
 					synctest.Wait()
 				}
 				err := g.Enter(t.Context(), 7)
-				if took := time.Since(began); (err == nil) != (tc.want == 0) || err != nil && fault.KindOf(err) != tc.want || took > tc.after {
+				if took := time.Since(began); (err == nil) != (tc.want == 0) ||
+					err != nil && fault.KindOf(err) != tc.want || took > tc.after {
 					t.Errorf("after %v: %v", took, err)
 				}
 			})
@@ -190,12 +193,15 @@ func (s *kv) Get(ctx context.Context, r *almanacv1.GetRequest) (*almanacv1.GetRe
 	return &almanacv1.GetResponse{}, nil
 }
 
-func serve(t *testing.T, in *MemoryLimiter, impl *kv, unary grpc.UnaryServerInterceptor) (almanacv1.KVClient, *grpc.Server) {
+func serve(
+	t *testing.T, in *MemoryLimiter, impl *kv, unary grpc.UnaryServerInterceptor,
+) (almanacv1.KVClient, *grpc.Server) {
 	l := bufconn.Listen(1 << 20)
 	s := grpc.NewServer(grpc.MaxRecvMsgSize(64 << 20))
-	almanacv1.RegisterKVServer(&Registrar{Server: s, MemoryLimiter: in, Unary: unary, Status: func(_ context.Context, err error) error {
-		return status.Error(codes.ResourceExhausted, fault.KindOf(err).String()+": "+err.Error())
-	}}, impl)
+	almanacv1.RegisterKVServer(&Registrar{Server: s, MemoryLimiter: in, Unary: unary,
+		Status: func(_ context.Context, err error) error {
+			return status.Error(codes.ResourceExhausted, fault.KindOf(err).String()+": "+err.Error())
+		}}, impl)
 	go func() { _ = s.Serve(l) }()
 	t.Cleanup(s.Stop)
 	c, err := grpc.NewClient("passthrough:///x", grpc.WithTransportCredentials(insecure.NewCredentials()),
@@ -213,10 +219,11 @@ func TestUnaryCallsHoldAndReturn(t *testing.T) {
 	in := &MemoryLimiter{Bytes: NewPool(1 << 20), Streams: NewPool(1 << 20)}
 	around := make(chan string, 1000)
 	impl := &kv{hold: make(chan struct{})}
-	c, server := serve(t, in, impl, func(ctx context.Context, req any, info *grpc.UnaryServerInfo, next grpc.UnaryHandler) (any, error) {
-		around <- info.FullMethod
-		return next(ctx, req)
-	})
+	c, server := serve(t, in, impl,
+		func(ctx context.Context, req any, info *grpc.UnaryServerInfo, next grpc.UnaryHandler) (any, error) {
+			around <- info.FullMethod
+			return next(ctx, req)
+		})
 	ctx, cancel := context.WithTimeout(context.Background(), 10*time.Second)
 	defer cancel()
 	r, err := c.Put(ctx, &almanacv1.PutRequest{Key: []byte("k"), Value: make([]byte, 100)})

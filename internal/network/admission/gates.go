@@ -89,7 +89,9 @@ func (g *RangeLimiter) of(r base.RangeID) *gate {
 	return q
 }
 
-func (g *RangeLimiter) wait(ctx context.Context, r base.RangeID, q *gate, place *list.Element, turn chan struct{}) error {
+func (g *RangeLimiter) wait(
+	ctx context.Context, r base.RangeID, q *gate, place *list.Element, turn chan struct{},
+) error {
 	const looks = 4 // how often it checks for progress within Patience
 	look := time.NewTicker(max(1, g.MaxWait/looks))
 	defer look.Stop()

@@ -74,12 +74,14 @@ func (c *Call) Hold(n int) error {
 	p := c.in.Bytes
 	if c.held.Add(int64(n)) > most(p) {
 		c.held.Add(-int64(n))
-		return fault.New(fault.TooLarge, "the request and its answer take more than the %d MiB that this node's --memory allows one", most(p)>>20).
+		return fault.New(fault.TooLarge,
+			"the request and its answer take more than the %d MiB that this node's --memory allows one", most(p)>>20).
 			WithRemedy("read with a limit, page by page, write in smaller batches, or give the node more memory")
 	}
 	if !c.in.part.Take(n) {
 		c.held.Add(-int64(n))
-		return fault.New(fault.Busy, "the calls and unread answers of this stream hold all of this node's memory that one stream may").
+		return fault.New(fault.Busy,
+			"the calls and unread answers of this stream hold all of this node's memory that one stream may").
 			WithRemedy("read the answers, and have fewer calls under way")
 	}
 	if !p.Take(n) {

@@ -94,7 +94,8 @@ func (r *Registrar) stream(handle grpc.StreamHandler) grpc.StreamHandler {
 		}
 		defer leave()
 		if !r.MemoryLimiter.Streams.Take(streamBytes) {
-			return r.Status(s.Context(), fault.New(fault.Busy, "the memory of this node that is for streams is used up").
+			return r.Status(s.Context(), fault.New(fault.Busy,
+				"the memory of this node that is for streams is used up").
 				WithRemedy("use fewer streams, or give the node more memory with --memory"))
 		}
 		defer r.MemoryLimiter.Streams.Put(streamBytes)
@@ -116,7 +117,8 @@ func (r *Registrar) join(ctx context.Context) (leave func(), err error) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if r.streams[p.Addr] >= most {
-		return nil, fault.New(fault.Busy, "the connection has %d streams, which is all that this node's --memory allows one", most).
+		return nil, fault.New(fault.Busy,
+			"the connection has %d streams, which is all that this node's --memory allows one", most).
 			WithRemedy("close streams, use more connections, or give the node more memory")
 	}
 	if r.streams == nil {

@@ -64,7 +64,8 @@ func (c *AuditedCall) End(request any, allowed AuditFields, err error) {
 	c.log.Add(c.entry)
 }
 
-// LoggedIn tells the audit that somebody has shown a password. err says why it does not prove the user; nil if it does.
+// LoggedIn tells the audit that somebody has shown a password. err says why it does not prove the
+// user; nil if it does.
 func (g *Authorizer) LoggedIn(ctx context.Context, method, user string, err error) {
 	if g.opts.Audit == nil {
 		return

@@ -52,9 +52,10 @@ func (a *certifiedAddress) CertificateMade() time.Time { return time.UnixMilli(1
 
 func TestAuditDescribesRejectedCredentials(t *testing.T) {
 	for want, ctx := range map[string]context.Context{
-		`"user":"ann","proof":"certificate"`: peer.NewContext(t.Context(), &peer.Peer{Addr: &certifiedAddress{user: "ann"}}),
-		`"proof":"invalid login"`:            showing("a.b.c"),
-		`"proof":"unknown token"`:            showing("guess"),
+		`"user":"ann","proof":"certificate"`: peer.NewContext(t.Context(),
+			&peer.Peer{Addr: &certifiedAddress{user: "ann"}}),
+		`"proof":"invalid login"`: showing("a.b.c"),
+		`"proof":"unknown token"`: showing("guess"),
 	} {
 		var log strings.Builder
 		w := newWorld(false)

@@ -1,5 +1,6 @@
-// Package auth finds out who makes a call, and refuses what he may not do. Each method of an API has a rule that says what it needs.
-// The package does not know the methods, nor where the rights of users come from.
+// Package auth finds out who makes a call, and refuses what he may not do. Each method of an API
+// has a rule that says what it needs. The package does not know the methods, nor where the rights
+// of users come from.
 package auth
 
 import (
@@ -21,14 +22,17 @@ import (
 type Options struct {
 	// Mono returns the monotonic time.
 	Mono func() clock.Mono
-	// OracleMS returns a time that the oracle has reached, in ms since 1970. The ends of proofs are compared with it.
+	// OracleMS returns a time that the oracle has reached, in ms since 1970. The ends of proofs are
+	// compared with it.
 	OracleMS func() int64
-	// Validity is how long rights count from the question on whose answer says that they are the latest ones.
+	// Validity is how long rights count from the question on whose answer says that they are the
+	// latest ones.
 	Validity time.Duration
-	// Closed says that access was on when this node last heard of it. Calls wait until the node hears of it again.
+	// Closed says that access was on when this node last heard of it. Calls wait until the node
+	// hears of it again.
 	Closed bool
-	// Encrypted is set if the node accepts TLS connections. While access control is disabled, such a
-	// connection must have a client certificate.
+	// Encrypted is set if the node accepts TLS connections. While access control is disabled, such
+	// a connection must have a client certificate.
 	Encrypted bool
 	// Audit hears of refusals, logins and changes. Nil: there is none.
 	Audit *audit.Log
@@ -48,11 +52,13 @@ type rights struct {
 	book    *rbac.Snapshot
 	until   atomic.Int64 // a clock.Mono: from then on only root's rights count
 	callers sync.Map     // *rbac.Caller, by what proves him
-	// rootOnly is set if book holds only root's records, which were saved before the node restarted.
+	// rootOnly is set if book holds only root's records, which were saved before the node
+	// restarted.
 	rootOnly bool
 }
 
-// New returns a guard that lets everybody do everything until Install, unless o says that it is closed.
+// New returns a guard that lets everybody do everything until Install, unless o says that it is
+// closed.
 func New(o Options) *Authorizer {
 	g := &Authorizer{opts: o, known: make(chan struct{})}
 	g.rights.Store(&rights{book: rbac.NewSnapshot(rbac.Rules{}, nil, nil, nil)})
@@ -119,12 +125,14 @@ func (g *Authorizer) Authenticate(ctx context.Context) (*rbac.Caller, error) {
 	return g.who(g.rights.Load(), visitorOf(ctx))
 }
 
-// Keeps says whether the caller could still administer the cluster, for as long as he likes, if these were the records.
+// Keeps says whether the caller could still administer the cluster, for as long as he likes, if
+// these were the records.
 func (g *Authorizer) Keeps(ctx context.Context, b *rbac.Snapshot) bool {
 	v := visitorOf(ctx)
 	if isLogin(v.token) { // it ends, but he can log in again
 		c, err := g.loggedIn(g.rights.Load().book, v.token)
-		return err == nil && b.Users[c.User] != nil && len(b.Users[c.User].Password) > 0 && b.Permissions(c.User).Allow(rbac.OnCluster(rbac.Admin))
+		return err == nil && b.Users[c.User] != nil && len(b.Users[c.User].Password) > 0 &&
+			b.Permissions(c.User).Allow(rbac.OnCluster(rbac.Admin))
 	}
 	c, err := g.who(&rights{book: b}, v)
 	return err == nil && c.EndMS == 0 && c.May(rbac.OnCluster(rbac.Admin)) == nil
@@ -138,7 +146,8 @@ type found struct {
 
 type foundKey struct{}
 
-// Found returns a context for calls that have arrived together, so that the guard finds out only once who makes them.
+// Found returns a context for calls that have arrived together, so that the guard finds out only
+// once who makes them.
 func (g *Authorizer) Found(ctx context.Context) context.Context {
 	c, err := g.Caller(ctx)
 	if c == nil && err == nil && !g.opts.Encrypted {
@@ -147,7 +156,8 @@ func (g *Authorizer) Found(ctx context.Context) context.Context {
 	return context.WithValue(ctx, foundKey{}, &found{c, err})
 }
 
-// Caller returns who makes a call; nil while access is off, because then everybody may do everything.
+// Caller returns who makes a call; nil while access is off, because then everybody may do
+// everything.
 func (g *Authorizer) Caller(ctx context.Context) (*rbac.Caller, error) {
 	if f, ok := ctx.Value(foundKey{}).(*found); ok {
 		return f.caller, f.err
@@ -210,7 +220,8 @@ func (g *Authorizer) requireCertificate(ctx context.Context) error {
 		WithRemedy("connect with a user's certificate: --certs DIR")
 }
 
-// valid refuses callers whose proof has ended, and all but root if this node has not heard of the rights for too long.
+// valid refuses callers whose proof has ended, and all but root if this node has not heard of the
+// rights for too long.
 func (g *Authorizer) valid(r *rights, c *rbac.Caller) error {
 	if c.EndMS != 0 && g.opts.OracleMS() >= c.EndMS {
 		return fault.New(fault.Unauthenticated, "the proof of user %s has ended", c.User).WithRemedy("use a new token")

@@ -25,7 +25,9 @@ type world struct {
 
 func newWorld(closed bool) *world {
 	w := &world{mono: 1, ms: 1000}
-	w.Authorizer = New(Options{Mono: func() clock.Mono { return w.mono }, OracleMS: func() int64 { return w.ms }, Validity: time.Minute, Closed: closed})
+	w.Authorizer = New(Options{Mono: func() clock.Mono { return w.mono }, OracleMS: func() int64 {
+		return w.ms
+	}, Validity: time.Minute, Closed: closed})
 	return w
 }
 
@@ -36,10 +38,11 @@ func book(t *testing.T, change uint64, on bool) *rbac.Snapshot {
 	if err != nil {
 		t.Fatal(err)
 	}
-	return rbac.NewSnapshot(rbac.Rules{On: on, Changes: change}, []*rbac.User{{Name: "ann", Grants: grants}}, nil, []*rbac.Token{
-		{Name: "ann's", User: "ann", Hash: sha256.Sum256([]byte("ann")), EndMS: 2000},
-		{Name: "root's", User: rbac.Root, Hash: sha256.Sum256([]byte("root"))},
-	})
+	return rbac.NewSnapshot(rbac.Rules{On: on, Changes: change}, []*rbac.User{{Name: "ann", Grants: grants}}, nil,
+		[]*rbac.Token{
+			{Name: "ann's", User: "ann", Hash: sha256.Sum256([]byte("ann")), EndMS: 2000},
+			{Name: "root's", User: rbac.Root, Hash: sha256.Sum256([]byte("root"))},
+		})
 }
 
 // showing returns the context of a call that shows a token.
@@ -73,7 +76,8 @@ func TestOpenUntilAccessIsOn(t *testing.T) {
 	w.wants(t, "bad", fault.Unauthenticated)
 	w.wants(t, "ann", 0)
 	w.wants(t, "root", 0)
-	if err := w.Authorize(showing("ann"), "call", Always(rbac.OnCluster(rbac.Admin)), nil); fault.KindOf(err) != fault.PermissionDenied {
+	if err := w.Authorize(showing("ann"), "call", Always(rbac.OnCluster(rbac.Admin)),
+		nil); fault.KindOf(err) != fault.PermissionDenied {
 		t.Error(err)
 	}
 }
@@ -121,9 +125,10 @@ func TestClosedSinceBefore(t *testing.T) {
 func BenchmarkOpen(b *testing.B) {
 	g, ctx := New(Options{}), context.Background()
 	r := &Registrar{Authorizer: g, Rules: map[string]Rule{"call": Always()}}
-	call := r.unary("call", func(_ any, ctx context.Context, _ func(any) error, around grpc.UnaryServerInterceptor) (any, error) {
-		return around(ctx, nil, nil, func(context.Context, any) (any, error) { return nil, nil })
-	})
+	call := r.unary("call",
+		func(_ any, ctx context.Context, _ func(any) error, around grpc.UnaryServerInterceptor) (any, error) {
+			return around(ctx, nil, nil, func(context.Context, any) (any, error) { return nil, nil })
+		})
 	b.ReportAllocs()
 	for b.Loop() {
 		if _, err := call(nil, ctx, nil, nil); err != nil {

@@ -24,22 +24,26 @@ type login struct {
 // isLogin says whether a token is the proof of a login: no other token has a dot.
 func isLogin(token string) bool { return strings.Contains(token, ".") }
 
-// mark tells passwords of a user apart, so that a new one ends the logins with the old one. It says nothing about them.
+// mark tells passwords of a user apart, so that a new one ends the logins with the old one. It says
+// nothing about them.
 func mark(hash []byte) string {
 	sum := sha256.Sum256(hash)
 	return hex.EncodeToString(sum[:8])
 }
 
-// secretDelay is how long the previous secret still signs after a new one was added. By then every node
-// either knows the new one or has stopped serving users.
+// secretDelay is how long the previous secret still signs after a new one was added. By then every
+// node either knows the new one or has stopped serving users.
 const secretDelay = 5 * time.Minute
 
-// Sign returns a proof that a user has logged in with the present password. It counts for some time.
+// Sign returns a proof that a user has logged in with the present password. It counts for some
+// time.
 func Sign(b *rbac.Snapshot, user string, nowMS int64, lasts time.Duration) (string, error) {
 	now := time.UnixMilli(nowMS)
 	t := jwt.NewWithClaims(jwt.SigningMethodHS256, &login{
-		RegisteredClaims: jwt.RegisteredClaims{Subject: user, IssuedAt: jwt.NewNumericDate(now), ExpiresAt: jwt.NewNumericDate(now.Add(lasts))},
-		Made:             b.Rules.Changes, Password: mark(b.Users[user].Password),
+		RegisteredClaims: jwt.RegisteredClaims{
+			Subject: user, IssuedAt: jwt.NewNumericDate(now), ExpiresAt: jwt.NewNumericDate(now.Add(lasts)),
+		},
+		Made: b.Rules.Changes, Password: mark(b.Users[user].Password),
 	})
 	secret := &b.Rules.Secrets[0]
 	if len(b.Rules.Secrets) > 1 && nowMS-secret.MadeMS < secretDelay.Milliseconds() {
@@ -62,12 +66,18 @@ func (g *Authorizer) loggedIn(b *rbac.Snapshot, proof string) (*rbac.Caller, err
 	}, jwt.WithValidMethods([]string{jwt.SigningMethodHS256.Alg()}), jwt.WithExpirationRequired(),
 		jwt.WithTimeFunc(func() time.Time { return time.UnixMilli(g.opts.OracleMS()) }))
 	if err == nil {
-		if u := b.Users[said.Subject]; u == nil || said.Password != mark(u.Password) || said.Made < u.Since && !plant.On(plant.TokenOutlivesUser) {
+		if u := b.Users[said.Subject]; u == nil || said.Password != mark(u.Password) ||
+			said.Made < u.Since && !plant.On(plant.TokenOutlivesUser) {
 			err = jwt.ErrTokenInvalidClaims
 		}
 	}
 	if err != nil {
 		return nil, fault.New(fault.Unauthenticated, "the login does not count any more").WithRemedy("log in again")
 	}
-	return &rbac.Caller{User: said.Subject, Credential: "login", Permissions: b.Permissions(said.Subject), EndMS: said.ExpiresAt.UnixMilli()}, nil
+	return &rbac.Caller{
+		User:        said.Subject,
+		Credential:  "login",
+		Permissions: b.Permissions(said.Subject),
+		EndMS:       said.ExpiresAt.UnixMilli(),
+	}, nil
 }

@@ -49,7 +49,8 @@ func TestLoginsCountUntilSomethingEndsThem(t *testing.T) {
 			w.wants(t, token, fault.Unauthenticated)
 		})
 	}
-	w.Install(at(3, func(_ *rbac.User, r *rbac.Rules) { r.Secrets = append([]rbac.Secret{{MadeMS: 2}}, r.Secrets...) }), w.mono)
+	w.Install(at(3, func(_ *rbac.User, r *rbac.Rules) { r.Secrets = append([]rbac.Secret{{MadeMS: 2}}, r.Secrets...) }),
+		w.mono)
 	w.wants(t, token, 0) // signed with the secret before
 	w.ms += 1001
 	w.wants(t, token, fault.Unauthenticated)

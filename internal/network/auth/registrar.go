@@ -34,8 +34,8 @@ var (
 // logs in again may still send its expired token.
 func Public(context.Context, any) ([]rbac.Grant, error) { return nil, errPublic }
 
-// Authenticated is the rule of calls that need no particular grant, but are closed to strangers. See
-// rbac.Caller.Admitted.
+// Authenticated is the rule of calls that need no particular grant, but are closed to strangers.
+// See rbac.Caller.Admitted.
 func Authenticated(context.Context, any) ([]rbac.Grant, error) { return nil, errAuthenticated }
 
 // Registrar registers services whose calls a guard judges.
@@ -44,7 +44,8 @@ type Registrar struct {
 	Authorizer *Authorizer
 	// Rules has the rule of every method, by its full name.
 	Rules map[string]Rule
-	// AuditFields has the request fields that the audit log may record, by the full name of the method.
+	// AuditFields has the request fields that the audit log may record, by the full name of the
+	// method.
 	AuditFields map[string]AuditFields
 	// Status converts a fault into the status of a call.
 	Status func(context.Context, error) error
@@ -55,7 +56,9 @@ func (r *Registrar) RegisterService(d *grpc.ServiceDesc, service any) {
 	guarded := *d
 	guarded.Methods, guarded.Streams = make([]grpc.MethodDesc, len(d.Methods)), make([]grpc.StreamDesc, len(d.Streams))
 	for i, m := range d.Methods {
-		guarded.Methods[i] = grpc.MethodDesc{MethodName: m.MethodName, Handler: r.unary("/"+d.ServiceName+"/"+m.MethodName, m.Handler)}
+		guarded.Methods[i] = grpc.MethodDesc{
+			MethodName: m.MethodName, Handler: r.unary("/"+d.ServiceName+"/"+m.MethodName, m.Handler),
+		}
 	}
 	for i, s := range d.Streams {
 		s.Handler = r.stream("/"+d.ServiceName+"/"+s.StreamName, s.Handler)
@@ -74,23 +77,26 @@ func (r *Registrar) rule(method string) Rule {
 
 func (r *Registrar) unary(method string, handle grpc.MethodHandler) grpc.MethodHandler {
 	rule, fields := r.rule(method), r.AuditFields[method]
-	return func(service any, ctx context.Context, receive func(any) error, around grpc.UnaryServerInterceptor) (any, error) {
-		return handle(service, ctx, receive, func(ctx context.Context, request any, info *grpc.UnaryServerInfo, do grpc.UnaryHandler) (any, error) {
-			judged := func(ctx context.Context, request any) (any, error) {
-				needs, err := r.Authorizer.judge(ctx, method, rule, request)
-				if err != nil {
-					return nil, r.Status(ctx, err)
+	return func(
+		service any, ctx context.Context, receive func(any) error, around grpc.UnaryServerInterceptor,
+	) (any, error) {
+		return handle(service, ctx, receive,
+			func(ctx context.Context, request any, info *grpc.UnaryServerInfo, do grpc.UnaryHandler) (any, error) {
+				judged := func(ctx context.Context, request any) (any, error) {
+					needs, err := r.Authorizer.judge(ctx, method, rule, request)
+					if err != nil {
+						return nil, r.Status(ctx, err)
+					}
+					audited := r.Authorizer.BeginAudit(ctx, method, needs)
+					answer, err := do(ctx, request)
+					audited.End(request, fields, err)
+					return answer, err
 				}
-				audited := r.Authorizer.BeginAudit(ctx, method, needs)
-				answer, err := do(ctx, request)
-				audited.End(request, fields, err)
-				return answer, err
-			}
-			if around == nil {
-				return judged(ctx, request)
-			}
-			return around(ctx, request, info, judged)
-		})
+				if around == nil {
+					return judged(ctx, request)
+				}
+				return around(ctx, request, info, judged)
+			})
 	}
 }
 
@@ -107,7 +113,8 @@ func (r *Registrar) stream(method string, handle grpc.StreamHandler) grpc.Stream
 	}
 }
 
-// stream is a stream of a client. What its first message needs is looked at again whenever rights change.
+// stream is a stream of a client. What its first message needs is looked at again whenever rights
+// change.
 type stream struct {
 	grpc.ServerStream
 	registrar *Registrar

@@ -63,7 +63,8 @@ func visitorOf(ctx context.Context) *visitor {
 	return v
 }
 
-// Token returns the token that a call shows, as our own clients or as etcd's clients send it; empty if there is none.
+// Token returns the token that a call shows, as our own clients or as etcd's clients send it; empty
+// if there is none.
 func Token(ctx context.Context) string {
 	for _, header := range [...]string{"authorization", "token"} {
 		if values := metadata.ValueFromIncomingContext(ctx, header); len(values) > 0 {

@@ -29,9 +29,12 @@ type watchSet struct {
 	all map[*watch]struct{}
 }
 
-// Watch is for unary calls that wait. The returned context ends when the caller's credentials become
-// invalid or no longer cover needs. The handler must call done, which returns that error, if any.
-func (g *Authorizer) Watch(ctx context.Context, method string, needs ...rbac.Grant) (_ context.Context, done func() error) {
+// Watch is for unary calls that wait. The returned context ends when the caller's credentials
+// become invalid or no longer cover needs. The handler must call done, which returns that error, if
+// any.
+func (g *Authorizer) Watch(
+	ctx context.Context, method string, needs ...rbac.Grant,
+) (_ context.Context, done func() error) {
 	w := g.newWatch(ctx, method)
 	w.require(needs, nil)
 	return w.ctx, func() error {
@@ -69,8 +72,8 @@ func (w *watch) require(needs []rbac.Grant, err error) {
 	w.check()
 }
 
-// check cancels the call if its caller may no longer make it. A stream that requires nothing is left
-// alone: each call in it is checked separately.
+// check cancels the call if its caller may no longer make it. A stream that requires nothing is
+// left alone: each call in it is checked separately.
 func (w *watch) check() {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -95,8 +98,8 @@ func (w *watch) refused() error {
 	return w.refusal
 }
 
-// AuthorizeStreams ends the streams and waiting calls whose callers have lost permission for them. Call it
-// periodically, because credentials also expire.
+// AuthorizeStreams ends the streams and waiting calls whose callers have lost permission for them.
+// Call it periodically, because credentials also expire.
 func (g *Authorizer) AuthorizeStreams() {
 	// Without records, a check would block the goroutine that is about to install them.
 	if !g.hasRecords() || g.Open() && !g.opts.Encrypted {

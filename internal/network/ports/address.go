@@ -21,12 +21,14 @@ func CheckAddress(flag, addr string, told bool) error {
 	n, err := strconv.ParseUint(port, 10, 16)
 	switch {
 	case err != nil:
-		return fault.New(fault.Invalid, "--%s %q: %q is not a port", flag, addr, port).WithRemedy("use a number up to 65535")
+		return fault.New(fault.Invalid, "--%s %q: %q is not a port",
+			flag, addr, port).WithRemedy("use a number up to 65535")
 	case told && (host == "" || n == 0):
 		return fault.New(fault.Invalid, "--%s %q names no host or no port", flag, addr).
 			WithRemedy("write HOST:PORT as the other nodes reach it")
 	case strings.ContainsAny(host, " /\t\n"):
-		return fault.New(fault.Invalid, "--%s %q: %q is not a host", flag, addr, host).WithRemedy("write it as HOST:PORT")
+		return fault.New(fault.Invalid, "--%s %q: %q is not a host",
+			flag, addr, host).WithRemedy("write it as HOST:PORT")
 	}
 	return nil
 }

@@ -48,8 +48,8 @@ func (c *conn) NetConn() net.Conn { return c.tcp }
 // hurry ends the wait for a connection's first bytes.
 func (c *conn) hurry() { _ = c.tcp.SetReadDeadline(time.Unix(1, 0)) }
 
-// waits waits until there is something to read, returns the first byte, and leaves it there; false if the
-// connection ends before, or its time is over.
+// waits waits until there is something to read, returns the first byte, and leaves it there; false
+// if the connection ends before, or its time is over.
 func (c *conn) waits() (first byte, ok bool) {
 	raw, err := c.tcp.SyscallConn()
 	if err != nil {
@@ -87,7 +87,8 @@ func (r *remote) Encrypted() bool { return r.conn.Conn != net.Conn(r.conn.tcp) }
 // Begun implements admission.Cutter.
 func (r *remote) Begun() *atomic.Int64 { return &r.begun }
 
-// Limited remembers for the gateway that the client ended a stream at a message that was too large for it.
+// Limited remembers for the gateway that the client ended a stream at a message that was too large
+// for it.
 func (r *remote) Limited() *atomic.Bool { return &r.limited }
 
 // Cut implements admission.Cutter.

@@ -37,7 +37,8 @@ func user(t *testing.T, by certs.Dir, name string) certs.Dir {
 	return to
 }
 
-// sealed returns the ports of a node with these certificates, which answer everybody with the name that he has proved.
+// sealed returns the ports of a node with these certificates, which answer everybody with the name
+// that he has proved.
 func sealed(t *testing.T, d certs.Dir, both bool) *Ports {
 	t.Helper()
 	p, err := Open(Options{Listen: "127.0.0.1:0", Peer: "127.0.0.1:0", HTTP: "127.0.0.1:0", Observe: observe.Join()})
@@ -72,7 +73,8 @@ func sealed(t *testing.T, d certs.Dir, both bool) *Ports {
 	return p
 }
 
-// asks connects to a port and returns the answer. Without certificates of its own it only believes the node.
+// asks connects to a port and returns the answer. Without certificates of its own it only believes
+// the node.
 func asks(t *testing.T, p *Port, believes certs.Dir, own *certs.Dir) (string, error) {
 	t.Helper()
 	set, err := believes.Load()

@@ -190,7 +190,9 @@ func (u *use) accept() {
 // temporary says whether accepting may work again soon: the process has no file
 // descriptors left, or the connection was gone before it was accepted.
 func temporary(err error) bool {
-	return slices.ContainsFunc([]error{syscall.EMFILE, syscall.ENFILE, syscall.ECONNABORTED, syscall.ENOBUFS, syscall.ENOMEM},
+	return slices.ContainsFunc([]error{
+		syscall.EMFILE, syscall.ENFILE, syscall.ECONNABORTED, syscall.ENOBUFS, syscall.ENOMEM,
+	},
 		func(e error) bool { return errors.Is(err, e) })
 }
 

@@ -50,7 +50,10 @@ func bind(t *testing.T, limit int) (*Port, *told) {
 		t.Fatal(err)
 	}
 	l := &told{}
-	p := &Port{name: "client", limit: limit, refusal: []byte("full"), tcp: tcp, listener: observe.Join(observe.Listener{ConnectionRejected: l.hear})}
+	p := &Port{
+		name: "client", limit: limit, refusal: []byte("full"), tcp: tcp,
+		listener: observe.Join(observe.Listener{ConnectionRejected: l.hear}),
+	}
 	t.Cleanup(func() { _ = p.Close() })
 	return p, l
 }
@@ -171,12 +174,15 @@ func TestQuietConnectionIsClosed(t *testing.T) {
 
 // Connections beyond the limit of open files would make flushes fail.
 func TestConnectionsLeaveFilesForTheStores(t *testing.T) {
-	p, err := Open(Options{Listen: "127.0.0.1:0", Peer: "127.0.0.1:0", HTTP: "127.0.0.1:0", Connections: 1 << 40, Observe: observe.Join()})
+	p, err := Open(Options{
+		Listen: "127.0.0.1:0", Peer: "127.0.0.1:0", HTTP: "127.0.0.1:0", Connections: 1 << 40, Observe: observe.Join(),
+	})
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer p.Close()
-	if sum, spare := p.Client.limit+p.Peer.limit+p.HTTP.limit, engine.SpareFiles(2); sum > spare || p.Client.limit < spare/2 {
+	if sum, spare := p.Client.limit+p.Peer.limit+p.HTTP.limit, engine.SpareFiles(2); sum > spare ||
+		p.Client.limit < spare/2 {
 		t.Errorf("%d of %d files are for connections, %d of them for clients", sum, spare, p.Client.limit)
 	}
 	for _, x := range [][4]int{{1 << 20, 10_000, 1000, 1000}, {412, 289, 41, 41}, {1948, 1366, 194, 194}} {

@@ -1,5 +1,5 @@
-// Package ports manages the addresses on which a node listens. It limits how many connections
-// each accepts and how long one may be silent. TLS ends here. On the peer port the package separates the
+// Package ports manages the addresses on which a node listens. It limits how many connections each
+// accepts and how long one may be silent. TLS ends here. On the peer port the package separates the
 // connections of other nodes from those of gRPC. It does not know what is served on a port.
 package ports
 
@@ -50,10 +50,17 @@ func Open(o Options) (*Ports, error) {
 			name: "client", limit: clients, asks: tlsconn.Users, protocol: "h2",
 			refusal: goAway(fmt.Sprintf("the node has its %d client connections; close some, or %s", clients, remedy)),
 		},
-		Peer: &Port{name: "peer", limit: peers, asks: tlsconn.Nodes, protocol: "h2", refusal: goAway(fmt.Sprintf("the node has its %d peer connections", peers))},
+		Peer: &Port{
+			name:     "peer",
+			limit:    peers,
+			asks:     tlsconn.Nodes,
+			protocol: "h2",
+			refusal:  goAway(fmt.Sprintf("the node has its %d peer connections", peers)),
+		},
 		HTTP: &Port{
 			name: "http", limit: web, asks: tlsconn.AnyClient, protocol: "http/1.1",
-			refusal: []byte("HTTP/1.1 503 Service Unavailable\r\nConnection: close\r\nContent-Length: 24\r\n\r\ntoo many connections now"),
+			refusal: []byte("HTTP/1.1 503 Service Unavailable\r\nConnection: close\r\nContent-Length: 24\r\n\r\ntoo " +
+				"many connections now"),
 		},
 	}
 	for _, b := range [...]struct {
@@ -79,10 +86,12 @@ func Open(o Options) (*Ports, error) {
 	return p, nil
 }
 
-// EnableTLS has all ports encrypt their connections from now on. Call it before they have listeners.
+// EnableTLS has all ports encrypt their connections from now on. Call it before they have
+// listeners.
 func (p *Ports) EnableTLS(s *tlsconn.Layer) { p.Client.seal, p.Peer.seal, p.HTTP.seal = s, s, s }
 
-// share divides the files that the stores leave among the connections of the three ports. A tenth is for connections to other nodes.
+// share divides the files that the stores leave among the connections of the three ports. A tenth
+// is for connections to other nodes.
 func share(spare, asked int) (clients, peers, web int) {
 	peers, web = min(peerConnections, spare/10), min(httpConnections, spare/10)
 	return min(asked, spare-spare/10-peers-web), peers, web

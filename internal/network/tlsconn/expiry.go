@@ -18,7 +18,8 @@ func expiry(chains [][]*x509.Certificate) (last time.Time) {
 }
 
 // CloseExpired closes the connections whose other end authenticated with a certificate that has
-// expired since. Closing, unlike rejecting calls, lets a client reconnect with a renewed certificate.
+// expired since. Closing, unlike rejecting calls, lets a client reconnect with a renewed
+// certificate.
 func (s *Layer) CloseExpired() {
 	now := s.dir.Now()
 	var expired []*Conn

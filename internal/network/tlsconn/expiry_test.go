@@ -13,12 +13,15 @@ import (
 func TestCloseExpiredClosesOnlyExpiredConnections(t *testing.T) {
 	ca, old := certs.Dir{Path: t.TempDir(), Now: time.Now}, certs.Dir{Path: t.TempDir(), Now: time.Now}
 	lastYear := certs.Dir{Path: ca.Path, Now: func() time.Time { return time.Now().AddDate(-1, 0, 0) }}
-	err := errors.Join(lastYear.NewAuthority(), lastYear.NewNode(old.Path, "127.0.0.1"), ca.NewNode(ca.Path, "127.0.0.1"))
+	err := errors.Join(lastYear.NewAuthority(), lastYear.NewNode(old.Path, "127.0.0.1"),
+		ca.NewNode(ca.Path, "127.0.0.1"))
 	if err != nil {
 		t.Fatal(err)
 	}
 	var months atomic.Int64
-	server := open(t, certs.Dir{Path: ca.Path, Now: func() time.Time { return time.Now().AddDate(0, int(months.Load()), 0) }}, false)
+	server := open(t, certs.Dir{Path: ca.Path, Now: func() time.Time {
+		return time.Now().AddDate(0, int(months.Load()), 0)
+	}}, false)
 	addr := serve(t, server)
 	expiring, err := open(t, old, false).Dial(t.Context(), addr)
 	if err != nil {

@@ -1,5 +1,5 @@
-// Package tlsconn encrypts the connections of a node with TLS, in both directions, and learns who is at their
-// other end. It does not know what goes over them.
+// Package tlsconn encrypts the connections of a node with TLS, in both directions, and learns who
+// is at their other end. It does not know what goes over them.
 package tlsconn
 
 import (
@@ -33,9 +33,11 @@ const Record = 0x16
 
 // Layer has the certificates of a node. Safe for concurrent use.
 type Layer struct {
-	// Both says that the node also takes connections without TLS, and dials so if a peer does not speak it.
+	// Both says that the node also takes connections without TLS, and dials so if a peer does not
+	// speak it.
 	Both bool
-	// ChecksUsers says whether what clients do is judged by other proofs too. Then users need no certificate. Nil: it is not.
+	// ChecksUsers says whether what clients do is judged by other proofs too. Then users need no
+	// certificate. Nil: it is not.
 	ChecksUsers func() bool
 
 	dir certs.Dir
@@ -78,7 +80,8 @@ func (c *Conn) Close() error {
 	return c.Conn.Close()
 }
 
-// Credential returns the common name that the other end has proved, and when its certificate was made; nothing if it has none.
+// Credential returns the common name that the other end has proved, and when its certificate was
+// made; nothing if it has none.
 func (c *Conn) Credential() (name string, made time.Time) {
 	if chain := c.ConnectionState().PeerCertificates; len(chain) > 0 {
 		return chain[0].Subject.CommonName, certs.Made(chain[0])
@@ -86,8 +89,9 @@ func (c *Conn) Credential() (name string, made time.Time) {
 	return "", time.Time{}
 }
 
-// Accept encrypts a connection that somebody has opened to this node. protocol is the one that the port
-// speaks, by its name in TLS. The deadline of conn bounds the handshake. If that fails, the caller closes conn.
+// Accept encrypts a connection that somebody has opened to this node. protocol is the one that the
+// port speaks, by its name in TLS. The deadline of conn bounds the handshake. If that fails, the
+// caller closes conn.
 func (s *Layer) Accept(conn net.Conn, asks ClientAuth, protocol string) (*Conn, error) {
 	set := s.set.Load()
 	c := s.config(set, protocol)
@@ -153,21 +157,27 @@ func (s *Layer) dial(ctx context.Context, addr string) (*Conn, error) {
 	}
 	var invalid x509.CertificateInvalidError
 	if errors.As(err, &invalid) && invalid.Reason == x509.Expired {
-		return nil, fault.Wrap(fault.Unavailable, err, "the certificate of the node at %s has ended or not begun, unless the clock of this machine is wrong", addr).
+		return nil, fault.Wrap(fault.Unavailable, err,
+			"the certificate of the node at %s has ended or not begun, unless the clock of this machine is wrong",
+			addr).
 			WithRemedy("set the clock; if it is right, give that node a new certificate")
 	}
 	return sealed, err
 }
 
-// expired is what the other end says if this node's certificate has ended or not begun by its time: certificate_expired in RFC 8446.
+// expired is what the other end says if this node's certificate has ended or not begun by its time:
+// certificate_expired in RFC 8446.
 const expired tls.AlertError = 45
 
-// Read implements net.Conn. With TLS 1.3, the other end refuses a certificate only after the handshake.
+// Read implements net.Conn. With TLS 1.3, the other end refuses a certificate only after the
+// handshake.
 func (c *Conn) Read(b []byte) (int, error) {
 	n, err := c.Conn.Read(b)
 	var said *net.OpError
-	if errors.As(err, &said) && said.Op == "remote error" && said.Err.Error() == expired.Error() { // crypto/tls does not export its type
-		err = fault.Wrap(fault.Unavailable, err, "for the node at %s, this node's certificate has ended or not begun: the clock of this machine was wrong when it made the certificate, or is now",
+	// crypto/tls does not export its type
+	if errors.As(err, &said) && said.Op == "remote error" && said.Err.Error() == expired.Error() {
+		err = fault.Wrap(fault.Unavailable, err, "for the node at %s, this node's certificate has ended or not "+
+			"begun: the clock of this machine was wrong when it made the certificate, or is now",
 			c.RemoteAddr()).WithRemedy("set the clock, and start the node again")
 	}
 	return n, err
@@ -198,9 +208,9 @@ func (s *Layer) shake(ctx context.Context, by *certs.Set, t *tls.Conn) (*Conn, e
 	return c, nil
 }
 
-// Reload rereads the files, and closes the connections whose other end no longer has a certificate of a CA
-// in ca.crt. It follows ca.crt even if the node's own certificate is unusable, in which case it keeps the
-// previous certificate and returns the error.
+// Reload rereads the files, and closes the connections whose other end no longer has a certificate
+// of a CA in ca.crt. It follows ca.crt even if the node's own certificate is unusable, in which
+// case it keeps the previous certificate and returns the error.
 func (s *Layer) Reload() error {
 	set, err := s.dir.Reload(s.set.Load())
 	now := s.dir.Now()

@@ -35,7 +35,8 @@ func open(t *testing.T, d certs.Dir, both bool) *Layer {
 	return s
 }
 
-// serve accepts connections for nodes, which it echoes, until the test ends. With no seal it sends clear text.
+// serve accepts connections for nodes, which it echoes, until the test ends. With no seal it sends
+// clear text.
 func serve(t *testing.T, s *Layer) (addr string) {
 	t.Helper()
 	l, err := net.Listen("tcp", "127.0.0.1:0")
@@ -93,7 +94,8 @@ func TestANodeBelievesOnlyTheHostThatItDialled(t *testing.T) {
 		ok     bool
 	}{
 		"the node": {s, true}, "one with the certificate of another host": {open(t, elsewhere, false), false},
-		"one of another cluster": {open(t, authority(t, "127.0.0.1"), false), false}, "one that does not encrypt": {nil, false},
+		"one of another cluster":    {open(t, authority(t, "127.0.0.1"), false), false},
+		"one that does not encrypt": {nil, false},
 	} {
 		c, err := s.Dial(t.Context(), serve(t, x.server))
 		if (err == nil) != x.ok {
@@ -108,7 +110,8 @@ func TestANodeBelievesOnlyTheHostThatItDialled(t *testing.T) {
 	}
 }
 
-// If nodes refuse each other because a clock is wrong, the error says so at the node with that clock.
+// If nodes refuse each other because a clock is wrong, the error says so at the node with that
+// clock.
 func TestErrorsNameAWrongClock(t *testing.T) {
 	ours := authority(t, "127.0.0.1")
 	addr := serve(t, open(t, ours, false))
@@ -140,7 +143,8 @@ func TestANodeThatTakesBothDialsAsThePeerCan(t *testing.T) {
 	}
 }
 
-// A cluster changes its CA without a stop: connections end only once the CA that they rely on is taken out. Files that are wrong change nothing.
+// A cluster changes its CA without a stop: connections end only once the CA that they rely on is
+// taken out. Files that are wrong change nothing.
 func TestAuthoritiesChange(t *testing.T) {
 	before, after := authority(t, "127.0.0.1"), authority(t, "127.0.0.1")
 	s := open(t, before, false)

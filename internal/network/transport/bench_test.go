@@ -33,7 +33,9 @@ func (e *echo) Receive(from base.NodeID, msgs []wire.Message) {
 func BenchmarkEcho(b *testing.B) {
 	for _, carrier := range []Carrier{TCP, GRPC, HTTP} {
 		for _, inFlight := range []int{1, 64, 1024} {
-			b.Run(fmt.Sprintf("%s/in flight %d", carrier, inFlight), func(b *testing.B) { benchmarkEcho(b, carrier, inFlight) })
+			b.Run(fmt.Sprintf("%s/in flight %d", carrier, inFlight), func(b *testing.B) {
+				benchmarkEcho(b, carrier, inFlight)
+			})
 		}
 	}
 }
@@ -59,7 +61,9 @@ func benchmarkEcho(b *testing.B, carrier Carrier, inFlight int) {
 	b.ResetTimer()
 	for sent, answered := 0, 0; answered < b.N; {
 		for sent < b.N && sent-answered < inFlight {
-			a.g.Send(2, ClassCalls, wire.Message{Call: &wire.Call{ID: uint64(sent), Method: wire.MethodPropose, Body: body}})
+			a.g.Send(2, ClassCalls, wire.Message{
+				Call: &wire.Call{ID: uint64(sent), Method: wire.MethodPropose, Body: body},
+			})
 			sent++
 		}
 		answered += <-a.replies

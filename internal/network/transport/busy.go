@@ -6,8 +6,9 @@ import (
 	"time"
 )
 
-// busyWatch gives a peer that takes no data as much time as Options.Stall says, while its kernel still answers. For Linux such a peer
-// is as deaf as one that acknowledges nothing, so the watch changes the time after which the kernel breaks the connection.
+// busyWatch gives a peer that takes no data as much time as Options.Stall says, while its kernel
+// still answers. For Linux such a peer is as deaf as one that acknowledges nothing, so the watch
+// changes the time after which the kernel breaks the connection.
 type busyWatch struct {
 	conn  *net.TCPConn
 	stall time.Duration
@@ -16,7 +17,8 @@ type busyWatch struct {
 	timer *time.Timer // nil once the watch has ended
 }
 
-// watchBusy starts a watch over a connection on which keepAlive was called. The caller must call the function that it returns.
+// watchBusy starts a watch over a connection on which keepAlive was called. The caller must call
+// the function that it returns.
 func watchBusy(conn net.Conn, stall time.Duration) (stop func()) {
 	c := tcpOf(conn)
 	if c == nil {

@@ -26,14 +26,17 @@ func appendFrame(b []byte, msgs []wire.Message) []byte {
 func frameSize(head [frameHead]byte) int { return int(binary.BigEndian.Uint32(head[:])) }
 
 // keepAlive lets the kernel notice a peer that has disappeared. On an idle connection it sends
-// probes, and otherwise it watches for acknowledgements. The kernel sends lost data again after pauses that double. So after a cut
-// of the network, an old connection can take as long again until it works. A new one takes two seconds at most.
+// probes, and otherwise it watches for acknowledgements. The kernel sends lost data again after
+// pauses that double. So after a cut of the network, an old connection can take as long again until
+// it works. A new one takes two seconds at most.
 func keepAlive(conn net.Conn) {
 	c := tcpOf(conn)
 	if c == nil {
 		return
 	}
-	_ = c.SetKeepAliveConfig(net.KeepAliveConfig{Enable: true, Idle: 10 * time.Second, Interval: 2 * time.Second, Count: 3})
+	_ = c.SetKeepAliveConfig(net.KeepAliveConfig{
+		Enable: true, Idle: 10 * time.Second, Interval: 2 * time.Second, Count: 3,
+	})
 	control(c, func(fd uintptr) { breakStalled(fd, deafTimeout) })
 }
 

@@ -18,7 +18,10 @@ import (
 // Anyone who reaches the peer port can send a handshake. The test corrects the checksum, so
 // that the fuzzer reaches the parser.
 func FuzzReadHandshake(f *testing.F) {
-	good := handshake{version: protocolVersion, cluster: base.ClusterID{1, 2, 3}, class: ClassBulk, node: base.NodeDescriptor{Node: 1 << 60}}
+	good := handshake{
+		version: protocolVersion, cluster: base.ClusterID{1, 2, 3}, class: ClassBulk,
+		node: base.NodeDescriptor{Node: 1 << 60},
+	}
 	f.Add(good.append(nil))
 	f.Add([]byte{})
 	f.Fuzz(func(t *testing.T, b []byte) {
@@ -33,7 +36,8 @@ func FuzzReadHandshake(f *testing.F) {
 		if again, err := readHandshake(bytes.NewReader(h.append(nil))); err != nil || again != h {
 			t.Errorf("%+v is encoded as %+v: %v", h, again, err)
 		}
-		if err := h.check(base.ClusterID{1}); err == nil && (h.node.Node == 0 || h.class >= classes || h.version != protocolVersion) {
+		if err := h.check(base.ClusterID{1}); err == nil &&
+			(h.node.Node == 0 || h.class >= classes || h.version != protocolVersion) {
 			t.Errorf("%+v is admitted", h)
 		}
 	})
@@ -74,8 +78,11 @@ func (said) Write(b []byte) (int, error) { return len(b), nil }
 // Anyone who reaches the peer port can send a request. Only a peer's handshake opens the way to the
 // frames.
 func FuzzRequest(f *testing.F) {
-	good := handshake{version: protocolVersion, cluster: base.ClusterID{1}, class: ClassBulk, node: base.NodeDescriptor{Node: 2}}
-	head := fmt.Sprintf(" %sbulk HTTP/1.1\r\nHost: x\r\n%s: %s\r\n", httpPath, httpPeer, base64.StdEncoding.EncodeToString(good.append(nil)))
+	good := handshake{
+		version: protocolVersion, cluster: base.ClusterID{1}, class: ClassBulk, node: base.NodeDescriptor{Node: 2},
+	}
+	head := fmt.Sprintf(" %sbulk HTTP/1.1\r\nHost: x\r\n%s: %s\r\n",
+		httpPath, httpPeer, base64.StdEncoding.EncodeToString(good.append(nil)))
 	f.Add([]byte(head + "Transfer-Encoding: chunked\r\n\r\n4\r\nbody\r\n0\r\n\r\n"))
 	f.Add([]byte(head + "Content-Length: 4\r\n\r\nbody"))
 	f.Add([]byte(" / HTTP/1.1\r\n\r\n"))

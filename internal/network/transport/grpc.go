@@ -81,7 +81,8 @@ func greetGRPC(conn net.Conn, addr string, ours handshake) (io.ReadWriteCloser, 
 
 func openGRPC(client *grpc.ClientConn, ours handshake) (handshake, grpc.ClientStream, error) {
 	ctx := metadata.AppendToOutgoingContext(context.Background(), grpcPeer, string(ours.append(nil)))
-	stream, err := client.NewStream(ctx, &grpc.StreamDesc{StreamName: grpcMethod, ClientStreams: true}, "/"+grpcService+"/"+grpcMethod)
+	stream, err := client.NewStream(ctx, &grpc.StreamDesc{StreamName: grpcMethod, ClientStreams: true},
+		"/"+grpcService+"/"+grpcMethod)
 	if err != nil {
 		return handshake{}, nil, plain(err)
 	}

@@ -87,10 +87,12 @@ func (h *handshake) decodeBody(body []byte) error {
 func (h *handshake) check(ours base.ClusterID) error {
 	switch {
 	case h.cluster != ours:
-		return fault.New(fault.WrongCluster, "node %d belongs to cluster %s, this node to %s", h.node.Node, h.cluster, ours).
+		return fault.New(fault.WrongCluster, "node %d belongs to cluster %s, this node to %s",
+			h.node.Node, h.cluster, ours).
 			WithRemedy("check the addresses, or start the node with an empty data directory to join this cluster")
 	case h.version != protocolVersion:
-		return fault.New(fault.Invalid, "node %d speaks peer protocol %d, this node %d", h.node.Node, h.version, protocolVersion).
+		return fault.New(fault.Invalid, "node %d speaks peer protocol %d, this node %d",
+			h.node.Node, h.version, protocolVersion).
 			WithRemedy("run the same release on all nodes")
 	case h.node.Node == 0 || h.class >= classes:
 		return fault.New(fault.Corrupt, "a peer's handshake names node %d and class %d", h.node.Node, h.class)

@@ -48,7 +48,8 @@ func (s *httpStream) Write(b []byte) (int, error) {
 func (s *httpStream) Read(b []byte) (int, error) { return s.answer.Read(b) }
 
 func greetHTTP(conn net.Conn, addr string, ours handshake) (io.ReadWriteCloser, handshake, error) {
-	_, err := fmt.Fprintf(conn, "%s %s%s HTTP/1.1\r\nHost: %s\r\n%s: %s\r\nContent-Type: application/octet-stream\r\nTransfer-Encoding: chunked\r\n\r\n",
+	_, err := fmt.Fprintf(conn, "%s %s%s HTTP/1.1\r\nHost: %s\r\n%s: %s\r\nContent-Type: application/octet-stream\r\n"+
+		"Transfer-Encoding: chunked\r\n\r\n",
 		httpPreface, httpPath, ours.class, addr, httpPeer, base64.StdEncoding.EncodeToString(ours.append(nil)))
 	if err != nil {
 		return nil, handshake{}, err
@@ -57,7 +58,8 @@ func greetHTTP(conn net.Conn, addr string, ours handshake) (io.ReadWriteCloser, 
 	answer, err := http.ReadResponse(r, &http.Request{Method: http.MethodPost})
 	if err != nil {
 		return nil, handshake{}, fault.Wrap(fault.Unavailable, err, "%s did not answer a request over HTTP", addr).
-			WithRemedy("a proxy on the way must pass a request on before it ends; the node there must know --peer-transport http")
+			WithRemedy("a proxy on the way must pass a request on before it ends; the node there must know " +
+				"--peer-transport http")
 	}
 	theirs, err := readHeader(answer.Header)
 	if err != nil {
@@ -71,7 +73,8 @@ func greetHTTP(conn net.Conn, addr string, ours handshake) (io.ReadWriteCloser, 
 func notANode(addr string, answer *http.Response) error {
 	page, _ := io.ReadAll(io.LimitReader(answer.Body, 200))
 	text := strings.Join(strings.Fields(string(page)), " ")
-	return fault.New(fault.Unavailable, "%s answers with HTTP status %s, and not like a node: %q", addr, answer.Status, text).
+	return fault.New(fault.Unavailable, "%s answers with HTTP status %s, and not like a node: %q",
+		addr, answer.Status, text).
 		WithRemedy("check the proxies on the way to the node, and that it runs the same release")
 }
 
@@ -97,7 +100,8 @@ func (t *Links) hearHTTP(conn net.Conn, in *inbound) (handshake, io.Reader, erro
 		err = fault.New(fault.Corrupt, "a request on the peer port is for %q", request.URL.Path)
 	}
 	if err != nil {
-		return h, nil, errors.Join(err, answerHTTP(conn, http.StatusBadRequest, nil, "This port is for other nodes of the cluster."))
+		return h, nil, errors.Join(err,
+			answerHTTP(conn, http.StatusBadRequest, nil, "This port is for other nodes of the cluster."))
 	}
 	answer, refusal := t.admit(&h, in)
 	if refusal != nil {
@@ -116,7 +120,9 @@ func answerHTTP(conn net.Conn, status int, ours *handshake, text string) error {
 	if text == "" {
 		b.WriteString("Transfer-Encoding: chunked\r\n\r\n")
 	} else {
-		fmt.Fprintf(&b, "Content-Type: text/plain; charset=utf-8\r\nConnection: close\r\nContent-Length: %d\r\n\r\n%s\n", len(text)+1, text)
+		fmt.Fprintf(&b,
+			"Content-Type: text/plain; charset=utf-8\r\nConnection: close\r\nContent-Length: %d\r\n\r\n%s\n",
+			len(text)+1, text)
 	}
 	_, err := conn.Write(b.Bytes())
 	return err

@@ -40,7 +40,12 @@ func NewLinks(opts Options) (*Links, error) {
 	if err != nil {
 		return nil, err
 	}
-	t := &Links{opts: opts, links: make(map[linkKey]*link), inbound: make(map[linkKey]*inbound), streams: make(map[*inbound]struct{})}
+	t := &Links{
+		opts:    opts,
+		links:   make(map[linkKey]*link),
+		inbound: make(map[linkKey]*inbound),
+		streams: make(map[*inbound]struct{}),
+	}
 	t.ctx, t.cancel = context.WithCancel(context.Background())
 	return t, nil
 }

@@ -69,12 +69,14 @@ func TestAnotherVersionIsRefused(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		stream, theirs, err := greet(conn, addr, handshake{version: protocolVersion + 1, cluster: base.ClusterID{1}, node: base.NodeDescriptor{Node: 2}})
+		stream, theirs, err := greet(conn, addr,
+			handshake{version: protocolVersion + 1, cluster: base.ClusterID{1}, node: base.NodeDescriptor{Node: 2}})
 		if err != nil {
 			t.Fatal(carrier, err)
 		}
 		stream.Close()
-		if theirs.refusal != fault.Invalid || !strings.Contains(theirs.why, fmt.Sprint("speaks peer protocol ", protocolVersion+1)) {
+		if theirs.refusal != fault.Invalid ||
+			!strings.Contains(theirs.why, fmt.Sprint("speaks peer protocol ", protocolVersion+1)) {
 			t.Errorf("over %s, the node answers %+v", carrier, theirs)
 		}
 	}
@@ -111,14 +113,16 @@ func TestAnOldConnectionStaysOld(t *testing.T) {
 	connect := func(id uint64, until chan struct{}) (sent <-chan struct{}) {
 		ours, theirs := net.Pipe()
 		serving.Go(func() { g.Serve(held{theirs, until}) })
-		_, _, err := greetTCP(ours, "", handshake{version: protocolVersion, cluster: base.ClusterID{1}, node: base.NodeDescriptor{Node: 2}})
+		_, _, err := greetTCP(ours, "",
+			handshake{version: protocolVersion, cluster: base.ClusterID{1}, node: base.NodeDescriptor{Node: 2}})
 		if err != nil {
 			t.Fatal(err)
 		}
 		done := make(chan struct{})
 		sending.Go(func() {
 			defer close(done)
-			_, _ = ours.Write(appendFrame(nil, []wire.Message{call(id, "")})) // fails if the node has closed the connection
+			// fails if the node has closed the connection
+			_, _ = ours.Write(appendFrame(nil, []wire.Message{call(id, "")}))
 			ours.Close()
 		})
 		return done

@@ -104,8 +104,8 @@ var defaultBounds = Queues{
 	ClassBulk:        {Bytes: 32 << 20, Count: 1 << 10},
 }
 
-// Dial connects to another node. It goes there directly: the variables that name a proxy, such as HTTPS_PROXY, are not for links
-// between nodes.
+// Dial connects to another node. It goes there directly: the variables that name a proxy, such as
+// HTTPS_PROXY, are not for links between nodes.
 func Dial(ctx context.Context, addr string) (net.Conn, error) {
 	return new(net.Dialer).DialContext(ctx, "tcp", addr)
 }

@@ -47,9 +47,11 @@ func (e TraceEvent) String() string {
 	case m == nil:
 	case m.Replication != nil:
 		r := m.Replication
-		s += fmt.Sprintf(" range %d after %d in term %d, entries %d, body %x", r.Range, r.Prev.Index, r.Prev.Term, len(r.Entries), r.Body)
+		s += fmt.Sprintf(" range %d after %d in term %d, entries %d, body %x",
+			r.Range, r.Prev.Index, r.Prev.Term, len(r.Entries), r.Body)
 	case m.Call != nil:
-		s += fmt.Sprintf(" call %d method %d range %d bytes %d", m.Call.ID, m.Call.Method, m.Call.Range, len(m.Call.Body))
+		s += fmt.Sprintf(" call %d method %d range %d bytes %d",
+			m.Call.ID, m.Call.Method, m.Call.Range, len(m.Call.Body))
 	case m.Reply != nil:
 		s += fmt.Sprintf(" reply %d bytes %d", m.Reply.ID, len(m.Reply.Body))
 		if m.Reply.Fault != nil {

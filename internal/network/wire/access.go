@@ -13,22 +13,25 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/rbac"
 )
 
-// PermissionsValidity is how long a node goes by the rights that it knows, from a report on whose answer says that they are the latest ones.
-// Placement counts it in full, and the node a tenth less, because their clocks may differ.
+// PermissionsValidity is how long a node goes by the rights that it knows, from a report on whose
+// answer says that they are the latest ones. Placement counts it in full, and the node a tenth
+// less, because their clocks may differ.
 var PermissionsValidity, _ = time.ParseDuration(rightsLast)
 
-// rightsLast can be set by the linker, so that tests with real processes need not wait for a minute.
+// rightsLast can be set by the linker, so that tests with real processes need not wait for a
+// minute.
 var rightsLast = "1m"
 
-// ChangeAccess changes records that say who may do what, unless others have changed since the caller read them.
+// ChangeAccess changes records that say who may do what, unless others have changed since the
+// caller read them.
 type ChangeAccess struct {
 	Rules  rbac.Rules // as they will be. Changes is one more than what the caller read
 	Put    []catalogue.Record
 	Delete [][]byte // keys of records
 }
 
-// AddUser creates a user. Credentials that were issued to an earlier user of that name stay invalid.
-// Root exists without a record, so adding one neither revokes nor revives its credentials.
+// AddUser creates a user. Credentials that were issued to an earlier user of that name stay
+// invalid. Root exists without a record, so adding one neither revokes nor revives its credentials.
 func (x *ChangeAccess) AddUser(b *rbac.Snapshot, u *rbac.User) error {
 	if u.Name == rbac.Root && !b.Taken(u.Name) {
 		was, _ := b.User(u.Name)
@@ -60,7 +63,8 @@ func (x *ChangeAccess) AddToken(b *rbac.Snapshot, t *rbac.Token) error {
 // room refuses something new if there is one with that name, or too many.
 func room[T any](all map[string]*T, what, name string) error {
 	if all[name] != nil {
-		return fault.New(fault.AlreadyExists, "%s %q exists already", what, name).WithRemedy("use another name, or alter or delete that one")
+		return fault.New(fault.AlreadyExists, "%s %q exists already",
+			what, name).WithRemedy("use another name, or alter or delete that one")
 	}
 	if len(all) >= rbac.MaxUsers {
 		return fault.New(fault.TooLarge, "there are %d %ss already", len(all), what).WithRemedy("delete some")
@@ -113,7 +117,9 @@ func (x *ChangeAccess) PutDeleted(b *rbac.Snapshot, users ...*rbac.User) {
 	maps.DeleteFunc(all, func(name string, _ *rbac.User) bool {
 		return name == rbac.Root || replaced[string(catalogue.UserKey(name))]
 	})
-	oldestFirst := slices.SortedFunc(maps.Values(all), func(a, b *rbac.User) int { return cmp.Compare(a.SinceMS, b.SinceMS) })
+	oldestFirst := slices.SortedFunc(maps.Values(all), func(a, b *rbac.User) int {
+		return cmp.Compare(a.SinceMS, b.SinceMS)
+	})
 	for _, u := range oldestFirst[:max(0, len(all)-rbac.MaxUsers)] {
 		x.Delete = append(x.Delete, catalogue.UserKey(u.Name))
 	}

@@ -7,8 +7,8 @@ import (
 	"github.com/almanacdb/almanac/internal/core/codec"
 )
 
-// SnapshotRequest asks a replica of a range to send a snapshot to another one, which has no state and no
-// log.
+// SnapshotRequest asks a replica of a range to send a snapshot to another one, which has no state
+// and no log.
 type SnapshotRequest struct {
 	Replica  base.ReplicaID // that asks
 	Instance base.InstanceID

@@ -11,7 +11,8 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 )
 
-// BackupHold has a node hold all ranges that it orders (S7). Each try of a backup has a number of its own.
+// BackupHold has a node hold all ranges that it orders (S7). Each try of a backup has a number of
+// its own.
 type BackupHold struct {
 	Backup uint64
 	LastMS uint32 // the holds end by themselves after this time; 0: the node only says what it orders
@@ -40,7 +41,8 @@ func Within(spans []base.Span, d *base.RangeDescriptor) bool {
 // BackupHeld has the ranges that a node orders.
 type BackupHeld struct{ Ranges []HeldRange }
 
-// HeldRange is a range that is still, or was not in time. If nothing was to be held, it is any range.
+// HeldRange is a range that is still, or was not in time. If nothing was to be held, it is any
+// range.
 type HeldRange struct {
 	Range  base.RangeID
 	Span   base.Span
@@ -63,7 +65,8 @@ func (x *BackupHeld) Decode(b []byte) error {
 	return d.End("BackupHeld")
 }
 
-// BackupTake has a node take a snapshot of all ranges that it holds, and let them go on with stamps above At.
+// BackupTake has a node take a snapshot of all ranges that it holds, and let them go on with stamps
+// above At.
 type BackupTake struct {
 	Backup uint64
 	At     base.Timestamp
@@ -100,7 +103,8 @@ type SavedRange struct {
 func (x *BackupTaken) Append(b []byte) []byte {
 	return codec.AppendList(binary.AppendUvarint(b, uint64(x.Pause)), x.Ranges, func(b []byte, r *SavedRange) []byte {
 		b = codec.AppendSpan(binary.AppendUvarint(b, uint64(r.Range)), r.Span)
-		b = codec.AppendNumbers(b, uint64(r.Keyspace), uint64(r.Topic), r.Applied.Index, r.Applied.Term, uint64(r.GCThreshold))
+		b = codec.AppendNumbers(b, uint64(r.Keyspace), uint64(r.Topic), r.Applied.Index, r.Applied.Term,
+			uint64(r.GCThreshold))
 		return codec.AppendList(b, r.Gaps, command.AppendGap)
 	})
 }
@@ -110,14 +114,16 @@ func (x *BackupTaken) Decode(b []byte) error {
 	d := codec.NewReader(b)
 	x.Pause = time.Duration(d.Uvarint())
 	x.Ranges = codec.List(&d, 9, func(d *codec.Reader, r *SavedRange) {
-		r.Range, r.Span, r.Keyspace, r.Topic = base.RangeID(d.Uvarint()), d.Span(), base.KeyspaceID(d.Uvarint()), base.TopicID(d.Uvarint())
+		r.Range, r.Span, r.Keyspace, r.Topic = base.RangeID(d.Uvarint()), d.Span(), base.KeyspaceID(d.Uvarint()),
+			base.TopicID(d.Uvarint())
 		r.Applied, r.GCThreshold = base.LogMark{Index: d.Uvarint(), Term: d.Uvarint()}, base.Timestamp(d.Uvarint())
 		r.Gaps = codec.List(d, 2, command.ReadGap)
 	})
 	return d.End("BackupTaken")
 }
 
-// BackupRead asks for records of a range in a node's snapshot, from a key on. They have so many bytes on average.
+// BackupRead asks for records of a range in a node's snapshot, from a key on. They have so many
+// bytes on average.
 type BackupRead struct {
 	Backup     uint64
 	From       []byte
@@ -171,13 +177,15 @@ func (x *BackupEnd) Decode(b []byte) error {
 	return d.End("BackupEnd")
 }
 
-// Place says where the ranges of a keyspace or topic are. The zero Place is the default of a cluster.
+// Place says where the ranges of a keyspace or topic are. The zero Place is the default of a
+// cluster.
 type Place struct {
 	Replicas int
 	catalogue.Domains
 }
 
-// OpenRestored gives restored keyspaces and topics the names under which users find them, all at once.
+// OpenRestored gives restored keyspaces and topics the names under which users find them, all at
+// once.
 type OpenRestored struct{ Owners []Restored }
 
 // Restored is a keyspace or a topic that has all its records again.

@@ -82,7 +82,11 @@ var placementGen = rapid.Custom(func(t *rapid.T) Body {
 	case adminSplit:
 		return &PlacementRequest{Split: new(rapid.Make[Split]().Draw(t, "split"))}
 	case adminNodeOrder:
-		return &PlacementRequest{NodeOrder: &NodeOrder{Node: 3, Do: NodeVerb(rapid.IntRange(int(DrainNode), int(RemoveNode)).Draw(t, "verb"))}}
+		return &PlacementRequest{
+			NodeOrder: &NodeOrder{
+				Node: 3, Do: NodeVerb(rapid.IntRange(int(DrainNode), int(RemoveNode)).Draw(t, "verb")),
+			},
+		}
 	case adminCreateKeyspace:
 		return &PlacementRequest{CreateKeyspace: new(rapid.Make[CreateKeyspace]().Draw(t, "keyspace"))}
 	case adminAlterKeyspace:
@@ -120,7 +124,8 @@ var placementGen = rapid.Custom(func(t *rapid.T) Body {
 		return &PlacementRequest{Fits: new(rapid.Make[Place]().Draw(t, "place"))}
 	case adminChainOrder:
 		order := rapid.Make[allocator.ChainOrder]().Draw(t, "order")
-		if order.Do = allocator.ChainVerb(rapid.IntRange(int(allocator.ReorderChain), int(allocator.ShortenChain)).Draw(t, "verb")); order.Do != allocator.ReorderChain {
+		if order.Do = allocator.ChainVerb(rapid.IntRange(int(allocator.ReorderChain), int(allocator.ShortenChain)).
+			Draw(t, "verb")); order.Do != allocator.ReorderChain {
 			order.Nodes = []base.NodeID{7}
 		}
 		return &PlacementRequest{ChainOrder: &order}
@@ -128,7 +133,8 @@ var placementGen = rapid.Custom(func(t *rapid.T) Body {
 	return &PlacementRequest{Reports: true, Of: rapid.Make[base.Span]().Draw(t, "span")}
 })
 
-// placementReplies draws replies. Their reports are not those of nodes, which say by which rights they go.
+// placementReplies draws replies. Their reports are not those of nodes, which say by which rights
+// they go.
 var placementReplies = rapid.Custom(func(t *rapid.T) Body {
 	r := bodies[PlacementReply]().Draw(t, "body").(*PlacementReply)
 	for i := range r.Reports {
@@ -193,7 +199,8 @@ func TestSessionOpenOfARelease(t *testing.T) {
 	}
 }
 
-// Nodes of a released version close sessions without telling what the application took, and understand nothing else.
+// Nodes of a released version close sessions without telling what the application took, and
+// understand nothing else.
 func TestSessionCloseOfARelease(t *testing.T) {
 	released := []byte{2, 1, 5, 6, 1}
 	var c SessionClose
@@ -210,7 +217,8 @@ func TestDamagedBodies(t *testing.T) {
 		t.Run(name, property.MakeCheck(func(t *rapid.T) {
 			body := gen.Draw(t, "body")
 			whole := body.Append(nil)
-			// Some fields stand at the end because released versions do not send them, so less or more may be a whole message, too.
+			// Some fields stand at the end because released versions do not send them, so less or
+			// more may be a whole message, too.
 			cut := rapid.IntRange(0, len(whole)-1).Draw(t, "cut")
 			for _, other := range [][]byte{whole[:cut], append(whole[:len(whole):len(whole)], 0)} {
 				if m := fresh(body); m.Decode(other) == nil && !bytes.Equal(m.Append(nil), other) {

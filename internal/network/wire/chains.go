@@ -9,12 +9,21 @@ import (
 )
 
 func appendChainOrder(b []byte, x *allocator.ChainOrder) []byte {
-	b = codec.AppendBool(codec.AppendBool(append(codec.AppendNumbers(b, uint64(x.Range)), byte(x.Do), x.At), x.Loses), x.Dry)
-	return codec.AppendList(b, x.Nodes, func(b []byte, n *base.NodeID) []byte { return codec.AppendNumbers(b, uint64(*n)) })
+	b = codec.AppendBool(codec.AppendBool(append(codec.AppendNumbers(b, uint64(x.Range)), byte(x.Do), x.At), x.Loses),
+		x.Dry)
+	return codec.AppendList(b, x.Nodes, func(b []byte, n *base.NodeID) []byte {
+		return codec.AppendNumbers(b, uint64(*n))
+	})
 }
 
 func readChainOrder(d *codec.Reader) *allocator.ChainOrder {
-	x := &allocator.ChainOrder{Range: base.RangeID(d.Uvarint()), Do: allocator.ChainVerb(d.Byte()), At: d.Byte(), Loses: d.Bool(), Dry: d.Bool()}
+	x := &allocator.ChainOrder{
+		Range: base.RangeID(d.Uvarint()),
+		Do:    allocator.ChainVerb(d.Byte()),
+		At:    d.Byte(),
+		Loses: d.Bool(),
+		Dry:   d.Bool(),
+	}
 	x.Nodes = codec.List(d, 1, func(d *codec.Reader, n *base.NodeID) { *n = base.NodeID(d.Uvarint()) })
 	if x.Do == 0 || x.Do > allocator.ShortenChain || x.Do != allocator.ReorderChain && len(x.Nodes) != 1 {
 		d.Fail("%d is no change of a chain for %d nodes", x.Do, len(x.Nodes))
@@ -36,7 +45,8 @@ func readChain(d *codec.Reader, c *allocator.ChainState) {
 	c.Epoch, c.Term, c.Wanted = d.Uvarint(), d.Uvarint(), int(d.Uvarint())
 	c.State, c.Waits = d.Text(), d.Text()
 	c.Members = codec.List(d, 19, func(d *codec.Reader, m *allocator.MemberState) {
-		m.Role, m.Writes, m.Node, m.Replica, m.Lease = base.Role(d.Byte()), d.Byte(), base.NodeID(d.Uvarint()), base.ReplicaID(d.Uvarint()), time.Duration(d.Uvarint())
+		m.Role, m.Writes, m.Node, m.Replica, m.Lease = base.Role(d.Byte()), d.Byte(), base.NodeID(d.Uvarint()),
+			base.ReplicaID(d.Uvarint()), time.Duration(d.Uvarint())
 		m.Reason = d.Text()
 		decodeReplica(d, &m.Is)
 	})

@@ -5,9 +5,11 @@ import (
 	"github.com/almanacdb/almanac/internal/core/codec"
 )
 
-// EndRanges tells a node to end the logs of the ranges that it orders in a span. The topic or keyspace that has the span is being deleted.
+// EndRanges tells a node to end the logs of the ranges that it orders in a span. The topic or
+// keyspace that has the span is being deleted.
 //
-// Before that, Close has the ranges refuse new writes. The reply names those that do so, and that no transaction needs any more.
+// Before that, Close has the ranges refuse new writes. The reply names those that do so, and that
+// no transaction needs any more.
 type EndRanges struct {
 	Span  base.Span
 	Close bool

@@ -9,9 +9,9 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// EventRead asks for the events of a topic's partitions [From, To), all in one range, as they are at one
-// moment: a replica that has applied all that was acknowledged before reads them from one snapshot. One of
-// the questions is set.
+// EventRead asks for the events of a topic's partitions [From, To), all in one range, as they are
+// at one moment: a replica that has applied all that was acknowledged before reads them from one
+// snapshot. One of the questions is set.
 type EventRead struct {
 	Topic       base.TopicID
 	From, To    base.Partition
@@ -21,8 +21,9 @@ type EventRead struct {
 	Status      base.GroupID    // how far this group is; 0: not asked
 	Reset       *timeline.Start // in place of that: what a reset of the group to this place would do
 	DeadLetters *DeadLetters    // in partition From
-	// At has the range write nothing at or below this timestamp any more, so nothing that is due earlier is added after the moment of the
-	// answer (K4). 0: not asked. Only for nodes from command.FollowLevel on.
+	// At has the range write nothing at or below this timestamp any more, so nothing that is due
+	// earlier is added after the moment of the answer (K4). 0: not asked. Only for nodes from
+	// command.FollowLevel on.
 	At base.Timestamp
 }
 
@@ -122,11 +123,13 @@ func (x *EventReadReply) Append(b []byte) []byte {
 		return b
 	})
 	b = codec.AppendList(b, x.Resets, func(b []byte, e *timeline.ResetEffect) []byte {
-		return codec.AppendNumbers(codec.AppendPosition(binary.AppendUvarint(b, uint64(e.Partition)), e.Cursor), e.Again, e.Skipped)
+		return codec.AppendNumbers(codec.AppendPosition(binary.AppendUvarint(b, uint64(e.Partition)), e.Cursor),
+			e.Again, e.Skipped)
 	})
-	return appendSome(codec.AppendList(b, x.Status, appendStatus), x.DeadLetters, func(b []byte, p *timeline.DeadLetterPage) []byte {
-		return binary.AppendUvarint(codec.AppendList(b, p.DeadLetters, appendLetter), p.Next)
-	})
+	return appendSome(codec.AppendList(b, x.Status, appendStatus), x.DeadLetters,
+		func(b []byte, p *timeline.DeadLetterPage) []byte {
+			return binary.AppendUvarint(codec.AppendList(b, p.DeadLetters, appendLetter), p.Next)
+		})
 }
 
 // Decode implements Body.
@@ -135,7 +138,8 @@ func (x *EventReadReply) Decode(b []byte) error {
 	x.Found = some(&d, func(d *codec.Reader, f *timeline.Found) {
 		decodeListed(d, &f.Listed)
 		f.Groups = codec.List(d, 4, func(d *codec.Reader, g *timeline.GroupState) {
-			g.Group, g.DeliveryState, g.Failures, g.NextMS = base.GroupID(d.Uvarint()), timeline.DeliveryState(d.Byte()), d.Uint32(), d.Varint()
+			g.Group, g.DeliveryState, g.Failures, g.NextMS = base.GroupID(d.Uvarint()),
+				timeline.DeliveryState(d.Byte()), d.Uint32(), d.Varint()
 		})
 	})
 	x.Page = some(&d, func(d *codec.Reader, p *timeline.Page) {
@@ -160,7 +164,8 @@ func (x *EventReadReply) Decode(b []byte) error {
 	return d.End("EventReadReply")
 }
 
-// flags returns a byte that says two things. Versions below command.OutcomesLevel know the first one alone.
+// flags returns a byte that says two things. Versions below command.OutcomesLevel know the first
+// one alone.
 func flags(first, second bool) (b byte) {
 	if first {
 		b = 1

@@ -52,7 +52,8 @@ func (x *Stats) Decode(b []byte) error {
 		s.Points = codec.List(d, 1, func(d *codec.Reader, p *uint64) { *p = d.Uvarint() })
 	})
 	x.Groups = codec.List(&d, 6, func(d *codec.Reader, g *GroupLag) {
-		g.Topic, g.Group, g.Lag, g.Retrying, g.Dead, g.OldestMS = d.Text(), d.Text(), d.Uvarint(), d.Uvarint(), d.Uvarint(), d.Varint()
+		g.Topic, g.Group, g.Lag, g.Retrying, g.Dead, g.OldestMS = d.Text(), d.Text(), d.Uvarint(), d.Uvarint(),
+			d.Uvarint(), d.Varint()
 	})
 	return d.End("Figures")
 }
@@ -81,7 +82,8 @@ type GroupHour struct {
 	Minutes []GroupMinute // the oldest first; none if the node does not remember the group
 }
 
-// GroupMinute is what clients of a node did in a group within a minute, and what the ranges that it leads still had to do at the end.
+// GroupMinute is what clients of a node did in a group within a minute, and what the ranges that it
+// leads still had to do at the end.
 type GroupMinute struct {
 	Delivered, Acked uint32
 	Lag              uint32

@@ -122,7 +122,8 @@ func decodeMessage(d *codec.Reader) Message {
 		r := &Reply{ID: d.Uvarint()}
 		r.Offset, r.Total = d.Uvarint(), d.Uvarint()
 		r.Body = d.Bytes()
-		if end := r.Offset + uint64(len(r.Body)); len(r.Body) == 0 || end < r.Offset || end > r.Total || r.Total > MaxBody {
+		if end := r.Offset + uint64(len(r.Body)); len(r.Body) == 0 || end < r.Offset || end > r.Total ||
+			r.Total > MaxBody {
 			d.Fail("%d bytes at %d are no part of a body of %d", len(r.Body), r.Offset, r.Total)
 		}
 		return Message{Reply: r}

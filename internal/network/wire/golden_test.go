@@ -14,7 +14,8 @@ var rewrite = flag.Bool("rewrite", false, "write testdata/bodies.txt anew")
 // level4 are the fields that feature level 4 added. They have encodings of their own below.
 var level4 = []string{"RangeOptions.Changed"}
 
-// What nodes say to each other has the same form in all that speak one version of the peer protocol.
+// What nodes say to each other has the same form in all that speak one version of the peer
+// protocol.
 func TestBodiesAreAsEver(t *testing.T) {
 	encodings := map[string][]byte{}
 	for name, gen := range bodyGens() {
@@ -35,7 +36,8 @@ func TestBodiesAreAsEver(t *testing.T) {
 	}
 	changed := &ReadRequest{Reads: []Read{{Options: mvcc.RangeOptions{Changed: true, MinMod: 2}}}}
 	encodings["ReadRequest.Changed"] = changed.Append(nil)
-	fuzztest.Golden(t, "testdata/bodies.txt", "raise protocolVersion in internal/network/transport if a released version speaks it; then run this test with -rewrite", *rewrite, encodings)
+	fuzztest.Golden(t, "testdata/bodies.txt", "raise protocolVersion in internal/network/transport if a released "+
+		"version speaks it; then run this test with -rewrite", *rewrite, encodings)
 }
 
 // Earlier versions know no spans, and get none.

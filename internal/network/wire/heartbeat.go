@@ -13,8 +13,8 @@ import (
 type Heartbeat struct {
 	Node     catalogue.Node
 	Capacity allocator.Capacity
-	// Knows is the AsOf of the last answer that the node has. It knows the cluster's nodes as they were
-	// then; 0 means that it does not.
+	// Knows is the AsOf of the last answer that the node has. It knows the cluster's nodes as they
+	// were then; 0 means that it does not.
 	Knows base.Timestamp
 	// Number is one higher than that of the process's last heartbeat.
 	Number uint64
@@ -23,7 +23,8 @@ type Heartbeat struct {
 	Full     bool
 	Replicas []allocator.Replica
 	Gone     []base.RangeID
-	// Described are the ranges of HeartbeatReply.Describe, and those that changed and that this node orders.
+	// Described are the ranges of HeartbeatReply.Describe, and those that changed and that this
+	// node orders.
 	Described []base.RangeDescriptor
 	// Removed are replicas that were destroyed here, as far as the node remembers; not always
 	// all of them.
@@ -40,9 +41,10 @@ const MaxRemoved = 64
 // HeartbeatReply is placement's answer: the addresses of all nodes, and the changes that this
 // node should make.
 type HeartbeatReply struct {
-	Nodes        []base.NodeDescriptor  // none if they are as the node knows them
-	System       base.RangeDescriptor   // the system range, as the catalogue has it
-	Create       []base.RangeDescriptor // ranges of which this node should hold a replica, and newer records of its chains
+	Nodes  []base.NodeDescriptor // none if they are as the node knows them
+	System base.RangeDescriptor  // the system range, as the catalogue has it
+	// ranges of which this node should hold a replica, and newer records of its chains
+	Create       []base.RangeDescriptor
 	Remove       []ReplicaRemove
 	Transfer     []allocator.Transfer
 	Describe     []base.RangeID  // ranges that placement does not know, or not as they are now
@@ -52,11 +54,13 @@ type HeartbeatReply struct {
 	Expelled     bool            // the node is no member of the cluster any more
 	Level        uint32          // the feature level that all nodes of the cluster support
 	SnapshotRate uint64          // bytes of snapshots that the node may send, and receive, in a second
-	// Lease says that the node's replicas of chains may answer reads by themselves, for 0.9 × allocator.LeaseLength since it
-	// sent the report. That does not hold for the ranges of Except, nor for records installed since the report.
+	// Lease says that the node's replicas of chains may answer reads by themselves, for 0.9 ×
+	// allocator.LeaseLength since it sent the report. That does not hold for the ranges of Except,
+	// nor for records installed since the report.
 	Lease  bool
 	Except []base.RangeID
-	// Permissions is access.Rules.Changes as it was when the report came; 0 if nothing ever changed, or if placement could not make sure.
+	// Permissions is access.Rules.Changes as it was when the report came; 0 if nothing ever
+	// changed, or if placement could not make sure.
 	Permissions uint64
 }
 
@@ -71,7 +75,8 @@ func (x *Heartbeat) Append(b []byte) []byte {
 // append appends all but the rights, as it stands in a NodeReport too.
 func (x *Heartbeat) append(b []byte) []byte {
 	b = catalogue.AppendNode(b, &x.Node)
-	b = codec.AppendNumbers(b, x.Capacity.DiskTotal, x.Capacity.DiskFree, x.Capacity.MemoryLimit, uint64(x.Capacity.CPUs))
+	b = codec.AppendNumbers(b, x.Capacity.DiskTotal, x.Capacity.DiskFree, x.Capacity.MemoryLimit,
+		uint64(x.Capacity.CPUs))
 	b = codec.AppendBool(codec.AppendNumbers(b, uint64(x.Knows), x.Number), x.Full)
 	b = codec.AppendList(b, x.Replicas, appendReplica)
 	b = codec.AppendList(b, x.Gone, appendRangeID)
@@ -112,7 +117,8 @@ func (x *Heartbeat) read(d *codec.Reader) {
 	x.Removed, x.Stopping = codec.List(d, 2, decodeRemove), d.Bool()
 }
 
-// The flags of a replica. The numbers of flagChain follow the others, so that only replicas of chains send them.
+// The flags of a replica. The numbers of flagChain follow the others, so that only replicas of
+// chains send them.
 const (
 	flagOrderer = 1 << iota
 	flagActive
@@ -125,7 +131,10 @@ const (
 
 func appendReplica(b []byte, r *allocator.Replica) []byte {
 	flags := byte(0)
-	for i, set := range [...]bool{r.IsLeader, r.Active, r.Effective, r.Saved|uint64(r.WaitsFor)|r.WaitedMS|r.EntrySize != 0, r.Writes != base.Shares{}, r.Next != 0, r.Old|uint64(r.GCThreshold) != 0} {
+	for i, set := range [...]bool{
+		r.IsLeader, r.Active, r.Effective, r.Saved|uint64(r.WaitsFor)|r.WaitedMS|r.EntrySize != 0,
+		r.Writes != base.Shares{}, r.Next != 0, r.Old|uint64(r.GCThreshold) != 0,
+	} {
 		if set {
 			flags |= 1 << i
 		}
@@ -167,7 +176,8 @@ func decodeReplica(d *codec.Reader, r *allocator.Replica) {
 	r.SpanEpoch = d.Uvarint()
 	r.NextDueMS = d.Varint()
 	if flags&flagChain != 0 {
-		r.Saved, r.WaitsFor, r.WaitedMS, r.EntrySize = d.Uvarint(), base.ReplicaID(d.Uvarint()), d.Uvarint(), d.Uvarint()
+		r.Saved, r.WaitsFor, r.WaitedMS, r.EntrySize = d.Uvarint(), base.ReplicaID(d.Uvarint()), d.Uvarint(),
+			d.Uvarint()
 	}
 	if flags&flagWrites != 0 {
 		for i := range r.Writes {

@@ -8,12 +8,18 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/allocator"
 )
 
-// A heartbeat names only replicas that have changed, so it is small however many replicas the node has.
+// A heartbeat names only replicas that have changed, so it is small however many replicas the node
+// has.
 func TestHeartbeatWithoutChangesIsSmall(t *testing.T) {
 	const most = 1 << 40
 	address := strings.Repeat("a", 60) + ":7400"
-	h := &Heartbeat{Number: most, Knows: base.MaxTimestamp, Capacity: allocator.Capacity{DiskTotal: most, DiskFree: most, MemoryLimit: most, CPUs: 1000}}
-	h.Node.NodeDescriptor = base.NodeDescriptor{Node: 1000, Address: address, Peer: address, HTTP: address, Version: "v1.2.3", Instance: most}
+	h := &Heartbeat{
+		Number: most, Knows: base.MaxTimestamp,
+		Capacity: allocator.Capacity{DiskTotal: most, DiskFree: most, MemoryLimit: most, CPUs: 1000},
+	}
+	h.Node.NodeDescriptor = base.NodeDescriptor{
+		Node: 1000, Address: address, Peer: address, HTTP: address, Version: "v1.2.3", Instance: most,
+	}
 	for i := range base.RangeID(MaxRemoved) {
 		h.Removed = append(h.Removed, ReplicaRemove{Range: 1_000_000 + i, Replica: 100_000})
 	}
@@ -22,6 +28,9 @@ func TestHeartbeatWithoutChangesIsSmall(t *testing.T) {
 	} else {
 		t.Logf("it has %d bytes", n)
 	}
-	r := allocator.Replica{Range: 1_000_000, Replica: 3, Leader: 1, Term: 9, Applied: 1 << 20, Commit: 1 << 20, Last: 1 << 20, Bytes: 50 << 20, ConfigEpoch: 9, SpanEpoch: 9}
+	r := allocator.Replica{
+		Range: 1_000_000, Replica: 3, Leader: 1, Term: 9, Applied: 1 << 20, Commit: 1 << 20, Last: 1 << 20,
+		Bytes: 50 << 20, ConfigEpoch: 9, SpanEpoch: 9,
+	}
 	t.Logf("it has %d more for each replica that has changed", len(appendReplica(nil, &r)))
 }

@@ -49,7 +49,8 @@ func (x *CreateKeyspace) Check() error {
 	}
 	for i, key := range x.Cuts {
 		if len(key) == 0 || i > 0 && bytes.Compare(x.Cuts[i-1], key) >= 0 {
-			return fault.New(fault.Invalid, "the keys to split at are not different, or one is empty").WithRemedy("name each key once")
+			return fault.New(fault.Invalid, "the keys to split at are not different, or one is empty").
+				WithRemedy("name each key once")
 		}
 	}
 	if err := checkProtocol("keyspace", x.Protocol); err != nil {
@@ -61,7 +62,8 @@ func (x *CreateKeyspace) Check() error {
 	return checkPolicy(x.SplitBytes, x.Domains, x.History)
 }
 
-// CheckReplicas refuses numbers of replicas that no range of a keyspace can have. 0 is the cluster's default.
+// CheckReplicas refuses numbers of replicas that no range of a keyspace can have. 0 is the
+// cluster's default.
 func CheckReplicas(p base.Protocol, n int) error {
 	allowed, use := slices.Contains([]int{0, 1, 3, 5}, n), "use 1, 3 or 5, or 0 for the cluster's default"
 	if p == base.ProtocolChain {
@@ -81,8 +83,8 @@ func checkProtocol(what string, p base.Protocol) error {
 	return nil
 }
 
-// Check refuses policies that no cluster could have. CheckReplicas does the same for the replicas, once the keyspace's protocol is
-// known.
+// Check refuses policies that no cluster could have. CheckReplicas does the same for the replicas,
+// once the keyspace's protocol is known.
 func (x *AlterKeyspace) Check() error {
 	if x.Protocol != 0 {
 		if err := checkProtocol("keyspace", x.Protocol); err != nil {
@@ -94,7 +96,8 @@ func (x *AlterKeyspace) Check() error {
 
 func checkPolicy(split *uint64, domains catalogue.Domains, history *catalogue.History) error {
 	if split != nil && *split != 0 && (*split < catalogue.MinSplitBytes || *split > catalogue.MaxSplitBytes) {
-		return fault.New(fault.Invalid, "ranges can't split at %d bytes", *split).WithRemedy("use 8 MiB to 1 GiB, or 0 for never")
+		return fault.New(fault.Invalid, "ranges can't split at %d bytes",
+			*split).WithRemedy("use 8 MiB to 1 GiB, or 0 for never")
 	}
 	if history != nil {
 		if err := history.Check(); err != nil {
@@ -113,8 +116,12 @@ func (x *CreateKeyspace) append(b []byte) []byte {
 
 func readCreateKeyspace(d *codec.Reader) *CreateKeyspace {
 	x := &CreateKeyspace{
-		Name: d.Text(), Protocol: base.Protocol(d.Byte()), Replicas: int(d.Varint()), SplitBytes: readOptional(d, readNumber),
-		Cuts: codec.List(d, 1, func(d *codec.Reader, key *[]byte) { *key = d.Bytes() }), IfNotExists: d.Bool(),
+		Name:        d.Text(),
+		Protocol:    base.Protocol(d.Byte()),
+		Replicas:    int(d.Varint()),
+		SplitBytes:  readOptional(d, readNumber),
+		Cuts:        codec.List(d, 1, func(d *codec.Reader, key *[]byte) { *key = d.Bytes() }),
+		IfNotExists: d.Bool(),
 	}
 	catalogue.ReadDomains(d, &x.Domains)
 	x.History = readHistory(d)
@@ -128,8 +135,12 @@ func (x *AlterKeyspace) append(b []byte) []byte {
 
 func readAlterKeyspace(d *codec.Reader) *AlterKeyspace {
 	return &AlterKeyspace{
-		Name: d.Text(), Protocol: base.Protocol(d.Byte()), Replicas: readOptional(d, readCount), SplitBytes: readOptional(d, readNumber),
-		DomainChange: readDomainChange(d), History: readHistory(d),
+		Name:         d.Text(),
+		Protocol:     base.Protocol(d.Byte()),
+		Replicas:     readOptional(d, readCount),
+		SplitBytes:   readOptional(d, readNumber),
+		DomainChange: readDomainChange(d),
+		History:      readHistory(d),
 	}
 }
 

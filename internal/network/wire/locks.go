@@ -80,7 +80,8 @@ func (x *Locks) Decode(b []byte) error {
 	return d.End("Locks")
 }
 
-// PartsRequest asks a node what the ranges that it orders know of parts of transactions. Unlike a Probe that a range applies, it changes nothing.
+// PartsRequest asks a node what the ranges that it orders know of parts of transactions. Unlike a
+// Probe that a range applies, it changes nothing.
 type PartsRequest struct{ Parts []twophase.Probe }
 
 // Append implements Body.
@@ -93,7 +94,9 @@ func (x *PartsRequest) Append(b []byte) []byte {
 // Decode implements Body.
 func (x *PartsRequest) Decode(b []byte) error {
 	d := codec.NewReader(b)
-	x.Parts = codec.List(&d, 17, func(d *codec.Reader, p *twophase.Probe) { p.Attempt, p.Anchor = d.Attempt(), d.Bytes() })
+	x.Parts = codec.List(&d, 17, func(d *codec.Reader, p *twophase.Probe) {
+		p.Attempt, p.Anchor = d.Attempt(), d.Bytes()
+	})
 	return d.End("PartAsk")
 }
 

@@ -38,13 +38,15 @@ type PlacementRequest struct {
 	Reports        bool
 	Survey         bool
 	Chains         bool
-	Of             base.Span    // records of ranges: Reports also tells of their replicas, Survey sums them up, and Chains lists those that are chains
-	Chain          base.RangeID // the state of this chain
-	ChainOrder     *allocator.ChainOrder
-	Problems       bool
-	ChangeAccess   *ChangeAccess
-	OpenRestored   *OpenRestored
-	Fits           *Place // fails as invalid if the cluster lacks nodes for it
+	// records of ranges: Reports also tells of their replicas, Survey sums them up, and Chains
+	// lists those that are chains
+	Of           base.Span
+	Chain        base.RangeID // the state of this chain
+	ChainOrder   *allocator.ChainOrder
+	Problems     bool
+	ChangeAccess *ChangeAccess
+	OpenRestored *OpenRestored
+	Fits         *Place // fails as invalid if the cluster lacks nodes for it
 }
 
 // Reads says whether the request changes nothing.
@@ -55,7 +57,8 @@ func (x *PlacementRequest) Reads() bool {
 // Newer says what in the request only nodes from a feature level on can read; level 0 if all can.
 func (x *PlacementRequest) Newer() (what string, level uint32) {
 	switch {
-	case x.CreateKeyspace != nil && x.CreateKeyspace.History != nil || x.AlterKeyspace != nil && x.AlterKeyspace.History != nil:
+	case x.CreateKeyspace != nil && x.CreateKeyspace.History != nil ||
+		x.AlterKeyspace != nil && x.AlterKeyspace.History != nil:
 		return "keyspaces that give up old versions by themselves", command.HistoryLevel
 	case x.ChangeAccess != nil:
 		return "users and rights", command.AccessLevel
@@ -89,7 +92,8 @@ type PlacementReply struct {
 // Problem is something that needs a person.
 type Problem struct {
 	Text string // a sentence
-	// Nodes and Ranges are those that the sentence names. Only nodes from command.NamesLevel on read them.
+	// Nodes and Ranges are those that the sentence names. Only nodes from command.NamesLevel on
+	// read them.
 	Nodes  []base.NodeID
 	Ranges []base.RangeID
 }
@@ -178,9 +182,9 @@ type DeleteTopic struct {
 	Name string
 }
 
-// CreateGroup asks for a group's id. The caller makes the group's cursors and then says
-// that the group is ready, by SetGroup. The same goes for a change: first the record gets a policy with
-// the next version, or becomes deleted, and it is ready once all partitions know of that.
+// CreateGroup asks for a group's id. The caller makes the group's cursors and then says that the
+// group is ready, by SetGroup. The same goes for a change: first the record gets a policy with the
+// next version, or becomes deleted, and it is ready once all partitions know of that.
 type CreateGroup struct {
 	Topic     base.TopicID
 	TopicName string
@@ -281,7 +285,8 @@ func (x *PlacementRequest) Append(b []byte) []byte {
 		b = catalogue.AppendDomains(codec.AppendBool(b, t.IfNotExists), &t.Domains)
 		return codec.AppendTopicPolicy(b, &t.Limits)
 	case x.AlterTopic != nil:
-		b = appendOptional(append(codec.AppendBytes(append(b, adminAlterTopic), x.AlterTopic.Name), byte(x.AlterTopic.Protocol)), x.AlterTopic.Replicas, appendCount)
+		b = appendOptional(append(codec.AppendBytes(append(b, adminAlterTopic), x.AlterTopic.Name),
+			byte(x.AlterTopic.Protocol)), x.AlterTopic.Replicas, appendCount)
 		return x.AlterTopic.LimitsChange.append(x.AlterTopic.DomainChange.append(b))
 	case x.TopicReady != nil:
 		return catalogue.AppendTopic(append(b, adminTopicReady), x.TopicReady)
@@ -333,7 +338,8 @@ func (x *PlacementRequest) Append(b []byte) []byte {
 	case x.OpenRestored != nil:
 		return codec.AppendList(append(b, adminOpenRestored), x.OpenRestored.Owners, appendRestored)
 	case x.Fits != nil:
-		return catalogue.AppendDomains(binary.AppendVarint(append(b, adminFits), int64(x.Fits.Replicas)), &x.Fits.Domains)
+		return catalogue.AppendDomains(binary.AppendVarint(append(b, adminFits), int64(x.Fits.Replicas)),
+			&x.Fits.Domains)
 	}
 	invariant.Violated("a request to placement has one field set")
 	return b
@@ -349,7 +355,8 @@ func (x *PlacementRequest) Decode(b []byte) error {
 		catalogue.ReadDomains(&d, &x.CreateTopic.Domains)
 		d.TopicPolicy(&x.CreateTopic.Limits)
 	case adminAlterTopic:
-		x.AlterTopic = &AlterTopic{Name: d.Text(), Protocol: base.Protocol(d.Byte()), Replicas: readOptional(&d, readCount),
+		x.AlterTopic = &AlterTopic{Name: d.Text(), Protocol: base.Protocol(d.Byte()),
+			Replicas:     readOptional(&d, readCount),
 			DomainChange: readDomainChange(&d), LimitsChange: readLimitsChange(&d)}
 	case adminTopicReady:
 		x.TopicReady = &catalogue.Topic{}
@@ -423,22 +430,26 @@ func (x *PlacementReply) Append(b []byte) []byte {
 	b = codec.AppendNumbers(b, uint64(x.Halves[0]), uint64(x.Halves[1]), uint64(x.Node))
 	b = codec.AppendList(b, x.Nodes, codec.AppendNode)
 	b = codec.AppendList(b, x.Reports, func(b []byte, r *NodeReport) []byte {
-		b = codec.AppendBytes(codec.AppendBool(codec.AppendBytes(codec.AppendNode(b, &r.Node), r.Locality), r.Alive), string(r.Status.State))
-		b = codec.AppendNumbers(b, uint64(r.Status.Ranges), uint64(r.Status.Learners), uint64(r.Status.Leaders), uint64(r.Status.Replicas), r.Status.Bytes, uint64(r.Status.Heads), uint64(r.Status.Tails))
+		b = codec.AppendBytes(codec.AppendBool(codec.AppendBytes(codec.AppendNode(b, &r.Node), r.Locality), r.Alive),
+			string(r.Status.State))
+		b = codec.AppendNumbers(b, uint64(r.Status.Ranges), uint64(r.Status.Learners), uint64(r.Status.Leaders),
+			uint64(r.Status.Replicas), r.Status.Bytes, uint64(r.Status.Heads), uint64(r.Status.Tails))
 		return r.Heartbeat.append(b)
 	})
 	b = codec.AppendList(b, x.Problems, func(b []byte, p *Problem) []byte { return codec.AppendBytes(b, p.Text) })
 	b = codec.AppendList(b, x.Operators, appendOperator)
 	b = codec.AppendList(b, x.Settings, func(b []byte, s *allocator.Setting) []byte {
-		return codec.AppendBytes(codec.AppendBytes(codec.AppendBytes(codec.AppendBytes(b, s.Name), s.Value), s.Default), s.Meaning)
+		return codec.AppendBytes(codec.AppendBytes(codec.AppendBytes(codec.AppendBytes(b, s.Name), s.Value), s.Default),
+			s.Meaning)
 	})
 	b = appendOptional(b, x.Survey, appendSurvey)
 	b = codec.AppendList(appendOptional(b, x.Bootstrap, catalogue.AppendBootstrap), x.Chains, appendChain)
 	return x.appendEnd(codec.AppendBytes(codec.AppendBytes(b, x.Next), x.Loses))
 }
 
-// appendEnd ends the reply with the history of the keyspace and the old bytes of the survey, and then with what the problems name. Each
-// part is there only if it or the next one says something: versions below command.HistoryLevel and command.NamesLevel know none.
+// appendEnd ends the reply with the history of the keyspace and the old bytes of the survey, and
+// then with what the problems name. Each part is there only if it or the next one says something:
+// versions below command.HistoryLevel and command.NamesLevel know none.
 func (x *PlacementReply) appendEnd(b []byte) []byte {
 	end, some := b, int64(0)
 	if x.Keyspace != nil {
@@ -453,7 +464,8 @@ func (x *PlacementReply) appendEnd(b []byte) []byte {
 	switch {
 	case slices.ContainsFunc(x.Problems, Problem.names):
 		for i := range x.Problems {
-			end = codec.AppendList(codec.AppendList(end, x.Problems[i].Nodes, appendNodeID), x.Problems[i].Ranges, appendRangeID)
+			end = codec.AppendList(codec.AppendList(end, x.Problems[i].Nodes, appendNodeID), x.Problems[i].Ranges,
+				appendRangeID)
 		}
 		return end
 	case some != 0:
@@ -506,7 +518,8 @@ func (x *PlacementReply) Decode(b []byte) error {
 	x.Reports = codec.List(&d, 2*codec.MinNode, func(d *codec.Reader, r *NodeReport) {
 		d.Node(&r.Node)
 		r.Locality, r.Alive = base.Locality(d.Text()), d.Bool()
-		r.Status = allocator.Status{State: allocator.State(d.Text()), Ranges: d.Uint32(), Learners: d.Uint32(), Leaders: d.Uint32(),
+		r.Status = allocator.Status{State: allocator.State(d.Text()), Ranges: d.Uint32(), Learners: d.Uint32(),
+			Leaders:  d.Uint32(),
 			Replicas: d.Uint32(), Bytes: d.Uvarint(), Heads: d.Uint32(), Tails: d.Uint32()}
 		r.Heartbeat.read(d)
 	})
@@ -544,7 +557,8 @@ func (r *CreateTopic) Check() error {
 		return err
 	}
 	if r.Partitions == 0 || r.Partitions > catalogue.MaxPartitions {
-		return fault.New(fault.Invalid, "a topic has 1 to %d partitions, not %d", catalogue.MaxPartitions, r.Partitions).
+		return fault.New(fault.Invalid, "a topic has 1 to %d partitions, not %d",
+			catalogue.MaxPartitions, r.Partitions).
 			WithRemedy("ask for a number in between; a topic's partitions share its ranges anyway")
 	}
 	if err := checkProtocol("topic", cmp.Or(r.Protocol, base.ProtocolRaft)); err != nil {
@@ -559,16 +573,18 @@ func (r *CreateTopic) Check() error {
 	return r.Domains.Check()
 }
 
-// Check refuses protocols by which no topic can replicate. CheckTopicReplicas does the same for the replicas, once the topic's
-// protocol is known.
+// Check refuses protocols by which no topic can replicate. CheckTopicReplicas does the same for the
+// replicas, once the topic's protocol is known.
 func (x *AlterTopic) Check() error {
 	return checkProtocol("topic", cmp.Or(x.Protocol, base.ProtocolRaft))
 }
 
-// CheckTopicReplicas refuses numbers of replicas that no range of a topic can have. 0 is the cluster's default.
+// CheckTopicReplicas refuses numbers of replicas that no range of a topic can have. 0 is the
+// cluster's default.
 func CheckTopicReplicas(p base.Protocol, n int) error {
 	if n < 0 || p == base.ProtocolChain && n > base.MaxChain {
-		return fault.New(fault.Invalid, "a topic can't have %d replicas", n).WithRemedy("use 1 to %d, or 0 for the default", base.MaxChain)
+		return fault.New(fault.Invalid, "a topic can't have %d replicas",
+			n).WithRemedy("use 1 to %d, or 0 for the default", base.MaxChain)
 	}
 	return nil
 }

@@ -10,19 +10,20 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 )
 
-// ReadRequest reads one range, all at one timestamp. It says which state the read returns (K7): linearizable, at a
-// fresh timestamp, unless At, Newest or Local is set.
+// ReadRequest reads one range, all at one timestamp. It says which state the read returns (K7):
+// linearizable, at a fresh timestamp, unless At, Newest or Local is set.
 type ReadRequest struct {
 	Newest  bool // linearizable, the newest versions of this one range, no timestamp
 	Local   bool // all that the replica has applied
 	Explain bool // the answer has ReadInfo
-	// Behind and Age let a read of the newest versions miss something: it lacks at most so many writes of the keys, or
-	// the state was the newest at most so long ago. A replica that can't tell asks others, as for any such read.
+	// Behind and Age let a read of the newest versions miss something: it lacks at most so many
+	// writes of the keys, or the state was the newest at most so long ago. A replica that can't
+	// tell asks others, as for any such read.
 	Behind uint32
 	Age    time.Duration
 	At     base.Timestamp // exactly the state at this timestamp
-	// From is the node whose replica serves the read. That one asks others up to where it must apply. 0: any node, and
-	// only the orderer takes reads that need it.
+	// From is the node whose replica serves the read. That one asks others up to where it must
+	// apply. 0: any node, and only the orderer takes reads that need it.
 	From  base.NodeID
 	Reads []Read
 }
@@ -149,7 +150,8 @@ func (x *ReadReply) Append(b []byte) []byte {
 	b = codec.AppendNumbers(b, uint64(x.At), uint64(x.GCThreshold))
 	b = codec.AppendBool(b, x.Info != nil)
 	if i := x.Info; i != nil {
-		b = binary.AppendVarint(codec.AppendNumbers(b, uint64(i.Node), uint64(i.Path), uint64(i.Behind), i.Epoch), int64(i.Age))
+		b = binary.AppendVarint(codec.AppendNumbers(b, uint64(i.Node), uint64(i.Path), uint64(i.Behind), i.Epoch),
+			int64(i.Age))
 	}
 	return codec.AppendList(b, x.Results, mvcc.AppendRangeResult)
 }
@@ -160,7 +162,13 @@ func (x *ReadReply) Decode(b []byte) error {
 	x.At = base.Timestamp(d.Uvarint())
 	x.GCThreshold = base.Timestamp(d.Uvarint())
 	if x.Info = nil; d.Bool() {
-		x.Info = &ReadInfo{Node: base.NodeID(d.Uvarint()), Path: ReadPath(d.Uint32()), Behind: d.Uint32(), Epoch: d.Uvarint(), Age: time.Duration(d.Varint())}
+		x.Info = &ReadInfo{
+			Node:   base.NodeID(d.Uvarint()),
+			Path:   ReadPath(d.Uint32()),
+			Behind: d.Uint32(),
+			Epoch:  d.Uvarint(),
+			Age:    time.Duration(d.Varint()),
+		}
 	}
 	x.Results = codec.List(&d, mvcc.MinRangeResult, mvcc.ReadRangeResult)
 	return d.End("ReadReply")

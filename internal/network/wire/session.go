@@ -24,7 +24,9 @@ type SessionOpen struct {
 	Taken      uint64 // the application has taken all deliveries below this number
 	Returned   []Numbers
 	Extended   []Extension
-	Heartbeat  uint64 // rises when the application takes an event of any range, or asks for more time; 0: not known. Only for nodes from command.TakenLevel on
+	// rises when the application takes an event of any range, or asks for more time; 0: not known.
+	// Only for nodes from command.TakenLevel on
+	Heartbeat uint64
 }
 
 // Extension moves the deadline of a delivery.
@@ -47,7 +49,8 @@ func (x *SessionOpen) Append(b []byte) []byte {
 	b = codec.AppendBool(b, x.Refresh)
 	b = binary.AppendUvarint(b, x.Taken)
 	b = codec.AppendList(appendNumbers(b, x.Returned), x.Extended, func(b []byte, e *Extension) []byte {
-		return binary.AppendVarint(codec.AppendPosition(binary.AppendUvarint(b, uint64(e.Partition)), e.Position), e.ByMS)
+		return binary.AppendVarint(codec.AppendPosition(binary.AppendUvarint(b, uint64(e.Partition)), e.Position),
+			e.ByMS)
 	})
 	if x.Heartbeat > 0 {
 		b = binary.AppendUvarint(b, x.Heartbeat)
@@ -170,7 +173,8 @@ func (x *DeliveryStatuses) Append(b []byte) []byte {
 func (x *DeliveryStatuses) Decode(b []byte) error {
 	d := codec.NewReader(b)
 	x.Partitions = codec.List(&d, 4, func(d *codec.Reader, h *DeliveryStatus) {
-		h.Partition, h.Members, h.InFlight, h.Pause = base.Partition(d.Uint32()), d.Uint32(), d.Uint32(), Pause(d.Byte())
+		h.Partition, h.Members, h.InFlight, h.Pause = base.Partition(d.Uint32()), d.Uint32(), d.Uint32(),
+			Pause(d.Byte())
 	})
 	x.Flights = codec.List(&d, 3, func(d *codec.Reader, f *Flight) {
 		f.Group, f.SinceMS, f.UntilMS = base.GroupID(d.Uvarint()), d.Varint(), d.Varint()
@@ -186,8 +190,8 @@ type SessionClose struct {
 	Taken    uint64    // the application has taken all deliveries below this number, and no others; or AllTaken
 }
 
-// AllTaken says that the application may have taken all deliveries. It is not encoded, and all that a node below command.TakenLevel
-// understands.
+// AllTaken says that the application may have taken all deliveries. It is not encoded, and all that
+// a node below command.TakenLevel understands.
 const AllTaken = math.MaxUint64
 
 // Append implements Body.

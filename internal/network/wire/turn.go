@@ -5,7 +5,8 @@ import (
 	"github.com/almanacdb/almanac/internal/core/codec"
 )
 
-// Reservation asks a range's orderer to let a transaction go first; without spans, it gives back what the transaction had.
+// Reservation asks a range's orderer to let a transaction go first; without spans, it gives back
+// what the transaction had.
 type Reservation struct {
 	First, Request base.RequestID // of the transaction: its first attempt, and the present one
 	Spans          []base.Span    // in order, none overlaps another

@@ -40,11 +40,13 @@ type Method uint8
 
 // Methods.
 const (
-	MethodPropose          Method = 1  // body: command envelope; reply: command result
-	MethodReadIndex        Method = 2  // body: Barrier; reply: ReadIndexReply
-	MethodTimestamps       Method = 3  // body: Stamps; reply: TimestampsReply (the oracle)
-	MethodClockSample      Method = 4  // no body; reply: ClockSampleReply
-	MethodReplicaCreate    Method = 5  // body: ReplicaCreate; reply: empty, once the replica is there, or has installed the record of its chain
+	MethodPropose     Method = 1 // body: command envelope; reply: command result
+	MethodReadIndex   Method = 2 // body: Barrier; reply: ReadIndexReply
+	MethodTimestamps  Method = 3 // body: Stamps; reply: TimestampsReply (the oracle)
+	MethodClockSample Method = 4 // no body; reply: ClockSampleReply
+	// body: ReplicaCreate; reply: empty, once the replica is there, or has installed the record of
+	// its chain
+	MethodReplicaCreate    Method = 5
 	MethodReplicaRemove    Method = 6  // body: ReplicaRemove
 	MethodHeartbeat        Method = 7  // body: Heartbeat; reply: HeartbeatReply
 	MethodSnapshotFile     Method = 8  // body: SnapshotFile; reply: empty
@@ -66,11 +68,13 @@ const (
 	MethodGroupHour        Method = 25 // body: GroupHourRequest; reply: GroupHour
 	MethodProblems         Method = 26 // no body; reply: Problems
 	MethodReservation      Method = 30 // body: Turn at an orderer; reply: empty, once the transaction has the turn
-	MethodCoordinates      Method = 31 // body: Coordinates; reply: empty if the node still works on the attempt, else an error
-	MethodBackupHold       Method = 35 // body: BackupHold; reply: BackupHeld, once the ranges are still or the hold is over
-	MethodBackupTake       Method = 36 // body: BackupTake; reply: BackupTaken
-	MethodBackupRead       Method = 37 // body: BackupRead; reply: BackupRecords
-	MethodBackupEnd        Method = 38 // body: BackupEnd; reply: empty
-	MethodLocks            Method = 27 // body: LocksRequest; reply: Locks
-	MethodParts            Method = 28 // body: PartsRequest; reply: Parts
+	// body: Coordinates; reply: empty if the node still works on the attempt, else an error
+	MethodCoordinates Method = 31
+	// body: BackupHold; reply: BackupHeld, once the ranges are still or the hold is over
+	MethodBackupHold Method = 35
+	MethodBackupTake Method = 36 // body: BackupTake; reply: BackupTaken
+	MethodBackupRead Method = 37 // body: BackupRead; reply: BackupRecords
+	MethodBackupEnd  Method = 38 // body: BackupEnd; reply: empty
+	MethodLocks      Method = 27 // body: LocksRequest; reply: Locks
+	MethodParts      Method = 28 // body: PartsRequest; reply: Parts
 )

@@ -202,7 +202,9 @@ func TestConsecutiveEntriesCostTwoBytesEach(t *testing.T) {
 	m.Entries = append(m.Entries, base.Entry{Index: m.Prev.Index + 1, Term: m.Prev.Term, Type: base.EntryCommand})
 	one := sizeOf()
 	for i := range uint64(9) {
-		m.Entries = append(m.Entries, base.Entry{Index: m.Prev.Index + 2 + i, Term: m.Prev.Term, Type: base.EntryCommand})
+		m.Entries = append(m.Entries, base.Entry{
+			Index: m.Prev.Index + 2 + i, Term: m.Prev.Term, Type: base.EntryCommand,
+		})
 	}
 	if n := sizeOf() - one; n != 18 {
 		t.Fatalf("nine entries take %d bytes", n)
@@ -211,7 +213,9 @@ func TestConsecutiveEntriesCostTwoBytesEach(t *testing.T) {
 
 func BenchmarkFrame(b *testing.B) {
 	entry := base.Entry{Term: 7, Type: base.EntryCommand, Data: make([]byte, 256)}
-	m := replication.Message{Range: 9, From: 1, To: 2, Prev: base.LogMark{Index: 1 << 20, Term: 7}, Body: make([]byte, 18)}
+	m := replication.Message{
+		Range: 9, From: 1, To: 2, Prev: base.LogMark{Index: 1 << 20, Term: 7}, Body: make([]byte, 18),
+	}
 	for i := range uint64(8) {
 		entry.Index = m.Prev.Index + 1 + i
 		m.Entries = append(m.Entries, entry)

@@ -1,5 +1,5 @@
-// Package backups finds the moment of a backup, and brings its records from the nodes that have them and to the ranges that are to have
-// them again. It does not know how a backup is stored.
+// Package backups finds the moment of a backup, and brings its records from the nodes that have
+// them and to the ranges that are to have them again. It does not know how a backup is stored.
 package backups
 
 import (
@@ -40,7 +40,8 @@ type Backups struct {
 // New returns the backups of a node.
 func New(o Options) *Backups { return &Backups{opts: o, run: o.Router.Runtime()} }
 
-// Snapshot is one moment of the whole cluster, which nodes keep until End, or until nobody has asked for it for a minute.
+// Snapshot is one moment of the whole cluster, which nodes keep until End, or until nobody has
+// asked for it for a minute.
 type Snapshot struct {
 	Number uint64
 	At     base.Timestamp // it has all that was stamped up to here, and nothing later
@@ -65,7 +66,8 @@ func (m *Snapshot) Nodes() (list []base.NodeID) {
 }
 
 const (
-	// tries is how often a moment is looked for. The first holds are short, for clusters whose nodes are near each other.
+	// tries is how often a moment is looked for. The first holds are short, for clusters whose
+	// nodes are near each other.
 	tries     = 10
 	firstHold = 250 * time.Millisecond
 	longest   = 2 * time.Second
@@ -78,13 +80,14 @@ const (
 	readTime = 5 * time.Second
 )
 
-// Begin finds a moment at which all ranges are still, but for those in some spans, which it leaves out. done is called once, on a goroutine
-// that must not be blocked.
+// Begin finds a moment at which all ranges are still, but for those in some spans, which it leaves
+// out. done is called once, on a goroutine that must not be blocked.
 func (b *Backups) Begin(ctx context.Context, without []base.Span, done func(*Snapshot, error)) {
 	b.look(ctx, 1, firstHold, without, done)
 }
 
-// ExcludedSpans returns what the keyspaces and topics have that a backup leaves out: those with some names, and those that are being restored.
+// ExcludedSpans returns what the keyspaces and topics have that a backup leaves out: those with
+// some names, and those that are being restored.
 func (b *Backups) ExcludedSpans(ctx context.Context, names []string) (list []base.Span, err error) {
 	owners, err := b.Catalogue(ctx, 0)
 	if err != nil {
@@ -92,7 +95,8 @@ func (b *Backups) ExcludedSpans(ctx context.Context, names []string) (list []bas
 	}
 	for _, name := range names {
 		if !slices.ContainsFunc(owners, func(o Owner) bool { return o.Name() == name }) {
-			return nil, fault.New(fault.NotFound, "there is no keyspace or topic %q to leave out", name).WithRemedy("see almanac keyspace list and almanac topic list")
+			return nil, fault.New(fault.NotFound, "there is no keyspace or topic %q to leave out",
+				name).WithRemedy("see almanac keyspace list and almanac topic list")
 		}
 	}
 	for i := range owners {
@@ -113,7 +117,8 @@ func (b *Backups) beingRestored(ctx context.Context, o *Owner) bool {
 	return err != nil || c.partial(o) || c.lastWrite == 0
 }
 
-// Explain has an error of Begin name what its range belongs to, so that the caller can leave that out.
+// Explain has an error of Begin name what its range belongs to, so that the caller can leave that
+// out.
 func (b *Backups) Explain(ctx context.Context, err error) error {
 	why := fault.As(err)
 	if why.Range <= base.SystemRange {
@@ -123,8 +128,11 @@ func (b *Backups) Explain(ctx context.Context, err error) error {
 	owners, _ := b.Catalogue(ctx, 0)
 	for i := range owners {
 		o := &owners[i]
-		if slices.ContainsFunc(ranges, func(d base.RangeDescriptor) bool { return d.Range == why.Range && o.Span().Contains(d.Span) }) {
-			return why.WithRemedy("see `almanac cluster ranges`, and try again; --without %s saves all but %s %q", fault.Word(o.Name()), o.what(), o.Name())
+		if slices.ContainsFunc(ranges, func(d base.RangeDescriptor) bool {
+			return d.Range == why.Range && o.Span().Contains(d.Span)
+		}) {
+			return why.WithRemedy("see `almanac cluster ranges`, and try again; --without %s saves all but %s %q",
+				fault.Word(o.Name()), o.what(), o.Name())
 		}
 	}
 	return err
@@ -146,7 +154,9 @@ func (o *Owner) what() string {
 }
 
 // look is the n-th try.
-func (b *Backups) look(ctx context.Context, n int, last time.Duration, without []base.Span, done func(*Snapshot, error)) {
+func (b *Backups) look(
+	ctx context.Context, n int, last time.Duration, without []base.Span, done func(*Snapshot, error),
+) {
 	t := &try{Backups: b, ctx: ctx, last: last, without: without, moment: Snapshot{Number: b.opts.Number()}}
 	if err := ctx.Err(); err != nil {
 		done(nil, fault.Wrap(fault.Cancelled, err, "the caller went away"))
@@ -166,8 +176,10 @@ func (b *Backups) look(ctx context.Context, n int, last time.Duration, without [
 			pause = last
 		}
 		until, limited := ctx.Deadline()
-		if n == tries || ctx.Err() != nil || limited && time.Until(until) < pause+2*next { // so that the caller hears why
-			done(nil, fault.Wrap(fault.Unavailable, err, "there was no moment at which all ranges were still").OnRange(fault.As(err).Range).
+		// so that the caller hears why
+		if n == tries || ctx.Err() != nil || limited && time.Until(until) < pause+2*next {
+			done(nil, fault.Wrap(fault.Unavailable, err, "there was no moment at which all ranges were still").
+				OnRange(fault.As(err).Range).
 				WithRemedy("see `almanac cluster status`, and try again"))
 			return
 		}
@@ -203,40 +215,45 @@ func (t *try) begin() {
 	})
 }
 
-// ranges reads the records of ranges that have changed since it was last called; at first all. They are as of a new timestamp.
+// ranges reads the records of ranges that have changed since it was last called; at first all. They
+// are as of a new timestamp.
 func (t *try) ranges(done func([]base.RangeDescriptor, base.Timestamp, error)) {
-	ask := wire.ReadRequest{Reads: []wire.Read{{Span: catalogue.RangesSpan(), Options: mvcc.RangeOptions{MinMod: t.asOf}}}}
+	ask := wire.ReadRequest{
+		Reads: []wire.Read{{Span: catalogue.RangesSpan(), Options: mvcc.RangeOptions{MinMod: t.asOf}}},
+	}
 	t.opts.Router.BeginReadAt(t.ctx, readTime, ask, 0, func(reply wire.ReadReply, err error) {
 		if err != nil {
 			done(nil, 0, err)
 			return
 		}
 		list, err := mvcc.DecodeValues(reply.Results[0].KVs, catalogue.RangeTable.Decode)
-		done(slices.DeleteFunc(list, func(d base.RangeDescriptor) bool { return wire.Within(t.without, &d) }), reply.At, err)
+		done(slices.DeleteFunc(list, func(d base.RangeDescriptor) bool { return wire.Within(t.without, &d) }),
+			reply.At, err)
 	})
 }
 
-// orderers finds out which nodes order the ranges. No write waits yet, so nodes that are down or frozen do no harm. Once all ranges have an
-// orderer, nobody waits for the other nodes.
+// orderers finds out which nodes order the ranges. No write waits yet, so nodes that are down or
+// frozen do no harm. Once all ranges have an orderer, nobody waits for the other nodes.
 func (t *try) orderers() {
 	var ordered []wire.HeldRange
-	t.ask(nodesOf(t.known), wire.MethodBackupHold, &wire.BackupHold{Backup: t.moment.Number, Exclude: t.without}, t.last, func(from base.NodeID, body []byte) error {
-		var all wire.BackupHeld
-		err := all.Decode(body)
-		if len(all.Ranges) > 0 {
-			t.nodes, ordered = append(t.nodes, from), append(ordered, all.Ranges...)
-		}
-		if err == nil && len(ordered) >= len(t.known) && covered(t.known, ordered) == nil {
-			return errEnough
-		}
-		return err
-	}, func(error) {
-		if err := covered(t.known, ordered); err != nil {
-			t.done(err)
-			return
-		}
-		t.hold()
-	})
+	t.ask(nodesOf(t.known), wire.MethodBackupHold, &wire.BackupHold{Backup: t.moment.Number, Exclude: t.without},
+		t.last, func(from base.NodeID, body []byte) error {
+			var all wire.BackupHeld
+			err := all.Decode(body)
+			if len(all.Ranges) > 0 {
+				t.nodes, ordered = append(t.nodes, from), append(ordered, all.Ranges...)
+			}
+			if err == nil && len(ordered) >= len(t.known) && covered(t.known, ordered) == nil {
+				return errEnough
+			}
+			return err
+		}, func(error) {
+			if err := covered(t.known, ordered); err != nil {
+				t.done(err)
+				return
+			}
+			t.hold()
+		})
 }
 
 // nodesOf returns the nodes that have a replica of any of the ranges, in ascending order.
@@ -263,8 +280,8 @@ func (t *try) hold() {
 		t.held, held = append(t.held, from), append(held, all.Ranges...)
 		return err
 	}, func(error) { // if a node is gone, others may order its ranges already
-		// The system range is still, too. So what is new there is all that has changed. This read gets its timestamp now, when all ranges are
-		// still, so it can be the moment.
+		// The system range is still, too. So what is new there is all that has changed. This read
+		// gets its timestamp now, when all ranges are still, so it can be the moment.
 		t.ranges(func(changed []base.RangeDescriptor, at base.Timestamp, err error) {
 			if err == nil {
 				err = covered(append(t.known, changed...), held)
@@ -279,8 +296,8 @@ func (t *try) hold() {
 	})
 }
 
-// covered returns an error if some key of the ranges in the catalogue was in none of those that nodes have named, or in one that was not
-// still.
+// covered returns an error if some key of the ranges in the catalogue was in none of those that
+// nodes have named, or in one that was not still.
 func covered(all []base.RangeDescriptor, named []wire.HeldRange) error {
 	var spans []base.Span
 	for i := range named {
@@ -291,7 +308,9 @@ func covered(all []base.RangeDescriptor, named []wire.HeldRange) error {
 	spans = base.Union(spans)
 	for i := range all {
 		d := &all[i]
-		j, found := slices.BinarySearchFunc(spans, d.Span.Start, func(s base.Span, key []byte) int { return bytes.Compare(s.Start, key) })
+		j, found := slices.BinarySearchFunc(spans, d.Span.Start, func(s base.Span, key []byte) int {
+			return bytes.Compare(s.Start, key)
+		})
 		if !found {
 			j--
 		}
@@ -327,9 +346,12 @@ func (t *try) take() {
 // errEnough says that no other answer is needed.
 var errEnough = errors.New("enough")
 
-// ask asks nodes, and hands each answer to a function, one at a time, until that returns errEnough. Then it calls done with an error if there
-// was another one.
-func (b *Backups) ask(nodes []base.NodeID, m wire.Method, body wire.Body, timeout time.Duration, answer func(from base.NodeID, body []byte) error, done func(error)) {
+// ask asks nodes, and hands each answer to a function, one at a time, until that returns errEnough.
+// Then it calls done with an error if there was another one.
+func (b *Backups) ask(
+	nodes []base.NodeID, m wire.Method, body wire.Body, timeout time.Duration,
+	answer func(from base.NodeID, body []byte) error, done func(error),
+) {
 	var mu sync.Mutex
 	var failed error
 	left := len(nodes)
@@ -366,15 +388,19 @@ func (t *try) end() { t.drop(t.moment.Number, t.nodes) }
 
 func (b *Backups) drop(number uint64, nodes []base.NodeID) {
 	for _, node := range nodes {
-		b.opts.Peers.Call(node, wire.MethodBackupEnd, 0, (&wire.BackupEnd{Backup: number}).Append(nil), readTime, func([]byte, error) {})
+		b.opts.Peers.Call(node, wire.MethodBackupEnd, 0, (&wire.BackupEnd{Backup: number}).Append(nil), readTime,
+			func([]byte, error) {})
 	}
 }
 
 // End says that nobody needs a moment any more. nodes are those that have its ranges.
 func (b *Backups) End(number uint64, nodes []base.NodeID) { b.drop(number, nodes) }
 
-// Read returns records of a range as of a moment. It leaves them out if they are those that the caller knows.
-func (b *Backups) Read(ctx context.Context, node base.NodeID, r base.RangeID, ask *wire.BackupRead) (wire.BackupRecords, error) {
+// Read returns records of a range as of a moment. It leaves them out if they are those that the
+// caller knows.
+func (b *Backups) Read(
+	ctx context.Context, node base.NodeID, r base.RangeID, ask *wire.BackupRead,
+) (wire.BackupRecords, error) {
 	ctx, cancel := b.opts.Router.Bound(ctx)
 	defer cancel()
 	type answer struct {
@@ -393,6 +419,7 @@ func (b *Backups) Read(ctx context.Context, node base.NodeID, r base.RangeID, as
 	case a := <-answers:
 		return a.BackupRecords, a.err
 	case <-ctx.Done():
-		return wire.BackupRecords{}, fault.Wrap(fault.Deadline, ctx.Err(), "node %d did not read its snapshot in time", node)
+		return wire.BackupRecords{}, fault.Wrap(fault.Deadline, ctx.Err(), "node %d did not read its snapshot in time",
+			node)
 	}
 }

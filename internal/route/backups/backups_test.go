@@ -85,12 +85,14 @@ func TestWhyThereIsNoMoment(t *testing.T) {
 	defer c.Delay(func(call *wire.Call) bool { return call.Method == wire.MethodBackupHold })()
 	ctx, cancel := context.WithTimeout(t.Context(), 3*time.Second)
 	defer cancel()
-	if _, err := begin(ctx, c.Backups()); fault.KindOf(err) != fault.Unavailable || !strings.Contains(err.Error(), "leads range") || ctx.Err() != nil {
+	if _, err := begin(ctx, c.Backups()); fault.KindOf(err) != fault.Unavailable ||
+		!strings.Contains(err.Error(), "leads range") || ctx.Err() != nil {
 		t.Errorf("%v; %v", err, ctx.Err())
 	}
 }
 
-// A moment has whole transactions, all that was answered before, and nothing without its cause, although two nodes save it while clients write.
+// A moment has whole transactions, all that was answered before, and nothing without its cause,
+// although two nodes save it while clients write.
 func TestAMomentAmidWrites(t *testing.T) {
 	c := routertest.New(t, "d", "h", "p")
 	accounts := []string{"a", "e", "k", "z"}
@@ -119,9 +121,11 @@ func TestAMomentAmidWrites(t *testing.T) {
 				if err != nil {
 					continue
 				}
-				_, _ = c.Txns[n%2].Commit(ctx, base.RequestAttempt{}, &mvcc.Update{Snapshot: at, Reads: []base.Span{point(from), point(to)}, Writes: []mvcc.Write{
-					{Key: point(from).Start, Value: []byte(strconv.Itoa(has[0] - 1))}, {Key: point(to).Start, Value: []byte(strconv.Itoa(has[1] + 1))},
-				}}, nil)
+				_, _ = c.Txns[n%2].Commit(ctx, base.RequestAttempt{},
+					&mvcc.Update{Snapshot: at, Reads: []base.Span{point(from), point(to)}, Writes: []mvcc.Write{
+						{Key: point(from).Start, Value: []byte(strconv.Itoa(has[0] - 1))},
+						{Key: point(to).Start, Value: []byte(strconv.Itoa(has[1] + 1))},
+					}}, nil)
 			}
 		})
 	}
@@ -192,7 +196,9 @@ func TestUnchangedRecordsAreNotSent(t *testing.T) {
 	c := routertest.New(t)
 	put := func(i int, value string) {
 		t.Helper()
-		txn := &mvcc.Txn{Then: []mvcc.Op{{Kind: mvcc.OpPut, Span: point(fmt.Sprintf("k%03d", i)), Value: []byte(value)}}}
+		txn := &mvcc.Txn{
+			Then: []mvcc.Op{{Kind: mvcc.OpPut, Span: point(fmt.Sprintf("k%03d", i)), Value: []byte(value)}},
+		}
 		if _, _, err := c.Routers[0].Txn(t.Context(), base.RequestAttempt{}, txn); err != nil {
 			t.Fatal(err)
 		}
@@ -202,14 +208,17 @@ func TestUnchangedRecordsAreNotSent(t *testing.T) {
 	}
 	b := c.Backups()
 	known := make(map[string][]byte) // records by where they begin
-	// again reads all records of the keys, and returns them with the number of those that were sent.
+	// again reads all records of the keys, and returns them with the number of those that were
+	// sent.
 	again := func() (all []byte, sent int) {
 		m, err := begin(t.Context(), b)
 		if err != nil {
 			t.Fatal(err)
 		}
 		defer b.End(m.Number, m.Nodes())
-		r := m.Ranges[slices.IndexFunc(m.Ranges, func(r backups.Range) bool { return r.Keyspace == base.DefaultKeyspace })]
+		r := m.Ranges[slices.IndexFunc(m.Ranges, func(r backups.Range) bool {
+			return r.Keyspace == base.DefaultKeyspace
+		})]
 		for ask := (&wire.BackupRead{Backup: m.Number, Bytes: 300}); ; {
 			old := known[string(ask.From)]
 			ask.Known = nil
@@ -259,7 +268,8 @@ func TestAMomentThatHasEnded(t *testing.T) {
 		t.Fatal(err)
 	}
 	b.End(m.Number, m.Nodes())
-	if _, err := b.Read(t.Context(), m.Ranges[0].Node, m.Ranges[0].Range, &wire.BackupRead{Backup: m.Number, Bytes: 100}); fault.KindOf(err) != fault.NotFound {
+	if _, err := b.Read(t.Context(), m.Ranges[0].Node, m.Ranges[0].Range,
+		&wire.BackupRead{Backup: m.Number, Bytes: 100}); fault.KindOf(err) != fault.NotFound {
 		t.Errorf("got %v", err)
 	}
 }

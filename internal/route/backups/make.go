@@ -65,7 +65,8 @@ func (b *Backups) prepare(ctx context.Context, t *Target, resumes bool) (*catalo
 	same := c.origin.Source == want.Source && c.origin.Guards == want.Guards
 	switch {
 	case name != t.Name && !c.partial(o) && c.lastWrite > 0:
-		return nil, fault.New(fault.AlreadyExists, "%s %q already exists, and the restore needs that name", o.what(), name).
+		return nil, fault.New(fault.AlreadyExists, "%s %q already exists, and the restore needs that name",
+			o.what(), name).
 			WithRemedy("restore under another name: --%s %s=NAME", o.what(), fault.Word(t.Owner.Name()))
 	case same && resumes:
 		return &c.origin, nil
@@ -75,7 +76,8 @@ func (b *Backups) prepare(ctx context.Context, t *Target, resumes bool) (*catalo
 	return nil, b.delete(ctx, o)
 }
 
-// fit gives a target the place that its owner had, or the default if this cluster lacks nodes for that.
+// fit gives a target the place that its owner had, or the default if this cluster lacks nodes for
+// that.
 func (b *Backups) fit(ctx context.Context, t *Target) error {
 	if t.place = t.Owner.place(); t.place == (wire.Place{}) {
 		return nil
@@ -93,7 +95,8 @@ func (t *Target) Note() string {
 	if t.place == was {
 		return ""
 	}
-	return fmt.Sprintf("%s %q had %s, for which this cluster lacks nodes, so it gets %s", t.Owner.what(), t.Name, inWords(was), inWords(t.place))
+	return fmt.Sprintf("%s %q had %s, for which this cluster lacks nodes, so it gets %s",
+		t.Owner.what(), t.Name, inWords(was), inWords(t.place))
 }
 
 func (o *Owner) place() wire.Place {
@@ -117,7 +120,8 @@ func inWords(p wire.Place) string {
 	return text
 }
 
-// makeAt makes the keyspace or topic of a target at a place, and returns where it is if an interrupted restore has made it.
+// makeAt makes the keyspace or topic of a target at a place, and returns where it is if an
+// interrupted restore has made it.
 func (b *Backups) makeAt(ctx context.Context, t *Target, at wire.Place) (wire.Place, error) {
 	if t.Owner.Topic != nil {
 		topic, err := b.makeTopic(ctx, t, at)
@@ -148,8 +152,17 @@ func (b *Backups) makeKeyspace(ctx context.Context, t *Target, at wire.Place) (*
 		}
 		return reply.Keyspace, nil
 	}
-	ask := &wire.CreateKeyspace{Name: t.interim(), Protocol: k.Protocol, Replicas: at.Replicas, SplitBytes: &k.SplitBytes, IfNotExists: true, Domains: at.Domains, History: &k.History}
-	every := 1 + (len(t.Parts)-1)/(catalogue.MaxCuts+1) // if there are too many for one request, splits make those in between
+	ask := &wire.CreateKeyspace{
+		Name:        t.interim(),
+		Protocol:    k.Protocol,
+		Replicas:    at.Replicas,
+		SplitBytes:  &k.SplitBytes,
+		IfNotExists: true,
+		Domains:     at.Domains,
+		History:     &k.History,
+	}
+	// if there are too many for one request, splits make those in between
+	every := 1 + (len(t.Parts)-1)/(catalogue.MaxCuts+1)
 	for i := every; i < len(t.Parts); i += every {
 		ask.Cuts = append(ask.Cuts, t.Parts[i].Start)
 	}
@@ -165,7 +178,15 @@ func (b *Backups) makeKeyspace(ctx context.Context, t *Target, at wire.Place) (*
 
 func (b *Backups) makeTopic(ctx context.Context, to *Target, at wire.Place) (*catalogue.Topic, error) {
 	t := to.Owner.Topic
-	ask := wire.CreateTopic{Name: to.interim(), Partitions: t.Partitions, Protocol: t.Protocol, Replicas: at.Replicas, IfNotExists: true, Domains: at.Domains, Limits: t.Limits}
+	ask := wire.CreateTopic{
+		Name:        to.interim(),
+		Partitions:  t.Partitions,
+		Protocol:    t.Protocol,
+		Replicas:    at.Replicas,
+		IfNotExists: true,
+		Domains:     at.Domains,
+		Limits:      t.Limits,
+	}
 	ask.Limits.Version = 0
 	reply, err := b.opts.Events.CreateTopic(ctx, ask)
 	if err != nil {
@@ -178,7 +199,8 @@ func (b *Backups) makeTopic(ctx context.Context, to *Target, at wire.Place) (*ca
 	return reply.Topic, nil
 }
 
-// cuts returns the logical keys at which ranges of a target began in the backup, but for the first one.
+// cuts returns the logical keys at which ranges of a target began in the backup, but for the first
+// one.
 func (t *Target) cuts() (list [][]byte) {
 	for i := 1; i < len(t.Parts); i++ {
 		key := keys.User(base.KeyspaceID(t.ID), t.Parts[i].Start)

@@ -57,7 +57,8 @@ func (b *Backups) Access(ctx context.Context, at base.Timestamp) (*rbac.Snapshot
 	return all.AccessSnapshot(), nil
 }
 
-// Catalogue returns the keyspaces and topics as of a moment, without the one that holds the catalogue.
+// Catalogue returns the keyspaces and topics as of a moment, without the one that holds the
+// catalogue.
 func (b *Backups) Catalogue(ctx context.Context, at base.Timestamp) (list []Owner, err error) {
 	reply, err := b.opts.Router.Read(ctx, wire.ReadRequest{At: at, Reads: []wire.Read{
 		{Span: catalogue.KeyspaceOriginsSpan()},
@@ -89,7 +90,9 @@ func (b *Backups) Catalogue(ctx context.Context, at base.Timestamp) (list []Owne
 	}
 	for _, k := range all.Keyspaces.All() {
 		if k.ID != base.SystemKeyspace {
-			list = append(list, Owner{Keyspace: k, Made: made[string(catalogue.KeyspaceKey(k.Name))], Former: former[k.ID]})
+			list = append(list, Owner{
+				Keyspace: k, Made: made[string(catalogue.KeyspaceKey(k.Name))], Former: former[k.ID],
+			})
 		}
 	}
 	for _, t := range all.Topics.All() {
@@ -111,7 +114,8 @@ type Target struct {
 	ID      uint64 // of the new keyspace or topic
 	Restore command.Restore
 	Parts   []Part // in the order of their keys; those that load records have none
-	// Keyspaces are those that guards of a topic's events look at, by their ids in the backup, with their present ones.
+	// Keyspaces are those that guards of a topic's events look at, by their ids in the backup, with
+	// their present ones.
 	Keyspaces map[uint64]uint64
 	// HasGroups is set if Owner.Groups is complete. Earlier clients omit it when they load records.
 	HasGroups bool
@@ -150,7 +154,8 @@ type Part struct {
 	Gaps        command.Gaps
 }
 
-// lacks returns what none of the ranges may show: versions below the horizon, and what was written in the gaps.
+// lacks returns what none of the ranges may show: versions below the horizon, and what was written
+// in the gaps.
 func (t *Target) lacks() (horizon base.Timestamp, gaps command.Gaps) {
 	for i := range t.Parts {
 		horizon = max(horizon, t.Parts[i].GCThreshold)
@@ -167,28 +172,35 @@ func (t *Target) checkTime() error {
 		return nil
 	}
 	if t.Owner.Topic != nil {
-		return fault.New(fault.Invalid, "topic %q can't come back as of revision %d: only keys have a history", t.Owner.Topic.Name, until).
+		return fault.New(fault.Invalid, "topic %q can't come back as of revision %d: only keys have a history",
+			t.Owner.Topic.Name, until).
 			WithRemedy("restore it as of the backup, or use an earlier one")
 	}
 	horizon, gaps := t.lacks()
 	switch gap, in := gaps.Around(until); {
 	case until > t.Restore.Backup:
-		return fault.New(fault.FutureRevision, "revision %d is later than the backup, which is from revision %d", until, t.Restore.Backup).
+		return fault.New(fault.FutureRevision, "revision %d is later than the backup, which is from revision %d",
+			until, t.Restore.Backup).
 			WithRemedy("use a later backup, or an earlier time")
 	case until < t.Owner.Made && len(gaps) == 0: // one that was restored is older than its record
-		return fault.New(fault.NotFound, "there was no keyspace %q at revision %d: it was made at %d", t.Owner.Keyspace.Name, until, t.Owner.Made).
+		return fault.New(fault.NotFound, "there was no keyspace %q at revision %d: it was made at %d",
+			t.Owner.Keyspace.Name, until, t.Owner.Made).
 			WithRemedy("use a later time")
 	case until < horizon:
-		return fault.New(fault.Compacted, "revision %d is earlier than the history of keyspace %q in this backup, which begins at %d", until, t.Owner.Keyspace.Name, horizon).
+		return fault.New(fault.Compacted,
+			"revision %d is earlier than the history of keyspace %q in this backup, which begins at %d",
+			until, t.Owner.Keyspace.Name, horizon).
 			WithRemedy("use an earlier backup, or a later time")
 	case in:
-		return fault.New(fault.Compacted, "revision %d is in a time that the keyspace %q has missed, from %d to %d, because it had been restored itself",
+		return fault.New(fault.Compacted, "revision %d is in a time that the keyspace %q has missed, from %d to %d, "+
+			"because it had been restored itself",
 			until, t.Owner.Keyspace.Name, gap.After, gap.Before).WithRemedy("use a time before or after that")
 	}
 	return nil
 }
 
-// interim returns the name that a target has until it is opened. If that would be too long, a hash stands for the end of its own.
+// interim returns the name that a target has until it is opened. If that would be too long, a hash
+// stands for the end of its own.
 func (t *Target) interim() string {
 	name := t.Name
 	if room := catalogue.MaxNameLength - len(catalogue.InterimSuffix); len(name) > room {
@@ -198,13 +210,15 @@ func (t *Target) interim() string {
 	return name + catalogue.InterimSuffix
 }
 
-// Check says why a target cannot be restored; nil if it can. If it resumes a restore that has ended, it gives the target its id.
+// Check says why a target cannot be restored; nil if it can. If it resumes a restore that has
+// ended, it gives the target its id.
 func (b *Backups) Check(ctx context.Context, t *Target, resumes bool) error {
 	if err := t.checkTime(); err != nil {
 		return err
 	}
 	now, err := b.opts.Router.FreshTimestamp(ctx)
-	if early := t.Restore.Backup.Millis() + leads - now.Millis(); err == nil && early >= 0 && early <= leads { // the backup was made a moment ago
+	// the backup was made a moment ago
+	if early := t.Restore.Backup.Millis() + leads - now.Millis(); err == nil && early >= 0 && early <= leads {
 		select {
 		case <-time.After(time.Duration(early+1) * time.Millisecond):
 		case <-ctx.Done():
@@ -219,8 +233,11 @@ func (b *Backups) Check(ctx context.Context, t *Target, resumes bool) error {
 			WithRemedy("try again in a moment; if it stays so, run this version on all nodes")
 	case now.Millis() <= from.Millis()+leads:
 		early := time.Duration(from.Millis()+leads-now.Millis()) * time.Millisecond
-		return fault.New(fault.FutureRevision, "the backup is from revision %d, which this cluster reaches in %v: it is at %d", from, early.Round(time.Second), now).
-			WithRemedy("if the clocks of the nodes are late, set them right; if not, restore an earlier backup, or wait")
+		return fault.New(fault.FutureRevision,
+			"the backup is from revision %d, which this cluster reaches in %v: it is at %d",
+			from, early.Round(time.Second), now).
+			WithRemedy(
+				"if the clocks of the nodes are late, set them right; if not, restore an earlier backup, or wait")
 	}
 	t.GuardsCanWait = b.opts.Store.Level() >= command.NameRefLevel
 	if err := b.fit(ctx, t); err != nil {
@@ -256,8 +273,10 @@ func (b *Backups) checkName(ctx context.Context, t *Target, resumes bool) error 
 		}
 		return fault.New(fault.AlreadyExists, "%s %q %s", o.what(), t.Name, problem).WithRemedy("%s", otherName)
 	case o.Topic == nil && c.modified():
-		return fault.New(fault.AlreadyExists, "keyspace %q %s: it was restored from this backup, but has been written since",
-			t.Name, problem).WithRemedy("%s; or leave it out, by naming the rest with --keyspace and --topic", otherName)
+		return fault.New(fault.AlreadyExists,
+			"keyspace %q %s: it was restored from this backup, but has been written since",
+			t.Name, problem).WithRemedy("%s; or leave it out, by naming the rest with --keyspace and --topic",
+			otherName)
 	case !resumes:
 		return fault.New(fault.AlreadyExists, "%s %q %s", o.what(), t.Name, problem).
 			WithRemedy("%s; if the restore was interrupted, continue it with --resume", otherName)
@@ -294,8 +313,8 @@ func (b *Backups) load(ctx context.Context, t *Target, span base.Span, at base.T
 	})
 }
 
-// Load brings records of a backup to a target, which belongs to the same owner as they did. If it resumes, it first looks whether an
-// interrupted restore has brought them.
+// Load brings records of a backup to a target, which belongs to the same owner as they did. If it
+// resumes, it first looks whether an interrupted restore has brought them.
 func (b *Backups) Load(ctx context.Context, t *Target, packed []byte, resumes bool) error {
 	all, err := command.Records(packed)
 	if err != nil {
@@ -321,22 +340,23 @@ func (b *Backups) Load(ctx context.Context, t *Target, packed []byte, resumes bo
 	last := slices.MaxFunc(records, func(a, b command.Record) int { return bytes.Compare(a.Logical, b.Logical) })
 	hull := base.Span{Start: first.Logical, End: base.PointSpan(last.Logical).End}
 	load := func(looks bool) error {
-		return b.opts.Router.ProposeEach(ctx, hull, command.Header{Kind: command.KindLoad}, true, func(part base.Span) any {
-			var some []byte
-			if !looks {
-				some = make([]byte, 0, len(packed)+len(packed)/8)
-			}
-			for i := range records {
-				switch r := &records[i]; {
-				case !part.ContainsKey(r.Logical):
-				case looks: // the parts of a chunk load in order, so the last key proves the others
-					some = command.AppendRecord(some[:0], r.Key, nil)
-				default:
-					some = command.AppendRecord(some, r.Key, r.Value)
+		return b.opts.Router.ProposeEach(ctx, hull, command.Header{Kind: command.KindLoad}, true,
+			func(part base.Span) any {
+				var some []byte
+				if !looks {
+					some = make([]byte, 0, len(packed)+len(packed)/8)
 				}
-			}
-			return &command.Load{Restore: t.Restore, Span: part, Resumes: looks, Records: command.Pack(some)}
-		})
+				for i := range records {
+					switch r := &records[i]; {
+					case !part.ContainsKey(r.Logical):
+					case looks: // the parts of a chunk load in order, so the last key proves the others
+						some = command.AppendRecord(some[:0], r.Key, nil)
+					default:
+						some = command.AppendRecord(some, r.Key, r.Value)
+					}
+				}
+				return &command.Load{Restore: t.Restore, Span: part, Resumes: looks, Records: command.Pack(some)}
+			})
 	}
 	if resumes {
 		if err := load(true); fault.KindOf(err) != fault.NotFound {
@@ -346,7 +366,8 @@ func (b *Backups) Load(ctx context.Context, t *Target, packed []byte, resumes bo
 	return load(false)
 }
 
-// own returns a record of the owner in the backup as one of the target, and whether that is to have it.
+// own returns a record of the owner in the backup as one of the target, and whether that is to have
+// it.
 func (t *Target) own(r command.Record) (_ command.Record, wanted bool, err error) {
 	f, logical, suffix, err := keys.Decode(r.Key)
 	if err != nil || !t.Owner.Span().ContainsKey(logical) {
@@ -421,7 +442,8 @@ func (b *Backups) openRanges(ctx context.Context, t *Target) (err error) {
 	return b.load(ctx, t, t.span(), origin.Opened, &command.Load{Opens: true, GCThreshold: horizon, Gaps: gaps})
 }
 
-// restored says what placement is to give its name. Groups come back paused: they would get events again that they acked after the backup.
+// restored says what placement is to give its name. Groups come back paused: they would get events
+// again that they acked after the backup.
 func (t *Target) restored() wire.Restored {
 	r := wire.Restored{Name: t.Name}
 	if t.Owner.Topic == nil {

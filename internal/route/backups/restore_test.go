@@ -40,7 +40,9 @@ func TestTargets(t *testing.T) {
 		{mails, nil, 1000, 0},
 		{mails, nil, 500, fault.Invalid},
 	} {
-		target := Target{Owner: test.owner, Parts: test.parts, Restore: command.Restore{Backup: 1000, Until: test.until}}
+		target := Target{
+			Owner: test.owner, Parts: test.parts, Restore: command.Restore{Backup: 1000, Until: test.until},
+		}
 		if err := target.checkTime(); fault.KindOf(err) != test.want {
 			t.Errorf("as of %d, with %+v: %v", test.until, test.parts, err)
 		}
@@ -53,11 +55,14 @@ func TestTargets(t *testing.T) {
 		wanted bool
 		kind   fault.Kind
 	}{{7, 500, true, 0}, {7, 501, false, 0}, {8, 500, false, fault.Corrupt}} {
-		r, wanted, err := target.own(command.Record{Key: keys.AppendVersion(nil, keys.User(test.in, []byte("k")), test.at)})
+		r, wanted, err := target.own(command.Record{
+			Key: keys.AppendVersion(nil, keys.User(test.in, []byte("k")), test.at),
+		})
 		if wanted != test.wanted || fault.KindOf(err) != test.kind {
 			t.Errorf("a version of %d in keyspace %d: %v, %v", test.at, test.in, wanted, err)
 		}
-		if want := keys.AppendVersion(nil, keys.User(9, []byte("k")), test.at); err == nil && string(r.Key) != string(want) {
+		if want := keys.AppendVersion(nil, keys.User(9, []byte("k")), test.at); err == nil &&
+			string(r.Key) != string(want) {
 			t.Errorf("its key is %x, want %x", r.Key, want)
 		}
 	}
@@ -80,11 +85,18 @@ func TestTargetTranslatesKeyspacesOfGuards(t *testing.T) {
 			Owner: Owner{Topic: &catalogue.Topic{ID: 7, Name: "mails", Partitions: 2}}, ID: 9,
 			Keyspaces: map[uint64]uint64{4: 1 << 40}, SameCluster: test.sameCluster,
 		}
-		g := mvcc.Guard{Keyspace: test.old, Compares: []mvcc.Compare{{Span: base.PointSpan(keys.User(test.old, []byte("paid")))}}}
+		g := mvcc.Guard{
+			Keyspace: test.old, Compares: []mvcc.Compare{{Span: base.PointSpan(keys.User(test.old, []byte("paid")))}},
+		}
 		var event command.Record
-		in := timeline.NewImport(base.PartitionID{Topic: 7}, 1, 0, func(key, value []byte) error { event = command.Record{Key: key, Value: value}; return nil })
+		in := timeline.NewImport(base.PartitionID{Topic: 7}, 1, 0, func(key, value []byte) error {
+			event = command.Record{Key: key, Value: value}
+			return nil
+		})
 		at := base.Position{DueMS: 5}
-		if err := in.Event(&timeline.Event{Position: at, Handle: at, Flags: timeline.FlagGuarded, OnlyIf: g.Append(nil)}); err != nil {
+		if err := in.Event(&timeline.Event{
+			Position: at, Handle: at, Flags: timeline.FlagGuarded, OnlyIf: g.Append(nil),
+		}); err != nil {
 			t.Fatal(err)
 		}
 		size := len(event.Value)
@@ -93,7 +105,9 @@ func TestTargetTranslatesKeyspacesOfGuards(t *testing.T) {
 			t.Fatalf("%d bytes became %d, %v", size, len(r.Value), err)
 		}
 		var guard []byte
-		if err := timeline.EditGuard(keys.FamilyTimeline, nil, r.Value, func(g []byte, _ bool) { guard = g }); err != nil {
+		if err := timeline.EditGuard(keys.FamilyTimeline, nil, r.Value, func(g []byte, _ bool) {
+			guard = g
+		}); err != nil {
 			t.Fatal(err)
 		}
 		now, err := mvcc.DecodeGuard(guard)
@@ -103,14 +117,16 @@ func TestTargetTranslatesKeyspacesOfGuards(t *testing.T) {
 	}
 }
 
-// Group 1 is live and group 2 is deleted. Group 3 was being deleted: it has a cursor, but the backup
-// does not list it.
+// Group 1 is live and group 2 is deleted. Group 3 was being deleted: it has a cursor, but the
+// backup does not list it.
 func TestTargetDropsRecordsOfDeletedGroups(t *testing.T) {
 	store := engine.NewMem(engine.MemOptions{})
 	view := store.NewBatch(true)
 	partitions := []base.PartitionID{{Topic: 7}}
 	for id := range base.GroupID(3) {
-		create := &timeline.CreateGroup{Group: id + 1, Start: timeline.Start{Rule: timeline.StartEarliest}, Partitions: partitions}
+		create := &timeline.CreateGroup{
+			Group: id + 1, Start: timeline.Start{Rule: timeline.StartEarliest}, Partitions: partitions,
+		}
 		if err := timeline.ApplyCreateGroup(view, 1, create); err != nil {
 			t.Fatal(err)
 		}

@@ -29,8 +29,8 @@ type letterer struct {
 	told  func(done uint64) error
 }
 
-// order carries out l, which is either about dead letters or about replayed events. While the group's retry list is full, it
-// waits.
+// order carries out l, which is either about dead letters or about replayed events. While the
+// group's retry list is full, it waits.
 func (o *letterer) order(ctx context.Context, l timeline.DeadLetterOp) error {
 	now := o.store.Clock().Mono
 	if o.began == 0 {
@@ -47,7 +47,8 @@ func (o *letterer) order(ctx context.Context, l timeline.DeadLetterOp) error {
 		}
 		piece := l
 		piece.Numbers, piece.Replay = l.Numbers[:min(n, len(l.Numbers))], l.Replay[:min(n, len(l.Replay))]
-		res, err := o.router.Propose(ctx, base.PointSpan(keys.Partition(l.Partition)), command.Header{Kind: command.KindDeadLetters}, &piece)
+		res, err := o.router.Propose(ctx, base.PointSpan(keys.Partition(l.Partition)),
+			command.Header{Kind: command.KindDeadLetters}, &piece)
 		if err != nil {
 			return err
 		}
@@ -64,7 +65,8 @@ func (o *letterer) order(ctx context.Context, l timeline.DeadLetterOp) error {
 		case slices.ContainsFunc(res.Outcomes, answered):
 			pause, room = 0, now()
 		case now().Sub(room) > roomPatience:
-			return fault.New(fault.Busy, "the group has too many events to try again in partition %d", l.Partition.Partition).
+			return fault.New(fault.Busy, "the group has too many events to try again in partition %d",
+				l.Partition.Partition).
 				WithRemedy("go on when its members have handled some, or raise its retry limit")
 		default:
 			pause = min(max(2*pause, 50*time.Millisecond), time.Second)

@@ -16,8 +16,8 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// Surveys say what groups still have to do in the partitions that this node leads. They remember what they found in each range until
-// the range changes. Safe for concurrent use.
+// Surveys say what groups still have to do in the partitions that this node leads. They remember
+// what they found in each range until the range changes. Safe for concurrent use.
 type Surveys struct {
 	gateway *Gateway
 
@@ -52,19 +52,22 @@ func NewSurveys(g *Gateway) *Surveys { return &Surveys{gateway: g} }
 
 // Readable returns nil if a read of a range succeeds through this node, wherever it is served.
 func (s *Surveys) Readable(ctx context.Context, of *base.RangeDescriptor) error {
-	_, err := s.gateway.router.Read(ctx, wire.ReadRequest{Newest: true, Reads: []wire.Read{{Span: base.PointSpan(of.Span.Start)}}})
+	_, err := s.gateway.router.Read(ctx,
+		wire.ReadRequest{Newest: true, Reads: []wire.Read{{Span: base.PointSpan(of.Span.Start)}}})
 	return err
 }
 
 const (
-	// surveyTime is about how long one call looks at ranges. The next one goes on with those that it did not get to.
+	// surveyTime is about how long one call looks at ranges. The next one goes on with those that
+	// it did not get to.
 	surveyTime = time.Second
 	// namingTime bounds how long it waits for the names of groups.
 	namingTime = 2 * time.Second
 )
 
-// Backlogs returns the number of pending events, and the groups with the most lag, that with the largest first. All groups beyond most, and
-// those whose names cannot be had now, are summed up in the last one, which has no name.
+// Backlogs returns the number of pending events, and the groups with the most lag, that with the
+// largest first. All groups beyond most, and those whose names cannot be had now, are summed up in
+// the last one, which has no name.
 func (s *Surveys) Backlogs(ctx context.Context, most int) (pending uint64, groups []Backlog) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -89,7 +92,8 @@ func (s *Surveys) Backlogs(ctx context.Context, most int) (pending uint64, group
 		list = append(list, t)
 	}
 	slices.SortFunc(list, func(x, y *total) int {
-		return cmp.Or(cmp.Compare(y.Lag, x.Lag), cmp.Compare(x.id.group, y.id.group), cmp.Compare(x.id.topic, y.id.topic))
+		return cmp.Or(cmp.Compare(y.Lag, x.Lag), cmp.Compare(x.id.group, y.id.group),
+			cmp.Compare(x.id.topic, y.id.topic))
 	})
 	wanted := map[groupKey]bool{}
 	for _, t := range list[:min(most, len(list))] {

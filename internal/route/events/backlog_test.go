@@ -22,11 +22,13 @@ func TestBacklogs(t *testing.T) {
 		for id := base.NodeID(1); id <= 3; id++ {
 			surveys = append(surveys, events.NewSurveys(w.at(id).events))
 		}
-		// told waits until the nodes tell of groups what they should. A replica may be a moment behind.
+		// told waits until the nodes tell of groups what they should. A replica may be a moment
+		// behind.
 		told := func(most int, want string) {
 			t.Helper()
 			got := ""
-			for end := time.Now().Add(time.Minute); got != want && time.Now().Before(end); <-time.After(50 * time.Millisecond) {
+			for end := time.Now().Add(time.Minute); got != want &&
+				time.Now().Before(end); <-time.After(50 * time.Millisecond) {
 				sums, pending := map[string]uint64{}, uint64(0)
 				for _, s := range surveys {
 					n, groups := s.Backlogs(t.Context(), most)

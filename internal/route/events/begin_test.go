@@ -18,12 +18,13 @@ func (p *publishing) into(n int) {
 // begin begins a publish of one event.
 func (p *publishing) begin(timeout time.Duration, topic, id string) (o *outcome, ok bool) {
 	o = &outcome{}
-	ok = p.g.BeginPublish(p.t.Context(), timeout, Batch{Topic: topic, Events: []timeline.NewEvent{{MessageID: id}}}, func(results []Published, err error) {
-		if o.done {
-			p.t.Error("told twice")
-		}
-		*o = outcome{results, err, true}
-	})
+	ok = p.g.BeginPublish(p.t.Context(), timeout, Batch{Topic: topic, Events: []timeline.NewEvent{{MessageID: id}}},
+		func(results []Published, err error) {
+			if o.done {
+				p.t.Error("told twice")
+			}
+			*o = outcome{results, err, true}
+		})
 	synctest.Wait()
 	return o, ok
 }

@@ -20,7 +20,8 @@ func TestBegunCallsKeepTheirTime(t *testing.T) {
 		w.well()
 		m := w.at(1)
 		span := base.PointSpan(keys.User(base.DefaultKeyspace, []byte("k")))
-		if _, err := m.router.Read(t.Context(), wire.ReadRequest{Newest: true, Reads: []wire.Read{{Span: span}}}); err != nil {
+		if _, err := m.router.Read(t.Context(),
+			wire.ReadRequest{Newest: true, Reads: []wire.Read{{Span: span}}}); err != nil {
 			t.Fatal(err)
 		}
 		if err := m.publish(t.Context(), "t", "known"); err != nil {
@@ -44,20 +45,25 @@ func TestBegunCallsKeepTheirTime(t *testing.T) {
 			open++
 			return true
 		}
-		for _, timeout := range []time.Duration{5 * time.Second, time.Second, 2 * time.Second, 2700 * time.Millisecond, 3 * time.Second, 4 * time.Second} {
+		for _, timeout := range []time.Duration{
+			5 * time.Second, time.Second, 2 * time.Second, 2700 * time.Millisecond, 3 * time.Second, 4 * time.Second,
+		} {
 			begun := begin("read", timeout, func(done func(error)) bool {
-				return m.router.BeginRead(t.Context(), timeout, wire.ReadRequest{Newest: true, Reads: []wire.Read{{Span: span}}}, func(_ wire.ReadReply, err error) { done(err) })
+				return m.router.BeginRead(t.Context(), timeout, wire.ReadRequest{
+					Newest: true, Reads: []wire.Read{{Span: span}},
+				}, func(_ wire.ReadReply, err error) { done(err) })
 			})
 			if !begun && timeout >= 3*time.Second {
 				t.Errorf("a read with %v was not begun", timeout)
 			}
 			if !begin("publish", timeout, func(done func(error)) bool {
-				return m.events.BeginPublish(t.Context(), timeout, events.Batch{Topic: "t", Events: event("new")}, func(got []events.Published, err error) {
-					if err == nil {
-						err = got[0].Err
-					}
-					done(err)
-				})
+				return m.events.BeginPublish(t.Context(), timeout, events.Batch{Topic: "t", Events: event("new")},
+					func(got []events.Published, err error) {
+						if err == nil {
+							err = got[0].Err
+						}
+						done(err)
+					})
 			}) {
 				t.Errorf("a publish with %v was not begun", timeout)
 			}

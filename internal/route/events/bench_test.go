@@ -46,13 +46,17 @@ func BenchmarkBegun(b *testing.B) {
 		begin func(i int, done func(error)) bool
 	}{
 		{"put", func(i int, done func(error)) bool {
-			return m.router.BeginTxn(b.Context(), 5*time.Second, base.RequestAttempt{}, txns[i], func(_ *mvcc.TxnResult, _ base.Timestamp, err error) { done(err) })
+			return m.router.BeginTxn(b.Context(), 5*time.Second, base.RequestAttempt{}, txns[i],
+				func(_ *mvcc.TxnResult, _ base.Timestamp, err error) { done(err) })
 		}},
 		{"get", func(i int, done func(error)) bool {
-			return m.router.BeginRead(b.Context(), 5*time.Second, wire.ReadRequest{Newest: true, Reads: []wire.Read{{Span: spans[i]}}}, func(_ wire.ReadReply, err error) { done(err) })
+			return m.router.BeginRead(b.Context(), 5*time.Second, wire.ReadRequest{
+				Newest: true, Reads: []wire.Read{{Span: spans[i]}},
+			}, func(_ wire.ReadReply, err error) { done(err) })
 		}},
 		{"publish", func(i int, done func(error)) bool {
-			return m.events.BeginPublish(b.Context(), 5*time.Second, events.Batch{Topic: "t", Events: lists[i]}, func(_ []events.Published, err error) { done(err) })
+			return m.events.BeginPublish(b.Context(), 5*time.Second, events.Batch{Topic: "t", Events: lists[i]},
+				func(_ []events.Published, err error) { done(err) })
 		}},
 	} {
 		for _, calls := range []int{1, 64} {

@@ -83,12 +83,13 @@ func TestDeletedTopicIsForgottenEverywhere(t *testing.T) {
 		},
 		"begun publish": func(t *testing.T, m *member, _ base.TopicID) {
 			done := make(chan error, 1)
-			if !m.events.BeginPublish(t.Context(), 5*time.Second, events.Batch{Topic: "t", Events: event("new")}, func(got []events.Published, err error) {
-				if err == nil {
-					err = got[0].Err
-				}
-				done <- err
-			}) {
+			if !m.events.BeginPublish(t.Context(), 5*time.Second, events.Batch{Topic: "t", Events: event("new")},
+				func(got []events.Published, err error) {
+					if err == nil {
+						err = got[0].Err
+					}
+					done <- err
+				}) {
 				t.Fatal("not begun")
 			}
 			if err := <-done; err != nil {
@@ -104,7 +105,8 @@ func TestDeletedTopicIsForgottenEverywhere(t *testing.T) {
 			}
 		},
 		"create": func(t *testing.T, m *member, now base.TopicID) {
-			if r := m.create(t, wire.CreateTopic{Name: "t", Partitions: 3, IfNotExists: true}); r.Created || r.Topic.ID != now {
+			if r := m.create(t, wire.CreateTopic{Name: "t", Partitions: 3, IfNotExists: true}); r.Created ||
+				r.Topic.ID != now {
 				t.Errorf("%+v", r)
 			}
 		},
@@ -176,7 +178,8 @@ func TestDeletedTopicIsGoneEverywhere(t *testing.T) {
 				t.Errorf("%v, %v", list, err)
 			}
 		}
-		if r := two.create(t, wire.CreateTopic{Name: "t", Partitions: 3, IfNotExists: true}); !r.Created || r.Topic.ID != 4 {
+		if r := two.create(t, wire.CreateTopic{Name: "t", Partitions: 3, IfNotExists: true}); !r.Created ||
+			r.Topic.ID != 4 {
 			t.Errorf("%+v", r)
 		}
 	})
@@ -213,7 +216,8 @@ func TestSilentNodeHoldsUpNoTopic(t *testing.T) {
 							t.Errorf("it took %v, pending: %q", took, r.Pending)
 						}
 						began = time.Now()
-						if err := other.events.DeleteTopic(t.Context(), r.Topic.Name); err != nil || time.Since(began) > soon {
+						if err := other.events.DeleteTopic(t.Context(), r.Topic.Name); err != nil ||
+							time.Since(began) > soon {
 							t.Errorf("deleting it took %v: %v", time.Since(began), err)
 						}
 						other.create(t, wire.CreateTopic{Name: r.Topic.Name, Partitions: 3})
@@ -250,7 +254,8 @@ func TestTopicMadeWhileTheClusterForms(t *testing.T) {
 						if err != nil || len(reply.Reports) != 3 {
 							t.Errorf("%+v, %v", reply, err)
 						}
-						if ranges, err := w.at(1).router.Ranges(t.Context(), catalogue.RangesSpan(), 0); err != nil || len(ranges) < 2 {
+						if ranges, err := w.at(1).router.Ranges(t.Context(), catalogue.RangesSpan(), 0); err != nil ||
+							len(ranges) < 2 {
 							t.Errorf("%+v, %v", ranges, err)
 						}
 					})
@@ -272,9 +277,10 @@ func TestTopicMadeWhileTheClusterForms(t *testing.T) {
 	}
 }
 
-// A node without a replica of the system range, whose router knows the leader that froze,
-// finds the next one: its requests go on, and its heartbeats. The first one waits for an election, and 3 s until the
-// frozen node counts as dead. Votes may split, and each further election takes more than a second.
+// A node without a replica of the system range, whose router knows the leader that froze, finds the
+// next one: its requests go on, and its heartbeats. The first one waits for an election, and 3 s
+// until the frozen node counts as dead. Votes may split, and each further election takes more than
+// a second.
 func TestFrozenLeaderOfTheCatalogueIsLeft(t *testing.T) {
 	inWorld(t, 5, 1, func(t *testing.T, w *world) {
 		w.well()
@@ -313,7 +319,8 @@ func TestFrozenLeaderOfARangeIsLeft(t *testing.T) {
 		key := base.PointSpan(keys.User(base.DefaultKeyspace, []byte("k")))
 		far := w.at(4).router
 		write := func() error {
-			_, _, err := far.Txn(t.Context(), base.RequestAttempt{}, &mvcc.Txn{Then: []mvcc.Op{{Kind: mvcc.OpPut, Span: key, Value: []byte("v")}}})
+			_, _, err := far.Txn(t.Context(), base.RequestAttempt{},
+				&mvcc.Txn{Then: []mvcc.Op{{Kind: mvcc.OpPut, Span: key, Value: []byte("v")}}})
 			return err
 		}
 		read := func() error {

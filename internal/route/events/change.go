@@ -24,8 +24,9 @@ type Changed struct {
 // cancelsAtOnce is how many events one command cancels at most.
 const cancelsAtOnce = 1000
 
-// Cancel takes back events of a topic, and answers for each, in order. After UnknownOutcome some may be
-// cancelled. A retry with the same request ID, which may be zero, returns the results of the first attempt.
+// Cancel takes back events of a topic, and answers for each, in order. After UnknownOutcome some
+// may be cancelled. A retry with the same request ID, which may be zero, returns the results of the
+// first attempt.
 func (g *Gateway) Cancel(ctx context.Context, id base.RequestID, topic string, refs []Ref) ([]Changed, error) {
 	id, err := g.changeID(ctx, id)
 	if err != nil {
@@ -34,8 +35,8 @@ func (g *Gateway) Cancel(ctx context.Context, id base.RequestID, topic string, r
 	return g.cancelAll(ctx, id, topic, refs)
 }
 
-// changeID returns the request ID for the commands of a cancel or a move: the client's, or else a new
-// one, because the router retries too. It is zero while some nodes do not support it.
+// changeID returns the request ID for the commands of a cancel or a move: the client's, or else a
+// new one, because the router retries too. It is zero while some nodes do not support it.
 func (g *Gateway) changeID(ctx context.Context, id base.RequestID) (base.RequestID, error) {
 	if g.store.Level() < command.ChangeOnceLevel {
 		return base.RequestID{}, nil
@@ -63,7 +64,9 @@ func (g *Gateway) cancelAll(ctx context.Context, id base.RequestID, topic string
 			}
 			indexes[i], results[i].Partition = i, p
 		}
-		slices.SortStableFunc(indexes, func(a, b int) int { return int(results[a].Partition) - int(results[b].Partition) })
+		slices.SortStableFunc(indexes, func(a, b int) int {
+			return int(results[a].Partition) - int(results[b].Partition)
+		})
 		var cancels errgroup.Group
 		cancels.SetLimit(readsAtOnce)
 		for from := 0; from < len(indexes); {
@@ -92,45 +95,52 @@ func (g *Gateway) cancelAll(ctx context.Context, id base.RequestID, topic string
 // Cancels is how many events a cancel by filter took back, by answer.
 type Cancels struct{ Cancelled, Withdrawn, HandedOut uint64 }
 
-// CancelWhere takes back the events of a topic that a filter selects, piece by piece in the order of their due times. It leaves those
-// alone that are published after it began. It calls told with the numbers of each piece, and with where to go on behind it. With dry it
-// only counts.
-func (g *Gateway) CancelWhere(ctx context.Context, topic string, from Mark, f timeline.Filter, dry bool, told func(Cancels, Mark) error) error {
+// CancelWhere takes back the events of a topic that a filter selects, piece by piece in the order
+// of their due times. It leaves those alone that are published after it began. It calls told with
+// the numbers of each piece, and with where to go on behind it. With dry it only counts.
+func (g *Gateway) CancelWhere(
+	ctx context.Context, topic string, from Mark, f timeline.Filter, dry bool, told func(Cancels, Mark) error,
+) error {
 	if err := g.begin(ctx, &from); err != nil {
 		return err
 	}
-	return g.List(ctx, topic, nil, from, timeline.List{Filter: f, Bare: true}, func(found []timeline.Listed, next Mark) error {
-		found = slices.DeleteFunc(found, func(e timeline.Listed) bool {
-			return e.Revision.Millis() >= from.EndMS && e.Handle == e.Position // a later revision may also be that of a move
-		})
-		if dry {
-			return told(Cancels{Cancelled: uint64(len(found))}, next)
-		}
-		refs := make([]Ref, len(found))
-		for i := range found {
-			refs[i].Partition, refs[i].Position = found[i].Partition, found[i].Handle // which still names it if it moves meanwhile
-		}
-		changes, err := g.cancelAll(ctx, base.RequestID{}, topic, refs) // no later event gets the same handle
-		if err != nil {
-			return err
-		}
-		var n Cancels
-		for i := range changes {
-			switch changes[i].Result {
-			case timeline.ResultCancelled:
-				n.Cancelled++
-			case timeline.ResultWithdrawn:
-				n.Withdrawn++
-			case timeline.ResultDelivered:
-				n.HandedOut++
+	return g.List(ctx, topic, nil, from, timeline.List{Filter: f, Bare: true},
+		func(found []timeline.Listed, next Mark) error {
+			found = slices.DeleteFunc(found, func(e timeline.Listed) bool {
+				// a later revision may also be that of a move
+				return e.Revision.Millis() >= from.EndMS && e.Handle == e.Position
+			})
+			if dry {
+				return told(Cancels{Cancelled: uint64(len(found))}, next)
 			}
-		}
-		return told(n, next)
-	})
+			refs := make([]Ref, len(found))
+			for i := range found {
+				// which still names it if it moves meanwhile
+				refs[i].Partition, refs[i].Position = found[i].Partition, found[i].Handle
+			}
+			changes, err := g.cancelAll(ctx, base.RequestID{}, topic, refs) // no later event gets the same handle
+			if err != nil {
+				return err
+			}
+			var n Cancels
+			for i := range changes {
+				switch changes[i].Result {
+				case timeline.ResultCancelled:
+					n.Cancelled++
+				case timeline.ResultWithdrawn:
+					n.Withdrawn++
+				case timeline.ResultDelivered:
+					n.HandedOut++
+				}
+			}
+			return told(n, next)
+		})
 }
 
 // cancel cancels the events with these indexes, which are all in one partition.
-func (g *Gateway) cancel(ctx context.Context, id base.RequestID, p base.PartitionID, refs []Ref, indexes []int, results []Changed) error {
+func (g *Gateway) cancel(
+	ctx context.Context, id base.RequestID, p base.PartitionID, refs []Ref, indexes []int, results []Changed,
+) error {
 	body := &timeline.Cancel{Partition: p, Events: make([]timeline.Ref, len(indexes))}
 	if id != (base.RequestID{}) {
 		body.First = uint32(indexes[0])
@@ -138,7 +148,8 @@ func (g *Gateway) cancel(ctx context.Context, id base.RequestID, p base.Partitio
 	for n, i := range indexes {
 		body.Events[n] = refs[i].Ref
 	}
-	res, err := g.router.Propose(ctx, base.PointSpan(keys.Partition(p)), command.Header{Kind: command.KindCancel, RequestAttempt: base.RequestAttempt{Request: id}}, body)
+	res, err := g.router.Propose(ctx, base.PointSpan(keys.Partition(p)),
+		command.Header{Kind: command.KindCancel, RequestAttempt: base.RequestAttempt{Request: id}}, body)
 	if err != nil {
 		return err
 	}
@@ -148,9 +159,11 @@ func (g *Gateway) cancel(ctx context.Context, id base.RequestID, p base.Partitio
 	return nil
 }
 
-// Move gives a pending event of a topic the due time, and the payload, that m says. m names neither event nor
-// partition. id is as for Cancel.
-func (g *Gateway) Move(ctx context.Context, id base.RequestID, topic string, ref *Ref, m timeline.Move) (c Changed, err error) {
+// Move gives a pending event of a topic the due time, and the payload, that m says. m names neither
+// event nor partition. id is as for Cancel.
+func (g *Gateway) Move(
+	ctx context.Context, id base.RequestID, topic string, ref *Ref, m timeline.Move,
+) (c Changed, err error) {
 	if id, err = g.changeID(ctx, id); err != nil {
 		return c, err
 	}
@@ -160,7 +173,8 @@ func (g *Gateway) Move(ctx context.Context, id base.RequestID, topic string, ref
 			return err
 		}
 		m.Partition, m.Event = base.PartitionID{Topic: t.ID, Partition: p}, ref.Ref
-		res, err := g.router.Propose(ctx, base.PointSpan(keys.Partition(m.Partition)), command.Header{Kind: command.KindMove, RequestAttempt: base.RequestAttempt{Request: id}}, &m)
+		res, err := g.router.Propose(ctx, base.PointSpan(keys.Partition(m.Partition)),
+			command.Header{Kind: command.KindMove, RequestAttempt: base.RequestAttempt{Request: id}}, &m)
 		if err == nil {
 			c = Changed{p, res.Changes[0]}
 		}

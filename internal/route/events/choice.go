@@ -50,9 +50,11 @@ const (
 	choiceBytes = 64 << 10
 )
 
-// otherwise returns the partition for the events without key and id of a request (E4): the one that its client chose, or that follows from
-// its name, because each try needs the same one.
-func (g *Gateway) otherwise(t *catalogue.Topic, events []timeline.NewEvent, chosen *uint32, by base.RequestID) base.Partition {
+// otherwise returns the partition for the events without key and id of a request (E4): the one that
+// its client chose, or that follows from its name, because each try needs the same one.
+func (g *Gateway) otherwise(
+	t *catalogue.Topic, events []timeline.NewEvent, chosen *uint32, by base.RequestID,
+) base.Partition {
 	switch {
 	case chosen != nil:
 		return base.Partition(*chosen % t.Partitions)
@@ -62,8 +64,9 @@ func (g *Gateway) otherwise(t *catalogue.Topic, events []timeline.NewEvent, chos
 	return g.chosen(t, events, g.store.Clock().Mono())
 }
 
-// chosen returns a partition that this node chooses. Requests that come together get the same one, so that one command takes them. If this
-// node orders a range of the topic, it is a partition of that range, so that the command need not travel.
+// chosen returns a partition that this node chooses. Requests that come together get the same one,
+// so that one command takes them. If this node orders a range of the topic, it is a partition of
+// that range, so that the command need not travel.
 func (g *Gateway) chosen(t *catalogue.Topic, events []timeline.NewEvent, now clock.Mono) base.Partition {
 	g.choices.mu.Lock()
 	defer g.choices.mu.Unlock()

@@ -14,7 +14,8 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 )
 
-// withoutMajority creates the topic t with one range, and cuts off two of its three nodes. It returns the node that leads the catalogue.
+// withoutMajority creates the topic t with one range, and cuts off two of its three nodes. It
+// returns the node that leads the catalogue.
 func (w *world) withoutMajority() (other *member, away []base.NodeID) {
 	w.t.Helper()
 	w.well()
@@ -51,8 +52,9 @@ func needsQuorum(t *testing.T) {
 	}
 }
 
-// A range has no majority while its topic is deleted. Its nodes return, and hear from placement only later. Once the deletion has
-// succeeded, the range takes no event, also from gateways that have not heard of the deletion. The deletion goes on by itself.
+// A range has no majority while its topic is deleted. Its nodes return, and hear from placement
+// only later. Once the deletion has succeeded, the range takes no event, also from gateways that
+// have not heard of the deletion. The deletion goes on by itself.
 func TestADeletedTopicTakesNothingWhenItsNodesReturn(t *testing.T) {
 	inWorld(t, 5, 1, func(t *testing.T, w *world) {
 		other, away := w.withoutMajority()
@@ -65,7 +67,8 @@ func TestADeletedTopicTakesNothingWhenItsNodesReturn(t *testing.T) {
 		var gateways sync.WaitGroup
 		for _, n := range w.nodes {
 			gateways.Go(func() {
-				for end := time.Now().Add(30 * time.Second); time.Now().Before(end); <-time.After(10 * time.Millisecond) {
+				for end := time.Now().Add(30 * time.Second); time.Now().
+					Before(end); <-time.After(10 * time.Millisecond) {
 					if late := deleted.Load(); n.member.publish(t.Context(), "t", "late") == nil && late {
 						t.Errorf("the deleted topic has taken an event from node %d", n.id)
 						return
@@ -74,11 +77,13 @@ func TestADeletedTopicTakesNothingWhenItsNodesReturn(t *testing.T) {
 			})
 		}
 		w.lose(func(from, to base.NodeID, m *wire.Message) bool {
-			return m.Call != nil && (m.Call.Method == wire.MethodHeartbeat && slices.Contains(away, from) || m.Call.Method == wire.MethodReplicaRemove)
+			return m.Call != nil && (m.Call.Method == wire.MethodHeartbeat && slices.Contains(away, from) ||
+				m.Call.Method == wire.MethodReplicaRemove)
 		})
 		<-time.After(5 * time.Second)
 		w.lose(nil)
-		for end := time.Now().Add(20 * time.Second); !deleted.Load() && time.Now().Before(end); <-time.After(10 * time.Millisecond) {
+		for end := time.Now().Add(20 * time.Second); !deleted.Load() &&
+			time.Now().Before(end); <-time.After(10 * time.Millisecond) {
 			_, err := other.events.Topic(t.Context(), "t")
 			deleted.Store(fault.KindOf(err) == fault.NotFound)
 		}
@@ -105,7 +110,8 @@ func TestDeleteTopicRespondsInTimeBesideLaterCallers(t *testing.T) {
 				<-time.After(delay)
 				began := time.Now()
 				err := other.events.DeleteTopic(t.Context(), "t")
-				if took := time.Since(began); took > 5*time.Second || fault.KindOf(err) != fault.UnknownOutcome || fault.As(err).Range == 0 {
+				if took := time.Since(began); took > 5*time.Second || fault.KindOf(err) != fault.UnknownOutcome ||
+					fault.As(err).Range == 0 {
 					t.Errorf("the call at %v returned after %v: %v", delay, took, err)
 				}
 			})

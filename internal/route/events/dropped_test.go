@@ -34,7 +34,8 @@ func (m *member) remembers(t *testing.T) int {
 // stamp returns a timestamp as of which the catalogue is read now.
 func (m *member) stamp(t *testing.T) base.Timestamp {
 	t.Helper()
-	reply, err := m.router.Read(t.Context(), wire.ReadRequest{Newest: true, Reads: []wire.Read{{Span: catalogue.RangesSpan()}}})
+	reply, err := m.router.Read(t.Context(),
+		wire.ReadRequest{Newest: true, Reads: []wire.Read{{Span: catalogue.RangesSpan()}}})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -78,7 +79,8 @@ func TestDroppedRangesAreForgottenOnceTheirReplicasAreGone(t *testing.T) {
 			m := w.at(n.id)
 			for end := time.Now().Add(time.Minute); m.remembers(t) > 0; <-time.After(time.Second) {
 				if time.Now().After(end) {
-					t.Fatalf("node %d remembers %d removals a minute after they are of no more use", n.id, m.remembers(t))
+					t.Fatalf("node %d remembers %d removals a minute after they are of no more use",
+						n.id, m.remembers(t))
 				}
 			}
 			if m.store.Replica(gone.Range) != nil {

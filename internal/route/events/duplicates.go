@@ -32,10 +32,10 @@ func (g *Gateway) commitDistinct(items []timeline.Item, commit func([]timeline.I
 	return &rejection
 }
 
-// redundantItems returns the indexes of the items that have no effect. As in a plain publish, a later
-// event is a duplicate of an earlier one whose message ID is still taken, and replaces one that is
-// still pending. Where a plain publish would deliver both events, both items stay, and the transaction
-// is rejected. A second cancel if pending finds nothing to cancel.
+// redundantItems returns the indexes of the items that have no effect. As in a plain publish, a
+// later event is a duplicate of an earlier one whose message ID is still taken, and replaces one
+// that is still pending. Where a plain publish would deliver both events, both items stay, and the
+// transaction is rejected. A second cancel if pending finds nothing to cancel.
 func (g *Gateway) redundantItems(items []timeline.Item) map[int]bool {
 	pending := func(e *timeline.NewEvent) bool { return e.DelayMS > 0 || e.DueMS > g.store.Timestamps().OracleTime() }
 	hasWindow := func(id base.TopicID) bool { return g.topics.byID(id).Limits.DedupWindowMS != base.WhilePending }
@@ -64,7 +64,8 @@ func (g *Gateway) redundantItems(items []timeline.Item) map[int]bool {
 		case !e.Replace && (hasWindow(n.partition.Topic) || pending(items[before].Publish)):
 			redundant[i] = true
 			continue
-		case e.Replace && pending(items[before].Publish) && !items[before].Publish.Expects: // an expectation must not go unchecked
+		case e.Replace && pending(items[before].Publish) && !items[before].Publish.Expects:
+			// an expectation must not go unchecked
 			redundant[before] = true
 		}
 		latest[n] = i

@@ -21,23 +21,28 @@ func TestTransactPublishesEachMessageIDOnce(t *testing.T) {
 			return timeline.NewEvent{MessageID: id, Payload: []byte(payload), Replace: replace, DelayMS: 1000}
 		}
 		acts := []events.Op{
-			{Topic: "t", Publish: []timeline.NewEvent{event("a", "first", false), event("a", "duplicate", false), event("b", "old", false)}},
-			{Topic: "t", Publish: []timeline.NewEvent{event("b", "new", true), event("", "unnamed", false), event("", "unnamed", false)}},
+			{Topic: "t", Publish: []timeline.NewEvent{
+				event("a", "first", false), event("a", "duplicate", false), event("b", "old", false),
+			}},
+			{Topic: "t", Publish: []timeline.NewEvent{
+				event("b", "new", true), event("", "unnamed", false), event("", "unnamed", false),
+			}},
 			{Topic: "other", Publish: []timeline.NewEvent{event("a", "elsewhere", false)}},
 		}
-		err := m.events.WithTxnItems(t.Context(), base.RequestID{Client: 1, Number: 1}, acts, func(items []timeline.Item) error {
-			var payloads []string
-			for _, item := range items {
-				payloads = append(payloads, string(item.Publish.Payload))
-			}
-			if got := strings.Join(payloads, " "); got != "first new unnamed unnamed elsewhere" {
-				t.Errorf("the transaction publishes: %s", got)
-			}
-			if err := timeline.ValidateItems(items); err != nil {
-				return err
-			}
-			return &fault.Error{Kind: fault.ItemRefused, Item: &fault.Item{Index: uint32(len(items) - 1)}}
-		})
+		err := m.events.WithTxnItems(t.Context(), base.RequestID{Client: 1, Number: 1}, acts,
+			func(items []timeline.Item) error {
+				var payloads []string
+				for _, item := range items {
+					payloads = append(payloads, string(item.Publish.Payload))
+				}
+				if got := strings.Join(payloads, " "); got != "first new unnamed unnamed elsewhere" {
+					t.Errorf("the transaction publishes: %s", got)
+				}
+				if err := timeline.ValidateItems(items); err != nil {
+					return err
+				}
+				return &fault.Error{Kind: fault.ItemRefused, Item: &fault.Item{Index: uint32(len(items) - 1)}}
+			})
 		if f := fault.As(err); f.Item == nil || f.Item.Index != 6 {
 			t.Errorf("the rejection of the last event is %v, %+v", f, f.Item)
 		}
@@ -50,7 +55,8 @@ func TestTransactCancelsEachMessageIDOnce(t *testing.T) {
 		m := w.at(1)
 		m.create(t, wire.CreateTopic{Name: "t", Partitions: 1})
 		cancel := events.Op{Topic: "t", Cancel: []events.Ref{{Ref: timeline.Ref{MessageID: "a"}}}, IfPending: true}
-		if err := m.events.WithTxnItems(t.Context(), base.RequestID{Client: 1, Number: 1}, []events.Op{cancel, cancel}, timeline.ValidateItems); err != nil {
+		if err := m.events.WithTxnItems(t.Context(), base.RequestID{Client: 1, Number: 1}, []events.Op{cancel, cancel},
+			timeline.ValidateItems); err != nil {
 			t.Error(err)
 		}
 	})
@@ -64,9 +70,12 @@ func TestTransactReportsPublishThatCanNeverFitQuota(t *testing.T) {
 		for size, want := range map[int]fault.Kind{400: fault.QuotaExceeded, 600: fault.TooLarge} {
 			e := timeline.NewEvent{Payload: make([]byte, size)}
 			acts := []events.Op{{Topic: "t", Publish: []timeline.NewEvent{e, e}}}
-			err := m.events.WithTxnItems(t.Context(), base.RequestID{Client: 1, Number: 1}, acts, func([]timeline.Item) error {
-				return &fault.Error{Kind: fault.ItemRefused, Item: &fault.Item{Index: 1, Reason: fault.QuotaExceeded}}
-			})
+			err := m.events.WithTxnItems(t.Context(), base.RequestID{Client: 1, Number: 1}, acts,
+				func([]timeline.Item) error {
+					return &fault.Error{
+						Kind: fault.ItemRefused, Item: &fault.Item{Index: 1, Reason: fault.QuotaExceeded},
+					}
+				})
 			if f := fault.As(err); f.Item == nil || f.Item.Reason != want {
 				t.Errorf("two events of %d bytes: %v, %+v", size, f, f.Item)
 			}
@@ -80,10 +89,15 @@ func TestTransactRejectsSameMessageIDThatIsNoDuplicate(t *testing.T) {
 		w.well()
 		m := w.at(1)
 		m.create(t, wire.CreateTopic{Name: "window", Partitions: 1})
-		m.create(t, wire.CreateTopic{Name: "no window", Partitions: 1, Limits: base.TopicPolicy{DedupWindowMS: base.WhilePending}})
+		m.create(t, wire.CreateTopic{
+			Name: "no window", Partitions: 1, Limits: base.TopicPolicy{DedupWindowMS: base.WhilePending},
+		})
 		for topic, replace := range map[string]bool{"window": true, "no window": false} {
-			acts := []events.Op{{Topic: topic, Publish: []timeline.NewEvent{{MessageID: "a"}, {MessageID: "a", Replace: replace}}}}
-			err := m.events.WithTxnItems(t.Context(), base.RequestID{Client: 1, Number: 1}, acts, timeline.ValidateItems)
+			acts := []events.Op{
+				{Topic: topic, Publish: []timeline.NewEvent{{MessageID: "a"}, {MessageID: "a", Replace: replace}}},
+			}
+			err := m.events.WithTxnItems(t.Context(), base.RequestID{Client: 1, Number: 1}, acts,
+				timeline.ValidateItems)
 			if fault.KindOf(err) != fault.Invalid {
 				t.Errorf("%s: got %v", topic, err)
 			}

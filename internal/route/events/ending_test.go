@@ -16,7 +16,8 @@ import (
 
 var errEndless = errors.New("it goes on with what came after it began")
 
-// Each event that comes dies at once. A redrive has the group get each dead letter once, and a purge forgets those that there were.
+// Each event that comes dies at once. A redrive has the group get each dead letter once, and a
+// purge forgets those that there were.
 func TestLettersThatComeMeanwhile(t *testing.T) {
 	inWorld(t, 3, 7, func(t *testing.T, w *world) {
 		w.well()
@@ -37,9 +38,10 @@ func TestLettersThatComeMeanwhile(t *testing.T) {
 					return
 				}
 				for i := range list {
-					b := timeline.SettleBatch{Partition: list[i].Partition, Group: sub.Group().ID, Generation: list[i].Generation, Failures: []timeline.Failure{
-						{Position: list[i].Event.Position, Kind: timeline.FailureGiveUp, Attempt: list[i].Attempt},
-					}}
+					b := timeline.SettleBatch{Partition: list[i].Partition, Group: sub.Group().ID,
+						Generation: list[i].Generation, Failures: []timeline.Failure{
+							{Position: list[i].Event.Position, Kind: timeline.FailureGiveUp, Attempt: list[i].Attempt},
+						}}
 					if _, err := m.events.Settle(t.Context(), []timeline.SettleBatch{b}); err == nil {
 						died <- struct{}{}
 					}
@@ -48,7 +50,8 @@ func TestLettersThatComeMeanwhile(t *testing.T) {
 			}
 		}()
 		publish := func() {
-			large := []timeline.NewEvent{{Payload: make([]byte, timeline.MaxPageBytes/2+1)}} // so that each letter has a page to itself
+			// so that each letter has a page to itself
+			large := []timeline.NewEvent{{Payload: make([]byte, timeline.MaxPageBytes/2+1)}}
 			if err := failed(m.events.Publish(t.Context(), events.Batch{Topic: "t", Events: large})); err != nil {
 				t.Error(err)
 			}
@@ -87,7 +90,8 @@ func TestLettersThatComeMeanwhile(t *testing.T) {
 	})
 }
 
-// A cancel by filter takes back what was published before it began, and leaves alone what comes meanwhile.
+// A cancel by filter takes back what was published before it began, and leaves alone what comes
+// meanwhile.
 func TestCancelWhereLeavesWhatComesMeanwhile(t *testing.T) {
 	inWorld(t, 3, 7, func(t *testing.T, w *world) {
 		w.well()
@@ -110,18 +114,20 @@ func TestCancelWhereLeavesWhatComesMeanwhile(t *testing.T) {
 		publish(ids...)
 		last := &events.Ref{Ref: timeline.Ref{MessageID: ids[len(ids)-1]}}
 		sum, pieces := uint64(0), 0
-		err := m.events.CancelWhere(t.Context(), "t", events.Mark{}, timeline.Filter{States: timeline.Pending}, false, func(n events.Cancels, _ events.Mark) error {
-			if sum, pieces = sum+n.Cancelled, pieces+1; pieces == 1 {
-				publish("new")
-				_, err := m.events.Move(t.Context(), base.RequestID{}, "t", last, timeline.Move{DelayMS: 7_200_000})
-				return err
-			}
-			return nil
-		})
+		err := m.events.CancelWhere(t.Context(), "t", events.Mark{}, timeline.Filter{States: timeline.Pending}, false,
+			func(n events.Cancels, _ events.Mark) error {
+				if sum, pieces = sum+n.Cancelled, pieces+1; pieces == 1 {
+					publish("new")
+					_, err := m.events.Move(t.Context(), base.RequestID{}, "t", last, timeline.Move{DelayMS: 7_200_000})
+					return err
+				}
+				return nil
+			})
 		if err != nil || sum != uint64(len(ids)) || pieces < 2 {
 			t.Errorf("%d events were cancelled in %d pieces, %v; want %d", sum, pieces, err, len(ids))
 		}
-		left, err := m.events.Find(context.WithoutCancel(t.Context()), "t", &events.Ref{Ref: timeline.Ref{MessageID: "new"}})
+		left, err := m.events.Find(context.WithoutCancel(t.Context()), "t",
+			&events.Ref{Ref: timeline.Ref{MessageID: "new"}})
 		if left == nil || err != nil {
 			t.Errorf("the event that came meanwhile is %v, %v", left, fault.KindOf(err))
 		}

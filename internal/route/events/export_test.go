@@ -8,7 +8,9 @@ import (
 
 // Join subscribes to a topic that lies in these ranges, of so many partitions each, without
 // asking a catalogue.
-func (g *Gateway) Join(t catalogue.Topic, group catalogue.Group, ranges []base.RangeDescriptor, each int) *Subscription {
+func (g *Gateway) Join(
+	t catalogue.Topic, group catalogue.Group, ranges []base.RangeDescriptor, each int,
+) *Subscription {
 	var list [][]base.Partition
 	for i, d := range ranges {
 		g.router.Remember(d)

@@ -150,7 +150,8 @@ func (w *flowWorld) order(m wire.Message) {
 			}
 			must(d.Open(now, w.e, id, parts, o.Group))
 		}
-		next, ok := d.Refresh(now, id, dispatch.SessionUpdate{Granted: o.Granted, Taken: o.Taken, Heartbeat: o.Heartbeat, Returned: o.Returned})
+		next, ok := d.Refresh(now, id,
+			dispatch.SessionUpdate{Granted: o.Granted, Taken: o.Taken, Heartbeat: o.Heartbeat, Returned: o.Returned})
 		if !ok {
 			return // the gateway waits in vain
 		}
@@ -171,12 +172,16 @@ func (w *flowWorld) turn() {
 	for i := range w.ranges {
 		r := w.ranges[i].Range
 		emit := func(o dispatch.Batch) {
-			c := &wire.Call{ID: o.Session.ID, Range: r, Method: wire.MethodSessionEnd, Body: (&wire.SessionEnd{Fault: o.End}).Append(nil)}
+			c := &wire.Call{
+				ID: o.Session.ID, Range: r, Method: wire.MethodSessionEnd,
+				Body: (&wire.SessionEnd{Fault: o.End}).Append(nil),
+			}
 			if o.End == nil {
 				if w.rng.Float64() < w.lost {
 					return
 				}
-				c.Method, c.Body = wire.MethodSessionEvents, (&wire.SessionEvents{First: o.First, Deliveries: o.Deliveries}).Append(nil)
+				c.Method, c.Body = wire.MethodSessionEvents,
+					(&wire.SessionEvents{First: o.First, Deliveries: o.Deliveries}).Append(nil)
 			}
 			w.back <- wire.Message{Call: c}
 		}
@@ -265,21 +270,29 @@ func newFlow(t *testing.T, seed uint64) *flowWorld {
 			parts = append(parts, base.PartitionID{Topic: flowTopic.ID, Partition: from + p})
 		}
 	}
-	must(timeline.ApplyCreateGroup(b, 0, &timeline.CreateGroup{Group: flowGroup, Start: timeline.Start{Rule: timeline.StartEarliest}, Partitions: parts}))
+	must(timeline.ApplyCreateGroup(b, 0, &timeline.CreateGroup{
+		Group: flowGroup, Start: timeline.Start{Rule: timeline.StartEarliest}, Partitions: parts,
+	}))
 	must(b.Commit(false))
 	logs, err := logstore.Open(engine.NewMem(engine.MemOptions{WAL: true}))
 	must(err)
 	quiet := slog.New(slog.DiscardHandler)
 	w.peers = rpc.New(rpc.Options{Node: 1, Clock: w.clock, Transport: w})
 	w.gateway, err = store.Open(store.Options{
-		Machines: store.Machines{base.ProtocolRaft: func(s replication.Start) (replica.Machine, error) { return raft.New(raft.Options{Start: s}) }},
-		Node:     1, Clock: w.clock, Peers: w.peers, Log: logs, Engine: engine.NewMem(engine.MemOptions{}), Transport: w, Logger: quiet,
+		Machines: store.Machines{base.ProtocolRaft: func(s replication.Start) (replica.Machine, error) {
+			return raft.New(raft.Options{Start: s})
+		}},
+		Node: 1, Clock: w.clock, Peers: w.peers, Log: logs, Engine: engine.NewMem(engine.MemOptions{}),
+		Transport: w, Logger: quiet,
 		Fatal: func(err error) { t.Error(err) },
 	})
 	must(err)
 	w.gateway.Learn(store.Cluster{Level: command.Level}) // placement would say so
 	w.pool = admission.NewPool(1 << 20)
-	w.events = events.New(events.Options{Router: router.New(router.Options{Store: w.gateway, Peers: w.peers}), Store: w.gateway, Peers: w.peers, Deliveries: w.pool})
+	w.events = events.New(events.Options{
+		Router: router.New(router.Options{Store: w.gateway, Peers: w.peers}), Store: w.gateway, Peers: w.peers,
+		Deliveries: w.pool,
+	})
 	return w
 }
 
@@ -305,16 +318,21 @@ func (w *flowWorld) publish(n int) {
 	}
 }
 
-// member is an application: it works on each event for a while, acks it, and makes sure of
-// the ack now and then. It vanishes when ctx ends. If it hangs, it never gets done with its first event.
+// member is an application: it works on each event for a while, acks it, and makes sure of the ack
+// now and then. It vanishes when ctx ends. If it hangs, it never gets done with its first event.
 func (w *flowWorld) member(ctx context.Context, prefetch int, work time.Duration, hangs bool) {
 	c, err := client.Open(context.Background(), client.Options{
-		Endpoints:   []string{"gateway:1"},
-		DialOptions: []grpc.DialOption{grpc.WithContextDialer(func(ctx context.Context, _ string) (net.Conn, error) { return w.conn.DialContext(ctx) })},
+		Endpoints: []string{"gateway:1"},
+		DialOptions: []grpc.DialOption{
+			grpc.WithContextDialer(func(ctx context.Context, _ string) (net.Conn, error) {
+				return w.conn.DialContext(ctx)
+			}),
+		},
 	})
 	must(err)
 	defer func() { _ = c.Close() }()
-	s, err := c.Events.Subscribe(context.Background(), client.SubscribeOptions{Topic: "t", Group: "g", Prefetch: prefetch})
+	s, err := c.Events.Subscribe(context.Background(),
+		client.SubscribeOptions{Topic: "t", Group: "g", Prefetch: prefetch})
 	must(err)
 	for n := 1; ; n++ {
 		e, err := s.Next(ctx)
@@ -325,7 +343,8 @@ func (w *flowWorld) member(ctx context.Context, prefetch int, work time.Duration
 		w.handled[e.MessageID]++
 		again := w.handled[e.MessageID] > 1 || e.Attempt > 1 && !w.vanishes
 		if again && !w.excused[e.MessageID] {
-			w.wrong = append(w.wrong, fmt.Sprintf("%s was handed out again: attempt %d, handled %d times", e.MessageID, e.Attempt, w.handled[e.MessageID]))
+			w.wrong = append(w.wrong, fmt.Sprintf("%s was handed out again: attempt %d, handled %d times",
+				e.MessageID, e.Attempt, w.handled[e.MessageID]))
 		}
 		w.mu.Unlock()
 		takes := w.between(work/2, work)
@@ -382,7 +401,9 @@ func flow(t *testing.T, seed uint64) (wrong []string) {
 				w.turn()
 			}
 		})
-		server := grpc.NewServer(grpc.KeepaliveEnforcementPolicy(keepalive.EnforcementPolicy{MinTime: 5 * time.Second, PermitWithoutStream: true}))
+		server := grpc.NewServer(grpc.KeepaliveEnforcementPolicy(keepalive.EnforcementPolicy{
+			MinTime: 5 * time.Second, PermitWithoutStream: true,
+		}))
 		grpcapi.New(grpcapi.Options{Events: faces{w: w}, Node: gatewayNode{}}).Register(server)
 		running.Go(func() { _ = server.Serve(w.conn) })
 
@@ -396,7 +417,8 @@ func flow(t *testing.T, seed uint64) (wrong []string) {
 			})
 		}
 		for i := range members {
-			prefetch, work := 1+plan.IntN(20), [...]time.Duration{20 * time.Millisecond, time.Second, 3500 * time.Millisecond}[plan.IntN(3)]
+			prefetch, work := 1+plan.IntN(20),
+				[...]time.Duration{20 * time.Millisecond, time.Second, 3500 * time.Millisecond}[plan.IntN(3)]
 			life, cancel := context.WithCancel(ctx)
 			if i == 0 && w.vanishes && !hangs {
 				time.AfterFunc(time.Second+time.Duration(plan.IntN(60))*time.Second, cancel)
@@ -418,7 +440,8 @@ func flow(t *testing.T, seed uint64) (wrong []string) {
 			w.wrong = append(w.wrong, fmt.Sprintf("after %v %d of %d events are acked", flowEnd, w.acked, events))
 		}
 		if w.opened > members*flowRanges {
-			w.wrong = append(w.wrong, fmt.Sprintf("%d sessions were opened by %d members of %d ranges", w.opened, members, flowRanges))
+			w.wrong = append(w.wrong, fmt.Sprintf("%d sessions were opened by %d members of %d ranges",
+				w.opened, members, flowRanges))
 		}
 		wrong = w.wrong
 		w.mu.Unlock()

@@ -11,18 +11,25 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// errNotYet ends a list at an event for which the oracle's time has come, and not yet the clock of its range, or whose guard is not decided.
+// errNotYet ends a list at an event for which the oracle's time has come, and not yet the clock of
+// its range, or whose guard is not decided.
 var errNotYet = errors.New("the next event is about to fall due")
 
-// Follow calls found with the selected events that have fallen due since a mark, in the order of their due times, and returns the
-// mark from which the next call goes on. The zero mark is the present. So one call after the other gives each event once.
+// Follow calls found with the selected events that have fallen due since a mark, in the order of
+// their due times, and returns the mark from which the next call goes on. The zero mark is the
+// present. So one call after the other gives each event once.
 //
-// One place in the order of the whole topic is enough for that, although each range has a clock of its own, and publishes that are under
-// way may be due at a time that has passed. Follow takes a timestamp of the oracle, and each range first promises to write nothing at or below it
-// any more (K4). A publish with a later stamp is due later too. So what is due before the timestamp is complete, and follows no more.
-func (g *Gateway) Follow(ctx context.Context, topic string, from Mark, r Replay, found func(events []timeline.Listed, next Mark) error) (Mark, error) {
+// One place in the order of the whole topic is enough for that, although each range has a clock of
+// its own, and publishes that are under way may be due at a time that has passed. Follow takes a
+// timestamp of the oracle, and each range first promises to write nothing at or below it any more
+// (K4). A publish with a later stamp is due later too. So what is due before the timestamp is
+// complete, and follows no more.
+func (g *Gateway) Follow(
+	ctx context.Context, topic string, from Mark, r Replay, found func(events []timeline.Listed, next Mark) error,
+) (Mark, error) {
 	if g.store.Level() < command.FollowLevel {
-		return from, fault.New(fault.Unavailable, "not every node of the cluster is known to be able to follow a topic").
+		return from, fault.New(fault.Unavailable,
+			"not every node of the cluster is known to be able to follow a topic").
 			WithRemedy("try again in a moment; if it stays so, run this version on all nodes")
 	}
 	now, err := g.router.FreshTimestamp(ctx)
@@ -49,7 +56,9 @@ func (g *Gateway) Follow(ctx context.Context, topic string, from Mark, r Replay,
 			next.Place = end
 		}
 		var early error
-		if i := slices.IndexFunc(events, func(e timeline.Listed) bool { return e.State == timeline.Pending || e.Undecided() }); i >= 0 {
+		if i := slices.IndexFunc(events, func(e timeline.Listed) bool {
+			return e.State == timeline.Pending || e.Undecided()
+		}); i >= 0 {
 			next.Place, events, early = events[i].Place(), events[:i], errNotYet
 		}
 		next.EndMS = 0 // it has no end

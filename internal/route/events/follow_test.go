@@ -17,8 +17,9 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// Somebody follows a topic, now at one node and now at another, while events are published that are due at once or a little later, and the topic's leader
-// dies. Every event that was acknowledged must come once, and in the order of the due times.
+// Somebody follows a topic, now at one node and now at another, while events are published that are
+// due at once or a little later, and the topic's leader dies. Every event that was acknowledged
+// must come once, and in the order of the due times.
 func TestFollowUnderFaults(t *testing.T) {
 	for _, wrong := range follow(t, 1) {
 		t.Error(wrong)
@@ -64,8 +65,11 @@ func follow(t *testing.T, seed uint64) (wrong []string) {
 				ctx, cancel := context.WithDeadline(t.Context(), over.Add(5*time.Second))
 				defer cancel()
 				for n := 0; time.Now().Before(over); n++ {
-					e := timeline.NewEvent{MessageID: fmt.Sprint(i, "/", n), DelayMS: random.Int64N(2) * random.Int64N(30)}
-					if m := w.at(base.NodeID(1 + i)); m != nil && failed(m.events.Publish(ctx, events.Batch{Topic: "t", Events: []timeline.NewEvent{e}})) == nil {
+					e := timeline.NewEvent{
+						MessageID: fmt.Sprint(i, "/", n), DelayMS: random.Int64N(2) * random.Int64N(30),
+					}
+					if m := w.at(base.NodeID(1 + i)); m != nil &&
+						failed(m.events.Publish(ctx, events.Batch{Topic: "t", Events: []timeline.NewEvent{e}})) == nil {
 						published[i] = append(published[i], e.MessageID)
 					}
 					<-time.After(time.Duration(random.Int64N(int64(60 * time.Millisecond))))
@@ -113,21 +117,23 @@ type follower struct {
 
 var errBroken = errors.New("the client breaks off")
 
-// look asks some node for what has fallen due since the last time. Now and then the client breaks off amid a page.
+// look asks some node for what has fallen due since the last time. Now and then the client breaks
+// off amid a page.
 func (f *follower) look(ctx context.Context) {
 	if m := f.w.at(base.NodeID(1 + f.rand.IntN(4))); m != nil {
 		ctx, cancel := context.WithTimeout(ctx, time.Second)
 		defer cancel()
-		next, err := m.events.Follow(ctx, "t", f.from, events.Replay{}, func(found []timeline.Listed, next events.Mark) error {
-			if n := len(found); n > 0 && f.rand.IntN(4) == 0 {
-				n = f.rand.IntN(n)
-				next.Place = found[n].Place()
-				f.take(found[:n], next)
-				return errBroken
-			}
-			f.take(found, next)
-			return nil
-		})
+		next, err := m.events.Follow(ctx, "t", f.from, events.Replay{},
+			func(found []timeline.Listed, next events.Mark) error {
+				if n := len(found); n > 0 && f.rand.IntN(4) == 0 {
+					n = f.rand.IntN(n)
+					next.Place = found[n].Place()
+					f.take(found[:n], next)
+					return errBroken
+				}
+				f.take(found, next)
+				return nil
+			})
 		if err == nil {
 			f.from = next
 		}
@@ -140,7 +146,8 @@ func (f *follower) take(found []timeline.Listed, next events.Mark) {
 		e := &found[i]
 		f.times[e.MessageID]++
 		if e.Position.DueMS < f.last {
-			f.wrong = append(f.wrong, fmt.Sprintf("event %s is due %d ms before the last one", e.MessageID, f.last-e.Position.DueMS))
+			f.wrong = append(f.wrong, fmt.Sprintf("event %s is due %d ms before the last one",
+				e.MessageID, f.last-e.Position.DueMS))
 		}
 		f.last = e.Position.DueMS
 	}

@@ -28,15 +28,17 @@ func (m *member) list(t *testing.T, l timeline.List) (all []timeline.Listed, pie
 	return all, pieces
 }
 
-// Every node lists the events of all partitions in the order of their due times, with or without a replica, and as soon
-// as they are published.
+// Every node lists the events of all partitions in the order of their due times, with or without a
+// replica, and as soon as they are published.
 func TestListAndFind(t *testing.T) {
 	inWorld(t, 4, 1, func(t *testing.T, w *world) {
 		w.well()
 		topic := w.at(1).create(t, wire.CreateTopic{Name: "t", Partitions: 5}).Topic
 		batch := make([]timeline.NewEvent, 2500)
 		for i := range batch {
-			batch[i] = timeline.NewEvent{MessageID: fmt.Sprint("m", i), OrderingKey: []byte{byte(i)}, DelayMS: 1_000_000 + int64(i*7919%2500)}
+			batch[i] = timeline.NewEvent{
+				MessageID: fmt.Sprint("m", i), OrderingKey: []byte{byte(i)}, DelayMS: 1_000_000 + int64(i*7919%2500),
+			}
 		}
 		if err := failed(w.at(2).events.Publish(t.Context(), events.Batch{Topic: "t", Events: batch})); err != nil {
 			t.Fatal(err)
@@ -48,21 +50,28 @@ func TestListAndFind(t *testing.T) {
 			if len(all) != 2500 || !inOrder || pieces < 2 {
 				t.Errorf("node %d lists %d events in %d pieces, in order: %v", id+1, len(all), pieces, inOrder)
 			}
-			if some, _ := m.list(t, timeline.List{Filter: timeline.Filter{States: timeline.Pending, IDPrefix: "m24"}, Events: 7}); len(some) != 7 || some[0].MessageID[:3] != "m24" {
+			if some, _ := m.list(t, timeline.List{
+				Filter: timeline.Filter{States: timeline.Pending, IDPrefix: "m24"}, Events: 7,
+			}); len(some) != 7 || some[0].MessageID[:3] != "m24" {
 				t.Errorf("node %d lists %+v", id+1, some)
 			}
-			f, err := m.events.Find(t.Context(), "t", &events.Ref{Ref: timeline.Ref{MessageID: "m77"}, OrderingKey: []byte{77}})
+			f, err := m.events.Find(t.Context(), "t",
+				&events.Ref{Ref: timeline.Ref{MessageID: "m77"}, OrderingKey: []byte{77}})
 			if err != nil || f == nil || f.MessageID != "m77" {
 				t.Errorf("node %d finds %+v, %v", id+1, f, err)
 			}
-			if f, err = m.events.Find(t.Context(), "t", &events.Ref{Ref: timeline.Ref{MessageID: "m77"}, OrderingKey: []byte{1}}); err != nil || f != nil {
+			if f, err = m.events.Find(t.Context(), "t",
+				&events.Ref{Ref: timeline.Ref{MessageID: "m77"}, OrderingKey: []byte{1}}); err != nil || f != nil {
 				t.Errorf("node %d finds %+v, %v", id+1, f, err)
 			}
 		}
 		stop := errors.New("enough")
 		var mark events.Mark
 		l := timeline.List{Filter: timeline.Filter{States: timeline.Pending}}
-		err := w.at(1).events.List(t.Context(), "t", nil, mark, l, func(_ []timeline.Listed, next events.Mark) error { mark = next; return stop })
+		err := w.at(1).events.List(t.Context(), "t", nil, mark, l, func(_ []timeline.Listed, next events.Mark) error {
+			mark = next
+			return stop
+		})
 		if err != stop || mark.Topic != topic.ID {
 			t.Errorf("%+v, %v", mark, err)
 		}
@@ -70,7 +79,8 @@ func TestListAndFind(t *testing.T) {
 		if err = w.at(1).events.List(t.Context(), "t", nil, mark, l, nil); fault.KindOf(err) != fault.Invalid {
 			t.Error(err)
 		}
-		if _, err = w.at(1).events.Find(t.Context(), "t", &events.Ref{Partition: 5}); fault.KindOf(err) != fault.Invalid {
+		if _, err = w.at(1).events.Find(t.Context(), "t",
+			&events.Ref{Partition: 5}); fault.KindOf(err) != fault.Invalid {
 			t.Error(err)
 		}
 	})
@@ -91,7 +101,8 @@ func TestChanges(t *testing.T) {
 		count := func(want uint64) {
 			t.Helper()
 			for id := range base.NodeID(4) {
-				steps, err := w.at(id+1).events.Count(t.Context(), "t", &timeline.Count{Filter: timeline.Filter{States: timeline.Pending}})
+				steps, err := w.at(id+1).events.Count(t.Context(), "t",
+					&timeline.Count{Filter: timeline.Filter{States: timeline.Pending}})
 				if err != nil || len(steps) != 1 || steps[0].Events != want {
 					t.Errorf("node %d counts %+v, %v; want %d", id+1, steps, err, want)
 				}
@@ -99,31 +110,40 @@ func TestChanges(t *testing.T) {
 		}
 		count(2500)
 		id := func(s string) events.Ref { return events.Ref{Ref: timeline.Ref{MessageID: s}} }
-		changes, err := w.at(4).events.Cancel(t.Context(), base.RequestID{}, "t", []events.Ref{id("m1"), id("m2"), id("none"), id("m3"), id("m1")})
+		changes, err := w.at(4).events.Cancel(t.Context(), base.RequestID{}, "t",
+			[]events.Ref{id("m1"), id("m2"), id("none"), id("m3"), id("m1")})
 		var answers []timeline.ChangeResult
 		for _, c := range changes {
 			answers = append(answers, c.Result)
 		}
-		if want := []timeline.ChangeResult{timeline.ResultCancelled, timeline.ResultCancelled, timeline.ResultNotFound, timeline.ResultCancelled, timeline.ResultAlreadyCancelled}; err != nil || !slices.Equal(answers, want) {
+		if want := []timeline.ChangeResult{
+			timeline.ResultCancelled, timeline.ResultCancelled, timeline.ResultNotFound, timeline.ResultCancelled,
+			timeline.ResultAlreadyCancelled,
+		}; err != nil || !slices.Equal(answers, want) {
 			t.Errorf("answered %v, %v", answers, err)
 		}
 		count(2497)
 		ref := id("m4")
-		if c, err := w.at(3).events.Move(t.Context(), base.RequestID{}, "t", &ref, timeline.Move{DelayMS: 9}); err != nil || c.Result != timeline.ResultMoved {
+		if c, err := w.at(3).events.Move(t.Context(), base.RequestID{}, "t", &ref,
+			timeline.Move{DelayMS: 9}); err != nil || c.Result != timeline.ResultMoved {
 			t.Errorf("%+v, %v", c, err)
 		}
 		var total events.Cancels
 		var pieces int
-		err = w.at(4).events.CancelWhere(t.Context(), "t", events.Mark{}, timeline.Filter{States: timeline.Pending, IDPrefix: "m"}, false, func(n events.Cancels, _ events.Mark) error {
+		err = w.at(4).events.CancelWhere(t.Context(), "t", events.Mark{}, timeline.Filter{
+			States: timeline.Pending, IDPrefix: "m",
+		}, false, func(n events.Cancels, _ events.Mark) error {
 			total.Cancelled += n.Cancelled
 			total.Withdrawn += n.Withdrawn
 			pieces++
 			return nil
 		})
-		if n := total.Cancelled + total.Withdrawn; err != nil || n != 2497 && n != 2496 || pieces < 2 { // the one that was moved may be due
+		// the one that was moved may be due
+		if n := total.Cancelled + total.Withdrawn; err != nil || n != 2497 && n != 2496 || pieces < 2 {
 			t.Errorf("cancelled %+v in %d pieces, %v", total, pieces, err)
 		}
-		steps, err := w.at(1).events.Count(t.Context(), "t", &timeline.Count{Filter: timeline.Filter{States: timeline.Pending}})
+		steps, err := w.at(1).events.Count(t.Context(), "t",
+			&timeline.Count{Filter: timeline.Filter{States: timeline.Pending}})
 		if err != nil || len(steps) != 0 {
 			t.Errorf("%+v are left, %v", steps, err)
 		}
@@ -151,16 +171,18 @@ func TestQuestionsLeaveAFrozenLeader(t *testing.T) {
 		}
 		w.freeze(leader)
 		for began := time.Now(); ; {
-			err := other.events.List(t.Context(), "t", nil, events.Mark{}, list, func(all []timeline.Listed, _ events.Mark) error {
-				if len(all) != 1 {
-					t.Errorf("listed %+v", all)
-				}
-				return nil
-			})
+			err := other.events.List(t.Context(), "t", nil, events.Mark{}, list,
+				func(all []timeline.Listed, _ events.Mark) error {
+					if len(all) != 1 {
+						t.Errorf("listed %+v", all)
+					}
+					return nil
+				})
 			if err == nil {
 				return
 			}
-			if fault.KindOf(err) != fault.Deadline || time.Since(began) > 20*time.Second { // votes may be split again and again
+			// votes may be split again and again
+			if fault.KindOf(err) != fault.Deadline || time.Since(began) > 20*time.Second {
 				t.Fatal(err)
 			}
 		}

@@ -65,8 +65,10 @@ func newGatedGateway(t *testing.T, gates *admission.RangeLimiter) (*Gateway, *wi
 	tap, hand := &wireTap{}, clock.NewManual(1e12)
 	peers := rpc.New(rpc.Options{Node: 9, Clock: hand, Transport: tap})
 	s, err := store.Open(store.Options{
-		Machines: store.Machines{base.ProtocolRaft: func(s replication.Start) (replica.Machine, error) { return raft.New(raft.Options{Start: s}) }},
-		Node:     9, Clock: hand, Peers: peers, Log: logs, Engine: engine.NewMem(engine.MemOptions{}), Transport: tap,
+		Machines: store.Machines{base.ProtocolRaft: func(s replication.Start) (replica.Machine, error) {
+			return raft.New(raft.Options{Start: s})
+		}},
+		Node: 9, Clock: hand, Peers: peers, Log: logs, Engine: engine.NewMem(engine.MemOptions{}), Transport: tap,
 		Logger: slog.New(slog.DiscardHandler), Fatal: func(err error) { t.Error(err) },
 	})
 	if err != nil {

@@ -19,8 +19,9 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// A group has a record in the catalogue and one in each partition. A change is made in the catalogue first, which
-// then is not ready until all partitions know of it. Whoever meets such a record completes the change.
+// A group has a record in the catalogue and one in each partition. A change is made in the
+// catalogue first, which then is not ready until all partitions know of it. Whoever meets such a
+// record completes the change.
 
 // Groups changes and describes groups, and their dead letters.
 type Groups struct{ *Gateway }
@@ -31,8 +32,11 @@ type NewGroup struct {
 	Policy timeline.Policy // zero fields mean the defaults
 }
 
-// EnsureGroup returns a group of a topic that has a cursor in every partition. made says that it is new.
-func (g *Gateway) EnsureGroup(ctx context.Context, t *catalogue.Topic, name string, as NewGroup) (group catalogue.Group, made bool, err error) {
+// EnsureGroup returns a group of a topic that has a cursor in every partition. made says that it is
+// new.
+func (g *Gateway) EnsureGroup(
+	ctx context.Context, t *catalogue.Topic, name string, as NewGroup,
+) (group catalogue.Group, made bool, err error) {
 	if err := as.Policy.Check(); err != nil {
 		return group, false, err
 	}
@@ -58,7 +62,8 @@ func (g *Gateway) EnsureGroup(ctx context.Context, t *catalogue.Topic, name stri
 	return group, true, err
 }
 
-// checkStart refuses a start that partitions would refuse, because the group could never begin, and a position for several of them.
+// checkStart refuses a start that partitions would refuse, because the group could never begin, and
+// a position for several of them.
 func checkStart(ctx context.Context, r *router.Router, t *catalogue.Topic, start *timeline.Start) error {
 	if start.Rule != timeline.StartBehind {
 		return nil
@@ -84,7 +89,8 @@ func (g *Gateway) group(ctx context.Context, t *catalogue.Topic, name string) (c
 		group, err = g.complete(ctx, t, group)
 	}
 	if err == nil && (!ok || group.Deleted) {
-		err = fault.New(fault.NotFound, "topic %q has no group %q", t.Name, name).WithRemedy("see `almanac group list %s`", fault.Word(t.Name))
+		err = fault.New(fault.NotFound, "topic %q has no group %q",
+			t.Name, name).WithRemedy("see `almanac group list %s`", fault.Word(t.Name))
 	}
 	return group, err
 }
@@ -100,7 +106,9 @@ func (g *Gateway) complete(ctx context.Context, t *catalogue.Topic, group catalo
 	}
 	err := g.eachRange(ctx, t, wholeTopic(t), func(partitions []base.PartitionID) (command.Header, any) {
 		if group.Deleted {
-			return command.Header{Kind: command.KindChangeGroup}, &timeline.ChangeGroup{Group: group.ID, Delete: true, Partitions: partitions}
+			return command.Header{Kind: command.KindChangeGroup}, &timeline.ChangeGroup{
+				Group: group.ID, Delete: true, Partitions: partitions,
+			}
 		}
 		return command.Header{Kind: command.KindCreateGroup}, &timeline.CreateGroup{
 			Group: group.ID, Start: group.Start, Policy: group.Policy, Partitions: partitions,
@@ -117,9 +125,12 @@ func (g *Gateway) complete(ctx context.Context, t *catalogue.Topic, group catalo
 	return *reply.Group, nil
 }
 
-// eachRange has a command about a group ordered by each range of some partitions. Their clocks may be ahead of the oracle. It waits
-// until that has caught up, so that a group that begins at the latest event gets all that fall due from then on (E2).
-func (g *Gateway) eachRange(ctx context.Context, t *catalogue.Topic, whole part, body func([]base.PartitionID) (command.Header, any)) error {
+// eachRange has a command about a group ordered by each range of some partitions. Their clocks may
+// be ahead of the oracle. It waits until that has caught up, so that a group that begins at the
+// latest event gets all that fall due from then on (E2).
+func (g *Gateway) eachRange(
+	ctx context.Context, t *catalogue.Topic, whole part, body func([]base.PartitionID) (command.Header, any),
+) error {
 	h, _ := body(nil)
 	err := g.router.ProposeEach(ctx, keys.PartitionSpan(t.ID, whole.from, whole.to), h, true, func(part base.Span) any {
 		var partitions []base.PartitionID
@@ -149,7 +160,8 @@ func (g Groups) change(ctx context.Context, t *catalogue.Topic, group catalogue.
 		return group, err
 	}
 	group, err = g.complete(ctx, t, *reply.Group)
-	return group, fault.Partial(err, "the group was changed, but some partitions do not have the change yet", remedyIncomplete)
+	return group, fault.Partial(err, "the group was changed, but some partitions do not have the change yet",
+		remedyIncomplete)
 }
 
 // Create makes a group. It fails with AlreadyExists if there is one.
@@ -157,7 +169,8 @@ func (g Groups) Create(ctx context.Context, topic, name string, as NewGroup) (gr
 	err = g.onTopic(ctx, topic, func(t *catalogue.Topic) error {
 		made := false
 		if group, made, err = g.EnsureGroup(ctx, t, name, as); err == nil && !made {
-			return fault.New(fault.AlreadyExists, "topic %q has a group %q", topic, name).WithRemedy("change it with `almanac group alter`")
+			return fault.New(fault.AlreadyExists, "topic %q has a group %q",
+				topic, name).WithRemedy("change it with `almanac group alter`")
 		}
 		if made {
 			return fault.Partial(err, "the group was created, but some partitions do not have it yet", remedyIncomplete)
@@ -168,7 +181,9 @@ func (g Groups) Create(ctx context.Context, topic, name string, as NewGroup) (gr
 }
 
 // Alter changes the policy of a group.
-func (g Groups) Alter(ctx context.Context, topic, name string, alter func(*timeline.Policy)) (group catalogue.Group, err error) {
+func (g Groups) Alter(
+	ctx context.Context, topic, name string, alter func(*timeline.Policy),
+) (group catalogue.Group, err error) {
 	err = g.onTopic(ctx, topic, func(t *catalogue.Topic) error {
 		if group, err = g.group(ctx, t, name); err != nil {
 			return err
@@ -199,8 +214,8 @@ func (g Groups) Delete(ctx context.Context, topic, name string) error {
 	})
 }
 
-// Reset has a group begin anew from another place, in one partition or, if only is nil, in all. It returns what that does in each
-// partition, as of a moment before. With dry it does nothing else.
+// Reset has a group begin anew from another place, in one partition or, if only is nil, in all. It
+// returns what that does in each partition, as of a moment before. With dry it does nothing else.
 func (g Groups) Reset(
 	ctx context.Context, topic, name string, only *base.Partition, to timeline.Start, dry bool,
 ) (effects []timeline.ResetEffect, err error) {
@@ -226,7 +241,8 @@ func (g Groups) Reset(
 		effects = nil
 		var mu sync.Mutex
 		err = g.eachPart(ctx, t, whole, func(p part) error {
-			reply, err := g.router.ReadEvents(ctx, &wire.EventRead{Topic: t.ID, From: p.from, To: p.to, Status: group.ID, Reset: &to})
+			reply, err := g.router.ReadEvents(ctx,
+				&wire.EventRead{Topic: t.ID, From: p.from, To: p.to, Status: group.ID, Reset: &to})
 			if err == nil {
 				mu.Lock()
 				defer mu.Unlock()
@@ -237,7 +253,8 @@ func (g Groups) Reset(
 		if err != nil || dry {
 			return err
 		}
-		// The range's clock may stand still, so the command brings a time to judge the new place by.
+		// The range's clock may stand still, so the command brings a time to judge the new place
+		// by.
 		h := command.Header{Kind: command.KindChangeGroup, Timed: true}
 		err = g.eachRange(ctx, t, whole, func(partitions []base.PartitionID) (command.Header, any) {
 			return h, &timeline.ChangeGroup{Group: group.ID, To: to, Partitions: partitions}

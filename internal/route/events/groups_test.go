@@ -31,7 +31,10 @@ func take(t *testing.T, sub *events.Subscription, n int) (got []wire.Delivery) {
 }
 
 // settle answers deliveries of a group in the way that f says.
-func settle(t *testing.T, m *member, g base.GroupID, list []wire.Delivery, f func(*timeline.SettleBatch, *wire.Delivery), want timeline.Outcome) {
+func settle(
+	t *testing.T, m *member, g base.GroupID, list []wire.Delivery, f func(*timeline.SettleBatch, *wire.Delivery),
+	want timeline.Outcome,
+) {
 	t.Helper()
 	for i := range list {
 		b := timeline.SettleBatch{Partition: list[i].Partition, Group: g, Generation: list[i].Generation}
@@ -45,11 +48,13 @@ func settle(t *testing.T, m *member, g base.GroupID, list []wire.Delivery, f fun
 func ackIt(b *timeline.SettleBatch, d *wire.Delivery) { b.Acks = append(b.Acks, d.Event.Position) }
 
 func refuse(b *timeline.SettleBatch, d *wire.Delivery) {
-	b.Failures = append(b.Failures, timeline.Failure{Position: d.Event.Position, Kind: timeline.FailureNack, Attempt: d.Attempt, Error: "no"})
+	b.Failures = append(b.Failures,
+		timeline.Failure{Position: d.Event.Position, Kind: timeline.FailureNack, Attempt: d.Attempt, Error: "no"})
 }
 
-// The life of a group, over all ranges of a topic: its events fail, die, are tried again, and come anew after a
-// reset. Acks of deliveries before that count no more. Its members hear that it was deleted, and then it begins anew.
+// The life of a group, over all ranges of a topic: its events fail, die, are tried again, and come
+// anew after a reset. Acks of deliveries before that count no more. Its members hear that it was
+// deleted, and then it begins anew.
 func TestLifeOfAGroup(t *testing.T) {
 	inWorld(t, 3, 7, func(t *testing.T, w *world) {
 		w.well()
@@ -100,7 +105,8 @@ func TestLifeOfAGroup(t *testing.T) {
 
 		letters, done := &events.DeadLetterSelection{Topic: "t", Group: "g"}, uint64(0)
 		progress := func(so uint64) error { done = so; return nil }
-		must(groups.Purge(t.Context(), &events.DeadLetterSelection{Topic: "t", Group: "g", Error: new("another error")}, progress))
+		must(groups.Purge(t.Context(), &events.DeadLetterSelection{Topic: "t", Group: "g", Error: new("another error")},
+			progress))
 		if _, dead := sums(); done != 0 || dead != uint64(n) {
 			t.Fatalf("%d letters with other errors were purged, and %d are left", done, dead)
 		}

@@ -14,8 +14,9 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// The replicas of a node are far behind, and the cluster is well. Reads through this node go to other replicas: the first ones after a
-// moment, and all others at once. When the replicas have caught up, they serve again.
+// The replicas of a node are far behind, and the cluster is well. Reads through this node go to
+// other replicas: the first ones after a moment, and all others at once. When the replicas have
+// caught up, they serve again.
 func TestReadsThroughANodeWhoseReplicasAreFarBehind(t *testing.T) {
 	inWorld(t, 3, 1, func(t *testing.T, w *world) {
 		w.well()
@@ -44,7 +45,8 @@ func TestReadsThroughANodeWhoseReplicasAreFarBehind(t *testing.T) {
 		lag(behind)
 		write := func(value string) {
 			t.Helper()
-			if _, _, err := other.router.Txn(t.Context(), base.RequestAttempt{}, &mvcc.Txn{Then: []mvcc.Op{{Kind: mvcc.OpPut, Span: key, Value: []byte(value)}}}); err != nil {
+			if _, _, err := other.router.Txn(t.Context(), base.RequestAttempt{},
+				&mvcc.Txn{Then: []mvcc.Op{{Kind: mvcc.OpPut, Span: key, Value: []byte(value)}}}); err != nil {
 				t.Fatal(err)
 			}
 			if err := other.publish(t.Context(), "t", value); err != nil {
@@ -61,7 +63,8 @@ func TestReadsThroughANodeWhoseReplicasAreFarBehind(t *testing.T) {
 				return err == nil && string(got.Results[0].KVs[0].Value) == value, err
 			},
 			"scan": func(ctx context.Context, value string) (bool, error) {
-				got, err := far.router.Read(ctx, wire.ReadRequest{Reads: []wire.Read{{Span: keys.KeyspaceSpan(base.DefaultKeyspace)}}})
+				got, err := far.router.Read(ctx,
+					wire.ReadRequest{Reads: []wire.Read{{Span: keys.KeyspaceSpan(base.DefaultKeyspace)}}})
 				return err == nil && string(got.Results[0].KVs[0].Value) == value, err
 			},
 			"find": func(ctx context.Context, value string) (bool, error) {

@@ -80,7 +80,8 @@ func (l *lane) giveBack(from, to uint64) {
 	l.granted += to - from
 }
 
-// turnAway returns deliveries to the group for which the client has no credit. The caller holds sub.mu.
+// turnAway returns deliveries to the group for which the client has no credit. The caller holds
+// sub.mu.
 func (l *lane) turnAway(from, to uint64) {
 	if n := len(l.returned); n > 0 && l.returned[n-1].To == from {
 		l.returned[n-1].To = to
@@ -159,7 +160,9 @@ func (k *laneSink) Deliver(first uint64, deliveries []wire.Delivery) {
 	}
 	now := s.gateway.store.Clock().Mono()
 	for i := range n {
-		s.queue = append(s.queue, queued{lane: l, number: first + uint64(i), delivery: deliveries[i], bytes: each[i], at: now})
+		s.queue = append(s.queue, queued{
+			lane: l, number: first + uint64(i), delivery: deliveries[i], bytes: each[i], at: now,
+		})
 	}
 	l.received += uint64(n)
 	l.open -= n
@@ -202,7 +205,8 @@ func (l *lane) run(ctx context.Context) {
 		if err == nil {
 			continue
 		}
-		if gone := l.sub.gateway.topicGone(ctx, &l.sub.topic, err); fault.KindOf(gone) == fault.NotFound && gone != err {
+		if gone := l.sub.gateway.topicGone(ctx, &l.sub.topic, err); fault.KindOf(gone) == fault.NotFound &&
+			gone != err {
 			l.sub.fail(gone)
 			return
 		} else if fault.KindOf(err) == fault.NotFound && !restored {
@@ -219,18 +223,19 @@ func (l *lane) run(ctx context.Context) {
 	}
 }
 
-// openSession opens a session at the orderer of the range that holds the lane's partitions. Each try has
-// a session of its own.
+// openSession opens a session at the orderer of the range that holds the lane's partitions. Each
+// try has a session of its own.
 func (l *lane) openSession(ctx context.Context) error {
 	g := l.sub.gateway
 	ctx, cancel := g.router.Bound(ctx)
 	defer cancel()
-	return g.router.Do(ctx, &router.Request{Span: base.PointSpan(l.key(0)), Task: router.Attempt(func(q *router.Request) {
-		l.close()
-		l.cut(q.Route().Desc.Span)
-		l.newSession(q.Route().Desc.Range, q.Leader())
-		l.tell(min(q.Left(), g.opts.Attempt), q.HandleResponse)
-	})})
+	return g.router.Do(ctx, &router.Request{Span: base.PointSpan(l.key(0)),
+		Task: router.Attempt(func(q *router.Request) {
+			l.close()
+			l.cut(q.Route().Desc.Span)
+			l.newSession(q.Route().Desc.Range, q.Leader())
+			l.tell(min(q.Left(), g.opts.Attempt), q.HandleResponse)
+		})})
 }
 
 // key returns the key of the lane's i-th partition.
@@ -238,7 +243,8 @@ func (l *lane) key(i int) []byte {
 	return keys.Partition(base.PartitionID{Topic: l.sub.topic.ID, Partition: l.partitions[i]})
 }
 
-// cut leaves the partitions that lie beyond the lane's range, which was split, to a lane of their own.
+// cut leaves the partitions that lie beyond the lane's range, which was split, to a lane of their
+// own.
 func (l *lane) cut(own base.Span) {
 	for i := range l.partitions {
 		if own.ContainsKey(l.key(i)) {
@@ -312,7 +318,8 @@ func (l *lane) close() {
 		return
 	}
 	m := l.end()
-	l.sub.gateway.peers.Call(l.orderer, wire.MethodSessionClose, l.at, m.Append(nil), time.Second, func([]byte, error) {})
+	l.sub.gateway.peers.Call(l.orderer, wire.MethodSessionClose, l.at, m.Append(nil), time.Second,
+		func([]byte, error) {})
 	l.sub.gateway.store.Sessions().Close(m.Session)
 }
 
@@ -399,7 +406,8 @@ func (l *lane) tell(timeout time.Duration, done func(error)) {
 	})
 }
 
-// heard takes the orderer's answer: it knows the session, the number of its next delivery, and why there are no more.
+// heard takes the orderer's answer: it knows the session, the number of its next delivery, and why
+// there are no more.
 func (l *lane) heard(session uint64, m *wire.SessionOpened) {
 	l.sub.mu.Lock()
 	defer l.sub.mu.Unlock()

@@ -34,8 +34,8 @@ func (b slowBatch) Commit(sync bool) error {
 	return b.Batch.Commit(sync)
 }
 
-// Several advances of a range's clock can wait for the same sync. Events are therefore late by about
-// one and a half syncs, not by three.
+// Several advances of a range's clock can wait for the same sync. Events are therefore late by
+// about one and a half syncs, not by three.
 func TestE2SlowSyncsDelayEventsOnce(t *testing.T) {
 	const syncDelay = 400 * time.Millisecond
 	inWorld(t, 1, 1, func(t *testing.T, w *world) {
@@ -69,8 +69,10 @@ func TestE2SlowSyncsDelayEventsOnce(t *testing.T) {
 			}
 		}
 		slices.Sort(late)
-		if earliest, median := late[0], late[len(late)/2]; earliest < 0 || median < syncDelay/2 || median > 2*syncDelay {
-			t.Errorf("with syncs of %v, events are late by at least %v, and by %v in the median", syncDelay, earliest, median)
+		if earliest, median := late[0], late[len(late)/2]; earliest < 0 || median < syncDelay/2 ||
+			median > 2*syncDelay {
+			t.Errorf("with syncs of %v, events are late by at least %v, and by %v in the median",
+				syncDelay, earliest, median)
 		}
 	})
 }

@@ -23,9 +23,11 @@ type DeadLetterSelection struct {
 	Error        *string // the last failure said this
 }
 
-// DeadLetters calls found with one piece after another of the selected dead letters, by partition and number; at
-// most limit letters, if that is above 0.
-func (g Groups) DeadLetters(ctx context.Context, s *DeadLetterSelection, limit int, found func(base.Partition, []timeline.DeadLetter) error) error {
+// DeadLetters calls found with one piece after another of the selected dead letters, by partition
+// and number; at most limit letters, if that is above 0.
+func (g Groups) DeadLetters(
+	ctx context.Context, s *DeadLetterSelection, limit int, found func(base.Partition, []timeline.DeadLetter) error,
+) error {
 	s, _, err := g.present(ctx, s)
 	if err != nil {
 		return err
@@ -35,9 +37,12 @@ func (g Groups) DeadLetters(ctx context.Context, s *DeadLetterSelection, limit i
 	})
 }
 
-// present returns what s selects of the letters that there are, so that an end is in sight however fast others come. The time of a letter is
-// that of its range's clock, which may be ahead of the oracle. after is how long to wait until later letters surely have a later time.
-func (g Groups) present(ctx context.Context, s *DeadLetterSelection) (_ *DeadLetterSelection, after time.Duration, err error) {
+// present returns what s selects of the letters that there are, so that an end is in sight however
+// fast others come. The time of a letter is that of its range's clock, which may be ahead of the
+// oracle. after is how long to wait until later letters surely have a later time.
+func (g Groups) present(
+	ctx context.Context, s *DeadLetterSelection,
+) (_ *DeadLetterSelection, after time.Duration, err error) {
 	now, err := g.router.FreshTimestamp(ctx)
 	if err != nil {
 		return nil, 0, err
@@ -50,7 +55,8 @@ func (g Groups) present(ctx context.Context, s *DeadLetterSelection) (_ *DeadLet
 }
 
 func (g Groups) eachLetters(
-	ctx context.Context, s *DeadLetterSelection, limit int, found func(base.PartitionID, base.GroupID, []timeline.DeadLetter) error,
+	ctx context.Context, s *DeadLetterSelection, limit int,
+	found func(base.PartitionID, base.GroupID, []timeline.DeadLetter) error,
 ) error {
 	return g.onTopic(ctx, s.Topic, func(t *catalogue.Topic) error {
 		group, err := g.group(ctx, t, s.Group)
@@ -83,7 +89,8 @@ func (g Groups) lettersOf(
 		ask.From, ask.Limit = *s.Number, 1
 	}
 	for {
-		reply, err := g.router.ReadEvents(ctx, &wire.EventRead{Topic: p.Topic, From: p.Partition, To: p.Partition + 1, DeadLetters: &ask})
+		reply, err := g.router.ReadEvents(ctx,
+			&wire.EventRead{Topic: p.Topic, From: p.Partition, To: p.Partition + 1, DeadLetters: &ask})
 		if err != nil {
 			return n, err
 		}
@@ -111,18 +118,22 @@ func (g Groups) lettersOf(
 	}
 }
 
-// Redrive has a group get the events of dead letters again, at most rate in a second if that is above 0. It calls
-// progress with the number so far. Events that the group gives up again meanwhile stay there.
+// Redrive has a group get the events of dead letters again, at most rate in a second if that is
+// above 0. It calls progress with the number so far. Events that the group gives up again meanwhile
+// stay there.
 func (g Groups) Redrive(ctx context.Context, s *DeadLetterSelection, rate int, progress func(done uint64) error) error {
 	return g.changeLetters(ctx, s, true, rate, progress)
 }
 
-// Purge forgets dead letters that there are when it begins. It calls progress with the number so far.
+// Purge forgets dead letters that there are when it begins. It calls progress with the number so
+// far.
 func (g Groups) Purge(ctx context.Context, s *DeadLetterSelection, progress func(done uint64) error) error {
 	return g.changeLetters(ctx, s, false, 0, progress)
 }
 
-func (g Groups) changeLetters(ctx context.Context, s *DeadLetterSelection, redrive bool, rate int, progress func(done uint64) error) error {
+func (g Groups) changeLetters(
+	ctx context.Context, s *DeadLetterSelection, redrive bool, rate int, progress func(done uint64) error,
+) error {
 	s, after, err := g.present(ctx, s)
 	if err == nil {
 		err = sleep(ctx, after)

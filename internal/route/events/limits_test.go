@@ -13,8 +13,8 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// While the limits of a topic change, a range that is away holds up no publishes to the others. It learns the limits later, although
-// the one who changed them has given up.
+// While the limits of a topic change, a range that is away holds up no publishes to the others. It
+// learns the limits later, although the one who changed them has given up.
 func TestPublishesGoOnWhileLimitsChange(t *testing.T) {
 	inWorld(t, 3, 1, func(t *testing.T, w *world) {
 		w.well()
@@ -28,7 +28,8 @@ func TestPublishesGoOnWhileLimitsChange(t *testing.T) {
 		defer cancel()
 		at := make(map[base.NodeID]uint32) // partitions by node
 		for p := range uint32(3) {
-			rt, err := one.router.Lookup(ctx, keys.Partition(base.PartitionID{Topic: topic.ID, Partition: base.Partition(p)}))
+			rt, err := one.router.Lookup(ctx,
+				keys.Partition(base.PartitionID{Topic: topic.ID, Partition: base.Partition(p)}))
 			if err != nil {
 				t.Fatal(err)
 			}
@@ -51,7 +52,8 @@ func TestPublishesGoOnWhileLimitsChange(t *testing.T) {
 		}
 		for _, n := range []base.NodeID{1, 2} {
 			p := at[n]
-			out, err := one.events.Publish(t.Context(), events.Batch{Topic: "t", Partition: &p, Events: make([]timeline.NewEvent, 1)})
+			out, err := one.events.Publish(t.Context(),
+				events.Batch{Topic: "t", Partition: &p, Events: make([]timeline.NewEvent, 1)})
 			if err != nil || out[0].Err != nil {
 				t.Errorf("a publish to node %d: %+v, %v", n, out, err)
 			}

@@ -13,20 +13,24 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// restoreCursors creates the cursor of a complete group in each partition that lacks it, and changes
-// nothing in the others. The release with data format 9 lost the cursors in empty partitions when it
-// converted a directory of format 1. Every event in such a partition was published after the group
-// was created, so the cursor starts at the earliest event, whatever the group's start rule.
+// restoreCursors creates the cursor of a complete group in each partition that lacks it, and
+// changes nothing in the others. The release with data format 9 lost the cursors in empty
+// partitions when it converted a directory of format 1. Every event in such a partition was
+// published after the group was created, so the cursor starts at the earliest event, whatever the
+// group's start rule.
 func (g *Gateway) restoreCursors(ctx context.Context, t *catalogue.Topic, group catalogue.Group) error {
 	return g.eachRange(ctx, t, wholeTopic(t), func(partitions []base.PartitionID) (command.Header, any) {
 		return command.Header{Kind: command.KindCreateGroup}, &timeline.CreateGroup{
-			Group: group.ID, Start: timeline.Start{Rule: timeline.StartEarliest}, Policy: group.Policy, Partitions: partitions,
+			Group:      group.ID,
+			Start:      timeline.Start{Rule: timeline.StartEarliest},
+			Policy:     group.Policy,
+			Partitions: partitions,
 		}
 	})
 }
 
-// protectFromRetention restores the cursors of all groups of a topic that has a retention. Retention
-// only spares the unacked events of a group that has a cursor in their partition.
+// protectFromRetention restores the cursors of all groups of a topic that has a retention.
+// Retention only spares the unacked events of a group that has a cursor in their partition.
 func (g *Gateway) protectFromRetention(ctx context.Context, t *catalogue.Topic) error {
 	if t.Limits.RetentionMS == 0 && t.Limits.RetentionBytes == 0 {
 		return nil

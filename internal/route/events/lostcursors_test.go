@@ -23,7 +23,10 @@ func TestRetentionSparesEventsOfGroupThatLostItsCursor(t *testing.T) {
 				limits.RetentionMS = 1000
 			}
 			topic := m.create(t, wire.CreateTopic{Name: "t", Partitions: 1, Limits: limits}).Topic
-			create := &wire.CreateGroup{Topic: topic.ID, TopicName: "t", Name: "g", Start: earliest.Start, Policy: timeline.Policy{}.WithDefaults()}
+			create := &wire.CreateGroup{
+				Topic: topic.ID, TopicName: "t", Name: "g", Start: earliest.Start,
+				Policy: timeline.Policy{}.WithDefaults(),
+			}
 			reply, err := m.router.CallPlacement(t.Context(), &wire.PlacementRequest{CreateGroup: create})
 			if err != nil {
 				t.Fatal(err)
@@ -35,7 +38,8 @@ func TestRetentionSparesEventsOfGroupThatLostItsCursor(t *testing.T) {
 			if retainedBefore {
 				m.events.RestoreLostCursors(t.Context())
 			} else {
-				_, err = m.events.AlterTopic(t.Context(), wire.AlterTopic{Name: "t", LimitsChange: wire.LimitsChange{RetentionMS: new(int64(1000))}})
+				_, err = m.events.AlterTopic(t.Context(),
+					wire.AlterTopic{Name: "t", LimitsChange: wire.LimitsChange{RetentionMS: new(int64(1000))}})
 			}
 			if err := errors.Join(err, m.publish(t.Context(), "t", "kept")); err != nil {
 				t.Fatal(err)
@@ -60,9 +64,12 @@ func TestEnsureGroupSkipsIDsOfDeletedGroups(t *testing.T) {
 		m := w.at(1)
 		topic := m.create(t, wire.CreateTopic{Name: "t", Partitions: 1}).Topic
 		for id := base.GroupID(1); id <= 2; id++ {
-			err := m.router.ProposeEach(t.Context(), topic.Span(), command.Header{Kind: command.KindChangeGroup}, true, func(base.Span) any {
-				return &timeline.ChangeGroup{Group: id, Delete: true, Partitions: []base.PartitionID{{Topic: topic.ID}}}
-			})
+			err := m.router.ProposeEach(t.Context(), topic.Span(), command.Header{Kind: command.KindChangeGroup}, true,
+				func(base.Span) any {
+					return &timeline.ChangeGroup{
+						Group: id, Delete: true, Partitions: []base.PartitionID{{Topic: topic.ID}},
+					}
+				})
 			if err != nil {
 				t.Fatal(err)
 			}

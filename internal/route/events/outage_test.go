@@ -33,7 +33,8 @@ func TestChangeThatMissesARangeHasUnknownOutcome(t *testing.T) {
 
 		_, created := g.Create(t.Context(), "t", "new", earliest)
 		deleted := g.Delete(t.Context(), "t", "deleted")
-		_, limited := g.AlterTopic(t.Context(), wire.AlterTopic{Name: "t", LimitsChange: wire.LimitsChange{QuotaBytes: new(uint64(1 << 30))}})
+		_, limited := g.AlterTopic(t.Context(),
+			wire.AlterTopic{Name: "t", LimitsChange: wire.LimitsChange{QuotaBytes: new(uint64(1 << 30))}})
 		for name, err := range map[string]error{"create": created, "delete": deleted, "alter topic": limited} {
 			if fault.KindOf(err) != fault.UnknownOutcome {
 				t.Errorf("%s: %s: %v", name, fault.KindOf(err), err)

@@ -29,7 +29,8 @@ func TestCancelOfSomePartitionsHasUnknownOutcome(t *testing.T) {
 			p, ids := newPublishing(t), idsOfBothPartitions()
 			var err error
 			go func() {
-				_, err = p.g.Cancel(t.Context(), base.RequestID{}, "t", []Ref{{Ref: timeline.Ref{MessageID: ids[0]}}, {Ref: timeline.Ref{MessageID: ids[1]}}})
+				_, err = p.g.Cancel(t.Context(), base.RequestID{}, "t",
+					[]Ref{{Ref: timeline.Ref{MessageID: ids[0]}}, {Ref: timeline.Ref{MessageID: ids[1]}}})
 			}()
 			synctest.Wait()
 			if p.fail(0, busy); want == fault.Busy {

@@ -34,13 +34,13 @@ type Batch struct {
 	Rejected []*fault.Error
 	// Atomic says that all events are published, or none. They need to have one partition.
 	Atomic bool
-	// Partition is where events without key and id go, modulo the number of partitions. If it is nil,
-	// this node chooses.
+	// Partition is where events without key and id go, modulo the number of partitions. If it is
+	// nil, this node chooses.
 	Partition *uint32
 }
 
-// Publish adds events to a topic, those of each partition in their order. The error is about the whole
-// request; each event's own is in its result.
+// Publish adds events to a topic, those of each partition in their order. The error is about the
+// whole request; each event's own is in its result.
 func (g *Gateway) Publish(ctx context.Context, b Batch) ([]Published, error) {
 	t, err := g.topic(ctx, b.Topic)
 	if err != nil || len(b.Events) == 0 {
@@ -63,7 +63,9 @@ func (g *Gateway) Publish(ctx context.Context, b Batch) ([]Published, error) {
 
 // BeginPublish begins a publish. done is called once, within timeout, on a goroutine that
 // answers other publishes too. False means that nothing was begun: Publish can do it.
-func (g *Gateway) BeginPublish(ctx context.Context, timeout time.Duration, b Batch, done func([]Published, error)) bool {
+func (g *Gateway) BeginPublish(
+	ctx context.Context, timeout time.Duration, b Batch, done func([]Published, error),
+) bool {
 	t, ok := g.topics.get(b.Topic, g.store.Clock().Coarse())
 	if !ok || t.Known == catalogue.LimitsUnknown {
 		return false
@@ -106,8 +108,10 @@ var errNotKnown = fault.New(fault.Unavailable, "the route is not known yet")
 // partition of a topic and belongs to one part, so that it is added once (K10).
 type publication struct {
 	*Gateway
-	batch     Batch
-	id        base.RequestID // the batch's, or one of this node; zero: it has seen no oracle time yet, so parts are tried once
+	batch Batch
+	// the batch's, or one of this node; zero: it has seen no oracle time yet, so parts are tried
+	// once
+	id        base.RequestID
 	results   []Published
 	topic     catalogue.Topic
 	otherwise base.Partition // for events without key and id
@@ -122,7 +126,9 @@ func (g *Gateway) newPublication(t *catalogue.Topic, b Batch) (*publication, boo
 	p.results = make([]Published, len(b.Events))
 	for i, f := range b.Rejected {
 		if f != nil {
-			p.results[i] = Published{Published: timeline.Published{Outcome: timeline.OutcomeRejected, Rejection: f}, Err: f}
+			p.results[i] = Published{
+				Published: timeline.Published{Outcome: timeline.OutcomeRejected, Rejection: f}, Err: f,
+			}
 		}
 	}
 	p.move(t)
@@ -167,8 +173,8 @@ func (p *publication) publish(ctx context.Context, indexes []int) error {
 	return nil
 }
 
-// republish publishes those events again that nothing was done for: to the present topic of the name if
-// theirs was deleted, and to other ranges if theirs was cut.
+// republish publishes those events again that nothing was done for: to the present topic of the
+// name if theirs was deleted, and to other ranges if theirs was cut.
 func (p *publication) republish(ctx context.Context, indexes []int) {
 	var refused []int
 	for _, i := range p.all(indexes) {
@@ -221,7 +227,8 @@ func (p *publication) plan(indexes []int, find func(key []byte) (*router.Route, 
 	for _, i := range indexes {
 		p.results[i].Partition = PartitionOf(&p.batch.Events[i], p.topic.Partitions, p.otherwise)
 		if first := p.results[indexes[0]].Partition; p.batch.Atomic && p.results[i].Partition != first {
-			return nil, fault.New(fault.Invalid, "the request is atomic, and its events belong to partitions %d and %d", first, p.results[i].Partition).
+			return nil, fault.New(fault.Invalid, "the request is atomic, and its events belong to partitions %d and %d",
+				first, p.results[i].Partition).
 				WithRemedy("give them the same ordering key")
 		}
 	}
@@ -244,7 +251,9 @@ func (p *publication) plan(indexes []int, find func(key []byte) (*router.Route, 
 			at = slices.IndexFunc(chains, func(c publishChain) bool { return c.to == rt.Desc.Range })
 			if at < 0 {
 				at = len(chains)
-				chains = append(chains, publishChain{gateway: p.Gateway, id: p.id, atomic: p.batch.Atomic, to: rt.Desc.Range})
+				chains = append(chains, publishChain{
+					gateway: p.Gateway, id: p.id, atomic: p.batch.Atomic, to: rt.Desc.Range,
+				})
 			}
 		}
 		chains[at].add(id, key, i, &p.batch.Events[i])
@@ -262,8 +271,9 @@ type publishChain struct {
 	bytes   int // of the timeline part that the last event belongs to
 }
 
-// add adds an event. Those of one partition come one after another, and are cut into timeline parts by
-// their own sizes alone. So each try of the request makes the same ones, whatever the ranges are then.
+// add adds an event. Those of one partition come one after another, and are cut into timeline parts
+// by their own sizes alone. So each try of the request makes the same ones, whatever the ranges are
+// then.
 func (c *publishChain) add(id base.PartitionID, key []byte, index int, e *timeline.NewEvent) {
 	var last *publishPart
 	if n := len(c.parts); n > 0 {

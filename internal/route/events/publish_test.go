@@ -84,7 +84,8 @@ func TestAtomicIsOnePart(t *testing.T) {
 	if err != nil || len(chains) != 1 || len(chains[0].parts) != 1 {
 		t.Fatalf("%d chains, %v", len(chains), err)
 	}
-	if parts := compose(chains[0].parts).body.Batches[0].Parts; len(parts) != 1 || !parts[0].Atomic || parts[0].Events != 3 {
+	if parts := compose(chains[0].parts).body.Batches[0].Parts; len(parts) != 1 || !parts[0].Atomic ||
+		parts[0].Events != 3 {
 		t.Errorf("parts are %+v", parts)
 	}
 }
@@ -97,8 +98,8 @@ func TestPublishOfNothing(t *testing.T) {
 	}
 }
 
-// All tries of a client's request have one partition for events without key and id, at any node: the one
-// that the request names, or one that follows from its id.
+// All tries of a client's request have one partition for events without key and id, at any node:
+// the one that the request names, or one that follows from its id.
 func TestTriesHaveOnePartition(t *testing.T) {
 	seen := make(map[base.Partition]bool)
 	partition := func(number uint64, named *uint32) base.Partition {

@@ -17,8 +17,8 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// Ref names an event of a topic: by message id, and by ordering key if it has one, or by partition and
-// position.
+// Ref names an event of a topic: by message id, and by ordering key if it has one, or by partition
+// and position.
 type Ref struct {
 	timeline.Ref
 	OrderingKey []byte
@@ -37,7 +37,8 @@ func (r *Ref) partition(t *catalogue.Topic) (base.Partition, error) {
 }
 
 func noPartition(t *catalogue.Topic, p base.Partition) error {
-	return fault.New(fault.Invalid, "topic %q has no partition %d", t.Name, p).WithRemedy("its partitions are 0 to %d", t.Partitions-1)
+	return fault.New(fault.Invalid, "topic %q has no partition %d", t.Name, p).WithRemedy("its partitions are 0 to %d",
+		t.Partitions-1)
 }
 
 // onTopic calls f with the topic of a name, and again if another topic took the name meanwhile.
@@ -78,7 +79,8 @@ func (g *Gateway) Find(ctx context.Context, topic string, ref *Ref) (found *Foun
 		if err != nil || found.State == timeline.Pending || len(groups) == 0 {
 			return err
 		}
-		members, err := g.router.DeliveryStatuses(ctx, &wire.EventRead{Topic: t.ID, From: p, To: p + 1, Find: &timeline.Ref{Position: found.Position}})
+		members, err := g.router.DeliveryStatuses(ctx,
+			&wire.EventRead{Topic: t.ID, From: p, To: p + 1, Find: &timeline.Ref{Position: found.Position}})
 		found.Flights = members.Flights
 		return err
 	})
@@ -119,7 +121,8 @@ func (g *Gateway) parts(ctx context.Context, t *catalogue.Topic, whole part) (pa
 	return parts, nil
 }
 
-// eachPart calls read for the part of each range, for some at the same time. If a range was split, its part is cut anew.
+// eachPart calls read for the part of each range, for some at the same time. If a range was split,
+// its part is cut anew.
 func (g *Gateway) eachPart(ctx context.Context, t *catalogue.Topic, whole part, read func(part) error) error {
 	parts, err := g.parts(ctx, t, whole)
 	if err != nil {
@@ -165,11 +168,12 @@ func (g *Gateway) Count(ctx context.Context, topic string, c *timeline.Count) (s
 type Mark struct {
 	Topic base.TopicID
 	Place timeline.Place
-	// EndMS is just behind the moment at which a replay or a cancel by filter began, in milliseconds since 1970. A replay ends before the
-	// events that are due then, and the cancel leaves out those that were published then.
+	// EndMS is just behind the moment at which a replay or a cancel by filter began, in
+	// milliseconds since 1970. A replay ends before the events that are due then, and the cancel
+	// leaves out those that were published then.
 	EndMS int64
-	// GoneMS is above 0 if retention had deleted events with which the list would have begun. It is the due time of the last
-	// of them. A list that goes on from a mark does not use it.
+	// GoneMS is above 0 if retention had deleted events with which the list would have begun. It is
+	// the due time of the last of them. A list that goes on from a mark does not use it.
 	GoneMS int64
 }
 
@@ -183,22 +187,27 @@ func (g *Gateway) begin(ctx context.Context, from *Mark) error {
 	return err
 }
 
-// List calls found with one piece after another of the selected events of a topic, in the order of their due
-// times; only those of one partition, if only is not nil. next is where the list goes on after the piece; its place is
-// EndOfList after the last one. Of each range, a piece shows one moment. l.Events bounds the whole list; 0: no bound.
+// List calls found with one piece after another of the selected events of a topic, in the order of
+// their due times; only those of one partition, if only is not nil. next is where the list goes on
+// after the piece; its place is EndOfList after the last one. Of each range, a piece shows one
+// moment. l.Events bounds the whole list; 0: no bound.
 func (g *Gateway) List(
-	ctx context.Context, topic string, only *base.Partition, from Mark, l timeline.List, found func(events []timeline.Listed, next Mark) error,
+	ctx context.Context, topic string, only *base.Partition, from Mark, l timeline.List,
+	found func(events []timeline.Listed, next Mark) error,
 ) error {
 	return g.list(ctx, topic, only, from, l, 0, found)
 }
 
-// list is List. If at is not 0, nothing that is due before it is added to a range after the moment that a piece shows.
+// list is List. If at is not 0, nothing that is due before it is added to a range after the moment
+// that a piece shows.
 func (g *Gateway) list(
-	ctx context.Context, topic string, only *base.Partition, from Mark, l timeline.List, at base.Timestamp, found func([]timeline.Listed, Mark) error,
+	ctx context.Context, topic string, only *base.Partition, from Mark, l timeline.List, at base.Timestamp,
+	found func([]timeline.Listed, Mark) error,
 ) error {
 	return g.onTopic(ctx, topic, func(t *catalogue.Topic) error {
 		if from.Topic != 0 && from.Topic != t.ID {
-			return fault.New(fault.Invalid, "the token is of another topic than %q is now", t.Name).WithRemedy("list from the beginning, without a token")
+			return fault.New(fault.Invalid, "the token is of another topic than %q is now",
+				t.Name).WithRemedy("list from the beginning, without a token")
 		}
 		whole, err := partOf(t, only)
 		if err != nil {
@@ -252,8 +261,8 @@ func (s *listing) plan(ctx context.Context, l *listLane) (lanes []*listLane, err
 	return lanes, err
 }
 
-// fill reads the next page of each lane that has no event left, until none is empty. If a range was split, its
-// lane is too.
+// fill reads the next page of each lane that has no event left, until none is empty. If a range was
+// split, its lane is too.
 func (s *listing) fill(ctx context.Context) error {
 	for slices.ContainsFunc(s.lanes, (*listLane).empty) {
 		var reads errgroup.Group
@@ -287,7 +296,8 @@ func (s *listing) read(ctx context.Context, l *listLane) error {
 		ask.Events = timeline.MaxPageEvents
 	}
 	ask.Bytes = timeline.MaxPageBytes / len(s.lanes)
-	reply, err := s.gateway.router.ReadEvents(ctx, &wire.EventRead{Topic: s.topic.ID, From: l.from, To: l.to, List: &ask, At: s.at})
+	reply, err := s.gateway.router.ReadEvents(ctx,
+		&wire.EventRead{Topic: s.topic.ID, From: l.from, To: l.to, List: &ask, At: s.at})
 	if err == nil {
 		l.events, l.next, l.goneMS = reply.Page.Events, reply.Page.Next, max(l.goneMS, reply.Page.GoneMS)
 	}
@@ -301,8 +311,8 @@ func (s *listing) goneMS() (ms int64) {
 	return ms
 }
 
-// take removes the first events of all lanes, up to the next one that must be read; at most limit, if that is above
-// 0, and no more than fit into a page. next is the place behind them.
+// take removes the first events of all lanes, up to the next one that must be read; at most limit,
+// if that is above 0, and no more than fit into a page. next is the place behind them.
 func (s *listing) take(limit int) (events []timeline.Listed, next timeline.Place) {
 	for bytes := 0; ; {
 		var first *listLane

@@ -23,9 +23,12 @@ type Replay struct {
 	bare            bool            // without ordering keys, headers and payloads
 }
 
-// Replay calls found with one piece after another of the selected events, in the order of their due times. next is where the
-// replay goes on after the piece; its place is EndOfList after the last one. Cancelled events do not come again.
-func (g *Gateway) Replay(ctx context.Context, topic string, from Mark, r Replay, found func(events []timeline.Listed, next Mark) error) error {
+// Replay calls found with one piece after another of the selected events, in the order of their due
+// times. next is where the replay goes on after the piece; its place is EndOfList after the last
+// one. Cancelled events do not come again.
+func (g *Gateway) Replay(
+	ctx context.Context, topic string, from Mark, r Replay, found func(events []timeline.Listed, next Mark) error,
+) error {
 	if err := g.begin(ctx, &from); err != nil {
 		return err
 	}
@@ -40,10 +43,12 @@ func (g *Gateway) Replay(ctx context.Context, topic string, from Mark, r Replay,
 	return g.List(ctx, topic, r.Partition, from, l, found)
 }
 
-// Replay has a group get the selected events again, whatever became of them, and at most rate in a second if that is above 0. It
-// calls progress with the number so far, and where to go on behind them. After an error, some of the events that follow may
-// come again too.
-func (g Groups) Replay(ctx context.Context, topic, name string, from Mark, r Replay, rate int, progress func(done uint64, next Mark) error) error {
+// Replay has a group get the selected events again, whatever became of them, and at most rate in a
+// second if that is above 0. It calls progress with the number so far, and where to go on behind
+// them. After an error, some of the events that follow may come again too.
+func (g Groups) Replay(
+	ctx context.Context, topic, name string, from Mark, r Replay, rate int, progress func(done uint64, next Mark) error,
+) error {
 	r.bare = true
 	o := letterer{Groups: g, rate: rate, told: func(uint64) error { return nil }}
 	return g.onTopic(ctx, topic, func(t *catalogue.Topic) error {
@@ -80,7 +85,9 @@ func (o *letterer) replay(ctx context.Context, topic base.TopicID, group base.Gr
 		byPartition[p] = append(byPartition[p], events[i].Position)
 	}
 	for _, p := range slices.Sorted(maps.Keys(byPartition)) {
-		if err := o.order(ctx, timeline.DeadLetterOp{Partition: base.PartitionID{Topic: topic, Partition: p}, Group: group, Replay: byPartition[p]}); err != nil {
+		if err := o.order(ctx, timeline.DeadLetterOp{
+			Partition: base.PartitionID{Topic: topic, Partition: p}, Group: group, Replay: byPartition[p],
+		}); err != nil {
 			return err
 		}
 	}

@@ -30,8 +30,8 @@ func (m *member) replay(t *testing.T, from events.Mark, r events.Replay) (ids []
 	return ids, at
 }
 
-// A replay gives what is due in all partitions, and neither pending nor cancelled events. It can keep the rhythm in which they fell
-// due, and go on where it ended.
+// A replay gives what is due in all partitions, and neither pending nor cancelled events. It can
+// keep the rhythm in which they fell due, and go on where it ended.
 func TestReplay(t *testing.T) {
 	inWorld(t, 4, 1, func(t *testing.T, w *world) {
 		w.well()
@@ -45,7 +45,8 @@ func TestReplay(t *testing.T) {
 			t.Fatal(err)
 		}
 		<-time.After(10 * time.Second)
-		if _, err := w.at(1).events.Cancel(t.Context(), base.RequestID{}, "t", []events.Ref{{Ref: timeline.Ref{MessageID: "m2"}}}); err != nil {
+		if _, err := w.at(1).events.Cancel(t.Context(), base.RequestID{}, "t",
+			[]events.Ref{{Ref: timeline.Ref{MessageID: "m2"}}}); err != nil {
 			t.Fatal(err)
 		}
 		m := w.at(4)
@@ -64,11 +65,13 @@ func TestReplay(t *testing.T) {
 
 		stop := errors.New("enough")
 		var mark events.Mark
-		err := m.events.Replay(t.Context(), "t", mark, events.Replay{Speed: 2}, func(_ []timeline.Listed, next events.Mark) error { mark = next; return stop })
+		err := m.events.Replay(t.Context(), "t", mark, events.Replay{Speed: 2},
+			func(_ []timeline.Listed, next events.Mark) error { mark = next; return stop })
 		if err != stop {
 			t.Fatal(err)
 		}
-		if err := failed(m.events.Publish(t.Context(), events.Batch{Topic: "t", Events: []timeline.NewEvent{{MessageID: "new"}}})); err != nil {
+		if err := failed(m.events.Publish(t.Context(),
+			events.Batch{Topic: "t", Events: []timeline.NewEvent{{MessageID: "new"}}})); err != nil {
 			t.Fatal(err)
 		}
 		if ids, _ = m.replay(t, mark, events.Replay{}); !slices.Equal(ids, []string{"m1", "m3", "m4", "m5"}) {
@@ -85,13 +88,15 @@ func TestReplay(t *testing.T) {
 			t.Errorf("from the position of m4: %v", ids)
 		}
 		none := base.Partition(5)
-		if err := m.events.Replay(t.Context(), "t", events.Mark{}, events.Replay{Partition: &none}, nil); fault.KindOf(err) != fault.Invalid {
+		if err := m.events.Replay(t.Context(), "t", events.Mark{}, events.Replay{Partition: &none},
+			nil); fault.KindOf(err) != fault.Invalid {
 			t.Error(err)
 		}
 	})
 }
 
-// A group gets replayed events again as fast as its members make room. If nobody does, the replay ends with an error.
+// A group gets replayed events again as fast as its members make room. If nobody does, the replay
+// ends with an error.
 func TestReplayIntoAGroup(t *testing.T) {
 	inWorld(t, 3, 7, func(t *testing.T, w *world) {
 		w.well()
@@ -133,7 +138,10 @@ func TestReplayIntoAGroup(t *testing.T) {
 
 		ended := make(chan error, 1)
 		replay := func(r events.Replay) (done uint64) {
-			ended <- groups.Replay(t.Context(), "t", "g", events.Mark{}, r, 0, func(so uint64, _ events.Mark) error { done = so; return nil })
+			ended <- groups.Replay(t.Context(), "t", "g", events.Mark{}, r, 0, func(so uint64, _ events.Mark) error {
+				done = so
+				return nil
+			})
 			return done
 		}
 		go replay(events.Replay{})
@@ -152,7 +160,8 @@ func TestReplayIntoAGroup(t *testing.T) {
 		if err := <-ended; fault.KindOf(err) != fault.Busy || time.Since(began) > 15*time.Second {
 			t.Errorf("after %v: %v", time.Since(began), err)
 		}
-		if err := groups.Replay(t.Context(), "t", "none", events.Mark{}, events.Replay{}, 0, nil); fault.KindOf(err) != fault.NotFound {
+		if err := groups.Replay(t.Context(), "t", "none", events.Mark{}, events.Replay{}, 0,
+			nil); fault.KindOf(err) != fault.NotFound {
 			t.Error(err)
 		}
 	})

@@ -12,8 +12,8 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// A publish whose outcome is unknown is tried again, in the same parts, beside whatever else shares the
-// command (K10).
+// A publish whose outcome is unknown is tried again, in the same parts, beside whatever else shares
+// the command (K10).
 func TestPublishesAreRepeated(t *testing.T) {
 	bubble(t, func(t *testing.T, p *publishing) {
 		topic, _ := p.g.topics.get("t", p.now.Mono())
@@ -23,7 +23,8 @@ func TestPublishesAreRepeated(t *testing.T) {
 				events[i].MessageID = id
 			}
 			o := &outcome{}
-			pub, _ := p.g.newPublication(&topic, Batch{Request: base.RequestID{Client: 1, Number: number}, Events: events})
+			pub, _ := p.g.newPublication(&topic,
+				Batch{Request: base.RequestID{Client: 1, Number: number}, Events: events})
 			go func() {
 				ctx, cancel := p.g.router.Bound(t.Context())
 				defer cancel()

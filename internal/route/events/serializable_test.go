@@ -17,7 +17,9 @@ func TestASecondLocalReadNeedsNobodyElse(t *testing.T) {
 		ctx := t.Context()
 		r := w.at(1).router
 		op := func(k mvcc.OpKind, value string) mvcc.Op {
-			return mvcc.Op{Kind: k, Span: base.PointSpan(keys.User(base.DefaultKeyspace, []byte("a"))), Value: []byte(value)}
+			return mvcc.Op{
+				Kind: k, Span: base.PointSpan(keys.User(base.DefaultKeyspace, []byte("a"))), Value: []byte(value),
+			}
 		}
 		_, stamp, err := r.Txn(ctx, base.RequestAttempt{}, &mvcc.Txn{Then: []mvcc.Op{op(mvcc.OpPut, "1")}})
 		if err != nil {

@@ -22,7 +22,8 @@ func (g *Gateway) RangeOf(ctx context.Context, p base.PartitionID) (base.RangeID
 }
 
 // Settle settles deliveries to groups, and returns the outcome of each, in order. One command takes
-// them all unless their range was split meanwhile. Acks without failures share it with those of other subscribers.
+// them all unless their range was split meanwhile. Acks without failures share it with those of
+// other subscribers.
 func (g *Gateway) Settle(ctx context.Context, batches []timeline.SettleBatch) ([]timeline.Outcome, error) {
 	span := base.PointSpan(keys.Partition(batches[0].Partition))
 	for i := range batches[1:] {
@@ -35,7 +36,9 @@ func (g *Gateway) Settle(ctx context.Context, batches []timeline.SettleBatch) ([
 	return outcomes, err
 }
 
-func (g *Gateway) settle(ctx context.Context, span base.Span, batches []timeline.SettleBatch) ([]timeline.Outcome, error) {
+func (g *Gateway) settle(
+	ctx context.Context, span base.Span, batches []timeline.SettleBatch,
+) ([]timeline.Outcome, error) {
 	body := &timeline.Settle{Batches: batches}
 	if h := command.Timely(body); h.Timed { // acks must not wait for the oracle
 		res, err := g.router.Propose(ctx, span, h, body)
@@ -105,7 +108,8 @@ func orderAcks(parts []*ackPart) {
 	}
 }
 
-// take takes the answers of a try. Those of an earlier one count for the events that no transaction had locked then.
+// take takes the answers of a try. Those of an earlier one count for the events that no transaction
+// had locked then.
 func (p *ackPart) take(outcomes []timeline.Outcome) {
 	if p.outcomes == nil {
 		p.outcomes = outcomes
@@ -118,12 +122,14 @@ func (p *ackPart) take(outcomes []timeline.Outcome) {
 	}
 }
 
-// locked returns a fault of kind Locked if a transaction has locked one of some events. The router then tries again.
+// locked returns a fault of kind Locked if a transaction has locked one of some events. The router
+// then tries again.
 func locked(outcomes []timeline.Outcome) error {
 	if !slices.Contains(outcomes, timeline.Locked) {
 		return nil
 	}
-	return fault.New(fault.Locked, "an event is being acked, cancelled or moved by a transaction").WithRemedy("try again in a moment")
+	return fault.New(fault.Locked, "an event is being acked, cancelled or moved by a transaction").
+		WithRemedy("try again in a moment")
 }
 
 // ackedLane is a group in a partition.
@@ -133,9 +139,10 @@ type ackedLane struct {
 	generation uint64
 }
 
-// joinAcks makes one batch of all acks of a group in a partition. The members of a group have neighbouring events, so the cursor
-// passes them together, and the group needs no marks for those that others have to go before. order says for each ack of the
-// command which one of the parts it is, counted through.
+// joinAcks makes one batch of all acks of a group in a partition. The members of a group have
+// neighbouring events, so the cursor passes them together, and the group needs no marks for those
+// that others have to go before. order says for each ack of the command which one of the parts it
+// is, counted through.
 func joinAcks(parts []*ackPart) (body *timeline.Settle, order []int) {
 	body = &timeline.Settle{}
 	var from [][]int
@@ -148,7 +155,8 @@ func joinAcks(parts []*ackPart) (body *timeline.Settle, order []int) {
 			if !ok {
 				at = len(body.Batches)
 				lanes[of] = at
-				body.Batches = append(body.Batches, timeline.SettleBatch{Partition: b.Partition, Group: b.Group, Generation: b.Generation})
+				body.Batches = append(body.Batches,
+					timeline.SettleBatch{Partition: b.Partition, Group: b.Group, Generation: b.Generation})
 				from = append(from, nil)
 			}
 			body.Batches[at].Join(b)

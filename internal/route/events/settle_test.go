@@ -39,12 +39,15 @@ func (p *publishing) settled(n int, outcomes ...timeline.Outcome) []timeline.Set
 	return c.Body.(*timeline.Settle).Batches
 }
 
-// Acks that come while a command is under way share the next one, which has one batch for each group in a partition. Each caller gets
-// the outcomes of its own. Failures need the oracle's time, so they wait for nobody and hold up nobody.
+// Acks that come while a command is under way share the next one, which has one batch for each
+// group in a partition. Each caller gets the outcomes of its own. Failures need the oracle's time,
+// so they wait for nobody and hold up nobody.
 func TestAcksOfMembersShareCommands(t *testing.T) {
 	bubble(t, func(t *testing.T, p *publishing) {
 		acks := func(partition base.Partition, attempt uint32, seqs ...uint64) timeline.SettleBatch {
-			b := timeline.SettleBatch{Partition: base.PartitionID{Topic: 1, Partition: partition}, Group: 7, Attempts: []uint32{attempt}}
+			b := timeline.SettleBatch{
+				Partition: base.PartitionID{Topic: 1, Partition: partition}, Group: 7, Attempts: []uint32{attempt},
+			}
 			for _, seq := range seqs {
 				b.Acks = append(b.Acks, base.Position{DueMS: 1, Seq: seq})
 			}
@@ -54,15 +57,20 @@ func TestAcksOfMembersShareCommands(t *testing.T) {
 		second, third := p.settle(acks(0, 1, 4, 5), acks(1, 1, 9)), p.settle(acks(0, 2, 2, 3))
 		nacked := p.settle(timeline.SettleBatch{
 			Partition: base.PartitionID{Topic: 1}, Group: 7,
-			Failures: []timeline.Failure{{Position: base.Position{DueMS: 1, Seq: 6}, Kind: timeline.FailureNack, Attempt: 1}},
+			Failures: []timeline.Failure{
+				{Position: base.Position{DueMS: 1, Seq: 6}, Kind: timeline.FailureNack, Attempt: 1},
+			},
 		})
 		p.settled(1, timeline.Retrying)
 		if !slices.Equal(*nacked, []timeline.Outcome{timeline.Retrying}) || *alone != nil {
 			t.Errorf("the nack waited: %v, %v", *nacked, *alone)
 		}
-		p.reply(0, &wire.Reply{Body: command.EncodeResult(nil, &command.Result{Outcomes: []timeline.Outcome{timeline.Done}})})
+		p.reply(0, &wire.Reply{
+			Body: command.EncodeResult(nil, &command.Result{Outcomes: []timeline.Outcome{timeline.Done}}),
+		})
 		got := p.settled(2, timeline.Done, timeline.Already, timeline.Full, timeline.Expired, timeline.NotFound)
-		if len(got) != 2 || len(got[0].Acks) != 4 || !slices.Equal(got[0].Attempts, []uint32{1, 1, 2, 2}) || len(got[1].Acks) != 1 {
+		if len(got) != 2 || len(got[0].Acks) != 4 || !slices.Equal(got[0].Attempts, []uint32{1, 1, 2, 2}) ||
+			len(got[1].Acks) != 1 {
 			t.Errorf("the command has %+v", got)
 		}
 		for _, is := range []struct{ got, want []timeline.Outcome }{

@@ -103,8 +103,8 @@ func share[P sharer](waiting *coalesce.Queue[base.RangeID, P], p P, order func([
 	}
 }
 
-// sendShared has the requests that wait for a range ordered, command by command. When one takes long, another goroutine
-// takes over.
+// sendShared has the requests that wait for a range ordered, command by command. When one takes
+// long, another goroutine takes over.
 func sendShared[P sharer](waiting *coalesce.Queue[base.RangeID, P], to base.RangeID, order func([]P)) {
 	for parts := waiting.Take(to); parts != nil; parts = waiting.Take(to) {
 		late := time.AfterFunc(sendNextAfter, func() {
@@ -116,7 +116,8 @@ func sendShared[P sharer](waiting *coalesce.Queue[base.RangeID, P], to base.Rang
 			sendShared(waiting, to, order)
 		})
 		// The callers of some may have left.
-		if left := slices.DeleteFunc(slices.Clone(parts), func(p P) bool { return !p.request().Sent() }); len(left) > 0 {
+		if left := slices.DeleteFunc(slices.Clone(parts),
+			func(p P) bool { return !p.request().Sent() }); len(left) > 0 {
 			order(left)
 		}
 		if !late.Stop() {
@@ -166,7 +167,8 @@ func (g *Gateway) orderPublishes(parts []*publishPart) {
 	}
 }
 
-// locked returns the refusal of events whose message id or ordering key a transaction has locked. The router then tries the part again.
+// locked returns the refusal of events whose message id or ordering key a transaction has locked.
+// The router then tries the part again.
 func (p *publishPart) locked() error {
 	for i := range p.results {
 		if f := p.results[i].Rejection; f != nil && f.Kind == fault.Locked && p.Repeatable {
@@ -211,7 +213,8 @@ func compose(parts []*publishPart) *sharedCommand {
 			}
 			batch := &c.body.Batches[n]
 			if e.begins {
-				batch.Parts = append(batch.Parts, timeline.Part{Request: part.id, First: uint32(e.index), Atomic: part.atomic})
+				batch.Parts = append(batch.Parts,
+					timeline.Part{Request: part.id, First: uint32(e.index), Atomic: part.atomic})
 			}
 			batch.Parts[len(batch.Parts)-1].Events++
 			batch.Events = append(batch.Events, *e.event)

@@ -132,7 +132,8 @@ func (p *publishing) published(o *outcome, n int, ids [][]string, own ...string)
 	for i, id := range own {
 		got := o.results[i]
 		at := slices.Index(slices.Concat(ids...), id)
-		if got.Err != nil || got.Position != (base.Position{DueMS: int64(n), Seq: uint64(at)}) || got.Outcome != outcomeOf(id) {
+		if got.Err != nil || got.Position != (base.Position{DueMS: int64(n), Seq: uint64(at)}) ||
+			got.Outcome != outcomeOf(id) {
 			p.t.Errorf("event %q, number %d of the command, got %+v", id, at, got)
 		}
 	}
@@ -178,7 +179,9 @@ func TestPublishesJoin(t *testing.T) {
 		}
 		order := []string{"b", "c", "known1", "d", "known2", "e", "f"}
 		for _, batch := range ids {
-			if !slices.IsSortedFunc(batch, func(a, b string) int { return slices.Index(order, a) - slices.Index(order, b) }) {
+			if !slices.IsSortedFunc(batch, func(a, b string) int {
+				return slices.Index(order, a) - slices.Index(order, b)
+			}) {
 				t.Errorf("order %v", batch)
 			}
 		}
@@ -198,7 +201,9 @@ func TestJoinedPublishesAreBounded(t *testing.T) {
 	bubble(t, func(t *testing.T, p *publishing) {
 		p.publish(t.Context(), "a")
 		for i := range 5 {
-			p.publishEvents(t.Context(), []timeline.NewEvent{{MessageID: fmt.Sprint(i), Payload: make([]byte, commandBytes/5*2)}})
+			p.publishEvents(t.Context(), []timeline.NewEvent{
+				{MessageID: fmt.Sprint(i), Payload: make([]byte, commandBytes/5*2)},
+			})
 		}
 		p.publishEvents(t.Context(), []timeline.NewEvent{{MessageID: "whale", Payload: make([]byte, 2*commandBytes)}})
 		for n, want := range []int{1, 2, 2, 1, 1} {

@@ -74,7 +74,9 @@ func awaits(begin func(done func(error)) bool) (error, bool) {
 // A route that has become wrong costs each kind of request another try, and no error (R5).
 func TestAWrongRouteCostsATry(t *testing.T) {
 	key := func(k string) base.Span { return base.PointSpan(keys.User(base.DefaultKeyspace, []byte(k))) }
-	put := &mvcc.Txn{Then: []mvcc.Op{{Kind: mvcc.OpPut, Span: key("a"), Value: []byte("1")}, {Kind: mvcc.OpPut, Span: key("z")}}}
+	put := &mvcc.Txn{
+		Then: []mvcc.Op{{Kind: mvcc.OpPut, Span: key("a"), Value: []byte("1")}, {Kind: mvcc.OpPut, Span: key("z")}},
+	}
 	put1 := &mvcc.Txn{Then: put.Then[:1]}
 	requests := map[string]func(ctx context.Context, m *member, topic base.TopicID, name string) error{
 		"transaction": func(ctx context.Context, m *member, _ base.TopicID, _ string) error {
@@ -83,7 +85,8 @@ func TestAWrongRouteCostsATry(t *testing.T) {
 		},
 		"begun transaction": func(ctx context.Context, m *member, _ base.TopicID, _ string) error {
 			err, begun := awaits(func(done func(error)) bool {
-				return m.router.BeginTxn(ctx, 5*time.Second, base.RequestAttempt{}, put1, func(_ *mvcc.TxnResult, _ base.Timestamp, err error) { done(err) })
+				return m.router.BeginTxn(ctx, 5*time.Second, base.RequestAttempt{}, put1,
+					func(_ *mvcc.TxnResult, _ base.Timestamp, err error) { done(err) })
 			})
 			if !begun {
 				return fmt.Errorf("not begun")
@@ -92,7 +95,9 @@ func TestAWrongRouteCostsATry(t *testing.T) {
 		},
 		"begun read": func(ctx context.Context, m *member, _ base.TopicID, _ string) error {
 			err, begun := awaits(func(done func(error)) bool {
-				return m.router.BeginRead(ctx, 5*time.Second, wire.ReadRequest{Newest: true, Reads: []wire.Read{{Span: key("a")}}}, func(_ wire.ReadReply, err error) { done(err) })
+				return m.router.BeginRead(ctx, 5*time.Second, wire.ReadRequest{
+					Newest: true, Reads: []wire.Read{{Span: key("a")}},
+				}, func(_ wire.ReadReply, err error) { done(err) })
 			})
 			if !begun {
 				return fmt.Errorf("not begun")
@@ -111,14 +116,17 @@ func TestAWrongRouteCostsATry(t *testing.T) {
 		},
 		"begun publish": func(ctx context.Context, m *member, _ base.TopicID, name string) error {
 			err, _ := awaits(func(done func(error)) bool { // several ranges are known: then it is not begun
-				return m.events.BeginPublish(ctx, 5*time.Second, events.Batch{Topic: "t", Events: many(name)}, func(got []events.Published, err error) { done(failed(got, err)) })
+				return m.events.BeginPublish(ctx, 5*time.Second, events.Batch{Topic: "t", Events: many(name)},
+					func(got []events.Published, err error) { done(failed(got, err)) })
 			})
 			return err
 		},
 		"ack": func(ctx context.Context, m *member, topic base.TopicID, _ string) error {
 			var batches []timeline.SettleBatch
 			for p := range base.Partition(3) {
-				batches = append(batches, timeline.SettleBatch{Partition: base.PartitionID{Topic: topic, Partition: p}, Group: 1, Acks: make([]base.Position, 2)})
+				batches = append(batches, timeline.SettleBatch{
+					Partition: base.PartitionID{Topic: topic, Partition: p}, Group: 1, Acks: make([]base.Position, 2),
+				})
 			}
 			outcomes, err := m.events.Settle(ctx, batches)
 			if err == nil && len(outcomes) != 6 {
@@ -128,7 +136,9 @@ func TestAWrongRouteCostsATry(t *testing.T) {
 		},
 		"list": func(ctx context.Context, m *member, _ base.TopicID, _ string) error {
 			n := 0
-			err := m.events.List(ctx, "t", nil, events.Mark{}, timeline.List{Filter: timeline.Filter{States: timeline.Due}}, func(found []timeline.Listed, _ events.Mark) error {
+			err := m.events.List(ctx, "t", nil, events.Mark{}, timeline.List{
+				Filter: timeline.Filter{States: timeline.Due},
+			}, func(found []timeline.Listed, _ events.Mark) error {
 				n += len(found)
 				return nil
 			})
@@ -145,7 +155,8 @@ func TestAWrongRouteCostsATry(t *testing.T) {
 			return err
 		},
 		"cancel": func(ctx context.Context, m *member, _ base.TopicID, _ string) error {
-			_, err := m.events.Cancel(ctx, base.RequestID{}, "t", []events.Ref{{Ref: timeline.Ref{MessageID: "none"}}, {Partition: 2}, {Partition: 1}})
+			_, err := m.events.Cancel(ctx, base.RequestID{}, "t",
+				[]events.Ref{{Ref: timeline.Ref{MessageID: "none"}}, {Partition: 2}, {Partition: 1}})
 			return err
 		},
 		"find": func(ctx context.Context, m *member, _ base.TopicID, _ string) error {

@@ -71,8 +71,8 @@ const (
 	queuedOverhead = 192
 )
 
-// Subscribe joins a group of a topic. It creates the group if there is none. One that exists must have the
-// policy that as asks for.
+// Subscribe joins a group of a topic. It creates the group if there is none. One that exists must
+// have the policy that as asks for.
 func (g *Gateway) Subscribe(ctx context.Context, topic, group string, as NewGroup) (*Subscription, error) {
 	t, err := g.topic(ctx, topic)
 	if err != nil {
@@ -89,7 +89,9 @@ func (g *Gateway) Subscribe(ctx context.Context, topic, group string, as NewGrou
 	}
 }
 
-func (g *Gateway) subscribeTo(ctx context.Context, t catalogue.Topic, group string, as NewGroup) (*Subscription, error) {
+func (g *Gateway) subscribeTo(
+	ctx context.Context, t catalogue.Topic, group string, as NewGroup,
+) (*Subscription, error) {
 	joined, _, err := g.EnsureGroup(ctx, &t, group, as)
 	if err != nil {
 		return nil, err
@@ -160,8 +162,9 @@ func (s *Subscription) Grant(n int) {
 	s.poke()
 }
 
-// SetDemand allows Next to return n deliveries in all, whatever was granted before. With 0, what comes meanwhile goes back to the group. It is for
-// clients that ask anew each time, in place of Grant.
+// SetDemand allows Next to return n deliveries in all, whatever was granted before. With 0, what
+// comes meanwhile goes back to the group. It is for clients that ask anew each time, in place of
+// Grant.
 func (s *Subscription) SetDemand(n int) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -176,8 +179,9 @@ func (s *Subscription) SetDemand(n int) {
 	s.poke()
 }
 
-// offer lets every lane hand out one event, so that a client with few credits hears of every partition. What comes when the client
-// has used them waits for a moment, and is turned away. The caller holds mu.
+// offer lets every lane hand out one event, so that a client with few credits hears of every
+// partition. What comes when the client has used them waits for a moment, and is turned away. The
+// caller holds mu.
 func (s *Subscription) offer() {
 	if s.credit <= len(s.queue) {
 		return // others can use the events
@@ -194,7 +198,8 @@ func (s *Subscription) poke() {
 	}
 }
 
-// Next waits for at least one delivery and returns as many as the credits allow. It returns none when Pause has changed.
+// Next waits for at least one delivery and returns as many as the credits allow. It returns none
+// when Pause has changed.
 func (s *Subscription) Next(ctx context.Context) ([]wire.Delivery, error) {
 	for {
 		out, err := s.take()
@@ -266,7 +271,8 @@ func (s *Subscription) pass(q *queued) {
 	s.passed = append(s.passed, run{q.lane, q.lane.id, wire.Numbers{From: q.number, To: q.number + 1}})
 }
 
-// AssumeTaken says that the client does not tell what its application takes. So the time to ack runs as soon as Next returns a delivery.
+// AssumeTaken says that the client does not tell what its application takes. So the time to ack
+// runs as soon as Next returns a delivery.
 func (s *Subscription) AssumeTaken() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -315,7 +321,8 @@ func (s *Subscription) release() {
 	s.sending = 0
 }
 
-// giveBack returns deliveries to the group that have waited too long for credit. Their ranges get the next credits.
+// giveBack returns deliveries to the group that have waited too long for credit. Their ranges get
+// the next credits.
 func (s *Subscription) giveBack() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -350,7 +357,8 @@ func (s *Subscription) fail(err error) {
 	s.poke()
 }
 
-// Close returns all unacked deliveries to the group at once. Those that the application has not taken don't count.
+// Close returns all unacked deliveries to the group at once. Those that the application has not
+// taken don't count.
 func (s *Subscription) Close() {
 	s.fail(fault.New(fault.Cancelled, "the subscription was closed"))
 	s.cancel()

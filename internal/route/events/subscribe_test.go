@@ -177,8 +177,8 @@ func TestHeldTooLongGoesBack(t *testing.T) {
 	}
 }
 
-// A client that has no credit attracts no more events, so that others get them. When it has some, the range goes first whose event it
-// had to turn away.
+// A client that has no credit attracts no more events, so that others get them. When it has some,
+// the range goes first whose event it had to turn away.
 func TestABusyClientAttractsNothing(t *testing.T) {
 	g, _, hand := newGateway(t)
 	s, sinks := subscription(g, 2)
@@ -226,7 +226,8 @@ func TestTaken(t *testing.T) {
 	}
 }
 
-// Every range hears that the application works, be it on events of others. Nodes of a released version would refuse that.
+// Every range hears that the application works, be it on events of others. Nodes of a released
+// version would refuse that.
 func TestPulse(t *testing.T) {
 	g, tap, _ := newGateway(t)
 	s, sinks := subscription(g, 2)

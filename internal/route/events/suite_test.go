@@ -71,7 +71,8 @@ type asked struct {
 func (a *asked) String() string {
 	return fmt.Sprintf("%v %s: %v topic %d created %v payload %q [%d, %d] %v",
 		verbs[a.verb], a.name,
-		[...]string{"done", "missing", "exists", "unknown", "refused"}[a.outcome], a.id, a.created, a.payload, a.call, a.ret, a.err)
+		[...]string{"done", "missing", "exists", "unknown", "refused"}[a.outcome], a.id, a.created, a.payload, a.call,
+		a.ret, a.err)
 }
 
 func outcomeOf(err error) outcome {
@@ -158,8 +159,8 @@ const (
 	slowest = 6500 * time.Millisecond
 )
 
-// The history of each topic's name must be linearizable while nodes freeze, die and come back. A gateway that cannot look a name up must say
-// so, and not that there is no such topic.
+// The history of each topic's name must be linearizable while nodes freeze, die and come back. A
+// gateway that cannot look a name up must say so, and not that there is no such topic.
 func TestCatalogueUnderFaults(t *testing.T) {
 	list := []uint64{*seedFlag}
 	if *seedFlag == 0 {
@@ -174,7 +175,8 @@ func TestCatalogueUnderFaults(t *testing.T) {
 				t.Error(problem)
 			}
 			if t.Failed() { // the seed fixes the plan, but not the order of goroutines
-				t.Logf("replay: go test ./internal/route/events -run UnderFaults -seed %d -protocol %s -count 20", seed, *protocol)
+				t.Logf("replay: go test ./internal/route/events -run UnderFaults -seed %d -protocol %s -count 20",
+					seed, *protocol)
 			}
 		})
 	}
@@ -223,8 +225,8 @@ func (s *suite) early(i int) {
 	_, _ = m.createTopic(s.t.Context(), wire.CreateTopic{Name: fmt.Sprintf("early %d", i), Partitions: 1})
 }
 
-// splits cuts ranges of keys and of topics, through any node. Like a router it may repeat a request, and that may come late: the range
-// was split elsewhere since, or its topic deleted.
+// splits cuts ranges of keys and of topics, through any node. Like a router it may repeat a
+// request, and that may come late: the range was split elsewhere since, or its topic deleted.
 func (s *suite) splits(r *rand.Rand) {
 	var asked []*wire.Split
 	for time.Since(s.began) < suiteTime {
@@ -239,7 +241,9 @@ func (s *suite) splits(r *rand.Rand) {
 			d := ranges[r.IntN(len(ranges))]
 			key := keys.User(base.DefaultKeyspace, []byte{byte(r.IntN(256))})
 			if d.Topic != 0 {
-				key = keys.Partition(base.PartitionID{Topic: d.Topic, Partition: base.Partition(r.IntN(4 * suiteNodes))})
+				key = keys.Partition(base.PartitionID{
+					Topic: d.Topic, Partition: base.Partition(r.IntN(4 * suiteNodes)),
+				})
 			}
 			if r.IntN(3) == 0 {
 				key = d.Span.Start // which is refused, and must be later too
@@ -247,7 +251,8 @@ func (s *suite) splits(r *rand.Rand) {
 			asked = append(asked, &wire.Split{Key: key, SpanEpoch: d.SpanEpoch})
 			_, err = m.router.CallPlacement(ctx, &wire.PlacementRequest{Split: asked[len(asked)-1]})
 			if r.IntN(2) == 0 {
-				_, _ = m.router.CallPlacement(ctx, &wire.PlacementRequest{Split: asked[len(asked)-1-r.IntN(min(5, len(asked)))]})
+				_, _ = m.router.CallPlacement(ctx,
+					&wire.PlacementRequest{Split: asked[len(asked)-1-r.IntN(min(5, len(asked)))]})
 			}
 		}
 		cancel()
@@ -259,9 +264,12 @@ func (s *suite) splits(r *rand.Rand) {
 	}
 }
 
-// split cuts a topic at its orderer where the clients publish. Placement hears of that late, as if it had missed the answer.
+// split cuts a topic at its orderer where the clients publish. Placement hears of that late, as if
+// it had missed the answer.
 func (s *suite) split(topic *catalogue.Topic) {
-	key := keys.Partition(base.PartitionID{Topic: topic.ID, Partition: events.PartitionOf(&event("")[0], topic.Partitions, 0)})
+	key := keys.Partition(base.PartitionID{
+		Topic: topic.ID, Partition: events.PartitionOf(&event("")[0], topic.Partitions, 0),
+	})
 	for _, n := range s.w.nodes {
 		m := s.w.at(n.id)
 		if m == nil {
@@ -276,13 +284,16 @@ func (s *suite) split(topic *catalogue.Topic) {
 			s.unheard++
 			right := base.RangeID(1<<20 + s.unheard) // placement gives no such ids
 			s.mu.Unlock()
-			env, err := command.Encode(command.Header{Kind: command.KindSplit, SpanEpoch: d.SpanEpoch}, &command.Split{Key: key, Right: right, ConfigEpoch: d.ConfigEpoch})
+			env, err := command.Encode(command.Header{Kind: command.KindSplit, SpanEpoch: d.SpanEpoch},
+				&command.Split{Key: key, Right: right, ConfigEpoch: d.ConfigEpoch})
 			if err != nil {
 				s.t.Error(err)
 				return
 			}
 			done := make(chan bool, 1)
-			m.store.Propose(0, d.Range, env, m.store.Clock().Mono().Add(time.Second), func(command.Result, error) { done <- true })
+			m.store.Propose(0, d.Range, env, m.store.Clock().Mono().Add(time.Second), func(command.Result, error) {
+				done <- true
+			})
 			select {
 			case <-done:
 			case <-time.After(2 * time.Second): // the node is gone
@@ -309,7 +320,8 @@ func (s *suite) covers() {
 		}
 		if hole := uncovered(ranges); hole != "" {
 			s.mu.Lock()
-			s.wrong = append(s.wrong, fmt.Sprintf("at %v the ranges do not cover every key once: %s", time.Since(s.began), hole))
+			s.wrong = append(s.wrong, fmt.Sprintf("at %v the ranges do not cover every key once: %s",
+				time.Since(s.began), hole))
 			s.mu.Unlock()
 			return
 		}
@@ -350,7 +362,8 @@ func (s *suite) judge() (problems []string) {
 	}
 	for name, ops := range names {
 		if result, info := porcupine.CheckOperationsVerbose(nameModel, ops, time.Minute); result != porcupine.Ok {
-			problems = append(problems, fmt.Sprintf("the history of name %s is not linearizable: %v, after%s", name, result, longest(info, ops)))
+			problems = append(problems, fmt.Sprintf("the history of name %s is not linearizable: %v, after%s",
+				name, result, longest(info, ops)))
 		}
 	}
 	return problems
@@ -366,7 +379,8 @@ func (s *suite) tally() string {
 				n[a.outcome]++
 			}
 		}
-		fmt.Fprintf(&b, "%s: %d done, %d missing, %d exists, %d unknown, %d refused; ", name, n[done], n[missing], n[exists], n[unknown], n[refused])
+		fmt.Fprintf(&b, "%s: %d done, %d missing, %d exists, %d unknown, %d refused; ",
+			name, n[done], n[missing], n[exists], n[unknown], n[refused])
 	}
 	fmt.Fprintf(&b, "%d splits, and %d of which placement heard late", s.cuts, s.unheard)
 	return b.String()
@@ -391,8 +405,10 @@ func (s *suite) begin(m *member, v verb, name, payload string) func(id base.Topi
 			return
 		}
 		a.outcome, a.id, a.created = outcomeOf(err), id, created
-		if took := time.Since(called); v < join && took > slowest && s.calmSince(called.Add(-5*time.Second), m.node.id) {
-			s.wrong = append(s.wrong, fmt.Sprintf("at %v a request took %v at node %d: %v", time.Since(s.began), took, m.node.id, a))
+		if took := time.Since(called); v < join && took > slowest &&
+			s.calmSince(called.Add(-5*time.Second), m.node.id) {
+			s.wrong = append(s.wrong, fmt.Sprintf("at %v a request took %v at node %d: %v",
+				time.Since(s.began), took, m.node.id, a))
 		}
 	}
 }
@@ -424,7 +440,8 @@ func (s *suite) client(r *rand.Rand, number int) {
 func (s *suite) ask(r *rand.Rand, m *member, name, payload string) {
 	ctx, cancel := context.WithTimeout(context.Background(), patience)
 	defer cancel()
-	req := wire.CreateTopic{Name: name, Partitions: uint32(1 + r.IntN(4*suiteNodes))} // a range has up to four, and can be split
+	// a range has up to four, and can be split
+	req := wire.CreateTopic{Name: name, Partitions: uint32(1 + r.IntN(4*suiteNodes))}
 	switch n := r.IntN(100); {
 	case n < 40:
 		end := s.begin(m, publish, name, payload)
@@ -541,7 +558,8 @@ func (s *suite) problems() (list []string) {
 		now[t.ID] = t.Name
 	}
 	for id := base.TopicID(1); id < 1000; id++ {
-		reply, err := m.router.Read(s.t.Context(), wire.ReadRequest{Newest: true, Reads: []wire.Read{{Span: catalogue.GroupsSpan(id)}}})
+		reply, err := m.router.Read(s.t.Context(),
+			wire.ReadRequest{Newest: true, Reads: []wire.Read{{Span: catalogue.GroupsSpan(id)}}})
 		if err != nil {
 			return append(list, err.Error())
 		}

@@ -73,7 +73,8 @@ func (c *topicCache) set(t cachedTopic, now clock.Mono) {
 	c.byName[t.topic.Name] = t
 }
 
-// KnownTopic returns a topic by id, for its name. It is zero if this node does not remember the topic.
+// KnownTopic returns a topic by id, for its name. It is zero if this node does not remember the
+// topic.
 func (g *Gateway) KnownTopic(id base.TopicID) catalogue.Topic { return g.topics.byID(id) }
 
 // Topic returns the present topic of a name. It fails with NotFound if there is none.
@@ -104,8 +105,8 @@ func (g *Gateway) Topic(ctx context.Context, name string) (catalogue.Topic, erro
 	return t, nil
 }
 
-// topic returns a topic by name from the cache. It may be deleted: then its ranges say so, and renew
-// finds the present one.
+// topic returns a topic by name from the cache. It may be deleted: then its ranges say so, and
+// renew finds the present one.
 func (g *Gateway) topic(ctx context.Context, name string) (catalogue.Topic, error) {
 	if t, ok := g.topics.get(name, g.store.Clock().Mono()); ok {
 		return t, nil
@@ -166,7 +167,8 @@ func (g *Gateway) Topics(ctx context.Context) ([]catalogue.Topic, error) {
 	return router.Records(ctx, g.router, &catalogue.TopicTable, catalogue.TopicsSpan(), false)
 }
 
-// CreateTopic makes a topic. The reply says whether it is new, and names work that is still pending.
+// CreateTopic makes a topic. The reply says whether it is new, and names work that is still
+// pending.
 func (g *Gateway) CreateTopic(ctx context.Context, req wire.CreateTopic) (*wire.PlacementReply, error) {
 	if plant.On(plant.TopicsFromMemory) && req.IfNotExists {
 		if t, err := g.topic(ctx, req.Name); err == nil {
@@ -189,12 +191,13 @@ func (g *Gateway) AlterTopic(ctx context.Context, req wire.AlterTopic) (catalogu
 		return catalogue.Topic{}, err
 	}
 	err = g.spreadLimits(ctx, reply.Topic)
-	return *reply.Topic, fault.Partial(err, "the topic was changed, but some of its ranges do not have the new limits yet",
+	return *reply.Topic, fault.Partial(err,
+		"the topic was changed, but some of its ranges do not have the new limits yet",
 		"see `almanac cluster status`: the ranges get the limits when they are available again")
 }
 
-// spreadLimits tells the ranges of a topic its limits, if some may not know them yet. Nobody publishes to a
-// new topic before that is done. If limits were changed, publishes go on meanwhile.
+// spreadLimits tells the ranges of a topic its limits, if some may not know them yet. Nobody
+// publishes to a new topic before that is done. If limits were changed, publishes go on meanwhile.
 func (g *Gateway) spreadLimits(ctx context.Context, t *catalogue.Topic) error {
 	if t.Known == catalogue.LimitsKnown {
 		return nil

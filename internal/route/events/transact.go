@@ -12,7 +12,8 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// Op is what a transaction does to events of one topic. One of Publish, Cancel, Move and Ack is set.
+// Op is what a transaction does to events of one topic. One of Publish, Cancel, Move and Ack is
+// set.
 type Op struct {
 	Topic     string
 	Publish   []timeline.NewEvent
@@ -41,9 +42,11 @@ type Acked struct {
 	timeline.Ack
 }
 
-// WithTxnItems calls commit with what some acts are to partitions, in their order, and again if another topic took the name of one
-// meanwhile. by names the transaction.
-func (g *Gateway) WithTxnItems(ctx context.Context, by base.RequestID, acts []Op, commit func([]timeline.Item) error) error {
+// WithTxnItems calls commit with what some acts are to partitions, in their order, and again if
+// another topic took the name of one meanwhile. by names the transaction.
+func (g *Gateway) WithTxnItems(
+	ctx context.Context, by base.RequestID, acts []Op, commit func([]timeline.Item) error,
+) error {
 	topics := make(map[string]*catalogue.Topic)
 	for i := range acts {
 		if name := acts[i].Topic; topics[name] == nil {
@@ -57,7 +60,9 @@ func (g *Gateway) WithTxnItems(ctx context.Context, by base.RequestID, acts []Op
 	for {
 		items, err := g.items(ctx, by, topics, acts)
 		if err == nil {
-			err = g.commitDistinct(items, func(items []timeline.Item) error { return g.explainQuota(items, commit(items)) })
+			err = g.commitDistinct(items, func(items []timeline.Item) error {
+				return g.explainQuota(items, commit(items))
+			})
 		}
 		if err == nil || !perhapsGone(err) {
 			return err
@@ -77,7 +82,9 @@ func (g *Gateway) WithTxnItems(ctx context.Context, by base.RequestID, acts []Op
 }
 
 // items returns what acts are to partitions.
-func (g *Gateway) items(ctx context.Context, by base.RequestID, topics map[string]*catalogue.Topic, acts []Op) (items []timeline.Item, err error) {
+func (g *Gateway) items(
+	ctx context.Context, by base.RequestID, topics map[string]*catalogue.Topic, acts []Op,
+) (items []timeline.Item, err error) {
 	for i := range acts {
 		a := &acts[i]
 		t := topics[a.Topic]
@@ -154,7 +161,8 @@ func (g *Gateway) explainQuota(items []timeline.Item, err error) error {
 	}
 	rejection, item := *f, *f.Item
 	item.Reason, rejection.Item = fault.TooLarge, &item
-	rejection.Text = fmt.Sprintf("the transaction publishes %d bytes to partition %d of topic %q, whose share of the quota is %d",
+	rejection.Text = fmt.Sprintf(
+		"the transaction publishes %d bytes to partition %d of topic %q, whose share of the quota is %d",
 		bytes, partition.Partition, topic.Name, share)
 	rejection.Remedy = "publish less in one transaction, or raise quota_bytes"
 	return &rejection

@@ -10,13 +10,15 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// A transaction names the partitions that the plain calls name, each try the same ones, also after its topic made room for another.
+// A transaction names the partitions that the plain calls name, each try the same ones, also after
+// its topic made room for another.
 func TestTransact(t *testing.T) {
 	inWorld(t, 2, 1, func(t *testing.T, w *world) {
 		w.well()
 		one, two := w.at(1), w.at(2)
 		old := one.create(t, wire.CreateTopic{Name: "t", Partitions: 7}).Topic
-		group, err := events.Groups{Gateway: one.events}.Create(t.Context(), "t", "g", events.NewGroup{Start: timeline.Start{Rule: timeline.StartEarliest}})
+		group, err := events.Groups{Gateway: one.events}.Create(t.Context(), "t", "g",
+			events.NewGroup{Start: timeline.Start{Rule: timeline.StartEarliest}})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -28,7 +30,8 @@ func TestTransact(t *testing.T) {
 		acts := []events.Op{
 			{Topic: "t", Publish: published},
 			{Topic: "t", Cancel: []events.Ref{{Ref: timeline.Ref{MessageID: "b"}, OrderingKey: []byte("k")}}},
-			{Topic: "t", Move: &events.Ref{Ref: timeline.Ref{Position: base.Position{DueMS: 5}}, Partition: 3}, To: timeline.Move{DelayMS: 9}},
+			{Topic: "t", Move: &events.Ref{Ref: timeline.Ref{Position: base.Position{DueMS: 5}}, Partition: 3},
+				To: timeline.Move{DelayMS: 9}},
 			{Topic: "t", Group: "g", Ack: []events.Acked{{Partition: 6, Ack: timeline.Ack{Attempt: 4}}}},
 		}
 		by := base.RequestID{Client: 1, Number: 99}
@@ -48,8 +51,10 @@ func TestTransact(t *testing.T) {
 				t.Fatal(err)
 			}
 		}
-		if len(first) != 7 || first[0].Partition.Partition != plain[0].Partition || first[1].Partition.Partition != plain[1].Partition || first[2].Partition != first[3].Partition ||
-			first[4].Partition != first[1].Partition || first[5].Partition.Partition != 3 || first[5].Move.DelayMS != 9 ||
+		if len(first) != 7 || first[0].Partition.Partition != plain[0].Partition ||
+			first[1].Partition.Partition != plain[1].Partition || first[2].Partition != first[3].Partition ||
+			first[4].Partition != first[1].Partition || first[5].Partition.Partition != 3 ||
+			first[5].Move.DelayMS != 9 ||
 			first[6].Partition.Partition != 6 || first[6].Ack.Group != group.ID || first[6].Ack.Attempt != 4 {
 			t.Errorf("the items are %+v", first)
 		}
@@ -76,7 +81,9 @@ func TestTransact(t *testing.T) {
 			"unknown group": {fault.NotFound, []events.Op{{Topic: "t", Group: "none", Ack: []events.Acked{ack}}}},
 			"no such part":  {fault.Invalid, []events.Op{{Topic: "t", Move: &events.Ref{Partition: 2}}}},
 		} {
-			if err := two.events.WithTxnItems(t.Context(), by, x.acts, func([]timeline.Item) error { return nil }); fault.KindOf(err) != x.want {
+			if err := two.events.WithTxnItems(t.Context(), by, x.acts, func([]timeline.Item) error {
+				return nil
+			}); fault.KindOf(err) != x.want {
 				t.Errorf("%s: %v", name, err)
 			}
 		}

@@ -8,8 +8,8 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// A request that its client tries again through other nodes publishes once, and each try gets the first
-// one's answer (K10).
+// A request that its client tries again through other nodes publishes once, and each try gets the
+// first one's answer (K10).
 func TestTriesThroughOtherNodesPublishOnce(t *testing.T) {
 	inWorld(t, 3, 1, func(t *testing.T, w *world) {
 		w.well()
@@ -28,7 +28,8 @@ func TestTriesThroughOtherNodesPublishOnce(t *testing.T) {
 					t.Fatal(again, err)
 				}
 				for i := range again {
-					if again[i] != first[i] || again[i].Err != nil || named != nil && uint32(again[i].Partition) != *named%8 {
+					if again[i] != first[i] || again[i].Err != nil ||
+						named != nil && uint32(again[i].Partition) != *named%8 {
 						t.Errorf("event %d was published as %+v, then as %+v", i, first[i], again[i])
 					}
 				}

@@ -38,8 +38,11 @@ func TestHeavyHeadersReachTheNextMember(t *testing.T) {
 		w.well()
 		const count = 40
 		for range count {
-			heavy := []timeline.NewEvent{{Payload: []byte{1}, Headers: []timeline.Header{{Name: "heavy", Value: make([]byte, 1e6)}}}}
-			if got, err := w.at(1).events.Publish(t.Context(), events.Batch{Topic: "t", Events: heavy}); err != nil || got[0].Err != nil {
+			heavy := []timeline.NewEvent{
+				{Payload: []byte{1}, Headers: []timeline.Header{{Name: "heavy", Value: make([]byte, 1e6)}}},
+			}
+			if got, err := w.at(1).events.Publish(t.Context(), events.Batch{Topic: "t", Events: heavy}); err != nil ||
+				got[0].Err != nil {
 				t.Fatal(got, err)
 			}
 		}

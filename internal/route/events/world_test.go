@@ -157,8 +157,12 @@ func (n *node) start() {
 	m.peers = rpc.New(rpc.Options{Node: n.id, Clock: now, Transport: m})
 	m.store, err = store.Open(store.Options{
 		Machines: store.Machines{
-			base.ProtocolRaft:  func(s replication.Start) (replica.Machine, error) { return raft.New(raft.Options{Start: s}) },
-			base.ProtocolChain: func(s replication.Start) (replica.Machine, error) { return chain.New(chain.Options{Start: s}) },
+			base.ProtocolRaft: func(s replication.Start) (replica.Machine, error) {
+				return raft.New(raft.Options{Start: s})
+			},
+			base.ProtocolChain: func(s replication.Start) (replica.Machine, error) {
+				return chain.New(chain.Options{Start: s})
+			},
 		},
 		Node: n.id, Clock: now, Peers: m.peers, Log: logs, Engine: n.state, Transport: m, Logger: quiet,
 		Fatal:       func(err error) { w.t.Errorf("node %d calls itself broken: %v", n.id, err) },
@@ -167,8 +171,12 @@ func (n *node) start() {
 	if err != nil {
 		w.t.Fatal(err)
 	}
-	m.placement = placement.New(placement.Options{Store: m.store, Peers: m.peers, Logger: quiet, Bootstrap: &w.bootstrap})
-	m.router = router.New(router.Options{Store: m.store, Peers: m.peers, System: func() base.RangeDescriptor { return ranges[0] }})
+	m.placement = placement.New(placement.Options{
+		Store: m.store, Peers: m.peers, Logger: quiet, Bootstrap: &w.bootstrap,
+	})
+	m.router = router.New(router.Options{Store: m.store, Peers: m.peers, System: func() base.RangeDescriptor {
+		return ranges[0]
+	}})
 	m.events = events.New(events.Options{Router: m.router, Store: m.store, Peers: m.peers})
 	m.peers.Start()
 	m.store.Start()
@@ -380,7 +388,8 @@ func (w *world) unwell() string {
 		if len(w.nodes) < want {
 			want = 1 // (R6)
 		}
-		if n := len(d.Replicas); n != want && (d.Range != base.SystemRange || n != 5) { // the system range gets five (R6)
+		// the system range gets five (R6)
+		if n := len(d.Replicas); n != want && (d.Range != base.SystemRange || n != 5) {
 			return fmt.Sprintf("range %d has %d replicas", d.Range, n)
 		}
 	}

@@ -75,7 +75,9 @@ func (p *played) beginPut(partition base.Partition) (outcomes *[]answer[base.Tim
 }
 
 func (p *played) commit(n int, at base.Timestamp) {
-	p.reply(n, &wire.Reply{Body: command.EncodeResult(nil, &command.Result{Timestamp: at, Txn: &mvcc.TxnResult{Succeeded: true}})})
+	p.reply(n, &wire.Reply{
+		Body: command.EncodeResult(nil, &command.Result{Timestamp: at, Txn: &mvcc.TxnResult{Succeeded: true}}),
+	})
 }
 
 // A begun transaction goes to the leader at once, holds its place in the range's gate until
@@ -120,8 +122,9 @@ func TestBegunTxnIsTriedAgain(t *testing.T) {
 	})
 }
 
-// A node that does not answer may be frozen. The others still take it for the leader, until they elect the next one. Meanwhile no
-// try waits for it, but if it was only slow, it gets the request in the end.
+// A node that does not answer may be frozen. The others still take it for the leader, until they
+// elect the next one. Meanwhile no try waits for it, but if it was only slow, it gets the request
+// in the end.
 func TestASilentNodeIsPassedOver(t *testing.T) {
 	bubble(t, func(t *testing.T, p *played) {
 		hand := p.r.store.Clock().(*clock.Manual)
@@ -170,7 +173,8 @@ func TestUnknownOutcomesAreTriedAgain(t *testing.T) {
 					t.Fatalf("got %v after %d calls", *got, len(p.tap.calls))
 				}
 				for i, again := range []bool{false, true} {
-					if h, err := command.DecodeHeader(p.tap.calls[i].Body); err != nil || h.RequestAttempt != (base.RequestAttempt{Request: first.Request, IsRetry: again}) {
+					if h, err := command.DecodeHeader(p.tap.calls[i].Body); err != nil ||
+						h.RequestAttempt != (base.RequestAttempt{Request: first.Request, IsRetry: again}) {
 						t.Errorf("try %d is %+v, %v", i, h, err)
 					}
 				}
@@ -190,13 +194,16 @@ func TestUnknownOutcomesAreTriedAgain(t *testing.T) {
 	}
 }
 
-// On a node that stops, requests end in time although their range does not answer. Their clients try again elsewhere.
+// On a node that stops, requests end in time although their range does not answer. Their clients
+// try again elsewhere.
 func TestRequestsEndWithTheNode(t *testing.T) {
 	bubble(t, func(t *testing.T, p *played) {
 		p.r.EndWithin(300 * time.Millisecond)
 		put, _ := p.beginPut(0)
 		var read []error
-		ask := wire.ReadRequest{Newest: true, Reads: []wire.Read{{Span: base.PointSpan(keys.Partition(base.PartitionID{Topic: 1}))}}}
+		ask := wire.ReadRequest{
+			Newest: true, Reads: []wire.Read{{Span: base.PointSpan(keys.Partition(base.PartitionID{Topic: 1}))}},
+		}
 		p.r.BeginRead(t.Context(), 5*time.Second, ask, func(_ wire.ReadReply, err error) { read = append(read, err) })
 		var waited error
 		go func() { _, waited = p.r.Read(t.Context(), ask) }()
@@ -213,13 +220,16 @@ func TestRequestsEndWithTheNode(t *testing.T) {
 // Where there is no replica to read, the orderer's node reads.
 func TestBegunReadWithoutAReplica(t *testing.T) {
 	bubble(t, func(t *testing.T, p *played) {
-		ask := wire.ReadRequest{Newest: true, Reads: []wire.Read{{Span: base.PointSpan(keys.Partition(base.PartitionID{Topic: 1}))}}}
+		ask := wire.ReadRequest{
+			Newest: true, Reads: []wire.Read{{Span: base.PointSpan(keys.Partition(base.PartitionID{Topic: 1}))}},
+		}
 		var got []answer[base.Timestamp]
 		done := func(reply wire.ReadReply, err error) { got = append(got, answer[base.Timestamp]{reply.At, err}) }
 		if p.r.BeginRead(t.Context(), time.Second, ask, done) {
 			t.Fatal("begun although the time is too short for two barriers")
 		}
-		if !p.r.BeginRead(t.Context(), 5*time.Second, ask, done) || len(p.tap.calls) != 1 || p.tap.calls[0].Method != wire.MethodRead {
+		if !p.r.BeginRead(t.Context(), 5*time.Second, ask, done) || len(p.tap.calls) != 1 ||
+			p.tap.calls[0].Method != wire.MethodRead {
 			t.Fatalf("sent %v", p.tap.calls)
 		}
 		p.reply(0, &wire.Reply{Body: (&wire.ReadReply{At: 7, Results: make([]mvcc.RangeResult, 1)}).Append(nil)})
@@ -248,7 +258,8 @@ func TestBegunReadsGoOnTogether(t *testing.T) {
 		begun := func(i int) *reading {
 			return &reading{Request: Request{router: r, ctx: t.Context(), Task: judged{&order, i}}}
 		}
-		r.allowed([]*reading{begun(0), waits, begun(1), begun(2)}, 7, fault.New(fault.Corrupt, "an error that ends them"))
+		r.allowed([]*reading{begun(0), waits, begun(1), begun(2)}, 7,
+			fault.New(fault.Corrupt, "an error that ends them"))
 		if len(waits.steps) != 1 {
 			t.Error("the read with a caller was not told")
 		}
@@ -267,7 +278,8 @@ func TestTxnWaitsForWhatWasBegun(t *testing.T) {
 		put := func(ctx context.Context) *answer[base.Timestamp] {
 			a := &answer[base.Timestamp]{}
 			go func() {
-				_, a.v, a.err = p.r.Txn(ctx, first, &mvcc.Txn{Then: []mvcc.Op{{Kind: mvcc.OpPut, Span: base.PointSpan(key)}}})
+				_, a.v, a.err = p.r.Txn(ctx, first,
+					&mvcc.Txn{Then: []mvcc.Op{{Kind: mvcc.OpPut, Span: base.PointSpan(key)}}})
 			}()
 			synctest.Wait()
 			return a
@@ -304,20 +316,26 @@ func TestCommandsCarryTheSpanEpoch(t *testing.T) {
 			}
 			return h.SpanEpoch
 		}
-		d := desc(5, string(keys.Partition(base.PartitionID{Topic: 1})), string(keys.Partition(base.PartitionID{Topic: 2})), 2, 3)
+		d := desc(5, string(keys.Partition(base.PartitionID{Topic: 1})),
+			string(keys.Partition(base.PartitionID{Topic: 2})), 2, 3)
 		d.SpanEpoch = 7
 		p.r.Remember(d)
 		got, _ := p.beginPut(0)
 		if epoch(0) != 7 {
 			t.Fatalf("planned at epoch 7, sent with %d", epoch(0))
 		}
-		p.reply(0, &wire.Reply{Body: command.EncodeResult(nil, &command.Result{Rejection: fault.New(fault.WrongRange, "split")})})
-		if len(p.tap.calls) != 2 || p.tap.calls[1].Method != wire.MethodRead || p.tap.calls[1].Range != base.SystemRange {
+		p.reply(0, &wire.Reply{
+			Body: command.EncodeResult(nil, &command.Result{Rejection: fault.New(fault.WrongRange, "split")}),
+		})
+		if len(p.tap.calls) != 2 || p.tap.calls[1].Method != wire.MethodRead ||
+			p.tap.calls[1].Range != base.SystemRange {
 			t.Fatalf("the catalogue was not asked: %v", p.tap.calls)
 		}
 		d.SpanEpoch = 8
 		record := mvcc.KeyValue{Value: catalogue.RangeTable.Encode(&d)}
-		p.reply(1, &wire.Reply{Body: (&wire.ReadReply{Results: []mvcc.RangeResult{{KVs: []mvcc.KeyValue{record}}}}).Append(nil)})
+		p.reply(1, &wire.Reply{
+			Body: (&wire.ReadReply{Results: []mvcc.RangeResult{{KVs: []mvcc.KeyValue{record}}}}).Append(nil),
+		})
 		if len(p.tap.calls) != 3 || epoch(2) != 8 {
 			t.Fatalf("sent %v", p.tap.calls)
 		}
@@ -328,7 +346,8 @@ func TestCommandsCarryTheSpanEpoch(t *testing.T) {
 	})
 }
 
-// What the answering node knows of the ranges is enough for the next try: nobody reads the catalogue (R5).
+// What the answering node knows of the ranges is enough for the next try: nobody reads the
+// catalogue (R5).
 func TestAnErrorCorrectsTheRoutes(t *testing.T) {
 	bubble(t, func(t *testing.T, p *played) {
 		at := func(n base.Partition) string {
@@ -363,7 +382,9 @@ func TestBegunWithoutARoute(t *testing.T) {
 			t.Fatalf("begun: %v; sent %v", ok, p.tap.calls)
 		}
 		record := mvcc.KeyValue{Value: catalogue.RangeTable.Encode(&rt.Desc)}
-		p.reply(0, &wire.Reply{Body: (&wire.ReadReply{Results: []mvcc.RangeResult{{KVs: []mvcc.KeyValue{record}}}}).Append(nil)})
+		p.reply(0, &wire.Reply{
+			Body: (&wire.ReadReply{Results: []mvcc.RangeResult{{KVs: []mvcc.KeyValue{record}}}}).Append(nil),
+		})
 		p.commit(1, 77)
 		if len(*got) != 1 || (*got)[0] != (answer[base.Timestamp]{v: 77}) {
 			t.Fatalf("got %v", *got)

@@ -13,8 +13,8 @@ type ending struct {
 	at    atomic.Int64 // clock.Mono; 0: the node does not stop
 }
 
-// EndWithin ends all requests that begin from now on within so much time, because the node stops then. A range may have no
-// orderer any more, if other nodes stop too. Clients try again elsewhere.
+// EndWithin ends all requests that begin from now on within so much time, because the node stops
+// then. A range may have no orderer any more, if other nodes stop too. Clients try again elsewhere.
 func (e *ending) EndWithin(d time.Duration) { e.at.Store(int64(e.clock.Mono().Add(d))) }
 
 // stops says whether the node stops.

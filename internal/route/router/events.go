@@ -10,8 +10,9 @@ import (
 	"github.com/almanacdb/almanac/internal/network/wire"
 )
 
-// ReadEvents answers a question about events of one range, linearizably. The local replica answers if there is
-// one that keeps up, else the leader's node. WrongRange says that several ranges hold the partitions.
+// ReadEvents answers a question about events of one range, linearizably. The local replica answers
+// if there is one that keeps up, else the leader's node. WrongRange says that several ranges hold
+// the partitions.
 func (r *Router) ReadEvents(ctx context.Context, ask *wire.EventRead) (*wire.EventReadReply, error) {
 	timeout, attempt := r.opts.Timeout, r.opts.Attempt
 	if ask.Count != nil && ask.Count.Exact {
@@ -42,15 +43,16 @@ func (r *Router) ReadEvents(ctx context.Context, ask *wire.EventRead) (*wire.Eve
 	q.Task = Attempt(func(q *Request) {
 		id := q.route.Desc.Range
 		if v := r.store.Replica(id); v == nil || v.Fenced || v.Behind() || r.store.Disk().Full(id) {
-			r.peers.Call(q.Leader(), wire.MethodEventRead, id, ask.Append(nil), min(q.Left(), attempt), func(b []byte, err error) {
-				q.step(func() {
-					x := new(wire.EventReadReply)
-					if err == nil {
-						err = x.Decode(b)
-					}
-					answer(x, err)
+			r.peers.Call(q.Leader(), wire.MethodEventRead, id, ask.Append(nil), min(q.Left(), attempt),
+				func(b []byte, err error) {
+					q.step(func() {
+						x := new(wire.EventReadReply)
+						if err == nil {
+							err = x.Decode(b)
+						}
+						answer(x, err)
+					})
 				})
-			})
 			return
 		}
 		until := min(q.deadline, r.store.Clock().Mono().Add(r.opts.Attempt)) // the leader's node may be frozen
@@ -83,21 +85,22 @@ func (r *Router) serveEvents(q *Request, ask *wire.EventRead) (*wire.EventReadRe
 // exactly is the most time that a count may take which looks at every event.
 const exactly = time.Minute
 
-// DeliveryStatuses asks the orderer of one range how the members of a group get on, or which members have an event. WrongRange says that several ranges
-// hold the partitions.
+// DeliveryStatuses asks the orderer of one range how the members of a group get on, or which
+// members have an event. WrongRange says that several ranges hold the partitions.
 func (r *Router) DeliveryStatuses(ctx context.Context, ask *wire.EventRead) (reply wire.DeliveryStatuses, err error) {
 	ctx, cancel := r.Bound(ctx)
 	defer cancel()
 	q := &Request{Span: ask.Span(), Gated: true}
 	q.Task = Attempt(func(q *Request) {
-		r.peers.Call(q.Leader(), wire.MethodDeliveryStatuses, q.route.Desc.Range, ask.Append(nil), min(q.Left(), r.opts.Attempt), func(b []byte, err error) {
-			q.step(func() {
-				if err == nil {
-					err = reply.Decode(b)
-				}
-				q.judge(err)
+		r.peers.Call(q.Leader(), wire.MethodDeliveryStatuses, q.route.Desc.Range, ask.Append(nil),
+			min(q.Left(), r.opts.Attempt), func(b []byte, err error) {
+				q.step(func() {
+					if err == nil {
+						err = reply.Decode(b)
+					}
+					q.judge(err)
+				})
 			})
-		})
 	})
 	err = r.Do(ctx, q)
 	return reply, err

@@ -17,11 +17,13 @@ import (
 )
 
 // Range does reads at one timestamp and returns it. A read with its own Range.At is exact at that
-// timestamp, the others at `at`. If at is 0, they are linearizable at a fresh timestamp; if local is
-// set too, they use the timestamp up to which the local replica has applied (K9). A timestamp that the
-// oracle has not issued is a FutureRevision (K5). A local read at the timestamp of an earlier one
-// asks no other node: the replica has applied that far already.
-func (r *Router) Range(ctx context.Context, ops []mvcc.Op, at base.Timestamp, local bool) ([]mvcc.RangeResult, base.Timestamp, error) {
+// timestamp, the others at `at`. If at is 0, they are linearizable at a fresh timestamp; if local
+// is set too, they use the timestamp up to which the local replica has applied (K9). A timestamp
+// that the oracle has not issued is a FutureRevision (K5). A local read at the timestamp of an
+// earlier one asks no other node: the replica has applied that far already.
+func (r *Router) Range(
+	ctx context.Context, ops []mvcc.Op, at base.Timestamp, local bool,
+) ([]mvcc.RangeResult, base.Timestamp, error) {
 	results := make([]mvcc.RangeResult, len(ops))
 	var reads []wire.Read
 	var into []int
@@ -103,8 +105,9 @@ func (r *Router) FreshTimestamp(ctx context.Context) (base.Timestamp, error) {
 	return fresh, err
 }
 
-// Compact raises a keyspace's history horizon, to a fresh timestamp if at is 0. It returns that timestamp once every range of
-// the keyspace has applied the horizon, and a record says so (K8). After a failure it may be repeated.
+// Compact raises a keyspace's history horizon, to a fresh timestamp if at is 0. It returns that
+// timestamp once every range of the keyspace has applied the horizon, and a record says so (K8).
+// After a failure it may be repeated.
 func (r *Router) Compact(ctx context.Context, ks base.KeyspaceID, at base.Timestamp) (base.Timestamp, error) {
 	fresh, err := r.FreshTimestamp(ctx)
 	if err != nil {
@@ -120,13 +123,16 @@ func (r *Router) Compact(ctx context.Context, ks base.KeyspaceID, at base.Timest
 		begins, err = r.horizon(ctx, keys.KeyspaceSpan(ks), at)
 	}
 	if err == nil && (at <= known.At || at < begins) {
-		err = fault.New(fault.Compacted, "history begins at %s, revision %d, so there is none below revision %d to give up",
-			time.UnixMilli(begins.Millis()).UTC().Format("2006-01-02T15:04:05.000Z"), begins, at).WithRemedy("name a later time")
+		err = fault.New(fault.Compacted,
+			"history begins at %s, revision %d, so there is none below revision %d to give up",
+			time.UnixMilli(begins.Millis()).UTC().Format("2006-01-02T15:04:05.000Z"), begins, at).
+			WithRemedy("name a later time")
 	}
 	if err != nil {
 		return fresh, err
 	}
-	// The command brings the clock of each range to the timestamp first, so that the horizon is not above it.
+	// The command brings the clock of each range to the timestamp first, so that the horizon is not
+	// above it.
 	raise := command.Header{Kind: command.KindSetGCThreshold, Time: fresh}
 	err = r.ProposeEach(ctx, keys.KeyspaceSpan(ks), raise, true, func(part base.Span) any {
 		return &command.SetGCThreshold{Span: part, GCThreshold: at}
@@ -137,15 +143,17 @@ func (r *Router) Compact(ctx context.Context, ks base.KeyspaceID, at base.Timest
 	return fresh, fault.Partial(err, "the history of some ranges may be compacted", "repeat the compaction")
 }
 
-// horizon returns the lowest horizon of the ranges that hold a span, or one that is not above at: policies raise that of each range
-// by itself.
+// horizon returns the lowest horizon of the ranges that hold a span, or one that is not above at:
+// policies raise that of each range by itself.
 func (r *Router) horizon(ctx context.Context, span base.Span, at base.Timestamp) (lowest base.Timestamp, err error) {
 	ctx, cancel := r.Bound(ctx)
 	defer cancel()
 	parts, err := r.cut(ctx, span)
 	for i := 0; i < len(parts) && err == nil && (i == 0 || lowest > at); i++ {
 		var reply wire.ReadReply
-		reply, err = r.read(ctx, wire.ReadRequest{Newest: true, Reads: []wire.Read{{Span: base.PointSpan(parts[i].Start)}}})
+		reply, err = r.read(ctx, wire.ReadRequest{
+			Newest: true, Reads: []wire.Read{{Span: base.PointSpan(parts[i].Start)}},
+		})
 		if i == 0 || reply.GCThreshold < lowest {
 			lowest = reply.GCThreshold
 		}
@@ -157,7 +165,12 @@ func (r *Router) horizon(ctx context.Context, span base.Span, at base.Timestamp)
 func (r *Router) raise(ctx context.Context, key []byte, known catalogue.GCThreshold, at base.Timestamp) error {
 	for known.At < at {
 		span, now := base.PointSpan(key), catalogue.GCThreshold{At: at}
-		same := mvcc.Compare{Span: span, Target: mvcc.TargetValue, Relation: mvcc.Equal, Value: catalogue.GCThresholdTable.Encode(&known)}
+		same := mvcc.Compare{
+			Span:     span,
+			Target:   mvcc.TargetValue,
+			Relation: mvcc.Equal,
+			Value:    catalogue.GCThresholdTable.Encode(&known),
+		}
 		if known.At == 0 {
 			same = mvcc.Compare{Span: span, Target: mvcc.TargetVersion, Relation: mvcc.Equal} // there is none yet
 		}

@@ -36,8 +36,8 @@ func (c *names) renew(asOf base.Timestamp) {
 	}
 }
 
-// KnownKeyspace returns the id of a keyspace if this node remembers it. An empty name means the default
-// keyspace.
+// KnownKeyspace returns the id of a keyspace if this node remembers it. An empty name means the
+// default keyspace.
 func (c *names) KnownKeyspace(name string) (base.KeyspaceID, bool) {
 	k, ok := c.cached(name)
 	return k.id, ok
@@ -93,7 +93,8 @@ func (c *names) KeyspaceSince(ctx context.Context, name string) (base.KeyspaceID
 	case len(list) == 0:
 		return 0, 0, catalogue.UnknownKeyspace(name)
 	case list[0].ID == base.SystemKeyspace:
-		return 0, 0, fault.New(fault.Invalid, "the keyspace %q holds the catalogue, which only Almanac reads and writes", name).
+		return 0, 0, fault.New(fault.Invalid,
+			"the keyspace %q holds the catalogue, which only Almanac reads and writes", name).
 			WithRemedy("use another keyspace: almanac keyspace list")
 	}
 	return list[0].ID, kvs[0].CreateRevision, nil
@@ -105,8 +106,8 @@ func (c *names) Keyspaces(ctx context.Context) ([]catalogue.Keyspace, error) {
 	return all, err
 }
 
-// load reads keyspaces and their records from the catalogue. It caches those that users may read and
-// write, unless the catalogue changes meanwhile.
+// load reads keyspaces and their records from the catalogue. It caches those that users may read
+// and write, unless the catalogue changes meanwhile.
 func (c *names) load(ctx context.Context, span base.Span, some bool) ([]catalogue.Keyspace, []mvcc.KeyValue, error) {
 	c.mu.RLock()
 	asOf := c.asOf

@@ -11,14 +11,15 @@ import (
 	"github.com/almanacdb/almanac/internal/test/routertest"
 )
 
-// A name is looked up again once the catalogue has changed, so that it finds the keyspace that bears it
-// now. Keys of a deleted keyspace have no range.
+// A name is looked up again once the catalogue has changed, so that it finds the keyspace that
+// bears it now. Keys of a deleted keyspace have no range.
 func TestKeyspaceNames(t *testing.T) {
 	r := routertest.New(t).Routers[1]
 	made := func(name string, id base.KeyspaceID) base.Timestamp {
 		t.Helper()
 		record := catalogue.KeyspaceTable.Encode(&catalogue.Keyspace{ID: id, Name: name})
-		_, at, err := r.Txn(t.Context(), base.RequestAttempt{}, mvcc.OneOp(mvcc.Op{Kind: mvcc.OpPut, Span: base.PointSpan(catalogue.KeyspaceKey(name)), Value: record}))
+		_, at, err := r.Txn(t.Context(), base.RequestAttempt{},
+			mvcc.OneOp(mvcc.Op{Kind: mvcc.OpPut, Span: base.PointSpan(catalogue.KeyspaceKey(name)), Value: record}))
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -26,7 +27,8 @@ func TestKeyspaceNames(t *testing.T) {
 	}
 	wants := func(name string, want base.KeyspaceID, kind fault.Kind) {
 		t.Helper()
-		if id, err := r.Keyspace(t.Context(), name); id != want || fault.KindOf(err) != kind || err != nil && fault.As(err).Remedy == "" {
+		if id, err := r.Keyspace(t.Context(), name); id != want || fault.KindOf(err) != kind ||
+			err != nil && fault.As(err).Remedy == "" {
 			t.Errorf("keyspace %q is %d, %v", name, id, err)
 		}
 	}
@@ -62,14 +64,17 @@ func TestKeyspaceNames(t *testing.T) {
 func TestRangesOfTheCatalogue(t *testing.T) {
 	c := routertest.New(t, "g", "m")
 	r := c.Routers[1]
-	for key, want := range map[string]base.RangeID{"a": c.Ranges[0].Range, "g": c.Ranges[1].Range, "l": c.Ranges[1].Range, "z": c.Ranges[2].Range} {
+	for key, want := range map[string]base.RangeID{
+		"a": c.Ranges[0].Range, "g": c.Ranges[1].Range, "l": c.Ranges[1].Range, "z": c.Ranges[2].Range,
+	} {
 		after := catalogue.RangesAfter(keys.User(base.DefaultKeyspace, []byte(key)))
 		if list, err := r.Ranges(t.Context(), after, 1); err != nil || len(list) != 1 || list[0].Range != want {
 			t.Errorf("%s is in range %d, not %v: %v", key, want, list, err)
 		}
 	}
 	for id, want := range map[base.KeyspaceID]int{base.DefaultKeyspace: 3, 99: 0} {
-		if list, err := r.Ranges(t.Context(), catalogue.RangesOf(keys.KeyspaceSpan(id)), 0); err != nil || len(list) != want {
+		if list, err := r.Ranges(t.Context(), catalogue.RangesOf(keys.KeyspaceSpan(id)), 0); err != nil ||
+			len(list) != want {
 			t.Errorf("keyspace %d has %d ranges, not %d: %v", id, len(list), want, err)
 		}
 	}

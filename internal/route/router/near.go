@@ -15,7 +15,8 @@ type near struct {
 	times map[base.NodeID]time.Duration // an average, which falls slowly while a node is not asked
 }
 
-// pick returns the nearest other node than this one whose replica serves a read without the orderer; 0: none does.
+// pick returns the nearest other node than this one whose replica serves a read without the
+// orderer; 0: none does.
 func (n *near) pick(this base.NodeID, d *base.RangeDescriptor, ask *wire.ReadRequest) (nearest base.NodeID) {
 	n.mu.Lock()
 	defer n.mu.Unlock()

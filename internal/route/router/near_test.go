@@ -9,10 +9,15 @@ import (
 	"github.com/almanacdb/almanac/internal/network/wire"
 )
 
-// Reads go to the node that answers soonest, around one that is silent, and back once it may be well again.
+// Reads go to the node that answers soonest, around one that is silent, and back once it may be
+// well again.
 func TestReadsGoToTheNearestNode(t *testing.T) {
 	n := near{times: make(map[base.NodeID]time.Duration)}
-	d := &base.RangeDescriptor{Replicas: []base.ReplicaDescriptor{{Node: 1, Role: base.RoleServing}, {Node: 2, Role: base.RoleServing}, {Node: 3, Role: base.RoleJoining}}}
+	d := &base.RangeDescriptor{
+		Replicas: []base.ReplicaDescriptor{
+			{Node: 1, Role: base.RoleServing}, {Node: 2, Role: base.RoleServing}, {Node: 3, Role: base.RoleJoining},
+		},
+	}
 	takes := map[base.NodeID]time.Duration{1: 10 * time.Millisecond, 2: time.Millisecond}
 	newest := &wire.ReadRequest{Newest: true}
 	reads := func(silent base.NodeID) map[base.NodeID]int {

@@ -14,7 +14,8 @@ import (
 // atOnce is how many ranges one read asks at the same time.
 const atOnce = 16
 
-// readParts reads spans that several ranges hold, all at one timestamp: a fresh one if the request names none.
+// readParts reads spans that several ranges hold, all at one timestamp: a fresh one if the request
+// names none.
 func (r *Router) readParts(ctx context.Context, ask wire.ReadRequest) (wire.ReadReply, error) {
 	if ask.At == 0 {
 		fresh, err := r.FreshTimestamp(ctx)
@@ -33,9 +34,11 @@ func (r *Router) readParts(ctx context.Context, ask wire.ReadRequest) (wire.Read
 	})
 }
 
-// readSpan reads a span whole if one range holds it, and else its parts. A part may turn out to be in several
-// ranges in its turn.
-func (r *Router) readSpan(ctx context.Context, read wire.Read, at base.Timestamp, from base.NodeID) (mvcc.RangeResult, error) {
+// readSpan reads a span whole if one range holds it, and else its parts. A part may turn out to be
+// in several ranges in its turn.
+func (r *Router) readSpan(
+	ctx context.Context, read wire.Read, at base.Timestamp, from base.NodeID,
+) (mvcc.RangeResult, error) {
 	reply, err := newReading(wire.ReadRequest{At: at, From: from, Reads: []wire.Read{read}}).await(ctx, r)
 	if err == nil {
 		return reply.Results[0], nil

@@ -34,7 +34,8 @@ func TestReadsOverRanges(t *testing.T) {
 	var last base.Timestamp
 	for _, k := range "abcdefghijklmnopqrst" {
 		var err error
-		if _, last, err = c.Routers[0].Txn(t.Context(), base.RequestAttempt{}, mvcc.OneOp(put(string(k), "1"))); err != nil {
+		if _, last, err = c.Routers[0].Txn(t.Context(), base.RequestAttempt{},
+			mvcc.OneOp(put(string(k), "1"))); err != nil {
 			t.Fatal(err)
 		}
 	}
@@ -50,14 +51,16 @@ func TestReadsOverRanges(t *testing.T) {
 			for _, kv := range reply.Results[0].KVs {
 				got += string(kv.Key[len(kv.Key)-1])
 			}
-			if res := reply.Results[0]; got != "cdefg" || res.Count != 16 || !res.More || reply.At <= last || len(reply.Results[1].KVs) != 1 {
+			if res := reply.Results[0]; got != "cdefg" || res.Count != 16 || !res.More || reply.At <= last ||
+				len(reply.Results[1].KVs) != 1 {
 				t.Errorf("%+v: keys %s, %+v", ask, got, reply)
 			}
 		}
 	}
 }
 
-// A transaction that touches several ranges has no effect, and the error names two of its keys with their ranges.
+// A transaction that touches several ranges has no effect, and the error names two of its keys with
+// their ranges.
 func TestTransactionsOverRangesAreRefused(t *testing.T) {
 	c := routertest.New(t, letters()...)
 	from := keys.UserSpan(base.DefaultKeyspace, []byte("a"), []byte("p"))
@@ -65,19 +68,23 @@ func TestTransactionsOverRangesAreRefused(t *testing.T) {
 		txn  *mvcc.Txn
 		want string
 	}{
-		"puts":   {&mvcc.Txn{Then: []mvcc.Op{put("a", "1"), put("z", "1")}}, `key "a" is in range 2, and key "z" in range 18`},
-		"delete": {mvcc.OneOp(mvcc.Op{Kind: mvcc.OpDelete, Span: from}), `key "a" is in range 2, and key "b" in range 3`},
+		"puts": {&mvcc.Txn{Then: []mvcc.Op{put("a", "1"), put("z", "1")}},
+			`key "a" is in range 2, and key "z" in range 18`},
+		"delete": {mvcc.OneOp(mvcc.Op{Kind: mvcc.OpDelete, Span: from}),
+			`key "a" is in range 2, and key "b" in range 3`},
 	} {
 		for i, r := range c.Routers {
 			_, _, err := r.Txn(t.Context(), base.RequestAttempt{}, x.txn)
-			if fault.KindOf(err) != fault.CrossRange || !strings.Contains(err.Error(), x.want) || len(fault.As(err).Routes) != 2 {
+			if fault.KindOf(err) != fault.CrossRange || !strings.Contains(err.Error(), x.want) ||
+				len(fault.As(err).Routes) != 2 {
 				t.Errorf("%s at node %d: %v", name, i+1, err)
 			}
 		}
 	}
 }
 
-// A compaction that failed half-way may be repeated. Only a horizon that the whole keyspace has reached refuses one (K8).
+// A compaction that failed half-way may be repeated. Only a horizon that the whole keyspace has
+// reached refuses one (K8).
 func TestCompactionOverRanges(t *testing.T) {
 	c := routertest.New(t, letters()...)
 	r := c.Routers[1]
@@ -90,9 +97,10 @@ func TestCompactionOverRanges(t *testing.T) {
 		stamps = append(stamps, at)
 	}
 	some := base.Span{Start: c.Ranges[0].Span.Start, End: c.Ranges[4].Span.End} // where an earlier try came to
-	err := r.ProposeEach(t.Context(), some, command.Header{Kind: command.KindSetGCThreshold, Time: stamps[2]}, true, func(part base.Span) any {
-		return &command.SetGCThreshold{Span: part, GCThreshold: stamps[1]}
-	})
+	err := r.ProposeEach(t.Context(), some, command.Header{Kind: command.KindSetGCThreshold, Time: stamps[2]}, true,
+		func(part base.Span) any {
+			return &command.SetGCThreshold{Span: part, GCThreshold: stamps[1]}
+		})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -105,14 +113,17 @@ func TestCompactionOverRanges(t *testing.T) {
 		}
 	}
 	for _, d := range c.Ranges {
-		_, err := r.Read(t.Context(), wire.ReadRequest{At: stamps[0], Reads: []wire.Read{{Span: base.PointSpan(d.Span.Start)}}})
+		_, err := r.Read(t.Context(), wire.ReadRequest{
+			At: stamps[0], Reads: []wire.Read{{Span: base.PointSpan(d.Span.Start)}},
+		})
 		if fault.KindOf(err) != fault.Compacted {
 			t.Errorf("range %d reads below the horizon: %v", d.Range, err)
 		}
 	}
 }
 
-// A command for each of many ranges may take longer than one request, as long as each range answers in time.
+// A command for each of many ranges may take longer than one request, as long as each range answers
+// in time.
 func TestEachRangeHasItsOwnTime(t *testing.T) {
 	t.Parallel()
 	const timeout = 2 * time.Second
@@ -123,18 +134,19 @@ func TestEachRangeHasItsOwnTime(t *testing.T) {
 		t.Fatal(err)
 	}
 	all, asked := keys.KeyspaceSpan(base.DefaultKeyspace), 0
-	err = r.ProposeEach(t.Context(), all, command.Header{Kind: command.KindSetGCThreshold, Time: now}, true, func(part base.Span) any {
-		asked++
-		<-time.After(timeout / time.Duration(len(c.Ranges)-1)) // as a distant node would
-		return &command.SetGCThreshold{Span: part, GCThreshold: now}
-	})
+	err = r.ProposeEach(t.Context(), all, command.Header{Kind: command.KindSetGCThreshold, Time: now}, true,
+		func(part base.Span) any {
+			asked++
+			<-time.After(timeout / time.Duration(len(c.Ranges)-1)) // as a distant node would
+			return &command.SetGCThreshold{Span: part, GCThreshold: now}
+		})
 	if err != nil || asked < len(c.Ranges) {
 		t.Errorf("after %d of %d ranges: %v", asked, len(c.Ranges), err)
 	}
 }
 
-// The policy of a keyspace raises the horizon of each range by itself. A compaction to a time below all of them would free nothing, so
-// it is refused, with the time at which history begins (K8).
+// The policy of a keyspace raises the horizon of each range by itself. A compaction to a time below
+// all of them would free nothing, so it is refused, with the time at which history begins (K8).
 func TestCompactionBelowWhatAPolicyGaveUp(t *testing.T) {
 	c := routertest.New(t, "m")
 	r := c.Routers[0]
@@ -148,7 +160,8 @@ func TestCompactionBelowWhatAPolicyGaveUp(t *testing.T) {
 	}
 	raise := func(d base.RangeDescriptor, to base.Timestamp) {
 		t.Helper()
-		_, err := r.Propose(t.Context(), d.Span, command.Header{Kind: command.KindSetGCThreshold, Time: stamps[2]}, &command.SetGCThreshold{Span: d.Span, GCThreshold: to})
+		_, err := r.Propose(t.Context(), d.Span, command.Header{Kind: command.KindSetGCThreshold, Time: stamps[2]},
+			&command.SetGCThreshold{Span: d.Span, GCThreshold: to})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -157,7 +170,8 @@ func TestCompactionBelowWhatAPolicyGaveUp(t *testing.T) {
 	raise(c.Ranges[1], stamps[1])
 	_, err := r.Compact(t.Context(), base.DefaultKeyspace, stamps[0])
 	begins := time.UnixMilli(stamps[1].Millis()).UTC().Format(time.DateOnly)
-	if fault.KindOf(err) != fault.Compacted || !strings.Contains(err.Error(), fmt.Sprintf("revision %d,", stamps[1])) || !strings.Contains(err.Error(), begins) {
+	if fault.KindOf(err) != fault.Compacted || !strings.Contains(err.Error(), fmt.Sprintf("revision %d,", stamps[1])) ||
+		!strings.Contains(err.Error(), begins) {
 		t.Errorf("below both horizons: %v", err)
 	}
 	if _, err := r.Compact(t.Context(), base.DefaultKeyspace, stamps[1]+1); err != nil {
@@ -174,7 +188,9 @@ func TestReadsDuringCompactions(t *testing.T) {
 	over := make(chan struct{})
 	var readers sync.WaitGroup
 	for i, r := range c.Routers[:2] { // the first has a replica of the key, the second has none
-		for what, span := range map[string]base.Span{"a key": key("a"), "two ranges": keys.KeyspaceSpan(base.DefaultKeyspace)} {
+		for what, span := range map[string]base.Span{
+			"a key": key("a"), "two ranges": keys.KeyspaceSpan(base.DefaultKeyspace),
+		} {
 			readers.Go(func() {
 				for {
 					select {
@@ -201,14 +217,16 @@ func TestReadsDuringCompactions(t *testing.T) {
 	readers.Wait()
 }
 
-// All parts of a read are from one moment, while a writer counts up in the first range and then in the last one.
+// All parts of a read are from one moment, while a writer counts up in the first range and then in
+// the last one.
 func TestReadsOverRangesSeeOneMoment(t *testing.T) {
 	c := routertest.New(t, letters()...)
 	var writer sync.WaitGroup
 	writer.Go(func() {
 		for i := range 200 {
 			for _, k := range []string{"a", "z"} {
-				if _, _, err := c.Routers[0].Txn(t.Context(), base.RequestAttempt{}, mvcc.OneOp(put(k, fmt.Sprintf("%03d", i)))); err != nil {
+				if _, _, err := c.Routers[0].Txn(t.Context(), base.RequestAttempt{},
+					mvcc.OneOp(put(k, fmt.Sprintf("%03d", i)))); err != nil {
 					t.Error(err)
 				}
 			}
@@ -234,7 +252,8 @@ func TestReadsOverRangesSeeOneMoment(t *testing.T) {
 	}
 }
 
-// A read from a node is served there, through any other one, or is refused with the nodes that could.
+// A read from a node is served there, through any other one, or is refused with the nodes that
+// could.
 func TestReadsFromANode(t *testing.T) {
 	c := routertest.New(t, "m") // node 1 has the keys up to m, node 2 the others
 	for _, k := range []string{"a", "z"} {
@@ -243,7 +262,9 @@ func TestReadsFromANode(t *testing.T) {
 		}
 	}
 	for i, r := range c.Routers {
-		for _, ask := range []wire.ReadRequest{{}, {Newest: true}, {Newest: true, Age: time.Hour}, {Newest: true, Behind: 5}, {Local: true}} {
+		for _, ask := range []wire.ReadRequest{
+			{}, {Newest: true}, {Newest: true, Age: time.Hour}, {Newest: true, Behind: 5}, {Local: true},
+		} {
 			ask.From, ask.Explain, ask.Reads = 1, true, []wire.Read{{Span: key("a")}}
 			reply, err := r.Read(t.Context(), ask)
 			if err != nil || len(reply.Results[0].KVs) != 1 || reply.Info.Node != 1 || reply.Info.Epoch == 0 {
@@ -255,15 +276,19 @@ func TestReadsFromANode(t *testing.T) {
 			}
 			ask.From = 2
 			_, err = r.Read(t.Context(), ask)
-			if f := fault.As(err); f.Kind != fault.Invalid || !strings.Contains(f.Text, "node 2") || !strings.HasSuffix(f.Remedy, ": 1") {
+			if f := fault.As(err); f.Kind != fault.Invalid || !strings.Contains(f.Text, "node 2") ||
+				!strings.HasSuffix(f.Remedy, ": 1") {
 				t.Errorf("node 2 has no such key, and the read gets %v, %s", err, f.Remedy)
 			}
 		}
-		both := wire.ReadRequest{Newest: true, Explain: true, Reads: []wire.Read{{Span: keys.KeyspaceSpan(base.DefaultKeyspace)}}}
+		both := wire.ReadRequest{
+			Newest: true, Explain: true, Reads: []wire.Read{{Span: keys.KeyspaceSpan(base.DefaultKeyspace)}},
+		}
 		if reply, err := r.Read(t.Context(), both); err != nil || reply.Results[0].Count != 2 || reply.Info.Node != 0 {
 			t.Errorf("a read of both ranges: %+v, %v", reply, err)
 		}
-		if both.From = 1; fault.KindOf(func() error { _, err := r.Read(t.Context(), both); return err }()) != fault.Invalid {
+		if both.From = 1; fault.KindOf(
+			func() error { _, err := r.Read(t.Context(), both); return err }()) != fault.Invalid {
 			t.Error("one node serves keys of two")
 		}
 	}

@@ -49,7 +49,8 @@ func (p *proposal) ordered(res command.Result, err error) {
 
 // Verdict returns the outcome of a command for Request.Answer.
 func Verdict(res command.Result, err error) error {
-	if err = res.Outcome(err); res.Rejection == nil || safe(err) || res.Rejection.Kind == fault.Locked || res.Rejection.Kind == fault.Busy {
+	if err = res.Outcome(err); res.Rejection == nil || safe(err) || res.Rejection.Kind == fault.Locked ||
+		res.Rejection.Kind == fault.Busy {
 		return err
 	}
 	return verdict{err}
@@ -67,7 +68,9 @@ func (p *proposal) Done(err error) {
 // Order has a command ordered in one try of a request. The command carries the span epoch of the
 // route that the try was planned with: a range whose span changed since refuses it. done is
 // called once, within timeout, on a goroutine that must not be blocked.
-func (r *Router) Order(q *Request, timeout time.Duration, h command.Header, body any, done func(command.Result, error)) {
+func (r *Router) Order(
+	q *Request, timeout time.Duration, h command.Header, body any, done func(command.Result, error),
+) {
 	rt := q.Route()
 	h.SpanEpoch = rt.Desc.SpanEpoch
 	env, err := command.Encode(h, body)
@@ -112,7 +115,9 @@ func (r *Router) Propose(ctx context.Context, span base.Span, h command.Header, 
 // ProposeEach has a command ordered by each range that holds a part of a span, one after another.
 // body makes the command for the part in one range. Repeatable commands do no harm when done twice.
 // The router's timeout holds for each range, because there may be thousands.
-func (r *Router) ProposeEach(ctx context.Context, span base.Span, h command.Header, repeatable bool, body func(part base.Span) any) error {
+func (r *Router) ProposeEach(
+	ctx context.Context, span base.Span, h command.Header, repeatable bool, body func(part base.Span) any,
+) error {
 	for len(span.End) == 0 || bytes.Compare(span.Start, span.End) < 0 {
 		each := &Request{Span: base.PointSpan(span.Start), Writes: true, Repeatable: repeatable}
 		var end []byte
@@ -140,7 +145,9 @@ func (r *Router) ProposeEach(ctx context.Context, span base.Span, h command.Head
 
 // Txn commits a transaction in one log entry and returns its commit timestamp. If an outcome is
 // unknown, the transaction is tried again (K10); a client may do so too, and then names it in by.
-func (r *Router) Txn(ctx context.Context, by base.RequestAttempt, txn *mvcc.Txn) (*mvcc.TxnResult, base.Timestamp, error) {
+func (r *Router) Txn(
+	ctx context.Context, by base.RequestAttempt, txn *mvcc.Txn,
+) (*mvcc.TxnResult, base.Timestamp, error) {
 	p, ok := r.newTxn(by, txn)
 	if !ok {
 		if !hullOf(txn).some {
@@ -157,7 +164,8 @@ func (r *Router) Txn(ctx context.Context, by base.RequestAttempt, txn *mvcc.Txn)
 	return p.result.Txn, p.result.Timestamp, nil
 }
 
-// Commit does an update in one log entry and returns its commit timestamp. It is tried again as Txn is.
+// Commit does an update in one log entry and returns its commit timestamp. It is tried again as Txn
+// is.
 func (r *Router) Commit(ctx context.Context, by base.RequestAttempt, u *mvcc.Update) (base.Timestamp, error) {
 	if !r.NameRequest(&by.Request) {
 		if err := r.CheckRequest(ctx, by.Request); err != nil {
@@ -195,7 +203,10 @@ func (r *Router) commit(ctx context.Context, p *proposal) error {
 // BeginTxn begins a transaction. done is called once, within timeout, which is not below
 // ShortestBegun, on a goroutine that must not be blocked. False means that nothing was begun:
 // Txn can do it.
-func (r *Router) BeginTxn(ctx context.Context, timeout time.Duration, by base.RequestAttempt, txn *mvcc.Txn, done func(*mvcc.TxnResult, base.Timestamp, error)) bool {
+func (r *Router) BeginTxn(
+	ctx context.Context, timeout time.Duration, by base.RequestAttempt, txn *mvcc.Txn,
+	done func(*mvcc.TxnResult, base.Timestamp, error),
+) bool {
 	p, ok := r.newTxn(by, txn)
 	if !ok {
 		return false
@@ -226,12 +237,12 @@ func newNamed(k command.Kind, by base.RequestAttempt, body any, h *hull) *propos
 
 var errEarlierTry = fault.New(fault.UnknownOutcome, "an earlier try of the write may or may not take effect")
 
-// aheadBy is how far a client's idea of the oracle's time may be ahead: a new oracle may begin behind
-// the last one. Such a request is tried until the oracle has reached its time.
+// aheadBy is how far a client's idea of the oracle's time may be ahead: a new oracle may begin
+// behind the last one. Such a request is tried until the oracle has reached its time.
 const aheadBy = 5 * time.Second
 
-// NameRequest names a write that its client has not named. It returns false if this node does not know
-// that the time of the request is near: CheckRequest asks.
+// NameRequest names a write that its client has not named. It returns false if this node does not
+// know that the time of the request is near: CheckRequest asks.
 func (r *Router) NameRequest(id *base.RequestID) bool {
 	if *id == (base.RequestID{}) {
 		*id = r.store.Timestamps().NewRequest()
@@ -240,12 +251,13 @@ func (r *Router) NameRequest(id *base.RequestID) bool {
 	return id.Since().Millis() <= r.store.Timestamps().OracleTime()+aheadBy.Milliseconds()
 }
 
-// CheckRequest refuses a request that begins with a time that the oracle will not reach soon. Afterwards
-// NameRequest returns true.
+// CheckRequest refuses a request that begins with a time that the oracle will not reach soon.
+// Afterwards NameRequest returns true.
 func (r *Router) CheckRequest(ctx context.Context, id base.RequestID) error {
 	fresh, err := r.FreshTimestamp(ctx)
 	if err == nil && id.Since().Millis() > fresh.Millis()+aheadBy.Milliseconds() {
-		err = fault.New(fault.Invalid, "the request's number begins with the time %d ms, and the oracle is at %d ms", id.Since().Millis(), fresh.Millis()).
+		err = fault.New(fault.Invalid, "the request's number begins with the time %d ms, and the oracle is at %d ms",
+			id.Since().Millis(), fresh.Millis()).
 			WithRemedy("begin request numbers with a time that a server told")
 	}
 	return err

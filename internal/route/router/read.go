@@ -27,8 +27,9 @@ type reading struct {
 	final *final                      // of earlier reads at the same timestamp; nil if there are none
 }
 
-// final names a local replica whose state up to a timestamp no longer changes in a span, because a barrier has allowed a read of
-// that (K4). Later reads of parts of it, at that timestamp, need no barrier.
+// final names a local replica whose state up to a timestamp no longer changes in a span, because a
+// barrier has allowed a read of that (K4). Later reads of parts of it, at that timestamp, need no
+// barrier.
 type final struct {
 	id        base.RangeID
 	replica   base.ReplicaID
@@ -52,7 +53,8 @@ func newReading(ask wire.ReadRequest) *reading {
 // unless it is at a given timestamp. One that the oracle has not issued is a FutureRevision (K5).
 func (r *Router) Read(ctx context.Context, ask wire.ReadRequest) (wire.ReadReply, error) {
 	if all := r.store.Level(); ask.Reads[0].Options.History && all < command.HistoryLevel {
-		return wire.ReadReply{}, fault.New(fault.Unavailable, "not every node of the cluster is known to list the versions of keys").
+		return wire.ReadReply{}, fault.New(fault.Unavailable,
+			"not every node of the cluster is known to list the versions of keys").
 			WithRemedy("try again in a moment; if it stays so, run this version on all nodes")
 	}
 	if ask.At != 0 {
@@ -82,8 +84,8 @@ func (r *Router) read(ctx context.Context, ask wire.ReadRequest) (wire.ReadReply
 	}
 }
 
-// overtaken says that a read failed because the horizon of history has passed the fresh timestamp that it got (K8). It
-// begins anew, at a later one.
+// overtaken says that a read failed because the horizon of history has passed the fresh timestamp
+// that it got (K8). It begins anew, at a later one.
 func overtaken(ask *wire.ReadRequest, err error) bool {
 	return fault.KindOf(err) == fault.Compacted && ask.At == 0 &&
 		!slices.ContainsFunc(ask.Reads, func(r wire.Read) bool { return r.Options.At != 0 })
@@ -98,9 +100,12 @@ func (t *reading) await(ctx context.Context, r *Router) (wire.ReadReply, error) 
 	return t.reply, nil
 }
 
-// BeginRead begins a read of the newest versions, from any node. done is called once, within timeout,
-// on a goroutine that does other reads too. False means that nothing was begun: Read can do it.
-func (r *Router) BeginRead(ctx context.Context, timeout time.Duration, ask wire.ReadRequest, done func(wire.ReadReply, error)) bool {
+// BeginRead begins a read of the newest versions, from any node. done is called once, within
+// timeout, on a goroutine that does other reads too. False means that nothing was begun: Read can
+// do it.
+func (r *Router) BeginRead(
+	ctx context.Context, timeout time.Duration, ask wire.ReadRequest, done func(wire.ReadReply, error),
+) bool {
 	// The read may wait for a barrier that is under way, and then for its own. No timer watches
 	// it, so there must be time for both.
 	if callersPart(timeout) < 2*r.opts.Attempt+ShortestBegun/2 {
@@ -111,9 +116,12 @@ func (r *Router) BeginRead(ctx context.Context, timeout time.Duration, ask wire.
 	return r.Begin(ctx, timeout, &t.Request)
 }
 
-// BeginReadAt begins a read of one range at a timestamp that was issued. It ends as Locked after it has found a lock so many times.
-// done is called once, within timeout, which is not below ShortestBegun, on a goroutine that must not be blocked.
-func (r *Router) BeginReadAt(ctx context.Context, timeout time.Duration, ask wire.ReadRequest, looks int, done func(wire.ReadReply, error)) {
+// BeginReadAt begins a read of one range at a timestamp that was issued. It ends as Locked after it
+// has found a lock so many times. done is called once, within timeout, which is not below
+// ShortestBegun, on a goroutine that must not be blocked.
+func (r *Router) BeginReadAt(
+	ctx context.Context, timeout time.Duration, ask wire.ReadRequest, looks int, done func(wire.ReadReply, error),
+) {
 	t := newReading(ask)
 	t.MaxLockRetries, t.done = looks, done
 	r.Begin(ctx, timeout, &t.Request)
@@ -123,7 +131,8 @@ func (r *Router) BeginReadAt(ctx context.Context, timeout time.Duration, ask wir
 func (t *reading) Send(*Request) {
 	r, id := t.router, t.route.Desc.Range
 	v := r.store.Replica(id)
-	if v == nil || v.Fenced && (!t.ask.Local || t.orphaned()) || r.store.Disk().Full(id) || t.Only != 0 && t.Only != r.store.Node() {
+	if v == nil || v.Fenced && (!t.ask.Local || t.orphaned()) || r.store.Disk().Full(id) ||
+		t.Only != 0 && t.Only != r.store.Node() {
 		t.there()
 		return
 	}
@@ -136,26 +145,29 @@ func (t *reading) Send(*Request) {
 	case v.Behind() && t.Only == 0:
 		t.there()
 	case t.ask.At != 0: // no other read can use its barrier
-		r.allow(&t.Request, replica.ReadIndex{At: t.ask.At, Spans: t.ask.Spans()}, t.deadline, func(at base.Timestamp, err error) {
-			t.step(func() {
-				if t.final != nil && err == nil {
-					*t.final = finalAt(v)
-				}
-				t.here(at, err)
+		r.allow(&t.Request, replica.ReadIndex{At: t.ask.At, Spans: t.ask.Spans()}, t.deadline,
+			func(at base.Timestamp, err error) {
+				t.step(func() {
+					if t.final != nil && err == nil {
+						*t.final = finalAt(v)
+					}
+					t.here(at, err)
+				})
 			})
-		})
 	default:
 		r.shareBarrier(t)
 	}
 }
 
-// orphaned says whether the data of the local replica was given up, so that not even old versions are read there.
+// orphaned says whether the data of the local replica was given up, so that not even old versions
+// are read there.
 func (t *reading) orphaned() bool {
 	own, _ := t.route.Desc.ReplicaOn(t.router.store.Node())
 	return own.Role == base.RoleOrphan
 }
 
-// here reads the local replica once a barrier allows it. The caller's goroutine does so if it waits.
+// here reads the local replica once a barrier allows it. The caller's goroutine does so if it
+// waits.
 func (t *reading) here(at base.Timestamp, err error) {
 	if err == nil {
 		t.reply, err = t.serve(at)
@@ -163,7 +175,8 @@ func (t *reading) here(at base.Timestamp, err error) {
 	t.read(err)
 }
 
-// serve reads the local replica. A read that was begun must not wait for other scans. It need not: such reads share few goroutines.
+// serve reads the local replica. A read that was begun must not wait for other scans. It need not:
+// such reads share few goroutines.
 func (t *reading) serve(at base.Timestamp) (wire.ReadReply, error) {
 	s, id := t.router.store, t.route.Desc.Range
 	if t.steps != nil && t.ask.Scans() {
@@ -194,8 +207,8 @@ func (t *reading) read(err error) {
 	t.judge(err)
 }
 
-// locked has a read that met a lock go on at a fresh timestamp. So it waits for that transaction, and not for those that come
-// after it.
+// locked has a read that met a lock go on at a fresh timestamp. So it waits for that transaction,
+// and not for those that come after it.
 func (t *reading) locked(why error) {
 	t.state.Store(waiting)
 	t.router.store.Timestamps().FetchTimestamps(1, func(at base.Timestamp, err error) {
@@ -208,8 +221,8 @@ func (t *reading) locked(why error) {
 	})
 }
 
-// there has another node serve the read: the one that must, else the nearest whose replica can without the orderer,
-// else the orderer's.
+// there has another node serve the read: the one that must, else the nearest whose replica can
+// without the orderer, else the orderer's.
 func (t *reading) there() {
 	r, ask, began := t.router, t.ask, t.router.store.Clock().Coarse()
 	if ask.From == 0 && t.attempt == 0 {
@@ -219,12 +232,13 @@ func (t *reading) there() {
 		t.Leader()
 	}
 	to := t.asked
-	r.peers.Call(to, wire.MethodRead, t.route.Desc.Range, ask.Append(nil), min(t.Left(), r.opts.Attempt), func(b []byte, err error) {
-		if ask.From != 0 {
-			r.near.answered(to, r.store.Clock().Coarse().Sub(began), err)
-		}
-		t.step(func() { t.arrived(b, err) })
-	})
+	r.peers.Call(to, wire.MethodRead, t.route.Desc.Range, ask.Append(nil), min(t.Left(), r.opts.Attempt),
+		func(b []byte, err error) {
+			if ask.From != 0 {
+				r.near.answered(to, r.store.Clock().Coarse().Sub(began), err)
+			}
+			t.step(func() { t.arrived(b, err) })
+		})
 }
 
 // arrived takes another node's answer.
@@ -272,13 +286,14 @@ func (r *Router) askBarrier(b barrier, batch []*reading) {
 		}
 	}
 	latest = min(latest, r.store.Clock().Mono().Add(r.opts.Attempt))
-	r.allow(&batch[0].Request, replica.ReadIndex{Newest: b.newest, Spans: spans}, latest, func(at base.Timestamp, err error) {
-		// This goroutine is a worker's or a connection's: others go on from here.
-		if next := r.barriers.Take(b); next != nil {
-			r.opts.Background(func() { r.askBarrier(b, next) })
-		}
-		r.allowed(batch, at, err)
-	})
+	r.allow(&batch[0].Request, replica.ReadIndex{Newest: b.newest, Spans: spans}, latest,
+		func(at base.Timestamp, err error) {
+			// This goroutine is a worker's or a connection's: others go on from here.
+			if next := r.barriers.Take(b); next != nil {
+				r.opts.Background(func() { r.askBarrier(b, next) })
+			}
+			r.allowed(batch, at, err)
+		})
 }
 
 // allowed lets the reads of a batch go on: each on the goroutine that waits for it, the others

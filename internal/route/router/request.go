@@ -29,12 +29,14 @@ type Request struct {
 	Writes bool
 	// Repeatable requests do no harm when done twice, so they are tried again even then.
 	Repeatable bool
-	// Last is the last key that a transaction names: if several ranges hold the span, it ends as CrossRange, and package txn
-	// can do it. Other requests have none. They get WrongRange, and their callers cut them anew.
+	// Last is the last key that a transaction names: if several ranges hold the span, it ends as
+	// CrossRange, and package txn can do it. Other requests have none. They get WrongRange, and
+	// their callers cut them anew.
 	Last []byte
 	// Only is the node whose replica must serve the request; 0: any.
 	Only base.NodeID
-	// MaxLockRetries is how often transactions may hold up the request before it ends as Locked or Busy; 0: until its time is over.
+	// MaxLockRetries is how often transactions may hold up the request before it ends as Locked or
+	// Busy; 0: until its time is over.
 	MaxLockRetries int
 
 	router   *Router
@@ -89,8 +91,9 @@ const (
 // Route returns the range that this try is for.
 func (q *Request) Route() *Route { return q.route }
 
-// Leader returns the node that this try is for. One that let a try run out of time may be frozen. It is passed over for a while, in
-// which the others mostly elect the next leader: else it would use up another try's time.
+// Leader returns the node that this try is for. One that let a try run out of time may be frozen.
+// It is passed over for a while, in which the others mostly elect the next leader: else it would
+// use up another try's time.
 func (q *Request) Leader() base.NodeID {
 	q.asked = q.router.orderer(q.route, q.attempt)
 	if q.asked == q.silent && q.since < q.passed {
@@ -104,8 +107,9 @@ func (q *Request) Left() time.Duration {
 	return answersPart(q.deadline.Sub(q.router.store.Clock().Coarse()))
 }
 
-// AttemptTimeout returns how long this try of a write may take. If the write is repeatable, it leaves time for
-// another try. Few writes should need one: a range that is slow under load must not get each twice.
+// AttemptTimeout returns how long this try of a write may take. If the write is repeatable, it
+// leaves time for another try. Few writes should need one: a range that is slow under load must not
+// get each twice.
 func (q *Request) AttemptTimeout() time.Duration {
 	left := q.Left()
 	if !q.Repeatable {
@@ -279,7 +283,8 @@ func serves(rt *Route, node base.NodeID) bool {
 	return ok && own.Role.Reads()
 }
 
-// notThere ends a request that only a node may serve that can't, by a route that was looked up after it came.
+// notThere ends a request that only a node may serve that can't, by a route that was looked up
+// after it came.
 func (q *Request) notThere(rt *Route) {
 	if !q.fresh {
 		q.lookUp(q.Span.Start)
@@ -291,14 +296,17 @@ func (q *Request) notThere(rt *Route) {
 			others = append(others, strconv.FormatUint(uint64(d.Node), 10))
 		}
 	}
-	q.finish(fault.New(fault.Invalid, "node %d has no replica of range %d that serves reads", q.Only, rt.Desc.Range).OnRange(rt.Desc.Range).
+	q.finish(fault.New(fault.Invalid, "node %d has no replica of range %d that serves reads",
+		q.Only, rt.Desc.Range).OnRange(rt.Desc.Range).
 		WithRemedy("read from one of these nodes: %s", strings.Join(others, ", ")))
 }
 
 // crossRange is the error of a transaction that touches keys of two ranges.
 func crossRange(a []byte, in *Route, b []byte, other *Route) *fault.Error {
-	f := fault.New(fault.CrossRange, "key %q is in range %d, and key %q in range %d: nodes of an earlier version can't write both in one transaction",
-		userKey(a), in.Desc.Range, userKey(b), other.Desc.Range).WithRemedy("run this version on all nodes, or write the keys of each range by themselves")
+	f := fault.New(fault.CrossRange, "key %q is in range %d, and key %q in range %d: nodes of an earlier version "+
+		"can't write both in one transaction",
+		userKey(a), in.Desc.Range, userKey(b), other.Desc.Range).
+		WithRemedy("run this version on all nodes, or write the keys of each range by themselves")
 	f.Routes = []base.RangeDescriptor{in.Desc, other.Desc}
 	return f
 }
@@ -387,8 +395,8 @@ func (q *Request) again(why error) {
 	q.later(d, atOnce, why)
 }
 
-// lookAgain begins another try at the same place, when the transaction whose lock it met is probably over. Most take two rounds
-// of replication.
+// lookAgain begins another try at the same place, when the transaction whose lock it met is
+// probably over. Most take two rounds of replication.
 func (q *Request) lookAgain(why error) {
 	d := 2 * time.Millisecond << min(q.looked, 6)
 	if q.looked++; q.looked == 1 {
@@ -418,8 +426,8 @@ func (q *Request) later(d time.Duration, atOnce bool, why error) {
 	}
 }
 
-// corrects says that another try goes elsewhere, because the error names the leader or the route was
-// dropped.
+// corrects says that another try goes elsewhere, because the error names the leader or the route
+// was dropped.
 func corrects(err error) bool {
 	f := fault.As(err)
 	return f.Kind == fault.WrongRange || f.Kind == fault.RangeNotFound || f.Kind == fault.NotLeader && f.Leader != 0
@@ -513,10 +521,12 @@ func (q *Request) noAnswer() error {
 	if why == nil {
 		why = context.DeadlineExceeded
 	}
-	return fault.Wrap(fault.UnknownOutcome, why, "no answer from range %d; the write may or may not take effect", id).OnRange(id)
+	return fault.Wrap(fault.UnknownOutcome, why, "no answer from range %d; the write may or may not take effect",
+		id).OnRange(id)
 }
 
-// held says that transactions hold up a request: it met a lock or a turn, or even the line of those that wait for their end is full.
+// held says that transactions hold up a request: it met a lock or a turn, or even the line of those
+// that wait for their end is full.
 func held(err error) bool {
 	kind := fault.KindOf(err)
 	return kind == fault.Locked || kind == fault.Busy && fault.As(err).RetryAfterMS > 0

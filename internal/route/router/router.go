@@ -32,7 +32,8 @@ type Options struct {
 	Runtime
 }
 
-// Runtime is what begun requests need of the Go runtime, which is the default. A simulator has its own.
+// Runtime is what begun requests need of the Go runtime, which is the default. A simulator has its
+// own.
 type Runtime struct {
 	// AfterFunc runs f after a while, unless the timer is stopped before.
 	AfterFunc func(d time.Duration, f func()) Timer
@@ -85,7 +86,13 @@ func New(o Options) *Router {
 	if o.RangeLimiter == nil {
 		o.RangeLimiter = &admission.RangeLimiter{}
 	}
-	r := &Router{opts: o, store: o.Store, peers: o.Peers, gates: o.RangeLimiter, near: near{times: make(map[base.NodeID]time.Duration)}}
+	r := &Router{
+		opts:  o,
+		store: o.Store,
+		peers: o.Peers,
+		gates: o.RangeLimiter,
+		near:  near{times: make(map[base.NodeID]time.Duration)},
+	}
 	r.names.router, r.ending.clock = r, o.Store.Clock()
 	r.renew(0)
 	return r
@@ -94,7 +101,8 @@ func New(o Options) *Router {
 // Runtime returns what begun requests need, for those that begin several.
 func (r *Router) Runtime() *Runtime { return &r.opts.Runtime }
 
-// Enter takes a place at the gate of the range that holds a key, for a request that is no single Request. The caller gives it back.
+// Enter takes a place at the gate of the range that holds a key, for a request that is no single
+// Request. The caller gives it back.
 func (r *Router) Enter(ctx context.Context, key []byte) (leave func(), err error) {
 	rt, err := r.Lookup(ctx, key)
 	if err == nil {

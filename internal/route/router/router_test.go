@@ -67,8 +67,10 @@ func newRouter(t *testing.T) (*Router, *wireTap, *clock.Manual) {
 	tap, hand := &wireTap{}, clock.NewManual(1e12)
 	peers := rpc.New(rpc.Options{Node: 9, Clock: hand, Transport: tap})
 	s, err := store.Open(store.Options{
-		Machines: store.Machines{base.ProtocolRaft: func(s replication.Start) (replica.Machine, error) { return raft.New(raft.Options{Start: s}) }},
-		Node:     9, Clock: hand, Peers: peers, Log: logs, Engine: engine.NewMem(engine.MemOptions{}), Transport: tap,
+		Machines: store.Machines{base.ProtocolRaft: func(s replication.Start) (replica.Machine, error) {
+			return raft.New(raft.Options{Start: s})
+		}},
+		Node: 9, Clock: hand, Peers: peers, Log: logs, Engine: engine.NewMem(engine.MemOptions{}), Transport: tap,
 		Logger: slog.New(slog.DiscardHandler), Fatal: func(err error) { t.Error(err) },
 	})
 	if err != nil {
@@ -143,8 +145,8 @@ func TestLearn(t *testing.T) {
 	}
 }
 
-// Of ranges that overlap, the one with the highest span epoch is right. What a split has left to an older one is
-// its part around the key that it was asked for.
+// Of ranges that overlap, the one with the highest span epoch is right. What a split has left to an
+// older one is its part around the key that it was asked for.
 func TestNewerRoutesStay(t *testing.T) {
 	at := func(epoch, config uint64, d base.RangeDescriptor) base.RangeDescriptor {
 		d.SpanEpoch, d.ConfigEpoch = epoch, config
@@ -155,10 +157,14 @@ func TestNewerRoutesStay(t *testing.T) {
 		news  base.RangeDescriptor
 		want  string // the range of each key from a to f
 	}{
-		"split":                     {[]base.RangeDescriptor{at(1, 1, desc(1, "a", "g"))}, at(2, 1, desc(1, "a", "d")), "111..."},
-		"before the split":          {[]base.RangeDescriptor{at(2, 1, desc(1, "a", "d"))}, at(1, 1, desc(1, "a", "g")), "111..."},
-		"left and right of the key": {[]base.RangeDescriptor{at(2, 1, desc(2, "a", "b")), at(3, 1, desc(3, "e", "g"))}, at(1, 1, desc(1, "a", "g")), "211133"},
-		"merge":                     {[]base.RangeDescriptor{at(2, 1, desc(1, "a", "d")), at(3, 1, desc(2, "d", "g"))}, at(4, 1, desc(1, "a", "g")), "111111"},
+		"split": {[]base.RangeDescriptor{at(1, 1, desc(1, "a", "g"))}, at(2, 1, desc(1, "a", "d")),
+			"111..."},
+		"before the split": {[]base.RangeDescriptor{at(2, 1, desc(1, "a", "d"))}, at(1, 1, desc(1, "a", "g")),
+			"111..."},
+		"left and right of the key": {[]base.RangeDescriptor{at(2, 1, desc(2, "a", "b")), at(3, 1, desc(3, "e", "g"))},
+			at(1, 1, desc(1, "a", "g")), "211133"},
+		"merge": {[]base.RangeDescriptor{at(2, 1, desc(1, "a", "d")), at(3, 1, desc(2, "d", "g"))},
+			at(4, 1, desc(1, "a", "g")), "111111"},
 	} {
 		var c routeCache
 		for _, d := range x.known {
@@ -228,7 +234,9 @@ func TestEveryReplicaIsAsked(t *testing.T) {
 
 // Only errors which say that nothing was done are tried again.
 func TestWhatIsTriedAgain(t *testing.T) {
-	again := []fault.Kind{fault.NotLeader, fault.RangeNotFound, fault.WrongRange, fault.Restamp, fault.Unavailable, fault.Stopped}
+	again := []fault.Kind{
+		fault.NotLeader, fault.RangeNotFound, fault.WrongRange, fault.Restamp, fault.Unavailable, fault.Stopped,
+	}
 	for k := fault.Internal; k <= fault.Conflict; k++ {
 		if got, want := safe(fault.New(k, "x")), slices.Contains(again, k); got != want {
 			t.Errorf("%v: %v", k, got)
@@ -298,8 +306,9 @@ func TestHull(t *testing.T) {
 	}{
 		"one":      {mvcc.Txn{Then: []mvcc.Op{op("c", "d")}}, span("c", "d")},
 		"branches": {mvcc.Txn{Then: []mvcc.Op{op("c", "d")}, Else: []mvcc.Op{op("a", "b")}}, span("a", "d")},
-		"compares": {mvcc.Txn{Compares: []mvcc.Compare{{Span: span("x", "z")}}, Then: []mvcc.Op{op("m", "n")}}, span("m", "z")},
-		"no end":   {mvcc.Txn{Then: []mvcc.Op{op("m", ""), op("a", "b")}}, span("a", "")},
+		"compares": {mvcc.Txn{Compares: []mvcc.Compare{{Span: span("x", "z")}}, Then: []mvcc.Op{op("m", "n")}},
+			span("m", "z")},
+		"no end": {mvcc.Txn{Then: []mvcc.Op{op("m", ""), op("a", "b")}}, span("a", "")},
 		"nested": {mvcc.Txn{Then: []mvcc.Op{op("m", "n"), {Kind: mvcc.OpTxn, Txn: &mvcc.Txn{
 			Compares: []mvcc.Compare{{Span: span("b", "c")}}, Else: []mvcc.Op{op("p", "q")}}}}}, span("b", "q")},
 		"empty nested": {mvcc.Txn{Then: []mvcc.Op{{Kind: mvcc.OpTxn, Txn: &mvcc.Txn{}}, op("m", "n")}}, span("m", "n")},
@@ -330,7 +339,8 @@ func TestOutOfTimeSaysWhy(t *testing.T) {
 		{5, nil, "range 5 did not answer in time"},
 	} {
 		err := outOfTime(t.Context(), tc.id, tc.last)
-		if fault.KindOf(err) != fault.Deadline || !strings.Contains(err.Error(), tc.want) || tc.last != nil && !errors.Is(err, tc.last) {
+		if fault.KindOf(err) != fault.Deadline || !strings.Contains(err.Error(), tc.want) ||
+			tc.last != nil && !errors.Is(err, tc.last) {
 			t.Errorf("range %d, last %v: %v", tc.id, tc.last, err)
 		}
 	}

@@ -50,8 +50,9 @@ func (c *routeCache) get(key []byte) (*Route, bool) {
 	return c.routes[i], true
 }
 
-// put remembers a range that holds key, and the node that probably leads it; 0: unknown. If a newer range
-// owns a part of its span, put leaves that out: the descriptor is from before a split or a merge.
+// put remembers a range that holds key, and the node that probably leads it; 0: unknown. If a newer
+// range owns a part of its span, put leaves that out: the descriptor is from before a split or a
+// merge.
 func (c *routeCache) put(d base.RangeDescriptor, leader base.NodeID, key []byte) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -78,10 +79,11 @@ func (c *routeCache) put(d base.RangeDescriptor, leader base.NodeID, key []byte)
 	c.routes = slices.Insert(c.routes, i, &Route{Desc: d, Leader: leader})
 }
 
-// newer says whether a is later than b, which shares keys with it: successive owners of a key have rising
-// span epochs.
+// newer says whether a is later than b, which shares keys with it: successive owners of a key have
+// rising span epochs.
 func newer(a, b *base.RangeDescriptor) bool {
-	return a.SpanEpoch > b.SpanEpoch || a.SpanEpoch == b.SpanEpoch && a.Range == b.Range && a.ConfigEpoch > b.ConfigEpoch
+	return a.SpanEpoch > b.SpanEpoch ||
+		a.SpanEpoch == b.SpanEpoch && a.Range == b.Range && a.ConfigEpoch > b.ConfigEpoch
 }
 
 // led remembers the leader of a range.
@@ -164,13 +166,16 @@ func (r *Router) Remember(d base.RangeDescriptor) { r.routes.put(d, 0, d.Span.St
 // Forget drops the ranges that lie in a span from the cache.
 func (r *Router) Forget(s base.Span) { r.routes.dropSpan(s) }
 
-// nearby is how many ranges a look at the catalogue reads: a request for several of them needs one look.
+// nearby is how many ranges a look at the catalogue reads: a request for several of them needs one
+// look.
 var nearby = mvcc.RangeOptions{Limit: 16}
 
 // lookUp reads the range that holds key from the catalogue, and goes on with the try.
 func (q *Request) lookUp(key []byte) {
 	q.state.Store(waiting)
-	read := newReading(wire.ReadRequest{Newest: true, Reads: []wire.Read{{Span: catalogue.RangesAfter(key), Options: nearby}}})
+	read := newReading(wire.ReadRequest{
+		Newest: true, Reads: []wire.Read{{Span: catalogue.RangesAfter(key), Options: nearby}},
+	})
 	read.done = func(reply wire.ReadReply, err error) {
 		q.step(func() {
 			if err == nil {

@@ -18,10 +18,12 @@ type scan struct {
 	final   final // of the range that is being read
 }
 
-// Scan reads a span of any size, as of o.At; 0 means now. It calls found first without keys, and then
-// with one piece after another. Each has about o.Bytes, and a time limit of its own. An error of found
-// ends the scan.
-func (r *Router) Scan(ctx context.Context, span base.Span, o mvcc.RangeOptions, found func(base.Timestamp, []mvcc.KeyValue) error) error {
+// Scan reads a span of any size, as of o.At; 0 means now. It calls found first without keys, and
+// then with one piece after another. Each has about o.Bytes, and a time limit of its own. An error
+// of found ends the scan.
+func (r *Router) Scan(
+	ctx context.Context, span base.Span, o mvcc.RangeOptions, found func(base.Timestamp, []mvcc.KeyValue) error,
+) error {
 	fresh, err := r.FreshTimestamp(ctx)
 	switch {
 	case err != nil:

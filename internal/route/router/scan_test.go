@@ -18,7 +18,8 @@ func TestScanOverRanges(t *testing.T) {
 	write := func(value string) {
 		for _, letter := range "abcdefghijklmnopqrst" {
 			for i := range 3 {
-				if _, _, err := c.Routers[0].Txn(t.Context(), base.RequestAttempt{}, mvcc.OneOp(put(fmt.Sprint(string(letter), i), value))); err != nil {
+				if _, _, err := c.Routers[0].Txn(t.Context(), base.RequestAttempt{},
+					mvcc.OneOp(put(fmt.Sprint(string(letter), i), value))); err != nil {
 					t.Fatal(err)
 				}
 			}
@@ -29,22 +30,25 @@ func TestScanOverRanges(t *testing.T) {
 		for _, reverse := range []bool{false, true} {
 			n := 0
 			o := mvcc.RangeOptions{Bytes: 150, Reverse: reverse}
-			err := r.Scan(t.Context(), keys.UserSpan(base.DefaultKeyspace, []byte("b"), []byte("t")), o, func(at base.Timestamp, kvs []mvcc.KeyValue) error {
-				if kvs == nil || n%6 == 0 {
-					write("new")
-				}
-				for _, kv := range kvs {
-					i := n
-					if reverse {
-						i = 53 - n
+			err := r.Scan(t.Context(), keys.UserSpan(base.DefaultKeyspace, []byte("b"), []byte("t")), o,
+				func(at base.Timestamp, kvs []mvcc.KeyValue) error {
+					if kvs == nil || n%6 == 0 {
+						write("new")
 					}
-					if want := fmt.Sprint(string(rune('b'+i/3)), i%3); string(kv.Key[len(kv.Key)-2:]) != want || kv.ModRevision > at {
-						t.Errorf("node %d, reverse %v: %s at %d, want %s", node+1, reverse, kv.Key, kv.ModRevision, want)
+					for _, kv := range kvs {
+						i := n
+						if reverse {
+							i = 53 - n
+						}
+						if want := fmt.Sprint(string(rune('b'+i/3)), i%3); string(kv.Key[len(kv.Key)-2:]) != want ||
+							kv.ModRevision > at {
+							t.Errorf("node %d, reverse %v: %s at %d, want %s",
+								node+1, reverse, kv.Key, kv.ModRevision, want)
+						}
+						n++
 					}
-					n++
-				}
-				return nil
-			})
+					return nil
+				})
 			if err != nil || n != 54 {
 				t.Errorf("node %d, reverse %v: %d keys, %v", node+1, reverse, n, err)
 			}
@@ -57,7 +61,8 @@ func TestScanOverRanges(t *testing.T) {
 	}
 }
 
-// All pieces of a scan are as of one timestamp, also where a write below that is still being saved when the first piece is read.
+// All pieces of a scan are as of one timestamp, also where a write below that is still being saved
+// when the first piece is read.
 func TestScanWaitsForWritesUnderWay(t *testing.T) {
 	c := routertest.New(t, "m")
 	write := func(k, value string) base.Timestamp {
@@ -76,14 +81,15 @@ func TestScanWaitsForWritesUnderWay(t *testing.T) {
 	var last mvcc.KeyValue
 	var scanned base.Timestamp
 	<-time.After(20 * time.Millisecond) // else the write may come behind the scan, which proves nothing
-	err := c.Routers[1].Scan(t.Context(), keys.UserSpan(base.DefaultKeyspace, []byte("n"), nil), mvcc.RangeOptions{Bytes: 1}, func(at base.Timestamp, kvs []mvcc.KeyValue) error {
-		if scanned = at; kvs == nil {
-			time.AfterFunc(50*time.Millisecond, release)
-		} else {
-			last = kvs[len(kvs)-1]
-		}
-		return nil
-	})
+	err := c.Routers[1].Scan(t.Context(), keys.UserSpan(base.DefaultKeyspace, []byte("n"), nil),
+		mvcc.RangeOptions{Bytes: 1}, func(at base.Timestamp, kvs []mvcc.KeyValue) error {
+			if scanned = at; kvs == nil {
+				time.AfterFunc(50*time.Millisecond, release)
+			} else {
+				last = kvs[len(kvs)-1]
+			}
+			return nil
+		})
 	if err != nil {
 		t.Fatal(err)
 	}

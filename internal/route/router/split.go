@@ -10,14 +10,17 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 )
 
-// SplitAt has a range start at each of some logical keys, which are in order. After a failure it may be repeated.
+// SplitAt has a range start at each of some logical keys, which are in order. After a failure it
+// may be repeated.
 //
-// A range splits once at a time, and that takes as long as an election. So the key in the middle comes first, then those in the middle of both
-// halves at the same time, and so on.
+// A range splits once at a time, and that takes as long as an election. So the key in the middle
+// comes first, then those in the middle of both halves at the same time, and so on.
 func (r *Router) SplitAt(ctx context.Context, keys [][]byte) error {
 	for step := 1 << bits.Len(uint(len(keys))) >> 1; step > 0; step /= 2 {
 		odd := (len(keys)/step + 1) / 2 // multiples of step, among the numbers of the keys
-		if err := each(ctx, odd, func(ctx context.Context, i int) error { return r.splitAt(ctx, keys[(2*i+1)*step-1]) }); err != nil {
+		if err := each(ctx, odd, func(ctx context.Context, i int) error {
+			return r.splitAt(ctx, keys[(2*i+1)*step-1])
+		}); err != nil {
 			return err
 		}
 	}
@@ -30,7 +33,8 @@ func (r *Router) splitAt(ctx context.Context, key []byte) error {
 	if err != nil || bytes.Equal(d.Span.Start, key) {
 		return err
 	}
-	_, err = r.CallPlacement(ctx, &wire.PlacementRequest{Split: &wire.Split{Key: key, SpanEpoch: d.SpanEpoch}}) // if there is no range, placement says why
+	// if there is no range, placement says why
+	_, err = r.CallPlacement(ctx, &wire.PlacementRequest{Split: &wire.Split{Key: key, SpanEpoch: d.SpanEpoch}})
 	return err
 }
 

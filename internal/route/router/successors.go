@@ -20,7 +20,10 @@ func (r *Router) Successors(ctx context.Context) (map[base.KeyspaceID]base.Keysp
 
 // SuccessorReads returns the reads of the catalogue that Successors makes at one timestamp.
 func SuccessorReads() []mvcc.Op {
-	return []mvcc.Op{{Kind: mvcc.OpRange, Span: catalogue.KeyspacesSpan()}, {Kind: mvcc.OpRange, Span: catalogue.KeyspaceOriginsSpan()}}
+	return []mvcc.Op{
+		{Kind: mvcc.OpRange, Span: catalogue.KeyspacesSpan()},
+		{Kind: mvcc.OpRange, Span: catalogue.KeyspaceOriginsSpan()},
+	}
 }
 
 // DecodeSuccessors returns the map of Successors from the results of SuccessorReads.

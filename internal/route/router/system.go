@@ -55,8 +55,9 @@ func reason(err error) error {
 	return err
 }
 
-// Ranges returns the range descriptors whose records are in a span, such as catalogue.RangesOf returns, and at
-// most limit of them unless that is 0. If the span has all records, it waits until there are some.
+// Ranges returns the range descriptors whose records are in a span, such as catalogue.RangesOf
+// returns, and at most limit of them unless that is 0. If the span has all records, it waits until
+// there are some.
 func (r *Router) Ranges(ctx context.Context, in base.Span, limit int64) ([]base.RangeDescriptor, error) {
 	read := wire.Read{Span: in, Options: mvcc.RangeOptions{Limit: limit}}
 	return records(ctx, r, &catalogue.RangeTable, read, in.Contains(catalogue.RangesSpan()))
@@ -84,7 +85,8 @@ const placementTimeout = 15 * time.Second
 // CallPlacement sends a request to placement. A change that may have been made is tried again
 // only if a second time changes nothing more.
 func (r *Router) CallPlacement(ctx context.Context, req *wire.PlacementRequest) (*wire.PlacementReply, error) {
-	// A node that has just started knows no level yet. Then placement waits, or refuses the request.
+	// A node that has just started knows no level yet. Then placement waits, or refuses the
+	// request.
 	if what, level := req.Newer(); r.store.Level() > 0 && r.store.Level() < level {
 		return nil, fault.New(fault.Unavailable, "not every node of the cluster is known to support %s", what).
 			WithRemedy("try again in a moment; if it stays so, run this version on all nodes")
@@ -95,7 +97,8 @@ func (r *Router) CallPlacement(ctx context.Context, req *wire.PlacementRequest) 
 	}
 	body, err := r.callSystem(ctx, timeout, wire.MethodPlacement, req.Append(nil), &Request{
 		Writes: !req.Reads(),
-		Repeatable: req.Reads() || req.Register != nil || req.CreateGroup != nil || req.SetGroup != nil || req.Split != nil ||
+		Repeatable: req.Reads() || req.Register != nil || req.CreateGroup != nil || req.SetGroup != nil ||
+			req.Split != nil ||
 			req.AlterKeyspace != nil || req.AlterTopic != nil || req.TopicReady != nil || req.OpenRestored != nil,
 	})
 	if err != nil {
@@ -128,7 +131,9 @@ func (r *Router) Heartbeat(ctx context.Context, h *wire.Heartbeat) (*wire.Heartb
 // callSystem calls a method at the leader of the system range. The node may have frozen, so it
 // gets a report only for as long as one attempt may take, and a change, whose outcome would be
 // unknown then, only once it has proved that it leads.
-func (r *Router) callSystem(ctx context.Context, timeout time.Duration, m wire.Method, body []byte, q *Request) (reply []byte, err error) {
+func (r *Router) callSystem(
+	ctx context.Context, timeout time.Duration, m wire.Method, body []byte, q *Request,
+) (reply []byte, err error) {
 	ctx, cancel := within(ctx, r.timeout(timeout))
 	defer cancel()
 	answered := func(b []byte, err error) {
@@ -144,15 +149,16 @@ func (r *Router) callSystem(ctx context.Context, timeout time.Duration, m wire.M
 			r.peers.Call(to, m, base.SystemRange, body, attempt, answered)
 			return
 		}
-		r.peers.Call(to, wire.MethodReadIndex, base.SystemRange, (&wire.ReadIndex{Newest: true}).Append(nil), attempt, func(_ []byte, err error) {
-			switch {
-			case err != nil:
-				q.HandleResponse(err)
-			case q.Sent():
-				r.routes.led(base.SystemRange, to)
-				r.peers.Call(to, m, base.SystemRange, body, q.Left(), answered)
-			}
-		})
+		r.peers.Call(to, wire.MethodReadIndex, base.SystemRange, (&wire.ReadIndex{Newest: true}).Append(nil), attempt,
+			func(_ []byte, err error) {
+				switch {
+				case err != nil:
+					q.HandleResponse(err)
+				case q.Sent():
+					r.routes.led(base.SystemRange, to)
+					r.peers.Call(to, m, base.SystemRange, body, q.Left(), answered)
+				}
+			})
 	})
 	at, _ := ctx.Deadline()
 	if err := r.await(ctx, time.Until(at), q); err != nil {

@@ -43,7 +43,8 @@ func TestSilentPlacement(t *testing.T) {
 		leads = false
 		ctx, cancel := context.WithTimeout(t.Context(), 30*time.Millisecond)
 		defer cancel()
-		if _, err := r.CallPlacement(ctx, &wire.PlacementRequest{DeleteTopic: &wire.DeleteTopic{Name: "t"}}); fault.KindOf(err) != fault.Deadline {
+		if _, err := r.CallPlacement(ctx,
+			&wire.PlacementRequest{DeleteTopic: &wire.DeleteTopic{Name: "t"}}); fault.KindOf(err) != fault.Deadline {
 			t.Errorf("never sent: %v", err)
 		}
 	})
@@ -61,7 +62,8 @@ func TestPlacementsReasonIsTold(t *testing.T) {
 			r.peers.Receive(1, []wire.Message{{Reply: &wire.Reply{ID: c.ID, Fault: f}}})
 		}
 		_, err := r.CallPlacement(ctx, &wire.PlacementRequest{CreateTopic: &wire.CreateTopic{Name: "t"}})
-		if f := fault.As(err); f == nil || f.Kind != fault.Unavailable || !strings.Contains(f.Text, "1 of 3") || f.Remedy != "bring nodes back" {
+		if f := fault.As(err); f == nil || f.Kind != fault.Unavailable || !strings.Contains(f.Text, "1 of 3") ||
+			f.Remedy != "bring nodes back" {
 			t.Errorf("%v", err)
 		}
 	})

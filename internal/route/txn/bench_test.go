@@ -15,8 +15,8 @@ import (
 	"github.com/almanacdb/almanac/internal/test/routertest"
 )
 
-// BenchmarkCoordinatorDied prepares transactions, as a node does that then dies, and reads a key of each at once. It reports how long the
-// readers wait.
+// BenchmarkCoordinatorDied prepares transactions, as a node does that then dies, and reads a key of
+// each at once. It reports how long the readers wait.
 func BenchmarkCoordinatorDied(b *testing.B) {
 	c := routertest.New(b, "m")
 	at, err := c.Routers[0].FreshTimestamp(b.Context())
@@ -32,15 +32,18 @@ func BenchmarkCoordinatorDied(b *testing.B) {
 			low, high := "a"+strconv.Itoa(i), "z"+strconv.Itoa(i)
 			var by base.RequestAttempt
 			c.Routers[0].NameRequest(&by.Request)
-			for _, msg := range twophase.NewCoordinator(id, at, nil, [][]mvcc.Write{{put(low, "5")}, {put(high, "5")}}, nil).Begin() {
+			for _, msg := range twophase.NewCoordinator(id, at, nil, [][]mvcc.Write{{put(low, "5")}, {put(high, "5")}},
+				nil).Begin() {
 				p := msg.Body.(*twophase.Prewrite)
-				if _, err := c.Routers[0].Propose(b.Context(), base.PointSpan(p.Anchor()), command.Header{Kind: command.KindPrewrite, RequestAttempt: by}, p); err != nil {
+				if _, err := c.Routers[0].Propose(b.Context(), base.PointSpan(p.Anchor()),
+					command.Header{Kind: command.KindPrewrite, RequestAttempt: by}, p); err != nil {
 					b.Error(err)
 					return
 				}
 			}
 			begun := time.Now()
-			reply, err := c.Routers[1].Read(b.Context(), wire.ReadRequest{Newest: true, Reads: []wire.Read{{Span: point(high)}}})
+			reply, err := c.Routers[1].Read(b.Context(),
+				wire.ReadRequest{Newest: true, Reads: []wire.Read{{Span: point(high)}}})
 			if err != nil || len(reply.Results[0].KVs) != 1 {
 				b.Errorf("%s is lost: %v", high, err)
 			}

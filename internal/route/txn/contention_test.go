@@ -31,7 +31,9 @@ func (b *busyKey) Reserve(ctx context.Context, turn *txn.Reservation) error {
 	return err
 }
 
-func (b *busyKey) Commit(ctx context.Context, by base.RequestAttempt, u *mvcc.Update, items []timeline.Item) (base.Timestamp, error) {
+func (b *busyKey) Commit(
+	ctx context.Context, by base.RequestAttempt, u *mvcc.Update, items []timeline.Item,
+) (base.Timestamp, error) {
 	const maxWrites = 10
 	if !b.reserved && b.writes < maxWrites {
 		if b.writes++; b.writes == maxWrites {
@@ -78,28 +80,36 @@ type unreadableKey struct {
 	healed atomic.Bool
 }
 
-func (u *unreadableKey) Range(ctx context.Context, reads []mvcc.Op, at base.Timestamp) ([]mvcc.RangeResult, base.Timestamp, error) {
-	if !u.healed.Load() && slices.ContainsFunc(reads, func(op mvcc.Op) bool { return op.Span.ContainsKey(logical(u.key)) }) {
+func (u *unreadableKey) Range(
+	ctx context.Context, reads []mvcc.Op, at base.Timestamp,
+) ([]mvcc.RangeResult, base.Timestamp, error) {
+	if !u.healed.Load() && slices.ContainsFunc(reads, func(op mvcc.Op) bool {
+		return op.Span.ContainsKey(logical(u.key))
+	}) {
 		return nil, 0, u.why
 	}
 	return u.Ranges.Range(ctx, reads, at)
 }
 
-// The first guard looks at a healthy range first, as the others do, and then at a key that cannot be read.
+// The first guard looks at a healthy range first, as the others do, and then at a key that cannot
+// be read.
 func TestDecidePassesGuardThatFails(t *testing.T) {
 	locked := fault.New(fault.Locked, `key "secret" is locked`)
 	locked.Holder = &base.Holder{Key: logical("secret")}
 	for want, why := range map[string]error{
-		"range 3 does not respond": fault.New(fault.Deadline, `no response for "secret"`).OnRange(base.DefaultRange + 1),
-		"has locked":               locked,
-		"too_large":                fault.New(fault.TooLarge, `"secret" is too large`),
+		"range 3 does not respond": fault.New(fault.Deadline, `no response for "secret"`).
+			OnRange(base.DefaultRange + 1),
+		"has locked": locked,
+		"too_large":  fault.New(fault.TooLarge, `"secret" is too large`),
 	} {
 		t.Run(want, func(t *testing.T) {
 			c := routertest.New(t, "m")
 			read(t, c, 1, 0, "a", "secret")
 			r := &unreadableKey{key: "secret", why: why}
 			c.Txns[1].WrapRanges(func(inner txn.Ranges) txn.Ranges { r.Ranges = inner; return r })
-			both := mvcc.Guard{Keyspace: base.DefaultKeyspace, Compares: []mvcc.Compare{{Span: point("a")}, {Span: point("secret")}}}
+			both := mvcc.Guard{
+				Keyspace: base.DefaultKeyspace, Compares: []mvcc.Compare{{Span: point("a")}, {Span: point("secret")}},
+			}
 			publish(t, c, 0,
 				timeline.NewEvent{MessageID: "stuck", OnlyIf: both.Append(nil)},
 				timeline.NewEvent{MessageID: "same key", OnlyIf: absent("a")},
@@ -111,7 +121,8 @@ func TestDecidePassesGuardThatFails(t *testing.T) {
 				t.Fatalf("the undecided guards are %+v", list)
 			}
 			text := list[0].Describe("reminders")
-			if !strings.Contains(text, "topic reminders") || !strings.Contains(text, want) || strings.Contains(text, "secret") {
+			if !strings.Contains(text, "topic reminders") || !strings.Contains(text, want) ||
+				strings.Contains(text, "secret") {
 				t.Errorf("the status reports %q", text)
 			}
 			r.healed.Store(true)
@@ -129,7 +140,9 @@ type inflow struct {
 	publish func()
 }
 
-func (f *inflow) Commit(ctx context.Context, by base.RequestAttempt, u *mvcc.Update, items []timeline.Item) (base.Timestamp, error) {
+func (f *inflow) Commit(
+	ctx context.Context, by base.RequestAttempt, u *mvcc.Update, items []timeline.Item,
+) (base.Timestamp, error) {
 	f.publish()
 	return f.Ranges.Commit(ctx, by, u, items)
 }

@@ -28,12 +28,14 @@ func find(t *testing.T, c *routertest.Cluster, p base.Partition, ref timeline.Re
 
 func refusedItem(t *testing.T, err error, index uint32, answer uint8) {
 	t.Helper()
-	if f := fault.As(err); f == nil || f.Kind != fault.ItemRefused || f.Item == nil || f.Item.Index != index || f.Item.Result != answer {
+	if f := fault.As(err); f == nil || f.Kind != fault.ItemRefused || f.Item == nil || f.Item.Index != index ||
+		f.Item.Result != answer {
 		t.Errorf("got %v, want item %d to be refused with answer %d", err, index, answer)
 	}
 }
 
-// One transaction writes keys, publishes, cancels, moves and acks in several partitions. If one thing cannot be done, nothing is.
+// One transaction writes keys, publishes, cancels, moves and acks in several partitions. If one
+// thing cannot be done, nothing is.
 func TestKeysAndEvents(t *testing.T) {
 	c := routertest.New(t, "m")
 	commit := func(items []timeline.Item, writes ...mvcc.Write) error {
@@ -44,7 +46,10 @@ func TestKeysAndEvents(t *testing.T) {
 	later := time.Now().Add(time.Hour).UnixMilli()
 	ship := &timeline.NewEvent{MessageID: "ship", Payload: []byte("parcel"), DueMS: later}
 	pay := &timeline.NewEvent{MessageID: "pay", OrderingKey: []byte("order 1"), DueMS: later}
-	order := []timeline.Item{{Partition: partition(2), Publish: ship}, {Partition: partition(0), Publish: pay}, {Partition: partition(0), Publish: &timeline.NewEvent{Payload: []byte("now")}}}
+	order := []timeline.Item{
+		{Partition: partition(2), Publish: ship}, {Partition: partition(0), Publish: pay},
+		{Partition: partition(0), Publish: &timeline.NewEvent{Payload: []byte("now")}},
+	}
 	if err := commit(order, put("a", "1"), put("z", "1")); err != nil {
 		t.Fatal(err)
 	}
@@ -58,33 +63,48 @@ func TestKeysAndEvents(t *testing.T) {
 	}
 
 	shipped := timeline.Ref{MessageID: "ship"}
-	err := commit([]timeline.Item{{Partition: partition(2), Cancel: &shipped}, {Partition: partition(0), Cancel: &timeline.Ref{MessageID: "none"}}}, put("a", "2"))
+	err := commit([]timeline.Item{
+		{Partition: partition(2), Cancel: &shipped},
+		{Partition: partition(0), Cancel: &timeline.Ref{MessageID: "none"}},
+	}, put("a", "2"))
 	refusedItem(t, err, 1, uint8(timeline.ResultNotFound))
 	if _, got := read(t, c, 1, 0, "a"); got[0] != 1 {
 		t.Errorf("a refused transaction wrote %v", got)
 	}
 	move := &timeline.Move{Event: timeline.Ref{MessageID: "pay"}, DueMS: later + 5}
-	if err := commit([]timeline.Item{{Partition: partition(2), Cancel: &shipped}, {Partition: partition(0), Move: move}}); err != nil {
+	if err := commit([]timeline.Item{
+		{Partition: partition(2), Cancel: &shipped}, {Partition: partition(0), Move: move},
+	}); err != nil {
 		t.Fatal(err)
 	}
 	if e := find(t, c, 2, shipped); e != nil {
 		t.Errorf("the cancelled event is %+v", e)
 	}
-	if e := find(t, c, 0, timeline.Ref{MessageID: "pay"}); e == nil || e.Event.Position.DueMS != later+5 || e.Event.Handle.DueMS != later {
+	if e := find(t, c, 0, timeline.Ref{MessageID: "pay"}); e == nil || e.Event.Position.DueMS != later+5 ||
+		e.Event.Handle.DueMS != later {
 		t.Errorf("the moved event is %+v", e)
 	}
 
 	const group = base.GroupID(7)
-	create := &timeline.CreateGroup{Group: group, Start: timeline.Start{Rule: timeline.StartEarliest}, Partitions: []base.PartitionID{partition(0)}}
+	create := &timeline.CreateGroup{
+		Group: group, Start: timeline.Start{Rule: timeline.StartEarliest}, Partitions: []base.PartitionID{partition(0)},
+	}
 	create.Policy.Version = 1
-	if _, err := c.Routers[0].Propose(t.Context(), base.PointSpan(keys.Partition(partition(0))), command.Header{Kind: command.KindCreateGroup}, create); err != nil {
+	if _, err := c.Routers[0].Propose(t.Context(), base.PointSpan(keys.Partition(partition(0))),
+		command.Header{Kind: command.KindCreateGroup}, create); err != nil {
 		t.Fatal(err)
 	}
-	reply, err := c.Routers[0].ReadEvents(t.Context(), &wire.EventRead{Topic: 1, From: 0, To: 1, List: &timeline.List{Filter: timeline.Filter{States: timeline.Pending | timeline.Due}, Events: 10, Bytes: 1 << 20}})
+	reply, err := c.Routers[0].ReadEvents(t.Context(), &wire.EventRead{
+		Topic: 1, From: 0, To: 1, List: &timeline.List{
+			Filter: timeline.Filter{States: timeline.Pending | timeline.Due}, Events: 10, Bytes: 1 << 20,
+		},
+	})
 	if err != nil || len(reply.Page.Events) != 2 {
 		t.Fatalf("the events are %+v, %v", reply, err)
 	}
-	acks := []timeline.Item{{Partition: partition(0), Ack: &timeline.Ack{Group: group, Position: reply.Page.Events[0].Position}}}
+	acks := []timeline.Item{
+		{Partition: partition(0), Ack: &timeline.Ack{Group: group, Position: reply.Page.Events[0].Position}},
+	}
 	if err := commit(acks, put("done", "1")); err != nil {
 		t.Fatal(err)
 	}
@@ -94,12 +114,14 @@ func TestKeysAndEvents(t *testing.T) {
 	}
 }
 
-// While a node of the cluster may not know transactions with events, nobody begins one. Plain writes go on.
+// While a node of the cluster may not know transactions with events, nobody begins one. Plain
+// writes go on.
 func TestOlderNodesKnowNoEventsInTransactions(t *testing.T) {
 	c := routertest.NewAt(t, command.TwophaseLevel-1, "m")
 	u := &mvcc.Update{Writes: []mvcc.Write{put("a", "1")}}
 	publish := []timeline.Item{{Partition: partition(0), Publish: &timeline.NewEvent{MessageID: "pay"}}}
-	if _, err := c.Txns[0].Commit(t.Context(), base.RequestAttempt{}, u, publish); fault.KindOf(err) != fault.Unimplemented || fault.As(err).Remedy == "" {
+	if _, err := c.Txns[0].Commit(t.Context(), base.RequestAttempt{}, u,
+		publish); fault.KindOf(err) != fault.Unimplemented || fault.As(err).Remedy == "" {
 		t.Errorf("a transaction with an event is answered %v", err)
 	}
 	if _, got := read(t, c, 0, 0, "a"); got[0] != 0 || find(t, c, 0, timeline.Ref{MessageID: "pay"}) != nil {

@@ -16,9 +16,10 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// An event may have a guard: compares that decide, once the event is due, whether groups get it. The node that orders the event's range
-// decides, in transactions: each evaluates the guards of many events at a snapshot, and commits what becomes of the events if nothing has
-// changed that the guards look at. So a write that was acknowledged before the event was due always counts.
+// An event may have a guard: compares that decide, once the event is due, whether groups get it.
+// The node that orders the event's range decides, in transactions: each evaluates the guards of
+// many events at a snapshot, and commits what becomes of the events if nothing has changed that the
+// guards look at. So a write that was acknowledged before the event was due always counts.
 
 // maxDecisions is how many guards one transaction decides at most.
 const maxDecisions = 256
@@ -26,8 +27,8 @@ const maxDecisions = 256
 // decideTime is how long one transaction may take. Guards on other keys wait meanwhile.
 const decideTime = 2 * time.Second
 
-// Decide has this node decide about all events of a range whose guards are due. It does not wait for the end, and may be called by a worker.
-// What cannot be decided is left to the next call.
+// Decide has this node decide about all events of a range whose guards are due. It does not wait
+// for the end, and may be called by a worker. What cannot be decided is left to the next call.
 func (t *Transactions) Decide(r base.RangeID) {
 	t.mu.Lock()
 	_, runs := t.deciding[r]
@@ -219,12 +220,14 @@ func (u *Undecided) Describe(topic string) string {
 	}
 	text := fmt.Sprintf("%s overdue in topic %s (range %d), undecided for up to %v, and no group receives such events",
 		subject, topic, u.Range, u.Waited.Round(time.Second))
-	// The text of the error may name a key, which the reader of the status may not be allowed to see.
+	// The text of the error may name a key, which the reader of the status may not be allowed to
+	// see.
 	switch f := fault.As(u.Cause); {
 	case f == nil:
 		return text + ": the node decides guards more slowly than they fall due"
 	case f == errAwaitsKeyspace:
-		return text + ": the topic was restored without the keyspace that these guards read; restore or create that keyspace"
+		return text +
+			": the topic was restored without the keyspace that these guards read; restore or create that keyspace"
 	case f.Kind == fault.Locked:
 		return text + ": an unfinished transaction has locked the events or their keys"
 	case f.Range != 0 && (f.Kind == fault.Deadline || f.Kind == fault.Unavailable):
@@ -315,7 +318,8 @@ func (s *snapshot) decisions(list []guarded, gone map[base.KeyspaceID]bool) (*mv
 	return u, items, nil
 }
 
-// gone returns the keyspaces of guards that were deleted. They count as if they had no keys. Their ids are never used again, so this stays so.
+// gone returns the keyspaces of guards that were deleted. They count as if they had no keys. Their
+// ids are never used again, so this stays so.
 func (d *decider) gone(ctx context.Context, list []guarded) (map[base.KeyspaceID]bool, error) {
 	gone := make(map[base.KeyspaceID]bool)
 	for i := range list {

@@ -16,14 +16,17 @@ import (
 
 // absent returns a guard that holds as long as a key does not exist.
 func absent(key string) []byte {
-	g := mvcc.Guard{Keyspace: base.DefaultKeyspace, Compares: []mvcc.Compare{{Span: point(key), Target: mvcc.TargetVersion}}}
+	g := mvcc.Guard{
+		Keyspace: base.DefaultKeyspace, Compares: []mvcc.Compare{{Span: point(key), Target: mvcc.TargetVersion}},
+	}
 	return g.Append(nil)
 }
 
 // publish publishes events in a partition.
 func publish(t *testing.T, c *routertest.Cluster, p base.Partition, events ...timeline.NewEvent) {
 	t.Helper()
-	res, err := c.Routers[0].Propose(t.Context(), base.PointSpan(keys.Partition(partition(p))), command.Header{Kind: command.KindPublish},
+	res, err := c.Routers[0].Propose(t.Context(), base.PointSpan(keys.Partition(partition(p))),
+		command.Header{Kind: command.KindPublish},
 		&timeline.Publish{Batches: []timeline.Batch{{Partition: partition(p), Events: events}}})
 	if err != nil {
 		t.Fatal(err)
@@ -49,15 +52,17 @@ func decided(t *testing.T, c *routertest.Cluster, p base.Partition, id string) t
 	}
 }
 
-// Payments race with reminders that are due. A payment that was committed before the guard was evaluated keeps the reminder from groups, and no
-// other does.
+// Payments race with reminders that are due. A payment that was committed before the guard was
+// evaluated keeps the reminder from groups, and no other does.
 func TestRemindUnlessPaid(t *testing.T) {
 	c := routertest.New(t, "m")
 	const orders = 300
 	due := time.Now().Add(100 * time.Millisecond).UnixMilli()
 	events := make([]timeline.NewEvent, orders)
 	for i := range events {
-		events[i] = timeline.NewEvent{MessageID: fmt.Sprintf("pay-%d", i), DueMS: due + int64(i), OnlyIf: absent(fmt.Sprintf("paid/%d", i))}
+		events[i] = timeline.NewEvent{
+			MessageID: fmt.Sprintf("pay-%d", i), DueMS: due + int64(i), OnlyIf: absent(fmt.Sprintf("paid/%d", i)),
+		}
 	}
 	publish(t, c, 1, events...)
 	decided(t, c, 1, "pay-0") // the others fall due while they are paid
@@ -66,7 +71,8 @@ func TestRemindUnlessPaid(t *testing.T) {
 	for i := range 8 {
 		wg.Go(func() {
 			for n := i; n < orders; n += 16 { // half of them
-				at, err := c.Txns[i%2].Commit(t.Context(), base.RequestAttempt{}, &mvcc.Update{Writes: []mvcc.Write{put(fmt.Sprintf("paid/%d", n), "1"), put("a", "1")}}, nil)
+				at, err := c.Txns[i%2].Commit(t.Context(), base.RequestAttempt{},
+					&mvcc.Update{Writes: []mvcc.Write{put(fmt.Sprintf("paid/%d", n), "1"), put("a", "1")}}, nil)
 				if err != nil {
 					t.Errorf("payment %d: %v", n, err)
 				}
@@ -105,15 +111,21 @@ func TestAGuardIsDecidedOnce(t *testing.T) {
 	}
 }
 
-// A keyspace that was deleted counts as one without keys. Guards on other keyspaces do not wait for it.
+// A keyspace that was deleted counts as one without keys. Guards on other keyspaces do not wait for
+// it.
 func TestGuardsOfADeletedKeyspace(t *testing.T) {
 	c := routertest.New(t, "m")
 	const deleted = base.KeyspaceID(300)
 	guard := func(target mvcc.Target) []byte {
-		g := mvcc.Guard{Keyspace: deleted, Compares: []mvcc.Compare{{Span: base.PointSpan(keys.User(deleted, []byte("paid"))), Target: target}}}
+		g := mvcc.Guard{
+			Keyspace: deleted, Compares: []mvcc.Compare{
+				{Span: base.PointSpan(keys.User(deleted, []byte("paid"))), Target: target},
+			},
+		}
 		return g.Append(nil)
 	}
-	publish(t, c, 0, timeline.NewEvent{MessageID: "absent", OnlyIf: guard(mvcc.TargetVersion)}, timeline.NewEvent{MessageID: "empty", OnlyIf: guard(mvcc.TargetValue)},
+	publish(t, c, 0, timeline.NewEvent{MessageID: "absent", OnlyIf: guard(mvcc.TargetVersion)},
+		timeline.NewEvent{MessageID: "empty", OnlyIf: guard(mvcc.TargetValue)},
 		timeline.NewEvent{MessageID: "other", OnlyIf: absent("paid")})
 	for id, skipped := range map[string]bool{"absent": false, "empty": true, "other": false} {
 		if e := decided(t, c, 0, id); (e.Flags&timeline.FlagSkipped != 0) != skipped {

@@ -19,7 +19,9 @@ type Keys struct {
 func (t *Transactions) Keys() Keys { return Keys{t.router, t} }
 
 // Commit does an update of keys and events.
-func (k Keys) Commit(ctx context.Context, by base.RequestAttempt, u *mvcc.Update, items []timeline.Item) (base.Timestamp, error) {
+func (k Keys) Commit(
+	ctx context.Context, by base.RequestAttempt, u *mvcc.Update, items []timeline.Item,
+) (base.Timestamp, error) {
 	return k.txns.Commit(ctx, by, u, items)
 }
 

@@ -20,8 +20,8 @@ type machine interface {
 	HandleResponse(m twophase.Message, a twophase.Response, err error) []twophase.Message
 }
 
-// runMachine sends the messages of a machine and brings it the answers. It calls after once after each of them, and says whether that was the last
-// one; after must not block.
+// runMachine sends the messages of a machine and brings it the answers. It calls after once after
+// each of them, and says whether that was the last one; after must not block.
 func (t *Transactions) runMachine(m machine, by base.RequestAttempt, after func(last bool)) {
 	var mu sync.Mutex
 	open := 0 // messages without an answer
@@ -49,7 +49,8 @@ func (t *Transactions) runMachine(m machine, by base.RequestAttempt, after func(
 func (t *Transactions) send(m twophase.Message, by base.RequestAttempt, done func(twophase.Response, error)) {
 	switch b := m.Body.(type) {
 	case *twophase.Prewrite:
-		o := t.order(b.Anchor(), messageTime+time.Duration(b.Size())*time.Second/slowest, command.Header{Kind: command.KindPrewrite, RequestAttempt: by}, func(*router.Route) any { return b })
+		o := t.order(b.Anchor(), messageTime+time.Duration(b.Size())*time.Second/slowest,
+			command.Header{Kind: command.KindPrewrite, RequestAttempt: by}, func(*router.Route) any { return b })
 		part := b.Part()
 		o.Span, o.MaxLockRetries = base.Span{Start: part.First, End: base.PointSpan(part.Last).End}, 1
 		o.begin(func(res command.Result, err error) {
@@ -60,7 +61,9 @@ func (t *Transactions) send(m twophase.Message, by base.RequestAttempt, done fun
 			done(twophase.ResponseOf(res.Responses, nil))
 		})
 	case *twophase.Probe:
-		o := t.order(b.Anchor, messageTime, command.Header{Kind: command.KindProbe}, func(*router.Route) any { return b })
+		o := t.order(b.Anchor, messageTime, command.Header{Kind: command.KindProbe}, func(*router.Route) any {
+			return b
+		})
 		o.begin(func(res command.Result, err error) { done(twophase.ResponseOf(res.Responses, err)) })
 	case *twophase.Outcome:
 		t.resolve(&ending{Outcome: *b, decides: m.Decides, lazy: m.Lazy, done: done})
@@ -131,8 +134,8 @@ func (o *order) Done(err error) {
 	o.done(o.result, nil)
 }
 
-// mayWork says whether a try may still have an effect, although the order has ended with an error. Other errors than UnknownOutcome only rule that
-// out for the last try.
+// mayWork says whether a try may still have an effect, although the order has ended with an error.
+// Other errors than UnknownOutcome only rule that out for the last try.
 func (o *order) mayWork(err error) bool { return fault.KindOf(err) == fault.UnknownOutcome || o.doubt }
 
 // hull returns the smallest span with all keys that are written. They are in order.

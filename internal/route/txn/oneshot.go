@@ -15,9 +15,12 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// Txn does a transaction of compares and operations, and returns its commit timestamp. If one range has all its keys, that range
-// evaluates it, in one log entry. Otherwise this node does so, as OneShot says.
-func (t *Transactions) Txn(ctx context.Context, by base.RequestAttempt, txn *mvcc.Txn) (*mvcc.TxnResult, base.Timestamp, error) {
+// Txn does a transaction of compares and operations, and returns its commit timestamp. If one range
+// has all its keys, that range evaluates it, in one log entry. Otherwise this node does so, as
+// OneShot says.
+func (t *Transactions) Txn(
+	ctx context.Context, by base.RequestAttempt, txn *mvcc.Txn,
+) (*mvcc.TxnResult, base.Timestamp, error) {
 	if !t.router.NameRequest(&by.Request) {
 		if err := t.router.CheckRequest(ctx, by.Request); err != nil {
 			return nil, 0, err
@@ -34,7 +37,8 @@ func (t *Transactions) Txn(ctx context.Context, by base.RequestAttempt, txn *mvc
 	return t.OneShot(ctx, here{t}, by, txn)
 }
 
-// Ranges is what a transaction that a node evaluates needs of the ranges that have its keys. The simulator has its own.
+// Ranges is what a transaction that a node evaluates needs of the ranges that have its keys. The
+// simulator has its own.
 type Ranges interface {
 	// Range does reads at one timestamp and returns that. 0 means a fresh one.
 	Range(ctx context.Context, reads []mvcc.Op, at base.Timestamp) ([]mvcc.RangeResult, base.Timestamp, error)
@@ -52,7 +56,9 @@ type Ranges interface {
 type here struct{ *Transactions }
 
 // Range implements Ranges.
-func (h here) Range(ctx context.Context, reads []mvcc.Op, at base.Timestamp) ([]mvcc.RangeResult, base.Timestamp, error) {
+func (h here) Range(
+	ctx context.Context, reads []mvcc.Op, at base.Timestamp,
+) ([]mvcc.RangeResult, base.Timestamp, error) {
 	return h.router.Range(ctx, reads, at, false)
 }
 
@@ -79,7 +85,9 @@ func (h here) Pause(ctx context.Context, d time.Duration) bool {
 // has changed. Otherwise it evaluates the transaction again.
 //
 // The request takes effect once, however many gateways execute it (K10). DESIGN.md explains why.
-func (t *Transactions) OneShot(ctx context.Context, r Ranges, by base.RequestAttempt, txn *mvcc.Txn) (*mvcc.TxnResult, base.Timestamp, error) {
+func (t *Transactions) OneShot(
+	ctx context.Context, r Ranges, by base.RequestAttempt, txn *mvcc.Txn,
+) (*mvcc.TxnResult, base.Timestamp, error) {
 	by.IsRetry = by.IsRetry && txn.FirstWrite() != nil
 	x := &oneShot{r: r, ctx: ctx, by: by, txn: txn, legacy: t.store.Level() < command.TraceLevel}
 	var retry bool
@@ -111,7 +119,8 @@ type oneShot struct {
 	at     base.Timestamp
 }
 
-// commitAttempt evaluates the transaction at a fresh snapshot and commits it. See contend for its results.
+// commitAttempt evaluates the transaction at a fresh snapshot and commits it. See contend for its
+// results.
 func (x *oneShot) commitAttempt() (touched []base.Span, retry bool, err error) {
 	s := &snapshot{r: x.r, ctx: x.ctx}
 	if !plant.On(plant.TriesAnew) {
@@ -134,7 +143,8 @@ func (x *oneShot) commitAttempt() (touched []base.Span, retry bool, err error) {
 		return nil, s.passed, err
 	case err == nil && len(u.Writes) > 0:
 	case x.by.IsRetry && !plant.On(plant.TraceOmitted):
-		// The client will learn that nothing was written, so a delayed attempt must not write either.
+		// The client will learn that nothing was written, so a delayed attempt must not write
+		// either.
 		u = &mvcc.Update{Reads: base.Union(s.spans), Writes: []mvcc.Write{{Key: x.txn.FirstWrite(), Trace: true}}}
 	case err != nil:
 		return nil, false, err
@@ -177,7 +187,8 @@ func (x *oneShot) replay(at base.Timestamp) error {
 	return err
 }
 
-// searches returns reads that find a version written by a request, in all that any branch may write.
+// searches returns reads that find a version written by a request, in all that any branch may
+// write.
 func searches(txn *mvcc.Txn, id base.RequestID) (ops []mvcc.Op) {
 	txn.Any(func(op *mvcc.Op) bool {
 		if op.Kind == mvcc.OpPut || op.Kind == mvcc.OpDelete {
@@ -193,8 +204,8 @@ type snapshot struct {
 	r   Ranges
 	ctx context.Context
 	at  base.Timestamp
-	// search is sent with the first read, which saves a round trip. If it finds a version, executed is
-	// the timestamp of that version, and the read fails with errExecuted.
+	// search is sent with the first read, which saves a round trip. If it finds a version, executed
+	// is the timestamp of that version, and the read fails with errExecuted.
 	search   []mvcc.Op
 	executed base.Timestamp
 
@@ -212,14 +223,17 @@ func (s *snapshot) read(ops []mvcc.Op) ([]mvcc.RangeResult, error) {
 			s.spans = append(s.spans, ops[i].Span)
 		case s.at != 0 && own > s.at:
 			s.failed = true
-			return nil, fault.New(fault.FutureRevision, "revision %d is above the transaction's own, %d", uint64(own), uint64(s.at)).
+			return nil, fault.New(fault.FutureRevision, "revision %d is above the transaction's own, %d",
+				uint64(own), uint64(s.at)).
 				WithRemedy("use a revision that a read or write returned")
 		}
 	}
 	results, at, err := s.r.Range(s.ctx, slices.Concat(ops, s.search), s.at)
 	if err != nil {
 		s.failed = true
-		s.passed = fault.KindOf(err) == fault.Compacted && !slices.ContainsFunc(ops, func(op mvcc.Op) bool { return op.Range.At != 0 })
+		s.passed = fault.KindOf(err) == fault.Compacted && !slices.ContainsFunc(ops, func(op mvcc.Op) bool {
+			return op.Range.At != 0
+		})
 		return nil, err
 	}
 	s.at, s.search = at, nil
@@ -243,7 +257,8 @@ func (s *snapshot) evaluate(txn *mvcc.Txn) (*mvcc.Evaluation, *mvcc.Update, erro
 	return e, u, err
 }
 
-// answer does the reads of a transaction. If it wrote something, that was at the snapshot, and before is the timestamp below.
+// answer does the reads of a transaction. If it wrote something, that was at the snapshot, and
+// before is the timestamp below.
 func (s *snapshot) answer(e *mvcc.Evaluation, before base.Timestamp) (*mvcc.TxnResult, base.Timestamp, error) {
 	err := e.Finish(before, s.read)
 	switch {
@@ -259,6 +274,7 @@ func (s *snapshot) answer(e *mvcc.Evaluation, before base.Timestamp) (*mvcc.TxnR
 }
 
 func lost(why error, at base.Timestamp) error {
-	return fault.Wrap(fault.UnknownOutcome, why, "the transaction was done at revision %d, and its answer is lost", uint64(at)).
+	return fault.Wrap(fault.UnknownOutcome, why, "the transaction was done at revision %d, and its answer is lost",
+		uint64(at)).
 		WithRemedy("read at that revision what you need of it")
 }

@@ -28,7 +28,9 @@ type raced struct {
 	updates int
 }
 
-func (r *raced) Range(ctx context.Context, reads []mvcc.Op, at base.Timestamp) ([]mvcc.RangeResult, base.Timestamp, error) {
+func (r *raced) Range(
+	ctx context.Context, reads []mvcc.Op, at base.Timestamp,
+) ([]mvcc.RangeResult, base.Timestamp, error) {
 	return r.Routers[0].Range(ctx, reads, at, false)
 }
 
@@ -36,7 +38,9 @@ func (r *raced) Keyspaces(ctx context.Context) ([]catalogue.Keyspace, error) {
 	return r.Routers[0].Keyspaces(ctx)
 }
 
-func (r *raced) Commit(ctx context.Context, by base.RequestAttempt, u *mvcc.Update, items []timeline.Item) (base.Timestamp, error) {
+func (r *raced) Commit(
+	ctx context.Context, by base.RequestAttempt, u *mvcc.Update, items []timeline.Item,
+) (base.Timestamp, error) {
 	if r.updates++; r.updates == 1 {
 		r.other()
 	}
@@ -49,7 +53,8 @@ func (r *raced) Reserve(ctx context.Context, turn *txn.Reservation) error {
 
 func (r *raced) Pause(ctx context.Context, _ time.Duration) bool { return ctx.Err() == nil }
 
-// A delete over several ranges deletes what is there when it takes effect, and not what it found first.
+// A delete over several ranges deletes what is there when it takes effect, and not what it found
+// first.
 func TestADeleteMissesNoKeyThatCame(t *testing.T) {
 	c := routertest.New(t, "m")
 	for _, k := range []string{"k1", "p1"} {
@@ -63,7 +68,8 @@ func TestADeleteMissesNoKeyThatCame(t *testing.T) {
 		}
 	}}
 	all := base.Span{Start: logical("k"), End: logical("q")}
-	res, at, err := txnOneShot(t, r, &mvcc.Txn{Then: []mvcc.Op{{Kind: mvcc.OpDelete, Span: all, PrevKV: true}, {Kind: mvcc.OpRange, Span: all}}})
+	res, at, err := txnOneShot(t, r,
+		&mvcc.Txn{Then: []mvcc.Op{{Kind: mvcc.OpDelete, Span: all, PrevKV: true}, {Kind: mvcc.OpRange, Span: all}}})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -78,7 +84,9 @@ type forgetful struct {
 	lost bool
 }
 
-func (f *forgetful) Range(ctx context.Context, reads []mvcc.Op, at base.Timestamp) ([]mvcc.RangeResult, base.Timestamp, error) {
+func (f *forgetful) Range(
+	ctx context.Context, reads []mvcc.Op, at base.Timestamp,
+) ([]mvcc.RangeResult, base.Timestamp, error) {
 	if at != 0 && !f.lost {
 		f.lost = true
 		return nil, 0, fault.New(fault.Compacted, "revision %d is below the history horizon", at)
@@ -94,7 +102,8 @@ func TestASnapshotThatIsForgotten(t *testing.T) {
 	if !f.Routers[0].NameRequest(&by.Request) {
 		t.Fatal("the node knows no time")
 	}
-	if res, _, err := f.Txns[0].OneShot(t.Context(), f, by, ask); err != nil || res.Succeeded || len(res.Ops) != 1 || !f.lost {
+	if res, _, err := f.Txns[0].OneShot(t.Context(), f, by, ask); err != nil || res.Succeeded ||
+		len(res.Ops) != 1 || !f.lost {
 		t.Errorf("%+v, %v", res, err)
 	}
 }
@@ -107,15 +116,19 @@ func TestALaterTryIsNotEvaluatedAnew(t *testing.T) {
 	}
 	move := &mvcc.Txn{
 		Compares: []mvcc.Compare{is("a", "1")},
-		Then:     []mvcc.Op{set("a", "2"), {Kind: mvcc.OpPut, Span: point("z"), Value: []byte("2"), PrevKV: true}, {Kind: mvcc.OpRange, Span: point("a")}},
-		Else:     []mvcc.Op{{Kind: mvcc.OpRange, Span: point("a")}},
+		Then: []mvcc.Op{
+			set("a", "2"), {Kind: mvcc.OpPut, Span: point("z"), Value: []byte("2"), PrevKV: true},
+			{Kind: mvcc.OpRange, Span: point("a")},
+		},
+		Else: []mvcc.Op{{Kind: mvcc.OpRange, Span: point("a")}},
 	}
 	var by base.RequestAttempt
 	if !c.Routers[0].NameRequest(&by.Request) {
 		t.Fatal("the node knows no time")
 	}
 	first, at, err := c.Txns[0].Txn(t.Context(), by, move)
-	if err != nil || !first.Succeeded || string(first.Ops[2].Range.KVs[0].Value) != "2" || first.Ops[2].Range.KVs[0].ModRevision != at {
+	if err != nil || !first.Succeeded || string(first.Ops[2].Range.KVs[0].Value) != "2" ||
+		first.Ops[2].Range.KVs[0].ModRevision != at {
 		t.Fatalf("%+v at %v, %v", first, at, err)
 	}
 	if _, _, err := c.Txns[1].Txn(t.Context(), base.RequestAttempt{}, mvcc.OneOp(set("a", "3"))); err != nil {
@@ -146,7 +159,8 @@ func TestAHugeDelete(t *testing.T) {
 		t.Errorf("deleted: %v", err)
 	}
 	part := base.Span{Start: logical("k9"), End: logical("q")}
-	res, _, err := c.Txns[0].Txn(t.Context(), base.RequestAttempt{}, mvcc.OneOp(mvcc.Op{Kind: mvcc.OpDelete, Span: part}))
+	res, _, err := c.Txns[0].Txn(t.Context(), base.RequestAttempt{},
+		mvcc.OneOp(mvcc.Op{Kind: mvcc.OpDelete, Span: part}))
 	if err != nil || res.Ops[0].Deleted == 0 {
 		t.Errorf("a part: %+v, %v", res, err)
 	}

@@ -12,7 +12,8 @@ import (
 )
 
 const (
-	// maxRecoveries is how many transactions of others a node ends at the same time. The others have to wait.
+	// maxRecoveries is how many transactions of others a node ends at the same time. The others
+	// have to wait.
 	maxRecoveries = 256
 	// aliveWait is how long a coordinator may take to say that it is alive.
 	aliveWait = 500 * time.Millisecond
@@ -20,9 +21,10 @@ const (
 	aliveFor = 250 * time.Millisecond
 )
 
-// Recover ends the transaction that holds a lock, unless its coordinator still works on it: it finds out whether that is committed, or
-// decides so, and tells all ranges. It does not wait for the end, and may be called by a worker. A recovery that gets no answer leaves
-// the rest to the next one.
+// Recover ends the transaction that holds a lock, unless its coordinator still works on it: it
+// finds out whether that is committed, or decides so, and tells all ranges. It does not wait for
+// the end, and may be called by a worker. A recovery that gets no answer leaves the rest to the
+// next one.
 func (t *Transactions) Recover(h *base.Holder) {
 	t.mu.Lock()
 	_, known := t.recoveries[h.Attempt]
@@ -41,19 +43,20 @@ func (t *Transactions) Recover(h *base.Holder) {
 	}
 	t.run.AfterFunc(0, func() {
 		ask := wire.Coordinates{Attempt: h.Attempt}
-		t.peers.Call(h.Attempt.Coordinator(), wire.MethodCoordinates, 0, ask.Append(nil), aliveWait, func(_ []byte, err error) {
-			if err == nil {
-				t.tell.Recovered(observe.Alive)
-				t.run.AfterFunc(aliveFor, over)
-				return
-			}
-			t.run.Background(func() { t.recover(h, over) })
-		})
+		t.peers.Call(h.Attempt.Coordinator(), wire.MethodCoordinates, 0, ask.Append(nil), aliveWait,
+			func(_ []byte, err error) {
+				if err == nil {
+					t.tell.Recovered(observe.Alive)
+					t.run.AfterFunc(aliveFor, over)
+					return
+				}
+				t.run.Background(func() { t.recover(h, over) })
+			})
 	})
 }
 
-// recover plays a recovery, and calls done at its end. That is when the primary has forgotten the attempt: before that, its range would have it
-// recovered once more.
+// recover plays a recovery, and calls done at its end. That is when the primary has forgotten the
+// attempt: before that, its range would have it recovered once more.
 func (t *Transactions) recover(h *base.Holder, done func()) {
 	m, told, over := twophase.NewRecovery(h), false, false
 	t.runMachine(m, base.RequestAttempt{}, func(last bool) {

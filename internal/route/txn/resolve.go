@@ -12,16 +12,18 @@ import (
 )
 
 const (
-	// endingsSent is how many commands with outcomes are under way to a range. Those that come meanwhile share the next one.
+	// endingsSent is how many commands with outcomes are under way to a range. Those that come
+	// meanwhile share the next one.
 	endingsSent = 4
 	// endingsShare is how many outcomes share a command at most.
 	endingsShare = 32
-	// lastWait is how long the last word to a primary may wait, for which nobody waits. All that wait end at the same time, so they share commands.
+	// lastWait is how long the last word to a primary may wait, for which nobody waits. All that
+	// wait end at the same time, so they share commands.
 	lastWait = 50 * time.Millisecond
 )
 
-// ending is an outcome on its way to the ranges that hold its spans, one after another. The first one has the anchor. If it decides, and
-// knows another outcome, the others hear nothing.
+// ending is an outcome on its way to the ranges that hold its spans, one after another. The first
+// one has the anchor. If it decides, and knows another outcome, the others hear nothing.
 type ending struct {
 	twophase.Outcome
 	decides bool
@@ -59,31 +61,34 @@ func (t *Transactions) endNext(to base.RangeID) {
 	}
 }
 
-// end has the range of the first outcome take over all that it has keys of, in one command. The others begin anew: the range was split.
+// end has the range of the first outcome take over all that it has keys of, in one command. The
+// others begin anew: the range was split.
 func (t *Transactions) end(list []*ending, over func()) {
 	var sent, others []*ending
 	lazy := !slices.ContainsFunc(list, func(e *ending) bool { return !e.lazy })
-	o := t.order(list[0].First(), messageTime, command.Header{Kind: command.KindResolve, Lazy: lazy}, func(rt *router.Route) any {
-		sent, others = nil, nil
-		all := &twophase.Resolve{}
-		for _, e := range list {
-			if !rt.Desc.Span.ContainsKey(e.First()) {
-				others = append(others, e)
-				continue
+	o := t.order(list[0].First(), messageTime, command.Header{Kind: command.KindResolve, Lazy: lazy},
+		func(rt *router.Route) any {
+			sent, others = nil, nil
+			all := &twophase.Resolve{}
+			for _, e := range list {
+				if !rt.Desc.Span.ContainsKey(e.First()) {
+					others = append(others, e)
+					continue
+				}
+				var own twophase.Outcome
+				own, e.rest = e.Within(rt.Desc.Span)
+				sent, all.Outcomes = append(sent, e), append(all.Outcomes, own)
 			}
-			var own twophase.Outcome
-			own, e.rest = e.Within(rt.Desc.Span)
-			sent, all.Outcomes = append(sent, e), append(all.Outcomes, own)
-		}
-		return all
-	})
+			return all
+		})
 	o.begin(func(res command.Result, err error) {
 		over()
 		if sent == nil || twophase.Gone(err) { // only the range of the first was looked for
 			sent, others = list[:1], list[1:]
 		}
 		if err == nil && len(res.Responses) != len(sent) {
-			err = fault.New(fault.Corrupt, "a range gave %d answers to %d outcomes of transactions", len(res.Responses), len(sent))
+			err = fault.New(fault.Corrupt, "a range gave %d answers to %d outcomes of transactions",
+				len(res.Responses), len(sent))
 		}
 		for i, e := range sent {
 			own := res

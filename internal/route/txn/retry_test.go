@@ -42,7 +42,8 @@ func current(t *testing.T, c *routertest.Cluster, k string) mvcc.KeyValue {
 	return found[0].KVs[0]
 }
 
-// A retry conflicts with a new key. The key is deleted again before the delayed first attempt arrives.
+// A retry conflicts with a new key. The key is deleted again before the delayed first attempt
+// arrives.
 func TestUpdateConflictIsFinal(t *testing.T) {
 	for name, span := range map[string]base.Span{
 		"key":              point("frozen"),
@@ -112,12 +113,18 @@ func TestTxnExecutesRetryOfLostRequestOnce(t *testing.T) {
 	}{
 		"blind writes": {txn: mvcc.Txn{Then: []mvcc.Op{set("c", "1"), set("z", "1")}}, succeeded: true, z: 1},
 		"other branch": {
-			txn:       mvcc.Txn{Compares: []mvcc.Compare{absent}, Then: []mvcc.Op{set("y", "1")}, Else: []mvcc.Op{set("z", "1")}},
+			txn: mvcc.Txn{
+				Compares: []mvcc.Compare{absent}, Then: []mvcc.Op{set("y", "1")}, Else: []mvcc.Op{set("z", "1")},
+			},
 			succeeded: true,
 		},
-		"failed compare": {txn: mvcc.Txn{Compares: []mvcc.Compare{is("b", "1")}, Then: []mvcc.Op{set("a", "2"), set("z", "1")}}},
-		"empty delete":   {txn: mvcc.Txn{Then: []mvcc.Op{{Kind: mvcc.OpDelete, Span: base.Span{Start: logical("b"), End: logical("y")}}}}, succeeded: true},
-		"rejected":       {txn: mvcc.Txn{Then: []mvcc.Op{keep, set("z", "1")}}, rejected: fault.NotFound},
+		"failed compare": {txn: mvcc.Txn{
+			Compares: []mvcc.Compare{is("b", "1")}, Then: []mvcc.Op{set("a", "2"), set("z", "1")},
+		}},
+		"empty delete": {txn: mvcc.Txn{
+			Then: []mvcc.Op{{Kind: mvcc.OpDelete, Span: base.Span{Start: logical("b"), End: logical("y")}}},
+		}, succeeded: true},
+		"rejected": {txn: mvcc.Txn{Then: []mvcc.Op{keep, set("z", "1")}}, rejected: fault.NotFound},
 	} {
 		for layout, cuts := range map[string][]string{"one range": nil, "two ranges": {"m"}} {
 			t.Run(name+" in "+layout, func(t *testing.T) {
@@ -136,7 +143,8 @@ func TestTxnExecutesRetryOfLostRequestOnce(t *testing.T) {
 						t.Errorf("%+v returned %+v at %v, %v; the request was executed at %v", by, res, again, err, at)
 					}
 				}
-				if now := current(t, c, "a"); now.ModRevision != a.ModRevision || now.Version != 1 || string(now.Value) != "1" {
+				if now := current(t, c, "a"); now.ModRevision != a.ModRevision || now.Version != 1 ||
+					string(now.Value) != "1" {
 					t.Errorf("a changed from %+v to %+v", a, now)
 				}
 				if b, z := current(t, c, "b"), current(t, c, "z"); b.Version != 1 || z.Version != x.z {
@@ -166,7 +174,8 @@ func TestOneShotRetryReportsBranchOfConcurrentAttempt(t *testing.T) {
 	}
 }
 
-// The retry reports a failed compare while the first attempt is between its evaluation and its commit.
+// The retry reports a failed compare while the first attempt is between its evaluation and its
+// commit.
 func TestOneShotFirstAttemptYieldsToConcurrentRetry(t *testing.T) {
 	c := routertest.New(t, "m")
 	first, retry := newRequest(t, c)

@@ -14,7 +14,8 @@ import (
 
 // Reservation asks that a transaction may go first.
 type Reservation struct {
-	// Request names the present attempt, which will commit with it. First names the first one, and so says how old the transaction is.
+	// Request names the present attempt, which will commit with it. First names the first one, and
+	// so says how old the transaction is.
 	First, Request base.RequestID
 	Spans          []base.Span // that only the transaction may write from now on
 	// Snapshot and Reads are what it has read already; 0 and nil: nothing.
@@ -22,8 +23,8 @@ type Reservation struct {
 	Reads    []base.Span
 }
 
-// ReserveAndValidate waits until the transaction has the turn on all its spans, for some seconds. It returns a newer snapshot, or a Conflict if
-// somebody has changed what was read.
+// ReserveAndValidate waits until the transaction has the turn on all its spans, for some seconds.
+// It returns a newer snapshot, or a Conflict if somebody has changed what was read.
 func (t *Transactions) ReserveAndValidate(ctx context.Context, turn *Reservation) (base.Timestamp, error) {
 	ctx, cancel := t.router.Bound(ctx)
 	defer cancel()
@@ -35,12 +36,15 @@ func (t *Transactions) ReserveAndValidate(ctx context.Context, turn *Reservation
 		return at, err
 	}
 	checked := make(chan error, 1)
-	t.check(&twophase.Check{Reads: turn.Reads, Snapshot: turn.Snapshot, At: at}, func(_ twophase.Response, err error) { checked <- err })
+	t.check(&twophase.Check{Reads: turn.Reads, Snapshot: turn.Snapshot, At: at}, func(_ twophase.Response, err error) {
+		checked <- err
+	})
 	select {
 	case err := <-checked:
 		return at, err
 	case <-ctx.Done():
-		return 0, fault.Wrap(fault.Deadline, ctx.Err(), "it could not be found out in time whether somebody changed what the transaction had read").
+		return 0, fault.Wrap(fault.Deadline, ctx.Err(),
+			"it could not be found out in time whether somebody changed what the transaction had read").
 			WithRemedy("try it again")
 	}
 }
@@ -84,7 +88,9 @@ func (t *Transactions) BeginReserve(timeout time.Duration, turn *Reservation, do
 
 // beginTurn reserves or releases spans at the leaders of their ranges, one range after another. All
 // transactions use key order.
-func (t *Transactions) beginTurn(ctx context.Context, timeout time.Duration, turn *Reservation, release bool, done func(error)) {
+func (t *Transactions) beginTurn(
+	ctx context.Context, timeout time.Duration, turn *Reservation, release bool, done func(error),
+) {
 	deadline := t.store.Clock().Mono().Add(timeout)
 	var next func(left []base.Span)
 	next = func(left []base.Span) {
@@ -142,7 +148,8 @@ func cut(spans []base.Span, at []byte) (below, from []base.Span) {
 		case bytes.Compare(s.Start, at) >= 0:
 			from = append(from, s)
 		default:
-			below, from = append(below, base.Span{Start: s.Start, End: at}), append(from, base.Span{Start: at, End: s.End})
+			below, from = append(below, base.Span{Start: s.Start, End: at}), append(from,
+				base.Span{Start: at, End: s.End})
 		}
 	}
 	return below, from

@@ -15,8 +15,8 @@ import (
 	"github.com/almanacdb/almanac/internal/test/routertest"
 )
 
-// A transaction that reads keys of two ranges for a while, and writes one, is done at the first try once it has the turn, although others write
-// these keys all the time.
+// A transaction that reads keys of two ranges for a while, and writes one, is done at the first try
+// once it has the turn, although others write these keys all the time.
 func TestTurn(t *testing.T) {
 	c := routertest.New(t, "m")
 	stop, cancel := context.WithCancel(t.Context())
@@ -26,7 +26,8 @@ func TestTurn(t *testing.T) {
 	for n, k := range []string{"a", "b", "y", "z"} {
 		wg.Go(func() {
 			for i := 0; stop.Err() == nil; i++ {
-				if _, err := c.Txns[n%2].Commit(stop, base.RequestAttempt{}, &mvcc.Update{Writes: []mvcc.Write{put(k, strconv.Itoa(i))}}, nil); err != nil && stop.Err() == nil {
+				if _, err := c.Txns[n%2].Commit(stop, base.RequestAttempt{},
+					&mvcc.Update{Writes: []mvcc.Write{put(k, strconv.Itoa(i))}}, nil); err != nil && stop.Err() == nil {
 					t.Errorf("a put beside a turn: %v", err)
 				}
 			}
@@ -67,7 +68,10 @@ func TestTurnComesTooLate(t *testing.T) {
 		if !c.Routers[0].NameRequest(&by.Request) {
 			t.Fatal("the node knows no time")
 		}
-		ask := &txn.Reservation{First: by.Request, Request: by.Request, Spans: []base.Span{point("a")}, Snapshot: at, Reads: []base.Span{point("a"), point("z")}}
+		ask := &txn.Reservation{
+			First: by.Request, Request: by.Request, Spans: []base.Span{point("a")}, Snapshot: at,
+			Reads: []base.Span{point("a"), point("z")},
+		}
 		now, err := c.Txns[0].ReserveAndValidate(t.Context(), ask)
 		if err == nil && now <= at {
 			t.Errorf("a turn moves the snapshot from %v to %v", at, now)
@@ -80,7 +84,8 @@ func TestTurnComesTooLate(t *testing.T) {
 	if err := turn(); err != nil {
 		t.Fatal(err)
 	}
-	if _, err := c.Txns[0].Commit(t.Context(), base.RequestAttempt{}, &mvcc.Update{Writes: []mvcc.Write{put("z", "1")}}, nil); err != nil {
+	if _, err := c.Txns[0].Commit(t.Context(), base.RequestAttempt{}, &mvcc.Update{Writes: []mvcc.Write{put("z", "1")}},
+		nil); err != nil {
 		t.Fatal(err)
 	}
 	if err := turn(); fault.KindOf(err) != fault.Conflict {
@@ -88,7 +93,8 @@ func TestTurnComesTooLate(t *testing.T) {
 	}
 }
 
-// If more writes wait for a transaction than a range has room for, the others try again until it is over, or hear how many there are.
+// If more writes wait for a transaction than a range has room for, the others try again until it is
+// over, or hear how many there are.
 func TestTheLineIsFull(t *testing.T) {
 	c := routertest.New(t, "m")
 	var by base.RequestAttempt
@@ -109,13 +115,15 @@ func TestTheLineIsFull(t *testing.T) {
 				ctx, cancel := context.WithTimeout(t.Context(), within)
 				defer cancel()
 				began := time.Now()
-				_, err := c.Txns[n%2].Commit(ctx, base.RequestAttempt{}, &mvcc.Update{Writes: []mvcc.Write{put("a", "x")}}, nil)
+				_, err := c.Txns[n%2].Commit(ctx, base.RequestAttempt{},
+					&mvcc.Update{Writes: []mvcc.Write{put("a", "x")}}, nil)
 				if took := time.Since(began); err != nil && took < within/2 {
 					t.Errorf("it was not tried again: %v after %v", err, took)
 				}
 				mu.Lock()
 				defer mu.Unlock()
-				if heard[fault.KindOf(err)]++; fault.KindOf(err) == fault.Busy && !strings.Contains(err.Error(), strconv.Itoa(most)) {
+				if heard[fault.KindOf(err)]++; fault.KindOf(err) == fault.Busy &&
+					!strings.Contains(err.Error(), strconv.Itoa(most)) {
 					t.Errorf("it does not say how many wait: %v", err)
 				}
 			})

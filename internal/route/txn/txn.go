@@ -1,6 +1,7 @@
-// Package txn commits transactions whose keys are in several ranges, and ends those whose coordinator is silent. It hosts the
-// machines of package twophase: it gives them time, randomness and other tries, and each message to a range is a request of
-// the router. It does not know the APIs of the gateways.
+// Package txn commits transactions whose keys are in several ranges, and ends those whose
+// coordinator is silent. It hosts the machines of package twophase: it gives them time, randomness
+// and other tries, and each message to a range is a request of the router. It does not know the
+// APIs of the gateways.
 package txn
 
 import (
@@ -37,7 +38,8 @@ type Options struct {
 	// Number returns 64 random bits, which name an attempt.
 	Number  func() uint64
 	Observe *observe.Listener // nil: nobody listens
-	// Waiting runs work that waits for ranges, and does not hold up the caller. nil: on a goroutine. The simulator has its own.
+	// Waiting runs work that waits for ranges, and does not hold up the caller. nil: on a
+	// goroutine. The simulator has its own.
 	Waiting func(work func(Ranges))
 }
 
@@ -68,9 +70,17 @@ func New(o Options) *Transactions {
 		o.Observe = observe.Join()
 	}
 	t := &Transactions{
-		tell: o.Observe, router: o.Router, store: o.Store, peers: o.Peers, run: o.Router.Runtime(), number: o.Number, wait: o.Waiting,
-		recoveries: make(map[base.Attempt]struct{}), own: make(map[base.Attempt]struct{}), deciding: make(map[base.RangeID]bool),
-		stalled: make(map[base.RangeID]error),
+		tell:       o.Observe,
+		router:     o.Router,
+		store:      o.Store,
+		peers:      o.Peers,
+		run:        o.Router.Runtime(),
+		number:     o.Number,
+		wait:       o.Waiting,
+		recoveries: make(map[base.Attempt]struct{}),
+		own:        make(map[base.Attempt]struct{}),
+		deciding:   make(map[base.RangeID]bool),
+		stalled:    make(map[base.RangeID]error),
 	}
 	if t.wait == nil {
 		t.wait = func(work func(Ranges)) { go work(here{t}) }
@@ -87,20 +97,24 @@ const (
 	expires = 10 * time.Second
 	// messageTime is how long a range may take for a message.
 	messageTime = 2 * time.Second
-	// slowest is how many bytes a range prepares in a second at least. So a large part has more time.
+	// slowest is how many bytes a range prepares in a second at least. So a large part has more
+	// time.
 	slowest = 1 << 20
 	// maxPause bounds the pause between two attempts.
 	maxPause = 250 * time.Millisecond
-	// looks is how often a coordinator, which holds locks, looks at a lock of another one before it gives up its own. Else two could
-	// wait for each other.
+	// looks is how often a coordinator, which holds locks, looks at a lock of another one before it
+	// gives up its own. Else two could wait for each other.
 	looks = 3
 )
 
-// Commit does an update and returns its commit timestamp. If all its keys are in one range, that is one log entry. It is tried
-// again until its time is over, and takes effect once (K10).
+// Commit does an update and returns its commit timestamp. If all its keys are in one range, that is
+// one log entry. It is tried again until its time is over, and takes effect once (K10).
 //
-// items are what it does to events. One that cannot be done refuses all, with a fault of kind ItemRefused.
-func (t *Transactions) Commit(ctx context.Context, by base.RequestAttempt, u *mvcc.Update, items []timeline.Item) (at base.Timestamp, err error) {
+// items are what it does to events. One that cannot be done refuses all, with a fault of kind
+// ItemRefused.
+func (t *Transactions) Commit(
+	ctx context.Context, by base.RequestAttempt, u *mvcc.Update, items []timeline.Item,
+) (at base.Timestamp, err error) {
 	if err := timeline.ValidateItems(items); err != nil {
 		return 0, err
 	}
@@ -114,22 +128,28 @@ func (t *Transactions) Commit(ctx context.Context, by base.RequestAttempt, u *mv
 	if g, unknown := x.group(); len(items) == 0 && (g.alone || unknown != nil) {
 		at, err = t.router.Commit(ctx, by, u)
 		several = fault.KindOf(err) == fault.CrossRange
-		// After an attempt with an unknown outcome, only the same request id makes it safe to continue.
-		if err != nil && !several && by.Request != (base.RequestID{}) && errors.Is(err, fault.New(fault.CrossRange, "")) {
+		// After an attempt with an unknown outcome, only the same request id makes it safe to
+		// continue.
+		if err != nil && !several && by.Request != (base.RequestID{}) &&
+			errors.Is(err, fault.New(fault.CrossRange, "")) {
 			several, x.by.IsRetry, x.doubt = true, true, true
 		}
 	}
 	if several {
 		at, err = x.commit(ctx)
 	}
-	t.tell.Transacted(observe.Transaction{Several: several, End: endOf(err), Attempts: x.tried(), Took: t.store.Clock().Coarse().Sub(begun)})
+	t.tell.Transacted(observe.Transaction{
+		Several: several, End: endOf(err), Attempts: x.tried(), Took: t.store.Clock().Coarse().Sub(begun),
+	})
 	return at, err
 }
 
-var errTooOld = fault.New(fault.Unimplemented, "nodes of this cluster run a version that does not know events in transactions").
+var errTooOld = fault.New(fault.Unimplemented,
+	"nodes of this cluster run a version that does not know events in transactions").
 	WithRemedy("upgrade all nodes")
 
-// commit does the update in several ranges. Only here does it wait at a gate, before anything is locked: those inside may wait for its locks.
+// commit does the update in several ranges. Only here does it wait at a gate, before anything is
+// locked: those inside may wait for its locks.
 func (x *transaction) commit(ctx context.Context) (base.Timestamp, error) {
 	t := x.Transactions
 	if !t.router.NameRequest(&x.by.Request) {
@@ -175,13 +195,17 @@ func endOf(err error) observe.End {
 }
 
 func tooMany(ranges int) error {
-	return fault.New(fault.TooLarge, "the transaction writes keys of %d ranges, and may write those of %d", ranges, MaxRanges).
+	return fault.New(fault.TooLarge, "the transaction writes keys of %d ranges, and may write those of %d",
+		ranges, MaxRanges).
 		WithRemedy("do it in several transactions")
 }
 
-// Begin begins an update that has a request id, and takes no place at a gate. done is called once, within timeout, on a goroutine
-// that must not be blocked.
-func (t *Transactions) Begin(timeout time.Duration, by base.RequestAttempt, u *mvcc.Update, items []timeline.Item, done func(base.Timestamp, error)) {
+// Begin begins an update that has a request id, and takes no place at a gate. done is called once,
+// within timeout, on a goroutine that must not be blocked.
+func (t *Transactions) Begin(
+	timeout time.Duration, by base.RequestAttempt, u *mvcc.Update, items []timeline.Item,
+	done func(base.Timestamp, error),
+) {
 	t.begin(t.newTransaction(context.Background(), by, u, items), timeout, done)
 }
 
@@ -209,16 +233,26 @@ type transaction struct {
 	doubt    bool  // one may have committed, or still do so
 }
 
-func (t *Transactions) newTransaction(ctx context.Context, by base.RequestAttempt, u *mvcc.Update, items []timeline.Item) *transaction {
+func (t *Transactions) newTransaction(
+	ctx context.Context, by base.RequestAttempt, u *mvcc.Update, items []timeline.Item,
+) *transaction {
 	x := &transaction{
-		Transactions: t, ctx: ctx, by: by, snapshot: u.Snapshot, reads: u.Reads, writes: slices.Clone(u.Writes), items: slices.Clone(items), doubt: by.IsRetry,
+		Transactions: t,
+		ctx:          ctx,
+		by:           by,
+		snapshot:     u.Snapshot,
+		reads:        u.Reads,
+		writes:       slices.Clone(u.Writes),
+		items:        slices.Clone(items),
+		doubt:        by.IsRetry,
 	}
 	slices.SortFunc(x.writes, func(a, b mvcc.Write) int { return bytes.Compare(a.Key, b.Key) })
 	for i := range x.items {
 		x.items[i].Index = uint32(i)
 	}
 	slices.SortStableFunc(x.items, func(a, b timeline.Item) int {
-		return cmp.Or(cmp.Compare(a.Partition.Topic, b.Partition.Topic), cmp.Compare(a.Partition.Partition, b.Partition.Partition))
+		return cmp.Or(cmp.Compare(a.Partition.Topic, b.Partition.Topic),
+			cmp.Compare(a.Partition.Partition, b.Partition.Partition))
 	})
 	return x
 }
@@ -238,12 +272,15 @@ type grouped struct {
 	alone  bool // one range has all keys, those that were read included, and there are no items
 }
 
-// group sorts what the transaction changes by range, as far as this node knows. If the range of a key is unknown, it returns that key.
+// group sorts what the transaction changes by range, as far as this node knows. If the range of a
+// key is unknown, it returns that key.
 func (x *transaction) group() (g grouped, unknown []byte) {
 	if g.writes, unknown = groupBy(x, x.writes, func(w *mvcc.Write) []byte { return w.Key }); unknown != nil {
 		return g, unknown
 	}
-	if g.items, unknown = groupBy(x, x.items, func(it *timeline.Item) []byte { return keys.Partition(it.Partition) }); unknown != nil {
+	if g.items, unknown = groupBy(x, x.items, func(it *timeline.Item) []byte {
+		return keys.Partition(it.Partition)
+	}); unknown != nil {
 		return g, unknown
 	}
 	if len(g.writes) == 1 && len(g.items) == 0 {
@@ -294,7 +331,8 @@ func (x *transaction) commitAttempt() {
 func (x *transaction) commitOnePhase() {
 	x.begins()
 	u := &mvcc.Update{Snapshot: x.snapshot, Reads: x.reads, Writes: x.writes}
-	o := x.order(x.writes[0].Key, x.left(), command.Header{Kind: command.KindUpdate, RequestAttempt: x.try()}, func(*router.Route) any { return u })
+	o := x.order(x.writes[0].Key, x.left(), command.Header{Kind: command.KindUpdate, RequestAttempt: x.try()},
+		func(*router.Route) any { return u })
 	o.Span = hull(x.writes)
 	for _, read := range x.reads {
 		o.Span = router.Join(o.Span, read)
@@ -304,7 +342,9 @@ func (x *transaction) commitOnePhase() {
 			x.done(res.Timestamp, nil)
 			return
 		}
-		x.failed(twophase.Verdict{Cause: err, Final: twophase.Final(err), Ambiguous: fault.KindOf(err) == fault.UnknownOutcome})
+		x.failed(twophase.Verdict{
+			Cause: err, Final: twophase.Final(err), Ambiguous: fault.KindOf(err) == fault.UnknownOutcome,
+		})
 	})
 }
 
@@ -323,7 +363,8 @@ func (x *transaction) tried() int {
 // commitTwoPhase plays the coordinator of one attempt.
 func (x *transaction) commitTwoPhase(g grouped) {
 	x.begins()
-	id := base.NewAttempt(base.TimestampAt(x.store.Timestamps().OracleTime()+expires.Milliseconds()), x.store.Node(), x.number())
+	id := base.NewAttempt(base.TimestampAt(x.store.Timestamps().OracleTime()+expires.Milliseconds()), x.store.Node(),
+		x.number())
 	m, told := twophase.NewCoordinator(id, x.snapshot, x.reads, g.writes, g.items), false
 	x.works(id, true)
 	x.runMachine(m, x.try(), func(bool) {
@@ -385,12 +426,14 @@ func (x *transaction) outOfTime() error {
 	defer x.mu.Unlock()
 	switch {
 	case x.tries || x.doubt:
-		return fault.Wrap(fault.UnknownOutcome, x.last, "the transaction could not be ended in time; it may or may not take effect").
+		return fault.Wrap(fault.UnknownOutcome, x.last,
+			"the transaction could not be ended in time; it may or may not take effect").
 			WithRemedy("try it again with the same request id, or read what it should have written")
 	case x.ctx.Err() == context.Canceled:
 		return fault.Wrap(fault.Cancelled, x.ctx.Err(), "the caller went away")
 	case x.last == nil:
-		return fault.New(fault.Deadline, "the ranges of the transaction could not be looked up in time").WithRemedy("try it again")
+		return fault.New(fault.Deadline, "the ranges of the transaction could not be looked up in time").
+			WithRemedy("try it again")
 	}
 	return x.last // nothing was done
 }

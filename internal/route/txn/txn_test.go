@@ -67,7 +67,8 @@ func TestMostRanges(t *testing.T) {
 	if _, values := read(t, c, 1, 0, "000", "128"); values[0]+values[1] != 0 {
 		t.Errorf("refused, and it wrote %v", values)
 	}
-	if _, err := c.Txns[0].Commit(t.Context(), base.RequestAttempt{}, &mvcc.Update{Writes: writes[1:]}, nil); err != nil {
+	if _, err := c.Txns[0].Commit(t.Context(), base.RequestAttempt{}, &mvcc.Update{Writes: writes[1:]},
+		nil); err != nil {
 		t.Error(err)
 	}
 	if _, values := read(t, c, 1, 0, "000", "001", "128"); values[0] != 0 || values[1]+values[2] != 2 {
@@ -75,8 +76,8 @@ func TestMostRanges(t *testing.T) {
 	}
 }
 
-// Transfers between accounts in several ranges happen as if they were alone, whoever coordinates them, and what all accounts have together never
-// changes.
+// Transfers between accounts in several ranges happen as if they were alone, whoever coordinates
+// them, and what all accounts have together never changes.
 func TestTransfers(t *testing.T) {
 	c := routertest.New(t, "d", "h", "p")
 	accounts := []string{"a", "b", "e", "k", "z"}
@@ -123,7 +124,8 @@ func TestTransfers(t *testing.T) {
 	}
 }
 
-// Two transactions that each read what the other writes can't both happen, also if the keys did not exist.
+// Two transactions that each read what the other writes can't both happen, also if the keys did not
+// exist.
 func TestWriteSkew(t *testing.T) {
 	c := routertest.New(t, "m")
 	all := base.Span{Start: logical("a"), End: logical("zz")}
@@ -134,7 +136,8 @@ func TestWriteSkew(t *testing.T) {
 		var wg sync.WaitGroup
 		for i, x := range []mvcc.Write{put(a, "1"), put(z, "1")} {
 			wg.Go(func() {
-				_, results[i] = c.Txns[i].Commit(t.Context(), base.RequestAttempt{}, &mvcc.Update{Snapshot: at, Reads: []base.Span{all}, Writes: []mvcc.Write{x}}, nil)
+				_, results[i] = c.Txns[i].Commit(t.Context(), base.RequestAttempt{},
+					&mvcc.Update{Snapshot: at, Reads: []base.Span{all}, Writes: []mvcc.Write{x}}, nil)
 			})
 		}
 		wg.Wait()
@@ -173,7 +176,8 @@ func TestARequestTakesEffectOnce(t *testing.T) {
 	}
 }
 
-// When a coordinator dies, those who wait for its locks go on within seconds, and nothing is half done.
+// When a coordinator dies, those who wait for its locks go on within seconds, and nothing is half
+// done.
 func TestACoordinatorDies(t *testing.T) {
 	for name, implicit := range map[string]bool{"prepared everywhere": true, "not decided": false} {
 		t.Run(name, func(t *testing.T) {
@@ -192,7 +196,8 @@ func TestACoordinatorDies(t *testing.T) {
 			}
 			for _, msg := range m.Begin() {
 				p := msg.Body.(*twophase.Prewrite)
-				if _, err := c.Routers[0].Propose(t.Context(), base.PointSpan(p.Anchor()), command.Header{Kind: command.KindPrewrite, RequestAttempt: by}, p); err != nil {
+				if _, err := c.Routers[0].Propose(t.Context(), base.PointSpan(p.Anchor()),
+					command.Header{Kind: command.KindPrewrite, RequestAttempt: by}, p); err != nil {
 					t.Fatal(err)
 				}
 			}
@@ -205,7 +210,8 @@ func TestACoordinatorDies(t *testing.T) {
 			for _, k := range []string{"a", "z"} {
 				got := ""
 				for done := false; !done && ctx.Err() == nil; {
-					reply, err := c.Routers[1].Read(ctx, wire.ReadRequest{Newest: true, Reads: []wire.Read{{Span: point(k)}}})
+					reply, err := c.Routers[1].Read(ctx,
+						wire.ReadRequest{Newest: true, Reads: []wire.Read{{Span: point(k)}}})
 					if done = err == nil; done && len(reply.Results[0].KVs) > 0 {
 						got = string(reply.Results[0].KVs[0].Value)
 					}
@@ -218,7 +224,8 @@ func TestACoordinatorDies(t *testing.T) {
 	}
 }
 
-// A coordinator that is alive keeps its locks while a range is slow to prepare its part. A large part has more time.
+// A coordinator that is alive keeps its locks while a range is slow to prepare its part. A large
+// part has more time.
 func TestASlowCommitIsNotGivenUp(t *testing.T) {
 	c := routertest.New(t, "d", "h")
 	_, _ = read(t, c, 1, 0, "a", "z")
@@ -235,7 +242,8 @@ func TestASlowCommitIsNotGivenUp(t *testing.T) {
 	over := make(chan error, 1)
 	go func() {
 		large := mvcc.Write{Key: logical("z"), Value: make([]byte, 4<<20)}
-		_, err := c.Txns[1].Commit(t.Context(), base.RequestAttempt{}, &mvcc.Update{Writes: []mvcc.Write{put("a", "1"), large}}, nil)
+		_, err := c.Txns[1].Commit(t.Context(), base.RequestAttempt{},
+			&mvcc.Update{Writes: []mvcc.Write{put("a", "1"), large}}, nil)
 		over <- err
 	}()
 	if r := <-c.Recovered; r != observe.Alive {
@@ -250,8 +258,9 @@ func TestASlowCommitIsNotGivenUp(t *testing.T) {
 	}
 }
 
-// A part is split while its transaction commits. The range with its anchor has heard so and has forgotten the transaction, and the sender is
-// dead. Whoever goes on must tell the range behind it all the same.
+// A part is split while its transaction commits. The range with its anchor has heard so and has
+// forgotten the transaction, and the sender is dead. Whoever goes on must tell the range behind it
+// all the same.
 func TestAPartIsSplitAmidItsCommit(t *testing.T) {
 	c := routertest.New(t, "m")
 	at, _ := read(t, c, 0, 0, "a")
@@ -270,7 +279,11 @@ func TestAPartIsSplitAmidItsCommit(t *testing.T) {
 		commit = max(commit, propose([]string{"a", "n"}[i], command.KindPrewrite, msg.Body).Responses[0].At)
 	}
 	outcome := func(k string) *twophase.Resolve {
-		return &twophase.Resolve{Outcomes: []twophase.Outcome{{Attempt: id, Anchor: logical(k), Committed: commit, Spans: []base.Span{point(k)}}}}
+		return &twophase.Resolve{
+			Outcomes: []twophase.Outcome{
+				{Attempt: id, Anchor: logical(k), Committed: commit, Spans: []base.Span{point(k)}},
+			},
+		}
 	}
 	propose("a", command.KindResolve, outcome("a"))
 	route, _ := c.Routers[0].Known(logical("n"))

@@ -97,9 +97,10 @@ func (f *Bootstrapper) init(ctx context.Context, _ *struct{}) (*base.ClusterID, 
 	return f.offerAll(ctx, id) // also if it was decided before, so that a majority knows
 }
 
-// decide makes the cluster's identity and this node's, and saves them before any other node gets
-// an offer. If the node has an identity already, decide returns that. The instance of a node that does
-// not answer is unknown. Its replicas never begin; when it registers, it gets others in their place.
+// decide makes the cluster's identity and this node's, and saves them before any other node gets an
+// offer. If the node has an identity already, decide returns that. The instance of a node that does
+// not answer is unknown. Its replicas never begin; when it registers, it gets others in their
+// place.
 func (f *Bootstrapper) decide(ctx context.Context, founders []string) (*Identity, error) {
 	f.deciding.Lock()
 	defer f.deciding.Unlock()
@@ -122,7 +123,8 @@ func (f *Bootstrapper) decide(ctx context.Context, founders []string) (*Identity
 		case err != nil:
 			continue
 		case !rep.Cluster.IsZero():
-			return nil, fault.New(fault.AlreadyExists, "peer %s belongs to cluster %s already; this node will register there",
+			return nil, fault.New(fault.AlreadyExists,
+				"peer %s belongs to cluster %s already; this node will register there",
 				addr, rep.Cluster).WithRemedy("wait a moment and see `almanac cluster status`")
 		}
 		nodes[i] = rep.Node
@@ -166,7 +168,8 @@ func (f *Bootstrapper) offerAll(ctx context.Context, id *Identity) (*base.Cluste
 		wg.Go(func() {
 			ctx, cancel := context.WithTimeout(ctx, 3*time.Second)
 			defer cancel()
-			_, errs[i] = call[struct{}](ctx, f.dial, n.Peer, "Offer", membership{Node: n.Node, Bootstrap: id.Bootstrap, Known: f.known(), Closed: id.FormedClosed})
+			_, errs[i] = call[struct{}](ctx, f.dial, n.Peer, "Offer",
+				membership{Node: n.Node, Bootstrap: id.Bootstrap, Known: f.known(), Closed: id.FormedClosed})
 		})
 	}
 	wg.Wait()
@@ -204,12 +207,14 @@ func (f *Bootstrapper) offer(_ context.Context, req *membership) (*struct{}, err
 		return nil, err
 	}
 	if nodes := len(req.Bootstrap.Nodes); req.Node == 0 || uint64(req.Node) > uint64(nodes) {
-		return nil, fault.New(fault.Invalid, "a cluster of %d nodes was offered, with the place of node %d", nodes, req.Node).
+		return nil, fault.New(fault.Invalid, "a cluster of %d nodes was offered, with the place of node %d",
+			nodes, req.Node).
 			WithRemedy("run the same release on all nodes")
 	}
 	if id := f.self.Identity(); id != nil {
 		if id.Bootstrap.Cluster != req.Bootstrap.Cluster {
-			return nil, fault.New(fault.WrongCluster, "node %s belongs to cluster %s", f.address(), id.Bootstrap.Cluster).
+			return nil, fault.New(fault.WrongCluster, "node %s belongs to cluster %s",
+				f.address(), id.Bootstrap.Cluster).
 				WithRemedy("give it an empty --data-dir, or take it out of --join")
 		}
 		return &struct{}{}, nil
@@ -220,7 +225,8 @@ func (f *Bootstrapper) offer(_ context.Context, req *membership) (*struct{}, err
 			WithRemedy("write the same addresses in --join on every node")
 	}
 	if own.Instance != f.self.Descriptor().Instance {
-		return nil, fault.New(fault.Invalid, "node %s has a data directory that the cluster was not formed with", f.address()).
+		return nil, fault.New(fault.Invalid, "node %s has a data directory that the cluster was not formed with",
+			f.address()).
 			WithRemedy("wait: it registers by itself")
 	}
 	return &struct{}{}, f.self.join(req)
@@ -243,12 +249,19 @@ func (f *Bootstrapper) register(ctx context.Context, n *newcomer) (*membership, 
 		return nil, fault.New(fault.Unavailable, "node %s is still starting", f.address())
 	}
 	if knows, level := max(n.Level, untoldLevel), m.Level(); knows < level {
-		return nil, fault.New(fault.Unimplemented, "the cluster uses features of level %d, and the version of Almanac on node %s knows those up to %d", level, n.Peer, knows).
+		return nil, fault.New(fault.Unimplemented,
+			"the cluster uses features of level %d, and the version of Almanac on node %s knows those up to %d",
+			level, n.Peer, knows).
 			WithRemedy("run a newer version on that node")
 	}
 	founder := func(k base.NodeDescriptor) bool { return k.Peer == n.Peer && k.Instance == n.Instance }
 	if i := slices.IndexFunc(id.Bootstrap.Nodes, founder); i >= 0 {
-		return &membership{Node: id.Bootstrap.Nodes[i].Node, Bootstrap: id.Bootstrap, Known: m.Directory.List(), Closed: id.FormedClosed}, nil
+		return &membership{
+			Node:      id.Bootstrap.Nodes[i].Node,
+			Bootstrap: id.Bootstrap,
+			Known:     m.Directory.List(),
+			Closed:    id.FormedClosed,
+		}, nil
 	}
 	ctx, cancel := context.WithTimeout(ctx, 2*time.Second)
 	defer cancel()

@@ -39,7 +39,8 @@ func TestMain(m *testing.M) {
 	leaktest.Main(m)
 }
 
-// Nodes find each other whatever the environment says about proxies, and if no DNS server answers for a name that the machine knows.
+// Nodes find each other whatever the environment says about proxies, and if no DNS server answers
+// for a name that the machine knows.
 func TestPeersAreReachedDirectly(t *testing.T) {
 	was := net.DefaultResolver
 	defer func() { net.DefaultResolver = was }()
@@ -50,7 +51,8 @@ func TestPeersAreReachedDirectly(t *testing.T) {
 	p := places(t, 1)[0]
 	p.start(t)
 	_, port, _ := net.SplitHostPort(p.listen)
-	for _, host := range []string{"localhost", "0.0.0.0"} { // proxies are never used for loopback addresses, but for the second
+	// proxies are never used for loopback addresses, but for the second
+	for _, host := range []string{"localhost", "0.0.0.0"} {
 		if _, err := describe(t.Context(), transport.Dial, net.JoinHostPort(host, port)); err != nil {
 			t.Error(err)
 		}
@@ -90,7 +92,10 @@ func places(t *testing.T, n int) []*place {
 	}
 	slices.Sort(peers)
 	for _, addr := range peers {
-		list = append(list, &place{listen: addr, advertise: addr, joins: peers, path: t.TempDir(), disk: engine.NewMem(engine.MemOptions{WAL: true})})
+		list = append(list, &place{
+			listen: addr, advertise: addr, joins: peers, path: t.TempDir(),
+			disk: engine.NewMem(engine.MemOptions{WAL: true}),
+		})
 	}
 	return list
 }
@@ -181,7 +186,9 @@ func TestDeciderThatCrashesBeforeItOffersKeepsItsDecision(t *testing.T) {
 	three := places(t, 3)
 	// The decider persists the cluster and dies before it tells anyone.
 	before := []*process{three[0].start(t), three[1].start(t), three[2].start(t)}
-	b, err := newBootstrap([]base.NodeDescriptor{before[0].self.Descriptor(), before[1].self.Descriptor(), before[2].self.Descriptor()})
+	b, err := newBootstrap([]base.NodeDescriptor{
+		before[0].self.Descriptor(), before[1].self.Descriptor(), before[2].self.Descriptor(),
+	})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -219,7 +226,8 @@ func TestMemberOfAnotherClusterRefusesOffers(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	_, err = call[struct{}](poll.Context(t, 5*time.Second), transport.Dial, member.address(), "Offer", membership{Node: 2, Bootstrap: b})
+	_, err = call[struct{}](poll.Context(t, 5*time.Second), transport.Dial, member.address(), "Offer",
+		membership{Node: 2, Bootstrap: b})
 	f := wantFault(t, err, fault.WrongCluster)
 	cluster := member.self.Identity().Bootstrap.Cluster
 	if cluster == b.Cluster || !strings.Contains(f.Text, cluster.String()) {
@@ -262,7 +270,8 @@ func TestOffersThatDoNotAddUpAreRefused(t *testing.T) {
 			}
 		})
 	}
-	if _, err := call[struct{}](poll.Context(t, 5*time.Second), transport.Dial, x.address(), "Offer", membership{Node: 1, Bootstrap: sound}); err != nil {
+	if _, err := call[struct{}](poll.Context(t, 5*time.Second), transport.Dial, x.address(), "Offer",
+		membership{Node: 1, Bootstrap: sound}); err != nil {
 		t.Fatal(err)
 	}
 }
@@ -293,17 +302,19 @@ func TestRegisteringNeedsAddresses(t *testing.T) {
 	if err := x.self.FormAlone(); err != nil {
 		t.Fatal(err)
 	}
-	x.SetMember(&Member{Directory: NewDirectory(), Register: func(context.Context, *base.NodeDescriptor) (base.NodeID, []base.NodeDescriptor, error) {
-		t.Error("placement was asked")
-		return 7, nil, nil
-	}, Level: func() uint32 { return 0 }})
+	x.SetMember(&Member{Directory: NewDirectory(),
+		Register: func(context.Context, *base.NodeDescriptor) (base.NodeID, []base.NodeDescriptor, error) {
+			t.Error("placement was asked")
+			return 7, nil, nil
+		}, Level: func() uint32 { return 0 }})
 	for _, d := range []base.NodeDescriptor{{}, {Peer: "127.0.0.1:1"}, {Address: "127.0.0.1:1"}} {
 		_, err := call[membership](poll.Context(t, 10*time.Second), transport.Dial, x.address(), "Register", d)
 		wantFault(t, err, fault.Invalid)
 	}
 }
 
-// A node whose version does not know what the cluster uses gets no place in it, and its process ends.
+// A node whose version does not know what the cluster uses gets no place in it, and its process
+// ends.
 func TestOldVersionsGetNoPlace(t *testing.T) {
 	list := places(t, 2)
 	list[0].joins = nil
@@ -313,10 +324,12 @@ func TestOldVersionsGetNoPlace(t *testing.T) {
 	}
 	member.level = command.Level + 1
 	member.serve()
-	_, err := call[membership](poll.Context(t, 10*time.Second), transport.Dial, member.address(), "Register", base.NodeDescriptor{Address: "127.0.0.1:1", Peer: "127.0.0.1:2"})
+	_, err := call[membership](poll.Context(t, 10*time.Second), transport.Dial, member.address(), "Register",
+		base.NodeDescriptor{Address: "127.0.0.1:1", Peer: "127.0.0.1:2"})
 	wantFault(t, err, fault.Unimplemented)
 	self := NewSelf(base.NodeDescriptor{Address: "127.0.0.1:1", Peer: "127.0.0.1:2"}, slog.New(slog.DiscardHandler))
-	err = New(self, []string{member.address()}, transport.Dial, slog.New(slog.DiscardHandler)).Wait(poll.Context(t, 10*time.Second))
+	err = New(self, []string{member.address()}, transport.Dial, slog.New(slog.DiscardHandler)).
+		Wait(poll.Context(t, 10*time.Second))
 	wantFault(t, err, fault.Unimplemented)
 	if self.Identity() != nil {
 		t.Error("the node has a place")

@@ -63,23 +63,24 @@ func (f *Bootstrapper) Register(s grpc.ServiceRegistrar) {
 }
 
 func method[Req, Rep any](name string, do func(context.Context, *Req) (*Rep, error)) grpc.MethodDesc {
-	return grpc.MethodDesc{MethodName: name, Handler: func(_ any, ctx context.Context, dec func(any) error, _ grpc.UnaryServerInterceptor) (any, error) {
-		in := &wrapperspb.BytesValue{}
-		if err := dec(in); err != nil {
-			return nil, err
-		}
-		var rep *Rep
-		req, err := decodeRequest[Req](in.Value)
-		if err == nil {
-			rep, err = do(ctx, req)
-		}
-		if err != nil {
-			f := *fault.As(err)
-			f.Text, f.Cause = f.Error(), nil
-			return wrapperspb.Bytes(encode(outcome{Fault: &f})), nil
-		}
-		return wrapperspb.Bytes(encode(outcome{Body: encode(rep)})), nil
-	}}
+	return grpc.MethodDesc{MethodName: name,
+		Handler: func(_ any, ctx context.Context, dec func(any) error, _ grpc.UnaryServerInterceptor) (any, error) {
+			in := &wrapperspb.BytesValue{}
+			if err := dec(in); err != nil {
+				return nil, err
+			}
+			var rep *Rep
+			req, err := decodeRequest[Req](in.Value)
+			if err == nil {
+				rep, err = do(ctx, req)
+			}
+			if err != nil {
+				f := *fault.As(err)
+				f.Text, f.Cause = f.Error(), nil
+				return wrapperspb.Bytes(encode(outcome{Fault: &f})), nil
+			}
+			return wrapperspb.Bytes(encode(outcome{Body: encode(rep)})), nil
+		}}
 }
 
 // encode returns a request or an answer as JSON.
@@ -119,12 +120,13 @@ func decodeOutcome[Rep any](addr string, body []byte) (*Rep, error) {
 // Dial connects to the peer port of another node.
 type Dial func(ctx context.Context, addr string) (net.Conn, error)
 
-// call calls a method of a peer's service. A node resets young connections in the moment when it becomes a
-// member, so call tries again twice. All methods may be repeated.
+// call calls a method of a peer's service. A node resets young connections in the moment when it
+// becomes a member, so call tries again twice. All methods may be repeated.
 func call[Rep any](ctx context.Context, dial Dial, addr, name string, req any) (*Rep, error) {
 	out := &wrapperspb.BytesValue{}
 	err := invoke(ctx, dial, addr, name, wrapperspb.Bytes(encode(req)), out)
-	for pause := 50 * time.Millisecond; status.Code(err) == codes.Unavailable && pause < 200*time.Millisecond; pause *= 2 {
+	for pause := 50 * time.Millisecond; status.Code(err) == codes.Unavailable &&
+		pause < 200*time.Millisecond; pause *= 2 {
 		select {
 		case <-ctx.Done():
 		case <-time.After(pause):
@@ -137,13 +139,14 @@ func call[Rep any](ctx context.Context, dial Dial, addr, name string, req any) (
 	}
 	if err != nil {
 		return nil, fault.New(fault.Unavailable, "peer %s does not answer: %s", addr, status.Convert(err).Message()).
-			WithRemedy("start the node there, and check --join and --advertise-peer; either all nodes have certificates of one CA (--certs), or none has")
+			WithRemedy("start the node there, and check --join and --advertise-peer; either all nodes have " +
+				"certificates of one CA (--certs), or none has")
 	}
 	return decodeOutcome[Rep](addr, out.Value)
 }
 
-// invoke makes one attempt, on a connection of its own. Without passthrough, gRPC would ask a DNS server for settings of the
-// service, even if the machine knows the address without one.
+// invoke makes one attempt, on a connection of its own. Without passthrough, gRPC would ask a DNS
+// server for settings of the service, even if the machine knows the address without one.
 func invoke(ctx context.Context, dial Dial, addr, name string, in, out *wrapperspb.BytesValue) error {
 	conn, err := grpc.NewClient("passthrough:///"+addr, grpc.WithTransportCredentials(insecure.NewCredentials()),
 		grpc.WithContextDialer(dial))

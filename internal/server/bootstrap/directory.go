@@ -45,8 +45,8 @@ func (d *Directory) Learn(list []base.NodeDescriptor) (moved []base.NodeID) {
 }
 
 // Meet keeps the descriptor with which a peer introduced itself. It refuses the peer if another
-// process has run as the same node since, or, with elsewhere set, still runs. It accepts a node that
-// it does not know, because placement has given that node its id and reports it soon.
+// process has run as the same node since, or, with elsewhere set, still runs. It accepts a node
+// that it does not know, because placement has given that node its id and reports it soon.
 func (d *Directory) Meet(n base.NodeDescriptor, elsewhere bool) error {
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -56,7 +56,8 @@ func (d *Directory) Meet(n base.NodeDescriptor, elsewhere bool) error {
 	case is.Directory == was.Directory && (is.Starts == was.Starts || n.Instance != old.Instance && old.Instance != 0):
 		return fault.New(fault.Invalid, "two processes run as node %d, on copies of one data directory", n.Node)
 	case !is.After(was):
-		return fault.New(fault.Invalid, "node %d has run since then on a newer data directory, or a newer state of this one", n.Node)
+		return fault.New(fault.Invalid,
+			"node %d has run since then on a newer data directory, or a newer state of this one", n.Node)
 	case elsewhere:
 		return fault.New(fault.Unavailable, "another process is node %d now", n.Node)
 	}
@@ -70,7 +71,9 @@ func (d *Directory) Meet(n base.NodeDescriptor, elsewhere bool) error {
 func (d *Directory) List() []base.NodeDescriptor {
 	d.mu.RLock()
 	defer d.mu.RUnlock()
-	return slices.SortedFunc(maps.Values(d.nodes), func(a, b base.NodeDescriptor) int { return cmp.Compare(a.Node, b.Node) })
+	return slices.SortedFunc(maps.Values(d.nodes), func(a, b base.NodeDescriptor) int {
+		return cmp.Compare(a.Node, b.Node)
+	})
 }
 
 // Peer returns a node's peer address; false if it is unknown.

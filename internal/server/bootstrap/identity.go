@@ -29,8 +29,8 @@ type Identity struct {
 	Known []base.NodeDescriptor
 	// System is the system range as this node last heard of it, for the same reason.
 	System base.RangeDescriptor
-	// Closed says that access was on when this node last heard of it, or that it never has. Then it answers no client before it
-	// hears of it again.
+	// Closed says that access was on when this node last heard of it, or that it never has. Then it
+	// answers no client before it hears of it again.
 	Closed bool
 	// FormedClosed says that the cluster was formed with access on.
 	FormedClosed bool
@@ -43,8 +43,12 @@ func (id *Identity) incarnation() base.Incarnation {
 
 // newIdentity makes a member of a node that has no identity yet. known are the cluster's nodes as
 // another member knows them.
-func newIdentity(node base.NodeID, instance base.InstanceID, b catalogue.Bootstrap, known []base.NodeDescriptor) *Identity {
-	return &Identity{Node: node, Instance: instance, Directory: 1, Starts: 1, Bootstrap: b, Known: known, System: b.System()}
+func newIdentity(
+	node base.NodeID, instance base.InstanceID, b catalogue.Bootstrap, known []base.NodeDescriptor,
+) *Identity {
+	return &Identity{
+		Node: node, Instance: instance, Directory: 1, Starts: 1, Bootstrap: b, Known: known, System: b.System(),
+	}
 }
 
 // instance returns the id of the data directory's instance; an empty directory gets one now.

@@ -16,7 +16,8 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 )
 
-// One process of a node at a time is taken: a copy of a data directory must not vote beside the original.
+// One process of a node at a time is taken: a copy of a data directory must not vote beside the
+// original.
 func TestAProcessOfTheSameNodeIsTakenOrRefused(t *testing.T) {
 	was := base.Incarnation{Directory: 2, Starts: 5, Process: 77}
 	for name, c := range map[string]struct {
@@ -25,15 +26,20 @@ func TestAProcessOfTheSameNodeIsTakenOrRefused(t *testing.T) {
 		elsewhere bool
 		want      fault.Kind
 	}{
-		"the same":                         {is: was},
-		"the same, on another connection":  {is: was, elsewhere: true},
-		"after a restart":                  {is: base.Incarnation{Directory: 2, Starts: 6, Process: 1}},
-		"after a restart, the other lives": {is: base.Incarnation{Directory: 2, Starts: 6, Process: 1}, elsewhere: true, want: fault.Unavailable},
-		"on a new directory":               {is: base.Incarnation{Directory: 3, Starts: 1, Process: 1}},
-		"on an old copy":                   {is: base.Incarnation{Directory: 2, Starts: 4, Process: 1}, want: fault.Invalid},
-		"on a copy, started as often":      {is: base.Incarnation{Directory: 2, Starts: 5, Process: 1}, want: fault.Invalid},
-		"on the directory before":          {is: base.Incarnation{Directory: 1, Starts: 9, Process: 1}, want: fault.Invalid},
-		"after the loss of a copy":         {is: base.Incarnation{Directory: 2, Starts: 9, Process: 1}, instance: 8, want: fault.Invalid},
+		"the same":                        {is: was},
+		"the same, on another connection": {is: was, elsewhere: true},
+		"after a restart":                 {is: base.Incarnation{Directory: 2, Starts: 6, Process: 1}},
+		"after a restart, the other lives": {is: base.Incarnation{Directory: 2, Starts: 6, Process: 1}, elsewhere: true,
+			want: fault.Unavailable},
+		"on a new directory": {is: base.Incarnation{Directory: 3, Starts: 1, Process: 1}},
+		"on an old copy": {is: base.Incarnation{Directory: 2, Starts: 4, Process: 1},
+			want: fault.Invalid},
+		"on a copy, started as often": {is: base.Incarnation{Directory: 2, Starts: 5, Process: 1},
+			want: fault.Invalid},
+		"on the directory before": {is: base.Incarnation{Directory: 1, Starts: 9, Process: 1},
+			want: fault.Invalid},
+		"after the loss of a copy": {is: base.Incarnation{Directory: 2, Starts: 9, Process: 1}, instance: 8,
+			want: fault.Invalid},
 	} {
 		t.Run(name, func(t *testing.T) {
 			d := NewDirectory([]base.NodeDescriptor{{Node: 3, Peer: "old:1", Instance: 7, Incarnation: was}})
@@ -73,7 +79,8 @@ func TestALogStoreThatIsOlderThanTheCopyIsDamaged(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer dir.Close()
-	if err := NewSelf(base.NodeDescriptor{}, slog.New(slog.DiscardHandler)).Load(second.log, dir); fault.KindOf(err) != fault.Corrupt {
+	if err := NewSelf(base.NodeDescriptor{}, slog.New(slog.DiscardHandler)).
+		Load(second.log, dir); fault.KindOf(err) != fault.Corrupt {
 		t.Errorf("%v", err)
 	}
 }
@@ -113,7 +120,8 @@ func TestRenew(t *testing.T) {
 			x.log = empty
 		}
 		after, err := load(empty)
-		if want := (base.Incarnation{Directory: 3, Starts: start + 1}); err != nil || after.Node != before.Node || after.Instance == before.Instance || after.Incarnation != want {
+		if want := (base.Incarnation{Directory: 3, Starts: start + 1}); err != nil || after.Node != before.Node ||
+			after.Instance == before.Instance || after.Incarnation != want {
 			t.Errorf("it was %+v and is %+v: %v", before, after, err)
 		}
 	}
@@ -129,8 +137,11 @@ func TestNodeRecordOnDisk(t *testing.T) {
 	n := base.NodeDescriptor{Node: 1, Peer: "a:2"}
 	id := &Identity{
 		Node: 1, Instance: 7, Directory: 2, Starts: 300, Founded: true,
-		Bootstrap: catalogue.Bootstrap{Cluster: base.ClusterID{9}, Nodes: []base.NodeDescriptor{n}}, Known: []base.NodeDescriptor{n},
-		System: base.RangeDescriptor{Range: base.SystemRange, SpanEpoch: 1, ConfigEpoch: 5, Protocol: base.ProtocolRaft},
+		Bootstrap: catalogue.Bootstrap{Cluster: base.ClusterID{9}, Nodes: []base.NodeDescriptor{n}},
+		Known:     []base.NodeDescriptor{n},
+		System: base.RangeDescriptor{
+			Range: base.SystemRange, SpanEpoch: 1, ConfigEpoch: 5, Protocol: base.ProtocolRaft,
+		},
 	}
 	zeros := func(n int) string { return strings.Repeat("00", n) }
 	node := "01" + "00" + "03613a32" + "00" + "00" + zeros(8) + "00" + "00" + "00"

@@ -12,8 +12,8 @@ import (
 )
 
 // Join has the node join the cluster of the first peer that answers as a member, and returns the
-// cluster and this node's id. A node that is in that cluster already is well; one that is in another
-// stays there, and gets an error.
+// cluster and this node's id. A node that is in that cluster already is well; one that is in
+// another stays there, and gets an error.
 func (f *Bootstrapper) Join(ctx context.Context, peers []string) (base.ClusterID, base.NodeID, error) {
 	err := error(fault.New(fault.Invalid, "no peer is named").WithRemedy("name the peer address of a member"))
 	for _, addr := range peers {
@@ -39,7 +39,8 @@ func (f *Bootstrapper) joinAt(ctx context.Context, addr string) error {
 		}
 	}
 	if ours := f.self.Identity().Bootstrap.Cluster; ours != rep.Cluster {
-		return fault.New(fault.WrongCluster, "node %s belongs to cluster %s, and peer %s to cluster %s", f.address(), ours, addr, rep.Cluster).
+		return fault.New(fault.WrongCluster, "node %s belongs to cluster %s, and peer %s to cluster %s",
+			f.address(), ours, addr, rep.Cluster).
 			WithRemedy("to move the node, start it with an empty --data-dir and --join %s", addr)
 	}
 	return nil
@@ -81,7 +82,8 @@ func (f *Bootstrapper) Wait(ctx context.Context) error {
 	return nil
 }
 
-// silence tells once of each node in --join that it cannot be asked. Nodes that start together get a moment to answer.
+// silence tells once of each node in --join that it cannot be asked. Nodes that start together get
+// a moment to answer.
 type silence struct {
 	began  time.Time
 	told   map[string]bool
@@ -89,7 +91,8 @@ type silence struct {
 }
 
 func (s *silence) tell(addr string, err error) {
-	if f := fault.As(err); f != nil && !s.told[addr] && (f.Kind == fault.Invalid || time.Since(s.began) > 2*time.Second) {
+	if f := fault.As(err); f != nil &&
+		!s.told[addr] && (f.Kind == fault.Invalid || time.Since(s.began) > 2*time.Second) {
 		s.told[addr] = true
 		s.logger.Warn("waiting for a node in --join", "peer", addr, "err", f, "remedy", f.Remedy)
 	}
@@ -113,15 +116,17 @@ func (f *Bootstrapper) registerAt(ctx context.Context, addr string) error {
 	return f.self.joinLater(rep)
 }
 
-// FindMoved asks each node in --join, until it has answered, for its descriptor, and passes
-// that to learn. It also learns where the system range is now. Addresses may have changed while this node was down, and an operator writes
-// new ones in --join. Whatever --join says, a node with data stays in its cluster; it logs
-// an error if a node in --join belongs to another one.
+// FindMoved asks each node in --join, until it has answered, for its descriptor, and passes that to
+// learn. It also learns where the system range is now. Addresses may have changed while this node
+// was down, and an operator writes new ones in --join. Whatever --join says, a node with data stays
+// in its cluster; it logs an error if a node in --join belongs to another one.
 func (f *Bootstrapper) FindMoved(ctx context.Context, learn func([]base.NodeDescriptor)) {
 	t := time.NewTicker(time.Second)
 	defer t.Stop()
 	for left := slices.Clone(f.joins); ; {
-		left = slices.DeleteFunc(left, func(addr string) bool { return addr == f.address() || f.find(ctx, addr, learn) })
+		left = slices.DeleteFunc(left, func(addr string) bool {
+			return addr == f.address() || f.find(ctx, addr, learn)
+		})
 		if len(left) == 0 {
 			return
 		}

@@ -17,7 +17,8 @@ import (
 	"github.com/almanacdb/almanac/internal/test/poll"
 )
 
-// A node that waits for others says soon if --join names a client port, or an address where nobody listens.
+// A node that waits for others says soon if --join names a client port, or an address where nobody
+// listens.
 func TestWaitingNodeSaysWhatIsWrongWithJoin(t *testing.T) {
 	client, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {

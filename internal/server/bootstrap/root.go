@@ -33,8 +33,8 @@ func (s *Self) SavedRoot() (*rbac.Snapshot, error) {
 
 func encodeRoot(b *rbac.Snapshot) []byte {
 	root := b.Users[rbac.Root]
-	// A login is valid if its change number is at least root.Since. Saving that number instead of the
-	// latest one keeps the record the same when only other users change.
+	// A login is valid if its change number is at least root.Since. Saving that number instead of
+	// the latest one keeps the record the same when only other users change.
 	rules := rbac.Rules{On: true, Changes: root.Since, Secrets: b.Rules.Secrets}
 	record := rbac.AppendRules([]byte{rootFormat}, &rules)
 	record = codec.AppendList(record, slices.Sorted(maps.Keys(b.Tokens)), func(record []byte, name *string) []byte {

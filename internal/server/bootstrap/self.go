@@ -27,14 +27,15 @@ type Self struct {
 	id *Identity
 }
 
-// NewSelf returns the Self of a process that has not read its data directory yet. reached has its addresses, its version and the process's random number.
+// NewSelf returns the Self of a process that has not read its data directory yet. reached has its
+// addresses, its version and the process's random number.
 func NewSelf(reached base.NodeDescriptor, logger *slog.Logger) *Self {
 	return &Self{reached: reached, logger: logger, joined: make(chan struct{})}
 }
 
-// Load reads the node's identity from the log store, or from beside the stores if these are new, and
-// makes the two the same. A node that belongs to no cluster yet has none. If a store turns out to be
-// damaged, the caller may set the stores aside, call Renew, and load again.
+// Load reads the node's identity from the log store, or from beside the stores if these are new,
+// and makes the two the same. A node that belongs to no cluster yet has none. If a store turns out
+// to be damaged, the caller may set the stores aside, call Renew, and load again.
 func (s *Self) Load(log *logstore.Store, dir *datadir.Dir) error {
 	s.log, s.dir = log, dir
 	id, err := identityIn(log.Node())
@@ -49,13 +50,15 @@ func (s *Self) Load(log *logstore.Store, dir *datadir.Dir) error {
 		s.reached.Instance, err = instance(dir)
 		return err
 	case id == nil && saved.Starts > 0:
-		return fault.New(fault.Corrupt, "the log store does not know node %d of cluster %s, whose data directory this is",
+		return fault.New(fault.Corrupt,
+			"the log store does not know node %d of cluster %s, whose data directory this is",
 			saved.Node, saved.Bootstrap.Cluster)
 	case id == nil:
 		id = saved
 	case saved != nil && saved.incarnation().After(id.incarnation()):
 		// The log store has the record first, so it lost more than that since.
-		return fault.New(fault.Corrupt, "the log store is from start %d of instance %d of this node, which has come to start %d of instance %d: the log's end is lost",
+		return fault.New(fault.Corrupt, "the log store is from start %d of instance %d of this node, which has come "+
+			"to start %d of instance %d: the log's end is lost",
 			id.Starts, id.Directory, saved.Starts, saved.Directory)
 	}
 	id.Starts++
@@ -103,7 +106,8 @@ func (s *Self) join(m *membership) error {
 	return s.adopt(id)
 }
 
-// joinLater is join for a node that was not there when the cluster was formed. Access may be on by now.
+// joinLater is join for a node that was not there when the cluster was formed. Access may be on by
+// now.
 func (s *Self) joinLater(m *membership) error {
 	id := newIdentity(m.Node, s.reached.Instance, m.Bootstrap, m.Known)
 	id.Closed, id.FormedClosed = true, m.Closed
@@ -117,8 +121,8 @@ func (s *Self) SetFounded() error {
 	return s.adopt(&next)
 }
 
-// Remember keeps the cluster's nodes and the system range, unless it knows a later state of that, to
-// reach them after a restart.
+// Remember keeps the cluster's nodes and the system range, unless it knows a later state of that,
+// to reach them after a restart.
 func (s *Self) Remember(nodes []base.NodeDescriptor, system *base.RangeDescriptor) error {
 	next := *s.Identity()
 	later := system.ConfigEpoch > next.System.ConfigEpoch

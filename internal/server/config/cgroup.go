@@ -50,8 +50,8 @@ func cgroupMemoryLimit(root fs.FS) (lowest int64) {
 		} else if fields[1] != "" {
 			continue
 		}
-		// A container without a cgroup namespace sees the host's path, but has its own cgroup mounted
-		// as the root. The walk to the root finds that limit too.
+		// A container without a cgroup namespace sees the host's path, but has its own cgroup
+		// mounted as the root. The walk to the root finds that limit too.
 		for dir := path.Clean("/" + fields[2]); ; dir = path.Dir(dir) {
 			text, _ := fs.ReadFile(root, path.Join(mount, dir, file))
 			// Without a limit, v2 reports "max", and v1 reports a number just below 2^63.

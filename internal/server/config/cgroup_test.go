@@ -53,7 +53,8 @@ func TestLoadFitsMemoryToContainer(t *testing.T) {
 		{name: "the suggested limit", limitMiB: 171, wantMiB: 128},
 		{name: "empty setting", limitMiB: 256, wantMiB: 192, file: "memory:\n"},
 		{name: "explicit and within", limitMiB: 256, wantMiB: 240, args: []string{"--memory", "240Mi"}},
-		{name: "flag above", limitMiB: 256, wantMiB: 2048, args: []string{"--memory", "2GiB"}, warning: "limit of 256 MiB"},
+		{name: "flag above", limitMiB: 256, wantMiB: 2048, args: []string{"--memory", "2GiB"},
+			warning: "limit of 256 MiB"},
 		{name: "file above", limitMiB: 256, wantMiB: 512, file: "memory: 512m\n", warning: "limit of 256 MiB"},
 		{name: "variable above", limitMiB: 256, wantMiB: 1024, env: "1Gi", warning: "limit of 256 MiB"},
 	} {
@@ -64,8 +65,10 @@ func TestLoadFitsMemoryToContainer(t *testing.T) {
 				t.Fatal(err)
 			}
 			warnings := strings.Join(c.Warnings, "\n")
-			if c.Node.Memory>>20 != x.wantMiB || (warnings == "") != (x.warning == "") || !strings.Contains(warnings, x.warning) {
-				t.Errorf("%d MiB with warnings %q, want %d MiB and %q", c.Node.Memory>>20, warnings, x.wantMiB, x.warning)
+			if c.Node.Memory>>20 != x.wantMiB || (warnings == "") != (x.warning == "") ||
+				!strings.Contains(warnings, x.warning) {
+				t.Errorf("%d MiB with warnings %q, want %d MiB and %q",
+					c.Node.Memory>>20, warnings, x.wantMiB, x.warning)
 			}
 		})
 	}

@@ -35,14 +35,17 @@ type Config struct {
 
 const envPrefix = "ALMANAC_"
 
-// Flags adds all settings to f, with their defaults. Their texts are also the table in docs/OPERATING.md.
+// Flags adds all settings to f, with their defaults. Their texts are also the table in
+// docs/OPERATING.md.
 func Flags(f *pflag.FlagSet) {
 	f.String("config", "", "YAML file with settings named as the flags are")
 	f.String("data-dir", "almanac-data", "directory for the data of this node alone")
 	f.String("listen", "127.0.0.1:7400", "address for clients: almanac.v1 and the etcd v3 API")
 	f.String("peer", "127.0.0.1:7401", "address for other nodes")
-	f.String("http", "127.0.0.1:7402", "address for the dashboard, the API for curl, health checks, metrics and profiles")
-	f.Bool("http-api", true, "serve the API and the dashboard at --http; with false only health checks, metrics and profiles are there")
+	f.String("http", "127.0.0.1:7402",
+		"address for the dashboard, the API for curl, health checks, metrics and profiles")
+	f.Bool("http-api", true,
+		"serve the API and the dashboard at --http; with false only health checks, metrics and profiles are there")
 	f.String("advertise", "", "address that clients use, if it differs from --listen")
 	f.String("advertise-peer", "", "address that other nodes use, if it differs from --peer")
 	f.StringSlice("join", nil, "peer addresses of members, or of all nodes that are to form a cluster")
@@ -50,20 +53,27 @@ func Flags(f *pflag.FlagSet) {
 	f.String("locality", "", "where the node is, by up to 4 labels, the outermost first: region=eu,zone=a")
 	f.String("memory", "2GiB", "memory that the process should stay within, at least 128MiB; "+
 		"in a container, the default is at most three quarters of the container's limit")
-	f.String("certs", "", "directory with ca.crt, tls.crt and tls.key: encrypt all connections. Without it, a node that other machines reach uses the directory certs in --data-dir")
-	f.Bool("insecure", false, "take connections without encryption, also from other machines; with --certs, take both kinds")
-	f.String("audit", "", "file for a line of JSON about each refusal, each login, and each call that manages or administers something")
+	f.String("certs", "", "directory with ca.crt, tls.crt and tls.key: encrypt all connections. Without it, a node "+
+		"that other machines reach uses the directory certs in --data-dir")
+	f.Bool("insecure", false,
+		"take connections without encryption, also from other machines; with --certs, take both kinds")
+	f.String("audit", "",
+		"file for a line of JSON about each refusal, each login, and each call that manages or administers something")
 	span(f, "max-clock-offset", 500*time.Millisecond, "how far a healthy node's wall clock may be off")
-	f.Bool("leases", true, "rely on the clock to read without asking other nodes. With false, reads (but local ones), writes and batches of events cost a round trip more: for machines that a hypervisor may pause")
-	span(f, "down-after", 5*time.Minute, "how long a node may be silent before others take over its replicas; the same on all nodes")
+	f.Bool("leases", true, "rely on the clock to read without asking other nodes. With false, reads (but local "+
+		"ones), writes and batches of events cost a round trip more: for machines that a hypervisor may pause")
+	span(f, "down-after", 5*time.Minute,
+		"how long a node may be silent before others take over its replicas; the same on all nodes")
 	f.String("max-key", "4KiB", "largest key")
 	f.String("max-etcd-request", "1.5MiB", "largest etcd request that writes")
 	f.String("max-payload", "4MiB", "largest payload of an event, and most that its headers hold together")
 	f.String("max-batch", "16MiB", "largest request, and largest batch of events")
 	f.Int("max-batch-events", 10_000, "most events in a batch")
-	f.Int("max-connections", 10_000, "most connections of clients; fewer if the limit of open files (ulimit -n) leaves no room for them")
+	f.Int("max-connections", 10_000,
+		"most connections of clients; fewer if the limit of open files (ulimit -n) leaves no room for them")
 	span(f, "max-due-ahead", 100*366*24*time.Hour, "how far ahead an event may fall due; the default is 100 years")
-	span(f, "timer-resolution", time.Millisecond, "how much later than its time an event may fall due or be tried again, 1ms to 1s; coarser costs less if many events fall due one by one")
+	span(f, "timer-resolution", time.Millisecond, "how much later than its time an event may fall due or be tried "+
+		"again, 1ms to 1s; coarser costs less if many events fall due one by one")
 	f.Int("metrics-groups", 100, "how many groups, those with the most lag, have metrics of their own")
 	f.String("log-level", "info", "debug, info, warn or error")
 	f.String("log-format", "text", "text or json; the log goes to stderr")
@@ -113,8 +123,8 @@ func prefixed(err error, source string) error {
 	return fault.Wrap(f.Kind, err, "%s", source).WithRemedy("%s", f.Remedy)
 }
 
-// Getenv returns the value of a variable. Files of variables add to it what no value is meant to have: blanks, the carriage return of
-// a Windows line, and quotes, which Docker keeps.
+// Getenv returns the value of a variable. Files of variables add to it what no value is meant to
+// have: blanks, the carriage return of a Windows line, and quotes, which Docker keeps.
 func Getenv(name string) string { return bare(os.Getenv(name)) }
 
 func bare(value string) string {
@@ -127,7 +137,8 @@ func bare(value string) string {
 	return value
 }
 
-// fromEnv converts a name such as ALMANAC_DATA_DIR to data-dir. An empty variable is as good as none.
+// fromEnv converts a name such as ALMANAC_DATA_DIR to data-dir. An empty variable is as good as
+// none.
 func fromEnv(key, value string) (string, any) {
 	if value = bare(value); value == "" {
 		return "", nil
@@ -204,7 +215,8 @@ func build(k *koanf.Koanf) (*Config, error) {
 		return nil, s.err
 	}
 	if err := c.LogLevel.UnmarshalText([]byte(s.text("log-level"))); err != nil {
-		return nil, fault.New(fault.Invalid, "--log-level %q", s.text("log-level")).WithRemedy("use debug, info, warn or error")
+		return nil, fault.New(fault.Invalid, "--log-level %q",
+			s.text("log-level")).WithRemedy("use debug, info, warn or error")
 	}
 	if c.LogFormat != "text" && c.LogFormat != "json" {
 		return nil, fault.New(fault.Invalid, "--log-format %q", c.LogFormat).WithRemedy("use text or json")

@@ -60,7 +60,9 @@ func TestDefaults(t *testing.T) {
 // defaults. This holds for each setting separately.
 func TestPrecedence(t *testing.T) {
 	const file = "data-dir: /file\nlisten: 127.0.0.1:1\npeer: 127.0.0.1:1\nmemory: 1GiB\nlog-format: json\n"
-	env := map[string]string{"ALMANAC_LISTEN": "127.0.0.1:2", "ALMANAC_PEER": "127.0.0.1:2", "ALMANAC_LOG_LEVEL": "debug"}
+	env := map[string]string{
+		"ALMANAC_LISTEN": "127.0.0.1:2", "ALMANAC_PEER": "127.0.0.1:2", "ALMANAC_LOG_LEVEL": "debug",
+	}
 	// A flag wins even if its value is the default.
 	c, err := load(t, file, env, "--peer", "127.0.0.1:3", "--log-format", "text")
 	if err != nil {
@@ -127,18 +129,19 @@ func TestRefusals(t *testing.T) {
 		args []string
 		says string
 	}{
-		"unknown setting":         {file: "data_dir: /d\n", says: `no setting "data_dir"`},
-		"nested setting":          {file: "log:\n  level: debug\n", says: `no setting "log.level"`},
-		"a file names a file":     {file: "config: other.yaml\n", says: `no setting "config"`},
-		"no YAML":                 {file: "{{{", says: "configuration file"},
-		"a tab in a file":         {file: "join:\n\t- a:1\n", says: "line 2 begins with a tab"},
-		"a no-break space":        {file: "listen:\u00a0a:1\npeer: a:2\n", says: "line 1 has a no-break space"},
-		"another encoding":        {file: "data-dir: /für\xfc\n", says: "save the file as UTF-8"},
-		"missing file":            {args: []string{"--config", "/nowhere.yaml"}, says: "/nowhere.yaml"},
-		"no size":                 {args: []string{"--memory", "lots"}, says: "--memory"},
-		"no level":                {args: []string{"--log-level", "loud"}, says: "--log-level"},
-		"no format":               {args: []string{"--log-format", "xml"}, says: "--log-format"},
-		"no duration":             {env: map[string]string{"ALMANAC_MAX_CLOCK_OFFSET": "soon"}, says: "--max-clock-offset"},
+		"unknown setting":     {file: "data_dir: /d\n", says: `no setting "data_dir"`},
+		"nested setting":      {file: "log:\n  level: debug\n", says: `no setting "log.level"`},
+		"a file names a file": {file: "config: other.yaml\n", says: `no setting "config"`},
+		"no YAML":             {file: "{{{", says: "configuration file"},
+		"a tab in a file":     {file: "join:\n\t- a:1\n", says: "line 2 begins with a tab"},
+		"a no-break space":    {file: "listen:\u00a0a:1\npeer: a:2\n", says: "line 1 has a no-break space"},
+		"another encoding":    {file: "data-dir: /für\xfc\n", says: "save the file as UTF-8"},
+		"missing file":        {args: []string{"--config", "/nowhere.yaml"}, says: "/nowhere.yaml"},
+		"no size":             {args: []string{"--memory", "lots"}, says: "--memory"},
+		"no level":            {args: []string{"--log-level", "loud"}, says: "--log-level"},
+		"no format":           {args: []string{"--log-format", "xml"}, says: "--log-format"},
+		"no duration": {env: map[string]string{"ALMANAC_MAX_CLOCK_OFFSET": "soon"},
+			says: "--max-clock-offset"},
 		"a duration without unit": {file: "max-clock-offset: 500\n", says: "--max-clock-offset"},
 		"no locality":             {args: []string{"--locality", "eu"}, says: `"eu" is not KEY=VALUE`},
 		"no truth":                {env: map[string]string{"ALMANAC_INSECURE": "perhaps"}, says: "--insecure"},
@@ -180,23 +183,30 @@ func TestParseBytes(t *testing.T) {
 			t.Errorf("%q is %d, %v; not %d", s, got, err, want)
 		}
 	}
-	for _, s := range []string{"", "GiB", "-1", "-1GiB", "1iB", "1Gii", "1X", "1,5G", "m", "lots", "1 2", "NaN", "NaNGiB", "Inf", "InfB", "1e400", "4194305TiB", "1GiBB"} {
+	for _, s := range []string{
+		"", "GiB", "-1", "-1GiB", "1iB", "1Gii", "1X", "1,5G", "m", "lots", "1 2", "NaN", "NaNGiB", "Inf", "InfB",
+		"1e400", "4194305TiB", "1GiBB",
+	} {
 		if got, err := ParseBytes(s); fault.KindOf(err) != fault.Invalid {
 			t.Errorf("%q is %d, %v", s, got, err)
 		}
 	}
 }
 
-// People, Windows, Docker and spreadsheets add blanks, carriage returns and quotes to settings. They mean the same.
+// People, Windows, Docker and spreadsheets add blanks, carriage returns and quotes to settings.
+// They mean the same.
 func TestSettingsAsProgramsSaveThem(t *testing.T) {
-	const file = "data-dir: /d\nlisten: 127.0.0.1:1\njoin: a:1, b:2\nlocality: region=eu, zone=a\ndown-after: 1d\nlog-format: JSON\nmemory:\n"
+	const file = "data-dir: /d\nlisten: 127.0.0.1:1\njoin: a:1, b:2\nlocality: region=eu, zone=a\ndown-after: 1d\n" +
+		"log-format: JSON\nmemory:\n"
 	encoded, err := unicode.UTF16(unicode.LittleEndian, unicode.UseBOM).NewEncoder().String(file)
 	if err != nil {
 		t.Fatal(err)
 	}
 	env := map[string]string{
-		"ALMANAC_DATA_DIR": `"/d"`, "ALMANAC_LISTEN": "127.0.0.1:1\r", "ALMANAC_JOIN": " a:1 , b:2,\r", "ALMANAC_LOCALITY": "'region=eu, zone=a'",
-		"ALMANAC_DOWN_AFTER": "1d", "ALMANAC_LOG_FORMAT": "json ", "ALMANAC_MEMORY": "", "ALMANAC_PEER": " ", "ALMANAC_INSECURE": "",
+		"ALMANAC_DATA_DIR": `"/d"`, "ALMANAC_LISTEN": "127.0.0.1:1\r", "ALMANAC_JOIN": " a:1 , b:2,\r",
+		"ALMANAC_LOCALITY":   "'region=eu, zone=a'",
+		"ALMANAC_DOWN_AFTER": "1d", "ALMANAC_LOG_FORMAT": "json ", "ALMANAC_MEMORY": "", "ALMANAC_PEER": " ",
+		"ALMANAC_INSECURE": "",
 	}
 	for name, x := range map[string]struct {
 		file string
@@ -208,7 +218,10 @@ func TestSettingsAsProgramsSaveThem(t *testing.T) {
 		"file with byte-order mark": {file: "\ufeff" + file},
 		"PowerShell's >":            {file: encoded},
 		"variables":                 {env: env},
-		"flags":                     {args: []string{"--data-dir", "/d ", "--listen", " 127.0.0.1:1", "--join", "a:1, b:2", "--locality", "region=eu, zone=a", "--down-after", "1d", "--log-format", "json"}},
+		"flags": {args: []string{
+			"--data-dir", "/d ", "--listen", " 127.0.0.1:1", "--join", "a:1, b:2", "--locality", "region=eu, zone=a",
+			"--down-after", "1d", "--log-format", "json",
+		}},
 	} {
 		t.Run(name, func(t *testing.T) {
 			c, err := load(t, x.file, x.env, x.args...)
@@ -216,8 +229,10 @@ func TestSettingsAsProgramsSaveThem(t *testing.T) {
 				t.Fatal(err)
 			}
 			n := c.Node
-			if n.DataDir != "/d" || n.Listen != "127.0.0.1:1" || n.Peer != "127.0.0.1:7401" || !slices.Equal(n.Join, []string{"a:1", "b:2"}) ||
-				n.Locality != "region=eu,zone=a" || n.DownAfter != 24*time.Hour || n.Memory != 2<<30 || n.Insecure || c.LogFormat != "json" {
+			if n.DataDir != "/d" || n.Listen != "127.0.0.1:1" || n.Peer != "127.0.0.1:7401" ||
+				!slices.Equal(n.Join, []string{"a:1", "b:2"}) ||
+				n.Locality != "region=eu,zone=a" || n.DownAfter != 24*time.Hour || n.Memory != 2<<30 ||
+				n.Insecure || c.LogFormat != "json" {
 				t.Errorf("got %+v", c)
 			}
 		})

@@ -52,7 +52,8 @@ func readFile(path string, flags *pflag.FlagSet) (map[string]any, error) {
 			if n.Kind == yaml.MappingNode && len(n.Content) > 0 {
 				name += "." + n.Content[0].Value
 			}
-			return nil, fault.New(fault.Invalid, "there is no setting %q", name).WithRemedy("see `almanac start --help`")
+			return nil, fault.New(fault.Invalid, "there is no setting %q",
+				name).WithRemedy("see `almanac start --help`")
 		}
 		value, err := settingValue(name, &n)
 		if err != nil {
@@ -123,8 +124,9 @@ func settingValue(name string, n *yaml.Node) (any, error) {
 	return fmt.Sprint(typed), nil // YAML has more notations for numbers than the flags, such as 10_000.
 }
 
-// checkTypedPath checks a path that YAML reads as another type, such as 007 or true. Earlier releases
-// used the converted value, 7. A node whose data is there must not start on an empty directory.
+// checkTypedPath checks a path that YAML reads as another type, such as 007 or true. Earlier
+// releases used the converted value, 7. A node whose data is there must not start on an empty
+// directory.
 func checkTypedPath(name string, n *yaml.Node, typed any) error {
 	converted := fmt.Sprint(typed)
 	if _, err := os.Lstat(n.Value); err == nil {
@@ -135,8 +137,10 @@ func checkTypedPath(name string, n *yaml.Node, typed any) error {
 			WithRemedy("give a path, or remove the setting")
 	}
 	if _, err := os.Lstat(converted); err == nil {
-		return fault.New(fault.Invalid, "line %d: %s is %s, which does not exist, but %q exists, and earlier releases used it",
-			n.Line, name, n.Value, converted).WithRemedy("write the path that you mean in quotes: %q or %q", converted, n.Value)
+		return fault.New(fault.Invalid,
+			"line %d: %s is %s, which does not exist, but %q exists, and earlier releases used it",
+			n.Line, name, n.Value, converted).WithRemedy("write the path that you mean in quotes: %q or %q",
+			converted, n.Value)
 	}
 	return nil
 }

@@ -28,7 +28,9 @@ func FuzzParseBytes(f *testing.F) {
 
 // A duration that is read is written so that it is read again.
 func FuzzParseSpan(f *testing.F) {
-	for _, s := range []string{"1d", "90 s", "1h30", "PT1H", "P1DT2H", "2 weeks", "1.5h", "9999999999w", ".5s", "1e9h", "-5s", ""} {
+	for _, s := range []string{
+		"1d", "90 s", "1h30", "PT1H", "P1DT2H", "2 weeks", "1.5h", "9999999999w", ".5s", "1e9h", "-5s", "",
+	} {
 		f.Add(s)
 	}
 	f.Fuzz(func(t *testing.T, s string) {
@@ -56,7 +58,8 @@ func FuzzParseDocument(f *testing.F) {
 // Every configuration file is read or refused with advice.
 func FuzzLoad(f *testing.F) {
 	for _, s := range []string{
-		"data-dir: /d\nmemory: 1GiB\njoin: [a:1, b:2]\n", "join: a:1,b:2\nmax-due-ahead: 1h\n", "log-level: loud\n", "a:\n  b: 1\n",
+		"data-dir: /d\nmemory: 1GiB\njoin: [a:1, b:2]\n", "join: a:1,b:2\nmax-due-ahead: 1h\n", "log-level: loud\n",
+		"a:\n  b: 1\n",
 		"memory: {x: 1}\n", "- 1\n", "x: &a [*a]\n", "\x00",
 	} {
 		f.Add(s)

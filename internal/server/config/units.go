@@ -38,9 +38,22 @@ func ParseBytes(s string) (int64, error) {
 
 // spanUnits are the units of durations, by what their names begin with.
 var spanUnits = map[string]time.Duration{
-	"ns": time.Nanosecond, "us": time.Microsecond, "µs": time.Microsecond, "ms": time.Millisecond,
-	"s": time.Second, "sec": time.Second, "second": time.Second, "m": time.Minute, "min": time.Minute, "minute": time.Minute,
-	"h": time.Hour, "hour": time.Hour, "d": 24 * time.Hour, "day": 24 * time.Hour, "w": 7 * 24 * time.Hour, "week": 7 * 24 * time.Hour,
+	"ns":     time.Nanosecond,
+	"us":     time.Microsecond,
+	"µs":     time.Microsecond,
+	"ms":     time.Millisecond,
+	"s":      time.Second,
+	"sec":    time.Second,
+	"second": time.Second,
+	"m":      time.Minute,
+	"min":    time.Minute,
+	"minute": time.Minute,
+	"h":      time.Hour,
+	"hour":   time.Hour,
+	"d":      24 * time.Hour,
+	"day":    24 * time.Hour,
+	"w":      7 * 24 * time.Hour,
+	"week":   7 * 24 * time.Hour,
 }
 
 var (
@@ -49,9 +62,11 @@ var (
 	clocked  = regexp.MustCompile(`^([0-9]+h)([0-5][0-9])$`)
 )
 
-// ParseSpan parses a duration such as 90m, 1d12h, "90 s", "2 weeks", 1h30 or PT1H. A day has 24 hours and a week 7 days.
+// ParseSpan parses a duration such as 90m, 1d12h, "90 s", "2 weeks", 1h30 or PT1H. A day has 24
+// hours and a week 7 days.
 func ParseSpan(s string) (time.Duration, error) {
-	wrong := fault.New(fault.Invalid, "%q is not a duration", s).WithRemedy("write it like 90m, 1h30m, 1d12h, 2w or 100ms")
+	wrong := fault.New(fault.Invalid, "%q is not a duration",
+		s).WithRemedy("write it like 90m, 1h30m, 1d12h, 2w or 100ms")
 	rest, negative := strings.CutPrefix(strings.TrimSpace(s), "-")
 	if isoSpan.MatchString(rest) {
 		rest = strings.NewReplacer("p", "", "t", "").Replace(strings.ToLower(rest))

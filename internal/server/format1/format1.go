@@ -1,10 +1,12 @@
-// Package format1 converts data directories of format 1, which the release of 2026-11-28 wrote. It reads what both stores of a
-// node contain and writes new ones. It does not know how the old files are replaced.
+// Package format1 converts data directories of format 1, which the release of 2026-11-28 wrote. It
+// reads what both stores of a node contain and writes new ones. It does not know how the old files
+// are replaced.
 //
-// Each node converts its own directory, and the results must fit together. So whatever the old records lack follows from
-// what all nodes have in common. Replicas may have applied different numbers of entries; after the conversion, raft sends
-// snapshots to those that are behind. For that, each replica must have applied every write that its log has:
-// a replica that knows less than it once acknowledged could be elected, and writes would be lost.
+// Each node converts its own directory, and the results must fit together. So whatever the old
+// records lack follows from what all nodes have in common. Replicas may have applied different
+// numbers of entries; after the conversion, raft sends snapshots to those that are behind. For
+// that, each replica must have applied every write that its log has: a replica that knows less than
+// it once acknowledged could be elected, and writes would be lost.
 package format1
 
 import (
@@ -24,7 +26,8 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// Convert converts a data directory that is outdated. The old stores stay in a directory of their own.
+// Convert converts a data directory that is outdated. The old stores stay in a directory of their
+// own.
 func Convert(d *datadir.Dir, logger *slog.Logger) error {
 	switch what, damaged, err := d.Corruption(); {
 	case err != nil:
@@ -32,7 +35,8 @@ func Convert(d *datadir.Dir, logger *slog.Logger) error {
 	case damaged:
 		return unready("data directory %s is marked as damaged: %s", d.Path(), what)
 	}
-	logger.Info("converting the data directory to a new format; this needs as much space again", "directory", d.Path(), "from", datadir.First, "to", datadir.Format)
+	logger.Info("converting the data directory to a new format; this needs as much space again", "directory", d.Path(),
+		"from", datadir.First, "to", datadir.Format)
 	began := time.Now()
 	// Without space, the engines try again until there is some.
 	full := func() {
@@ -42,16 +46,19 @@ func Convert(d *datadir.Dir, logger *slog.Logger) error {
 	if err != nil {
 		f := fault.As(err)
 		return fault.Wrap(f.Kind, err, "cannot convert data directory %s", d.Path()).
-			WithRemedy("%s", cmp.Or(f.Remedy, "check the disk, and whether the directory's FORMAT file is right; if it is, restore the directory from a copy"))
+			WithRemedy("%s", cmp.Or(f.Remedy, "check the disk, and whether the directory's FORMAT file is right; if "+
+				"it is, restore the directory from a copy"))
 	}
-	logger.Info("converted the data directory; remove the old one once you will not go back", "took", time.Since(began).Round(time.Millisecond), "old", d.Former())
+	logger.Info("converted the data directory; remove the old one once you will not go back", "took",
+		time.Since(began).Round(time.Millisecond), "old", d.Former())
 	return nil
 }
 
 // unready is the error of a directory that only its own release can bring in order.
 func unready(format string, args ...any) *fault.Error {
 	return fault.New(fault.Invalid, format, args...).
-		WithRemedy("if the other nodes run with this version already, give this one an empty --data-dir; else start all nodes with the release of 2026-11-28 once more, stop the clients, and the nodes a few seconds later")
+		WithRemedy("if the other nodes run with this version already, give this one an empty --data-dir; else start " +
+			"all nodes with the release of 2026-11-28 once more, stop the clients, and the nodes a few seconds later")
 }
 
 // pair has the engines of a directory's two stores.
@@ -185,7 +192,8 @@ func (c *converter) replicas() (list []replica, err error) {
 		case rec.kind == recordHard:
 			now.term = rec.term
 		case rec.kind == recordEntry && rec.index > now.state.Applied.Index && rec.writes:
-			return unready("the log of range %d has a write at %d, but only %d is applied: the node was not stopped in good order, or clients wrote until the end",
+			return unready("the log of range %d has a write at %d, but only %d is applied: the node was not stopped "+
+				"in good order, or clients wrote until the end",
 				rec.of, rec.index, now.state.Applied.Index)
 		}
 		return nil
@@ -193,7 +201,8 @@ func (c *converter) replicas() (list []replica, err error) {
 	return list, err
 }
 
-// stateOf returns the state of a range. A replica that never applied anything has only its first one, in the log store.
+// stateOf returns the state of a range. A replica that never applied anything has only its first
+// one, in the log store.
 func (c *converter) stateOf(r base.RangeID) (*command.State, error) {
 	value, ok, err := c.old.state.Get(keys.RangeState(r))
 	if err == nil && !ok {
@@ -210,7 +219,8 @@ func (c *converter) stateOf(r base.RangeID) (*command.State, error) {
 	return decodeState(value, c.cluster)
 }
 
-// replica writes a range with an empty log, which begins behind what is applied. So no entry needs to be converted.
+// replica writes a range with an empty log, which begins behind what is applied. So no entry needs
+// to be converted.
 func (c *converter) replica(r replica) error {
 	st := r.state
 	b := c.log.NewBatch()
@@ -230,7 +240,8 @@ func (c *converter) replica(r replica) error {
 	return c.set(keys.RangeState(st.Descriptor.Range), command.EncodeState(nil, st))
 }
 
-// versions copies the versions of keys. Those in the system keyspace are records, which are encoded in another way now.
+// versions copies the versions of keys. Those in the system keyspace are records, which are encoded
+// in another way now.
 func (c *converter) versions(span base.Span) error {
 	return c.family(keys.FamilyVersion, span, func(key, logical, _, value []byte) (err error) {
 		if keys.KeyspaceSpan(base.SystemKeyspace).ContainsKey(logical) {

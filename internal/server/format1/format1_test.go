@@ -18,19 +18,21 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 )
 
-// The log of a range begins behind index 10 in term 5. Each entry has its type, its term, and the command, which begins with a
-// format and a kind.
+// The log of a range begins behind index 10 in term 5. Each entry has its type, its term, and the
+// command, which begins with a format and a kind.
 var (
 	noop    = []byte{3, 6}
 	advance = []byte{1, 6, 1, 4}
 	txn     = []byte{1, 6, 1, 2}
 )
 
-// written returns a directory of format 1 with the default keyspace, which has applied nothing, and these entries in its log.
+// written returns a directory of format 1 with the default keyspace, which has applied nothing, and
+// these entries in its log.
 func written(t *testing.T, entries ...[]byte) *datadir.Dir {
 	t.Helper()
 	path := t.TempDir()
-	if err := os.WriteFile(filepath.Join(path, "FORMAT"), []byte("almanac data directory, format 1\n"), 0o600); err != nil {
+	if err := os.WriteFile(filepath.Join(path, "FORMAT"), []byte("almanac data directory, format 1\n"),
+		0o600); err != nil {
 		t.Fatal(err)
 	}
 	d, err := datadir.Open(path)
@@ -40,7 +42,8 @@ func written(t *testing.T, entries ...[]byte) *datadir.Dir {
 	t.Cleanup(func() { _ = d.Close() })
 	span := keys.KeyspaceSpan(base.DefaultKeyspace)
 	descriptor := codec.AppendBytes(codec.AppendBytes([]byte{1, 2}, span.Start), span.End)
-	descriptor = append(descriptor, 1, 1, 1, 2, 0, 1, 1, 1, 1) // epochs, raft, keyspace 2, no topic, one replica: 1 on node 1, a voter
+	// epochs, raft, keyspace 2, no topic, one replica: 1 on node 1, a voter
+	descriptor = append(descriptor, 1, 1, 1, 2, 0, 1, 1, 1, 1)
 	state := append(codec.AppendBytes([]byte{1, 1}, descriptor), 2, 1, 1, 3, 1, 10, 4, 1, 5)
 
 	log, err := engine.OpenPebble(d.OldLog(), engine.Options{WAL: true})

@@ -22,9 +22,12 @@ const identity = `{"node":1,"bootstrap":{"cluster":[1,2,3,4,5,6,7,8,9,10,11,12,1
 func FuzzDecode(f *testing.F) {
 	f.Add([]byte("node/\x01\x01"), []byte(`{"Node":1,"Address":"a:1"}`))
 	f.Add([]byte("topic/t"), []byte(`{"id":1,"name":"t","partitions":3,"retention_ms":5,"protocol":"raft"}`))
-	f.Add([]byte("range/x"), []byte(`{"Range":1,"Span":{"Start":"AgEB","End":"AgEC"},"Replicas":[{"Node":1,"Replica":1,"Role":1}]}`))
-	f.Add([]byte("\x03\x00\x00\x00\x00\x00\x00\x00\x01\x10\x00\x00\x00\x00\x00\x00\x00\x0b"), []byte("\x01\x06\x01\x02"))
-	f.Add([]byte("\x01\x01"), []byte("\x01\x01\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00"))
+	f.Add([]byte("range/x"),
+		[]byte(`{"Range":1,"Span":{"Start":"AgEB","End":"AgEC"},"Replicas":[{"Node":1,"Replica":1,"Role":1}]}`))
+	f.Add([]byte("\x03\x00\x00\x00\x00\x00\x00\x00\x01\x10\x00\x00\x00\x00\x00\x00\x00\x0b"),
+		[]byte("\x01\x06\x01\x02"))
+	f.Add([]byte("\x01\x01"),
+		[]byte("\x01\x01\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00"))
 	f.Add([]byte("\x01"), []byte(identity))
 	f.Add([]byte(nil), []byte("\x01\x01\x0b\x01\x02\x00\x00\x01\x01\x01\x01\x00\x01\x01\x01\x01"))
 	f.Fuzz(func(t *testing.T, key, value []byte) {
@@ -57,7 +60,8 @@ func TestIdentity(t *testing.T) {
 		t.Fatal(err)
 	}
 	own, ok := id.System.ReplicaOn(1)
-	if !ok || own.Instance != id.Instance || id.Instance != 0x0102030405060709 || id.Bootstrap.Nodes[0].Instance != id.Instance {
+	if !ok || own.Instance != id.Instance || id.Instance != 0x0102030405060709 ||
+		id.Bootstrap.Nodes[0].Instance != id.Instance {
 		t.Errorf("%+v", id)
 	}
 }

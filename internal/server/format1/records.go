@@ -17,8 +17,8 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// Keys of the log store: keyNode has the node record, keyRange stands before a range's id and the kind of a record. Each value begins
-// with a checksum of key and value.
+// Keys of the log store: keyNode has the node record, keyRange stands before a range's id and the
+// kind of a record. Each value begins with a checksum of key and value.
 const (
 	keyNode  = 0x01
 	keyRange = 0x03
@@ -39,7 +39,8 @@ func initialKey(r base.RangeID) []byte {
 // unsealed returns a value of the log store without its checksum.
 func unsealed(key, value []byte) ([]byte, error) {
 	castagnoli := crc32.MakeTable(crc32.Castagnoli)
-	if len(value) < checksumSize || binary.BigEndian.Uint32(value) != crc32.Update(crc32.Checksum(key, castagnoli), castagnoli, value[checksumSize:]) {
+	if len(value) < checksumSize || binary.BigEndian.Uint32(value) != crc32.Update(crc32.Checksum(key, castagnoli),
+		castagnoli, value[checksumSize:]) {
 		return nil, fault.New(fault.Corrupt, "the record of the log store at %x fails its checksum", key)
 	}
 	return value[checksumSize:], nil
@@ -55,7 +56,8 @@ type logRecord struct {
 	writes bool   // the entry may be a client's write
 }
 
-// Kinds of commands that no client can notice: without effect, to raise the clock, the oracle's bound, and the feature level.
+// Kinds of commands that no client can notice: without effect, to raise the clock, the oracle's
+// bound, and the feature level.
 var silentKinds = []byte{1, 4, 8, 9}
 
 const entryCommand = 1
@@ -141,7 +143,8 @@ func decodeIdentity(value []byte) (*bootstrap.Identity, error) {
 	}, nil
 }
 
-// decodeState reads the state record of a range. Only the descriptor in it is encoded in another way now.
+// decodeState reads the state record of a range. Only the descriptor in it is encoded in another
+// way now.
 func decodeState(value []byte, cluster base.ClusterID) (*command.State, error) {
 	const format, tagDescriptor = 1, 1
 	r := codec.NewReader(value)
@@ -169,17 +172,25 @@ func decodeDescriptor(value []byte) (*base.RangeDescriptor, error) {
 	r := codec.NewReader(value)
 	r.Format(1, "a range descriptor")
 	d := &base.RangeDescriptor{
-		Range: base.RangeID(r.Uvarint()), Span: base.Span{Start: r.Bytes(), End: r.Bytes()}, SpanEpoch: r.Uvarint(), ConfigEpoch: r.Uvarint(),
-		Protocol: base.Protocol(r.Byte()), Keyspace: base.KeyspaceID(r.Uvarint()), Topic: base.TopicID(r.Uvarint()),
+		Range:       base.RangeID(r.Uvarint()),
+		Span:        base.Span{Start: r.Bytes(), End: r.Bytes()},
+		SpanEpoch:   r.Uvarint(),
+		ConfigEpoch: r.Uvarint(),
+		Protocol:    base.Protocol(r.Byte()),
+		Keyspace:    base.KeyspaceID(r.Uvarint()),
+		Topic:       base.TopicID(r.Uvarint()),
 	}
 	d.Replicas = codec.Make[base.ReplicaDescriptor](&r, 3)
 	for i := range d.Replicas {
-		d.Replicas[i] = base.ReplicaDescriptor{Node: base.NodeID(r.Uvarint()), Replica: base.ReplicaID(r.Uvarint()), Role: base.Role(r.Byte())}
+		d.Replicas[i] = base.ReplicaDescriptor{
+			Node: base.NodeID(r.Uvarint()), Replica: base.ReplicaID(r.Uvarint()), Role: base.Role(r.Byte()),
+		}
 	}
 	return d, r.End("a range descriptor")
 }
 
-// decodeRecord reads a version of a key in the system keyspace, and returns the same version with today's encoding of the record.
+// decodeRecord reads a version of a key in the system keyspace, and returns the same version with
+// today's encoding of the record.
 func decodeRecord(key, version []byte, cluster base.ClusterID) ([]byte, error) {
 	const tombstone = 1
 	r := codec.NewReader(version)
@@ -201,7 +212,9 @@ func decodeRecord(key, version []byte, cluster base.ClusterID) ([]byte, error) {
 	case "counters":
 		record, err = recode(value, &catalogue.CounterTable, func(*catalogue.Counters) {})
 	case "node":
-		record, err = recode(value, &catalogue.NodeTable, func(n *catalogue.Node) { completeNode(cluster, &n.NodeDescriptor) })
+		record, err = recode(value, &catalogue.NodeTable, func(n *catalogue.Node) {
+			completeNode(cluster, &n.NodeDescriptor)
+		})
 	case "range", "dropped":
 		record, err = recode(value, &catalogue.RangeTable, func(d *base.RangeDescriptor) { completeRange(cluster, d) })
 	case "keyspace", "topic", "group":
@@ -240,15 +253,28 @@ func decodePolicy(table string, value []byte) ([]byte, error) {
 	}](value)
 	switch table {
 	case "keyspace":
-		return catalogue.KeyspaceTable.Encode(&catalogue.Keyspace{ID: base.KeyspaceID(old.ID), Name: old.Name, Protocol: base.ProtocolRaft, Replicas: old.Replicas}), err
+		return catalogue.KeyspaceTable.Encode(&catalogue.Keyspace{
+			ID: base.KeyspaceID(old.ID), Name: old.Name, Protocol: base.ProtocolRaft, Replicas: old.Replicas,
+		}), err
 	case "topic":
-		t := catalogue.Topic{ID: base.TopicID(old.ID), Name: old.Name, Partitions: old.Partitions, Replicas: old.Replicas, Protocol: base.ProtocolRaft}
+		t := catalogue.Topic{
+			ID:         base.TopicID(old.ID),
+			Name:       old.Name,
+			Partitions: old.Partitions,
+			Replicas:   old.Replicas,
+			Protocol:   base.ProtocolRaft,
+		}
 		t.Limit(base.TopicPolicy{DedupWindowMS: base.WhilePending, RetentionMS: old.Retention})
 		t.Known = catalogue.LimitsUnknown // the first publish tells the topic's ranges
 		return catalogue.TopicTable.Encode(&t), err
 	}
 	return catalogue.GroupTable.Encode(&catalogue.Group{
-		ID: base.GroupID(old.ID), Topic: old.Topic, Name: old.Name, Start: timeline.Start{Rule: old.Start}, Policy: timeline.Policy{}.WithDefaults(), Ready: old.Ready,
+		ID:     base.GroupID(old.ID),
+		Topic:  old.Topic,
+		Name:   old.Name,
+		Start:  timeline.Start{Rule: old.Start},
+		Policy: timeline.Policy{}.WithDefaults(),
+		Ready:  old.Ready,
 	}), err
 }
 
@@ -286,7 +312,12 @@ func decodeGroup(suffix, value []byte) (timeline.Group, error) {
 	}
 	r := codec.NewReader(value)
 	r.Format(1, "a group's record")
-	g := timeline.Group{Group: base.GroupID(id), Start: timeline.StartRule(r.Byte()), Generation: r.Uvarint(), Policy: timeline.Policy{}.WithDefaults()}
+	g := timeline.Group{
+		Group:      base.GroupID(id),
+		Start:      timeline.StartRule(r.Byte()),
+		Generation: r.Uvarint(),
+		Policy:     timeline.Policy{}.WithDefaults(),
+	}
 	if cursor := r.Take(16); cursor != nil {
 		g.Cursor, _, err = keys.DecodePosition(cursor)
 	}

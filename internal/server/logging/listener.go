@@ -22,8 +22,12 @@ func Listener(log *slog.Logger) observe.Listener {
 		LeadershipLost: func(l observe.Leadership) {
 			log.Info("no longer leads range", "range", l.Range, "term", l.Term, "leader", l.Leader)
 		},
-		ReplicaCreated: func(r observe.Replica) { log.Info("created a replica", "range", r.Range, "replica", r.Replica) },
-		ReplicaRemoved: func(r observe.Replica) { log.Info("removed a replica", "range", r.Range, "replica", r.Replica) },
+		ReplicaCreated: func(r observe.Replica) {
+			log.Info("created a replica", "range", r.Range, "replica", r.Replica)
+		},
+		ReplicaRemoved: func(r observe.Replica) {
+			log.Info("removed a replica", "range", r.Range, "replica", r.Replica)
+		},
 		SnapshotSent: func(s observe.Snapshot) {
 			if s.Err != nil {
 				log.Warn("a snapshot was not sent", "range", s.Range, "to", s.To, "err", s.Err)
@@ -31,7 +35,9 @@ func Listener(log *slog.Logger) observe.Listener {
 			}
 			log.Info("sent a snapshot", "range", s.Range, "to", s.To, "index", s.Index)
 		},
-		SnapshotInstalled: func(s observe.Snapshot) { log.Info("installed a snapshot", "range", s.Range, "index", s.Index) },
+		SnapshotInstalled: func(s observe.Snapshot) {
+			log.Info("installed a snapshot", "range", s.Range, "index", s.Index)
+		},
 		DiskScarce: func(s observe.Space) {
 			log.Warn("space on the disk", "scarce", s.Scarce, "free_bytes", s.Free, "reserve_bytes", s.Reserve)
 		},
@@ -61,12 +67,14 @@ func Listener(log *slog.Logger) observe.Listener {
 		},
 		PeerRejected: func(c observe.PeerConnection) {
 			peers("refused", func() {
-				log.Warn("refused a peer's connection", "address", c.Address, "node", c.Node, "class", c.Class, "error", c.Err)
+				log.Warn("refused a peer's connection", "address", c.Address, "node", c.Node, "class", c.Class,
+					"error", c.Err)
 			})
 		},
 		PeerBroken: func(c observe.PeerConnection) {
 			peers("broken", func() {
-				log.Error("broke a peer's connection", "address", c.Address, "node", c.Node, "class", c.Class, "error", c.Err)
+				log.Error("broke a peer's connection", "address", c.Address, "node", c.Node, "class", c.Class,
+					"error", c.Err)
 			})
 		},
 		Oracle: func(e observe.OracleEvent) { log.Info("oracle: "+e.Kind, oracleFields(e)...) },

@@ -25,7 +25,9 @@ func TestCrowdsGetOneLine(t *testing.T) {
 	if len(lines) != 5 {
 		t.Errorf("%d lines: %s", len(lines), &b)
 	}
-	for i, want := range []string{"port=client silent=0 refused=1 open=2 limit=2", "port=peer silent=1", "closed: it takes nothing"} {
+	for i, want := range []string{
+		"port=client silent=0 refused=1 open=2 limit=2", "port=peer silent=1", "closed: it takes nothing",
+	} {
 		if !strings.Contains(lines[i], want) {
 			t.Errorf("%q, want %q", lines[i], want)
 		}

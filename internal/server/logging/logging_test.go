@@ -92,7 +92,8 @@ func TestStuckReaderCostsLinesOnly(t *testing.T) {
 		if n := uint64(len(got)) - 2; n != lines-dropped || w.Dropped() != dropped {
 			t.Errorf("%d lines came, %d were dropped", n, w.Dropped())
 		}
-		if told := fmt.Sprintf("lines=%d", dropped); !strings.HasSuffix(got[len(got)-2], told) || !strings.Contains(got[len(got)-1], "the last line") {
+		if told := fmt.Sprintf("lines=%d", dropped); !strings.HasSuffix(got[len(got)-2], told) ||
+			!strings.Contains(got[len(got)-1], "the last line") {
 			t.Errorf("the log ends %q", got[len(got)-2:])
 		}
 	})

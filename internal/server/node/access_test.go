@@ -55,7 +55,9 @@ func TestRightsHoldOverEachWayIn(t *testing.T) {
 	put(t, anybody, "b/1", "two")
 	_, err := anybody.Access.Set(ctx, true)
 	wantReason(t, "nobody can switch access on who could not switch it off", err, denied)
-	if _, err := anybody.Access.CreateUser(ctx, &almanacv1.CreateUserRequest{User: &almanacv1.User{Name: "ann", Grants: []string{"read:default/a/*"}}}); err != nil {
+	if _, err := anybody.Access.CreateUser(ctx, &almanacv1.CreateUserRequest{
+		User: &almanacv1.User{Name: "ann", Grants: []string{"read:default/a/*"}},
+	}); err != nil {
 		t.Fatal(err)
 	}
 	rootToken, annToken := tokenFor(ctx, t, anybody, "first", "root"), tokenFor(ctx, t, anybody, "second", "ann")
@@ -81,7 +83,8 @@ func TestRightsHoldOverEachWayIn(t *testing.T) {
 		{annToken, "/v1/kv/default/a/1", http.StatusOK}, {annToken, "/v1/kv/default/b/1", http.StatusForbidden},
 		{annToken, "/v1/kv/default/?prefix=a/", http.StatusOK}, {annToken, "/v1/kv/default/", http.StatusForbidden},
 		{"", "/v1/kv/default/a/1", http.StatusUnauthorized}, {"wrong", "/v1/kv/default/a/1", http.StatusUnauthorized},
-		{"", "/metrics", http.StatusUnauthorized}, {annToken, "/metrics", http.StatusForbidden}, {rootToken, "/metrics", http.StatusOK},
+		{"", "/metrics", http.StatusUnauthorized}, {annToken, "/metrics", http.StatusForbidden},
+		{rootToken, "/metrics", http.StatusOK},
 		{annToken, "/debug/pprof/", http.StatusForbidden}, {"", "/healthz", http.StatusOK},
 	} {
 		r, err := http.NewRequestWithContext(ctx, http.MethodGet, "http://"+n.HTTPAddress()+x.path, nil)

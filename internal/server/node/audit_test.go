@@ -18,7 +18,8 @@ import (
 	"github.com/almanacdb/almanac/internal/test/poll"
 )
 
-// The audit names refusals, logins and changes, whichever way they came in, and nothing that is secret or allowed to read and write.
+// The audit names refusals, logins and changes, whichever way they came in, and nothing that is
+// secret or allowed to read and write.
 func TestAudit(t *testing.T) {
 	t.Parallel()
 	o := testOptions(t.TempDir())
@@ -52,13 +53,17 @@ func TestAudit(t *testing.T) {
 	}
 	_, err = ann.Access.ListUsers(ctx)
 	wantReason(t, "ann lists users", err, denied)
-	for path, want := range map[string]int{"/metrics": http.StatusUnauthorized, "/v1/kv/default/a": http.StatusUnauthorized} {
+	for path, want := range map[string]int{
+		"/metrics": http.StatusUnauthorized, "/v1/kv/default/a": http.StatusUnauthorized,
+	} {
 		if got := visit(ctx, t, http.DefaultClient, "GET", "http://"+n.HTTPAddress()+path, ""); got != want {
 			t.Errorf("%s: %d", path, got)
 		}
 	}
 	http.DefaultClient.CloseIdleConnections()
-	if e, err := clientv3.New(clientv3.Config{Endpoints: []string{n.Address()}, Username: "ann", Password: "guess", Context: ctx, Logger: zap.NewNop()}); err == nil {
+	if e, err := clientv3.New(clientv3.Config{
+		Endpoints: []string{n.Address()}, Username: "ann", Password: "guess", Context: ctx, Logger: zap.NewNop(),
+	}); err == nil {
 		t.Error("a wrong password works")
 		_ = e.Close()
 	}

@@ -47,10 +47,12 @@ func startSecured(t *testing.T, users map[string][]string) *securedNode {
 	put(t, c, "a", "1")
 	_, err = almanacv1.NewKeyspacesClient(s.conn).Create(s.ctx, &almanacv1.KeyspacesCreateRequest{Name: "hr"})
 	wantCode(t, "creating a keyspace", err, codes.OK)
-	_, err = almanacv1.NewEventsClient(s.conn).CreateTopic(s.ctx, &almanacv1.CreateTopicRequest{Name: "mail", Partitions: 1})
+	_, err = almanacv1.NewEventsClient(s.conn).
+		CreateTopic(s.ctx, &almanacv1.CreateTopicRequest{Name: "mail", Partitions: 1})
 	wantCode(t, "creating a topic", err, codes.OK)
 	for name, grants := range users {
-		_, err = c.Access.CreateUser(s.ctx, &almanacv1.CreateUserRequest{User: &almanacv1.User{Name: name, Grants: grants}})
+		_, err = c.Access.CreateUser(s.ctx,
+			&almanacv1.CreateUserRequest{User: &almanacv1.User{Name: name, Grants: grants}})
 		wantCode(t, "creating a user", err, codes.OK)
 		s.secrets[name] = tokenFor(s.ctx, t, c, name, name)
 	}
@@ -92,12 +94,15 @@ func TestGuardRequiresReadPermission(t *testing.T) {
 	})
 	events := almanacv1.NewEventsClient(s.conn)
 	onlyIf := &almanacv1.Guard{Keyspace: "hr", Compares: []*almanacv1.Compare{
-		{Key: []byte("salary/bob"), Value: []byte("91000"), Target: almanacv1.Compare_TARGET_VALUE, Relation: almanacv1.Compare_RELATION_EQUAL},
-		{Key: []byte("salary/c"), End: []byte("z"), Target: almanacv1.Compare_TARGET_VALUE, Relation: almanacv1.Compare_RELATION_EQUAL},
+		{Key: []byte("salary/bob"), Value: []byte("91000"), Target: almanacv1.Compare_TARGET_VALUE,
+			Relation: almanacv1.Compare_RELATION_EQUAL},
+		{Key: []byte("salary/c"), End: []byte("z"), Target: almanacv1.Compare_TARGET_VALUE,
+			Relation: almanacv1.Compare_RELATION_EQUAL},
 	}}
-	_, err := events.Publish(s.as("root"), &almanacv1.PublishRequest{Topic: "mail", Atomic: true, Events: []*almanacv1.NewEvent{
-		{MessageId: "guarded", DelayMs: 1e7, OnlyIf: onlyIf}, {MessageId: "plain", DelayMs: 2e7},
-	}})
+	_, err := events.Publish(s.as("root"),
+		&almanacv1.PublishRequest{Topic: "mail", Atomic: true, Events: []*almanacv1.NewEvent{
+			{MessageId: "guarded", DelayMs: 1e7, OnlyIf: onlyIf}, {MessageId: "plain", DelayMs: 2e7},
+		}})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -218,9 +223,12 @@ func TestAuditOmitsRestoredData(t *testing.T) {
 	t.Parallel()
 	s := startSecured(t, nil)
 	data := []byte("restored data")
-	_, _ = almanacv1.NewBackupsClient(s.conn).Load(s.as("root"), &almanacv1.BackupsLoadRequest{ // failures are audited too
+	// failures are audited too
+	_, _ = almanacv1.NewBackupsClient(s.conn).Load(s.as("root"), &almanacv1.BackupsLoadRequest{
 		Records: data, Users: [][]byte{data},
-		Targets: []*almanacv1.BackupTarget{{Name: "copy", Owner: &almanacv1.BackupOwner{Keyspace: "shop", Record: data}}},
+		Targets: []*almanacv1.BackupTarget{
+			{Name: "copy", Owner: &almanacv1.BackupOwner{Keyspace: "shop", Record: data}},
+		},
 	})
 	log := s.auditLog(t)
 	if strings.Contains(log, base64.StdEncoding.EncodeToString(data)) || !strings.Contains(log, `"name":"copy"`) {

@@ -11,8 +11,8 @@ import (
 	"github.com/almanacdb/almanac/internal/test/poll"
 )
 
-// A founding node that is away when the cluster is formed keeps its place. When it comes, it gets new
-// replicas instead of those that never began.
+// A founding node that is away when the cluster is formed keeps its place. When it comes, it gets
+// new replicas instead of those that never began.
 func TestAFounderThatIsAwayKeepsItsPlace(t *testing.T) {
 	t.Parallel()
 	options := joined(t, 3)

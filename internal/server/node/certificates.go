@@ -18,8 +18,8 @@ import (
 	"github.com/almanacdb/almanac/internal/network/transport"
 )
 
-// encrypts says whether the node encrypts its connections: if its operator gives it certificates, and if other machines reach it. With
-// Insecure alone it does not.
+// encrypts says whether the node encrypts its connections: if its operator gives it certificates,
+// and if other machines reach it. With Insecure alone it does not.
 func (o *Options) encrypts() bool {
 	return o.Certs != "" || !o.Insecure && !(ports.Local(o.Listen) && ports.Local(o.Peer) && ports.Local(o.HTTP))
 }
@@ -59,11 +59,13 @@ func (o *Options) checkCerts() error {
 
 func noCerts(dir certs.Dir) error {
 	return fault.New(fault.Invalid, "other machines reach this node, and it has no certificates in %s", dir.Path).
-		WithRemedy("copy ca.crt and ca.key of the cluster there, or make them with `almanac cert ca`; or pass --insecure if everything that reaches the node is trusted")
+		WithRemedy("copy ca.crt and ca.key of the cluster there, or make them with `almanac cert ca`; or pass " +
+			"--insecure if everything that reaches the node is trusted")
 }
 
-// encrypt makes the node's connections encrypted, if they should be. A node alone makes a CA for its cluster, and a certificate for root.
-// Where the CA's key is, a node makes its own certificate, and a new one in time and when its addresses change.
+// encrypt makes the node's connections encrypted, if they should be. A node alone makes a CA for
+// its cluster, and a certificate for root. Where the CA's key is, a node makes its own certificate,
+// and a new one in time and when its addresses change.
 func (n *Node) encrypt() error {
 	n.dial = transport.Dial
 	if !n.opts.encrypts() {
@@ -107,8 +109,8 @@ func (n *Node) renew(dir certs.Dir) error {
 	return dir.KeepNode(n.hosts()...)
 }
 
-// hosts returns the names and addresses by which others reach the node: those that it tells them, this machine for itself, and all
-// addresses of the machine if the node listens there.
+// hosts returns the names and addresses by which others reach the node: those that it tells them,
+// this machine for itself, and all addresses of the machine if the node listens there.
 func (n *Node) hosts() []string {
 	hosts := []string{"localhost", "127.0.0.1", "::1"}
 	for _, addr := range []string{n.Address(), n.PeerAddress(), n.HTTPAddress()} {
@@ -185,11 +187,13 @@ func (n *Node) warnings(now time.Time) (list []string) {
 	}
 	if n.seal.Expiry().Sub(now) <= warnBefore {
 		list = append(list, fmt.Sprintf(
-			"the certificate of the node at %s, or its CA, expires on %s: give the node a new one with almanac cert node",
+			"the certificate of the node at %s, or its CA, expires on %s: give the node a new one with almanac "+
+				"cert node",
 			n.PeerAddress(), n.seal.Expiry().Format(time.DateOnly)))
 	}
 	if n.opts.Insecure {
-		list = append(list, fmt.Sprintf("the node at %s also takes connections without encryption: once all nodes and clients encrypt, start it without --insecure",
+		list = append(list, fmt.Sprintf("the node at %s also takes connections without encryption: once all nodes "+
+			"and clients encrypt, start it without --insecure",
 			n.PeerAddress()))
 	}
 	return list

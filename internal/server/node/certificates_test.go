@@ -121,7 +121,8 @@ func TestEncryptedCluster(t *testing.T) {
 		"one with no directory": {"nowhere", "cannot be used"},
 	} {
 		_, err := connectAs(t, x.dir, nodes[0]).KV.Get(poll.Context(t, 10*time.Second), []byte("a"))
-		if err == nil || !strings.Contains(err.Error(), x.says) || !strings.Contains(err.(*client.Error).Remedy, "--certs") {
+		if err == nil || !strings.Contains(err.Error(), x.says) ||
+			!strings.Contains(err.(*client.Error).Remedy, "--certs") {
 			t.Errorf("%s gets %v", who, err)
 		}
 	}
@@ -133,7 +134,8 @@ func TestCertificatesAreMissing(t *testing.T) {
 	o := testOptions(t.TempDir())
 	o.Peer, o.Join = "0.0.0.0:0", []string{"127.0.0.1:1"}
 	_, err := Start(o)
-	if f := wantFault(t, err, fault.Invalid); !strings.Contains(f.Remedy, "ca.key") || !strings.Contains(f.Remedy, "--insecure") {
+	if f := wantFault(t, err, fault.Invalid); !strings.Contains(f.Remedy, "ca.key") ||
+		!strings.Contains(f.Remedy, "--insecure") {
 		t.Errorf("%v: %s", f, f.Remedy)
 	}
 }
@@ -143,7 +145,9 @@ func TestANodeAloneMakesItsCertificates(t *testing.T) {
 	n := &Node{opts: testOptions(t.TempDir())}
 	n.opts.setDefaults()
 	var err error
-	if n.ports, err = ports.Open(ports.Options{Listen: "127.0.0.1:0", Peer: "127.0.0.1:0", HTTP: "127.0.0.1:0", Observe: observe.Join()}); err != nil {
+	if n.ports, err = ports.Open(ports.Options{
+		Listen: "127.0.0.1:0", Peer: "127.0.0.1:0", HTTP: "127.0.0.1:0", Observe: observe.Join(),
+	}); err != nil {
 		t.Fatal(err)
 	}
 	defer n.ports.Close()
@@ -160,7 +164,8 @@ func TestANodeAloneMakesItsCertificates(t *testing.T) {
 			t.Errorf("%s: %v", path, err)
 		}
 	}
-	if now, later := n.warnings(time.Now()), n.warnings(time.Now().AddDate(2, 0, -29)); len(now) > 0 || len(later) != 1 || !strings.Contains(later[0], "almanac cert node") {
+	if now, later := n.warnings(time.Now()), n.warnings(time.Now().AddDate(2, 0, -29)); len(now) > 0 ||
+		len(later) != 1 || !strings.Contains(later[0], "almanac cert node") {
 		t.Errorf("the node warns now: %q, and 29 days before the end: %q", now, later)
 	}
 	n.opts.Join = []string{"127.0.0.1:1"}
@@ -242,18 +247,23 @@ func TestANewAuthorityUnderLoad(t *testing.T) {
 		step.user()
 		for _, n := range nodes {
 			step.node(n.opts.Certs)
-			poll.Until(t, 20*time.Second, step.what, func(context.Context) error { return errors.Join(n.renew(n.certs()), n.seal.Reload()) }) // the node does so every 10 s
+			// the node does so every 10 s
+			poll.Until(t, 20*time.Second, step.what, func(context.Context) error {
+				return errors.Join(n.renew(n.certs()), n.seal.Reload())
+			})
 		}
 		put(t, root, "a", step.what)
 	}
 	end()
 	wantValue(t, connectAs(t, filepath.Join(after.Path, certs.Root), nodes...), "a", "only the new authority counts")
-	if _, err := connectAs(t, filepath.Join(newAuthority(t).Path, certs.Root), nodes...).KV.Get(poll.Context(t, 5*time.Second), []byte("a")); err == nil {
+	if _, err := connectAs(t, filepath.Join(newAuthority(t).Path, certs.Root),
+		nodes...).KV.Get(poll.Context(t, 5*time.Second), []byte("a")); err == nil {
 		t.Error("a certificate of another authority counts")
 	}
 }
 
-// A cluster without certificates gets them without a stop: nodes take both kinds of connections until all of them encrypt.
+// A cluster without certificates gets them without a stop: nodes take both kinds of connections
+// until all of them encrypt.
 func TestAnOpenClusterCloses(t *testing.T) {
 	t.Parallel()
 	ca := newAuthority(t)
@@ -286,7 +296,8 @@ func TestAnOpenClusterCloses(t *testing.T) {
 			put(t, root, "a", fmt.Sprint(step.insecure, i))
 		}
 		end()
-		poll.Until(t, 20*time.Second, fmt.Sprintf("each node names all nodes that take clear text, with insecure = %v", step.insecure), func(ctx context.Context) error {
+		poll.Until(t, 20*time.Second, fmt.Sprintf("each node names all nodes that take clear text, with insecure = %v",
+			step.insecure), func(ctx context.Context) error {
 			for _, n := range nodes {
 				st, err := connectAs(t, filepath.Join(ca.Path, certs.Root), n).Cluster.Status(ctx)
 				if err != nil {
@@ -294,7 +305,8 @@ func TestAnOpenClusterCloses(t *testing.T) {
 				}
 				problems := strings.Join(st.GetProblems(), "\n")
 				for _, other := range nodes {
-					if strings.Contains(problems, other.PeerAddress()+" also takes connections without encryption") != step.insecure {
+					if strings.Contains(problems, other.PeerAddress()+
+						" also takes connections without encryption") != step.insecure {
 						return fmt.Errorf("node %s says of node %s: %q", n.PeerAddress(), other.PeerAddress(), problems)
 					}
 				}
@@ -310,7 +322,8 @@ func TestAnOpenClusterCloses(t *testing.T) {
 	}
 }
 
-// A node that comes with another CA, without one, or with a clock that is far off does not get into a cluster, and its log names what is wrong.
+// A node that comes with another CA, without one, or with a clock that is far off does not get into
+// a cluster, and its log names what is wrong.
 func TestAStrangerDoesNotJoin(t *testing.T) {
 	t.Parallel()
 	ca := newAuthority(t)
@@ -322,14 +335,16 @@ func TestAStrangerDoesNotJoin(t *testing.T) {
 		years int // how far its clock is ahead
 		says  string
 	}{
-		"another CA": {given(t, newAuthority(t)), 0, "has a certificate of another CA"}, "no certificates": {"", 0, "--certs"},
-		"a wrong clock": {given(t, ca), 3, "unless the clock of this machine is wrong"},
+		"another CA":      {given(t, newAuthority(t)), 0, "has a certificate of another CA"},
+		"no certificates": {"", 0, "--certs"},
+		"a wrong clock":   {given(t, ca), 3, "unless the clock of this machine is wrong"},
 	} {
 		logged, log := io.Pipe()
 		told := make(chan struct{})
 		go func() {
 			for lines := bufio.NewScanner(logged); lines.Scan(); {
-				if strings.Contains(lines.Text(), "waiting for a node in --join") && strings.Contains(lines.Text(), x.says) {
+				if strings.Contains(lines.Text(), "waiting for a node in --join") &&
+					strings.Contains(lines.Text(), x.says) {
 					close(told) // the node says it once
 				}
 			}
@@ -363,7 +378,9 @@ func TestCertificatesAreRevoked(t *testing.T) {
 	put(t, root, "a", "one")
 	add := func() {
 		t.Helper()
-		if _, err := root.Access.CreateUser(ctx, &almanacv1.CreateUserRequest{User: &almanacv1.User{Name: "ann", Grants: []string{"read:default/a"}}}); err != nil {
+		if _, err := root.Access.CreateUser(ctx, &almanacv1.CreateUserRequest{
+			User: &almanacv1.User{Name: "ann", Grants: []string{"read:default/a"}},
+		}); err != nil {
 			t.Fatal(err)
 		}
 	}

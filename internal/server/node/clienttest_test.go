@@ -18,13 +18,15 @@ import (
 	"github.com/almanacdb/almanac/internal/test/poll"
 )
 
-// The server for tests of other programs answers their clients like a node, however the topic replicates there.
+// The server for tests of other programs answers their clients like a node, however the topic
+// replicates there.
 func TestServerInMemoryAnswersLikeANode(t *testing.T) {
 	t.Parallel()
 	s := clienttest.Start()
 	t.Cleanup(s.Stop)
 	dial := clienttest.Network{"a:1": s}.DialOption()
-	inMemory, err := client.Open(t.Context(), client.Options{Endpoints: []string{"a:1"}, DialOptions: []grpc.DialOption{dial}})
+	inMemory, err := client.Open(t.Context(),
+		client.Options{Endpoints: []string{"a:1"}, DialOptions: []grpc.DialOption{dial}})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -37,19 +39,25 @@ func TestServerInMemoryAnswersLikeANode(t *testing.T) {
 		talk func(*conversation)
 	}{
 		{"topics and their limits", talkAboutTopics}, {"message ids", talkAboutIDs}, {"groups", talkAboutGroups},
-		{"dead letters", talkAboutDeadLetters}, {"missed deadlines", talkAboutDeadlines}, {"resets", talkAboutResets}, {"members", talkAboutMembers}, {"acks up to an event", talkAboutAcksUpTo},
-		{"stored events", talkAboutStoredEvents}, {"ordered groups", talkAboutOrder}, {"members that leave", talkAboutLeaving},
-		{"keys", talkAboutKeys}, {"compares", talkAboutCompares}, {"transactions", talkAboutTransactions}, {"random transactions", talkAtRandom}, {"single calls", talkWithoutStream},
+		{"dead letters", talkAboutDeadLetters}, {"missed deadlines", talkAboutDeadlines}, {"resets", talkAboutResets},
+		{"members", talkAboutMembers}, {"acks up to an event", talkAboutAcksUpTo},
+		{"stored events", talkAboutStoredEvents}, {"ordered groups", talkAboutOrder},
+		{"members that leave", talkAboutLeaving},
+		{"keys", talkAboutKeys}, {"compares", talkAboutCompares}, {"transactions", talkAboutTransactions},
+		{"random transactions", talkAtRandom}, {"single calls", talkWithoutStream},
 	} {
 		t.Run(test.name, func(t *testing.T) {
 			topic := strings.ReplaceAll(test.name, " ", "-")
 			got := &conversation{T: t, Client: inMemory, conn: conn, topic: topic}
 			test.talk(got)
 			for _, protocol := range []string{"raft", "chain"} {
-				want := &conversation{T: t, Client: real, conn: realConn, topic: topic + "-" + protocol, protocol: protocol}
+				want := &conversation{
+					T: t, Client: real, conn: realConn, topic: topic + "-" + protocol, protocol: protocol,
+				}
 				test.talk(want)
 				if !slices.Equal(want.answers, got.answers) {
-					t.Errorf("a node answers by %s\n%s\n\nand the server in memory\n%s", protocol, strings.Join(want.answers, "\n"), strings.Join(got.answers, "\n"))
+					t.Errorf("a node answers by %s\n%s\n\nand the server in memory\n%s",
+						protocol, strings.Join(want.answers, "\n"), strings.Join(got.answers, "\n"))
 				}
 			}
 		})
@@ -136,7 +144,9 @@ func talkAboutTopics(c *conversation) {
 		c.heard("altered", err, topic)
 	}
 	alter(&almanacv1.AlterTopicRequest{MaxHorizonMs: new(int64(-1))})
-	alter(&almanacv1.AlterTopicRequest{QuotaBytes: new(uint64(0)), MaxEventBytes: new(uint64(0)), DedupWindowMs: new(int64(0))})
+	alter(&almanacv1.AlterTopicRequest{
+		QuotaBytes: new(uint64(0)), MaxEventBytes: new(uint64(0)), DedupWindowMs: new(int64(0)),
+	})
 	c.publish("fits now", payload(6000))
 	alter(&almanacv1.AlterTopicRequest{RateBytes: new(uint64(1000))})
 	c.publish("the first is slow, the second waits", payload(100_000), payload(1))
@@ -177,7 +187,8 @@ func talkAboutIDs(c *conversation) {
 	c.publish("not the first of a key", key(-1))
 	results, _ := c.Events.PublishAtomic(c.ctx(), c.topic, client.NewEvent{OrderingKey: []byte("k")}, key(-1))
 	c.published("none of two", results)
-	results, _ = c.Events.PublishAtomic(c.ctx(), c.topic, client.NewEvent{OrderingKey: []byte("l")}, client.NewEvent{OrderingKey: []byte("l"), ExpectLast: new(int64(-1))})
+	results, _ = c.Events.PublishAtomic(c.ctx(), c.topic, client.NewEvent{OrderingKey: []byte("l")},
+		client.NewEvent{OrderingKey: []byte("l"), ExpectLast: new(int64(-1))})
 	c.published("both", results)
 }
 
@@ -189,7 +200,8 @@ func (c *conversation) describe(what string) {
 		return
 	}
 	for _, p := range d.GetPartitions() {
-		c.heard(what, nil, p.GetState(), p.GetLag(), p.GetOldestMs() > 0, p.GetRetrying(), p.GetDead(), p.GetInFlight(), p.GetCursor().GetDueMs() > 0)
+		c.heard(what, nil, p.GetState(), p.GetLag(), p.GetOldestMs() > 0, p.GetRetrying(), p.GetDead(), p.GetInFlight(),
+			p.GetCursor().GetDueMs() > 0)
 	}
 }
 
@@ -197,13 +209,15 @@ func (c *conversation) describe(what string) {
 func (c *conversation) group(what string, g *almanacv1.Group, err error) {
 	c.Helper()
 	p := g.GetPolicy()
-	c.heard(what, err, g.GetName(), g.GetGroupId() > 0, p.GetMode(), p.GetAckDeadlineMs(), p.GetMaxAttempts(), p.GetMaxDeliveries(),
+	c.heard(what, err, g.GetName(), g.GetGroupId() > 0, p.GetMode(), p.GetAckDeadlineMs(), p.GetMaxAttempts(),
+		p.GetMaxDeliveries(),
 		p.GetBackoffMs(), p.GetBackoffMaxMs(), p.GetWindow(), p.GetRetryLimit(), p.GetPaused(), p.GetDeadRetentionMs())
 }
 
 func (c *conversation) newGroup(what string, p *almanacv1.GroupPolicy, start *almanacv1.GroupStart) {
 	c.Helper()
-	g, err := c.Groups.Create(c.ctx(), &almanacv1.GroupsCreateRequest{Topic: c.topic, Group: "g", Policy: p, Start: start})
+	g, err := c.Groups.Create(c.ctx(),
+		&almanacv1.GroupsCreateRequest{Topic: c.topic, Group: "g", Policy: p, Start: start})
 	c.group(what, g, err)
 }
 
@@ -217,7 +231,8 @@ func talkAboutGroups(c *conversation) {
 	hour := time.Now().Add(time.Hour).UnixMilli()
 	c.newGroup("from the future", nil, &almanacv1.GroupStart{AtMs: hour})
 	c.newGroup("two starts", nil, &almanacv1.GroupStart{AtMs: 1, Position: &almanacv1.Position{}})
-	c.newGroup("made", &almanacv1.GroupPolicy{BackoffMs: new(int64(400_000)), Paused: new(true)}, &almanacv1.GroupStart{AtMs: 1})
+	c.newGroup("made", &almanacv1.GroupPolicy{BackoffMs: new(int64(400_000)), Paused: new(true)},
+		&almanacv1.GroupStart{AtMs: 1})
 	c.newGroup("made again", nil, nil)
 	c.describe("paused")
 	alter := func(p *almanacv1.GroupPolicy) {
@@ -277,7 +292,8 @@ func talkAboutDeadLetters(c *conversation) {
 	all := &almanacv1.DeadLetterSelection{Topic: c.topic, Group: "g"}
 	list := func(what string, sel *almanacv1.DeadLetterSelection, limit int) {
 		for l, err := range c.DeadLetters.List(c.ctx(), sel, limit) {
-			c.heard(what, err, l.GetNumber(), l.GetEvent().GetMessageId(), l.GetEvent().GetState(), l.GetReason(), l.GetError(), l.GetDeliveries(), l.GetFailures(), l.GetDiedMs() > 0)
+			c.heard(what, err, l.GetNumber(), l.GetEvent().GetMessageId(), l.GetEvent().GetState(), l.GetReason(),
+				l.GetError(), l.GetDeliveries(), l.GetFailures(), l.GetDiedMs() > 0)
 		}
 	}
 	c.publish("to fail", named("a")...)
@@ -300,7 +316,9 @@ func talkAboutDeadLetters(c *conversation) {
 	get("none named", all)
 	get("no partition named", &almanacv1.DeadLetterSelection{Topic: c.topic, Group: "g", Number: new(uint64(1))})
 	get("no such partition", &almanacv1.DeadLetterSelection{Topic: c.topic, Group: "g", Partition: new(uint32(9))})
-	get("no such group", &almanacv1.DeadLetterSelection{Topic: c.topic, Group: "h", Partition: new(uint32(0)), Number: new(uint64(1))})
+	get("no such group", &almanacv1.DeadLetterSelection{
+		Topic: c.topic, Group: "h", Partition: new(uint32(0)), Number: new(uint64(1)),
+	})
 	var told []uint64
 	progress := func(done uint64) { told = append(told, done) }
 	c.heard("purged", c.DeadLetters.Purge(c.ctx(), one, progress), told)
@@ -314,13 +332,17 @@ func talkAboutDeadLetters(c *conversation) {
 
 func talkAboutDeadlines(c *conversation) {
 	c.create(client.TopicOptions{})
-	c.newGroup("made", &almanacv1.GroupPolicy{AckDeadlineMs: new(int64(100)), MaxAttempts: new(uint32(2)), BackoffMs: new(int64(1))}, nil)
+	c.newGroup("made", &almanacv1.GroupPolicy{
+		AckDeadlineMs: new(int64(100)), MaxAttempts: new(uint32(2)), BackoffMs: new(int64(1)),
+	}, nil)
 	c.publish("event", named("a")...)
 	s := c.subscribe(client.SubscribeOptions{})
 	c.next("to forget", s)
 	c.next("to forget again", s)
 	poll.Until(c.T, 20*time.Second, "a dead letter", func(ctx context.Context) error {
-		l, err := c.DeadLetters.Get(ctx, &almanacv1.DeadLetterSelection{Topic: c.topic, Group: "g", Partition: new(uint32(0)), Number: new(uint64(0))})
+		l, err := c.DeadLetters.Get(ctx, &almanacv1.DeadLetterSelection{
+			Topic: c.topic, Group: "g", Partition: new(uint32(0)), Number: new(uint64(0)),
+		})
 		if err == nil {
 			c.heard("dead", nil, l.GetReason(), l.GetFailures(), l.GetDeliveries(), l.GetError())
 		}
@@ -346,13 +368,19 @@ func talkAboutResets(c *conversation) {
 	reset("no partition", &almanacv1.GroupsResetRequest{To: &almanacv1.GroupStart{Position: at}})
 	reset("no such partition", &almanacv1.GroupsResetRequest{Partition: new(uint32(7))})
 	reset("tried", &almanacv1.GroupsResetRequest{DryRun: true})
-	reset("tried from the end", &almanacv1.GroupsResetRequest{DryRun: true, To: &almanacv1.GroupStart{Rule: almanacv1.StartRule_START_RULE_LATEST}})
-	reset("from the second", &almanacv1.GroupsResetRequest{Partition: new(uint32(0)), To: &almanacv1.GroupStart{Position: at}})
+	reset("tried from the end", &almanacv1.GroupsResetRequest{
+		DryRun: true, To: &almanacv1.GroupStart{Rule: almanacv1.StartRule_START_RULE_LATEST},
+	})
+	reset("from the second", &almanacv1.GroupsResetRequest{
+		Partition: new(uint32(0)), To: &almanacv1.GroupStart{Position: at},
+	})
 	again := c.next("the second again", s)
 	c.describe("reset")
 	c.well(s.Ack(b), s.Flush(c.ctx()))
 	c.describe("an ack from before counts no more")
-	reset("from the end", &almanacv1.GroupsResetRequest{To: &almanacv1.GroupStart{Rule: almanacv1.StartRule_START_RULE_LATEST}})
+	reset("from the end", &almanacv1.GroupsResetRequest{
+		To: &almanacv1.GroupStart{Rule: almanacv1.StartRule_START_RULE_LATEST},
+	})
 	c.well(s.Ack(again), s.Flush(c.ctx()))
 	c.publish("one more", named("c")...)
 	c.next("one more", s)
@@ -415,12 +443,14 @@ func talkAboutStoredEvents(c *conversation) {
 	for e, err := range c.Events.Replay(c.ctx(), c.topic, client.ReplayOptions{}) {
 		c.heard("replayed", err, e.MessageID)
 	}
-	c.heard("replay for nobody", c.Groups.Replay(c.ctx(), c.topic, "nobody", client.ReplayOptions{}, 0, func(uint64) {}))
+	c.heard("replay for nobody", c.Groups.Replay(c.ctx(), c.topic, "nobody", client.ReplayOptions{}, 0,
+		func(uint64) {}))
 }
 
 func talkAboutOrder(c *conversation) {
 	c.create(client.TopicOptions{})
-	c.newGroup("made", &almanacv1.GroupPolicy{Mode: almanacv1.GroupMode_GROUP_MODE_ORDERED, BackoffMs: new(int64(1))}, nil)
+	c.newGroup("made", &almanacv1.GroupPolicy{Mode: almanacv1.GroupMode_GROUP_MODE_ORDERED, BackoffMs: new(int64(1))},
+		nil)
 	events := named("a1", "a2", "b1")
 	for i := range events {
 		events[i].OrderingKey = []byte(events[i].MessageID[:1])
@@ -435,8 +465,9 @@ func talkAboutOrder(c *conversation) {
 	c.describe("all is done")
 }
 
-// The client of this module lists the events that it acks; others may name the last one.
-// Members leave after one event each. What their clients had prefetched does not come nearer to the dead letters.
+// The client of this module lists the events that it acks; others may name the last one. Members
+// leave after one event each. What their clients had prefetched does not come nearer to the dead
+// letters.
 func talkAboutLeaving(c *conversation) {
 	c.create(client.TopicOptions{Partitions: 1})
 	c.newGroup("made", &almanacv1.GroupPolicy{MaxDeliveries: new(uint32(2))}, nil)
@@ -463,7 +494,9 @@ func talkAboutAcksUpTo(c *conversation) {
 		got = append(got, m.GetDeliveries().GetEvents()...)
 	}
 	ack := func(what string, a *almanacv1.Ack) {
-		c.well(stream.Send(&almanacv1.SubscribeRequest{Request: &almanacv1.SubscribeRequest_Acks{Acks: &almanacv1.SubscribeAcks{Acks: []*almanacv1.Ack{a}}}}))
+		c.well(stream.Send(&almanacv1.SubscribeRequest{
+			Request: &almanacv1.SubscribeRequest_Acks{Acks: &almanacv1.SubscribeAcks{Acks: []*almanacv1.Ack{a}}},
+		}))
 		m, err := stream.Recv()
 		c.well(err)
 		for _, r := range m.GetAckResults().GetResults() {
@@ -487,13 +520,17 @@ func talkAboutMembers(c *conversation) {
 		}
 	}
 	join("an unsound policy", client.SubscribeOptions{Policy: &almanacv1.GroupPolicy{Window: new(uint32(0))}})
-	join("two modes", client.SubscribeOptions{Mode: almanacv1.GroupMode_GROUP_MODE_ORDERED, Policy: &almanacv1.GroupPolicy{Mode: almanacv1.GroupMode_GROUP_MODE_SHARED}})
+	join("two modes", client.SubscribeOptions{
+		Mode:   almanacv1.GroupMode_GROUP_MODE_ORDERED,
+		Policy: &almanacv1.GroupPolicy{Mode: almanacv1.GroupMode_GROUP_MODE_SHARED},
+	})
 	join("new", client.SubscribeOptions{Policy: &almanacv1.GroupPolicy{MaxAttempts: new(uint32(3))}})
 	join("the same policy", client.SubscribeOptions{Policy: &almanacv1.GroupPolicy{MaxAttempts: new(uint32(3))}})
 	join("another policy", client.SubscribeOptions{Policy: &almanacv1.GroupPolicy{MaxAttempts: new(uint32(4))}})
 	join("another mode", client.SubscribeOptions{Mode: almanacv1.GroupMode_GROUP_MODE_ORDERED})
 	pause := func(paused bool) {
-		g, err := c.Groups.Alter(c.ctx(), &almanacv1.GroupsAlterRequest{Topic: c.topic, Group: "g", Policy: &almanacv1.GroupPolicy{Paused: &paused}})
+		g, err := c.Groups.Alter(c.ctx(),
+			&almanacv1.GroupsAlterRequest{Topic: c.topic, Group: "g", Policy: &almanacv1.GroupPolicy{Paused: &paused}})
 		c.group("paused", g, err)
 	}
 	pause(true)

@@ -125,7 +125,9 @@ func talkAboutCompares(c *conversation) {
 		c.well(err)
 		c.heard(what, nil, r.Succeeded)
 	}
-	relations := map[client.Relation]string{client.Equal: "=", client.Greater: ">", client.Less: "<", client.NotEqual: "!="}
+	relations := map[client.Relation]string{
+		client.Equal: "=", client.Greater: ">", client.Less: "<", client.NotEqual: "!=",
+	}
 	for _, relation := range []client.Relation{client.Equal, client.Greater, client.Less, client.NotEqual} {
 		for _, name := range []string{"a", "none"} {
 			key, with := c.key(name), name+relations[relation]
@@ -176,14 +178,23 @@ func talkAboutTransactions(c *conversation) {
 	do("nothing", client.Txn{})
 	do("reads", client.Txn{Then: []client.Op{read, client.OpRange(all, client.RangeOptions{CountOnly: true})}})
 	// The nested condition sees the state before the first write.
-	nested := client.Txn{If: []client.Compare{absent}, Then: []client.Op{put("c", "then")}, Else: []client.Op{put("c", "else")}}
-	do("writes that are read", client.Txn{If: []client.Compare{absent}, Then: []client.Op{put("b", "1"), read, client.OpTxn(nested), read}})
-	do("the other branch", client.Txn{If: []client.Compare{absent}, Then: []client.Op{put("b", "2")}, Else: []client.Op{client.OpDelete(client.Key(c.key("b"))), read}})
+	nested := client.Txn{
+		If: []client.Compare{absent}, Then: []client.Op{put("c", "then")}, Else: []client.Op{put("c", "else")},
+	}
+	do("writes that are read", client.Txn{
+		If: []client.Compare{absent}, Then: []client.Op{put("b", "1"), read, client.OpTxn(nested), read},
+	})
+	do("the other branch", client.Txn{
+		If: []client.Compare{absent}, Then: []client.Op{put("b", "2")},
+		Else: []client.Op{client.OpDelete(client.Key(c.key("b"))), read},
+	})
 	do("a key twice", client.Txn{Then: []client.Op{put("d", "1"), put("d", "2")}})
 	do("a key put and deleted", client.Txn{Then: []client.Op{put("d", "1"), client.OpDelete(all)}})
 	do("a key in both branches", client.Txn{Then: []client.Op{put("d", "1")}, Else: []client.Op{put("d", "2")}})
 	do("a key here and nested", client.Txn{Then: []client.Op{put("c", "1"), client.OpTxn(nested)}})
-	do("two deletes of a key", client.Txn{Then: []client.Op{client.OpDelete(all), client.OpDelete(client.Key(c.key("a"))), read}})
+	do("two deletes of a key", client.Txn{
+		Then: []client.Op{client.OpDelete(all), client.OpDelete(client.Key(c.key("a"))), read},
+	})
 	do("no key", client.Txn{Then: []client.Op{client.OpPut(nil, nil)}})
 	do("a compare of no key", client.Txn{If: []client.Compare{client.CompareVersion(nil, client.Equal, 0)}})
 	deep := client.Txn{Then: []client.Op{read}}
@@ -194,7 +205,8 @@ func talkAboutTransactions(c *conversation) {
 	do("17 deep", client.Txn{Then: slices.Repeat([]client.Op{client.OpTxn(deep)}, 1)})
 }
 
-// talkAtRandom says the same to every server: few keys, so that the operations often concern each other.
+// talkAtRandom says the same to every server: few keys, so that the operations often concern each
+// other.
 func talkAtRandom(c *conversation) {
 	r := rand.New(rand.NewPCG(7, 7))
 	revisions := []uint64{c.put("a", "1")}
@@ -215,7 +227,10 @@ func talkAtRandom(c *conversation) {
 	var txn func(depth int) client.Txn
 	ops := func(depth int) (list []client.Op) {
 		for range r.IntN(4) {
-			op := []client.Op{client.OpPut(key(), value()), client.OpDelete(span()), client.OpRange(span(), client.RangeOptions{Limit: r.Int64N(3)})}[r.IntN(3)]
+			op := []client.Op{
+				client.OpPut(key(), value()), client.OpDelete(span()),
+				client.OpRange(span(), client.RangeOptions{Limit: r.Int64N(3)}),
+			}[r.IntN(3)]
 			if depth < 3 && r.IntN(4) == 0 {
 				op = client.OpTxn(txn(depth + 1))
 			}
@@ -241,7 +256,8 @@ func talkAtRandom(c *conversation) {
 	c.well(err)
 }
 
-// Clients in other languages may make each call by itself, and ask for more than the one of this module does.
+// Clients in other languages may make each call by itself, and ask for more than the one of this
+// module does.
 func talkWithoutStream(c *conversation) {
 	kv := almanacv1.NewKVClient(c.conn)
 	put := func(what string, r *almanacv1.PutRequest) {
@@ -258,7 +274,9 @@ func talkWithoutStream(c *conversation) {
 	c.heard("get", err, string(g.GetKv().GetValue()), g.GetRevision() > 0)
 	found, err := kv.Range(c.ctx(), &almanacv1.RangeRequest{Key: c.key("a"), End: c.key("b"), Prefix: true})
 	c.heard("two spans", nil, grpcstatus.Code(err), found.GetCount())
-	t, err := kv.Txn(c.ctx(), &almanacv1.TxnRequest{Then: []*almanacv1.Op{{Op: &almanacv1.Op_Put{Put: &almanacv1.PutRequest{Key: c.key("a"), IfAbsent: true}}}}})
+	t, err := kv.Txn(c.ctx(), &almanacv1.TxnRequest{
+		Then: []*almanacv1.Op{{Op: &almanacv1.Op_Put{Put: &almanacv1.PutRequest{Key: c.key("a"), IfAbsent: true}}}},
+	})
 	c.heard("a condition inside a transaction", nil, grpcstatus.Code(err), t.GetSucceeded())
 	t, err = kv.Txn(c.ctx(), &almanacv1.TxnRequest{Then: []*almanacv1.Op{{}}})
 	c.heard("an empty operation", nil, grpcstatus.Code(err), t.GetSucceeded())

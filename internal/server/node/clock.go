@@ -33,10 +33,10 @@ func every(ctx context.Context, interval time.Duration, f func()) {
 }
 
 // sleepless is a clock whose monotonic time goes on while the machine sleeps. Go's own clock stands
-// still then, so a leader that wakes would trust a lease that has ended for the other nodes. Only the
-// kernel knows how long it slept, and to ask it takes twenty times as long as to ask Go's clocks. But wall
-// time goes on, too. So Mono asks the kernel each 10 ms, and at once if wall time and Go's monotonic time
-// have moved apart.
+// still then, so a leader that wakes would trust a lease that has ended for the other nodes. Only
+// the kernel knows how long it slept, and to ask it takes twenty times as long as to ask Go's
+// clocks. But wall time goes on, too. So Mono asks the kernel each 10 ms, and at once if wall time
+// and Go's monotonic time have moved apart.
 type sleepless struct {
 	*clock.System
 	both  func() (now clock.Mono, ahead time.Duration) // System's
@@ -75,9 +75,11 @@ func (c *sleepless) Mono() clock.Mono {
 	return now.Add(l.slept)
 }
 
-// look asks the kernel how long the machine has slept. Without a sleep since the last look, that stays exactly the same.
+// look asks the kernel how long the machine has slept. Without a sleep since the last look, that
+// stays exactly the same.
 func (c *sleepless) look(ahead, slept time.Duration) *look {
-	_, again := c.both()                               // before the kernel is asked, so that the next call notices a sleep in between
+	// before the kernel is asked, so that the next call notices a sleep in between
+	_, again := c.both()
 	l := &look{ahead: max(ahead, again), slept: slept} // the thread may have lost its processor between the two clocks
 	for {
 		l.at = c.System.Coarse()

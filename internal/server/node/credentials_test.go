@@ -139,12 +139,14 @@ func TestLoginIgnoresRevokedCredentials(t *testing.T) {
 	defer etcd.Close()
 	s.revoke("ann")
 
-	if code, _ := s.request("POST", "/v1/login", annsLogin, "Cookie", "almanac-session="+old); code != http.StatusNoContent {
+	if code, _ := s.request("POST", "/v1/login", annsLogin, "Cookie",
+		"almanac-session="+old); code != http.StatusNoContent {
 		t.Errorf("a browser's login returned %d", code)
 	}
 	conn, stale := s.dial(), metadata.AppendToOutgoingContext(s.ctx, "token", old)
 	s.must(almanacv1.NewAccessClient(conn).Login(stale, &almanacv1.LoginRequest{User: "ann", Password: "pens"}))
-	s.must(etcdserverpb.NewAuthClient(conn).Authenticate(stale, &etcdserverpb.AuthenticateRequest{Name: "ann", Password: "pens"}))
+	s.must(etcdserverpb.NewAuthClient(conn).
+		Authenticate(stale, &etcdserverpb.AuthenticateRequest{Name: "ann", Password: "pens"}))
 	s.must(etcd.Get(s.ctx, "a"))
 	_, err = almanacv1.NewEventsClient(conn).ListTopics(stale, &almanacv1.ListTopicsRequest{})
 	if grpcstatus.Code(err) != codes.Unauthenticated {
@@ -184,7 +186,8 @@ func TestSubscriptionSurvivesEndOfRecentLogin(t *testing.T) {
 	t.Parallel()
 	s := startWithPasswords(t)
 	s.must(s.ops.Events.CreateTopic(s.ctx, "mail", client.TopicOptions{Partitions: 1}))
-	sub, err := s.open(client.Options{User: "ann", Password: "pens"}).Events.Subscribe(s.ctx, client.SubscribeOptions{Topic: "mail", Group: "g"})
+	sub, err := s.open(client.Options{User: "ann", Password: "pens"}).Events.Subscribe(s.ctx,
+		client.SubscribeOptions{Topic: "mail", Group: "g"})
 	s.must(nil, err)
 	s.revoke("ann")
 	s.must(s.ops.Events.Publish(s.ctx, "mail", client.NewEvent{}))
@@ -282,11 +285,13 @@ func TestReceiveEndsWhenUserIsDeleted(t *testing.T) {
 	received := make(chan error, 1)
 	go func() {
 		wait := time.Minute.Milliseconds()
-		_, err := almanacv1.NewEventsClient(conn).Receive(ann, &almanacv1.ReceiveRequest{Topic: "mail", Group: "g", WaitMs: &wait})
+		_, err := almanacv1.NewEventsClient(conn).
+			Receive(ann, &almanacv1.ReceiveRequest{Topic: "mail", Group: "g", WaitMs: &wait})
 		received <- err
 	}()
 	poll.Until(t, 20*time.Second, "the call creates its group", func(context.Context) error {
-		_, err := almanacv1.NewGroupsClient(conn).Describe(ops, &almanacv1.GroupsDescribeRequest{Topic: "mail", Group: "g"})
+		_, err := almanacv1.NewGroupsClient(conn).
+			Describe(ops, &almanacv1.GroupsDescribeRequest{Topic: "mail", Group: "g"})
 		return err
 	})
 	s.must(s.ops.Access.DeleteUser(s.ctx, "ann"))
@@ -324,7 +329,8 @@ func TestAuthenticationDuringOutage(t *testing.T) {
 	login, _, err := s.open(client.Options{}).Access.Login(s.ctx, "ann", "pens", 0)
 	s.must(nil, err)
 	s.must(showing(t, nodes[1], login).Access.WhoAmI(s.ctx))
-	// If the login had waited for the stopped node's records to expire, no later change would name that node.
+	// If the login had waited for the stopped node's records to expire, no later change would name
+	// that node.
 	short, cancel := context.WithTimeout(s.ctx, 5*time.Second)
 	defer cancel()
 	r, err := showing(t, s.Node, root).Access.AlterUser(short, &almanacv1.AlterUserRequest{Name: "ann"})
@@ -352,7 +358,8 @@ func TestAuthenticationDuringOutage(t *testing.T) {
 
 	start(t, options[1])
 	poll.Until(t, 20*time.Second, "ann is served once there is a quorum", func(ctx context.Context) error {
-		_, err := almanacv1.NewAccessClient(s.dial()).WhoAmI(metadata.AppendToOutgoingContext(ctx, "token", ann), &almanacv1.WhoAmIRequest{})
+		_, err := almanacv1.NewAccessClient(s.dial()).WhoAmI(metadata.AppendToOutgoingContext(ctx, "token", ann),
+			&almanacv1.WhoAmIRequest{})
 		return err
 	})
 }
@@ -399,7 +406,8 @@ func TestSessionCookieIsSecureOverTLS(t *testing.T) {
 	config := &tls.Config{RootCAs: x509.NewCertPool()}
 	config.RootCAs.AppendCertsFromPEM(trusted)
 	browser := &http.Client{Transport: &http.Transport{TLSClientConfig: config, DisableKeepAlives: true}}
-	response, err := browser.Post("https://"+s.HTTPAddress()+"/v1/login", "application/json", strings.NewReader(annsLogin))
+	response, err := browser.Post("https://"+s.HTTPAddress()+"/v1/login", "application/json",
+		strings.NewReader(annsLogin))
 	s.must(nil, err)
 	defer response.Body.Close()
 	if cookies := response.Cookies(); len(cookies) != 1 || !cookies[0].Secure {

@@ -72,11 +72,15 @@ func all(f fate) [5]fate { return [5]fate{f, f, f, f, f} }
 const (
 	noContent = "only that it is there, or its name, means something"
 	options   = "only the names of comparer and merger and the log's directory are read"
-	manifest  = "a manifest that is cut off ends like one whose last record was never written; that files are missing then, or old ones back, may show"
-	unread    = "a block that nobody reads any more shows when it is compacted, what reads it is refused; and the newest file may be one that a " +
+	manifest  = "a manifest that is cut off ends like one whose last record was never written; that files are " +
+		"missing then, or old ones back, may show"
+	unread = "a block that nobody reads any more shows when it is compacted, what reads it is refused; and the " +
+		"newest file may be one that a " +
 		"compaction was writing, which no manifest names"
-	walEnd = "the last write may have been cut off by the crash, and a log that is cut off looks as if it had not got that far; the leader that counts " +
-		"on what is lost tells, and a later leader sends it again. That it was acknowledged does not harm while all others are whole"
+	walEnd = "the last write may have been cut off by the crash, and a log that is cut off looks as if it had not " +
+		"got that far; the leader that counts " +
+		"on what is lost tells, and a later leader sends it again. That it was acknowledged does not harm while all " +
+		"others are whole"
 )
 
 var fileKinds = []fileKind{
@@ -93,9 +97,11 @@ var fileKinds = []fileKind{
 	{pattern: "state/MANIFEST-*", want: [5]fate{rebuilt, rebuilt, rebuilt, either, rebuilt}, reason: manifest},
 	{pattern: "state/*.log", want: all(unharmed), reason: "the state store has no write-ahead log: it is empty"},
 	{pattern: "state/*.sst", want: all(either), reason: unread, prepare: flush},
-	{pattern: "state/staging/*", want: all(unharmed), prepare: stageFile, reason: "a start removes it: its snapshot is sent again"},
+	{pattern: "state/staging/*", want: all(unharmed), prepare: stageFile,
+		reason: "a start removes it: its snapshot is sent again"},
 	{pattern: "*.damaged-*/*", want: all(unharmed), reason: "nothing reads what was set aside"},
-	{pattern: "journal/HEAD", want: all(unharmed), reason: "it only serves to detect the loss of other files, and is rewritten"},
+	{pattern: "journal/HEAD", want: all(unharmed),
+		reason: "it only serves to detect the loss of other files, and is rewritten"},
 }
 
 // disk is what a node's stores are on, until it is gone.
@@ -232,7 +238,8 @@ func filesByKind(t *testing.T, dir string) map[string][]string {
 	return found
 }
 
-var everyDamage = flag.Bool("every-damage", false, "damage every kind of file in every way, not in one way each; takes a minute or two")
+var everyDamage = flag.Bool("every-damage", false,
+	"damage every kind of file in every way, not in one way each; takes a minute or two")
 
 // Whatever file of a node is damaged while it is down: nothing wrong is read, the damage is
 // named, and the node comes back from the others while they go on.
@@ -358,8 +365,9 @@ func (v *victims) damage(t *testing.T, i int, kind fileKind, d int) fate {
 		text := fmt.Sprint(failed, "\n", said, v.logs[i])
 		// Of an end that is lost only the store is known.
 		store := filepath.Dir(name)
-		lost := (kind.reason == walEnd || kind.reason == manifest) && (strings.Contains(text, fmt.Sprintf("store in %s: ", store)) ||
-			strings.Contains(text, " store holds nothing of range "))
+		lost := (kind.reason == walEnd || kind.reason == manifest) &&
+			(strings.Contains(text, fmt.Sprintf("store in %s: ", store)) ||
+				strings.Contains(text, " store holds nothing of range "))
 		if !strings.Contains(text, filepath.Base(name)) && !lost {
 			t.Errorf("it does not say what is damaged: %s", text)
 		}
@@ -378,7 +386,8 @@ func flush(t *testing.T, n *Node) {
 // spare leaves a file of the log store that nothing refers to.
 func spare(t *testing.T, n *Node) {
 	t.Helper()
-	if err := os.WriteFile(filepath.Join(n.stores.dir.Log(), "spare"), bytes.Repeat([]byte("x"), 1000), 0o600); err != nil {
+	if err := os.WriteFile(filepath.Join(n.stores.dir.Log(), "spare"), bytes.Repeat([]byte("x"), 1000),
+		0o600); err != nil {
 		t.Fatal(err)
 	}
 }

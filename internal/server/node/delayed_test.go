@@ -28,15 +28,21 @@ func TestDelayedCancelOrRescheduleSparesLaterEvent(t *testing.T) {
 	defer stop(n)
 	ctx := poll.Context(t, time.Minute)
 	var delayed func() error
-	delayFirst := func(ctx context.Context, method string, request, response any, cc *grpc.ClientConn, invoke grpc.UnaryInvoker, o ...grpc.CallOption) error {
-		if delayed != nil || method != almanacv1.Events_Cancel_FullMethodName && method != almanacv1.Events_Reschedule_FullMethodName {
+	delayFirst := func(
+		ctx context.Context, method string, request, response any, cc *grpc.ClientConn, invoke grpc.UnaryInvoker,
+		o ...grpc.CallOption,
+	) error {
+		if delayed != nil || method != almanacv1.Events_Cancel_FullMethodName &&
+			method != almanacv1.Events_Reschedule_FullMethodName {
 			return invoke(ctx, method, request, response, cc, o...)
 		}
 		sent := proto.Clone(request.(proto.Message))
 		delayed = func() error { return invoke(t.Context(), method, sent, response, cc) }
 		return grpcstatus.Error(codes.Unavailable, "the connection was reset")
 	}
-	c, err := client.Open(ctx, client.Options{Endpoints: []string{n.Address()}, DialOptions: []grpc.DialOption{grpc.WithUnaryInterceptor(delayFirst)}})
+	c, err := client.Open(ctx, client.Options{
+		Endpoints: []string{n.Address()}, DialOptions: []grpc.DialOption{grpc.WithUnaryInterceptor(delayFirst)},
+	})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -128,7 +134,8 @@ func TestAckOfDeletedGroupSparesNewGroup(t *testing.T) {
 			t.Errorf("%s: the ack returned %v", topic, err)
 		}
 		_ = s.Close(ctx) // it has ended
-		if _, groups, err := c.Events.Get(ctx, topic, client.EventRef{MessageID: "a"}); err != nil || len(groups) != 1 || groups[0].State == "acked" {
+		if _, groups, err := c.Events.Get(ctx, topic, client.EventRef{MessageID: "a"}); err != nil ||
+			len(groups) != 1 || groups[0].State == "acked" {
 			t.Errorf("%s: the new group has the event as %+v, %v", topic, groups, err)
 		}
 	}

@@ -50,7 +50,9 @@ func newFigures(m *member) *figures {
 		done(m.node.admin.GroupHour(ask).Append(nil), nil)
 	})
 	m.peers.Handle(wire.MethodProblems, func(_ base.NodeID, _ *wire.Call, done rpc.Done) {
-		f.telling.Go(func() { done((&wire.Problems{Texts: append(m.problems(), m.undecidedGuards()...)}).Append(nil), nil) })
+		f.telling.Go(func() {
+			done((&wire.Problems{Texts: append(m.problems(), m.undecidedGuards()...)}).Append(nil), nil)
+		})
 	})
 	return f
 }
@@ -85,7 +87,8 @@ func (f *figures) sample(ctx context.Context) {
 	}
 }
 
-// tell returns the figures of this node, encoded. Those who ask at about the same time get the same ones.
+// tell returns the figures of this node, encoded. Those who ask at about the same time get the same
+// ones.
 func (f *figures) tell() []byte {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -98,7 +101,9 @@ func (f *figures) tell() []byte {
 	x.Step, x.Series = f.node.admin.Series()
 	_, groups := f.surveys.Backlogs(ctx, figuresGroups)
 	for _, g := range groups {
-		x.Groups = append(x.Groups, wire.GroupLag{Topic: g.Topic, Group: g.Group, Lag: g.Lag, Retrying: g.Retrying, Dead: g.Dead, OldestMS: g.OldestMS})
+		x.Groups = append(x.Groups, wire.GroupLag{
+			Topic: g.Topic, Group: g.Group, Lag: g.Lag, Retrying: g.Retrying, Dead: g.Dead, OldestMS: g.OldestMS,
+		})
 	}
 	f.body, f.made = x.Append(nil), time.Now()
 	return f.body

@@ -15,10 +15,12 @@ import (
 func TestOverviewOfAllNodes(t *testing.T) {
 	t.Parallel()
 	nodes, c := chained(t)
-	if _, err := c.Events.CreateTopic(poll.Context(t, 20*time.Second), "calls", client.TopicOptions{Partitions: 6}); err != nil {
+	if _, err := c.Events.CreateTopic(poll.Context(t, 20*time.Second), "calls",
+		client.TopicOptions{Partitions: 6}); err != nil {
 		t.Fatal(err)
 	}
-	if _, err := c.Groups.Create(poll.Context(t, 20*time.Second), &almanacv1.GroupsCreateRequest{Topic: "calls", Group: "me"}); err != nil {
+	if _, err := c.Groups.Create(poll.Context(t, 20*time.Second),
+		&almanacv1.GroupsCreateRequest{Topic: "calls", Group: "me"}); err != nil {
 		t.Fatal(err)
 	}
 	due := make([]client.NewEvent, 30)
@@ -32,7 +34,8 @@ func TestOverviewOfAllNodes(t *testing.T) {
 			if err != nil {
 				return err
 			}
-			if len(r.Groups) != 1 || r.Groups[0].Lag != uint64(len(due)) || len(r.Nodes) != len(nodes) || len(r.Missing) > 0 || len(r.Series) == 0 {
+			if len(r.Groups) != 1 || r.Groups[0].Lag != uint64(len(due)) || len(r.Nodes) != len(nodes) ||
+				len(r.Missing) > 0 || len(r.Series) == 0 {
 				return fmt.Errorf("it is %v", r)
 			}
 			return nil

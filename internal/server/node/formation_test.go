@@ -137,12 +137,15 @@ func TestWaitingNodeIsToldToJoin(t *testing.T) {
 	}
 	for range 2 { // it may be repeated
 		cluster, id, err := join(freeAddresses(t, 1)[0], founder.PeerAddress())
-		if err != nil || cluster != founder.self.Identity().Bootstrap.Cluster.String() || id != uint64(waiting.self.Identity().Node) {
+		if err != nil || cluster != founder.self.Identity().Bootstrap.Cluster.String() ||
+			id != uint64(waiting.self.Identity().Node) {
 			t.Fatalf("joined cluster %q as node %d: %v", cluster, id, err)
 		}
-		wantValue(t, connect(t, waiting), "a", "1") // another client, because one that has met the founder may go on there
+		// another client, because one that has met the founder may go on there
+		wantValue(t, connect(t, waiting), "a", "1")
 	}
-	if _, _, err := join(other.PeerAddress()); err == nil || !strings.Contains(err.Error(), "to cluster "+other.self.Identity().Bootstrap.Cluster.String()) {
+	if _, _, err := join(other.PeerAddress()); err == nil ||
+		!strings.Contains(err.Error(), "to cluster "+other.self.Identity().Bootstrap.Cluster.String()) {
 		t.Errorf("joining a second cluster: %v", err)
 	}
 }

@@ -21,7 +21,8 @@ import (
 
 // TestMain checks that the tests' nodes leave no goroutine behind.
 func TestMain(m *testing.M) {
-	leaktest.Main(m, goleak.IgnoreAnyFunction("github.com/cockroachdb/pebble/v2/vfs.(*diskHealthCheckingFS).startTickerLocked.func1"))
+	leaktest.Main(m, goleak.IgnoreAnyFunction(
+		"github.com/cockroachdb/pebble/v2/vfs.(*diskHealthCheckingFS).startTickerLocked.func1"))
 }
 
 // testOptions are of a quick node of its own on free ports.
@@ -106,7 +107,8 @@ func connect(t *testing.T, nodes ...*Node) *client.Client {
 
 func put(t *testing.T, c *client.Client, key, value string) {
 	t.Helper()
-	// The outcome of a write may be unknown, after the death of a node or on a slow machine. It can be repeated.
+	// The outcome of a write may be unknown, after the death of a node or on a slow machine. It can
+	// be repeated.
 	poll.Until(t, 20*time.Second, "put "+key, func(ctx context.Context) error {
 		_, err := c.KV.Put(ctx, []byte(key), []byte(value))
 		return err
@@ -150,7 +152,8 @@ func chained(t *testing.T, adjust ...func(*Options)) ([]*Node, *client.Client) {
 	members(t, nodes)
 	c := connect(t, nodes...)
 	poll.Until(t, 20*time.Second, "the keyspace k", func(ctx context.Context) error {
-		_, err := c.Keyspaces.Create(ctx, &almanacv1.KeyspacesCreateRequest{Name: "k", Protocol: "chain", IfNotExists: true})
+		_, err := c.Keyspaces.Create(ctx,
+			&almanacv1.KeyspacesCreateRequest{Name: "k", Protocol: "chain", IfNotExists: true})
 		return err
 	})
 	return nodes, c

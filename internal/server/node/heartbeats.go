@@ -14,8 +14,8 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 )
 
-// heartbeatEvery is the time between heartbeats. In a large cluster it is a millisecond for each node, so
-// that placement hears a thousand a second at most.
+// heartbeatEvery is the time between heartbeats. In a large cluster it is a millisecond for each
+// node, so that placement hears a thousand a second at most.
 const heartbeatEvery = 300 * time.Millisecond
 
 // savedRootDelay is how long a restarted node waits for the current access records before it
@@ -32,7 +32,9 @@ type heartbeats struct {
 
 func newHeartbeats(m *member) *heartbeats {
 	h := &heartbeats{member: m, started: m.clock.Mono()}
-	h.reporter = liveness.Reporter{Store: m.store, Node: m.node.self.Descriptor, Locality: m.node.opts.Locality, Capacity: h.capacity}
+	h.reporter = liveness.Reporter{
+		Store: m.store, Node: m.node.self.Descriptor, Locality: m.node.opts.Locality, Capacity: h.capacity,
+	}
 	return h
 }
 
@@ -92,7 +94,8 @@ func (h *heartbeats) beat(ctx context.Context) error {
 	return nil
 }
 
-// heed goes by the latest change of who may do what, which placement has told in answer to a question. 0: it knows of none, or was not sure.
+// heed goes by the latest change of who may do what, which placement has told in answer to a
+// question. 0: it knows of none, or was not sure.
 func (h *heartbeats) heed(ctx context.Context, change uint64, asked clock.Mono) error {
 	now, known := h.guard.Known()
 	if known && change <= now {
@@ -105,7 +108,8 @@ func (h *heartbeats) heed(ctx context.Context, change uint64, asked clock.Mono) 
 	}
 	if book.Rules.On { // before anybody relies on it: a restart must not forget it
 		if err := h.node.self.SaveRoot(book); err != nil { // a full disk must not delay a revocation
-			h.node.opts.Logger.Warn("cannot save root's credentials; after a restart, root will need a quorum", "err", err)
+			h.node.opts.Logger.Warn("cannot save root's credentials; after a restart, root will need a quorum",
+				"err", err)
 		}
 		err = h.node.self.SetClosed(true)
 	}

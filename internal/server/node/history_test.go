@@ -18,7 +18,8 @@ import (
 func TestCompactKeyspace(t *testing.T) {
 	c := connect(t, start(t, testOptions(t.TempDir())))
 	ctx := poll.Context(t, 20*time.Second)
-	if _, err := c.Keyspaces.Create(ctx, &almanacv1.KeyspacesCreateRequest{Name: "k", SplitAt: [][]byte{[]byte("m")}}); err != nil {
+	if _, err := c.Keyspaces.Create(ctx,
+		&almanacv1.KeyspacesCreateRequest{Name: "k", SplitAt: [][]byte{[]byte("m")}}); err != nil {
 		t.Fatal(err)
 	}
 	put := func(keyspace, key, value string) uint64 {
@@ -61,8 +62,10 @@ func TestCompactKeyspace(t *testing.T) {
 		at       uint64
 		want     client.Reason
 	}{
-		{"k", first, "compacted"}, {"k", second, "compacted"}, {"k", 5, "compacted"}, {"none", 0, "not_found"}, {"system", 0, "invalid_argument"},
-		{"k", uint64(base.TimestampAt(time.Now().Add(time.Hour).UnixMilli())), "future_revision"}, {"k", 1<<64 - 1, "future_revision"},
+		{"k", first, "compacted"}, {"k", second, "compacted"}, {"k", 5, "compacted"}, {"none", 0, "not_found"},
+		{"system", 0, "invalid_argument"},
+		{"k", uint64(base.TimestampAt(time.Now().Add(time.Hour).UnixMilli())), "future_revision"},
+		{"k", 1<<64 - 1, "future_revision"},
 	} {
 		if _, err := c.Keyspaces.Compact(ctx, x.keyspace, x.at); client.ReasonOf(err) != x.want {
 			t.Errorf("%s at %d: %v, not %s", x.keyspace, x.at, err, x.want)
@@ -77,8 +80,8 @@ func TestCompactKeyspace(t *testing.T) {
 	}
 }
 
-// By default a keyspace gives up what is older than a day once it is overwritten. It keeps what it has promised, and the keyspace of
-// etcd's clients keeps all.
+// By default a keyspace gives up what is older than a day once it is overwritten. It keeps what it
+// has promised, and the keyspace of etcd's clients keeps all.
 func TestHistoryPolicy(t *testing.T) {
 	c := connect(t, start(t, testOptions(t.TempDir())))
 	ctx := poll.Context(t, 20*time.Second)
@@ -110,7 +113,8 @@ func TestHistoryPolicy(t *testing.T) {
 	}
 	const day = 24 * time.Hour
 	poll.Until(t, 20*time.Second, "two horizons", func(context.Context) error {
-		if auto, hour := ago("auto", day+time.Hour), ago("hour", 2*time.Hour); auto != "compacted" || hour != "compacted" {
+		if auto, hour := ago("auto", day+time.Hour), ago("hour", 2*time.Hour); auto != "compacted" ||
+			hour != "compacted" {
 			return fmt.Errorf("%q and %q", auto, hour)
 		}
 		return nil
@@ -122,7 +126,8 @@ func TestHistoryPolicy(t *testing.T) {
 		if why := ago(x.keyspace, x.ago); why != "" {
 			t.Errorf("%s does not have its history of %v ago: %s", x.keyspace, x.ago, why)
 		}
-		if kv, err := c.WithKeyspace(x.keyspace).Get(ctx, []byte("a"), client.At(first[x.keyspace])); err != nil || len(kv.Value) != 300<<10 {
+		if kv, err := c.WithKeyspace(x.keyspace).Get(ctx, []byte("a"), client.At(first[x.keyspace])); err != nil ||
+			len(kv.Value) != 300<<10 {
 			t.Errorf("%s lost a version: %v", x.keyspace, err)
 		}
 	}
@@ -143,11 +148,14 @@ func TestHistoryPolicy(t *testing.T) {
 		return err
 	})
 	for _, ms := range []int64{599_999, 1, -2, 1 << 62, -1 << 63} {
-		if _, err := c.Keyspaces.Alter(ctx, &almanacv1.KeyspacesAlterRequest{Name: "auto", HistoryMs: &ms}); client.ReasonOf(err) != client.ReasonInvalid {
+		if _, err := c.Keyspaces.Alter(ctx, &almanacv1.KeyspacesAlterRequest{Name: "auto",
+			HistoryMs: &ms}); client.ReasonOf(err) != client.ReasonInvalid {
 			t.Errorf("a history of %d ms: %v", ms, err)
 		}
 	}
-	if k, err := c.Keyspaces.Alter(ctx, &almanacv1.KeyspacesAlterRequest{Name: "default", HistoryMs: new(int64(600_000))}); err != nil || k.GetHistoryMs() != 600_000 {
+	if k, err := c.Keyspaces.Alter(ctx, &almanacv1.KeyspacesAlterRequest{
+		Name: "default", HistoryMs: new(int64(600_000)),
+	}); err != nil || k.GetHistoryMs() != 600_000 {
 		t.Errorf("%v, %v", k, err)
 	}
 	poll.Until(t, 20*time.Second, "a horizon of the default keyspace", func(context.Context) error {

@@ -76,7 +76,8 @@ func ask(ctx context.Context, n *Node, method, path string) (status int, body st
 func TestAPIOverHTTPCanBeOff(t *testing.T) {
 	t.Parallel()
 	n := start(t, testOptions(t.TempDir()))
-	if code, body, err := ask(t.Context(), n, "PUT", "/v1/kv/default/k"); code != 503 || !strings.Contains(body, "--http-api") {
+	if code, body, err := ask(t.Context(), n, "PUT", "/v1/kv/default/k"); code != 503 ||
+		!strings.Contains(body, "--http-api") {
 		t.Errorf("%d %s %v", code, body, err)
 	}
 	if code, body, err := ask(t.Context(), n, "GET", "/healthz"); code != 200 {
@@ -115,7 +116,8 @@ func TestHTTPOfAWaitingNode(t *testing.T) {
 	o := joined(t, 1)[0]
 	o.HTTPAPI = true
 	n := start(t, o)
-	if code, body, err := ask(t.Context(), n, "GET", "/v1/kv/default/k"); code != 503 || !strings.Contains(body, "almanac init --endpoints "+n.Address()) {
+	if code, body, err := ask(t.Context(), n, "GET", "/v1/kv/default/k"); code != 503 ||
+		!strings.Contains(body, "almanac init --endpoints "+n.Address()) {
 		t.Errorf("%d %s %v", code, body, err)
 	}
 	if _, err := connect(t, n).Cluster.Init(t.Context()); err != nil {

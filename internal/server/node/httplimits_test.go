@@ -10,7 +10,8 @@ import (
 	"github.com/almanacdb/almanac/client"
 )
 
-// A request that is too large even for the transport gets an error with the limit that applies to it.
+// A request that is too large even for the transport gets an error with the limit that applies to
+// it.
 func TestOversizedRequestsNameTheNodesLimits(t *testing.T) {
 	t.Parallel()
 	o := testOptions(t.TempDir())
@@ -20,7 +21,8 @@ func TestOversizedRequestsNameTheNodesLimits(t *testing.T) {
 	for _, x := range []struct{ method, path, want string }{
 		{"PUT", "/v1/kv/default/k", "16777216"}, {"POST", "/v1/topics/t/events", "4194304"},
 	} {
-		r, err := http.NewRequestWithContext(t.Context(), x.method, "http://"+n.HTTPAddress()+x.path, bytes.NewReader(large))
+		r, err := http.NewRequestWithContext(t.Context(), x.method, "http://"+n.HTTPAddress()+x.path,
+			bytes.NewReader(large))
 		if err != nil {
 			t.Fatal(err)
 		}

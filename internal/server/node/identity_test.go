@@ -46,8 +46,8 @@ func copied(t *testing.T, dir string) string {
 }
 
 // Two nodes of three acknowledged a write. One of them comes back with nothing, beside the one that
-// never heard of it: they must not be taken for a majority. With the third it joins as a new node, which
-// takes the place of the old one.
+// never heard of it: they must not be taken for a majority. With the third it joins as a new node,
+// which takes the place of the old one.
 func TestAnEmptiedNodeIsANewNode(t *testing.T) {
 	tier.Long(t)
 	t.Parallel()
@@ -110,7 +110,8 @@ func TestAnOldCopyOfADataDirectoryIsRefused(t *testing.T) {
 		put(t, c, "b", "2")
 		poll.Until(t, 20*time.Second, "the others know of its restart", func(context.Context) error {
 			for _, n := range nodes[:2] {
-				if known := n.self.Identity().Known; len(known) != 3 || known[2].Incarnation != nodes[2].self.Descriptor().Incarnation {
+				if known := n.self.Identity().Known; len(known) != 3 ||
+					known[2].Incarnation != nodes[2].self.Descriptor().Incarnation {
 					return errors.New("not yet")
 				}
 			}
@@ -136,7 +137,8 @@ func TestAnOldCopyOfADataDirectoryIsRefused(t *testing.T) {
 	}
 }
 
-// Two processes with the same data would vote twice, and acknowledge writes that the other one lacks.
+// Two processes with the same data would vote twice, and acknowledge writes that the other one
+// lacks.
 func TestACopiedDataDirectoryRunsOnce(t *testing.T) {
 	t.Parallel()
 	options, nodes := three(t)

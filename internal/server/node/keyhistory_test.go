@@ -13,7 +13,8 @@ import (
 	"github.com/almanacdb/almanac/internal/test/poll"
 )
 
-// A key's history has each write of it, deletes too, as far back as its keyspace keeps them, also through a node without a replica.
+// A key's history has each write of it, deletes too, as far back as its keyspace keeps them, also
+// through a node without a replica.
 func TestHistoryOfAKey(t *testing.T) {
 	t.Parallel()
 	_, nodes := three(t)

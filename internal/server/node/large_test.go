@@ -19,15 +19,16 @@ import (
 	"github.com/almanacdb/almanac/internal/test/poll"
 )
 
-// gRPC's clients take messages of 4 MiB, unless their program raises that. So keys and events that fit into such messages reach
-// all of them, whatever else is in the same answer.
+// gRPC's clients take messages of 4 MiB, unless their program raises that. So keys and events that
+// fit into such messages reach all of them, whatever else is in the same answer.
 func TestAnswersAreCutForClientsWithDefaults(t *testing.T) {
 	t.Parallel()
 	o := testOptions(t.TempDir())
 	o.Memory = 1 << 30 // for large chunks
 	n := start(t, o)
 	c, conn := connect(t, n), rawConnection(t, n.Address())
-	if _, err := c.Events.CreateTopic(poll.Context(t, 20*time.Second), "t", client.TopicOptions{Partitions: 2}); err != nil {
+	if _, err := c.Events.CreateTopic(poll.Context(t, 20*time.Second), "t",
+		client.TopicOptions{Partitions: 2}); err != nil {
 		t.Fatal(err)
 	}
 	const size = 4<<20 - 1<<10
@@ -38,7 +39,8 @@ func TestAnswersAreCutForClientsWithDefaults(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	scan, err := almanacv1.NewKVClient(conn).Scan(poll.Context(t, 20*time.Second), &almanacv1.ScanRequest{ChunkBytes: 4 << 20})
+	scan, err := almanacv1.NewKVClient(conn).
+		Scan(poll.Context(t, 20*time.Second), &almanacv1.ScanRequest{ChunkBytes: 4 << 20})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -51,7 +53,8 @@ func TestAnswersAreCutForClientsWithDefaults(t *testing.T) {
 	if keys != 3 || !errors.Is(err, io.EOF) {
 		t.Errorf("a scan returned %d of 3 keys, then %v", keys, err)
 	}
-	list, err := almanacv1.NewEventsClient(conn).List(poll.Context(t, 20*time.Second), &almanacv1.EventsListRequest{Topic: "t"})
+	list, err := almanacv1.NewEventsClient(conn).
+		List(poll.Context(t, 20*time.Second), &almanacv1.EventsListRequest{Topic: "t"})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -99,8 +102,10 @@ func TestAnEventThatIsTooLargeForItsClient(t *testing.T) {
 	if ends != 2 {
 		t.Fatalf("two large events ended %d streams, not one", ends-1)
 	}
-	// Another member that takes more gets them. It need not say so, and may break off its streams once it has acked.
-	taker := almanacv1.NewEventsClient(rawConnection(t, n.Address(), grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(8<<20))))
+	// Another member that takes more gets them. It need not say so, and may break off its streams
+	// once it has acked.
+	taker := almanacv1.NewEventsClient(rawConnection(t, n.Address(),
+		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(8<<20))))
 	for large := 0; large < 2; {
 		if err := takeEvents(ctx, taker, group, func(d *almanacv1.Delivery) bool {
 			if len(d.Payload) != 4<<20 {
@@ -115,14 +120,19 @@ func TestAnEventThatIsTooLargeForItsClient(t *testing.T) {
 }
 
 // takeEvents acks what a member of a group gets until take returns false.
-func takeEvents(ctx context.Context, events almanacv1.EventsClient, group string, take func(*almanacv1.Delivery) bool) error {
+func takeEvents(
+	ctx context.Context, events almanacv1.EventsClient, group string, take func(*almanacv1.Delivery) bool,
+) error {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	s, err := events.Subscribe(ctx)
 	if err != nil {
 		return err
 	}
-	policy := &almanacv1.GroupPolicy{BackoffMs: new(int64(100)), BackoffMaxMs: new(int64(100)), MaxAttempts: new(uint32(1000)), MaxDeliveries: new(uint32(1000))}
+	policy := &almanacv1.GroupPolicy{
+		BackoffMs: new(int64(100)), BackoffMaxMs: new(int64(100)), MaxAttempts: new(uint32(1000)),
+		MaxDeliveries: new(uint32(1000)),
+	}
 	open := &almanacv1.SubscribeOpen{Topic: "t", Group: group, Credits: 10, Policy: policy}
 	if err := s.Send(&almanacv1.SubscribeRequest{Request: &almanacv1.SubscribeRequest_Open{Open: open}}); err != nil {
 		return err
@@ -137,8 +147,13 @@ func takeEvents(ctx context.Context, events almanacv1.EventsClient, group string
 		for _, d := range m.GetDeliveries().GetEvents() {
 			more = take(d) && more
 			acked++
-			ack := &almanacv1.Ack{AckId: acked, Partition: d.Partition, Positions: []*almanacv1.Position{d.Position}, Generation: d.Generation}
-			if err := s.Send(&almanacv1.SubscribeRequest{Request: &almanacv1.SubscribeRequest_Acks{Acks: &almanacv1.SubscribeAcks{Acks: []*almanacv1.Ack{ack}}}}); err != nil {
+			ack := &almanacv1.Ack{
+				AckId: acked, Partition: d.Partition, Positions: []*almanacv1.Position{d.Position},
+				Generation: d.Generation,
+			}
+			if err := s.Send(&almanacv1.SubscribeRequest{
+				Request: &almanacv1.SubscribeRequest_Acks{Acks: &almanacv1.SubscribeAcks{Acks: []*almanacv1.Ack{ack}}},
+			}); err != nil {
 				return err
 			}
 		}
@@ -146,7 +161,8 @@ func takeEvents(ctx context.Context, events almanacv1.EventsClient, group string
 	return nil
 }
 
-// A client that says what it takes learns what to change, and the calls beside it on the same stream go on.
+// A client that says what it takes learns what to change, and the calls beside it on the same
+// stream go on.
 func TestAnAnswerThatIsTooLargeForItsClient(t *testing.T) {
 	t.Parallel()
 	n := start(t, testOptions(t.TempDir()))
@@ -166,7 +182,9 @@ func TestAnAnswerThatIsTooLargeForItsClient(t *testing.T) {
 	}
 	var calls []*almanacv1.StreamCall
 	for i, key := range []string{"large", "small"} {
-		calls = append(calls, &almanacv1.StreamCall{Id: uint64(i), Request: &almanacv1.StreamCall_Get{Get: &almanacv1.GetRequest{Key: []byte(key)}}})
+		calls = append(calls, &almanacv1.StreamCall{
+			Id: uint64(i), Request: &almanacv1.StreamCall_Get{Get: &almanacv1.GetRequest{Key: []byte(key)}},
+		})
 	}
 	if err := s.Send(&almanacv1.StreamRequest{Calls: calls}); err != nil {
 		t.Fatal(err)
@@ -178,7 +196,8 @@ func TestAnAnswerThatIsTooLargeForItsClient(t *testing.T) {
 		}
 		for _, r := range m.Replies {
 			got++
-			if r.Id == 0 && r.GetError().GetDetail().GetReason() != "too_large" || r.Id == 1 && !bytes.Equal(r.GetGet().GetKv().GetValue(), []byte("x")) {
+			if r.Id == 0 && r.GetError().GetDetail().GetReason() != "too_large" ||
+				r.Id == 1 && !bytes.Equal(r.GetGet().GetKv().GetValue(), []byte("x")) {
 				t.Errorf("call %d: %.200v", r.Id, r)
 			}
 		}

@@ -29,24 +29,28 @@ func TestNodesWithoutLeases(t *testing.T) {
 	for _, n := range nodes {
 		var info client.ReadInfo
 		from := client.ReadFrom(client.ReadSource(memberOf(n).store.Node()))
-		if kv, err := k.Get(poll.Context(t, 20*time.Second), []byte("a"), from, client.Explain(&info)); err != nil || string(kv.Value) != "2" || info.Path != "tail" {
+		if kv, err := k.Get(poll.Context(t, 20*time.Second), []byte("a"), from, client.Explain(&info)); err != nil ||
+			string(kv.Value) != "2" || info.Path != "tail" {
 			t.Errorf("read %v, %v, %+v", kv, err, info)
 		}
 	}
 	if lease := shown(t, nodes, "almanac_chain_lease_seconds"); lease != 0 {
 		t.Errorf("a node has a lease for %v s", lease)
 	}
-	if _, err := c.Events.CreateTopic(poll.Context(t, 20*time.Second), "t", client.TopicOptions{IfNotExists: true, Partitions: 1}); err != nil {
+	if _, err := c.Events.CreateTopic(poll.Context(t, 20*time.Second), "t",
+		client.TopicOptions{IfNotExists: true, Partitions: 1}); err != nil {
 		t.Fatal(err)
 	}
 	s, err := c.Events.Subscribe(poll.Context(t, 20*time.Second), client.SubscribeOptions{Topic: "t", Group: "g"})
 	if err != nil {
 		t.Fatal(err)
 	}
-	if _, err := c.Events.Publish(poll.Context(t, 20*time.Second), "t", client.NewEvent{Due: time.Now().Add(100 * time.Millisecond)}); err != nil {
+	if _, err := c.Events.Publish(poll.Context(t, 20*time.Second), "t",
+		client.NewEvent{Due: time.Now().Add(100 * time.Millisecond)}); err != nil {
 		t.Fatal(err)
 	}
-	if events, err := s.NextBatch(poll.Context(t, 20*time.Second), 1); err != nil || len(events) != 1 || events[0].Lateness() < 0 {
+	if events, err := s.NextBatch(poll.Context(t, 20*time.Second), 1); err != nil || len(events) != 1 ||
+		events[0].Lateness() < 0 {
 		t.Errorf("got %v, %v", events, err)
 	}
 }

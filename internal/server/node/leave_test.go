@@ -9,8 +9,8 @@ import (
 	"github.com/almanacdb/almanac/internal/test/poll"
 )
 
-// A node that stops goes on reporting until placement has taken its replicas out of their chains. So nobody waits for the end of
-// its lease, which it still holds here.
+// A node that stops goes on reporting until placement has taken its replicas out of their chains.
+// So nobody waits for the end of its lease, which it still holds here.
 func TestANodeThatStopsLeavesItsChains(t *testing.T) {
 	t.Parallel()
 	nodes, c := chained(t)
@@ -23,7 +23,8 @@ func TestANodeThatStopsLeavesItsChains(t *testing.T) {
 			return err
 		}
 		for _, m := range chains[0].GetMembers() {
-			if m.GetNodeId() == uint64(leaves.store.Node()) && m.GetRole() == "out" && chains[0].GetHead() != m.GetNodeId() {
+			if m.GetNodeId() == uint64(leaves.store.Node()) &&
+				m.GetRole() == "out" && chains[0].GetHead() != m.GetNodeId() {
 				return nil
 			}
 		}

@@ -57,11 +57,15 @@ func TestStartRefuses(t *testing.T) {
 		{"client port in use", func(o *Options) { o.Listen = n.Address() }, fault.Unavailable, "--listen"},
 		{"peer port in use", func(o *Options) { o.Peer = n.PeerAddress() }, fault.Unavailable, "--peer"},
 		{"HTTP port in use", func(o *Options) { o.HTTP = n.HTTPAddress() }, fault.Unavailable, "--http"},
-		{"address of another machine", func(o *Options) { o.Listen, o.Insecure = "192.0.2.1:7400", true }, fault.Unavailable, "--listen"},
+		{"address of another machine", func(o *Options) { o.Listen, o.Insecure = "192.0.2.1:7400", true },
+			fault.Unavailable, "--listen"},
 		{"no port", func(o *Options) { o.Peer = "127.0.0.1" }, fault.Invalid, "HOST:PORT"},
 		{"port too high", func(o *Options) { o.HTTP = "127.0.0.1:70000" }, fault.Invalid, "--http"},
-		{"not loopback", func(o *Options) { o.Listen, o.Join = "0.0.0.0:0", []string{"127.0.0.1:1"} }, fault.Invalid, "--insecure"},
-		{"all addresses", func(o *Options) { o.Peer, o.Join = ":0", []string{"127.0.0.1:1"} }, fault.Invalid, "--insecure"},
+		{"not loopback", func(o *Options) {
+			o.Listen, o.Join = "0.0.0.0:0", []string{"127.0.0.1:1"}
+		}, fault.Invalid, "--insecure"},
+		{"all addresses", func(o *Options) { o.Peer, o.Join = ":0", []string{"127.0.0.1:1"} }, fault.Invalid,
+			"--insecure"},
 		{"no certificates", func(o *Options) { o.Certs = o.DataDir }, fault.Invalid, "almanac cert"},
 		{"unreachable for others", func(o *Options) {
 			o.Peer, o.Insecure, o.Join = "0.0.0.0:0", true, []string{"127.0.0.1:1"}

@@ -17,7 +17,8 @@ import (
 	"github.com/almanacdb/almanac/internal/test/poll"
 )
 
-// A password opens the node to our client, to a browser and to etcd's clients, and to nobody who guesses.
+// A password opens the node to our client, to a browser and to etcd's clients, and to nobody who
+// guesses.
 func TestPasswords(t *testing.T) {
 	t.Parallel()
 	o := testOptions(t.TempDir())
@@ -35,7 +36,8 @@ func TestPasswords(t *testing.T) {
 		}
 	}
 	as := func(user, password string) *client.Client {
-		c, err := client.Open(t.Context(), client.Options{Endpoints: []string{n.Address()}, User: user, Password: password})
+		c, err := client.Open(t.Context(),
+			client.Options{Endpoints: []string{n.Address()}, User: user, Password: password})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -54,7 +56,9 @@ func TestPasswords(t *testing.T) {
 	_, err = as("bob", "pens").KV.Get(ctx, []byte("a"))
 	wantReason(t, "an unknown user", err, unproved)
 
-	e, err := clientv3.New(clientv3.Config{Endpoints: []string{n.Address()}, Username: "root", Password: "secret", Context: ctx, Logger: zap.NewNop()})
+	e, err := clientv3.New(clientv3.Config{
+		Endpoints: []string{n.Address()}, Username: "root", Password: "secret", Context: ctx, Logger: zap.NewNop(),
+	})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -83,7 +87,8 @@ func TestPasswords(t *testing.T) {
 	}
 
 	end := writes(t, root) // others notice nothing
-	if _, err := root.Access.AlterUser(ctx, &almanacv1.AlterUserRequest{Name: "ann", Password: new("erasers")}); err != nil {
+	if _, err := root.Access.AlterUser(ctx,
+		&almanacv1.AlterUserRequest{Name: "ann", Password: new("erasers")}); err != nil {
 		t.Fatal(err)
 	}
 	renewed := as("ann", "erasers")

@@ -63,8 +63,17 @@ func newMember(n *Node) (m *member, err error) {
 	m.directory = bootstrap.NewDirectory(id.Bootstrap.Nodes, id.Known, []base.NodeDescriptor{n.self.Descriptor()})
 	// The transport comes first, because the peers and the store send through it.
 	m.transport, err = transport.NewLinks(transport.Options{
-		Self: n.self.Descriptor(), Cluster: id.Bootstrap.Cluster, Dial: n.dial, Resolve: m.directory.Peer, Meet: m.directory.Meet, Handler: receiver{m},
-		Carrier: n.opts.PeerTransport, Logger: n.opts.Logger, Queues: transport.EachQueue(int(n.memory.queue)), Listener: m.transportListener(), Observe: n.listener,
+		Self:     n.self.Descriptor(),
+		Cluster:  id.Bootstrap.Cluster,
+		Dial:     n.dial,
+		Resolve:  m.directory.Peer,
+		Meet:     m.directory.Meet,
+		Handler:  receiver{m},
+		Carrier:  n.opts.PeerTransport,
+		Logger:   n.opts.Logger,
+		Queues:   transport.EachQueue(int(n.memory.queue)),
+		Listener: m.transportListener(),
+		Observe:  n.listener,
 	})
 	if err != nil {
 		return nil, err
@@ -74,25 +83,41 @@ func newMember(n *Node) (m *member, err error) {
 		m.transport.Close()
 		return nil, err
 	}
-	m.placement = placement.New(placement.Options{Store: m.store, Peers: m.peers, Logger: n.opts.Logger, Observe: n.listener, Bootstrap: &id.Bootstrap, Closed: id.FormedClosed, DownAfter: n.opts.DownAfter})
+	m.placement = placement.New(placement.Options{
+		Store:     m.store,
+		Peers:     m.peers,
+		Logger:    n.opts.Logger,
+		Observe:   n.listener,
+		Bootstrap: &id.Bootstrap,
+		Closed:    id.FormedClosed,
+		DownAfter: n.opts.DownAfter,
+	})
 	m.router = router.New(router.Options{
 		Store: m.store, Peers: m.peers,
-		// The gates limit how many requests of this node's clients are in one range at once. Our own
-		// clients all come through the node that leads the range. So there is room to fill a group
-		// commit many times over, or a link of 100 ms at 7,500 requests a second, and so little that
-		// nobody waits long.
+		// The gates limit how many requests of this node's clients are in one range at once. Our
+		// own clients all come through the node that leads the range. So there is room to fill a
+		// group commit many times over, or a link of 100 ms at 7,500 requests a second, and so
+		// little that nobody waits long.
 		RangeLimiter: &admission.RangeLimiter{
 			MaxInFlight: 768, MaxWaiting: 12288, MaxWait: 250 * time.Millisecond, StallGrace: time.Second,
 			OnReject: func() { n.listener.Busy(observe.Range) },
 		},
 		System: m.systemRange, Observe: n.listener,
 	})
-	m.txns = txn.New(txn.Options{Router: m.router, Store: m.store, Peers: m.peers, Number: rand.Uint64, Observe: n.listener})
+	m.txns = txn.New(txn.Options{
+		Router: m.router, Store: m.store, Peers: m.peers, Number: rand.Uint64, Observe: n.listener,
+	})
 	m.events = events.New(events.Options{Router: m.router, Store: m.store, Peers: m.peers, Deliveries: n.memory.pushed})
-	m.backups = backups.New(backups.Options{Router: m.router, Store: m.store, Peers: m.peers, Events: m.events, Number: rand.Uint64})
+	m.backups = backups.New(backups.Options{
+		Router: m.router, Store: m.store, Peers: m.peers, Events: m.events, Number: rand.Uint64,
+	})
 	m.guard = auth.New(auth.Options{
-		Mono: m.clock.Mono, OracleMS: func() int64 { return cmp.Or(m.store.Timestamps().OracleTime(), m.clock.WallMS()) },
-		Validity: wire.PermissionsValidity * 9 / 10, Closed: id.Closed, Encrypted: n.seal != nil, Audit: n.audit.log,
+		Mono:      m.clock.Mono,
+		OracleMS:  func() int64 { return cmp.Or(m.store.Timestamps().OracleTime(), m.clock.WallMS()) },
+		Validity:  wire.PermissionsValidity * 9 / 10,
+		Closed:    id.Closed,
+		Encrypted: n.seal != nil,
+		Audit:     n.audit.log,
 	})
 	m.figures = newFigures(m)
 	m.servers = newServers(m)
@@ -120,7 +145,8 @@ func (m *member) start(ctx context.Context) error {
 		*events.Surveys
 	}{m.store, m.store.Timestamps(), events.NewSurveys(m.events)})
 	h := newHeartbeats(m)
-	beating, silence := context.WithCancel(context.WithoutCancel(ctx)) // placement must hear of this node while it stops
+	// placement must hear of this node while it stops
+	beating, silence := context.WithCancel(context.WithoutCancel(ctx))
 	m.silence = silence
 	n.work.Go(func() { h.run(beating) })
 	n.work.Go(func() { h.watchDisk(ctx) })
@@ -173,8 +199,9 @@ const (
 	answersLast = 500 * time.Millisecond
 )
 
-// handOver gives the leadership of this node's ranges to other nodes, and has its replicas leave their chains, as
-// far as that works in time. The channel delivers once the peers know the new leaders.
+// handOver gives the leadership of this node's ranges to other nodes, and has its replicas leave
+// their chains, as far as that works in time. The channel delivers once the peers know the new
+// leaders.
 func (m *member) handOver(ctx context.Context) (told <-chan time.Time) {
 	ctx, cancel := context.WithTimeout(ctx, handsOver)
 	defer cancel()
@@ -250,25 +277,33 @@ func (m *member) openStore(id *bootstrap.Identity) (err error) {
 		steady = clock.Never
 	}
 	m.store, err = store.Open(store.Options{
-		Node: id.Node, Instance: id.Instance, Clock: m.clock, Steady: steady, Tick: o.Tick, ElectionTicks: o.ElectionTicks,
-		Workers: max(2, runtime.GOMAXPROCS(0)/2),
-		Log:     s.log, Engine: s.states, Transport: m.transport, Peers: m.peers,
-		Oracle:      oracle.Options{MaxClockOffsetMS: o.MaxClockOffset.Milliseconds()},
-		Logger:      o.Logger,
-		Observe:     n.listener,
-		Dispatch:    dispatch.Options{Memory: n.memory.handout, TimerResolution: o.TimerResolution},
-		Limits:      store.Limits{VersionCacheBytes: int(n.memory.heads), Scans: n.memory.scans},
-		Machines:    store.Machines{base.ProtocolRaft: n.raft, base.ProtocolChain: n.chain},
-		Proposals:   n.memory.proposals,
-		Unsaved:     n.memory.unsaved,
-		Snapshots:   n.memory.snapshots,
-		Reads:       &admission.MemoryLimiter{Bytes: n.memory.requests},
-		Recover:     func(h *base.Holder) { m.txns.Recover(h) },
-		Decide:      func(r base.RangeID) { m.txns.Decide(r) },
-		SystemNodes: func() []base.NodeID { return systemNodes(m.systemRange()) },
-		Spare:       newProcessors().Spare,
-		Fatal:       n.failure.set,
-		LogDamaged:  func(err error) { s.damaged("log", unreadable(s.dir.Log(), err)) },
+		Node:          id.Node,
+		Instance:      id.Instance,
+		Clock:         m.clock,
+		Steady:        steady,
+		Tick:          o.Tick,
+		ElectionTicks: o.ElectionTicks,
+		Workers:       max(2, runtime.GOMAXPROCS(0)/2),
+		Log:           s.log,
+		Engine:        s.states,
+		Transport:     m.transport,
+		Peers:         m.peers,
+		Oracle:        oracle.Options{MaxClockOffsetMS: o.MaxClockOffset.Milliseconds()},
+		Logger:        o.Logger,
+		Observe:       n.listener,
+		Dispatch:      dispatch.Options{Memory: n.memory.handout, TimerResolution: o.TimerResolution},
+		Limits:        store.Limits{VersionCacheBytes: int(n.memory.heads), Scans: n.memory.scans},
+		Machines:      store.Machines{base.ProtocolRaft: n.raft, base.ProtocolChain: n.chain},
+		Proposals:     n.memory.proposals,
+		Unsaved:       n.memory.unsaved,
+		Snapshots:     n.memory.snapshots,
+		Reads:         &admission.MemoryLimiter{Bytes: n.memory.requests},
+		Recover:       func(h *base.Holder) { m.txns.Recover(h) },
+		Decide:        func(r base.RangeID) { m.txns.Decide(r) },
+		SystemNodes:   func() []base.NodeID { return systemNodes(m.systemRange()) },
+		Spare:         newProcessors().Spare,
+		Fatal:         n.failure.set,
+		LogDamaged:    func(err error) { s.damaged("log", unreadable(s.dir.Log(), err)) },
 	})
 	return unreadable(s.dir.Path(), err)
 }

@@ -17,8 +17,8 @@ import (
 	"github.com/almanacdb/almanac/internal/test/poll"
 )
 
-// Programs that only know HTTP get events at one node and ack them at another one, while the leader of the topic dies. Nothing is lost or comes
-// early.
+// Programs that only know HTTP get events at one node and ack them at another one, while the leader
+// of the topic dies. Nothing is lost or comes early.
 func TestMembersOverHTTP(t *testing.T) {
 	t.Parallel()
 	options := joined(t, 3)
@@ -31,7 +31,8 @@ func TestMembersOverHTTP(t *testing.T) {
 	}
 	members(t, nodes)
 	poll.Until(t, 20*time.Second, "a topic", func(ctx context.Context) error {
-		_, err := connect(t, nodes...).Events.CreateTopic(ctx, "t", client.TopicOptions{Partitions: 2, IfNotExists: true})
+		_, err := connect(t, nodes...).Events.CreateTopic(ctx, "t",
+			client.TopicOptions{Partitions: 2, IfNotExists: true})
 		return err
 	})
 	const events = 60
@@ -66,7 +67,8 @@ func TestMembersOverHTTP(t *testing.T) {
 			if err := json.Unmarshal([]byte(line), &e); err != nil {
 				t.Fatalf("%s: %v", line, err)
 			}
-			if early := e.DueMS - time.Now().UnixMilli(); early > 250 { // the oracle knows the time of the others to within a message
+			// the oracle knows the time of the others to within a message
+			if early := e.DueMS - time.Now().UnixMilli(); early > 250 {
 				t.Errorf("%s came %d ms early", e.MessageID, early)
 			}
 			ids[e.ID] = e.MessageID
@@ -114,7 +116,8 @@ func leaderOf(t *testing.T, nodes []*Node, topic string) (lead int) {
 
 // say sends a request about the topic t, and returns the body of the answer.
 func say(ctx context.Context, n *Node, method, path, body string) (string, error) {
-	r, err := http.NewRequestWithContext(ctx, method, "http://"+n.HTTPAddress()+"/v1/topics/t/"+path, strings.NewReader(body))
+	r, err := http.NewRequestWithContext(ctx, method, "http://"+n.HTTPAddress()+"/v1/topics/t/"+path,
+		strings.NewReader(body))
 	if err != nil {
 		return "", err
 	}

@@ -36,10 +36,10 @@ import (
 //	                       again, 256 bytes each                                  event at a time
 //	heads          M/32    newest versions of keys that were used last            read from the state store
 //
-// The rest, about a sixth, is for copies on their way, for what the state store holds for scans, and for
-// garbage before it is collected. The node does not count it. Go's own memory limit is 7/8 M, because Go
-// exceeds it while many requests come at once, less the part that C holds if the binary was built with cgo.
-// The program itself, about 26 MiB of mapped file, comes on top.
+// The rest, about a sixth, is for copies on their way, for what the state store holds for scans,
+// and for garbage before it is collected. The node does not count it. Go's own memory limit is 7/8
+// M, because Go exceeds it while many requests come at once, less the part that C holds if the
+// binary was built with cgo. The program itself, about 26 MiB of mapped file, comes on top.
 type memory struct {
 	budget    int64
 	cache     int64
@@ -58,14 +58,15 @@ type memory struct {
 	scans     int // that run at a time
 }
 
-// memtables is the size of the state store's memtables, and how many of them may be in memory before
-// writes wait.
+// memtables is the size of the state store's memtables, and how many of them may be in memory
+// before writes wait.
 type memtables struct {
 	bytes int64
 	count int
 }
 
-// scanBudget is how much of the budget allows one more scan at a time. A scan of values of 512 KiB holds a few MiB while it runs.
+// scanBudget is how much of the budget allows one more scan at a time. A scan of values of 512 KiB
+// holds a few MiB while it runs.
 const scanBudget = 64 << 20
 
 func shareOut(m int64) *memory {
@@ -104,7 +105,10 @@ func (m *memory) parts(s *stores) []admin.MemoryPart {
 	for _, p := range []struct {
 		name string
 		pool *admission.Pool
-	}{{"requests", m.requests}, {"proposals", m.proposals}, {"subscriptions", m.pushed}, {"streams", m.streams}, {"snapshots", m.snapshots}, {"unsaved", m.unsaved}, {"logs", m.recent}, {"handout", m.handout}} {
+	}{
+		{"requests", m.requests}, {"proposals", m.proposals}, {"subscriptions", m.pushed}, {"streams", m.streams},
+		{"snapshots", m.snapshots}, {"unsaved", m.unsaved}, {"logs", m.recent}, {"handout", m.handout},
+	} {
 		list = append(list, admin.MemoryPart{Name: p.name, Budget: p.pool.Limit(), Used: p.pool.Used(), Counted: true})
 	}
 	return list
@@ -117,9 +121,9 @@ const (
 	returnAt   = 16 << 20 // less is not worth returning
 )
 
-// tendHeap sets how much garbage Go lets pile up, unless GOGC says it, and gives memory back to the machine once
-// a load is over, until ctx ends. The runtime alone waits for a collection, which comes late when little is allocated, and then keeps
-// memory that it may need again.
+// tendHeap sets how much garbage Go lets pile up, unless GOGC says it, and gives memory back to the
+// machine once a load is over, until ctx ends. The runtime alone waits for a collection, which
+// comes late when little is allocated, and then keeps memory that it may need again.
 func (m *memory) tendHeap(ctx context.Context) {
 	before, quiet, percent := heap{}, 0, 0
 	told := os.Getenv("GOGC") != ""
@@ -141,9 +145,10 @@ func (m *memory) tendHeap(ctx context.Context) {
 	})
 }
 
-// gcPercent lets garbage pile up until it is as much as what is live, or room. With less room a process that holds little would
-// spend its time on collections. With more, each allocation would touch memory that was not used lately: the machine has to find a page
-// for it, which costs up to 16 µs under a hypervisor, far more than to collect garbage and use its pages again.
+// gcPercent lets garbage pile up until it is as much as what is live, or room. With less room a
+// process that holds little would spend its time on collections. With more, each allocation would
+// touch memory that was not used lately: the machine has to find a page for it, which costs up to
+// 16 µs under a hypervisor, far more than to collect garbage and use its pages again.
 func gcPercent(live, room uint64) int {
 	return 100 * int(min(max(room/max(live, 1), 1), 8))
 }

@@ -10,8 +10,8 @@ import (
 	"github.com/almanacdb/almanac/internal/test/poll"
 )
 
-// A node that holds little lets garbage pile up to its room, but never to more than eight times what is live; one that holds much to as
-// much as that.
+// A node that holds little lets garbage pile up to its room, but never to more than eight times
+// what is live; one that holds much to as much as that.
 func TestGarbageIsCollectedByWhatIsLive(t *testing.T) {
 	const mib = 1 << 20
 	for _, test := range []struct{ live, room, percent int }{
@@ -23,13 +23,15 @@ func TestGarbageIsCollectedByWhatIsLive(t *testing.T) {
 	}
 }
 
-// Invariant 10: a small node runs two scans at a time, of keys or of events. Others wait for them. Reads of one key do not.
+// Invariant 10: a small node runs two scans at a time, of keys or of events. Others wait for them.
+// Reads of one key do not.
 func TestScansWaitForEachOther(t *testing.T) {
 	t.Parallel()
 	n := start(t, testOptions(t.TempDir()))
 	c := connect(t, n)
 	put(t, c, "k", "v")
-	if _, err := c.Events.CreateTopic(poll.Context(t, 20*time.Second), "t", client.TopicOptions{Partitions: 1}); err != nil {
+	if _, err := c.Events.CreateTopic(poll.Context(t, 20*time.Second), "t",
+		client.TopicOptions{Partitions: 1}); err != nil {
 		t.Fatal(err)
 	}
 	scans := map[string]func(context.Context) error{
@@ -69,7 +71,8 @@ func TestScansWaitForEachOther(t *testing.T) {
 	}
 }
 
-// A node that has no room for another client's stream has done nothing of what the client sent on it. So that is no reason to doubt.
+// A node that has no room for another client's stream has done nothing of what the client sent on
+// it. So that is no reason to doubt.
 func TestAClientWithoutRoomForItsStreamHearsBusy(t *testing.T) {
 	t.Parallel()
 	n := start(t, testOptions(t.TempDir()))

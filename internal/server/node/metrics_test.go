@@ -38,15 +38,16 @@ func TestMetricsOfChains(t *testing.T) {
 	}
 	const clean, leases = `almanac_reads_total{path="clean"}`, "almanac_chain_lease_seconds"
 	before := shown(t, nodes, clean)
-	poll.Until(t, 20*time.Second, "a read that the node serves without contacting another node", func(ctx context.Context) error {
-		if _, err := k.Get(ctx, []byte("a")); err != nil {
-			return err
-		}
-		if shown(t, nodes, clean) == before || shown(t, nodes, leases) == 0 {
-			return fmt.Errorf("%v clean reads, %v s of leases", shown(t, nodes, clean), shown(t, nodes, leases))
-		}
-		return nil
-	})
+	poll.Until(t, 20*time.Second, "a read that the node serves without contacting another node",
+		func(ctx context.Context) error {
+			if _, err := k.Get(ctx, []byte("a")); err != nil {
+				return err
+			}
+			if shown(t, nodes, clean) == before || shown(t, nodes, leases) == 0 {
+				return fmt.Errorf("%v clean reads, %v s of leases", shown(t, nodes, clean), shown(t, nodes, leases))
+			}
+			return nil
+		})
 	poll.Until(t, 20*time.Second, "three replicas that serve", func(context.Context) error {
 		if n := shown(t, nodes, `almanac_chain_replicas{role="serving"}`); n != 3 {
 			return fmt.Errorf("%v do", n)
@@ -63,7 +64,8 @@ func TestMetricsOfChains(t *testing.T) {
 	}
 	poll.Until(t, 20*time.Second, "another order", func(ctx context.Context) error {
 		_, err := c.Cluster.ChangeChain(ctx, &almanacv1.ChangeChainRequest{
-			RangeId: chains[0].GetRangeId(), Change: &almanacv1.ChangeChainRequest_Reorder{Reorder: &almanacv1.ChainOrder{NodeIds: order}},
+			RangeId: chains[0].GetRangeId(),
+			Change:  &almanacv1.ChangeChainRequest_Reorder{Reorder: &almanacv1.ChainOrder{NodeIds: order}},
 		})
 		return err
 	})

@@ -70,11 +70,18 @@ func Start(o Options) (*Node, error) {
 		pages = dashboard.New()
 	}
 	n.admin = admin.New(admin.Options{
-		Pages:   pages,
-		Groups:  o.MetricsGroups,
-		Version: o.Version, Logger: o.Logger, Address: n.Address, Memory: o.Memory,
-		Parts: func() []admin.MemoryPart { return n.memory.parts(&n.stores) },
-		Disk:  n.stores.disk, Failed: n.failure.get, LogDropped: o.LogDropped, AuditLost: n.audit.lost, CertificateEnds: n.certificateEnds,
+		Pages:           pages,
+		Groups:          o.MetricsGroups,
+		Version:         o.Version,
+		Logger:          o.Logger,
+		Address:         n.Address,
+		Memory:          o.Memory,
+		Parts:           func() []admin.MemoryPart { return n.memory.parts(&n.stores) },
+		Disk:            n.stores.disk,
+		Failed:          n.failure.get,
+		LogDropped:      o.LogDropped,
+		AuditLost:       n.audit.lost,
+		CertificateEnds: n.certificateEnds,
 	})
 	n.audit.open(o.Audit, o.Logger)
 	n.listener = observe.Join(logging.Listener(o.Logger), n.admin.Listener())
@@ -106,7 +113,8 @@ func (n *Node) open() (err error) {
 		return err
 	}
 	if most := n.ports.Client.Limit(); most < o.Limits.Connections {
-		o.Logger.Warn("the limit of open files leaves room for fewer client connections than --max-connections; raise it, by ulimit -n or LimitNOFILE",
+		o.Logger.Warn("the limit of open files leaves room for fewer client connections than --max-connections; "+
+			"raise it, by ulimit -n or LimitNOFILE",
 			"connections", most, "asked", o.Limits.Connections)
 	}
 	// The stores need Self, which reads its identity in them; Self needs the addresses.
@@ -243,6 +251,6 @@ func (n *Node) PeerAddress() string { return n.ports.Peer.Address }
 // DataDir returns the absolute path of the data directory.
 func (n *Node) DataDir() string { return n.stores.dir.Path() }
 
-// Failed delivers the error that the node can't go on with. It delivers nil if the node has left its
-// cluster.
+// Failed delivers the error that the node can't go on with. It delivers nil if the node has left
+// its cluster.
 func (n *Node) Failed() <-chan error { return n.failure.errs }

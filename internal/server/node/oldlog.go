@@ -21,7 +21,8 @@ func (s *stores) upgradeLog() error {
 	if !used {
 		return s.convertLog()
 	}
-	s.logger.Warn("the data directory contains a log store of an earlier release, which is not used", "directory", s.dir.OldLog(),
+	s.logger.Warn("the data directory contains a log store of an earlier release, which is not used", "directory",
+		s.dir.OldLog(),
 		"remedy", "remove it once `almanac cluster status` reports no problems")
 	return nil
 }
@@ -47,7 +48,8 @@ func (s *stores) journalInUse() (bool, error) {
 	return false, errors.Join(err, journal.Close())
 }
 
-// convertLog copies the log store of a data directory of format 8 to a journal. If it is interrupted, the next start does it anew.
+// convertLog copies the log store of a data directory of format 8 to a journal. If it is
+// interrupted, the next start does it anew.
 func (s *stores) convertLog() error {
 	old, fresh, began := s.dir.OldLog(), s.dir.Log()+".new", time.Now()
 	s.logger.Info("converting the log store to a new format; this needs as much space again", "directory", old)

@@ -26,12 +26,14 @@ func downgrade(t *testing.T, dir string) {
 	format := filepath.Join(dir, "FORMAT")
 	b, err := os.ReadFile(format)
 	b = []byte(strings.Replace(string(b), fmt.Sprint(datadir.Format), "8", 1))
-	if err := errors.Join(err, copyAll(from, to), to.Close(), from.Close(), os.RemoveAll(filepath.Join(dir, "journal")), os.WriteFile(format, b, 0o600)); err != nil {
+	if err := errors.Join(err, copyAll(from, to), to.Close(), from.Close(), os.RemoveAll(filepath.Join(dir, "journal")),
+		os.WriteFile(format, b, 0o600)); err != nil {
 		t.Fatal(err)
 	}
 }
 
-// An old log store is converted once. What an interrupted conversion has left does no harm, and damage in the old one is found.
+// An old log store is converted once. What an interrupted conversion has left does no harm, and
+// damage in the old one is found.
 func TestOldLogIsConverted(t *testing.T) {
 	t.Parallel()
 	o := testOptions(t.TempDir())
@@ -88,7 +90,8 @@ func TestOldLogSurvivesStartWithoutIt(t *testing.T) {
 				t.Fatal(err)
 			}
 			format := []byte("almanac data directory, format 9\n")
-			if err := errors.Join(j.Close(), os.WriteFile(filepath.Join(o.DataDir, "FORMAT"), format, 0o600)); err != nil {
+			if err := errors.Join(j.Close(),
+				os.WriteFile(filepath.Join(o.DataDir, "FORMAT"), format, 0o600)); err != nil {
 				t.Fatal(err)
 			}
 		},

@@ -27,7 +27,8 @@ type Options struct {
 	PeerTransport transport.Carrier // of the messages to other nodes; default: TCP
 	Locality      base.Locality
 	Memory        int64 // bytes the process should stay within
-	// Certs is the directory with the node's certificates. The default is one in DataDir, if other machines reach the node.
+	// Certs is the directory with the node's certificates. The default is one in DataDir, if other
+	// machines reach the node.
 	Certs string
 	// Insecure says that the node takes connections without encryption, also from other machines.
 	Insecure bool
@@ -41,14 +42,16 @@ type Options struct {
 	// MetricsGroups is how many groups have metrics of their own.
 	MetricsGroups int
 
-	// TimerResolution is how much later than their time events may fall due or be tried again: whole milliseconds, 1 ms to 1 s.
+	// TimerResolution is how much later than their time events may fall due or be tried again:
+	// whole milliseconds, 1 ms to 1 s.
 	TimerResolution time.Duration
 
 	MaxClockOffset time.Duration // default 500 ms
-	// RoundsOnly says that the node holds no leases: it asks others before each read, because its clock may stand still.
+	// RoundsOnly says that the node holds no leases: it asks others before each read, because its
+	// clock may stand still.
 	RoundsOnly bool
-	// DownAfter is how long a node may be silent before others take over its replicas. The node that
-	// leads the system range decides. Default 5 min.
+	// DownAfter is how long a node may be silent before others take over its replicas. The node
+	// that leads the system range decides. Default 5 min.
 	DownAfter     time.Duration
 	Tick          time.Duration // default 100 ms
 	ElectionTicks int           // default 10
@@ -58,7 +61,8 @@ type Options struct {
 	// LargeEventDelay is the gateway's option of that name; for tests.
 	LargeEventDelay time.Duration
 
-	// Now is the machine's clock, by which the node judges certificates until it knows the oracle's time. Default: time.Now.
+	// Now is the machine's clock, by which the node judges certificates until it knows the oracle's
+	// time. Default: time.Now.
 	Now func() time.Time
 
 	// Storage, if set, adjusts how a store ("log" or "state") is opened; for tests that
@@ -88,7 +92,9 @@ type Limits struct {
 const maxBatchBytes = 24 << 20
 
 func (l *Limits) validate() error {
-	for _, v := range []int{l.KeyBytes, l.EtcdBytes, l.PayloadBytes, l.BatchBytes, l.BatchEvents, l.Connections, int(l.DueAhead)} {
+	for _, v := range []int{
+		l.KeyBytes, l.EtcdBytes, l.PayloadBytes, l.BatchBytes, l.BatchEvents, l.Connections, int(l.DueAhead),
+	} {
 		if v < 0 {
 			return fault.New(fault.Invalid, "a limit is negative").WithRemedy("give limits above 0, or leave them out")
 		}
@@ -113,10 +119,12 @@ func (o *Options) Validate() error {
 			WithRemedy("give the node at least %dMiB, and no more than the machine has", MinMemory>>20)
 	}
 	if o.MetricsGroups < 0 || o.MetricsGroups > 10_000 {
-		return fault.New(fault.Invalid, "--metrics-groups of %d is out of bounds", o.MetricsGroups).WithRemedy("give a number from 0 to 10,000")
+		return fault.New(fault.Invalid, "--metrics-groups of %d is out of bounds",
+			o.MetricsGroups).WithRemedy("give a number from 0 to 10,000")
 	}
 	if r := o.TimerResolution; r < time.Millisecond || r > time.Second || r%time.Millisecond != 0 {
-		return fault.New(fault.Invalid, "--timer-resolution of %s is out of bounds", r).WithRemedy("give whole milliseconds, from 1ms to 1s")
+		return fault.New(fault.Invalid, "--timer-resolution of %s is out of bounds",
+			r).WithRemedy("give whole milliseconds, from 1ms to 1s")
 	}
 	if err := cmp.Or(o.PeerTransport, transport.TCP).Check(); err != nil {
 		return err
@@ -125,14 +133,17 @@ func (o *Options) Validate() error {
 		return err
 	}
 	if o.MaxClockOffset < 0 {
-		return fault.New(fault.Invalid, "--max-clock-offset %s is negative", o.MaxClockOffset).WithRemedy("use 0 for the default of 500ms")
+		return fault.New(fault.Invalid, "--max-clock-offset %s is negative",
+			o.MaxClockOffset).WithRemedy("use 0 for the default of 500ms")
 	}
 	if o.DownAfter != 0 && o.DownAfter < allocator.MinDownAfter {
-		return fault.New(fault.Invalid, "--down-after %s is too short: a node that restarts would lose its replicas", o.DownAfter).
+		return fault.New(fault.Invalid, "--down-after %s is too short: a node that restarts would lose its replicas",
+			o.DownAfter).
 			WithRemedy("use at least %s", allocator.MinDownAfter)
 	}
 	for _, a := range [...]struct{ flag, addr string }{
-		{"listen", o.Listen}, {"peer", o.Peer}, {"http", o.HTTP}, {"advertise", o.Advertise}, {"advertise-peer", o.AdvertisePeer},
+		{"listen", o.Listen}, {"peer", o.Peer}, {"http", o.HTTP}, {"advertise", o.Advertise},
+		{"advertise-peer", o.AdvertisePeer},
 	} {
 		told := a.flag == "advertise" || a.flag == "advertise-peer"
 		if told && a.addr == "" {

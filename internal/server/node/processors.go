@@ -8,7 +8,8 @@ import (
 	"github.com/prometheus/procfs"
 )
 
-// processors knows how much processor time the node could have besides what it uses. Safe for concurrent use.
+// processors knows how much processor time the node could have besides what it uses. Safe for
+// concurrent use.
 type processors struct {
 	mu    sync.Mutex
 	last  usage
@@ -46,11 +47,12 @@ func readUsage() (usage, error) {
 	return u, err
 }
 
-// usageGrain is the shortest time over which usage says something, because the kernel counts it in ticks of 10 ms.
+// usageGrain is the shortest time over which usage says something, because the kernel counts it in
+// ticks of 10 ms.
 const usageGrain = 200 * time.Millisecond
 
-// Spare returns how many processors were idle lately, as far as the node may use them: in a container it may have fewer than the machine.
-// Where the system does not tell, one counts as idle.
+// Spare returns how many processors were idle lately, as far as the node may use them: in a
+// container it may have fewer than the machine. Where the system does not tell, one counts as idle.
 func (p *processors) Spare() float64 {
 	p.mu.Lock()
 	defer p.mu.Unlock()

@@ -13,9 +13,10 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 )
 
-// A damaged store ends the node (S6). The node notes that in its data directory. The next start, which
-// is this one if the damage shows while the stores are opened, sets both stores aside and begins with
-// empty ones, as another instance of the node. The cluster replaces the replicas that it held.
+// A damaged store ends the node (S6). The node notes that in its data directory. The next start,
+// which is this one if the damage shows while the stores are opened, sets both stores aside and
+// begins with empty ones, as another instance of the node. The cluster replaces the replicas that
+// it held.
 
 // open opens the data directory and both stores in it, after a repair if they need one.
 func (s *stores) open(path string) (err error) {
@@ -76,7 +77,8 @@ func (s *stores) setAside(what string) error {
 	if err != nil {
 		return err
 	}
-	s.logger.Error("a store is damaged; both are set aside, and the replicas in them are lost: the cluster makes new ones of each range that has a majority left",
+	s.logger.Error("a store is damaged; both are set aside, and the replicas in them are lost: the cluster makes new "+
+		"ones of each range that has a majority left",
 		"damage", what, "set_aside", strings.Join(aside, " "),
 		"remedy", "check the disk; remove what was set aside once `almanac cluster status` names no problem")
 	return nil
@@ -101,11 +103,13 @@ func (s *stores) repairable(damage error) error {
 		}
 	}
 	if nodes = max(nodes, len(id.Bootstrap.Nodes)); catalogue.DefaultReplicas(nodes) == 1 {
-		return fault.Wrap(f.Kind, damage, "with %d nodes there is one replica of everything, and nothing to repair this one from", nodes).
+		return fault.Wrap(f.Kind, damage,
+			"with %d nodes there is one replica of everything, and nothing to repair this one from", nodes).
 			WithRemedy(remedy, s.dir.Path())
 	}
 	if _, ok := id.System.ReplicaOn(id.Node); ok && len(id.System.Replicas) == 1 {
-		return fault.Wrap(f.Kind, damage, "this node holds the only replica of the system range, so there is nothing to repair it from").
+		return fault.Wrap(f.Kind, damage,
+			"this node holds the only replica of the system range, so there is nothing to repair it from").
 			WithRemedy(remedy, s.dir.Path())
 	}
 	return nil
@@ -133,7 +137,8 @@ func (s *stores) damaged(store string, err error) {
 		s.logger.Error("cannot note that a store is damaged", "err", merr)
 	}
 	s.fail(fault.Wrap(fault.Corrupt, err, "this node needs new stores").
-		WithRemedy("check the disk, then start the node again: it sets its stores aside and gets new replicas from other nodes"))
+		WithRemedy("check the disk, then start the node again: it sets its stores aside and gets new replicas from " +
+			"other nodes"))
 }
 
 // refused ends the node because its data directory is an old one, or a copy: it lacks writes and

@@ -64,8 +64,8 @@ func damage(t *testing.T, dir, pattern string) {
 	}
 }
 
-// powerCutImage copies a running node's directory as a power cut would leave it. crash stops the node
-// and replaces the directory with that copy.
+// powerCutImage copies a running node's directory as a power cut would leave it. crash stops the
+// node and replaces the directory with that copy.
 func powerCutImage(t *testing.T, n *Node, dir string) (crash func()) {
 	t.Helper()
 	image := t.TempDir()
@@ -102,8 +102,10 @@ func missing(ctx context.Context, n *Node) error {
 	id := n.self.Identity()
 	for _, d := range ranges {
 		own, ok := d.ReplicaOn(id.Node)
-		if !ok || own.Instance != id.Instance || own.Role != base.RoleVoter || len(d.Replicas) != 3 || m.store.Replica(d.Range) == nil {
-			return fmt.Errorf("range %d has replicas %+v, and node %d is instance %d", d.Range, d.Replicas, id.Node, id.Instance)
+		if !ok || own.Instance != id.Instance || own.Role != base.RoleVoter || len(d.Replicas) != 3 ||
+			m.store.Replica(d.Range) == nil {
+			return fmt.Errorf("range %d has replicas %+v, and node %d is instance %d",
+				d.Range, d.Replicas, id.Node, id.Instance)
 		}
 	}
 	return nil
@@ -131,15 +133,16 @@ func aside(t *testing.T, dir string) []string {
 	return list
 }
 
-// A node with a damaged store starts, sets both stores aside, and gets new replicas in place of those
-// that it lost. It is still the node that it was.
+// A node with a damaged store starts, sets both stores aside, and gets new replicas in place of
+// those that it lost. It is still the node that it was.
 func TestDamagedNodeGetsNewReplicas(t *testing.T) {
 	tier.Long(t)
 	t.Parallel()
 	options, nodes := three(t)
 	c := connect(t, nodes...)
 
-	if _, err := c.Events.CreateTopic(poll.Context(t, 20*time.Second), "t", client.TopicOptions{IfNotExists: true, Partitions: 4}); err != nil {
+	if _, err := c.Events.CreateTopic(poll.Context(t, 20*time.Second), "t",
+		client.TopicOptions{IfNotExists: true, Partitions: 4}); err != nil {
 		t.Fatal(err)
 	}
 	nodesEnd := t // whose end stops the nodes
@@ -156,7 +159,8 @@ func TestDamagedNodeGetsNewReplicas(t *testing.T) {
 			n = start(nodesEnd, options[round])
 			nodes[round] = n
 			whole(t, n)
-			if got := n.self.Identity(); got.Node != id.Node || got.Bootstrap.Cluster != id.Bootstrap.Cluster || got.Instance == id.Instance {
+			if got := n.self.Identity(); got.Node != id.Node || got.Bootstrap.Cluster != id.Bootstrap.Cluster ||
+				got.Instance == id.Instance {
 				t.Errorf("it is %+v, and was %+v", got, id)
 			}
 			if list := aside(t, options[round].DataDir); len(list) != 2 {
@@ -184,8 +188,8 @@ func TestDamagedNodeGetsNewReplicas(t *testing.T) {
 	}
 }
 
-// While a node has not got its new replicas, the status says so, and others answer requests through it.
-// Two nodes of three that lose their stores take the ranges with them, and that is said too.
+// While a node has not got its new replicas, the status says so, and others answer requests through
+// it. Two nodes of three that lose their stores take the ranges with them, and that is said too.
 func TestLostReplicasAreNamed(t *testing.T) {
 	t.Parallel()
 	options, nodes := three(t)
@@ -229,7 +233,8 @@ func TestDamageAtRunTimeIsRepairedByTheNextStart(t *testing.T) {
 	put(t, c, "a", "1")
 	nodes[1].stores.damaged("state", fault.New(fault.Corrupt, "file 000007.sst is damaged"))
 	err := <-nodes[1].Failed()
-	if f := wantFault(t, err, fault.Corrupt); !strings.Contains(f.Error(), "the state store is damaged: file 000007.sst is damaged") {
+	if f := wantFault(t, err, fault.Corrupt); !strings.Contains(f.Error(),
+		"the state store is damaged: file 000007.sst is damaged") {
 		t.Errorf("it stops because of %v", err)
 	}
 	stop(nodes[1])
@@ -245,7 +250,8 @@ func TestDamageAtRunTimeIsRepairedByTheNextStart(t *testing.T) {
 // tells, and the node is repaired.
 func TestLostEndOfALogIsRepaired(t *testing.T) {
 	t.Parallel()
-	// A new leader would not know what the node has acknowledged, so a busy machine must not cause an election.
+	// A new leader would not know what the node has acknowledged, so a busy machine must not cause
+	// an election.
 	options, nodes := three(t, func(o *Options) { o.Tick = 200 * time.Millisecond })
 	c := connect(t, nodes...)
 	put(t, c, "a", "1")
@@ -253,7 +259,9 @@ func TestLostEndOfALogIsRepaired(t *testing.T) {
 	poll.Until(t, 20*time.Second, "a node leads nothing", func(context.Context) error {
 		follower = slices.IndexFunc(nodes, func(n *Node) bool {
 			m := memberOf(n) // nil: not part of the cluster yet
-			return m != nil && !slices.ContainsFunc(m.store.Replicas(), func(v *replica.Visible) bool { return v.IsLeader || v.Leader == 0 })
+			return m != nil && !slices.ContainsFunc(m.store.Replicas(), func(v *replica.Visible) bool {
+				return v.IsLeader || v.Leader == 0
+			})
 		})
 		if follower < 0 {
 			return errors.New("not yet")
@@ -279,7 +287,8 @@ func TestLostEndOfALogIsRepaired(t *testing.T) {
 	case <-poll.Context(t, 20*time.Second).Done():
 		t.Fatal("the node goes on")
 	}
-	if f := wantFault(t, err, fault.Corrupt); !strings.Contains(f.Error(), "the log's end is lost") || !strings.Contains(f.Error(), filepath.Join(dir, "journal")) {
+	if f := wantFault(t, err, fault.Corrupt); !strings.Contains(f.Error(), "the log's end is lost") ||
+		!strings.Contains(f.Error(), filepath.Join(dir, "journal")) {
 		t.Errorf("it stops because of %v", err)
 	}
 	stop(n)
@@ -330,7 +339,8 @@ func TestRepairable(t *testing.T) {
 		case tt.why == "" && err != nil:
 			t.Errorf("node %d of %d, %d now: %v", tt.node, tt.founders, tt.known, err)
 		case tt.why != "":
-			if f := wantFault(t, err, fault.Corrupt); !strings.Contains(f.Error(), tt.why) || !strings.Contains(f.Error(), "file 7") {
+			if f := wantFault(t, err, fault.Corrupt); !strings.Contains(f.Error(), tt.why) ||
+				!strings.Contains(f.Error(), "file 7") {
 				t.Errorf("node %d of %d, %d now: %v", tt.node, tt.founders, tt.known, err)
 			}
 		}
@@ -340,7 +350,8 @@ func TestRepairable(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer d.Close()
-	if err := (&stores{dir: d}).repairable(fault.New(fault.Corrupt, "file 7 is damaged")); fault.KindOf(err) != fault.Corrupt {
+	if err := (&stores{dir: d}).repairable(fault.New(fault.Corrupt, "file 7 is damaged")); fault.KindOf(
+		err) != fault.Corrupt {
 		t.Errorf("a node that nobody knows: %v", err)
 	}
 }
@@ -361,7 +372,8 @@ func TestLoneNodeIsNotRepaired(t *testing.T) {
 		stop(n)
 	}
 	f := wantFault(t, err, fault.Corrupt)
-	if !strings.Contains(f.Error(), "with 1 nodes there is one replica") || !strings.Contains(f.Error(), "log") || !strings.Contains(f.Remedy, "from a copy") {
+	if !strings.Contains(f.Error(), "with 1 nodes there is one replica") || !strings.Contains(f.Error(), "log") ||
+		!strings.Contains(f.Remedy, "from a copy") {
 		t.Errorf("error %v; %s", f, f.Remedy)
 	}
 	if list := aside(t, o.DataDir); len(list) > 0 {

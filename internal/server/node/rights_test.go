@@ -24,7 +24,9 @@ func TestRightsChangeOnAllNodes(t *testing.T) {
 		return err
 	})
 	put(t, anybody, "a", "one")
-	if _, err := anybody.Access.CreateUser(ctx, &almanacv1.CreateUserRequest{User: &almanacv1.User{Name: "ann", Grants: []string{"read:default/a"}}}); err != nil {
+	if _, err := anybody.Access.CreateUser(ctx, &almanacv1.CreateUserRequest{
+		User: &almanacv1.User{Name: "ann", Grants: []string{"read:default/a"}},
+	}); err != nil {
 		t.Fatal(err)
 	}
 	root, ann := tokenFor(ctx, t, anybody, "roots", "root"), tokenFor(ctx, t, anybody, "ann's", "ann")

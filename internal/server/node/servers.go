@@ -47,10 +47,22 @@ func newServers(m *member) *servers {
 	}}
 	// admitting registers services whose calls come out of the intake.
 	admitting := func(status func(context.Context, error) error) grpc.ServiceRegistrar {
-		return &admission.Registrar{Server: s.client, MemoryLimiter: intake, Status: status, Unary: n.admin.Unary, Waits: s.waits}
+		return &admission.Registrar{
+			Server: s.client, MemoryLimiter: intake, Status: status, Unary: n.admin.Unary, Waits: s.waits,
+		}
 	}
 	s.gateway = gateway.New(gateway.Options{
-		Authorizer: m.guard, MemoryLimiter: intake, Keys: m.txns.Keys(), Events: gateway.EventsOf(m.events), Timeline: m.events, Groups: events.Groups{Gateway: m.events}, Backups: m.backups, Catalogue: m.router, Cluster: n.self.Identity().Bootstrap.Cluster, Node: status{m}, Bootstrapper: n.formation,
+		Authorizer:      m.guard,
+		MemoryLimiter:   intake,
+		Keys:            m.txns.Keys(),
+		Events:          gateway.EventsOf(m.events),
+		Timeline:        m.events,
+		Groups:          events.Groups{Gateway: m.events},
+		Backups:         m.backups,
+		Catalogue:       m.router,
+		Cluster:         n.self.Identity().Bootstrap.Cluster,
+		Node:            status{m},
+		Bootstrapper:    n.formation,
 		LargeEventDelay: n.opts.LargeEventDelay,
 		Limits: gateway.Limits{
 			KeyBytes: l.KeyBytes, RequestBytes: l.BatchBytes, PayloadBytes: l.PayloadBytes,
@@ -63,7 +75,9 @@ func newServers(m *member) *servers {
 		RequestBytes: s.gateway.Limits().RequestBytes, PayloadBytes: s.gateway.Limits().PayloadBytes,
 	})
 	s.gateway.Register(s.web)
-	etcd.New(m.txns.Keys(), etcdStatus{m}, etcd.Options{Authorizer: m.guard, Access: s.gateway, Timeout: -1, MaxKey: l.KeyBytes, MaxRequest: l.EtcdBytes}).Register(admitting(etcd.StatusOf))
+	etcd.New(m.txns.Keys(), etcdStatus{m}, etcd.Options{
+		Authorizer: m.guard, Access: s.gateway, Timeout: -1, MaxKey: l.KeyBytes, MaxRequest: l.EtcdBytes,
+	}).Register(admitting(etcd.StatusOf))
 	healthpb.RegisterHealthServer(s.client, s.health)
 	reflection.Register(s.client)
 	n.formation.Register(s.peer)
@@ -93,7 +107,9 @@ func (n *Node) wait() {
 	w := &waiting{
 		client: grpc.NewServer(append(clientServerOptions(), grpc.UnknownServiceHandler(api.Reject))...),
 		peer:   grpc.NewServer(peerServerOptions(n.Address())...),
-		web:    n.newWeb(httpapi.Options{MemoryLimiter: &admission.MemoryLimiter{Bytes: n.memory.requests}, Status: api.Status}),
+		web: n.newWeb(httpapi.Options{
+			MemoryLimiter: &admission.MemoryLimiter{Bytes: n.memory.requests}, Status: api.Status,
+		}),
 	}
 	api.Register(w.client)
 	api.Register(w.web)
@@ -117,7 +133,8 @@ func (w *waiting) stop() {
 
 // newWeb returns a server of the API over HTTP, still without services.
 func (n *Node) newWeb(o httpapi.Options) *httpapi.Server {
-	o.Unary, o.Local, o.Streams, o.MaxWait = n.admin.Unary, n.ports.HTTP.Local(), n.ports.HTTP.Limit()/2, n.opts.ClientTimeout
+	o.Unary, o.Local, o.Streams, o.MaxWait = n.admin.Unary, n.ports.HTTP.Local(), n.ports.HTTP.Limit()/2,
+		n.opts.ClientTimeout
 	o.Authenticates = n.admin.Judges
 	return httpapi.New(o)
 }
@@ -157,7 +174,9 @@ func clientServerOptions() []grpc.ServerOption {
 		// The server notices within 40 s that a client is gone, or takes nothing from its socket.
 		// A ping every 5 s is no abuse: etcd's clients are told to send some.
 		grpc.KeepaliveParams(keepalive.ServerParameters{Time: 30 * time.Second, Timeout: 10 * time.Second}),
-		grpc.KeepaliveEnforcementPolicy(keepalive.EnforcementPolicy{MinTime: 5 * time.Second, PermitWithoutStream: true}),
+		grpc.KeepaliveEnforcementPolicy(keepalive.EnforcementPolicy{
+			MinTime: 5 * time.Second, PermitWithoutStream: true,
+		}),
 	}
 }
 

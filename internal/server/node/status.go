@@ -18,8 +18,14 @@ type status struct{ *member }
 // Status implements the gateway's Node.
 func (s status) Status() gateway.NodeStatus {
 	st := gateway.NodeStatus{
-		ID: s.store.Node(), Version: s.node.opts.Version, Uptime: time.Since(s.node.started),
-		RSSBytes: rssBytes(), HeapBytes: heapState().objects, System: s.systemRange(), Nodes: s.directory.List(), Recovered: s.txns.Recovered(),
+		ID:        s.store.Node(),
+		Version:   s.node.opts.Version,
+		Uptime:    time.Since(s.node.started),
+		RSSBytes:  rssBytes(),
+		HeapBytes: heapState().objects,
+		System:    s.systemRange(),
+		Nodes:     s.directory.List(),
+		Recovered: s.txns.Recovered(),
 	}
 	for _, v := range s.store.Replicas() {
 		st.DiskBytes += s.store.Size(v.Descriptor.Range).Bytes
@@ -33,8 +39,9 @@ func (m *member) problems() []string {
 	for _, v := range m.store.Replicas() {
 		// Other keyspaces have an interim name during a restore, so no client depends on them.
 		if v.Serving && v.Loading && v.Descriptor.Keyspace == base.DefaultKeyspace {
-			return append(list, fmt.Sprintf("range %d of the keyspace default is unavailable because it is being restored: %s",
-				v.Descriptor.Range, command.RestoringRemedy))
+			return append(list,
+				fmt.Sprintf("range %d of the keyspace default is unavailable because it is being restored: %s",
+					v.Descriptor.Range, command.RestoringRemedy))
 		}
 	}
 	return list
@@ -97,8 +104,8 @@ func (s etcdStatus) Status(ctx context.Context) (etcd.Status, error) {
 	return st, nil
 }
 
-// othersFull returns the other nodes whose disks are full; none if placement does not answer soon, because that must not keep a
-// node from telling its own state.
+// othersFull returns the other nodes whose disks are full; none if placement does not answer soon,
+// because that must not keep a node from telling its own state.
 func (s etcdStatus) othersFull(ctx context.Context) (full []base.NodeID) {
 	ctx, cancel := context.WithTimeout(ctx, time.Second)
 	defer cancel()

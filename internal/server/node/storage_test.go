@@ -23,8 +23,8 @@ import (
 	"github.com/almanacdb/almanac/internal/test/poll"
 )
 
-// failing makes writes and syncs of one store fail once broken is set, but not those of its manifest: Pebble cannot try them again,
-// and a flush may be about to make one.
+// failing makes writes and syncs of one store fail once broken is set, but not those of its
+// manifest: Pebble cannot try them again, and a flush may be about to make one.
 func failing(store string, broken *atomic.Bool, kinds ...errorfs.OpKind) func(string, *engine.Options) {
 	return func(s string, o *engine.Options) {
 		if s != store {

@@ -132,10 +132,12 @@ func TestCommitRetryAfterDeletionHasUnknownOutcome(t *testing.T) {
 		}
 		publish := &almanacv1.PublishRequest{Topic: "t", Events: []*almanacv1.NewEvent{{}}}
 		r := &almanacv1.CommitRequest{
-			RequestId: &almanacv1.RequestId{ClientId: snapshot, Number: uint64(base.Timestamp(snapshot).Millis()) << 20},
-			Snapshot:  snapshot,
-			Reads:     []*almanacv1.RangeRequest{{Keyspace: "shop", Key: []byte("k")}},
-			Items:     []*almanacv1.TxnItem{{Item: &almanacv1.TxnItem_Publish{Publish: publish}}},
+			RequestId: &almanacv1.RequestId{
+				ClientId: snapshot, Number: uint64(base.Timestamp(snapshot).Millis()) << 20,
+			},
+			Snapshot: snapshot,
+			Reads:    []*almanacv1.RangeRequest{{Keyspace: "shop", Key: []byte("k")}},
+			Items:    []*almanacv1.TxnItem{{Item: &almanacv1.TxnItem_Publish{Publish: publish}}},
 		}
 		transactions := almanacv1.NewTransactionsClient(conn)
 		if _, err := transactions.Commit(ctx, r); err != nil {
@@ -190,8 +192,10 @@ func TestUpdateCancelsIfPending(t *testing.T) {
 		if _, err := c.Events.CreateTopic(ctx, "t", client.TopicOptions{Partitions: 1}); err != nil {
 			t.Fatal(err)
 		}
-		if _, err := c.Events.Publish(ctx, "t", client.NewEvent{MessageID: "withdrawn"}, client.NewEvent{MessageID: "due"},
-			client.NewEvent{MessageID: "pending", Delay: time.Hour}, client.NewEvent{MessageID: "cancelled", Delay: time.Hour}); err != nil {
+		if _, err := c.Events.Publish(ctx, "t", client.NewEvent{MessageID: "withdrawn"},
+			client.NewEvent{MessageID: "due"},
+			client.NewEvent{MessageID: "pending", Delay: time.Hour},
+			client.NewEvent{MessageID: "cancelled", Delay: time.Hour}); err != nil {
 			t.Fatal(err)
 		}
 		ref := func(id string) client.EventRef { return client.EventRef{MessageID: id} }
@@ -204,7 +208,8 @@ func TestUpdateCancelsIfPending(t *testing.T) {
 		}
 		if _, err := c.Update(ctx, func(tx *client.Tx) error {
 			_ = tx.Put([]byte("order"), []byte("paid"))
-			return tx.CancelIfPending("t", ref("due"), ref("missing"), ref("pending"), ref("cancelled"), ref("withdrawn"))
+			return tx.CancelIfPending("t", ref("due"), ref("missing"), ref("pending"), ref("cancelled"),
+				ref("withdrawn"))
 		}); err != nil {
 			t.Fatal(err)
 		}

@@ -95,7 +95,8 @@ func TestSlowWorkerGetsToPopQueue(t *testing.T) {
 	}
 }
 
-// Whoever locks a counter before reading it adds to it at the first try, however many others do the same, and all get on alike.
+// Whoever locks a counter before reading it adds to it at the first try, however many others do the
+// same, and all get on alike.
 func TestLockForUpdate(t *testing.T) {
 	n := start(t, testOptions(t.TempDir()))
 	defer stop(n)

@@ -11,14 +11,16 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 )
 
-// A cluster may have a million ranges, so no look sees all of them. View counts the replicas of each node
-// when a record or a report changes. It opens a range that may have something to do. A look sees the open
-// ranges, and goes through the others in turn. Once it has seen all since the last change, it takes its time.
+// A cluster may have a million ranges, so no look sees all of them. View counts the replicas of
+// each node when a record or a report changes. It opens a range that may have something to do. A
+// look sees the open ranges, and goes through the others in turn. Once it has seen all since the
+// last change, it takes its time.
 
 const (
 	// seenAtOnce is how many ranges a look sees besides the open ones, at most.
 	seenAtOnce = 8 << 10
-	// A look sees seenAtRest of them while nothing changes, or more, so that it has seen all after restLooks looks.
+	// A look sees seenAtRest of them while nothing changes, or more, so that it has seen all after
+	// restLooks looks.
 	seenAtRest = 1 << 7
 	restLooks  = 1 << 4
 )
@@ -29,15 +31,26 @@ type tally struct{ replicas, learners, heads, tails int }
 // NewView returns the view at the beginning of a term, when placement knows nothing yet.
 func NewView(since clock.Mono, deadAfter time.Duration) *View {
 	v := &View{
-		Catalogue: catalogue.NewMemory(), Since: since, DeadAfter: deadAfter, Nodes: make(map[base.NodeID]*Node),
-		Moved: make(map[base.RangeID]Moved), Told: make(map[base.RangeID]*base.RangeDescriptor),
-		Leases: NewLeases(LeaseLength, since), Pasts: make(ChainPasts), Passing: make(map[base.RangeID]ProtocolChange),
-		reports: make(reports), tallies: make(map[base.NodeID]tally), open: make(map[base.RangeID]bool), atOnce: seenAtOnce,
+		Catalogue: catalogue.NewMemory(),
+		Since:     since,
+		DeadAfter: deadAfter,
+		Nodes:     make(map[base.NodeID]*Node),
+		Moved:     make(map[base.RangeID]Moved),
+		Told:      make(map[base.RangeID]*base.RangeDescriptor),
+		Leases:    NewLeases(LeaseLength, since),
+		Pasts:     make(ChainPasts),
+		Passing:   make(map[base.RangeID]ProtocolChange),
+		reports:   make(reports),
+		tallies:   make(map[base.NodeID]tally),
+		open:      make(map[base.RangeID]bool),
+		atOnce:    seenAtOnce,
 	}
 	v.Catalogue.RangeChanged = func(was, is *base.RangeDescriptor) {
 		v.tally(was, -1)
 		v.tally(is, 1)
-		if is != nil && slices.ContainsFunc(is.Replicas, func(r base.ReplicaDescriptor) bool { return !r.Role.Settled() }) {
+		if is != nil && slices.ContainsFunc(is.Replicas, func(r base.ReplicaDescriptor) bool {
+			return !r.Role.Settled()
+		}) {
 			v.open[is.Range] = true
 		}
 		if is == nil || was != nil && was.Protocol != is.Protocol {
@@ -47,7 +60,8 @@ func NewView(since clock.Mono, deadAfter time.Duration) *View {
 	return v
 }
 
-// tally counts the members of a range that comes or goes. Their nodes may have to create or remove replicas.
+// tally counts the members of a range that comes or goes. Their nodes may have to create or remove
+// replicas.
 func (v *View) tally(d *base.RangeDescriptor, by int) {
 	if d == nil {
 		return
@@ -77,8 +91,9 @@ type report struct {
 	Replica
 }
 
-// reports are what nodes report of each range. Ranges whose keys are side by side often have successive ids,
-// so a look, which goes by keys, finds their reports faster on pages than in a map of all ranges.
+// reports are what nodes report of each range. Ranges whose keys are side by side often have
+// successive ids, so a look, which goes by keys, finds their reports faster on pages than in a map
+// of all ranges.
 type reports map[base.RangeID]*[pageSize][]report
 
 const pageSize = 256
@@ -107,8 +122,8 @@ func find(list []report, of base.NodeID) int {
 	return -1
 }
 
-// Report takes the replicas that a node reports, and the ranges of which it has none any more. A full
-// report lists all replicas, others those that changed.
+// Report takes the replicas that a node reports, and the ranges of which it has none any more. A
+// full report lists all replicas, others those that changed.
 func (v *View) Report(from base.NodeID, full bool, replicas []Replica, gone []base.RangeID) *Node {
 	n := v.Nodes[from]
 	if full || n == nil {
@@ -183,7 +198,8 @@ func (n *Node) compare(was, is Replica) {
 		n.active++
 	}
 	n.bytes += is.Bytes - was.Bytes
-	if was.IsLeader != is.IsLeader || was.Replica != is.Replica || was.SpanEpoch != is.SpanEpoch || was.ConfigEpoch != is.ConfigEpoch || was.Next != is.Next || was.Active != is.Active {
+	if was.IsLeader != is.IsLeader || was.Replica != is.Replica || was.SpanEpoch != is.SpanEpoch ||
+		was.ConfigEpoch != is.ConfigEpoch || was.Next != is.Next || was.Active != is.Active {
 		n.differ[is.Range] = true
 	}
 }
@@ -246,7 +262,8 @@ func (v *View) due() (list []*base.RangeDescriptor) {
 	return list
 }
 
-// see returns a range with what its orderer reports. If a member reports no replica, Review will look why.
+// see returns a range with what its orderer reports. If a member reports no replica, Review will
+// look why.
 func (v *View) see(d *base.RangeDescriptor, now clock.Mono) seen {
 	list := v.reports.of(d.Range)
 	for _, r := range d.Replicas {
@@ -260,8 +277,8 @@ func (v *View) see(d *base.RangeDescriptor, now clock.Mono) seen {
 // nobody stands for the orderer of a range that has none.
 var nobody report
 
-// orderer returns the report of the replica that orders its range. If two nodes say for a moment that they
-// do, the one with the higher term is right.
+// orderer returns the report of the replica that orders its range. If two nodes say for a moment
+// that they do, the one with the higher term is right.
 func (v *View) orderer(of []report, now clock.Mono) *report {
 	best := &nobody
 	for i := range of {

@@ -53,8 +53,8 @@ func (v *View) node(t *testing.T, d catalogue.Node) {
 	}
 }
 
-// summary says all that a look has counted and found, and what each node should change. A look may see only a
-// few ranges, so summary looks until all were seen.
+// summary says all that a look has counted and found, and what each node should change. A look may
+// see only a few ranges, so summary looks until all were seen.
 func (v *View) summary(now clock.Mono) (s string) {
 	p := v.Pass(now)
 	for rounds := 0; rounds < 2; p = v.Pass(now) { // the first round may have begun in the middle
@@ -76,8 +76,8 @@ func (v *View) summary(now clock.Mono) (s string) {
 	return s + fmt.Sprintf("busy %v, status %+v", busy, v.Status(now))
 }
 
-// Records, reports and nodes change at random. What the view has counted and found meanwhile is what it
-// counts and finds if it learns all at once.
+// Records, reports and nodes change at random. What the view has counted and found meanwhile is
+// what it counts and finds if it learns all at once.
 func TestBooksAreRight(t *testing.T) {
 	const nodes, ranges = 6, 12
 	for seed := range uint64(60) {
@@ -89,13 +89,17 @@ func TestBooksAreRight(t *testing.T) {
 		for step := range 150 {
 			id, r := 1+base.NodeID(rng.IntN(nodes)), base.RangeID(1+rng.IntN(ranges))
 			span := keys.PartitionSpan(7, base.Partition(r), base.Partition(r+1))
-			replica := Replica{Range: r, Replica: base.ReplicaID(rng.IntN(5) + 1), IsLeader: rng.IntN(3) == 0, Term: uint64(1 + 10*id),
-				Last: uint64(rng.IntN(2000)), Bytes: uint64(rng.IntN(200)), ConfigEpoch: uint64(rng.IntN(3) + 1), SpanEpoch: uint64(rng.IntN(2) + 1)}
+			replica := Replica{Range: r, Replica: base.ReplicaID(rng.IntN(5) + 1), IsLeader: rng.IntN(3) == 0,
+				Term: uint64(1 + 10*id),
+				Last: uint64(rng.IntN(2000)), Bytes: uint64(rng.IntN(200)), ConfigEpoch: uint64(rng.IntN(3) + 1),
+				SpanEpoch: uint64(rng.IntN(2) + 1)}
 			switch rng.IntN(12) {
 			case 0, 1, 2:
 				d := catalogue.NewRange(r, span, 0, 7, nil)
 				for _, i := range rng.Perm(nodes)[:1+rng.IntN(4)] {
-					d.Replicas = append(d.Replicas, base.ReplicaDescriptor{Node: base.NodeID(i + 1), Replica: base.ReplicaID(i + 1), Role: base.Role(1 + rng.IntN(8)/6)})
+					d.Replicas = append(d.Replicas, base.ReplicaDescriptor{
+						Node: base.NodeID(i + 1), Replica: base.ReplicaID(i + 1), Role: base.Role(1 + rng.IntN(8)/6),
+					})
 				}
 				d.ConfigEpoch = uint64(rng.IntN(3) + 1)
 				v.hold(t, d)
@@ -109,7 +113,11 @@ func TestBooksAreRight(t *testing.T) {
 				n := *v.Nodes[id]
 				v.Report(id, true, []Replica{replica}, nil).LastHeard = n.LastHeard
 			case 9:
-				v.node(t, catalogue.Node{NodeDescriptor: base.NodeDescriptor{Node: id, Peer: []string{"", "a:1"}[rng.IntN(2)], Instance: base.InstanceID(rng.IntN(2))}})
+				v.node(t, catalogue.Node{
+					NodeDescriptor: base.NodeDescriptor{
+						Node: id, Peer: []string{"", "a:1"}[rng.IntN(2)], Instance: base.InstanceID(rng.IntN(2)),
+					},
+				})
 			case 10:
 				v.Nodes[id].LastHeard = minute - clock.Mono(rng.IntN(2)*int(2*v.DeadAfter))
 				v.Moved[r] = Moved{To: base.ReplicaID(id), At: minute}
@@ -136,7 +144,9 @@ func TestLookSeesChangesAtOnce(t *testing.T) {
 		{"nothing", func(*View) {}, 0},
 		{"a node is drained", func(v *View) { v.order(t, catalogue.Drain{Node: 2}) }, 9},
 		{"a node should lead nothing", func(v *View) { v.order(t, catalogue.Drain{Node: 3, OnlyLeaders: true}) }, 9},
-		{"a range has grown", func(v *View) { v.set(1, Replica{Range: 15, Replica: 1, IsLeader: true, Bytes: 101}) }, 1},
+		{"a range has grown", func(v *View) {
+			v.set(1, Replica{Range: 15, Replica: 1, IsLeader: true, Bytes: 101})
+		}, 1},
 		{"a replica is lost", func(v *View) { v.Report(2, false, nil, []base.RangeID{16}) }, 1},
 		{"a user moves a range", func(v *View) { v.move(t, catalogue.Move{Range: 17, To: 2}) }, 1},
 		{"a range has a learner", func(v *View) {
@@ -147,7 +157,8 @@ func TestLookSeesChangesAtOnce(t *testing.T) {
 	} {
 		v := view(t, 3)
 		for i := range base.RangeID(9) {
-			v.hold(t, catalogue.NewRange(10+i, keys.PartitionSpan(7, base.Partition(i), base.Partition(i+1)), 0, 7, []base.NodeID{1, 2, 3}))
+			v.hold(t, catalogue.NewRange(10+i, keys.PartitionSpan(7, base.Partition(i), base.Partition(i+1)), 0, 7,
+				[]base.NodeID{1, 2, 3}))
 		}
 		v.report(t, 1, 2, 3)
 		v.Split, v.atOnce = 100, 100
@@ -160,12 +171,14 @@ func TestLookSeesChangesAtOnce(t *testing.T) {
 	}
 }
 
-// A look at a cluster at rest costs little, and the next ones see all ranges again once something has changed.
+// A look at a cluster at rest costs little, and the next ones see all ranges again once something
+// has changed.
 func TestLooksAtRestSeeFewRanges(t *testing.T) {
 	const ranges = 10 * seenAtRest
 	v := view(t, 3)
 	for i := range base.RangeID(ranges) {
-		v.hold(t, catalogue.NewRange(10+i, keys.PartitionSpan(7, base.Partition(i), base.Partition(i+1)), 0, 7, []base.NodeID{1, 2, 3}))
+		v.hold(t, catalogue.NewRange(10+i, keys.PartitionSpan(7, base.Partition(i), base.Partition(i+1)), 0, 7,
+			[]base.NodeID{1, 2, 3}))
 	}
 	v.report(t, 1, 2, 3)
 	sees := func() int {
@@ -177,7 +190,9 @@ func TestLooksAtRestSeeFewRanges(t *testing.T) {
 		change func()
 	}{
 		{"the first look", func() {}},
-		{"another range has another leader", func() { v.set(2, Replica{Range: 15, Replica: 2, IsLeader: true, Term: 9}) }},
+		{"another range has another leader", func() {
+			v.set(2, Replica{Range: 15, Replica: 2, IsLeader: true, Term: 9})
+		}},
 		{"a policy has changed", func() {
 			k := catalogue.Keyspace{ID: 5, Name: "k", Replicas: 3}
 			if err := v.Catalogue.Put(catalogue.KeyspaceKey(k.Name), catalogue.KeyspaceTable.Encode(&k)); err != nil {

@@ -1,6 +1,6 @@
-// Package allocator decides where replicas and leaders go. Its functions depend only on what placement
-// knows of the cluster and on the time. The package does not know how placement learns that, and
-// how nodes carry out what it decides.
+// Package allocator decides where replicas and leaders go. Its functions depend only on what
+// placement knows of the cluster and on the time. The package does not know how placement learns
+// that, and how nodes carry out what it decides.
 package allocator
 
 import (
@@ -24,7 +24,8 @@ type View struct {
 	// Told has what orderers told of ranges that the catalogue does not know or knows with lower
 	// epochs.
 	Told map[base.RangeID]*base.RangeDescriptor
-	// Leases are those of this term. While a node holds one, its replicas of chains answer reads by themselves.
+	// Leases are those of this term. While a node holds one, its replicas of chains answer reads by
+	// themselves.
 	Leases *Leases
 	Pasts  ChainPasts
 	// Passing are the ranges that change their protocols.
@@ -90,10 +91,11 @@ type Replica struct {
 	ConfigEpoch uint64 // under a chain: of the installed record
 	SpanEpoch   uint64
 	NextDueMS   int64 // when the range's next event falls due; 0 if none is pending
-	// Next is the protocol by which the range goes on. The replica has reached the end of the log, and a crash does not undo that. 0: there is no end.
+	// Next is the protocol by which the range goes on. The replica has reached the end of the log,
+	// and a crash does not undo that. 0: there is no end.
 	Next base.Protocol
-	// Old is the bytes of versions that newer ones have replaced, and Horizon is where the range's history begins. Both are 0 if
-	// unknown, and below command.HistoryLevel.
+	// Old is the bytes of versions that newer ones have replaced, and Horizon is where the range's
+	// history begins. Both are 0 if unknown, and below command.HistoryLevel.
 	Old         uint64
 	GCThreshold base.Timestamp
 
@@ -124,7 +126,8 @@ func (v *View) LastHeard(since, now clock.Mono) bool {
 	return true
 }
 
-// Chained says whether the node has replicas that take part in chains. Only then a lease is of use to it.
+// Chained says whether the node has replicas that take part in chains. Only then a lease is of use
+// to it.
 func (n *Node) Chained() bool { return n.active > 0 }
 
 // alive returns the nodes that reported lately, by id.

@@ -14,8 +14,8 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
-// Chain is a chain as its record has it, with what placement knows of its replicas. Next says what record should follow,
-// and Allows what record may follow.
+// Chain is a chain as its record has it, with what placement knows of its replicas. Next says what
+// record should follow, and Allows what record may follow.
 type Chain struct {
 	Epoch, Term uint64
 	Members     []Member       // in the chain's order
@@ -43,16 +43,19 @@ type Member struct {
 	Scarce    bool       // its node has no space to spare on its disk, so it should not be the head
 	Leaves    string     // why others should take its place; else empty
 	Fenced    bool       // it has answered that it takes no part in the chain's epoch, nor in earlier ones
-	Quiescent bool       // it was put out often lately, so it does not join for a while, unless it would be the second copy
+	// it was put out often lately, so it does not join for a while, unless it would be the second
+	// copy
+	Quiescent bool
 }
 
-// Decision is the next step of a chain. Without a record it says what the chain waits for, if anything.
+// Decision is the next step of a chain. Without a record it says what the chain waits for, if
+// anything.
 type Decision struct {
 	Record *replication.Configuration // to be written; nil: none now
 	// Protocol is that of the record, if the range changes it; else 0.
 	Protocol base.Protocol
-	// Lapsed are replicas that leave the write path because their nodes hold no leases. They get none until the outcome
-	// of the write is known.
+	// Lapsed are replicas that leave the write path because their nodes hold no leases. They get
+	// none until the outcome of the write is known.
 	Lapsed []base.ReplicaDescriptor
 	Fence  base.ReplicaDescriptor // to be fenced at the chain's epoch; its id is 0 if there is none
 	Waits  base.NodeID            // for which node the chain waits; 0: none
@@ -65,11 +68,13 @@ const (
 	blamedFor = time.Second
 	// savesNothingFor is how long a replica's disk may save nothing while entries wait.
 	savesNothingFor = 3 * time.Second
-	// joinsWithin is how many entries a replica may lack when it joins the write path. Writes wait until it has them.
+	// joinsWithin is how many entries a replica may lack when it joins the write path. Writes wait
+	// until it has them.
 	joinsWithin = 1024
 )
 
-// change is a kind of change of a chain's members. Each takes what the record should have, and why; nil if nothing is to change.
+// change is a kind of change of a chain's members. Each takes what the record should have, and why;
+// nil if nothing is to change.
 type change struct {
 	cause observe.Cause
 	take  func(*Chain) ([]base.ReplicaDescriptor, string)
@@ -81,7 +86,8 @@ type changes []change
 var (
 	// mends keep the writes flowing through replicas that the chain has.
 	mends = changes{
-		{observe.Unresponsive, (*Chain).withoutSilent}, {observe.Leaving, (*Chain).handedOver}, {observe.Failing, (*Chain).withoutFailing},
+		{observe.Unresponsive, (*Chain).withoutSilent}, {observe.Leaving, (*Chain).handedOver},
+		{observe.Failing, (*Chain).withoutFailing},
 		{observe.Restarted, (*Chain).resumed},
 	}
 	// improves bring the chain closer to what its policy wants.
@@ -91,8 +97,8 @@ var (
 	}
 )
 
-// Next returns the next step of a chain. It depends on the record and on reports alone, so a new placement goes on
-// where an earlier one stopped.
+// Next returns the next step of a chain. It depends on the record and on reports alone, so a new
+// placement goes on where an earlier one stopped.
 func (c *Chain) Next() Decision {
 	if d := mends.first(c); d.Reason != "" {
 		return d
@@ -100,10 +106,15 @@ func (c *Chain) Next() Decision {
 	return improves.first(c)
 }
 
-// first returns the first of the changes that a chain needs, unless that waits for its last replica with all data.
+// first returns the first of the changes that a chain needs, unless that waits for its last replica
+// with all data.
 func (list changes) first(c *Chain) Decision {
 	if m := c.survivor(); m != nil {
-		return Decision{Waits: m.Node, Reason: fmt.Sprintf("node %d has all its data and does not answer; others may lack acknowledged writes", m.Node)}
+		return Decision{
+			Waits: m.Node,
+			Reason: fmt.Sprintf("node %d has all its data and does not answer; others may lack acknowledged writes",
+				m.Node),
+		}
 	}
 	for _, x := range list {
 		if to, why := x.take(c); to != nil {
@@ -115,7 +126,8 @@ func (list changes) first(c *Chain) Decision {
 	return Decision{}
 }
 
-// decide has a record of these members written. The first of them that has all data becomes the head.
+// decide has a record of these members written. The first of them that has all data becomes the
+// head.
 func (c *Chain) decide(to []base.ReplicaDescriptor, why string) Decision {
 	head := to[slices.IndexFunc(to, func(r base.ReplicaDescriptor) bool {
 		m := c.member(r.Replica)
@@ -166,8 +178,8 @@ func (c *Chain) released(next *replication.Configuration, why string) Decision {
 	return d
 }
 
-// survivor returns the replica that the chain must wait for: one that serves, if none of these reports. Of several it
-// is the one that reported last.
+// survivor returns the replica that the chain must wait for: one that serves, if none of these
+// reports. Of several it is the one that reported last.
 func (c *Chain) survivor() (last *Member) {
 	for i := range c.Members {
 		m := &c.Members[i]
@@ -211,8 +223,8 @@ func (c *Chain) without(reason func(*Member) string) (to []base.ReplicaDescripto
 	return to, why
 }
 
-// handedOver makes another replica the head before the present one leaves. In the write path, that one still learns what becomes
-// of the writes that it took.
+// handedOver makes another replica the head before the present one leaves. In the write path, that
+// one still learns what becomes of the writes that it took.
 func (c *Chain) handedOver() ([]base.ReplicaDescriptor, string) {
 	head := c.head()
 	if !head.Stops && head.Leaves == "" && (!head.Scarce || head.Fails != "") || !head.effective(c.Epoch) {
@@ -225,11 +237,12 @@ func (c *Chain) handedOver() ([]base.ReplicaDescriptor, string) {
 		return nil, ""
 	}
 	to := c.replicas()
-	return slices.Insert(slices.Delete(to, i, i+1), 0, c.Members[i].ReplicaDescriptor), cmp.Or(head.Leaves, head.Fails, noSpace(head.Node))
+	return slices.Insert(slices.Delete(to, i, i+1), 0, c.Members[i].ReplicaDescriptor), cmp.Or(head.Leaves, head.Fails,
+		noSpace(head.Node))
 }
 
-// withoutFailing puts out a replica that holds up the others, or that should serve no more. If the others cannot do without
-// it, the neighbour that it does not reach goes instead.
+// withoutFailing puts out a replica that holds up the others, or that should serve no more. If the
+// others cannot do without it, the neighbour that it does not reach goes instead.
 func (c *Chain) withoutFailing() ([]base.ReplicaDescriptor, string) {
 	for i := len(c.Members) - 1; i >= 0; i-- {
 		m := &c.Members[i]
@@ -259,8 +272,9 @@ func (c *Chain) spares(m *Member) bool {
 	})
 }
 
-// fails says why a replica should leave the write path at once, and which neighbour says so, if any; empty if it should not.
-// A neighbour's word counts only if the replica's own node has reported since: else that is dead or restarts.
+// fails says why a replica should leave the write path at once, and which neighbour says so, if
+// any; empty if it should not. A neighbour's word counts only if the replica's own node has
+// reported since: else that is dead or restarts.
 func (c *Chain) fails(m *Member) (why string, neighbour *Member) {
 	switch {
 	case m.Fails != "":
@@ -273,7 +287,8 @@ func (c *Chain) fails(m *Member) (why string, neighbour *Member) {
 	for i := range c.Members {
 		o := &c.Members[i]
 		switch waited := o.waited(); {
-		case !o.Role.Writes() || !o.reports() || !o.Is.Active || o.Is.ConfigEpoch != c.Epoch || o.Is.WaitsFor != m.Replica:
+		case !o.Role.Writes() || !o.reports() || !o.Is.Active || o.Is.ConfigEpoch != c.Epoch ||
+			o.Is.WaitsFor != m.Replica:
 		case m.Is.WaitsFor != 0 && m.Is.WaitsFor != o.Replica && m.Is.WaitsFor != m.Replica: // it cannot help it
 		case o.Replica != m.Replica && waited >= blamedFor && m.LastHeard.Sub(o.LastHeard)+waited >= blamedFor:
 			return fmt.Sprintf("node %d does not reach node %d", o.Node, m.Node), o
@@ -282,8 +297,8 @@ func (c *Chain) fails(m *Member) (why string, neighbour *Member) {
 	return "", nil
 }
 
-// resumed returns the same members if one of them has started: only a new record makes it active. The replicas of a new chain
-// become active together.
+// resumed returns the same members if one of them has started: only a new record makes it active.
+// The replicas of a new chain become active together.
 func (c *Chain) resumed() ([]base.ReplicaDescriptor, string) {
 	if slices.ContainsFunc(c.Members, func(m Member) bool { return m.Role.Writes() && !m.reports() }) {
 		return nil, ""
@@ -309,7 +324,8 @@ func (c *Chain) promoted() (to []base.ReplicaDescriptor, why string) {
 		switch {
 		case m.Role == base.RoleOut:
 			r.Role, why = base.RoleSyncing, fmt.Sprintf("node %d is back", m.Node)
-		case m.Role == base.RoleSyncing && active && !c.rests(m) && m.Is.WaitsFor == 0 && m.Is.Commit > 0 && m.Is.Commit+joinsWithin >= commit:
+		case m.Role == base.RoleSyncing && active && !c.rests(m) && m.Is.WaitsFor == 0 && m.Is.Commit > 0 &&
+			m.Is.Commit+joinsWithin >= commit:
 			r.Role, why = base.RoleJoining, fmt.Sprintf("node %d has almost all data", m.Node)
 		case m.Role == base.RoleJoining && m.effective(c.Epoch):
 			r.Role, why = base.RoleServing, fmt.Sprintf("node %d has all data", m.Node)
@@ -321,8 +337,8 @@ func (c *Chain) promoted() (to []base.ReplicaDescriptor, why string) {
 	return to, why
 }
 
-// rests says whether a replica that was put out often waits before it joins. That keeps the others fast, but never leaves all writes
-// on one disk.
+// rests says whether a replica that was put out often waits before it joins. That keeps the others
+// fast, but never leaves all writes on one disk.
 func (c *Chain) rests(m *Member) bool {
 	copies := 0
 	for i := range c.Members {
@@ -354,11 +370,14 @@ func (c *Chain) replaced() ([]base.ReplicaDescriptor, string) {
 	if !ok {
 		return nil, ""
 	}
-	return append(c.replicas(), base.ReplicaDescriptor{Node: node, Instance: instance, Replica: c.Unused, Role: base.RoleSyncing}),
+	return append(c.replicas(), base.ReplicaDescriptor{
+			Node: node, Instance: instance, Replica: c.Unused, Role: base.RoleSyncing,
+		}),
 		fmt.Sprintf("it has %d replicas of %d", stay, c.Wanted)
 }
 
-// refed makes another replica the tail if the present one does not reach a replica that it should feed.
+// refed makes another replica the tail if the present one does not reach a replica that it should
+// feed.
 func (c *Chain) refed() ([]base.ReplicaDescriptor, string) {
 	tail := c.Members[0]
 	for _, m := range c.Members {
@@ -367,12 +386,14 @@ func (c *Chain) refed() ([]base.ReplicaDescriptor, string) {
 		}
 	}
 	for _, m := range c.Members {
-		if c.Still || tail.Role != base.RoleServing || m.Role != base.RoleSyncing || !m.reports() || m.Is.WaitsFor != tail.Replica || m.waited() < blamedFor {
+		if c.Still || tail.Role != base.RoleServing || m.Role != base.RoleSyncing || !m.reports() ||
+			m.Is.WaitsFor != tail.Replica || m.waited() < blamedFor {
 			continue
 		}
 		for i := len(c.Members) - 1; i >= 0; i-- {
 			if o := &c.Members[i]; o.Role == base.RoleServing && o.reports() && o.Replica != tail.Replica {
-				return append(slices.Delete(c.replicas(), i, i+1), o.ReplicaDescriptor), fmt.Sprintf("node %d does not reach node %d", tail.Node, m.Node)
+				return append(slices.Delete(c.replicas(), i, i+1),
+					o.ReplicaDescriptor), fmt.Sprintf("node %d does not reach node %d", tail.Node, m.Node)
 			}
 		}
 	}
@@ -382,7 +403,9 @@ func (c *Chain) refed() ([]base.ReplicaDescriptor, string) {
 // ordered makes another replica the head once all others are whole.
 func (c *Chain) ordered() ([]base.ReplicaDescriptor, string) {
 	i := slices.IndexFunc(c.Members, func(m Member) bool { return m.Node == c.Head })
-	if i <= 0 || c.Still || slices.ContainsFunc(c.Members, func(m Member) bool { return m.Role != base.RoleServing || !m.reports() }) {
+	if i <= 0 || c.Still || slices.ContainsFunc(c.Members, func(m Member) bool {
+		return m.Role != base.RoleServing || !m.reports()
+	}) {
 		return nil, ""
 	}
 	to := slices.Insert(slices.Delete(c.replicas(), i, i+1), 0, c.Members[i].ReplicaDescriptor)
@@ -403,7 +426,8 @@ func (c *Chain) bereft() ([]base.ReplicaDescriptor, string) {
 	return nil, ""
 }
 
-// commit returns up to which index the log is committed, as far as placement knows. The tail is the first to know.
+// commit returns up to which index the log is committed, as far as placement knows. The tail is the
+// first to know.
 func (c *Chain) commit() (commit uint64) {
 	for i := range c.Members {
 		if m := &c.Members[i]; m.Role.Writes() {
@@ -451,7 +475,8 @@ func (m *Member) fenced(epoch uint64) bool {
 	return m.Fenced || m.Is.Replica == m.Replica && !m.Is.Active && m.Is.ConfigEpoch >= epoch
 }
 
-// effective says whether a replica has applied everything up to the configuration entry of an epoch.
+// effective says whether a replica has applied everything up to the configuration entry of an
+// epoch.
 func (m *Member) effective(epoch uint64) bool {
 	return m.reports() && m.Is.Active && m.Is.Effective && m.Is.ConfigEpoch == epoch
 }

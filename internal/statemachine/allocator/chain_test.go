@@ -11,13 +11,14 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
-// chained returns a chain in epoch 7 and term 5. Text has the ids of its replicas, each with the sign of its role. All
-// report, and hold leases.
+// chained returns a chain in epoch 7 and term 5. Text has the ids of its replicas, each with the
+// sign of its role. All report, and hold leases.
 func chained(text string) *Chain {
 	c := &Chain{Epoch: 7, Term: 5, Unused: 9, Spare: func() (base.NodeID, base.InstanceID, bool) { return 0, 0, false }}
 	for _, r := range recorded(text).Members {
 		c.Members = append(c.Members, Member{ReplicaDescriptor: r, LastHeard: minute, Alive: true, Is: Replica{
-			Replica: r.Replica, ConfigEpoch: 7, Active: r.Role != base.RoleOut, Effective: true, Commit: 5000, Last: 5000,
+			Replica: r.Replica, ConfigEpoch: 7, Active: r.Role != base.RoleOut, Effective: true, Commit: 5000,
+			Last: 5000,
 		}})
 		c.Wanted++
 	}
@@ -28,7 +29,10 @@ func chained(text string) *Chain {
 func recorded(text string) *replication.Configuration {
 	next := &replication.Configuration{Epoch: 8, Term: 5}
 	for _, word := range strings.Fields(text) {
-		r := base.ReplicaDescriptor{Role: base.RoleServing, Replica: base.ReplicaID(word[0] - '0'), Node: base.NodeID(word[0]-'0') + 10, Instance: 1}
+		r := base.ReplicaDescriptor{
+			Role: base.RoleServing, Replica: base.ReplicaID(word[0] - '0'), Node: base.NodeID(word[0]-'0') + 10,
+			Instance: 1,
+		}
 		for role, sign := range signs {
 			if sign == word[1:] {
 				r.Role = role
@@ -40,7 +44,9 @@ func recorded(text string) *replication.Configuration {
 }
 
 // signs stand behind the number of a replica for its role.
-var signs = map[base.Role]string{base.RoleServing: "", base.RoleJoining: "+", base.RoleSyncing: "~", base.RoleOut: "-", base.RoleOrphan: "?"}
+var signs = map[base.Role]string{
+	base.RoleServing: "", base.RoleJoining: "+", base.RoleSyncing: "~", base.RoleOut: "-", base.RoleOrphan: "?",
+}
 
 func roles(c *replication.Configuration) (s string) {
 	for _, r := range c.Members {
@@ -94,18 +100,29 @@ func TestChainSteps(t *testing.T) {
 
 		{"the tail is silent", "1 2 3", func(c *Chain) { c.silence(3) }, "1 2 3- in term 5: node 13 does not answer"},
 		{"the head is silent", "1 2+ 3", func(c *Chain) { c.silence(1) }, "3 2+ 1- in term 8: node 11 does not answer"},
-		{"it may hold a lease", "1 2 3", func(c *Chain) { c.silence(3); c.member(3).Lapsed = false }, "wait for 13: node 13 does not answer, and may still serve reads for some seconds"},
+		{"it may hold a lease", "1 2 3", func(c *Chain) { c.silence(3); c.member(3).Lapsed = false },
+			"wait for 13: node 13 does not answer, and may still serve reads for some seconds"},
 		{"two are silent", "1 2 3", func(c *Chain) { c.silence(1, 2) }, "3 1- 2- in term 8: node 12 does not answer"},
 		{"the last one with all data is silent", "1 2+ 3-", func(c *Chain) { c.silence(1) },
 			"wait for 11: node 11 has all its data and does not answer; others may lack acknowledged writes"},
-		{"one has lost its stores", "1 2", func(c *Chain) { c.member(2).Lost, c.member(2).Lapsed = "node 12 has lost its stores", true }, "1 2- in term 5: node 12 has lost its stores"},
+		{"one has lost its stores", "1 2", func(c *Chain) {
+			c.member(2).Lost, c.member(2).Lapsed = "node 12 has lost its stores", true
+		}, "1 2- in term 5: node 12 has lost its stores"},
 
-		{"one restarted", "1 2 3", func(c *Chain) { c.member(2).Is.Active = false }, "1 2 3 in term 5: node 12 has started"},
-		{"the head restarted", "1 2 3", func(c *Chain) { c.member(1).Is.Active = false }, "1 2 3 in term 8: node 11 has started"},
-		{"all restarted", "1 2", func(c *Chain) { c.member(1).Is.Active, c.member(2).Is.Active = false, false }, "1 2 in term 8: node 11 has started"},
-		{"one has not heard of the record", "1 2", func(c *Chain) { c.member(2).Is.Active, c.member(2).Is.ConfigEpoch = false, 6 }, ""},
+		{"one restarted", "1 2 3", func(c *Chain) { c.member(2).Is.Active = false },
+			"1 2 3 in term 5: node 12 has started"},
+		{"the head restarted", "1 2 3", func(c *Chain) { c.member(1).Is.Active = false },
+			"1 2 3 in term 8: node 11 has started"},
+		{"all restarted", "1 2", func(c *Chain) {
+			c.member(1).Is.Active, c.member(2).Is.Active = false, false
+		}, "1 2 in term 8: node 11 has started"},
+		{"one has not heard of the record", "1 2", func(c *Chain) {
+			c.member(2).Is.Active, c.member(2).Is.ConfigEpoch = false, 6
+		}, ""},
 
-		{"a neighbour does not reach one", "1 2 3", func(c *Chain) { c.member(1).Is.WaitsFor, c.member(1).Is.WaitedMS = 2, 1000 }, "fence 2: node 11 does not reach node 12"},
+		{"a neighbour does not reach one", "1 2 3", func(c *Chain) {
+			c.member(1).Is.WaitsFor, c.member(1).Is.WaitedMS = 2, 1000
+		}, "fence 2: node 11 does not reach node 12"},
 		{"one waits for a neighbour that waits itself", "1 2 3", func(c *Chain) {
 			c.member(3).Is.WaitsFor, c.member(3).Is.WaitedMS = 2, 2000
 			c.member(2).Is.WaitsFor, c.member(2).Is.WaitedMS = 1, 500
@@ -119,7 +136,9 @@ func TestChainSteps(t *testing.T) {
 			c.member(1).Is.WaitsFor, c.member(1).Is.WaitedMS = 2, 1500
 			c.member(2).LastHeard = minute.Add(-time.Second)
 		}, ""},
-		{"a disk saves nothing", "1 2 3", func(c *Chain) { c.member(1).Is.WaitsFor, c.member(1).Is.WaitedMS = 1, 3000 }, "fence 1: the disk of node 11 saves nothing"},
+		{"a disk saves nothing", "1 2 3", func(c *Chain) {
+			c.member(1).Is.WaitsFor, c.member(1).Is.WaitedMS = 1, 3000
+		}, "fence 1: the disk of node 11 saves nothing"},
 		{"one saves nothing since before the record", "1 2 3", func(c *Chain) {
 			c.member(2).Is = Replica{Replica: 2, ConfigEpoch: 6, WaitsFor: 2, WaitedMS: 3000}
 		}, "fence 2: the disk of node 12 saves nothing"},
@@ -128,24 +147,40 @@ func TestChainSteps(t *testing.T) {
 				c.Members[i].Is.WaitsFor, c.Members[i].Is.WaitedMS = c.Members[i].Replica, 3000
 			}
 		}, ""},
-		{"one that was put out saves nothing yet", "1 2 3-", func(c *Chain) { c.member(3).Is.WaitsFor, c.member(3).Is.WaitedMS = 3, 3000 }, ""},
-		{"it has answered", "1 2 3", func(c *Chain) { c.member(1).Fails, c.member(1).Fenced = "the disk of node 11 saves nothing", true }, "2 3 1- in term 8: the disk of node 11 saves nothing"},
-		{"the last one with all data fails", "1 2+", func(c *Chain) { c.member(1).Fails = "node 11 stops" }, "1 2 in term 5: node 12 has all data"},
+		{"one that was put out saves nothing yet", "1 2 3-", func(c *Chain) {
+			c.member(3).Is.WaitsFor, c.member(3).Is.WaitedMS = 3, 3000
+		}, ""},
+		{"it has answered", "1 2 3", func(c *Chain) {
+			c.member(1).Fails, c.member(1).Fenced = "the disk of node 11 saves nothing", true
+		}, "2 3 1- in term 8: the disk of node 11 saves nothing"},
+		{"the last one with all data fails", "1 2+", func(c *Chain) {
+			c.member(1).Fails = "node 11 stops"
+		}, "1 2 in term 5: node 12 has all data"},
 
-		{"one has little space", "1 2 3", func(c *Chain) { c.fill(3) }, "fence 3: node 13 has no space to spare on its disk"},
-		{"all have little space", "1 2 3", func(c *Chain) { c.fill(1, 2, 3) }, "fence 1: node 11 has no space to spare on its disk"},
+		{"one has little space", "1 2 3", func(c *Chain) { c.fill(3) },
+			"fence 3: node 13 has no space to spare on its disk"},
+		{"all have little space", "1 2 3", func(c *Chain) { c.fill(1, 2, 3) },
+			"fence 1: node 11 has no space to spare on its disk"},
 		{"the second copy has little space", "1 2 3-", func(c *Chain) { c.silence(3); c.fill(2) }, ""},
-		{"the head has little space, and is one of two", "1 2", func(c *Chain) { c.fill(1) }, "2 1 in term 8: node 11 has no space to spare on its disk"},
+		{"the head has little space, and is one of two", "1 2", func(c *Chain) { c.fill(1) },
+			"2 1 in term 8: node 11 has no space to spare on its disk"},
 		{"one with little space is back", "1 2 3-", func(c *Chain) { c.fill(3) }, ""},
 		{"it would be the second copy", "1 3-", func(c *Chain) { c.fill(3) }, "1 3~ in term 5: node 13 is back"},
 
 		{"one is back", "1 2-", func(*Chain) {}, "1 2~ in term 5: node 12 is back"},
-		{"one is to leave", "1 2-", func(c *Chain) { c.member(2).Leaves = "node 12 is drained" }, "1 in term 5: node 12 is drained"},
-		{"one has almost all data", "1 2+ 3~", func(c *Chain) { c.member(3).Is.Commit, c.member(2).Is.Effective = 3976, false }, "1 2+ 3+ in term 5: node 13 has almost all data"},
+		{"one is to leave", "1 2-", func(c *Chain) { c.member(2).Leaves = "node 12 is drained" },
+			"1 in term 5: node 12 is drained"},
+		{"one has almost all data", "1 2+ 3~", func(c *Chain) {
+			c.member(3).Is.Commit, c.member(2).Is.Effective = 3976, false
+		}, "1 2+ 3+ in term 5: node 13 has almost all data"},
 		{"one lacks much", "1 2~", func(c *Chain) { c.member(2).Is.Commit = 3975 }, ""},
 		{"one was put out often", "1 2 3~", func(c *Chain) { c.member(3).Quiescent = true }, ""},
-		{"it would be the second copy", "1 2~", func(c *Chain) { c.member(2).Quiescent = true }, "1 2+ in term 5: node 12 has almost all data"},
-		{"it would be the second copy that answers", "1 2- 3~", func(c *Chain) { c.silence(2); c.member(3).Quiescent = true }, "1 3+ 2- in term 5: node 13 has almost all data"},
+		{"it would be the second copy", "1 2~", func(c *Chain) { c.member(2).Quiescent = true },
+			"1 2+ in term 5: node 12 has almost all data"},
+		{"it would be the second copy that answers", "1 2- 3~", func(c *Chain) {
+			c.silence(2)
+			c.member(3).Quiescent = true
+		}, "1 3+ 2- in term 5: node 13 has almost all data"},
 		{"one has all data", "1 2+", func(*Chain) {}, "1 2 in term 5: node 12 has all data"},
 		{"it had, in an earlier record", "1 2+", func(c *Chain) { c.member(2).Is.ConfigEpoch = 6 }, ""},
 
@@ -153,23 +188,34 @@ func TestChainSteps(t *testing.T) {
 		{"one is missing", "1 2", func(c *Chain) {
 			c.Wanted, c.Spare = 3, func() (base.NodeID, base.InstanceID, bool) { return 14, 1, true }
 		}, "1 2 9~ in term 5: it has 2 replicas of 3"},
-		{"one is gone", "1 2-", func(c *Chain) { c.silence(2); c.member(2).Lost = "node 12 is gone" }, "1 in term 5: node 12 is gone"},
-		{"one is to leave and others serve", "1 2 3", func(c *Chain) { c.Wanted, c.member(2).Leaves = 2, "node 12 is drained" }, "fence 2: node 12 is drained"},
+		{"one is gone", "1 2-", func(c *Chain) {
+			c.silence(2)
+			c.member(2).Lost = "node 12 is gone"
+		}, "1 in term 5: node 12 is gone"},
+		{"one is to leave and others serve", "1 2 3", func(c *Chain) {
+			c.Wanted, c.member(2).Leaves = 2, "node 12 is drained"
+		}, "fence 2: node 12 is drained"},
 		{"one is to leave and is needed", "1 2 3", func(c *Chain) { c.member(2).Leaves = "node 12 is drained" }, ""},
-		{"the head is to leave", "1 2 3", func(c *Chain) { c.member(1).Leaves = "node 11 is drained" }, "2 1 3 in term 8: node 11 is drained"},
+		{"the head is to leave", "1 2 3", func(c *Chain) { c.member(1).Leaves = "node 11 is drained" },
+			"2 1 3 in term 8: node 11 is drained"},
 
 		{"one stops", "1 2 3", func(c *Chain) { c.stop(3) }, "fence 3: node 13 stops"},
-		{"it has answered", "1 2 3", func(c *Chain) { c.stop(3); c.member(3).Fenced = true }, "1 2 3- in term 5: node 13 stops"},
+		{"it has answered", "1 2 3", func(c *Chain) { c.stop(3); c.member(3).Fenced = true },
+			"1 2 3- in term 5: node 13 stops"},
 		{"it is out, and has not ended yet", "1 2 3-", func(c *Chain) { c.stop(3) }, ""},
 		{"the head stops", "1 2+ 3", func(c *Chain) { c.stop(1) }, "3 1 2+ in term 8: node 11 stops"},
-		{"the head stops and has not got the record yet", "1 2 3", func(c *Chain) { c.stop(1); c.member(1).Is.Active, c.member(1).Is.ConfigEpoch = false, 6 }, "fence 1: node 11 stops"},
+		{"the head stops and has not got the record yet", "1 2 3", func(c *Chain) {
+			c.stop(1)
+			c.member(1).Is.Active, c.member(1).Is.ConfigEpoch = false, 6
+		}, "fence 1: node 11 stops"},
 		{"the last one with all data stops", "1 2~", func(c *Chain) { c.stop(1); c.member(2).Is.Commit = 1 }, ""},
 		{"all stop", "1 2", func(c *Chain) { c.stop(1, 2) }, ""},
 
 		{"the tail does not reach one that it feeds", "1 2 3~", func(c *Chain) {
 			c.member(3).Is.Commit, c.member(3).Is.WaitsFor, c.member(3).Is.WaitedMS = 0, 2, 1000
 		}, "2 1 3~ in term 8: node 12 does not reach node 13"},
-		{"the head should be elsewhere", "1 2 3", func(c *Chain) { c.Head = 12 }, "2 1 3 in term 8: node 12 should be the head"},
+		{"the head should be elsewhere", "1 2 3", func(c *Chain) { c.Head = 12 },
+			"2 1 3 in term 8: node 12 should be the head"},
 		{"it moved a moment ago", "1 2 3", func(c *Chain) { c.Head, c.Still = 12, true }, ""},
 		{"while one is away", "1 2 3-", func(c *Chain) { c.Head = 12; c.silence(3) }, ""},
 	} {
@@ -179,7 +225,8 @@ func TestChainSteps(t *testing.T) {
 		if d.String() != x.want {
 			t.Errorf("%s: %q, want %q", x.what, d, x.want)
 		}
-		if n := Unavailable([]ChainStep{{Chain: c}}); n == 1 != strings.HasSuffix(x.want, "others may lack acknowledged writes") {
+		if n := Unavailable([]ChainStep{{Chain: c}}); n == 1 != strings.HasSuffix(x.want,
+			"others may lack acknowledged writes") {
 			t.Errorf("%s: %d chains count as unavailable", x.what, n)
 		}
 		if d.Record != nil {
@@ -197,27 +244,41 @@ func TestChainRules(t *testing.T) {
 		want              string // part of the error; empty: the record is allowed
 	}{
 		{"the same", "1 2", "1 2", nil, ""},
-		{"not the next one", "1 2", "1 2", func(_ *Chain, next *replication.Configuration) { next.Epoch++ }, "cannot follow"},
+		{"not the next one", "1 2", "1 2", func(_ *Chain, next *replication.Configuration) {
+			next.Epoch++
+		}, "cannot follow"},
 		{"A: no head", "1 2", "1- 2-", nil, "no replica left"},
-		{"A: a head that may lack data", "1 2+", "2 1", func(_ *Chain, next *replication.Configuration) { next.Term = 8 }, "may lack data"},
-		{"A: nobody with all data answers", "1 2", "1 2", func(c *Chain, _ *replication.Configuration) { c.silence(1, 2) }, "answers now"},
-		{"A: the last one with all data goes", "1 2+", "2 1-", func(_ *Chain, next *replication.Configuration) { next.Term = 8 }, "may lack data"},
+		{"A: a head that may lack data", "1 2+", "2 1", func(_ *Chain, next *replication.Configuration) {
+			next.Term = 8
+		}, "may lack data"},
+		{"A: nobody with all data answers", "1 2", "1 2", func(c *Chain, _ *replication.Configuration) {
+			c.silence(1, 2)
+		}, "answers now"},
+		{"A: the last one with all data goes", "1 2+", "2 1-", func(_ *Chain, next *replication.Configuration) {
+			next.Term = 8
+		}, "may lack data"},
 		{"B: one may hold a lease", "1 2", "1 2-", nil, "may still serve reads"},
 		{"B: its lease is over", "1 2", "1 2-", func(c *Chain, _ *replication.Configuration) { c.silence(2) }, ""},
-		{"B: it is fenced", "1 2", "1", func(c *Chain, _ *replication.Configuration) { c.member(2).Is.Active = false }, ""},
+		{"B: it is fenced", "1 2", "1", func(c *Chain, _ *replication.Configuration) {
+			c.member(2).Is.Active = false
+		}, ""},
 		{"B: it is fenced in an earlier record", "1 2", "1", func(c *Chain, _ *replication.Configuration) {
 			c.member(2).Is.Active, c.member(2).Is.ConfigEpoch = false, 6
 		}, "may still serve reads"},
 		{"C: one joins", "1 2~", "1 2+", nil, ""},
 		{"C: one serves at once", "1 2~", "1 2", nil, "has not got all data"},
 		{"C: one serves", "1 2+", "1 2", nil, ""},
-		{"C: one serves too early", "1 2+", "1 2", func(c *Chain, _ *replication.Configuration) { c.member(2).Is.Effective = false }, "has not got all data"},
+		{"C: one serves too early", "1 2+", "1 2", func(c *Chain, _ *replication.Configuration) {
+			c.member(2).Is.Effective = false
+		}, "has not got all data"},
 		{"C: one joins with old data", "1 2-", "1 2+", nil, "has not got all data"},
 		{"C: a new one", "1", "1 9~", nil, ""},
 		{"C: a new one serves", "1", "1 9", nil, "begins without data"},
 		{"C: a former one returns", "1", "1 8~", nil, "begins without data"},
 		{"two on a node", "1 2", "1 2 2", nil, "twice"},
-		{"one moves", "1 2", "1 2", func(_ *Chain, next *replication.Configuration) { next.Members[1].Node = 20 }, "another node"},
+		{"one moves", "1 2", "1 2", func(_ *Chain, next *replication.Configuration) {
+			next.Members[1].Node = 20
+		}, "another node"},
 		{"D: another head in the old term", "1 2", "2 1", nil, "cannot order in term 5"},
 		{"D: another head", "1 2", "2 1", func(_ *Chain, next *replication.Configuration) { next.Term = 8 }, ""},
 	} {

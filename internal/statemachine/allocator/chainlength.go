@@ -10,7 +10,8 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
-// position returns the move by which a new replica takes its position once it has all data; nil if it stays the last.
+// position returns the move by which a new replica takes its position once it has all data; nil if
+// it stays the last.
 func (o *ChainOrder) position(d *base.RangeDescriptor, moves bool) (*catalogue.Move, error) {
 	last := len(writePath(new(replication.ConfigurationOf(d)))) + 1
 	switch {
@@ -19,26 +20,33 @@ func (o *ChainOrder) position(d *base.RangeDescriptor, moves bool) (*catalogue.M
 	case int(o.At) > last:
 		return nil, fault.New(fault.Invalid, "the chain has no position %d", o.At).WithRemedy("use 1 to %d", last)
 	case moves:
-		return nil, fault.New(fault.Unavailable, "another replica of range %d is moving", d.Range).WithRemedy("wait until it has its place: see almanac cluster operators")
+		return nil, fault.New(fault.Unavailable, "another replica of range %d is moving",
+			d.Range).WithRemedy("wait until it has its place: see almanac cluster operators")
 	}
 	return &catalogue.Move{Range: d.Range, To: o.Nodes[0], Position: o.At}, nil
 }
 
-// extended adds a replica on a node. If the chain has as many as it should, it should have one more from then on.
+// extended adds a replica on a node. If the chain has as many as it should, it should have one more
+// from then on.
 func (c *Chain) extended(on *host) (next Decision, err error) {
 	if len(c.Members) >= base.MaxChain {
-		return next, fault.New(fault.Invalid, "the chain has %d replicas, and more are not allowed", len(c.Members)).WithRemedy("remove one first")
+		return next, fault.New(fault.Invalid, "the chain has %d replicas, and more are not allowed",
+			len(c.Members)).WithRemedy("remove one first")
 	}
 	c.Wanted = max(c.Wanted, c.staying()+1)
-	to := append(c.replicas(), base.ReplicaDescriptor{Node: on.id, Instance: on.instance, Replica: c.Unused, Role: base.RoleSyncing})
+	to := append(c.replicas(), base.ReplicaDescriptor{
+		Node: on.id, Instance: on.instance, Replica: c.Unused, Role: base.RoleSyncing,
+	})
 	next = c.decide(to, fmt.Sprintf("a user wants a replica on node %d", on.id))
 	return next, c.Allows(next.Record)
 }
 
-// positioned returns the replicas of a chain with one at the position where a user wants it; nil if it does not serve yet, or
-// stands there. A chain that has become shorter has it last.
+// positioned returns the replicas of a chain with one at the position where a user wants it; nil if
+// it does not serve yet, or stands there. A chain that has become shorter has it last.
 func positioned(list []base.ReplicaDescriptor, m catalogue.Move) []base.ReplicaDescriptor {
-	i := slices.IndexFunc(list, func(r base.ReplicaDescriptor) bool { return r.Node == m.To && r.Role == base.RoleServing })
+	i := slices.IndexFunc(list, func(r base.ReplicaDescriptor) bool {
+		return r.Node == m.To && r.Role == base.RoleServing
+	})
 	if m.Position == 0 || i < 0 {
 		return nil
 	}
@@ -52,16 +60,20 @@ func positioned(list []base.ReplicaDescriptor, m catalogue.Move) []base.ReplicaD
 	return slices.Insert(slices.Delete(slices.Clone(list), i, i+1), at, list[i])
 }
 
-// shortened takes out the replica on a node, and the chain should have one less from then on. A head hands over first.
+// shortened takes out the replica on a node, and the chain should have one less from then on. A
+// head hands over first.
 func (c *Chain) shortened(d *base.RangeDescriptor, on base.NodeID) (next Decision, err error) {
 	i := slices.IndexFunc(c.Members, func(m Member) bool { return m.Node == on })
 	if _, there := d.ReplicaOn(on); !there {
 		return next, notOn(d, on)
 	} else if i < 0 {
-		return next, fault.New(fault.Invalid, "the replica of range %d on node %d is an orphan", d.Range, on).WithRemedy("almanac cluster chain discard destroys it")
+		return next, fault.New(fault.Invalid, "the replica of range %d on node %d is an orphan",
+			d.Range, on).WithRemedy("almanac cluster chain discard destroys it")
 	}
 	m := &c.Members[i]
-	if !slices.ContainsFunc(c.Members, func(o Member) bool { return o.Role == base.RoleServing && o.reports() && o.Node != on }) {
+	if !slices.ContainsFunc(c.Members, func(o Member) bool {
+		return o.Role == base.RoleServing && o.reports() && o.Node != on
+	}) {
 		return next, fault.New(fault.Invalid, "no other node surely has all data of range %d and answers", d.Range).
 			WithRemedy("wait until another one serves: see almanac cluster chains")
 	}

@@ -22,7 +22,9 @@ func TestLengthOfAChain(t *testing.T) {
 	}
 	report := func() {
 		for _, r := range d.Replicas {
-			is := Replica{Range: 10, Replica: r.Replica, ConfigEpoch: d.ConfigEpoch, Active: true, Effective: true, Commit: 9}
+			is := Replica{
+				Range: 10, Replica: r.Replica, ConfigEpoch: d.ConfigEpoch, Active: true, Effective: true, Commit: 9,
+			}
 			v.Report(r.Node, true, []Replica{is}, nil).LastHeard = minute
 		}
 	}
@@ -87,10 +89,14 @@ func TestLengthOfAChain(t *testing.T) {
 	if d.Replicas[0].Node != 2 || len(d.Replicas) != 3 {
 		t.Errorf("with another head: %+v, %q", d, steps)
 	}
-	if _, _, err := v.Pass(minute).Order(&ChainOrder{Range: 10, Do: ExtendChain, Nodes: []base.NodeID{1}, At: 2}); fault.KindOf(err) != fault.Unavailable {
+	if _, _, err := v.Pass(minute).Order(&ChainOrder{
+		Range: 10, Do: ExtendChain, Nodes: []base.NodeID{1}, At: 2,
+	}); fault.KindOf(err) != fault.Unavailable {
 		t.Errorf("a position while another replica is on its way to its own: %v", err)
 	}
-	if _, _, err := v.Pass(minute).Order(&ChainOrder{Range: 10, Do: ExtendChain, Nodes: []base.NodeID{1}, At: 5}); fault.KindOf(err) != fault.Invalid || !strings.Contains(err.Error(), "no position 5") {
+	if _, _, err := v.Pass(minute).Order(&ChainOrder{
+		Range: 10, Do: ExtendChain, Nodes: []base.NodeID{1}, At: 5,
+	}); fault.KindOf(err) != fault.Invalid || !strings.Contains(err.Error(), "no position 5") {
 		t.Errorf("a position beyond the end: %v", err)
 	}
 	if ended, why := v.Pass(minute).Ended(); len(ended) != 1 || why[0] != "" {
@@ -105,16 +111,20 @@ func TestLengthOfAChain(t *testing.T) {
 		on   base.NodeID
 		want string
 	}{
-		{ExtendChain, d.Replicas[0].Node, "already"}, {ExtendChain, 5, "does not answer"}, {ExtendChain, 9, "no node 9"},
-		{ShortenChain, 1, "no replica on node 1"}, {ShortenChain, d.Replicas[0].Node, "no other node surely has all data"},
+		{ExtendChain, d.Replicas[0].Node, "already"}, {ExtendChain, 5, "does not answer"},
+		{ExtendChain, 9, "no node 9"},
+		{ShortenChain, 1, "no replica on node 1"},
+		{ShortenChain, d.Replicas[0].Node, "no other node surely has all data"},
 	} {
 		_, _, err := v.Pass(minute).Order(&ChainOrder{Range: 10, Do: x.do, Nodes: []base.NodeID{x.on}})
-		if !slices.Contains([]fault.Kind{fault.Invalid, fault.NotFound}, fault.KindOf(err)) || !strings.Contains(err.Error(), x.want) {
+		if !slices.Contains([]fault.Kind{fault.Invalid, fault.NotFound}, fault.KindOf(err)) ||
+			!strings.Contains(err.Error(), x.want) {
 			t.Errorf("%d on node %d: %v, want %q", x.do, x.on, err, x.want)
 		}
 	}
 	v.order(t, catalogue.Drain{Node: 1})
-	if _, _, err := v.Pass(minute).Order(&ChainOrder{Range: 10, Do: ExtendChain, Nodes: []base.NodeID{1}}); err == nil || !strings.Contains(err.Error(), "node 1 is drained") {
+	if _, _, err := v.Pass(minute).Order(&ChainOrder{Range: 10, Do: ExtendChain,
+		Nodes: []base.NodeID{1}}); err == nil || !strings.Contains(err.Error(), "node 1 is drained") {
 		t.Errorf("a replica on a drained node: %v", err)
 	}
 	is := v.replica(d.Replicas[0].Node, 10)

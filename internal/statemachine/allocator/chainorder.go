@@ -13,9 +13,11 @@ type ChainOrder struct {
 	Range base.RangeID
 	Do    ChainVerb
 	Nodes []base.NodeID // to reorder: all of the write path, the new head first; else the one that the change is about
-	At    uint8         // to extend: the position that the new replica gets once it has all data, 1 for the head; 0: the last
-	Loses bool          // acknowledged writes may be lost
-	Dry   bool          // only say what would happen
+	// to extend: the position that the new replica gets once it has all data, 1 for the head; 0:
+	// the last
+	At    uint8
+	Loses bool // acknowledged writes may be lost
+	Dry   bool // only say what would happen
 }
 
 // ChainVerb says what becomes of a chain. On the wire; never renumber.
@@ -29,15 +31,16 @@ const (
 	ShortenChain                      // a node has no replica any more
 )
 
-// Order returns the next step towards what a user wants of a chain, and what the chain loses by it, in words. The step has no
-// reason if nothing is left to do.
+// Order returns the next step towards what a user wants of a chain, and what the chain loses by it,
+// in words. The step has no reason if nothing is left to do.
 func (p *Pass) Order(o *ChainOrder) (s ChainStep, loses string, err error) {
 	d, err := chainRange(p.View, o.Range)
 	if err != nil {
 		return s, "", err
 	}
 	if p.reports.next(d) != 0 && o.Do != RecoverChain && o.Do != DiscardChain {
-		return s, "", fault.New(fault.Unavailable, "range %d is changing its protocol", o.Range).OnRange(o.Range).WithRemedy("try again in a moment")
+		return s, "", fault.New(fault.Unavailable, "range %d is changing its protocol",
+			o.Range).OnRange(o.Range).WithRemedy("try again in a moment")
 	}
 	s = ChainStep{Range: o.Range, Chain: p.chain(p.see(d, p.now)), Target: d.Target}
 	switch o.Do {
@@ -62,7 +65,9 @@ func (p *Pass) Order(o *ChainOrder) (s ChainStep, loses string, err error) {
 	case ShortenChain:
 		s.Decision, err = s.Chain.shortened(d, o.Nodes[0])
 		if s.Record != nil {
-			s.More = slices.ContainsFunc(s.Record.Members, func(r base.ReplicaDescriptor) bool { return r.Node == o.Nodes[0] })
+			s.More = slices.ContainsFunc(s.Record.Members, func(r base.ReplicaDescriptor) bool {
+				return r.Node == o.Nodes[0]
+			})
 		}
 	}
 	if s.Record != nil && s.Chain.Wanted != p.wanted(d) {
@@ -98,7 +103,8 @@ func (c *Chain) inOrder(nodes []base.NodeID) (to []base.ReplicaDescriptor, err e
 		}
 	}
 	refuse := func(format string, v ...any) error {
-		return fault.New(fault.Invalid, format, v...).WithRemedy("name each node of the write path once, the new head first; now it is %v", path)
+		return fault.New(fault.Invalid, format, v...).
+			WithRemedy("name each node of the write path once, the new head first; now it is %v", path)
 	}
 	for i, n := range nodes {
 		at := slices.IndexFunc(rest, func(r base.ReplicaDescriptor) bool { return r.Node == n })

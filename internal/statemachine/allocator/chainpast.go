@@ -9,7 +9,8 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
-// ChainPast is what placement remembers of a chain's steps in its term. If it forgets that, the chain only takes more steps.
+// ChainPast is what placement remembers of a chain's steps in its term. If it forgets that, the
+// chain only takes more steps.
 type ChainPast struct {
 	Reason   string // the reason of the last step, or of the wait since
 	fences   map[base.ReplicaID]fence
@@ -38,7 +39,8 @@ type fence struct {
 }
 
 const (
-	// A replica that was put out restlessOuts times within restlessFor joins only after it has rested.
+	// A replica that was put out restlessOuts times within restlessFor joins only after it has
+	// rested.
 	restlessOuts = 3
 	restlessFor  = 10 * time.Minute
 	restsFor     = time.Minute
@@ -48,7 +50,8 @@ const (
 	missesFor = 3 * time.Second
 )
 
-// misses notes whether a node has no replica although it should, and says whether it surely makes none any more.
+// misses notes whether a node has no replica although it should, and says whether it surely makes
+// none any more.
 func (p *ChainPast) misses(id base.ReplicaID, missing bool, now clock.Mono) bool {
 	if !missing {
 		delete(p.missing, id)
@@ -75,7 +78,8 @@ func (p *ChainPast) Recall(c *Chain, now clock.Mono) {
 			}
 		}
 		outs := p.outs[m.Replica]
-		m.Quiescent = len(outs) == restlessOuts && now.Sub(outs[0]) < restlessFor && now.Sub(outs[restlessOuts-1]) < restsFor
+		m.Quiescent = len(outs) == restlessOuts && now.Sub(outs[0]) < restlessFor &&
+			now.Sub(outs[restlessOuts-1]) < restsFor
 	}
 }
 
@@ -100,7 +104,9 @@ func (p *ChainPast) Decided(c *Chain, d Decision, now clock.Mono) {
 		p.outs[m.Replica] = slices.Clone(outs[max(0, len(outs)-restlessOuts):])
 	}
 	before, after := writePath(&replication.Configuration{Members: c.replicas()}), writePath(d.Record)
-	if len(before) == len(after) && !slices.EqualFunc(before, after, func(a, b base.ReplicaDescriptor) bool { return a.Replica == b.Replica }) {
+	if len(before) == len(after) && !slices.EqualFunc(before, after, func(a, b base.ReplicaDescriptor) bool {
+		return a.Replica == b.Replica
+	}) {
 		p.ordered = now
 	}
 }

@@ -8,15 +8,20 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 )
 
-// recovered has a chain go on with the data of one replica alone, once nobody else answers reads any more. The others
-// of all its replicas become orphans. It also says what else they had.
-func (c *Chain) recovered(d *base.RangeDescriptor, on base.NodeID, all []Member) (next Decision, loses string, err error) {
+// recovered has a chain go on with the data of one replica alone, once nobody else answers reads
+// any more. The others of all its replicas become orphans. It also says what else they had.
+func (c *Chain) recovered(
+	d *base.RangeDescriptor, on base.NodeID, all []Member,
+) (next Decision, loses string, err error) {
 	i := slices.IndexFunc(all, func(m Member) bool { return m.Node == on })
 	if i < 0 {
 		return next, "", notOn(d, on)
 	}
-	if whole := slices.IndexFunc(c.Members, func(m Member) bool { return m.Role == base.RoleServing && m.reports() }); whole >= 0 {
-		return next, "", fault.New(fault.Invalid, "node %d has all data of range %d and answers", c.Members[whole].Node, d.Range).
+	if whole := slices.IndexFunc(c.Members, func(m Member) bool {
+		return m.Role == base.RoleServing && m.reports()
+	}); whole >= 0 {
+		return next, "", fault.New(fault.Invalid, "node %d has all data of range %d and answers",
+			c.Members[whole].Node, d.Range).
 			WithRemedy("nothing is to be recovered: see almanac cluster chains")
 	}
 	from := all[i]
@@ -49,7 +54,8 @@ func (c *Chain) discarded(d *base.RangeDescriptor, on base.NodeID) (next Decisio
 	if r, there := d.ReplicaOn(on); !there {
 		return next, "", notOn(d, on)
 	} else if i < 0 {
-		return next, "", fault.New(fault.Invalid, "range %d uses its replica on node %d, which is %v", d.Range, on, r.Role).
+		return next, "", fault.New(fault.Invalid, "range %d uses its replica on node %d, which is %v",
+			d.Range, on, r.Role).
 			WithRemedy("discard orphans only; almanac cluster move takes another replica to another node")
 	}
 	loses = fmt.Sprintf("its log ends at entry %d", c.Orphans[i].Is.Last)
@@ -66,5 +72,6 @@ func notOn(d *base.RangeDescriptor, n base.NodeID) error {
 	for _, r := range d.Replicas {
 		on = append(on, r.Node)
 	}
-	return fault.New(fault.Invalid, "range %d has no replica on node %d", d.Range, n).WithRemedy("it is on nodes %v", on)
+	return fault.New(fault.Invalid, "range %d has no replica on node %d",
+		d.Range, n).WithRemedy("it is on nodes %v", on)
 }

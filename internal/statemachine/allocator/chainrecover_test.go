@@ -11,7 +11,8 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 )
 
-// lossy is a view of range 10, whose chain is on nodes 1 to 3 of 4. Node 1 alone has all data, and is silent.
+// lossy is a view of range 10, whose chain is on nodes 1 to 3 of 4. Node 1 alone has all data, and
+// is silent.
 func lossy(t *testing.T) (*View, base.RangeDescriptor) {
 	t.Helper()
 	v := view(t, 4, 1, 2, 3, 4)
@@ -19,7 +20,10 @@ func lossy(t *testing.T) (*View, base.RangeDescriptor) {
 	d.Protocol, d.ConfigEpoch, d.Term, d.NextReplica = base.ProtocolChain, 7, 7, 4
 	for i, role := range []base.Role{base.RoleServing, base.RoleOut, base.RoleOut} {
 		d.Replicas[i].Role = role
-		is := Replica{Range: 10, Replica: d.Replicas[i].Replica, ConfigEpoch: 7, Active: i == 0, Effective: i == 0, Last: 50 - 10*uint64(i), Commit: 20, Applied: 20}
+		is := Replica{
+			Range: 10, Replica: d.Replicas[i].Replica, ConfigEpoch: 7, Active: i == 0, Effective: i == 0,
+			Last: 50 - 10*uint64(i), Commit: 20, Applied: 20,
+		}
 		v.Report(d.Replicas[i].Node, true, []Replica{is}, nil).LastHeard = minute
 	}
 	v.hold(t, d)
@@ -44,18 +48,20 @@ func take(t *testing.T, v *View, d *base.RangeDescriptor, s ChainStep) {
 	}
 }
 
-// A chain goes on with what one replica has, once the others surely answer no reads. These keep their data and take no part,
-// until a user discards them.
+// A chain goes on with what one replica has, once the others surely answer no reads. These keep
+// their data and take no part, until a user discards them.
 func TestRecover(t *testing.T) {
 	v, d := lossy(t)
 	recover := &ChainOrder{Range: 10, Do: RecoverChain, Nodes: []base.NodeID{2}}
 	v.Leases.Grant(1, 0, minute-1)
-	if s, _, err := v.Pass(minute).Order(recover); err != nil || s.Record != nil || s.Waits != 1 || !strings.Contains(s.Reason, "may still serve reads") {
+	if s, _, err := v.Pass(minute).Order(recover); err != nil || s.Record != nil || s.Waits != 1 ||
+		!strings.Contains(s.Reason, "may still serve reads") {
 		t.Errorf("while node 1 may hold a lease: %v, %v", s, err)
 	}
 	v.Leases.last = make(map[holder]clock.Mono)
 	s, loses, err := v.Pass(minute).Order(recover)
-	if want := "2 1? 3? in term 8: a user has it go on with the data of node 2"; err != nil || s.String() != want || len(s.Lapsed) != 1 {
+	if want := "2 1? 3? in term 8: a user has it go on with the data of node 2"; err != nil ||
+		s.String() != want || len(s.Lapsed) != 1 {
 		t.Fatalf("%v, %v, want %s", s, err, want)
 	}
 	if want := "its log ends at entry 40, and node 1 also had those from 41 to 50"; loses != want {
@@ -63,14 +69,17 @@ func TestRecover(t *testing.T) {
 	}
 	take(t, v, &d, s)
 	v.Nodes[1].LastHeard = minute // it is back
-	if steps := v.Pass(minute).Chains(); len(steps) != 1 || steps[0].String() != "2 4~ 1? 3? in term 8: it has 1 replicas of 3" {
+	if steps := v.Pass(minute).Chains(); len(steps) != 1 ||
+		steps[0].String() != "2 4~ 1? 3? in term 8: it has 1 replicas of 3" {
 		t.Errorf("then %v", steps)
 	}
 	if v.Former(Replica{Range: 10, Replica: 1, ConfigEpoch: 7}, minute) {
 		t.Error("the orphan is destroyed")
 	}
 	for _, n := range []base.NodeID{2, 4} {
-		if _, _, err := v.Pass(minute).Order(&ChainOrder{Range: 10, Do: DiscardChain, Nodes: []base.NodeID{n}}); fault.KindOf(err) != fault.Invalid {
+		if _, _, err := v.Pass(minute).Order(&ChainOrder{
+			Range: 10, Do: DiscardChain, Nodes: []base.NodeID{n},
+		}); fault.KindOf(err) != fault.Invalid {
 			t.Errorf("a discard on node %d: %v", n, err)
 		}
 	}
@@ -98,11 +107,15 @@ func TestRefuseRecover(t *testing.T) {
 		{"a replica without data", 2, func(v *View) {
 			v.Report(2, true, []Replica{{Range: 10, Replica: 2, ConfigEpoch: 7}}, nil).LastHeard = minute
 		}, "has no data yet"},
-		{"a node that has lost its replica", 2, func(v *View) { v.Report(2, true, nil, nil).LastHeard = minute }, "node 2 does not report"},
+		{"a node that has lost its replica", 2, func(v *View) {
+			v.Report(2, true, nil, nil).LastHeard = minute
+		}, "node 2 does not report"},
 	} {
 		v, _ := lossy(t)
 		x.change(v)
-		if _, _, err := v.Pass(minute).Order(&ChainOrder{Range: 10, Do: RecoverChain, Nodes: []base.NodeID{x.from}}); fault.KindOf(err) != fault.Invalid || !strings.Contains(err.Error(), x.want) {
+		if _, _, err := v.Pass(minute).Order(&ChainOrder{
+			Range: 10, Do: RecoverChain, Nodes: []base.NodeID{x.from},
+		}); fault.KindOf(err) != fault.Invalid || !strings.Contains(err.Error(), x.want) {
 			t.Errorf("%s: %v, want %q", x.what, err, x.want)
 		}
 	}
@@ -111,7 +124,8 @@ func TestRefuseRecover(t *testing.T) {
 // A silent node leaves the cluster only if the chains surely have all data without it.
 func TestRemoveNodeOfAChain(t *testing.T) {
 	v, d := lossy(t)
-	if err := v.MayRemove(1, minute); fault.KindOf(err) != fault.Invalid || !strings.Contains(err.Error(), "only node 1") {
+	if err := v.MayRemove(1, minute); fault.KindOf(err) != fault.Invalid ||
+		!strings.Contains(err.Error(), "only node 1") {
 		t.Errorf("the only one with all data: %v", err)
 	}
 	d.Replicas[2].Role = base.RoleServing
@@ -124,7 +138,8 @@ func TestRemoveNodeOfAChain(t *testing.T) {
 // Users see which nodes have heads and tails, and which chains need them.
 func TestSurveyOfChains(t *testing.T) {
 	v, d := lossy(t)
-	if s := v.Survey(catalogue.RangesSpan(), minute); s.Waiting.Count != 1 || s.Waiting.First[0] != 10 || s.Orphaned.Count != 0 {
+	if s := v.Survey(catalogue.RangesSpan(), minute); s.Waiting.Count != 1 || s.Waiting.First[0] != 10 ||
+		s.Orphaned.Count != 0 {
 		t.Errorf("while it waits: %+v", s)
 	}
 	d.Replicas[0].Instance++

@@ -9,8 +9,9 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
-// Allows says why a record cannot follow that of the chain now; nil if it can. Whoever writes the record must bar the
-// leases of those that Lapsed returns, from before this check until the outcome is known.
+// Allows says why a record cannot follow that of the chain now; nil if it can. Whoever writes the
+// record must bar the leases of those that Lapsed returns, from before this check until the outcome
+// is known.
 func (c *Chain) Allows(next *replication.Configuration) error {
 	if next.Epoch != c.Epoch+1 {
 		return fault.New(fault.Invalid, "record %d cannot follow record %d", next.Epoch, c.Epoch)
@@ -19,7 +20,9 @@ func (c *Chain) Allows(next *replication.Configuration) error {
 		return err
 	}
 	for i, r := range next.Members {
-		if slices.ContainsFunc(next.Members[:i], func(o base.ReplicaDescriptor) bool { return o.Replica == r.Replica || o.Node == r.Node }) {
+		if slices.ContainsFunc(next.Members[:i], func(o base.ReplicaDescriptor) bool {
+			return o.Replica == r.Replica || o.Node == r.Node
+		}) {
 			return fault.New(fault.Invalid, "node %d is in the chain twice", r.Node)
 		}
 		if kept := func(m Member) bool { return m.ReplicaDescriptor == r }; slices.ContainsFunc(c.Orphans, kept) {
@@ -36,15 +39,16 @@ func (c *Chain) Allows(next *replication.Configuration) error {
 	return nil
 }
 
-// keepsData checks that the head has every committed entry, and that the chain keeps a replica that has them and is
-// not lost. A head that did not lead in its term begins another one.
+// keepsData checks that the head has every committed entry, and that the chain keeps a replica that
+// has them and is not lost. A head that did not lead in its term begins another one.
 func (c *Chain) keepsData(next *replication.Configuration) error {
 	path := writePath(next)
 	if len(path) == 0 {
 		return fault.New(fault.Invalid, "the chain would have no replica left that serves")
 	}
 	head := path[0]
-	if was := c.member(head.Replica); (was == nil || was.Role != base.RoleServing || head.Role != base.RoleServing) && !plant.On(plant.JoinAsHead) {
+	if was := c.member(head.Replica); (was == nil || was.Role != base.RoleServing || head.Role != base.RoleServing) &&
+		!plant.On(plant.JoinAsHead) {
 		return fault.New(fault.Invalid, "the replica on node %d may lack data, so it cannot be the head", head.Node).
 			WithRemedy("wait until it serves")
 	}
@@ -52,7 +56,8 @@ func (c *Chain) keepsData(next *replication.Configuration) error {
 		return fault.New(fault.Invalid, "the head of record %d cannot order in term %d", next.Epoch, next.Term)
 	}
 	for _, r := range path {
-		if was := c.member(r.Replica); r.Role == base.RoleServing && was != nil && was.Role == base.RoleServing && was.reports() {
+		if was := c.member(r.Replica); r.Role == base.RoleServing && was != nil && was.Role == base.RoleServing &&
+			was.reports() {
 			return nil
 		}
 	}
@@ -71,16 +76,19 @@ func (c *Chain) allowsRole(r base.ReplicaDescriptor) error {
 		return fault.New(fault.Invalid, "replica %d cannot move to another node", r.Replica)
 	case r.Role == was.Role, r.Role == base.RoleOut:
 		return nil
-	case r.Role == base.RoleSyncing && was.Role == base.RoleOut, r.Role == base.RoleJoining && was.Role == base.RoleSyncing:
+	case r.Role == base.RoleSyncing && was.Role == base.RoleOut, r.Role == base.RoleJoining &&
+		was.Role == base.RoleSyncing:
 		return nil
-	case r.Role == base.RoleServing && (was.Role == base.RoleJoining && was.effective(c.Epoch) || plant.On(plant.JoinedServes)):
+	case r.Role == base.RoleServing &&
+		(was.Role == base.RoleJoining && was.effective(c.Epoch) || plant.On(plant.JoinedServes)):
 		return nil
 	}
 	return fault.New(fault.Invalid, "the replica on node %d has not got all data yet", r.Node)
 }
 
-// bound returns a replica that would leave the write path although it may still answer reads without asking anybody;
-// nil if there is none. One that is not active at an older epoch is no exception: a late record may make it active.
+// bound returns a replica that would leave the write path although it may still answer reads
+// without asking anybody; nil if there is none. One that is not active at an older epoch is no
+// exception: a late record may make it active.
 func (c *Chain) bound(next *replication.Configuration) *Member {
 	if plant.On(plant.LeaseNotWaited) {
 		return nil

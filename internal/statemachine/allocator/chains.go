@@ -10,7 +10,8 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 )
 
-// Replicating returns new ranges that replicate by a protocol. In a chain, all replicas serve at once.
+// Replicating returns new ranges that replicate by a protocol. In a chain, all replicas serve at
+// once.
 func Replicating(p base.Protocol, ranges []base.RangeDescriptor) []base.RangeDescriptor {
 	if p != base.ProtocolChain {
 		return ranges
@@ -31,7 +32,8 @@ type ChainStep struct {
 	Chain  *Chain
 	Target uint8 // how many replicas a user wants, from this step on
 	More   bool  // what the user wants needs another step
-	// Then is what placement does once the new replica has all data, and is written with the record; nil: nothing.
+	// Then is what placement does once the new replica has all data, and is written with the
+	// record; nil: nothing.
 	Then *catalogue.Move
 	Decision
 }
@@ -68,17 +70,18 @@ func Unavailable(steps []ChainStep) (n int) {
 // chain returns what placement knows of a chain.
 func (p *Pass) chain(s seen) *Chain {
 	d := s.RangeDescriptor
-	c := &Chain{Members: make([]Member, 0, len(d.Replicas)), Epoch: d.ConfigEpoch, Term: d.Term, Unused: d.NextReplica, Wanted: p.wanted(d), Move: p.moves[d.Range], Spare: func() (base.NodeID, base.InstanceID, bool) {
-		h, moves := p.movesTo(d)
-		if !moves {
-			h = p.spare(d)
-		}
-		if h == nil {
-			return 0, 0, false
-		}
-		p.arrive(h)
-		return h.id, h.instance, true
-	}}
+	c := &Chain{Members: make([]Member, 0, len(d.Replicas)), Epoch: d.ConfigEpoch, Term: d.Term, Unused: d.NextReplica,
+		Wanted: p.wanted(d), Move: p.moves[d.Range], Spare: func() (base.NodeID, base.InstanceID, bool) {
+			h, moves := p.movesTo(d)
+			if !moves {
+				h = p.spare(d)
+			}
+			if h == nil {
+				return 0, 0, false
+			}
+			p.arrive(h)
+			return h.id, h.instance, true
+		}}
 	for _, r := range d.Replicas {
 		if r.Role == base.RoleOrphan {
 			c.Orphans = append(c.Orphans, p.orphan(d, r))
@@ -97,9 +100,10 @@ func (p *Pass) chain(s seen) *Chain {
 	return c
 }
 
-// place says where the ends of a chain should be. The head belongs where a user wants it, else where most writes come from, else
-// on a node that leads few ranges. A head that followed the writes stays with them: clients that look for the head would
-// make every head seem to be in the right place. The tail, which others ask, belongs on the node that leads the fewest ranges.
+// place says where the ends of a chain should be. The head belongs where a user wants it, else
+// where most writes come from, else on a node that leads few ranges. A head that followed the
+// writes stays with them: clients that look for the head would make every head seem to be in the
+// right place. The tail, which others ask, belongs on the node that leads the fewest ranges.
 func (p *Pass) place(c *Chain, s seen, from *host) {
 	past := p.Pasts.Of(s.Range)
 	if c.head().Is.Writes != (base.Shares{}) && c.writer() != past.followed {
@@ -109,7 +113,8 @@ func (p *Pass) place(c *Chain, s seen, from *host) {
 		past.followed = h.id
 	}
 	follows := p.hosts[past.followed]
-	if follows != nil && (!follows.leads || p.wantedLeader(s.Range) != 0 || !follows.at.In(p.domains(s.RangeDescriptor).LeadersIn)) {
+	if follows != nil &&
+		(!follows.leads || p.wantedLeader(s.Range) != 0 || !follows.at.In(p.domains(s.RangeDescriptor).LeadersIn)) {
 		follows = nil
 	}
 	if _, to := p.successor(s.RangeDescriptor, s.leader.Replica, from); follows != nil {
@@ -121,7 +126,8 @@ func (p *Pass) place(c *Chain, s seen, from *host) {
 		p.hand(s.Range, from, to)
 	}
 	for _, m := range c.Members {
-		if h := p.hosts[m.Node]; h != nil && h.id != cmp.Or(c.Head, from.id) && (p.hosts[c.Tail] == nil || h.leaders <= p.hosts[c.Tail].leaders) {
+		if h := p.hosts[m.Node]; h != nil && h.id != cmp.Or(c.Head, from.id) &&
+			(p.hosts[c.Tail] == nil || h.leaders <= p.hosts[c.Tail].leaders) {
 			c.Tail = h.id
 		}
 	}
@@ -157,7 +163,8 @@ func (p *Pass) member(d *base.RangeDescriptor, r base.ReplicaDescriptor) Member 
 			m.Fails = fmt.Sprintf("node %d stops", r.Node)
 		}
 	}
-	if r.Role != base.RoleSyncing && d.ConfigEpoch > base.FirstEpoch && p.Pasts.Of(d.Range).misses(r.Replica, m.Alive && !p.Nodes[r.Node].holds[d.Range], p.now) {
+	if r.Role != base.RoleSyncing && d.ConfigEpoch > base.FirstEpoch &&
+		p.Pasts.Of(d.Range).misses(r.Replica, m.Alive && !p.Nodes[r.Node].holds[d.Range], p.now) {
 		m.Fails = noReplica(r.Node)
 		m.Leaves = m.Fails
 	}
@@ -173,7 +180,8 @@ func (p *Pass) member(d *base.RangeDescriptor, r base.ReplicaDescriptor) Member 
 	return m
 }
 
-// spareSpace has replicas leave the write path whose nodes have no space to spare, as long as two others serve.
+// spareSpace has replicas leave the write path whose nodes have no space to spare, as long as two
+// others serve.
 func (c *Chain) spareSpace() {
 	for i := range c.Members {
 		others := 0
@@ -192,7 +200,8 @@ func noSpace(on base.NodeID) string {
 	return fmt.Sprintf("node %d has no space to spare on its disk", on)
 }
 
-// orphan returns what placement knows of a replica whose data was given up. It waits for its node for ever.
+// orphan returns what placement knows of a replica whose data was given up. It waits for its node
+// for ever.
 func (p *Pass) orphan(d *base.RangeDescriptor, r base.ReplicaDescriptor) Member {
 	m := reported(p.View, d, r, p.now)
 	if !p.returns(r) {
@@ -205,7 +214,12 @@ func (p *Pass) orphan(d *base.RangeDescriptor, r base.ReplicaDescriptor) Member 
 
 // reported returns what a node reports of its replica of a chain.
 func reported(v *View, d *base.RangeDescriptor, r base.ReplicaDescriptor, now clock.Mono) Member {
-	m := Member{ReplicaDescriptor: r, Is: v.replica(r.Node, d.Range), Alive: v.Alive(r.Node, now), Lapsed: v.Leases.Over(r, now)}
+	m := Member{
+		ReplicaDescriptor: r,
+		Is:                v.replica(r.Node, d.Range),
+		Alive:             v.Alive(r.Node, now),
+		Lapsed:            v.Leases.Over(r, now),
+	}
 	if n := v.Nodes[r.Node]; n != nil {
 		m.LastHeard = n.LastHeard
 	}

@@ -24,7 +24,8 @@ type ChainState struct {
 	Members     []MemberState
 }
 
-// MemberState is what users see of a chain's replica. The members of a ChainState stand in the chain's order.
+// MemberState is what users see of a chain's replica. The members of a ChainState stand in the
+// chain's order.
 type MemberState struct {
 	Node    base.NodeID
 	Replica base.ReplicaID
@@ -35,7 +36,8 @@ type MemberState struct {
 	Reason  string        // why it does not serve with all data; empty if it does
 }
 
-// Lag returns about how many bytes of the head's log a member lacks, or of all data if it has none yet.
+// Lag returns about how many bytes of the head's log a member lacks, or of all data if it has none
+// yet.
 func (s *ChainState) Lag(m *MemberState) uint64 {
 	i := slices.IndexFunc(s.Members, func(m MemberState) bool { return m.Role.Writes() })
 	if i < 0 {
@@ -58,8 +60,8 @@ const (
 	ChainLost        = "lost"        // no replica that surely had all data ever comes back
 )
 
-// ChainStates returns the states of the chains whose records are in a span. If there are too many ranges to look at once, next
-// is the record at which the others begin.
+// ChainStates returns the states of the chains whose records are in a span. If there are too many
+// ranges to look at once, next is the record at which the others begin.
 func (p *Pass) ChainStates(of base.Span) (list []ChainState, next []byte) {
 	looked := 0
 	for d := range p.Catalogue.Ranges.In(of) {
@@ -92,21 +94,31 @@ func chainRange(v *View, id base.RangeID) (*base.RangeDescriptor, error) {
 		return nil, fault.New(fault.NotFound, "there is no range %d", id).WithRemedy("see almanac cluster ranges")
 	}
 	if d.Protocol != base.ProtocolChain {
-		return nil, fault.New(fault.Invalid, "range %d is no chain: it replicates by %v", id, d.Protocol).OnRange(id).WithRemedy("see almanac cluster ranges")
+		return nil, fault.New(fault.Invalid, "range %d is no chain: it replicates by %v",
+			id, d.Protocol).OnRange(id).WithRemedy("see almanac cluster ranges")
 	}
 	return d, nil
 }
 
 func (p *Pass) chainState(d *base.RangeDescriptor) ChainState {
 	c := p.chain(p.see(d, p.now))
-	s := ChainState{Range: d.Range, Keyspace: d.Keyspace, Topic: d.Topic, Epoch: c.Epoch, Term: c.Term, Wanted: c.Wanted}
+	s := ChainState{
+		Range: d.Range, Keyspace: d.Keyspace, Topic: d.Topic, Epoch: c.Epoch, Term: c.Term, Wanted: c.Wanted,
+	}
 	for i, m := range slices.Concat(c.Members, c.Orphans) {
 		s.Members = append(s.Members, MemberState{
-			Node: m.Node, Replica: m.Replica, Role: m.Role, Is: m.Is, Lease: p.Leases.Left(m.ReplicaDescriptor, p.now), Writes: c.share(i), Reason: c.lacks(&m),
+			Node:    m.Node,
+			Replica: m.Replica,
+			Role:    m.Role,
+			Is:      m.Is,
+			Lease:   p.Leases.Left(m.ReplicaDescriptor, p.now),
+			Writes:  c.share(i),
+			Reason:  c.lacks(&m),
 		})
 	}
 	if !p.Complete(p.now) {
-		s.State, s.Waits = ChainRepairing, "the cluster has a new leader, which waits for the reports of all nodes; it goes on within seconds"
+		s.State, s.Waits = ChainRepairing,
+			"the cluster has a new leader, which waits for the reports of all nodes; it goes on within seconds"
 		return s
 	}
 	if to := p.reports.next(d); to != 0 {
@@ -122,12 +134,17 @@ func (p *Pass) judge(id base.RangeID, c *Chain) (state, waits string) {
 	if m := c.survivor(); m != nil {
 		recover := ""
 		if next := c.fullest(); next != nil {
-			recover = fmt.Sprintf(", or go on with what node %d has: almanac cluster chain recover %d --from %d", next.Node, id, next.Node)
+			recover = fmt.Sprintf(", or go on with what node %d has: almanac cluster chain recover %d --from %d",
+				next.Node, id, next.Node)
 		}
-		if !slices.ContainsFunc(c.Members, func(m Member) bool { return m.Role == base.RoleServing && p.returns(m.ReplicaDescriptor) }) {
-			return ChainLost, m.Lost + ", and no other replica surely has all data; restore its keys from a copy" + recover
+		if !slices.ContainsFunc(c.Members, func(m Member) bool {
+			return m.Role == base.RoleServing && p.returns(m.ReplicaDescriptor)
+		}) {
+			return ChainLost, m.Lost + ", and no other replica surely has all data; restore its keys from a copy" +
+				recover
 		}
-		return ChainUnavailable, m.called(p.now) + " has all data, and others may lack acknowledged writes; start it again" + recover
+		return ChainUnavailable, m.called(p.now) +
+			" has all data, and others may lack acknowledged writes; start it again" + recover
 	}
 	if next := c.Next(); next.Reason != "" {
 		return ChainRepairing, next.Reason + "; the chain goes on by itself"
@@ -135,19 +152,24 @@ func (p *Pass) judge(id base.RangeID, c *Chain) (state, waits string) {
 	for i := range c.Members {
 		switch m := &c.Members[i]; {
 		case m.reports() && m.waited() >= blamedFor && m.Is.WaitsFor != m.Replica && c.member(m.Is.WaitsFor) != nil:
-			return ChainRepairing, fmt.Sprintf("node %d has waited %v for %s; the chain goes on by itself, without that node if need be",
+			return ChainRepairing, fmt.Sprintf(
+				"node %d has waited %v for %s; the chain goes on by itself, without that node if need be",
 				m.Node, m.waited().Round(time.Second/10), c.member(m.Is.WaitsFor).called(p.now))
 		case m.Role == base.RoleServing && m.effective(c.Epoch):
 		case !m.Alive:
-			return ChainRepairing, fmt.Sprintf("%s; start it again, or another node takes its place %v after it fell silent", m.called(p.now), p.DownAfter)
+			return ChainRepairing, fmt.Sprintf(
+				"%s; start it again, or another node takes its place %v after it fell silent",
+				m.called(p.now), p.DownAfter)
 		default:
 			return ChainRepairing, fmt.Sprintf("%s: %s; the chain goes on by itself", m.called(p.now), c.lacks(m))
 		}
 	}
 	if n := c.staying(); n < c.Wanted {
-		waits = fmt.Sprintf("it has %d replicas of %d, and no node can take another one; start one with --join", n, c.Wanted)
+		waits = fmt.Sprintf("it has %d replicas of %d, and no node can take another one; start one with --join",
+			n, c.Wanted)
 		if len(c.Orphans) > 0 {
-			waits += fmt.Sprintf(", or have node %d destroy what it kept: almanac cluster chain discard %d %d", c.Orphans[0].Node, id, c.Orphans[0].Node)
+			waits += fmt.Sprintf(", or have node %d destroy what it kept: almanac cluster chain discard %d %d",
+				c.Orphans[0].Node, id, c.Orphans[0].Node)
 		}
 		return ChainShort, waits
 	}

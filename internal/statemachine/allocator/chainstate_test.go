@@ -36,7 +36,9 @@ func TestChainStates(t *testing.T) {
 		waits       string // parts of the sentence
 	}{
 		{"all is well", "1 2 3", func(*View) {}, ChainServing, ""},
-		{"one is away", "1 2 3-", func(v *View) { v.Nodes[13].LastHeard -= clock.Mono(20 * time.Second) }, ChainRepairing, "node 13 (out, silent for 20s)|start it again|5m0s after"},
+		{"one is away", "1 2 3-", func(v *View) {
+			v.Nodes[13].LastHeard -= clock.Mono(20 * time.Second)
+		}, ChainRepairing, "node 13 (out, silent for 20s)|start it again|5m0s after"},
 		{"one may hold a lease", "1 2 3", func(v *View) {
 			v.Nodes[13].LastHeard -= clock.Mono(4 * time.Second)
 			v.Leases.Grant(13, 0, minute)
@@ -52,16 +54,22 @@ func TestChainStates(t *testing.T) {
 			r.Commit = 100
 			v.Report(13, false, []Replica{r}, nil)
 		}, ChainRepairing, "node 13 (syncing)|100 log entries of 5000"},
-		{"a disk hangs", "1 2 3", func(v *View) { v.hang(13, id, 4*time.Second) }, ChainRepairing, "the disk of node 13 saves nothing|by itself"},
-		{"a disk has hung since its replica was put out", "1 2 3-", func(v *View) { v.hang(13, id, time.Minute) }, ChainRepairing, "node 13 (out): its disk saves nothing"},
-		{"a disk has hung for long", "1 2 3-", func(v *View) { v.hang(13, id, 6*time.Minute) }, ChainRepairing, "the disk of node 13 has saved nothing for 6m0s"},
+		{"a disk hangs", "1 2 3", func(v *View) { v.hang(13, id, 4*time.Second) }, ChainRepairing,
+			"the disk of node 13 saves nothing|by itself"},
+		{"a disk has hung since its replica was put out", "1 2 3-", func(v *View) {
+			v.hang(13, id, time.Minute)
+		}, ChainRepairing, "node 13 (out): its disk saves nothing"},
+		{"a disk has hung for long", "1 2 3-", func(v *View) { v.hang(13, id, 6*time.Minute) }, ChainRepairing,
+			"the disk of node 13 has saved nothing for 6m0s"},
 		{"it changes its protocol", "1 2 3", func(v *View) {
 			r := v.replica(12, id)
 			r.Next = base.ProtocolRaft
 			v.Report(12, false, []Replica{r}, nil)
 		}, ChainSwitching, "node 11 has not reached the end of its log"},
 		{"one is missing, and no node is free", "1 2", func(*View) {}, ChainShort, "2 replicas of 3|--join"},
-		{"the last one with all data is silent", "1 2+ 3-", func(v *View) { v.Nodes[11].LastHeard -= clock.Mono(50 * time.Second) },
+		{"the last one with all data is silent", "1 2+ 3-", func(v *View) {
+			v.Nodes[11].LastHeard -= clock.Mono(50 * time.Second)
+		},
 			ChainUnavailable, "node 11 (serving, silent for 50s) has all data|start it again|recover 10 --from 12"},
 		{"the last one with all data has lost them", "1 2+ 3-", func(v *View) {
 			node(11, 5, v)
@@ -74,7 +82,10 @@ func TestChainStates(t *testing.T) {
 		v := view(t, 0)
 		v.DownAfter = 5 * time.Minute
 		d := catalogue.NewRange(id, keys.KeyspaceSpan(7), 7, 0, nil)
-		if err := v.Catalogue.Put(catalogue.KeyspaceKey("k"), catalogue.KeyspaceTable.Encode(&catalogue.Keyspace{ID: 7, Name: "k", Protocol: base.ProtocolChain, Replicas: 3})); err != nil {
+		if err := v.Catalogue.Put(catalogue.KeyspaceKey("k"),
+			catalogue.KeyspaceTable.Encode(&catalogue.Keyspace{
+				ID: 7, Name: "k", Protocol: base.ProtocolChain, Replicas: 3,
+			})); err != nil {
 			t.Fatal(err)
 		}
 		d.Protocol, d.ConfigEpoch, d.Term, d.NextReplica = base.ProtocolChain, 7, 5, 9
@@ -85,12 +96,16 @@ func TestChainStates(t *testing.T) {
 		v.hold(t, d)
 		for _, r := range d.Replicas {
 			node(r.Node, 0, v)
-			is := Replica{Range: id, Replica: r.Replica, ConfigEpoch: 7, Active: r.Role != base.RoleOut, Effective: r.Role == base.RoleServing, Commit: 5000}
+			is := Replica{
+				Range: id, Replica: r.Replica, ConfigEpoch: 7, Active: r.Role != base.RoleOut,
+				Effective: r.Role == base.RoleServing, Commit: 5000,
+			}
 			v.Report(r.Node, true, []Replica{is}, nil).LastHeard = minute
 		}
 		x.change(v)
 		list, next := v.Pass(minute).ChainStates(catalogue.RangesSpan())
-		if len(list) != 1 || next != nil || list[0].Range != id || list[0].Wanted != 3 || len(list[0].Members) != len(d.Replicas) {
+		if len(list) != 1 || next != nil || list[0].Range != id ||
+			list[0].Wanted != 3 || len(list[0].Members) != len(d.Replicas) {
 			t.Errorf("%s: %+v, %q", x.what, list, next)
 			continue
 		}
@@ -103,7 +118,8 @@ func TestChainStates(t *testing.T) {
 			}
 		}
 		for i, m := range list[0].Members {
-			if whole := d.Replicas[i].Role == base.RoleServing && x.state != ChainLost && v.Alive(d.Replicas[i].Node, minute); whole != (m.Reason == "") {
+			if whole := d.Replicas[i].Role == base.RoleServing &&
+				x.state != ChainLost && v.Alive(d.Replicas[i].Node, minute); whole != (m.Reason == "") {
 				t.Errorf("%s: of node %d it says %q", x.what, d.Replicas[i].Node, m.Reason)
 			}
 		}
@@ -115,7 +131,8 @@ func TestChainStatesByPart(t *testing.T) {
 	v := view(t, 1, 1)
 	const many = chainsAtOnce + 7
 	for i := range base.RangeID(many) {
-		d := catalogue.NewRange(10+i, keys.KeyspaceSpan(7+base.KeyspaceID(i)), 7+base.KeyspaceID(i), 0, []base.NodeID{1})
+		d := catalogue.NewRange(10+i, keys.KeyspaceSpan(7+base.KeyspaceID(i)), 7+base.KeyspaceID(i), 0,
+			[]base.NodeID{1})
 		d.Protocol, d.Replicas[0].Role = base.ProtocolChain, base.RoleServing
 		v.hold(t, d)
 	}
@@ -140,7 +157,8 @@ func TestChainStatesByPart(t *testing.T) {
 func TestChainState(t *testing.T) {
 	v := view(t, 3, 1, 2, 3)
 	v.hold(t, catalogue.NewRange(10, keys.KeyspaceSpan(7), 7, 0, []base.NodeID{1, 2, 3}))
-	if _, err := v.Pass(minute).ChainState(10); fault.KindOf(err) != fault.Invalid || !strings.Contains(err.Error(), "no chain") {
+	if _, err := v.Pass(minute).ChainState(10); fault.KindOf(err) != fault.Invalid ||
+		!strings.Contains(err.Error(), "no chain") {
 		t.Errorf("of a range with raft: %v", err)
 	}
 	if _, err := v.Pass(minute).ChainState(11); fault.KindOf(err) != fault.NotFound {
@@ -157,7 +175,8 @@ func TestReorder(t *testing.T) {
 	}{
 		{"another head", "1 2 3", []base.NodeID{13, 11, 12}, "3 1 2 in term 8: a user wants this order"},
 		{"another tail", "1 2 3", []base.NodeID{11, 13, 12}, "1 3 2 in term 5: a user wants this order"},
-		{"one that joins moves, one that is out does not", "1 2+ 3 4-", []base.NodeID{11, 13, 12}, "1 3 2+ 4- in term 5: a user wants this order"},
+		{"one that joins moves, one that is out does not", "1 2+ 3 4-", []base.NodeID{11, 13, 12},
+			"1 3 2+ 4- in term 5: a user wants this order"},
 		{"as it is", "1 2+ 3-", []base.NodeID{11, 12}, ""},
 		{"nobody", "1 2", nil, "node 11 is missing"},
 		{"one is missing", "1 2", []base.NodeID{12}, "node 11 is missing"},
@@ -190,7 +209,8 @@ func TestReorder(t *testing.T) {
 	}
 }
 
-// A user moves a chain's head to another node. That gets all data first, and then the order is done.
+// A user moves a chain's head to another node. That gets all data first, and then the order is
+// done.
 func TestMoveInAChain(t *testing.T) {
 	v := view(t, 4, 1, 2, 3, 4)
 	d := catalogue.NewRange(10, keys.KeyspaceSpan(7), 7, 0, []base.NodeID{1, 2, 3})
@@ -199,7 +219,8 @@ func TestMoveInAChain(t *testing.T) {
 		d.Replicas[i].Role = base.RoleServing
 	}
 	v.hold(t, d)
-	if err := v.Pass(minute).MayMove(catalogue.Move{Range: 10, To: 2}); err == nil || !strings.Contains(fault.As(err).Remedy, "chain reorder") {
+	if err := v.Pass(minute).MayMove(catalogue.Move{Range: 10, To: 2}); err == nil ||
+		!strings.Contains(fault.As(err).Remedy, "chain reorder") {
 		t.Errorf("a transfer of leadership: %v", err)
 	}
 	order := catalogue.Move{Range: 10, From: 1, To: 4}
@@ -210,7 +231,9 @@ func TestMoveInAChain(t *testing.T) {
 	var steps []string
 	for range 10 {
 		for _, r := range d.Replicas {
-			v.Report(r.Node, true, []Replica{{Range: 10, Replica: r.Replica, ConfigEpoch: d.ConfigEpoch, Active: true, Effective: true, Commit: 9}}, nil).LastHeard = minute
+			v.Report(r.Node, true, []Replica{
+				{Range: 10, Replica: r.Replica, ConfigEpoch: d.ConfigEpoch, Active: true, Effective: true, Commit: 9},
+			}, nil).LastHeard = minute
 		}
 		look := v.Pass(minute)
 		if ended, why := look.Ended(); len(ended) == 1 && why[0] == "" {
@@ -226,7 +249,11 @@ func TestMoveInAChain(t *testing.T) {
 		}
 	}
 	const why = ": a user moves it from node 1 to node 4"
-	want := []string{"2 1 3 in term 8" + why, "2 1 3 4~ in term 8: it has 2 replicas of 3", "2 1 3 4+ in term 8: node 4 has almost all data", "2 1 3 4 in term 8: node 4 has all data", "2 3 4 in term 8" + why}
+	want := []string{
+		"2 1 3 in term 8" + why, "2 1 3 4~ in term 8: it has 2 replicas of 3",
+		"2 1 3 4+ in term 8: node 4 has almost all data", "2 1 3 4 in term 8: node 4 has all data",
+		"2 3 4 in term 8" + why,
+	}
 	if !slices.Equal(steps, want) {
 		t.Errorf("the steps are %q, want %q", steps, want)
 	}
@@ -235,7 +262,8 @@ func TestMoveInAChain(t *testing.T) {
 	}
 }
 
-// A node may be about to apply the split that makes its replica. If it never does, another replica takes the place of that one.
+// A node may be about to apply the split that makes its replica. If it never does, another replica
+// takes the place of that one.
 func TestAReplicaOfASplitHasTime(t *testing.T) {
 	v := view(t, 13)
 	d := catalogue.NewRange(10, keys.KeyspaceSpan(7), 7, 0, nil)
@@ -266,7 +294,8 @@ func TestAReplicaOfASplitHasTime(t *testing.T) {
 	}
 }
 
-// The head goes where most writes come from, and stays there; the tail is where the fewest ranges are led.
+// The head goes where most writes come from, and stays there; the tail is where the fewest ranges
+// are led.
 func TestTheHeadFollowsTheWrites(t *testing.T) {
 	v := view(t, 3, 1, 2, 3)
 	now := v.Nodes[1].LastHeard.Add(10 * time.Second)
@@ -280,7 +309,10 @@ func TestTheHeadFollowsTheWrites(t *testing.T) {
 		}
 		v.hold(t, d)
 		for i, n := range order {
-			list := []Replica{{Range: 10, Replica: base.ReplicaID(n), ConfigEpoch: 7, Active: true, Effective: true, Commit: 9, IsLeader: i == 0, Term: 7}}
+			list := []Replica{
+				{Range: 10, Replica: base.ReplicaID(n), ConfigEpoch: 7, Active: true, Effective: true, Commit: 9,
+					IsLeader: i == 0, Term: 7},
+			}
 			if i == 0 {
 				list[0].Writes = writes
 			}
@@ -326,7 +358,8 @@ func TestTheHeadFollowsTheWrites(t *testing.T) {
 func TestLag(t *testing.T) {
 	s := &ChainState{Members: []MemberState{
 		{Role: base.RoleServing, Is: Replica{Last: 50, Commit: 40, Bytes: 7000, EntrySize: 100}},
-		{Role: base.RoleServing, Is: Replica{Last: 47, Commit: 40}}, {Role: base.RoleSyncing}, {Role: base.RoleOrphan, Is: Replica{Last: 60, Commit: 60}},
+		{Role: base.RoleServing, Is: Replica{Last: 47, Commit: 40}}, {Role: base.RoleSyncing},
+		{Role: base.RoleOrphan, Is: Replica{Last: 60, Commit: 60}},
 	}}
 	for i, want := range []uint64{0, 300, 7000, 0} {
 		if got := s.Lag(&s.Members[i]); got != want {
@@ -344,12 +377,17 @@ func TestOperatorOfAChain(t *testing.T) {
 	}{
 		{"1 2 3", 0, nil},
 		{"1 2 3-", 0, nil}, // it waits for a node
-		{"1 2 3~", 0, []Operator{{Range: 10, Kind: KindAdd, Runs: true, Step: 2, Percent: 50, Reason: "it has 2 replicas of 3"}}},
-		{"1 2 3 4+", 4, []Operator{{Range: 10, Kind: KindAdd, Ordered: true, Runs: true, Step: 3, Reason: "it has 3 replicas of 4"}}},
+		{"1 2 3~", 0, []Operator{
+			{Range: 10, Kind: KindAdd, Runs: true, Step: 2, Percent: 50, Reason: "it has 2 replicas of 3"},
+		}},
+		{"1 2 3 4+", 4, []Operator{
+			{Range: 10, Kind: KindAdd, Ordered: true, Runs: true, Step: 3, Reason: "it has 3 replicas of 4"},
+		}},
 	} {
 		v := view(t, 0)
 		d := catalogue.NewRange(10, keys.KeyspaceSpan(7), 7, 0, nil)
-		d.Protocol, d.ConfigEpoch, d.Term, d.Target, d.Replicas = base.ProtocolChain, 7, 7, x.target, recorded(x.chain).Members
+		d.Protocol, d.ConfigEpoch, d.Term, d.Target, d.Replicas = base.ProtocolChain, 7, 7, x.target,
+			recorded(x.chain).Members
 		v.hold(t, d)
 		for _, r := range d.Replicas {
 			commit := uint64(5000)

@@ -8,13 +8,15 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 )
 
-// The replicas of a range should not fail together. So they belong on nodes that differ as far out as
-// possible: in the region if there are several, else in the zone. A number says how near the nodes of a range
-// are to each other: it adds up the labels that each two of them share, and an outer label counts more than
-// all inner ones of all pairs. The planner moves a replica only if this number falls, or if it stays and the
-// numbers of replicas on the nodes even out. So no replica moves back and forth.
+// The replicas of a range should not fail together. So they belong on nodes that differ as far out
+// as possible: in the region if there are several, else in the zone. A number says how near the
+// nodes of a range are to each other: it adds up the labels that each two of them share, and an
+// outer label counts more than all inner ones of all pairs. The planner moves a replica only if
+// this number falls, or if it stays and the numbers of replicas on the nodes even out. So no
+// replica moves back and forth.
 
-// nearBits is by how many bits a label counts more than the next inner one. A range has fewer pairs of nodes.
+// nearBits is by how many bits a label counts more than the next inner one. A range has fewer pairs
+// of nodes.
 const nearBits = 14
 
 // sharing is how near two nodes are to each other that share so many labels.
@@ -25,8 +27,8 @@ var sharing = func() (sums [catalogue.MaxLabels + 1]int64) {
 	return sums
 }()
 
-// near returns how near two nodes are to each other. If nobody has said how they differ, they may be in
-// the same place.
+// near returns how near two nodes are to each other. If nobody has said how they differ, they may
+// be in the same place.
 func near(a, b base.Locality) int64 {
 	shared, same := a.Shared(b)
 	if same {
@@ -53,8 +55,8 @@ func nearness(hosts []*host) (sum int64) {
 	return sum
 }
 
-// farthest returns n of the nodes, each as far as possible from those before it. Of equals, the first one
-// comes first. It also returns how near these nodes are to each other.
+// farthest returns n of the nodes, each as far as possible from those before it. Of equals, the
+// first one comes first. It also returns how near these nodes are to each other.
 func farthest(nodes []*catalogue.Node, n int) (list []*catalogue.Node, sum int64) {
 	left, to := slices.Clone(nodes), make([]int64, len(nodes)) // to: how near each of them is to the list
 	for len(list) < n && len(left) > 0 {
@@ -85,9 +87,12 @@ func met(x catalogue.Domains, replicas int, alive []*catalogue.Node) error {
 		return fault.New(fault.Invalid, "%d replicas in %s need %d more living nodes there", replicas, x.In, missing).
 			WithRemedy("start %d more with %s in their --locality, or ask for fewer replicas", missing, x.In)
 	}
-	if !slices.ContainsFunc(alive, func(d *catalogue.Node) bool { return d.Locality.In(x.LeadersIn) }) && x.LeadersIn != "" {
-		return fault.New(fault.Invalid, "no living node that may have a replica is in %s, so none can lead there", x.LeadersIn).
-			WithRemedy("start one with %s in its --locality; almanac cluster nodes shows those of all nodes", x.LeadersIn)
+	if !slices.ContainsFunc(alive, func(d *catalogue.Node) bool { return d.Locality.In(x.LeadersIn) }) &&
+		x.LeadersIn != "" {
+		return fault.New(fault.Invalid, "no living node that may have a replica is in %s, so none can lead there",
+			x.LeadersIn).
+			WithRemedy("start one with %s in its --locality; almanac cluster nodes shows those of all nodes",
+				x.LeadersIn)
 	}
 	return nil
 }
@@ -98,7 +103,8 @@ type place struct {
 	in string
 }
 
-// lowest returns the node in a place with the fewest replicas that can take another one; nil if there is none.
+// lowest returns the node in a place with the fewest replicas that can take another one; nil if
+// there is none.
 func (p *Pass) lowest(x place) *host {
 	best, known := p.low[x]
 	if known {
@@ -146,8 +152,9 @@ func (p *Pass) voters(d *base.RangeDescriptor) (hosts []*host) {
 	return hosts
 }
 
-// spare returns the node that should get another replica of a range: of those that can take it, the farthest
-// from the members that stay, and of these the one with the fewest replicas. It returns nil if there is none.
+// spare returns the node that should get another replica of a range: of those that can take it, the
+// farthest from the members that stay, and of these the one with the fewest replicas. It returns
+// nil if there is none.
 func (p *Pass) spare(d *base.RangeDescriptor) (best *host) {
 	var others []*host
 	for _, r := range d.Replicas {
@@ -167,12 +174,12 @@ func (p *Pass) spare(d *base.RangeDescriptor) (best *host) {
 	return best
 }
 
-// searchesAtOnce is for how many ranges a look searches among all nodes for a place that is farther away. The
-// next look goes on.
+// searchesAtOnce is for how many ranges a look searches among all nodes for a place that is farther
+// away. The next look goes on.
 const searchesAtOnce = 256
 
-// farther returns the move of a replica after which the nodes of a range are farthest from each other; nil if
-// they cannot be farther than they are.
+// farther returns the move of a replica after which the nodes of a range are farthest from each
+// other; nil if they cannot be farther than they are.
 func (p *Pass) farther(d *base.RangeDescriptor, hosts []*host) (from, to *host) {
 	least := nearness(hosts)
 	if least <= p.apart(group{len(hosts), p.domains(d).In}) || p.searched == searchesAtOnce {
@@ -191,7 +198,8 @@ func (p *Pass) farther(d *base.RangeDescriptor, hosts []*host) (from, to *host) 
 		}
 		for i, h := range hosts {
 			n := now - own[i] + all - its[i]
-			if (n < least || n == least && to != nil && s.replicas-h.replicas < to.replicas-from.replicas) && p.takes(s, d) {
+			if (n < least || n == least && to != nil && s.replicas-h.replicas < to.replicas-from.replicas) &&
+				p.takes(s, d) {
 				from, to, least = h, s, n
 			}
 		}
@@ -199,8 +207,8 @@ func (p *Pass) farther(d *base.RangeDescriptor, hosts []*host) (from, to *host) 
 	return from, to
 }
 
-// evener returns the move of a replica that evens out the numbers on the nodes the most, and brings the nodes
-// of the range no nearer to each other; nil if the numbers are even enough.
+// evener returns the move of a replica that evens out the numbers on the nodes the most, and brings
+// the nodes of the range no nearer to each other; nil if the numbers are even enough.
 func (p *Pass) evener(d *base.RangeDescriptor, hosts []*host) (from, to *host) {
 	in, most := p.domains(d).In, p.slack
 	any := p.lowest(place{in: in})
@@ -218,15 +226,16 @@ func (p *Pass) evener(d *base.RangeDescriptor, hosts []*host) (from, to *host) {
 	return from, to
 }
 
-// leaver returns the node whose replica makes way for one that the range has already on another node; nil if
-// that would improve nothing.
+// leaver returns the node whose replica makes way for one that the range has already on another
+// node; nil if that would improve nothing.
 func (p *Pass) leaver(d *base.RangeDescriptor, to *host) (from *host) {
 	hosts := p.voters(d)
 	now := nearness(hosts)
 	least := now
 	for _, h := range hosts {
 		n := now - nearTo(h, hosts, h) + nearTo(to, hosts, h)
-		even := from == nil && h.replicas >= to.replicas && d.Range != base.SystemRange || from != nil && h.replicas > from.replicas
+		even := from == nil && h.replicas >= to.replicas && d.Range != base.SystemRange ||
+			from != nil && h.replicas > from.replicas
 		if n < least || n == least && even {
 			from, least = h, n
 		}

@@ -23,8 +23,8 @@ func (s *simulated) joinAt(at base.Locality) base.NodeID {
 	return id
 }
 
-// zoned returns a cluster with so many nodes in each of the zones a, b, c and so on, and a topic of so many ranges
-// that begin on the first node.
+// zoned returns a cluster with so many nodes in each of the zones a, b, c and so on, and a topic of
+// so many ranges that begin on the first node.
 func zoned(t *testing.T, ranges int, zones ...int) *simulated {
 	s := simulate(t, 0, 0)
 	for i, n := range zones {
@@ -34,7 +34,8 @@ func zoned(t *testing.T, ranges int, zones ...int) *simulated {
 	}
 	s.policy(catalogue.Topic{})
 	for i := range base.RangeID(ranges) {
-		d := catalogue.NewRange(10+i, keys.PartitionSpan(7, base.Partition(i), base.Partition(i+1)), 0, 7, []base.NodeID{1})
+		d := catalogue.NewRange(10+i, keys.PartitionSpan(7, base.Partition(i), base.Partition(i+1)), 0, 7,
+			[]base.NodeID{1})
 		s.hold(t, d)
 		s.set(1, Replica{Range: d.Range, Replica: 1, IsLeader: true, Term: 1, ConfigEpoch: 1, SpanEpoch: 1})
 	}
@@ -60,8 +61,8 @@ func (s *simulated) localities(d *base.RangeDescriptor) (list []string) {
 	return list
 }
 
-// rest waits until the planner has nothing to do. On the way, no range leaves a domain that it was in as its policy
-// wants, and none whose nodes live gets nodes that are nearer to each other.
+// rest waits until the planner has nothing to do. On the way, no range leaves a domain that it was
+// in as its policy wants, and none whose nodes live gets nodes that are nearer to each other.
 func (s *simulated) rest(what string) {
 	s.t.Helper()
 	for quiet, rounds := 0, 0; quiet < 30; quiet++ {
@@ -115,14 +116,16 @@ func (s *simulated) state() map[base.RangeID]placed {
 func (s *simulated) each(what string, want ...string) {
 	s.t.Helper()
 	for _, d := range s.Catalogue.Ranges.All() {
-		if got := strings.Join(s.localities(d), " "); !slices.Contains(want, strings.ReplaceAll(got, "region=eu,zone=", "")) {
+		if got := strings.Join(s.localities(d), " "); !slices.Contains(want,
+			strings.ReplaceAll(got, "region=eu,zone=", "")) {
 			s.t.Errorf("%s: range %d is in %s, want %q", what, d.Range, got, want)
 			return
 		}
 	}
 }
 
-// A zone is lost and comes back, and nodes join. Whenever there are three zones, each range is in all of them.
+// A zone is lost and comes back, and nodes join. Whenever there are three zones, each range is in
+// all of them.
 func TestZones(t *testing.T) {
 	s := zoned(t, 90, 3, 3, 3)
 	s.steady("the start")
@@ -148,7 +151,8 @@ func TestZones(t *testing.T) {
 	s.each("a fourth zone joined", "a b c", "a b d", "a c d", "b c d")
 }
 
-// Of two zones, one has the majority of a range. If the other one is lost, the range heals; else it waits.
+// Of two zones, one has the majority of a range. If the other one is lost, the range heals; else it
+// waits.
 func TestTwoZones(t *testing.T) {
 	s := zoned(t, 40, 3, 3)
 	s.steady("the start")
@@ -176,9 +180,12 @@ func TestOuterLabelsFirst(t *testing.T) {
 	}
 	s.policy(catalogue.Topic{Replicas: 5})
 	for i := range base.RangeID(30) {
-		s.hold(t, catalogue.NewRange(10+i, keys.PartitionSpan(7, base.Partition(i), base.Partition(i+1)), 0, 7, []base.NodeID{1, 2, 3, 4, 5}))
+		s.hold(t, catalogue.NewRange(10+i, keys.PartitionSpan(7, base.Partition(i), base.Partition(i+1)), 0, 7,
+			[]base.NodeID{1, 2, 3, 4, 5}))
 		for n := range base.NodeID(5) {
-			s.set(n+1, Replica{Range: 10 + i, Replica: base.ReplicaID(n + 1), IsLeader: n == 0, Term: 1, ConfigEpoch: 1, SpanEpoch: 1})
+			s.set(n+1, Replica{
+				Range: 10 + i, Replica: base.ReplicaID(n + 1), IsLeader: n == 0, Term: 1, ConfigEpoch: 1, SpanEpoch: 1,
+			})
 		}
 	}
 	s.rest("the start")
@@ -195,7 +202,8 @@ func TestOuterLabelsFirst(t *testing.T) {
 	}
 }
 
-// In a cluster of any shape, the replicas of every range come as far apart as they can, one move after another.
+// In a cluster of any shape, the replicas of every range come as far apart as they can, one move
+// after another.
 func TestAsFarApartAsPossible(t *testing.T) {
 	for seed := range uint64(40) {
 		rng := rand.New(rand.NewPCG(seed, 3))
@@ -210,7 +218,8 @@ func TestAsFarApartAsPossible(t *testing.T) {
 		replicas := min([]int{1, 2, 3, 4, 5}[rng.IntN(5)], int(s.next)-1)
 		s.policy(catalogue.Topic{Replicas: replicas})
 		for i := range base.RangeID(12) {
-			s.hold(t, catalogue.NewRange(10+i, keys.PartitionSpan(7, base.Partition(i), base.Partition(i+1)), 0, 7, []base.NodeID{1}))
+			s.hold(t, catalogue.NewRange(10+i, keys.PartitionSpan(7, base.Partition(i), base.Partition(i+1)), 0, 7,
+				[]base.NodeID{1}))
 			s.set(1, Replica{Range: 10 + i, Replica: 1, IsLeader: true, Term: 1, ConfigEpoch: 1, SpanEpoch: 1})
 		}
 		s.rest("the start")
@@ -227,14 +236,16 @@ func TestAsFarApartAsPossible(t *testing.T) {
 		best := s.Pass(s.now).apart(group{replicas, ""})
 		for id, is := range s.state() {
 			if is.near != best || is.voters != replicas {
-				t.Errorf("seed %d: %d replicas of range %d are in %q: near %d, and could be %d", seed, replicas, id, s.localities(s.Catalogue.Range(id)), is.near, best)
+				t.Errorf("seed %d: %d replicas of range %d are in %q: near %d, and could be %d",
+					seed, replicas, id, s.localities(s.Catalogue.Range(id)), is.near, best)
 				break
 			}
 		}
 	}
 }
 
-// Replicas stay where the policy wants them while nodes die, join and are drained, and follow it when it changes.
+// Replicas stay where the policy wants them while nodes die, join and are drained, and follow it
+// when it changes.
 func TestPolicyHolds(t *testing.T) {
 	for seed := range uint64(4) {
 		rng := rand.New(rand.NewPCG(seed, 2))
@@ -247,13 +258,16 @@ func TestPolicyHolds(t *testing.T) {
 			s.policy(catalogue.Topic{Replicas: 3, Domains: catalogue.Domains{In: in, LeadersIn: in}})
 			s.rest(fmt.Sprint("policy ", in))
 			for _, d := range s.Catalogue.Ranges.All() {
-				if led := s.Catalogue.Nodes.Get(catalogue.NodeKey(s.Leader(d.Range, s.now))); !s.state()[d.Range].held || !led.Locality.In(in) || len(d.Replicas) != 3 {
-					t.Fatalf("seed %d, policy %d, %q: range %d is in %q and led in %s", seed, i, in, d.Range, s.localities(d), led.Locality)
+				if led := s.Catalogue.Nodes.Get(catalogue.NodeKey(s.Leader(d.Range,
+					s.now))); !s.state()[d.Range].held || !led.Locality.In(in) || len(d.Replicas) != 3 {
+					t.Fatalf("seed %d, policy %d, %q: range %d is in %q and led in %s",
+						seed, i, in, d.Range, s.localities(d), led.Locality)
 				}
 			}
 			down := 1 + base.NodeID(rng.IntN(int(s.next)-1))
 			s.down[down] = true
-			if drain := (catalogue.Drain{Node: 1 + base.NodeID(rng.IntN(int(s.next)-1))}); s.MayDrain(drain, s.now) == nil {
+			if drain := (catalogue.Drain{Node: 1 + base.NodeID(rng.IntN(int(s.next)-1))}); s.MayDrain(drain,
+				s.now) == nil {
 				s.order(t, drain)
 				s.rest("a drain")
 				s.Catalogue.Delete(base.PointSpan(catalogue.DrainKey(drain.Node)))
@@ -271,7 +285,8 @@ func TestLeadersPreferDomains(t *testing.T) {
 	s := zoned(t, 60, 2, 2, 2)
 	s.policy(catalogue.Topic{Domains: catalogue.Domains{LeadersIn: "zone=b"}})
 	s.rest("the start")
-	if status := s.Status(s.now); status[3].Leaders+status[4].Leaders != 60 || status[3].Leaders < 28 || status[4].Leaders < 28 {
+	if status := s.Status(s.now); status[3].Leaders+status[4].Leaders != 60 || status[3].Leaders < 28 ||
+		status[4].Leaders < 28 {
 		t.Errorf("zone b leads %d and %d ranges of 60", status[3].Leaders, status[4].Leaders)
 	}
 	s.down[3], s.down[4] = true, true
@@ -283,7 +298,8 @@ func TestLeadersPreferDomains(t *testing.T) {
 	}
 }
 
-// What the cluster cannot do is refused, and the error says how many nodes of which locality are missing.
+// What the cluster cannot do is refused, and the error says how many nodes of which locality are
+// missing.
 func TestDomainsAreRefused(t *testing.T) {
 	s := zoned(t, 9, 3, 2, 1)
 	s.rest("the start")
@@ -294,18 +310,22 @@ func TestDomainsAreRefused(t *testing.T) {
 	s.policy(catalogue.Topic{Replicas: 3, Domains: catalogue.Domains{In: "zone=a"}})
 	s.rest("a policy")
 	for want, err := range map[string]error{
-		"3 replicas in zone=b need 1 more living nodes there":  hosts(3, "zone=b", ""),
-		"3 replicas in zone=c need 2 more living nodes there":  hosts(0, "zone=c", ""),
-		"5 replicas in zone=x need 5 more living nodes there":  hosts(5, "zone=x", ""),
-		"no living node that may have a replica is in zone=b":  hosts(3, "zone=a", "zone=b"),
-		"needs 1 more living nodes in zone=a":                  s.MayDrain(catalogue.Drain{Node: 1}, s.now),
-		"node 6 is not in zone=a, where the replicas of range": s.Pass(s.now).MayMove(catalogue.Move{Range: 10, From: 1, To: 6}),
+		"3 replicas in zone=b need 1 more living nodes there": hosts(3, "zone=b", ""),
+		"3 replicas in zone=c need 2 more living nodes there": hosts(0, "zone=c", ""),
+		"5 replicas in zone=x need 5 more living nodes there": hosts(5, "zone=x", ""),
+		"no living node that may have a replica is in zone=b": hosts(3, "zone=a", "zone=b"),
+		"needs 1 more living nodes in zone=a":                 s.MayDrain(catalogue.Drain{Node: 1}, s.now),
+		"node 6 is not in zone=a, where the replicas of range": s.Pass(s.now).
+			MayMove(catalogue.Move{Range: 10, From: 1, To: 6}),
 	} {
 		if fault.KindOf(err) != fault.Invalid || !strings.Contains(err.Error(), want) || fault.As(err).Remedy == "" {
 			t.Errorf("got %v, want %q", err, want)
 		}
 	}
-	for _, err := range []error{hosts(3, "zone=a", ""), hosts(3, "region=eu", "zone=c"), hosts(1, "zone=c", "zone=c"), s.MayDrain(catalogue.Drain{Node: 6}, s.now)} {
+	for _, err := range []error{
+		hosts(3, "zone=a", ""), hosts(3, "region=eu", "zone=c"), hosts(1, "zone=c", "zone=c"),
+		s.MayDrain(catalogue.Drain{Node: 6}, s.now),
+	} {
 		if err != nil {
 			t.Error(err)
 		}
@@ -352,14 +372,15 @@ func TestKnownCases(t *testing.T) {
 			zoned(t, ranges+1, 2, 2, 1).rest("few ranges")
 		}
 	})
-	t.Run("pd#6559: the only free node has a learner, which does not take the place of a lost voter", func(t *testing.T) {
-		s := learners(t, 4, 4)
-		s.down[2] = true
-		s.rest("a node is lost")
-		if got := nodesOf(s.Catalogue.Range(10)); !slices.Equal(got, []base.NodeID{1, 3, 4}) {
-			t.Errorf("the range is on %v", got)
-		}
-	})
+	t.Run("pd#6559: the only free node has a learner, which does not take the place of a lost voter",
+		func(t *testing.T) {
+			s := learners(t, 4, 4)
+			s.down[2] = true
+			s.rest("a node is lost")
+			if got := nodesOf(s.Catalogue.Range(10)); !slices.Equal(got, []base.NodeID{1, 3, 4}) {
+				t.Errorf("the range is on %v", got)
+			}
+		})
 	t.Run("pd#6573: learners that nobody needs stay", func(t *testing.T) {
 		s := learners(t, 6, 4, 5, 6)
 		s.rest("three learners too many")
@@ -369,17 +390,21 @@ func TestKnownCases(t *testing.T) {
 	})
 }
 
-// learners returns a cluster with one range, which has voters on the first three nodes and learners on others.
+// learners returns a cluster with one range, which has voters on the first three nodes and learners
+// on others.
 func learners(t *testing.T, nodes int, on ...base.NodeID) *simulated {
 	s := simulate(t, nodes, 0)
 	d := catalogue.NewRange(10, keys.PartitionSpan(7, 0, 1), 0, 7, []base.NodeID{1, 2, 3})
 	for _, id := range on {
-		d.Replicas = append(d.Replicas, base.ReplicaDescriptor{Node: id, Replica: d.NextReplica, Role: base.RoleLearner})
+		d.Replicas = append(d.Replicas,
+			base.ReplicaDescriptor{Node: id, Replica: d.NextReplica, Role: base.RoleLearner})
 		d.NextReplica++
 	}
 	s.hold(t, d)
 	for _, r := range d.Replicas {
-		s.set(r.Node, Replica{Range: 10, Replica: r.Replica, IsLeader: r.Node == 1, Term: 1, ConfigEpoch: 1, SpanEpoch: 1})
+		s.set(r.Node, Replica{
+			Range: 10, Replica: r.Replica, IsLeader: r.Node == 1, Term: 1, ConfigEpoch: 1, SpanEpoch: 1,
+		})
 	}
 	return s
 }

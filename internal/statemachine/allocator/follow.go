@@ -9,14 +9,17 @@ import (
 )
 
 // Newer says whether a range's orderer has told a later state of it than the catalogue has, in
-// which a record may be that of another range with the same keys. The members of a chain follow the catalogue instead.
+// which a record may be that of another range with the same keys. The members of a chain follow the
+// catalogue instead.
 func Newer(is, was *base.RangeDescriptor) bool {
 	return is.SpanEpoch > was.SpanEpoch ||
-		is.Range == was.Range && is.SpanEpoch == was.SpanEpoch && is.ConfigEpoch > was.ConfigEpoch && is.Protocol != base.ProtocolChain
+		is.Range == was.Range && is.SpanEpoch == was.SpanEpoch && is.ConfigEpoch > was.ConfigEpoch &&
+			is.Protocol != base.ProtocolChain
 }
 
-// follow returns the record that follows what an orderer told. was is the range's record so far; nil if it has none. A chain
-// keeps the members that placement chose last, because its replicas may not know them yet.
+// follow returns the record that follows what an orderer told. was is the range's record so far;
+// nil if it has none. A chain keeps the members that placement chose last, because its replicas may
+// not know them yet.
 func follow(told, was *base.RangeDescriptor) *base.RangeDescriptor {
 	if told.Protocol != base.ProtocolChain || was == nil {
 		return told
@@ -52,7 +55,9 @@ func (v *View) Follow(told *base.RangeDescriptor) (old, now []*base.RangeDescrip
 			continue
 		}
 		next := v.toldAt(at)
-		if next == nil || slices.ContainsFunc(v.Catalogue.Over(next.Span), func(was *base.RangeDescriptor) bool { return !Newer(next, was) }) {
+		if next == nil || slices.ContainsFunc(v.Catalogue.Over(next.Span), func(was *base.RangeDescriptor) bool {
+			return !Newer(next, was)
+		}) {
 			return nil, nil
 		}
 		now = append(now, follow(next, v.Catalogue.Range(next.Range)))

@@ -43,7 +43,9 @@ func TestFollow(t *testing.T) {
 	for seed := range uint64(200) {
 		rng := rand.New(rand.NewPCG(seed, 1))
 		v := view(t, 1)
-		truth := []base.RangeDescriptor{{Range: 1, Span: base.Span{Start: []byte("a"), End: []byte("z")}, SpanEpoch: 1, ConfigEpoch: 1}}
+		truth := []base.RangeDescriptor{
+			{Range: 1, Span: base.Span{Start: []byte("a"), End: []byte("z")}, SpanEpoch: 1, ConfigEpoch: 1},
+		}
 		v.hold(t, truth[0])
 		hear := func(d base.RangeDescriptor) {
 			if was := v.Catalogue.Range(d.Range); was != nil && !Newer(&d, was) {
@@ -80,14 +82,16 @@ func TestFollow(t *testing.T) {
 			}
 		}
 		for i, d := range v.Catalogue.Ranges.All() {
-			if d.Range != truth[i].Range || d.SpanEpoch != truth[i].SpanEpoch || !bytes.Equal(d.Span.End, truth[i].Span.End) {
+			if d.Range != truth[i].Range || d.SpanEpoch != truth[i].SpanEpoch ||
+				!bytes.Equal(d.Span.End, truth[i].Span.End) {
 				t.Fatalf("seed %d: range %+v is recorded as %+v", seed, truth[i], *d)
 			}
 		}
 	}
 }
 
-// A range that swallowed its neighbour replaces both records, and one whose replicas changed its own.
+// A range that swallowed its neighbour replaces both records, and one whose replicas changed its
+// own.
 func TestFollowMergeAndMove(t *testing.T) {
 	v := view(t, 1)
 	span := func(from, to string) base.Span { return base.Span{Start: []byte(from), End: []byte(to)} }
@@ -101,7 +105,8 @@ func TestFollowMergeAndMove(t *testing.T) {
 		{"merged", base.RangeDescriptor{Range: 1, Span: span("a", "z"), SpanEpoch: 4, ConfigEpoch: 1}, 2},
 		{"merged, as of before", base.RangeDescriptor{Range: 1, Span: span("a", "z"), SpanEpoch: 3, ConfigEpoch: 1}, 0},
 		{"moved", base.RangeDescriptor{Range: 1, Span: span("a", "m"), SpanEpoch: 3, ConfigEpoch: 2}, 1},
-		{"another range at the same epoch", base.RangeDescriptor{Range: 7, Span: span("a", "m"), SpanEpoch: 3, ConfigEpoch: 2}, 0},
+		{"another range at the same epoch",
+			base.RangeDescriptor{Range: 7, Span: span("a", "m"), SpanEpoch: 3, ConfigEpoch: 2}, 0},
 	} {
 		v.Told = map[base.RangeID]*base.RangeDescriptor{x.told.Range: &x.told}
 		if old, now := v.Follow(&x.told); len(old) != x.old && (x.old > 0 || now != nil) {
@@ -110,11 +115,14 @@ func TestFollowMergeAndMove(t *testing.T) {
 	}
 }
 
-// The catalogue follows the span of a chain and not its members: the orderer may not know yet which ones placement has chosen.
+// The catalogue follows the span of a chain and not its members: the orderer may not know yet which
+// ones placement has chosen.
 func TestFollowAChain(t *testing.T) {
 	v := view(t, 1)
 	span := func(from, to string) base.Span { return base.Span{Start: []byte(from), End: []byte(to)} }
-	chain := base.RangeDescriptor{Range: 1, Span: span("a", "z"), SpanEpoch: 1, ConfigEpoch: 7, Term: 7, Protocol: base.ProtocolChain}
+	chain := base.RangeDescriptor{
+		Range: 1, Span: span("a", "z"), SpanEpoch: 1, ConfigEpoch: 7, Term: 7, Protocol: base.ProtocolChain,
+	}
 	record := chain
 	record.ConfigEpoch, record.Replicas = 8, recorded("1 2").Members
 	v.hold(t, record)
@@ -123,11 +131,14 @@ func TestFollowAChain(t *testing.T) {
 	right.Range, right.Span, right.SpanEpoch, right.ConfigEpoch = 2, span("m", "z"), 2, 8
 	v.Told = map[base.RangeID]*base.RangeDescriptor{1: &left, 2: &right}
 	old, now := v.Follow(&left)
-	if len(old) != 1 || len(now) != 2 || now[0].ConfigEpoch != 8 || len(now[0].Replicas) != 2 || now[0].SpanEpoch != 2 || now[1] != &right {
+	if len(old) != 1 || len(now) != 2 || now[0].ConfigEpoch != 8 || len(now[0].Replicas) != 2 ||
+		now[0].SpanEpoch != 2 || now[1] != &right {
 		t.Fatalf("%+v becomes %+v", old, now)
 	}
 	v.apply(t, old, now)
-	if later := (base.RangeDescriptor{Range: 1, Span: left.Span, SpanEpoch: 2, ConfigEpoch: 9, Protocol: base.ProtocolChain}); Newer(&later, v.Catalogue.Range(1)) {
+	if later := (base.RangeDescriptor{
+		Range: 1, Span: left.Span, SpanEpoch: 2, ConfigEpoch: 9, Protocol: base.ProtocolChain,
+	}); Newer(&later, v.Catalogue.Range(1)) {
 		t.Error("the catalogue follows the members of a chain")
 	}
 }

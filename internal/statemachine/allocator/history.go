@@ -10,9 +10,11 @@ import (
 const (
 	// autoHistory is what HistoryAuto keeps at most, in ms.
 	autoHistory = 24 * 3600 * 1000
-	// freeOld is how many bytes old versions may take, besides ten times the live bytes, before HistoryAuto keeps less.
+	// freeOld is how many bytes old versions may take, besides ten times the live bytes, before
+	// HistoryAuto keeps less.
 	freeOld = 64 << 20
-	// leastFreed is how many old bytes make it worth while to give up history. They must also be a quarter of all.
+	// leastFreed is how many old bytes make it worth while to give up history. They must also be a
+	// quarter of all.
 	leastFreed = 1 << 20
 )
 
@@ -23,12 +25,13 @@ type Aged struct {
 	Keeps  int64 // ms of history that stay
 }
 
-// Aged returns the ranges of this look that have more history than their keyspaces keep. A horizon rises only
-// if a quarter of the history goes, so a range that is idle is left alone.
+// Aged returns the ranges of this look that have more history than their keyspaces keep. A horizon
+// rises only if a quarter of the history goes, so a range that is idle is left alone.
 func (p *Pass) Aged(nowMS int64) (list []Aged) {
 	for _, d := range slices.Concat(p.busy, p.calm, p.chains) {
 		k := p.Catalogue.Keyspace(d.Keyspace)
-		if k == nil || k.History == catalogue.HistoryForever || d.leader.SpanEpoch != d.SpanEpoch || d.leader.Old < max(leastFreed, d.leader.Live/3) {
+		if k == nil || k.History == catalogue.HistoryForever || d.leader.SpanEpoch != d.SpanEpoch ||
+			d.leader.Old < max(leastFreed, d.leader.Live/3) {
 			continue
 		}
 		keeps := int64(k.History)
@@ -42,7 +45,8 @@ func (p *Pass) Aged(nowMS int64) (list []Aged) {
 	return list
 }
 
-// autoKeeps returns for how many ms HistoryAuto keeps old versions. If they take twice as much as they may, it is half as long.
+// autoKeeps returns for how many ms HistoryAuto keeps old versions. If they take twice as much as
+// they may, it is half as long.
 func autoKeeps(old, live uint64, crowded bool) int64 {
 	if crowded {
 		return int64(catalogue.MinHistory)
@@ -51,8 +55,8 @@ func autoKeeps(old, live uint64, crowded bool) int64 {
 	return max(int64(autoHistory*min(1, float64(may)/float64(old))), int64(catalogue.MinHistory))
 }
 
-// crowded says whether the disk of a node with a replica is nearly full. Once it is full, the replica takes no entries, so it would
-// never learn that old versions may go.
+// crowded says whether the disk of a node with a replica is nearly full. Once it is full, the
+// replica takes no entries, so it would never learn that old versions may go.
 func (v *View) crowded(d *base.RangeDescriptor) bool {
 	return slices.ContainsFunc(d.Replicas, func(r base.ReplicaDescriptor) bool {
 		n := v.Nodes[r.Node]

@@ -13,7 +13,8 @@ import (
 
 const hourMS = 3600 * 1000
 
-// aged returns what a range keeps if its horizon should rise, and 0 if not. It has three replicas, and node 1 orders it.
+// aged returns what a range keeps if its horizon should rise, and 0 if not. It has three replicas,
+// and node 1 orders it.
 func aged(t *testing.T, h catalogue.History, r Replica, nowMS int64, disk Capacity) int64 {
 	v := view(t, 3, 1, 2, 3)
 	k := catalogue.Keyspace{ID: 7, Name: "k", History: h}
@@ -34,23 +35,29 @@ func aged(t *testing.T, h catalogue.History, r Replica, nowMS int64, disk Capaci
 func TestAged(t *testing.T) {
 	const mib, now = 1 << 20, 1000 * hourMS
 	at := func(hoursAgo int64) base.Timestamp { return base.TimestampAt(now - hoursAgo*hourMS) }
-	roomy, tight := Capacity{DiskTotal: 100 << 30, DiskFree: 3 << 30}, Capacity{DiskTotal: 100 << 30, DiskFree: 2<<30 - 1}
+	roomy, tight := Capacity{DiskTotal: 100 << 30, DiskFree: 3 << 30}, Capacity{
+		DiskTotal: 100 << 30, DiskFree: 2<<30 - 1,
+	}
 	for what, x := range map[string]struct {
 		history catalogue.History
 		is      Replica
 		disk    Capacity
 		want    int64 // 0: the horizon stays
 	}{
-		"forever":                    {catalogue.HistoryForever, Replica{Old: 1 << 40}, tight, 0},
-		"a day":                      {catalogue.HistoryAuto, Replica{Old: 64 * mib}, roomy, 24 * hourMS},
-		"a day of much data":         {catalogue.HistoryAuto, Replica{Old: 1000 * mib, Live: 100 * mib, GCThreshold: at(40)}, roomy, 24 * hourMS},
-		"half a day":                 {catalogue.HistoryAuto, Replica{Old: 128 * mib, GCThreshold: at(24)}, roomy, 12 * hourMS},
-		"10 minutes":                 {catalogue.HistoryAuto, Replica{Old: 1 << 40, GCThreshold: at(1)}, roomy, hourMS / 6},
-		"a disk that is nearly full": {catalogue.HistoryAuto, Replica{Old: 2 * mib, GCThreshold: at(1)}, tight, hourMS / 6},
-		"a promise on such a disk":   {30 * hourMS, Replica{Old: 1 << 40, GCThreshold: at(41)}, tight, 30 * hourMS},
-		"little would go yet":        {30 * hourMS, Replica{Old: 1 << 40, GCThreshold: at(39)}, roomy, 0},
-		"few old bytes":              {catalogue.HistoryAuto, Replica{Old: mib - 1}, roomy, 0},
-		"few of many bytes":          {catalogue.HistoryAuto, Replica{Old: 10 * mib, Live: 31 * mib}, roomy, 0},
+		"forever": {catalogue.HistoryForever, Replica{Old: 1 << 40}, tight, 0},
+		"a day":   {catalogue.HistoryAuto, Replica{Old: 64 * mib}, roomy, 24 * hourMS},
+		"a day of much data": {catalogue.HistoryAuto,
+			Replica{Old: 1000 * mib, Live: 100 * mib, GCThreshold: at(40)}, roomy, 24 * hourMS},
+		"half a day": {catalogue.HistoryAuto, Replica{Old: 128 * mib, GCThreshold: at(24)}, roomy,
+			12 * hourMS},
+		"10 minutes": {catalogue.HistoryAuto, Replica{Old: 1 << 40, GCThreshold: at(1)}, roomy,
+			hourMS / 6},
+		"a disk that is nearly full": {catalogue.HistoryAuto, Replica{Old: 2 * mib, GCThreshold: at(1)}, tight,
+			hourMS / 6},
+		"a promise on such a disk": {30 * hourMS, Replica{Old: 1 << 40, GCThreshold: at(41)}, tight, 30 * hourMS},
+		"little would go yet":      {30 * hourMS, Replica{Old: 1 << 40, GCThreshold: at(39)}, roomy, 0},
+		"few old bytes":            {catalogue.HistoryAuto, Replica{Old: mib - 1}, roomy, 0},
+		"few of many bytes":        {catalogue.HistoryAuto, Replica{Old: 10 * mib, Live: 31 * mib}, roomy, 0},
 	} {
 		if got := aged(t, x.history, x.is, now, x.disk); got != x.want {
 			t.Errorf("%s: it keeps %d ms, not %d", what, got, x.want)
@@ -66,7 +73,8 @@ func TestHistoryIsKept(t *testing.T) {
 		if rapid.Bool().Draw(r, "auto") {
 			h, least = catalogue.HistoryAuto, int64(catalogue.MinHistory)
 		}
-		is := Replica{Old: rapid.Uint64Range(0, 1<<50).Draw(r, "old"), Live: rapid.Uint64Range(0, 1<<50).Draw(r, "live"),
+		is := Replica{Old: rapid.Uint64Range(0, 1<<50).Draw(r, "old"),
+			Live:        rapid.Uint64Range(0, 1<<50).Draw(r, "live"),
 			GCThreshold: base.TimestampAt(rapid.Int64Range(0, 10_000*hourMS).Draw(r, "horizon"))}
 		disk := Capacity{DiskTotal: 1 << 40, DiskFree: rapid.Uint64Range(0, 1<<40).Draw(r, "free")}
 		if got := aged(t, h, is, 10_000*hourMS, disk); got != 0 && got < least {

@@ -21,16 +21,19 @@ type Moved struct {
 }
 
 const (
-	// transfersAfter is how long placement listens before it moves leaders, unless a user wants that.
+	// transfersAfter is how long placement listens before it moves leaders, unless a user wants
+	// that.
 	transfersAfter = 5 * time.Second
-	// transferAgain is the time after which an orderer is asked again, or for another leader that no user wants.
+	// transferAgain is the time after which an orderer is asked again, or for another leader that
+	// no user wants.
 	transferAgain = 10 * time.Second
 )
 
 // Leaders returns the transfers that nodes should make, by node. Leadership leaves a node that is
-// drained, or whose disk has no space to spare, the system range's too. Else it goes where a user wants
-// it, or where the range's policy prefers it, or from a node that leads many ranges to one that leads fewer.
-// The oracle's node gets the first: a put there need not travel for its timestamp.
+// drained, or whose disk has no space to spare, the system range's too. Else it goes where a user
+// wants it, or where the range's policy prefers it, or from a node that leads many ranges to one
+// that leads fewer. The oracle's node gets the first: a put there need not travel for its
+// timestamp.
 func (p *Pass) Leaders() map[base.NodeID][]Transfer {
 	transfers := make(map[base.NodeID][]Transfer)
 	early := p.now.Sub(p.Since) < transfersAfter
@@ -52,8 +55,8 @@ func (p *Pass) Leaders() map[base.NodeID][]Transfer {
 	return transfers
 }
 
-// successor returns the replica that should lead a range instead of the one on from, and its node; nil
-// if none should.
+// successor returns the replica that should lead a range instead of the one on from, and its node;
+// nil if none should.
 func (p *Pass) successor(d *base.RangeDescriptor, leader Replica, from *host) (next base.ReplicaDescriptor, to *host) {
 	wanted := p.wantedLeader(d.Range)
 	ordered := wanted != 0
@@ -81,7 +84,8 @@ func (p *Pass) successor(d *base.RangeDescriptor, leader Replica, from *host) (n
 	return next, to
 }
 
-// wantedLeader returns the node that should lead a range because a user wants it; 0 if there is none.
+// wantedLeader returns the node that should lead a range because a user wants it; 0 if there is
+// none.
 func (p *Pass) wantedLeader(id base.RangeID) base.NodeID {
 	if m := p.moves[id]; m.From == 0 && m.Position == 0 {
 		return m.To

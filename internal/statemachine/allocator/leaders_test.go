@@ -16,8 +16,8 @@ func (v *View) hold(t *testing.T, d base.RangeDescriptor) {
 	}
 }
 
-// Leadership goes to nodes that lead fewer ranges, away from those that should not lead, and where a user
-// wants it.
+// Leadership goes to nodes that lead fewer ranges, away from those that should not lead, and where
+// a user wants it.
 func TestLeaders(t *testing.T) {
 	full := Capacity{DiskTotal: 1 << 30, DiskFree: 1 << 20}
 	for _, x := range []struct {
@@ -34,9 +34,15 @@ func TestLeaders(t *testing.T) {
 			}
 		}, "[]"},
 		{"not at once in a new term", func(v *View) { v.Since = minute - 1 }, "[]"},
-		{"not while others are under way", func(v *View) { v.Moved[10], v.Moved[11] = Moved{To: 2, At: minute - 1}, Moved{To: 3, At: minute - 1} }, "[]"},
-		{"away from a drained node", func(v *View) { v.order(t, catalogue.Drain{Node: 1, OnlyLeaders: true}) }, "[{1 2} {10 2} {11 3} {12 2}]"},
-		{"away from a full disk", func(v *View) { v.Nodes[1].Capacity, v.Nodes[2].Capacity = full, full }, "[{1 3} {10 3} {11 3} {12 3}]"},
+		{"not while others are under way", func(v *View) {
+			v.Moved[10], v.Moved[11] = Moved{To: 2, At: minute - 1}, Moved{To: 3, At: minute - 1}
+		}, "[]"},
+		{"away from a drained node", func(v *View) {
+			v.order(t, catalogue.Drain{Node: 1, OnlyLeaders: true})
+		}, "[{1 2} {10 2} {11 3} {12 2}]"},
+		{"away from a full disk", func(v *View) {
+			v.Nodes[1].Capacity, v.Nodes[2].Capacity = full, full
+		}, "[{1 3} {10 3} {11 3} {12 3}]"},
 		{"where a user wants it, at once", func(v *View) {
 			v.move(t, catalogue.Move{Range: base.SystemRange, To: 3})
 			v.Since, v.Moved[base.SystemRange] = minute-1, Moved{To: 2, At: minute - 1}
@@ -45,12 +51,16 @@ func TestLeaders(t *testing.T) {
 			v.move(t, catalogue.Move{Range: base.SystemRange, To: 3})
 			v.Since, v.Moved[base.SystemRange] = minute-1, Moved{To: 3, At: minute - 1}
 		}, "[]"},
-		{"where a user wants it", func(v *View) { v.move(t, catalogue.Move{Range: base.SystemRange, To: 3}) }, "[{1 3} {10 2} {11 3}]"},
+		{"where a user wants it", func(v *View) {
+			v.move(t, catalogue.Move{Range: base.SystemRange, To: 3})
+		}, "[{1 3} {10 2} {11 3}]"},
 	} {
 		v := view(t, 3)
-		v.hold(t, catalogue.NewRange(base.SystemRange, keys.KeyspaceSpan(base.SystemKeyspace), base.SystemKeyspace, 0, []base.NodeID{1, 2, 3}))
+		v.hold(t, catalogue.NewRange(base.SystemRange, keys.KeyspaceSpan(base.SystemKeyspace), base.SystemKeyspace, 0,
+			[]base.NodeID{1, 2, 3}))
 		for i := range base.RangeID(3) {
-			v.hold(t, catalogue.NewRange(10+i, keys.PartitionSpan(7, base.Partition(i), base.Partition(i+1)), 0, 7, []base.NodeID{1, 2, 3}))
+			v.hold(t, catalogue.NewRange(10+i, keys.PartitionSpan(7, base.Partition(i), base.Partition(i+1)), 0, 7,
+				[]base.NodeID{1, 2, 3}))
 		}
 		v.report(t, 1, 2, 3)
 		x.change(v)
@@ -75,10 +85,12 @@ func TestTheOraclesNodeLeadsFirst(t *testing.T) {
 		{[]base.NodeID{1, 1, 2, 3}, "map[]"},
 	} {
 		v := view(t, 3)
-		v.hold(t, catalogue.NewRange(base.SystemRange, keys.KeyspaceSpan(base.SystemKeyspace), base.SystemKeyspace, 0, []base.NodeID{1, 2, 3}))
+		v.hold(t, catalogue.NewRange(base.SystemRange, keys.KeyspaceSpan(base.SystemKeyspace), base.SystemKeyspace, 0,
+			[]base.NodeID{1, 2, 3}))
 		for i, leader := range x.leaders {
 			nodes := []base.NodeID{leader, leader%3 + 1, (leader+1)%3 + 1}
-			v.hold(t, catalogue.NewRange(base.RangeID(10+i), keys.PartitionSpan(7, base.Partition(i), base.Partition(i+1)), 0, 7, nodes))
+			v.hold(t, catalogue.NewRange(base.RangeID(10+i),
+				keys.PartitionSpan(7, base.Partition(i), base.Partition(i+1)), 0, 7, nodes))
 		}
 		v.report(t, 1, 2, 3)
 		if got := fmt.Sprint(v.Pass(minute).Leaders()); got != x.want {

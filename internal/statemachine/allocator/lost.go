@@ -32,9 +32,9 @@ func (v *View) Lost(r base.ReplicaDescriptor) bool {
 	return n != nil && n.Instance != r.Instance && !plant.On(plant.InstanceIgnored)
 }
 
-// withoutLost returns the members of a range without those that are lost, and why; nil if none is. They
-// leave before new ones come, because the new ones may belong on the same nodes. That costs no safety:
-// a lost voter counts among those of whom a majority must agree, and never does.
+// withoutLost returns the members of a range without those that are lost, and why; nil if none is.
+// They leave before new ones come, because the new ones may belong on the same nodes. That costs no
+// safety: a lost voter counts among those of whom a majority must agree, and never does.
 func (v *View) withoutLost(d *base.RangeDescriptor) ([]base.ReplicaDescriptor, string) {
 	i := slices.IndexFunc(d.Replicas, v.Lost)
 	if i < 0 || slices.ContainsFunc(d.Replicas, func(r base.ReplicaDescriptor) bool { return r.Role.Joint() }) {
@@ -42,7 +42,9 @@ func (v *View) withoutLost(d *base.RangeDescriptor) ([]base.ReplicaDescriptor, s
 	}
 	why := fmt.Sprintf("node %d has lost its stores", d.Replicas[i].Node)
 	to := slices.Clone(d.Replicas)
-	if l := slices.IndexFunc(to, func(r base.ReplicaDescriptor) bool { return r.Role == base.RoleLearner && v.Lost(r) }); l >= 0 {
+	if l := slices.IndexFunc(to, func(r base.ReplicaDescriptor) bool {
+		return r.Role == base.RoleLearner && v.Lost(r)
+	}); l >= 0 {
 		return slices.Delete(to, l, l+1), why
 	}
 	for i := range to {

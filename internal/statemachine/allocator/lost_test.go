@@ -41,7 +41,8 @@ func TestLostReplicasAreReplaced(t *testing.T) {
 		}
 		v.settle(t, alive...)
 		now := v.Catalogue.Range(10)
-		if len(now.Replicas) != 3 || slices.ContainsFunc(now.Replicas, v.Lost) || slices.ContainsFunc(now.Replicas, func(r base.ReplicaDescriptor) bool { return r.Replica == 3 }) {
+		if len(now.Replicas) != 3 || slices.ContainsFunc(now.Replicas, v.Lost) ||
+			slices.ContainsFunc(now.Replicas, func(r base.ReplicaDescriptor) bool { return r.Replica == 3 }) {
 			t.Errorf("of %d nodes it is on %+v", nodes, now.Replicas)
 		}
 	}

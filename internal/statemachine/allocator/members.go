@@ -18,10 +18,10 @@ type Change struct {
 }
 
 // Members returns the next step of each range that has too few replicas or too many, or some that
-// should be elsewhere: their nodes are gone, drained or removed, or have more than others, or a user
-// moves them. A step depends only on the range's state, so a new placement goes on where an earlier one
-// stopped: new replicas come as learners, and once they have caught up, they take their places in one
-// joint change. The range never has fewer voters meanwhile.
+// should be elsewhere: their nodes are gone, drained or removed, or have more than others, or a
+// user moves them. A step depends only on the range's state, so a new placement goes on where an
+// earlier one stopped: new replicas come as learners, and once they have caught up, they take their
+// places in one joint change. The range never has fewer voters meanwhile.
 func (p *Pass) Members() []Change {
 	if !p.Complete(p.now) {
 		return nil
@@ -33,7 +33,9 @@ func (p *Pass) Members() []Change {
 				continue // nobody leads the range, or the catalogue is behind
 			}
 			if to, why := next(d.RangeDescriptor, d.leader.Replica); to != nil {
-				changes = append(changes, Change{d.Range, d.leader.node, replication.Change{Epoch: d.ConfigEpoch, Members: to}, why})
+				changes = append(changes, Change{
+					d.Range, d.leader.node, replication.Change{Epoch: d.ConfigEpoch, Members: to}, why,
+				})
 			}
 		}
 	}
@@ -42,7 +44,8 @@ func (p *Pass) Members() []Change {
 	return changes
 }
 
-// next returns the members that should follow those of a range, and why; nil if nothing is to do now.
+// next returns the members that should follow those of a range, and why; nil if nothing is to do
+// now.
 func (p *Pass) next(d *base.RangeDescriptor, leader Replica) ([]base.ReplicaDescriptor, string) {
 	if to, why := p.withoutLost(d); to != nil {
 		return to, why
@@ -109,8 +112,8 @@ func (p *Pass) next(d *base.RangeDescriptor, leader Replica) ([]base.ReplicaDesc
 	return joint(d, learners, leave), why
 }
 
-// movesTo returns the node to which a user moves a replica of a range, if the node has none yet. It is nil while that node gets
-// enough others.
+// movesTo returns the node to which a user moves a replica of a range, if the node has none yet. It
+// is nil while that node gets enough others.
 func (p *Pass) movesTo(d *base.RangeDescriptor) (h *host, moves bool) {
 	move := p.moves[d.Range]
 	if _, there := d.ReplicaOn(move.To); move.From == 0 || there {
@@ -139,8 +142,8 @@ func joint(d *base.RangeDescriptor, come, leave []base.ReplicaDescriptor) []base
 	return to
 }
 
-// surplus chooses the replica that a range can best do without: one that is near to the others, on the node
-// that has the most, and not the leader.
+// surplus chooses the replica that a range can best do without: one that is near to the others, on
+// the node that has the most, and not the leader.
 func (p *Pass) surplus(list []base.ReplicaDescriptor, leader Replica) (worst int) {
 	hosts := make([]*host, len(list))
 	for i, r := range list {
@@ -164,14 +167,15 @@ func (p *Pass) caughtUp(leader Replica, replicas ...base.ReplicaDescriptor) bool
 	})
 }
 
-// Former says whether a node should destroy its replica because that has left its range. The members
-// must all have applied that change: until then one of them may need the vote of the former one. A member that
-// has not begun needs no vote.
+// Former says whether a node should destroy its replica because that has left its range. The
+// members must all have applied that change: until then one of them may need the vote of the former
+// one. A member that has not begun needs no vote.
 func (v *View) Former(r Replica, now clock.Mono) bool {
 	d := v.Catalogue.Range(r.Range)
-	if d == nil || d.ConfigEpoch < r.ConfigEpoch || slices.ContainsFunc(d.Replicas, func(m base.ReplicaDescriptor) bool {
-		return m.Replica == r.Replica || m.Role.Joint()
-	}) {
+	if d == nil || d.ConfigEpoch < r.ConfigEpoch ||
+		slices.ContainsFunc(d.Replicas, func(m base.ReplicaDescriptor) bool {
+			return m.Replica == r.Replica || m.Role.Joint()
+		}) {
 		return false
 	}
 	return !slices.ContainsFunc(d.Replicas, func(m base.ReplicaDescriptor) bool {

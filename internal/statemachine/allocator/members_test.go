@@ -12,8 +12,8 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
-// follow reports for every living node what a cluster would after a while: replicas that have caught
-// up, and the first living voter as the orderer.
+// follow reports for every living node what a cluster would after a while: replicas that have
+// caught up, and the first living voter as the orderer.
 func (v *View) report(t *testing.T, alive ...base.NodeID) {
 	t.Helper()
 	for id := range v.Nodes {
@@ -29,7 +29,10 @@ func (v *View) report(t *testing.T, alive ...base.NodeID) {
 			if n := v.Nodes[r.Node]; n != nil {
 				leads := !led && r.Role == base.RoleVoter
 				led = led || leads
-				v.set(r.Node, Replica{Range: d.Range, Replica: r.Replica, IsLeader: leads, Term: 7, Last: 100, ConfigEpoch: d.ConfigEpoch, SpanEpoch: 1})
+				v.set(r.Node, Replica{
+					Range: d.Range, Replica: r.Replica, IsLeader: leads, Term: 7, Last: 100, ConfigEpoch: d.ConfigEpoch,
+					SpanEpoch: 1,
+				})
 			}
 		}
 	}
@@ -92,15 +95,23 @@ func TestMembers(t *testing.T) {
 	}{
 		{"one node", 1, []base.NodeID{1}, []base.NodeID{1}, 0, []base.NodeID{1}, []base.NodeID{1}, 0},
 		{"a second node comes", 2, []base.NodeID{1}, []base.NodeID{1, 2}, 0, []base.NodeID{1}, []base.NodeID{1}, 0},
-		{"a third node comes", 3, []base.NodeID{1}, []base.NodeID{1, 2, 3}, 0, []base.NodeID{1, 2, 3}, []base.NodeID{1, 2, 3}, 0},
-		{"a node is gone, and none can take its place", 3, []base.NodeID{1, 2, 3}, []base.NodeID{1, 3}, 0, []base.NodeID{1, 2, 3}, []base.NodeID{1, 2, 3}, 0},
-		{"a node is gone", 4, []base.NodeID{1, 2, 3}, []base.NodeID{1, 3, 4}, 0, []base.NodeID{1, 3, 4}, []base.NodeID{1, 3, 4}, 0},
-		{"a fifth node comes", 5, []base.NodeID{1, 2, 3}, []base.NodeID{1, 2, 3, 4, 5}, 0, []base.NodeID{1, 3, 4}, []base.NodeID{1, 2, 3, 4, 5}, 0},
-		{"a topic asks for more", 5, []base.NodeID{1, 2, 3}, []base.NodeID{1, 2, 3, 4, 5}, 5, []base.NodeID{1, 2, 3, 4, 5}, []base.NodeID{1, 2, 3, 4, 5}, 0},
-		{"a node is drained", 4, []base.NodeID{1, 2, 3}, []base.NodeID{1, 2, 3, 4}, 0, []base.NodeID{1, 3, 4}, []base.NodeID{1, 3, 4}, 2},
+		{"a third node comes", 3, []base.NodeID{1}, []base.NodeID{1, 2, 3}, 0, []base.NodeID{1, 2, 3},
+			[]base.NodeID{1, 2, 3}, 0},
+		{"a node is gone, and none can take its place", 3, []base.NodeID{1, 2, 3}, []base.NodeID{1, 3}, 0,
+			[]base.NodeID{1, 2, 3}, []base.NodeID{1, 2, 3}, 0},
+		{"a node is gone", 4, []base.NodeID{1, 2, 3}, []base.NodeID{1, 3, 4}, 0, []base.NodeID{1, 3, 4},
+			[]base.NodeID{1, 3, 4}, 0},
+		{"a fifth node comes", 5, []base.NodeID{1, 2, 3}, []base.NodeID{1, 2, 3, 4, 5}, 0, []base.NodeID{1, 3, 4},
+			[]base.NodeID{1, 2, 3, 4, 5}, 0},
+		{"a topic asks for more", 5, []base.NodeID{1, 2, 3}, []base.NodeID{1, 2, 3, 4, 5}, 5,
+			[]base.NodeID{1, 2, 3, 4, 5}, []base.NodeID{1, 2, 3, 4, 5}, 0},
+		{"a node is drained", 4, []base.NodeID{1, 2, 3}, []base.NodeID{1, 2, 3, 4}, 0, []base.NodeID{1, 3, 4},
+			[]base.NodeID{1, 3, 4}, 2},
 		{"one of two is drained", 2, []base.NodeID{1}, []base.NodeID{1, 2}, 0, []base.NodeID{2}, []base.NodeID{2}, 1},
-		{"one of five is drained", 5, []base.NodeID{1, 2, 3, 4, 5}, []base.NodeID{1, 2, 3, 4, 5}, 3, []base.NodeID{1, 2, 4}, []base.NodeID{1, 3, 4}, 5},
-		{"a topic asks for less", 5, []base.NodeID{1, 2, 3, 4, 5}, []base.NodeID{1, 2, 3, 4, 5}, 1, []base.NodeID{2}, []base.NodeID{1, 2, 3, 4, 5}, 0},
+		{"one of five is drained", 5, []base.NodeID{1, 2, 3, 4, 5}, []base.NodeID{1, 2, 3, 4, 5}, 3,
+			[]base.NodeID{1, 2, 4}, []base.NodeID{1, 3, 4}, 5},
+		{"a topic asks for less", 5, []base.NodeID{1, 2, 3, 4, 5}, []base.NodeID{1, 2, 3, 4, 5}, 1, []base.NodeID{2},
+			[]base.NodeID{1, 2, 3, 4, 5}, 0},
 	} {
 		v := view(t, x.nodes)
 		if x.drain != 0 {
@@ -111,9 +122,11 @@ func TestMembers(t *testing.T) {
 		if err := v.Catalogue.Put(catalogue.TopicKey(topic.Name), catalogue.TopicTable.Encode(&topic)); err != nil {
 			t.Fatal(err)
 		}
-		v.hold(t, catalogue.NewRange(base.SystemRange, keys.KeyspaceSpan(base.SystemKeyspace), base.SystemKeyspace, 0, x.on))
+		v.hold(t, catalogue.NewRange(base.SystemRange, keys.KeyspaceSpan(base.SystemKeyspace),
+			base.SystemKeyspace, 0, x.on))
 		for i := range base.RangeID(9) {
-			v.hold(t, catalogue.NewRange(10+i, keys.PartitionSpan(7, base.Partition(i), base.Partition(i+1)), 0, 7, x.on))
+			v.hold(t, catalogue.NewRange(10+i, keys.PartitionSpan(7, base.Partition(i), base.Partition(i+1)),
+				0, 7, x.on))
 		}
 		v.settle(t, x.alive...)
 		if got := nodesOf(v.Catalogue.Range(14)); !slices.Equal(got, x.want) {
@@ -142,7 +155,8 @@ func TestMembersFollowKeyspace(t *testing.T) {
 	}
 }
 
-// A range that lost most of its five replicas votes with three again, even while no node can take the other two.
+// A range that lost most of its five replicas votes with three again, even while no node can take
+// the other two.
 func TestMembersVoteBeforeAllAreThere(t *testing.T) {
 	v := view(t, 4)
 	topic := catalogue.Topic{ID: 7, Name: "t", Partitions: 1, Replicas: 5}
@@ -168,7 +182,8 @@ func TestFormer(t *testing.T) {
 	if !v.Former(former, minute) {
 		t.Error("a former member stays for ever")
 	}
-	if v.Former(Replica{Range: 10, Replica: 9, ConfigEpoch: 5}, minute) || v.Former(Replica{Range: 10, Replica: 2, ConfigEpoch: 3}, minute) {
+	if v.Former(Replica{Range: 10, Replica: 9, ConfigEpoch: 5}, minute) ||
+		v.Former(Replica{Range: 10, Replica: 2, ConfigEpoch: 3}, minute) {
 		t.Error("a member is destroyed")
 	}
 	late := v.replica(3, 10)

@@ -39,7 +39,9 @@ func (v *View) Status(now clock.Mono) map[base.NodeID]Status {
 	status := make(map[base.NodeID]Status)
 	for _, d := range v.Catalogue.Nodes.All() {
 		t := v.tallies[d.Node]
-		s := Status{Ranges: uint32(t.replicas), Learners: uint32(t.learners), Heads: uint32(t.heads), Tails: uint32(t.tails)}
+		s := Status{
+			Ranges: uint32(t.replicas), Learners: uint32(t.learners), Heads: uint32(t.heads), Tails: uint32(t.tails),
+		}
 		if n := v.Nodes[d.Node]; n != nil {
 			s.Replicas, s.Bytes = uint32(len(n.holds)), n.bytes
 		}
@@ -86,8 +88,8 @@ func (v *View) drain(id base.NodeID) *catalogue.Drain {
 	return v.Catalogue.Drains.Get(catalogue.DrainKey(id))
 }
 
-// gone says whether other nodes take over the replicas of a node, because it has been silent for long,
-// or because a new node has its address.
+// gone says whether other nodes take over the replicas of a node, because it has been silent for
+// long, or because a new node has its address.
 func (v *View) gone(id base.NodeID, now clock.Mono) bool {
 	if n := v.Catalogue.Node(id); n != nil && n.Peer == "" {
 		return true
@@ -121,7 +123,8 @@ func (v *View) MayDrain(drain catalogue.Drain, now clock.Mono) error {
 			continue
 		}
 		if drain.OnlyLeaders && len(d.Replicas) == 1 {
-			return fault.New(fault.Invalid, "range %d has its only replica on node %d, so nobody else can lead it", d.Range, drain.Node).
+			return fault.New(fault.Invalid, "range %d has its only replica on node %d, so nobody else can lead it",
+				d.Range, drain.Node).
 				WithRemedy("drain the node without --leaders, or add nodes until there are three")
 		}
 		n := p.wanted(d)
@@ -133,11 +136,15 @@ func (v *View) MayDrain(drain catalogue.Drain, now clock.Mono) error {
 		}
 	}
 	if missing > 0 && in != "" && !drain.OnlyLeaders {
-		return fault.New(fault.Invalid, "no other node can take over the replicas of node %d: range %d needs %d more living nodes in %s", drain.Node, where, missing, in).
+		return fault.New(fault.Invalid,
+			"no other node can take over the replicas of node %d: range %d needs %d more living nodes in %s",
+			drain.Node, where, missing, in).
 			WithRemedy("start %d more with --join and with %s in their --locality, then drain this one", missing, in)
 	}
 	if missing > 0 && !drain.OnlyLeaders {
-		return fault.New(fault.Invalid, "no other node can take over the replicas of node %d: range %d needs %d more living nodes", drain.Node, where, missing).
+		return fault.New(fault.Invalid,
+			"no other node can take over the replicas of node %d: range %d needs %d more living nodes",
+			drain.Node, where, missing).
 			WithRemedy("start %d more with --join, then drain this one", missing)
 	}
 	return nil
@@ -149,7 +156,8 @@ func (v *View) MayRemove(id base.NodeID, now clock.Mono) error {
 		if !v.has(id, s) {
 			return nil
 		}
-		return fault.New(fault.Invalid, "node %d is alive and has replicas of %d ranges", id, max(int(s.Ranges), len(v.Nodes[id].holds))).
+		return fault.New(fault.Invalid, "node %d is alive and has replicas of %d ranges",
+			id, max(int(s.Ranges), len(v.Nodes[id].holds))).
 			WithRemedy("drain it first: almanac cluster drain %d", id)
 	}
 	for _, d := range v.Catalogue.Ranges.All() {
@@ -176,8 +184,10 @@ func (v *View) MayRemove(id base.NodeID, now clock.Mono) error {
 			}
 		}
 		if others <= voters/2 {
-			return fault.New(fault.Invalid, "node %d has a replica that range %d needs: only %d of its %d replicas are on other living nodes",
-				id, d.Range, others, voters).WithRemedy("start the node again, or others that have replicas of the range: almanac cluster ranges lists them")
+			return fault.New(fault.Invalid,
+				"node %d has a replica that range %d needs: only %d of its %d replicas are on other living nodes",
+				id, d.Range, others, voters).WithRemedy("start the node again, or others that have replicas of the " +
+				"range: almanac cluster ranges lists them")
 		}
 	}
 	return nil

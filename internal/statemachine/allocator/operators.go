@@ -9,9 +9,9 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 )
 
-// Operator is what the planner does with a range, or will do when it is the range's turn. It follows
-// from the states of the range and its nodes, so nobody keeps it. A range has one at most, which has
-// the range's id.
+// Operator is what the planner does with a range, or will do when it is the range's turn. It
+// follows from the states of the range and its nodes, so nobody keeps it. A range has one at most,
+// which has the range's id.
 type Operator struct {
 	Range   base.RangeID
 	Kind    string // what becomes of the range: one of the kinds below
@@ -55,7 +55,8 @@ func (p *Pass) Operators() (list []Operator) {
 	return list
 }
 
-// chainOperator returns the operator of a chain that gets a replica. Its step is 0 if the chain gets none.
+// chainOperator returns the operator of a chain that gets a replica. Its step is 0 if the chain
+// gets none.
 func (p *Pass) chainOperator(d *base.RangeDescriptor) Operator {
 	o := Operator{Range: d.Range, Kind: KindAdd, Ordered: d.Target > 0, Runs: true}
 	serve, has, all := 0, uint64(0), uint64(0)
@@ -120,9 +121,11 @@ func (p *Pass) raftOperator(d *base.RangeDescriptor, leader Replica) Operator {
 	case left != "":
 		o.Kind, o.Reason = KindReplace, left
 	case moves && move.From == 0:
-		o.Kind, o.Reason, o.Ordered, o.Runs = KindTransfer, fmt.Sprintf("a user wants node %d to lead it", move.To), true, true
+		o.Kind, o.Reason, o.Ordered, o.Runs = KindTransfer, fmt.Sprintf("a user wants node %d to lead it",
+			move.To), true, true
 	case moves:
-		o.Kind, o.Reason = KindMove, fmt.Sprintf("its replicas spread better with node %d than with node %d", move.To, move.From)
+		o.Kind, o.Reason = KindMove, fmt.Sprintf("its replicas spread better with node %d than with node %d",
+			move.To, move.From)
 		if p.Catalogue.Moves.Get(catalogue.MoveKey(d.Range)) != nil {
 			o.Ordered, o.Reason = true, ordered(move)
 		}
@@ -164,7 +167,8 @@ func (p *Pass) MayMove(m catalogue.Move) error {
 	case to.leaves != "" || m.From == 0 && p.drain(m.To) != nil:
 		problem = fmt.Sprintf("node %d is drained", m.To)
 	case m.From != 0 && !to.at.In(p.domains(d).In):
-		problem = fmt.Sprintf("node %d is not in %s, where the replicas of range %d belong", m.To, p.domains(d).In, m.Range)
+		problem = fmt.Sprintf("node %d is not in %s, where the replicas of range %d belong",
+			m.To, p.domains(d).In, m.Range)
 	case p.Nodes[m.To].Capacity.Scarce():
 		problem = fmt.Sprintf("node %d has no space to spare on its disk", m.To)
 	default:

@@ -10,8 +10,8 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 )
 
-// Pass is one look at the nodes, and at the ranges that are due. What it plans counts as done in what it
-// plans afterwards. It ends with the turn that made it.
+// Pass is one look at the nodes, and at the ranges that are due. What it plans counts as done in
+// what it plans afterwards. It ends with the turn that made it.
 type Pass struct {
 	*View
 	now    clock.Mono
@@ -54,7 +54,8 @@ type host struct {
 	leaders  int // without that of the system range
 }
 
-// Pass looks at all nodes, at the ranges that have something to do, and at some of the others in turn.
+// Pass looks at all nodes, at the ranges that have something to do, and at some of the others in
+// turn.
 func (v *View) Pass(now clock.Mono) *Pass {
 	p := &Pass{View: v, now: now, hosts: make(map[base.NodeID]*host), moves: make(map[base.RangeID]catalogue.Move)}
 	p.low, p.nearest = make(map[place]*host), make(map[group]int64)
@@ -106,7 +107,8 @@ func (v *View) Pass(now clock.Mono) *Pass {
 		p.countMove(s.RangeDescriptor)
 	}
 	for _, n := range nodes {
-		if h := p.hosts[n.Node]; h.alive && h.leaves == "" && h.arriving < v.Arrivals && !v.Nodes[h.id].Capacity.Scarce() && !v.Nodes[h.id].Stopping {
+		if h := p.hosts[n.Node]; h.alive && h.leaves == "" &&
+			h.arriving < v.Arrivals && !v.Nodes[h.id].Capacity.Scarce() && !v.Nodes[h.id].Stopping {
 			p.spares = append(p.spares, h)
 		}
 	}
@@ -115,7 +117,15 @@ func (v *View) Pass(now clock.Mono) *Pass {
 
 func (v *View) host(n *catalogue.Node, now clock.Mono) *host {
 	id := n.Node
-	h := &host{id: id, instance: n.Instance, at: n.Locality, around: n.Locality.Around(), alive: v.Alive(id, now), leads: v.leads(id, now), replicas: v.tallies[id].replicas}
+	h := &host{
+		id:       id,
+		instance: n.Instance,
+		at:       n.Locality,
+		around:   n.Locality.Around(),
+		alive:    v.Alive(id, now),
+		leads:    v.leads(id, now),
+		replicas: v.tallies[id].replicas,
+	}
 	if h.alive {
 		h.leaders = v.Nodes[id].leaders
 	}
@@ -128,8 +138,8 @@ func (v *View) host(n *catalogue.Node, now clock.Mono) *host {
 	return h
 }
 
-// NextTimeout returns when the next node counts as dead, if none reports any more. That is also when the leases end that the nodes
-// had got with their last reports, or from an earlier placement.
+// NextTimeout returns when the next node counts as dead, if none reports any more. That is also
+// when the leases end that the nodes had got with their last reports, or from an earlier placement.
 func (p *Pass) NextTimeout() clock.Mono {
 	next := p.now.Add(p.DeadAfter) + 1
 	for _, n := range p.Nodes {
@@ -182,8 +192,8 @@ func (p *Pass) leaves(d *base.RangeDescriptor, r base.ReplicaDescriptor) string 
 	}
 }
 
-// wanted returns how many voters a range should have (R6). The default rises with the number of nodes
-// and does not fall with it.
+// wanted returns how many voters a range should have (R6). The default rises with the number of
+// nodes and does not fall with it.
 func (p *Pass) wanted(d *base.RangeDescriptor) int {
 	switch t, k := p.Catalogue.Topic(d.Topic), p.Catalogue.Keyspace(d.Keyspace); {
 	case d.Target > 0:
@@ -200,8 +210,8 @@ func (p *Pass) wanted(d *base.RangeDescriptor) int {
 	return catalogue.DefaultReplicas(p.stay)
 }
 
-// takes says whether the policy of a range allows a replica on a node, and the node has none, nor one that has
-// left the range.
+// takes says whether the policy of a range allows a replica on a node, and the node has none, nor
+// one that has left the range.
 func (p *Pass) takes(h *host, d *base.RangeDescriptor) bool {
 	_, member := d.ReplicaOn(h.id)
 	return !member && !p.Nodes[h.id].holds[d.Range] && h.at.In(p.domains(d).In)
@@ -216,5 +226,6 @@ func (p *Pass) arrive(h *host) {
 	maps.DeleteFunc(p.low, func(_ place, lowest *host) bool { return lowest == h })
 }
 
-// slack returns by how much the numbers on two nodes may differ: 5 % of the average, and at least 1.
+// slack returns by how much the numbers on two nodes may differ: 5 % of the average, and at least
+// 1.
 func slack(total, nodes int) int { return max(1, total/max(nodes, 1)/20) }

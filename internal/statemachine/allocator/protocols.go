@@ -14,8 +14,9 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
-// A range that should have another protocol gets there in two steps (C7). Its orderer ends the log once all replicas are
-// whole. Then a record names those that have reached the end, and these go on by the other protocol.
+// A range that should have another protocol gets there in two steps (C7). Its orderer ends the log
+// once all replicas are whole. Then a record names those that have reached the end, and these go on
+// by the other protocol.
 
 // Ending is a range whose log should end, so that the range can change its protocol.
 type Ending struct {
@@ -33,7 +34,8 @@ type ProtocolChange struct {
 const (
 	// passingAtOnce is how many ranges change their protocols at a time.
 	passingAtOnce = 2
-	// endsWithin is how long a range waits for replicas that have not reached the end of its log. Others take their places.
+	// endsWithin is how long a range waits for replicas that have not reached the end of its log.
+	// Others take their places.
 	endsWithin = 3 * time.Second
 	// mostEndWithin is the same while half of all or more have not.
 	mostEndWithin = time.Minute
@@ -42,7 +44,8 @@ const (
 // next returns the protocol by which a range goes on whose log has ended; 0 if it has not.
 func (r reports) next(d *base.RangeDescriptor) base.Protocol {
 	for _, r := range r.of(d.Range) {
-		if own, _ := d.ReplicaOn(r.node); r.Next != 0 && r.Next != d.Protocol && own.Replica == r.Replica.Replica && own.Role != base.RoleOrphan {
+		if own, _ := d.ReplicaOn(r.node); r.Next != 0 && r.Next != d.Protocol && own.Replica == r.Replica.Replica &&
+			own.Role != base.RoleOrphan {
 			return r.Next
 		}
 	}
@@ -56,22 +59,28 @@ func (p *Pass) Endings() (list []Ending) {
 	}
 	for _, id := range slices.Sorted(maps.Keys(p.Passing)) {
 		d := p.Catalogue.Range(id)
-		if d == nil || p.reports.next(d) == 0 && (p.now.Sub(p.Passing[id].Since) > endsWithin || d.ConfigEpoch > p.Passing[id].Epoch && p.see(d, p.now).leader.ConfigEpoch == d.ConfigEpoch) {
+		if d == nil || p.reports.next(d) == 0 &&
+			(p.now.Sub(p.Passing[id].Since) > endsWithin ||
+				d.ConfigEpoch > p.Passing[id].Epoch && p.see(d, p.now).leader.ConfigEpoch == d.ConfigEpoch) {
 			delete(p.Passing, id)
 		}
 	}
 	for _, s := range slices.Concat(p.busy, p.calm, p.chains) {
 		d, to := s.RangeDescriptor, p.Catalogue.Protocol(s.RangeDescriptor)
-		if _, passes := p.Passing[d.Range]; to == d.Protocol || passes || len(p.Passing) >= passingAtOnce || p.unready(d) != "" {
+		if _, passes := p.Passing[d.Range]; to == d.Protocol || passes || len(p.Passing) >= passingAtOnce ||
+			p.unready(d) != "" {
 			continue
 		}
 		p.Passing[d.Range] = ProtocolChange{p.now, d.ConfigEpoch}
-		list = append(list, Ending{d.Range, s.leader.node, replication.Seal{To: to, SpanEpoch: d.SpanEpoch, ConfigEpoch: d.ConfigEpoch}})
+		list = append(list, Ending{
+			d.Range, s.leader.node, replication.Seal{To: to, SpanEpoch: d.SpanEpoch, ConfigEpoch: d.ConfigEpoch},
+		})
 	}
 	return list
 }
 
-// unready says why a range cannot change its protocol now; empty if it can. All replicas must be whole, so that none is left behind.
+// unready says why a range cannot change its protocol now; empty if it can. All replicas must be
+// whole, so that none is left behind.
 func (p *Pass) unready(d *base.RangeDescriptor) string {
 	leader := p.see(d, p.now).leader
 	if leader.node == 0 || leader.SpanEpoch != d.SpanEpoch || leader.ConfigEpoch != d.ConfigEpoch {
@@ -82,14 +91,16 @@ func (p *Pass) unready(d *base.RangeDescriptor) string {
 	}
 	for _, r := range d.Replicas {
 		is := p.replica(r.Node, d.Range)
-		if r.Role != base.RoleVoter && r.Role != base.RoleServing || is.Replica != r.Replica || is.ConfigEpoch != d.ConfigEpoch || !caughtUp(is, leader.Replica) {
+		if r.Role != base.RoleVoter && r.Role != base.RoleServing || is.Replica != r.Replica ||
+			is.ConfigEpoch != d.ConfigEpoch || !caughtUp(is, leader.Replica) {
 			return fmt.Sprintf("the replica on node %d has not got all data yet", r.Node)
 		}
 	}
 	return p.away(d)
 }
 
-// away says which replica of a range would be left behind if the range changed its protocol now; empty if none would.
+// away says which replica of a range would be left behind if the range changed its protocol now;
+// empty if none would.
 func (p *Pass) away(d *base.RangeDescriptor) string {
 	for _, r := range d.Replicas {
 		switch reason := p.leaves(d, r); {
@@ -106,15 +117,16 @@ func (p *Pass) away(d *base.RangeDescriptor) string {
 	return ""
 }
 
-// MayChangeProtocol says why the ranges whose records are in a span should not change their protocol now; nil if they can. A change that is under way
-// can always be turned round.
+// MayChangeProtocol says why the ranges whose records are in a span should not change their
+// protocol now; nil if they can. A change that is under way can always be turned round.
 func (p *Pass) MayChangeProtocol(records base.Span, from base.Protocol) (err error) {
 	for d := range p.Catalogue.Ranges.In(records) {
 		if d.Protocol != from || p.reports.next(d) != 0 {
 			return nil
 		}
 		if why := p.away(d); why != "" && err == nil {
-			err = fault.New(fault.Unavailable, "range %d cannot change its protocol now: %s", d.Range, why).OnRange(d.Range).
+			err = fault.New(fault.Unavailable, "range %d cannot change its protocol now: %s",
+				d.Range, why).OnRange(d.Range).
 				WithRemedy("try again once almanac cluster status shows no problem")
 		}
 	}
@@ -134,17 +146,27 @@ func (p *Pass) ProtocolChanges() (steps []ChainStep) {
 			p.Passing[s.Range] = ProtocolChange{p.now, s.ConfigEpoch}
 		}
 		c := p.chain(s)
-		steps = append(steps, ChainStep{Range: s.Range, Chain: c, Target: s.Target, Decision: c.goesOn(s.Protocol, p.reports.next(s.RangeDescriptor), p.now.Sub(p.Passing[s.Range].Since))})
+		steps = append(steps, ChainStep{
+			Range:    s.Range,
+			Chain:    c,
+			Target:   s.Target,
+			Decision: c.goesOn(s.Protocol, p.reports.next(s.RangeDescriptor), p.now.Sub(p.Passing[s.Range].Since)),
+		})
 	}
 	return steps
 }
 
-// goesOn returns the record with which a range goes on by another protocol. Every replica in it has reached the end of the log, so it
-// has all data. The record's epoch is above all that replicas have seen. At first the range waits for all that answer.
+// goesOn returns the record with which a range goes on by another protocol. Every replica in it has
+// reached the end of the log, so it has all data. The record's epoch is above all that replicas
+// have seen. At first the range waits for all that answer.
 func (c *Chain) goesOn(from, to base.Protocol, waited time.Duration) (d Decision) {
 	patient := waited < endsWithin || waited < mostEndWithin && c.reached(to) <= len(c.Members)/2
 	if len(c.Orphans) > 0 { // no other protocol keeps them
-		return Decision{Waits: c.Orphans[0].Node, Reason: fmt.Sprintf("node %d keeps an orphan of it; discard that, and the range goes on", c.Orphans[0].Node)}
+		return Decision{
+			Waits: c.Orphans[0].Node,
+			Reason: fmt.Sprintf("node %d keeps an orphan of it; discard that, and the range goes on",
+				c.Orphans[0].Node),
+		}
 	}
 	next := &replication.Configuration{Epoch: c.Epoch}
 	var first base.ReplicaID // the last orderer
@@ -160,11 +182,22 @@ func (c *Chain) goesOn(from, to base.Protocol, waited time.Duration) (d Decision
 						return d // only a whole chain tells this replica that the end is committed
 					}
 				}
-				return Decision{Waits: m.Node, Reason: fmt.Sprintf("node %d has not reached the end of its log yet", m.Node)}
+				return Decision{
+					Waits: m.Node, Reason: fmt.Sprintf("node %d has not reached the end of its log yet", m.Node),
+				}
 			case from == base.ProtocolChain && m.Role.Writes() && !m.fenced(c.Epoch) && !m.Lapsed && m.reports():
-				return Decision{Fence: m.ReplicaDescriptor, Waits: m.Node, Reason: fmt.Sprintf("node %d has not reached the end of its log in time", m.Node)}
+				return Decision{
+					Fence:  m.ReplicaDescriptor,
+					Waits:  m.Node,
+					Reason: fmt.Sprintf("node %d has not reached the end of its log in time", m.Node),
+				}
 			case from == base.ProtocolChain && m.Role.Writes() && !m.fenced(c.Epoch) && !m.Lapsed:
-				return Decision{Waits: m.Node, Reason: fmt.Sprintf("node %d has not reached the end of its log, and may still serve reads for some seconds", m.Node)}
+				return Decision{
+					Waits: m.Node,
+					Reason: fmt.Sprintf(
+						"node %d has not reached the end of its log, and may still serve reads for some seconds",
+						m.Node),
+				}
 			case from == base.ProtocolChain && m.Role.Writes():
 				d.Lapsed = append(d.Lapsed, m.ReplicaDescriptor)
 			}
@@ -178,7 +211,9 @@ func (c *Chain) goesOn(from, to base.Protocol, waited time.Duration) (d Decision
 		}
 	}
 	if len(there) == 0 && len(away) > 0 {
-		return Decision{Waits: away[0].Node, Reason: fmt.Sprintf("node %d has all its data and does not answer", away[0].Node)}
+		return Decision{
+			Waits: away[0].Node, Reason: fmt.Sprintf("node %d has all its data and does not answer", away[0].Node),
+		}
 	} else if len(there) == 0 {
 		return Decision{Reason: "no replica is left that has all its data"}
 	}
@@ -204,8 +239,9 @@ func (c *Chain) reached(to base.Protocol) (n int) {
 	return n
 }
 
-// heirs returns the members with which a range goes on. Those that are away have all data up to the end of the log. A chain puts them
-// out, and takes them back later. Raft goes on without them if they are half of all or more.
+// heirs returns the members with which a range goes on. Those that are away have all data up to the
+// end of the log. A chain puts them out, and takes them back later. Raft goes on without them if
+// they are half of all or more.
 func heirs(to base.Protocol, there, away []base.ReplicaDescriptor) []base.ReplicaDescriptor {
 	here, others := base.RoleVoter, base.RoleVoter
 	if to == base.ProtocolChain {

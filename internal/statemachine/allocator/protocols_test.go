@@ -13,7 +13,8 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 )
 
-// A range goes on by another protocol with the replicas that have reached the end of its log, and with no other.
+// A range goes on by another protocol with the replicas that have reached the end of its log, and
+// with no other.
 func TestOnlyReplicasAtTheEndGoOn(t *testing.T) {
 	const raft, chain = base.ProtocolRaft, base.ProtocolChain
 	for _, x := range []struct {
@@ -25,24 +26,51 @@ func TestOnlyReplicasAtTheEndGoOn(t *testing.T) {
 	}{
 		{"all are there", raft, func(*Chain) {}, 0, "1 2 3 in term 8: it goes on by chain"},
 		{"the head orders again", chain, func(c *Chain) { c.Members[0].Is.Leader = 2 }, 0, "voters 1 2 3"},
-		{"one has seen a later epoch", chain, func(c *Chain) { c.Members[2].Is.ConfigEpoch = 20 }, 0, "voters 1 2 3 in epoch 21"},
-		{"one has seen a later term", raft, func(c *Chain) { c.Members[2].Is.Term = 20 }, 0, "1 2 3 in term 21: it goes on by chain"},
-		{"one is not there yet", raft, func(c *Chain) { c.Members[1].Is.Next = 0 }, 0, "wait for 12: node 12 has not reached the end of its log yet"},
-		{"for long", raft, func(c *Chain) { c.Members[1].Is.Next = 0 }, endsWithin, "1 3 in term 8: it goes on by chain"},
-		{"most are not there for long", raft, func(c *Chain) { c.Members[0].Is.Next, c.Members[1].Is.Next = 0, 0 }, endsWithin, "wait for 11: node 11 has not reached the end of its log yet"},
-		{"they do not get there", raft, func(c *Chain) { c.Members[0].Is.Next, c.Members[1].Is.Next = 0, 0 }, mostEndWithin, "3 in term 8: it goes on by chain"},
-		{"one is dead and was not there", raft, func(c *Chain) { c.Members[1].Is.Next = 0; c.silence(2) }, 0, "1 3 in term 8: it goes on by chain"},
-		{"one is dead and was there", raft, func(c *Chain) { c.silence(2) }, 0, "1 3 2- in term 8: it goes on by chain"},
+		{"one has seen a later epoch", chain, func(c *Chain) { c.Members[2].Is.ConfigEpoch = 20 }, 0,
+			"voters 1 2 3 in epoch 21"},
+		{"one has seen a later term", raft, func(c *Chain) { c.Members[2].Is.Term = 20 }, 0,
+			"1 2 3 in term 21: it goes on by chain"},
+		{"one is not there yet", raft, func(c *Chain) { c.Members[1].Is.Next = 0 }, 0,
+			"wait for 12: node 12 has not reached the end of its log yet"},
+		{"for long", raft, func(c *Chain) { c.Members[1].Is.Next = 0 }, endsWithin,
+			"1 3 in term 8: it goes on by chain"},
+		{"most are not there for long", raft, func(c *Chain) {
+			c.Members[0].Is.Next, c.Members[1].Is.Next = 0, 0
+		}, endsWithin, "wait for 11: node 11 has not reached the end of its log yet"},
+		{"they do not get there", raft, func(c *Chain) {
+			c.Members[0].Is.Next, c.Members[1].Is.Next = 0, 0
+		}, mostEndWithin, "3 in term 8: it goes on by chain"},
+		{"one is dead and was not there", raft, func(c *Chain) { c.Members[1].Is.Next = 0; c.silence(2) }, 0,
+			"1 3 in term 8: it goes on by chain"},
+		{"one is dead and was there", raft, func(c *Chain) { c.silence(2) }, 0,
+			"1 3 2- in term 8: it goes on by chain"},
 		{"the same with raft", chain, func(c *Chain) { c.silence(2) }, 0, "voters 1 3 2"},
 		{"most are dead", chain, func(c *Chain) { c.silence(2, 3) }, 0, "voters 1"},
-		{"all are dead", chain, func(c *Chain) { c.silence(1, 2, 3) }, 0, "wait for 11: node 11 has all its data and does not answer"},
-		{"a chain's replica is not there for long", chain, func(c *Chain) { c.Members[1].Is.Next = 0 }, endsWithin, "fence 2: node 12 has not reached the end of its log in time"},
-		{"one has started before others could hear of the end", chain, func(c *Chain) { c.Members[0].Is.Next = 0; c.Members[1].Is.Active = false }, 0, "1 2 3 in term 5: node 12 has started"},
-		{"one died before others could hear of the end", chain, func(c *Chain) { c.Members[0].Is.Next = 0; c.silence(2) }, 0, "1 3 2- in term 5: node 12 does not answer"},
-		{"it takes no part any more", chain, func(c *Chain) { c.Members[1].Is.Next = 0; c.Members[1].Fenced = true }, endsWithin, "voters 1 3"},
-		{"data was given up meanwhile", chain, func(c *Chain) { c.Orphans, c.Members = c.Members[2:], c.Members[:2] }, 0,
+		{"all are dead", chain, func(c *Chain) { c.silence(1, 2, 3) }, 0,
+			"wait for 11: node 11 has all its data and does not answer"},
+		{"a chain's replica is not there for long", chain, func(c *Chain) { c.Members[1].Is.Next = 0 }, endsWithin,
+			"fence 2: node 12 has not reached the end of its log in time"},
+		{"one has started before others could hear of the end", chain, func(c *Chain) {
+			c.Members[0].Is.Next = 0
+			c.Members[1].Is.Active = false
+		}, 0, "1 2 3 in term 5: node 12 has started"},
+		{"one died before others could hear of the end", chain, func(c *Chain) {
+			c.Members[0].Is.Next = 0
+			c.silence(2)
+		}, 0, "1 3 2- in term 5: node 12 does not answer"},
+		{"it takes no part any more", chain, func(c *Chain) {
+			c.Members[1].Is.Next = 0
+			c.Members[1].Fenced = true
+		}, endsWithin, "voters 1 3"},
+		{"data was given up meanwhile", chain, func(c *Chain) {
+			c.Orphans, c.Members = c.Members[2:], c.Members[:2]
+		}, 0,
 			"wait for 13: node 13 keeps an orphan of it; discard that, and the range goes on"},
-		{"it is dead and may hold a lease", chain, func(c *Chain) { c.Members[1].Is.Next = 0; c.silence(2); c.Members[1].Lapsed = false }, endsWithin,
+		{"it is dead and may hold a lease", chain, func(c *Chain) {
+			c.Members[1].Is.Next = 0
+			c.silence(2)
+			c.Members[1].Lapsed = false
+		}, endsWithin,
 			"wait for 12: node 12 has not reached the end of its log, and may still serve reads for some seconds"},
 	} {
 		c, to := chained("1 2 3"), chain+raft-x.from
@@ -78,12 +106,17 @@ func TestRangesChangeOneAfterTheOther(t *testing.T) {
 		t.Fatal(err)
 	}
 	report := func(id base.RangeID, node base.NodeID, next base.Protocol) {
-		r := Replica{Range: id, Replica: base.ReplicaID(node), Leader: 1, IsLeader: node == 1 && next == 0, Term: 6, ConfigEpoch: 1, SpanEpoch: 1, Next: next}
+		r := Replica{
+			Range: id, Replica: base.ReplicaID(node), Leader: 1, IsLeader: node == 1 && next == 0, Term: 6,
+			ConfigEpoch: 1, SpanEpoch: 1, Next: next,
+		}
 		v.Report(node, false, []Replica{r}, nil)
 	}
 	ranges := []base.RangeID{21, 22, 23}
 	for i, id := range ranges {
-		d := catalogue.NewRange(id, base.Span{Start: keys.User(7, []byte{byte(i)}), End: keys.User(7, []byte{byte(i + 1)})}, 7, 0, nil)
+		d := catalogue.NewRange(id, base.Span{
+			Start: keys.User(7, []byte{byte(i)}), End: keys.User(7, []byte{byte(i + 1)}),
+		}, 7, 0, nil)
 		d.Replicas = recorded("1 2 3").Members
 		for i := range d.Replicas {
 			d.Replicas[i].Node, d.Replicas[i].Role, d.Replicas[i].Instance = base.NodeID(i+1), base.RoleVoter, 0
@@ -110,7 +143,8 @@ func TestRangesChangeOneAfterTheOther(t *testing.T) {
 		t.Errorf("ranges change while a node stops: %v", got)
 	}
 	records := catalogue.RangesOf(keys.KeyspaceSpan(7))
-	if err := v.Pass(minute).MayChangeProtocol(records, base.ProtocolRaft); fault.KindOf(err) != fault.Unavailable || !strings.Contains(err.Error(), "node 3 stops") {
+	if err := v.Pass(minute).MayChangeProtocol(records, base.ProtocolRaft); fault.KindOf(err) != fault.Unavailable ||
+		!strings.Contains(err.Error(), "node 3 stops") {
 		t.Errorf("a change is accepted while a node stops: %v", err)
 	}
 	v.Nodes[3].Stopping = false
@@ -128,7 +162,8 @@ func TestRangesChangeOneAfterTheOther(t *testing.T) {
 	report(21, 3, base.ProtocolChain)
 	look := v.Pass(minute.Add(time.Second))
 	steps := look.ProtocolChanges()
-	if len(steps) != 1 || steps[0].Range != 21 || steps[0].Protocol != base.ProtocolChain || len(look.Members())+len(look.Chains()) != 0 {
+	if len(steps) != 1 || steps[0].Range != 21 || steps[0].Protocol != base.ProtocolChain ||
+		len(look.Members())+len(look.Chains()) != 0 {
 		t.Fatalf("a range whose log has ended: %+v", steps)
 	}
 	if err := look.MayChangeProtocol(records, base.ProtocolRaft); err != nil {

@@ -27,10 +27,11 @@ func newLarge() *large {
 	return c
 }
 
-// place records and reports that a range has replicas on nodes at some distances from its first one. A
-// fourth one is a learner that has caught up.
+// place records and reports that a range has replicas on nodes at some distances from its first
+// one. A fourth one is a learner that has caught up.
 func (c *large) place(i int, epoch uint64, distances ...int) {
-	d := catalogue.NewRange(10+base.RangeID(i), keys.PartitionSpan(base.TopicID(7+i/4096), base.Partition(i%4096), base.Partition(i%4096+1)), 0, 7, nil)
+	d := catalogue.NewRange(10+base.RangeID(i),
+		keys.PartitionSpan(base.TopicID(7+i/4096), base.Partition(i%4096), base.Partition(i%4096+1)), 0, 7, nil)
 	d.ConfigEpoch = epoch
 	if was := c.Catalogue.Range(d.Range); was != nil {
 		for _, r := range was.Replicas {
@@ -38,12 +39,16 @@ func (c *large) place(i int, epoch uint64, distances ...int) {
 		}
 	}
 	for n, distance := range distances {
-		r := base.ReplicaDescriptor{Node: 1 + base.NodeID(i+distance)%largeNodes, Replica: base.ReplicaID(distance + 1), Role: base.RoleVoter}
+		r := base.ReplicaDescriptor{
+			Node: 1 + base.NodeID(i+distance)%largeNodes, Replica: base.ReplicaID(distance + 1), Role: base.RoleVoter,
+		}
 		if n == 3 {
 			r.Role = base.RoleLearner
 		}
 		d.Replicas = append(d.Replicas, r)
-		c.set(r.Node, Replica{Range: d.Range, Replica: r.Replica, IsLeader: n == 0, Term: 1, ConfigEpoch: epoch, SpanEpoch: 1})
+		c.set(r.Node, Replica{
+			Range: d.Range, Replica: r.Replica, IsLeader: n == 0, Term: 1, ConfigEpoch: epoch, SpanEpoch: 1,
+		})
 	}
 	c.hold(c.t, d)
 }
@@ -114,7 +119,8 @@ func BenchmarkScale(b *testing.B) {
 			b.Fatalf("%+v", all)
 		}
 	})
-	// Of 10,000 ranges that have changed, 2,000 have a new replica, the most that the nodes take at a time.
+	// Of 10,000 ranges that have changed, 2,000 have a new replica, the most that the nodes take at
+	// a time.
 	bench("pass after 1% changed", func(b *testing.B, turn int) {
 		b.StopTimer()
 		for i := turn % 100; i < largeRanges; i += 100 {

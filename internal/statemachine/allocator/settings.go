@@ -38,7 +38,8 @@ var settings = []struct {
 	{"balance", "whether replicas and leaders move to spread load", "on or off",
 		func(s Settings) string { return map[bool]string{false: "on", true: "off"}[s.Still] },
 		func(s *Settings, v string) bool { s.Still = v == "off"; return v == "on" || v == "off" }},
-	{"down-after", "how long a node may be silent before others take over its replicas", "a duration of at least " + MinDownAfter.String(),
+	{"down-after", "how long a node may be silent before others take over its replicas",
+		"a duration of at least " + MinDownAfter.String(),
 		func(s Settings) string { return s.DownAfter.String() },
 		func(s *Settings, v string) (ok bool) {
 			d, err := time.ParseDuration(v)
@@ -52,14 +53,16 @@ var settings = []struct {
 			s.Arrivals = n
 			return err == nil && n >= 1 && n <= 100
 		}},
-	{"snapshot-rate", "how much of new replicas a node sends, and receives, in MiB a second", "a number from 1 to 10000",
+	{"snapshot-rate", "how much of new replicas a node sends, and receives, in MiB a second",
+		"a number from 1 to 10000",
 		func(s Settings) string { return strconv.FormatUint(s.Snapshots>>20, 10) },
 		func(s *Settings, v string) (ok bool) {
 			n, err := strconv.ParseUint(v, 10, 32)
 			s.Snapshots = n << 20
 			return err == nil && n >= 1 && n <= 10_000
 		}},
-	{"split-size", "size above which ranges of topics split by themselves, in MiB", "0 for never, or a number from 8 to 1024",
+	{"split-size", "size above which ranges of topics split by themselves, in MiB",
+		"0 for never, or a number from 8 to 1024",
 		func(s Settings) string { return strconv.FormatUint(s.Split>>20, 10) },
 		func(s *Settings, v string) (ok bool) {
 			n, err := strconv.ParseUint(v, 10, 32)
@@ -82,7 +85,8 @@ func (s *Settings) Set(name, value string) error {
 		*s = changed
 		return nil
 	}
-	return fault.New(fault.NotFound, "there is no setting %q", name).WithRemedy("there are %s", strings.Join(names, ", "))
+	return fault.New(fault.NotFound, "there is no setting %q", name).WithRemedy("there are %s",
+		strings.Join(names, ", "))
 }
 
 // List returns all settings, with the values that they have unless a user changes them.

@@ -35,7 +35,8 @@ func (p *Pass) Large() (list []Large) {
 	return list
 }
 
-// larger says whether a range has more bytes than a limit, as its orderer reports. A limit of 0 is none.
+// larger says whether a range has more bytes than a limit, as its orderer reports. A limit of 0 is
+// none.
 func (d seen) larger(most uint64) bool {
 	return most != 0 && d.leader.Bytes > most && d.leader.SpanEpoch == d.SpanEpoch
 }

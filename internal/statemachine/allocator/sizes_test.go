@@ -9,8 +9,8 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 )
 
-// Ranges split by themselves above the size of their policy. The orderer's word about the range as the
-// catalogue has it counts.
+// Ranges split by themselves above the size of their policy. The orderer's word about the range as
+// the catalogue has it counts.
 func TestLarger(t *testing.T) {
 	v := view(t, 3, 1, 2)
 	v.Split = 100
@@ -44,7 +44,8 @@ func TestLarger(t *testing.T) {
 	kept.Replicas = slices.Clone(chain.Replicas)
 	kept.Replicas[2].Role = base.RoleOrphan
 	v.hold(t, kept)
-	v.set(1, Replica{Range: 9, IsLeader: true, Bytes: 104, SpanEpoch: 1, Term: 7}) // not while a node keeps data that was given up
+	// not while a node keeps data that was given up
+	v.set(1, Replica{Range: 9, IsLeader: true, Bytes: 104, SpanEpoch: 1, Term: 7})
 	var got []Large
 	for _, d := range v.Pass(minute).Large() {
 		got = append(got, Large{nil, d.Leader, d.Bytes})

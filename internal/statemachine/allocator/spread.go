@@ -9,13 +9,13 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 )
 
-// Replicas are spread so that the sum of the squares of their numbers per node falls. A move from a node
-// with a replicas to one with b changes it by 2(b-a+1), so each move that the planner makes improves it,
-// and after a limited number of moves there is none left to make. All moves under way count as done. A move
-// that brings the nodes of a range farther apart needs no other reason.
+// Replicas are spread so that the sum of the squares of their numbers per node falls. A move from a
+// node with a replicas to one with b changes it by 2(b-a+1), so each move that the planner makes
+// improves it, and after a limited number of moves there is none left to make. All moves under way
+// count as done. A move that brings the nodes of a range farther apart needs no other reason.
 
-// spread returns the members of a range, with a new replica on a node where it is better off. Later looks see
-// that replica and let it take the place of another.
+// spread returns the members of a range, with a new replica on a node where it is better off. Later
+// looks see that replica and let it take the place of another.
 func (p *Pass) spread(d *base.RangeDescriptor, _ Replica) ([]base.ReplicaDescriptor, string) {
 	if len(p.spares) == 0 || p.Still || p.stay < 3 {
 		return nil, ""
@@ -39,21 +39,26 @@ func (p *Pass) spread(d *base.RangeDescriptor, _ Replica) ([]base.ReplicaDescrip
 func arriving(d *base.RangeDescriptor, h *host) []base.ReplicaDescriptor {
 	id := d.NextReplica
 	if plant.On(plant.ReplicaReused) {
-		for id = 1; slices.ContainsFunc(d.Replicas, func(r base.ReplicaDescriptor) bool { return r.Replica == id }); id++ {
+		for id = 1; slices.ContainsFunc(d.Replicas, func(r base.ReplicaDescriptor) bool {
+			return r.Replica == id
+		}); id++ {
 		}
 	}
-	return append(slices.Clone(d.Replicas), base.ReplicaDescriptor{Node: h.id, Instance: h.instance, Replica: id, Role: base.RoleLearner})
+	return append(slices.Clone(d.Replicas),
+		base.ReplicaDescriptor{Node: h.id, Instance: h.instance, Replica: id, Role: base.RoleLearner})
 }
 
 // unsteady says whether a member does not vote, or should leave or move anyway.
 func (p *Pass) unsteady(d *base.RangeDescriptor) bool {
 	_, moves := p.moves[d.Range]
-	return moves || slices.ContainsFunc(d.Replicas, func(r base.ReplicaDescriptor) bool { return r.Role != base.RoleVoter || p.leaves(d, r) != "" })
+	return moves || slices.ContainsFunc(d.Replicas, func(r base.ReplicaDescriptor) bool {
+		return r.Role != base.RoleVoter || p.leaves(d, r) != ""
+	})
 }
 
 // countMove counts a move that is under way as done: the replica that leaves does not count. A user
-// ordered the move, or the planner began it. Then the range has a learner more than it needs, and that
-// takes the place of a voter, if that improves something.
+// ordered the move, or the planner began it. Then the range has a learner more than it needs, and
+// that takes the place of a voter, if that improves something.
 func (p *Pass) countMove(d *base.RangeDescriptor) {
 	if m, ordered := p.moves[d.Range]; ordered {
 		if _, member := d.ReplicaOn(m.From); member && p.hosts[m.From] != nil {

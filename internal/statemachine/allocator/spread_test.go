@@ -13,8 +13,8 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
-// simulated is a cluster that does what the planner wants. A second passes between two looks, and a new
-// replica has caught up at the second look after its order.
+// simulated is a cluster that does what the planner wants. A second passes between two looks, and a
+// new replica has caught up at the second look after its order.
 type simulated struct {
 	*View
 	t     *testing.T
@@ -31,7 +31,8 @@ func simulate(t *testing.T, nodes, ranges int) *simulated {
 		s.join()
 	}
 	for i := range base.RangeID(ranges) {
-		d := catalogue.NewRange(10+i, keys.PartitionSpan(7, base.Partition(i), base.Partition(i+1)), 0, 7, []base.NodeID{1})
+		d := catalogue.NewRange(10+i, keys.PartitionSpan(7, base.Partition(i), base.Partition(i+1)), 0, 7,
+			[]base.NodeID{1})
 		s.hold(t, d)
 		s.set(1, Replica{Range: d.Range, Replica: 1, IsLeader: true, Term: 1, ConfigEpoch: 1, SpanEpoch: 1})
 	}
@@ -40,7 +41,8 @@ func simulate(t *testing.T, nodes, ranges int) *simulated {
 
 func (s *simulated) join() {
 	d := base.NodeDescriptor{Node: s.next, Peer: "a:1"}
-	if err := s.Catalogue.Put(catalogue.NodeKey(d.Node), catalogue.NodeTable.Encode(&catalogue.Node{NodeDescriptor: d})); err != nil {
+	if err := s.Catalogue.Put(catalogue.NodeKey(d.Node),
+		catalogue.NodeTable.Encode(&catalogue.Node{NodeDescriptor: d})); err != nil {
 		s.t.Fatal(err)
 	}
 	n := s.Report(d.Node, true, nil, nil)
@@ -136,7 +138,9 @@ func (s *simulated) change(x Change) {
 	for _, r := range next.Members {
 		d.NextReplica = max(d.NextReplica, r.Replica+1)
 		has := s.replica(r.Node, d.Range)
-		s.set(r.Node, Replica{Range: d.Range, Replica: r.Replica, IsLeader: has.IsLeader, Term: 1, ConfigEpoch: next.Epoch, SpanEpoch: 1})
+		s.set(r.Node, Replica{
+			Range: d.Range, Replica: r.Replica, IsLeader: has.IsLeader, Term: 1, ConfigEpoch: next.Epoch, SpanEpoch: 1,
+		})
 	}
 	s.hold(s.t, d)
 }
@@ -173,12 +177,16 @@ func (s *simulated) steady(what string) {
 		what string
 		n    []int
 		most int
-	}{{"replicas", replicas, slack(total, len(replicas))}, {"leaders", leaders, slack(s.Catalogue.Ranges.Len(), len(leaders))}} {
+	}{
+		{"replicas", replicas, slack(total, len(replicas))},
+		{"leaders", leaders, slack(s.Catalogue.Ranges.Len(), len(leaders))},
+	} {
 		if low, high := slices.Min(x.n), slices.Max(x.n); high-low > x.most {
 			s.t.Errorf("%s: nodes have %d to %d %s, and may differ by %d", what, low, high, x.what, x.most)
 		}
 	}
-	s.t.Logf("%s: %d nodes have %d to %d replicas; %d steps so far", what, len(replicas), slices.Min(replicas), slices.Max(replicas), s.steps)
+	s.t.Logf("%s: %d nodes have %d to %d replicas; %d steps so far",
+		what, len(replicas), slices.Min(replicas), slices.Max(replicas), s.steps)
 }
 
 // A cluster grows from one node. Every node gets its share, and then nothing moves any more.
@@ -251,7 +259,11 @@ func TestMove(t *testing.T) {
 		}
 		from, to := d.Replicas[1].Node, free[0]
 		if crossed { // the range had begun to move to another node when the order came
-			s.change(Change{Range: 10, Change: replication.Change{Epoch: d.ConfigEpoch, Members: arriving(d, s.Pass(s.now).hosts[free[1]])}})
+			s.change(Change{
+				Range: 10, Change: replication.Change{
+					Epoch: d.ConfigEpoch, Members: arriving(d, s.Pass(s.now).hosts[free[1]]),
+				},
+			})
 		}
 		s.move(t, catalogue.Move{Range: 10, From: from, To: to})
 		for n := 0; ; n++ {

@@ -95,8 +95,9 @@ func (s *Survey) Of(k base.KeyspaceID, t base.TopicID) Sum {
 	return s.Sums[i]
 }
 
-// FindLost looks for replicas of a range that were lost with the stores of their nodes. A range that has a
-// majority of the others gets new ones. Any other range is lost. While voters change, both the old and the new ones need a majority.
+// FindLost looks for replicas of a range that were lost with the stores of their nodes. A range
+// that has a majority of the others gets new ones. Any other range is lost. While voters change,
+// both the old and the new ones need a majority.
 func (s *Survey) FindLost(d *base.RangeDescriptor, instance func(base.NodeID) (base.InstanceID, bool)) {
 	some, half := false, false
 	for _, votes := range [...]func(base.Role) bool{base.Role.Stood, base.Role.Stays} {
@@ -143,7 +144,9 @@ func (v *View) Survey(of base.Span, now clock.Mono) *Survey {
 		if slices.ContainsFunc(d.Replicas, func(r base.ReplicaDescriptor) bool { return !v.Alive(r.Node, now) }) {
 			s.Touched++
 		}
-		s.FindLost(d, func(id base.NodeID) (base.InstanceID, bool) { return v.instance(id), v.Catalogue.Node(id) != nil })
+		s.FindLost(d, func(id base.NodeID) (base.InstanceID, bool) {
+			return v.instance(id), v.Catalogue.Node(id) != nil
+		})
 		if d.Protocol == base.ProtocolChain {
 			s.chain(v, d, now)
 		}

@@ -91,7 +91,9 @@ func TestAlive(t *testing.T) {
 
 // A topic's ranges cover its partitions, once each, and are led by different nodes.
 func TestTopicRanges(t *testing.T) {
-	for _, x := range []struct{ partitions, nodes, ranges int }{{1, 3, 1}, {2, 3, 2}, {3, 3, 3}, {16, 3, 3}, {5, 4, 4}, {4096, 1, 1}} {
+	for _, x := range []struct{ partitions, nodes, ranges int }{
+		{1, 3, 1}, {2, 3, 2}, {3, 3, 3}, {16, 3, 3}, {5, 4, 4}, {4096, 1, 1},
+	} {
 		h := Hosts{Replicas: min(3, x.nodes)}
 		for i := range x.nodes {
 			h.Nodes = append(h.Nodes, &catalogue.Node{NodeDescriptor: base.NodeDescriptor{Node: base.NodeID(i + 1)}})

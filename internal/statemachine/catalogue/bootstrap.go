@@ -20,7 +20,8 @@ func (b *Bootstrap) Check() error {
 		sound = sound && n.Node == base.NodeID(i+1) && n.Peer != ""
 	}
 	if !sound {
-		return fault.New(fault.Invalid, "what a cluster is to be formed with names no cluster, or its nodes are not numbered from 1").
+		return fault.New(fault.Invalid,
+			"what a cluster is to be formed with names no cluster, or its nodes are not numbered from 1").
 			WithRemedy("run the same release on all nodes")
 	}
 	return nil
@@ -45,7 +46,8 @@ func (b *Bootstrap) Ranges() []base.RangeDescriptor {
 	n := DefaultReplicas(len(ids))
 	ranges := []base.RangeDescriptor{
 		NewRange(base.SystemRange, keys.KeyspaceSpan(base.SystemKeyspace), base.SystemKeyspace, 0, Pick(ids[:n], 0, n)),
-		NewRange(base.DefaultRange, keys.KeyspaceSpan(base.DefaultKeyspace), base.DefaultKeyspace, 0, Pick(ids[:n], 1, n)),
+		NewRange(base.DefaultRange, keys.KeyspaceSpan(base.DefaultKeyspace), base.DefaultKeyspace, 0,
+			Pick(ids[:n], 1, n)),
 	}
 	for i := range ranges {
 		for j := range ranges[i].Replicas {
@@ -62,7 +64,9 @@ type Record struct{ Key, Value []byte }
 // Records returns the first records of the catalogue. That of the cluster comes first.
 func (b *Bootstrap) Records() []Record {
 	list := []Record{{ClusterKey(), ClusterTable.Encode(&Cluster{ID: b.Cluster})}}
-	for _, k := range []Keyspace{{ID: base.SystemKeyspace, Name: "system"}, {ID: base.DefaultKeyspace, Name: "default"}} {
+	for _, k := range []Keyspace{
+		{ID: base.SystemKeyspace, Name: "system"}, {ID: base.DefaultKeyspace, Name: "default"},
+	} {
 		k.Protocol = base.ProtocolRaft
 		list = append(list, Record{KeyspaceKey(k.Name), KeyspaceTable.Encode(&k)})
 	}
@@ -89,13 +93,16 @@ func Pick(nodes []base.NodeID, first, n int) []base.NodeID {
 }
 
 // NewRange returns the descriptor of a new range that raft replicates on the nodes.
-func NewRange(id base.RangeID, span base.Span, ks base.KeyspaceID, t base.TopicID, nodes []base.NodeID) base.RangeDescriptor {
+func NewRange(
+	id base.RangeID, span base.Span, ks base.KeyspaceID, t base.TopicID, nodes []base.NodeID,
+) base.RangeDescriptor {
 	d := base.RangeDescriptor{
 		Range: id, Span: span, SpanEpoch: 1, ConfigEpoch: 1, Protocol: base.ProtocolRaft, Keyspace: ks, Topic: t,
 		NextReplica: base.ReplicaID(len(nodes) + 1),
 	}
 	for i, n := range nodes {
-		d.Replicas = append(d.Replicas, base.ReplicaDescriptor{Node: n, Replica: base.ReplicaID(i + 1), Role: base.RoleVoter})
+		d.Replicas = append(d.Replicas,
+			base.ReplicaDescriptor{Node: n, Replica: base.ReplicaID(i + 1), Role: base.RoleVoter})
 	}
 	return d
 }

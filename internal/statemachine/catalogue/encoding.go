@@ -17,8 +17,8 @@ type Table[T any] struct {
 	what   string
 	append func([]byte, *T) []byte
 	read   func(*codec.Reader, *T)
-	// added is the number of bytes that empty fields at the end take. Records of the format before lack
-	// these fields. 0: there is no such format.
+	// added is the number of bytes that empty fields at the end take. Records of the format before
+	// lack these fields. 0: there is no such format.
 	added int
 }
 
@@ -96,8 +96,8 @@ func ReadKeyspace(r *codec.Reader, k *Keyspace) {
 	ReadDomains(r, &k.Domains)
 }
 
-// appendKeyspace appends a keyspace, and its history unless that always was kept forever. So versions that know no other history read all
-// records that they may meet.
+// appendKeyspace appends a keyspace, and its history unless that always was kept forever. So
+// versions that know no other history read all records that they may meet.
 func appendKeyspace(b []byte, k *Keyspace) []byte {
 	if b = AppendKeyspace(b, k); k.History != HistoryForever || k.SinceMS != 0 {
 		b = binary.AppendVarint(b, int64(k.History))
@@ -138,7 +138,8 @@ func AppendMove(b []byte, m *Move) []byte {
 
 // ReadMove reads a move.
 func ReadMove(r *codec.Reader, m *Move) {
-	m.Range, m.From, m.To, m.Position = base.RangeID(r.Uvarint()), base.NodeID(r.Uvarint()), base.NodeID(r.Uvarint()), r.Byte()
+	m.Range, m.From, m.To, m.Position = base.RangeID(r.Uvarint()), base.NodeID(r.Uvarint()),
+		base.NodeID(r.Uvarint()), r.Byte()
 }
 
 func appendSetting(b []byte, s *Setting) []byte {

@@ -22,30 +22,51 @@ func TestRecordsOnDisk(t *testing.T) {
 		got  []byte
 		want string
 	}{
-		"cluster":  {ClusterTable.Encode(&Cluster{ID: base.ClusterID{1, 15: 2}}), "01" + "01000000000000000000000000000002"},
-		"counters": {CounterTable.Encode(&Counters{Node: 4, Range: 300, Topic: 2, Group: 1}), "01" + "04" + "ac02" + "02" + "01"},
-		"keyspace": {KeyspaceTable.Encode(&Keyspace{ID: 2, Name: "default", Protocol: base.ProtocolRaft, Replicas: 3, SplitBytes: 300, Domains: Domains{"a=b", ""}}),
+		"cluster": {ClusterTable.Encode(&Cluster{ID: base.ClusterID{1, 15: 2}}),
+			"01" + "01000000000000000000000000000002"},
+		"counters": {CounterTable.Encode(&Counters{Node: 4, Range: 300, Topic: 2, Group: 1}),
+			"01" + "04" + "ac02" + "02" + "01"},
+		"keyspace": {KeyspaceTable.Encode(&Keyspace{
+			ID: 2, Name: "default", Protocol: base.ProtocolRaft, Replicas: 3, SplitBytes: 300,
+			Domains: Domains{"a=b", ""},
+		}),
 			"03" + "02" + "0764656661756c74" + "01" + "06" + "ac02" + "03613d62" + "00"},
-		"limited keyspace": {KeyspaceTable.Encode(&Keyspace{ID: 7, Name: "k", Protocol: base.ProtocolRaft, History: HistoryAuto}),
+		"limited keyspace": {KeyspaceTable.Encode(&Keyspace{
+			ID: 7, Name: "k", Protocol: base.ProtocolRaft, History: HistoryAuto,
+		}),
 			"03" + "07" + "016b" + "01" + "00" + "00" + "00" + "00" + "01"},
-		"keyspace with a longer history than before": {KeyspaceTable.Encode(&Keyspace{ID: 7, Name: "k", Protocol: base.ProtocolRaft, SinceMS: 300}),
+		"keyspace with a longer history than before": {KeyspaceTable.Encode(&Keyspace{
+			ID: 7, Name: "k", Protocol: base.ProtocolRaft, SinceMS: 300,
+		}),
 			"03" + "07" + "016b" + "01" + "00" + "00" + "00" + "00" + "00" + "ac02"},
 		"horizon": {GCThresholdTable.Encode(&GCThreshold{At: 300}), "01" + "ac02"},
-		"topic": {TopicTable.Encode(&Topic{ID: 3, Name: "t", Partitions: 16, Replicas: 3, Protocol: base.ProtocolRaft, Domains: Domains{"", "a=b"},
-			Limits: base.TopicPolicy{Version: 2, MaxEventBytes: 300, MaxHorizonMS: 5, DedupWindowMS: base.WhilePending, KeyIndex: true,
-				RetentionMS: 1000, RetentionBytes: 7, RetentionHard: true, QuotaBytes: 8, RateEvents: 9, RateBytes: 10}, Known: LimitsUnknown}),
-			"03" + "03" + "0174" + "10" + "06" + "01" + "00" + "03613d62" + "02ac020a01" + "01" + "d00f" + "07" + "01" + "08090a00" + "01"},
-		"group": {GroupTable.Encode(&Group{ID: 5, Topic: 3, Name: "g", Start: timeline.Start{Rule: 2}, Policy: timeline.Policy{Version: 1}.WithDefaults(), Ready: true}),
-			"02" + "05" + "03" + "0167" + "020000" + "01" + "01" + "e0d403" + "05" + "14" + "d00f" + "c0cf24" + "904e" + "904e" + "00" + "00" + "01" + "00"},
-		"setting":  {SettingTable.Encode(&Setting{Name: "a", Value: "b"}), "01" + "0161" + "0162"},
-		"move":     {MoveTable.Encode(&Move{Range: 300, From: 1, To: 2, Position: 3}), "02" + "ac02" + "01" + "02" + "03"},
+		"topic": {TopicTable.Encode(&Topic{ID: 3, Name: "t", Partitions: 16, Replicas: 3, Protocol: base.ProtocolRaft,
+			Domains: Domains{"", "a=b"},
+			Limits: base.TopicPolicy{Version: 2, MaxEventBytes: 300, MaxHorizonMS: 5, DedupWindowMS: base.WhilePending,
+				KeyIndex:    true,
+				RetentionMS: 1000, RetentionBytes: 7, RetentionHard: true, QuotaBytes: 8, RateEvents: 9, RateBytes: 10},
+			Known: LimitsUnknown}),
+			"03" + "03" + "0174" + "10" + "06" + "01" + "00" + "03613d62" + "02ac020a01" + "01" + "d00f" + "07" + "01" +
+				"08090a00" + "01"},
+		"group": {GroupTable.Encode(&Group{
+			ID: 5, Topic: 3, Name: "g", Start: timeline.Start{Rule: 2},
+			Policy: timeline.Policy{Version: 1}.WithDefaults(), Ready: true,
+		}),
+			"02" + "05" + "03" + "0167" + "020000" + "01" + "01" + "e0d403" + "05" + "14" + "d00f" + "c0cf24" + "904e" +
+				"904e" + "00" + "00" + "01" + "00"},
+		"setting": {SettingTable.Encode(&Setting{Name: "a", Value: "b"}), "01" + "0161" + "0162"},
+		"move": {MoveTable.Encode(&Move{Range: 300, From: 1, To: 2, Position: 3}),
+			"02" + "ac02" + "01" + "02" + "03"},
 		"deletion": {DeletionTable.Encode(&Deletion{Keyspace: 300, Topic: 1}), "01" + "ac02" + "01"},
 		"drain":    {DrainTable.Encode(&Drain{Node: 300, OnlyLeaders: true}), "01" + "ac02" + "01"},
-		"node": {NodeTable.Encode(&Node{base.NodeDescriptor{Node: 1, Address: "a:1", Peer: "a:2", HTTP: "a:3", Version: "v1",
+		"node": {NodeTable.Encode(&Node{base.NodeDescriptor{Node: 1, Address: "a:1", Peer: "a:2", HTTP: "a:3",
+			Version:  "v1",
 			Instance: 7, Incarnation: base.Incarnation{Directory: 1, Starts: 2, Process: 200}}, "a=b", 3}),
-			"02" + "01" + "03613a31" + "03613a32" + "03613a33" + "027631" + "0000000000000007" + "01" + "02" + "c801" + "03613d62" + "03"},
+			"02" + "01" + "03613a31" + "03613a32" + "03613a33" + "027631" + "0000000000000007" +
+				"01" + "02" + "c801" + "03613d62" + "03"},
 		"range": {RangeTable.Encode(new(NewRange(9, user, base.DefaultKeyspace, 0, []base.NodeID{1, 2, 3}))),
-			"01" + "09" + "0802010261" + "040201026d" + "01" + "01" + "01" + "02" + "00" + "03" + "0100000000000000000101" + "0200000000000000000201" + "0300000000000000000301" + "04"},
+			"01" + "09" + "0802010261" + "040201026d" + "01" + "01" + "01" + "02" + "00" +
+				"03" + "0100000000000000000101" + "0200000000000000000201" + "0300000000000000000301" + "04"},
 	} {
 		if got := hex.EncodeToString(tt.got); got != tt.want {
 			t.Errorf("%s is\n%s on disk, want\n%s", name, got, tt.want)
@@ -133,7 +154,9 @@ func FuzzDecode(f *testing.F) {
 func TestOldRecords(t *testing.T) {
 	node := Node{NodeDescriptor: base.NodeDescriptor{Node: 1, Address: "a:1", Peer: "a:2", Instance: 7}}
 	wantOld(t, &NodeTable, node)
-	wantOld(t, &KeyspaceTable, Keyspace{ID: 2, Name: "default", Protocol: base.ProtocolRaft, Replicas: 3, SplitBytes: 300})
+	wantOld(t, &KeyspaceTable, Keyspace{
+		ID: 2, Name: "default", Protocol: base.ProtocolRaft, Replicas: 3, SplitBytes: 300,
+	})
 }
 
 func wantOld[T comparable](t *testing.T, table *Table[T], want T) {

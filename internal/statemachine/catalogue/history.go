@@ -6,12 +6,13 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 )
 
-// History says for how many milliseconds a keyspace keeps versions of keys after newer ones have replaced them. On disk and in the
-// API.
+// History says for how many milliseconds a keyspace keeps versions of keys after newer ones have
+// replaced them. On disk and in the API.
 type History int64
 
 const (
-	// HistoryForever keeps them until somebody compacts the keyspace. Those of earlier versions of Almanac have it.
+	// HistoryForever keeps them until somebody compacts the keyspace. Those of earlier versions of
+	// Almanac have it.
 	HistoryForever History = 0
 	// HistoryAuto keeps them for a day, or for less if they take much space.
 	HistoryAuto History = -1
@@ -32,8 +33,8 @@ func (h History) begins(nowMS int64) int64 {
 	return nowMS - int64(h)
 }
 
-// Alter gives a keyspace another history. A range may yet apply a horizon that the one before allowed, however late: so a longer
-// history is complete only from where that one began.
+// Alter gives a keyspace another history. A range may yet apply a horizon that the one before
+// allowed, however late: so a longer history is complete only from where that one began.
 func (k *Keyspace) Alter(h History, nowMS int64) {
 	since := max(k.SinceMS, k.History.begins(nowMS))
 	if k.History, k.SinceMS = h, since; since <= h.begins(nowMS) {
@@ -46,6 +47,7 @@ func (h History) Check() error {
 	if h == HistoryForever || h == HistoryAuto || h >= MinHistory && h <= mostHistory {
 		return nil
 	}
-	return fault.New(fault.Invalid, "a keyspace can't keep its history for %v", time.Duration(min(max(h, -mostHistory), mostHistory))*time.Millisecond).
+	return fault.New(fault.Invalid, "a keyspace can't keep its history for %v",
+		time.Duration(min(max(h, -mostHistory), mostHistory))*time.Millisecond).
 		WithRemedy("use 10 minutes or more, auto or forever")
 }

@@ -2,8 +2,8 @@ package catalogue
 
 import "testing"
 
-// A keyspace with a longer history than before says from when on it is complete: earlier versions may be on their way out. That is
-// over once the new history no longer reaches back to them.
+// A keyspace with a longer history than before says from when on it is complete: earlier versions
+// may be on their way out. That is over once the new history no longer reaches back to them.
 func TestALongerHistoryBegins(t *testing.T) {
 	const minute, hour, now = 60 * 1000, 60 * 60 * 1000, 1_800_000_000_000
 	k := Keyspace{History: HistoryAuto}
@@ -20,7 +20,8 @@ func TestALongerHistoryBegins(t *testing.T) {
 		{now + 9*hour, HistoryAuto, 0},
 	} {
 		if k.Alter(x.to, x.at); k.History != x.to || k.SinceMS != x.since {
-			t.Fatalf("at %d it changes to %d, and is %d since %d, not since %d", x.at-now, x.to, k.History, k.SinceMS-now, x.since-now)
+			t.Fatalf("at %d it changes to %d, and is %d since %d, not since %d",
+				x.at-now, x.to, k.History, k.SinceMS-now, x.since-now)
 		}
 	}
 }

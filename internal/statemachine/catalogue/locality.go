@@ -20,7 +20,8 @@ const (
 func CheckLocality(l base.Locality) error {
 	labels := l.Labels()
 	if len(labels) > MaxLabels {
-		return fault.New(fault.Invalid, "locality %q has %d labels", l, len(labels)).WithRemedy("use at most %d, the outermost first", MaxLabels)
+		return fault.New(fault.Invalid, "locality %q has %d labels",
+			l, len(labels)).WithRemedy("use at most %d, the outermost first", MaxLabels)
 	}
 	seen := make(map[string]bool)
 	for _, label := range labels {
@@ -29,7 +30,8 @@ func CheckLocality(l base.Locality) error {
 		}
 		key, _, _ := strings.Cut(label, "=")
 		if seen[key] {
-			return fault.New(fault.Invalid, "locality %q has two labels %s", l, key).WithRemedy("give each label a key of its own")
+			return fault.New(fault.Invalid, "locality %q has two labels %s",
+				l, key).WithRemedy("give each label a key of its own")
 		}
 		seen[key] = true
 	}
@@ -61,7 +63,8 @@ func CheckLabel(label string) error {
 		problem = "is not KEY=VALUE"
 	case strings.ContainsAny(value, "=,") || strings.Contains(key, ","):
 		problem = "has an equals sign or a comma too many"
-	case !utf8.ValidString(label) || strings.ContainsFunc(label, func(r rune) bool { return !unicode.IsGraphic(r) || unicode.IsSpace(r) }):
+	case !utf8.ValidString(label) ||
+		strings.ContainsFunc(label, func(r rune) bool { return !unicode.IsGraphic(r) || unicode.IsSpace(r) }):
 		problem = "contains a space, or what can't be printed"
 	default:
 		return nil

@@ -8,7 +8,9 @@ import (
 )
 
 func TestLocalities(t *testing.T) {
-	for _, good := range []base.Locality{"", "zone=a", "region=eu,zone=eu-1,rack=7,host=ö", base.Locality("a=" + strings.Repeat("x", 62))} {
+	for _, good := range []base.Locality{
+		"", "zone=a", "region=eu,zone=eu-1,rack=7,host=ö", base.Locality("a=" + strings.Repeat("x", 62)),
+	} {
 		if err := CheckLocality(good); err != nil {
 			t.Errorf("%q: %v", good, err)
 		}

@@ -32,7 +32,8 @@ type Memory struct {
 
 	Changes uint64 // how often Put and Delete were called
 
-	// RangeChanged is called after each change of a range's record, which was and is so; nil: there is none.
+	// RangeChanged is called after each change of a range's record, which was and is so; nil: there
+	// is none.
 	RangeChanged func(was, is *base.RangeDescriptor)
 
 	// The records by their ids.
@@ -79,8 +80,8 @@ func NewMemory() *Memory {
 	return m
 }
 
-// index returns the records of a table by their ids, and a function that keeps them up to date. A record may
-// take the key of another one before that has a new key.
+// index returns the records of a table by their ids, and a function that keeps them up to date. A
+// record may take the key of another one before that has a new key.
 func index[K comparable, T any](id func(*T) K) (map[K]*T, func(was, is *T)) {
 	all := make(map[K]*T)
 	return all, func(was, is *T) {
@@ -145,7 +146,8 @@ func (m *Memory) Delete(s base.Span) {
 }
 
 func (m *Memory) tables() [15]rows {
-	return [...]rows{&m.Ranges, &m.Nodes, &m.Keyspaces, &m.Topics, &m.Groups, &m.Dropped, &m.Drains, &m.Deletions, &m.Moves, &m.Settings, &m.counters,
+	return [...]rows{&m.Ranges, &m.Nodes, &m.Keyspaces, &m.Topics, &m.Groups, &m.Dropped, &m.Drains, &m.Deletions,
+		&m.Moves, &m.Settings, &m.counters,
 		&m.rules, &m.Users, &m.Roles, &m.Tokens}
 }
 
@@ -189,7 +191,9 @@ func (r *Rows[T]) All() []*T { return slices.Collect(r.In(r.span)) }
 // In returns the records whose keys are in a span.
 func (r *Rows[T]) In(s base.Span) iter.Seq[*T] {
 	return func(yield func(*T) bool) {
-		r.tree.AscendRange(row[T]{key: string(s.Start)}, row[T]{key: string(s.End)}, func(x row[T]) bool { return yield(x.record) })
+		r.tree.AscendRange(row[T]{key: string(s.Start)}, row[T]{key: string(s.End)}, func(x row[T]) bool {
+			return yield(x.record)
+		})
 	}
 }
 

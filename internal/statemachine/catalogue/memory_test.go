@@ -16,7 +16,8 @@ func TestMemory(t *testing.T) {
 		}
 	}
 	want := Counters{Node: 3, Range: base.DefaultRange + 1, Topic: 1, Group: 1}
-	if m.Counters != want || m.Nodes.Len() != 2 || m.Nodes.Get(NodeKey(2)).Peer != "b" || m.Nodes.Get(NodeKey(3)) != nil {
+	if m.Counters != want || m.Nodes.Len() != 2 || m.Nodes.Get(NodeKey(2)).Peer != "b" ||
+		m.Nodes.Get(NodeKey(3)) != nil {
 		t.Errorf("%+v, %d nodes", m.Counters, m.Nodes.Len())
 	}
 	if d := m.Range(base.DefaultRange); len(m.Ranges.All()) != 2 || d == nil || d.Keyspace != base.DefaultKeyspace {
@@ -34,7 +35,8 @@ func TestMemory(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	if l, r := m.Range(base.DefaultRange), m.Range(9); l == nil || r == nil || string(l.Span.End) != string(r.Span.Start) {
+	if l, r := m.Range(base.DefaultRange), m.Range(9); l == nil ||
+		r == nil || string(l.Span.End) != string(r.Span.Start) {
 		t.Errorf("%+v, %+v", l, r)
 	}
 	m.Delete(base.PointSpan(RangeKey(right.Span)))

@@ -46,12 +46,14 @@ func CheckName(what, name string) error {
 
 // UnknownKeyspace is the error of a keyspace that does not exist.
 func UnknownKeyspace(name string) *fault.Error {
-	return fault.New(fault.NotFound, "keyspace %q does not exist", name).WithRemedy("create it: almanac keyspace create %s", fault.Word(name))
+	return fault.New(fault.NotFound, "keyspace %q does not exist",
+		name).WithRemedy("create it: almanac keyspace create %s", fault.Word(name))
 }
 
 // UnknownTopic is the error of a topic that does not exist.
 func UnknownTopic(name string) *fault.Error {
-	return fault.New(fault.NotFound, "topic %q does not exist", name).WithRemedy("create it: almanac topic create %s", fault.Word(name))
+	return fault.New(fault.NotFound, "topic %q does not exist", name).WithRemedy("create it: almanac topic create %s",
+		fault.Word(name))
 }
 
 const (
@@ -68,11 +70,13 @@ func CheckLimits(p *base.TopicPolicy) error {
 			WithRemedy("use 0 if an id should be free once its event is due")
 	}
 	if p.MaxHorizonMS < 0 || p.MaxHorizonMS > maxHorizonMS {
-		return fault.New(fault.Invalid, "a horizon of %d ms is not between 0 and %d", p.MaxHorizonMS, int64(maxHorizonMS)).
+		return fault.New(fault.Invalid, "a horizon of %d ms is not between 0 and %d",
+			p.MaxHorizonMS, int64(maxHorizonMS)).
 			WithRemedy("use 0 for no limit")
 	}
 	if p.RetentionMS < 0 || p.RetentionMS > maxHorizonMS {
-		return fault.New(fault.Invalid, "a retention of %d ms is not between 0 and %d", p.RetentionMS, int64(maxHorizonMS)).
+		return fault.New(fault.Invalid, "a retention of %d ms is not between 0 and %d",
+			p.RetentionMS, int64(maxHorizonMS)).
 			WithRemedy("use 0 to keep events for ever")
 	}
 	if p.RetentionHard && p.RetentionMS == 0 && p.RetentionBytes == 0 {

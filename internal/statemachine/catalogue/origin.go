@@ -12,8 +12,8 @@ import (
 // tableOrigin is keyed by topic id, then keyspace id, so the records of keyspaces are adjacent.
 const tableOrigin = "origin/"
 
-// Origin records the restore that filled a keyspace or topic. Gateways write it, and placement
-// does not read it. When placement deletes a keyspace, it leaves a record with only its id and name,
+// Origin records the restore that filled a keyspace or topic. Gateways write it, and placement does
+// not read it. When placement deletes a keyspace, it leaves a record with only its id and name,
 // because guards may still contain the id.
 type Origin struct {
 	Keyspace base.KeyspaceID // 0 for a topic
@@ -39,7 +39,8 @@ var OriginTable = Table[Origin]{1, "the record of a restore", appendOrigin, read
 
 func appendOrigin(b []byte, o *Origin) []byte {
 	b = codec.AppendBytes(codec.AppendNumbers(b, uint64(o.Keyspace), uint64(o.Topic)), o.Name)
-	return codec.AppendNumbers(b, uint64(o.Source.Backup), uint64(o.Source.Until), o.Source.ID, o.Guards, uint64(o.Opened))
+	return codec.AppendNumbers(b, uint64(o.Source.Backup), uint64(o.Source.Until), o.Source.ID, o.Guards,
+		uint64(o.Opened))
 }
 
 func readOrigin(r *codec.Reader, o *Origin) {

@@ -64,18 +64,20 @@ type Keyspace struct {
 	SplitBytes uint64
 	Domains
 	History History
-	// SinceMS is from when on the history is complete, in ms since 1970, if it was shorter before; 0: it always was.
+	// SinceMS is from when on the history is complete, in ms since 1970, if it was shorter before;
+	// 0: it always was.
 	SinceMS int64
 }
 
-// Domains is the part of a policy that says where replicas are, by labels of localities. An empty label
-// means anywhere.
+// Domains is the part of a policy that says where replicas are, by labels of localities. An empty
+// label means anywhere.
 type Domains struct {
 	In        string // all replicas are on nodes with this label
 	LeadersIn string // those on nodes with this label lead if they can
 }
 
-// GCThreshold is the history horizon that every range of a keyspace has reached (K8). Routers write it.
+// GCThreshold is the history horizon that every range of a keyspace has reached (K8). Routers write
+// it.
 type GCThreshold struct{ At base.Timestamp }
 
 // Topic is a topic's policy.
@@ -129,7 +131,8 @@ type Move struct {
 	Range base.RangeID
 	From  base.NodeID // loses its replica; 0: no node does
 	To    base.NodeID
-	// Position is where in its chain the replica on To belongs once it has all data, 1 for the head. 0: a replica moves, or the leadership.
+	// Position is where in its chain the replica on To belongs once it has all data, 1 for the
+	// head. 0: a replica moves, or the leadership.
 	Position uint8
 }
 
@@ -227,8 +230,8 @@ func (t *Topic) Enforced() base.TopicPolicy {
 	return p
 }
 
-// RangesOf returns the span of the records of the ranges that share a span. It begins and ends where
-// ranges do.
+// RangesOf returns the span of the records of the ranges that share a span. It begins and ends
+// where ranges do.
 func RangesOf(whole base.Span) base.Span {
 	return base.Span{Start: RangesAfter(whole.Start).Start, End: append(RangeKey(whole), 0)}
 }

@@ -26,9 +26,11 @@ type save struct {
 	begun clock.Mono
 }
 
-// hangs returns since when the oldest save is under way, if that is longer than a disk should take; else 0.
+// hangs returns since when the oldest save is under way, if that is longer than a disk should take;
+// else 0.
 func (m *Machine) hangs() clock.Mono {
-	if s := &m.saving; len(s.under) > 0 && m.now.Sub(s.under[0].begun) >= probeTicks*m.opts.Tick && !plant.On(plant.DiskUnblamed) {
+	if s := &m.saving; len(s.under) > 0 && m.now.Sub(s.under[0].begun) >= probeTicks*m.opts.Tick &&
+		!plant.On(plant.DiskUnblamed) {
 		return s.under[0].begun
 	}
 	return 0

@@ -6,8 +6,8 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
-// entries is the replica's log. Its newest entries are in memory, until they are saved and committed.
-// The others are where the host saved them.
+// entries is the replica's log. Its newest entries are in memory, until they are saved and
+// committed. The others are where the host saved them.
 type entries struct {
 	stored replication.Log
 	list   []base.Entry // all from index first on; callers may hold slices, so it is never overwritten

@@ -23,7 +23,8 @@ type place struct {
 
 	met   bool       // an append matched the log, so that verified means something; always at the head
 	asked clock.Mono // since when the neighbour before owes an append; 0: it does not
-	// invited says that this neighbour has said that it is there. If it does not hear the answer, it says so again and again.
+	// invited says that this neighbour has said that it is there. If it does not hear the answer,
+	// it says so again and again.
 	invited bool
 	hello   bool // to be said in the next Ready
 	reply   bool // the same for an acknowledgement
@@ -34,8 +35,8 @@ type place struct {
 
 	saved   bool // the epoch is durable
 	showing bool // the host's turn shows that
-	// shown is when the host surely had shown it. Only reports that are sent later say that this replica
-	// takes part in the epoch. 0: not yet.
+	// shown is when the host surely had shown it. Only reports that are sent later say that this
+	// replica takes part in the epoch. 0: not yet.
 	shown clock.Mono
 }
 
@@ -86,8 +87,8 @@ func (p *place) heads() bool { return p.active && p.head == p.self }
 // ends says whether this replica commits in its epoch.
 func (p *place) ends() bool { return p.active && p.tail == p.self }
 
-// install begins a new epoch with the members of a record. It ignores records that are not newer, and
-// those that no chain can have.
+// install begins a new epoch with the members of a record. It ignores records that are not newer,
+// and those that no chain can have.
 func (m *Machine) install(c replication.Configuration) {
 	if c.Epoch <= m.epoch || checkConfiguration(&c) != nil {
 		return

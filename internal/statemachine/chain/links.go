@@ -59,8 +59,8 @@ func (l *link) greet(end base.LogMark, from uint64) {
 	}
 }
 
-// begin decides from where on a neighbour gets the log, and says whether it is decided. It waits until
-// this replica holds all that the other one knows to be committed.
+// begin decides from where on a neighbour gets the log, and says whether it is decided. It waits
+// until this replica holds all that the other one knows to be committed.
 func (m *Machine) begin(l *link, out *replication.Ready) bool {
 	p := &m.place
 	if l.begun && l.next >= m.log.before() {
@@ -196,7 +196,8 @@ func (l *link) tick(now clock.Mono, commit uint64) bool {
 	return true
 }
 
-// snapshotSent notes how the transfer of a snapshot ended. If it failed, the next hello begins another.
+// snapshotSent notes how the transfer of a snapshot ended. If it failed, the next hello begins
+// another.
 func (m *Machine) snapshotSent(n replication.SnapshotSent) {
 	for i := range m.place.links {
 		if l := &m.place.links[i]; l.to.Replica == n.To && l.sending {
@@ -242,8 +243,9 @@ func (p *place) keep() uint64 {
 	return p.links[0].acked + 1
 }
 
-// waitsFor returns the neighbour in the write path that owes this replica a sign, and since when. A replica whose own disk saves
-// nothing waits for itself: it still answers, so nobody else would name it.
+// waitsFor returns the neighbour in the write path that owes this replica a sign, and since when. A
+// replica whose own disk saves nothing waits for itself: it still answers, so nobody else would
+// name it.
 func (m *Machine) waitsFor() (base.ReplicaID, clock.Mono) {
 	p := &m.place
 	if since := m.hangs(); since != 0 {

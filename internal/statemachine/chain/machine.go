@@ -1,8 +1,8 @@
-// Package chain keeps the logs of a range's replicas equal by chain replication. Writes enter at the
-// head and pass through every member; the tail commits what all have saved. It owns the order of
-// members, what each knows of its neighbours, and the rounds that confirm head and tail. It does not
-// decide who is a member, and does not know the meaning of entries, the place of the log, or how
-// messages travel.
+// Package chain keeps the logs of a range's replicas equal by chain replication. Writes enter at
+// the head and pass through every member; the tail commits what all have saved. It owns the order
+// of members, what each knows of its neighbours, and the rounds that confirm head and tail. It does
+// not decide who is a member, and does not know the meaning of entries, the place of the log, or
+// how messages travel.
 //
 // A Machine is not safe for concurrent use.
 package chain
@@ -35,8 +35,8 @@ type Machine struct {
 	bodies   replication.Bodies
 }
 
-// New returns the machine of a replica, as its host saved it. It takes part in nothing before a notice
-// of a higher epoch comes, because it does not know what it did in the present one.
+// New returns the machine of a replica, as its host saved it. It takes part in nothing before a
+// notice of a higher epoch comes, because it does not know what it did in the present one.
 func New(o Options) (*Machine, error) {
 	if err := o.Validate(); err != nil {
 		return nil, err
@@ -57,8 +57,8 @@ func New(o Options) (*Machine, error) {
 		saving: saving{given: last, saved: last, epoch: o.HardState.Term, asked: o.HardState.Term},
 		state:  applied{mark: base.LogMark{Index: o.Applied, Term: appliedTerm}, config: o.Config},
 	}
-	// A new log is saved with the epoch before its first one, which the replica may have been about to begin. Nothing is saved yet of
-	// a range that a split makes, or that comes with a snapshot.
+	// A new log is saved with the epoch before its first one, which the replica may have been about
+	// to begin. Nothing is saved yet of a range that a split makes, or that comes with a snapshot.
 	if o.Restarted && o.HardState.Term+1 == o.Config.Epoch {
 		m.epoch = o.Config.Epoch
 	}
@@ -83,18 +83,20 @@ func (m *Machine) Notice(now clock.Mono, n replication.Notice) {
 	}
 }
 
-// Propose appends an entry to the head's log and returns where it stands. It fails with NotLeader at
-// other replicas, and with Busy while too much is not committed yet; then nothing was appended. The
-// caller must not change data any more.
+// Propose appends an entry to the head's log and returns where it stands. It fails with NotLeader
+// at other replicas, and with Busy while too much is not committed yet; then nothing was appended.
+// The caller must not change data any more.
 func (m *Machine) Propose(t base.EntryType, data []byte) (base.LogMark, error) {
 	switch {
 	case len(data) == 0 || t == base.EntryConfiguration:
-		return base.LogMark{}, fault.New(fault.Invalid, "an entry of type %d and %d bytes cannot be proposed to a chain", t, len(data)).
+		return base.LogMark{}, fault.New(fault.Invalid,
+			"an entry of type %d and %d bytes cannot be proposed to a chain", t, len(data)).
 			OnRange(m.opts.Range)
 	case !m.place.heads():
 		return base.LogMark{}, fault.NotLeaderOf(m.opts.Range, 0)
 	case m.log.bytes > m.opts.MaxUncommittedBytes:
-		return base.LogMark{}, fault.New(fault.Busy, "the chain of range %d has %d bytes of writes under way", m.opts.Range, m.log.bytes).
+		return base.LogMark{}, fault.New(fault.Busy, "the chain of range %d has %d bytes of writes under way",
+			m.opts.Range, m.log.bytes).
 			OnRange(m.opts.Range).WithRemedy("try again")
 	}
 	return m.order(t, data), nil
@@ -116,10 +118,20 @@ func (m *Machine) Stop() {}
 func (m *Machine) Status() replication.Status {
 	p := &m.place
 	s := replication.Status{
-		Epoch: m.saving.epoch, Term: p.config.Term, IsLeader: p.heads(),
-		LastIndex: m.log.last.Index, LastTerm: m.log.last.Term,
-		Commit: m.commit, Applied: m.state.mark.Index, Pending: m.pending,
-		Role: p.role, Active: p.active && m.saving.epoch == m.epoch, Fenced: !p.active, Effective: m.effective(), Saved: m.saving.saved, EntrySize: m.log.taken.mean(),
+		Epoch:     m.saving.epoch,
+		Term:      p.config.Term,
+		IsLeader:  p.heads(),
+		LastIndex: m.log.last.Index,
+		LastTerm:  m.log.last.Term,
+		Commit:    m.commit,
+		Applied:   m.state.mark.Index,
+		Pending:   m.pending,
+		Role:      p.role,
+		Active:    p.active && m.saving.epoch == m.epoch,
+		Fenced:    !p.active,
+		Effective: m.effective(),
+		Saved:     m.saving.saved,
+		EntrySize: m.log.taken.mean(),
 	}
 	if p.config.Epoch == m.epoch && (p.active || p.head != m.opts.Replica) {
 		s.Leader = p.head

@@ -71,7 +71,9 @@ func (w *world) arrive() (sent []string) {
 	for _, m := range now {
 		var b body
 		b.decode(m.Body)
-		what := map[kind]string{kindAppend: "append", kindInvite: "invite", kindSnapshot: "snapshot", kindHello: "hello", kindAck: "ack"}[b.kind]
+		what := map[kind]string{
+			kindAppend: "append", kindInvite: "invite", kindSnapshot: "snapshot", kindHello: "hello", kindAck: "ack",
+		}[b.kind]
 		if b.kind == kindAppend {
 			what = fmt.Sprintf("%s of %d, saved %d", what, len(m.Entries), b.saved)
 		}
@@ -151,7 +153,8 @@ func TestASnapshotOfAnIdleChain(t *testing.T) {
 	m.Notice(w.now, replication.Configure{Configuration: c})
 	msg := replication.Message{Range: testRange, From: 2, To: 3, Protocol: base.ProtocolChain, Epoch: c.Epoch}
 	snapshot, nothing := msg, msg
-	snapshot.Snapshot, snapshot.Body = &replication.SnapshotMeta{Mark: mark, Config: c}, (&body{kind: kindSnapshot, commit: mark.Index}).append(nil)
+	snapshot.Snapshot, snapshot.Body = &replication.SnapshotMeta{Mark: mark,
+		Config: c}, (&body{kind: kindSnapshot, commit: mark.Index}).append(nil)
 	nothing.Prev, nothing.Body = mark, (&body{kind: kindAppend, saved: mark.Index, commit: mark.Index}).append(nil)
 	if err := m.Step(w.now, snapshot); err != nil || m.Status().WaitsFor != 2 {
 		t.Fatalf("%+v, %v", m.Status(), err)
@@ -161,7 +164,8 @@ func TestASnapshotOfAnIdleChain(t *testing.T) {
 	}
 }
 
-// The tail gives up the log that a replica lacks while it does not reach it. The replica then gets a snapshot.
+// The tail gives up the log that a replica lacks while it does not reach it. The replica then gets
+// a snapshot.
 func TestTheLogGoesOnWithoutASyncingReplica(t *testing.T) {
 	w := newChain(t, func(o *Options) { o.MaxInflightMessages = 1 })
 	w.demote(3)
@@ -205,7 +209,8 @@ func TestAnUnheardReplicaWaits(t *testing.T) {
 	}
 }
 
-// A head that goes on through a change of members keeps its term. One that restarted does not order in it.
+// A head that goes on through a change of members keeps its term. One that restarted does not order
+// in it.
 func TestTerms(t *testing.T) {
 	w := newChain(t, nil)
 	next := func(change func(*replication.Configuration)) {
@@ -220,7 +225,8 @@ func TestTerms(t *testing.T) {
 		w.work()
 	}
 	next(func(c *replication.Configuration) { c.Members[2].Role = base.RoleOut })
-	if st := w.peer(1).status(); !st.IsLeader || st.Term != firstEpoch || st.TermStart != firstIndex+1 || st.Epoch != firstEpoch+1 {
+	if st := w.peer(1).status(); !st.IsLeader || st.Term != firstEpoch || st.TermStart != firstIndex+1 ||
+		st.Epoch != firstEpoch+1 {
 		t.Errorf("a head that goes on: %+v", st)
 	}
 	w.crash(w.peer(1))
@@ -238,7 +244,8 @@ func TestTerms(t *testing.T) {
 	}
 }
 
-// A replica that stops before it took part in its first epoch never does, whatever record comes late.
+// A replica that stops before it took part in its first epoch never does, whatever record comes
+// late.
 func TestARestartBeforeTheFirstEpoch(t *testing.T) {
 	w := newChain(t, nil)
 	o := w.peer(1).machine.opts
@@ -283,8 +290,8 @@ func TestSilentNeighbour(t *testing.T) {
 	}
 }
 
-// The ends speak for the chain by a round if there is no lease, and by a lease only if that answers a report
-// of their epoch.
+// The ends speak for the chain by a round if there is no lease, and by a lease only if that answers
+// a report of their epoch.
 func TestConfirmation(t *testing.T) {
 	w := newChain(t, nil)
 	head, tail := w.peer(1).machine, w.peer(3).machine
@@ -294,7 +301,8 @@ func TestConfirmation(t *testing.T) {
 		t.Error("a lease of an old report counts")
 	}
 	w.work()
-	if !head.Confirm(w.now, since, true) || tail.Reads(w.now, since) != (replication.Reads{Way: replication.ReadHere, Index: firstIndex + 1}) {
+	if !head.Confirm(w.now, since, true) ||
+		tail.Reads(w.now, since) != (replication.Reads{Way: replication.ReadHere, Index: firstIndex + 1}) {
 		t.Error("a round does not confirm head and tail")
 	}
 	if head.Confirm(w.now, w.now+1, false) {
@@ -311,7 +319,8 @@ func TestConfirmation(t *testing.T) {
 		t.Errorf("a member with a lease reads %+v", r)
 	}
 	delete(w.leases, 2)
-	if r := w.peer(2).machine.Reads(w.now, w.now); r != (replication.Reads{Way: replication.ReadElsewhere, Replica: 3}) {
+	if r := w.peer(2).machine.Reads(w.now,
+		w.now); r != (replication.Reads{Way: replication.ReadElsewhere, Replica: 3}) {
 		t.Errorf("a member without a lease reads %+v", r)
 	}
 	w.peer(3).machine.Notice(w.now, replication.Fence{Epoch: firstEpoch})
@@ -320,8 +329,8 @@ func TestConfirmation(t *testing.T) {
 	}
 }
 
-// A lost acknowledgement is asked for again even if an earlier epoch committed the entries: nothing else
-// would open a full window.
+// A lost acknowledgement is asked for again even if an earlier epoch committed the entries: nothing
+// else would open a full window.
 func TestLostAcknowledgement(t *testing.T) {
 	l := link{begun: true, next: 19, acked: 17}
 	if l.tick(1, 19) || !l.tick(2, 19) || !l.ask {
@@ -376,7 +385,9 @@ func TestOptions(t *testing.T) {
 		"log above the epoch":  func(o *Options) { o.HardState = replication.HardState{Term: 4, Commit: 10} },
 		"epoch out of bounds":  func(o *Options) { o.HardState = replication.HardState{Term: limit, Commit: 10} },
 		"a voter": func(o *Options) {
-			o.Config = replication.Configuration{Epoch: 5, Members: []base.ReplicaDescriptor{{Replica: 1, Role: base.RoleVoter}}}
+			o.Config = replication.Configuration{
+				Epoch: 5, Members: []base.ReplicaDescriptor{{Replica: 1, Role: base.RoleVoter}},
+			}
 		},
 		"a replica named twice": func(o *Options) {
 			o.Config = replication.Configuration{Epoch: 5, Members: []base.ReplicaDescriptor{serving, serving}}
@@ -385,7 +396,9 @@ func TestOptions(t *testing.T) {
 			o.Config = replication.Configuration{Epoch: 5, Term: 6, Members: []base.ReplicaDescriptor{serving}}
 		},
 		"a head that joins": func(o *Options) {
-			o.Config = replication.Configuration{Epoch: 5, Members: []base.ReplicaDescriptor{{Replica: 1, Role: base.RoleJoining}}}
+			o.Config = replication.Configuration{
+				Epoch: 5, Members: []base.ReplicaDescriptor{{Replica: 1, Role: base.RoleJoining}},
+			}
 		},
 	} {
 		o := good()
@@ -412,8 +425,8 @@ func TestEntrySize(t *testing.T) {
 	}
 }
 
-// A replica whose disk saves nothing still answers its neighbours, so it names itself. It does so too if the disk hangs before its epoch
-// is saved, or once the chain has put it out.
+// A replica whose disk saves nothing still answers its neighbours, so it names itself. It does so
+// too if the disk hangs before its epoch is saved, or once the chain has put it out.
 func TestAReplicaNamesItsOwnDisk(t *testing.T) {
 	for what, begin := range map[string]func(w *world, p *peer){
 		"a write": func(_ *world, p *peer) {

@@ -31,9 +31,9 @@ type body struct {
 	rounds
 }
 
-// rounds are what passes along the chain to confirm its ends. Down go the head's latest round and the
-// echo of the tail's, up go the tail's latest round and the echo of the head's. A round is the time at
-// which its end sent it.
+// rounds are what passes along the chain to confirm its ends. Down go the head's latest round and
+// the echo of the tail's, up go the tail's latest round and the echo of the head's. A round is the
+// time at which its end sent it.
 type rounds struct{ round, echo clock.Mono }
 
 // rise takes over what is newer, and says whether anything is.

@@ -62,12 +62,14 @@ func (o *Options) invalid(format string, args ...any) error {
 
 func validReplica(id base.ReplicaID) bool { return id != 0 && uint64(id) < limit }
 
-// checkConfiguration refuses what cannot be a chain: a replica that is named twice or has no role in
-// chains, a head that does not serve, a term of the future.
+// checkConfiguration refuses what cannot be a chain: a replica that is named twice or has no role
+// in chains, a head that does not serve, a term of the future.
 func checkConfiguration(c *replication.Configuration) *fault.Error {
 	var head base.Role
 	for i, r := range c.Members {
-		known := slices.ContainsFunc(c.Members[:i], func(o base.ReplicaDescriptor) bool { return o.Replica == r.Replica })
+		known := slices.ContainsFunc(c.Members[:i], func(o base.ReplicaDescriptor) bool {
+			return o.Replica == r.Replica
+		})
 		if known || !validReplica(r.Replica) || !base.ProtocolChain.Has(r.Role) {
 			return fault.New(fault.Invalid, "a chain with members %v", c.Members)
 		}

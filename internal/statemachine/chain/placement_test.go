@@ -11,7 +11,8 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
-// placement is that of one term. The product's plan decides, or any other record that its rules allow is written.
+// placement is that of one term. The product's plan decides, or any other record that its rules
+// allow is written.
 type placement struct {
 	term    int
 	leases  *allocator.Leases
@@ -48,7 +49,8 @@ func (p *peer) status() (st replication.Status) {
 	return st
 }
 
-// report tells placement what the host's last turn showed. The answer may bring a lease, and the record.
+// report tells placement what the host's last turn showed. The answer may bring a lease, and the
+// record.
 func (w *world) report(p *peer) {
 	if p.machine == nil || w.cut[p.id] {
 		return
@@ -171,7 +173,9 @@ func (w *world) any(c *allocator.Chain) allocator.Decision {
 			o := &next.Members[w.rng.IntN(len(next.Members))]
 			*r, *o = *o, *r
 		default:
-			if up := map[base.Role]base.Role{base.RoleOut: base.RoleSyncing, base.RoleSyncing: base.RoleJoining, base.RoleJoining: base.RoleServing}; up[r.Role] != 0 {
+			if up := map[base.Role]base.Role{
+				base.RoleOut: base.RoleSyncing, base.RoleSyncing: base.RoleJoining, base.RoleJoining: base.RoleServing,
+			}; up[r.Role] != 0 {
 				r.Role = up[r.Role]
 			}
 		}
@@ -181,7 +185,8 @@ func (w *world) any(c *allocator.Chain) allocator.Decision {
 	}
 	d := allocator.Decision{Record: next, Reason: "the rules allow it"}
 	for _, m := range c.Members {
-		if fenced := m.Fenced || !m.Is.Active && m.Is.ConfigEpoch >= c.Epoch; !fenced && m.Role.Writes() && !role(next, m.Replica).Writes() {
+		if fenced := m.Fenced || !m.Is.Active && m.Is.ConfigEpoch >= c.Epoch; !fenced && m.Role.Writes() &&
+			!role(next, m.Replica).Writes() {
 			d.Lapsed = append(d.Lapsed, m.ReplicaDescriptor)
 		}
 	}
@@ -227,14 +232,15 @@ func (w *world) write(c *replication.Configuration) {
 		disk := &w.peer(r.Replica).disk
 		for i := disk.First(); i <= uint64(len(w.committed))+firstIndex; i++ {
 			if t, err := disk.Term(i); i > firstIndex && (err != nil || t != w.committed[i-firstIndex-1].Term) {
-				w.fail("replica %d serves in epoch %d without entry %d, of %d committed", r.Replica, c.Epoch, i, len(w.committed)+firstIndex)
+				w.fail("replica %d serves in epoch %d without entry %d, of %d committed",
+					r.Replica, c.Epoch, i, len(w.committed)+firstIndex)
 			}
 		}
 	}
 }
 
-// pass lets some time pass: a message takes some hundred milliseconds, or more. Without faults everything is faster, because a
-// replica that keeps its neighbour waiting for a second is put out.
+// pass lets some time pass: a message takes some hundred milliseconds, or more. Without faults
+// everything is faster, because a replica that keeps its neighbour waiting for a second is put out.
 func (w *world) pass() {
 	most := 12 * time.Millisecond
 	if w.tamed {

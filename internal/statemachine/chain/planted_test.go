@@ -7,7 +7,8 @@ import (
 	"github.com/almanacdb/almanac/internal/core/plant"
 )
 
-// TestPlantedBugs shows that the schedules find what the rules prevent. With -schedules it says how many of these find each bug.
+// TestPlantedBugs shows that the schedules find what the rules prevent. With -schedules it says how
+// many of these find each bug.
 func TestPlantedBugs(t *testing.T) {
 	if !plant.Built {
 		t.Skip("needs the build tag plant")
@@ -42,7 +43,8 @@ func TestPlantedBugs(t *testing.T) {
 						found++
 					}
 				}
-				t.Logf("%d of %d schedules find it, one each %v", found, *schedules, (time.Since(began) / time.Duration(max(1, found))).Round(time.Millisecond))
+				t.Logf("%d of %d schedules find it, one each %v",
+					found, *schedules, (time.Since(began) / time.Duration(max(1, found))).Round(time.Millisecond))
 				return
 			}
 			for seed := range uint64(100_000) {

@@ -10,8 +10,8 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
-// show notes when the host has shown that the replica is in its epoch. The host does so at the end of
-// the turn that learns of the save. It returns true if another turn is needed to know that.
+// show notes when the host has shown that the replica is in its epoch. The host does so at the end
+// of the turn that learns of the save. It returns true if another turn is needed to know that.
 func (p *place) show(now clock.Mono) bool {
 	switch {
 	case !p.saved || p.shown != 0:

@@ -8,9 +8,9 @@ import (
 )
 
 // A replica of an old epoch does not know that others went on without it. Before head or tail speak
-// for the chain they make sure of that: by their node's lease, or by a round, a time that passes every
-// member of the write path and comes back. Members answer for their own epoch only, and placement
-// leaves out nobody who could still answer.
+// for the chain they make sure of that: by their node's lease, or by a round, a time that passes
+// every member of the write path and comes back. Members answer for their own epoch only, and
+// placement leaves out nobody who could still answer.
 
 // Confirm says whether this replica surely was the head at some instant at or after since: by its
 // node's lease, unless byRound leaves that out, or by a round that began then or later. If neither
@@ -20,8 +20,8 @@ func (m *Machine) Confirm(now, since clock.Mono, byRound bool) bool {
 	return m.place.heads() && (!byRound && m.leased() || m.confirmed(since) || plant.On(plant.ChainHeadWithoutLease))
 }
 
-// Reads says how this replica serves a read of the newest versions that came at since. The tail knows
-// all that is committed. The others know of each entry that might be.
+// Reads says how this replica serves a read of the newest versions that came at since. The tail
+// knows all that is committed. The others know of each entry that might be.
 func (m *Machine) Reads(now, since clock.Mono) replication.Reads {
 	m.now = now
 	p := &m.place
@@ -49,7 +49,8 @@ func (m *Machine) leased() bool {
 	return after != 0 && sent > after && m.now < until
 }
 
-// leaseAfter returns when a report must have been sent, at the earliest, so that the lease that answers it counts here; 0: none counts.
+// leaseAfter returns when a report must have been sent, at the earliest, so that the lease that
+// answers it counts here; 0: none counts.
 func (p *place) leaseAfter() clock.Mono {
 	if p.shown != 0 && plant.On(plant.ChainLeaseOfOldReport) {
 		return 1
@@ -88,8 +89,8 @@ func (p *place) ownRound() (own *clock.Mono, echo clock.Mono) {
 	return nil, 0
 }
 
-// beginRound begins another round if one is wanted and none is under way, or the one that is must have
-// got lost.
+// beginRound begins another round if one is wanted and none is under way, or the one that is must
+// have got lost.
 func (m *Machine) beginRound() {
 	p := &m.place
 	own, echo := p.ownRound()

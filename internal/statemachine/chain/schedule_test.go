@@ -110,7 +110,8 @@ func (w *world) propose(p *peer) {
 	}
 }
 
-// settle ends all faults, but for a link that is cut at most, and demands that the chain becomes whole and goes on.
+// settle ends all faults, but for a link that is cut at most, and demands that the chain becomes
+// whole and goes on.
 func (w *world) settle() {
 	w.tamed, w.stops = true, 0
 	clear(w.cut)
@@ -133,7 +134,8 @@ func (w *world) whole() bool {
 	end := uint64(len(w.committed) + firstIndex)
 	for _, r := range w.latest().Members {
 		st := w.peer(r.Replica).status()
-		if r.Role != base.RoleServing || !st.Active || st.Epoch != w.latest().Epoch || !st.Effective || st.WaitsFor != 0 {
+		if r.Role != base.RoleServing || !st.Active || st.Epoch != w.latest().Epoch || !st.Effective ||
+			st.WaitsFor != 0 {
 			return false
 		}
 		if st.Applied+6 < end { // writes go on
@@ -180,10 +182,10 @@ func run(seed uint64, trace func(string, ...any)) (w *world, wrong string) {
 	return w, ""
 }
 
-// TestSchedules plays chains of real machines through random schedules: crashes, saves apart from the word
-// of them, messages and records that come late, twice or never, and any record that placement may write.
-// All replicas must commit the same, whoever serves must have it, and no read may show less than an earlier
-// one.
+// TestSchedules plays chains of real machines through random schedules: crashes, saves apart from
+// the word of them, messages and records that come late, twice or never, and any record that
+// placement may write. All replicas must commit the same, whoever serves must have it, and no read
+// may show less than an earlier one.
 func TestSchedules(t *testing.T) {
 	n := uint64(cmp.Or(*schedules, tier.Size(1000, 20_000)))
 	var next atomic.Uint64
@@ -196,7 +198,8 @@ func TestSchedules(t *testing.T) {
 			for i := next.Add(1) - 1; i < n && !t.Failed(); i = next.Add(1) - 1 {
 				w, wrong := run(*firstSeed+i, nil)
 				if wrong != "" {
-					t.Errorf("%s\nreplay: go test ./internal/statemachine/chain -run TestSchedules -first %d -schedules 1 -trace", wrong, *firstSeed+i)
+					t.Errorf("%s\nreplay: go test ./internal/statemachine/chain -run TestSchedules -first %d "+
+						"-schedules 1 -trace", wrong, *firstSeed+i)
 					if *traced {
 						run(*firstSeed+i, t.Logf)
 					}

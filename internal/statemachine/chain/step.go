@@ -66,8 +66,8 @@ func (m *Machine) takeAppend(msg *received) error {
 	return nil
 }
 
-// accept adds the entries of an append that this replica lacks. What contradicts them goes: a former
-// head ordered it, and it was never committed.
+// accept adds the entries of an append that this replica lacks. What contradicts them goes: a
+// former head ordered it, and it was never committed.
 func (m *Machine) accept(msg *received) error {
 	for i := range msg.Entries {
 		e := &msg.Entries[i]
@@ -139,7 +139,8 @@ func (m *Machine) check(msg *received) error {
 		return msg.refuse(fault.Invalid, "is for another replica")
 	case (msg.Epoch != m.epoch || !p.active) && !plant.On(plant.ChainEpochUnchecked):
 		return msg.refuse(fault.Conflict, "is of another epoch than this replica takes part in")
-	case msg.Prev.Index >= limit || msg.Prev.Term >= limit || msg.saved >= limit || msg.commit >= limit || msg.round < 0 || msg.echo < 0:
+	case msg.Prev.Index >= limit || msg.Prev.Term >= limit || msg.saved >= limit || msg.commit >= limit ||
+		msg.round < 0 || msg.echo < 0:
 		return msg.refuse(fault.Corrupt, "has a number out of bounds")
 	case len(msg.Entries) > 0 && msg.kind != kindAppend || (msg.Snapshot != nil) != (msg.kind == kindSnapshot):
 		return msg.refuse(fault.Corrupt, "carries what its type does not")
@@ -177,7 +178,8 @@ func (msg *received) checkEntries() error {
 	term := msg.Prev.Term
 	for i := range msg.Entries {
 		e := &msg.Entries[i]
-		if e.Index != msg.Prev.Index+1+uint64(i) || e.Term < term || e.Term == 0 || e.Term > msg.Epoch || e.Index >= limit {
+		if e.Index != msg.Prev.Index+1+uint64(i) || e.Term < term || e.Term == 0 || e.Term > msg.Epoch ||
+			e.Index >= limit {
 			return msg.refuse(fault.Corrupt, "carries entries out of order")
 		}
 		term = e.Term
@@ -199,7 +201,8 @@ func (m *Machine) checkSnapshot(msg *received) error {
 	switch {
 	case m.place.role != base.RoleSyncing:
 		return msg.refuse(fault.Invalid, "carries a snapshot for a replica that is not syncing")
-	case s.Mark.Index == 0 || s.Mark.Index >= limit || s.Mark.Term == 0 || s.Mark.Term > msg.Epoch || s.Config.Epoch > msg.Epoch:
+	case s.Mark.Index == 0 || s.Mark.Index >= limit || s.Mark.Term == 0 || s.Mark.Term > msg.Epoch ||
+		s.Config.Epoch > msg.Epoch:
 		return msg.refuse(fault.Corrupt, "carries no sound snapshot")
 	}
 	return nil

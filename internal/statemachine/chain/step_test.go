@@ -29,33 +29,57 @@ func TestRefusedMessages(t *testing.T) {
 		{"an unknown type", 1, 9, fault.Invalid, func(*replication.Message, *body) {}},
 		{"another range", 1, kindAppend, fault.Invalid, func(m *replication.Message, _ *body) { m.Range++ }},
 		{"another replica", 1, kindAppend, fault.Invalid, func(m *replication.Message, _ *body) { m.To = 3 }},
-		{"another protocol", 1, kindAppend, fault.Invalid, func(m *replication.Message, _ *body) { m.Protocol = base.ProtocolRaft }},
+		{"another protocol", 1, kindAppend, fault.Invalid, func(m *replication.Message, _ *body) {
+			m.Protocol = base.ProtocolRaft
+		}},
 		{"an old epoch", 1, kindAppend, fault.Conflict, func(m *replication.Message, _ *body) { m.Epoch-- }},
 		{"a later epoch", 1, kindAppend, fault.Conflict, func(m *replication.Message, _ *body) { m.Epoch++ }},
 		{"an append from below", 3, kindAppend, fault.Invalid, func(*replication.Message, *body) {}},
 		{"an acknowledgement from above", 1, kindAck, fault.Invalid, func(*replication.Message, *body) {}},
 		{"a hello from a stranger", 7, kindHello, fault.Invalid, func(*replication.Message, *body) {}},
-		{"a number out of bounds", 1, kindAppend, fault.Corrupt, func(_ *replication.Message, b *body) { b.saved = limit }},
+		{"a number out of bounds", 1, kindAppend, fault.Corrupt, func(_ *replication.Message, b *body) {
+			b.saved = limit
+		}},
 		{"a round out of bounds", 1, kindAppend, fault.Corrupt, func(_ *replication.Message, b *body) { b.round = -1 }},
 		{"a gap", 1, kindAppend, fault.Corrupt, func(m *replication.Message, _ *body) { m.Entries[0].Index++ }},
-		{"a term that falls", 1, kindAppend, fault.Corrupt, func(m *replication.Message, _ *body) { m.Entries[0].Term-- }},
-		{"a term of the future", 1, kindAppend, fault.Corrupt, func(m *replication.Message, _ *body) { m.Entries[0].Term++ }},
-		{"an entry of no type", 1, kindAppend, fault.Corrupt, func(m *replication.Message, _ *body) { m.Entries[0].Type = 99 }},
-		{"no configuration", 1, kindAppend, fault.Corrupt, func(m *replication.Message, _ *body) { m.Entries[0].Type = base.EntryConfiguration }},
+		{"a term that falls", 1, kindAppend, fault.Corrupt, func(m *replication.Message, _ *body) {
+			m.Entries[0].Term--
+		}},
+		{"a term of the future", 1, kindAppend, fault.Corrupt, func(m *replication.Message, _ *body) {
+			m.Entries[0].Term++
+		}},
+		{"an entry of no type", 1, kindAppend, fault.Corrupt, func(m *replication.Message, _ *body) {
+			m.Entries[0].Type = 99
+		}},
+		{"no configuration", 1, kindAppend, fault.Corrupt, func(m *replication.Message, _ *body) {
+			m.Entries[0].Type = base.EntryConfiguration
+		}},
 		{"another entry than is committed", 1, kindAppend, fault.Corrupt, func(m *replication.Message, _ *body) {
 			m.Prev = base.LogMark{Index: firstIndex, Term: firstTerm}
 			m.Entries = []base.Entry{{Index: last, Term: firstTerm, Type: base.EntryCommand}, entry}
 		}},
-		{"entries in an acknowledgement", 3, kindAck, fault.Corrupt, func(m *replication.Message, _ *body) { m.Entries = []base.Entry{entry} }},
-		{"an acknowledgement of what was not sent", 3, kindAck, fault.Corrupt, func(m *replication.Message, _ *body) { m.Prev.Index++ }},
-		{"a commit above the log", 3, kindAck, fault.Corrupt, func(_ *replication.Message, b *body) { b.commit = last + 1 }},
-		{"a snapshot for one that serves", 1, kindSnapshot, fault.Invalid, func(m *replication.Message, _ *body) { m.Snapshot = snapshot }},
+		{"entries in an acknowledgement", 3, kindAck, fault.Corrupt, func(m *replication.Message, _ *body) {
+			m.Entries = []base.Entry{entry}
+		}},
+		{"an acknowledgement of what was not sent", 3, kindAck, fault.Corrupt, func(m *replication.Message, _ *body) {
+			m.Prev.Index++
+		}},
+		{"a commit above the log", 3, kindAck, fault.Corrupt, func(_ *replication.Message, b *body) {
+			b.commit = last + 1
+		}},
+		{"a snapshot for one that serves", 1, kindSnapshot, fault.Invalid, func(m *replication.Message, _ *body) {
+			m.Snapshot = snapshot
+		}},
 		{"no snapshot", 1, kindSnapshot, fault.Corrupt, func(*replication.Message, *body) {}},
-		{"a snapshot in an append", 1, kindAppend, fault.Corrupt, func(m *replication.Message, _ *body) { m.Snapshot = snapshot }},
+		{"a snapshot in an append", 1, kindAppend, fault.Corrupt, func(m *replication.Message, _ *body) {
+			m.Snapshot = snapshot
+		}},
 	} {
 		w := newChain(t, nil)
 		m := w.peer(2).machine
-		msg := replication.Message{Range: testRange, From: tt.from, To: 2, Protocol: base.ProtocolChain, Epoch: firstEpoch, Prev: mark}
+		msg := replication.Message{
+			Range: testRange, From: tt.from, To: 2, Protocol: base.ProtocolChain, Epoch: firstEpoch, Prev: mark,
+		}
 		if tt.from == 1 && tt.kind == kindAppend {
 			msg.Entries = []base.Entry{entry}
 		}

@@ -89,7 +89,8 @@ type peer struct {
 	flushed uint64 // a crash leaves so much of it
 
 	shown replication.Status // as of the last turn
-	// fencing is the epoch at which placement's term fencedBy wants the replica to be fenced; 0: none.
+	// fencing is the epoch at which placement's term fencedBy wants the replica to be fenced; 0:
+	// none.
 	fencing  uint64
 	fencedBy int
 
@@ -151,7 +152,8 @@ type world struct {
 	count     counts
 }
 
-// counts says what happened in schedules. Records are dirty if some replica had entries that it had not applied.
+// counts says what happened in schedules. Records are dirty if some replica had entries that it had
+// not applied.
 type counts struct{ records, dirty, commits, clean, asked, stamped, snapshots int }
 
 const (
@@ -166,7 +168,8 @@ func (w *world) fail(f string, a ...any) { panic(violation(fmt.Sprintf(f, a...))
 func newWorld(seed uint64, n int) *world {
 	w := &world{
 		rng: rand.New(rand.NewPCG(seed, 7)), now: clock.Mono(time.Hour), trace: func(string, ...any) {},
-		cut: make(map[base.ReplicaID]bool), apart: make(map[[2]base.ReplicaID]bool), leases: make(map[base.ReplicaID]clock.Mono),
+		cut: make(map[base.ReplicaID]bool), apart: make(map[[2]base.ReplicaID]bool),
+		leases: make(map[base.ReplicaID]clock.Mono),
 	}
 	w.calm = w.rng.IntN(2) == 0
 	c := replication.Configuration{Epoch: firstEpoch, Term: firstEpoch}
@@ -296,7 +299,8 @@ func (w *world) agree(p *peer) {
 		if n := int(i - firstIndex - 1); n == len(w.committed) {
 			w.committed = append(w.committed, e)
 			w.count.commits++
-		} else if was := w.committed[n]; was.Term != e.Term || was.Type != e.Type || string(was.Data) != string(e.Data) {
+		} else if was := w.committed[n]; was.Term != e.Term ||
+			was.Type != e.Type || string(was.Data) != string(e.Data) {
 			w.fail("replica %d commits %v where %v is committed", p.id, e, was)
 		}
 	}
@@ -319,8 +323,8 @@ func (w *world) apply(p *peer, list []base.Entry) {
 	}
 }
 
-// save goes one step on with the oldest save: the data is written and what waits for that leaves, or the
-// machine is told.
+// save goes one step on with the oldest save: the data is written and what waits for that leaves,
+// or the machine is told.
 func (w *world) save(p *peer) {
 	if p.done < len(p.saves) && (p.done == 0 || w.rng.IntN(2) == 0) {
 		rd := &p.saves[p.done]
@@ -398,7 +402,8 @@ func (w *world) deliver() {
 		if w.garble != nil {
 			w.garble(&m.Message)
 		}
-		if err := p.machine.Step(w.now, m.Message); err != nil && m.Epoch == p.machine.epoch && p.machine.place.active && w.garble == nil {
+		if err := p.machine.Step(w.now, m.Message); err != nil && m.Epoch == p.machine.epoch &&
+			p.machine.place.active && w.garble == nil {
 			w.fail("a sound message was refused: %v", err)
 		}
 		if w.rng.IntN(4) > 0 {

@@ -25,11 +25,20 @@ type application struct {
 func (a *application) commit() mvcc.Commit {
 	st := a.state
 	return mvcc.Commit{
-		At: a.Timestamp, GCThreshold: max(st.GCThreshold, st.Gaps.End()), Respond: a.Respond, Live: &st.Live, Old: &st.Old, RequestLog: a.RequestLog, RequestAttempt: a.RequestAttempt, Touches: a.spans, Closed: st.Closing,
+		At:             a.Timestamp,
+		GCThreshold:    max(st.GCThreshold, st.Gaps.End()),
+		Respond:        a.Respond,
+		Live:           &st.Live,
+		Old:            &st.Old,
+		RequestLog:     a.RequestLog,
+		RequestAttempt: a.RequestAttempt,
+		Touches:        a.spans,
+		Closed:         st.Closing,
 	}
 }
 
-// Local is what the replica that applies a command wants, and what it knows. It does not change the state.
+// Local is what the replica that applies a command wants, and what it knows. It does not change the
+// state.
 type Local struct {
 	Respond    bool                 // a client waits for the result
 	Effects    *Effects             // Apply adds the command's effects; nil: they are not wanted
@@ -38,7 +47,8 @@ type Local struct {
 	Loader     Loader               // nil: records of a backup go through the view
 }
 
-// Loader stores records of a backup, which are in the order of their keys, beside the view that a command is applied to.
+// Loader stores records of a backup, which are in the order of their keys, beside the view that a
+// command is applied to.
 type Loader interface{ Load([]Record) error }
 
 // Apply applies one command to a range: to its keys and events through v, and to st.
@@ -138,7 +148,8 @@ func misplaced(r *base.RangeDescriptor, c *Command) *fault.Error {
 // refused without effect. The others speak of this replica alone.
 func refuses(k fault.Kind) bool {
 	switch k {
-	case fault.Invalid, fault.NotFound, fault.AlreadyExists, fault.CompareFailed, fault.Conflict, fault.TooLarge, fault.ItemRefused,
+	case fault.Invalid, fault.NotFound, fault.AlreadyExists, fault.CompareFailed, fault.Conflict, fault.TooLarge,
+		fault.ItemRefused,
 		fault.WrongRange, fault.Locked, fault.Busy, fault.Compacted, fault.FutureRevision,
 		fault.Unimplemented:
 		return true

@@ -76,24 +76,34 @@ func TestFences(t *testing.T) {
 		body any
 		want fault.Kind
 	}{
-		"older span epoch":       {Header{Kind: KindTxn, SpanEpoch: 2, Timestamp: 200}, putTxn("a", "1"), fault.WrongRange},
-		"newer span epoch":       {Header{Kind: KindTxn, SpanEpoch: 4, Timestamp: 200}, putTxn("a", "1"), fault.WrongRange},
+		"older span epoch": {Header{Kind: KindTxn, SpanEpoch: 2, Timestamp: 200}, putTxn("a", "1"),
+			fault.WrongRange},
+		"newer span epoch": {Header{Kind: KindTxn, SpanEpoch: 4, Timestamp: 200}, putTxn("a", "1"),
+			fault.WrongRange},
 		"no span epoch":          {Header{Kind: KindTxn, Timestamp: 200}, putTxn("a", "1"), fault.WrongRange},
 		"letters, no span epoch": {Header{Kind: KindDeadLetters}, &timeline.DeadLetterOp{}, fault.WrongRange},
 		"epoch of an advance":    {Header{Kind: KindAdvance, SpanEpoch: 4, Time: 200}, nil, fault.WrongRange},
-		"write outside":          {Header{Kind: KindTxn, SpanEpoch: 3, Timestamp: 200}, putTxn("m", "1"), fault.WrongRange},
-		"read outside":           {Header{Kind: KindTxn, SpanEpoch: 3, Timestamp: 200}, wide, fault.WrongRange},
-		"else branch outside":    {Header{Kind: KindTxn, SpanEpoch: 3, Timestamp: 200}, elseOutside, fault.WrongRange},
-		"compare outside":        {Header{Kind: KindTxn, SpanEpoch: 3, Timestamp: 200}, compareOutside, fault.WrongRange},
-		"partition outside":      {Header{Kind: KindPublish, SpanEpoch: 3, Timestamp: 200}, outside, fault.WrongRange},
-		"stamp of before":        {Header{Kind: KindTxn, SpanEpoch: 3, Timestamp: 99}, putTxn("a", "1"), fault.Restamp},
-		"last stamp again":       {Header{Kind: KindTxn, SpanEpoch: 3, Timestamp: 100, Time: 300}, putTxn("a", "1"), fault.Restamp},
-		"restamped group":        {Header{Kind: KindCreateGroup, SpanEpoch: 3, Timestamp: 100}, &timeline.CreateGroup{}, fault.Restamp},
-		"no stamp":               {Header{Kind: KindTxn, SpanEpoch: 3, Time: 300}, putTxn("a", "1"), fault.Invalid},
-		"publish, no stamp":      {Header{Kind: KindPublish, SpanEpoch: 3, Time: 300}, &timeline.Publish{}, fault.Invalid},
-		"unstamped with stamp":   {Header{Kind: KindSettle, SpanEpoch: 3, Timestamp: 300}, &timeline.Settle{}, fault.Invalid},
-		"stamp too high":         {Header{Kind: KindTxn, SpanEpoch: 3, Timestamp: base.MaxTimestamp + 1}, putTxn("a", "1"), fault.Invalid},
-		"time too high":          {Header{Kind: KindAdvance, SpanEpoch: 3, Time: base.MaxTimestamp + 1}, nil, fault.Invalid},
+		"write outside": {Header{Kind: KindTxn, SpanEpoch: 3, Timestamp: 200}, putTxn("m", "1"),
+			fault.WrongRange},
+		"read outside":        {Header{Kind: KindTxn, SpanEpoch: 3, Timestamp: 200}, wide, fault.WrongRange},
+		"else branch outside": {Header{Kind: KindTxn, SpanEpoch: 3, Timestamp: 200}, elseOutside, fault.WrongRange},
+		"compare outside": {Header{Kind: KindTxn, SpanEpoch: 3, Timestamp: 200}, compareOutside,
+			fault.WrongRange},
+		"partition outside": {Header{Kind: KindPublish, SpanEpoch: 3, Timestamp: 200}, outside, fault.WrongRange},
+		"stamp of before":   {Header{Kind: KindTxn, SpanEpoch: 3, Timestamp: 99}, putTxn("a", "1"), fault.Restamp},
+		"last stamp again": {Header{Kind: KindTxn, SpanEpoch: 3, Timestamp: 100, Time: 300}, putTxn("a", "1"),
+			fault.Restamp},
+		"restamped group": {Header{Kind: KindCreateGroup, SpanEpoch: 3, Timestamp: 100}, &timeline.CreateGroup{},
+			fault.Restamp},
+		"no stamp": {Header{Kind: KindTxn, SpanEpoch: 3, Time: 300}, putTxn("a", "1"), fault.Invalid},
+		"publish, no stamp": {Header{Kind: KindPublish, SpanEpoch: 3, Time: 300}, &timeline.Publish{},
+			fault.Invalid},
+		"unstamped with stamp": {Header{Kind: KindSettle, SpanEpoch: 3, Timestamp: 300}, &timeline.Settle{},
+			fault.Invalid},
+		"stamp too high": {Header{Kind: KindTxn, SpanEpoch: 3, Timestamp: base.MaxTimestamp + 1},
+			putTxn("a", "1"), fault.Invalid},
+		"time too high": {Header{Kind: KindAdvance, SpanEpoch: 3, Time: base.MaxTimestamp + 1}, nil,
+			fault.Invalid},
 	}
 	for name, tt := range tests {
 		t.Run(name, func(t *testing.T) {
@@ -115,7 +125,8 @@ func TestFences(t *testing.T) {
 // What the orderer makes itself is for its range as it is.
 func TestOwnCommandsNeedNoSpanEpoch(t *testing.T) {
 	for _, env := range [][]byte{
-		mustEncode(t, Header{Kind: KindAdvance, Time: 200}, nil), mustEncode(t, Header{Kind: KindSetBound}, &SetBound{Bound: 5}),
+		mustEncode(t, Header{Kind: KindAdvance, Time: 200}, nil),
+		mustEncode(t, Header{Kind: KindSetBound}, &SetBound{Bound: 5}),
 	} {
 		if res, err := Apply(newView(), newState(), env, Local{Respond: true}); err != nil || res.Rejection != nil {
 			t.Errorf("got %+v, %v", res, err)
@@ -150,17 +161,22 @@ func TestClockAndLastStamp(t *testing.T) {
 		body             any
 		clock, lastStamp base.Timestamp
 	}{
-		"stamp above the clock":     {Header{Kind: KindTxn, SpanEpoch: 3, Timestamp: 200}, putTxn("a", "1"), 200, 200},
-		"stamp below the clock":     {Header{Kind: KindTxn, SpanEpoch: 3, Timestamp: 105}, putTxn("a", "1"), 110, 105},
-		"stamp and a higher time":   {Header{Kind: KindTxn, SpanEpoch: 3, Timestamp: 200, Time: 300}, putTxn("a", "1"), 300, 200},
-		"publish":                   {Header{Kind: KindPublish, SpanEpoch: 3, Timestamp: 200}, &timeline.Publish{}, 200, 200},
-		"group":                     {Header{Kind: KindCreateGroup, SpanEpoch: 3, Timestamp: 200}, &timeline.CreateGroup{Group: 1, Start: timeline.Start{Rule: timeline.StartLatest}}, 200, 200},
-		"advance":                   {Header{Kind: KindAdvance, SpanEpoch: 3, Time: 200}, nil, 200, 100},
-		"late advance":              {Header{Kind: KindAdvance, SpanEpoch: 3, Time: 50}, nil, 110, 100},
-		"ack":                       {Header{Kind: KindSettle, SpanEpoch: 3, Time: 200}, &timeline.Settle{}, 200, 100},
-		"no-op":                     {Header{Kind: KindNoop, SpanEpoch: 3, Time: 200}, nil, 110, 100},
-		"bound":                     {Header{Kind: KindSetBound, SpanEpoch: 3, Time: 200}, &SetBound{Bound: 900}, 110, 100},
-		"feature":                   {Header{Kind: KindRaiseFeature, SpanEpoch: 3, Time: 200}, &RaiseFeature{Level: 1}, 200, 100},
+		"stamp above the clock": {Header{Kind: KindTxn, SpanEpoch: 3, Timestamp: 200}, putTxn("a", "1"), 200, 200},
+		"stamp below the clock": {Header{Kind: KindTxn, SpanEpoch: 3, Timestamp: 105}, putTxn("a", "1"), 110, 105},
+		"stamp and a higher time": {Header{Kind: KindTxn, SpanEpoch: 3, Timestamp: 200, Time: 300}, putTxn("a", "1"),
+			300, 200},
+		"publish": {Header{Kind: KindPublish, SpanEpoch: 3, Timestamp: 200}, &timeline.Publish{},
+			200, 200},
+		"group": {Header{Kind: KindCreateGroup, SpanEpoch: 3, Timestamp: 200},
+			&timeline.CreateGroup{Group: 1, Start: timeline.Start{Rule: timeline.StartLatest}}, 200, 200},
+		"advance":      {Header{Kind: KindAdvance, SpanEpoch: 3, Time: 200}, nil, 200, 100},
+		"late advance": {Header{Kind: KindAdvance, SpanEpoch: 3, Time: 50}, nil, 110, 100},
+		"ack":          {Header{Kind: KindSettle, SpanEpoch: 3, Time: 200}, &timeline.Settle{}, 200, 100},
+		"no-op":        {Header{Kind: KindNoop, SpanEpoch: 3, Time: 200}, nil, 110, 100},
+		"bound": {Header{Kind: KindSetBound, SpanEpoch: 3, Time: 200}, &SetBound{Bound: 900},
+			110, 100},
+		"feature": {Header{Kind: KindRaiseFeature, SpanEpoch: 3, Time: 200}, &RaiseFeature{Level: 1},
+			200, 100},
 		"refused body still counts": {Header{Kind: KindTxn, SpanEpoch: 3, Timestamp: 200}, readTxn("a", 300), 200, 200},
 	}
 	for name, tt := range tests {
@@ -179,7 +195,8 @@ func TestTxnAnswers(t *testing.T) {
 	v, st := newView(), newState()
 	apply := func(stamp base.Timestamp, txn *mvcc.Txn) Result {
 		t.Helper()
-		res, err := Apply(v, st, mustEncode(t, Header{Kind: KindTxn, SpanEpoch: 3, Timestamp: stamp}, txn), Local{Respond: true})
+		res, err := Apply(v, st, mustEncode(t, Header{Kind: KindTxn, SpanEpoch: 3, Timestamp: stamp}, txn),
+			Local{Respond: true})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -194,7 +211,8 @@ func TestTxnAnswers(t *testing.T) {
 		t.Errorf("read at 200: %+v", kv)
 	}
 	st.GCThreshold = 300
-	if res := apply(500, readTxn("a", 200)); fault.KindOf(res.Rejection) != fault.Compacted || res.Txn != nil || res.Timestamp != 0 {
+	if res := apply(500, readTxn("a", 200)); fault.KindOf(res.Rejection) != fault.Compacted ||
+		res.Txn != nil || res.Timestamp != 0 {
 		t.Errorf("read below the horizon: %+v", res)
 	}
 	if st.LastTimestamp != 500 {
@@ -221,7 +239,8 @@ func TestSetHorizon(t *testing.T) {
 	} {
 		st := newState()
 		st.GCThreshold = 50
-		res, err := Apply(newView(), st, mustEncode(t, Header{Kind: KindSetGCThreshold, SpanEpoch: 3, Time: tt.time}, &tt.body), Local{Respond: true})
+		res, err := Apply(newView(), st, mustEncode(t, Header{Kind: KindSetGCThreshold, SpanEpoch: 3, Time: tt.time},
+			&tt.body), Local{Respond: true})
 		var got fault.Kind
 		if res.Rejection != nil {
 			got = res.Rejection.Kind
@@ -240,7 +259,8 @@ func TestBoundAndFeatureOnlyRise(t *testing.T) {
 			KindSetBound:     &SetBound{Bound: base.Timestamp(n)},
 			KindRaiseFeature: &RaiseFeature{Level: uint32(n)},
 		} {
-			if res, err := Apply(newView(), st, mustEncode(t, Header{Kind: k, SpanEpoch: 3}, body), Local{}); err != nil || res.Rejection != nil {
+			if res, err := Apply(newView(), st, mustEncode(t, Header{Kind: k, SpanEpoch: 3}, body),
+				Local{}); err != nil || res.Rejection != nil {
 				t.Fatalf("%+v, %v", res, err)
 			}
 		}
@@ -253,7 +273,8 @@ func TestBoundAndFeatureOnlyRise(t *testing.T) {
 // An old version stops instead of skipping what it does not know, in a log and at its start.
 func TestFeaturesOfALaterVersion(t *testing.T) {
 	st := newState()
-	_, err := Apply(newView(), st, mustEncode(t, Header{Kind: KindRaiseFeature}, &RaiseFeature{Level: Level + 1}), Local{})
+	_, err := Apply(newView(), st,
+		mustEncode(t, Header{Kind: KindRaiseFeature}, &RaiseFeature{Level: Level + 1}), Local{})
 	if fault.KindOf(err) != fault.Unimplemented || st.FeatureLevel > Level {
 		t.Errorf("the level of a later version was applied: %v", err)
 	}
@@ -282,23 +303,28 @@ func TestEventsAreDelegated(t *testing.T) {
 		Group: 9, Start: timeline.Start{Rule: timeline.StartEarliest}, Partitions: []base.PartitionID{id},
 	})
 	pub := apply(Header{Kind: KindPublish, SpanEpoch: 3, Timestamp: now}, &timeline.Publish{Batches: []timeline.Batch{{
-		Partition: id, Events: []timeline.NewEvent{{Payload: []byte("past"), DueMS: 1}, {Payload: []byte("later"), DelayMS: 5}},
+		Partition: id, Events: []timeline.NewEvent{
+			{Payload: []byte("past"), DueMS: 1}, {Payload: []byte("later"), DelayMS: 5},
+		},
 	}}})
 	if len(pub.Published) != 2 || pub.Published[0].Position.DueMS != 1000 || pub.Published[1].Position.DueMS != 1005 {
 		t.Fatalf("published %+v", pub.Published)
 	}
 	positions := []base.Position{pub.Published[0].Position, pub.Published[1].Position}
 	ack := &timeline.Settle{Batches: []timeline.SettleBatch{{Partition: id, Group: 9, Acks: positions}}}
-	if got := apply(Header{Kind: KindSettle, SpanEpoch: 3}, ack).Outcomes; !reflect.DeepEqual(got, []timeline.Outcome{timeline.Done, timeline.NotFound}) {
+	if got := apply(Header{Kind: KindSettle, SpanEpoch: 3}, ack).Outcomes; !reflect.DeepEqual(got,
+		[]timeline.Outcome{timeline.Done, timeline.NotFound}) {
 		t.Errorf("before the second is due: %v", got)
 	}
 	apply(Header{Kind: KindAdvance, SpanEpoch: 3, Time: base.TimestampAt(1005)}, nil)
-	if got := apply(Header{Kind: KindSettle, SpanEpoch: 3}, ack).Outcomes; !reflect.DeepEqual(got, []timeline.Outcome{timeline.Already, timeline.Done}) {
+	if got := apply(Header{Kind: KindSettle, SpanEpoch: 3}, ack).Outcomes; !reflect.DeepEqual(got,
+		[]timeline.Outcome{timeline.Already, timeline.Done}) {
 		t.Errorf("once the second is due: %v", got)
 	}
 }
 
-// A range finds the dead letters of an event from feature level 3 on, also those that it wrote before.
+// A range finds the dead letters of an event from feature level 3 on, also those that it wrote
+// before.
 func TestALevelIndexesDeadLetters(t *testing.T) {
 	v, st := newView(), newState()
 	id := base.PartitionID{Topic: 4, Partition: 1}
@@ -319,8 +345,12 @@ func TestALevelIndexesDeadLetters(t *testing.T) {
 		}
 		return res
 	}
-	apply(Header{Kind: KindCreateGroup}, &timeline.CreateGroup{Group: 9, Start: timeline.Start{Rule: timeline.StartEarliest}, Partitions: []base.PartitionID{id}})
-	at := apply(Header{Kind: KindPublish}, &timeline.Publish{Batches: []timeline.Batch{{Partition: id, Events: make([]timeline.NewEvent, 1)}}}).Published[0].Position
+	apply(Header{Kind: KindCreateGroup}, &timeline.CreateGroup{
+		Group: 9, Start: timeline.Start{Rule: timeline.StartEarliest}, Partitions: []base.PartitionID{id},
+	})
+	at := apply(Header{Kind: KindPublish}, &timeline.Publish{
+		Batches: []timeline.Batch{{Partition: id, Events: make([]timeline.NewEvent, 1)}},
+	}).Published[0].Position
 	apply(Header{Kind: KindSettle, Timed: true}, &timeline.Settle{Batches: []timeline.SettleBatch{{
 		Partition: id, Group: 9, Failures: []timeline.Failure{{Position: at, Kind: timeline.FailureGiveUp, Attempt: 1}},
 	}}})
@@ -355,16 +385,23 @@ func drawRangeCommand(t *rapid.T, now base.Timestamp) []byte {
 		body = &timeline.Publish{Batches: []timeline.Batch{{Partition: id, Events: several(t, 3, "events",
 			func(t *rapid.T) timeline.NewEvent {
 				e := drawEvent(t)
-				e.DueMS, e.DelayMS = rapid.Int64Range(0, 3).Draw(t, "due ms"), rapid.Int64Range(0, 3).Draw(t, "delay ms")
+				e.DueMS, e.DelayMS = rapid.Int64Range(0, 3).Draw(t, "due ms"), rapid.Int64Range(0, 3).
+					Draw(t, "delay ms")
 				return e
 			})}}}
 	case KindSettle:
-		body = &timeline.Settle{Batches: []timeline.SettleBatch{{Partition: id, Group: 1, Acks: several(t, 3, "positions",
-			func(t *rapid.T) base.Position {
-				return base.Position{DueMS: rapid.Int64Range(0, 3).Draw(t, "due ms"), Seq: rapid.Uint64Range(0, 5).Draw(t, "sequence")}
-			})}}}
+		body = &timeline.Settle{Batches: []timeline.SettleBatch{{Partition: id, Group: 1,
+			Acks: several(t, 3, "positions",
+				func(t *rapid.T) base.Position {
+					return base.Position{
+						DueMS: rapid.Int64Range(0, 3).Draw(t, "due ms"),
+						Seq:   rapid.Uint64Range(0, 5).Draw(t, "sequence"),
+					}
+				})}}}
 	case KindCreateGroup:
-		body = &timeline.CreateGroup{Group: 1, Start: timeline.Start{Rule: timeline.StartEarliest}, Partitions: []base.PartitionID{id}}
+		body = &timeline.CreateGroup{
+			Group: 1, Start: timeline.Start{Rule: timeline.StartEarliest}, Partitions: []base.PartitionID{id},
+		}
 	case KindSetGCThreshold:
 		body = &SetGCThreshold{GCThreshold: now - 1}
 	default:
@@ -390,7 +427,8 @@ func TestReplicasAgree(t *testing.T) {
 			if err1 != nil || err2 != nil || !bytes.Equal(env, before) {
 				t.Fatalf("got %v and %v, envelope %x became %x", err1, err2, before, env)
 			}
-			if !reflect.DeepEqual(res1.Rejection, res2.Rejection) || res1.Clock != res2.Clock || res1.Timestamp != res2.Timestamp {
+			if !reflect.DeepEqual(res1.Rejection, res2.Rejection) || res1.Clock != res2.Clock ||
+				res1.Timestamp != res2.Timestamp {
 				t.Fatalf("with answer %+v, without %+v", res1, res2)
 			}
 			if st1.LastTimestamp > st1.Clock || st1.GCThreshold > st1.Clock {
@@ -436,7 +474,8 @@ func TestLocalFailuresAreFatal(t *testing.T) {
 		fault.New(fault.DiskFull, "x"), fault.New(fault.Stopped, "x"), fault.New(fault.Unavailable, "x"),
 		fault.New(fault.Deadline, "x"), fault.New(fault.Cancelled, "x"), fault.New(fault.UnknownOutcome, "x"),
 	} {
-		if res, got := Apply(brokenView{newView(), err}, newState(), env, Local{Respond: true}); !errors.Is(got, err) || res.Rejection != nil {
+		if res, got := Apply(brokenView{newView(), err}, newState(), env, Local{Respond: true}); !errors.Is(got, err) ||
+			res.Rejection != nil {
 			t.Errorf("%v: got %+v, %v", err, res, got)
 		}
 	}

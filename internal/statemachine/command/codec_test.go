@@ -266,7 +266,9 @@ func drawResult(t *rapid.T) *Result {
 		p.Position = base.Position{DueMS: rapid.Int64Min(0).Draw(t, "due"), Seq: rapid.Uint64().Draw(t, "seq")}
 		p.Handle = p.Position
 		if p.Position.Seq > 0 && rapid.Bool().Draw(t, "moved") {
-			p.Handle = base.Position{DueMS: rapid.Int64Min(0).Draw(t, "first due"), Seq: rapid.Uint64Max(p.Position.Seq-1).Draw(t, "first")}
+			p.Handle = base.Position{
+				DueMS: rapid.Int64Min(0).Draw(t, "first due"), Seq: rapid.Uint64Max(p.Position.Seq-1).Draw(t, "first"),
+			}
 		}
 		return p
 	})
@@ -274,7 +276,9 @@ func drawResult(t *rapid.T) *Result {
 		return timeline.Outcome(rapid.Byte().Draw(t, "outcome"))
 	})
 	r.Changes = several(t, 3, "changes", func(t *rapid.T) timeline.Changed {
-		return timeline.Changed{Result: timeline.ChangeResult(rapid.Byte().Draw(t, "answer")), Position: drawPosition(t)}
+		return timeline.Changed{
+			Result: timeline.ChangeResult(rapid.Byte().Draw(t, "answer")), Position: drawPosition(t),
+		}
 	})
 	if rapid.Bool().Draw(t, "split") {
 		right := drawDescriptor(t)
@@ -297,7 +301,8 @@ func drawTxnResult(t *rapid.T, depth int) *mvcc.TxnResult {
 		switch o.Kind {
 		case mvcc.OpRange:
 			o.Range = mvcc.RangeResult{
-				KVs: several(t, 3, "kvs", kv), Count: rapid.Int64().Draw(t, "count"), More: rapid.Bool().Draw(t, "more"),
+				KVs: several(t, 3, "kvs", kv), Count: rapid.Int64().Draw(t, "count"),
+				More: rapid.Bool().Draw(t, "more"),
 			}
 		case mvcc.OpPut:
 			o.Prev = several(t, 1, "prev", kv)

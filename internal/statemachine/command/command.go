@@ -13,14 +13,16 @@ import (
 
 // Header is the fixed part of the envelope (K10).
 type Header struct {
-	Kind                Kind
-	Version             uint8          // of the command's semantics
-	base.RequestAttempt                // of a transaction, a cancel or a move; the parts of a publish have their own in the body
-	SpanEpoch           uint64         // of the range as the proposer knows it; 0 in the orderer's own commands
-	Timed               bool           // the orderer sets Time, from an oracle fetch that began after the command came
-	Lazy                bool           // nobody waits for it, so the orderer may append it a moment later, with another command
-	Timestamp           base.Timestamp // commit timestamp, set by the orderer; 0: unstamped
-	Time                base.Timestamp // raises the clock; 0: none
+	Kind    Kind
+	Version uint8 // of the command's semantics
+	// of a transaction, a cancel or a move; the parts of a publish have their own in the body
+	base.RequestAttempt
+	SpanEpoch uint64 // of the range as the proposer knows it; 0 in the orderer's own commands
+	Timed     bool   // the orderer sets Time, from an oracle fetch that began after the command came
+	// nobody waits for it, so the orderer may append it a moment later, with another command
+	Lazy      bool
+	Timestamp base.Timestamp // commit timestamp, set by the orderer; 0: unstamped
+	Time      base.Timestamp // raises the clock; 0: none
 }
 
 // Command is a decoded envelope. Reads and Writes list the keys and spans that any
@@ -32,8 +34,9 @@ type Command struct {
 	Body   any // a pointer to the type in the kind's row; nil if the kind has no body
 }
 
-// State is a range's replicated state beside its keys, with the last entry that this replica
-// has applied and what it knows of its own store. Each batch of changes also writes it, as the range's state record.
+// State is a range's replicated state beside its keys, with the last entry that this replica has
+// applied and what it knows of its own store. Each batch of changes also writes it, as the range's
+// state record.
 type State struct {
 	Descriptor    base.RangeDescriptor // range id, span, epochs, protocol, replicas
 	Replica       base.ReplicaID       // this replica
@@ -46,18 +49,20 @@ type State struct {
 	Policy        base.TopicPolicy // of the range's topic, if it has one
 	Live          int64            // changes with mvcc.LiveBytes; see CountLive
 	LiveEpoch     uint64           // the span epoch at which Live equals mvcc.LiveBytes
-	// Next is the protocol by which the range goes on. The replica applies nothing more before that. 0: the range goes on as it is.
+	// Next is the protocol by which the range goes on. The replica applies nothing more before
+	// that. 0: the range goes on as it is.
 	Next base.Protocol
-	// Old changes with mvcc.OldBytes of this replica's store, and OldEpoch is the span epoch at which it equals that. Replicas
-	// differ in both, because each collects old versions by itself (K8).
+	// Old changes with mvcc.OldBytes of this replica's store, and OldEpoch is the span epoch at
+	// which it equals that. Replicas differ in both, because each collects old versions by itself
+	// (K8).
 	Old      int64
 	OldEpoch uint64
-	// Locks is the number of keys here that transactions over several ranges have locked, and Closing says that the range takes no new
-	// writes, because its keyspace is being deleted.
+	// Locks is the number of keys here that transactions over several ranges have locked, and
+	// Closing says that the range takes no new writes, because its keyspace is being deleted.
 	Locks   uint64
 	Closing bool
-	// Loading is the restore that the range is part of: it takes hardly anything but Loads. Zero: none. Gaps are what earlier ones have left
-	// out; nil: nothing.
+	// Loading is the restore that the range is part of: it takes hardly anything but Loads. Zero:
+	// none. Gaps are what earlier ones have left out; nil: nothing.
 	Loading Restore
 	Gaps    *Gaps
 	Unknown []byte // fields that a later version wrote, preserved

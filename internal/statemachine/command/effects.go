@@ -13,11 +13,15 @@ type Effects struct {
 	Groups    []GroupChange
 	Cancelled []Cancelled
 	Swept     []timeline.Swept
-	Released  []base.PartitionID // something may be over that kept events from groups: a transaction, or the wait for a decision about a guard
-	OverQuota int                // events that were refused
-	// Committed and CommittedBytes are the events that transactions over several ranges published. A topic's rate counts them now.
+	// something may be over that kept events from groups: a transaction, or the wait for a decision
+	// about a guard
+	Released  []base.PartitionID
+	OverQuota int // events that were refused
+	// Committed and CommittedBytes are the events that transactions over several ranges published.
+	// A topic's rate counts them now.
 	Committed, CommittedBytes int
-	// Acked, Failed and Dead are how many events groups acked, are to try again after a failure, and gave up.
+	// Acked, Failed and Dead are how many events groups acked, are to try again after a failure,
+	// and gave up.
 	Acked, Failed, Dead int
 }
 
@@ -30,8 +34,8 @@ type GroupChange struct {
 	Gone      base.Position   // retention deleted all events up to here before the group had settled them; else zero
 }
 
-// Cancelled says what became of the events of a partition that were to be cancelled. The orderer corrects the answers
-// in place, because only it knows which events it has handed out.
+// Cancelled says what became of the events of a partition that were to be cancelled. The orderer
+// corrects the answers in place, because only it knows which events it has handed out.
 type Cancelled struct {
 	Partition base.PartitionID
 	Changes   []timeline.Changed
@@ -131,7 +135,8 @@ func (fx *Effects) settled(s *timeline.Settle, outcomes []timeline.Outcome) {
 				fx.Dead++
 				change.Settled = append(change.Settled, b.Failures[j].Position)
 			case timeline.Retrying:
-				if k := b.Failures[j].Kind; k == timeline.FailureNack || k == timeline.FailureGiveUp || k == timeline.FailureOverdue {
+				if k := b.Failures[j].Kind; k == timeline.FailureNack || k == timeline.FailureGiveUp ||
+					k == timeline.FailureOverdue {
 					fx.Failed++
 				}
 				change.Retrying = append(change.Retrying, b.Failures[j].Position)

@@ -35,7 +35,8 @@ func TestEffects(t *testing.T) {
 		fx.Reset()
 	}
 	apply(Header{Kind: KindCreateGroup, SpanEpoch: 3, Timestamp: 1}, &timeline.CreateGroup{
-		Group: 9, Start: timeline.Start{Rule: timeline.StartEarliest}, Policy: timeline.Policy{}.WithDefaults(), Partitions: []base.PartitionID{p0},
+		Group: 9, Start: timeline.Start{Rule: timeline.StartEarliest}, Policy: timeline.Policy{}.WithDefaults(),
+		Partitions: []base.PartitionID{p0},
 	})
 	want(nil, []GroupChange{{Partition: p0, Group: 9}})
 
@@ -74,10 +75,11 @@ func TestEffects(t *testing.T) {
 	fail := func(seq int, k timeline.FailureKind) timeline.Failure {
 		return timeline.Failure{Position: published[seq].Position, Kind: k, Attempt: 1}
 	}
-	apply(Header{Kind: KindSettle, SpanEpoch: 3, Timed: true, Time: base.TimestampAt(3000)}, &timeline.Settle{Batches: []timeline.SettleBatch{
-		{Partition: p0, Group: 9, Failures: []timeline.Failure{
-			fail(0, timeline.FailureNack), fail(1, timeline.FailureGiveUp), fail(2, timeline.FailureLost),
-		}},
-	}})
+	apply(Header{Kind: KindSettle, SpanEpoch: 3, Timed: true, Time: base.TimestampAt(3000)},
+		&timeline.Settle{Batches: []timeline.SettleBatch{
+			{Partition: p0, Group: 9, Failures: []timeline.Failure{
+				fail(0, timeline.FailureNack), fail(1, timeline.FailureGiveUp), fail(2, timeline.FailureLost),
+			}},
+		}})
 	counted(0, 1, 1)
 }

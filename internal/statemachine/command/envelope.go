@@ -129,8 +129,8 @@ func Touches(env []byte) (reads, writes []base.Span, err error) {
 	return reads, writes, nil
 }
 
-// Changes returns the keys and spans where reads may find something else once a command is applied. all says
-// that they may do so anywhere in the range.
+// Changes returns the keys and spans where reads may find something else once a command is applied.
+// all says that they may do so anywhere in the range.
 func Changes(env []byte) (writes []base.Span, all bool) {
 	h, err := DecodeHeader(env)
 	if err != nil || h.Kind == KindSplit {
@@ -153,7 +153,9 @@ func Decode(env []byte) (*Command, error) {
 		return nil, err
 	}
 	if !h.known() {
-		return nil, fault.New(fault.Unimplemented, "a command of kind %d version %d was written by a later version of Almanac; this one does not know it", h.Kind, h.Version).
+		return nil, fault.New(fault.Unimplemented,
+			"a command of kind %d version %d was written by a later version of Almanac; this one does not know it",
+			h.Kind, h.Version).
 			WithRemedy("run that version, or a later one, on this node")
 	}
 	d := codec.NewReader(env[headerSize:])

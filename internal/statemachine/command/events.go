@@ -101,8 +101,8 @@ func applyPublish(a application, p *timeline.Publish) (res Result, err error) {
 	return res, err
 }
 
-// partName returns a name for a part, of which each request may have several. If two get the same name, the second one is
-// looked for in vain.
+// partName returns a name for a part, of which each request may have several. If two get the same
+// name, the second one is looked for in vain.
 func partName(p base.Partition, part *timeline.Part) base.RequestID {
 	name := part.Request
 	name.Client += (uint64(p)<<32 | uint64(part.First)) * 0x9e3779b97f4a7c15

@@ -37,15 +37,19 @@ func TestCancelAndMoveTakeEffectOnce(t *testing.T) {
 			}
 			return res
 		}
-		publish := &timeline.Publish{Batches: []timeline.Batch{{Partition: id, Events: []timeline.NewEvent{{MessageID: "a", DelayMS: 60_000}}}}}
+		publish := &timeline.Publish{
+			Batches: []timeline.Batch{{Partition: id, Events: []timeline.NewEvent{{MessageID: "a", DelayMS: 60_000}}}},
+		}
 
 		first := apply(kind, 1, body).Changes
 		apply(KindPublish, 0, publish)
-		if late := apply(kind, 1, body).Changes; first[0].Result != timeline.ResultNotFound || !slices.Equal(late, first) {
+		if late := apply(kind, 1, body).Changes; first[0].Result != timeline.ResultNotFound ||
+			!slices.Equal(late, first) {
 			t.Errorf("%v: got %v before the publish, and %v for a delayed attempt", kind, first, late)
 		}
 		first = apply(kind, 2, body).Changes
-		if retry := apply(kind, 2, body).Changes; first[0].Result == timeline.ResultNotFound || !slices.Equal(retry, first) {
+		if retry := apply(kind, 2, body).Changes; first[0].Result == timeline.ResultNotFound ||
+			!slices.Equal(retry, first) {
 			t.Errorf("%v: got %v for another request, and %v for its retry", kind, first, retry)
 		}
 		nowMS += 2 * RequestWindow.Milliseconds()

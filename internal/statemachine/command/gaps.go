@@ -8,10 +8,12 @@ import (
 	"github.com/almanacdb/almanac/internal/core/plant"
 )
 
-// Gap is a time of which a range knows nothing, because it was restored: the timestamps between both.
+// Gap is a time of which a range knows nothing, because it was restored: the timestamps between
+// both.
 type Gap struct{ After, Before base.Timestamp }
 
-// Gaps are the gaps of a range, the earliest first: one for each restore that its history remembers. Nobody changes them in place.
+// Gaps are the gaps of a range, the earliest first: one for each restore that its history
+// remembers. Nobody changes them in place.
 type Gaps []Gap
 
 // Around returns the gap that a timestamp is in.
@@ -42,7 +44,8 @@ func (g *Gaps) List() Gaps {
 	return *g
 }
 
-// with returns gaps of a backup with that of a restore. Nobody can read what lies below the horizon, so its gaps are forgotten.
+// with returns gaps of a backup with that of a restore. Nobody can read what lies below the
+// horizon, so its gaps are forgotten.
 func (g Gaps) with(last Gap, horizon base.Timestamp) *Gaps {
 	all := Gaps{}
 	for _, gap := range g {

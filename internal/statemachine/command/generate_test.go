@@ -170,8 +170,10 @@ func drawBody(t *rapid.T, k Kind) any {
 		}
 	case KindPrewrite:
 		p := &twophase.Prewrite{
-			Attempt: drawAttempt(t), Primary: drawBytes(t, "primary"), Snapshot: drawStamp(t, "snapshot"), Reads: several(t, 3, "reads", drawSpan),
-			Writes: append(several(t, 2, "writes", drawWrite), drawWrite(t)), Implicit: rapid.Bool().Draw(t, "implicit"), Parts: several(t, 3, "parts", drawPart),
+			Attempt: drawAttempt(t), Primary: drawBytes(t, "primary"), Snapshot: drawStamp(t, "snapshot"),
+			Reads:    several(t, 3, "reads", drawSpan),
+			Writes:   append(several(t, 2, "writes", drawWrite), drawWrite(t)),
+			Implicit: rapid.Bool().Draw(t, "implicit"), Parts: several(t, 3, "parts", drawPart),
 		}
 		if rapid.Bool().Draw(t, "events") {
 			p.Writes, p.Items = nil, []timeline.Item{drawItem(t)}
@@ -179,7 +181,10 @@ func drawBody(t *rapid.T, k Kind) any {
 		return p
 	case KindResolve:
 		return &twophase.Resolve{Outcomes: several(t, 3, "outcomes", func(t *rapid.T) twophase.Outcome {
-			o := twophase.Outcome{Attempt: drawAttempt(t), Committed: drawStamp(t, "committed"), Spans: several(t, 3, "spans", drawSpan), Last: rapid.Bool().Draw(t, "last")}
+			o := twophase.Outcome{
+				Attempt: drawAttempt(t), Committed: drawStamp(t, "committed"), Spans: several(t, 3, "spans", drawSpan),
+				Last: rapid.Bool().Draw(t, "last"),
+			}
 			if rapid.Bool().Draw(t, "anchored") {
 				o.Anchor = drawPoint(t).Start
 			}
@@ -191,8 +196,9 @@ func drawBody(t *rapid.T, k Kind) any {
 		return &twophase.Sweep{}
 	case KindLoad:
 		l := &Load{
-			Restore: Restore{drawStamp(t, "restore"), drawStamp(t, "backup"), drawStamp(t, "until")}, Span: keys.KeyspaceSpan(base.DefaultKeyspace),
-			Begins: rapid.Bool().Draw(t, "begins"), Resumes: rapid.Bool().Draw(t, "resumes"),
+			Restore: Restore{drawStamp(t, "restore"), drawStamp(t, "backup"), drawStamp(t, "until")},
+			Span:    keys.KeyspaceSpan(base.DefaultKeyspace),
+			Begins:  rapid.Bool().Draw(t, "begins"), Resumes: rapid.Bool().Draw(t, "resumes"),
 		}
 		for range rapid.IntRange(0, 3).Draw(t, "records") {
 			key := keys.AppendPrefix(nil, keys.FamilyTimer, drawPoint(t).Start) // whose value no command reads
@@ -203,7 +209,9 @@ func drawBody(t *rapid.T, k Kind) any {
 		}
 		if rapid.Bool().Draw(t, "opens") {
 			l.Opens, l.GCThreshold = true, drawStamp(t, "horizon")
-			l.Gaps = several(t, 2, "gaps", func(t *rapid.T) Gap { return Gap{drawStamp(t, "after"), drawStamp(t, "before")} })
+			l.Gaps = several(t, 2, "gaps", func(t *rapid.T) Gap {
+				return Gap{drawStamp(t, "after"), drawStamp(t, "before")}
+			})
 		}
 		return l
 	case KindClose:
@@ -213,7 +221,10 @@ func drawBody(t *rapid.T, k Kind) any {
 			b := timeline.Batch{Partition: drawPartition(t), Events: several(t, 3, "events", drawEvent)}
 			if n := uint32(len(b.Events)); rapid.Bool().Draw(t, "parts") {
 				first := rapid.Uint32Range(0, n).Draw(t, "cut")
-				b.Parts = []timeline.Part{{Request: drawRequest(t), Events: first, Atomic: rapid.Bool().Draw(t, "atomic")}, {First: first, Events: n - first}}
+				b.Parts = []timeline.Part{
+					{Request: drawRequest(t), Events: first, Atomic: rapid.Bool().Draw(t, "atomic")},
+					{First: first, Events: n - first},
+				}
 			}
 			return b
 		})}
@@ -224,10 +235,13 @@ func drawBody(t *rapid.T, k Kind) any {
 				Group:      base.GroupID(rapid.Uint64().Draw(t, "group")),
 				Generation: rapid.Uint64().Draw(t, "generation"),
 				Acks:       several(t, 3, "acks", drawPosition),
-				Attempts:   several(t, 3, "attempts", func(t *rapid.T) uint32 { return rapid.Uint32().Draw(t, "attempt") }),
+				Attempts: several(t, 3, "attempts", func(t *rapid.T) uint32 {
+					return rapid.Uint32().Draw(t, "attempt")
+				}),
 				Failures: several(t, 3, "failures", func(t *rapid.T) timeline.Failure {
 					return timeline.Failure{
-						Position: drawPosition(t), Kind: timeline.FailureKind(rapid.Byte().Draw(t, "kind")), Attempt: rapid.Uint32().Draw(t, "attempt"),
+						Position: drawPosition(t), Kind: timeline.FailureKind(rapid.Byte().Draw(t, "kind")),
+						Attempt: rapid.Uint32().Draw(t, "attempt"),
 						DelayMS: rapid.Int64().Draw(t, "delay"), Error: rapid.String().Draw(t, "error"),
 					}
 				}),
@@ -246,13 +260,19 @@ func drawBody(t *rapid.T, k Kind) any {
 		}
 	case KindOpenGroup:
 		return &timeline.OpenGroup{Partitions: several(t, 3, "lanes", func(t *rapid.T) timeline.GroupPartition {
-			return timeline.GroupPartition{Partition: drawPartition(t), Group: base.GroupID(rapid.Uint64().Draw(t, "group"))}
+			return timeline.GroupPartition{
+				Partition: drawPartition(t), Group: base.GroupID(rapid.Uint64().Draw(t, "group")),
+			}
 		})}
 	case KindCreateGroup:
 		return &timeline.CreateGroup{
-			Policy:     timeline.Policy{Window: rapid.Uint32().Draw(t, "window"), Paused: rapid.Bool().Draw(t, "paused")},
-			Group:      base.GroupID(rapid.Uint64().Draw(t, "group")),
-			Start:      timeline.Start{Rule: timeline.StartRule(rapid.Byte().Draw(t, "start")), Behind: drawPosition(t)},
+			Policy: timeline.Policy{
+				Window: rapid.Uint32().Draw(t, "window"), Paused: rapid.Bool().Draw(t, "paused"),
+			},
+			Group: base.GroupID(rapid.Uint64().Draw(t, "group")),
+			Start: timeline.Start{
+				Rule: timeline.StartRule(rapid.Byte().Draw(t, "start")), Behind: drawPosition(t),
+			},
 			Partitions: several(t, 3, "partitions", drawPartition),
 		}
 	case KindSetGCThreshold:
@@ -262,18 +282,25 @@ func drawBody(t *rapid.T, k Kind) any {
 	case KindRaiseFeature:
 		return &RaiseFeature{Level: rapid.Uint32Range(0, Level).Draw(t, "level")}
 	case KindSplit:
-		return &Split{Key: drawPoint(t).Start, Right: base.RangeID(rapid.Uint64().Draw(t, "right")), ConfigEpoch: rapid.Uint64().Draw(t, "epoch")}
+		return &Split{
+			Key: drawPoint(t).Start, Right: base.RangeID(rapid.Uint64().Draw(t, "right")),
+			ConfigEpoch: rapid.Uint64().Draw(t, "epoch"),
+		}
 	case KindCountLive:
 		return &CountLive{Missing: rapid.Int64().Draw(t, "missing")}
 	case KindSetPolicy:
 		return &SetPolicy{Span: drawSpan(t), Policy: drawPolicy(t)}
 	case KindCancel:
-		return &timeline.Cancel{Partition: drawPartition(t), Events: several(t, 3, "events", drawRef), First: rapid.Uint32().Draw(t, "first")}
+		return &timeline.Cancel{
+			Partition: drawPartition(t), Events: several(t, 3, "events", drawRef),
+			First: rapid.Uint32().Draw(t, "first"),
+		}
 	case KindSweep:
 		return &timeline.Sweep{Partitions: several(t, 3, "partitions", drawPartition)}
 	case KindMove:
 		return &timeline.Move{
-			Partition: drawPartition(t), Event: drawRef(t), DueMS: rapid.Int64().Draw(t, "due"), DelayMS: rapid.Int64().Draw(t, "delay"),
+			Partition: drawPartition(t), Event: drawRef(t), DueMS: rapid.Int64().Draw(t, "due"),
+			DelayMS: rapid.Int64().Draw(t, "delay"),
 			Replace: rapid.Bool().Draw(t, "replace"), Payload: drawBytes(t, "payload"),
 		}
 	}
@@ -289,7 +316,8 @@ func drawPart(t *rapid.T) twophase.Part {
 func drawAnswer(t *rapid.T) twophase.Response {
 	a := twophase.Response{Done: rapid.Bool().Draw(t, "done"), Left: rapid.Bool().Draw(t, "left")}
 	a.State, a.At = twophase.State(rapid.Byte().Draw(t, "state")), drawStamp(t, "at")
-	a.Primary, a.Implicit, a.Parts = rapid.Bool().Draw(t, "primary"), rapid.Bool().Draw(t, "implicit"), several(t, 3, "parts", drawPart)
+	a.Primary, a.Implicit, a.Parts = rapid.Bool().Draw(t, "primary"), rapid.Bool().Draw(t, "implicit"), several(t, 3,
+		"parts", drawPart)
 	return a
 }
 
@@ -298,7 +326,9 @@ func drawRef(t *rapid.T) timeline.Ref {
 }
 
 func drawKind(t *rapid.T) Kind {
-	return rapid.Custom(func(t *rapid.T) Kind { return Kind(rapid.IntRange(int(KindNoop), len(kinds)-1).Draw(t, "kind")) }).Filter(Kind.known).Draw(t, "known kind")
+	return rapid.Custom(func(t *rapid.T) Kind {
+		return Kind(rapid.IntRange(int(KindNoop), len(kinds)-1).Draw(t, "kind"))
+	}).Filter(Kind.known).Draw(t, "known kind")
 }
 
 func drawHeader(t *rapid.T, k Kind) Header {
@@ -396,7 +426,9 @@ func drawItem(t *rapid.T) timeline.Item {
 	case 2:
 		it.Move = &timeline.Move{Partition: it.Partition, Event: ref, DueMS: rapid.Int64().Draw(t, "move to")}
 	case 3:
-		it.Ack = &timeline.Ack{Group: 3, Generation: rapid.Uint64().Draw(t, "generation"), Position: ref.Position, Attempt: 2}
+		it.Ack = &timeline.Ack{
+			Group: 3, Generation: rapid.Uint64().Draw(t, "generation"), Position: ref.Position, Attempt: 2,
+		}
 	case 4:
 		it.Decide = &timeline.Decision{Position: ref.Position, Skip: rapid.Bool().Draw(t, "skip")}
 	}

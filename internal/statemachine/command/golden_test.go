@@ -37,13 +37,19 @@ func TestCommandsAreAsEver(t *testing.T) {
 		}
 		if k == KindTxn {
 			put := mvcc.Op{Kind: mvcc.OpPut, Span: base.PointSpan([]byte("k")), Value: []byte("v")}
-			body = &mvcc.Txn{Compares: []mvcc.Compare{{Span: base.PointSpan([]byte("c"))}}, Then: []mvcc.Op{put}, Else: []mvcc.Op{{Kind: mvcc.OpRange, Span: put.Span}}}
+			body = &mvcc.Txn{
+				Compares: []mvcc.Compare{{Span: base.PointSpan([]byte("c"))}}, Then: []mvcc.Op{put},
+				Else: []mvcc.Op{{Kind: mvcc.OpRange, Span: put.Span}},
+			}
 		}
 		encodings[kinds[k].name] = mustEncode(t, Header{Kind: k, SpanEpoch: 1, Timestamp: 2, Time: 3}, body)
 	}
 	trace := &mvcc.Update{Writes: []mvcc.Write{{Key: []byte("k"), Trace: true}}}
-	encodings["update with a trace"] = mustEncode(t, Header{Kind: KindUpdate, SpanEpoch: 1, Timestamp: 2, Time: 3}, trace)
+	encodings["update with a trace"] = mustEncode(t,
+		Header{Kind: KindUpdate, SpanEpoch: 1, Timestamp: 2, Time: 3}, trace)
 	part := &timeline.Cancel{Partition: base.PartitionID{Topic: 1}, Events: []timeline.Ref{{MessageID: "a"}}, First: 2}
 	encodings["later part of a cancel"] = mustEncode(t, Header{Kind: KindCancel, SpanEpoch: 1}, part)
-	fuzztest.Golden(t, "testdata/commands.txt", "raise the directory's format version if a released version wrote it; then run this test with -rewrite", *rewrite, encodings)
+	fuzztest.Golden(t, "testdata/commands.txt",
+		"raise the directory's format version if a released version wrote it; then run this test with -rewrite",
+		*rewrite, encodings)
 }

@@ -12,8 +12,8 @@ import (
 
 // The bodies of commands about groups.
 
-// Timely returns the header of a Settle. The pause before an event is delivered again begins at the time of
-// the command, so one with failures needs a time of the oracle.
+// Timely returns the header of a Settle. The pause before an event is delivered again begins at the
+// time of the command, so one with failures needs a time of the oracle.
 func Timely(s *timeline.Settle) Header {
 	h := Header{Kind: KindSettle}
 	for i := range s.Batches {
@@ -83,8 +83,12 @@ func applySettle(a application, s *timeline.Settle) (res Result, err error) {
 func encodeLetters(l *timeline.DeadLetterOp) (p parts) {
 	p.partition(l.Partition)
 	p.body = codec.AppendBool(binary.AppendUvarint(p.body, uint64(l.Group)), l.Redrive)
-	p.body = codec.AppendList(p.body, l.Numbers, func(b []byte, n *uint64) []byte { return binary.AppendUvarint(b, *n) })
-	p.body = codec.AppendList(p.body, l.Replay, func(b []byte, pos *base.Position) []byte { return codec.AppendPosition(b, *pos) })
+	p.body = codec.AppendList(p.body, l.Numbers, func(b []byte, n *uint64) []byte {
+		return binary.AppendUvarint(b, *n)
+	})
+	p.body = codec.AppendList(p.body, l.Replay, func(b []byte, pos *base.Position) []byte {
+		return codec.AppendPosition(b, *pos)
+	})
 	return p
 }
 
@@ -98,19 +102,23 @@ func decodeLetters(d bodyDecoder) (*timeline.DeadLetterOp, error) {
 func applyLetters(a application, l *timeline.DeadLetterOp) (Result, error) {
 	outcomes, retrying, err := timeline.ApplyDeadLetterOp(a.view, l)
 	if a.Effects != nil && len(retrying) > 0 {
-		a.Effects.Groups = append(a.Effects.Groups, GroupChange{Partition: l.Partition, Group: l.Group, Retrying: retrying})
+		a.Effects.Groups = append(a.Effects.Groups,
+			GroupChange{Partition: l.Partition, Group: l.Group, Retrying: retrying})
 	}
 	return Result{Outcomes: outcomes}, err
 }
 
 func encodeCreateGroup(c *timeline.CreateGroup) (p parts) {
-	p.body = timeline.AppendPolicy(timeline.AppendStart(binary.AppendUvarint(p.body, uint64(c.Group)), &c.Start), &c.Policy)
+	p.body = timeline.AppendPolicy(timeline.AppendStart(binary.AppendUvarint(p.body, uint64(c.Group)), &c.Start),
+		&c.Policy)
 	p.each(c.Partitions)
 	return p
 }
 
 func decodeCreateGroup(d bodyDecoder) (*timeline.CreateGroup, error) {
-	c := &timeline.CreateGroup{Group: base.GroupID(d.Uvarint()), Start: timeline.ReadStart(&d.Reader), Policy: timeline.ReadPolicy(&d.Reader)}
+	c := &timeline.CreateGroup{
+		Group: base.GroupID(d.Uvarint()), Start: timeline.ReadStart(&d.Reader), Policy: timeline.ReadPolicy(&d.Reader),
+	}
 	c.Partitions = d.each()
 	return c, d.finish()
 }

@@ -72,11 +72,15 @@ var kinds = [...]kind{
 		name: "update", stamped: true, raises: true, gated: true, grows: updatePuts,
 		level: UpdateLevel, changed: TraceLevel,
 	}, encodeUpdate, decodeUpdate, applyUpdate),
-	KindPublish: withBody(kind{name: "publish", stamped: true, raises: true, gated: true, changed: timeline.Level, grows: always},
+	KindPublish: withBody(kind{
+		name: "publish", stamped: true, raises: true, gated: true, changed: timeline.Level, grows: always,
+	},
 		encodePublish, decodePublish, applyPublish),
 	KindSettle: withBody(kind{name: "settling of deliveries", raises: true, own: true},
 		encodeSettle, decodeSettle, applySettle),
-	KindSettleSparing: withBody(kind{name: "settling of deliveries that nobody took", level: TakenLevel, raises: true, own: true},
+	KindSettleSparing: withBody(kind{
+		name: "settling of deliveries that nobody took", level: TakenLevel, raises: true, own: true,
+	},
 		encodeSettle, decodeSettle, applySettle),
 	KindDeadLetters: withBody(kind{name: "change of dead letters"},
 		encodeLetters, decodeLetters, applyLetters),
@@ -92,24 +96,31 @@ var kinds = [...]kind{
 		encodeSetBound, decodeSetBound, applySetBound),
 	KindRaiseFeature: withBody(kind{name: "feature level", raises: true, own: true, loads: true},
 		encodeRaiseFeature, decodeRaiseFeature, applyRaiseFeature),
-	KindSplit:     withBody(kind{name: "split", level: 1}, encodeSplit, decodeSplit, applySplit),
-	KindCountLive: withBody(kind{name: "count of live bytes", level: 1}, encodeCountLive, decodeCountLive, applyCountLive),
+	KindSplit: withBody(kind{name: "split", level: 1}, encodeSplit, decodeSplit, applySplit),
+	KindCountLive: withBody(kind{name: "count of live bytes", level: 1}, encodeCountLive, decodeCountLive,
+		applyCountLive),
 	KindSetPolicy: withBody(kind{name: "topic policy", loads: true}, encodeSetPolicy, decodeSetPolicy, applySetPolicy),
 	KindSweep:     withBody(kind{name: "sweep", raises: true, own: true}, encodeSweep, decodeSweep, applySweep),
-	KindCancel:    withBody(kind{name: "cancel", gated: true, changed: timeline.Level}, encodeCancel, decodeCancel, applyCancel),
+	KindCancel: withBody(kind{name: "cancel", gated: true, changed: timeline.Level}, encodeCancel, decodeCancel,
+		applyCancel),
 	KindMove: withBody(kind{name: "move", stamped: true, raises: true, gated: true, grows: always},
 		encodeMove, decodeMove, applyMove),
-	// No part waits at the gate of its range, because another one may hold locks already: the coordinator takes a place for the attempt.
+	// No part waits at the gate of its range, because another one may hold locks already: the
+	// coordinator takes a place for the attempt.
 	KindPrewrite: withBody(kind{
 		name: "preparation of a transaction", stamped: true, raises: true, grows: prewriteGrows,
 		level: TwophaseLevel, changed: CancelIfPendingLevel,
 	}, encodePrewrite, decodePrewrite, applyPrewrite),
-	KindResolve: withBody(kind{name: "outcome of transactions", unlocks: true, level: TwophaseLevel}, encodeResolve, decodeResolve, applyResolve),
-	KindProbe:   withBody(kind{name: "question about a transaction", unlocks: true, level: TwophaseLevel}, encodeProbe, decodeProbe, applyProbe),
+	KindResolve: withBody(kind{name: "outcome of transactions", unlocks: true, level: TwophaseLevel}, encodeResolve,
+		decodeResolve, applyResolve),
+	KindProbe: withBody(kind{name: "question about a transaction", unlocks: true, level: TwophaseLevel}, encodeProbe,
+		decodeProbe, applyProbe),
 	KindSweepAttempts: withBody(kind{name: "sweep of transactions", raises: true, own: true, level: TwophaseLevel},
 		encodeNothing[twophase.Sweep], decodeNothing[twophase.Sweep], applySweepAttempts),
-	KindLoad:  withBody(kind{name: "restored records", raises: true, loads: true, level: LoadLevel, grows: loadGrows}, encodeLoad, decodeLoad, applyLoad),
-	KindClose: withBody(kind{name: "closing", loads: true, level: TwophaseLevel}, encodeNothing[twophase.Close], decodeNothing[twophase.Close], applyClose),
+	KindLoad: withBody(kind{name: "restored records", raises: true, loads: true, level: LoadLevel, grows: loadGrows},
+		encodeLoad, decodeLoad, applyLoad),
+	KindClose: withBody(kind{name: "closing", loads: true, level: TwophaseLevel}, encodeNothing[twophase.Close],
+		decodeNothing[twophase.Close], applyClose),
 }
 
 // withBody completes the row of a kind whose body is a *T.

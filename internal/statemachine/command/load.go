@@ -12,8 +12,9 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
 )
 
-// Restore is a restore from a backup, as ranges know it. Name is a timestamp that was fetched for it, so nothing that arrives late, or comes
-// from an earlier restore, does harm. The backup shows the moment Backup, and keys come back as of Until, which may be earlier.
+// Restore is a restore from a backup, as ranges know it. Name is a timestamp that was fetched for
+// it, so nothing that arrives late, or comes from an earlier restore, does harm. The backup shows
+// the moment Backup, and keys come back as of Until, which may be earlier.
 type Restore struct{ Name, Backup, Until base.Timestamp }
 
 // again says whether a restore brings the same as another one.
@@ -21,11 +22,12 @@ func (r Restore) again(other Restore) bool {
 	return r != (Restore{}) && r.Backup == other.Backup && r.Until == other.Until
 }
 
-// Load brings a range records from a backup, as they stand on disk. The first Load empties the range. From then on the range takes hardly
-// anything else, and nobody reads it, until the last one opens it.
+// Load brings a range records from a backup, as they stand on disk. The first Load empties the
+// range. From then on the range takes hardly anything else, and nobody reads it, until the last one
+// opens it.
 //
-// If the restore goes on where an interrupted one has stopped, it Resumes. Then the first Load leaves what that one has brought, and one with
-// records only looks whether they are there.
+// If the restore goes on where an interrupted one has stopped, it Resumes. Then the first Load
+// leaves what that one has brought, and one with records only looks whether they are there.
 type Load struct {
 	Restore Restore
 	Span    base.Span // has all records; that of the range, if it begins or opens
@@ -34,8 +36,8 @@ type Load struct {
 	Records []byte // from Pack
 	Loose   bool   // Records are as AppendRecord makes them, in any order, as earlier versions sent them
 	Opens   bool
-	// GCThreshold and Gaps say what a range lacks that opens, besides the time from Restore.Until to the command's: versions below the horizon, and
-	// what the backup lacked already.
+	// GCThreshold and Gaps say what a range lacks that opens, besides the time from Restore.Until
+	// to the command's: versions below the horizon, and what the backup lacked already.
 	GCThreshold base.Timestamp
 	Gaps        Gaps
 }
@@ -77,7 +79,8 @@ func decodeLoad(d bodyDecoder) (*Load, error) {
 func applyLoad(a application, l *Load) (Result, error) {
 	st := a.state
 	if l.Opens && max(l.Restore.Until, l.GCThreshold) >= a.Time {
-		return Result{}, fault.New(fault.FutureRevision, "a range is to open at %d with what is from %d", a.Time, l.Restore.Until)
+		return Result{}, fault.New(fault.FutureRevision, "a range is to open at %d with what is from %d",
+			a.Time, l.Restore.Until)
 	}
 	if l.Begins {
 		if err := a.begin(l); err != nil {
@@ -89,7 +92,8 @@ func applyLoad(a application, l *Load) (Result, error) {
 	case st.restored(l.Restore) && (l.Opens || l.Resumes): // an earlier try did it
 		return Result{}, nil
 	default:
-		return Result{}, fault.New(fault.Conflict, "range %d does not take part in this restore: it is over, or another one has begun", st.Descriptor.Range)
+		return Result{}, fault.New(fault.Conflict,
+			"range %d does not take part in this restore: it is over, or another one has begun", st.Descriptor.Range)
 	}
 	if err := a.load(l); err != nil || !l.Opens {
 		return Result{}, err
@@ -97,7 +101,8 @@ func applyLoad(a application, l *Load) (Result, error) {
 	if forgetful, ok := a.view.(storage.Forgetter); ok { // a reader that was late may have found some of the records
 		forgetful.Forget(keys.FamilySpan(keys.FamilyVersion, st.Descriptor.Span))
 	}
-	st.Loading, st.LastTimestamp, st.GCThreshold = Restore{}, max(st.LastTimestamp, a.Time), max(st.GCThreshold, l.GCThreshold)
+	st.Loading, st.LastTimestamp, st.GCThreshold = Restore{}, max(st.LastTimestamp, a.Time), max(st.GCThreshold,
+		l.GCThreshold)
 	st.Gaps = l.Gaps.with(Gap{After: l.Restore.Until, Before: a.Time}, st.GCThreshold)
 	st.Live, st.LiveEpoch, st.Old, st.OldEpoch = 0, 0, 0, 0
 	return Result{}, nil
@@ -127,7 +132,8 @@ const RestoringRemedy = "wait for the restore to finish; if it failed, run it ag
 
 // RestoringError returns the error of a request to a range that is being restored.
 func RestoringError(r base.RangeID) *fault.Error {
-	return fault.New(fault.Unavailable, "range %d is being restored from a backup", r).OnRange(r).WithRemedy(RestoringRemedy)
+	return fault.New(fault.Unavailable, "range %d is being restored from a backup",
+		r).OnRange(r).WithRemedy(RestoringRemedy)
 }
 
 // loadGrows reports whether a Load needs disk space. Aborting a restore, which begins and opens in
@@ -167,7 +173,8 @@ func (a *application) load(l *Load) error {
 	return err
 }
 
-// empty deletes what an interrupted restore has left, and the history of keys that are all deleted. It refuses to delete anything else.
+// empty deletes what an interrupted restore has left, and the history of keys that are all deleted.
+// It refuses to delete anything else.
 func (a *application) empty() error {
 	st := a.state
 	if !st.Restoring() {
@@ -177,7 +184,8 @@ func (a *application) empty() error {
 		}
 		if used {
 			return fault.New(fault.AlreadyExists, "there are keys or events already where a backup is to be restored").
-				WithRemedy("restore it under another name, or delete what is there; if a restore was interrupted, go on with --resume")
+				WithRemedy("restore it under another name, or delete what is there; if a restore was interrupted, go " +
+					"on with --resume")
 		}
 	}
 	for _, f := range keys.LastingFamilies {
@@ -218,5 +226,7 @@ func appendRestore(b []byte, r Restore) []byte {
 }
 
 func readRestore(d *codec.Reader) Restore {
-	return Restore{Name: base.Timestamp(d.Uvarint()), Backup: base.Timestamp(d.Uvarint()), Until: base.Timestamp(d.Uvarint())}
+	return Restore{
+		Name: base.Timestamp(d.Uvarint()), Backup: base.Timestamp(d.Uvarint()), Until: base.Timestamp(d.Uvarint()),
+	}
 }

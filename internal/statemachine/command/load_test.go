@@ -12,7 +12,8 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 )
 
-// A range that is restored takes nothing but what belongs to the restore, and then goes on with the past of the backup.
+// A range that is restored takes nothing but what belongs to the restore, and then goes on with the
+// past of the backup.
 func TestLoad(t *testing.T) {
 	view, st := newView(), newState()
 	st.FeatureLevel = Level
@@ -20,7 +21,8 @@ func TestLoad(t *testing.T) {
 	load := func(at base.Timestamp, l Load) fault.Kind {
 		t.Helper()
 		l.Span = span
-		res, err := Apply(view, st, mustEncode(t, Header{Kind: KindLoad, SpanEpoch: st.Descriptor.SpanEpoch, Time: at}, &l), Local{Respond: true})
+		res, err := Apply(view, st, mustEncode(t, Header{Kind: KindLoad, SpanEpoch: st.Descriptor.SpanEpoch, Time: at},
+			&l), Local{Respond: true})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -29,7 +31,8 @@ func TestLoad(t *testing.T) {
 	put := func(at base.Timestamp, key string) fault.Kind {
 		t.Helper()
 		txn := &mvcc.Txn{Then: []mvcc.Op{{Kind: mvcc.OpPut, Span: point(key), Value: []byte("v")}}}
-		res, err := Apply(view, st, mustEncode(t, Header{Kind: KindTxn, SpanEpoch: st.Descriptor.SpanEpoch, Timestamp: at}, txn), Local{Respond: true})
+		res, err := Apply(view, st, mustEncode(t,
+			Header{Kind: KindTxn, SpanEpoch: st.Descriptor.SpanEpoch, Timestamp: at}, txn), Local{Respond: true})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -49,7 +52,8 @@ func TestLoad(t *testing.T) {
 		t.Fatalf("a range with keys: %v", k)
 	}
 	del := &mvcc.Txn{Then: []mvcc.Op{{Kind: mvcc.OpDelete, Span: point("a")}}}
-	if _, err := Apply(view, st, mustEncode(t, Header{Kind: KindTxn, SpanEpoch: st.Descriptor.SpanEpoch, Timestamp: 1001}, del), Local{}); err != nil {
+	if _, err := Apply(view, st, mustEncode(t,
+		Header{Kind: KindTxn, SpanEpoch: st.Descriptor.SpanEpoch, Timestamp: 1001}, del), Local{}); err != nil {
 		t.Fatal(err)
 	}
 	other, later := Restore{Name: 1099, Backup: 1000, Until: 1000}, Restore{Name: 2100, Backup: 2050, Until: 2050}
@@ -71,11 +75,14 @@ func TestLoad(t *testing.T) {
 		{"records that were there before", load(0, Load{Restore: resumed, Records: records, Resumes: true}), 0},
 		{"records of the interrupted one", load(0, Load{Restore: first, Records: records}), fault.Conflict},
 		{"an end before the backup", load(1000, Load{Restore: resumed, Opens: true}), fault.FutureRevision},
-		{"the end", load(2000, Load{Restore: resumed, Opens: true, GCThreshold: 300, Gaps: Gaps{{100, 200}, {350, 400}}}), 0},
+		{"the end",
+			load(2000, Load{Restore: resumed, Opens: true, GCThreshold: 300, Gaps: Gaps{{100, 200}, {350, 400}}}), 0},
 		{"the end once more", load(2001, Load{Restore: resumed, Opens: true}), 0},
 		{"the beginning, later still", load(0, Load{Restore: first, Begins: true}), fault.Conflict},
-		{"it goes on although it has ended", load(0, Load{Restore: Restore{2002, 1000, 1000}, Begins: true, Resumes: true}), 0},
-		{"it begins anew although it has ended", load(0, Load{Restore: Restore{2002, 1000, 1000}, Begins: true}), fault.AlreadyExists},
+		{"it goes on although it has ended",
+			load(0, Load{Restore: Restore{2002, 1000, 1000}, Begins: true, Resumes: true}), 0},
+		{"it begins anew although it has ended", load(0, Load{Restore: Restore{2002, 1000, 1000}, Begins: true}),
+			fault.AlreadyExists},
 		{"an old stamp", put(2000, "a"), fault.Restamp},
 		{"a write", put(2001, "b"), 0},
 		{"another backup goes on", load(0, Load{Restore: later, Begins: true, Resumes: true}), fault.AlreadyExists},
@@ -88,7 +95,9 @@ func TestLoad(t *testing.T) {
 	if err != nil || len(res.KVs) != 1 || res.KVs[0].ModRevision != 1000 {
 		t.Errorf("the key came back as %+v, %v", res.KVs, err)
 	}
-	for at, want := range map[base.Timestamp]bool{150: false, 350: false, 351: true, 400: false, 1000: false, 1001: true, 1999: true, 2000: false} {
+	for at, want := range map[base.Timestamp]bool{
+		150: false, 350: false, 351: true, 400: false, 1000: false, 1001: true, 1999: true, 2000: false,
+	} {
 		if _, got := st.Gaps.Around(at); got != want {
 			t.Errorf("%d is in one of the gaps %v: %v", at, st.Gaps.List(), got)
 		}
@@ -104,13 +113,15 @@ func (l *loader) Load(records []Record) error {
 	return nil
 }
 
-// Records reach the store in the order of their keys. Those that nobody can store are refused, by all replicas alike.
+// Records reach the store in the order of their keys. Those that nobody can store are refused, by
+// all replicas alike.
 func TestRecordsOfALoad(t *testing.T) {
 	record := func(key, value string) []byte {
 		return AppendRecord(nil, keys.AppendVersion(nil, point(key).Start, 1000), []byte(value))
 	}
 	outside := AppendRecord(nil, keys.AppendVersion(nil, keys.User(base.DefaultKeyspace+1, nil), 1000), nil)
-	rising, falling := slices.Concat(record("a", "1"), record("b", "2")), slices.Concat(record("b", "2"), record("a", "1"))
+	rising, falling := slices.Concat(record("a", "1"), record("b", "2")), slices.Concat(record("b", "2"),
+		record("a", "1"))
 	for name, test := range map[string]struct {
 		load Load
 		want fault.Kind
@@ -129,7 +140,8 @@ func TestRecordsOfALoad(t *testing.T) {
 			st.FeatureLevel, st.Loading = Level, Restore{Name: 1100, Backup: 1000, Until: 1000}
 			test.load.Span, test.load.Restore = st.Descriptor.Span, st.Loading
 			var got loader
-			res, err := Apply(view, st, mustEncode(t, Header{Kind: KindLoad, SpanEpoch: st.Descriptor.SpanEpoch}, &test.load), Local{Loader: &got})
+			res, err := Apply(view, st, mustEncode(t, Header{Kind: KindLoad, SpanEpoch: st.Descriptor.SpanEpoch},
+				&test.load), Local{Loader: &got})
 			if err != nil || fault.KindOf(res.Outcome(nil)) != test.want {
 				t.Fatalf("got %v, %v", res.Rejection, err)
 			}
@@ -144,11 +156,14 @@ func TestRecordsOfALoad(t *testing.T) {
 func FuzzRecords(f *testing.F) {
 	user := keys.User(base.DefaultKeyspace, []byte("k"))
 	f.Add(AppendRecord(nil, keys.AppendVersion(nil, user, 1000), []byte{0, 0, 1, 'v'}))
-	f.Add(AppendRecord(nil, keys.AppendPrefix(nil, keys.FamilyPartition, keys.Partition(base.PartitionID{Topic: 1})), []byte{1, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0}))
+	f.Add(AppendRecord(nil, keys.AppendPrefix(nil, keys.FamilyPartition, keys.Partition(base.PartitionID{Topic: 1})),
+		[]byte{1, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0}))
 	f.Add(AppendRecord(nil, keys.AppendPrefix(nil, keys.FamilyGroup, user), nil))
 	f.Add(Pack(AppendRecord(nil, keys.AppendVersion(nil, user, 1000), nil)))
 	f.Fuzz(func(t *testing.T, b []byte) {
-		if list, err := (&Load{Records: b}).unpack(); err == nil && !slices.IsSortedFunc(list, func(a, b Record) int { return bytes.Compare(a.Key, b.Key) }) {
+		if list, err := (&Load{Records: b}).unpack(); err == nil && !slices.IsSortedFunc(list, func(a, b Record) int {
+			return bytes.Compare(a.Key, b.Key)
+		}) {
 			t.Errorf("%x is out of order", b)
 		}
 		list, err := Records(b)

@@ -6,8 +6,8 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 )
 
-// SetPolicy tells a range the policy of its topic. It has no effect if the range knows a later version. So
-// it may be repeated.
+// SetPolicy tells a range the policy of its topic. It has no effect if the range knows a later
+// version. So it may be repeated.
 type SetPolicy struct {
 	Span   base.Span // of partitions in the range
 	Policy base.TopicPolicy

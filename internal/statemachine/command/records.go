@@ -19,7 +19,8 @@ func AppendRecord(b, key, value []byte) []byte {
 	return codec.AppendBytes(codec.AppendBytes(b, key), value)
 }
 
-// Record is a record as it stands on disk. Logical is the part of its key that says to whom it belongs.
+// Record is a record as it stands on disk. Logical is the part of its key that says to whom it
+// belongs.
 type Record struct{ Key, Logical, Value []byte }
 
 // Check returns an error if a record is none that a range writes.
@@ -42,7 +43,8 @@ func (r *Record) Check() error {
 	return timeline.CheckRecord(p, f, suffix, r.Value)
 }
 
-// Records returns the records that AppendRecord has appended to b. They alias b, except for the logical keys.
+// Records returns the records that AppendRecord has appended to b. They alias b, except for the
+// logical keys.
 func Records(b []byte) ([]Record, error) {
 	var list []Record
 	for d := codec.NewReader(b); d.Len() > 0; {

@@ -22,7 +22,10 @@ func TestRequests(t *testing.T) {
 	v, st := newView(), newState()
 	apply := func(atMS int64, txn *mvcc.Txn) Result {
 		t.Helper()
-		h := Header{Kind: KindTxn, SpanEpoch: 3, RequestAttempt: base.RequestAttempt{Request: id, IsRetry: true}, Timestamp: base.TimestampAt(atMS)}
+		h := Header{
+			Kind: KindTxn, SpanEpoch: 3, RequestAttempt: base.RequestAttempt{Request: id, IsRetry: true},
+			Timestamp: base.TimestampAt(atMS),
+		}
 		res, err := Apply(v, st, mustEncode(t, h, txn), Local{Respond: true})
 		if err != nil {
 			t.Fatal(err)
@@ -54,7 +57,9 @@ func TestLaterTriesFindEarlierOnesAfterACollection(t *testing.T) {
 	v, st := newView(), newState()
 	apply := func(atMS int64, txn *mvcc.Txn, try base.RequestAttempt) Result {
 		t.Helper()
-		res, err := Apply(v, st, mustEncode(t, Header{Kind: KindTxn, SpanEpoch: 3, RequestAttempt: try, Timestamp: base.TimestampAt(atMS)}, txn), Local{Respond: true})
+		res, err := Apply(v, st, mustEncode(t, Header{
+			Kind: KindTxn, SpanEpoch: 3, RequestAttempt: try, Timestamp: base.TimestampAt(atMS),
+		}, txn), Local{Respond: true})
 		if err != nil || res.Rejection != nil {
 			t.Fatal(res.Rejection, err)
 		}
@@ -89,13 +94,17 @@ func TestLostAnswer(t *testing.T) {
 	v, st := newView(), newState()
 	txn := putTxn("a", "1")
 	txn.Then = append(txn.Then, readTxn("b", 90).Then...)
-	h := Header{Kind: KindTxn, SpanEpoch: 3, RequestAttempt: base.RequestAttempt{Request: base.RequestID{Client: 7}}, Timestamp: 200}
+	h := Header{
+		Kind: KindTxn, SpanEpoch: 3, RequestAttempt: base.RequestAttempt{Request: base.RequestID{Client: 7}},
+		Timestamp: 200,
+	}
 	if res, err := Apply(v, st, mustEncode(t, h, txn), Local{Respond: true}); err != nil || res.Rejection != nil {
 		t.Fatal(res, err)
 	}
 	st.GCThreshold = 150
 	h.Timestamp, h.IsRetry = 300, true
-	if res, err := Apply(v, st, mustEncode(t, h, txn), Local{Respond: true}); err != nil || fault.KindOf(res.Outcome(nil)) != fault.UnknownOutcome {
+	if res, err := Apply(v, st, mustEncode(t, h, txn), Local{Respond: true}); err != nil ||
+		fault.KindOf(res.Outcome(nil)) != fault.UnknownOutcome {
 		t.Errorf("got %+v, %v", res, err)
 	}
 }
@@ -125,7 +134,9 @@ func TestNewPublishesAreNotSearchedFor(t *testing.T) {
 			b := timeline.Batch{Partition: base.PartitionID{Topic: 9, Partition: p}}
 			for range times {
 				b.Events = append(b.Events, timeline.NewEvent{})
-				b.Parts = append(b.Parts, timeline.Part{Request: base.RequestID{Client: 7, Number: request}, First: uint32(p), Events: 1})
+				b.Parts = append(b.Parts, timeline.Part{
+					Request: base.RequestID{Client: 7, Number: request}, First: uint32(p), Events: 1,
+				})
 			}
 			body.Batches = append(body.Batches, b)
 		}

@@ -9,7 +9,8 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// SetGCThreshold fences reads of Span below Horizon (K8), if they are not fenced off already; Span is the range's own.
+// SetGCThreshold fences reads of Span below Horizon (K8), if they are not fenced off already; Span
+// is the range's own.
 type SetGCThreshold struct {
 	Span        base.Span
 	GCThreshold base.Timestamp

@@ -14,8 +14,8 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// Split cuts a range in two (R2). The range keeps its keys below Key. The others go to the new range
-// Right, which has the same replicas. No data moves.
+// Split cuts a range in two (R2). The range keeps its keys below Key. The others go to the new
+// range Right, which has the same replicas. No data moves.
 type Split struct {
 	Key         []byte // logical key
 	Right       base.RangeID
@@ -26,13 +26,16 @@ type Split struct {
 // that nobody takes a range's first state for an empty log (S3).
 var FirstMark = base.LogMark{Index: 10, Term: base.FirstEpoch - 1}
 
-// First says whether a range is as it was made. Nobody has written to it that a new replica would have to learn from others.
+// First says whether a range is as it was made. Nobody has written to it that a new replica would
+// have to learn from others.
 func First(d *base.RangeDescriptor) bool {
 	return d.SpanEpoch <= 1 && (d.ConfigEpoch <= 1 || d.ConfigEpoch == base.FirstEpoch && d.Term == d.ConfigEpoch)
 }
 
 func encodeSplit(s *Split) parts {
-	return parts{writes: []base.Span{base.PointSpan(s.Key)}, body: codec.AppendNumbers(nil, uint64(s.Right), s.ConfigEpoch)}
+	return parts{
+		writes: []base.Span{base.PointSpan(s.Key)}, body: codec.AppendNumbers(nil, uint64(s.Right), s.ConfigEpoch),
+	}
 }
 
 func decodeSplit(d bodyDecoder) (*Split, error) {
@@ -78,11 +81,15 @@ func (s *Split) check(r *base.RangeDescriptor) error {
 	case s.Right == 0 || s.Right == r.Range:
 		return fault.New(fault.Invalid, "range %d cannot give its keys to range %d", r.Range, s.Right)
 	case s.ConfigEpoch != r.ConfigEpoch:
-		return fault.New(fault.WrongRange, "range %d is at configuration epoch %d, the split at %d", r.Range, r.ConfigEpoch, s.ConfigEpoch)
+		return fault.New(fault.WrongRange, "range %d is at configuration epoch %d, the split at %d",
+			r.Range, r.ConfigEpoch, s.ConfigEpoch)
 	case slices.ContainsFunc(r.Replicas, func(rep base.ReplicaDescriptor) bool { return rep.Role.Joint() }):
-		return fault.New(fault.Busy, "the members of range %d are being changed", r.Range).WithRemedy("try again in a moment")
+		return fault.New(fault.Busy, "the members of range %d are being changed",
+			r.Range).WithRemedy("try again in a moment")
 	case r.Orphaned():
-		return fault.New(fault.Invalid, "a node keeps data of range %d that was given up, and both parts of the range would need its place", r.Range).
+		return fault.New(fault.Invalid,
+			"a node keeps data of range %d that was given up, and both parts of the range would need its place",
+			r.Range).
 			WithRemedy("recover or discard it first: see almanac cluster chains")
 	case bytes.Equal(s.Key, r.Span.Start):
 		return fault.New(fault.Invalid, "range %d starts at this key already", r.Range)
@@ -95,7 +102,8 @@ func (s *Split) check(r *base.RangeDescriptor) error {
 	return nil
 }
 
-// countLocks returns the number of records by which transactions lock keys, and mark what they change in partitions.
+// countLocks returns the number of records by which transactions lock keys, and mark what they
+// change in partitions.
 func countLocks(r storage.Reader, span base.Span) (uint64, error) {
 	locks, err := mvcc.CountLocks(r, span)
 	if err != nil {

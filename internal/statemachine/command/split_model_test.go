@@ -63,8 +63,12 @@ func TestSplitsChangeNoAnswer(t *testing.T) {
 		return base.PartitionID{Topic: 7, Partition: base.Partition(rapid.IntRange(0, parts-1).Draw(t, "partition"))}
 	}
 	whole := map[string]State{
-		"keys":   {Descriptor: base.RangeDescriptor{Range: 5, SpanEpoch: 1, Keyspace: base.DefaultKeyspace, Span: keys.KeyspaceSpan(base.DefaultKeyspace)}},
-		"events": {Descriptor: base.RangeDescriptor{Range: 5, SpanEpoch: 1, Topic: 7, Span: keys.PartitionSpan(7, 0, parts)}},
+		"keys": {Descriptor: base.RangeDescriptor{
+			Range: 5, SpanEpoch: 1, Keyspace: base.DefaultKeyspace, Span: keys.KeyspaceSpan(base.DefaultKeyspace),
+		}},
+		"events": {Descriptor: base.RangeDescriptor{
+			Range: 5, SpanEpoch: 1, Topic: 7, Span: keys.PartitionSpan(7, 0, parts),
+		}},
 	}
 	splits := 0
 	property.Check(t, func(t *rapid.T) {
@@ -84,7 +88,10 @@ func TestSplitsChangeNoAnswer(t *testing.T) {
 			for p := range base.Partition(parts) {
 				id := base.PartitionID{Topic: 7, Partition: p}
 				both(keys.Partition(id), Header{Kind: KindCreateGroup, Timestamp: now}, func() any {
-					return &timeline.CreateGroup{Group: 1, Start: timeline.Start{Rule: timeline.StartEarliest}, Partitions: []base.PartitionID{id}}
+					return &timeline.CreateGroup{
+						Group: 1, Start: timeline.Start{Rule: timeline.StartEarliest},
+						Partitions: []base.PartitionID{id},
+					}
 				})
 				now++
 			}
@@ -98,34 +105,51 @@ func TestSplitsChangeNoAnswer(t *testing.T) {
 					key = keys.Partition(partition(t))
 				}
 				split.last++
-				if res := split.apply(t, key, Header{Kind: KindSplit}, &Split{Key: key, Right: split.last}); res.Rejection == nil {
+				if res := split.apply(t, key, Header{Kind: KindSplit},
+					&Split{Key: key, Right: split.last}); res.Rejection == nil {
 					splits++
 				}
 			case kind == "keys":
 				key := userKey(string(drawBytes(t, "key")))
-				txn := mvcc.Op{Kind: mvcc.OpKind(rapid.IntRange(int(mvcc.OpRange), int(mvcc.OpDelete)).Draw(t, "kind")), Span: base.PointSpan(key)}
+				txn := mvcc.Op{
+					Kind: mvcc.OpKind(rapid.IntRange(int(mvcc.OpRange), int(mvcc.OpDelete)).Draw(t, "kind")),
+					Span: base.PointSpan(key),
+				}
 				txn.Value, txn.PrevKV = nil, true
 				both(key, Header{Kind: KindTxn, Timestamp: now}, func() any { return &mvcc.Txn{Then: []mvcc.Op{txn}} })
 			case op < 4:
 				id := partition(t)
-				event := timeline.NewEvent{MessageID: fmt.Sprint(rapid.IntRange(0, 9).Draw(t, "id")), DelayMS: rapid.Int64Range(0, 9).Draw(t, "delay")}
+				event := timeline.NewEvent{
+					MessageID: fmt.Sprint(rapid.IntRange(0, 9).Draw(t, "id")),
+					DelayMS:   rapid.Int64Range(0, 9).Draw(t, "delay"),
+				}
 				res := both(keys.Partition(id), Header{Kind: KindPublish, Timestamp: now}, func() any {
-					return &timeline.Publish{Batches: []timeline.Batch{{Partition: id, Events: []timeline.NewEvent{event}}}}
+					return &timeline.Publish{
+						Batches: []timeline.Batch{{Partition: id, Events: []timeline.NewEvent{event}}},
+					}
 				})
 				for _, p := range res.Published {
-					given = append(given, timeline.SettleBatch{Partition: id, Group: 1, Acks: []base.Position{p.Position}})
+					given = append(given, timeline.SettleBatch{
+						Partition: id, Group: 1, Acks: []base.Position{p.Position},
+					})
 				}
 			case len(given) > 0:
 				ack := given[rapid.IntRange(0, len(given)-1).Draw(t, "event")]
 				both(keys.Partition(ack.Partition), Header{Kind: KindSettle, Time: now}, func() any {
-					return &timeline.Settle{Batches: []timeline.SettleBatch{{Partition: ack.Partition, Group: 1, Acks: slices.Clone(ack.Acks)}}}
+					return &timeline.Settle{
+						Batches: []timeline.SettleBatch{
+							{Partition: ack.Partition, Group: 1, Acks: slices.Clone(ack.Acks)},
+						},
+					}
 				})
 			}
 		}
 		if !reflect.DeepEqual(dump(t, model.view), dump(t, split.view)) {
 			t.Fatal("the data differs")
 		}
-		slices.SortFunc(split.states, func(a, b *State) int { return bytes.Compare(a.Descriptor.Span.Start, b.Descriptor.Span.Start) })
+		slices.SortFunc(split.states, func(a, b *State) int {
+			return bytes.Compare(a.Descriptor.Span.Start, b.Descriptor.Span.Start)
+		})
 		end := whole[kind].Descriptor.Span.Start
 		for _, st := range split.states {
 			if !bytes.Equal(st.Descriptor.Span.Start, end) {

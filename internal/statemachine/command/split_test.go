@@ -42,7 +42,8 @@ func TestSplit(t *testing.T) {
 	// What was made for the range before the split has no effect on either side.
 	for name, state := range map[string]*State{"left": st, "right": &right} {
 		for _, k := range []string{"a", "h"} {
-			res, err := Apply(v, state, mustEncode(t, Header{Kind: KindTxn, SpanEpoch: 3, Timestamp: 200}, putTxn(k, "1")), Local{Respond: true})
+			res, err := Apply(v, state, mustEncode(t, Header{Kind: KindTxn, SpanEpoch: 3, Timestamp: 200},
+				putTxn(k, "1")), Local{Respond: true})
 			if err != nil || fault.KindOf(res.Rejection) != fault.WrongRange {
 				t.Errorf("an older put of %s on the %s: %+v, %v", k, name, res, err)
 			}
@@ -50,12 +51,15 @@ func TestSplit(t *testing.T) {
 	}
 }
 
-// The new chain has the same replicas. Its head begins a term, and so its record has an epoch of its own.
+// The new chain has the same replicas. Its head begins a term, and so its record has an epoch of
+// its own.
 func TestSplitAChain(t *testing.T) {
 	st := newState()
 	st.Descriptor.Protocol, st.Descriptor.ConfigEpoch, st.Descriptor.Term = base.ProtocolChain, 9, 7
-	res, err := Apply(newView(), st, mustEncode(t, Header{Kind: KindSplit, SpanEpoch: 3}, &Split{Key: userKey("g"), Right: 6, ConfigEpoch: 9}), Local{Respond: true})
-	if err != nil || res.Rejection != nil || res.Split.ConfigEpoch != 10 || res.Split.Term != 10 || st.Descriptor.ConfigEpoch != 9 || st.Descriptor.Term != 7 {
+	res, err := Apply(newView(), st, mustEncode(t, Header{Kind: KindSplit, SpanEpoch: 3},
+		&Split{Key: userKey("g"), Right: 6, ConfigEpoch: 9}), Local{Respond: true})
+	if err != nil || res.Rejection != nil || res.Split.ConfigEpoch != 10 || res.Split.Term != 10 ||
+		st.Descriptor.ConfigEpoch != 9 || st.Descriptor.Term != 7 {
 		t.Errorf("%+v, %v: the left side is %+v, the right one %+v", res, err, st.Descriptor, res.Split)
 	}
 }
@@ -64,9 +68,13 @@ func TestSplitRefused(t *testing.T) {
 	topic := base.RangeDescriptor{Range: 5, Topic: 7, SpanEpoch: 3, Span: keys.PartitionSpan(7, 2, 5)}
 	partition := func(p base.Partition) []byte { return keys.Partition(base.PartitionID{Topic: 7, Partition: p}) }
 	joint := newState().Descriptor
-	joint.Replicas = []base.ReplicaDescriptor{{Node: 1, Replica: 1, Role: base.RoleOutgoing}, {Node: 2, Replica: 2, Role: base.RoleIncoming}}
+	joint.Replicas = []base.ReplicaDescriptor{
+		{Node: 1, Replica: 1, Role: base.RoleOutgoing}, {Node: 2, Replica: 2, Role: base.RoleIncoming},
+	}
 	orphaned := newState().Descriptor
-	orphaned.Replicas = []base.ReplicaDescriptor{{Node: 1, Replica: 1, Role: base.RoleServing}, {Node: 2, Replica: 2, Role: base.RoleOrphan}}
+	orphaned.Replicas = []base.ReplicaDescriptor{
+		{Node: 1, Replica: 1, Role: base.RoleServing}, {Node: 2, Replica: 2, Role: base.RoleOrphan},
+	}
 	for _, tt := range []struct {
 		name  string
 		d     base.RangeDescriptor
@@ -81,30 +89,39 @@ func TestSplitRefused(t *testing.T) {
 		{"to no range", newState().Descriptor, 3, Split{Key: userKey("g")}, fault.Invalid},
 		{"older span epoch", newState().Descriptor, 2, Split{Key: userKey("g"), Right: 6}, fault.WrongRange},
 		{"no span epoch", newState().Descriptor, 0, Split{Key: userKey("g"), Right: 6}, fault.WrongRange},
-		{"other configuration", newState().Descriptor, 3, Split{Key: userKey("g"), Right: 6, ConfigEpoch: 1}, fault.WrongRange},
+		{"other configuration", newState().Descriptor, 3, Split{Key: userKey("g"), Right: 6, ConfigEpoch: 1},
+			fault.WrongRange},
 		{"in a joint configuration", joint, 3, Split{Key: userKey("g"), Right: 6}, fault.Busy},
 		{"while a node keeps data that was given up", orphaned, 3, Split{Key: userKey("g"), Right: 6}, fault.Invalid},
 		{"in a partition", topic, 3, Split{Key: append(partition(3), 0), Right: 6}, fault.Invalid},
 		{"at a topic's first partition", topic, 3, Split{Key: partition(2), Right: 6}, fault.Invalid},
-		{"system", base.RangeDescriptor{Range: 1, Keyspace: base.SystemKeyspace, SpanEpoch: 3, Span: keys.KeyspaceSpan(base.SystemKeyspace)}, 3,
+		{"system", base.RangeDescriptor{
+			Range: 1, Keyspace: base.SystemKeyspace, SpanEpoch: 3, Span: keys.KeyspaceSpan(base.SystemKeyspace),
+		}, 3,
 			Split{Key: keys.User(base.SystemKeyspace, []byte("k")), Right: 6}, fault.Invalid},
 	} {
 		st := &State{Descriptor: tt.d}
-		res, err := Apply(newView(), st, mustEncode(t, Header{Kind: KindSplit, SpanEpoch: tt.epoch}, &tt.s), Local{Respond: true})
-		if err != nil || res.Rejection == nil || res.Rejection.Kind != tt.want || !reflect.DeepEqual(st.Descriptor, tt.d) {
+		res, err := Apply(newView(), st, mustEncode(t, Header{Kind: KindSplit, SpanEpoch: tt.epoch}, &tt.s),
+			Local{Respond: true})
+		if err != nil || res.Rejection == nil || res.Rejection.Kind != tt.want ||
+			!reflect.DeepEqual(st.Descriptor, tt.d) {
 			t.Errorf("%s: %+v, %v; the range is %+v", tt.name, res, err, st.Descriptor)
 		}
 	}
 	st := &State{Descriptor: topic}
-	res, err := Apply(newView(), st, mustEncode(t, Header{Kind: KindSplit, SpanEpoch: 3}, &Split{Key: partition(4), Right: 6}), Local{Respond: true})
+	res, err := Apply(newView(), st,
+		mustEncode(t, Header{Kind: KindSplit, SpanEpoch: 3}, &Split{Key: partition(4), Right: 6}), Local{Respond: true})
 	if err != nil || res.Rejection != nil || !reflect.DeepEqual(res.Split.Span, keys.PartitionSpan(7, 4, 5)) {
 		t.Errorf("between partitions: %+v, %v", res, err)
 	}
 }
 
-// A keyspace that is being deleted takes no new writes anywhere, also where a range has just been split off.
+// A keyspace that is being deleted takes no new writes anywhere, also where a range has just been
+// split off.
 func TestARangeThatClosesStaysSoWhenItIsSplit(t *testing.T) {
-	st := &State{Descriptor: base.RangeDescriptor{Range: 2, Span: keys.KeyspaceSpan(base.DefaultKeyspace)}, Closing: true}
+	st := &State{
+		Descriptor: base.RangeDescriptor{Range: 2, Span: keys.KeyspaceSpan(base.DefaultKeyspace)}, Closing: true,
+	}
 	right := st.Descriptor
 	right.Range, right.Span.Start = 3, keys.User(base.DefaultKeyspace, []byte("m"))
 	first, err := st.Inherit(newView(), &right)

@@ -77,7 +77,9 @@ func decodePrewrite(d bodyDecoder) (*twophase.Prewrite, error) {
 
 func prewriteGrows(body any) bool {
 	w := body.(*twophase.Prewrite)
-	return putsAny(w.Writes) || slices.ContainsFunc(w.Items, func(it timeline.Item) bool { return it.Publish != nil || it.Move != nil })
+	return putsAny(w.Writes) || slices.ContainsFunc(w.Items, func(it timeline.Item) bool {
+		return it.Publish != nil || it.Move != nil
+	})
 }
 
 // Kinds of write. On disk; never renumber.
@@ -140,13 +142,15 @@ func encodeResolve(r *twophase.Resolve) (p parts) {
 			p.writes = append(p.writes, base.PointSpan(o.Anchor))
 		}
 		p.writes = append(p.writes, o.Spans...)
-		p.body = append(codec.AppendAttempt(p.body, o.Attempt), codec.Flag(outcomeAnchor, o.Anchor != nil)|codec.Flag(outcomeLast, o.Last))
+		p.body = append(codec.AppendAttempt(p.body, o.Attempt),
+			codec.Flag(outcomeAnchor, o.Anchor != nil)|codec.Flag(outcomeLast, o.Last))
 		p.body = codec.AppendNumbers(p.body, uint64(o.Committed), uint64(len(o.Spans)))
 	}
 	return p
 }
 
-// CommitsUpTo returns the highest timestamp at which an encoded command lets transactions take effect; 0 if it does not.
+// CommitsUpTo returns the highest timestamp at which an encoded command lets transactions take
+// effect; 0 if it does not.
 func CommitsUpTo(env []byte) (at base.Timestamp) {
 	if h, err := DecodeHeader(env); err != nil || h.Kind != KindResolve {
 		return 0
@@ -218,7 +222,8 @@ const (
 	answerLeft
 )
 
-// appendAnswers appends the answers to a command about transactions over several ranges. Other results end before them.
+// appendAnswers appends the answers to a command about transactions over several ranges. Other
+// results end before them.
 func appendAnswers(b []byte, answers []twophase.Response) []byte {
 	if len(answers) == 0 {
 		return b
@@ -254,7 +259,13 @@ func readAnswers(d *codec.Reader) []twophase.Response {
 func (a application) transactions() *twophase.Range {
 	st := a.state
 	r := &twophase.Range{
-		Commit: a.commit(), View: a.view, Span: st.Descriptor.Span, Clock: st.Clock, LastTimestamp: &st.LastTimestamp, Locks: &st.Locks, TxnTable: a.TxnTable,
+		Commit:        a.commit(),
+		View:          a.view,
+		Span:          st.Descriptor.Span,
+		Clock:         st.Clock,
+		LastTimestamp: &st.LastTimestamp,
+		Locks:         &st.Locks,
+		TxnTable:      a.TxnTable,
 	}
 	if st.Descriptor.Topic != 0 {
 		r.Policy = &st.Policy

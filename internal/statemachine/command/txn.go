@@ -34,7 +34,10 @@ func decodeTxn(d bodyDecoder) (*mvcc.Txn, error) {
 func applyTxn(a application, t *mvcc.Txn) (res Result, err error) {
 	res.Txn, res.Timestamp, err = mvcc.Apply(a.view, t, a.commit())
 	if res.Timestamp != a.Timestamp && fault.KindOf(err) == fault.Compacted {
-		return Result{Rejection: fault.Wrap(fault.UnknownOutcome, err, "an earlier try was done at %d, and its answer is lost", uint64(res.Timestamp))}, nil
+		return Result{
+			Rejection: fault.Wrap(fault.UnknownOutcome, err, "an earlier try was done at %d, and its answer is lost",
+				uint64(res.Timestamp)),
+		}, nil
 	}
 	return res, err
 }

@@ -21,7 +21,8 @@ func encodeUpdate(u *mvcc.Update) (p parts) {
 
 func decodeUpdate(d bodyDecoder) (*mvcc.Update, error) {
 	u := &mvcc.Update{Snapshot: base.Timestamp(d.Uvarint())}
-	if reads, writes := d.Uvarint(), d.Uvarint(); !d.Failed() && (reads != uint64(len(d.reads)) || writes != uint64(len(d.writes))) {
+	if reads, writes := d.Uvarint(), d.Uvarint(); !d.Failed() &&
+		(reads != uint64(len(d.reads)) || writes != uint64(len(d.writes))) {
 		d.Fail("an update of %d reads and %d writes lists %d and %d", reads, writes, len(d.reads), len(d.writes))
 	}
 	if d.Failed() {

@@ -33,7 +33,11 @@ func TestPutsShareTheirMemory(t *testing.T) {
 	}
 	allocated := testing.AllocsPerRun(1000, func() {
 		at += base.TimestampAt(1)
-		c := Commit{At: at, RequestLog: tries.Above(0), RequestAttempt: base.RequestAttempt{Request: base.RequestID{Client: 1, Number: base.RequestNumberAt(at.Millis())}}}
+		c := Commit{
+			At: at, RequestLog: tries.Above(0), RequestAttempt: base.RequestAttempt{
+				Request: base.RequestID{Client: 1, Number: base.RequestNumberAt(at.Millis())},
+			},
+		}
 		if _, _, err := Apply(v, txn, c); err != nil {
 			t.Fatal(err)
 		}
@@ -47,7 +51,10 @@ func TestPutsShareTheirMemory(t *testing.T) {
 func TestALargeAnswerIsEncodedAtOnce(t *testing.T) {
 	kvs := make([]KeyValue, 100)
 	for i := range kvs {
-		kvs[i] = KeyValue{Key: []byte("key"), Value: make([]byte, 64<<10), CreateRevision: 1 << 60, ModRevision: 1 << 60, Version: 1000}
+		kvs[i] = KeyValue{
+			Key: []byte("key"), Value: make([]byte, 64<<10), CreateRevision: 1 << 60, ModRevision: 1 << 60,
+			Version: 1000,
+		}
 	}
 	if n := testing.AllocsPerRun(3, func() { AppendKeyValues(nil, kvs) }); n > 2 {
 		t.Errorf("%v allocations", n)

@@ -19,17 +19,18 @@ type Commit struct {
 	Live        *int64          // Apply adds by how much it changes LiveBytes; nil: nobody counts them
 	Old         *int64          // the same of OldBytes
 	RequestLog  RangeRequestLog // what is known of other tries of the range's requests
-	Touches     []base.Span     // what the transaction may read and write, if others may have locks in the range; else nil
-	Closed      bool            // the range takes no new writes
+	// what the transaction may read and write, if others may have locks in the range; else nil
+	Touches []base.Span
+	Closed  bool // the range takes no new writes
 	base.RequestAttempt
 }
 
 // Apply evaluates a transaction at its commit timestamp. All compares, nested ones included, see
 // the state before the transaction; operations see what earlier ones wrote.
 //
-// If another try of the request took effect, Apply changes nothing and returns the answer that
-// this try got, or would have got. The timestamp that Apply returns is that of the effect, also with
-// an error: an answer that read history may be Compacted by now.
+// If another try of the request took effect, Apply changes nothing and returns the answer that this
+// try got, or would have got. The timestamp that Apply returns is that of the effect, also with an
+// error: an answer that read history may be Compacted by now.
 //
 // Without c.Answer, Apply skips range reads and previous versions, which only a client needs,
 // and the result holds Succeeded alone.
@@ -83,8 +84,9 @@ func (c *Commit) applier(v storage.View) *applier {
 	return a
 }
 
-// barred refuses a transaction that meets a lock of another one, or a closed range. Locks come first: who is refused for good must
-// know that none of his other attempts can be committed any more.
+// barred refuses a transaction that meets a lock of another one, or a closed range. Locks come
+// first: who is refused for good must know that none of his other attempts can be committed any
+// more.
 func (a *applier) barred() error {
 	if err := Locked(a.view, a.Touches, base.MaxTimestamp); err != nil && !plant.On(plant.LocksIgnored) {
 		return err
@@ -185,7 +187,8 @@ func CheckAt(at, horizon, newest base.Timestamp) error {
 		return fault.New(fault.Compacted, "timestamp %d is below the history horizon %d", uint64(at), uint64(horizon)).
 			WithRemedy("read at %d or later", uint64(horizon))
 	case at > newest:
-		return fault.New(fault.FutureRevision, "timestamp %d is above the newest issued, %d", uint64(at), uint64(newest)).
+		return fault.New(fault.FutureRevision, "timestamp %d is above the newest issued, %d",
+			uint64(at), uint64(newest)).
 			WithRemedy("read without a timestamp, or at one that an earlier answer returned")
 	}
 	return nil
@@ -202,7 +205,8 @@ func (a *applier) holdAll(cs []Compare) (bool, error) {
 	return true, nil
 }
 
-// holds evaluates a compare. visit calls a function with the version of each key in its span, until that returns false.
+// holds evaluates a compare. visit calls a function with the version of each key in its span, until
+// that returns false.
 func (c *Compare) holds(visit func(func(*KeyValue) bool) error) (bool, error) {
 	any, ok := false, true
 	err := visit(func(kv *KeyValue) bool {

@@ -25,13 +25,15 @@ func TestRefusedBeforeFirstWrite(t *testing.T) {
 		"ignore value of missing key": {Op{Kind: OpPut, Span: point("nope"), IgnoreValue: true}, fault.NotFound},
 		"ignore lease of missing key": {Op{Kind: OpPut, Span: point("nope"), IgnoreLease: true}, fault.NotFound},
 		"ignore value of deleted key": {Op{Kind: OpPut, Span: point("gone"), IgnoreValue: true}, fault.NotFound},
-		"read below the horizon":      {Op{Kind: OpRange, Span: point("a"), Range: RangeOptions{At: 4}}, fault.Compacted},
-		"read of the future":          {Op{Kind: OpRange, Span: point("a"), Range: RangeOptions{At: 11}}, fault.FutureRevision},
-		"put of a span":               {Op{Kind: OpPut, Span: span("a", "b")}, fault.Invalid},
-		"unknown kind":                {Op{Kind: 9, Span: point("a")}, fault.Invalid},
-		"no kind":                     {Op{Span: point("a")}, fault.Invalid},
-		"missing nested":              {Op{Kind: OpTxn}, fault.Invalid},
-		"too deep":                    {Op{Kind: OpTxn, Txn: deep}, fault.Invalid},
+		"read below the horizon": {Op{Kind: OpRange, Span: point("a"), Range: RangeOptions{At: 4}},
+			fault.Compacted},
+		"read of the future": {Op{Kind: OpRange, Span: point("a"), Range: RangeOptions{At: 11}},
+			fault.FutureRevision},
+		"put of a span":  {Op{Kind: OpPut, Span: span("a", "b")}, fault.Invalid},
+		"unknown kind":   {Op{Kind: 9, Span: point("a")}, fault.Invalid},
+		"no kind":        {Op{Span: point("a")}, fault.Invalid},
+		"missing nested": {Op{Kind: OpTxn}, fault.Invalid},
+		"too deep":       {Op{Kind: OpTxn, Txn: deep}, fault.Invalid},
 	}
 	for name, tt := range tests {
 		t.Run(name, func(t *testing.T) {
@@ -63,7 +65,8 @@ func TestHorizonAndOwnTimestampAreReadable(t *testing.T) {
 	v := newView()
 	mustApply(t, v, &Txn{Then: []Op{put("a", "old")}}, 5)
 	read := func(at base.Timestamp) Op { return Op{Kind: OpRange, Span: point("a"), Range: RangeOptions{At: at}} }
-	res, _, err := Apply(v, &Txn{Then: []Op{put("a", "new"), read(5), read(10), read(0)}}, Commit{At: 10, GCThreshold: 5, Respond: true})
+	res, _, err := Apply(v, &Txn{Then: []Op{put("a", "new"), read(5), read(10), read(0)}},
+		Commit{At: 10, GCThreshold: 5, Respond: true})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -118,7 +121,8 @@ func TestRoomIsAskedForWhatIsReturned(t *testing.T) {
 			t.Errorf("%s: asked for %d bytes", what, room)
 		}
 		for i := range res.KVs {
-			if kv := &res.KVs[i]; c.o.KeysOnly != (kv.Value == nil) || kv.Value != nil && kv.Value[value-1] != kv.Key[len(kv.Key)-1] {
+			if kv := &res.KVs[i]; c.o.KeysOnly != (kv.Value == nil) ||
+				kv.Value != nil && kv.Value[value-1] != kv.Key[len(kv.Key)-1] {
 				t.Errorf("%s: key %s has %d bytes of value", what, kv.Key, len(kv.Value))
 			}
 		}

@@ -11,8 +11,9 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
 )
 
-// Collection walks through the versions of a span and finds those that no read at or above a limit can see (K8). These are
-// all below the newest one at or below the limit, and that one too if it is a tombstone.
+// Collection walks through the versions of a span and finds those that no read at or above a limit
+// can see (K8). These are all below the newest one at or below the limit, and that one too if it is
+// a tombstone.
 type Collection struct {
 	it    storage.Iterator
 	limit base.Timestamp
@@ -34,7 +35,8 @@ type Garbage struct {
 	Bytes int64
 }
 
-// Collect returns the Collection of a span, which sees the reader's contents as of now. The caller closes it.
+// Collect returns the Collection of a span, which sees the reader's contents as of now. The caller
+// closes it.
 func Collect(r storage.Reader, span base.Span, limit base.Timestamp) (*Collection, error) {
 	it, err := r.NewIter(keys.FamilySpan(keys.FamilyVersion, span))
 	if err != nil {
@@ -46,11 +48,11 @@ func Collect(r storage.Reader, span base.Span, limit base.Timestamp) (*Collectio
 // Close ends the walk.
 func (c *Collection) Close() error { return c.it.Close() }
 
-// Next looks at up to so many versions, and returns the garbage among them. It ends early where a key does, if that is past
-// half of the way. more is false at the end of the span.
+// Next looks at up to so many versions, and returns the garbage among them. It ends early where a
+// key does, if that is past half of the way. more is false at the end of the span.
 //
-// The tombstone of a key comes after all its other garbage. Else a crash between two batches of deletes could leave an older
-// version without it, and the deleted value would be back.
+// The tombstone of a key comes after all its other garbage. Else a crash between two batches of
+// deletes could leave an older version without it, and the deleted value would be back.
 func (c *Collection) Next(most int) (g Garbage, more bool, err error) {
 	for n := 1; c.ok; n++ {
 		if err := c.look(&g); err != nil {
@@ -69,7 +71,8 @@ func (c *Collection) Next(most int) (g Garbage, more bool, err error) {
 	return g, c.ok, c.it.Error()
 }
 
-// Rest returns the logical key at which the walk goes on; false if that is amid the versions of one, or if the walk is over.
+// Rest returns the logical key at which the walk goes on; false if that is amid the versions of
+// one, or if the walk is over.
 func (c *Collection) Rest() (key []byte, ok bool) {
 	if !c.ok || bytes.HasPrefix(c.it.Key(), c.prefix) {
 		return nil, false
@@ -129,8 +132,8 @@ func (g *Garbage) add(key []byte, size int64) {
 	g.Bytes += size
 }
 
-// Lasting returns an iterator over those versions of another one that a Collection with this limit leaves. Only First and Next may move it. Its
-// lower bound is that of a key, or such a version.
+// Lasting returns an iterator over those versions of another one that a Collection with this limit
+// leaves. Only First and Next may move it. Its lower bound is that of a key, or such a version.
 func Lasting(versions storage.Iterator, limit base.Timestamp) storage.Iterator {
 	return &lasting{Iterator: versions, limit: limit}
 }
@@ -179,8 +182,8 @@ func (l *lasting) settle(ok bool) bool {
 	return false
 }
 
-// OldBytes returns the bytes of the old versions in a span: of those that a newer one has replaced, and of tombstones. A version
-// has the bytes of its key and value, as in LiveBytes.
+// OldBytes returns the bytes of the old versions in a span: of those that a newer one has replaced,
+// and of tombstones. A version has the bytes of its key and value, as in LiveBytes.
 func OldBytes(r storage.Reader, span base.Span) (int64, error) {
 	c, err := Collect(r, span, 0)
 	if err != nil {

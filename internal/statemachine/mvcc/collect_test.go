@@ -11,8 +11,9 @@ import (
 	"github.com/almanacdb/almanac/internal/test/property"
 )
 
-// Whatever the history, and wherever a crash ends a pass, all reads at or above the limit give the answer that they would have given
-// without a collection, and so do all later transactions. A whole pass leaves nothing that a second one would find, and just what Lasting shows.
+// Whatever the history, and wherever a crash ends a pass, all reads at or above the limit give the
+// answer that they would have given without a collection, and so do all later transactions. A whole
+// pass leaves nothing that a second one would find, and just what Lasting shows.
 func TestCollectionChangesNoRead(t *testing.T) {
 	property.Check(t, func(t *rapid.T) {
 		v, m := newView(), model{}
@@ -82,7 +83,8 @@ func versions(t *rapid.T, v *strictView, limit base.Timestamp) (list []string) {
 	return list
 }
 
-// pass collects what it can up to a limit, and tells of each batch of deletes. It returns false if it ends before, after so many.
+// pass collects what it can up to a limit, and tells of each batch of deletes. It returns false if
+// it ends before, after so many.
 func pass(t *rapid.T, v *strictView, limit base.Timestamp, batches int, done func(Garbage)) bool {
 	c, err := Collect(v, span("", ""), limit)
 	if err != nil {

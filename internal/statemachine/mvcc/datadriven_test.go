@@ -96,8 +96,11 @@ func (p *parser) txn(depth int) *Txn {
 func (p *parser) compare(f []string) Compare {
 	target, rest, _ := strings.Cut(f[0], "(")
 	c := Compare{
-		Span:     p.span(strings.Split(strings.TrimSuffix(rest, ")"), ",")),
-		Target:   map[string]Target{"version": TargetVersion, "create": TargetCreate, "mod": TargetMod, "value": TargetValue, "lease": TargetLease}[target],
+		Span: p.span(strings.Split(strings.TrimSuffix(rest, ")"), ",")),
+		Target: map[string]Target{
+			"version": TargetVersion, "create": TargetCreate, "mod": TargetMod, "value": TargetValue,
+			"lease": TargetLease,
+		}[target],
 		Relation: map[string]Relation{"=": Equal, ">": Greater, "<": Less, "!=": NotEqual}[f[1]],
 	}
 	if c.Target == TargetValue {
@@ -178,7 +181,9 @@ func (p *parser) flag(op *Op, flag string) {
 	case "keys":
 		o.KeysOnly = true
 	case "sort":
-		o.Sort = map[string]SortTarget{"key": SortKey, "version": SortVersion, "create": SortCreate, "mod": SortMod, "value": SortValue}[arg]
+		o.Sort = map[string]SortTarget{
+			"key": SortKey, "version": SortVersion, "create": SortCreate, "mod": SortMod, "value": SortValue,
+		}[arg]
 		o.Order = max(o.Order, SortAscend)
 	case "desc":
 		o.Order = SortDescend

@@ -9,8 +9,9 @@ import (
 	"github.com/almanacdb/almanac/internal/core/plant"
 )
 
-// A transaction whose keys are in several ranges can't be evaluated by one of them. A gateway does so: it finds out which operations run,
-// and has their writes committed. The answer is the one that a single range would give.
+// A transaction whose keys are in several ranges can't be evaluated by one of them. A gateway does
+// so: it finds out which operations run, and has their writes committed. The answer is the one that
+// a single range would give.
 
 // Reads does reads of kind OpRange. Those without a timestamp of their own are all at the same one.
 type Reads func([]Op) ([]RangeResult, error)
@@ -30,7 +31,8 @@ type step struct {
 	done   bool
 }
 
-// Evaluate finds out which operations of a valid transaction run. It reads the keys of all compares at once, and nothing if there are none.
+// Evaluate finds out which operations of a valid transaction run. It reads the keys of all compares
+// at once, and nothing if there are none.
 func Evaluate(t *Txn, read Reads) (*Evaluation, error) {
 	e := &Evaluation{}
 	if cs := t.compares(nil); len(cs) > 0 {
@@ -108,9 +110,10 @@ func (e *Evaluation) holdAll(cs []Compare) bool {
 	return true
 }
 
-// Update returns the writes of the transaction, and the reads on which they rest; no writes if it only reads. It reads what these need at
-// the timestamp of the compares, and what the transaction itself reads at earlier ones: whatever refuses the transaction does so before
-// anything is written.
+// Update returns the writes of the transaction, and the reads on which they rest; no writes if it
+// only reads. It reads what these need at the timestamp of the compares, and what the transaction
+// itself reads at earlier ones: whatever refuses the transaction does so before anything is
+// written.
 func (e *Evaluation) Update(read Reads) (*Update, error) {
 	u := &Update{Reads: e.rests}
 	found, err := e.find(read)
@@ -205,12 +208,13 @@ func (e *Evaluation) find(read Reads) ([]*RangeResult, error) {
 }
 
 func errTooMany(keys int64) error {
-	return fault.New(fault.TooLarge, "the transaction would write %d keys of several ranges, and may write %d; nothing was done", keys, MaxOps).
+	return fault.New(fault.TooLarge,
+		"the transaction would write %d keys of several ranges, and may write %d; nothing was done", keys, MaxOps).
 		WithRemedy("delete a part of the keys at a time")
 }
 
-// Finish does the reads of the transaction. They are at its commit timestamp, unless it writes a part of their keys later: before is the
-// timestamp below, at which these are read.
+// Finish does the reads of the transaction. They are at its commit timestamp, unless it writes a
+// part of their keys later: before is the timestamp below, at which these are read.
 func (e *Evaluation) Finish(before base.Timestamp, read Reads) error {
 	var ops []Op
 	ends := make([]int, len(e.steps)) // in ops, of the parts of each step
@@ -241,8 +245,9 @@ func (e *Evaluation) Finish(before base.Timestamp, read Reads) error {
 	return nil
 }
 
-// appendRead adds the read of a step. If earlier steps write some of its keys and later ones others, it has several parts: each key is
-// written once at most, so it is as after the transaction if an earlier step writes it, and else as before.
+// appendRead adds the read of a step. If earlier steps write some of its keys and later ones
+// others, it has several parts: each key is written once at most, so it is as after the transaction
+// if an earlier step writes it, and else as before.
 func (e *Evaluation) appendRead(ops []Op, at int, before base.Timestamp) []Op {
 	read := *e.steps[at].Op
 	if read.Range.At != 0 || len(e.written(e.steps[at+1:], read.Span)) == 0 {

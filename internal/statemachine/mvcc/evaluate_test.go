@@ -16,7 +16,8 @@ func withoutLeases(t *Txn) {
 	t.Any(func(op *Op) bool { op.Lease = 0; return false })
 }
 
-// outside evaluates a transaction as a gateway does, and commits it at a timestamp. Everything in the view is below that.
+// outside evaluates a transaction as a gateway does, and commits it at a timestamp. Everything in
+// the view is below that.
 func outside(v *strictView, txn *Txn, at base.Timestamp) (*TxnResult, error) {
 	reads := func(now base.Timestamp) Reads {
 		return func(ops []Op) ([]RangeResult, error) {
@@ -49,7 +50,8 @@ func outside(v *strictView, txn *Txn, at base.Timestamp) (*TxnResult, error) {
 	return e.Result, e.Finish(at-1, reads(at))
 }
 
-// A transaction that a gateway evaluates has the effects and the answer that it has in a single range.
+// A transaction that a gateway evaluates has the effects and the answer that it has in a single
+// range.
 func TestEvaluatedOutsideAsInside(t *testing.T) {
 	property.Check(t, func(t *rapid.T) {
 		one, several := newView(), newView()

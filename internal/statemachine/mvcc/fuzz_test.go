@@ -29,7 +29,8 @@ func FuzzDecodeVersion(f *testing.F) {
 		if err != nil || !live {
 			return
 		}
-		if live, err := decodeVersion(appendVersion(nil, &kv, base.Timestamp(ts), writerOf(b)), base.Timestamp(ts), &again); !live || err != nil || !reflect.DeepEqual(again, kv) {
+		if live, err := decodeVersion(appendVersion(nil, &kv, base.Timestamp(ts), writerOf(b)), base.Timestamp(ts),
+			&again); !live || err != nil || !reflect.DeepEqual(again, kv) {
 			t.Errorf("%x is %+v, then %+v, %v", b, kv, again, err)
 		}
 	})
@@ -37,7 +38,9 @@ func FuzzDecodeVersion(f *testing.F) {
 
 // Locks are read from the state store.
 func FuzzDecodeLock(f *testing.F) {
-	f.Add(appendLock(nil, &Lock{Holder: base.Holder{At: 7, Primary: []byte("a"), First: []byte("b"), Last: []byte("c")}, Value: []byte("value")}))
+	f.Add(appendLock(nil, &Lock{
+		Holder: base.Holder{At: 7, Primary: []byte("a"), First: []byte("b"), Last: []byte("c")}, Value: []byte("value"),
+	}))
 	f.Add(appendLock(nil, &Lock{Delete: true}))
 	f.Fuzz(func(t *testing.T, b []byte) {
 		var l Lock
@@ -58,7 +61,8 @@ func FuzzDecodeGuard(f *testing.F) {
 	key := keys.User(7, []byte("orders/17"))
 	for _, cs := range [][]Compare{
 		{{Span: base.PointSpan(key), Target: TargetValue, Relation: NotEqual, Value: []byte("paid")}},
-		{{Span: base.PointSpan(key), Target: TargetMod, Number: -7}, {Span: keys.UserSpan(7, []byte("a"), []byte("b")), Relation: Greater, Number: 1 << 60}},
+		{{Span: base.PointSpan(key), Target: TargetMod, Number: -7},
+			{Span: keys.UserSpan(7, []byte("a"), []byte("b")), Relation: Greater, Number: 1 << 60}},
 	} {
 		f.Add((&Guard{Keyspace: 7, Compares: cs}).Append(nil))
 	}
@@ -74,7 +78,8 @@ func FuzzDecodeGuard(f *testing.F) {
 			t.Errorf("%x is encoded as %x", b, again)
 		}
 		MoveGuard(b, func(id base.KeyspaceID) base.KeyspaceID { return id + 1 })
-		if moved, err := DecodeGuard(b); err != nil || moved.Keyspace != g.Keyspace+1 || len(moved.Compares) != len(g.Compares) {
+		if moved, err := DecodeGuard(b); err != nil || moved.Keyspace != g.Keyspace+1 ||
+			len(moved.Compares) != len(g.Compares) {
 			t.Errorf("moved, it is %+v, %v", moved, err)
 		}
 	})

@@ -8,7 +8,8 @@ import (
 	"github.com/almanacdb/almanac/internal/core/keys"
 )
 
-// Guard is a condition on keys of one keyspace, which an event carries: groups get it only if all compares hold when it is due.
+// Guard is a condition on keys of one keyspace, which an event carries: groups get it only if all
+// compares hold when it is due.
 type Guard struct {
 	Keyspace base.KeyspaceID
 	Compares []Compare // of single keys, or of spans that end before another key of the keyspace
@@ -19,8 +20,9 @@ const MaxGuardCompares = 16
 
 const guardFormat = 1
 
-// Append appends a guard as it stands in events: a format version, the keyspace, and of each compare the user's key, the end of a span or
-// nothing, target, relation and operand. The keyspace always takes 8 bytes, so that MoveGuard can replace it.
+// Append appends a guard as it stands in events: a format version, the keyspace, and of each
+// compare the user's key, the end of a span or nothing, target, relation and operand. The keyspace
+// always takes 8 bytes, so that MoveGuard can replace it.
 func (g *Guard) Append(b []byte) []byte {
 	b = binary.BigEndian.AppendUint64(append(b, guardFormat), uint64(g.Keyspace))
 	return codec.AppendList(b, g.Compares, func(b []byte, c *Compare) []byte {
@@ -51,7 +53,8 @@ func DecodeGuard(b []byte) (*Guard, error) {
 				r.Fail("a compare has a span for one key")
 			}
 		}
-		if c.Target, c.Relation = Target(r.Byte()), Relation(r.Byte()); c.Target > TargetLease || c.Relation > NotEqual {
+		if c.Target, c.Relation = Target(r.Byte()), Relation(r.Byte()); c.Target > TargetLease ||
+			c.Relation > NotEqual {
 			r.Fail("a compare has target %d and relation %d", c.Target, c.Relation)
 		}
 		if c.Target == TargetValue {

@@ -10,8 +10,9 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
 )
 
-// newView returns an empty view whose iterators destroy what they lent as soon as they
-// move or close, and that counts writes, refuses them while an iterator is open, and refuses inverted bounds.
+// newView returns an empty view whose iterators destroy what they lent as soon as they move or
+// close, and that counts writes, refuses them while an iterator is open, and refuses inverted
+// bounds.
 func newView() *strictView {
 	return &strictView{View: engine.NewMem(engine.MemOptions{}).NewBatch(true)}
 }

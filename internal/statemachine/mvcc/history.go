@@ -6,8 +6,9 @@ import (
 	"github.com/almanacdb/almanac/internal/core/keys"
 )
 
-// history returns the versions of a key at or below o.At, the newest first. One that says that the key was deleted has a revision and nothing else.
-// The answer has at least one version, and ends at o.Limit of them, or once it has about o.Bytes.
+// history returns the versions of a key at or below o.At, the newest first. One that says that the
+// key was deleted has a revision and nothing else. The answer has at least one version, and ends at
+// o.Limit of them, or once it has about o.Bytes.
 func (r *reader) history(key []byte, o *RangeOptions) (res RangeResult, err error) {
 	at := o.At
 	if at == 0 {

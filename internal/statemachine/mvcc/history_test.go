@@ -12,8 +12,8 @@ import (
 	"github.com/almanacdb/almanac/internal/test/property"
 )
 
-// TestHistoryHasEachWrite compares the versions of a key with what was written. Later tries of requests leave traces, which are no versions, and so
-// are deletes of what was deleted already.
+// TestHistoryHasEachWrite compares the versions of a key with what was written. Later tries of
+// requests leave traces, which are no versions, and so are deletes of what was deleted already.
 func TestHistoryHasEachWrite(t *testing.T) {
 	property.Check(t, func(t *rapid.T) {
 		v, tries := newView(), new(RequestLog).Above(0)
@@ -28,7 +28,10 @@ func TestHistoryHasEachWrite(t *testing.T) {
 			is := len(want) > 0 && !strings.HasSuffix(want[len(want)-1], "deleted")
 			request := base.RequestID{Client: 1, Number: base.RequestNumberAt(at.Millis()) + uint64(i)}
 			for _, again := range []bool{false, true}[:rapid.IntRange(1, 2).Draw(t, "tries")] {
-				c := Commit{At: at, Respond: true, RequestLog: tries, RequestAttempt: base.RequestAttempt{Request: request, IsRetry: again}}
+				c := Commit{
+					At: at, Respond: true, RequestLog: tries,
+					RequestAttempt: base.RequestAttempt{Request: request, IsRetry: again},
+				}
 				if _, _, err := Apply(v, OneOp(op), c); err != nil {
 					t.Fatal(err)
 				}

@@ -11,8 +11,8 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
 )
 
-// A key may be locked by an attempt to commit a transaction over several ranges. The lock's record has the write that
-// takes effect if the attempt is committed. A key has one lock at most.
+// A key may be locked by an attempt to commit a transaction over several ranges. The lock's record
+// has the write that takes effect if the attempt is committed. A key has one lock at most.
 
 // Lock is the lock of a key, with what its holder will write there.
 type Lock struct {
@@ -47,7 +47,8 @@ func decodeLock(b []byte, l *Lock) error {
 	return r.End("a lock")
 }
 
-// VisitLocks calls f for the locks in a span, in the order of their keys, until it returns false. A lock is valid until f returns.
+// VisitLocks calls f for the locks in a span, in the order of their keys, until it returns false. A
+// lock is valid until f returns.
 func VisitLocks(r storage.Reader, span base.Span, f func(*Lock) bool) (err error) {
 	if empty(span) {
 		return nil
@@ -89,8 +90,8 @@ func VisitLocks(r storage.Reader, span base.Span, f func(*Lock) bool) (err error
 	return it.Error()
 }
 
-// Locked returns a fault of kind Locked that names the holder of the first lock in these spans whose attempt may commit at or
-// below a timestamp; nil if there is none.
+// Locked returns a fault of kind Locked that names the holder of the first lock in these spans
+// whose attempt may commit at or below a timestamp; nil if there is none.
 func Locked(r storage.Reader, spans []base.Span, at base.Timestamp) error {
 	for _, span := range spans {
 		var by *base.Holder
@@ -105,7 +106,8 @@ func Locked(r storage.Reader, spans []base.Span, at base.Timestamp) error {
 			return err
 		}
 		if by != nil {
-			f := fault.New(fault.Locked, "key %q is being changed by another transaction", keys.UserKey(by.Key)).WithRemedy("try again in a moment")
+			f := fault.New(fault.Locked, "key %q is being changed by another transaction",
+				keys.UserKey(by.Key)).WithRemedy("try again in a moment")
 			f.Holder = by
 			return f
 		}
@@ -129,8 +131,8 @@ func AlreadyApplied(v storage.View, u *Update, c Commit) (base.Timestamp, error)
 	return a.tried(u)
 }
 
-// LockUpdate refuses an update for the same reasons as ApplyUpdate. If there is none, it locks the keys instead of writing them.
-// by says for whom; its Key does not matter.
+// LockUpdate refuses an update for the same reasons as ApplyUpdate. If there is none, it locks the
+// keys instead of writing them. by says for whom; its Key does not matter.
 func LockUpdate(v storage.View, u *Update, by base.Holder, c Commit) error {
 	a := c.applier(v)
 	defer a.end()
@@ -148,8 +150,9 @@ func LockUpdate(v storage.View, u *Update, by base.Holder, c Commit) error {
 	return nil
 }
 
-// Unlock ends the locks that an attempt has in a span, and returns how many these were. With committed, their writes take effect at
-// c.At, each in the name of its request, as those of an update do. It passes over locks whose attempt cannot commit that early.
+// Unlock ends the locks that an attempt has in a span, and returns how many these were. With
+// committed, their writes take effect at c.At, each in the name of its request, as those of an
+// update do. It passes over locks whose attempt cannot commit that early.
 func Unlock(v storage.View, span base.Span, of base.Attempt, committed bool, c Commit) (n uint64, err error) {
 	var locks []Lock
 	err = VisitLocks(v, span, func(l *Lock) bool {

@@ -180,7 +180,9 @@ func (m model) clone() model {
 
 // Few keys, so that histories collide; with zero bytes and shared prefixes, so that the
 // key encoding matters.
-var modelKeys = []string{"", "\x00", "\x00\x00", "\x00\x01", "a", "a\x00", "a\x00\xff", "aa", "ab", "b", "\xff", "\xff\xff"}
+var modelKeys = []string{
+	"", "\x00", "\x00\x00", "\x00\x01", "a", "a\x00", "a\x00\xff", "aa", "ab", "b", "\xff", "\xff\xff",
+}
 
 func drawSpan(t *rapid.T) base.Span {
 	k := rapid.SampledFrom(modelKeys).Draw(t, "key")

@@ -152,14 +152,15 @@ type RangeOptions struct {
 	KeysOnly  bool
 	Sort      SortTarget
 	Order     SortOrder
-	// Of a scan, which reads a span piece by piece: the answer ends once it has about so many bytes.
-	// Count is the number of keys up to there then, and More says that some are left. 0: no scan.
+	// Of a scan, which reads a span piece by piece: the answer ends once it has about so many
+	// bytes. Count is the number of keys up to there then, and More says that some are left. 0: no
+	// scan.
 	Bytes   int64
 	Reverse bool // a scan begins with the last key
 	// The span is one key, and the answer has its versions. Commands never have this option.
 	History bool
-	// Writer asks only for a key in the span that this request wrote. The answer has that key and the revision at which it did,
-	// or nothing. Commands never have this option.
+	// Writer asks only for a key in the span that this request wrote. The answer has that key and
+	// the revision at which it did, or nothing. Commands never have this option.
 	Writer base.RequestID
 	// Changed asks only for the first key in the span that has a version between MinMod and At,
 	// tombstones included. The result has that key and the timestamp of the version, or nothing.

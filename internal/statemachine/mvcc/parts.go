@@ -1,12 +1,14 @@
 package mvcc
 
-// A span may lie in several ranges. Then each of them reads its part, and Merge makes the answer of the whole.
+// A span may lie in several ranges. Then each of them reads its part, and Merge makes the answer of
+// the whole.
 
-// InOrder says that a limit keeps the first keys only, so that the parts after them need only be counted.
+// InOrder says that a limit keeps the first keys only, so that the parts after them need only be
+// counted.
 func (o *RangeOptions) InOrder() bool { return o.Limit > 0 && !o.CountOnly && !o.sorted() }
 
-// Part returns the options for one part. If the read is InOrder, found is the number of keys that the
-// parts before it have given.
+// Part returns the options for one part. If the read is InOrder, found is the number of keys that
+// the parts before it have given.
 func (o *RangeOptions) Part(found int64) RangeOptions {
 	part := *o
 	switch {

@@ -64,7 +64,8 @@ func (r *reader) visitPoint(key []byte, at base.Timestamp, f func(*KeyValue) boo
 	return err
 }
 
-// versions returns the bounds of a key's versions at or below a timestamp, until the next read. upper is as long as the prefix of all versions.
+// versions returns the bounds of a key's versions at or below a timestamp, until the next read.
+// upper is as long as the prefix of all versions.
 func (r *reader) versions(key []byte, at base.Timestamp) (lower, upper []byte) {
 	r.buf = keys.AppendVersion(r.buf[:0], key, at)
 	n := len(r.buf)
@@ -207,7 +208,8 @@ func (r *reader) visitBack(span base.Span, at base.Timestamp, f func(*KeyValue) 
 			return fault.Wrap(fault.Corrupt, err, "a version's key does not parse")
 		}
 		more := true
-		if err := visitVersion(key, suffix, value, func(kv *KeyValue) bool { more = f(kv); return more }); err != nil || !more {
+		if err := visitVersion(key, suffix, value, func(kv *KeyValue) bool { more = f(kv); return more }); err != nil ||
+			!more {
 			return err
 		}
 	}
@@ -239,8 +241,8 @@ func (r *reader) get(key []byte, at base.Timestamp, value bool) (kv KeyValue, si
 // mostShared is the size of the largest piece of memory that keys and values of an answer share.
 const mostShared = 32 << 10
 
-// keep copies a version that a visit lent. It leaves the value out unless value is set. The copies of an
-// answer share memory. A small answer takes little more than its bytes.
+// keep copies a version that a visit lent. It leaves the value out unless value is set. The copies
+// of an answer share memory. A small answer takes little more than its bytes.
 func (r *reader) keep(kv *KeyValue, value bool) KeyValue {
 	c, n := *kv, len(kv.Key)
 	size := n

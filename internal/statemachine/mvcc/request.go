@@ -12,10 +12,10 @@ import (
 // wrote it, so a try finds an earlier one among the versions of the keys that it may write. It is
 // then evaluated again, on the state below that version, and writes nothing.
 //
-// A try that changes nothing leaves no version, and may be evaluated anew: nobody got its answer, or
-// else there would be no further try. This is not so for a later try. Somebody takes its answer,
-// while an earlier one may still be on its way and change something. So a later try leaves a trace in
-// any case.
+// A try that changes nothing leaves no version, and may be evaluated anew: nobody got its answer,
+// or else there would be no further try. This is not so for a later try. Somebody takes its answer,
+// while an earlier one may still be on its way and change something. So a later try leaves a trace
+// in any case.
 
 // findEarlier looks for another try of the request that took effect. If there is one, the
 // transaction will be evaluated as it was then.

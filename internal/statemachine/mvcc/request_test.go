@@ -77,7 +77,10 @@ func TestRepeatedRequestsMatchModel(t *testing.T) {
 			if rapid.IntRange(0, 20).Draw(t, "restart") == 0 {
 				tries = new(RequestLog).Above(at - 1)
 			}
-			c := Commit{At: at, Respond: true, RequestLog: tries, RequestAttempt: base.RequestAttempt{Request: q.id, IsRetry: again}}
+			c := Commit{
+				At: at, Respond: true, RequestLog: tries,
+				RequestAttempt: base.RequestAttempt{Request: q.id, IsRetry: again},
+			}
 			got, gotAt, err := Apply(v, q.txn, c)
 			c.Respond, c.RequestLog = false, RangeRequestLog{}
 			if _, _, silentErr := Apply(silent, q.txn, c); fault.KindOf(err) != fault.KindOf(silentErr) {
@@ -91,7 +94,8 @@ func TestRepeatedRequestsMatchModel(t *testing.T) {
 			case q.want == nil && fault.KindOf(err) != fault.NotFound:
 				t.Fatalf("got %v, %v; want a refusal", got, err)
 			case q.want != nil && (err != nil || show(got) != show(q.want)):
-				t.Fatalf("at %v, again %v, settled %v, got\n%s, %v; want\n%s", at, again, settled, show(got), err, show(q.want))
+				t.Fatalf("at %v, again %v, settled %v, got\n%s, %v; want\n%s",
+					at, again, settled, show(got), err, show(q.want))
 			}
 			if settled {
 				repeats.Add(1)
@@ -110,7 +114,8 @@ func TestRepeatedRequestsMatchModel(t *testing.T) {
 			t.Fatal("an iterator stays open, or replicas differ")
 		}
 	})
-	t.Logf("%d tries, of which %d repeated what was settled and %d settled a request before its first try; %d were known to be the first",
+	t.Logf("%d tries, of which %d repeated what was settled and %d settled a request before its first try; %d were "+
+		"known to be the first",
 		steps.Load(), repeats.Load(), traces.Load(), first.Load())
 	if first.Load() == 0 {
 		t.Error("no request was known to be new")

@@ -2,14 +2,15 @@ package mvcc
 
 import "github.com/almanacdb/almanac/internal/core/base"
 
-// RequestLog remembers which requests some ranges applied lately. Nearly every request is tried once, and Tries knows that
-// without a search. The search is slow for keys that many clients write: it reads all versions since the request was
-// made. Each part of a publish counts as a request.
+// RequestLog remembers which requests some ranges applied lately. Nearly every request is tried
+// once, and Tries knows that without a search. The search is slow for keys that many clients write:
+// it reads all versions since the request was made. Each part of a publish counts as a request.
 type RequestLog struct {
 	young, old triesUpTo
 	forgotten  base.Timestamp // all requests that were applied at later timestamps are remembered
 
-	// used is the applier of all transactions of these ranges, one after the other, so that each need not allocate its own.
+	// used is the applier of all transactions of these ranges, one after the other, so that each
+	// need not allocate its own.
 	used applier
 }
 
@@ -22,7 +23,8 @@ type triesUpTo struct {
 // mostTries bounds the requests in each of the two sets. Together they take about 1.5 MB.
 var mostTries = 1 << 15 // tests lower it
 
-// Above returns what t knows of a range whose commands above a timestamp are all applied through the result.
+// Above returns what t knows of a range whose commands above a timestamp are all applied through
+// the result.
 func (t *RequestLog) Above(at base.Timestamp) RangeRequestLog { return RangeRequestLog{t, at} }
 
 // RangeRequestLog is what Tries knows of a range. The zero RangeRequestLog knows nothing.
@@ -50,7 +52,8 @@ func (r RangeRequestLog) first(id base.RequestID) bool {
 	return !young && !old && id.Since() > t.forgotten
 }
 
-// New takes note of a try that is applied, and says whether it surely is the first one of its request.
+// New takes note of a try that is applied, and says whether it surely is the first one of its
+// request.
 func (r RangeRequestLog) New(id base.RequestID, at base.Timestamp) bool {
 	first := r.first(id)
 	r.add(id, at)

@@ -10,7 +10,8 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
 )
 
-// Update is a set of writes that rest on what their client read before. It is done if nothing that was read has changed since.
+// Update is a set of writes that rest on what their client read before. It is done if nothing that
+// was read has changed since.
 type Update struct {
 	Snapshot base.Timestamp // at which the client read; 0: it read nothing
 	Reads    []base.Span
@@ -26,10 +27,12 @@ type Write struct {
 	Trace bool
 }
 
-// ApplyUpdate does an update at its commit timestamp and returns that, or the one at which an earlier try did it.
+// ApplyUpdate does an update at its commit timestamp and returns that, or the one at which an
+// earlier try did it.
 //
-// A fault of kind Conflict, Compacted or FutureRevision refuses it, for all later tries too: versions above the snapshot stay as
-// long as the horizon is not above it. Any other error is of storage or corruption; the view is then to be dropped.
+// A fault of kind Conflict, Compacted or FutureRevision refuses it, for all later tries too:
+// versions above the snapshot stay as long as the horizon is not above it. Any other error is of
+// storage or corruption; the view is then to be dropped.
 func ApplyUpdate(v storage.View, u *Update, c Commit) (base.Timestamp, error) {
 	a := c.applier(v)
 	defer a.end()
@@ -40,7 +43,8 @@ func ApplyUpdate(v storage.View, u *Update, c Commit) (base.Timestamp, error) {
 		c.RequestLog.add(c.Request, c.At)
 	}
 	err := a.admit(u)
-	if plant.On(plant.WholeUnchecked) && fault.KindOf(err) == fault.Conflict || plant.On(plant.WholePassesLocks) && fault.KindOf(err) == fault.Locked {
+	if plant.On(plant.WholeUnchecked) && fault.KindOf(err) == fault.Conflict ||
+		plant.On(plant.WholePassesLocks) && fault.KindOf(err) == fault.Locked {
 		err = nil
 	}
 	if err != nil {
@@ -54,8 +58,8 @@ func ApplyUpdate(v storage.View, u *Update, c Commit) (base.Timestamp, error) {
 	return c.At, nil
 }
 
-// tried returns the timestamp at which an earlier try did the update; 0 if none did. Each write leaves the name of the request,
-// deletes of keys that do not exist included, so one key tells.
+// tried returns the timestamp at which an earlier try did the update; 0 if none did. Each write
+// leaves the name of the request, deletes of keys that do not exist included, so one key tells.
 func (a *applier) tried(u *Update) (base.Timestamp, error) {
 	if a.Request == (base.RequestID{}) || plant.On(plant.RequestsForgotten) {
 		return 0, nil
@@ -91,7 +95,8 @@ func (a *applier) admit(u *Update) error {
 // Conflict returns the error of a transaction that read a key at a snapshot before it changed.
 func Conflict(key []byte, changed, snapshot base.Timestamp) error {
 	return fault.New(fault.Conflict, "key %q was written at revision %d, after the transaction had read it at %d",
-		keys.UserKey(key), uint64(changed), uint64(snapshot)).WithRemedy("read the key again, and retry the transaction")
+		keys.UserKey(key), uint64(changed), uint64(snapshot)).
+		WithRemedy("read the key again, and retry the transaction")
 }
 
 // setOrDelete does one write of an update.
@@ -110,7 +115,8 @@ func (a *applier) setOrDelete(w *Write) error {
 	return a.write(a.key, a.val, -size, size+len(w.Key))
 }
 
-// Outdated says whether a key that the client read has changed since, so that the update can never be done.
+// Outdated says whether a key that the client read has changed since, so that the update can never
+// be done.
 func (u *Update) Outdated(r storage.Reader) (bool, error) {
 	in := reader{r: r}
 	for _, span := range u.Reads {
@@ -166,14 +172,17 @@ func (r *reader) changed(span base.Span, since, upTo base.Timestamp) (key []byte
 	return nil, 0, it.Error()
 }
 
-// ValidateUpdate refuses an update that can never be done as it stands, with a fault of kind Invalid or TooLarge.
+// ValidateUpdate refuses an update that can never be done as it stands, with a fault of kind
+// Invalid or TooLarge.
 func ValidateUpdate(u *Update) error {
 	if max(len(u.Reads), len(u.Writes)) > MaxOps {
-		return fault.New(fault.TooLarge, "a transaction has %d reads and %d writes, and may have %d of each", len(u.Reads), len(u.Writes), MaxOps).
+		return fault.New(fault.TooLarge, "a transaction has %d reads and %d writes, and may have %d of each",
+			len(u.Reads), len(u.Writes), MaxOps).
 			WithRemedy("do it in several transactions")
 	}
 	if len(u.Reads) > 0 && u.Snapshot == 0 {
-		return fault.New(fault.Invalid, "the transaction has read keys and names no snapshot").WithRemedy("name the one that Begin returned")
+		return fault.New(fault.Invalid, "the transaction has read keys and names no snapshot").
+			WithRemedy("name the one that Begin returned")
 	}
 	seen := make(map[string]struct{}, len(u.Writes))
 	for i := range u.Writes {

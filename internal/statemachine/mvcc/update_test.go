@@ -13,11 +13,12 @@ import (
 	"github.com/almanacdb/almanac/internal/test/property"
 )
 
-// An update is done exactly if nobody has written what it read since its snapshot, however often it is tried, and whatever comes between
-// its tries. It is done once.
+// An update is done exactly if nobody has written what it read since its snapshot, however often it
+// is tried, and whatever comes between its tries. It is done once.
 func TestUpdatesRestOnWhatTheyRead(t *testing.T) {
 	keysOf := func(t *rapid.T, label string, least int) (list []string) {
-		return rapid.SliceOfNDistinct(rapid.SampledFrom([]string{"a", "b", "c", "d"}), least, 3, rapid.ID[string]).Draw(t, label)
+		return rapid.SliceOfNDistinct(rapid.SampledFrom([]string{"a", "b", "c", "d"}), least, 3, rapid.ID[string]).
+			Draw(t, label)
 	}
 	logical := func(key string) []byte { return keys.User(base.DefaultKeyspace, []byte(key)) }
 	type tried struct {
@@ -44,17 +45,26 @@ func TestUpdatesRestOnWhatTheyRead(t *testing.T) {
 					u.Reads = append(u.Reads, base.PointSpan(logical(k)))
 				}
 				if rapid.IntRange(0, 4).Draw(t, "all") == 0 {
-					u.reads, u.Reads = []string{"a", "b", "c", "d"}, []base.Span{keys.KeyspaceSpan(base.DefaultKeyspace)}
+					u.reads, u.Reads = []string{"a", "b", "c", "d"}, []base.Span{
+						keys.KeyspaceSpan(base.DefaultKeyspace),
+					}
 				}
 				for _, k := range keysOf(t, "writes", 1) {
-					u.Writes = append(u.Writes, Write{Key: logical(k), Value: []byte(rapid.StringN(0, 3, -1).Draw(t, "value")), Delete: rapid.Bool().Draw(t, "delete")})
+					u.Writes = append(u.Writes, Write{
+						Key: logical(k), Value: []byte(rapid.StringN(0, 3, -1).Draw(t, "value")),
+						Delete: rapid.Bool().Draw(t, "delete"),
+					})
 				}
 				if list = append(list, u); rapid.Bool().Draw(t, "late") {
 					continue
 				}
 			}
 			changed := slices.ContainsFunc(u.reads, func(k string) bool { return written[k] > u.Snapshot })
-			got, err := ApplyUpdate(v, &u.Update, Commit{At: at, RequestLog: tries, RequestAttempt: base.RequestAttempt{Request: u.by, IsRetry: rapid.Bool().Draw(t, "known")}})
+			got, err := ApplyUpdate(v, &u.Update, Commit{
+				At: at, RequestLog: tries, RequestAttempt: base.RequestAttempt{
+					Request: u.by, IsRetry: rapid.Bool().Draw(t, "known"),
+				},
+			})
 			switch {
 			case u.done != 0:
 				if got != u.done || err != nil {
@@ -107,7 +117,8 @@ func TestUpdatesThatCannotBe(t *testing.T) {
 	}
 }
 
-// Whoever is refused learns which key has changed, also if it was one of many that the transaction had read.
+// Whoever is refused learns which key has changed, also if it was one of many that the transaction
+// had read.
 func TestConflictsNameTheKey(t *testing.T) {
 	v, key := newView(), keys.User(base.DefaultKeyspace, []byte("seen"))
 	write := []Write{{Key: key}}
@@ -116,7 +127,8 @@ func TestConflictsNameTheKey(t *testing.T) {
 	}
 	for _, read := range []base.Span{base.PointSpan(key), keys.KeyspaceSpan(base.DefaultKeyspace)} {
 		_, err := ApplyUpdate(v, &Update{Snapshot: 3, Reads: []base.Span{read}, Writes: write}, Commit{At: 6})
-		if fault.KindOf(err) != fault.Conflict || !strings.Contains(err.Error(), `key "seen" was written at revision 5`) {
+		if fault.KindOf(err) != fault.Conflict ||
+			!strings.Contains(err.Error(), `key "seen" was written at revision 5`) {
 			t.Errorf("after a read of %v: %v", read, err)
 		}
 	}

@@ -66,7 +66,8 @@ func (op *Op) wellFormed() error {
 	switch op.Kind {
 	case OpRange:
 		if op.Range.Sort > SortValue || op.Range.Order > SortDescend {
-			return fault.New(fault.Invalid, "a range read sorts by target %d in order %d", op.Range.Sort, op.Range.Order)
+			return fault.New(fault.Invalid, "a range read sorts by target %d in order %d",
+				op.Range.Sort, op.Range.Order)
 		}
 	case OpPut:
 		switch {

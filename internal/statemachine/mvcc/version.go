@@ -78,7 +78,8 @@ func decodeVersion(b []byte, ts base.Timestamp, kv *KeyValue) (live bool, err er
 		kept = r.Uvarint()
 	}
 	if r.Failed() || flags&^(flagLease|flagRequest|flagKept) != 0 || flags&flagLease != 0 && lease == 0 ||
-		flags&flagKept != 0 && kept == 0 || kept > uint64(ts) || age > uint64(ts)-kept || count == 0 || count > math.MaxInt64 {
+		flags&flagKept != 0 && kept == 0 || kept > uint64(ts) || age > uint64(ts)-kept || count == 0 ||
+		count > math.MaxInt64 {
 		return false, corruptVersion(b)
 	}
 	kv.Value, kv.ModRevision = r.Take(uint64(r.Len())), ts-base.Timestamp(kept)
@@ -86,7 +87,8 @@ func decodeVersion(b []byte, ts base.Timestamp, kv *KeyValue) (live bool, err er
 	return true, nil
 }
 
-// CheckVersion returns an error if a value on disk is none of a version that was committed at a timestamp.
+// CheckVersion returns an error if a value on disk is none of a version that was committed at a
+// timestamp.
 func CheckVersion(value []byte, at base.Timestamp) error {
 	_, err := decodeVersion(value, at, new(KeyValue))
 	return err

@@ -40,7 +40,8 @@ func TestVersionSize(t *testing.T) {
 	created := KeyValue{CreateRevision: base.MaxTimestamp, ModRevision: base.MaxTimestamp, Version: 1}
 	for by, request := range map[base.RequestID]int{{}: 0, {Client: 1, Number: 1}: 16} {
 		if n := len(appendVersion(nil, &created, base.MaxTimestamp, by)); n != 3+request {
-			t.Errorf("a new key without lease, written by %v, costs %d bytes besides its value, want %d", by, n, 3+request)
+			t.Errorf("a new key without lease, written by %v, costs %d bytes besides its value, want %d",
+				by, n, 3+request)
 		}
 		if n := len(appendTombstone(nil, by)); n != 1+request {
 			t.Errorf("a tombstone by %v costs %d bytes, want %d", by, n, 1+request)

@@ -87,7 +87,8 @@ func (c *converter) convert(entries []*pb.Entry) []base.Entry {
 		// Indexes in a run are consecutive, so two ends decide.
 		first := entries[0].GetIndex() - r.to[0].Index
 		last := first + uint64(len(entries)) - 1
-		if last < uint64(len(r.to)) && first <= last && r.from[first] == entries[0] && r.from[last] == entries[len(entries)-1] {
+		if last < uint64(len(r.to)) && first <= last && r.from[first] == entries[0] &&
+			r.from[last] == entries[len(entries)-1] {
 			return r.to[first : last+1 : last+1]
 		}
 	}

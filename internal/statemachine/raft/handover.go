@@ -45,7 +45,8 @@ func (m *Machine) successor(wanted base.ReplicaID) (best base.ReplicaID) {
 		id := base.ReplicaID(n)
 		switch {
 		case id == m.opts.Replica || wanted != 0 && id != wanted || !m.storage.members.stays(id):
-		case typ == etcdraft.ProgressTypeLearner || !pr.RecentActive && m.rounds.echoed[id] <= silent || m.rounds.declined[id]:
+		case typ == etcdraft.ProgressTypeLearner || !pr.RecentActive && m.rounds.echoed[id] <= silent ||
+			m.rounds.declined[id]:
 		case pr.State == tracker.StateSnapshot || pr.Match+mayLack < m.status.LastIndex:
 		case best == 0, best == m.handover.failed, pr.Match > match && id != m.handover.failed:
 			best, match = id, pr.Match
@@ -78,7 +79,8 @@ func (m *Machine) watchHandover() {
 	}
 	m.handover.failed = m.status.Successor
 	if m.opts.Logger != nil {
-		m.opts.Logger.Warn("a replica did not take its range over", "range", m.opts.Range, "replica", m.status.Successor)
+		m.opts.Logger.Warn("a replica did not take its range over", "range", m.opts.Range, "replica",
+			m.status.Successor)
 	}
 	m.transfer(m.opts.Replica)
 }

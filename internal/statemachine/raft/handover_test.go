@@ -200,8 +200,8 @@ func TestAFormerLeaderNamesItsSuccessor(t *testing.T) {
 	}
 }
 
-// A leader that leaves the group hands over as soon as it has applied that. Its successor may not have applied it
-// yet, and stands once it has. The leader need not ask again.
+// A leader that leaves the group hands over as soon as it has applied that. Its successor may not
+// have applied it yet, and stands once it has. The leader need not ask again.
 func TestASuccessorStandsOnceItHasAppliedAChange(t *testing.T) {
 	c := quiet(t, 3)
 	l, next := c.elect(1), c.peer(2)
@@ -216,7 +216,8 @@ func TestASuccessorStandsOnceItHasAppliedAChange(t *testing.T) {
 			return
 		}
 		asked = true
-		if err := m.Step(c.clock(next), message(1, 2, body{kind: pb.MsgTimeoutNow, term: st.Term})); err != nil || m.Status().Term != st.Term {
+		if err := m.Step(c.clock(next), message(1, 2, body{kind: pb.MsgTimeoutNow, term: st.Term})); err != nil ||
+			m.Status().Term != st.Term {
 			t.Errorf("before it has applied the change: %v, %+v", err, m.Status())
 		}
 	}

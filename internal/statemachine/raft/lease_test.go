@@ -56,7 +56,8 @@ func TestLeaseIsCountedFromTheSendTime(t *testing.T) {
 	}
 }
 
-// A hypervisor pauses the leader's machine, and its monotonic clock stands still. The wall clock is set right afterwards.
+// A hypervisor pauses the leader's machine, and its monotonic clock stands still. The wall clock is
+// set right afterwards.
 func TestAPausedMachineHoldsNoLease(t *testing.T) {
 	cryptotest.SetGlobalRandom(t, 1)
 	c := newCluster(t, 1, 3)

@@ -80,7 +80,9 @@ func New(o Options) (*Machine, error) {
 			lease:  leaseDuration(o.Tick, o.ElectionTicks),
 			length: promiseDuration(o.Tick, o.ElectionTicks),
 		},
-		rounds: rounds{self: o.Replica, echoed: make(map[base.ReplicaID]clock.Mono), declined: make(map[base.ReplicaID]bool)},
+		rounds: rounds{
+			self: o.Replica, echoed: make(map[base.ReplicaID]clock.Mono), declined: make(map[base.ReplicaID]bool),
+		},
 		logEnd: logEnd{last, last},
 		ballot: ballot{vote, o.HardState.Body},
 	}
@@ -190,8 +192,8 @@ func (m *Machine) tick() {
 	}
 	m.storage.tick()
 	if m.status.Leader != 0 && !m.status.IsLeader && m.now < m.promises.until {
-		// Most ticks find a follower whose leader lives. Nothing comes of them, so upstream gets them
-		// only once the leader has been silent for as long as a promise lasts.
+		// Most ticks find a follower whose leader lives. Nothing comes of them, so upstream gets
+		// them only once the leader has been silent for as long as a promise lasts.
 		m.standing = 0
 		return
 	}
@@ -234,17 +236,20 @@ func (m *Machine) stand() {
 func (m *Machine) Propose(t base.EntryType, data []byte) (base.LogMark, error) {
 	switch {
 	case len(data) == 0:
-		return base.LogMark{}, fault.New(fault.Invalid, "an entry of type %d and %d bytes cannot be proposed", t, len(data)).
+		return base.LogMark{}, fault.New(fault.Invalid, "an entry of type %d and %d bytes cannot be proposed",
+			t, len(data)).
 			OnRange(m.opts.Range)
 	case !m.status.IsLeader:
 		return base.LogMark{}, fault.NotLeaderOf(m.opts.Range, 0)
 	case m.status.Successor != 0:
-		return base.LogMark{}, fault.New(fault.NotLeader, "range %d is being handed over to another replica", m.opts.Range).
+		return base.LogMark{}, fault.New(fault.NotLeader, "range %d is being handed over to another replica",
+			m.opts.Range).
 			OnRange(m.opts.Range).WithRemedy("try again")
 	}
 	if t == base.EntryConfiguration {
 		s := &m.storage.members
-		if err := s.check(data, m.opts.Replica, m.storage.applied.Index, max(m.status.TermStart, s.changed)); err != nil {
+		if err := s.check(data, m.opts.Replica, m.storage.applied.Index,
+			max(m.status.TermStart, s.changed)); err != nil {
 			return base.LogMark{}, err.OnRange(m.opts.Range)
 		}
 		s.changed = m.status.LastIndex + 1
@@ -292,5 +297,6 @@ func (m *Machine) Status() replication.Status {
 
 // broken panics: the machine contradicts itself.
 func (m *Machine) broken(format string, v ...any) {
-	panic(fault.New(fault.Internal, "raft, replica %d: %s", m.opts.Replica, fmt.Sprintf(format, v...)).OnRange(m.opts.Range))
+	panic(fault.New(fault.Internal, "raft, replica %d: %s",
+		m.opts.Replica, fmt.Sprintf(format, v...)).OnRange(m.opts.Range))
 }

@@ -186,7 +186,8 @@ func TestEarlyAndLate(t *testing.T) {
 					break
 				}
 				check(rd)
-				voted := rd.HardState.Term != 0 && (rd.HardState.Term != q.hard.Term || rd.HardState.Body != q.hard.Body)
+				voted := rd.HardState.Term != 0 &&
+					(rd.HardState.Term != q.hard.Term || rd.HardState.Body != q.hard.Body)
 				if sync := len(rd.Entries) > 0 || voted; sync != rd.MustSync {
 					t.Fatalf("MustSync %v in %+v", rd.MustSync, rd)
 				}
@@ -212,7 +213,9 @@ func TestEarlyAndLate(t *testing.T) {
 	if len(rd.Early) != 2 {
 		t.Fatalf("a round of %d messages", len(rd.Early))
 	}
-	for _, k := range []pb.MessageType{pb.MsgPreVote, pb.MsgPreVoteResp, pb.MsgVote, pb.MsgVoteResp, pb.MsgApp, pb.MsgAppResp} {
+	for _, k := range []pb.MessageType{
+		pb.MsgPreVote, pb.MsgPreVoteResp, pb.MsgVote, pb.MsgVoteResp, pb.MsgApp, pb.MsgAppResp,
+	} {
 		if !seen[k] {
 			t.Errorf("no %v was sent", k)
 		}
@@ -253,8 +256,9 @@ func TestOptions(t *testing.T) {
 		return Options{
 			Start: replication.Start{
 				Range: 1, Replica: 2, Config: replication.Configuration{Members: voters(1, 2)}, Applied: 10,
-				HardState: replication.HardState{Term: 5, Commit: 10}, Log: &memLog{before: base.LogMark{Index: 10, Term: 5}},
-				Tick: testTick, ElectionTicks: 10,
+				HardState: replication.HardState{Term: 5, Commit: 10},
+				Log:       &memLog{before: base.LogMark{Index: 10, Term: 5}},
+				Tick:      testTick, ElectionTicks: 10,
 			},
 		}
 	}
@@ -370,7 +374,8 @@ func drawMessage(rt *rapid.T, p *peer) replication.Message {
 		}
 	}
 	b := body{
-		kind: pb.MessageType(rapid.IntRange(0, 26).Draw(rt, "type")), term: st.Term + uint64(rapid.IntRange(0, 1).Draw(rt, "later")),
+		kind:   pb.MessageType(rapid.IntRange(0, 26).Draw(rt, "type")),
+		term:   st.Term + uint64(rapid.IntRange(0, 1).Draw(rt, "later")),
 		commit: near("commit", st.Commit), hint: near("hint", st.LastIndex), reject: rapid.Bool().Draw(rt, "reject"),
 		round: clock.Mono(near("round", uint64(p.machine.now))), transfer: rapid.Bool().Draw(rt, "transfer"),
 	}
@@ -393,7 +398,9 @@ func drawMessage(rt *rapid.T, p *peer) replication.Message {
 		}
 	}
 	if rapid.IntRange(0, 4).Draw(rt, "snapshot?") == 0 {
-		m.Snapshot = &replication.SnapshotMeta{Mark: base.LogMark{Index: near("mark", st.LastIndex), Term: near("mark term", st.Term)}}
+		m.Snapshot = &replication.SnapshotMeta{
+			Mark: base.LogMark{Index: near("mark", st.LastIndex), Term: near("mark term", st.Term)},
+		}
 		ids := rapid.SampledFrom([][]base.ReplicaID{nil, {1, 2, 3}, {1, 1}, {4}, {p.id}}).Draw(rt, "voters")
 		m.Snapshot.Config = replication.Configuration{Epoch: m.Epoch, Members: voters(ids...)}
 		b.kind = pb.MsgSnap
@@ -463,7 +470,8 @@ func TestRefusedMessages(t *testing.T) {
 	c.run(50 * time.Millisecond)
 	st := l.machine.Status()
 	last := base.LogMark{Index: 12, Term: st.Term}
-	app := appends(1, 2, st.Term, 0, last, base.Entry{Index: 13, Term: st.Term, Type: base.EntryCommand, Data: []byte("x")})
+	app := appends(1, 2, st.Term, 0, last,
+		base.Entry{Index: 13, Term: st.Term, Type: base.EntryCommand, Data: []byte("x")})
 	snap := message(1, 2, body{kind: pb.MsgSnap, term: st.Term})
 	snap.Snapshot = &replication.SnapshotMeta{Mark: base.LogMark{Index: 40, Term: st.Term}, Config: l.config}
 	resp := message(2, 1, body{kind: pb.MsgAppResp, term: st.Term})
@@ -483,39 +491,66 @@ func TestRefusedMessages(t *testing.T) {
 		spoil  func(*replication.Message)
 		reason fault.Kind
 	}{
-		"range":       {app, func(m *replication.Message) { m.Range++ }, fault.Invalid},
-		"protocol":    {app, func(m *replication.Message) { m.Protocol = base.ProtocolChain }, fault.Invalid},
-		"body":        {app, func(m *replication.Message) { m.Body = m.Body[1:] }, fault.Invalid},
-		"former":      {app, func(m *replication.Message) { m.From, m.Epoch = 4, m.Epoch-1 }, fault.Invalid},
-		"replica":     {app, func(m *replication.Message) { m.To = 3 }, fault.Invalid},
-		"itself":      {app, func(m *replication.Message) { m.From = 2 }, fault.Invalid},
-		"nobody":      {app, func(m *replication.Message) { m.From = 0 }, fault.Invalid},
-		"local":       {app, func(m *replication.Message) { m.From = ^base.ReplicaID(0) }, fault.Invalid},
-		"type":        {app, func(m *replication.Message) { m.Entries = nil; alter(m, func(b *body) { b.kind = 77 }) }, fault.Invalid},
-		"hup":         {app, func(m *replication.Message) { m.Entries = nil; alter(m, func(b *body) { b.kind = pb.MsgHup }) }, fault.Invalid},
-		"propose":     {app, func(m *replication.Message) { alter(m, func(b *body) { b.kind = pb.MsgProp }) }, fault.Corrupt},
-		"no term":     {app, func(m *replication.Message) { alter(m, func(b *body) { b.term = 0 }) }, fault.Corrupt},
-		"term":        {app, func(m *replication.Message) { alter(m, func(b *body) { b.term = limit }) }, fault.Corrupt},
+		"range":    {app, func(m *replication.Message) { m.Range++ }, fault.Invalid},
+		"protocol": {app, func(m *replication.Message) { m.Protocol = base.ProtocolChain }, fault.Invalid},
+		"body":     {app, func(m *replication.Message) { m.Body = m.Body[1:] }, fault.Invalid},
+		"former":   {app, func(m *replication.Message) { m.From, m.Epoch = 4, m.Epoch-1 }, fault.Invalid},
+		"replica":  {app, func(m *replication.Message) { m.To = 3 }, fault.Invalid},
+		"itself":   {app, func(m *replication.Message) { m.From = 2 }, fault.Invalid},
+		"nobody":   {app, func(m *replication.Message) { m.From = 0 }, fault.Invalid},
+		"local":    {app, func(m *replication.Message) { m.From = ^base.ReplicaID(0) }, fault.Invalid},
+		"type": {app, func(m *replication.Message) {
+			m.Entries = nil
+			alter(m, func(b *body) { b.kind = 77 })
+		}, fault.Invalid},
+		"hup": {app, func(m *replication.Message) {
+			m.Entries = nil
+			alter(m, func(b *body) { b.kind = pb.MsgHup })
+		}, fault.Invalid},
+		"propose": {app, func(m *replication.Message) {
+			alter(m, func(b *body) { b.kind = pb.MsgProp })
+		}, fault.Corrupt},
+		"no term": {app, func(m *replication.Message) { alter(m, func(b *body) { b.term = 0 }) }, fault.Corrupt},
+		"term": {app, func(m *replication.Message) { alter(m, func(b *body) { b.term = limit }) },
+			fault.Corrupt},
 		"log term":    {app, func(m *replication.Message) { m.Prev.Term++ }, fault.Corrupt},
 		"index":       {app, func(m *replication.Message) { m.Prev.Index = ^uint64(0) }, fault.Corrupt},
 		"round":       {app, func(m *replication.Message) { alter(m, func(b *body) { b.round = -1 }) }, fault.Corrupt},
 		"two leaders": {app, func(m *replication.Message) { m.From = 3 }, fault.Corrupt},
-		"gap":         {app, func(m *replication.Message) { entry(m, func(e *base.Entry) { e.Index++ }) }, fault.Corrupt},
-		"entry term":  {app, func(m *replication.Message) { entry(m, func(e *base.Entry) { e.Term++ }) }, fault.Corrupt},
-		"older term":  {app, func(m *replication.Message) { entry(m, func(e *base.Entry) { e.Term-- }) }, fault.Corrupt},
-		"entry type":  {app, func(m *replication.Message) { entry(m, func(e *base.Entry) { e.Type = 9 }) }, fault.Corrupt},
-		"empty":       {app, func(m *replication.Message) { entry(m, func(e *base.Entry) { e.Data = nil }) }, fault.Corrupt},
-		"full no-op":  {app, func(m *replication.Message) { entry(m, func(e *base.Entry) { e.Type = base.EntryNoop }) }, fault.Corrupt},
-		"snapshot":    {snap, func(m *replication.Message) { alter(m, func(b *body) { b.kind = pb.MsgApp }) }, fault.Corrupt},
+		"gap": {app, func(m *replication.Message) { entry(m, func(e *base.Entry) { e.Index++ }) },
+			fault.Corrupt},
+		"entry term": {app, func(m *replication.Message) { entry(m, func(e *base.Entry) { e.Term++ }) },
+			fault.Corrupt},
+		"older term": {app, func(m *replication.Message) { entry(m, func(e *base.Entry) { e.Term-- }) },
+			fault.Corrupt},
+		"entry type": {app, func(m *replication.Message) { entry(m, func(e *base.Entry) { e.Type = 9 }) },
+			fault.Corrupt},
+		"empty": {app, func(m *replication.Message) {
+			entry(m, func(e *base.Entry) { e.Data = nil })
+		}, fault.Corrupt},
+		"full no-op": {app, func(m *replication.Message) {
+			entry(m, func(e *base.Entry) { e.Type = base.EntryNoop })
+		}, fault.Corrupt},
+		"snapshot": {snap, func(m *replication.Message) {
+			alter(m, func(b *body) { b.kind = pb.MsgApp })
+		}, fault.Corrupt},
 		"no snapshot": {snap, func(m *replication.Message) { m.Snapshot = nil }, fault.Corrupt},
-		"mark":        {snap, func(m *replication.Message) { meta(m, func(s *replication.SnapshotMeta) { s.Mark.Term++ }) }, fault.Corrupt},
-		"no voters":   {snap, func(m *replication.Message) { meta(m, func(s *replication.SnapshotMeta) { s.Config.Members = nil }) }, fault.Corrupt},
+		"mark": {snap, func(m *replication.Message) {
+			meta(m, func(s *replication.SnapshotMeta) { s.Mark.Term++ })
+		}, fault.Corrupt},
+		"no voters": {snap, func(m *replication.Message) {
+			meta(m, func(s *replication.SnapshotMeta) { s.Config.Members = nil })
+		}, fault.Corrupt},
 		"not in it": {snap, func(m *replication.Message) {
 			meta(m, func(s *replication.SnapshotMeta) { s.Config.Members = voters(1, 3) })
 		}, fault.Invalid},
-		"ack":  {resp, func(m *replication.Message) { m.Prev.Index = 13 }, fault.Corrupt},
-		"hint": {resp, func(m *replication.Message) { alter(m, func(b *body) { b.reject, b.hint = true, 13 }) }, fault.Corrupt},
-		"echo": {resp, func(m *replication.Message) { alter(m, func(b *body) { b.round = l.machine.rounds.sent + 1 }) }, fault.Corrupt},
+		"ack": {resp, func(m *replication.Message) { m.Prev.Index = 13 }, fault.Corrupt},
+		"hint": {resp, func(m *replication.Message) {
+			alter(m, func(b *body) { b.reject, b.hint = true, 13 })
+		}, fault.Corrupt},
+		"echo": {resp, func(m *replication.Message) {
+			alter(m, func(b *body) { b.round = l.machine.rounds.sent + 1 })
+		}, fault.Corrupt},
 	} {
 		m := tc.sound
 		p := c.peer(m.To)
@@ -548,7 +583,8 @@ func TestForgottenAcknowledgement(t *testing.T) {
 	}
 	defer func() {
 		f, ok := recover().(*fault.Error)
-		if !ok || f.Kind != fault.Corrupt || f.Range != testRange || !strings.Contains(f.Text, "the log's end is lost") {
+		if !ok || f.Kind != fault.Corrupt || f.Range != testRange ||
+			!strings.Contains(f.Text, "the log's end is lost") {
 			t.Errorf("it panics with %v", f)
 		}
 	}()
@@ -583,7 +619,8 @@ func TestHeartbeatAfterACut(t *testing.T) {
 		}
 	}
 	x := []byte("x")
-	step(1, pb.MsgApp, 6, 10, base.Entry{Index: 11, Term: 6, Type: 1, Data: x}, base.Entry{Index: 12, Term: 6, Type: 1, Data: x})
+	step(1, pb.MsgApp, 6, 10, base.Entry{Index: 11, Term: 6, Type: 1, Data: x},
+		base.Entry{Index: 12, Term: 6, Type: 1, Data: x})
 	obey(c, p)
 	step(3, pb.MsgApp, 7, 10, base.Entry{Index: 11, Term: 7, Type: 1, Data: x})
 	step(3, pb.MsgHeartbeat, 7, 12)

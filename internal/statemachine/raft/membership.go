@@ -10,15 +10,16 @@ import (
 )
 
 // Changes of members. A change is an entry of the log, and a replica follows it from when it has
-// applied the entry. replication.Configuration.After says which changes there are and when one is void;
-// the state machine asks it too, so both agree.
+// applied the entry. replication.Configuration.After says which changes there are and when one is
+// void; the state machine asks it too, so both agree.
 
 // members is a replica's configuration, with the changes that are under way.
 type members struct {
 	replication.Configuration
 	changed   uint64       // where this term's latest change stands, at the leader
 	committed []base.Entry // changes that are not applied yet
-	// stranger is the last sender that is no member as far as this replica knows. It may be a new one.
+	// stranger is the last sender that is no member as far as this replica knows. It may be a new
+	// one.
 	stranger base.ReplicaDescriptor
 }
 
@@ -36,9 +37,9 @@ func (s *members) stays(id base.ReplicaID) bool {
 	return r.Role.Stays()
 }
 
-// check refuses a change that would be void, or that a leader must not make. There is one at a time,
-// so everything up to idle must be applied: the change before, and all that earlier leaders may have
-// left.
+// check refuses a change that would be void, or that a leader must not make. There is one at a
+// time, so everything up to idle must be applied: the change before, and all that earlier leaders
+// may have left.
 func (s *members) check(data []byte, leader base.ReplicaID, applied, idle uint64) *fault.Error {
 	var change replication.Change
 	err := change.Decode(data)
@@ -68,9 +69,9 @@ func (s *members) note(committed []base.Entry) bool {
 	return len(s.committed) > before
 }
 
-// remember has the commit index saved, because a change of members was committed. Replicas that left
-// the group may soon be gone for good, and with them the votes that a restarted replica would need if
-// it knew only the members before.
+// remember has the commit index saved, because a change of members was committed. Replicas that
+// left the group may soon be gone for good, and with them the votes that a restarted replica would
+// need if it knew only the members before.
 func (m *Machine) remember(out *replication.Ready) {
 	if out.HardState.Term == 0 {
 		out.HardState = replication.HardState{Term: m.status.Term, Commit: m.status.Commit, Body: m.ballot.body}
@@ -83,7 +84,8 @@ func (m *Machine) remember(out *replication.Ready) {
 
 // install follows the changes of members that are applied now.
 func (m *Machine) install(applied uint64) {
-	for s := &m.storage.members; len(s.committed) > 0 && s.committed[0].Index <= applied; s.committed = s.committed[1:] {
+	for s := &m.storage.members; len(s.committed) > 0 &&
+		s.committed[0].Index <= applied; s.committed = s.committed[1:] {
 		var change replication.Change
 		err := change.Decode(s.committed[0].Data)
 		if err != nil {

@@ -15,7 +15,10 @@ import (
 
 // prepare starts a replica that knows nothing, and returns its descriptor as a learner.
 func (c *cluster) prepare() base.ReplicaDescriptor {
-	p := &peer{id: base.ReplicaID(len(c.peers) + 1), log: &memLog{}, rate: 1, skew: time.Duration(c.rng.IntN(1e9)) + time.Second}
+	p := &peer{
+		id: base.ReplicaID(len(c.peers) + 1), log: &memLog{}, rate: 1,
+		skew: time.Duration(c.rng.IntN(1e9)) + time.Second,
+	}
 	c.peers = append(c.peers, p)
 	c.start(p, false)
 	r := voters(p.id)[0]
@@ -40,12 +43,14 @@ func (c *cluster) destroyFormer(p *peer) {
 		return
 	}
 	for _, r := range p.config.Members {
-		if q := c.peer(r.Replica); r.Role == base.RoleVoter && (q.machine == nil || q.config.Epoch < p.config.Epoch || len(q.saves) > 0) {
+		if q := c.peer(r.Replica); r.Role == base.RoleVoter &&
+			(q.machine == nil || q.config.Epoch < p.config.Epoch || len(q.saves) > 0) {
 			return
 		}
 	}
 	for _, q := range c.peers {
-		if _, member := p.config.Member(q.id); !member && q.config.Epoch > 0 && q.config.Epoch < p.config.Epoch && c.former(q.id) {
+		if _, member := p.config.Member(q.id); !member && q.config.Epoch > 0 && q.config.Epoch < p.config.Epoch &&
+			c.former(q.id) {
 			c.crash(q)
 			q.gone = true
 		}
@@ -68,13 +73,17 @@ func (c *cluster) anyMembers(p *peer) []base.ReplicaDescriptor {
 	if p.config.Joint() {
 		return p.config.Settled()
 	}
-	learners := slices.DeleteFunc(slices.Clone(p.config.Members), func(r base.ReplicaDescriptor) bool { return r.Role != base.RoleLearner })
+	learners := slices.DeleteFunc(slices.Clone(p.config.Members), func(r base.ReplicaDescriptor) bool {
+		return r.Role != base.RoleLearner
+	})
 	switch n := c.rng.IntN(4); {
 	case n == 0 && len(c.peers) < 12 && len(p.config.Members) < 6:
 		return append(slices.Clone(p.config.Members), c.prepare())
 	case n == 1 && len(learners) > 0:
 		gone := learners[c.rng.IntN(len(learners))]
-		return slices.DeleteFunc(slices.Clone(p.config.Members), func(r base.ReplicaDescriptor) bool { return r == gone })
+		return slices.DeleteFunc(slices.Clone(p.config.Members), func(r base.ReplicaDescriptor) bool {
+			return r == gone
+		})
 	}
 	roles := make(map[base.ReplicaID]base.Role)
 	for _, r := range p.config.Members {
@@ -146,8 +155,8 @@ func TestReplaceAReplica(t *testing.T) {
 	}
 }
 
-// Once a replica has left the group, it may be destroyed. The others must not need its vote, although
-// they restart with an old state.
+// Once a replica has left the group, it may be destroyed. The others must not need its vote,
+// although they restart with an old state.
 func TestRestartAfterMembersAreGone(t *testing.T) {
 	c := quiet(t, 2)
 	l := c.elect(1)
@@ -183,7 +192,9 @@ func TestLeaseNeedsOldAndNewVoters(t *testing.T) {
 		}
 		c.run(100 * time.Millisecond)
 	}
-	joint := map[base.ReplicaID]base.Role{2: base.RoleOutgoing, 3: base.RoleOutgoing, 4: base.RoleIncoming, 5: base.RoleIncoming}
+	joint := map[base.ReplicaID]base.Role{
+		2: base.RoleOutgoing, 3: base.RoleOutgoing, 4: base.RoleIncoming, 5: base.RoleIncoming,
+	}
 	if err := c.change(l, with(l, joint)); err != nil {
 		t.Fatal(err)
 	}
@@ -223,7 +234,9 @@ func TestSoleVoterThatGotOthersKeepsItsPromises(t *testing.T) {
 		}
 		c.run(100 * time.Millisecond)
 	}
-	for _, members := range [][]base.ReplicaDescriptor{with(l, map[base.ReplicaID]base.Role{2: base.RoleIncoming, 3: base.RoleIncoming}), nil} {
+	for _, members := range [][]base.ReplicaDescriptor{
+		with(l, map[base.ReplicaID]base.Role{2: base.RoleIncoming, 3: base.RoleIncoming}), nil,
+	} {
 		if members == nil {
 			members = l.config.Settled()
 		}
@@ -242,8 +255,8 @@ func TestSoleVoterThatGotOthersKeepsItsPromises(t *testing.T) {
 
 var memberSeeds = flag.Int("memberseeds", 30, "how many random schedules change members")
 
-// Members change in random order while messages get lost. A leader that leaves must not take the end of the log with it: the others need
-// its vote to go on.
+// Members change in random order while messages get lost. A leader that leaves must not take the
+// end of the log with it: the others need its vote to go on.
 func TestRandomMembers(t *testing.T) {
 	seeds := *memberSeeds
 	epochs, replicas := 0, 0

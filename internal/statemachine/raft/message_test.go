@@ -24,11 +24,15 @@ func voters(ids ...base.ReplicaID) []base.ReplicaDescriptor {
 
 // message returns a message of a group in epoch 1.
 func message(from, to base.ReplicaID, b body) replication.Message {
-	return replication.Message{Range: testRange, From: from, To: to, Protocol: base.ProtocolRaft, Epoch: 1, Body: b.append(nil)}
+	return replication.Message{
+		Range: testRange, From: from, To: to, Protocol: base.ProtocolRaft, Epoch: 1, Body: b.append(nil),
+	}
 }
 
 // appends returns a leader's message with entries that follow prev.
-func appends(from, to base.ReplicaID, term, commit uint64, prev base.LogMark, entries ...base.Entry) replication.Message {
+func appends(
+	from, to base.ReplicaID, term, commit uint64, prev base.LogMark, entries ...base.Entry,
+) replication.Message {
 	m := message(from, to, body{kind: pb.MsgApp, term: term, commit: commit})
 	m.Prev, m.Entries = prev, entries
 	return m
@@ -138,12 +142,15 @@ func TestMessagesOfAnotherEpoch(t *testing.T) {
 		t.Error("it does not hear members of a later epoch")
 	}
 	rd, _ := m.Ready(c.clock(p))
-	if i := slices.IndexFunc(rd.Early, func(o replication.Outgoing) bool { return o.Message.To == 4 }); i < 0 || rd.Early[i].Node != voters(4)[0].Node {
+	if i := slices.IndexFunc(rd.Early, func(o replication.Outgoing) bool { return o.Message.To == 4 }); i < 0 ||
+		rd.Early[i].Node != voters(4)[0].Node {
 		t.Errorf("a new member gets no answer: %+v", rd.Early)
 	}
 	done(m, c.clock(p), rd)
 	snap := message(4, 2, body{kind: pb.MsgSnap, term: 8})
-	snap.Snapshot = &replication.SnapshotMeta{Mark: base.LogMark{Index: 40, Term: 7}, Config: replication.Configuration{Epoch: 2, Members: voters(1, 2, 4)}}
+	snap.Snapshot = &replication.SnapshotMeta{
+		Mark: base.LogMark{Index: 40, Term: 7}, Config: replication.Configuration{Epoch: 2, Members: voters(1, 2, 4)},
+	}
 	snap.Epoch = 2
 	if err := m.Step(c.clock(p), snap); err != nil {
 		t.Fatal(err)

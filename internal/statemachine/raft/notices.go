@@ -14,9 +14,10 @@ import (
 // holdNotices is how long a leader may keep to itself that more is committed.
 const holdNotices = 10 * time.Millisecond
 
-// notices are a leader's messages that say nothing but that more is committed. Mostly the next entries follow soon and say so
-// too. So a notice waits a moment for them, unless somebody waits for the followers to apply. That spares a busy range half of
-// its messages, and followers apply more entries at once.
+// notices are a leader's messages that say nothing but that more is committed. Mostly the next
+// entries follow soon and say so too. So a notice waits a moment for them, unless somebody waits
+// for the followers to apply. That spares a busy range half of its messages, and followers apply
+// more entries at once.
 type notices struct {
 	to      map[uint64]*notice // for each follower
 	until   clock.Mono         // when those that are held must leave; 0: none is held

@@ -8,7 +8,8 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
-// Followers hear that an entry is committed with the next one, or a moment later, or at once if somebody waits for them.
+// Followers hear that an entry is committed with the next one, or a moment later, or at once if
+// somebody waits for them.
 func TestFollowersHearOfCommits(t *testing.T) {
 	c := quiet(t, 3)
 	l := c.elect(1)

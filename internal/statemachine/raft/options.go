@@ -94,7 +94,9 @@ func validReplica(id base.ReplicaID) bool {
 func checkConfiguration(c replication.Configuration) *fault.Error {
 	voters := 0
 	for i, member := range c.Members {
-		known := slices.ContainsFunc(c.Members[:i], func(m base.ReplicaDescriptor) bool { return m.Replica == member.Replica })
+		known := slices.ContainsFunc(c.Members[:i], func(m base.ReplicaDescriptor) bool {
+			return m.Replica == member.Replica
+		})
 		if known || !validReplica(member.Replica) || member.Role == 0 || member.Role > base.RoleDemoting {
 			return fault.New(fault.Invalid, "configuration with members %v", c.Members)
 		}

@@ -134,7 +134,8 @@ func (m *Machine) messages(rd *etcdraft.Ready, out *replication.Ready) {
 // release sends the notices that need not wait any longer.
 func (m *Machine) release(out *replication.Ready) {
 	for _, msg := range m.notices.release(m.now) {
-		if _, member := m.storage.members.Member(base.ReplicaID(msg.GetTo())); member { // it may have left the group meanwhile
+		// it may have left the group meanwhile
+		if _, member := m.storage.members.Member(base.ReplicaID(msg.GetTo())); member {
 			out.Early = append(out.Early, m.message(msg))
 		}
 	}

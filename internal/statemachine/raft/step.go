@@ -40,7 +40,8 @@ func (m *Machine) Step(now clock.Mono, msg replication.Message) error {
 		m.yield(msg.From)
 	}
 	in := m.incoming(&got)
-	if err := m.node.Step(&in.message); err != nil && !errors.Is(err, etcdraft.ErrStepPeerNotFound) { // it left the group
+	// it left the group
+	if err := m.node.Step(&in.message); err != nil && !errors.Is(err, etcdraft.ErrStepPeerNotFound) {
 		return got.refuse(fault.Invalid, err.Error())
 	}
 	m.observe()
@@ -147,11 +148,12 @@ func (m *Machine) checkLeader(msg *received) error {
 	return nil
 }
 
-// forgot panics, because entries that this replica had saved are lost. A log that lost its end looks
-// like a shorter log, so only the leader can tell: it relies on those entries.
-// It will not send it again: the replica could neither go on nor say why.
+// forgot panics, because entries that this replica had saved are lost. A log that lost its end
+// looks like a shorter log, so only the leader can tell: it relies on those entries. It will not
+// send it again: the replica could neither go on nor say why.
 func (msg *received) forgot(last uint64) {
-	panic(fault.New(fault.Corrupt, "raft, replica %d: it acknowledged index %d to replica %d, but its log ends at %d: the log's end is lost",
+	panic(fault.New(fault.Corrupt,
+		"raft, replica %d: it acknowledged index %d to replica %d, but its log ends at %d: the log's end is lost",
 		msg.To, msg.commit, msg.From, last).OnRange(msg.Range))
 }
 
@@ -159,7 +161,8 @@ func (msg *received) checkEntries() error {
 	term := msg.Prev.Term
 	for i := range msg.Entries {
 		e := &msg.Entries[i]
-		if e.Index != msg.Prev.Index+1+uint64(i) || e.Term < term || e.Term == 0 || e.Term > msg.term || e.Index >= limit {
+		if e.Index != msg.Prev.Index+1+uint64(i) || e.Term < term || e.Term == 0 || e.Term > msg.term ||
+			e.Index >= limit {
 			return msg.refuse(fault.Corrupt, "carries entries out of order")
 		}
 		term = e.Term

@@ -9,9 +9,9 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
-// storage shows the durable log to upstream. It keeps the newest entries in memory. The leader sends
-// and commits entries that were saved a moment ago, so they are neither read back nor converted
-// again.
+// storage shows the durable log to upstream. It keeps the newest entries in memory. The leader
+// sends and commits entries that were saved a moment ago, so they are neither read back nor
+// converted again.
 type storage struct {
 	log     replication.Log
 	hard    replication.HardState // as saved before the start
@@ -30,8 +30,8 @@ func newRecent(share entrycache.Share, maxBytes int) entrycache.Cache[*pb.Entry]
 }
 
 // idleTicks is after how many ticks without a new entry the recent ones are forgotten: by then all
-// replicas have them, or lack so many that they get them from the log. So idle ranges leave the memory to
-// others.
+// replicas have them, or lack so many that they get them from the log. So idle ranges leave the
+// memory to others.
 const idleTicks = 50
 
 // tick forgets the recent entries of an idle range.

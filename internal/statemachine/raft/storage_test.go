@@ -32,7 +32,9 @@ func TestStorage(t *testing.T) {
 				var es []base.Entry
 				for i := range rapid.IntRange(1, 6).Draw(rt, "n") {
 					size := rapid.IntRange(1, 300).Draw(rt, "size")
-					es = append(es, base.Entry{Index: lo + uint64(i), Term: term, Type: base.EntryCommand, Data: make([]byte, size)})
+					es = append(es, base.Entry{
+						Index: lo + uint64(i), Term: term, Type: base.EntryCommand, Data: make([]byte, size),
+					})
 				}
 				log.save(es)
 				s.saved(toPB(es))
@@ -43,7 +45,9 @@ func TestStorage(t *testing.T) {
 			"reset": func(rt *rapid.T) {
 				if rapid.IntRange(0, 5).Draw(rt, "really") == 0 {
 					s.recent.Forget()
-					log.reset(base.LogMark{Index: log.Last() + uint64(rapid.IntRange(0, 9).Draw(rt, "ahead")), Term: term})
+					log.reset(base.LogMark{
+						Index: log.Last() + uint64(rapid.IntRange(0, 9).Draw(rt, "ahead")), Term: term,
+					})
 				}
 			},
 			"read": func(rt *rapid.T) {
@@ -103,7 +107,8 @@ func TestSnapshotNamesTheAppliedState(t *testing.T) {
 		t.Fatal(err)
 	}
 	if md := snap.GetMetadata(); md.GetIndex() != 20 || md.GetTerm() != 4 ||
-		!slices.Equal(md.GetConfState().GetVoters(), []uint64{1, 2}) || !slices.Equal(md.GetConfState().GetLearners(), []uint64{4}) {
+		!slices.Equal(md.GetConfState().GetVoters(), []uint64{1, 2}) ||
+		!slices.Equal(md.GetConfState().GetLearners(), []uint64{4}) {
 		t.Fatalf("%+v", md)
 	}
 }
@@ -111,7 +116,9 @@ func TestSnapshotNamesTheAppliedState(t *testing.T) {
 func TestConverterSharesRuns(t *testing.T) {
 	var entries []base.Entry
 	for i := range 10 {
-		entries = append(entries, base.Entry{Index: uint64(i + 5), Term: 2, Type: base.EntryCommand, Data: []byte{byte(i)}})
+		entries = append(entries, base.Entry{
+			Index: uint64(i + 5), Term: 2, Type: base.EntryCommand, Data: []byte{byte(i)},
+		})
 	}
 	from := toPB(entries)
 	other := toPB(entries) // the same places, other entries

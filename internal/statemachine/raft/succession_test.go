@@ -50,7 +50,8 @@ func TestADeadLeaderIsFollowedWhenPromisesEnd(t *testing.T) {
 		term := c.peer(2).machine.Status().Term
 		next, took := c.successor(1)
 		if took < -time.Duration(promised) {
-			t.Fatalf("seed %d: replica %d leads after %v, %v before promises end", seed, next.id, took, -time.Duration(promised)-took)
+			t.Fatalf("seed %d: replica %d leads after %v, %v before promises end",
+				seed, next.id, took, -time.Duration(promised)-took)
 		}
 		if got := next.machine.Status().Term; got != term+1 || took > testPromise+2*testTick {
 			t.Logf("seed %d: replica %d leads term %d after %d, after %v", seed, next.id, got, term, took)
@@ -68,7 +69,8 @@ func TestADeadLeaderIsFollowedWhenPromisesEnd(t *testing.T) {
 	}
 	// Elections that silence begins can still get in the way.
 	if second > seeds/10 || late > seeds/50 {
-		t.Errorf("of %d times, the first in order did not lead %d times, and votes were split %d times", seeds, second, late)
+		t.Errorf("of %d times, the first in order did not lead %d times, and votes were split %d times",
+			seeds, second, late)
 	}
 }
 
@@ -140,8 +142,8 @@ func TestAnUntoldReplicaWaits(t *testing.T) {
 	}
 }
 
-// Replicas that all restart elect a leader soon after the time for which they may have promised something, and one
-// alone leads at its first tick.
+// Replicas that all restart elect a leader soon after the time for which they may have promised
+// something, and one alone leads at its first tick.
 func TestALeaderAfterARestartOfAll(t *testing.T) {
 	for n, most := range map[int]time.Duration{1: 2 * testTick, 3: testPromise + testElection*testTick} {
 		c := quiet(t, n)

@@ -11,9 +11,10 @@ import (
 
 // AppendRules appends a Rules.
 func AppendRules(b []byte, r *Rules) []byte {
-	return codec.AppendList(binary.AppendUvarint(codec.AppendBool(b, r.On), r.Changes), r.Secrets, func(b []byte, s *Secret) []byte {
-		return append(binary.AppendVarint(b, s.MadeMS), s.Key[:]...)
-	})
+	return codec.AppendList(binary.AppendUvarint(codec.AppendBool(b, r.On), r.Changes), r.Secrets,
+		func(b []byte, s *Secret) []byte {
+			return append(binary.AppendVarint(b, s.MadeMS), s.Key[:]...)
+		})
 }
 
 // ReadRules reads what AppendRules wrote.

@@ -1,5 +1,6 @@
-// Package rbac decides who may do what. It has the grants of users, roles and tokens, and their records. It does not know how a
-// caller proves who he is, nor which grants a call needs: the gateways do.
+// Package rbac decides who may do what. It has the grants of users, roles and tokens, and their
+// records. It does not know how a caller proves who he is, nor which grants a call needs: the
+// gateways do.
 package rbac
 
 import (
@@ -25,12 +26,20 @@ const (
 	View                        // the state of the cluster
 	Admin                       // the cluster, and who may do what
 
-	// See is to know of a topic or keyspace. Nobody is granted it alone: all other actions on it include it, and View includes it for all.
+	// See is to know of a topic or keyspace. Nobody is granted it alone: all other actions on it
+	// include it, and View includes it for all.
 	See
 )
 
 var actions = [...]string{
-	Read: "read", Write: "write", Publish: "publish", Subscribe: "subscribe", Manage: "manage", View: "view", Admin: "admin", See: "see",
+	Read:      "read",
+	Write:     "write",
+	Publish:   "publish",
+	Subscribe: "subscribe",
+	Manage:    "manage",
+	View:      "view",
+	Admin:     "admin",
+	See:       "see",
 }
 
 // String returns the name of the action.
@@ -109,7 +118,9 @@ func (r *Permissions) Allow(need Grant) bool {
 		return true
 	}
 	spans := r.spans[need.Action][need.Keyspace]
-	i, found := slices.BinarySearchFunc(spans, need.Span.Start, func(s base.Span, key []byte) int { return bytes.Compare(s.Start, key) })
+	i, found := slices.BinarySearchFunc(spans, need.Span.Start, func(s base.Span, key []byte) int {
+		return bytes.Compare(s.Start, key)
+	})
 	if !found {
 		i--
 	}
@@ -119,8 +130,9 @@ func (r *Permissions) Allow(need Grant) bool {
 	return i >= 0 && spans[i].Contains(need.Span)
 }
 
-// Part returns what lies between the first and the last key of a need on which the rights allow it; ok is false if there is none. Its bounds
-// are those of grants, or keys on which the rights allow it too.
+// Part returns what lies between the first and the last key of a need on which the rights allow it;
+// ok is false if there is none. Its bounds are those of grants, or keys on which the rights allow
+// it too.
 func (r *Permissions) Part(need Grant) (part base.Span, ok bool) {
 	part = need.Span
 	if r.all {

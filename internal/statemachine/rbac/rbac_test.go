@@ -52,7 +52,8 @@ func checkModel(t *rapid.T) {
 			part = cut{min(part.from, i), i + 1}
 		}
 	}
-	if got, ok := r.Part(OnKeys(Read, "shop", need.span())); ok != some || ok && fmt.Sprint(got) != fmt.Sprint(part.span()) {
+	if got, ok := r.Part(OnKeys(Read, "shop", need.span())); ok != some ||
+		ok && fmt.Sprint(got) != fmt.Sprint(part.span()) {
 		t.Fatalf("of %v the grants %v cover the part %v, %v", need.span(), grants, got, ok)
 	}
 	if r.Allow(OnKeys(Write, "shop", need.span())) || r.Allow(OnKeys(Read, "other", need.span())) {
@@ -133,7 +134,8 @@ func FuzzParse(f *testing.F) {
 		if err != nil || compare(again, g) != 0 {
 			t.Errorf("%q is %v, which is %v, %v", text, g, again, err)
 		}
-		if list, err := ParseAll([]string{g.String(), "view", "view"}); err != nil || len(list) > 2 || !slices.ContainsFunc(list, func(x Grant) bool { return compare(x, g) == 0 }) {
+		if list, err := ParseAll([]string{g.String(), "view", "view"}); err != nil || len(list) > 2 ||
+			!slices.ContainsFunc(list, func(x Grant) bool { return compare(x, g) == 0 }) {
 			t.Errorf("%v with view: %v, %v", g, list, err)
 		}
 	})
@@ -172,7 +174,10 @@ func TestBook(t *testing.T) {
 	b := NewSnapshot(Rules{On: true, Changes: 9},
 		[]*User{{Name: "ann", Grants: grantsOf(t, "read:shop/a/*"), Roles: []string{"staff", "gone"}, Since: 4}},
 		[]*Role{{Name: "staff", Grants: grantsOf(t, "view", "write:shop/a/*")}},
-		[]*Token{{Name: "old", User: "ann", Hash: hash(1), Made: 3}, {Name: "new", User: "ann", Hash: hash(2), Made: 5}, {Name: "ben's", User: "ben", Hash: hash(3), Made: 5}})
+		[]*Token{
+			{Name: "old", User: "ann", Hash: hash(1), Made: 3}, {Name: "new", User: "ann", Hash: hash(2), Made: 5},
+			{Name: "ben's", User: "ben", Hash: hash(3), Made: 5},
+		})
 	ann := b.Permissions("ann")
 	for text, want := range map[string]bool{
 		"read:shop/a/1": true, "write:shop/a/1": true, "view": true,
@@ -187,15 +192,21 @@ func TestBook(t *testing.T) {
 	}
 	for n, want := range map[byte]string{1: "", 2: "new", 3: "", 4: ""} {
 		token, err := b.Bearer(hash(n))
-		if want == "" && fault.KindOf(err) != fault.Unauthenticated || want != "" && (err != nil || token.Name != want) {
+		if want == "" && fault.KindOf(err) != fault.Unauthenticated ||
+			want != "" && (err != nil || token.Name != want) {
 			t.Errorf("token %d: %+v, %v", n, token, err)
 		}
 	}
 }
 
 func TestCallerOfLimitedToken(t *testing.T) {
-	c := Caller{User: "ann", Permissions: NewPermissions(grantsOf(t, "read:shop/*")...), Only: NewPermissions(grantsOf(t, "read:shop/a", "view")...)}
-	for text, want := range map[string]fault.Kind{"read:shop/a": 0, "read:shop/b": fault.PermissionDenied, "view": fault.PermissionDenied} {
+	c := Caller{
+		User: "ann", Permissions: NewPermissions(grantsOf(t, "read:shop/*")...),
+		Only: NewPermissions(grantsOf(t, "read:shop/a", "view")...),
+	}
+	for text, want := range map[string]fault.Kind{
+		"read:shop/a": 0, "read:shop/b": fault.PermissionDenied, "view": fault.PermissionDenied,
+	} {
 		if err := c.May(grantsOf(t, text)[0]); fault.KindOf(err) != want {
 			t.Errorf("%s: %v", text, err)
 		}

@@ -27,7 +27,8 @@ const (
 	node = "node"
 )
 
-// Rules is the record that says whether rights are looked at, and how often users, roles, tokens and this record have changed.
+// Rules is the record that says whether rights are looked at, and how often users, roles, tokens
+// and this record have changed.
 type Rules struct {
 	On      bool
 	Changes uint64
@@ -40,7 +41,8 @@ type Secret struct {
 	Key    [32]byte
 }
 
-// MaxSecrets is how many secrets count. A new one takes the place of the oldest, so what that has signed must have ended by then.
+// MaxSecrets is how many secrets count. A new one takes the place of the oldest, so what that has
+// signed must have ended by then.
 const MaxSecrets = 2
 
 // User is somebody who may do something.
@@ -51,9 +53,11 @@ type User struct {
 	Since  uint64 // the change from which on proofs count that were made for him
 	// Password is a hash by bcrypt; none: he has no password.
 	Password []byte
-	// SinceMS is when his certificates were revoked, in ms since 1970. Those that were made later count. 0: all do.
+	// SinceMS is when his certificates were revoked, in ms since 1970. Those that were made later
+	// count. 0: all do.
 	SinceMS int64
-	// Deleted says that the record is there for SinceMS alone, in case there will be another user of that name.
+	// Deleted says that the record is there for SinceMS alone, in case there will be another user
+	// of that name.
 	Deleted bool
 }
 
@@ -76,14 +80,17 @@ type Token struct {
 // Check refuses users that no cluster can have.
 func (u *User) Check() error {
 	if u.Name == node {
-		return fault.New(fault.Invalid, "no user can be called %q: nodes prove themselves to each other by that name", u.Name).
+		return fault.New(fault.Invalid, "no user can be called %q: nodes prove themselves to each other by that name",
+			u.Name).
 			WithRemedy("use another name")
 	}
 	if len(u.Roles) > MaxRoles {
-		return fault.New(fault.TooLarge, "a user can't have %d roles", len(u.Roles)).WithRemedy("use at most %d", MaxRoles)
+		return fault.New(fault.TooLarge, "a user can't have %d roles",
+			len(u.Roles)).WithRemedy("use at most %d", MaxRoles)
 	}
 	if u.Name == Root && len(u.Grants) > 0 { // etcd's clients do give him roles
-		return fault.New(fault.Invalid, "root may do everything, so he needs no grants").WithRemedy("leave them out, or use another user")
+		return fault.New(fault.Invalid, "root may do everything, so he needs no grants").
+			WithRemedy("leave them out, or use another user")
 	}
 	return checkGrants(u.Grants)
 }
@@ -94,14 +101,16 @@ func (r *Role) Check() error { return checkGrants(r.Grants) }
 // Check refuses tokens that no cluster can have.
 func (t *Token) Check() error {
 	if t.User == Anonymous {
-		return fault.New(fault.Invalid, "nobody can prove to be %s", Anonymous).WithRemedy("make the token for another user")
+		return fault.New(fault.Invalid, "nobody can prove to be %s",
+			Anonymous).WithRemedy("make the token for another user")
 	}
 	return checkGrants(t.Grants)
 }
 
 func checkGrants(list []Grant) error {
 	if len(list) > MaxGrants {
-		return fault.New(fault.TooLarge, "%d grants are too many", len(list)).WithRemedy("use at most %d, with prefixes or spans, or several roles", MaxGrants)
+		return fault.New(fault.TooLarge, "%d grants are too many",
+			len(list)).WithRemedy("use at most %d, with prefixes or spans, or several roles", MaxGrants)
 	}
 	return nil
 }
@@ -122,7 +131,11 @@ type Snapshot struct {
 // NewSnapshot returns a book of the records.
 func NewSnapshot(rules Rules, users []*User, roles []*Role, tokens []*Token) *Snapshot {
 	b := &Snapshot{
-		Rules: rules, Users: make(map[string]*User), Roles: make(map[string]*Role), Tokens: make(map[string]*Token), Former: make(map[string]*User),
+		Rules:  rules,
+		Users:  make(map[string]*User),
+		Roles:  make(map[string]*Role),
+		Tokens: make(map[string]*Token),
+		Former: make(map[string]*User),
 		byHash: make(map[[32]byte]*Token),
 	}
 	for _, u := range users {
@@ -176,7 +189,8 @@ func (b *Snapshot) RootOnly() *Snapshot {
 	return NewSnapshot(b.Rules, []*User{&root}, nil, tokens)
 }
 
-// Permissions returns what a user may do. A user without a record may do nothing, but root everything.
+// Permissions returns what a user may do. A user without a record may do nothing, but root
+// everything.
 func (b *Snapshot) Permissions(user string) *Permissions {
 	if user == Root {
 		return AllPermissions()
@@ -219,7 +233,8 @@ func (b *Snapshot) Explain(user string, need Grant) (allowed bool, because strin
 	return true, "several of his grants cover it together"
 }
 
-// Bearer returns whom a token proves, by its hash. The reason why it proves nobody is for the log: callers hear no more than that.
+// Bearer returns whom a token proves, by its hash. The reason why it proves nobody is for the log:
+// callers hear no more than that.
 func (b *Snapshot) Bearer(hash [32]byte) (*Token, error) {
 	t := b.byHash[hash]
 	if t == nil {
@@ -231,13 +246,15 @@ func (b *Snapshot) Bearer(hash [32]byte) (*Token, error) {
 	return t, nil
 }
 
-// Certified returns an error if a certificate that was made for a user at a time, in ms since 1970, was revoked.
+// Certified returns an error if a certificate that was made for a user at a time, in ms since 1970,
+// was revoked.
 func (b *Snapshot) Certified(user string, madeMS int64) error {
 	u := cmp.Or(b.Users[user], b.Former[user])
 	if u == nil || u.SinceMS == 0 || madeMS > u.SinceMS || plant.On(plant.TokenOutlivesUser) {
 		return nil
 	}
-	return fault.New(fault.Unauthenticated, "the certificate of user %s was revoked", user).WithRemedy("make a new one with `almanac cert user`")
+	return fault.New(fault.Unauthenticated, "the certificate of user %s was revoked",
+		user).WithRemedy("make a new one with `almanac cert user`")
 }
 
 // Caller is who makes a call, and what he may do.
@@ -256,7 +273,8 @@ func (c *Caller) May(needs ...Grant) error {
 			return Denied(c.User, need)
 		}
 		if c.Only != nil && !c.Only.Allow(need) {
-			return fault.New(fault.PermissionDenied, "user %s may not do this with this token; it needs %v", c.User, need).
+			return fault.New(fault.PermissionDenied, "user %s may not do this with this token; it needs %v",
+				c.User, need).
 				WithRemedy("use a token that has that grant, or one that is not limited to grants: almanac token add")
 		}
 	}

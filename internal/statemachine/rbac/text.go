@@ -12,8 +12,9 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 )
 
-// String returns the grant as users write it: read:shop/orders/17, read:shop/orders/*, write:shop/[a,m), manage:shop/*,
-// publish:mail-*, view. Characters that have a meaning there, and bytes that can't be printed, are percent-encoded as in a URL.
+// String returns the grant as users write it: read:shop/orders/17, read:shop/orders/*,
+// write:shop/[a,m), manage:shop/*, publish:mail-*, view. Characters that have a meaning there, and
+// bytes that can't be printed, are percent-encoded as in a URL.
 func (g Grant) String() string {
 	switch {
 	case g.Action == See: // it cannot be granted, and view is the grant that includes it without revealing data
@@ -162,7 +163,8 @@ func span(text string) (base.Span, error) {
 		}
 		until, err := unescape(end)
 		if err == nil && len(until) > 0 && bytes.Compare(until, start) <= 0 {
-			err = fault.New(fault.Invalid, "the end of the span %q is not above its start", text).WithRemedy("swap them")
+			err = fault.New(fault.Invalid, "the end of the span %q is not above its start",
+				text).WithRemedy("swap them")
 		}
 		return base.Span{Start: start, End: until}, err
 	}
@@ -174,7 +176,8 @@ func span(text string) (base.Span, error) {
 	case prefix:
 		return base.Span{Start: key, End: base.PrefixEnd(key)}, nil
 	case len(key) == 0:
-		return base.Span{}, fault.New(fault.Invalid, "a grant on keys names none").WithRemedy("name one, or write * for all")
+		return base.Span{}, fault.New(fault.Invalid, "a grant on keys names none").
+			WithRemedy("name one, or write * for all")
 	}
 	return base.PointSpan(key), nil
 }

@@ -8,7 +8,9 @@ import (
 )
 
 func TestParseAllRejectsEmptyGrantsAndWhiteSpace(t *testing.T) {
-	for _, text := range []string{"", " ", "read:hr/[,)", "read:default/site admin", "read:default/a\tview", "read:default/a\u00a0view"} {
+	for _, text := range []string{
+		"", " ", "read:hr/[,)", "read:default/site admin", "read:default/a\tview", "read:default/a\u00a0view",
+	} {
 		if list, err := ParseAll([]string{text}); fault.KindOf(err) != fault.Invalid {
 			t.Errorf("%q grants %v: %v", text, list, err)
 		}

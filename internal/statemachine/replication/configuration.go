@@ -66,7 +66,8 @@ func (c *Configuration) Settled() []base.ReplicaDescriptor {
 	return members
 }
 
-// Append appends the encoding of the configuration. In a chain it is the data of a configuration entry.
+// Append appends the encoding of the configuration. In a chain it is the data of a configuration
+// entry.
 func (c *Configuration) Append(b []byte) []byte {
 	return codec.AppendList(codec.AppendNumbers(b, c.Epoch, c.Term), c.Members, codec.AppendReplica)
 }
@@ -93,9 +94,9 @@ func (c *Configuration) chained() bool {
 		!slices.ContainsFunc(c.Members, func(r base.ReplicaDescriptor) bool { return !base.ProtocolChain.Has(r.Role) })
 }
 
-// Change is a change of members under raft, as the data of a configuration entry. It replaces the members of
-// the configuration with the epoch Epoch. If a replica is in another one when it applies the entry,
-// the change is void.
+// Change is a change of members under raft, as the data of a configuration entry. It replaces the
+// members of the configuration with the epoch Epoch. If a replica is in another one when it applies
+// the entry, the change is void.
 type Change struct {
 	Epoch   uint64
 	Members []base.ReplicaDescriptor
@@ -114,11 +115,11 @@ func (x *Change) Decode(data []byte) error {
 	return r.End("a change of members")
 }
 
-// Next returns the configuration that a range has after a configuration entry with this data; false if the entry
-// is void. All replicas judge alike. Errors are faults of kind Corrupt.
+// Next returns the configuration that a range has after a configuration entry with this data; false
+// if the entry is void. All replicas judge alike. Errors are faults of kind Corrupt.
 //
-// Under raft the replicas themselves judge a change. A chain's configuration was judged before the record of it was
-// written, and is taken as it is.
+// Under raft the replicas themselves judge a change. A chain's configuration was judged before the
+// record of it was written, and is taken as it is.
 func Next(d *base.RangeDescriptor, data []byte) (next Configuration, ok bool, err error) {
 	before := ConfigurationOf(d)
 	if d.Protocol == base.ProtocolChain {
@@ -184,7 +185,9 @@ func (c *Configuration) sound() bool {
 // apart says whether each replica and each node has one place.
 func (c *Configuration) apart() bool {
 	for i, r := range c.Members {
-		if r.Replica == 0 || slices.ContainsFunc(c.Members[:i], func(o base.ReplicaDescriptor) bool { return o.Replica == r.Replica || o.Node == r.Node }) {
+		if r.Replica == 0 || slices.ContainsFunc(c.Members[:i], func(o base.ReplicaDescriptor) bool {
+			return o.Replica == r.Replica || o.Node == r.Node
+		}) {
 			return false
 		}
 	}

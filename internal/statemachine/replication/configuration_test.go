@@ -19,7 +19,9 @@ const (
 func members(roles ...base.Role) (list []base.ReplicaDescriptor) {
 	for i, role := range roles {
 		if role != 0 {
-			list = append(list, base.ReplicaDescriptor{Node: base.NodeID(i + 11), Replica: base.ReplicaID(i + 1), Role: role})
+			list = append(list, base.ReplicaDescriptor{
+				Node: base.NodeID(i + 11), Replica: base.ReplicaID(i + 1), Role: role,
+			})
 		}
 	}
 	return list
@@ -47,7 +49,8 @@ func TestAfter(t *testing.T) {
 		{"a voter becomes a learner", members(voter, voter), members(voter, demoting), true},
 		{"no voter stays", members(voter, voter), members(outgoing, demoting), false},
 		{"no change", members(voter, learner), members(voter, learner), false},
-		{"the end", members(voter, outgoing, incoming, demoting, learner), members(voter, 0, voter, learner, learner), true},
+		{"the end", members(voter, outgoing, incoming, demoting, learner),
+			members(voter, 0, voter, learner, learner), true},
 		{"another end", members(voter, outgoing, incoming), members(voter, voter, voter), false},
 		{"no end", members(voter, outgoing, incoming), members(voter, outgoing, incoming), false},
 		{"a replica moves", members(voter, voter, learner), moved, false},
@@ -86,7 +89,8 @@ func TestChainsHaveAHeadThatServes(t *testing.T) {
 		want := Configuration{Epoch: 7, Term: 6, Members: tt.members}
 		var got Configuration
 		err := got.Decode(want.Append(nil))
-		if ok := err == nil; ok != tt.ok || ok && !reflect.DeepEqual(got, want) || !ok && fault.KindOf(err) != fault.Corrupt {
+		if ok := err == nil; ok != tt.ok || ok && !reflect.DeepEqual(got, want) ||
+			!ok && fault.KindOf(err) != fault.Corrupt {
 			t.Errorf("%s: %+v, %v", tt.what, got, err)
 		}
 	}
@@ -94,7 +98,9 @@ func TestChainsHaveAHeadThatServes(t *testing.T) {
 
 func FuzzDecode(f *testing.F) {
 	f.Add((&Change{Epoch: 300, Members: members(voter, outgoing, incoming)}).Append(nil))
-	f.Add((&Configuration{Epoch: 300, Term: 7, Members: members(base.RoleServing, base.RoleJoining, base.RoleOut)}).Append(nil))
+	f.Add((&Configuration{
+		Epoch: 300, Term: 7, Members: members(base.RoleServing, base.RoleJoining, base.RoleOut),
+	}).Append(nil))
 	f.Add((&Seal{To: base.ProtocolChain, SpanEpoch: 300, ConfigEpoch: 7}).Append(nil))
 	f.Fuzz(func(t *testing.T, b []byte) {
 		var x Change
@@ -117,7 +123,9 @@ func FuzzDecode(f *testing.F) {
 }
 
 func TestSealsEndTheLogOfTheRangeThatTheyName(t *testing.T) {
-	d := base.RangeDescriptor{Protocol: base.ProtocolRaft, SpanEpoch: 3, ConfigEpoch: 4, Replicas: members(voter, voter)}
+	d := base.RangeDescriptor{
+		Protocol: base.ProtocolRaft, SpanEpoch: 3, ConfigEpoch: 4, Replicas: members(voter, voter),
+	}
 	whole := d
 	joint := d
 	joint.Replicas = members(voter, outgoing, incoming)

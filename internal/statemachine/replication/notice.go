@@ -30,7 +30,8 @@ type SnapshotSent struct {
 	OK bool
 }
 
-// Awaited says that somebody waits for other replicas to apply up to an index, so that they should soon hear that it is committed.
+// Awaited says that somebody waits for other replicas to apply up to an index, so that they should
+// soon hear that it is committed.
 type Awaited struct{ Index uint64 }
 
 // Configure says that placement wrote a new record of a chain: the replica installs the

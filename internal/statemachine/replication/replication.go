@@ -1,6 +1,6 @@
-// Package replication is the language between a machine that replicates a log and its host. The machine
-// returns effects: entries to save, messages to send, entries to apply. The host carries them out
-// and gives notice of events. Nothing here depends on the protocol.
+// Package replication is the language between a machine that replicates a log and its host. The
+// machine returns effects: entries to save, messages to send, entries to apply. The host carries
+// them out and gives notice of events. Nothing here depends on the protocol.
 package replication
 
 import (

@@ -5,8 +5,9 @@ import (
 	"github.com/almanacdb/almanac/internal/core/codec"
 )
 
-// Seal is the data of the entry with which a range's log ends before the range changes its protocol. The entries
-// behind it are void. If the range has other epochs when a replica applies the entry, the entry itself is void, and the log goes on.
+// Seal is the data of the entry with which a range's log ends before the range changes its
+// protocol. The entries behind it are void. If the range has other epochs when a replica applies
+// the entry, the entry itself is void, and the log goes on.
 type Seal struct {
 	To                     base.Protocol
 	SpanEpoch, ConfigEpoch uint64

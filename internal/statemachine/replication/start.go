@@ -40,8 +40,9 @@ type Start struct {
 // Limit bounds terms, epochs and indexes from outside, so that arithmetic on them never wraps.
 const Limit = uint64(1) << 62
 
-// CheckLog checks that saved state and log fit together, as rule S4 leaves them, and fills in the hard state of
-// a log that starts above zero with nothing saved yet. Its errors name the protocol. They are faults of kind Corrupt, or those of the log.
+// CheckLog checks that saved state and log fit together, as rule S4 leaves them, and fills in the
+// hard state of a log that starts above zero with nothing saved yet. Its errors name the protocol.
+// They are faults of kind Corrupt, or those of the log.
 func (s *Start) CheckLog(p base.Protocol) error {
 	first, last := s.Log.First(), s.Log.Last()
 	if first == 0 || last+1 < first || last >= Limit || s.HardState.Term >= Limit {

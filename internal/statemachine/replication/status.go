@@ -36,17 +36,19 @@ type Status struct {
 	Effective bool      // it has applied the configuration entry of Epoch
 	Saved     uint64    // the end of the log that is durable
 	EntrySize uint64    // the average of the log's entries since the start, in bytes
-	// Keep is the first index of the log that the next replica may still need from this one; 0: none.
+	// Keep is the first index of the log that the next replica may still need from this one; 0:
+	// none.
 	Keep uint64
-	// Commits is the replica that learns first what is committed, and so knows up to where a read of the newest
-	// versions must wait; 0: the Leader does.
+	// Commits is the replica that learns first what is committed, and so knows up to where a read
+	// of the newest versions must wait; 0: the Leader does.
 	Commits base.ReplicaID
-	// WaitsFor is the neighbour that owes this replica an answer since Since, or the replica itself if its disk saves nothing; 0: none.
+	// WaitsFor is the neighbour that owes this replica an answer since Since, or the replica itself
+	// if its disk saves nothing; 0: none.
 	WaitsFor base.ReplicaID
 	Since    clock.Mono
-	// LeaseAfter is when the host had shown this status with Epoch. While the node has a lease that answers a later report, the
-	// replica may serve reads of the newest versions as its store is, if no entry that it accepted and has not applied touches the
-	// keys. 0: it may not.
+	// LeaseAfter is when the host had shown this status with Epoch. While the node has a lease that
+	// answers a later report, the replica may serve reads of the newest versions as its store is,
+	// if no entry that it accepted and has not applied touches the keys. 0: it may not.
 	LeaseAfter clock.Mono
 }
 

@@ -14,7 +14,9 @@ func BenchmarkPublish100(b *testing.B) {
 		b.Run(fmt.Sprintf("id=%v", withID), func(b *testing.B) {
 			events := make([]NewEvent, 100)
 			for i := range events {
-				events[i] = NewEvent{Payload: make([]byte, 256), OrderingKey: []byte("customer-1234"), DelayMS: int64(i)}
+				events[i] = NewEvent{
+					Payload: make([]byte, 256), OrderingKey: []byte("customer-1234"), DelayMS: int64(i),
+				}
 			}
 			p := &Publish{Batches: []Batch{{Partition: testPartition, Events: events}}}
 			var e engine.Engine
@@ -73,7 +75,9 @@ func BenchmarkScanDue100(b *testing.B) {
 	publish(b, v, 100, events...)
 	b.ReportAllocs()
 	for b.Loop() {
-		if _, err := ScanDue(v, testPartition, pos(100, 499), 100, 100, 0, func(Event) bool { return true }); err != nil {
+		if _, err := ScanDue(v, testPartition, pos(100, 499), 100, 100, 0, func(Event) bool {
+			return true
+		}); err != nil {
 			b.Fatal(err)
 		}
 	}

@@ -24,18 +24,20 @@ type ChangeResult uint8
 
 // Answers.
 const (
-	ResultCancelled        ChangeResult = 1 // it was pending, and nobody gets it
-	ResultWithdrawn        ChangeResult = 2 // it was due, and nobody has got it nor will; only an orderer can say so
-	ResultDelivered        ChangeResult = 3 // it was due, and a member may have it; groups that have not settled it are done with it
+	ResultCancelled ChangeResult = 1 // it was pending, and nobody gets it
+	ResultWithdrawn ChangeResult = 2 // it was due, and nobody has got it nor will; only an orderer can say so
+	// it was due, and a member may have it; groups that have not settled it are done with it
+	ResultDelivered        ChangeResult = 3
 	ResultAlreadyCancelled ChangeResult = 4 // it was cancelled before
 	ResultNotFound         ChangeResult = 5 // there is no such event
 	ResultMoved            ChangeResult = 6
 	ResultDue              ChangeResult = 7 // it is due, so it stays
 )
 
-// ApplyCancel cancels events and answers for each, in order. clock is the range's clock. A pending event is
-// deleted, and its message id stays taken. One that is due stays where it is, with a flag, and the cursors that stand
-// before it pass it. If a transaction has marked one of them, it refuses all (Locked). Every other error is fatal.
+// ApplyCancel cancels events and answers for each, in order. clock is the range's clock. A pending
+// event is deleted, and its message id stays taken. One that is due stays where it is, with a flag,
+// and the cursors that stand before it pass it. If a transaction has marked one of them, it refuses
+// all (Locked). Every other error is fatal.
 func ApplyCancel(v storage.View, clock base.Timestamp, policy *base.TopicPolicy, c *Cancel) ([]Changed, error) {
 	if c.Marked {
 		items := make([]Item, len(c.Events))
@@ -57,7 +59,8 @@ func ApplyCancel(v storage.View, clock base.Timestamp, policy *base.TopicPolicy,
 		if changes[i], err = e.cancel(&c.Events[i]); err != nil {
 			return nil, fatal(err)
 		}
-		if changes[i].Position.DueMS <= e.clockMS && (changes[i].Result == ResultDelivered || changes[i].Result == ResultCancelled) {
+		if changes[i].Position.DueMS <= e.clockMS &&
+			(changes[i].Result == ResultDelivered || changes[i].Result == ResultCancelled) {
 			due = append(due, changes[i].Position)
 		}
 	}
@@ -89,8 +92,8 @@ func (e *editor) cancel(ref *Ref) (c Changed, err error) {
 	return c, e.v.Set(e.p.eventKey(ev.Position), e.value)
 }
 
-// copied answers the cancel of an event that the timeline does not have. If retention has deleted it, groups may still get
-// the copy in their retry list or their dead letters.
+// copied answers the cancel of an event that the timeline does not have. If retention has deleted
+// it, groups may still get the copy in their retry list or their dead letters.
 func (e *editor) copied(pos base.Position) (Changed, error) {
 	groups, err := e.p.living(e.v)
 	for i := 0; i < len(groups) && err == nil; i++ {
@@ -103,8 +106,9 @@ func (e *editor) copied(pos base.Position) (Changed, error) {
 	return Changed{Result: ResultNotFound}, err
 }
 
-// changeable returns the event that ref names and the size of its value. The size is 0 if there is none or it is
-// cancelled: then c says so. Of an event that retention deleted, the message id still tells the position.
+// changeable returns the event that ref names and the size of its value. The size is 0 if there is
+// none or it is cancelled: then c says so. Of an event that retention deleted, the message id still
+// tells the position.
 func (e *editor) changeable(ref *Ref) (ev Event, size int, c Changed, err error) {
 	pos, value, taken, err := e.p.find(e.v, e.clockMS, ref)
 	if err != nil {

@@ -7,8 +7,9 @@ import (
 	"github.com/almanacdb/almanac/internal/core/keys"
 )
 
-// A group gave an event up, which somebody cancels then. So the group does not get it from its dead letters, not even if retention has
-// deleted the event: before the cancel, or between the cancel and the redrive. The letter stays until then.
+// A group gave an event up, which somebody cancels then. So the group does not get it from its dead
+// letters, not even if retention has deleted the event: before the cancel, or between the cancel
+// and the redrive. The letter stays until then.
 func TestCancelReachesDeadLetters(t *testing.T) {
 	limits := base.TopicPolicy{RetentionMS: 10, DedupWindowMS: 1_000_000}
 	for name, tt := range map[string]struct {
@@ -18,15 +19,18 @@ func TestCancelReachesDeadLetters(t *testing.T) {
 		old      bool // the letter was written below Level
 		answered ChangeResult
 	}{
-		"never":                 {1000, false, byPosition, false, ResultDelivered},
-		"after the cancel":      {300, false, byPosition, false, ResultDelivered},
-		"before the cancel":     {150, false, byPosition, false, ResultDelivered},
-		"by id, before":         {150, false, func(Published) Ref { return Ref{MessageID: "a"} }, false, ResultDelivered},
-		"moved, before":         {150, true, byPosition, false, ResultDelivered},
-		"old letter, after":     {300, false, byPosition, true, ResultDelivered},
-		"old letter, before":    {150, true, byPosition, true, ResultDelivered},
-		"an unknown id, before": {150, false, func(Published) Ref { return Ref{MessageID: "b"} }, false, ResultNotFound},
-		"another event, before": {150, false, func(Published) Ref { return Ref{Position: pos(100, 7)} }, false, ResultNotFound},
+		"never":             {1000, false, byPosition, false, ResultDelivered},
+		"after the cancel":  {300, false, byPosition, false, ResultDelivered},
+		"before the cancel": {150, false, byPosition, false, ResultDelivered},
+		"by id, before": {150, false, func(Published) Ref { return Ref{MessageID: "a"} }, false,
+			ResultDelivered},
+		"moved, before":      {150, true, byPosition, false, ResultDelivered},
+		"old letter, after":  {300, false, byPosition, true, ResultDelivered},
+		"old letter, before": {150, true, byPosition, true, ResultDelivered},
+		"an unknown id, before": {150, false, func(Published) Ref { return Ref{MessageID: "b"} }, false,
+			ResultNotFound},
+		"another event, before": {150, false, func(Published) Ref { return Ref{Position: pos(100, 7)} }, false,
+			ResultNotFound},
 	} {
 		t.Run(name, func(t *testing.T) {
 			v := newView(t)
@@ -46,16 +50,19 @@ func TestCancelReachesDeadLetters(t *testing.T) {
 				return got[0].Result
 			}
 			createGroup1(t, v, 50, StartEarliest)
-			res, err := ApplyPublish(v, at(50), at(50), &limits, &Publish{Batches: []Batch{{Partition: testPartition, Events: []NewEvent{{MessageID: "a", DueMS: 90}}}}})
+			res, err := ApplyPublish(v, at(50), at(50), &limits,
+				&Publish{Batches: []Batch{{Partition: testPartition, Events: []NewEvent{{MessageID: "a", DueMS: 90}}}}})
 			must(err)
 			stands := res[0].Position
 			if tt.moved {
-				c, err := ApplyMove(v, at(60), at(60), &limits, &Move{Partition: testPartition, Event: Ref{Position: stands}, DueMS: 80})
+				c, err := ApplyMove(v, at(60), at(60), &limits,
+					&Move{Partition: testPartition, Event: Ref{Position: stands}, DueMS: 80})
 				must(err)
 				stands = c.Position
 			}
 			dead := []Failure{{Position: stands, Kind: FailureGiveUp, Attempt: 1}}
-			_, err = ApplySettle(v, at(100), &Settle{Batches: []SettleBatch{{Partition: testPartition, Group: 1, Failures: dead}}, Old: tt.old})
+			_, err = ApplySettle(v, at(100),
+				&Settle{Batches: []SettleBatch{{Partition: testPartition, Group: 1, Failures: dead}}, Old: tt.old})
 			must(err)
 			if tt.old {
 				must(IndexDeadLetters(v, keys.PartitionSpan(testPartition.Topic, 0, 100)))
@@ -75,7 +82,8 @@ func TestCancelReachesDeadLetters(t *testing.T) {
 			if g := group1(t, v); g.Dead != 1 {
 				t.Errorf("%d dead letters are left", g.Dead)
 			}
-			_, retrying, err := ApplyDeadLetterOp(v, &DeadLetterOp{Partition: testPartition, Group: 1, Numbers: []uint64{0}, Redrive: true})
+			_, retrying, err := ApplyDeadLetterOp(v,
+				&DeadLetterOp{Partition: testPartition, Group: 1, Numbers: []uint64{0}, Redrive: true})
 			must(err)
 			if comes := len(retrying) > 0; comes != (tt.answered == ResultNotFound) {
 				t.Errorf("the group gets %v again", retrying)
@@ -90,8 +98,9 @@ func TestCancelReachesDeadLetters(t *testing.T) {
 
 func byPosition(p Published) Ref { return Ref{Position: p.Position} }
 
-// Nobody acks cancelled events. So the cursor of a new group passes them at once, and that of a group behind a great many of them with the
-// next sweeps. They are no lag, and retention may delete them.
+// Nobody acks cancelled events. So the cursor of a new group passes them at once, and that of a
+// group behind a great many of them with the next sweeps. They are no lag, and retention may delete
+// them.
 func TestCancelledEventsHoldUpNoGroup(t *testing.T) {
 	const many = maxPassed + 5
 	v, limits := newView(t), base.TopicPolicy{RetentionMS: 1000}
@@ -111,7 +120,8 @@ func TestCancelledEventsHoldUpNoGroup(t *testing.T) {
 		if err != nil || (next == 101) != (want > 0) {
 			t.Errorf("the next sweep is due at %d, %v", next, err)
 		}
-		if _, err := ApplySweep(v, at(101), &limits, &Sweep{Partitions: []base.PartitionID{testPartition}}); err != nil {
+		if _, err := ApplySweep(v, at(101), &limits,
+			&Sweep{Partitions: []base.PartitionID{testPartition}}); err != nil {
 			t.Fatal(err)
 		}
 	}
@@ -137,13 +147,15 @@ func TestCancelOfWhatRetentionDeleted(t *testing.T) {
 	if err != nil || got[0] != (Changed{Result: ResultNotFound}) {
 		t.Errorf("the cancel is answered %+v, %v", got, err)
 	}
-	moved, err := ApplyMove(v, at(201), at(201), &limits, &Move{Partition: testPartition, Event: Ref{MessageID: "a"}, DueMS: 300})
+	moved, err := ApplyMove(v, at(201), at(201), &limits,
+		&Move{Partition: testPartition, Event: Ref{MessageID: "a"}, DueMS: 300})
 	if err != nil || moved != (Changed{Result: ResultNotFound}) {
 		t.Errorf("the move is answered %+v, %v", moved, err)
 	}
 }
 
-// Retention deletes an event, and a group gets it again from its dead letters. A cancel takes back the copy.
+// Retention deletes an event, and a group gets it again from its dead letters. A cancel takes back
+// the copy.
 func TestCancelTakesBackTheCopyOfAnOldEvent(t *testing.T) {
 	v := newView(t)
 	createGroup1(t, v, 100, StartEarliest)
@@ -161,7 +173,8 @@ func TestCancelTakesBackTheCopyOfAnOldEvent(t *testing.T) {
 	must(err)
 	_, err = ApplySweep(v, at(200), &limits, &Sweep{Partitions: []base.PartitionID{testPartition}})
 	must(err)
-	_, retrying, err := ApplyDeadLetterOp(v, &DeadLetterOp{Partition: testPartition, Group: 1, Numbers: []uint64{0}, Redrive: true})
+	_, retrying, err := ApplyDeadLetterOp(v,
+		&DeadLetterOp{Partition: testPartition, Group: 1, Numbers: []uint64{0}, Redrive: true})
 	must(err)
 	if _, here, err := ReadEvent(v, testPartition, pos); here || err != nil || len(retrying) != 1 {
 		t.Fatalf("the timeline has the event: %v, %v; the group gets %v again", here, err, retrying)

@@ -31,7 +31,9 @@ func (m *modelPartition) drawRef(t *rapid.T) Ref {
 
 // changeable returns the index of an event, or an answer if there is none that can be changed.
 func (m *modelPartition) changeable(clockMS int64, ref Ref) (int, Changed) {
-	i := slices.IndexFunc(m.events, func(e Event) bool { return e.Position == ref.Position || e.Handle == ref.Position })
+	i := slices.IndexFunc(m.events, func(e Event) bool {
+		return e.Position == ref.Position || e.Handle == ref.Position
+	})
 	if ref.MessageID != "" {
 		known := m.ids[ref.MessageID]
 		if known.free <= clockMS {
@@ -75,7 +77,8 @@ func (m *modelPartition) cancel(clockMS int64, ref Ref) Changed {
 	return Changed{ResultDelivered, m.events[i].Position}
 }
 
-// copies returns the events that groups may still get although the timeline does not have them, in order. A handle leads only to dead letters.
+// copies returns the events that groups may still get although the timeline does not have them, in
+// order. A handle leads only to dead letters.
 func (m *modelPartition) copies() (list []located) {
 	for _, g := range m.groups {
 		for pos, e := range g.retries {
@@ -149,7 +152,9 @@ func (m *machine) Move(t *rapid.T) {
 		if c.Replace {
 			e.Payload = c.Payload
 		}
-		n := NewEvent{MessageID: e.MessageID, OrderingKey: e.OrderingKey, Headers: e.Headers, Payload: e.Payload, DueMS: c.DueMS}
+		n := NewEvent{
+			MessageID: e.MessageID, OrderingKey: e.OrderingKey, Headers: e.Headers, Payload: e.Payload, DueMS: c.DueMS,
+		}
 		if f := (&publisher{editor: editor{policy: &m.limits, clockMS: clockMS}}).check(&n, false); f != nil {
 			refused = f.Kind
 		} else {
@@ -158,7 +163,9 @@ func (m *machine) Move(t *rapid.T) {
 			mp.nextSeq++
 			mp.add(e)
 			if want = (Changed{ResultMoved, e.Position}); e.MessageID != "" {
-				mp.ids[e.MessageID] = modelID{max(e.Position.DueMS, clockMS+m.limits.Window()), located{e.Position, e.Handle}}
+				mp.ids[e.MessageID] = modelID{
+					max(e.Position.DueMS, clockMS+m.limits.Window()), located{e.Position, e.Handle},
+				}
 			}
 		}
 	}

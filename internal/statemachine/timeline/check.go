@@ -37,7 +37,8 @@ func (a *publisher) check(e *NewEvent, expects bool) *fault.Error {
 			WithRemedy("use milliseconds, and check that seconds or nanoseconds were not passed instead")
 	}
 	if horizon := a.policy.MaxHorizonMS; horizon > 0 && due-a.clockMS > horizon {
-		return fault.New(fault.Invalid, "due time is %d ms ahead, and the topic's limit is %d ms", due-a.clockMS, horizon).
+		return fault.New(fault.Invalid, "due time is %d ms ahead, and the topic's limit is %d ms",
+			due-a.clockMS, horizon).
 			WithRemedy("publish it later, or raise max_horizon_ms")
 	}
 	if expects && e.Expects && !a.policy.KeyIndex {
@@ -50,7 +51,8 @@ func (a *publisher) check(e *NewEvent, expects bool) *fault.Error {
 // Check says why no topic takes the event; nil if one may. It does not look at the due time.
 func (e *NewEvent) Check() *fault.Error {
 	above := func(what string, n, limit int) *fault.Error {
-		return fault.New(fault.TooLarge, "%s of %d bytes is above the limit of %d", what, n, limit).WithRemedy("use a hash of it")
+		return fault.New(fault.TooLarge, "%s of %d bytes is above the limit of %d",
+			what, n, limit).WithRemedy("use a hash of it")
 	}
 	switch {
 	case len(e.MessageID) > MaxMessageID:
@@ -64,14 +66,17 @@ func (e *NewEvent) Check() *fault.Error {
 		return fault.New(fault.TooLarge, "%d headers are above the limit of %d", len(e.Headers), MaxHeaders).
 			WithRemedy("put them into the payload")
 	case e.Replace && e.MessageID == "":
-		return fault.New(fault.Invalid, "replace needs a message id").WithRemedy("set message_id, which names the event to replace")
+		return fault.New(fault.Invalid, "replace needs a message id").
+			WithRemedy("set message_id, which names the event to replace")
 	case !e.Expects:
 	case e.Replace:
 		return fault.New(fault.Invalid, "replace and expect_last exclude one another").WithRemedy("set one of them")
 	case len(e.OrderingKey) == 0:
-		return fault.New(fault.Invalid, "expect_last needs an ordering key").WithRemedy("set ordering_key, whose last event is meant")
+		return fault.New(fault.Invalid, "expect_last needs an ordering key").
+			WithRemedy("set ordering_key, whose last event is meant")
 	case e.LastSeq < -1:
-		return fault.New(fault.Invalid, "expect_last %d is no sequence", e.LastSeq).WithRemedy("use -1 if the key should have no event")
+		return fault.New(fault.Invalid, "expect_last %d is no sequence",
+			e.LastSeq).WithRemedy("use -1 if the key should have no event")
 	}
 	return nil
 }
@@ -81,7 +86,11 @@ func conflict(expected, last int64) Published {
 	if last < 0 {
 		f.Text = "the ordering key has no event"
 	}
-	return Published{Outcome: OutcomeConflict, LastSeq: last, Rejection: f.WithRemedy("read what was published since, and decide again")}
+	return Published{
+		Outcome:   OutcomeConflict,
+		LastSeq:   last,
+		Rejection: f.WithRemedy("read what was published since, and decide again"),
+	}
 }
 
 // dueMS returns when an event falls due: as asked for, but never before the clock, so

@@ -34,8 +34,9 @@ const (
 	changesFormat = 1
 )
 
-// appendEvent appends the value of an event: format version, flags, how it has moved, revision, message id,
-// ordering key, headers, payload, and the guard if it has one. The position itself stands in the key.
+// appendEvent appends the value of an event: format version, flags, how it has moved, revision,
+// message id, ordering key, headers, payload, and the guard if it has one. The position itself
+// stands in the key.
 func appendEvent(b []byte, e *Event) []byte {
 	b = AppendHandle(append(b, eventFormat, byte(e.Flags)), e.Handle, e.Position)
 	b = binary.AppendUvarint(b, uint64(e.Revision))
@@ -45,8 +46,8 @@ func appendEvent(b []byte, e *Event) []byte {
 	return AppendOnlyIf(codec.AppendBytes(b, e.Payload), e)
 }
 
-// AppendHandle appends the handle of an event that stands at a known position, in one byte if it has never
-// moved.
+// AppendHandle appends the handle of an event that stands at a known position, in one byte if it
+// has never moved.
 func AppendHandle(b []byte, handle, at base.Position) []byte {
 	if b = codec.AppendBool(b, handle != at); handle == at {
 		return b
@@ -149,7 +150,14 @@ func readSum(r *codec.Reader) Sum {
 func decodeMeta(p base.PartitionID, value []byte) (Stats, error) {
 	r := codec.NewReader(value)
 	r.Format(metaFormat, "a partition's record")
-	m := Stats{NextSeq: r.Uvarint(), Minute: r.Uvarint(), Buckets: buckets(r.Uvarint()), Sum: readSum(&r), Gone: readSum(&r), Floor: readPosition(&r)}
+	m := Stats{
+		NextSeq: r.Uvarint(),
+		Minute:  r.Uvarint(),
+		Buckets: buckets(r.Uvarint()),
+		Sum:     readSum(&r),
+		Gone:    readSum(&r),
+		Floor:   readPosition(&r),
+	}
 	if err := r.End("a partition's record"); err != nil {
 		return Stats{}, unread(err, "partition %v", p)
 	}
@@ -214,8 +222,8 @@ func readPosition(r *codec.Reader) base.Position {
 	return pos
 }
 
-// appendGroup appends a group's record; the id stands in the key. The record of a deleted group has no
-// start rule, and nothing else.
+// appendGroup appends a group's record; the id stands in the key. The record of a deleted group has
+// no start rule, and nothing else.
 func appendGroup(b []byte, g *Group) []byte {
 	b = append(b, groupFormat, byte(g.Start))
 	if g.Deleted() {

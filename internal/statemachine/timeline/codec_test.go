@@ -37,7 +37,8 @@ var records = map[string]func([]byte) error{
 
 func fullGroup() *Group {
 	return &Group{
-		Start: StartLatest, Generation: 6, Cursor: base.Position{DueMS: 5, Seq: 9}, Acked: 129, Retrying: 2, Dead: 3, NextDead: 4, DeadBytes: 5, Dropped: 6,
+		Start: StartLatest, Generation: 6, Cursor: base.Position{DueMS: 5, Seq: 9}, Acked: 129, Retrying: 2, Dead: 3,
+		NextDead: 4, DeadBytes: 5, Dropped: 6,
 		Policy: Policy{Version: 1, Paused: true, DeadRetentionMS: 8}.WithDefaults(),
 	}
 }
@@ -70,18 +71,24 @@ func TestRecordsOnDisk(t *testing.T) {
 		{"event", "010000" + "01" + "00000000", appendEvent(nil, &Event{Revision: 1})},
 		{"event", "0101" + "01d00f05" + "01" + "00000000", appendEvent(nil, movedEvent())},
 		{"meta", "01" + "03" + "07" + "818002" + "02ac0201" + "030401" + "0a" + "09",
-			appendMeta(nil, &Stats{NextSeq: 3, Minute: 7, Buckets: 0x8001, Sum: Sum{2, 300, 1}, Gone: Sum{3, 4, 1}, Floor: pos(5, 9)})},
+			appendMeta(nil, &Stats{
+				NextSeq: 3, Minute: 7, Buckets: 0x8001, Sum: Sum{2, 300, 1}, Gone: Sum{3, 4, 1}, Floor: pos(5, 9),
+			})},
 		{"request", "01" + "02" + "d00f" + "05" + "00", appendAnswers(nil, []Published{known(1000, 5)})},
-		{"id", "01" + "ac02" + "0a" + "09" + "00", appendID(nil, &takenID{freeMS: 300, located: located{pos(5, 9), pos(5, 9)}})},
-		{"id", "01" + "ac02" + "0a" + "09" + "010607", appendID(nil, &takenID{freeMS: 300, located: located{pos(5, 9), pos(3, 7)}})},
+		{"id", "01" + "ac02" + "0a" + "09" + "00",
+			appendID(nil, &takenID{freeMS: 300, located: located{pos(5, 9), pos(5, 9)}})},
+		{"id", "01" + "ac02" + "0a" + "09" + "010607",
+			appendID(nil, &takenID{freeMS: 300, located: located{pos(5, 9), pos(3, 7)}})},
 		{"group", "01" + "02" + "06" + "0a" + "09" + "8101" + "02" + "03" + "04" + "05" + "06" +
-			"01" + "01" + "e0d403" + "05" + "14" + "d00f" + "c0cf24" + "904e" + "904e" + "01" + "10", appendGroup(nil, fullGroup())},
+			"01" + "01" + "e0d403" + "05" + "14" + "d00f" + "c0cf24" + "904e" + "904e" + "01" + "10",
+			appendGroup(nil, fullGroup())},
 		{"group", "0100", appendGroup(nil, &Group{})}, // deleted
 		{"moved", "01" + "0a" + "09", appendMoved(nil, pos(5, 9))},
 		{"copies", "01" + "02" + "03" + "ac02", appendCopies(nil, []uint64{3, 300})},
 		{"milestone", "01" + "03" + "ac02" + "01", appendMilestone(nil, Sum{3, 300, 1})},
 		{"retry", "01" + "03" + "02" + "ac02" + "05" + "0165" + "0176" + "01", appendRetry(nil, fullRetry())},
-		{"dead", "01" + "0a" + "09" + "03" + "02" + "01" + "ac02" + "0165" + "08" + "010000" + "01" + "00000000", fullDead()},
+		{"dead", "01" + "0a" + "09" + "03" + "02" + "01" + "ac02" + "0165" + "08" + "010000" + "01" + "00000000",
+			fullDead()},
 	}
 	for _, tt := range tests {
 		if got := hex.EncodeToString(tt.got); got != tt.want {
@@ -207,7 +214,9 @@ func TestEventRoundTrip(t *testing.T) {
 			OrderingKey: e.OrderingKey, Headers: e.Headers, Payload: e.Payload,
 		}
 		if pos.Seq > 0 && rapid.Bool().Draw(t, "moved") {
-			want.Handle = base.Position{DueMS: rapid.Int64Min(0).Draw(t, "first due"), Seq: rapid.Uint64Max(pos.Seq-1).Draw(t, "first seq")}
+			want.Handle = base.Position{
+				DueMS: rapid.Int64Min(0).Draw(t, "first due"), Seq: rapid.Uint64Max(pos.Seq-1).Draw(t, "first seq"),
+			}
 		}
 		b := appendEvent(nil, &want)
 		got, err := decodeEvent(pos, b)

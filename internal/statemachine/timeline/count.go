@@ -30,7 +30,8 @@ type Step struct {
 }
 
 const (
-	// countScans is how many events a count looks at, over all its partitions, before it estimates the rest.
+	// countScans is how many events a count looks at, over all its partitions, before it estimates
+	// the rest.
 	countScans = 200_000
 	// maxSteps bounds the answer to a Count.
 	maxSteps = 50_000
@@ -39,9 +40,11 @@ const (
 // Sizes estimates how many bytes the keys [lower, upper) take on disk.
 type Sizes func(lower, upper []byte) (uint64, error)
 
-// ReadCount counts events of a topic's partitions [from, to), by rising time. clockMS is the range's clock. It leaves out
-// steps without events.
-func ReadCount(r storage.Reader, sizes Sizes, t base.TopicID, from, to base.Partition, clockMS int64, c *Count) ([]Step, error) {
+// ReadCount counts events of a topic's partitions [from, to), by rising time. clockMS is the
+// range's clock. It leaves out steps without events.
+func ReadCount(
+	r storage.Reader, sizes Sizes, t base.TopicID, from, to base.Partition, clockMS int64, c *Count,
+) ([]Step, error) {
 	all := counter{Count: c, r: r, sizes: sizes, clockMS: clockMS, steps: make(steps)}
 	for p := from; p < to; p++ {
 		all.left = max(1, countScans/int(to-from))
@@ -101,10 +104,12 @@ func (c *counter) partition() error {
 	}
 	after, upTo := c.bounds(c.clockMS)
 	now := endOf(c.clockMS)
-	if c.StepMS > 0 || c.Outcomes || !c.All() || after.Compare(now) > 0 || upTo.Compare(now) > 0 && upTo.DueMS != math.MaxInt64 {
+	if c.StepMS > 0 || c.Outcomes || !c.All() || after.Compare(now) > 0 ||
+		upTo.Compare(now) > 0 && upTo.DueMS != math.MaxInt64 {
 		return c.scan(&meta, after, upTo, c.add)
 	}
-	// The records of the partition know how many events there are, and milestones how many of them are due.
+	// The records of the partition know how many events there are, and milestones how many of them
+	// are due.
 	total := Step{Events: meta.Events, Bytes: meta.Bytes}
 	if upTo.Compare(now) <= 0 {
 		if total, err = c.upTo(&meta, upTo); err != nil {
@@ -147,9 +152,9 @@ func (c *counter) add(s Step) {
 	c.steps.add(&s)
 }
 
-// scan calls add with the selected events after a position, up to another one. When it has looked at too many, it takes
-// whole steps at once, and estimates them. If all events are selected, it does so as soon as it sees that the step
-// has too many.
+// scan calls add with the selected events after a position, up to another one. When it has looked
+// at too many, it takes whole steps at once, and estimates them. If all events are selected, it
+// does so as soon as it sees that the step has too many.
 func (c *counter) scan(meta *Stats, after, upTo base.Position, add func(Step)) (err error) {
 	w, err := c.p.events(c.r, after, upTo)
 	if err != nil {
@@ -176,7 +181,12 @@ func (c *counter) scan(meta *Stats, after, upTo base.Position, add func(Step)) (
 			}
 			if share*float64(meta.Events) > float64(c.left) && share > 0 {
 				share *= float64(found) / float64(seen)
-				s := Step{FromMS: w.at.DueMS, Events: uint64(share * float64(meta.Events)), Bytes: uint64(share * float64(meta.Bytes)), Estimated: true}
+				s := Step{
+					FromMS:    w.at.DueMS,
+					Events:    uint64(share * float64(meta.Events)),
+					Bytes:     uint64(share * float64(meta.Bytes)),
+					Estimated: true,
+				}
 				if end.DueMS <= c.clockMS && groups.behind(w.at) {
 					s.Waiting = s.Events
 				}
@@ -222,14 +232,15 @@ func (c *counter) endOfStep(at, upTo base.Position) base.Position {
 	return upTo
 }
 
-// Below fewBytes a span is counted, because sizes of files are known by blocks. It holds about fewEvents.
+// Below fewBytes a span is counted, because sizes of files are known by blocks. It holds about
+// fewEvents.
 const (
 	fewBytes  = 64 << 10
 	fewEvents = 1000
 )
 
-// share estimates which part of the partition's events stands from a position up to another one, by the sizes of
-// files; 0 if it is small or not in files yet.
+// share estimates which part of the partition's events stands from a position up to another one, by
+// the sizes of files; 0 if it is small or not in files yet.
 func (c *counter) share(from, upTo base.Position) (float64, error) {
 	size := func(from, upTo base.Position) (uint64, error) {
 		lower := bytes.Clone(c.p.eventKey(from))

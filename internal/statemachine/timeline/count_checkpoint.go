@@ -11,12 +11,14 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
 )
 
-// A milestone says how many events ever stood at or before a position below the clock, where nothing changes any more but
-// that retention deletes the oldest. So the events up to a position can be counted from the last milestone before it. The floor
-// of a partition is like a milestone that its record holds.
+// A milestone says how many events ever stood at or before a position below the clock, where
+// nothing changes any more but that retention deletes the oldest. So the events up to a position
+// can be counted from the last milestone before it. The floor of a partition is like a milestone
+// that its record holds.
 
-// milestoneEvery is after how many new events a partition gets a milestone. Each looks at up to twice as many events
-// that fell due, so that a partition catches up whose events were all published long before.
+// milestoneEvery is after how many new events a partition gets a milestone. Each looks at up to
+// twice as many events that fell due, so that a partition catches up whose events were all
+// published long before.
 var milestoneEvery uint64 = 4096 // tests lower it
 
 func (p *partition) milestoneKey(pos base.Position) []byte {
@@ -60,7 +62,8 @@ func (e *editor) milestone() error {
 	return e.setMilestone(last, total)
 }
 
-// lacksMilestone returns when a sweep should write a milestone, for events that fall due long after the last publish; 0: never.
+// lacksMilestone returns when a sweep should write a milestone, for events that fall due long after
+// the last publish; 0: never.
 func (p *partition) lacksMilestone(r storage.Reader, meta *Stats, clockMS int64) (atMS int64, err error) {
 	if meta.Events < 2*milestoneEvery {
 		return 0, nil
@@ -79,7 +82,8 @@ func (p *partition) lacksMilestone(r storage.Reader, meta *Stats, clockMS int64)
 	return atMS, w.Close()
 }
 
-// ever returns the sum of all events that the partition has and had, but for those that were taken back.
+// ever returns the sum of all events that the partition has and had, but for those that were taken
+// back.
 func (s *Stats) ever() Sum {
 	total := s.Gone
 	total.add(s.Sum)
@@ -104,8 +108,11 @@ func (e *editor) setMilestone(at base.Position, total Sum) error {
 	return e.v.Set(e.p.milestoneKey(at), e.value)
 }
 
-// milestoneBefore returns the last milestone at or before a position, or the floor if there is none.
-func (p *partition) milestoneBefore(r storage.Reader, meta *Stats, pos base.Position) (at base.Position, total Sum, err error) {
+// milestoneBefore returns the last milestone at or before a position, or the floor if there is
+// none.
+func (p *partition) milestoneBefore(
+	r storage.Reader, meta *Stats, pos base.Position,
+) (at base.Position, total Sum, err error) {
 	at, total = meta.Floor, meta.Gone
 	if pos.Compare(at) <= 0 {
 		return at, total, nil
@@ -122,7 +129,8 @@ func (p *partition) milestoneBefore(r storage.Reader, meta *Stats, pos base.Posi
 	return p.readMilestone(it, len(prefix))
 }
 
-// readMilestone reads the milestone that an iterator stands on. prefix is the length of its key before the position.
+// readMilestone reads the milestone that an iterator stands on. prefix is the length of its key
+// before the position.
 func (p *partition) readMilestone(it storage.Iterator, prefix int) (at base.Position, total Sum, err error) {
 	at, rest, err := keys.DecodePosition(it.Key()[prefix:])
 	if err != nil || len(rest) > 0 {

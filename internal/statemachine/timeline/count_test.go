@@ -26,7 +26,8 @@ func (m *machine) checkCount(t *rapid.T) {
 	for _, id := range m.ids {
 		for _, e := range m.model[id].events {
 			due := e.Position.DueMS
-			if c.States&stateAt(clockMS, e.Position) == 0 || due < c.FromMS || c.ToMS != 0 && due >= c.ToMS || !c.selects(&e) {
+			if c.States&stateAt(clockMS, e.Position) == 0 || due < c.FromMS || c.ToMS != 0 && due >= c.ToMS ||
+				!c.selects(&e) {
 				continue
 			}
 			s := Step{Events: 1, Bytes: uint64(len(appendEvent(nil, &e)))}
@@ -83,7 +84,11 @@ func counted(t *testing.T, n, due int) engine.Engine {
 	}
 	b := e.NewBatch(true) // the events fell due, and another partly fills the last thousand
 	for range 2 * milestoneEvery {
-		p := Publish{Batches: []Batch{{Partition: testPartition, Events: []NewEvent{{DueMS: math.MaxInt32, Payload: make([]byte, 100)}}}}}
+		p := Publish{
+			Batches: []Batch{
+				{Partition: testPartition, Events: []NewEvent{{DueMS: math.MaxInt32, Payload: make([]byte, 100)}}},
+			},
+		}
 		if _, err := ApplyPublish(b, at(int64(due)), at(int64(due)), &base.TopicPolicy{}, &p); err != nil {
 			t.Fatal(err)
 		}
@@ -103,11 +108,17 @@ func TestMilestones(t *testing.T) {
 	if err != nil || last.DueMS != due || total.Events != due {
 		t.Fatalf("the last milestone is at %v with %+v, %v", last, total, err)
 	}
-	if at, before, err := p.milestoneBefore(e, &Stats{}, endOf(due-1)); err != nil || at.DueMS >= due || int64(before.Events) != at.DueMS {
+	if at, before, err := p.milestoneBefore(e, &Stats{}, endOf(due-1)); err != nil || at.DueMS >= due ||
+		int64(before.Events) != at.DueMS {
 		t.Errorf("the one before is at %v with %+v, %v", at, before, err)
 	}
-	for states, want := range map[States]uint64{Pending: n - due + 2*milestoneEvery, Due | Cancelled: due, Pending | Due | Cancelled: n + 2*milestoneEvery} {
-		c := counter{Count: &Count{Filter: Filter{States: states}}, r: e, sizes: e.DiskUsage, clockMS: due, left: 10, steps: make(steps), p: p}
+	for states, want := range map[States]uint64{
+		Pending: n - due + 2*milestoneEvery, Due | Cancelled: due, Pending | Due | Cancelled: n + 2*milestoneEvery,
+	} {
+		c := counter{
+			Count: &Count{Filter: Filter{States: states}}, r: e, sizes: e.DiskUsage, clockMS: due, left: 10,
+			steps: make(steps), p: p,
+		}
 		if err := c.partition(); err != nil || c.steps[0].Events != want || c.steps[0].Estimated {
 			t.Errorf("states %d: %+v, %v; want %d events", states, c.steps[0], err, want)
 		}
@@ -125,7 +136,8 @@ func TestMilestoneOfAll(t *testing.T) {
 		}
 	}
 	last, total, err := newPartition(testPartition).milestoneBefore(v, &Stats{}, endOf(7000))
-	if want := uint64(2 * (milestoneEvery + 9)); err != nil || last != (base.Position{DueMS: 7000, Seq: want - 1}) || total.Events != want {
+	if want := uint64(2 * (milestoneEvery + 9)); err != nil || last != (base.Position{DueMS: 7000, Seq: want - 1}) ||
+		total.Events != want {
 		t.Errorf("%v, %+v, %v", last, total, err)
 	}
 }
@@ -151,7 +163,8 @@ func TestEstimates(t *testing.T) {
 				t.Errorf("counted %+v, want about %d", total, n)
 			}
 			if step == 0 && c.left < 3000-fewEvents {
-				t.Errorf("looked at %d events, although it was clear after %d that there are too many", 3000-c.left, fewEvents)
+				t.Errorf("looked at %d events, although it was clear after %d that there are too many",
+					3000-c.left, fewEvents)
 			}
 			if step > 0 && (c.steps[1000].Estimated || c.steps[1000].Events != 1000 || !c.steps[9000].Estimated) {
 				t.Errorf("%+v, then %+v", c.steps[1000], c.steps[9000])

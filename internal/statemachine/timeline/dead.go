@@ -33,9 +33,17 @@ type DeadLetter struct {
 	Event      Event
 }
 
-// bury writes a dead letter and removes the event from the retry list. value is the event's, as in the timeline.
+// bury writes a dead letter and removes the event from the retry list. value is the event's, as in
+// the timeline.
 func (s *settler) bury(e *Retry, reason DeadReason, event *Event, value []byte, listed bool) error {
-	d := DeadLetter{Number: s.g.NextDead, Deliveries: e.Taken(), Failures: e.Failures, Reason: reason, DiedMS: s.clockMS, Error: e.Error}
+	d := DeadLetter{
+		Number:     s.g.NextDead,
+		Deliveries: e.Taken(),
+		Failures:   e.Failures,
+		Reason:     reason,
+		DiedMS:     s.clockMS,
+		Error:      e.Error,
+	}
 	if !plant.On(plant.DeadUnwritten) {
 		record := appendDead(nil, &d, e.Position, value)
 		if err := s.v.Set(s.p.deadKey(s.g.Group, d.Number), record); err != nil {
@@ -69,7 +77,14 @@ func decodeDead(p base.PartitionID, number uint64, value []byte) (DeadLetter, er
 	r := codec.NewReader(value)
 	r.Format(deadFormat, "a dead letter")
 	pos := readPosition(&r)
-	d := DeadLetter{Number: number, Deliveries: r.Uint32(), Failures: r.Uint32(), Reason: DeadReason(r.Byte()), DiedMS: int64(r.Uvarint()), Error: r.Text()}
+	d := DeadLetter{
+		Number:     number,
+		Deliveries: r.Uint32(),
+		Failures:   r.Uint32(),
+		Reason:     DeadReason(r.Byte()),
+		DiedMS:     int64(r.Uvarint()),
+		Error:      r.Text(),
+	}
 	event := r.Bytes()
 	err := r.End("a dead letter")
 	if err == nil {
@@ -91,8 +106,8 @@ func ReadDead(r storage.Reader, p base.PartitionID, g base.GroupID, number uint6
 	return d, err == nil, err
 }
 
-// ScanDead calls fn with a group's dead letters from a number on, in order, until fn returns false. They are
-// the callee's to keep.
+// ScanDead calls fn with a group's dead letters from a number on, in order, until fn returns false.
+// They are the callee's to keep.
 func ScanDead(r storage.Reader, p base.PartitionID, g base.GroupID, from uint64, fn func(DeadLetter) bool) (err error) {
 	return newPartition(p).letters(r, g, from, func(number uint64, value []byte) (bool, error) {
 		d, err := decodeDead(p, number, bytes.Clone(value))
@@ -100,8 +115,11 @@ func ScanDead(r storage.Reader, p base.PartitionID, g base.GroupID, from uint64,
 	})
 }
 
-// letters calls fn with the records of a group's dead letters from a number on, until it returns false.
-func (p *partition) letters(r storage.Reader, g base.GroupID, from uint64, fn func(number uint64, value []byte) (bool, error)) (err error) {
+// letters calls fn with the records of a group's dead letters from a number on, until it returns
+// false.
+func (p *partition) letters(
+	r storage.Reader, g base.GroupID, from uint64, fn func(number uint64, value []byte) (bool, error),
+) (err error) {
 	lower := bytes.Clone(p.deadKey(g, from))
 	prefix := bytes.Clone(p.groupPrefix(keys.FamilyDead, g))
 	it, err := r.NewIter(lower, append(bytes.Clone(prefix), byEvent))
@@ -125,21 +143,23 @@ func (p *partition) letters(r storage.Reader, g base.GroupID, from uint64, fn fu
 	return it.Error()
 }
 
-// DeadLetterOp does something with dead letters of a group in one partition, and has the group get other events again.
+// DeadLetterOp does something with dead letters of a group in one partition, and has the group get
+// other events again.
 type DeadLetterOp struct {
 	Partition base.PartitionID
 	Group     base.GroupID
 	Numbers   []uint64
-	Redrive   bool            // put the events into the group's retry list, as if they had never failed; else forget them
-	Replay    []base.Position // put these events there too, whatever became of them
+	// put the events into the group's retry list, as if they had never failed; else forget them
+	Redrive bool
+	Replay  []base.Position // put these events there too, whatever became of them
 }
 
 // Len returns the number of answers: first those to the numbers, then those to the replayed events.
 func (l *DeadLetterOp) Len() int { return len(l.Numbers) + len(l.Replay) }
 
-// ApplyDeadLetterOp carries out l and answers each item: Retrying or Done, NotFound if there is no such
-// letter or event, or Full if the retry list has no room for its event. retrying are the events that are in that list
-// now, or that the group gets anyway. Every error is fatal.
+// ApplyDeadLetterOp carries out l and answers each item: Retrying or Done, NotFound if there is no
+// such letter or event, or Full if the retry list has no room for its event. retrying are the
+// events that are in that list now, or that the group gets anyway. Every error is fatal.
 func ApplyDeadLetterOp(v storage.View, l *DeadLetterOp) (out []Outcome, retrying []base.Position, err error) {
 	out = make([]Outcome, l.Len())
 	p := newPartition(l.Partition)
@@ -206,8 +226,8 @@ func (s *settler) replay(pos base.Position) (Outcome, error) {
 	return s.redrive(&e)
 }
 
-// redrive puts an event into the retry list, unless the group gets it anyway since its cursor was reset. Nobody gets an event
-// again that was cancelled: then it answers Done.
+// redrive puts an event into the retry list, unless the group gets it anyway since its cursor was
+// reset. Nobody gets an event again that was cancelled: then it answers Done.
 func (s *settler) redrive(e *Event) (Outcome, error) {
 	if e.Flags.Withdrawn() {
 		return Done, nil

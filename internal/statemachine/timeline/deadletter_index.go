@@ -11,11 +11,13 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
 )
 
-// A dead letter has a copy of its event, and outlives it. So a cancel has to reach the copy: what retention deletes cannot say later
-// that it was cancelled. Each group has an index from events to the numbers of their letters, beside the letters themselves. It finds an
-// event by its sequence and, if the event has moved, by its first one too, which a handle names.
+// A dead letter has a copy of its event, and outlives it. So a cancel has to reach the copy: what
+// retention deletes cannot say later that it was cancelled. Each group has an index from events to
+// the numbers of their letters, beside the letters themselves. It finds an event by its sequence
+// and, if the event has moved, by its first one too, which a handle names.
 
-// byEvent stands behind the group id in the keys of the index. Letters have the length of their number there.
+// byEvent stands behind the group id in the keys of the index. Letters have the length of their
+// number there.
 const byEvent = 0xff
 
 func (p *partition) copiesKey(g base.GroupID, seq uint64) []byte {
@@ -77,7 +79,8 @@ func (e *Event) sequences() []uint64 {
 	return []uint64{e.Position.Seq, e.Handle.Seq}
 }
 
-// copyOf returns where the event with a position or handle stood of which a group has a copy that it may still get.
+// copyOf returns where the event with a position or handle stood of which a group has a copy that
+// it may still get.
 func (p *partition) copyOf(r storage.Reader, g *Group, pos base.Position) (at base.Position, ok bool, err error) {
 	if g.Retrying > 0 {
 		if _, ok, err = p.readRetry(r, g.Group, pos); ok || err != nil {
@@ -88,7 +91,8 @@ func (p *partition) copyOf(r storage.Reader, g *Group, pos base.Position) (at ba
 	return at, ok, err
 }
 
-// eachCopy calls fn with each dead letter of a group that has a copy of an event which was not cancelled.
+// eachCopy calls fn with each dead letter of a group that has a copy of an event which was not
+// cancelled.
 func (p *partition) eachCopy(r storage.Reader, g *Group, pos base.Position, fn func(*DeadLetter) error) error {
 	if g.Dead == 0 {
 		return nil
@@ -105,7 +109,8 @@ func (p *partition) eachCopy(r storage.Reader, g *Group, pos base.Position, fn f
 	return err
 }
 
-// cancelCopies marks the copies that a group's dead letters have of an event. The letters stay, and keep their size.
+// cancelCopies marks the copies that a group's dead letters have of an event. The letters stay, and
+// keep their size.
 func (p *partition) cancelCopies(v storage.View, g *Group, pos base.Position) error {
 	if plant.On(plant.CopiesUncancelled) {
 		return nil
@@ -116,7 +121,8 @@ func (p *partition) cancelCopies(v storage.View, g *Group, pos base.Position) er
 	})
 }
 
-// IndexDeadLetters makes the index for the dead letters of a span of partitions. Ranges below feature level 3 have none.
+// IndexDeadLetters makes the index for the dead letters of a span of partitions. Ranges below
+// feature level 3 have none.
 func IndexDeadLetters(v storage.View, span base.Span) error {
 	return fatal(partitions(v, span, func(id base.PartitionID) error {
 		p := newPartition(id)

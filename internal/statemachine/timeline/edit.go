@@ -41,8 +41,8 @@ func (e *editor) close() error {
 	return e.v.Set(e.p.metaKey(), e.value)
 }
 
-// add writes an event with the next sequence, due at e.clockMS or later, and sets its position. An event
-// that has no handle is new. The caller takes its message id.
+// add writes an event with the next sequence, due at e.clockMS or later, and sets its position. An
+// event that has no handle is new. The caller takes its message id.
 func (e *editor) add(dueMS int64, ev *Event) error {
 	ev.Position = base.Position{DueMS: dueMS, Seq: e.meta.NextSeq}
 	if ev.Handle == (base.Position{}) {
@@ -143,7 +143,8 @@ func appendKeyed(b []byte, dueMS int64) []byte {
 	return codec.AppendNumbers(append(b, keyedFormat), uint64(dueMS))
 }
 
-// lastOf returns the sequence of the last event of an ordering key, by the key index; -1 if it has none.
+// lastOf returns the sequence of the last event of an ordering key, by the key index; -1 if it has
+// none.
 func (p *partition) lastOf(r storage.Reader, key []byte) (seq int64, err error) {
 	lower := append([]byte(nil), p.keyedPrefix(key)...)
 	it, err := r.NewIter(lower, base.PrefixEnd(lower))

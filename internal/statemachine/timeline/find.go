@@ -10,7 +10,8 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
 )
 
-// Ref names an event of a partition: by its message id if that is set, else by its position, or by its handle.
+// Ref names an event of a partition: by its message id if that is set, else by its position, or by
+// its handle.
 type Ref struct {
 	MessageID string
 	Position  base.Position
@@ -41,7 +42,8 @@ const (
 	DeadLettered DeliveryState = 4 // among the dead letters
 )
 
-// Find returns the event that ref names; ok is false if there is none. clockMS is the range's clock.
+// Find returns the event that ref names; ok is false if there is none. clockMS is the range's
+// clock.
 func Find(r storage.Reader, id base.PartitionID, clockMS int64, ref *Ref) (f Found, ok bool, err error) {
 	p := newPartition(id)
 	pos, value, _, err := p.find(r, clockMS, ref)
@@ -94,9 +96,11 @@ func (p *partition) standing(r storage.Reader, g *Group, pos base.Position) (s G
 	return s, err
 }
 
-// find returns where the event that ref names stands, and its value; nil if there is none. taken says
-// that the message id is taken all the same.
-func (p *partition) find(r storage.Reader, clockMS int64, ref *Ref) (pos base.Position, value []byte, taken bool, err error) {
+// find returns where the event that ref names stands, and its value; nil if there is none. taken
+// says that the message id is taken all the same.
+func (p *partition) find(
+	r storage.Reader, clockMS int64, ref *Ref,
+) (pos base.Position, value []byte, taken bool, err error) {
 	if ref.MessageID != "" {
 		meta, _, err := p.readMeta(r)
 		if err != nil {
@@ -123,7 +127,8 @@ func (p *partition) find(r storage.Reader, clockMS int64, ref *Ref) (pos base.Po
 	return pos, value, false, err
 }
 
-// movedTo returns where an event stands that has moved; ok is false if none with this first sequence has.
+// movedTo returns where an event stands that has moved; ok is false if none with this first
+// sequence has.
 func (p *partition) movedTo(r storage.Reader, first uint64) (pos base.Position, ok bool, err error) {
 	value, ok, err := r.Get(p.movedKey(first))
 	if !ok || err != nil {
@@ -149,7 +154,8 @@ func (p *partition) living(r storage.Reader) (groups []Group, err error) {
 	return groups, err
 }
 
-// groups calls fn with every group of the partition that was not deleted, by rising id, until fn fails.
+// groups calls fn with every group of the partition that was not deleted, by rising id, until fn
+// fails.
 func (p *partition) groups(r storage.Reader, fn func(Group) error) (err error) {
 	lower := bytes.Clone(p.prefix(keys.FamilyGroup))
 	it, err := r.NewIter(lower, base.PrefixEnd(lower))

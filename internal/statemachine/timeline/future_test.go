@@ -10,10 +10,14 @@ import (
 	"github.com/almanacdb/almanac/internal/disk/engine"
 )
 
-// checkList reads the events of all partitions page by page, with any filter, and finds some by name.
+// checkList reads the events of all partitions page by page, with any filter, and finds some by
+// name.
 func (m *machine) checkList(t *rapid.T) {
 	clockMS := m.clock.Millis()
-	l := List{Events: rapid.IntRange(1, 5).Draw(t, "page"), Bytes: rapid.SampledFrom([]int{1, 200, MaxPageBytes}).Draw(t, "bytes")}
+	l := List{
+		Events: rapid.IntRange(1, 5).Draw(t, "page"),
+		Bytes:  rapid.SampledFrom([]int{1, 200, MaxPageBytes}).Draw(t, "bytes"),
+	}
 	l.States = rapid.SampledFrom([]States{Pending, Due, Due | Cancelled, Pending | Due | Cancelled}).Draw(t, "states")
 	if rapid.Bool().Draw(t, "filtered") {
 		l.FromMS, l.ToMS = rapid.Int64Range(0, clockMS+9).Draw(t, "from"), rapid.Int64Range(0, clockMS+19).Draw(t, "to")
@@ -46,7 +50,8 @@ func (m *machine) checkList(t *rapid.T) {
 	for l.From != EndOfList {
 		page, err := ReadPage(m.e, m.ids[0].Topic, 0, 257, clockMS, &l)
 		if err != nil || len(page.Events) > min(l.Events, len(want)) || page.Next.Compare(l.From) <= 0 {
-			t.Fatalf("a page from %v has %d events and goes on at %v, %v; %d are left", l.From, len(page.Events), page.Next, err, len(want))
+			t.Fatalf("a page from %v has %d events and goes on at %v, %v; %d are left",
+				l.From, len(page.Events), page.Next, err, len(want))
 		}
 		for i, e := range page.Events {
 			wantSameEvent(t, e.Event, want[i].Event)
@@ -82,10 +87,12 @@ func (m *machine) checkFind(t *rapid.T, id base.PartitionID, mp *modelPartition)
 	}
 	for name, taken := range mp.ids {
 		f, ok, err := Find(m.e, id, m.clock.Millis(), &Ref{MessageID: name})
-		if err != nil || ok != (taken.free > m.clock.Millis() && mp.find(taken.now) >= 0) || ok && (f.Position != taken.now || f.MessageID != name) {
+		if err != nil || ok != (taken.free > m.clock.Millis() && mp.find(taken.now) >= 0) ||
+			ok && (f.Position != taken.now || f.MessageID != name) {
 			t.Fatalf("event %q is %+v, %v, %v; want it at %v", name, f, ok, err, taken)
 		}
-		if f, found, err := Find(m.e, id, m.clock.Millis(), &Ref{Position: taken.handle}); err != nil || ok && (!found || f.Position != taken.now) {
+		if f, found, err := Find(m.e, id, m.clock.Millis(), &Ref{Position: taken.handle}); err != nil ||
+			ok && (!found || f.Position != taken.now) {
 			t.Fatalf("event with the handle %v is %+v, %v; want it at %v", taken.handle, f, err, taken)
 		}
 	}
@@ -118,7 +125,8 @@ func TestListIsBounded(t *testing.T) {
 	}
 }
 
-// A partition with most events of the range ends one page after the other. What the others hold behind them is not read for each.
+// A partition with most events of the range ends one page after the other. What the others hold
+// behind them is not read for each.
 func TestPagesReadNoPartitionAgain(t *testing.T) {
 	v := newView(t)
 	events := 0
@@ -133,7 +141,9 @@ func TestPagesReadNoPartitionAgain(t *testing.T) {
 		events += n
 	}
 	r := &probe{View: v}
-	for l := (List{Filter: Filter{States: Pending, IDPrefix: "none"}, Events: MaxPageEvents, Bytes: MaxPageBytes}); l.From != EndOfList; {
+	for l := (List{
+		Filter: Filter{States: Pending, IDPrefix: "none"}, Events: MaxPageEvents, Bytes: MaxPageBytes,
+	}); l.From != EndOfList; {
 		page, err := ReadPage(r, testPartition.Topic, 0, 100, 1000, &l)
 		if err != nil {
 			t.Fatal(err)

@@ -104,11 +104,21 @@ func FuzzDecodeRecords(f *testing.F) {
 
 // What transactions leave in a partition is read from the state store.
 func FuzzDecodeIntents(f *testing.F) {
-	one := Item{Index: 3, Partition: testPartition, Publish: &NewEvent{MessageID: "id", Payload: []byte("p"), Expects: true, LastSeq: 5}}
+	one := Item{
+		Index: 3, Partition: testPartition,
+		Publish: &NewEvent{MessageID: "id", Payload: []byte("p"), Expects: true, LastSeq: 5},
+	}
 	ack := Item{Partition: testPartition, Ack: &Ack{Group: 4, Generation: 2, Position: pos(5, 9), Attempt: 1}}
-	move := Item{Partition: testPartition, Move: &Move{Partition: testPartition, Event: Ref{Position: pos(5, 9)}, DelayMS: 7, Replace: true, Payload: []byte("q")}}
+	move := Item{
+		Partition: testPartition, Move: &Move{
+			Partition: testPartition, Event: Ref{Position: pos(5, 9)}, DelayMS: 7, Replace: true, Payload: []byte("q"),
+		},
+	}
 	drop := Item{Partition: testPartition, Cancel: &Ref{MessageID: "id"}}
-	f.Add(appendIntent(nil, &intent{marks: [][]byte{{kindEvent, 1}}, items: []intended{{one, pos(5, 9)}, {ack, base.Position{}}, {move, pos(5, 9)}, {drop, pos(5, 9)}}}))
+	f.Add(appendIntent(nil, &intent{
+		marks: [][]byte{{kindEvent, 1}},
+		items: []intended{{one, pos(5, 9)}, {ack, base.Position{}}, {move, pos(5, 9)}, {drop, pos(5, 9)}},
+	}))
 	f.Add(appendMark(nil, base.Attempt{Expires: 5, Random: 9}, true))
 	f.Add(appendEnded(nil, 5, nil))
 	f.Add(appendEnded(nil, 0, one.refused(uint8(OutcomeRejected), fault.New(fault.TooLarge, "large"), "no")))

@@ -59,15 +59,15 @@ type Group struct {
 	Policy     Policy
 }
 
-// Deleted says that the group was deleted. Its record stays for ever, so that no late command brings back a
-// cursor that nobody moves.
+// Deleted says that the group was deleted. Its record stays for ever, so that no late command
+// brings back a cursor that nobody moves.
 func (g *Group) Deleted() bool { return g.Start == 0 }
 
-// ApplyCreateGroup makes a group's cursor stand in the partitions of c. Where the group exists, a newer policy
-// replaces the older one, and nothing else changes; but another mode raises the generation, so that all that members
-// have is handed out anew. So a repeated command does nothing, and a deleted group stays deleted.
-// clock is the range's clock after this command raised it. An unsound start or policy and group 0
-// refuse the command (Invalid); every other error is fatal.
+// ApplyCreateGroup makes a group's cursor stand in the partitions of c. Where the group exists, a
+// newer policy replaces the older one, and nothing else changes; but another mode raises the
+// generation, so that all that members have is handed out anew. So a repeated command does nothing,
+// and a deleted group stays deleted. clock is the range's clock after this command raised it. An
+// unsound start or policy and group 0 refuse the command (Invalid); every other error is fatal.
 func ApplyCreateGroup(v storage.View, clock base.Timestamp, c *CreateGroup) error {
 	if c.Group == 0 {
 		return fault.New(fault.Invalid, "group id is missing")
@@ -86,7 +86,8 @@ func ApplyCreateGroup(v storage.View, clock base.Timestamp, c *CreateGroup) erro
 	return nil
 }
 
-// Check returns an Invalid fault if no group can begin there. clockMS is the time, in milliseconds since 1970.
+// Check returns an Invalid fault if no group can begin there. clockMS is the time, in milliseconds
+// since 1970.
 func (s *Start) Check(clockMS int64) error {
 	switch {
 	case s.Rule < StartEarliest || s.Rule > StartBehind:
@@ -121,7 +122,8 @@ func createGroup(v storage.View, clockMS int64, p *partition, c *CreateGroup) er
 	return v.Set(p.groupKey(c.Group), appendGroup(nil, &g))
 }
 
-// pass moves the cursor of a group over cancelled events, which nobody acks. It passes no more than one command may.
+// pass moves the cursor of a group over cancelled events, which nobody acks. It passes no more than
+// one command may.
 func (p *partition) pass(v storage.View, clockMS int64, g Group) (Group, error) {
 	s := settler{v: v, p: p, g: g, clockMS: clockMS, marks: &positions{}}
 	err := s.walk()
@@ -135,8 +137,9 @@ func higher(a, b base.Position) base.Position {
 	return a
 }
 
-// start returns the cursor of a group that begins there, but not below the floor. Without a last sequence the latest one is the earliest:
-// (clock, 0) would swallow the partition's first event if it came within this millisecond.
+// start returns the cursor of a group that begins there, but not below the floor. Without a last
+// sequence the latest one is the earliest: (clock, 0) would swallow the partition's first event if
+// it came within this millisecond.
 func (p *partition) start(r storage.Reader, clockMS int64, s *Start) (base.Position, error) {
 	meta, _, err := p.readMeta(r)
 	if err != nil || meta.NextSeq == 0 && s.Rule == StartLatest {
@@ -148,10 +151,10 @@ func (p *partition) start(r storage.Reader, clockMS int64, s *Start) (base.Posit
 	return base.Position{DueMS: clockMS, Seq: meta.NextSeq - 1}, nil
 }
 
-// ApplyChangeGroup resets or deletes a group in the partitions of c. A reset moves the cursor and forgets
-// which events were acked above it and which ones failed. The group's generation rises, so that nothing under way counts.
-// Dead letters stay. A deleted group leaves a record for ever. An unsound start refuses the command (Invalid); every other error is
-// fatal.
+// ApplyChangeGroup resets or deletes a group in the partitions of c. A reset moves the cursor and
+// forgets which events were acked above it and which ones failed. The group's generation rises, so
+// that nothing under way counts. Dead letters stay. A deleted group leaves a record for ever. An
+// unsound start refuses the command (Invalid); every other error is fatal.
 func ApplyChangeGroup(v storage.View, clock base.Timestamp, c *ChangeGroup) error {
 	if !c.Delete {
 		if err := c.To.Check(clock.Millis()); err != nil {

@@ -12,9 +12,11 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
 )
 
-// An event may have a guard: a condition on keys, which one transaction evaluates once the event is due. This package stores the guard, and
-// does not read it. Until the transaction has decided, the event is open: nobody gets it, no cursor, milestone or retention passes it, and it
-// can be cancelled, moved and replaced as if it were pending. An index has the open events, so that the orderer finds them.
+// An event may have a guard: a condition on keys, which one transaction evaluates once the event is
+// due. This package stores the guard, and does not read it. Until the transaction has decided, the
+// event is open: nobody gets it, no cursor, milestone or retention passes it, and it can be
+// cancelled, moved and replaced as if it were pending. An index has the open events, so that the
+// orderer finds them.
 
 // MaxGuard is the most bytes of a guard.
 const MaxGuard = 16 << 10
@@ -31,7 +33,8 @@ func (e *Event) Undecided() bool { return len(e.OnlyIf) > 0 && e.Decided == 0 }
 // open says whether the event can still be cancelled, moved and replaced.
 func (e *Event) open(clockMS int64) bool { return e.Position.DueMS > clockMS || e.Undecided() }
 
-// AppendOnlyIf appends the guard of an event, if it has one, and when that was evaluated. The event's flags stand before it.
+// AppendOnlyIf appends the guard of an event, if it has one, and when that was evaluated. The
+// event's flags stand before it.
 func AppendOnlyIf(b []byte, e *Event) []byte {
 	if e.Flags&FlagGuarded == 0 {
 		return b
@@ -67,8 +70,8 @@ func (p *partition) guards(r storage.Reader, after, upTo base.Position) (*positi
 	return newPositions(r, p.id, p.prefix(keys.FamilyGuard), after, upTo)
 }
 
-// OpenEvents calls fn with the events of a partition that are due by clockMS and wait for a decision about their guards, in order, until fn
-// returns false.
+// OpenEvents calls fn with the events of a partition that are due by clockMS and wait for a
+// decision about their guards, in order, until fn returns false.
 func OpenEvents(r storage.Reader, id base.PartitionID, clockMS int64, fn func(*Event) bool) (err error) {
 	p := newPartition(id)
 	w, err := p.guards(r, base.Position{}, endOf(clockMS))
@@ -88,7 +91,8 @@ func OpenEvents(r storage.Reader, id base.PartitionID, clockMS int64, fn func(*E
 	return nil
 }
 
-// NextGuard returns when the first event with a guard falls due after clockMS; ok is false if there is none.
+// NextGuard returns when the first event with a guard falls due after clockMS; ok is false if there
+// is none.
 func NextGuard(r storage.Reader, id base.PartitionID, clockMS int64) (dueMS int64, ok bool, err error) {
 	w, err := newPartition(id).guards(r, endOf(max(clockMS, 0)), endOf(math.MaxInt64))
 	if err != nil {
@@ -98,7 +102,8 @@ func NextGuard(r storage.Reader, id base.PartitionID, clockMS int64) (dueMS int6
 	return w.at.DueMS, w.ok, nil
 }
 
-// refuseDecision says why nobody can decide about the guard of an event; nil if somebody can. So a guard is decided once.
+// refuseDecision says why nobody can decide about the guard of an event; nil if somebody can. So a
+// guard is decided once.
 func (a *publisher) refuseDecision(it *Item) (*fault.Error, error) {
 	ev, _, ok, err := a.read(it.Decide.Position)
 	switch {

@@ -36,17 +36,22 @@ func decide(t *testing.T, v storage.View, atMS int64, list ...Decision) error {
 
 func open(t *testing.T, v storage.View, atMS int64) (list []base.Position) {
 	t.Helper()
-	if err := OpenEvents(v, testPartition, atMS, func(e *Event) bool { list = append(list, e.Position); return true }); err != nil {
+	if err := OpenEvents(v, testPartition, atMS, func(e *Event) bool {
+		list = append(list, e.Position)
+		return true
+	}); err != nil {
 		t.Fatal(err)
 	}
 	return list
 }
 
-// No cursor passes an event until somebody has decided about its guard. One that is skipped is passed then, and one that is not is acked as any other.
+// No cursor passes an event until somebody has decided about its guard. One that is skipped is
+// passed then, and one that is not is acked as any other.
 func TestCursorsWaitForGuards(t *testing.T) {
 	v := newView(t)
 	createGroup1(t, v, 100, StartEarliest)
-	ps := positionsOf(publish(t, v, 100, NewEvent{}, NewEvent{OnlyIf: []byte("x")}, NewEvent{OnlyIf: []byte("y")}, NewEvent{}, NewEvent{DueMS: 500, OnlyIf: []byte("z")}))
+	ps := positionsOf(publish(t, v, 100, NewEvent{}, NewEvent{OnlyIf: []byte("x")}, NewEvent{OnlyIf: []byte("y")},
+		NewEvent{}, NewEvent{DueMS: 500, OnlyIf: []byte("z")}))
 	ack(t, v, 100, ps[0], ps[3])
 	wantCursor(t, v, ps[0], 1)
 	if got := open(t, v, 100); len(got) != 2 || got[0] != ps[1] || got[1] != ps[2] {
@@ -65,7 +70,8 @@ func TestCursorsWaitForGuards(t *testing.T) {
 		t.Errorf("still open are %v", got)
 	}
 	for i, want := range map[int]Flags{1: FlagGuarded | FlagSkipped, 2: FlagGuarded} {
-		if e, _, err := ReadEvent(v, testPartition, ps[i]); err != nil || e.Flags != want || e.Decided != at(200) || e.Revision != at(100) {
+		if e, _, err := ReadEvent(v, testPartition, ps[i]); err != nil || e.Flags != want ||
+			e.Decided != at(200) || e.Revision != at(100) {
 			t.Errorf("event %d is %+v, %v", i, e, err)
 		}
 	}
@@ -74,7 +80,8 @@ func TestCursorsWaitForGuards(t *testing.T) {
 // A guard is decided once, and not before the event is due.
 func TestGuardsAreDecidedOnce(t *testing.T) {
 	v := newView(t)
-	ps := positionsOf(publish(t, v, 100, NewEvent{OnlyIf: []byte("x")}, NewEvent{}, NewEvent{DueMS: 300, OnlyIf: []byte("x")}))
+	ps := positionsOf(publish(t, v, 100, NewEvent{OnlyIf: []byte("x")}, NewEvent{},
+		NewEvent{DueMS: 300, OnlyIf: []byte("x")}))
 	if err := decide(t, v, 200, Decision{ps[0], false}); err != nil {
 		t.Fatal(err)
 	}
@@ -88,16 +95,19 @@ func TestGuardsAreDecidedOnce(t *testing.T) {
 	}
 }
 
-// Until its guard is decided, an event is cancelled, moved and replaced as if it were pending, and groups go on without it. Sums stay exact.
+// Until its guard is decided, an event is cancelled, moved and replaced as if it were pending, and
+// groups go on without it. Sums stay exact.
 func TestOpenEventsChange(t *testing.T) {
 	id := Ref{MessageID: "r"}
 	for name, change := range map[string]func(storage.View) (ChangeResult, error){
 		"cancel": func(v storage.View) (ChangeResult, error) {
-			got, err := ApplyCancel(v, at(150), &untilDue, &Cancel{Partition: testPartition, Events: []Ref{{Position: pos(110, 0)}}})
+			got, err := ApplyCancel(v, at(150), &untilDue,
+				&Cancel{Partition: testPartition, Events: []Ref{{Position: pos(110, 0)}}})
 			return got[0].Result, err
 		},
 		"move": func(v storage.View) (ChangeResult, error) {
-			got, err := ApplyMove(v, at(150), at(150), &untilDue, &Move{Partition: testPartition, Event: Ref{Position: pos(110, 0)}, DueMS: 400})
+			got, err := ApplyMove(v, at(150), at(150), &untilDue,
+				&Move{Partition: testPartition, Event: Ref{Position: pos(110, 0)}, DueMS: 400})
 			return got.Result, err
 		},
 		"replace": func(v storage.View) (ChangeResult, error) {
@@ -112,7 +122,13 @@ func TestOpenEventsChange(t *testing.T) {
 			v := newView(t)
 			createGroup1(t, v, 100, StartEarliest)
 			long := base.TopicPolicy{}
-			p := &Publish{Batches: []Batch{{Partition: testPartition, Events: []NewEvent{{MessageID: id.MessageID, DueMS: 110, OnlyIf: []byte("x")}, {DueMS: 110}}}}}
+			p := &Publish{
+				Batches: []Batch{
+					{Partition: testPartition, Events: []NewEvent{
+						{MessageID: id.MessageID, DueMS: 110, OnlyIf: []byte("x")}, {DueMS: 110},
+					}},
+				},
+			}
 			if _, err := ApplyPublish(v, at(100), at(100), &long, p); err != nil {
 				t.Fatal(err)
 			}

@@ -12,10 +12,11 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
 )
 
-// A message id is taken until a moment by the range's clock. Ids stand in buckets of these moments, so
-// that one range delete removes those that are free again. Buckets have levels: each level's are twice as
-// long as those of the level below. An id stands in the shortest that is no shorter than the time until it
-// is free. So at any moment the ids of a level that are taken stand in two buckets.
+// A message id is taken until a moment by the range's clock. Ids stand in buckets of these moments,
+// so that one range delete removes those that are free again. Buckets have levels: each level's are
+// twice as long as those of the level below. An id stands in the shortest that is no shorter than
+// the time until it is free. So at any moment the ids of a level that are taken stand in two
+// buckets.
 
 // shortestBucketMS is the length of the buckets of level 0. Those of level 7 are 7 days long.
 const shortestBucketMS = base.DefaultDedupWindowMS >> 7
@@ -38,8 +39,8 @@ func bucketFor(nowMS, freeMS int64) bucket {
 	return bucketAt(uint8(bits.Len64(uint64(freeMS-nowMS-1)/shortestBucketMS)), freeMS)
 }
 
-// buckets is a set of buckets. The ids of a level that are taken stand in two neighbours, so a level has one bit for buckets
-// with even numbers, and one for those with odd ones.
+// buckets is a set of buckets. The ids of a level that are taken stand in two neighbours, so a
+// level has one bit for buckets with even numbers, and one for those with odd ones.
 type buckets uint64
 
 func (b bucket) bit() buckets { return 1 << (2*uint64(b.level) + b.number&1) }
@@ -83,15 +84,20 @@ func (p *partition) bucketKey(in bucket) []byte {
 }
 
 // findID looks for a message id that is taken.
-func (p *partition) findID(r storage.Reader, used buckets, clockMS int64, id string) (taken takenID, ok bool, err error) {
+func (p *partition) findID(
+	r storage.Reader, used buckets, clockMS int64, id string,
+) (taken takenID, ok bool, err error) {
 	found, err := p.findIDs(r, used, clockMS, []string{id})
 	taken, ok = found[id]
 	return taken, ok, err
 }
 
-// findIDs returns those of the message ids that are taken. It looks in the buckets in use, and sorts ids: the engine
-// finds keys faster in their order. Nearly all ids are free, and Get finds that out without a search in memory.
-func (p *partition) findIDs(r storage.Reader, used buckets, clockMS int64, ids []string) (found map[string]takenID, err error) {
+// findIDs returns those of the message ids that are taken. It looks in the buckets in use, and
+// sorts ids: the engine finds keys faster in their order. Nearly all ids are free, and Get finds
+// that out without a search in memory.
+func (p *partition) findIDs(
+	r storage.Reader, used buckets, clockMS int64, ids []string,
+) (found map[string]takenID, err error) {
 	slices.Sort(ids)
 	if used == 0 || len(ids) == 0 {
 		return nil, nil
@@ -161,8 +167,8 @@ func (a *publisher) free(id string) error {
 	return a.v.Delete(a.p.idKey(taken.in, id))
 }
 
-// writeTaken writes the entries of the ids that were taken, in the order of their keys, because the engine inserts
-// them faster than among the events.
+// writeTaken writes the entries of the ids that were taken, in the order of their keys, because the
+// engine inserts them faster than among the events.
 func (a *publisher) writeTaken() error {
 	for i, id := range a.ids {
 		t := a.taken[id]

@@ -39,7 +39,8 @@ func TestFreeIDsAreForgotten(t *testing.T) {
 		for _, in := range [...]bucket{now, now.next()} {
 			ids, e := firstUnder(v, newPartition(testPartition).bucketKey(in))
 			if s.Buckets.has(in) != (ids != nil) || err != nil || e != nil {
-				t.Errorf("after %d days bucket %v is searched: %v, and its first id is %q, %v, %v", i, in, s.Buckets.has(in), ids, err, e)
+				t.Errorf("after %d days bucket %v is searched: %v, and its first id is %q, %v, %v",
+					i, in, s.Buckets.has(in), ids, err, e)
 			}
 		}
 	}
@@ -49,10 +50,13 @@ func TestFreeIDsAreForgotten(t *testing.T) {
 	}
 }
 
-// Whatever the window, at any later moment an id that is taken is in one of the two buckets of its level that are searched.
+// Whatever the window, at any later moment an id that is taken is in one of the two buckets of its
+// level that are searched.
 func TestBuckets(t *testing.T) {
 	const now = 20_000*24*hourMS + 12345
-	for _, ahead := range []int64{1, shortestBucketMS, shortestBucketMS + 1, 7 * 24 * hourMS, 7*24*hourMS + 1, 365 * 24 * hourMS, MaxDueMS - now} {
+	for _, ahead := range []int64{
+		1, shortestBucketMS, shortestBucketMS + 1, 7 * 24 * hourMS, 7*24*hourMS + 1, 365 * 24 * hourMS, MaxDueMS - now,
+	} {
 		in := bucketFor(now, now+ahead)
 		if length := int64(shortestBucketMS) << in.level; length < ahead || in.level > 0 && length/2 >= ahead {
 			t.Errorf("%d ms ahead: buckets of %d ms", ahead, length)

@@ -2,8 +2,8 @@ package timeline
 
 import "github.com/almanacdb/almanac/internal/core/base"
 
-// Import writes a partition that was read from an earlier format of the data directory. Nothing in it has ever been moved,
-// cancelled or deleted.
+// Import writes a partition that was read from an earlier format of the data directory. Nothing in
+// it has ever been moved, cancelled or deleted.
 type Import struct {
 	p       *partition
 	clockMS int64
@@ -11,7 +11,8 @@ type Import struct {
 	set     func(key, value []byte) error
 }
 
-// NewImport begins a partition whose next event gets the sequence next. clock is that of its range. set writes a key.
+// NewImport begins a partition whose next event gets the sequence next. clock is that of its range.
+// set writes a key.
 func NewImport(id base.PartitionID, next uint64, clock base.Timestamp, set func(key, value []byte) error) *Import {
 	return &Import{p: newPartition(id), clockMS: clock.Millis(), meta: Stats{NextSeq: next}, set: set}
 }
@@ -25,7 +26,8 @@ func (i *Import) Event(e *Event) error {
 	}
 	in := bucketFor(i.clockMS, e.Position.DueMS)
 	i.meta.Buckets |= in.bit()
-	return i.set(i.p.idKey(in, e.MessageID), appendID(nil, &takenID{freeMS: e.Position.DueMS, located: located{e.Position, e.Handle}}))
+	return i.set(i.p.idKey(in, e.MessageID),
+		appendID(nil, &takenID{freeMS: e.Position.DueMS, located: located{e.Position, e.Handle}}))
 }
 
 // Close writes the record of the partition.

@@ -11,12 +11,13 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
 )
 
-// A transaction that is being committed leaves an intent in each partition: what it will do there. The intent marks what it is
-// about: events that will be cancelled or moved, events that a group acks, ordering keys, message ids, and the request. No other
-// command changes what is marked.
+// A transaction that is being committed leaves an intent in each partition: what it will do there.
+// The intent marks what it is about: events that will be cancelled or moved, events that a group
+// acks, ordering keys, message ids, and the request. No other command changes what is marked.
 //
-// Nobody gets a marked event, and nothing passes it: no cursor, no milestone, and no retention. So once the transaction is
-// committed, an event that was pending when it was marked can be taken out as if it still were.
+// Nobody gets a marked event, and nothing passes it: no cursor, no milestone, and no retention. So
+// once the transaction is committed, an event that was pending when it was marked can be taken out
+// as if it still were.
 
 // Kinds of key in keys.FamilyIntent. On disk; never renumber.
 const (
@@ -35,7 +36,8 @@ type intent struct {
 	items []intended
 }
 
-// intended is an item with the event that it changes. No mark of an event's name is needed to find it again.
+// intended is an item with the event that it changes. No mark of an event's name is needed to find
+// it again.
 type intended struct {
 	Item
 	at base.Position // of the pending event that is cancelled, moved or replaced; else zero
@@ -77,7 +79,8 @@ func (p *partition) requestMark(id base.RequestID) [][]byte {
 	return [][]byte{codec.AppendRequest(bytes.Clone(p.intentPrefix(kindRequest)), id)}
 }
 
-// A mark's value is a format version, whether it still counts, and the attempt. A reset of a group voids the marks of its acks.
+// A mark's value is a format version, whether it still counts, and the attempt. A reset of a group
+// voids the marks of its acks.
 func appendMark(b []byte, of base.Attempt, void bool) []byte {
 	return codec.AppendAttempt(codec.AppendBool(append(b, markFormat), void), of)
 }
@@ -171,7 +174,8 @@ func decodeIntent(p base.PartitionID, b []byte) (in intent, err error) {
 	return in, nil
 }
 
-// VisitIntents calls f for the intents in a span until it returns false: with who has them, and with the number of their records.
+// VisitIntents calls f for the intents in a span until it returns false: with who has them, and
+// with the number of their records.
 func VisitIntents(r storage.Reader, span base.Span, f func(by *base.Holder, records uint64) bool) error {
 	return visitIntents(r, span, func(_ *partition, in *intent) (bool, error) { return f(&in.by, in.records()), nil })
 }
@@ -218,7 +222,8 @@ func CountIntents(r storage.Reader, span base.Span) (n uint64, err error) {
 	return n, err
 }
 
-// Intended returns a fault of kind Locked if a transaction that may commit at or below a timestamp will change partitions of these spans.
+// Intended returns a fault of kind Locked if a transaction that may commit at or below a timestamp
+// will change partitions of these spans.
 func Intended(r storage.Reader, spans []base.Span, at base.Timestamp) error {
 	if plant.On(plant.ListsPassMarks) {
 		return nil
@@ -252,8 +257,8 @@ func (p *partition) held(r storage.Reader, g base.GroupID, pos base.Position) (b
 	return marked, err
 }
 
-// unmarked returns the last position up to another one before which no event can be cancelled or moved any more: none is marked, and none
-// waits for the decision about its guard.
+// unmarked returns the last position up to another one before which no event can be cancelled or
+// moved any more: none is marked, and none waits for the decision about its guard.
 func (p *partition) unmarked(r storage.Reader, upTo base.Position) (base.Position, error) {
 	w, err := p.guards(r, base.Position{}, upTo)
 	if err != nil {

@@ -17,8 +17,9 @@ type Item struct {
 	Move      *Move     // a pending event; the partition in here does not matter
 	Ack       *Ack
 	Decide    *Decision
-	// IfPending makes a Cancel do nothing, instead of rejecting the transaction, if its event is not
-	// pending. The message id is still marked, so the event cannot be published before the commit.
+	// IfPending makes a Cancel do nothing, instead of rejecting the transaction, if its event is
+	// not pending. The message id is still marked, so the event cannot be published before the
+	// commit.
 	IfPending bool
 }
 
@@ -49,7 +50,9 @@ func ValidateItems(items []Item) error {
 		it := &items[i]
 		one := name{partition: it.Partition}
 		set := 0
-		for _, is := range [...]bool{it.Publish != nil, it.Cancel != nil, it.Move != nil, it.Ack != nil, it.Decide != nil} {
+		for _, is := range [...]bool{
+			it.Publish != nil, it.Cancel != nil, it.Move != nil, it.Ack != nil, it.Decide != nil,
+		} {
 			if is {
 				set++
 			}
@@ -71,7 +74,8 @@ func ValidateItems(items []Item) error {
 			}
 		}
 		if before, twice := seen[one]; twice {
-			return fault.New(fault.Invalid, "items %d and %d of the transaction are about one event", before, i).WithRemedy("name each event once")
+			return fault.New(fault.Invalid, "items %d and %d of the transaction are about one event",
+				before, i).WithRemedy("name each event once")
 		}
 		seen[one] = i
 	}
@@ -123,7 +127,9 @@ func ReadItem(r *codec.Reader, p base.PartitionID, it *Item) {
 		it.Move = &Move{Partition: p}
 		ReadMove(r, it.Move)
 	case itemAck:
-		it.Ack = &Ack{Group: base.GroupID(r.Uvarint()), Generation: r.Uvarint(), Attempt: r.Uint32(), Position: r.Position()}
+		it.Ack = &Ack{
+			Group: base.GroupID(r.Uvarint()), Generation: r.Uvarint(), Attempt: r.Uint32(), Position: r.Position(),
+		}
 	case itemDecide:
 		it.Decide = &Decision{Skip: r.Bool(), Position: r.Position()}
 	default:
@@ -138,7 +144,8 @@ func AppendNewEvent(b []byte, e *NewEvent) []byte {
 	b = AppendHeaders(b, e.Headers)
 	b = codec.AppendBytes(b, e.Payload)
 	b = binary.AppendVarint(binary.AppendVarint(b, e.DueMS), e.DelayMS)
-	b = append(b, codec.Flag(flagReplace, e.Replace)|codec.Flag(flagExpects, e.Expects)|codec.Flag(flagLimited, e.RetryAfterMS != 0)|
+	b = append(b, codec.Flag(flagReplace, e.Replace)|codec.Flag(flagExpects, e.Expects)|codec.Flag(flagLimited,
+		e.RetryAfterMS != 0)|
 		codec.Flag(flagGuarded, len(e.OnlyIf) > 0))
 	if e.Expects {
 		b = binary.AppendVarint(b, e.LastSeq)
@@ -160,7 +167,8 @@ const (
 	flagGuarded
 )
 
-// ReadNewEvent reads an event that AppendNewEvent appended. Its byte slices alias the Reader's input.
+// ReadNewEvent reads an event that AppendNewEvent appended. Its byte slices alias the Reader's
+// input.
 func ReadNewEvent(r *codec.Reader, e *NewEvent) {
 	e.MessageID, e.OrderingKey = r.Text(), r.Bytes()
 	e.Headers = ReadHeaders(r)

@@ -63,12 +63,14 @@ func (f *Filter) selects(e *Event) bool {
 	return (f.States&Cancelled != 0 || !e.Flags.Withdrawn()) && strings.HasPrefix(e.MessageID, f.IDPrefix) &&
 		(len(f.OrderingKey) == 0 || bytes.Equal(e.OrderingKey, f.OrderingKey)) &&
 		!slices.ContainsFunc(f.Headers, func(want Header) bool {
-			return !slices.ContainsFunc(e.Headers, func(h Header) bool { return h.Name == want.Name && bytes.Equal(h.Value, want.Value) })
+			return !slices.ContainsFunc(e.Headers, func(h Header) bool {
+				return h.Name == want.Name && bytes.Equal(h.Value, want.Value)
+			})
 		})
 }
 
-// Place is where an event stands in a list over the partitions of a topic, which is ordered by due time,
-// partition and sequence.
+// Place is where an event stands in a list over the partitions of a topic, which is ordered by due
+// time, partition and sequence.
 type Place struct {
 	DueMS     int64
 	Partition base.Partition
@@ -137,20 +139,23 @@ const (
 type Page struct {
 	Events []Listed
 	Next   Place // EndOfList if no more follow
-	// GoneMS is above 0 if retention has deleted events where the page begins. It is the due time of the last of them.
+	// GoneMS is above 0 if retention has deleted events where the page begins. It is the due time
+	// of the last of them.
 	GoneMS int64
 }
 
-// listScans is how many events a page looks at, over all its partitions. If a filter selects few of them,
-// the page ends early.
+// listScans is how many events a page looks at, over all its partitions. If a filter selects few of
+// them, the page ends early.
 const listScans = 100_000
 
-// ReadPage returns a page of the events of a topic's partitions [from, to). clockMS is the range's clock.
+// ReadPage returns a page of the events of a topic's partitions [from, to). clockMS is the range's
+// clock.
 func ReadPage(r storage.Reader, t base.TopicID, from, to base.Partition, clockMS int64, l *List) (Page, error) {
 	page, asked := Page{Next: EndOfList}, *l
 	l = &asked
 	l.Events, l.Bytes = min(max(l.Events, 1), MaxPageEvents), min(max(l.Bytes, 1), MaxPageBytes)
-	// The partition at which the last page ended has the most events here. It goes first, because the others are only read up to its end.
+	// The partition at which the last page ended has the most events here. It goes first, because
+	// the others are only read up to its end.
 	n, first := to-from, base.Partition(0)
 	if from <= l.From.Partition && l.From.Partition < to {
 		first = l.From.Partition - from
@@ -168,9 +173,11 @@ func ReadPage(r storage.Reader, t base.TopicID, from, to base.Partition, clockMS
 	return page, nil
 }
 
-// run returns the events of one partition that belong to the page as it is so far. If it stops before the
-// page's end, the page ends there.
-func (page *Page) run(r storage.Reader, id base.PartitionID, clockMS int64, l *List, scans int) (run []Listed, err error) {
+// run returns the events of one partition that belong to the page as it is so far. If it stops
+// before the page's end, the page ends there.
+func (page *Page) run(
+	r storage.Reader, id base.PartitionID, clockMS int64, l *List, scans int,
+) (run []Listed, err error) {
 	after, upTo := l.bounds(clockMS)
 	if begin := l.From.before(id.Partition); begin.Compare(after) > 0 {
 		after = begin
@@ -207,7 +214,9 @@ func (page *Page) run(r storage.Reader, id base.PartitionID, clockMS int64, l *L
 			} else if e, err = decodeEvent(w.at, bytes.Clone(value)); err != nil { // value does not outlive the walk
 				return nil, err
 			}
-			run = append(run, Listed{Partition: id.Partition, Size: len(value), State: stateAt(clockMS, w.at), Event: e})
+			run = append(run, Listed{
+				Partition: id.Partition, Size: len(value), State: stateAt(clockMS, w.at), Event: e,
+			})
 			size += e.Weight()
 		}
 		if scans--; scans == 0 || len(run) == l.Events || size >= l.Bytes {

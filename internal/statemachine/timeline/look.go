@@ -8,9 +8,11 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
 )
 
-// NextSweep returns when a partition has something to sweep, in ms since 1970. 0 means never, unless the partition changes. level is the
-// range's feature level.
-func NextSweep(r storage.Reader, id base.PartitionID, level uint32, policy *base.TopicPolicy, clockMS int64) (atMS int64, err error) {
+// NextSweep returns when a partition has something to sweep, in ms since 1970. 0 means never,
+// unless the partition changes. level is the range's feature level.
+func NextSweep(
+	r storage.Reader, id base.PartitionID, level uint32, policy *base.TopicPolicy, clockMS int64,
+) (atMS int64, err error) {
 	l := look{r: r, p: newPartition(id), old: level < Level, policy: policy, clockMS: clockMS}
 	ok := false
 	if l.meta, ok, err = l.p.readMeta(r); !ok || err != nil {
@@ -31,7 +33,8 @@ func NextSweep(r storage.Reader, id base.PartitionID, level uint32, policy *base
 	return atMS, nil
 }
 
-// look is a look at a partition. Each of its methods returns when something of one kind can go; 0: there is nothing.
+// look is a look at a partition. Each of its methods returns when something of one kind can go; 0:
+// there is nothing.
 type look struct {
 	r       storage.Reader
 	p       *partition
@@ -107,8 +110,9 @@ func (l *look) cancelled() (atMS int64, err error) {
 // maxSweepDelayMS is the most time for which retention lets old events wait for others.
 const maxSweepDelayMS = 10_000
 
-// events is for those that are too old or too many. If a group still needs the next one, it is up to the group when they go. Some time is
-// left in which further events become too old, so that they go together.
+// events is for those that are too old or too many. If a group still needs the next one, it is up
+// to the group when they go. Some time is left in which further events become too old, so that they
+// go together.
 func (l *look) events() (atMS int64, err error) {
 	x := l.meta.expiry(l.policy, l.groups, l.clockMS)
 	if l.meta.Events == 0 || l.policy.RetentionMS == 0 && x.surplus == 0 {

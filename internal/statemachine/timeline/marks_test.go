@@ -45,7 +45,9 @@ func commit(t *testing.T, v storage.View, attempt uint64) {
 // end ends an attempt. Without a time it was aborted.
 func end(t *testing.T, v storage.View, attempt uint64, committed base.Timestamp) {
 	t.Helper()
-	e := Ending{View: v, Clock: at(2000), Policy: &keyIndexed, Attempt: base.Attempt{Random: attempt}, Committed: committed}
+	e := Ending{
+		View: v, Clock: at(2000), Policy: &keyIndexed, Attempt: base.Attempt{Random: attempt}, Committed: committed,
+	}
 	if _, _, err := e.In(base.PointSpan(keys.Partition(testPartition))); err != nil {
 		t.Fatal(err)
 	}
@@ -58,7 +60,8 @@ func want(t *testing.T, err error, kind fault.Kind) {
 	}
 }
 
-// Who was told that an event with an id is published can cancel it by that id, even if it is not there yet.
+// Who was told that an event with an id is published can cancel it by that id, even if it is not
+// there yet.
 func TestIDsAreMarked(t *testing.T) {
 	v := newView(t)
 	cancel := Item{Cancel: &Ref{MessageID: "r-17"}}
@@ -87,7 +90,8 @@ func TestRequestsAreMarked(t *testing.T) {
 	want(t, prepare(t, v, 2, 3, event), 0)
 }
 
-// A client was told that there is no event to cancel. The same request, which arrives once more, does not cancel one that came since.
+// A client was told that there is no event to cancel. The same request, which arrives once more,
+// does not cancel one that came since.
 func TestRefusalsOfItemsStay(t *testing.T) {
 	v := newView(t)
 	cancel := Item{Cancel: &Ref{MessageID: "r-17"}}
@@ -121,7 +125,8 @@ func TestAResetVoidsAcksUnderWay(t *testing.T) {
 	}
 }
 
-// After a reset, a transaction may ack an event while one from before the reset is about to. How that ends does not matter to it.
+// After a reset, a transaction may ack an event while one from before the reset is about to. How
+// that ends does not matter to it.
 func TestAcksOfBeforeAResetLeaveLaterOnesAlone(t *testing.T) {
 	for name, committed := range map[string]base.Timestamp{"committed": at(1001), "aborted": 0} {
 		t.Run(name, func(t *testing.T) {

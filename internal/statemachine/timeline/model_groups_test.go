@@ -11,8 +11,8 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
 )
 
-// The groups of the model. A group is a set of settled events, a set of those to retry, and a list of dead
-// letters. It settles one delivery after the other.
+// The groups of the model. A group is a set of settled events, a set of those to retry, and a list
+// of dead letters. It settles one delivery after the other.
 
 type modelGroup struct {
 	start   StartRule // 0: deleted
@@ -29,8 +29,10 @@ type modelGroup struct {
 func drawPolicy(t *rapid.T) Policy {
 	return Policy{
 		Window: rapid.Uint32Range(1, 4).Draw(t, "window"), RetryLimit: rapid.Uint32Range(1, 3).Draw(t, "retry limit"),
-		MaxAttempts: rapid.Uint32Range(1, 3).Draw(t, "attempts"), MaxDeliveries: rapid.Uint32Range(1, 5).Draw(t, "deliveries"),
-		BackoffMS: 10, BackoffMaxMS: 25, Mode: rapid.SampledFrom([]Mode{Shared, Ordered}).Draw(t, "mode"), DeadRetentionMS: rapid.SampledFrom([]int64{0, 20}).Draw(t, "dead retention"),
+		MaxAttempts:   rapid.Uint32Range(1, 3).Draw(t, "attempts"),
+		MaxDeliveries: rapid.Uint32Range(1, 5).Draw(t, "deliveries"),
+		BackoffMS:     10, BackoffMaxMS: 25, Mode: rapid.SampledFrom([]Mode{Shared, Ordered}).Draw(t, "mode"),
+		DeadRetentionMS: rapid.SampledFrom([]int64{0, 20}).Draw(t, "dead retention"),
 	}.WithDefaults()
 }
 
@@ -47,8 +49,11 @@ func (m *modelPartition) advance(g *modelGroup, before base.Position) {
 	}
 }
 
-// settle settles one delivery. from is the cursor before the command. f is nil for an ack, and attempt is that of an ack.
-func (m *modelPartition) settle(g *modelGroup, from base.Position, clockMS int64, pos base.Position, f *Failure, attempt uint32) Outcome {
+// settle settles one delivery. from is the cursor before the command. f is nil for an ack, and
+// attempt is that of an ack.
+func (m *modelPartition) settle(
+	g *modelGroup, from base.Position, clockMS int64, pos base.Position, f *Failure, attempt uint32,
+) Outcome {
 	if pos.Compare(from) > 0 && pos.DueMS <= clockMS {
 		m.advance(g, pos)
 	}
@@ -95,7 +100,9 @@ func (m *modelPartition) first(g *modelGroup) base.Position {
 	return endOf(math.MaxInt64)
 }
 
-func (m *modelPartition) fail(g *modelGroup, clockMS int64, pos base.Position, f *Failure, entry Retry, listed bool) Outcome {
+func (m *modelPartition) fail(
+	g *modelGroup, clockMS int64, pos base.Position, f *Failure, entry Retry, listed bool,
+) Outcome {
 	e := m.eventOf(pos, entry)
 	if e.Flags != 0 {
 		return Already
@@ -129,7 +136,9 @@ func (m *modelPartition) fail(g *modelGroup, clockMS int64, pos base.Position, f
 	switch {
 	case reason != 0:
 		delete(g.retries, pos)
-		g.dead = append(g.dead, DeadLetter{g.buried, entry.Deliveries - entry.Untaken, entry.Failures, reason, clockMS, entry.Error, e})
+		g.dead = append(g.dead, DeadLetter{
+			g.buried, entry.Deliveries - entry.Untaken, entry.Failures, reason, clockMS, entry.Error, e,
+		})
 		g.buried++
 		return Dead
 	case !listed && len(g.retries) >= int(g.policy.RetryLimit):
@@ -153,7 +162,9 @@ func (m *machine) CreateGroup(t *rapid.T) {
 		if mp.groups[c.Group] != nil {
 			continue
 		}
-		mp.groups[c.Group] = &modelGroup{start: c.Start.Rule, policy: m.policy, cursor: mp.start(m.clock.Millis(), c.Start)}
+		mp.groups[c.Group] = &modelGroup{
+			start: c.Start.Rule, policy: m.policy, cursor: mp.start(m.clock.Millis(), c.Start),
+		}
 		mp.groups[c.Group].forget()
 		mp.advance(mp.groups[c.Group], endOf(m.clock.Millis()))
 	}
@@ -166,7 +177,9 @@ func (g *modelGroup) forget() {
 func (m *machine) drawStart(t *rapid.T) Start {
 	s := Start{Rule: rapid.SampledFrom([]StartRule{StartEarliest, StartLatest, StartBehind}).Draw(t, "start")}
 	if s.Rule == StartBehind {
-		s.Behind = base.Position{DueMS: rapid.Int64Range(0, m.clock.Millis()).Draw(t, "behind"), Seq: rapid.Uint64Range(0, 9).Draw(t, "seq")}
+		s.Behind = base.Position{
+			DueMS: rapid.Int64Range(0, m.clock.Millis()).Draw(t, "behind"), Seq: rapid.Uint64Range(0, 9).Draw(t, "seq"),
+		}
 	}
 	return s
 }
@@ -184,8 +197,9 @@ func (m *modelPartition) start(clockMS int64, s Start) base.Position {
 // ChangeGroup resets a group or, seldom, deletes it.
 func (m *machine) ChangeGroup(t *rapid.T) {
 	c := ChangeGroup{
-		Group: base.GroupID(rapid.Uint64Range(1, 2).Draw(t, "group")), Partitions: m.ids[:rapid.IntRange(1, 2).Draw(t, "partitions")],
-		Delete: rapid.IntRange(0, 9).Draw(t, "delete") == 0, To: m.drawStart(t),
+		Group:      base.GroupID(rapid.Uint64Range(1, 2).Draw(t, "group")),
+		Partitions: m.ids[:rapid.IntRange(1, 2).Draw(t, "partitions")],
+		Delete:     rapid.IntRange(0, 9).Draw(t, "delete") == 0, To: m.drawStart(t),
 	}
 	if !c.Delete {
 		m.checkReset(t, c.Group, &c.To)
@@ -247,10 +261,12 @@ func (m *machine) checkReset(t *rapid.T, group base.GroupID, to *Start) {
 // AlterGroup brings a group a policy, perhaps of another mode, or one that is out of date.
 func (m *machine) AlterGroup(t *rapid.T) {
 	c := CreateGroup{
-		Group: base.GroupID(rapid.Uint64Range(1, 2).Draw(t, "group")), Start: Start{Rule: StartEarliest}, Policy: m.policy,
+		Group: base.GroupID(rapid.Uint64Range(1, 2).Draw(t, "group")), Start: Start{Rule: StartEarliest},
+		Policy:     m.policy,
 		Partitions: m.ids[:1],
 	}
-	c.Policy.Version, c.Policy.Mode = rapid.Uint64Range(1, 9).Draw(t, "version"), rapid.SampledFrom([]Mode{Shared, Ordered}).Draw(t, "mode")
+	c.Policy.Version, c.Policy.Mode = rapid.Uint64Range(1, 9).
+		Draw(t, "version"), rapid.SampledFrom([]Mode{Shared, Ordered}).Draw(t, "mode")
 	g := m.model[m.ids[0]].groups[c.Group]
 	if g == nil {
 		t.Skip()
@@ -291,7 +307,8 @@ func (m *machine) near(t *rapid.T, mp *modelPartition, after base.Position) base
 func drawFailure(t *rapid.T, pos base.Position) Failure {
 	return Failure{
 		Position: pos, Kind: FailureKind(rapid.IntRange(int(FailureNack), int(FailureUntaken)).Draw(t, "kind")),
-		Attempt: rapid.Uint32Range(1, 5).Draw(t, "attempt"), DelayMS: rapid.Int64Range(0, 2).Draw(t, "delay"), Error: "e",
+		Attempt: rapid.Uint32Range(1, 5).Draw(t, "attempt"), DelayMS: rapid.Int64Range(0, 2).Draw(t, "delay"),
+		Error: "e",
 	}
 }
 
@@ -319,7 +336,9 @@ func (m *machine) Settle(t *rapid.T) {
 			b.Acks = append(b.Acks, m.near(t, mp, after))
 		}
 		if n := len(b.Acks); n > 0 {
-			b.Attempts = rapid.SampledFrom([][]uint32{nil, {1}, rapid.SliceOfN(rapid.Uint32Range(0, 3), n, n).Draw(t, "attempts")}).Draw(t, "told")
+			b.Attempts = rapid.SampledFrom([][]uint32{
+				nil, {1}, rapid.SliceOfN(rapid.Uint32Range(0, 3), n, n).Draw(t, "attempts"),
+			}).Draw(t, "told")
 		}
 		for range rapid.IntRange(0, 3).Draw(t, "failures") {
 			b.Failures = append(b.Failures, drawFailure(t, m.near(t, mp, after)))
@@ -383,8 +402,10 @@ func (m *modelPartition) settleAll(g *modelGroup, clockMS int64, b *SettleBatch)
 // DeadLetterOp redrives and purges dead letters, and replays events.
 func (m *machine) DeadLetterOp(t *rapid.T) {
 	l := DeadLetterOp{
-		Partition: rapid.SampledFrom(m.ids).Draw(t, "partition"), Group: base.GroupID(rapid.Uint64Range(1, 3).Draw(t, "group")),
-		Numbers: rapid.SliceOfN(rapid.Uint64Range(0, 4), 0, 3).Draw(t, "numbers"), Redrive: rapid.Bool().Draw(t, "redrive"),
+		Partition: rapid.SampledFrom(m.ids).Draw(t, "partition"),
+		Group:     base.GroupID(rapid.Uint64Range(1, 3).Draw(t, "group")),
+		Numbers:   rapid.SliceOfN(rapid.Uint64Range(0, 4), 0, 3).Draw(t, "numbers"),
+		Redrive:   rapid.Bool().Draw(t, "redrive"),
 	}
 	mp := m.model[l.Partition]
 	g := mp.groups[l.Group]
@@ -469,8 +490,10 @@ func (m *machine) checkGroups(t *rapid.T, id base.PartitionID, mp *modelPartitio
 			continue
 		}
 		want := Group{
-			Group: gid, Start: g.start, Generation: g.resets, Cursor: g.cursor, Acked: uint32(len(g.settled)), Retrying: uint32(len(g.retries)),
-			Dead: uint64(len(g.dead)), NextDead: g.buried, Policy: g.policy, DeadBytes: g.deadBytes(), Dropped: g.dropped,
+			Group: gid, Start: g.start, Generation: g.resets, Cursor: g.cursor, Acked: uint32(len(g.settled)),
+			Retrying: uint32(len(g.retries)),
+			Dead:     uint64(len(g.dead)), NextDead: g.buried, Policy: g.policy, DeadBytes: g.deadBytes(),
+			Dropped: g.dropped,
 		}
 		if got != want || len(listed) == 0 || listed[0] != want {
 			t.Fatalf("group is %+v, listed %+v, want %+v", got, listed, want)
@@ -526,7 +549,8 @@ func (m *machine) checkFailed(t *rapid.T, id base.PartitionID, gid base.GroupID,
 		want := g.dead[n]
 		n++
 		wantSameEvent(t, d.Event, want.Event)
-		if d.Event, want.Event = (Event{}), (Event{}); d.Number != want.Number || d.Reason != want.Reason || d.Deliveries != want.Deliveries ||
+		if d.Event, want.Event = (Event{}), (Event{}); d.Number != want.Number || d.Reason != want.Reason ||
+			d.Deliveries != want.Deliveries ||
 			d.Failures != want.Failures || d.DiedMS != want.DiedMS || d.Error != want.Error {
 			t.Fatalf("dead letter is %+v, want %+v", d, want)
 		}

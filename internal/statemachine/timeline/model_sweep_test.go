@@ -126,7 +126,8 @@ func (m *machine) Sweep(t *rapid.T) {
 
 // drop deletes the first n events. floor is the new one.
 func (m *modelPartition) drop(t *rapid.T, n int, floor base.Position, clockMS int64) {
-	if floor.Compare(m.events[n-1].Position) < 0 || n < len(m.events) && floor.Compare(m.events[n].Position) >= 0 || floor.DueMS > clockMS {
+	if floor.Compare(m.events[n-1].Position) < 0 || n < len(m.events) && floor.Compare(m.events[n].Position) >= 0 ||
+		floor.DueMS > clockMS {
 		t.Fatalf("%d events went, and the floor is %v", n, floor)
 	}
 	for _, g := range m.groups {

@@ -155,7 +155,9 @@ func (m *machine) Publish(t *rapid.T) {
 	for range rapid.IntRange(1, 3).Draw(t, "batches") {
 		b := Batch{Partition: rapid.SampledFrom(m.ids).Draw(t, "partition")}
 		mp := m.model[b.Partition]
-		mp.requests = slices.DeleteFunc(mp.requests, func(q modelRequest) bool { return q.part.Request.Since().Millis() < clockMS-5*minuteMS })
+		mp.requests = slices.DeleteFunc(mp.requests, func(q modelRequest) bool {
+			return q.part.Request.Since().Millis() < clockMS-5*minuteMS
+		})
 		if len(mp.requests) > 0 && rapid.IntRange(0, 3).Draw(t, "again") == 0 {
 			q := rapid.SampledFrom(mp.requests).Draw(t, "request")
 			b.Events, b.Parts, want = append(b.Events, q.events...), append(b.Parts, q.part), append(want, q.answers...)
@@ -251,7 +253,8 @@ func (m *modelPartition) last(key []byte) int64 {
 	return last
 }
 
-// growth returns by how many bytes an event makes the partition larger, in place of the one that it replaces.
+// growth returns by how many bytes an event makes the partition larger, in place of the one that it
+// replaces.
 func (m *modelPartition) growth(by *machine, e *NewEvent) int {
 	n, known := e.Contents(), m.ids[e.MessageID]
 	if i := m.find(known.now); e.Replace && i >= 0 && known.now.DueMS > by.clock.Millis() && !m.instead[e.MessageID] {
@@ -271,7 +274,8 @@ func (m *modelPartition) publish(by *machine, e *NewEvent) Published {
 		size += len(h.Name) + len(h.Value)
 	}
 	switch {
-	case by.limits.MaxEventBytes > 0 && size > int(by.limits.MaxEventBytes) && !(e.Replace && e.MessageID == "") && !(e.Expects && (e.Replace || len(e.OrderingKey) == 0 || e.LastSeq < -1)):
+	case by.limits.MaxEventBytes > 0 && size > int(by.limits.MaxEventBytes) && !(e.Replace && e.MessageID == "") &&
+		!(e.Expects && (e.Replace || len(e.OrderingKey) == 0 || e.LastSeq < -1)):
 		return refused(fault.TooLarge)
 	case by.limits.MaxHorizonMS > 0 && due-clockMS > by.limits.MaxHorizonMS, e.Replace && e.MessageID == "",
 		e.Expects && (e.Replace || len(e.OrderingKey) == 0 || !by.limits.KeyIndex || e.LastSeq < -1):
@@ -282,7 +286,8 @@ func (m *modelPartition) publish(by *machine, e *NewEvent) Published {
 	if taken && !e.Replace {
 		return Published{Outcome: OutcomeDuplicate, Position: known.now, Handle: known.handle}
 	}
-	if most, growth := int(by.limits.QuotaBytes), m.growth(by, e); most > 0 && !m.judged && growth > 0 && int(m.used())+m.ahead+growth > most {
+	if most, growth := int(by.limits.QuotaBytes), m.growth(by, e); most > 0 && !m.judged &&
+		growth > 0 && int(m.used())+m.ahead+growth > most {
 		return refused(fault.QuotaExceeded)
 	}
 	if last := m.last(e.OrderingKey); e.Expects && e.LastSeq != last {
@@ -321,7 +326,10 @@ func (m *machine) Check(t *rapid.T) {
 	for _, id := range m.ids {
 		mp := m.model[id]
 		stats, ok, err := readStats(m.e, id)
-		want := Stats{NextSeq: mp.nextSeq, Sum: m.sum(mp.events), Gone: mp.gone, Floor: mp.floor, Minute: stats.Minute, Buckets: stats.Buckets}
+		want := Stats{
+			NextSeq: mp.nextSeq, Sum: m.sum(mp.events), Gone: mp.gone, Floor: mp.floor, Minute: stats.Minute,
+			Buckets: stats.Buckets,
+		}
 		if err != nil || ok != (stats.Minute > 0 || mp.nextSeq > 0) || stats != want {
 			t.Fatalf("stats %+v, %v, %v; want %+v", stats, ok, err, want)
 		}
@@ -350,7 +358,8 @@ func (m *machine) checkIDs(t *rapid.T, id base.PartitionID, mp *modelPartition, 
 	for _, name := range []string{"a", "b", "c", "\x00", "\x00\x01"} {
 		got, taken, err := newPartition(id).findID(m.e, used, m.clock.Millis(), name)
 		want := mp.ids[name]
-		if err != nil || taken != (want.free > m.clock.Millis()) || taken && (got.located != want.located || got.freeMS != want.free) {
+		if err != nil || taken != (want.free > m.clock.Millis()) ||
+			taken && (got.located != want.located || got.freeMS != want.free) {
 			t.Fatalf("id %q is taken: %v, %+v, %v; want %+v", name, taken, got, err, want)
 		}
 	}
@@ -446,7 +455,8 @@ func TestModelOnPebble(t *testing.T) {
 	})
 }
 
-// runModel takes random steps. The name of the step that compares everything is empty if it follows each other one.
+// runModel takes random steps. The name of the step that compares everything is empty if it follows
+// each other one.
 func runModel(t *rapid.T, e engine.Engine, topic base.TopicID, check string) {
 	m := newMachine(t, e, topic)
 	cursors := map[string]base.Position{}

@@ -19,9 +19,10 @@ type Move struct {
 	Marked    bool // transactions may have marks in the range; it is not in the command
 }
 
-// ApplyMove moves an event and says where it stands now. clock is the range's clock after this command raised it;
-// stamp becomes the event's revision. An event that the topic does not take with this due time or payload refuses the
-// command (Invalid, TooLarge), and so does a transaction that has marked it (Locked); every other error is fatal.
+// ApplyMove moves an event and says where it stands now. clock is the range's clock after this
+// command raised it; stamp becomes the event's revision. An event that the topic does not take with
+// this due time or payload refuses the command (Invalid, TooLarge), and so does a transaction that
+// has marked it (Locked); every other error is fatal.
 func ApplyMove(v storage.View, clock, stamp base.Timestamp, policy *base.TopicPolicy, m *Move) (Changed, error) {
 	p := publisher{editor: editor{v: v, policy: policy, clockMS: clock.Millis()}, stamp: stamp}
 	if m.Marked {
@@ -61,7 +62,13 @@ func ApplyMove(v storage.View, clock, stamp base.Timestamp, policy *base.TopicPo
 // apply returns what an event becomes.
 func (m *Move) apply(ev *Event) NewEvent {
 	to := NewEvent{
-		MessageID: ev.MessageID, OrderingKey: ev.OrderingKey, Headers: ev.Headers, Payload: ev.Payload, OnlyIf: ev.OnlyIf, DueMS: m.DueMS, DelayMS: m.DelayMS,
+		MessageID:   ev.MessageID,
+		OrderingKey: ev.OrderingKey,
+		Headers:     ev.Headers,
+		Payload:     ev.Payload,
+		OnlyIf:      ev.OnlyIf,
+		DueMS:       m.DueMS,
+		DelayMS:     m.DelayMS,
 	}
 	if m.Replace {
 		to.Payload = m.Payload
@@ -69,8 +76,8 @@ func (m *Move) apply(ev *Event) NewEvent {
 	return to
 }
 
-// done says whether an event is as the move wants it. Then this may be a repetition of a move whose answer got lost, and the event
-// has fallen due since.
+// done says whether an event is as the move wants it. Then this may be a repetition of a move whose
+// answer got lost, and the event has fallen due since.
 func (m *Move) done(ev *Event) bool {
 	return m.DueMS == ev.Position.DueMS && (!m.Replace || bytes.Equal(m.Payload, ev.Payload))
 }

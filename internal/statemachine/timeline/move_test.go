@@ -6,12 +6,16 @@ import (
 	"github.com/almanacdb/almanac/internal/core/base"
 )
 
-// The answer to a move got lost, and the event has fallen due at its new time when the move is repeated. The caller hears that it
-// was moved. Another move comes too late.
+// The answer to a move got lost, and the event has fallen due at its new time when the move is
+// repeated. The caller hears that it was moved. Another move comes too late.
 func TestAMoveThatIsRepeatedLate(t *testing.T) {
 	v := newView(t)
 	policy := &base.TopicPolicy{}
-	p := &Publish{Batches: []Batch{{Partition: testPartition, Events: []NewEvent{{MessageID: "a", DueMS: 2000, Payload: []byte("x")}}}}}
+	p := &Publish{
+		Batches: []Batch{
+			{Partition: testPartition, Events: []NewEvent{{MessageID: "a", DueMS: 2000, Payload: []byte("x")}}},
+		},
+	}
 	if _, err := ApplyPublish(v, at(1000), at(1000), policy, p); err != nil {
 		t.Fatal(err)
 	}

@@ -6,13 +6,14 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
 )
 
-// changesSuffix ends the key of the record of a cancel or a move. Without it, a client that reuses a
-// request ID could make a publish find a record that it cannot decode.
+// changesSuffix ends the key of the record of a cancel or a move. Without it, a client that reuses
+// a request ID could make a publish find a record that it cannot decode.
 const changesSuffix = 1
 
-// ChangeOnce calls change for a part of a request that cancels or moves events, and records the results.
-// If an earlier attempt has left a record, it returns those results instead. A result that changed
-// nothing is recorded too, because a delayed attempt may find an event that was published since.
+// ChangeOnce calls change for a part of a request that cancels or moves events, and records the
+// results. If an earlier attempt has left a record, it returns those results instead. A result that
+// changed nothing is recorded too, because a delayed attempt may find an event that was published
+// since.
 func ChangeOnce(v storage.View, id base.PartitionID, part Part, change func() ([]Changed, error)) ([]Changed, error) {
 	if part.Request == (base.RequestID{}) {
 		return change()

@@ -10,7 +10,8 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
 )
 
-// outcomes say what became of the events of a partition in its groups. They are asked about one event after another, by rising position.
+// outcomes say what became of the events of a partition in its groups. They are asked about one
+// event after another, by rising position.
 type outcomes []outcome
 
 // outcome is of one group.
@@ -84,7 +85,8 @@ func (list outcomes) judge(pos base.Position, value []byte, to *Step) error {
 		o := &list[i]
 		o.retries.seek(pos)
 		o.acked.seek(pos)
-		waits = waits || o.retries.ok && o.retries.at == pos || pos.Compare(o.cursor) > 0 && !(o.acked.ok && o.acked.at == pos)
+		waits = waits || o.retries.ok && o.retries.at == pos ||
+			pos.Compare(o.cursor) > 0 && !(o.acked.ok && o.acked.at == pos)
 		dead = dead || o.dead[pos.Seq]
 	}
 	if !waits && !dead {

@@ -10,7 +10,8 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 )
 
-// Mode says which events of a partition members of a group may have at the same time. On disk; never renumber.
+// Mode says which events of a partition members of a group may have at the same time. On disk;
+// never renumber.
 type Mode uint8
 
 // Modes.
@@ -30,8 +31,8 @@ func (m Mode) String() string {
 	return fmt.Sprintf("unknown (%d)", m)
 }
 
-// Policy says how a group gets events, and how it treats those that are not acked. In requests a zero field means the
-// default.
+// Policy says how a group gets events, and how it treats those that are not acked. In requests a
+// zero field means the default.
 type Policy struct {
 	Version       uint64 // rises with each change; 0 for the first policy of a group
 	Mode          Mode   // default Shared
@@ -106,7 +107,8 @@ type limit struct {
 	value, low, up int64
 }
 
-// Differs returns an Invalid fault if a group has another policy than p asks for in its fields that are not zero.
+// Differs returns an Invalid fault if a group has another policy than p asks for in its fields that
+// are not zero.
 func (p Policy) Differs(has *Policy) error {
 	if p.Mode != 0 && p.Mode != has.Mode {
 		return fault.New(fault.Invalid, "the group is %v, not %v", has.Mode, p.Mode).
@@ -122,8 +124,8 @@ func (p Policy) Differs(has *Policy) error {
 	return nil
 }
 
-// backoff returns the pause after the n-th failure of an event, in ms. It varies by a fifth, so that events
-// that failed together do not all come back together.
+// backoff returns the pause after the n-th failure of an event, in ms. It varies by a fifth, so
+// that events that failed together do not all come back together.
 func (p *Policy) backoff(pos base.Position, n uint32) int64 {
 	pause := p.BackoffMS
 	for ; n > 1 && pause < p.BackoffMaxMS; n-- {
@@ -149,7 +151,16 @@ func AppendPolicy(b []byte, p *Policy) []byte {
 // ReadPolicy reads a policy.
 func ReadPolicy(r *codec.Reader) Policy {
 	return Policy{
-		Version: r.Uvarint(), Mode: Mode(r.Byte()), AckDeadlineMS: r.Varint(), MaxAttempts: r.Uint32(), MaxDeliveries: r.Uint32(),
-		BackoffMS: r.Varint(), BackoffMaxMS: r.Varint(), Window: r.Uint32(), RetryLimit: r.Uint32(), Paused: r.Bool(), DeadRetentionMS: r.Varint(),
+		Version:         r.Uvarint(),
+		Mode:            Mode(r.Byte()),
+		AckDeadlineMS:   r.Varint(),
+		MaxAttempts:     r.Uint32(),
+		MaxDeliveries:   r.Uint32(),
+		BackoffMS:       r.Varint(),
+		BackoffMaxMS:    r.Varint(),
+		Window:          r.Uint32(),
+		RetryLimit:      r.Uint32(),
+		Paused:          r.Bool(),
+		DeadRetentionMS: r.Varint(),
 	}
 }

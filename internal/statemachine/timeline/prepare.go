@@ -11,7 +11,8 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
 )
 
-// Preparation is what a transaction wants to do in partitions of a range. First ask Tried, then Locked, then Refused, and then Mark.
+// Preparation is what a transaction wants to do in partitions of a range. First ask Tried, then
+// Locked, then Refused, and then Mark.
 type Preparation struct {
 	view   storage.View
 	clock  base.Timestamp
@@ -27,7 +28,8 @@ type about struct {
 	marks [][]byte      // keys of the marks of all else
 }
 
-// Prepare looks at what items are about, which are in their order by partition. clock is the range's clock. Every error is fatal.
+// Prepare looks at what items are about, which are in their order by partition. clock is the
+// range's clock. Every error is fatal.
 func Prepare(v storage.View, clock base.Timestamp, policy *base.TopicPolicy, items []Item) (*Preparation, error) {
 	t := &Preparation{view: v, clock: clock, policy: policy, items: items, about: make([]about, len(items))}
 	var p *partition
@@ -58,7 +60,8 @@ func (t *Preparation) each(f func(*partition, []Item, []about) error) error {
 	return nil
 }
 
-// AlreadyApplied returns when an earlier attempt of a request took effect; 0 if none did. If one was refused for an item, so are all later ones.
+// AlreadyApplied returns when an earlier attempt of a request took effect; 0 if none did. If one
+// was refused for an item, so are all later ones.
 func (t *Preparation) AlreadyApplied(id base.RequestID) (at base.Timestamp, err error) {
 	if id == (base.RequestID{}) {
 		return 0, nil
@@ -77,7 +80,8 @@ func (t *Preparation) AlreadyApplied(id base.RequestID) (at base.Timestamp, err 
 	return at, err
 }
 
-// Locked returns a fault of kind Locked if another transaction has marked what one of the items is about, or works for the same request.
+// Locked returns a fault of kind Locked if another transaction has marked what one of the items is
+// about, or works for the same request.
 func (t *Preparation) Locked(id base.RequestID) error {
 	return t.each(func(p *partition, _ []Item, about []about) error {
 		if err := p.locked(t.view, p.requestMark(id)...); err != nil {
@@ -92,7 +96,8 @@ func (t *Preparation) Locked(id base.RequestID) error {
 	})
 }
 
-// lockedFor returns a fault of kind Locked if a transaction has marked what a plain command is about. Every other error is fatal.
+// lockedFor returns a fault of kind Locked if a transaction has marked what a plain command is
+// about. Every other error is fatal.
 func lockedFor(v storage.View, clock base.Timestamp, items []Item) error {
 	t, err := Prepare(v, clock, nil, items)
 	if err != nil {
@@ -142,7 +147,8 @@ func (t *Preparation) look(p *partition, it *Item) (a about, err error) {
 	return a, err
 }
 
-// ref returns the name of the event that an item is about, and the ordering key of one that it publishes.
+// ref returns the name of the event that an item is about, and the ordering key of one that it
+// publishes.
 func (it *Item) ref() (ref *Ref, key []byte) {
 	switch {
 	case it.Publish != nil:
@@ -154,7 +160,8 @@ func (it *Item) ref() (ref *Ref, key []byte) {
 	}
 }
 
-// Rejected returns a fault of kind ItemRefused if an item cannot be done. A record tells later attempts of the request.
+// Rejected returns a fault of kind ItemRefused if an item cannot be done. A record tells later
+// attempts of the request.
 func (t *Preparation) Rejected(id base.RequestID) error {
 	named := id != (base.RequestID{})
 	return t.each(func(p *partition, items []Item, about []about) error {
@@ -180,7 +187,8 @@ func once(items []Item, about []about) error {
 	for i := range items {
 		if at := about[i].event; at != (base.Position{}) {
 			if before, twice := seen[at]; twice {
-				return fault.New(fault.Invalid, "items %d and %d of the transaction are about one event", before, items[i].Index)
+				return fault.New(fault.Invalid, "items %d and %d of the transaction are about one event",
+					before, items[i].Index)
 			}
 			seen[at] = items[i].Index
 		}
@@ -188,7 +196,8 @@ func once(items []Item, about []about) error {
 	return nil
 }
 
-// judge says why the first item of a partition that cannot be done is refused, by the code of the plain commands. It writes nothing.
+// judge says why the first item of a partition that cannot be done is refused, by the code of the
+// plain commands. It writes nothing.
 func (t *Preparation) judge(p *partition, items []Item) (*fault.Error, error) {
 	a := publisher{editor: editor{v: readOnly{t.view}, policy: t.policy, clockMS: t.clock.Millis()}}
 	if err := a.open(p.id); err != nil {
@@ -307,18 +316,24 @@ func acksOf(id base.PartitionID, items []Item) (list []*ackBatch) {
 		if it.Ack == nil {
 			continue
 		}
-		at := slices.IndexFunc(list, func(b *ackBatch) bool { return b.Group == it.Ack.Group && b.Generation == it.Ack.Generation })
+		at := slices.IndexFunc(list, func(b *ackBatch) bool {
+			return b.Group == it.Ack.Group && b.Generation == it.Ack.Generation
+		})
 		if at < 0 {
 			at = len(list)
-			list = append(list, &ackBatch{SettleBatch: SettleBatch{Partition: id, Group: it.Ack.Group, Generation: it.Ack.Generation}})
+			list = append(list, &ackBatch{
+				SettleBatch: SettleBatch{Partition: id, Group: it.Ack.Group, Generation: it.Ack.Generation},
+			})
 		}
 		b := list[at]
-		b.Acks, b.Attempts, b.items = append(b.Acks, it.Ack.Position), append(b.Attempts, it.Ack.Attempt), append(b.items, it)
+		b.Acks, b.Attempts, b.items = append(b.Acks, it.Ack.Position), append(b.Attempts, it.Ack.Attempt),
+			append(b.items, it)
 	}
 	return list
 }
 
-// refused returns the fault of an item that cannot be done. answer is that of the plain command, and why may be nil.
+// refused returns the fault of an item that cannot be done. answer is that of the plain command,
+// and why may be nil.
 func (it *Item) refused(answer uint8, why *fault.Error, text string) *fault.Error {
 	f := fault.New(fault.ItemRefused, "%s", text)
 	f.Item = &fault.Item{Index: it.Index, Result: answer}
@@ -329,7 +344,8 @@ func (it *Item) refused(answer uint8, why *fault.Error, text string) *fault.Erro
 	return f
 }
 
-// Mark writes the intents of a transaction, and returns the number of their records. Every error is fatal.
+// Mark writes the intents of a transaction, and returns the number of their records. Every error is
+// fatal.
 func (t *Preparation) Mark(by base.Holder) (records uint64, err error) {
 	err = t.each(func(p *partition, items []Item, about []about) error {
 		in := intent{by: by, items: make([]intended, len(items))}

@@ -7,7 +7,8 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 )
 
-// Attempts of one request keep each other out of a partition. Requests without a name have nothing to do with each other.
+// Attempts of one request keep each other out of a partition. Requests without a name have nothing
+// to do with each other.
 func TestAttemptsOfARequestMeet(t *testing.T) {
 	named := base.RequestID{Client: 1, Number: base.RequestNumberAt(1000)}
 	for _, x := range []struct {
@@ -22,7 +23,8 @@ func TestAttemptsOfARequestMeet(t *testing.T) {
 		t.Run(x.name, func(t *testing.T) {
 			v := newView(t)
 			prepare := func() *Preparation {
-				p, err := Prepare(v, at(1000), &untilDue, []Item{{Partition: testPartition, Publish: &NewEvent{Payload: []byte("x")}}})
+				p, err := Prepare(v, at(1000), &untilDue,
+					[]Item{{Partition: testPartition, Publish: &NewEvent{Payload: []byte("x")}}})
 				if err != nil {
 					t.Fatal(err)
 				}

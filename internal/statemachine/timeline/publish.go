@@ -7,16 +7,22 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
 )
 
-// ApplyPublish publishes the events of p and answers each, in order. A bad event refuses only itself, or
-// its part if that is atomic. clock is the range's clock after this command raised it; stamp becomes the
-// events' revision. Every error is fatal.
-func ApplyPublish(v storage.View, clock, stamp base.Timestamp, policy *base.TopicPolicy, p *Publish) ([]Published, error) {
+// ApplyPublish publishes the events of p and answers each, in order. A bad event refuses only
+// itself, or its part if that is atomic. clock is the range's clock after this command raised it;
+// stamp becomes the events' revision. Every error is fatal.
+func ApplyPublish(
+	v storage.View, clock, stamp base.Timestamp, policy *base.TopicPolicy, p *Publish,
+) ([]Published, error) {
 	n := 0
 	for i := range p.Batches {
 		n += len(p.Batches[i].Events)
 	}
 	a := publisher{
-		editor: editor{v: v, policy: policy, clockMS: clock.Millis()}, old: p.Old, marked: p.Marked, stamp: stamp, answers: make([]Published, 0, n),
+		editor:  editor{v: v, policy: policy, clockMS: clock.Millis()},
+		old:     p.Old,
+		marked:  p.Marked,
+		stamp:   stamp,
+		answers: make([]Published, 0, n),
 	}
 	for i := range p.Batches {
 		if err := a.batch(&p.Batches[i]); err != nil {
@@ -75,7 +81,8 @@ func (a *publisher) batch(b *Batch) error {
 	return a.close()
 }
 
-// once publishes the events of a part and records the answers, or gives the answers of an earlier try.
+// once publishes the events of a part and records the answers, or gives the answers of an earlier
+// try.
 func (a *publisher) once(part *Part, events []NewEvent) error {
 	if part.Request == (base.RequestID{}) {
 		_, err := a.unlessLocked(part.Atomic, events)
@@ -99,8 +106,8 @@ func (a *publisher) once(part *Part, events []NewEvent) error {
 	return a.v.Set(a.p.requestKey(part), a.value)
 }
 
-// unlessLocked publishes events of one request, unless a transaction has marked the message id or the ordering key of one. Then it
-// refuses all, because a request's part has one record.
+// unlessLocked publishes events of one request, unless a transaction has marked the message id or
+// the ordering key of one. Then it refuses all, because a request's part has one record.
 func (a *publisher) unlessLocked(atomic bool, events []NewEvent) (done bool, err error) {
 	if a.marked {
 		items := make([]Item, len(events))
@@ -119,8 +126,8 @@ func (a *publisher) unlessLocked(atomic bool, events []NewEvent) (done bool, err
 	return true, a.part(atomic, events)
 }
 
-// part publishes events of one request. If they are atomic, it publishes all or none; what they expect is
-// then compared with what stood before the first.
+// part publishes events of one request. If they are atomic, it publishes all or none; what they
+// expect is then compared with what stood before the first.
 func (a *publisher) part(atomic bool, events []NewEvent) error {
 	if atomic {
 		for i := range events {
@@ -215,7 +222,13 @@ func (a *publisher) event(e *NewEvent, expects bool) error {
 		return nil
 	}
 	ev := Event{
-		Revision: a.stamp, Flags: e.flags(), MessageID: e.MessageID, OrderingKey: e.OrderingKey, Headers: e.Headers, Payload: e.Payload, OnlyIf: e.OnlyIf,
+		Revision:    a.stamp,
+		Flags:       e.flags(),
+		MessageID:   e.MessageID,
+		OrderingKey: e.OrderingKey,
+		Headers:     e.Headers,
+		Payload:     e.Payload,
+		OnlyIf:      e.OnlyIf,
 	}
 	if j.taken.freeMS != 0 {
 		if ev.Handle, err = a.replaced(e.MessageID, &j.taken); err != nil {
@@ -241,8 +254,8 @@ func (a *publisher) event(e *NewEvent, expects bool) error {
 	return nil
 }
 
-// replaced frees a message id that is taken. If its event is pending, or open, replaced removes it and returns its
-// handle.
+// replaced frees a message id that is taken. If its event is pending, or open, replaced removes it
+// and returns its handle.
 func (a *publisher) replaced(id string, taken *takenID) (handle base.Position, err error) {
 	if err := a.free(id); err != nil {
 		return handle, err

@@ -25,7 +25,8 @@ func (a *publisher) openQuota() error {
 	return err
 }
 
-// growth returns by how many bytes an event makes the partition larger. taken is the entry of its id: the event that it replaces goes first.
+// growth returns by how many bytes an event makes the partition larger. taken is the entry of its
+// id: the event that it replaces goes first.
 func (a *publisher) growth(e *NewEvent, taken *takenID) (int64, error) {
 	n := int64(e.Contents())
 	if a.old || taken.replaced || taken.now.DueMS <= a.clockMS {
@@ -35,7 +36,8 @@ func (a *publisher) growth(e *NewEvent, taken *takenID) (int64, error) {
 	return n - int64(len(value)), err
 }
 
-// foresee notes an event that was judged and will be published, so that those behind it are judged rightly.
+// foresee notes an event that was judged and will be published, so that those behind it are judged
+// rightly.
 func (a *publisher) foresee(e *NewEvent, j *judgement) {
 	a.quota.ahead += j.growth
 	if j.taken.freeMS != 0 {
@@ -44,22 +46,26 @@ func (a *publisher) foresee(e *NewEvent, j *judgement) {
 	}
 }
 
-// overQuota says why the partition has no room for an event that makes it larger by so many bytes; nil if it has.
+// overQuota says why the partition has no room for an event that makes it larger by so many bytes;
+// nil if it has.
 func (a *publisher) overQuota(growth int64) *fault.Error {
 	q := &a.quota
 	if growth <= 0 && !a.old || int64(a.meta.Bytes+q.dead)+q.ahead+growth <= int64(q.share) {
 		return nil
 	}
-	return fault.New(fault.QuotaExceeded, "partition %d has %d bytes of events and dead letters, and its share of the topic's quota is %d",
+	return fault.New(fault.QuotaExceeded,
+		"partition %d has %d bytes of events and dead letters, and its share of the topic's quota is %d",
 		a.p.id.Partition, a.meta.Bytes+q.dead, q.share).
 		WithRemedy("raise quota_bytes, set a retention, purge dead letters, or cancel events")
 }
 
-// Forecast says what a publish will change, before it is ordered. So events use up a topic's rate only if it takes them, and not if it
-// refuses them or has them already. The forecast goes by what is applied by now.
+// Forecast says what a publish will change, before it is ordered. So events use up a topic's rate
+// only if it takes them, and not if it refuses them or has them already. The forecast goes by what
+// is applied by now.
 type Forecast struct{ a publisher }
 
-// readOnly is the view of those who only want to know what a command would do. What they write is lost.
+// readOnly is the view of those who only want to know what a command would do. What they write is
+// lost.
 type readOnly struct{ storage.Reader }
 
 func (readOnly) Set(_, _ []byte) error { return nil }
@@ -89,8 +95,9 @@ func (f *Forecast) Known(part *Part) (ok bool, err error) {
 	return ok, err
 }
 
-// Accepts returns how many of some events the partition will take, and their bytes. The events are one, or those of an atomic part. One whose key
-// should have another last event counts, because that one may be under way.
+// Accepts returns how many of some events the partition will take, and their bytes. The events are
+// one, or those of an atomic part. One whose key should have another last event counts, because
+// that one may be under way.
 func (f *Forecast) Accepts(events []NewEvent) (n, bytes int, err error) {
 	for i := range events {
 		j, err := f.a.judge(&events[i], true)

@@ -7,15 +7,17 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 )
 
-// An event that replaces another needs room only for what it has more, alone and in an atomic request. A partition that is too full already takes
-// smaller ones.
+// An event that replaces another needs room only for what it has more, alone and in an atomic
+// request. A partition that is too full already takes smaller ones.
 func TestQuotaOfAnEventThatReplacesAnother(t *testing.T) {
 	v, limits := newView(t), base.TopicPolicy{QuotaBytes: 3000}
 	send := func(atomic bool, sizes ...int) (answers []PublishOutcome) {
 		t.Helper()
 		b := Batch{Partition: testPartition, Parts: []Part{{Events: uint32(len(sizes)), Atomic: atomic}}}
 		for i, n := range sizes {
-			b.Events = append(b.Events, NewEvent{MessageID: string(rune('a' + i)), DueMS: 1000, Payload: make([]byte, n), Replace: true})
+			b.Events = append(b.Events, NewEvent{
+				MessageID: string(rune('a' + i)), DueMS: 1000, Payload: make([]byte, n), Replace: true,
+			})
 		}
 		res, err := ApplyPublish(v, at(100), at(100), &limits, &Publish{Batches: []Batch{b}})
 		if err != nil {

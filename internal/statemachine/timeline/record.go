@@ -9,7 +9,8 @@ import (
 	"github.com/almanacdb/almanac/internal/core/keys"
 )
 
-// CheckRecord returns an error if a record is none that this package writes for a partition. Its key is the family, the partition and the suffix.
+// CheckRecord returns an error if a record is none that this package writes for a partition. Its
+// key is the family, the partition and the suffix.
 func CheckRecord(p base.PartitionID, f keys.Family, suffix, value []byte) error {
 	bad := fault.New(fault.Corrupt, "a record of partition %v has the key %x in family %x", p, suffix, byte(f))
 	switch f {
@@ -22,7 +23,8 @@ func CheckRecord(p base.PartitionID, f keys.Family, suffix, value []byte) error 
 	case keys.FamilyTimeline, keys.FamilyMilestone, keys.FamilyGuard:
 		at, rest, err := keys.DecodePosition(suffix)
 		switch {
-		case err != nil || len(rest) > 0 || at.DueMS < 0 || f == keys.FamilyGuard && !bytes.Equal(value, []byte{guardFormat}):
+		case err != nil || len(rest) > 0 ||
+			at.DueMS < 0 || f == keys.FamilyGuard && !bytes.Equal(value, []byte{guardFormat}):
 			return bad
 		case f == keys.FamilyGuard:
 		case f == keys.FamilyMilestone:
@@ -73,7 +75,8 @@ func CheckRecord(p base.PartitionID, f keys.Family, suffix, value []byte) error 
 	return bad
 }
 
-// checkOfGroup checks what a group has in a partition. rest is the suffix of the key behind the group.
+// checkOfGroup checks what a group has in a partition. rest is the suffix of the key behind the
+// group.
 func checkOfGroup(p base.PartitionID, f keys.Family, g base.GroupID, rest, value []byte, bad error) (err error) {
 	if f == keys.FamilyGroup {
 		if len(rest) > 0 {

@@ -32,7 +32,8 @@ func (m *machine) checkRecords(t *rapid.T) {
 			if err := CheckRecord(p, f, suffix, value); err != nil {
 				t.Fatalf("the record %x with %x: %v", it.Key(), value, err)
 			}
-			if err := CheckRecord(p, f, append(bytes.Clone(suffix), 0), value); err == nil && f != keys.FamilyMessageID {
+			if err := CheckRecord(p, f, append(bytes.Clone(suffix), 0), value); err == nil &&
+				f != keys.FamilyMessageID {
 				t.Fatalf("a key %x that is too long was taken", it.Key())
 			}
 		}
@@ -49,7 +50,8 @@ func FuzzCheckRecord(f *testing.F) {
 	add := func(family keys.Family, key, value []byte) { f.Add(byte(family), bytes.Clone(key[prefix:]), value) }
 	add(keys.FamilyPartition, p.metaKey(), appendMeta(nil, &Stats{NextSeq: 300}))
 	add(keys.FamilyTimeline, p.eventKey(fullEvent().Position), appendEvent(nil, fullEvent()))
-	add(keys.FamilyMessageID, p.idKey(bucket{1, 2}, "id"), appendID(nil, &takenID{freeMS: 300, located: located{pos(5, 9), pos(3, 7)}}))
+	add(keys.FamilyMessageID, p.idKey(bucket{1, 2}, "id"),
+		appendID(nil, &takenID{freeMS: 300, located: located{pos(5, 9), pos(3, 7)}}))
 	add(keys.FamilyMoved, p.movedKey(4), appendMoved(nil, pos(5, 9)))
 	add(keys.FamilyGroup, p.groupKey(4), appendGroup(nil, fullGroup()))
 	add(keys.FamilyAcked, p.ackedKey(4, pos(5, 9)), nil)
@@ -61,7 +63,9 @@ func FuzzCheckRecord(f *testing.F) {
 	add(keys.FamilyKeyIndex, p.keyedKey([]byte("k"), 5), appendKeyed(nil, 9))
 	add(keys.FamilyKeyIndex, p.keyedKey([]byte("k"), 5), []byte{keyedFormat + 1, 9})
 	f.Fuzz(func(t *testing.T, family byte, suffix, value []byte) {
-		fuzztest.Bounded(t, len(suffix)+len(value), func() { wantCorrupt(t, CheckRecord(testPartition, keys.Family(family), suffix, value)) })
+		fuzztest.Bounded(t, len(suffix)+len(value), func() {
+			wantCorrupt(t, CheckRecord(testPartition, keys.Family(family), suffix, value))
+		})
 	})
 }
 
@@ -71,11 +75,15 @@ func TestRecordsOfTransactions(t *testing.T) {
 	prefix := len(p.metaKey())
 	request := bytes.Clone(p.requestKey(&Part{Request: base.RequestID{Client: 1, Number: 2}})[prefix:])
 	for name, err := range map[string]error{
-		"a committed request":   CheckRecord(testPartition, keys.FamilyRequest, request, appendEnded(nil, 7, nil)),
-		"a cancel":              CheckRecord(testPartition, keys.FamilyRequest, append(bytes.Clone(request), changesSuffix), AppendChanges([]byte{changesFormat}, nil)),
-		"a refused request":     CheckRecord(testPartition, keys.FamilyRequest, request, appendEnded(nil, 0, fault.New(fault.NotFound, "no"))),
-		"an empty publish":      CheckRecord(testPartition, keys.FamilyRequest, request, []byte{1}), // its format, and no answers
-		"an event with a guard": CheckRecord(testPartition, keys.FamilyGuard, p.guardKey(pos(5, 9))[prefix:], []byte{guardFormat}),
+		"a committed request": CheckRecord(testPartition, keys.FamilyRequest, request, appendEnded(nil, 7, nil)),
+		"a cancel": CheckRecord(testPartition, keys.FamilyRequest,
+			append(bytes.Clone(request), changesSuffix), AppendChanges([]byte{changesFormat}, nil)),
+		"a refused request": CheckRecord(testPartition, keys.FamilyRequest, request,
+			appendEnded(nil, 0, fault.New(fault.NotFound, "no"))),
+		// its format, and no answers
+		"an empty publish": CheckRecord(testPartition, keys.FamilyRequest, request, []byte{1}),
+		"an event with a guard": CheckRecord(testPartition, keys.FamilyGuard, p.guardKey(pos(5, 9))[prefix:],
+			[]byte{guardFormat}),
 	} {
 		if err != nil {
 			t.Errorf("%s: %v", name, err)

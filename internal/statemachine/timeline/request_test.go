@@ -9,7 +9,8 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
 )
 
-// A partition keeps the records of requests for some minutes. While it gets any, they do not pile up.
+// A partition keeps the records of requests for some minutes. While it gets any, they do not pile
+// up.
 func TestOldRequestsAreForgotten(t *testing.T) {
 	v := newView(t)
 	records := func() (n int) {
@@ -26,7 +27,8 @@ func TestOldRequestsAreForgotten(t *testing.T) {
 	publish := func(atMS, firstMS int64) Published {
 		part := Part{Request: base.RequestID{Client: 1, Number: base.RequestNumberAt(firstMS)}, Events: 1}
 		now := base.TimestampAt(atMS)
-		got, err := ApplyPublish(v, now, now, &untilDue, &Publish{Batches: []Batch{{Partition: testPartition, Events: make([]NewEvent, 1), Parts: []Part{part}}}})
+		got, err := ApplyPublish(v, now, now, &untilDue,
+			&Publish{Batches: []Batch{{Partition: testPartition, Events: make([]NewEvent, 1), Parts: []Part{part}}}})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -58,7 +60,8 @@ func (d *deletions) DeleteRange(lower, upper []byte) error {
 	return d.View.DeleteRange(lower, upper)
 }
 
-// A partition without old records deletes none: each deletion of a span slows reads down for a while.
+// A partition without old records deletes none: each deletion of a span slows reads down for a
+// while.
 func TestNothingOldIsNotDeleted(t *testing.T) {
 	v := &deletions{View: newView(t)}
 	for i := range int64(20) {

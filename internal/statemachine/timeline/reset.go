@@ -7,7 +7,8 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
 )
 
-// ResetEffect says what a reset does to a group in a partition. It counts events that are due, cancelled ones included.
+// ResetEffect says what a reset does to a group in a partition. It counts events that are due,
+// cancelled ones included.
 type ResetEffect struct {
 	Partition base.Partition
 	Cursor    base.Position // where the group begins anew
@@ -15,7 +16,8 @@ type ResetEffect struct {
 	Skipped   uint64        // events that are not settled and do not come any more
 }
 
-// GoneMS is above 0 if the group was to begin where retention has deleted events. It is the due time of the last of them.
+// GoneMS is above 0 if the group was to begin where retention has deleted events. It is the due
+// time of the last of them.
 func (e *ResetEffect) GoneMS(to *Start) int64 {
 	if to.Rule == StartLatest || to.Behind.Compare(e.Cursor) >= 0 {
 		return 0
@@ -23,8 +25,11 @@ func (e *ResetEffect) GoneMS(to *Start) int64 {
 	return e.Cursor.DueMS
 }
 
-// ReadReset says what a reset would do; ok is false if the partition does not have the group. clockMS is the range's clock.
-func ReadReset(r storage.Reader, id base.PartitionID, group base.GroupID, clockMS int64, to *Start) (e ResetEffect, ok bool, err error) {
+// ReadReset says what a reset would do; ok is false if the partition does not have the group.
+// clockMS is the range's clock.
+func ReadReset(
+	r storage.Reader, id base.PartitionID, group base.GroupID, clockMS int64, to *Start,
+) (e ResetEffect, ok bool, err error) {
 	p := newPartition(id)
 	g, ok, err := p.readGroup(r, group)
 	if !ok || g.Deleted() || err != nil {
@@ -34,7 +39,8 @@ func ReadReset(r storage.Reader, id base.PartitionID, group base.GroupID, clockM
 	if e.Cursor, err = p.start(r, clockMS, to); err != nil {
 		return e, false, err
 	}
-	// What stands up to the cursor is settled, and so are the marked events above it; but not those in the retry list.
+	// What stands up to the cursor is settled, and so are the marked events above it; but not those
+	// in the retry list.
 	low, high := g.Cursor, e.Cursor
 	if high.Compare(low) < 0 {
 		low, high = high, low
@@ -78,7 +84,13 @@ func (p *partition) between(r storage.Reader, clockMS int64, after, upTo base.Po
 	if err != nil {
 		return 0, err
 	}
-	c := counter{Count: &Count{Filter: Filter{States: Due | Cancelled}, Exact: true}, r: r, clockMS: clockMS, p: p, steps: make(steps)}
+	c := counter{
+		Count:   &Count{Filter: Filter{States: Due | Cancelled}, Exact: true},
+		r:       r,
+		clockMS: clockMS,
+		p:       p,
+		steps:   make(steps),
+	}
 	before, err := c.upTo(&meta, after)
 	if err != nil {
 		return 0, err

@@ -31,8 +31,9 @@ type Ended struct {
 	Guarded   bool            // some of those that were placed may have guards
 }
 
-// In ends the intents in a span, and returns the number of records that are gone. The effects of a committed attempt never fail: its
-// preparation has judged them, and since then nobody else changed what they are about. Every error is fatal.
+// In ends the intents in a span, and returns the number of records that are gone. The effects of a
+// committed attempt never fail: its preparation has judged them, and since then nobody else changed
+// what they are about. Every error is fatal.
 func (e *Ending) In(span base.Span) (ended []Ended, records uint64, err error) {
 	var found []*partition
 	var intents []intent
@@ -62,7 +63,9 @@ func (e *Ending) end(p *partition, in *intent, done *Ended) error {
 	if err := a.changes(in.items, done); err != nil {
 		return err
 	}
-	done.Guarded = slices.ContainsFunc(in.items, func(it intended) bool { return it.Move != nil || it.Publish != nil && len(it.Publish.OnlyIf) > 0 })
+	done.Guarded = slices.ContainsFunc(in.items, func(it intended) bool {
+		return it.Move != nil || it.Publish != nil && len(it.Publish.OnlyIf) > 0
+	})
 	for i := range acks {
 		b, err := settleSure(e.View, a.clockMS, &acks[i].SettleBatch)
 		if err != nil {
@@ -76,8 +79,9 @@ func (e *Ending) end(p *partition, in *intent, done *Ended) error {
 	return e.View.Set(p.requestKey(&Part{Request: in.by.Request}), appendEnded(nil, e.Committed, nil))
 }
 
-// unmark removes an intent with its marks, and returns its acks, but for those whose group was reset or deleted since. After a reset, another
-// transaction may ack the same event, and then the mark is its.
+// unmark removes an intent with its marks, and returns its acks, but for those whose group was
+// reset or deleted since. After a reset, another transaction may ack the same event, and then the
+// mark is its.
 func (e *Ending) unmark(p *partition, in *intent) ([]*ackBatch, error) {
 	var acks []Item
 	var others map[string]bool // marks of other attempts
@@ -167,7 +171,12 @@ func (a *publisher) changes(items []intended, done *Ended) (err error) {
 		case it.Publish != nil:
 			to = *it.Publish
 			*ev = Event{
-				Handle: ev.Handle, Flags: to.flags(), MessageID: to.MessageID, OrderingKey: to.OrderingKey, Headers: to.Headers, OnlyIf: to.OnlyIf,
+				Handle:      ev.Handle,
+				Flags:       to.flags(),
+				MessageID:   to.MessageID,
+				OrderingKey: to.OrderingKey,
+				Headers:     to.Headers,
+				OnlyIf:      to.OnlyIf,
 			}
 		case it.Move != nil:
 			to = it.Move.apply(ev)
@@ -229,7 +238,8 @@ func settleSure(v storage.View, clockMS int64, b *SettleBatch) (done SettleBatch
 	return done, nil
 }
 
-// appendEnded appends the record of a request that took effect in a transaction, or was refused for an item.
+// appendEnded appends the record of a request that took effect in a transaction, or was refused for
+// an item.
 func appendEnded(b []byte, at base.Timestamp, why *fault.Error) []byte {
 	return codec.AppendFault(codec.AppendNumbers(append(b, endedFormat), uint64(at)), why)
 }

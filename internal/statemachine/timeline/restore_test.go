@@ -25,7 +25,9 @@ func TestEditGuardReachesEveryCopyOfAnEvent(t *testing.T) {
 		{keys.FamilyDead, bytes.Clone(p.deadKey(4, 5)), func(guard string) []byte {
 			return appendDead(nil, &DeadLetter{Reason: DeadAttempts}, pos(5, 9), event(guard))
 		}},
-		{keys.FamilyDead, bytes.Clone(p.copiesKey(4, 5)), func(string) []byte { return appendCopies(nil, []uint64{3}) }},
+		{keys.FamilyDead, bytes.Clone(p.copiesKey(4, 5)), func(string) []byte {
+			return appendCopies(nil, []uint64{3})
+		}},
 	} {
 		value := test.value("old")
 		err := EditGuard(test.family, test.key[prefix:], value, func(guard []byte, _ bool) { copy(guard, "new") })

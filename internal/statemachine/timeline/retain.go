@@ -9,9 +9,10 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
 )
 
-// Retention deletes the oldest events of a partition with one range delete, and raises the floor: all events up to there are
-// gone. It stops before the first event that a group still needs, unless the topic's retention is hard. Sums of events stay
-// exact, because milestones know them, and the few events behind the last milestone are read.
+// Retention deletes the oldest events of a partition with one range delete, and raises the floor:
+// all events up to there are gone. It stops before the first event that a group still needs, unless
+// the topic's retention is hard. Sums of events stay exact, because milestones know them, and the
+// few events behind the last milestone are read.
 
 // expiry says which events are too old, or too many.
 type expiry struct {
@@ -31,7 +32,8 @@ func (m *Stats) expiry(policy *base.TopicPolicy, groups []Group, clockMS int64) 
 	return x
 }
 
-// used returns the bytes that count for the limits of a partition: its events and the dead letters of its groups.
+// used returns the bytes that count for the limits of a partition: its events and the dead letters
+// of its groups.
 func (m *Stats) used(groups []Group) uint64 { return m.Bytes + deadBytes(groups) }
 
 func deadBytes(groups []Group) (n uint64) {
@@ -41,7 +43,8 @@ func deadBytes(groups []Group) (n uint64) {
 	return n
 }
 
-// takes says whether the event at a position may go. before is the sum of all events that stood before it.
+// takes says whether the event at a position may go. before is the sum of all events that stood
+// before it.
 func (x *expiry) takes(pos base.Position, before Sum) bool {
 	return pos.DueMS <= x.beforeMS || before.Bytes-x.gone.Bytes < x.surplus
 }
@@ -150,8 +153,8 @@ func (s *sweeper) raise(to base.Position, total Sum) error {
 	return nil
 }
 
-// overtake moves a group behind a position. Events up to there that it has not settled are lost to it. Those that its retry list has a
-// copy of are not.
+// overtake moves a group behind a position. Events up to there that it has not settled are lost to
+// it. Those that its retry list has a copy of are not.
 func (s *sweeper) overtake(g *Group, to base.Position) error {
 	t := settler{v: s.v, p: s.p, g: *g, clockMS: s.clockMS, marks: &positions{}}
 	if g.Retrying > 0 {
@@ -221,7 +224,9 @@ func (s *settler) skip(to base.Position) (err error) {
 }
 
 // unneeded returns the last position up to which no group needs an event any more.
-func (p *partition) unneeded(r storage.Reader, meta *Stats, groups []Group, clockMS int64) (last base.Position, err error) {
+func (p *partition) unneeded(
+	r storage.Reader, meta *Stats, groups []Group, clockMS int64,
+) (last base.Position, err error) {
 	last = endOf(clockMS)
 	for i := range groups {
 		g := &groups[i]

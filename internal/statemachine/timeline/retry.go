@@ -12,7 +12,8 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
 )
 
-// Retry is an entry of a group's retry list: an event that the cursor may pass although nobody acked it.
+// Retry is an entry of a group's retry list: an event that the cursor may pass although nobody
+// acked it.
 type Retry struct {
 	Position    base.Position
 	Deliveries  uint32 // that the log knows of; also the number of the last one
@@ -26,7 +27,9 @@ type Retry struct {
 }
 
 // RetriedEvent returns an event that is in a group's retry list; ok is false if there is none.
-func RetriedEvent(r storage.Reader, id base.PartitionID, g base.GroupID, pos base.Position) (e Event, ok bool, err error) {
+func RetriedEvent(
+	r storage.Reader, id base.PartitionID, g base.GroupID, pos base.Position,
+) (e Event, ok bool, err error) {
 	if e, ok, err = ReadEvent(r, id, pos); ok || err != nil {
 		return e, ok, err
 	}
@@ -38,8 +41,8 @@ func RetriedEvent(r storage.Reader, id base.PartitionID, g base.GroupID, pos bas
 	return e, err == nil, err
 }
 
-// fail records the failure of the first delivery left. entry is the event's in the retry list, if it is listed. An event
-// that has used up its attempts goes to the dead letters.
+// fail records the failure of the first delivery left. entry is the event's in the retry list, if
+// it is listed. An event that has used up its attempts goes to the dead letters.
 func (s *settler) fail(entry Retry, listed bool) (Outcome, error) {
 	f := s.wanted[0].failure
 	value, ok, err := s.v.Get(s.p.eventKey(entry.Position))
@@ -80,7 +83,8 @@ func (s *settler) fail(entry Retry, listed bool) (Outcome, error) {
 // unlist removes an event from the retry list.
 func (s *settler) unlist(pos base.Position) error {
 	if s.g.Retrying == 0 {
-		return fault.New(fault.Corrupt, "group %d has more entries to retry in partition %v than it counts", s.g.Group, s.p.id)
+		return fault.New(fault.Corrupt, "group %d has more entries to retry in partition %v than it counts",
+			s.g.Group, s.p.id)
 	}
 	s.g.Retrying--
 	return s.v.Delete(s.p.retryKey(s.g.Group, pos))
@@ -166,14 +170,15 @@ func ScanRetries(r storage.Reader, p base.PartitionID, g base.GroupID, fn func(R
 	return nil
 }
 
-// appendRetry appends an entry of the retry list. Only one with untaken deliveries has the later format, which the range's feature
-// level allows by then.
+// appendRetry appends an entry of the retry list. Only one with untaken deliveries has the later
+// format, which the range's feature level allows by then.
 func appendRetry(b []byte, e *Retry) []byte {
 	format := byte(retryFormat)
 	if e.Untaken > 0 {
 		format = retryFormatUntaken
 	}
-	b = codec.AppendNumbers(append(b, format), uint64(e.Deliveries), uint64(e.Failures), uint64(e.NotBeforeMS), e.KeyHash)
+	b = codec.AppendNumbers(append(b, format), uint64(e.Deliveries), uint64(e.Failures), uint64(e.NotBeforeMS),
+		e.KeyHash)
 	b = codec.AppendBool(codec.AppendBytes(codec.AppendBytes(b, e.Error), e.Event), e.Replayed)
 	if e.Untaken > 0 {
 		b = binary.AppendUvarint(b, uint64(e.Untaken))
@@ -189,7 +194,16 @@ func decodeRetry(p base.PartitionID, pos base.Position, value []byte) (Retry, er
 	} else {
 		r.Format(retryFormat, "an event to retry")
 	}
-	e := Retry{Position: pos, Deliveries: r.Uint32(), Failures: r.Uint32(), NotBeforeMS: int64(r.Uvarint()), KeyHash: r.Uvarint(), Error: r.Text(), Event: r.Text(), Replayed: r.Bool()}
+	e := Retry{
+		Position:    pos,
+		Deliveries:  r.Uint32(),
+		Failures:    r.Uint32(),
+		NotBeforeMS: int64(r.Uvarint()),
+		KeyHash:     r.Uvarint(),
+		Error:       r.Text(),
+		Event:       r.Text(),
+		Replayed:    r.Bool(),
+	}
 	if untaken {
 		if e.Untaken = r.Uint32(); e.Untaken == 0 || e.Untaken > e.Deliveries {
 			r.Fail("no application took %d of %d deliveries", e.Untaken, e.Deliveries)

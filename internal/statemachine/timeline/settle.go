@@ -26,7 +26,8 @@ type SettleBatch struct {
 	Failures   []Failure
 }
 
-// Len returns the number of answers to a batch: first those to the acks, then those to the failures.
+// Len returns the number of answers to a batch: first those to the acks, then those to the
+// failures.
 func (b *SettleBatch) Len() int { return len(b.Acks) + len(b.Failures) }
 
 // attempt returns the number of the i-th acked delivery; 0 if it was not told.
@@ -78,7 +79,9 @@ const (
 	FailureOverdue FailureKind = 3 // the deadline passed
 	FailureLost    FailureKind = 4 // the member went away: a delivery, but not a failed attempt
 	FailureAside   FailureKind = 5 // it still has the event, which held the cursor back
-	FailureUntaken FailureKind = 6 // the member went away before its application took the event: the delivery is over, and counts for nothing
+	// the member went away before its application took the event: the delivery is over, and counts
+	// for nothing
+	FailureUntaken FailureKind = 6
 )
 
 // Outcome is what became of an ack or a failure. On disk; never renumber.
@@ -90,15 +93,18 @@ const (
 	Already  Outcome = 2 // was settled, or the failure recorded, before: the first one won
 	NotFound Outcome = 3 // no such due event, or no such group
 	Full     Outcome = 4 // the acked window or the retry list has no room; the event stays as it was
-	Expired  Outcome = 5 // the delivery is of another generation of the group, or a later one replaced it in an ordered group
+	// the delivery is of another generation of the group, or a later one replaced it in an ordered
+	// group
+	Expired  Outcome = 5
 	Retrying Outcome = 6 // the event is in the retry list
 	Dead     Outcome = 7 // the event is in the dead letters
 	Locked   Outcome = 8 // a transaction acks, cancels or moves the event; nothing was done
 )
 
-// ApplySettle settles deliveries and answers each, in the order of the batches. clock is the range's
-// clock after this command raised it: only events due by it can be settled, and pauses before the next
-// delivery begin at it. Nothing in the command refuses it as a whole; every error is fatal.
+// ApplySettle settles deliveries and answers each, in the order of the batches. clock is the
+// range's clock after this command raised it: only events due by it can be settled, and pauses
+// before the next delivery begin at it. Nothing in the command refuses it as a whole; every error
+// is fatal.
 func ApplySettle(v storage.View, clock base.Timestamp, s *Settle) ([]Outcome, error) {
 	n := 0
 	for i := range s.Batches {
@@ -205,8 +211,8 @@ func (s *settler) want(w wanted) error {
 	return nil
 }
 
-// below answers the deliveries of events at or below the cursor. It brings them all into timeline order
-// before. Of equal positions the first in the command stays first: it wins.
+// below answers the deliveries of events at or below the cursor. It brings them all into timeline
+// order before. Of equal positions the first in the command stays first: it wins.
 func (s *settler) below() error {
 	inOrder := func(a, b wanted) int { return a.pos.Compare(b.pos) }
 	if !slices.IsSortedFunc(s.wanted, inOrder) {
@@ -335,8 +341,8 @@ func (s *settler) answer(o Outcome) {
 	s.wanted = s.wanted[1:]
 }
 
-// take answers the deliveries of pos, which stand at the front of wanted. It takes and returns whether the
-// cursor may pass the event.
+// take answers the deliveries of pos, which stand at the front of wanted. It takes and returns
+// whether the cursor may pass the event.
 func (s *settler) take(pos base.Position, settled bool) (bool, error) {
 	for len(s.wanted) > 0 && s.wanted[0].pos == pos {
 		switch {
@@ -361,8 +367,8 @@ func (s *settler) take(pos base.Position, settled bool) (bool, error) {
 	return settled, nil
 }
 
-// again answers the first of the deliveries left, whose event the cursor may pass already: it is settled, or
-// in the retry list.
+// again answers the first of the deliveries left, whose event the cursor may pass already: it is
+// settled, or in the retry list.
 func (s *settler) again() error {
 	w := s.wanted[0]
 	if s.g.Retrying == 0 {
@@ -404,8 +410,8 @@ func (s *settler) marked(pos base.Position) (bool, error) {
 	return s.marks.ok && s.marks.at == pos, s.marks.err
 }
 
-// maxPassed is how many cancelled events one command passes. Of the others it passes no more than it settles and the window
-// holds.
+// maxPassed is how many cancelled events one command passes. Of the others it passes no more than
+// it settles and the window holds.
 const maxPassed = 10_000
 
 // withdrawn says whether a walk over events is at one that no subscriber gets. A cursor passes

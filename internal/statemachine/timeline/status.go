@@ -17,7 +17,8 @@ type GroupStatus struct {
 // maxLag is the most events behind a cursor that a status counts.
 const maxLag = 100_000
 
-// Status returns how far a group is; ok is false if the partition does not have it. clockMS is the range's clock.
+// Status returns how far a group is; ok is false if the partition does not have it. clockMS is the
+// range's clock.
 func Status(r storage.Reader, id base.PartitionID, g base.GroupID, clockMS int64) (s GroupStatus, ok bool, err error) {
 	p := newPartition(id)
 	s.Partition = id.Partition
@@ -48,8 +49,11 @@ type DeadLetterPage struct {
 	Next        uint64 // number to go on from; 0: there are no more
 }
 
-// ReadDeadLetters returns a group's dead letters from a number on, as many as fit into a page, and at most limit if that is above 0.
-func ReadDeadLetters(r storage.Reader, id base.PartitionID, g base.GroupID, from uint64, limit int) (page DeadLetterPage, err error) {
+// ReadDeadLetters returns a group's dead letters from a number on, as many as fit into a page, and
+// at most limit if that is above 0.
+func ReadDeadLetters(
+	r storage.Reader, id base.PartitionID, g base.GroupID, from uint64, limit int,
+) (page DeadLetterPage, err error) {
 	bytes := 0
 	err = ScanDead(r, id, g, from, func(d DeadLetter) bool {
 		size := d.Event.Weight() + len(d.Error)

@@ -6,7 +6,8 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
 )
 
-// Survey says how many events of some partitions of a topic are pending, and how far its groups are behind there.
+// Survey says how many events of some partitions of a topic are pending, and how far its groups are
+// behind there.
 type Survey struct {
 	Pending uint64
 	Groups  map[base.GroupID]Backlog
@@ -28,8 +29,8 @@ func (b *Backlog) Add(o Backlog) {
 	}
 }
 
-// ReadSurvey looks at the partitions in a span. It counts from milestones, so that it reads few events however many there are.
-// clockMS is the range's clock.
+// ReadSurvey looks at the partitions in a span. It counts from milestones, so that it reads few
+// events however many there are. clockMS is the range's clock.
 func ReadSurvey(r storage.Reader, span base.Span, clockMS int64) (s Survey, err error) {
 	s.Groups = map[base.GroupID]Backlog{}
 	err = partitions(r, span, func(id base.PartitionID) error { return s.read(r, id, clockMS) })
@@ -65,7 +66,9 @@ func (s *Survey) read(r storage.Reader, id base.PartitionID, clockMS int64) erro
 	if err != nil {
 		return err
 	}
-	c := counter{Count: &Count{Filter: Filter{States: Pending | Due | Cancelled}, Exact: true}, r: r, clockMS: clockMS, p: p}
+	c := counter{
+		Count: &Count{Filter: Filter{States: Pending | Due | Cancelled}, Exact: true}, r: r, clockMS: clockMS, p: p,
+	}
 	due := Step{Events: meta.Events}
 	if _, pending, err := NextDue(r, id, clockMS); err != nil {
 		return err
@@ -95,7 +98,8 @@ func (c *counter) backlog(meta *Stats, g *Group, due uint64) (b Backlog, err err
 	return b, err
 }
 
-// oldest returns the due time of the first due event that a group has not settled; 0 if there is none.
+// oldest returns the due time of the first due event that a group has not settled; 0 if there is
+// none.
 func (p *partition) oldest(r storage.Reader, g *Group, clockMS int64) (ms int64, err error) {
 	if g.Retrying > 0 {
 		first, err := p.retries(r, g.Group)

@@ -7,7 +7,8 @@ import (
 	"github.com/almanacdb/almanac/internal/core/keys"
 )
 
-// checkSurvey compares what a survey of a partition and the status of each group say with a walk over all events.
+// checkSurvey compares what a survey of a partition and the status of each group say with a walk
+// over all events.
 func (m *machine) checkSurvey(t *rapid.T, id base.PartitionID, mp *modelPartition) {
 	clockMS := m.clock.Millis()
 	s, err := ReadSurvey(m.e, base.PointSpan(keys.Partition(id)), clockMS)
@@ -43,7 +44,8 @@ func (m *machine) checkSurvey(t *rapid.T, id base.PartitionID, mp *modelPartitio
 		if got != want {
 			t.Fatalf("a group is %+v behind, want %+v", got, want)
 		}
-		if st, ok, err := Status(m.e, id, group, clockMS); !ok || err != nil || st.Lag != want.Lag || st.OldestMS != want.OldestMS {
+		if st, ok, err := Status(m.e, id, group, clockMS); !ok || err != nil || st.Lag != want.Lag ||
+			st.OldestMS != want.OldestMS {
 			t.Fatalf("the status of a group is %+v, %v, %v; want %+v", st, ok, err, want)
 		}
 	}

@@ -8,7 +8,8 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
 )
 
-// Sweep removes what partitions of one range no longer need. One command does only a part of that if there is much.
+// Sweep removes what partitions of one range no longer need. One command does only a part of that
+// if there is much.
 type Sweep struct {
 	Partitions []base.PartitionID
 	Old        bool // the range is below Level; it is not in the command
@@ -31,8 +32,8 @@ const (
 	sweptBytes  = 8 << 20
 )
 
-// ApplySweep carries out s and answers for each partition. clock is the range's clock after this command raised it. Every error is
-// fatal.
+// ApplySweep carries out s and answers for each partition. clock is the range's clock after this
+// command raised it. Every error is fatal.
 func ApplySweep(v storage.View, clock base.Timestamp, policy *base.TopicPolicy, s *Sweep) ([]Swept, error) {
 	a := sweeper{editor: editor{v: v, policy: policy, clockMS: clock.Millis()}, events: sweptEvents, bytes: sweptBytes}
 	out := make([]Swept, len(s.Partitions))
@@ -127,7 +128,8 @@ func (s *sweeper) letters(g *Group) error {
 	return s.v.Set(s.p.groupKey(g.Group), appendGroup(nil, g))
 }
 
-// pass moves the cursor of a group on, if the command that cancelled the next events left them to others.
+// pass moves the cursor of a group on, if the command that cancelled the next events left them to
+// others.
 func (s *sweeper) pass(g *Group) error {
 	if s.old || s.spent() {
 		return nil
@@ -148,7 +150,8 @@ const (
 	keptMinutes = 6
 )
 
-// forget deletes the records of old requests and the message ids that are free again, once a minute.
+// forget deletes the records of old requests and the message ids that are free again, once a
+// minute.
 func (e *editor) forget() error {
 	last, minute := e.meta.Minute, uint64(e.clockMS/minuteMS)
 	if minute <= last {
@@ -166,7 +169,8 @@ func (e *editor) forget() error {
 	return e.dropBuckets(int64(last)*minuteMS, int64(minute)*minuteMS)
 }
 
-// oldRequests returns when the oldest records of requests can go, in ms since 1970; 0: there are none.
+// oldRequests returns when the oldest records of requests can go, in ms since 1970; 0: there are
+// none.
 func (p *partition) oldRequests(r storage.Reader) (atMS int64, err error) {
 	suffix, err := firstUnder(r, p.prefix(keys.FamilyRequest))
 	if suffix == nil || err != nil {

@@ -8,8 +8,9 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 )
 
-// Level is the feature level of a range from which on commands do all that this package says (K10). Below it, cancels do not reach dead
-// letters, new groups wait for acks of cancelled events, and an event that replaces another needs room for both.
+// Level is the feature level of a range from which on commands do all that this package says (K10).
+// Below it, cancels do not reach dead letters, new groups wait for acks of cancelled events, and an
+// event that replaces another needs room for both.
 const Level = 3
 
 // Header is one name and value that travels with an event.
@@ -28,14 +29,15 @@ type NewEvent struct {
 	DelayMS     int64 // added to the range's clock at apply; used if DueMS is 0
 	// Replace says that a pending event with this message id moves and becomes this one.
 	Replace bool
-	// Expects says that the last event of this ordering key must have the sequence LastSeq, or that there is
-	// none if LastSeq is -1.
+	// Expects says that the last event of this ordering key must have the sequence LastSeq, or that
+	// there is none if LastSeq is -1.
 	Expects bool
 	LastSeq int64
-	// OnlyIf is the guard; empty: there is none. Groups get the event only if it holds when the event is due. See Guard.
+	// OnlyIf is the guard; empty: there is none. Groups get the event only if it holds when the
+	// event is due. See Guard.
 	OnlyIf []byte
-	// RetryAfterMS is set by the orderer if the topic gets too many events: this one is refused, and may be tried again after
-	// so many milliseconds. The orderer drops the rest of it.
+	// RetryAfterMS is set by the orderer if the topic gets too many events: this one is refused,
+	// and may be tried again after so many milliseconds. The orderer drops the rest of it.
 	RetryAfterMS int64
 }
 

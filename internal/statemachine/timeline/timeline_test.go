@@ -209,12 +209,16 @@ func TestRefusedEventsRefuseOnlyThemselves(t *testing.T) {
 		{"guard", NewEvent{OnlyIf: make([]byte, MaxGuard+1)}, fault.TooLarge},
 		{"replace without an id", NewEvent{Replace: true}, fault.Invalid},
 		{"expect_last without a key", NewEvent{Expects: true, LastSeq: -1}, fault.Invalid},
-		{"expect_last without a key index", NewEvent{OrderingKey: []byte("k"), Expects: true, LastSeq: -1}, fault.Invalid},
-		{"replace with expect_last", NewEvent{MessageID: "a", OrderingKey: []byte("k"), Replace: true, Expects: true, LastSeq: -1}, fault.Invalid},
+		{"expect_last without a key index", NewEvent{OrderingKey: []byte("k"), Expects: true, LastSeq: -1},
+			fault.Invalid},
+		{"replace with expect_last", NewEvent{
+			MessageID: "a", OrderingKey: []byte("k"), Replace: true, Expects: true, LastSeq: -1,
+		}, fault.Invalid},
 	}
 	for _, tt := range tests {
 		got := publish(t, newView(t), 100, NewEvent{}, tt.e, NewEvent{})
-		if bad := got[1]; bad.Outcome != OutcomeRejected || bad.Rejection.Kind != tt.kind || bad.Rejection.Remedy == "" {
+		if bad := got[1]; bad.Outcome != OutcomeRejected || bad.Rejection.Kind != tt.kind ||
+			bad.Rejection.Remedy == "" {
 			t.Errorf("%s: %+v", tt.name, bad)
 		}
 		if got[0].Position != pos(100, 0) || got[2].Position != pos(100, 1) {
@@ -225,7 +229,8 @@ func TestRefusedEventsRefuseOnlyThemselves(t *testing.T) {
 
 func TestRefusedCreateGroupWritesNothing(t *testing.T) {
 	for _, c := range []CreateGroup{
-		{Group: 0, Start: Start{Rule: StartEarliest}}, {Group: 1, Start: Start{}}, {Group: 1, Start: Start{Rule: 4}}, {Group: 1, Start: Start{Rule: StartBehind, Behind: pos(2, 0)}},
+		{Group: 0, Start: Start{Rule: StartEarliest}}, {Group: 1, Start: Start{}}, {Group: 1, Start: Start{Rule: 4}},
+		{Group: 1, Start: Start{Rule: StartBehind, Behind: pos(2, 0)}},
 		{Group: 1, Start: Start{Rule: StartEarliest}, Policy: Policy{Window: maxWindow + 1}},
 	} {
 		c.Partitions = []base.PartitionID{testPartition}
@@ -538,7 +543,8 @@ func TestReadEdges(t *testing.T) {
 		events = nil
 		more, err := ScanDue(v, testPartition, tt.after, tt.clockMS, 0, 0, keep)
 		if err != nil || more || len(events) != tt.want {
-			t.Errorf("after %v at %d: %d events, %v, %v; want %d", tt.after, tt.clockMS, len(events), more, err, tt.want)
+			t.Errorf("after %v at %d: %d events, %v, %v; want %d",
+				tt.after, tt.clockMS, len(events), more, err, tt.want)
 		}
 	}
 	events = nil
@@ -569,20 +575,25 @@ func TestReadEdges(t *testing.T) {
 // Neighbours in key order must not see each other's events, ids or groups.
 func TestPartitionsAreApart(t *testing.T) {
 	v := newView(t)
-	ids := []base.PartitionID{{Topic: 1}, {Topic: 1, Partition: 1}, {Topic: 1, Partition: 256}, {Topic: 256}, {Topic: 256, Partition: 1}}
+	ids := []base.PartitionID{
+		{Topic: 1}, {Topic: 1, Partition: 1}, {Topic: 1, Partition: 256}, {Topic: 256}, {Topic: 256, Partition: 1},
+	}
 	for i, id := range ids {
 		p := &Publish{Batches: []Batch{{Partition: id, Events: make([]NewEvent, i+1)}}}
 		if _, err := ApplyPublish(v, at(100), at(100), &untilDue, p); err != nil {
 			t.Fatal(err)
 		}
-		c := &CreateGroup{Group: base.GroupID(i) + 255, Start: Start{Rule: StartEarliest}, Partitions: []base.PartitionID{id}}
+		c := &CreateGroup{
+			Group: base.GroupID(i) + 255, Start: Start{Rule: StartEarliest}, Partitions: []base.PartitionID{id},
+		}
 		if err := ApplyCreateGroup(v, at(100), c); err != nil {
 			t.Fatal(err)
 		}
 	}
 	for i, id := range ids {
 		n := 0
-		if _, err := ScanDue(v, id, pos(0, 0), 100, 0, 0, func(Event) bool { n++; return true }); err != nil || n != i+1 {
+		if _, err := ScanDue(v, id, pos(0, 0), 100, 0, 0, func(Event) bool { n++; return true }); err != nil ||
+			n != i+1 {
 			t.Errorf("%v holds %d events, %v", id, n, err)
 		}
 		var groups []base.GroupID

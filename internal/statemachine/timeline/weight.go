@@ -19,7 +19,8 @@ func (e *NewEvent) Contents() int {
 
 // Weight returns about how many bytes the event takes.
 func (e *Event) Weight() int {
-	return Weight(len(e.MessageID)+len(e.OrderingKey)+headerBytes(e.Headers)+len(e.Payload)+len(e.OnlyIf), len(e.Headers))
+	return Weight(len(e.MessageID)+len(e.OrderingKey)+headerBytes(e.Headers)+len(e.Payload)+len(e.OnlyIf),
+		len(e.Headers))
 }
 
 // headerBytes returns the bytes of names and values.

@@ -12,9 +12,9 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// TxnTable is what a replica keeps in memory of the attempts in its range: those that have locks there, or a record that others may
-// need. Commands keep it up to date. Rebuild reads it from the store, after a start, a split and a snapshot. Nothing that a
-// command does depends on it.
+// TxnTable is what a replica keeps in memory of the attempts in its range: those that have locks
+// there, or a record that others may need. Commands keep it up to date. Rebuild reads it from the
+// store, after a start, a split and a snapshot. Nothing that a command does depends on it.
 type TxnTable struct {
 	held   map[base.Attempt]*held
 	lowest base.Timestamp // below all locks; 0: unknown
@@ -96,14 +96,17 @@ func (b *TxnTable) Rebuild(r storage.Reader, span base.Span) error {
 	if err := mvcc.VisitLocks(r, span, func(l *mvcc.Lock) bool { b.lock(&l.Holder, 1); return true }); err != nil {
 		return err
 	}
-	if err := timeline.VisitIntents(r, span, func(by *base.Holder, records uint64) bool { b.lock(by, int(records)); return true }); err != nil {
+	if err := timeline.VisitIntents(r, span, func(by *base.Holder, records uint64) bool {
+		b.lock(by, int(records))
+		return true
+	}); err != nil {
 		return err
 	}
 	return visit(r, span, b.record)
 }
 
-// Older returns who has been here since before a timestamp, the oldest first. A holder without a Key has no lock here any more, but
-// the primary's record is still to be finished.
+// Older returns who has been here since before a timestamp, the oldest first. A holder without a
+// Key has no lock here any more, but the primary's record is still to be finished.
 func (b *TxnTable) Older(than base.Timestamp) []base.Holder {
 	var old []base.Holder
 	for h := range maps.Values(b.held) {
@@ -117,7 +120,8 @@ func (b *TxnTable) Older(than base.Timestamp) []base.Holder {
 	return old
 }
 
-// Settled returns the timestamp up to which nothing will be written in the range any more, given its last stamp.
+// Settled returns the timestamp up to which nothing will be written in the range any more, given
+// its last stamp.
 func (b *TxnTable) Settled(last base.Timestamp) base.Timestamp {
 	if plant.On(plant.SettledIsLast) {
 		return last

@@ -11,18 +11,20 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// Message is a step that a Coordinator or a Recovery wants done. Its host has it done until there is an answer, or until
-// no time is left, and calls Answer with that. The order of answers does not matter, and an answer may be missing.
+// Message is a step that a Coordinator or a Recovery wants done. Its host has it done until there
+// is an answer, or until no time is left, and calls Answer with that. The order of answers does not
+// matter, and an answer may be missing.
 type Message struct {
 	// Body is one of these:
 	//   - *Prewrite and *Probe, for the range that holds the anchor;
-	//   - *Outcome, for all ranges that hold its spans, the one with the anchor first. Only that one gets the anchor, and
-	//     its answer is the message's;
+	//   - *Outcome, for all ranges that hold its spans, the one with the anchor first. Only that
+	//     one gets the anchor, and its answer is the message's;
 	//   - *Check, which any node can do.
 	Body any
-	// Decides says that the outcome holds only if the primary's record agrees. If it does not, the ranges behind the first one hear
-	// nothing. All other outcomes are facts, and a part that was split must hear of them everywhere: the range with its anchor may
-	// have forgotten the attempt, because it has heard already.
+	// Decides says that the outcome holds only if the primary's record agrees. If it does not, the
+	// ranges behind the first one hear nothing. All other outcomes are facts, and a part that was
+	// split must hear of them everywhere: the range with its anchor may have forgotten the attempt,
+	// because it has heard already.
 	Decides bool
 	// Lazy says that nobody waits for the answer: the client has its own.
 	Lazy bool
@@ -49,11 +51,13 @@ type Verdict struct {
 	Ambiguous bool           // the attempt may have committed, or still do so
 }
 
-// Coordinator tries once to commit a transaction that writes several ranges, or reads elsewhere than it writes.
+// Coordinator tries once to commit a transaction that writes several ranges, or reads elsewhere
+// than it writes.
 //
-// Each part gets a Prewrite, and the highest of their stamps is the commit timestamp. If all that was read is also
-// written, the attempt is committed once all parts are prepared: whoever finds them so commits it too. Otherwise the
-// primary's record decides, after the other reads were repeated at the commit timestamp.
+// Each part gets a Prewrite, and the highest of their stamps is the commit timestamp. If all that
+// was read is also written, the attempt is committed once all parts are prepared: whoever finds
+// them so commits it too. Otherwise the primary's record decides, after the other reads were
+// repeated at the commit timestamp.
 type Coordinator struct {
 	outcome
 	prewrites []Prewrite
@@ -64,9 +68,11 @@ type Coordinator struct {
 	verdict   *Verdict
 }
 
-// NewCoordinator returns a coordinator for writes in the order of their keys, and items by partition, one list for each range, and the
-// spans that the client read at a snapshot.
-func NewCoordinator(id base.Attempt, snapshot base.Timestamp, reads []base.Span, writes [][]mvcc.Write, items [][]timeline.Item) *Coordinator {
+// NewCoordinator returns a coordinator for writes in the order of their keys, and items by
+// partition, one list for each range, and the spans that the client read at a snapshot.
+func NewCoordinator(
+	id base.Attempt, snapshot base.Timestamp, reads []base.Span, writes [][]mvcc.Write, items [][]timeline.Item,
+) *Coordinator {
 	c := &Coordinator{check: Check{Snapshot: snapshot}, missing: len(writes) + len(items)}
 	c.id = id
 	for _, list := range writes {
@@ -87,11 +93,14 @@ func NewCoordinator(id base.Attempt, snapshot base.Timestamp, reads []base.Span,
 	return c
 }
 
-// read divides what the client read: the Prewrites check the keys that they lock, and everything between these is read again.
+// read divides what the client read: the Prewrites check the keys that they lock, and everything
+// between these is read again.
 func (c *Coordinator) read(span base.Span) {
 	for i := range c.prewrites {
 		p := &c.prewrites[i]
-		from, _ := slices.BinarySearchFunc(p.Writes, span.Start, func(w mvcc.Write, key []byte) int { return bytes.Compare(w.Key, key) })
+		from, _ := slices.BinarySearchFunc(p.Writes, span.Start, func(w mvcc.Write, key []byte) int {
+			return bytes.Compare(w.Key, key)
+		})
 		for _, w := range p.Writes[from:] {
 			if !span.ContainsKey(w.Key) {
 				break
@@ -120,15 +129,16 @@ func (c *Coordinator) Begin() (send []Message) {
 	return send
 }
 
-// Verdict returns what the client may be told; nil if that is not known yet. It does not change any more, but there may be
-// more to send.
+// Verdict returns what the client may be told; nil if that is not known yet. It does not change any
+// more, but there may be more to send.
 func (c *Coordinator) Verdict() *Verdict { return c.verdict }
 
-// Ended says whether the coordinator has nothing more to do than to let the primary forget the attempt.
+// Ended says whether the coordinator has nothing more to do than to let the primary forget the
+// attempt.
 func (c *Coordinator) Ended() bool { return c.step == ended }
 
-// HandleResponse takes the answer to a message and returns the next ones. An error says that there is none, or why a Prewrite was
-// refused.
+// HandleResponse takes the answer to a message and returns the next ones. An error says that there
+// is none, or why a Prewrite was refused.
 func (c *Coordinator) HandleResponse(m Message, a Response, err error) []Message {
 	send := c.answer(m, a, err)
 	for i := range send {
@@ -158,7 +168,8 @@ func (c *Coordinator) answer(m Message, a Response, err error) []Message {
 	return nil
 }
 
-// untilEnded tells why an attempt has failed only when its locks are gone, so that the next one does not meet them.
+// untilEnded tells why an attempt has failed only when its locks are gone, so that the next one
+// does not meet them.
 func (c *Coordinator) untilEnded(send []Message) []Message {
 	if c.step == ended {
 		c.tell(Verdict{Cause: c.why, Ambiguous: c.open})
@@ -204,8 +215,8 @@ func (c *Coordinator) prepared(part int, a Response, err error) []Message {
 	return []Message{{Body: &c.check, step: checking}}
 }
 
-// refused aborts an attempt of which a part will never be prepared. Nobody can commit it, so the primary need not be asked, and the range
-// that refused has nothing to undo.
+// refused aborts an attempt of which a part will never be prepared. Nobody can commit it, so the
+// primary need not be asked, and the range that refused has nothing to undo.
 func (c *Coordinator) refused(part int, why error) []Message {
 	c.why, c.open = why, false
 	if Final(why) {
@@ -259,8 +270,9 @@ func (c *Coordinator) tell(v Verdict) {
 	}
 }
 
-// Final says whether a refusal holds for all attempts of a request. A part looks for earlier ones before it refuses so. A range that
-// was deleted has forgotten them: then nobody answers, and the error names no range.
+// Final says whether a refusal holds for all attempts of a request. A part looks for earlier ones
+// before it refuses so. A range that was deleted has forgotten them: then nobody answers, and the
+// error names no range.
 func Final(why error) bool {
 	switch fault.KindOf(why) {
 	case fault.Conflict, fault.Compacted, fault.FutureRevision, fault.Invalid, fault.TooLarge, fault.ItemRefused:
@@ -273,8 +285,8 @@ func Final(why error) bool {
 	return false
 }
 
-// outcome is how both machines end: the primary's record decides, then all other parts hear of it, and then nobody needs
-// the record of a committed attempt any more.
+// outcome is how both machines end: the primary's record decides, then all other parts hear of it,
+// and then nobody needs the record of a committed attempt any more.
 type outcome struct {
 	id      base.Attempt
 	parts   []Part
@@ -298,11 +310,16 @@ func (o *outcome) decide(at base.Timestamp) []Message {
 func (o *outcome) message(part int) Message {
 	p := o.parts[part]
 	hull := base.Span{Start: p.First, End: base.PointSpan(p.Last).End}
-	return Message{Body: &Outcome{Attempt: o.id, Anchor: p.First, Committed: o.at, Spans: []base.Span{hull}}, part: part, step: o.step, Decides: o.step == deciding}
+	return Message{
+		Body:    &Outcome{Attempt: o.id, Anchor: p.First, Committed: o.at, Spans: []base.Span{hull}},
+		part:    part,
+		step:    o.step,
+		Decides: o.step == deciding,
+	}
 }
 
-// decidedAs goes on from the primary's answer to a decision. If that was another one, ranges that were split from the primary's have
-// not heard of it.
+// decidedAs goes on from the primary's answer to a decision. If that was another one, ranges that
+// were split from the primary's have not heard of it.
 func (o *outcome) decidedAs(at base.Timestamp) []Message {
 	if (at != 0) != (o.at != 0) {
 		return o.conclude(at, nobody)
@@ -339,11 +356,14 @@ func (o *outcome) heard(err error) []Message {
 	return o.last()
 }
 
-// last lets the primary forget a committed attempt. If a part has not answered, others still need the record.
+// last lets the primary forget a committed attempt. If a part has not answered, others still need
+// the record.
 func (o *outcome) last() []Message {
 	o.step = ended
 	if o.at == 0 || o.lost {
 		return nil
 	}
-	return []Message{{Body: &Outcome{Attempt: o.id, Anchor: o.parts[0].First, Committed: o.at, Last: true}, step: ended}}
+	return []Message{
+		{Body: &Outcome{Attempt: o.id, Anchor: o.parts[0].First, Committed: o.at, Last: true}, step: ended},
+	}
 }

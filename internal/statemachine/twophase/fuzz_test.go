@@ -10,7 +10,10 @@ import (
 
 // Records are read from the state store.
 func FuzzDecodeRecord(f *testing.F) {
-	f.Add(appendRecord(nil, &Record{State: Prepared, At: 7, Primary: true, Implicit: true, Parts: []Part{{[]byte("a"), []byte("b")}, {[]byte("c"), nil}}}))
+	f.Add(appendRecord(nil, &Record{
+		State: Prepared, At: 7, Primary: true, Implicit: true,
+		Parts: []Part{{[]byte("a"), []byte("b")}, {[]byte("c"), nil}},
+	}))
 	f.Add(appendRecord(nil, &Record{State: Aborted}))
 	f.Fuzz(func(t *testing.T, b []byte) {
 		var rec Record

@@ -12,8 +12,8 @@ import (
 // exists names itself in its errors.
 func Gone(err error) bool { return fault.KindOf(err) == fault.NotFound && fault.As(err).Range == 0 }
 
-// ResponseOf returns the answer to one message from the result of its command. A deleted range counts
-// as having aborted the attempt.
+// ResponseOf returns the answer to one message from the result of its command. A deleted range
+// counts as having aborted the attempt.
 func ResponseOf(answers []Response, err error) (Response, error) {
 	switch {
 	case Gone(err):

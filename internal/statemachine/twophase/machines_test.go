@@ -18,7 +18,8 @@ type part struct {
 	wrote  base.Timestamp // when the attempt took effect here
 }
 
-// world plays one attempt: its coordinator and those who recover it, while messages get lost, come twice, and overtake one another.
+// world plays one attempt: its coordinator and those who recover it, while messages get lost, come
+// twice, and overtake one another.
 type world struct {
 	r       *rand.Rand
 	clock   base.Timestamp
@@ -40,7 +41,9 @@ func (w *world) do(m Message) (a Response, err error) {
 		case p.wrote != 0:
 			return Response{Record: Record{At: p.wrote}, Done: true}, nil
 		default:
-			p.locked, p.record = true, Record{State: Prepared, At: w.clock, Primary: b.Parts != nil, Implicit: b.Implicit, Parts: b.Parts}
+			p.locked, p.record = true, Record{
+				State: Prepared, At: w.clock, Primary: b.Parts != nil, Implicit: b.Implicit, Parts: b.Parts,
+			}
 		}
 		return Response{Record: p.record}, nil
 	case *Probe:
@@ -104,7 +107,8 @@ func (w *world) send(m interface {
 	}
 }
 
-// An attempt is committed in all of its ranges or in none, whatever gets lost and whoever recovers it. Its client is told nothing else.
+// An attempt is committed in all of its ranges or in none, whatever gets lost and whoever recovers
+// it. Its client is told nothing else.
 func TestAllPartsEndAlike(t *testing.T) {
 	ends := map[string]int{}
 	for seed := range uint64(30_000) {
@@ -123,7 +127,9 @@ func TestAllPartsEndAlike(t *testing.T) {
 		c := NewCoordinator(base.Attempt{Random: seed}, 5, reads, writes, nil)
 		w.send(c, c.Begin())
 		recoverFrom := func(k string) {
-			r := NewRecovery(&base.Holder{Attempt: base.Attempt{Random: seed}, Primary: []byte("a"), First: []byte(k), Last: []byte(k)})
+			r := NewRecovery(&base.Holder{
+				Attempt: base.Attempt{Random: seed}, Primary: []byte("a"), First: []byte(k), Last: []byte(k),
+			})
 			w.send(r, r.Begin())
 		}
 		dies := w.r.IntN(60)
@@ -183,7 +189,8 @@ func TestAllPartsEndAlike(t *testing.T) {
 	}
 }
 
-// A span that was read is repeated but for the keys that are written, because the attempt has locked these itself.
+// A span that was read is repeated but for the keys that are written, because the attempt has
+// locked these itself.
 func TestReadsAreCutAtOwnLocks(t *testing.T) {
 	write := func(keys ...string) (list []mvcc.Write) {
 		for _, k := range keys {
@@ -192,16 +199,20 @@ func TestReadsAreCutAtOwnLocks(t *testing.T) {
 		return list
 	}
 	span := func(a, b string) base.Span { return base.Span{Start: []byte(a), End: []byte(b)} }
-	c := NewCoordinator(base.Attempt{}, 5, []base.Span{span("b", "y"), base.PointSpan([]byte("q"))}, [][]mvcc.Write{write("a", "b", "d"), write("x", "z")}, nil)
-	if got, want := fmt.Sprintf("%s", c.check.Reads), fmt.Sprintf("%s", []base.Span{span("b\x00", "d"), span("d\x00", "x"), span("x\x00", "y"), span("q", "q\x00")}); got != want {
+	c := NewCoordinator(base.Attempt{}, 5, []base.Span{span("b", "y"), base.PointSpan([]byte("q"))},
+		[][]mvcc.Write{write("a", "b", "d"), write("x", "z")}, nil)
+	if got, want := fmt.Sprintf("%s", c.check.Reads), fmt.Sprintf("%s",
+		[]base.Span{span("b\x00", "d"), span("d\x00", "x"), span("x\x00", "y"), span("q", "q\x00")}); got != want {
 		t.Errorf("repeated are %q, want %q", got, want)
 	}
-	if got := fmt.Sprintf("%s %s", c.prewrites[0].Reads, c.prewrites[1].Reads); got != fmt.Sprintf("%s %s", []base.Span{span("b", "b\x00"), span("d", "d\x00")}, []base.Span{span("x", "x\x00")}) {
+	if got := fmt.Sprintf("%s %s", c.prewrites[0].Reads, c.prewrites[1].Reads); got != fmt.Sprintf("%s %s",
+		[]base.Span{span("b", "b\x00"), span("d", "d\x00")}, []base.Span{span("x", "x\x00")}) {
 		t.Errorf("the locks check %q", got)
 	}
 }
 
-// Only messages for which nobody waits are lazy: the client has its answer, and it is that all is done.
+// Only messages for which nobody waits are lazy: the client has its answer, and it is that all is
+// done.
 func TestLazyMessages(t *testing.T) {
 	for name, c := range map[string]struct {
 		reads  []base.Span
@@ -213,7 +224,8 @@ func TestLazyMessages(t *testing.T) {
 		"committed by the primary":       {reads: []base.Span{base.PointSpan([]byte("m"))}, tell: true},
 		"aborted, so the next one waits": {fails: true},
 	} {
-		m := NewCoordinator(base.Attempt{Random: 1}, 5, c.reads, [][]mvcc.Write{{{Key: []byte("a")}}, {{Key: []byte("z")}}}, nil)
+		m := NewCoordinator(base.Attempt{Random: 1}, 5, c.reads,
+			[][]mvcc.Write{{{Key: []byte("a")}}, {{Key: []byte("z")}}}, nil)
 		var next []Message
 		for i, msg := range m.Begin() {
 			var err error

@@ -6,24 +6,34 @@ import (
 	"github.com/almanacdb/almanac/internal/core/plant"
 )
 
-// The walks find each of these mistakes. The first 52 are those of the protocol's model, in its order.
+// The walks find each of these mistakes. The first 52 are those of the protocol's model, in its
+// order.
 func TestPlanted(t *testing.T) {
 	if !plant.Built {
 		t.Skip("needs the build tag plant")
 	}
 	defer plant.Set()
 	for _, bug := range []plant.Bug{
-		plant.OthersFirst, plant.ResolveKeepsStamp, plant.VersionsFirst, plant.LocksPassed, plant.NewestInSteps, plant.SettledIsLast,
-		plant.ReadsNotRepeated, plant.CheckedAtPrimary, plant.ProbeLeavesNothing, plant.RefusalIgnored, plant.ExpiryByStamp, plant.ExpiryIgnored,
-		plant.LocksIgnored, plant.PrimaryStamp, plant.ImplicitWithReads, plant.SweptUnfinished, plant.PrimaryDroppedEarly, plant.AbortForgotten,
-		plant.AbortedIsCommitted, plant.PartUnchecked, plant.PromisedIgnored, plant.WholeUnchecked, plant.WholePassesLocks, plant.WholeForgotten,
-		plant.PartForgotten, plant.AttemptsUnmarked, plant.ResolveUnnamed, plant.LockedIsFinal, plant.DeleteLeavesNothing,
-		plant.ChangesPass, plant.CursorPasses, plant.AcksPass, plant.EventsUnmarked, plant.AcksUnmarked, plant.AcksUnjudged, plant.IDsUnmarked, plant.KeysUnmarked,
-		plant.ItemRefusalForgotten, plant.FirstRefusalForgotten, plant.MovedBelowClock, plant.HandedOutByClock, plant.GuardIgnored, plant.DecidesTwice,
-		plant.ListsPassMarks, plant.AsideForgets, plant.ClosingIgnored, plant.SplitForgetsClosing, plant.DestroyedLocked, plant.DestroyedEarly,
+		plant.OthersFirst, plant.ResolveKeepsStamp, plant.VersionsFirst, plant.LocksPassed, plant.NewestInSteps,
+		plant.SettledIsLast,
+		plant.ReadsNotRepeated, plant.CheckedAtPrimary, plant.ProbeLeavesNothing, plant.RefusalIgnored,
+		plant.ExpiryByStamp, plant.ExpiryIgnored,
+		plant.LocksIgnored, plant.PrimaryStamp, plant.ImplicitWithReads, plant.SweptUnfinished,
+		plant.PrimaryDroppedEarly, plant.AbortForgotten,
+		plant.AbortedIsCommitted, plant.PartUnchecked, plant.PromisedIgnored, plant.WholeUnchecked,
+		plant.WholePassesLocks, plant.WholeForgotten,
+		plant.PartForgotten, plant.AttemptsUnmarked, plant.ResolveUnnamed, plant.LockedIsFinal,
+		plant.DeleteLeavesNothing,
+		plant.ChangesPass, plant.CursorPasses, plant.AcksPass, plant.EventsUnmarked, plant.AcksUnmarked,
+		plant.AcksUnjudged, plant.IDsUnmarked, plant.KeysUnmarked,
+		plant.ItemRefusalForgotten, plant.FirstRefusalForgotten, plant.MovedBelowClock, plant.HandedOutByClock,
+		plant.GuardIgnored, plant.DecidesTwice,
+		plant.ListsPassMarks, plant.AsideForgets, plant.ClosingIgnored, plant.SplitForgetsClosing,
+		plant.DestroyedLocked, plant.DestroyedEarly,
 		plant.NotFoundIsFinal, plant.LocksLast, plant.ResetKeepsAcks,
 
-		plant.ResolveUntold, plant.LockLeavesTrace, plant.MarkedHandedOut, plant.ResetLeavesMarks, plant.ReadsUnchecked, plant.RequestsForgotten,
+		plant.ResolveUntold, plant.LockLeavesTrace, plant.MarkedHandedOut, plant.ResetLeavesMarks, plant.ReadsUnchecked,
+		plant.RequestsForgotten,
 		plant.TombstonesUnchecked,
 	} {
 		plant.Set(bug)

@@ -29,8 +29,9 @@ type Range struct {
 	TxnTable      *TxnTable         // of the replica; nil: it has none
 }
 
-// Apply prepares a part. The order of its checks matters. An answer that is final for the request may come only after the search
-// for locks: until then, another attempt of the request may be prepared here, and be committed later.
+// Apply prepares a part. The order of its checks matters. An answer that is final for the request
+// may come only after the search for locks: until then, another attempt of the request may be
+// prepared here, and be committed later.
 func (p *Prewrite) Apply(r *Range) (Response, error) {
 	part := p.Part()
 	if err := p.check(r.Policy != nil, part.First); err != nil {
@@ -54,13 +55,23 @@ func (p *Prewrite) Apply(r *Range) (Response, error) {
 		return Response{}, err
 	case at != 0:
 		return Response{Record: Record{At: at}, Done: true}, nil
-	case r.Clock > p.Attempt.Expires && !plant.On(plant.ExpiryIgnored) && !(plant.On(plant.ExpiryByStamp) && r.At <= p.Attempt.Expires):
+	case r.Clock > p.Attempt.Expires && !plant.On(plant.ExpiryIgnored) &&
+		!(plant.On(plant.ExpiryByStamp) && r.At <= p.Attempt.Expires):
 		return Response{Record: Record{State: Aborted}}, nil
 	case *r.Locks+uint64(len(p.Writes)+len(p.Items)) > MaxLocks:
-		return Response{}, fault.New(fault.Busy, "transactions have %d locks in this range, and may have %d", *r.Locks, MaxLocks).
+		return Response{}, fault.New(fault.Busy, "transactions have %d locks in this range, and may have %d",
+			*r.Locks, MaxLocks).
 			WithRemedy("back off and try again, or change less in a transaction")
 	}
-	by := base.Holder{Attempt: p.Attempt, Primary: p.Primary, Request: r.Request, At: r.At, First: part.First, Last: part.Last, Key: part.First}
+	by := base.Holder{
+		Attempt: p.Attempt,
+		Primary: p.Primary,
+		Request: r.Request,
+		At:      r.At,
+		First:   part.First,
+		Last:    part.Last,
+		Key:     part.First,
+	}
 	n, err := in.lock(r, by)
 	if err != nil {
 		return Response{}, err
@@ -68,21 +79,27 @@ func (p *Prewrite) Apply(r *Range) (Response, error) {
 	*r.Locks += n
 	r.TxnTable.lock(&by, int(n))
 	if p.alone() && r.Request != (base.RequestID{}) { // later messages find what the request did
-		done := Outcome{Attempt: p.Attempt, Committed: r.At, Spans: []base.Span{{Start: part.First, End: base.PointSpan(part.Last).End}}}
+		done := Outcome{
+			Attempt:   p.Attempt,
+			Committed: r.At,
+			Spans:     []base.Span{{Start: part.First, End: base.PointSpan(part.Last).End}},
+		}
 		return Response{Record: Record{At: r.At}, Done: true}, done.unlock(r)
 	}
 	rec = Record{State: Prepared, At: r.At, Primary: len(p.Parts) > 0, Implicit: p.Implicit, Parts: p.Parts}
 	return r.write(part.First, p.Attempt, rec)
 }
 
-// alone says whether the attempt is committed once this part is prepared, because it has no other. Keys alone need no Prewrite.
+// alone says whether the attempt is committed once this part is prepared, because it has no other.
+// Keys alone need no Prewrite.
 func (p *Prewrite) alone() bool { return p.Implicit && len(p.Parts) == 1 && len(p.Items) > 0 }
 
 // contents are what a part changes.
 type contents interface {
 	// tried returns when an earlier attempt of the request took effect; 0 if none did.
 	tried(*Range) (base.Timestamp, error)
-	// lock refuses the part, or locks all that it changes. It returns the number of records that this takes.
+	// lock refuses the part, or locks all that it changes. It returns the number of records that
+	// this takes.
 	lock(r *Range, by base.Holder) (uint64, error)
 }
 
@@ -125,7 +142,8 @@ func (p *Prewrite) check(partitions bool, anchor []byte) error {
 		return fault.New(fault.Invalid, "a part of a transaction writes keys in a topic, or publishes in a keyspace")
 	}
 	byPartition := func(a, b timeline.Item) int {
-		return cmp.Or(cmp.Compare(a.Partition.Topic, b.Partition.Topic), cmp.Compare(a.Partition.Partition, b.Partition.Partition))
+		return cmp.Or(cmp.Compare(a.Partition.Topic, b.Partition.Topic),
+			cmp.Compare(a.Partition.Partition, b.Partition.Partition))
 	}
 	if !slices.IsSortedFunc(p.Items, byPartition) {
 		return fault.New(fault.Invalid, "a part of a transaction does not have its items by partition")
@@ -153,8 +171,8 @@ func (r *Range) drop(anchor []byte, of base.Attempt) error {
 	return r.View.Delete(recordKey(anchor, of))
 }
 
-// refuse answers that a part was aborted, of which there is no record. It leaves one for as long as a late message could still
-// prepare the part.
+// refuse answers that a part was aborted, of which there is no record. It leaves one for as long as
+// a late message could still prepare the part.
 func (r *Range) refuse(anchor []byte, of base.Attempt) (Response, error) {
 	rec := Record{State: Aborted}
 	if r.Clock > of.Expires || plant.On(plant.ProbeLeavesNothing) {
@@ -163,7 +181,8 @@ func (r *Range) refuse(anchor []byte, of base.Attempt) (Response, error) {
 	return r.write(anchor, of, rec)
 }
 
-// Apply answers the record of a part. If there is none, it sees to it that the part is never prepared.
+// Apply answers the record of a part. If there is none, it sees to it that the part is never
+// prepared.
 func (q *Probe) Apply(r *Range) (Response, error) {
 	rec, err := read(r.View, q.Anchor, q.Attempt)
 	if err == nil && rec.State == 0 {
@@ -172,7 +191,8 @@ func (q *Probe) Apply(r *Range) (Response, error) {
 	return Response{Record: rec}, err
 }
 
-// Inspect returns what a range knows of the part. Unlike Apply, it changes nothing: the part may still be prepared.
+// Inspect returns what a range knows of the part. Unlike Apply, it changes nothing: the part may
+// still be prepared.
 func (q *Probe) Inspect(r storage.Reader) (Record, error) { return read(r, q.Anchor, q.Attempt) }
 
 // Apply lets outcomes take effect, and answers each.
@@ -220,7 +240,8 @@ func (o *Outcome) apply(r *Range) (Response, error) {
 		rec.At = o.Committed
 	}
 	switch {
-	case rec.State == Committed && (!rec.Primary || o.Last || plant.On(plant.PrimaryDroppedEarly)), rec.State == Aborted && plant.On(plant.AbortForgotten):
+	case rec.State == Committed && (!rec.Primary || o.Last || plant.On(plant.PrimaryDroppedEarly)),
+		rec.State == Aborted && plant.On(plant.AbortForgotten):
 		return Response{Record: rec}, r.drop(o.Anchor, o.Attempt) // the versions name the request from now on
 	case was.State == rec.State:
 		return Response{Record: rec}, nil
@@ -278,12 +299,13 @@ func (*Sweep) Apply(r *Range) error {
 	return err
 }
 
-// Apply says whether transactions still need the range: by a lock, or by a record from which others learn the outcome. The caller
-// has closed the range.
+// Apply says whether transactions still need the range: by a lock, or by a record from which others
+// learn the outcome. The caller has closed the range.
 func (*Close) Apply(r *Range) (Response, error) {
 	a := Response{Left: *r.Locks > 0 && !plant.On(plant.DestroyedLocked)}
 	err := visit(r.View, r.Span, func(_ base.Attempt, _ []byte, rec *Record) {
-		a.Left = a.Left || rec.State != Aborted && !plant.On(plant.DestroyedEarly) && !(rec.State == Prepared && plant.On(plant.DestroyedLocked))
+		a.Left = a.Left || rec.State != Aborted && !plant.On(plant.DestroyedEarly) &&
+			!(rec.State == Prepared && plant.On(plant.DestroyedLocked))
 	})
 	return a, err
 }

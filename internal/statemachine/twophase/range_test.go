@@ -26,10 +26,13 @@ type replica struct {
 }
 
 func newReplica(t testing.TB) *replica {
-	return &replica{t: t, view: engine.NewMem(engine.MemOptions{}).NewBatch(true), now: base.TimestampAt(1000), state: &command.State{
-		Descriptor:   base.RangeDescriptor{Range: 5, SpanEpoch: 3, Keyspace: base.DefaultKeyspace, Span: keys.KeyspaceSpan(base.DefaultKeyspace)},
-		FeatureLevel: command.Level,
-	}}
+	return &replica{t: t, view: engine.NewMem(engine.MemOptions{}).NewBatch(true), now: base.TimestampAt(1000),
+		state: &command.State{
+			Descriptor: base.RangeDescriptor{
+				Range: 5, SpanEpoch: 3, Keyspace: base.DefaultKeyspace, Span: keys.KeyspaceSpan(base.DefaultKeyspace),
+			},
+			FeatureLevel: command.Level,
+		}}
 }
 
 func key(k string) []byte { return keys.User(base.DefaultKeyspace, []byte(k)) }
@@ -77,7 +80,8 @@ func (r *replica) get(k string) string {
 }
 
 func (r *replica) put(k, v string) command.Result {
-	return r.apply(command.KindTxn, 0, mvcc.OneOp(mvcc.Op{Kind: mvcc.OpPut, Span: base.PointSpan(key(k)), Value: []byte(v)}))
+	return r.apply(command.KindTxn, 0,
+		mvcc.OneOp(mvcc.Op{Kind: mvcc.OpPut, Span: base.PointSpan(key(k)), Value: []byte(v)}))
 }
 
 var (
@@ -92,16 +96,23 @@ func part(id base.Attempt, ks ...string) *twophase.Prewrite {
 		p.Writes = append(p.Writes, mvcc.Write{Key: key(k), Value: []byte{'0' + byte(id.Random)}})
 	}
 	if ks[0] == "a" {
-		p.Implicit, p.Parts = true, []twophase.Part{{First: key("a"), Last: key(ks[len(ks)-1])}, {First: key("m"), Last: key("m")}}
+		p.Implicit, p.Parts = true, []twophase.Part{
+			{First: key("a"), Last: key(ks[len(ks)-1])}, {First: key("m"), Last: key("m")},
+		}
 	}
 	return p
 }
 
 func outcome(id base.Attempt, at base.Timestamp, anchor string) *twophase.Resolve {
-	return &twophase.Resolve{Outcomes: []twophase.Outcome{{Attempt: id, Anchor: key(anchor), Committed: at, Spans: []base.Span{{Start: key(anchor), End: key("z")}}}}}
+	return &twophase.Resolve{
+		Outcomes: []twophase.Outcome{
+			{Attempt: id, Anchor: key(anchor), Committed: at, Spans: []base.Span{{Start: key(anchor), End: key("z")}}},
+		},
+	}
 }
 
-// A range has so many locks, and no more. Who needs others may try again once some transactions are over.
+// A range has so many locks, and no more. Who needs others may try again once some transactions are
+// over.
 func TestMostLocks(t *testing.T) {
 	r := newReplica(t)
 	const each = twophase.MaxLocks / 8
@@ -117,11 +128,13 @@ func TestMostLocks(t *testing.T) {
 			t.Fatalf("with %d locks: %v", r.state.Locks, res.Rejection)
 		}
 	}
-	if res := lock(9); fault.KindOf(res.Outcome(nil)) != fault.Busy || !strings.Contains(res.Rejection.Text, "65536 locks in this range, and may have 65536") {
+	if res := lock(9); fault.KindOf(res.Outcome(nil)) != fault.Busy ||
+		!strings.Contains(res.Rejection.Text, "65536 locks in this range, and may have 65536") {
 		t.Errorf("with %d locks: %v", r.state.Locks, res.Rejection)
 	}
 	r.apply(command.KindResolve, 0, &twophase.Resolve{Outcomes: []twophase.Outcome{{
-		Attempt: base.Attempt{Expires: base.TimestampAt(11000), Random: 1}, Anchor: key("1 000000"), Spans: []base.Span{{Start: key("1 "), End: key("2 ")}},
+		Attempt: base.Attempt{Expires: base.TimestampAt(11000), Random: 1}, Anchor: key("1 000000"),
+		Spans: []base.Span{{Start: key("1 "), End: key("2 ")}},
 	}}})
 	if res := lock(9); res.Rejection != nil {
 		t.Errorf("with %d locks: %v", r.state.Locks, res.Rejection)
@@ -139,7 +152,8 @@ func TestAPartIsPreparedAndCommitted(t *testing.T) {
 		t.Errorf("settled up to %d while the keys are locked since %d", got, a.At)
 	}
 	res := r.put("b", "new")
-	if f := res.Rejection; f == nil || f.Kind != fault.Locked || f.Holder == nil || f.Holder.Attempt != first || string(f.Holder.Key) != string(key("b")) {
+	if f := res.Rejection; f == nil || f.Kind != fault.Locked || f.Holder == nil || f.Holder.Attempt != first ||
+		string(f.Holder.Key) != string(key("b")) {
 		t.Fatalf("a put of a locked key: %+v", res)
 	}
 	if again := r.apply(command.KindPrewrite, 7, part(first, "a", "b")).Responses[0]; !reflect.DeepEqual(again, a) {
@@ -148,14 +162,17 @@ func TestAPartIsPreparedAndCommitted(t *testing.T) {
 	r.put("c", "free")
 	at := r.now + 5
 	for range 2 { // the answer may be lost
-		if a := r.apply(command.KindResolve, 0, outcome(first, at, "a")).Responses[0]; a.State != twophase.Committed || a.At != at {
+		if a := r.apply(command.KindResolve, 0, outcome(first, at, "a")).Responses[0]; a.State != twophase.Committed ||
+			a.At != at {
 			t.Fatalf("committed: %+v", a)
 		}
 	}
 	if r.get("a") != "1" || r.get("b") != "1" || r.state.LastTimestamp != at || r.state.Clock != at {
-		t.Errorf("a is %q, b is %q, the last stamp %d, the clock %d", r.get("a"), r.get("b"), r.state.LastTimestamp, r.state.Clock)
+		t.Errorf("a is %q, b is %q, the last stamp %d, the clock %d",
+			r.get("a"), r.get("b"), r.state.LastTimestamp, r.state.Clock)
 	}
-	if a := r.apply(command.KindResolve, 0, outcome(first, 0, "a")).Responses[0]; a.State != twophase.Committed || a.At != at {
+	if a := r.apply(command.KindResolve, 0, outcome(first, 0, "a")).Responses[0]; a.State != twophase.Committed ||
+		a.At != at {
 		t.Errorf("an abort that comes too late: %+v", a)
 	}
 	r.now = at
@@ -201,11 +218,13 @@ func TestRefusals(t *testing.T) {
 			r.put("m", "x")
 			r.apply(command.KindClose, 0, &twophase.Close{})
 		}, reads(part(first, "m"), 1), fault.NotFound},
-		"compacted and changed": {func(r *replica) { r.put("m", "x"); r.state.GCThreshold = 5 }, reads(part(first, "m"), 1), fault.Compacted},
-		"changed":               {func(r *replica) { r.put("m", "x") }, reads(part(first, "m"), 1), fault.Conflict},
-		"unordered":             {func(*replica) {}, part(first, "n", "m"), fault.Invalid},
-		"twice":                 {func(*replica) {}, part(first, "m", "m"), fault.Invalid},
-		"no primary":            {func(*replica) {}, &twophase.Prewrite{Attempt: first, Primary: key("a"), Writes: part(first, "a").Writes}, fault.Invalid},
+		"compacted and changed": {func(r *replica) { r.put("m", "x"); r.state.GCThreshold = 5 },
+			reads(part(first, "m"), 1), fault.Compacted},
+		"changed":   {func(r *replica) { r.put("m", "x") }, reads(part(first, "m"), 1), fault.Conflict},
+		"unordered": {func(*replica) {}, part(first, "n", "m"), fault.Invalid},
+		"twice":     {func(*replica) {}, part(first, "m", "m"), fault.Invalid},
+		"no primary": {func(*replica) {},
+			&twophase.Prewrite{Attempt: first, Primary: key("a"), Writes: part(first, "a").Writes}, fault.Invalid},
 	} {
 		t.Run(name, func(t *testing.T) {
 			r := newReplica(t)
@@ -258,7 +277,8 @@ func TestSweep(t *testing.T) {
 	}
 }
 
-// Both sides of a split count their locks, and later writes of a locked key are refused without a trace.
+// Both sides of a split count their locks, and later writes of a locked key are refused without a
+// trace.
 func TestSplitAmidLocks(t *testing.T) {
 	r := newReplica(t)
 	r.apply(command.KindPrewrite, 7, part(first, "a", "b", "m"))

@@ -34,7 +34,8 @@ func decodeRecord(b []byte) (r Record, err error) {
 	flags := d.Byte()
 	r.Primary, r.Implicit = flags&recordPrimary != 0, flags&recordImplicit != 0
 	r.At, r.Parts = base.Timestamp(d.Uvarint()), ReadParts(&d)
-	if r.State < Prepared || r.State > Aborted || flags&^(recordPrimary|recordImplicit) != 0 || r.Primary != (len(r.Parts) > 0) {
+	if r.State < Prepared || r.State > Aborted || flags&^(recordPrimary|recordImplicit) != 0 ||
+		r.Primary != (len(r.Parts) > 0) {
 		d.Fail("it has state %d, flags %#x and %d parts", r.State, flags, len(r.Parts))
 	}
 	return r, d.End("the record of a transaction")
@@ -42,7 +43,9 @@ func decodeRecord(b []byte) (r Record, err error) {
 
 // AppendParts appends the parts of an attempt.
 func AppendParts(b []byte, parts []Part) []byte {
-	return codec.AppendList(b, parts, func(b []byte, p *Part) []byte { return codec.AppendBytes(codec.AppendBytes(b, p.First), p.Last) })
+	return codec.AppendList(b, parts, func(b []byte, p *Part) []byte {
+		return codec.AppendBytes(codec.AppendBytes(b, p.First), p.Last)
+	})
 }
 
 // ReadParts reads the parts of an attempt, which alias the Reader's input.

@@ -2,8 +2,9 @@ package twophase
 
 import "github.com/almanacdb/almanac/internal/core/base"
 
-// Recovery ends an attempt whose coordinator is silent. Any number of nodes may do so at the same time, and the coordinator
-// may still be alive: the primary's record changes once, and all go by it.
+// Recovery ends an attempt whose coordinator is silent. Any number of nodes may do so at the same
+// time, and the coordinator may still be alive: the primary's record changes once, and all go by
+// it.
 type Recovery struct {
 	outcome
 	from    Part // that has the lock which led here
@@ -24,15 +25,15 @@ func (r *Recovery) Begin() []Message {
 	return []Message{{Body: &Probe{Attempt: r.id, Anchor: r.primary}}}
 }
 
-// Ended says whether there is nothing more to wait for, and at which timestamp the attempt is committed; 0: it is aborted, or
-// nobody knows yet.
+// Ended says whether there is nothing more to wait for, and at which timestamp the attempt is
+// committed; 0: it is aborted, or nobody knows yet.
 func (r *Recovery) Ended() (at base.Timestamp, over bool) { return r.at, r.step == ended }
 
 // Unresponsive says that the recovery has ended without an outcome, because a range did not answer.
 func (r *Recovery) Unresponsive() bool { return r.silent }
 
-// HandleResponse takes the answer to a message and returns the next ones. An error says that there is none: then the recovery ends, and
-// another one has to follow.
+// HandleResponse takes the answer to a message and returns the next ones. An error says that there
+// is none: then the recovery ends, and another one has to follow.
 func (r *Recovery) HandleResponse(m Message, a Response, err error) []Message {
 	switch {
 	case m.step != r.step:
@@ -54,8 +55,8 @@ func (r *Recovery) HandleResponse(m Message, a Response, err error) []Message {
 	return nil
 }
 
-// found goes on from the primary's record. If that is committed or aborted, the ranges that have the primary's keys since a split
-// may not have heard of it.
+// found goes on from the primary's record. If that is committed or aborted, the ranges that have
+// the primary's keys since a split may not have heard of it.
 func (r *Recovery) found(a Response) []Message {
 	if r.parts = a.Parts; len(r.parts) == 0 { // the primary was never prepared
 		r.parts = []Part{r.from}

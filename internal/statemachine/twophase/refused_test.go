@@ -8,8 +8,9 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 )
 
-// A range that has refused its part hears nothing more of the attempt, and the client hears why, without doubt. If an earlier message may still
-// prepare the part, the range has to hear that the attempt is aborted.
+// A range that has refused its part hears nothing more of the attempt, and the client hears why,
+// without doubt. If an earlier message may still prepare the part, the range has to hear that the
+// attempt is aborted.
 func TestRefusedParts(t *testing.T) {
 	for name, c := range map[string]struct {
 		keys  string // each in another range. The last one refuses
@@ -34,7 +35,8 @@ func TestRefusedParts(t *testing.T) {
 		if v := m.Verdict(); v != nil {
 			t.Fatal(name, v)
 		}
-		for next := m.HandleResponse(refuses, Response{Never: c.never}, fault.New(c.why, "no")); len(next) > 0; next = next[1:] {
+		for next := m.HandleResponse(refuses, Response{Never: c.never},
+			fault.New(c.why, "no")); len(next) > 0; next = next[1:] {
 			o := next[0].Body.(*Outcome)
 			if o.Committed != 0 || told[string(o.Anchor)] {
 				t.Errorf("%s: %s hears %+v", name, o.Anchor, o)
@@ -43,7 +45,8 @@ func TestRefusedParts(t *testing.T) {
 			next = append(next, m.HandleResponse(next[0], Response{Record: Record{State: Aborted}}, nil)...)
 		}
 		v := m.Verdict()
-		if !m.Ended() || v == nil || v.Committed != 0 || v.Ambiguous != c.doubt || v.Final != (c.why == fault.Conflict) || fault.KindOf(v.Cause) != c.why {
+		if !m.Ended() || v == nil || v.Committed != 0 || v.Ambiguous != c.doubt ||
+			v.Final != (c.why == fault.Conflict) || fault.KindOf(v.Cause) != c.why {
 			t.Errorf("%s: the client hears %+v", name, v)
 		}
 		if len(told) != c.told || c.never && told[c.keys[len(c.keys)-1:]] {

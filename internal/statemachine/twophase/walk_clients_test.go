@@ -16,7 +16,8 @@ import (
 
 // The clients of the walk, and who does what they ask for.
 
-// request is what a client wants: to append its name to some keys, if it has read them, and else to write it there.
+// request is what a client wants: to append its name to some keys, if it has read them, and else to
+// write it there.
 type request struct {
 	name       string
 	by         base.RequestAttempt
@@ -308,7 +309,9 @@ func (w *world) attempt(q *request) {
 func (w *world) whole(q *request, by base.RequestAttempt, writes []mvcc.Write, reads []base.Span) {
 	kind, body := command.KindUpdate, any(&mvcc.Update{Snapshot: q.snapshot, Reads: reads, Writes: writes})
 	if q.plain {
-		kind, body = command.KindTxn, mvcc.OneOp(mvcc.Op{Kind: mvcc.OpPut, Span: base.PointSpan(writes[0].Key), Value: writes[0].Value})
+		kind, body = command.KindTxn, mvcc.OneOp(mvcc.Op{
+			Kind: mvcc.OpPut, Span: base.PointSpan(writes[0].Key), Value: writes[0].Value,
+		})
 	}
 	w.order(writes[0].Key, kind, by, func(*span) any { return body }, func(res command.Result, err error) {
 		w.fly(func() {

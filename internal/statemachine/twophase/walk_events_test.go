@@ -12,8 +12,9 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// The events of the walk: a topic with two partitions, and a group that gets what falls due. Requests publish, cancel, move and ack beside
-// their writes of keys, and plain commands do so beside them. Some events have a guard: that there is no key of some name.
+// The events of the walk: a topic with two partitions, and a group that gets what falls due.
+// Requests publish, cancel, move and ack beside their writes of keys, and plain commands do so
+// beside them. Some events have a guard: that there is no key of some name.
 
 const (
 	topic = base.TopicID(1)
@@ -78,12 +79,16 @@ func partitionOf(n int) base.PartitionID {
 
 func (w *world) addTopic() {
 	w.seen = happened{
-		ids: map[name]string{}, working: map[place]uint32{}, acked: map[place]string{}, cancelled: map[name]string{}, decided: map[name]string{},
+		ids: map[name]string{}, working: map[place]uint32{}, acked: map[place]string{}, cancelled: map[name]string{},
+		decided: map[name]string{},
 	}
 	w.add(0, keys.PartitionSpan(topic, 0, 2))
 	r := w.ranges[len(w.ranges)-1]
 	r.state.Descriptor.Topic = topic
-	c := &timeline.CreateGroup{Group: group, Start: timeline.Start{Rule: timeline.StartEarliest}, Partitions: []base.PartitionID{partitionOf(0), partitionOf(1)}}
+	c := &timeline.CreateGroup{
+		Group: group, Start: timeline.Start{Rule: timeline.StartEarliest},
+		Partitions: []base.PartitionID{partitionOf(0), partitionOf(1)},
+	}
 	c.Policy = timeline.Policy{Version: 1, Mode: timeline.Mode(1 + w.r.IntN(2))}.WithDefaults()
 	w.ordered = c.Policy.Mode == timeline.Ordered
 	w.apply(r, command.Header{Kind: command.KindCreateGroup, SpanEpoch: 1, Timestamp: w.fetch()}, c)
@@ -94,7 +99,8 @@ func (w *world) addTopic() {
 			b.Events = append(b.Events, e)
 			w.seen.plain = append(w.seen.plain, nameOfNew(b.Partition, &e))
 		}
-		w.apply(r, command.Header{Kind: command.KindPublish, SpanEpoch: 1, Timestamp: w.fetch()}, &timeline.Publish{Batches: []timeline.Batch{b}})
+		w.apply(r, command.Header{Kind: command.KindPublish, SpanEpoch: 1, Timestamp: w.fetch()},
+			&timeline.Publish{Batches: []timeline.Batch{b}})
 	}
 }
 
@@ -176,7 +182,9 @@ func (w *world) items(by string) (items []timeline.Item) {
 			items = items[:len(items)-1]
 		}
 	}
-	slices.SortStableFunc(items, func(a, b timeline.Item) int { return int(a.Partition.Partition) - int(b.Partition.Partition) })
+	slices.SortStableFunc(items, func(a, b timeline.Item) int {
+		return int(a.Partition.Partition) - int(b.Partition.Partition)
+	})
 	return items
 }
 
@@ -196,7 +204,8 @@ func (w *world) group(items []timeline.Item) (parts [][]timeline.Item) {
 func (w *world) handOut() {
 	p := partitionOf(w.r.IntN(2))
 	r := w.owner(keys.Partition(p))
-	if by := (orderer{r, r.term}); w.ordered && w.seen.orderers[p.Partition] != by { // it ends what earlier orderers handed out
+	// it ends what earlier orderers handed out
+	if by := (orderer{r, r.term}); w.ordered && w.seen.orderers[p.Partition] != by {
 		w.seen.orderers[p.Partition] = by
 		o := &timeline.OpenGroup{Partitions: []timeline.GroupPartition{{Partition: p, Group: group}}}
 		w.apply(r, command.Header{Kind: command.KindOpenGroup, SpanEpoch: r.state.Descriptor.SpanEpoch}, o)
@@ -225,7 +234,8 @@ func (w *world) handOut() {
 		_, works := w.seen.working[at]
 		key := string(e.OrderingKey)
 		switch {
-		case held && !plant.On(plant.MarkedHandedOut), e.Undecided() && !plant.On(plant.GuardIgnored), w.ordered && waits[key]:
+		case held && !plant.On(plant.MarkedHandedOut), e.Undecided() && !plant.On(plant.GuardIgnored), w.ordered &&
+			waits[key]:
 		case works && w.r.IntN(4) == 0:
 			w.failedDelivery(at, timeline.FailureLost)
 		case w.r.IntN(6) == 0:
@@ -288,9 +298,10 @@ func (w *world) reset() {
 	r := w.owner(keys.Partition(p))
 	w.log("the group begins anew in %v", p)
 	w.count["reset"]++
-	w.apply(r, command.Header{Kind: command.KindChangeGroup, SpanEpoch: r.state.Descriptor.SpanEpoch}, &timeline.ChangeGroup{
-		Group: group, Partitions: []base.PartitionID{p}, To: timeline.Start{Rule: timeline.StartEarliest},
-	})
+	w.apply(r, command.Header{Kind: command.KindChangeGroup, SpanEpoch: r.state.Descriptor.SpanEpoch},
+		&timeline.ChangeGroup{
+			Group: group, Partitions: []base.PartitionID{p}, To: timeline.Start{Rule: timeline.StartEarliest},
+		})
 	g, _, err := timeline.ReadGroup(w.view, p, group)
 	if err != nil {
 		w.fail("%v", err)
@@ -306,7 +317,10 @@ func (w *world) decide() {
 		if w.r.IntN(2) == 0 {
 			return true
 		}
-		q := &request{name: fmt.Sprintf("d%d ", len(w.requests)), reads: []string{string(e.OnlyIf)}, decides: &place{partition: p.Partition, at: e.Position}}
+		q := &request{
+			name: fmt.Sprintf("d%d ", len(w.requests)), reads: []string{string(e.OnlyIf)},
+			decides: &place{partition: p.Partition, at: e.Position},
+		}
 		q.tries = mostTries // another call finds what is left
 		w.begin(q)
 		return false
@@ -352,7 +366,8 @@ func (w *world) toldItems(q *request) {
 			once(w, w.seen.cancelled, w.nameOf(it.Partition, it.Cancel), q.name, "cancelled")
 			w.count["cancelled"]++
 		case it.Decide != nil:
-			once(w, w.seen.decided, name{partition: it.Partition.Partition, handle: it.Decide.Position}, q.name, "decided")
+			once(w, w.seen.decided, name{partition: it.Partition.Partition, handle: it.Decide.Position}, q.name,
+				"decided")
 			w.count["decided"]++
 		case it.Move != nil:
 			w.count["moved"]++
@@ -364,7 +379,8 @@ func (w *world) toldItems(q *request) {
 
 func (w *world) ackedBy(who string, it *timeline.Item) {
 	once(w, w.seen.acked, w.acked(it.Partition, it.Ack), who, "acked")
-	if last := w.seen.working[place{it.Partition.Partition, it.Ack.Position, it.Ack.Generation}]; w.ordered && last != it.Ack.Attempt {
+	if last := w.seen.working[place{it.Partition.Partition, it.Ack.Position, it.Ack.Generation}]; w.ordered &&
+		last != it.Ack.Attempt {
 		w.fail("%s acked delivery %d of an event, and the last one is %d", who, it.Ack.Attempt, last)
 	}
 }
@@ -380,11 +396,14 @@ func once[K comparable](w *world, in map[K]string, of K, by, what string) {
 func (w *world) notFound(p base.PartitionID, ref *timeline.Ref, by string, start int) {
 	w.count["not found"]++
 	if ref.MessageID != "" && w.chance(2) { // the event comes a moment later
-		w.publish(p, &timeline.NewEvent{MessageID: ref.MessageID, Payload: []byte("late for " + by), DueMS: w.now.Millis() + 40})
+		w.publish(p, &timeline.NewEvent{
+			MessageID: ref.MessageID, Payload: []byte("late for " + by), DueMS: w.now.Millis() + 40,
+		})
 	}
 	for _, q := range w.requests {
 		for _, it := range q.items {
-			if q.over && q.at != 0 && q.end < start && it.Publish != nil && it.Partition == p && ref.MessageID != "" && it.Publish.MessageID == ref.MessageID {
+			if q.over && q.at != 0 && q.end < start && it.Publish != nil && it.Partition == p &&
+				ref.MessageID != "" && it.Publish.MessageID == ref.MessageID {
 				w.fail("%s has published %q, and %s does not find it", q.name, ref.MessageID, by)
 			}
 		}
@@ -394,7 +413,8 @@ func (w *world) notFound(p base.PartitionID, ref *timeline.Ref, by string, start
 // refusedItem looks at why a request cannot do one of its items.
 func (w *world) refusedItem(q *request, why *fault.Error) {
 	for _, it := range q.items {
-		if it.Index == why.Item.Index && it.Publish == nil && it.Ack == nil && it.Decide == nil && timeline.ChangeResult(why.Item.Result) == timeline.ResultNotFound {
+		if it.Index == why.Item.Index && it.Publish == nil && it.Ack == nil && it.Decide == nil &&
+			timeline.ChangeResult(why.Item.Result) == timeline.ResultNotFound {
 			ref := it.Cancel
 			if it.Move != nil {
 				ref = &it.Move.Event
@@ -404,10 +424,13 @@ func (w *world) refusedItem(q *request, why *fault.Error) {
 	}
 }
 
-// publish publishes an event without a transaction, unless one has marked its message id or its ordering key.
+// publish publishes an event without a transaction, unless one has marked its message id or its
+// ordering key.
 func (w *world) publish(p base.PartitionID, e *timeline.NewEvent) {
 	b := timeline.Batch{Partition: p, Events: []timeline.NewEvent{*e}}
-	w.order(keys.Partition(p), command.KindPublish, base.RequestAttempt{}, func(*span) any { return &timeline.Publish{Batches: []timeline.Batch{b}} }, func(res command.Result, _ error) {
+	w.order(keys.Partition(p), command.KindPublish, base.RequestAttempt{}, func(*span) any {
+		return &timeline.Publish{Batches: []timeline.Batch{b}}
+	}, func(res command.Result, _ error) {
 		if len(res.Published) > 0 && res.Published[0].Outcome == timeline.OutcomePublished {
 			w.seen.plain = append(w.seen.plain, nameOfNew(p, e))
 			w.count["published plainly"]++
@@ -436,7 +459,9 @@ func (w *world) plainEvents() {
 			}
 			key := keys.Partition(it.Partition)
 			if it.Cancel != nil {
-				w.order(key, command.KindCancel, base.RequestAttempt{}, func(*span) any { return &timeline.Cancel{Partition: it.Partition, Events: []timeline.Ref{*it.Cancel}} }, func(res command.Result, err error) {
+				w.order(key, command.KindCancel, base.RequestAttempt{}, func(*span) any {
+					return &timeline.Cancel{Partition: it.Partition, Events: []timeline.Ref{*it.Cancel}}
+				}, func(res command.Result, err error) {
 					switch {
 					case fault.KindOf(res.Outcome(err)) == fault.Locked:
 						again()
@@ -451,9 +476,12 @@ func (w *world) plainEvents() {
 				return
 			}
 			b := timeline.SettleBatch{
-				Partition: it.Partition, Group: group, Generation: it.Ack.Generation, Acks: []base.Position{it.Ack.Position}, Attempts: []uint32{it.Ack.Attempt},
+				Partition: it.Partition, Group: group, Generation: it.Ack.Generation,
+				Acks: []base.Position{it.Ack.Position}, Attempts: []uint32{it.Ack.Attempt},
 			}
-			w.order(key, command.KindSettle, base.RequestAttempt{}, func(*span) any { return &timeline.Settle{Batches: []timeline.SettleBatch{b}} }, func(res command.Result, err error) {
+			w.order(key, command.KindSettle, base.RequestAttempt{}, func(*span) any {
+				return &timeline.Settle{Batches: []timeline.SettleBatch{b}}
+			}, func(res command.Result, err error) {
 				if len(res.Outcomes) == 0 {
 					return
 				}

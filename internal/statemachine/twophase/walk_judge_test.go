@@ -71,14 +71,17 @@ func (w *world) judge() {
 		}
 		done = append(done, q)
 		for _, k := range q.writes {
-			if !slices.ContainsFunc(history[k], func(v version) bool { return v.at == at && (v.value == "") == (k == q.deletes) }) {
+			if !slices.ContainsFunc(history[k], func(v version) bool {
+				return v.at == at && (v.value == "") == (k == q.deletes)
+			}) {
 				w.fail("%s took effect at %d, and not on %s", q.name, at/tick, k)
 			}
 			unexplained--
 		}
 		for k, v := range q.got {
 			if was := before(k, at); was != v {
-				w.fail("%s read %s as %q at %d, and it was %q when it committed at %d", q.name, k, v, q.snapshot/tick, was, at/tick)
+				w.fail("%s read %s as %q at %d, and it was %q when it committed at %d",
+					q.name, k, v, q.snapshot/tick, was, at/tick)
 			}
 			if slices.ContainsFunc(history[k], func(v version) bool { return q.snapshot < v.at && v.at < at }) {
 				w.fail("%s committed although %s has a version after its snapshot", q.name, k)
@@ -159,7 +162,8 @@ func (w *world) judgeEvents(done []*request, before func(string, base.Timestamp)
 			w.fail("%v", err)
 		}
 		for _, e := range w.events(p) {
-			if !e.Flags.Withdrawn() && w.standing(p, e.Position) == timeline.Acked && !settled[w.acked(p, &timeline.Ack{Position: e.Position, Generation: g.Generation})] {
+			if !e.Flags.Withdrawn() && w.standing(p, e.Position) == timeline.Acked &&
+				!settled[w.acked(p, &timeline.Ack{Position: e.Position, Generation: g.Generation})] {
 				w.fail("the group will not get event %s any more, and nobody has acked it", e.Payload)
 			}
 			key := nameOfNew(p, &timeline.NewEvent{MessageID: e.MessageID, Payload: e.Payload})
@@ -171,8 +175,10 @@ func (w *world) judgeEvents(done []*request, before func(string, base.Timestamp)
 				w.fail("event %s is there, and was cancelled", e.Payload)
 			}
 			there[of], found[string(e.Payload)] = true, e
-			if was := before(string(e.OnlyIf), e.Decided); e.Decided != 0 && (was != "") != (e.Flags&timeline.FlagSkipped != 0) {
-				w.fail("event %s was decided at %d with flags %d, and %s was %q", e.Payload, e.Decided/tick, e.Flags, e.OnlyIf, was)
+			if was := before(string(e.OnlyIf), e.Decided); e.Decided != 0 &&
+				(was != "") != (e.Flags&timeline.FlagSkipped != 0) {
+				w.fail("event %s was decided at %d with flags %d, and %s was %q",
+					e.Payload, e.Decided/tick, e.Flags, e.OnlyIf, was)
 			}
 		}
 	}
@@ -208,7 +214,8 @@ func (w *world) judgeLists(there map[name]bool) {
 	}
 }
 
-// judgeKeys looks whether events of an ordering key stand in the order in which their publishers heard of them.
+// judgeKeys looks whether events of an ordering key stand in the order in which their publishers
+// heard of them.
 func (w *world) judgeKeys(done []*request, found map[string]timeline.Event) {
 	type event struct {
 		*request
@@ -231,14 +238,16 @@ func (w *world) judgeKeys(done []*request, found map[string]timeline.Event) {
 				continue
 			}
 			e, ok := found[string(it.Publish.Payload)]
-			if ok && !moved[w.nameOf(it.Partition, &timeline.Ref{MessageID: it.Publish.MessageID, Position: e.Handle})] {
+			if ok &&
+				!moved[w.nameOf(it.Partition, &timeline.Ref{MessageID: it.Publish.MessageID, Position: e.Handle})] {
 				all = append(all, event{q, it.Publish, it.Partition, e.Position})
 			}
 		}
 	}
 	for _, a := range all {
 		for _, b := range all {
-			if a.over && a.request.at != 0 && a.end < b.start && a.partition == b.partition && string(a.OrderingKey) == string(b.OrderingKey) &&
+			if a.over && a.request.at != 0 && a.end < b.start && a.partition == b.partition &&
+				string(a.OrderingKey) == string(b.OrderingKey) &&
 				a.DueMS <= b.DueMS && a.at.Compare(b.at) > 0 {
 				w.fail("event %s of key %s stands behind %s, and was there before", a.Payload, a.OrderingKey, b.Payload)
 			}

@@ -16,8 +16,11 @@ import (
 
 var errGone = fault.New(fault.NotFound, "no range has the key")
 
-// order has the range of a key apply a command. A stamped one gets its stamp when it arrives, and is appended later.
-func (w *world) order(key []byte, kind command.Kind, by base.RequestAttempt, body func(*span) any, done func(command.Result, error)) {
+// order has the range of a key apply a command. A stamped one gets its stamp when it arrives, and
+// is appended later.
+func (w *world) order(
+	key []byte, kind command.Kind, by base.RequestAttempt, body func(*span) any, done func(command.Result, error),
+) {
 	r := w.owner(key)
 	if r.gone {
 		done(command.Result{}, errGone)
@@ -59,13 +62,15 @@ func (w *world) apply(r *span, h command.Header, body any) command.Result {
 	if err != nil {
 		panic(err)
 	}
-	res, err := command.Apply(w.view, r.state, env, command.Local{Respond: true, RequestLog: r.known, TxnTable: &r.book})
+	res, err := command.Apply(w.view, r.state, env,
+		command.Local{Respond: true, RequestLog: r.known, TxnTable: &r.book})
 	if err != nil {
 		w.fail("%v: %v", h.Kind, err)
 		return command.Result{Rejection: fault.As(err)}
 	}
 	if w.shown {
-		w.log("range %d: %v %v at %d: %v %+v", r.state.Descriptor.Range, h.Kind, h.Request.Client, h.Timestamp/tick, res.Rejection, res.Responses)
+		w.log("range %d: %v %v at %d: %v %+v",
+			r.state.Descriptor.Range, h.Kind, h.Request.Client, h.Timestamp/tick, res.Rejection, res.Responses)
 	}
 	return res
 }
@@ -74,13 +79,14 @@ func (w *world) apply(r *span, h command.Header, body any) command.Result {
 func (w *world) deliver(m twophase.Message, by base.RequestAttempt, done func(twophase.Response, error)) {
 	switch b := m.Body.(type) {
 	case *twophase.Prewrite:
-		w.order(b.Anchor(), command.KindPrewrite, by, func(*span) any { return b }, func(res command.Result, err error) {
-			if err := res.Outcome(err); err != nil {
-				done(twophase.Response{}, err)
-				return
-			}
-			done(twophase.ResponseOf(res.Responses, nil))
-		})
+		w.order(b.Anchor(), command.KindPrewrite, by, func(*span) any { return b },
+			func(res command.Result, err error) {
+				if err := res.Outcome(err); err != nil {
+					done(twophase.Response{}, err)
+					return
+				}
+				done(twophase.ResponseOf(res.Responses, nil))
+			})
 	case *twophase.Probe:
 		w.order(b.Anchor, command.KindProbe, by, func(*span) any { return b }, func(res command.Result, err error) {
 			done(twophase.ResponseOf(res.Responses, res.Outcome(err)))
@@ -127,7 +133,8 @@ func (w *world) check(c *twophase.Check, left []base.Span, done func(twophase.Re
 		a, errNow := w.query(r, now, c.At)
 		b, errThen := w.query(r, then, c.At)
 		err := cmp.Or(errNow, errThen)
-		if fault.KindOf(err) == fault.Locked && !w.chance(3) && !w.calm { // it has locks itself, so it does not wait for long
+		// it has locks itself, so it does not wait for long
+		if fault.KindOf(err) == fault.Locked && !w.chance(3) && !w.calm {
 			w.fly(func() { w.check(c, left, done) })
 			return
 		}
@@ -177,9 +184,12 @@ func (w *world) disturb() {
 		w.split(r)
 	case n == 6 && w.r.IntN(4) == 0:
 		h.Kind = command.KindSetGCThreshold
-		w.apply(r, h, &command.SetGCThreshold{Span: d.Span, GCThreshold: r.state.Clock - min(r.state.Clock, tick*base.Timestamp(w.r.IntN(20)))})
+		w.apply(r, h, &command.SetGCThreshold{
+			Span: d.Span, GCThreshold: r.state.Clock - min(r.state.Clock, tick*base.Timestamp(w.r.IntN(20))),
+		})
 	case n == 7:
-		h.Kind, h.Time = command.KindSweepAttempts, w.fetch()+tick*base.Timestamp(w.r.IntN(6)) // a range's clock may be ahead
+		// a range's clock may be ahead
+		h.Kind, h.Time = command.KindSweepAttempts, w.fetch()+tick*base.Timestamp(w.r.IntN(6))
 		w.apply(r, h, &twophase.Sweep{})
 	case n < 10:
 		for _, h := range r.book.Older(w.now - 10*tick) {

@@ -25,9 +25,11 @@ var (
 	walkSeed = flag.Uint64("walk", 0, "the first walk; with -walks 1 it is shown step by step")
 )
 
-// A walk plays transactions on a few ranges in a random order of steps, with the real commands and the real machines. Messages get lost,
-// come twice and overtake each other. Coordinators die, clients try again through others, ranges split, restart, get new leaders and lose
-// their history, and a keyspace is deleted. In the end the versions of the keys must explain what each client was told.
+// A walk plays transactions on a few ranges in a random order of steps, with the real commands and
+// the real machines. Messages get lost, come twice and overtake each other. Coordinators die,
+// clients try again through others, ranges split, restart, get new leaders and lose their history,
+// and a keyspace is deleted. In the end the versions of the keys must explain what each client was
+// told.
 func TestWalk(t *testing.T) {
 	broken, count := take(*walkSeed, uint64(*walks))
 	if len(broken) > 0 {
@@ -36,7 +38,8 @@ func TestWalk(t *testing.T) {
 	t.Log(count)
 }
 
-// take takes n walks. It returns the first one that went wrong on each processor, and counts what has happened.
+// take takes n walks. It returns the first one that went wrong on each processor, and counts what
+// has happened.
 func take(first, n uint64) (broken []string, count map[string]int) {
 	next, end := atomic.Uint64{}, first+n
 	next.Store(first)
@@ -52,7 +55,9 @@ func take(first, n uint64) (broken []string, count map[string]int) {
 				if w.walk(); w.bad != "" {
 					next.Store(end) // the others end too
 					mu.Lock()
-					broken = append(broken, fmt.Sprintf("walk %d: %s\n(to see its steps: -run TestWalk -walks 1 -walk %d)\n%s", seed, w.bad, seed, strings.Join(w.steps, "\n")))
+					broken = append(broken,
+						fmt.Sprintf("walk %d: %s\n(to see its steps: -run TestWalk -walks 1 -walk %d)\n%s",
+							seed, w.bad, seed, strings.Join(w.steps, "\n")))
 					mu.Unlock()
 					return
 				}
@@ -125,7 +130,10 @@ func point(k string) base.Span { return points[k[0]] }
 func logical(k string) []byte { return points[k[0]].Start }
 
 func newWorld(seed uint64, count map[string]int) *world {
-	w := &world{r: rand.New(rand.NewPCG(seed, 1)), view: engine.NewMem(engine.MemOptions{}).NewBatch(true), now: base.TimestampAt(1000), count: count}
+	w := &world{
+		r: rand.New(rand.NewPCG(seed, 1)), view: engine.NewMem(engine.MemOptions{}).NewBatch(true),
+		now: base.TimestampAt(1000), count: count,
+	}
 	whole := keys.KeyspaceSpan(base.DefaultKeyspace)
 	cuts := [][]byte{whole.Start, logical("b"), logical("d"), whole.End}
 	if w.r.IntN(2) == 0 {
@@ -141,7 +149,8 @@ func newWorld(seed uint64, count map[string]int) *world {
 
 func (w *world) add(ks base.KeyspaceID, s base.Span) {
 	w.ranges = append(w.ranges, &span{state: &command.State{
-		Descriptor: base.RangeDescriptor{Range: base.RangeID(len(w.ranges) + 2), SpanEpoch: 1, Keyspace: ks, Span: s}, FeatureLevel: command.Level,
+		Descriptor:   base.RangeDescriptor{Range: base.RangeID(len(w.ranges) + 2), SpanEpoch: 1, Keyspace: ks, Span: s},
+		FeatureLevel: command.Level,
 	}})
 }
 
@@ -242,7 +251,9 @@ func (w *world) end() {
 		if r.gone || w.bad != "" {
 			continue
 		}
-		w.apply(r, command.Header{Kind: command.KindSweepAttempts, SpanEpoch: r.state.Descriptor.SpanEpoch, Time: w.now}, &twophase.Sweep{})
+		w.apply(r, command.Header{
+			Kind: command.KindSweepAttempts, SpanEpoch: r.state.Descriptor.SpanEpoch, Time: w.now,
+		}, &twophase.Sweep{})
 		if r.state.Locks != 0 {
 			w.fail("range %d counts %d locks", r.state.Descriptor.Range, r.state.Locks)
 		}

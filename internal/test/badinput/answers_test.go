@@ -77,7 +77,8 @@ func TestKeysAloneCostNoValues(t *testing.T) {
 				t.Errorf("node %d, keys of %s by etcd's API: %v", n.Index, prefix, err)
 			}
 		}
-		last, err := get("large/", etcd.WithPrefix(), etcd.WithSort(etcd.SortByKey, etcd.SortDescend), etcd.WithLimit(1))
+		last, err := get("large/", etcd.WithPrefix(), etcd.WithSort(etcd.SortByKey, etcd.SortDescend),
+			etcd.WithLimit(1))
 		if err != nil || len(last.Kvs) != 1 || string(last.Kvs[0].Key) != "large/9" || len(last.Kvs[0].Value) != 1e6 {
 			t.Errorf("node %d, the last of many: %v", n.Index, err)
 		}

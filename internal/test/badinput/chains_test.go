@@ -37,8 +37,10 @@ func TestBadChainOrders(t *testing.T) {
 		{"remove what is not there", "invalid_argument", "no replica on node 9", "remove|RANGE|9"},
 		{"remove from a range with raft", "invalid_argument", "replicates by raft", "remove|2|1"},
 		{"recover what is well", "invalid_argument", "has all data", "recover|RANGE|--from|1|--accept-data-loss"},
-		{"recover from nowhere", "invalid_argument", "no replica on node 9", "recover|RANGE|--from|9|--accept-data-loss"},
-		{"recover a range with raft", "invalid_argument", "replicates by raft", "recover|2|--from|1|--accept-data-loss"},
+		{"recover from nowhere", "invalid_argument", "no replica on node 9",
+			"recover|RANGE|--from|9|--accept-data-loss"},
+		{"recover a range with raft", "invalid_argument", "replicates by raft",
+			"recover|2|--from|1|--accept-data-loss"},
 		{"discard what is in use", "invalid_argument", "discard orphans only", "discard|RANGE|1|--accept-data-loss"},
 		{"discard from a range with raft", "invalid_argument", "replicates by raft", "discard|2|1|--accept-data-loss"},
 		{"discard nothing", "invalid_argument", "no replica on node 9", "discard|RANGE|9|--accept-data-loss"},
@@ -49,12 +51,16 @@ func TestBadChainOrders(t *testing.T) {
 		})
 	}
 	s.refused(t, exitUsage, "usage", "--from is missing", "", "cluster", "chain", "recover", "3")
-	s.refused(t, exitError, "invalid_argument", "chain reorder", "", "cluster", "transfer-leader", fmt.Sprint(chain.Range), "1")
+	s.refused(t, exitError, "invalid_argument", "chain reorder", "", "cluster", "transfer-leader",
+		fmt.Sprint(chain.Range), "1")
 	for _, replicas := range []string{"10", "4000000000"} {
-		s.refused(t, exitError, "invalid_argument", "use 1 to 9", "", "keyspace", "create", "long", "--protocol", "chain", "--replicas", replicas)
+		s.refused(t, exitError, "invalid_argument", "use 1 to 9", "", "keyspace", "create", "long", "--protocol",
+			"chain", "--replicas", replicas)
 	}
-	s.refused(t, exitError, "invalid_argument", "1 nodes are alive", "", "keyspace", "create", "long", "--protocol", "chain", "--replicas", "2")
-	s.refused(t, exitError, "invalid_argument", "raft or chain", "", "keyspace", "create", "long", "--protocol", "paxos")
+	s.refused(t, exitError, "invalid_argument", "1 nodes are alive", "", "keyspace", "create", "long", "--protocol",
+		"chain", "--replicas", "2")
+	s.refused(t, exitError, "invalid_argument", "raft or chain", "", "keyspace", "create", "long",
+		"--protocol", "paxos")
 	if look(); chain != before {
 		t.Errorf("%v became %v", before, chain)
 	}

@@ -113,7 +113,8 @@ func TestNonsenseFromAPeer(t *testing.T) {
 			continue // this is a valid message
 		}
 		g.Send(1, transport.ClassCalls, wire.Message{Call: &wire.Call{
-			ID: uint64(i), Method: method, Range: base.RangeID(small()), TimeoutMS: uint32(r.IntN(100)), Body: garbage(r),
+			ID: uint64(i), Method: method, Range: base.RangeID(small()), TimeoutMS: uint32(r.IntN(100)),
+			Body: garbage(r),
 		}})
 		term := small()
 		m := &replication.Message{
@@ -127,12 +128,15 @@ func TestNonsenseFromAPeer(t *testing.T) {
 			m.Epoch, m.Body = small(), garbage(r)
 		}
 		if r.IntN(3) == 0 {
-			m.Entries = []base.Entry{{Index: m.Prev.Index + 1, Term: term, Type: base.EntryType(r.IntN(6)), Data: garbage(r)}}
+			m.Entries = []base.Entry{
+				{Index: m.Prev.Index + 1, Term: term, Type: base.EntryType(r.IntN(6)), Data: garbage(r)},
+			}
 		}
 		if r.IntN(5) == 0 {
 			m.Snapshot = &replication.SnapshotMeta{Mark: base.LogMark{Index: small(), Term: small()},
 				Config: replication.Configuration{Epoch: 1, Members: []base.ReplicaDescriptor{
-					{Node: 1, Replica: 1, Role: base.RoleVoter}, {Node: 2, Replica: base.ReplicaID(small()), Role: base.RoleVoter},
+					{Node: 1, Replica: 1, Role: base.RoleVoter},
+					{Node: 2, Replica: base.ReplicaID(small()), Role: base.RoleVoter},
 				}}}
 		}
 		g.Send(1, transport.ClassReplication, wire.Message{Replication: m})
@@ -152,7 +156,8 @@ func received(t *testing.T, n *localcluster.Node) (total float64) {
 	body, _ := io.ReadAll(resp.Body)
 	for line := range strings.Lines(string(body)) {
 		name, value, _ := strings.Cut(strings.TrimSpace(line), "} ")
-		if strings.HasPrefix(name, "almanac_transport_messages_total") && strings.Contains(name, `direction="received"`) {
+		if strings.HasPrefix(name, "almanac_transport_messages_total") &&
+			strings.Contains(name, `direction="received"`) {
 			count, _ := strconv.ParseFloat(value, 64)
 			total += count
 		}

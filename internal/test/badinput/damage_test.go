@@ -146,9 +146,10 @@ func TestDamagedFormat(t *testing.T) {
 		content string
 		kind    fault.Kind
 	}{
-		"newer":   {format(strconv.Itoa(datadir.Format + 1)), fault.Unimplemented},
-		"older":   {format("7"), fault.Unimplemented},
-		"first":   {format(strconv.Itoa(datadir.First)), fault.Corrupt}, // it asks for a conversion of what is no old data
+		"newer": {format(strconv.Itoa(datadir.Format + 1)), fault.Unimplemented},
+		"older": {format("7"), fault.Unimplemented},
+		// it asks for a conversion of what is no old data
+		"first":   {format(strconv.Itoa(datadir.First)), fault.Corrupt},
 		"huge":    {format("99999999999999999999"), fault.Corrupt},
 		"empty":   {"", fault.Corrupt},
 		"cut":     {string(sound[:5]), fault.Corrupt},
@@ -282,7 +283,8 @@ func TestTornLog(t *testing.T) {
 			t.Fatal("the write is not in the log")
 		}
 		clear(b[at-1000:]) // the file was allocated before the write, so a power cut does not shorten it
-		if err := errors.Join(os.WriteFile(path, b, 0o600), os.WriteFile(filepath.Join(crashed, "journal", "HEAD"), head, 0o600)); err != nil {
+		if err := errors.Join(os.WriteFile(path, b, 0o600),
+			os.WriteFile(filepath.Join(crashed, "journal", "HEAD"), head, 0o600)); err != nil {
 			t.Fatal(err)
 		}
 		judge(t, crashed, true)
@@ -316,7 +318,8 @@ func TestDamagedLogAfterACrash(t *testing.T) {
 		t.Run(fmt.Sprint(i), func(t *testing.T) {
 			copied := copyDir(t, crashed)
 			damaged := slices.Clone(b)
-			at := bytes.Index(b, []byte(damageValue(damageKeys*i/8))) // others follow: damage in the last write looks like its interruption
+			// others follow: damage in the last write looks like its interruption
+			at := bytes.Index(b, []byte(damageValue(damageKeys*i/8)))
 			if at < 0 {
 				t.Fatal("the write is not in the log")
 			}

@@ -85,7 +85,8 @@ func ballast(t *testing.T, disk string, left uint64) (release func()) {
 // reserve.
 func onDisks(t *testing.T, nodes int) (c *localcluster.Cluster, disks []string, grow []func(mib int)) {
 	t.Helper()
-	c = processesWithin(t, "256MiB", nodes) // the file of a log is created with the size of a memtable, which is 16 MiB here
+	// the file of a log is created with the size of a memtable, which is 16 MiB here
+	c = processesWithin(t, "256MiB", nodes)
 	for _, n := range c.Nodes {
 		disk, larger := smallDisk(t, 128)
 		n.Dir = disk + "/data"
@@ -129,7 +130,9 @@ func TestDiskWithoutSpaceToSpare(t *testing.T) {
 	s.refused(t, exitError, "disk_full", "free space", "", "event", "publish", "t", "x")
 	s.ok(t, "kv", "del", "needless")
 	unharmed(t, n, s)
-	poll.True(t, "cluster status says so", func() bool { return strings.Contains(s.ok(t, "cluster", "status"), "no space to spare") })
+	poll.True(t, "cluster status says so", func() bool {
+		return strings.Contains(s.ok(t, "cluster", "status"), "no space to spare")
+	})
 	for path, says := range map[string]string{"/healthz": "in reserve", "/metrics": "almanac_node_disk_scarce 1"} {
 		resp, err := http.Get("http://" + n.HTTP + path)
 		if err != nil {
@@ -171,7 +174,8 @@ func TestNodeFillsItsDisk(t *testing.T) {
 	_, _ = rand.Read(value) // cannot be compressed
 	acked := 0
 	var refusal error
-	for tries := 0; tries < 1000 && n.Running() && client.ReasonOf(refusal) != client.ReasonDiskFull; tries++ { // on a slow machine, a write may also take too long
+	// on a slow machine, a write may also take too long
+	for tries := 0; tries < 1000 && n.Running() && client.ReasonOf(refusal) != client.ReasonDiskFull; tries++ {
 		if _, refusal = cl.KV.Put(t.Context(), fmt.Appendf(nil, "key%d", acked), value); refusal == nil {
 			acked++
 		}
@@ -220,7 +224,8 @@ func TestDiskFull(t *testing.T) {
 	if n.Running() {
 		t.Log("the node goes on")
 		n.Kill()
-	} else if log := n.LogTail(1 << 20); !strings.Contains(log, "no space left on device") || !strings.Contains(log, n.Dir) {
+	} else if log := n.LogTail(1 << 20); !strings.Contains(log, "no space left on device") ||
+		!strings.Contains(log, n.Dir) {
 		t.Errorf("the log does not say that the disk is full, and which: %s", n.LogTail(4096))
 	}
 	wantNoTrace(t, n.LogTail(1<<20))
@@ -233,11 +238,15 @@ func TestDiskFull(t *testing.T) {
 		t.Fatal(err)
 	}
 	began := time.Now()
-	poll.True(t, "the start ends well or badly", func() bool { return !n.Running() || time.Since(began) > 2*time.Second })
-	if kv, err := cl.KV.Get(t.Context(), []byte("witness")); err == nil && (kv == nil || string(kv.Value) != "unharmed") {
+	poll.True(t, "the start ends well or badly", func() bool {
+		return !n.Running() || time.Since(began) > 2*time.Second
+	})
+	if kv, err := cl.KV.Get(t.Context(), []byte("witness")); err == nil &&
+		(kv == nil || string(kv.Value) != "unharmed") {
 		t.Error("a wrong value was read")
 	}
-	if log := n.LogTail(2000); !n.Running() && !strings.Contains(log, "disk_full") && !strings.Contains(log, "disk is full") {
+	if log := n.LogTail(2000); !n.Running() && !strings.Contains(log, "disk_full") &&
+		!strings.Contains(log, "disk is full") {
 		t.Errorf("a start on a full disk: %s", log)
 	}
 	wantNoTrace(t, n.LogTail(1<<20))
@@ -293,14 +302,18 @@ func TestOneFullDiskOfThree(t *testing.T) {
 	if out := full.ok(t, "kv", "get", "meanwhile"); !strings.Contains(out, "1") {
 		t.Errorf("through the full node: %s", out)
 	}
-	poll.True(t, "cluster status says so", func() bool { return strings.Contains(s.ok(t, "cluster", "status"), "no space to spare") })
+	poll.True(t, "cluster status says so", func() bool {
+		return strings.Contains(s.ok(t, "cluster", "status"), "no space to spare")
+	})
 	for i, n := range c.Nodes {
 		if !n.Running() {
 			t.Errorf("node %d is gone: %s", i+1, n.LogTail(4096))
 		}
 	}
 	release()
-	poll.True(t, "the node is well again", func() bool { return !strings.Contains(s.ok(t, "cluster", "status"), "no space to spare") })
+	poll.True(t, "the node is well again", func() bool {
+		return !strings.Contains(s.ok(t, "cluster", "status"), "no space to spare")
+	})
 	// The node has the data that was written meanwhile, so another node may fail.
 	c.Nodes[(leader+1)%3].Kill()
 	full.ok(t, "kv", "put", "after", "1")

@@ -36,7 +36,9 @@ func serveEvents(t *testing.T) eventsAPI {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() { _ = conn.Close() })
-	return eventsAPI{almanacv1.NewEventsClient(conn), almanacv1.NewGroupsClient(conn), almanacv1.NewDeadLettersClient(conn)}
+	return eventsAPI{
+		almanacv1.NewEventsClient(conn), almanacv1.NewGroupsClient(conn), almanacv1.NewDeadLettersClient(conn),
+	}
 }
 
 // itemError is the error of one event of a request.
@@ -91,7 +93,9 @@ type badRequest struct {
 func TestPublishesThatCannotBeDone(t *testing.T) {
 	t.Parallel()
 	api := serveEvents(t)
-	for name, c := range map[string]*almanacv1.CreateTopicRequest{"t": {MaxHorizonMs: 3_600_000, MaxEventBytes: 1000}, "keys": {KeyIndex: true}, "full": {}} {
+	for name, c := range map[string]*almanacv1.CreateTopicRequest{
+		"t": {MaxHorizonMs: 3_600_000, MaxEventBytes: 1000}, "keys": {KeyIndex: true}, "full": {},
+	} {
 		c.Name = name
 		if _, err := api.CreateTopic(t.Context(), c); err != nil {
 			t.Fatal(err)
@@ -119,25 +123,41 @@ func TestPublishesThatCannotBeDone(t *testing.T) {
 		{"an empty event", "", "", publish("t", false, &almanacv1.NewEvent{})},
 		{"due before 1970", "invalid_argument", "negative", publish("t", false, &almanacv1.NewEvent{DueMs: -5})},
 		{"a negative delay", "invalid_argument", "negative", publish("t", false, &almanacv1.NewEvent{DelayMs: -5})},
-		{"a due time and a delay", "invalid_argument", "one", publish("t", false, &almanacv1.NewEvent{DelayMs: 5, DueMs: 5})},
-		{"due in nanoseconds", "invalid_argument", "nanoseconds", publish("t", false, &almanacv1.NewEvent{DueMs: 1795226232467000000})},
-		{"due beyond the topic's horizon", "invalid_argument", "3600000", publish("t", false, &almanacv1.NewEvent{DueMs: year})},
-		{"an event above the topic's limit", "too_large", "1000", publish("t", false, &almanacv1.NewEvent{Payload: make([]byte, 1001)})},
-		{"a huge payload", "too_large", "4194304", publish("t", false, &almanacv1.NewEvent{Payload: make([]byte, 4<<20+1)})},
-		{"a long id", "too_large", "1024", publish("t", false, &almanacv1.NewEvent{MessageId: strings.Repeat("i", 1025)})},
-		{"expect_last without a key", "invalid_argument", "ordering_key", publish("keys", false, &almanacv1.NewEvent{ExpectLast: proto.Int64(-1)})},
-		{"expect_last without an index", "invalid_argument", "key_index", publish("t", false, &almanacv1.NewEvent{OrderingKey: []byte("k"), ExpectLast: proto.Int64(-1)})},
-		{"expect_last and replace", "invalid_argument", "exclude", publish("keys", false, &almanacv1.NewEvent{OrderingKey: []byte("k"), MessageId: "m", Replace: true, ExpectLast: proto.Int64(-1)})},
-		{"another event than expected", "conflict", "decide again", publish("keys", false, &almanacv1.NewEvent{OrderingKey: []byte("k"), ExpectLast: proto.Int64(5)})},
-		{"replace without an id", "invalid_argument", "message_id", publish("t", false, &almanacv1.NewEvent{Replace: true})},
-		{"atomic over two partitions", "invalid_argument", "same ordering key", publish("t", true, &almanacv1.NewEvent{MessageId: "a"}, &almanacv1.NewEvent{MessageId: "b"}, &almanacv1.NewEvent{MessageId: "c"})},
-		{"the first event", "", "", publish("full", false, &almanacv1.NewEvent{OrderingKey: []byte("k"), Payload: make([]byte, 100)})},
+		{"a due time and a delay", "invalid_argument", "one",
+			publish("t", false, &almanacv1.NewEvent{DelayMs: 5, DueMs: 5})},
+		{"due in nanoseconds", "invalid_argument", "nanoseconds",
+			publish("t", false, &almanacv1.NewEvent{DueMs: 1795226232467000000})},
+		{"due beyond the topic's horizon", "invalid_argument", "3600000",
+			publish("t", false, &almanacv1.NewEvent{DueMs: year})},
+		{"an event above the topic's limit", "too_large", "1000",
+			publish("t", false, &almanacv1.NewEvent{Payload: make([]byte, 1001)})},
+		{"a huge payload", "too_large", "4194304",
+			publish("t", false, &almanacv1.NewEvent{Payload: make([]byte, 4<<20+1)})},
+		{"a long id", "too_large", "1024",
+			publish("t", false, &almanacv1.NewEvent{MessageId: strings.Repeat("i", 1025)})},
+		{"expect_last without a key", "invalid_argument", "ordering_key",
+			publish("keys", false, &almanacv1.NewEvent{ExpectLast: proto.Int64(-1)})},
+		{"expect_last without an index", "invalid_argument", "key_index",
+			publish("t", false, &almanacv1.NewEvent{OrderingKey: []byte("k"), ExpectLast: proto.Int64(-1)})},
+		{"expect_last and replace", "invalid_argument", "exclude", publish("keys", false,
+			&almanacv1.NewEvent{OrderingKey: []byte("k"), MessageId: "m", Replace: true, ExpectLast: proto.Int64(-1)})},
+		{"another event than expected", "conflict", "decide again",
+			publish("keys", false, &almanacv1.NewEvent{OrderingKey: []byte("k"), ExpectLast: proto.Int64(5)})},
+		{"replace without an id", "invalid_argument", "message_id",
+			publish("t", false, &almanacv1.NewEvent{Replace: true})},
+		{"atomic over two partitions", "invalid_argument", "same ordering key",
+			publish("t", true, &almanacv1.NewEvent{MessageId: "a"}, &almanacv1.NewEvent{MessageId: "b"},
+				&almanacv1.NewEvent{MessageId: "c"})},
+		{"the first event", "", "", publish("full", false,
+			&almanacv1.NewEvent{OrderingKey: []byte("k"), Payload: make([]byte, 100)})},
 		{"a quota below what is there", "", "", quota(80)},
-		{"an event above the quota", "quota_exceeded", "", publish("full", false, &almanacv1.NewEvent{OrderingKey: []byte("k")})},
+		{"an event above the quota", "quota_exceeded", "",
+			publish("full", false, &almanacv1.NewEvent{OrderingKey: []byte("k")})},
 		{"a larger quota", "", "", quota(1 << 20)},
 		{"an event that fits again", "", "", publish("full", false, &almanacv1.NewEvent{OrderingKey: []byte("k")})},
 		{"a dedup window of years", "invalid_argument", "365 days", func(ctx context.Context) error {
-			_, err := api.CreateTopic(ctx, &almanacv1.CreateTopicRequest{Name: "u", DedupWindowMs: proto.Int64(366 * 24 * 3600 * 1000)})
+			_, err := api.CreateTopic(ctx,
+				&almanacv1.CreateTopicRequest{Name: "u", DedupWindowMs: proto.Int64(366 * 24 * 3600 * 1000)})
 			return err
 		}},
 	})
@@ -147,19 +167,24 @@ func TestGroupRequestsThatCannotBeDone(t *testing.T) {
 	t.Parallel()
 	api := serveEvents(t)
 	for _, name := range []string{"t", "other"} {
-		if _, err := api.CreateTopic(t.Context(), &almanacv1.CreateTopicRequest{Name: name, Partitions: 1}); err != nil {
+		if _, err := api.CreateTopic(t.Context(),
+			&almanacv1.CreateTopicRequest{Name: name, Partitions: 1}); err != nil {
 			t.Fatal(err)
 		}
 	}
-	group := func(topic, name string, start *almanacv1.GroupStart, p *almanacv1.GroupPolicy) func(context.Context) error {
+	group := func(
+		topic, name string, start *almanacv1.GroupStart, p *almanacv1.GroupPolicy,
+	) func(context.Context) error {
 		return func(ctx context.Context) error {
-			_, err := api.groups.Create(ctx, &almanacv1.GroupsCreateRequest{Topic: topic, Group: name, Start: start, Policy: p})
+			_, err := api.groups.Create(ctx,
+				&almanacv1.GroupsCreateRequest{Topic: topic, Group: name, Start: start, Policy: p})
 			return err
 		}
 	}
 	reset := func(name string, to *almanacv1.GroupStart, partition *uint32) func(context.Context) error {
 		return func(ctx context.Context) error {
-			_, err := api.groups.Reset(ctx, &almanacv1.GroupsResetRequest{Topic: "t", Group: name, To: to, Partition: partition})
+			_, err := api.groups.Reset(ctx,
+				&almanacv1.GroupsResetRequest{Topic: "t", Group: name, To: to, Partition: partition})
 			return err
 		}
 	}
@@ -171,7 +196,9 @@ func TestGroupRequestsThatCannotBeDone(t *testing.T) {
 	}
 	// The token of one topic, for another.
 	for _, e := range []string{"a", "b"} {
-		if _, err := api.Publish(t.Context(), &almanacv1.PublishRequest{Topic: "other", Events: []*almanacv1.NewEvent{{MessageId: e, DelayMs: 3_600_000}}}); err != nil {
+		if _, err := api.Publish(t.Context(), &almanacv1.PublishRequest{
+			Topic: "other", Events: []*almanacv1.NewEvent{{MessageId: e, DelayMs: 3_600_000}},
+		}); err != nil {
 			t.Fatal(err)
 		}
 	}
@@ -195,7 +222,9 @@ func TestGroupRequestsThatCannotBeDone(t *testing.T) {
 			if err != nil {
 				return err
 			}
-			if err := stream.Send(&almanacv1.SubscribeRequest{Request: &almanacv1.SubscribeRequest_Open{Open: open}}); err != nil {
+			if err := stream.Send(&almanacv1.SubscribeRequest{
+				Request: &almanacv1.SubscribeRequest_Open{Open: open},
+			}); err != nil {
 				return err
 			}
 			_, err = stream.Recv()
@@ -205,20 +234,35 @@ func TestGroupRequestsThatCannotBeDone(t *testing.T) {
 	later := time.Now().Add(24 * time.Hour).UnixMilli()
 	wantAnswers(t, []badRequest{
 		{"a group of no topic", "not_found", "topic create", group("none", "g", nil, nil)},
-		{"no window", "invalid_argument", "window", group("t", "g", nil, &almanacv1.GroupPolicy{Window: proto.Uint32(0)})},
-		{"a large window", "invalid_argument", "1000000", group("t", "g", nil, &almanacv1.GroupPolicy{Window: proto.Uint32(1_000_001)})},
-		{"no retry list", "invalid_argument", "retry", group("t", "g", nil, &almanacv1.GroupPolicy{RetryLimit: proto.Uint32(0)})},
-		{"a large retry list", "invalid_argument", "1000000", group("t", "g", nil, &almanacv1.GroupPolicy{RetryLimit: proto.Uint32(1_000_001)})},
-		{"a start in the future", "invalid_argument", "still to come", group("t", "g", &almanacv1.GroupStart{AtMs: later}, nil)},
+		{"no window", "invalid_argument", "window",
+			group("t", "g", nil, &almanacv1.GroupPolicy{Window: proto.Uint32(0)})},
+		{"a large window", "invalid_argument", "1000000",
+			group("t", "g", nil, &almanacv1.GroupPolicy{Window: proto.Uint32(1_000_001)})},
+		{"no retry list", "invalid_argument", "retry",
+			group("t", "g", nil, &almanacv1.GroupPolicy{RetryLimit: proto.Uint32(0)})},
+		{"a large retry list", "invalid_argument", "1000000",
+			group("t", "g", nil, &almanacv1.GroupPolicy{RetryLimit: proto.Uint32(1_000_001)})},
+		{"a start in the future", "invalid_argument", "still to come",
+			group("t", "g", &almanacv1.GroupStart{AtMs: later}, nil)},
 		{"a group", "", "", group("t", "g", nil, nil)},
 		{"the same again", "already_exists", "group alter", group("t", "g", nil, nil)},
-		{"a reset into the future", "invalid_argument", "still to come", reset("g", &almanacv1.GroupStart{AtMs: later}, nil)},
-		{"a reset to a position above the clock", "invalid_argument", "still to come", reset("g", &almanacv1.GroupStart{Position: &almanacv1.Position{DueMs: later}}, proto.Uint32(0))},
+		{"a reset into the future", "invalid_argument", "still to come",
+			reset("g", &almanacv1.GroupStart{AtMs: later}, nil)},
+		{"a reset to a position above the clock", "invalid_argument", "still to come",
+			reset("g", &almanacv1.GroupStart{Position: &almanacv1.Position{DueMs: later}}, proto.Uint32(0))},
 		{"a reset of no group", "not_found", `"none"`, reset("none", nil, nil)},
-		{"a member with another policy", "invalid_argument", "group alter", subscribe(&almanacv1.SubscribeOpen{Topic: "t", Group: "g", Policy: &almanacv1.GroupPolicy{MaxAttempts: proto.Uint32(9)}})},
-		{"a member with another mode", "invalid_argument", "group alter", subscribe(&almanacv1.SubscribeOpen{Topic: "t", Group: "g", Mode: almanacv1.GroupMode_GROUP_MODE_ORDERED})},
-		{"a redrive of a number that is gone", "", "", redrive(&almanacv1.DeadLetterSelection{Topic: "t", Group: "g", Partition: proto.Uint32(0), Number: proto.Uint64(7)})},
-		{"a redrive for no group", "not_found", `"none"`, redrive(&almanacv1.DeadLetterSelection{Topic: "t", Group: "none"})},
+		{"a member with another policy", "invalid_argument", "group alter",
+			subscribe(&almanacv1.SubscribeOpen{
+				Topic: "t", Group: "g", Policy: &almanacv1.GroupPolicy{MaxAttempts: proto.Uint32(9)},
+			})},
+		{"a member with another mode", "invalid_argument", "group alter",
+			subscribe(&almanacv1.SubscribeOpen{Topic: "t", Group: "g", Mode: almanacv1.GroupMode_GROUP_MODE_ORDERED})},
+		{"a redrive of a number that is gone", "", "",
+			redrive(&almanacv1.DeadLetterSelection{
+				Topic: "t", Group: "g", Partition: proto.Uint32(0), Number: proto.Uint64(7),
+			})},
+		{"a redrive for no group", "not_found", `"none"`,
+			redrive(&almanacv1.DeadLetterSelection{Topic: "t", Group: "none"})},
 		{"a token", "", "", list("other", page.GetToken())},
 		{"a token of another topic", "invalid_argument", "without a token", list("t", page.GetToken())},
 		{"a token of nothing", "invalid_argument", "", list("t", []byte("x"))},

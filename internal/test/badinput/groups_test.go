@@ -31,15 +31,18 @@ func TestGroupsThatCannotBeChanged(t *testing.T) {
 		{"group of no topic", "not_found", "topic create", "group|create|nope|--group|g"},
 		{"start in the future", "invalid_argument", "still to come", "group|create|t|--group|h|--start|" + year},
 		{"start at a position of no partition", "invalid_argument", "has 2", "group|create|t|--group|h|--start|5-1"},
-		{"subscribe from a position of no partition", "invalid_argument", "has 2", "event|subscribe|t|--group|h|--start|5-1"},
+		{"subscribe from a position of no partition", "invalid_argument", "has 2",
+			"event|subscribe|t|--group|h|--start|5-1"},
 		{"reset into the future", "invalid_argument", "still to come", "group|reset|t|--group|g|--to|" + year},
-		{"dry reset into the future", "invalid_argument", "still to come", "group|reset|t|--group|g|--dry-run|--to|" + year},
+		{"dry reset into the future", "invalid_argument", "still to come",
+			"group|reset|t|--group|g|--dry-run|--to|" + year},
 		{"reset to a position of no partition", "invalid_argument", "partition", "group|reset|t|--group|g|--to|5-1"},
 		{"no window", "invalid_argument", "window", "group|alter|t|--group|g|--window|0"},
 		{"large window", "invalid_argument", "1000000", "group|alter|t|--group|g|--window|1000001"},
 		{"no retry list", "invalid_argument", "retry", "group|alter|t|--group|g|--retry-limit|0"},
 		{"large retry list", "invalid_argument", "1000000", "group|alter|t|--group|g|--retry-limit|1000001"},
-		{"another policy", "invalid_argument", "group alter", "event|subscribe|t|--group|g|--max-attempts|3|--timeout|5s"},
+		{"another policy", "invalid_argument", "group alter",
+			"event|subscribe|t|--group|g|--max-attempts|3|--timeout|5s"},
 		{"redrive for no group", "not_found", `"none"`, "dlq|redrive|t|--group|none"},
 		{"redrive of a deleted topic", "not_found", `"gone"`, "dlq|redrive|gone|--group|g"},
 		{"no dead letter", "not_found", "no dead letter 3", "dlq|show|t|--group|g|--partition|0|--number|3"},
@@ -99,19 +102,27 @@ func TestMembersThatDoNotBehave(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	send(&almanacv1.SubscribeRequest{Request: &almanacv1.SubscribeRequest_Open{Open: &almanacv1.SubscribeOpen{Topic: "t", Group: "g"}}})
+	send(&almanacv1.SubscribeRequest{
+		Request: &almanacv1.SubscribeRequest_Open{Open: &almanacv1.SubscribeOpen{Topic: "t", Group: "g"}},
+	})
 	next() // opened; without credits nothing else comes until there are some
-	send(&almanacv1.SubscribeRequest{Request: &almanacv1.SubscribeRequest_Credit{Credit: &almanacv1.SubscribeCredit{Credits: 5}}})
+	send(&almanacv1.SubscribeRequest{
+		Request: &almanacv1.SubscribeRequest_Credit{Credit: &almanacv1.SubscribeCredit{Credits: 5}},
+	})
 	d := next().GetDeliveries().GetEvents()[0]
 	here, none := []*almanacv1.Position{d.GetPosition()}, []*almanacv1.Position{{DueMs: 1, Sequence: 99}}
 	ack := func(a *almanacv1.Ack) []almanacv1.AckOutcome {
 		t.Helper()
-		send(&almanacv1.SubscribeRequest{Request: &almanacv1.SubscribeRequest_Acks{Acks: &almanacv1.SubscribeAcks{Acks: []*almanacv1.Ack{a}}}})
+		send(&almanacv1.SubscribeRequest{
+			Request: &almanacv1.SubscribeRequest_Acks{Acks: &almanacv1.SubscribeAcks{Acks: []*almanacv1.Ack{a}}},
+		})
 		return next().GetAckResults().GetResults()[0].GetOutcomes()
 	}
 	nack := func(a *almanacv1.Nack) *almanacv1.AckResult {
 		t.Helper()
-		send(&almanacv1.SubscribeRequest{Request: &almanacv1.SubscribeRequest_Nacks{Nacks: &almanacv1.SubscribeNacks{Nacks: []*almanacv1.Nack{a}}}})
+		send(&almanacv1.SubscribeRequest{
+			Request: &almanacv1.SubscribeRequest_Nacks{Nacks: &almanacv1.SubscribeNacks{Nacks: []*almanacv1.Nack{a}}},
+		})
 		return next().GetAckResults().GetResults()[0]
 	}
 	for _, test := range []struct {
@@ -135,14 +146,21 @@ func TestMembersThatDoNotBehave(t *testing.T) {
 			t.Errorf("%s is answered %v, want %v", what, got, want)
 		}
 	}
-	wantOutcome("an ack of nothing", ack(&almanacv1.Ack{Positions: []*almanacv1.Position{{DueMs: 1 << 50}}}), almanacv1.AckOutcome_ACK_OUTCOME_NOT_FOUND)
+	wantOutcome("an ack of nothing", ack(&almanacv1.Ack{Positions: []*almanacv1.Position{{DueMs: 1 << 50}}}),
+		almanacv1.AckOutcome_ACK_OUTCOME_NOT_FOUND)
 	wantOutcome("an ack up to nothing", ack(&almanacv1.Ack{UpTo: none[0]}), almanacv1.AckOutcome_ACK_OUTCOME_NOT_FOUND)
-	wantOutcome("a nack of what is not there", nack(&almanacv1.Nack{Positions: none, Attempts: []uint32{1}}).GetOutcomes(), almanacv1.AckOutcome_ACK_OUTCOME_NOT_FOUND)
-	wantOutcome("an ack of another generation", ack(&almanacv1.Ack{Positions: here, Generation: 7}), almanacv1.AckOutcome_ACK_OUTCOME_EXPIRED)
-	send(&almanacv1.SubscribeRequest{Request: &almanacv1.SubscribeRequest_Extend{Extend: &almanacv1.SubscribeExtend{Positions: none, ByMs: 5}}}) // does nothing
+	wantOutcome("a nack of what is not there", nack(&almanacv1.Nack{Positions: none, Attempts: []uint32{1}}).
+		GetOutcomes(), almanacv1.AckOutcome_ACK_OUTCOME_NOT_FOUND)
+	wantOutcome("an ack of another generation", ack(&almanacv1.Ack{Positions: here, Generation: 7}),
+		almanacv1.AckOutcome_ACK_OUTCOME_EXPIRED)
+	// does nothing
+	send(&almanacv1.SubscribeRequest{
+		Request: &almanacv1.SubscribeRequest_Extend{Extend: &almanacv1.SubscribeExtend{Positions: none, ByMs: 5}},
+	})
 	wantOutcome("an ack", ack(&almanacv1.Ack{Positions: here}), almanacv1.AckOutcome_ACK_OUTCOME_DONE)
 	wantOutcome("a second ack", ack(&almanacv1.Ack{Positions: here}), almanacv1.AckOutcome_ACK_OUTCOME_ALREADY)
-	wantOutcome("a nack after it", nack(&almanacv1.Nack{Positions: here, Attempts: []uint32{1}}).GetOutcomes(), almanacv1.AckOutcome_ACK_OUTCOME_ALREADY)
+	wantOutcome("a nack after it", nack(&almanacv1.Nack{Positions: here, Attempts: []uint32{1}}).GetOutcomes(),
+		almanacv1.AckOutcome_ACK_OUTCOME_ALREADY)
 
 	s.ok(t, "topic", "delete", "t", "--yes")
 	for err == nil {

@@ -70,7 +70,8 @@ func (s shell) run(t *testing.T, in string, args ...string) outcome {
 	return o
 }
 
-// try does the same as run, on any goroutine. It returns an error if the command did not end by itself.
+// try does the same as run, on any goroutine. It returns an error if the command did not end by
+// itself.
 func (s shell) try(t *testing.T, in string, args ...string) (outcome, error) {
 	t.Helper()
 	path, err := binary()

@@ -88,7 +88,8 @@ func meanwhile(t *testing.T, n *localcluster.Node) (check func()) {
 		t.Helper()
 		at := puts.Load()
 		grew := rss(t, n) - before
-		for deadline := time.Now().Add(2 * time.Minute); (puts.Load() < at+2 || grew > hostileGrowth) && time.Now().Before(deadline) && !t.Failed(); {
+		for deadline := time.Now().Add(2 * time.Minute); (puts.Load() < at+2 || grew > hostileGrowth) &&
+			time.Now().Before(deadline) && !t.Failed(); {
 			<-time.After(100 * time.Millisecond)
 			grew = rss(t, n) - before
 		}
@@ -100,7 +101,8 @@ func meanwhile(t *testing.T, n *localcluster.Node) (check func()) {
 		if grew > hostileGrowth {
 			t.Errorf("the node grew by %d MiB", grew>>20)
 		}
-		t.Logf("%d puts meanwhile, the slowest took %v; the node grew by %d MiB", puts.Load(), slowest.Round(time.Millisecond), grew>>20)
+		t.Logf("%d puts meanwhile, the slowest took %v; the node grew by %d MiB",
+			puts.Load(), slowest.Round(time.Millisecond), grew>>20)
 	}
 }
 
@@ -148,7 +150,8 @@ func TestSilentConnections(t *testing.T) {
 			}
 			_ = c.Close()
 		}
-		t.Logf("%d connections to %s were closed %v after the last was made", each, address, time.Since(began).Round(time.Millisecond))
+		t.Logf("%d connections to %s were closed %v after the last was made",
+			each, address, time.Since(began).Round(time.Millisecond))
 	}
 	check()
 	wantLogged(t, n, "they sent nothing, or there were too many")
@@ -187,7 +190,8 @@ func (r *rawHTTP2) begin(id uint32, method string, more ...hpack.HeaderField) er
 	r.headers.Reset()
 	for _, f := range append([]hpack.HeaderField{
 		{Name: ":method", Value: "POST"}, {Name: ":scheme", Value: "http"}, {Name: ":path", Value: method},
-		{Name: ":authority", Value: "x"}, {Name: "content-type", Value: "application/grpc"}, {Name: "te", Value: "trailers"},
+		{Name: ":authority", Value: "x"}, {Name: "content-type", Value: "application/grpc"},
+		{Name: "te", Value: "trailers"},
 	}, more...) {
 		if err := r.encoder.WriteField(f); err != nil {
 			return err
@@ -199,7 +203,9 @@ func (r *rawHTTP2) begin(id uint32, method string, more ...hpack.HeaderField) er
 		block = block[len(part):]
 		var err error
 		if first {
-			err = r.WriteHeaders(http2.HeadersFrameParam{StreamID: id, BlockFragment: part, EndHeaders: len(block) == 0})
+			err = r.WriteHeaders(http2.HeadersFrameParam{
+				StreamID: id, BlockFragment: part, EndHeaders: len(block) == 0,
+			})
 		} else {
 			err = r.WriteContinuation(id, len(block) == 0, part)
 		}
@@ -264,7 +270,8 @@ func TestHugeHeaders(t *testing.T) {
 			{Name: "x", Value: strings.Repeat("y", 4<<20)}, {Name: strings.Repeat("x", 1<<20), Value: "y"},
 		} {
 			c := dialHTTP2(t, address)
-			go func() { _ = c.begin(1, almanacv1.KV_Put_FullMethodName, field) }() // returns when the node reads no more
+			// returns when the node reads no more
+			go func() { _ = c.begin(1, almanacv1.KV_Put_FullMethodName, field) }()
 			for refused := false; !refused; {
 				f, err := c.ReadFrame()
 				switch f := f.(type) {
@@ -308,7 +315,9 @@ func TestMessageAboveTheLimit(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer conn.Close()
-	for _, method := range []string{almanacv1.KV_Put_FullMethodName, almanacv1.KV_Stream_FullMethodName, almanacv1.Events_Publish_FullMethodName} {
+	for _, method := range []string{
+		almanacv1.KV_Put_FullMethodName, almanacv1.KV_Stream_FullMethodName, almanacv1.Events_Publish_FullMethodName,
+	} {
 		ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 		err := call(ctx, conn, method, make([]byte, 33<<20))
 		cancel()

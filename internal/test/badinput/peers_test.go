@@ -34,7 +34,8 @@ func greeting(version byte, cluster []byte) []byte {
 // post returns a peer's request over HTTP that begins with greeting's bytes as its handshake.
 func post(path string, greeting []byte) []byte {
 	handshake := base64.StdEncoding.EncodeToString(greeting[len(transport.Preface):])
-	return fmt.Appendf(nil, "POST %s HTTP/1.1\r\nHost: x\r\nAlmanac-Peer: %s\r\nTransfer-Encoding: chunked\r\n\r\n", path, handshake)
+	return fmt.Appendf(nil, "POST %s HTTP/1.1\r\nHost: x\r\nAlmanac-Peer: %s\r\nTransfer-Encoding: chunked\r\n\r\n",
+		path, handshake)
 }
 
 // Some connections begin like those of a peer and then send garbage. The node closes them and
@@ -78,19 +79,26 @@ func TestPeersThatDoNotBehave(t *testing.T) {
 		what, says string
 		b          []byte
 	}{
-		{"garbage after the preface", "failed its checksum", append([]byte(transport.Preface), append([]byte{version}, make([]byte, 30)...)...)},
+		{"garbage after the preface", "failed its checksum",
+			append([]byte(transport.Preface), append([]byte{version}, make([]byte, 30)...)...)},
 		{"another cluster", "belongs to cluster", greeting(version, make([]byte, 16))},
 		{"an older version", fmt.Sprint("speaks peer protocol ", version-1), greeting(version-1, cluster)},
 		{"a newer version", fmt.Sprint("speaks peer protocol ", version+1), greeting(version+1, cluster)},
 		{"half a handshake", "sent no handshake within", good[:20]},
-		{"a frame of 4 GiB", "a frame of 4294967295 bytes is announced", append(good[:len(good):len(good)], 0xff, 0xff, 0xff, 0xff)},
-		{"a damaged frame", "broke a peer's connection", append(good[:len(good):len(good)], 0, 0, 0, 8, 1, 2, 3, 4, 5, 6, 7, 8)},
+		{"a frame of 4 GiB", "a frame of 4294967295 bytes is announced",
+			append(good[:len(good):len(good)], 0xff, 0xff, 0xff, 0xff)},
+		{"a damaged frame", "broke a peer's connection",
+			append(good[:len(good):len(good)], 0, 0, 0, 8, 1, 2, 3, 4, 5, 6, 7, 8)},
 		{"a request that is none", "does not parse", []byte("POST it\r\n\r\n")},
-		{"a request without an end", "does not parse", append([]byte("POST / HTTP/1.1\r\nCookie: "), bytes.Repeat([]byte("x"), 20<<10)...)},
+		{"a request without an end", "does not parse",
+			append([]byte("POST / HTTP/1.1\r\nCookie: "), bytes.Repeat([]byte("x"), 20<<10)...)},
 		{"a client's request", "no valid header Almanac-Peer", []byte("POST /v1/kv HTTP/1.1\r\nHost: x\r\n\r\n")},
-		{"a request for another class", `is for \"/almanac.peer.v1/messages/bulk\"`, post("/almanac.peer.v1/messages/bulk", good)},
-		{"a request of a newer version", fmt.Sprint("speaks peer protocol ", version+1), post(replication, greeting(version+1, cluster))},
-		{"a damaged frame over HTTP", "broke a peer's connection", append(post(replication, good), "c\r\n\x00\x00\x00\x0812345678\r\n"...)},
+		{"a request for another class", `is for \"/almanac.peer.v1/messages/bulk\"`,
+			post("/almanac.peer.v1/messages/bulk", good)},
+		{"a request of a newer version", fmt.Sprint("speaks peer protocol ", version+1),
+			post(replication, greeting(version+1, cluster))},
+		{"a damaged frame over HTTP", "broke a peer's connection",
+			append(post(replication, good), "c\r\n\x00\x00\x00\x0812345678\r\n"...)},
 	} {
 		conn := say(c.b)
 		closed(c.what, conn)

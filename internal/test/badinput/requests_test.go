@@ -37,7 +37,8 @@ func TestRequestsAboveTheLimits(t *testing.T) {
 	t.Parallel()
 	n, s := single(t)
 	c := connect(t, client.Options{}, n.Address)
-	if _, err := c.Events.CreateTopic(t.Context(), "t", client.TopicOptions{IfNotExists: true, Partitions: 2}); err != nil {
+	if _, err := c.Events.CreateTopic(t.Context(), "t",
+		client.TopicOptions{IfNotExists: true, Partitions: 2}); err != nil {
 		t.Fatal(err)
 	}
 	_, err := c.KV.Put(t.Context(), []byte("k"), make([]byte, 16<<20))
@@ -90,7 +91,8 @@ func TestHTTPRequestsAboveTheLimits(t *testing.T) {
 		{"a larger value", "k", 16 << 20, 413, "16777216"},
 		{"a larger body", "k", 40 << 20, 413, "16777216"},
 	} {
-		r, err := http.NewRequestWithContext(t.Context(), http.MethodPut, "http://"+n.HTTP+"/v1/kv/default/"+tt.key, bytes.NewReader(make([]byte, tt.value)))
+		r, err := http.NewRequestWithContext(t.Context(), http.MethodPut, "http://"+n.HTTP+"/v1/kv/default/"+tt.key,
+			bytes.NewReader(make([]byte, tt.value)))
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -156,16 +158,25 @@ func (raw) Unmarshal(data mem.BufferSlice, v any) error {
 }
 
 var methods = []string{
-	"/almanac.v1.KV/Get", "/almanac.v1.KV/Range", "/almanac.v1.KV/Put", "/almanac.v1.KV/Delete", "/almanac.v1.KV/Txn", "/almanac.v1.KV/Stream",
-	"/almanac.v1.Events/CreateTopic", "/almanac.v1.Events/DeleteTopic", "/almanac.v1.Events/Publish", "/almanac.v1.Events/Subscribe",
-	"/almanac.v1.Events/AlterTopic", "/almanac.v1.Events/Get", "/almanac.v1.Events/List", "/almanac.v1.Events/Count", "/almanac.v1.Events/Cancel",
-	"/almanac.v1.Events/CancelWhere", "/almanac.v1.Events/Reschedule", "/almanac.v1.Events/Replay", "/almanac.v1.Events/Receive", "/almanac.v1.Events/Settle",
-	"/almanac.v1.Groups/Create", "/almanac.v1.Groups/Alter", "/almanac.v1.Groups/List", "/almanac.v1.Groups/Describe", "/almanac.v1.Groups/Reset",
-	"/almanac.v1.Groups/Delete", "/almanac.v1.DeadLetters/List", "/almanac.v1.DeadLetters/Get", "/almanac.v1.DeadLetters/Redrive", "/almanac.v1.DeadLetters/Purge",
-	"/almanac.v1.Keyspaces/Create", "/almanac.v1.Keyspaces/Alter", "/almanac.v1.Keyspaces/Delete", "/almanac.v1.Keyspaces/Compact",
+	"/almanac.v1.KV/Get", "/almanac.v1.KV/Range", "/almanac.v1.KV/Put", "/almanac.v1.KV/Delete", "/almanac.v1.KV/Txn",
+	"/almanac.v1.KV/Stream",
+	"/almanac.v1.Events/CreateTopic", "/almanac.v1.Events/DeleteTopic", "/almanac.v1.Events/Publish",
+	"/almanac.v1.Events/Subscribe",
+	"/almanac.v1.Events/AlterTopic", "/almanac.v1.Events/Get", "/almanac.v1.Events/List", "/almanac.v1.Events/Count",
+	"/almanac.v1.Events/Cancel",
+	"/almanac.v1.Events/CancelWhere", "/almanac.v1.Events/Reschedule", "/almanac.v1.Events/Replay",
+	"/almanac.v1.Events/Receive", "/almanac.v1.Events/Settle",
+	"/almanac.v1.Groups/Create", "/almanac.v1.Groups/Alter", "/almanac.v1.Groups/List", "/almanac.v1.Groups/Describe",
+	"/almanac.v1.Groups/Reset",
+	"/almanac.v1.Groups/Delete", "/almanac.v1.DeadLetters/List", "/almanac.v1.DeadLetters/Get",
+	"/almanac.v1.DeadLetters/Redrive", "/almanac.v1.DeadLetters/Purge",
+	"/almanac.v1.Keyspaces/Create", "/almanac.v1.Keyspaces/Alter", "/almanac.v1.Keyspaces/Delete",
+	"/almanac.v1.Keyspaces/Compact",
 	"/almanac.v1.Cluster/Status", "/almanac.v1.Cluster/Nodes", "/almanac.v1.Cluster/Ranges",
-	"/etcdserverpb.KV/Range", "/etcdserverpb.KV/Put", "/etcdserverpb.KV/DeleteRange", "/etcdserverpb.KV/Txn", "/etcdserverpb.KV/Compact",
-	"/etcdserverpb.Watch/Watch", "/etcdserverpb.Lease/LeaseGrant", "/etcdserverpb.Lease/LeaseKeepAlive", "/etcdserverpb.Maintenance/Status",
+	"/etcdserverpb.KV/Range", "/etcdserverpb.KV/Put", "/etcdserverpb.KV/DeleteRange", "/etcdserverpb.KV/Txn",
+	"/etcdserverpb.KV/Compact",
+	"/etcdserverpb.Watch/Watch", "/etcdserverpb.Lease/LeaseGrant", "/etcdserverpb.Lease/LeaseKeepAlive",
+	"/etcdserverpb.Maintenance/Status",
 	"/etcdserverpb.Maintenance/Snapshot", "/etcdserverpb.Cluster/MemberList", "/etcdserverpb.Auth/AuthEnable",
 	"/almanac.peer.v1.Peer/Stream", "/almanac.peer.v1.Formation/Describe", "/almanac.peer.v1.Formation/Init",
 	"/almanac.peer.v1.Formation/Offer", "/almanac.peer.v1.Formation/Register",
@@ -187,7 +198,8 @@ func garbage(r *rand.Rand) []byte {
 // call sends one message and half-closes the stream. There must be an answer, but its content
 // does not matter.
 func call(ctx context.Context, conn *grpc.ClientConn, method string, body []byte) error {
-	s, err := conn.NewStream(ctx, &grpc.StreamDesc{ClientStreams: true, ServerStreams: true}, method, grpc.ForceCodecV2(raw{}))
+	s, err := conn.NewStream(ctx, &grpc.StreamDesc{ClientStreams: true, ServerStreams: true}, method,
+		grpc.ForceCodecV2(raw{}))
 	if err != nil {
 		return err
 	}
@@ -215,14 +227,16 @@ func TestGarbageInRequests(t *testing.T) {
 			for range 30 {
 				ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 				err := call(ctx, conn, method, garbage(r))
-				if status.Code(err) == codes.DeadlineExceeded && ctx.Err() != nil && !strings.HasSuffix(method, "Subscribe") {
+				if status.Code(err) == codes.DeadlineExceeded &&
+					ctx.Err() != nil && !strings.HasSuffix(method, "Subscribe") {
 					t.Errorf("%s hangs", method)
 				}
 				cancel()
 			}
 		}
 		ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
-		if err := call(ctx, conn, "/no.such.Service/Method", nil); status.Code(err) != codes.Unimplemented || !strings.Contains(err.Error(), port.says) {
+		if err := call(ctx, conn, "/no.such.Service/Method", nil); status.Code(err) != codes.Unimplemented ||
+			!strings.Contains(err.Error(), port.says) {
 			t.Errorf("an unknown method: %v", err)
 		}
 		cancel()
@@ -296,7 +310,8 @@ func TestEtcdOnAWaitingNode(t *testing.T) {
 			}
 		}
 		cancel()
-		if status.Code(err) != codes.Unavailable || !strings.Contains(err.Error(), "almanac init --endpoints "+n.Address) {
+		if status.Code(err) != codes.Unavailable ||
+			!strings.Contains(err.Error(), "almanac init --endpoints "+n.Address) {
 			t.Errorf("%s: %v", method, err)
 		}
 	}

@@ -74,7 +74,8 @@ const largeValue = 16 << 10
 // fill writes 50 keys and publishes events, all of 16 KiB.
 func fill(t *testing.T, c *client.Client, events int) {
 	t.Helper()
-	if _, err := c.Events.CreateTopic(t.Context(), "t", client.TopicOptions{IfNotExists: true, Partitions: 1}); err != nil {
+	if _, err := c.Events.CreateTopic(t.Context(), "t",
+		client.TopicOptions{IfNotExists: true, Partitions: 1}); err != nil {
 		t.Fatal(err)
 	}
 	batch := make([]client.NewEvent, 100)
@@ -126,9 +127,10 @@ func rangesUnread(t *testing.T, conn *grpc.ClientConn) almanacv1.KV_StreamClient
 	}
 	go func() { // ends when the node reads no more
 		for id := uint64(1); ; id++ {
-			if stream.Send(&almanacv1.StreamRequest{Calls: []*almanacv1.StreamCall{{Id: id, Request: &almanacv1.StreamCall_Range{
-				Range: &almanacv1.RangeRequest{Key: []byte("large/"), Prefix: true},
-			}}}}) != nil {
+			if stream.Send(
+				&almanacv1.StreamRequest{Calls: []*almanacv1.StreamCall{{Id: id, Request: &almanacv1.StreamCall_Range{
+					Range: &almanacv1.RangeRequest{Key: []byte("large/"), Prefix: true},
+				}}}}) != nil {
 				return
 			}
 		}
@@ -177,7 +179,9 @@ func TestUnreadStreamsAreClosed(t *testing.T) {
 	fill(t, connect(t, client.Options{}, n.Address()), 200)
 	conn := plain(t, n.Address())
 	sub := subscribeUnread(t, conn, "unread")
-	poll.True(t, "the subscription's end", func() bool { return l.has("it took nothing of a stream") && l.has("closed=1") })
+	poll.True(t, "the subscription's end", func() bool {
+		return l.has("it took nothing of a stream") && l.has("closed=1")
+	})
 	stream := rangesUnread(t, plain(t, n.Address()))
 	poll.True(t, "the KV stream's end", func() bool { return l.has("closed=2") && l.has("address=127.0.0.1:") })
 	drained := make(chan error, 2)

@@ -1,6 +1,7 @@
-// Package bank loads a real cluster with transactions: transfers between accounts in several keyspaces and ranges, and orders, each a
-// key with an event. Afterwards it judges, by what the cluster has, whether each of them was done as a whole or not at all. It keeps what
-// clients were told, and knows nothing of faults. Only tests use it.
+// Package bank loads a real cluster with transactions: transfers between accounts in several
+// keyspaces and ranges, and orders, each a key with an event. Afterwards it judges, by what the
+// cluster has, whether each of them was done as a whole or not at all. It keeps what clients were
+// told, and knows nothing of faults. Only tests use it.
 package bank
 
 import (
@@ -31,7 +32,8 @@ const (
 
 	// longest is how long a client waits for a transaction. Then the outcome may be unknown.
 	longest = 5 * time.Second
-	// late is how long after its begin a transaction may still be done without its client: nodes refuse to prepare older ones.
+	// late is how long after its begin a transaction may still be done without its client: nodes
+	// refuse to prepare older ones.
 	late = 12 * time.Second
 )
 
@@ -71,12 +73,21 @@ type Bank struct {
 // Open creates the accounts, and a topic for the events of orders.
 func Open(t *testing.T, c *client.Client, topic string) *Bank {
 	t.Helper()
-	b := &Bank{topic: topic, transfers: map[string]outcome{}, orders: map[string]outcome{}, cancelled: map[string]outcome{}, failures: map[string]int{}}
+	b := &Bank{
+		topic:     topic,
+		transfers: map[string]outcome{},
+		orders:    map[string]outcome{},
+		cancelled: map[string]outcome{},
+		failures:  map[string]int{},
+	}
 	ctx := poll.Context(t, 30*time.Second)
 	half := account(accounts / 2).key()
 	_, err := c.Events.CreateTopic(ctx, topic, client.TopicOptions{Partitions: 4, Protocol: *proctest.Protocol})
 	_, failed := c.Keyspaces.Create(ctx, &almanacv1.KeyspacesCreateRequest{
-		Name: keyspaces[1], Protocol: *proctest.Protocol, SplitAt: [][]byte{half, []byte(orderPrefix)}, HistoryMs: new(int64(0)),
+		Name:      keyspaces[1],
+		Protocol:  *proctest.Protocol,
+		SplitAt:   [][]byte{half, []byte(orderPrefix)},
+		HistoryMs: new(int64(0)),
 	})
 	_, kept := c.Keyspaces.Alter(ctx, &almanacv1.KeyspacesAlterRequest{Name: keyspaces[0], HistoryMs: new(int64(0))})
 	_, split := c.Cluster.Split(ctx, &almanacv1.SplitRequest{Keyspace: keyspaces[0], Key: half})
@@ -170,7 +181,8 @@ func transfer(ctx context.Context, c *client.Client, name string) (uint64, error
 	})
 }
 
-// order makes a key and an event. If it is impossible, the transaction also cancels an event that does not exist, and must be refused.
+// order makes a key and an event. If it is impossible, the transaction also cancels an event that
+// does not exist, and must be refused.
 func (b *Bank) order(ctx context.Context, c *client.Client, e client.NewEvent, impossible bool) (uint64, error) {
 	return update(ctx, c, func(_ context.Context, tx *client.Tx) error {
 		if impossible {
@@ -181,7 +193,8 @@ func (b *Bank) order(ctx context.Context, c *client.Client, e client.NewEvent, i
 	})
 }
 
-// takeBack deletes an order and cancels its event. If the event is due already, the transaction is refused.
+// takeBack deletes an order and cancels its event. If the event is due already, the transaction is
+// refused.
 func (b *Bank) takeBack(ctx context.Context, c *client.Client, name string) (uint64, error) {
 	return update(ctx, c, func(ctx context.Context, tx *client.Tx) error {
 		_ = tx.Cancel(b.topic, client.EventRef{MessageID: name})
@@ -235,7 +248,8 @@ func (b *Bank) sum(ctx context.Context, c *client.Client) error {
 	}
 	total, number := 0, 0
 	for _, keyspace := range keyspaces {
-		for kv, err := range c.WithKeyspace(keyspace).Scan(ctx, client.Prefix([]byte(accountPrefix)), client.ScanOptions{Revision: revision}) {
+		for kv, err := range c.WithKeyspace(keyspace).Scan(ctx, client.Prefix([]byte(accountPrefix)),
+			client.ScanOptions{Revision: revision}) {
 			if err != nil {
 				return err
 			}
@@ -250,7 +264,8 @@ func (b *Bank) sum(ctx context.Context, c *client.Client) error {
 	if total != accounts*opening || number != accounts {
 		b.mu.Lock()
 		defer b.mu.Unlock()
-		b.wrong = append(b.wrong, fmt.Sprintf("at revision %d, %d accounts have %d, not %d", revision, number, total, accounts*opening))
+		b.wrong = append(b.wrong, fmt.Sprintf("at revision %d, %d accounts have %d, not %d",
+			revision, number, total, accounts*opening))
 	}
 	return nil
 }
@@ -267,6 +282,8 @@ func (b *Bank) String() string {
 			}
 		}
 	}
-	return fmt.Sprintf("%d transactions committed (%d transfers, %d orders, %d cancels were tried), %d refused, %d of unknown outcome; %d sums; failures: %v",
-		b.committed.Load(), len(b.transfers), len(b.orders), len(b.cancelled), b.refused.Load(), unknown, b.sums.Load(), b.failures)
+	return fmt.Sprintf("%d transactions committed (%d transfers, %d orders, %d cancels were tried), %d refused, %d "+
+		"of unknown outcome; %d sums; failures: %v",
+		b.committed.Load(), len(b.transfers), len(b.orders), len(b.cancelled), b.refused.Load(), unknown, b.sums.Load(),
+		b.failures)
 }

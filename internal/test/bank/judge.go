@@ -23,7 +23,8 @@ type change struct {
 	by       string // the transfer that wrote it
 }
 
-// Judge waits until no transaction is under way, and returns what is wrong. Call it when all clients have ended and the nodes run.
+// Judge waits until no transaction is under way, and returns what is wrong. Call it when all
+// clients have ended and the nodes run.
 func (b *Bank) Judge(t *testing.T, c *client.Client) []string {
 	t.Helper()
 	b.mu.Lock()
@@ -76,7 +77,8 @@ func history(ctx context.Context, c *client.Client) (all []change, err error) {
 // found returns the names of orders, by the revision of their keys, and how many events each has.
 func (b *Bank) found(ctx context.Context, c *client.Client) (keys map[string]uint64, events map[string]int, _ error) {
 	keys, events = map[string]uint64{}, map[string]int{}
-	for kv, err := range c.WithKeyspace(keyspaces[1]).Scan(ctx, client.Prefix([]byte(orderPrefix)), client.ScanOptions{}) {
+	for kv, err := range c.WithKeyspace(keyspaces[1]).Scan(ctx, client.Prefix([]byte(orderPrefix)),
+		client.ScanOptions{}) {
 		if err != nil {
 			return nil, nil, err
 		}
@@ -93,8 +95,9 @@ func (b *Bank) found(ctx context.Context, c *client.Client) (keys map[string]uin
 	return keys, events, nil
 }
 
-// judgeTransfers replays all changes of accounts. After each revision they must have the same sum, and each transfer must have changed two
-// accounts at one revision, the one that its client was told.
+// judgeTransfers replays all changes of accounts. After each revision they must have the same sum,
+// and each transfer must have changed two accounts at one revision, the one that its client was
+// told.
 func judgeTransfers(changes []change, told map[string]outcome) (wrong []string) {
 	slices.SortFunc(changes, func(a, b change) int {
 		return cmp.Or(cmp.Compare(a.revision, b.revision), cmp.Compare(a.account, b.account))
@@ -107,26 +110,32 @@ func judgeTransfers(changes []change, told map[string]outcome) (wrong []string) 
 			total += x.balance - balances[x.account]
 			balances[x.account] = x.balance
 			if x.by != at.by {
-				wrong = append(wrong, fmt.Sprintf("revision %d is one of the transfers %s and %s", x.revision, at.by, x.by))
+				wrong = append(wrong, fmt.Sprintf("revision %d is one of the transfers %s and %s",
+					x.revision, at.by, x.by))
 			}
 		}
 		if total != accounts*opening {
-			wrong = append(wrong, fmt.Sprintf("after revision %d, transfer %s, the accounts have %d, not %d: %+v", at.revision, at.by, total, accounts*opening, changes[:n]))
+			wrong = append(wrong, fmt.Sprintf("after revision %d, transfer %s, the accounts have %d, not %d: %+v",
+				at.revision, at.by, total, accounts*opening, changes[:n]))
 			total = accounts * opening // so that what follows is judged by itself
 		}
 		if before, twice := done[at.by]; twice {
-			wrong = append(wrong, fmt.Sprintf("transfer %s was done twice, at revisions %d and %d", at.by, before, at.revision))
+			wrong = append(wrong, fmt.Sprintf("transfer %s was done twice, at revisions %d and %d",
+				at.by, before, at.revision))
 		}
 		if o, known := told[at.by]; !known && at.by != opened {
 			wrong = append(wrong, fmt.Sprintf("nobody began the transfer %s", at.by))
 		} else if known && !o.unknown && o.revision != at.revision {
-			wrong = append(wrong, fmt.Sprintf("transfer %s was done at revision %d, and its client was told %d (0: not done)", at.by, at.revision, o.revision))
+			wrong = append(wrong,
+				fmt.Sprintf("transfer %s was done at revision %d, and its client was told %d (0: not done)",
+					at.by, at.revision, o.revision))
 		}
 		done[at.by], changes = at.revision, changes[n:]
 	}
 	for name, o := range told {
 		if o.revision != 0 && done[name] == 0 {
-			wrong = append(wrong, fmt.Sprintf("transfer %s was acknowledged at revision %d, and is lost", name, o.revision))
+			wrong = append(wrong, fmt.Sprintf("transfer %s was acknowledged at revision %d, and is lost",
+				name, o.revision))
 		}
 	}
 	return wrong
@@ -149,12 +158,15 @@ func judgeOrders(keys map[string]uint64, events map[string]int, told, cancelled 
 		back := cancelled[name]
 		switch {
 		case revision == 0 && n != 0, revision != 0 && n != 1:
-			wrong = append(wrong, fmt.Sprintf("order %s has a key of revision %d (0: none) and %d events", name, revision, n))
+			wrong = append(wrong, fmt.Sprintf("order %s has a key of revision %d (0: none) and %d events",
+				name, revision, n))
 		case o.unknown || back.unknown:
 		case revision != 0 && back.revision != 0:
-			wrong = append(wrong, fmt.Sprintf("order %s was taken back at revision %d, and is there", name, back.revision))
+			wrong = append(wrong, fmt.Sprintf("order %s was taken back at revision %d, and is there",
+				name, back.revision))
 		case back.revision == 0 && revision != o.revision:
-			wrong = append(wrong, fmt.Sprintf("order %s has revision %d, and its client was told %d (0: not done)", name, revision, o.revision))
+			wrong = append(wrong, fmt.Sprintf("order %s has revision %d, and its client was told %d (0: not done)",
+				name, revision, o.revision))
 		}
 	}
 	return wrong

@@ -56,8 +56,8 @@ func (c *chaos) member(place int) (n *localcluster.Node) {
 	return n
 }
 
-// chainDeck returns strokes against members of the chain, one of each kind first. Freezes and cuts last longer than a lease; in long
-// runs some are shorter and some much longer.
+// chainDeck returns strokes against members of the chain, one of each kind first. Freezes and cuts
+// last longer than a lease; in long runs some are shorter and some much longer.
 func chainDeck(r *rand.Rand, long bool) []stroke {
 	least, most := 4*time.Second, 8*time.Second
 	if long {
@@ -69,7 +69,10 @@ func chainDeck(r *rand.Rand, long bool) []stroke {
 	var first, rest []stroke
 	for i, at := range r.Perm(len(places)) {
 		who, next := places[at], places[(at+1)%len(places)]
-		cuts := []stroke{linkCut(who, next, false, lasting()), linkCut(next, who, false, lasting()), linkCut(who, next, true, lasting())}
+		cuts := []stroke{
+			linkCut(who, next, false, lasting()), linkCut(next, who, false, lasting()),
+			linkCut(who, next, true, lasting()),
+		}
 		r.Shuffle(len(cuts), func(i, j int) { cuts[i], cuts[j] = cuts[j], cuts[i] })
 		list := &rest
 		if i == 0 {
@@ -98,8 +101,8 @@ func linkCut(from, to role, both bool, lasting time.Duration) stroke {
 	}}
 }
 
-// cutFromPlacement drops so many percent of what a member sends to the leader of the system range and of what it gets from there, and
-// nothing between other nodes.
+// cutFromPlacement drops so many percent of what a member sends to the leader of the system range
+// and of what it gets from there, and nothing between other nodes.
 func cutFromPlacement(out, in int, lasting time.Duration) stroke {
 	text := fmt.Sprintf("a member of the chain loses %d %% to placement and %d %% from there for %v", out, in, lasting)
 	return stroke{"placement cut", text, func(c *chaos) (string, error) {
@@ -112,13 +115,16 @@ func cutFromPlacement(out, in int, lasting time.Duration) stroke {
 	}}
 }
 
-// TestChain checks invariants 1, 2 and 9 on a keyspace that replicates by a chain, under faults that hit its members by their places.
-// For each node there are a client that reads and writes and one that only reads, which know only this node.
+// TestChain checks invariants 1, 2 and 9 on a keyspace that replicates by a chain, under faults
+// that hit its members by their places. For each node there are a client that reads and writes and
+// one that only reads, which know only this node.
 func TestChain(t *testing.T) {
 	c := newChaos(t, *nodes)
-	t.Logf("seed %d, %d nodes; the same schedule again: ALMANAC_CHAOS=1 go test ./internal/test/chaos -run 'TestChain$' -v -timeout 0 -seed %d -nodes %d -duration %v",
+	t.Logf("seed %d, %d nodes; the same schedule again: ALMANAC_CHAOS=1 go test ./internal/test/chaos -run "+
+		"'TestChain$' -v -timeout 0 -seed %d -nodes %d -duration %v",
 		*seed, *nodes, *seed, *nodes, *duration)
-	if _, err := c.Client.Keyspaces.Create(poll.Context(t, 20*time.Second), &almanacv1.KeyspacesCreateRequest{Name: chained, Protocol: "chain", IfNotExists: true}); err != nil {
+	if _, err := c.Client.Keyspaces.Create(poll.Context(t, 20*time.Second),
+		&almanacv1.KeyspacesCreateRequest{Name: chained, Protocol: "chain", IfNotExists: true}); err != nil {
 		t.Fatal(err)
 	}
 	store := func(endpoints ...string) proctest.Store {

@@ -62,7 +62,9 @@ func newChaos(t *testing.T, n int) *chaos {
 	for i := range n {
 		hosts = append(hosts, host(i+1))
 	}
-	c.Cluster = proctest.LayOut(t, localcluster.Options{Binary: binary(), Dir: dir, Nodes: n, Hosts: hosts, Memory: "256MiB", Args: []string{"--insecure"}})
+	c.Cluster = proctest.LayOut(t, localcluster.Options{
+		Binary: binary(), Dir: dir, Nodes: n, Hosts: hosts, Memory: "256MiB", Args: []string{"--insecure"},
+	})
 	for _, node := range c.Nodes {
 		plain := node.Command
 		node.Command = func() (string, []string) {
@@ -73,7 +75,9 @@ func newChaos(t *testing.T, n int) *chaos {
 	}
 	c.Form()
 	for _, node := range c.Nodes {
-		c.alone = append(c.alone, proctest.Almanac{KV: c.NewClient(client.Options{Endpoints: []string{node.Address}}).KV})
+		c.alone = append(c.alone, proctest.Almanac{
+			KV: c.NewClient(client.Options{Endpoints: []string{node.Address}}).KV,
+		})
 	}
 	return c
 }
@@ -101,7 +105,8 @@ func (c *chaos) keep(dir string) {
 
 // kept returns the directory for these files.
 func (c *chaos) kept() string {
-	dir := filepath.Join(os.TempDir(), "almanac-chaos-failures", fmt.Sprintf("%s-seed%d-%d", c.t.Name(), *seed, os.Getpid()))
+	dir := filepath.Join(os.TempDir(), "almanac-chaos-failures",
+		fmt.Sprintf("%s-seed%d-%d", c.t.Name(), *seed, os.Getpid()))
 	if err := os.MkdirAll(dir, 0o755); err != nil {
 		c.t.Log(err)
 	}
@@ -242,11 +247,12 @@ func each(all []string) [][]string {
 // TestChaos checks invariants 1 to 6, 9 and 12 under all faults. The seed decides their order.
 // It ends when the time is over and each kind of fault has happened.
 //
-// At first all nodes restart, while the events of a topic wait that has no subscribers. They fall due amid the other faults, and
-// get members only at the end.
+// At first all nodes restart, while the events of a topic wait that has no subscribers. They fall
+// due amid the other faults, and get members only at the end.
 func TestChaos(t *testing.T) {
 	c := newChaos(t, *nodes)
-	t.Logf("seed %d, %d nodes; the same schedule again: ALMANAC_CHAOS=1 go test ./internal/test/chaos -run TestChaos -v -timeout 0 -seed %d -nodes %d -duration %v -events %d -protocol %q",
+	t.Logf("seed %d, %d nodes; the same schedule again: ALMANAC_CHAOS=1 go test ./internal/test/chaos -run TestChaos "+
+		"-v -timeout 0 -seed %d -nodes %d -duration %v -events %d -protocol %q",
 		*seed, *nodes, *seed, *nodes, *duration, *scheduled, *proctest.Protocol)
 	stop, leave := c.begin()
 	began := time.Now()
@@ -272,7 +278,8 @@ func (c *chaos) sufferFor(d time.Duration, deck func() []stroke) {
 	c.sufferUntil(func() bool { return time.Since(began) > d }, deck)
 }
 
-// sufferUntil makes one fault after another until the load is over and each kind of the deck has happened.
+// sufferUntil makes one fault after another until the load is over and each kind of the deck has
+// happened.
 func (c *chaos) sufferUntil(over func() bool, deck func() []stroke) {
 	kinds := make(map[string]bool)
 	enough := func() bool { return over() && len(kinds) > 0 && len(c.fired) >= len(kinds) || c.t.Failed() }
@@ -332,7 +339,8 @@ func (c *chaos) serving() {
 	}
 }
 
-// healed checks that clients make progress while there is no fault. A slow machine may take longer than a window for it.
+// healed checks that clients make progress while there is no fault. A slow machine may take longer
+// than a window for it.
 func (c *chaos) healed(when string) {
 	c.t.Helper()
 	deliveries := func() int64 {
@@ -346,11 +354,14 @@ func (c *chaos) healed(when string) {
 	c.pause(window)
 	poll.Until(c.t, recovery, "progress "+when, func(context.Context) string {
 		done, delivered := float64(c.done()-done), float64(deliveries()-events)
-		enough := done >= minPerSecond*window.Seconds() && (c.events == nil || delivered >= minDeliveries*window.Seconds())
-		return missing(enough, fmt.Sprintf("%.0f operations and %.0f deliveries since %v", done, delivered, time.Since(began)))
+		enough := done >= minPerSecond*window.Seconds() &&
+			(c.events == nil || delivered >= minDeliveries*window.Seconds())
+		return missing(enough, fmt.Sprintf("%.0f operations and %.0f deliveries since %v",
+			done, delivered, time.Since(began)))
 	})
 	seconds := time.Since(began).Seconds()
-	c.t.Logf("%s      healed: %.0f operations/s, %.0f deliveries/s", proctest.Clock(), float64(c.done()-done)/seconds, float64(deliveries()-events)/seconds)
+	c.t.Logf("%s      healed: %.0f operations/s, %.0f deliveries/s",
+		proctest.Clock(), float64(c.done()-done)/seconds, float64(deliveries()-events)/seconds)
 }
 
 // judge reads everything again through each node and checks the histories.
@@ -370,7 +381,8 @@ func (c *chaos) judge(took time.Duration) {
 		c.t.Errorf("%.0f operations/s over the run, want at least %d", rate, minPerSecond)
 	}
 	if share > mostUnknown {
-		c.t.Errorf("%.2f %% of the operations have an unknown outcome, want at most %.0f %%", 100*share, 100*mostUnknown)
+		c.t.Errorf("%.2f %% of the operations have an unknown outcome, want at most %.0f %%",
+			100*share, 100*mostUnknown)
 	}
 	began := time.Now()
 	dir := c.kept()
@@ -382,7 +394,8 @@ func (c *chaos) judge(took time.Duration) {
 		report, found := l.judge()
 		wrong = append(wrong, found...)
 		c.t.Logf("%s: %v", l.topic, l)
-		c.t.Logf("%s: %d (event, group) pairs delivered, %d deliveries repeated, %d of them after the ack was acknowledged",
+		c.t.Logf(
+			"%s: %d (event, group) pairs delivered, %d deliveries repeated, %d of them after the ack was acknowledged",
 			l.topic, report.Delivered, report.Repeated, report.AfterAck)
 	}
 	c.blame(wrong)

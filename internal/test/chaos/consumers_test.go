@@ -27,12 +27,13 @@ const (
 	consumers = 4
 	consuming = "effects" // the group, and the prefix of what it writes
 
-	// consumerOf is the variable that makes this binary a consumer of the cluster with these endpoints, so that the test can kill it.
+	// consumerOf is the variable that makes this binary a consumer of the cluster with these
+	// endpoints, so that the test can kill it.
 	consumerOf = "ALMANAC_CHAOS_CONSUMER_OF"
 )
 
-// consume writes a key for each event that it handles. The key names the event and this try, so two effects of an event are two keys. At
-// the beginning of each try it prints a byte.
+// consume writes a key for each event that it handles. The key names the event and this try, so two
+// effects of an event are two keys. At the beginning of each try it prints a byte.
 func consume(endpoints string) error {
 	ctx := context.Background()
 	c, err := client.Open(ctx, client.Options{Endpoints: strings.Split(endpoints, ",")})
@@ -40,7 +41,8 @@ func consume(endpoints string) error {
 		return err
 	}
 	s, err := c.Events.Subscribe(ctx, client.SubscribeOptions{
-		Topic: topic, Group: consuming, Prefetch: 500, Policy: &almanacv1.GroupPolicy{MaxDeliveries: new(uint32(1_000_000))},
+		Topic: topic, Group: consuming, Prefetch: 500,
+		Policy: &almanacv1.GroupPolicy{MaxDeliveries: new(uint32(1_000_000))},
 	})
 	if err != nil {
 		return err
@@ -84,15 +86,18 @@ func killedConsumer(ctx context.Context, endpoints string) error {
 	return nil
 }
 
-// TestConsumers checks that each event has one effect, though the programs that handle the events are killed all the time, and a node too.
+// TestConsumers checks that each event has one effect, though the programs that handle the events
+// are killed all the time, and a node too.
 func TestConsumers(t *testing.T) {
 	c := newChaos(t, *nodes)
-	if _, err := c.Client.Events.CreateTopic(t.Context(), topic, client.TopicOptions{Partitions: 8, Protocol: *proctest.Protocol}); err != nil {
+	if _, err := c.Client.Events.CreateTopic(t.Context(), topic,
+		client.TopicOptions{Partitions: 8, Protocol: *proctest.Protocol}); err != nil {
 		t.Fatal(err)
 	}
 	began, batch := time.Now(), make([]client.NewEvent, 0, 1000)
 	for n := range *transactions {
-		if batch = append(batch, client.NewEvent{Payload: fmt.Append(nil, n)}); len(batch) < cap(batch) && n < *transactions-1 {
+		if batch = append(batch, client.NewEvent{Payload: fmt.Append(nil, n)}); len(batch) < cap(batch) &&
+			n < *transactions-1 {
 			continue
 		}
 		results, err := c.Client.Events.Publish(poll.Context(t, 20*time.Second), topic, batch...)
@@ -124,7 +129,9 @@ func TestConsumers(t *testing.T) {
 			}
 		})
 	}
-	poll.Until(t, recovery, "the first deaths", func(context.Context) string { return missing(deaths.Load() > consumers, "not yet") })
+	poll.Until(t, recovery, "the first deaths", func(context.Context) string {
+		return missing(deaths.Load() > consumers, "not yet")
+	})
 	proof, err := kill(handsOut, time.Second).strike(c)
 	if err != nil {
 		t.Fatal(err)
@@ -146,7 +153,8 @@ func TestConsumers(t *testing.T) {
 	work.Wait()
 
 	effects := make(map[string]int)
-	for kv, err := range c.Client.KV.Scan(t.Context(), client.Prefix([]byte(consuming+"/")), client.ScanOptions{KeysOnly: true}) {
+	for kv, err := range c.Client.KV.Scan(t.Context(), client.Prefix([]byte(consuming+"/")),
+		client.ScanOptions{KeysOnly: true}) {
 		if err != nil {
 			t.Fatal(err)
 		}

@@ -59,16 +59,19 @@ type eventLoad struct {
 
 func newEventLoad(t *testing.T, c *client.Client, topic string) *eventLoad {
 	t.Helper()
-	if _, err := c.Events.CreateTopic(poll.Context(t, 20*time.Second), topic, client.TopicOptions{IfNotExists: true, Partitions: 6, Protocol: *proctest.Protocol}); err != nil {
+	if _, err := c.Events.CreateTopic(poll.Context(t, 20*time.Second), topic,
+		client.TopicOptions{IfNotExists: true, Partitions: 6, Protocol: *proctest.Protocol}); err != nil {
 		t.Fatal(err)
 	}
 	l := &eventLoad{
 		topic: topic, recorder: lincheck.NewRecorder(nil), earliest: time.Hour,
-		published: make(map[string]bool), got: make(map[string]int), reasons: make(map[string]int), changed: make(map[fate]int),
+		published: make(map[string]bool), got: make(map[string]int), reasons: make(map[string]int),
+		changed: make(map[fate]int),
 	}
 	for g, name := range groups { // each group must get the events that fall due after its creation
 		r := &almanacv1.GroupsCreateRequest{Topic: topic, Group: name, Policy: policy(g)}
-		poll.Until(t, 20*time.Second, "group "+name, func(ctx context.Context) string { // placement may move a leader meanwhile
+		// placement may move a leader meanwhile
+		poll.Until(t, 20*time.Second, "group "+name, func(ctx context.Context) string {
 			if _, err := c.Groups.Create(ctx, r); err != nil && client.ReasonOf(err) != client.ReasonAlreadyExists {
 				return err.Error()
 			}
@@ -104,7 +107,9 @@ func newEvent(id string) client.NewEvent {
 }
 
 // send publishes events, and returns those that were acknowledged within the limit.
-func (l *eventLoad) send(ctx context.Context, c *client.Client, events []client.NewEvent, limit time.Duration) (done []client.NewEvent) {
+func (l *eventLoad) send(
+	ctx context.Context, c *client.Client, events []client.NewEvent, limit time.Duration,
+) (done []client.NewEvent) {
 	call, cancel := context.WithTimeout(context.WithoutCancel(ctx), limit)
 	defer cancel()
 	asked := time.Now()
@@ -132,7 +137,8 @@ func (l *eventLoad) outcome(e client.NewEvent, p client.Published) {
 	defer l.mu.Unlock()
 	l.published[e.MessageID] = true
 	if !e.Due.IsZero() && p.Position.DueMS < e.Due.UnixMilli() {
-		l.wrong = append(l.wrong, fmt.Sprintf("%s was asked for %d and is due %d", e.MessageID, e.Due.UnixMilli(), p.Position.DueMS))
+		l.wrong = append(l.wrong, fmt.Sprintf("%s was asked for %d and is due %d",
+			e.MessageID, e.Due.UnixMilli(), p.Position.DueMS))
 	}
 }
 
@@ -144,7 +150,9 @@ func (l *eventLoad) failedPublish(e client.NewEvent, asked time.Time, err error)
 		if !e.Due.IsZero() {
 			due = e.Due
 		}
-		l.recorder.Attempted(lincheck.Attempt{EventID: lincheck.EventID{Topic: l.topic, ID: e.MessageID}, DueMS: due.UnixMilli()})
+		l.recorder.Attempted(lincheck.Attempt{
+			EventID: lincheck.EventID{Topic: l.topic, ID: e.MessageID}, DueMS: due.UnixMilli(),
+		})
 	}
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -156,18 +164,23 @@ func (l *eventLoad) failedPublish(e client.NewEvent, asked time.Time, err error)
 	}
 }
 
-// member joins a group, receives and settles events for some seconds, leaves or dies, and starts again, until ctx ends.
+// member joins a group, receives and settles events for some seconds, leaves or dies, and starts
+// again, until ctx ends.
 func (l *eventLoad) member(ctx context.Context, endpoints []string, group, number int) {
 	r := rand.New(rand.NewPCG(*seed, uint64(2000+10*group+number)))
 	for ctx.Err() == nil {
-		if err := l.membership(ctx, endpoints, group, time.Duration(2000+r.IntN(4000))*time.Millisecond, r.IntN(2) == 0); err != nil {
+		if err := l.membership(ctx, endpoints, group, time.Duration(2000+r.IntN(4000))*time.Millisecond,
+			r.IntN(2) == 0); err != nil {
 			proctest.Pause(ctx, 100*time.Millisecond)
 		}
 	}
 }
 
-// membership returns an error if it could not join. A member that dies says nothing: its connections break.
-func (l *eventLoad) membership(ctx context.Context, endpoints []string, group int, stay time.Duration, dies bool) error {
+// membership returns an error if it could not join. A member that dies says nothing: its
+// connections break.
+func (l *eventLoad) membership(
+	ctx context.Context, endpoints []string, group int, stay time.Duration, dies bool,
+) error {
 	c, err := client.Open(ctx, client.Options{Endpoints: endpoints})
 	if err != nil {
 		return l.because("open", err)
@@ -238,9 +251,11 @@ func (l *eventLoad) settle(s *client.Subscription, group int, batch []*client.Ev
 	return acked
 }
 
-// confirm waits until all acks so far are committed, and records them. It records none of the ordered group: there an ack may
-// have come too late, and then the event comes again.
-func (l *eventLoad) confirm(wait func(context.Context) error, limit time.Duration, group int, acked []*client.Event) bool {
+// confirm waits until all acks so far are committed, and records them. It records none of the
+// ordered group: there an ack may have come too late, and then the event comes again.
+func (l *eventLoad) confirm(
+	wait func(context.Context) error, limit time.Duration, group int, acked []*client.Event,
+) bool {
 	ctx, cancel := context.WithTimeout(context.Background(), limit)
 	defer cancel()
 	if err := wait(ctx); err != nil {
@@ -285,8 +300,8 @@ func (l *eventLoad) receive(e *client.Event, group int, joined time.Duration) {
 	l.earliest, l.latest = min(l.earliest, e.Lateness()), max(l.latest, e.Lateness())
 }
 
-// owed says which acknowledged event some group has not received yet. It looks at all of them only when the one that it named last
-// has come.
+// owed says which acknowledged event some group has not received yet. It looks at all of them only
+// when the one that it named last has come.
 func (l *eventLoad) owed(context.Context) string {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -307,8 +322,11 @@ func (l *eventLoad) owes(id string) bool { return l.published[id] && l.got[id] !
 // finish waits until each group has got everything, and all poisonous events are dead letters.
 func (l *eventLoad) finish(t *testing.T, c *client.Client) {
 	t.Helper()
-	poll.Until(t, time.Minute+time.Duration(*scheduled)*time.Millisecond, "every acknowledged event of "+l.topic, l.owed)
-	poll.Until(t, time.Minute, "the dead letters of "+l.topic, func(ctx context.Context) string { return l.buried(ctx, c) })
+	poll.Until(t, time.Minute+time.Duration(*scheduled)*time.Millisecond,
+		"every acknowledged event of "+l.topic, l.owed)
+	poll.Until(t, time.Minute, "the dead letters of "+l.topic, func(ctx context.Context) string {
+		return l.buried(ctx, c)
+	})
 }
 
 // judge returns what is wrong with the history. Call it when all published events had enough
@@ -331,7 +349,9 @@ func (l *eventLoad) judge() (lincheck.EventReport, []string) {
 func (l *eventLoad) String() string {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	return fmt.Sprintf("%d events acknowledged and not cancelled, %d cancelled, %d moved, %d dead letters, %d publishes of unknown outcome, %d refused; %d deliveries, lateness %v to %v; %d members died; failures: %s",
-		len(l.published), l.changed[cancelled], l.changed[moved], len(l.dead), l.unsure, l.refused, l.delivered.Load(), l.earliest.Round(time.Millisecond), l.latest.Round(time.Millisecond),
+	return fmt.Sprintf("%d events acknowledged and not cancelled, %d cancelled, %d moved, %d dead letters, %d "+
+		"publishes of unknown outcome, %d refused; %d deliveries, lateness %v to %v; %d members died; failures: %s",
+		len(l.published), l.changed[cancelled], l.changed[moved], len(l.dead), l.unsure, l.refused, l.delivered.Load(),
+		l.earliest.Round(time.Millisecond), l.latest.Round(time.Millisecond),
 		l.killed.Load(), mostFrequent(l.reasons))
 }

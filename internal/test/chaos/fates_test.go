@@ -124,7 +124,8 @@ func (l *eventLoad) move(ctx context.Context, c *client.Client, e client.NewEven
 		due = e.Due
 	}
 	due = due.Add(2 * time.Second).Truncate(time.Millisecond)
-	answer, err := c.Events.Reschedule(ctx, l.topic, client.EventRef{MessageID: e.MessageID, OrderingKey: e.OrderingKey}, client.NewEvent{Due: due})
+	answer, err := c.Events.Reschedule(ctx, l.topic,
+		client.EventRef{MessageID: e.MessageID, OrderingKey: e.OrderingKey}, client.NewEvent{Due: due})
 	switch {
 	case err != nil:
 		_ = l.because("move", err)
@@ -144,8 +145,8 @@ func (l *eventLoad) move(ctx context.Context, c *client.Client, e client.NewEven
 	l.changed[moved]++
 }
 
-// schedule publishes n events in advance, which fall due evenly over a time. It cancels and moves half of those that it should at
-// once. The others are left for changeLater.
+// schedule publishes n events in advance, which fall due evenly over a time. It cancels and moves
+// half of those that it should at once. The others are left for changeLater.
 func (l *eventLoad) schedule(t *testing.T, c *client.Client, n int, from time.Time, over time.Duration) {
 	t.Helper()
 	l.from, l.until = from, from.Add(over)
@@ -167,17 +168,20 @@ func (l *eventLoad) schedule(t *testing.T, c *client.Client, n int, from time.Ti
 			l.later = append(l.later, events)
 		}
 	}
-	t.Logf("%s      %d events of %s, due over %v from %s, published in %v", proctest.Clock(), n, l.topic, over, from.Format("15:04:05"),
+	t.Logf("%s      %d events of %s, due over %v from %s, published in %v",
+		proctest.Clock(), n, l.topic, over, from.Format("15:04:05"),
 		time.Since(began).Round(time.Millisecond))
 }
 
-// stillPending checks that all events which were published in advance, and not cancelled, are still to come.
+// stillPending checks that all events which were published in advance, and not cancelled, are still
+// to come.
 func (l *eventLoad) stillPending(t *testing.T, c *client.Client) {
 	t.Helper()
 	l.mu.Lock()
 	want := len(l.published)
 	l.mu.Unlock()
-	got, err := c.Events.Count(poll.Context(t, 20*time.Second), l.topic, client.EventFilter{}, client.CountOptions{Exact: true})
+	got, err := c.Events.Count(poll.Context(t, 20*time.Second), l.topic, client.EventFilter{},
+		client.CountOptions{Exact: true})
 	switch {
 	case err != nil:
 		t.Fatal(err)
@@ -242,7 +246,8 @@ func (l *eventLoad) judgeDead() (wrong []string) {
 	for id, counts := range l.dead {
 		for g, n := range counts {
 			if n > 1 || n == 1 && fateOf(id) != poison {
-				wrong = append(wrong, fmt.Sprintf("%s is %d times in the dead letters of %s; refused always: %v", id, n, groups[g], fateOf(id) == poison))
+				wrong = append(wrong, fmt.Sprintf("%s is %d times in the dead letters of %s; refused always: %v",
+					id, n, groups[g], fateOf(id) == poison))
 			}
 		}
 	}

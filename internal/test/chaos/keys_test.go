@@ -77,7 +77,10 @@ type worker struct {
 
 // work does random operations until ctx ends.
 func (l *keyLoad) work(ctx context.Context, s proctest.Store, number int) {
-	w := &worker{keyLoad: l, store: s, rng: rand.New(rand.NewPCG(*seed, uint64(number))), number: number, client: int(l.lastClient.Add(1))}
+	w := &worker{
+		keyLoad: l, store: s, rng: rand.New(rand.NewPCG(*seed, uint64(number))), number: number,
+		client: int(l.lastClient.Add(1)),
+	}
 	for ctx.Err() == nil {
 		w.n++
 		pause := time.Duration(2+w.rng.IntN(8)) * time.Millisecond
@@ -91,7 +94,9 @@ func (l *keyLoad) work(ctx context.Context, s proctest.Store, number int) {
 // read only reads single keys. Its calls are short. A client that also writes soon waits for an
 // answer that an isolated orderer cannot give, while that orderer might still answer reads.
 func (l *keyLoad) read(ctx context.Context, s proctest.Store, number int) {
-	w := &worker{keyLoad: l, store: s, rng: rand.New(rand.NewPCG(*seed, uint64(number))), client: int(l.lastClient.Add(1))}
+	w := &worker{
+		keyLoad: l, store: s, rng: rand.New(rand.NewPCG(*seed, uint64(number))), client: int(l.lastClient.Add(1)),
+	}
 	for ctx.Err() == nil {
 		call, cancel := context.WithTimeout(context.WithoutCancel(ctx), callTimeout/10)
 		w.one(call, lincheck.Input{Op: lincheck.Get, Key: w.register(w.generation.Load(), w.rng.IntN(registers))})
@@ -128,7 +133,9 @@ func (w *worker) step(ctx context.Context) bool {
 
 // record makes a call that counts as one operation on each of several keys. If the call returns
 // no answer for a key, nothing was done to it.
-func (w *worker) record(ctx context.Context, ins []lincheck.Input, call func(ctx context.Context) ([]lincheck.Output, error)) bool {
+func (w *worker) record(
+	ctx context.Context, ins []lincheck.Input, call func(ctx context.Context) ([]lincheck.Output, error),
+) bool {
 	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
 	ends := make([]func(lincheck.Output), len(ins))
@@ -187,11 +194,12 @@ func (w *worker) one(ctx context.Context, in lincheck.Input) bool {
 // swap expects the value that it has just read, so that some swaps succeed.
 func (w *worker) swap(ctx context.Context, key, value string) bool {
 	in := lincheck.Input{Op: lincheck.CompareSwap, Key: key, Value: value}
-	read := w.record(ctx, []lincheck.Input{{Op: lincheck.Get, Key: key}}, func(ctx context.Context) ([]lincheck.Output, error) {
-		was, present, err := w.store.Get(ctx, key)
-		in.Expect, in.Absent = was, !present
-		return []lincheck.Output{{Present: present, Value: was}}, err
-	})
+	read := w.record(ctx, []lincheck.Input{{Op: lincheck.Get, Key: key}},
+		func(ctx context.Context) ([]lincheck.Output, error) {
+			was, present, err := w.store.Get(ctx, key)
+			in.Expect, in.Absent = was, !present
+			return []lincheck.Output{{Present: present, Value: was}}, err
+		})
 	return read && w.one(ctx, in)
 }
 
@@ -229,11 +237,12 @@ func (w *worker) two(ctx context.Context, first, second, value string) bool {
 	}
 	var was string
 	var present bool
-	if !w.record(ctx, []lincheck.Input{{Op: lincheck.Get, Key: first}}, func(ctx context.Context) ([]lincheck.Output, error) {
-		var err error
-		was, present, err = w.store.Get(ctx, first)
-		return []lincheck.Output{{Present: present, Value: was}}, err
-	}) {
+	if !w.record(ctx, []lincheck.Input{{Op: lincheck.Get, Key: first}},
+		func(ctx context.Context) ([]lincheck.Output, error) {
+			var err error
+			was, present, err = w.store.Get(ctx, first)
+			return []lincheck.Output{{Present: present, Value: was}}, err
+		}) {
 		return false
 	}
 	if !present {
@@ -253,10 +262,11 @@ func (w *worker) two(ctx context.Context, first, second, value string) bool {
 // changed.
 func (w *worker) writePair(ctx context.Context, pair, value string) bool {
 	if w.rng.IntN(2) == 0 {
-		return w.record(ctx, []lincheck.Input{{Op: lincheck.Put, Key: pair, Value: value}}, func(ctx context.Context) ([]lincheck.Output, error) {
-			_, err := w.store.Txn(ctx, nil, both(pair, value))
-			return make([]lincheck.Output, 1), err
-		})
+		return w.record(ctx, []lincheck.Input{{Op: lincheck.Put, Key: pair, Value: value}},
+			func(ctx context.Context) ([]lincheck.Output, error) {
+				_, err := w.store.Txn(ctx, nil, both(pair, value))
+				return make([]lincheck.Output, 1), err
+			})
 	}
 	was, present, ok := w.readPair(ctx, w.store, pair)
 	if !ok || !present {
@@ -271,22 +281,23 @@ func (w *worker) writePair(ctx context.Context, pair, value string) bool {
 
 // readPair reads both keys of a pair at once. If they differ, invariant 2 is broken.
 func (w *worker) readPair(ctx context.Context, s proctest.Store, pair string) (value string, present, ok bool) {
-	ok = w.record(ctx, []lincheck.Input{{Op: lincheck.Get, Key: pair}}, func(ctx context.Context) ([]lincheck.Output, error) {
-		found, err := s.Range(ctx, pair)
-		if err != nil {
-			return nil, err
-		}
-		var first, second bool
-		var other string
-		value, first = found[pair+"a"]
-		other, second = found[pair+"b"]
-		if present = first; first != second || value != other {
-			w.mu.Lock()
-			w.torn = append(w.torn, fmt.Sprintf("%s: %v", pair, found))
-			w.mu.Unlock()
-		}
-		return []lincheck.Output{{Present: present, Value: value}}, nil
-	})
+	ok = w.record(ctx, []lincheck.Input{{Op: lincheck.Get, Key: pair}},
+		func(ctx context.Context) ([]lincheck.Output, error) {
+			found, err := s.Range(ctx, pair)
+			if err != nil {
+				return nil, err
+			}
+			var first, second bool
+			var other string
+			value, first = found[pair+"a"]
+			other, second = found[pair+"b"]
+			if present = first; first != second || value != other {
+				w.mu.Lock()
+				w.torn = append(w.torn, fmt.Sprintf("%s: %v", pair, found))
+				w.mu.Unlock()
+			}
+			return []lincheck.Output{{Present: present, Value: value}}, nil
+		})
 	return value, present, ok
 }
 

@@ -28,22 +28,26 @@ var (
 	seed     = flag.Uint64("seed", 1, "seed of the schedule; 0: a random one")
 	nodes    = flag.Int("nodes", 3, "nodes of the cluster")
 
-	transactions = flag.Int64("transactions", 100_000, "transactions that TestTransactions commits at least, and events that TestConsumers handles")
+	transactions = flag.Int64("transactions", 100_000,
+		"transactions that TestTransactions commits at least, and events that TestConsumers handles")
 
-	scheduled = flag.Int("events", 5000, "events that TestChaos publishes in advance to each of its two topics; those of the first fall due over its duration")
+	scheduled = flag.Int("events", 5000, "events that TestChaos publishes in advance to each of its two topics; "+
+		"those of the first fall due over its duration")
 )
 
 // bug breaks the program on purpose, to see whether the run notices.
-var bug = flag.String("bug", "", "run a program with a planted bug: "+strings.Join(slices.Sorted(maps.Keys(bugs)), ", "))
+var bug = flag.String("bug", "",
+	"run a program with a planted bug: "+strings.Join(slices.Sorted(maps.Keys(bugs)), ", "))
 
 // bugs are those that TestChaos finds, and RightsStale, which TestRightsTakenAway finds.
 var bugs = map[string]plant.Bug{
-	"KeysOvertake": plant.KeysOvertake, "CancelledHandedOut": plant.CancelledHandedOut, "NackForgets": plant.NackForgets,
+	"KeysOvertake": plant.KeysOvertake, "CancelledHandedOut": plant.CancelledHandedOut,
+	"NackForgets": plant.NackForgets,
 	"RightsStale": plant.RightsStale,
 }
 
-// buildFlags returns the flags of go build that let silent nodes go by old rights for 10 s only, and that plant the bug. Nodes know which
-// one by the environment.
+// buildFlags returns the flags of go build that let silent nodes go by old rights for 10 s only,
+// and that plant the bug. Nodes know which one by the environment.
 func buildFlags() ([]string, error) {
 	flags := []string{"-ldflags", "-X github.com/almanacdb/almanac/internal/network/wire.rightsLast=10s"}
 	if *bug == "" {

@@ -54,7 +54,10 @@ func deck(r *rand.Rand, long bool) []stroke {
 		return (low + time.Duration(r.Int64N(int64(high-low)))).Truncate(100 * time.Millisecond)
 	}
 	step := func() time.Duration {
-		steps := []time.Duration{300 * time.Millisecond, -400 * time.Millisecond, 3 * time.Second, -7 * time.Second, time.Hour, -time.Hour, 72 * time.Hour}
+		steps := []time.Duration{
+			300 * time.Millisecond, -400 * time.Millisecond, 3 * time.Second, -7 * time.Second, time.Hour, -time.Hour,
+			72 * time.Hour,
+		}
 		return steps[r.IntN(len(steps))]
 	}
 	first := []stroke{
@@ -137,7 +140,8 @@ func killAll() stroke {
 	}}
 }
 
-// terminateAll stops all nodes at the same time, so that the last ones have no majority to hand anything to.
+// terminateAll stops all nodes at the same time, so that the last ones have no majority to hand
+// anything to.
 func terminateAll() stroke {
 	return stroke{"SIGTERM", "SIGTERM to all nodes at once", func(c *chaos) (string, error) {
 		ctx, began := poll.Context(c.t, 30*time.Second), time.Now()
@@ -161,7 +165,8 @@ func terminate(who role, down time.Duration) stroke {
 		if err := n.Stop(poll.Context(c.t, 20*time.Second)); err != nil {
 			return "", fmt.Errorf("node %d after SIGTERM: %w", n.Index, err)
 		}
-		proof := fmt.Sprintf("node %d, pid %d, exited with 0 after %v", n.Index, pid, time.Since(began).Round(time.Millisecond))
+		proof := fmt.Sprintf("node %d, pid %d, exited with 0 after %v",
+			n.Index, pid, time.Since(began).Round(time.Millisecond))
 		c.pause(down)
 		return proof, n.Start()
 	}}
@@ -181,7 +186,8 @@ func freeze(who role, lasting time.Duration) stroke {
 		if err := awaitState(pid, "T"); err != nil {
 			return "", err
 		}
-		return fmt.Sprintf("node %d, pid %d, was in state T for %v", n.Index, pid, time.Since(began).Round(time.Millisecond)), nil
+		return fmt.Sprintf("node %d, pid %d, was in state T for %v",
+			n.Index, pid, time.Since(began).Round(time.Millisecond)), nil
 	}}
 }
 
@@ -201,14 +207,15 @@ func awaitState(pid int, want string) error {
 }
 
 func partition(who role, lasting time.Duration) stroke {
-	return stroke{"partition", fmt.Sprintf("%s cut off from all others for %v", who, lasting), func(c *chaos) (string, error) {
-		n := c.victim(who)
-		bad := make(map[link]int)
-		for _, other := range c.others(n) {
-			bad[link{n.Index, other}], bad[link{other, n.Index}] = 100, 100
-		}
-		return c.spoil(bad, lasting)
-	}}
+	return stroke{"partition", fmt.Sprintf("%s cut off from all others for %v", who, lasting),
+		func(c *chaos) (string, error) {
+			n := c.victim(who)
+			bad := make(map[link]int)
+			for _, other := range c.others(n) {
+				bad[link{n.Index, other}], bad[link{other, n.Index}] = 100, 100
+			}
+			return c.spoil(bad, lasting)
+		}}
 }
 
 // oneWay cuts a node off in one direction. If mute, it hears the others but they don't hear it.
@@ -234,15 +241,16 @@ func oneWay(who role, mute bool, lasting time.Duration) stroke {
 }
 
 func loss(percent int, lasting time.Duration) stroke {
-	return stroke{"loss", fmt.Sprintf("%d %% of the packets between nodes lost for %v", percent, lasting), func(c *chaos) (string, error) {
-		bad := make(map[link]int)
-		for _, n := range c.Nodes {
-			for _, other := range c.others(n) {
-				bad[link{n.Index, other}] = percent
+	return stroke{"loss", fmt.Sprintf("%d %% of the packets between nodes lost for %v", percent, lasting),
+		func(c *chaos) (string, error) {
+			bad := make(map[link]int)
+			for _, n := range c.Nodes {
+				for _, other := range c.others(n) {
+					bad[link{n.Index, other}] = percent
+				}
 			}
-		}
-		return c.spoil(bad, lasting)
-	}}
+			return c.spoil(bad, lasting)
+		}}
 }
 
 // spoil makes links bad for a time. The proof is the counters of nftables: each link that
@@ -265,7 +273,8 @@ func (c *chaos) spoil(bad map[link]int, lasting time.Duration) (string, error) {
 	for _, l := range links {
 		s := seen[l]
 		if bad[l] > 0 && s.dropped == 0 || bad[l] == 100 && s.passed > 0 || bad[l] == 0 && s.passed == 0 {
-			return "", fmt.Errorf("link %v was to lose %d %%: %d packets dropped, %d passed", l, bad[l], s.dropped, s.passed)
+			return "", fmt.Errorf("link %v was to lose %d %%: %d packets dropped, %d passed",
+				l, bad[l], s.dropped, s.passed)
 		}
 		proofs = append(proofs, fmt.Sprintf("%v dropped %d passed %d", l, s.dropped, s.passed))
 	}
@@ -326,7 +335,8 @@ func (c *chaos) seenOff(n *localcluster.Node, offset time.Duration) (string, err
 					continue
 				}
 				said = fmt.Sprintf("node %d's oracle: node %d is %+.3f s off", m.Index, n.Index, seconds)
-				if seen := time.Duration(seconds * float64(time.Second)); (seen - offset).Abs() > min(offset.Abs()/2, time.Second) {
+				if seen := time.Duration(seconds * float64(time.Second)); (seen - offset).Abs() > min(offset.Abs()/2,
+					time.Second) {
 					continue
 				}
 				if offset.Abs() < 2*time.Second {

@@ -127,7 +127,8 @@ func (n *network) worsen(bad map[link]int) error {
 			case 100:
 				fmt.Fprintf(&rules, "\t\tip saddr %s counter name dropped_%d drop\n", host(l.from), l.from)
 			default:
-				fmt.Fprintf(&rules, "\t\tip saddr %s numgen random mod 100 < %d counter name dropped_%d drop\n", host(l.from), percent, l.from)
+				fmt.Fprintf(&rules, "\t\tip saddr %s numgen random mod 100 < %d counter name dropped_%d drop\n",
+					host(l.from), percent, l.from)
 			}
 			fmt.Fprintf(&rules, "\t\tip saddr %s counter name passed_%d\n", host(l.from), l.from)
 		}

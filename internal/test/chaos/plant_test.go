@@ -111,7 +111,9 @@ func TestPlantedLiesAreFound(t *testing.T) {
 		unacked   bool
 	}{
 		{"", "", nil, false},
-		{"event that was never seen", "lost: planted-1/0-1-0 ", func(e *client.Event) bool { return e.MessageID != "0-1-0" }, false},
+		{"event that was never seen", "lost: planted-1/0-1-0 ", func(e *client.Event) bool {
+			return e.MessageID != "0-1-0"
+		}, false},
 		{"event seen early", "early: ", func(e *client.Event) bool {
 			early.Do(func() { e.ReceivedAt = time.UnixMilli(e.Position.DueMS).Add(-maxClockOffset - time.Millisecond) })
 			return true
@@ -154,7 +156,8 @@ func TestPlantedLiesAreFound(t *testing.T) {
 	}
 }
 
-// TestWrongDeadLettersAreFound checks that poisonous events must be among the dead letters once, and others never.
+// TestWrongDeadLettersAreFound checks that poisonous events must be among the dead letters once,
+// and others never.
 func TestWrongDeadLettersAreFound(t *testing.T) {
 	ids := make(map[fate]string)
 	for i := 0; len(ids) < 5; i++ {
@@ -178,7 +181,8 @@ func TestWrongDeadLettersAreFound(t *testing.T) {
 
 // expect compares what the checks found with what they should find. It returns what is missing.
 func expect(wrong []string, says string) string {
-	if says == "" && len(wrong) == 0 || slices.ContainsFunc(wrong, func(w string) bool { return says != "" && strings.Contains(w, says) }) {
+	if says == "" && len(wrong) == 0 ||
+		slices.ContainsFunc(wrong, func(w string) bool { return says != "" && strings.Contains(w, says) }) {
 		return ""
 	}
 	return fmt.Sprintf("%q was to be found, and found was %v", says, wrong)

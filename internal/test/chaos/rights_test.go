@@ -40,26 +40,32 @@ func (r *reader) work(ctx context.Context, began time.Time, kv *client.KV) {
 	}
 }
 
-// TestRightsTakenAway takes a user's right to read away while he reads at every node. One node is frozen, and another one is cut off from
-// the rest, but not from clients. Once the change is acknowledged, no node allows a read that begins, also when the frozen one goes on.
+// TestRightsTakenAway takes a user's right to read away while he reads at every node. One node is
+// frozen, and another one is cut off from the rest, but not from clients. Once the change is
+// acknowledged, no node allows a read that begins, also when the frozen one goes on.
 func TestRightsTakenAway(t *testing.T) {
 	c := newChaos(t, 5)
 	ctx := poll.Context(t, time.Minute)
 	if _, err := c.Client.KV.Put(ctx, []byte("a"), []byte("1")); err != nil {
 		t.Fatal(err)
 	}
-	if _, err := c.Client.Keyspaces.Alter(ctx, &almanacv1.KeyspacesAlterRequest{Name: "default", Replicas: new(uint32(len(c.Nodes)))}); err != nil {
+	if _, err := c.Client.Keyspaces.Alter(ctx,
+		&almanacv1.KeyspacesAlterRequest{Name: "default", Replicas: new(uint32(len(c.Nodes)))}); err != nil {
 		t.Fatal(err)
 	}
 	poll.Until(t, 30*time.Second, "a replica of the key on every node", func(ctx context.Context) string {
 		ranges, err := c.Client.Cluster.Ranges(ctx, "default", "")
-		return missing(err == nil && len(ranges) == 1 && len(ranges[0].GetReplicas()) == len(c.Nodes), "it is not there yet")
+		return missing(err == nil && len(ranges) == 1 && len(ranges[0].GetReplicas()) == len(c.Nodes),
+			"it is not there yet")
 	})
-	if _, err := c.Client.Access.CreateUser(ctx, &almanacv1.CreateUserRequest{User: &almanacv1.User{Name: "ann", Grants: []string{"read:default/a"}}}); err != nil {
+	if _, err := c.Client.Access.CreateUser(ctx, &almanacv1.CreateUserRequest{
+		User: &almanacv1.User{Name: "ann", Grants: []string{"read:default/a"}},
+	}); err != nil {
 		t.Fatal(err)
 	}
 	token := func(user string) string {
-		r, err := c.Client.Access.CreateToken(ctx, &almanacv1.CreateTokenRequest{Token: &almanacv1.Token{Name: user, User: user}})
+		r, err := c.Client.Access.CreateToken(ctx,
+			&almanacv1.CreateTokenRequest{Token: &almanacv1.Token{Name: user, User: user}})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -105,7 +111,8 @@ func TestRightsTakenAway(t *testing.T) {
 		t.Fatal(err)
 	}
 	before := readers[alone.Index-1].allowed.Load()
-	r, err := root.Access.AlterUser(ctx, &almanacv1.AlterUserRequest{Name: "ann", RemoveGrants: []string{"read:default/a"}})
+	r, err := root.Access.AlterUser(ctx,
+		&almanacv1.AlterUserRequest{Name: "ann", RemoveGrants: []string{"read:default/a"}})
 	acknowledged := time.Since(began)
 	if err != nil || r.GetPending() != "" {
 		t.Fatal(r, err)
@@ -123,7 +130,8 @@ func TestRightsTakenAway(t *testing.T) {
 	stop()
 	work.Wait()
 	for i, r := range readers {
-		t.Logf("node %d allowed %d reads, the last of which began %v before the acknowledgement", i+1, r.allowed.Load(), (acknowledged - time.Duration(r.last.Load())).Round(time.Millisecond))
+		t.Logf("node %d allowed %d reads, the last of which began %v before the acknowledgement",
+			i+1, r.allowed.Load(), (acknowledged - time.Duration(r.last.Load())).Round(time.Millisecond))
 		if time.Duration(r.last.Load()) > acknowledged {
 			t.Errorf("node %d allows a read that began after the acknowledgement", i+1)
 		}

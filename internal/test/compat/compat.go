@@ -1,5 +1,6 @@
-// Package compat asks a program for what users of its command line and of HTTP rely on: commands, flags, exit codes, the
-// fields of answers. So tests can compare today's program with the last release. Only tests use it.
+// Package compat asks a program for what users of its command line and of HTTP rely on: commands,
+// flags, exit codes, the fields of answers. So tests can compare today's program with the last
+// release. Only tests use it.
 package compat
 
 import (
@@ -43,14 +44,16 @@ func Binary(path string) Program {
 	}
 }
 
-// List has a line for each thing that a program can do: its name, a tab, and words that say how, in alphabetical order.
+// List has a line for each thing that a program can do: its name, a tab, and words that say how, in
+// alphabetical order.
 type List []string
 
 func (l *List) add(name string, words map[string]bool) {
 	*l = append(*l, name+"\t"+strings.Join(slices.Sorted(maps.Keys(words)), " "))
 }
 
-// Lacks returns the lines of before that now lacks, or of which it lacks words. What now has beside them does not matter.
+// Lacks returns the lines of before that now lacks, or of which it lacks words. What now has beside
+// them does not matter.
 func (now List) Lacks(before List) (missing []string) {
 	has := make(map[string][]string)
 	for _, line := range now {
@@ -66,7 +69,8 @@ func (now List) Lacks(before List) (missing []string) {
 		}
 		gone := slices.DeleteFunc(strings.Fields(words), func(word string) bool { return slices.Contains(there, word) })
 		if len(gone) > 0 {
-			missing = append(missing, fmt.Sprintf("%s: %s (now: %s)", name, strings.Join(gone, " "), strings.Join(there, " ")))
+			missing = append(missing, fmt.Sprintf("%s: %s (now: %s)",
+				name, strings.Join(gone, " "), strings.Join(there, " ")))
 		}
 	}
 	return missing
@@ -78,7 +82,8 @@ var (
 	flag        = regexp.MustCompile(`(?m)^ +(?:-(\w), )?--([a-z-]+)(?: (\S+))?   .*?(?:\(default ([^()]*)\))?$`)
 )
 
-// Commands lists the commands below one, and their arguments and flags, as their help describes them.
+// Commands lists the commands below one, and their arguments and flags, as their help describes
+// them.
 func Commands(ctx context.Context, p Program, command ...string) (l List) {
 	help, _, _ := p(ctx, append(command, "--help")...)
 	words := make(map[string]bool)
@@ -116,8 +121,9 @@ func Commands(ctx context.Context, p Program, command ...string) (l List) {
 //go:embed session.txt
 var session string
 
-// Answers runs the session, which uses every command of the last release, and lists exit codes, reasons of errors, and the names and
-// types of the fields in JSON. The program node runs the nodes, and keeps their data in dir.
+// Answers runs the session, which uses every command of the last release, and lists exit codes,
+// reasons of errors, and the names and types of the fields in JSON. The program node runs the
+// nodes, and keeps their data in dir.
 func Answers(ctx context.Context, commands, node Program, dir string) (l List, err error) {
 	cluster, err := localcluster.New(localcluster.Options{Dir: dir, Nodes: 1})
 	if err != nil {
@@ -152,7 +158,8 @@ func Answers(ctx context.Context, commands, node Program, dir string) (l List, e
 		return nil, err
 	}
 	files := filepath.Join(dir, "files")
-	addresses := strings.NewReplacer("FIRST-PEER", first.Peer, "FIRST", first.Address, "SECOND", second.Address, "FILES", files)
+	addresses := strings.NewReplacer("FIRST-PEER", first.Peer, "FIRST", first.Address, "SECOND", second.Address,
+		"FILES", files)
 	for line := range strings.Lines(session) {
 		line = strings.TrimSpace(line)
 		words := make(map[string]bool)
@@ -167,7 +174,8 @@ func Answers(ctx context.Context, commands, node Program, dir string) (l List, e
 		case method == "write":
 			name, text, _ := strings.Cut(rest, " ")
 			text = strings.ReplaceAll(text, "; ", "\n") + "\n"
-			if err := errors.Join(os.MkdirAll(files, 0o700), os.WriteFile(filepath.Join(files, name), []byte(text), 0o600)); err != nil {
+			if err := errors.Join(os.MkdirAll(files, 0o700),
+				os.WriteFile(filepath.Join(files, name), []byte(text), 0o600)); err != nil {
 				return nil, err
 			}
 		case method == strings.ToUpper(method):
@@ -210,14 +218,16 @@ func request(ctx context.Context, method, url, body string, words map[string]boo
 			words[name] = true
 		}
 	}
-	// The overview omits measurements that are zero, so its fields vary. The protobuf check covers them.
+	// The overview omits measurements that are zero, so its fields vary. The protobuf check covers
+	// them.
 	if !strings.HasSuffix(url, "/v1/overview") {
 		fields(string(answer), words)
 	}
 	return err
 }
 
-// fields adds the names and types of the fields of JSON objects, one a line, and the reason of an error.
+// fields adds the names and types of the fields of JSON objects, one a line, and the reason of an
+// error.
 func fields(text string, words map[string]bool) {
 	for line := range strings.Lines(text) {
 		var object map[string]any

@@ -18,7 +18,8 @@ func TestProgram(t *testing.T) {
 		t.Errorf("in memory: %v", err)
 	}
 	n, err := node.Start(node.Options{
-		DataDir: t.TempDir(), Listen: "127.0.0.1:0", Peer: "127.0.0.1:0", HTTP: "127.0.0.1:0", Memory: 128 << 20, TimerResolution: time.Millisecond,
+		DataDir: t.TempDir(), Listen: "127.0.0.1:0", Peer: "127.0.0.1:0", HTTP: "127.0.0.1:0", Memory: 128 << 20,
+		TimerResolution: time.Millisecond,
 	})
 	if err != nil {
 		t.Fatal(err)

@@ -19,7 +19,8 @@ import (
 
 var backupKeys = flag.Int("backup-keys", 5_000, "keys of 4 KiB that TestASecondBackupSendsLittle saves")
 
-// After one key of a hundred has changed, a second backup sends little. Without any change it sends nothing.
+// After one key of a hundred has changed, a second backup sends little. Without any change it sends
+// nothing.
 func TestASecondBackupSendsLittle(t *testing.T) {
 	t.Parallel()
 	c := start(t, 1)
@@ -45,7 +46,8 @@ func TestASecondBackupSendsLittle(t *testing.T) {
 		t.Helper()
 		a := c.cli("backup", "create", dir, "--hurry", "-o", "json")
 		var r struct{ Bytes, SentBytes int }
-		if err := json.Unmarshal([]byte(strings.ReplaceAll(a.out, "sent_bytes", "SentBytes")), &r); a.code != 0 || err != nil {
+		if err := json.Unmarshal([]byte(strings.ReplaceAll(a.out, "sent_bytes", "SentBytes")), &r); a.code != 0 ||
+			err != nil {
 			t.Fatal(a, err)
 		}
 		return r.Bytes, r.SentBytes
@@ -66,7 +68,8 @@ func TestASecondBackupSendsLittle(t *testing.T) {
 	}
 	put(0, keys, 100)
 	_, spread := backup()
-	t.Logf("the first backup sent %d bytes, one after a hundredth of the keys had changed %d if they were neighbours, and %d if not", sent, second, spread)
+	t.Logf("the first backup sent %d bytes, one after a hundredth of the keys had changed %d if they were "+
+		"neighbours, and %d if not", sent, second, spread)
 	if a := c.cli("backup", "verify", dir); a.code != 0 || strings.Count(a.out, "\n") != 5 {
 		t.Error(a)
 	}
@@ -78,7 +81,8 @@ func TestASecondBackupSendsLittle(t *testing.T) {
 	}
 }
 
-// A topic that was dropped comes back, and when all nodes are lost, another cluster goes on with what they had.
+// A topic that was dropped comes back, and when all nodes are lost, another cluster goes on with
+// what they had.
 func TestBackup(t *testing.T) {
 	tier.NeedProcesses(t)
 	fakes3.New(t)
@@ -115,7 +119,8 @@ func TestBackup(t *testing.T) {
 	}
 	ok(c, "backup", "create", part, "--without", "mails")
 	ok(c, "restore", part, "--keyspace", "shop=copy", "--dry-run")
-	if a := c.cli("restore", part, "--topic", "mails=copy", "--dry-run"); a.code == 0 || !strings.Contains(a.err, "mails") {
+	if a := c.cli("restore", part, "--topic", "mails=copy", "--dry-run"); a.code == 0 ||
+		!strings.Contains(a.err, "mails") {
 		t.Errorf("a restore of what was left out: %s", a.err)
 	}
 	ok(c, "kv", "put", "a", "after")
@@ -128,7 +133,8 @@ func TestBackup(t *testing.T) {
 	wants(c, "later", "event", "list", "mails")
 	wants(c, `"paused":true`, "group", "list", "mails", "-o", "json")
 	ok(c, "group", "resume", "mails", "--group", "g")
-	if out := ok(c, "event", "subscribe", "mails", "--group", "g", "--count", "2"); strings.Contains(out, "first") || !strings.Contains(out, "second") || !strings.Contains(out, "third") {
+	if out := ok(c, "event", "subscribe", "mails", "--group", "g", "--count", "2"); strings.Contains(out, "first") ||
+		!strings.Contains(out, "second") || !strings.Contains(out, "third") {
 		t.Errorf("after the restore the group gets %q", out)
 	}
 	for _, n := range c.Nodes {

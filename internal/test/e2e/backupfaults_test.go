@@ -25,10 +25,12 @@ import (
 	"github.com/almanacdb/almanac/internal/test/tier"
 )
 
-var everyFault = flag.Bool("every-fault", false, "TestBackupsFailAtEachStep has each fault at each step, and not only one")
+var everyFault = flag.Bool("every-fault", false,
+	"TestBackupsFailAtEachStep has each fault at each step, and not only one")
 
-// While clients write, the command, a node or the store fails at each step of a backup, or others make and prune backups there. Whatever
-// then counts as a backup is whole: it comes back with all that was answered before it began, and no half of a transaction.
+// While clients write, the command, a node or the store fails at each step of a backup, or others
+// make and prune backups there. Whatever then counts as a backup is whole: it comes back with all
+// that was answered before it began, and no half of a transaction.
 func TestBackupsFailAtEachStep(t *testing.T) {
 	tier.Long(t)
 	tier.NeedProcesses(t)
@@ -39,7 +41,8 @@ func TestBackupsFailAtEachStep(t *testing.T) {
 
 	// A step is a kind of request that the store gets.
 	steps := []struct{ method, path string }{
-		{http.MethodGet, "prefix=load%2Fbackups%2F"}, {http.MethodGet, "/load/backups/"}, {http.MethodGet, "prefix=load%2Fchunks%2F"}, {http.MethodPut, "/load/chunks/"},
+		{http.MethodGet, "prefix=load%2Fbackups%2F"}, {http.MethodGet, "/load/backups/"},
+		{http.MethodGet, "prefix=load%2Fchunks%2F"}, {http.MethodPut, "/load/chunks/"},
 		{http.MethodPut, "/load/drafts/"}, {http.MethodPut, "/load/backups/"}, {http.MethodDelete, "/load/drafts/"},
 	}
 	const aNodeIsKilled = "a node is killed"
@@ -75,7 +78,8 @@ func TestBackupsFailAtEachStep(t *testing.T) {
 			busiest = clients.busiest()
 			tried = true
 			before := clients.answered.Load()
-			command = exec.CommandContext(poll.Context(t, time.Minute), binary, "--endpoints", c.Endpoints(), "backup", "create", place)
+			command = exec.CommandContext(poll.Context(t, time.Minute), binary, "--endpoints", c.Endpoints(), "backup",
+				"create", place)
 			var errOut strings.Builder
 			command.Stderr = &errOut
 			var struck sync.Once
@@ -96,7 +100,8 @@ func TestBackupsFailAtEachStep(t *testing.T) {
 				c.Healthy(len(c.Nodes))
 			}
 			// One of its ranges at least was not read yet when the first chunk came.
-			if lost := strings.Contains(errOut.String(), "begins again"); lost != (f.name == aNodeIsKilled && step.path == "/load/chunks/") {
+			if lost := strings.Contains(errOut.String(),
+				"begins again"); lost != (f.name == aNodeIsKilled && step.path == "/load/chunks/") {
 				t.Errorf("%s: another moment was necessary: %v", what, lost)
 			}
 			if err == nil {
@@ -126,8 +131,9 @@ func awayForAWhile(store *fakes3.Store) {
 	})
 }
 
-// While clients write, the command, a node or the store fails at each step of a restore. If that ends the command, the same one with --resume
-// does the rest. Then every key is as it was at the moment of the backup.
+// While clients write, the command, a node or the store fails at each step of a restore. If that
+// ends the command, the same one with --resume does the rest. Then every key is as it was at the
+// moment of the backup.
 func TestRestoresFailAtEachStep(t *testing.T) {
 	tier.Long(t)
 	tier.NeedProcesses(t)
@@ -152,7 +158,8 @@ func TestRestoresFailAtEachStep(t *testing.T) {
 		t.Fatal(err)
 	}
 	keys := func(keyspace string) string {
-		return c.ok("kv", "get", "", "--prefix", "--keyspace", keyspace, "--rev", fmt.Sprint(backup.Revision), "-o", "json")
+		return c.ok("kv", "get", "", "--prefix", "--keyspace", keyspace, "--rev", fmt.Sprint(backup.Revision),
+			"-o", "json")
 	}
 	want := keys("load")
 	if n := strings.Count(want, `"key"`); n < 500 {
@@ -166,8 +173,8 @@ func TestRestoresFailAtEachStep(t *testing.T) {
 		}
 	}
 
-	// A step begins some time after the store has got a request: the manifest is read before anything is made, and everything is opened behind
-	// the last chunk.
+	// A step begins some time after the store has got a request: the manifest is read before
+	// anything is made, and everything is opened behind the last chunk.
 	steps := []struct {
 		name, path string
 		nth        int
@@ -194,7 +201,8 @@ func TestRestoresFailAtEachStep(t *testing.T) {
 			args := []string{"restore", place, "--keyspace", "load=" + keyspace, "--topic", "jobs=" + topic}
 			victim = c.Nodes[(i+j)%len(c.Nodes)]
 			var said strings.Builder
-			command = exec.CommandContext(poll.Context(t, 2*time.Minute), binary, append(args, "--endpoints", c.Endpoints())...)
+			command = exec.CommandContext(poll.Context(t, 2*time.Minute), binary,
+				append(args, "--endpoints", c.Endpoints())...)
 			command.Stderr = &said
 			var requests atomic.Int64
 			reached := make(chan struct{})
@@ -240,7 +248,10 @@ type clients struct {
 func startClients(t *testing.T, c *cluster) *clients {
 	t.Helper()
 	l := &clients{cluster: c}
-	for _, args := range [][]string{{"keyspace", "create", "load", "--split-at", "g", "--split-at", "m", "--split-at", "s"}, {"topic", "create", "jobs", "--partitions", "2"}} {
+	for _, args := range [][]string{
+		{"keyspace", "create", "load", "--split-at", "g", "--split-at", "m", "--split-at", "s"},
+		{"topic", "create", "jobs", "--partitions", "2"},
+	} {
 		if a := c.cli(args...); a.code != 0 {
 			t.Fatal(a.err)
 		}
@@ -258,7 +269,8 @@ func startClients(t *testing.T, c *cluster) *clients {
 				_, err := c.Client.Update(ctx, func(tx *client.Tx) error {
 					keys := tx.WithKeyspace("load")
 					event := client.NewEvent{MessageID: string(number), Delay: 24 * time.Hour}
-					return errors.Join(keys.Put([]byte("a"), number), keys.Put([]byte("z"), number), tx.Publish("jobs", event))
+					return errors.Join(keys.Put([]byte("a"), number), keys.Put([]byte("z"), number),
+						tx.Publish("jobs", event))
 				})
 				return err
 			}
@@ -286,7 +298,8 @@ func startClients(t *testing.T, c *cluster) *clients {
 	return l
 }
 
-// busiest returns the node that leads the most ranges to which the clients write. There are more of them than nodes.
+// busiest returns the node that leads the most ranges to which the clients write. There are more of
+// them than nodes.
 func (l *clients) busiest() (most *localcluster.Node) {
 	l.t.Helper()
 	poll.Until(l.t, 20*time.Second, "leaders of all ranges", func(ctx context.Context) string {
@@ -329,7 +342,8 @@ func (l *clients) comeBack(place string, answered int64, i int) {
 	l.judge(keyspace, topic, answered)
 }
 
-// judge looks whether what was restored has whole transactions, and at least so many. Then it deletes that.
+// judge looks whether what was restored has whole transactions, and at least so many. Then it
+// deletes that.
 func (l *clients) judge(keyspace, topic string, answered int64) {
 	l.t.Helper()
 	ctx := poll.Context(l.t, 10*time.Second)
@@ -346,7 +360,8 @@ func (l *clients) judge(keyspace, topic string, answered int64) {
 		l.t.Fatal(events, err)
 	}
 	if a, z, n := number("a"), number("z"), events[0].Events; a != z || a != n || n < uint64(answered) {
-		l.t.Errorf("the backup has transactions up to %d and %d, and %d events; %d transactions were answered before it began", a, z, n, answered)
+		l.t.Errorf("the backup has transactions up to %d and %d, and %d events; %d transactions were answered before "+
+			"it began", a, z, n, answered)
 	}
 	for _, args := range [][]string{{"keyspace", "delete", keyspace, "--yes"}, {"topic", "delete", topic, "--yes"}} {
 		if a := l.cli(args...); a.code != 0 {

@@ -19,8 +19,8 @@ import (
 	"github.com/almanacdb/almanac/internal/test/tier"
 )
 
-// A backup of a range that has lost its majority ends soon, and says how to save the rest. Without a majority of the system range there is no
-// rest.
+// A backup of a range that has lost its majority ends soon, and says how to save the rest. Without
+// a majority of the system range there is no rest.
 func TestABackupOfWhatIsLost(t *testing.T) {
 	tier.Long(t)
 	t.Parallel()
@@ -59,7 +59,8 @@ func TestABackupOfWhatIsLost(t *testing.T) {
 	fails("range 1 has no leader with a majority") // the error is another one if its leader still had a lease
 }
 
-// Half of the default keyspace cannot be saved, and the command says so soon, and how to save the rest.
+// Half of the default keyspace cannot be saved, and the command says so soon, and how to save the
+// rest.
 func TestABackupAmidARestore(t *testing.T) {
 	t.Parallel()
 	c := start(t, 1)
@@ -71,14 +72,15 @@ func TestABackupAmidARestore(t *testing.T) {
 	if a := c.cli("restore", dir); a.code == 0 {
 		t.Fatal("the restore succeeds with corrupt chunks")
 	}
-	if a := c.cli("backup", "create", dir); a.code == 0 || !strings.Contains(a.err, "is being restored") || !strings.Contains(a.err, "--without default ") {
+	if a := c.cli("backup", "create", dir); a.code == 0 || !strings.Contains(a.err, "is being restored") ||
+		!strings.Contains(a.err, "--without default ") {
 		t.Errorf("%s%s", a.out, a.err)
 	}
 	c.ok("backup", "create", dir, "--without", "default")
 }
 
-// A cluster whose clocks are behind those of the backup's would give later writes lower revisions. So it takes nothing of it, and nothing of
-// a format that it does not know.
+// A cluster whose clocks are behind those of the backup's would give later writes lower revisions.
+// So it takes nothing of it, and nothing of a format that it does not know.
 func TestABackupFromTheFuture(t *testing.T) {
 	t.Parallel()
 	c := start(t, 1)
@@ -93,12 +95,14 @@ func TestABackupFromTheFuture(t *testing.T) {
 	})
 	for _, flags := range [][]string{nil, {"--dry-run"}, {"--at", fmt.Sprint(now)}} {
 		a := c.cli(append([]string{"restore", dir, "--keyspace", "shop=again"}, flags...)...)
-		if a.code == 0 || !strings.Contains(a.err, "(future_revision)") || !strings.Contains(a.err, "which this cluster reaches in ") {
+		if a.code == 0 || !strings.Contains(a.err, "(future_revision)") ||
+			!strings.Contains(a.err, "which this cluster reaches in ") {
 			t.Errorf("%q: %s%s", flags, a.out, a.err)
 		}
 	}
 	change(t, dir, func(m *archive.Manifest) { m.Format++ })
-	if a := c.cli("restore", dir, "--keyspace", "shop=again"); a.code == 0 || !strings.Contains(a.err, "use the version that made the backup") {
+	if a := c.cli("restore", dir, "--keyspace", "shop=again"); a.code == 0 ||
+		!strings.Contains(a.err, "use the version that made the backup") {
 		t.Errorf("a later format: %s%s", a.out, a.err)
 	}
 	if out := c.ok("keyspace", "list"); strings.Contains(out, "again") {
@@ -140,13 +144,17 @@ func TestAStoreThatRefusesBackups(t *testing.T) {
 	for _, refusal := range []struct {
 		status     int
 		code, want string
-	}{{http.StatusForbidden, "AccessDenied", "(permission_denied)"}, {http.StatusInsufficientStorage, "XMinioStorageFull", "(disk_full)"}} {
+	}{
+		{http.StatusForbidden, "AccessDenied", "(permission_denied)"},
+		{http.StatusInsufficientStorage, "XMinioStorageFull", "(disk_full)"},
+	} {
 		store.Spoil(func(w http.ResponseWriter, r *http.Request) {
 			if r.Method == http.MethodPut {
 				fakes3.Reject(w, refusal.status, refusal.code)
 			}
 		})
-		if a := c.cli("backup", "create", place); a.code == 0 || !strings.Contains(a.err, refusal.want) || !strings.Contains(a.err, "remedy: ") {
+		if a := c.cli("backup", "create", place); a.code == 0 || !strings.Contains(a.err, refusal.want) ||
+			!strings.Contains(a.err, "remedy: ") {
 			t.Errorf("%s: %s%s", refusal.code, a.out, a.err)
 		}
 		store.Spoil(nil)

@@ -11,12 +11,14 @@ import (
 	"github.com/almanacdb/almanac/internal/test/tier"
 )
 
-// TestBenchChain draws each figure from real clusters. The numbers are not judged, but each must be there.
+// TestBenchChain draws each figure from real clusters. The numbers are not judged, but each must be
+// there.
 func TestBenchChain(t *testing.T) {
 	tier.Long(t)
 	t.Parallel()
 	tier.NeedProcesses(t)
-	fields := strings.Fields("at_ms clean clients cpu_us_per_read cpu_us_per_write dirty figure members mode p50_ms p95_ms p99_ms reads_per_s size writes_per_s")
+	fields := strings.Fields("at_ms clean clients cpu_us_per_read cpu_us_per_write dirty figure members mode p50_ms " +
+		"p95_ms p99_ms reads_per_s size writes_per_s")
 	for _, test := range []struct {
 		line  string
 		modes string // that must be there, in this order
@@ -29,7 +31,9 @@ func TestBenchChain(t *testing.T) {
 		{"failure --members 3", "head serving,head out,middle out,tail out,tail serving", "at_ms"},
 	} {
 		t.Run(test.line, func(t *testing.T) {
-			args := append([]string{"bench", "chain", "-o", "json", "--size", "100", "--clients", "2", "--duration", "500ms"}, strings.Fields(test.line)...)
+			args := append([]string{
+				"bench", "chain", "-o", "json", "--size", "100", "--clients", "2", "--duration", "500ms",
+			}, strings.Fields(test.line)...)
 			cmd := exec.CommandContext(t.Context(), binary, args...)
 			var said bytes.Buffer
 			cmd.Stderr = &said
@@ -40,7 +44,8 @@ func TestBenchChain(t *testing.T) {
 			var modes []string
 			for line := range strings.Lines(string(out)) {
 				var o object
-				if err := json.Unmarshal([]byte(line), &o); err != nil || !slices.Equal(o.fields(), fields) || o[test.has] == nil {
+				if err := json.Unmarshal([]byte(line), &o); err != nil || !slices.Equal(o.fields(), fields) ||
+					o[test.has] == nil {
 					t.Fatalf("%s: %v", line, err)
 				}
 				modes = append(modes, o["mode"].(string))

@@ -12,8 +12,8 @@ import (
 	"github.com/almanacdb/almanac/internal/test/tier"
 )
 
-// TestChain kills each member of a chain in turn, and then all of them at once. The chain goes on without the one, takes it
-// back, and loses nothing. Every member answers with the newest value.
+// TestChain kills each member of a chain in turn, and then all of them at once. The chain goes on
+// without the one, takes it back, and loses nothing. Every member answers with the newest value.
 func TestChain(t *testing.T) {
 	t.Parallel()
 	c := start(t, 3)
@@ -32,7 +32,8 @@ func TestChain(t *testing.T) {
 			if !n.Answers() {
 				continue
 			}
-			if a := run(t, time.Minute, "", binary, "kv", "get", key, "--value-only", "--keyspace", "k", "--endpoints", n.Address); strings.TrimSpace(a.out) != value {
+			if a := run(t, time.Minute, "", binary, "kv", "get", key, "--value-only", "--keyspace", "k", "--endpoints",
+				n.Address); strings.TrimSpace(a.out) != value {
 				t.Errorf("node %d returns %q for %s=%s: %s", n.Index, a.out, key, value, a.err)
 			}
 		}
@@ -71,15 +72,18 @@ func TestChain(t *testing.T) {
 	put("b", "after the split")
 	read("a", "3")
 	read("b", "after the split")
-	for _, args := range [][]string{{"cluster", "transfer-leader", "3", "1"}, {"cluster", "transfer-leader", "3", "2"}} {
+	for _, args := range [][]string{
+		{"cluster", "transfer-leader", "3", "1"}, {"cluster", "transfer-leader", "3", "2"},
+	} {
 		if a := c.cli(args...); a.code == 0 || !strings.Contains(a.err, "is a chain") {
 			t.Errorf("%v: %s%s", args, a.out, a.err)
 		}
 	}
 }
 
-// TestTailAndMiddleDie tells how a chain of three loses its tail and then its middle: the head goes on alone, and both come back to all
-// that was written meanwhile. Two more nodes keep the majority that decides on members.
+// TestTailAndMiddleDie tells how a chain of three loses its tail and then its middle: the head goes
+// on alone, and both come back to all that was written meanwhile. Two more nodes keep the majority
+// that decides on members.
 func TestTailAndMiddleDie(t *testing.T) {
 	tier.Long(t)
 	t.Parallel()
@@ -97,7 +101,8 @@ func TestTailAndMiddleDie(t *testing.T) {
 		t.Helper()
 		for range 20 {
 			written++
-			if a := c.cli("kv", "put", fmt.Sprint("key", written), fmt.Sprint(written), "--keyspace", "k"); a.code != 0 {
+			if a := c.cli("kv", "put", fmt.Sprint("key", written), fmt.Sprint(written), "--keyspace",
+				"k"); a.code != 0 {
 				t.Fatal(a.err)
 			}
 		}
@@ -105,7 +110,8 @@ func TestTailAndMiddleDie(t *testing.T) {
 	read := func(nodes ...*localcluster.Node) {
 		t.Helper()
 		for _, n := range nodes {
-			a := run(t, time.Minute, "", binary, "kv", "get", "key", "kez", "--limit", "1000", "--value-only", "--keyspace", "k", "--endpoints", n.Address)
+			a := run(t, time.Minute, "", binary, "kv", "get", "key", "kez", "--limit", "1000", "--value-only",
+				"--keyspace", "k", "--endpoints", n.Address)
 			if got := len(strings.Fields(a.out)); got != written {
 				t.Errorf("node %d returns %d of %d keys: %s", n.Index, got, written, a.err)
 			}

@@ -12,7 +12,8 @@ import (
 	"github.com/almanacdb/almanac/internal/test/poll"
 )
 
-// TestChainLength gives a chain one more replica, at its head, and takes it away again, while a client writes.
+// TestChainLength gives a chain one more replica, at its head, and takes it away again, while a
+// client writes.
 func TestChainLength(t *testing.T) {
 	t.Parallel()
 	c := start(t, 4)

@@ -48,7 +48,8 @@ func (s shell) do(code int, args ...string) []object {
 func (s shell) doErr(code int, args ...string) (objects []object, failure object) {
 	s.t.Helper()
 	a := s.cli(append([]string{"-o", "json"}, args...)...)
-	if line, rest, more := strings.Cut(a.err, "\n"); more && strings.HasPrefix(line, `{"trying":`) { // the answer came late, as on a busy machine
+	// the answer came late, as on a busy machine
+	if line, rest, more := strings.Cut(a.err, "\n"); more && strings.HasPrefix(line, `{"trying":`) {
 		a.err = rest
 	}
 	if a.code != code {
@@ -68,7 +69,8 @@ func (s shell) doErr(code int, args ...string) (objects []object, failure object
 		if err := json.Unmarshal([]byte(a.err), &failure); err != nil {
 			s.t.Fatalf("%v: stderr %q: %v", args, a.err, err)
 		}
-		if got := failure.fields(); !slices.Equal(got, []string{"error", "reason", "remedy"}) || failure["error"] == "" {
+		if got := failure.fields(); !slices.Equal(got, []string{"error", "reason", "remedy"}) ||
+			failure["error"] == "" {
 			s.t.Errorf("%v: the error has fields %v: %v", args, got, failure)
 		}
 	}
@@ -102,7 +104,8 @@ func (s shell) wants(objects []object, n int, fields string) []object {
 const (
 	kvFields    = "key value create_revision create_revision_str mod_revision mod_revision_str version"
 	eventFields = "topic partition position id key due_ms delivered_ms lateness_ms attempt payload"
-	topicFields = "topic partitions protocol replicas retention_ms retention_bytes retention_hard quota_bytes rate_events rate_bytes max_event_bytes max_horizon_ms dedup_window_ms key_index in leaders_in ranges bytes"
+	topicFields = "topic partitions protocol replicas retention_ms retention_bytes retention_hard quota_bytes " +
+		"rate_events rate_bytes max_event_bytes max_horizon_ms dedup_window_ms key_index in leaders_in ranges bytes"
 )
 
 // TestCommandLine uses every command as a user would.
@@ -114,7 +117,8 @@ func TestCommandLine(t *testing.T) {
 		run  func(shell)
 	}{
 		{"keys", shellKeys}, {"usage", shellUsage}, {"keyspaces", shellKeyspaces}, {"topics", shellTopics},
-		{"events", shellEvents}, {"future", shellFuture}, {"failures", shellFailures}, {"ordered", shellOrdered}, {"subscribe", shellSubscribe}, {"prefetch", shellPrefetch}, {"cluster", shellCluster},
+		{"events", shellEvents}, {"future", shellFuture}, {"failures", shellFailures}, {"ordered", shellOrdered},
+		{"subscribe", shellSubscribe}, {"prefetch", shellPrefetch}, {"cluster", shellCluster},
 	} {
 		t.Run(part.name, func(t *testing.T) {
 			part.run(shell{c, t})
@@ -132,17 +136,20 @@ func shellKeys(s shell) {
 		s.t.Errorf("a missing key as text: %+v", a)
 	}
 	got := s.wants(s.do(0, "kv", "get", "k"), 1, kvFields)[0]
-	if got["key"] != "k" || got["value"] != "v1" || got["version"] != 1.0 || got["mod_revision_str"] != first || got["create_revision_str"] != first {
+	if got["key"] != "k" || got["value"] != "v1" || got["version"] != 1.0 || got["mod_revision_str"] != first ||
+		got["create_revision_str"] != first {
 		s.t.Errorf("got %v, written at %s", got, first)
 	}
 	explained := kvFields + " node_id path staleness_ms versions_behind epoch"
 	for _, consistency := range []string{"linearizable", "at=" + first, "bounded=1h", "versions=9", "local"} {
-		got := s.wants(s.do(0, "kv", "get", "k", "--explain", "--from", "2", "--consistency", consistency), 1, explained)[0]
+		got := s.wants(s.do(0, "kv", "get", "k", "--explain", "--from", "2", "--consistency", consistency), 1,
+			explained)[0]
 		if got["value"] != "v1" || got["node_id"] != 2.0 || got["path"] == "" {
 			s.t.Errorf("%s: got %v", consistency, got)
 		}
 	}
-	if got := s.wants(s.do(0, "kv", "get", "missing", "--explain"), 1, "node_id path staleness_ms versions_behind epoch")[0]; got["path"] == "" {
+	if got := s.wants(s.do(0, "kv", "get", "missing", "--explain"), 1,
+		"node_id path staleness_ms versions_behind epoch")[0]; got["path"] == "" {
 		s.t.Errorf("how a missing key was read: %v", got)
 	}
 	s.fails("invalid_argument", "kv", "get", "k", "--from", "9")
@@ -213,8 +220,10 @@ func shellHTTP(s shell) {
 
 func shellUsage(s shell) {
 	for _, args := range [][]string{
-		{"kv", "get"}, {"kv", "put", "k"}, {"kv", "put", "", "v"}, {"kv", "get", "k", "--no-such-flag"}, {"no-such-command"},
-		{"kv", "get", "k", "--keys-only", "--value-only"}, {"topic", "create"}, {"topic", "create", "t", "--partitions", "0"},
+		{"kv", "get"}, {"kv", "put", "k"}, {"kv", "put", "", "v"}, {"kv", "get", "k", "--no-such-flag"},
+		{"no-such-command"},
+		{"kv", "get", "k", "--keys-only", "--value-only"}, {"topic", "create"},
+		{"topic", "create", "t", "--partitions", "0"},
 		{"event", "subscribe", "t"}, {"event", "publish", "t", "x", "--at", "yesterday"},
 		{"event", "publish", "t", "x", "--at", "5", "--in", "5s"}, {"event", "publish", "t", "x", "--count", "0"},
 		{"event", "subscribe", "t", "--group", "g", "--timeout", "0s"}, {"kv"}, {"cluster", "status", "x"},
@@ -224,7 +233,8 @@ func shellUsage(s shell) {
 		}
 	}
 	// Nothing listens there.
-	a := run(s.t, time.Minute, "", binary, "--endpoints", "127.0.0.1:1", "--request-timeout", "2s", "-o", "json", "kv", "get", "k")
+	a := run(s.t, time.Minute, "", binary, "--endpoints", "127.0.0.1:1", "--request-timeout", "2s", "-o", "json", "kv",
+		"get", "k")
 	if a.code != 1 || a.took > 12*time.Second || !strings.Contains(a.err, "127.0.0.1:1") {
 		s.t.Errorf("without a server: %+v", a)
 	}
@@ -302,7 +312,8 @@ func shellEvents(s shell) {
 			s.t.Fatalf("one ordering key in partitions %v and %v", o["partition"], keyed[0]["partition"])
 		}
 	}
-	a := run(s.t, time.Minute, "from stdin", binary, "--endpoints", s.Endpoints(), "event", "publish", "e", "-", "--id", "stdin")
+	a := run(s.t, time.Minute, "from stdin", binary, "--endpoints", s.Endpoints(), "event", "publish", "e", "-",
+		"--id", "stdin")
 	if a.code != 0 {
 		s.t.Errorf("%+v", a)
 	}
@@ -322,7 +333,8 @@ func shellFuture(s shell) {
 	if list := s.wants(s.do(0, "event", "list", "f"), 2, fields); list[0]["id"] != "a" || list[1]["key"] != "k" {
 		s.t.Errorf("listed %v", list)
 	}
-	if e := s.wants(s.do(0, "event", "get", "f", "--id", "a"), 1, fields+" groups")[0]; e["payload"] != "x" || e["state"] != "pending" {
+	if e := s.wants(s.do(0, "event", "get", "f", "--id", "a"), 1, fields+" groups")[0]; e["payload"] != "x" ||
+		e["state"] != "pending" {
 		s.t.Errorf("got %v", e)
 	}
 	if n := s.wants(s.do(0, "event", "count", "f"), 1, "count bytes estimated")[0]; n.num("count") != 2 {
@@ -347,18 +359,22 @@ func shellFailures(s shell) {
 	s.do(0, "topic", "create", "d", "--partitions", "1")
 	s.do(0, "event", "publish", "d", "bad")
 	s.wants(s.do(0, "event", "subscribe", "d", "--group", "g", "--count", "1", "--nack", "--give-up"), 1, eventFields)
-	dead := s.wants(s.do(0, "dlq", "list", "d", "--group", "g"), 1, "topic partition number position id key attempts failures reason error died_ms payload")
+	dead := s.wants(s.do(0, "dlq", "list", "d", "--group", "g"), 1,
+		"topic partition number position id key attempts failures reason error died_ms payload")
 	if dead[0]["payload"] != "bad" {
 		s.t.Errorf("dead letters %v", dead)
 	}
-	if g := s.wants(s.do(0, "group", "describe", "d", "--group", "g"), 1, "topic group partition cursor lag lag_more oldest_ms in_flight retrying dead dropped state")[0]; g.num("dead") != 1 {
+	if g := s.wants(s.do(0, "group", "describe", "d", "--group", "g"), 1,
+		"topic group partition cursor lag lag_more oldest_ms in_flight retrying dead dropped state")[0]; g.num(
+		"dead") != 1 {
 		s.t.Errorf("the group is %v", g)
 	}
 	s.do(0, "dlq", "redrive", "d", "--group", "g")
 	if again := s.do(0, "event", "subscribe", "d", "--group", "g", "--count", "1"); again[0]["payload"] != "bad" {
 		s.t.Errorf("redriven: %v", again)
 	}
-	if r := s.wants(s.do(0, "event", "replay", "d", "--group", "g"), 1, "topic group replayed")[0]; r.num("replayed") != 1 {
+	if r := s.wants(s.do(0, "event", "replay", "d", "--group", "g"), 1, "topic group replayed")[0]; r.num(
+		"replayed") != 1 {
 		s.t.Errorf("replayed: %v", r)
 	}
 	if again := s.do(0, "event", "subscribe", "d", "--group", "g", "--count", "1"); again[0]["payload"] != "bad" {
@@ -368,7 +384,8 @@ func shellFailures(s shell) {
 		s.t.Errorf("printed once more: %v", all)
 	}
 	for _, flag := range []string{"--dry-run", "--yes"} {
-		r := s.wants(s.do(0, "group", "reset", "d", "--group", "g", "--to", "earliest", flag), 1, "topic group reset again skipped")[0]
+		r := s.wants(s.do(0, "group", "reset", "d", "--group", "g", "--to", "earliest", flag), 1,
+			"topic group reset again skipped")[0]
 		if r.num("again") != 1 || r.num("skipped") != 0 || r["reset"] != (flag == "--yes") {
 			s.t.Errorf("reset %s: %v", flag, r)
 		}
@@ -390,7 +407,8 @@ func shellOrdered(s shell) {
 	if group[0]["mode"] != "ordered" {
 		s.t.Errorf("made %v", group)
 	}
-	if bad := s.do(0, "event", "subscribe", "o", "--group", "g", "--ordered", "--count", "1", "--nack"); bad[0]["payload"] != "a1" {
+	if bad := s.do(0, "event", "subscribe", "o", "--group", "g", "--ordered", "--count", "1",
+		"--nack"); bad[0]["payload"] != "a1" {
 		s.t.Errorf("refused %v", bad)
 	}
 	var got []any
@@ -411,7 +429,8 @@ func shellSubscribe(s shell) {
 	s.do(0, "event", "publish", "sub", "x", "--count", "20", "--id", "i", "--key", "k")
 	first := s.wants(s.do(0, "event", "subscribe", "sub", "--group", "a", "--count", "5"), 5, eventFields)
 	for i, o := range first {
-		if o["payload"] != fmt.Sprintf("x-%d", i+1) || o["id"] != fmt.Sprintf("i-%d", i+1) || o["key"] != "k" || o.num("attempt") != 1 ||
+		if o["payload"] != fmt.Sprintf("x-%d", i+1) || o["id"] != fmt.Sprintf("i-%d", i+1) ||
+			o["key"] != "k" || o.num("attempt") != 1 ||
 			o.num("lateness_ms") < 0 || o.num("lateness_ms") != o.num("delivered_ms")-o.num("due_ms") {
 			s.t.Errorf("delivery %d: %v", i, o)
 		}
@@ -426,10 +445,12 @@ func shellSubscribe(s shell) {
 	if all := s.do(0, "event", "subscribe", "sub", "--group", "another", "--count", "20"); len(all) != 20 {
 		s.t.Errorf("another group gets %d", len(all))
 	}
-	if tail := s.do(0, "event", "subscribe", "sub", "--group", "tail", "--start", first[4]["position"].(string), "--count", "1"); tail[0]["payload"] != "x-5" {
+	if tail := s.do(0, "event", "subscribe", "sub", "--group", "tail", "--start", first[4]["position"].(string),
+		"--count", "1"); tail[0]["payload"] != "x-5" {
 		s.t.Errorf("a group that starts at the fifth event gets %v", tail)
 	}
-	if tail := s.do(0, "event", "subscribe", "sub", "--group", "tail", "--start", "yesterday 9:00", "--count", "1"); tail[0]["payload"] != "x-6" {
+	if tail := s.do(0, "event", "subscribe", "sub", "--group", "tail", "--start", "yesterday 9:00", "--count",
+		"1"); tail[0]["payload"] != "x-6" {
 		s.t.Errorf("a group that exists does not go on, but gets %v", tail)
 	}
 	s.fails("invalid_argument", "event", "subscribe", "sub", "--group", "future", "--start", "2100-01-01T00:00:00Z")
@@ -454,7 +475,8 @@ func shellPrefetch(s shell) {
 	seen := map[string]bool{}
 	began := time.Now()
 	for _, n := range []int{1, 10, 89, 200} {
-		for _, o := range s.do(0, "event", "subscribe", "ahead", "--group", "g", "--count", fmt.Sprint(n), "--timeout", "20s") {
+		for _, o := range s.do(0, "event", "subscribe", "ahead", "--group", "g", "--count", fmt.Sprint(n),
+			"--timeout", "20s") {
 			if seen[o["payload"].(string)] {
 				s.t.Errorf("%v came twice", o)
 			}
@@ -469,13 +491,16 @@ func shellPrefetch(s shell) {
 }
 
 func shellKeyspaces(s shell) {
-	const fields = "keyspace keyspace_id protocol replicas split_bytes in leaders_in history_ms history_since_ms ranges bytes old_bytes"
+	const fields = "keyspace keyspace_id protocol replicas split_bytes in leaders_in history_ms history_since_ms " +
+		"ranges bytes old_bytes"
 	made := s.wants(s.do(0, "keyspace", "create", "orders", "--split-size", "8MiB", "--split-at", "p,g"), 1, fields)[0]
-	if made["keyspace"] != "orders" || made.num("replicas") != 3 || made.num("split_bytes") != 8<<20 || made.num("ranges") != 3 {
+	if made["keyspace"] != "orders" || made.num("replicas") != 3 || made.num("split_bytes") != 8<<20 ||
+		made.num("ranges") != 3 {
 		s.t.Errorf("made %v", made)
 	}
 	s.fails("already_exists", "keyspace", "create", "orders")
-	if again := s.do(0, "keyspace", "create", "orders", "--if-not-exists")[0]; again.num("keyspace_id") != made.num("keyspace_id") {
+	if again := s.do(0, "keyspace", "create", "orders", "--if-not-exists")[0]; again.num("keyspace_id") != made.num(
+		"keyspace_id") {
 		s.t.Errorf("made again: %v", again)
 	}
 	s.do(0, "kv", "put", "here", "1", "--keyspace", "orders")
@@ -488,7 +513,8 @@ func shellKeyspaces(s shell) {
 	if got := s.do(0, "kv", "get", "here"); len(got) != 0 {
 		s.t.Errorf("in the default keyspace: %v", got)
 	}
-	if altered := s.do(0, "keyspace", "alter", "orders", "--split-at", "k", "--split-size", "0")[0]; altered.num("ranges") != 4 || altered.num("split_bytes") != 0 {
+	if altered := s.do(0, "keyspace", "alter", "orders", "--split-at", "k", "--split-size", "0")[0]; altered.num(
+		"ranges") != 4 || altered.num("split_bytes") != 0 {
 		s.t.Errorf("altered: %v", altered)
 	}
 	s.wants(s.do(0, "keyspace", "alter", "orders", "--protocol", "chain"), 1, "keyspace protocol ranges changed left")
@@ -502,7 +528,8 @@ func shellKeyspaces(s shell) {
 	s.fails("compacted", "keyspace", "compact", "orders", "--at", "yesterday 9:00")
 	s.fails("future_revision", "keyspace", "compact", "orders", "--at", "2100-01-01 00:00")
 	s.doErr(2, "keyspace", "compact", "orders", "--at", "some day")
-	if altered := s.do(0, "keyspace", "alter", "orders", "--history", "2d")[0]; altered.num("history_ms") != 2*24*3600*1000 {
+	if altered := s.do(0, "keyspace", "alter", "orders", "--history", "2d")[0]; altered.num(
+		"history_ms") != 2*24*3600*1000 {
 		s.t.Errorf("a history of 2 days: %v", altered)
 	}
 	s.fails("invalid_argument", "keyspace", "alter", "orders", "--history", "9m")
@@ -524,25 +551,33 @@ func shellKeyspaces(s shell) {
 }
 
 func shellCluster(s shell) {
-	status := s.wants(s.do(0, "cluster", "status"), 1, "cluster_id nodes_alive nodes_total ranges ranges_below_target ranges_without_leader "+
-		"oracle oracle_node_id revision revision_str node_id version uptime_ms rss_bytes heap_bytes disk_bytes problems")[0]
+	status := s.wants(s.do(0, "cluster", "status"), 1,
+		"cluster_id nodes_alive nodes_total ranges ranges_below_target ranges_without_leader "+
+			"oracle oracle_node_id revision revision_str node_id version uptime_ms rss_bytes heap_bytes disk_bytes "+
+			"problems")[0]
 	// Earlier commands have left groups without subscribers.
-	problems := slices.DeleteFunc(slices.Clone(status["problems"].([]any)), func(p any) bool { return strings.HasPrefix(p.(string), "group ") })
-	if status.num("nodes_alive") != 3 || status.num("nodes_total") != 3 || status["oracle"] != "ready" || len(problems) != 0 {
+	problems := slices.DeleteFunc(slices.Clone(status["problems"].([]any)), func(p any) bool {
+		return strings.HasPrefix(p.(string), "group ")
+	})
+	if status.num("nodes_alive") != 3 || status.num("nodes_total") != 3 || status["oracle"] != "ready" ||
+		len(problems) != 0 {
 		s.t.Errorf("status %v", status)
 	}
-	if status.num("rss_bytes") == 0 || status.num("heap_bytes") == 0 || status.num("disk_bytes") == 0 || status["cluster_id"] == "" {
+	if status.num("rss_bytes") == 0 || status.num("heap_bytes") == 0 || status.num("disk_bytes") == 0 ||
+		status["cluster_id"] == "" {
 		s.t.Errorf("status lacks numbers: %v", status)
 	}
 	leaders, replicas := int64(0), int64(0)
-	for i, n := range s.wants(s.do(0, "cluster", "nodes"), 3, "node_id address peer state ranges replicas learners leaders heads tails bytes free_bytes alive locality version") {
+	for i, n := range s.wants(s.do(0, "cluster", "nodes"), 3, "node_id address peer state ranges replicas learners "+
+		"leaders heads tails bytes free_bytes alive locality version") {
 		if n.num("node_id") != int64(i+1) || n["alive"] != true || s.At(n["address"].(string)) == nil {
 			s.t.Errorf("node %v", n)
 		}
 		leaders, replicas = leaders+n.num("leaders"), replicas+n.num("replicas")
 	}
 	ranges := s.wants(s.do(0, "cluster", "ranges"), int(status.num("ranges")),
-		"range_id keyspace topic start end span_epoch config_epoch state protocol replicas learners leader bytes live_bytes old_bytes next_due_ms")
+		"range_id keyspace topic start end span_epoch config_epoch state protocol replicas learners leader bytes "+
+			"live_bytes old_bytes next_due_ms")
 	if leaders != int64(len(ranges)) || replicas != 3*leaders {
 		s.t.Errorf("%d leaders and %d replicas of %d ranges", leaders, replicas, len(ranges))
 	}
@@ -561,17 +596,20 @@ func shellCluster(s shell) {
 	s.fails("not_found", "cluster", "ranges", "--topic", "none")
 	const routeFields = "start end keyspace topic range_id span_epoch leader leader_address replicas"
 	s.wants(s.do(0, "cluster", "routing"), int(status.num("ranges"))+3, routeFields) // with those of the topic
-	if own := s.wants(s.do(0, "cluster", "routing", "--keyspace", "default"), 1, routeFields)[0]; own["leader_address"] == "" {
+	if own := s.wants(s.do(0, "cluster", "routing", "--keyspace", "default"), 1,
+		routeFields)[0]; own["leader_address"] == "" {
 		s.t.Errorf("got %v", own)
 	}
 	s.fails("not_found", "cluster", "routing", "--keyspace", "none")
 	s.do(0, "keyspace", "create", "linked", "--protocol", "chain")
-	const chainFields = "range_id keyspace topic epoch members term effective head tail target_replicas state waiting_for"
+	const chainFields = "range_id keyspace topic epoch members term effective head tail target_replicas state " +
+		"waiting_for"
 	chain := s.wants(s.do(0, "cluster", "chains"), 1, chainFields)[0]
 	s.wants(s.do(0, "cluster", "chains", fmt.Sprint(chain.num("range_id")), "--node", "1"), 1, chainFields)
 	for i, x := range chain["members"].([]any) {
 		m := object(x.(map[string]any))
-		s.wants([]object{m}, 1, "node_id replica_id role position epoch active last saved commit applied dirty lag_bytes lease_ms writes_share why")
+		s.wants([]object{m}, 1, "node_id replica_id role position epoch active last saved commit applied dirty "+
+			"lag_bytes lease_ms writes_share why")
 		if m.num("position") != int64(i+1) || m["role"] != "serving" {
 			s.t.Errorf("member %v", m)
 		}

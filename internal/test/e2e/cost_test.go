@@ -28,7 +28,8 @@ type cost struct {
 	cpu       time.Duration // of all nodes and clients, for a request. Other programs on the machine change it least
 }
 
-// cpu returns the processor time that the nodes and this process have used; 0 where there is no /proc.
+// cpu returns the processor time that the nodes and this process have used; 0 where there is no
+// /proc.
 func (c *cluster) cpu() (used time.Duration) {
 	pids := []int{os.Getpid()}
 	for _, n := range c.Nodes {
@@ -73,7 +74,8 @@ func (c *cluster) measure(lasts time.Duration, seed, clients int, do func(contex
 	return cost{tally.PerSecond(), (c.cpu() - before) / time.Duration(requests.Load())}
 }
 
-// TestCostOfEncryption measures clients of a cluster that encrypts all connections, and of one that does not, in turn. It judges nothing.
+// TestCostOfEncryption measures clients of a cluster that encrypts all connections, and of one that
+// does not, in turn. It judges nothing.
 func TestCostOfEncryption(t *testing.T) {
 	lasts, err := time.ParseDuration(os.Getenv("ALMANAC_COST"))
 	if err != nil {
@@ -81,7 +83,8 @@ func TestCostOfEncryption(t *testing.T) {
 	}
 	dir := certs.Dir{Path: t.TempDir(), Now: time.Now}
 	root := filepath.Join(dir.Path, certs.Root)
-	if err := errors.Join(dir.NewAuthority(), dir.KeepNode("localhost", "127.0.0.1", "::1"), dir.NewUser(root, certs.Root)); err != nil {
+	if err := errors.Join(dir.NewAuthority(), dir.KeepNode("localhost", "127.0.0.1", "::1"),
+		dir.NewUser(root, certs.Root)); err != nil {
 		t.Fatal(err)
 	}
 	plain, closed := start(t, 3), layOut(t, 3, "--certs", dir.Path)
@@ -109,18 +112,22 @@ func TestCostOfEncryption(t *testing.T) {
 			if (round+1)/2%2 == 1 {
 				c, of = closed, &on
 			}
-			if _, err := c.Client.Events.CreateTopic(t.Context(), "mail", client.TopicOptions{IfNotExists: true}); err != nil {
+			if _, err := c.Client.Events.CreateTopic(t.Context(), "mail",
+				client.TopicOptions{IfNotExists: true}); err != nil {
 				t.Fatal(err)
 			}
-			of.add(c.measure(lasts, round, 64, func(ctx context.Context, random *rand.Rand) error { return do(c.Client, ctx, random) }))
+			of.add(c.measure(lasts, round, 64, func(ctx context.Context, random *rand.Rand) error {
+				return do(c.Client, ctx, random)
+			}))
 		}
 		t.Logf("%s: %.0f/s in clear text, %.0f/s encrypted: %.3f; processor time %v and %v: %.3f",
-			name, off.perSecond, on.perSecond, on.perSecond/off.perSecond, off.cpu, on.cpu, off.cpu.Seconds()/on.cpu.Seconds())
+			name, off.perSecond, on.perSecond, on.perSecond/off.perSecond, off.cpu, on.cpu,
+			off.cpu.Seconds()/on.cpu.Seconds())
 	}
 }
 
-// TestCostOfRights measures what a user with 200 grants does while access is off and on, in turn. It judges nothing, so it runs only if
-// ALMANAC_COST says for how long each measurement lasts.
+// TestCostOfRights measures what a user with 200 grants does while access is off and on, in turn.
+// It judges nothing, so it runs only if ALMANAC_COST says for how long each measurement lasts.
 func TestCostOfRights(t *testing.T) {
 	lasts, err := time.ParseDuration(os.Getenv("ALMANAC_COST"))
 	if err != nil {
@@ -133,14 +140,16 @@ func TestCostOfRights(t *testing.T) {
 		ann.Grants = append(ann.Grants, fmt.Sprintf("read:default/%02d/*", i), fmt.Sprintf("write:default/%02d/*", i))
 	}
 	ann.Grants = ann.Grants[:200]
-	if _, err := c.Client.Access.CreateUser(ctx, &almanacv1.CreateUserRequest{User: ann, Password: "pens"}); err != nil {
+	if _, err := c.Client.Access.CreateUser(ctx,
+		&almanacv1.CreateUserRequest{User: ann, Password: "pens"}); err != nil {
 		t.Fatal(err)
 	}
 	if _, err := c.Client.Events.CreateTopic(ctx, "mail-a", client.TopicOptions{}); err != nil {
 		t.Fatal(err)
 	}
 	token := func(user string) client.Options {
-		r, err := c.Client.Access.CreateToken(ctx, &almanacv1.CreateTokenRequest{Token: &almanacv1.Token{Name: user, User: user}})
+		r, err := c.Client.Access.CreateToken(ctx,
+			&almanacv1.CreateTokenRequest{Token: &almanacv1.Token{Name: user, User: user}})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -181,7 +190,8 @@ func TestCostOfRights(t *testing.T) {
 			of.add(n)
 		}
 		t.Logf("%s: %.0f/s without access, %.0f/s with it: %.3f; processor time %v and %v: %.3f",
-			w.name, off.perSecond, on.perSecond, on.perSecond/off.perSecond, off.cpu, on.cpu, off.cpu.Seconds()/on.cpu.Seconds())
+			w.name, off.perSecond, on.perSecond, on.perSecond/off.perSecond, off.cpu, on.cpu,
+			off.cpu.Seconds()/on.cpu.Seconds())
 	}
 	t.Logf("logins: %.1f/s", c.measure(lasts, 0, 6, func(ctx context.Context, _ *rand.Rand) error {
 		_, _, err := user.Access.Login(ctx, "ann", "pens", 0)

@@ -30,7 +30,8 @@ func TestDamagedStoresAreRepaired(t *testing.T) {
 	tier.Long(t)
 	t.Parallel()
 	c := start(t, 3)
-	if _, err := c.Client.Events.CreateTopic(poll.Context(t, 20*time.Second), eventTopic, client.TopicOptions{IfNotExists: true, Partitions: 6}); err != nil {
+	if _, err := c.Client.Events.CreateTopic(poll.Context(t, 20*time.Second), eventTopic,
+		client.TopicOptions{IfNotExists: true, Partitions: 6}); err != nil {
 		t.Fatal(err)
 	}
 	c.replicatedOn(1, 2, 3)
@@ -62,7 +63,8 @@ func TestDamagedStoresAreRepaired(t *testing.T) {
 	}
 	stop()
 	workers.Wait()
-	t.Logf("%d operations, %d of unknown outcome, %d failed: %v", l.done.Load(), l.unsure.Load(), l.failed.Load(), l.reasons)
+	t.Logf("%d operations, %d of unknown outcome, %d failed: %v",
+		l.done.Load(), l.unsure.Load(), l.failed.Load(), l.reasons)
 	c.readBack(l)
 	c.sameEverywhere()
 	judgeKeys(t, l)
@@ -114,9 +116,10 @@ func (c *cluster) memberships() map[uint64]uint64 {
 	return epochs
 }
 
-// repaired waits until a node has set its stores aside and the ranges have new replicas there, so that another node may fail. Their
-// memberships were others before; without them, placement may not know yet that replicas are lost. If the damage shows only when the node
-// reads it, the process ends, and repaired starts it again, as a supervisor would.
+// repaired waits until a node has set its stores aside and the ranges have new replicas there, so
+// that another node may fail. Their memberships were others before; without them, placement may not
+// know yet that replicas are lost. If the damage shows only when the node reads it, the process
+// ends, and repaired starts it again, as a supervisor would.
 func (c *cluster) repaired(n *localcluster.Node, before map[uint64]uint64) {
 	c.t.Helper()
 	began, starts := time.Now(), 1
@@ -132,7 +135,8 @@ func (c *cluster) repaired(n *localcluster.Node, before map[uint64]uint64) {
 		if len(aside) != 2 {
 			ctx, cancel := context.WithTimeout(ctx, time.Second)
 			defer cancel()
-			_, err := cl.KV.Range(ctx, client.Prefix(nil), client.RangeOptions{}, client.Local()) // this reads the damaged data
+			// this reads the damaged data
+			_, err := cl.KV.Range(ctx, client.Prefix(nil), client.RangeOptions{}, client.Local())
 			return fmt.Sprintf("set aside is %v; it reads %v", aside, err)
 		}
 		if why := readiness(n); why != "" {
@@ -153,13 +157,16 @@ func (c *cluster) repaired(n *localcluster.Node, before map[uint64]uint64) {
 		}
 		return ""
 	})
-	c.t.Logf("%s node %d is repaired after %v and %d starts", proctest.Clock(), n.Index, time.Since(began).Round(time.Millisecond), starts)
+	c.t.Logf("%s node %d is repaired after %v and %d starts",
+		proctest.Clock(), n.Index, time.Since(began).Round(time.Millisecond), starts)
 }
 
 // ready waits until a node is ready.
 func (c *cluster) ready(n *localcluster.Node) {
 	c.t.Helper()
-	poll.Until(c.t, 30*time.Second, fmt.Sprintf("node %d to be ready", n.Index), func(context.Context) string { return readiness(n) })
+	poll.Until(c.t, 30*time.Second, fmt.Sprintf("node %d to be ready", n.Index), func(context.Context) string {
+		return readiness(n)
+	})
 }
 
 // readiness returns why a node is not ready, or "".
@@ -187,10 +194,12 @@ func (c *cluster) holdsAll(l *keyLoad, n *localcluster.Node) {
 	}
 	l.mu.Unlock()
 	cl := c.NewClient(client.Options{Endpoints: []string{n.Address}})
-	if _, err := cl.KV.Get(poll.Context(c.t, 20*time.Second), []byte("k0")); err != nil { // after this the node has applied all earlier writes
+	// after this the node has applied all earlier writes
+	if _, err := cl.KV.Get(poll.Context(c.t, 20*time.Second), []byte("k0")); err != nil {
 		c.t.Fatal(err)
 	}
-	r, err := cl.KV.Range(poll.Context(c.t, 20*time.Second), client.Prefix([]byte("kept/")), client.RangeOptions{}, client.Local())
+	r, err := cl.KV.Range(poll.Context(c.t, 20*time.Second), client.Prefix([]byte("kept/")), client.RangeOptions{},
+		client.Local())
 	if err != nil {
 		c.t.Fatal(err)
 	}
@@ -224,7 +233,8 @@ func (c *cluster) sameEverywhere() {
 				first = r.KVs
 			}
 			same := slices.EqualFunc(first, r.KVs, func(a, b client.KeyValue) bool {
-				return bytes.Equal(a.Key, b.Key) && bytes.Equal(a.Value, b.Value) && a.ModRevision == b.ModRevision && a.Version == b.Version
+				return bytes.Equal(a.Key, b.Key) && bytes.Equal(a.Value, b.Value) && a.ModRevision == b.ModRevision &&
+					a.Version == b.Version
 			})
 			if !same || len(r.KVs) == 0 {
 				return fmt.Sprintf("nodes 1 and %d have %d and %d keys", i+1, len(first), len(r.KVs))

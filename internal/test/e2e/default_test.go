@@ -14,8 +14,8 @@ import (
 	"github.com/almanacdb/almanac/internal/test/tier"
 )
 
-// TestDefaultSplits fills the keyspace default through etcd's API until it splits by itself. Transactions and deletes of etcd's clients go on,
-// also over a border.
+// TestDefaultSplits fills the keyspace default through etcd's API until it splits by itself.
+// Transactions and deletes of etcd's clients go on, also over a border.
 func TestDefaultSplits(t *testing.T) {
 	tier.Long(t)
 	t.Parallel()
@@ -37,7 +37,8 @@ func TestDefaultSplits(t *testing.T) {
 	_, _ = rand.Read(value) // the size of a range is what it takes on disk, compressed
 	for ranges := uint32(1); ranges < 3; {
 		for range 20 {
-			// "first" stays in the first range, so the transaction writes two once the new keys are in another.
+			// "first" stays in the first range, so the transaction writes two once the new keys are
+			// in another.
 			resp, err := etcd.Txn(ctx).If(clientv3.Compare(clientv3.Version(key(keys)), "=", 0)).
 				Then(clientv3.OpPut(key(keys), string(value)), clientv3.OpPut("first", key(keys))).Commit()
 			if err != nil || !resp.Succeeded {
@@ -61,7 +62,8 @@ func TestDefaultSplits(t *testing.T) {
 		t.Fatal(err)
 	}
 	var border int
-	whole := (string(list[1].GetStart()) + "000000")[:len(key(0))] // a border has no zeros at its end that it does not need
+	// a border has no zeros at its end that it does not need
+	whole := (string(list[1].GetStart()) + "000000")[:len(key(0))]
 	if _, err := fmt.Sscanf(whole, "k%d", &border); err != nil || border < 5 {
 		t.Fatalf("the second range starts at %q: %v", list[1].GetStart(), err)
 	}
@@ -70,7 +72,8 @@ func TestDefaultSplits(t *testing.T) {
 	if err != nil || gone.Deleted != 10 || len(gone.PrevKvs) != 10 {
 		t.Fatalf("deleted around %s: %v, %v", key(border), gone, err)
 	}
-	left, err := etcd.Get(ctx, "", clientv3.WithPrefix(), clientv3.WithRev(gone.Header.Revision), clientv3.WithCountOnly())
+	left, err := etcd.Get(ctx, "", clientv3.WithPrefix(), clientv3.WithRev(gone.Header.Revision),
+		clientv3.WithCountOnly())
 	if err != nil || int(left.Count) != keys-9 {
 		t.Errorf("then there are: %v, %v", left, err)
 	}

@@ -48,7 +48,8 @@ func startEtcd(t *testing.T) string {
 	}
 	cmd := exec.Command(program, "--data-dir", t.TempDir(), "--unsafe-no-fsync", "--log-level", "error",
 		"--listen-client-urls", urls[0], "--advertise-client-urls", urls[0],
-		"--listen-peer-urls", urls[1], "--initial-advertise-peer-urls", urls[1], "--initial-cluster", "default="+urls[1])
+		"--listen-peer-urls", urls[1], "--initial-advertise-peer-urls", urls[1], "--initial-cluster",
+		"default="+urls[1])
 	cmd.Stderr = t.Output()
 	cmd.SysProcAttr = localcluster.Attributes()
 	if err := cmd.Start(); err != nil {
@@ -146,7 +147,8 @@ func (s *subject) do(ctx context.Context, st step) string {
 
 func txnWrote(list []*pb.ResponseOp) bool {
 	for _, op := range list {
-		if op.GetResponsePut() != nil || op.GetResponseDeleteRange().GetDeleted() > 0 || txnWrote(op.GetResponseTxn().GetResponses()) {
+		if op.GetResponsePut() != nil || op.GetResponseDeleteRange().GetDeleted() > 0 ||
+			txnWrote(op.GetResponseTxn().GetResponses()) {
 			return true
 		}
 	}
@@ -178,7 +180,8 @@ func (s *subject) showTxn(r *pb.TxnResponse) string {
 		case op.GetResponsePut() != nil:
 			text += "put" + s.showKVs(op.GetResponsePut().PrevKv)
 		case op.GetResponseDeleteRange() != nil:
-			text += fmt.Sprint("deleted ", op.GetResponseDeleteRange().Deleted, s.showKVs(op.GetResponseDeleteRange().PrevKvs...))
+			text += fmt.Sprint("deleted ", op.GetResponseDeleteRange().Deleted,
+				s.showKVs(op.GetResponseDeleteRange().PrevKvs...))
 		case op.GetResponseTxn() != nil:
 			text += s.showTxn(op.GetResponseTxn())
 		}
@@ -228,7 +231,8 @@ func TestSameAnswersAsEtcd(t *testing.T) {
 					}
 				}
 			}
-			t.Logf("%d requests, %d writes and %d errors among them, have the same answers", len(steps), len(etcd.revisions), errors)
+			t.Logf("%d requests, %d writes and %d errors among them, have the same answers",
+				len(steps), len(etcd.revisions), errors)
 		})
 	}
 }
@@ -261,9 +265,11 @@ func script() []step {
 	get("limit", "", clientv3.WithPrefix(), clientv3.WithLimit(2))
 	for target := clientv3.SortByKey; target <= clientv3.SortByValue; target++ {
 		for _, order := range []clientv3.SortOrder{clientv3.SortNone, clientv3.SortAscend, clientv3.SortDescend} {
-			get(fmt.Sprint("sorted by ", target, " ", order), "", clientv3.WithPrefix(), clientv3.WithSort(target, order))
+			get(fmt.Sprint("sorted by ", target, " ", order), "", clientv3.WithPrefix(),
+				clientv3.WithSort(target, order))
 		}
-		get(fmt.Sprint("first three by ", target), "", clientv3.WithPrefix(), clientv3.WithSort(target, clientv3.SortDescend), clientv3.WithLimit(3))
+		get(fmt.Sprint("first three by ", target), "", clientv3.WithPrefix(),
+			clientv3.WithSort(target, clientv3.SortDescend), clientv3.WithLimit(3))
 	}
 	for n := range 10 {
 		add(fmt.Sprint("get at write ", n), func(s *subject) clientv3.Op {
@@ -276,12 +282,18 @@ func script() []step {
 			return clientv3.OpGet(s.prefix, clientv3.WithPrefix(), clientv3.WithMaxCreateRev(s.rev(n)))
 		})
 	}
-	add("range a to d", func(s *subject) clientv3.Op { return clientv3.OpGet(s.key("a"), clientv3.WithRange(s.key("d"))) })
-	add("range backwards", func(s *subject) clientv3.Op { return clientv3.OpGet(s.key("d"), clientv3.WithRange(s.key("a"))) })
+	add("range a to d", func(s *subject) clientv3.Op {
+		return clientv3.OpGet(s.key("a"), clientv3.WithRange(s.key("d")))
+	})
+	add("range backwards", func(s *subject) clientv3.Op {
+		return clientv3.OpGet(s.key("d"), clientv3.WithRange(s.key("a")))
+	})
 	del("a", "a", clientv3.WithPrevKV())
 	del("a again", "a", clientv3.WithPrevKV())
 	get("deleted a", "a")
-	add("deleted a before", func(s *subject) clientv3.Op { return clientv3.OpGet(s.key("a"), clientv3.WithRev(s.rev(6))) })
+	add("deleted a before", func(s *subject) clientv3.Op {
+		return clientv3.OpGet(s.key("a"), clientv3.WithRev(s.rev(6)))
+	})
 	put("a", "reborn")
 	get("reborn", "a")
 	put("a", "", clientv3.WithIgnoreValue())
@@ -319,13 +331,19 @@ func txnScript() []step {
 	}
 	both := func(name string, cmp func(s *subject) clientv3.Cmp) {
 		txn(name, func(s *subject) ([]clientv3.Cmp, []clientv3.Op, []clientv3.Op) {
-			return []clientv3.Cmp{cmp(s)}, []clientv3.Op{clientv3.OpPut(s.key("then"), "1"), clientv3.OpGet(s.key("then"))},
+			return []clientv3.Cmp{cmp(s)}, []clientv3.Op{
+					clientv3.OpPut(s.key("then"), "1"), clientv3.OpGet(s.key("then")),
+				},
 				[]clientv3.Op{clientv3.OpDelete(s.key("then"), clientv3.WithPrevKV()), clientv3.OpGet(s.key("b"))}
 		})
 	}
 	for _, how := range []string{"=", "!=", "<", ">"} {
-		both("value "+how, func(s *subject) clientv3.Cmp { return clientv3.Compare(clientv3.Value(s.key("b")), how, "v2") })
-		both("version "+how, func(s *subject) clientv3.Cmp { return clientv3.Compare(clientv3.Version(s.key("a")), how, 1) })
+		both("value "+how, func(s *subject) clientv3.Cmp {
+			return clientv3.Compare(clientv3.Value(s.key("b")), how, "v2")
+		})
+		both("version "+how, func(s *subject) clientv3.Cmp {
+			return clientv3.Compare(clientv3.Version(s.key("a")), how, 1)
+		})
 		both("create "+how, func(s *subject) clientv3.Cmp {
 			return clientv3.Compare(clientv3.CreateRevision(s.key("b")), how, s.rev(3))
 		})
@@ -335,14 +353,17 @@ func txnScript() []step {
 		both("version of a missing key "+how, func(s *subject) clientv3.Cmp {
 			return clientv3.Compare(clientv3.Version(s.key("missing")), how, 0)
 		})
-		both("value of a missing key "+how, func(s *subject) clientv3.Cmp { return clientv3.Compare(clientv3.Value(s.key("missing")), how, "") })
+		both("value of a missing key "+how, func(s *subject) clientv3.Cmp {
+			return clientv3.Compare(clientv3.Value(s.key("missing")), how, "")
+		})
 		both("all of a prefix "+how, func(s *subject) clientv3.Cmp {
 			return clientv3.Compare(clientv3.Version(s.prefix).WithPrefix(), how, 1)
 		})
 	}
 	txn("that sees its own writes", func(s *subject) ([]clientv3.Cmp, []clientv3.Op, []clientv3.Op) {
 		return nil, []clientv3.Op{
-			clientv3.OpPut(s.key("t1"), "1"), clientv3.OpGet(s.key("t"), clientv3.WithPrefix()), clientv3.OpPut(s.key("t2"), "2"),
+			clientv3.OpPut(s.key("t1"), "1"), clientv3.OpGet(s.key("t"), clientv3.WithPrefix()),
+			clientv3.OpPut(s.key("t2"), "2"),
 			clientv3.OpGet(s.key("t"), clientv3.WithPrefix()), clientv3.OpDelete(s.key("b"), clientv3.WithPrevKV()),
 			clientv3.OpGet(s.key("b")),
 		}, nil
@@ -367,10 +388,14 @@ func txnScript() []step {
 		return nil, ops, nil
 	})
 	txn("a read in the future", func(s *subject) ([]clientv3.Cmp, []clientv3.Op, []clientv3.Op) {
-		return nil, []clientv3.Op{clientv3.OpPut(s.key("x"), "1"), clientv3.OpGet(s.key("a"), clientv3.WithRev(s.rev(10_000)))}, nil
+		return nil, []clientv3.Op{
+			clientv3.OpPut(s.key("x"), "1"), clientv3.OpGet(s.key("a"), clientv3.WithRev(s.rev(10_000))),
+		}, nil
 	})
 	txn("reads of the past", func(s *subject) ([]clientv3.Cmp, []clientv3.Op, []clientv3.Op) {
-		return nil, []clientv3.Op{clientv3.OpGet(s.key("a"), clientv3.WithRev(s.rev(1))), clientv3.OpGet(s.key("a"))}, nil
+		return nil, []clientv3.Op{
+			clientv3.OpGet(s.key("a"), clientv3.WithRev(s.rev(1))), clientv3.OpGet(s.key("a")),
+		}, nil
 	})
 	txn("empty", func(*subject) ([]clientv3.Cmp, []clientv3.Op, []clientv3.Op) { return nil, nil, nil })
 	return steps
@@ -402,7 +427,8 @@ func randomSteps(seed uint64, n int) []step {
 		ops := [2]func(s *subject) clientv3.Op{make(depth - 1), make(depth - 1)}
 		return func(s *subject) clientv3.Op {
 			return clientv3.OpTxn([]clientv3.Cmp{
-				clientv3.Compare(clientv3.Version(s.key(k)), how, version), clientv3.Compare(clientv3.Value(s.key(other)), "!=", v),
+				clientv3.Compare(clientv3.Version(s.key(k)), how, version),
+				clientv3.Compare(clientv3.Value(s.key(other)), "!=", v),
 			}, []clientv3.Op{ops[0](s), clientv3.OpGet(s.key(k))}, []clientv3.Op{ops[1](s)})
 		}
 	}
@@ -420,7 +446,8 @@ func TestEtcdctl(t *testing.T) {
 	reference := startEtcd(t)
 	c := start(t, 3)
 	ctl := func(address, in string, args ...string) answer {
-		return run(t, 30*time.Second, in, program, append([]string{"--command-timeout", "2m", "--dial-timeout", "1m", "--endpoints", address}, args...)...)
+		return run(t, 30*time.Second, in, program,
+			append([]string{"--command-timeout", "2m", "--dial-timeout", "1m", "--endpoints", address}, args...)...)
 	}
 	poll.Until(t, 20*time.Second, "etcd to answer", func(context.Context) string {
 		if a := ctl(reference, "", "endpoint", "health"); a.code != 0 {
@@ -432,8 +459,10 @@ func TestEtcdctl(t *testing.T) {
 	for _, n := range c.Nodes {
 		prefix := fmt.Sprint("ctl", n.Index, "/")
 		for _, tc := range []struct{ in, args string }{
-			{"", "put P/a one"}, {"", "put P/b two"}, {"", "put P/a three --prev-kv"}, {"", "get P/a"}, {"", "get P/missing"},
-			{"", "get P --prefix"}, {"", "get P --prefix --keys-only"}, {"", "get P --prefix --print-value-only --limit 1"},
+			{"", "put P/a one"}, {"", "put P/b two"}, {"", "put P/a three --prev-kv"}, {"", "get P/a"},
+			{"", "get P/missing"},
+			{"", "get P --prefix"}, {"", "get P --prefix --keys-only"},
+			{"", "get P --prefix --print-value-only --limit 1"},
 			{"", "get P/ --prefix --order DESCEND --sort-by MODIFY"}, {"", "get P/a P/b"},
 			{"value(\"P/a\") = \"three\"\n\nput P/c four\nget P/a\n\nput P/d five\n\n", "txn"},
 			{"mod(\"P/b\") = \"1\"\n\nput P/c four\n\nget P/c\ndel P/b\n\n", "txn"},
@@ -451,17 +480,21 @@ func TestEtcdctl(t *testing.T) {
 		if found == nil {
 			t.Fatal("no revision")
 		}
-		if a := ctl(n.Address, "", "compaction", found[1]); a.code != 0 || a.out != "compacted revision "+found[1]+"\n" {
+		if a := ctl(n.Address, "", "compaction", found[1]); a.code != 0 ||
+			a.out != "compacted revision "+found[1]+"\n" {
 			t.Errorf("compaction: %+v", a)
 		}
-		if a := ctl(n.Address, "", "get", "x", "--rev", "5"); a.code == 0 || !strings.Contains(a.err, "required revision has been compacted") {
+		if a := ctl(n.Address, "", "get", "x", "--rev", "5"); a.code == 0 ||
+			!strings.Contains(a.err, "required revision has been compacted") {
 			t.Errorf("a read below the compaction: %+v", a)
 		}
-		if a := ctl(n.Address, "", "endpoint", "health"); a.code != 0 || !strings.Contains(a.out+a.err, n.Address+" is healthy") {
+		if a := ctl(n.Address, "", "endpoint", "health"); a.code != 0 ||
+			!strings.Contains(a.out+a.err, n.Address+" is healthy") {
 			t.Errorf("health: %+v", a)
 		}
 		members := ctl(n.Address, "", "member", "list")
-		if members.code != 0 || strings.Count(members.out, "started") != 3 || !strings.Contains(members.out, "http://"+n.Address) {
+		if members.code != 0 || strings.Count(members.out, "started") != 3 ||
+			!strings.Contains(members.out, "http://"+n.Address) {
 			t.Errorf("members: %+v", members)
 		}
 	}
@@ -469,26 +502,41 @@ func TestEtcdctl(t *testing.T) {
 	t.Run("auth", func(t *testing.T) { c.sameAuth(t, ctl, reference) })
 }
 
-// sameAuth makes users and roles with etcdctl, and uses them, at etcd and at each of our nodes in turn.
+// sameAuth makes users and roles with etcdctl, and uses them, at etcd and at each of our nodes in
+// turn.
 func (c *cluster) sameAuth(t *testing.T, ctl func(address, in string, args ...string) answer, reference string) {
 	for i, args := range []string{
-		"auth status", "auth enable", "user add root:secret", "user add ann:pens", "user add ann:pens", "user add bob --no-password",
-		"role add staff", "role add staff", "role grant-permission staff read a", "role grant-permission staff readwrite b/ --prefix",
-		"role grant-permission staff write m --from-key", "role grant-permission staff read z a", "role get staff", "role get none",
-		"user grant-role ann staff", "user grant-role ann none", "user get ann", "user get ann --detail", "user get none", "user list", "role list",
-		"auth enable", "auth enable", "put a 1", "user list", "--user ann:pens put b/1 one", "--user ann:pens get b/1", "--user ann:pens get a",
-		"--user ann:pens put a 1", "--user ann:pens get b --prefix", "--user ann:pens user get ann", "--user ann:pens role get staff",
-		"--user ann:pens user list", "--user ann:pens auth disable", "--user root:secret role get root", "--user root:secret user get root",
-		"--user root:secret role revoke-permission staff b/ --prefix", "--user root:secret role revoke-permission staff b/ --prefix",
-		"--user root:secret role revoke-permission staff a", "--user ann:pens get b/1", "--user root:secret user passwd ann --interactive=false",
-		"--user ann:erasers put m 1", "--user root:secret user revoke-role ann staff", "--user root:secret user revoke-role ann staff",
-		"--user ann:erasers put m 1", "--user root:secret user delete root", "--user root:secret user delete ann", "--user root:secret user delete ann",
-		"--user root:secret role delete staff", "--user root:secret role delete staff", "--user ann:erasers get m", "--user root:secret role list",
+		"auth status", "auth enable", "user add root:secret", "user add ann:pens", "user add ann:pens",
+		"user add bob --no-password",
+		"role add staff", "role add staff", "role grant-permission staff read a",
+		"role grant-permission staff readwrite b/ --prefix",
+		"role grant-permission staff write m --from-key", "role grant-permission staff read z a", "role get staff",
+		"role get none",
+		"user grant-role ann staff", "user grant-role ann none", "user get ann", "user get ann --detail",
+		"user get none", "user list", "role list",
+		"auth enable", "auth enable", "put a 1", "user list", "--user ann:pens put b/1 one", "--user ann:pens get b/1",
+		"--user ann:pens get a",
+		"--user ann:pens put a 1", "--user ann:pens get b --prefix", "--user ann:pens user get ann",
+		"--user ann:pens role get staff",
+		"--user ann:pens user list", "--user ann:pens auth disable", "--user root:secret role get root",
+		"--user root:secret user get root",
+		"--user root:secret role revoke-permission staff b/ --prefix",
+		"--user root:secret role revoke-permission staff b/ --prefix",
+		"--user root:secret role revoke-permission staff a", "--user ann:pens get b/1",
+		"--user root:secret user passwd ann --interactive=false",
+		"--user ann:erasers put m 1", "--user root:secret user revoke-role ann staff",
+		"--user root:secret user revoke-role ann staff",
+		"--user ann:erasers put m 1", "--user root:secret user delete root", "--user root:secret user delete ann",
+		"--user root:secret user delete ann",
+		"--user root:secret role delete staff", "--user root:secret role delete staff", "--user ann:erasers get m",
+		"--user root:secret role list",
 		"--user root:secret auth disable", "auth disable", "get b/1",
 	} {
 		n := c.Nodes[i%len(c.Nodes)]
-		want, got := ctl(reference, "erasers\n", strings.Fields(args)...), ctl(n.Address, "erasers\n", strings.Fields(args)...)
-		if got.code != want.code || authRevision.ReplaceAllString(got.out, "") != authRevision.ReplaceAllString(want.out, "") || errorText(got.err) != errorText(want.err) {
+		want, got := ctl(reference, "erasers\n", strings.Fields(args)...), ctl(n.Address, "erasers\n",
+			strings.Fields(args)...)
+		if got.code != want.code || authRevision.ReplaceAllString(got.out,
+			"") != authRevision.ReplaceAllString(want.out, "") || errorText(got.err) != errorText(want.err) {
 			t.Errorf("node %d: etcdctl %s\nAlmanac: %d %q %q\netcd:    %d %q %q", n.Index, args,
 				got.code, got.out, errorText(got.err), want.code, want.out, errorText(want.err))
 		}
@@ -510,12 +558,16 @@ func errorText(s string) string {
 	return s
 }
 
-// endpointStatus waits until all nodes report the same leader and term, and one of them is that leader.
+// endpointStatus waits until all nodes report the same leader and term, and one of them is that
+// leader.
 func (c *cluster) endpointStatus(t *testing.T, program string) {
 	t.Helper()
 	poll.Until(t, 20*time.Second, "one leader", func(context.Context) string { return c.oneLeader(t, program) })
-	for _, args := range []string{"endpoint status -w table", "endpoint health --cluster", "member list -w table", "alarm list"} {
-		if a := run(t, 30*time.Second, "", program, append([]string{"--endpoints", c.Endpoints()}, strings.Fields(args)...)...); a.code != 0 {
+	for _, args := range []string{
+		"endpoint status -w table", "endpoint health --cluster", "member list -w table", "alarm list",
+	} {
+		if a := run(t, 30*time.Second, "", program,
+			append([]string{"--endpoints", c.Endpoints()}, strings.Fields(args)...)...); a.code != 0 {
 			t.Errorf("etcdctl %s: %+v", args, a)
 		}
 	}
@@ -540,7 +592,8 @@ func (c *cluster) oneLeader(t *testing.T, program string) string {
 	}
 	leaders := 0
 	for _, e := range list {
-		if e.Status.Leader != list[0].Status.Leader || e.Status.RaftTerm != list[0].Status.RaftTerm || e.Status.Leader == 0 ||
+		if e.Status.Leader != list[0].Status.Leader || e.Status.RaftTerm != list[0].Status.RaftTerm ||
+			e.Status.Leader == 0 ||
 			e.Status.DBSize == 0 || e.Status.RaftAppliedIndex == 0 || e.Status.Version == "" {
 			return fmt.Sprintf("endpoint status: %+v", e)
 		}

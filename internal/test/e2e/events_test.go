@@ -69,7 +69,9 @@ func (l *eventLoad) publish(ctx context.Context, events ...client.NewEvent) {
 		if !events[i].Due.IsZero() {
 			due = events[i].Due.UnixMilli()
 		}
-		l.recorder.Attempted(lincheck.Attempt{EventID: lincheck.EventID{Topic: eventTopic, ID: events[i].MessageID}, DueMS: due})
+		l.recorder.Attempted(lincheck.Attempt{
+			EventID: lincheck.EventID{Topic: eventTopic, ID: events[i].MessageID}, DueMS: due,
+		})
 	}
 	for len(events) > 0 {
 		call, cancel := context.WithTimeout(ctx, patient)
@@ -264,8 +266,8 @@ func (l *eventLoad) judge(t *testing.T) {
 		len(l.published), len(l.delivered), repeated, len(l.acked), l.unsure, l.repeats)
 }
 
-// TestEventsUnderKill checks invariants 3 and 5 while each node is killed in turn. It has a leader, or the head, the middle and
-// the tail of a chain.
+// TestEventsUnderKill checks invariants 3 and 5 while each node is killed in turn. It has a leader,
+// or the head, the middle and the tail of a chain.
 func TestEventsUnderKill(t *testing.T) {
 	t.Parallel()
 	for _, protocol := range []string{"raft", "chain"} {
@@ -278,7 +280,8 @@ func TestEventsUnderKill(t *testing.T) {
 
 func killUnderEvents(t *testing.T, protocol string) {
 	c := start(t, 3)
-	if _, err := c.Client.Events.CreateTopic(poll.Context(t, 20*time.Second), eventTopic, client.TopicOptions{IfNotExists: true, Partitions: 6, Protocol: protocol}); err != nil {
+	if _, err := c.Client.Events.CreateTopic(poll.Context(t, 20*time.Second), eventTopic,
+		client.TopicOptions{IfNotExists: true, Partitions: 6, Protocol: protocol}); err != nil {
 		t.Fatal(err)
 	}
 	l := newEventLoad(c)
@@ -330,7 +333,8 @@ func killUnderEvents(t *testing.T, protocol string) {
 // error of each member and is closed at the end.
 func (l *eventLoad) join(ctx context.Context, n int) <-chan error {
 	l.c.t.Helper()
-	first, err := l.c.Client.Events.Subscribe(poll.Context(l.c.t, 20*time.Second), client.SubscribeOptions{Topic: eventTopic, Group: l.group, Prefetch: 1})
+	first, err := l.c.Client.Events.Subscribe(poll.Context(l.c.t, 20*time.Second),
+		client.SubscribeOptions{Topic: eventTopic, Group: l.group, Prefetch: 1})
 	if err != nil {
 		l.c.t.Fatal(err)
 	}
@@ -402,7 +406,8 @@ func (l *eventLoad) settled(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer func() { _ = sub.Close(ctx) }()
-	if _, err := l.c.Client.Events.Publish(ctx, eventTopic, client.NewEvent{MessageID: "the last", Delay: time.Second}); err != nil {
+	if _, err := l.c.Client.Events.Publish(ctx, eventTopic,
+		client.NewEvent{MessageID: "the last", Delay: time.Second}); err != nil {
 		t.Fatal(err)
 	}
 	e, err := sub.Next(ctx)
@@ -447,7 +452,8 @@ func TestPendingEventsSurviveRestart(t *testing.T) {
 			t.Parallel()
 			c := start(t, 3)
 			ctx := poll.Context(t, 60*time.Second)
-			if _, err := c.Client.Events.CreateTopic(ctx, eventTopic, client.TopicOptions{IfNotExists: true, Partitions: 8}); err != nil {
+			if _, err := c.Client.Events.CreateTopic(ctx, eventTopic,
+				client.TopicOptions{IfNotExists: true, Partitions: 8}); err != nil {
 				t.Fatal(err)
 			}
 			l := newEventLoad(c)

@@ -13,8 +13,9 @@ import (
 	"github.com/almanacdb/almanac/client"
 )
 
-// TestALongTransactionGetsThrough reads 2,000 keys and writes one of them, while 32 clients write these keys all the time. With ALMANAC_FAIR=20 it
-// does so 20 times, and wants each within 10 s, for which it needs a quiet machine.
+// TestALongTransactionGetsThrough reads 2,000 keys and writes one of them, while 32 clients write
+// these keys all the time. With ALMANAC_FAIR=20 it does so 20 times, and wants each within 10 s,
+// for which it needs a quiet machine.
 func TestALongTransactionGetsThrough(t *testing.T) {
 	t.Parallel()
 	const keys, writers = 2000, 32
@@ -41,7 +42,8 @@ func TestALongTransactionGetsThrough(t *testing.T) {
 	for range writers {
 		wg.Go(func() {
 			for ctx.Err() == nil {
-				if _, err := c.Client.KV.Put(ctx, key(rand.IntN(keys)), []byte("next")); err != nil && ctx.Err() == nil {
+				if _, err := c.Client.KV.Put(ctx, key(rand.IntN(keys)), []byte("next")); err != nil &&
+					ctx.Err() == nil {
 					t.Errorf("a put beside the transaction: %v", err)
 					return
 				}

@@ -102,11 +102,13 @@ func TestSingleNode(t *testing.T) {
 	c := start(t, 1)
 	n := c.Nodes[0]
 	c.put("a", "1")
-	if _, err := c.Client.Events.CreateTopic(poll.Context(t, 10*time.Second), eventTopic, client.TopicOptions{IfNotExists: true}); err != nil {
+	if _, err := c.Client.Events.CreateTopic(poll.Context(t, 10*time.Second), eventTopic,
+		client.TopicOptions{IfNotExists: true}); err != nil {
 		t.Fatal(err)
 	}
 	ctx := poll.Context(t, 30*time.Second)
-	published, err := c.Client.Events.Publish(ctx, eventTopic, client.NewEvent{MessageID: "later", Delay: 4 * time.Second})
+	published, err := c.Client.Events.Publish(ctx, eventTopic,
+		client.NewEvent{MessageID: "later", Delay: 4 * time.Second})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -176,7 +178,8 @@ func TestFormation(t *testing.T) {
 		t.Fatalf("init with one of three nodes: %+v", a)
 	}
 	t.Logf("init with one of three nodes: exit %d after %v: %s", a.code, a.took.Round(time.Millisecond), a.err)
-	if a := run(t, 30*time.Second, "", binary, "--endpoints", here[1].Address, "--request-timeout", "3s", "kv", "get", "k"); a.code == 0 {
+	if a := run(t, 30*time.Second, "", binary, "--endpoints", here[1].Address, "--request-timeout", "3s", "kv", "get",
+		"k"); a.code == 0 {
 		t.Errorf("a node without a cluster answers a read: %+v", a)
 	}
 	c.Restart(here[0])
@@ -269,7 +272,8 @@ func (c *cluster) fourth(cluster string) {
 	if _, err := one.KV.Put(poll.Context(c.t, 10*time.Second), []byte("through four"), []byte("4")); err != nil {
 		c.t.Error(err)
 	}
-	if _, err := one.Events.CreateTopic(poll.Context(c.t, 20*time.Second), "four", client.TopicOptions{IfNotExists: true, Partitions: 4, Replicas: 4}); err != nil {
+	if _, err := one.Events.CreateTopic(poll.Context(c.t, 20*time.Second), "four",
+		client.TopicOptions{IfNotExists: true, Partitions: 4, Replicas: 4}); err != nil {
 		c.t.Errorf("a topic with a replica on every node: %v", err)
 	}
 	c.Kill(n, "the fourth")

@@ -22,7 +22,8 @@ func (c *cluster) replicatedOn(nodes ...uint64) {
 	poll.Until(c.t, time.Minute, fmt.Sprint("all ranges to be on nodes ", nodes), func(ctx context.Context) string {
 		ranges, err := c.Client.Cluster.Ranges(ctx, "", "")
 		if err != nil || len(ranges) == 0 || slices.ContainsFunc(ranges, func(r *almanacv1.RangeInfo) bool {
-			return !slices.Equal(slices.Sorted(slices.Values(r.GetReplicas())), nodes) || r.GetLeader() == 0 // a chain has an order of its own
+			// a chain has an order of its own
+			return !slices.Equal(slices.Sorted(slices.Values(r.GetReplicas())), nodes) || r.GetLeader() == 0
 		}) {
 			return fmt.Sprint(ranges, err)
 		}
@@ -31,18 +32,20 @@ func (c *cluster) replicatedOn(nodes ...uint64) {
 	c.t.Logf("all ranges are on nodes %v after %v", nodes, time.Since(began).Round(time.Millisecond))
 }
 
-// TestGrowth starts one node. Two more join it, and then the first one is lost for good. A fourth node
-// takes its place. Nobody gives a command for any of that, and clients go on all the time.
+// TestGrowth starts one node. Two more join it, and then the first one is lost for good. A fourth
+// node takes its place. Nobody gives a command for any of that, and clients go on all the time.
 func TestGrowth(t *testing.T) {
 	tier.Long(t)
 	t.Parallel()
 	c := layOut(t, 1, "--down-after", "10s")
 	c.Form()
 	ctx := poll.Context(t, 3*time.Minute)
-	if _, err := c.Client.Events.CreateTopic(ctx, eventTopic, client.TopicOptions{IfNotExists: true, Partitions: 4}); err != nil {
+	if _, err := c.Client.Events.CreateTopic(ctx, eventTopic,
+		client.TopicOptions{IfNotExists: true, Partitions: 4}); err != nil {
 		t.Fatal(err)
 	}
-	if _, err := c.Client.Events.Publish(ctx, eventTopic, client.NewEvent{MessageID: "later", Delay: time.Hour}); err != nil {
+	if _, err := c.Client.Events.Publish(ctx, eventTopic,
+		client.NewEvent{MessageID: "later", Delay: time.Hour}); err != nil {
 		t.Fatal(err)
 	}
 	c.put("first", "1")

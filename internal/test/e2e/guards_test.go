@@ -14,8 +14,9 @@ import (
 	"github.com/almanacdb/almanac/internal/test/poll"
 )
 
-// TestGuards pays orders while reminders of them fall due, and kills the node that decides about these. Exactly those reminders are skipped
-// whose order was paid before the decision, and the others are delivered.
+// TestGuards pays orders while reminders of them fall due, and kills the node that decides about
+// these. Exactly those reminders are skipped whose order was paid before the decision, and the
+// others are delivered.
 func TestGuards(t *testing.T) {
 	t.Parallel()
 	const orders = 1000
@@ -60,8 +61,11 @@ func TestGuards(t *testing.T) {
 	if _, err := c.Client.Events.Publish(ctx, "reminders", events...); err != nil {
 		t.Fatal(err)
 	}
-	hidden := client.Guard{Keyspace: "system", Compares: []client.Compare{client.CompareVersion(key(0), client.Equal, 0)}}
-	if _, err := c.Client.Events.Publish(ctx, "reminders", client.NewEvent{OnlyIf: hidden}); client.ReasonOf(err) != client.ReasonInvalid {
+	hidden := client.Guard{
+		Keyspace: "system", Compares: []client.Compare{client.CompareVersion(key(0), client.Equal, 0)},
+	}
+	if _, err := c.Client.Events.Publish(ctx, "reminders",
+		client.NewEvent{OnlyIf: hidden}); client.ReasonOf(err) != client.ReasonInvalid {
 		t.Errorf("a guard on the catalogue: %v", err)
 	}
 	all := c.NewClient(client.Options{Timeout: time.Minute})

@@ -29,7 +29,8 @@ func TestRestartsCostNoErrors(t *testing.T) {
 		rounds      = 2
 	)
 	c := start(t, 3)
-	if _, err := c.Client.Events.CreateTopic(poll.Context(t, 20*time.Second), eventTopic, client.TopicOptions{IfNotExists: true, Partitions: 6}); err != nil {
+	if _, err := c.Client.Events.CreateTopic(poll.Context(t, 20*time.Second), eventTopic,
+		client.TopicOptions{IfNotExists: true, Partitions: 6}); err != nil {
 		t.Fatal(err)
 	}
 	keys, events := newKeyLoad(), newEventLoad(c)
@@ -61,10 +62,12 @@ func TestRestartsCostNoErrors(t *testing.T) {
 		}
 	}
 	c.givenBack(c.Nodes[len(c.Nodes)-1])
-	t.Logf("%s leaders are where they belong: longest gap between acknowledged writes %v", proctest.Clock(), keys.takeGap().Round(time.Millisecond))
+	t.Logf("%s leaders are where they belong: longest gap between acknowledged writes %v",
+		proctest.Clock(), keys.takeGap().Round(time.Millisecond))
 	stop()
 	load.Wait()
-	t.Logf("%d operations on keys, %d failed, %d of unknown outcome: %v", keys.done.Load(), keys.failed.Load(), keys.unsure.Load(), keys.reasons)
+	t.Logf("%d operations on keys, %d failed, %d of unknown outcome: %v",
+		keys.done.Load(), keys.failed.Load(), keys.unsure.Load(), keys.reasons)
 	if n := keys.failed.Load() + keys.unsure.Load(); n > 0 {
 		t.Errorf("%d operations on keys failed: %v", n, keys.reasons)
 	}
@@ -74,7 +77,8 @@ func TestRestartsCostNoErrors(t *testing.T) {
 	c.judge(keys, events, leave, ended)
 }
 
-// judge has the members leave once they have every acknowledged event, and checks the histories of keys and events.
+// judge has the members leave once they have every acknowledged event, and checks the histories of
+// keys and events.
 func (c *cluster) judge(keys *keyLoad, events *eventLoad, leave func(), ended <-chan error) {
 	t := c.t
 	t.Helper()
@@ -105,8 +109,10 @@ func (c *cluster) restartGently(n *localcluster.Node, keys *keyLoad, events *eve
 	c.progress(keys, 500)
 	c.delivers(events, 100)
 	up := keys.takeGap()
-	c.t.Logf("%s node %d stopped in %v: longest gap between acknowledged writes %v, and %v when it came back; %d errors; highest lateness %v",
-		proctest.Clock(), n.Index, took.Round(time.Millisecond), down.Round(time.Millisecond), up.Round(time.Millisecond),
+	c.t.Logf("%s node %d stopped in %v: longest gap between acknowledged writes %v, and %v when it came back; %d "+
+		"errors; highest lateness %v",
+		proctest.Clock(), n.Index, took.Round(time.Millisecond), down.Round(time.Millisecond),
+		up.Round(time.Millisecond),
 		keys.failed.Load()+keys.unsure.Load()-failed, events.takeWorst())
 }
 

@@ -50,7 +50,10 @@ type cluster struct {
 func layOut(t *testing.T, n int, args ...string) *cluster {
 	t.Helper()
 	tier.NeedProcesses(t)
-	return &cluster{t: t, seen: make(map[string]bool), Cluster: proctest.LayOut(t, localcluster.Options{Binary: binary, Dir: t.TempDir(), Nodes: n, Args: args})}
+	return &cluster{
+		t: t, seen: make(map[string]bool),
+		Cluster: proctest.LayOut(t, localcluster.Options{Binary: binary, Dir: t.TempDir(), Nodes: n, Args: args}),
+	}
 }
 
 // with gives a node more flags from its next start on.
@@ -91,7 +94,8 @@ func run(t *testing.T, limit time.Duration, in, program string, args ...string) 
 	var exit *exec.ExitError
 	switch {
 	case ctx.Err() != nil:
-		t.Fatalf("%s %s did not end within %v\n%s%s", filepath.Base(program), strings.Join(args, " "), limit, a.out, a.err)
+		t.Fatalf("%s %s did not end within %v\n%s%s",
+			filepath.Base(program), strings.Join(args, " "), limit, a.out, a.err)
 	case errors.As(err, &exit):
 		a.code = exit.ExitCode()
 	case err != nil:

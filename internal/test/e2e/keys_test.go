@@ -28,7 +28,9 @@ const (
 	keyMinPerSec  = 50 // acknowledged operations per second, including the time after kills
 	keyMostUnsure = 0.05
 
-	patient = 30 * time.Second // time limit of an operation where none may fail, also on a machine that stands still for a while
+	// time limit of an operation where none may fail, also on a machine that stands still for a
+	// while
+	patient = 30 * time.Second
 )
 
 // keyLoad has clients that work on keys. It records each operation.
@@ -96,7 +98,10 @@ func (l *keyLoad) work(ctx context.Context, s proctest.Store, worker int) {
 	r := rand.New(rand.NewPCG(uint64(worker), 7))
 	id := int(l.nextID.Add(1))
 	for n := 0; ctx.Err() == nil; n++ {
-		in := lincheck.Input{Op: lincheck.Op(1 + r.IntN(4)), Key: fmt.Sprintf("k%d", r.IntN(l.keys)), Value: fmt.Sprintf("%d.%d", worker, n)}
+		in := lincheck.Input{
+			Op: lincheck.Op(1 + r.IntN(4)), Key: fmt.Sprintf("k%d", r.IntN(l.keys)),
+			Value: fmt.Sprintf("%d.%d", worker, n),
+		}
 		call, cancel := context.WithTimeout(context.WithoutCancel(ctx), l.patience)
 		if in.Op == lincheck.CompareSwap { // expect the current value, so that some swaps succeed
 			value, present, err := s.Get(call, in.Key)
@@ -189,7 +194,8 @@ func TestKeysUnderKill(t *testing.T) {
 		t.Errorf("%.0f operations/s, want at least %d", rate, keyMinPerSec)
 	}
 	if share > keyMostUnsure {
-		t.Errorf("%.2f %% of the operations have an unknown outcome, want at most %.0f %%", 100*share, 100*keyMostUnsure)
+		t.Errorf("%.2f %% of the operations have an unknown outcome, want at most %.0f %%",
+			100*share, 100*keyMostUnsure)
 	}
 	c.readBack(l)
 	judgeKeys(t, l)
@@ -217,7 +223,8 @@ func (c *cluster) killEach(l *keyLoad) {
 		killed[n] = true
 		c.progress(l, 400)
 		gap := l.takeGap()
-		c.t.Logf("%s the others went on: longest gap between acknowledged writes %v", proctest.Clock(), gap.Round(time.Millisecond))
+		c.t.Logf("%s the others went on: longest gap between acknowledged writes %v",
+			proctest.Clock(), gap.Round(time.Millisecond))
 		if gap > 10*time.Second {
 			c.t.Errorf("%v without an acknowledged write after one node was killed", gap)
 		}
@@ -271,7 +278,8 @@ func (c *cluster) killAll(l *keyLoad) {
 	}
 	c.Healthy(3)
 	c.progress(l, 400)
-	c.t.Logf("%s all are back: longest gap between acknowledged writes %v", proctest.Clock(), l.takeGap().Round(time.Millisecond))
+	c.t.Logf("%s all are back: longest gap between acknowledged writes %v",
+		proctest.Clock(), l.takeGap().Round(time.Millisecond))
 }
 
 // readBack reads every key that was written once, through each node.
@@ -317,5 +325,6 @@ func judgeKeys(t *testing.T, l *keyLoad) {
 	if !verdict.OK() {
 		t.Error(verdict)
 	}
-	t.Logf("%d operations on %d keys judged in %v: %v", len(history), l.keys, time.Since(began).Round(time.Millisecond), verdict)
+	t.Logf("%d operations on %d keys judged in %v: %v",
+		len(history), l.keys, time.Since(began).Round(time.Millisecond), verdict)
 }

@@ -18,9 +18,9 @@ import (
 	"github.com/almanacdb/almanac/internal/test/tier"
 )
 
-// TestKeyspaceGrows writes to a keyspace until it has 16 ranges, which it gets by itself. Nobody sees an
-// error that it would not see otherwise, no write is lost, and every scan meanwhile is exact. When the
-// keyspace is deleted, its space is free again.
+// TestKeyspaceGrows writes to a keyspace until it has 16 ranges, which it gets by itself. Nobody
+// sees an error that it would not see otherwise, no write is lost, and every scan meanwhile is
+// exact. When the keyspace is deleted, its space is free again.
 func TestKeyspaceGrows(t *testing.T) {
 	tier.Long(t)
 	t.Parallel()
@@ -71,7 +71,8 @@ func TestKeyspaceGrows(t *testing.T) {
 		t.Helper()
 		for w := range writers {
 			least := int(written[w].Load())
-			got, err := kv.Range(ctx, client.Prefix(fmt.Appendf(nil, "large/%d/", w)), client.RangeOptions{KeysOnly: true})
+			got, err := kv.Range(ctx, client.Prefix(fmt.Appendf(nil, "large/%d/", w)),
+				client.RangeOptions{KeysOnly: true})
 			if err != nil {
 				t.Fatal(err)
 			}
@@ -95,14 +96,16 @@ func TestKeyspaceGrows(t *testing.T) {
 		}
 		if int(k.GetRanges()) != have {
 			have = int(k.GetRanges())
-			t.Logf("%d ranges with %d MiB after %v", have, k.GetBytes()>>20, time.Since(began).Round(100*time.Millisecond))
+			t.Logf("%d ranges with %d MiB after %v",
+				have, k.GetBytes()>>20, time.Since(began).Round(100*time.Millisecond))
 		}
 	}
 	close(full)
 	scan()
 	stop()
 	workers.Wait()
-	t.Logf("%d operations, %d of unknown outcome, %d failed: %v", l.done.Load(), l.unsure.Load(), l.failed.Load(), l.reasons)
+	t.Logf("%d operations, %d of unknown outcome, %d failed: %v",
+		l.done.Load(), l.unsure.Load(), l.failed.Load(), l.reasons)
 	if l.unsure.Load()+l.failed.Load() > 0 {
 		t.Error("clients noticed the splits")
 	}
@@ -147,7 +150,8 @@ func (c *cluster) borders(keyspace string, least int) {
 			next = list[i+1].GetStart()
 		}
 		if i == 0 && len(r.GetStart()) > 0 || !bytes.Equal(r.GetEnd(), next) {
-			c.t.Errorf("range %d is from %q to %q, and the next starts at %q", r.GetRangeId(), r.GetStart(), r.GetEnd(), next)
+			c.t.Errorf("range %d is from %q to %q, and the next starts at %q",
+				r.GetRangeId(), r.GetStart(), r.GetEnd(), next)
 		}
 	}
 }
@@ -158,7 +162,9 @@ func TestPolicies(t *testing.T) {
 	t.Parallel()
 	c := start(t, 3)
 	ctx := poll.Context(t, 2*time.Minute)
-	for _, args := range [][]string{{"keyspace", "create", "k", "--replicas", "1", "--ranges", "4"}, {"topic", "create", "t", "--replicas", "1"}} {
+	for _, args := range [][]string{
+		{"keyspace", "create", "k", "--replicas", "1", "--ranges", "4"}, {"topic", "create", "t", "--replicas", "1"},
+	} {
 		if a := c.cli(args...); a.code != 0 {
 			t.Fatal(a.err)
 		}

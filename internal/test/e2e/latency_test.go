@@ -50,8 +50,8 @@ func (l *putLog) put(ctx context.Context, kv *client.KV) {
 	l.puts = append(l.puts, mine...)
 }
 
-// report logs the latencies of all puts that were under way during some intervals, and the longest time
-// there without an answer.
+// report logs the latencies of all puts that were under way during some intervals, and the longest
+// time there without an answer.
 func (l *putLog) report(what string, during []interval) {
 	var took []time.Duration
 	var length, gap time.Duration
@@ -78,8 +78,8 @@ func (l *putLog) report(what string, during []interval) {
 		what, length.Seconds(), len(took), at(0.5), at(0.99), at(1), ms(gap))
 }
 
-// TestPutLatency has 64 clients put keys while leaders change, a range splits and replicas move. It logs
-// latencies, also of quiet times between, because those depend on the machine.
+// TestPutLatency has 64 clients put keys while leaders change, a range splits and replicas move. It
+// logs latencies, also of quiet times between, because those depend on the machine.
 func TestPutLatency(t *testing.T) {
 	tier.NeedProcesses(t)
 	if *latencyMiB == 0 {
@@ -134,7 +134,8 @@ func TestPutLatency(t *testing.T) {
 		{"transfers of the system range", times(10, transfer(1))},
 		{"quiet", times(10, quiet)},
 		{"splits", times(10, func(i int) {
-			_, err := c.Client.Cluster.Split(ctx, &almanacv1.SplitRequest{Keyspace: "busy", Key: latencyKey(900_000 - 50_000*i)})
+			_, err := c.Client.Cluster.Split(ctx,
+				&almanacv1.SplitRequest{Keyspace: "busy", Key: latencyKey(900_000 - 50_000*i)})
 			must(err)
 		})},
 		{"quiet", times(10, quiet)},
@@ -160,7 +161,8 @@ func TestPutLatency(t *testing.T) {
 
 // fill makes a keyspace of 32 ranges with so much data.
 func (c *cluster) fill(ctx context.Context, keyspace string, mib int) error {
-	if _, err := c.Client.Keyspaces.Create(ctx, &almanacv1.KeyspacesCreateRequest{Name: keyspace, IfNotExists: true, Ranges: 32}); err != nil {
+	if _, err := c.Client.Keyspaces.Create(ctx,
+		&almanacv1.KeyspacesCreateRequest{Name: keyspace, IfNotExists: true, Ranges: 32}); err != nil {
 		return err
 	}
 	kv := c.Client.WithKeyspace(keyspace)

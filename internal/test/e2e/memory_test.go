@@ -55,7 +55,8 @@ func TestMemoryIsHeld(t *testing.T) {
 					t.Errorf("node %d ended", n.Index)
 				}
 				if peak > int64(mib)<<20+overhead {
-					t.Errorf("node %d took %d MiB, above its budget of %d MiB and %d MiB of overhead", n.Index, peak>>20, mib, overhead>>20)
+					t.Errorf("node %d took %d MiB, above its budget of %d MiB and %d MiB of overhead",
+						n.Index, peak>>20, mib, overhead>>20)
 				}
 			}
 			t.Logf("%d done, failures %v", l.done.Load(), l.outcomes)
@@ -146,12 +147,14 @@ func (g *greed) subscribe(address string) {
 }
 
 // run starts writers of large values, publishers of pending events and of large due events,
-// subscribers that never read, and readers of everything. It goes on for d, and until so many events are pending.
+// subscribers that never read, and readers of everything. It goes on for d, and until so many
+// events are pending.
 func (g *greed) run(d time.Duration, pending int64) {
 	ctx, stop := context.WithCancel(g.t.Context())
 	defer stop()
 	for _, topic := range []string{"pending", "due"} {
-		if _, err := g.c.Client.Events.CreateTopic(poll.Context(g.t, 10*time.Second), topic, client.TopicOptions{IfNotExists: true}); err != nil {
+		if _, err := g.c.Client.Events.CreateTopic(poll.Context(g.t, 10*time.Second), topic,
+			client.TopicOptions{IfNotExists: true}); err != nil {
 			g.t.Fatal(err)
 		}
 	}
@@ -196,7 +199,8 @@ func (g *greed) run(d time.Duration, pending int64) {
 		return err
 	})
 	each(8, func(ctx context.Context, c *client.Client, _, _ int) error {
-		_, err := c.Events.Publish(ctx, "due", client.NewEvent{Payload: large}, client.NewEvent{Payload: large[:64<<10]})
+		_, err := c.Events.Publish(ctx, "due", client.NewEvent{Payload: large},
+			client.NewEvent{Payload: large[:64<<10]})
 		return err
 	})
 	proctest.Pause(ctx, d)

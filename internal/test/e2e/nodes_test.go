@@ -18,14 +18,15 @@ import (
 	"github.com/almanacdb/almanac/internal/test/tier"
 )
 
-// TestNodesLeave drains a node under load and removes it, has another one leave, and starts the data
-// of a removed one again. Clients see no error.
+// TestNodesLeave drains a node under load and removes it, has another one leave, and starts the
+// data of a removed one again. Clients see no error.
 func TestNodesLeave(t *testing.T) {
 	tier.Long(t)
 	t.Parallel()
 	c := start(t, 5)
 	ctx := poll.Context(t, 2*time.Minute)
-	if _, err := c.Client.Events.CreateTopic(ctx, eventTopic, client.TopicOptions{IfNotExists: true, Partitions: 8}); err != nil {
+	if _, err := c.Client.Events.CreateTopic(ctx, eventTopic,
+		client.TopicOptions{IfNotExists: true, Partitions: 8}); err != nil {
 		t.Fatal(err)
 	}
 	writing, stop := context.WithCancel(ctx)
@@ -58,7 +59,8 @@ func TestNodesLeave(t *testing.T) {
 			return ""
 		})
 		var exit *exec.ExitError
-		if err := c.Nodes[index].Ended(); code == 0 && err != nil || code != 0 && (!errors.As(err, &exit) || exit.ExitCode() != code) {
+		if err := c.Nodes[index].Ended(); code == 0 && err != nil ||
+			code != 0 && (!errors.As(err, &exit) || exit.ExitCode() != code) {
 			t.Errorf("node %d ended with %v, want exit code %d", index+1, err, code)
 		}
 	}
@@ -66,7 +68,8 @@ func TestNodesLeave(t *testing.T) {
 	if a := c.cli("cluster", "remove", id(0)); a.code != 1 || !strings.Contains(a.err, "cluster drain "+id(0)) {
 		t.Errorf("a living node was removed: %+v", a)
 	}
-	if a := c.cli("cluster", "drain", id(0), "-o", "json"); a.code != 0 || a.out != `{"node_id":`+id(0)+`,"state":"drained","replicas_left":0,"leaders_left":0}`+"\n" {
+	if a := c.cli("cluster", "drain", id(0), "-o", "json"); a.code != 0 ||
+		a.out != `{"node_id":`+id(0)+`,"state":"drained","replicas_left":0,"leaders_left":0}`+"\n" {
 		t.Fatalf("drain: %+v", a)
 	}
 	if a := c.cli("cluster", "remove", id(0)); a.code != 0 {
@@ -83,7 +86,9 @@ func TestNodesLeave(t *testing.T) {
 
 	ranges, err := staying.Cluster.Ranges(ctx, "", "")
 	if err != nil || slices.ContainsFunc(ranges, func(r *almanacv1.RangeInfo) bool {
-		return len(r.GetReplicas()) != 3 || slices.ContainsFunc(r.GetReplicas(), func(n uint64) bool { return slices.Contains([]string{id(0), id(1)}, strconv.FormatUint(n, 10)) })
+		return len(r.GetReplicas()) != 3 || slices.ContainsFunc(r.GetReplicas(), func(n uint64) bool {
+			return slices.Contains([]string{id(0), id(1)}, strconv.FormatUint(n, 10))
+		})
 	}) {
 		t.Errorf("ranges are at %v, %v", ranges, err)
 	}
@@ -104,7 +109,8 @@ func move(t *testing.T, c *cluster) {
 	t.Helper()
 	var r *almanacv1.RangeInfo
 	var id, node string
-	poll.Until(t, 20*time.Second, "a replica to move", func(ctx context.Context) string { // placement may be moving one itself
+	// placement may be moving one itself
+	poll.Until(t, 20*time.Second, "a replica to move", func(ctx context.Context) string {
 		ranges, err := c.Client.Cluster.Ranges(ctx, "default", "")
 		if err != nil {
 			return err.Error()
@@ -114,7 +120,8 @@ func move(t *testing.T, c *cluster) {
 			to++
 		}
 		id, node = strconv.FormatUint(r.GetRangeId(), 10), strconv.FormatUint(to, 10)
-		if a := c.cli("cluster", "move", id, "--from", strconv.FormatUint(r.GetReplicas()[0], 10), "--to", node); a.code != 0 {
+		if a := c.cli("cluster", "move", id, "--from", strconv.FormatUint(r.GetReplicas()[0], 10), "--to",
+			node); a.code != 0 {
 			return a.err
 		}
 		return ""
@@ -129,7 +136,8 @@ func move(t *testing.T, c *cluster) {
 		}
 		return
 	}
-	if a := c.cli("cluster", "transfer-leader", id, node, "-o", "json"); a.code != 0 || a.out != fmt.Sprintf(`{"range_id":%s,"leader":%s}`+"\n", id, node) {
+	if a := c.cli("cluster", "transfer-leader", id, node, "-o", "json"); a.code != 0 ||
+		a.out != fmt.Sprintf(`{"range_id":%s,"leader":%s}`+"\n", id, node) {
 		t.Fatalf("transfer: %+v", a)
 	}
 }

@@ -32,7 +32,8 @@ func TestOverload(t *testing.T) {
 		Binary: binary, Dir: t.TempDir(), Nodes: 3, Memory: fmt.Sprintf("%dMiB", overloadMemory>>20),
 	})}
 	c.Form()
-	// Else placement may move a leader, which looks like an election. It may do so right now, and the command fails.
+	// Else placement may move a leader, which looks like an election. It may do so right now, and
+	// the command fails.
 	poll.Until(t, 30*time.Second, "placement to move nothing", func(ctx context.Context) string {
 		if _, err := c.Client.Cluster.Set(ctx, "balance", "off"); err != nil {
 			return err.Error()
@@ -110,9 +111,11 @@ func (o *overload) run(name string, l workload.Load) workload.Tally {
 	if err != nil {
 		o.c.t.Fatal(err)
 	}
-	o.c.t.Logf("%s: %.0f puts a second, %d rejected, p99 %v", name, tally.PerSecond(), tally.Refused, tally.Quantile(99))
+	o.c.t.Logf("%s: %.0f puts a second, %d rejected, p99 %v",
+		name, tally.PerSecond(), tally.Refused, tally.Quantile(99))
 	if tally.Errors > 0 {
-		o.c.t.Errorf("%s: %d puts failed without being rejected, the first with: %v", name, tally.Errors, tally.FirstError)
+		o.c.t.Errorf("%s: %d puts failed without being rejected, the first with: %v",
+			name, tally.Errors, tally.FirstError)
 	}
 	return tally
 }
@@ -143,7 +146,8 @@ func (o *overload) nothingLost() {
 	found := make(map[string]bool)
 	for from := []byte("overload/"); ; {
 		span := client.Between(from, []byte("overload0"))
-		r, err := o.c.Client.KV.Range(poll.Context(o.c.t, 20*time.Second), span, client.RangeOptions{Limit: 5000, KeysOnly: true})
+		r, err := o.c.Client.KV.Range(poll.Context(o.c.t, 20*time.Second), span,
+			client.RangeOptions{Limit: 5000, KeysOnly: true})
 		if err != nil {
 			o.c.t.Fatal(err)
 		}

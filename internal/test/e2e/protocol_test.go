@@ -20,11 +20,13 @@ import (
 )
 
 var (
-	changes  = flag.Int("changes", 4, "how many times TestChangesOfProtocol changes the protocol while all nodes run; even")
+	changes = flag.Int("changes", 4,
+		"how many times TestChangesOfProtocol changes the protocol while all nodes run; even")
 	counting = flag.Int("counting", 8, "how many clients write and read keys meanwhile")
 )
 
-// counters are keys that clients count up, each its own. Every read must return the last value that was written.
+// counters are keys that clients count up, each its own. Every read must return the last value that
+// was written.
 type counters struct {
 	clients sync.WaitGroup
 	written atomic.Int64
@@ -64,8 +66,9 @@ func (c *counters) took(d time.Duration) {
 	}
 }
 
-// TestChangesOfProtocol changes a keyspace and a topic from raft to chains and back while clients of both APIs and two groups use them,
-// and once while a node dies. No request fails, no write is lost, and every event comes.
+// TestChangesOfProtocol changes a keyspace and a topic from raft to chains and back while clients
+// of both APIs and two groups use them, and once while a node dies. No request fails, no write is
+// lost, and every event comes.
 func TestChangesOfProtocol(t *testing.T) {
 	tier.Long(t)
 	t.Parallel()
@@ -73,7 +76,8 @@ func TestChangesOfProtocol(t *testing.T) {
 	if a := c.cli("keyspace", "create", "k", "--ranges", "3"); a.code != 0 {
 		t.Fatal(a.err)
 	}
-	if _, err := c.Client.Events.CreateTopic(poll.Context(t, 20*time.Second), eventTopic, client.TopicOptions{IfNotExists: true, Partitions: 6}); err != nil {
+	if _, err := c.Client.Events.CreateTopic(poll.Context(t, 20*time.Second), eventTopic,
+		client.TopicOptions{IfNotExists: true, Partitions: 6}); err != nil {
 		t.Fatal(err)
 	}
 	running, stop := context.WithCancel(t.Context())
@@ -102,7 +106,8 @@ func TestChangesOfProtocol(t *testing.T) {
 	change := func(to string, flags ...string) {
 		t.Helper()
 		for _, args := range [][]string{{"keyspace", "alter", "k"}, {"topic", "alter", eventTopic}} {
-			if a := c.cli(append(append(args, "--protocol", to), flags...)...); a.code != 0 || !strings.Contains(a.out, to) {
+			if a := c.cli(append(append(args, "--protocol", to), flags...)...); a.code != 0 ||
+				!strings.Contains(a.out, to) {
 				t.Fatalf("%v: %s%s", args, a.out, a.err)
 			}
 		}
@@ -111,7 +116,8 @@ func TestChangesOfProtocol(t *testing.T) {
 		change([]string{"chain", "raft"}[i%2])
 		c.delivers(events, 20)
 	}
-	t.Logf("%d changes; the longest request took %v", *changes, time.Duration(keys.longest.Load()).Round(time.Millisecond))
+	t.Logf("%d changes; the longest request took %v",
+		*changes, time.Duration(keys.longest.Load()).Round(time.Millisecond))
 	disturb()
 	change("chain", "--no-wait")
 	c.Kill(c.Nodes[2], "while ranges change their protocol")

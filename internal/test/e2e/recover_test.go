@@ -15,8 +15,8 @@ import (
 	"github.com/almanacdb/almanac/internal/test/tier"
 )
 
-// TestChainRecover loses the only node that has a chain's last writes. A user has the chain go on without them. The node comes
-// back as an orphan, which serves nothing until the user discards it.
+// TestChainRecover loses the only node that has a chain's last writes. A user has the chain go on
+// without them. The node comes back as an orphan, which serves nothing until the user discards it.
 func TestChainRecover(t *testing.T) {
 	tier.Long(t)
 	t.Parallel()
@@ -68,10 +68,12 @@ func TestChainRecover(t *testing.T) {
 	if !strings.Contains(waits.WaitingFor, strings.Join(recover, " ")) {
 		t.Errorf("it waits for %q", waits.WaitingFor)
 	}
-	if a := c.cli("cluster", "status"); !strings.Contains(a.out, "range "+id+" waits for nodes that alone have all data") {
+	if a := c.cli("cluster", "status"); !strings.Contains(a.out,
+		"range "+id+" waits for nodes that alone have all data") {
 		t.Errorf("the status is %s%s", a.out, a.err)
 	}
-	if a := c.cli(recover...); a.code != 1 || !strings.Contains(a.err, "all writes up to revision") || !strings.Contains(a.err, "--accept-data-loss") {
+	if a := c.cli(recover...); a.code != 1 || !strings.Contains(a.err, "all writes up to revision") ||
+		!strings.Contains(a.err, "--accept-data-loss") {
 		t.Errorf("without consent: %d, %s", a.code, a.err)
 	}
 	t.Log(ok(append(recover, "--accept-data-loss")...))

@@ -16,7 +16,8 @@ import (
 	"github.com/almanacdb/almanac/internal/test/tier"
 )
 
-// A keyspace comes back as of any moment that its history holds, and keeps the gaps of all its restores.
+// A keyspace comes back as of any moment that its history holds, and keeps the gaps of all its
+// restores.
 func TestRestoreEarlierKeys(t *testing.T) {
 	t.Parallel()
 	c := start(t, 1)
@@ -29,7 +30,8 @@ func TestRestoreEarlierKeys(t *testing.T) {
 	}
 	value := func(want string, args ...string) {
 		t.Helper()
-		if a := c.cli(append([]string{"kv", "get", "k", "--value-only", "--keyspace"}, args...)...); strings.TrimSpace(a.out) != want {
+		if a := c.cli(append([]string{"kv", "get", "k", "--value-only", "--keyspace"}, args...)...); strings.TrimSpace(
+			a.out) != want {
 			t.Errorf("%q: %q, want %q: %s", args, a.out, want, a.err)
 		}
 	}
@@ -69,12 +71,14 @@ func TestRestoreEarlierKeys(t *testing.T) {
 	value("4", "again", "--rev", now)
 }
 
-// The keyspace that is always there comes back with its policy too, and with a history that is longer than the new cluster's would be.
+// The keyspace that is always there comes back with its policy too, and with a history that is
+// longer than the new cluster's would be.
 func TestDefaultComesBackWithItsPolicy(t *testing.T) {
 	t.Parallel()
 	c := start(t, 3)
 	dir := filepath.Join(t.TempDir(), "backups")
-	c.ok("keyspace", "alter", "default", "--protocol", "chain", "--history", "forever", "--split-size", "16MiB", "--replicas", "3", "--split-at", "m")
+	c.ok("keyspace", "alter", "default", "--protocol", "chain", "--history", "forever", "--split-size", "16MiB",
+		"--replicas", "3", "--split-at", "m")
 	c.ok("kv", "put", "a", "1")
 	c.ok("kv", "put", "z", "26")
 	policy := func(c *cluster) string {
@@ -96,7 +100,8 @@ func TestDefaultComesBackWithItsPolicy(t *testing.T) {
 	}
 }
 
-// Keyspaces with more ranges than one request may cut come back in one go, beside many topics, and are cut as they were.
+// Keyspaces with more ranges than one request may cut come back in one go, beside many topics, and
+// are cut as they were.
 func TestRestoreOfManyRanges(t *testing.T) {
 	tier.Long(t)
 	c, dir := start(t, 1), filepath.Join(t.TempDir(), "backups")
@@ -135,12 +140,14 @@ func TestRestoreOfManyRanges(t *testing.T) {
 	if got := starts(other); len(want) != 602+1051 || !slices.Equal(got, want) {
 		t.Errorf("%d ranges came back as %d, or begin elsewhere", len(want), len(got))
 	}
-	if out := other.ok("kv", "get", "k1040", "--keyspace", "large", "--value-only") + other.ok("topic", "list"); !strings.HasPrefix(out, "v") || !strings.Contains(out, "t19 ") {
+	if out := other.ok("kv", "get", "k1040", "--keyspace", "large", "--value-only") + other.ok("topic",
+		"list"); !strings.HasPrefix(out, "v") || !strings.Contains(out, "t19 ") {
 		t.Error(out)
 	}
 }
 
-// A single node is enough for what three nodes had, and the restore says what it changes, also beforehand.
+// A single node is enough for what three nodes had, and the restore says what it changes, also
+// beforehand.
 func TestRestoreIntoASmallerCluster(t *testing.T) {
 	t.Parallel()
 	c, dir := start(t, 3), filepath.Join(t.TempDir(), "backups")
@@ -158,7 +165,8 @@ func TestRestoreIntoASmallerCluster(t *testing.T) {
 			t.Fatal(a.err)
 		}
 		for _, what := range []string{`keyspace "default"`, `keyspace "orders"`, `topic "mails"`} {
-			if !strings.Contains(a.err, what+" had 3 replicas, for which this cluster lacks nodes, so it gets the default number of replicas") {
+			if !strings.Contains(a.err, what+
+				" had 3 replicas, for which this cluster lacks nodes, so it gets the default number of replicas") {
 				t.Errorf("%q does not say so of %s: %s", flags, what, a.err)
 			}
 		}
@@ -174,7 +182,8 @@ func TestRestoreIntoASmallerCluster(t *testing.T) {
 	}
 }
 
-// The commands in docs/BACKUP.md bring back a topic that was dropped, and a whole cluster with its users.
+// The commands in docs/BACKUP.md bring back a topic that was dropped, and a whole cluster with its
+// users.
 func TestBackupDrill(t *testing.T) {
 	t.Parallel()
 	c := start(t, 1)
@@ -191,7 +200,8 @@ func TestBackupDrill(t *testing.T) {
 		if !found || !strings.HasPrefix(commands, "almanac ") {
 			t.Fatalf("%q has no commands", section)
 		}
-		script := fmt.Sprintf("set -e; PATH=%s:$PATH ALMANAC_ENDPOINTS=%s; export ALMANAC_ENDPOINTS\n%s", filepath.Dir(binary), c.Endpoints(), commands)
+		script := fmt.Sprintf("set -e; PATH=%s:$PATH ALMANAC_ENDPOINTS=%s; export ALMANAC_ENDPOINTS\n%s",
+			filepath.Dir(binary), c.Endpoints(), commands)
 		a := run(t, time.Minute, "", "sh", "-c", strings.ReplaceAll(script, "/mnt/backups", dir))
 		if a.code != 0 {
 			t.Fatalf("%s\n%s%s", commands, a.out, a.err)
@@ -207,19 +217,23 @@ func TestBackupDrill(t *testing.T) {
 	c.ok("backup", "create", dir)
 	drill(c, "Drop a topic and get it back")
 	c.ok("event", "publish", "reminders", "new")
-	if out := c.ok("event", "subscribe", "reminders", "--group", "mail", "--count", "1"); !strings.Contains(out, "new") {
+	if out := c.ok("event", "subscribe", "reminders", "--group", "mail", "--count",
+		"1"); !strings.Contains(out, "new") {
 		t.Errorf("the group gets %q", out)
 	}
 	c.Kill(c.Nodes[0], "all nodes are lost")
 
 	other := start(t, 1)
-	if out := drill(other, "Lose all nodes and go on elsewhere"); !strings.Contains(out, "almanac group reset reminders --group mail --to latest") {
+	if out := drill(other, "Lose all nodes and go on elsewhere"); !strings.Contains(out,
+		"almanac group reset reminders --group mail --to latest") {
 		t.Errorf("it does not say how to skip events: %s", out)
 	}
-	if out := other.ok("event", "subscribe", "reminders", "--group", "mail", "--count", "1"); !strings.Contains(out, "old") {
+	if out := other.ok("event", "subscribe", "reminders", "--group", "mail", "--count",
+		"1"); !strings.Contains(out, "old") {
 		t.Errorf("the group gets %q", out)
 	}
-	if out := other.ok("kv", "get", "k") + other.ok("user", "list"); !strings.Contains(out, "v") || !strings.Contains(out, "ann") || !strings.Contains(out, "staff") {
+	if out := other.ok("kv", "get", "k") + other.ok("user", "list"); !strings.Contains(out, "v") ||
+		!strings.Contains(out, "ann") || !strings.Contains(out, "staff") {
 		t.Error(out)
 	}
 }
@@ -278,12 +292,14 @@ func TestRestoreOfBadBackups(t *testing.T) {
 		t.Fatal(err)
 	}
 	fails("there is no backup in")
-	if a := c.cli("backup", "prune", dir, "--keep", "1d"); a.code == 0 || !strings.Contains(a.err, "there is no backup in") {
+	if a := c.cli("backup", "prune", dir, "--keep", "1d"); a.code == 0 ||
+		!strings.Contains(a.err, "there is no backup in") {
 		t.Errorf("a place without backups is pruned: %s%s", a.out, a.err)
 	}
 }
 
-// Whatever a keyspace or topic may be called, it can be restored. A place is found as people write it.
+// Whatever a keyspace or topic may be called, it can be restored. A place is found as people write
+// it.
 func TestRestoreOfOddNames(t *testing.T) {
 	tier.NeedProcesses(t)
 	home := t.TempDir()
@@ -295,7 +311,8 @@ func TestRestoreOfOddNames(t *testing.T) {
 		c.ok("kv", "put", "k", name, "--keyspace", name)
 	}
 	c.ok("topic", "create", long)
-	if a := c.cli("backup", "list", "~/my backups"); a.code != 0 || a.out != "" || !strings.Contains(a.err, "there is no backup in") {
+	if a := c.cli("backup", "list", "~/my backups"); a.code != 0 ||
+		a.out != "" || !strings.Contains(a.err, "there is no backup in") {
 		t.Errorf("a place without backups: %s%s", a.out, a.err)
 	}
 	c.ok("backup", "create", "~/my backups")
@@ -305,8 +322,11 @@ func TestRestoreOfOddNames(t *testing.T) {
 	}
 	other := start(t, 1)
 	other.ok("restore", "~/my backups", "--backup", files[0].Name(), "--topic", long,
-		"--keyspace", long+"1", "--keyspace", long+"2", "--keyspace", "a=b", "--keyspace", "a=b=c", "--keyspace", "a=x=y")
-	for name, was := range map[string]string{long + "1": long + "1", long + "2": long + "2", "a=b": "a=b", "c": "a=b", "x=y": "a"} {
+		"--keyspace", long+"1", "--keyspace", long+"2", "--keyspace", "a=b", "--keyspace", "a=b=c",
+		"--keyspace", "a=x=y")
+	for name, was := range map[string]string{
+		long + "1": long + "1", long + "2": long + "2", "a=b": "a=b", "c": "a=b", "x=y": "a",
+	} {
 		if out := other.ok("kv", "get", "k", "--keyspace", name, "--value-only"); strings.TrimSpace(out) != was {
 			t.Errorf("%s has the keys of %s", name, out)
 		}
@@ -334,20 +354,22 @@ func TestInterruptedRestore(t *testing.T) {
 		if a := c.cli(args...); a.code == 0 || !strings.Contains(a.err, "--resume") {
 			t.Errorf("%s%s", a.out, a.err)
 		}
-		if a := c.cli("kv", "get", "a", "--keyspace", name+" (being restored)", "--request-timeout", "2s"); a.code == 0 {
+		if a := c.cli("kv", "get", "a", "--keyspace", name+" (being restored)", "--request-timeout",
+			"2s"); a.code == 0 {
 			t.Errorf("half a keyspace can be read: %s", a.out)
 		}
 		c.ok("backup", "create", dir+"-meanwhile") // it leaves out what is being restored
 		repair()
 		c.ok(args...)
-		if out := c.ok("kv", "get", "", "--prefix", "--keyspace", name); !strings.Contains(out, "26") || !strings.Contains(out, "a ") {
+		if out := c.ok("kv", "get", "", "--prefix", "--keyspace", name); !strings.Contains(out, "26") ||
+			!strings.Contains(out, "a ") {
 			t.Errorf("%q: %s", flags, out)
 		}
 	}
 }
 
-// If everything was there again and only the names were missing, the same command says what to add, and with that all is there. So it is if
-// nobody knows whether the restore had ended.
+// If everything was there again and only the names were missing, the same command says what to add,
+// and with that all is there. So it is if nobody knows whether the restore had ended.
 func TestARestoreThatWasInterruptedLate(t *testing.T) {
 	tier.NeedProcesses(t)
 	store := fakes3.New(t)
@@ -375,7 +397,8 @@ func TestARestoreThatWasInterruptedLate(t *testing.T) {
 	}
 	var interrupted atomic.Bool
 	store.Spoil(func(_ http.ResponseWriter, r *http.Request) {
-		if strings.Contains(r.URL.Path, "/chunks/") && strings.Contains(other.ok("keyspace", "list"), "being restored") &&
+		if strings.Contains(r.URL.Path, "/chunks/") &&
+			strings.Contains(other.ok("keyspace", "list"), "being restored") &&
 			interrupted.CompareAndSwap(false, true) {
 			store.Spoil(nil)
 			other.ok("keyspace", "create", "shop") // so nothing gets its name
@@ -393,7 +416,8 @@ func TestARestoreThatWasInterruptedLate(t *testing.T) {
 			t.Errorf("it does not say how to go on: %s", out)
 		}
 		for _, keyspace := range []string{"default", "shop"} {
-			if out := other.ok("kv", "get", "k", "--keyspace", keyspace, "--value-only"); strings.TrimSpace(out) != keyspace {
+			if out := other.ok("kv", "get", "k", "--keyspace", keyspace,
+				"--value-only"); strings.TrimSpace(out) != keyspace {
 				t.Errorf("%s has %q", keyspace, out)
 			}
 		}

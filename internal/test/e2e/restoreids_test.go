@@ -94,7 +94,8 @@ func TestRestoredCopyOfTopicHasItsOwnLagMetric(t *testing.T) {
 	defer response.Body.Close()
 	metrics, err := io.ReadAll(response.Body)
 	for _, topic := range []string{"jobs", "copy"} {
-		if want := `almanac_group_lag_events{group="g",topic="` + topic + `"} 4`; !strings.Contains(string(metrics), want) {
+		if want := `almanac_group_lag_events{group="g",topic="` +
+			topic + `"} 4`; !strings.Contains(string(metrics), want) {
 			t.Errorf("the metrics lack %s (error: %v)", want, err)
 		}
 	}

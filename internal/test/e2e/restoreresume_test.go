@@ -11,8 +11,8 @@ import (
 	"github.com/almanacdb/almanac/internal/disk/archive"
 )
 
-// corrupt overwrites files, so that a restore fails only when it loads them. It returns the function
-// that repairs them.
+// corrupt overwrites files, so that a restore fails only when it loads them. It returns the
+// function that repairs them.
 func corrupt(t *testing.T, files ...string) (repair func()) {
 	t.Helper()
 	write := func(file string, data []byte) {
@@ -113,7 +113,8 @@ func TestAbortMakesDefaultUsableAndSparesUserData(t *testing.T) {
 	if a := other.cli("cluster", "status"); !strings.Contains(a.out, "restore --abort") {
 		t.Errorf("the status does not name the unfinished restore: %s", a.out)
 	}
-	if out := other.ok("restore", "--abort"); strings.Count(out, "being restored") != 2 || !strings.Contains(out, "default") {
+	if out := other.ok("restore", "--abort"); strings.Count(out, "being restored") != 2 ||
+		!strings.Contains(out, "default") {
 		t.Errorf("the abort reports:\n%s", out)
 	}
 	other.warns("no unfinished restore", "restore", "--abort")
@@ -167,7 +168,8 @@ func TestSmallNodeRestoresItsOwnBackup(t *testing.T) {
 	}
 	for i := range 3 { // the small values share a chunk with the large one that follows them
 		for j := range 20 {
-			if _, err := c.Client.KV.Put(t.Context(), fmt.Appendf(nil, "%d-a%d", i, j), make([]byte, 20_000)); err != nil {
+			if _, err := c.Client.KV.Put(t.Context(), fmt.Appendf(nil, "%d-a%d", i, j),
+				make([]byte, 20_000)); err != nil {
 				t.Fatal(err)
 			}
 		}

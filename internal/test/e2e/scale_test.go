@@ -23,8 +23,8 @@ var (
 )
 
 // TestScale fills a keyspace of many ranges on five nodes and kills one node for good. The others
-// replace its replicas, and a sixth node gets its share, without a command. Clients write all the time
-// and see no error. At last everything is killed and started again.
+// replace its replicas, and a sixth node gets its share, without a command. Clients write all the
+// time and see no error. At last everything is killed and started again.
 func TestScale(t *testing.T) {
 	tier.NeedProcesses(t)
 	if *scaleRanges == 0 {
@@ -40,7 +40,9 @@ func TestScale(t *testing.T) {
 		t.Logf("%s: %.1f s", what, time.Since(began).Seconds())
 	}
 	took(fmt.Sprintf("%d ranges", *scaleRanges), func() {
-		if _, err := c.Client.Keyspaces.Create(ctx, &almanacv1.KeyspacesCreateRequest{Name: keyspace, IfNotExists: true, Ranges: uint32(*scaleRanges)}); err != nil {
+		if _, err := c.Client.Keyspaces.Create(ctx, &almanacv1.KeyspacesCreateRequest{
+			Name: keyspace, IfNotExists: true, Ranges: uint32(*scaleRanges),
+		}); err != nil {
 			t.Fatal(err)
 		}
 		c.spread(ctx, 5)
@@ -108,8 +110,8 @@ func TestScale(t *testing.T) {
 	})
 }
 
-// spread waits until all ranges have their replicas on living nodes, and these nodes have the same number
-// of them, within 5 %.
+// spread waits until all ranges have their replicas on living nodes, and these nodes have the same
+// number of them, within 5 %.
 func (c *cluster) spread(ctx context.Context, living int) {
 	c.t.Helper()
 	for proctest.Pause(ctx, time.Second) {

@@ -81,7 +81,8 @@ func (c *cluster) stopLeader(r base.RangeID) {
 // subscribeNew creates a topic and subscribes to it with a new group.
 func (c *cluster) subscribeNew(topic string) (*client.Subscription, error) {
 	ctx := poll.Context(c.t, 20*time.Second)
-	if _, err := c.Client.Events.CreateTopic(ctx, topic, client.TopicOptions{IfNotExists: true, Partitions: 3}); err != nil {
+	if _, err := c.Client.Events.CreateTopic(ctx, topic,
+		client.TopicOptions{IfNotExists: true, Partitions: 3}); err != nil {
 		return nil, err
 	}
 	return c.Client.Events.Subscribe(ctx, client.SubscribeOptions{Topic: topic, Group: "g"})
@@ -116,8 +117,10 @@ func TestLostQuorum(t *testing.T) {
 	}
 	commands.Wait()
 	// Requests that one node can answer alone still work.
-	status := run(t, time.Minute, "", binary, "--endpoints", survivor.Address, "--request-timeout", "5s", "-o", "json", "cluster", "status")
-	t.Logf("cluster status: exit %d after %v: %s%s", status.code, status.took.Round(time.Millisecond), status.out, status.err)
+	status := run(t, time.Minute, "", binary, "--endpoints", survivor.Address, "--request-timeout", "5s", "-o", "json",
+		"cluster", "status")
+	t.Logf("cluster status: exit %d after %v: %s%s",
+		status.code, status.took.Round(time.Millisecond), status.out, status.err)
 	began := time.Now()
 	c.Restart(c.Nodes[0])
 	poll.Until(t, 30*time.Second, "a write with two of three nodes", func(ctx context.Context) string {
@@ -136,20 +139,23 @@ func TestLostQuorum(t *testing.T) {
 	}
 }
 
-// wantNoQuorum runs a command that must fail and name a range without a quorum. The command's timeout
-// is far above the node's own, so the node's error always arrives first.
+// wantNoQuorum runs a command that must fail and name a range without a quorum. The command's
+// timeout is far above the node's own, so the node's error always arrives first.
 func wantNoQuorum(t *testing.T, endpoints string, command []string) {
-	a := run(t, 2*time.Minute, "", binary, append([]string{"--endpoints", endpoints, "--request-timeout", "30s", "-o", "json"}, command...)...)
+	a := run(t, 2*time.Minute, "", binary,
+		append([]string{"--endpoints", endpoints, "--request-timeout", "30s", "-o", "json"}, command...)...)
 	var f struct{ Error, Reason, Remedy string }
 	if err := json.Unmarshal([]byte(a.err), &f); err != nil {
 		t.Errorf("%v: stderr is %q", command, a.err)
 	}
-	t.Logf("%s: exit %d after %v: %s (%s); %s", strings.Join(command, " "), a.code, a.took.Round(time.Millisecond), f.Error, f.Reason, f.Remedy)
+	t.Logf("%s: exit %d after %v: %s (%s); %s",
+		strings.Join(command, " "), a.code, a.took.Round(time.Millisecond), f.Error, f.Reason, f.Remedy)
 	if a.code == 0 || a.code == 2 {
 		t.Errorf("%v: exit code %d without a quorum: %s%s", command, a.code, a.out, a.err)
 	}
 	unsure := f.Reason == string(client.ReasonUnknownOutcome)
-	if a.code == 3 && f.Reason != string(client.ReasonDeadline) && !unsure || a.code == 1 && f.Reason == string(client.ReasonDeadline) {
+	if a.code == 3 && f.Reason != string(client.ReasonDeadline) && !unsure ||
+		a.code == 1 && f.Reason == string(client.ReasonDeadline) {
 		t.Errorf("%v: exit code %d with reason %s", command, a.code, f.Reason)
 	}
 	// A leader that has not noticed the loss yet may have accepted a write.

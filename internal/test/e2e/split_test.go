@@ -38,7 +38,8 @@ func TestSplitUnderLoad(t *testing.T) {
 	}
 	for _, key := range []string{"k3", "k7", "kept/1"} {
 		a := c.cli("cluster", "split", key, "-o", "json")
-		if err := json.Unmarshal([]byte(a.out), &last); err != nil || a.code != 0 || last.Start != key || last.NewRange <= last.Range {
+		if err := json.Unmarshal([]byte(a.out), &last); err != nil || a.code != 0 || last.Start != key ||
+			last.NewRange <= last.Range {
 			t.Errorf("splitting at %s: exit %d, %s%s, %v", key, a.code, a.out, a.err, err)
 		}
 		c.progress(l, 200)
@@ -49,12 +50,14 @@ func TestSplitUnderLoad(t *testing.T) {
 	if a := c.cli("topic", "create", "t", "--partitions", "8"); a.code != 0 {
 		t.Fatal(a.err)
 	}
-	if a := c.cli("cluster", "split", "--topic", "t", "--partition", "1", "-o", "json"); a.code != 0 || !strings.Contains(a.out, `"start":"1"`) {
+	if a := c.cli("cluster", "split", "--topic", "t", "--partition", "1", "-o", "json"); a.code != 0 ||
+		!strings.Contains(a.out, `"start":"1"`) {
 		t.Errorf("splitting a topic: exit %d, %s%s", a.code, a.out, a.err)
 	}
 	stop()
 	workers.Wait()
-	t.Logf("%d operations, %d of unknown outcome, %d failed: %v", l.done.Load(), l.unsure.Load(), l.failed.Load(), l.reasons)
+	t.Logf("%d operations, %d of unknown outcome, %d failed: %v",
+		l.done.Load(), l.unsure.Load(), l.failed.Load(), l.reasons)
 	if l.unsure.Load()+l.failed.Load() > 0 {
 		t.Error("clients noticed the splits")
 	}

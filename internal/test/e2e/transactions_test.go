@@ -18,8 +18,9 @@ import (
 	"github.com/almanacdb/almanac/internal/test/tier"
 )
 
-// TestTransfers moves amounts between keys of two keyspaces, from Go and from the command line, and kills the node that coordinates
-// the transactions in the middle. Both keys change or none, and nobody has to wait for the dead node.
+// TestTransfers moves amounts between keys of two keyspaces, from Go and from the command line, and
+// kills the node that coordinates the transactions in the middle. Both keys change or none, and
+// nobody has to wait for the dead node.
 func TestTransfers(t *testing.T) {
 	t.Parallel()
 	const whole = 1000
@@ -111,7 +112,8 @@ func TestTransfers(t *testing.T) {
 	if ada, _, err = both(ctx, others); err != nil {
 		t.Fatal(err)
 	}
-	out := script(fmt.Sprintf("in bank\nif ada value = %d\nput ada 0\nin shop\nput till %d\nelse\nget till\n", ada, whole))
+	out := script(fmt.Sprintf("in bank\nif ada value = %d\nput ada 0\nin shop\nput till %d\nelse\nget till\n",
+		ada, whole))
 	if !strings.Contains(out, "done, revision") {
 		t.Errorf("nobody pays any more, and the script says: %s", out)
 	}
@@ -131,7 +133,8 @@ func TestBenchOfTransactions(t *testing.T) {
 			Ops                   int64
 			Conflicts, Recoveries *int64
 		}
-		if err := json.Unmarshal([]byte(a.out), &r); a.code != 0 || err != nil || r.Ops < 400 || r.Conflicts == nil || r.Recoveries == nil || *r.Recoveries != 0 {
+		if err := json.Unmarshal([]byte(a.out), &r); a.code != 0 || err != nil || r.Ops < 400 ||
+			r.Conflicts == nil || r.Recoveries == nil || *r.Recoveries != 0 {
 			t.Errorf("%s: %s%s, %v", shape, a.out, a.err, err)
 		} else if shape == "hot" && *r.Conflicts == 0 {
 			t.Errorf("8 clients change one key, and nobody is in the way: %s", a.out)
@@ -145,7 +148,8 @@ func TestBenchGoesOnWithoutANode(t *testing.T) {
 	c := start(t, 3)
 	measured := make(chan answer, 1)
 	go func() {
-		measured <- run(t, time.Minute, "", binary, "--endpoints", c.Endpoints(), "bench", "txn", "--clients", "8", "--keys", "10", "--duration", "1s", "-o", "json")
+		measured <- run(t, time.Minute, "", binary, "--endpoints", c.Endpoints(), "bench", "txn", "--clients", "8",
+			"--keys", "10", "--duration", "1s", "-o", "json")
 	}()
 	poll.Until(t, 30*time.Second, "the load", func(ctx context.Context) string {
 		if kv, err := c.Client.KV.Get(ctx, workload.Key(0)); kv == nil || kv.Version < 2 {
@@ -156,7 +160,8 @@ func TestBenchGoesOnWithoutANode(t *testing.T) {
 	c.Kill(c.Nodes[2], "amid the measurement")
 	a := <-measured
 	var r struct{ Ops, Conflicts, Recoveries *int64 }
-	if err := json.Unmarshal([]byte(a.out), &r); err != nil || r.Ops == nil || *r.Ops == 0 || r.Conflicts == nil || r.Recoveries == nil {
+	if err := json.Unmarshal([]byte(a.out), &r); err != nil || r.Ops == nil || *r.Ops == 0 ||
+		r.Conflicts == nil || r.Recoveries == nil {
 		t.Errorf("exit %d: %s%s, %v", a.code, a.out, a.err, err)
 	}
 }

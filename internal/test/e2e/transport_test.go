@@ -9,8 +9,8 @@ import (
 	"github.com/almanacdb/almanac/internal/test/tier"
 )
 
-// TestPeerTransports runs a cluster in which each node sends over another protocol. Each node in turn
-// is killed and comes back. Large values fill many frames.
+// TestPeerTransports runs a cluster in which each node sends over another protocol. Each node in
+// turn is killed and comes back. Large values fill many frames.
 func TestPeerTransports(t *testing.T) {
 	tier.Long(t)
 	t.Parallel()
@@ -25,12 +25,15 @@ func TestPeerTransports(t *testing.T) {
 		t.Helper()
 		for _, n := range c.Nodes {
 			own := key + "/" + n.Address
-			if a := run(t, time.Minute, large, binary, "kv", "put", own, "-", "--request-timeout", "2m", "--endpoints", n.Address); a.code != 0 {
+			if a := run(t, time.Minute, large, binary, "kv", "put", own, "-", "--request-timeout", "2m", "--endpoints",
+				n.Address); a.code != 0 {
 				t.Fatalf("node %d: %s", n.Index, a.err)
 			}
 			for _, other := range c.Nodes {
-				if a := run(t, time.Minute, "", binary, "kv", "get", own, "--value-only", "--request-timeout", "2m", "--endpoints", other.Address); strings.TrimSpace(a.out) != large {
-					t.Fatalf("node %d returns %d bytes of what node %d wrote: %s", other.Index, len(a.out), n.Index, a.err)
+				if a := run(t, time.Minute, "", binary, "kv", "get", own, "--value-only", "--request-timeout", "2m",
+					"--endpoints", other.Address); strings.TrimSpace(a.out) != large {
+					t.Fatalf("node %d returns %d bytes of what node %d wrote: %s",
+						other.Index, len(a.out), n.Index, a.err)
 				}
 			}
 		}
@@ -47,7 +50,8 @@ func TestPeerTransports(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		if got := strings.Count(string(log), " over="); got == 0 || got != strings.Count(string(log), " over="+carriers[i]) {
+		if got := strings.Count(string(log), " over="); got == 0 ||
+			got != strings.Count(string(log), " over="+carriers[i]) {
 			t.Errorf("node %d does not send everything over %s", n.Index, carriers[i])
 		}
 	}

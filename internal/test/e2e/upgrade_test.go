@@ -17,8 +17,9 @@ import (
 // release is the commit of the last release, from which every cluster can be upgraded.
 const release = "e2b8bb57"
 
-// TestUpgrade upgrades the nodes of a cluster one after the other, as docs/OPERATING.md says, while clients read, write, publish and
-// subscribe. Old and new nodes lead in turn, and old and new ones follow them. Nothing may fail, and the histories must be correct.
+// TestUpgrade upgrades the nodes of a cluster one after the other, as docs/OPERATING.md says, while
+// clients read, write, publish and subscribe. Old and new nodes lead in turn, and old and new ones
+// follow them. Nothing may fail, and the histories must be correct.
 func TestUpgrade(t *testing.T) {
 	t.Parallel()
 	tier.NeedProcesses(t)
@@ -59,7 +60,8 @@ func TestUpgrade(t *testing.T) {
 		c.delivers(events, 100)
 		c.lifeOfATopic(fmt.Sprintf("between-%d", i))
 		c.completeOverview(n)
-		t.Logf("%s node %d runs the new version: longest gap between acknowledged writes %v", proctest.Clock(), n.Index, keys.takeGap().Round(time.Millisecond))
+		t.Logf("%s node %d runs the new version: longest gap between acknowledged writes %v",
+			proctest.Clock(), n.Index, keys.takeGap().Round(time.Millisecond))
 	}
 	stop()
 	load.Wait()
@@ -90,7 +92,8 @@ func (c *cluster) lifeOfATopic(name string) {
 	c.t.Helper()
 	ctx := poll.Context(c.t, 20*time.Second)
 	for range 2 {
-		if _, err := c.Client.Events.CreateTopic(ctx, name, client.TopicOptions{IfNotExists: true, Protocol: *proctest.Protocol}); err != nil {
+		if _, err := c.Client.Events.CreateTopic(ctx, name,
+			client.TopicOptions{IfNotExists: true, Protocol: *proctest.Protocol}); err != nil {
 			c.t.Fatal(err)
 		}
 		if _, err := c.Client.Events.Publish(ctx, name, client.NewEvent{}, client.NewEvent{}); err != nil {

@@ -17,7 +17,8 @@ import (
 // first is the commit of the first release. Its nodes can't be in one cluster with later ones.
 const first = "2a9c0dc"
 
-// TestOtherVersions uses today's program beside those of earlier releases. What can't work together must say so at once.
+// TestOtherVersions uses today's program beside those of earlier releases. What can't work together
+// must say so at once.
 func TestOtherVersions(t *testing.T) {
 	tier.Long(t)
 	t.Parallel()
@@ -31,7 +32,8 @@ func TestOtherVersions(t *testing.T) {
 			t.Fatal(err)
 		}
 		for _, pair := range []struct{ name, commands, nodes string }{{"new", binary, last}, {"old", last, binary}} {
-			answers, err := compat.Answers(poll.Context(t, time.Minute), compat.Binary(pair.commands), compat.Binary(pair.nodes), t.TempDir())
+			answers, err := compat.Answers(poll.Context(t, time.Minute), compat.Binary(pair.commands),
+				compat.Binary(pair.nodes), t.TempDir())
 			if err != nil {
 				t.Fatal(err)
 			}
@@ -43,7 +45,8 @@ func TestOtherVersions(t *testing.T) {
 		}
 	})
 
-	// Nodes of the first release don't tell the time that writes need. The client does not wait for it.
+	// Nodes of the first release don't tell the time that writes need. The client does not wait for
+	// it.
 	t.Run("writes", func(t *testing.T) {
 		c := layOut(t, 1)
 		runs(c.Nodes[0], first)
@@ -51,7 +54,8 @@ func TestOtherVersions(t *testing.T) {
 			t.Fatal(err)
 		}
 		c.Answering(c.Nodes...)
-		if a := c.cli("kv", "put", "k", "v"); a.code != 1 || a.took > 10*time.Second || !strings.Contains(a.err, "upgrade them first") {
+		if a := c.cli("kv", "put", "k", "v"); a.code != 1 ||
+			a.took > 10*time.Second || !strings.Contains(a.err, "upgrade them first") {
 			t.Errorf("%+v", a)
 		}
 	})

@@ -12,9 +12,9 @@ import (
 	"github.com/almanacdb/almanac/internal/test/poll"
 )
 
-// TestZones runs four nodes in three zones, of which the first two share one. Each range comes to be in all
-// zones, also the system range; policies keep replicas and leaders in their domains, and what the cluster cannot
-// do is refused.
+// TestZones runs four nodes in three zones, of which the first two share one. Each range comes to
+// be in all zones, also the system range; policies keep replicas and leaders in their domains, and
+// what the cluster cannot do is refused.
 func TestZones(t *testing.T) {
 	t.Parallel()
 	c := layOut(t, 4)
@@ -34,7 +34,8 @@ func TestZones(t *testing.T) {
 		t.Helper()
 		poll.Until(t, time.Minute, what, func(ctx context.Context) string {
 			ranges, err := c.Client.Cluster.Ranges(ctx, keyspace, "")
-			if err != nil || len(ranges) == 0 || slices.ContainsFunc(ranges, func(r *almanacv1.RangeInfo) bool { return !ok(r) }) {
+			if err != nil || len(ranges) == 0 ||
+				slices.ContainsFunc(ranges, func(r *almanacv1.RangeInfo) bool { return !ok(r) }) {
 				return fmt.Sprintf("%v, %v", ranges, err)
 			}
 			return ""
@@ -58,12 +59,18 @@ func TestZones(t *testing.T) {
 	if a := c.cli("keyspace", "create", "orders", "--replicas", "1", "--in", "zone=b"); a.code != 0 {
 		t.Fatalf("%+v", a)
 	}
-	ranges("the keyspace to be in zone b", "orders", func(r *almanacv1.RangeInfo) bool { return len(r.GetReplicas()) == 1 && zone[r.GetReplicas()[0]] == "b" })
-	if a := c.cli("keyspace", "alter", "orders", "--replicas", "3", "--in", "region=eu", "--leaders-in", "zone=c", "-o", "json"); a.code != 0 || !strings.Contains(a.out, `"in":"region=eu","leaders_in":"zone=c"`) {
+	ranges("the keyspace to be in zone b", "orders", func(r *almanacv1.RangeInfo) bool {
+		return len(r.GetReplicas()) == 1 && zone[r.GetReplicas()[0]] == "b"
+	})
+	if a := c.cli("keyspace", "alter", "orders", "--replicas", "3", "--in", "region=eu", "--leaders-in", "zone=c", "-o",
+		"json"); a.code != 0 || !strings.Contains(a.out, `"in":"region=eu","leaders_in":"zone=c"`) {
 		t.Fatalf("%+v", a)
 	}
-	ranges("a leader in zone c", "orders", func(r *almanacv1.RangeInfo) bool { return len(r.GetReplicas()) == 3 && zone[r.GetLeader()] == "c" })
-	if a := c.cli("cluster", "ranges", "k", "--keyspace", "orders"); a.code != 0 || !strings.Contains(a.out, "its policy wants 3 replicas in region=eu, and leaders in zone=c") {
+	ranges("a leader in zone c", "orders", func(r *almanacv1.RangeInfo) bool {
+		return len(r.GetReplicas()) == 3 && zone[r.GetLeader()] == "c"
+	})
+	if a := c.cli("cluster", "ranges", "k", "--keyspace", "orders"); a.code != 0 ||
+		!strings.Contains(a.out, "its policy wants 3 replicas in region=eu, and leaders in zone=c") {
 		t.Errorf("%+v", a)
 	}
 	if a := c.cli("topic", "create", "here", "--replicas", "1", "--in", "zone=c"); a.code != 0 {

@@ -1,4 +1,5 @@
-// Package fakes3 is a store that speaks the protocol of S3, in the test's own process and reachable on this machine alone. It can fail.
+// Package fakes3 is a store that speaks the protocol of S3, in the test's own process and reachable
+// on this machine alone. It can fail.
 package fakes3
 
 import (
@@ -52,7 +53,8 @@ func New(t testing.TB) *Store {
 	return s
 }
 
-// Spoil has a function look at each request first. If it answers, or panics with http.ErrAbortHandler, the store does not. Nil ends that.
+// Spoil has a function look at each request first. If it answers, or panics with
+// http.ErrAbortHandler, the store does not. Nil ends that.
 func (s *Store) Spoil(f http.HandlerFunc) {
 	if f == nil {
 		s.spoil.Store(nil)

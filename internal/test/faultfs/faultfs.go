@@ -1,5 +1,5 @@
-// Package faultfs makes file operations of Pebble fail in tests. It adds to Pebble's errorfs
-// what that leaves out. The test decides which operations fail. It also copies stores that are in use.
+// Package faultfs makes file operations of Pebble fail in tests. It adds to Pebble's errorfs what
+// that leaves out. The test decides which operations fail. It also copies stores that are in use.
 package faultfs
 
 import (

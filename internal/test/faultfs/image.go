@@ -7,7 +7,8 @@ import (
 	"strings"
 )
 
-// Image copies the directory of stores that are in use, as a crash at one moment would leave it. to must not exist, or be empty.
+// Image copies the directory of stores that are in use, as a crash at one moment would leave it. to
+// must not exist, or be empty.
 func Image(to, from string) error {
 	for {
 		before, err := files(from)
@@ -19,7 +20,9 @@ func Image(to, from string) error {
 		if lost != nil {
 			return lost
 		}
-		if before == after { // else a store may have named a new file that is not in the copy, or removed one that is needed for it
+		// else a store may have named a new file that is not in the copy, or removed one that is
+		// needed for it
+		if before == after {
 			return err
 		}
 		if err := os.RemoveAll(to); err != nil {

@@ -10,7 +10,8 @@ import (
 	"time"
 )
 
-// A store writes a new file, names it, and removes the old one, again and again. An image has the file that it names.
+// A store writes a new file, names it, and removes the old one, again and again. An image has the
+// file that it names.
 func TestImagesAreOfOneMoment(t *testing.T) {
 	dir := t.TempDir()
 	write := func(name, content string) {

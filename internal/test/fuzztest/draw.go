@@ -9,7 +9,9 @@ import (
 )
 
 // Records lets rapid.MakeCustom draw records that may hold descriptors of ranges.
-var Records = rapid.MakeConfig{Types: map[reflect.Type]*rapid.Generator[any]{reflect.TypeFor[base.RangeDescriptor](): descriptors.AsAny()}}
+var Records = rapid.MakeConfig{
+	Types: map[reflect.Type]*rapid.Generator[any]{reflect.TypeFor[base.RangeDescriptor](): descriptors.AsAny()},
+}
 
 // descriptors draws descriptors whose term and roles fit their protocol, as decoders want it.
 var descriptors = rapid.Custom(func(t *rapid.T) base.RangeDescriptor {

@@ -1,5 +1,5 @@
-// Package fuzztest checks in fuzz targets how much memory a decoder allocates, and in other tests that encodings
-// stay as they are. Only tests use it.
+// Package fuzztest checks in fuzz targets how much memory a decoder allocates, and in other tests
+// that encodings stay as they are. Only tests use it.
 package fuzztest
 
 import (

@@ -10,9 +10,9 @@ import (
 	"testing"
 )
 
-// Fill sets every exported field below a pointer to a value of its own, always the same one. Slices get one element.
-// It skips the fields in except, which are named like "Write.Trace". That keeps the encodings of
-// released versions in a golden file when a later feature level adds a field.
+// Fill sets every exported field below a pointer to a value of its own, always the same one. Slices
+// get one element. It skips the fields in except, which are named like "Write.Trace". That keeps
+// the encodings of released versions in a golden file when a later feature level adds a field.
 func Fill(x any, except ...string) {
 	n := uint8(0)
 	fill(reflect.ValueOf(x).Elem(), &n, 0, except)
@@ -50,8 +50,8 @@ func fill(v reflect.Value, n *uint8, depth int, except []string) {
 	}
 }
 
-// Golden compares encodings with those in a file, which has a line for each. With write it writes the file anew. remedy says what
-// else must be done if an encoding has changed.
+// Golden compares encodings with those in a file, which has a line for each. With write it writes
+// the file anew. remedy says what else must be done if an encoding has changed.
 func Golden(t *testing.T, path, remedy string, write bool, encodings map[string][]byte) {
 	t.Helper()
 	var got bytes.Buffer

@@ -18,7 +18,8 @@ import (
 	"github.com/almanacdb/almanac/client"
 )
 
-// revisionsKey is a key of the default keyspace whose value lists the revisions of all writes that the story made.
+// revisionsKey is a key of the default keyspace whose value lists the revisions of all writes that
+// the story made.
 const revisionsKey = "revisions"
 
 // asker notes the answers of a cluster, a line for each.
@@ -30,7 +31,8 @@ type asker struct {
 	plain almanacv1.EventsClient // see story
 	// published has the answers to the publishes of the story, if the cluster cannot list events.
 	published []string
-	// silence is how long no event comes to a group that has got all. It counts if the cluster cannot say how far groups are.
+	// silence is how long no event comes to a group that has got all. It counts if the cluster
+	// cannot say how far groups are.
 	silence time.Duration
 }
 
@@ -38,8 +40,8 @@ func (a *asker) note(format string, args ...any) {
 	a.lines = append(a.lines, fmt.Sprintf(format, args...))
 }
 
-// everything asks for all that users can see of what a cluster stores. At last it takes and acks all events that groups have still to
-// get.
+// everything asks for all that users can see of what a cluster stores. At last it takes and acks
+// all events that groups have still to get.
 func (a *asker) everything(ctx context.Context) {
 	keyspaces, err := a.c.Keyspaces.List(ctx)
 	if err != nil {
@@ -84,7 +86,8 @@ func (a *asker) keys(ctx context.Context, keyspace string) {
 		}
 		a.note("keyspace %s at %s: %d keys", keyspace, r, found.Count)
 		for _, kv := range found.KVs {
-			a.note("    %q = %s, created %d, modified %d, version %d", kv.Key, short(kv.Value), kv.CreateRevision, kv.ModRevision, kv.Version)
+			a.note("    %q = %s, created %d, modified %d, version %d",
+				kv.Key, short(kv.Value), kv.CreateRevision, kv.ModRevision, kv.Version)
 		}
 	}
 }
@@ -92,7 +95,8 @@ func (a *asker) keys(ctx context.Context, keyspace string) {
 // member is a member that joins a group to take what it has still to get.
 type member struct{ topic, group string }
 
-// topic notes the events and groups of a topic. It returns a member for each group that is not paused.
+// topic notes the events and groups of a topic. It returns a member for each group that is not
+// paused.
 func (a *asker) topic(ctx context.Context, topic client.Topic) (members []member) {
 	topic.Bytes = 0 // an estimate
 	a.note("topic %+v", topic)
@@ -100,7 +104,8 @@ func (a *asker) topic(ctx context.Context, topic client.Topic) (members []member
 		if err != nil {
 			a.t.Fatal(err)
 		}
-		a.note("    event %s handle %s %s headers=%q", stored(e.Partition, e.Position, e.MessageID, e.OrderingKey, e.Payload), e.Handle, e.State, e.Headers)
+		a.note("    event %s handle %s %s headers=%q",
+			stored(e.Partition, e.Position, e.MessageID, e.OrderingKey, e.Payload), e.Handle, e.State, e.Headers)
 		_, groups, err := a.c.Events.Get(ctx, topic.Name, client.EventRef{Partition: e.Partition, Handle: e.Handle})
 		if err != nil {
 			a.t.Fatal(err)
@@ -119,7 +124,8 @@ func (a *asker) topic(ctx context.Context, topic client.Topic) (members []member
 	for _, g := range groups {
 		m := member{topic.Name, g.GetName()}
 		a.group(ctx, m)
-		for letter, err := range a.c.DeadLetters.List(ctx, &almanacv1.DeadLetterSelection{Topic: m.topic, Group: m.group}, 0) {
+		for letter, err := range a.c.DeadLetters.List(ctx,
+			&almanacv1.DeadLetterSelection{Topic: m.topic, Group: m.group}, 0) {
 			if err != nil {
 				a.t.Fatal(err)
 			}
@@ -138,12 +144,14 @@ func stored(partition uint32, at client.Position, id string, key, payload []byte
 
 // again notes what becomes of another event with a message id that is taken.
 func (a *asker) again(ctx context.Context, topic, id string, key []byte) {
-	r, err := a.plain.Publish(ctx, &almanacv1.PublishRequest{Topic: topic, Events: []*almanacv1.NewEvent{{MessageId: id, OrderingKey: key}}})
+	r, err := a.plain.Publish(ctx,
+		&almanacv1.PublishRequest{Topic: topic, Events: []*almanacv1.NewEvent{{MessageId: id, OrderingKey: key}}})
 	if err != nil {
 		a.t.Fatal(err)
 	}
 	p := r.GetResults()[0]
-	a.note("        %s published again: duplicate %t of %d-%d", id, p.GetDuplicate(), p.GetPosition().GetDueMs(), p.GetPosition().GetSequence())
+	a.note("        %s published again: duplicate %t of %d-%d",
+		id, p.GetDuplicate(), p.GetPosition().GetDueMs(), p.GetPosition().GetSequence())
 }
 
 // group notes how far a group is.
@@ -187,7 +195,8 @@ func (a *asker) drain(ctx context.Context, m member) (lines []string) {
 		switch {
 		case err == nil:
 			lines = append(lines, fmt.Sprintf("%s of %s gets %s, failures %d, replayed %t, headers=%q",
-				m.group, m.topic, stored(e.Partition, e.Position, e.MessageID, e.OrderingKey, e.Payload), e.Failures, e.Replayed, e.Headers))
+				m.group, m.topic, stored(e.Partition, e.Position, e.MessageID, e.OrderingKey, e.Payload), e.Failures,
+				e.Replayed, e.Headers))
 			if before := last[string(e.OrderingKey)]; m.group == "ordered" && before.Sequence > e.Position.Sequence {
 				a.t.Errorf("%s of %s gets %s after %s", m.group, m.topic, e.Position, before)
 			}
@@ -215,7 +224,8 @@ func (a *asker) settled(ctx context.Context, m member) bool {
 	})
 }
 
-// text returns a message in a form that does not change from one build to the next, as protojson's does.
+// text returns a message in a form that does not change from one build to the next, as protojson's
+// does.
 func text(m proto.Message) string {
 	b, err := protojson.Marshal(m)
 	if err != nil {
@@ -253,7 +263,8 @@ func (a *asker) format1(ctx context.Context) {
 				if err != nil {
 					a.t.Fatal(err)
 				}
-				a.published = append(a.published, topic.Name+" has "+stored(e.Partition, e.Position, e.MessageID, e.OrderingKey, e.Payload))
+				a.published = append(a.published,
+					topic.Name+" has "+stored(e.Partition, e.Position, e.MessageID, e.OrderingKey, e.Payload))
 			}
 		}
 		for i := range 3 {
@@ -280,7 +291,8 @@ func (a *asker) format9(ctx context.Context) {
 		if err != nil {
 			a.t.Fatal(err)
 		}
-		a.note("event %d %s only if %s in %q, decided at %d", e.Partition, e.Position, e.OnlyIf, e.OnlyIf.Keyspace, e.Decided)
+		a.note("event %d %s only if %s in %q, decided at %d",
+			e.Partition, e.Position, e.OnlyIf, e.OnlyIf.Keyspace, e.Decided)
 	}
 	users, usersErr := a.c.Access.ListUsers(ctx)
 	roles, rolesErr := a.c.Access.ListRoles(ctx)

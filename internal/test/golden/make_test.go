@@ -55,7 +55,8 @@ func (r release) origin() release {
 // far is when pending events fall due. No test runs then.
 var far = time.Date(2100, 1, 1, 9, 0, 0, 0, time.UTC)
 
-// TestMake writes testdata: the directories of clusters of one node and of three, and their answers.
+// TestMake writes testdata: the directories of clusters of one node and of three, and their
+// answers.
 func TestMake(t *testing.T) {
 	if !*remake {
 		t.Skip("only with -make")
@@ -71,7 +72,9 @@ func TestMake(t *testing.T) {
 }
 
 func (r *release) record(t *testing.T, program string, nodes int) {
-	c := proctest.LayOut(t, localcluster.Options{Binary: program, Dir: t.TempDir(), Nodes: nodes, BasePort: basePort, Memory: "128MiB"})
+	c := proctest.LayOut(t, localcluster.Options{
+		Binary: program, Dir: t.TempDir(), Nodes: nodes, BasePort: basePort, Memory: "128MiB",
+	})
 	if c.Moved {
 		t.Fatalf("ports from %d are taken", basePort)
 	}
@@ -85,7 +88,10 @@ func (r *release) record(t *testing.T, program string, nodes int) {
 	}
 	c.Form()
 	plain := almanacv1.NewEventsClient(connect(t, c.Nodes[0].Address))
-	s := &story{t: t, c: c.Client, plain: plain, etcd: proctest.NewEtcdClient(t, strings.Split(c.Endpoints(), ",")...), nodes: nodes}
+	s := &story{
+		t: t, c: c.Client, plain: plain, etcd: proctest.NewEtcdClient(t, strings.Split(c.Endpoints(), ",")...),
+		nodes: nodes,
+	}
 	r.story(s)
 	c.Healthy(nodes)
 	r.store(t, c)
@@ -206,7 +212,9 @@ func (s *story) publish(topic string, events ...client.NewEvent) []client.Publis
 }
 
 func event(payload, key string) client.NewEvent {
-	return client.NewEvent{Payload: []byte(payload), OrderingKey: []byte(key), Headers: []client.Header{{Name: "for", Value: []byte(key)}}}
+	return client.NewEvent{
+		Payload: []byte(payload), OrderingKey: []byte(key), Headers: []client.Header{{Name: "for", Value: []byte(key)}},
+	}
 }
 
 // subscribe joins a group and returns its next n events.
@@ -222,30 +230,43 @@ func (s *story) subscribe(topic, group string, n int) (*client.Subscription, []*
 	return sub, events
 }
 
-// format1 tells of a version that had one keyspace, and events that could only be published, received and acked.
+// format1 tells of a version that had one keyspace, and events that could only be published,
+// received and acked.
 func (s *story) format1() {
 	s.history("")
 	s.compact(3)
 	s.put("", "users/ada", "after the compaction")
-	for topic, o := range map[string]client.TopicOptions{"by-default": {Partitions: 3}, "kept": {Partitions: 1, Retention: 100 * 365 * 24 * time.Hour}} {
+	for topic, o := range map[string]client.TopicOptions{
+		"by-default": {Partitions: 3}, "kept": {Partitions: 1, Retention: 100 * 365 * 24 * time.Hour},
+	} {
 		_, err := s.c.Events.CreateTopic(s.ctx(), topic, o)
 		s.must(err)
 		publish := func(events ...*almanacv1.NewEvent) {
 			r, err := s.plain.Publish(s.ctx(), &almanacv1.PublishRequest{Topic: topic, Events: events})
 			s.must(err)
 			for i, p := range r.GetResults() {
-				e, at := events[i], client.Position{DueMS: p.GetPosition().GetDueMs(), Sequence: p.GetPosition().GetSequence()}
-				s.published = append(s.published, topic+" has "+stored(p.GetPartition(), at, e.GetMessageId(), e.GetOrderingKey(), e.GetPayload()))
+				e, at := events[i], client.Position{
+					DueMS: p.GetPosition().GetDueMs(), Sequence: p.GetPosition().GetSequence(),
+				}
+				s.published = append(s.published,
+					topic+" has "+stored(p.GetPartition(), at, e.GetMessageId(), e.GetOrderingKey(), e.GetPayload()))
 			}
 		}
 		var due, soon []*almanacv1.NewEvent
 		for i := range 12 {
 			key := fmt.Appendf(nil, "key %d", i%3)
-			due = append(due, &almanacv1.NewEvent{Payload: fmt.Appendf(nil, "due %d", i), OrderingKey: key, Headers: []*almanacv1.Header{{Name: "for", Value: key}}})
-			soon = append(soon, &almanacv1.NewEvent{Payload: fmt.Appendf(nil, "soon %d", i), MessageId: fmt.Sprintf("soon-%d", i), DelayMs: 20_000})
+			due = append(due, &almanacv1.NewEvent{
+				Payload: fmt.Appendf(nil, "due %d", i), OrderingKey: key,
+				Headers: []*almanacv1.Header{{Name: "for", Value: key}},
+			})
+			soon = append(soon, &almanacv1.NewEvent{
+				Payload: fmt.Appendf(nil, "soon %d", i), MessageId: fmt.Sprintf("soon-%d", i), DelayMs: 20_000,
+			})
 		}
 		for i := range 3 {
-			soon = append(soon, &almanacv1.NewEvent{Payload: []byte("far"), MessageId: fmt.Sprintf("far-%d", i), DueMs: far.UnixMilli()})
+			soon = append(soon, &almanacv1.NewEvent{
+				Payload: []byte("far"), MessageId: fmt.Sprintf("far-%d", i), DueMs: far.UnixMilli(),
+			})
 		}
 		due[7].MessageId = "used-again"
 		publish(due...)
@@ -255,7 +276,9 @@ func (s *story) format1() {
 		reader, events = s.subscribe(topic, "up-to-date", 12)
 		s.must(reader.Ack(events...))
 		s.must(reader.Close(s.ctx()))
-		publish(&almanacv1.NewEvent{Payload: []byte("due again"), OrderingKey: []byte("key 1"), MessageId: "used-again"})
+		publish(&almanacv1.NewEvent{
+			Payload: []byte("due again"), OrderingKey: []byte("key 1"), MessageId: "used-again",
+		})
 		publish(soon...)
 	}
 	s.silence = 25 * time.Second
@@ -276,7 +299,8 @@ func (s *story) emptyPartitions() {
 		s.must(err)
 	}
 	for _, group := range sparseGroups {
-		sub, err := s.c.Events.Subscribe(s.ctx(), client.SubscribeOptions{Topic: "sparse", Group: group, Start: client.Latest})
+		sub, err := s.c.Events.Subscribe(s.ctx(),
+			client.SubscribeOptions{Topic: "sparse", Group: group, Start: client.Latest})
 		s.must(err)
 		s.must(sub.Close(s.ctx()))
 	}
@@ -303,7 +327,11 @@ func (s *story) format9() {
 			for _, due := range []time.Time{{}, far} {
 				e := event("if "+key+" is open", key)
 				e.Due = due
-				e.OnlyIf = client.Guard{Keyspace: "parts", Compares: []client.Compare{client.CompareValue([]byte(key), client.Equal, []byte("open"))}}
+				e.OnlyIf = client.Guard{
+					Keyspace: "parts", Compares: []client.Compare{
+						client.CompareValue([]byte(key), client.Equal, []byte("open")),
+					},
+				}
 				err = errors.Join(err, tx.Publish("guarded", e))
 			}
 		}
@@ -319,12 +347,14 @@ func (s *story) format9() {
 		}
 		return ""
 	})
-	_, err = s.c.Access.CreateRole(s.ctx(), &almanacv1.CreateRoleRequest{Role: &almanacv1.Role{Name: "staff", Grants: []string{"read:parts/*"}}})
+	_, err = s.c.Access.CreateRole(s.ctx(),
+		&almanacv1.CreateRoleRequest{Role: &almanacv1.Role{Name: "staff", Grants: []string{"read:parts/*"}}})
 	s.must(err)
 	ann := &almanacv1.User{Name: "ann", Grants: []string{"publish:by-*"}, Roles: []string{"staff"}}
 	_, err = s.c.Access.CreateUser(s.ctx(), &almanacv1.CreateUserRequest{User: ann, Password: annsPassword})
 	s.must(err)
-	_, err = s.c.Access.CreateToken(s.ctx(), &almanacv1.CreateTokenRequest{Token: &almanacv1.Token{Name: "billing", User: "ann"}})
+	_, err = s.c.Access.CreateToken(s.ctx(),
+		&almanacv1.CreateTokenRequest{Token: &almanacv1.Token{Name: "billing", User: "ann"}})
 	s.must(err)
 	s.end()
 }
@@ -334,7 +364,8 @@ const annsPassword = "correct horse"
 func (s *story) format8() {
 	chain := uint32(s.nodes)
 	for _, k := range []*almanacv1.KeyspacesCreateRequest{
-		{Name: "orders", Protocol: "chain", Replicas: chain}, {Name: "parts", SplitAt: [][]byte{[]byte("m")}}, {Name: "unused", SplitBytes: new(uint64(0))},
+		{Name: "orders", Protocol: "chain", Replicas: chain}, {Name: "parts", SplitAt: [][]byte{[]byte("m")}},
+		{Name: "unused", SplitBytes: new(uint64(0))},
 	} {
 		_, err := s.c.Keyspaces.Create(s.ctx(), k)
 		s.must(err)
@@ -360,7 +391,8 @@ func (s *story) events(topic string, o client.TopicOptions) {
 	_, err := s.c.Events.CreateTopic(s.ctx(), topic, o)
 	s.must(err)
 	for group, policy := range map[string]*almanacv1.GroupPolicy{
-		"shared": {}, "ordered": {Mode: almanacv1.GroupMode_GROUP_MODE_ORDERED}, "untouched": {}, "paused": {Paused: new(true)},
+		"shared": {}, "ordered": {Mode: almanacv1.GroupMode_GROUP_MODE_ORDERED}, "untouched": {},
+		"paused":  {Paused: new(true)},
 		"failing": {MaxAttempts: new(uint32(2)), BackoffMs: new(int64(1))},
 	} {
 		_, err := s.c.Groups.Create(s.ctx(), &almanacv1.GroupsCreateRequest{Topic: topic, Group: group, Policy: policy})
@@ -393,7 +425,8 @@ func (s *story) events(topic string, o client.TopicOptions) {
 		s.must(err)
 	}
 	withdrawn := s.publish(topic, event("withdrawn", "key 0"))[0]
-	_, err = s.c.Events.Cancel(s.ctx(), topic, ref(2), client.EventRef{Partition: withdrawn.Partition, Handle: withdrawn.Handle})
+	_, err = s.c.Events.Cancel(s.ctx(), topic, ref(2),
+		client.EventRef{Partition: withdrawn.Partition, Handle: withdrawn.Handle})
 	s.must(err)
 }
 

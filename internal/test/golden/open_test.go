@@ -21,8 +21,8 @@ import (
 	"github.com/almanacdb/almanac/internal/test/poll"
 )
 
-// basePort is the first port of the clusters that wrote testdata. FreePorts never returns one from there, so nothing
-// answers when today's nodes look for the others where they were.
+// basePort is the first port of the clusters that wrote testdata. FreePorts never returns one from
+// there, so nothing answers when today's nodes look for the others where they were.
 const basePort = 8910
 
 // TestOpen opens the directories of every release with today's nodes, which must return the
@@ -41,7 +41,9 @@ func TestOpen(t *testing.T) {
 				poll.Until(t, 10*time.Second, "all nodes and replicas", func(ctx context.Context) string {
 					s, err := a.c.Cluster.Status(ctx)
 					// The stored groups have a backlog and no subscribers, on purpose.
-					problems := slices.DeleteFunc(s.GetProblems(), func(p string) bool { return strings.HasPrefix(p, "group ") })
+					problems := slices.DeleteFunc(s.GetProblems(), func(p string) bool {
+						return strings.HasPrefix(p, "group ")
+					})
 					if err != nil || int(s.GetNodesAlive()) != nodes || len(problems) > 0 {
 						return fmt.Sprint(s, err)
 					}

@@ -34,7 +34,8 @@ func use(t *testing.T, c *client.Client) {
 	topics, err := c.Events.ListTopics(s.ctx())
 	s.must(err)
 	for _, topic := range topics {
-		_, err := c.Groups.Create(s.ctx(), &almanacv1.GroupsCreateRequest{Topic: topic.Name, Group: "after-the-upgrade"})
+		_, err := c.Groups.Create(s.ctx(),
+			&almanacv1.GroupsCreateRequest{Topic: topic.Name, Group: "after-the-upgrade"})
 		s.must(err)
 		payloads := s.publishEverywhere(topic)
 		groups, err := c.Groups.List(s.ctx(), topic.Name)
@@ -92,7 +93,8 @@ func TestGroupsRegainLostCursors(t *testing.T) {
 
 	policy := &almanacv1.GroupPolicy{MaxAttempts: new(uint32(9))}
 	latest := &almanacv1.GroupStart{Rule: almanacv1.StartRule_START_RULE_LATEST}
-	_, err := s.c.Groups.Alter(s.ctx(), &almanacv1.GroupsAlterRequest{Topic: "sparse", Group: "altered", Policy: policy})
+	_, err := s.c.Groups.Alter(s.ctx(),
+		&almanacv1.GroupsAlterRequest{Topic: "sparse", Group: "altered", Policy: policy})
 	s.must(err)
 	_, err = s.c.Groups.Reset(s.ctx(), &almanacv1.GroupsResetRequest{Topic: "sparse", Group: "reset", To: latest})
 	s.must(err)

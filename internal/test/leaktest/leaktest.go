@@ -1,5 +1,6 @@
-// Package leaktest fails tests that leave goroutines behind. Some goroutines end a moment after whoever told them to, and
-// on a busy machine that moment may last seconds, which is more than goleak waits for.
+// Package leaktest fails tests that leave goroutines behind. Some goroutines end a moment after
+// whoever told them to, and on a busy machine that moment may last seconds, which is more than
+// goleak waits for.
 package leaktest
 
 import (

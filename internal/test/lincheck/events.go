@@ -49,7 +49,8 @@ type Ack struct {
 	At    time.Duration // monotonic
 }
 
-// Settling is the moment at which a member of an ordered group is about to ack an event, or to refuse it for the last time.
+// Settling is the moment at which a member of an ordered group is about to ack an event, or to
+// refuse it for the last time.
 type Settling struct {
 	EventID
 	Group string
@@ -59,8 +60,8 @@ type Settling struct {
 // Cancel is the cancel of an event.
 type Cancel struct {
 	EventID
-	// Late says that the event had perhaps been handed out, or that the outcome is unknown. Then groups may get it or
-	// not. Else it was pending or withdrawn, and none may.
+	// Late says that the event had perhaps been handed out, or that the outcome is unknown. Then
+	// groups may get it or not. Else it was pending or withdrawn, and none may.
 	Late bool
 }
 
@@ -112,14 +113,22 @@ const (
 	Misplaced                                 // the event was delivered at another position than the acknowledged one
 	CancelDelivered                           // the event was delivered although it had been cancelled (invariant 4)
 	CursorRegression                          // the cursor moved backwards (invariant 5)
-	AckUndone                                 // the event was delivered to a member that joined after the ack was acknowledged (invariant 5)
-	OutOfOrder                                // a group got an event before it was done with an earlier one of the same ordering key (invariant 6)
+	// the event was delivered to a member that joined after the ack was acknowledged (invariant 5)
+	AckUndone
+	// a group got an event before it was done with an earlier one of the same ordering key
+	// (invariant 6)
+	OutOfOrder
 )
 
 var violationKinds = [...]string{
-	Lost: "lost", Early: "early", Invented: "invented", Misplaced: "misplaced",
-	CancelDelivered: "delivered after cancel", CursorRegression: "cursor moved backwards", AckUndone: "delivered after ack",
-	OutOfOrder: "out of order",
+	Lost:             "lost",
+	Early:            "early",
+	Invented:         "invented",
+	Misplaced:        "misplaced",
+	CancelDelivered:  "delivered after cancel",
+	CursorRegression: "cursor moved backwards",
+	AckUndone:        "delivered after ack",
+	OutOfOrder:       "out of order",
 }
 
 // String returns the kind in words.
@@ -199,7 +208,9 @@ func (r *EventReport) firstDeliveries(h EventHistory) map[eventGroup]Delivery {
 		if at, ok := acked[k]; ok && d.At > at {
 			r.AfterAck++
 			if d.Joined > at {
-				r.add(AckUndone, d.EventID, d.Group, "acknowledged at %v, attempt %d came at %v to a member that joined at %v", at, d.Attempt, d.At, d.Joined)
+				r.add(AckUndone, d.EventID, d.Group,
+					"acknowledged at %v, attempt %d came at %v to a member that joined at %v",
+					at, d.Attempt, d.At, d.Joined)
 			}
 		}
 		f, ok := first[k]
@@ -222,7 +233,9 @@ func (r *EventReport) checkLost(h EventHistory, rules EventRules, published map[
 			continue
 		}
 		seen[p.EventID] = true
-		due := slices.MaxFunc(published[p.EventID], func(a, b Publish) int { return cmp.Compare(a.Position.DueMS, b.Position.DueMS) })
+		due := slices.MaxFunc(published[p.EventID], func(a, b Publish) int {
+			return cmp.Compare(a.Position.DueMS, b.Position.DueMS)
+		})
 		if due.Position.DueMS > rules.EndMS {
 			continue
 		}
@@ -234,7 +247,9 @@ func (r *EventReport) checkLost(h EventHistory, rules EventRules, published map[
 	}
 }
 
-func (r *EventReport) checkDeliveries(h EventHistory, rules EventRules, published map[EventID][]Publish, cancelled map[EventID]bool) {
+func (r *EventReport) checkDeliveries(
+	h EventHistory, rules EventRules, published map[EventID][]Publish, cancelled map[EventID]bool,
+) {
 	attempted := make(map[EventID]int64) // earliest requested due time
 	for _, a := range h.Attempts {
 		if due, ok := attempted[a.EventID]; !ok || a.DueMS < due {
@@ -294,8 +309,8 @@ func (r *EventReport) checkCursors(cursors []Cursor) {
 	}
 }
 
-// checkOrder checks that each event of an ordering key comes to an ordered group for the first time when the group is done
-// with the one before. A cancelled event holds up nobody.
+// checkOrder checks that each event of an ordering key comes to an ordered group for the first time
+// when the group is done with the one before. A cancelled event holds up nobody.
 func (r *EventReport) checkOrder(h EventHistory, g Group, first map[eventGroup]Delivery) {
 	settled, cancelled := make(map[EventID]time.Duration), make(map[EventID]bool)
 	for _, s := range h.Settlings {
@@ -313,7 +328,8 @@ func (r *EventReport) checkOrder(h EventHistory, g Group, first map[eventGroup]D
 	var lines []line // in the order of the history
 	events := make(map[line][]Delivery)
 	for _, d := range h.Deliveries {
-		if d.Topic != g.Topic || d.Group != g.Name || d.Key == "" || cancelled[d.EventID] || first[eventGroup{d.EventID, g.Name}] != d {
+		if d.Topic != g.Topic || d.Group != g.Name || d.Key == "" || cancelled[d.EventID] ||
+			first[eventGroup{d.EventID, g.Name}] != d {
 			continue
 		}
 		l := line{d.Partition, d.Key}
@@ -327,7 +343,8 @@ func (r *EventReport) checkOrder(h EventHistory, g Group, first map[eventGroup]D
 		for i, after := range events[l][1:] {
 			before := events[l][i]
 			if at, ok := settled[before.EventID]; !ok || after.At < at {
-				r.add(OutOfOrder, after.EventID, g.Name, "key %q: %v first handed out at %v, but %s at %v was settled at %v (ever: %v)",
+				r.add(OutOfOrder, after.EventID, g.Name,
+					"key %q: %v first handed out at %v, but %s at %v was settled at %v (ever: %v)",
 					l.key, after.Position, after.At, before.ID, before.Position, at, ok)
 			}
 		}

@@ -19,13 +19,16 @@ func history() (EventHistory, EventRules) {
 		h.Publishes = append(h.Publishes, Publish{EventID: e, Position: pos, Acked: time.Duration(i)})
 		for _, g := range []string{"g", "ordered"} {
 			at := time.Duration(pos.DueMS)
-			h.Deliveries = append(h.Deliveries, Delivery{EventID: e, Key: "k", Group: g, Position: pos, Attempt: 1, AtMS: pos.DueMS, At: at})
+			h.Deliveries = append(h.Deliveries,
+				Delivery{EventID: e, Key: "k", Group: g, Position: pos, Attempt: 1, AtMS: pos.DueMS, At: at})
 			h.Settlings = append(h.Settlings, Settling{EventID: e, Group: g, At: at})
 			h.Acks = append(h.Acks, Ack{EventID: e, Group: g, At: at + 1})
 			h.Cursors = append(h.Cursors, Cursor{Topic: "t", Group: g, Position: pos, Asked: at + 2, At: at + 3})
 		}
 	}
-	return h, EventRules{Groups: []Group{{Topic: "t", Name: "g"}, {Topic: "t", Name: "ordered", Ordered: true}}, EndMS: 5000}
+	return h, EventRules{
+		Groups: []Group{{Topic: "t", Name: "g"}, {Topic: "t", Name: "ordered", Ordered: true}}, EndMS: 5000,
+	}
 }
 
 func TestCheckEvents(t *testing.T) {
@@ -40,7 +43,8 @@ func TestCheckEvents(t *testing.T) {
 			h.Deliveries = slices.Delete(h.Deliveries, 6, 7)
 		}, []ViolationKind{Lost}},
 		{"lost for all groups", func(h *EventHistory, _ *EventRules) {
-			h.Publishes = append(h.Publishes, Publish{EventID: EventID{"t", "lost"}, Position: base.Position{DueMS: 5000}})
+			h.Publishes = append(h.Publishes,
+				Publish{EventID: EventID{"t", "lost"}, Position: base.Position{DueMS: 5000}})
 		}, []ViolationKind{Lost, Lost}},
 		{"not due yet", func(h *EventHistory, _ *EventRules) {
 			h.Publishes = append(h.Publishes, Publish{EventID: EventID{"t", "later"}, Position: late})
@@ -69,7 +73,8 @@ func TestCheckEvents(t *testing.T) {
 			h.Deliveries = append(h.Deliveries, d)
 		}, []ViolationKind{Early}},
 		{"invented", func(h *EventHistory, _ *EventRules) {
-			h.Deliveries = append(h.Deliveries, Delivery{EventID: EventID{"t", "ghost"}, Group: "g", Position: late, AtMS: 9000})
+			h.Deliveries = append(h.Deliveries,
+				Delivery{EventID: EventID{"t", "ghost"}, Group: "g", Position: late, AtMS: 9000})
 		}, []ViolationKind{Invented}},
 		{"another topic's event", func(h *EventHistory, _ *EventRules) {
 			d := h.Deliveries[0]
@@ -78,17 +83,21 @@ func TestCheckEvents(t *testing.T) {
 		}, []ViolationKind{Invented}},
 		{"unknown publish delivered", func(h *EventHistory, _ *EventRules) {
 			h.Attempts = append(h.Attempts, Attempt{EventID: EventID{"t", "maybe"}, DueMS: 8000})
-			h.Deliveries = append(h.Deliveries, Delivery{EventID: EventID{"t", "maybe"}, Group: "g", Position: late, AtMS: 9000})
+			h.Deliveries = append(h.Deliveries,
+				Delivery{EventID: EventID{"t", "maybe"}, Group: "g", Position: late, AtMS: 9000})
 		}, nil},
 		{"unknown publish never delivered", func(h *EventHistory, _ *EventRules) {
 			h.Attempts = append(h.Attempts, Attempt{EventID: EventID{"t", "maybe"}, DueMS: 1000})
 		}, nil},
 		{"unknown publish delivered before it was asked to be", func(h *EventHistory, _ *EventRules) {
 			h.Attempts = append(h.Attempts, Attempt{EventID: EventID{"t", "maybe"}, DueMS: 9001})
-			h.Deliveries = append(h.Deliveries, Delivery{EventID: EventID{"t", "maybe"}, Group: "g", Position: late, AtMS: 9000})
+			h.Deliveries = append(h.Deliveries,
+				Delivery{EventID: EventID{"t", "maybe"}, Group: "g", Position: late, AtMS: 9000})
 		}, []ViolationKind{Early}},
-		{"other position", func(h *EventHistory, _ *EventRules) { h.Deliveries[2].Position.Seq++ }, []ViolationKind{Misplaced}},
-		{"other partition", func(h *EventHistory, _ *EventRules) { h.Deliveries[2].Partition++ }, []ViolationKind{Misplaced}},
+		{"other position", func(h *EventHistory, _ *EventRules) { h.Deliveries[2].Position.Seq++ },
+			[]ViolationKind{Misplaced}},
+		{"other partition", func(h *EventHistory, _ *EventRules) { h.Deliveries[2].Partition++ },
+			[]ViolationKind{Misplaced}},
 		{"moved", func(h *EventHistory, _ *EventRules) {
 			p := h.Publishes[3]
 			p.Position = base.Position{DueMS: 3000, Seq: 50}
@@ -107,13 +116,17 @@ func TestCheckEvents(t *testing.T) {
 			h.Cancels = append(h.Cancels, Cancel{EventID: EventID{"t", "gone"}})
 		}, nil},
 		{"cursor back", func(h *EventHistory, _ *EventRules) {
-			h.Cursors = append(h.Cursors, Cursor{Topic: "t", Group: "g", Position: base.Position{DueMS: 1800, Seq: 8}, Asked: 5000, At: 5001})
+			h.Cursors = append(h.Cursors, Cursor{
+				Topic: "t", Group: "g", Position: base.Position{DueMS: 1800, Seq: 8}, Asked: 5000, At: 5001,
+			})
 		}, []ViolationKind{CursorRegression}},
 		{"cursor of another partition", func(h *EventHistory, _ *EventRules) {
 			h.Cursors = append(h.Cursors, Cursor{Topic: "t", Group: "g", Partition: 1, Asked: 5000, At: 5001})
 		}, nil},
 		{"overlapping sightings of a cursor", func(h *EventHistory, _ *EventRules) {
-			h.Cursors = append(h.Cursors, Cursor{Topic: "t", Group: "g", Position: base.Position{DueMS: 1800, Seq: 8}, Asked: 1850, At: 6000})
+			h.Cursors = append(h.Cursors, Cursor{
+				Topic: "t", Group: "g", Position: base.Position{DueMS: 1800, Seq: 8}, Asked: 1850, At: 6000,
+			})
 		}, nil},
 		{"order swapped", func(h *EventHistory, _ *EventRules) {
 			a, b := &h.Deliveries[3], &h.Deliveries[5] // e1 and e2 for the ordered group

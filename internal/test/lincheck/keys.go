@@ -57,7 +57,9 @@ type Operation struct {
 
 // Transaction returns a write as a transaction. It returns false if the operation wrote nothing.
 func (o *Operation) Transaction() (t Transaction, ok bool) {
-	t = Transaction{Client: o.Client, Revision: o.Output.Revision, Unknown: o.Output.Unknown, Call: o.Call, Return: o.Return}
+	t = Transaction{
+		Client: o.Client, Revision: o.Output.Revision, Unknown: o.Output.Unknown, Call: o.Call, Return: o.Return,
+	}
 	t.Changes = []Change{{Key: o.Input.Key, Value: o.Input.Value, Delete: o.Input.Op == Delete}}
 	switch {
 	case o.Output.Refused || o.Input.Op == Get:

@@ -40,24 +40,48 @@ func TestCheckKeys(t *testing.T) {
 	}{
 		{"empty", nil, true},
 		{"read your write", []Operation{op(0, put("a"), done, 1, 2), op(0, get, is("a"), 3, 4)}, true},
-		{"stale read", []Operation{op(0, put("a"), done, 1, 2), op(0, put("b"), done, 3, 4), op(1, get, is("a"), 5, 6)}, false},
+		{"stale read", []Operation{op(0, put("a"), done, 1, 2), op(0, put("b"), done, 3, 4), op(1, get, is("a"), 5, 6)},
+			false},
 		{"lost write", []Operation{op(0, put("a"), done, 1, 2), op(1, get, done, 3, 4)}, false},
-		{"concurrent write may or may not be seen", []Operation{op(0, put("a"), done, 1, 9), op(1, get, done, 2, 3), op(1, get, is("a"), 4, 5)}, true},
-		{"seen, then unseen", []Operation{op(0, put("a"), done, 1, 9), op(1, get, is("a"), 2, 3), op(1, get, done, 4, 5)}, false},
+		{"concurrent write may or may not be seen",
+			[]Operation{op(0, put("a"), done, 1, 9), op(1, get, done, 2, 3), op(1, get, is("a"), 4, 5)}, true},
+		{"seen, then unseen", []Operation{
+			op(0, put("a"), done, 1, 9), op(1, get, is("a"), 2, 3), op(1, get, done, 4, 5),
+		}, false},
 		{"invented value", []Operation{op(0, get, is("z"), 1, 2)}, false},
-		{"unknown write seen later", []Operation{op(0, put("a"), unknown, 1, 2), op(1, get, done, 3, 4), op(1, get, is("a"), 5, 6)}, true},
+		{"unknown write seen later", []Operation{
+			op(0, put("a"), unknown, 1, 2), op(1, get, done, 3, 4), op(1, get, is("a"), 5, 6),
+		}, true},
 		{"unknown write never seen", []Operation{op(0, put("a"), unknown, 1, 0), op(1, get, done, 3, 4)}, true},
-		{"unknown write seen before its call", []Operation{op(1, get, is("a"), 1, 2), op(0, put("a"), unknown, 3, 0)}, false},
-		{"unknown write applied twice", []Operation{op(0, put("a"), unknown, 1, 0), op(1, get, is("a"), 2, 3), op(1, del, found, 4, 5), op(1, get, is("a"), 6, 7)}, false},
-		{"refused write seen", []Operation{op(0, put("a"), Output{Refused: true}, 1, 2), op(1, get, is("a"), 3, 4)}, false},
-		{"delete", []Operation{op(0, put("a"), done, 1, 2), op(0, del, found, 3, 4), op(0, get, done, 5, 6), op(0, del, done, 7, 8)}, true},
+		{"unknown write seen before its call",
+			[]Operation{op(1, get, is("a"), 1, 2), op(0, put("a"), unknown, 3, 0)}, false},
+		{"unknown write applied twice", []Operation{
+			op(0, put("a"), unknown, 1, 0), op(1, get, is("a"), 2, 3), op(1, del, found, 4, 5),
+			op(1, get, is("a"), 6, 7),
+		}, false},
+		{"refused write seen", []Operation{op(0, put("a"), Output{Refused: true}, 1, 2), op(1, get, is("a"), 3, 4)},
+			false},
+		{"delete", []Operation{
+			op(0, put("a"), done, 1, 2), op(0, del, found, 3, 4), op(0, get, done, 5, 6), op(0, del, done, 7, 8),
+		}, true},
 		{"delete found nothing", []Operation{op(0, put("a"), done, 1, 2), op(0, del, done, 3, 4)}, false},
-		{"unknown delete", []Operation{op(0, put("a"), done, 1, 2), op(0, del, unknown, 3, 0), op(1, get, is("a"), 4, 5), op(1, get, done, 6, 7)}, true},
-		{"swap", []Operation{op(0, create("a"), swapped, 1, 2), op(0, create("b"), done, 3, 4), op(0, swap("a", "c"), swapped, 5, 6), op(0, get, is("c"), 7, 8)}, true},
-		{"two swaps win", []Operation{op(0, put("a"), done, 1, 2), op(0, swap("a", "b"), swapped, 3, 6), op(1, swap("a", "c"), swapped, 3, 6)}, false},
+		{"unknown delete", []Operation{
+			op(0, put("a"), done, 1, 2), op(0, del, unknown, 3, 0), op(1, get, is("a"), 4, 5), op(1, get, done, 6, 7),
+		}, true},
+		{"swap", []Operation{
+			op(0, create("a"), swapped, 1, 2), op(0, create("b"), done, 3, 4), op(0, swap("a", "c"), swapped, 5, 6),
+			op(0, get, is("c"), 7, 8),
+		}, true},
+		{"two swaps win", []Operation{
+			op(0, put("a"), done, 1, 2), op(0, swap("a", "b"), swapped, 3, 6), op(1, swap("a", "c"), swapped, 3, 6),
+		}, false},
 		{"swap of an absent key is no swap of an empty value", []Operation{op(0, swap("", "b"), swapped, 1, 2)}, false},
-		{"unknown swap", []Operation{op(0, put("a"), done, 1, 2), op(0, swap("a", "b"), unknown, 3, 0), op(1, get, is("b"), 4, 5)}, true},
-		{"unknown swap whose compare cannot hold", []Operation{op(0, put("a"), done, 1, 2), op(0, swap("x", "b"), unknown, 3, 0), op(1, get, is("b"), 4, 5)}, false},
+		{"unknown swap", []Operation{
+			op(0, put("a"), done, 1, 2), op(0, swap("a", "b"), unknown, 3, 0), op(1, get, is("b"), 4, 5),
+		}, true},
+		{"unknown swap whose compare cannot hold", []Operation{
+			op(0, put("a"), done, 1, 2), op(0, swap("x", "b"), unknown, 3, 0), op(1, get, is("b"), 4, 5),
+		}, false},
 		{"unknown get says nothing", []Operation{op(0, put("a"), done, 1, 2), op(0, get, unknown, 3, 0)}, true},
 	} {
 		t.Run(tc.name, func(t *testing.T) {
@@ -104,7 +128,10 @@ func TestRecorder(t *testing.T) {
 		wg.Go(func() {
 			rng := rand.New(rand.NewPCG(1, uint64(client)))
 			for range 100 {
-				in := Input{Key: string(rune('a' + rng.IntN(3))), Op: Op(1 + rng.IntN(3)), Value: string(rune('0' + rng.IntN(10)))}
+				in := Input{
+					Key: string(rune('a' + rng.IntN(3))), Op: Op(1 + rng.IntN(3)),
+					Value: string(rune('0' + rng.IntN(10))),
+				}
 				end := r.Begin(client, in)
 				mu.Lock()
 				v, ok := store[in.Key]

@@ -36,7 +36,9 @@ func (r *Recorder) Begin(client int, in Input) func(Output) {
 	call := r.now()
 	r.mu.Lock()
 	i := len(r.keys)
-	r.keys = append(r.keys, Operation{Client: client, Input: in, Output: Output{Unknown: true}, Call: call, Return: Forever})
+	r.keys = append(r.keys, Operation{
+		Client: client, Input: in, Output: Output{Unknown: true}, Call: call, Return: Forever,
+	})
 	r.mu.Unlock()
 	return func(out Output) {
 		at := r.now()

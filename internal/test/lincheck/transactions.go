@@ -8,15 +8,16 @@ import (
 	"time"
 )
 
-// Transaction is a transaction as its client saw it. Whatever one does with keys is in Finds and Changes.
+// Transaction is a transaction as its client saw it. Whatever one does with keys is in Finds and
+// Changes.
 type Transaction struct {
 	Client   int
 	Snapshot uint64   // the revision at which it read; 0 if it read nothing
 	Finds    []Find   // what it read
 	Changes  []Change // none: it only read
 	Revision uint64   // that it wrote
-	// Unknown says that the client does not know whether it was committed, so it has no Revision. Its values must be unique: if another
-	// transaction finds one, it was.
+	// Unknown says that the client does not know whether it was committed, so it has no Revision.
+	// Its values must be unique: if another transaction finds one, it was.
 	Unknown      bool
 	Call, Return time.Duration // before it began to read, and after the last answer. Monotonic
 }
@@ -45,7 +46,8 @@ func (c *Change) deletes(key string) bool {
 	return c.Delete && (key == c.Key || key > c.Key && key < c.To)
 }
 
-// position returns where a transaction stands in the order of revisions. What only read stands behind the revision that it read.
+// position returns where a transaction stands in the order of revisions. What only read stands
+// behind the revision that it read.
 func (t *Transaction) position() uint64 {
 	if t.Revision != 0 {
 		return 2 * t.Revision
@@ -60,9 +62,10 @@ func (t *Transaction) String() string {
 	return fmt.Sprintf("client %d's reads at revision %d", t.Client, t.Snapshot)
 }
 
-// CheckTransactions says whether a history is strict serializable, with the order that the revisions give. It replays the transactions in
-// that order: each must have found exactly what is there at its turn, and one that began after the end of another must come behind it.
-// At first there are no keys.
+// CheckTransactions says whether a history is strict serializable, with the order that the
+// revisions give. It replays the transactions in that order: each must have found exactly what is
+// there at its turn, and one that began after the end of another must come behind it. At first
+// there are no keys.
 func CheckTransactions(history []Transaction) error {
 	all, lost, err := locate(history)
 	if err != nil {
@@ -88,8 +91,8 @@ func CheckTransactions(history []Transaction) error {
 	return nil
 }
 
-// locate gives transactions with an unknown outcome the revision at which others found their values. It leaves out those of which nobody
-// found any, and returns the deletes of these.
+// locate gives transactions with an unknown outcome the revision at which others found their
+// values. It leaves out those of which nobody found any, and returns the deletes of these.
 func locate(history []Transaction) (all []Transaction, lost []Change, err error) {
 	type write struct{ key, value string }
 	by, at := make(map[write]int), make(map[int]uint64)
@@ -105,7 +108,8 @@ func locate(history []Transaction) (all []Transaction, lost []Change, err error)
 			for _, v := range f.Found {
 				of, ok := by[write{v.Key, v.Value}]
 				if ok && at[of] != 0 && at[of] != v.Revision {
-					return nil, nil, fmt.Errorf("client %d's transaction took effect at revision %d and at %d", history[of].Client, at[of], v.Revision)
+					return nil, nil, fmt.Errorf("client %d's transaction took effect at revision %d and at %d",
+						history[of].Client, at[of], v.Revision)
 				}
 				if ok {
 					at[of] = v.Revision

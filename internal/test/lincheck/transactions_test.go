@@ -11,7 +11,10 @@ import (
 
 // made makes a transaction of a client that takes the time from call to end.
 func made(client, call, end int, snapshot, revision uint64, finds []Find, changes ...Change) Transaction {
-	return Transaction{Client: client, Snapshot: snapshot, Revision: revision, Finds: finds, Changes: changes, Call: time.Duration(call), Return: time.Duration(end)}
+	return Transaction{
+		Client: client, Snapshot: snapshot, Revision: revision, Finds: finds, Changes: changes,
+		Call: time.Duration(call), Return: time.Duration(end),
+	}
 }
 
 // is says that a key had a value from a revision on. Without a revision, there was no such key.
@@ -44,33 +47,68 @@ func TestCheckTransactions(t *testing.T) {
 		"one after another": {[]Transaction{begin, made(1, 3, 4, 11, 12, finds(is("a", "1", 10)), to("a", "2")),
 			made(2, 5, 6, 13, 0, finds(is("a", "2", 12), is("b", "1", 10)))}, ""},
 		"lost update": {[]Transaction{begin, made(1, 3, 9, 11, 12, finds(is("a", "1", 10)), to("a", "2")),
-			made(2, 3, 9, 11, 13, finds(is("a", "1", 10)), to("a", "3"))}, "client 2's transaction at revision 13: from \"a\""},
-		"write skew": {[]Transaction{begin, made(1, 3, 9, 11, 12, finds(is("a", "1", 10), is("b", "1", 10)), to("a", "0")),
-			made(2, 3, 9, 11, 13, finds(is("a", "1", 10), is("b", "1", 10)), to("b", "0"))}, "client 2's transaction at revision 13"},
+			made(2, 3, 9, 11, 13, finds(is("a", "1", 10)), to("a", "3"))},
+			"client 2's transaction at revision 13: from \"a\""},
+		"write skew": {[]Transaction{begin,
+			made(1, 3, 9, 11, 12, finds(is("a", "1", 10), is("b", "1", 10)), to("a", "0")),
+			made(2, 3, 9, 11, 13, finds(is("a", "1", 10), is("b", "1", 10)), to("b", "0"))},
+			"client 2's transaction at revision 13"},
 		"phantom": {[]Transaction{begin, made(1, 3, 9, 11, 12, all(a, b), to("c", "1")),
 			made(2, 3, 9, 11, 13, all(a, b), to("d", "1"))}, "client 2's transaction at revision 13"},
 		"stale read": {[]Transaction{begin, made(1, 3, 4, 0, 12, nil, to("a", "2")),
 			made(2, 5, 6, 11, 0, finds(is("a", "1", 10)))}, "began after the end of client 1's"},
-		"old read that overlaps": {[]Transaction{begin, made(1, 3, 6, 0, 12, nil, to("a", "2")), made(2, 5, 6, 11, 0, finds(is("a", "1", 10)))}, ""},
+		"old read that overlaps": {[]Transaction{
+			begin, made(1, 3, 6, 0, 12, nil, to("a", "2")), made(2, 5, 6, 11, 0, finds(is("a", "1", 10))),
+		}, ""},
 		"fractured read": {[]Transaction{begin, made(1, 3, 9, 0, 12, nil, to("a", "2"), to("b", "2")),
 			made(2, 3, 9, 13, 0, finds(is("a", "2", 12), is("b", "1", 10)))}, "client 2's reads at revision 13"},
-		"lost effect":          {[]Transaction{begin, made(1, 3, 4, 11, 0, finds(is("a", "", 0)))}, "it found [], and there is [{a 1 10}]"},
-		"lost half":            {[]Transaction{begin, made(1, 3, 4, 11, 0, all(a))}, "there is [{a 1 10} {b 1 10}]"},
-		"doubled effect":       {[]Transaction{begin, made(1, 3, 4, 0, 11, nil, to("a", "2")), made(2, 5, 6, 13, 0, finds(is("a", "1", 12)))}, "reads at revision 13"},
-		"doubled, and unknown": {[]Transaction{begin, doubtful(to("a", "2")), made(2, 3, 9, 12, 0, finds(is("a", "2", 11))), made(2, 3, 9, 14, 0, finds(is("a", "2", 13)))}, "took effect at revision 11 and at 13"},
-		"invented value":       {[]Transaction{begin, made(1, 3, 4, 12, 0, finds(is("c", "7", 11)))}, "there is []"},
-		"read of the future":   {[]Transaction{begin, made(1, 3, 4, 11, 0, finds(is("a", "2", 12))), made(2, 3, 4, 0, 12, nil, to("a", "2"))}, "reads at revision 11"},
-		"two of one revision":  {[]Transaction{begin, made(1, 1, 2, 0, 10, nil, to("c", "1"))}, "has the revision of"},
-		"unknown, and done":    {[]Transaction{begin, doubtful(to("a", "2"), to("c", "2")), made(2, 5, 6, 12, 0, all(Version{"a", "2", 11}, b, Version{"c", "2", 11}))}, ""},
-		"unknown, and halved":  {[]Transaction{begin, doubtful(to("a", "2"), to("c", "2")), made(2, 5, 6, 12, 0, all(Version{"a", "2", 11}, b))}, "reads at revision 12"},
-		"unknown, and not":     {[]Transaction{begin, doubtful(to("a", "2")), made(2, 5, 6, 12, 0, all(a, b))}, ""},
-		"unknown delete":       {[]Transaction{begin, doubtful(Change{Key: "a", Delete: true}), made(2, 5, 6, 12, 0, all(b)), made(3, 5, 6, 12, 0, finds(is("a", "", 0)))}, ""},
-		"unknown span delete":  {[]Transaction{begin, doubtful(Change{Key: "a", To: "z", Delete: true}), made(2, 5, 6, 12, 0, all()), made(3, 7, 8, 13, 0, all())}, ""},
-		"deleted, and back":    {[]Transaction{begin, doubtful(Change{Key: "a", To: "z", Delete: true}), made(2, 5, 6, 12, 0, all()), made(3, 7, 8, 13, 0, all(a, b))}, "reads at revision 13"},
-		"delete of a span":     {[]Transaction{begin, made(1, 3, 4, 0, 11, nil, Change{Key: "a", To: "b", Delete: true}), made(2, 5, 6, 12, 0, all(b))}, ""},
-		"half a span deleted":  {[]Transaction{begin, made(1, 3, 4, 0, 11, nil, Change{Key: "a", To: "z", Delete: true}), made(2, 5, 6, 12, 0, all(b))}, "found [{b 1 10}], and there is []"},
-		"delete":               {[]Transaction{begin, made(1, 3, 4, 0, 11, nil, Change{Key: "a", Delete: true}), made(2, 5, 6, 12, 0, all(a, b))}, "there is [{b 1 10}]"},
-		"done before its call": {[]Transaction{begin, made(2, 1, 2, 12, 0, finds(is("a", "2", 11))), doubtful(to("a", "2")), made(3, 2, 3, 13, 0, nil)}, "began after the end of"},
+		"lost effect": {[]Transaction{begin, made(1, 3, 4, 11, 0, finds(is("a", "", 0)))},
+			"it found [], and there is [{a 1 10}]"},
+		"lost half": {[]Transaction{begin, made(1, 3, 4, 11, 0, all(a))}, "there is [{a 1 10} {b 1 10}]"},
+		"doubled effect": {[]Transaction{
+			begin, made(1, 3, 4, 0, 11, nil, to("a", "2")), made(2, 5, 6, 13, 0, finds(is("a", "1", 12))),
+		}, "reads at revision 13"},
+		"doubled, and unknown": {[]Transaction{
+			begin, doubtful(to("a", "2")), made(2, 3, 9, 12, 0, finds(is("a", "2", 11))),
+			made(2, 3, 9, 14, 0, finds(is("a", "2", 13))),
+		}, "took effect at revision 11 and at 13"},
+		"invented value": {[]Transaction{begin, made(1, 3, 4, 12, 0, finds(is("c", "7", 11)))}, "there is []"},
+		"read of the future": {[]Transaction{
+			begin, made(1, 3, 4, 11, 0, finds(is("a", "2", 12))), made(2, 3, 4, 0, 12, nil, to("a", "2")),
+		}, "reads at revision 11"},
+		"two of one revision": {[]Transaction{begin, made(1, 1, 2, 0, 10, nil, to("c", "1"))}, "has the revision of"},
+		"unknown, and done": {[]Transaction{
+			begin, doubtful(to("a", "2"), to("c", "2")),
+			made(2, 5, 6, 12, 0, all(Version{"a", "2", 11}, b, Version{"c", "2", 11})),
+		}, ""},
+		"unknown, and halved": {[]Transaction{
+			begin, doubtful(to("a", "2"), to("c", "2")), made(2, 5, 6, 12, 0, all(Version{"a", "2", 11}, b)),
+		}, "reads at revision 12"},
+		"unknown, and not": {[]Transaction{begin, doubtful(to("a", "2")), made(2, 5, 6, 12, 0, all(a, b))}, ""},
+		"unknown delete": {[]Transaction{
+			begin, doubtful(Change{Key: "a", Delete: true}), made(2, 5, 6, 12, 0, all(b)),
+			made(3, 5, 6, 12, 0, finds(is("a", "", 0))),
+		}, ""},
+		"unknown span delete": {[]Transaction{
+			begin, doubtful(Change{Key: "a", To: "z", Delete: true}), made(2, 5, 6, 12, 0, all()),
+			made(3, 7, 8, 13, 0, all()),
+		}, ""},
+		"deleted, and back": {[]Transaction{
+			begin, doubtful(Change{Key: "a", To: "z", Delete: true}), made(2, 5, 6, 12, 0, all()),
+			made(3, 7, 8, 13, 0, all(a, b)),
+		}, "reads at revision 13"},
+		"delete of a span": {[]Transaction{
+			begin, made(1, 3, 4, 0, 11, nil, Change{Key: "a", To: "b", Delete: true}), made(2, 5, 6, 12, 0, all(b)),
+		}, ""},
+		"half a span deleted": {[]Transaction{
+			begin, made(1, 3, 4, 0, 11, nil, Change{Key: "a", To: "z", Delete: true}), made(2, 5, 6, 12, 0, all(b)),
+		}, "found [{b 1 10}], and there is []"},
+		"delete": {[]Transaction{
+			begin, made(1, 3, 4, 0, 11, nil, Change{Key: "a", Delete: true}), made(2, 5, 6, 12, 0, all(a, b)),
+		}, "there is [{b 1 10}]"},
+		"done before its call": {[]Transaction{
+			begin, made(2, 1, 2, 12, 0, finds(is("a", "2", 11))), doubtful(to("a", "2")), made(3, 2, 3, 13, 0, nil),
+		}, "began after the end of"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			err := CheckTransactions(x.history)
@@ -100,19 +138,23 @@ func TestWritesAreTransactions(t *testing.T) {
 	} {
 		o := Operation{Client: 3, Input: x.in, Output: x.out, Call: 1, Return: 2}
 		got, ok := o.Transaction()
-		if ok != x.ok || ok && (got.Revision != x.out.Revision || got.Unknown != x.out.Unknown || got.Changes[0].Delete != (x.in.Op == Delete)) {
+		if ok != x.ok || ok && (got.Revision != x.out.Revision || got.Unknown != x.out.Unknown ||
+			got.Changes[0].Delete != (x.in.Op == Delete)) {
 			t.Errorf("%+v → %+v is %+v, %v", x.in, x.out, got, ok)
 		}
 	}
 }
 
-// right makes a history of a store that does one transaction after another, though its clients overlap.
+// right makes a history of a store that does one transaction after another, though its clients
+// overlap.
 func right(r *rand.Rand) (history []Transaction) {
 	keys, revision := make(map[string]Version), uint64(0)
 	for n := range 60 {
 		revision += 1 + r.Uint64N(3)
 		at := 10 * n
-		t := Transaction{Client: n % 8, Call: time.Duration(at - r.IntN(40)), Return: time.Duration(at + 1 + r.IntN(40))}
+		t := Transaction{
+			Client: n % 8, Call: time.Duration(at - r.IntN(40)), Return: time.Duration(at + 1 + r.IntN(40)),
+		}
 		for range r.IntN(3) {
 			f := Find{From: string(rune('a' + r.IntN(6)))}
 			if r.IntN(2) == 0 {
@@ -129,7 +171,9 @@ func right(r *rand.Rand) (history []Transaction) {
 		if t.Snapshot = revision; r.IntN(4) > 0 {
 			t.Snapshot, t.Revision, t.Unknown = revision-1, revision, r.IntN(10) == 0
 			for range 1 + r.IntN(2) {
-				c := Change{Key: string(rune('a' + r.IntN(6))), Value: fmt.Sprint(n), Delete: !t.Unknown && r.IntN(4) == 0}
+				c := Change{
+					Key: string(rune('a' + r.IntN(6))), Value: fmt.Sprint(n), Delete: !t.Unknown && r.IntN(4) == 0,
+				}
 				if t.Changes = append(t.Changes, c); c.Delete {
 					delete(keys, c.Key)
 				} else {

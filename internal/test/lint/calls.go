@@ -15,7 +15,8 @@ func pure(dir string) bool {
 
 // impureImports are packages that pure packages may not import.
 var impureImports = []string{
-	"os", "net", "io/ioutil", "syscall", "context", "sync", "math/rand", "math/rand/v2", "crypto/rand", "log", "runtime",
+	"os", "net", "io/ioutil", "syscall", "context", "sync", "math/rand", "math/rand/v2", "crypto/rand", "log",
+	"runtime",
 }
 
 // impureCalls are functions that pure packages may not call, although they may import the package.
@@ -72,11 +73,13 @@ func Purity(t *Tree) []Violation {
 	return out
 }
 
-// outsideImports give access to disk, network and randomness. Callers pass these to the floors from disk to route.
+// outsideImports give access to disk, network and randomness. Callers pass these to the floors from
+// disk to route.
 var outsideImports = []string{"os", "net", "syscall", "math/rand", "math/rand/v2", "crypto/rand", "log"}
 
-// outsideCalls read the time or sleep without the clock that callers pass to the floors from disk to route.
-// Timers that only wake a goroutine are fine, and so is the time left until a context's deadline.
+// outsideCalls read the time or sleep without the clock that callers pass to the floors from disk
+// to route. Timers that only wake a goroutine are fine, and so is the time left until a context's
+// deadline.
 var outsideCalls = map[string][]string{"time": {"Now", "Since", "Sleep"}}
 
 // outsideAllowed are the exceptions, each with its reason.
@@ -106,8 +109,8 @@ var outsideAllowed = map[string]string{
 	"internal/network/tlsconn net":            "it encrypts connections",
 }
 
-// Outside checks that the floors from disk to route use only the clock, randomness, network and disk that their
-// callers pass to them. So one seed decides a test of a whole cluster.
+// Outside checks that the floors from disk to route use only the clock, randomness, network and
+// disk that their callers pass to them. So one seed decides a test of a whole cluster.
 func Outside(t *Tree) []Violation {
 	var out []Violation
 	for _, f := range t.product() {
@@ -140,13 +143,18 @@ func Outside(t *Tree) []Violation {
 // panicsAllowed lists the functions outside package invariant that may panic, each with its
 // reason.
 var panicsAllowed = map[string]string{
-	"internal/statemachine/chain/machine.go (*Machine).broken": "a broken invariant, or a log that cannot be read, as a fault that names the range",
-	"internal/statemachine/raft/logger.go (*logger).broken":    "upstream reports its broken invariants through its logger and relies on not returning; the fault names the range",
-	"internal/statemachine/raft/machine.go (*Machine).broken":  "a broken invariant, as a fault that names the range",
-	"internal/statemachine/raft/step.go (*received).forgot":    "the disk lost what the replica acknowledged; the node needs new stores",
-	"internal/cluster/replica/apply.go (*applier).applyTo":     "a broken invariant: a gap in the log",
-	"internal/cluster/replica/writes.go (*orderer).order":      "a broken invariant: a command of ours that does not encode",
-	"internal/network/wire/frame.go AppendMessage":             "a broken invariant: a message of ours with nothing in it",
+	"internal/statemachine/chain/machine.go (*Machine).broken": "a broken invariant, or a log that cannot be read, " +
+		"as a fault that names the range",
+	"internal/statemachine/raft/logger.go (*logger).broken": "upstream reports its broken invariants through its " +
+		"logger and relies on not returning; the fault names the range",
+	"internal/statemachine/raft/machine.go (*Machine).broken": "a broken invariant, as a fault that names the range",
+	"internal/statemachine/raft/step.go (*received).forgot": "the disk lost what the replica acknowledged; the " +
+		"node needs new stores",
+	"internal/cluster/replica/apply.go (*applier).applyTo": "a broken invariant: a gap in the log",
+	"internal/cluster/replica/writes.go (*orderer).order": "a broken invariant: a command of ours that does " +
+		"not encode",
+	"internal/network/wire/frame.go AppendMessage": "a broken invariant: a message of ours with " +
+		"nothing in it",
 }
 
 // endings are functions that end the process.
@@ -201,7 +209,8 @@ func Sleeps(t *Tree) []Violation {
 // Seeds checks that property tests run through package property, which fixes their seed.
 func Seeds(t *Tree) []Violation {
 	return t.testsUse("a property test has a random seed: use package property", func(f *File, pkg, name string) bool {
-		return pkg == "pgregory.net/rapid" && (name == "Check" || name == "MakeCheck") && f.Dir != "internal/test/property"
+		return pkg == "pgregory.net/rapid" && (name == "Check" || name == "MakeCheck") &&
+			f.Dir != "internal/test/property"
 	})
 }
 

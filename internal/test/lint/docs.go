@@ -18,7 +18,8 @@ func PackageComments(t *Tree) []Violation {
 			continue
 		}
 		if first := commented[f.Dir]; first != nil {
-			out = append(out, t.at(f.AST, "package %s has a second package comment, the first is in %s", f.Dir, path.Base(first.Path)))
+			out = append(out, t.at(f.AST, "package %s has a second package comment, the first is in %s",
+				f.Dir, path.Base(first.Path)))
 			continue
 		}
 		commented[f.Dir] = f

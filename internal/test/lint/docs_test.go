@@ -59,7 +59,8 @@ func TestEveryPackageIsOnTheMap(t *testing.T) {
 		}
 	}
 	for dir := range exists {
-		if floor := floorOf(dir); floor <= lab && !listed[dir] || under(dir, "internal/test") && path.Dir(dir) == "internal/test" && !listed[dir] {
+		if floor := floorOf(dir); floor <= lab && !listed[dir] ||
+			under(dir, "internal/test") && path.Dir(dir) == "internal/test" && !listed[dir] {
 			t.Errorf("ARCHITECTURE.md does not list %s", dir)
 		}
 	}
@@ -118,7 +119,9 @@ func constants(tree *Tree, dir, prefix string) (list []string) {
 
 // The Go code of a page must also be in a test that compiles, with or without a function around it.
 func TestCodeOfPagesCompiles(t *testing.T) {
-	for page, source := range map[string]string{"README.md": "client/example_test.go", "docs/TRANSACTIONS.md": "client/recipes_test.go"} {
+	for page, source := range map[string]string{
+		"README.md": "client/example_test.go", "docs/TRANSACTIONS.md": "client/recipes_test.go",
+	} {
 		example := document(t, source)
 		blocks := regexp.MustCompile("(?s)```go\n(.*?)```").FindAllStringSubmatch(document(t, page), -1)
 		if len(blocks) == 0 {
@@ -137,7 +140,8 @@ func anchors(page string) map[string]bool {
 	names := make(map[string]bool)
 	for line := range strings.Lines(page) {
 		if title := strings.TrimLeft(line, "#"); title != line {
-			words := regexp.MustCompile(`[^\p{L}\p{N} _-]`).ReplaceAllString(strings.ToLower(strings.TrimSpace(title)), "")
+			words := regexp.MustCompile(`[^\p{L}\p{N} _-]`).
+				ReplaceAllString(strings.ToLower(strings.TrimSpace(title)), "")
 			names[strings.ReplaceAll(words, " ", "-")] = true
 		}
 	}

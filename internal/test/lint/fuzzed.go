@@ -87,7 +87,8 @@ func isDecoder(fn *ast.FuncDecl) bool {
 
 // strayParsers finds calls of parsers in a function that is not a decoder.
 func (t *Tree) strayParsers(f *File, fn *ast.FuncDecl) []Violation {
-	if decoderName.MatchString(fn.Name.Name) || f.Dir == "internal/core/codec" && fn.Recv != nil && typeName(fn.Recv.List[0].Type) == "Reader" {
+	if decoderName.MatchString(fn.Name.Name) ||
+		f.Dir == "internal/core/codec" && fn.Recv != nil && typeName(fn.Recv.List[0].Type) == "Reader" {
 		return nil
 	}
 	var out []Violation

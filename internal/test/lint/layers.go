@@ -6,8 +6,8 @@ import (
 	"strings"
 )
 
-// The floors, in the order of ARCHITECTURE.md's table. Each has a folder, and a package may import the folders above its own in
-// that table, and packages beside it that beside lists.
+// The floors, in the order of ARCHITECTURE.md's table. Each has a folder, and a package may import
+// the folders above its own in that table, and packages beside it that beside lists.
 const (
 	words = iota
 	machine
@@ -25,8 +25,16 @@ const (
 )
 
 var folders = [...]string{
-	words: "internal/core", machine: "internal/statemachine", disk: "internal/disk", network: "internal/network", cluster: "internal/cluster",
-	route: "internal/route", face: "internal/gateway", server: "internal/server", lab: "internal/harness", command: "cmd",
+	words:   "internal/core",
+	machine: "internal/statemachine",
+	disk:    "internal/disk",
+	network: "internal/network",
+	cluster: "internal/cluster",
+	route:   "internal/route",
+	face:    "internal/gateway",
+	server:  "internal/server",
+	lab:     "internal/harness",
+	command: "cmd",
 }
 
 // beside lists, for each package, the packages in the same folder that it may import.
@@ -60,9 +68,10 @@ var beside = map[string][]string{
 	"cluster/snapshots":    {"rpc", "scheduler", "replica"},
 	"cluster/backups":      {"rpc", "replica"},
 	"cluster/sessions":     {"rpc", "dispatch", "replica"},
-	"cluster/store":        {"rpc", "sessions", "oracleclient", "snapshots", "backups", "scheduler", "replica", "dispatch", "oracle"},
-	"cluster/placement":    {"rpc", "store"},
-	"cluster/liveness":     {"store"},
+	"cluster/store": {"rpc", "sessions", "oracleclient", "snapshots", "backups", "scheduler", "replica",
+		"dispatch", "oracle"},
+	"cluster/placement": {"rpc", "store"},
+	"cluster/liveness":  {"store"},
 
 	"route/events":  {"router"},
 	"route/txn":     {"router"},
@@ -156,12 +165,16 @@ func Libraries(t *Tree) []Violation {
 			continue
 		}
 		for i, p := range f.Imports() {
-			if floorOf(f.Dir) == words && strings.Contains(strings.Split(p, "/")[0], ".") && !strings.HasPrefix(p, Module+"/") {
+			if floorOf(f.Dir) == words && strings.Contains(strings.Split(p, "/")[0], ".") &&
+				!strings.HasPrefix(p, Module+"/") {
 				out = append(out, t.at(f.AST.Imports[i], "words import %q, which is not of the standard library", p))
 			}
 			for lib, allowed := range homes {
-				if under(p, lib) && !slices.ContainsFunc(allowed, func(home string) bool { return under(f.Dir, home) }) {
-					out = append(out, t.at(f.AST.Imports[i], "%s imports %q, whose home is %s", f.Dir, path.Clean(p), strings.Join(allowed, ", ")))
+				if under(p, lib) && !slices.ContainsFunc(allowed, func(home string) bool {
+					return under(f.Dir, home)
+				}) {
+					out = append(out, t.at(f.AST.Imports[i], "%s imports %q, whose home is %s",
+						f.Dir, path.Clean(p), strings.Join(allowed, ", ")))
 				}
 			}
 		}

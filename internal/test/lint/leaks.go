@@ -9,7 +9,8 @@ var leaksAllowed = map[string]string{
 	"internal/harness/localcluster": "runs processes",
 }
 
-// Leaks checks that the tests of the floors from disk up look for leaked goroutines. Those of commands end with their process.
+// Leaks checks that the tests of the floors from disk up look for leaked goroutines. Those of
+// commands end with their process.
 func Leaks(t *Tree) []Violation {
 	looks := make(map[string]bool)
 	for _, f := range t.Files {
@@ -17,11 +18,13 @@ func Leaks(t *Tree) []Violation {
 	}
 	var out []Violation
 	for _, f := range t.Files {
-		if floor := floorOf(f.Dir); !f.Test || looks[f.Dir] || floor < disk || floor >= command || leaksAllowed[f.Dir] != "" {
+		if floor := floorOf(f.Dir); !f.Test || looks[f.Dir] || floor < disk || floor >= command ||
+			leaksAllowed[f.Dir] != "" {
 			continue
 		}
 		looks[f.Dir] = true // once is enough
-		out = append(out, t.at(f.AST, "the tests of %s don't look for goroutines left behind: call leaktest.Main", f.Dir))
+		out = append(out, t.at(f.AST, "the tests of %s don't look for goroutines left behind: call leaktest.Main",
+			f.Dir))
 	}
 	return out
 }

@@ -2,15 +2,28 @@ package lint
 
 import "go/ast"
 
-// protocols lists who may name a protocol: those that write records, those that read or check them, and the faces. All others
-// treat ranges alike.
+// protocols lists who may name a protocol: those that write records, those that read or check them,
+// and the faces. All others treat ranges alike.
 var protocols = map[string]bool{
-	"internal/core/base": true, "internal/core/codec": true, "internal/statemachine/replication": true, "internal/statemachine/raft": true, "internal/statemachine/chain": true,
-	"internal/statemachine/command": true, "internal/statemachine/catalogue": true, "internal/statemachine/allocator": true, "internal/cluster/placement": true, "internal/network/wire": true,
-	"internal/cluster/store": true, "internal/server/node": true, "internal/server/format1": true, "internal/gateway/grpcapi": true, "cmd/almanac/bench": true,
+	"internal/core/base":                true,
+	"internal/core/codec":               true,
+	"internal/statemachine/replication": true,
+	"internal/statemachine/raft":        true,
+	"internal/statemachine/chain":       true,
+	"internal/statemachine/command":     true,
+	"internal/statemachine/catalogue":   true,
+	"internal/statemachine/allocator":   true,
+	"internal/cluster/placement":        true,
+	"internal/network/wire":             true,
+	"internal/cluster/store":            true,
+	"internal/server/node":              true,
+	"internal/server/format1":           true,
+	"internal/gateway/grpcapi":          true,
+	"cmd/almanac/bench":                 true,
 }
 
-// Protocols finds code that knows by which protocol a range replicates, and need not. Only internal/server/node makes machines.
+// Protocols finds code that knows by which protocol a range replicates, and need not. Only
+// internal/server/node makes machines.
 func Protocols(t *Tree) []Violation {
 	var out []Violation
 	for _, f := range t.Files {
@@ -20,7 +33,8 @@ func Protocols(t *Tree) []Violation {
 		for i, p := range f.Imports() {
 			machine := p == Module+"/internal/statemachine/raft" || p == Module+"/internal/statemachine/chain"
 			if machine && f.Dir != "internal/server/node" {
-				out = append(out, t.at(f.AST.Imports[i], "%s imports a protocol; effect is the language of all machines", f.Dir))
+				out = append(out, t.at(f.AST.Imports[i],
+					"%s imports a protocol; effect is the language of all machines", f.Dir))
 			}
 		}
 		if protocols[f.Dir] {

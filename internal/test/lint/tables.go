@@ -10,8 +10,8 @@ import (
 	"strings"
 )
 
-// InsertTable returns a page with the table under a heading replaced. Tests compare it with the page, so that tables which code generates
-// stay true.
+// InsertTable returns a page with the table under a heading replaced. Tests compare it with the
+// page, so that tables which code generates stay true.
 func InsertTable(page, heading, table string) (string, error) {
 	start := strings.Index(page, "\n## "+heading+"\n")
 	if start < 0 {

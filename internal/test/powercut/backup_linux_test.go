@@ -27,7 +27,8 @@ func (c *cluster) almanac(t *testing.T, args ...string) string {
 	if err != nil {
 		t.Fatal(err)
 	}
-	said, err := exec.CommandContext(poll.Context(t, time.Minute), program, append(args, "--endpoints", c.Endpoints())...).CombinedOutput()
+	said, err := exec.CommandContext(poll.Context(t, time.Minute), program,
+		append(args, "--endpoints", c.Endpoints())...).CombinedOutput()
 	if err != nil {
 		t.Fatalf("%q: %v: %s", args, err, said)
 	}
@@ -41,15 +42,16 @@ func withChunks(t *testing.T) *cluster {
 	random, value := rand.NewChaCha8([32]byte{}), make([]byte, 128<<10)
 	for i := range 64 {
 		_, _ = random.Read(value)
-		if _, err := c.Client.KV.Put(poll.Context(t, 10*time.Second), fmt.Appendf(nil, "key/%02d", i), value); err != nil {
+		if _, err := c.Client.KV.Put(poll.Context(t, 10*time.Second), fmt.Appendf(nil, "key/%02d", i),
+			value); err != nil {
 			t.Fatal(err)
 		}
 	}
 	return c
 }
 
-// A snapshot keeps what was deleted since. So a node gives it up when its disk runs low, and the backup takes a new moment, which it gets
-// although the disk stays full.
+// A snapshot keeps what was deleted since. So a node gives it up when its disk runs low, and the
+// backup takes a new moment, which it gets although the disk stays full.
 func TestADiskRunsLowDuringABackup(t *testing.T) {
 	needPower(t, "losetup", "mkfs.ext4")
 	store, place := fakes3.New(t), "s3://"+fakes3.Bucket+"/full"
@@ -69,14 +71,16 @@ func TestADiskRunsLowDuringABackup(t *testing.T) {
 				t.Error(err)
 			}
 			for ctx := poll.Context(t, 20*time.Second); proctest.Pause(ctx, 10*time.Millisecond); {
-				if _, err := c.Client.KV.Put(ctx, []byte("later"), []byte("v")); client.ReasonOf(err) == client.ReasonDiskFull {
+				if _, err := c.Client.KV.Put(ctx, []byte("later"),
+					[]byte("v")); client.ReasonOf(err) == client.ReasonDiskFull {
 					return
 				}
 			}
 			t.Error("the node does not notice that its disk is full")
 		})
 	})
-	if said := c.almanac(t, "backup", "create", place, "--hurry"); !strings.Contains(said, "its disk has run low") || !strings.Contains(said, "begins again") {
+	if said := c.almanac(t, "backup", "create", place, "--hurry"); !strings.Contains(said, "its disk has run low") ||
+		!strings.Contains(said, "begins again") {
 		t.Errorf("the node has kept its snapshot: %s", said)
 	}
 	c.almanac(t, "backup", "verify", place)

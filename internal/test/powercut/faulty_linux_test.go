@@ -69,7 +69,9 @@ func (n *faultyNode) Open(ctx context.Context, flags uint32) (fs.FileHandle, uin
 	return n.wrap(h, n.Path(n.Root()), errno), out, errno
 }
 
-func (n *faultyNode) Create(ctx context.Context, name string, flags, mode uint32, out *fuse.EntryOut) (*fs.Inode, fs.FileHandle, uint32, syscall.Errno) {
+func (n *faultyNode) Create(
+	ctx context.Context, name string, flags, mode uint32, out *fuse.EntryOut,
+) (*fs.Inode, fs.FileHandle, uint32, syscall.Errno) {
 	inode, h, options, errno := n.LoopbackNode.Create(ctx, name, flags, mode, out)
 	return inode, n.wrap(h, path.Join(n.Path(n.Root()), name), errno), options, errno
 }

@@ -13,10 +13,11 @@ import (
 	"github.com/almanacdb/almanac/internal/test/proctest"
 )
 
-var patient = flag.Bool("patient", false, "fill a disk with history, and wait for a quarter of an hour until it frees itself")
+var patient = flag.Bool("patient", false,
+	"fill a disk with history, and wait for a quarter of an hour until it frees itself")
 
-// One key is overwritten until the disk is full. Its old versions go as soon as they are old enough, and the node takes writes again
-// without a person.
+// One key is overwritten until the disk is full. Its old versions go as soon as they are old
+// enough, and the node takes writes again without a person.
 func TestAFullDiskOfHistoryFreesItself(t *testing.T) {
 	t.Parallel()
 	if !*patient {

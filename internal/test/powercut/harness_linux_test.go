@@ -36,7 +36,9 @@ func TestMain(m *testing.M) {
 // These build the almanac binary, and one that does not sync.
 var (
 	binary  = sync.OnceValues(func() (string, error) { return proctest.Build(filepath.Join(scratch, "sync")) })
-	nosyncs = sync.OnceValues(func() (string, error) { return proctest.Build(filepath.Join(scratch, "nosync"), "-tags", "nosync") })
+	nosyncs = sync.OnceValues(func() (string, error) {
+		return proctest.Build(filepath.Join(scratch, "nosync"), "-tags", "nosync")
+	})
 )
 
 // needPower skips the test unless ALMANAC_POWER is set. Then the given commands must exist.

@@ -44,13 +44,18 @@ type load struct {
 
 func newLoad(t *testing.T, c *cluster, protocol string) *load {
 	t.Helper()
-	if _, err := c.Client.Events.CreateTopic(t.Context(), topic, client.TopicOptions{IfNotExists: true, Partitions: 4, Protocol: protocol}); err != nil {
+	if _, err := c.Client.Events.CreateTopic(t.Context(), topic,
+		client.TopicOptions{IfNotExists: true, Partitions: 4, Protocol: protocol}); err != nil {
 		t.Fatal(err)
 	}
-	if _, err := c.Client.Keyspaces.Create(t.Context(), &almanacv1.KeyspacesCreateRequest{Name: keyspace, Protocol: protocol, IfNotExists: true}); err != nil {
+	if _, err := c.Client.Keyspaces.Create(t.Context(),
+		&almanacv1.KeyspacesCreateRequest{Name: keyspace, Protocol: protocol, IfNotExists: true}); err != nil {
 		t.Fatal(err)
 	}
-	return &load{c: c, puts: map[string]string{}, published: map[string]bool{}, received: map[string]bool{}, acked: map[string]time.Time{}}
+	return &load{
+		c: c, puts: map[string]string{}, published: map[string]bool{}, received: map[string]bool{},
+		acked: map[string]time.Time{},
+	}
 }
 
 // through returns a client that uses one node and repeats nothing.
@@ -75,7 +80,8 @@ func (l *load) start(t *testing.T) {
 	l.wg.Go(func() { l.split(ctx) })
 }
 
-// split gives the keys of each writer a range of their own, one after another, so that the power fails amid splits.
+// split gives the keys of each writer a range of their own, one after another, so that the power
+// fails amid splits.
 func (l *load) split(ctx context.Context) {
 	for i := 0; i < workers*len(l.c.Nodes) && ctx.Err() == nil; i++ {
 		proctest.Pause(ctx, 100*time.Millisecond)
@@ -199,7 +205,9 @@ func (l *load) judge(t *testing.T) (x lost) {
 		x.puts = max(x.puts, lost)
 	}
 	missing, at := maps.Clone(l.published), map[string]string{}
-	l.drain(t, fmt.Sprintf("judge%d", l.rounds), func() (time.Duration, bool) { return patience, len(missing) > 0 }, func(e *client.Event) {
+	l.drain(t, fmt.Sprintf("judge%d", l.rounds), func() (time.Duration, bool) {
+		return patience, len(missing) > 0
+	}, func(e *client.Event) {
 		delete(missing, e.MessageID)
 		if other, ok := at[e.MessageID]; ok && other != place(e) {
 			t.Errorf("published once, and there twice: %s, %s", other, place(e))
@@ -217,7 +225,8 @@ func (l *load) judge(t *testing.T) (x lost) {
 		return time.Second, true
 	}, func(e *client.Event) {
 		if acked, ok := settled[place(e)]; ok {
-			again[place(e)] = fmt.Sprintf("%s, acked %v after the last cut began, handed out for the attempt %d %v after that",
+			again[place(e)] = fmt.Sprintf(
+				"%s, acked %v after the last cut began, handed out for the attempt %d %v after that",
 				place(e), acked.Sub(l.c.began), e.Attempt, e.ReceivedAt.Sub(l.c.began))
 		}
 		delete(waiting, e.MessageID)
@@ -235,7 +244,8 @@ func (l *load) judge(t *testing.T) (x lost) {
 	if !x.none() {
 		l.ranges(t)
 	}
-	t.Logf("%s round %d: %d tried; acknowledged: %d puts, %d events, %d acks, %d splits; lost: %d, %d, %d", proctest.Clock(), l.rounds, l.tried,
+	t.Logf("%s round %d: %d tried; acknowledged: %d puts, %d events, %d acks, %d splits; lost: %d, %d, %d",
+		proctest.Clock(), l.rounds, l.tried,
 		len(l.puts), len(l.published), len(settled), l.splits, x.puts, x.events, x.acks)
 	return x
 }
@@ -247,7 +257,8 @@ func (l *load) lostPuts(t *testing.T, cl *client.Client) (n int, err error) {
 	for round := range l.rounds {
 		for i := range l.c.Nodes {
 			for w := range workers {
-				part, err := proctest.Almanac{KV: cl.WithKeyspace(keyspace)}.Range(poll.Context(t, 30*time.Second), fmt.Sprintf("power/%d/%d/%d/", round+1, i, w))
+				part, err := proctest.Almanac{KV: cl.WithKeyspace(keyspace)}.Range(poll.Context(t, 30*time.Second),
+					fmt.Sprintf("power/%d/%d/%d/", round+1, i, w))
 				if err != nil {
 					return 0, err
 				}
@@ -288,7 +299,8 @@ const patience = time.Minute
 // for the time that wait returns, or for 3 s at the beginning, or when wait returns false.
 func (l *load) drain(t *testing.T, group string, wait func() (time.Duration, bool), got func(*client.Event)) {
 	t.Helper()
-	sub, err := l.c.Client.Events.Subscribe(poll.Context(t, 20*time.Second), client.SubscribeOptions{Topic: topic, Group: group})
+	sub, err := l.c.Client.Events.Subscribe(poll.Context(t, 20*time.Second),
+		client.SubscribeOptions{Topic: topic, Group: group})
 	if err != nil {
 		t.Fatal(err)
 	}

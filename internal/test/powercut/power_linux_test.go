@@ -75,8 +75,8 @@ func TestPowerCutsOfASingleNode(t *testing.T) {
 	}
 }
 
-// All replicas of a chain but one lose their power at the same time, each pair once, and then all of them. Nothing that was
-// acknowledged is lost.
+// All replicas of a chain but one lose their power at the same time, each pair once, and then all
+// of them. Nothing that was acknowledged is lost.
 func TestPowerCutsOfChains(t *testing.T) {
 	t.Parallel()
 	needPower(t, "losetup", "mkfs.ext4")

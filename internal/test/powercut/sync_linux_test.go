@@ -65,7 +65,9 @@ func TestFailedSyncOfTheLog(t *testing.T) {
 			cl := c.NewClient(client.Options{RetryFor: -1})
 			keys := fill(t, cl, "before", func(i int) bool { return i == 50 })
 			disk.failOnce("data/journal")
-			keys = append(keys, fill(t, cl, "during", func(i int) bool { return disk.failed.Load() != nil || i == 1000 })...)
+			keys = append(keys, fill(t, cl, "during", func(i int) bool {
+				return disk.failed.Load() != nil || i == 1000
+			})...)
 			file := disk.failed.Load()
 			if file == nil {
 				t.Fatal("nothing was synced")
@@ -77,7 +79,8 @@ func TestFailedSyncOfTheLog(t *testing.T) {
 				return ""
 			})
 			log := n.LogTail(1 << 20)
-			if path := filepath.Join(disk.dir, *file); !strings.Contains(log, path) || !strings.Contains(log, "input/output error") {
+			if path := filepath.Join(disk.dir, *file); !strings.Contains(log, path) ||
+				!strings.Contains(log, "input/output error") {
 				t.Errorf("the log does not name %s: %s", path, n.LogTail(3000))
 			}
 			if nodes > 1 {

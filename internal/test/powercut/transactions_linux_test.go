@@ -12,8 +12,9 @@ import (
 	"github.com/almanacdb/almanac/internal/test/poll"
 )
 
-// All nodes lose their power at once, amid transactions over several ranges, again and again. Afterwards each of these was done as a whole
-// or not at all, those that were acknowledged are there, and no lock is left.
+// All nodes lose their power at once, amid transactions over several ranges, again and again.
+// Afterwards each of these was done as a whole or not at all, those that were acknowledged are
+// there, and no lock is left.
 func TestPowerCutsOfTransactions(t *testing.T) {
 	t.Parallel()
 	needPower(t, "losetup", "mkfs.ext4")

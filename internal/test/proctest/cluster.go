@@ -17,8 +17,10 @@ import (
 	"github.com/almanacdb/almanac/internal/test/poll"
 )
 
-// Protocol is the flag -protocol of tests: how the default keyspace replicates in the clusters that Form forms.
-var Protocol = flag.String("protocol", "raft", "how ranges replicate, where a test does not choose itself: raft or chain")
+// Protocol is the flag -protocol of tests: how the default keyspace replicates in the clusters that
+// Form forms.
+var Protocol = flag.String("protocol", "raft",
+	"how ranges replicate, where a test does not choose itself: raft or chain")
 
 // Cluster is a cluster of processes, with a client of all its nodes.
 type Cluster struct {

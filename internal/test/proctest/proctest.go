@@ -28,7 +28,8 @@ func Build(dir string, flags ...string) (string, error) {
 	return binary, nil
 }
 
-// BuildRelease builds the program of a release, which is a commit in the repository's history, and returns its path.
+// BuildRelease builds the program of a release, which is a commit in the repository's history, and
+// returns its path.
 func BuildRelease(t *testing.T, commit string) (program string) {
 	t.Helper()
 	dir := t.TempDir()

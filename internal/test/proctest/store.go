@@ -174,7 +174,8 @@ func (s Etcd) Swap(ctx context.Context, in lincheck.Input) (bool, error) {
 	if !in.Absent {
 		return s.Txn(ctx, []Pair{{in.Key, in.Expect}}, []Pair{{in.Key, in.Value}})
 	}
-	r, err := s.KV.Txn(ctx).If(clientv3.Compare(clientv3.CreateRevision(in.Key), "=", 0)).Then(clientv3.OpPut(in.Key, in.Value)).Commit()
+	r, err := s.KV.Txn(ctx).If(clientv3.Compare(clientv3.CreateRevision(in.Key), "=", 0)).
+		Then(clientv3.OpPut(in.Key, in.Value)).Commit()
 	return err == nil && r.Succeeded, err
 }
 

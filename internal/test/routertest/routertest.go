@@ -1,5 +1,6 @@
-// Package routertest runs two nodes in one process whose default keyspace lies in several ranges, for tests of
-// what uses a router. Each range has one replica, and the nodes hold them in turn. There is no placement.
+// Package routertest runs two nodes in one process whose default keyspace lies in several ranges,
+// for tests of what uses a router. Each range has one replica, and the nodes hold them in turn.
+// There is no placement.
 //
 // With the flag -protocol chain, these tests run on chains.
 package routertest
@@ -46,7 +47,8 @@ type Cluster struct {
 	Ranges  []base.RangeDescriptor // of the default keyspace, in key order
 	Topic   base.RangeDescriptor   // of topic 1, which has 4 partitions
 
-	// Recovered gets what became of transactions that had locks for long, as long as somebody takes it.
+	// Recovered gets what became of transactions that had locks for long, as long as somebody takes
+	// it.
 	Recovered chan observe.Recovery
 
 	level  uint32
@@ -72,7 +74,8 @@ func (c *Cluster) Delay(holds func(*wire.Call) bool) (release func()) {
 	})
 }
 
-// HoldLog lets a node save nothing to its log until release is called, so nothing new is committed in its ranges.
+// HoldLog lets a node save nothing to its log until release is called, so nothing new is committed
+// in its ranges.
 func (c *Cluster) HoldLog(node int) (release func()) {
 	c.logs[node].Lock()
 	return sync.OnceFunc(c.logs[node].Unlock)
@@ -107,11 +110,13 @@ func New(t testing.TB, cuts ...string) *Cluster {
 	return NewAt(t, command.Level, cuts...)
 }
 
-// NewAt starts a cluster whose nodes know that all support the features of a level, and no later ones.
+// NewAt starts a cluster whose nodes know that all support the features of a level, and no later
+// ones.
 func NewAt(t testing.TB, level uint32, cuts ...string) *Cluster {
 	t.Helper()
 	c := &Cluster{level: level, Recovered: make(chan observe.Recovery)}
-	system := catalogue.NewRange(base.SystemRange, keys.KeyspaceSpan(base.SystemKeyspace), base.SystemKeyspace, 0, []base.NodeID{1})
+	system := catalogue.NewRange(base.SystemRange, keys.KeyspaceSpan(base.SystemKeyspace), base.SystemKeyspace, 0,
+		[]base.NodeID{1})
 	rest := keys.KeyspaceSpan(base.DefaultKeyspace)
 	for i := range len(cuts) + 1 {
 		span := rest
@@ -119,7 +124,8 @@ func NewAt(t testing.TB, level uint32, cuts ...string) *Cluster {
 			span.End = keys.User(base.DefaultKeyspace, []byte(cuts[i]))
 		}
 		rest.Start = span.End
-		c.Ranges = append(c.Ranges, catalogue.NewRange(base.DefaultRange+base.RangeID(i), span, base.DefaultKeyspace, 0, []base.NodeID{base.NodeID(1 + i%2)}))
+		c.Ranges = append(c.Ranges, catalogue.NewRange(base.DefaultRange+base.RangeID(i), span, base.DefaultKeyspace, 0,
+			[]base.NodeID{base.NodeID(1 + i%2)}))
 	}
 	keyspace := catalogue.Keyspace{ID: base.DefaultKeyspace, Name: "default", Protocol: base.ProtocolRaft}
 	if *protocol == base.ProtocolChain.String() {
@@ -139,7 +145,9 @@ func NewAt(t testing.TB, level uint32, cuts ...string) *Cluster {
 	put := func(key, value []byte) mvcc.Op {
 		return mvcc.Op{Kind: mvcc.OpPut, Span: base.PointSpan(key), Value: value}
 	}
-	records := &mvcc.Txn{Then: []mvcc.Op{put(catalogue.KeyspaceKey("default"), catalogue.KeyspaceTable.Encode(&keyspace))}}
+	records := &mvcc.Txn{
+		Then: []mvcc.Op{put(catalogue.KeyspaceKey("default"), catalogue.KeyspaceTable.Encode(&keyspace))},
+	}
 	for i := range all {
 		records.Then = append(records.Then, put(catalogue.RangeKey(all[i].Span), catalogue.RangeTable.Encode(&all[i])))
 	}
@@ -172,11 +180,22 @@ func (c *Cluster) start(t testing.TB, id base.NodeID, system base.RangeDescripto
 	peers := rpc.New(rpc.Options{Node: id, Clock: now, Transport: net})
 	s, err := store.Open(store.Options{
 		Machines: store.Machines{
-			base.ProtocolRaft:  func(s replication.Start) (replica.Machine, error) { return raft.New(raft.Options{Start: s}) },
-			base.ProtocolChain: func(s replication.Start) (replica.Machine, error) { return chain.New(chain.Options{Start: s}) },
+			base.ProtocolRaft: func(s replication.Start) (replica.Machine, error) {
+				return raft.New(raft.Options{Start: s})
+			},
+			base.ProtocolChain: func(s replication.Start) (replica.Machine, error) {
+				return chain.New(chain.Options{Start: s})
+			},
 		},
-		Node: id, Clock: now, Tick: 20 * time.Millisecond, Peers: peers, Log: logs, Engine: engine.NewMem(engine.MemOptions{}), Transport: net,
-		Logger: slog.New(slog.DiscardHandler), Fatal: func(err error) { t.Errorf("node %d calls itself broken: %v", id, err) },
+		Node:        id,
+		Clock:       now,
+		Tick:        20 * time.Millisecond,
+		Peers:       peers,
+		Log:         logs,
+		Engine:      engine.NewMem(engine.MemOptions{}),
+		Transport:   net,
+		Logger:      slog.New(slog.DiscardHandler),
+		Fatal:       func(err error) { t.Errorf("node %d calls itself broken: %v", id, err) },
 		SystemNodes: func() []base.NodeID { return []base.NodeID{1} },
 		Recover:     func(h *base.Holder) { c.Txns[id-1].Recover(h) },
 		Decide:      func(r base.RangeID) { c.Txns[id-1].Decide(r) },
@@ -185,15 +204,18 @@ func (c *Cluster) start(t testing.TB, id base.NodeID, system base.RangeDescripto
 		t.Fatal(err)
 	}
 	c.peers[id-1], c.stores[id-1] = peers, s
-	c.Routers[id-1] = router.New(router.Options{Store: s, Peers: peers, System: func() base.RangeDescriptor { return system }})
-	c.Txns[id-1] = txn.New(txn.Options{Router: c.Routers[id-1], Store: s, Peers: peers, Number: rand.Uint64, Observe: observe.Join(observe.Listener{
-		Recovered: func(r observe.Recovery) {
-			select {
-			case c.Recovered <- r:
-			default:
-			}
-		},
-	})})
+	c.Routers[id-1] = router.New(router.Options{Store: s, Peers: peers, System: func() base.RangeDescriptor {
+		return system
+	}})
+	c.Txns[id-1] = txn.New(txn.Options{Router: c.Routers[id-1], Store: s, Peers: peers, Number: rand.Uint64,
+		Observe: observe.Join(observe.Listener{
+			Recovered: func(r observe.Recovery) {
+				select {
+				case c.Recovered <- r:
+				default:
+				}
+			},
+		})})
 	s.Learn(store.Cluster{Level: c.level}) // placement would say so
 	peers.Start()
 	s.Start()
@@ -209,12 +231,16 @@ func (c *Cluster) start(t testing.TB, id base.NodeID, system base.RangeDescripto
 // Impatient returns another router of the first node, with a timeout of its own.
 func (c *Cluster) Impatient(timeout time.Duration) *router.Router {
 	system := *c.stores[0].Replica(base.SystemRange).Descriptor
-	return router.New(router.Options{Store: c.stores[0], Peers: c.peers[0], System: func() base.RangeDescriptor { return system }, Timeout: timeout})
+	return router.New(router.Options{Store: c.stores[0], Peers: c.peers[0], System: func() base.RangeDescriptor {
+		return system
+	}, Timeout: timeout})
 }
 
 // Backups returns the backups of the first node.
 func (c *Cluster) Backups() *backups.Backups {
-	return backups.New(backups.Options{Router: c.Routers[0], Store: c.stores[0], Peers: c.peers[0], Number: rand.Uint64})
+	return backups.New(backups.Options{
+		Router: c.Routers[0], Store: c.stores[0], Peers: c.peers[0], Number: rand.Uint64,
+	})
 }
 
 // link delivers what a node sends.

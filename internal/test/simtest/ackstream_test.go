@@ -41,7 +41,9 @@ func (m *nemesis) ackStream(*node) {
 func (w *World) ackNothing(n *node, r base.RangeID) {
 	body := &timeline.Settle{Batches: []timeline.SettleBatch{
 		{Partition: w.partitionsOf(r)[0], Group: groups[0], Acks: []base.Position{{DueMS: 1}}}}}
-	env, err := command.Encode(command.Header{Kind: command.KindSettle, SpanEpoch: w.owner(keys.Partition(w.partitionsOf(r)[0])).SpanEpoch}, body)
+	env, err := command.Encode(command.Header{
+		Kind: command.KindSettle, SpanEpoch: w.owner(keys.Partition(w.partitionsOf(r)[0])).SpanEpoch,
+	}, body)
 	if err != nil {
 		w.violated("a client's command does not encode: %v", err)
 		return

@@ -17,8 +17,8 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// backupClient makes one backup after another, reads what it has, and judges whether the cluster could have come back with it after a power
-// cut (S7).
+// backupClient makes one backup after another, reads what it has, and judges whether the cluster
+// could have come back with it after a power cut (S7).
 type backupClient struct {
 	w       *World
 	stopped bool
@@ -42,7 +42,8 @@ func (l *load) startBackups(w *World) {
 	w.after(w.between(time.Second, 2*time.Second), c.next)
 }
 
-// patience is how long the client waits at most for a backup to begin. A node may look for a moment for longer.
+// patience is how long the client waits at most for a backup to begin. A node may look for a moment
+// for longer.
 const patience = 10 * time.Second
 
 // caller is the context of a request whose caller may go away. It needs no goroutine.
@@ -74,7 +75,9 @@ func (c *backupClient) begin(within time.Duration) {
 	w := c.w
 	c.life, c.began = c.via.life, w.mono()
 	ctx := &caller{Context: context.Background()}
-	inside(w, c.via, within, func(answer func(*backups.Snapshot, error)) { c.service().Begin(ctx, nil, answer) }, func(m *backups.Snapshot, err error) {
+	inside(w, c.via, within, func(answer func(*backups.Snapshot, error)) {
+		c.service().Begin(ctx, nil, answer)
+	}, func(m *backups.Snapshot, err error) {
 		ctx.gone = true
 		if err != nil {
 			w.tracef("no backup through node %d: %v", c.via.id, err)
@@ -169,7 +172,9 @@ func (c *backupClient) judge() {
 		return
 	}
 	shot := fingerprint(at, kvs.KVs)
-	if at >= w.load.asked { // snapshot clients, and the check at the end, compare it with what the cluster had at that moment
+	// snapshot clients, and the check at the end, compare it with what the cluster had at that
+	// moment
+	if at >= w.load.asked {
 		w.load.shots = append(w.load.shots, shot)
 	}
 	w.load.deeds = slices.DeleteFunc(w.load.deeds, func(d *deed) bool { return d.call < c.began.Add(-memory) })
@@ -178,8 +183,8 @@ func (c *backupClient) judge() {
 	}
 }
 
-// compare checks that the backup has all that was done before it began, nothing that began after it ended, and nothing without what was
-// done before that.
+// compare checks that the backup has all that was done before it began, nothing that began after it
+// ended, and nothing without what was done before that.
 func (c *backupClient) compare() {
 	w, at := c.w, c.moment.At
 	all := slices.Concat(c.writes(), w.load.deeds)
@@ -210,7 +215,9 @@ func (c *backupClient) compare() {
 func (c *backupClient) covers() {
 	for _, all := range []base.Span{keys.KeyspaceSpan(base.DefaultKeyspace), keys.PartitionSpan(topic, 0, partitions)} {
 		for at := all.Start; string(at) < string(all.End); {
-			from := slices.DeleteFunc(slices.Clone(c.moment.Ranges), func(r backups.Range) bool { return !r.Span.ContainsKey(at) })
+			from := slices.DeleteFunc(slices.Clone(c.moment.Ranges), func(r backups.Range) bool {
+				return !r.Span.ContainsKey(at)
+			})
 			if len(from) != 1 {
 				c.w.violated("S7: the backup at %v has %d ranges with key %x: %+v", c.moment.At, len(from), at, from)
 				return
@@ -257,14 +264,16 @@ func (c *backupClient) writes() (list []*deed) {
 			what: fmt.Sprintf("%s = %q at %v", a.key, a.value, a.stamp), call: calls[a.key+"="+a.value], answered: a.at,
 			in: func(*backupClient) (bool, bool, error) {
 				there := there[version{a.key, a.stamp}]
-				return there, there || a.stamp >= w.load.asked && !a.deleted, nil // a delete of no key leaves no version
+				// a delete of no key leaves no version
+				return there, there || a.stamp >= w.load.asked && !a.deleted, nil
 			},
 		})
 	}
 	return list
 }
 
-// witness remembers the events that a command publishes or acks, if the run has backups. It returns the function that takes the answer.
+// witness remembers the events that a command publishes or acks, if the run has backups. It returns
+// the function that takes the answer.
 func (w *World) witness(body any, done func(*command.Result, error)) func(*command.Result, error) {
 	if !w.cfg.Backups {
 		return done
@@ -285,7 +294,8 @@ func (w *World) witness(body any, done func(*command.Result, error)) func(*comma
 	w.load.deeds = append(w.load.deeds, deeds...)
 	return func(res *command.Result, err error) {
 		for i, d := range deeds {
-			if err == nil && (len(res.Published) > i && res.Published[i].Outcome == timeline.OutcomePublished || len(res.Outcomes) > i && res.Outcomes[i] == timeline.Done) {
+			if err == nil && (len(res.Published) > i && res.Published[i].Outcome == timeline.OutcomePublished ||
+				len(res.Outcomes) > i && res.Outcomes[i] == timeline.Done) {
 				d.answered = w.mono()
 			}
 		}

@@ -7,7 +7,8 @@ import (
 	"github.com/almanacdb/almanac/internal/network/wire"
 )
 
-// holdTime returns how long a message asks a node to hold its ranges for a backup; 0 if it does not.
+// holdTime returns how long a message asks a node to hold its ranges for a backup; 0 if it does
+// not.
 func holdTime(m *wire.Message) time.Duration {
 	var ask wire.BackupHold
 	if m.Call == nil || m.Call.Method != wire.MethodBackupHold || ask.Decode(m.Call.Body) != nil {
@@ -16,7 +17,8 @@ func holdTime(m *wire.Message) time.Duration {
 	return time.Duration(ask.LastMS) * time.Millisecond
 }
 
-// lateSnapshot has a node of the next backup take its snapshot later than the others, perhaps only once its hold has ended.
+// lateSnapshot has a node of the next backup take its snapshot later than the others, perhaps only
+// once its hold has ended.
 func (m *nemesis) lateSnapshot(*node) {
 	m.w.tracef("nemesis: a node will be late for the next backup")
 	m.w.set(&trap{

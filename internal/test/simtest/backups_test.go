@@ -22,8 +22,9 @@ var (
 	saves       = flag.Bool("saves", false, "the seed given by -seed does so too")
 )
 
-// Backups show the cluster as of one moment, under all faults, on raft and on chains, while clients write keys, move amounts between ranges,
-// publish events and ack them, and while ranges split and move.
+// Backups show the cluster as of one moment, under all faults, on raft and on chains, while clients
+// write keys, move amounts between ranges, publish events and ack them, and while ranges split and
+// move.
 func TestBackups(t *testing.T) {
 	tier.Long(t)
 	var sum Counts
@@ -36,7 +37,8 @@ func TestBackups(t *testing.T) {
 		sum.add(&res.Counts)
 		report(t, cfg, res)
 	}
-	t.Logf("%d backups, %d of them restored, and %d that could not be read to the end", sum.Backups, sum.Restores, sum.BackupsLost)
+	t.Logf("%d backups, %d of them restored, and %d that could not be read to the end",
+		sum.Backups, sum.Restores, sum.BackupsLost)
 	if sum.Restores == 0 || sum.Restores != sum.Backups {
 		t.Error("not each backup was restored")
 	}
@@ -61,7 +63,9 @@ func (w *World) backup(t *testing.T, via *node, without ...base.Span) (*backups.
 	var why error
 	over := false
 	via.enter(func() {
-		c.service().Begin(t.Context(), without, func(m *backups.Snapshot, err error) { found, why, over = m, err, true })
+		c.service().Begin(t.Context(), without, func(m *backups.Snapshot, err error) {
+			found, why, over = m, err, true
+		})
 	})
 	if w.runUntil(w.mono().Add(5*time.Minute), func() bool { return over }); !over || len(w.broken) > 0 {
 		t.Fatalf("the backup does not end: %v", w.broken)
@@ -130,13 +134,14 @@ func TestABackupOfARangeWithoutMajority(t *testing.T) {
 	}
 }
 
-// If a range does not become still, later holds last longer, and clients have ten times as long between them. The error says which range
-// it was.
+// If a range does not become still, later holds last longer, and clients have ten times as long
+// between them. The error says which range it was.
 func TestABackupThatFindsNoMoment(t *testing.T) {
 	w := idleCluster(t, 3)
 	hung := w.orderer(base.DefaultRange)
 	hung.enter(func() {
-		hung.store.Submit(base.DefaultRange, &replica.Hold{Last: time.Hour, Done: func(base.Span, error) {}}) // as if another backup never let go
+		// as if another backup never let go
+		hung.store.Submit(base.DefaultRange, &replica.Hold{Last: time.Hour, Done: func(base.Span, error) {}})
 	})
 	via := w.nodes[0]
 	if via == w.orderer(base.SystemRange) {
@@ -160,7 +165,9 @@ func TestABackupThatFindsNoMoment(t *testing.T) {
 		lasted, before = append(lasted, h.last), h
 	}
 	ms := time.Millisecond
-	if want := []time.Duration{250 * ms, 500 * ms, 1000 * ms, 2000 * ms, 2000 * ms, 2000 * ms, 2000 * ms, 2000 * ms, 2000 * ms, 2000 * ms}; !slices.Equal(lasted, want) {
+	if want := []time.Duration{
+		250 * ms, 500 * ms, 1000 * ms, 2000 * ms, 2000 * ms, 2000 * ms, 2000 * ms, 2000 * ms, 2000 * ms, 2000 * ms,
+	}; !slices.Equal(lasted, want) {
 		t.Errorf("the holds lasted %v, not %v", lasted, want)
 	}
 }
@@ -179,9 +186,10 @@ func TestSnapshotsOfBackupsStayWhileTheyAreRead(t *testing.T) {
 		w.runFor(x.after)
 		var got error
 		r, over := m.Ranges[len(m.Ranges)-1], false
-		w.ask(w.node(1), r.Node, wire.MethodBackupRead, r.Range, (&wire.BackupRead{Backup: m.Number, Bytes: 1 << 20}).Append(nil), func(_ []byte, err error) {
-			got, over = err, true
-		})
+		w.ask(w.node(1), r.Node, wire.MethodBackupRead, r.Range,
+			(&wire.BackupRead{Backup: m.Number, Bytes: 1 << 20}).Append(nil), func(_ []byte, err error) {
+				got, over = err, true
+			})
 		if w.runFor(2 * time.Second); !over || fault.KindOf(got) != x.want {
 			t.Errorf("%v after the last question: %v", x.after, got)
 		}

@@ -17,19 +17,20 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 )
 
-// Placement runs on every node, and every node reports to it. The simulator writes the first records
-// of the catalogue itself, because its ranges have ids that the clients know. After that the catalogue
-// follows the ranges, which split without asking placement.
+// Placement runs on every node, and every node reports to it. The simulator writes the first
+// records of the catalogue itself, because its ranges have ids that the clients know. After that
+// the catalogue follows the ranges, which split without asking placement.
 
-// openPlacement makes the parts of a process that placement needs. Scripts without chains and most planted bugs leave
-// it out, because it would move leaders there.
+// openPlacement makes the parts of a process that placement needs. Scripts without chains and most
+// planted bugs leave it out, because it would move leaders there.
 func (n *node) openPlacement() {
 	n.placement = nil
 	if c := &n.w.cfg; c.Small && !n.w.chained() || c.Plant != nil && !c.Plant.placed && !c.Grow {
 		return
 	}
 	n.placement = placement.New(placement.Options{
-		Store: n.store, Peers: n.peers, Logger: n.w.logger(n.id), Bootstrap: &catalogue.Bootstrap{Cluster: base.ClusterID{1}, Nodes: n.w.descriptors()},
+		Store: n.store, Peers: n.peers, Logger: n.w.logger(n.id),
+		Bootstrap: &catalogue.Bootstrap{Cluster: base.ClusterID{1}, Nodes: n.w.descriptors()},
 		DownAfter: n.w.downAfter(), SplitBytes: splitBytes,
 	})
 	n.reporter = &liveness.Reporter{
@@ -55,7 +56,8 @@ func (w *World) descriptors() (list []base.NodeDescriptor) {
 
 func (n *node) descriptor() base.NodeDescriptor {
 	return base.NodeDescriptor{
-		Node: n.id, Peer: n.String(), Address: n.String(), Instance: n.instance, Incarnation: base.Incarnation{Directory: uint64(n.instance) + 1, Starts: uint64(n.life)},
+		Node: n.id, Peer: n.String(), Address: n.String(), Instance: n.instance,
+		Incarnation: base.Incarnation{Directory: uint64(n.instance) + 1, Starts: uint64(n.life)},
 	}
 }
 
@@ -96,36 +98,37 @@ func (n *node) heartbeat() {
 	}
 	reporter, report := n.reporter, n.reporter.Report()
 	n.reported = report.Number
-	n.peers.Call(to, wire.MethodHeartbeat, base.SystemRange, report.Append(nil), time.Second, func(b []byte, err error) {
-		reply := &wire.HeartbeatReply{}
-		n.placedBy = to
-		if err != nil {
-			n.placedBy = fault.As(err).Leader
-		}
-		if err != nil || reply.Decode(b) != nil || n.reporter != reporter {
-			return
-		}
-		reply.Lease = reply.Lease && n.reported == report.Number // the reporter counts it from its last report
-		w.count.Destroyed += len(reply.Remove)
-		for _, r := range reply.Remove {
-			if slices.ContainsFunc(w.ranges, func(d base.RangeDescriptor) bool {
-				own, ok := d.ReplicaOn(n.id)
-				return ok && d.Range == r.Range && own.Replica == r.Replica && !w.struckOff(&d, own)
-			}) {
-				w.violated("placement wants node %d to remove a member: %+v", n.id, r)
+	n.peers.Call(to, wire.MethodHeartbeat, base.SystemRange, report.Append(nil), time.Second,
+		func(b []byte, err error) {
+			reply := &wire.HeartbeatReply{}
+			n.placedBy = to
+			if err != nil {
+				n.placedBy = fault.As(err).Leader
 			}
-		}
-		if reply.Expelled {
-			w.after(0, func() { w.expelled(n) })
-			return
-		}
-		if len(reply.Remove) > 0 {
-			n.dieRemoving()
-		}
-		if err := reporter.Execute(reply); n.failed { // else what failed comes again
-			n.fatal(err) // as Pebble does
-		}
-	})
+			if err != nil || reply.Decode(b) != nil || n.reporter != reporter {
+				return
+			}
+			reply.Lease = reply.Lease && n.reported == report.Number // the reporter counts it from its last report
+			w.count.Destroyed += len(reply.Remove)
+			for _, r := range reply.Remove {
+				if slices.ContainsFunc(w.ranges, func(d base.RangeDescriptor) bool {
+					own, ok := d.ReplicaOn(n.id)
+					return ok && d.Range == r.Range && own.Replica == r.Replica && !w.struckOff(&d, own)
+				}) {
+					w.violated("placement wants node %d to remove a member: %+v", n.id, r)
+				}
+			}
+			if reply.Expelled {
+				w.after(0, func() { w.expelled(n) })
+				return
+			}
+			if len(reply.Remove) > 0 {
+				n.dieRemoving()
+			}
+			if err := reporter.Execute(reply); n.failed { // else what failed comes again
+				n.fatal(err) // as Pebble does
+			}
+		})
 }
 
 // found writes the first records of the catalogue.
@@ -138,12 +141,21 @@ func (w *World) found() {
 	}
 	txn := &mvcc.Txn{Then: []mvcc.Op{
 		put(catalogue.ClusterKey(), catalogue.ClusterTable.Encode(&catalogue.Cluster{ID: base.ClusterID{1}})),
-		put(catalogue.CountersKey(), catalogue.CounterTable.Encode(&catalogue.Counters{Node: base.NodeID(len(w.nodes) + 1), Range: firstHalved, Topic: topic + 1, Group: 10})),
-		put(catalogue.KeyspaceKey("default"), catalogue.KeyspaceTable.Encode(&catalogue.Keyspace{ID: base.DefaultKeyspace, Name: "default", Protocol: w.cfg.Protocol, SplitBytes: splitBytes})),
-		put(catalogue.TopicKey(topicName), catalogue.TopicTable.Encode(&catalogue.Topic{ID: topic, Name: topicName, Partitions: partitions, Protocol: w.cfg.Protocol})),
+		put(catalogue.CountersKey(), catalogue.CounterTable.Encode(&catalogue.Counters{
+			Node: base.NodeID(len(w.nodes) + 1), Range: firstHalved, Topic: topic + 1, Group: 10,
+		})),
+		put(catalogue.KeyspaceKey("default"),
+			catalogue.KeyspaceTable.Encode(&catalogue.Keyspace{
+				ID: base.DefaultKeyspace, Name: "default", Protocol: w.cfg.Protocol, SplitBytes: splitBytes,
+			})),
+		put(catalogue.TopicKey(topicName),
+			catalogue.TopicTable.Encode(&catalogue.Topic{
+				ID: topic, Name: topicName, Partitions: partitions, Protocol: w.cfg.Protocol,
+			})),
 	}}
 	set := func(name, value string) {
-		txn.Then = append(txn.Then, put(catalogue.SettingKey(name), catalogue.SettingTable.Encode(&catalogue.Setting{Name: name, Value: value})))
+		txn.Then = append(txn.Then, put(catalogue.SettingKey(name),
+			catalogue.SettingTable.Encode(&catalogue.Setting{Name: name, Value: value})))
 	}
 	if w.cfg.Grow {
 		set("moves-per-node", "10")
@@ -152,21 +164,23 @@ func (w *World) found() {
 		set("balance", "off")
 	}
 	for _, d := range w.descriptors() {
-		txn.Then = append(txn.Then, put(catalogue.NodeKey(d.Node), catalogue.NodeTable.Encode(&catalogue.Node{NodeDescriptor: d})))
+		txn.Then = append(txn.Then, put(catalogue.NodeKey(d.Node),
+			catalogue.NodeTable.Encode(&catalogue.Node{NodeDescriptor: d})))
 	}
 	for _, d := range w.ranges {
 		if d.SpanEpoch == 1 {
 			txn.Then = append(txn.Then, put(catalogue.RangeKey(d.Span), catalogue.RangeTable.Encode(&d)))
 		}
 	}
-	w.propose(make(leaders), catalogue.ClusterKey(), command.Header{Kind: command.KindTxn}, txn, 2*time.Second, func(_ *command.Result, err error) {
-		if err != nil {
-			w.after(w.backoff(), w.found)
-			return
-		}
-		w.tracef("the catalogue is written")
-		w.catalogued = true
-	})
+	w.propose(make(leaders), catalogue.ClusterKey(), command.Header{Kind: command.KindTxn}, txn, 2*time.Second,
+		func(_ *command.Result, err error) {
+			if err != nil {
+				w.after(w.backoff(), w.found)
+				return
+			}
+			w.tracef("the catalogue is written")
+			w.catalogued = true
+		})
 }
 
 // recorded returns the ranges in the catalogue, in their order, as a node knows them.
@@ -211,7 +225,8 @@ func (w *World) followed() bool {
 	truth := slices.Clone(w.ranges)
 	slices.SortFunc(truth, func(a, b base.RangeDescriptor) int { return bytes.Compare(a.Span.Start, b.Span.Start) })
 	return slices.EqualFunc(truth, w.recorded(w.node(w.systemNodes()[0])), func(a, b base.RangeDescriptor) bool {
-		return a.Range == b.Range && a.SpanEpoch == b.SpanEpoch && bytes.Equal(a.Span.Start, b.Span.Start) && bytes.Equal(a.Span.End, b.Span.End) &&
+		return a.Range == b.Range && a.SpanEpoch == b.SpanEpoch && bytes.Equal(a.Span.Start, b.Span.Start) &&
+			bytes.Equal(a.Span.End, b.Span.End) &&
 			a.ConfigEpoch == b.ConfigEpoch && slices.Equal(a.Replicas, b.Replicas)
 	})
 }

@@ -28,8 +28,9 @@ func (n *node) diskGoesOn() {
 	}
 }
 
-// leaveBehind has a member of a chain vanish when the range's log ends, so that the range goes on by raft without it. It is back while the
-// disk of another member is slow, so that this one says late that it goes on.
+// leaveBehind has a member of a chain vanish when the range's log ends, so that the range goes on
+// by raft without it. It is back while the disk of another member is slow, so that this one says
+// late that it goes on.
 func (m *nemesis) leaveBehind(*node) {
 	m.atCall(wire.MethodSeal, func(r base.RangeID) {
 		w := m.w
@@ -83,8 +84,9 @@ func (w *World) rangeOf(r base.RangeID) *base.RangeDescriptor {
 	return nil
 }
 
-// inTurn has one member of a chain after another fail for some seconds, while all others are well. Writes must go on meanwhile. Then it
-// leaves the cluster time to recover, and each chain must have a second copy of its newest writes again.
+// inTurn has one member of a chain after another fail for some seconds, while all others are well.
+// Writes must go on meanwhile. Then it leaves the cluster time to recover, and each chain must have
+// a second copy of its newest writes again.
 func (m *nemesis) inTurn(lasts time.Duration, fails func(*node)) func(*node) {
 	var last *node
 	return func(*node) {
@@ -93,8 +95,10 @@ func (m *nemesis) inTurn(lasts time.Duration, fails func(*node)) func(*node) {
 			return
 		}
 		for _, d := range w.ranges {
-			if last != nil && d.Protocol == base.ProtocolChain && !slices.ContainsFunc(d.Replicas[1:], func(r base.ReplicaDescriptor) bool { return r.Role.Writes() }) {
-				w.violated("liveness: range %d has one copy of its newest writes although all nodes are well: %+v", d.Range, d.Replicas)
+			if last != nil && d.Protocol == base.ProtocolChain &&
+				!slices.ContainsFunc(d.Replicas[1:], func(r base.ReplicaDescriptor) bool { return r.Role.Writes() }) {
+				w.violated("liveness: range %d has one copy of its newest writes although all nodes are well: %+v",
+					d.Range, d.Replicas)
 			}
 		}
 		path := slices.DeleteFunc(w.path(), func(n *node) bool { return n == last || n == w.orderer(base.SystemRange) })
@@ -121,15 +125,20 @@ var (
 		const lasts = 12 * time.Second // long enough for a chain whose range has just been split
 		return []func(*node){m.inTurn(lasts, func(n *node) { m.hangDisk(n, lasts, lasts+1) })}
 	}}
-	leftBehind = &focus{"members that vanish when a log ends, and slow disks", func(m *nemesis) []func(*node) { return []func(*node){m.leaveBehind} }}
+	leftBehind = &focus{"members that vanish when a log ends, and slow disks", func(m *nemesis) []func(*node) {
+		return []func(*node){m.leaveBehind}
+	}}
 )
 
-// Members of chains freeze in turn, or their disks hang, and nothing else happens. The others go on each time, and none of them keeps all
-// data alone for long.
+// Members of chains freeze in turn, or their disks hang, and nothing else happens. The others go on
+// each time, and none of them keeps all data alone for long.
 func TestChainsOutliveOneFaultAfterAnother(t *testing.T) {
 	tier.Long(t)
 	for _, focus := range []*focus{freezes, hungDisks} {
-		cfg := Config{Seed: 1, Faults: time.Minute, Nodes: 5, Protocol: base.ProtocolChain, KeysOnly: true, Plant: &Plant{name: "none", focus: focus, placed: true}}
+		cfg := Config{
+			Seed: 1, Faults: time.Minute, Nodes: 5, Protocol: base.ProtocolChain, KeysOnly: true,
+			Plant: &Plant{name: "none", focus: focus, placed: true},
+		}
 		report(t, cfg, simulate(t, cfg))
 	}
 }

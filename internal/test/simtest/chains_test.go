@@ -16,13 +16,15 @@ import (
 	"github.com/almanacdb/almanac/internal/test/tier"
 )
 
-// In every third run, all ranges but that of the system are chains and not groups of raft. Placement writes their records and grants
-// leases to their nodes.
+// In every third run, all ranges but that of the system are chains and not groups of raft.
+// Placement writes their records and grants leases to their nodes.
 
-// chainPace is how many times rarer faults are than with raft. After a death, a chain needs some seconds.
+// chainPace is how many times rarer faults are than with raft. After a death, a chain needs some
+// seconds.
 const chainPace = 3
 
-// protocolOf returns the protocol of keys and events in a run. It takes no random number, so that the seeds of raft stay what they are.
+// protocolOf returns the protocol of keys and events in a run. It takes no random number, so that
+// the seeds of raft stay what they are.
 func protocolOf(c *Config) base.Protocol {
 	switch {
 	case c.Protocol != 0:
@@ -35,8 +37,8 @@ func protocolOf(c *Config) base.Protocol {
 
 func (w *World) chained() bool { return w.cfg.Protocol == base.ProtocolChain }
 
-// survives says whether a chain surely keeps a replica with all data if it loses those on some nodes: another that may serve
-// reads by itself, because no record leaves out such a one.
+// survives says whether a chain surely keeps a replica with all data if it loses those on some
+// nodes: another that may serve reads by itself, because no record leaves out such a one.
 func (w *World) survives(d *base.RangeDescriptor, lost ...*node) bool {
 	return slices.ContainsFunc(d.Replicas, func(r base.ReplicaDescriptor) bool {
 		return !slices.Contains(lost, w.node(r.Node)) && !w.gone(r) && w.clean(d, r)
@@ -56,12 +58,14 @@ func (w *World) clean(d *base.RangeDescriptor, r base.ReplicaDescriptor) bool {
 // leased says whether all members of all chains may serve reads by themselves.
 func (w *World) leased() bool {
 	return !slices.ContainsFunc(w.ranges, func(d base.RangeDescriptor) bool {
-		return d.Protocol == base.ProtocolChain && slices.ContainsFunc(d.Replicas, func(r base.ReplicaDescriptor) bool { return !w.clean(&d, r) })
+		return d.Protocol == base.ProtocolChain && slices.ContainsFunc(d.Replicas, func(r base.ReplicaDescriptor) bool {
+			return !w.clean(&d, r)
+		})
 	})
 }
 
-// passes says whether the writes of the first chain pass through these nodes and no others, the first of them is the head, and all
-// of them serve.
+// passes says whether the writes of the first chain pass through these nodes and no others, the
+// first of them is the head, and all of them serve.
 func (w *World) passes(path []*node) bool {
 	d := w.owner(logical(""))
 	var now []*node
@@ -76,7 +80,8 @@ func (w *World) passes(path []*node) bool {
 	return len(now) == len(path) && now[0] == path[0]
 }
 
-// struckOff says whether a newer record of a chain has left out a replica. The replicas follow the record.
+// struckOff says whether a newer record of a chain has left out a replica. The replicas follow the
+// record.
 func (w *World) struckOff(d *base.RangeDescriptor, r base.ReplicaDescriptor) bool {
 	return d.Protocol == base.ProtocolChain && slices.ContainsFunc(w.systemNodes(), func(id base.NodeID) bool {
 		n := w.node(id)
@@ -101,7 +106,9 @@ func (m *nemesis) kindsOfChains() []faultKind {
 
 // path returns the nodes of the write path of a random chain, from head to tail.
 func (w *World) path() (path []*node) {
-	chains := slices.DeleteFunc(slices.Clone(w.ranges), func(d base.RangeDescriptor) bool { return d.Protocol != base.ProtocolChain })
+	chains := slices.DeleteFunc(slices.Clone(w.ranges), func(d base.RangeDescriptor) bool {
+		return d.Protocol != base.ProtocolChain
+	})
 	d := chains[w.rng.IntN(len(chains))]
 	for _, r := range d.Replicas {
 		if r.Role.Writes() {
@@ -111,7 +118,8 @@ func (w *World) path() (path []*node) {
 	return path
 }
 
-// pauseMember stops the process of a chain's head, middle or tail, or of placement's leader, often for longer than a lease.
+// pauseMember stops the process of a chain's head, middle or tail, or of placement's leader, often
+// for longer than a lease.
 func (m *nemesis) pauseMember() {
 	path := m.w.path()
 	if leader := m.w.orderer(base.SystemRange); leader != nil {
@@ -120,7 +128,8 @@ func (m *nemesis) pauseMember() {
 	path[m.w.rng.IntN(len(path))].pause(m.w.between(2*time.Second, 8*time.Second))
 }
 
-// cutNeighbours cuts the link between two neighbours of a chain, in one direction. Both reach placement.
+// cutNeighbours cuts the link between two neighbours of a chain, in one direction. Both reach
+// placement.
 func (m *nemesis) cutNeighbours() {
 	path := m.w.path()
 	if len(path) < 2 {
@@ -147,8 +156,8 @@ func (m *nemesis) restartMembers() {
 	}
 }
 
-// repeatRecords has placement's next orders about a chain arrive again, some seconds late: a record, or that a replica is to
-// take no part.
+// repeatRecords has placement's next orders about a chain arrive again, some seconds late: a
+// record, or that a replica is to take no part.
 func (m *nemesis) repeatRecords() {
 	w := m.w
 	for _, method := range [...]wire.Method{wire.MethodReplicaCreate, wire.MethodFence} {
@@ -165,7 +174,9 @@ func (m *nemesis) repeatRecords() {
 				m.later(10*time.Millisecond, 6*time.Second, func() {
 					w.tracef("nemesis: an order about range %d comes again to %v", call.Range, at)
 					sender := w.node(from)
-					sender.deliver(func() { sender.peers.Call(at.id, method, call.Range, body, time.Second, func([]byte, error) {}) })
+					sender.deliver(func() {
+						sender.peers.Call(at.id, method, call.Range, body, time.Second, func([]byte, error) {})
+					})
 				})
 			},
 		})
@@ -173,11 +184,13 @@ func (m *nemesis) repeatRecords() {
 }
 
 func (w *World) isChain(id base.RangeID) bool {
-	return slices.ContainsFunc(w.ranges, func(d base.RangeDescriptor) bool { return d.Range == id && d.Protocol == base.ProtocolChain })
+	return slices.ContainsFunc(w.ranges, func(d base.RangeDescriptor) bool {
+		return d.Range == id && d.Protocol == base.ProtocolChain
+	})
 }
 
-// cutFromPlacement cuts a node off from the leader of the system range, in one direction or both, but from no other node. Or
-// their words arrive late.
+// cutFromPlacement cuts a node off from the leader of the system range, in one direction or both,
+// but from no other node. Or their words arrive late.
 func (m *nemesis) cutFromPlacement(n *node) {
 	w := m.w
 	leader := w.orderer(base.SystemRange)
@@ -213,12 +226,14 @@ func (m *nemesis) deafen(n *node) {
 	m.healLater(3*time.Second, 9*time.Second)
 }
 
-// loseOthers makes all nodes of a chain but one lose their disks at once, if the other ranges can stand that.
+// loseOthers makes all nodes of a chain but one lose their disks at once, if the other ranges can
+// stand that.
 func (m *nemesis) loseOthers(*node) {
 	w := m.w
 	for _, i := range w.rng.Perm(len(w.ranges)) {
 		d := w.ranges[i]
-		if d.Protocol != base.ProtocolChain || len(d.Replicas) < 3 || slices.ContainsFunc(d.Replicas, func(r base.ReplicaDescriptor) bool { return !w.content(&d, r) }) {
+		if d.Protocol != base.ProtocolChain || len(d.Replicas) < 3 ||
+			slices.ContainsFunc(d.Replicas, func(r base.ReplicaDescriptor) bool { return !w.content(&d, r) }) {
 			continue
 		}
 		var others []*node
@@ -236,8 +251,8 @@ func (m *nemesis) loseOthers(*node) {
 	}
 }
 
-// sparesAll says whether these nodes may be lost together: a majority of each group of raft is left, and a replica with all data
-// of each chain.
+// sparesAll says whether these nodes may be lost together: a majority of each group of raft is
+// left, and a replica with all data of each chain.
 func (w *World) sparesAll(lost []*node) bool {
 	return w.catalogued && !slices.ContainsFunc(w.ranges, func(d base.RangeDescriptor) bool {
 		if d.Protocol == base.ProtocolChain {
@@ -260,11 +275,13 @@ func (w *World) content(d *base.RangeDescriptor, r base.ReplicaDescriptor) bool 
 		return false
 	}
 	v := n.store.Replica(d.Range)
-	return v != nil && v.Replica == r.Replica && v.Place.Epoch == d.ConfigEpoch && v.Place.Active && v.Place.WaitsFor == 0
+	return v != nil && v.Replica == r.Replica && v.Place.Epoch == d.ConfigEpoch && v.Place.Active &&
+		v.Place.WaitsFor == 0
 }
 
-// lateTurns keeps the workers of a node busy with something else, but not its committer and its clients. So others know of
-// writes that this node has saved, and its replicas do not know yet that it has.
+// lateTurns keeps the workers of a node busy with something else, but not its committer and its
+// clients. So others know of writes that this node has saved, and its replicas do not know yet that
+// it has.
 func (m *nemesis) lateTurns(n *node) {
 	m.w.count.Late++
 	n.late = m.w.between(time.Millisecond, 30*time.Millisecond)
@@ -288,7 +305,8 @@ func (w *World) gaveUp(r base.RangeID, n *node) bool {
 	})
 }
 
-// changeChain has placement change the first chain as a user does who accepts that writes may be lost: recover n3, or discard n2.
+// changeChain has placement change the first chain as a user does who accepts that writes may be
+// lost: recover n3, or discard n2.
 func (s *script) changeChain(a args) (string, error) {
 	n, err := s.node(a.at(1))
 	if err != nil {
@@ -309,7 +327,8 @@ func (s *script) changeChain(a args) (string, error) {
 	return strings.Join(members, ", "), nil
 }
 
-// Chains lose all replicas but one again and again, among all other faults, and no acknowledged write.
+// Chains lose all replicas but one again and again, among all other faults, and no acknowledged
+// write.
 func TestChainsLoseAllButOne(t *testing.T) {
 	tier.Long(t)
 	var sum Counts

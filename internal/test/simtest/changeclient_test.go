@@ -53,10 +53,11 @@ func (c *changer) over() {
 func (c *changer) cancel(e knownEvent, ref timeline.Ref) {
 	id := partition(e.partition)
 	body := &timeline.Cancel{Partition: id, Events: []timeline.Ref{ref}}
-	c.w.propose(c.leader, keys.Partition(id), command.Header{Kind: command.KindCancel}, body, 2*time.Second, func(res *command.Result, err error) {
-		c.w.cancelled(e, ref, res, err)
-		c.over()
-	})
+	c.w.propose(c.leader, keys.Partition(id), command.Header{Kind: command.KindCancel}, body, 2*time.Second,
+		func(res *command.Result, err error) {
+			c.w.cancelled(e, ref, res, err)
+			c.over()
+		})
 }
 
 // cancelled takes the answer to a cancel.
@@ -78,7 +79,8 @@ func (w *World) cancelled(e knownEvent, ref timeline.Ref, res *command.Result, e
 			if !moved {
 				stands = e.handle
 			}
-			if old := stands.DueMS < w.trueMS()-topicPolicy.RetentionMS/2; ref.MessageID != "" && !old && !w.load.letters.strayed[e.id] {
+			if old := stands.DueMS < w.trueMS()-topicPolicy.RetentionMS/2; ref.MessageID != "" &&
+				!old && !w.load.letters.strayed[e.id] {
 				w.violated("event %s was published and is not found", e.id)
 			}
 			return
@@ -94,14 +96,15 @@ func (c *changer) move(e knownEvent, ref timeline.Ref) {
 	w, id := c.w, partition(e.partition)
 	body := &timeline.Move{Partition: id, Event: ref, DueMS: max(1, w.trueMS()+w.rng.Int64N(4000)-500)}
 	begun, over := w.load.latest, w.load.events.moving(e.id, body.DueMS)
-	w.propose(c.leader, keys.Partition(id), command.Header{Kind: command.KindMove}, body, 2*time.Second, func(res *command.Result, err error) {
-		over(err == nil && res.Changes[0].Result == timeline.ResultMoved, fault.KindOf(err) == fault.UnknownOutcome)
-		if err == nil {
-			w.stamped(begun, res.Timestamp)
-		}
-		w.moved(e, body.DueMS, res, err)
-		c.over()
-	})
+	w.propose(c.leader, keys.Partition(id), command.Header{Kind: command.KindMove}, body, 2*time.Second,
+		func(res *command.Result, err error) {
+			over(err == nil && res.Changes[0].Result == timeline.ResultMoved, fault.KindOf(err) == fault.UnknownOutcome)
+			if err == nil {
+				w.stamped(begun, res.Timestamp)
+			}
+			w.moved(e, body.DueMS, res, err)
+			c.over()
+		})
 }
 
 // moved takes the answer to a move.
@@ -126,7 +129,9 @@ func (w *World) moved(e knownEvent, dueMS int64, res *command.Result, err error)
 	if answer.Position.Seq > w.load.events.moved[e.id].Seq {
 		w.load.events.moved[e.id] = answer.Position
 	}
-	w.rec.Published(lincheck.Publish{EventID: eventID(e.id), Partition: e.partition, Position: answer.Position, Acked: w.rec.Now()})
+	w.rec.Published(lincheck.Publish{
+		EventID: eventID(e.id), Partition: e.partition, Position: answer.Position, Acked: w.rec.Now(),
+	})
 }
 
 // moveHistory is what clients know about the moves of an event.

@@ -32,7 +32,8 @@ func (w *World) check() {
 	w.checkEffects()
 }
 
-// checkDead checks that each event that a group gave up is in its dead letters once, and no other one (invariant 12).
+// checkDead checks that each event that a group gave up is in its dead letters once, and no other
+// one (invariant 12).
 func (w *World) checkDead() {
 	found := make(map[eventFor]int)
 	for i := range w.ranges {
@@ -84,8 +85,10 @@ func (w *World) checkReplicas() {
 				w.violated("invariant 7: range %d differs between node %d at %v and node %d at %v",
 					d.Range, first.id, first.store.Replica(d.Range).Applied, n.id, v.Applied)
 			}
-			if live, err := mvcc.LiveBytes(n.state, d.Span, func() bool { return true }); v != nil && v.Counted && (err != nil || v.Live != uint64(live)) {
-				w.violated("node %d counts %d live bytes in range %d, which has %d, %v", n.id, v.Live, d.Range, live, err)
+			if live, err := mvcc.LiveBytes(n.state, d.Span, func() bool { return true }); v != nil &&
+				v.Counted && (err != nil || v.Live != uint64(live)) {
+				w.violated("node %d counts %d live bytes in range %d, which has %d, %v",
+					n.id, v.Live, d.Range, live, err)
 			}
 			if old, err := mvcc.OldBytes(n.state, d.Span); v != nil && v.OldCounted && (err != nil || v.Old < old) {
 				w.violated("node %d counts %d old bytes in range %d, which has %d, %v", n.id, v.Old, d.Range, old, err)
@@ -104,7 +107,8 @@ func (w *World) collectable(d *base.RangeDescriptor) (limit base.Timestamp) {
 	return limit
 }
 
-// stateSum returns a hash of all that a replica must have. That leaves out the versions that may be collected up to a limit.
+// stateSum returns a hash of all that a replica must have. That leaves out the versions that may be
+// collected up to a limit.
 func stateSum(n *node, d *base.RangeDescriptor, limit base.Timestamp) (uint64, error) {
 	h := fnv.New64a()
 	var covered []byte // the key whose newest version at or below the limit has been passed
@@ -163,7 +167,8 @@ func (w *World) checkAcked() {
 				ok = len(kvs) == 1 && kvs[0].ModRevision == a.stamp && bytes.Equal(kvs[0].Value, []byte(a.value))
 			}
 			if !ok {
-				w.violated("invariant 1: %s = %q was acknowledged at %v; node %d has %v", a.key, a.value, a.stamp, n.id, kvs)
+				w.violated("invariant 1: %s = %q was acknowledged at %v; node %d has %v",
+					a.key, a.value, a.stamp, n.id, kvs)
 				return
 			}
 		}
@@ -183,7 +188,8 @@ func (w *World) checkSnapshots() {
 				return
 			}
 			if now := fingerprint(s.at, kvs); *now != *s {
-				w.violated("invariant 11: at %v there were %d keys, %x; in the end replicas %d have %d, %x", s.at, s.n, s.sum, i, now.n, now.sum)
+				w.violated("invariant 11: at %v there were %d keys, %x; in the end replicas %d have %d, %x",
+					s.at, s.n, s.sum, i, now.n, now.sum)
 				return
 			}
 		}
@@ -205,8 +211,8 @@ func (w *World) allKeys(i int, at base.Timestamp) (kvs []mvcc.KeyValue, err erro
 	return kvs, nil
 }
 
-// checkEvents checks invariant 3 against true time, and invariant 4. It also checks that an event with an
-// acknowledged ack is not delivered to a session that was opened later (invariant 5). The
+// checkEvents checks invariant 3 against true time, and invariant 4. It also checks that an event
+// with an acknowledged ack is not delivered to a session that was opened later (invariant 5). The
 // oracle is never ahead of the honest clocks, because a majority of the voters always has one.
 func (w *World) checkEvents() {
 	rules := lincheck.EventRules{EndMS: 1 << 60, EarlyMS: honestOffset.Milliseconds() + slackMS}

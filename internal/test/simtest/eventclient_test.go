@@ -21,7 +21,8 @@ type eventBook struct {
 	acked map[eventFor]bool
 	got   map[eventFor]int // number of deliveries
 	dead  map[eventFor]int // 1 if a group gave the event up
-	// answered has the deliveries that groups have answered, or not in time. They may be settled although no client knows it.
+	// answered has the deliveries that groups have answered, or not in time. They may be settled
+	// although no client knows it.
 	answered map[eventFor]bool
 	nextID   int
 
@@ -54,7 +55,8 @@ func (b *eventBook) init(l *load) {
 	b.order = orderBook{w: l.w, lines: make(map[string][]*inLine)}
 }
 
-// lately returns an event that was published to a partition; nil if there is none among the last ones.
+// lately returns an event that was published to a partition; nil if there is none among the last
+// ones.
 func (b *eventBook) lately(p base.Partition) *knownEvent {
 	for i := len(b.known) - 1; i >= max(0, len(b.known)-30); i-- {
 		if b.known[i].partition == p {
@@ -96,7 +98,8 @@ func groupName(g base.GroupID) string { return fmt.Sprintf("g%d", g) }
 // topicPolicy lets events go soon after they fell due, if no group needs them any more.
 var topicPolicy = base.TopicPolicy{Version: 1, RetentionMS: 1500}
 
-// groupMaker sets the topic's policy in one range and creates the groups there, before any event is published.
+// groupMaker sets the topic's policy in one range and creates the groups there, before any event is
+// published.
 type groupMaker struct {
 	w      *World
 	r      base.RangeID
@@ -110,26 +113,31 @@ func (m *groupMaker) String() string { return fmt.Sprintf("the groups of range %
 
 func (m *groupMaker) begin() {
 	body := &command.SetPolicy{Span: m.w.owner(keys.Partition(m.w.partitionsOf(m.r)[0])).Span, Policy: topicPolicy}
-	m.w.propose(m.leader, body.Span.Start, command.Header{Kind: command.KindSetPolicy}, body, time.Second, func(_ *command.Result, err error) {
-		if err != nil {
-			m.w.after(m.w.backoff(), m.begin)
-			return
-		}
-		m.make()
-	})
+	m.w.propose(m.leader, body.Span.Start, command.Header{Kind: command.KindSetPolicy}, body, time.Second,
+		func(_ *command.Result, err error) {
+			if err != nil {
+				m.w.after(m.w.backoff(), m.begin)
+				return
+			}
+			m.make()
+		})
 }
 
 func (m *groupMaker) make() {
-	body := &timeline.CreateGroup{Group: groups[m.done], Start: timeline.Start{Rule: timeline.StartEarliest}, Policy: groupPolicy(groups[m.done]), Partitions: m.w.partitionsOf(m.r)}
-	m.w.propose(m.leader, keys.Partition(body.Partitions[0]), command.Header{Kind: command.KindCreateGroup}, body, time.Second, func(_ *command.Result, err error) {
-		if err == nil {
-			if m.done++; m.idle() {
-				m.then()
-				return
+	body := &timeline.CreateGroup{
+		Group: groups[m.done], Start: timeline.Start{Rule: timeline.StartEarliest}, Policy: groupPolicy(groups[m.done]),
+		Partitions: m.w.partitionsOf(m.r),
+	}
+	m.w.propose(m.leader, keys.Partition(body.Partitions[0]), command.Header{Kind: command.KindCreateGroup}, body,
+		time.Second, func(_ *command.Result, err error) {
+			if err == nil {
+				if m.done++; m.idle() {
+					m.then()
+					return
+				}
 			}
-		}
-		m.w.after(m.w.backoff(), m.make)
-	})
+			m.w.after(m.w.backoff(), m.make)
+		})
 }
 
 // publisher publishes events that are due now or up to a few seconds later.
@@ -171,26 +179,31 @@ func (p *publisher) next() {
 	}
 	p.busy = true
 	asked, begun := w.trueMS(), w.load.latest
-	h, batch := command.Header{Kind: command.KindPublish}, timeline.Batch{Partition: base.PartitionID{Topic: topic, Partition: part}, Events: events}
+	h, batch := command.Header{Kind: command.KindPublish}, timeline.Batch{
+		Partition: base.PartitionID{Topic: topic, Partition: part}, Events: events,
+	}
 	if w.chance(0.8) {
 		h.Request = w.newRequest(p.id)
 		batch.Parts = []timeline.Part{{Request: h.Request, Events: uint32(len(events))}}
 	}
-	w.propose(p.leader, keys.Partition(partition(part)), h, &timeline.Publish{Batches: []timeline.Batch{batch}}, 2*time.Second, func(res *command.Result, err error) {
-		p.busy = false
-		if err == nil {
-			w.stamped(begun, res.Timestamp)
-		}
-		w.starved(err)
-		for i := range events {
-			p.answered(part, &events[i], i, asked, res, err)
-		}
-		w.after(w.between(5*time.Millisecond, 100*time.Millisecond), p.next)
-	})
+	w.propose(p.leader, keys.Partition(partition(part)), h, &timeline.Publish{Batches: []timeline.Batch{batch}},
+		2*time.Second, func(res *command.Result, err error) {
+			p.busy = false
+			if err == nil {
+				w.stamped(begun, res.Timestamp)
+			}
+			w.starved(err)
+			for i := range events {
+				p.answered(part, &events[i], i, asked, res, err)
+			}
+			w.after(w.between(5*time.Millisecond, 100*time.Millisecond), p.next)
+		})
 }
 
 // answered records the result for one event. asked is true time before the publish.
-func (p *publisher) answered(part base.Partition, e *timeline.NewEvent, i int, asked int64, res *command.Result, err error) {
+func (p *publisher) answered(
+	part base.Partition, e *timeline.NewEvent, i int, asked int64, res *command.Result, err error,
+) {
 	w := p.w
 	// No honest oracle is further behind than this, so the event cannot be due earlier.
 	due := max(e.DueMS, asked-honestOffset.Milliseconds()-slackMS+e.DelayMS)
@@ -211,7 +224,8 @@ func (p *publisher) answered(part base.Partition, e *timeline.NewEvent, i int, a
 	if known := w.load.events.handles[e.MessageID]; known != (base.Position{}) {
 		w.count.Duplicates++
 		if pub.Outcome != timeline.OutcomeDuplicate || pub.Handle != known {
-			w.violated("invariant 13: the id of event %s is taken since %v, and was answered %+v", e.MessageID, known, pub)
+			w.violated("invariant 13: the id of event %s is taken since %v, and was answered %+v",
+				e.MessageID, known, pub)
 		}
 		return
 	}
@@ -342,7 +356,8 @@ func (m *member) reset() {
 	if gw.up && gw.life == m.life {
 		gw.deliver(func() {
 			gw.store.Sessions().Close(session)
-			gw.peers.Call(at, wire.MethodSessionClose, m.r, (&wire.SessionClose{Session: session, Taken: m.got}).Append(nil), time.Second, func([]byte, error) {})
+			gw.peers.Call(at, wire.MethodSessionClose, m.r,
+				(&wire.SessionClose{Session: session, Taken: m.got}).Append(nil), time.Second, func([]byte, error) {})
 		})
 	}
 	m.w.after(m.w.backoff(), m.open)
@@ -448,36 +463,39 @@ func (m *member) refuse(id string, d *wire.Delivery, kind timeline.FailureKind, 
 	if m.group == orderedGroup && kind == timeline.FailureGiveUp {
 		w.load.events.order.settles(d)
 	}
-	body := &timeline.Settle{Batches: []timeline.SettleBatch{{Partition: d.Partition, Group: m.group, Generation: d.Generation, Failures: []timeline.Failure{
-		{Position: pos, Kind: kind, Attempt: d.Attempt},
-	}}}}
-	w.propose(m.leader, keys.Partition(d.Partition), command.Timely(body), body, 2*time.Second, func(res *command.Result, err error) {
-		if err != nil {
-			w.after(w.backoff(), func() { m.refuse(id, d, kind, true) })
-			return
-		}
-		w.tracef("group %d refuses %s: %d", m.group, id, res.Outcomes[0])
-		switch o := res.Outcomes[0]; {
-		case o == timeline.Locked:
-			w.after(w.backoff(), func() { m.refuse(id, d, kind, again) })
-		case o == timeline.Dead && kind == timeline.FailureGiveUp:
-			w.load.events.dead[eventFor{id, m.group}] = 1
-			w.load.events.settled(id, m.group)
-			w.rec.Acked(lincheck.Ack{EventID: eventID(id), Group: groupName(m.group), At: w.rec.Now()})
-		case o == timeline.Already && kind == timeline.FailureGiveUp:
-			// It is dead and the answer got lost, or it was cancelled. If only a deadline was quicker, it comes again.
-			w.load.events.settled(id, m.group)
-		case o == timeline.Retrying && kind == timeline.FailureNack, o == timeline.Already:
-		case o == timeline.Expired && m.group != groups[0]:
-			m.expired(id, again)
-		default:
-			w.violated("a refusal of %s by group %d, which was delivered, was answered %d", id, m.group, o)
-		}
-	})
+	body := &timeline.Settle{Batches: []timeline.SettleBatch{{Partition: d.Partition, Group: m.group,
+		Generation: d.Generation, Failures: []timeline.Failure{
+			{Position: pos, Kind: kind, Attempt: d.Attempt},
+		}}}}
+	w.propose(m.leader, keys.Partition(d.Partition), command.Timely(body), body, 2*time.Second,
+		func(res *command.Result, err error) {
+			if err != nil {
+				w.after(w.backoff(), func() { m.refuse(id, d, kind, true) })
+				return
+			}
+			w.tracef("group %d refuses %s: %d", m.group, id, res.Outcomes[0])
+			switch o := res.Outcomes[0]; {
+			case o == timeline.Locked:
+				w.after(w.backoff(), func() { m.refuse(id, d, kind, again) })
+			case o == timeline.Dead && kind == timeline.FailureGiveUp:
+				w.load.events.dead[eventFor{id, m.group}] = 1
+				w.load.events.settled(id, m.group)
+				w.rec.Acked(lincheck.Ack{EventID: eventID(id), Group: groupName(m.group), At: w.rec.Now()})
+			case o == timeline.Already && kind == timeline.FailureGiveUp:
+				// It is dead and the answer got lost, or it was cancelled. If only a deadline was
+				// quicker, it comes again.
+				w.load.events.settled(id, m.group)
+			case o == timeline.Retrying && kind == timeline.FailureNack, o == timeline.Already:
+			case o == timeline.Expired && m.group != groups[0]:
+				m.expired(id, again)
+			default:
+				w.violated("a refusal of %s by group %d, which was delivered, was answered %d", id, m.group, o)
+			}
+		})
 }
 
-// expired takes the answer that a delivery counts no more: the ordered group has another generation, or a later delivery. Then
-// the event comes again, unless an earlier try settled it.
+// expired takes the answer that a delivery counts no more: the ordered group has another
+// generation, or a later delivery. Then the event comes again, unless an earlier try settled it.
 func (m *member) expired(id string, again bool) {
 	m.w.count.Expired++
 	if again {
@@ -495,32 +513,35 @@ func (m *member) ack(id string, d *wire.Delivery, again bool) {
 		w.load.events.order.settles(d)
 	}
 	body := &timeline.Settle{Batches: []timeline.SettleBatch{{
-		Partition: d.Partition, Group: m.group, Generation: d.Generation, Acks: []base.Position{d.Event.Position}, Attempts: []uint32{d.Attempt},
+		Partition: d.Partition, Group: m.group, Generation: d.Generation, Acks: []base.Position{d.Event.Position},
+		Attempts: []uint32{d.Attempt},
 	}}}
-	w.propose(m.leader, keys.Partition(d.Partition), command.Header{Kind: command.KindSettle}, body, 2*time.Second, func(res *command.Result, err error) {
-		if err != nil { // an earlier attempt may have settled it, and another one does no harm
-			w.after(w.backoff(), func() { m.ack(id, d, true) })
-			return
-		}
-		switch res.Outcomes[0] {
-		case timeline.Locked:
-			w.after(w.backoff(), func() { m.ack(id, d, again) })
-		case timeline.Done, timeline.Already:
-			w.count.Acked++
-			w.load.events.settled(id, m.group)
-			if m.group == restless {
-				delete(w.load.restless.again, id)
+	w.propose(m.leader, keys.Partition(d.Partition), command.Header{Kind: command.KindSettle}, body, 2*time.Second,
+		func(res *command.Result, err error) {
+			if err != nil { // an earlier attempt may have settled it, and another one does no harm
+				w.after(w.backoff(), func() { m.ack(id, d, true) })
+				return
 			}
-			if !d.Replayed {
-				w.rec.Acked(lincheck.Ack{EventID: eventID(id), Group: memberOf(m.group, d), At: w.rec.Now()})
+			switch res.Outcomes[0] {
+			case timeline.Locked:
+				w.after(w.backoff(), func() { m.ack(id, d, again) })
+			case timeline.Done, timeline.Already:
+				w.count.Acked++
+				w.load.events.settled(id, m.group)
+				if m.group == restless {
+					delete(w.load.restless.again, id)
+				}
+				if !d.Replayed {
+					w.rec.Acked(lincheck.Ack{EventID: eventID(id), Group: memberOf(m.group, d), At: w.rec.Now()})
+				}
+			case timeline.Expired:
+				if m.group == groups[0] {
+					w.violated("an ack of %s for group %d is expired, and nobody reset the group", id, m.group)
+				}
+				m.expired(id, again)
+			default:
+				w.violated("an ack of %s for group %d, which was delivered, was answered %d",
+					id, m.group, res.Outcomes[0])
 			}
-		case timeline.Expired:
-			if m.group == groups[0] {
-				w.violated("an ack of %s for group %d is expired, and nobody reset the group", id, m.group)
-			}
-			m.expired(id, again)
-		default:
-			w.violated("an ack of %s for group %d, which was delivered, was answered %d", id, m.group, res.Outcomes[0])
-		}
-	})
+		})
 }

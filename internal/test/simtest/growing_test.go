@@ -13,11 +13,11 @@ import (
 	"github.com/almanacdb/almanac/internal/test/tier"
 )
 
-// In a growing cluster, ranges split often, their replicas move all the time, and nodes are replaced: a
-// new node joins, and another one leaves for ever, drained or dead.
+// In a growing cluster, ranges split often, their replicas move all the time, and nodes are
+// replaced: a new node joins, and another one leaves for ever, drained or dead.
 
-// moveLater moves a replica now and then. Placement has former ones destroyed, and replaces those on
-// nodes that stay away.
+// moveLater moves a replica now and then. Placement has former ones destroyed, and replaces those
+// on nodes that stay away.
 func (m *nemesis) moveLater() {
 	m.later(50*time.Millisecond, time.Second, func() {
 		m.move()
@@ -31,10 +31,13 @@ func (m *nemesis) move() {
 	w := m.w
 	d := w.ranges[w.rng.IntN(len(w.ranges))]
 	change := replication.Change{Epoch: d.ConfigEpoch, Members: slices.Clone(d.Replicas)}
-	if d.Protocol == base.ProtocolChain || slices.ContainsFunc(d.Replicas, func(r base.ReplicaDescriptor) bool { return r.Role.Joint() || w.gone(r) }) {
+	if d.Protocol == base.ProtocolChain ||
+		slices.ContainsFunc(d.Replicas, func(r base.ReplicaDescriptor) bool { return r.Role.Joint() || w.gone(r) }) {
 		return
 	}
-	if i := slices.IndexFunc(d.Replicas, func(r base.ReplicaDescriptor) bool { return r.Role == base.RoleLearner }); i >= 0 {
+	if i := slices.IndexFunc(d.Replicas, func(r base.ReplicaDescriptor) bool {
+		return r.Role == base.RoleLearner
+	}); i >= 0 {
 		if !w.caughtUp(&d, d.Replicas[i]) {
 			return
 		}
@@ -46,7 +49,8 @@ func (m *nemesis) move() {
 		if _, member := d.ReplicaOn(n.id); member || n == w.leaver {
 			return
 		}
-		change.Members = append(change.Members, base.ReplicaDescriptor{Node: n.id, Instance: n.instance, Replica: d.NextReplica, Role: base.RoleLearner})
+		change.Members = append(change.Members,
+			base.ReplicaDescriptor{Node: n.id, Instance: n.instance, Replica: d.NextReplica, Role: base.RoleLearner})
 	}
 	w.tracef("nemesis: range %d is to have members %v", d.Range, change.Members)
 	to := d.Replicas[w.rng.IntN(len(d.Replicas))].Node
@@ -63,8 +67,8 @@ func (w *World) caughtUp(d *base.RangeDescriptor, learner base.ReplicaDescriptor
 	return is != nil && is.Replica == learner.Replica && is.Term == of.Term && is.Last+100 >= of.Last
 }
 
-// alterLater changes the policy of the keyspace now and then, and its ranges follow. Placement refuses a policy for which
-// it has too few nodes.
+// alterLater changes the policy of the keyspace now and then, and its ranges follow. Placement
+// refuses a policy for which it has too few nodes.
 func (m *nemesis) alterLater() {
 	m.later(time.Second, 4*time.Second, func() {
 		w := m.w
@@ -74,11 +78,12 @@ func (m *nemesis) alterLater() {
 		}
 		if to := w.orderer(base.SystemRange); to != nil {
 			w.tracef("nemesis: the keyspace is to have %d replicas in %q, and leaders in %q", replicas, in, leadersIn)
-			w.ask(w.anyNode(), to.id, wire.MethodPlacement, base.SystemRange, altered(replicas, in, leadersIn).Append(nil), func(_ []byte, err error) {
-				if err == nil && in != "" {
-					w.count.Confined++
-				}
-			})
+			w.ask(w.anyNode(), to.id, wire.MethodPlacement, base.SystemRange,
+				altered(replicas, in, leadersIn).Append(nil), func(_ []byte, err error) {
+					if err == nil && in != "" {
+						w.count.Confined++
+					}
+				})
 		}
 		m.alterLater()
 	})
@@ -86,7 +91,11 @@ func (m *nemesis) alterLater() {
 
 // altered asks for another policy of the default keyspace.
 func altered(replicas int, in, leadersIn string) *wire.PlacementRequest {
-	return &wire.PlacementRequest{AlterKeyspace: &wire.AlterKeyspace{Name: "default", Replicas: &replicas, DomainChange: wire.DomainChange{In: &in, LeadersIn: &leadersIn}}}
+	return &wire.PlacementRequest{
+		AlterKeyspace: &wire.AlterKeyspace{
+			Name: "default", Replicas: &replicas, DomainChange: wire.DomainChange{In: &in, LeadersIn: &leadersIn},
+		},
+	}
 }
 
 // alter keeps the replicas of the keyspace in a region, or anywhere.
@@ -97,7 +106,8 @@ func (w *World) alter(in string) {
 	w.await(func() bool { return done }, func() string { return "placement does not take a policy" })
 }
 
-// confine has all replicas of the keyspace move to the east, if there are enough nodes, and checks that they do.
+// confine has all replicas of the keyspace move to the east, if there are enough nodes, and checks
+// that they do.
 func (w *World) confine() {
 	n := 0
 	for _, node := range w.nodes {
@@ -111,7 +121,8 @@ func (w *World) confine() {
 	w.alter(east)
 	w.await(func() bool {
 		return !slices.ContainsFunc(w.ranges, func(d base.RangeDescriptor) bool {
-			return d.Keyspace == base.DefaultKeyspace && slices.ContainsFunc(d.Replicas, func(r base.ReplicaDescriptor) bool { return !w.node(r.Node).locality().In(east) })
+			return d.Keyspace == base.DefaultKeyspace && slices.ContainsFunc(d.Replicas,
+				func(r base.ReplicaDescriptor) bool { return !w.node(r.Node).locality().In(east) })
 		})
 	}, func() string { return fmt.Sprintf("replicas are outside of the east: %+v", w.ranges) })
 }
@@ -131,8 +142,8 @@ func (n *node) locality() base.Locality {
 	return base.Locality("region=" + region + ",zone=" + string("abc"[n.id%3]))
 }
 
-// downAfter returns how long a node may be away before placement replaces its replicas. Where replicas
-// do not move, that is longer than a run.
+// downAfter returns how long a node may be away before placement replaces its replicas. Where
+// replicas do not move, that is longer than a run.
 func (w *World) downAfter() time.Duration {
 	if w.cfg.Grow {
 		return 1500 * time.Millisecond
@@ -180,7 +191,8 @@ func (w *World) leave() {
 	w.leaver = n
 	if drained {
 		w.tracef("nemesis: %v is drained", n)
-		w.order(&wire.PlacementRequest{NodeOrder: &wire.NodeOrder{Node: n.id, Do: wire.DrainNode}}, func(*wire.PlacementReply, error) { w.remove(n) })
+		w.order(&wire.PlacementRequest{NodeOrder: &wire.NodeOrder{Node: n.id, Do: wire.DrainNode}},
+			func(*wire.PlacementReply, error) { w.remove(n) })
 		return
 	}
 	w.tracef("nemesis: %v dies for good", n)
@@ -189,19 +201,20 @@ func (w *World) leave() {
 	w.after(w.between(0, 4*time.Second), func() { w.remove(n) })
 }
 
-// remove takes a node out of the cluster, as soon as placement allows it. From then on it counts as lost: if it is down,
-// it may leave before others have taken over its replicas.
+// remove takes a node out of the cluster, as soon as placement allows it. From then on it counts as
+// lost: if it is down, it may leave before others have taken over its replicas.
 func (w *World) remove(n *node) {
 	if !n.left && !w.spares(n) {
 		w.after(100*time.Millisecond, func() { w.remove(n) })
 		return
 	}
 	n.leaves = true
-	w.order(&wire.PlacementRequest{NodeOrder: &wire.NodeOrder{Node: n.id, Do: wire.RemoveNode}}, func(*wire.PlacementReply, error) {
-		w.tracef("%v is no member any more", n)
-		w.count.Removed++
-		n.left, w.replacing = true, false
-	})
+	w.order(&wire.PlacementRequest{NodeOrder: &wire.NodeOrder{Node: n.id, Do: wire.RemoveNode}},
+		func(*wire.PlacementReply, error) {
+			w.tracef("%v is no member any more", n)
+			w.count.Removed++
+			n.left, w.replacing = true, false
+		})
 }
 
 // held describes the replicas that a node has, and the ranges that they belong to.
@@ -230,21 +243,23 @@ func (w *World) order(ask *wire.PlacementRequest, done func(*wire.PlacementReply
 	leader := make(leaders)
 	var try func()
 	try = func() {
-		w.ask(w.anyNode(), leader.pick(w, base.SystemRange), wire.MethodPlacement, base.SystemRange, ask.Append(nil), func(b []byte, err error) {
-			reply := &wire.PlacementReply{}
-			if err == nil {
-				err = reply.Decode(b)
-			}
-			if fault.KindOf(err) == fault.Corrupt {
-				w.violated("placement answers %+v: %v", ask, err)
-			} else if deletes := ask.DeleteKeyspace != nil || ask.DeleteTopic != nil; err != nil && !(deletes && fault.KindOf(err) == fault.NotFound) {
-				leader.learn(base.SystemRange, err)
-				w.tracef("placement does not do it yet: %v", err)
-				w.after(w.between(50*time.Millisecond, 500*time.Millisecond), try)
-				return
-			}
-			done(reply, nil)
-		})
+		w.ask(w.anyNode(), leader.pick(w, base.SystemRange), wire.MethodPlacement, base.SystemRange, ask.Append(nil),
+			func(b []byte, err error) {
+				reply := &wire.PlacementReply{}
+				if err == nil {
+					err = reply.Decode(b)
+				}
+				if fault.KindOf(err) == fault.Corrupt {
+					w.violated("placement answers %+v: %v", ask, err)
+				} else if deletes := ask.DeleteKeyspace != nil ||
+					ask.DeleteTopic != nil; err != nil && !(deletes && fault.KindOf(err) == fault.NotFound) {
+					leader.learn(base.SystemRange, err)
+					w.tracef("placement does not do it yet: %v", err)
+					w.after(w.between(50*time.Millisecond, 500*time.Millisecond), try)
+					return
+				}
+				done(reply, nil)
+			})
 	}
 	try()
 }

@@ -15,8 +15,9 @@ import (
 	"github.com/almanacdb/almanac/internal/test/lincheck"
 )
 
-// Some events have a guard (E9), which looks at lists that other clients write and delete all the time. The nodes decide about them as real ones
-// do. guardBook looks at each replica for what was decided, and reads the lists as they were at that revision.
+// Some events have a guard (E9), which looks at lists that other clients write and delete all the
+// time. The nodes decide about them as real ones do. guardBook looks at each replica for what was
+// decided, and reads the lists as they were at that revision.
 type guardBook struct {
 	w       *World
 	all     map[string]*guarded
@@ -54,7 +55,8 @@ func (b *guardBook) guard(e *timeline.NewEvent, p base.Partition) {
 		only.Compares, g.lists, g.exist = append(only.Compares, c), append(g.lists, i), append(g.exist, exists)
 	}
 	if shop := w.load.shop; shop != nil && shop.open && shop.keyspace != 0 && w.chance(0.3) {
-		only.Keyspace, only.Compares, g.shop, g.lists, g.exist = shop.keyspace, only.Compares[:1], shop.keyspace, nil, g.exist[:1]
+		only.Keyspace, only.Compares, g.shop, g.lists, g.exist = shop.keyspace, only.Compares[:1], shop.keyspace, nil,
+			g.exist[:1]
 		only.Compares[0].Span = base.PointSpan(keys.User(shop.keyspace, []byte("order")))
 	}
 	e.OnlyIf = only.Append(nil)
@@ -82,7 +84,8 @@ func (b *guardBook) look(n *node, clockMS int64, p base.PartitionID) {
 		if g.decided != 0 { // if anybody decides again, he does so soon
 			return w.mono().Sub(g.seen) > 5*time.Second
 		}
-		never := !w.load.events.owed[eventFor{g.id, groups[0]}] // it was not published, as far as anybody knows, or is cancelled
+		// it was not published, as far as anybody knows, or is cancelled
+		never := !w.load.events.owed[eventFor{g.id, groups[0]}]
 		return !ok && never && w.mono().Sub(g.asked) > 20*time.Second
 	})
 }
@@ -112,11 +115,13 @@ func (b *guardBook) decides(g *guarded, e *timeline.Event) {
 		} else if gone, ok := w.load.shop.gone[g.shop]; ok && g.decided > gone {
 			w.count.GuardsOfGone++
 			if g.exist[0] != skipped {
-				w.violated("E9: the guard of %s was decided at %v, skipped %v, and its keyspace was gone at %v", g.id, g.decided, skipped, gone)
+				w.violated("E9: the guard of %s was decided at %v, skipped %v, and its keyspace was gone at %v",
+					g.id, g.decided, skipped, gone)
 			}
 		}
 	case g.decided != e.Decided || g.skipped != skipped:
-		w.violated("E9: the guard of %s was decided at %v, skipped %v, and also at %v, skipped %v", g.id, g.decided, g.skipped, e.Decided, skipped)
+		w.violated("E9: the guard of %s was decided at %v, skipped %v, and also at %v, skipped %v",
+			g.id, g.decided, g.skipped, e.Decided, skipped)
 	}
 }
 
@@ -141,7 +146,8 @@ func (b *guardBook) judge(g *guarded) {
 			holds = holds && g.exist[i] == (len(found[i].KVs) > 0)
 		}
 		if err == nil && holds == g.skipped {
-			w.violated("E9: the guard of %s was decided at %v, skipped %v, and then the lists %v that should exist as %v were %+v",
+			w.violated("E9: the guard of %s was decided at %v, skipped %v, and then the lists %v that should exist "+
+				"as %v were %+v",
 				g.id, g.decided, g.skipped, g.lists, g.exist, found)
 		}
 	})
@@ -161,8 +167,8 @@ func (b *guardBook) delivered(d *wire.Delivery) {
 // skipped says whether an event was skipped, as somebody has seen.
 func (b *guardBook) skipped(id string) bool { return b.all[id] != nil && b.all[id].skipped }
 
-// amidDecision has the next node that has evaluated a guard die before it commits what follows. Or the range gets another orderer, which decides too,
-// and the first one commits a moment later.
+// amidDecision has the next node that has evaluated a guard die before it commits what follows. Or
+// the range gets another orderer, which decides too, and the first one commits a moment later.
 func (m *nemesis) amidDecision(*node) { m.w.undecided = true }
 
 // amid is called between the evaluation of guards and the commit of what follows.
@@ -179,7 +185,8 @@ func (s *waiting) amid(items []timeline.Item) {
 			s.armed, s.armedAt, s.survive = 1, "decide", w.partly
 		} else {
 			to := w.other(&d, s.node)
-			w.tracef("nemesis: node %d decides late about guards of range %d, which goes to node %d", s.id, d.Range, to.Node)
+			w.tracef("nemesis: node %d decides late about guards of range %d, which goes to node %d",
+				s.id, d.Range, to.Node)
 			s.store.TransferLeadership(d.Range, to.Replica)
 			s.Pause(context.Background(), w.between(100*time.Millisecond, 3*time.Second))
 		}

@@ -101,7 +101,8 @@ func (c *keyClient) put(key string) {
 	op := mvcc.Op{Kind: mvcc.OpPut, Span: base.PointSpan(logical(key)), Value: []byte(in.Value)}
 	c.write(in, &mvcc.Txn{Then: []mvcc.Op{op}}, func(res *command.Result) lincheck.Output {
 		c.note(key, in.Value)
-		c.w.load.acked = append(c.w.load.acked, ackedWrite{key: key, value: in.Value, stamp: res.Timestamp, at: c.w.mono()})
+		c.w.load.acked = append(c.w.load.acked,
+			ackedWrite{key: key, value: in.Value, stamp: res.Timestamp, at: c.w.mono()})
 		return lincheck.Output{}
 	})
 }
@@ -110,7 +111,8 @@ func (c *keyClient) del(key string) {
 	in := lincheck.Input{Op: lincheck.Delete, Key: key}
 	op := mvcc.Op{Kind: mvcc.OpDelete, Span: base.PointSpan(logical(key))}
 	c.write(in, &mvcc.Txn{Then: []mvcc.Op{op}}, func(res *command.Result) lincheck.Output {
-		c.w.load.acked = append(c.w.load.acked, ackedWrite{key: key, deleted: true, stamp: res.Timestamp, at: c.w.mono()})
+		c.w.load.acked = append(c.w.load.acked,
+			ackedWrite{key: key, deleted: true, stamp: res.Timestamp, at: c.w.mono()})
 		return lincheck.Output{Present: res.Txn.Ops[0].Deleted > 0}
 	})
 }
@@ -126,47 +128,57 @@ func (c *keyClient) swap(key string) {
 		cmp.Target = mvcc.TargetVersion
 	}
 	op := mvcc.Op{Kind: mvcc.OpPut, Span: span, Value: []byte(in.Value)}
-	c.write(in, &mvcc.Txn{Compares: []mvcc.Compare{cmp}, Then: []mvcc.Op{op}}, func(res *command.Result) lincheck.Output {
-		if res.Txn.Succeeded {
-			c.note(key, in.Value)
-			c.w.load.acked = append(c.w.load.acked, ackedWrite{key: key, value: in.Value, stamp: res.Timestamp, at: c.w.mono()})
-		}
-		return lincheck.Output{Swapped: res.Txn.Succeeded}
-	})
+	c.write(in, &mvcc.Txn{Compares: []mvcc.Compare{cmp}, Then: []mvcc.Op{op}},
+		func(res *command.Result) lincheck.Output {
+			if res.Txn.Succeeded {
+				c.note(key, in.Value)
+				c.w.load.acked = append(c.w.load.acked,
+					ackedWrite{key: key, value: in.Value, stamp: res.Timestamp, at: c.w.mono()})
+			}
+			return lincheck.Output{Swapped: res.Txn.Succeeded}
+		})
 }
 
-// update reads a key at a snapshot, and writes it if nobody has done so since. For the checker, that is a swap which succeeds.
+// update reads a key at a snapshot, and writes it if nobody has done so since. For the checker,
+// that is a swap which succeeds.
 func (c *keyClient) update(key string) {
 	w, span := c.w, base.PointSpan(logical(key))
-	w.read(c.leader, wire.ReadRequest{Reads: []wire.Read{{Span: span}}}, 2*time.Second, func(reply *wire.ReadReply, err error) {
-		if err != nil {
-			c.later()
-			return
-		}
-		in := lincheck.Input{Op: lincheck.CompareSwap, Key: key, Value: c.value(), Absent: true}
-		if kvs := reply.Results[0].KVs; len(kvs) > 0 {
-			in.Absent, in.Expect = false, string(kvs[0].Value)
-		}
-		u := &mvcc.Update{Snapshot: reply.At, Reads: []base.Span{span}, Writes: []mvcc.Write{{Key: span.Start, Value: []byte(in.Value)}}}
-		w.after(w.between(0, 20*time.Millisecond), func() { // while the client decides
-			end, begun := w.operation(c.id, in), w.load.latest
-			h := command.Header{Kind: command.KindUpdate, RequestAttempt: base.RequestAttempt{Request: w.newRequest(c.id)}}
-			w.propose(c.leader, span.Start, h, u, 2*time.Second, func(res *command.Result, err error) {
-				switch {
-				case err == nil:
-					w.stamped(begun, res.Timestamp)
-					c.note(key, in.Value)
-					w.load.acked = append(w.load.acked, ackedWrite{key: key, value: in.Value, stamp: res.Timestamp, at: w.mono()})
-					end(lincheck.Output{Swapped: true, Revision: uint64(res.Timestamp)})
-				case fault.KindOf(err) == fault.UnknownOutcome:
-					end(lincheck.Output{Unknown: true})
-				default:
-					end(lincheck.Output{Refused: true})
-				}
+	w.read(c.leader, wire.ReadRequest{Reads: []wire.Read{{Span: span}}}, 2*time.Second,
+		func(reply *wire.ReadReply, err error) {
+			if err != nil {
 				c.later()
+				return
+			}
+			in := lincheck.Input{Op: lincheck.CompareSwap, Key: key, Value: c.value(), Absent: true}
+			if kvs := reply.Results[0].KVs; len(kvs) > 0 {
+				in.Absent, in.Expect = false, string(kvs[0].Value)
+			}
+			u := &mvcc.Update{
+				Snapshot: reply.At, Reads: []base.Span{span},
+				Writes: []mvcc.Write{{Key: span.Start, Value: []byte(in.Value)}},
+			}
+			w.after(w.between(0, 20*time.Millisecond), func() { // while the client decides
+				end, begun := w.operation(c.id, in), w.load.latest
+				h := command.Header{
+					Kind: command.KindUpdate, RequestAttempt: base.RequestAttempt{Request: w.newRequest(c.id)},
+				}
+				w.propose(c.leader, span.Start, h, u, 2*time.Second, func(res *command.Result, err error) {
+					switch {
+					case err == nil:
+						w.stamped(begun, res.Timestamp)
+						c.note(key, in.Value)
+						w.load.acked = append(w.load.acked,
+							ackedWrite{key: key, value: in.Value, stamp: res.Timestamp, at: w.mono()})
+						end(lincheck.Output{Swapped: true, Revision: uint64(res.Timestamp)})
+					case fault.KindOf(err) == fault.UnknownOutcome:
+						end(lincheck.Output{Unknown: true})
+					default:
+						end(lincheck.Output{Refused: true})
+					}
+					c.later()
+				})
 			})
 		})
-	})
 }
 
 // write proposes a transaction until its outcome is known or its time is over.
@@ -198,20 +210,24 @@ func (c *keyClient) write(in lincheck.Input, txn *mvcc.Txn, answer func(*command
 	c.w.propose(c.leader, logical(in.Key), h, txn, 2*time.Second, done)
 }
 
-// newRequest names a write that a client tries for the first time now. The client knows no later time
-// than that of the last answer, like one that was told the oracle's time long ago.
+// newRequest names a write that a client tries for the first time now. The client knows no later
+// time than that of the last answer, like one that was told the oracle's time long ago.
 func (w *World) newRequest(client int) (id base.RequestID) {
 	if w.load.latest != 0 {
 		w.load.requests++
-		id = base.RequestID{Client: uint64(client) + 1, Number: base.RequestNumberAt(w.load.latest.Millis()) + w.load.requests}
+		id = base.RequestID{
+			Client: uint64(client) + 1, Number: base.RequestNumberAt(w.load.latest.Millis()) + w.load.requests,
+		}
 	}
 	return id
 }
 
 // propose proposes a command to the range that owns a key, and repeats that while nothing was done.
-// If the command has a request id, propose also repeats it while its outcome is unknown. The error is
-// UnknownOutcome, or it means that nothing was done.
-func (w *World) propose(l leaders, key []byte, h command.Header, body any, limit time.Duration, done func(*command.Result, error)) {
+// If the command has a request id, propose also repeats it while its outcome is unknown. The error
+// is UnknownOutcome, or it means that nothing was done.
+func (w *World) propose(
+	l leaders, key []byte, h command.Header, body any, limit time.Duration, done func(*command.Result, error),
+) {
 	deadline := w.mono().Add(limit)
 	done = w.witness(body, done)
 	var try func()
@@ -252,7 +268,8 @@ func (w *World) propose(l leaders, key []byte, h command.Header, body any, limit
 				l.learn(r, err)
 				pause := w.backoff()
 				if unknown && w.forgets {
-					pause = w.between(0, command.RequestWindow) // until the first try is nearly old enough to be collected
+					// until the first try is nearly old enough to be collected
+					pause = w.between(0, command.RequestWindow)
 				}
 				w.after(pause, try)
 			case h.IsRetry:
@@ -320,7 +337,8 @@ func (w *World) read(l leaders, req wire.ReadRequest, limit time.Duration, done 
 		case fault.KindOf(err) == fault.Compacted && req.At != 0 && req.At < w.load.asked:
 			w.count.Compacted++
 			done(nil, err)
-		case !nothingDone(err) && fault.KindOf(err) != fault.UnknownOutcome && (fault.KindOf(err) != fault.Compacted || req.At != 0):
+		case !nothingDone(err) && fault.KindOf(err) != fault.UnknownOutcome &&
+			(fault.KindOf(err) != fault.Compacted || req.At != 0):
 			w.violated("a read was answered: %v", err)
 		case w.mono() > deadline:
 			done(nil, err)
@@ -362,7 +380,9 @@ func (w *World) readFollower(l leaders, r base.RangeID, req wire.ReadRequest, do
 		}
 		const limit = time.Second
 		inside(w, gw, 2*limit, func(answer func(clock.Mono, error)) {
-			gw.store.Submit(r, &replica.Wait{Mark: m.Mark, Until: gw.clock.Mono().Add(limit), Done: func(err error) { answer(0, err) }})
+			gw.store.Submit(r, &replica.Wait{Mark: m.Mark, Until: gw.clock.Mono().Add(limit), Done: func(err error) {
+				answer(0, err)
+			}})
 		}, func(_ clock.Mono, err error) {
 			if err != nil {
 				done(nil, err)

@@ -17,8 +17,8 @@ type laxClient struct {
 func (c *laxClient) idle() bool     { return c.finished }
 func (c *laxClient) String() string { return "the client whose reads may be old" }
 
-// startLax starts a client whose reads may be old. Planted bugs that have nothing to do with it are found without it, by the seeds
-// that always found them.
+// startLax starts a client whose reads may be old. Planted bugs that have nothing to do with it are
+// found without it, by the seeds that always found them.
 func (l *load) startLax(w *World) {
 	if w.cfg.Plant == nil || w.cfg.Plant.lax {
 		c := &laxClient{w: w}
@@ -49,8 +49,11 @@ func (c *laxClient) next() {
 	})
 }
 
-// judgeLax compares what a read lacks with what it allowed. The writes are those that were acknowledged when it began.
-func (w *World) judgeLax(key string, ask *wire.ReadRequest, reply *wire.ReadReply, began clock.Mono, acked []ackedWrite) {
+// judgeLax compares what a read lacks with what it allowed. The writes are those that were
+// acknowledged when it began.
+func (w *World) judgeLax(
+	key string, ask *wire.ReadRequest, reply *wire.ReadReply, began clock.Mono, acked []ackedWrite,
+) {
 	missing := uint32(0)
 	for i := range acked {
 		a := &acked[i]
@@ -60,7 +63,8 @@ func (w *World) judgeLax(key string, ask *wire.ReadRequest, reply *wire.ReadRepl
 		missing++
 		// Clocks drift by less than a thousandth.
 		if age := began.Sub(a.at); ask.Age > 0 && age > ask.Age+ask.Age/1000 {
-			w.violated("K7: a read that may be %v old lacks a write of %s that was acknowledged %v before", ask.Age, key, age)
+			w.violated("K7: a read that may be %v old lacks a write of %s that was acknowledged %v before",
+				ask.Age, key, age)
 		}
 	}
 	if ask.Age == 0 && missing > ask.Behind {

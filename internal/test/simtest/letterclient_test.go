@@ -10,8 +10,9 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// letterClient cancels events that a group has given up, and has the group get them again some seconds later. Retention may delete the event
-// before the cancel, or between the two. The group must not get it.
+// letterClient cancels events that a group has given up, and has the group get them again some
+// seconds later. Retention may delete the event before the cancel, or between the two. The group
+// must not get it.
 type letterClient struct {
 	w      *World
 	leader leaders
@@ -28,7 +29,8 @@ func (b *letterBook) init() {
 	b.cancelled, b.strayed = make(map[eventFor]bool), make(map[string]bool)
 }
 
-// startLetters starts the client. Planted bugs that have nothing to do with it are found without it, by the seeds that always found them.
+// startLetters starts the client. Planted bugs that have nothing to do with it are found without
+// it, by the seeds that always found them.
 func (l *load) startLetters(w *World) {
 	if w.cfg.Plant == nil || w.cfg.Plant.letters {
 		c := &letterClient{w: w, leader: make(leaders)}
@@ -71,15 +73,16 @@ func (c *letterClient) cancel(k eventFor, e knownEvent) {
 	w.load.events.order.changes(e)
 	w.load.restless.changes(e.id)
 	body := &timeline.Cancel{Partition: id, Events: []timeline.Ref{ref}}
-	w.propose(c.leader, keys.Partition(id), command.Header{Kind: command.KindCancel}, body, 2*time.Second, func(res *command.Result, err error) {
-		w.cancelled(e, ref, res, err)
-		if err != nil {
-			w.after(w.backoff(), func() { c.cancel(k, e) })
-			return
-		}
-		w.load.letters.cancelled[k] = true
-		w.after(w.between(0, 5*time.Second), func() { c.find(k, id) })
-	})
+	w.propose(c.leader, keys.Partition(id), command.Header{Kind: command.KindCancel}, body, 2*time.Second,
+		func(res *command.Result, err error) {
+			w.cancelled(e, ref, res, err)
+			if err != nil {
+				w.after(w.backoff(), func() { c.cancel(k, e) })
+				return
+			}
+			w.load.letters.cancelled[k] = true
+			w.after(w.between(0, 5*time.Second), func() { c.find(k, id) })
+		})
 }
 
 func (c *letterClient) find(k eventFor, id base.PartitionID) {
@@ -93,20 +96,23 @@ func (c *letterClient) find(k eventFor, id base.PartitionID) {
 func (c *letterClient) redrive(k eventFor, id base.PartitionID, number uint64) {
 	w := c.w
 	body := &timeline.DeadLetterOp{Partition: id, Group: k.group, Numbers: []uint64{number}, Redrive: true}
-	w.propose(c.leader, keys.Partition(id), command.Header{Kind: command.KindDeadLetters}, body, 2*time.Second, func(res *command.Result, err error) {
-		if err != nil || res.Outcomes[0] == timeline.Full {
-			w.after(w.backoff(), func() { c.redrive(k, id, number) })
-			return
-		}
-		w.count.Withdrawn++
-		w.tracef("the dead letter of %s for group %d, which was cancelled, is tried again: %s", k.id, k.group, outcomes[res.Outcomes[0]])
-		delete(w.load.events.dead, k)
-		c.busy = false
-		w.after(w.between(50*time.Millisecond, time.Second), c.next)
-	})
+	w.propose(c.leader, keys.Partition(id), command.Header{Kind: command.KindDeadLetters}, body, 2*time.Second,
+		func(res *command.Result, err error) {
+			if err != nil || res.Outcomes[0] == timeline.Full {
+				w.after(w.backoff(), func() { c.redrive(k, id, number) })
+				return
+			}
+			w.count.Withdrawn++
+			w.tracef("the dead letter of %s for group %d, which was cancelled, is tried again: %s",
+				k.id, k.group, outcomes[res.Outcomes[0]])
+			delete(w.load.events.dead, k)
+			c.busy = false
+			w.after(w.between(50*time.Millisecond, time.Second), c.next)
+		})
 }
 
-// letterOf returns the number of a dead letter that some replica knows. Numbers are never used again, so an old replica will do.
+// letterOf returns the number of a dead letter that some replica knows. Numbers are never used
+// again, so an old replica will do.
 func (w *World) letterOf(k eventFor, id base.PartitionID) (number uint64, ok bool) {
 	for _, rep := range w.owner(keys.Partition(id)).Replicas {
 		n := w.node(rep.Node)
@@ -126,7 +132,8 @@ func (w *World) letterOf(k eventFor, id base.PartitionID) (number uint64, ok boo
 	return number, ok
 }
 
-// delivered checks that a group does not get an event from its dead letters that was cancelled there.
+// delivered checks that a group does not get an event from its dead letters that was cancelled
+// there.
 func (b *letterBook) delivered(w *World, k eventFor, d *wire.Delivery) {
 	if d.Replayed && b.cancelled[k] {
 		w.violated("invariant 4: %s was cancelled in the dead letters of group %d, and delivered again", k.id, k.group)

@@ -270,7 +270,10 @@ func (w *World) ask(gw *node, to base.NodeID, m wire.Method, r base.RangeID, bod
 }
 
 // askFor does the same as ask, with a time limit for the callee.
-func (w *World) askFor(timeout time.Duration, gw *node, to base.NodeID, m wire.Method, r base.RangeID, body []byte, done func([]byte, error)) {
+func (w *World) askFor(
+	timeout time.Duration, gw *node, to base.NodeID, m wire.Method, r base.RangeID, body []byte,
+	done func([]byte, error),
+) {
 	inside(w, gw, timeout+300*time.Millisecond, func(answer func([]byte, error)) {
 		gw.peers.Call(to, m, r, append([]byte(nil), body...), timeout, answer)
 	}, func(b []byte, err error) {

@@ -10,8 +10,9 @@ import (
 	"github.com/almanacdb/almanac/internal/test/tier"
 )
 
-// A node may lose both disks, unless one of its ranges has lost another replica that was not replaced yet. It starts with empty disks, as another instance, and placement has its replicas replaced. Any
-// number of power losses may happen at the same time.
+// A node may lose both disks, unless one of its ranges has lost another replica that was not
+// replaced yet. It starts with empty disks, as another instance, and placement has its replicas
+// replaced. Any number of power losses may happen at the same time.
 
 // freshDisks gives a node empty disks.
 func (n *node) freshDisks() {
@@ -42,8 +43,8 @@ func (m *nemesis) lose(n *node) {
 	}
 }
 
-// spares says whether a node may be lost: in each of its ranges, no other member is, and the others are a
-// majority, also while the members change.
+// spares says whether a node may be lost: in each of its ranges, no other member is, and the others
+// are a majority, also while the members change.
 func (w *World) spares(n *node) bool {
 	for i := range w.ranges {
 		d := &w.ranges[i]
@@ -76,13 +77,14 @@ func (w *World) gone(r base.ReplicaDescriptor) bool {
 	return n.left || n.leaves || r.Instance != n.instance
 }
 
-// whole says whether every range has at least three voters, or one on each node, and none of them is
-// lost.
+// whole says whether every range has at least three voters, or one on each node, and none of them
+// is lost.
 func (w *World) whole() bool {
 	return !slices.ContainsFunc(w.ranges, func(d base.RangeDescriptor) bool {
-		return len(d.Replicas) < min(3, len(w.nodes)) || slices.ContainsFunc(d.Replicas, func(r base.ReplicaDescriptor) bool {
-			return !r.Role.Settled() || w.gone(r)
-		})
+		return len(d.Replicas) < min(3, len(w.nodes)) ||
+			slices.ContainsFunc(d.Replicas, func(r base.ReplicaDescriptor) bool {
+				return !r.Role.Settled() || w.gone(r)
+			})
 	})
 }
 

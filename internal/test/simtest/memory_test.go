@@ -26,7 +26,8 @@ type census map[string]int
 
 // holdsNothing lists packages whose values a census ignores: disks and network, because they
 // are not the process's memory, and the simulator itself.
-var holdsNothing = []string{"internal/disk/engine", "internal/test/simtest", "internal/network/transport", "internal/core/clock", "log/slog", "sync", "time",
+var holdsNothing = []string{"internal/disk/engine", "internal/test/simtest", "internal/network/transport",
+	"internal/core/clock", "log/slog", "sync", "time",
 	"google.golang.org/protobuf/internal/impl"}
 
 // takeCensus counts everything that root reaches.
@@ -122,10 +123,12 @@ func (w *World) most(field string) int {
 	case "raft.run.from/raftpb.Entry.Data", "base.Entry.Data":
 		return ranges * 4 * (l.MaxMessageBytes + 1024)
 	case "raft.unstable.entries/raftpb.Entry.Data":
-		return w.unsaved + ranges*(l.MaxMessageBytes+1024) // one entry may be larger, and the system range's do not count
+		// one entry may be larger, and the system range's do not count
+		return w.unsaved + ranges*(l.MaxMessageBytes+1024)
 	case "tracker.Inflights.buffer":
 		return 3 * ranges * l.MaxInflightMessages
-	case "replica.Message.Body": // of messages that a worker has not taken up; those of heartbeats and answers are short
+	case "replica.Message.Body":
+		// of messages that a worker has not taken up; those of heartbeats and answers are short
 		return 3 * ranges * l.MaxInflightMessages * 32
 	case "dispatch.Dispatcher.expiry":
 		return ranges * 2 * (1024 + 8*credits)
@@ -137,7 +140,9 @@ func (w *World) most(field string) int {
 		if w.count.HungDisks > 0 {
 			return 64 << 10
 		}
-	case "base.Holder.Primary", "base.Holder.First", "base.Holder.Last", "base.Holder.Key", "base.Span.Start", "base.Span.End": // keys of transactions under way, and of those left behind
+	case "base.Holder.Primary", "base.Holder.First", "base.Holder.Last", "base.Holder.Key", "base.Span.Start",
+		"base.Span.End":
+		// keys of transactions under way, and of those left behind
 		return 16 << 10
 	case "replica.Proposal.Envelope", "replica.appendedCommand.envelope", "logstore.Batch.val", "logstore.Batch.key":
 		return 64 << 10
@@ -210,13 +215,19 @@ func TestMemoryDoesNotGrow(t *testing.T) {
 				}
 				done++
 			}
-			w.propose(l, logical(k), command.Header{Kind: command.KindTxn}, &mvcc.Txn{Then: []mvcc.Op{op}}, time.Minute, count)
+			w.propose(l, logical(k), command.Header{Kind: command.KindTxn}, &mvcc.Txn{Then: []mvcc.Op{op}},
+				time.Minute, count)
 			events := make([]timeline.NewEvent, 10)
 			for i := range events {
-				events[i] = timeline.NewEvent{MessageID: fmt.Sprintf("%s.%d", k, i), DelayMS: 1 << 30, Payload: make([]byte, 50)}
+				events[i] = timeline.NewEvent{
+					MessageID: fmt.Sprintf("%s.%d", k, i), DelayMS: 1 << 30, Payload: make([]byte, 50),
+				}
 			}
-			body := &timeline.Publish{Batches: []timeline.Batch{{Partition: base.PartitionID{Topic: topic}, Events: events}}}
-			w.propose(l, keys.Partition(partition(0)), command.Header{Kind: command.KindPublish}, body, time.Minute, count)
+			body := &timeline.Publish{
+				Batches: []timeline.Batch{{Partition: base.PartitionID{Topic: topic}, Events: events}},
+			}
+			w.propose(l, keys.Partition(partition(0)), command.Header{Kind: command.KindPublish}, body,
+				time.Minute, count)
 			w.runUntil(w.mono().Add(2*time.Minute), func() bool { return done == 2 })
 		}
 		w.runFor(5 * time.Second)

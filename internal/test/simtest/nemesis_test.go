@@ -147,7 +147,10 @@ func (m *nemesis) strike() {
 
 // failDisk makes one step of a node's disks fail, once.
 func (m *nemesis) failDisk(n *node) {
-	steps := [...]string{"any", "log commit", "log sync", "log sync", "log sync", "state commit", "state flush", "state stage", "state ingest"}
+	steps := [...]string{
+		"any", "log commit", "log sync", "log sync", "log sync", "state commit", "state flush", "state stage",
+		"state ingest",
+	}
 	n.failAt = steps[m.w.rng.IntN(len(steps))]
 	m.w.tracef("nemesis: node %d's disk will fail at its next %s", n.id, n.failAt)
 }
@@ -309,17 +312,21 @@ func (w *World) settle() {
 	if w.cfg.Grow && w.catalogued { // no policy holds up the last node that leaves
 		w.alter("")
 	}
-	w.await(func() bool { return !w.replacing }, func() string { return "a node has not left the cluster: " + w.held(w.leaver) })
+	w.await(func() bool { return !w.replacing }, func() string {
+		return "a node has not left the cluster: " + w.held(w.leaver)
+	})
 	if w.cfg.Grow && w.catalogued {
 		w.confine()
 	}
 	if slices.ContainsFunc(w.ranges, func(d base.RangeDescriptor) bool { return d.Protocol == base.ProtocolChain }) {
-		w.runUntil(w.mono().Add(time.Minute), w.whole) // for so long a replica rests that was put out of its chain often
+		// for so long a replica rests that was put out of its chain often
+		w.runUntil(w.mono().Add(time.Minute), w.whole)
 	}
 	w.await(w.whole, func() string { return fmt.Sprintf("ranges lack replicas: %+v", w.ranges) })
 	w.awaitRest()
 	w.await(w.followed, func() string {
-		return fmt.Sprintf("R1: the ranges are %+v, and the catalogue has %+v", w.ranges, w.recorded(w.node(w.systemNodes()[0])))
+		return fmt.Sprintf("R1: the ranges are %+v, and the catalogue has %+v",
+			w.ranges, w.recorded(w.node(w.systemNodes()[0])))
 	})
 	w.await(w.tidy, func() string { return "nodes have replicas that belong nowhere, or lack some" })
 	w.await(w.level, func() string { return "replicas lag behind one another" })
@@ -363,7 +370,8 @@ func (w *World) tidy() bool {
 	for i := range w.ranges {
 		for _, r := range w.ranges[i].Replicas {
 			here--
-			if n := w.node(r.Node); !n.up || n.store.Replica(w.ranges[i].Range) == nil || n.store.Replica(w.ranges[i].Range).Replica != r.Replica {
+			if n := w.node(r.Node); !n.up || n.store.Replica(w.ranges[i].Range) == nil ||
+				n.store.Replica(w.ranges[i].Range).Replica != r.Replica {
 				return false
 			}
 		}

@@ -148,8 +148,8 @@ func (p *port) Send(to base.NodeID, class transport.Class, msgs ...wire.Message)
 	return ok
 }
 
-// replicationName returns a name for the type of a replication message, if the type is important. A body of
-// raft's begins with the type.
+// replicationName returns a name for the type of a replication message, if the type is important. A
+// body of raft's begins with the type.
 func replicationName(m *replication.Message) string {
 	if len(m.Body) == 0 {
 		return ""
@@ -171,7 +171,8 @@ func layout(n int) []base.RangeDescriptor {
 		d.SpanEpoch, d.ConfigEpoch, d.Protocol = 1, 1, base.ProtocolRaft
 		for i := range min(3, n) {
 			node := base.NodeID((first+i)%n + 1)
-			d.Replicas = append(d.Replicas, base.ReplicaDescriptor{Node: node, Replica: base.ReplicaID(i + 1), Role: base.RoleVoter})
+			d.Replicas = append(d.Replicas,
+				base.ReplicaDescriptor{Node: node, Replica: base.ReplicaID(i + 1), Role: base.RoleVoter})
 		}
 		d.NextReplica = base.ReplicaID(len(d.Replicas) + 1)
 		return d

@@ -189,8 +189,9 @@ func (n *node) open() error {
 			o.Start, o.Logger, o.Cache = s, n.w.logger(n.id), recent
 			return raft.New(o)
 		}, base.ProtocolChain: n.w.chain},
-		Node: n.id, Instance: n.instance, Clock: &n.clock, Steady: n.steady(), Peers: n.peers, Tick: tick, ElectionTicks: electionTicks,
-		Workers: 1 + int(n.id)%2, Log: logs, Engine: n.w.cfg.Plant.stateEngine(n), Transport: n.net,
+		Node: n.id, Instance: n.instance, Clock: &n.clock, Steady: n.steady(), Peers: n.peers, Tick: tick,
+		ElectionTicks: electionTicks,
+		Workers:       1 + int(n.id)%2, Log: logs, Engine: n.w.cfg.Plant.stateEngine(n), Transport: n.net,
 		Oracle:      oracle.Options{MaxClockOffsetMS: 500},
 		Dispatch:    dispatch.Options{SessionTimeout: sessionSilent, Memory: admission.NewPool(handOutShare)},
 		Unsaved:     admission.NewPool(int64(n.w.unsaved)),
@@ -208,7 +209,9 @@ func (n *node) open() error {
 	}
 	n.store = st
 	n.router = n.newRouter()
-	n.txns = txn.New(txn.Options{Router: n.router, Store: n.store, Peers: n.peers, Number: n.w.rng.Uint64, Waiting: n.work})
+	n.txns = txn.New(txn.Options{
+		Router: n.router, Store: n.store, Peers: n.peers, Number: n.w.rng.Uint64, Waiting: n.work,
+	})
 	n.workers = make([]worker, len(st.Workers()))
 	if n.openPlacement(); n.placement == nil {
 		learn := func() { n.store.Learn(store.Cluster{Level: command.Level}) } // placement would say so
@@ -218,8 +221,8 @@ func (n *node) open() error {
 	return nil
 }
 
-// collect says how the process collects old versions. If there are many, each life has a pace of its own, so that replicas differ in
-// what they have.
+// collect says how the process collects old versions. If there are many, each life has a pace of
+// its own, so that replicas differ in what they have.
 func (n *node) collect() store.Collect {
 	if !n.w.forgets {
 		return n.w.collect

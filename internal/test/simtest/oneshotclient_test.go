@@ -14,7 +14,8 @@ import (
 	"github.com/almanacdb/almanac/internal/test/lincheck"
 )
 
-// oneShotClient moves amounts between accounts in transactions that nodes evaluate. It also adds marks in two ranges and deletes all of them.
+// oneShotClient moves amounts between accounts in transactions that nodes evaluate. It also adds
+// marks in two ranges and deletes all of them.
 type oneShotClient struct {
 	w       *World
 	id, n   int
@@ -35,7 +36,9 @@ func (c *oneShotClient) next() {
 		c.stopped = true
 		return
 	}
-	t := &oneShot{by: base.RequestAttempt{Request: w.newRequest(c.id)}, call: w.rec.Now(), until: w.mono().Add(requestTime)}
+	t := &oneShot{
+		by: base.RequestAttempt{Request: w.newRequest(c.id)}, call: w.rec.Now(), until: w.mono().Add(requestTime),
+	}
 	if t.by.Request == (base.RequestID{}) {
 		c.later()
 		return
@@ -85,7 +88,8 @@ func (c *oneShotClient) transfer(t *oneShot, name string) {
 		done.Revision = uint64(at)
 		for i, a := range pair {
 			c.seen[a] = []lincheck.Version{{Key: account(a), Value: done.Changes[i].Value, Revision: uint64(at)}}
-			w.load.acked = append(w.load.acked, ackedWrite{key: account(a), value: done.Changes[i].Value, stamp: at, at: w.mono()})
+			w.load.acked = append(w.load.acked,
+				ackedWrite{key: account(a), value: done.Changes[i].Value, stamp: at, at: w.mono()})
 		}
 		return done
 	}
@@ -94,24 +98,29 @@ func (c *oneShotClient) transfer(t *oneShot, name string) {
 // marks are the prefixes of marks, which are in two ranges.
 var marks = []string{"account/~", "way/~"}
 
-// mark adds a mark in each of two ranges, or deletes all marks and then looks whether some are left. doubt is what may have been done if
-// there is no answer.
+// mark adds a mark in each of two ranges, or deletes all marks and then looks whether some are
+// left. doubt is what may have been done if there is no answer.
 func (c *oneShotClient) mark(name string) (t *mvcc.Txn, doubt lincheck.Transaction) {
 	t, add := &mvcc.Txn{}, c.w.chance(0.7)
 	for _, all := range marks {
 		span := base.Span{Start: logical(all), End: base.PrefixEnd(logical(all))}
 		if add {
-			t.Then = append(t.Then, mvcc.Op{Kind: mvcc.OpPut, Span: base.PointSpan(logical(all + name)), Value: []byte(name)})
+			t.Then = append(t.Then, mvcc.Op{
+				Kind: mvcc.OpPut, Span: base.PointSpan(logical(all + name)), Value: []byte(name),
+			})
 			doubt.Changes = append(doubt.Changes, lincheck.Change{Key: all + name, Value: name})
 			continue
 		}
-		t.Then = append(t.Then, mvcc.Op{Kind: mvcc.OpDelete, Span: span, PrevKV: true}, mvcc.Op{Kind: mvcc.OpRange, Span: span})
-		doubt.Changes = append(doubt.Changes, lincheck.Change{Key: all, To: string(keys.UserKey(span.End)), Delete: true})
+		t.Then = append(t.Then, mvcc.Op{Kind: mvcc.OpDelete, Span: span, PrevKV: true},
+			mvcc.Op{Kind: mvcc.OpRange, Span: span})
+		doubt.Changes = append(doubt.Changes,
+			lincheck.Change{Key: all, To: string(keys.UserKey(span.End)), Delete: true})
 	}
 	return t, doubt
 }
 
-// marked returns what a transaction on marks did. Each mark has one in the other range, so as many are deleted in both.
+// marked returns what a transaction on marks did. Each mark has one in the other range, so as many
+// are deleted in both.
 func (c *oneShotClient) marked(done lincheck.Transaction, res *mvcc.TxnResult, at base.Timestamp) lincheck.Transaction {
 	done.Revision = uint64(at)
 	if len(res.Ops) < 4 {

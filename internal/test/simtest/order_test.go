@@ -22,9 +22,9 @@ func orderingKey(id string) []byte {
 	return nil
 }
 
-// orderBook checks what the ordered group gets (invariant 6). When one of its members gets an event for the first time, the group
-// must be done with all earlier ones of the same key: whoever got the latest delivery of such an event must have acked it, or
-// given it up.
+// orderBook checks what the ordered group gets (invariant 6). When one of its members gets an event
+// for the first time, the group must be done with all earlier ones of the same key: whoever got the
+// latest delivery of such an event must have acked it, or given it up.
 type orderBook struct {
 	w     *World
 	lines map[string][]*inLine // by partition and key
@@ -84,7 +84,8 @@ func (b *orderBook) delivered(d *wire.Delivery) {
 	if first := !e.seen; first {
 		for _, other := range b.lines[fmt.Sprint(d.Partition.Partition, string(d.Event.OrderingKey))] {
 			if other.position.Compare(d.Event.Position) < 0 && !other.changed && !other.settled {
-				b.w.violated("invariant 6: %s was delivered before the group was done with %s, and both have key %s", e.id, other.id, d.Event.OrderingKey)
+				b.w.violated("invariant 6: %s was delivered before the group was done with %s, and both have key %s",
+					e.id, other.id, d.Event.OrderingKey)
 			}
 		}
 	}
@@ -95,14 +96,18 @@ func (b *orderBook) delivered(d *wire.Delivery) {
 
 // settles notes that a member acks a delivery, or gives its event up.
 func (b *orderBook) settles(d *wire.Delivery) {
-	if e := b.find(d.Event.MessageID, d.Partition.Partition, d.Event.Position); e != nil && e.delivery == deliveryOf(d) {
+	if e := b.find(d.Event.MessageID, d.Partition.Partition, d.Event.Position); e != nil &&
+		e.delivery == deliveryOf(d) {
 		e.settled = true
 	}
 }
 
 // groupPolicy lets only members give events up, because they often forget an ack.
 func groupPolicy(g base.GroupID) timeline.Policy {
-	p := timeline.Policy{AckDeadlineMS: ackTimeout.Milliseconds(), BackoffMS: 50, BackoffMaxMS: 500, MaxAttempts: 1000, MaxDeliveries: 1000}
+	p := timeline.Policy{
+		AckDeadlineMS: ackTimeout.Milliseconds(), BackoffMS: 50, BackoffMaxMS: 500, MaxAttempts: 1000,
+		MaxDeliveries: 1000,
+	}
 	if g == orderedGroup {
 		p.Mode = timeline.Ordered
 	}

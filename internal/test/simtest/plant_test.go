@@ -16,7 +16,8 @@ import (
 	"github.com/almanacdb/almanac/internal/test/tier"
 )
 
-var plantSeeds = flag.Int("plantseeds", 0, "run every planted bug with this many seeds, and print how often it is found")
+var plantSeeds = flag.Int("plantseeds", 0,
+	"run every planted bug with this many seeds, and print how often it is found")
 
 // Plant is a bug that the test plants on purpose.
 type Plant struct {
@@ -73,78 +74,150 @@ const (
 )
 
 var plants = []Plant{
-	{name: "ack before sync", rule: "invariant 1", where: "log's disk", caught: `invariant|two orderers|holds nothing of range`, outside: ackUnsynced},
-	{name: "applied index ahead of its writes", rule: "S1", where: "state's disk", caught: lost + `|did not recover`, outside: indexAhead},
-	{name: "event fired early", rule: "invariant 3", where: "replica/events.go", caught: `early`, bugs: []plant.Bug{plant.FiresEarly}},
+	{name: "ack before sync", rule: "invariant 1", where: "log's disk",
+		caught: `invariant|two orderers|holds nothing of range`, outside: ackUnsynced},
+	{name: "applied index ahead of its writes", rule: "S1", where: "state's disk", caught: lost + `|did not recover`,
+		outside: indexAhead},
+	{name: "event fired early", rule: "invariant 3", where: "replica/events.go", caught: `early`,
+		bugs: []plant.Bug{plant.FiresEarly}},
 	{name: "cursor backwards", rule: "invariant 5", where: "state's disk", caught: `invariant 5`, outside: cursorBack},
-	{name: "clocks stand still", rule: "invariant 9", where: "clock", caught: stale, outside: stopsClock, focus: partitionsOnly},
-	{name: "lease used after a pause of the machine", rule: "invariant 9", where: "clock/leaps.go", caught: stale, bugs: []plant.Bug{plant.PauseIgnored}, focus: suspensions, nodes: 3},
+	{name: "clocks stand still", rule: "invariant 9", where: "clock", caught: stale, outside: stopsClock,
+		focus: partitionsOnly},
+	{name: "lease used after a pause of the machine", rule: "invariant 9", where: "clock/leaps.go", caught: stale,
+		bugs: []plant.Bug{plant.PauseIgnored}, focus: suspensions, nodes: 3},
 	{name: "other entry", rule: "invariant 7", where: "replication", caught: `invariant 7`, outside: otherEntry},
-	{name: "node that lost its disks starts empty", rule: "invariant 1", where: "node", caught: `two orderers|invariant (1|7)|the log.s end is lost|did not recover`, outside: startsEmpty, focus: disksLost, nodes: 3, placed: true},
-	{name: "order for an old instance obeyed", rule: "R7", where: "store/open.go, plan/lost.go", caught: `two orderers|invariant (1|7)|the log.s end is lost`, bugs: []plant.Bug{plant.InstanceIgnored}, focus: disksLost, nodes: 3, placed: true},
+	{name: "node that lost its disks starts empty", rule: "invariant 1", where: "node",
+		caught: `two orderers|invariant (1|7)|the log.s end is lost|did not recover`, outside: startsEmpty,
+		focus: disksLost, nodes: 3, placed: true},
+	{name: "order for an old instance obeyed", rule: "R7", where: "store/open.go, plan/lost.go",
+		caught: `two orderers|invariant (1|7)|the log.s end is lost`, bugs: []plant.Bug{plant.InstanceIgnored},
+		focus: disksLost, nodes: 3, placed: true},
 
-	{name: "lease too long", rule: "invariant 9", where: "raft/lease.go", caught: stale, bugs: []plant.Bug{plant.LeaseTooLong}, focus: isolation, nodes: 3},
-	{name: "lease kept after a transfer", rule: "invariant 9", where: "raft/lease.go", caught: stale, bugs: []plant.Bug{plant.LeaseAfterTransfer}, focus: handOvers, nodes: 3},
-	{name: "lease used while expired", rule: "invariant 9", where: "raft/lease.go", caught: stale, bugs: []plant.Bug{plant.LeaseExpired}, focus: isolation, nodes: 3},
-	{name: "promise forgotten at a restart", rule: "invariant 9", where: "raft/machine.go", caught: stale, bugs: []plant.Bug{plant.PromiseForgotten}, script: "restart_amid_lease"},
-	{name: "read confirmed by an old round", rule: "K4", where: "raft/lease.go", caught: stale, bugs: []plant.Bug{plant.OldRound}, focus: isolation, nodes: 3},
-	{name: "promised ignored", rule: "K4", where: "replica/writes.go", caught: `invariant 11`, bugs: []plant.Bug{plant.PromisedIgnored}, focus: slowStamps, nodes: 3},
-	{name: "stamp unchecked by both", rule: "K3", where: "both", caught: `invariant|K3`, bugs: []plant.Bug{plant.StampUnchecked, plant.ApplyUnchecked}, focus: slowStamps, nodes: 3},
-	{name: "retry applied twice", rule: "K10", where: "mvcc/apply.go", caught: `invariant 2`, bugs: []plant.Bug{plant.RequestsForgotten}, script: "first_try_overtaken"},
-	{name: "update that rests on what has changed", rule: "K11", where: "mvcc/update.go", caught: stale, bugs: []plant.Bug{plant.ReadsUnchecked}, nodes: 3, updates: true},
-	{name: "publish repeated twice", rule: "K10", where: "timeline/publish.go", caught: `is new and was answered`, bugs: []plant.Bug{plant.PublishesForgotten}},
-	{name: "retry leaves no trace", rule: "K10", where: "mvcc/apply.go", caught: `invariant 2`, bugs: []plant.Bug{plant.TraceOmitted}, script: "first_try_overtaken"},
-	{name: "acks starve publishes", rule: "liveness", where: "replica/stamps.go", caught: `liveness`, bugs: []plant.Bug{plant.AcksStarve}, focus: ackStreams},
-	{name: "vote before save", rule: "S1", where: "raft/ready.go", caught: `two orderers|invariant 7`, bugs: []plant.Bug{plant.VoteBeforeSave}, focus: deaths, nodes: 3},
-	{name: "commit lost at start", rule: "S4", where: "logstore/recover.go", caught: `saved raft state`, bugs: []plant.Bug{plant.CommitNotRaised}},
-	{name: "snapshot's index first", rule: "S2", where: "statestore/snapshot.go", caught: lost, bugs: []plant.Bug{plant.SnapshotIndexFirst}, focus: deaths, nodes: 3},
-	{name: "log truncated above what is flushed", rule: "S1", where: "replica/truncation.go", caught: `starts at index`, bugs: []plant.Bug{plant.TruncatedTooFar}},
-	{name: "oracle without lease", rule: "T1", where: "replica/oraclerole.go", caught: `invariant 2`, bugs: []plant.Bug{plant.OracleWithoutLease}, script: "deposed_oracle"},
-	{name: "oracle jumps to its bound", rule: "T3", where: "oracle/oracle.go", caught: `early`, bugs: []plant.Bug{plant.OracleJumps}, focus: transfers, nodes: 3},
-	{name: "event lost at a change of leader", rule: "invariant 3", where: "dispatch/lane.go", caught: `did not recover.* for group|lost|invariant 6`, bugs: []plant.Bug{plant.EventsForgotten}},
-	{name: "cancelled event handed out", rule: "invariant 4", where: "dispatch/cancel.go", caught: `invariant 4`, bugs: []plant.Bug{plant.CancelledHandedOut}},
-	{name: "copies of a cancelled event in dead letters", rule: "invariant 4", where: "timeline/deadletter_index.go", caught: `invariant 4`, bugs: []plant.Bug{plant.CopiesUncancelled}, letters: true},
-	{name: "withdrawn after the hand-out", rule: "invariant 4", where: "replica/cancel.go", caught: `invariant 4`, bugs: []plant.Bug{plant.WithdrawnBlindly}},
-	{name: "move below the clock", rule: "E3", where: "timeline/check.go", caught: `did not recover.* for group|lost`, bugs: []plant.Bug{plant.MovedBelowClock}},
-	{name: "next of a key while the earlier is to be tried again", rule: "invariant 6", where: "dispatch/order.go", caught: `invariant 6`, bugs: []plant.Bug{plant.KeysOvertake}},
-	{name: "ack of an earlier generation counts", rule: "invariant 6", where: "timeline/settle.go", caught: `invariant 6`, bugs: []plant.Bug{plant.GenerationIgnored}},
-	{name: "acks forgotten at a change of leader", rule: "invariant 5", where: "dispatch/lane.go", caught: `invariant 5: .*delivered after ack`, bugs: []plant.Bug{plant.AcksForgotten}},
+	{name: "lease too long", rule: "invariant 9", where: "raft/lease.go", caught: stale,
+		bugs: []plant.Bug{plant.LeaseTooLong}, focus: isolation, nodes: 3},
+	{name: "lease kept after a transfer", rule: "invariant 9", where: "raft/lease.go", caught: stale,
+		bugs: []plant.Bug{plant.LeaseAfterTransfer}, focus: handOvers, nodes: 3},
+	{name: "lease used while expired", rule: "invariant 9", where: "raft/lease.go", caught: stale,
+		bugs: []plant.Bug{plant.LeaseExpired}, focus: isolation, nodes: 3},
+	{name: "promise forgotten at a restart", rule: "invariant 9", where: "raft/machine.go", caught: stale,
+		bugs: []plant.Bug{plant.PromiseForgotten}, script: "restart_amid_lease"},
+	{name: "read confirmed by an old round", rule: "K4", where: "raft/lease.go", caught: stale,
+		bugs: []plant.Bug{plant.OldRound}, focus: isolation, nodes: 3},
+	{name: "promised ignored", rule: "K4", where: "replica/writes.go", caught: `invariant 11`,
+		bugs: []plant.Bug{plant.PromisedIgnored}, focus: slowStamps, nodes: 3},
+	{name: "stamp unchecked by both", rule: "K3", where: "both", caught: `invariant|K3`,
+		bugs: []plant.Bug{plant.StampUnchecked, plant.ApplyUnchecked}, focus: slowStamps, nodes: 3},
+	{name: "retry applied twice", rule: "K10", where: "mvcc/apply.go", caught: `invariant 2`,
+		bugs: []plant.Bug{plant.RequestsForgotten}, script: "first_try_overtaken"},
+	{name: "update that rests on what has changed", rule: "K11", where: "mvcc/update.go", caught: stale,
+		bugs: []plant.Bug{plant.ReadsUnchecked}, nodes: 3, updates: true},
+	{name: "publish repeated twice", rule: "K10", where: "timeline/publish.go", caught: `is new and was answered`,
+		bugs: []plant.Bug{plant.PublishesForgotten}},
+	{name: "retry leaves no trace", rule: "K10", where: "mvcc/apply.go", caught: `invariant 2`,
+		bugs: []plant.Bug{plant.TraceOmitted}, script: "first_try_overtaken"},
+	{name: "acks starve publishes", rule: "liveness", where: "replica/stamps.go", caught: `liveness`,
+		bugs: []plant.Bug{plant.AcksStarve}, focus: ackStreams},
+	{name: "vote before save", rule: "S1", where: "raft/ready.go", caught: `two orderers|invariant 7`,
+		bugs: []plant.Bug{plant.VoteBeforeSave}, focus: deaths, nodes: 3},
+	{name: "commit lost at start", rule: "S4", where: "logstore/recover.go", caught: `saved raft state`,
+		bugs: []plant.Bug{plant.CommitNotRaised}},
+	{name: "snapshot's index first", rule: "S2", where: "statestore/snapshot.go", caught: lost,
+		bugs: []plant.Bug{plant.SnapshotIndexFirst}, focus: deaths, nodes: 3},
+	{name: "log truncated above what is flushed", rule: "S1", where: "replica/truncation.go", caught: `starts at index`,
+		bugs: []plant.Bug{plant.TruncatedTooFar}},
+	{name: "oracle without lease", rule: "T1", where: "replica/oraclerole.go", caught: `invariant 2`,
+		bugs: []plant.Bug{plant.OracleWithoutLease}, script: "deposed_oracle"},
+	{name: "oracle jumps to its bound", rule: "T3", where: "oracle/oracle.go", caught: `early`,
+		bugs: []plant.Bug{plant.OracleJumps}, focus: transfers, nodes: 3},
+	{name: "event lost at a change of leader", rule: "invariant 3", where: "dispatch/lane.go",
+		caught: `did not recover.* for group|lost|invariant 6`, bugs: []plant.Bug{plant.EventsForgotten}},
+	{name: "cancelled event handed out", rule: "invariant 4", where: "dispatch/cancel.go", caught: `invariant 4`,
+		bugs: []plant.Bug{plant.CancelledHandedOut}},
+	{name: "copies of a cancelled event in dead letters", rule: "invariant 4", where: "timeline/deadletter_index.go",
+		caught: `invariant 4`, bugs: []plant.Bug{plant.CopiesUncancelled}, letters: true},
+	{name: "withdrawn after the hand-out", rule: "invariant 4", where: "replica/cancel.go", caught: `invariant 4`,
+		bugs: []plant.Bug{plant.WithdrawnBlindly}},
+	{name: "move below the clock", rule: "E3", where: "timeline/check.go", caught: `did not recover.* for group|lost`,
+		bugs: []plant.Bug{plant.MovedBelowClock}},
+	{name: "next of a key while the earlier is to be tried again", rule: "invariant 6", where: "dispatch/order.go",
+		caught: `invariant 6`, bugs: []plant.Bug{plant.KeysOvertake}},
+	{name: "ack of an earlier generation counts", rule: "invariant 6", where: "timeline/settle.go",
+		caught: `invariant 6`, bugs: []plant.Bug{plant.GenerationIgnored}},
+	{name: "acks forgotten at a change of leader", rule: "invariant 5", where: "dispatch/lane.go",
+		caught: `invariant 5: .*delivered after ack`, bugs: []plant.Bug{plant.AcksForgotten}},
 
-	{name: "tombstone collected first", rule: "K8", where: "mvcc/collect.go", caught: lost, bugs: []plant.Bug{plant.TombstoneFirst}, focus: powerLosses, nodes: 3, forgets: true},
-	{name: "trace of a request collected", rule: "K8", where: "command/live.go", caught: lost + `|old bytes`, bugs: []plant.Bug{plant.TraceCollected}, nodes: 3, forgets: true},
-	{name: "collection up to the leader's limit", rule: "K8", where: "store/gc.go", caught: lost + `|old bytes`, bugs: []plant.Bug{plant.LeadersLimit}, nodes: 3, forgets: true},
-	{name: "collection that outlives a snapshot", rule: "K8", where: "replica/gc.go", caught: lost + `|old bytes`, bugs: []plant.Bug{plant.PassOutlivesSnapshot}, focus: pauses, nodes: 3, forgets: true},
+	{name: "tombstone collected first", rule: "K8", where: "mvcc/collect.go", caught: lost,
+		bugs: []plant.Bug{plant.TombstoneFirst}, focus: powerLosses, nodes: 3, forgets: true},
+	{name: "trace of a request collected", rule: "K8", where: "command/live.go", caught: lost + `|old bytes`,
+		bugs: []plant.Bug{plant.TraceCollected}, nodes: 3, forgets: true},
+	{name: "collection up to the leader's limit", rule: "K8", where: "store/gc.go", caught: lost + `|old bytes`,
+		bugs: []plant.Bug{plant.LeadersLimit}, nodes: 3, forgets: true},
+	{name: "collection that outlives a snapshot", rule: "K8", where: "replica/gc.go", caught: lost + `|old bytes`,
+		bugs: []plant.Bug{plant.PassOutlivesSnapshot}, focus: pauses, nodes: 3, forgets: true},
 
-	{name: "vote forgotten by a split", rule: "R2", where: "store/split.go", caught: `two orderers|invariant|the log.s end is lost`, bugs: []plant.Bug{plant.SplitForgetsVote}, focus: splits, nodes: 3},
-	{name: "old span accepted", rule: "R2", where: "command/apply.go", caught: `invariant`, bugs: []plant.Bug{plant.SpanUnchecked}, focus: splits, nodes: 3},
-	{name: "replica id used again", rule: "R4", where: "plan/spread.go, replica/membership.go", caught: `has not left the cluster|lack replicas`, bugs: []plant.Bug{plant.ReplicaReused}, grow: true},
-	{name: "log of a removed replica says what to delete", rule: "S3", where: "store/remove.go, store/recover.go", caught: `invariant|delivered, was answered|did not recover`, bugs: []plant.Bug{plant.LogOutlivesState}, focus: removals, grow: true},
-	{name: "removal deletes a neighbour's keys", rule: "R4", where: "store/remove.go", caught: `invariant|delivered, was answered`, bugs: []plant.Bug{plant.RemovalTooWide}, grow: true},
+	{name: "vote forgotten by a split", rule: "R2", where: "store/split.go",
+		caught: `two orderers|invariant|the log.s end is lost`, bugs: []plant.Bug{plant.SplitForgetsVote},
+		focus: splits, nodes: 3},
+	{name: "old span accepted", rule: "R2", where: "command/apply.go", caught: `invariant`,
+		bugs: []plant.Bug{plant.SpanUnchecked}, focus: splits, nodes: 3},
+	{name: "replica id used again", rule: "R4", where: "plan/spread.go, replica/membership.go",
+		caught: `has not left the cluster|lack replicas`, bugs: []plant.Bug{plant.ReplicaReused}, grow: true},
+	{name: "log of a removed replica says what to delete", rule: "S3", where: "store/remove.go, store/recover.go",
+		caught: `invariant|delivered, was answered|did not recover`, bugs: []plant.Bug{plant.LogOutlivesState},
+		focus: removals, grow: true},
+	{name: "removal deletes a neighbour's keys", rule: "R4", where: "store/remove.go",
+		caught: `invariant|delivered, was answered`, bugs: []plant.Bug{plant.RemovalTooWide}, grow: true},
 
-	{name: "age of a read that nobody checks", rule: "K7", where: "replica/clean.go", caught: `K7`, bugs: []plant.Bug{plant.AgeUnchecked}, focus: isolation, nodes: 3, lax: true},
-	{name: "missing writes that nobody counts", rule: "K7", where: "replica/clean.go", caught: `K7`, bugs: []plant.Bug{plant.MissingUncounted}, focus: isolation, nodes: 3, lax: true},
+	{name: "age of a read that nobody checks", rule: "K7", where: "replica/clean.go", caught: `K7`,
+		bugs: []plant.Bug{plant.AgeUnchecked}, focus: isolation, nodes: 3, lax: true},
+	{name: "missing writes that nobody counts", rule: "K7", where: "replica/clean.go", caught: `K7`,
+		bugs: []plant.Bug{plant.MissingUncounted}, focus: isolation, nodes: 3, lax: true},
 
-	{name: "guard decided twice", rule: "E9", where: "timeline/guard.go", caught: `E9`, bugs: []plant.Bug{plant.DecidesTwice}, focus: amidDecisions, nodes: 3, moves: true},
-	{name: "range saved before it is still", rule: "S7", where: "replica/hold.go", caught: saved, bugs: []plant.Bug{plant.SavedBeforeStill}, nodes: 3, saves: true},
-	{name: "range saved with locks", rule: "S7", where: "replica/hold.go", caught: saved, bugs: []plant.Bug{plant.LockSaved}, nodes: 3, saves: true},
-	{name: "reads of a time that a restored range has missed", rule: "K8", where: "command/gaps.go", caught: `K8`, bugs: []plant.Bug{plant.GapReadable}, nodes: 3, saves: true},
-	{name: "range saved by a replica that was deposed", rule: "S7", where: "replica/hold.go", caught: saved, bugs: []plant.Bug{plant.HolderUnconfirmed}, script: "backup_asks_a_deposed_leader"},
-	{name: "range saved after its hold", rule: "S7", where: "replica/hold.go", caught: saved, bugs: []plant.Bug{plant.HoldOutlived}, focus: lateSnapshots, nodes: 3, saves: true},
-	{name: "acks during a hold", rule: "S7", where: "replica/hold.go", caught: saved, bugs: []plant.Bug{plant.SettleNotHeld}, focus: lateSnapshots, nodes: 3, saves: true},
+	{name: "guard decided twice", rule: "E9", where: "timeline/guard.go", caught: `E9`,
+		bugs: []plant.Bug{plant.DecidesTwice}, focus: amidDecisions, nodes: 3, moves: true},
+	{name: "range saved before it is still", rule: "S7", where: "replica/hold.go", caught: saved,
+		bugs: []plant.Bug{plant.SavedBeforeStill}, nodes: 3, saves: true},
+	{name: "range saved with locks", rule: "S7", where: "replica/hold.go", caught: saved,
+		bugs: []plant.Bug{plant.LockSaved}, nodes: 3, saves: true},
+	{name: "reads of a time that a restored range has missed", rule: "K8", where: "command/gaps.go", caught: `K8`,
+		bugs: []plant.Bug{plant.GapReadable}, nodes: 3, saves: true},
+	{name: "range saved by a replica that was deposed", rule: "S7", where: "replica/hold.go", caught: saved,
+		bugs: []plant.Bug{plant.HolderUnconfirmed}, script: "backup_asks_a_deposed_leader"},
+	{name: "range saved after its hold", rule: "S7", where: "replica/hold.go", caught: saved,
+		bugs: []plant.Bug{plant.HoldOutlived}, focus: lateSnapshots, nodes: 3, saves: true},
+	{name: "acks during a hold", rule: "S7", where: "replica/hold.go", caught: saved,
+		bugs: []plant.Bug{plant.SettleNotHeld}, focus: lateSnapshots, nodes: 3, saves: true},
 
-	{name: "write that a chain's replica knows of only once it is saved", rule: "invariant 9", where: "replica/replica.go", caught: stale, bugs: []plant.Bug{plant.SuffixFromSaved}, focus: lateWorkers, nodes: 3, placed: true, chained: true},
-	{name: "tail that is not asked for keys that are being written", rule: "C2", where: "replica/clean.go", caught: stale, bugs: []plant.Bug{plant.TailUnasked}, nodes: 3, placed: true, chained: true},
-	{name: "reads up to what the head knows to be committed", rule: "K4", where: "replica/reads.go", caught: stale, bugs: []plant.Bug{plant.ReadsAtCommit}, nodes: 3, placed: true, chained: true},
-	{name: "replica that leaves a chain while it may serve reads", rule: "C3", where: "plan/chainrules.go", caught: stale, bugs: []plant.Bug{plant.LeaseNotWaited}, focus: deafness, nodes: 5, placed: true, chained: true},
-	{name: "lease for a replica that its chain has left behind", rule: "C4", where: "plan/review.go", caught: stale + `|did not recover`, bugs: []plant.Bug{plant.GrantToStale}, focus: leasesEnd, nodes: 5, placed: true, chained: true},
-	{name: "lease for a replica that its range has left behind, and that is told nothing", rule: "C4", where: "plan/review.go", caught: stale, bugs: []plant.Bug{plant.GrantToFormer}, focus: leftBehind, nodes: 5, placed: true, chained: true, switches: true},
-	{name: "second copy that rests", rule: "C6", where: "plan/chain.go", caught: `one copy`, bugs: []plant.Bug{plant.RestsAsSecond}, focus: freezes, nodes: 5, placed: true, chained: true, long: true},
-	{name: "hung disk that nobody names", rule: "liveness", where: "chain/commit.go", caught: `no write is done`, bugs: []plant.Bug{plant.DiskUnblamed}, focus: hungDisks, nodes: 5, placed: true, chained: true, long: true},
-	{name: "lease beside a removal", rule: "C4", where: "plan/leases.go", caught: stale, bugs: []plant.Bug{plant.GrantWhileRemoving}, script: "chain_lease_beside_a_removal"},
-	{name: "replica put out of a chain at once", rule: "C3", where: "plan/chainrules.go", caught: stale, bugs: []plant.Bug{plant.LeaseNotWaited}, script: "chain_told_late_of_a_removal"},
-	{name: "tail answers without a lease", rule: "invariant 9", where: "chain/rounds.go", caught: stale, bugs: []plant.Bug{plant.ChainTailWithoutLease}, script: "chain_tail_asked_after_its_removal"},
-	{name: "head allows reads without a lease", rule: "K4", where: "chain/rounds.go", caught: stale, bugs: []plant.Bug{plant.ChainHeadWithoutLease}, script: "chain_stale_head_promises"},
-	{name: "entries kept that contradict the head's", rule: "C5", where: "chain/step.go", caught: `invariant|did not recover`, bugs: []plant.Bug{plant.ChainNotTruncated}, script: "chain_joins_with_an_old_suffix"},
+	{name: "write that a chain's replica knows of only once it is saved", rule: "invariant 9",
+		where: "replica/replica.go", caught: stale, bugs: []plant.Bug{plant.SuffixFromSaved}, focus: lateWorkers,
+		nodes: 3, placed: true, chained: true},
+	{name: "tail that is not asked for keys that are being written", rule: "C2", where: "replica/clean.go",
+		caught: stale, bugs: []plant.Bug{plant.TailUnasked}, nodes: 3, placed: true, chained: true},
+	{name: "reads up to what the head knows to be committed", rule: "K4", where: "replica/reads.go", caught: stale,
+		bugs: []plant.Bug{plant.ReadsAtCommit}, nodes: 3, placed: true, chained: true},
+	{name: "replica that leaves a chain while it may serve reads", rule: "C3", where: "plan/chainrules.go",
+		caught: stale, bugs: []plant.Bug{plant.LeaseNotWaited}, focus: deafness, nodes: 5, placed: true, chained: true},
+	{name: "lease for a replica that its chain has left behind", rule: "C4", where: "plan/review.go",
+		caught: stale + `|did not recover`, bugs: []plant.Bug{plant.GrantToStale}, focus: leasesEnd, nodes: 5,
+		placed: true, chained: true},
+	{name: "lease for a replica that its range has left behind, and that is told nothing", rule: "C4",
+		where: "plan/review.go", caught: stale, bugs: []plant.Bug{plant.GrantToFormer}, focus: leftBehind, nodes: 5,
+		placed: true, chained: true, switches: true},
+	{name: "second copy that rests", rule: "C6", where: "plan/chain.go", caught: `one copy`,
+		bugs: []plant.Bug{plant.RestsAsSecond}, focus: freezes, nodes: 5, placed: true, chained: true, long: true},
+	{name: "hung disk that nobody names", rule: "liveness", where: "chain/commit.go", caught: `no write is done`,
+		bugs: []plant.Bug{plant.DiskUnblamed}, focus: hungDisks, nodes: 5, placed: true, chained: true, long: true},
+	{name: "lease beside a removal", rule: "C4", where: "plan/leases.go", caught: stale,
+		bugs: []plant.Bug{plant.GrantWhileRemoving}, script: "chain_lease_beside_a_removal"},
+	{name: "replica put out of a chain at once", rule: "C3", where: "plan/chainrules.go", caught: stale,
+		bugs: []plant.Bug{plant.LeaseNotWaited}, script: "chain_told_late_of_a_removal"},
+	{name: "tail answers without a lease", rule: "invariant 9", where: "chain/rounds.go", caught: stale,
+		bugs: []plant.Bug{plant.ChainTailWithoutLease}, script: "chain_tail_asked_after_its_removal"},
+	{name: "head allows reads without a lease", rule: "K4", where: "chain/rounds.go", caught: stale,
+		bugs: []plant.Bug{plant.ChainHeadWithoutLease}, script: "chain_stale_head_promises"},
+	{name: "entries kept that contradict the head's", rule: "C5", where: "chain/step.go",
+		caught: `invariant|did not recover`, bugs: []plant.Bug{plant.ChainNotTruncated},
+		script: "chain_joins_with_an_old_suffix"},
 }
 
 // focus is one kind of fault, about one each second, for bugs that only this kind shows.
@@ -154,32 +227,52 @@ type focus struct {
 }
 
 var (
-	partitionsOnly = &focus{"partitions", func(m *nemesis) []func(*node) { return []func(*node){func(*node) { m.partition() }} }}
-	powerLosses    = &focus{"power losses", func(m *nemesis) []func(*node) { return []func(*node){m.powerLoss} }}
-	pauses         = &focus{"pauses", func(m *nemesis) []func(*node) {
+	partitionsOnly = &focus{"partitions", func(m *nemesis) []func(*node) {
+		return []func(*node){func(*node) { m.partition() }}
+	}}
+	powerLosses = &focus{"power losses", func(m *nemesis) []func(*node) { return []func(*node){m.powerLoss} }}
+	pauses      = &focus{"pauses", func(m *nemesis) []func(*node) {
 		return []func(*node){func(n *node) { n.pause(m.w.between(time.Second, 3*time.Second)) }}
 	}}
-	disksLost   = &focus{"disks lost", func(m *nemesis) []func(*node) { return []func(*node){m.loseDisks, func(*node) { m.partition() }} }}
-	handOvers   = &focus{"hand-overs unheard", func(m *nemesis) []func(*node) { return []func(*node){m.handOverUnheard} }}
-	transfers   = &focus{"hand-overs", func(m *nemesis) []func(*node) { return []func(*node){func(*node) { m.transfer() }} }}
-	isolation   = &focus{"orderers cut off", func(m *nemesis) []func(*node) { return []func(*node){m.cutFromVoters, m.handOverUnheard} }}
-	suspensions = &focus{"machines paused by hypervisors", func(m *nemesis) []func(*node) { return []func(*node){m.suspendOrderer} }}
-	slowStamps  = &focus{"timestamps slow", func(m *nemesis) []func(*node) { return []func(*node){m.slowStamps} }}
-	ackStreams  = &focus{"streams of acks", func(m *nemesis) []func(*node) { return []func(*node){m.ackStream} }}
-	splits      = &focus{"splits, deaths and cuts", func(m *nemesis) []func(*node) {
+	disksLost = &focus{"disks lost", func(m *nemesis) []func(*node) {
+		return []func(*node){m.loseDisks, func(*node) { m.partition() }}
+	}}
+	handOvers = &focus{"hand-overs unheard", func(m *nemesis) []func(*node) {
+		return []func(*node){m.handOverUnheard}
+	}}
+	transfers = &focus{"hand-overs", func(m *nemesis) []func(*node) {
+		return []func(*node){func(*node) { m.transfer() }}
+	}}
+	isolation = &focus{"orderers cut off", func(m *nemesis) []func(*node) {
+		return []func(*node){m.cutFromVoters, m.handOverUnheard}
+	}}
+	suspensions = &focus{"machines paused by hypervisors", func(m *nemesis) []func(*node) {
+		return []func(*node){m.suspendOrderer}
+	}}
+	slowStamps = &focus{"timestamps slow", func(m *nemesis) []func(*node) { return []func(*node){m.slowStamps} }}
+	ackStreams = &focus{"streams of acks", func(m *nemesis) []func(*node) { return []func(*node){m.ackStream} }}
+	splits     = &focus{"splits, deaths and cuts", func(m *nemesis) []func(*node) {
 		return []func(*node){func(*node) { m.split() }, m.powerLoss, m.powerLoss, func(*node) { m.partition() }}
 	}}
 	removals  = &focus{"deaths at removals", func(m *nemesis) []func(*node) { return []func(*node){m.dieAtRemoval} }}
 	leasesEnd = &focus{"nodes cut off from placement, or paused", func(m *nemesis) []func(*node) {
-		return []func(*node){m.cutFromPlacement, m.cutFromPlacement, func(n *node) { n.pause(m.w.between(2*time.Second, 8*time.Second)) }}
+		return []func(*node){m.cutFromPlacement, m.cutFromPlacement, func(n *node) {
+			n.pause(m.w.between(2*time.Second, 8*time.Second))
+		}}
 	}}
-	amidDecisions = &focus{"faults between a guard and its decision", func(m *nemesis) []func(*node) { return []func(*node){m.amidDecision} }}
-	deafness      = &focus{"nodes that only send", func(m *nemesis) []func(*node) { return []func(*node){m.deafen} }}
-	lateWorkers   = &focus{"late workers and deaths", func(m *nemesis) []func(*node) {
+	amidDecisions = &focus{"faults between a guard and its decision", func(m *nemesis) []func(*node) {
+		return []func(*node){m.amidDecision}
+	}}
+	deafness    = &focus{"nodes that only send", func(m *nemesis) []func(*node) { return []func(*node){m.deafen} }}
+	lateWorkers = &focus{"late workers and deaths", func(m *nemesis) []func(*node) {
 		return []func(*node){m.lateTurns, m.lateTurns, m.lateTurns, m.powerLoss}
 	}}
-	lateSnapshots = &focus{"late snapshots for backups", func(m *nemesis) []func(*node) { return []func(*node){m.lateSnapshot} }}
-	deaths        = &focus{"deaths at votes and snapshots", func(m *nemesis) []func(*node) { return []func(*node){m.dieAtVote, m.dieAtSnapshot} }}
+	lateSnapshots = &focus{"late snapshots for backups", func(m *nemesis) []func(*node) {
+		return []func(*node){m.lateSnapshot}
+	}}
+	deaths = &focus{"deaths at votes and snapshots", func(m *nemesis) []func(*node) {
+		return []func(*node){m.dieAtVote, m.dieAtSnapshot}
+	}}
 )
 
 // on plants the bug in the product's code and returns a function that removes it.
@@ -202,7 +295,10 @@ func (p *Plant) hunt(t *testing.T, first, last uint64) (found *Result, seed uint
 		if p.script != "" {
 			res = p.play(t, seed)
 		} else {
-			cfg := Config{Seed: seed, Faults: *simtime, Nodes: p.nodes, Plant: p, Grow: p.grow, Switch: p.switches, Backups: p.saves, Transfers: p.saves || p.moves, Dir: t.TempDir()}
+			cfg := Config{
+				Seed: seed, Faults: *simtime, Nodes: p.nodes, Plant: p, Grow: p.grow, Switch: p.switches,
+				Backups: p.saves, Transfers: p.saves || p.moves, Dir: t.TempDir(),
+			}
 			if p.long {
 				cfg.Faults, cfg.KeysOnly = cmp.Or(*simtime, 2*time.Minute), true
 			}
@@ -293,7 +389,8 @@ func (p *Plant) demand(t *testing.T) (last uint64) {
 
 var cleanRuns = make(map[string]bool)
 
-// clean runs the seeds up to last with the same faults but without the bug. Many bugs share such runs.
+// clean runs the seeds up to last with the same faults but without the bug. Many bugs share such
+// runs.
 func (p *Plant) clean(t *testing.T, last uint64) {
 	sound := *p
 	sound.name, sound.rule, sound.where, sound.caught, sound.bugs, sound.outside = "none", "", "", "", nil, 0

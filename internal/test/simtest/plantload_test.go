@@ -64,7 +64,8 @@ func (c *stubborn) put(key string) {
 	value := fmt.Sprintf("%d.%d", c.id, c.n)
 	op := mvcc.Op{Kind: mvcc.OpPut, Span: base.PointSpan(logical(key)), Value: []byte(value)}
 	d := w.owner(logical(key))
-	env, err := command.Encode(command.Header{Kind: command.KindTxn, SpanEpoch: d.SpanEpoch}, &mvcc.Txn{Then: []mvcc.Op{op}})
+	env, err := command.Encode(command.Header{Kind: command.KindTxn, SpanEpoch: d.SpanEpoch},
+		&mvcc.Txn{Then: []mvcc.Op{op}})
 	if err != nil {
 		w.violated("a client's command does not encode: %v", err)
 		return

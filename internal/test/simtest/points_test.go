@@ -14,8 +14,9 @@ import (
 )
 
 var (
-	mostPoints = flag.Int("points", 60, "about how many deaths TestEveryPoint and TestEveryPointOfAChange try, and ten times what TestEveryPointOfATransaction does; 0: at every point")
-	onePoint   = flag.String("point", "", "the one that TestEveryPoint tries, as a report names it")
+	mostPoints = flag.Int("points", 60, "about how many deaths TestEveryPoint and TestEveryPointOfAChange try, and "+
+		"ten times what TestEveryPointOfATransaction does; 0: at every point")
+	onePoint = flag.String("point", "", "the one that TestEveryPoint tries, as a report names it")
 )
 
 // work is what goes on while a node dies.
@@ -32,7 +33,9 @@ const (
 type death struct {
 	while work // what goes on meanwhile
 	node  base.NodeID
-	point int  // number of the node's point, counted from the creation of its replicas or from when the work begins; 0 means never
+	// number of the node's point, counted from the creation of its replicas or from when the work
+	// begins; 0 means never
+	point int
 	kill  bool // unsynced writes survive
 	again int  // number of the point at which it dies again while it starts; 0 means never
 }
@@ -53,19 +56,22 @@ func parseDeath(s string) (d death, err error) {
 	return d, err
 }
 
-// dieAt runs a workload on three nodes, one of which may die. It returns the points that the node passed. If the node dies,
-// these are the points of its next start.
+// dieAt runs a workload on three nodes, one of which may die. It returns the points that the node
+// passed. If the node dies, these are the points of its next start.
 func dieAt(t *testing.T, d death, trace func(string)) (res Result, passed []string) {
 	t.Helper()
 	t.Run(d.String(), func(t *testing.T) {
 		const seed = 3
 		cryptotest.SetGlobalRandom(t, seed)
-		cfg, workload := Config{Seed: seed, Nodes: 3, Small: true, Protocol: chosen(), Trace: trace}, (*World).smallWorkload
+		cfg, workload := Config{
+			Seed: seed, Nodes: 3, Small: true, Protocol: chosen(), Trace: trace,
+		}, (*World).smallWorkload
 		switch d.while {
 		case toRaft, toChain:
 			cfg.Protocol, cfg.KeysOnly, workload = base.ProtocolChain, true, (*World).changeWorkload
 		case transferring:
-			cfg.Small, cfg.Transfers, workload = false, true, (*World).transferWorkload // a small cluster has no catalogue, which routers need
+			// a small cluster has no catalogue, which routers need
+			cfg.Small, cfg.Transfers, workload = false, true, (*World).transferWorkload
 		}
 		res = run(cfg, func(w *World) {
 			w.manual = true
@@ -75,8 +81,8 @@ func dieAt(t *testing.T, d death, trace func(string)) (res Result, passed []stri
 	return res, passed
 }
 
-// smallWorkload leaves one node behind until it needs a snapshot. A leader hands over, clients write and read keys, and events
-// fall due and are acked.
+// smallWorkload leaves one node behind until it needs a snapshot. A leader hands over, clients
+// write and read keys, and events fall due and are acked.
 func (w *World) smallWorkload(d death) (passed []string) {
 	w.doom(d, &passed)
 	w.after(900*time.Millisecond, func() { w.split(logical(keyName(1))) })
@@ -105,8 +111,9 @@ func (w *World) transferWorkload(d death) (passed []string) {
 	return passed
 }
 
-// doom arms a node's death, and has the node start again after a while. passed gets the points that the node passes from now on, or
-// if it dies, those of its last start. When it is back, another node is cut off for a while, so that the data of the first one matters.
+// doom arms a node's death, and has the node start again after a while. passed gets the points that
+// the node passes from now on, or if it dies, those of its last start. When it is back, another
+// node is cut off for a while, so that the data of the first one matters.
 func (w *World) doom(d death, passed *[]string) {
 	n := w.node(d.node)
 	survive := none
@@ -168,16 +175,19 @@ func TestEveryPoint(t *testing.T) {
 		d := death{while: mixed, node: node}
 		res, passed := dieAt(t, d, nil)
 		pointReport(t, d, res)
-		if res.Counts.Installs == 0 || res.Counts.Acked == 0 || res.Counts.Truncations == 0 || res.Counts.Splits == 0 || res.Counts.Writes < 10 {
+		if res.Counts.Installs == 0 || res.Counts.Acked == 0 || res.Counts.Truncations == 0 || res.Counts.Splits == 0 ||
+			res.Counts.Writes < 10 {
 			t.Fatalf("the workload does too little: %+v", res.Counts)
 		}
 		t.Logf("node %d: %d points", node, len(passed))
 		for i, name := range passed {
 			list := &others
-			if strings.HasPrefix(name, "log ") || strings.HasPrefix(name, "state ") || strings.HasPrefix(name, "send ack") {
+			if strings.HasPrefix(name, "log ") || strings.HasPrefix(name, "state ") ||
+				strings.HasPrefix(name, "send ack") {
 				list = &saving
 			}
-			*list = append(*list, death{while: mixed, node: node, point: i + 1}, death{while: mixed, node: node, point: i + 1, kill: true})
+			*list = append(*list, death{while: mixed, node: node, point: i + 1},
+				death{while: mixed, node: node, point: i + 1, kill: true})
 		}
 	}
 	t.Logf("%d deaths in saves, %d others", len(saving), len(others))
@@ -205,8 +215,9 @@ func TestEveryPoint(t *testing.T) {
 	t.Logf("%d deaths tried", tried)
 }
 
-// Transactions change several ranges, and a node that coordinates some of them and orders some of their ranges dies at each of its points. Each
-// takes effect whole or not at all, and leaves no lock.
+// Transactions change several ranges, and a node that coordinates some of them and orders some of
+// their ranges dies at each of its points. Each takes effect whole or not at all, and leaves no
+// lock.
 func TestEveryPointOfATransaction(t *testing.T) {
 	tier.Long(t)
 	if *onePoint != "" {

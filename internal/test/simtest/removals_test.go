@@ -1,7 +1,8 @@
 package simtest
 
-// dieAtRemoval has the next node die that is told to remove a replica: in one of the writes that the removal takes, or a little before or
-// after. In a growing cluster most such replicas were split, and the node still has the other half.
+// dieAtRemoval has the next node die that is told to remove a replica: in one of the writes that
+// the removal takes, or a little before or after. In a growing cluster most such replicas were
+// split, and the node still has the other half.
 func (m *nemesis) dieAtRemoval(*node) { m.w.removing = true }
 
 // dieRemoving arms the node's death if it is time for that.

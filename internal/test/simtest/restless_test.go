@@ -12,8 +12,8 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// restless is a group that is reset now and then, and gets events again that it is done with. After a reset it is another
-// group for the checks, and so is what it gets again.
+// restless is a group that is reset now and then, and gets events again that it is done with. After
+// a reset it is another group for the checks, and so is what it gets again.
 const restless = base.GroupID(3)
 
 // memberOf returns the name under which the checks know the group that got a delivery.
@@ -49,7 +49,8 @@ func (b *restlessBook) delivered(id string, d *wire.Delivery) {
 	delete(b.again, id)
 }
 
-// resetter makes the restless group, resets it, and has it get events again. In the end it gets everything once more.
+// resetter makes the restless group, resets it, and has it get events again. In the end it gets
+// everything once more.
 type resetter struct {
 	w      *World
 	leader leaders
@@ -67,29 +68,34 @@ func (c *resetter) String() string {
 
 func (c *resetter) create() {
 	id := partition(c.part)
-	body := &timeline.CreateGroup{Group: restless, Start: timeline.Start{Rule: timeline.StartEarliest}, Policy: groupPolicy(restless), Partitions: []base.PartitionID{id}}
-	c.w.propose(c.leader, keys.Partition(id), command.Header{Kind: command.KindCreateGroup}, body, time.Second, func(_ *command.Result, err error) {
-		if err == nil {
-			c.part++
-		}
-		if c.part < partitions {
-			c.w.after(c.w.backoff(), c.create)
-			return
-		}
-		c.w.load.restless.made = true
-		for i := range c.w.ranges {
-			if c.w.ranges[i].Topic != 0 {
-				c.w.load.startMember(restless, c.w.ranges[i].Range)
+	body := &timeline.CreateGroup{
+		Group: restless, Start: timeline.Start{Rule: timeline.StartEarliest}, Policy: groupPolicy(restless),
+		Partitions: []base.PartitionID{id},
+	}
+	c.w.propose(c.leader, keys.Partition(id), command.Header{Kind: command.KindCreateGroup}, body, time.Second,
+		func(_ *command.Result, err error) {
+			if err == nil {
+				c.part++
 			}
-		}
-		c.next()
-	})
+			if c.part < partitions {
+				c.w.after(c.w.backoff(), c.create)
+				return
+			}
+			c.w.load.restless.made = true
+			for i := range c.w.ranges {
+				if c.w.ranges[i].Topic != 0 {
+					c.w.load.startMember(restless, c.w.ranges[i].Range)
+				}
+			}
+			c.next()
+		})
 }
 
 func (c *resetter) next() {
 	w := c.w
 	c.part = base.Partition(w.rng.IntN(partitions))
-	// A reset whose outcome was unknown may take effect after the replay that followed it, for example if its gateway was paused.
+	// A reset whose outcome was unknown may take effect after the replay that followed it, for
+	// example if its gateway was paused.
 	if len(w.load.restless.again) > 0 && c.generation(c.replayed) > c.within {
 		clear(w.load.restless.again)
 	}
@@ -145,17 +151,19 @@ func (c *resetter) last() {
 func (c *resetter) reset(to timeline.Start, done func(error)) {
 	id := partition(c.part)
 	body := &timeline.ChangeGroup{Group: restless, To: to, Partitions: []base.PartitionID{id}}
-	c.w.propose(c.leader, keys.Partition(id), command.Header{Kind: command.KindChangeGroup, Timed: true}, body, 2*time.Second, func(_ *command.Result, err error) {
-		if err == nil {
-			c.w.count.Resets++
-			c.w.tracef("the restless group was reset to %+v in %v", to, id)
-		}
-		done(err)
-	})
+	c.w.propose(c.leader, keys.Partition(id), command.Header{Kind: command.KindChangeGroup, Timed: true}, body,
+		2*time.Second, func(_ *command.Result, err error) {
+			if err == nil {
+				c.w.count.Resets++
+				c.w.tracef("the restless group was reset to %+v in %v", to, id)
+			}
+			done(err)
+		})
 }
 
-// settled returns some events of the partition that have been due for a while, the latest first. The range must know that
-// they are due: after wall clocks were wrong, its clock may be seconds behind.
+// settled returns some events of the partition that have been due for a while, the latest first.
+// The range must know that they are due: after wall clocks were wrong, its clock may be seconds
+// behind.
 func (c *resetter) settled(most int) (old []knownEvent) {
 	clockMS, r := int64(0), c.w.owner(keys.Partition(partition(c.part))).Range
 	for _, n := range c.w.nodes {
@@ -168,7 +176,8 @@ func (c *resetter) settled(most int) (old []knownEvent) {
 	}
 	known := c.w.load.events.known
 	for i := len(known) - 1; i >= 0 && len(old) < most; i-- {
-		if e := known[i]; e.partition == c.part && e.handle.DueMS < min(clockMS, c.w.trueMS()-2000) && !c.w.load.restless.changed[e.id] {
+		if e := known[i]; e.partition == c.part && e.handle.DueMS < min(clockMS, c.w.trueMS()-2000) &&
+			!c.w.load.restless.changed[e.id] {
 			old = append(old, e)
 		}
 	}
@@ -184,16 +193,17 @@ func (c *resetter) replay() {
 		body.Replay = append(body.Replay, e.handle)
 		w.load.restless.again[e.id] = true
 	}
-	w.propose(c.leader, keys.Partition(id), command.Header{Kind: command.KindDeadLetters}, body, 2*time.Second, func(res *command.Result, err error) {
-		for i, e := range events {
-			if err != nil || res.Outcomes[i] != timeline.Retrying { // retention may have been quicker
-				delete(w.load.restless.again, e.id)
-				continue
+	w.propose(c.leader, keys.Partition(id), command.Header{Kind: command.KindDeadLetters}, body, 2*time.Second,
+		func(res *command.Result, err error) {
+			for i, e := range events {
+				if err != nil || res.Outcomes[i] != timeline.Retrying { // retention may have been quicker
+					delete(w.load.restless.again, e.id)
+					continue
+				}
+				w.count.Replayed++
 			}
-			w.count.Replayed++
-		}
-		w.after(w.between(50*time.Millisecond, time.Second), c.next)
-	})
+			w.after(w.between(50*time.Millisecond, time.Second), c.next)
+		})
 }
 
 // allSettled says whether the restless group has settled everything that is due.
@@ -220,7 +230,8 @@ func (w *World) allSettled() bool {
 	return true
 }
 
-// checkRestless checks that the restless group got everything since its last reset that retention has not deleted.
+// checkRestless checks that the restless group got everything since its last reset that retention
+// has not deleted.
 func (w *World) checkRestless() {
 	b := &w.load.restless
 	for _, e := range w.load.events.known {
@@ -233,7 +244,8 @@ func (w *World) checkRestless() {
 		_, here, err := timeline.ReadEvent(state, id, e.handle)
 		g, _, failed := timeline.ReadGroup(state, id, restless)
 		if err != nil || failed != nil || here && b.got[e.id] != g.Generation {
-			w.violated("invariant 3: %s was delivered to the restless group in generation %d, which is at %d: %v, %v", e.id, b.got[e.id], g.Generation, err, failed)
+			w.violated("invariant 3: %s was delivered to the restless group in generation %d, which is at %d: %v, %v",
+				e.id, b.got[e.id], g.Generation, err, failed)
 			return
 		}
 	}
@@ -256,9 +268,12 @@ func (o *watcher) counts(n *node, v *replica.Visible, p base.PartitionID) {
 		}
 		return sum
 	}
-	for _, states := range []timeline.States{timeline.Pending, timeline.Due | timeline.Cancelled, timeline.Pending | timeline.Due | timeline.Cancelled} {
+	for _, states := range []timeline.States{
+		timeline.Pending, timeline.Due | timeline.Cancelled, timeline.Pending | timeline.Due | timeline.Cancelled,
+	} {
 		if known, seen := count(states, 0), count(states, 1<<50); known != seen {
-			o.w.violated("node %d at index %d counts %+v events in states %d of partition %v, and there are %+v", n.id, v.Applied.Index, known, states, p, seen)
+			o.w.violated("node %d at index %d counts %+v events in states %d of partition %v, and there are %+v",
+				n.id, v.Applied.Index, known, states, p, seen)
 		}
 	}
 	for _, g := range allGroups {
@@ -278,13 +293,19 @@ func (o *watcher) lag(n *node, p base.PartitionID, g base.GroupID, clockMS int64
 			err = failed
 		}
 	}
-	_, failed := timeline.ScanDue(n.state, p, s.Group.Cursor, clockMS, 0, 0, func(timeline.Event) bool { behind++; return true })
+	_, failed := timeline.ScanDue(n.state, p, s.Group.Cursor, clockMS, 0, 0, func(timeline.Event) bool {
+		behind++
+		return true
+	})
 	fail(failed)
-	fail(timeline.AckedAbove(n.state, p, g, base.Position{}, base.Position{DueMS: clockMS + 1}, func(base.Position) bool { marks++; return true }))
+	fail(timeline.AckedAbove(n.state, p, g, base.Position{}, base.Position{DueMS: clockMS + 1},
+		func(base.Position) bool { marks++; return true }))
 	fail(timeline.ScanRetries(n.state, p, g, func(timeline.Retry) bool { retries++; return true }))
 	fail(timeline.ScanDead(n.state, p, g, 0, func(timeline.DeadLetter) bool { dead++; return true }))
-	if err != nil || int(s.Group.Acked) != marks || int(s.Group.Retrying) != retries || int(s.Group.Dead) != dead || int(s.Lag) != behind-marks+retries {
-		o.w.violated("node %d says of group %d in partition %v: %+v; there are %d events behind its cursor, %d marks, %d to retry, %d dead: %v",
+	if err != nil || int(s.Group.Acked) != marks || int(s.Group.Retrying) != retries || int(s.Group.Dead) != dead ||
+		int(s.Lag) != behind-marks+retries {
+		o.w.violated("node %d says of group %d in partition %v: %+v; there are %d events behind its cursor, %d "+
+			"marks, %d to retry, %d dead: %v",
 			n.id, g, p, s, behind, marks, retries, dead, err)
 	}
 }

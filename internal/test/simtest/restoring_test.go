@@ -17,7 +17,8 @@ type reborn struct {
 	restore command.Restore
 }
 
-// comeBack restores the backup into a fresh cluster, by the commands of a real restore, and judges what clients find there.
+// comeBack restores the backup into a fresh cluster, by the commands of a real restore, and judges
+// what clients find there.
 func (c *backupClient) comeBack(want *snapshot) {
 	w, at := c.w, c.moment.At
 	to := &reborn{World: newWorld(Config{Seed: w.cfg.Seed, Nodes: 1, Small: true, Protocol: base.ProtocolRaft})}
@@ -104,7 +105,9 @@ func (w *reborn) do(d *base.RangeDescriptor, l *command.Load) {
 // look reads all keys at a timestamp; at a fresh one if it is 0.
 func (w *reborn) look(at base.Timestamp) (kvs []mvcc.KeyValue, err error) {
 	over := false
-	w.scan(make(leaders), at, func(_ base.Timestamp, found []mvcc.KeyValue, why error) { kvs, err, over = found, why, true })
+	w.scan(make(leaders), at, func(_ base.Timestamp, found []mvcc.KeyValue, why error) {
+		kvs, err, over = found, why, true
+	})
 	w.runUntil(w.mono().Add(10*time.Second), func() bool { return over })
 	return kvs, err
 }

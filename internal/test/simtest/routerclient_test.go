@@ -26,8 +26,8 @@ func (l *load) startRouted(w *World) {
 	w.after(w.between(500*time.Millisecond, time.Second), c.next)
 }
 
-// newRouter returns the router of a node's process. It finds ranges and leaders by itself, from the records that
-// writeCatalogue writes and from the errors of replicas.
+// newRouter returns the router of a node's process. It finds ranges and leaders by itself, from the
+// records that writeCatalogue writes and from the errors of replicas.
 func (n *node) newRouter() *router.Router {
 	w := n.w
 	return router.New(router.Options{
@@ -70,7 +70,9 @@ func (w *World) writeCatalogue() {
 	txn := &mvcc.Txn{}
 	for i := range w.ranges {
 		d := &w.ranges[i]
-		txn.Then = append(txn.Then, mvcc.Op{Kind: mvcc.OpPut, Span: base.PointSpan(catalogue.RangeKey(d.Span)), Value: catalogue.RangeTable.Encode(d)})
+		txn.Then = append(txn.Then, mvcc.Op{
+			Kind: mvcc.OpPut, Span: base.PointSpan(catalogue.RangeKey(d.Span)), Value: catalogue.RangeTable.Encode(d),
+		})
 	}
 	w.routeTxn(base.RequestAttempt{}, txn, func(_ *command.Result, err error) {
 		if err != nil {
@@ -79,12 +81,14 @@ func (w *World) writeCatalogue() {
 	})
 }
 
-// routeTxn has a router commit a transaction. The error is UnknownOutcome, or it means that nothing was done.
+// routeTxn has a router commit a transaction. The error is UnknownOutcome, or it means that nothing
+// was done.
 func (w *World) routeTxn(by base.RequestAttempt, txn *mvcc.Txn, done func(*command.Result, error)) {
 	route(w, func(gw *node, answer func(*command.Result, error)) {
-		begun := gw.router.BeginTxn(context.Background(), routerTime, by, txn, func(res *mvcc.TxnResult, at base.Timestamp, err error) {
-			answer(&command.Result{Txn: res, Timestamp: at}, err)
-		})
+		begun := gw.router.BeginTxn(context.Background(), routerTime, by, txn,
+			func(res *mvcc.TxnResult, at base.Timestamp, err error) {
+				answer(&command.Result{Txn: res, Timestamp: at}, err)
+			})
 		if !begun { // the node has heard no time yet, with which it could name the request
 			gw.store.Timestamps().FetchTimestamps(1, func(base.Timestamp, error) { answer(nil, errDown) })
 		}
@@ -98,7 +102,9 @@ func (w *World) routeRead(ask wire.ReadRequest, done func(*wire.ReadReply, error
 		if v := gw.store.Replica(w.owner(read.Start).Range); v != nil && v.Clean.Allows(gw.clock.Mono, read, 0) {
 			w.count.Clean++
 		}
-		begun := gw.router.BeginRead(context.Background(), routerTime, ask, func(reply wire.ReadReply, err error) { answer(&reply, err) })
+		begun := gw.router.BeginRead(context.Background(), routerTime, ask, func(reply wire.ReadReply, err error) {
+			answer(&reply, err)
+		})
 		if !begun {
 			w.violated("the router of node %d does not begin a read", gw.id)
 		}

@@ -25,7 +25,8 @@ import (
 
 var (
 	otherSeeds = flag.Int("otherseeds", 1, "with how many seeds besides their own scripts are played")
-	dieEvery   = flag.Int("dieevery", 10, "let the orderer of events die before every n-th command of a script; 1: before each")
+	dieEvery   = flag.Int("dieevery", 10,
+		"let the orderer of events die before every n-th command of a script; 1: before each")
 )
 
 // TestScenarios plays the scripts in testdata. A script has blocks of commands, one on each
@@ -53,8 +54,9 @@ func TestScenarios(t *testing.T) {
 	}
 }
 
-// TestOrdererDiesBetweenSteps plays each script about events several times. Each time the orderer of the events dies before
-// another command. The output may differ then, but no invariant may be broken.
+// TestOrdererDiesBetweenSteps plays each script about events several times. Each time the orderer
+// of the events dies before another command. The output may differ then, but no invariant may be
+// broken.
 func TestOrdererDiesBetweenSteps(t *testing.T) {
 	tier.Long(t)
 	paths, err := filepath.Glob("testdata/*.txt")
@@ -100,7 +102,10 @@ type script struct {
 }
 
 func newScript(shift uint64) *script {
-	return &script{shift: shift, begun: make(map[string]*attempt), shots: make(map[string]*snapshot), repeated: make(map[string]*repeated)}
+	return &script{
+		shift: shift, begun: make(map[string]*attempt), shots: make(map[string]*snapshot),
+		repeated: make(map[string]*repeated),
+	}
 }
 
 // play plays the script in a file, and returns the hash of its trace.
@@ -215,7 +220,9 @@ func (s *script) start(t *testing.T, a args) (string, error) {
 	w.after(0, w.found)
 	made := 0
 	for r := range 2 {
-		g := &groupMaker{w: w, r: rangeOf(base.Partition(r * partsPerRange)), leader: make(leaders), then: func() { made++ }}
+		g := &groupMaker{w: w, r: rangeOf(base.Partition(r * partsPerRange)), leader: make(leaders), then: func() {
+			made++
+		}}
 		w.after(0, g.make)
 	}
 	ready := func() bool {
@@ -360,7 +367,8 @@ var clusterCommands = map[string]func(*script, args) (string, error){
 	"heal": func(s *script, _ args) (string, error) { s.w.healNetwork(); return "", nil },
 	"links": func(s *script, a args) (string, error) {
 		f := transport.Faults{
-			Delay: a.duration("delay", 100*time.Microsecond), Jitter: a.duration("jitter", 600*time.Microsecond), Loss: a.number("loss"),
+			Delay: a.duration("delay", 100*time.Microsecond), Jitter: a.duration("jitter", 600*time.Microsecond),
+			Loss: a.number("loss"),
 		}
 		s.w.calls.SetDefault(f)
 		f.Duplicate, f.Reorder = a.number("duplicate"), a.number("reorder")
@@ -548,7 +556,9 @@ func (s *script) noViolations() (string, error) {
 	for _, g := range groups {
 		for r := range 2 {
 			s.members++
-			m := &member{w: w, id: s.members, group: g, r: rangeOf(base.Partition(r * partsPerRange)), leader: make(leaders)}
+			m := &member{
+				w: w, id: s.members, group: g, r: rangeOf(base.Partition(r * partsPerRange)), leader: make(leaders),
+			}
 			w.after(w.between(0, 200*time.Millisecond), m.open)
 		}
 	}

@@ -97,9 +97,9 @@ func (s *script) await(at *attempt) (string, error) {
 	return at.answer, nil
 }
 
-// request sends a request. Every request accepts via= for the gateway's node, to= for a node
-// that is asked exactly once, and within= for its time limit. Writes with the same request= are tries
-// of one write.
+// request sends a request. Every request accepts via= for the gateway's node, to= for a node that
+// is asked exactly once, and within= for its time limit. Writes with the same request= are tries of
+// one write.
 func (s *script) request(kind string, words []string) (*attempt, error) {
 	s.w.runFor(time.Microsecond) // requests that begin when others end would count as concurrent
 	a := parseArgs(words)
@@ -107,7 +107,9 @@ func (s *script) request(kind string, words []string) (*attempt, error) {
 	if err != nil {
 		return nil, err
 	}
-	r := &scriptRequest{w: s.w, via: via, range_: base.DefaultRange, deadline: s.w.mono().Add(a.duration("within", 5*time.Second))}
+	r := &scriptRequest{
+		w: s.w, via: via, range_: base.DefaultRange, deadline: s.w.mono().Add(a.duration("within", 5*time.Second)),
+	}
 	if to, ok := a.named["to"]; ok {
 		if r.to, err = s.node(to); err != nil {
 			return nil, err
@@ -182,8 +184,8 @@ type scriptRequest struct {
 	repeated *repeated // nil: the caller tries once
 }
 
-// repeated is a write that its caller tries through several gateways. The caller listens to the last
-// one only.
+// repeated is a write that its caller tries through several gateways. The caller listens to the
+// last one only.
 type repeated struct {
 	id    base.RequestID
 	tries int
@@ -288,16 +290,19 @@ func (r *scriptRequest) write(in lincheck.Input, op mvcc.Op, at *attempt, done f
 
 func (r *scriptRequest) put(key, value string, at *attempt) {
 	op := mvcc.Op{Kind: mvcc.OpPut, Span: base.PointSpan(logical(key)), Value: []byte(value)}
-	r.write(lincheck.Input{Op: lincheck.Put, Key: key, Value: value}, op, at, func(res *command.Result) lincheck.Output {
-		r.w.load.acked = append(r.w.load.acked, ackedWrite{key: key, value: value, stamp: res.Timestamp, at: r.w.mono()})
-		return lincheck.Output{}
-	})
+	r.write(lincheck.Input{Op: lincheck.Put, Key: key, Value: value}, op, at,
+		func(res *command.Result) lincheck.Output {
+			r.w.load.acked = append(r.w.load.acked,
+				ackedWrite{key: key, value: value, stamp: res.Timestamp, at: r.w.mono()})
+			return lincheck.Output{}
+		})
 }
 
 func (r *scriptRequest) del(key string, at *attempt) {
 	op := mvcc.Op{Kind: mvcc.OpDelete, Span: base.PointSpan(logical(key))}
 	r.write(lincheck.Input{Op: lincheck.Delete, Key: key}, op, at, func(res *command.Result) lincheck.Output {
-		r.w.load.acked = append(r.w.load.acked, ackedWrite{key: key, deleted: true, stamp: res.Timestamp, at: r.w.mono()})
+		r.w.load.acked = append(r.w.load.acked,
+			ackedWrite{key: key, deleted: true, stamp: res.Timestamp, at: r.w.mono()})
 		return lincheck.Output{Present: res.Txn.Ops[0].Deleted > 0}
 	})
 }
@@ -308,7 +313,8 @@ func (r *scriptRequest) split(key string, at *attempt) {
 	r.range_ = d.Range
 	r.w.splits++
 	body := &command.Split{Key: logical(key), Right: base.RangeID(100 + r.w.splits), ConfigEpoch: d.ConfigEpoch}
-	r.propose(command.Header{Kind: command.KindSplit, SpanEpoch: d.SpanEpoch}, body, at, func(*command.Result, error) {})
+	r.propose(command.Header{Kind: command.KindSplit, SpanEpoch: d.SpanEpoch}, body, at,
+		func(*command.Result, error) {})
 }
 
 // get reads a key at the gateway's own replica after the orderer has allowed it (K4). With
@@ -355,14 +361,15 @@ func (r *scriptRequest) read(req wire.ReadRequest, done func(*wire.ReadReply, er
 		}
 		const limit = time.Second
 		inside(r.w, r.via, 2*limit, func(answer func(*wire.ReadReply, error)) {
-			r.via.store.Submit(r.range_, &replica.Wait{Mark: m.Mark, Until: r.via.clock.Mono().Add(limit), Done: func(err error) {
-				if err != nil {
-					answer(nil, err)
-					return
-				}
-				reply, err := r.via.store.ReadLocal(nil, r.range_, req.Reads, m.At)
-				answer(&reply, err)
-			}})
+			r.via.store.Submit(r.range_, &replica.Wait{Mark: m.Mark, Until: r.via.clock.Mono().Add(limit),
+				Done: func(err error) {
+					if err != nil {
+						answer(nil, err)
+						return
+					}
+					reply, err := r.via.store.ReadLocal(nil, r.range_, req.Reads, m.At)
+					answer(&reply, err)
+				}})
 		}, func(reply *wire.ReadReply, err error) {
 			if err == nil || r.to != nil || r.w.mono() > r.deadline {
 				done(reply, err)
@@ -379,7 +386,9 @@ func (r *scriptRequest) read(req wire.ReadRequest, done func(*wire.ReadReply, er
 func (r *scriptRequest) route(req wire.ReadRequest, done func(*wire.ReadReply, error)) {
 	limit := max(time.Millisecond, r.deadline.Sub(r.w.mono()))
 	inside(r.w, r.via, limit+time.Second, func(answer func(*wire.ReadReply, error)) {
-		begun := r.via.router.BeginRead(context.Background(), limit, req, func(reply wire.ReadReply, err error) { answer(&reply, err) })
+		begun := r.via.router.BeginRead(context.Background(), limit, req, func(reply wire.ReadReply, err error) {
+			answer(&reply, err)
+		})
 		if !begun {
 			r.w.violated("the router of node %d does not begin a read", r.via.id)
 		}
@@ -406,7 +415,8 @@ func (r *scriptRequest) snapshot(before *snapshot, keep func(*snapshot), at *att
 		case *s == *before:
 			at.say("the same")
 		default:
-			r.w.violated("invariant 11: at %v there were %d keys, %x; now there are %d, %x", s.at, before.n, before.sum, s.n, s.sum)
+			r.w.violated("invariant 11: at %v there were %d keys, %x; now there are %d, %x",
+				s.at, before.n, before.sum, s.n, s.sum)
 			at.say("another")
 		}
 	})
@@ -426,7 +436,9 @@ func (r *scriptRequest) publish(a args, at *attempt) {
 		events[0].DueMS = w.trueMS() + due.Milliseconds()
 	}
 	asked := w.trueMS()
-	body := &timeline.Publish{Batches: []timeline.Batch{{Partition: base.PartitionID{Topic: topic, Partition: part}, Events: events}}}
+	body := &timeline.Publish{
+		Batches: []timeline.Batch{{Partition: base.PartitionID{Topic: topic, Partition: part}, Events: events}},
+	}
 	r.propose(command.Header{Kind: command.KindPublish, SpanEpoch: 1}, body, at, func(res *command.Result, err error) {
 		p.answered(part, &events[0], 0, asked, res, err)
 	})
@@ -434,8 +446,10 @@ func (r *scriptRequest) publish(a args, at *attempt) {
 
 // changeAnswers are the answers to cancels and moves.
 var changeAnswers = map[timeline.ChangeResult]string{
-	timeline.ResultCancelled: "cancelled", timeline.ResultWithdrawn: "withdrawn", timeline.ResultDelivered: "handed out",
-	timeline.ResultAlreadyCancelled: "already cancelled", timeline.ResultNotFound: "not found", timeline.ResultMoved: "moved", timeline.ResultDue: "already due",
+	timeline.ResultCancelled: "cancelled", timeline.ResultWithdrawn: "withdrawn",
+	timeline.ResultDelivered:        "handed out",
+	timeline.ResultAlreadyCancelled: "already cancelled", timeline.ResultNotFound: "not found",
+	timeline.ResultMoved: "moved", timeline.ResultDue: "already due",
 }
 
 // The command is: cancel e1 [part=0], or move e1 due=500ms [part=0].
@@ -448,14 +462,17 @@ func (r *scriptRequest) change(kind string, a args, at *attempt) {
 		}
 	}
 	if kind == "cancel" {
-		r.propose(command.Header{Kind: command.KindCancel, SpanEpoch: 1}, &timeline.Cancel{Partition: partition(e.partition), Events: []timeline.Ref{ref}}, at,
+		r.propose(command.Header{Kind: command.KindCancel, SpanEpoch: 1},
+			&timeline.Cancel{Partition: partition(e.partition), Events: []timeline.Ref{ref}}, at,
 			func(res *command.Result, err error) {
 				r.w.cancelled(e, ref, res, err)
 				say(res, err)
 			})
 		return
 	}
-	m := &timeline.Move{Partition: partition(e.partition), Event: ref, DueMS: r.w.trueMS() + a.duration("due", 0).Milliseconds()}
+	m := &timeline.Move{
+		Partition: partition(e.partition), Event: ref, DueMS: r.w.trueMS() + a.duration("due", 0).Milliseconds(),
+	}
 	r.propose(command.Header{Kind: command.KindMove, SpanEpoch: 1}, m, at, func(res *command.Result, err error) {
 		r.w.moved(e, m.DueMS, res, err)
 		say(res, err)

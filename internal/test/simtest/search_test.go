@@ -52,11 +52,16 @@ func (f *found) enough(t *testing.T) {
 	}
 	c := &f.Counts
 	for what, n := range map[string][2]int{
-		"crashes": {c.Crashes, 2}, "kills": {c.Kills, 1}, "deaths in a turn": {c.PointCrashes, 1}, "pauses": {c.Pauses, 1},
-		"partitions": {c.Partitions, 1}, "one-way cuts": {c.OneWayCuts, 1}, "bad links": {c.BadLinks, 1}, "transfers": {c.Transfers, 1},
-		"writes": {c.Writes, 60}, "reads": {c.Reads, 80}, "follower reads": {c.FollowerReads, 40},
-		"snapshots": {c.Snapshots, 3}, "snapshots again": {c.SnapshotsAgain, 4}, "unknown outcomes": {c.Unknown, 4}, "writes answered after one": {c.Retried, 10},
-		"events published": {c.Published, 50}, "events delivered": {c.Delivered, 100}, "events redelivered": {c.Repeated, 2}, "acks": {c.Acked, 100}, "events cancelled": {c.Cancelled, 10}, "events moved": {c.Rescheduled, 10}, "events cancelled in dead letters": {c.Withdrawn, 5},
+		"crashes": {c.Crashes, 2}, "kills": {c.Kills, 1}, "deaths in a turn": {c.PointCrashes, 1},
+		"pauses":     {c.Pauses, 1},
+		"partitions": {c.Partitions, 1}, "one-way cuts": {c.OneWayCuts, 1}, "bad links": {c.BadLinks, 1},
+		"transfers": {c.Transfers, 1},
+		"writes":    {c.Writes, 60}, "reads": {c.Reads, 80}, "follower reads": {c.FollowerReads, 40},
+		"snapshots": {c.Snapshots, 3}, "snapshots again": {c.SnapshotsAgain, 4}, "unknown outcomes": {c.Unknown, 4},
+		"writes answered after one": {c.Retried, 10},
+		"events published":          {c.Published, 50}, "events delivered": {c.Delivered, 100},
+		"events redelivered": {c.Repeated, 2}, "acks": {c.Acked, 100}, "events cancelled": {c.Cancelled, 10},
+		"events moved": {c.Rescheduled, 10}, "events cancelled in dead letters": {c.Withdrawn, 5},
 		"leaders": {c.Leaders, 5}, "log truncations": {c.Truncations, 5},
 	} {
 		least := n[1] * f.Seeds / 2 // n is usual: few seeds, which a slow machine gets to, may have less
@@ -74,8 +79,12 @@ func (f *found) enough(t *testing.T) {
 	v, ofChains := reflect.ValueOf(*c), []string{"Records", "Amid", "Clean", "Late"}
 	for i := range v.NumField() {
 		name := v.Type().Field(i).Name
-		ownTest := []string{"Alone", "Switches", "Transferred", "Conflicts", "Backups", "BackupsLost", "Restores", "Dropped", "Altered", "Guards", "Skipped", "GuardsOfGone", "AmidDecisions"}
-		rare := slices.Contains(ownTest, name) || name == "HungDisks" || name == "Moves" && *under == base.ProtocolChain.String()
+		ownTest := []string{
+			"Alone", "Switches", "Transferred", "Conflicts", "Backups", "BackupsLost", "Restores", "Dropped", "Altered",
+			"Guards", "Skipped", "GuardsOfGone", "AmidDecisions",
+		}
+		rare := slices.Contains(ownTest, name) || name == "HungDisks" ||
+			name == "Moves" && *under == base.ProtocolChain.String()
 		rare = rare || *under == base.ProtocolRaft.String() && slices.Contains(ofChains, name)
 		if v.Field(i).Int() == 0 && !rare && f.Seeds >= everything {
 			t.Errorf("%s: none in %d seeds", name, f.Seeds)
@@ -103,7 +112,8 @@ func TestSearch(t *testing.T) {
 	var kids []*exec.Cmd
 	for i := range *procs {
 		cmd := exec.CommandContext(t.Context(), os.Args[0], "-test.run=^TestSearch$", "-test.timeout=0",
-			"-search", search.String(), "-procs", strconv.Itoa(*procs), "-first", fmt.Sprint(*first), "-simtime", simtime.String(), fmt.Sprintf("-grow=%v", *grow), "-protocol", *under)
+			"-search", search.String(), "-procs", strconv.Itoa(*procs), "-first", fmt.Sprint(*first), "-simtime",
+			simtime.String(), fmt.Sprintf("-grow=%v", *grow), "-protocol", *under)
 		cmd.Env = append(os.Environ(), searcherEnv+"="+strconv.Itoa(i))
 		cmd.Stderr = os.Stderr
 		out, err := cmd.StdoutPipe()
@@ -142,7 +152,8 @@ func TestSearch(t *testing.T) {
 	}
 	took := time.Since(start)
 	fmt.Printf("search: %d seeds from %d on, %v, %.1f virtual hours in %v with %d processes: %.0f times real time\n",
-		sum.Seeds, *first, &sum.Counts, sum.Virtual.Hours(), took.Round(time.Second), *procs, sum.Virtual.Seconds()/took.Seconds())
+		sum.Seeds, *first, &sum.Counts, sum.Virtual.Hours(), took.Round(time.Second), *procs,
+		sum.Virtual.Seconds()/took.Seconds())
 	if len(bad) > 0 {
 		t.Fatal(strings.Join(bad, "\n\n"))
 	}

@@ -17,7 +17,8 @@ import (
 
 // settles are the ways to settle a delivery, besides ack.
 var settles = map[string]timeline.FailureKind{
-	"nack": timeline.FailureNack, "overdue": timeline.FailureOverdue, "lost": timeline.FailureLost, "aside": timeline.FailureAside,
+	"nack": timeline.FailureNack, "overdue": timeline.FailureOverdue, "lost": timeline.FailureLost,
+	"aside": timeline.FailureAside,
 }
 
 var outcomes = map[timeline.Outcome]string{
@@ -25,8 +26,8 @@ var outcomes = map[timeline.Outcome]string{
 	timeline.Expired: "expired", timeline.Retrying: "retrying", timeline.Dead: "dead",
 }
 
-// The command is: settle ack e1 group=1 [attempt=1] [generation=0] [delay=2s] [part=0]. It does what a member does, or, with overdue,
-// lost and aside, the orderer.
+// The command is: settle ack e1 group=1 [attempt=1] [generation=0] [delay=2s] [part=0]. It does
+// what a member does, or, with overdue, lost and aside, the orderer.
 func (r *scriptRequest) settle(a args, at *attempt) error {
 	w, how, id, g := r.w, a.at(0), a.at(1), base.GroupID(a.number("group"))
 	i := slices.IndexFunc(w.load.events.known, func(e knownEvent) bool { return e.id == id })
@@ -39,11 +40,15 @@ func (r *scriptRequest) settle(a args, at *attempt) error {
 		pos = e.handle
 	}
 	r.range_ = rangeOf(e.partition)
-	b, number := timeline.SettleBatch{Partition: partition(e.partition), Group: g, Generation: uint64(a.number("generation"))}, uint32(max(1, a.number("attempt")))
+	b, number := timeline.SettleBatch{
+		Partition: partition(e.partition), Group: g, Generation: uint64(a.number("generation")),
+	}, uint32(max(1, a.number("attempt")))
 	kind, fails := settles[how]
 	switch {
 	case fails:
-		b.Failures = []timeline.Failure{{Position: pos, Kind: kind, Attempt: number, DelayMS: a.duration("delay", 0).Milliseconds()}}
+		b.Failures = []timeline.Failure{
+			{Position: pos, Kind: kind, Attempt: number, DelayMS: a.duration("delay", 0).Milliseconds()},
+		}
 	case how == "ack":
 		b.Acks, b.Attempts = []base.Position{pos}, []uint32{number}
 	default:
@@ -66,7 +71,8 @@ func (r *scriptRequest) settle(a args, at *attempt) error {
 	return nil
 }
 
-// The command is: policy group=1 version=1 [backoff=1s] [deliveries=20]. It brings a group a policy, or makes the group.
+// The command is: policy group=1 version=1 [backoff=1s] [deliveries=20]. It brings a group a
+// policy, or makes the group.
 func (r *scriptRequest) policy(a args, at *attempt) {
 	r.range_ = rangeOf(0)
 	p := groupPolicy(base.GroupID(a.number("group")))
@@ -77,7 +83,8 @@ func (r *scriptRequest) policy(a args, at *attempt) {
 		p.MaxDeliveries = n
 	}
 	r.propose(command.Header{Kind: command.KindCreateGroup, SpanEpoch: 1}, &timeline.CreateGroup{
-		Group: base.GroupID(a.number("group")), Start: timeline.Start{Rule: timeline.StartEarliest}, Policy: p, Partitions: r.w.partitionsOf(r.range_),
+		Group: base.GroupID(a.number("group")), Start: timeline.Start{Rule: timeline.StartEarliest}, Policy: p,
+		Partitions: r.w.partitionsOf(r.range_),
 	}, at, func(*command.Result, error) {})
 }
 
@@ -85,7 +92,10 @@ func (r *scriptRequest) policy(a args, at *attempt) {
 func (r *scriptRequest) retention(a args, at *attempt) {
 	r.range_ = rangeOf(0)
 	age, _ := time.ParseDuration(a.at(0))
-	body := &command.SetPolicy{Span: r.w.owner(keys.Partition(partition(0))).Span, Policy: base.TopicPolicy{Version: 1, RetentionMS: age.Milliseconds()}}
+	body := &command.SetPolicy{
+		Span:   r.w.owner(keys.Partition(partition(0))).Span,
+		Policy: base.TopicPolicy{Version: 1, RetentionMS: age.Milliseconds()},
+	}
 	r.propose(command.Header{Kind: command.KindSetPolicy, SpanEpoch: 1}, body, at, func(*command.Result, error) {})
 }
 
@@ -100,7 +110,10 @@ func (r *scriptRequest) delete(a args, at *attempt) {
 // The command is: join group=9. It opens a hand-out session without credits.
 func (r *scriptRequest) join(a args, at *attempt) {
 	r.range_ = rangeOf(0)
-	m := wire.SessionOpen{Session: 1<<60 + uint64(r.w.mono()), Topic: topic, Partitions: []base.Partition{0}, Group: base.GroupID(a.number("group"))}
+	m := wire.SessionOpen{
+		Session: 1<<60 + uint64(r.w.mono()), Topic: topic, Partitions: []base.Partition{0},
+		Group: base.GroupID(a.number("group")),
+	}
 	r.send(wire.MethodSessionOpen, m.Append(nil), func(_ []byte, err error) { at.say(inKind(err)) })
 }
 
@@ -116,7 +129,8 @@ func (r *scriptRequest) reset(a args, at *attempt) {
 	}, at, func(*command.Result, error) {})
 }
 
-// The command is: letter redrive e1 group=9 [number=0], or purge, of the event's partition; or replay, of the event itself.
+// The command is: letter redrive e1 group=9 [number=0], or purge, of the event's partition; or
+// replay, of the event itself.
 func (r *scriptRequest) letter(a args, at *attempt) error {
 	i := slices.IndexFunc(r.w.load.events.known, func(e knownEvent) bool { return e.id == a.at(1) })
 	if i < 0 {
@@ -124,7 +138,9 @@ func (r *scriptRequest) letter(a args, at *attempt) error {
 	}
 	e := r.w.load.events.known[i]
 	r.range_ = rangeOf(e.partition)
-	l := &timeline.DeadLetterOp{Partition: partition(e.partition), Group: base.GroupID(a.number("group")), Redrive: a.at(0) == "redrive"}
+	l := &timeline.DeadLetterOp{
+		Partition: partition(e.partition), Group: base.GroupID(a.number("group")), Redrive: a.at(0) == "redrive",
+	}
 	if a.at(0) == "replay" {
 		l.Replay = []base.Position{e.handle}
 	} else {

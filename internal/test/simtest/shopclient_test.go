@@ -12,8 +12,9 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// shopClient makes a keyspace or a topic, has transactions write there and in what stays, and deletes it under way. Then it makes the next
-// one. What stays must have all of each transaction, or nothing.
+// shopClient makes a keyspace or a topic, has transactions write there and in what stays, and
+// deletes it under way. Then it makes the next one. What stays must have all of each transaction,
+// or nothing.
 type shopClient struct {
 	w        *World
 	n        int
@@ -42,9 +43,13 @@ func (c *shopClient) next() {
 	}
 	c.n++
 	c.name = fmt.Sprintf("shop %d", c.n)
-	ask := &wire.PlacementRequest{CreateKeyspace: &wire.CreateKeyspace{Name: c.name, Protocol: w.cfg.Protocol, IfNotExists: true}}
+	ask := &wire.PlacementRequest{
+		CreateKeyspace: &wire.CreateKeyspace{Name: c.name, Protocol: w.cfg.Protocol, IfNotExists: true},
+	}
 	if c.n%2 == 0 {
-		ask = &wire.PlacementRequest{CreateTopic: &wire.CreateTopic{Name: c.name, Partitions: 1, Protocol: w.cfg.Protocol, IfNotExists: true}}
+		ask = &wire.PlacementRequest{
+			CreateTopic: &wire.CreateTopic{Name: c.name, Partitions: 1, Protocol: w.cfg.Protocol, IfNotExists: true},
+		}
 	}
 	w.order(ask, func(reply *wire.PlacementReply, _ error) {
 		c.keyspace, c.topic, c.open = 0, 0, true
@@ -68,7 +73,8 @@ func (c *shopClient) delete() {
 	c.w.order(ask, func(*wire.PlacementReply, error) {
 		c.w.count.Dropped++
 		if c.keyspace != 0 {
-			c.gone[c.keyspace] = base.TimestampAt(c.w.load.latest.Millis() + 1000) // somebody may know a later time than the clients
+			// somebody may know a later time than the clients
+			c.gone[c.keyspace] = base.TimestampAt(c.w.load.latest.Millis() + 1000)
 		}
 		c.open = false
 		c.w.after(c.w.between(10*time.Millisecond, time.Second), c.next)

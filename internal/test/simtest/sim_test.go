@@ -20,12 +20,16 @@ var (
 	first   = flag.Uint64("first", 1, "the first seed")
 	grow    = flag.Bool("grow", false, "all clusters grow, not only every sixth")
 	simtime = flag.Duration("simtime", 0, "virtual time under faults, by seed")
-	under   = flag.String("protocol", "", "how the keys replicate in all runs: raft or chain; by default the seed decides")
+	under   = flag.String("protocol", "",
+		"how the keys replicate in all runs: raft or chain; by default the seed decides")
 )
 
 // configure returns the configuration of a run as the flags say.
 func configure(seed uint64) Config {
-	return Config{Seed: seed, Faults: *simtime, Grow: *grow, Protocol: chosen(), Transfers: *moves, Backups: *saves, Switch: *changes}
+	return Config{
+		Seed: seed, Faults: *simtime, Grow: *grow, Protocol: chosen(), Transfers: *moves, Backups: *saves,
+		Switch: *changes,
+	}
 }
 
 // chosen returns the protocol that the flags choose; 0 if they choose none.
@@ -41,7 +45,8 @@ func chosen() base.Protocol {
 // With -seed or -search, TestMain runs nothing else.
 func TestMain(m *testing.M) {
 	flag.Parse()
-	command.RequestWindow, command.HistoryKept = 5*time.Second, 6*time.Second // runs are shorter than the minutes of real clusters
+	// runs are shorter than the minutes of real clusters
+	command.RequestWindow, command.HistoryKept = 5*time.Second, 6*time.Second
 	if flag.Lookup("test.run").Value.String() == "" {
 		switch {
 		case *oneSeed != 0:

@@ -58,19 +58,20 @@ func (c *snapshotClient) next() {
 func (c *snapshotClient) elsewhere(then func(base.Timestamp)) {
 	w := c.w
 	r, begun := w.owner(keys.Partition(partition(base.Partition(w.rng.IntN(partitions))))).Range, w.load.latest
-	w.ask(w.anyNode(), c.leader.pick(w, r), wire.MethodReadIndex, r, (&wire.ReadIndex{}).Append(nil), func(b []byte, err error) {
-		var m wire.ReadIndexReply
-		if err == nil {
-			err = m.Decode(b)
-		}
-		if err != nil {
-			c.leader.learn(r, err)
-			w.after(w.backoff(), c.next)
-			return
-		}
-		w.stamped(begun, m.At)
-		then(m.At)
-	})
+	w.ask(w.anyNode(), c.leader.pick(w, r), wire.MethodReadIndex, r, (&wire.ReadIndex{}).Append(nil),
+		func(b []byte, err error) {
+			var m wire.ReadIndexReply
+			if err == nil {
+				err = m.Decode(b)
+			}
+			if err != nil {
+				c.leader.learn(r, err)
+				w.after(w.backoff(), c.next)
+				return
+			}
+			w.stamped(begun, m.At)
+			then(m.At)
+		})
 }
 
 // read reads at a timestamp, or at a fresh one if that is 0. again is the result of an earlier read
@@ -134,7 +135,8 @@ func (c *snapshotClient) got(s, again *snapshot) {
 	}
 	w.count.SnapshotsAgain++
 	if *s != *again {
-		w.violated("invariant 11: at %v there were %d keys, %x; now there are %d, %x", s.at, again.n, again.sum, s.n, s.sum)
+		w.violated("invariant 11: at %v there were %d keys, %x; now there are %d, %x",
+			s.at, again.n, again.sum, s.n, s.sum)
 	}
 }
 

@@ -61,11 +61,12 @@ func (w *World) learn(d *base.RangeDescriptor) bool {
 	return true
 }
 
-// follows says whether the range behind d is known. The new range of a split is known a moment after
-// the old one, which the clients ask until then.
+// follows says whether the range behind d is known. The new range of a split is known a moment
+// after the old one, which the clients ask until then.
 func (w *World) follows(d *base.RangeDescriptor) bool {
 	return slices.ContainsFunc(w.ranges, func(other base.RangeDescriptor) bool {
-		return bytes.Equal(other.Span.Start, d.Span.End) || other.Range == d.Range && bytes.Equal(other.Span.End, d.Span.End)
+		return bytes.Equal(other.Span.Start, d.Span.End) ||
+			other.Range == d.Range && bytes.Equal(other.Span.End, d.Span.End)
 	})
 }
 
@@ -80,8 +81,8 @@ func (w *World) owner(key []byte) base.RangeDescriptor {
 	return d
 }
 
-// route returns the range that a client believes to own a logical key. Some clients are late to learn
-// of the last split.
+// route returns the range that a client believes to own a logical key. Some clients are late to
+// learn of the last split.
 func (w *World) route(key []byte) base.RangeDescriptor {
 	if w.past.Span.ContainsKey(key) && w.past.Range != 0 && w.chance(0.1) {
 		return w.past
@@ -153,7 +154,8 @@ func (w *World) split(key []byte) {
 	right := base.RangeID(100 + w.splits)
 	w.tracef("nemesis: range %d is to be split at %q, for range %d", d.Range, key, right)
 	body := &command.Split{Key: key, Right: right, ConfigEpoch: d.ConfigEpoch}
-	w.propose(make(leaders), key, command.Header{Kind: command.KindSplit}, body, 3*time.Second, func(*command.Result, error) {})
+	w.propose(make(leaders), key, command.Header{Kind: command.KindSplit}, body, 3*time.Second,
+		func(*command.Result, error) {})
 }
 
 // apart checks that no two replicas on a node own the same key (invariant 8).
@@ -177,14 +179,15 @@ func (o *watcher) alone(n *node, v *replica.Visible) {
 	for _, other := range o.w.nodes {
 		for _, p := range other.seen {
 			if u := p.visible; other != n && other.up && u.Descriptor.Span.Overlaps(v.Descriptor.Span) && o.serves(u) {
-				o.w.violated("invariant 8: node %d serves %+v, and node %d %+v", n.id, *v.Descriptor, other.id, *u.Descriptor)
+				o.w.violated("invariant 8: node %d serves %+v, and node %d %+v",
+					n.id, *v.Descriptor, other.id, *u.Descriptor)
 			}
 		}
 	}
 }
 
-// serves says whether a replica could serve: it leads, has applied all that it knows to be committed, and a
-// majority is still in its term.
+// serves says whether a replica could serve: it leads, has applied all that it knows to be
+// committed, and a majority is still in its term.
 func (o *watcher) serves(v *replica.Visible) bool {
 	if !v.Serving || v.Applied.Index < v.Commit {
 		return false
@@ -202,7 +205,8 @@ func (o *watcher) serves(v *replica.Visible) bool {
 	return with > voters/2
 }
 
-// expected says whether a command may be answered with an error that means no harm: another try did the same before.
+// expected says whether a command may be answered with an error that means no harm: another try did
+// the same before.
 func expected(k command.Kind, err error) bool {
 	switch k {
 	case command.KindSplit:

@@ -6,11 +6,11 @@ import (
 	"github.com/almanacdb/almanac/internal/core/clock"
 )
 
-// Hypervisors pause machines, for snapshots and to move them. Then monotonic time stands still. Mostly the wall clock is right when the
-// machine goes on, so the node notices.
+// Hypervisors pause machines, for snapshots and to move them. Then monotonic time stands still.
+// Mostly the wall clock is right when the machine goes on, so the node notices.
 
-// trusts says whether nodes trust their clocks, and hold leases. In every eighth random run they don't, and then a pause may leave both clocks
-// behind.
+// trusts says whether nodes trust their clocks, and hold leases. In every eighth random run they
+// don't, and then a pause may leave both clocks behind.
 func (w *World) trusts() bool { return w.cfg.Seed%8 != 5 || w.cfg.Plant != nil || w.manual }
 
 // steady judges the node's clock at each use of a lease.
@@ -21,7 +21,8 @@ func (n *node) steady() clock.Steady {
 	return clock.Never
 }
 
-// suspend pauses a node's machine. Its connections break, and others are there soon after it goes on.
+// suspend pauses a node's machine. Its connections break, and others are there soon after it goes
+// on.
 func (m *nemesis) suspend(n *node) {
 	w := m.w
 	if m.stepped || !n.up || n.paused {

@@ -15,8 +15,9 @@ import (
 )
 
 var (
-	switches = flag.Int("switches", 4, "how many seeds change the protocol of ranges all the time; in every other one, transactions write several ranges")
-	changes  = flag.Bool("changes", false, "the seed given by -seed does so too")
+	switches = flag.Int("switches", 4, "how many seeds change the protocol of ranges all the time; in every other "+
+		"one, transactions write several ranges")
+	changes = flag.Bool("changes", false, "the seed given by -seed does so too")
 )
 
 // switchTo asks that the ranges of keys replicate by a protocol.
@@ -24,8 +25,8 @@ func switchTo(p base.Protocol) *wire.PlacementRequest {
 	return &wire.PlacementRequest{AlterKeyspace: &wire.AlterKeyspace{Name: "default", Protocol: p}}
 }
 
-// switchLater has the ranges of keys change their protocol now and then, also before the last change is done. Placement refuses that
-// while a replica is away.
+// switchLater has the ranges of keys change their protocol now and then, also before the last
+// change is done. Placement refuses that while a replica is away.
 func (m *nemesis) switchLater() {
 	m.later(100*time.Millisecond, 3*time.Second, func() {
 		w := m.w
@@ -35,7 +36,8 @@ func (m *nemesis) switchLater() {
 		}
 		if to := w.orderer(base.SystemRange); to != nil {
 			w.tracef("nemesis: the keys are to replicate by %v", protocol)
-			w.ask(w.anyNode(), to.id, wire.MethodPlacement, base.SystemRange, switchTo(protocol).Append(nil), func([]byte, error) {})
+			w.ask(w.anyNode(), to.id, wire.MethodPlacement, base.SystemRange, switchTo(protocol).Append(nil),
+				func([]byte, error) {})
 		}
 		m.switchLater()
 	})
@@ -46,7 +48,9 @@ func TestSwitches(t *testing.T) {
 	tier.Long(t)
 	var sum Counts
 	for seed := *first + 360; seed < *first+360+uint64(*switches); seed++ {
-		cfg := Config{Seed: seed, Faults: 30 * time.Second, Protocol: base.ProtocolChain, Switch: true, Transfers: seed%2 == 0}
+		cfg := Config{
+			Seed: seed, Faults: 30 * time.Second, Protocol: base.ProtocolChain, Switch: true, Transfers: seed%2 == 0,
+		}
 		res := simulate(t, cfg)
 		sum.add(&res.Counts)
 		report(t, cfg, res)
@@ -57,7 +61,8 @@ func TestSwitches(t *testing.T) {
 	}
 }
 
-// changeWorkload has the keys change from a chain to raft, or back, while clients write and read them.
+// changeWorkload has the keys change from a chain to raft, or back, while clients write and read
+// them.
 func (w *World) changeWorkload(d death) (passed []string) {
 	w.runUntil(w.mono().Add(20*time.Second), func() bool { return w.catalogued && w.leased() })
 	to := base.ProtocolRaft
@@ -82,8 +87,8 @@ func (w *World) goOnBy(p base.Protocol) {
 	}
 }
 
-// Keys change to raft and back, and a node dies at each of its points meanwhile: before each write to its disks and before each
-// message. Every other death is a power loss.
+// Keys change to raft and back, and a node dies at each of its points meanwhile: before each write
+// to its disks and before each message. Every other death is a power loss.
 func TestEveryPointOfAChange(t *testing.T) {
 	tier.Long(t)
 	if *onePoint != "" {
@@ -130,7 +135,8 @@ func (s *script) switchProtocol(a args) (string, error) {
 	return map[bool]string{true: "accepted", false: "refused"}[accepted], nil
 }
 
-// keepMessages keeps copies of all messages between the replicas of the first keys that arrive in the next seconds.
+// keepMessages keeps copies of all messages between the replicas of the first keys that arrive in
+// the next seconds.
 func (s *script) keepMessages(args) (string, error) {
 	s.w.set(&trap{is: func(m *wire.Message) bool {
 		if r := m.Replication; r != nil && r.Range == base.DefaultRange && r.Snapshot == nil {

@@ -29,10 +29,12 @@ const (
 	opening = 100
 )
 
-// account returns the key of an account. Half of them are before all keys of the other clients, and half behind them.
+// account returns the key of an account. Half of them are before all keys of the other clients, and
+// half behind them.
 func account(i int) string { return []string{"account/", "way/"}[i%2] + strconv.Itoa(i) }
 
-// transferClient moves amounts between accounts, through the coordinators of nodes. It also checks their sum.
+// transferClient moves amounts between accounts, through the coordinators of nodes. It also checks
+// their sum.
 type transferClient struct {
 	w       *World
 	id, n   int
@@ -90,7 +92,9 @@ func (c *transferClient) next() {
 		}
 	}
 	gw, call := w.anyNode(), w.rec.Now()
-	inside(w, gw, routerTime, func(answer func(base.Timestamp, error)) { gw.store.Timestamps().FetchTimestamps(1, answer) },
+	inside(w, gw, routerTime, func(answer func(base.Timestamp, error)) {
+		gw.store.Timestamps().FetchTimestamps(1, answer)
+	},
 		func(at base.Timestamp, err error) {
 			if err != nil {
 				c.later()
@@ -100,7 +104,8 @@ func (c *transferClient) next() {
 		})
 }
 
-// read reads accounts at a snapshot, one after another, and then moves an amount from the first to the second.
+// read reads accounts at a snapshot, one after another, and then moves an amount from the first to
+// the second.
 func (c *transferClient) read(at base.Timestamp, all []int, finds []lincheck.Find, call time.Duration) {
 	w := c.w
 	if len(finds) == len(all) {
@@ -111,7 +116,9 @@ func (c *transferClient) read(at base.Timestamp, all []int, finds []lincheck.Fin
 	gw, key := w.anyNode(), account(all[len(finds)])
 	ask := wire.ReadRequest{At: at, Reads: []wire.Read{{Span: base.PointSpan(logical(key))}}}
 	inside(w, gw, routerTime, func(answer func(*wire.ReadReply, error)) {
-		gw.router.BeginReadAt(context.Background(), routerTime, ask, 0, func(reply wire.ReadReply, err error) { answer(&reply, err) })
+		gw.router.BeginReadAt(context.Background(), routerTime, ask, 0, func(reply wire.ReadReply, err error) {
+			answer(&reply, err)
+		})
 	}, func(reply *wire.ReadReply, err error) {
 		if err != nil {
 			c.later()
@@ -185,7 +192,8 @@ func (w *World) checkTransfers() {
 			var balances []int
 			for n := range accounts {
 				d := w.owner(logical(account(n)))
-				reply, err := w.node(d.Replicas[i].Node).store.ReadLocal(nil, d.Range, []wire.Read{{Span: base.PointSpan(logical(account(n)))}}, a.stamp)
+				reply, err := w.node(d.Replicas[i].Node).store.ReadLocal(nil, d.Range,
+					[]wire.Read{{Span: base.PointSpan(logical(account(n)))}}, a.stamp)
 				if err != nil {
 					w.violated("replica %d of range %d can't be read at %v: %v", i, d.Range, a.stamp, err)
 					return
@@ -231,20 +239,26 @@ func (w *World) leftLocks() (left string) {
 	return left
 }
 
-// Transfers between ranges take effect whole and once, under all faults, on raft and on chains. What all accounts have together is the same
-// at every revision, and in the end no lock and no record is left.
+// Transfers between ranges take effect whole and once, under all faults, on raft and on chains.
+// What all accounts have together is the same at every revision, and in the end no lock and no
+// record is left.
 func TestTransfers(t *testing.T) {
 	tier.Long(t)
 	var sum Counts
 	for i := range *transferSeeds {
-		cfg := Config{Seed: *first + 700 + uint64(i), Faults: 20 * time.Second, Transfers: true, Protocol: []base.Protocol{base.ProtocolRaft, base.ProtocolChain}[i%2]}
+		cfg := Config{
+			Seed: *first + 700 + uint64(i), Faults: 20 * time.Second, Transfers: true,
+			Protocol: []base.Protocol{base.ProtocolRaft, base.ProtocolChain}[i%2],
+		}
 		res := simulate(t, cfg)
 		sum.add(&res.Counts)
 		report(t, cfg, res)
 	}
-	t.Logf("%d transfers, %d conflicts, %d unknown, %d guards decided, %d of them on a deleted keyspace, %d events skipped",
+	t.Logf("%d transfers, %d conflicts, %d unknown, %d guards decided, %d of them on a deleted keyspace, %d events "+
+		"skipped",
 		sum.Transferred, sum.Conflicts, sum.Unknown, sum.Guards, sum.GuardsOfGone, sum.Skipped)
-	if sum.Transferred == 0 || sum.Altered == 0 || sum.Skipped == 0 || sum.Guards == sum.Skipped || *transferSeeds >= 20 && sum.GuardsOfGone == 0 {
+	if sum.Transferred == 0 || sum.Altered == 0 || sum.Skipped == 0 || sum.Guards == sum.Skipped ||
+		*transferSeeds >= 20 && sum.GuardsOfGone == 0 {
 		t.Errorf("no transfer was done, no event was cancelled or moved, no guard held, or all did: %+v", sum)
 	}
 }

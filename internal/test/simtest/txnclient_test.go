@@ -16,7 +16,8 @@ import (
 	"github.com/almanacdb/almanac/internal/test/lincheck"
 )
 
-// Clients of transactions record what they read and write, and so do all others that write keys. In the end lincheck replays that.
+// Clients of transactions record what they read and write, and so do all others that write keys. In
+// the end lincheck replays that.
 
 // requestTime is how long a client asks for one transaction.
 const requestTime = 4 * time.Second
@@ -46,7 +47,8 @@ func (t *wanted) lasting() (writes []mvcc.Write) {
 	return writes
 }
 
-// commit asks nodes for a transaction until one knows its outcome, or its time is over. If nobody knows it, the error is UnknownOutcome.
+// commit asks nodes for a transaction until one knows its outcome, or its time is over. If nobody
+// knows it, the error is UnknownOutcome.
 func (w *World) commit(t *wanted) {
 	t.by = base.RequestAttempt{Request: w.newRequest(t.client)}
 	t.call, t.begun, t.until = w.rec.Now(), w.load.latest, w.mono().Add(requestTime)
@@ -72,7 +74,10 @@ func (w *World) try(t *wanted) {
 			w.stamped(t.begun, at)
 			w.tracef("client %d: %v committed at %v", t.client, t.by.Request, at)
 			for _, write := range t.lasting() {
-				w.load.acked = append(w.load.acked, ackedWrite{key: string(keys.UserKey(write.Key)), value: string(write.Value), deleted: write.Delete, stamp: at, at: w.mono()})
+				w.load.acked = append(w.load.acked, ackedWrite{
+					key: string(keys.UserKey(write.Key)), value: string(write.Value), deleted: write.Delete, stamp: at,
+					at: w.mono(),
+				})
 			}
 		case unknown, nothingDone(err):
 			if w.mono() < t.until {
@@ -97,9 +102,14 @@ func (w *World) record(t *wanted, at base.Timestamp, err error) {
 	} else if err != nil {
 		return
 	}
-	r := lincheck.Transaction{Client: t.client, Snapshot: uint64(t.Snapshot), Finds: t.finds, Revision: uint64(at), Unknown: unknown, Call: t.call}
+	r := lincheck.Transaction{
+		Client: t.client, Snapshot: uint64(t.Snapshot), Finds: t.finds, Revision: uint64(at), Unknown: unknown,
+		Call: t.call,
+	}
 	for _, write := range t.lasting() {
-		r.Changes = append(r.Changes, lincheck.Change{Key: string(keys.UserKey(write.Key)), Value: string(write.Value), Delete: write.Delete})
+		r.Changes = append(r.Changes, lincheck.Change{
+			Key: string(keys.UserKey(write.Key)), Value: string(write.Value), Delete: write.Delete,
+		})
 	}
 	w.rec.Transacted(r)
 }
@@ -113,7 +123,9 @@ func (w *World) looked(client int, at base.Timestamp, finds []lincheck.Find, cal
 func versions(kvs []mvcc.KeyValue) (list []lincheck.Version) {
 	for i := range kvs {
 		kv := &kvs[i]
-		list = append(list, lincheck.Version{Key: string(keys.UserKey(kv.Key)), Value: string(kv.Value), Revision: uint64(kv.ModRevision)})
+		list = append(list, lincheck.Version{
+			Key: string(keys.UserKey(kv.Key)), Value: string(kv.Value), Revision: uint64(kv.ModRevision),
+		})
 	}
 	return list
 }
@@ -123,7 +135,8 @@ func saw(from, to string, kvs []mvcc.KeyValue) lincheck.Find {
 	return lincheck.Find{From: from, To: to, Found: versions(kvs)}
 }
 
-// checkTransactions checks that one order explains what all transactions and single writes did and found, and that it agrees with real time.
+// checkTransactions checks that one order explains what all transactions and single writes did and
+// found, and that it agrees with real time.
 func (w *World) checkTransactions() {
 	if err := lincheck.CheckTransactions(w.rec.Transactions()); err != nil {
 		w.violated("K11: %v", err)
@@ -132,12 +145,14 @@ func (w *World) checkTransactions() {
 
 const lists = 6
 
-// list returns the key of a list. Half of them are before all keys of single writers, and half behind them.
+// list returns the key of a list. Half of them are before all keys of single writers, and half
+// behind them.
 func list(i int) string { return fmt.Sprintf("%s%d", listPrefixes[i%2], i) }
 
 var listPrefixes = []string{"account/list ", "way/list "}
 
-// listClient appends to lists in several ranges, and looks which lists there are. It also does so with single writes, outside of transactions.
+// listClient appends to lists in several ranges, and looks which lists there are. It also does so
+// with single writes, outside of transactions.
 type listClient struct {
 	w       *World
 	id, n   int
@@ -166,7 +181,8 @@ func (c *listClient) next() {
 		if to != "" {
 			span = base.Span{Start: logical(from), End: logical(to)}
 		}
-		reads, finds = append(reads, mvcc.Op{Kind: mvcc.OpRange, Span: span}), append(finds, lincheck.Find{From: from, To: to})
+		reads, finds = append(reads, mvcc.Op{Kind: mvcc.OpRange, Span: span}), append(finds,
+			lincheck.Find{From: from, To: to})
 	}
 	if w.chance(0.3) {
 		for _, prefix := range listPrefixes {
@@ -248,20 +264,26 @@ func (c *listClient) append(at base.Timestamp, reads []mvcc.Op, finds []lincheck
 // alone writes or deletes one list without a transaction.
 func (c *listClient) alone() {
 	w, key := c.w, list(c.w.rng.IntN(lists))
-	in, op := lincheck.Change{Key: key, Value: fmt.Sprintf("%d.%d ", c.id, c.n)}, mvcc.Op{Kind: mvcc.OpPut, Span: base.PointSpan(logical(key))}
+	in, op := lincheck.Change{Key: key, Value: fmt.Sprintf("%d.%d ", c.id, c.n)}, mvcc.Op{
+		Kind: mvcc.OpPut, Span: base.PointSpan(logical(key)),
+	}
 	if op.Value = []byte(in.Value); w.chance(0.2) {
 		in, op = lincheck.Change{Key: key, Delete: true}, mvcc.Op{Kind: mvcc.OpDelete, Span: op.Span}
 	}
 	call, begun := w.rec.Now(), w.load.latest
-	w.routeTxn(base.RequestAttempt{Request: w.newRequest(c.id)}, &mvcc.Txn{Then: []mvcc.Op{op}}, func(res *command.Result, err error) {
-		t := lincheck.Transaction{Client: c.id, Changes: []lincheck.Change{in}, Call: call, Unknown: fault.KindOf(err) == fault.UnknownOutcome}
-		if err == nil {
-			w.stamped(begun, res.Timestamp)
-			t.Revision = uint64(res.Timestamp)
-		}
-		if (err == nil || t.Unknown) && (t.Unknown || !in.Delete || res.Txn.Ops[0].Deleted > 0) {
-			w.rec.Transacted(t)
-		}
-		c.later()
-	})
+	w.routeTxn(base.RequestAttempt{Request: w.newRequest(c.id)}, &mvcc.Txn{Then: []mvcc.Op{op}},
+		func(res *command.Result, err error) {
+			t := lincheck.Transaction{
+				Client: c.id, Changes: []lincheck.Change{in}, Call: call,
+				Unknown: fault.KindOf(err) == fault.UnknownOutcome,
+			}
+			if err == nil {
+				w.stamped(begun, res.Timestamp)
+				t.Revision = uint64(res.Timestamp)
+			}
+			if (err == nil || t.Unknown) && (t.Unknown || !in.Delete || res.Txn.Ops[0].Deleted > 0) {
+				w.rec.Transacted(t)
+			}
+			c.later()
+		})
 }

@@ -12,7 +12,8 @@ import (
 	"github.com/almanacdb/almanac/internal/test/lincheck"
 )
 
-// Transactions also publish and cancel events, and the first group acks each event in the transaction that writes its effect.
+// Transactions also publish and cancel events, and the first group acks each event in the
+// transaction that writes its effect.
 
 // addEvents has a transaction publish events, as from an outbox, and perhaps cancel or move one.
 func (w *World) addEvents(t *wanted) {
@@ -37,14 +38,17 @@ func (w *World) addEvents(t *wanted) {
 		if w.chance(0.5) {
 			it.Cancel = &ref
 		} else {
-			it.Move = &timeline.Move{Partition: it.Partition, Event: ref, DueMS: max(1, w.trueMS()+w.rng.Int64N(4000)-500)}
+			it.Move = &timeline.Move{
+				Partition: it.Partition, Event: ref, DueMS: max(1, w.trueMS()+w.rng.Int64N(4000)-500),
+			}
 			t.moved = w.load.events.moving(e.id, it.Move.DueMS)
 		}
 		t.items = append(t.items, it)
 	}
 }
 
-// recordItems records what became of a transaction's events. If it was refused, nobody may get those that it would have published.
+// recordItems records what became of a transaction's events. If it was refused, nobody may get
+// those that it would have published.
 func (w *World) recordItems(t *wanted, err error) {
 	unknown := fault.KindOf(err) == fault.UnknownOutcome
 	if t.moved != nil {
@@ -58,7 +62,8 @@ func (w *World) recordItems(t *wanted, err error) {
 		case it.Partition.Topic != topic: // it will be deleted
 		case it.Publish != nil:
 			id := it.Publish.MessageID
-			w.rec.Attempted(lincheck.Attempt{EventID: eventID(id), DueMS: it.Publish.DueMS}) // nobody is told where it stands
+			// nobody is told where it stands
+			w.rec.Attempted(lincheck.Attempt{EventID: eventID(id), DueMS: it.Publish.DueMS})
 			if !unknown {
 				w.count.Published++
 				w.load.events.published(id)
@@ -87,8 +92,14 @@ func (m *member) consume(id string, d *wire.Delivery) {
 	w := m.w
 	again := func() { w.after(w.backoff(), func() { m.consume(id, d) }) }
 	t := &wanted{client: 1000 + m.id}
-	t.Writes = []mvcc.Write{{Key: logical(effectKey(id)), Value: fmt.Appendf(nil, "%d of member %d at %v", d.Attempt, m.id, w.rec.Now())}}
-	t.items = []timeline.Item{{Partition: d.Partition, Ack: &timeline.Ack{Group: m.group, Generation: d.Generation, Position: d.Event.Position, Attempt: d.Attempt}}}
+	t.Writes = []mvcc.Write{
+		{Key: logical(effectKey(id)), Value: fmt.Appendf(nil, "%d of member %d at %v", d.Attempt, m.id, w.rec.Now())},
+	}
+	t.items = []timeline.Item{
+		{Partition: d.Partition, Ack: &timeline.Ack{
+			Group: m.group, Generation: d.Generation, Position: d.Event.Position, Attempt: d.Attempt,
+		}},
+	}
 	t.done = func(_ base.Timestamp, err error) {
 		f := fault.As(err)
 		switch {
@@ -105,7 +116,9 @@ func (m *member) consume(id string, d *wire.Delivery) {
 		w.rec.Acked(lincheck.Ack{EventID: eventID(id), Group: groupName(m.group), At: w.rec.Now()})
 	}
 	gw := w.anyNode() // tells what time it is, because nobody else may do so any more
-	inside(w, gw, routerTime, func(answer func(base.Timestamp, error)) { gw.store.Timestamps().FetchTimestamps(1, answer) }, func(at base.Timestamp, err error) {
+	inside(w, gw, routerTime, func(answer func(base.Timestamp, error)) {
+		gw.store.Timestamps().FetchTimestamps(1, answer)
+	}, func(at base.Timestamp, err error) {
 		if err != nil {
 			again()
 			return
@@ -115,7 +128,8 @@ func (m *member) consume(id string, d *wire.Delivery) {
 	})
 }
 
-// checkEffects checks that each event that the first group has acked has one effect, and no other one has any.
+// checkEffects checks that each event that the first group has acked has one effect, and no other
+// one has any.
 func (w *World) checkEffects() {
 	if !w.cfg.Transfers || len(w.broken) > 0 {
 		return

@@ -16,7 +16,8 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// Some code of the product waits for answers, and in a simulated process nothing may wait. So it is a coroutine, which each answer resumes.
+// Some code of the product waits for answers, and in a simulated process nothing may wait. So it is
+// a coroutine, which each answer resumes.
 
 // waiting is such a coroutine. To transactions it is the ranges, as its node reaches them.
 type waiting struct {
@@ -50,7 +51,8 @@ func (n *node) waits(work func(*waiting)) *waiting {
 	return s
 }
 
-// await begins something and waits until it calls resume. If nobody waits for the work any more, it ends here.
+// await begins something and waits until it calls resume. If nobody waits for the work any more, it
+// ends here.
 func (s *waiting) await(begin func(resume func())) {
 	if !s.yield(begin) {
 		panic("nobody waits")
@@ -68,7 +70,9 @@ func (n *node) work(f func(txn.Ranges)) {
 // within runs f in the process of a node for a client, which waits for a while.
 func within[T any](w *World, n *node, f func(*waiting) (T, error), done func(T, error)) {
 	var s *waiting
-	inside(w, n, routerTime, func(answer func(T, error)) { s = n.waits(func(s *waiting) { answer(f(s)) }) }, func(v T, err error) {
+	inside(w, n, routerTime, func(answer func(T, error)) {
+		s = n.waits(func(s *waiting) { answer(f(s)) })
+	}, func(v T, err error) {
 		if s != nil {
 			s.stop() // its node may be gone
 		}
@@ -77,7 +81,9 @@ func within[T any](w *World, n *node, f func(*waiting) (T, error), done func(T, 
 }
 
 // Range implements txn.Ranges.
-func (s *waiting) Range(_ context.Context, reads []mvcc.Op, at base.Timestamp) (results []mvcc.RangeResult, _ base.Timestamp, err error) {
+func (s *waiting) Range(
+	_ context.Context, reads []mvcc.Op, at base.Timestamp,
+) (results []mvcc.RangeResult, _ base.Timestamp, err error) {
 	if at == 0 {
 		s.await(func(resume func()) {
 			s.store.Timestamps().FetchTimestamps(1, func(t base.Timestamp, e error) {
@@ -104,7 +110,8 @@ func (s *waiting) read(span base.Span, o mvcc.RangeOptions, at base.Timestamp) (
 			resume()
 		})
 	})
-	if rt, ok := s.router.Known(span.Start); fault.KindOf(err) == fault.WrongRange && ok && !rt.Desc.Span.Contains(span) {
+	if rt, ok := s.router.Known(span.Start); fault.KindOf(err) == fault.WrongRange && ok &&
+		!rt.Desc.Span.Contains(span) {
 		parts := make([]mvcc.RangeResult, 2)
 		end := rt.Desc.Span.End
 		if parts[0], err = s.read(base.Span{Start: span.Start, End: end}, o.Part(0), at); err == nil {
@@ -125,7 +132,9 @@ func (s *waiting) Keyspaces(ctx context.Context) ([]catalogue.Keyspace, error) {
 }
 
 // Commit implements txn.Ranges.
-func (s *waiting) Commit(_ context.Context, by base.RequestAttempt, u *mvcc.Update, items []timeline.Item) (at base.Timestamp, err error) {
+func (s *waiting) Commit(
+	_ context.Context, by base.RequestAttempt, u *mvcc.Update, items []timeline.Item,
+) (at base.Timestamp, err error) {
 	if by.Request == (base.RequestID{}) && !s.router.NameRequest(&by.Request) {
 		return 0, errDown // the node has heard no time yet
 	}

@@ -88,7 +88,8 @@ func (o *watcher) replica(n *node, v *replica.Visible) {
 		p = &progress{applied: n.logs.Log(r).First() - 1}
 		n.seen[r] = p
 	}
-	if was := p.visible; was != nil && v.IsLeader && v.Descriptor.Protocol == base.ProtocolChain && v.Place.Epoch > was.Place.Epoch && v.Last > v.Applied.Index+1 {
+	if was := p.visible; was != nil && v.IsLeader && v.Descriptor.Protocol == base.ProtocolChain &&
+		v.Place.Epoch > was.Place.Epoch && v.Last > v.Applied.Index+1 {
 		o.w.count.Amid++ // there is more than the entry about the record
 	}
 	if was := p.visible; v.Locks > 0 || was != nil && was.Locks > 0 {
@@ -142,7 +143,8 @@ func (o *watcher) locks(n *node, v *replica.Visible) {
 		count = timeline.CountIntents
 	}
 	if there, err := count(n.state, v.Descriptor.Span); err != nil || there != v.Locks {
-		o.w.violated("K11: node %d at index %d counts %d locks in range %d, which has %d: %v", n.id, v.Applied.Index, v.Locks, v.Descriptor.Range, there, err)
+		o.w.violated("K11: node %d at index %d counts %d locks in range %d, which has %d: %v",
+			n.id, v.Applied.Index, v.Locks, v.Descriptor.Range, there, err)
 	}
 }
 
@@ -224,7 +226,8 @@ func (o *watcher) groups(n *node, v *replica.Visible) {
 				o.cursors[k] = line
 			}
 			if low, high, ok := line.add(v.Applied.Index, rec.Cursor); !ok {
-				o.w.violated("invariant 5: group %d in partition %v: node %d at index %d has its cursor at %v, not between %v and %v",
+				o.w.violated("invariant 5: group %d in partition %v: node %d at index %d has its cursor at %v, not "+
+					"between %v and %v",
 					g, p, n.id, v.Applied.Index, rec.Cursor, low, high)
 			}
 		}
@@ -241,7 +244,9 @@ type cursorPoint struct {
 
 // add adds a position. It returns false if the cursor would fall.
 func (l *cursorLine) add(index uint64, c base.Position) (low, high base.Position, ok bool) {
-	i, found := slices.BinarySearchFunc(l.points, index, func(p cursorPoint, i uint64) int { return cmp.Compare(p.index, i) })
+	i, found := slices.BinarySearchFunc(l.points, index, func(p cursorPoint, i uint64) int {
+		return cmp.Compare(p.index, i)
+	})
 	if found {
 		low = l.points[i].cursor
 		return low, low, low == c

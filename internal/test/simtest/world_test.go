@@ -27,8 +27,8 @@ type Config struct {
 	Plant  *Plant
 	// LoseDisks makes nodes lose their disks more often than other faults happen.
 	LoseDisks bool
-	// Grow makes ranges split more often, replicas move, and nodes join and leave. Every sixth seed does
-	// so too.
+	// Grow makes ranges split more often, replicas move, and nodes join and leave. Every sixth seed
+	// does so too.
 	Grow bool
 	// Protocol replicates the keys. By default the seed decides.
 	Protocol base.Protocol
@@ -93,35 +93,50 @@ type World struct {
 
 // Counts says what happened in a run, so that a test can tell whether it was eventful.
 type Counts struct {
-	Crashes, Kills, PowerCuts, PointCrashes, RecoveryCrashes, Restarts     int
-	DiskErrors, SyncErrors, SlowDisks, HungDisks, DisksLost                int // DiskErrors includes SyncErrors
-	Pauses, WallSteps, Transfers                                           int
-	Partitions, OneWayCuts, BadLinks, Lost, Duplicated, Overtaken, Reset   int // the last four count messages and connections
-	Gone, Rumours                                                          int // nodes that others believed to be gone; Rumours: wrongly
-	Writes, Reads, Snapshots, Unknown, Refused                             int // operations of clients on keys
-	Retried                                                                int // writes that were answered after a try with an unknown outcome
+	Crashes, Kills, PowerCuts, PointCrashes, RecoveryCrashes, Restarts int
+	DiskErrors, SyncErrors, SlowDisks, HungDisks, DisksLost            int // DiskErrors includes SyncErrors
+	Pauses, WallSteps, Transfers                                       int
+	// the last four count messages and connections
+	Partitions, OneWayCuts, BadLinks, Lost, Duplicated, Overtaken, Reset int
+	// nodes that others believed to be gone; Rumours: wrongly
+	Gone, Rumours                              int
+	Writes, Reads, Snapshots, Unknown, Refused int // operations of clients on keys
+	// writes that were answered after a try with an unknown outcome
+	Retried                                                                int
 	FollowerReads, SnapshotsAgain, Compactions, Compacted, Busy, Routed    int
 	Published, Delivered, Repeated, Acked, Expired, Cancelled, Rescheduled int // of events
-	Resets, Replayed, Duplicates                                           int // of a group; events that it was to get again; ids that were taken
-	Leaders, Installs, Applied, Turns, Messages, Truncations, MemoryLooks  int
-	Splits, Halved, Moves, Destroyed                                       int
-	Removals                                                               int // during which the node is to die
-	Changes, Removed                                                       int // of the members of ranges, and of the cluster
-	Confined                                                               int // changes of a policy that keep replicas in a region
-	Records, Amid, Clean, Alone                                            int // of chains; those that came amid writes; reads that replicas served by themselves; replicas whose chain lost all others at once
-	Withdrawn                                                              int // events that were cancelled in dead letters
-	Late                                                                   int // workers
-	Lax                                                                    int // reads that allowed that something is missing
-	Switches                                                               int // changes of a range's protocol
-	Suspended                                                              int // machines whose clocks stood still
-	Collected                                                              int // batches of old versions
-	Backups, BackupsLost                                                   int // those that were judged; those whose nodes died before they were read
-	Restores                                                               int // of backups, into clusters of their own
-	Transferred, Conflicts                                                 int // transactions over several ranges; those that came too late
-	Altered                                                                int // events that transactions cancelled or moved
-	Dropped                                                                int // keyspaces and topics amid transactions
-	Guards, Skipped, AmidDecisions                                         int // guards of events that were decided; those that did not hold; faults just before
-	GuardsOfGone                                                           int // guards whose keyspace was deleted before they were decided
+	// of a group; events that it was to get again; ids that were taken
+	Resets, Replayed, Duplicates                                          int
+	Leaders, Installs, Applied, Turns, Messages, Truncations, MemoryLooks int
+	Splits, Halved, Moves, Destroyed                                      int
+	Removals                                                              int // during which the node is to die
+	// of the members of ranges, and of the cluster
+	Changes, Removed int
+	// changes of a policy that keep replicas in a region
+	Confined int
+	// of chains; those that came amid writes; reads that replicas served by themselves; replicas
+	// whose chain lost all others at once
+	Records, Amid, Clean, Alone int
+	// events that were cancelled in dead letters
+	Withdrawn int
+	Late      int // workers
+	// reads that allowed that something is missing
+	Lax       int
+	Switches  int // changes of a range's protocol
+	Suspended int // machines whose clocks stood still
+	Collected int // batches of old versions
+	// those that were judged; those whose nodes died before they were read
+	Backups, BackupsLost int
+	Restores             int // of backups, into clusters of their own
+	// transactions over several ranges; those that came too late
+	Transferred, Conflicts int
+	// events that transactions cancelled or moved
+	Altered int
+	Dropped int // keyspaces and topics amid transactions
+	// guards of events that were decided; those that did not hold; faults just before
+	Guards, Skipped, AmidDecisions int
+	// guards whose keyspace was deleted before they were decided
+	GuardsOfGone int
 }
 
 // replaced returns how many nodes were replaced: some lost their disks, others left the cluster.
@@ -129,7 +144,8 @@ func (c *Counts) replaced() int { return c.DisksLost + c.Removed }
 
 // String tells how much the cluster changed.
 func (c *Counts) String() string {
-	return fmt.Sprintf("%d splits, %d changes of members, %d of them of chains and %d of these amid writes, %d nodes replaced",
+	return fmt.Sprintf(
+		"%d splits, %d changes of members, %d of them of chains and %d of these amid writes, %d nodes replaced",
 		c.Splits, c.Changes, c.Records, c.Amid, c.replaced())
 }
 
@@ -182,14 +198,21 @@ func newWorld(cfg Config) *World {
 	}
 	w.unsaved = 1024 << w.rng.IntN(8)
 	if cfg.Transfers {
-		w.unsaved = max(w.unsaved, 16<<10) // outcomes of transactions share commands, and there is no room for these beside a stream of small ones
-		// Each of dozens of transactions asks several ranges, and begins anew if one has no room. With room for two, hardly any is ever done.
+		// outcomes of transactions share commands, and there is no room for these beside a stream
+		// of small ones
+		w.unsaved = max(w.unsaved, 16<<10)
+		// Each of dozens of transactions asks several ranges, and begins anew if one has no room.
+		// With room for two, hardly any is ever done.
 		w.limits.MaxQueued = max(w.limits.MaxQueued, 64)
 	}
 	random := w.flushEvery.Milliseconds()
-	w.collect = store.Collect{Every: time.Duration(1+random%1999) * time.Millisecond, Least: 1, Looks: int(1 + random%17), Piece: 1 << (random % 12)}
+	w.collect = store.Collect{
+		Every: time.Duration(1+random%1999) * time.Millisecond, Least: 1, Looks: int(1 + random%17),
+		Piece: 1 << (random % 12),
+	}
 	own := rand.New(rand.NewPCG(cfg.Seed, 2))
-	if w.forgets = cfg.Plant.compacts() || own.IntN(4) == 0 && !cfg.Small && cfg.Plant == nil; w.forgets && own.IntN(2) == 0 {
+	if w.forgets = cfg.Plant.compacts() ||
+		own.IntN(4) == 0 && !cfg.Small && cfg.Plant == nil; w.forgets && own.IntN(2) == 0 {
 		w.keepEntries = 1024 // a replica that lags catches up without a snapshot
 	}
 	w.updates = cfg.Plant.updating() || cfg.Plant == nil && cfg.Seed%3 == 1 && !cfg.Small
@@ -249,8 +272,8 @@ func run(cfg Config, harm func(*World)) (res Result) {
 	return res
 }
 
-// shorten cuts the times for which requests may be repeated and all versions are kept, if clients compact nearly all history. It
-// returns a function that restores them.
+// shorten cuts the times for which requests may be repeated and all versions are kept, if clients
+// compact nearly all history. It returns a function that restores them.
 func (w *World) shorten() func() {
 	window, kept := command.RequestWindow, command.HistoryKept
 	if w.forgets {

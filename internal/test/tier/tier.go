@@ -1,5 +1,5 @@
-// Package tier decides which tests run, so that a plain "go test ./..." stays short and needs neither
-// root nor other programs. CONTRIBUTING.md describes the tiers.
+// Package tier decides which tests run, so that a plain "go test ./..." stays short and needs
+// neither root nor other programs. CONTRIBUTING.md describes the tiers.
 package tier
 
 import (

@@ -27,10 +27,10 @@ const (
 	first = 10 // all logs begin behind this index
 )
 
-// Run plays groups of three replicas through random schedules, with messages that get lost, come twice
-// or late, and crashes. Then it lets them rest, and demands that they go on. All must apply the same
-// entries, each where its proposer was told, and only what they have saved. Reads must see every write
-// that was answered before they began.
+// Run plays groups of three replicas through random schedules, with messages that get lost, come
+// twice or late, and crashes. Then it lets them rest, and demands that they go on. All must apply
+// the same entries, each where its proposer was told, and only what they have saved. Reads must see
+// every write that was answered before they began.
 func Run(t *testing.T, p Protocol) {
 	for seed := range uint64(10) {
 		t.Run(fmt.Sprint(seed), func(t *testing.T) {
@@ -38,8 +38,11 @@ func Run(t *testing.T, p Protocol) {
 			g := &group{T: t, protocol: p, rng: rand.New(rand.NewPCG(seed, 1)), proposed: make(map[base.LogMark]string)}
 			g.config = replication.Configuration{Epoch: 5}
 			for id := base.ReplicaID(1); id <= 3; id++ {
-				g.config.Members = append(g.config.Members, base.ReplicaDescriptor{Replica: id, Node: base.NodeID(id), Role: p.Role})
-				g.peers = append(g.peers, &peer{id: id, applied: first, log: log{term: 5}, hard: replication.HardState{Term: 5, Commit: first}})
+				g.config.Members = append(g.config.Members,
+					base.ReplicaDescriptor{Replica: id, Node: base.NodeID(id), Role: p.Role})
+				g.peers = append(g.peers, &peer{
+					id: id, applied: first, log: log{term: 5}, hard: replication.HardState{Term: 5, Commit: first},
+				})
 			}
 			for _, p := range g.peers {
 				g.start(p, false)
@@ -50,7 +53,8 @@ func Run(t *testing.T, p Protocol) {
 			reads, end := g.reads, g.answered
 			g.run(500, false)
 			if g.answered < end+10 || g.reads == reads {
-				t.Fatalf("without faults, %d writes and %d reads were answered in half a second", g.answered-end, g.reads-reads)
+				t.Fatalf("without faults, %d writes and %d reads were answered in half a second",
+					g.answered-end, g.reads-reads)
 			}
 		})
 	}
@@ -99,8 +103,16 @@ type ask struct {
 func (g *group) start(p *peer, again bool) {
 	p.hard.Commit = max(p.applied, min(p.hard.Commit, p.log.Last()))
 	m, err := g.protocol.New(replication.Start{
-		Range: 1, Replica: p.id, Config: replication.Configuration{Epoch: 5, Members: g.config.Members}, HardState: p.hard, Applied: p.applied,
-		Log: &p.log, Tick: tick, ElectionTicks: 10, Restarted: again, Started: g.now,
+		Range:         1,
+		Replica:       p.id,
+		Config:        replication.Configuration{Epoch: 5, Members: g.config.Members},
+		HardState:     p.hard,
+		Applied:       p.applied,
+		Log:           &p.log,
+		Tick:          tick,
+		ElectionTicks: 10,
+		Restarted:     again,
+		Started:       g.now,
 	})
 	if err != nil {
 		g.Fatal(err)

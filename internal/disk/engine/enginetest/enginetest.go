@@ -1,5 +1,5 @@
-// Package enginetest checks that an implementation of engine.Engine does what the interface says. It
-// does random operations, crashes included, and compares the engine with a sorted map. README.md
+// Package enginetest checks that an implementation of engine.Engine does what the interface says.
+// It does random operations, crashes included, and compares the engine with a sorted map. README.md
 // says how to add an engine.
 package enginetest
 

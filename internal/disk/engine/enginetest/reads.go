@@ -39,7 +39,8 @@ var genKey = rapid.SampledFrom(testKeys)
 func genSpan(t *rapid.T) (lower, upper []byte) {
 	if rapid.Bool().Draw(t, "family span") {
 		s := base.Span{Start: keys.User(2, []byte("a")), End: keys.User(2, []byte("b"))}
-		return keys.FamilySpan(rapid.SampledFrom([]keys.Family{keys.FamilyVersion, keys.FamilyLock}).Draw(t, "family"), s)
+		return keys.FamilySpan(rapid.SampledFrom([]keys.Family{keys.FamilyVersion, keys.FamilyLock}).Draw(t, "family"),
+			s)
 	}
 	lower, upper = genKey.Draw(t, "lower"), genKey.Draw(t, "upper")
 	if bytes.Compare(lower, upper) > 0 {

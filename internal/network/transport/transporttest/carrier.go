@@ -22,10 +22,21 @@ import (
 func RunCarrier(t *testing.T, c transport.Carrier) {
 	Run(t, func(t *testing.T) Net { return NewPeers(t, c) })
 	for name, test := range map[string]func(t *testing.T, p *Peers){
-		"AnotherCluster": testAnotherCluster, "WrongNode": testWrongNode, "RefusedPeerHearsWhy": testRefusedPeerHearsWhy,
-		"AnotherProcess": testAnotherProcess, "Unsent": testUnsent, "Restart": testRestart, "InboundStreamEndsTheWait": testInboundStreamEndsTheWait,
-		"NewerStreamTakesOver": testNewerStreamTakesOver, "ForgottenNode": testForgottenNode, "Damage": testDamage, "Garbage": testGarbage,
-		"Unreachable": testUnreachable, "GetsItsAnswers": testGetsItsAnswers, "Stall": testStall, "Silence": testSilence,
+		"AnotherCluster":           testAnotherCluster,
+		"WrongNode":                testWrongNode,
+		"RefusedPeerHearsWhy":      testRefusedPeerHearsWhy,
+		"AnotherProcess":           testAnotherProcess,
+		"Unsent":                   testUnsent,
+		"Restart":                  testRestart,
+		"InboundStreamEndsTheWait": testInboundStreamEndsTheWait,
+		"NewerStreamTakesOver":     testNewerStreamTakesOver,
+		"ForgottenNode":            testForgottenNode,
+		"Damage":                   testDamage,
+		"Garbage":                  testGarbage,
+		"Unreachable":              testUnreachable,
+		"GetsItsAnswers":           testGetsItsAnswers,
+		"Stall":                    testStall,
+		"Silence":                  testSilence,
 	} {
 		t.Run(name, func(t *testing.T) {
 			checkLeaks(t)
@@ -113,7 +124,8 @@ func testAnotherProcess(t *testing.T, p *Peers) {
 	}
 }
 
-// The transport reports the messages that it accepted and could not send, and those that it refused.
+// The transport reports the messages that it accepted and could not send, and those that it
+// refused.
 func testUnsent(t *testing.T, p *Peers) {
 	dialing := make(chan struct{}, 10)
 	a := p.start(1, func(o *transport.Options) {
@@ -167,7 +179,8 @@ func testRestart(t *testing.T, p *Peers) {
 
 // A link that waits after failures tries again when its peer connects to this node.
 func testInboundStreamEndsTheWait(t *testing.T, p *Peers) {
-	a := p.start(1, func(o *transport.Options) { o.Rand = func() float64 { return 1000 } }) // it waits for a minute or so
+	// it waits for a minute or so
+	a := p.start(1, func(o *transport.Options) { o.Rand = func() float64 { return 1000 } })
 	a.Send(2, calls, call(1, ""))
 	await(t, a.unreachable) // nobody listens there
 	b := p.start(2, nil)
@@ -251,7 +264,8 @@ func (c babbler) Write(b []byte) (int, error) {
 	return c.Conn.Write(b)
 }
 
-// A node ends a stream that turns into garbage, and hands on none of it. Then the peer connects again.
+// A node ends a stream that turns into garbage, and hands on none of it. Then the peer connects
+// again.
 func testGarbage(t *testing.T, p *Peers) {
 	var garbage atomic.Bool
 	a := p.start(1, func(o *transport.Options) {

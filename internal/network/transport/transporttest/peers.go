@@ -94,7 +94,11 @@ func (p *Peers) start(id base.NodeID, change func(*transport.Options)) *peer {
 		refused: make(chan error, 1<<10), refuses: make(chan error, 1<<10), broke: make(chan error, 1<<10),
 	}
 	o := transport.Options{
-		Self: base.NodeDescriptor{Node: id}, Cluster: base.ClusterID{1}, Handler: n.inbox, Carrier: p.carrier, Dial: p.dial,
+		Self:     base.NodeDescriptor{Node: id},
+		Cluster:  base.ClusterID{1},
+		Handler:  n.inbox,
+		Carrier:  p.carrier,
+		Dial:     p.dial,
 		Resolve:  func(n base.NodeID) (string, bool) { return name(n), n < 10 },
 		Rand:     func() float64 { return 0 },
 		Listener: n.listener(),

@@ -71,7 +71,8 @@ func call(id uint64, body string) wire.Message {
 	return wire.Message{Call: &wire.Call{ID: id, Method: wire.MethodPropose, Body: []byte(body)}}
 }
 
-// Messages of a class arrive once and in order. If Send returns false, none of its messages arrives.
+// Messages of a class arrive once and in order. If Send returns false, none of its messages
+// arrives.
 func testOrder(t *testing.T, n Net) {
 	in := make(inbox, 1<<16)
 	a := n.Start(1, make(inbox))
@@ -83,7 +84,8 @@ func testOrder(t *testing.T, n Net) {
 		got := await(t, in)
 		class := string(got.msg.Call.Body)
 		if got.from != 1 || got.msg.Call.ID != next[class] {
-			t.Fatalf("got call %d of class %s from node %d, want call %d from node 1", got.msg.Call.ID, class, got.from, next[class])
+			t.Fatalf("got call %d of class %s from node %d, want call %d from node 1",
+				got.msg.Call.ID, class, got.from, next[class])
 		}
 		next[class]++
 	}
@@ -106,7 +108,8 @@ func testSizes(t *testing.T, n Net) {
 	n.Start(2, in)
 	body := make([]byte, transport.MaxMessage-1000)
 	body[len(body)-1] = 7
-	if a.Send(2, transport.ClassBulk, call(1, ""), wire.Message{Reply: &wire.Reply{Body: make([]byte, transport.MaxMessage)}}) {
+	if a.Send(2, transport.ClassBulk, call(1, ""),
+		wire.Message{Reply: &wire.Reply{Body: make([]byte, transport.MaxMessage)}}) {
 		t.Fatal("a message above the limit was accepted")
 	}
 	if !a.Send(2, transport.ClassBulk, wire.Message{Reply: &wire.Reply{Body: body}}) {

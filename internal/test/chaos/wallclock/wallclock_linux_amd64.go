@@ -135,7 +135,8 @@ func (v *vdso) read() error {
 func (v *vdso) patched() bool { return bytes.HasPrefix(v.image[v.place:], code[:offsetRef]) }
 
 func (v *vdso) set(offset time.Duration) error {
-	if err := v.write(v.place+offsetWord, binary.LittleEndian.AppendUint64(nil, uint64(offset))); err != nil || v.patched() {
+	if err := v.write(v.place+offsetWord, binary.LittleEndian.AppendUint64(nil, uint64(offset))); err != nil ||
+		v.patched() {
 		return err
 	}
 	ours := bytes.Clone(code)
