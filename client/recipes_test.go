@@ -14,7 +14,7 @@ import (
 	"github.com/almanacdb/almanac/client/clienttest"
 )
 
-// The functions in this file are the Go code of docs/TRANSACTIONS.md; internal/test/lint checks
+// The functions in this file are the Go code of docs/developing/transactions.md; internal/test/lint checks
 // that.
 
 func transfer(ctx context.Context, c *client.Client) (uint64, error) {

@@ -18,7 +18,7 @@ type Family byte
 
 // These are the families. The keys of FamilyRangeState contain a range id; those of all others
 // contain a logical key. † marks families that are reserved for
-// what docs/NEXT.md lists.
+// what docs/reference/roadmap.md lists.
 const (
 	FamilyRangeState Family = 0x01 // state record of a range
 	FamilyVersion    Family = 0x10 // versions of keys; the suffix is the inverted timestamp

@@ -9,11 +9,11 @@ import (
 	"github.com/almanacdb/almanac/internal/test/lint"
 )
 
-var rewrite = flag.Bool("rewrite", false, "write the tables of docs/METRICS.md anew")
+var rewrite = flag.Bool("rewrite", false, "write the tables of docs/reference/metrics.md anew")
 
-const metricsDoc = "../../../docs/METRICS.md"
+const metricsDoc = "../../../docs/reference/metrics.md"
 
-// sections are the headings of docs/METRICS.md with the first metric of each.
+// sections are the headings of docs/reference/metrics.md with the first metric of each.
 var sections = []struct {
 	from  *metric
 	title string
@@ -65,7 +65,7 @@ func TestMetricsDoc(t *testing.T) {
 			t.Fatal(err)
 		}
 	} else if string(page) != want {
-		t.Errorf("docs/METRICS.md is not what internal/gateway/admin/table.go says; run\n" +
+		t.Errorf("docs/reference/metrics.md is not what internal/gateway/admin/table.go says; run\n" +
 			"go test ./internal/gateway/admin -run TestMetricsDoc -rewrite")
 	}
 }

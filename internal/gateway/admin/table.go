@@ -34,7 +34,7 @@ const (
 	longest       // the longest time that was observed
 )
 
-// table lists all metrics, in the order of docs/METRICS.md, which is generated from it.
+// table lists all metrics, in the order of docs/reference/metrics.md, which is generated from it.
 var table []*metric
 
 // counted defines a metric that a server counts when things happen.

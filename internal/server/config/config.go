@@ -36,7 +36,7 @@ type Config struct {
 const envPrefix = "ALMANAC_"
 
 // Flags adds all settings to f, with their defaults. Their texts are also the table in
-// docs/OPERATING.md.
+// docs/operating/deployment.md.
 func Flags(f *pflag.FlagSet) {
 	f.String("config", "", "YAML file with settings named as the flags are")
 	f.String("data-dir", "almanac-data", "directory for the data of this node alone")

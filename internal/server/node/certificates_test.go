@@ -197,7 +197,7 @@ func writes(t *testing.T, c *client.Client) (end func()) {
 	return func() { close(done); <-ended }
 }
 
-// The CA of a cluster changes under load, as docs/SECURITY.md describes it, and no program notices.
+// The CA of a cluster changes under load, as docs/operating/security.md describes it, and no program notices.
 func TestANewAuthorityUnderLoad(t *testing.T) {
 	t.Parallel()
 	before, after := newAuthority(t), newAuthority(t)

@@ -16,14 +16,14 @@ import (
 	"github.com/almanacdb/almanac/internal/test/tier"
 )
 
-// The examples of docs/HTTP.md work, and print at least what the document shows.
+// The examples of docs/developing/http-api.md work, and print at least what the document shows.
 func TestCurlExamples(t *testing.T) {
 	tier.NeedProcesses(t)
 	t.Parallel()
 	if _, err := exec.LookPath("curl"); err != nil {
 		t.Skip("there is no curl")
 	}
-	doc, err := os.ReadFile("../../../docs/HTTP.md")
+	doc, err := os.ReadFile("../../../docs/developing/http-api.md")
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -182,12 +182,12 @@ func TestRestoreIntoASmallerCluster(t *testing.T) {
 	}
 }
 
-// The commands in docs/BACKUP.md bring back a topic that was dropped, and a whole cluster with its
+// The commands in docs/operating/backup-and-restore.md bring back a topic that was dropped, and a whole cluster with its
 // users.
 func TestBackupDrill(t *testing.T) {
 	t.Parallel()
 	c := start(t, 1)
-	page, err := os.ReadFile("../../../docs/BACKUP.md")
+	page, err := os.ReadFile("../../../docs/operating/backup-and-restore.md")
 	if err != nil {
 		t.Fatal(err)
 	}

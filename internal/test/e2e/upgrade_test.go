@@ -17,7 +17,7 @@ import (
 // release is the commit of the last release, from which every cluster can be upgraded.
 const release = "e2b8bb57"
 
-// TestUpgrade upgrades the nodes of a cluster one after the other, as docs/OPERATING.md says, while
+// TestUpgrade upgrades the nodes of a cluster one after the other, as docs/operating/deployment.md says, while
 // clients read, write, publish and subscribe. Old and new nodes lead in turn, and old and new ones
 // follow them. Nothing may fail, and the histories must be correct.
 func TestUpgrade(t *testing.T) {

@@ -67,16 +67,16 @@ func TestEveryPackageIsOnTheMap(t *testing.T) {
 }
 
 func TestEveryFailureIsListed(t *testing.T) {
-	text := section(t, document(t, "docs/FAILURES.md"), "How errors travel")
+	text := section(t, document(t, "docs/developing/errors-and-retries.md"), "How errors travel")
 	for k := fault.Kind(1); !strings.HasPrefix(k.String(), "kind_"); k++ {
 		if !strings.Contains(text, "`"+k.String()+"`") {
-			t.Errorf("docs/FAILURES.md does not say how %s travels", k)
+			t.Errorf("docs/developing/errors-and-retries.md does not say how %s travels", k)
 		}
 	}
 }
 
 func TestEveryMethodAndFamilyIsListed(t *testing.T) {
-	text := document(t, "docs/FORMATS.md")
+	text := document(t, "docs/internals/formats.md")
 	for _, list := range []struct{ dir, prefix, section string }{
 		{"internal/network/wire", "Method", "On the network"},
 		{"internal/core/keys", "Family", "On disk"},
@@ -86,7 +86,7 @@ func TestEveryMethodAndFamilyIsListed(t *testing.T) {
 		for _, name := range constants(source(t), list.dir, list.prefix) {
 			found++
 			if !strings.Contains(body, "`"+name+"`") {
-				t.Errorf("docs/FORMATS.md, %q, lacks %s", list.section, name)
+				t.Errorf("docs/internals/formats.md, %q, lacks %s", list.section, name)
 			}
 		}
 		if found < 10 {
@@ -120,7 +120,7 @@ func constants(tree *Tree, dir, prefix string) (list []string) {
 // The Go code of a page must also be in a test that compiles, with or without a function around it.
 func TestCodeOfPagesCompiles(t *testing.T) {
 	for page, source := range map[string]string{
-		"README.md": "client/example_test.go", "docs/TRANSACTIONS.md": "client/recipes_test.go",
+		"README.md": "client/example_test.go", "docs/developing/transactions.md": "client/recipes_test.go",
 	} {
 		example := document(t, source)
 		blocks := regexp.MustCompile("(?s)```go\n(.*?)```").FindAllStringSubmatch(document(t, page), -1)
@@ -185,7 +185,7 @@ func TestLinks(t *testing.T) {
 }
 
 func TestEveryStepOfTheCheckIsDescribed(t *testing.T) {
-	text := section(t, document(t, "docs/TESTING.md"), "Check a change")
+	text := section(t, document(t, "docs/internals/testing.md"), "Check a change")
 	var steps []string
 	for _, m := range regexp.MustCompile(`steps=\(([a-z0-9 ]+)\)`).FindAllStringSubmatch(document(t, ".ci/run"), -1) {
 		steps = append(steps, strings.Fields(m[1])...)
@@ -195,7 +195,7 @@ func TestEveryStepOfTheCheckIsDescribed(t *testing.T) {
 	}
 	for _, step := range steps {
 		if !strings.Contains(text, "`"+step+"`") {
-			t.Errorf("docs/TESTING.md does not describe the step %s", step)
+			t.Errorf("docs/internals/testing.md does not describe the step %s", step)
 		}
 	}
 }

@@ -15,7 +15,7 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/allocator"
 )
 
-var rewrite = flag.Bool("rewrite", false, "write the tables of docs/OPERATING.md anew")
+var rewrite = flag.Bool("rewrite", false, "write the tables of docs/operating/deployment.md anew")
 
 // limits are what no setting changes. [dir.Name] stands for a constant, and [bytes dir.Name] for
 // one that is a size.
@@ -47,7 +47,7 @@ var limits = [][2]string{
 
 // TestOperatingTables checks that the tables of settings and limits are what the code says.
 func TestOperatingTables(t *testing.T) {
-	const name = "docs/OPERATING.md"
+	const name = "docs/operating/deployment.md"
 	page := document(t, name)
 	want := page
 	for _, x := range []struct{ heading, table string }{

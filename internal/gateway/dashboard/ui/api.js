@@ -1,4 +1,4 @@
-// The API almanac.v1 over HTTP, as any program sees it: see docs/HTTP.md.
+// The API almanac.v1 over HTTP, as any program sees it: see docs/developing/http-api.md.
 import { login } from './login.js';
 import { $, at, clock, el, fill, now, setNow, sentence, write } from './words.js';
 
