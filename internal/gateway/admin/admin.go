@@ -62,17 +62,17 @@ type MemoryPart struct {
 
 // Server answers health checks and serves metrics. It is safe for concurrent use.
 type Server struct {
-	opts     Options
-	member   atomic.Value                    // a Member; nothing until the node belongs to a cluster
-	api      atomic.Pointer[http.Handler]    // nil until SetAPI
-	guard    atomic.Pointer[auth.Authorizer] // nil until SetAuthorizer
-	withheld atomic.Bool                     // see Withhold
-	stopping atomic.Bool
-	registry *prometheus.Registry
-	metrics  *metrics
-	history  *history
-	groups   groupHours
-	http     *http.Server
+	opts       Options
+	member     atomic.Value                    // a Member; nothing until the node belongs to a cluster
+	api        atomic.Pointer[http.Handler]    // nil until SetAPI
+	authorizer atomic.Pointer[auth.Authorizer] // nil until SetAuthorizer
+	withheld   atomic.Bool                     // see Withhold
+	stopping   atomic.Bool
+	registry   *prometheus.Registry
+	metrics    *metrics
+	history    *history
+	groups     groupHours
+	http       *http.Server
 }
 
 // New returns a server for a node that belongs to no cluster yet.
@@ -88,7 +88,7 @@ func New(o Options) *Server {
 		opts:     o,
 		registry: prometheus.NewRegistry(),
 		history:  newHistory(),
-		groups:   groupHours{of: make(map[groupName]*groupHour)},
+		groups:   groupHours{byName: make(map[groupName]*groupHour)},
 	}
 	s.metrics = newMetrics(s.registry)
 	s.registry.MustRegister(
@@ -97,7 +97,7 @@ func New(o Options) *Server {
 		state{s},
 	)
 	s.http = &http.Server{
-		Handler:           s.proven(s.withAPI(s.routes())),
+		Handler:           s.requireUserCertificate(s.withAPI(s.routes())),
 		ConnContext:       withPeer,
 		ReadHeaderTimeout: 5 * time.Second,
 		ReadTimeout:       10 * time.Second,
@@ -117,7 +117,7 @@ func (s *Server) SetMember(m Member) { s.member.Store(m) }
 func (s *Server) SetAPI(h http.Handler) { s.api.Store(&h) }
 
 // SetAuthorizer says who decides who may see metrics and profiles. Before, everybody may.
-func (s *Server) SetAuthorizer(g *auth.Authorizer) { s.guard.Store(g) }
+func (s *Server) SetAuthorizer(g *auth.Authorizer) { s.authorizer.Store(g) }
 
 // Withhold rejects requests for metrics and profiles until SetAuthorizer. It is for a node that
 // starts in a cluster with access control.
@@ -125,26 +125,26 @@ func (s *Server) Withhold() { s.withheld.Store(true) }
 
 // Judges says whether rights are looked at.
 func (s *Server) Judges() bool {
-	g := s.guard.Load()
+	g := s.authorizer.Load()
 	return g != nil && !g.Open()
 }
 
-// guarded answers only callers who have a grant.
-func (s *Server) guarded(need rbac.Grant, answer http.Handler) http.Handler {
+// requireGrant answers only callers who have a grant.
+func (s *Server) requireGrant(need rbac.Grant, next http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		switch g := s.guard.Load(); {
+		switch g := s.authorizer.Load(); {
 		case g != nil:
 			ctx := auth.WithHeader(r.Context(), r.Header)
 			if err := g.Authorize(ctx, r.URL.Path, auth.Always(need), nil); err != nil {
-				say(w, deniedStatus(err), explain(err))
+				writeText(w, deniedStatus(err), explain(err))
 				return
 			}
 			g.BeginAudit(ctx, r.URL.Path, []rbac.Grant{need}).End(nil, nil, nil)
 		case s.withheld.Load():
-			say(w, http.StatusServiceUnavailable, "this node is starting and cannot check credentials yet")
+			writeText(w, http.StatusServiceUnavailable, "this node is starting and cannot check credentials yet")
 			return
 		}
-		answer.ServeHTTP(w, r)
+		next.ServeHTTP(w, r)
 	})
 }
 
@@ -182,9 +182,9 @@ func (s *Server) routes() http.Handler {
 	for path, profile := range map[string]http.HandlerFunc{
 		"": pprof.Index, "profile": pprof.Profile, "trace": pprof.Trace,
 	} {
-		mux.Handle("GET /debug/pprof/"+path, s.guarded(rbac.OnCluster(rbac.Admin), profile)) // they show users' data
+		mux.Handle("GET /debug/pprof/"+path, s.requireGrant(rbac.OnCluster(rbac.Admin), profile)) // they show users' data
 	}
-	mux.Handle("GET /metrics", s.guarded(rbac.OnCluster(rbac.View),
+	mux.Handle("GET /metrics", s.requireGrant(rbac.OnCluster(rbac.View),
 		promhttp.HandlerFor(s.registry, promhttp.HandlerOpts{
 			ErrorLog:            slog.NewLogLogger(s.opts.Logger.Handler(), slog.LevelWarn),
 			ErrorHandling:       promhttp.ContinueOnError,
@@ -202,7 +202,7 @@ func (s *Server) withAPI(next http.Handler) http.Handler {
 		case !strings.HasPrefix(r.URL.Path, "/v1/") && !strings.HasPrefix(r.URL.Path, "/almanac.v1."):
 			next.ServeHTTP(w, r)
 		case api == nil:
-			say(w, http.StatusServiceUnavailable,
+			writeText(w, http.StatusServiceUnavailable,
 				"this node does not serve the API over HTTP: it is starting, or runs with --http-api=false")
 		default:
 			(*api).ServeHTTP(w, r)

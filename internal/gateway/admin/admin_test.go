@@ -168,7 +168,7 @@ func TestReady(t *testing.T) {
 
 // A readiness check must return although the oracle never answers, and a late answer must not
 // block.
-func TestReadyWithSilentOracle(t *testing.T) {
+func TestReadyWithUnresponsiveOracle(t *testing.T) {
 	var late func(base.Timestamp, error)
 	m := newCluster()
 	ctx, cancel := context.WithCancel(context.Background())

@@ -10,7 +10,7 @@ import (
 )
 
 // A node whose replica is far behind is ready as long as reads through it succeed.
-func TestReadyWithAReplicaThatIsFarBehind(t *testing.T) {
+func TestReadyWithLaggingReplica(t *testing.T) {
 	v := replicaOf(7, 2)
 	v.Clean, v.Applied.Index, v.Term = new(replica.Clean), 100, 3
 	v.Clean.Missed(base.LogMark{Index: 5000, Term: 3})

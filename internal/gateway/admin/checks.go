@@ -12,43 +12,45 @@ import (
 
 // Checks answers gRPC's health checks by the same rules as /readyz.
 type Checks struct {
-	*health.Server // keeps the last answer, and tells it to those who watch
-	unready        func(context.Context) []string
+	*health.Server  // keeps the last answer, and tells it to those who watch
+	notReadyReasons func(context.Context) []string
 
-	mu sync.Mutex
-	at time.Time // of the last look
+	mu        sync.Mutex
+	checkedAt time.Time // of the last look
 }
 
-// lookAgain is how old an answer may be.
-const lookAgain = 500 * time.Millisecond
+// statusTTL is how old an answer may be.
+const statusTTL = 500 * time.Millisecond
 
 // Checks returns a service that answers health checks.
-func (s *Server) Checks() *Checks { return &Checks{Server: health.NewServer(), unready: s.unready} }
+func (s *Server) Checks() *Checks {
+	return &Checks{Server: health.NewServer(), notReadyReasons: s.notReadyReasons}
+}
 
-// look finds out whether the node is ready. Callers share the answer, so it does not depend on ctx.
-func (c *Checks) look(ctx context.Context) {
+// refresh finds out whether the node is ready. Callers share the answer, so it does not depend on ctx.
+func (c *Checks) refresh(ctx context.Context) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if time.Since(c.at) < lookAgain {
+	if time.Since(c.checkedAt) < statusTTL {
 		return
 	}
-	is := healthpb.HealthCheckResponse_SERVING
-	if len(c.unready(context.WithoutCancel(ctx))) > 0 {
-		is = healthpb.HealthCheckResponse_NOT_SERVING
+	servingStatus := healthpb.HealthCheckResponse_SERVING
+	if len(c.notReadyReasons(context.WithoutCancel(ctx))) > 0 {
+		servingStatus = healthpb.HealthCheckResponse_NOT_SERVING
 	}
-	c.SetServingStatus("", is)
-	c.at = time.Now()
+	c.SetServingStatus("", servingStatus)
+	c.checkedAt = time.Now()
 }
 
 // Check implements healthpb.HealthServer.
 func (c *Checks) Check(ctx context.Context, r *healthpb.HealthCheckRequest) (*healthpb.HealthCheckResponse, error) {
-	c.look(ctx)
+	c.refresh(ctx)
 	return c.Server.Check(ctx, r)
 }
 
 // List implements healthpb.HealthServer.
 func (c *Checks) List(ctx context.Context, r *healthpb.HealthListRequest) (*healthpb.HealthListResponse, error) {
-	c.look(ctx)
+	c.refresh(ctx)
 	return c.Server.List(ctx, r)
 }
 
@@ -58,14 +60,14 @@ func (c *Checks) Watch(
 ) error {
 	ctx, cancel := context.WithCancel(stream.Context())
 	defer cancel()
-	c.look(ctx)
+	c.refresh(ctx)
 	go func() {
 		tick := time.NewTicker(time.Second)
 		defer tick.Stop()
 		for {
 			select {
 			case <-tick.C:
-				c.look(ctx)
+				c.refresh(ctx)
 			case <-ctx.Done():
 				return
 			}

@@ -15,7 +15,7 @@ import (
 
 // A node remembers what its clients did in a group, and what the group still had to do, for each
 // minute of an hour.
-func TestTheLastHourOfAGroup(t *testing.T) {
+func TestGroupHourRecordsEachMinute(t *testing.T) {
 	s, c := New(Options{}), newCluster()
 	s.SetMember(c)
 	minute := func(lag uint64) {
@@ -47,29 +47,29 @@ func TestTheLastHourOfAGroup(t *testing.T) {
 		{Delivered: 2, Acked: 3, Lag: 3, LateMS: 72},
 	}
 	for _, ask := range []*wire.GroupHourRequest{{Topic: "t", Group: "g"}, {Topic: "t"}} {
-		if got := s.GroupHour(ask); len(got.Minutes) != minutes || !slices.Equal(got.Minutes[minutes-4:], want) {
+		if got := s.GroupHour(ask); len(got.Minutes) != minutesPerHour || !slices.Equal(got.Minutes[minutesPerHour-4:], want) {
 			t.Errorf("%+v: %+v", ask, got)
 		}
 	}
 	if got := s.GroupHour(&wire.GroupHourRequest{Topic: "other"}); len(got.Minutes) != 0 {
 		t.Errorf("another topic: %+v", got)
 	}
-	for range minutes {
+	for range minutesPerHour {
 		minute(0)
 	}
-	if len(s.groups.of) != 0 {
+	if len(s.groups.byName) != 0 {
 		t.Error("a group without anything to do is remembered for ever")
 	}
 }
 
 // However many groups there are, a node remembers 256 KiB of them and of its charts.
-func TestTheLastHourIsSmall(t *testing.T) {
+func TestLastHourMemoryIsBounded(t *testing.T) {
 	s := New(Options{})
 	for i := range 10_000 {
 		s.groups.add(groupName{"topic", fmt.Sprint(i)}, 1, 1, time.Second)
 	}
 	one := int(reflect.TypeFor[groupHour]().Size()) + 2*int(reflect.TypeFor[groupName]().Size())
-	if size := len(s.groups.of)*one + len(s.history.charts)*remembered*8*5/4; size > 256<<10 {
-		t.Errorf("%d groups and the charts take %d bytes", len(s.groups.of), size)
+	if size := len(s.groups.byName)*one + len(s.history.charts)*maxChartPoints*8*5/4; size > 256<<10 {
+		t.Errorf("%d groups and the charts take %d bytes", len(s.groups.byName), size)
 	}
 }

@@ -15,11 +15,11 @@ import (
 
 const (
 	// how long a readiness check waits for the oracle
-	oracleWait = time.Second
+	oracleTimeout = time.Second
 	// how long it waits for a read that another node must serve
-	readWait = time.Second
+	readTimeout = time.Second
 	// how many ranges a reason names
-	maxNamed = 10
+	maxListedRanges = 10
 )
 
 // index answers a browser with a page, and other programs with the list of paths.
@@ -32,13 +32,13 @@ func (s *Server) index(w http.ResponseWriter, r *http.Request) {
 	if s.api.Load() != nil {
 		paths = append(paths, "/v1/kv/default/", "/v1/overview")
 	}
-	say(w, http.StatusOK, append([]string{"almanac " + s.opts.Version, ""}, paths...)...)
+	writeText(w, http.StatusOK, append([]string{"almanac " + s.opts.Version, ""}, paths...)...)
 }
 
 // healthz answers 200 as long as the process can serve at all.
 func (s *Server) healthz(w http.ResponseWriter, _ *http.Request) {
 	if err := s.opts.Failed(); err != nil {
-		say(w, http.StatusServiceUnavailable, failure(err))
+		writeText(w, http.StatusServiceUnavailable, failureMessage(err))
 		return
 	}
 	lines := []string{"ok"}
@@ -47,7 +47,7 @@ func (s *Server) healthz(w http.ResponseWriter, _ *http.Request) {
 			"reserve; the ranges led here take no new data until it has more",
 			c.DiskFree>>20, c.Reserve()>>20))
 	}
-	say(w, http.StatusOK, lines...)
+	writeText(w, http.StatusOK, lines...)
 }
 
 // disk returns the capacity of the data directory's disk, or zeros if it is unknown.
@@ -60,18 +60,18 @@ func (s *Server) disk() (c allocator.Capacity) {
 
 // readyz answers 200 if requests to this node can succeed.
 func (s *Server) readyz(w http.ResponseWriter, r *http.Request) {
-	if why := s.unready(r.Context()); len(why) > 0 {
-		say(w, http.StatusServiceUnavailable, why...)
+	if reasons := s.notReadyReasons(r.Context()); len(reasons) > 0 {
+		writeText(w, http.StatusServiceUnavailable, reasons...)
 		return
 	}
-	say(w, http.StatusOK, "ok")
+	writeText(w, http.StatusOK, "ok")
 }
 
-// unready returns the reasons why the node is not ready, as sentences. It returns none if it is
+// notReadyReasons returns the reasons why the node is not ready, as sentences. It returns none if it is
 // ready.
-func (s *Server) unready(ctx context.Context) []string {
+func (s *Server) notReadyReasons(ctx context.Context) []string {
 	if err := s.opts.Failed(); err != nil {
-		return []string{failure(err)}
+		return []string{failureMessage(err)}
 	}
 	if s.stopping.Load() {
 		return []string{"the node is shutting down"}
@@ -82,16 +82,16 @@ func (s *Server) unready(ctx context.Context) []string {
 			"this node belongs to no cluster yet; form one with: almanac init --endpoints " + s.opts.Address(),
 		}
 	}
-	why := leaderless(m.Replicas())
-	if err := oracleIssues(ctx, m); err != nil {
-		why = append(why, "the oracle issues no timestamps: "+explain(err))
+	reasons := leaderlessReasons(m.Replicas())
+	if err := checkOracle(ctx, m); err != nil {
+		reasons = append(reasons, "the oracle issues no timestamps: "+explain(err))
 	}
-	return append(why, behind(ctx, m)...)
+	return append(reasons, laggingReasons(ctx, m)...)
 }
 
-// behind says whether this node is too far behind to be of use. A replica that lacks writes is no
+// laggingReasons says whether this node is too far behind to be of use. A replica that lacks writes is no
 // reason by itself, because the node passes reads on to others. It is one if such a read fails.
-func behind(ctx context.Context, m Member) []string {
+func laggingReasons(ctx context.Context, m Member) []string {
 	n, last := 0, (*replica.Visible)(nil)
 	all := m.Replicas()
 	for _, v := range all {
@@ -102,7 +102,7 @@ func behind(ctx context.Context, m Member) []string {
 	if n == 0 {
 		return nil
 	}
-	ctx, cancel := context.WithTimeout(ctx, readWait)
+	ctx, cancel := context.WithTimeout(ctx, readTimeout)
 	defer cancel()
 	if err := m.Readable(ctx, last.Descriptor); err != nil {
 		return []string{
@@ -113,15 +113,15 @@ func behind(ctx context.Context, m Member) []string {
 	return nil
 }
 
-// leaderless says which ranges have no known leader. If this node has no replica of the system
+// leaderlessReasons says which ranges have no known leader. If this node has no replica of the system
 // range, the check of the oracle covers that range, because its leader runs the oracle.
-func leaderless(replicas []*replica.Visible) (why []string) {
+func leaderlessReasons(replicas []*replica.Visible) (reasons []string) {
 	var others []string
 	for _, v := range replicas {
 		switch {
 		case v.Leader != 0:
 		case v.Descriptor.Range == base.SystemRange:
-			why = append(why,
+			reasons = append(reasons,
 				"the system range has no known leader; a majority of its nodes must be up and reach one another")
 		default:
 			others = append(others, fmt.Sprint(v.Descriptor.Range))
@@ -129,32 +129,34 @@ func leaderless(replicas []*replica.Visible) (why []string) {
 	}
 	switch n := len(others); {
 	case n == 1:
-		why = append(why, fmt.Sprintf("range %s has no known leader", others[0]))
-	case n > maxNamed:
-		why = append(why, fmt.Sprintf("%d ranges have no known leader, among them %s",
-			n, strings.Join(others[:maxNamed], ", ")))
+		reasons = append(reasons, fmt.Sprintf("range %s has no known leader", others[0]))
+	case n > maxListedRanges:
+		reasons = append(reasons, fmt.Sprintf("%d ranges have no known leader, among them %s",
+			n, strings.Join(others[:maxListedRanges], ", ")))
 	case n > 1:
-		why = append(why, fmt.Sprintf("ranges %s have no known leader", strings.Join(others, ", ")))
+		reasons = append(reasons, fmt.Sprintf("ranges %s have no known leader", strings.Join(others, ", ")))
 	}
-	return why
+	return reasons
 }
 
-// oracleIssues fetches a timestamp. Concurrent fetches share a request.
-func oracleIssues(ctx context.Context, m Member) error {
-	ctx, cancel := context.WithTimeout(ctx, oracleWait)
+// checkOracle fetches a timestamp. Concurrent fetches share a request.
+func checkOracle(ctx context.Context, m Member) error {
+	ctx, cancel := context.WithTimeout(ctx, oracleTimeout)
 	defer cancel()
-	answer := make(chan error, 1)
-	m.FetchTimestamps(1, func(_ base.Timestamp, err error) { answer <- err })
+	result := make(chan error, 1)
+	m.FetchTimestamps(1, func(_ base.Timestamp, err error) { result <- err })
 	select {
-	case err := <-answer:
+	case err := <-result:
 		return err
 	case <-ctx.Done():
-		return fault.New(fault.Deadline, "it did not answer within %v", oracleWait)
+		return fault.New(fault.Deadline, "it did not answer within %v", oracleTimeout)
 	}
 }
 
-// failure says why the node has failed.
-func failure(err error) string { return "the node has failed and must be restarted: " + explain(err) }
+// failureMessage says why the node has failed.
+func failureMessage(err error) string {
+	return "the node has failed and must be restarted: " + explain(err)
+}
 
 // explain returns the text of an error with its remedy.
 func explain(err error) string {
@@ -164,8 +166,8 @@ func explain(err error) string {
 	return err.Error()
 }
 
-// say answers with lines of plain text.
-func say(w http.ResponseWriter, code int, lines ...string) {
+// writeText answers with lines of plain text.
+func writeText(w http.ResponseWriter, code int, lines ...string) {
 	h := w.Header()
 	h.Set("Content-Type", "text/plain; charset=utf-8")
 	h.Set("Cache-Control", "no-store")

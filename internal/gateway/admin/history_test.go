@@ -54,14 +54,14 @@ func TestHistory(t *testing.T) {
 	if got := points(writes); !slices.Equal(got, []uint64{0, 1, 3, 2, 0, 0, 0}) {
 		t.Errorf("after a sleep: %v", got)
 	}
-	for range 2 * remembered {
+	for range 2 * maxChartPoints {
 		step(0, 0)
 	}
 	size := 0
 	for _, d := range s.history.charts {
 		size += 8 * cap(d.points)
 	}
-	if len(points(writes)) != remembered || size > 256<<10 {
+	if len(points(writes)) != maxChartPoints || size > 256<<10 {
 		t.Errorf("%d points; all charts take %d bytes", len(points(writes)), size)
 	}
 

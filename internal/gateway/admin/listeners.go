@@ -59,9 +59,9 @@ func (s *Server) Listener() observe.Listener {
 	for by := range busy {
 		busy[by] = m.counters[requestsRefused].WithLabelValues(observe.Share(by).String())
 	}
-	var refused [observe.Limits]prometheus.Counter
-	for by := range refused {
-		refused[by] = m.counters[eventsRefused].WithLabelValues(observe.Limit(by).String())
+	var rejected [observe.Limits]prometheus.Counter
+	for by := range rejected {
+		rejected[by] = m.counters[eventsRefused].WithLabelValues(observe.Limit(by).String())
 	}
 	var causes [observe.Causes]prometheus.Counter
 	for c := range causes {
@@ -110,7 +110,7 @@ func (s *Server) Listener() observe.Listener {
 			dead.Add(float64(e.Dead))
 		},
 		Collected:      func(bytes int64) { collected.Add(float64(bytes)) },
-		EventsRejected: func(e observe.Rejected) { refused[e.By].Add(float64(e.Events)) },
+		EventsRejected: func(e observe.Rejected) { rejected[e.By].Add(float64(e.Events)) },
 		Swept: func(e observe.Swept) {
 			swept.Inc()
 			freed.Add(float64(e.Bytes))
@@ -124,7 +124,7 @@ func (s *Server) Listener() observe.Listener {
 			if e.Stalled {
 				m.counters[storeStalls].WithLabelValues(e.Store).Inc()
 			}
-			m.gauges[storeStalled].WithLabelValues(e.Store).Set(truth(e.Stalled))
+			m.gauges[storeStalled].WithLabelValues(e.Store).Set(boolValue(e.Stalled))
 		},
 		DiskSlow:    func(e observe.SlowOperation) { m.counters[storeSlow].WithLabelValues(e.Store).Inc() },
 		DiskFull:    func(store string) { m.counters[storeFull].WithLabelValues(store).Inc() },

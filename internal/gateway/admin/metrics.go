@@ -20,7 +20,7 @@ type metrics struct {
 	duration                        *prometheus.HistogramVec
 	lateness                        prometheus.Observer
 	// lateness of the latest delivery since the last point of its chart, in ms
-	latest atomic.Int64
+	maxLatenessMS atomic.Int64
 }
 
 // These are the buckets in seconds. They cover requests from a read in memory up to the
@@ -70,7 +70,7 @@ func newMetrics(r *prometheus.Registry) *metrics {
 		}
 	}
 	for a := almanacv1.EventAnswer_EVENT_ANSWER_CANCELLED; a <= almanacv1.EventAnswer_EVENT_ANSWER_NOT_FOUND; a++ {
-		m.counters[eventsCancelled].WithLabelValues(cancelAnswer(a))
+		m.counters[eventsCancelled].WithLabelValues(cancelLabel(a))
 	}
 	for _, outcome := range []string{
 		"done", "already", "not_found", "window_full", "expired", "retrying", "dead", "failed",

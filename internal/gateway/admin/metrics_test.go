@@ -47,7 +47,7 @@ func TestTable(t *testing.T) {
 	}
 }
 
-func TestRegisteredAreThoseInTheTable(t *testing.T) {
+func TestRegisteredMetricsMatchTable(t *testing.T) {
 	ch := make(chan *prometheus.Desc)
 	go func() {
 		New(Options{}).registry.Describe(ch)
@@ -121,7 +121,7 @@ func gathered(t *testing.T, s *Server) (shown map[string]metric, series int) {
 	return shown, series
 }
 
-func TestShownAreThoseInTheTable(t *testing.T) {
+func TestExportedMetricsMatchTable(t *testing.T) {
 	shown, _ := gathered(t, exercised(newCluster(leading())))
 	for _, m := range table {
 		got, ok := shown[m.name]
@@ -222,7 +222,7 @@ func TestSummary(t *testing.T) {
 	got := summarize([]*replica.Visible{follower, led, elected, ahead}, 3000)
 	want := summary{
 		held: 4, led: 2, serving: 1, leaderless: 1, applyLag: 20, uncommitted: 5, old: 70, sessions: 3, overdueMS: 2000,
-		handOut: led.Dispatch,
+		dispatch: led.Dispatch,
 	}
 	if got != want {
 		t.Errorf("got  %+v\nwant %+v", got, want)
@@ -289,7 +289,7 @@ func TestTransportListener(t *testing.T) {
 	}
 }
 
-func TestListenerCountsWhatBefallsStores(t *testing.T) {
+func TestListenerCountsStoreEvents(t *testing.T) {
 	s := New(Options{})
 	l := s.Listener()
 	l.WriteStall(observe.Stall{Store: "log", Stalled: true, Reason: "memtables"})
@@ -388,7 +388,7 @@ func TestReadsAndChains(t *testing.T) {
 }
 
 // Only ranges of topics have guards, and only whoever leads one counts them.
-func TestGuardsThatWait(t *testing.T) {
+func TestWaitingEventGuardsAreCounted(t *testing.T) {
 	topic, led := replicaOf(7, 1), replicaOf(8, 1)
 	topic.Descriptor.Topic, led.Descriptor.Topic, led.Serving = 3, 3, true
 	keys := replicaOf(9, 1)

@@ -22,16 +22,16 @@ type encrypted interface {
 	CommonName() string // of the client's certificate
 }
 
-// proven tells clients that have not proved who they are only about the node's health, if the
+// requireUserCertificate tells clients that have not proved who they are only about the node's health, if the
 // connection is encrypted. Once access is on, each request is judged by itself, and may bring
 // another proof.
-func (s *Server) proven(next http.Handler) http.Handler {
+func (s *Server) requireUserCertificate(next http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if p, ok := peer.FromContext(r.Context()); ok && !s.Judges() && r.URL.Path != "/healthz" &&
 			r.URL.Path != "/readyz" {
 			if c, ok := p.Addr.(encrypted); ok && c.Encrypted() &&
 				(c.CommonName() == "" || c.CommonName() == certs.Node) {
-				say(w, http.StatusUnauthorized,
+				writeText(w, http.StatusUnauthorized,
 					"show the certificate of a user: curl --cacert ca.crt --cert tls.crt --key tls.key")
 				return
 			}

@@ -33,22 +33,22 @@ func (s *Server) Unary(
 	service, method := split(info.FullMethod)
 	s.metrics.request(service, method, status.Code(err), begun)
 	if p, ok := req.(*almanacv1.PublishRequest); ok {
-		answer, _ := resp.(*almanacv1.PublishResponse)
+		published, _ := resp.(*almanacv1.PublishResponse)
 		if err != nil {
-			answer = nil
+			published = nil
 		}
-		s.metrics.publish(len(p.GetEvents()), answer)
+		s.metrics.publish(len(p.GetEvents()), published)
 	}
 	if c, ok := resp.(*almanacv1.EventsCancelResponse); ok && err == nil {
 		for _, r := range c.GetResults() {
-			s.metrics.add(eventsCancelled, 1, cancelAnswer(r.GetAnswer()))
+			s.metrics.add(eventsCancelled, 1, cancelLabel(r.GetAnswer()))
 		}
 	}
 	return resp, err
 }
 
-// cancelAnswer returns the name of an answer to a cancel.
-func cancelAnswer(a almanacv1.EventAnswer) string {
+// cancelLabel returns the name of an answer to a cancel.
+func cancelLabel(a almanacv1.EventAnswer) string {
 	return strings.ToLower(strings.TrimPrefix(a.String(), "EVENT_ANSWER_"))
 }
 
@@ -101,9 +101,9 @@ func wroteKeys(service, method string) bool {
 
 // publish counts the results for the events of a publish call. Without an answer all of them
 // failed.
-func (m *metrics) publish(events int, answer *almanacv1.PublishResponse) {
+func (m *metrics) publish(events int, resp *almanacv1.PublishResponse) {
 	accepted, duplicate := 0, 0
-	for _, e := range answer.GetResults() {
+	for _, e := range resp.GetResults() {
 		switch {
 		case e.GetError() != nil:
 		case e.GetDuplicate():

@@ -40,7 +40,7 @@ func TestUnaryCallsAreTimed(t *testing.T) {
 	)
 }
 
-func TestCallsUnderWayAreCounted(t *testing.T) {
+func TestCallsInFlightAreCounted(t *testing.T) {
 	s := New(Options{})
 	_, _ = s.Unary(context.Background(), nil, &grpc.UnaryServerInfo{FullMethod: "/a/b"},
 		func(context.Context, any) (any, error) {
@@ -170,7 +170,7 @@ func TestCallsInsideStreamsAreTimed(t *testing.T) {
 		`almanac_streams_ended_total{code="Unknown",method="Stream",service="almanac.v1.KV"} 1`)
 }
 
-func TestUnansweredCallsOfAStreamAreBounded(t *testing.T) {
+func TestPendingStreamCallsAreBounded(t *testing.T) {
 	cs := &countedStream{server: New(Options{}), service: "almanac.v1.KV"}
 	cs.ServerStream = &script{in: make([]any, 1)}
 	flood := &almanacv1.StreamRequest{Calls: make([]*almanacv1.StreamCall, maxTimedCalls+10)}
@@ -237,7 +237,7 @@ func TestSubscriptionsAreCounted(t *testing.T) {
 	)
 }
 
-func TestWhatIsNotSentIsNotCounted(t *testing.T) {
+func TestFailedSendsAreNotCounted(t *testing.T) {
 	s := New(Options{})
 	s.SetMember(newCluster())
 	err := streamed(s, almanacv1.Events_Subscribe_FullMethodName, &script{bad: true},
@@ -295,7 +295,7 @@ func TestRequestLabelsAreBounded(t *testing.T) {
 	}
 }
 
-func TestCancelsAreCountedByAnswer(t *testing.T) {
+func TestCancelsAreCountedByResult(t *testing.T) {
 	s := New(Options{})
 	answer := &almanacv1.EventsCancelResponse{Results: []*almanacv1.EventChange{
 		{Answer: almanacv1.EventAnswer_EVENT_ANSWER_CANCELLED}, {Answer: almanacv1.EventAnswer_EVENT_ANSWER_HANDED_OUT},

@@ -38,7 +38,7 @@ func (ch sink) put(m *metric, v float64, labels ...string) {
 	ch <- prometheus.MustNewConstMetric(m.desc, t, v, labels...)
 }
 
-func truth(b bool) float64 {
+func boolValue(b bool) float64 {
 	if b {
 		return 1
 	}
@@ -49,7 +49,7 @@ func truth(b bool) float64 {
 func (s state) Collect(metrics chan<- prometheus.Metric) {
 	ch := sink(metrics)
 	ch.put(nodeInfo, 1, s.opts.Version)
-	ch.put(nodeUp, truth(s.opts.Failed() == nil))
+	ch.put(nodeUp, boolValue(s.opts.Failed() == nil))
 	ch.put(nodeMemoryLimit, float64(s.opts.Memory))
 	if s.opts.Parts != nil {
 		for _, p := range s.opts.Parts() {
@@ -63,7 +63,7 @@ func (s state) Collect(metrics chan<- prometheus.Metric) {
 		c := s.disk()
 		ch.put(nodeDiskSize, float64(c.DiskTotal))
 		ch.put(nodeDiskFree, float64(c.DiskFree))
-		ch.put(nodeDiskScarce, truth(c.Scarce()))
+		ch.put(nodeDiskScarce, boolValue(c.Scarce()))
 	}
 	if s.opts.LogDropped != nil {
 		ch.put(nodeLogDropped, float64(s.opts.LogDropped()))
@@ -78,7 +78,7 @@ func (s state) Collect(metrics chan<- prometheus.Metric) {
 		ch.put(stateBytes, float64(s.opts.StoreBytes()))
 	}
 	m := s.joined()
-	ch.put(nodeMember, truth(m != nil))
+	ch.put(nodeMember, boolValue(m != nil))
 	if m == nil {
 		return
 	}
@@ -93,16 +93,16 @@ func (s state) Collect(metrics chan<- prometheus.Metric) {
 	ch.put(historyBytes, float64(sum.old))
 	ch.put(locksHeld, float64(sum.locks))
 	ch.put(locksOldest, float64(sum.lockedMS)/1000)
-	ch.put(commandsParked, float64(sum.parked))
+	ch.put(commandsParked, float64(sum.lockWaiters))
 	ch.put(guardsWaiting, float64(openEvents(m, replicas)))
 	collectReads(ch, m.Reads(), &sum)
 	ch.put(sessionsOpen, float64(sum.sessions))
 	ch.put(eventsOverdue, float64(sum.overdueMS)/1000)
-	ch.put(eventsInFlight, float64(sum.handOut.InFlight))
-	for why := wire.Paused; why < wire.Pauses; why++ {
-		ch.put(partitionsPaused, float64(sum.handOut.Paused[why]), why.String())
+	ch.put(eventsInFlight, float64(sum.dispatch.InFlight))
+	for reason := wire.Paused; reason < wire.Pauses; reason++ {
+		ch.put(partitionsPaused, float64(sum.dispatch.Paused[reason]), reason.String())
 	}
-	s.collectBacklogs(ch, m, &sum.handOut)
+	s.collectBacklogs(ch, m, &sum.dispatch)
 	collectOracle(ch, sum.oracle)
 }
 
@@ -148,9 +148,9 @@ type summary struct {
 	old                            int64                 // bytes of old versions of keys
 	locks                          uint64                // of transactions
 	lockedMS                       int64                 // age of the oldest
-	parked                         int                   // commands
+	lockWaiters                    int                   // commands
 	sessions                       int
-	handOut                        dispatch.Load
+	dispatch                       dispatch.Load
 	overdueMS                      int64
 	oracle                         *oracle.Status // nil if the oracle runs on another node
 }
@@ -158,10 +158,10 @@ type summary struct {
 // openEvents returns how many events wait for the decision about their guards, in the ranges that
 // are led here.
 func openEvents(m Member, replicas []*replica.Visible) (n int) {
-	const most = 1000 // of a range
+	const maxPerRange = 1000 // of a range
 	for _, v := range replicas {
 		if v.Serving && v.Descriptor.Topic != 0 {
-			left := most
+			left := maxPerRange
 			// what cannot be read is reported by others
 			_ = m.OpenEvents(v.Descriptor.Range, func(store.OpenEvent) bool {
 				n++
@@ -206,12 +206,12 @@ func summarize(replicas []*replica.Visible, nowMS int64) (s summary) {
 		if v.OldCounted {
 			s.old += v.Old
 		}
-		s.parked += v.LockWaiters
+		s.lockWaiters += v.LockWaiters
 		if s.locks += v.Locks; v.Locks > 0 {
 			s.lockedMS = max(s.lockedMS, nowMS-(v.Settled+1).Millis())
 		}
 		s.sessions += v.Sessions
-		s.handOut.Add(&v.Dispatch)
+		s.dispatch.Add(&v.Dispatch)
 		if v.NextDueMS != 0 {
 			s.overdueMS = max(s.overdueMS, nowMS-v.NextDueMS)
 		}
@@ -225,7 +225,7 @@ func collectOracle(ch sink, o *oracle.Status) {
 		now = o.Phase
 	}
 	for p := oracle.Idle; p <= oracle.Issuing; p++ {
-		ch.put(oraclePhase, truth(p == now), p.String())
+		ch.put(oraclePhase, boolValue(p == now), p.String())
 	}
 	if o == nil {
 		return

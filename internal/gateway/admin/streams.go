@@ -136,28 +136,28 @@ func (s *countedStream) callOf(c *almanacv1.StreamCall, now time.Time) call {
 }
 
 // delivered counts a batch of deliveries, and returns how late the latest first one is.
-func (s *Server) delivered(d *almanacv1.Deliveries) (latest time.Duration) {
+func (s *Server) delivered(d *almanacv1.Deliveries) (maxLateness time.Duration) {
 	m := s.joined()
 	if m == nil {
 		return 0
 	}
-	now, again := oracleNow(m), 0
+	now, redelivered := oracleNow(m), 0
 	for _, e := range d.GetEvents() {
 		if e.GetAttempt() > 1 {
-			again++
+			redelivered++
 			continue
 		}
 		late := now - time.Duration(e.GetPosition().GetDueMs())*time.Millisecond
 		s.metrics.lateness.Observe(max(0, late).Seconds())
-		latest = max(latest, late)
+		maxLateness = max(maxLateness, late)
 	}
-	for known := s.metrics.latest.Load(); latest.Milliseconds() > known &&
-		!s.metrics.latest.CompareAndSwap(known, latest.Milliseconds()); {
-		known = s.metrics.latest.Load()
+	for known := s.metrics.maxLatenessMS.Load(); maxLateness.Milliseconds() > known &&
+		!s.metrics.maxLatenessMS.CompareAndSwap(known, maxLateness.Milliseconds()); {
+		known = s.metrics.maxLatenessMS.Load()
 	}
 	s.metrics.delivered.Add(float64(len(d.GetEvents())))
-	s.metrics.redelivered.Add(float64(again))
-	return latest
+	s.metrics.redelivered.Add(float64(redelivered))
+	return maxLateness
 }
 
 // ack counts the results for the events of an ack, and returns how many are done. One outcome may

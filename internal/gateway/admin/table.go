@@ -13,15 +13,15 @@ const (
 
 // metric describes a metric. Its name ends with its unit. help says what it means.
 type metric struct {
-	name   string
-	kind   kind
-	unit   string
-	labels []string
-	help   string
-	desc   *prometheus.Desc // nil if the metric is counted
-	chart  chart
-	drawn  []string  // labels of the part that the chart shows
-	bounds []float64 // of the buckets of a histogram
+	name        string
+	kind        kind
+	unit        string
+	labels      []string
+	help        string
+	desc        *prometheus.Desc // nil if the metric is counted
+	chart       chart
+	chartLabels []string  // labels of the part that the chart shows
+	bounds      []float64 // of the buckets of a histogram
 }
 
 // chart says what a point of a metric's chart in the dashboard shows. Each node remembers the
@@ -29,9 +29,9 @@ type metric struct {
 type chart uint8
 
 const (
-	noChart chart = iota
-	rising        // how much it rose
-	longest       // the longest time that was observed
+	noChart       chart = iota
+	chartIncrease       // how much it rose
+	chartMax            // the longest time that was observed
 )
 
 // table lists all metrics, in the order of docs/reference/metrics.md, which is generated from it.
@@ -60,7 +60,7 @@ func read(name string, kind kind, unit string, labels []string, help string) *me
 
 // draw has the dashboard show a chart of the metric, or of the part with these labels.
 func (m *metric) draw(c chart, labels ...string) *metric {
-	m.chart, m.drawn = c, labels
+	m.chart, m.chartLabels = c, labels
 	return m
 }
 
@@ -113,7 +113,7 @@ var (
 	readsServed = read("almanac_reads_total", counter, "reads", []string{"path"},
 		"Reads served by replicas here, by whom they asked first: clean (nobody: they knew of every write), tail (of "+
 			"their chain), orderer (the leader or head) or local (nobody: the reads allowed an old state).").
-		draw(rising)
+		draw(chartIncrease)
 	chainQuestions = read("almanac_chain_questions_total", counter, "questions", nil,
 		"Times that replicas here asked the tail of their chain. Several reads may share a question.")
 	chainLease = read("almanac_chain_lease_seconds", gauge, "seconds", nil,
@@ -183,16 +183,16 @@ var (
 	groupAge = read("almanac_group_lag_seconds", gauge, "seconds", []string{"topic", "group"},
 		"How long the oldest of those events has been due.")
 	eventsPublished = counted("almanac_events_published_total", counter, "events", []string{"result"},
-		"Events that publishers sent to this node: accepted, duplicate or failed.").draw(rising, "accepted")
+		"Events that publishers sent to this node: accepted, duplicate or failed.").draw(chartIncrease, "accepted")
 	eventsCancelled = counted("almanac_events_cancelled_total", counter, "events", []string{"answer"},
 		"Events that clients of this node named to cancel them, by the answer.")
 	eventsDelivered = counted("almanac_events_delivered_total", counter, "events", nil,
-		"Deliveries to subscribers of this node, repeated ones included.").draw(rising)
+		"Deliveries to subscribers of this node, repeated ones included.").draw(chartIncrease)
 	eventsRedelivered = counted("almanac_events_redelivered_total", counter, "events", nil,
 		"Deliveries that were not the first of the event to its group.")
 	deliveryLateness = measured("almanac_delivery_lateness_seconds", latenessBuckets, "seconds", nil,
 		"Time from an event's due time to its first delivery to a group, in whole milliseconds. The backlog of a new "+
-			"group counts too.").draw(longest)
+			"group counts too.").draw(chartMax)
 	eventsAcked = counted("almanac_events_acked_total", counter, "events", []string{"outcome"},
 		"Events that subscribers of this node acked or refused: done, already (settled before), not_found, "+
 			"window_full, expired (the delivery no longer counts), retrying, dead or failed.")
@@ -213,7 +213,7 @@ var (
 		"Time from the receipt of a call to its answer, also of calls in KV.Stream and of acks in Events.Subscribe "+
 			"(method Ack).")
 	writes = counted("almanac_writes_total", counter, "writes", nil,
-		"Requests of this node's clients that wrote keys. Every transaction counts as a write.").draw(rising)
+		"Requests of this node's clients that wrote keys. Every transaction counts as a write.").draw(chartIncrease)
 	transactions = counted("almanac_transactions_total", counter, "transactions", []string{"ranges", "end"},
 		"Transactions of this node's clients that rest on earlier reads, by ranges (one or several) and end: "+
 			"committed, conflict (somebody wrote what they had read), unknown (their time was over) or refused.")

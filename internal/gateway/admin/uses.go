@@ -30,5 +30,5 @@ type Member interface {
 	Readable(ctx context.Context, of *base.RangeDescriptor) error
 	// Backlogs returns the number of pending events and the groups with the most lag, in the
 	// partitions that this node leads. The last one sums up all others.
-	Backlogs(ctx context.Context, most int) (pending uint64, groups []events.Backlog)
+	Backlogs(ctx context.Context, maxGroups int) (pending uint64, groups []events.Backlog)
 }

@@ -8,7 +8,7 @@ import (
 	"github.com/almanacdb/almanac/internal/network/auth"
 )
 
-func TestWithholdLastsUntilSetGuard(t *testing.T) {
+func TestWithholdLastsUntilSetAuthorizer(t *testing.T) {
 	s := New(Options{})
 	wants := func(path string, code int) {
 		t.Helper()

@@ -55,7 +55,7 @@ func (s *authServer) change(
 	switch kind := fault.KindOf(err); {
 	case kind == fault.PermissionDenied || kind == fault.TooLarge:
 		// etcd's errors are about the call, and these about what it would lead to
-		return nil, status.Error(codes.FailedPrecondition, sentence(fault.As(err)))
+		return nil, status.Error(codes.FailedPrecondition, messageWithRemedy(fault.As(err)))
 	case err != nil:
 		return nil, StatusOf(ctx, err)
 	case pending != "":
@@ -86,7 +86,7 @@ func (s *authServer) changeUser(
 func (s *authServer) changeRole(
 	ctx context.Context, name string, key, rangeEnd []byte, f func(had []rbac.Action) ([]rbac.Action, error),
 ) (*pb.ResponseHeader, error) {
-	_, keyspace, err := s.chosen(ctx)
+	_, keyspace, err := s.selectedKeyspace(ctx)
 	if err != nil {
 		return nil, err
 	}
@@ -101,7 +101,7 @@ func (s *authServer) changeRole(
 		r := rbac.Role{Name: name}
 		var had []rbac.Action
 		for _, g := range b.Roles[name].Grants {
-			if onKeysOf(g, keyspace) && bytes.Equal(g.Span.Start, span.Start) && bytes.Equal(g.Span.End, span.End) {
+			if isEtcdPermission(g, keyspace) && bytes.Equal(g.Span.Start, span.Start) && bytes.Equal(g.Span.End, span.End) {
 				had = append(had, g.Action)
 			} else {
 				r.Grants = append(r.Grants, g)
@@ -123,15 +123,15 @@ func (s *authServer) changeRole(
 // firstKey is the first key there can be.
 var firstKey = []byte{0}
 
-// onKeysOf says whether a grant is a permission of etcd.
-func onKeysOf(g rbac.Grant, keyspace string) bool {
+// isEtcdPermission says whether a grant is a permission of etcd.
+func isEtcdPermission(g rbac.Grant, keyspace string) bool {
 	return g.Keyspace == keyspace && (g.Action == rbac.Read || g.Action == rbac.Write)
 }
 
 // permissions returns what etcd's clients see of a role.
 func permissions(r *rbac.Role, keyspace string) (list []*authpb.Permission) {
 	for _, g := range r.Grants {
-		if !onKeysOf(g, keyspace) {
+		if !isEtcdPermission(g, keyspace) {
 			continue
 		}
 		p := &authpb.Permission{PermType: authpb.READ, Key: g.Span.Start, RangeEnd: g.Span.End}
@@ -187,14 +187,14 @@ func (s *authServer) AuthDisable(ctx context.Context, _ *pb.AuthDisableRequest) 
 
 // AuthStatus implements pb.AuthServer.
 func (s *authServer) AuthStatus(context.Context, *pb.AuthStatusRequest) (*pb.AuthStatusResponse, error) {
-	changes, _ := s.guard.Known()
-	return &pb.AuthStatusResponse{Header: s.header(0), Enabled: !s.guard.Open(), AuthRevision: 1 + changes}, nil
+	changes, _ := s.authorizer.Known()
+	return &pb.AuthStatusResponse{Header: s.header(0), Enabled: !s.authorizer.Open(), AuthRevision: 1 + changes}, nil
 }
 
 // Authenticate implements pb.AuthServer. While access is off, a client with a user name hears that,
 // and goes on without a token.
 func (s *authServer) Authenticate(ctx context.Context, r *pb.AuthenticateRequest) (*pb.AuthenticateResponse, error) {
-	if s.guard.Open() {
+	if s.authorizer.Open() {
 		return nil, rpctypes.ErrGRPCAuthNotEnabled
 	}
 	token, err := s.access.LogInForAnHour(ctx, r.Name, r.Password)
@@ -207,13 +207,13 @@ func (s *authServer) Authenticate(ctx context.Context, r *pb.AuthenticateRequest
 	return &pb.AuthenticateResponse{Header: s.header(0), Token: token}, nil
 }
 
-// hash returns what a user's record has of a password, which may come as a hash that etcd has made.
+// passwordHash returns what a user's record has of a password, which may come as a hash that etcd has made.
 // Without either he has no password.
-func (s *authServer) hash(ctx context.Context, password, hashed string) ([]byte, error) {
+func (s *authServer) passwordHash(ctx context.Context, password, hashed string) ([]byte, error) {
 	if password != "" {
 		hash, err := s.access.HashPassword(ctx, password)
 		if err != nil {
-			return nil, status.Error(codes.InvalidArgument, sentence(fault.As(err)))
+			return nil, status.Error(codes.InvalidArgument, messageWithRemedy(fault.As(err)))
 		}
 		return hash, nil
 	}
@@ -238,7 +238,7 @@ func (s *authServer) UserAdd(ctx context.Context, r *pb.AuthUserAddRequest) (*pb
 		err = u.Check()
 	}
 	if err == nil && !r.Options.GetNoPassword() {
-		u.Password, err = s.hash(ctx, r.Password, r.HashedPassword)
+		u.Password, err = s.passwordHash(ctx, r.Password, r.HashedPassword)
 	}
 	if err != nil {
 		return nil, StatusOf(ctx, err)
@@ -292,7 +292,7 @@ func (s *authServer) UserDelete(ctx context.Context, r *pb.AuthUserDeleteRequest
 func (s *authServer) UserChangePassword(
 	ctx context.Context, r *pb.AuthUserChangePasswordRequest,
 ) (*pb.AuthUserChangePasswordResponse, error) {
-	hash, err := s.hash(ctx, r.Password, r.HashedPassword)
+	hash, err := s.passwordHash(ctx, r.Password, r.HashedPassword)
 	if err != nil {
 		return nil, err
 	}
@@ -307,7 +307,7 @@ func (s *authServer) UserChangePassword(
 func (s *authServer) UserGrantRole(
 	ctx context.Context, r *pb.AuthUserGrantRoleRequest,
 ) (*pb.AuthUserGrantRoleResponse, error) {
-	_, keyspace, err := s.chosen(ctx)
+	_, keyspace, err := s.selectedKeyspace(ctx)
 	if err != nil {
 		return nil, err
 	}
@@ -347,7 +347,7 @@ func (s *authServer) RoleAdd(ctx context.Context, r *pb.AuthRoleAddRequest) (*pb
 	if r.Name == "" {
 		return nil, rpctypes.ErrGRPCRoleEmpty
 	}
-	_, keyspace, err := s.chosen(ctx)
+	_, keyspace, err := s.selectedKeyspace(ctx)
 	if err != nil {
 		return nil, err
 	}
@@ -365,7 +365,7 @@ func (s *authServer) RoleAdd(ctx context.Context, r *pb.AuthRoleAddRequest) (*pb
 
 // RoleGet implements pb.AuthServer.
 func (s *authServer) RoleGet(ctx context.Context, r *pb.AuthRoleGetRequest) (*pb.AuthRoleGetResponse, error) {
-	_, keyspace, err := s.chosen(ctx)
+	_, keyspace, err := s.selectedKeyspace(ctx)
 	if err != nil {
 		return nil, err
 	}

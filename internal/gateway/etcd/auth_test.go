@@ -236,8 +236,8 @@ func TestAuth(t *testing.T) {
 	follow(t, newRigWith(t, Options{Authorizer: a.guard, Access: a}).conn)
 }
 
-// TestAuthOfEtcd shows that etcd gives the answers that TestAuth wants.
-func TestAuthOfEtcd(t *testing.T) { follow(t, startEtcd(t)) }
+// TestAuthExpectationsHoldForEtcd shows that etcd gives the answers that TestAuth wants.
+func TestAuthExpectationsHoldForEtcd(t *testing.T) { follow(t, startEtcd(t)) }
 
 // Grants that etcd does not know stay, and are not shown.
 func TestPermissionsLeaveOtherGrantsAlone(t *testing.T) {
@@ -287,7 +287,7 @@ func TestHashedPassword(t *testing.T) {
 }
 
 // A client with a password that connected while access was off goes on when access is on.
-func TestClientLogsInOnceAccessIsOn(t *testing.T) {
+func TestClientLogsInOnceAuthIsEnabled(t *testing.T) {
 	a := newFakeAccess()
 	r := newRigWith(t, Options{Authorizer: a.guard, Access: a})
 	c, err := clientv3.New(clientv3.Config{

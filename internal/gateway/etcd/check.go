@@ -112,12 +112,12 @@ func checkWrites(txn *mvcc.Txn) error {
 // checkSize limits the size of a write request and of each key in it. etcd has no limit for
 // keys, so it has no error for a key that is too large. We use the closest one.
 func (s *Server) checkSize(r proto.Message, txn *mvcc.Txn) error {
-	if proto.Size(r) > s.maxRequest || s.longKey(txn) {
+	if proto.Size(r) > s.maxRequest || s.hasOversizedKey(txn) {
 		return rpctypes.ErrGRPCRequestTooLarge
 	}
 	return nil
 }
 
-func (s *Server) longKey(txn *mvcc.Txn) bool {
-	return txn.Any(func(op *mvcc.Op) bool { return op.Kind == mvcc.OpPut && len(op.Span.Start)-s.prefix > s.maxKey })
+func (s *Server) hasOversizedKey(txn *mvcc.Txn) bool {
+	return txn.Any(func(op *mvcc.Op) bool { return op.Kind == mvcc.OpPut && len(op.Span.Start)-s.prefixLen > s.maxKey })
 }

@@ -182,7 +182,7 @@ func TestRequestChecks(t *testing.T) {
 	}
 }
 
-func TestDeepNestingIsRefused(t *testing.T) {
+func TestDeepNestingIsRejected(t *testing.T) {
 	r := newRig(t)
 	kv := pb.NewKVClient(r.conn)
 	deep := func(n int) *pb.TxnRequest {
@@ -207,7 +207,7 @@ func TestDeepNestingIsRefused(t *testing.T) {
 	}
 }
 
-func TestUnknownCompareIsRefused(t *testing.T) {
+func TestUnknownCompareIsRejected(t *testing.T) {
 	r := newRig(t)
 	for _, c := range []*pb.Compare{
 		{Key: []byte("k"), Target: 5}, {Key: []byte("k"), Result: 4}, {Key: []byte("k"), Target: -1},
@@ -284,7 +284,7 @@ func TestRequestsAreBoundedInTime(t *testing.T) {
 		t.Errorf("put: %v", err)
 	}
 	unbounded := New(r.keys, r.node, Options{Timeout: -1})
-	if ctx, _ := unbounded.within(context.Background()); ctx != context.Background() {
+	if ctx, _ := unbounded.withTimeout(context.Background()); ctx != context.Background() {
 		t.Error("a negative timeout bounds")
 	}
 	ctx, cancel := context.WithCancel(r.ctx())

@@ -19,7 +19,7 @@ type clusterServer struct {
 
 // MemberList implements pb.ClusterServer.
 func (s *clusterServer) MemberList(ctx context.Context, r *pb.MemberListRequest) (*pb.MemberListResponse, error) {
-	bounded, cancel := s.within(ctx)
+	bounded, cancel := s.withTimeout(ctx)
 	defer cancel()
 	nodes, err := s.node.Members(bounded, r.Linearizable)
 	if err != nil {
@@ -93,8 +93,8 @@ func (s *maintenanceServer) Status(ctx context.Context, _ *pb.StatusRequest) (*p
 // can list them, but cannot raise or clear them.
 func (s *maintenanceServer) Alarm(ctx context.Context, r *pb.AlarmRequest) (*pb.AlarmResponse, error) {
 	if r.Action != pb.AlarmRequest_GET {
-		other := method{"raises and disarms alarms", "an alarm ends by itself when its cause does"}
-		return nil, other.refusal("Alarm with an action other than GET")
+		other := unimplementedMethod{"raises and disarms alarms", "an alarm ends by itself when its cause does"}
+		return nil, other.statusError("Alarm with an action other than GET")
 	}
 	st, err := s.status(ctx)
 	if err != nil {
@@ -104,7 +104,7 @@ func (s *maintenanceServer) Alarm(ctx context.Context, r *pb.AlarmRequest) (*pb.
 }
 
 func (s *maintenanceServer) status(ctx context.Context) (Status, error) {
-	bounded, cancel := s.within(ctx)
+	bounded, cancel := s.withTimeout(ctx)
 	defer cancel()
 	st, err := s.node.Status(bounded)
 	if err != nil {

@@ -107,7 +107,7 @@ var built = map[string]bool{
 	"/etcdserverpb.Cluster/MemberList": true, "/etcdserverpb.Maintenance/Status": true,
 }
 
-func TestUnbuiltMethodsSaySo(t *testing.T) {
+func TestUnimplementedMethodsExplainThemselves(t *testing.T) {
 	r := newRig(t)
 	unbuilt := 0
 	for _, desc := range []grpc.ServiceDesc{pb.KV_ServiceDesc, pb.Watch_ServiceDesc, pb.Lease_ServiceDesc,

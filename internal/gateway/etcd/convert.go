@@ -32,16 +32,16 @@ func (s *Server) span(key, rangeEnd []byte) base.Span {
 	return sp
 }
 
-// upper converts a revision that is an upper bound or the revision to read at. 0 means none. A
+// upperRevision converts a revision that is an upper bound or the revision to read at. 0 means none. A
 // negative revision becomes 1, which like it is older than every key and every horizon.
-func upper(revision int64) base.Timestamp {
+func upperRevision(revision int64) base.Timestamp {
 	if revision < 0 {
 		return 1
 	}
 	return base.Timestamp(revision)
 }
 
-func lower(revision int64) base.Timestamp { return base.Timestamp(max(revision, 0)) }
+func lowerRevision(revision int64) base.Timestamp { return base.Timestamp(max(revision, 0)) }
 
 func (s *Server) rangeOp(r *pb.RangeRequest) mvcc.Op {
 	order := mvcc.SortOrder(r.SortOrder)
@@ -52,16 +52,16 @@ func (s *Server) rangeOp(r *pb.RangeRequest) mvcc.Op {
 		Kind: mvcc.OpRange,
 		Span: s.span(r.Key, r.RangeEnd),
 		Range: mvcc.RangeOptions{
-			At:        upper(r.Revision),
+			At:        upperRevision(r.Revision),
 			Limit:     max(r.Limit, 0),
 			CountOnly: r.CountOnly,
 			KeysOnly:  r.KeysOnly,
 			Sort:      mvcc.SortTarget(r.SortTarget),
 			Order:     order,
-			MinMod:    lower(r.MinModRevision),
-			MaxMod:    upper(r.MaxModRevision),
-			MinCreate: lower(r.MinCreateRevision),
-			MaxCreate: upper(r.MaxCreateRevision),
+			MinMod:    lowerRevision(r.MinModRevision),
+			MaxMod:    upperRevision(r.MaxModRevision),
+			MinCreate: lowerRevision(r.MinCreateRevision),
+			MaxCreate: upperRevision(r.MaxCreateRevision),
 		},
 	}
 }
@@ -151,7 +151,7 @@ func (s *Server) compare(c *pb.Compare) mvcc.Compare {
 // slices from now on.
 
 func (s *Server) fill(to *mvccpb.KeyValue, kv *mvcc.KeyValue) {
-	to.Key = kv.Key[s.prefix:]
+	to.Key = kv.Key[s.prefixLen:]
 	to.Value = kv.Value
 	to.CreateRevision = int64(kv.CreateRevision)
 	to.ModRevision = int64(kv.ModRevision)

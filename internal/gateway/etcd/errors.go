@@ -44,14 +44,14 @@ func StatusOf(ctx context.Context, err error) error {
 	if !ok {
 		code = codes.Internal
 	}
-	return status.Error(code, sentence(f))
+	return status.Error(code, messageWithRemedy(f))
 }
 
 // readStatus converts faults of reads. etcd's error for "too large" is about the request, but
 // here the answer is too large, so the error names that limit.
 func readStatus(ctx context.Context, err error) error {
 	if f := fault.As(err); f.Kind == fault.TooLarge && ctx.Err() == nil {
-		return status.Error(codes.ResourceExhausted, sentence(f))
+		return status.Error(codes.ResourceExhausted, messageWithRemedy(f))
 	}
 	return StatusOf(ctx, err)
 }
@@ -95,7 +95,7 @@ var otherCodes = map[fault.Kind]codes.Code{
 	fault.ItemRefused:   codes.FailedPrecondition,
 }
 
-func sentence(f *fault.Error) string {
+func messageWithRemedy(f *fault.Error) string {
 	if f.Remedy == "" {
 		return f.Error()
 	}

@@ -49,13 +49,13 @@ type Options struct {
 
 // Server serves the etcd API. It is safe for concurrent use.
 type Server struct {
-	keys     Keys
-	node     Node
-	keyspace base.KeyspaceID
-	prefix   int // number of bytes before the user's key in a logical key
-	timeout  time.Duration
-	guard    *auth.Authorizer
-	access   Access
+	keys       Keys
+	node       Node
+	keyspace   base.KeyspaceID
+	prefixLen  int // number of bytes before the user's key in a logical key
+	timeout    time.Duration
+	authorizer *auth.Authorizer
+	access     Access
 
 	maxKey, maxRequest int // bytes
 }
@@ -78,16 +78,16 @@ func New(k Keys, n Node, o Options) *Server {
 		o.Authorizer = auth.New(auth.Options{})
 	}
 	return &Server{
-		guard: o.Authorizer, access: o.Access, maxKey: o.MaxKey, maxRequest: o.MaxRequest,
+		authorizer: o.Authorizer, access: o.Access, maxKey: o.MaxKey, maxRequest: o.MaxRequest,
 		keys: k, node: n, keyspace: o.Keyspace, timeout: o.Timeout,
-		prefix: len(keys.User(o.Keyspace, nil)),
+		prefixLen: len(keys.User(o.Keyspace, nil)),
 	}
 }
 
 // Register adds every service of the etcd API to r.
 func (s *Server) Register(r grpc.ServiceRegistrar) {
 	r = &auth.Registrar{
-		ServiceRegistrar: r, Authorizer: s.guard, Rules: s.rules(), AuditFields: auditFields, Status: StatusOf,
+		ServiceRegistrar: r, Authorizer: s.authorizer, Rules: s.rules(), AuditFields: auditFields, Status: StatusOf,
 	}
 	register(r, pb.KV_ServiceDesc, &kvServer{Server: s})
 	register(r, pb.Cluster_ServiceDesc, &clusterServer{Server: s})
@@ -108,8 +108,8 @@ func (s *Server) header(revision base.Timestamp) *pb.ResponseHeader {
 	}
 }
 
-// within adds the server's time limit to a request.
-func (s *Server) within(ctx context.Context) (context.Context, context.CancelFunc) {
+// withTimeout adds the server's time limit to a request.
+func (s *Server) withTimeout(ctx context.Context) (context.Context, context.CancelFunc) {
 	if s.timeout < 0 {
 		return ctx, func() {}
 	}

@@ -27,7 +27,7 @@ import (
 // a counter instead of the oracle.
 type fakeKeys struct {
 	mu      sync.Mutex
-	eng     *engine.Mem
+	eng     *memengine.Engine
 	clock   base.Timestamp // last issued
 	applied base.Timestamp // last commit
 	horizon base.Timestamp
@@ -45,7 +45,7 @@ const step = 7
 
 func newFakeKeys() *fakeKeys {
 	start := base.TimestampAt(1_763_683_200_000)
-	return &fakeKeys{eng: engine.NewMem(engine.MemOptions{}), clock: start, applied: start}
+	return &fakeKeys{eng: memengine.New(memengine.Options{}), clock: start, applied: start}
 }
 
 func (f *fakeKeys) enter(ctx context.Context) error {

@@ -27,25 +27,25 @@ type kvServer struct {
 // so other names come percent-encoded, as in a URL.
 const keyspaceHeader = "almanac-keyspace"
 
-// in returns the service for the keyspace that the caller has chosen.
-func (s *kvServer) in(ctx context.Context) (*kvServer, error) {
-	id, _, err := s.chosen(ctx)
+// forSelectedKeyspace returns the service for the keyspace that the caller has chosen.
+func (s *kvServer) forSelectedKeyspace(ctx context.Context) (*kvServer, error) {
+	id, _, err := s.selectedKeyspace(ctx)
 	if err != nil || id == s.keyspace {
 		return s, err
 	}
 	server := *s.Server
-	server.keyspace, server.prefix = id, len(keys.User(id, nil))
+	server.keyspace, server.prefixLen = id, len(keys.User(id, nil))
 	return &kvServer{Server: &server}, nil
 }
 
-// chosen returns the keyspace that the caller has chosen. An empty header means the default one,
+// selectedKeyspace returns the keyspace that the caller has chosen. An empty header means the default one,
 // and the name is never empty: a grant without a keyspace is on topics.
-func (s *Server) chosen(ctx context.Context) (id base.KeyspaceID, name string, err error) {
+func (s *Server) selectedKeyspace(ctx context.Context) (id base.KeyspaceID, name string, err error) {
 	names := metadata.ValueFromIncomingContext(ctx, keyspaceHeader)
 	if len(names) == 0 || names[0] == "" {
 		return s.keyspace, "default", nil
 	}
-	bounded, cancel := s.within(ctx)
+	bounded, cancel := s.withTimeout(ctx)
 	defer cancel()
 	name = names[0]
 	id, err = s.keys.Keyspace(bounded, name)
@@ -54,7 +54,7 @@ func (s *Server) chosen(ctx context.Context) (id base.KeyspaceID, name string, e
 		id, err = s.keys.Keyspace(bounded, name)
 	}
 	if f := fault.As(err); err != nil && f.Kind == fault.NotFound { // etcd's own error is about a key
-		return 0, name, status.Error(codes.NotFound, sentence(f))
+		return 0, name, status.Error(codes.NotFound, messageWithRemedy(f))
 	}
 	if err != nil {
 		return 0, name, StatusOf(ctx, err)
@@ -64,7 +64,7 @@ func (s *Server) chosen(ctx context.Context) (id base.KeyspaceID, name string, e
 
 // Range implements pb.KVServer.
 func (s *kvServer) Range(ctx context.Context, r *pb.RangeRequest) (*pb.RangeResponse, error) {
-	s, err := s.in(ctx)
+	s, err := s.forSelectedKeyspace(ctx)
 	if err != nil {
 		return nil, err
 	}
@@ -72,8 +72,8 @@ func (s *kvServer) Range(ctx context.Context, r *pb.RangeRequest) (*pb.RangeResp
 		return nil, err
 	}
 	read := s.rangeOp(r)
-	read.Range.At = lower(r.Revision) // outside a transaction, a negative revision means the newest
-	bounded, cancel := s.within(ctx)
+	read.Range.At = lowerRevision(r.Revision) // outside a transaction, a negative revision means the newest
+	bounded, cancel := s.withTimeout(ctx)
 	defer cancel()
 	results, revision, err := s.keys.Range(bounded, []mvcc.Op{read}, 0, r.Serializable)
 	if err != nil {
@@ -84,7 +84,7 @@ func (s *kvServer) Range(ctx context.Context, r *pb.RangeRequest) (*pb.RangeResp
 
 // Put implements pb.KVServer.
 func (s *kvServer) Put(ctx context.Context, r *pb.PutRequest) (*pb.PutResponse, error) {
-	s, err := s.in(ctx)
+	s, err := s.forSelectedKeyspace(ctx)
 	if err != nil {
 		return nil, err
 	}
@@ -100,7 +100,7 @@ func (s *kvServer) Put(ctx context.Context, r *pb.PutRequest) (*pb.PutResponse, 
 
 // DeleteRange implements pb.KVServer.
 func (s *kvServer) DeleteRange(ctx context.Context, r *pb.DeleteRangeRequest) (*pb.DeleteRangeResponse, error) {
-	s, err := s.in(ctx)
+	s, err := s.forSelectedKeyspace(ctx)
 	if err != nil {
 		return nil, err
 	}
@@ -117,7 +117,7 @@ func (s *kvServer) DeleteRange(ctx context.Context, r *pb.DeleteRangeRequest) (*
 // Txn implements pb.KVServer. A transaction that cannot write skips the log: it is a read at
 // one timestamp.
 func (s *kvServer) Txn(ctx context.Context, r *pb.TxnRequest) (*pb.TxnResponse, error) {
-	s, err := s.in(ctx)
+	s, err := s.forSelectedKeyspace(ctx)
 	if err != nil {
 		return nil, err
 	}
@@ -129,7 +129,7 @@ func (s *kvServer) Txn(ctx context.Context, r *pb.TxnRequest) (*pb.TxnResponse, 
 		return nil, err
 	}
 	if !writes(txn) {
-		bounded, cancel := s.within(ctx)
+		bounded, cancel := s.withTimeout(ctx)
 		defer cancel()
 		result, revision, err := s.readTxn(bounded, txn, serializable(r))
 		if err != nil {
@@ -146,14 +146,14 @@ func (s *kvServer) Txn(ctx context.Context, r *pb.TxnRequest) (*pb.TxnResponse, 
 
 // Compact implements pb.KVServer.
 func (s *kvServer) Compact(ctx context.Context, r *pb.CompactionRequest) (*pb.CompactionResponse, error) {
-	s, err := s.in(ctx)
+	s, err := s.forSelectedKeyspace(ctx)
 	if err != nil {
 		return nil, err
 	}
 	if r.Revision <= 0 {
 		return nil, rpctypes.ErrGRPCCompacted // no history is that old
 	}
-	bounded, cancel := s.within(ctx)
+	bounded, cancel := s.withTimeout(ctx)
 	defer cancel()
 	revision, err := s.keys.Compact(bounded, s.keyspace, base.Timestamp(r.Revision))
 	if err != nil {
@@ -169,7 +169,7 @@ func (s *kvServer) commit(
 	if err := s.checkSize(r, txn); err != nil {
 		return nil, nil, err
 	}
-	bounded, cancel := s.within(ctx)
+	bounded, cancel := s.withTimeout(ctx)
 	defer cancel()
 	result, revision, err := s.keys.Txn(bounded, base.RequestAttempt{}, txn)
 	if err != nil {

@@ -220,7 +220,7 @@ func TestCompact(t *testing.T) {
 
 // The messages must use the results' slices, and the number of allocations must not depend on
 // the number of keys.
-func TestConversionAllocates(t *testing.T) {
+func TestConversionAllocationsAreConstant(t *testing.T) {
 	r := newRig(t)
 	for i := range 100 {
 		r.put(fmt.Sprintf("k%03d", i), "value")

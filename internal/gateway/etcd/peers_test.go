@@ -355,8 +355,8 @@ func TestAgreesWithEtcdOverRanges(t *testing.T) {
 	agree(t, overRanges(t), etcd, 3000)
 }
 
-// TestAgreesOverRanges compares a keyspace of many ranges with one of a single range.
-func TestAgreesOverRanges(t *testing.T) { agree(t, overRanges(t), newRig(t).conn, 1500) }
+// TestManyRangesAgreeWithOneRange compares a keyspace of many ranges with one of a single range.
+func TestManyRangesAgreeWithOneRange(t *testing.T) { agree(t, overRanges(t), newRig(t).conn, 1500) }
 
 // overRanges serves the keys of a real router, which lie in 17 ranges on two nodes.
 func overRanges(t *testing.T) *grpc.ClientConn {
@@ -400,7 +400,7 @@ func agree(t *testing.T, one, other *grpc.ClientConn, requests int) {
 }
 
 // As in etcd, an answer is sent however large it is, and the client's own limit decides.
-func TestLargeAnswersAreAsInEtcd(t *testing.T) {
+func TestLargeResponsesMatchEtcd(t *testing.T) {
 	for name, conn := range map[string]*grpc.ClientConn{"almanac": newRig(t).conn, "etcd": startEtcd(t)} {
 		kv := pb.NewKVClient(conn)
 		ctx, cancel := context.WithTimeout(t.Context(), 20*time.Second)

@@ -18,10 +18,10 @@ import (
 func (s *Server) rules() map[string]auth.Rule {
 	viewing, administering := auth.Always(rbac.OnCluster(rbac.View)), auth.Always(rbac.OnCluster(rbac.Admin))
 	rules := map[string]auth.Rule{
-		pb.KV_Range_FullMethodName:       s.onKeys,
-		pb.KV_Put_FullMethodName:         s.onKeys,
-		pb.KV_DeleteRange_FullMethodName: s.onKeys,
-		pb.KV_Txn_FullMethodName:         s.onKeys,
+		pb.KV_Range_FullMethodName:       s.keyAccessRule,
+		pb.KV_Put_FullMethodName:         s.keyAccessRule,
+		pb.KV_DeleteRange_FullMethodName: s.keyAccessRule,
+		pb.KV_Txn_FullMethodName:         s.keyAccessRule,
 		pb.KV_Compact_FullMethodName: func(ctx context.Context, _ any) ([]rbac.Grant, error) {
 			name, err := s.keyspaceToAuthorize(ctx)
 			return []rbac.Grant{rbac.OnKeyspace(rbac.Manage, name)}, err
@@ -31,8 +31,8 @@ func (s *Server) rules() map[string]auth.Rule {
 		pb.Maintenance_Alarm_FullMethodName:  viewing,
 
 		pb.Auth_Authenticate_FullMethodName: auth.Public,
-		pb.Auth_UserGet_FullMethodName:      s.unlessOwn,
-		pb.Auth_RoleGet_FullMethodName:      s.unlessOwn,
+		pb.Auth_UserGet_FullMethodName:      s.adminUnlessOwn,
+		pb.Auth_RoleGet_FullMethodName:      s.adminUnlessOwn,
 	}
 	for _, m := range pb.Auth_ServiceDesc.Methods {
 		if name := "/" + pb.Auth_ServiceDesc.ServiceName + "/" + m.MethodName; rules[name] == nil {
@@ -44,12 +44,12 @@ func (s *Server) rules() map[string]auth.Rule {
 		pb.Lease_ServiceDesc,
 	} {
 		for _, m := range d.Methods {
-			if _, ok := unbuilt[m.MethodName]; ok {
+			if _, ok := unimplemented[m.MethodName]; ok {
 				rules["/"+d.ServiceName+"/"+m.MethodName] = auth.Always()
 			}
 		}
 		for _, m := range d.Streams {
-			if _, ok := unbuilt[m.StreamName]; ok {
+			if _, ok := unimplemented[m.StreamName]; ok {
 				rules["/"+d.ServiceName+"/"+m.StreamName] = auth.Always()
 			}
 		}
@@ -57,10 +57,10 @@ func (s *Server) rules() map[string]auth.Rule {
 	return rules
 }
 
-// unlessOwn is the rule of calls that show a user or a role. Everybody may look at himself and at
+// adminUnlessOwn is the rule of calls that show a user or a role. Everybody may look at himself and at
 // the roles that he has.
-func (s *Server) unlessOwn(ctx context.Context, request any) ([]rbac.Grant, error) {
-	c, err := s.guard.Authenticate(ctx)
+func (s *Server) adminUnlessOwn(ctx context.Context, request any) ([]rbac.Grant, error) {
+	c, err := s.authorizer.Authenticate(ctx)
 	if err != nil {
 		return nil, err
 	}
@@ -82,20 +82,20 @@ func (s *Server) unlessOwn(ctx context.Context, request any) ([]rbac.Grant, erro
 // keyspaceToAuthorize returns the name of the keyspace that the caller has chosen. A caller who may
 // not see that keyspace gets no error from the lookup and is then denied, whether it exists or not.
 func (s *Server) keyspaceToAuthorize(ctx context.Context) (string, error) {
-	_, name, err := s.chosen(ctx)
-	if err != nil && !s.guard.May(ctx, rbac.OnKeyspace(rbac.See, name)) {
+	_, name, err := s.selectedKeyspace(ctx)
+	if err != nil && !s.authorizer.May(ctx, rbac.OnKeyspace(rbac.See, name)) {
 		return name, nil
 	}
 	return name, err
 }
 
-// onKeys returns what a request needs on the keys of the keyspace that the caller has chosen.
-func (s *Server) onKeys(ctx context.Context, request any) ([]rbac.Grant, error) {
+// keyAccessRule returns what a request needs on the keys of the keyspace that the caller has chosen.
+func (s *Server) keyAccessRule(ctx context.Context, request any) ([]rbac.Grant, error) {
 	name, err := s.keyspaceToAuthorize(ctx)
 	if err != nil {
 		return nil, err
 	}
-	n := keyNeeds{keyspace: name}
+	n := requiredGrants{keyspace: name}
 	switch r := request.(type) {
 	case *pb.RangeRequest:
 		n.add(rbac.Read, r.GetKey(), r.GetRangeEnd())
@@ -112,14 +112,14 @@ func (s *Server) onKeys(ctx context.Context, request any) ([]rbac.Grant, error) 
 	return n.grants, err
 }
 
-// keyNeeds collects what a request needs on the keys of a keyspace.
-type keyNeeds struct {
+// requiredGrants collects what a request needs on the keys of a keyspace.
+type requiredGrants struct {
 	keyspace string
 	grants   []rbac.Grant
 }
 
 // add adds an action on etcd's key and range_end.
-func (n *keyNeeds) add(a rbac.Action, key, rangeEnd []byte) {
+func (n *requiredGrants) add(a rbac.Action, key, rangeEnd []byte) {
 	n.grants = append(n.grants, rbac.OnKeys(a, n.keyspace, userSpan(key, rangeEnd)))
 }
 
@@ -134,20 +134,20 @@ func userSpan(key, rangeEnd []byte) base.Span {
 	return base.Span{Start: key, End: rangeEnd}
 }
 
-func (n *keyNeeds) put(r *pb.PutRequest) {
+func (n *requiredGrants) put(r *pb.PutRequest) {
 	if n.add(rbac.Write, r.GetKey(), nil); r.GetPrevKv() {
 		n.add(rbac.Read, r.GetKey(), nil)
 	}
 }
 
-func (n *keyNeeds) delete(r *pb.DeleteRangeRequest) {
+func (n *requiredGrants) delete(r *pb.DeleteRangeRequest) {
 	if n.add(rbac.Write, r.GetKey(), r.GetRangeEnd()); r.GetPrevKv() {
 		n.add(rbac.Read, r.GetKey(), r.GetRangeEnd())
 	}
 }
 
 // txn adds what a transaction needs, whichever way its compares go.
-func (n *keyNeeds) txn(r *pb.TxnRequest, depth int) error {
+func (n *requiredGrants) txn(r *pb.TxnRequest, depth int) error {
 	if depth > mvcc.MaxDepth {
 		return rpctypes.ErrGRPCTooManyOps
 	}

@@ -63,7 +63,7 @@ func (x *exchange) settle(topic, group string) error {
 				&almanacv1.Settlement{Id: item.ID, Error: item.Error, DelayMs: item.DelayMS})
 		}
 	}
-	reply, err := x.call(almanacv1.Events_Settle_FullMethodName, with(q))
+	reply, err := x.call(almanacv1.Events_Settle_FullMethodName, copyRequest(q))
 	if err != nil {
 		return err
 	}
@@ -80,7 +80,7 @@ func (x *exchange) settle(topic, group string) error {
 			item.err = statusOf(result.GetError())
 		}
 		if item.err != nil {
-			failure, code := x.failure(item.err)
+			failure, code := x.errorLine(item.err)
 			fmt.Fprintf(&lines, `{"line":%d,%s`, item.line, failure[1:])
 			if i == 0 {
 				status = code
@@ -95,7 +95,7 @@ func (x *exchange) settle(topic, group string) error {
 		lines.Write(line)
 		status = http.StatusOK
 	}
-	x.answer(linesType, status, lines.Bytes())
+	x.respond(linesType, status, lines.Bytes())
 	return nil
 }
 

@@ -14,8 +14,8 @@ import (
 const (
 	// maxBody is the largest body: the largest request that a node can be set to accept, in base64.
 	maxBody = 34 << 20
-	// piece is what a client must send or take within Patience.
-	piece = 64 << 10
+	// chunkBytes is what a client must send or take within Patience.
+	chunkBytes = 64 << 10
 )
 
 // byteOrderMark starts the UTF-8 files of some Windows editors.
@@ -55,7 +55,7 @@ func (x *exchange) bodyUpTo(limit int64, tooLarge func() error) ([]byte, error) 
 		if keep {
 			to = &b
 		}
-		n, err := io.CopyN(to, x.r.Body, piece)
+		n, err := io.CopyN(to, x.r.Body, chunkBytes)
 		if read += n; keep && read <= limit {
 			if full := x.memory.Hold(int(n)); full != nil {
 				return nil, full
@@ -73,8 +73,8 @@ func (x *exchange) bodyUpTo(limit int64, tooLarge func() error) ([]byte, error) 
 	}
 }
 
-// answer sends the whole body of an answer.
-func (x *exchange) answer(contentType string, status int, body []byte) {
+// respond sends the whole body of an answer.
+func (x *exchange) respond(contentType string, status int, body []byte) {
 	if contentType == "application/json" || contentType == linesType {
 		body = printable.JSON(body)
 	}
@@ -90,8 +90,8 @@ func (x *exchange) Write(b []byte) (sent int, err error) {
 	for sent < len(b) && err == nil {
 		_ = x.control.SetWriteDeadline(time.Now().Add(x.opts.MaxWait))
 		var n int
-		n, err = x.w.Write(b[sent:min(sent+piece, len(b))])
-		sent, x.began = sent+n, true
+		n, err = x.w.Write(b[sent:min(sent+chunkBytes, len(b))])
+		sent, x.bodyStarted = sent+n, true
 	}
 	return sent, err
 }

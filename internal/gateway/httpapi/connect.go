@@ -41,11 +41,11 @@ func unmarshalJSON(b []byte, m proto.Message) error {
 // Streams have a simpler form than there, which is for programs without a client of Connect.
 func (x *exchange) connect() error {
 	method, h := x.r.URL.Path, x.r.Header
-	if s, ok := x.streams[method]; ok && !s.twoWay {
-		x.form = streamType(h.Get("Accept"))
+	if s, ok := x.streams[method]; ok && !s.clientStreams {
+		x.streamType = acceptedStreamType(h.Get("Accept"))
 	}
-	if _, ok := x.calls[method]; !ok && x.form == "" {
-		return x.unknown(method)
+	if _, ok := x.calls[method]; !ok && x.streamType == "" {
+		return x.unknownMethodError(method)
 	}
 	if err := x.allow(http.MethodPost); err != nil {
 		return err
@@ -54,7 +54,7 @@ func (x *exchange) connect() error {
 	codec, ok := codecs[contentType]
 	if !ok {
 		x.w.Header().Set("Accept-Post", "application/json, application/proto")
-		return refusal{http.StatusUnsupportedMediaType, fault.New(fault.Invalid, "the content type is %q", contentType).
+		return httpError{http.StatusUnsupportedMediaType, fault.New(fault.Invalid, "the content type is %q", contentType).
 			WithRemedy("send JSON, with the header Content-Type: application/json")}
 	}
 	if e := h.Get("Content-Encoding"); e != "" && e != "identity" {
@@ -85,8 +85,8 @@ func (x *exchange) connect() error {
 		}
 		return nil
 	}
-	if x.form != "" {
-		return x.follow(method, fill, x.message)
+	if x.streamType != "" {
+		return x.serveStream(method, fill, x.encodeStreamMessage)
 	}
 	reply, err := x.call(method, fill)
 	if err != nil {
@@ -96,22 +96,22 @@ func (x *exchange) connect() error {
 	if err != nil {
 		return fault.Wrap(fault.Internal, err, "the call was done, and its answer does not encode")
 	}
-	x.answer(contentType, http.StatusOK, body)
+	x.respond(contentType, http.StatusOK, body)
 	return nil
 }
 
-// unknown returns the error for a method that can't be called.
-func (x *exchange) unknown(method string) error {
+// unknownMethodError returns the error for a method that can't be called.
+func (x *exchange) unknownMethodError(method string) error {
 	f := fault.New(fault.Unimplemented, "there is no call %s",
 		method).WithRemedy("see the .proto files in api/almanac/v1")
-	if s, ok := x.streams[method]; ok && s.twoWay {
+	if s, ok := x.streams[method]; ok && s.clientStreams {
 		f = fault.New(fault.Unimplemented, "%s is a stream in both directions",
 			method).WithRemedy("use gRPC, at the client address")
 	} else if ok {
 		f = fault.New(fault.Unimplemented, "%s answers with a stream", method).
 			WithRemedy("use gRPC, at the client address, or send the header Accept: %s, or %s", linesType, eventsType)
 	}
-	return refusal{http.StatusNotFound, f}
+	return httpError{http.StatusNotFound, f}
 }
 
 // failConnect answers with an error as Connect's clients read it.
@@ -137,5 +137,5 @@ func (x *exchange) failConnect(err error) {
 			detail{Type: name, Value: base64.RawStdEncoding.EncodeToString(d.GetValue()), Debug: readable})
 	}
 	encoded, _ := json.Marshal(body) // strings always encode
-	x.answer("application/json", code.http, append(encoded, '\n'))
+	x.respond("application/json", code.http, append(encoded, '\n'))
 }

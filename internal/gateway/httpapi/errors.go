@@ -12,14 +12,14 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 )
 
-// refusal is an error with an HTTP status that its kind does not have.
-type refusal struct {
-	http int
+// httpError is an error with an HTTP status that its kind does not have.
+type httpError struct {
+	status int
 	error
 }
 
 // Unwrap returns the error itself.
-func (r refusal) Unwrap() error { return r.error }
+func (r httpError) Unwrap() error { return r.error }
 
 // code is a status code: its name in Connect's protocol, and as an HTTP status.
 type code struct {
@@ -54,8 +54,8 @@ func (x *exchange) statusOf(err error) (*status.Status, code) {
 	if int(s.Code()) < len(statusCodes) {
 		c = statusCodes[s.Code()]
 	}
-	if r := (refusal{}); errors.As(err, &r) {
-		c.http = r.http
+	if r := (httpError{}); errors.As(err, &r) {
+		c.http = r.status
 	}
 	return s, c
 }
@@ -67,7 +67,7 @@ func (x *exchange) allow(methods ...string) error {
 	}
 	list := strings.Join(methods, ", ")
 	x.w.Header().Set("Allow", list)
-	return refusal{
+	return httpError{
 		http.StatusMethodNotAllowed, fault.New(fault.Invalid, "the method %s is not for this path",
 			x.r.Method).WithRemedy("use %s", list),
 	}

@@ -34,12 +34,12 @@ func (x *exchange) receive(topic, group string) error {
 	if err != nil {
 		return err
 	}
-	leave, err := x.stay()
+	release, err := x.acquireStreamSlot()
 	if err != nil {
 		return err
 	}
-	defer leave()
-	reply, err := x.call(almanacv1.Events_Receive_FullMethodName, with(q))
+	defer release()
+	reply, err := x.call(almanacv1.Events_Receive_FullMethodName, copyRequest(q))
 	if err != nil {
 		return err
 	}
@@ -52,7 +52,7 @@ func (x *exchange) receive(topic, group string) error {
 		lines.Write(line)
 	}
 	x.w.Header().Set("Cache-Control", "no-store")
-	x.answer(linesType, http.StatusOK, lines.Bytes())
+	x.respond(linesType, http.StatusOK, lines.Bytes())
 	return nil
 }
 

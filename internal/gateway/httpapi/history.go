@@ -28,7 +28,7 @@ func (x *exchange) history(keyspace string, name []byte) error {
 	if err != nil {
 		return err
 	}
-	reply, err := x.call(almanacv1.KV_History_FullMethodName, with(q))
+	reply, err := x.call(almanacv1.KV_History_FullMethodName, copyRequest(q))
 	if err != nil {
 		return err
 	}
@@ -46,7 +46,7 @@ func (x *exchange) history(keyspace string, name []byte) error {
 			return err
 		}
 	}
-	x.answer(linesType, http.StatusOK, lines.Bytes())
+	x.respond(linesType, http.StatusOK, lines.Bytes())
 	return nil
 }
 

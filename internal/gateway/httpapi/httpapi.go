@@ -53,16 +53,16 @@ type Options struct {
 
 // Server serves the registered services. It is safe for concurrent use once they are registered.
 type Server struct {
-	opts     Options
-	calls    map[string]call   // unary methods, by path
-	streams  map[string]stream // the other methods, by path
-	browsers *http.CrossOriginProtection
+	opts        Options
+	calls       map[string]call   // unary methods, by path
+	streams     map[string]stream // the other methods, by path
+	crossOrigin *http.CrossOriginProtection
 
-	following atomic.Int64 // streams that answer calls
+	openStreams atomic.Int64 // streams that answer calls
 
-	open   sync.RWMutex    // requests hold it for reading; Stop keeps it for good
-	ending context.Context // ends when Stop has waited long enough
-	end    context.CancelFunc
+	inFlight       sync.RWMutex    // requests hold it for reading; Stop keeps it for good
+	stopCtx        context.Context // ends when Stop has waited long enough
+	cancelRequests context.CancelFunc
 }
 
 type call struct {
@@ -71,21 +71,21 @@ type call struct {
 }
 
 type stream struct {
-	service any
-	handle  grpc.StreamHandler
-	twoWay  bool // the client sends a stream too
+	service       any
+	handle        grpc.StreamHandler
+	clientStreams bool // the client sends a stream too
 }
 
 // New returns a server without services.
 func New(o Options) *Server {
 	o.RequestBytes, o.PayloadBytes = cmp.Or(o.RequestBytes, maxBody), cmp.Or(o.PayloadBytes, maxBody)
 	s := &Server{
-		opts:     o,
-		calls:    make(map[string]call),
-		streams:  make(map[string]stream),
-		browsers: http.NewCrossOriginProtection(),
+		opts:        o,
+		calls:       make(map[string]call),
+		streams:     make(map[string]stream),
+		crossOrigin: http.NewCrossOriginProtection(),
 	}
-	s.ending, s.end = context.WithCancel(context.Background())
+	s.stopCtx, s.cancelRequests = context.WithCancel(context.Background())
 	return s
 }
 
@@ -102,8 +102,8 @@ func (s *Server) RegisterService(d *grpc.ServiceDesc, service any) {
 // Stop refuses new requests and waits for those under way. When ctx ends, it cancels them. Call it
 // once.
 func (s *Server) Stop(ctx context.Context) {
-	defer context.AfterFunc(ctx, s.end)()
-	s.open.Lock()
+	defer context.AfterFunc(ctx, s.cancelRequests)()
+	s.inFlight.Lock()
 }
 
 // ServeHTTP implements http.Handler.
@@ -112,19 +112,19 @@ func (s *Server) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	serve, fail := x.connect, x.failConnect
 	switch {
 	case strings.HasPrefix(r.URL.Path, keysPath):
-		serve, fail = x.keys, x.failKeys
+		serve, fail = x.keys, x.failJSON
 	case strings.HasPrefix(r.URL.Path, topicsPath):
-		serve, fail = x.topics, x.failKeys
+		serve, fail = x.topics, x.failJSON
 	case r.URL.Path == loginPath:
-		serve, fail = x.login, x.failKeys
+		serve, fail = x.login, x.failJSON
 	case r.URL.Path == overviewPath:
-		serve, fail = x.overview, x.failKeys
+		serve, fail = x.overview, x.failJSON
 	}
 	w.Header().Set("X-Content-Type-Options", "nosniff") // no browser shows a value as a page
 	if s.opts.Node != 0 {
 		w.Header().Set("Almanac-Node", strconv.FormatUint(uint64(s.opts.Node), 10))
 	}
-	if err := x.admitted(serve); err != nil {
+	if err := x.admitAndServe(serve); err != nil {
 		fail(err)
 	}
 	_ = x.control.SetWriteDeadline(time.Now().Add(s.opts.MaxWait)) // for what is still in buffers
@@ -145,33 +145,33 @@ func (x *exchange) overview() error {
 	if err != nil {
 		return fault.Wrap(fault.Internal, err, "the overview does not encode")
 	}
-	x.answer("application/json", http.StatusOK, line)
+	x.respond("application/json", http.StatusOK, line)
 	return nil
 }
 
 // exchange is a request and its answer.
 type exchange struct {
 	*Server
-	r       *http.Request
-	w       http.ResponseWriter
-	control *http.ResponseController
-	memory  *admission.Call
-	form    string // of a stream, as a media type
-	began   bool   // a part of the body was sent
+	r           *http.Request
+	w           http.ResponseWriter
+	control     *http.ResponseController
+	memory      *admission.Call
+	streamType  string // of a stream, as a media type
+	bodyStarted bool   // a part of the body was sent
 }
 
-// admitted serves a request if it may be served now.
-func (x *exchange) admitted(serve func() error) error {
-	if err := x.fromProgram(x.r); err != nil {
+// admitAndServe serves a request if it may be served now.
+func (x *exchange) admitAndServe(serve func() error) error {
+	if err := x.checkOriginAndHost(x.r); err != nil {
 		return err
 	}
-	if !x.open.TryRLock() {
+	if !x.inFlight.TryRLock() {
 		return fault.New(fault.Stopped, "this node serves no clients now")
 	}
-	defer x.open.RUnlock()
+	defer x.inFlight.RUnlock()
 	ctx, cancel := context.WithCancel(x.r.Context())
 	defer cancel()
-	defer context.AfterFunc(x.ending, cancel)()
+	defer context.AfterFunc(x.stopCtx, cancel)()
 	var err error
 	if x.memory, err = x.opts.MemoryLimiter.Enter(); err != nil {
 		return err
@@ -182,15 +182,15 @@ func (x *exchange) admitted(serve func() error) error {
 	return serve()
 }
 
-// fromProgram rejects cross-site requests and DNS rebinding, by which a web page could make a
+// checkOriginAndHost rejects cross-site requests and DNS rebinding, by which a web page could make a
 // browser on this machine call the API.
-func (s *Server) fromProgram(r *http.Request) error {
+func (s *Server) checkOriginAndHost(r *http.Request) error {
 	public := *r // as the browser sent it; a page cannot set this header in a cross-site request
 	if forwarded, _, _ := strings.Cut(r.Header.Get("X-Forwarded-Host"), ","); forwarded != "" {
 		public.Host = strings.TrimSpace(forwarded)
 	}
-	if err := s.browsers.Check(&public); err != nil {
-		return refusal{http.StatusForbidden,
+	if err := s.crossOrigin.Check(&public); err != nil {
+		return httpError{http.StatusForbidden,
 			fault.Wrap(fault.Invalid, err, "a page of another site makes this request").
 				WithRemedy(
 					"call the API from a program, not from a page; a reverse proxy must pass on the Host header")}
@@ -203,7 +203,7 @@ func (s *Server) fromProgram(r *http.Request) error {
 	case !s.opts.Local || host == "localhost" || net.ParseIP(host) != nil:
 		return nil
 	case s.opts.Authenticates == nil || !s.opts.Authenticates():
-		return refusal{http.StatusForbidden,
+		return httpError{http.StatusForbidden,
 			fault.New(fault.Invalid, "the request is for the host %q, and only this machine reaches the node", host).
 				WithRemedy(
 					"use localhost or an address in the URL; behind a reverse proxy, run `almanac access on` first")}

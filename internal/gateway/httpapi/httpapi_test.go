@@ -176,7 +176,7 @@ func TestOverviewForCurl(t *testing.T) {
 	do(t, s, "PUT", "/v1/overview", "").wants(t, 405, "use GET, HEAD")
 }
 
-func TestPagesOfOtherSites(t *testing.T) {
+func TestCrossSiteRequestsAreRejected(t *testing.T) {
 	for _, tt := range []struct {
 		name    string
 		local   bool
@@ -218,8 +218,8 @@ func TestStopWaits(t *testing.T) {
 		s.Stop(t.Context())
 		close(stopped)
 	}()
-	for s.open.TryRLock() { // until Stop waits
-		s.open.RUnlock()
+	for s.inFlight.TryRLock() { // until Stop waits
+		s.inFlight.RUnlock()
 	}
 	do(t, s, "GET", "/v1/kv/default/k", "").wants(t, 503, "serves no clients now")
 	select {
@@ -250,7 +250,7 @@ func TestStopCancels(t *testing.T) {
 }
 
 // Bodies take memory as they come, and give it back with the answer.
-func TestMemory(t *testing.T) {
+func TestBodiesCountAgainstMemoryBudget(t *testing.T) {
 	intake := &admission.MemoryLimiter{Bytes: admission.NewPool(1 << 20)}
 	s := newServer(&store{}, Options{MemoryLimiter: intake})
 	do(t, s, "PUT", "/v1/kv/default/k", strings.Repeat("v", 100<<10)).wants(t, 204, "")
@@ -281,7 +281,7 @@ func (c *connection) SetWriteDeadline(t time.Time) error { c.write = t; return n
 
 // A call may take longer than the HTTP server gives a request and its answer: else the server would
 // cancel it, or cut off its answer.
-func TestLongCalls(t *testing.T) {
+func TestCallsMayOutlastServerTimeouts(t *testing.T) {
 	for _, method := range []string{"GET", "PUT", "DELETE"} {
 		early := time.Now()
 		c := &connection{httptest.NewRecorder(), early, early}
@@ -299,7 +299,7 @@ func TestLongCalls(t *testing.T) {
 }
 
 // A client that stops in the middle of its request, or does not read its answer, is cut off.
-func TestClientsThatStop(t *testing.T) {
+func TestStalledClientsAreDisconnected(t *testing.T) {
 	ended := make(chan struct{}, 2)
 	kv := &store{values: map[string]string{"k": strings.Repeat("v", 30<<20)}}
 	s := newServer(kv, Options{})

@@ -68,18 +68,18 @@ func TestStreamsPassThroughProxies(t *testing.T) {
 }
 
 func TestOversizedBodiesNameTheirOwnLimit(t *testing.T) {
-	s, _ := eventsServer(Options{RequestBytes: 2 * piece, PayloadBytes: 1000})
+	s, _ := eventsServer(Options{RequestBytes: 2 * chunkBytes, PayloadBytes: 1000})
 	for _, x := range []struct {
 		method, path string
 		size         int64
 		status       int
 		want         string
 	}{
-		{"PUT", "/v1/kv/default/k", 2 * piece, 204, ""},
-		{"PUT", "/v1/kv/default/k", 2*piece + 1, 413, "value is above the limit of 131072"},
+		{"PUT", "/v1/kv/default/k", 2 * chunkBytes, 204, ""},
+		{"PUT", "/v1/kv/default/k", 2*chunkBytes + 1, 413, "value is above the limit of 131072"},
 		{"PUT", "/v1/kv/default/k", maxBody + 1, 413, "value is above the limit of 131072"},
 		{"POST", "/v1/topics/t/events", 1000, 200, ""},
-		{"POST", "/v1/topics/t/events", 5 * piece, 413, "payload is above the limit of 1000"},
+		{"POST", "/v1/topics/t/events", 5 * chunkBytes, 413, "payload is above the limit of 1000"},
 		{"POST", "/v1/topics/t/events", maxBody + 1, 413, "payload is above the limit of 1000"},
 		{"POST", "/almanac.v1.KV/Put", maxBody + 1, 429, "request is above the limit of 131072"},
 	} {

@@ -28,7 +28,7 @@ func (x *exchange) keys() error {
 	key, badKey := url.PathUnescape(rest)
 	switch {
 	case !ok || keyspace == "" || err != nil || badKey != nil:
-		return refusal{http.StatusNotFound,
+		return httpError{http.StatusNotFound,
 			fault.New(fault.Invalid, "the path %q names no keyspace and key", x.r.URL.Path).
 				WithRemedy("write it like %sdefault/KEY, or like %sdefault/ for a list", keysPath, keysPath)}
 	case key == "":
@@ -55,7 +55,7 @@ func (x *exchange) get(keyspace string, key []byte) error {
 	}
 	q := &almanacv1.GetRequest{Keyspace: keyspace, Key: key, Explain: true}
 	err := x.parameters(map[string]func(string) error{
-		"consistency": func(v string) error { return consistency(q, v) },
+		"consistency": func(v string) error { return parseConsistency(q, v) },
 		"from": func(v string) (err error) {
 			q.FromNodeId, err = strconv.ParseUint(v, 10, 64)
 			return err
@@ -64,7 +64,7 @@ func (x *exchange) get(keyspace string, key []byte) error {
 	if err != nil {
 		return err
 	}
-	reply, err := x.call(almanacv1.KV_Get_FullMethodName, with(q))
+	reply, err := x.call(almanacv1.KV_Get_FullMethodName, copyRequest(q))
 	if err != nil {
 		return err
 	}
@@ -78,12 +78,12 @@ func (x *exchange) get(keyspace string, key []byte) error {
 			keysPath, url.PathEscape(keyspace))
 	}
 	x.setRevision(kv.GetModRevision())
-	x.answer("application/octet-stream", http.StatusOK, kv.GetValue())
+	x.respond("application/octet-stream", http.StatusOK, kv.GetValue())
 	return nil
 }
 
-// consistency reads the parameter of that name.
-func consistency(q *almanacv1.GetRequest, v string) (err error) {
+// parseConsistency reads the parameter of that name.
+func parseConsistency(q *almanacv1.GetRequest, v string) (err error) {
 	name, operand, _ := strings.Cut(v, "=")
 	switch name {
 	case "linearizable":
@@ -128,11 +128,11 @@ func (x *exchange) put(keyspace string, key []byte) error {
 	if q.Value, err = x.content("value", x.opts.RequestBytes); err != nil {
 		return err
 	}
-	reply, err := x.call(almanacv1.KV_Put_FullMethodName, with(q))
+	reply, err := x.call(almanacv1.KV_Put_FullMethodName, copyRequest(q))
 	if err != nil {
 		return err
 	}
-	return x.done(reply.(*almanacv1.PutResponse).GetRevision())
+	return x.respondToWrite(reply.(*almanacv1.PutResponse).GetRevision())
 }
 
 func (x *exchange) delete(keyspace string, key []byte) error {
@@ -149,7 +149,7 @@ func (x *exchange) delete(keyspace string, key []byte) error {
 	if err != nil {
 		return err
 	}
-	reply, err := x.call(almanacv1.KV_Txn_FullMethodName, with(q))
+	reply, err := x.call(almanacv1.KV_Txn_FullMethodName, copyRequest(q))
 	if err != nil {
 		return err
 	}
@@ -158,11 +158,11 @@ func (x *exchange) delete(keyspace string, key []byte) error {
 		return fault.New(fault.CompareFailed, "the key's revision is not %d",
 			q.Compares[0].Number).WithRemedy("read the key and decide anew")
 	}
-	return x.done(txn.GetRevision())
+	return x.respondToWrite(txn.GetRevision())
 }
 
-// done answers a write.
-func (x *exchange) done(revision uint64) error {
+// respondToWrite answers a write.
+func (x *exchange) respondToWrite(revision uint64) error {
 	x.setRevision(revision)
 	x.w.WriteHeader(http.StatusNoContent)
 	return nil
@@ -172,8 +172,8 @@ func (x *exchange) setRevision(r uint64) {
 	x.w.Header().Set("Almanac-Revision", strconv.FormatUint(r, 10))
 }
 
-// with fills in a request from another one, with which it then shares keys and values.
-func with(q proto.Message) func(proto.Message) error {
+// copyRequest fills in a request from another one, with which it then shares keys and values.
+func copyRequest(q proto.Message) func(proto.Message) error {
 	return func(to proto.Message) error {
 		m := to.ProtoReflect()
 		q.ProtoReflect().Range(func(f protoreflect.FieldDescriptor, v protoreflect.Value) bool {
@@ -205,14 +205,14 @@ func (x *exchange) parameters(read map[string]func(string) error) error {
 		if err := set(given[name][0]); errors.As(err, &explained) {
 			return err
 		} else if err != nil {
-			return wrongValue("parameter "+name, given[name][0], name)
+			return invalidValueError("parameter "+name, given[name][0], name)
 		}
 	}
 	return nil
 }
 
-// wrongValue returns the error for what can't be read. The remedy is that of a parameter.
-func wrongValue(what, value, parameter string) error {
+// invalidValueError returns the error for what can't be read. The remedy is that of a parameter.
+func invalidValueError(what, value, parameter string) error {
 	return fault.New(fault.Invalid, "the %s can't be %q", what, value).WithRemedy("%s", remedies[parameter])
 }
 
@@ -237,14 +237,14 @@ var remedies = map[string]string{
 	"replace":     "use true or false",
 }
 
-// failKeys answers with an error as the command line prints it in JSON.
-func (x *exchange) failKeys(err error) {
-	line, status := x.failure(err)
-	x.answer("application/json", status, line)
+// failJSON answers with an error as the command line prints it in JSON.
+func (x *exchange) failJSON(err error) {
+	line, status := x.errorLine(err)
+	x.respond("application/json", status, line)
 }
 
-// failure returns an error as a line of JSON, and its HTTP status.
-func (x *exchange) failure(err error) (line []byte, status int) {
+// errorLine returns an error as a line of JSON, and its HTTP status.
+func (x *exchange) errorLine(err error) (line []byte, status int) {
 	s, code := x.statusOf(err)
 	f := struct {
 		Error  string `json:"error"`

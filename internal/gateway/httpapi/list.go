@@ -29,9 +29,9 @@ func (x *exchange) list(keyspace string) error {
 	if err != nil {
 		return err
 	}
-	return x.stream(almanacv1.KV_Scan_FullMethodName, with(q), func(m proto.Message) error {
+	return x.stream(almanacv1.KV_Scan_FullMethodName, copyRequest(q), func(m proto.Message) error {
 		part := m.(*almanacv1.ScanResponse)
-		if !x.began {
+		if !x.bodyStarted {
 			x.setRevision(part.GetRevision())
 			x.w.Header().Set("Content-Type", linesType)
 		}
@@ -44,7 +44,7 @@ func (x *exchange) list(keyspace string) error {
 			}
 			if sent++; sent == limit {
 				_, _ = x.Write(printable.JSON(lines.Bytes())) // if it fails, the client is gone
-				return errEnough
+				return errLimitReached
 			}
 		}
 		_, err := x.Write(printable.JSON(lines.Bytes()))

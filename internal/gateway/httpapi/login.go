@@ -16,8 +16,8 @@ import (
 // loginPath is where browsers log in and out.
 const loginPath = "/v1/login"
 
-// sessionLasts is how long a browser stays logged in.
-const sessionLasts = 8 * time.Hour
+// sessionDuration is how long a browser stays logged in.
+const sessionDuration = 8 * time.Hour
 
 // login gives a browser a cookie that proves a user, for a name and a password, and takes it back
 // with DELETE. Scripts cannot read the cookie, and pages of other sites cannot use it.
@@ -32,16 +32,16 @@ func (x *exchange) login() error {
 		if err != nil {
 			return err
 		}
-		who := &almanacv1.LoginRequest{}
-		if err := protojson.Unmarshal(body, who); err != nil {
+		credentials := &almanacv1.LoginRequest{}
+		if err := protojson.Unmarshal(body, credentials); err != nil {
 			return fault.Wrap(fault.Invalid, err, "the body is no login").WithRemedy(`send {"user":"…","password":"…"}`)
 		}
-		who.LastsMs = sessionLasts.Milliseconds()
-		reply, err := x.call(almanacv1.Access_Login_FullMethodName, with(who))
+		credentials.LastsMs = sessionDuration.Milliseconds()
+		reply, err := x.call(almanacv1.Access_Login_FullMethodName, copyRequest(credentials))
 		if err != nil {
 			return err
 		}
-		c.Value, c.MaxAge = reply.(*almanacv1.LoginResponse).GetToken(), int(sessionLasts.Seconds())
+		c.Value, c.MaxAge = reply.(*almanacv1.LoginResponse).GetToken(), int(sessionDuration.Seconds())
 	}
 	http.SetCookie(x.w, &c)
 	x.w.WriteHeader(http.StatusNoContent)

@@ -19,8 +19,8 @@ const (
 	eventsType = "text/event-stream"
 )
 
-// streamType returns the form in which the client wants streams; empty if it names none.
-func streamType(accept string) string {
+// acceptedStreamType returns the form in which the client wants streams; empty if it names none.
+func acceptedStreamType(accept string) string {
 	for part := range strings.SplitSeq(accept, ",") {
 		if t, _, _ := mime.ParseMediaType(part); t == linesType || t == eventsType {
 			return t
@@ -29,17 +29,17 @@ func streamType(accept string) string {
 	return ""
 }
 
-// follow answers a call with the messages of its stream, as they come. encode returns what the
+// serveStream answers a call with the messages of its stream, as they come. encode returns what the
 // client reads of each.
-func (x *exchange) follow(
+func (x *exchange) serveStream(
 	method string, fill func(proto.Message) error, encode func(proto.Message) ([]byte, error),
 ) error {
-	leave, err := x.stay()
+	release, err := x.acquireStreamSlot()
 	if err != nil {
 		return err
 	}
-	defer leave()
-	x.w.Header().Set("Content-Type", x.form)
+	defer release()
+	x.w.Header().Set("Content-Type", x.streamType)
 	x.w.Header().Set("Cache-Control", "no-store")
 	x.w.Header().Set("X-Accel-Buffering", "no") // Otherwise nginx holds messages back until its buffer is full.
 	return x.stream(method, fill, func(m proto.Message) error {
@@ -50,7 +50,7 @@ func (x *exchange) follow(
 		if _, err := x.Write(b); err != nil {
 			return err
 		}
-		x.began = true // also with nothing to write: the client sees that the stream is open
+		x.bodyStarted = true // also with nothing to write: the client sees that the stream is open
 		return x.control.Flush()
 	})
 }
@@ -62,28 +62,28 @@ func (x *exchange) proxied() bool {
 	return !x.r.ProtoAtLeast(1, 1) || h.Get("X-Forwarded-For") != "" || h.Get("Forwarded") != "" || h.Get("Via") != ""
 }
 
-// message encodes a message of Connect's protocol.
-func (x *exchange) message(m proto.Message) ([]byte, error) {
+// encodeStreamMessage encodes a message of Connect's protocol.
+func (x *exchange) encodeStreamMessage(m proto.Message) ([]byte, error) {
 	line, err := marshalLine(m)
-	return x.framed("", line), err
+	return x.frame("", line), err
 }
 
-// stay lets a request keep its connection for long, until it calls leave.
-func (x *exchange) stay() (leave func(), err error) {
-	leave = func() { x.following.Add(-1) }
-	if x.following.Add(1) > int64(x.opts.Streams) {
-		leave()
+// acquireStreamSlot lets a request keep its connection for long, until it calls leave.
+func (x *exchange) acquireStreamSlot() (release func(), err error) {
+	release = func() { x.openStreams.Add(-1) }
+	if x.openStreams.Add(1) > int64(x.opts.Streams) {
+		release()
 		return nil, fault.New(fault.Busy, "%d streams are open over HTTP, which is all that this node allows",
 			x.opts.Streams).
 			WithRemedy("close streams, ask another node, or use gRPC, at the client address")
 	}
-	return leave, nil
+	return release, nil
 }
 
-// framed returns a line of JSON as the client reads it.
-func (x *exchange) framed(event string, line []byte) []byte {
+// frame returns a line of JSON as the client reads it.
+func (x *exchange) frame(event string, line []byte) []byte {
 	line = printable.JSON(line)
-	if x.form != eventsType {
+	if x.streamType != eventsType {
 		return line
 	}
 	if event != "" {
@@ -92,43 +92,43 @@ func (x *exchange) framed(event string, line []byte) []byte {
 	return append([]byte(event+"data: "), append(line, '\n')...)
 }
 
-// errEnough ends a stream of which the client wants no more.
-var errEnough = errors.New("the client wants no more")
+// errLimitReached ends a stream of which the client wants no more.
+var errLimitReached = errors.New("the client wants no more")
 
 // stream makes a call that answers with a stream. fill fills in the request, and send gets each
 // message.
 func (x *exchange) stream(method string, fill, send func(proto.Message) error) error {
 	s := x.streams[method]
-	to := &answers{exchange: x, fill: fill, send: send}
+	to := &responseStream{exchange: x, fill: fill, send: send}
 	info := &grpc.UnaryServerInfo{Server: s.service, FullMethod: method}
 	_, err := x.opts.Unary(x.r.Context(), nil, info, func(context.Context, any) (any, error) {
-		if err := s.handle(s.service, to); !to.enough {
+		if err := s.handle(s.service, to); !to.clientDone {
 			return nil, err
 		}
 		return nil, nil
 	})
-	if err != nil && x.began {
+	if err != nil && x.bodyStarted {
 		// The status has been sent. So the last line says that something is missing.
-		line, _ := x.failure(err)
-		_, _ = x.Write(x.framed("error", line))
+		line, _ := x.errorLine(err)
+		_, _ = x.Write(x.frame("error", line))
 		return nil
 	}
 	return err
 }
 
-// answers is the stream of a call, as its service sees it.
-type answers struct {
+// responseStream is the stream of a call, as its service sees it.
+type responseStream struct {
 	*exchange
 	grpc.ServerStream // has no other methods than these
 	fill, send        func(proto.Message) error
-	enough            bool
+	clientDone        bool
 }
 
 // Context implements grpc.ServerStream.
-func (a *answers) Context() context.Context { return a.r.Context() }
+func (a *responseStream) Context() context.Context { return a.r.Context() }
 
 // RecvMsg implements grpc.ServerStream.
-func (a *answers) RecvMsg(to any) error {
+func (a *responseStream) RecvMsg(to any) error {
 	if err := a.fill(to.(proto.Message)); err != nil {
 		return a.opts.Status(a.r.Context(), err)
 	}
@@ -136,13 +136,13 @@ func (a *answers) RecvMsg(to any) error {
 }
 
 // SendMsg implements grpc.ServerStream.
-func (a *answers) SendMsg(m any) error {
+func (a *responseStream) SendMsg(m any) error {
 	readable, err := decode(m.(proto.Message))
 	if err != nil {
 		return err
 	}
 	err = a.send(readable)
-	a.enough = errors.Is(err, errEnough)
+	a.clientDone = errors.Is(err, errLimitReached)
 	return err
 }
 

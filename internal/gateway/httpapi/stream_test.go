@@ -43,7 +43,7 @@ func TestStreams(t *testing.T) {
 
 // An error before the first message has a status of its own, and no request that can't be read
 // reaches the service.
-func TestStreamsThatFailAtOnce(t *testing.T) {
+func TestStreamErrorBeforeFirstMessageSetsStatus(t *testing.T) {
 	kv := &store{}
 	s := newServer(kv, Options{Streams: 1})
 	const lines = "Accept: application/x-ndjson"
@@ -78,7 +78,7 @@ func (s *trickle) Scan(_ *almanacv1.ScanRequest, to grpc.ServerStreamingServer[a
 }
 
 // Messages reach the client as they come, while the stream is still open.
-func TestStreamsSendAtOnce(t *testing.T) {
+func TestStreamsFlushEachMessage(t *testing.T) {
 	s, kv := newServer(&store{}, Options{Streams: 1}), &trickle{seen: make(chan struct{})}
 	almanacv1.RegisterKVServer(s, kv)
 	server := httptest.NewServer(s)

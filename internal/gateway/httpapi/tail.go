@@ -40,21 +40,21 @@ func (x *exchange) tail(topic string) error {
 			q.Count = uint32(n)
 			return err
 		},
-		"id_prefix": text(&q.Filter.IdPrefix),
+		"id_prefix": textParameter(&q.Filter.IdPrefix),
 		"key":       func(v string) error { q.Filter.OrderingKey = []byte(v); return nil },
 	})
 	if last := x.r.Header.Get("Last-Event-ID"); err == nil && last != "" && after(last) != nil {
-		err = wrongValue("header Last-Event-ID", last, "after")
+		err = invalidValueError("header Last-Event-ID", last, "after")
 	}
 	if err != nil {
 		return err
 	}
-	x.form = cmp.Or(streamType(x.r.Header.Get("Accept")), linesType)
-	return x.follow(almanacv1.Events_Replay_FullMethodName, with(q), func(m proto.Message) ([]byte, error) {
+	x.streamType = cmp.Or(acceptedStreamType(x.r.Header.Get("Accept")), linesType)
+	return x.serveStream(almanacv1.Events_Replay_FullMethodName, copyRequest(q), func(m proto.Message) ([]byte, error) {
 		piece := m.(*almanacv1.EventsReplayResponse)
 		id := base64.RawURLEncoding.EncodeToString(piece.GetToken())
 		var b bytes.Buffer
-		if x.form == eventsType {
+		if x.streamType == eventsType {
 			fmt.Fprintf(&b, "id: %s\n", id)
 		}
 		for _, e := range piece.GetEvents() {
@@ -62,12 +62,12 @@ func (x *exchange) tail(topic string) error {
 			if err != nil {
 				return nil, err
 			}
-			b.Write(x.framed("", line))
+			b.Write(x.frame("", line))
 		}
-		if x.form == eventsType && len(piece.GetEvents()) == 0 { // it only moves the id on
+		if x.streamType == eventsType && len(piece.GetEvents()) == 0 { // it only moves the id on
 			b.WriteByte('\n')
 		}
-		if b.Len() == 0 && x.began && x.proxied() {
+		if b.Len() == 0 && x.bodyStarted && x.proxied() {
 			// A proxy closes an idle stream, nginx after 60 s. JSON allows spaces before the next
 			// event.
 			b.WriteByte(' ')
@@ -91,8 +91,8 @@ type event struct {
 	PayloadBase64 []byte            `json:"payload_base64,omitempty"`
 }
 
-// stored is an event as a replay or a delivery has it.
-type stored interface {
+// eventSource is an event as a replay or a delivery has it.
+type eventSource interface {
 	GetPartition() uint32
 	GetPosition() *almanacv1.Position
 	GetMessageId() string
@@ -101,7 +101,7 @@ type stored interface {
 	GetPayload() []byte
 }
 
-func eventOf(id string, e stored) *event {
+func eventOf(id string, e eventSource) *event {
 	at := e.GetPosition()
 	to := &event{
 		ID:        id,
@@ -143,10 +143,10 @@ func put[V any](m map[string]V, name string, value V) map[string]V {
 }
 
 // jsonLine encodes an answer as a line.
-func jsonLine(answer any) ([]byte, error) {
+func jsonLine(v any) ([]byte, error) {
 	var b strings.Builder
 	to := json.NewEncoder(&b)
 	to.SetEscapeHTML(false)
-	err := to.Encode(answer)
+	err := to.Encode(v)
 	return []byte(b.String()), err
 }

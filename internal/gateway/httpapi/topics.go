@@ -22,7 +22,7 @@ func (x *exchange) topics() error {
 	for i, part := range parts {
 		var err error
 		if names[i], err = url.PathUnescape(part); err != nil || part == "" || !utf8.ValidString(names[i]) {
-			return x.noTopic()
+			return x.badTopicPathError()
 		}
 	}
 	switch {
@@ -35,11 +35,11 @@ func (x *exchange) topics() error {
 	case len(names) == 4 && names[1] == "groups" && names[3] == "acks":
 		return x.settle(names[0], names[2])
 	}
-	return x.noTopic()
+	return x.badTopicPathError()
 }
 
-func (x *exchange) noTopic() error {
-	return refusal{http.StatusNotFound, fault.New(fault.Invalid, "the path %q names nothing of a topic", x.r.URL.Path).
+func (x *exchange) badTopicPathError() error {
+	return httpError{http.StatusNotFound, fault.New(fault.Invalid, "the path %q names nothing of a topic", x.r.URL.Path).
 		WithRemedy("write %[1]sTOPIC/ and then tail, events, groups/GROUP/events or groups/GROUP/acks", topicsPath)}
 }
 
@@ -50,14 +50,14 @@ func (x *exchange) publish(topic string) error {
 	}
 	e := &almanacv1.NewEvent{}
 	err := x.parameters(map[string]func(string) error{
-		"id":  text(&e.MessageId),
+		"id":  textParameter(&e.MessageId),
 		"key": func(v string) error { e.OrderingKey = []byte(v); return nil },
 		"in": func(v string) (err error) {
-			e.DelayMs, err = delay(v)
+			e.DelayMs, err = parseDelay(v)
 			return err
 		},
 		"at": func(v string) (err error) {
-			e.DueMs, err = instant(v)
+			e.DueMs, err = parseInstant(v)
 			return err
 		},
 		"replace": func(v string) (err error) {
@@ -72,7 +72,7 @@ func (x *exchange) publish(topic string) error {
 		return err
 	}
 	reply, err := x.call(almanacv1.Events_Publish_FullMethodName,
-		with(&almanacv1.PublishRequest{Topic: topic, Events: []*almanacv1.NewEvent{e}}))
+		copyRequest(&almanacv1.PublishRequest{Topic: topic, Events: []*almanacv1.NewEvent{e}}))
 	if err != nil {
 		return err
 	}
@@ -86,7 +86,7 @@ func (x *exchange) publish(topic string) error {
 		Partition: p.GetPartition(), Position: positionText(at), DueMS: at.GetDueMs(),
 	})
 	if err == nil {
-		x.answer("application/json", http.StatusOK, line)
+		x.respond("application/json", http.StatusOK, line)
 	}
 	return err
 }
@@ -99,8 +99,8 @@ type published struct {
 	DueMS     int64  `json:"due_ms"`
 }
 
-// text reads a parameter that must be UTF-8.
-func text(to *string) func(string) error {
+// textParameter reads a parameter that must be UTF-8.
+func textParameter(to *string) func(string) error {
 	return func(v string) error {
 		if !utf8.ValidString(v) {
 			return strconv.ErrSyntax
@@ -110,8 +110,8 @@ func text(to *string) func(string) error {
 	}
 }
 
-// delay reads a time to wait such as 90s, 1h30m or 3d, in milliseconds.
-func delay(v string) (ms int64, err error) {
+// parseDelay reads a time to wait such as 90s, 1h30m or 3d, in milliseconds.
+func parseDelay(v string) (ms int64, err error) {
 	if days, ok := strings.CutSuffix(v, "d"); ok {
 		n, err := strconv.ParseUint(days, 10, 16)
 		return int64(n) * 24 * time.Hour.Milliseconds(), err
@@ -123,9 +123,9 @@ func delay(v string) (ms int64, err error) {
 	return d.Milliseconds(), err
 }
 
-// instant reads a time, in milliseconds since 1970. A node does not know the time zone of its
+// parseInstant reads a time, in milliseconds since 1970. A node does not know the time zone of its
 // clients, so the time must have an offset.
-func instant(v string) (ms int64, err error) {
+func parseInstant(v string) (ms int64, err error) {
 	if ms, err = strconv.ParseInt(v, 10, 64); err == nil {
 		return ms, checkMillis("at", ms, 1)
 	}
@@ -142,8 +142,8 @@ const (
 )
 
 // checkMillis rejects a time, from least upward, that is so small that it must be in seconds.
-func checkMillis(parameter string, ms, least int64) error {
-	if ms < least || ms >= maxEpochSeconds {
+func checkMillis(parameter string, ms, lowest int64) error {
+	if ms < lowest || ms >= maxEpochSeconds {
 		return nil
 	}
 	return fault.New(fault.Invalid, "the parameter %s must be in milliseconds since 1970, and %d is in the year %d",
