@@ -16,25 +16,25 @@ import (
 // there, or a record that others may need. Commands keep it up to date. Rebuild reads it from the
 // store, after a start, a split and a snapshot. Nothing that a command does depends on it.
 type TxnTable struct {
-	held   map[base.Attempt]*held
-	lowest base.Timestamp // below all locks; 0: unknown
-	sweep  base.Timestamp // the first attempt whose abort need not be remembered expires then; 0: none is
+	entries   map[base.Attempt]*txnEntry
+	lowest    base.Timestamp // below all locks; 0: unknown
+	nextSweep base.Timestamp // the first attempt whose abort need not be remembered expires then; 0: none is
 }
 
-type held struct {
+type txnEntry struct {
 	base.Holder
 	locks  int
 	record bool // the primary's
 }
 
-func (b *TxnTable) of(id base.Attempt) *held {
-	h := b.held[id]
+func (b *TxnTable) entry(id base.Attempt) *txnEntry {
+	h := b.entries[id]
 	if h == nil {
-		if b.held == nil {
-			b.held = make(map[base.Attempt]*held)
+		if b.entries == nil {
+			b.entries = make(map[base.Attempt]*txnEntry)
 		}
-		h = &held{Holder: base.Holder{Attempt: id}}
-		b.held[id] = h
+		h = &txnEntry{Holder: base.Holder{Attempt: id}}
+		b.entries[id] = h
 	}
 	return h
 }
@@ -44,7 +44,7 @@ func (b *TxnTable) lock(by *base.Holder, n int) {
 	if b == nil {
 		return
 	}
-	h := b.of(by.Attempt)
+	h := b.entry(by.Attempt)
 	if h.locks == 0 {
 		h.Holder = by.Clone()
 		b.lowest = 0
@@ -57,17 +57,17 @@ func (b *TxnTable) unlock(of base.Attempt, n int) {
 	if b == nil || n == 0 {
 		return
 	}
-	h := b.of(of)
+	h := b.entry(of)
 	if h.locks -= n; h.locks == 0 {
 		h.Key = nil
 	}
 	b.lowest = 0
-	b.tidy(h)
+	b.dropIfUnused(h)
 }
 
-func (b *TxnTable) tidy(h *held) {
+func (b *TxnTable) dropIfUnused(h *txnEntry) {
 	if h.locks == 0 && !h.record {
-		delete(b.held, h.Attempt)
+		delete(b.entries, h.Attempt)
 	}
 }
 
@@ -76,17 +76,17 @@ func (b *TxnTable) record(of base.Attempt, anchor []byte, rec *Record) {
 	if b == nil {
 		return
 	}
-	if rec.State == Aborted && (b.sweep == 0 || of.Expires < b.sweep) {
-		b.sweep = of.Expires
+	if rec.State == Aborted && (b.nextSweep == 0 || of.Expires < b.nextSweep) {
+		b.nextSweep = of.Expires
 	}
 	needed := rec.Primary && rec.State != Aborted
-	if h := b.held[of]; needed || h != nil && h.record {
-		h = b.of(of)
+	if h := b.entries[of]; needed || h != nil && h.record {
+		h = b.entry(of)
 		if h.record = needed; needed && h.locks == 0 {
 			h.Holder = base.Holder{Attempt: of, Primary: anchor, At: rec.At, First: anchor, Last: rec.Parts[0].Last}
 			h.Holder = h.Clone()
 		}
-		b.tidy(h)
+		b.dropIfUnused(h)
 	}
 }
 
@@ -109,7 +109,7 @@ func (b *TxnTable) Rebuild(r storage.Reader, span base.Span) error {
 // Key has no lock here any more, but the primary's record is still to be finished.
 func (b *TxnTable) Older(than base.Timestamp) []base.Holder {
 	var old []base.Holder
-	for h := range maps.Values(b.held) {
+	for h := range maps.Values(b.entries) {
 		if h.At < than {
 			old = append(old, h.Holder)
 		}
@@ -128,7 +128,7 @@ func (b *TxnTable) Settled(last base.Timestamp) base.Timestamp {
 	}
 	if b.lowest == 0 {
 		b.lowest = base.MaxTimestamp
-		for _, h := range b.held {
+		for _, h := range b.entries {
 			if h.locks > 0 {
 				b.lowest = min(b.lowest, h.At)
 			}
@@ -137,24 +137,24 @@ func (b *TxnTable) Settled(last base.Timestamp) base.Timestamp {
 	return min(last, b.lowest-1)
 }
 
-// swept forgets which aborts are remembered. The Sweep then notes those that stay.
-func (b *TxnTable) swept() {
+// resetSweep forgets which aborts are remembered. The Sweep then notes those that stay.
+func (b *TxnTable) resetSweep() {
 	if b != nil {
-		b.sweep = 0
+		b.nextSweep = 0
 	}
 }
 
 // Holds says whether an attempt has locks here.
 func (b *TxnTable) Holds(id base.Attempt) bool {
-	h := b.held[id]
+	h := b.entries[id]
 	return h != nil && h.locks > 0
 }
 
 // Sweeps says whether a Sweep would remove something at this time.
-func (b *TxnTable) Sweeps(clock base.Timestamp) bool { return b.sweep != 0 && clock > b.sweep }
+func (b *TxnTable) Sweeps(clock base.Timestamp) bool { return b.nextSweep != 0 && clock > b.nextSweep }
 
 // Needed says whether a transaction has locks here, or may ask for the outcome.
-func (b *TxnTable) Needed() bool { return len(b.held) > 0 }
+func (b *TxnTable) Needed() bool { return len(b.entries) > 0 }
 
 // Empty says whether there is nothing to end and nothing to sweep.
-func (b *TxnTable) Empty() bool { return len(b.held) == 0 && b.sweep == 0 }
+func (b *TxnTable) Empty() bool { return len(b.entries) == 0 && b.nextSweep == 0 }

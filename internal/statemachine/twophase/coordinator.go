@@ -39,7 +39,7 @@ const (
 	preparing step = iota // answers of all parts
 	checking              // that what was read has not changed
 	deciding              // the primary's record
-	telling               // that all parts know the outcome
+	resolving             // that all parts know the outcome
 	ended
 )
 
@@ -60,12 +60,12 @@ type Verdict struct {
 // repeated at the commit timestamp.
 type Coordinator struct {
 	outcome
-	prewrites []Prewrite
-	check     Check
-	missing   int   // answers to Prewrites
-	open      bool  // others can commit the attempt. Once they have, its record may be gone, as if it had been aborted
-	why       error // the attempt is given up
-	verdict   *Verdict
+	prewrites  []Prewrite
+	check      Check
+	missing    int   // answers to Prewrites
+	mayCommit  bool  // others can commit the attempt. Once they have, its record may be gone, as if it had been aborted
+	abortCause error // the attempt is given up
+	verdict    *Verdict
 }
 
 // NewCoordinator returns a coordinator for writes in the order of their keys, and items by
@@ -86,16 +86,16 @@ func NewCoordinator(
 		c.prewrites[i].Primary = c.parts[0].First
 	}
 	for _, read := range reads {
-		c.read(read)
+		c.divideRead(read)
 	}
-	c.open = len(c.check.Reads) == 0 || plant.On(plant.ImplicitWithReads)
-	c.prewrites[0].Implicit, c.prewrites[0].Parts = c.open, c.parts
+	c.mayCommit = len(c.check.Reads) == 0 || plant.On(plant.ImplicitWithReads)
+	c.prewrites[0].Implicit, c.prewrites[0].Parts = c.mayCommit, c.parts
 	return c
 }
 
-// read divides what the client read: the Prewrites check the keys that they lock, and everything
+// divideRead divides what the client read: the Prewrites check the keys that they lock, and everything
 // between these is read again.
-func (c *Coordinator) read(span base.Span) {
+func (c *Coordinator) divideRead(span base.Span) {
 	for i := range c.prewrites {
 		p := &c.prewrites[i]
 		from, _ := slices.BinarySearchFunc(p.Writes, span.Start, func(w mvcc.Write, key []byte) int {
@@ -107,15 +107,15 @@ func (c *Coordinator) read(span base.Span) {
 			}
 			own := base.PointSpan(w.Key)
 			p.Reads = append(p.Reads, own)
-			c.readAgain(base.Span{Start: span.Start, End: own.Start})
+			c.addToCheck(base.Span{Start: span.Start, End: own.Start})
 			span.Start = own.End
 		}
 	}
-	c.readAgain(span)
+	c.addToCheck(span)
 }
 
-// readAgain notes a span to be read again, unless it is empty.
-func (c *Coordinator) readAgain(span base.Span) {
+// addToCheck notes a span to be read again, unless it is empty.
+func (c *Coordinator) addToCheck(span base.Span) {
 	if len(span.End) == 0 || bytes.Compare(span.Start, span.End) < 0 {
 		c.check.Reads = append(c.check.Reads, span)
 	}
@@ -140,14 +140,14 @@ func (c *Coordinator) Ended() bool { return c.step == ended }
 // HandleResponse takes the answer to a message and returns the next ones. An error says that there
 // is none, or why a Prewrite was refused.
 func (c *Coordinator) HandleResponse(m Message, a Response, err error) []Message {
-	send := c.answer(m, a, err)
+	send := c.advance(m, a, err)
 	for i := range send {
 		send[i].Lazy = c.verdict != nil && c.verdict.Committed != 0
 	}
 	return send
 }
 
-func (c *Coordinator) answer(m Message, a Response, err error) []Message {
+func (c *Coordinator) advance(m Message, a Response, err error) []Message {
 	if m.step != c.step {
 		return nil // it comes too late to matter
 	}
@@ -156,23 +156,23 @@ func (c *Coordinator) answer(m Message, a Response, err error) []Message {
 		return c.prepared(m.part, a, err)
 	case checking:
 		if err != nil {
-			return c.giveUp(err)
+			return c.abort(err)
 		}
-		c.open = true // the message may arrive twice
+		c.mayCommit = true // the message may arrive twice
 		return c.decide(c.at)
 	case deciding:
 		return c.decided(a, err)
-	case telling:
-		return c.untilEnded(c.heard(err))
+	case resolving:
+		return c.reportIfEnded(c.handleResolved(err))
 	}
 	return nil
 }
 
-// untilEnded tells why an attempt has failed only when its locks are gone, so that the next one
+// reportIfEnded tells why an attempt has failed only when its locks are gone, so that the next one
 // does not meet them.
-func (c *Coordinator) untilEnded(send []Message) []Message {
+func (c *Coordinator) reportIfEnded(send []Message) []Message {
 	if c.step == ended {
-		c.tell(Verdict{Cause: c.why, Ambiguous: c.open})
+		c.setVerdict(Verdict{Cause: c.abortCause, Ambiguous: c.mayCommit})
 	}
 	return send
 }
@@ -180,20 +180,20 @@ func (c *Coordinator) untilEnded(send []Message) []Message {
 func (c *Coordinator) prepared(part int, a Response, err error) []Message {
 	switch {
 	case err != nil && a.Never:
-		return c.refused(part, err)
+		return c.handleRejection(part, err)
 	case err != nil:
-		return c.giveUp(err)
+		return c.abort(err)
 	case a.Done:
-		if c.tell(Verdict{Committed: a.At}); len(c.parts) == 1 {
+		if c.setVerdict(Verdict{Committed: a.At}); len(c.parts) == 1 {
 			c.step = ended // nothing is prepared anywhere
 			return nil
 		}
-		return c.giveUp(nil)
+		return c.abort(nil)
 	case a.State == Committed: // somebody has recovered this attempt
-		c.tell(Verdict{Committed: a.At})
-		return c.conclude(a.At, nobody)
+		c.setVerdict(Verdict{Committed: a.At})
+		return c.conclude(a.At, noPart)
 	case a.State != Prepared:
-		return c.giveUp(errGivenUp)
+		return c.abort(errAborted)
 	}
 	if c.at = max(c.at, a.At); plant.On(plant.PrimaryStamp) && a.Primary {
 		c.at = a.At
@@ -205,7 +205,7 @@ func (c *Coordinator) prepared(part int, a Response, err error) []Message {
 		return nil
 	}
 	if c.prewrites[0].Implicit {
-		c.tell(Verdict{Committed: c.at}) // nothing can undo it any more
+		c.setVerdict(Verdict{Committed: c.at}) // nothing can undo it any more
 		return c.decide(c.at)
 	}
 	if plant.On(plant.ReadsNotRepeated) {
@@ -215,19 +215,19 @@ func (c *Coordinator) prepared(part int, a Response, err error) []Message {
 	return []Message{{Body: &c.check, step: checking}}
 }
 
-// refused aborts an attempt of which a part will never be prepared. Nobody can commit it, so the
+// handleRejection aborts an attempt of which a part will never be prepared. Nobody can commit it, so the
 // primary need not be asked, and the range that refused has nothing to undo.
-func (c *Coordinator) refused(part int, why error) []Message {
-	c.why, c.open = why, false
-	if Final(why) {
-		c.tell(Verdict{Cause: why, Final: true})
+func (c *Coordinator) handleRejection(part int, cause error) []Message {
+	c.abortCause, c.mayCommit = cause, false
+	if Final(cause) {
+		c.setVerdict(Verdict{Cause: cause, Final: true})
 	}
-	return c.untilEnded(c.conclude(0, part))
+	return c.reportIfEnded(c.conclude(0, part))
 }
 
-// giveUp has the primary abort the attempt, unless somebody has committed it.
-func (c *Coordinator) giveUp(why error) []Message {
-	c.why = why
+// abort has the primary abort the attempt, unless somebody has committed it.
+func (c *Coordinator) abort(cause error) []Message {
+	c.abortCause = cause
 	return c.decide(0)
 }
 
@@ -236,25 +236,25 @@ func (c *Coordinator) decided(a Response, err error) []Message {
 	switch {
 	case err != nil: // those who meet the locks find out
 		c.step = ended
-		c.tell(Verdict{Cause: orElse(c.why, err), Final: Final(c.why), Ambiguous: c.open && !Final(c.why)})
+		c.setVerdict(Verdict{Cause: orElse(c.abortCause, err), Final: Final(c.abortCause), Ambiguous: c.mayCommit && !Final(c.abortCause)})
 		return nil
 	case a.State == Committed:
-		c.tell(Verdict{Committed: a.At})
+		c.setVerdict(Verdict{Committed: a.At})
 		return c.decidedAs(a.At)
 	case implicit: // somebody has committed and finished it, and its record is gone
 		return c.conclude(c.at, primary)
 	}
 	if plant.On(plant.AbortedIsCommitted) && c.at != 0 {
-		c.tell(Verdict{Committed: c.at})
+		c.setVerdict(Verdict{Committed: c.at})
 	}
-	if Final(c.why) {
-		c.tell(Verdict{Cause: c.why, Final: true})
+	if Final(c.abortCause) {
+		c.setVerdict(Verdict{Cause: c.abortCause, Final: true})
 	}
-	c.why = orElse(c.why, errGivenUp)
-	return c.untilEnded(c.decidedAs(0))
+	c.abortCause = orElse(c.abortCause, errAborted)
+	return c.reportIfEnded(c.decidedAs(0))
 }
 
-var errGivenUp = fault.New(fault.Unavailable, "another node has given up the attempt to commit")
+var errAborted = fault.New(fault.Unavailable, "another node has given up the attempt to commit")
 
 func orElse(err, other error) error {
 	if err == nil {
@@ -263,8 +263,8 @@ func orElse(err, other error) error {
 	return err
 }
 
-// tell notes what the client is told, once.
-func (c *Coordinator) tell(v Verdict) {
+// setVerdict notes what the client is told, once.
+func (c *Coordinator) setVerdict(v Verdict) {
 	if c.verdict == nil {
 		c.verdict = &v
 	}
@@ -273,12 +273,12 @@ func (c *Coordinator) tell(v Verdict) {
 // Final says whether a refusal holds for all attempts of a request. A part looks for earlier ones
 // before it refuses so. A range that was deleted has forgotten them: then nobody answers, and the
 // error names no range.
-func Final(why error) bool {
-	switch fault.KindOf(why) {
+func Final(cause error) bool {
+	switch fault.KindOf(cause) {
 	case fault.Conflict, fault.Compacted, fault.FutureRevision, fault.Invalid, fault.TooLarge, fault.ItemRefused:
 		return true
 	case fault.NotFound:
-		return fault.As(why).Range != 0 || plant.On(plant.NotFoundIsFinal)
+		return fault.As(cause).Range != 0 || plant.On(plant.NotFoundIsFinal)
 	case fault.Locked:
 		return plant.On(plant.LockedIsFinal)
 	}
@@ -288,12 +288,12 @@ func Final(why error) bool {
 // outcome is how both machines end: the primary's record decides, then all other parts hear of it,
 // and then nobody needs the record of a committed attempt any more.
 type outcome struct {
-	id      base.Attempt
-	parts   []Part
-	at      base.Timestamp // at which the attempt commits; 0: it is aborted
-	step    step
-	unheard int // parts that have not answered
-	lost    bool
+	id          base.Attempt
+	parts       []Part
+	at          base.Timestamp // at which the attempt commits; 0: it is aborted
+	step        step
+	pending     int // parts that have not answered
+	unconfirmed bool
 }
 
 // decide has the primary's record become an outcome.
@@ -322,45 +322,45 @@ func (o *outcome) message(part int) Message {
 // were split from the primary's have not heard of it.
 func (o *outcome) decidedAs(at base.Timestamp) []Message {
 	if (at != 0) != (o.at != 0) {
-		return o.conclude(at, nobody)
+		return o.conclude(at, noPart)
 	}
 	return o.conclude(at, primary)
 }
 
 // Parts that need not hear how the attempt ended.
 const (
-	nobody  = -1
+	noPart  = -1
 	primary = 0
 )
 
 // conclude tells all parts but one how the attempt ended.
-func (o *outcome) conclude(at base.Timestamp, but int) (send []Message) {
-	o.step, o.at = telling, at
+func (o *outcome) conclude(at base.Timestamp, except int) (send []Message) {
+	o.step, o.at = resolving, at
 	for i := range o.parts {
-		if i != but {
+		if i != except {
 			send = append(send, o.message(i))
 		}
 	}
-	if o.unheard = len(send); o.unheard == 0 {
-		return o.last()
+	if o.pending = len(send); o.pending == 0 {
+		return o.releaseRecord()
 	}
 	return send
 }
 
-// heard counts a part that knows the outcome, or does not answer.
-func (o *outcome) heard(err error) []Message {
-	o.lost = o.lost || err != nil
-	if o.unheard--; o.unheard > 0 {
+// handleResolved counts a part that knows the outcome, or does not answer.
+func (o *outcome) handleResolved(err error) []Message {
+	o.unconfirmed = o.unconfirmed || err != nil
+	if o.pending--; o.pending > 0 {
 		return nil
 	}
-	return o.last()
+	return o.releaseRecord()
 }
 
-// last lets the primary forget a committed attempt. If a part has not answered, others still need
+// releaseRecord lets the primary forget a committed attempt. If a part has not answered, others still need
 // the record.
-func (o *outcome) last() []Message {
+func (o *outcome) releaseRecord() []Message {
 	o.step = ended
-	if o.at == 0 || o.lost {
+	if o.at == 0 || o.unconfirmed {
 		return nil
 	}
 	return []Message{

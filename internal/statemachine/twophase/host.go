@@ -14,16 +14,16 @@ func Gone(err error) bool { return fault.KindOf(err) == fault.NotFound && fault.
 
 // ResponseOf returns the answer to one message from the result of its command. A deleted range
 // counts as having aborted the attempt.
-func ResponseOf(answers []Response, err error) (Response, error) {
+func ResponseOf(responses []Response, err error) (Response, error) {
 	switch {
 	case Gone(err):
 		return Response{Record: Record{State: Aborted}}, nil
 	case err != nil:
 		return Response{}, err
-	case len(answers) != 1:
-		return Response{}, fault.New(fault.Corrupt, "a range returned %d results for one message", len(answers))
+	case len(responses) != 1:
+		return Response{}, fault.New(fault.Corrupt, "a range returned %d results for one message", len(responses))
 	}
-	return answers[0], nil
+	return responses[0], nil
 }
 
 // First returns the key whose range receives the outcome next.
@@ -59,7 +59,7 @@ func (o *Outcome) Next(rest []base.Span, decides bool, a Response) (Outcome, boo
 
 // Ends reports whether a failed attempt ends its request, so that the client may be told that
 // nothing was written. doubt is set if any attempt of the request may have committed.
-func (v *Verdict) Ends(doubt bool) bool {
+func (v *Verdict) Ends(ambiguous bool) bool {
 	kind := fault.KindOf(v.Cause)
-	return v.Final || !doubt && (kind == fault.NotFound || kind == fault.TooLarge)
+	return v.Final || !ambiguous && (kind == fault.NotFound || kind == fault.TooLarge)
 }

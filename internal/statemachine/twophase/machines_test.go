@@ -109,7 +109,7 @@ func (w *world) send(m interface {
 
 // An attempt is committed in all of its ranges or in none, whatever gets lost and whoever recovers
 // it. Its client is told nothing else.
-func TestAllPartsEndAlike(t *testing.T) {
+func TestCommitIsAtomicAcrossParts(t *testing.T) {
 	ends := map[string]int{}
 	for seed := range uint64(30_000) {
 		w := &world{r: rand.New(rand.NewPCG(seed, 1)), parts: map[string]*part{}, clock: 10}
@@ -191,7 +191,7 @@ func TestAllPartsEndAlike(t *testing.T) {
 
 // A span that was read is repeated but for the keys that are written, because the attempt has
 // locked these itself.
-func TestReadsAreCutAtOwnLocks(t *testing.T) {
+func TestCheckExcludesWrittenKeys(t *testing.T) {
 	write := func(keys ...string) (list []mvcc.Write) {
 		for _, k := range keys {
 			list = append(list, mvcc.Write{Key: []byte(k)})
@@ -213,7 +213,7 @@ func TestReadsAreCutAtOwnLocks(t *testing.T) {
 
 // Only messages for which nobody waits are lazy: the client has its answer, and it is that all is
 // done.
-func TestLazyMessages(t *testing.T) {
+func TestCoordinatorMarksMessagesLazyAfterCommit(t *testing.T) {
 	for name, c := range map[string]struct {
 		reads  []base.Span
 		fails  bool

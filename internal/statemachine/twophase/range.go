@@ -49,7 +49,7 @@ func (p *Prewrite) Apply(r *Range) (Response, error) {
 		}
 		in = partitioned{t}
 	}
-	at, err := in.tried(r)
+	at, err := in.alreadyApplied(r)
 	switch {
 	case err != nil:
 		return Response{}, err
@@ -78,7 +78,7 @@ func (p *Prewrite) Apply(r *Range) (Response, error) {
 	}
 	*r.Locks += n
 	r.TxnTable.lock(&by, int(n))
-	if p.alone() && r.Request != (base.RequestID{}) { // later messages find what the request did
+	if p.onePhase() && r.Request != (base.RequestID{}) { // later messages find what the request did
 		done := Outcome{
 			Attempt:   p.Attempt,
 			Committed: r.At,
@@ -90,14 +90,14 @@ func (p *Prewrite) Apply(r *Range) (Response, error) {
 	return r.write(part.First, p.Attempt, rec)
 }
 
-// alone says whether the attempt is committed once this part is prepared, because it has no other.
+// onePhase says whether the attempt is committed once this part is prepared, because it has no other.
 // Keys alone need no Prewrite.
-func (p *Prewrite) alone() bool { return p.Implicit && len(p.Parts) == 1 && len(p.Items) > 0 }
+func (p *Prewrite) onePhase() bool { return p.Implicit && len(p.Parts) == 1 && len(p.Items) > 0 }
 
 // contents are what a part changes.
 type contents interface {
-	// tried returns when an earlier attempt of the request took effect; 0 if none did.
-	tried(*Range) (base.Timestamp, error)
+	// alreadyApplied returns when an earlier attempt of the request took effect; 0 if none did.
+	alreadyApplied(*Range) (base.Timestamp, error)
 	// lock refuses the part, or locks all that it changes. It returns the number of records that
 	// this takes.
 	lock(r *Range, by base.Holder) (uint64, error)
@@ -105,7 +105,7 @@ type contents interface {
 
 type keyed struct{ *mvcc.Update }
 
-func (k keyed) tried(r *Range) (base.Timestamp, error) {
+func (k keyed) alreadyApplied(r *Range) (base.Timestamp, error) {
 	return mvcc.AlreadyApplied(r.View, k.Update, r.Commit)
 }
 
@@ -115,7 +115,9 @@ func (k keyed) lock(r *Range, by base.Holder) (uint64, error) {
 
 type partitioned struct{ *timeline.Preparation }
 
-func (p partitioned) tried(r *Range) (base.Timestamp, error) { return p.AlreadyApplied(r.Request) }
+func (p partitioned) alreadyApplied(r *Range) (base.Timestamp, error) {
+	return p.AlreadyApplied(r.Request)
+}
 
 func (p partitioned) lock(r *Range, by base.Holder) (uint64, error) {
 	if *r.Locks > 0 {
@@ -171,9 +173,9 @@ func (r *Range) drop(anchor []byte, of base.Attempt) error {
 	return r.View.Delete(recordKey(anchor, of))
 }
 
-// refuse answers that a part was aborted, of which there is no record. It leaves one for as long as
+// abortMissingPart answers that a part was aborted, of which there is no record. It leaves one for as long as
 // a late message could still prepare the part.
-func (r *Range) refuse(anchor []byte, of base.Attempt) (Response, error) {
+func (r *Range) abortMissingPart(anchor []byte, of base.Attempt) (Response, error) {
 	rec := Record{State: Aborted}
 	if r.Clock > of.Expires || plant.On(plant.ProbeLeavesNothing) {
 		return Response{Record: rec}, nil
@@ -186,7 +188,7 @@ func (r *Range) refuse(anchor []byte, of base.Attempt) (Response, error) {
 func (q *Probe) Apply(r *Range) (Response, error) {
 	rec, err := read(r.View, q.Anchor, q.Attempt)
 	if err == nil && rec.State == 0 {
-		return r.refuse(q.Anchor, q.Attempt)
+		return r.abortMissingPart(q.Anchor, q.Attempt)
 	}
 	return Response{Record: rec}, err
 }
@@ -202,15 +204,15 @@ func (s *Resolve) Apply(r *Range) ([]Response, error) {
 			return nil, fault.New(fault.Invalid, "a transaction was committed above the highest timestamp")
 		}
 	}
-	answers := make([]Response, len(s.Outcomes))
+	responses := make([]Response, len(s.Outcomes))
 	for i := range s.Outcomes {
 		a, err := s.Outcomes[i].apply(r)
 		if err != nil {
 			return nil, err
 		}
-		answers[i] = a
+		responses[i] = a
 	}
-	return answers, nil
+	return responses, nil
 }
 
 func (o *Outcome) apply(r *Range) (Response, error) {
@@ -226,7 +228,7 @@ func (o *Outcome) apply(r *Range) (Response, error) {
 	case err != nil:
 		return Response{}, err
 	case rec.State == 0: // it was aborted and swept, or committed and dropped
-		return r.refuse(o.Anchor, o.Attempt)
+		return r.abortMissingPart(o.Anchor, o.Attempt)
 	case rec.State != Prepared && rec.State != want.State, rec.State == Prepared && want.At != 0 && want.At < rec.At:
 		return Response{Record: rec}, nil
 	case rec.State == Committed: // a repeated message cannot change when
@@ -285,7 +287,7 @@ func (*Sweep) Apply(r *Range) error {
 		anchor []byte
 	}
 	var old []record
-	r.TxnTable.swept()
+	r.TxnTable.resetSweep()
 	err := visit(r.View, r.Span, func(of base.Attempt, anchor []byte, rec *Record) {
 		if (rec.State == Aborted || plant.On(plant.SweptUnfinished)) && r.Clock > of.Expires {
 			old = append(old, record{of, anchor})

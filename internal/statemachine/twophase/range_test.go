@@ -9,11 +9,11 @@ import (
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/core/keys"
-	"github.com/almanacdb/almanac/internal/disk/engine"
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
 	"github.com/almanacdb/almanac/internal/statemachine/twophase"
+	"github.com/almanacdb/almanac/internal/test/memengine"
 )
 
 // replica is one replica of a range without a log: commands are applied as they come.
@@ -26,7 +26,7 @@ type replica struct {
 }
 
 func newReplica(t testing.TB) *replica {
-	return &replica{t: t, view: engine.NewMem(engine.MemOptions{}).NewBatch(true), now: base.TimestampAt(1000),
+	return &replica{t: t, view: memengine.New(memengine.Options{}).NewBatch(true), now: base.TimestampAt(1000),
 		state: &command.State{
 			Descriptor: base.RangeDescriptor{
 				Range: 5, SpanEpoch: 3, Keyspace: base.DefaultKeyspace, Span: keys.KeyspaceSpan(base.DefaultKeyspace),
@@ -113,7 +113,7 @@ func outcome(id base.Attempt, at base.Timestamp, anchor string) *twophase.Resolv
 
 // A range has so many locks, and no more. Who needs others may try again once some transactions are
 // over.
-func TestMostLocks(t *testing.T) {
+func TestPrewriteEnforcesMaxLocks(t *testing.T) {
 	r := newReplica(t)
 	const each = twophase.MaxLocks / 8
 	lock := func(n uint64) command.Result {
@@ -141,7 +141,7 @@ func TestMostLocks(t *testing.T) {
 	}
 }
 
-func TestAPartIsPreparedAndCommitted(t *testing.T) {
+func TestPartIsPreparedAndCommitted(t *testing.T) {
 	r := newReplica(t)
 	r.put("b", "old")
 	a := r.apply(command.KindPrewrite, 7, part(first, "a", "b")).Responses[0]
@@ -188,7 +188,7 @@ func TestAPartIsPreparedAndCommitted(t *testing.T) {
 }
 
 // What is refused, and in which order.
-func TestRefusals(t *testing.T) {
+func TestPrewriteRejectionOrder(t *testing.T) {
 	reads := func(p *twophase.Prewrite, at base.Timestamp) *twophase.Prewrite {
 		p.Snapshot, p.Reads = at, []base.Span{base.PointSpan(p.Writes[0].Key)}
 		return p
@@ -245,7 +245,7 @@ func TestRefusals(t *testing.T) {
 }
 
 // A record of an abort stays until the attempt has expired.
-func TestSweep(t *testing.T) {
+func TestSweepKeepsAbortRecordUntilExpiry(t *testing.T) {
 	r := newReplica(t)
 	probe := &twophase.Probe{Attempt: first, Anchor: key("m")}
 	r.apply(command.KindProbe, 0, probe)
@@ -279,7 +279,7 @@ func TestSweep(t *testing.T) {
 
 // Both sides of a split count their locks, and later writes of a locked key are refused without a
 // trace.
-func TestSplitAmidLocks(t *testing.T) {
+func TestSplitDividesLocks(t *testing.T) {
 	r := newReplica(t)
 	r.apply(command.KindPrewrite, 7, part(first, "a", "b", "m"))
 	res := r.apply(command.KindSplit, 0, &command.Split{Key: key("g"), Right: 6})

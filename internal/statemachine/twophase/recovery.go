@@ -7,10 +7,10 @@ import "github.com/almanacdb/almanac/internal/core/base"
 // it.
 type Recovery struct {
 	outcome
-	from    Part // that has the lock which led here
-	primary []byte
-	missing int // answers to Probes
-	silent  bool
+	from         Part // that has the lock which led here
+	primary      []byte
+	missing      int // answers to Probes
+	unresponsive bool
 }
 
 // NewRecovery returns the recovery of an attempt that holds a lock.
@@ -30,7 +30,7 @@ func (r *Recovery) Begin() []Message {
 func (r *Recovery) Ended() (at base.Timestamp, over bool) { return r.at, r.step == ended }
 
 // Unresponsive says that the recovery has ended without an outcome, because a range did not answer.
-func (r *Recovery) Unresponsive() bool { return r.silent }
+func (r *Recovery) Unresponsive() bool { return r.unresponsive }
 
 // HandleResponse takes the answer to a message and returns the next ones. An error says that there
 // is none: then the recovery ends, and another one has to follow.
@@ -38,15 +38,15 @@ func (r *Recovery) HandleResponse(m Message, a Response, err error) []Message {
 	switch {
 	case m.step != r.step:
 		return nil // it comes too late to matter
-	case r.step == telling:
-		return r.heard(err)
+	case r.step == resolving:
+		return r.handleResolved(err)
 	case err != nil:
-		r.step, r.at, r.silent = ended, 0, true
+		r.step, r.at, r.unresponsive = ended, 0, true
 		return nil
 	case r.step == preparing:
-		return r.found(a)
+		return r.handlePrimary(a)
 	case r.step == checking:
-		return r.probed(a)
+		return r.handleSecondary(a)
 	case r.step == deciding && a.State == Committed:
 		return r.decidedAs(a.At)
 	case r.step == deciding:
@@ -55,17 +55,17 @@ func (r *Recovery) HandleResponse(m Message, a Response, err error) []Message {
 	return nil
 }
 
-// found goes on from the primary's record. If that is committed or aborted, the ranges that have
+// handlePrimary goes on from the primary's record. If that is committed or aborted, the ranges that have
 // the primary's keys since a split may not have heard of it.
-func (r *Recovery) found(a Response) []Message {
+func (r *Recovery) handlePrimary(a Response) []Message {
 	if r.parts = a.Parts; len(r.parts) == 0 { // the primary was never prepared
 		r.parts = []Part{r.from}
 	}
 	switch {
 	case a.State == Committed:
-		return r.conclude(a.At, nobody)
+		return r.conclude(a.At, noPart)
 	case a.State != Prepared:
-		return r.conclude(0, nobody)
+		return r.conclude(0, noPart)
 	case !a.Implicit: // only its coordinator knows whether what it read has changed
 		return r.decide(0)
 	case len(r.parts) == 1:
@@ -79,8 +79,8 @@ func (r *Recovery) found(a Response) []Message {
 	return send
 }
 
-// probed takes the record of another part. An attempt is committed if all its parts are prepared.
-func (r *Recovery) probed(a Response) []Message {
+// handleSecondary takes the record of another part. An attempt is committed if all its parts are prepared.
+func (r *Recovery) handleSecondary(a Response) []Message {
 	switch a.State {
 	case Prepared:
 		r.at = max(r.at, a.At)

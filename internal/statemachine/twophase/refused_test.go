@@ -11,7 +11,7 @@ import (
 // A range that has refused its part hears nothing more of the attempt, and the client hears why,
 // without doubt. If an earlier message may still prepare the part, the range has to hear that the
 // attempt is aborted.
-func TestRefusedParts(t *testing.T) {
+func TestCoordinatorHandlesRejectedPrewrite(t *testing.T) {
 	for name, c := range map[string]struct {
 		keys  string // each in another range. The last one refuses
 		never bool

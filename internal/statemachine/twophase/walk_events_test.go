@@ -411,10 +411,10 @@ func (w *world) notFound(p base.PartitionID, ref *timeline.Ref, by string, start
 }
 
 // refusedItem looks at why a request cannot do one of its items.
-func (w *world) refusedItem(q *request, why *fault.Error) {
+func (w *world) refusedItem(q *request, cause *fault.Error) {
 	for _, it := range q.items {
-		if it.Index == why.Item.Index && it.Publish == nil && it.Ack == nil && it.Decide == nil &&
-			timeline.ChangeResult(why.Item.Result) == timeline.ResultNotFound {
+		if it.Index == cause.Item.Index && it.Publish == nil && it.Ack == nil && it.Decide == nil &&
+			timeline.ChangeResult(cause.Item.Result) == timeline.ResultNotFound {
 			ref := it.Cancel
 			if it.Move != nil {
 				ref = &it.Move.Event

@@ -13,11 +13,11 @@ import (
 
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/keys"
-	"github.com/almanacdb/almanac/internal/disk/engine"
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
 	"github.com/almanacdb/almanac/internal/statemachine/twophase"
+	"github.com/almanacdb/almanac/internal/test/memengine"
 )
 
 var (
@@ -131,7 +131,7 @@ func logical(k string) []byte { return points[k[0]].Start }
 
 func newWorld(seed uint64, count map[string]int) *world {
 	w := &world{
-		r: rand.New(rand.NewPCG(seed, 1)), view: engine.NewMem(engine.MemOptions{}).NewBatch(true),
+		r: rand.New(rand.NewPCG(seed, 1)), view: memengine.New(memengine.Options{}).NewBatch(true),
 		now: base.TimestampAt(1000), count: count,
 	}
 	whole := keys.KeyspaceSpan(base.DefaultKeyspace)
