@@ -48,7 +48,7 @@ func TestPutsShareTheirMemory(t *testing.T) {
 }
 
 // An answer for another node is encoded into memory of its size, and not copied as it grows.
-func TestALargeAnswerIsEncodedAtOnce(t *testing.T) {
+func TestLargeResultIsEncodedInOneAllocation(t *testing.T) {
 	kvs := make([]KeyValue, 100)
 	for i := range kvs {
 		kvs[i] = KeyValue{

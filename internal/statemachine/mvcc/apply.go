@@ -49,7 +49,7 @@ func Apply(v storage.View, txn *Txn, c Commit) (*TxnResult, base.Timestamp, erro
 		c.RequestLog.add(c.Request, c.At)
 	}
 	if a.read.redo == 0 && (c.Touches != nil || c.Closed) { // without a trace, because it may be tried again
-		if err := a.barred(); err != nil {
+		if err := a.checkWritable(); err != nil {
 			if c.IsRetry && plant.On(plant.LockLeavesTrace) {
 				_ = a.leaveTrace(txn)
 			}
@@ -84,10 +84,10 @@ func (c *Commit) applier(v storage.View) *applier {
 	return a
 }
 
-// barred refuses a transaction that meets a lock of another one, or a closed range. Locks come
+// checkWritable refuses a transaction that meets a lock of another one, or a closed range. Locks come
 // first: who is refused for good must know that none of his other attempts can be committed any
 // more.
-func (a *applier) barred() error {
+func (a *applier) checkWritable() error {
 	if err := Locked(a.view, a.Touches, base.MaxTimestamp); err != nil && !plant.On(plant.LocksIgnored) {
 		return err
 	}
@@ -97,17 +97,17 @@ func (a *applier) barred() error {
 	return nil
 }
 
-// mostKept is the size of the largest buffer that the next application gets.
-const mostKept = 64 << 10
+// maxReusedBuffer is the size of the largest buffer that the next application gets.
+const maxReusedBuffer = 64 << 10
 
 // end forgets all but the buffers.
 func (a *applier) end() {
-	again := applier{key: a.key, val: a.val}
-	again.read.buf = a.read.buf
-	if max(cap(a.key), cap(a.val), cap(a.read.buf)) > mostKept {
-		again = applier{}
+	reused := applier{key: a.key, val: a.val}
+	reused.read.buf = a.read.buf
+	if max(cap(a.key), cap(a.val), cap(a.read.buf)) > maxReusedBuffer {
+		reused = applier{}
 	}
-	*a = again
+	*a = reused
 }
 
 func (a *applier) evaluate(txn *Txn) (*TxnResult, error) {
@@ -163,7 +163,7 @@ func (a *applier) check(op *Op, depth int) error {
 		}
 		_, size, err := a.read.get(op.Span.Start, a.At, false)
 		if err == nil && size == 0 {
-			err = errNothingKept()
+			err = errNoKeyToKeep()
 		}
 		return err
 	case OpTxn:
@@ -172,20 +172,20 @@ func (a *applier) check(op *Op, depth int) error {
 	return nil
 }
 
-func errNothingKept() error {
+func errNoKeyToKeep() error {
 	return fault.New(fault.NotFound, "a put keeps the value or lease of a key that does not exist")
 }
 
 // CheckAt refuses a read at a timestamp below the history horizon (fault.Compacted) or
 // above newest (fault.FutureRevision). A timestamp of 0 asks for the newest version
 // and always passes.
-func CheckAt(at, horizon, newest base.Timestamp) error {
+func CheckAt(at, gcThreshold, newest base.Timestamp) error {
 	switch {
 	case at == 0:
 		return nil
-	case at < horizon:
-		return fault.New(fault.Compacted, "timestamp %d is below the history horizon %d", uint64(at), uint64(horizon)).
-			WithRemedy("read at %d or later", uint64(horizon))
+	case at < gcThreshold:
+		return fault.New(fault.Compacted, "timestamp %d is below the history horizon %d", uint64(at), uint64(gcThreshold)).
+			WithRemedy("read at %d or later", uint64(gcThreshold))
 	case at > newest:
 		return fault.New(fault.FutureRevision, "timestamp %d is above the newest issued, %d",
 			uint64(at), uint64(newest)).
@@ -257,9 +257,9 @@ func (a *applier) run(txn *Txn, res *TxnResult) error {
 	if a.Respond && len(ops) > 0 {
 		res.Ops = make([]OpResult, len(ops))
 	}
-	var unasked OpResult
+	var discarded OpResult
 	for i := range ops {
-		out := &unasked
+		out := &discarded
 		if a.Respond {
 			out = &res.Ops[i]
 		}
@@ -357,7 +357,7 @@ func (a *applier) delete(op *Op, out *OpResult) error {
 		a.key = keys.AppendVersion(a.key, kv.Key, a.At)
 		ends = append(ends, end{len(a.key), kv.size(), kv.size() + len(kv.Key)})
 		if wantPrev {
-			out.Prev = append(out.Prev, a.read.keep(kv, true))
+			out.Prev = append(out.Prev, a.read.clone(kv, true))
 		}
 		return true
 	})

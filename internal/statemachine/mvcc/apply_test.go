@@ -13,7 +13,7 @@ import (
 
 // Whatever stands late in a transaction, nested or not, is refused before the first
 // write.
-func TestRefusedBeforeFirstWrite(t *testing.T) {
+func TestApplyRejectsBeforeFirstWrite(t *testing.T) {
 	deep := &Txn{}
 	for range MaxDepth {
 		deep = &Txn{Then: []Op{{Kind: OpTxn, Txn: deep}}}
@@ -61,7 +61,7 @@ func TestRefusedBeforeFirstWrite(t *testing.T) {
 	}
 }
 
-func TestHorizonAndOwnTimestampAreReadable(t *testing.T) {
+func TestGCThresholdAndCommitTimestampAreReadable(t *testing.T) {
 	v := newView()
 	mustApply(t, v, &Txn{Then: []Op{put("a", "old")}}, 5)
 	read := func(at base.Timestamp) Op { return Op{Kind: OpRange, Span: point("a"), Range: RangeOptions{At: at}} }
@@ -90,7 +90,7 @@ func TestLastWriteAtOneTimestampWins(t *testing.T) {
 }
 
 // A read asks for room for what it returns: for a value only if it is in the answer.
-func TestRoomIsAskedForWhatIsReturned(t *testing.T) {
+func TestRangeReservesMemoryOnlyForResult(t *testing.T) {
 	v := newView()
 	const value = 1 << 20
 	for _, k := range []string{"a", "b", "c"} {
@@ -117,7 +117,7 @@ func TestRoomIsAskedForWhatIsReturned(t *testing.T) {
 		if err != nil || len(res.KVs) != c.keys || res.Count != 3 {
 			t.Errorf("%s: %d of %d, %v", what, len(res.KVs), res.Count, err)
 		}
-		if over := room - c.values*value; over < 0 || over > 3*(keyBytes+10) {
+		if over := room - c.values*value; over < 0 || over > 3*(keyOverhead+10) {
 			t.Errorf("%s: asked for %d bytes", what, room)
 		}
 		for i := range res.KVs {
@@ -156,7 +156,7 @@ func TestPointReadsSeekOnce(t *testing.T) {
 	}
 }
 
-func TestDamageIsReported(t *testing.T) {
+func TestCorruptionIsReported(t *testing.T) {
 	good := keys.AppendVersion(nil, user("a"), 1)
 	for name, kv := range map[string][2][]byte{
 		"value":  {good, {0xff}},

@@ -5,7 +5,7 @@ import (
 	"testing"
 
 	"github.com/almanacdb/almanac/internal/core/base"
-	"github.com/almanacdb/almanac/internal/disk/engine"
+	"github.com/almanacdb/almanac/internal/test/memengine"
 )
 
 func BenchmarkPutApply(b *testing.B) { benchmarkPutApply(b, false) }
@@ -14,7 +14,7 @@ func BenchmarkPutApply(b *testing.B) { benchmarkPutApply(b, false) }
 func BenchmarkPutApplyRequest(b *testing.B) { benchmarkPutApply(b, true) }
 
 func benchmarkPutApply(b *testing.B, requests bool) {
-	v := engine.NewMem(engine.MemOptions{}).NewBatch(true)
+	v := memengine.New(memengine.Options{}).NewBatch(true)
 	txns := make([]*Txn, 1000)
 	for i := range txns {
 		txns[i] = &Txn{Then: []Op{put(fmt.Sprintf("key-%06d", i), "a value of a hundred bytes or so")}}
@@ -34,7 +34,7 @@ func benchmarkPutApply(b *testing.B, requests bool) {
 }
 
 func BenchmarkPointRead(b *testing.B) {
-	v := engine.NewMem(engine.MemOptions{}).NewBatch(true)
+	v := memengine.New(memengine.Options{}).NewBatch(true)
 	spans := make([]base.Span, 10_000)
 	for i := range spans {
 		k := fmt.Sprintf("key-%06d", i)
@@ -52,7 +52,7 @@ func BenchmarkPointRead(b *testing.B) {
 }
 
 func BenchmarkScan1000(b *testing.B) {
-	v := engine.NewMem(engine.MemOptions{}).NewBatch(true)
+	v := memengine.New(memengine.Options{}).NewBatch(true)
 	for i := range 1000 {
 		mustApply(b, v, &Txn{Then: []Op{put(fmt.Sprintf("key-%06d", i), "a value")}}, base.Timestamp(i+1))
 	}

@@ -5,12 +5,12 @@ import (
 
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/keys"
-	"github.com/almanacdb/almanac/internal/disk/engine"
+	"github.com/almanacdb/almanac/internal/test/memengine"
 )
 
 func TestRangeChangedFindsVersionsWithinBounds(t *testing.T) {
 	user := func(k string) []byte { return keys.User(base.DefaultKeyspace, []byte(k)) }
-	v := engine.NewMem(engine.MemOptions{}).NewBatch(true)
+	v := memengine.New(memengine.Options{}).NewBatch(true)
 	for i, w := range []Write{
 		{Key: user("a")}, {Key: user("b")}, {Key: user("b"), Delete: true}, {Key: user("a")}, {Key: user("b")},
 	} {

@@ -53,9 +53,9 @@ func (c *Collection) Close() error { return c.it.Close() }
 //
 // The tombstone of a key comes after all its other garbage. Else a crash between two batches of
 // deletes could leave an older version without it, and the deleted value would be back.
-func (c *Collection) Next(most int) (g Garbage, more bool, err error) {
+func (c *Collection) Next(maxVersions int) (g Garbage, more bool, err error) {
 	for n := 1; c.ok; n++ {
-		if err := c.look(&g); err != nil {
+		if err := c.classify(&g); err != nil {
 			return Garbage{}, false, err
 		}
 		c.ok = c.it.Next()
@@ -64,7 +64,7 @@ func (c *Collection) Next(most int) (g Garbage, more bool, err error) {
 			g.add(c.tombstone, int64(c.size))
 			c.tombstone = nil
 		}
-		if n >= most || ends && n > most/2 {
+		if n >= maxVersions || ends && n > maxVersions/2 {
 			break
 		}
 	}
@@ -81,8 +81,8 @@ func (c *Collection) Rest() (key []byte, ok bool) {
 	return bytes.Clone(key), err == nil
 }
 
-// look judges the version at which the iterator stands.
-func (c *Collection) look(g *Garbage) error {
+// classify judges the version at which the iterator stands.
+func (c *Collection) classify(g *Garbage) error {
 	k := c.it.Key()
 	n := keys.Split(k)
 	if !bytes.Equal(k[:n], c.prefix) {
@@ -146,21 +146,21 @@ type lasting struct {
 }
 
 // First implements storage.Iterator.
-func (l *lasting) First() bool { return l.settle(l.Iterator.First()) }
+func (l *lasting) First() bool { return l.skipGarbage(l.Iterator.First()) }
 
 // Next implements storage.Iterator.
 func (l *lasting) Next() bool {
 	if l.covers {
-		return l.settle(l.NextPrefix())
+		return l.skipGarbage(l.NextPrefix())
 	}
-	return l.settle(l.Iterator.Next())
+	return l.skipGarbage(l.Iterator.Next())
 }
 
 // Error implements storage.Iterator.
 func (l *lasting) Error() error { return cmp.Or(l.err, l.Iterator.Error()) }
 
-// settle passes tombstones that are garbage, with the versions below them.
-func (l *lasting) settle(ok bool) bool {
+// skipGarbage passes tombstones that are garbage, with the versions below them.
+func (l *lasting) skipGarbage(ok bool) bool {
 	for ; ok; ok = l.NextPrefix() {
 		at, err := keys.VersionTimestamp(l.Key()[keys.Split(l.Key()):])
 		if err != nil {

@@ -25,10 +25,10 @@ func TestTranscripts(t *testing.T) {
 	datadriven.Walk(t, "testdata/transcripts", func(t *testing.T, path string) {
 		v := newView()
 		datadriven.RunTest(t, path, func(t *testing.T, d *datadriven.TestData) string {
-			var at, horizon uint64
+			var at, gcThreshold uint64
 			var by base.RequestID
 			d.MaybeScanArgs(t, "at", &at)
-			d.MaybeScanArgs(t, "horizon", &horizon)
+			d.MaybeScanArgs(t, "horizon", &gcThreshold)
 			d.MaybeScanArgs(t, "request", &by.Number)
 			var out strings.Builder
 			switch d.Cmd {
@@ -39,7 +39,7 @@ func TestTranscripts(t *testing.T) {
 					return fmt.Sprintf("invalid: %v\n", err)
 				}
 				res, answered, err := Apply(v, txn, Commit{
-					At: base.Timestamp(at), GCThreshold: base.Timestamp(horizon), Respond: true,
+					At: base.Timestamp(at), GCThreshold: base.Timestamp(gcThreshold), Respond: true,
 					RequestAttempt: base.RequestAttempt{Request: by, IsRetry: d.HasArg("again")},
 				})
 				if answered != base.Timestamp(at) {

@@ -18,10 +18,10 @@ type Reads func([]Op) ([]RangeResult, error)
 
 // Evaluation is what a transaction does, by the state that its compares found.
 type Evaluation struct {
-	Result *TxnResult
-	steps  []step
-	rests  []base.Span // whose keys decided so
-	seen   map[*Compare][]KeyValue
+	Result  *TxnResult
+	steps   []step
+	readSet []base.Span // whose keys decided so
+	seen    map[*Compare][]KeyValue
 }
 
 // step is an operation that runs, and where its result goes.
@@ -36,11 +36,11 @@ type step struct {
 func Evaluate(t *Txn, read Reads) (*Evaluation, error) {
 	e := &Evaluation{}
 	if cs := t.compares(nil); len(cs) > 0 {
-		looks := make([]Op, len(cs))
+		reads := make([]Op, len(cs))
 		for i, c := range cs {
-			looks[i] = look(c.Span, c.Target == TargetValue)
+			reads[i] = readOp(c.Span, c.Target == TargetValue)
 		}
-		found, err := read(looks)
+		found, err := read(reads)
 		if err != nil {
 			return nil, err
 		}
@@ -53,7 +53,7 @@ func Evaluate(t *Txn, read Reads) (*Evaluation, error) {
 	return e, nil
 }
 
-func look(span base.Span, values bool) Op {
+func readOp(span base.Span, values bool) Op {
 	return Op{Kind: OpRange, Span: span, Range: RangeOptions{KeysOnly: !values}}
 }
 
@@ -100,12 +100,12 @@ func (e *Evaluation) holdAll(cs []Compare) bool {
 			return nil
 		})
 		if !ok { // whatever the others say
-			e.rests = append(e.rests, c.Span)
+			e.readSet = append(e.readSet, c.Span)
 			return false
 		}
 	}
 	for i := range cs {
-		e.rests = append(e.rests, cs[i].Span)
+		e.readSet = append(e.readSet, cs[i].Span)
 	}
 	return true
 }
@@ -115,7 +115,7 @@ func (e *Evaluation) holdAll(cs []Compare) bool {
 // itself reads at earlier ones: whatever refuses the transaction does so before anything is
 // written.
 func (e *Evaluation) Update(read Reads) (*Update, error) {
-	u := &Update{Reads: e.rests}
+	u := &Update{Reads: e.readSet}
 	found, err := e.find(read)
 	if err != nil {
 		return nil, err
@@ -140,7 +140,7 @@ func (e *Evaluation) Update(read Reads) (*Update, error) {
 			}
 		case OpPut:
 			if len(was) == 0 && (s.IgnoreValue || s.IgnoreLease) {
-				return nil, errNothingKept()
+				return nil, errNoKeyToKeep()
 			}
 			w := Write{Key: s.Span.Start, Value: s.Value}
 			if s.IgnoreValue {
@@ -173,12 +173,12 @@ func (e *Evaluation) Update(read Reads) (*Update, error) {
 // find reads what the writes of each step need; nil if that is nothing.
 func (e *Evaluation) find(read Reads) ([]*RangeResult, error) {
 	found := make([]*RangeResult, len(e.steps))
-	var looks, counts []Op
+	var reads, counts []Op
 	var of []int
 	for i := range e.steps {
 		s := &e.steps[i]
 		if s.Kind == OpDelete && !empty(s.Span) || s.Kind == OpPut && (s.IgnoreValue || s.IgnoreLease || s.PrevKV) {
-			looks, of = append(looks, look(s.Span, s.IgnoreValue || s.PrevKV)), append(of, i)
+			reads, of = append(reads, readOp(s.Span, s.IgnoreValue || s.PrevKV)), append(of, i)
 		}
 		if s.Kind == OpDelete && !s.Span.IsPoint() && !empty(s.Span) {
 			counts = append(counts, Op{Kind: OpRange, Span: s.Span, Range: RangeOptions{CountOnly: true}})
@@ -195,8 +195,8 @@ func (e *Evaluation) find(read Reads) ([]*RangeResult, error) {
 			}
 		}
 	}
-	if len(looks) > 0 {
-		res, err := read(looks)
+	if len(reads) > 0 {
+		res, err := read(reads)
 		if err != nil {
 			return nil, err
 		}

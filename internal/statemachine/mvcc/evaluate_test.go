@@ -52,7 +52,7 @@ func outside(v *strictView, txn *Txn, at base.Timestamp) (*TxnResult, error) {
 
 // A transaction that a gateway evaluates has the effects and the answer that it has in a single
 // range.
-func TestEvaluatedOutsideAsInside(t *testing.T) {
+func TestEvaluateMatchesSingleRangeTxn(t *testing.T) {
 	property.Check(t, func(t *rapid.T) {
 		one, several := newView(), newView()
 		at := base.Timestamp(1)
@@ -81,7 +81,7 @@ func TestEvaluatedOutsideAsInside(t *testing.T) {
 }
 
 // A transaction that finds more keys than it may write is refused before it reads them.
-func TestTooManyKeysFound(t *testing.T) {
+func TestEvaluateRejectsOversizedDelete(t *testing.T) {
 	read := func(ops []Op) ([]RangeResult, error) {
 		if !ops[0].Range.CountOnly {
 			t.Error("the keys were read")

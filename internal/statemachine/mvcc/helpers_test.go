@@ -6,15 +6,15 @@ import (
 
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/keys"
-	"github.com/almanacdb/almanac/internal/disk/engine"
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
+	"github.com/almanacdb/almanac/internal/test/memengine"
 )
 
 // newView returns an empty view whose iterators destroy what they lent as soon as they move or
 // close, and that counts writes, refuses them while an iterator is open, and refuses inverted
 // bounds.
 func newView() *strictView {
-	return &strictView{View: engine.NewMem(engine.MemOptions{}).NewBatch(true)}
+	return &strictView{View: memengine.New(memengine.Options{}).NewBatch(true)}
 }
 
 type strictView struct {

@@ -49,13 +49,13 @@ func (r *reader) history(key []byte, o *RangeOptions) (res RangeResult, err erro
 			res.More = true
 			return res, nil
 		}
-		n := keyBytes + kv.size()
-		if err := r.take(n); err != nil {
+		n := keyOverhead + kv.size()
+		if err := r.reserve(n); err != nil {
 			return RangeResult{}, err
 		}
 		size += int64(n)
 		res.Count++
-		res.KVs = append(res.KVs, r.keep(&kv, true))
+		res.KVs = append(res.KVs, r.clone(&kv, true))
 	}
 	return res, it.Error()
 }

@@ -128,7 +128,7 @@ func AlreadyApplied(v storage.View, u *Update, c Commit) (base.Timestamp, error)
 	}
 	a := c.applier(v)
 	defer a.end()
-	return a.tried(u)
+	return a.alreadyApplied(u)
 }
 
 // LockUpdate refuses an update for the same reasons as ApplyUpdate. If there is none, it locks the
@@ -170,7 +170,7 @@ func Unlock(v storage.View, span base.Span, of base.Attempt, committed bool, c C
 		l := &locks[i]
 		if committed {
 			c.Request = l.Request
-			if err := take(v, l, c); err != nil {
+			if err := commitLock(v, l, c); err != nil {
 				return 0, err
 			}
 		}
@@ -181,8 +181,8 @@ func Unlock(v storage.View, span base.Span, of base.Attempt, committed bool, c C
 	return uint64(len(locks)), nil
 }
 
-// take lets the write of a lock take effect.
-func take(v storage.View, l *Lock, c Commit) error {
+// commitLock lets the write of a lock take effect.
+func commitLock(v storage.View, l *Lock, c Commit) error {
 	if plant.On(plant.ResolveUnnamed) {
 		c.Request = base.RequestID{}
 	}

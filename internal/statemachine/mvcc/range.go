@@ -17,8 +17,8 @@ import (
 //
 // Before the answer grows, Range asks room, unless it is nil, for so many bytes more, and ends with
 // room's error. Other errors are of storage, or fault.Corrupt.
-func Range(r storage.Reader, span base.Span, o RangeOptions, room func(bytes int) error) (RangeResult, error) {
-	rd := reader{r: r, room: room}
+func Range(r storage.Reader, span base.Span, o RangeOptions, reserve func(bytes int) error) (RangeResult, error) {
+	rd := reader{r: r, reserveBytes: reserve}
 	switch {
 	case o.History:
 		return rd.history(span.Start, &o)
@@ -38,8 +38,8 @@ func oneVersion(key []byte, at base.Timestamp, err error) (RangeResult, error) {
 	return RangeResult{KVs: []KeyValue{{Key: key, ModRevision: at}}, Count: 1}, nil
 }
 
-// keyBytes is about the memory that a key in an answer takes besides its bytes.
-const keyBytes = 96
+// keyOverhead is about the memory that a key in an answer takes besides its bytes.
+const keyOverhead = 96
 
 func (r *reader) rangeRead(span base.Span, o *RangeOptions) (RangeResult, error) {
 	at := o.At
@@ -65,18 +65,18 @@ func (r *reader) rangeRead(span base.Span, o *RangeOptions) (RangeResult, error)
 		case !sorted && o.Limit > 0 && int64(len(res.KVs)) >= o.Limit:
 			res.More = true
 		default:
-			size := keyBytes + len(kv.Key)
+			size := keyOverhead + len(kv.Key)
 			if values {
 				size += len(kv.Value)
 			}
-			if full = r.take(size); full != nil {
+			if full = r.reserve(size); full != nil {
 				return false
 			}
 			bytes += int64(size)
 			if res.KVs == nil && o.Bytes > 0 {
 				res.KVs = make([]KeyValue, 0, o.Bytes/int64(size)+1) // as if all were like the first
 			}
-			res.KVs = append(res.KVs, r.keep(kv, values))
+			res.KVs = append(res.KVs, r.clone(kv, values))
 		}
 		return true
 	}
@@ -111,19 +111,19 @@ func (r *reader) rangeRead(span base.Span, o *RangeOptions) (RangeResult, error)
 	return res, nil
 }
 
-// take asks for room in the answer.
-func (r *reader) take(bytes int) error {
-	if r.room == nil {
+// reserve asks for room in the answer.
+func (r *reader) reserve(bytes int) error {
+	if r.reserveBytes == nil {
 		return nil
 	}
-	return r.room(bytes)
+	return r.reserveBytes(bytes)
 }
 
 // fetch adds the value to a key that was read without.
 func (r *reader) fetch(kv *KeyValue, at base.Timestamp) error {
 	var full error
 	err := r.visitPoint(kv.Key, at, func(k *KeyValue) bool {
-		if full = r.take(len(k.Value)); full == nil {
+		if full = r.reserve(len(k.Value)); full == nil {
 			kv.Value = append([]byte{}, k.Value...)
 		}
 		return true

@@ -11,9 +11,9 @@ import (
 
 // reader reads keys at a timestamp. Its buffer is reused from read to read.
 type reader struct {
-	r    storage.Reader
-	buf  []byte
-	room func(bytes int) error // see Range
+	r            storage.Reader
+	buf          []byte
+	reserveBytes func(bytes int) error // see Range
 
 	shared []byte // see keep
 
@@ -238,19 +238,19 @@ func (r *reader) get(key []byte, at base.Timestamp, value bool) (kv KeyValue, si
 	return kv, size, err
 }
 
-// mostShared is the size of the largest piece of memory that keys and values of an answer share.
-const mostShared = 32 << 10
+// maxSharedBuffer is the size of the largest piece of memory that keys and values of an answer share.
+const maxSharedBuffer = 32 << 10
 
-// keep copies a version that a visit lent. It leaves the value out unless value is set. The copies
+// clone copies a version that a visit lent. It leaves the value out unless value is set. The copies
 // of an answer share memory. A small answer takes little more than its bytes.
-func (r *reader) keep(kv *KeyValue, value bool) KeyValue {
+func (r *reader) clone(kv *KeyValue, value bool) KeyValue {
 	c, n := *kv, len(kv.Key)
 	size := n
 	if value {
 		size += len(kv.Value)
 	}
 	if size > cap(r.shared)-len(r.shared) {
-		r.shared = make([]byte, 0, max(size, min(2*cap(r.shared), mostShared)))
+		r.shared = make([]byte, 0, max(size, min(2*cap(r.shared), maxSharedBuffer)))
 	}
 	buf := r.shared[len(r.shared):][:size:size]
 	r.shared = r.shared[:len(r.shared)+size]

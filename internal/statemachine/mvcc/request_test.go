@@ -43,8 +43,8 @@ func (q *request) try(m model, at base.Timestamp, again bool) model {
 // one answer. Run more steps with -rapid.checks: 50,000 make about a million.
 func TestRepeatedRequestsMatchModel(t *testing.T) {
 	var steps, repeats, traces, first atomic.Int64
-	defer func(n int) { mostTries = n }(mostTries)
-	mostTries = 4
+	defer func(n int) { maxLoggedRequests = n }(maxLoggedRequests)
+	maxLoggedRequests = 4
 	property.Check(t, func(t *rapid.T) {
 		v, silent, m := newView(), newView(), model{}
 		tries := new(RequestLog).Above(0)

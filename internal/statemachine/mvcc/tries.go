@@ -6,22 +6,22 @@ import "github.com/almanacdb/almanac/internal/core/base"
 // once, and Tries knows that without a search. The search is slow for keys that many clients write:
 // it reads all versions since the request was made. Each part of a publish counts as a request.
 type RequestLog struct {
-	young, old triesUpTo
-	forgotten  base.Timestamp // all requests that were applied at later timestamps are remembered
+	current, previous requestSet
+	forgotten         base.Timestamp // all requests that were applied at later timestamps are remembered
 
-	// used is the applier of all transactions of these ranges, one after the other, so that each
+	// applier is the applier of all transactions of these ranges, one after the other, so that each
 	// need not allocate its own.
-	used applier
+	applier applier
 }
 
-// triesUpTo are requests with the highest timestamp at which one of them was applied.
-type triesUpTo struct {
+// requestSet are requests with the highest timestamp at which one of them was applied.
+type requestSet struct {
 	applied map[base.RequestID]struct{}
 	last    base.Timestamp
 }
 
-// mostTries bounds the requests in each of the two sets. Together they take about 1.5 MB.
-var mostTries = 1 << 15 // tests lower it
+// maxLoggedRequests bounds the requests in each of the two sets. Together they take about 1.5 MB.
+var maxLoggedRequests = 1 << 15 // tests lower it
 
 // Above returns what t knows of a range whose commands above a timestamp are all applied through
 // the result.
@@ -38,7 +38,7 @@ func (r RangeRequestLog) applier() *applier {
 	if r.all == nil {
 		return new(applier)
 	}
-	return &r.all.used
+	return &r.all.applier
 }
 
 // first says that no try of a request was applied. False means that one may have been.
@@ -47,8 +47,8 @@ func (r RangeRequestLog) first(id base.RequestID) bool {
 		return false
 	}
 	t := r.all
-	_, young := t.young.applied[id]
-	_, old := t.old.applied[id]
+	_, young := t.current.applied[id]
+	_, old := t.previous.applied[id]
 	return !young && !old && id.Since() > t.forgotten
 }
 
@@ -66,10 +66,10 @@ func (r RangeRequestLog) add(id base.RequestID, at base.Timestamp) {
 		return
 	}
 	t := r.all
-	if t.young.applied == nil || len(t.young.applied) == mostTries {
-		t.forgotten = max(t.forgotten, t.old.last)
-		t.young, t.old = triesUpTo{applied: make(map[base.RequestID]struct{})}, t.young
+	if t.current.applied == nil || len(t.current.applied) == maxLoggedRequests {
+		t.forgotten = max(t.forgotten, t.previous.last)
+		t.current, t.previous = requestSet{applied: make(map[base.RequestID]struct{})}, t.current
 	}
-	t.young.applied[id] = struct{}{}
-	t.young.last = max(t.young.last, at)
+	t.current.applied[id] = struct{}{}
+	t.current.last = max(t.current.last, at)
 }

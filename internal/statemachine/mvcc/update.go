@@ -36,7 +36,7 @@ type Write struct {
 func ApplyUpdate(v storage.View, u *Update, c Commit) (base.Timestamp, error) {
 	a := c.applier(v)
 	defer a.end()
-	if at, err := a.tried(u); (at != 0 || err != nil) && !plant.On(plant.WholeForgotten) {
+	if at, err := a.alreadyApplied(u); (at != 0 || err != nil) && !plant.On(plant.WholeForgotten) {
 		return at, err
 	}
 	if c.Request != (base.RequestID{}) {
@@ -58,9 +58,9 @@ func ApplyUpdate(v storage.View, u *Update, c Commit) (base.Timestamp, error) {
 	return c.At, nil
 }
 
-// tried returns the timestamp at which an earlier try did the update; 0 if none did. Each write
+// alreadyApplied returns the timestamp at which an earlier try did the update; 0 if none did. Each write
 // leaves the name of the request, deletes of keys that do not exist included, so one key tells.
-func (a *applier) tried(u *Update) (base.Timestamp, error) {
+func (a *applier) alreadyApplied(u *Update) (base.Timestamp, error) {
 	if a.Request == (base.RequestID{}) || plant.On(plant.RequestsForgotten) {
 		return 0, nil
 	}
@@ -69,7 +69,7 @@ func (a *applier) tried(u *Update) (base.Timestamp, error) {
 
 // admit says why an update cannot be done; nil if it can.
 func (a *applier) admit(u *Update) error {
-	if err := a.barred(); err != nil && !plant.On(plant.LocksLast) {
+	if err := a.checkWritable(); err != nil && !plant.On(plant.LocksLast) {
 		return err
 	}
 	if len(u.Reads) > 0 {
@@ -87,7 +87,7 @@ func (a *applier) admit(u *Update) error {
 		}
 	}
 	if plant.On(plant.LocksLast) {
-		return a.barred()
+		return a.checkWritable()
 	}
 	return nil
 }

@@ -15,7 +15,7 @@ import (
 
 // An update is done exactly if nobody has written what it read since its snapshot, however often it
 // is tried, and whatever comes between its tries. It is done once.
-func TestUpdatesRestOnWhatTheyRead(t *testing.T) {
+func TestUpdateValidatesReadSet(t *testing.T) {
 	keysOf := func(t *rapid.T, label string, least int) (list []string) {
 		return rapid.SliceOfNDistinct(rapid.SampledFrom([]string{"a", "b", "c", "d"}), least, 3, rapid.ID[string]).
 			Draw(t, label)
@@ -97,7 +97,7 @@ func TestUpdatesRestOnWhatTheyRead(t *testing.T) {
 	})
 }
 
-func TestUpdatesThatCannotBe(t *testing.T) {
+func TestValidateUpdateRejectsInvalidUpdates(t *testing.T) {
 	key := keys.User(base.DefaultKeyspace, []byte("k"))
 	for want, u := range map[string]*Update{
 		"writes a key twice": {Writes: []Write{{Key: key}, {Key: key, Delete: true}}},

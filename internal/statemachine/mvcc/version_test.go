@@ -49,7 +49,7 @@ func TestVersionSize(t *testing.T) {
 	}
 }
 
-func TestVersionDamage(t *testing.T) {
+func TestDecodeVersionRejectsCorruption(t *testing.T) {
 	var kv KeyValue
 	for _, b := range [][]byte{
 		{}, {16}, {0x80}, {3}, {1, 0}, // flags
