@@ -66,16 +66,16 @@ func Apply(v storage.View, st *State, env []byte, l Local) (Result, error) {
 		return Result{}, err
 	}
 	if f := fence(st, c); f != nil {
-		return refuse(st, f), nil
+		return reject(st, f), nil
 	}
 	k := c.Kind.row()
 	if st.Restoring() && !k.loads && !plant.On(plant.OpenedEarly) {
-		return refuse(st, RestoringError(st.Descriptor.Range)), nil
+		return reject(st, RestoringError(st.Descriptor.Range)), nil
 	}
-	if k.raises {
+	if k.raisesClock {
 		st.Clock = max(st.Clock, c.Timestamp, c.Time)
 	}
-	if k.stamped {
+	if k.needsTimestamp {
 		st.LastTimestamp = c.Timestamp
 	}
 	a := application{Header: c.Header, Local: l, view: v, state: st}
@@ -84,19 +84,19 @@ func Apply(v storage.View, st *State, env []byte, l Local) (Result, error) {
 	}
 	res, err := k.apply(a, c.Body)
 	if err != nil {
-		if !refuses(fault.KindOf(err)) {
+		if !isRejection(fault.KindOf(err)) {
 			return Result{}, err
 		}
-		return refuse(st, fault.As(err)), nil
+		return reject(st, fault.As(err)), nil
 	}
 	if res.Rejection != nil {
-		return refuse(st, res.Rejection), nil
+		return reject(st, res.Rejection), nil
 	}
 	res.Timestamp, res.Clock = cmp.Or(res.Timestamp, c.Timestamp), st.Clock
 	return res, nil
 }
 
-func refuse(st *State, f *fault.Error) Result {
+func reject(st *State, f *fault.Error) Result {
 	own := *f // a fault may be shared
 	return Result{Rejection: own.OnRange(st.Descriptor.Range), Clock: st.Clock}
 }
@@ -106,7 +106,7 @@ func fence(st *State, c *Command) *fault.Error {
 	if c.Timestamp > base.MaxTimestamp || c.Time > base.MaxTimestamp {
 		return fault.New(fault.Invalid, "a command's stamp or time is above the highest timestamp")
 	}
-	if f := misplaced(&st.Descriptor, c); f != nil && !plant.On(plant.SpanUnchecked) {
+	if f := checkSpan(&st.Descriptor, c); f != nil && !plant.On(plant.SpanUnchecked) {
 		return f
 	}
 	switch {
@@ -125,12 +125,12 @@ func fence(st *State, c *Command) *fault.Error {
 		return fault.New(fault.Restamp, "stamp %d is not above the range's last, %d",
 			uint64(c.Timestamp), uint64(st.LastTimestamp))
 	}
-	return untimely(c.Request, c.Timestamp)
+	return checkRequestTime(c.Request, c.Timestamp)
 }
 
-// misplaced returns why a command is not for the span that the range has now; nil if it is.
-func misplaced(r *base.RangeDescriptor, c *Command) *fault.Error {
-	if c.SpanEpoch != r.SpanEpoch && (c.SpanEpoch != 0 || !c.Kind.row().own) {
+// checkSpan returns why a command is not for the span that the range has now; nil if it is.
+func checkSpan(r *base.RangeDescriptor, c *Command) *fault.Error {
+	if c.SpanEpoch != r.SpanEpoch && (c.SpanEpoch != 0 || !c.Kind.row().internal) {
 		return fault.New(fault.WrongRange, "range %d is at span epoch %d, the command at %d",
 			r.Range, r.SpanEpoch, c.SpanEpoch)
 	}
@@ -144,9 +144,9 @@ func misplaced(r *base.RangeDescriptor, c *Command) *fault.Error {
 	return nil
 }
 
-// refuses says whether a fault of this kind from a body means that the body was
+// isRejection says whether a fault of this kind from a body means that the body was
 // refused without effect. The others speak of this replica alone.
-func refuses(k fault.Kind) bool {
+func isRejection(k fault.Kind) bool {
 	switch k {
 	case fault.Invalid, fault.NotFound, fault.AlreadyExists, fault.CompareFailed, fault.Conflict, fault.TooLarge,
 		fault.ItemRefused,

@@ -11,14 +11,14 @@ import (
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/core/keys"
-	"github.com/almanacdb/almanac/internal/disk/engine"
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
+	"github.com/almanacdb/almanac/internal/test/memengine"
 	"github.com/almanacdb/almanac/internal/test/property"
 )
 
-func newView() storage.View { return engine.NewMem(engine.MemOptions{}).NewBatch(true) }
+func newView() storage.View { return memengine.New(memengine.Options{}).NewBatch(true) }
 
 // newState returns the state of range 5, which owns the default keyspace up to "m".
 func newState() *State {
@@ -64,7 +64,7 @@ func dump(t fataler, r storage.Reader) []string {
 }
 
 // What is fenced off changes nothing at all.
-func TestFences(t *testing.T) {
+func TestFencedCommandChangesNothing(t *testing.T) {
 	wide := &mvcc.Txn{Then: []mvcc.Op{{Kind: mvcc.OpRange, Span: keys.KeyspaceSpan(base.DefaultKeyspace)}}}
 	elseOutside := putTxn("a", "1")
 	elseOutside.Else = putTxn("z", "1").Then
@@ -123,7 +123,7 @@ func TestFences(t *testing.T) {
 }
 
 // What the orderer makes itself is for its range as it is.
-func TestOwnCommandsNeedNoSpanEpoch(t *testing.T) {
+func TestLeaderCommandsNeedNoSpanEpoch(t *testing.T) {
 	for _, env := range [][]byte{
 		mustEncode(t, Header{Kind: KindAdvance, Time: 200}, nil),
 		mustEncode(t, Header{Kind: KindSetBound}, &SetBound{Bound: 5}),
@@ -155,7 +155,7 @@ func TestUnknownCommandsAreFatal(t *testing.T) {
 }
 
 // Who raises the clock and the last stamp, and who does not (E2, T3).
-func TestClockAndLastStamp(t *testing.T) {
+func TestApplyRaisesClockAndLastTimestamp(t *testing.T) {
 	tests := map[string]struct {
 		h                Header
 		body             any
@@ -191,11 +191,11 @@ func TestClockAndLastStamp(t *testing.T) {
 	}
 }
 
-func TestTxnAnswers(t *testing.T) {
+func TestApplyReturnsTxnResult(t *testing.T) {
 	v, st := newView(), newState()
-	apply := func(stamp base.Timestamp, txn *mvcc.Txn) Result {
+	apply := func(ts base.Timestamp, txn *mvcc.Txn) Result {
 		t.Helper()
-		res, err := Apply(v, st, mustEncode(t, Header{Kind: KindTxn, SpanEpoch: 3, Timestamp: stamp}, txn),
+		res, err := Apply(v, st, mustEncode(t, Header{Kind: KindTxn, SpanEpoch: 3, Timestamp: ts}, txn),
 			Local{Respond: true})
 		if err != nil {
 			t.Fatal(err)
@@ -220,7 +220,7 @@ func TestTxnAnswers(t *testing.T) {
 	}
 }
 
-func TestSetHorizon(t *testing.T) {
+func TestSetGCThreshold(t *testing.T) {
 	own := newState().Descriptor.Span
 	for name, tt := range map[string]struct {
 		body SetGCThreshold
@@ -271,7 +271,7 @@ func TestBoundAndFeatureOnlyRise(t *testing.T) {
 }
 
 // An old version stops instead of skipping what it does not know, in a log and at its start.
-func TestFeaturesOfALaterVersion(t *testing.T) {
+func TestUnknownFeatureLevelIsFatal(t *testing.T) {
 	st := newState()
 	_, err := Apply(newView(), st,
 		mustEncode(t, Header{Kind: KindRaiseFeature}, &RaiseFeature{Level: Level + 1}), Local{})
@@ -325,7 +325,7 @@ func TestEventsAreDelegated(t *testing.T) {
 
 // A range finds the dead letters of an event from feature level 3 on, also those that it wrote
 // before.
-func TestALevelIndexesDeadLetters(t *testing.T) {
+func TestRaiseFeatureIndexesDeadLetters(t *testing.T) {
 	v, st := newView(), newState()
 	id := base.PartitionID{Topic: 4, Partition: 1}
 	st.Descriptor.Span, st.FeatureLevel = keys.PartitionSpan(4, 0, 2), timeline.Level-1
@@ -482,9 +482,9 @@ func TestLocalFailuresAreFatal(t *testing.T) {
 }
 
 // A refusal never writes to a fault that its maker may share.
-func TestRefusalIsACopy(t *testing.T) {
+func TestRejectionIsACopy(t *testing.T) {
 	shared := fault.New(fault.Invalid, "shared")
-	if got := refuse(newState(), shared); got.Rejection.Range != 5 || shared.Range != 0 {
+	if got := reject(newState(), shared); got.Rejection.Range != 5 || shared.Range != 0 {
 		t.Errorf("refusal %+v, shared fault %+v", got.Rejection, shared)
 	}
 }

@@ -119,7 +119,7 @@ func TestHeaderAllocatesNothing(t *testing.T) {
 	}
 }
 
-func TestEncodeRefuses(t *testing.T) {
+func TestEncodeRejectsInvalidCommands(t *testing.T) {
 	deep := &mvcc.Txn{}
 	for range mvcc.MaxDepth {
 		deep = &mvcc.Txn{Then: []mvcc.Op{{Kind: mvcc.OpTxn, Txn: deep}}}
@@ -226,7 +226,7 @@ func TestUnknownFieldsSurvive(t *testing.T) {
 	}
 }
 
-func TestDamagedState(t *testing.T) {
+func TestDecodeStateRejectsCorruption(t *testing.T) {
 	good := EncodeState(nil, &State{Replica: 3})
 	for name, b := range map[string][]byte{
 		"empty":            {},
@@ -363,7 +363,7 @@ func TestDecodersTakeAnyBytes(t *testing.T) {
 }
 
 // A command that is cut short, or longer than it says, is never taken.
-func TestCommandsAreWhole(t *testing.T) {
+func TestDecodeRejectsTruncatedOrPaddedCommands(t *testing.T) {
 	property.Check(t, func(t *rapid.T) {
 		k := drawKind(t)
 		h, body := drawHeader(t, k), drawBody(t, k)
@@ -387,7 +387,7 @@ func TestCommandsAreWhole(t *testing.T) {
 
 // A count or length far above what follows allocates nothing for it; nor is a point
 // taken that is none.
-func TestDamagedCounts(t *testing.T) {
+func TestDecodeRejectsCorruptCounts(t *testing.T) {
 	huge := binary.AppendUvarint(nil, 1<<62)
 	empty := mustEncode(t, Header{Kind: KindTxn}, &mvcc.Txn{})
 	lists := empty[:headerSize:headerSize]

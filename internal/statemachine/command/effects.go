@@ -97,11 +97,11 @@ func (fx *Effects) swept(list []timeline.Swept) {
 	}
 }
 
-func (fx *Effects) published(p *timeline.Publish, answers []timeline.Published, clockMS int64) {
+func (fx *Effects) published(p *timeline.Publish, responses []timeline.Published, clockMS int64) {
 	for i := range p.Batches {
 		b := &p.Batches[i]
 		events, replaced := NewEvents{Partition: b.Partition}, false
-		for j, a := range answers[:len(b.Events)] {
+		for j, a := range responses[:len(b.Events)] {
 			replaced = replaced || a.Outcome == timeline.OutcomeReplaced
 			events.Guarded = events.Guarded || len(b.Events[j].OnlyIf) > 0
 			events.add(a.Position.DueMS, clockMS)
@@ -109,7 +109,7 @@ func (fx *Effects) published(p *timeline.Publish, answers []timeline.Published, 
 				fx.OverQuota++
 			}
 		}
-		answers = answers[len(b.Events):]
+		responses = responses[len(b.Events):]
 		if fx.Published = append(fx.Published, events); replaced { // it may have been due, with a guard
 			fx.Released = append(fx.Released, b.Partition)
 		}

@@ -22,14 +22,14 @@ const (
 	offClient    = 4
 	offRequest   = 12
 	offSpanEpoch = 20
-	offStamp     = 28
+	offTimestamp = 28
 	offTime      = 36
 	headerSize   = 44
 )
 
 // These are the flags of a header.
 const (
-	flagAgain = 1
+	flagRetry = 1
 	flagTimed = 2
 	flagLazy  = 4
 )
@@ -55,7 +55,7 @@ func Encode(h Header, body any) ([]byte, error) {
 	env[offFormat] = envelopeFormat
 	env[offKind] = byte(h.Kind)
 	env[offVersion] = h.Version
-	env[offFlags] = codec.Flag(flagAgain, h.IsRetry) | codec.Flag(flagTimed, h.Timed) | codec.Flag(flagLazy, h.Lazy)
+	env[offFlags] = codec.Flag(flagRetry, h.IsRetry) | codec.Flag(flagTimed, h.Timed) | codec.Flag(flagLazy, h.Lazy)
 	binary.LittleEndian.PutUint64(env[offClient:], h.Request.Client)
 	binary.LittleEndian.PutUint64(env[offRequest:], h.Request.Number)
 	binary.LittleEndian.PutUint64(env[offSpanEpoch:], h.SpanEpoch)
@@ -79,8 +79,8 @@ func readSpans(d *codec.Reader) []base.Span {
 }
 
 // SetTimestamp sets the commit timestamp of an envelope that Encode made.
-func SetTimestamp(env []byte, stamp base.Timestamp) {
-	binary.LittleEndian.PutUint64(env[offStamp:], uint64(stamp))
+func SetTimestamp(env []byte, ts base.Timestamp) {
+	binary.LittleEndian.PutUint64(env[offTimestamp:], uint64(ts))
 }
 
 // SetTime sets the time of an envelope that Encode made.
@@ -94,7 +94,7 @@ func DecodeHeader(env []byte) (Header, error) {
 	if len(env) > 0 && env[offFormat] != envelopeFormat {
 		return Header{}, codec.UnknownFormat(env[offFormat], envelopeFormat, "a command")
 	}
-	if len(env) < headerSize || env[offFlags]&^(flagAgain|flagTimed|flagLazy) != 0 {
+	if len(env) < headerSize || env[offFlags]&^(flagRetry|flagTimed|flagLazy) != 0 {
 		return Header{}, fault.New(fault.Corrupt, "a command's header does not parse")
 	}
 	return Header{
@@ -105,12 +105,12 @@ func DecodeHeader(env []byte) (Header, error) {
 				Client: binary.LittleEndian.Uint64(env[offClient:]),
 				Number: binary.LittleEndian.Uint64(env[offRequest:]),
 			},
-			IsRetry: env[offFlags]&flagAgain != 0,
+			IsRetry: env[offFlags]&flagRetry != 0,
 		},
 		SpanEpoch: binary.LittleEndian.Uint64(env[offSpanEpoch:]),
 		Timed:     env[offFlags]&flagTimed != 0,
 		Lazy:      env[offFlags]&flagLazy != 0,
-		Timestamp: base.Timestamp(binary.LittleEndian.Uint64(env[offStamp:])),
+		Timestamp: base.Timestamp(binary.LittleEndian.Uint64(env[offTimestamp:])),
 		Time:      base.Timestamp(binary.LittleEndian.Uint64(env[offTime:])),
 	}, nil
 }

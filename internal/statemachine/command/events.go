@@ -14,7 +14,7 @@ import (
 func encodePublish(pub *timeline.Publish) (p parts) {
 	size := binary.MaxVarintLen32
 	for i := range pub.Batches {
-		size += 2*binary.MaxVarintLen32 + maxPart*len(pub.Batches[i].Parts)
+		size += 2*binary.MaxVarintLen32 + maxPartBytes*len(pub.Batches[i].Parts)
 		for j := range pub.Batches[i].Events {
 			size += pub.Batches[i].Events[j].Weight() // no less than AppendNewEvent appends
 		}
@@ -37,8 +37,8 @@ func encodePublish(pub *timeline.Publish) (p parts) {
 	return p
 }
 
-// maxPart is the most bytes that a part takes.
-const maxPart = 16 + 2*binary.MaxVarintLen32 + 1
+// maxPartBytes is the most bytes that a part takes.
+const maxPartBytes = 16 + 2*binary.MaxVarintLen32 + 1
 
 func appendPart(b []byte, part *timeline.Part) []byte {
 	b = codec.AppendNumbers(codec.AppendRequest(b, part.Request), uint64(part.First), uint64(part.Events))
@@ -87,13 +87,13 @@ func applyPublish(a application, p *timeline.Publish) (res Result, err error) {
 		batch := &p.Batches[i]
 		for j := range batch.Parts {
 			part := &batch.Parts[j]
-			if f := untimely(part.Request, a.Timestamp); f != nil {
+			if f := checkRequestTime(part.Request, a.Timestamp); f != nil {
 				return Result{Rejection: f}, nil
 			}
-			part.New = a.RequestLog.New(partName(batch.Partition.Partition, part), a.Timestamp)
+			part.New = a.RequestLog.New(partID(batch.Partition.Partition, part), a.Timestamp)
 		}
 	}
-	p.Old, p.Marked = a.old(), a.state.Locks > 0
+	p.Old, p.Marked = a.legacyEvents(), a.state.Locks > 0
 	res.Published, err = timeline.ApplyPublish(a.view, a.state.Clock, a.Timestamp, &a.state.Policy, p)
 	if err == nil && a.Effects != nil {
 		a.Effects.published(p, res.Published, a.state.Clock.Millis())
@@ -101,9 +101,9 @@ func applyPublish(a application, p *timeline.Publish) (res Result, err error) {
 	return res, err
 }
 
-// partName returns a name for a part, of which each request may have several. If two get the same
+// partID returns a name for a part, of which each request may have several. If two get the same
 // name, the second one is looked for in vain.
-func partName(p base.Partition, part *timeline.Part) base.RequestID {
+func partID(p base.Partition, part *timeline.Part) base.RequestID {
 	name := part.Request
 	name.Client += (uint64(p)<<32 | uint64(part.First)) * 0x9e3779b97f4a7c15
 	return name

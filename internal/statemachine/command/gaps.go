@@ -46,10 +46,10 @@ func (g *Gaps) List() Gaps {
 
 // with returns gaps of a backup with that of a restore. Nobody can read what lies below the
 // horizon, so its gaps are forgotten.
-func (g Gaps) with(last Gap, horizon base.Timestamp) *Gaps {
+func (g Gaps) with(last Gap, gcThreshold base.Timestamp) *Gaps {
 	all := Gaps{}
 	for _, gap := range g {
-		if gap.After < last.After && gap.Before > horizon {
+		if gap.After < last.After && gap.Before > gcThreshold {
 			all = append(all, gap)
 		}
 	}

@@ -19,7 +19,7 @@ var rewrite = flag.Bool("rewrite", false, "write testdata/commands.txt anew")
 var level4 = []string{"Write.Trace", "Item.IfPending", "Cancel.First"}
 
 // Logs and state records keep the form in which they were written.
-func TestCommandsAreAsEver(t *testing.T) {
+func TestCommandEncodingsAreStable(t *testing.T) {
 	st := new(State)
 	fuzztest.Fill(st)
 	encodings := map[string][]byte{"state": EncodeState(nil, st)}

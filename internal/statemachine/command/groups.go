@@ -72,7 +72,7 @@ func applySettle(a application, s *timeline.Settle) (res Result, err error) {
 	if !a.Timed && Timely(s).Timed {
 		return res, fault.New(fault.Invalid, "a command settles failures and asks for no time")
 	}
-	s.Old, s.Marked = a.old(), a.state.Locks > 0
+	s.Old, s.Marked = a.legacyEvents(), a.state.Locks > 0
 	res.Outcomes, err = timeline.ApplySettle(a.view, a.state.Clock, s)
 	if err == nil && a.Effects != nil {
 		a.Effects.settled(s, res.Outcomes)
@@ -80,7 +80,7 @@ func applySettle(a application, s *timeline.Settle) (res Result, err error) {
 	return res, err
 }
 
-func encodeLetters(l *timeline.DeadLetterOp) (p parts) {
+func encodeDeadLetterOp(l *timeline.DeadLetterOp) (p parts) {
 	p.partition(l.Partition)
 	p.body = codec.AppendBool(binary.AppendUvarint(p.body, uint64(l.Group)), l.Redrive)
 	p.body = codec.AppendList(p.body, l.Numbers, func(b []byte, n *uint64) []byte {
@@ -92,14 +92,14 @@ func encodeLetters(l *timeline.DeadLetterOp) (p parts) {
 	return p
 }
 
-func decodeLetters(d bodyDecoder) (*timeline.DeadLetterOp, error) {
+func decodeDeadLetterOp(d bodyDecoder) (*timeline.DeadLetterOp, error) {
 	l := &timeline.DeadLetterOp{Partition: d.partition(), Group: base.GroupID(d.Uvarint()), Redrive: d.Bool()}
 	l.Numbers = codec.List(&d.Reader, 1, func(r *codec.Reader, n *uint64) { *n = r.Uvarint() })
 	l.Replay = codec.List(&d.Reader, 2, func(r *codec.Reader, pos *base.Position) { *pos = r.Position() })
 	return l, d.finish()
 }
 
-func applyLetters(a application, l *timeline.DeadLetterOp) (Result, error) {
+func applyDeadLetterOp(a application, l *timeline.DeadLetterOp) (Result, error) {
 	outcomes, retrying, err := timeline.ApplyDeadLetterOp(a.view, l)
 	if a.Effects != nil && len(retrying) > 0 {
 		a.Effects.Groups = append(a.Effects.Groups,
@@ -124,7 +124,7 @@ func decodeCreateGroup(d bodyDecoder) (*timeline.CreateGroup, error) {
 }
 
 func applyCreateGroup(a application, c *timeline.CreateGroup) (Result, error) {
-	c.Old = a.old()
+	c.Old = a.legacyEvents()
 	err := timeline.ApplyCreateGroup(a.view, a.state.Clock, c)
 	return a.changed(c.Group, c.Partitions, err)
 }
@@ -142,7 +142,7 @@ func decodeChangeGroup(d bodyDecoder) (*timeline.ChangeGroup, error) {
 }
 
 func applyChangeGroup(a application, c *timeline.ChangeGroup) (Result, error) {
-	c.Old = a.old()
+	c.Old = a.legacyEvents()
 	err := timeline.ApplyChangeGroup(a.view, a.state.Clock, c)
 	return a.changed(c.Group, c.Partitions, err)
 }
@@ -198,7 +198,7 @@ func applySweep(a application, s *timeline.Sweep) (Result, error) {
 	if !a.Timed {
 		return Result{}, fault.New(fault.Invalid, "a sweep asks for no time")
 	}
-	s.Old = a.old()
+	s.Old = a.legacyEvents()
 	swept, err := timeline.ApplySweep(a.view, a.state.Clock, &a.state.Policy, s)
 	if err == nil && a.Effects != nil {
 		a.Effects.swept(swept)

@@ -42,15 +42,15 @@ const (
 
 // kind is all that this package knows of one kind of command.
 type kind struct {
-	name    string
-	stamped bool   // the orderer gives it a commit timestamp (K3)
-	raises  bool   // its stamp and time raise the range's clock (E2)
-	gated   bool   // it is a client's write, which waits for its turn at the range's gate
-	unlocks bool   // it goes on while a backup holds the range, because transactions end by it
-	loads   bool   // ranges take it also while they are being restored from a backup
-	own     bool   // the orderer makes it too, for its range as it is: it needs no span epoch
-	level   uint32 // the range's feature level that it needs
-	changed uint32 // the feature level that changed what it does; below that it does what it did
+	name           string
+	needsTimestamp bool   // the orderer gives it a commit timestamp (K3)
+	raisesClock    bool   // its stamp and time raise the range's clock (E2)
+	gated          bool   // it is a client's write, which waits for its turn at the range's gate
+	unlocks        bool   // it goes on while a backup holds the range, because transactions end by it
+	loads          bool   // ranges take it also while they are being restored from a backup
+	internal       bool   // the orderer makes it too, for its range as it is: it needs no span epoch
+	level          uint32 // the range's feature level that it needs
+	changedAt      uint32 // the feature level that changed what it does; below that it does what it did
 
 	// grows says whether a command with this body stores something new, so that it needs
 	// space on the disk; nil if none does.
@@ -65,59 +65,59 @@ type kind struct {
 // kinds is indexed by Kind. A row without a name is of no kind.
 var kinds = [...]kind{
 	KindNoop:    withoutBody(kind{name: "no-op"}),
-	KindAdvance: withoutBody(kind{name: "advance", raises: true, own: true}),
-	KindTxn: withBody(kind{name: "transaction", stamped: true, raises: true, gated: true, grows: puts},
+	KindAdvance: withoutBody(kind{name: "advance", raisesClock: true, internal: true}),
+	KindTxn: withBody(kind{name: "transaction", needsTimestamp: true, raisesClock: true, gated: true, grows: puts},
 		encodeTxn, decodeTxn, applyTxn),
 	KindUpdate: withBody(kind{
-		name: "update", stamped: true, raises: true, gated: true, grows: updatePuts,
-		level: UpdateLevel, changed: TraceLevel,
+		name: "update", needsTimestamp: true, raisesClock: true, gated: true, grows: updatePuts,
+		level: UpdateLevel, changedAt: TraceLevel,
 	}, encodeUpdate, decodeUpdate, applyUpdate),
 	KindPublish: withBody(kind{
-		name: "publish", stamped: true, raises: true, gated: true, changed: timeline.Level, grows: always,
+		name: "publish", needsTimestamp: true, raisesClock: true, gated: true, changedAt: timeline.Level, grows: always,
 	},
 		encodePublish, decodePublish, applyPublish),
-	KindSettle: withBody(kind{name: "settling of deliveries", raises: true, own: true},
+	KindSettle: withBody(kind{name: "settling of deliveries", raisesClock: true, internal: true},
 		encodeSettle, decodeSettle, applySettle),
 	KindSettleSparing: withBody(kind{
-		name: "settling of deliveries that nobody took", level: TakenLevel, raises: true, own: true,
+		name: "settling of deliveries that nobody took", level: TakenLevel, raisesClock: true, internal: true,
 	},
 		encodeSettle, decodeSettle, applySettle),
 	KindDeadLetters: withBody(kind{name: "change of dead letters"},
-		encodeLetters, decodeLetters, applyLetters),
-	KindCreateGroup: withBody(kind{name: "group creation", stamped: true, raises: true, changed: timeline.Level},
+		encodeDeadLetterOp, decodeDeadLetterOp, applyDeadLetterOp),
+	KindCreateGroup: withBody(kind{name: "group creation", needsTimestamp: true, raisesClock: true, changedAt: timeline.Level},
 		encodeCreateGroup, decodeCreateGroup, applyCreateGroup),
-	KindChangeGroup: withBody(kind{name: "change of a group", raises: true, changed: timeline.Level},
+	KindChangeGroup: withBody(kind{name: "change of a group", raisesClock: true, changedAt: timeline.Level},
 		encodeChangeGroup, decodeChangeGroup, applyChangeGroup),
-	KindOpenGroup: withBody(kind{name: "opening of groups", own: true},
+	KindOpenGroup: withBody(kind{name: "opening of groups", internal: true},
 		encodeOpenGroup, decodeOpenGroup, applyOpenGroup),
-	KindSetGCThreshold: withBody(kind{name: "horizon", raises: true},
-		encodeSetHorizon, decodeSetHorizon, applySetHorizon),
-	KindSetBound: withBody(kind{name: "oracle bound", own: true}, // neither stamp nor time (T3)
+	KindSetGCThreshold: withBody(kind{name: "horizon", raisesClock: true},
+		encodeSetGCThreshold, decodeSetGCThreshold, applySetGCThreshold),
+	KindSetBound: withBody(kind{name: "oracle bound", internal: true}, // neither stamp nor time (T3)
 		encodeSetBound, decodeSetBound, applySetBound),
-	KindRaiseFeature: withBody(kind{name: "feature level", raises: true, own: true, loads: true},
+	KindRaiseFeature: withBody(kind{name: "feature level", raisesClock: true, internal: true, loads: true},
 		encodeRaiseFeature, decodeRaiseFeature, applyRaiseFeature),
 	KindSplit: withBody(kind{name: "split", level: 1}, encodeSplit, decodeSplit, applySplit),
 	KindCountLive: withBody(kind{name: "count of live bytes", level: 1}, encodeCountLive, decodeCountLive,
 		applyCountLive),
 	KindSetPolicy: withBody(kind{name: "topic policy", loads: true}, encodeSetPolicy, decodeSetPolicy, applySetPolicy),
-	KindSweep:     withBody(kind{name: "sweep", raises: true, own: true}, encodeSweep, decodeSweep, applySweep),
-	KindCancel: withBody(kind{name: "cancel", gated: true, changed: timeline.Level}, encodeCancel, decodeCancel,
+	KindSweep:     withBody(kind{name: "sweep", raisesClock: true, internal: true}, encodeSweep, decodeSweep, applySweep),
+	KindCancel: withBody(kind{name: "cancel", gated: true, changedAt: timeline.Level}, encodeCancel, decodeCancel,
 		applyCancel),
-	KindMove: withBody(kind{name: "move", stamped: true, raises: true, gated: true, grows: always},
+	KindMove: withBody(kind{name: "move", needsTimestamp: true, raisesClock: true, gated: true, grows: always},
 		encodeMove, decodeMove, applyMove),
 	// No part waits at the gate of its range, because another one may hold locks already: the
 	// coordinator takes a place for the attempt.
 	KindPrewrite: withBody(kind{
-		name: "preparation of a transaction", stamped: true, raises: true, grows: prewriteGrows,
-		level: TwophaseLevel, changed: CancelIfPendingLevel,
+		name: "preparation of a transaction", needsTimestamp: true, raisesClock: true, grows: prewriteGrows,
+		level: TwophaseLevel, changedAt: CancelIfPendingLevel,
 	}, encodePrewrite, decodePrewrite, applyPrewrite),
 	KindResolve: withBody(kind{name: "outcome of transactions", unlocks: true, level: TwophaseLevel}, encodeResolve,
 		decodeResolve, applyResolve),
 	KindProbe: withBody(kind{name: "question about a transaction", unlocks: true, level: TwophaseLevel}, encodeProbe,
 		decodeProbe, applyProbe),
-	KindSweepAttempts: withBody(kind{name: "sweep of transactions", raises: true, own: true, level: TwophaseLevel},
+	KindSweepAttempts: withBody(kind{name: "sweep of transactions", raisesClock: true, internal: true, level: TwophaseLevel},
 		encodeNothing[twophase.Sweep], decodeNothing[twophase.Sweep], applySweepAttempts),
-	KindLoad: withBody(kind{name: "restored records", raises: true, loads: true, level: LoadLevel, grows: loadGrows},
+	KindLoad: withBody(kind{name: "restored records", raisesClock: true, loads: true, level: LoadLevel, grows: loadGrows},
 		encodeLoad, decodeLoad, applyLoad),
 	KindClose: withBody(kind{name: "closing", loads: true, level: TwophaseLevel}, encodeNothing[twophase.Close],
 		decodeNothing[twophase.Close], applyClose),
@@ -166,7 +166,7 @@ func (k Kind) String() string {
 }
 
 // NeedsTimestamp says whether commands of this kind carry a commit timestamp (K3).
-func (k Kind) NeedsTimestamp() bool { return k.row().stamped }
+func (k Kind) NeedsTimestamp() bool { return k.row().needsTimestamp }
 
 // Gated says whether commands of this kind are clients' writes, which wait for their turn
 // at a range's gate.

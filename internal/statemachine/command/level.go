@@ -74,7 +74,7 @@ const TraceLevel = 4
 // kind. all is the one that all nodes support: if a later level changed what the command does, the
 // range gets that first, as soon as it can.
 func (k Kind) Level(all uint32) uint32 {
-	if changed := k.row().changed; changed <= all {
+	if changed := k.row().changedAt; changed <= all {
 		return max(k.row().level, changed)
 	}
 	return k.row().level

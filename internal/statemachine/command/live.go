@@ -48,10 +48,10 @@ func (st *State) OldBytes() (n int64, counted bool) {
 // Collectable returns the time up to which a replica with this horizon and clock may collect old
 // versions (K8). It is the replica's own clock that counts: one that lags may yet apply the second
 // try of a request, and must find the first.
-func Collectable(horizon, clock base.Timestamp) base.Timestamp {
+func Collectable(gcThreshold, clock base.Timestamp) base.Timestamp {
 	kept := base.TimestampAt(HistoryKept.Milliseconds())
 	if plant.On(plant.TraceCollected) {
 		kept = 0
 	}
-	return min(horizon, clock-min(clock, kept))
+	return min(gcThreshold, clock-min(clock, kept))
 }

@@ -17,8 +17,8 @@ import (
 // the moment Backup, and keys come back as of Until, which may be earlier.
 type Restore struct{ Name, Backup, Until base.Timestamp }
 
-// again says whether a restore brings the same as another one.
-func (r Restore) again(other Restore) bool {
+// sameContents says whether a restore brings the same as another one.
+func (r Restore) sameContents(other Restore) bool {
 	return r != (Restore{}) && r.Backup == other.Backup && r.Until == other.Until
 }
 
@@ -114,8 +114,8 @@ func (a *application) begin(l *Load) error {
 	if l.Restore.Name <= max(st.Loading.Name, st.Gaps.End()) {
 		return nil
 	}
-	if !l.Resumes || !st.Loading.again(l.Restore) {
-		err := a.empty()
+	if !l.Resumes || !st.Loading.sameContents(l.Restore) {
+		err := a.clearRange()
 		if l.Resumes && st.restored(l.Restore) && fault.KindOf(err) == fault.AlreadyExists {
 			return nil
 		}
@@ -173,9 +173,9 @@ func (a *application) load(l *Load) error {
 	return err
 }
 
-// empty deletes what an interrupted restore has left, and the history of keys that are all deleted.
+// clearRange deletes what an interrupted restore has left, and the history of keys that are all deleted.
 // It refuses to delete anything else.
-func (a *application) empty() error {
+func (a *application) clearRange() error {
 	st := a.state
 	if !st.Restoring() {
 		used, err := a.used()

@@ -115,7 +115,7 @@ func (l *loader) Load(records []Record) error {
 
 // Records reach the store in the order of their keys. Those that nobody can store are refused, by
 // all replicas alike.
-func TestRecordsOfALoad(t *testing.T) {
+func TestLoadOrdersAndValidatesRecords(t *testing.T) {
 	record := func(key, value string) []byte {
 		return AppendRecord(nil, keys.AppendVersion(nil, point(key).Start, 1000), []byte(value))
 	}
@@ -133,7 +133,7 @@ func TestRecordsOfALoad(t *testing.T) {
 		"of another range":             {Load{Records: Pack(outside)}, fault.Invalid},
 		"cut short":                    {Load{Records: Pack(rising[:len(rising)-1])}, fault.Invalid},
 		"damaged":                      {Load{Records: Pack(rising)[1:]}, fault.Invalid},
-		"as large as nobody may claim": {Load{Records: binary.AppendUvarint(nil, mostUnpacked+1)}, fault.Invalid},
+		"as large as nobody may claim": {Load{Records: binary.AppendUvarint(nil, maxUnpacked+1)}, fault.Invalid},
 	} {
 		t.Run(name, func(t *testing.T) {
 			view, st := newView(), newState()

@@ -65,15 +65,15 @@ func Records(b []byte) ([]Record, error) {
 // Pack compresses records from AppendRecord for a Load. They are in the order of their keys.
 func Pack(records []byte) []byte { return s2.Encode(nil, records) }
 
-// mostUnpacked bounds the records of a Load, so that a damaged one takes no more memory.
-const mostUnpacked = 64 << 20
+// maxUnpacked bounds the records of a Load, so that a damaged one takes no more memory.
+const maxUnpacked = 64 << 20
 
 // unpack returns the records of a Load, in the order of their keys.
 func (l *Load) unpack() ([]Record, error) {
 	b := l.Records
 	if len(b) > 0 && !l.Loose {
 		n, err := s2.DecodedLen(b)
-		if err == nil && n > mostUnpacked {
+		if err == nil && n > maxUnpacked {
 			err = s2.ErrTooLarge
 		}
 		if err == nil {

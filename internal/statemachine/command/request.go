@@ -15,16 +15,16 @@ var (
 	HistoryKept   = 6 * time.Minute
 )
 
-// untimely returns why a request may not be applied at a stamp; nil if it may. A number that begins
+// checkRequestTime returns why a request may not be applied at a stamp; nil if it may. A number that begins
 // with a time above the stamp would hide this try from later ones.
-func untimely(id base.RequestID, stamp base.Timestamp) *fault.Error {
-	if first := id.Since(); first > stamp {
+func checkRequestTime(id base.RequestID, ts base.Timestamp) *fault.Error {
+	if first := id.Since(); first > ts {
 		return fault.New(fault.Unavailable,
 			"the request's number begins with the time %d ms, and the oracle is at %d ms",
-			first.Millis(), stamp.Millis()).
+			first.Millis(), ts.Millis()).
 			WithRemedy("begin request numbers with a time that a server told")
 	}
-	return expired(id, stamp)
+	return expired(id, ts)
 }
 
 // expired returns an error if the records of a request's earlier attempts may be gone at a time.

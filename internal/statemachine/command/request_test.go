@@ -16,7 +16,7 @@ import (
 
 // Each try of a request is answered as of the first one's stamp. What can no longer be judged is
 // refused, by the stamp and the number alone.
-func TestRequests(t *testing.T) {
+func TestApplyDeduplicatesRequests(t *testing.T) {
 	const minute = int64(time.Minute / time.Millisecond)
 	id := base.RequestID{Client: 7, Number: base.RequestNumberAt(100 * minute)}
 	v, st := newView(), newState()
@@ -52,7 +52,7 @@ func TestRequests(t *testing.T) {
 }
 
 // K8, K10: a collection of old versions leaves those by which a later try finds an earlier one.
-func TestLaterTriesFindEarlierOnesAfterACollection(t *testing.T) {
+func TestRetryIsDeduplicatedAfterGC(t *testing.T) {
 	const minute = 60_000
 	v, st := newView(), newState()
 	apply := func(atMS int64, txn *mvcc.Txn, try base.RequestAttempt) Result {
@@ -90,7 +90,7 @@ func TestLaterTriesFindEarlierOnesAfterACollection(t *testing.T) {
 
 // An answer that read history which was compacted since is lost, and nobody is told that nothing
 // was done.
-func TestLostAnswer(t *testing.T) {
+func TestRetryAfterCompactionReportsUnknownOutcome(t *testing.T) {
 	v, st := newView(), newState()
 	txn := putTxn("a", "1")
 	txn.Then = append(txn.Then, readTxn("b", 90).Then...)

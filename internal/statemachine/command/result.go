@@ -26,7 +26,7 @@ func EncodeResult(b []byte, r *Result) []byte {
 	for _, a := range r.Outcomes {
 		b = append(b, byte(a))
 	}
-	return appendAnswers(appendSplit(timeline.AppendChanges(b, r.Changes), r.Split), r.Responses)
+	return appendResponses(appendSplit(timeline.AppendChanges(b, r.Changes), r.Split), r.Responses)
 }
 
 // DecodeResult reads a result that EncodeResult appended. The result aliases b. Errors are
@@ -46,7 +46,7 @@ func DecodeResult(b []byte) (*Result, error) {
 	}
 	r.Changes = timeline.ReadChanges(&d)
 	r.Split = readSplit(&d)
-	r.Responses = readAnswers(&d)
+	r.Responses = readResponses(&d)
 	if err := d.End("a result"); err != nil {
 		return nil, err
 	}

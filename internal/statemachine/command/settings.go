@@ -16,16 +16,16 @@ type SetGCThreshold struct {
 	GCThreshold base.Timestamp
 }
 
-func encodeSetHorizon(h *SetGCThreshold) parts {
+func encodeSetGCThreshold(h *SetGCThreshold) parts {
 	return parts{writes: []base.Span{h.Span}, body: binary.AppendUvarint(nil, uint64(h.GCThreshold))}
 }
 
-func decodeSetHorizon(d bodyDecoder) (*SetGCThreshold, error) {
+func decodeSetGCThreshold(d bodyDecoder) (*SetGCThreshold, error) {
 	h := &SetGCThreshold{Span: d.next(&d.writes), GCThreshold: base.Timestamp(d.Uvarint())}
 	return h, d.finish()
 }
 
-func applySetHorizon(a application, h *SetGCThreshold) (Result, error) {
+func applySetGCThreshold(a application, h *SetGCThreshold) (Result, error) {
 	st, own := a.state, a.state.Descriptor.Span
 	if !bytes.Equal(h.Span.Start, own.Start) || !bytes.Equal(h.Span.End, own.End) {
 		return Result{}, fault.New(fault.WrongRange, "a horizon is for another span than the range's")
@@ -75,12 +75,12 @@ func decodeRaiseFeature(d bodyDecoder) (*RaiseFeature, error) {
 }
 
 func applyRaiseFeature(a application, r *RaiseFeature) (res Result, err error) {
-	if a.old() && r.Level >= timeline.Level {
+	if a.legacyEvents() && r.Level >= timeline.Level {
 		err = timeline.IndexDeadLetters(a.view, a.state.Descriptor.Span)
 	}
 	a.state.FeatureLevel = max(a.state.FeatureLevel, r.Level)
 	return res, err
 }
 
-// old says whether commands about events do what they did before timeline.Level.
-func (a application) old() bool { return a.state.FeatureLevel < timeline.Level }
+// legacyEvents says whether commands about events do what they did before timeline.Level.
+func (a application) legacyEvents() bool { return a.state.FeatureLevel < timeline.Level }

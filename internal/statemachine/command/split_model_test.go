@@ -57,7 +57,7 @@ func (r *ranges) apply(t *rapid.T, key []byte, h Header, body any) Result {
 
 // Ranges that split at random give the same answers, and hold the same data in the end, as a range
 // that never does.
-func TestSplitsChangeNoAnswer(t *testing.T) {
+func TestSplitsChangeNoResult(t *testing.T) {
 	const parts = 6
 	partition := func(t *rapid.T) base.PartitionID {
 		return base.PartitionID{Topic: 7, Partition: base.Partition(rapid.IntRange(0, parts-1).Draw(t, "partition"))}

@@ -64,7 +64,7 @@ func TestSplitAChain(t *testing.T) {
 	}
 }
 
-func TestSplitRefused(t *testing.T) {
+func TestSplitRejectsInvalidRequests(t *testing.T) {
 	topic := base.RangeDescriptor{Range: 5, Topic: 7, SpanEpoch: 3, Span: keys.PartitionSpan(7, 2, 5)}
 	partition := func(p base.Partition) []byte { return keys.Partition(base.PartitionID{Topic: 7, Partition: p}) }
 	joint := newState().Descriptor
@@ -118,7 +118,7 @@ func TestSplitRefused(t *testing.T) {
 
 // A keyspace that is being deleted takes no new writes anywhere, also where a range has just been
 // split off.
-func TestARangeThatClosesStaysSoWhenItIsSplit(t *testing.T) {
+func TestSplitInheritsClosing(t *testing.T) {
 	st := &State{
 		Descriptor: base.RangeDescriptor{Range: 2, Span: keys.KeyspaceSpan(base.DefaultKeyspace)}, Closing: true,
 	}

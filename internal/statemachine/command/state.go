@@ -14,26 +14,26 @@ import (
 const (
 	stateFormat = 1
 
-	tagDescriptor   = 1
-	tagReplica      = 2
-	tagAppliedIndex = 3
-	tagAppliedTerm  = 4
-	tagLastStamp    = 5
-	tagClock        = 6
-	tagHorizon      = 7
-	tagBound        = 8
-	tagFeatureLevel = 9
-	tagPolicy       = 10
-	tagLive         = 11
-	tagLiveEpoch    = 12
-	tagNext         = 13
-	tagOld          = 14
-	tagOldEpoch     = 15
-	tagLocks        = 16
-	tagClosing      = 17
-	tagLoading      = 18
-	tagGaps         = 19
-	lastTag         = tagGaps
+	tagDescriptor    = 1
+	tagReplica       = 2
+	tagAppliedIndex  = 3
+	tagAppliedTerm   = 4
+	tagLastTimestamp = 5
+	tagClock         = 6
+	tagGCThreshold   = 7
+	tagBound         = 8
+	tagFeatureLevel  = 9
+	tagPolicy        = 10
+	tagLive          = 11
+	tagLiveEpoch     = 12
+	tagNext          = 13
+	tagOld           = 14
+	tagOldEpoch      = 15
+	tagLocks         = 16
+	tagClosing       = 17
+	tagLoading       = 18
+	tagGaps          = 19
+	lastTag          = tagGaps
 )
 
 // EncodeState appends a state record.
@@ -43,9 +43,9 @@ func EncodeState(b []byte, st *State) []byte {
 	b = appendField(b, tagReplica, uint64(st.Replica))
 	b = appendField(b, tagAppliedIndex, st.Applied.Index)
 	b = appendField(b, tagAppliedTerm, st.Applied.Term)
-	b = appendField(b, tagLastStamp, uint64(st.LastTimestamp))
+	b = appendField(b, tagLastTimestamp, uint64(st.LastTimestamp))
 	b = appendField(b, tagClock, uint64(st.Clock))
-	b = appendField(b, tagHorizon, uint64(st.GCThreshold))
+	b = appendField(b, tagGCThreshold, uint64(st.GCThreshold))
 	b = appendField(b, tagBound, uint64(st.Bound))
 	b = appendField(b, tagFeatureLevel, uint64(st.FeatureLevel))
 	if st.Policy != (base.TopicPolicy{}) {
@@ -122,11 +122,11 @@ func (st *State) setField(tag uint64, value []byte) error {
 		st.Applied.Index = d.Uvarint()
 	case tagAppliedTerm:
 		st.Applied.Term = d.Uvarint()
-	case tagLastStamp:
+	case tagLastTimestamp:
 		st.LastTimestamp = base.Timestamp(d.Uvarint())
 	case tagClock:
 		st.Clock = base.Timestamp(d.Uvarint())
-	case tagHorizon:
+	case tagGCThreshold:
 		st.GCThreshold = base.Timestamp(d.Uvarint())
 	case tagBound:
 		st.Bound = base.Timestamp(d.Uvarint())

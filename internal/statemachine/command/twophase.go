@@ -216,43 +216,43 @@ func decodeNothing[T any](d bodyDecoder) (*T, error) { return new(T), d.finish()
 
 // Flags of an answer. On the wire; never renumber.
 const (
-	answerPrimary = 1 << iota
-	answerImplicit
-	answerDone
-	answerLeft
+	responsePrimary = 1 << iota
+	responseImplicit
+	responseDone
+	responseLeft
 )
 
-// appendAnswers appends the answers to a command about transactions over several ranges. Other
+// appendResponses appends the answers to a command about transactions over several ranges. Other
 // results end before them.
-func appendAnswers(b []byte, answers []twophase.Response) []byte {
-	if len(answers) == 0 {
+func appendResponses(b []byte, responses []twophase.Response) []byte {
+	if len(responses) == 0 {
 		return b
 	}
-	return codec.AppendList(b, answers, func(b []byte, a *twophase.Response) []byte {
-		b = append(b, byte(a.State), codec.Flag(answerPrimary, a.Primary)|codec.Flag(answerImplicit, a.Implicit)|
-			codec.Flag(answerDone, a.Done)|codec.Flag(answerLeft, a.Left))
+	return codec.AppendList(b, responses, func(b []byte, a *twophase.Response) []byte {
+		b = append(b, byte(a.State), codec.Flag(responsePrimary, a.Primary)|codec.Flag(responseImplicit, a.Implicit)|
+			codec.Flag(responseDone, a.Done)|codec.Flag(responseLeft, a.Left))
 		return twophase.AppendParts(binary.AppendUvarint(b, uint64(a.At)), a.Parts)
 	})
 }
 
-func readAnswers(d *codec.Reader) []twophase.Response {
+func readResponses(d *codec.Reader) []twophase.Response {
 	if d.Len() == 0 {
 		return nil
 	}
-	answers := codec.List(d, 4, func(d *codec.Reader, a *twophase.Response) {
+	responses := codec.List(d, 4, func(d *codec.Reader, a *twophase.Response) {
 		a.State = twophase.State(d.Byte())
 		flags := d.Byte()
-		if flags >= answerLeft<<1 {
+		if flags >= responseLeft<<1 {
 			d.Fail("an answer has flags %#x", flags)
 		}
-		a.Primary, a.Implicit = flags&answerPrimary != 0, flags&answerImplicit != 0
-		a.Done, a.Left = flags&answerDone != 0, flags&answerLeft != 0
+		a.Primary, a.Implicit = flags&responsePrimary != 0, flags&responseImplicit != 0
+		a.Done, a.Left = flags&responseDone != 0, flags&responseLeft != 0
 		a.At, a.Parts = base.Timestamp(d.Uvarint()), twophase.ReadParts(d)
 	})
-	if len(answers) == 0 {
+	if len(responses) == 0 {
 		d.Fail("it ends with an empty list of answers")
 	}
-	return answers
+	return responses
 }
 
 // transactions returns what the commands about transactions over several ranges need of the range.
@@ -275,15 +275,15 @@ func (a application) transactions() *twophase.Range {
 
 func applyPrewrite(a application, p *twophase.Prewrite) (Result, error) {
 	in := a.transactions()
-	answer, err := p.Apply(in)
+	response, err := p.Apply(in)
 	if err == nil && a.Effects != nil {
 		a.Effects.ended(in.Ended, a.state.Clock.Millis())
 	}
-	return answered(answer, err)
+	return singleResponse(response, err)
 }
 
 func applyProbe(a application, q *twophase.Probe) (Result, error) {
-	return answered(q.Apply(a.transactions()))
+	return singleResponse(q.Apply(a.transactions()))
 }
 
 func applyResolve(a application, r *twophase.Resolve) (res Result, err error) {
@@ -304,10 +304,10 @@ func applySweepAttempts(a application, s *twophase.Sweep) (Result, error) {
 
 func applyClose(a application, c *twophase.Close) (Result, error) {
 	a.state.Closing = true
-	return answered(c.Apply(a.transactions()))
+	return singleResponse(c.Apply(a.transactions()))
 }
 
-func answered(a twophase.Response, err error) (Result, error) {
+func singleResponse(a twophase.Response, err error) (Result, error) {
 	if err != nil {
 		return Result{}, err
 	}
