@@ -26,19 +26,19 @@ const (
 func (t *Transactions) contend(
 	ctx context.Context, r Ranges, id base.RequestID, attempt func() (touched []base.Span, retry bool, err error),
 ) error {
-	turn, asked := &Reservation{First: id, Request: id}, false
+	reservation, reserved := &Reservation{First: id, Request: id}, false
 	for failures, pause := 1, firstPause; ; failures, pause = failures+1, min(2*pause, maxPause) {
 		touched, retry, err := attempt()
 		if retry {
-			turn = &Reservation{First: id, Request: id, Spans: base.Union(append(touched, turn.Spans...))}
-			reserve := failures >= reserveAfter && len(turn.Spans) > 0 && !plant.On(plant.NeverReserves)
-			asked = asked || reserve
-			if reserve && r.Reserve(ctx, turn) == nil || r.Pause(ctx, pause) {
+			reservation = &Reservation{First: id, Request: id, Spans: base.Union(append(touched, reservation.Spans...))}
+			reserve := failures >= reserveAfter && len(reservation.Spans) > 0 && !plant.On(plant.NeverReserves)
+			reserved = reserved || reserve
+			if reserve && r.Reserve(ctx, reservation) == nil || r.Pause(ctx, pause) {
 				continue
 			}
 		}
-		if asked { // if the release is lost, the reservations expire
-			t.beginTurn(context.Background(), messageTime, turn, true, func(error) {})
+		if reserved { // if the release is lost, the reservations expire
+			t.beginReservation(context.Background(), messageTimeout, reservation, true, func(error) {})
 		}
 		return err
 	}

@@ -25,9 +25,9 @@ type busyKey struct {
 	writes   int
 }
 
-func (b *busyKey) Reserve(ctx context.Context, turn *txn.Reservation) error {
-	err := b.Ranges.Reserve(ctx, turn)
-	b.reserved = err == nil && slices.ContainsFunc(turn.Spans, point(b.key).Overlaps)
+func (b *busyKey) Reserve(ctx context.Context, reservation *txn.Reservation) error {
+	err := b.Ranges.Reserve(ctx, reservation)
+	b.reserved = err == nil && slices.ContainsFunc(reservation.Spans, point(b.key).Overlaps)
 	return err
 }
 
@@ -96,7 +96,7 @@ func (u *unreadableKey) Range(
 func TestDecidePassesGuardThatFails(t *testing.T) {
 	locked := fault.New(fault.Locked, `key "secret" is locked`)
 	locked.Holder = &base.Holder{Key: logical("secret")}
-	for want, why := range map[string]error{
+	for want, cause := range map[string]error{
 		"range 3 does not respond": fault.New(fault.Deadline, `no response for "secret"`).
 			OnRange(base.DefaultRange + 1),
 		"has locked": locked,
@@ -105,7 +105,7 @@ func TestDecidePassesGuardThatFails(t *testing.T) {
 		t.Run(want, func(t *testing.T) {
 			c := routertest.New(t, "m")
 			read(t, c, 1, 0, "a", "secret")
-			r := &unreadableKey{key: "secret", why: why}
+			r := &unreadableKey{key: "secret", why: cause}
 			c.Txns[1].WrapRanges(func(inner txn.Ranges) txn.Ranges { r.Ranges = inner; return r })
 			both := mvcc.Guard{
 				Keyspace: base.DefaultKeyspace, Compares: []mvcc.Compare{{Span: point("a")}, {Span: point("secret")}},

@@ -36,7 +36,7 @@ func refusedItem(t *testing.T, err error, index uint32, answer uint8) {
 
 // One transaction writes keys, publishes, cancels, moves and acks in several partitions. If one
 // thing cannot be done, nothing is.
-func TestKeysAndEvents(t *testing.T) {
+func TestCommitIsAtomicOverKeysAndEvents(t *testing.T) {
 	c := routertest.New(t, "m")
 	commit := func(items []timeline.Item, writes ...mvcc.Write) error {
 		t.Helper()
@@ -116,7 +116,7 @@ func TestKeysAndEvents(t *testing.T) {
 
 // While a node of the cluster may not know transactions with events, nobody begins one. Plain
 // writes go on.
-func TestOlderNodesKnowNoEventsInTransactions(t *testing.T) {
+func TestCommitRejectsEventsBelowFeatureLevel(t *testing.T) {
 	c := routertest.NewAt(t, command.TwophaseLevel-1, "m")
 	u := &mvcc.Update{Writes: []mvcc.Write{put("a", "1")}}
 	publish := []timeline.Item{{Partition: partition(0), Publish: &timeline.NewEvent{MessageID: "pay"}}}

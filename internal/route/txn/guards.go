@@ -24,8 +24,8 @@ import (
 // maxDecisions is how many guards one transaction decides at most.
 const maxDecisions = 256
 
-// decideTime is how long one transaction may take. Guards on other keys wait meanwhile.
-const decideTime = 2 * time.Second
+// decideTimeout is how long one transaction may take. Guards on other keys wait meanwhile.
+const decideTimeout = 2 * time.Second
 
 // Decide has this node decide about all events of a range whose guards are due. It does not wait
 // for the end, and may be called by a worker. What cannot be decided is left to the next call.
@@ -51,7 +51,7 @@ func (k Keys) Guarding(ctx context.Context, name string) (base.KeyspaceID, error
 func (t *Transactions) decideAll(ranges Ranges, r base.RangeID) {
 	for more := true; more; {
 		d := &decider{
-			Transactions: t, ranges: ranges, of: r, dueMS: t.store.Timestamps().OracleTime(), batch: maxDecisions,
+			Transactions: t, ranges: ranges, rangeID: r, dueMS: t.store.Timestamps().OracleTime(), batch: maxDecisions,
 			postponed: make(map[eventID]bool), failing: make(map[string]bool),
 		}
 		progress := d.run()
@@ -73,10 +73,10 @@ func (t *Transactions) decideAll(ranges Ranges, r base.RangeID) {
 // falling due can starve the others.
 type decider struct {
 	*Transactions
-	ranges Ranges
-	of     base.RangeID
-	dueMS  int64 // later events belong to the next pass
-	batch  int   // the most events in the next transaction
+	ranges  Ranges
+	rangeID base.RangeID
+	dueMS   int64 // later events belong to the next pass
+	batch   int   // the most events in the next transaction
 
 	successors map[base.KeyspaceID]base.KeyspaceID // of deleted keyspaces; see followRestores
 
@@ -97,7 +97,7 @@ func (d *decider) run() (progress bool) {
 	for pause := firstPause; ; {
 		list, err := d.next()
 		if err != nil {
-			d.note(err)
+			d.recordFailure(err)
 		}
 		if err != nil || len(list) == 0 {
 			return progress
@@ -106,7 +106,7 @@ func (d *decider) run() (progress bool) {
 			d.batch, pause, progress = min(2*d.batch, maxDecisions), firstPause, true
 			continue
 		}
-		d.note(err)
+		d.recordFailure(err)
 		if !d.postpone(list, fault.As(err)) || !d.ranges.Pause(context.Background(), pause) {
 			return false
 		}
@@ -114,28 +114,28 @@ func (d *decider) run() (progress bool) {
 	}
 }
 
-// note records a failure for Undecided.
-func (d *decider) note(err error) {
+// recordFailure records a failure for Undecided.
+func (d *decider) recordFailure(err error) {
 	d.cause = err
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	d.stalled[d.of] = err
+	d.stalled[d.rangeID] = err
 }
 
 // postpone keeps the guards that caused a failure out of this pass. If the error does not tell
 // which they are, it bisects the batch. It returns false if no other guard can succeed either.
-func (d *decider) postpone(list []guarded, why *fault.Error) bool {
-	down := why.Kind == fault.Deadline || why.Kind == fault.Unavailable
-	if why.Kind == fault.Stopped || down && (why.Range == d.of || why.Range == base.SystemRange) {
+func (d *decider) postpone(list []guarded, cause *fault.Error) bool {
+	down := cause.Kind == fault.Deadline || cause.Kind == fault.Unavailable
+	if cause.Kind == fault.Stopped || down && (cause.Range == d.rangeID || cause.Range == base.SystemRange) {
 		return false
 	}
 	for i := range list {
 		for _, c := range list[i].Compares {
-			if why.Holder != nil && c.Span.ContainsKey(why.Holder.Key) {
-				d.unreadable = append(d.unreadable, base.PointSpan(why.Holder.Key))
+			if cause.Holder != nil && c.Span.ContainsKey(cause.Holder.Key) {
+				d.unreadable = append(d.unreadable, base.PointSpan(cause.Holder.Key))
 				return true
 			}
-			if span, ok := d.spanOf(why.Range, c.Span); down && ok {
+			if span, ok := d.spanOf(cause.Range, c.Span); down && ok {
 				d.unreadable = append(d.unreadable, span)
 				return true
 			}
@@ -144,7 +144,7 @@ func (d *decider) postpone(list []guarded, why *fault.Error) bool {
 	d.batch = max(1, len(list)/2)
 	switch e := &list[0]; {
 	case len(list) > 1:
-	case why.Kind == fault.Locked || why.Kind == fault.ItemRefused: // another transaction changes the event
+	case cause.Kind == fault.Locked || cause.Kind == fault.ItemRefused: // another transaction changes the event
 		d.postponed[eventID{e.Partition, e.Position}] = true
 	default:
 		d.failing[string(e.OnlyIf)] = true
@@ -170,13 +170,13 @@ func (d *decider) spanOf(id base.RangeID, in base.Span) (base.Span, bool) {
 // next returns events of this pass whose guards look first at the same range of keys.
 func (d *decider) next() (list []guarded, err error) {
 	var at base.RangeID
-	err = d.store.OpenEvents(d.of, func(e store.OpenEvent) bool {
+	err = d.store.OpenEvents(d.rangeID, func(e store.OpenEvent) bool {
 		if e.Position.DueMS > d.dueMS || d.postponed[eventID{e.Partition, e.Position}] || d.failing[string(e.OnlyIf)] {
 			return true
 		}
 		g, err := mvcc.DecodeGuard(e.OnlyIf)
 		if err != nil {
-			d.note(err)
+			d.recordFailure(err)
 			return true
 		}
 		g = d.redirect(g)
@@ -271,11 +271,11 @@ type guarded struct {
 
 // decide evaluates the guards of some events, and commits what follows for them.
 func (d *decider) decide(list []guarded) error {
-	ctx, cancel := context.WithTimeout(context.Background(), decideTime)
+	ctx, cancel := context.WithTimeout(context.Background(), decideTimeout)
 	defer cancel()
 	ctx, cancel = d.router.Bound(ctx)
 	defer cancel()
-	gone, err := d.gone(ctx, list)
+	gone, err := d.deletedKeyspaces(ctx, list)
 	if err != nil {
 		return err
 	}
@@ -287,7 +287,7 @@ func (d *decider) decide(list []guarded) error {
 		s := &snapshot{r: d.ranges, ctx: ctx}
 		u, items, err := s.decisions(list, gone)
 		if err != nil {
-			return nil, s.passed, err
+			return nil, s.compacted, err
 		}
 		_, err = d.ranges.Commit(ctx, base.RequestAttempt{}, u, items)
 		return u.Reads, conflicts(err), err
@@ -300,7 +300,7 @@ func (s *snapshot) decisions(list []guarded, gone map[base.KeyspaceID]bool) (*mv
 	for i := range list {
 		txn.Then[i] = mvcc.Op{Kind: mvcc.OpTxn, Txn: &mvcc.Txn{Compares: list[i].Compares}}
 	}
-	e, err := mvcc.Evaluate(txn, func(ops []mvcc.Op) ([]mvcc.RangeResult, error) { return s.readBut(gone, ops) })
+	e, err := mvcc.Evaluate(txn, func(ops []mvcc.Op) ([]mvcc.RangeResult, error) { return s.readExcept(gone, ops) })
 	if err != nil {
 		return nil, nil, err
 	}
@@ -318,9 +318,9 @@ func (s *snapshot) decisions(list []guarded, gone map[base.KeyspaceID]bool) (*mv
 	return u, items, nil
 }
 
-// gone returns the keyspaces of guards that were deleted. They count as if they had no keys. Their
+// deletedKeyspaces returns the keyspaces of guards that were deleted. They count as if they had no keys. Their
 // ids are never used again, so this stays so.
-func (d *decider) gone(ctx context.Context, list []guarded) (map[base.KeyspaceID]bool, error) {
+func (d *decider) deletedKeyspaces(ctx context.Context, list []guarded) (map[base.KeyspaceID]bool, error) {
 	gone := make(map[base.KeyspaceID]bool)
 	for i := range list {
 		if id := list[i].Keyspace; d.router.KeyspaceName(id) == "" {
@@ -345,8 +345,8 @@ func keyspaceOf(span base.Span) base.KeyspaceID {
 	return id
 }
 
-// readBut reads as if some keyspaces had no keys.
-func (s *snapshot) readBut(gone map[base.KeyspaceID]bool, ops []mvcc.Op) ([]mvcc.RangeResult, error) {
+// readExcept reads as if some keyspaces had no keys.
+func (s *snapshot) readExcept(gone map[base.KeyspaceID]bool, ops []mvcc.Op) ([]mvcc.RangeResult, error) {
 	results := make([]mvcc.RangeResult, len(ops))
 	var there []mvcc.Op
 	var of []int

@@ -54,7 +54,7 @@ func decided(t *testing.T, c *routertest.Cluster, p base.Partition, id string) t
 
 // Payments race with reminders that are due. A payment that was committed before the guard was
 // evaluated keeps the reminder from groups, and no other does.
-func TestRemindUnlessPaid(t *testing.T) {
+func TestGuardSeesConcurrentWrites(t *testing.T) {
 	c := routertest.New(t, "m")
 	const orders = 300
 	due := time.Now().Add(100 * time.Millisecond).UnixMilli()
@@ -96,7 +96,7 @@ func TestRemindUnlessPaid(t *testing.T) {
 }
 
 // A guard is decided once.
-func TestAGuardIsDecidedOnce(t *testing.T) {
+func TestGuardIsDecidedOnce(t *testing.T) {
 	c := routertest.New(t, "m")
 	publish(t, c, 0, timeline.NewEvent{MessageID: "r", OnlyIf: absent("paid")})
 	e := decided(t, c, 0, "r")
@@ -113,7 +113,7 @@ func TestAGuardIsDecidedOnce(t *testing.T) {
 
 // A keyspace that was deleted counts as one without keys. Guards on other keyspaces do not wait for
 // it.
-func TestGuardsOfADeletedKeyspace(t *testing.T) {
+func TestGuardTreatsDeletedKeyspaceAsEmpty(t *testing.T) {
 	c := routertest.New(t, "m")
 	const deleted = base.KeyspaceID(300)
 	guard := func(target mvcc.Target) []byte {

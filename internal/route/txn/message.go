@@ -49,24 +49,24 @@ func (t *Transactions) runMachine(m machine, by base.RequestAttempt, after func(
 func (t *Transactions) send(m twophase.Message, by base.RequestAttempt, done func(twophase.Response, error)) {
 	switch b := m.Body.(type) {
 	case *twophase.Prewrite:
-		o := t.order(b.Anchor(), messageTime+time.Duration(b.Size())*time.Second/slowest,
+		o := t.newProposal(b.Anchor(), messageTimeout+time.Duration(b.Size())*time.Second/minPrewriteRate,
 			command.Header{Kind: command.KindPrewrite, RequestAttempt: by}, func(*router.Route) any { return b })
 		part := b.Part()
 		o.Span, o.MaxLockRetries = base.Span{Start: part.First, End: base.PointSpan(part.Last).End}, 1
 		o.begin(func(res command.Result, err error) {
 			if err != nil {
-				done(twophase.Response{Never: !o.mayWork(err)}, err)
+				done(twophase.Response{Never: !o.mayTakeEffect(err)}, err)
 				return
 			}
 			done(twophase.ResponseOf(res.Responses, nil))
 		})
 	case *twophase.Probe:
-		o := t.order(b.Anchor, messageTime, command.Header{Kind: command.KindProbe}, func(*router.Route) any {
+		o := t.newProposal(b.Anchor, messageTimeout, command.Header{Kind: command.KindProbe}, func(*router.Route) any {
 			return b
 		})
 		o.begin(func(res command.Result, err error) { done(twophase.ResponseOf(res.Responses, err)) })
 	case *twophase.Outcome:
-		t.resolve(&ending{Outcome: *b, decides: m.Decides, lazy: m.Lazy, done: done})
+		t.resolve(&resolution{Outcome: *b, decides: m.Decides, lazy: m.Lazy, done: done})
 	case *twophase.Check:
 		t.check(b, done)
 	}
@@ -76,7 +76,7 @@ func (t *Transactions) send(m twophase.Message, by base.RequestAttempt, done fun
 func (t *Transactions) lookUp(key []byte, done func(error)) {
 	q := &lookup{done: done}
 	q.Task, q.Span = q, base.PointSpan(key)
-	t.router.Begin(context.Background(), messageTime, &q.Request)
+	t.router.Begin(context.Background(), messageTimeout, &q.Request)
 }
 
 // lookup is a request that ends once its range is found.
@@ -91,42 +91,42 @@ func (*lookup) Send(q *router.Request) { q.HandleResponse(nil) }
 // Done implements router.Task.
 func (l *lookup) Done(err error) { l.done(err) }
 
-// order is a command on its way to the range that holds a key.
-type order struct {
+// proposal is a command on its way to the range that holds a key.
+type proposal struct {
 	router.Request
-	router *router.Router
-	header command.Header
-	body   func(*router.Route) any
-	time   time.Duration
-	result command.Result
-	doubt  bool // a try got no answer, and may still have an effect
-	done   func(command.Result, error)
+	router    *router.Router
+	header    command.Header
+	body      func(*router.Route) any
+	timeout   time.Duration
+	result    command.Result
+	ambiguous bool // a try got no answer, and may still have an effect
+	done      func(command.Result, error)
 }
 
-func (t *Transactions) order(key []byte, limit time.Duration, h command.Header, body func(*router.Route) any) *order {
-	o := &order{router: t.router, header: h, body: body, time: limit}
+func (t *Transactions) newProposal(key []byte, limit time.Duration, h command.Header, body func(*router.Route) any) *proposal {
+	o := &proposal{router: t.router, header: h, body: body, timeout: limit}
 	o.Task, o.Span, o.Writes, o.Repeatable = o, base.PointSpan(key), true, true
 	return o
 }
 
-func (o *order) begin(done func(command.Result, error)) {
+func (o *proposal) begin(done func(command.Result, error)) {
 	o.done = done
-	o.router.Begin(context.Background(), o.time, &o.Request)
+	o.router.Begin(context.Background(), o.timeout, &o.Request)
 }
 
 // Send implements router.Task.
-func (o *order) Send(q *router.Request) {
+func (o *proposal) Send(q *router.Request) {
 	if !q.Sent() {
 		return
 	}
 	o.router.Order(q, q.AttemptTimeout(), o.header, o.body(q.Route()), func(res command.Result, err error) {
-		o.result, o.doubt = res, o.doubt || fault.KindOf(err) == fault.UnknownOutcome
+		o.result, o.ambiguous = res, o.ambiguous || fault.KindOf(err) == fault.UnknownOutcome
 		q.HandleResponse(router.Verdict(res, err))
 	})
 }
 
 // Done implements router.Task.
-func (o *order) Done(err error) {
+func (o *proposal) Done(err error) {
 	if err != nil {
 		o.done(command.Result{}, err)
 		return
@@ -134,9 +134,11 @@ func (o *order) Done(err error) {
 	o.done(o.result, nil)
 }
 
-// mayWork says whether a try may still have an effect, although the order has ended with an error.
+// mayTakeEffect says whether a try may still have an effect, although the order has ended with an error.
 // Other errors than UnknownOutcome only rule that out for the last try.
-func (o *order) mayWork(err error) bool { return fault.KindOf(err) == fault.UnknownOutcome || o.doubt }
+func (o *proposal) mayTakeEffect(err error) bool {
+	return fault.KindOf(err) == fault.UnknownOutcome || o.ambiguous
+}
 
 // hull returns the smallest span with all keys that are written. They are in order.
 func hull(writes []mvcc.Write) base.Span {
@@ -145,13 +147,13 @@ func hull(writes []mvcc.Write) base.Span {
 
 // check validates the reads of a transaction in all their ranges at once.
 func (t *Transactions) check(c *twophase.Check, done func(twophase.Response, error)) {
-	asks := t.asks(c)
+	requests := t.checkRequests(c)
 	var mu sync.Mutex
-	left := len(asks)
-	for _, ask := range asks {
-		t.router.BeginReadAt(context.Background(), messageTime, ask, looks, func(reply wire.ReadReply, err error) {
+	left := len(requests)
+	for _, req := range requests {
+		t.router.BeginReadAt(context.Background(), messageTimeout, req, maxLockRetries, func(reply wire.ReadReply, err error) {
 			if err == nil {
-				err = changed(c, ask, reply)
+				err = verifyReply(c, req, reply)
 			}
 			mu.Lock()
 			left--
@@ -167,8 +169,8 @@ func (t *Transactions) check(c *twophase.Check, done func(twophase.Response, err
 	}
 }
 
-// asks returns the queries of a check, grouped by range.
-func (t *Transactions) asks(c *twophase.Check) (asks []wire.ReadRequest) {
+// checkRequests returns the queries of a check, grouped by range.
+func (t *Transactions) checkRequests(c *twophase.Check) (requests []wire.ReadRequest) {
 	at := make(map[base.RangeID]int) // in asks
 	legacy := t.store.Level() < command.ChangedLevel
 	for _, left := range c.Reads {
@@ -184,21 +186,21 @@ func (t *Transactions) asks(c *twophase.Check) (asks []wire.ReadRequest) {
 			}
 			i, ok := at[id]
 			if !ok || id == 0 {
-				i, at[id] = len(asks), len(asks)
-				asks = append(asks, wire.ReadRequest{At: c.At})
+				i, at[id] = len(requests), len(requests)
+				requests = append(requests, wire.ReadRequest{At: c.At})
 			}
 			now, then := c.Queries(part, legacy)
-			asks[i].Reads = append(asks[i].Reads,
+			requests[i].Reads = append(requests[i].Reads,
 				wire.Read{Span: now.Span, Options: now.Range}, wire.Read{Span: then.Span, Options: then.Range})
 		}
 	}
-	return asks
+	return requests
 }
 
-// changed returns a Conflict if the reply to one of asks shows that a span has changed.
-func changed(c *twophase.Check, ask wire.ReadRequest, reply wire.ReadReply) error {
+// verifyReply returns a Conflict if the reply to one of asks shows that a span has changed.
+func verifyReply(c *twophase.Check, req wire.ReadRequest, reply wire.ReadReply) error {
 	for i := 0; i < len(reply.Results); i += 2 {
-		if err := c.Verify(ask.Reads[i].Span, reply.Results[i], reply.Results[i+1]); err != nil {
+		if err := c.Verify(req.Reads[i].Span, reply.Results[i], reply.Results[i+1]); err != nil {
 			return err
 		}
 	}

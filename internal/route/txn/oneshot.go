@@ -34,7 +34,7 @@ func (t *Transactions) Txn(
 	by.IsRetry = by.IsRetry || fault.KindOf(err) == fault.UnknownOutcome
 	ctx, cancel := t.router.Bound(ctx)
 	defer cancel()
-	return t.OneShot(ctx, here{t}, by, txn)
+	return t.OneShot(ctx, nodeRanges{t}, by, txn)
 }
 
 // Ranges is what a transaction that a node evaluates needs of the ranges that have its keys. The
@@ -47,28 +47,28 @@ type Ranges interface {
 	// Commit does an update of keys and events, and returns its commit timestamp.
 	Commit(ctx context.Context, by base.RequestAttempt, u *mvcc.Update, items []timeline.Item) (base.Timestamp, error)
 	// Reserve waits until other transactions may no longer write the spans of a turn.
-	Reserve(ctx context.Context, turn *Reservation) error
+	Reserve(ctx context.Context, reservation *Reservation) error
 	// Pause waits before the next evaluation. It returns false if no time is left.
 	Pause(ctx context.Context, d time.Duration) bool
 }
 
-// here is the ranges as this node reaches them.
-type here struct{ *Transactions }
+// nodeRanges is the ranges as this node reaches them.
+type nodeRanges struct{ *Transactions }
 
 // Range implements Ranges.
-func (h here) Range(
+func (h nodeRanges) Range(
 	ctx context.Context, reads []mvcc.Op, at base.Timestamp,
 ) ([]mvcc.RangeResult, base.Timestamp, error) {
 	return h.router.Range(ctx, reads, at, false)
 }
 
 // Keyspaces implements Ranges.
-func (h here) Keyspaces(ctx context.Context) ([]catalogue.Keyspace, error) {
+func (h nodeRanges) Keyspaces(ctx context.Context) ([]catalogue.Keyspace, error) {
 	return h.router.Keyspaces(ctx)
 }
 
 // Pause implements Ranges.
-func (h here) Pause(ctx context.Context, d time.Duration) bool {
+func (h nodeRanges) Pause(ctx context.Context, d time.Duration) bool {
 	over := make(chan struct{})
 	timer := h.run.AfterFunc(d/4+h.run.Random(d), func() { close(over) })
 	defer timer.Stop()
@@ -140,7 +140,7 @@ func (x *oneShot) commitAttempt() (touched []base.Span, retry bool, err error) {
 	case s.executed != 0:
 		return nil, false, x.replay(s.executed)
 	case s.failed || err != nil && (x.legacy || !x.by.IsRetry):
-		return nil, s.passed, err
+		return nil, s.compacted, err
 	case err == nil && len(u.Writes) > 0:
 	case x.by.IsRetry && !plant.On(plant.TraceOmitted):
 		// The client will learn that nothing was written, so a delayed attempt must not write
@@ -149,8 +149,8 @@ func (x *oneShot) commitAttempt() (touched []base.Span, retry bool, err error) {
 	case err != nil:
 		return nil, false, err
 	default:
-		x.result, x.at, err = s.answer(e, 0)
-		return nil, s.passed, err
+		x.result, x.at, err = s.finish(e, 0)
+		return nil, s.compacted, err
 	}
 	u.Snapshot = s.at
 	at, err := x.r.Commit(x.ctx, x.by, u, nil)
@@ -167,7 +167,7 @@ func (x *oneShot) commitAttempt() (touched []base.Span, retry bool, err error) {
 		return nil, false, x.replay(at)
 	}
 	s.at = at
-	x.result, x.at, err = s.answer(e, at-1)
+	x.result, x.at, err = s.finish(e, at-1)
 	return nil, false, err
 }
 
@@ -178,12 +178,12 @@ func (x *oneShot) replay(at base.Timestamp) error {
 	e, _, err := s.evaluate(x.txn)
 	switch {
 	case s.failed:
-		return lost(err, at)
+		return resultLost(err, at)
 	case err != nil: // that attempt was rejected, and left only a trace
 		return err
 	}
 	s.at = at
-	x.result, x.at, err = s.answer(e, at-1)
+	x.result, x.at, err = s.finish(e, at-1)
 	return err
 }
 
@@ -209,9 +209,9 @@ type snapshot struct {
 	search   []mvcc.Op
 	executed base.Timestamp
 
-	spans  []base.Span // that were read at the snapshot
-	failed bool        // a read failed
-	passed bool        // it failed because the GC threshold passed the snapshot
+	spans     []base.Span // that were read at the snapshot
+	failed    bool        // a read failed
+	compacted bool        // it failed because the GC threshold passed the snapshot
 }
 
 var errExecuted = errors.New("another attempt of the request has taken effect")
@@ -231,7 +231,7 @@ func (s *snapshot) read(ops []mvcc.Op) ([]mvcc.RangeResult, error) {
 	results, at, err := s.r.Range(s.ctx, slices.Concat(ops, s.search), s.at)
 	if err != nil {
 		s.failed = true
-		s.passed = fault.KindOf(err) == fault.Compacted && !slices.ContainsFunc(ops, func(op mvcc.Op) bool {
+		s.compacted = fault.KindOf(err) == fault.Compacted && !slices.ContainsFunc(ops, func(op mvcc.Op) bool {
 			return op.Range.At != 0
 		})
 		return nil, err
@@ -257,13 +257,13 @@ func (s *snapshot) evaluate(txn *mvcc.Txn) (*mvcc.Evaluation, *mvcc.Update, erro
 	return e, u, err
 }
 
-// answer does the reads of a transaction. If it wrote something, that was at the snapshot, and
+// finish does the reads of a transaction. If it wrote something, that was at the snapshot, and
 // before is the timestamp below.
-func (s *snapshot) answer(e *mvcc.Evaluation, before base.Timestamp) (*mvcc.TxnResult, base.Timestamp, error) {
+func (s *snapshot) finish(e *mvcc.Evaluation, before base.Timestamp) (*mvcc.TxnResult, base.Timestamp, error) {
 	err := e.Finish(before, s.read)
 	switch {
 	case err != nil && before != 0:
-		return nil, 0, lost(err, s.at)
+		return nil, 0, resultLost(err, s.at)
 	case err == nil && s.at == 0: // the transaction does nothing, but its answer needs a revision
 		_, s.at, err = s.r.Range(s.ctx, nil, 0)
 	}
@@ -273,8 +273,8 @@ func (s *snapshot) answer(e *mvcc.Evaluation, before base.Timestamp) (*mvcc.TxnR
 	return e.Result, s.at, nil
 }
 
-func lost(why error, at base.Timestamp) error {
-	return fault.Wrap(fault.UnknownOutcome, why, "the transaction was done at revision %d, and its answer is lost",
+func resultLost(cause error, at base.Timestamp) error {
+	return fault.Wrap(fault.UnknownOutcome, cause, "the transaction was done at revision %d, and its answer is lost",
 		uint64(at)).
 		WithRemedy("read at that revision what you need of it")
 }

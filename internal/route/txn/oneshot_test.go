@@ -47,15 +47,15 @@ func (r *raced) Commit(
 	return r.Txns[0].Commit(ctx, by, u, items)
 }
 
-func (r *raced) Reserve(ctx context.Context, turn *txn.Reservation) error {
-	return r.Txns[0].Reserve(ctx, turn)
+func (r *raced) Reserve(ctx context.Context, reservation *txn.Reservation) error {
+	return r.Txns[0].Reserve(ctx, reservation)
 }
 
 func (r *raced) Pause(ctx context.Context, _ time.Duration) bool { return ctx.Err() == nil }
 
 // A delete over several ranges deletes what is there when it takes effect, and not what it found
 // first.
-func TestADeleteMissesNoKeyThatCame(t *testing.T) {
+func TestOneShotDeleteIncludesConcurrentInserts(t *testing.T) {
 	c := routertest.New(t, "m")
 	for _, k := range []string{"k1", "p1"} {
 		if _, _, err := c.Txns[0].Txn(t.Context(), base.RequestAttempt{}, mvcc.OneOp(set(k, "1"))); err != nil {
@@ -95,21 +95,21 @@ func (f *forgetful) Range(
 }
 
 // If the history of its snapshot goes meanwhile, a transaction that only reads begins anew.
-func TestASnapshotThatIsForgotten(t *testing.T) {
+func TestOneShotRestartsAfterCompaction(t *testing.T) {
 	f := &forgetful{raced: raced{Cluster: routertest.New(t, "m")}}
-	ask := &mvcc.Txn{Compares: []mvcc.Compare{is("a", "1")}, Else: []mvcc.Op{{Kind: mvcc.OpRange, Span: point("z")}}}
+	req := &mvcc.Txn{Compares: []mvcc.Compare{is("a", "1")}, Else: []mvcc.Op{{Kind: mvcc.OpRange, Span: point("z")}}}
 	var by base.RequestAttempt
 	if !f.Routers[0].NameRequest(&by.Request) {
 		t.Fatal("the node knows no time")
 	}
-	if res, _, err := f.Txns[0].OneShot(t.Context(), f, by, ask); err != nil || res.Succeeded ||
+	if res, _, err := f.Txns[0].OneShot(t.Context(), f, by, req); err != nil || res.Succeeded ||
 		len(res.Ops) != 1 || !f.lost {
 		t.Errorf("%+v, %v", res, err)
 	}
 }
 
 // A later try gets the answer that the first one got, although the keys have changed since.
-func TestALaterTryIsNotEvaluatedAnew(t *testing.T) {
+func TestOneShotRetryReturnsOriginalResult(t *testing.T) {
 	c := routertest.New(t, "m")
 	if _, _, err := c.Txns[0].Txn(t.Context(), base.RequestAttempt{}, mvcc.OneOp(set("a", "1"))); err != nil {
 		t.Fatal(err)
@@ -142,7 +142,7 @@ func TestALaterTryIsNotEvaluatedAnew(t *testing.T) {
 }
 
 // A delete of too many keys does nothing, and says what to do.
-func TestAHugeDelete(t *testing.T) {
+func TestOneShotRejectsOversizedDelete(t *testing.T) {
 	c := routertest.New(t, "m")
 	for from := 0; from <= mvcc.MaxOps; from += mvcc.MaxOps / 2 {
 		fill := &mvcc.Txn{}

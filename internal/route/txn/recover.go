@@ -15,10 +15,10 @@ const (
 	// maxRecoveries is how many transactions of others a node ends at the same time. The others
 	// have to wait.
 	maxRecoveries = 256
-	// aliveWait is how long a coordinator may take to say that it is alive.
-	aliveWait = 500 * time.Millisecond
-	// aliveFor is how long that holds.
-	aliveFor = 250 * time.Millisecond
+	// livenessTimeout is how long a coordinator may take to say that it is alive.
+	livenessTimeout = 500 * time.Millisecond
+	// livenessInterval is how long that holds.
+	livenessInterval = 250 * time.Millisecond
 )
 
 // Recover ends the transaction that holds a lock, unless its coordinator still works on it: it
@@ -42,12 +42,12 @@ func (t *Transactions) Recover(h *base.Holder) {
 		delete(t.recoveries, h.Attempt)
 	}
 	t.run.AfterFunc(0, func() {
-		ask := wire.Coordinates{Attempt: h.Attempt}
-		t.peers.Call(h.Attempt.Coordinator(), wire.MethodCoordinates, 0, ask.Append(nil), aliveWait,
+		req := wire.Coordinates{Attempt: h.Attempt}
+		t.peers.Call(h.Attempt.Coordinator(), wire.MethodCoordinates, 0, req.Append(nil), livenessTimeout,
 			func(_ []byte, err error) {
 				if err == nil {
-					t.tell.Recovered(observe.Alive)
-					t.run.AfterFunc(aliveFor, over)
+					t.listener.Recovered(observe.Alive)
+					t.run.AfterFunc(livenessInterval, over)
 					return
 				}
 				t.run.Background(func() { t.recover(h, over) })
@@ -58,21 +58,21 @@ func (t *Transactions) Recover(h *base.Holder) {
 // recover plays a recovery, and calls done at its end. That is when the primary has forgotten the
 // attempt: before that, its range would have it recovered once more.
 func (t *Transactions) recover(h *base.Holder, done func()) {
-	m, told, over := twophase.NewRecovery(h), false, false
+	m, reported, over := twophase.NewRecovery(h), false, false
 	t.runMachine(m, base.RequestAttempt{}, func(last bool) {
 		at, ended := m.Ended()
-		if ended && !told {
-			told = true
+		if ended && !reported {
+			reported = true
 			if !m.Unresponsive() {
 				t.recovered.Add(1)
 			}
 			switch {
 			case m.Unresponsive():
-				t.tell.Recovered(observe.Unanswered)
+				t.listener.Recovered(observe.Unanswered)
 			case at != 0:
-				t.tell.Recovered(observe.RecoveredCommitted)
+				t.listener.Recovered(observe.RecoveredCommitted)
 			default:
-				t.tell.Recovered(observe.RecoveredAborted)
+				t.listener.Recovered(observe.RecoveredAborted)
 			}
 		}
 		if !over && (last || m.Unresponsive()) {
@@ -85,26 +85,26 @@ func (t *Transactions) recover(h *base.Holder, done func()) {
 // Recovered returns how many transactions this node has ended whose coordinators were silent.
 func (t *Transactions) Recovered() uint64 { return t.recovered.Load() }
 
-// works notes whether this node coordinates an attempt.
-func (t *Transactions) works(on base.Attempt, still bool) {
+// setCoordinating notes whether this node coordinates an attempt.
+func (t *Transactions) setCoordinating(attempt base.Attempt, active bool) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	if still {
-		t.own[on] = struct{}{}
+	if active {
+		t.coordinating[attempt] = struct{}{}
 	} else {
-		delete(t.own, on)
+		delete(t.coordinating, attempt)
 	}
 }
 
-// coordinates answers another node that has waited for an attempt.
-func (t *Transactions) coordinates(_ base.NodeID, c *wire.Call, done rpc.Done) {
-	var ask wire.Coordinates
-	if err := ask.Decode(c.Body); err != nil {
+// handleCoordinates answers another node that has waited for an attempt.
+func (t *Transactions) handleCoordinates(_ base.NodeID, c *wire.Call, done rpc.Done) {
+	var req wire.Coordinates
+	if err := req.Decode(c.Body); err != nil {
 		done(nil, err)
 		return
 	}
 	t.mu.Lock()
-	_, own := t.own[ask.Attempt]
+	_, own := t.coordinating[req.Attempt]
 	t.mu.Unlock()
 	if !own {
 		done(nil, fault.New(fault.NotFound, "node %d does not work on this transaction", t.store.Node()))

@@ -12,19 +12,19 @@ import (
 )
 
 const (
-	// endingsSent is how many commands with outcomes are under way to a range. Those that come
+	// maxResolvesInFlight is how many commands with outcomes are under way to a range. Those that come
 	// meanwhile share the next one.
-	endingsSent = 4
-	// endingsShare is how many outcomes share a command at most.
-	endingsShare = 32
-	// lastWait is how long the last word to a primary may wait, for which nobody waits. All that
+	maxResolvesInFlight = 4
+	// maxResolveBatch is how many outcomes share a command at most.
+	maxResolveBatch = 32
+	// cleanupInterval is how long the last word to a primary may wait, for which nobody waits. All that
 	// wait end at the same time, so they share commands.
-	lastWait = 50 * time.Millisecond
+	cleanupInterval = 50 * time.Millisecond
 )
 
-// ending is an outcome on its way to the ranges that hold its spans, one after another. The first
+// resolution is an outcome on its way to the ranges that hold its spans, one after another. The first
 // one has the anchor. If it decides, and knows another outcome, the others hear nothing.
-type ending struct {
+type resolution struct {
 	twophase.Outcome
 	decides bool
 	lazy    bool // nobody waits for the answer
@@ -33,40 +33,40 @@ type ending struct {
 }
 
 // resolve brings an outcome to its ranges.
-func (t *Transactions) resolve(e *ending) {
+func (t *Transactions) resolve(e *resolution) {
 	if e.Last {
 		now := time.Duration(t.store.Clock().Coarse())
-		t.run.AfterFunc(lastWait-now%lastWait, func() { t.share(e) })
+		t.run.AfterFunc(cleanupInterval-now%cleanupInterval, func() { t.enqueueResolution(e) })
 		return
 	}
-	t.share(e)
+	t.enqueueResolution(e)
 }
 
-// share has an outcome go with the next command to its range.
-func (t *Transactions) share(e *ending) {
+// enqueueResolution has an outcome go with the next command to its range.
+func (t *Transactions) enqueueResolution(e *resolution) {
 	rt, ok := t.router.Known(e.First())
 	if !ok {
-		t.end([]*ending{e}, func() {}) // the router looks
+		t.sendResolve([]*resolution{e}, func() {}) // the router looks
 		return
 	}
-	if t.endings.Add(rt.Desc.Range, e) {
-		t.endNext(rt.Desc.Range)
+	if t.resolutions.Add(rt.Desc.Range, e) {
+		t.sendNextResolve(rt.Desc.Range)
 	}
 }
 
-// endNext sends a range the outcomes that wait, until there are none.
-func (t *Transactions) endNext(to base.RangeID) {
-	if list := t.endings.Take(to); list != nil {
-		t.end(list, func() { t.run.Background(func() { t.endNext(to) }) })
+// sendNextResolve sends a range the outcomes that wait, until there are none.
+func (t *Transactions) sendNextResolve(to base.RangeID) {
+	if list := t.resolutions.Take(to); list != nil {
+		t.sendResolve(list, func() { t.run.Background(func() { t.sendNextResolve(to) }) })
 	}
 }
 
-// end has the range of the first outcome take over all that it has keys of, in one command. The
+// sendResolve has the range of the first outcome take over all that it has keys of, in one command. The
 // others begin anew: the range was split.
-func (t *Transactions) end(list []*ending, over func()) {
-	var sent, others []*ending
-	lazy := !slices.ContainsFunc(list, func(e *ending) bool { return !e.lazy })
-	o := t.order(list[0].First(), messageTime, command.Header{Kind: command.KindResolve, Lazy: lazy},
+func (t *Transactions) sendResolve(list []*resolution, over func()) {
+	var sent, others []*resolution
+	lazy := !slices.ContainsFunc(list, func(e *resolution) bool { return !e.lazy })
+	o := t.newProposal(list[0].First(), messageTimeout, command.Header{Kind: command.KindResolve, Lazy: lazy},
 		func(rt *router.Route) any {
 			sent, others = nil, nil
 			all := &twophase.Resolve{}
@@ -95,22 +95,22 @@ func (t *Transactions) end(list []*ending, over func()) {
 			if err == nil {
 				own.Responses = res.Responses[i : i+1]
 			}
-			t.ended(e, own, err)
+			t.handleResolved(e, own, err)
 		}
 		for _, e := range others {
-			t.run.Background(func() { t.share(e) })
+			t.run.Background(func() { t.enqueueResolution(e) })
 		}
 	})
 }
 
-// ended takes the answer of a range, and goes on with the next one.
-func (t *Transactions) ended(e *ending, res command.Result, err error) {
+// handleResolved takes the answer of a range, and goes on with the next one.
+func (t *Transactions) handleResolved(e *resolution, res command.Result, err error) {
 	a, err := twophase.ResponseOf(res.Responses, err)
 	rest, more := e.Next(e.rest, e.decides, a)
 	if err != nil || !more {
 		e.done(a, err)
 		return
 	}
-	next := &ending{Outcome: rest, lazy: e.lazy, done: func(_ twophase.Response, err error) { e.done(a, err) }}
-	t.run.Background(func() { t.share(next) })
+	next := &resolution{Outcome: rest, lazy: e.lazy, done: func(_ twophase.Response, err error) { e.done(a, err) }}
+	t.run.Background(func() { t.enqueueResolution(next) })
 }

@@ -25,18 +25,18 @@ type Reservation struct {
 
 // ReserveAndValidate waits until the transaction has the turn on all its spans, for some seconds.
 // It returns a newer snapshot, or a Conflict if somebody has changed what was read.
-func (t *Transactions) ReserveAndValidate(ctx context.Context, turn *Reservation) (base.Timestamp, error) {
+func (t *Transactions) ReserveAndValidate(ctx context.Context, reservation *Reservation) (base.Timestamp, error) {
 	ctx, cancel := t.router.Bound(ctx)
 	defer cancel()
-	if err := t.Reserve(ctx, turn); err != nil {
+	if err := t.Reserve(ctx, reservation); err != nil {
 		return 0, err
 	}
 	at, err := t.router.FreshTimestamp(ctx)
-	if err != nil || len(turn.Reads) == 0 {
+	if err != nil || len(reservation.Reads) == 0 {
 		return at, err
 	}
 	checked := make(chan error, 1)
-	t.check(&twophase.Check{Reads: turn.Reads, Snapshot: turn.Snapshot, At: at}, func(_ twophase.Response, err error) {
+	t.check(&twophase.Check{Reads: reservation.Reads, Snapshot: reservation.Snapshot, At: at}, func(_ twophase.Response, err error) {
 		checked <- err
 	})
 	select {
@@ -50,30 +50,30 @@ func (t *Transactions) ReserveAndValidate(ctx context.Context, turn *Reservation
 }
 
 // Reserve waits until the transaction has reserved all its spans.
-func (t *Transactions) Reserve(ctx context.Context, turn *Reservation) error {
-	return t.awaitTurn(ctx, turn, false)
+func (t *Transactions) Reserve(ctx context.Context, reservation *Reservation) error {
+	return t.awaitReservation(ctx, reservation, false)
 }
 
 // ReleaseReservation releases the reservations of a transaction.
-func (t *Transactions) ReleaseReservation(ctx context.Context, turn *Reservation) error {
-	return t.awaitTurn(ctx, turn, true)
+func (t *Transactions) ReleaseReservation(ctx context.Context, reservation *Reservation) error {
+	return t.awaitReservation(ctx, reservation, true)
 }
 
-func (t *Transactions) awaitTurn(ctx context.Context, turn *Reservation, release bool) error {
+func (t *Transactions) awaitReservation(ctx context.Context, reservation *Reservation, release bool) error {
 	ctx, cancel := t.router.Bound(ctx)
 	defer cancel()
 	until, _ := ctx.Deadline()
 	over := make(chan error, 1)
-	t.beginTurn(ctx, time.Until(until), turn, release, func(err error) { over <- err })
+	t.beginReservation(ctx, time.Until(until), reservation, release, func(err error) { over <- err })
 	select {
 	case err := <-over:
 		return err
 	case <-ctx.Done():
-		return unreserved(ctx)
+		return reservationError(ctx)
 	}
 }
 
-func unreserved(ctx context.Context) error {
+func reservationError(ctx context.Context) error {
 	if ctx.Err() == context.Canceled {
 		return fault.Wrap(fault.Cancelled, ctx.Err(), "the caller went away")
 	}
@@ -82,14 +82,14 @@ func unreserved(ctx context.Context) error {
 }
 
 // BeginReserve is Reserve without waiting. It calls done once, on a goroutine that must not block.
-func (t *Transactions) BeginReserve(timeout time.Duration, turn *Reservation, done func(error)) {
-	t.beginTurn(context.Background(), timeout, turn, false, done)
+func (t *Transactions) BeginReserve(timeout time.Duration, reservation *Reservation, done func(error)) {
+	t.beginReservation(context.Background(), timeout, reservation, false, done)
 }
 
-// beginTurn reserves or releases spans at the leaders of their ranges, one range after another. All
+// beginReservation reserves or releases spans at the leaders of their ranges, one range after another. All
 // transactions use key order.
-func (t *Transactions) beginTurn(
-	ctx context.Context, timeout time.Duration, turn *Reservation, release bool, done func(error),
+func (t *Transactions) beginReservation(
+	ctx context.Context, timeout time.Duration, reservation *Reservation, release bool, done func(error),
 ) {
 	deadline := t.store.Clock().Mono().Add(timeout)
 	var next func(left []base.Span)
@@ -100,10 +100,10 @@ func (t *Transactions) beginTurn(
 			done(nil)
 			return
 		case timeout <= 0 || ctx.Err() != nil:
-			done(unreserved(ctx))
+			done(reservationError(ctx))
 			return
 		}
-		q := &turnRequest{router: t.router, turn: turn, spans: left, release: release}
+		q := &reservationRequest{router: t.router, reservation: reservation, spans: left, release: release}
 		q.Task, q.Span, q.Repeatable = q, base.PointSpan(left[0].Start), true
 		q.done = func(err error) {
 			if err != nil {
@@ -114,33 +114,33 @@ func (t *Transactions) beginTurn(
 		}
 		t.router.Begin(ctx, max(timeout, router.ShortestBegun), &q.Request)
 	}
-	next(base.Union(turn.Spans))
+	next(base.Union(reservation.Spans))
 }
 
-// turnRequest reserves or releases those spans that are in the range of the first one.
-type turnRequest struct {
+// reservationRequest reserves or releases those spans that are in the range of the first one.
+type reservationRequest struct {
 	router.Request
 	router      *router.Router
-	turn        *Reservation
+	reservation *Reservation
 	spans, rest []base.Span // rest is in later ranges
 	release     bool
 	done        func(error)
 }
 
 // Send implements router.Task.
-func (r *turnRequest) Send(q *router.Request) {
-	m := wire.Reservation{First: r.turn.First, Request: r.turn.Request}
-	if m.Spans, r.rest = cut(r.spans, q.Route().Desc.Span.End); r.release {
+func (r *reservationRequest) Send(q *router.Request) {
+	m := wire.Reservation{First: r.reservation.First, Request: r.reservation.Request}
+	if m.Spans, r.rest = splitSpans(r.spans, q.Route().Desc.Span.End); r.release {
 		m.Spans = nil
 	}
 	r.router.Call(q, wire.MethodReservation, m.Append(nil), func(_ []byte, err error) { q.HandleResponse(err) })
 }
 
 // Done implements router.Task.
-func (r *turnRequest) Done(err error) { r.done(err) }
+func (r *reservationRequest) Done(err error) { r.done(err) }
 
-// cut returns the parts of spans below a key and from it on. An empty key stands behind all others.
-func cut(spans []base.Span, at []byte) (below, from []base.Span) {
+// splitSpans returns the parts of spans below a key and from it on. An empty key stands behind all others.
+func splitSpans(spans []base.Span, at []byte) (below, from []base.Span) {
 	for _, s := range spans {
 		switch {
 		case len(at) == 0 || len(s.End) > 0 && bytes.Compare(s.End, at) <= 0:

@@ -17,7 +17,7 @@ import (
 
 // A transaction that reads keys of two ranges for a while, and writes one, is done at the first try
 // once it has the turn, although others write these keys all the time.
-func TestTurn(t *testing.T) {
+func TestReservationPreventsStarvation(t *testing.T) {
 	c := routertest.New(t, "m")
 	stop, cancel := context.WithCancel(t.Context())
 	var wg sync.WaitGroup
@@ -43,8 +43,8 @@ func TestTurn(t *testing.T) {
 		if round == 0 {
 			first = by.Request
 		}
-		turn := &txn.Reservation{First: first, Request: by.Request, Spans: all}
-		at, err := c.Txns[0].ReserveAndValidate(t.Context(), turn)
+		reservation := &txn.Reservation{First: first, Request: by.Request, Spans: all}
+		at, err := c.Txns[0].ReserveAndValidate(t.Context(), reservation)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -53,56 +53,56 @@ func TestTurn(t *testing.T) {
 		if _, err := c.Txns[0].Commit(t.Context(), by, u, nil); err != nil {
 			t.Errorf("round %d: %v", round, err)
 		}
-		if err := c.Txns[1].ReleaseReservation(t.Context(), turn); err != nil {
+		if err := c.Txns[1].ReleaseReservation(t.Context(), reservation); err != nil {
 			t.Error(err)
 		}
 	}
 }
 
 // A turn that comes too late for what was read says so.
-func TestTurnComesTooLate(t *testing.T) {
+func TestReservationReportsStaleReads(t *testing.T) {
 	c := routertest.New(t, "m")
 	at, _ := read(t, c, 0, 0, "a", "z")
-	turn := func() error {
+	reservation := func() error {
 		var by base.RequestAttempt
 		if !c.Routers[0].NameRequest(&by.Request) {
 			t.Fatal("the node knows no time")
 		}
-		ask := &txn.Reservation{
+		req := &txn.Reservation{
 			First: by.Request, Request: by.Request, Spans: []base.Span{point("a")}, Snapshot: at,
 			Reads: []base.Span{point("a"), point("z")},
 		}
-		now, err := c.Txns[0].ReserveAndValidate(t.Context(), ask)
+		now, err := c.Txns[0].ReserveAndValidate(t.Context(), req)
 		if err == nil && now <= at {
 			t.Errorf("a turn moves the snapshot from %v to %v", at, now)
 		}
-		if err := c.Txns[0].ReleaseReservation(t.Context(), ask); err != nil {
+		if err := c.Txns[0].ReleaseReservation(t.Context(), req); err != nil {
 			t.Error(err)
 		}
 		return err
 	}
-	if err := turn(); err != nil {
+	if err := reservation(); err != nil {
 		t.Fatal(err)
 	}
 	if _, err := c.Txns[0].Commit(t.Context(), base.RequestAttempt{}, &mvcc.Update{Writes: []mvcc.Write{put("z", "1")}},
 		nil); err != nil {
 		t.Fatal(err)
 	}
-	if err := turn(); fault.KindOf(err) != fault.Conflict {
+	if err := reservation(); fault.KindOf(err) != fault.Conflict {
 		t.Errorf("got %v, want a conflict", err)
 	}
 }
 
 // If more writes wait for a transaction than a range has room for, the others try again until it is
 // over, or hear how many there are.
-func TestTheLineIsFull(t *testing.T) {
+func TestWritesRetryWhenLockWaitQueueIsFull(t *testing.T) {
 	c := routertest.New(t, "m")
 	var by base.RequestAttempt
 	if !c.Routers[0].NameRequest(&by.Request) {
 		t.Fatal("the node knows no time")
 	}
-	turn := &txn.Reservation{First: by.Request, Request: by.Request, Spans: []base.Span{point("a")}}
-	if _, err := c.Txns[0].ReserveAndValidate(t.Context(), turn); err != nil {
+	reservation := &txn.Reservation{First: by.Request, Request: by.Request, Spans: []base.Span{point("a")}}
+	if _, err := c.Txns[0].ReserveAndValidate(t.Context(), reservation); err != nil {
 		t.Fatal(err)
 	}
 	const most, clients = 128, 160
@@ -136,7 +136,7 @@ func TestTheLineIsFull(t *testing.T) {
 	}
 	clear(heard)
 	write(time.Minute)
-	if err := c.Txns[0].ReleaseReservation(t.Context(), turn); err != nil {
+	if err := c.Txns[0].ReleaseReservation(t.Context(), reservation); err != nil {
 		t.Error(err)
 	}
 	if wg.Wait(); heard[0] != clients {

@@ -45,23 +45,23 @@ type Options struct {
 
 // Transactions commits transactions through one node. Safe for concurrent use.
 type Transactions struct {
-	router *router.Router
-	store  *store.Store
-	peers  *rpc.Peers
-	run    *router.Runtime
-	number func() uint64
-	tell   *observe.Listener
-	wait   func(work func(Ranges)) // see Options.Waiting
-	// endings wait for the next command to their range.
-	endings coalesce.Queue[base.RangeID, *ending]
+	router   *router.Router
+	store    *store.Store
+	peers    *rpc.Peers
+	run      *router.Runtime
+	number   func() uint64
+	listener *observe.Listener
+	wait     func(work func(Ranges)) // see Options.Waiting
+	// resolutions wait for the next command to their range.
+	resolutions coalesce.Queue[base.RangeID, *resolution]
 
 	recovered atomic.Uint64 // recoveries that ended a transaction
 
-	mu         sync.Mutex
-	recoveries map[base.Attempt]struct{} // under way
-	own        map[base.Attempt]struct{} // that this node coordinates
-	deciding   map[base.RangeID]bool     // see Decide
-	stalled    map[base.RangeID]error    // why guards of a range were last postponed
+	mu           sync.Mutex
+	recoveries   map[base.Attempt]struct{} // under way
+	coordinating map[base.Attempt]struct{} // that this node coordinates
+	deciding     map[base.RangeID]bool     // see Decide
+	stalled      map[base.RangeID]error    // why guards of a range were last postponed
 }
 
 // New returns the transactions of a node.
@@ -70,41 +70,41 @@ func New(o Options) *Transactions {
 		o.Observe = observe.Join()
 	}
 	t := &Transactions{
-		tell:       o.Observe,
-		router:     o.Router,
-		store:      o.Store,
-		peers:      o.Peers,
-		run:        o.Router.Runtime(),
-		number:     o.Number,
-		wait:       o.Waiting,
-		recoveries: make(map[base.Attempt]struct{}),
-		own:        make(map[base.Attempt]struct{}),
-		deciding:   make(map[base.RangeID]bool),
-		stalled:    make(map[base.RangeID]error),
+		listener:     o.Observe,
+		router:       o.Router,
+		store:        o.Store,
+		peers:        o.Peers,
+		run:          o.Router.Runtime(),
+		number:       o.Number,
+		wait:         o.Waiting,
+		recoveries:   make(map[base.Attempt]struct{}),
+		coordinating: make(map[base.Attempt]struct{}),
+		deciding:     make(map[base.RangeID]bool),
+		stalled:      make(map[base.RangeID]error),
 	}
 	if t.wait == nil {
-		t.wait = func(work func(Ranges)) { go work(here{t}) }
+		t.wait = func(work func(Ranges)) { go work(nodeRanges{t}) }
 	}
-	o.Peers.Handle(wire.MethodCoordinates, t.coordinates)
-	t.endings.Senders, t.endings.Limit, t.endings.Weigh = endingsSent, endingsShare, func(*ending) int { return 1 }
+	o.Peers.Handle(wire.MethodCoordinates, t.handleCoordinates)
+	t.resolutions.Senders, t.resolutions.Limit, t.resolutions.Weigh = maxResolvesInFlight, maxResolveBatch, func(*resolution) int { return 1 }
 	return t
 }
 
 const (
 	// MaxRanges is the largest number of ranges that one transaction writes.
 	MaxRanges = 128
-	// expires is how long after its begin an attempt can be prepared.
-	expires = 10 * time.Second
-	// messageTime is how long a range may take for a message.
-	messageTime = 2 * time.Second
-	// slowest is how many bytes a range prepares in a second at least. So a large part has more
+	// attemptLifetime is how long after its begin an attempt can be prepared.
+	attemptLifetime = 10 * time.Second
+	// messageTimeout is how long a range may take for a message.
+	messageTimeout = 2 * time.Second
+	// minPrewriteRate is how many bytes a range prepares in a second at least. So a large part has more
 	// time.
-	slowest = 1 << 20
+	minPrewriteRate = 1 << 20
 	// maxPause bounds the pause between two attempts.
 	maxPause = 250 * time.Millisecond
-	// looks is how often a coordinator, which holds locks, looks at a lock of another one before it
+	// maxLockRetries is how often a coordinator, which holds locks, looks at a lock of another one before it
 	// gives up its own. Else two could wait for each other.
-	looks = 3
+	maxLockRetries = 3
 )
 
 // Commit does an update and returns its commit timestamp. If all its keys are in one range, that is
@@ -125,21 +125,21 @@ func (t *Transactions) Commit(
 		return t.router.Commit(ctx, by, u)
 	}
 	x, several, begun := t.newTransaction(ctx, by, u, items), true, t.store.Clock().Coarse()
-	if g, unknown := x.group(); len(items) == 0 && (g.alone || unknown != nil) {
+	if g, unknown := x.group(); len(items) == 0 && (g.singleRange || unknown != nil) {
 		at, err = t.router.Commit(ctx, by, u)
 		several = fault.KindOf(err) == fault.CrossRange
 		// After an attempt with an unknown outcome, only the same request id makes it safe to
 		// continue.
 		if err != nil && !several && by.Request != (base.RequestID{}) &&
 			errors.Is(err, fault.New(fault.CrossRange, "")) {
-			several, x.by.IsRetry, x.doubt = true, true, true
+			several, x.by.IsRetry, x.ambiguous = true, true, true
 		}
 	}
 	if several {
 		at, err = x.commit(ctx)
 	}
-	t.tell.Transacted(observe.Transaction{
-		Several: several, End: endOf(err), Attempts: x.tried(), Took: t.store.Clock().Coarse().Sub(begun),
+	t.listener.Transacted(observe.Transaction{
+		Several: several, End: endOf(err), Attempts: x.attemptCount(), Took: t.store.Clock().Coarse().Sub(begun),
 	})
 	return at, err
 }
@@ -177,7 +177,7 @@ func (x *transaction) commit(ctx context.Context) (base.Timestamp, error) {
 	case e := <-over:
 		return e.at, e.err
 	case <-ctx.Done():
-		return 0, x.outOfTime()
+		return 0, x.timeoutError()
 	}
 }
 
@@ -194,7 +194,7 @@ func endOf(err error) observe.End {
 	return observe.Failed
 }
 
-func tooMany(ranges int) error {
+func tooManyRanges(ranges int) error {
 	return fault.New(fault.TooLarge, "the transaction writes keys of %d ranges, and may write those of %d",
 		ranges, MaxRanges).
 		WithRemedy("do it in several transactions")
@@ -226,11 +226,11 @@ type transaction struct {
 	deadline clock.Mono
 	done     func(base.Timestamp, error)
 
-	mu       sync.Mutex
-	attempts int   // that were given up
-	tries    bool  // an attempt is under way
-	last     error // why the last one did not commit
-	doubt    bool  // one may have committed, or still do so
+	mu        sync.Mutex
+	attempts  int   // that were given up
+	inFlight  bool  // an attempt is under way
+	lastErr   error // why the last one did not commit
+	ambiguous bool  // one may have committed, or still do so
 }
 
 func (t *Transactions) newTransaction(
@@ -244,7 +244,7 @@ func (t *Transactions) newTransaction(
 		reads:        u.Reads,
 		writes:       slices.Clone(u.Writes),
 		items:        slices.Clone(items),
-		doubt:        by.IsRetry,
+		ambiguous:    by.IsRetry,
 	}
 	slices.SortFunc(x.writes, func(a, b mvcc.Write) int { return bytes.Compare(a.Key, b.Key) })
 	for i := range x.items {
@@ -267,9 +267,9 @@ func (x *transaction) first() []byte {
 
 // grouped is what a transaction changes, one list for each range.
 type grouped struct {
-	writes [][]mvcc.Write
-	items  [][]timeline.Item
-	alone  bool // one range has all keys, those that were read included, and there are no items
+	writes      [][]mvcc.Write
+	items       [][]timeline.Item
+	singleRange bool // one range has all keys, those that were read included, and there are no items
 }
 
 // group sorts what the transaction changes by range, as far as this node knows. If the range of a
@@ -285,7 +285,7 @@ func (x *transaction) group() (g grouped, unknown []byte) {
 	}
 	if len(g.writes) == 1 && len(g.items) == 0 {
 		rt, ok := x.router.Known(x.first())
-		g.alone = ok && !slices.ContainsFunc(x.reads, func(s base.Span) bool { return !rt.Desc.Span.Contains(s) })
+		g.singleRange = ok && !slices.ContainsFunc(x.reads, func(s base.Span) bool { return !rt.Desc.Span.Contains(s) })
 	}
 	return g, nil
 }
@@ -319,8 +319,8 @@ func (x *transaction) commitAttempt() {
 			x.commitAttempt()
 		})
 	case len(g.writes)+len(g.items) > MaxRanges:
-		x.failed(twophase.Verdict{Cause: tooMany(len(g.writes) + len(g.items))})
-	case g.alone:
+		x.failed(twophase.Verdict{Cause: tooManyRanges(len(g.writes) + len(g.items))})
+	case g.singleRange:
 		x.commitOnePhase()
 	default:
 		x.commitTwoPhase(g)
@@ -329,9 +329,9 @@ func (x *transaction) commitAttempt() {
 
 // commitOnePhase has the one range that holds all keys do the update.
 func (x *transaction) commitOnePhase() {
-	x.begins()
+	x.markInFlight()
 	u := &mvcc.Update{Snapshot: x.snapshot, Reads: x.reads, Writes: x.writes}
-	o := x.order(x.writes[0].Key, x.left(), command.Header{Kind: command.KindUpdate, RequestAttempt: x.try()},
+	o := x.newProposal(x.writes[0].Key, x.timeLeft(), command.Header{Kind: command.KindUpdate, RequestAttempt: x.requestAttempt()},
 		func(*router.Route) any { return u })
 	o.Span = hull(x.writes)
 	for _, read := range x.reads {
@@ -348,13 +348,13 @@ func (x *transaction) commitOnePhase() {
 	})
 }
 
-// try names the request in a command.
-func (x *transaction) try() base.RequestAttempt {
-	return base.RequestAttempt{Request: x.by.Request, IsRetry: x.by.IsRetry || x.tried() > 1}
+// requestAttempt names the request in a command.
+func (x *transaction) requestAttempt() base.RequestAttempt {
+	return base.RequestAttempt{Request: x.by.Request, IsRetry: x.by.IsRetry || x.attemptCount() > 1}
 }
 
-// tried returns how many attempts there were, with the present one.
-func (x *transaction) tried() int {
+// attemptCount returns how many attempts there were, with the present one.
+func (x *transaction) attemptCount() int {
 	x.mu.Lock()
 	defer x.mu.Unlock()
 	return 1 + x.attempts
@@ -362,20 +362,20 @@ func (x *transaction) tried() int {
 
 // commitTwoPhase plays the coordinator of one attempt.
 func (x *transaction) commitTwoPhase(g grouped) {
-	x.begins()
-	id := base.NewAttempt(base.TimestampAt(x.store.Timestamps().OracleTime()+expires.Milliseconds()), x.store.Node(),
+	x.markInFlight()
+	id := base.NewAttempt(base.TimestampAt(x.store.Timestamps().OracleTime()+attemptLifetime.Milliseconds()), x.store.Node(),
 		x.number())
-	m, told := twophase.NewCoordinator(id, x.snapshot, x.reads, g.writes, g.items), false
-	x.works(id, true)
-	x.runMachine(m, x.try(), func(bool) {
+	m, reported := twophase.NewCoordinator(id, x.snapshot, x.reads, g.writes, g.items), false
+	x.setCoordinating(id, true)
+	x.runMachine(m, x.requestAttempt(), func(bool) {
 		if m.Ended() {
-			x.works(id, false)
+			x.setCoordinating(id, false)
 		}
 		v := m.Verdict()
-		if v == nil || told {
+		if v == nil || reported {
 			return
 		}
-		told = true
+		reported = true
 		if v.Committed != 0 {
 			x.done(v.Committed, nil)
 		} else {
@@ -384,11 +384,11 @@ func (x *transaction) commitTwoPhase(g grouped) {
 	})
 }
 
-// begins notes that an attempt is under way.
-func (x *transaction) begins() {
+// markInFlight notes that an attempt is under way.
+func (x *transaction) markInFlight() {
 	x.mu.Lock()
 	defer x.mu.Unlock()
-	x.tries = true
+	x.inFlight = true
 }
 
 // failed takes note of an attempt that did not commit, and begins the next one after a pause.
@@ -396,44 +396,44 @@ func (x *transaction) failed(v twophase.Verdict) {
 	x.mu.Lock()
 	d := min(2*time.Millisecond<<min(x.attempts, 8), maxPause)
 	x.attempts++
-	x.tries, x.last, x.doubt = false, v.Cause, x.doubt || v.Ambiguous
-	why := fault.As(v.Cause)
-	final := v.Ends(x.doubt)
+	x.inFlight, x.lastErr, x.ambiguous = false, v.Cause, x.ambiguous || v.Ambiguous
+	cause := fault.As(v.Cause)
+	final := v.Ends(x.ambiguous)
 	x.mu.Unlock()
 	if final {
 		x.done(0, v.Cause)
 		return
 	}
-	if h := why.Holder; h != nil && h.Request == x.by.Request {
+	if h := cause.Holder; h != nil && h.Request == x.by.Request {
 		x.Recover(h) // it is an earlier try, whose coordinator may be silent
 	}
-	d = max(d/4+x.run.Random(d), time.Duration(why.RetryAfterMS)*time.Millisecond)
+	d = max(d/4+x.run.Random(d), time.Duration(cause.RetryAfterMS)*time.Millisecond)
 	if x.ctx.Err() != nil || x.deadline.Sub(x.store.Clock().Mono()) <= d {
-		x.done(0, x.outOfTime())
+		x.done(0, x.timeoutError())
 		return
 	}
 	x.run.AfterFunc(d, x.commitAttempt)
 }
 
-// left is how long a request to a range may take at most.
-func (x *transaction) left() time.Duration {
+// timeLeft is how long a request to a range may take at most.
+func (x *transaction) timeLeft() time.Duration {
 	return max(router.ShortestBegun, x.deadline.Sub(x.store.Clock().Mono()))
 }
 
-// outOfTime is the error of a transaction whose time is over, or whose caller has left.
-func (x *transaction) outOfTime() error {
+// timeoutError is the error of a transaction whose time is over, or whose caller has left.
+func (x *transaction) timeoutError() error {
 	x.mu.Lock()
 	defer x.mu.Unlock()
 	switch {
-	case x.tries || x.doubt:
-		return fault.Wrap(fault.UnknownOutcome, x.last,
+	case x.inFlight || x.ambiguous:
+		return fault.Wrap(fault.UnknownOutcome, x.lastErr,
 			"the transaction could not be ended in time; it may or may not take effect").
 			WithRemedy("try it again with the same request id, or read what it should have written")
 	case x.ctx.Err() == context.Canceled:
 		return fault.Wrap(fault.Cancelled, x.ctx.Err(), "the caller went away")
-	case x.last == nil:
+	case x.lastErr == nil:
 		return fault.New(fault.Deadline, "the ranges of the transaction could not be looked up in time").
 			WithRemedy("try it again")
 	}
-	return x.last // nothing was done
+	return x.lastErr // nothing was done
 }

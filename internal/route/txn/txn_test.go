@@ -32,11 +32,11 @@ func put(k, v string) mvcc.Write { return mvcc.Write{Key: logical(k), Value: []b
 // read reads keys at a fresh snapshot, or at one that is given. A key that is missing is 0.
 func read(t *testing.T, c *routertest.Cluster, node int, at base.Timestamp, names ...string) (base.Timestamp, []int) {
 	t.Helper()
-	ask := wire.ReadRequest{At: at}
+	req := wire.ReadRequest{At: at}
 	for _, k := range names {
-		ask.Reads = append(ask.Reads, wire.Read{Span: point(k)})
+		req.Reads = append(req.Reads, wire.Read{Span: point(k)})
 	}
-	reply, err := c.Routers[node].Read(t.Context(), ask)
+	reply, err := c.Routers[node].Read(t.Context(), req)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -50,7 +50,7 @@ func read(t *testing.T, c *routertest.Cluster, node int, at base.Timestamp, name
 }
 
 // A transaction may write keys in so many ranges, and no more. Nothing is done then.
-func TestMostRanges(t *testing.T) {
+func TestCommitEnforcesMaxRanges(t *testing.T) {
 	var cuts []string
 	var writes []mvcc.Write
 	for i := range txn.MaxRanges + 1 {
@@ -126,7 +126,7 @@ func TestTransfers(t *testing.T) {
 
 // Two transactions that each read what the other writes can't both happen, also if the keys did not
 // exist.
-func TestWriteSkew(t *testing.T) {
+func TestCommitPreventsWriteSkew(t *testing.T) {
 	c := routertest.New(t, "m")
 	all := base.Span{Start: logical("a"), End: logical("zz")}
 	for round := range 10 {
@@ -153,7 +153,7 @@ func TestWriteSkew(t *testing.T) {
 }
 
 // A request takes effect once, in whatever form its tries come.
-func TestARequestTakesEffectOnce(t *testing.T) {
+func TestCommitIsIdempotent(t *testing.T) {
 	c := routertest.New(t, "m")
 	_, _ = read(t, c, 0, 0, "a")
 	for _, u := range []*mvcc.Update{
@@ -178,7 +178,7 @@ func TestARequestTakesEffectOnce(t *testing.T) {
 
 // When a coordinator dies, those who wait for its locks go on within seconds, and nothing is half
 // done.
-func TestACoordinatorDies(t *testing.T) {
+func TestRecoveryAfterCoordinatorCrash(t *testing.T) {
 	for name, implicit := range map[string]bool{"prepared everywhere": true, "not decided": false} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
@@ -226,7 +226,7 @@ func TestACoordinatorDies(t *testing.T) {
 
 // A coordinator that is alive keeps its locks while a range is slow to prepare its part. A large
 // part has more time.
-func TestASlowCommitIsNotGivenUp(t *testing.T) {
+func TestRecoveryDoesNotAbortLiveCoordinator(t *testing.T) {
 	c := routertest.New(t, "d", "h")
 	_, _ = read(t, c, 1, 0, "a", "z")
 	slow := c.Ranges[2].Range
@@ -261,7 +261,7 @@ func TestASlowCommitIsNotGivenUp(t *testing.T) {
 // A part is split while its transaction commits. The range with its anchor has heard so and has
 // forgotten the transaction, and the sender is dead. Whoever goes on must tell the range behind it
 // all the same.
-func TestAPartIsSplitAmidItsCommit(t *testing.T) {
+func TestRecoveryResolvesPartSplitDuringCommit(t *testing.T) {
 	c := routertest.New(t, "m")
 	at, _ := read(t, c, 0, 0, "a")
 	id := base.Attempt{Expires: base.TimestampAt(at.Millis() + 3_600_000), Random: 7}
