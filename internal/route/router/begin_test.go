@@ -57,7 +57,7 @@ type answer[T any] struct {
 
 // into lets so many requests into a range at once.
 func (p *played) into(n int) {
-	p.r.gates = &admission.RangeLimiter{MaxInFlight: n, MaxWaiting: 1, MaxWait: time.Minute}
+	p.r.limiter = &admission.RangeLimiter{MaxInFlight: n, MaxWaiting: 1, MaxWait: time.Minute}
 }
 
 // first is the first try of each transaction.
@@ -82,7 +82,7 @@ func (p *played) commit(n int, at base.Timestamp) {
 
 // A begun transaction goes to the leader at once, holds its place in the range's gate until
 // it is answered, and is answered once.
-func TestBegunTxn(t *testing.T) {
+func TestBeginTxnCompletesOnce(t *testing.T) {
 	bubble(t, func(t *testing.T, p *played) {
 		p.into(1)
 		got, ok := p.beginPut(0)
@@ -107,7 +107,7 @@ func TestBegunTxn(t *testing.T) {
 }
 
 // Where nothing was done the transaction is tried again elsewhere.
-func TestBegunTxnIsTriedAgain(t *testing.T) {
+func TestBeginTxnRetriesSafeErrors(t *testing.T) {
 	bubble(t, func(t *testing.T, p *played) {
 		p.into(1)
 		got, _ := p.beginPut(0)
@@ -125,7 +125,7 @@ func TestBegunTxnIsTriedAgain(t *testing.T) {
 // A node that does not answer may be frozen. The others still take it for the leader, until they
 // elect the next one. Meanwhile no try waits for it, but if it was only slow, it gets the request
 // in the end.
-func TestASilentNodeIsPassedOver(t *testing.T) {
+func TestRouterAvoidsUnresponsiveNode(t *testing.T) {
 	bubble(t, func(t *testing.T, p *played) {
 		hand := p.r.store.Clock().(*clock.Manual)
 		got, _ := p.beginPut(0)
@@ -153,7 +153,7 @@ func TestASilentNodeIsPassedOver(t *testing.T) {
 
 // A transaction is tried again as well if something may have been done, with its request id. From
 // then on only what apply says tells the caller what was done (K10).
-func TestUnknownOutcomesAreTriedAgain(t *testing.T) {
+func TestRouterRetriesUnknownOutcome(t *testing.T) {
 	for name, x := range map[string]struct {
 		last *fault.Error // how the second try fails
 		from string
@@ -196,17 +196,17 @@ func TestUnknownOutcomesAreTriedAgain(t *testing.T) {
 
 // On a node that stops, requests end in time although their range does not answer. Their clients
 // try again elsewhere.
-func TestRequestsEndWithTheNode(t *testing.T) {
+func TestRequestsEndOnShutdown(t *testing.T) {
 	bubble(t, func(t *testing.T, p *played) {
 		p.r.EndWithin(300 * time.Millisecond)
 		put, _ := p.beginPut(0)
 		var read []error
-		ask := wire.ReadRequest{
+		req := wire.ReadRequest{
 			Newest: true, Reads: []wire.Read{{Span: base.PointSpan(keys.Partition(base.PartitionID{Topic: 1}))}},
 		}
-		p.r.BeginRead(t.Context(), 5*time.Second, ask, func(_ wire.ReadReply, err error) { read = append(read, err) })
+		p.r.BeginRead(t.Context(), 5*time.Second, req, func(_ wire.ReadReply, err error) { read = append(read, err) })
 		var waited error
-		go func() { _, waited = p.r.Read(t.Context(), ask) }()
+		go func() { _, waited = p.r.Read(t.Context(), req) }()
 		pass(300 * time.Millisecond)
 		if len(*put) != 1 || fault.KindOf((*put)[0].err) != fault.UnknownOutcome {
 			t.Errorf("the write got %v", *put)
@@ -218,17 +218,17 @@ func TestRequestsEndWithTheNode(t *testing.T) {
 }
 
 // Where there is no replica to read, the orderer's node reads.
-func TestBegunReadWithoutAReplica(t *testing.T) {
+func TestBeginReadForwardsToLeader(t *testing.T) {
 	bubble(t, func(t *testing.T, p *played) {
-		ask := wire.ReadRequest{
+		req := wire.ReadRequest{
 			Newest: true, Reads: []wire.Read{{Span: base.PointSpan(keys.Partition(base.PartitionID{Topic: 1}))}},
 		}
 		var got []answer[base.Timestamp]
 		done := func(reply wire.ReadReply, err error) { got = append(got, answer[base.Timestamp]{reply.At, err}) }
-		if p.r.BeginRead(t.Context(), time.Second, ask, done) {
+		if p.r.BeginRead(t.Context(), time.Second, req, done) {
 			t.Fatal("begun although the time is too short for two barriers")
 		}
-		if !p.r.BeginRead(t.Context(), 5*time.Second, ask, done) || len(p.tap.calls) != 1 ||
+		if !p.r.BeginRead(t.Context(), 5*time.Second, req, done) || len(p.tap.calls) != 1 ||
 			p.tap.calls[0].Method != wire.MethodRead {
 			t.Fatalf("sent %v", p.tap.calls)
 		}
@@ -250,15 +250,15 @@ func (j judged) Done(error)  { *j.order = append(*j.order, j.i) }
 
 // Reads that were begun go on together once their barrier is there, after those that wait
 // were told.
-func TestBegunReadsGoOnTogether(t *testing.T) {
+func TestAsyncReadsResumeTogether(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		r, _, _ := newRouter(t)
-		waits := &reading{Request: Request{steps: make(chan func(), 1)}}
+		waits := &readTask{Request: Request{steps: make(chan func(), 1)}}
 		var order []int
-		begun := func(i int) *reading {
-			return &reading{Request: Request{router: r, ctx: t.Context(), Task: judged{&order, i}}}
+		begun := func(i int) *readTask {
+			return &readTask{Request: Request{router: r, ctx: t.Context(), Task: judged{&order, i}}}
 		}
-		r.allowed([]*reading{begun(0), waits, begun(1), begun(2)}, 7,
+		r.allowed([]*readTask{begun(0), waits, begun(1), begun(2)}, 7,
 			fault.New(fault.Corrupt, "an error that ends them"))
 		if len(waits.steps) != 1 {
 			t.Error("the read with a caller was not told")
@@ -272,7 +272,7 @@ func TestBegunReadsGoOnTogether(t *testing.T) {
 
 // Who waits for a transaction hears of it once it is answered, or hears at once that the
 // outcome is unknown once it goes away.
-func TestTxnWaitsForWhatWasBegun(t *testing.T) {
+func TestTxnReturnsOnResponseOrCancellation(t *testing.T) {
 	bubble(t, func(t *testing.T, p *played) {
 		key := keys.Partition(base.PartitionID{Topic: 1})
 		put := func(ctx context.Context) *answer[base.Timestamp] {
@@ -348,7 +348,7 @@ func TestCommandsCarryTheSpanEpoch(t *testing.T) {
 
 // What the answering node knows of the ranges is enough for the next try: nobody reads the
 // catalogue (R5).
-func TestAnErrorCorrectsTheRoutes(t *testing.T) {
+func TestRouterLearnsRoutesFromError(t *testing.T) {
 	bubble(t, func(t *testing.T, p *played) {
 		at := func(n base.Partition) string {
 			return string(keys.Partition(base.PartitionID{Topic: 1, Partition: n}))
@@ -373,7 +373,7 @@ func TestAnErrorCorrectsTheRoutes(t *testing.T) {
 }
 
 // A request of an unknown range is begun with a look at the catalogue.
-func TestBegunWithoutARoute(t *testing.T) {
+func TestBeginLooksUpUnknownRoute(t *testing.T) {
 	bubble(t, func(t *testing.T, p *played) {
 		rt, _ := p.r.Known(keys.Partition(base.PartitionID{Topic: 1}))
 		p.r.Forget(rt.Desc.Span)

@@ -13,56 +13,56 @@ import (
 // ReadEvents answers a question about events of one range, linearizably. The local replica answers
 // if there is one that keeps up, else the leader's node. WrongRange says that several ranges hold
 // the partitions.
-func (r *Router) ReadEvents(ctx context.Context, ask *wire.EventRead) (*wire.EventReadReply, error) {
+func (r *Router) ReadEvents(ctx context.Context, req *wire.EventRead) (*wire.EventReadReply, error) {
 	timeout, attempt := r.opts.Timeout, r.opts.Attempt
-	if ask.Count != nil && ask.Count.Exact {
-		timeout, attempt = exactly, exactly
+	if req.Count != nil && req.Count.Exact {
+		timeout, attempt = exactCountTimeout, exactCountTimeout
 	}
 	ctx, cancel := within(ctx, r.timeout(timeout))
 	defer cancel()
 	var reply *wire.EventReadReply
-	q := &Request{Span: ask.Span(), Gated: true}
-	answer := func(x *wire.EventReadReply, err error) {
+	q := &Request{Span: req.Span(), Gated: true}
+	handleReply := func(x *wire.EventReadReply, err error) {
 		reply = x
-		if fault.KindOf(err) != fault.Locked || ask.At != 0 {
-			q.judge(err)
+		if fault.KindOf(err) != fault.Locked || req.At != 0 {
+			q.handleError(err)
 			return
 		}
 		q.state.Store(waiting) // for this transaction, and not for those that come after it
 		r.store.Timestamps().FetchTimestamps(1, func(at base.Timestamp, failed error) {
 			q.step(func() {
 				if failed == nil {
-					again := *ask
+					again := *req
 					again.At = at
-					ask = &again
+					req = &again
 				}
-				q.judge(err)
+				q.handleError(err)
 			})
 		})
 	}
 	q.Task = Attempt(func(q *Request) {
 		id := q.route.Desc.Range
 		if v := r.store.Replica(id); v == nil || v.Fenced || v.Behind() || r.store.Disk().Full(id) {
-			r.peers.Call(q.Leader(), wire.MethodEventRead, id, ask.Append(nil), min(q.Left(), attempt),
+			r.peers.Call(q.Leader(), wire.MethodEventRead, id, req.Append(nil), min(q.Left(), attempt),
 				func(b []byte, err error) {
 					q.step(func() {
 						x := new(wire.EventReadReply)
 						if err == nil {
 							err = x.Decode(b)
 						}
-						answer(x, err)
+						handleReply(x, err)
 					})
 				})
 			return
 		}
 		until := min(q.deadline, r.store.Clock().Mono().Add(r.opts.Attempt)) // the leader's node may be frozen
-		r.allow(q, replica.ReadIndex{At: ask.At, Newest: ask.At == 0}, until, func(_ base.Timestamp, err error) {
+		r.allow(q, replica.ReadIndex{At: req.At, Newest: req.At == 0}, until, func(_ base.Timestamp, err error) {
 			q.step(func() {
 				if err != nil {
-					q.judge(err)
+					q.handleError(err)
 					return
 				}
-				answer(r.serveEvents(q, ask))
+				handleReply(r.serveEvents(q, req))
 			})
 		})
 	})
@@ -71,34 +71,34 @@ func (r *Router) ReadEvents(ctx context.Context, ask *wire.EventRead) (*wire.Eve
 }
 
 // serveEvents reads the local replica.
-func (r *Router) serveEvents(q *Request, ask *wire.EventRead) (*wire.EventReadReply, error) {
-	if ask.Scans() {
+func (r *Router) serveEvents(q *Request, req *wire.EventRead) (*wire.EventReadReply, error) {
+	if req.Scans() {
 		end, err := r.store.BeginScan(q.ctx, q.route.Desc.Range, q.Left())
 		if err != nil {
 			return nil, err
 		}
 		defer end()
 	}
-	return r.store.ReadEvents(q.route.Desc.Range, ask)
+	return r.store.ReadEvents(q.route.Desc.Range, req)
 }
 
-// exactly is the most time that a count may take which looks at every event.
-const exactly = time.Minute
+// exactCountTimeout is the most time that a count may take which looks at every event.
+const exactCountTimeout = time.Minute
 
 // DeliveryStatuses asks the orderer of one range how the members of a group get on, or which
 // members have an event. WrongRange says that several ranges hold the partitions.
-func (r *Router) DeliveryStatuses(ctx context.Context, ask *wire.EventRead) (reply wire.DeliveryStatuses, err error) {
+func (r *Router) DeliveryStatuses(ctx context.Context, req *wire.EventRead) (reply wire.DeliveryStatuses, err error) {
 	ctx, cancel := r.Bound(ctx)
 	defer cancel()
-	q := &Request{Span: ask.Span(), Gated: true}
+	q := &Request{Span: req.Span(), Gated: true}
 	q.Task = Attempt(func(q *Request) {
-		r.peers.Call(q.Leader(), wire.MethodDeliveryStatuses, q.route.Desc.Range, ask.Append(nil),
+		r.peers.Call(q.Leader(), wire.MethodDeliveryStatuses, q.route.Desc.Range, req.Append(nil),
 			min(q.Left(), r.opts.Attempt), func(b []byte, err error) {
 				q.step(func() {
 					if err == nil {
 						err = reply.Decode(b)
 					}
-					q.judge(err)
+					q.handleError(err)
 				})
 			})
 	})

@@ -44,7 +44,7 @@ func (r *Router) Range(
 			return nil, 0, err
 		}
 		if newest > fresh {
-			return nil, fresh, future(newest, fresh)
+			return nil, fresh, futureRevision(newest, fresh)
 		}
 		if at == 0 {
 			at = fresh
@@ -54,7 +54,7 @@ func (r *Router) Range(
 		return results, at, nil
 	}
 	if local && at != 0 {
-		if reply, err := r.readAgain(ctx, reads, at); err == nil && reply.At >= at {
+		if reply, err := r.readLocalAt(ctx, reads, at); err == nil && reply.At >= at {
 			for i, res := range reply.Results {
 				results[into[i]] = res
 			}
@@ -71,15 +71,15 @@ func (r *Router) Range(
 	return results, reply.At, nil
 }
 
-// future is the error of a revision that the oracle has not issued.
-func future(revision, newest base.Timestamp) *fault.Error {
+// futureRevision is the error of a revision that the oracle has not issued.
+func futureRevision(revision, newest base.Timestamp) *fault.Error {
 	return fault.New(fault.FutureRevision, "revision %d has not been issued yet; the newest is %d", revision, newest).
 		WithRemedy("use a revision that a read or write returned")
 }
 
-// readAgain reads the state of the nearest replica at a timestamp. If the reply's At is below the
+// readLocalAt reads the state of the nearest replica at a timestamp. If the reply's At is below the
 // timestamp, the replica has not applied that far: the timestamp came from another one.
-func (r *Router) readAgain(ctx context.Context, reads []wire.Read, at base.Timestamp) (wire.ReadReply, error) {
+func (r *Router) readLocalAt(ctx context.Context, reads []wire.Read, at base.Timestamp) (wire.ReadReply, error) {
 	reads = slices.Clone(reads)
 	for i := range reads {
 		reads[i].Options.At = cmp.Or(reads[i].Options.At, at)
@@ -98,7 +98,7 @@ func (r *Router) FreshTimestamp(ctx context.Context) (base.Timestamp, error) {
 		r.store.Timestamps().FetchTimestamps(1, func(t base.Timestamp, err error) {
 			q.step(func() {
 				fresh = t
-				q.judge(err)
+				q.handleError(err)
 			})
 		})
 	})})
@@ -114,13 +114,13 @@ func (r *Router) Compact(ctx context.Context, ks base.KeyspaceID, at base.Timest
 		return 0, err
 	}
 	if at = cmp.Or(at, fresh); at > fresh {
-		return fresh, future(at, fresh)
+		return fresh, futureRevision(at, fresh)
 	}
 	key := catalogue.GCThresholdKey(ks)
 	known, _, err := Record(ctx, r, &catalogue.GCThresholdTable, key)
 	begins := known.At
 	if err == nil && at > known.At && at < fresh {
-		begins, err = r.horizon(ctx, keys.KeyspaceSpan(ks), at)
+		begins, err = r.lowestGCThreshold(ctx, keys.KeyspaceSpan(ks), at)
 	}
 	if err == nil && (at <= known.At || at < begins) {
 		err = fault.New(fault.Compacted,
@@ -138,14 +138,14 @@ func (r *Router) Compact(ctx context.Context, ks base.KeyspaceID, at base.Timest
 		return &command.SetGCThreshold{Span: part, GCThreshold: at}
 	})
 	if err == nil {
-		err = r.raise(ctx, key, known, at)
+		err = r.raiseRecordedThreshold(ctx, key, known, at)
 	}
 	return fresh, fault.Partial(err, "the history of some ranges may be compacted", "repeat the compaction")
 }
 
-// horizon returns the lowest horizon of the ranges that hold a span, or one that is not above at:
+// lowestGCThreshold returns the lowest horizon of the ranges that hold a span, or one that is not above at:
 // policies raise that of each range by itself.
-func (r *Router) horizon(ctx context.Context, span base.Span, at base.Timestamp) (lowest base.Timestamp, err error) {
+func (r *Router) lowestGCThreshold(ctx context.Context, span base.Span, at base.Timestamp) (lowest base.Timestamp, err error) {
 	ctx, cancel := r.Bound(ctx)
 	defer cancel()
 	parts, err := r.cut(ctx, span)
@@ -161,8 +161,8 @@ func (r *Router) horizon(ctx context.Context, span base.Span, at base.Timestamp)
 	return lowest, err
 }
 
-// raise raises a keyspace's recorded horizon, unless another compaction has raised it further.
-func (r *Router) raise(ctx context.Context, key []byte, known catalogue.GCThreshold, at base.Timestamp) error {
+// raiseRecordedThreshold raises a keyspace's recorded horizon, unless another compaction has raised it further.
+func (r *Router) raiseRecordedThreshold(ctx context.Context, key []byte, known catalogue.GCThreshold, at base.Timestamp) error {
 	for known.At < at {
 		span, now := base.PointSpan(key), catalogue.GCThreshold{At: at}
 		same := mvcc.Compare{

@@ -11,9 +11,9 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 )
 
-// names finds keyspaces by name. It remembers their ids until the catalogue changes. An id is never
+// keyspaceNames finds keyspaces by name. It remembers their ids until the catalogue changes. An id is never
 // used again, so an outdated one does no harm: no range has its keys.
-type names struct {
+type keyspaceNames struct {
 	router *Router
 
 	mu     sync.RWMutex
@@ -27,8 +27,8 @@ type namedKeyspace struct {
 	since base.Timestamp // when it got the name
 }
 
-// renew forgets all if the catalogue has changed.
-func (c *names) renew(asOf base.Timestamp) {
+// invalidate forgets all if the catalogue has changed.
+func (c *keyspaceNames) invalidate(asOf base.Timestamp) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if asOf > c.asOf || c.byName == nil {
@@ -38,12 +38,12 @@ func (c *names) renew(asOf base.Timestamp) {
 
 // KnownKeyspace returns the id of a keyspace if this node remembers it. An empty name means the
 // default keyspace.
-func (c *names) KnownKeyspace(name string) (base.KeyspaceID, bool) {
+func (c *keyspaceNames) KnownKeyspace(name string) (base.KeyspaceID, bool) {
 	k, ok := c.cached(name)
 	return k.id, ok
 }
 
-func (c *names) cached(name string) (namedKeyspace, bool) {
+func (c *keyspaceNames) cached(name string) (namedKeyspace, bool) {
 	if name == "" || name == "default" {
 		return namedKeyspace{id: base.DefaultKeyspace}, true
 	}
@@ -54,7 +54,7 @@ func (c *names) cached(name string) (namedKeyspace, bool) {
 }
 
 // KeyspaceName returns the name of a keyspace, or "" if this node does not remember it.
-func (c *names) KeyspaceName(id base.KeyspaceID) string {
+func (c *keyspaceNames) KeyspaceName(id base.KeyspaceID) string {
 	switch id {
 	case base.DefaultKeyspace:
 		return "default"
@@ -72,14 +72,14 @@ func (c *names) KeyspaceName(id base.KeyspaceID) string {
 }
 
 // Keyspace returns the id of a keyspace that users may read and write.
-func (c *names) Keyspace(ctx context.Context, name string) (base.KeyspaceID, error) {
+func (c *keyspaceNames) Keyspace(ctx context.Context, name string) (base.KeyspaceID, error) {
 	id, _, err := c.KeyspaceSince(ctx, name)
 	return id, err
 }
 
 // KeyspaceSince is Keyspace, and also returns when the keyspace got its name. At earlier timestamps
 // the name meant another keyspace, or none.
-func (c *names) KeyspaceSince(ctx context.Context, name string) (base.KeyspaceID, base.Timestamp, error) {
+func (c *keyspaceNames) KeyspaceSince(ctx context.Context, name string) (base.KeyspaceID, base.Timestamp, error) {
 	if k, ok := c.cached(name); ok {
 		return k.id, k.since, nil
 	}
@@ -101,18 +101,18 @@ func (c *names) KeyspaceSince(ctx context.Context, name string) (base.KeyspaceID
 }
 
 // Keyspaces returns all keyspaces, by name.
-func (c *names) Keyspaces(ctx context.Context) ([]catalogue.Keyspace, error) {
+func (c *keyspaceNames) Keyspaces(ctx context.Context) ([]catalogue.Keyspace, error) {
 	all, _, err := c.load(ctx, catalogue.KeyspacesSpan(), true)
 	return all, err
 }
 
 // load reads keyspaces and their records from the catalogue. It caches those that users may read
 // and write, unless the catalogue changes meanwhile.
-func (c *names) load(ctx context.Context, span base.Span, some bool) ([]catalogue.Keyspace, []mvcc.KeyValue, error) {
+func (c *keyspaceNames) load(ctx context.Context, span base.Span, mustExist bool) ([]catalogue.Keyspace, []mvcc.KeyValue, error) {
 	c.mu.RLock()
 	asOf := c.asOf
 	c.mu.RUnlock()
-	kvs, err := c.router.encodedRecords(ctx, wire.Read{Span: span}, some)
+	kvs, err := c.router.encodedRecords(ctx, wire.Read{Span: span}, mustExist)
 	if err != nil {
 		return nil, nil, err
 	}

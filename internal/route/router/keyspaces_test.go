@@ -13,7 +13,7 @@ import (
 
 // A name is looked up again once the catalogue has changed, so that it finds the keyspace that
 // bears it now. Keys of a deleted keyspace have no range.
-func TestKeyspaceNames(t *testing.T) {
+func TestKeyspaceCacheFollowsCatalogue(t *testing.T) {
 	r := routertest.New(t).Routers[1]
 	made := func(name string, id base.KeyspaceID) base.Timestamp {
 		t.Helper()
@@ -61,7 +61,7 @@ func TestKeyspaceNames(t *testing.T) {
 }
 
 // The catalogue tells of one range or of a keyspace's ranges without reading all others.
-func TestRangesOfTheCatalogue(t *testing.T) {
+func TestRangesReadsOnlyRequestedDescriptors(t *testing.T) {
 	c := routertest.New(t, "g", "m")
 	r := c.Routers[1]
 	for key, want := range map[string]base.RangeID{

@@ -9,15 +9,15 @@ import (
 	"github.com/almanacdb/almanac/internal/network/wire"
 )
 
-// near remembers how soon other nodes answered reads, so that reads go to the nearest one.
-type near struct {
+// latencyTracker remembers how soon other nodes answered reads, so that reads go to the nearest one.
+type latencyTracker struct {
 	mu    sync.Mutex
 	times map[base.NodeID]time.Duration // an average, which falls slowly while a node is not asked
 }
 
 // pick returns the nearest other node than this one whose replica serves a read without the
 // orderer; 0: none does.
-func (n *near) pick(this base.NodeID, d *base.RangeDescriptor, ask *wire.ReadRequest) (nearest base.NodeID) {
+func (n *latencyTracker) pick(this base.NodeID, d *base.RangeDescriptor, req *wire.ReadRequest) (nearest base.NodeID) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	for i := range d.Replicas {
@@ -25,7 +25,7 @@ func (n *near) pick(this base.NodeID, d *base.RangeDescriptor, ask *wire.ReadReq
 		if r.Node == this {
 			continue
 		}
-		if ask.Newest && r.Role.Newest() || (ask.Local || ask.Age > 0) && r.Role.Reads() {
+		if req.Newest && r.Role.Newest() || (req.Local || req.Age > 0) && r.Role.Reads() {
 			n.times[r.Node] -= n.times[r.Node] / 64 // so it gets another chance
 			if nearest == 0 || n.times[r.Node] < n.times[nearest] {
 				nearest = r.Node
@@ -35,8 +35,8 @@ func (n *near) pick(this base.NodeID, d *base.RangeDescriptor, ask *wire.ReadReq
 	return nearest
 }
 
-// answered notes how long a node took. A silent one seems far away.
-func (n *near) answered(by base.NodeID, took time.Duration, err error) {
+// recordLatency notes how long a node took. A silent one seems far away.
+func (n *latencyTracker) recordLatency(by base.NodeID, took time.Duration, err error) {
 	if fault.KindOf(err) == fault.Unavailable {
 		took = time.Second
 	}

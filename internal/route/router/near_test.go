@@ -12,7 +12,7 @@ import (
 // Reads go to the node that answers soonest, around one that is silent, and back once it may be
 // well again.
 func TestReadsGoToTheNearestNode(t *testing.T) {
-	n := near{times: make(map[base.NodeID]time.Duration)}
+	n := latencyTracker{times: make(map[base.NodeID]time.Duration)}
 	d := &base.RangeDescriptor{
 		Replicas: []base.ReplicaDescriptor{
 			{Node: 1, Role: base.RoleServing}, {Node: 2, Role: base.RoleServing}, {Node: 3, Role: base.RoleJoining},
@@ -26,9 +26,9 @@ func TestReadsGoToTheNearestNode(t *testing.T) {
 			node := n.pick(0, d, newest)
 			asked[node]++
 			if node == silent {
-				n.answered(node, time.Second, fault.New(fault.Unavailable, "silent"))
+				n.recordLatency(node, time.Second, fault.New(fault.Unavailable, "silent"))
 			} else {
-				n.answered(node, takes[node], nil)
+				n.recordLatency(node, takes[node], nil)
 			}
 		}
 		return asked

@@ -11,25 +11,25 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 )
 
-// atOnce is how many ranges one read asks at the same time.
-const atOnce = 16
+// maxParallelReads is how many ranges one read asks at the same time.
+const maxParallelReads = 16
 
 // readParts reads spans that several ranges hold, all at one timestamp: a fresh one if the request
 // names none.
-func (r *Router) readParts(ctx context.Context, ask wire.ReadRequest) (wire.ReadReply, error) {
-	if ask.At == 0 {
+func (r *Router) readParts(ctx context.Context, req wire.ReadRequest) (wire.ReadReply, error) {
+	if req.At == 0 {
 		fresh, err := r.FreshTimestamp(ctx)
 		if err != nil {
 			return wire.ReadReply{}, err
 		}
-		ask.At = fresh
+		req.At = fresh
 	}
-	reply := wire.ReadReply{At: ask.At, Results: make([]mvcc.RangeResult, len(ask.Reads))}
-	if ask.Explain {
+	reply := wire.ReadReply{At: req.At, Results: make([]mvcc.RangeResult, len(req.Reads))}
+	if req.Explain {
 		reply.Info = &wire.ReadInfo{Path: wire.PathLeader}
 	}
-	return reply, each(ctx, len(ask.Reads), func(ctx context.Context, i int) (err error) {
-		reply.Results[i], err = r.readSpan(ctx, ask.Reads[i], ask.At, ask.From)
+	return reply, each(ctx, len(req.Reads), func(ctx context.Context, i int) (err error) {
+		reply.Results[i], err = r.readSpan(ctx, req.Reads[i], req.At, req.From)
 		return err
 	})
 }
@@ -39,7 +39,7 @@ func (r *Router) readParts(ctx context.Context, ask wire.ReadRequest) (wire.Read
 func (r *Router) readSpan(
 	ctx context.Context, read wire.Read, at base.Timestamp, from base.NodeID,
 ) (mvcc.RangeResult, error) {
-	reply, err := newReading(wire.ReadRequest{At: at, From: from, Reads: []wire.Read{read}}).await(ctx, r)
+	reply, err := newReadTask(wire.ReadRequest{At: at, From: from, Reads: []wire.Read{read}}).await(ctx, r)
 	if err == nil {
 		return reply.Results[0], nil
 	}
@@ -73,7 +73,7 @@ func (r *Router) readSpan(
 // each calls f for 0 to n-1, for some at the same time, and returns the first error.
 func each(ctx context.Context, n int, f func(ctx context.Context, i int) error) error {
 	group, ctx := errgroup.WithContext(ctx)
-	group.SetLimit(atOnce)
+	group.SetLimit(maxParallelReads)
 	for i := range n {
 		group.Go(func() error { return f(ctx, i) })
 	}

@@ -41,9 +41,9 @@ func TestReadsOverRanges(t *testing.T) {
 	}
 	whole := keys.UserSpan(base.DefaultKeyspace, []byte("c"), []byte("s"))
 	for _, r := range c.Routers {
-		for _, ask := range []wire.ReadRequest{{}, {Newest: true}, {Local: true}} {
-			ask.Reads = []wire.Read{{Span: whole, Options: mvcc.RangeOptions{Limit: 5}}, {Span: key("t")}}
-			reply, err := r.Read(t.Context(), ask)
+		for _, req := range []wire.ReadRequest{{}, {Newest: true}, {Local: true}} {
+			req.Reads = []wire.Read{{Span: whole, Options: mvcc.RangeOptions{Limit: 5}}, {Span: key("t")}}
+			reply, err := r.Read(t.Context(), req)
 			if err != nil {
 				t.Fatal(err)
 			}
@@ -53,7 +53,7 @@ func TestReadsOverRanges(t *testing.T) {
 			}
 			if res := reply.Results[0]; got != "cdefg" || res.Count != 16 || !res.More || reply.At <= last ||
 				len(reply.Results[1].KVs) != 1 {
-				t.Errorf("%+v: keys %s, %+v", ask, got, reply)
+				t.Errorf("%+v: keys %s, %+v", req, got, reply)
 			}
 		}
 	}
@@ -61,7 +61,7 @@ func TestReadsOverRanges(t *testing.T) {
 
 // A transaction that touches several ranges has no effect, and the error names two of its keys with
 // their ranges.
-func TestTransactionsOverRangesAreRefused(t *testing.T) {
+func TestTxnRejectsMultipleRanges(t *testing.T) {
 	c := routertest.New(t, letters()...)
 	from := keys.UserSpan(base.DefaultKeyspace, []byte("a"), []byte("p"))
 	for name, x := range map[string]struct {
@@ -96,8 +96,8 @@ func TestCompactionOverRanges(t *testing.T) {
 		}
 		stamps = append(stamps, at)
 	}
-	some := base.Span{Start: c.Ranges[0].Span.Start, End: c.Ranges[4].Span.End} // where an earlier try came to
-	err := r.ProposeEach(t.Context(), some, command.Header{Kind: command.KindSetGCThreshold, Time: stamps[2]}, true,
+	mustExist := base.Span{Start: c.Ranges[0].Span.Start, End: c.Ranges[4].Span.End} // where an earlier try came to
+	err := r.ProposeEach(t.Context(), mustExist, command.Header{Kind: command.KindSetGCThreshold, Time: stamps[2]}, true,
 		func(part base.Span) any {
 			return &command.SetGCThreshold{Span: part, GCThreshold: stamps[1]}
 		})
@@ -124,7 +124,7 @@ func TestCompactionOverRanges(t *testing.T) {
 
 // A command for each of many ranges may take longer than one request, as long as each range answers
 // in time.
-func TestEachRangeHasItsOwnTime(t *testing.T) {
+func TestProposeEachHasPerRangeTimeout(t *testing.T) {
 	t.Parallel()
 	const timeout = 2 * time.Second
 	c := routertest.New(t, letters()...)
@@ -147,7 +147,7 @@ func TestEachRangeHasItsOwnTime(t *testing.T) {
 
 // The policy of a keyspace raises the horizon of each range by itself. A compaction to a time below
 // all of them would free nothing, so it is refused, with the time at which history begins (K8).
-func TestCompactionBelowWhatAPolicyGaveUp(t *testing.T) {
+func TestCompactRejectsTimestampBelowPolicyThreshold(t *testing.T) {
 	c := routertest.New(t, "m")
 	r := c.Routers[0]
 	var stamps []base.Timestamp
@@ -219,7 +219,7 @@ func TestReadsDuringCompactions(t *testing.T) {
 
 // All parts of a read are from one moment, while a writer counts up in the first range and then in
 // the last one.
-func TestReadsOverRangesSeeOneMoment(t *testing.T) {
+func TestReadsOverRangesSeeOneSnapshot(t *testing.T) {
 	c := routertest.New(t, letters()...)
 	var writer sync.WaitGroup
 	writer.Go(func() {
@@ -254,7 +254,7 @@ func TestReadsOverRangesSeeOneMoment(t *testing.T) {
 
 // A read from a node is served there, through any other one, or is refused with the nodes that
 // could.
-func TestReadsFromANode(t *testing.T) {
+func TestReadIsServedByRequestedNode(t *testing.T) {
 	c := routertest.New(t, "m") // node 1 has the keys up to m, node 2 the others
 	for _, k := range []string{"a", "z"} {
 		if _, _, err := c.Routers[0].Txn(t.Context(), base.RequestAttempt{}, mvcc.OneOp(put(k, "1"))); err != nil {
@@ -262,20 +262,20 @@ func TestReadsFromANode(t *testing.T) {
 		}
 	}
 	for i, r := range c.Routers {
-		for _, ask := range []wire.ReadRequest{
+		for _, req := range []wire.ReadRequest{
 			{}, {Newest: true}, {Newest: true, Age: time.Hour}, {Newest: true, Behind: 5}, {Local: true},
 		} {
-			ask.From, ask.Explain, ask.Reads = 1, true, []wire.Read{{Span: key("a")}}
-			reply, err := r.Read(t.Context(), ask)
+			req.From, req.Explain, req.Reads = 1, true, []wire.Read{{Span: key("a")}}
+			reply, err := r.Read(t.Context(), req)
 			if err != nil || len(reply.Results[0].KVs) != 1 || reply.Info.Node != 1 || reply.Info.Epoch == 0 {
 				t.Fatalf("through node %d: %+v, %+v, %v", i+1, reply, reply.Info, err)
 			}
 			asked := reply.Info.Path == wire.PathLeader || reply.Info.Path == wire.PathTail
-			if old := ask.Local || ask.Age > 0; old && asked || !old && reply.Info.Path == wire.PathLocal {
-				t.Errorf("through node %d: %+v is served by path %d", i+1, ask, reply.Info.Path)
+			if old := req.Local || req.Age > 0; old && asked || !old && reply.Info.Path == wire.PathLocal {
+				t.Errorf("through node %d: %+v is served by path %d", i+1, req, reply.Info.Path)
 			}
-			ask.From = 2
-			_, err = r.Read(t.Context(), ask)
+			req.From = 2
+			_, err = r.Read(t.Context(), req)
 			if f := fault.As(err); f.Kind != fault.Invalid || !strings.Contains(f.Text, "node 2") ||
 				!strings.HasSuffix(f.Remedy, ": 1") {
 				t.Errorf("node 2 has no such key, and the read gets %v, %s", err, f.Remedy)

@@ -38,7 +38,7 @@ func (p *proposal) Send(q *Request) {
 		return
 	}
 	h := p.header
-	h.IsRetry = h.IsRetry || h.Request != (base.RequestID{}) && q.doubt != nil
+	h.IsRetry = h.IsRetry || h.Request != (base.RequestID{}) && q.ambiguous != nil
 	p.router.Order(q, q.AttemptTimeout(), h, p.body, p.ordered)
 }
 
@@ -49,11 +49,11 @@ func (p *proposal) ordered(res command.Result, err error) {
 
 // Verdict returns the outcome of a command for Request.Answer.
 func Verdict(res command.Result, err error) error {
-	if err = res.Outcome(err); res.Rejection == nil || safe(err) || res.Rejection.Kind == fault.Locked ||
+	if err = res.Outcome(err); res.Rejection == nil || safeToRetry(err) || res.Rejection.Kind == fault.Locked ||
 		res.Rejection.Kind == fault.Busy {
 		return err
 	}
-	return verdict{err}
+	return finalError{err}
 }
 
 // Done implements Task.
@@ -150,7 +150,7 @@ func (r *Router) Txn(
 ) (*mvcc.TxnResult, base.Timestamp, error) {
 	p, ok := r.newTxn(by, txn)
 	if !ok {
-		if !hullOf(txn).some {
+		if !hullOf(txn).nonEmpty {
 			return nil, 0, fault.New(fault.Invalid, "the transaction touches no key").WithRemedy("name at least one")
 		}
 		if err := r.CheckRequest(ctx, by.Request); err != nil {
@@ -179,7 +179,7 @@ func (r *Router) Commit(ctx context.Context, by base.RequestAttempt, u *mvcc.Upd
 	for i := range u.Writes {
 		h.add(base.PointSpan(u.Writes[i].Key), u.Writes[i].Key)
 	}
-	p := newNamed(command.KindUpdate, by, u, &h)
+	p := newIdempotent(command.KindUpdate, by, u, &h)
 	if err := r.commit(ctx, p); err != nil {
 		return 0, err // the command may still be under way
 	}
@@ -190,7 +190,7 @@ func (r *Router) Commit(ctx context.Context, by base.RequestAttempt, u *mvcc.Upd
 func (r *Router) commit(ctx context.Context, p *proposal) error {
 	timeout := r.timeout(r.opts.Timeout)
 	if at, ok := ctx.Deadline(); ok {
-		timeout = min(timeout, callersPart(time.Until(at)))
+		timeout = min(timeout, withCallerMargin(time.Until(at)))
 	}
 	if timeout < ShortestBegun { // else the store's own deadlines do, without a timer
 		var cancel context.CancelFunc
@@ -219,27 +219,27 @@ func (r *Router) BeginTxn(
 // one. ok is false if it touches no key, or CheckRequest must come first.
 func (r *Router) newTxn(by base.RequestAttempt, txn *mvcc.Txn) (p *proposal, ok bool) {
 	h := hullOf(txn)
-	if !h.some || !r.NameRequest(&by.Request) {
+	if !h.nonEmpty || !r.NameRequest(&by.Request) {
 		return nil, false
 	}
-	return newNamed(command.KindTxn, by, txn, &h), true
+	return newIdempotent(command.KindTxn, by, txn, &h), true
 }
 
-// newNamed returns a command for the range that holds a hull. It has a request id.
-func newNamed(k command.Kind, by base.RequestAttempt, body any, h *hull) *proposal {
+// newIdempotent returns a command for the range that holds a hull. It has a request id.
+func newIdempotent(k command.Kind, by base.RequestAttempt, body any, h *hull) *proposal {
 	p := newProposal(h.span, command.Header{Kind: k, RequestAttempt: by}, body)
 	p.Repeatable, p.Last = true, h.last
 	if by.IsRetry {
-		p.doubt = errEarlierTry
+		p.ambiguous = errEarlierAttempt
 	}
 	return p
 }
 
-var errEarlierTry = fault.New(fault.UnknownOutcome, "an earlier try of the write may or may not take effect")
+var errEarlierAttempt = fault.New(fault.UnknownOutcome, "an earlier try of the write may or may not take effect")
 
-// aheadBy is how far a client's idea of the oracle's time may be ahead: a new oracle may begin
+// maxRequestTimeLead is how far a client's idea of the oracle's time may be ahead: a new oracle may begin
 // behind the last one. Such a request is tried until the oracle has reached its time.
-const aheadBy = 5 * time.Second
+const maxRequestTimeLead = 5 * time.Second
 
 // NameRequest names a write that its client has not named. It returns false if this node does not
 // know that the time of the request is near: CheckRequest asks.
@@ -248,14 +248,14 @@ func (r *Router) NameRequest(id *base.RequestID) bool {
 		*id = r.store.Timestamps().NewRequest()
 		return *id != base.RequestID{}
 	}
-	return id.Since().Millis() <= r.store.Timestamps().OracleTime()+aheadBy.Milliseconds()
+	return id.Since().Millis() <= r.store.Timestamps().OracleTime()+maxRequestTimeLead.Milliseconds()
 }
 
 // CheckRequest refuses a request that begins with a time that the oracle will not reach soon.
 // Afterwards NameRequest returns true.
 func (r *Router) CheckRequest(ctx context.Context, id base.RequestID) error {
 	fresh, err := r.FreshTimestamp(ctx)
-	if err == nil && id.Since().Millis() > fresh.Millis()+aheadBy.Milliseconds() {
+	if err == nil && id.Since().Millis() > fresh.Millis()+maxRequestTimeLead.Milliseconds() {
 		err = fault.New(fault.Invalid, "the request's number begins with the time %d ms, and the oracle is at %d ms",
 			id.Since().Millis(), fresh.Millis()).
 			WithRemedy("begin request numbers with a time that a server told")
@@ -276,17 +276,17 @@ func Join(a, b base.Span) base.Span {
 
 // hull grows to the smallest span that holds all that was added.
 type hull struct {
-	span base.Span
-	last []byte // the last key that was named
-	some bool
+	span     base.Span
+	last     []byte // the last key that was named
+	nonEmpty bool
 }
 
 // add adds a span that names a key.
 func (h *hull) add(s base.Span, named []byte) {
-	if h.some {
+	if h.nonEmpty {
 		s = Join(h.span, s)
 	}
-	if h.span, h.some = s, true; bytes.Compare(named, h.last) > 0 {
+	if h.span, h.nonEmpty = s, true; bytes.Compare(named, h.last) > 0 {
 		h.last = named
 	}
 }

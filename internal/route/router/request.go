@@ -46,20 +46,20 @@ type Request struct {
 	over     bool        // of Do
 	err      error       // of Do, once over is set
 
-	route   *Route      // nil: not found yet
-	asked   base.NodeID // by the last try
-	since   clock.Mono  // when that try began
-	silent  base.NodeID // the last that let a try run out of time
-	passed  clock.Mono  // until then it is passed over
-	attempt int
-	looked  int          // how often it found a lock
-	lockAt  clock.Mono   // when it found the first
-	fresh   bool         // the routes were looked up for this try
-	inside  base.RangeID // whose gate was passed; 0: none
-	last    error        // why the last try had no effect
-	doubt   error        // why it is unknown whether an earlier try has one; nil: none has
-	state   atomic.Int32
-	expiry  atomic.Pointer[Timer] // of a begun request that takes long
+	route        *Route      // nil: not found yet
+	target       base.NodeID // by the last try
+	sentAt       clock.Mono  // when that try began
+	unresponsive base.NodeID // the last that let a try run out of time
+	avoidUntil   clock.Mono  // until then it is passed over
+	attempt      int
+	lockRetries  int          // how often it found a lock
+	lockAt       clock.Mono   // when it found the first
+	fresh        bool         // the routes were looked up for this try
+	admittedTo   base.RangeID // whose gate was passed; 0: none
+	lastErr      error        // why the last try had no effect
+	ambiguous    error        // why it is unknown whether an earlier try has one; nil: none has
+	state        atomic.Int32
+	expiry       atomic.Pointer[Timer] // of a begun request that takes long
 }
 
 // Task sends the tries of a request to its range.
@@ -95,16 +95,16 @@ func (q *Request) Route() *Route { return q.route }
 // It is passed over for a while, in which the others mostly elect the next leader: else it would
 // use up another try's time.
 func (q *Request) Leader() base.NodeID {
-	q.asked = q.router.orderer(q.route, q.attempt)
-	if q.asked == q.silent && q.since < q.passed {
-		q.asked = q.route.after(q.silent)
+	q.target = q.router.pickLeader(q.route, q.attempt)
+	if q.target == q.unresponsive && q.sentAt < q.avoidUntil {
+		q.target = q.route.after(q.unresponsive)
 	}
-	return q.asked
+	return q.target
 }
 
 // Left returns how long this try may take, so that its answer still arrives in time.
 func (q *Request) Left() time.Duration {
-	return answersPart(q.deadline.Sub(q.router.store.Clock().Coarse()))
+	return withResponseMargin(q.deadline.Sub(q.router.store.Clock().Coarse()))
 }
 
 // AttemptTimeout returns how long this try of a write may take. If the write is repeatable, it
@@ -130,9 +130,9 @@ func (q *Request) Sent() bool {
 // HandleResponse ends a try. Errors that rule out any effect lead to another one.
 func (q *Request) HandleResponse(err error) {
 	if q.steps != nil {
-		q.steps <- func() { q.judge(err) }
+		q.steps <- func() { q.handleError(err) }
 	} else if q.resume() {
-		q.judge(err)
+		q.handleError(err)
 	}
 }
 
@@ -154,20 +154,20 @@ func (q *Request) resume() bool { return q.state.Swap(running) != expired }
 func (r *Router) Begin(ctx context.Context, timeout time.Duration, q *Request) bool {
 	rt, ok := r.Known(q.Span.Start)
 	ok = ok && rt.Desc.Span.Contains(q.Span)
-	if ok && q.Gated && !r.gates.TryEnter(rt.Desc.Range) {
+	if ok && q.Gated && !r.limiter.TryEnter(rt.Desc.Range) {
 		return false
 	}
 	q.router, q.ctx = r, ctx
-	q.deadline = r.store.Clock().Coarse().Add(r.timeout(min(r.opts.Timeout, callersPart(timeout))))
-	if !ok || r.stops() {
+	q.deadline = r.store.Clock().Coarse().Add(r.timeout(min(r.opts.Timeout, withCallerMargin(timeout))))
+	if !ok || r.stopping() {
 		q.Watch()
 	}
 	if !ok {
-		q.try() // which looks the range up
+		q.startAttempt() // which looks the range up
 		return true
 	}
 	if q.route = rt; q.Gated {
-		q.inside = rt.Desc.Range
+		q.admittedTo = rt.Desc.Range
 	}
 	q.send()
 	return true
@@ -189,22 +189,22 @@ func (r *Router) do(ctx context.Context, q *Request) error {
 func (r *Router) await(ctx context.Context, timeout time.Duration, q *Request) error {
 	q.router, q.ctx, q.steps = r, ctx, make(chan func(), 1)
 	q.deadline = r.store.Clock().Coarse().Add(timeout)
-	q.try()
+	q.startAttempt()
 	for !q.over {
 		select {
 		case step := <-q.steps:
 			step()
 		case <-ctx.Done():
-			q.leave()
+			q.abandon()
 		}
 	}
 	return q.err
 }
 
-// leave ends a request whose caller has left or has no time left.
-func (q *Request) leave() {
+// abandon ends a request whose caller has left or has no time left.
+func (q *Request) abandon() {
 	if q.state.CompareAndSwap(waiting, expired) || q.state.Load() != sent {
-		q.finish(q.outOfTime())
+		q.finish(q.timeoutError())
 		return
 	}
 	if q.ctx.Err() == context.DeadlineExceeded {
@@ -218,14 +218,14 @@ func (q *Request) leave() {
 		case <-t.C:
 		}
 	}
-	q.finish(q.noAnswer())
+	q.finish(q.noResponseError())
 }
 
-// try begins a try: it finds the range by key and passes its gate.
-func (q *Request) try() {
+// startAttempt begins a try: it finds the range by key and passes its gate.
+func (q *Request) startAttempt() {
 	r := q.router
 	if r.store.Clock().Mono() >= q.deadline {
-		q.finish(q.outOfTime())
+		q.finish(q.timeoutError())
 		return
 	}
 	rt, ok := r.Known(q.Span.Start)
@@ -234,17 +234,17 @@ func (q *Request) try() {
 		return
 	}
 	if !rt.Desc.Span.Contains(q.Span) {
-		q.spread(rt)
+		q.failMultiRange(rt)
 		return
 	}
 	if q.Only != 0 && !serves(rt, q.Only) {
-		q.notThere(rt)
+		q.failWrongNode(rt)
 		return
 	}
 	q.route, q.fresh = rt, false
 	if err := q.enter(rt.Desc.Range); err != nil {
 		if q.steps == nil {
-			q.again(err) // nobody can wait at the gate for it
+			q.retry(err) // nobody can wait at the gate for it
 		} else {
 			q.finish(err)
 		}
@@ -255,12 +255,12 @@ func (q *Request) try() {
 
 func (q *Request) send() {
 	q.state.Store(waiting)
-	q.since = q.router.store.Clock().Coarse()
+	q.sentAt = q.router.store.Clock().Coarse()
 	q.Task.Send(q)
 }
 
-// spread ends a request whose span several ranges hold.
-func (q *Request) spread(rt *Route) {
+// failMultiRange ends a request whose span several ranges hold.
+func (q *Request) failMultiRange(rt *Route) {
 	if q.Last == nil {
 		q.finish(fault.New(fault.WrongRange, "several ranges hold what the request touches"))
 		return
@@ -283,9 +283,9 @@ func serves(rt *Route, node base.NodeID) bool {
 	return ok && own.Role.Reads()
 }
 
-// notThere ends a request that only a node may serve that can't, by a route that was looked up
+// failWrongNode ends a request that only a node may serve that can't, by a route that was looked up
 // after it came.
-func (q *Request) notThere(rt *Route) {
+func (q *Request) failWrongNode(rt *Route) {
 	if !q.fresh {
 		q.lookUp(q.Span.Start)
 		return
@@ -321,63 +321,63 @@ func userKey(logical []byte) []byte {
 
 // enter passes the gate of a range, unless the request is inside.
 func (q *Request) enter(id base.RangeID) error {
-	gates := q.router.gates
-	if !q.Gated || q.inside == id {
+	limiter := q.router.limiter
+	if !q.Gated || q.admittedTo == id {
 		return nil
 	}
 	q.exit()
 	if q.steps != nil {
-		if err := gates.Enter(q.ctx, id); err != nil {
+		if err := limiter.Enter(q.ctx, id); err != nil {
 			return err
 		}
-	} else if !gates.TryEnter(id) {
+	} else if !limiter.TryEnter(id) {
 		return fault.New(fault.Busy, "range %d gets more requests than it can answer", id).OnRange(id)
 	}
-	q.inside = id
+	q.admittedTo = id
 	return nil
 }
 
 func (q *Request) exit() {
-	if q.inside != 0 {
-		q.router.gates.Leave(q.inside)
-		q.inside = 0
+	if q.admittedTo != 0 {
+		q.router.limiter.Leave(q.admittedTo)
+		q.admittedTo = 0
 	}
 }
 
-// verdict is the error of a command that was refused when it was applied. It holds for all tries of
+// finalError is the error of a command that was refused when it was applied. It holds for all tries of
 // its request, earlier ones included (K10).
-type verdict struct{ error }
+type finalError struct{ error }
 
 // Unwrap returns the refusal.
-func (v verdict) Unwrap() error { return v.error }
+func (v finalError) Unwrap() error { return v.error }
 
-// judge decides by a try's error whether the request is done.
-func (q *Request) judge(err error) {
+// handleError decides by a try's error whether the request is done.
+func (q *Request) handleError(err error) {
 	q.state.Store(running)
-	if final, ok := err.(verdict); ok {
-		q.doubt = nil
+	if final, ok := err.(finalError); ok {
+		q.ambiguous = nil
 		q.finish(final.error)
 		return
 	}
 	kind := fault.KindOf(err)
-	if kind == fault.UnknownOutcome && q.Writes && q.doubt == nil {
-		q.doubt = err
+	if kind == fault.UnknownOutcome && q.Writes && q.ambiguous == nil {
+		q.ambiguous = err
 	}
 	lost := kind == fault.Unavailable || kind == fault.UnknownOutcome
 	if err != nil && lost {
-		if now := q.router.store.Clock().Mono(); now.Sub(q.since) >= q.router.opts.Attempt/2 {
-			q.silent, q.passed = q.asked, now.Add(q.router.opts.Attempt)
+		if now := q.router.store.Clock().Mono(); now.Sub(q.sentAt) >= q.router.opts.Attempt/2 {
+			q.unresponsive, q.avoidUntil = q.target, now.Add(q.router.opts.Attempt)
 		}
-		q.router.routes.silent(q.route.Desc.Range, q.asked)
+		q.router.routes.markUnresponsive(q.route.Desc.Range, q.target)
 	}
 	switch {
 	case err == nil:
 		q.finish(nil)
-	case held(err) && q.looked+1 != q.MaxLockRetries:
-		q.lookAgain(err)
-	case safe(err), kind == fault.Deadline && (!q.Writes || q.Repeatable), kind == fault.UnknownOutcome && q.Repeatable:
+	case blockedByTxn(err) && q.lockRetries+1 != q.MaxLockRetries:
+		q.retryAfterLock(err)
+	case safeToRetry(err), kind == fault.Deadline && (!q.Writes || q.Repeatable), kind == fault.UnknownOutcome && q.Repeatable:
 		q.learn(err)
-		q.again(err)
+		q.retry(err)
 	default:
 		q.finish(err)
 	}
@@ -387,48 +387,48 @@ func (q *Request) judge(err error) {
 // most half of it.
 const maxPause = 100 * time.Millisecond
 
-// again begins another try. The second one follows at once if the error has corrected the cache;
+// retry begins another try. The second one follows at once if the error has corrected the cache;
 // else there is a pause, which grows.
-func (q *Request) again(why error) {
-	d, atOnce := 5*time.Millisecond<<min(q.attempt, 6), q.attempt == 0 && corrects(why)
+func (q *Request) retry(cause error) {
+	d, atOnce := 5*time.Millisecond<<min(q.attempt, 6), q.attempt == 0 && correctsRoute(cause)
 	q.attempt++
-	q.later(d, atOnce, why)
+	q.scheduleAttempt(d, atOnce, cause)
 }
 
-// lookAgain begins another try at the same place, when the transaction whose lock it met is
+// retryAfterLock begins another try at the same place, when the transaction whose lock it met is
 // probably over. Most take two rounds of replication.
-func (q *Request) lookAgain(why error) {
-	d := 2 * time.Millisecond << min(q.looked, 6)
-	if q.looked++; q.looked == 1 {
+func (q *Request) retryAfterLock(cause error) {
+	d := 2 * time.Millisecond << min(q.lockRetries, 6)
+	if q.lockRetries++; q.lockRetries == 1 {
 		q.lockAt = q.router.store.Clock().Coarse()
 	}
-	q.later(d, false, why)
+	q.scheduleAttempt(d, false, cause)
 }
 
-// later begins another try at once, or after about so long.
-func (q *Request) later(d time.Duration, atOnce bool, why error) {
-	q.last = why
+// scheduleAttempt begins another try at once, or after about so long.
+func (q *Request) scheduleAttempt(d time.Duration, atOnce bool, cause error) {
+	q.lastErr = cause
 	d = min(d, maxPause)
 	d = min(d/2+q.router.opts.Random(d), q.deadline.Sub(q.router.store.Clock().Mono()))
 	switch {
 	case q.steps != nil && atOnce:
-		q.steps <- q.try
+		q.steps <- q.startAttempt
 	case q.steps != nil:
-		q.router.opts.AfterFunc(d, func() { q.steps <- q.try })
+		q.router.opts.AfterFunc(d, func() { q.steps <- q.startAttempt })
 	case q.ctx.Err() != nil:
-		q.finish(q.outOfTime())
+		q.finish(q.timeoutError())
 	case atOnce:
 		q.Watch()
-		q.router.opts.Background(q.try)
+		q.router.opts.Background(q.startAttempt)
 	default:
 		q.Watch()
-		q.router.opts.AfterFunc(d, q.try)
+		q.router.opts.AfterFunc(d, q.startAttempt)
 	}
 }
 
-// corrects says that another try goes elsewhere, because the error names the leader or the route
+// correctsRoute says that another try goes elsewhere, because the error names the leader or the route
 // was dropped.
-func corrects(err error) bool {
+func correctsRoute(err error) bool {
 	f := fault.As(err)
 	return f.Kind == fault.WrongRange || f.Kind == fault.RangeNotFound || f.Kind == fault.NotLeader && f.Leader != 0
 }
@@ -449,9 +449,9 @@ func (q *Request) Watch() {
 func (q *Request) expire() {
 	switch {
 	case q.state.CompareAndSwap(waiting, expired):
-		q.end(q.outOfTime())
+		q.end(q.timeoutError())
 	case q.state.CompareAndSwap(sent, expired):
-		q.end(q.noAnswer())
+		q.end(q.noResponseError())
 	}
 }
 
@@ -464,13 +464,13 @@ func (q *Request) finish(err error) {
 
 func (q *Request) end(err error) {
 	q.exit()
-	if q.looked > 0 {
+	if q.lockRetries > 0 {
 		q.router.opts.Observe.Unlocked(q.router.store.Clock().Coarse().Sub(q.lockAt))
 	}
-	if err != nil && (q.doubt == errEarlierTry || q.doubt != nil && fault.KindOf(err) == fault.CrossRange) {
-		err = fault.Wrap(fault.UnknownOutcome, err, "%s", errEarlierTry.Text)
-	} else if err != nil && q.doubt != nil {
-		err = q.doubt
+	if err != nil && (q.ambiguous == errEarlierAttempt || q.ambiguous != nil && fault.KindOf(err) == fault.CrossRange) {
+		err = fault.Wrap(fault.UnknownOutcome, err, "%s", errEarlierAttempt.Text)
+	} else if err != nil && q.ambiguous != nil {
+		err = q.ambiguous
 	}
 	if q.steps != nil {
 		q.over, q.err = true, err
@@ -479,30 +479,30 @@ func (q *Request) end(err error) {
 	}
 }
 
-// outOfTime is the error of a request that had no effect until its time ran out.
-func (q *Request) outOfTime() error {
-	if q.router.stops() && q.ctx.Err() != context.Canceled {
-		return fault.Wrap(fault.Stopped, q.last, "the node is shutting down")
+// timeoutError is the error of a request that had no effect until its time ran out.
+func (q *Request) timeoutError() error {
+	if q.router.stopping() && q.ctx.Err() != context.Canceled {
+		return fault.Wrap(fault.Stopped, q.lastErr, "the node is shutting down")
 	}
 	if q.route == nil {
-		return outOfTime(q.ctx, 0, q.last)
+		return timeoutError(q.ctx, 0, q.lastErr)
 	}
-	return outOfTime(q.ctx, q.route.Desc.Range, q.last)
+	return timeoutError(q.ctx, q.route.Desc.Range, q.lastErr)
 }
 
-func outOfTime(ctx context.Context, id base.RangeID, last error) error {
+func timeoutError(ctx context.Context, id base.RangeID, last error) error {
 	if ctx.Err() == context.Canceled {
 		return fault.Wrap(fault.Cancelled, ctx.Err(), "the caller went away")
 	}
 	var f *fault.Error
-	switch why := fault.KindOf(last); {
-	case held(last):
+	switch cause := fault.KindOf(last); {
+	case blockedByTxn(last):
 		return last
-	case why == fault.Unavailable && fault.As(last).Remedy == command.RestoringRemedy:
+	case cause == fault.Unavailable && fault.As(last).Remedy == command.RestoringRemedy:
 		return fault.Wrap(fault.Deadline, last, "the request timed out").OnRange(id).WithRemedy(command.RestoringRemedy)
 	case id == 0:
 		f = fault.New(fault.Deadline, "the range could not be looked up in time")
-	case last != nil && (why == fault.NotLeader || why == fault.Unavailable):
+	case last != nil && (cause == fault.NotLeader || cause == fault.Unavailable):
 		f = fault.New(fault.Deadline, "range %d has no leader with a majority of its replicas", id)
 	default:
 		f = fault.New(fault.Deadline, "range %d did not answer in time", id)
@@ -514,26 +514,26 @@ func outOfTime(ctx context.Context, id base.RangeID, last error) error {
 	return f
 }
 
-// noAnswer is the error of a write that was sent and not answered in time.
-func (q *Request) noAnswer() error {
+// noResponseError is the error of a write that was sent and not answered in time.
+func (q *Request) noResponseError() error {
 	id := q.route.Desc.Range
-	why := q.ctx.Err()
-	if why == nil {
-		why = context.DeadlineExceeded
+	cause := q.ctx.Err()
+	if cause == nil {
+		cause = context.DeadlineExceeded
 	}
-	return fault.Wrap(fault.UnknownOutcome, why, "no answer from range %d; the write may or may not take effect",
+	return fault.Wrap(fault.UnknownOutcome, cause, "no answer from range %d; the write may or may not take effect",
 		id).OnRange(id)
 }
 
-// held says that transactions hold up a request: it met a lock or a turn, or even the line of those
+// blockedByTxn says that transactions hold up a request: it met a lock or a turn, or even the line of those
 // that wait for their end is full.
-func held(err error) bool {
+func blockedByTxn(err error) bool {
 	kind := fault.KindOf(err)
 	return kind == fault.Locked || kind == fault.Busy && fault.As(err).RetryAfterMS > 0
 }
 
-// safe says that an error rules out any effect, and that another try may succeed.
-func safe(err error) bool {
+// safeToRetry says that an error rules out any effect, and that another try may succeed.
+func safeToRetry(err error) bool {
 	switch fault.KindOf(err) {
 	case fault.NotLeader, fault.RangeNotFound, fault.WrongRange, fault.Restamp, fault.Unavailable, fault.Stopped:
 		return true

@@ -13,7 +13,7 @@ import (
 // A client's tries have one effect and one answer, whichever nodes it asks (K10). Its request
 // number begins with a time at most 5 minutes ago. If the oracle has not quite reached it, the try
 // waits.
-func TestClientsTries(t *testing.T) {
+func TestClientRetriesAreIdempotent(t *testing.T) {
 	c := routertest.New(t, "m")
 	now, err := c.Routers[0].FreshTimestamp(t.Context())
 	if err != nil {

@@ -60,15 +60,15 @@ func (r *Runtime) setDefaults() {
 
 // Router routes requests. Safe for concurrent use.
 type Router struct {
-	names
-	ending
-	opts     Options
-	store    *store.Store
-	peers    *rpc.Peers
-	routes   routeCache
-	gates    *admission.RangeLimiter
-	barriers coalesce.Queue[barrier, *reading]
-	near     near
+	keyspaceNames
+	shutdown
+	opts        Options
+	store       *store.Store
+	peers       *rpc.Peers
+	routes      routeCache
+	limiter     *admission.RangeLimiter
+	readIndexes coalesce.Queue[readIndexKey, *readTask]
+	latencies   latencyTracker
 }
 
 // New returns a router.
@@ -87,14 +87,14 @@ func New(o Options) *Router {
 		o.RangeLimiter = &admission.RangeLimiter{}
 	}
 	r := &Router{
-		opts:  o,
-		store: o.Store,
-		peers: o.Peers,
-		gates: o.RangeLimiter,
-		near:  near{times: make(map[base.NodeID]time.Duration)},
+		opts:      o,
+		store:     o.Store,
+		peers:     o.Peers,
+		limiter:   o.RangeLimiter,
+		latencies: latencyTracker{times: make(map[base.NodeID]time.Duration)},
 	}
-	r.names.router, r.ending.clock = r, o.Store.Clock()
-	r.renew(0)
+	r.keyspaceNames.router, r.shutdown.clock = r, o.Store.Clock()
+	r.invalidate(0)
 	return r
 }
 
@@ -106,12 +106,12 @@ func (r *Router) Runtime() *Runtime { return &r.opts.Runtime }
 func (r *Router) Enter(ctx context.Context, key []byte) (leave func(), err error) {
 	rt, err := r.Lookup(ctx, key)
 	if err == nil {
-		err = r.gates.Enter(ctx, rt.Desc.Range)
+		err = r.limiter.Enter(ctx, rt.Desc.Range)
 	}
 	if err != nil {
 		return nil, err
 	}
-	return func() { r.gates.Leave(rt.Desc.Range) }, nil
+	return func() { r.limiter.Leave(rt.Desc.Range) }, nil
 }
 
 // Bound gives ctx the router's timeout, or a nearer deadline.
@@ -123,15 +123,15 @@ func (r *Router) Bound(ctx context.Context) (context.Context, context.CancelFunc
 // caller that waits until its deadline still hears the reason.
 func within(ctx context.Context, timeout time.Duration) (context.Context, context.CancelFunc) {
 	if at, ok := ctx.Deadline(); ok {
-		timeout = min(timeout, callersPart(time.Until(at)))
+		timeout = min(timeout, withCallerMargin(time.Until(at)))
 	}
 	return context.WithTimeout(ctx, timeout)
 }
 
-// callersPart shortens a caller's timeout so that the answer arrives in time.
-func callersPart(d time.Duration) time.Duration { return d - min(d/10, 100*time.Millisecond) }
+// withCallerMargin shortens a caller's timeout so that the answer arrives in time.
+func withCallerMargin(d time.Duration) time.Duration { return d - min(d/10, 100*time.Millisecond) }
 
-// answersPart shortens the timeout of one try so that its answer arrives in time.
-func answersPart(d time.Duration) time.Duration {
+// withResponseMargin shortens the timeout of one try so that its answer arrives in time.
+func withResponseMargin(d time.Duration) time.Duration {
 	return max(time.Millisecond, d-min(d/10, 50*time.Millisecond))
 }

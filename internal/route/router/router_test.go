@@ -18,13 +18,13 @@ import (
 	"github.com/almanacdb/almanac/internal/core/clock"
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/core/keys"
-	"github.com/almanacdb/almanac/internal/disk/engine"
 	"github.com/almanacdb/almanac/internal/disk/logstore"
 	"github.com/almanacdb/almanac/internal/network/transport"
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 	"github.com/almanacdb/almanac/internal/statemachine/raft"
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
+	"github.com/almanacdb/almanac/internal/test/memengine"
 )
 
 // wireTap is a transport that keeps the calls sent.
@@ -60,7 +60,7 @@ func system() base.RangeDescriptor {
 // newRouter returns a router of node 9, which holds no replica, under a manual clock.
 func newRouter(t *testing.T) (*Router, *wireTap, *clock.Manual) {
 	t.Helper()
-	logs, err := logstore.Open(engine.NewMem(engine.MemOptions{WAL: true}))
+	logs, err := logstore.Open(memengine.New(memengine.Options{WAL: true}))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -70,7 +70,7 @@ func newRouter(t *testing.T) (*Router, *wireTap, *clock.Manual) {
 		Machines: store.Machines{base.ProtocolRaft: func(s replication.Start) (replica.Machine, error) {
 			return raft.New(raft.Options{Start: s})
 		}},
-		Node: 9, Clock: hand, Peers: peers, Log: logs, Engine: engine.NewMem(engine.MemOptions{}), Transport: tap,
+		Node: 9, Clock: hand, Peers: peers, Log: logs, Engine: memengine.New(memengine.Options{}), Transport: tap,
 		Logger: slog.New(slog.DiscardHandler), Fatal: func(err error) { t.Error(err) },
 	})
 	if err != nil {
@@ -110,7 +110,7 @@ func TestRouteCache(t *testing.T) {
 	wants("A", 0, 0)
 	wants("m", 2, 0)
 	wants("zz", 3, 0)
-	c.led(2, 7)
+	c.setLeader(2, 7)
 	wants("n", 2, 7)
 	put(desc(2, "m", "q")) // split: the hint stays, the right side is unknown
 	wants("n", 2, 7)
@@ -126,7 +126,7 @@ func TestRouteCache(t *testing.T) {
 	c.drop(&gone)
 }
 
-func TestLearn(t *testing.T) {
+func TestLearnCorrectsRouteCache(t *testing.T) {
 	r, _, _ := newRouter(t)
 	r.Remember(desc(5, "a", "b", 1, 2, 3))
 	rt, _ := r.routes.get([]byte("a"))
@@ -147,7 +147,7 @@ func TestLearn(t *testing.T) {
 
 // Of ranges that overlap, the one with the highest span epoch is right. What a split has left to an
 // older one is its part around the key that it was asked for.
-func TestNewerRoutesStay(t *testing.T) {
+func TestRouteCacheKeepsNewerRoutes(t *testing.T) {
 	at := func(epoch, config uint64, d base.RangeDescriptor) base.RangeDescriptor {
 		d.SpanEpoch, d.ConfigEpoch = epoch, config
 		return d
@@ -192,7 +192,7 @@ func TestNewerRoutesStay(t *testing.T) {
 	}
 }
 
-func TestSilentNodeIsNotAskedFirst(t *testing.T) {
+func TestRouteCacheDemotesUnresponsiveNode(t *testing.T) {
 	var c routeCache
 	c.put(desc(5, "a", "b", 1, 2, 3), 0, []byte("a"))
 	for _, x := range []struct{ silent, first base.NodeID }{
@@ -203,7 +203,7 @@ func TestSilentNodeIsNotAskedFirst(t *testing.T) {
 		{3, 1},
 		{9, 1}, // holds none
 	} {
-		c.silent(5, x.silent)
+		c.markUnresponsive(5, x.silent)
 		if rt, _ := c.get([]byte("a")); rt.Leader != x.first {
 			t.Errorf("after the silence of %d %d is asked first, not %d", x.silent, rt.Leader, x.first)
 		}
@@ -211,21 +211,21 @@ func TestSilentNodeIsNotAskedFirst(t *testing.T) {
 }
 
 // However wrong the hint, every replica is asked in the end, soon.
-func TestEveryReplicaIsAsked(t *testing.T) {
+func TestRetriesReachEveryReplica(t *testing.T) {
 	r, _, _ := newRouter(t)
 	for _, nodes := range [][]base.NodeID{{1}, {1, 2}, {1, 2, 3}, {1, 2, 3, 4, 5}} {
 		for _, hint := range []base.NodeID{0, 1, 8} {
 			rt := &Route{Desc: desc(5, "a", "b", nodes...), Leader: hint}
 			asked := make(map[base.NodeID]bool)
 			for attempt := range 3 * len(nodes) {
-				asked[r.orderer(rt, attempt)] = true
+				asked[r.pickLeader(rt, attempt)] = true
 			}
 			for _, n := range nodes {
 				if !asked[n] {
 					t.Errorf("of %v with hint %d, %d was not asked", nodes, hint, n)
 				}
 			}
-			if hint != 0 && r.orderer(rt, 0) != hint {
+			if hint != 0 && r.pickLeader(rt, 0) != hint {
 				t.Error("the hint is not asked first")
 			}
 		}
@@ -233,36 +233,36 @@ func TestEveryReplicaIsAsked(t *testing.T) {
 }
 
 // Only errors which say that nothing was done are tried again.
-func TestWhatIsTriedAgain(t *testing.T) {
+func TestOnlySafeErrorsAreRetried(t *testing.T) {
 	again := []fault.Kind{
 		fault.NotLeader, fault.RangeNotFound, fault.WrongRange, fault.Restamp, fault.Unavailable, fault.Stopped,
 	}
 	for k := fault.Internal; k <= fault.Conflict; k++ {
-		if got, want := safe(fault.New(k, "x")), slices.Contains(again, k); got != want {
+		if got, want := safeToRetry(fault.New(k, "x")), slices.Contains(again, k); got != want {
 			t.Errorf("%v: %v", k, got)
 		}
 	}
-	if safe(fmt.Errorf("unforeseen")) {
+	if safeToRetry(fmt.Errorf("unforeseen")) {
 		t.Error("an unforeseen error is tried again")
 	}
 }
 
 // A read waits for a barrier that was asked for after it came, and shares it with all
 // that came meanwhile.
-func TestBarriersAreShared(t *testing.T) { synctest.Test(t, barriersAreShared) }
+func TestReadsShareReadIndexRequests(t *testing.T) { synctest.Test(t, barriersAreShared) }
 
 func barriersAreShared(t *testing.T) {
 	r, tap, _ := newRouter(t)
 	r.Remember(desc(5, "a", "b", 2))
-	read := func(newest bool) *reading {
-		q := newReading(wire.ReadRequest{Newest: newest, Reads: []wire.Read{{Span: base.PointSpan([]byte("a"))}}})
+	read := func(newest bool) *readTask {
+		q := newReadTask(wire.ReadRequest{Newest: newest, Reads: []wire.Read{{Span: base.PointSpan([]byte("a"))}}})
 		q.router, q.ctx, q.steps = r, t.Context(), make(chan func(), 1)
 		q.route, _ = r.Known([]byte("a"))
 		q.deadline = r.store.Clock().Mono().Add(time.Second)
-		r.shareBarrier(q)
+		r.shareReadIndex(q)
 		return q
 	}
-	answered := func(q *reading) bool {
+	answered := func(q *readTask) bool {
 		select {
 		case <-q.steps:
 			return true
@@ -314,19 +314,19 @@ func TestHull(t *testing.T) {
 		"empty nested": {mvcc.Txn{Then: []mvcc.Op{{Kind: mvcc.OpTxn, Txn: &mvcc.Txn{}}, op("m", "n")}}, span("m", "n")},
 	} {
 		h := hullOf(&x.txn)
-		got, ok := h.span, h.some
+		got, ok := h.span, h.nonEmpty
 		if !ok || string(got.Start) != string(x.want.Start) || string(got.End) != string(x.want.End) {
 			t.Errorf("%s: %q", name, got)
 		}
 	}
-	if hullOf(&mvcc.Txn{}).some {
+	if hullOf(&mvcc.Txn{}).nonEmpty {
 		t.Error("a hull of nothing")
 	}
 }
 
 // Who ran out of time hears what stood in the way: a range without a leader only if that was
 // the last answer.
-func TestOutOfTimeSaysWhy(t *testing.T) {
+func TestTimeoutErrorNamesCause(t *testing.T) {
 	for _, tc := range []struct {
 		id   base.RangeID
 		last error
@@ -338,7 +338,7 @@ func TestOutOfTimeSaysWhy(t *testing.T) {
 		{5, fault.New(fault.Restamp, "late"), "range 5 did not answer in time"},
 		{5, nil, "range 5 did not answer in time"},
 	} {
-		err := outOfTime(t.Context(), tc.id, tc.last)
+		err := timeoutError(t.Context(), tc.id, tc.last)
 		if fault.KindOf(err) != fault.Deadline || !strings.Contains(err.Error(), tc.want) ||
 			tc.last != nil && !errors.Is(err, tc.last) {
 			t.Errorf("range %d, last %v: %v", tc.id, tc.last, err)

@@ -86,8 +86,8 @@ func newer(a, b *base.RangeDescriptor) bool {
 		a.SpanEpoch == b.SpanEpoch && a.Range == b.Range && a.ConfigEpoch > b.ConfigEpoch
 }
 
-// led remembers the leader of a range.
-func (c *routeCache) led(id base.RangeID, leader base.NodeID) {
+// setLeader remembers the leader of a range.
+func (c *routeCache) setLeader(id base.RangeID, leader base.NodeID) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	for i, r := range c.routes {
@@ -106,9 +106,9 @@ func (r *Route) after(node base.NodeID) base.NodeID {
 	return node
 }
 
-// silent notes that a node did not answer. If requests asked it first, they ask the next
+// markUnresponsive notes that a node did not answer. If requests asked it first, they ask the next
 // replica first from now on: the node may be frozen, and the others know the leader.
-func (c *routeCache) silent(id base.RangeID, node base.NodeID) {
+func (c *routeCache) markUnresponsive(id base.RangeID, node base.NodeID) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	for n, r := range c.routes {
@@ -166,20 +166,20 @@ func (r *Router) Remember(d base.RangeDescriptor) { r.routes.put(d, 0, d.Span.St
 // Forget drops the ranges that lie in a span from the cache.
 func (r *Router) Forget(s base.Span) { r.routes.dropSpan(s) }
 
-// nearby is how many ranges a look at the catalogue reads: a request for several of them needs one
+// lookupOptions is how many ranges a look at the catalogue reads: a request for several of them needs one
 // look.
-var nearby = mvcc.RangeOptions{Limit: 16}
+var lookupOptions = mvcc.RangeOptions{Limit: 16}
 
 // lookUp reads the range that holds key from the catalogue, and goes on with the try.
 func (q *Request) lookUp(key []byte) {
 	q.state.Store(waiting)
-	read := newReading(wire.ReadRequest{
-		Newest: true, Reads: []wire.Read{{Span: catalogue.RangesAfter(key), Options: nearby}},
+	read := newReadTask(wire.ReadRequest{
+		Newest: true, Reads: []wire.Read{{Span: catalogue.RangesAfter(key), Options: lookupOptions}},
 	})
 	read.done = func(reply wire.ReadReply, err error) {
 		q.step(func() {
 			if err == nil {
-				err = q.router.found(key, reply.Results[0].KVs)
+				err = q.router.cacheDescriptors(key, reply.Results[0].KVs)
 			}
 			q.lookedUp(err)
 		})
@@ -195,16 +195,16 @@ func (q *Request) lookedUp(err error) {
 	switch {
 	case err == nil:
 		q.fresh = true
-		q.try()
-	case safe(err):
-		q.again(err)
+		q.startAttempt()
+	case safeToRetry(err):
+		q.retry(err)
 	default:
 		q.finish(err)
 	}
 }
 
-// found remembers the ranges of some records. The first one holds key, or found says why none does.
-func (r *Router) found(key []byte, kvs []mvcc.KeyValue) error {
+// cacheDescriptors remembers the ranges of some records. The first one holds key, or found says why none does.
+func (r *Router) cacheDescriptors(key []byte, kvs []mvcc.KeyValue) error {
 	holds := false
 	for i := range kvs {
 		d, err := catalogue.RangeTable.Decode(kvs[i].Value)
@@ -237,9 +237,9 @@ func noCatalogue() *fault.Error {
 		OnRange(base.SystemRange).WithRemedy("try again in a moment")
 }
 
-// orderer returns the node that an attempt asks: the leader that the local replica knows, else
+// pickLeader returns the node that an attempt asks: the leader that the local replica knows, else
 // the one that the cache knows, else a replica, another one with each attempt.
-func (r *Router) orderer(rt *Route, attempt int) base.NodeID {
+func (r *Router) pickLeader(rt *Route, attempt int) base.NodeID {
 	if attempt == 0 || attempt%3 == 1 {
 		if v := r.store.Replica(rt.Desc.Range); v != nil && v.Leader != 0 {
 			return v.Leader
@@ -257,7 +257,7 @@ func (r *Router) orderer(rt *Route, attempt int) base.NodeID {
 }
 
 // Leader returns the node that orders a range, as far as this node knows.
-func (r *Router) Leader(rt *Route) base.NodeID { return r.orderer(rt, 0) }
+func (r *Router) Leader(rt *Route) base.NodeID { return r.pickLeader(rt, 0) }
 
 // learn corrects the cache with what the node that was asked knows (R5).
 func (q *Request) learn(err error) {
@@ -271,7 +271,7 @@ func (q *Request) learn(err error) {
 	}
 	switch f.Kind {
 	case fault.NotLeader:
-		cache.led(q.route.Desc.Range, f.Leader)
+		cache.setLeader(q.route.Desc.Range, f.Leader)
 	case fault.RangeNotFound, fault.WrongRange:
 		cache.drop(q.route)
 	}

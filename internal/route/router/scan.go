@@ -15,7 +15,7 @@ type scan struct {
 	*Router
 	options mvcc.RangeOptions
 	found   func(at base.Timestamp, kvs []mvcc.KeyValue) error
-	final   final // of the range that is being read
+	final   finalReplica // of the range that is being read
 }
 
 // Scan reads a span of any size, as of o.At; 0 means now. It calls found first without keys, and
@@ -29,7 +29,7 @@ func (r *Router) Scan(
 	case err != nil:
 		return err
 	case o.At > fresh:
-		return future(o.At, fresh) // K5
+		return futureRevision(o.At, fresh) // K5
 	case o.At == 0:
 		o.At = fresh
 	}
@@ -62,7 +62,7 @@ func (s *scan) span(ctx context.Context, span base.Span) error {
 func (s *scan) part(ctx context.Context, part base.Span) error {
 	for {
 		bounded, cancel := s.Bound(ctx)
-		t := newReading(wire.ReadRequest{At: s.options.At, Reads: []wire.Read{{Span: part, Options: s.options}}})
+		t := newReadTask(wire.ReadRequest{At: s.options.At, Reads: []wire.Read{{Span: part, Options: s.options}}})
 		t.Gated, t.final = true, &s.final
 		err := s.Do(bounded, &t.Request)
 		cancel()

@@ -63,7 +63,7 @@ func TestScanOverRanges(t *testing.T) {
 
 // All pieces of a scan are as of one timestamp, also where a write below that is still being saved
 // when the first piece is read.
-func TestScanWaitsForWritesUnderWay(t *testing.T) {
+func TestScanWaitsForInFlightWrites(t *testing.T) {
 	c := routertest.New(t, "m")
 	write := func(k, value string) base.Timestamp {
 		_, at, err := c.Routers[0].Txn(t.Context(), base.RequestAttempt{}, mvcc.OneOp(put(k, value)))

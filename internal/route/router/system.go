@@ -23,12 +23,12 @@ func Record[T any](ctx context.Context, r *Router, table *catalogue.Table[T], ke
 
 // Records reads the records of a table in a span, linearizably. If there must be some, it waits for
 // the first one: the catalogue may not be written yet.
-func Records[T any](ctx context.Context, r *Router, table *catalogue.Table[T], span base.Span, some bool) ([]T, error) {
-	return records(ctx, r, table, wire.Read{Span: span}, some)
+func Records[T any](ctx context.Context, r *Router, table *catalogue.Table[T], span base.Span, mustExist bool) ([]T, error) {
+	return records(ctx, r, table, wire.Read{Span: span}, mustExist)
 }
 
-func records[T any](ctx context.Context, r *Router, table *catalogue.Table[T], read wire.Read, some bool) ([]T, error) {
-	kvs, err := r.encodedRecords(ctx, read, some)
+func records[T any](ctx context.Context, r *Router, table *catalogue.Table[T], read wire.Read, mustExist bool) ([]T, error) {
+	kvs, err := r.encodedRecords(ctx, read, mustExist)
 	if err != nil {
 		return nil, err
 	}
@@ -36,20 +36,20 @@ func records[T any](ctx context.Context, r *Router, table *catalogue.Table[T], r
 }
 
 // encodedRecords reads records of the catalogue with their revisions. See Records.
-func (r *Router) encodedRecords(ctx context.Context, read wire.Read, some bool) ([]mvcc.KeyValue, error) {
-	t := newReading(wire.ReadRequest{Newest: true, Reads: []wire.Read{read}})
-	t.some = some
+func (r *Router) encodedRecords(ctx context.Context, read wire.Read, mustExist bool) ([]mvcc.KeyValue, error) {
+	t := newReadTask(wire.ReadRequest{Newest: true, Reads: []wire.Read{read}})
+	t.mustExist = mustExist
 	if err := r.do(ctx, &t.Request); err != nil {
-		return nil, reason(err)
+		return nil, actionableCause(err)
 	}
 	return t.reply.Results[0].KVs, nil
 }
 
-// reason returns the error behind a missed deadline if it tells the user what to do.
-func reason(err error) error {
+// actionableCause returns the error behind a missed deadline if it tells the user what to do.
+func actionableCause(err error) error {
 	if f := fault.As(err); f.Kind == fault.Deadline && f.Cause != nil {
-		if why := fault.As(f.Cause); why.Remedy != "" {
-			return why
+		if cause := fault.As(f.Cause); cause.Remedy != "" {
+			return cause
 		}
 	}
 	return err
@@ -65,9 +65,9 @@ func (r *Router) Ranges(ctx context.Context, in base.Span, limit int64) ([]base.
 
 // Access reads who may do what, linearizably.
 func (r *Router) Access(ctx context.Context) (*rbac.Snapshot, error) {
-	t := newReading(wire.ReadRequest{Newest: true, Reads: []wire.Read{{Span: catalogue.AccessSpan()}}})
+	t := newReadTask(wire.ReadRequest{Newest: true, Reads: []wire.Read{{Span: catalogue.AccessSpan()}}})
 	if err := r.do(ctx, &t.Request); err != nil {
-		return nil, reason(err)
+		return nil, actionableCause(err)
 	}
 	all := catalogue.NewMemory()
 	for _, kv := range t.reply.Results[0].KVs {
@@ -121,7 +121,7 @@ func (r *Router) Heartbeat(ctx context.Context, h *wire.Heartbeat) (*wire.Heartb
 	if err := reply.Decode(body); err != nil {
 		return nil, err
 	}
-	r.renew(reply.AsOf)
+	r.invalidate(reply.AsOf)
 	for _, d := range reply.Create { // they are newer than what this node has
 		r.Remember(d)
 	}
@@ -136,17 +136,17 @@ func (r *Router) callSystem(
 ) (reply []byte, err error) {
 	ctx, cancel := within(ctx, r.timeout(timeout))
 	defer cancel()
-	answered := func(b []byte, err error) {
+	handleReply := func(b []byte, err error) {
 		q.step(func() {
 			reply = b
-			q.judge(err)
+			q.handleError(err)
 		})
 	}
 	q.Span = base.PointSpan(r.opts.System().Span.Start)
 	q.Task = Attempt(func(q *Request) {
 		to, attempt := q.Leader(), min(q.Left(), r.opts.Attempt)
 		if m != wire.MethodPlacement {
-			r.peers.Call(to, m, base.SystemRange, body, attempt, answered)
+			r.peers.Call(to, m, base.SystemRange, body, attempt, handleReply)
 			return
 		}
 		r.peers.Call(to, wire.MethodReadIndex, base.SystemRange, (&wire.ReadIndex{Newest: true}).Append(nil), attempt,
@@ -155,14 +155,14 @@ func (r *Router) callSystem(
 				case err != nil:
 					q.HandleResponse(err)
 				case q.Sent():
-					r.routes.led(base.SystemRange, to)
-					r.peers.Call(to, m, base.SystemRange, body, q.Left(), answered)
+					r.routes.setLeader(base.SystemRange, to)
+					r.peers.Call(to, m, base.SystemRange, body, q.Left(), handleReply)
 				}
 			})
 	})
 	at, _ := ctx.Deadline()
 	if err := r.await(ctx, time.Until(at), q); err != nil {
-		return nil, reason(err)
+		return nil, actionableCause(err)
 	}
 	return reply, nil
 }

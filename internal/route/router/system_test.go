@@ -14,7 +14,7 @@ import (
 
 // A change of the catalogue that placement did not answer may have been made; a question
 // that it did not answer changed nothing.
-func TestSilentPlacement(t *testing.T) {
+func TestCallPlacementWithoutResponse(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		r, tap, _ := newRouter(t)
 		r.opts.System = func() base.RangeDescriptor { return desc(base.SystemRange, "a", "b", 1) }
@@ -51,7 +51,7 @@ func TestSilentPlacement(t *testing.T) {
 }
 
 // Placement's own reason for why nothing was done reaches the caller whose time ran out.
-func TestPlacementsReasonIsTold(t *testing.T) {
+func TestCallPlacementReportsCauseOnTimeout(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		r, tap, _ := newRouter(t)
 		r.opts.System = func() base.RangeDescriptor { return desc(base.SystemRange, "a", "b", 1) }
