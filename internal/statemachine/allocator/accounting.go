@@ -17,12 +17,12 @@ import (
 // last change, it takes its time.
 
 const (
-	// seenAtOnce is how many ranges a look sees besides the open ones, at most.
-	seenAtOnce = 8 << 10
-	// A look sees seenAtRest of them while nothing changes, or more, so that it has seen all after
-	// restLooks looks.
-	seenAtRest = 1 << 7
-	restLooks  = 1 << 4
+	// maxScanPerPass is how many ranges a look sees besides the open ones, at most.
+	maxScanPerPass = 8 << 10
+	// A look sees minIdleScan of them while nothing changes, or more, so that it has seen all after
+	// idleScanPasses looks.
+	minIdleScan    = 1 << 7
+	idleScanPasses = 1 << 4
 )
 
 // tally counts the members that ranges have on a node, as the catalogue says.
@@ -42,8 +42,8 @@ func NewView(since clock.Mono, deadAfter time.Duration) *View {
 		Passing:   make(map[base.RangeID]ProtocolChange),
 		reports:   make(reports),
 		tallies:   make(map[base.NodeID]tally),
-		open:      make(map[base.RangeID]bool),
-		atOnce:    seenAtOnce,
+		dirty:     make(map[base.RangeID]bool),
+		scanLimit: maxScanPerPass,
 	}
 	v.Catalogue.RangeChanged = func(was, is *base.RangeDescriptor) {
 		v.tally(was, -1)
@@ -51,7 +51,7 @@ func NewView(since clock.Mono, deadAfter time.Duration) *View {
 		if is != nil && slices.ContainsFunc(is.Replicas, func(r base.ReplicaDescriptor) bool {
 			return !r.Role.Settled()
 		}) {
-			v.open[is.Range] = true
+			v.dirty[is.Range] = true
 		}
 		if is == nil || was != nil && was.Protocol != is.Protocol {
 			delete(v.Pasts, was.Range)
@@ -80,7 +80,7 @@ func (v *View) tally(d *base.RangeDescriptor, by int) {
 		}
 		v.tallies[r.Node] = t
 		if n := v.Nodes[r.Node]; n != nil {
-			n.differ[d.Range] = true
+			n.needsReview[d.Range] = true
 		}
 	}
 }
@@ -128,7 +128,7 @@ func (v *View) Report(from base.NodeID, full bool, replicas []Replica, gone []ba
 	n := v.Nodes[from]
 	if full || n == nil {
 		v.Forget(from)
-		n = &Node{holds: make(map[base.RangeID]bool, len(replicas)), differ: make(map[base.RangeID]bool)}
+		n = &Node{holds: make(map[base.RangeID]bool, len(replicas)), needsReview: make(map[base.RangeID]bool)}
 		v.Nodes[from] = n
 	}
 	for _, r := range replicas {
@@ -141,11 +141,11 @@ func (v *View) Report(from base.NodeID, full bool, replicas []Replica, gone []ba
 			n.holds[r.Range] = true
 		}
 		was := list[i].Replica
-		n.compare(was, r)
+		n.applyChange(was, r)
 		list[i].Replica = r
-		v.stirred = v.stirred || r.IsLeader != was.IsLeader
+		v.nodesChanged = v.nodesChanged || r.IsLeader != was.IsLeader
 		if r.IsLeader && v.Split != 0 && r.Bytes > v.Split || r.Active != was.Active || r.WaitsFor != 0 || r.Next != 0 {
-			v.open[r.Range] = true
+			v.dirty[r.Range] = true
 		}
 	}
 	for _, id := range gone {
@@ -167,24 +167,24 @@ func (v *View) Forget(id base.NodeID) {
 func (v *View) drop(n *Node, from base.NodeID, id base.RangeID) {
 	list := v.reports.of(id)
 	if i := find(list, from); i >= 0 {
-		n.compare(list[i].Replica, Replica{Range: id})
+		n.applyChange(list[i].Replica, Replica{Range: id})
 		v.reports.set(id, slices.Delete(list, i, i+1))
 	}
 	delete(n.holds, id)
-	v.open[id] = true
+	v.dirty[id] = true
 }
 
-// openAll opens the ranges of a node.
-func (v *View) openAll(of base.NodeID) {
+// markNodeDirty opens the ranges of a node.
+func (v *View) markNodeDirty(of base.NodeID) {
 	if n := v.Nodes[of]; n != nil {
 		for id := range n.holds {
-			v.open[id] = true
+			v.dirty[id] = true
 		}
 	}
 }
 
-// compare notes how a replica has changed.
-func (n *Node) compare(was, is Replica) {
+// applyChange notes how a replica has changed.
+func (n *Node) applyChange(was, is Replica) {
 	if was.IsLeader {
 		n.leaders--
 	}
@@ -200,7 +200,7 @@ func (n *Node) compare(was, is Replica) {
 	n.bytes += is.Bytes - was.Bytes
 	if was.IsLeader != is.IsLeader || was.Replica != is.Replica || was.SpanEpoch != is.SpanEpoch ||
 		was.ConfigEpoch != is.ConfigEpoch || was.Next != is.Next || was.Active != is.Active {
-		n.differ[is.Range] = true
+		n.needsReview[is.Range] = true
 	}
 }
 
@@ -224,63 +224,63 @@ func (v *View) Replicas(of iter.Seq[*base.RangeDescriptor]) map[base.NodeID][]Re
 	return all
 }
 
-// due returns the ranges that the next look sees: the open ones, by id, and then others, by key.
-func (v *View) due() (list []*base.RangeDescriptor) {
-	v.open[base.SystemRange] = true // nothing works without it
+// rangesToVisit returns the ranges that the next look sees: the open ones, by id, and then others, by key.
+func (v *View) rangesToVisit() (list []*base.RangeDescriptor) {
+	v.dirty[base.SystemRange] = true // nothing works without it
 	for _, m := range v.Catalogue.Moves.All() {
-		v.open[m.Range] = true
+		v.dirty[m.Range] = true
 	}
-	for _, id := range slices.Sorted(maps.Keys(v.open)) {
+	for _, id := range slices.Sorted(maps.Keys(v.dirty)) {
 		if d := v.Catalogue.Range(id); d != nil {
 			list = append(list, d)
 		} else {
-			delete(v.open, id)
+			delete(v.dirty, id)
 		}
 	}
 	others := catalogue.RangesSpan()
-	if v.seen != nil {
-		others.Start = v.seen
+	if v.scanCursor != nil {
+		others.Start = v.scanCursor
 	}
-	v.seen = nil
-	if v.stirred || v.changes != v.Catalogue.Changes {
-		v.stirred, v.changes, v.hurry = false, v.Catalogue.Changes, v.Catalogue.Ranges.Len()
+	v.scanCursor = nil
+	if v.nodesChanged || v.catalogueChanges != v.Catalogue.Changes {
+		v.nodesChanged, v.catalogueChanges, v.fastScanLeft = false, v.Catalogue.Changes, v.Catalogue.Ranges.Len()
 	}
-	n, atOnce := 0, v.atOnce
-	if v.hurry <= 0 {
-		atOnce = min(atOnce, max(seenAtRest, v.Catalogue.Ranges.Len()/restLooks))
+	n, atOnce := 0, v.scanLimit
+	if v.fastScanLeft <= 0 {
+		atOnce = min(atOnce, max(minIdleScan, v.Catalogue.Ranges.Len()/idleScanPasses))
 	}
-	defer func() { v.hurry -= n }()
+	defer func() { v.fastScanLeft -= n }()
 	for d := range v.Catalogue.Ranges.In(others) {
 		if n++; n > atOnce {
-			v.seen = catalogue.RangeKey(d.Span)
+			v.scanCursor = catalogue.RangeKey(d.Span)
 			break
 		}
-		if !v.open[d.Range] {
+		if !v.dirty[d.Range] {
 			list = append(list, d)
 		}
 	}
 	return list
 }
 
-// see returns a range with what its orderer reports. If a member reports no replica, Review will
+// visit returns a range with what its orderer reports. If a member reports no replica, Review will
 // look why.
-func (v *View) see(d *base.RangeDescriptor, now clock.Mono) seen {
+func (v *View) visit(d *base.RangeDescriptor, now clock.Mono) visitedRange {
 	list := v.reports.of(d.Range)
 	for _, r := range d.Replicas {
 		if find(list, r.Node) < 0 && v.Nodes[r.Node] != nil {
-			v.Nodes[r.Node].differ[d.Range] = true
+			v.Nodes[r.Node].needsReview[d.Range] = true
 		}
 	}
-	return seen{d, v.orderer(list, now)}
+	return visitedRange{d, v.leaderReport(list, now)}
 }
 
-// nobody stands for the orderer of a range that has none.
-var nobody report
+// noLeader stands for the orderer of a range that has none.
+var noLeader report
 
-// orderer returns the report of the replica that orders its range. If two nodes say for a moment
+// leaderReport returns the report of the replica that orders its range. If two nodes say for a moment
 // that they do, the one with the higher term is right.
-func (v *View) orderer(of []report, now clock.Mono) *report {
-	best := &nobody
+func (v *View) leaderReport(of []report, now clock.Mono) *report {
+	best := &noLeader
 	for i := range of {
 		if r := &of[i]; r.IsLeader && r.Term > best.Term && v.Alive(r.node, now) {
 			best = r
@@ -291,5 +291,5 @@ func (v *View) orderer(of []report, now clock.Mono) *report {
 
 // Leader returns the node that orders a range, as far as the reports say; 0 if none does.
 func (v *View) Leader(id base.RangeID, now clock.Mono) base.NodeID {
-	return v.orderer(v.reports.of(id), now).node
+	return v.leaderReport(v.reports.of(id), now).node
 }

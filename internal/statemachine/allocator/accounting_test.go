@@ -58,7 +58,7 @@ func (v *View) node(t *testing.T, d catalogue.Node) {
 func (v *View) summary(now clock.Mono) (s string) {
 	p := v.Pass(now)
 	for rounds := 0; rounds < 2; p = v.Pass(now) { // the first round may have begun in the middle
-		if v.seen == nil {
+		if v.scanCursor == nil {
 			rounds++
 		}
 	}
@@ -78,13 +78,13 @@ func (v *View) summary(now clock.Mono) (s string) {
 
 // Records, reports and nodes change at random. What the view has counted and found meanwhile is
 // what it counts and finds if it learns all at once.
-func TestBooksAreRight(t *testing.T) {
+func TestIncrementalCountsMatchRebuiltView(t *testing.T) {
 	const nodes, ranges = 6, 12
 	for seed := range uint64(60) {
 		rng := rand.New(rand.NewPCG(seed, 1))
 		v := view(t, nodes, 1, 2, 3, 4, 5, 6)
-		if v.Split, v.atOnce = 100, 100; seed%2 == 0 {
-			v.atOnce = 5
+		if v.Split, v.scanLimit = 100, 100; seed%2 == 0 {
+			v.scanLimit = 5
 		}
 		for step := range 150 {
 			id, r := 1+base.NodeID(rng.IntN(nodes)), base.RangeID(1+rng.IntN(ranges))
@@ -135,7 +135,7 @@ func TestBooksAreRight(t *testing.T) {
 }
 
 // A look sees at once what has changed, wherever it stands among the other ranges.
-func TestLookSeesChangesAtOnce(t *testing.T) {
+func TestPassVisitsChangedRangesImmediately(t *testing.T) {
 	for _, x := range []struct {
 		what   string
 		change func(v *View)
@@ -161,20 +161,20 @@ func TestLookSeesChangesAtOnce(t *testing.T) {
 				[]base.NodeID{1, 2, 3}))
 		}
 		v.report(t, 1, 2, 3)
-		v.Split, v.atOnce = 100, 100
+		v.Split, v.scanLimit = 100, 100
 		v.Pass(minute)
-		v.atOnce = 0
+		v.scanLimit = 0
 		x.change(v)
-		if p := v.Pass(minute); len(p.busy)+len(p.calm) != x.want {
-			t.Errorf("%s: a look sees %d ranges, not %d", x.what, len(p.busy)+len(p.calm), x.want)
+		if p := v.Pass(minute); len(p.busy)+len(p.steady) != x.want {
+			t.Errorf("%s: a look sees %d ranges, not %d", x.what, len(p.busy)+len(p.steady), x.want)
 		}
 	}
 }
 
 // A look at a cluster at rest costs little, and the next ones see all ranges again once something
 // has changed.
-func TestLooksAtRestSeeFewRanges(t *testing.T) {
-	const ranges = 10 * seenAtRest
+func TestIdlePassesVisitFewRanges(t *testing.T) {
+	const ranges = 10 * minIdleScan
 	v := view(t, 3)
 	for i := range base.RangeID(ranges) {
 		v.hold(t, catalogue.NewRange(10+i, keys.PartitionSpan(7, base.Partition(i), base.Partition(i+1)), 0, 7,
@@ -183,7 +183,7 @@ func TestLooksAtRestSeeFewRanges(t *testing.T) {
 	v.report(t, 1, 2, 3)
 	sees := func() int {
 		p := v.Pass(minute)
-		return len(p.busy) + len(p.calm)
+		return len(p.busy) + len(p.steady)
 	}
 	for _, x := range []struct {
 		what   string
@@ -209,7 +209,7 @@ func TestLooksAtRestSeeFewRanges(t *testing.T) {
 		if seen < ranges {
 			t.Errorf("%s: two looks see %d ranges of %d", x.what, seen, ranges)
 		}
-		if n := sees(); n > 2*seenAtRest {
+		if n := sees(); n > 2*minIdleScan {
 			t.Errorf("%s, and then nothing more: a look sees %d ranges", x.what, n)
 		}
 	}

@@ -31,15 +31,15 @@ type View struct {
 	// Passing are the ranges that change their protocols.
 	Passing map[base.RangeID]ProtocolChange
 
-	reports reports
-	tallies map[base.NodeID]tally
-	open    map[base.RangeID]bool // ranges that have something to do, or may have
-	last    map[base.NodeID]*host // of the last look
-	seen    []byte                // the record at which the next look goes on; nil: the first
-	atOnce  int                   // how many ranges a look sees besides the open ones, at most
-	stirred bool                  // nodes or leaders have changed since the last look
-	hurry   int                   // so many ranges are still to be seen that fast, because something has changed
-	changes uint64                // of the catalogue, as of the last look
+	reports          reports
+	tallies          map[base.NodeID]tally
+	dirty            map[base.RangeID]bool // ranges that have something to do, or may have
+	lastHosts        map[base.NodeID]*host // of the last look
+	scanCursor       []byte                // the record at which the next look goes on; nil: the first
+	scanLimit        int                   // how many ranges a look sees besides the open ones, at most
+	nodesChanged     bool                  // nodes or leaders have changed since the last look
+	fastScanLeft     int                   // so many ranges are still to be seen that fast, because something has changed
+	catalogueChanges uint64                // of the catalogue, as of the last look
 }
 
 // Node is what a node last reported.
@@ -51,11 +51,11 @@ type Node struct {
 	Capacity  Capacity
 	Stopping  bool // its process ends soon
 
-	holds   map[base.RangeID]bool // ranges of which it has a replica
-	leaders int                   // replicas that order their ranges
-	active  int                   // replicas that take part in chains
-	bytes   uint64                // of its replicas
-	differ  map[base.RangeID]bool // ranges of which the node may have another state than the catalogue
+	holds       map[base.RangeID]bool // ranges of which it has a replica
+	leaders     int                   // replicas that order their ranges
+	active      int                   // replicas that take part in chains
+	bytes       uint64                // of its replicas
+	needsReview map[base.RangeID]bool // ranges of which the node may have another state than the catalogue
 }
 
 // Capacity is the size of a node's disk and memory, and the free space on the disk, in bytes.
@@ -69,8 +69,8 @@ type Capacity struct {
 // Reserve returns the part of the disk that a node keeps free, in bytes. A node that takes no
 // new data still writes there: flushes, compactions, and the logs of ranges that others order.
 func (c Capacity) Reserve() uint64 {
-	const least, most = 64 << 20, 1 << 30
-	return min(max(c.DiskTotal/20, least), most, c.DiskTotal/4)
+	const minReserve, maxReserve = 64 << 20, 1 << 30
+	return min(max(c.DiskTotal/20, minReserve), maxReserve, c.DiskTotal/4)
 }
 
 // Scarce says that only the reserve is left of the disk, or less.

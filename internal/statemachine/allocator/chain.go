@@ -64,52 +64,52 @@ type Decision struct {
 }
 
 const (
-	// blamedFor is how long a replica may keep its neighbour from going on.
-	blamedFor = time.Second
-	// savesNothingFor is how long a replica's disk may save nothing while entries wait.
-	savesNothingFor = 3 * time.Second
-	// joinsWithin is how many entries a replica may lack when it joins the write path. Writes wait
+	// stallTimeout is how long a replica may keep its neighbour from going on.
+	stallTimeout = time.Second
+	// diskStallTimeout is how long a replica's disk may save nothing while entries wait.
+	diskStallTimeout = 3 * time.Second
+	// maxJoinLag is how many entries a replica may lack when it joins the write path. Writes wait
 	// until it has them.
-	joinsWithin = 1024
+	maxJoinLag = 1024
 )
 
 // change is a kind of change of a chain's members. Each takes what the record should have, and why;
 // nil if nothing is to change.
 type change struct {
-	cause observe.Cause
-	take  func(*Chain) ([]base.ReplicaDescriptor, string)
+	cause   observe.Cause
+	propose func(*Chain) ([]base.ReplicaDescriptor, string)
 }
 
 // changes are tried in their order.
 type changes []change
 
 var (
-	// mends keep the writes flowing through replicas that the chain has.
-	mends = changes{
-		{observe.Unresponsive, (*Chain).withoutSilent}, {observe.Leaving, (*Chain).handedOver},
+	// repairs keep the writes flowing through replicas that the chain has.
+	repairs = changes{
+		{observe.Unresponsive, (*Chain).withoutUnresponsive}, {observe.Leaving, (*Chain).handedOver},
 		{observe.Failing, (*Chain).withoutFailing},
 		{observe.Restarted, (*Chain).resumed},
 	}
-	// improves bring the chain closer to what its policy wants.
-	improves = changes{
-		{observe.Repaired, (*Chain).promoted}, {observe.Replaced, (*Chain).replaced}, {observe.Unfed, (*Chain).refed},
-		{observe.Command, (*Chain).moved}, {observe.Balance, (*Chain).ordered}, {observe.Unresponsive, (*Chain).bereft},
+	// improvements bring the chain closer to what its policy wants.
+	improvements = changes{
+		{observe.Repaired, (*Chain).promoted}, {observe.Replaced, (*Chain).replaced}, {observe.Unfed, (*Chain).withNewTail},
+		{observe.Command, (*Chain).moved}, {observe.Balance, (*Chain).withPreferredEnds}, {observe.Unresponsive, (*Chain).withoutLostOrphans},
 	}
 )
 
 // Next returns the next step of a chain. It depends on the record and on reports alone, so a new
 // placement goes on where an earlier one stopped.
 func (c *Chain) Next() Decision {
-	if d := mends.first(c); d.Reason != "" {
+	if d := repairs.first(c); d.Reason != "" {
 		return d
 	}
-	return improves.first(c)
+	return improvements.first(c)
 }
 
 // first returns the first of the changes that a chain needs, unless that waits for its last replica
 // with all data.
 func (list changes) first(c *Chain) Decision {
-	if m := c.survivor(); m != nil {
+	if m := c.awaitedReplica(); m != nil {
 		return Decision{
 			Waits: m.Node,
 			Reason: fmt.Sprintf("node %d has all its data and does not answer; others may lack acknowledged writes",
@@ -117,8 +117,8 @@ func (list changes) first(c *Chain) Decision {
 		}
 	}
 	for _, x := range list {
-		if to, why := x.take(c); to != nil {
-			d := c.decide(to, why)
+		if to, cause := x.propose(c); to != nil {
+			d := c.decide(to, cause)
 			d.Cause = x.cause
 			return d
 		}
@@ -128,7 +128,7 @@ func (list changes) first(c *Chain) Decision {
 
 // decide has a record of these members written. The first of them that has all data becomes the
 // head.
-func (c *Chain) decide(to []base.ReplicaDescriptor, why string) Decision {
+func (c *Chain) decide(to []base.ReplicaDescriptor, cause string) Decision {
 	head := to[slices.IndexFunc(to, func(r base.ReplicaDescriptor) bool {
 		m := c.member(r.Replica)
 		return r.Role == base.RoleServing && m != nil && m.Role == base.RoleServing
@@ -143,16 +143,16 @@ func (c *Chain) decide(to []base.ReplicaDescriptor, why string) Decision {
 		return 2
 	}
 	slices.SortStableFunc(to, func(a, b base.ReplicaDescriptor) int { return rank(a) - rank(b) })
-	next := c.following(to, c.Orphans)
+	next := c.nextRecord(to, c.Orphans)
 	was := c.head()
 	if head.Replica == was.Replica && was.Is.Active && was.Is.ConfigEpoch >= c.Term || plant.On(plant.HeadKeepsTerm) {
 		next.Term = c.Term
 	}
-	return c.released(next, why)
+	return c.afterRelease(next, cause)
 }
 
-// following returns the record that has these members next, in a new term.
-func (c *Chain) following(to []base.ReplicaDescriptor, orphans []Member) *replication.Configuration {
+// nextRecord returns the record that has these members next, in a new term.
+func (c *Chain) nextRecord(to []base.ReplicaDescriptor, orphans []Member) *replication.Configuration {
 	for _, m := range orphans {
 		if m.Lost == "" {
 			m.Role = base.RoleOrphan
@@ -162,13 +162,13 @@ func (c *Chain) following(to []base.ReplicaDescriptor, orphans []Member) *replic
 	return &replication.Configuration{Epoch: c.Epoch + 1, Term: c.Epoch + 1, Members: to}
 }
 
-// released has a record written once those that leave the write path answer no more reads.
-func (c *Chain) released(next *replication.Configuration, why string) Decision {
-	d := Decision{Record: next, Reason: why}
-	if m := c.bound(next); m != nil && m.Alive && m.Lost == "" {
-		return Decision{Fence: m.ReplicaDescriptor, Waits: m.Node, Reason: why}
+// afterRelease has a record written once those that leave the write path answer no more reads.
+func (c *Chain) afterRelease(next *replication.Configuration, cause string) Decision {
+	d := Decision{Record: next, Reason: cause}
+	if m := c.blockingReader(next); m != nil && m.Alive && m.Lost == "" {
+		return Decision{Fence: m.ReplicaDescriptor, Waits: m.Node, Reason: cause}
 	} else if m != nil {
-		return Decision{Waits: m.Node, Reason: why + ", and may still serve reads for some seconds"}
+		return Decision{Waits: m.Node, Reason: cause + ", and may still serve reads for some seconds"}
 	}
 	for _, m := range c.leaving(next) {
 		if !m.fenced(c.Epoch) {
@@ -178,15 +178,15 @@ func (c *Chain) released(next *replication.Configuration, why string) Decision {
 	return d
 }
 
-// survivor returns the replica that the chain must wait for: one that serves, if none of these
+// awaitedReplica returns the replica that the chain must wait for: one that serves, if none of these
 // reports. Of several it is the one that reported last.
-func (c *Chain) survivor() (last *Member) {
+func (c *Chain) awaitedReplica() (last *Member) {
 	for i := range c.Members {
 		m := &c.Members[i]
 		if m.Role != base.RoleServing {
 			continue
 		}
-		if m.reports() {
+		if m.reporting() {
 			return nil
 		}
 		if last == nil || m.LastHeard > last.LastHeard {
@@ -196,8 +196,8 @@ func (c *Chain) survivor() (last *Member) {
 	return last
 }
 
-// withoutSilent puts out the replicas in the write path whose nodes do not report.
-func (c *Chain) withoutSilent() ([]base.ReplicaDescriptor, string) {
+// withoutUnresponsive puts out the replicas in the write path whose nodes do not report.
+func (c *Chain) withoutUnresponsive() ([]base.ReplicaDescriptor, string) {
 	return c.without(func(m *Member) string {
 		switch {
 		case m.Lost != "":
@@ -210,17 +210,17 @@ func (c *Chain) withoutSilent() ([]base.ReplicaDescriptor, string) {
 }
 
 // without puts out all replicas in the write path for which there is a reason.
-func (c *Chain) without(reason func(*Member) string) (to []base.ReplicaDescriptor, why string) {
+func (c *Chain) without(reason func(*Member) string) (to []base.ReplicaDescriptor, cause string) {
 	to = c.replicas()
 	for i := range c.Members {
 		if r := reason(&c.Members[i]); r != "" && to[i].Role.Writes() {
-			to[i].Role, why = base.RoleOut, r
+			to[i].Role, cause = base.RoleOut, r
 		}
 	}
-	if why == "" {
+	if cause == "" {
 		return nil, ""
 	}
-	return to, why
+	return to, cause
 }
 
 // handedOver makes another replica the head before the present one leaves. In the write path, that
@@ -231,7 +231,7 @@ func (c *Chain) handedOver() ([]base.ReplicaDescriptor, string) {
 		return nil, ""
 	}
 	i := slices.IndexFunc(c.Members, func(m Member) bool {
-		return m.Role == base.RoleServing && m.effective(c.Epoch) && m.Fails+m.Leaves == "" && !m.Scarce && !m.hangs()
+		return m.Role == base.RoleServing && m.effective(c.Epoch) && m.Fails+m.Leaves == "" && !m.Scarce && !m.diskStalled()
 	})
 	if i < 0 {
 		return nil, ""
@@ -246,17 +246,17 @@ func (c *Chain) handedOver() ([]base.ReplicaDescriptor, string) {
 func (c *Chain) withoutFailing() ([]base.ReplicaDescriptor, string) {
 	for i := len(c.Members) - 1; i >= 0; i-- {
 		m := &c.Members[i]
-		why, neighbour := c.fails(m)
-		if why == "" || !m.Role.Writes() {
+		cause, neighbour := c.failure(m)
+		if cause == "" || !m.Role.Writes() {
 			continue
 		}
-		if neighbour != nil && !c.spares(m) {
+		if neighbour != nil && !c.canSpare(m) {
 			m = neighbour
 		}
-		if c.spares(m) {
+		if c.canSpare(m) {
 			return c.without(func(o *Member) string {
 				if o.Replica == m.Replica {
-					return why
+					return cause
 				}
 				return ""
 			})
@@ -265,21 +265,21 @@ func (c *Chain) withoutFailing() ([]base.ReplicaDescriptor, string) {
 	return nil, ""
 }
 
-// spares says whether another replica that has all data goes on without this one.
-func (c *Chain) spares(m *Member) bool {
+// canSpare says whether another replica that has all data goes on without this one.
+func (c *Chain) canSpare(m *Member) bool {
 	return slices.ContainsFunc(c.Members, func(o Member) bool {
-		return o.Role == base.RoleServing && o.reports() && o.Fails == "" && !o.hangs() && o.Replica != m.Replica
+		return o.Role == base.RoleServing && o.reporting() && o.Fails == "" && !o.diskStalled() && o.Replica != m.Replica
 	})
 }
 
-// fails says why a replica should leave the write path at once, and which neighbour says so, if
+// failure says why a replica should leave the write path at once, and which neighbour says so, if
 // any; empty if it should not. A neighbour's word counts only if the replica's own node has
 // reported since: else that is dead or restarts.
-func (c *Chain) fails(m *Member) (why string, neighbour *Member) {
+func (c *Chain) failure(m *Member) (cause string, neighbour *Member) {
 	switch {
 	case m.Fails != "":
 		return m.Fails, nil
-	case m.hangs():
+	case m.diskStalled():
 		return fmt.Sprintf("the disk of node %d saves nothing", m.Node), nil
 	case !m.Is.Active || m.Is.ConfigEpoch != c.Epoch:
 		return "", nil
@@ -287,10 +287,10 @@ func (c *Chain) fails(m *Member) (why string, neighbour *Member) {
 	for i := range c.Members {
 		o := &c.Members[i]
 		switch waited := o.waited(); {
-		case !o.Role.Writes() || !o.reports() || !o.Is.Active || o.Is.ConfigEpoch != c.Epoch ||
+		case !o.Role.Writes() || !o.reporting() || !o.Is.Active || o.Is.ConfigEpoch != c.Epoch ||
 			o.Is.WaitsFor != m.Replica:
 		case m.Is.WaitsFor != 0 && m.Is.WaitsFor != o.Replica && m.Is.WaitsFor != m.Replica: // it cannot help it
-		case o.Replica != m.Replica && waited >= blamedFor && m.LastHeard.Sub(o.LastHeard)+waited >= blamedFor:
+		case o.Replica != m.Replica && waited >= stallTimeout && m.LastHeard.Sub(o.LastHeard)+waited >= stallTimeout:
 			return fmt.Sprintf("node %d does not reach node %d", o.Node, m.Node), o
 		}
 	}
@@ -300,7 +300,7 @@ func (c *Chain) fails(m *Member) (why string, neighbour *Member) {
 // resumed returns the same members if one of them has started: only a new record makes it active.
 // The replicas of a new chain become active together.
 func (c *Chain) resumed() ([]base.ReplicaDescriptor, string) {
-	if slices.ContainsFunc(c.Members, func(m Member) bool { return m.Role.Writes() && !m.reports() }) {
+	if slices.ContainsFunc(c.Members, func(m Member) bool { return m.Role.Writes() && !m.reporting() }) {
 		return nil, ""
 	}
 	for i := range c.Members {
@@ -312,37 +312,37 @@ func (c *Chain) resumed() ([]base.ReplicaDescriptor, string) {
 }
 
 // promoted gives replicas the next role, for which they have the data by now.
-func (c *Chain) promoted() (to []base.ReplicaDescriptor, why string) {
+func (c *Chain) promoted() (to []base.ReplicaDescriptor, cause string) {
 	to = c.replicas()
 	commit := c.commit()
 	for i := range c.Members {
 		m, r := &c.Members[i], &to[i]
-		if !m.reports() || m.Fails+m.Leaves != "" || m.hangs() {
+		if !m.reporting() || m.Fails+m.Leaves != "" || m.diskStalled() {
 			continue
 		}
 		active := m.Is.Active && m.Is.ConfigEpoch == c.Epoch
 		switch {
 		case m.Role == base.RoleOut:
-			r.Role, why = base.RoleSyncing, fmt.Sprintf("node %d is back", m.Node)
-		case m.Role == base.RoleSyncing && active && !c.rests(m) && m.Is.WaitsFor == 0 && m.Is.Commit > 0 &&
-			m.Is.Commit+joinsWithin >= commit:
-			r.Role, why = base.RoleJoining, fmt.Sprintf("node %d has almost all data", m.Node)
+			r.Role, cause = base.RoleSyncing, fmt.Sprintf("node %d is back", m.Node)
+		case m.Role == base.RoleSyncing && active && !c.inBackoff(m) && m.Is.WaitsFor == 0 && m.Is.Commit > 0 &&
+			m.Is.Commit+maxJoinLag >= commit:
+			r.Role, cause = base.RoleJoining, fmt.Sprintf("node %d has almost all data", m.Node)
 		case m.Role == base.RoleJoining && m.effective(c.Epoch):
-			r.Role, why = base.RoleServing, fmt.Sprintf("node %d has all data", m.Node)
+			r.Role, cause = base.RoleServing, fmt.Sprintf("node %d has all data", m.Node)
 		}
 	}
-	if why == "" {
+	if cause == "" {
 		return nil, ""
 	}
-	return to, why
+	return to, cause
 }
 
-// rests says whether a replica that was put out often waits before it joins. That keeps the others
+// inBackoff says whether a replica that was put out often waits before it joins. That keeps the others
 // fast, but never leaves all writes on one disk.
-func (c *Chain) rests(m *Member) bool {
+func (c *Chain) inBackoff(m *Member) bool {
 	copies := 0
 	for i := range c.Members {
-		if o := &c.Members[i]; o.Role.Writes() && o.reports() {
+		if o := &c.Members[i]; o.Role.Writes() && o.reporting() {
 			copies++
 		}
 	}
@@ -353,7 +353,7 @@ func (c *Chain) rests(m *Member) bool {
 func (c *Chain) replaced() ([]base.ReplicaDescriptor, string) {
 	stay, serve := c.staying(), 0
 	for i := range c.Members {
-		if m := &c.Members[i]; m.Lost+m.Leaves == "" && m.Role == base.RoleServing && m.reports() {
+		if m := &c.Members[i]; m.Lost+m.Leaves == "" && m.Role == base.RoleServing && m.reporting() {
 			serve++
 		}
 	}
@@ -376,9 +376,9 @@ func (c *Chain) replaced() ([]base.ReplicaDescriptor, string) {
 		fmt.Sprintf("it has %d replicas of %d", stay, c.Wanted)
 }
 
-// refed makes another replica the tail if the present one does not reach a replica that it should
+// withNewTail makes another replica the tail if the present one does not reach a replica that it should
 // feed.
-func (c *Chain) refed() ([]base.ReplicaDescriptor, string) {
+func (c *Chain) withNewTail() ([]base.ReplicaDescriptor, string) {
 	tail := c.Members[0]
 	for _, m := range c.Members {
 		if m.Role.Writes() {
@@ -386,12 +386,12 @@ func (c *Chain) refed() ([]base.ReplicaDescriptor, string) {
 		}
 	}
 	for _, m := range c.Members {
-		if c.Still || tail.Role != base.RoleServing || m.Role != base.RoleSyncing || !m.reports() ||
-			m.Is.WaitsFor != tail.Replica || m.waited() < blamedFor {
+		if c.Still || tail.Role != base.RoleServing || m.Role != base.RoleSyncing || !m.reporting() ||
+			m.Is.WaitsFor != tail.Replica || m.waited() < stallTimeout {
 			continue
 		}
 		for i := len(c.Members) - 1; i >= 0; i-- {
-			if o := &c.Members[i]; o.Role == base.RoleServing && o.reports() && o.Replica != tail.Replica {
+			if o := &c.Members[i]; o.Role == base.RoleServing && o.reporting() && o.Replica != tail.Replica {
 				return append(slices.Delete(c.replicas(), i, i+1),
 					o.ReplicaDescriptor), fmt.Sprintf("node %d does not reach node %d", tail.Node, m.Node)
 			}
@@ -400,11 +400,11 @@ func (c *Chain) refed() ([]base.ReplicaDescriptor, string) {
 	return nil, ""
 }
 
-// ordered makes another replica the head once all others are whole.
-func (c *Chain) ordered() ([]base.ReplicaDescriptor, string) {
+// withPreferredEnds makes another replica the head once all others are whole.
+func (c *Chain) withPreferredEnds() ([]base.ReplicaDescriptor, string) {
 	i := slices.IndexFunc(c.Members, func(m Member) bool { return m.Node == c.Head })
 	if i <= 0 || c.Still || slices.ContainsFunc(c.Members, func(m Member) bool {
-		return m.Role != base.RoleServing || !m.reports()
+		return m.Role != base.RoleServing || !m.reporting()
 	}) {
 		return nil, ""
 	}
@@ -416,8 +416,8 @@ func (c *Chain) ordered() ([]base.ReplicaDescriptor, string) {
 	return to, fmt.Sprintf("node %d should be the head", c.Head)
 }
 
-// bereft strikes off orphans that have lost their data.
-func (c *Chain) bereft() ([]base.ReplicaDescriptor, string) {
+// withoutLostOrphans strikes off orphans that have lost their data.
+func (c *Chain) withoutLostOrphans() ([]base.ReplicaDescriptor, string) {
 	for _, m := range c.Orphans {
 		if m.Lost != "" {
 			return c.replicas(), m.Lost
@@ -461,14 +461,16 @@ func (c *Chain) member(id base.ReplicaID) *Member {
 	return nil
 }
 
-// reports says whether placement hears of a replica.
-func (m *Member) reports() bool { return m.Alive && m.Lost == "" && m.Is.Replica == m.Replica }
+// reporting says whether placement hears of a replica.
+func (m *Member) reporting() bool { return m.Alive && m.Lost == "" && m.Is.Replica == m.Replica }
 
 // waited returns for how long a replica had waited for Is.WaitsFor when it reported.
 func (m *Member) waited() time.Duration { return time.Duration(m.Is.WaitedMS) * time.Millisecond }
 
-// hangs says whether a replica's disk saves nothing, by its own word.
-func (m *Member) hangs() bool { return m.Is.WaitsFor == m.Replica && m.waited() >= savesNothingFor }
+// diskStalled says whether a replica's disk saves nothing, by its own word.
+func (m *Member) diskStalled() bool {
+	return m.Is.WaitsFor == m.Replica && m.waited() >= diskStallTimeout
+}
 
 // fenced says whether a replica takes no part in an epoch, nor in earlier ones, by its own word.
 func (m *Member) fenced(epoch uint64) bool {
@@ -478,5 +480,5 @@ func (m *Member) fenced(epoch uint64) bool {
 // effective says whether a replica has applied everything up to the configuration entry of an
 // epoch.
 func (m *Member) effective(epoch uint64) bool {
-	return m.reports() && m.Is.Active && m.Is.Effective && m.Is.ConfigEpoch == epoch
+	return m.reporting() && m.Is.Active && m.Is.Effective && m.Is.ConfigEpoch == epoch
 }

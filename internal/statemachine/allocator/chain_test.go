@@ -75,7 +75,7 @@ func (c *Chain) fill(ids ...base.ReplicaID) {
 	for _, id := range ids {
 		c.member(id).Scarce = true
 	}
-	c.spareSpace()
+	c.failLowDisk()
 }
 
 func (d Decision) String() string {
@@ -313,7 +313,7 @@ func TestChainPast(t *testing.T) {
 	if d := c.Next(); d.String() != "1 2- in term 5: node 11 does not reach node 12" || len(d.Lapsed) != 0 {
 		t.Errorf("once it is fenced: %v", d)
 	}
-	for i := range restlessOuts {
+	for i := range flapEvictions {
 		c = chained("1 2")
 		c.silence(2)
 		d := c.Next()
@@ -325,14 +325,14 @@ func TestChainPast(t *testing.T) {
 		}
 		p.Decided(c, d, minute)
 	}
-	if p.Recall(c, minute.Add(restsFor-1)); !c.member(2).Quiescent {
+	if p.Recall(c, minute.Add(rejoinDelay-1)); !c.member(2).Quiescent {
 		t.Error("it joins again and again")
 	}
-	if p.Recall(c, minute.Add(restsFor)); c.member(2).Quiescent || c.Still {
+	if p.Recall(c, minute.Add(rejoinDelay)); c.member(2).Quiescent || c.Still {
 		t.Error("it rests for ever")
 	}
 	c = chained("1 2 3")
-	for range restlessOuts {
+	for range flapEvictions {
 		c.stop(3)
 		c.member(3).Fenced = true
 		p.Decided(c, c.Next(), minute)
@@ -343,10 +343,10 @@ func TestChainPast(t *testing.T) {
 	c = chained("1 2")
 	c.Head = 12
 	p.Decided(c, c.Next(), minute)
-	if p.Recall(c, minute.Add(orderedAgain-1)); !c.Still {
+	if p.Recall(c, minute.Add(reorderInterval-1)); !c.Still {
 		t.Error("the head moves on at once")
 	}
-	if p.Recall(c, minute.Add(orderedAgain)); c.Still {
+	if p.Recall(c, minute.Add(reorderInterval)); c.Still {
 		t.Error("the head stays for ever")
 	}
 }

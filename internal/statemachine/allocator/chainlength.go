@@ -72,23 +72,23 @@ func (c *Chain) shortened(d *base.RangeDescriptor, on base.NodeID) (next Decisio
 	}
 	m := &c.Members[i]
 	if !slices.ContainsFunc(c.Members, func(o Member) bool {
-		return o.Role == base.RoleServing && o.reports() && o.Node != on
+		return o.Role == base.RoleServing && o.reporting() && o.Node != on
 	}) {
 		return next, fault.New(fault.Invalid, "no other node surely has all data of range %d and answers", d.Range).
 			WithRemedy("wait until another one serves: see almanac cluster chains")
 	}
-	why := fmt.Sprintf("a user wants no replica on node %d", on)
+	cause := fmt.Sprintf("a user wants no replica on node %d", on)
 	if m.Lost+m.Leaves == "" {
-		m.Leaves = why
+		m.Leaves = cause
 		if to, _ := c.handedOver(); m == c.head() && to != nil {
-			return c.decide(to, why), nil
+			return c.decide(to, cause), nil
 		}
 		c.Wanted = min(c.Wanted, c.staying())
 	}
-	return c.decide(slices.Delete(c.replicas(), i, i+1), why), nil
+	return c.decide(slices.Delete(c.replicas(), i, i+1), cause), nil
 }
 
 // moved gives a replica the position that a user wants.
 func (c *Chain) moved() ([]base.ReplicaDescriptor, string) {
-	return positioned(c.replicas(), c.Move), ordered(c.Move)
+	return positioned(c.replicas(), c.Move), moveReason(c.Move)
 }

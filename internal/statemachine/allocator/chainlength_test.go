@@ -13,7 +13,7 @@ import (
 )
 
 // A chain keeps the number of replicas that a user gave it, until that is what its policy says.
-func TestLengthOfAChain(t *testing.T) {
+func TestChainKeepsRequestedLength(t *testing.T) {
 	v := view(t, 5, 1, 2, 3, 4)
 	d := catalogue.NewRange(10, keys.KeyspaceSpan(7), 7, 0, []base.NodeID{1, 2, 3})
 	d.Protocol, d.ConfigEpoch, d.Term, d.NextReplica = base.ProtocolChain, 7, 7, 4
@@ -99,8 +99,8 @@ func TestLengthOfAChain(t *testing.T) {
 	}); fault.KindOf(err) != fault.Invalid || !strings.Contains(err.Error(), "no position 5") {
 		t.Errorf("a position beyond the end: %v", err)
 	}
-	if ended, why := v.Pass(minute).Ended(); len(ended) != 1 || why[0] != "" {
-		t.Errorf("ended: %v, %q", ended, why)
+	if ended, cause := v.Pass(minute).Ended(); len(ended) != 1 || cause[0] != "" {
+		t.Errorf("ended: %v, %q", ended, cause)
 	}
 	v.Catalogue.Delete(base.PointSpan(catalogue.MoveKey(10)))
 	at = 0

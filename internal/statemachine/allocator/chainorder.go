@@ -42,7 +42,7 @@ func (p *Pass) Order(o *ChainOrder) (s ChainStep, loses string, err error) {
 		return s, "", fault.New(fault.Unavailable, "range %d is changing its protocol",
 			o.Range).OnRange(o.Range).WithRemedy("try again in a moment")
 	}
-	s = ChainStep{Range: o.Range, Chain: p.chain(p.see(d, p.now)), Target: d.Target}
+	s = ChainStep{Range: o.Range, Chain: p.chain(p.visit(d, p.now)), Target: d.Target}
 	switch o.Do {
 	case ReorderChain:
 		s.Decision, err = s.Chain.reordered(o.Nodes)
@@ -102,7 +102,7 @@ func (c *Chain) inOrder(nodes []base.NodeID) (to []base.ReplicaDescriptor, err e
 			path = append(path, r.Node)
 		}
 	}
-	refuse := func(format string, v ...any) error {
+	reject := func(format string, v ...any) error {
 		return fault.New(fault.Invalid, format, v...).
 			WithRemedy("name each node of the write path once, the new head first; now it is %v", path)
 	}
@@ -110,20 +110,20 @@ func (c *Chain) inOrder(nodes []base.NodeID) (to []base.ReplicaDescriptor, err e
 		at := slices.IndexFunc(rest, func(r base.ReplicaDescriptor) bool { return r.Node == n })
 		switch {
 		case slices.Contains(nodes[:i], n):
-			return nil, refuse("node %d is named twice", n)
+			return nil, reject("node %d is named twice", n)
 		case at < 0 || !rest[at].Role.Writes():
-			return nil, refuse("the chain's writes do not pass through node %d", n)
+			return nil, reject("the chain's writes do not pass through node %d", n)
 		case i == 0 && rest[at].Role != base.RoleServing:
-			return nil, refuse("node %d may lack data, so it cannot be the head yet", n)
-		case i == 0 && !c.member(rest[at].Replica).reports():
-			return nil, refuse("node %d does not answer, so it cannot be the head", n)
+			return nil, reject("node %d may lack data, so it cannot be the head yet", n)
+		case i == 0 && !c.member(rest[at].Replica).reporting():
+			return nil, reject("node %d does not answer, so it cannot be the head", n)
 		}
 		to = append(to, rest[at])
 		rest = slices.Delete(rest, at, at+1)
 	}
 	for _, r := range rest {
 		if r.Role.Writes() {
-			return nil, refuse("node %d is missing", r.Node)
+			return nil, reject("node %d is missing", r.Node)
 		}
 	}
 	return append(to, rest...), nil

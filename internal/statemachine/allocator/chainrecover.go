@@ -18,14 +18,14 @@ func (c *Chain) recovered(
 		return next, "", notOn(d, on)
 	}
 	if whole := slices.IndexFunc(c.Members, func(m Member) bool {
-		return m.Role == base.RoleServing && m.reports()
+		return m.Role == base.RoleServing && m.reporting()
 	}); whole >= 0 {
 		return next, "", fault.New(fault.Invalid, "node %d has all data of range %d and answers",
 			c.Members[whole].Node, d.Range).
 			WithRemedy("nothing is to be recovered: see almanac cluster chains")
 	}
 	from := all[i]
-	if !from.reports() {
+	if !from.reporting() {
 		return next, "", fault.New(fault.Invalid, "node %d does not report a replica of range %d now", on, d.Range).
 			WithRemedy("start it again, or name another node of almanac cluster chains")
 	}
@@ -34,18 +34,18 @@ func (c *Chain) recovered(
 			WithRemedy("name another node of almanac cluster chains")
 	}
 	loses = fmt.Sprintf("its log ends at entry %d", from.Is.Last)
-	switch most := c.survivor(); {
-	case most.Is.Replica != most.Replica:
-		loses += fmt.Sprintf(", and nobody knows how many more node %d has", most.Node)
-	case most.Is.Last > from.Is.Last:
-		loses += fmt.Sprintf(", and node %d also had those from %d to %d", most.Node, from.Is.Last+1, most.Is.Last)
+	switch awaited := c.awaitedReplica(); {
+	case awaited.Is.Replica != awaited.Replica:
+		loses += fmt.Sprintf(", and nobody knows how many more node %d has", awaited.Node)
+	case awaited.Is.Last > from.Is.Last:
+		loses += fmt.Sprintf(", and node %d also had those from %d to %d", awaited.Node, from.Is.Last+1, awaited.Is.Last)
 	default:
-		loses += fmt.Sprintf(", and node %d had no later ones when it reported last", most.Node)
+		loses += fmt.Sprintf(", and node %d had no later ones when it reported last", awaited.Node)
 	}
 	alone := from.ReplicaDescriptor
 	alone.Role = base.RoleServing
-	record := c.following([]base.ReplicaDescriptor{alone}, slices.Delete(all, i, i+1))
-	return c.released(record, fmt.Sprintf("a user has it go on with the data of node %d", on)), loses, nil
+	record := c.nextRecord([]base.ReplicaDescriptor{alone}, slices.Delete(all, i, i+1))
+	return c.afterRelease(record, fmt.Sprintf("a user has it go on with the data of node %d", on)), loses, nil
 }
 
 // discarded strikes off an orphan, whose node then destroys its data.
@@ -59,7 +59,7 @@ func (c *Chain) discarded(d *base.RangeDescriptor, on base.NodeID) (next Decisio
 			WithRemedy("discard orphans only; almanac cluster move takes another replica to another node")
 	}
 	loses = fmt.Sprintf("its log ends at entry %d", c.Orphans[i].Is.Last)
-	if !c.Orphans[i].reports() {
+	if !c.Orphans[i].reporting() {
 		loses = "it does not answer, so nobody knows what it has"
 	}
 	c.Orphans = slices.Delete(c.Orphans, i, i+1)

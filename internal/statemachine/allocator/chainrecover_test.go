@@ -94,7 +94,7 @@ func TestRecover(t *testing.T) {
 }
 
 // A chain is recovered only if it must be, and only from a replica that is there.
-func TestRefuseRecover(t *testing.T) {
+func TestRecoverRejectsInvalidRequests(t *testing.T) {
 	for _, x := range []struct {
 		what   string
 		from   base.NodeID

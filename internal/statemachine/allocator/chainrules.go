@@ -16,7 +16,7 @@ func (c *Chain) Allows(next *replication.Configuration) error {
 	if next.Epoch != c.Epoch+1 {
 		return fault.New(fault.Invalid, "record %d cannot follow record %d", next.Epoch, c.Epoch)
 	}
-	if err := c.keepsData(next); err != nil {
+	if err := c.checkData(next); err != nil {
 		return err
 	}
 	for i, r := range next.Members {
@@ -28,20 +28,20 @@ func (c *Chain) Allows(next *replication.Configuration) error {
 		if kept := func(m Member) bool { return m.ReplicaDescriptor == r }; slices.ContainsFunc(c.Orphans, kept) {
 			continue
 		}
-		if err := c.allowsRole(r); err != nil {
+		if err := c.checkRole(r); err != nil {
 			return err
 		}
 	}
-	if m := c.bound(next); m != nil {
+	if m := c.blockingReader(next); m != nil {
 		return fault.New(fault.Unavailable, "the replica on node %d may still serve reads", m.Node).
 			WithRemedy("try again in some seconds")
 	}
 	return nil
 }
 
-// keepsData checks that the head has every committed entry, and that the chain keeps a replica that
+// checkData checks that the head has every committed entry, and that the chain keeps a replica that
 // has them and is not lost. A head that did not lead in its term begins another one.
-func (c *Chain) keepsData(next *replication.Configuration) error {
+func (c *Chain) checkData(next *replication.Configuration) error {
 	path := writePath(next)
 	if len(path) == 0 {
 		return fault.New(fault.Invalid, "the chain would have no replica left that serves")
@@ -57,15 +57,15 @@ func (c *Chain) keepsData(next *replication.Configuration) error {
 	}
 	for _, r := range path {
 		if was := c.member(r.Replica); r.Role == base.RoleServing && was != nil && was.Role == base.RoleServing &&
-			was.reports() {
+			was.reporting() {
 			return nil
 		}
 	}
 	return fault.New(fault.Unavailable, "no replica that surely has all data would stay and answers now")
 }
 
-// allowsRole checks that a replica gets no role before it has the data for it.
-func (c *Chain) allowsRole(r base.ReplicaDescriptor) error {
+// checkRole checks that a replica gets no role before it has the data for it.
+func (c *Chain) checkRole(r base.ReplicaDescriptor) error {
 	was := c.member(r.Replica)
 	switch {
 	case was == nil && r.Role == base.RoleSyncing && r.Replica >= c.Unused:
@@ -86,10 +86,10 @@ func (c *Chain) allowsRole(r base.ReplicaDescriptor) error {
 	return fault.New(fault.Invalid, "the replica on node %d has not got all data yet", r.Node)
 }
 
-// bound returns a replica that would leave the write path although it may still answer reads
+// blockingReader returns a replica that would leave the write path although it may still answer reads
 // without asking anybody; nil if there is none. One that is not active at an older epoch is no
 // exception: a late record may make it active.
-func (c *Chain) bound(next *replication.Configuration) *Member {
+func (c *Chain) blockingReader(next *replication.Configuration) *Member {
 	if plant.On(plant.LeaseNotWaited) {
 		return nil
 	}

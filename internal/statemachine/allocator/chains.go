@@ -46,9 +46,9 @@ func (p *Pass) Chains() (steps []ChainStep) {
 	for _, s := range p.chains {
 		c := p.chain(s)
 		d := c.Next()
-		p.open[s.Range] = d.Reason != "" || !c.whole()
-		if !p.open[s.Range] {
-			delete(p.open, s.Range)
+		p.dirty[s.Range] = d.Reason != "" || !c.healthy()
+		if !p.dirty[s.Range] {
+			delete(p.dirty, s.Range)
 		}
 		if d.Reason != "" {
 			steps = append(steps, ChainStep{Range: s.Range, Chain: c, Target: s.Target, Decision: d})
@@ -60,7 +60,7 @@ func (p *Pass) Chains() (steps []ChainStep) {
 // Unavailable returns how many chains wait for a node that surely has all their data.
 func Unavailable(steps []ChainStep) (n int) {
 	for i := range steps {
-		if steps[i].Chain.survivor() != nil {
+		if steps[i].Chain.awaitedReplica() != nil {
 			n++
 		}
 	}
@@ -68,7 +68,7 @@ func Unavailable(steps []ChainStep) (n int) {
 }
 
 // chain returns what placement knows of a chain.
-func (p *Pass) chain(s seen) *Chain {
+func (p *Pass) chain(s visitedRange) *Chain {
 	d := s.RangeDescriptor
 	c := &Chain{Members: make([]Member, 0, len(d.Replicas)), Epoch: d.ConfigEpoch, Term: d.Term, Unused: d.NextReplica,
 		Wanted: p.wanted(d), Move: p.moves[d.Range], Spare: func() (base.NodeID, base.InstanceID, bool) {
@@ -89,32 +89,32 @@ func (p *Pass) chain(s seen) *Chain {
 			c.Members = append(c.Members, p.member(d, r))
 		}
 	}
-	c.spareSpace()
+	c.failLowDisk()
 	if i := len(c.Members) - 1; c.staying() > c.Wanted && c.Members[i].Lost == "" {
 		c.Members[i].Leaves = fmt.Sprintf("it needs %d replicas only", c.Wanted)
 	}
 	p.Pasts.Of(s.Range).Recall(c, p.now)
-	if from := p.hosts[s.leader.node]; from != nil && p.reports.next(d) == 0 && p.now.Sub(p.Since) >= transfersAfter {
-		p.place(c, s, from)
+	if from := p.hosts[s.leader.node]; from != nil && p.reports.next(d) == 0 && p.now.Sub(p.Since) >= transferDelay {
+		p.placeEnds(c, s, from)
 	}
 	return c
 }
 
-// place says where the ends of a chain should be. The head belongs where a user wants it, else
+// placeEnds says where the ends of a chain should be. The head belongs where a user wants it, else
 // where most writes come from, else on a node that leads few ranges. A head that followed the
 // writes stays with them: clients that look for the head would make every head seem to be in the
 // right place. The tail, which others ask, belongs on the node that leads the fewest ranges.
-func (p *Pass) place(c *Chain, s seen, from *host) {
+func (p *Pass) placeEnds(c *Chain, s visitedRange, from *host) {
 	past := p.Pasts.Of(s.Range)
-	if c.head().Is.Writes != (base.Shares{}) && c.writer() != past.followed {
-		past.followed = 0
+	if c.head().Is.Writes != (base.Shares{}) && c.dominantWriter() != past.followedWriter {
+		past.followedWriter = 0
 	}
-	if h := p.hosts[c.writer()]; h != nil && h != from {
-		past.followed = h.id
+	if h := p.hosts[c.dominantWriter()]; h != nil && h != from {
+		past.followedWriter = h.id
 	}
-	follows := p.hosts[past.followed]
+	follows := p.hosts[past.followedWriter]
 	if follows != nil &&
-		(!follows.leads || p.wantedLeader(s.Range) != 0 || !follows.at.In(p.domains(s.RangeDescriptor).LeadersIn)) {
+		(!follows.mayLead || p.wantedLeader(s.Range) != 0 || !follows.at.In(p.domains(s.RangeDescriptor).LeadersIn)) {
 		follows = nil
 	}
 	if _, to := p.successor(s.RangeDescriptor, s.leader.Replica, from); follows != nil {
@@ -123,7 +123,7 @@ func (p *Pass) place(c *Chain, s seen, from *host) {
 		c.Head = to.id
 	}
 	if to := p.hosts[c.Head]; to != nil && to != from && !c.Still {
-		p.hand(s.Range, from, to)
+		p.countTransfer(s.Range, from, to)
 	}
 	for _, m := range c.Members {
 		if h := p.hosts[m.Node]; h != nil && h.id != cmp.Or(c.Head, from.id) &&
@@ -133,13 +133,13 @@ func (p *Pass) place(c *Chain, s seen, from *host) {
 	}
 }
 
-// mostWrites is the percentage of a chain's writes that draws its head to a node.
-const mostWrites = 60
+// dominantWritePercent is the percentage of a chain's writes that draws its head to a node.
+const dominantWritePercent = 60
 
-// writer returns the node through which most writes come, if its replica can be the head; else 0.
-func (c *Chain) writer() base.NodeID {
+// dominantWriter returns the node through which most writes come, if its replica can be the head; else 0.
+func (c *Chain) dominantWriter() base.NodeID {
 	for i, m := range c.Members {
-		if m.Role == base.RoleServing && c.share(i) > mostWrites {
+		if m.Role == base.RoleServing && c.share(i) > dominantWritePercent {
 			return m.Node
 		}
 	}
@@ -164,29 +164,29 @@ func (p *Pass) member(d *base.RangeDescriptor, r base.ReplicaDescriptor) Member 
 		}
 	}
 	if r.Role != base.RoleSyncing && d.ConfigEpoch > base.FirstEpoch &&
-		p.Pasts.Of(d.Range).misses(r.Replica, m.Alive && !p.Nodes[r.Node].holds[d.Range], p.now) {
+		p.Pasts.Of(d.Range).missingTooLong(r.Replica, m.Alive && !p.Nodes[r.Node].holds[d.Range], p.now) {
 		m.Fails = noReplica(r.Node)
 		m.Leaves = m.Fails
 	}
-	if reason := p.leaves(d, r); reason != "" && (!p.returns(r) || p.gone(r.Node, p.now)) {
+	if reason := p.leaveReason(d, r); reason != "" && (!p.mayReturn(r) || p.gone(r.Node, p.now)) {
 		m.Lost = reason
 	} else if reason != "" {
 		m.Leaves = reason
 	} else if move := p.moves[d.Range]; move.From == r.Node {
-		m.Leaves = ordered(move)
-	} else if m.hangs() && m.waited() > p.DownAfter {
+		m.Leaves = moveReason(move)
+	} else if m.diskStalled() && m.waited() > p.DownAfter {
 		m.Leaves = fmt.Sprintf("the disk of node %d has saved nothing for %v", r.Node, m.waited().Round(time.Second))
 	}
 	return m
 }
 
-// spareSpace has replicas leave the write path whose nodes have no space to spare, as long as two
+// failLowDisk has replicas leave the write path whose nodes have no space to spare, as long as two
 // others serve.
-func (c *Chain) spareSpace() {
+func (c *Chain) failLowDisk() {
 	for i := range c.Members {
 		others := 0
 		for j := range c.Members {
-			if o := &c.Members[j]; j != i && o.Role == base.RoleServing && o.reports() && o.Fails == "" {
+			if o := &c.Members[j]; j != i && o.Role == base.RoleServing && o.reporting() && o.Fails == "" {
 				others++
 			}
 		}
@@ -204,8 +204,8 @@ func noSpace(on base.NodeID) string {
 // for ever.
 func (p *Pass) orphan(d *base.RangeDescriptor, r base.ReplicaDescriptor) Member {
 	m := reported(p.View, d, r, p.now)
-	if !p.returns(r) {
-		m.Lost = p.leaves(d, r)
+	if !p.mayReturn(r) {
+		m.Lost = p.leaveReason(d, r)
 	} else if m.Alive && !p.Nodes[r.Node].holds[d.Range] {
 		m.Lost = noReplica(r.Node)
 	}
@@ -240,8 +240,8 @@ func (c *Chain) staying() (n int) {
 	return n
 }
 
-// whole says whether all replicas serve as the record says.
-func (c *Chain) whole() bool {
+// healthy says whether all replicas serve as the record says.
+func (c *Chain) healthy() bool {
 	for i := range c.Members {
 		if m := &c.Members[i]; m.Role != base.RoleServing || !m.effective(c.Epoch) {
 			return false

@@ -63,20 +63,20 @@ const (
 // ChainStates returns the states of the chains whose records are in a span. If there are too many
 // ranges to look at once, next is the record at which the others begin.
 func (p *Pass) ChainStates(of base.Span) (list []ChainState, next []byte) {
-	looked := 0
+	scanned := 0
 	for d := range p.Catalogue.Ranges.In(of) {
-		if looked == surveyed || len(list) == chainsAtOnce {
+		if scanned == maxRangesPerPage || len(list) == maxChainsPerPage {
 			return list, catalogue.RangeKey(d.Span)
 		}
-		if looked++; d.Protocol == base.ProtocolChain {
+		if scanned++; d.Protocol == base.ProtocolChain {
 			list = append(list, p.chainState(d))
 		}
 	}
 	return list, nil
 }
 
-// chainsAtOnce is how many chains ChainStates returns at once.
-const chainsAtOnce = 1 << 10
+// maxChainsPerPage is how many chains ChainStates returns at once.
+const maxChainsPerPage = 1 << 10
 
 // ChainState returns the state of a range that is a chain.
 func (p *Pass) ChainState(id base.RangeID) (s ChainState, err error) {
@@ -101,7 +101,7 @@ func chainRange(v *View, id base.RangeID) (*base.RangeDescriptor, error) {
 }
 
 func (p *Pass) chainState(d *base.RangeDescriptor) ChainState {
-	c := p.chain(p.see(d, p.now))
+	c := p.chain(p.visit(d, p.now))
 	s := ChainState{
 		Range: d.Range, Keyspace: d.Keyspace, Topic: d.Topic, Epoch: c.Epoch, Term: c.Term, Wanted: c.Wanted,
 	}
@@ -113,7 +113,7 @@ func (p *Pass) chainState(d *base.RangeDescriptor) ChainState {
 			Is:      m.Is,
 			Lease:   p.Leases.Left(m.ReplicaDescriptor, p.now),
 			Writes:  c.share(i),
-			Reason:  c.lacks(&m),
+			Reason:  c.notServingReason(&m),
 		})
 	}
 	if !p.Complete(p.now) {
@@ -122,28 +122,28 @@ func (p *Pass) chainState(d *base.RangeDescriptor) ChainState {
 		return s
 	}
 	if to := p.reports.next(d); to != 0 {
-		s.State, s.Waits = ChainSwitching, c.goesOn(d.Protocol, to, 0).Reason
+		s.State, s.Waits = ChainSwitching, c.protocolSwitch(d.Protocol, to, 0).Reason
 		return s
 	}
-	s.State, s.Waits = p.judge(d.Range, c)
+	s.State, s.Waits = p.chainHealth(d.Range, c)
 	return s
 }
 
-// judge says how a chain is, and for what it waits.
-func (p *Pass) judge(id base.RangeID, c *Chain) (state, waits string) {
-	if m := c.survivor(); m != nil {
+// chainHealth says how a chain is, and for what it waits.
+func (p *Pass) chainHealth(id base.RangeID, c *Chain) (state, waits string) {
+	if m := c.awaitedReplica(); m != nil {
 		recover := ""
-		if next := c.fullest(); next != nil {
+		if next := c.longestLog(); next != nil {
 			recover = fmt.Sprintf(", or go on with what node %d has: almanac cluster chain recover %d --from %d",
 				next.Node, id, next.Node)
 		}
 		if !slices.ContainsFunc(c.Members, func(m Member) bool {
-			return m.Role == base.RoleServing && p.returns(m.ReplicaDescriptor)
+			return m.Role == base.RoleServing && p.mayReturn(m.ReplicaDescriptor)
 		}) {
 			return ChainLost, m.Lost + ", and no other replica surely has all data; restore its keys from a copy" +
 				recover
 		}
-		return ChainUnavailable, m.called(p.now) +
+		return ChainUnavailable, m.describe(p.now) +
 			" has all data, and others may lack acknowledged writes; start it again" + recover
 	}
 	if next := c.Next(); next.Reason != "" {
@@ -151,17 +151,17 @@ func (p *Pass) judge(id base.RangeID, c *Chain) (state, waits string) {
 	}
 	for i := range c.Members {
 		switch m := &c.Members[i]; {
-		case m.reports() && m.waited() >= blamedFor && m.Is.WaitsFor != m.Replica && c.member(m.Is.WaitsFor) != nil:
+		case m.reporting() && m.waited() >= stallTimeout && m.Is.WaitsFor != m.Replica && c.member(m.Is.WaitsFor) != nil:
 			return ChainRepairing, fmt.Sprintf(
 				"node %d has waited %v for %s; the chain goes on by itself, without that node if need be",
-				m.Node, m.waited().Round(time.Second/10), c.member(m.Is.WaitsFor).called(p.now))
+				m.Node, m.waited().Round(time.Second/10), c.member(m.Is.WaitsFor).describe(p.now))
 		case m.Role == base.RoleServing && m.effective(c.Epoch):
 		case !m.Alive:
 			return ChainRepairing, fmt.Sprintf(
 				"%s; start it again, or another node takes its place %v after it fell silent",
-				m.called(p.now), p.DownAfter)
+				m.describe(p.now), p.DownAfter)
 		default:
-			return ChainRepairing, fmt.Sprintf("%s: %s; the chain goes on by itself", m.called(p.now), c.lacks(m))
+			return ChainRepairing, fmt.Sprintf("%s: %s; the chain goes on by itself", m.describe(p.now), c.notServingReason(m))
 		}
 	}
 	if n := c.staying(); n < c.Wanted {
@@ -176,29 +176,29 @@ func (p *Pass) judge(id base.RangeID, c *Chain) (state, waits string) {
 	return ChainServing, ""
 }
 
-// fullest returns the replica that reports most of the log; nil if none has data.
-func (c *Chain) fullest() (most *Member) {
+// longestLog returns the replica that reports most of the log; nil if none has data.
+func (c *Chain) longestLog() (best *Member) {
 	for i := range c.Members {
-		if m := &c.Members[i]; m.reports() && m.Is.Commit > 0 && (most == nil || m.Is.Last > most.Is.Last) {
-			most = m
+		if m := &c.Members[i]; m.reporting() && m.Is.Commit > 0 && (best == nil || m.Is.Last > best.Is.Last) {
+			best = m
 		}
 	}
-	return most
+	return best
 }
 
-// called names the node of a replica, with its role and since when it is silent.
-func (m *Member) called(now clock.Mono) string {
+// describe names the node of a replica, with its role and since when it is silent.
+func (m *Member) describe(now clock.Mono) string {
 	if m.Alive || m.LastHeard == 0 {
 		return fmt.Sprintf("node %d (%v)", m.Node, m.Role)
 	}
 	return fmt.Sprintf("node %d (%v, silent for %v)", m.Node, m.Role, now.Sub(m.LastHeard).Round(time.Second))
 }
 
-// returns says whether a replica may come back with its data.
-func (p *Pass) returns(r base.ReplicaDescriptor) bool { return p.hosts[r.Node] != nil && !p.Lost(r) }
+// mayReturn says whether a replica may come back with its data.
+func (p *Pass) mayReturn(r base.ReplicaDescriptor) bool { return p.hosts[r.Node] != nil && !p.Lost(r) }
 
-// lacks says why a replica does not serve with all data; empty if it does.
-func (c *Chain) lacks(m *Member) string {
+// notServingReason says why a replica does not serve with all data; empty if it does.
+func (c *Chain) notServingReason(m *Member) string {
 	switch {
 	case m.Role == base.RoleOrphan:
 		return cmp.Or(m.Lost, "its data was given up, and it keeps them until a user recovers or discards it")
@@ -206,11 +206,11 @@ func (c *Chain) lacks(m *Member) string {
 		return cmp.Or(m.Lost, m.Fails)
 	case !m.Alive:
 		return fmt.Sprintf("node %d does not answer", m.Node)
-	case m.hangs() && m.Role != base.RoleServing:
+	case m.diskStalled() && m.Role != base.RoleServing:
 		return "its disk saves nothing"
 	case m.Leaves != "":
 		return m.Leaves
-	case m.Role == base.RoleSyncing && c.rests(m):
+	case m.Role == base.RoleSyncing && c.inBackoff(m):
 		return "it was put out often lately, so it waits a minute before it joins"
 	case m.Role == base.RoleSyncing:
 		return fmt.Sprintf("it gets the data that it lacks, and has %d log entries of %d", m.Is.Commit, c.commit())

@@ -127,9 +127,9 @@ func TestChainStates(t *testing.T) {
 }
 
 // Large clusters have more chains than one answer has room for.
-func TestChainStatesByPart(t *testing.T) {
+func TestChainStatesArePaginated(t *testing.T) {
 	v := view(t, 1, 1)
-	const many = chainsAtOnce + 7
+	const many = maxChainsPerPage + 7
 	for i := range base.RangeID(many) {
 		d := catalogue.NewRange(10+i, keys.KeyspaceSpan(7+base.KeyspaceID(i)), 7+base.KeyspaceID(i), 0,
 			[]base.NodeID{1})
@@ -236,7 +236,7 @@ func TestMoveInAChain(t *testing.T) {
 			}, nil).LastHeard = minute
 		}
 		look := v.Pass(minute)
-		if ended, why := look.Ended(); len(ended) == 1 && why[0] == "" {
+		if ended, cause := look.Ended(); len(ended) == 1 && cause[0] == "" {
 			break
 		}
 		if all := look.Operators(); len(all) != 1 || all[0].Kind != KindMove || !all[0].Ordered {
@@ -248,11 +248,11 @@ func TestMoveInAChain(t *testing.T) {
 			v.hold(t, d)
 		}
 	}
-	const why = ": a user moves it from node 1 to node 4"
+	const cause = ": a user moves it from node 1 to node 4"
 	want := []string{
-		"2 1 3 in term 8" + why, "2 1 3 4~ in term 8: it has 2 replicas of 3",
+		"2 1 3 in term 8" + cause, "2 1 3 4~ in term 8: it has 2 replicas of 3",
 		"2 1 3 4+ in term 8: node 4 has almost all data", "2 1 3 4 in term 8: node 4 has all data",
-		"2 3 4 in term 8" + why,
+		"2 3 4 in term 8" + cause,
 	}
 	if !slices.Equal(steps, want) {
 		t.Errorf("the steps are %q, want %q", steps, want)
@@ -264,7 +264,7 @@ func TestMoveInAChain(t *testing.T) {
 
 // A node may be about to apply the split that makes its replica. If it never does, another replica
 // takes the place of that one.
-func TestAReplicaOfASplitHasTime(t *testing.T) {
+func TestChainWaitsForReplicaCreatedBySplit(t *testing.T) {
 	v := view(t, 13)
 	d := catalogue.NewRange(10, keys.KeyspaceSpan(7), 7, 0, nil)
 	d.Protocol, d.SpanEpoch, d.ConfigEpoch, d.Term, d.NextReplica = base.ProtocolChain, 2, 8, 8, 9
@@ -273,7 +273,7 @@ func TestAReplicaOfASplitHasTime(t *testing.T) {
 		d.Replicas[i].Instance = 0
 	}
 	v.hold(t, d)
-	at := func(now clock.Mono) (why string) {
+	at := func(now clock.Mono) (cause string) {
 		for _, r := range d.Replicas {
 			var is []Replica
 			if r.Replica != 3 {
@@ -282,21 +282,21 @@ func TestAReplicaOfASplitHasTime(t *testing.T) {
 			v.Report(r.Node, true, is, nil).LastHeard = now
 		}
 		for _, s := range v.Pass(now).Chains() {
-			why += s.Reason
+			cause += s.Reason
 		}
-		return why
+		return cause
 	}
-	if why := at(minute) + at(minute.Add(missesFor-1)); why != "" {
-		t.Errorf("after a moment: %s", why)
+	if cause := at(minute) + at(minute.Add(missingReplicaTimeout-1)); cause != "" {
+		t.Errorf("after a moment: %s", cause)
 	}
-	if why := at(minute.Add(missesFor)); !strings.Contains(why, "node 13 has no replica") {
-		t.Errorf("after a while: %q", why)
+	if cause := at(minute.Add(missingReplicaTimeout)); !strings.Contains(cause, "node 13 has no replica") {
+		t.Errorf("after a while: %q", cause)
 	}
 }
 
 // The head goes where most writes come from, and stays there; the tail is where the fewest ranges
 // are led.
-func TestTheHeadFollowsTheWrites(t *testing.T) {
+func TestChainHeadMovesToDominantWriter(t *testing.T) {
 	v := view(t, 3, 1, 2, 3)
 	now := v.Nodes[1].LastHeard.Add(10 * time.Second)
 	order := []base.NodeID{1, 2, 3}
@@ -345,8 +345,8 @@ func TestTheHeadFollowsTheWrites(t *testing.T) {
 		{"still, and node 1 leads fewer ranges", base.Shares{90, 10}, []base.NodeID{3, 2, 1}},
 		{"there are few writes", base.Shares{}, []base.NodeID{3, 2, 1}},
 	} {
-		if why := next(x.writes); !slices.Equal(order, x.want) {
-			t.Errorf("%s: %v (%s), want %v", x.what, order, why, x.want)
+		if cause := next(x.writes); !slices.Equal(order, x.want) {
+			t.Errorf("%s: %v (%s), want %v", x.what, order, cause, x.want)
 		}
 	}
 	if next(base.Shares{40, 30, 30}); order[0] == 3 {

@@ -81,8 +81,8 @@ func (v *View) domains(d *base.RangeDescriptor) catalogue.Domains {
 	return catalogue.Domains{}
 }
 
-// met says why nodes that live in a domain are too few for its policy; nil if they are enough.
-func met(x catalogue.Domains, replicas int, alive []*catalogue.Node) error {
+// checkDomains says why nodes that live in a domain are too few for its policy; nil if they are enough.
+func checkDomains(x catalogue.Domains, replicas int, alive []*catalogue.Node) error {
 	if missing := replicas - len(alive); x.In != "" && missing > 0 {
 		return fault.New(fault.Invalid, "%d replicas in %s need %d more living nodes there", replicas, x.In, missing).
 			WithRemedy("start %d more with %s in their --locality, or ask for fewer replicas", missing, x.In)
@@ -97,16 +97,16 @@ func met(x catalogue.Domains, replicas int, alive []*catalogue.Node) error {
 	return nil
 }
 
-// place is a part of the cluster: the nodes at a locality, or within it, that have a label.
-type place struct {
+// area is a part of the cluster: the nodes at a locality, or within it, that have a label.
+type area struct {
 	at base.Locality
 	in string
 }
 
 // lowest returns the node in a place with the fewest replicas that can take another one; nil if
 // there is none.
-func (p *Pass) lowest(x place) *host {
-	best, known := p.low[x]
+func (p *Pass) lowest(x area) *host {
+	best, known := p.lowestCache[x]
 	if known {
 		return best
 	}
@@ -115,25 +115,25 @@ func (p *Pass) lowest(x place) *host {
 			best = h
 		}
 	}
-	p.low[x] = best
+	p.lowestCache[x] = best
 	return best
 }
 
-// group is a number of replicas on nodes that have a label.
-type group struct {
+// replicaShape is a number of replicas on nodes that have a label.
+type replicaShape struct {
 	replicas int
 	in       string
 }
 
-// apart returns how near to each other the nodes of a range must be at least.
-func (p *Pass) apart(x group) int64 {
-	sum, known := p.nearest[x]
+// bestNearness returns how near to each other the nodes of a range must be at least.
+func (p *Pass) bestNearness(x replicaShape) int64 {
+	sum, known := p.minNearness[x]
 	if !known {
 		_, sum = farthest(slices.DeleteFunc(p.Catalogue.Nodes.All(), func(d *catalogue.Node) bool {
 			h := p.hosts[d.Node]
-			return !h.alive || h.leaves != "" || !h.at.In(x.in) || p.Nodes[h.id].Capacity.Scarce()
+			return !h.alive || h.leaveReason != "" || !h.at.In(x.in) || p.Nodes[h.id].Capacity.Scarce()
 		}), x.replicas)
-		p.nearest[x] = sum
+		p.minNearness[x] = sum
 	}
 	return sum
 }
@@ -158,13 +158,13 @@ func (p *Pass) voters(d *base.RangeDescriptor) (hosts []*host) {
 func (p *Pass) spare(d *base.RangeDescriptor) (best *host) {
 	var others []*host
 	for _, r := range d.Replicas {
-		if p.leaves(d, r) == "" && p.moves[d.Range].From != r.Node {
+		if p.leaveReason(d, r) == "" && p.moves[d.Range].From != r.Node {
 			others = append(others, p.hosts[r.Node])
 		}
 	}
 	least := int64(0)
 	for _, h := range p.spares {
-		if !p.takes(h, d) {
+		if !p.accepts(h, d) {
 			continue
 		}
 		if n := nearTo(h, others, nil); best == nil || n < least || n == least && h.replicas < best.replicas {
@@ -174,15 +174,15 @@ func (p *Pass) spare(d *base.RangeDescriptor) (best *host) {
 	return best
 }
 
-// searchesAtOnce is for how many ranges a look searches among all nodes for a place that is farther
+// maxSearchesPerPass is for how many ranges a look searches among all nodes for a place that is farther
 // away. The next look goes on.
-const searchesAtOnce = 256
+const maxSearchesPerPass = 256
 
-// farther returns the move of a replica after which the nodes of a range are farthest from each
+// diversityMove returns the move of a replica after which the nodes of a range are farthest from each
 // other; nil if they cannot be farther than they are.
-func (p *Pass) farther(d *base.RangeDescriptor, hosts []*host) (from, to *host) {
+func (p *Pass) diversityMove(d *base.RangeDescriptor, hosts []*host) (from, to *host) {
 	least := nearness(hosts)
-	if least <= p.apart(group{len(hosts), p.domains(d).In}) || p.searched == searchesAtOnce {
+	if least <= p.bestNearness(replicaShape{len(hosts), p.domains(d).In}) || p.searched == maxSearchesPerPass {
 		return nil, nil
 	}
 	p.searched++
@@ -199,7 +199,7 @@ func (p *Pass) farther(d *base.RangeDescriptor, hosts []*host) (from, to *host) 
 		for i, h := range hosts {
 			n := now - own[i] + all - its[i]
 			if (n < least || n == least && to != nil && s.replicas-h.replicas < to.replicas-from.replicas) &&
-				p.takes(s, d) {
+				p.accepts(s, d) {
 				from, to, least = h, s, n
 			}
 		}
@@ -207,28 +207,28 @@ func (p *Pass) farther(d *base.RangeDescriptor, hosts []*host) (from, to *host) 
 	return from, to
 }
 
-// evener returns the move of a replica that evens out the numbers on the nodes the most, and brings
+// balanceMove returns the move of a replica that evens out the numbers on the nodes the most, and brings
 // the nodes of the range no nearer to each other; nil if the numbers are even enough.
-func (p *Pass) evener(d *base.RangeDescriptor, hosts []*host) (from, to *host) {
-	in, most := p.domains(d).In, p.slack
-	any := p.lowest(place{in: in})
+func (p *Pass) balanceMove(d *base.RangeDescriptor, hosts []*host) (from, to *host) {
+	in, maxGap := p.domains(d).In, p.slack
+	any := p.lowest(area{in: in})
 	for _, h := range hosts {
-		if any == nil || h.replicas-any.replicas <= most {
+		if any == nil || h.replicas-any.replicas <= maxGap {
 			continue
 		}
 		for _, at := range h.around {
-			s := p.lowest(place{at, in})
-			if s != nil && h.replicas-s.replicas > most && p.takes(s, d) && nearTo(s, hosts, h) <= nearTo(h, hosts, h) {
-				from, to, most = h, s, h.replicas-s.replicas
+			s := p.lowest(area{at, in})
+			if s != nil && h.replicas-s.replicas > maxGap && p.accepts(s, d) && nearTo(s, hosts, h) <= nearTo(h, hosts, h) {
+				from, to, maxGap = h, s, h.replicas-s.replicas
 			}
 		}
 	}
 	return from, to
 }
 
-// leaver returns the node whose replica makes way for one that the range has already on another
+// voterToReplace returns the node whose replica makes way for one that the range has already on another
 // node; nil if that would improve nothing.
-func (p *Pass) leaver(d *base.RangeDescriptor, to *host) (from *host) {
+func (p *Pass) voterToReplace(d *base.RangeDescriptor, to *host) (from *host) {
 	hosts := p.voters(d)
 	now := nearness(hosts)
 	least := now

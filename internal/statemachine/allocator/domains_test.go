@@ -204,7 +204,7 @@ func TestOuterLabelsFirst(t *testing.T) {
 
 // In a cluster of any shape, the replicas of every range come as far apart as they can, one move
 // after another.
-func TestAsFarApartAsPossible(t *testing.T) {
+func TestReplicasReachMaximumDiversity(t *testing.T) {
 	for seed := range uint64(40) {
 		rng := rand.New(rand.NewPCG(seed, 3))
 		s := simulate(t, 0, 0)
@@ -233,7 +233,7 @@ func TestAsFarApartAsPossible(t *testing.T) {
 			s.rest("nodes that say little joined")
 			continue
 		}
-		best := s.Pass(s.now).apart(group{replicas, ""})
+		best := s.Pass(s.now).bestNearness(replicaShape{replicas, ""})
 		for id, is := range s.state() {
 			if is.near != best || is.voters != replicas {
 				t.Errorf("seed %d: %d replicas of range %d are in %q: near %d, and could be %d",
@@ -246,7 +246,7 @@ func TestAsFarApartAsPossible(t *testing.T) {
 
 // Replicas stay where the policy wants them while nodes die, join and are drained, and follow it
 // when it changes.
-func TestPolicyHolds(t *testing.T) {
+func TestPlacementConstraintHolds(t *testing.T) {
 	for seed := range uint64(4) {
 		rng := rand.New(rand.NewPCG(seed, 2))
 		s := zoned(t, 30, 4, 4, 2)
@@ -300,7 +300,7 @@ func TestLeadersPreferDomains(t *testing.T) {
 
 // What the cluster cannot do is refused, and the error says how many nodes of which locality are
 // missing.
-func TestDomainsAreRefused(t *testing.T) {
+func TestUnsatisfiableDomainsAreRejected(t *testing.T) {
 	s := zoned(t, 9, 3, 2, 1)
 	s.rest("the start")
 	hosts := func(replicas int, in, leaders string) error {
@@ -357,7 +357,7 @@ func TestNewRangesAreApart(t *testing.T) {
 }
 
 // Other planners have met these cases.
-func TestKnownCases(t *testing.T) {
+func TestRebalancingEdgeCases(t *testing.T) {
 	t.Run("cockroach#108420: one replica that must stay in a domain moves for ever", func(t *testing.T) {
 		s := zoned(t, 20, 1, 1, 1)
 		s.policy(catalogue.Topic{Replicas: 1, Domains: catalogue.Domains{In: "zone=a"}})

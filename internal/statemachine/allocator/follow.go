@@ -20,12 +20,12 @@ func Newer(is, was *base.RangeDescriptor) bool {
 // follow returns the record that follows what an orderer told. was is the range's record so far;
 // nil if it has none. A chain keeps the members that placement chose last, because its replicas may
 // not know them yet.
-func follow(told, was *base.RangeDescriptor) *base.RangeDescriptor {
-	if told.Protocol != base.ProtocolChain || was == nil {
-		return told
+func follow(reported, was *base.RangeDescriptor) *base.RangeDescriptor {
+	if reported.Protocol != base.ProtocolChain || was == nil {
+		return reported
 	}
 	next := *was
-	next.Span, next.SpanEpoch = told.Span, told.SpanEpoch
+	next.Span, next.SpanEpoch = reported.Span, reported.SpanEpoch
 	return &next
 }
 
@@ -33,13 +33,13 @@ func follow(told, was *base.RangeDescriptor) *base.RangeDescriptor {
 // end, and those that replace them. These cover exactly the same keys, each with higher epochs, so
 // that every key always has one range. While the word of an orderer is missing, Follow returns
 // nothing.
-func (v *View) Follow(told *base.RangeDescriptor) (old, now []*base.RangeDescriptor) {
-	old = v.Catalogue.Over(told.Span)
+func (v *View) Follow(reported *base.RangeDescriptor) (old, now []*base.RangeDescriptor) {
+	old = v.Catalogue.Over(reported.Span)
 	if len(old) == 0 {
 		return nil, nil
 	}
 	if plant.On(plant.CatalogueHole) {
-		return old, []*base.RangeDescriptor{told}
+		return old, []*base.RangeDescriptor{reported}
 	}
 	for at := old[0].Span.Start; ; {
 		end := old[len(old)-1].Span.End
@@ -54,7 +54,7 @@ func (v *View) Follow(told *base.RangeDescriptor) (old, now []*base.RangeDescrip
 			old = append(old, more...)
 			continue
 		}
-		next := v.toldAt(at)
+		next := v.reportedAt(at)
 		if next == nil || slices.ContainsFunc(v.Catalogue.Over(next.Span), func(was *base.RangeDescriptor) bool {
 			return !Newer(next, was)
 		}) {
@@ -65,8 +65,8 @@ func (v *View) Follow(told *base.RangeDescriptor) (old, now []*base.RangeDescrip
 	}
 }
 
-// toldAt returns the newest range that starts at a key, as orderers told.
-func (v *View) toldAt(start []byte) (newest *base.RangeDescriptor) {
+// reportedAt returns the newest range that starts at a key, as orderers told.
+func (v *View) reportedAt(start []byte) (newest *base.RangeDescriptor) {
 	for _, d := range v.Told {
 		if bytes.Equal(d.Span.Start, start) && (newest == nil || d.SpanEpoch > newest.SpanEpoch) {
 			newest = d

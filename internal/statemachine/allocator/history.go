@@ -8,14 +8,14 @@ import (
 )
 
 const (
-	// autoHistory is what HistoryAuto keeps at most, in ms.
-	autoHistory = 24 * 3600 * 1000
-	// freeOld is how many bytes old versions may take, besides ten times the live bytes, before
+	// maxAutoHistoryMS is what HistoryAuto keeps at most, in ms.
+	maxAutoHistoryMS = 24 * 3600 * 1000
+	// minOldAllowance is how many bytes old versions may take, besides ten times the live bytes, before
 	// HistoryAuto keeps less.
-	freeOld = 64 << 20
-	// leastFreed is how many old bytes make it worth while to give up history. They must also be a
+	minOldAllowance = 64 << 20
+	// minGarbageBytes is how many old bytes make it worth while to give up history. They must also be a
 	// quarter of all.
-	leastFreed = 1 << 20
+	minGarbageBytes = 1 << 20
 )
 
 // Aged is a range whose orderer should raise the horizon, so that old versions can go.
@@ -28,10 +28,10 @@ type Aged struct {
 // Aged returns the ranges of this look that have more history than their keyspaces keep. A horizon
 // rises only if a quarter of the history goes, so a range that is idle is left alone.
 func (p *Pass) Aged(nowMS int64) (list []Aged) {
-	for _, d := range slices.Concat(p.busy, p.calm, p.chains) {
+	for _, d := range slices.Concat(p.busy, p.steady, p.chains) {
 		k := p.Catalogue.Keyspace(d.Keyspace)
 		if k == nil || k.History == catalogue.HistoryForever || d.leader.SpanEpoch != d.SpanEpoch ||
-			d.leader.Old < max(leastFreed, d.leader.Live/3) {
+			d.leader.Old < max(minGarbageBytes, d.leader.Live/3) {
 			continue
 		}
 		keeps := int64(k.History)
@@ -51,8 +51,8 @@ func autoKeeps(old, live uint64, crowded bool) int64 {
 	if crowded {
 		return int64(catalogue.MinHistory)
 	}
-	may := max(freeOld, 10*live)
-	return max(int64(autoHistory*min(1, float64(may)/float64(old))), int64(catalogue.MinHistory))
+	may := max(minOldAllowance, 10*live)
+	return max(int64(maxAutoHistoryMS*min(1, float64(may)/float64(old))), int64(catalogue.MinHistory))
 }
 
 // crowded says whether the disk of a node with a replica is nearly full. Once it is full, the

@@ -21,12 +21,12 @@ type Moved struct {
 }
 
 const (
-	// transfersAfter is how long placement listens before it moves leaders, unless a user wants
+	// transferDelay is how long placement listens before it moves leaders, unless a user wants
 	// that.
-	transfersAfter = 5 * time.Second
-	// transferAgain is the time after which an orderer is asked again, or for another leader that
+	transferDelay = 5 * time.Second
+	// transferInterval is the time after which an orderer is asked again, or for another leader that
 	// no user wants.
-	transferAgain = 10 * time.Second
+	transferInterval = 10 * time.Second
 )
 
 // Leaders returns the transfers that nodes should make, by node. Leadership leaves a node that is
@@ -36,8 +36,8 @@ const (
 // timestamp.
 func (p *Pass) Leaders() map[base.NodeID][]Transfer {
 	transfers := make(map[base.NodeID][]Transfer)
-	early := p.now.Sub(p.Since) < transfersAfter
-	for _, d := range slices.Concat(p.busy, p.calm) {
+	early := p.now.Sub(p.Since) < transferDelay
+	for _, d := range slices.Concat(p.busy, p.steady) {
 		from := p.hosts[d.leader.node]
 		last, moved := p.Moved[d.Range]
 		waits := moved || early
@@ -48,7 +48,7 @@ func (p *Pass) Leaders() map[base.NodeID][]Transfer {
 			continue
 		}
 		if r, to := p.successor(d.RangeDescriptor, d.leader.Replica, from); to != nil {
-			p.hand(d.Range, from, to)
+			p.countTransfer(d.Range, from, to)
 			transfers[from.id] = append(transfers[from.id], Transfer{Range: d.Range, To: r.Replica})
 		}
 	}
@@ -64,7 +64,7 @@ func (p *Pass) successor(d *base.RangeDescriptor, leader Replica, from *host) (n
 	home := from.at.In(prefers)
 	for _, r := range d.Replicas {
 		h := p.hosts[r.Node]
-		if h == nil || h == from || !h.leads || !r.Role.Settled() || ordered && r.Node != wanted {
+		if h == nil || h == from || !h.mayLead || !r.Role.Settled() || ordered && r.Node != wanted {
 			continue
 		}
 		slack := p.slackLeaders
@@ -73,7 +73,7 @@ func (p *Pass) successor(d *base.RangeDescriptor, leader Replica, from *host) (n
 		}
 		fewer := !p.Still && d.Range != base.SystemRange && from.leaders-h.leaders > slack
 		comes := h.at.In(prefers)
-		if !ordered && from.leads && (home && !comes || home == comes && !fewer) {
+		if !ordered && from.mayLead && (home && !comes || home == comes && !fewer) {
 			continue
 		}
 		best := to == nil || comes && !to.at.In(prefers) || comes == to.at.In(prefers) && h.leaders < to.leaders

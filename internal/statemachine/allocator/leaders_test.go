@@ -71,7 +71,7 @@ func TestLeaders(t *testing.T) {
 }
 
 // The oracle's node leads as many ranges as others, and the first if there are few.
-func TestTheOraclesNodeLeadsFirst(t *testing.T) {
+func TestLeadersPreferOracleNode(t *testing.T) {
 	for _, x := range []struct {
 		leaders []base.NodeID // of ranges 10, 11 and so on; node 1 leads the system range
 		want    string

@@ -40,17 +40,17 @@ func (v *View) withoutLost(d *base.RangeDescriptor) ([]base.ReplicaDescriptor, s
 	if i < 0 || slices.ContainsFunc(d.Replicas, func(r base.ReplicaDescriptor) bool { return r.Role.Joint() }) {
 		return nil, ""
 	}
-	why := fmt.Sprintf("node %d has lost its stores", d.Replicas[i].Node)
+	cause := fmt.Sprintf("node %d has lost its stores", d.Replicas[i].Node)
 	to := slices.Clone(d.Replicas)
 	if l := slices.IndexFunc(to, func(r base.ReplicaDescriptor) bool {
 		return r.Role == base.RoleLearner && v.Lost(r)
 	}); l >= 0 {
-		return slices.Delete(to, l, l+1), why
+		return slices.Delete(to, l, l+1), cause
 	}
 	for i := range to {
 		if v.Lost(to[i]) {
 			to[i].Role = base.RoleOutgoing
 		}
 	}
-	return to, why
+	return to, cause
 }

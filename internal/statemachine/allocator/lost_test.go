@@ -49,7 +49,7 @@ func TestLostReplicasAreReplaced(t *testing.T) {
 }
 
 // Others take over from a node at once if a new one has its address.
-func TestANewNodeTakesThePlaceOfAnotherOne(t *testing.T) {
+func TestNodeIsReplacedWhenItsAddressIsReused(t *testing.T) {
 	v := view(t, 4)
 	v.DownAfter = time.Hour
 	v.hold(t, catalogue.NewRange(10, keys.PartitionSpan(7, 0, 1), 0, 7, []base.NodeID{1, 2, 3}))

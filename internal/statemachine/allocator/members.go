@@ -27,34 +27,34 @@ func (p *Pass) Members() []Change {
 		return nil
 	}
 	var changes []Change
-	plan := func(ranges []seen, next func(*base.RangeDescriptor, Replica) ([]base.ReplicaDescriptor, string)) {
+	plan := func(ranges []visitedRange, next func(*base.RangeDescriptor, Replica) ([]base.ReplicaDescriptor, string)) {
 		for _, d := range ranges {
 			if d.leader.ConfigEpoch != d.ConfigEpoch {
 				continue // nobody leads the range, or the catalogue is behind
 			}
-			if to, why := next(d.RangeDescriptor, d.leader.Replica); to != nil {
+			if to, cause := next(d.RangeDescriptor, d.leader.Replica); to != nil {
 				changes = append(changes, Change{
-					d.Range, d.leader.node, replication.Change{Epoch: d.ConfigEpoch, Members: to}, why,
+					d.Range, d.leader.node, replication.Change{Epoch: d.ConfigEpoch, Members: to}, cause,
 				})
 			}
 		}
 	}
 	plan(p.busy, p.next)
-	plan(p.calm, p.spread)
+	plan(p.steady, p.spread)
 	return changes
 }
 
 // next returns the members that should follow those of a range, and why; nil if nothing is to do
 // now.
 func (p *Pass) next(d *base.RangeDescriptor, leader Replica) ([]base.ReplicaDescriptor, string) {
-	if to, why := p.withoutLost(d); to != nil {
-		return to, why
+	if to, cause := p.withoutLost(d); to != nil {
+		return to, cause
 	}
 	var stay, leave, learners []base.ReplicaDescriptor
-	why := ""
+	cause := ""
 	move, moved := p.moves[d.Range], false
 	for _, r := range d.Replicas {
-		reason := p.leaves(d, r)
+		reason := p.leaveReason(d, r)
 		switch {
 		case r.Role.Joint():
 			return nil, "" // the range ends that itself
@@ -63,7 +63,7 @@ func (p *Pass) next(d *base.RangeDescriptor, leader Replica) ([]base.ReplicaDesc
 		case r.Role == base.RoleLearner:
 			learners = append(learners, r)
 		case reason != "" || r.Node == move.From:
-			leave, why, moved = append(leave, r), reason, moved || reason == ""
+			leave, cause, moved = append(leave, r), reason, moved || reason == ""
 		default:
 			stay = append(stay, r)
 		}
@@ -85,11 +85,11 @@ func (p *Pass) next(d *base.RangeDescriptor, leader Replica) ([]base.ReplicaDesc
 			h = p.spare(d)
 		}
 		if h != nil {
-			if why == "" {
-				why = fmt.Sprintf("it has %d replicas of %d", len(stay), wanted)
+			if cause == "" {
+				cause = fmt.Sprintf("it has %d replicas of %d", len(stay), wanted)
 			}
 			p.arrive(h)
-			return arriving(d, h), why
+			return arriving(d, h), cause
 		}
 		if n := len(learners); len(leave) == 0 && n > 0 && (len(stay)+n)%2 == 0 {
 			learners = learners[:n-1] // an even number of voters tolerates no more failures than one less
@@ -97,7 +97,7 @@ func (p *Pass) next(d *base.RangeDescriptor, leader Replica) ([]base.ReplicaDesc
 	}
 	for len(stay) > wanted {
 		i := p.surplus(stay, leader)
-		leave, why = append(leave, stay[i]), fmt.Sprintf("it needs %d replicas only", wanted)
+		leave, cause = append(leave, stay[i]), fmt.Sprintf("it needs %d replicas only", wanted)
 		stay = slices.Delete(stay, i, i+1)
 	}
 	if missing > 0 {
@@ -107,9 +107,9 @@ func (p *Pass) next(d *base.RangeDescriptor, leader Replica) ([]base.ReplicaDesc
 		return nil, ""
 	}
 	if len(learners) > 0 {
-		why = "its new replicas are ready"
+		cause = "its new replicas are ready"
 	}
-	return joint(d, learners, leave), why
+	return joint(d, learners, leave), cause
 }
 
 // movesTo returns the node to which a user moves a replica of a range, if the node has none yet. It
@@ -119,7 +119,7 @@ func (p *Pass) movesTo(d *base.RangeDescriptor) (h *host, moves bool) {
 	if _, there := d.ReplicaOn(move.To); move.From == 0 || there {
 		return nil, false
 	}
-	if h = p.hosts[move.To]; !slices.Contains(p.spares, h) || !p.takes(h, d) {
+	if h = p.hosts[move.To]; !slices.Contains(p.spares, h) || !p.accepts(h, d) {
 		return nil, true
 	}
 	return h, true
@@ -149,11 +149,11 @@ func (p *Pass) surplus(list []base.ReplicaDescriptor, leader Replica) (worst int
 	for i, r := range list {
 		hosts[i] = p.hosts[r.Node]
 	}
-	most := int64(-1)
+	maxNearness := int64(-1)
 	for i, h := range hosts {
 		n := nearTo(h, hosts, h)
-		if list[i].Replica != leader.Replica && (n > most || n == most && h.replicas > hosts[worst].replicas) {
-			worst, most = i, n
+		if list[i].Replica != leader.Replica && (n > maxNearness || n == maxNearness && h.replicas > hosts[worst].replicas) {
+			worst, maxNearness = i, n
 		}
 	}
 	return worst

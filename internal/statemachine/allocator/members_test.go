@@ -157,7 +157,7 @@ func TestMembersFollowKeyspace(t *testing.T) {
 
 // A range that lost most of its five replicas votes with three again, even while no node can take
 // the other two.
-func TestMembersVoteBeforeAllAreThere(t *testing.T) {
+func TestMembersPromoteLearnersBelowTarget(t *testing.T) {
 	v := view(t, 4)
 	topic := catalogue.Topic{ID: 7, Name: "t", Partitions: 1, Replicas: 5}
 	if err := v.Catalogue.Put(catalogue.TopicKey(topic.Name), catalogue.TopicTable.Encode(&topic)); err != nil {

@@ -57,7 +57,7 @@ func (v *View) Status(now clock.Mono) map[base.NodeID]Status {
 func (v *View) state(d *catalogue.Node, s Status, now clock.Mono) State {
 	drain := v.drain(d.Node)
 	switch {
-	case drain != nil && (s.Leaders > 0 || v.has(d.Node, s) && !drain.OnlyLeaders):
+	case drain != nil && (s.Leaders > 0 || v.hasReplicas(d.Node, s) && !drain.OnlyLeaders):
 		return Draining
 	case drain != nil:
 		return Drained
@@ -71,8 +71,8 @@ func (v *View) state(d *catalogue.Node, s Status, now clock.Mono) State {
 	return Suspect
 }
 
-// has says whether a node has replicas, perhaps of ranges that they have left already.
-func (v *View) has(id base.NodeID, s Status) bool {
+// hasReplicas says whether a node has replicas, perhaps of ranges that they have left already.
+func (v *View) hasReplicas(id base.NodeID, s Status) bool {
 	n := v.Nodes[id]
 	return s.Ranges > 0 || n != nil && len(n.holds) > 0
 }
@@ -94,15 +94,15 @@ func (v *View) gone(id base.NodeID, now clock.Mono) bool {
 	if n := v.Catalogue.Node(id); n != nil && n.Peer == "" {
 		return true
 	}
-	heard := v.Since
+	lastHeard := v.Since
 	if n := v.Nodes[id]; n != nil {
-		heard = n.LastHeard
+		lastHeard = n.LastHeard
 	}
-	return now.Sub(heard) > v.DownAfter
+	return now.Sub(lastHeard) > v.DownAfter
 }
 
-// leads says whether a node may get the leadership of ranges.
-func (v *View) leads(id base.NodeID, now clock.Mono) bool {
+// mayLead says whether a node may get the leadership of ranges.
+func (v *View) mayLead(id base.NodeID, now clock.Mono) bool {
 	return v.Alive(id, now) && !v.Nodes[id].Stopping && !v.Nodes[id].Capacity.Scarce() && v.drain(id) == nil
 }
 
@@ -153,7 +153,7 @@ func (v *View) MayDrain(drain catalogue.Drain, now clock.Mono) error {
 // MayRemove says why a node cannot leave the cluster now; nil if it can.
 func (v *View) MayRemove(id base.NodeID, now clock.Mono) error {
 	if s := v.Status(now)[id]; v.Alive(id, now) {
-		if !v.has(id, s) {
+		if !v.hasReplicas(id, s) {
 			return nil
 		}
 		return fault.New(fault.Invalid, "node %d is alive and has replicas of %d ranges",

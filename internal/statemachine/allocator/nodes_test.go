@@ -32,7 +32,7 @@ func held(t *testing.T, nodes int, on ...base.NodeID) *View {
 	return v
 }
 
-func TestStates(t *testing.T) {
+func TestNodeStates(t *testing.T) {
 	v := held(t, 6, 1, 2, 3)
 	v.DownAfter = 20 * v.DeadAfter / 2
 	v.order(t, catalogue.Drain{Node: 2})
@@ -52,7 +52,7 @@ func TestStates(t *testing.T) {
 }
 
 // Whoever drains or removes a node learns what stands against it.
-func TestRefusals(t *testing.T) {
+func TestDrainAndRemoveExplainRejections(t *testing.T) {
 	for _, x := range []struct {
 		what  string
 		v     *View

@@ -75,7 +75,7 @@ func (p *Pass) chainOperator(d *base.RangeDescriptor) Operator {
 	}
 	o.Reason = fmt.Sprintf("it has %d replicas of %d", serve, p.wanted(d))
 	if move, moves := p.moves[d.Range]; moves {
-		if o.Ordered, o.Reason, o.Step = true, ordered(move), max(o.Step, 1); move.From != 0 {
+		if o.Ordered, o.Reason, o.Step = true, moveReason(move), max(o.Step, 1); move.From != 0 {
 			o.Kind = KindMove
 		}
 		if to, _ := d.ReplicaOn(move.To); to.Role == base.RoleServing {
@@ -85,8 +85,8 @@ func (p *Pass) chainOperator(d *base.RangeDescriptor) Operator {
 	return o
 }
 
-// ordered is the reason of a move that a user wants.
-func ordered(move catalogue.Move) string {
+// moveReason is the reason of a move that a user wants.
+func moveReason(move catalogue.Move) string {
 	if move.Position > 0 {
 		return fmt.Sprintf("a user wants the replica on node %d at position %d", move.To, move.Position)
 	}
@@ -97,7 +97,7 @@ func (p *Pass) raftOperator(d *base.RangeDescriptor, leader Replica) Operator {
 	o := Operator{Range: d.Range, Kind: KindAdd, Step: 1}
 	voters, wanted, left := 0, p.wanted(d), ""
 	for _, r := range d.Replicas {
-		if reason := p.leaves(d, r); reason != "" {
+		if reason := p.leaveReason(d, r); reason != "" {
 			left = reason
 			o.Ordered = o.Ordered || p.hosts[r.Node] == nil || p.drained(r.Node)
 		}
@@ -127,7 +127,7 @@ func (p *Pass) raftOperator(d *base.RangeDescriptor, leader Replica) Operator {
 		o.Kind, o.Reason = KindMove, fmt.Sprintf("its replicas spread better with node %d than with node %d",
 			move.To, move.From)
 		if p.Catalogue.Moves.Get(catalogue.MoveKey(d.Range)) != nil {
-			o.Ordered, o.Reason = true, ordered(move)
+			o.Ordered, o.Reason = true, moveReason(move)
 		}
 	case voters > wanted:
 		o.Kind, o.Reason = KindReduce, fmt.Sprintf("it needs %d replicas only", wanted)
@@ -164,7 +164,7 @@ func (p *Pass) MayMove(m catalogue.Move) error {
 		problem = fmt.Sprintf("node %d has no replica of range %d that could lead it", m.To, m.Range)
 	case !to.alive:
 		problem = fmt.Sprintf("node %d does not answer", m.To)
-	case to.leaves != "" || m.From == 0 && p.drain(m.To) != nil:
+	case to.leaveReason != "" || m.From == 0 && p.drain(m.To) != nil:
 		problem = fmt.Sprintf("node %d is drained", m.To)
 	case m.From != 0 && !to.at.In(p.domains(d).In):
 		problem = fmt.Sprintf("node %d is not in %s, where the replicas of range %d belong",

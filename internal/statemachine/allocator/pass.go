@@ -15,75 +15,75 @@ import (
 type Pass struct {
 	*View
 	now    clock.Mono
-	busy   []seen // ranges that need other members, or another leader because a user wants it
-	calm   []seen // the others that this look sees
-	chains []seen
-	// passing are the ranges whose logs have ended. Nothing else changes them meanwhile.
-	passing []seen
-	hosts   map[base.NodeID]*host // without those that were removed
-	moves   map[base.RangeID]catalogue.Move
-	stay    int             // hosts that are not being drained, and whose place no other node has taken
-	spares  []*host         // that can take another replica now
-	low     map[place]*host // those of spares with the fewest replicas, as far as somebody has asked
+	busy   []visitedRange // ranges that need other members, or another leader because a user wants it
+	steady []visitedRange // the others that this look sees
+	chains []visitedRange
+	// switching are the ranges whose logs have ended. Nothing else changes them meanwhile.
+	switching    []visitedRange
+	hosts        map[base.NodeID]*host // without those that were removed
+	moves        map[base.RangeID]catalogue.Move
+	stayingNodes int            // hosts that are not being drained, and whose place no other node has taken
+	spares       []*host        // that can take another replica now
+	lowestCache  map[area]*host // those of spares with the fewest replicas, as far as somebody has asked
 
-	nearest  map[group]int64 // how near the nodes of a range must be to each other at least
-	searched int             // ranges for which a place farther away was looked for
+	minNearness map[replicaShape]int64 // how near the nodes of a range must be to each other at least
+	searched    int                    // ranges for which a place farther away was looked for
 
 	oracle *host // leads the system range; nil if that is not known
 
 	slack, slackLeaders int // by how much the numbers on two nodes may differ
 }
 
-// seen is a range in a look.
-type seen struct {
+// visitedRange is a range in a look.
+type visitedRange struct {
 	*base.RangeDescriptor
 	leader *report // of this turn
 }
 
 // host is a node in a look.
 type host struct {
-	id       base.NodeID
-	instance base.InstanceID
-	at       base.Locality
-	around   []base.Locality // the places that at is in
-	alive    bool
-	leaves   string // why others take over its replicas; empty if they should not
-	leads    bool   // it may get the leadership of ranges
-	replicas int
-	arriving int // replicas among them that have not caught up yet
-	leaders  int // without that of the system range
+	id          base.NodeID
+	instance    base.InstanceID
+	at          base.Locality
+	around      []base.Locality // the places that at is in
+	alive       bool
+	leaveReason string // why others take over its replicas; empty if they should not
+	mayLead     bool   // it may get the leadership of ranges
+	replicas    int
+	arriving    int // replicas among them that have not caught up yet
+	leaders     int // without that of the system range
 }
 
 // Pass looks at all nodes, at the ranges that have something to do, and at some of the others in
 // turn.
 func (v *View) Pass(now clock.Mono) *Pass {
 	p := &Pass{View: v, now: now, hosts: make(map[base.NodeID]*host), moves: make(map[base.RangeID]catalogue.Move)}
-	p.low, p.nearest = make(map[place]*host), make(map[group]int64)
+	p.lowestCache, p.minNearness = make(map[area]*host), make(map[replicaShape]int64)
 	for _, m := range v.Catalogue.Moves.All() {
 		p.moves[m.Range] = *m
 	}
 	nodes, total := v.Catalogue.Nodes.All(), 0
 	for _, n := range nodes {
 		h := v.host(n, now)
-		if was := v.last[n.Node]; was != nil && (was.leaves != h.leaves || was.leads != h.leads) {
-			v.openAll(n.Node)
-			v.stirred = true
+		if was := v.lastHosts[n.Node]; was != nil && (was.leaveReason != h.leaveReason || was.mayLead != h.mayLead) {
+			v.markNodeDirty(n.Node)
+			v.nodesChanged = true
 		}
 		if p.hosts[n.Node] = h; !v.drained(n.Node) && n.Peer != "" {
-			p.stay++
+			p.stayingNodes++
 		}
 		total += h.replicas
 	}
-	v.last = p.hosts
-	p.slack, p.slackLeaders = slack(total, p.stay), slack(v.Catalogue.Ranges.Len(), p.stay)
+	v.lastHosts = p.hosts
+	p.slack, p.slackLeaders = slack(total, p.stayingNodes), slack(v.Catalogue.Ranges.Len(), p.stayingNodes)
 	if p.oracle = p.hosts[v.Leader(base.SystemRange, now)]; p.oracle != nil && p.oracle.leaders > 0 {
 		p.oracle.leaders--
 	}
 	p.countTransfers()
-	for _, d := range v.due() {
-		s := v.see(d, now)
+	for _, d := range v.rangesToVisit() {
+		s := v.visit(d, now)
 		if v.reports.next(d) != 0 {
-			p.passing = append(p.passing, s)
+			p.switching = append(p.switching, s)
 			continue
 		}
 		if d.Protocol == base.ProtocolChain {
@@ -91,11 +91,11 @@ func (v *View) Pass(now clock.Mono) *Pass {
 			continue
 		}
 		if len(d.Replicas) == p.wanted(d) && !p.unsteady(d) {
-			delete(v.open, d.Range)
-			p.calm = append(p.calm, s)
+			delete(v.dirty, d.Range)
+			p.steady = append(p.steady, s)
 			continue
 		}
-		v.open[d.Range] = true
+		v.dirty[d.Range] = true
 		p.busy = append(p.busy, s)
 		for _, r := range d.Replicas {
 			if h := p.hosts[r.Node]; h != nil && r.Role == base.RoleLearner && !p.caughtUp(s.leader.Replica, r) {
@@ -107,7 +107,7 @@ func (v *View) Pass(now clock.Mono) *Pass {
 		p.countMove(s.RangeDescriptor)
 	}
 	for _, n := range nodes {
-		if h := p.hosts[n.Node]; h.alive && h.leaves == "" &&
+		if h := p.hosts[n.Node]; h.alive && h.leaveReason == "" &&
 			h.arriving < v.Arrivals && !v.Nodes[h.id].Capacity.Scarce() && !v.Nodes[h.id].Stopping {
 			p.spares = append(p.spares, h)
 		}
@@ -123,7 +123,7 @@ func (v *View) host(n *catalogue.Node, now clock.Mono) *host {
 		at:       n.Locality,
 		around:   n.Locality.Around(),
 		alive:    v.Alive(id, now),
-		leads:    v.leads(id, now),
+		mayLead:  v.mayLead(id, now),
 		replicas: v.tallies[id].replicas,
 	}
 	if h.alive {
@@ -131,9 +131,9 @@ func (v *View) host(n *catalogue.Node, now clock.Mono) *host {
 	}
 	switch {
 	case v.drained(id):
-		h.leaves = fmt.Sprintf("node %d is drained", id)
+		h.leaveReason = fmt.Sprintf("node %d is drained", id)
 	case v.gone(id, now):
-		h.leaves = fmt.Sprintf("node %d is gone", id)
+		h.leaveReason = fmt.Sprintf("node %d is gone", id)
 	}
 	return h
 }
@@ -157,19 +157,19 @@ func (p *Pass) NextTimeout() clock.Mono {
 func (p *Pass) countTransfers() {
 	for id, m := range p.Moved {
 		d := p.Catalogue.Range(id)
-		if d == nil || p.now.Sub(m.At) >= transferAgain {
+		if d == nil || p.now.Sub(m.At) >= transferInterval {
 			delete(p.Moved, id)
 			continue
 		}
 		from, to := p.hosts[p.Leader(id, p.now)], p.hosts[d.NodeOf(m.To)]
 		if to != nil && from != nil {
-			p.hand(id, from, to)
+			p.countTransfer(id, from, to)
 		}
 	}
 }
 
-// hand counts the leadership of a range at its next node.
-func (p *Pass) hand(id base.RangeID, from, to *host) {
+// countTransfer counts the leadership of a range at its next node.
+func (p *Pass) countTransfer(id base.RangeID, from, to *host) {
 	if id == base.SystemRange {
 		p.oracle = to
 		return
@@ -178,17 +178,17 @@ func (p *Pass) hand(id base.RangeID, from, to *host) {
 	to.leaders++
 }
 
-// leaves says why a replica should leave its range; empty if it should not.
-func (p *Pass) leaves(d *base.RangeDescriptor, r base.ReplicaDescriptor) string {
+// leaveReason says why a replica should leave its range; empty if it should not.
+func (p *Pass) leaveReason(d *base.RangeDescriptor, r base.ReplicaDescriptor) string {
 	switch h := p.hosts[r.Node]; {
 	case h == nil:
 		return fmt.Sprintf("node %d was removed", r.Node)
 	case h.instance != r.Instance:
 		return fmt.Sprintf("node %d has lost its stores", r.Node)
-	case h.leaves == "" && !h.at.In(p.domains(d).In):
+	case h.leaveReason == "" && !h.at.In(p.domains(d).In):
 		return fmt.Sprintf("its replicas belong in %s", p.domains(d).In)
 	default:
-		return h.leaves
+		return h.leaveReason
 	}
 }
 
@@ -202,17 +202,17 @@ func (p *Pass) wanted(d *base.RangeDescriptor) int {
 		return t.Replicas
 	case k != nil && k.Replicas > 0:
 		return k.Replicas
-	case d.Range == base.SystemRange && p.stay >= 5:
+	case d.Range == base.SystemRange && p.stayingNodes >= 5:
 		return 5
 	case len(d.Replicas) >= 3:
 		return 3
 	}
-	return catalogue.DefaultReplicas(p.stay)
+	return catalogue.DefaultReplicas(p.stayingNodes)
 }
 
-// takes says whether the policy of a range allows a replica on a node, and the node has none, nor
+// accepts says whether the policy of a range allows a replica on a node, and the node has none, nor
 // one that has left the range.
-func (p *Pass) takes(h *host, d *base.RangeDescriptor) bool {
+func (p *Pass) accepts(h *host, d *base.RangeDescriptor) bool {
 	_, member := d.ReplicaOn(h.id)
 	return !member && !p.Nodes[h.id].holds[d.Range] && h.at.In(p.domains(d).In)
 }
@@ -223,7 +223,7 @@ func (p *Pass) arrive(h *host) {
 	if h.arriving++; h.arriving >= p.Arrivals {
 		p.spares = slices.DeleteFunc(p.spares, func(o *host) bool { return o == h })
 	}
-	maps.DeleteFunc(p.low, func(_ place, lowest *host) bool { return lowest == h })
+	maps.DeleteFunc(p.lowestCache, func(_ area, lowest *host) bool { return lowest == h })
 }
 
 // slack returns by how much the numbers on two nodes may differ: 5 % of the average, and at least

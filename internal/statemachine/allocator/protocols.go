@@ -32,13 +32,13 @@ type ProtocolChange struct {
 }
 
 const (
-	// passingAtOnce is how many ranges change their protocols at a time.
-	passingAtOnce = 2
-	// endsWithin is how long a range waits for replicas that have not reached the end of its log.
+	// maxProtocolChanges is how many ranges change their protocols at a time.
+	maxProtocolChanges = 2
+	// sealTimeout is how long a range waits for replicas that have not reached the end of its log.
 	// Others take their places.
-	endsWithin = 3 * time.Second
-	// mostEndWithin is the same while half of all or more have not.
-	mostEndWithin = time.Minute
+	sealTimeout = 3 * time.Second
+	// majoritySealTimeout is the same while half of all or more have not.
+	majoritySealTimeout = time.Minute
 )
 
 // next returns the protocol by which a range goes on whose log has ended; 0 if it has not.
@@ -60,15 +60,15 @@ func (p *Pass) Endings() (list []Ending) {
 	for _, id := range slices.Sorted(maps.Keys(p.Passing)) {
 		d := p.Catalogue.Range(id)
 		if d == nil || p.reports.next(d) == 0 &&
-			(p.now.Sub(p.Passing[id].Since) > endsWithin ||
-				d.ConfigEpoch > p.Passing[id].Epoch && p.see(d, p.now).leader.ConfigEpoch == d.ConfigEpoch) {
+			(p.now.Sub(p.Passing[id].Since) > sealTimeout ||
+				d.ConfigEpoch > p.Passing[id].Epoch && p.visit(d, p.now).leader.ConfigEpoch == d.ConfigEpoch) {
 			delete(p.Passing, id)
 		}
 	}
-	for _, s := range slices.Concat(p.busy, p.calm, p.chains) {
+	for _, s := range slices.Concat(p.busy, p.steady, p.chains) {
 		d, to := s.RangeDescriptor, p.Catalogue.Protocol(s.RangeDescriptor)
-		if _, passes := p.Passing[d.Range]; to == d.Protocol || passes || len(p.Passing) >= passingAtOnce ||
-			p.unready(d) != "" {
+		if _, passes := p.Passing[d.Range]; to == d.Protocol || passes || len(p.Passing) >= maxProtocolChanges ||
+			p.switchBlocker(d) != "" {
 			continue
 		}
 		p.Passing[d.Range] = ProtocolChange{p.now, d.ConfigEpoch}
@@ -79,10 +79,10 @@ func (p *Pass) Endings() (list []Ending) {
 	return list
 }
 
-// unready says why a range cannot change its protocol now; empty if it can. All replicas must be
+// switchBlocker says why a range cannot change its protocol now; empty if it can. All replicas must be
 // whole, so that none is left behind.
-func (p *Pass) unready(d *base.RangeDescriptor) string {
-	leader := p.see(d, p.now).leader
+func (p *Pass) switchBlocker(d *base.RangeDescriptor) string {
+	leader := p.visit(d, p.now).leader
 	if leader.node == 0 || leader.SpanEpoch != d.SpanEpoch || leader.ConfigEpoch != d.ConfigEpoch {
 		return "nobody orders its commands, as far as placement knows"
 	}
@@ -96,14 +96,14 @@ func (p *Pass) unready(d *base.RangeDescriptor) string {
 			return fmt.Sprintf("the replica on node %d has not got all data yet", r.Node)
 		}
 	}
-	return p.away(d)
+	return p.absentReplica(d)
 }
 
-// away says which replica of a range would be left behind if the range changed its protocol now;
+// absentReplica says which replica of a range would be left behind if the range changed its protocol now;
 // empty if none would.
-func (p *Pass) away(d *base.RangeDescriptor) string {
+func (p *Pass) absentReplica(d *base.RangeDescriptor) string {
 	for _, r := range d.Replicas {
-		switch reason := p.leaves(d, r); {
+		switch reason := p.leaveReason(d, r); {
 		case r.Role == base.RoleOrphan:
 			return fmt.Sprintf("node %d keeps an orphan of it, which nobody has discarded", r.Node)
 		case reason != "":
@@ -124,9 +124,9 @@ func (p *Pass) MayChangeProtocol(records base.Span, from base.Protocol) (err err
 		if d.Protocol != from || p.reports.next(d) != 0 {
 			return nil
 		}
-		if why := p.away(d); why != "" && err == nil {
+		if cause := p.absentReplica(d); cause != "" && err == nil {
 			err = fault.New(fault.Unavailable, "range %d cannot change its protocol now: %s",
-				d.Range, why).OnRange(d.Range).
+				d.Range, cause).OnRange(d.Range).
 				WithRemedy("try again once almanac cluster status shows no problem")
 		}
 	}
@@ -138,7 +138,7 @@ func (p *Pass) ProtocolChanges() (steps []ChainStep) {
 	if !p.Complete(p.now) {
 		return nil
 	}
-	for _, s := range p.passing {
+	for _, s := range p.switching {
 		if p.reports.next(s.RangeDescriptor) == base.NoProtocol {
 			continue
 		}
@@ -150,17 +150,17 @@ func (p *Pass) ProtocolChanges() (steps []ChainStep) {
 			Range:    s.Range,
 			Chain:    c,
 			Target:   s.Target,
-			Decision: c.goesOn(s.Protocol, p.reports.next(s.RangeDescriptor), p.now.Sub(p.Passing[s.Range].Since)),
+			Decision: c.protocolSwitch(s.Protocol, p.reports.next(s.RangeDescriptor), p.now.Sub(p.Passing[s.Range].Since)),
 		})
 	}
 	return steps
 }
 
-// goesOn returns the record with which a range goes on by another protocol. Every replica in it has
+// protocolSwitch returns the record with which a range goes on by another protocol. Every replica in it has
 // reached the end of the log, so it has all data. The record's epoch is above all that replicas
 // have seen. At first the range waits for all that answer.
-func (c *Chain) goesOn(from, to base.Protocol, waited time.Duration) (d Decision) {
-	patient := waited < endsWithin || waited < mostEndWithin && c.reached(to) <= len(c.Members)/2
+func (c *Chain) protocolSwitch(from, to base.Protocol, waited time.Duration) (d Decision) {
+	patient := waited < sealTimeout || waited < majoritySealTimeout && c.reached(to) <= len(c.Members)/2
 	if len(c.Orphans) > 0 { // no other protocol keeps them
 		return Decision{
 			Waits: c.Orphans[0].Node,
@@ -176,16 +176,16 @@ func (c *Chain) goesOn(from, to base.Protocol, waited time.Duration) (d Decision
 		next.Epoch = max(next.Epoch, m.Is.ConfigEpoch, m.Is.Term)
 		if m.Is.Next != to && !plant.On(plant.SwitchWithLaggard) || m.Lost != "" || m.Is.Replica != m.Replica {
 			switch {
-			case m.reports() && patient:
+			case m.reporting() && patient:
 				if from == base.ProtocolChain {
-					if d := mends.first(c); d.Reason != "" {
+					if d := repairs.first(c); d.Reason != "" {
 						return d // only a whole chain tells this replica that the end is committed
 					}
 				}
 				return Decision{
 					Waits: m.Node, Reason: fmt.Sprintf("node %d has not reached the end of its log yet", m.Node),
 				}
-			case from == base.ProtocolChain && m.Role.Writes() && !m.fenced(c.Epoch) && !m.Lapsed && m.reports():
+			case from == base.ProtocolChain && m.Role.Writes() && !m.fenced(c.Epoch) && !m.Lapsed && m.reporting():
 				return Decision{
 					Fence:  m.ReplicaDescriptor,
 					Waits:  m.Node,
@@ -221,7 +221,7 @@ func (c *Chain) goesOn(from, to base.Protocol, waited time.Duration) (d Decision
 	if i := slices.IndexFunc(there, func(r base.ReplicaDescriptor) bool { return r.Replica == first }); i > 0 {
 		there[0], there[i] = there[i], there[0]
 	}
-	next.Members = heirs(to, there, away)
+	next.Members = nextMembers(to, there, away)
 	if to == base.ProtocolChain {
 		next.Term = next.Epoch
 	}
@@ -232,17 +232,17 @@ func (c *Chain) goesOn(from, to base.Protocol, waited time.Duration) (d Decision
 // reached returns how many replicas that answer have reached the end of the log.
 func (c *Chain) reached(to base.Protocol) (n int) {
 	for i := range c.Members {
-		if m := &c.Members[i]; m.reports() && m.Is.Next == to {
+		if m := &c.Members[i]; m.reporting() && m.Is.Next == to {
 			n++
 		}
 	}
 	return n
 }
 
-// heirs returns the members with which a range goes on. Those that are away have all data up to the
+// nextMembers returns the members with which a range goes on. Those that are away have all data up to the
 // end of the log. A chain puts them out, and takes them back later. Raft goes on without them if
 // they are half of all or more.
-func heirs(to base.Protocol, there, away []base.ReplicaDescriptor) []base.ReplicaDescriptor {
+func nextMembers(to base.Protocol, there, away []base.ReplicaDescriptor) []base.ReplicaDescriptor {
 	here, others := base.RoleVoter, base.RoleVoter
 	if to == base.ProtocolChain {
 		here, others = base.RoleServing, base.RoleOut

@@ -15,7 +15,7 @@ import (
 
 // A range goes on by another protocol with the replicas that have reached the end of its log, and
 // with no other.
-func TestOnlyReplicasAtTheEndGoOn(t *testing.T) {
+func TestProtocolChangeKeepsOnlySealedReplicas(t *testing.T) {
 	const raft, chain = base.ProtocolRaft, base.ProtocolChain
 	for _, x := range []struct {
 		what   string
@@ -32,14 +32,14 @@ func TestOnlyReplicasAtTheEndGoOn(t *testing.T) {
 			"1 2 3 in term 21: it goes on by chain"},
 		{"one is not there yet", raft, func(c *Chain) { c.Members[1].Is.Next = 0 }, 0,
 			"wait for 12: node 12 has not reached the end of its log yet"},
-		{"for long", raft, func(c *Chain) { c.Members[1].Is.Next = 0 }, endsWithin,
+		{"for long", raft, func(c *Chain) { c.Members[1].Is.Next = 0 }, sealTimeout,
 			"1 3 in term 8: it goes on by chain"},
 		{"most are not there for long", raft, func(c *Chain) {
 			c.Members[0].Is.Next, c.Members[1].Is.Next = 0, 0
-		}, endsWithin, "wait for 11: node 11 has not reached the end of its log yet"},
+		}, sealTimeout, "wait for 11: node 11 has not reached the end of its log yet"},
 		{"they do not get there", raft, func(c *Chain) {
 			c.Members[0].Is.Next, c.Members[1].Is.Next = 0, 0
-		}, mostEndWithin, "3 in term 8: it goes on by chain"},
+		}, majoritySealTimeout, "3 in term 8: it goes on by chain"},
 		{"one is dead and was not there", raft, func(c *Chain) { c.Members[1].Is.Next = 0; c.silence(2) }, 0,
 			"1 3 in term 8: it goes on by chain"},
 		{"one is dead and was there", raft, func(c *Chain) { c.silence(2) }, 0,
@@ -48,7 +48,7 @@ func TestOnlyReplicasAtTheEndGoOn(t *testing.T) {
 		{"most are dead", chain, func(c *Chain) { c.silence(2, 3) }, 0, "voters 1"},
 		{"all are dead", chain, func(c *Chain) { c.silence(1, 2, 3) }, 0,
 			"wait for 11: node 11 has all its data and does not answer"},
-		{"a chain's replica is not there for long", chain, func(c *Chain) { c.Members[1].Is.Next = 0 }, endsWithin,
+		{"a chain's replica is not there for long", chain, func(c *Chain) { c.Members[1].Is.Next = 0 }, sealTimeout,
 			"fence 2: node 12 has not reached the end of its log in time"},
 		{"one has started before others could hear of the end", chain, func(c *Chain) {
 			c.Members[0].Is.Next = 0
@@ -61,7 +61,7 @@ func TestOnlyReplicasAtTheEndGoOn(t *testing.T) {
 		{"it takes no part any more", chain, func(c *Chain) {
 			c.Members[1].Is.Next = 0
 			c.Members[1].Fenced = true
-		}, endsWithin, "voters 1 3"},
+		}, sealTimeout, "voters 1 3"},
 		{"data was given up meanwhile", chain, func(c *Chain) {
 			c.Orphans, c.Members = c.Members[2:], c.Members[:2]
 		}, 0,
@@ -70,7 +70,7 @@ func TestOnlyReplicasAtTheEndGoOn(t *testing.T) {
 			c.Members[1].Is.Next = 0
 			c.silence(2)
 			c.Members[1].Lapsed = false
-		}, endsWithin,
+		}, sealTimeout,
 			"wait for 12: node 12 has not reached the end of its log, and may still serve reads for some seconds"},
 	} {
 		c, to := chained("1 2 3"), chain+raft-x.from
@@ -78,7 +78,7 @@ func TestOnlyReplicasAtTheEndGoOn(t *testing.T) {
 			c.Members[i].Is.Next, c.Members[i].Is.Leader = to, 1
 		}
 		x.change(c)
-		d := c.goesOn(x.from, to, x.waited)
+		d := c.protocolSwitch(x.from, to, x.waited)
 		got := d.String()
 		if d.Protocol == raft {
 			got = "voters"
@@ -99,7 +99,7 @@ func TestOnlyReplicasAtTheEndGoOn(t *testing.T) {
 }
 
 // Two ranges change at a time, once their replicas are whole.
-func TestRangesChangeOneAfterTheOther(t *testing.T) {
+func TestProtocolChangesAreLimitedToTwoRanges(t *testing.T) {
 	v := view(t, 3, 1, 2, 3)
 	policy := catalogue.Keyspace{ID: 7, Name: "k", Protocol: base.ProtocolChain, Replicas: 3}
 	if err := v.Catalogue.Put(catalogue.KeyspaceKey("k"), catalogue.KeyspaceTable.Encode(&policy)); err != nil {

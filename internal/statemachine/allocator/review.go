@@ -25,7 +25,7 @@ type Review struct {
 // Review compares the replicas of a node with the catalogue, where the two may differ.
 func (v *View) Review(from base.NodeID, now clock.Mono) (r Review) {
 	node := v.Nodes[from]
-	for _, id := range slices.Sorted(maps.Keys(node.differ)) {
+	for _, id := range slices.Sorted(maps.Keys(node.needsReview)) {
 		held, holds := v.replica(from, id), node.holds[id]
 		d, own := v.Catalogue.Range(id), base.ReplicaDescriptor{}
 		if d != nil {
@@ -54,7 +54,7 @@ func (v *View) Review(from base.NodeID, now clock.Mono) (r Review) {
 			!plant.On(plant.GrantToStale):
 			r.Create = append(r.Create, *d)
 		case !except && own.Replica == held.Replica || !holds:
-			delete(node.differ, id)
+			delete(node.needsReview, id)
 		}
 	}
 	return r

@@ -11,7 +11,7 @@ import (
 
 // A lease covers a replica that takes part in its chain as the record has it, and no other, whether
 // the answer tells the node to change something or not.
-func TestLeasesCoverWhatTheRecordsName(t *testing.T) {
+func TestLeaseCoversOnlyReplicasInCurrentRecord(t *testing.T) {
 	chain := base.ProtocolChain
 	takesPart := Replica{Range: 10, Replica: 3, ConfigEpoch: 8, Active: true, Effective: true}
 	for _, x := range []struct {

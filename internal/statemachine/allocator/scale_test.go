@@ -105,7 +105,7 @@ func BenchmarkScale(b *testing.B) {
 		}
 	})
 	bench("all ranges", func(*testing.B, int) {
-		for c.pass(); c.seen != nil; c.pass() {
+		for c.pass(); c.scanCursor != nil; c.pass() {
 		}
 	})
 	bench("survey", func(b *testing.B, _ int) {

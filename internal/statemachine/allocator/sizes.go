@@ -27,7 +27,7 @@ type Large struct {
 
 // Large returns the ranges of this look that should split.
 func (p *Pass) Large() (list []Large) {
-	for _, d := range slices.Concat(p.busy, p.calm, p.chains) {
+	for _, d := range slices.Concat(p.busy, p.steady, p.chains) {
 		if d.larger(p.SplitBytes(d.RangeDescriptor)) && !d.Orphaned() {
 			list = append(list, Large{d.RangeDescriptor, d.leader.node, d.leader.Bytes})
 		}
@@ -37,13 +37,13 @@ func (p *Pass) Large() (list []Large) {
 
 // larger says whether a range has more bytes than a limit, as its orderer reports. A limit of 0 is
 // none.
-func (d seen) larger(most uint64) bool {
-	return most != 0 && d.leader.Bytes > most && d.leader.SpanEpoch == d.SpanEpoch
+func (d visitedRange) larger(limit uint64) bool {
+	return limit != 0 && d.leader.Bytes > limit && d.leader.SpanEpoch == d.SpanEpoch
 }
 
 // Larger returns the size of a range in bytes if it is above a limit, else 0. A limit of 0 is none.
-func (v *View) Larger(d *base.RangeDescriptor, most uint64, now clock.Mono) uint64 {
-	if s := v.see(d, now); s.larger(most) {
+func (v *View) Larger(d *base.RangeDescriptor, limit uint64, now clock.Mono) uint64 {
+	if s := v.visit(d, now); s.larger(limit) {
 		return s.leader.Bytes
 	}
 	return 0

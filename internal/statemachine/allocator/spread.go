@@ -17,14 +17,14 @@ import (
 // spread returns the members of a range, with a new replica on a node where it is better off. Later
 // looks see that replica and let it take the place of another.
 func (p *Pass) spread(d *base.RangeDescriptor, _ Replica) ([]base.ReplicaDescriptor, string) {
-	if len(p.spares) == 0 || p.Still || p.stay < 3 {
+	if len(p.spares) == 0 || p.Still || p.stayingNodes < 3 {
 		return nil, ""
 	}
-	hosts, why := p.voters(d), "its nodes can be farther apart"
-	from, to := p.farther(d, hosts)
+	hosts, cause := p.voters(d), "its nodes can be farther apart"
+	from, to := p.diversityMove(d, hosts)
 	if to == nil && d.Range != base.SystemRange {
-		if from, to = p.evener(d, hosts); to != nil {
-			why = fmt.Sprintf("node %d has %d replicas, and node %d has %d", from.id, from.replicas, to.id, to.replicas)
+		if from, to = p.balanceMove(d, hosts); to != nil {
+			cause = fmt.Sprintf("node %d has %d replicas, and node %d has %d", from.id, from.replicas, to.id, to.replicas)
 		}
 	}
 	if to == nil {
@@ -32,7 +32,7 @@ func (p *Pass) spread(d *base.RangeDescriptor, _ Replica) ([]base.ReplicaDescrip
 	}
 	from.replicas--
 	p.arrive(to)
-	return arriving(d, to), why
+	return arriving(d, to), cause
 }
 
 // arriving returns the members of a range with a new replica on a node.
@@ -52,7 +52,7 @@ func arriving(d *base.RangeDescriptor, h *host) []base.ReplicaDescriptor {
 func (p *Pass) unsteady(d *base.RangeDescriptor) bool {
 	_, moves := p.moves[d.Range]
 	return moves || slices.ContainsFunc(d.Replicas, func(r base.ReplicaDescriptor) bool {
-		return r.Role != base.RoleVoter || p.leaves(d, r) != ""
+		return r.Role != base.RoleVoter || p.leaveReason(d, r) != ""
 	})
 }
 
@@ -72,11 +72,11 @@ func (p *Pass) countMove(d *base.RangeDescriptor) {
 	}
 	to := d.Replicas[i]
 	if slices.ContainsFunc(d.Replicas, func(r base.ReplicaDescriptor) bool {
-		return r != to && r.Role != base.RoleVoter || p.leaves(d, r) != ""
+		return r != to && r.Role != base.RoleVoter || p.leaveReason(d, r) != ""
 	}) {
 		return
 	}
-	if from := p.leaver(d, p.hosts[to.Node]); from != nil {
+	if from := p.voterToReplace(d, p.hosts[to.Node]); from != nil {
 		from.replicas--
 		p.moves[d.Range] = catalogue.Move{Range: d.Range, From: from.id, To: to.Node}
 	}
@@ -84,19 +84,19 @@ func (p *Pass) countMove(d *base.RangeDescriptor) {
 
 // Ended returns the moves that users ordered and that are done, or cannot be done any more. Why is
 // empty for those that are done.
-func (p *Pass) Ended() (ended []catalogue.Move, why []string) {
+func (p *Pass) Ended() (ended []catalogue.Move, cause []string) {
 	if !p.Complete(p.now) {
 		return nil, nil
 	}
 	for _, m := range p.Catalogue.Moves.All() {
 		if over, reason := p.ended(m); over {
-			ended, why = append(ended, *m), append(why, reason)
+			ended, cause = append(ended, *m), append(cause, reason)
 		}
 	}
-	return ended, why
+	return ended, cause
 }
 
-func (p *Pass) ended(m *catalogue.Move) (over bool, why string) {
+func (p *Pass) ended(m *catalogue.Move) (over bool, cause string) {
 	d := p.Catalogue.Range(m.Range)
 	if d == nil {
 		return true, "the range does not exist any more"
@@ -109,7 +109,7 @@ func (p *Pass) ended(m *catalogue.Move) (over bool, why string) {
 	case transfers && p.Leader(m.Range, p.now) == m.To, m.From != 0 && !stays && there && to.Role.Settled(),
 		m.Position > 0 && to.Role == base.RoleServing && positioned(d.Replicas, *m) == nil:
 		return true, ""
-	case h == nil || h.leaves != "" || transfers && !h.leads:
+	case h == nil || h.leaveReason != "" || transfers && !h.mayLead:
 		return true, fmt.Sprintf("node %d cannot take it any more", m.To)
 	case !stays && !there:
 		return true, "its replicas are elsewhere now"

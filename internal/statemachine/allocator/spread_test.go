@@ -215,7 +215,7 @@ func TestPlanUnderFaults(t *testing.T) {
 		rng := rand.New(rand.NewPCG(seed, 1))
 		s := simulate(t, 5, 40)
 		if seed%2 == 1 {
-			s.atOnce = 7 // as in a cluster of many ranges
+			s.scanLimit = 7 // as in a cluster of many ranges
 		}
 		s.steady("the start")
 		for range 300 {
@@ -267,9 +267,9 @@ func TestMove(t *testing.T) {
 		}
 		s.move(t, catalogue.Move{Range: 10, From: from, To: to})
 		for n := 0; ; n++ {
-			if ended, why := s.Pass(s.now).Ended(); len(ended) > 0 {
-				if why[0] != "" {
-					t.Errorf("the move ended: %s", why[0])
+			if ended, cause := s.Pass(s.now).Ended(); len(ended) > 0 {
+				if cause[0] != "" {
+					t.Errorf("the move ended: %s", cause[0])
 				}
 				break
 			}
@@ -286,13 +286,13 @@ func TestMove(t *testing.T) {
 }
 
 // A new placement does not know at once which nodes live. It gives no order up for that.
-func TestANewTermKeepsOrders(t *testing.T) {
+func TestNewTermKeepsRequestedMoves(t *testing.T) {
 	v := view(t, 3, 1)
 	v.hold(t, catalogue.NewRange(10, keys.PartitionSpan(7, 0, 1), 0, 7, []base.NodeID{1, 2, 3}))
 	v.move(t, catalogue.Move{Range: 10, To: 2})
 	v.Since = minute
-	if ended, why := v.Pass(minute).Ended(); len(ended) > 0 {
-		t.Errorf("only node 1 has reported: %v, %v", ended, why)
+	if ended, cause := v.Pass(minute).Ended(); len(ended) > 0 {
+		t.Errorf("only node 1 has reported: %v, %v", ended, cause)
 	}
 	v.Since = 0
 	if ended, _ := v.Pass(minute).Ended(); len(ended) != 1 {

@@ -32,12 +32,12 @@ type RangeSample struct {
 	First []base.RangeID
 }
 
-// named is how many ranges Some names.
-const named = 5
+// maxSampleSize is how many ranges Some names.
+const maxSampleSize = 5
 
 func (s *RangeSample) add(o RangeSample) {
 	s.Count += o.Count
-	s.First = append(s.First, o.First[:min(len(o.First), named-len(s.First))]...)
+	s.First = append(s.First, o.First[:min(len(o.First), maxSampleSize-len(s.First))]...)
 }
 
 func one(id base.RangeID) RangeSample { return RangeSample{1, []base.RangeID{id}} }
@@ -121,24 +121,24 @@ func (s *Survey) FindLost(d *base.RangeDescriptor, instance func(base.NodeID) (b
 	}
 }
 
-// surveyed is how many ranges a part of a survey sees, so that it takes only milliseconds.
-const surveyed = 8 << 10
+// maxRangesPerPage is how many ranges a part of a survey sees, so that it takes only milliseconds.
+const maxRangesPerPage = 8 << 10
 
 // Survey returns the first part of a survey of the ranges whose records are in a span.
 func (v *View) Survey(of base.Span, now clock.Mono) *Survey {
 	s := &Survey{}
 	target := catalogue.DefaultReplicas(v.Catalogue.Nodes.Len())
 	for d := range v.Catalogue.Ranges.In(of) {
-		if s.Ranges == surveyed {
+		if s.Ranges == maxRangesPerPage {
 			s.Next = catalogue.RangeKey(d.Span)
 			break
 		}
 		s.Ranges++
-		leader := v.orderer(v.reports.of(d.Range), now)
+		leader := v.leaderReport(v.reports.of(d.Range), now)
 		if leader.node == 0 {
 			s.Leaderless.add(one(d.Range))
 		}
-		if v.below(d, target) {
+		if v.underReplicated(d, target) {
 			s.Below.add(one(d.Range))
 		}
 		if slices.ContainsFunc(d.Replicas, func(r base.ReplicaDescriptor) bool { return !v.Alive(r.Node, now) }) {
@@ -161,15 +161,15 @@ func (v *View) Survey(of base.Span, now clock.Mono) *Survey {
 
 // chain adds what ails a chain.
 func (s *Survey) chain(v *View, d *base.RangeDescriptor, now clock.Mono) {
-	returns, answers := false, false
+	returns, responds := false, false
 	for _, r := range d.Replicas {
 		if r.Role == base.RoleServing && v.Catalogue.Node(r.Node) != nil && !v.Lost(r) {
-			returns, answers = true, answers || v.Alive(r.Node, now)
+			returns, responds = true, responds || v.Alive(r.Node, now)
 		}
 	}
 	if !returns {
 		s.Bereft.add(one(d.Range))
-	} else if !answers {
+	} else if !responds {
 		s.Waiting.add(one(d.Range))
 	}
 	if d.Orphaned() {
@@ -177,8 +177,8 @@ func (s *Survey) chain(v *View, d *base.RangeDescriptor, now clock.Mono) {
 	}
 }
 
-// below says whether fewer replicas of a range vote than its policy wants, or else the default.
-func (v *View) below(d *base.RangeDescriptor, normal int) bool {
+// underReplicated says whether fewer replicas of a range vote than its policy wants, or else the default.
+func (v *View) underReplicated(d *base.RangeDescriptor, normal int) bool {
 	if d.Target > 0 {
 		normal = int(d.Target)
 	} else if t := v.Catalogue.Topic(d.Topic); t != nil && t.Replicas > 0 {

@@ -43,7 +43,7 @@ func (v *View) Hosts(replicas int, domains catalogue.Domains, now clock.Mono) (H
 			dead = append(dead, d)
 		}
 	}
-	if err := met(domains, n, alive); err != nil {
+	if err := checkDomains(domains, n, alive); err != nil {
 		return Hosts{}, err
 	}
 	if replicas > len(alive) {
