@@ -22,7 +22,7 @@ func changes(number uint64) *wire.PlacementRequest {
 }
 
 // A change of rights is acknowledged once every node goes by it.
-func TestRightsAreInForceWhenAcknowledged(t *testing.T) {
+func TestPermissionChangeIsEnforcedWhenAcknowledged(t *testing.T) {
 	p := lead(t)
 	answer := p.doFor(20*time.Second, changes(1))
 	written := func() bool { return in(p, func() bool { return p.term.view.Catalogue.Users.Len() == 1 }) }
@@ -41,7 +41,7 @@ func TestRightsAreInForceWhenAcknowledged(t *testing.T) {
 		}
 	}()
 	close(confirmed)
-	in(p, func() bool { p.term.rights[1] = rightsOf{1, p.now}; return true })
+	in(p, func() bool { p.term.permissions[1] = permissionsReport{1, p.now}; return true })
 	<-answered
 
 	// Somebody who saw less than that decides anew.
@@ -56,7 +56,7 @@ func TestRightsAreInForceWhenAcknowledged(t *testing.T) {
 	// Once it has been silent for so long that its rights have ended, nobody waits for it.
 	in(p, func() bool {
 		ago := p.now.Add(-wire.PermissionsValidity)
-		p.term.rights[1], p.term.view.Since = rightsOf{1, ago}, ago
+		p.term.permissions[1], p.term.view.Since = permissionsReport{1, ago}, ago
 		return true
 	})
 	if r, err := p.doFor(20*time.Second, changes(3))(); err != nil || r.Pending != "" {

@@ -15,17 +15,17 @@ func (t *chains) order(r *request, o *allocator.ChainOrder) error {
 	if !t.complete(r) {
 		return nil
 	}
-	again := func(why string) {
-		if r.until != 0 && t.now.Add(moveAgain) >= r.until {
-			r.answer(nil, fault.New(fault.Deadline, "range %d has not been changed yet: %s",
-				o.Range, why).OnRange(o.Range).
+	retry := func(reason string) {
+		if r.deadline != 0 && t.now.Add(resubmitDelay) >= r.deadline {
+			r.respond(nil, fault.New(fault.Deadline, "range %d has not been changed yet: %s",
+				o.Range, reason).OnRange(o.Range).
 				WithRemedy("see almanac cluster chains, and repeat the command"))
 			return
 		}
-		t.after(moveAgain, func() { t.submit(r) })
+		t.after(resubmitDelay, func() { t.submit(r) })
 	}
 	if t.changing[o.Range] {
-		again("another change is under way")
+		retry("another change is under way")
 		return nil
 	}
 	step, loses, err := t.view.Pass(t.now).Order(o)
@@ -33,18 +33,18 @@ func (t *chains) order(r *request, o *allocator.ChainOrder) error {
 	case err != nil:
 		return err
 	case loses != "" && (o.Dry || !o.Loses):
-		t.warn(r, o, loses)
+		t.warnDataLoss(r, o, loses)
 	case step.Reason == "" || o.Dry:
 		t.show(r, o.Range, "")
 	case !t.begin(step): // until others surely answer no reads any more
-		again(step.Reason)
+		retry(step.Reason)
 	default:
 		t.write([]allocator.ChainStep{step}, func(err error) {
 			switch {
 			case fault.KindOf(err) == fault.Conflict, err == nil && step.More:
-				again(step.Reason)
+				retry(step.Reason)
 			case err != nil:
-				r.answer(nil, err)
+				r.respond(nil, err)
 			default:
 				t.show(r, o.Range, "")
 			}
@@ -56,14 +56,14 @@ func (t *chains) order(r *request, o *allocator.ChainOrder) error {
 // show answers with a chain as it is now.
 func (t *chains) show(r *request, id base.RangeID, loses string) {
 	c, err := t.view.Pass(t.now).ChainState(id)
-	r.answer(&wire.PlacementReply{Chains: []allocator.ChainState{c}, Loses: loses}, err)
+	r.respond(&wire.PlacementReply{Chains: []allocator.ChainState{c}, Loses: loses}, err)
 }
 
-// warn says what a chain would lose. The replica itself knows up to which revision it has all
+// warnDataLoss says what a chain would lose. The replica itself knows up to which revision it has all
 // writes.
-func (t *chains) warn(r *request, o *allocator.ChainOrder, loses string) {
-	ask := wire.ReadRequest{Local: true}
-	t.opts.Peers.Call(o.Nodes[0], wire.MethodRead, o.Range, ask.Append(nil), confirmTimeout,
+func (t *chains) warnDataLoss(r *request, o *allocator.ChainOrder, loses string) {
+	req := wire.ReadRequest{Local: true}
+	t.opts.Peers.Call(o.Nodes[0], wire.MethodRead, o.Range, req.Append(nil), confirmTimeout,
 		func(body []byte, err error) {
 			var has wire.ReadReply
 			if err == nil {
@@ -78,7 +78,7 @@ func (t *chains) warn(r *request, o *allocator.ChainOrder, loses string) {
 					t.show(r, o.Range, loses)
 					return
 				}
-				r.answer(nil, fault.New(fault.Invalid, "acknowledged writes may be lost: %s", loses).OnRange(o.Range).
+				r.respond(nil, fault.New(fault.Invalid, "acknowledged writes may be lost: %s", loses).OnRange(o.Range).
 					WithRemedy(
 						"nothing was changed; if you can do without them, repeat the command with --accept-data-loss"))
 			})

@@ -25,7 +25,7 @@ const (
 	confirmTimeout = time.Second
 )
 
-func (t *chains) carryOut(steps []allocator.ChainStep) {
+func (t *chains) execute(steps []allocator.ChainStep) {
 	var records []allocator.ChainStep
 	for _, s := range steps {
 		if !t.changing[s.Range] && t.begin(s) {
@@ -41,10 +41,10 @@ func (t *chains) carryOut(steps []allocator.ChainStep) {
 // returns true if the step's record is to be written.
 func (t *chains) begin(s allocator.ChainStep) bool {
 	past := t.view.Pasts.Of(s.Range)
-	news := past.Reason != s.Reason
+	changed := past.Reason != s.Reason
 	past.Decided(s.Chain, s.Decision, t.now)
 	if s.Record == nil && s.Fence.Replica == 0 {
-		if news {
+		if changed {
 			t.opts.Logger.Warn("a chain waits for a node", "range", s.Range, "node", s.Waits, "why", s.Reason)
 		}
 		return false
@@ -62,7 +62,7 @@ func (t *chains) begin(s allocator.ChainStep) bool {
 			return
 		}
 		past.Fenced(s.Fence.Replica, s.Chain.Epoch)
-		t.looks.at(t.now) // writes wait for the record without it
+		t.planner.scheduleAt(t.now) // writes wait for the record without it
 	})
 	return false
 }
@@ -96,7 +96,7 @@ func (t *chains) write(steps []allocator.ChainStep, done func(error)) {
 		lapsed = append(lapsed, s.Lapsed...)
 	}
 	lift := t.view.Leases.Bar(lapsed)
-	known := func(err error) {
+	finish := func(err error) {
 		lift()
 		for _, s := range steps {
 			delete(t.changing, s.Range)
@@ -127,7 +127,7 @@ func (t *chains) write(steps []allocator.ChainStep, done func(error)) {
 			written, causes = append(written, next), append(causes, s.Cause)
 		}
 		if len(ops) == 0 {
-			known(fault.New(fault.Conflict, "the chain has another record by now"))
+			finish(fault.New(fault.Conflict, "the chain has another record by now"))
 			return
 		}
 		t.term.write(ops, func(asOf base.Timestamp, err error) {
@@ -135,16 +135,16 @@ func (t *chains) write(steps []allocator.ChainStep, done func(error)) {
 				for _, c := range causes {
 					t.opts.Observe.ChainChanged(c)
 				}
-				t.tellMembers(written, asOf)
+				t.notifyMembers(written, asOf)
 			}
-			known(err)
+			finish(err)
 		})
 	})
 }
 
-// tellMembers sends new records to the nodes that have replicas. Those that do not hear of them get
+// notifyMembers sends new records to the nodes that have replicas. Those that do not hear of them get
 // them with the answers to their reports.
-func (t *chains) tellMembers(written []base.RangeDescriptor, asOf base.Timestamp) {
+func (t *chains) notifyMembers(written []base.RangeDescriptor, asOf base.Timestamp) {
 	for _, d := range written {
 		for _, r := range d.Replicas {
 			if r.Role == base.RoleOrphan {
@@ -168,7 +168,7 @@ func (t *chains) lease(r *request, from *catalogue.Node, reply *wire.HeartbeatRe
 	grants := !reply.Resend && reads && t.view.Nodes[from.Node].Chained() &&
 		t.view.Leases.Grant(from.Node, from.Instance, t.now)
 	if !grants && reply.Permissions == 0 {
-		r.answer(reply, nil)
+		r.respond(reply, nil)
 		return
 	}
 	t.call(t.opts.Store.Node(), wire.MethodReadIndex, base.SystemRange, &wire.ReadIndex{Newest: true}, confirmTimeout,
@@ -176,6 +176,6 @@ func (t *chains) lease(r *request, from *catalogue.Node, reply *wire.HeartbeatRe
 			if reply.Lease = grants && err == nil; err != nil {
 				reply.Permissions = 0
 			}
-			r.answer(reply, nil)
+			r.respond(reply, nil)
 		})
 }

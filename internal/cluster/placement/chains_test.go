@@ -52,7 +52,7 @@ func TestChains(t *testing.T) {
 				answer <- reply
 			}}
 			node := &catalogue.Node{NodeDescriptor: base.NodeDescriptor{Node: n, Instance: 7}, Level: command.Level}
-			p.box.post(func() { p.term.chains.lease(r, node, p.term.hear(n, h)) })
+			p.box.post(func() { p.term.chains.lease(r, node, p.term.applyReport(n, h)) })
 			if reply := <-answer; reply.Lease {
 				leases++
 			}
@@ -184,24 +184,24 @@ func TestOneChangeAtATime(t *testing.T) {
 
 // Placement looks for ranges to change as soon as a node counts as dead, and soon if requests wait
 // for that.
-func TestLooksThatRequestsWaitFor(t *testing.T) {
+func TestPlannerRunsEarlyForWaitingRequests(t *testing.T) {
 	p := lead(t)
 	due := in(p, func() clock.Mono {
 		term := p.term
-		dies := p.now.Add(planEvery / 2)
+		dies := p.now.Add(planInterval / 2)
 		term.view.Nodes[1].LastHeard = dies.Add(-p.opts.DeadAfter)
-		term.looks.due = p.now
+		term.planner.due = p.now
 		term.tick()
-		if term.looks.due != dies+1 {
-			t.Errorf("placement looks %v after it notices a death", term.looks.due.Sub(dies))
+		if term.planner.due != dies+1 {
+			t.Errorf("placement looks %v after it notices a death", term.planner.due.Sub(dies))
 		}
-		term.looks.at(p.now)
-		if term.looks.due != p.now.Add(planAgain) {
-			t.Errorf("placement looks %v after it was asked to", term.looks.due.Sub(p.now))
+		term.planner.scheduleAt(p.now)
+		if term.planner.due != p.now.Add(minPlanInterval) {
+			t.Errorf("placement looks %v after it was asked to", term.planner.due.Sub(p.now))
 		}
-		return term.looks.due
+		return term.planner.due
 	})
-	poll.True(t, "a look", func() bool { return in(p, func() bool { return p.term.looks.last >= due }) })
+	poll.True(t, "a look", func() bool { return in(p, func() bool { return p.term.planner.last >= due }) })
 }
 
 // While a cluster is upgraded, a node of the earlier version does not read which ranges its lease

@@ -28,16 +28,16 @@ import (
 // deletion is the deletion of a topic or keyspace, as far as this placement has carried it.
 type deletion struct {
 	*term
-	order   catalogue.Deletion
-	what    string // for users
-	reply   *wire.PlacementReply
-	whole   base.Span            // which its ranges share
-	records []base.Span          // in the catalogue, without those of its ranges
-	caller  *request             // waits for the end; nil: nobody does
-	until   clock.Mono           // when the caller hears that the deletion takes longer
-	closed  bool                 // no transaction needs its ranges any more
-	ends    map[string][]byte    // of the spans of ranges that have ended, or closed at first, by their starts
-	asked   map[base.NodeID]bool // nodes that owe an answer
+	order       catalogue.Deletion
+	description string // for users
+	reply       *wire.PlacementReply
+	span        base.Span            // which its ranges share
+	records     []base.Span          // in the catalogue, without those of its ranges
+	caller      *request             // waits for the end; nil: nobody does
+	respondBy   clock.Mono           // when the caller hears that the deletion takes longer
+	closed      bool                 // no transaction needs its ranges any more
+	ends        map[string][]byte    // of the spans of ranges that have ended, or closed at first, by their starts
+	inFlight    map[base.NodeID]bool // nodes that owe an answer
 }
 
 // drop deletes a topic or keyspace. It responds when no range acknowledges writes any more, or when
@@ -48,18 +48,18 @@ func (t *owners) drop(r *request, order catalogue.Deletion) {
 	if !begun {
 		d = t.deletion(order)
 	}
-	until := r.came.Add(r.settles(r.came).Sub(r.came) * 4 / 5)
-	if open := d.open(); d.caller != nil && open != nil && t.now >= until {
+	until := r.arrived.Add(r.waitDeadline(r.arrived).Sub(r.arrived) * 4 / 5)
+	if open := d.openRange(); d.caller != nil && open != nil && t.now >= until {
 		// Later callers can overtake this one, so its turn may not come in time.
-		r.answer(nil, d.overdue(open))
+		r.respond(nil, d.overdue(open))
 		return
 	}
 	splits := func(x *base.RangeDescriptor) bool { return t.splitting[x.Range] }
 	if d.caller != nil || slices.ContainsFunc(d.ranges(), splits) {
-		t.after(againAfter, func() { t.submit(r) })
+		t.after(pollInterval, func() { t.submit(r) })
 		return
 	}
-	d.caller, d.until = r, until
+	d.caller, d.respondBy = r, until
 	if begun {
 		return
 	}
@@ -67,20 +67,20 @@ func (t *owners) drop(r *request, order catalogue.Deletion) {
 	t.write([]mvcc.Op{put(catalogue.DeletionKey(order), catalogue.DeletionTable.Encode(&order))},
 		func(_ base.Timestamp, err error) {
 			if err != nil {
-				d.answer(halfDone(err))
+				d.respond(errDeletionInterrupted(err))
 				return
 			}
-			d.look()
+			d.poll()
 		})
 }
 
-// goOn takes over the deletions that an earlier placement has left.
-func (t *owners) goOn() {
+// resumeDeletions takes over the deletions that an earlier placement has left.
+func (t *owners) resumeDeletions() {
 	for _, order := range t.view.Catalogue.Deletions.All() {
 		if t.deletions[*order] == nil {
 			d := t.deletion(*order)
 			t.deletions[*order] = d
-			d.look()
+			d.poll()
 		}
 	}
 }
@@ -88,13 +88,13 @@ func (t *owners) goOn() {
 // deletion returns the beginning of a deletion. If the catalogue has nothing else any more, only
 // the order is left to delete.
 func (t *owners) deletion(order catalogue.Deletion) *deletion {
-	d := &deletion{term: t.term, order: order, ends: make(map[string][]byte), asked: make(map[base.NodeID]bool)}
+	d := &deletion{term: t.term, order: order, ends: make(map[string][]byte), inFlight: make(map[base.NodeID]bool)}
 	if topic := t.view.Catalogue.Topic(order.Topic); topic != nil {
-		d.what, d.reply, d.whole = fmt.Sprintf("topic %q", topic.Name), &wire.PlacementReply{Topic: topic}, topic.Span()
+		d.description, d.reply, d.span = fmt.Sprintf("topic %q", topic.Name), &wire.PlacementReply{Topic: topic}, topic.Span()
 		d.records = []base.Span{base.PointSpan(catalogue.TopicKey(topic.Name)), catalogue.GroupsSpan(topic.ID)}
 		d.records = append(d.records, base.PointSpan(catalogue.OriginKey(0, topic.ID)))
 	} else if k := t.view.Catalogue.Keyspace(order.Keyspace); k != nil {
-		d.what, d.reply, d.whole = fmt.Sprintf("keyspace %q",
+		d.description, d.reply, d.span = fmt.Sprintf("keyspace %q",
 			k.Name), &wire.PlacementReply{Keyspace: k}, keys.KeyspaceSpan(k.ID)
 		d.records = []base.Span{
 			base.PointSpan(catalogue.KeyspaceKey(k.Name)), base.PointSpan(catalogue.GCThresholdKey(k.ID)),
@@ -103,83 +103,83 @@ func (t *owners) deletion(order catalogue.Deletion) *deletion {
 	return d
 }
 
-// leaves is the error if somebody wants to create what exists and is being deleted.
-func leaves(what, name string) error {
+// errBeingDeleted is the error if somebody wants to create what exists and is being deleted.
+func errBeingDeleted(what, name string) error {
 	return fault.New(fault.AlreadyExists, "%s %q exists until its deletion is done", what, name).
 		WithRemedy("try again in a moment; almanac cluster status says what a deletion waits for")
 }
 
-// halfDone is the error if placement may have moved during a deletion. A caller that tried again
+// errDeletionInterrupted is the error if placement may have moved during a deletion. A caller that tried again
 // could find nothing to delete.
-func halfDone(err error) error {
+func errDeletionInterrupted(err error) error {
 	return fault.Wrap(fault.UnknownOutcome, err,
 		"the cluster got a new leader during the deletion, which goes on with it if it had begun")
 }
 
-// answer tells the caller, if there is one, how the deletion went.
-func (d *deletion) answer(err error) {
+// respond tells the caller, if there is one, how the deletion went.
+func (d *deletion) respond(err error) {
 	if r := d.caller; r != nil {
 		d.caller = nil
-		r.answer(d.reply, err)
+		r.respond(d.reply, err)
 	}
 }
 
 func (d *deletion) ranges() []*base.RangeDescriptor {
-	return slices.Collect(d.view.Catalogue.Ranges.In(catalogue.RangesOf(d.whole)))
+	return slices.Collect(d.view.Catalogue.Ranges.In(catalogue.RangesOf(d.span)))
 }
 
 // endTimeout bounds one question to a node which ranges have ended there.
 const endTimeout = time.Second
 
-// look asks all nodes that have replicas there, again and again, until no range acknowledges
+// poll asks all nodes that have replicas there, again and again, until no range acknowledges
 // anything any more. While some node does not know how a range ends for good, nothing can be asked,
 // and the replicas are destroyed at once.
-func (d *deletion) look() {
+func (d *deletion) poll() {
 	if d.Placement.term != d.term {
-		d.answer(halfDone(notReady()))
+		d.respond(errDeletionInterrupted(notReady()))
 		return
 	}
-	open := d.open()
+	open := d.openRange()
 	if open == nil && !d.closed { // all at once, because a range that has ended tells transactions nothing
 		d.closed = true
 		clear(d.ends)
-		open = d.open()
+		open = d.openRange()
 	}
 	old := supported(d.view.Catalogue.Nodes.All(), command.Level) < command.EndLevel
 	if open == nil || old || plant.On(plant.DeleteUnsealed) || plant.On(plant.DeleteByRecords) {
 		d.finish()
 		return
 	}
-	pause := againAfter
+	pause := pollInterval
 	if d.caller == nil {
-		pause = planEvery
-	} else if d.now >= d.until {
-		d.answer(d.overdue(open))
+		pause = planInterval
+	} else if d.now >= d.respondBy {
+		d.respond(d.overdue(open))
 	}
 	// else it rises in a moment
 	if v := d.opts.Store.Replica(base.SystemRange); v != nil && v.Level >= command.EndLevel {
 		for _, x := range d.ranges() {
 			for _, r := range x.Replicas {
-				if !d.asked[r.Node] {
-					d.ask(r.Node)
+				if !d.inFlight[r.Node] {
+					d.requestEnd(r.Node)
 				}
 			}
 		}
 	}
-	d.after(pause, d.look)
+	d.after(pause, d.poll)
 }
 
-func (d *deletion) ask(node base.NodeID) {
-	d.asked[node] = true
+func (d *deletion) requestEnd(node base.NodeID) {
+	d.inFlight[node] = true
 	closes := !d.closed
-	body := (&wire.EndRanges{Span: d.whole, Close: closes}).Append(nil)
+	body := (&wire.EndRanges{Span: d.span, Close: closes}).Append(nil)
 	d.opts.Peers.Call(node, wire.MethodEndRanges, 0, body, endTimeout, func(body []byte, err error) {
 		var ended wire.RangesEnded
 		if err == nil {
 			err = ended.Decode(body)
 		}
 		d.box.post(func() {
-			delete(d.asked, node)
+			delete(d.inFlight, node)
 			if err == nil && closes != d.closed {
 				for _, s := range ended.Spans {
 					d.ends[string(s.Start)] = s.End
@@ -189,21 +189,21 @@ func (d *deletion) ask(node base.NodeID) {
 	})
 }
 
-// open returns a range that may still acknowledge writes, perhaps only when its nodes return; nil
+// openRange returns a range that may still acknowledge writes, perhaps only when its nodes return; nil
 // if there is none.
-func (d *deletion) open() *base.RangeDescriptor {
+func (d *deletion) openRange() *base.RangeDescriptor {
 	for _, x := range d.ranges() {
-		if !d.over(x) {
+		if !d.ended(x) {
 			return x
 		}
 	}
 	return nil
 }
 
-// over says whether the keys of a range acknowledge nothing any more: they are in ranges that have
+// ended says whether the keys of a range acknowledge nothing any more: they are in ranges that have
 // ended, which may be more than the catalogue knows, or so many replicas are lost that the others
 // can commit nothing.
-func (d *deletion) over(x *base.RangeDescriptor) bool {
+func (d *deletion) ended(x *base.RangeDescriptor) bool {
 	for at := x.Span.Start; bytes.Compare(at, x.Span.End) < 0; {
 		end, ended := d.ends[string(at)]
 		if !ended {
@@ -231,18 +231,18 @@ func (d *deletion) waitsFor(open *base.RangeDescriptor) string {
 	for _, r := range open.Replicas {
 		nodes = append(nodes, r.Node)
 	}
-	why := ""
+	reason := ""
 	if !d.closed {
-		why = "a transaction is not over there, or "
+		reason = "a transaction is not over there, or "
 	}
 	return fmt.Sprintf("%s is being deleted, and waits for range %d: %stoo few of its nodes %v answer",
-		d.what, open.Range, why, nodes)
+		d.description, open.Range, reason, nodes)
 }
 
 // unfinished returns the deletions that nobody waits for any more, in a user's words.
 func (t *owners) unfinished() (list []wire.Problem) {
 	for _, d := range t.deletions {
-		if open := d.open(); open != nil && d.caller == nil {
+		if open := d.openRange(); open != nil && d.caller == nil {
 			list = append(list, wire.Problem{Text: d.waitsFor(open), Ranges: []base.RangeID{open.Range}})
 		}
 	}
@@ -252,10 +252,10 @@ func (t *owners) unfinished() (list []wire.Problem) {
 
 // finish takes the records out of the catalogue, after the writes before it.
 func (d *deletion) finish() {
-	d.submit(&request{waits: true, done: func(_ []byte, err error) { d.answer(halfDone(err)) },
+	d.submit(&request{serialized: true, done: func(_ []byte, err error) { d.respond(errDeletionInterrupted(err)) },
 		do: func(now *term, r *request) {
 			if now != d.term {
-				r.answer(nil, notReady())
+				r.respond(nil, notReady())
 				return
 			}
 			ops := []mvcc.Op{remove(base.PointSpan(catalogue.DeletionKey(d.order)))}
@@ -277,9 +277,9 @@ func (d *deletion) finish() {
 				delete(d.owners.deletions, d.order)
 				switch {
 				case err != nil:
-					r.answer(nil, err)
+					r.respond(nil, err)
 				case plant.On(plant.DeleteUnsealed):
-					d.answer(nil)
+					d.respond(nil)
 				default:
 					d.clear(ranges, asOf)
 				}
@@ -289,11 +289,11 @@ func (d *deletion) finish() {
 
 // clear destroys the replicas of deleted ranges, and answers the caller.
 func (d *deletion) clear(ranges []*base.RangeDescriptor, asOf base.Timestamp) {
-	until := d.now.Add(settleFor)
+	until := d.now.Add(nodeWaitTimeout)
 	if d.caller != nil {
-		until = d.caller.settles(d.caller.came)
+		until = d.caller.waitDeadline(d.caller.arrived)
 	}
-	d.destroy(ranges, until, d.over, func(sealed int) {
+	d.destroy(ranges, until, d.ended, func(sealed int) {
 		if sealed < len(ranges) {
 			d.reply.Pending = fmt.Sprintf("%d of its %d ranges are still on a majority of their nodes",
 				len(ranges)-sealed, len(ranges))
@@ -302,8 +302,8 @@ func (d *deletion) clear(ranges []*base.RangeDescriptor, asOf base.Timestamp) {
 		}
 		until := d.now // nodes don't remember the names of topics
 		if d.reply.Keyspace != nil {
-			until = until.Add(nameFor)
+			until = until.Add(nameCacheTimeout)
 		}
-		d.owners.known(asOf, until, func() { d.answer(nil) })
+		d.owners.awaitCatalogue(asOf, until, func() { d.respond(nil) })
 	})
 }

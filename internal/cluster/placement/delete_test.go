@@ -98,7 +98,7 @@ func TestNothingIsAcknowledgedAfterADeletion(t *testing.T) {
 
 // Placement moves after the ranges of a topic have ended and before the catalogue forgets it. The
 // next one goes on.
-func TestADeletionGoesOnAtTheNextPlacement(t *testing.T) {
+func TestDeletionResumesAfterLeaderChange(t *testing.T) {
 	p := lead(t)
 	report := reports(t, p)
 	if _, err := p.do(&wire.PlacementRequest{CreateTopic: &wire.CreateTopic{Name: "t", Partitions: 4}}); err != nil {
@@ -194,10 +194,10 @@ func TestADeletionWaitsForAChainThatHasLostAMember(t *testing.T) {
 		x.Replicas = append(x.Replicas,
 			base.ReplicaDescriptor{Node: node, Replica: base.ReplicaID(node), Role: base.RoleServing})
 	}
-	if d.over(x) {
+	if d.ended(x) {
 		t.Error("it is destroyed while transactions may need it")
 	}
-	if d.closed = true; !d.over(x) {
+	if d.closed = true; !d.ended(x) {
 		t.Error("it is waited for, although no transaction needs it and it can commit nothing")
 	}
 }

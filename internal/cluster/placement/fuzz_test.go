@@ -196,15 +196,15 @@ func FuzzRequests(f *testing.F) {
 		var asked []*wire.PlacementRequest
 		var answers []func() (*wire.PlacementReply, error)
 		for len(s) > 0 && len(asked) < 200 {
-			ask := requests[s.n(len(requests))](&s)
+			req := requests[s.n(len(requests))](&s)
 			if s.n(3) == 0 {
-				ask = &wire.PlacementRequest{Split: &wire.Split{Key: s.key(), SpanEpoch: uint64(s.n(4))}}
+				req = &wire.PlacementRequest{Split: &wire.Split{Key: s.key(), SpanEpoch: uint64(s.n(4))}}
 			}
 			if n := len(asked); n > 0 && s.n(3) == 0 {
-				ask = asked[s.n(n)] // once more, and late
+				req = asked[s.n(n)] // once more, and late
 			}
-			asked = append(asked, ask)
-			answers = append(answers, p.doFor(300*time.Millisecond, ask))
+			asked = append(asked, req)
+			answers = append(answers, p.doFor(300*time.Millisecond, req))
 			if s.n(4) == 0 {
 				_, _ = answers[len(answers)-1]()
 				answers = answers[:len(answers)-1]

@@ -20,11 +20,11 @@ func (t *term) heartbeat(r *request, from base.NodeID, body []byte) error {
 	}
 	known := t.view.Catalogue.Node(from)
 	if t.removed(from) {
-		r.answer(&wire.HeartbeatReply{Expelled: true}, nil)
+		r.respond(&wire.HeartbeatReply{Expelled: true}, nil)
 		return nil
 	}
 	if known == nil || *known == report.Node || report.Node.Node != from {
-		t.chains.lease(r, &report.Node, t.hear(from, report))
+		t.chains.lease(r, &report.Node, t.applyReport(from, report))
 		return nil
 	}
 	if is, was := report.Node.Incarnation, known.Incarnation; is != was && !is.After(was) {
@@ -37,19 +37,19 @@ func (t *term) heartbeat(r *request, from base.NodeID, body []byte) error {
 	t.write([]mvcc.Op{put(catalogue.NodeKey(from), catalogue.NodeTable.Encode(&report.Node))},
 		func(_ base.Timestamp, err error) {
 			if err != nil {
-				r.answer(nil, err)
+				r.respond(nil, err)
 				return
 			}
-			t.chains.lease(r, &report.Node, t.hear(from, report))
+			t.chains.lease(r, &report.Node, t.applyReport(from, report))
 		})
 	return nil
 }
 
-// hear keeps a node's report. It returns the cluster's nodes if they have changed, and the changes
+// applyReport keeps a node's report. It returns the cluster's nodes if they have changed, and the changes
 // that the reporting node should make.
-func (t *term) hear(from base.NodeID, report *wire.Heartbeat) *wire.HeartbeatReply {
+func (t *term) applyReport(from base.NodeID, report *wire.Heartbeat) *wire.HeartbeatReply {
 	cat := t.view.Catalogue
-	t.rights[from] = rightsOf{report.Permissions, t.now}
+	t.permissions[from] = permissionsReport{report.Permissions, t.now}
 	reply := &wire.HeartbeatReply{AsOf: t.asOf, SnapshotRate: t.view.Snapshots, Permissions: cat.Rules.Changes}
 	if report.Knows < t.nodesAt {
 		reply.Nodes = t.nodes()
@@ -61,7 +61,7 @@ func (t *term) hear(from base.NodeID, report *wire.Heartbeat) *wire.HeartbeatRep
 		reply.Level = v.Level
 	}
 	if len(report.Described) > 0 { // true whatever was missed before
-		t.tell(report.Described...)
+		t.noteDescriptors(report.Described...)
 		t.later(func(t *term) { t.follow(func(error) {}) })
 	}
 	if node := t.view.Nodes[from]; !report.Full &&
@@ -76,7 +76,7 @@ func (t *term) hear(from base.NodeID, report *wire.Heartbeat) *wire.HeartbeatRep
 	node.LastHeard, node.Knows, node.Capacity = t.now, report.Knows, report.Capacity
 	node.Process, node.Number, node.Stopping = report.Node.Incarnation, report.Number, report.Stopping
 	if slices.ContainsFunc(report.Replicas, func(r allocator.Replica) bool { return r.Next != 0 }) {
-		t.looks.at(t.now) // requests wait for the record by which the range goes on
+		t.planner.scheduleAt(t.now) // requests wait for the record by which the range goes on
 	}
 	reply.Transfer = t.transfers[from]
 	delete(t.transfers, from)

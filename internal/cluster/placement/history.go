@@ -10,10 +10,10 @@ import (
 )
 
 const (
-	// horizonTimeout bounds the command that raises a horizon.
-	horizonTimeout = 3 * time.Second
-	// horizonKnown is how long after it the orderer's node has surely reported the new horizon.
-	horizonKnown = time.Second
+	// gcThresholdTimeout bounds the command that raises a horizon.
+	gcThresholdTimeout = 3 * time.Second
+	// gcThresholdReportDelay is how long after it the orderer's node has surely reported the new horizon.
+	gcThresholdReportDelay = time.Second
 )
 
 // histories have orderers raise the horizons of their ranges, as the policies of keyspaces allow.
@@ -22,8 +22,8 @@ type histories struct {
 	raising map[base.RangeID]bool
 }
 
-// changes says whether a horizon of the keyspace may be about to rise.
-func (t *histories) changes(k base.KeyspaceID) bool {
+// raisingIn says whether a horizon of the keyspace may be about to rise.
+func (t *histories) raisingIn(k base.KeyspaceID) bool {
 	for id := range t.raising {
 		if d := t.view.Catalogue.Range(id); d != nil && d.Keyspace == k {
 			return true
@@ -32,12 +32,12 @@ func (t *histories) changes(k base.KeyspaceID) bool {
 	return false
 }
 
-func (t *histories) raise(look *allocator.Pass) {
-	if t.writing || len(look.Aged(t.opts.Store.Clock().WallMS())) == 0 { // writing: perhaps a policy that keeps more
+func (t *histories) raise(pass *allocator.Pass) {
+	if t.writing || len(pass.Aged(t.opts.Store.Clock().WallMS())) == 0 { // writing: perhaps a policy that keeps more
 		return
 	}
 	nowMS := t.opts.Store.Timestamps().OracleTime() // costs a request at times, so it comes second
-	for _, d := range look.Aged(nowMS) {
+	for _, d := range pass.Aged(nowMS) {
 		if t.raising[d.Range] {
 			continue
 		}
@@ -50,11 +50,11 @@ func (t *histories) raise(look *allocator.Pass) {
 			continue
 		}
 		t.raising[d.Range] = true
-		t.opts.Peers.Call(d.Leader, wire.MethodPropose, d.Range, env, horizonTimeout, func(_ []byte, err error) {
+		t.opts.Peers.Call(d.Leader, wire.MethodPropose, d.Range, env, gcThresholdTimeout, func(_ []byte, err error) {
 			t.box.post(func() {
 				t.opts.Logger.Debug("a range gives up history", "range", d.Range, "keeps",
 					time.Duration(d.Keeps)*time.Millisecond, "err", err)
-				t.after(horizonKnown, func() { delete(t.raising, d.Range) })
+				t.after(gcThresholdReportDelay, func() { delete(t.raising, d.Range) })
 			})
 		})
 	}

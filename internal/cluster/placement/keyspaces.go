@@ -14,20 +14,20 @@ import (
 const limitedHistory = "keyspaces that give up old versions by themselves"
 
 // createKeyspace makes a keyspace with its ranges.
-func (t *owners) createKeyspace(r *request, ask *wire.CreateKeyspace) error {
-	if err := ask.Check(); err != nil {
+func (t *owners) createKeyspace(r *request, req *wire.CreateKeyspace) error {
+	if err := req.Check(); err != nil {
 		return err
 	}
 	all := &t.view.Catalogue.Keyspaces
-	if known := all.Get(catalogue.KeyspaceKey(ask.Name)); known != nil {
+	if known := all.Get(catalogue.KeyspaceKey(req.Name)); known != nil {
 		if t.view.Catalogue.Deleting(catalogue.Deletion{Keyspace: known.ID}) {
-			return leaves("keyspace", ask.Name)
+			return errBeingDeleted("keyspace", req.Name)
 		}
-		if !ask.IfNotExists {
+		if !req.IfNotExists {
 			return fault.New(fault.AlreadyExists, "keyspace %q exists already",
-				ask.Name).WithRemedy("use another name, or --if-not-exists")
+				req.Name).WithRemedy("use another name, or --if-not-exists")
 		}
-		r.answer(&wire.PlacementReply{Keyspace: known}, nil)
+		r.respond(&wire.PlacementReply{Keyspace: known}, nil)
 		return nil
 	}
 	if all.Len() >= catalogue.MaxKeyspaces {
@@ -37,56 +37,56 @@ func (t *owners) createKeyspace(r *request, ask *wire.CreateKeyspace) error {
 	if !t.complete(r) {
 		return nil
 	}
-	if ok, err := t.knows(ask.Protocol, r); !ok {
+	if ok, err := t.supportsProtocol(req.Protocol, r); !ok {
 		return err
 	}
 	history := catalogue.HistoryAuto
-	if ready, err := t.reached(command.HistoryLevel, limitedHistory, r); err != nil && ask.History == nil {
+	if ready, err := t.levelReached(command.HistoryLevel, limitedHistory, r); err != nil && req.History == nil {
 		history = catalogue.HistoryForever // what the nodes of earlier versions do
 	} else if !ready {
 		return err
 	}
-	wire.Change(&history, ask.History)
-	hosts, err := t.view.Hosts(ask.Replicas, ask.Domains, t.now)
+	wire.Change(&history, req.History)
+	hosts, err := t.view.Hosts(req.Replicas, req.Domains, t.now)
 	if err != nil {
 		return err
 	}
 	c := t.view.Catalogue.Counters
-	ranges := allocator.Replicating(ask.Protocol, hosts.KeyspaceRanges(ask.Cuts, &c))
+	ranges := allocator.Replicating(req.Protocol, hosts.KeyspaceRanges(req.Cuts, &c))
 	k := catalogue.Keyspace{
 		ID:         ranges[0].Keyspace,
-		Name:       ask.Name,
-		Protocol:   ask.Protocol,
-		Replicas:   ask.Replicas,
+		Name:       req.Name,
+		Protocol:   req.Protocol,
+		Replicas:   req.Replicas,
 		SplitBytes: t.view.Split,
-		Domains:    ask.Domains,
+		Domains:    req.Domains,
 		History:    history,
 	}
-	wire.Change(&k.SplitBytes, ask.SplitBytes)
+	wire.Change(&k.SplitBytes, req.SplitBytes)
 	t.addOwner(r, &wire.PlacementReply{Keyspace: &k},
 		put(catalogue.KeyspaceKey(k.Name), catalogue.KeyspaceTable.Encode(&k)), ranges, &c)
 	return nil
 }
 
 // alterKeyspace changes the policy of a keyspace. Its ranges follow later.
-func (t *owners) alterKeyspace(r *request, ask *wire.AlterKeyspace) error {
-	if err := ask.Check(); err != nil {
+func (t *owners) alterKeyspace(r *request, req *wire.AlterKeyspace) error {
+	if err := req.Check(); err != nil {
 		return err
 	}
-	known, err := t.ownKeyspace(ask.Name, "changed")
+	known, err := t.userKeyspace(req.Name, "changed")
 	if err != nil {
 		return err
 	}
 	k := *known
-	k.Domains = ask.Of(k.Domains)
-	if ask.Replicas != nil {
-		k.Replicas = *ask.Replicas
+	k.Domains = req.Of(k.Domains)
+	if req.Replicas != nil {
+		k.Replicas = *req.Replicas
 	}
-	if ask.Protocol != 0 && ask.Protocol != k.Protocol {
-		if ready, err := t.mayPass(r, keys.KeyspaceSpan(k.ID), k.Protocol, ask.Protocol); !ready {
+	if req.Protocol != 0 && req.Protocol != k.Protocol {
+		if ready, err := t.mayChangeProtocol(r, keys.KeyspaceSpan(k.ID), k.Protocol, req.Protocol); !ready {
 			return err
 		}
-		k.Protocol = ask.Protocol
+		k.Protocol = req.Protocol
 	}
 	if err := wire.CheckReplicas(k.Protocol, k.Replicas); err != nil {
 		return err
@@ -99,34 +99,34 @@ func (t *owners) alterKeyspace(r *request, ask *wire.AlterKeyspace) error {
 			return err
 		}
 	}
-	if ask.History != nil {
-		if ready, err := t.reached(command.HistoryLevel, limitedHistory, r); !ready {
+	if req.History != nil {
+		if ready, err := t.levelReached(command.HistoryLevel, limitedHistory, r); !ready {
 			return err
 		}
 		// as the policy before allows; once this one is known, nothing more may go than it says
-		if t.histories.changes(k.ID) {
-			t.after(moveAgain, func() { t.submit(r) })
+		if t.histories.raisingIn(k.ID) {
+			t.after(resubmitDelay, func() { t.submit(r) })
 			return nil
 		}
-		k.Alter(*ask.History, t.opts.Store.Timestamps().OracleTime())
+		k.Alter(*req.History, t.opts.Store.Timestamps().OracleTime())
 	}
-	if k.ID == base.DefaultKeyspace && ask.SplitBytes != nil {
-		if ready, err := t.reached(command.TwophaseLevel, "transactions over several ranges", r); !ready {
+	if k.ID == base.DefaultKeyspace && req.SplitBytes != nil {
+		if ready, err := t.levelReached(command.TwophaseLevel, "transactions over several ranges", r); !ready {
 			return err
 		}
 	}
-	wire.Change(&k.SplitBytes, ask.SplitBytes)
+	wire.Change(&k.SplitBytes, req.SplitBytes)
 	return t.commit(r, &wire.PlacementReply{Keyspace: &k},
 		put(catalogue.KeyspaceKey(k.Name), catalogue.KeyspaceTable.Encode(&k)))
 }
 
-// mayPass says whether the ranges of an owner can change their protocol now. If not, it returns
+// mayChangeProtocol says whether the ranges of an owner can change their protocol now. If not, it returns
 // why, or the request comes again in a moment.
-func (t *owners) mayPass(r *request, owned base.Span, from, to base.Protocol) (bool, error) {
+func (t *owners) mayChangeProtocol(r *request, owned base.Span, from, to base.Protocol) (bool, error) {
 	if !t.complete(r) {
 		return false, nil
 	}
-	if ok, err := t.knows(to, r); !ok {
+	if ok, err := t.supportsProtocol(to, r); !ok {
 		return false, err
 	}
 	err := t.view.Pass(t.now).MayChangeProtocol(catalogue.RangesOf(owned), from)
@@ -135,7 +135,7 @@ func (t *owners) mayPass(r *request, owned base.Span, from, to base.Protocol) (b
 
 // deleteKeyspace destroys a keyspace with its ranges.
 func (t *owners) deleteKeyspace(r *request, name string) error {
-	k, err := t.ownKeyspace(name, "deleted")
+	k, err := t.userKeyspace(name, "deleted")
 	if err != nil {
 		return err
 	}
@@ -147,8 +147,8 @@ func (t *owners) deleteKeyspace(r *request, name string) error {
 	return nil
 }
 
-// ownKeyspace returns a keyspace that belongs to users.
-func (t *owners) ownKeyspace(name, done string) (*catalogue.Keyspace, error) {
+// userKeyspace returns a keyspace that belongs to users.
+func (t *owners) userKeyspace(name, done string) (*catalogue.Keyspace, error) {
 	k := t.view.Catalogue.Keyspaces.Get(catalogue.KeyspaceKey(name))
 	if k == nil {
 		return nil, catalogue.UnknownKeyspace(name)

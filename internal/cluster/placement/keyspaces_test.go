@@ -14,9 +14,9 @@ import (
 
 func TestKeyspaces(t *testing.T) {
 	p := lead(t)
-	create := func(ask wire.CreateKeyspace) (*wire.PlacementReply, error) {
-		ask.Protocol = base.ProtocolRaft
-		return p.do(&wire.PlacementRequest{CreateKeyspace: &ask})
+	create := func(req wire.CreateKeyspace) (*wire.PlacementReply, error) {
+		req.Protocol = base.ProtocolRaft
+		return p.do(&wire.PlacementRequest{CreateKeyspace: &req})
 	}
 	made, err := create(wire.CreateKeyspace{Name: "k", Cuts: [][]byte{[]byte("g"), []byte("p")}})
 	if err != nil || !made.Created ||
@@ -155,11 +155,11 @@ func TestTopicPolicy(t *testing.T) {
 		err) != fault.NotFound {
 		t.Error(err)
 	}
-	for what, ask := range map[string]*wire.AlterTopic{
+	for what, req := range map[string]*wire.AlterTopic{
 		"an unknown protocol":          {Name: "t", Protocol: 9},
 		"more replicas than in chains": {Name: "t", Protocol: base.ProtocolChain, Replicas: new(base.MaxChain + 1)},
 	} {
-		if _, err := p.do(&wire.PlacementRequest{AlterTopic: ask}); fault.KindOf(err) != fault.Invalid ||
+		if _, err := p.do(&wire.PlacementRequest{AlterTopic: req}); fault.KindOf(err) != fault.Invalid ||
 			!strings.Contains(err.Error(), "a topic can't") {
 			t.Errorf("%s: %v", what, err)
 		}
@@ -210,7 +210,7 @@ func TestTopicLimits(t *testing.T) {
 }
 
 // A keyspace gets another history only when no horizon is about to rise by the one before.
-func TestHistoryChangesBetweenHorizons(t *testing.T) {
+func TestHistoryChangeWaitsForGCThresholdUpdate(t *testing.T) {
 	p := lead(t)
 	raising := func(is bool) {
 		in(p, func() bool {
@@ -225,10 +225,10 @@ func TestHistoryChangesBetweenHorizons(t *testing.T) {
 		return in(p, func() catalogue.History { return p.term.view.Catalogue.Keyspace(base.DefaultKeyspace).History })
 	}
 	raising(true)
-	ask := &wire.PlacementRequest{
+	req := &wire.PlacementRequest{
 		AlterKeyspace: &wire.AlterKeyspace{Name: "default", History: new(catalogue.MinHistory)},
 	}
-	altered := p.doFor(20*time.Second, ask)
+	altered := p.doFor(20*time.Second, req)
 	// Requests are taken in order, so the first has been looked at once the second is answered.
 	if _, err := p.do(&wire.PlacementRequest{AlterKeyspace: &wire.AlterKeyspace{Name: "default"}}); err != nil ||
 		history() != catalogue.HistoryForever {

@@ -72,17 +72,17 @@ func (t *term) splitDefault() bool {
 	return true
 }
 
-// knows says whether all nodes of the cluster know a protocol, those that join later included. If
+// supportsProtocol says whether all nodes of the cluster know a protocol, those that join later included. If
 // they are about to, the request comes again in a moment.
-func (t *owners) knows(p base.Protocol, r *request) (bool, error) {
+func (t *owners) supportsProtocol(p base.Protocol, r *request) (bool, error) {
 	if p != base.ProtocolChain {
 		return true, nil
 	}
-	return t.reached(command.ChainLevel, "chains", r)
+	return t.levelReached(command.ChainLevel, "chains", r)
 }
 
-// reached is knows for all that has a feature level.
-func (t *owners) reached(level uint32, what string, r *request) (bool, error) {
+// levelReached is knows for all that has a feature level.
+func (t *owners) levelReached(level uint32, what string, r *request) (bool, error) {
 	if v := t.opts.Store.Replica(base.SystemRange); v != nil && v.Level >= level {
 		return true, nil
 	}
@@ -93,6 +93,6 @@ func (t *owners) reached(level uint32, what string, r *request) (bool, error) {
 				WithRemedy("run a newer version on all nodes, or do without")
 		}
 	}
-	t.after(moveAgain, func() { t.submit(r) })
+	t.after(resubmitDelay, func() { t.submit(r) })
 	return false, nil
 }

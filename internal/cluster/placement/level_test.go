@@ -59,7 +59,7 @@ func TestChainsWaitForNewVersions(t *testing.T) {
 	poll.True(t, "a leader that knows the catalogue", func() bool {
 		return in(p, func() bool { return p.term != nil && p.term.ready })
 	})
-	ask := func(req *wire.PlacementRequest) func() (*wire.PlacementReply, error) {
+	send := func(req *wire.PlacementRequest) func() (*wire.PlacementReply, error) {
 		p.beat(1)
 		p.beat(old.Node)
 		return p.doFor(20*time.Second, req)
@@ -74,12 +74,12 @@ func TestChainsWaitForNewVersions(t *testing.T) {
 		}},
 	}
 	for _, req := range requests {
-		if _, err := ask(req)(); fault.KindOf(err) != fault.Unimplemented || !strings.Contains(err.Error(), "node 7") ||
+		if _, err := send(req)(); fault.KindOf(err) != fault.Unimplemented || !strings.Contains(err.Error(), "node 7") ||
 			fault.As(err).Remedy == "" {
 			t.Errorf("an old node: %v", err)
 		}
 	}
-	ask(&wire.PlacementRequest{CreateKeyspace: &wire.CreateKeyspace{Name: "plain", Protocol: base.ProtocolRaft}})
+	send(&wire.PlacementRequest{CreateKeyspace: &wire.CreateKeyspace{Name: "plain", Protocol: base.ProtocolRaft}})
 	poll.True(t, "a keyspace that old nodes can read", func() bool {
 		k := in(p, func() *catalogue.Keyspace {
 			return p.term.view.Catalogue.Keyspaces.Get(catalogue.KeyspaceKey("plain"))
@@ -97,7 +97,7 @@ func TestChainsWaitForNewVersions(t *testing.T) {
 		}}
 		r.do = func(now *term, r *request) {
 			if err := now.heartbeat(r, n.Node, (&wire.Heartbeat{Full: true, Node: n}).Append(nil)); err != nil {
-				r.answer(nil, err)
+				r.respond(nil, err)
 			}
 		}
 		p.box.post(func() { p.submit(r) })
@@ -107,7 +107,7 @@ func TestChainsWaitForNewVersions(t *testing.T) {
 	upgraded.Level = command.ChainLevel
 	hear(upgraded)
 	for _, req := range requests {
-		ask(req)
+		send(req)
 	}
 	poll.True(t, "a keyspace and a topic of chains", func() bool {
 		return in(p, func() bool {

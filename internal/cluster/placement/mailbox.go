@@ -65,7 +65,7 @@ func (b *mailbox) pending() bool {
 }
 
 // run takes turns until close is called: when mail comes, and when a turn is due.
-func (b *mailbox) run(now clock.Clock, turn func() clock.Mono) {
+func (b *mailbox) run(now clock.Clock, iterate func() clock.Mono) {
 	defer close(b.done)
 	timer := time.NewTimer(0)
 	defer timer.Stop()
@@ -80,7 +80,7 @@ func (b *mailbox) run(now clock.Clock, turn func() clock.Mono) {
 		if closed {
 			return
 		}
-		next := turn()
+		next := iterate()
 		timer.Reset(max(0, next.Sub(now.Mono())))
 	}
 }

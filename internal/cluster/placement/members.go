@@ -8,24 +8,24 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/allocator"
 )
 
-// planEvery is how often placement looks for ranges that should change their members or split. It
+// planInterval is how often placement looks for ranges that should change their members or split. It
 // is as often as nodes report: a node gets its next replica when a look sees that the last one is
 // complete.
-const planEvery = 300 * time.Millisecond
+const planInterval = 300 * time.Millisecond
 
-// planAgain is the least time between two looks.
-const planAgain = 10 * time.Millisecond
+// minPlanInterval is the least time between two looks.
+const minPlanInterval = 10 * time.Millisecond
 
-// looks are placement's looks for such ranges.
-type looks struct {
+// planner are placement's looks for such ranges.
+type planner struct {
 	*term
 	due  clock.Mono // when the next one is
 	last clock.Mono // when the last one was
 }
 
-// at has placement look at a time, because requests wait for what it decides then.
-func (t *looks) at(at clock.Mono) {
-	at = max(at, t.last.Add(planAgain))
+// scheduleAt has placement look at a time, because requests wait for what it decides then.
+func (t *planner) scheduleAt(at clock.Mono) {
+	at = max(at, t.last.Add(minPlanInterval))
 	if at >= t.due && t.due > t.now {
 		return
 	}
@@ -39,27 +39,27 @@ func (t *looks) at(at clock.Mono) {
 
 // plan looks at ranges and nodes, and has orderers carry out what should change. Answers to
 // heartbeats bring them the transfers of leadership.
-func (t *looks) plan() {
-	t.last, t.due = t.now, t.now.Add(planEvery)
+func (t *planner) plan() {
+	t.last, t.due = t.now, t.now.Add(planInterval)
 	t.raiseLevel()
-	look := t.view.Pass(t.now)
-	t.operators.watch(look.Operators())
-	t.transfers = look.Leaders()
-	t.changeMembers(look.Members())
-	steps := look.Chains()
+	pass := t.view.Pass(t.now)
+	t.operators.watch(pass.Operators())
+	t.transfers = pass.Leaders()
+	t.changeMembers(pass.Members())
+	steps := pass.Chains()
 	t.opts.Observe.ChainsUnavailable(allocator.Unavailable(steps))
-	t.chains.carryOut(append(steps, look.ProtocolChanges()...))
-	t.chains.endLogs(look.Endings())
-	t.owners.goOn()
-	t.operators.endMoves(look.Ended())
-	t.sizes.splitLarge(look.Large())
-	t.histories.raise(look)
-	t.at(look.NextTimeout())
+	t.chains.execute(append(steps, pass.ProtocolChanges()...))
+	t.chains.endLogs(pass.Endings())
+	t.owners.resumeDeletions()
+	t.operators.endMoves(pass.Ended())
+	t.sizes.splitLarge(pass.Large())
+	t.histories.raise(pass)
+	t.scheduleAt(pass.NextTimeout())
 }
 
 // changeMembers has orderers carry out the next steps of ranges that need other members. A change
 // is void if the range has gone on since, and the next look decides anew.
-func (t *looks) changeMembers(changes []allocator.Change) {
+func (t *planner) changeMembers(changes []allocator.Change) {
 	for _, x := range changes {
 		if t.changing[x.Range] {
 			continue

@@ -15,8 +15,8 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 )
 
-// moveAgain is the time between two looks at a range that must settle, or be handed over.
-const moveAgain = 20 * time.Millisecond
+// resubmitDelay is the time between two looks at a range that must settle, or be handed over.
+const resubmitDelay = 20 * time.Millisecond
 
 // operators are the part of placement that users see of its work on ranges, and order.
 type operators struct {
@@ -37,14 +37,14 @@ func (t *operators) orderMove(r *request, m catalogue.Move) error {
 	settled := func(r base.ReplicaDescriptor) bool { return r.Role.Settled() }
 	// it changes its members now
 	if m.From != 0 && (t.changing[m.Range] || !allOf(t.view.Catalogue.Range(m.Range).Replicas, settled)) {
-		t.after(moveAgain, func() { t.submit(r) })
+		t.after(resubmitDelay, func() { t.submit(r) })
 		return nil
 	}
 	t.write([]mvcc.Op{put(catalogue.MoveKey(m.Range), catalogue.MoveTable.Encode(&m))},
 		func(_ base.Timestamp, err error) {
-			t.looks.at(t.now)
+			t.planner.scheduleAt(t.now)
 			if err != nil || m.From != 0 {
-				r.answer(&wire.PlacementReply{}, err)
+				r.respond(&wire.PlacementReply{}, err)
 				return
 			}
 			t.awaitTransfer(r, m)
@@ -59,19 +59,19 @@ func allOf[T any](list []T, ok func(T) bool) bool {
 func (t *operators) awaitTransfer(r *request, m catalogue.Move) {
 	switch {
 	case t.Placement.term != t.term: // the range was the system range, and placement moved with it
-		r.answer(nil, notReady())
+		r.respond(nil, notReady())
 	case t.view.Leader(m.Range, t.now) == m.To:
-		r.answer(&wire.PlacementReply{}, nil)
+		r.respond(&wire.PlacementReply{}, nil)
 	case t.view.Catalogue.Moves.Get(catalogue.MoveKey(m.Range)) == nil:
-		r.answer(nil, fault.New(fault.Unavailable, "node %d could not take over range %d",
+		r.respond(nil, fault.New(fault.Unavailable, "node %d could not take over range %d",
 			m.To, m.Range).OnRange(m.Range).
 			WithRemedy("see that the node runs, and try again"))
-	case r.until != 0 && t.now.Add(moveAgain) >= r.until:
-		r.answer(nil, fault.New(fault.Deadline, "node %d has not taken over range %d yet",
+	case r.deadline != 0 && t.now.Add(resubmitDelay) >= r.deadline:
+		r.respond(nil, fault.New(fault.Deadline, "node %d has not taken over range %d yet",
 			m.To, m.Range).OnRange(m.Range).
 			WithRemedy("it goes on: see almanac cluster operators"))
 	default:
-		t.after(moveAgain, func() { t.awaitTransfer(r, m) })
+		t.after(resubmitDelay, func() { t.awaitTransfer(r, m) })
 	}
 }
 
@@ -97,14 +97,14 @@ func (t *operators) cancelMove(r *request, id base.RangeID) error {
 }
 
 // endMoves deletes the records of moves that have ended.
-func (t *operators) endMoves(moves []catalogue.Move, why []string) {
+func (t *operators) endMoves(moves []catalogue.Move, reason []string) {
 	for i, m := range moves {
 		if t.ending[m.Range] {
 			continue
 		}
 		t.ending[m.Range] = true
 		t.opts.Logger.Info("a move that was ordered has ended", "range", m.Range, "from", m.From, "to", m.To, "why",
-			cmp.Or(why[i], "it is done"))
+			cmp.Or(reason[i], "it is done"))
 		t.later(func(t *term) {
 			t.write([]mvcc.Op{remove(base.PointSpan(catalogue.MoveKey(m.Range)))}, func(base.Timestamp, error) {
 				delete(t.operators.ending, m.Range)
@@ -119,8 +119,8 @@ type watched struct {
 	began, progressed clock.Mono
 }
 
-// stuckAfter is how long an operator that has begun may make no progress before users should look.
-const stuckAfter = 5 * time.Minute
+// stuckTimeout is how long an operator that has begun may make no progress before users should look.
+const stuckTimeout = 5 * time.Minute
 
 // watch notes since when there are operators, and when each made progress.
 func (t *operators) watch(all []allocator.Operator) {
@@ -170,7 +170,7 @@ func (t *operators) unfinished() (list []wire.Problem) {
 		if t.stuck(o) {
 			list = append(list, wire.Problem{Ranges: []base.RangeID{o.Range},
 				Text: fmt.Sprintf("range %d should change its replicas because %s, and has made no progress for %v",
-					o.Range, o.Reason, stuckAfter)})
+					o.Range, o.Reason, stuckTimeout)})
 		}
 	}
 	return list
@@ -179,5 +179,5 @@ func (t *operators) unfinished() (list []wire.Problem) {
 // stuck says whether an operator has begun and makes no progress.
 func (t *operators) stuck(o allocator.Operator) bool {
 	w, known := t.watched[o.Range]
-	return known && o.Runs && t.now.Sub(w.progressed) > stuckAfter
+	return known && o.Runs && t.now.Sub(w.progressed) > stuckTimeout
 }

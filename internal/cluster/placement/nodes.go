@@ -16,40 +16,40 @@ func (t *term) removed(id base.NodeID) bool {
 
 // orderNode drains a node, ends that, or removes the node, and answers with the state of all nodes.
 // An order that was carried out before is no error, so a caller may repeat it.
-func (t *operators) orderNode(r *request, ask *wire.NodeOrder) error {
+func (t *operators) orderNode(r *request, req *wire.NodeOrder) error {
 	if !t.complete(r) {
 		return nil
 	}
-	if t.removed(ask.Node) && ask.Do == wire.RemoveNode {
-		r.answer(&wire.PlacementReply{Reports: t.reports(base.Span{})}, nil)
+	if t.removed(req.Node) && req.Do == wire.RemoveNode {
+		r.respond(&wire.PlacementReply{Reports: t.reports(base.Span{})}, nil)
 		return nil
 	}
-	if t.view.Catalogue.Node(ask.Node) == nil {
-		return fault.New(fault.NotFound, "the cluster has no node %d", ask.Node).WithRemedy("see almanac cluster nodes")
+	if t.view.Catalogue.Node(req.Node) == nil {
+		return fault.New(fault.NotFound, "the cluster has no node %d", req.Node).WithRemedy("see almanac cluster nodes")
 	}
-	ops := []mvcc.Op{remove(base.PointSpan(catalogue.DrainKey(ask.Node)))}
-	switch ask.Do {
+	ops := []mvcc.Op{remove(base.PointSpan(catalogue.DrainKey(req.Node)))}
+	switch req.Do {
 	case wire.DrainNode, wire.DrainLeaders:
-		drain := catalogue.Drain{Node: ask.Node, OnlyLeaders: ask.Do == wire.DrainLeaders}
+		drain := catalogue.Drain{Node: req.Node, OnlyLeaders: req.Do == wire.DrainLeaders}
 		if err := t.view.MayDrain(drain, t.now); err != nil {
 			return err
 		}
-		ops = []mvcc.Op{put(catalogue.DrainKey(ask.Node), catalogue.DrainTable.Encode(&drain))}
+		ops = []mvcc.Op{put(catalogue.DrainKey(req.Node), catalogue.DrainTable.Encode(&drain))}
 	case wire.RemoveNode:
-		if !t.view.LastHeard(r.came, t.now) { // a node that died a moment ago must not count as living
-			t.after(moveAgain, func() { t.submit(r) })
+		if !t.view.LastHeard(r.arrived, t.now) { // a node that died a moment ago must not count as living
+			t.after(resubmitDelay, func() { t.submit(r) })
 			return nil
 		}
-		if err := t.view.MayRemove(ask.Node, t.now); err != nil {
+		if err := t.view.MayRemove(req.Node, t.now); err != nil {
 			return err
 		}
-		ops = append(ops, remove(base.PointSpan(catalogue.NodeKey(ask.Node))))
+		ops = append(ops, remove(base.PointSpan(catalogue.NodeKey(req.Node))))
 	}
 	t.write(ops, func(_ base.Timestamp, err error) {
-		if err == nil && t.removed(ask.Node) {
-			t.view.Forget(ask.Node)
+		if err == nil && t.removed(req.Node) {
+			t.view.Forget(req.Node)
 		}
-		r.answer(&wire.PlacementReply{Reports: t.reports(base.Span{})}, err)
+		r.respond(&wire.PlacementReply{Reports: t.reports(base.Span{})}, err)
 	})
 	return nil
 }

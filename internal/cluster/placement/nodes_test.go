@@ -82,7 +82,7 @@ func TestNodesLeave(t *testing.T) {
 
 // A node that died a moment ago still counts as living. Nobody removes another one for that before
 // it is known.
-func TestRemoveWaitsForWordOfAllNodes(t *testing.T) {
+func TestRemoveNodeWaitsForReportsFromAllNodes(t *testing.T) {
 	p := lead(t)
 	for range 2 {
 		if _, err := p.do(&wire.PlacementRequest{

@@ -31,18 +31,18 @@ func (t *owners) addOwner(
 	reply.Created = true
 	t.write(ops, func(asOf base.Timestamp, err error) {
 		if err != nil {
-			r.answer(nil, err)
+			r.respond(nil, err)
 			return
 		}
-		until := r.settles(t.now)
+		until := r.waitDeadline(t.now)
 		if plant.On(plant.CatalogueHeld) {
-			t.writing, until = true, t.now.Add(3*settleFor)
+			t.writing, until = true, t.now.Add(3*nodeWaitTimeout)
 		}
-		t.raise(ranges, asOf, until, func(led int) {
+		t.createRanges(ranges, asOf, until, func(led int) {
 			if led < len(ranges) {
 				reply.Pending = fmt.Sprintf("%d of its %d ranges have no leader yet", len(ranges)-led, len(ranges))
 			}
-			r.answer(reply, nil)
+			r.respond(reply, nil)
 			if plant.On(plant.CatalogueHeld) {
 				t.writing = false
 				t.next()
@@ -51,15 +51,15 @@ func (t *owners) addOwner(
 	})
 }
 
-// nameFor is how long the deletion of a keyspace waits for nodes that remember its name. They are
+// nameCacheTimeout is how long the deletion of a keyspace waits for nodes that remember its name. They are
 // told with their next heartbeats.
-const nameFor = time.Second
+const nameCacheTimeout = time.Second
 
-// known calls done once every living node knows the catalogue as of then, or when the time is over.
-func (t *owners) known(asOf base.Timestamp, until clock.Mono, done func()) {
+// awaitCatalogue calls done once every living node knows the catalogue as of then, or when the time is over.
+func (t *owners) awaitCatalogue(asOf base.Timestamp, until clock.Mono, done func()) {
 	for id, n := range t.view.Nodes {
 		if n.Knows < asOf && t.view.Alive(id, t.now) && t.now < until {
-			t.after(againAfter, func() { t.known(asOf, until, done) })
+			t.after(pollInterval, func() { t.awaitCatalogue(asOf, until, done) })
 			return
 		}
 	}

@@ -57,8 +57,8 @@ type Placement struct {
 }
 
 const (
-	// tickEvery is how often placement looks for a new term and for requests that waited too long.
-	tickEvery = 50 * time.Millisecond
+	// tickInterval is how often placement looks for a new term and for requests that waited too long.
+	tickInterval = 50 * time.Millisecond
 	// resolution is that of placement's timers.
 	resolution = 5 * time.Millisecond
 )
@@ -109,7 +109,7 @@ func (p *Placement) tick() {
 	if t, err := p.lead(); err == nil {
 		t.tick()
 	}
-	p.after(tickEvery, p.tick)
+	p.after(tickInterval, p.tick)
 }
 
 // lead returns the term in which this node leads the system range. It begins a new one if

@@ -15,7 +15,6 @@ import (
 	"github.com/almanacdb/almanac/internal/core/clock"
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/core/keys"
-	"github.com/almanacdb/almanac/internal/disk/engine"
 	"github.com/almanacdb/almanac/internal/disk/logstore"
 	"github.com/almanacdb/almanac/internal/network/transport"
 	"github.com/almanacdb/almanac/internal/network/wire"
@@ -25,6 +24,7 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 	"github.com/almanacdb/almanac/internal/statemachine/raft"
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
+	"github.com/almanacdb/almanac/internal/test/memengine"
 	"github.com/almanacdb/almanac/internal/test/poll"
 )
 
@@ -118,7 +118,7 @@ func (p *Placement) doFor(timeout time.Duration, req *wire.PlacementRequest) fun
 // found returns the placement of a cluster of one node that has just been formed. It does not run.
 func found(t *testing.T, to transport.Transport) *Placement {
 	t.Helper()
-	logs, err := logstore.Open(engine.NewMem(engine.MemOptions{WAL: true}))
+	logs, err := logstore.Open(memengine.New(memengine.Options{WAL: true}))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -135,7 +135,7 @@ func found(t *testing.T, to transport.Transport) *Placement {
 			},
 		},
 		Node: 1, Clock: now, Peers: peers, Tick: 10 * time.Millisecond, Log: logs,
-		Engine:    engine.NewMem(engine.MemOptions{}),
+		Engine:    memengine.New(memengine.Options{}),
 		Transport: to, Logger: quiet, Fatal: func(err error) { t.Error(err) },
 	})
 	if err != nil {
@@ -319,7 +319,7 @@ func TestGroupNeedsItsTopic(t *testing.T) {
 }
 
 // An answer to a heartbeat says what the node should change.
-func TestHeartbeatAnswers(t *testing.T) {
+func TestHeartbeatResponseListsChanges(t *testing.T) {
 	p := lead(t)
 	if _, err := p.do(&wire.PlacementRequest{Register: &base.NodeDescriptor{Peer: "b:1", Address: "b:2"}}); err != nil {
 		t.Fatal(err)
@@ -338,14 +338,14 @@ func TestHeartbeatAnswers(t *testing.T) {
 		if err := p.term.apply(ops, p.term.asOf); err != nil {
 			t.Error(err)
 		}
-		reply := p.term.hear(2, &wire.Heartbeat{Full: true,
+		reply := p.term.applyReport(2, &wire.Heartbeat{Full: true,
 			Replicas: []allocator.Replica{{Range: 4, Replica: 2}, {Range: 6, Replica: 2}},
 			Removed: []wire.ReplicaRemove{
 				{Range: 4, Replica: 7}, {Range: 6, Replica: 1}, {Range: 7, Replica: 1}, {Range: 8, Replica: 1},
 			},
 		})
 		p.term.view.Pass(p.now) // which finds what the node lacks
-		reply.Create = p.term.hear(2, &wire.Heartbeat{Number: 1}).Create
+		reply.Create = p.term.applyReport(2, &wire.Heartbeat{Number: 1}).Create
 		return reply
 	})
 	if len(reply.Nodes) != 2 || len(reply.Create) != 1 || reply.Create[0].Range != 5 {
@@ -362,11 +362,11 @@ func TestHeartbeatAnswers(t *testing.T) {
 
 // After a full report, a heartbeat has only what changed. If one is lost, or placement is new, the
 // next one is full again.
-func TestHeartbeatsAreDifferences(t *testing.T) {
+func TestHeartbeatsAreIncremental(t *testing.T) {
 	p := lead(t)
 	r := reporter(p)
 	hear := func(h *wire.Heartbeat) *wire.HeartbeatReply {
-		reply := in(p, func() *wire.HeartbeatReply { return p.term.hear(1, h) })
+		reply := in(p, func() *wire.HeartbeatReply { return p.term.applyReport(1, h) })
 		if err := r.Execute(reply); err != nil {
 			t.Error(err)
 		}
@@ -392,11 +392,11 @@ func TestHeartbeatsAreDifferences(t *testing.T) {
 		t.Errorf("placement knows %d replicas", got)
 	}
 	for of, want := range map[base.KeyspaceID]int{0: 0, base.DefaultKeyspace: 1} {
-		ask := &wire.PlacementRequest{Reports: true}
+		req := &wire.PlacementRequest{Reports: true}
 		if of != 0 {
-			ask.Of = catalogue.RangesOf(keys.KeyspaceSpan(of))
+			req.Of = catalogue.RangesOf(keys.KeyspaceSpan(of))
 		}
-		if reply, err := p.do(ask); err != nil || len(reply.Reports) != 2 ||
+		if reply, err := p.do(req); err != nil || len(reply.Reports) != 2 ||
 			len(reply.Reports[0].Heartbeat.Replicas) != want || reply.Reports[0].Status.Replicas != 2 {
 			t.Errorf("asked for the replicas of keyspace %d: %+v, %v", of, reply, err)
 		}
@@ -415,7 +415,7 @@ func TestHeartbeatsAreDifferences(t *testing.T) {
 func TestHeartbeatsOfTwoProcesses(t *testing.T) {
 	p := lead(t)
 	hear := func(h *wire.Heartbeat) *wire.HeartbeatReply {
-		return in(p, func() *wire.HeartbeatReply { return p.term.hear(1, h) })
+		return in(p, func() *wire.HeartbeatReply { return p.term.applyReport(1, h) })
 	}
 	if h := reporter(p).Report(); !h.Full || hear(h).Resend {
 		t.Errorf("%+v", h)

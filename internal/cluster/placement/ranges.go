@@ -19,8 +19,8 @@ import (
 // A range's own log is the truth about its span and its replicas. The catalogue follows what
 // orderers tell, and is never trusted over a replica with higher epochs (R1).
 
-// tell takes the word of orderers about their ranges.
-func (t *term) tell(ranges ...base.RangeDescriptor) {
+// noteDescriptors takes the word of orderers about their ranges.
+func (t *term) noteDescriptors(ranges ...base.RangeDescriptor) {
 	for _, d := range ranges {
 		if known := t.view.Told[d.Range]; known == nil || allocator.Newer(&d, known) {
 			t.view.Told[d.Range] = &d
@@ -68,34 +68,34 @@ func (t *term) follow(done func(error)) {
 const (
 	// splitTimeout bounds one proposal of a split.
 	splitTimeout = 3 * time.Second
-	// splitAgain is the time after which a split is tried again. Meanwhile heartbeats tell who
+	// splitRetryDelay is the time after which a split is tried again. Meanwhile heartbeats tell who
 	// orders the range, and which span it has.
-	splitAgain = 100 * time.Millisecond
+	splitRetryDelay = 100 * time.Millisecond
 )
 
 // split has a range's orderer split it at a key. It answers when the new range serves. A split that
 // may have been done is tried again: its command names the range's epochs, so it has no second
 // effect.
-func (t *term) split(r *request, ask *wire.Split) error {
-	owners := t.view.Catalogue.Over(base.PointSpan(ask.Key))
+func (t *term) split(r *request, req *wire.Split) error {
+	owners := t.view.Catalogue.Over(base.PointSpan(req.Key))
 	if len(owners) == 0 {
 		return fault.New(fault.NotFound, "no range owns the key: its topic was deleted").
 			WithRemedy("see almanac cluster ranges")
 	}
 	d := owners[0]
-	left := t.view.Catalogue.Ranges.Get(catalogue.RangeKey(base.Span{End: ask.Key}))
+	left := t.view.Catalogue.Ranges.Get(catalogue.RangeKey(base.Span{End: req.Key}))
 	// of its owner's ranges, so no split made it
 	first := left == nil || left.Keyspace != d.Keyspace || left.Topic != d.Topic
 	switch {
 	case d.Keyspace == base.SystemKeyspace:
 		return fault.New(fault.Invalid, "the system range cannot be split").
 			WithRemedy("split the range of another keyspace, or of a topic")
-	case !bytes.Equal(d.Span.Start, ask.Key):
-	case ask.SpanEpoch == 0 || d.SpanEpoch <= ask.SpanEpoch || first && !plant.On(plant.SplitOfTheFirst):
+	case !bytes.Equal(d.Span.Start, req.Key):
+	case req.SpanEpoch == 0 || d.SpanEpoch <= req.SpanEpoch || first && !plant.On(plant.SplitOfTheFirst):
 		return fault.New(fault.Invalid, "range %d starts at this key already", d.Range).OnRange(d.Range).
 			WithRemedy("choose a key inside of a range: almanac cluster ranges shows where they start")
 	default:
-		t.serves(r, left.Range, d)
+		t.respondWhenServing(r, left.Range, d)
 		return nil
 	}
 	c := t.view.Catalogue.Counters
@@ -103,34 +103,34 @@ func (t *term) split(r *request, ask *wire.Split) error {
 	c.Range++
 	t.write([]mvcc.Op{putCounters(&c)}, func(_ base.Timestamp, err error) {
 		if err != nil {
-			r.answer(nil, err)
+			r.respond(nil, err)
 			return
 		}
-		t.proposeSplit(r, d, &command.Split{Key: ask.Key, Right: right, ConfigEpoch: d.ConfigEpoch})
+		t.proposeSplit(r, d, &command.Split{Key: req.Key, Right: right, ConfigEpoch: d.ConfigEpoch})
 	})
 	return nil
 }
 
 func (t *term) proposeSplit(r *request, d *base.RangeDescriptor, split *command.Split) {
-	orderer := t.view.Leader(d.Range, t.now)
-	if orderer == 0 {
-		t.splitLater(r, fault.New(fault.Unavailable, "range %d has no leader that placement has heard of",
+	leader := t.view.Leader(d.Range, t.now)
+	if leader == 0 {
+		t.retrySplit(r, fault.New(fault.Unavailable, "range %d has no leader that placement has heard of",
 			d.Range).OnRange(d.Range))
 		return
 	}
 	env, err := command.Encode(command.Header{Kind: command.KindSplit, SpanEpoch: d.SpanEpoch}, split)
 	if err != nil {
-		r.answer(nil, err)
+		r.respond(nil, err)
 		return
 	}
 	t.splitting[d.Range] = true
-	t.opts.Peers.Call(orderer, wire.MethodPropose, d.Range, env, splitTimeout, func(body []byte, err error) {
-		t.box.post(func() { t.wasSplit(r, d, body, err) })
+	t.opts.Peers.Call(leader, wire.MethodPropose, d.Range, env, splitTimeout, func(body []byte, err error) {
+		t.box.post(func() { t.handleSplitResult(r, d, body, err) })
 	})
 }
 
-// wasSplit takes the answer of a range's orderer to a split.
-func (t *term) wasSplit(r *request, d *base.RangeDescriptor, body []byte, err error) {
+// handleSplitResult takes the answer of a range's orderer to a split.
+func (t *term) handleSplitResult(r *request, d *base.RangeDescriptor, body []byte, err error) {
 	var res *command.Result
 	if err == nil {
 		res, err = command.DecodeResult(body)
@@ -140,41 +140,41 @@ func (t *term) wasSplit(r *request, d *base.RangeDescriptor, body []byte, err er
 	}
 	if err != nil {
 		delete(t.splitting, d.Range)
-		t.splitLater(r, err)
+		t.retrySplit(r, err)
 		return
 	}
 	left, right := *d, *res.Split
 	left.Span.End, left.SpanEpoch = right.Span.Start, right.SpanEpoch
-	t.tell(left, right)
+	t.noteDescriptors(left, right)
 	t.later(func(t *term) {
 		t.follow(func(err error) {
 			delete(t.splitting, d.Range)
 			if err != nil {
-				r.answer(nil, err)
+				r.respond(nil, err)
 				return
 			}
-			t.serves(r, left.Range, &right)
+			t.respondWhenServing(r, left.Range, &right)
 		})
 	})
 }
 
-// splitLater tries a split again after an error that may pass.
-func (t *term) splitLater(r *request, err error) {
-	if fault.KindOf(err) == fault.Invalid || r.until != 0 && r.until <= t.now.Add(splitAgain) {
-		r.answer(nil, err)
+// retrySplit tries a split again after an error that may pass.
+func (t *term) retrySplit(r *request, err error) {
+	if fault.KindOf(err) == fault.Invalid || r.deadline != 0 && r.deadline <= t.now.Add(splitRetryDelay) {
+		r.respond(nil, err)
 		return
 	}
-	t.after(splitAgain, func() { t.submit(r) })
+	t.after(splitRetryDelay, func() { t.submit(r) })
 }
 
-// serves answers a split once the new range has a leader.
-func (t *term) serves(r *request, left base.RangeID, right *base.RangeDescriptor) {
-	t.awaitLeader(right, r.settles(t.now), func(ok bool) {
+// respondWhenServing answers a split once the new range has a leader.
+func (t *term) respondWhenServing(r *request, left base.RangeID, right *base.RangeDescriptor) {
+	t.awaitLeader(right, r.waitDeadline(t.now), func(ok bool) {
 		if !ok {
-			r.answer(nil, fault.New(fault.Unavailable, "range %d was split, and range %d has no leader yet",
+			r.respond(nil, fault.New(fault.Unavailable, "range %d was split, and range %d has no leader yet",
 				left, right.Range).OnRange(right.Range))
 			return
 		}
-		r.answer(&wire.PlacementReply{Halves: [2]base.RangeID{left, right.Range}}, nil)
+		r.respond(&wire.PlacementReply{Halves: [2]base.RangeID{left, right.Range}}, nil)
 	})
 }

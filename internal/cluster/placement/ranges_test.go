@@ -29,7 +29,7 @@ func reports(t *testing.T, p *Placement) func() {
 	return func() {
 		t.Helper()
 		h := r.Report()
-		if err := r.Execute(in(p, func() *wire.HeartbeatReply { return p.term.hear(1, h) })); err != nil {
+		if err := r.Execute(in(p, func() *wire.HeartbeatReply { return p.term.applyReport(1, h) })); err != nil {
 			t.Error(err)
 		}
 	}
@@ -107,7 +107,7 @@ func TestSplit(t *testing.T) {
 // Placement may miss the answer to a split, for instance because another node leads the system
 // range now. Then the orderers of both halves tell. What is split off from a range of a deleted
 // topic goes too.
-func TestCatalogueFollowsOrderers(t *testing.T) {
+func TestCatalogueFollowsLeaders(t *testing.T) {
 	p := lead(t)
 	report := reports(t, p)
 	if _, err := p.do(&wire.PlacementRequest{CreateTopic: &wire.CreateTopic{Name: "t", Partitions: 4}}); err != nil {
@@ -148,7 +148,7 @@ func TestCatalogueFollowsOrderers(t *testing.T) {
 
 // The last replica of a range that was split off from one of a deleted topic cannot be elected, and
 // goes all the same: the other nodes destroyed theirs before they had applied the split.
-func TestALonelyReplicaOfADeletedTopicGoes(t *testing.T) {
+func TestLastReplicaOfDeletedTopicIsDestroyed(t *testing.T) {
 	p := lead(t)
 	lonely := allocator.Replica{Range: 101, Replica: 2, SpanEpoch: 2, ConfigEpoch: 1}
 	d := catalogue.NewRange(101, keys.PartitionSpan(9, 2, 4), 0, 9, []base.NodeID{1, 2, 3})
@@ -157,7 +157,7 @@ func TestALonelyReplicaOfADeletedTopicGoes(t *testing.T) {
 	poll.True(t, "an order to remove the replica", func() bool {
 		reply := in(p, func() *wire.HeartbeatReply {
 			number++
-			return p.term.hear(2, &wire.Heartbeat{
+			return p.term.applyReport(2, &wire.Heartbeat{
 				Number: number, Full: number == 1, Replicas: []allocator.Replica{lonely}, Described: described,
 			})
 		})

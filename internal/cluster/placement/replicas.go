@@ -17,34 +17,34 @@ import (
 // gets the same order in the answer to a heartbeat.
 
 const (
-	// settleFor is how long a change of topics waits for the nodes once the catalogue holds it.
+	// nodeWaitTimeout is how long a change of topics waits for the nodes once the catalogue holds it.
 	// After that, the answer says which part is still pending.
-	settleFor = 5 * time.Second
+	nodeWaitTimeout = 5 * time.Second
 	// replicaTimeout bounds one call that creates or destroys a replica.
 	replicaTimeout = 3 * time.Second
-	// firstPatience is how long the replica that is to lead may keep a majority of the
+	// preferredLeaderTimeout is how long the replica that is to lead may keep a majority of the
 	// others waiting for it.
-	firstPatience = 200 * time.Millisecond
-	// againAfter is the time between two questions to a replica.
-	againAfter = 10 * time.Millisecond
-	// forgetEvery is how often placement asks nodes to destroy their replicas of dropped ranges.
-	forgetEvery = 2 * time.Second
-	// forgetAtOnce is the number of ranges that placement asks about at a time.
-	forgetAtOnce = 16
+	preferredLeaderTimeout = 200 * time.Millisecond
+	// pollInterval is the time between two questions to a replica.
+	pollInterval = 10 * time.Millisecond
+	// sweepInterval is how often placement asks nodes to destroy their replicas of dropped ranges.
+	sweepInterval = 2 * time.Second
+	// maxSweepRanges is the number of ranges that placement asks about at a time.
+	maxSweepRanges = 16
 )
 
-// settles returns until when a request waits for nodes that has done so since a moment.
-func (r *request) settles(since clock.Mono) clock.Mono {
-	until := since.Add(settleFor)
-	if r.until != 0 {
-		until = min(until, r.until)
+// waitDeadline returns until when a request waits for nodes that has done so since a moment.
+func (r *request) waitDeadline(since clock.Mono) clock.Mono {
+	until := since.Add(nodeWaitTimeout)
+	if r.deadline != 0 {
+		until = min(until, r.deadline)
 	}
 	return until
 }
 
-// raise creates the replicas of ranges that are new as of a timestamp, and calls done with the
+// createRanges creates the replicas of ranges that are new as of a timestamp, and calls done with the
 // number of ranges that have a leader in time.
-func (t *term) raise(ranges []base.RangeDescriptor, asOf base.Timestamp, until clock.Mono, done func(led int)) {
+func (t *term) createRanges(ranges []base.RangeDescriptor, asOf base.Timestamp, until clock.Mono, done func(led int)) {
 	count := counter{left: len(ranges), done: done}
 	for i := range ranges {
 		d := &ranges[i]
@@ -56,7 +56,7 @@ func (t *term) raise(ranges []base.RangeDescriptor, asOf base.Timestamp, until c
 // awaitLeader calls done once a range serves, or the time is over.
 func (t *term) awaitLeader(d *base.RangeDescriptor, until clock.Mono, done func(ok bool)) {
 	one := func(base.ReplicaDescriptor) bool { return true }
-	t.ask(d, one, until, func(r base.ReplicaDescriptor, done func(error)) {
+	t.callReplicas(d, one, until, func(r base.ReplicaDescriptor, done func(error)) {
 		t.call(r.Node, wire.MethodReadIndex, d.Range, &wire.ReadIndex{Newest: true}, time.Second, done)
 	}, done)
 }
@@ -73,7 +73,7 @@ func (t *term) destroy(
 			gone[r.Replica] = true
 			return !commits(d, gone) || plant.On(plant.DeleteByRecords) && len(gone) > len(d.Replicas)/2
 		}
-		t.ask(d, enough, until, func(r base.ReplicaDescriptor, done func(error)) {
+		t.callReplicas(d, enough, until, func(r base.ReplicaDescriptor, done func(error)) {
 			t.removeReplica(d, r, replicaTimeout, done)
 		}, func(ok bool) { count.add(ok || ended(d)) })
 	}
@@ -152,28 +152,28 @@ func (t *term) create(d *base.RangeDescriptor, asOf base.Timestamp) {
 	}
 	first := d.Replicas[0].Node
 	var have []base.NodeID
-	answered, wanted, stood := 0, t.view.Alive(first, t.now), false
-	stand := func() {
-		if stood || len(have) == 0 || answered < len(d.Replicas) && (wanted || len(have) <= len(d.Replicas)/2) {
+	responses, wanted, campaigned := 0, t.view.Alive(first, t.now), false
+	elect := func() {
+		if campaigned || len(have) == 0 || responses < len(d.Replicas) && (wanted || len(have) <= len(d.Replicas)/2) {
 			return
 		}
-		stood = true
+		campaigned = true
 		i := slices.IndexFunc(d.Replicas, func(r base.ReplicaDescriptor) bool { return slices.Contains(have, r.Node) })
 		order(d.Replicas[i].Node, true, func(error) {})
 	}
 	for _, r := range d.Replicas {
 		order(r.Node, false, func(err error) {
-			answered++
+			responses++
 			wanted = wanted && r.Node != first
 			if err != nil {
 				t.opts.Logger.Warn("cannot create a replica yet", "range", d.Range, "node", r.Node, "err", err)
 			} else if have = append(have, r.Node); len(have) == len(d.Replicas)/2+1 {
-				t.after(firstPatience, func() {
+				t.after(preferredLeaderTimeout, func() {
 					wanted = false
-					stand()
+					elect()
 				})
 			}
-			stand()
+			elect()
 		})
 	}
 }
@@ -183,16 +183,16 @@ func (t *term) create(d *base.RangeDescriptor, asOf base.Timestamp) {
 func (t *term) createOn(to base.NodeID, order *wire.ReplicaCreate, until clock.Mono, done func(error)) {
 	t.call(to, wire.MethodReplicaCreate, order.Descriptor.Range, order, replicaTimeout, func(err error) {
 		if fault.KindOf(err) == fault.Busy && t.now < until {
-			t.after(againAfter, func() { t.createOn(to, order, until, done) })
+			t.after(pollInterval, func() { t.createOn(to, order, until, done) })
 			return
 		}
 		done(err)
 	})
 }
 
-// ask calls all replicas of a range side by side, each again a moment after it failed, until
+// callReplicas calls all replicas of a range side by side, each again a moment after it failed, until
 // enough calls have succeeded or the time is over. enough is told of each that has.
-func (t *term) ask(
+func (t *term) callReplicas(
 	d *base.RangeDescriptor, enough func(base.ReplicaDescriptor) bool, until clock.Mono,
 	call func(base.ReplicaDescriptor, func(error)), done func(ok bool),
 ) {
@@ -203,21 +203,21 @@ func (t *term) ask(
 			done(ok)
 		}
 	}
-	var try func(r base.ReplicaDescriptor)
-	try = func(r base.ReplicaDescriptor) {
+	var attempt func(r base.ReplicaDescriptor)
+	attempt = func(r base.ReplicaDescriptor) {
 		if over {
 			return
 		}
 		call(r, func(err error) {
 			if err != nil {
-				t.after(againAfter, func() { try(r) })
+				t.after(pollInterval, func() { attempt(r) })
 			} else if enough(r) {
 				end(true)
 			}
 		})
 	}
 	for _, r := range d.Replicas {
-		try(r)
+		attempt(r)
 	}
 	t.after(until.Sub(t.now), func() { end(false) })
 }
@@ -239,8 +239,8 @@ func (t *term) forgetDropped() {
 		Start: catalogue.DroppedKey(t.swept + 1), End: catalogue.DroppedSpan().End,
 	}))
 	t.swept = 0
-	if len(ranges) > forgetAtOnce {
-		ranges = ranges[:forgetAtOnce]
+	if len(ranges) > maxSweepRanges {
+		ranges = ranges[:maxSweepRanges]
 		t.swept = ranges[len(ranges)-1].Range
 	}
 	for _, d := range ranges {
@@ -253,7 +253,7 @@ func (t *term) forgetDropped() {
 			}
 		}}
 		for _, r := range d.Replicas {
-			t.removeReplica(d, r, forgetEvery/2, func(err error) { gone.add(err == nil) })
+			t.removeReplica(d, r, sweepInterval/2, func(err error) { gone.add(err == nil) })
 		}
 	}
 }

@@ -16,14 +16,14 @@ import (
 
 // request is a heartbeat or a request of a router.
 type request struct {
-	came  clock.Mono
-	until clock.Mono // when its caller stops waiting; 0: never
-	waits bool       // until the writes before it are done
-	do    func(t *term, r *request)
-	done  rpc.Done
+	arrived    clock.Mono
+	deadline   clock.Mono // when its caller stops waiting; 0: never
+	serialized bool       // until the writes before it are done
+	do         func(t *term, r *request)
+	done       rpc.Done
 }
 
-func (r *request) answer(reply wire.Body, err error) {
+func (r *request) respond(reply wire.Body, err error) {
 	if err != nil {
 		r.done(nil, err)
 		return
@@ -36,14 +36,14 @@ func (p *Placement) handle(
 	m wire.Method, waits bool, do func(t *term, r *request, from base.NodeID, body []byte) error,
 ) {
 	p.opts.Peers.Handle(m, func(from base.NodeID, c *wire.Call, done rpc.Done) {
-		r := &request{until: p.opts.Peers.Deadline(c), waits: waits, done: done}
+		r := &request{deadline: p.opts.Peers.Deadline(c), serialized: waits, done: done}
 		r.do = func(t *term, r *request) {
 			if err := do(t, r, from, c.Body); err != nil {
-				r.answer(nil, err)
+				r.respond(nil, err)
 			}
 		}
 		if !p.box.request(func() {
-			r.came = p.now
+			r.arrived = p.now
 			p.submit(r)
 		}) {
 			done(nil, fault.New(fault.Busy, "placement has too many requests waiting").
@@ -56,10 +56,10 @@ func (p *Placement) handle(
 func (p *Placement) submit(r *request) {
 	t, err := p.lead()
 	if err != nil {
-		r.answer(nil, err)
+		r.respond(nil, err)
 		return
 	}
-	if !r.waits {
+	if !r.serialized {
 		r.do(t, r)
 		return
 	}
@@ -69,78 +69,78 @@ func (p *Placement) submit(r *request) {
 
 // later has a change of placement's own wait for the writes before it.
 func (p *Placement) later(do func(t *term)) {
-	p.submit(&request{waits: true, done: func([]byte, error) {}, do: func(t *term, _ *request) { do(t) }})
+	p.submit(&request{serialized: true, done: func([]byte, error) {}, do: func(t *term, _ *request) { do(t) }})
 }
 
 // request does what a router asks for. It answers r, unless it returns an error.
 func (t *term) request(r *request, from base.NodeID, body []byte) error {
-	ask := &wire.PlacementRequest{}
-	if err := ask.Decode(body); err != nil {
+	req := &wire.PlacementRequest{}
+	if err := req.Decode(body); err != nil {
 		return err
 	}
 	switch {
-	case ask.CreateTopic != nil:
-		return t.owners.createTopic(r, ask.CreateTopic)
-	case ask.AlterTopic != nil:
-		return t.owners.alterTopic(r, ask.AlterTopic)
-	case ask.TopicReady != nil:
-		return t.owners.topicReady(r, ask.TopicReady)
-	case ask.DeleteTopic != nil:
-		return t.owners.deleteTopic(r, ask.DeleteTopic.Name)
-	case ask.CreateGroup != nil:
-		return t.createGroup(r, ask.CreateGroup)
-	case ask.SetGroup != nil:
-		return t.setGroup(r, ask.SetGroup)
-	case ask.Split != nil:
-		return t.split(r, ask.Split)
-	case ask.Move != nil:
-		return t.operators.orderMove(r, *ask.Move)
-	case ask.CancelMove != 0:
-		return t.operators.cancelMove(r, ask.CancelMove)
-	case ask.Set != nil:
-		return t.set(r, ask.Set)
-	case ask.Settings:
-		r.answer(&wire.PlacementReply{Settings: t.view.List(t.settings(nil))}, nil)
+	case req.CreateTopic != nil:
+		return t.owners.createTopic(r, req.CreateTopic)
+	case req.AlterTopic != nil:
+		return t.owners.alterTopic(r, req.AlterTopic)
+	case req.TopicReady != nil:
+		return t.owners.topicReady(r, req.TopicReady)
+	case req.DeleteTopic != nil:
+		return t.owners.deleteTopic(r, req.DeleteTopic.Name)
+	case req.CreateGroup != nil:
+		return t.createGroup(r, req.CreateGroup)
+	case req.SetGroup != nil:
+		return t.setGroup(r, req.SetGroup)
+	case req.Split != nil:
+		return t.split(r, req.Split)
+	case req.Move != nil:
+		return t.operators.orderMove(r, *req.Move)
+	case req.CancelMove != 0:
+		return t.operators.cancelMove(r, req.CancelMove)
+	case req.Set != nil:
+		return t.set(r, req.Set)
+	case req.Settings:
+		r.respond(&wire.PlacementReply{Settings: t.view.List(t.settings(nil))}, nil)
 		return nil
-	case ask.Operators:
-		r.answer(&wire.PlacementReply{Operators: t.operators.all()}, nil)
+	case req.Operators:
+		r.respond(&wire.PlacementReply{Operators: t.operators.all()}, nil)
 		return nil
-	case ask.Problems:
-		r.answer(&wire.PlacementReply{Problems: t.problems(from)}, nil)
+	case req.Problems:
+		r.respond(&wire.PlacementReply{Problems: t.problems(from)}, nil)
 		return nil
-	case ask.Survey:
-		r.answer(&wire.PlacementReply{Survey: t.view.Survey(ask.Of, t.now)}, nil)
+	case req.Survey:
+		r.respond(&wire.PlacementReply{Survey: t.view.Survey(req.Of, t.now)}, nil)
 		return nil
-	case ask.Chains:
-		list, next := t.view.Pass(t.now).ChainStates(ask.Of)
-		r.answer(&wire.PlacementReply{Chains: list, Next: next}, nil)
+	case req.Chains:
+		list, next := t.view.Pass(t.now).ChainStates(req.Of)
+		r.respond(&wire.PlacementReply{Chains: list, Next: next}, nil)
 		return nil
-	case ask.Chain != 0:
-		c, err := t.view.Pass(t.now).ChainState(ask.Chain)
+	case req.Chain != 0:
+		c, err := t.view.Pass(t.now).ChainState(req.Chain)
 		if err == nil {
-			r.answer(&wire.PlacementReply{Chains: []allocator.ChainState{c}}, nil)
+			r.respond(&wire.PlacementReply{Chains: []allocator.ChainState{c}}, nil)
 		}
 		return err
-	case ask.ChainOrder != nil:
-		return t.chains.order(r, ask.ChainOrder)
-	case ask.NodeOrder != nil:
-		return t.operators.orderNode(r, ask.NodeOrder)
-	case ask.CreateKeyspace != nil:
-		return t.owners.createKeyspace(r, ask.CreateKeyspace)
-	case ask.AlterKeyspace != nil:
-		return t.owners.alterKeyspace(r, ask.AlterKeyspace)
-	case ask.DeleteKeyspace != nil:
-		return t.owners.deleteKeyspace(r, ask.DeleteKeyspace.Name)
-	case ask.ChangeAccess != nil:
-		return t.owners.changeAccess(r, ask.ChangeAccess)
-	case ask.OpenRestored != nil:
-		return t.owners.openRestored(r, ask.OpenRestored.Owners)
-	case ask.Fits != nil:
-		return t.owners.fits(r, ask.Fits)
-	case ask.Register != nil:
-		return t.register(r, *ask.Register)
+	case req.ChainOrder != nil:
+		return t.chains.order(r, req.ChainOrder)
+	case req.NodeOrder != nil:
+		return t.operators.orderNode(r, req.NodeOrder)
+	case req.CreateKeyspace != nil:
+		return t.owners.createKeyspace(r, req.CreateKeyspace)
+	case req.AlterKeyspace != nil:
+		return t.owners.alterKeyspace(r, req.AlterKeyspace)
+	case req.DeleteKeyspace != nil:
+		return t.owners.deleteKeyspace(r, req.DeleteKeyspace.Name)
+	case req.ChangeAccess != nil:
+		return t.owners.changeAccess(r, req.ChangeAccess)
+	case req.OpenRestored != nil:
+		return t.owners.openRestored(r, req.OpenRestored.Owners)
+	case req.Fits != nil:
+		return t.owners.fits(r, req.Fits)
+	case req.Register != nil:
+		return t.register(r, *req.Register)
 	}
-	r.answer(&wire.PlacementReply{Reports: t.reports(ask.Of)}, nil)
+	r.respond(&wire.PlacementReply{Reports: t.reports(req.Of)}, nil)
 	return nil
 }
 
@@ -157,7 +157,7 @@ func (t *term) problems(to base.NodeID) []wire.Problem {
 
 // commit writes a change and then answers its request.
 func (t *term) commit(r *request, reply *wire.PlacementReply, ops ...mvcc.Op) error {
-	t.write(ops, func(_ base.Timestamp, err error) { r.answer(reply, err) })
+	t.write(ops, func(_ base.Timestamp, err error) { r.respond(reply, err) })
 	return nil
 }
 
@@ -165,20 +165,20 @@ func putCounters(c *catalogue.Counters) mvcc.Op {
 	return put(catalogue.CountersKey(), catalogue.CounterTable.Encode(c))
 }
 
-func (t *term) createGroup(r *request, ask *wire.CreateGroup) error {
-	if err := catalogue.CheckName("group", ask.Name); err != nil {
+func (t *term) createGroup(r *request, req *wire.CreateGroup) error {
+	if err := catalogue.CheckName("group", req.Name); err != nil {
 		return err
 	}
-	if topic := t.view.Catalogue.Topics.Get(catalogue.TopicKey(ask.TopicName)); topic == nil || topic.ID != ask.Topic {
-		return catalogue.UnknownTopic(ask.TopicName)
+	if topic := t.view.Catalogue.Topics.Get(catalogue.TopicKey(req.TopicName)); topic == nil || topic.ID != req.Topic {
+		return catalogue.UnknownTopic(req.TopicName)
 	}
-	key := catalogue.GroupKey(ask.Topic, ask.Name)
+	key := catalogue.GroupKey(req.Topic, req.Name)
 	if g := t.view.Catalogue.Groups.Get(key); g != nil {
-		r.answer(&wire.PlacementReply{Group: g}, nil)
+		r.respond(&wire.PlacementReply{Group: g}, nil)
 		return nil
 	}
 	c := t.view.Catalogue.Counters
-	g := catalogue.Group{ID: c.Group, Topic: ask.Topic, Name: ask.Name, Start: ask.Start, Policy: ask.Policy}
+	g := catalogue.Group{ID: c.Group, Topic: req.Topic, Name: req.Name, Start: req.Start, Policy: req.Policy}
 	c.Group++
 	return t.commit(r, &wire.PlacementReply{Group: &g}, putCounters(&c), put(key, catalogue.GroupTable.Encode(&g)))
 }
@@ -192,14 +192,14 @@ func (t *term) setGroup(r *request, g *catalogue.Group) error {
 	gone := now == nil || now.ID != g.ID
 	switch {
 	case gone && g.Deleted || !gone && *now == *g: // by an earlier try
-		r.answer(&wire.PlacementReply{Group: g}, nil)
+		r.respond(&wire.PlacementReply{Group: g}, nil)
 		return nil
 	case gone || now.Deleted && !g.Deleted:
 		return fault.New(fault.NotFound, "group %q does not exist", g.Name)
 	case g.Policy.Version > now.Policy.Version+1 || g.Policy.Version <= now.Policy.Version && !g.Ready:
 		return fault.New(fault.Busy, "group %q was changed meanwhile", g.Name).WithRemedy("look at it, and try again")
 	case g.Policy.Version < now.Policy.Version:
-		r.answer(&wire.PlacementReply{Group: now}, nil)
+		r.respond(&wire.PlacementReply{Group: now}, nil)
 		return nil
 	case g.Deleted && g.Ready:
 		return t.commit(r, &wire.PlacementReply{Group: g}, remove(base.PointSpan(key)))
@@ -232,7 +232,7 @@ func (t *term) register(r *request, n base.NodeDescriptor) error {
 				WithRemedy("wait a moment; if the node runs elsewhere, give the new one an address of its own")
 		case known.Instance == n.Instance:
 			reply.Node = known.Node
-			r.answer(reply, nil)
+			r.respond(reply, nil)
 			return nil
 		case known.Instance == 0:
 			n.Node, reply.Node = known.Node, known.Node

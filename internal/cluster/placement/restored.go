@@ -17,7 +17,7 @@ func (t *owners) fits(r *request, at *wire.Place) error {
 	}
 	_, err := t.view.Hosts(at.Replicas, at.Domains, t.now)
 	if err == nil {
-		r.answer(&wire.PlacementReply{}, nil)
+		r.respond(&wire.PlacementReply{}, nil)
 	}
 	return err
 }
@@ -36,7 +36,7 @@ func (t *owners) openRestored(r *request, list []wire.Restored) error {
 		switch k, topic := all.Keyspace(o.Keyspace), all.Topic(o.Topic); {
 		case k != nil && k.Name != o.Name:
 			if all.Keyspaces.Get(catalogue.KeyspaceKey(o.Name)) != nil {
-				return taken("keyspace", o.Name)
+				return errNameTaken("keyspace", o.Name)
 			}
 			ops = append(ops, remove(base.PointSpan(catalogue.KeyspaceKey(k.Name))))
 			named := *k
@@ -44,7 +44,7 @@ func (t *owners) openRestored(r *request, list []wire.Restored) error {
 			ops = append(ops, put(catalogue.KeyspaceKey(o.Name), catalogue.KeyspaceTable.Encode(&named)))
 		case topic != nil && topic.Name != o.Name:
 			if all.Topics.Get(catalogue.TopicKey(o.Name)) != nil {
-				return taken("topic", o.Name)
+				return errNameTaken("topic", o.Name)
 			}
 			ops = append(ops, remove(base.PointSpan(catalogue.TopicKey(topic.Name))))
 			named := *topic
@@ -68,13 +68,13 @@ func (t *owners) openRestored(r *request, list []wire.Restored) error {
 		}
 	}
 	if len(ops) == 0 { // an earlier try did it, or the default keyspace has its name already
-		r.answer(&wire.PlacementReply{}, nil)
+		r.respond(&wire.PlacementReply{}, nil)
 		return nil
 	}
 	return t.commit(r, &wire.PlacementReply{}, append(ops, putCounters(&c))...)
 }
 
-func taken(what, name string) error {
+func errNameTaken(what, name string) error {
 	return fault.New(fault.AlreadyExists, "%s %q exists already",
 		what, name).WithRemedy("restore the one in the backup under another name")
 }

@@ -11,7 +11,7 @@ import (
 )
 
 // A setting holds at once, and in later terms.
-func TestSettingsStay(t *testing.T) {
+func TestSettingsPersistAcrossTerms(t *testing.T) {
 	p := lead(t)
 	if _, err := p.do(&wire.PlacementRequest{Set: &catalogue.Setting{Name: "down-after", Value: "1s"}}); fault.KindOf(
 		err) != fault.Invalid {

@@ -14,39 +14,39 @@ import (
 )
 
 const (
-	// halvesAtOnce is how many ranges split by size at a time.
-	halvesAtOnce = 8
-	// middleTimeout bounds the search for the middle of a range.
-	middleTimeout = 10 * time.Second
-	// halveTimeout bounds a split by size. After it, the next look decides anew.
-	halveTimeout = 10 * time.Second
+	// maxSizeSplits is how many ranges split by size at a time.
+	maxSizeSplits = 8
+	// splitKeyTimeout bounds the search for the middle of a range.
+	splitKeyTimeout = 10 * time.Second
+	// sizeSplitTimeout bounds a split by size. After it, the next look decides anew.
+	sizeSplitTimeout = 10 * time.Second
 )
 
-// whole is a range that is too large and can't be split.
-type whole struct {
-	bytes uint64 // when that was found out
-	why   string
+// unsplittable is a range that is too large and can't be split.
+type unsplittable struct {
+	bytes  uint64 // when that was found out
+	reason string
 }
 
 // sizes has ranges split that are too large.
 type sizes struct {
 	*term
-	halving map[base.RangeID]bool // being split
-	whole   map[base.RangeID]whole
+	halving      map[base.RangeID]bool // being split
+	unsplittable map[base.RangeID]unsplittable
 }
 
 // splitLarge splits ranges that have grown above the size of their policy. It tries one that can't
 // be split again only once that has grown by a quarter.
 func (t *sizes) splitLarge(ranges []allocator.Large) {
 	for _, d := range ranges {
-		if t.halving[d.Range] || d.Bytes < t.whole[d.Range].bytes*5/4 {
+		if t.halving[d.Range] || d.Bytes < t.unsplittable[d.Range].bytes*5/4 {
 			continue
 		}
-		if len(t.halving) == halvesAtOnce {
+		if len(t.halving) == maxSizeSplits {
 			return
 		}
 		t.halving[d.Range] = true
-		t.opts.Peers.Call(d.Leader, wire.MethodSplitKey, d.Range, nil, middleTimeout, func(key []byte, err error) {
+		t.opts.Peers.Call(d.Leader, wire.MethodSplitKey, d.Range, nil, splitKeyTimeout, func(key []byte, err error) {
 			t.box.post(func() { t.halve(d, key, err) })
 		})
 	}
@@ -55,27 +55,27 @@ func (t *sizes) splitLarge(ranges []allocator.Large) {
 // halve splits a range at the key that its orderer's node has found.
 func (t *sizes) halve(d allocator.Large, key []byte, err error) {
 	log := t.opts.Logger.With("range", d.Range, "bytes", d.Bytes)
-	r := &request{until: t.now.Add(halveTimeout), waits: true}
+	r := &request{deadline: t.now.Add(sizeSplitTimeout), serialized: true}
 	r.do = func(t *term, r *request) {
 		if err := t.split(r, &wire.Split{Key: key, SpanEpoch: d.SpanEpoch}); err != nil {
-			r.answer(nil, err)
+			r.respond(nil, err)
 		}
 	}
 	r.done = func(_ []byte, err error) {
 		delete(t.halving, d.Range)
-		delete(t.whole, d.Range)
+		delete(t.unsplittable, d.Range)
 		switch {
 		case err == nil:
 			log.Info("a range has split because of its size")
 		case fault.KindOf(err) == fault.Invalid:
-			t.whole[d.Range] = whole{d.Bytes, fault.As(err).Text}
+			t.unsplittable[d.Range] = unsplittable{d.Bytes, fault.As(err).Text}
 			log.Warn("a range is too large and can't be split", "err", err)
 		default:
 			log.Debug("a range that is too large was not split yet", "err", err)
 		}
 	}
 	if err != nil {
-		r.answer(nil, err)
+		r.respond(nil, err)
 		return
 	}
 	t.submit(r)
@@ -83,9 +83,9 @@ func (t *sizes) halve(d allocator.Large, key []byte, err error) {
 
 // problems says which ranges are too large and stay so.
 func (t *sizes) problems() (list []wire.Problem) {
-	for _, id := range slices.Sorted(maps.Keys(t.whole)) {
+	for _, id := range slices.Sorted(maps.Keys(t.unsplittable)) {
 		if d := t.view.Catalogue.Range(id); d != nil && t.view.Larger(d, t.view.SplitBytes(d), t.now) > 0 {
-			list = append(list, wire.Problem{Text: t.whole[id].why + "; it can't be split", Ranges: []base.RangeID{id}})
+			list = append(list, wire.Problem{Text: t.unsplittable[id].reason + "; it can't be split", Ranges: []base.RangeID{id}})
 		}
 	}
 	if k := t.view.Catalogue.Keyspace(base.DefaultKeyspace); k == nil || k.SplitBytes != 0 {

@@ -77,7 +77,7 @@ func TestRangesSplitBySize(t *testing.T) {
 }
 
 // Whoever keeps the keyspace default whole, as an earlier version did, hears that it has grown.
-func TestALargeDefaultIsNamed(t *testing.T) {
+func TestOversizedDefaultKeyspaceIsReported(t *testing.T) {
 	p := lead(t)
 	poll.True(t, "the level of this version", func() bool {
 		return p.opts.Store.Replica(base.SystemRange).Level == command.Level

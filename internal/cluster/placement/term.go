@@ -25,23 +25,23 @@ import (
 // catalogue was read.
 type term struct {
 	*Placement
-	number    uint64
-	ready     bool           // the catalogue was read
-	fence     base.Timestamp // when this term wrote the cluster's record
-	asOf      base.Timestamp // when the catalogue last changed
-	nodesAt   base.Timestamp // when a node's record last changed
-	view      *allocator.View
-	waiting   []*request
-	writing   bool                                 // the requests wait for a write
-	changing  map[base.RangeID]bool                // ranges whose orderers were asked to change members
-	splitting map[base.RangeID]bool                // ranges that are being split, until the catalogue has both halves
-	transfers map[base.NodeID][]allocator.Transfer // for the next answers to heartbeats
-	rights    map[base.NodeID]rightsOf
-	sweepAt   clock.Mono   // when to look at dropped ranges again
-	swept     base.RangeID // the last one that was looked at
+	number      uint64
+	ready       bool           // the catalogue was read
+	fence       base.Timestamp // when this term wrote the cluster's record
+	asOf        base.Timestamp // when the catalogue last changed
+	nodesAt     base.Timestamp // when a node's record last changed
+	view        *allocator.View
+	waiting     []*request
+	writing     bool                                 // the requests wait for a write
+	changing    map[base.RangeID]bool                // ranges whose orderers were asked to change members
+	splitting   map[base.RangeID]bool                // ranges that are being split, until the catalogue has both halves
+	transfers   map[base.NodeID][]allocator.Transfer // for the next answers to heartbeats
+	permissions map[base.NodeID]permissionsReport
+	sweepAt     clock.Mono   // when to look at dropped ranges again
+	swept       base.RangeID // the last one that was looked at
 
 	// The parts of placement's work, each with what only it must remember.
-	looks     looks
+	planner   planner
 	sizes     sizes
 	histories histories
 	chains    chains
@@ -62,15 +62,15 @@ func notReady() *fault.Error {
 // begin takes over the catalogue. The first leader of the system range writes the first records.
 func (p *Placement) begin(number uint64) {
 	t := &term{
-		Placement: p,
-		number:    number,
-		view:      allocator.NewView(p.now, p.opts.DeadAfter),
-		changing:  make(map[base.RangeID]bool),
-		splitting: make(map[base.RangeID]bool),
-		rights:    make(map[base.NodeID]rightsOf),
+		Placement:   p,
+		number:      number,
+		view:        allocator.NewView(p.now, p.opts.DeadAfter),
+		changing:    make(map[base.RangeID]bool),
+		splitting:   make(map[base.RangeID]bool),
+		permissions: make(map[base.NodeID]permissionsReport),
 	}
-	t.looks.term = t
-	t.sizes = sizes{term: t, halving: make(map[base.RangeID]bool), whole: make(map[base.RangeID]whole)}
+	t.planner.term = t
+	t.sizes = sizes{term: t, halving: make(map[base.RangeID]bool), unsplittable: make(map[base.RangeID]unsplittable)}
 	t.histories = histories{term: t, raising: make(map[base.RangeID]bool)}
 	t.chains.term = t
 	t.operators = operators{term: t, ending: make(map[base.RangeID]bool)}
@@ -116,34 +116,34 @@ func (t *term) read(at base.Timestamp) error {
 
 // end ends the term and refuses the requests that wait. The next tick begins another one if this
 // node still leads.
-func (t *term) end(why error) {
+func (t *term) end(reason error) {
 	if t.Placement.term == t {
 		t.Placement.term = nil
 		t.opts.Observe.ChainsUnavailable(0) // the next placement counts them
 	}
 	for _, r := range t.waiting {
-		r.answer(nil, why)
+		r.respond(nil, reason)
 	}
 	t.waiting = nil
 }
 
 func (t *term) tick() {
-	t.waiting = slices.DeleteFunc(t.waiting, t.late)
-	if t.now >= t.looks.due {
-		t.looks.plan()
+	t.waiting = slices.DeleteFunc(t.waiting, t.rejectIfExpired)
+	if t.now >= t.planner.due {
+		t.planner.plan()
 	}
 	if t.now >= t.sweepAt {
-		t.sweepAt = t.now.Add(forgetEvery)
+		t.sweepAt = t.now.Add(sweepInterval)
 		t.forgetDropped()
 	}
 }
 
-// late refuses a request whose caller does not wait any more.
-func (t *term) late(r *request) bool {
-	if r.until == 0 || t.now < r.until {
+// rejectIfExpired refuses a request whose caller does not wait any more.
+func (t *term) rejectIfExpired(r *request) bool {
+	if r.deadline == 0 || t.now < r.deadline {
 		return false
 	}
-	r.answer(nil, fault.New(fault.Deadline, "the changes of the catalogue before this one took all its time").
+	r.respond(nil, fault.New(fault.Deadline, "the changes of the catalogue before this one took all its time").
 		OnRange(base.SystemRange).WithRemedy("try again"))
 	return true
 }
@@ -155,7 +155,7 @@ func (t *term) next() {
 	for !t.writing && len(t.waiting) > 0 {
 		r := t.waiting[0]
 		t.waiting = t.waiting[1:]
-		if !t.late(r) {
+		if !t.rejectIfExpired(r) {
 			r.do(t, r)
 		}
 	}

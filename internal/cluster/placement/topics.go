@@ -12,35 +12,35 @@ import (
 )
 
 // createTopic makes a topic with its ranges.
-func (t *owners) createTopic(r *request, ask *wire.CreateTopic) error {
-	if err := ask.Check(); err != nil {
+func (t *owners) createTopic(r *request, req *wire.CreateTopic) error {
+	if err := req.Check(); err != nil {
 		return err
 	}
-	if known := t.view.Catalogue.Topics.Get(catalogue.TopicKey(ask.Name)); known != nil {
+	if known := t.view.Catalogue.Topics.Get(catalogue.TopicKey(req.Name)); known != nil {
 		if t.view.Catalogue.Deleting(catalogue.Deletion{Topic: known.ID}) {
-			return leaves("topic", ask.Name)
+			return errBeingDeleted("topic", req.Name)
 		}
-		if !ask.IfNotExists {
-			return fault.New(fault.AlreadyExists, "topic %q exists already", ask.Name).
+		if !req.IfNotExists {
+			return fault.New(fault.AlreadyExists, "topic %q exists already", req.Name).
 				WithRemedy("use another name, or --if-not-exists")
 		}
-		r.answer(&wire.PlacementReply{Topic: known}, nil)
+		r.respond(&wire.PlacementReply{Topic: known}, nil)
 		return nil
 	}
 	if !t.complete(r) {
 		return nil
 	}
-	if ok, err := t.knows(ask.Protocol, r); !ok {
+	if ok, err := t.supportsProtocol(req.Protocol, r); !ok {
 		return err
 	}
-	hosts, err := t.view.Hosts(ask.Replicas, ask.Domains, t.now)
+	hosts, err := t.view.Hosts(req.Replicas, req.Domains, t.now)
 	if err != nil {
 		return err
 	}
 	c := t.view.Catalogue.Counters
-	topic := catalogue.Topic{ID: c.Topic, Name: ask.Name, Partitions: ask.Partitions, Replicas: ask.Replicas,
-		Protocol: cmp.Or(ask.Protocol, base.ProtocolRaft), Domains: ask.Domains}
-	if topic.Limit(ask.Limits); topic.Limits.Version > 0 {
+	topic := catalogue.Topic{ID: c.Topic, Name: req.Name, Partitions: req.Partitions, Replicas: req.Replicas,
+		Protocol: cmp.Or(req.Protocol, base.ProtocolRaft), Domains: req.Domains}
+	if topic.Limit(req.Limits); topic.Limits.Version > 0 {
 		topic.Known = catalogue.LimitsUnknown
 	}
 	c.Topic++
@@ -51,35 +51,35 @@ func (t *owners) createTopic(r *request, ask *wire.CreateTopic) error {
 }
 
 // alterTopic changes the policy of a topic. Its ranges follow later.
-func (t *owners) alterTopic(r *request, ask *wire.AlterTopic) error {
-	if err := ask.Check(); err != nil {
+func (t *owners) alterTopic(r *request, req *wire.AlterTopic) error {
+	if err := req.Check(); err != nil {
 		return err
 	}
-	known := t.view.Catalogue.Topics.Get(catalogue.TopicKey(ask.Name))
+	known := t.view.Catalogue.Topics.Get(catalogue.TopicKey(req.Name))
 	if known == nil {
-		return catalogue.UnknownTopic(ask.Name)
+		return catalogue.UnknownTopic(req.Name)
 	}
 	topic := *known
-	topic.Domains = ask.Of(topic.Domains)
+	topic.Domains = req.Of(topic.Domains)
 	if err := topic.Check(); err != nil {
 		return err
 	}
-	if ask.Replicas != nil {
-		topic.Replicas = *ask.Replicas
+	if req.Replicas != nil {
+		topic.Replicas = *req.Replicas
 	}
-	if err := wire.CheckTopicReplicas(cmp.Or(ask.Protocol, topic.Protocol), topic.Replicas); err != nil {
+	if err := wire.CheckTopicReplicas(cmp.Or(req.Protocol, topic.Protocol), topic.Replicas); err != nil {
 		return err
 	}
-	limits := ask.LimitsOf(topic.Limits)
+	limits := req.LimitsOf(topic.Limits)
 	if err := catalogue.CheckLimits(&limits); err != nil {
 		return err
 	}
 	topic.Limit(limits)
-	if ask.Protocol != 0 && ask.Protocol != topic.Protocol {
-		if ready, err := t.mayPass(r, topic.Span(), topic.Protocol, ask.Protocol); !ready {
+	if req.Protocol != 0 && req.Protocol != topic.Protocol {
+		if ready, err := t.mayChangeProtocol(r, topic.Span(), topic.Protocol, req.Protocol); !ready {
 			return err
 		}
-		topic.Protocol = ask.Protocol
+		topic.Protocol = req.Protocol
 	}
 	if topic.Replicas != known.Replicas || topic.Domains != known.Domains {
 		if !t.complete(r) {
@@ -101,7 +101,7 @@ func (t *owners) topicReady(r *request, ready *catalogue.Topic) error {
 	}
 	topic := *known
 	if topic.Known == catalogue.LimitsKnown || topic.Limits.Version != ready.Limits.Version {
-		r.answer(&wire.PlacementReply{Topic: &topic}, nil)
+		r.respond(&wire.PlacementReply{Topic: &topic}, nil)
 		return nil
 	}
 	topic.Known = catalogue.LimitsKnown

@@ -36,7 +36,7 @@ func stuck(t *testing.T, p *Placement, timeout time.Duration) (ended func() (*wi
 }
 
 // Other changes of the catalogue go on while the replicas of a new topic do not answer.
-func TestTopicWithoutLeadersHoldsUpNoOtherChange(t *testing.T) {
+func TestLeaderlessTopicDoesNotBlockOtherChanges(t *testing.T) {
 	p := lead(t)
 	ended := stuck(t, p, time.Second)
 	for what, req := range map[string]*wire.PlacementRequest{
@@ -44,7 +44,7 @@ func TestTopicWithoutLeadersHoldsUpNoOtherChange(t *testing.T) {
 		"a node":        {Register: &base.NodeDescriptor{Peer: "b:1", Address: "b:2"}},
 		"a topic again": {CreateTopic: &wire.CreateTopic{Name: "stuck", Partitions: 3, IfNotExists: true}},
 	} {
-		if _, err := p.doFor(settleFor/2, req)(); err != nil {
+		if _, err := p.doFor(nodeWaitTimeout/2, req)(); err != nil {
 			t.Errorf("%s: %v", what, err)
 		}
 	}
@@ -54,7 +54,7 @@ func TestTopicWithoutLeadersHoldsUpNoOtherChange(t *testing.T) {
 }
 
 // A topic exists once its record does: what its ranges lack is said, and is no error.
-func TestTopicWhoseRangesHaveNoLeaderYetIsMade(t *testing.T) {
+func TestCreateTopicSucceedsWithLeaderlessRanges(t *testing.T) {
 	p := lead(t)
 	reply, err := stuck(t, p, 300*time.Millisecond)()
 	if err != nil || !reply.Created || reply.Topic.Name != "stuck" ||
@@ -111,7 +111,7 @@ func TestADeletionWaitsForEachRange(t *testing.T) {
 }
 
 // Requests behind a write that takes long hear in time that nothing was done for them.
-func TestChangeThatGetsNoTurnWasNotMade(t *testing.T) {
+func TestQueuedRequestTimesOutWithoutEffect(t *testing.T) {
 	p := lead(t)
 	poll.True(t, "the last change that a new cluster makes by itself", func() bool {
 		return p.opts.Store.Replica(base.SystemRange).Level == command.Level
@@ -137,7 +137,7 @@ func TestChangeThatGetsNoTurnWasNotMade(t *testing.T) {
 
 // A placement that another one has followed changes nothing any more, even if it does not know.
 // If it leads again, it reads what the other one wrote.
-func TestOvertakenPlacementChangesNothing(t *testing.T) {
+func TestSupersededPlacementChangesNothing(t *testing.T) {
 	p := lead(t)
 	node := base.NodeDescriptor{Node: 7, Peer: "b:1", Address: "b:2"}
 	written := make(chan error, 1)
@@ -204,7 +204,7 @@ func TestNothingIsChosenBeforeTheCatalogueIsRead(t *testing.T) {
 // Nodes are asked for their replicas side by side; once a majority has answered, one of
 // them is told to stand for leader: not the one that the descriptor names first if that one
 // is silent.
-func TestReplicasAreAskedForSideBySide(t *testing.T) {
+func TestReplicasAreCreatedInParallel(t *testing.T) {
 	net := &swallow{}
 	p := leadOver(t, net)
 	p.beat(2)
