@@ -12,11 +12,11 @@ import (
 
 // saving is what the host has saved of this replica's log, and what it is saving.
 type saving struct {
-	under []save // oldest first
-	given uint64 // up to here the log was given to the host
-	saved uint64 // up to here it is durable
-	epoch uint64 // the latest epoch that is durable
-	asked uint64 // the latest epoch that was given to the host
+	inFlight       []save // oldest first
+	submitted      uint64 // up to here the log was given to the host
+	saved          uint64 // up to here it is durable
+	epoch          uint64 // the latest epoch that is durable
+	submittedEpoch uint64 // the latest epoch that was given to the host
 }
 
 // save is the part of a Ready that is being saved.
@@ -26,21 +26,21 @@ type save struct {
 	begun clock.Mono
 }
 
-// hangs returns since when the oldest save is under way, if that is longer than a disk should take;
+// diskStalledSince returns since when the oldest save is under way, if that is longer than a disk should take;
 // else 0.
-func (m *Machine) hangs() clock.Mono {
-	if s := &m.saving; len(s.under) > 0 && m.now.Sub(s.under[0].begun) >= probeTicks*m.opts.Tick &&
+func (m *Machine) diskStalledSince() clock.Mono {
+	if s := &m.saving; len(s.inFlight) > 0 && m.now.Sub(s.inFlight[0].begun) >= probeTicks*m.opts.Tick &&
 		!plant.On(plant.DiskUnblamed) {
-		return s.under[0].begun
+		return s.inFlight[0].begun
 	}
 	return 0
 }
 
-// cut forgets what was or is being saved above index i, because other entries take its place.
-func (s *saving) cut(i uint64) {
-	s.given, s.saved = min(s.given, i), min(s.saved, i)
-	for n := range s.under {
-		s.under[n].end = min(s.under[n].end, i)
+// truncate forgets what was or is being saved above index i, because other entries take its place.
+func (s *saving) truncate(i uint64) {
+	s.submitted, s.saved = min(s.submitted, i), min(s.saved, i)
+	for n := range s.inFlight {
+		s.inFlight[n].end = min(s.inFlight[n].end, i)
 	}
 }
 
@@ -74,11 +74,11 @@ func (a *applied) note(entries []base.Entry) error {
 func (m *Machine) Saved(now clock.Mono) {
 	m.now = now
 	s := &m.saving
-	if len(s.under) == 0 {
+	if len(s.inFlight) == 0 {
 		m.broken(fault.Internal, "was told of a save that it did not ask for")
 	}
-	done := s.under[0]
-	s.under = slices.Delete(s.under, 0, 1)
+	done := s.inFlight[0]
+	s.inFlight = slices.Delete(s.inFlight, 0, 1)
 	s.saved, s.epoch = max(s.saved, done.end), done.epoch
 	m.place.saved = s.epoch == m.epoch
 	m.pending = true
@@ -104,20 +104,20 @@ func (m *Machine) durable() uint64 { return m.durableAfter(m.saving.saved) }
 // durableAfter returns what durable will return once this replica has saved its log up to an index.
 func (m *Machine) durableAfter(saved uint64) uint64 {
 	p := &m.place
-	if saved = min(saved, p.verified); p.heads() || plant.On(plant.ChainCommitsOnOwnSave) {
+	if saved = min(saved, p.verified); p.isHead() || plant.On(plant.ChainCommitsOnOwnSave) {
 		return saved
 	}
-	return min(saved, p.above)
+	return min(saved, p.upstreamSaved)
 }
 
 // advance raises the commit index where this replica decides or hears of it.
 func (m *Machine) advance() {
 	p := &m.place
 	switch {
-	case p.ends():
+	case p.isTail():
 		m.commitTo(m.durable())
 	case p.active && p.role == base.RoleSyncing:
-		m.commitTo(min(p.heard, p.verified))
+		m.commitTo(min(p.tailCommit, p.verified))
 	}
 }
 

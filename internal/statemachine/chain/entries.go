@@ -9,14 +9,14 @@ import (
 // entries is the replica's log. Its newest entries are in memory, until they are saved and
 // committed. The others are where the host saved them.
 type entries struct {
-	stored replication.Log
-	list   []base.Entry // all from index first on; callers may hold slices, so it is never overwritten
-	first  uint64
-	bytes  int          // of list
-	taken  sizes        // of the entries that came since the start
-	last   base.LogMark // the log's end
-	start  base.LogMark // of the latest snapshot: the log begins behind it
-	broken func(kind fault.Kind, format string, v ...any)
+	stored   replication.Log
+	list     []base.Entry // all from index first on; callers may hold slices, so it is never overwritten
+	first    uint64
+	bytes    int          // of list
+	appended sizes        // of the entries that came since the start
+	last     base.LogMark // the log's end
+	start    base.LogMark // of the latest snapshot: the log begins behind it
+	broken   func(kind fault.Kind, format string, v ...any)
 }
 
 // sizes adds up the sizes of entries.
@@ -89,16 +89,16 @@ func (l *entries) read(after, upTo uint64, maxBytes int) []base.Entry {
 func (l *entries) append(list ...base.Entry) {
 	for i := range list {
 		l.bytes += len(list[i].Data) + overhead
-		l.taken.bytes += uint64(len(list[i].Data))
+		l.appended.bytes += uint64(len(list[i].Data))
 	}
-	l.taken.count += uint64(len(list))
+	l.appended.count += uint64(len(list))
 	l.list = append(l.list, list...)
 	end := &list[len(list)-1]
 	l.last = base.LogMark{Index: end.Index, Term: end.Term}
 }
 
-// cut removes all entries above index i.
-func (l *entries) cut(i uint64) {
+// truncate removes all entries above index i.
+func (l *entries) truncate(i uint64) {
 	l.last = l.mark(i)
 	if i+1 < l.first {
 		l.list, l.first, l.bytes = nil, i+1, 0

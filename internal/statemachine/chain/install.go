@@ -9,39 +9,39 @@ import (
 
 // place is all that a replica knows and does in one epoch. Every record begins a new one.
 type place struct {
-	self       base.ReplicaID
-	config     replication.Configuration
-	active     bool // it takes part
-	role       base.Role
-	head, tail base.ReplicaID
-	before     base.ReplicaDescriptor // the neighbour that feeds this replica; zero at the head
-	links      []link                 // those that this replica feeds
+	self        base.ReplicaID
+	config      replication.Configuration
+	active      bool // it takes part
+	role        base.Role
+	head, tail  base.ReplicaID
+	predecessor base.ReplicaDescriptor // the neighbour that feeds this replica; zero at the head
+	links       []link                 // those that this replica feeds
 
-	verified uint64 // up to here the log surely equals the head's
-	above    uint64 // up to here everyone before this replica has saved it
-	heard    uint64 // the tail's commit index, at a syncing replica
+	verified      uint64 // up to here the log surely equals the head's
+	upstreamSaved uint64 // up to here everyone before this replica has saved it
+	tailCommit    uint64 // the tail's commit index, at a syncing replica
 
-	met   bool       // an append matched the log, so that verified means something; always at the head
-	asked clock.Mono // since when the neighbour before owes an append; 0: it does not
+	matched    bool       // an append matched the log, so that verified means something; always at the head
+	helloSince clock.Mono // since when the neighbour before owes an append; 0: it does not
 	// invited says that this neighbour has said that it is there. If it does not hear the answer,
 	// it says so again and again.
 	invited bool
 	hello   bool // to be said in the next Ready
 	reply   bool // the same for an acknowledgement
-	told    told
+	lastAck ackState
 
-	down, up rounds
-	another  bool // a round is to begin once the one under way returned
+	down, up    rounds
+	roundWanted bool // a round is to begin once the one under way returned
 
-	saved   bool // the epoch is durable
-	showing bool // the host's turn shows that
-	// shown is when the host surely had shown it. Only reports that are sent later say that this
+	saved      bool // the epoch is durable
+	publishing bool // the host's turn shows that
+	// publishedAt is when the host surely had shown it. Only reports that are sent later say that this
 	// replica takes part in the epoch. 0: not yet.
-	shown clock.Mono
+	publishedAt clock.Mono
 }
 
-// told is what the neighbour before was told last.
-type told struct {
+// ackState is what the neighbour before was told last.
+type ackState struct {
 	verified uint64 // by a syncing replica
 	commit   uint64
 	rounds   rounds
@@ -63,7 +63,7 @@ func newPlace(c replication.Configuration, self base.ReplicaID) place {
 		}
 		switch self {
 		case r.Replica:
-			p.before = last
+			p.predecessor = last
 		case last.Replica:
 			p.links = []link{{to: r}}
 		}
@@ -76,16 +76,16 @@ func newPlace(c replication.Configuration, self base.ReplicaID) place {
 		}
 	}
 	if p.role == base.RoleSyncing {
-		p.before = last
+		p.predecessor = last
 	}
 	return p
 }
 
-// heads says whether this replica orders in its epoch.
-func (p *place) heads() bool { return p.active && p.head == p.self }
+// isHead says whether this replica orders in its epoch.
+func (p *place) isHead() bool { return p.active && p.head == p.self }
 
-// ends says whether this replica commits in its epoch.
-func (p *place) ends() bool { return p.active && p.tail == p.self }
+// isTail says whether this replica commits in its epoch.
+func (p *place) isTail() bool { return p.active && p.tail == p.self }
 
 // install begins a new epoch with the members of a record. It ignores records that are not newer,
 // and those that no chain can have.
@@ -93,20 +93,20 @@ func (m *Machine) install(c replication.Configuration) {
 	if c.Epoch <= m.epoch || checkConfiguration(&c) != nil {
 		return
 	}
-	goesOn := m.place.heads() && m.place.config.Term == c.Term
+	continues := m.place.isHead() && m.place.config.Term == c.Term
 	m.epoch, m.place, m.pending = c.Epoch, newPlace(c, m.opts.Replica), true
 	p := &m.place
-	if !p.heads() {
-		p.ask(m.now)
+	if !p.isHead() {
+		p.requestAppend(m.now)
 		return
 	}
 	// A term has one head in one life, so that no two entries have the same index and term.
-	if c.Term != c.Epoch && !goesOn && !plant.On(plant.ChainHeadKeepsTerm) {
+	if c.Term != c.Epoch && !continues && !plant.On(plant.ChainHeadKeepsTerm) {
 		p.active = false
 		return
 	}
-	p.met = true
-	if mark := m.order(base.EntryConfiguration, c.Append(nil)); !goesOn {
+	p.matched = true
+	if mark := m.order(base.EntryConfiguration, c.Append(nil)); !continues {
 		m.termStart = mark.Index
 	}
 }
@@ -121,9 +121,9 @@ func (m *Machine) fence(epoch uint64) {
 	m.epoch = epoch
 }
 
-// ask has this replica say hello to the neighbour before it, now and until an append comes.
-func (p *place) ask(now clock.Mono) {
-	if p.before.Replica != 0 && p.asked == 0 {
-		p.asked, p.hello = now, true
+// requestAppend has this replica say hello to the neighbour before it, now and until an append comes.
+func (p *place) requestAppend(now clock.Mono) {
+	if p.predecessor.Replica != 0 && p.helloSince == 0 {
+		p.helloSince, p.hello = now, true
 	}
 }

@@ -24,16 +24,16 @@ type link struct {
 	inFlight int // bytes
 	acked    uint64
 	commit   uint64 // its own
-	told     body   // what it heard last
+	lastSent body   // what it heard last
 
-	invited  bool       // it was told lately that this replica is there
-	ask      bool       // it is to answer the next message in any case
-	ticks    int        // since it last gave a sign or was asked for one
-	silent   clock.Mono // since when it owes one; 0: it does not
-	stranded bool       // it lacks entries that this replica no longer has
+	invited      bool       // it was told lately that this replica is there
+	probe        bool       // it is to answer the next message in any case
+	ticks        int        // since it last gave a sign or was asked for one
+	waitingSince clock.Mono // since when it owes one; 0: it does not
+	stranded     bool       // it lacks entries that this replica no longer has
 
-	sending bool // a snapshot is on its way
-	quiet   int  // ticks for which no other snapshot follows
+	sending          bool // a snapshot is on its way
+	snapshotCooldown int  // ticks for which no other snapshot follows
 }
 
 // flight is a message with entries that was not acknowledged yet.
@@ -42,8 +42,8 @@ type flight struct {
 	bytes int
 }
 
-// patience is how many ticks a neighbour has to install a snapshot that it received.
-const patience = 20
+// snapshotInstallTicks is how many ticks a neighbour has to install a snapshot that it received.
+const snapshotInstallTicks = 20
 
 // probeTicks is after how many ticks without an answer a neighbour is asked again.
 const probeTicks = 2
@@ -53,9 +53,9 @@ func (l *link) syncs() bool { return l.to.Role == base.RoleSyncing }
 // greet begins a link anew: the neighbour's log ends at end and is committed up to from.
 func (l *link) greet(end base.LogMark, from uint64) {
 	was := *l
-	*l = link{to: was.to, greeted: true, end: end, from: from, invited: true, sending: was.sending, quiet: was.quiet}
+	*l = link{to: was.to, greeted: true, end: end, from: from, invited: true, sending: was.sending, snapshotCooldown: was.snapshotCooldown}
 	if was.stranded {
-		l.stranded, l.silent = true, was.silent
+		l.stranded, l.waitingSince = true, was.waitingSince
 	}
 }
 
@@ -67,9 +67,9 @@ func (m *Machine) begin(l *link, out *replication.Ready) bool {
 		return true
 	}
 	if l.begun { // the log was truncated above what a slow neighbour was sent
-		*l = link{to: l.to, silent: l.silent}
+		*l = link{to: l.to, waitingSince: l.waitingSince}
 	}
-	if !l.greeted || !p.met || p.verified < l.from {
+	if !l.greeted || !p.matched || p.verified < l.from {
 		return false
 	}
 	next := l.from
@@ -78,10 +78,10 @@ func (m *Machine) begin(l *link, out *replication.Ready) bool {
 	}
 	if next < m.log.before() {
 		l.stranded = !l.syncs()
-		if l.syncs() && !l.sending && l.quiet == 0 {
+		if l.syncs() && !l.sending && l.snapshotCooldown == 0 {
 			l.sending = true
-			say := body{kind: kindSnapshot, commit: m.commit}
-			msg := m.message(l.to, &say)
+			content := body{kind: kindSnapshot, commit: m.commit}
+			msg := m.message(l.to, &content)
 			msg.Message.Snapshot = &replication.SnapshotMeta{Mark: m.state.mark, Config: m.state.config}
 			out.Early = append(out.Early, msg)
 		}
@@ -106,42 +106,42 @@ func (m *Machine) feed(l *link, out *replication.Ready) {
 	if plant.On(plant.ChainForwardUnverified) {
 		end = m.log.last.Index
 	}
-	say := body{kind: kindAppend, saved: m.durable(), commit: m.commit, rounds: p.down, reply: l.ask}
+	content := body{kind: kindAppend, saved: m.durable(), commit: m.commit, rounds: p.down, reply: l.probe}
 	for l.next < end && len(l.flights) < m.opts.MaxInflightMessages && l.inFlight < m.opts.MaxInflightBytes {
-		msg := m.message(l.to, &say)
+		msg := m.message(l.to, &content)
 		msg.Message.Prev = m.log.mark(l.next)
 		msg.Message.Entries = m.log.read(l.next, end, m.opts.MaxMessageBytes)
 		l.sent(msg.Message.Entries)
-		l.hear(&say)
-		say.reply = false
+		l.noteSent(&content)
+		content.reply = false
 		out.Early = append(out.Early, msg)
 	}
-	if l.ask || l.news(&say) {
-		l.hear(&say)
-		out.Early = append(out.Early, m.tell(l, &say))
+	if l.probe || l.hasUpdate(&content) {
+		l.noteSent(&content)
+		out.Early = append(out.Early, m.emptyAppend(l, &content))
 	}
 }
 
-// tell returns a message without entries, which says that the neighbour was sent all up to next.
-func (m *Machine) tell(l *link, say *body) replication.Outgoing {
-	msg := m.message(l.to, say)
+// emptyAppend returns a message without entries, which says that the neighbour was sent all up to next.
+func (m *Machine) emptyAppend(l *link, content *body) replication.Outgoing {
+	msg := m.message(l.to, content)
 	msg.Message.Prev = m.log.mark(l.next)
 	return msg
 }
 
-// news says whether the neighbour must hear this even without new entries.
-func (l *link) news(say *body) bool {
+// hasUpdate says whether the neighbour must hear this even without new entries.
+func (l *link) hasUpdate(content *body) bool {
 	if l.syncs() {
-		return say.commit > l.told.commit
+		return content.commit > l.lastSent.commit
 	}
-	return say.saved > l.told.saved || say.rounds != l.told.rounds
+	return content.saved > l.lastSent.saved || content.rounds != l.lastSent.rounds
 }
 
-// hear notes what the neighbour is told.
-func (l *link) hear(say *body) {
-	saved := max(l.told.saved, say.saved) // more may have been announced for when a save ends
-	l.told, l.ask = *say, false
-	l.told.saved = saved
+// noteSent notes what the neighbour is told.
+func (l *link) noteSent(content *body) {
+	saved := max(l.lastSent.saved, content.saved) // more may have been announced for when a save ends
+	l.lastSent, l.probe = *content, false
+	l.lastSent.saved = saved
 }
 
 func (l *link) sent(list []base.Entry) {
@@ -164,8 +164,8 @@ func (l *link) arrived(index uint64) {
 	l.flights = slices.Delete(l.flights, 0, n)
 }
 
-// owes says whether the neighbour is expected to give a sign.
-func (l *link) owes(commit uint64) bool {
+// responseDue says whether the neighbour is expected to give a sign.
+func (l *link) responseDue(commit uint64) bool {
 	switch {
 	case !l.begun:
 		return !l.greeted || l.stranded
@@ -179,20 +179,20 @@ func (l *link) owes(commit uint64) bool {
 
 // tick asks a neighbour again that owes an answer, and says whether there is something to send.
 func (l *link) tick(now clock.Mono, commit uint64) bool {
-	l.quiet = max(0, l.quiet-1)
-	switch owes := l.owes(commit); {
+	l.snapshotCooldown = max(0, l.snapshotCooldown-1)
+	switch owes := l.responseDue(commit); {
 	case !owes && l.begun:
-		l.ticks, l.silent = 0, 0
+		l.ticks, l.waitingSince = 0, 0
 		return false
 	case !owes:
-		l.silent = 0
-	case l.silent == 0:
-		l.silent = now
+		l.waitingSince = 0
+	case l.waitingSince == 0:
+		l.waitingSince = now
 	}
 	if l.ticks++; l.ticks < probeTicks {
 		return false
 	}
-	l.ticks, l.ask, l.invited = 0, true, false
+	l.ticks, l.probe, l.invited = 0, true, false
 	return true
 }
 
@@ -203,7 +203,7 @@ func (m *Machine) snapshotSent(n replication.SnapshotSent) {
 		if l := &m.place.links[i]; l.to.Replica == n.To && l.sending {
 			l.sending = false
 			if n.OK {
-				l.quiet = patience
+				l.snapshotCooldown = snapshotInstallTicks
 			}
 		}
 	}
@@ -212,27 +212,27 @@ func (m *Machine) snapshotSent(n replication.SnapshotSent) {
 // tick repeats what got lost.
 func (m *Machine) tick() {
 	p := &m.place
-	m.pending = m.pending || m.hangs() != 0 // so that the host shows it
+	m.pending = m.pending || m.diskStalledSince() != 0 // so that the host shows it
 	if !p.active || !p.saved {
 		return
 	}
-	if p.asked != 0 {
+	if p.helloSince != 0 {
 		p.hello, m.pending = true, true
 	}
 	for i := range p.links {
 		m.pending = p.links[i].tick(m.now, m.commit) || m.pending
 	}
 	if own, echo := p.ownRound(); own != nil && *own > echo && m.now.Sub(*own) >= probeTicks*m.opts.Tick {
-		p.another = true
+		p.roundWanted = true
 		m.beginRound()
 	}
 }
 
-// rests says whether nothing is under way that a tick would repeat.
-func (p *place) rests(commit uint64) bool {
+// quiescent says whether nothing is under way that a tick would repeat.
+func (p *place) quiescent(commit uint64) bool {
 	own, echo := p.ownRound()
-	return p.saved && p.asked == 0 && (own == nil || *own <= echo) &&
-		!slices.ContainsFunc(p.links, func(l link) bool { return !l.begun || l.owes(commit) })
+	return p.saved && p.helloSince == 0 && (own == nil || *own <= echo) &&
+		!slices.ContainsFunc(p.links, func(l link) bool { return !l.begun || l.responseDue(commit) })
 }
 
 // keep returns the first entry that the next one in the write path may still need; 0: none.
@@ -248,17 +248,17 @@ func (p *place) keep() uint64 {
 // name it.
 func (m *Machine) waitsFor() (base.ReplicaID, clock.Mono) {
 	p := &m.place
-	if since := m.hangs(); since != 0 {
+	if since := m.diskStalledSince(); since != 0 {
 		return m.opts.Replica, since
 	}
 	if !p.active {
 		return 0, 0
 	}
-	if len(p.links) > 0 && !p.links[0].syncs() && p.links[0].silent != 0 {
-		return p.links[0].to.Replica, p.links[0].silent
+	if len(p.links) > 0 && !p.links[0].syncs() && p.links[0].waitingSince != 0 {
+		return p.links[0].to.Replica, p.links[0].waitingSince
 	}
-	if p.asked != 0 {
-		return p.before.Replica, p.asked
+	if p.helloSince != 0 {
+		return p.predecessor.Replica, p.helloSince
 	}
 	return 0, 0
 }

@@ -25,10 +25,10 @@ type Machine struct {
 	place     place  // in that epoch
 	termStart uint64 // the index of the first entry of the term, at the head
 
-	commit uint64
-	given  uint64 // up to here the host was given entries to apply
-	saving saving
-	state  applied
+	commit     uint64
+	dispatched uint64 // up to here the host was given entries to apply
+	saving     saving
+	state      applied
 
 	snapshot *replication.SnapshotMeta // taken, and to be returned by Ready
 	pending  bool                      // Ready may have something to return
@@ -53,8 +53,8 @@ func New(o Options) (*Machine, error) {
 	m := &Machine{
 		opts: o, now: o.Started, epoch: o.HardState.Term,
 		log:    entries{stored: o.Log, first: last + 1, last: base.LogMark{Index: last, Term: lastTerm}},
-		commit: o.HardState.Commit, given: o.Applied,
-		saving: saving{given: last, saved: last, epoch: o.HardState.Term, asked: o.HardState.Term},
+		commit: o.HardState.Commit, dispatched: o.Applied,
+		saving: saving{submitted: last, saved: last, epoch: o.HardState.Term, submittedEpoch: o.HardState.Term},
 		state:  applied{mark: base.LogMark{Index: o.Applied, Term: appliedTerm}, config: o.Config},
 	}
 	// A new log is saved with the epoch before its first one, which the replica may have been about
@@ -64,7 +64,7 @@ func New(o Options) (*Machine, error) {
 	}
 	m.log.broken = m.broken
 	m.place = place{config: o.Config}
-	m.pending = m.commit > m.given || m.saving.epoch < m.epoch
+	m.pending = m.commit > m.dispatched || m.saving.epoch < m.epoch
 	return m, nil
 }
 
@@ -92,7 +92,7 @@ func (m *Machine) Propose(t base.EntryType, data []byte) (base.LogMark, error) {
 		return base.LogMark{}, fault.New(fault.Invalid,
 			"an entry of type %d and %d bytes cannot be proposed to a chain", t, len(data)).
 			OnRange(m.opts.Range)
-	case !m.place.heads():
+	case !m.place.isHead():
 		return base.LogMark{}, fault.NotLeaderOf(m.opts.Range, 0)
 	case m.log.bytes > m.opts.MaxUncommittedBytes:
 		return base.LogMark{}, fault.New(fault.Busy, "the chain of range %d has %d bytes of writes under way",
@@ -120,7 +120,7 @@ func (m *Machine) Status() replication.Status {
 	s := replication.Status{
 		Epoch:     m.saving.epoch,
 		Term:      p.config.Term,
-		IsLeader:  p.heads(),
+		IsLeader:  p.isHead(),
 		LastIndex: m.log.last.Index,
 		LastTerm:  m.log.last.Term,
 		Commit:    m.commit,
@@ -131,7 +131,7 @@ func (m *Machine) Status() replication.Status {
 		Fenced:    !p.active,
 		Effective: m.effective(),
 		Saved:     m.saving.saved,
-		EntrySize: m.log.taken.mean(),
+		EntrySize: m.log.appended.mean(),
 	}
 	if p.config.Epoch == m.epoch && (p.active || p.head != m.opts.Replica) {
 		s.Leader = p.head
@@ -142,7 +142,7 @@ func (m *Machine) Status() replication.Status {
 	s.WaitsFor, s.Since = m.waitsFor()
 	if p.active {
 		s.Keep = p.keep()
-		s.Commits, s.Quiescent = p.tail, !m.pending && p.rests(m.commit)
+		s.Commits, s.Quiescent = p.tail, !m.pending && p.quiescent(m.commit)
 		if p.role == base.RoleServing {
 			s.LeaseAfter = p.leaseAfter()
 		}

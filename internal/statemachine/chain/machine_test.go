@@ -105,7 +105,7 @@ func (w *world) ticks(n int) (sent []string) {
 
 // All writes of a turn go down the chain in one message before anyone has saved them, and one
 // acknowledgement comes up.
-func TestWritesTravelTogether(t *testing.T) {
+func TestWritesAreBatched(t *testing.T) {
 	w := newChain(t, nil)
 	for range 5 {
 		if _, err := w.peer(1).machine.Propose(base.EntryCommand, []byte("x")); err != nil {
@@ -135,7 +135,7 @@ func TestWritesTravelTogether(t *testing.T) {
 	}
 }
 
-func TestIdleChainIsSilent(t *testing.T) {
+func TestIdleChainSendsNothing(t *testing.T) {
 	w := newChain(t, nil)
 	if sent := w.ticks(100); len(sent) > 0 {
 		t.Errorf("an idle chain sends %v", sent)
@@ -166,7 +166,7 @@ func TestASnapshotOfAnIdleChain(t *testing.T) {
 
 // The tail gives up the log that a replica lacks while it does not reach it. The replica then gets
 // a snapshot.
-func TestTheLogGoesOnWithoutASyncingReplica(t *testing.T) {
+func TestSyncingReplicaGetsSnapshotAfterTruncation(t *testing.T) {
 	w := newChain(t, func(o *Options) { o.MaxInflightMessages = 1 })
 	w.demote(3)
 	w.apart[[2]base.ReplicaID{2, 3}] = true
@@ -200,7 +200,7 @@ func (w *world) demote(id base.ReplicaID) {
 }
 
 // A replica that hears the one that feeds it, and is not heard, says for how long that has lasted.
-func TestAnUnheardReplicaWaits(t *testing.T) {
+func TestReplicaReportsWaitOnOneWayLink(t *testing.T) {
 	w := newChain(t, nil)
 	w.apart[[2]base.ReplicaID{3, 2}] = true
 	w.demote(3)
@@ -262,7 +262,7 @@ func TestARestartBeforeTheFirstEpoch(t *testing.T) {
 }
 
 // A neighbour that is silent is named, gets no more than a window, and bounds what the head takes.
-func TestSilentNeighbour(t *testing.T) {
+func TestUnresponsiveNeighbour(t *testing.T) {
 	w := newChain(t, func(o *Options) { o.MaxInflightMessages, o.MaxUncommittedBytes = 4, 1000 })
 	w.crash(w.peer(2))
 	head, sent := w.peer(1).machine, 0
@@ -333,7 +333,7 @@ func TestConfirmation(t *testing.T) {
 // else would open a full window.
 func TestLostAcknowledgement(t *testing.T) {
 	l := link{begun: true, next: 19, acked: 17}
-	if l.tick(1, 19) || !l.tick(2, 19) || !l.ask {
+	if l.tick(1, 19) || !l.tick(2, 19) || !l.probe {
 		t.Errorf("nobody asks for the acknowledgement: %+v", l)
 	}
 	l = link{begun: true, next: 19, acked: 19}
@@ -342,7 +342,7 @@ func TestLostAcknowledgement(t *testing.T) {
 	}
 }
 
-func TestRefusedProposals(t *testing.T) {
+func TestInvalidProposalsAreRejected(t *testing.T) {
 	w := newChain(t, nil)
 	for _, tt := range []struct {
 		at   base.ReplicaID
@@ -427,7 +427,7 @@ func TestEntrySize(t *testing.T) {
 
 // A replica whose disk saves nothing still answers its neighbours, so it names itself. It does so
 // too if the disk hangs before its epoch is saved, or once the chain has put it out.
-func TestAReplicaNamesItsOwnDisk(t *testing.T) {
+func TestReplicaReportsItsStalledDisk(t *testing.T) {
 	for what, begin := range map[string]func(w *world, p *peer){
 		"a write": func(_ *world, p *peer) {
 			if _, err := p.machine.Propose(base.EntryCommand, []byte("x")); err != nil {

@@ -36,8 +36,8 @@ type body struct {
 // time at which its end sent it.
 type rounds struct{ round, echo clock.Mono }
 
-// rise takes over what is newer, and says whether anything is.
-func (r *rounds) rise(by rounds) bool {
+// merge takes over what is newer, and says whether anything is.
+func (r *rounds) merge(by rounds) bool {
 	was := *r
 	r.round, r.echo = max(r.round, by.round), max(r.echo, by.echo)
 	return *r != was

@@ -10,15 +10,15 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
-// show notes when the host has shown that the replica is in its epoch. The host does so at the end
+// notePublished notes when the host has shown that the replica is in its epoch. The host does so at the end
 // of the turn that learns of the save. It returns true if another turn is needed to know that.
-func (p *place) show(now clock.Mono) bool {
+func (p *place) notePublished(now clock.Mono) bool {
 	switch {
-	case !p.saved || p.shown != 0:
-	case p.showing:
-		p.shown = now
+	case !p.saved || p.publishedAt != 0:
+	case p.publishing:
+		p.publishedAt = now
 	default:
-		p.showing = true
+		p.publishing = true
 		return true
 	}
 	return false
@@ -31,11 +31,11 @@ func (m *Machine) Ready(now clock.Mono) (out replication.Ready, ok bool) {
 	if !m.pending {
 		return out, false
 	}
-	m.pending = m.place.show(now)
+	m.pending = m.place.notePublished(now)
 	m.save(&out)
 	// An epoch that a crash could undo is not spoken of: the replica would begin it again.
 	if m.place.active && (m.place.saved || plant.On(plant.ChainFenceNotSaved)) {
-		m.answer(&out)
+		m.replyUpstream(&out)
 		for i := range m.place.links {
 			m.feed(&m.place.links[i], &out)
 		}
@@ -48,20 +48,20 @@ func (m *Machine) Ready(now clock.Mono) (out replication.Ready, ok bool) {
 // save gives the host what is not saved yet.
 func (m *Machine) save(out *replication.Ready) {
 	s := &m.saving
-	if m.snapshot == nil && s.given == m.log.last.Index && s.asked == m.epoch {
+	if m.snapshot == nil && s.submitted == m.log.last.Index && s.submittedEpoch == m.epoch {
 		return
 	}
 	if out.Snapshot = m.snapshot; out.Snapshot != nil {
 		m.snapshot = nil
 		m.state = applied{mark: out.Snapshot.Mark, config: out.Snapshot.Config} // the host installs it now
 	}
-	if s.given < m.log.last.Index {
-		out.Entries = m.log.read(s.given, m.log.last.Index, math.MaxInt)
+	if s.submitted < m.log.last.Index {
+		out.Entries = m.log.read(s.submitted, m.log.last.Index, math.MaxInt)
 	}
 	out.HardState = replication.HardState{Term: m.epoch, Commit: m.commit}
 	out.Save, out.MustSync = true, true
-	s.given, s.asked = m.log.last.Index, m.epoch
-	s.under = append(s.under, save{end: s.given, epoch: m.epoch, begun: m.now})
+	s.submitted, s.submittedEpoch = m.log.last.Index, m.epoch
+	s.inFlight = append(s.inFlight, save{end: s.submitted, epoch: m.epoch, begun: m.now})
 }
 
 // announce tells the next one in the write path, once the save ends, that it did.
@@ -71,53 +71,53 @@ func (m *Machine) announce(out *replication.Ready) {
 		return
 	}
 	l := &p.links[0]
-	saved := m.durableAfter(m.saving.given)
-	if !l.begun || l.syncs() || saved <= l.told.saved {
+	saved := m.durableAfter(m.saving.submitted)
+	if !l.begun || l.syncs() || saved <= l.lastSent.saved {
 		return
 	}
-	l.told.saved = saved
-	out.Late = append(out.Late, m.tell(l, &body{kind: kindAppend, saved: saved, commit: m.commit, rounds: p.down}))
+	l.lastSent.saved = saved
+	out.Late = append(out.Late, m.emptyAppend(l, &body{kind: kindAppend, saved: saved, commit: m.commit, rounds: p.down}))
 }
 
 // apply gives the host the entries that are committed and saved.
 func (m *Machine) apply(out *replication.Ready) {
 	end := min(m.commit, m.saving.saved)
-	if m.given >= end {
+	if m.dispatched >= end {
 		return
 	}
-	out.Committed = m.log.read(m.given, end, m.opts.MaxMessageBytes)
+	out.Committed = m.log.read(m.dispatched, end, m.opts.MaxMessageBytes)
 	if err := m.state.note(out.Committed); err != nil {
 		m.broken(fault.Corrupt, "cannot apply its log: %v", err)
 	}
-	m.given = out.Committed[len(out.Committed)-1].Index
-	m.log.release(m.given)
-	m.pending = m.pending || m.given < end
+	m.dispatched = out.Committed[len(out.Committed)-1].Index
+	m.log.release(m.dispatched)
+	m.pending = m.pending || m.dispatched < end
 }
 
-// answer speaks to the neighbour before this replica.
-func (m *Machine) answer(out *replication.Ready) {
+// replyUpstream speaks to the neighbour before this replica.
+func (m *Machine) replyUpstream(out *replication.Ready) {
 	p := &m.place
-	if p.before.Replica == 0 {
+	if p.predecessor.Replica == 0 {
 		return
 	}
 	if p.hello {
 		p.hello = false
-		msg := m.message(p.before, &body{kind: kindHello, commit: m.commit})
+		msg := m.message(p.predecessor, &body{kind: kindHello, commit: m.commit})
 		msg.Message.Prev = m.log.last
-		if p.met {
+		if p.matched {
 			msg.Message.Prev = m.log.mark(p.verified)
 		}
 		out.Early = append(out.Early, msg)
 	}
-	say := told{commit: m.commit, rounds: p.up}
+	content := ackState{commit: m.commit, rounds: p.up}
 	if p.role == base.RoleSyncing {
-		say.verified = p.verified
+		content.verified = p.verified
 	}
-	if !p.met || !p.reply && say == p.told {
+	if !p.matched || !p.reply && content == p.lastAck {
 		return
 	}
-	p.told, p.reply = say, false
-	msg := m.message(p.before, &body{kind: kindAck, commit: m.commit, rounds: p.up})
+	p.lastAck, p.reply = content, false
+	msg := m.message(p.predecessor, &body{kind: kindAck, commit: m.commit, rounds: p.up})
 	msg.Message.Prev.Index = p.verified
 	out.Early = append(out.Early, msg)
 }

@@ -17,7 +17,7 @@ import (
 // holds a round is under way: ask again after the next Step.
 func (m *Machine) Confirm(now, since clock.Mono, byRound bool) bool {
 	m.now = now
-	return m.place.heads() && (!byRound && m.leased() || m.confirmed(since) || plant.On(plant.ChainHeadWithoutLease))
+	return m.place.isHead() && (!byRound && m.leased() || m.confirmed(since) || plant.On(plant.ChainHeadWithoutLease))
 }
 
 // Reads says how this replica serves a read of the newest versions that came at since. The tail
@@ -52,10 +52,10 @@ func (m *Machine) leased() bool {
 // leaseAfter returns when a report must have been sent, at the earliest, so that the lease that
 // answers it counts here; 0: none counts.
 func (p *place) leaseAfter() clock.Mono {
-	if p.shown != 0 && plant.On(plant.ChainLeaseOfOldReport) {
+	if p.publishedAt != 0 && plant.On(plant.ChainLeaseOfOldReport) {
 		return 1
 	}
-	return p.shown
+	return p.publishedAt
 }
 
 // confirmed says whether a round of this end came back that began at or after since. If not, one is
@@ -69,7 +69,7 @@ func (m *Machine) confirmed(since clock.Mono) bool {
 	case own == nil || echo >= since && echo > 0:
 		return true // a sole member is its own witness
 	case *own < since:
-		p.another = true
+		p.roundWanted = true
 		m.beginRound()
 	}
 	return false
@@ -81,9 +81,9 @@ func (p *place) ownRound() (own *clock.Mono, echo clock.Mono) {
 	switch {
 	case p.head == p.tail:
 		return nil, 0
-	case p.heads():
+	case p.isHead():
 		return &p.down.round, p.up.echo
-	case p.ends():
+	case p.isTail():
 		return &p.up.round, p.down.echo
 	}
 	return nil, 0
@@ -94,19 +94,19 @@ func (p *place) ownRound() (own *clock.Mono, echo clock.Mono) {
 func (m *Machine) beginRound() {
 	p := &m.place
 	own, echo := p.ownRound()
-	if !p.another || own == nil || *own > echo && m.now.Sub(*own) < probeTicks*m.opts.Tick {
+	if !p.roundWanted || own == nil || *own > echo && m.now.Sub(*own) < probeTicks*m.opts.Tick {
 		return
 	}
-	p.another, *own, m.pending = false, m.now, true
+	p.roundWanted, *own, m.pending = false, m.now, true
 }
 
-// reflect sends the round of the other end back. Call it after rounds came.
-func (m *Machine) reflect() {
+// echoRounds sends the round of the other end back. Call it after rounds came.
+func (m *Machine) echoRounds() {
 	p := &m.place
-	if p.heads() {
+	if p.isHead() {
 		p.down.echo = p.up.round
 	}
-	if p.ends() {
+	if p.isTail() {
 		p.up.echo = p.down.round
 	}
 	m.pending = true

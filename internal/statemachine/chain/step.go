@@ -14,7 +14,7 @@ func (m *Machine) Step(now clock.Mono, msg replication.Message) error {
 	m.now = now
 	got := received{Message: &msg}
 	if msg.Protocol != base.ProtocolChain || !got.decode(msg.Body) {
-		return got.refuse(fault.Invalid, "is none of a chain's")
+		return got.reject(fault.Invalid, "is none of a chain's")
 	}
 	if err := m.check(&got); err != nil {
 		return err
@@ -22,45 +22,45 @@ func (m *Machine) Step(now clock.Mono, msg replication.Message) error {
 	p := &m.place
 	switch got.kind {
 	case kindAppend:
-		return m.takeAppend(&got)
+		return m.handleAppend(&got)
 	case kindInvite:
-		if !p.invited || p.asked == 0 { // the neighbour has just arrived, or truncated what follows here
-			p.invited, p.asked = true, m.now
+		if !p.invited || p.helloSince == 0 { // the neighbour has just arrived, or truncated what follows here
+			p.invited, p.helloSince = true, m.now
 		}
 		p.hello, m.pending = true, true
 	case kindSnapshot:
-		m.takeSnapshot(msg.Snapshot)
+		m.handleSnapshot(msg.Snapshot)
 	case kindHello:
 		p.link(msg.From).greet(msg.Prev, got.commit)
 		m.pending = true
 	case kindAck:
-		m.takeAck(&got)
+		m.handleAck(&got)
 	}
 	return nil
 }
 
-// takeAppend takes over what the neighbour before this replica knows to be the head's log.
-func (m *Machine) takeAppend(msg *received) error {
+// handleAppend takes over what the neighbour before this replica knows to be the head's log.
+func (m *Machine) handleAppend(msg *received) error {
 	p := &m.place
 	end := msg.Prev.Index + uint64(len(msg.Entries))
 	// Behind a snapshot, the neighbour may answer the hello with nothing new.
-	if !p.met || end > p.verified || p.asked != 0 && end == p.verified {
-		if !m.log.has(msg.Prev) || !p.met && msg.Prev.Index < m.commit {
-			p.ask(m.now)
+	if !p.matched || end > p.verified || p.helloSince != 0 && end == p.verified {
+		if !m.log.has(msg.Prev) || !p.matched && msg.Prev.Index < m.commit {
+			p.requestAppend(m.now)
 			m.pending = m.pending || p.hello
 			return nil
 		}
 		if err := m.accept(msg); err != nil {
 			return err
 		}
-		p.met, p.asked, p.hello = true, 0, false
+		p.matched, p.helloSince, p.hello = true, 0, false
 		p.verified = max(p.verified, min(end, m.log.last.Index))
 	}
-	p.above, p.heard = max(p.above, msg.saved), max(p.heard, msg.commit)
+	p.upstreamSaved, p.tailCommit = max(p.upstreamSaved, msg.saved), max(p.tailCommit, msg.commit)
 	p.reply = p.reply || msg.reply
 	m.pending = true
-	if p.down.rise(msg.rounds) {
-		m.reflect()
+	if p.down.merge(msg.rounds) {
+		m.echoRounds()
 	}
 	m.advance()
 	return nil
@@ -76,10 +76,10 @@ func (m *Machine) accept(msg *received) error {
 		} else if held && plant.On(plant.ChainNotTruncated) {
 			return nil
 		} else if held && e.Index <= max(m.commit, m.place.verified) {
-			return msg.refuse(fault.Corrupt, "contradicts the log where it is final")
+			return msg.reject(fault.Corrupt, "contradicts the log where it is final")
 		} else if held {
-			m.log.cut(e.Index - 1)
-			m.saving.cut(e.Index - 1)
+			m.log.truncate(e.Index - 1)
+			m.saving.truncate(e.Index - 1)
 		}
 		m.log.append(msg.Entries[i:]...)
 		return nil
@@ -87,35 +87,35 @@ func (m *Machine) accept(msg *received) error {
 	return nil
 }
 
-// takeSnapshot begins the log anew behind a snapshot, unless this replica holds as much.
-func (m *Machine) takeSnapshot(s *replication.SnapshotMeta) {
+// handleSnapshot begins the log anew behind a snapshot, unless this replica holds as much.
+func (m *Machine) handleSnapshot(s *replication.SnapshotMeta) {
 	p := &m.place
 	if s.Mark.Index <= m.commit {
 		return
 	}
 	m.snapshot, m.pending = s, true
 	m.log.reset(s.Mark)
-	m.saving.cut(0)
-	m.saving.given = s.Mark.Index
-	m.commit, m.given = s.Mark.Index, s.Mark.Index
-	p.verified, p.met, p.asked = s.Mark.Index, true, 0
-	p.ask(m.now)
+	m.saving.truncate(0)
+	m.saving.submitted = s.Mark.Index
+	m.commit, m.dispatched = s.Mark.Index, s.Mark.Index
+	p.verified, p.matched, p.helloSince = s.Mark.Index, true, 0
+	p.requestAppend(m.now)
 }
 
-// takeAck takes the word of a neighbour that this replica feeds. What one in the write path says of
+// handleAck takes the word of a neighbour that this replica feeds. What one in the write path says of
 // the commit index comes from the tail.
-func (m *Machine) takeAck(msg *received) {
+func (m *Machine) handleAck(msg *received) {
 	l := m.place.link(msg.From)
 	l.arrived(msg.Prev.Index)
 	l.commit = max(l.commit, msg.commit)
-	l.silent, l.ticks = 0, 0
+	l.waitingSince, l.ticks = 0, 0
 	m.pending = true // the window may be open again
 	if l.syncs() {
 		return
 	}
 	m.commitTo(msg.commit)
-	if m.place.up.rise(msg.rounds) {
-		m.reflect()
+	if m.place.up.merge(msg.rounds) {
+		m.echoRounds()
 	}
 }
 
@@ -134,25 +134,25 @@ func (m *Machine) check(msg *received) error {
 	p := &m.place
 	switch {
 	case msg.Range != m.opts.Range:
-		return msg.refuse(fault.Invalid, "is for another range")
+		return msg.reject(fault.Invalid, "is for another range")
 	case msg.To != m.opts.Replica:
-		return msg.refuse(fault.Invalid, "is for another replica")
+		return msg.reject(fault.Invalid, "is for another replica")
 	case (msg.Epoch != m.epoch || !p.active) && !plant.On(plant.ChainEpochUnchecked):
-		return msg.refuse(fault.Conflict, "is of another epoch than this replica takes part in")
+		return msg.reject(fault.Conflict, "is of another epoch than this replica takes part in")
 	case msg.Prev.Index >= limit || msg.Prev.Term >= limit || msg.saved >= limit || msg.commit >= limit ||
 		msg.round < 0 || msg.echo < 0:
-		return msg.refuse(fault.Corrupt, "has a number out of bounds")
+		return msg.reject(fault.Corrupt, "has a number out of bounds")
 	case len(msg.Entries) > 0 && msg.kind != kindAppend || (msg.Snapshot != nil) != (msg.kind == kindSnapshot):
-		return msg.refuse(fault.Corrupt, "carries what its type does not")
+		return msg.reject(fault.Corrupt, "carries what its type does not")
 	}
 	own, _ := p.ownRound()
 	switch msg.kind {
 	case kindAppend, kindInvite, kindSnapshot:
-		if msg.From != p.before.Replica {
-			return msg.refuse(fault.Invalid, "comes from a replica that does not feed this one")
+		if msg.From != p.predecessor.Replica {
+			return msg.reject(fault.Invalid, "comes from a replica that does not feed this one")
 		}
-		if p.ends() && own != nil && msg.echo > *own {
-			return msg.refuse(fault.Corrupt, "echoes a round that was never sent")
+		if p.isTail() && own != nil && msg.echo > *own {
+			return msg.reject(fault.Corrupt, "echoes a round that was never sent")
 		}
 		if msg.kind == kindSnapshot {
 			return m.checkSnapshot(msg)
@@ -161,17 +161,17 @@ func (m *Machine) check(msg *received) error {
 	case kindHello, kindAck:
 		switch l := p.link(msg.From); {
 		case l == nil:
-			return msg.refuse(fault.Invalid, "comes from a replica that this one does not feed")
+			return msg.reject(fault.Invalid, "comes from a replica that this one does not feed")
 		case msg.commit > msg.Prev.Index:
-			return msg.refuse(fault.Corrupt, "commits more than its sender holds")
+			return msg.reject(fault.Corrupt, "commits more than its sender holds")
 		case msg.kind == kindAck && msg.Prev.Index > p.verified:
-			return msg.refuse(fault.Corrupt, "acknowledges what was never sent")
-		case p.heads() && own != nil && msg.echo > *own:
-			return msg.refuse(fault.Corrupt, "echoes a round that was never sent")
+			return msg.reject(fault.Corrupt, "acknowledges what was never sent")
+		case p.isHead() && own != nil && msg.echo > *own:
+			return msg.reject(fault.Corrupt, "echoes a round that was never sent")
 		}
 		return nil
 	}
-	return msg.refuse(fault.Invalid, "is of an unknown type")
+	return msg.reject(fault.Invalid, "is of an unknown type")
 }
 
 func (msg *received) checkEntries() error {
@@ -180,17 +180,17 @@ func (msg *received) checkEntries() error {
 		e := &msg.Entries[i]
 		if e.Index != msg.Prev.Index+1+uint64(i) || e.Term < term || e.Term == 0 || e.Term > msg.Epoch ||
 			e.Index >= limit {
-			return msg.refuse(fault.Corrupt, "carries entries out of order")
+			return msg.reject(fault.Corrupt, "carries entries out of order")
 		}
 		term = e.Term
 		switch e.Type {
 		case base.EntryCommand, base.EntryProtocolSwitch, base.EntryNoop: // raft may have left no-ops
 		case base.EntryConfiguration:
 			if err := new(replication.Configuration).Decode(e.Data); err != nil {
-				return msg.refuse(fault.Corrupt, "carries a configuration that does not parse")
+				return msg.reject(fault.Corrupt, "carries a configuration that does not parse")
 			}
 		default:
-			return msg.refuse(fault.Corrupt, "carries an entry of an unknown type")
+			return msg.reject(fault.Corrupt, "carries an entry of an unknown type")
 		}
 	}
 	return nil
@@ -200,15 +200,15 @@ func (m *Machine) checkSnapshot(msg *received) error {
 	s := msg.Snapshot
 	switch {
 	case m.place.role != base.RoleSyncing:
-		return msg.refuse(fault.Invalid, "carries a snapshot for a replica that is not syncing")
+		return msg.reject(fault.Invalid, "carries a snapshot for a replica that is not syncing")
 	case s.Mark.Index == 0 || s.Mark.Index >= limit || s.Mark.Term == 0 || s.Mark.Term > msg.Epoch ||
 		s.Config.Epoch > msg.Epoch:
-		return msg.refuse(fault.Corrupt, "carries no sound snapshot")
+		return msg.reject(fault.Corrupt, "carries no sound snapshot")
 	}
 	return nil
 }
 
-func (msg *received) refuse(kind fault.Kind, why string) error {
+func (msg *received) reject(kind fault.Kind, reason string) error {
 	return fault.New(kind, "message of type %d from replica %d to %d at epoch %d: %s",
-		msg.kind, msg.From, msg.To, msg.Epoch, why).OnRange(msg.Range)
+		msg.kind, msg.From, msg.To, msg.Epoch, reason).OnRange(msg.Range)
 }

@@ -12,7 +12,7 @@ import (
 )
 
 // Whatever no sound replica sends is refused, and changes nothing.
-func TestRefusedMessages(t *testing.T) {
+func TestInvalidMessagesAreRejected(t *testing.T) {
 	const last = firstIndex + 1
 	mark := base.LogMark{Index: last, Term: firstEpoch}
 	entry := base.Entry{Index: last + 1, Term: firstEpoch, Type: base.EntryCommand, Data: []byte("x")}
@@ -105,7 +105,7 @@ func TestRefusedMessages(t *testing.T) {
 }
 
 // Messages that lie may make a chain disagree, or stop it. They make no machine panic.
-func TestLiesDoNoHarm(t *testing.T) {
+func TestForgedMessagesCauseNoPanic(t *testing.T) {
 	steps := 0
 	for seed := range uint64(300) {
 		w := newWorld(seed, 4)
