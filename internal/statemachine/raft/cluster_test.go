@@ -494,7 +494,7 @@ func (c *cluster) append(p *peer, t base.EntryType, data string) (base.LogMark, 
 
 // elect lets replica id lead.
 func (c *cluster) elect(id base.ReplicaID) *peer {
-	c.peer(id).machine.stand()
+	c.peer(id).machine.campaign()
 	c.run(20 * time.Millisecond)
 	if l := c.leader(); l == nil || l.id != id {
 		c.t.Fatalf("replica %d does not lead", id)

@@ -17,11 +17,11 @@ type handover struct {
 }
 
 const (
-	// patience is how many ticks a successor has: far more than a vote takes.
-	patience = 3
-	// mayLack is how many entries a successor may lack when it is asked; it gets them while
+	// handoverTimeoutTicks is how many ticks a successor has: far more than a vote takes.
+	handoverTimeoutTicks = 3
+	// maxSuccessorLag is how many entries a successor may lack when it is asked; it gets them while
 	// nothing is appended.
-	mayLack = 1000
+	maxSuccessorLag = 1000
 )
 
 // handOver asks a replica to take over: the one that is wanted, or any if that is 0.
@@ -40,14 +40,14 @@ func (m *Machine) handOver(wanted base.ReplicaID) {
 func (m *Machine) successor(wanted base.ReplicaID) (best base.ReplicaID) {
 	match := uint64(0)
 	// Upstream forgets with every check of its quorum which replicas answered lately.
-	silent := max(0, m.now.Add(-m.promises.length))
+	activeSince := max(0, m.now.Add(-m.voteLease.length))
 	m.node.WithProgress(func(n uint64, typ etcdraft.ProgressType, pr tracker.Progress) {
 		id := base.ReplicaID(n)
 		switch {
 		case id == m.opts.Replica || wanted != 0 && id != wanted || !m.storage.members.stays(id):
-		case typ == etcdraft.ProgressTypeLearner || !pr.RecentActive && m.rounds.echoed[id] <= silent ||
+		case typ == etcdraft.ProgressTypeLearner || !pr.RecentActive && m.rounds.echoed[id] <= activeSince ||
 			m.rounds.declined[id]:
-		case pr.State == tracker.StateSnapshot || pr.Match+mayLack < m.status.LastIndex:
+		case pr.State == tracker.StateSnapshot || pr.Match+maxSuccessorLag < m.status.LastIndex:
 		case best == 0, best == m.handover.failed, pr.Match > match && id != m.handover.failed:
 			best, match = id, pr.Match
 		}
@@ -74,7 +74,7 @@ func (m *Machine) watchHandover() {
 	if !m.status.IsLeader || m.status.Successor == 0 {
 		return
 	}
-	if m.handover.ticks++; m.handover.ticks < patience {
+	if m.handover.ticks++; m.handover.ticks < handoverTimeoutTicks {
 		return
 	}
 	m.handover.failed = m.status.Successor

@@ -13,7 +13,7 @@ import (
 
 // A leader knows who would ignore the request to take over: a replica that has restarted,
 // as long as it may have promised, and one whose node stops.
-func TestALeaderKnowsWhoDeclines(t *testing.T) {
+func TestLeaderTracksFollowersThatDecline(t *testing.T) {
 	const answered = 5 * testTick // a heartbeat and its answer
 	declines := func(l *peer, id base.ReplicaID) bool { return l.machine.rounds.declined[id] }
 	c := quiet(t, 3)
@@ -51,7 +51,7 @@ func TestALeaderKnowsWhoDeclines(t *testing.T) {
 }
 
 // A leader of a quiet group knows at any time who is there, and forgets who is gone.
-func TestALeaderKnowsWhoIsThere(t *testing.T) {
+func TestLeaderTracksActiveFollowers(t *testing.T) {
 	c := quiet(t, 3)
 	l := c.elect(1)
 	active := func(id base.ReplicaID) bool { return l.machine.successor(id) == id }
@@ -69,7 +69,7 @@ func TestALeaderKnowsWhoIsThere(t *testing.T) {
 
 // A transfer that is called off leaves a leader that takes proposals, without a lease: the
 // one that was asked may still stand.
-func TestATransferIsCalledOff(t *testing.T) {
+func TestAbortedTransferLeavesLeaderWithoutLease(t *testing.T) {
 	c := quiet(t, 3)
 	l := c.elect(1)
 	c.run(100 * time.Millisecond)
@@ -89,7 +89,7 @@ func TestATransferIsCalledOff(t *testing.T) {
 }
 
 // A leader asks the replica that can take over soonest, and only one that can at once.
-func TestTheChoiceOfASuccessor(t *testing.T) {
+func TestSuccessorSelection(t *testing.T) {
 	const while = 5 * testTick
 	lag := func(entries int) func(*cluster, *peer) {
 		return func(c *cluster, l *peer) {
@@ -109,7 +109,7 @@ func TestTheChoiceOfASuccessor(t *testing.T) {
 		{"the wanted one", func(*cluster, *peer) {}, 3, 3},
 		{"the longest log", lag(1), 0, 3},
 		{"the wanted one, a little behind", lag(1), 2, 2},
-		{"not one that is far behind", lag(mayLack + 1), 2, 0},
+		{"not one that is far behind", lag(maxSuccessorLag + 1), 2, 0},
 		{"not one that is silent", func(c *cluster, _ *peer) { c.isolate(2); c.run(5 * while) }, 2, 0},
 		{"not one that has just restarted", restart, 0, 3},
 		{"not though it is wanted", restart, 2, 0},
@@ -148,7 +148,7 @@ func TestTheChoiceOfASuccessor(t *testing.T) {
 
 // A successor that does not take over holds proposals up for a moment only. The next time the
 // leader asks another one first.
-func TestAHandoverThatFailsIsCalledOff(t *testing.T) {
+func TestFailedHandoverIsAborted(t *testing.T) {
 	c := quiet(t, 3)
 	l := c.elect(1)
 	c.run(5 * testTick)
@@ -161,13 +161,13 @@ func TestAHandoverThatFailsIsCalledOff(t *testing.T) {
 	if again := ask(); first == 0 || again != first {
 		t.Fatalf("asked %d, then %d", first, again)
 	}
-	c.run((patience - 1) * testTick)
+	c.run((handoverTimeoutTicks - 1) * testTick)
 	if _, err := c.propose(l, "x"); fault.KindOf(err) != fault.NotLeader {
 		t.Fatalf("while the successor may still take over: %v", err)
 	}
 	c.run(2 * testTick)
 	if _, err := c.propose(l, "x"); err != nil {
-		t.Fatalf("%d ticks later: %v", patience, err)
+		t.Fatalf("%d ticks later: %v", handoverTimeoutTicks, err)
 	}
 	c.heal()
 	c.run(5 * testTick)
@@ -202,7 +202,7 @@ func TestAFormerLeaderNamesItsSuccessor(t *testing.T) {
 
 // A leader that leaves the group hands over as soon as it has applied that. Its successor may not
 // have applied it yet, and stands once it has. The leader need not ask again.
-func TestASuccessorStandsOnceItHasAppliedAChange(t *testing.T) {
+func TestSuccessorCampaignsAfterApplyingMembershipChange(t *testing.T) {
 	c := quiet(t, 3)
 	l, next := c.elect(1), c.peer(2)
 	c.run(5 * testTick)

@@ -32,14 +32,14 @@ import (
 // so that clocks may run apart by as much.
 func leaseDuration(tick time.Duration, electionTicks int) time.Duration {
 	if plant.On(plant.LeaseTooLong) {
-		return promiseDuration(tick, electionTicks) * 2
+		return voteLeaseDuration(tick, electionTicks) * 2
 	}
-	return promiseDuration(tick, electionTicks) / 10 * 9
+	return voteLeaseDuration(tick, electionTicks) / 10 * 9
 }
 
-// promiseDuration is below the election timeout, however the ticks fall, so a promise
+// voteLeaseDuration is below the election timeout, however the ticks fall, so a promise
 // delays no election.
-func promiseDuration(tick time.Duration, electionTicks int) time.Duration {
+func voteLeaseDuration(tick time.Duration, electionTicks int) time.Duration {
 	return time.Duration(electionTicks-1) * tick
 }
 
@@ -80,15 +80,15 @@ func (r *rounds) change(voters quorum.JointConfig) {
 }
 
 // echo counts a stamp that came back from a replica.
-func (r *rounds) echo(from base.ReplicaID, stamp clock.Mono) {
-	if stamp > r.echoed[from] {
-		r.echoed[from] = stamp
+func (r *rounds) echo(from base.ReplicaID, sentAt clock.Mono) {
+	if sentAt > r.echoed[from] {
+		r.echoed[from] = sentAt
 		r.count()
 	}
 }
 
-// answered notes whether a replica would take over.
-func (r *rounds) answered(from base.ReplicaID, declines bool) {
+// setDeclined notes whether a replica would take over.
+func (r *rounds) setDeclined(from base.ReplicaID, declines bool) {
 	switch {
 	case declines:
 		r.declined[from] = true
@@ -116,8 +116,8 @@ func (r *rounds) AckedIndex(id uint64) (quorum.Index, bool) {
 	if base.ReplicaID(id) == r.self {
 		return quorum.Index(always), true
 	}
-	stamp, ok := r.echoed[base.ReplicaID(id)]
-	return quorum.Index(stamp), ok
+	sentAt, ok := r.echoed[base.ReplicaID(id)]
+	return quorum.Index(sentAt), ok
 }
 
 // leaseUntil returns when this leader's lease ends; 0 when it holds none. A sole
@@ -127,9 +127,9 @@ func (m *Machine) leaseUntil() clock.Mono {
 	case !m.status.IsLeader || m.rounds.transferred && !plant.On(plant.LeaseAfterTransfer) || m.rounds.quorum == 0:
 		return 0
 	case m.rounds.quorum == always:
-		return m.now.Add(m.promises.lease)
+		return m.now.Add(m.voteLease.leaderLease)
 	}
-	return m.rounds.quorum.Add(m.promises.lease)
+	return m.rounds.quorum.Add(m.voteLease.leaderLease)
 }
 
 // leased says whether no other replica can lead now.
@@ -166,8 +166,8 @@ func (m *Machine) Confirm(now, since clock.Mono, byRound bool) bool {
 // commit index as of the last Ready: nobody else can know of a later one yet.
 func (m *Machine) Reads(now, since clock.Mono) replication.Reads {
 	switch {
-	case m.status.IsLeader && m.shown >= m.status.TermStart && m.Confirm(now, since, false):
-		return replication.Reads{Way: replication.ReadHere, Index: m.shown}
+	case m.status.IsLeader && m.readyCommit >= m.status.TermStart && m.Confirm(now, since, false):
+		return replication.Reads{Way: replication.ReadHere, Index: m.readyCommit}
 	case m.status.IsLeader || m.Status().Standing:
 		return replication.Reads{Way: replication.ReadLater}
 	}
@@ -180,22 +180,22 @@ func (m *Machine) Reads(now, since clock.Mono) replication.Reads {
 // at notes the time; it never goes back.
 func (m *Machine) at(now clock.Mono) { m.now = max(m.now, now) }
 
-// promises keep this replica from helping another one to lead.
-type promises struct {
-	lease, length time.Duration // how long a leader counts on a promise, and how long it lasts
-	until         clock.Mono    // set by handling a round
-	withheldUntil clock.Mono    // set at a restart
-	joined        bool          // at the start, the log may have had voters that are not applied yet
+// voteLease keep this replica from helping another one to lead.
+type voteLease struct {
+	leaderLease, length time.Duration // how long a leader counts on a promise, and how long it lasts
+	until               clock.Mono    // set by handling a round
+	withheldUntil       clock.Mono    // set at a restart
+	joined              bool          // at the start, the log may have had voters that are not applied yet
 }
 
-// promised says whether a promise, or the rule for restarts, keeps this replica from
+// voteLeaseActive says whether a promise, or the rule for restarts, keeps this replica from
 // helping anyone to lead now.
-func (m *Machine) promised() bool { return m.now < m.promises.until || m.withheld() }
+func (m *Machine) voteLeaseActive() bool { return m.now < m.voteLease.until || m.withheld() }
 
 // withheld says whether the rule for restarts holds now; unlike a promise it withstands
 // transfers, and the replica does not even stand. A sole voter promised nothing to anybody.
 func (m *Machine) withheld() bool {
-	return m.now < m.promises.withheldUntil && (m.promises.joined || !m.rounds.soleVoter())
+	return m.now < m.voteLease.withheldUntil && (m.voteLease.joined || !m.rounds.soleVoter())
 }
 
 // changesMembers says whether a log changes members above an index.

@@ -37,7 +37,7 @@ func TestLeaseIsCountedFromTheSendTime(t *testing.T) {
 	c := quiet(t, 3)
 	c.latency = func() time.Duration { return 15 * time.Millisecond }
 	l := c.peer(1)
-	l.machine.stand()
+	l.machine.campaign()
 	for !l.machine.Status().IsLeader {
 		c.step()
 	}
@@ -253,7 +253,7 @@ func TestSoleVoterAlwaysHoldsTheLease(t *testing.T) {
 		t.Fatal("sole voter without lease")
 	}
 	c.restart(1)
-	l.machine.stand()
+	l.machine.campaign()
 	c.run(time.Millisecond)
 	if !c.holds(l) {
 		t.Fatal("a restarted sole voter waits")
@@ -266,7 +266,7 @@ func TestRestartRule(t *testing.T) {
 	for _, rule := range []bool{true, false} {
 		c := quiet(t, 3)
 		if !rule {
-			c.afterRestart = func(m *Machine) { m.promises.withheldUntil = 0 }
+			c.afterRestart = func(m *Machine) { m.voteLease.withheldUntil = 0 }
 		}
 		old := c.elect(1)
 		c.isolate(3)
@@ -281,7 +281,7 @@ func TestRestartRule(t *testing.T) {
 		}
 		c.restart(2)
 		at := c.now
-		c.peer(3).machine.stand()
+		c.peer(3).machine.campaign()
 		c.run(testLease / 2)
 		if rule == (c.violation != "") {
 			t.Fatalf("with the rule %v: %q", rule, c.violation)
@@ -306,7 +306,7 @@ func TestRestartedReplicaDoesNotCampaign(t *testing.T) {
 	m, until := c.peer(2).machine, c.clock(c.peer(2)).Add(testPromise)
 	term := m.Status().Term
 	for c.clock(c.peer(2)) < until-clock.Mono(2*time.Millisecond) {
-		m.stand()
+		m.campaign()
 		err := m.Step(c.clock(c.peer(2)), message(1, 2, body{kind: pb.MsgTimeoutNow, term: term}))
 		if err != nil {
 			t.Fatal(err)
@@ -317,15 +317,15 @@ func TestRestartedReplicaDoesNotCampaign(t *testing.T) {
 		c.step()
 	}
 	c.run(2 * testTick)
-	m.stand()
+	m.campaign()
 	if !m.Status().Pending {
 		t.Fatal("still withheld after one promise")
 	}
 }
 
-// TestPromiseOutlivesAHigherTerm has a replica learn of a higher term right after it
+// TestVoteLeaseOutlivesAHigherTerm has a replica learn of a higher term right after it
 // handled its leader's round. Upstream then no longer protects that leader.
-func TestPromiseOutlivesAHigherTerm(t *testing.T) {
+func TestVoteLeaseOutlivesAHigherTerm(t *testing.T) {
 	for _, promise := range []bool{true, false} {
 		c := quiet(t, 3)
 		c.elect(1)
@@ -357,7 +357,7 @@ func TestPromiseOutlivesAHigherTerm(t *testing.T) {
 		step(message(1, 2, body{kind: pb.MsgHeartbeat, term: st.Term, round: 1}))
 		step(message(3, 2, body{kind: pb.MsgPreVoteResp, term: st.Term + 1, reject: true}))
 		if !promise {
-			m.promises.until = 0
+			m.voteLease.until = 0
 		}
 		step(vote)
 		if granted() == promise {
@@ -373,8 +373,8 @@ func TestPromiseOutlivesAHigherTerm(t *testing.T) {
 	}
 }
 
-// TestPromiseNeedsNoTicks has a host tick in a burst right after a leader's round.
-func TestPromiseNeedsNoTicks(t *testing.T) {
+// TestVoteLeaseIgnoresTickBursts has a host tick in a burst right after a leader's round.
+func TestVoteLeaseIgnoresTickBursts(t *testing.T) {
 	c := quiet(t, 3)
 	c.elect(1)
 	c.run(100 * time.Millisecond)
@@ -384,7 +384,7 @@ func TestPromiseNeedsNoTicks(t *testing.T) {
 	if err := m.Step(c.clock(p), beat); err != nil {
 		t.Fatal(err)
 	}
-	m.stand()
+	m.campaign()
 	if m.Status().Leader != 1 {
 		t.Fatal("campaigns against its promise")
 	}

@@ -7,7 +7,7 @@ import (
 )
 
 // What upstream can't go on with is a broken program, unless the log it read is damaged.
-func TestPanicOfADamagedLogIsCorrupt(t *testing.T) {
+func TestCorruptLogPanicsWithKindCorrupt(t *testing.T) {
 	for want, cause := range map[fault.Kind]any{
 		fault.Internal: 7,
 		fault.Corrupt:  fault.New(fault.Corrupt, "entry 7 is missing"),

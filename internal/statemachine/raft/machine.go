@@ -31,18 +31,18 @@ type Machine struct {
 	bodies  replication.Bodies
 	offers  offers
 
-	now        clock.Mono
-	status     replication.Status
-	retired    bool
-	rounds     rounds
-	promises   promises
-	succession succession
-	handover   handover
-	summons    *pb.Message // the leader's request to take over, until this replica has applied all changes of members
-	standing   int         // ticks for which the replica goes on to stand
-	quiet      int         // ticks since the leader's last message that upstream has yet to count
-	shown      uint64      // the commit index as of the last Ready
-	logEnd     logEnd
+	now               clock.Mono
+	status            replication.Status
+	retired           bool
+	rounds            rounds
+	voteLease         voteLease
+	succession        succession
+	handover          handover
+	timeoutNow        *pb.Message // the leader's request to take over, until this replica has applied all changes of members
+	campaignTicksLeft int         // ticks for which the replica goes on to stand
+	deferredTicks     int         // ticks since the leader's last message that upstream has yet to count
+	readyCommit       uint64      // the commit index as of the last Ready
+	logEnd            logEnd
 
 	proposed      []base.Entry // since upstream was last called
 	proposedBytes int
@@ -76,9 +76,9 @@ func New(o Options) (*Machine, error) {
 			recent:  newRecent(o.Cache, o.CacheBytes),
 		},
 		status: replication.Status{LastIndex: last, LastTerm: lastTerm, Applied: o.Applied},
-		promises: promises{
-			lease:  leaseDuration(o.Tick, o.ElectionTicks),
-			length: promiseDuration(o.Tick, o.ElectionTicks),
+		voteLease: voteLease{
+			leaderLease: leaseDuration(o.Tick, o.ElectionTicks),
+			length:      voteLeaseDuration(o.Tick, o.ElectionTicks),
 		},
 		rounds: rounds{
 			self: o.Replica, echoed: make(map[base.ReplicaID]clock.Mono), declined: make(map[base.ReplicaID]bool),
@@ -87,7 +87,7 @@ func New(o Options) (*Machine, error) {
 		ballot: ballot{vote, o.HardState.Body},
 	}
 	if o.Restarted && !plant.On(plant.PromiseForgotten) {
-		m.promises.withheldUntil = o.Started.Add(m.promises.length)
+		m.voteLease.withheldUntil = o.Started.Add(m.voteLease.length)
 	}
 	m.node, err = etcdraft.NewRawNode(&etcdraft.Config{
 		ID:                        uint64(o.Replica),
@@ -113,13 +113,13 @@ func New(o Options) (*Machine, error) {
 	}
 	m.rounds.reset(m.node.Status().Config.Voters)
 	if m.rounds.soleVoter() {
-		if m.promises.joined, err = changesMembers(o.Log, o.Applied); err != nil {
+		if m.voteLease.joined, err = changesMembers(o.Log, o.Applied); err != nil {
 			return nil, err
 		}
 	}
 	m.observe()
 	if m.rounds.soleVoter() {
-		m.quiet = 2 * o.ElectionTicks // nobody else can lead, so it stands at the first tick
+		m.deferredTicks = 2 * o.ElectionTicks // nobody else can lead, so it stands at the first tick
 	}
 	return m, nil
 }
@@ -137,7 +137,7 @@ func (m *Machine) observe() {
 	}
 	if s.Term != was {
 		m.rounds.reset(m.rounds.voters)
-		m.quiet, m.storage.members.changed, m.summons = 0, 0, nil
+		m.deferredTicks, m.storage.members.changed, m.timeoutNow = 0, 0, nil
 	}
 	if !s.IsLeader || s.Term != was {
 		m.notices = notices{}
@@ -165,8 +165,8 @@ func (m *Machine) Notice(now clock.Mono, n replication.Notice) {
 	case replication.Tick:
 		m.tick()
 	case replication.Stand:
-		m.standing = standTicks
-		m.stand()
+		m.campaignTicksLeft = campaignRetryTicks
+		m.campaign()
 	case replication.HandOver:
 		m.handOver(n.To)
 	case replication.Retire:
@@ -186,40 +186,40 @@ func (m *Machine) Notice(now clock.Mono, n replication.Notice) {
 }
 
 func (m *Machine) tick() {
-	m.quiet++
+	m.deferredTicks++
 	if m.withheld() {
 		return // but if it hears of no leader until then, it need not wait as long again
 	}
 	m.storage.tick()
-	if m.status.Leader != 0 && !m.status.IsLeader && m.now < m.promises.until {
+	if m.status.Leader != 0 && !m.status.IsLeader && m.now < m.voteLease.until {
 		// Most ticks find a follower whose leader lives. Nothing comes of them, so upstream gets
 		// them only once the leader has been silent for as long as a promise lasts.
-		m.standing = 0
+		m.campaignTicksLeft = 0
 		return
 	}
 	m.flush()
-	for ; m.quiet > 0; m.quiet-- {
+	for ; m.deferredTicks > 0; m.deferredTicks-- {
 		m.node.Tick()
 	}
 	m.observe()
 	m.succeed()
 	m.watchHandover()
 	if m.status.Leader != 0 {
-		m.standing = 0
+		m.campaignTicksLeft = 0
 	}
-	if m.standing > 0 {
-		m.standing--
-		m.stand()
+	if m.campaignTicksLeft > 0 {
+		m.campaignTicksLeft--
+		m.campaign()
 	}
 }
 
-// standTicks is for how many ticks a replica that was asked to stand does so again, while
+// campaignRetryTicks is for how many ticks a replica that was asked to stand does so again, while
 // nobody leads: the other replicas of a new range may not be there yet.
-const standTicks = 20
+const campaignRetryTicks = 20
 
-// stand makes the replica stand for election now, unless a lease may be in the way.
-func (m *Machine) stand() {
-	if m.promised() {
+// campaign makes the replica stand for election now, unless a lease may be in the way.
+func (m *Machine) campaign() {
+	if m.voteLeaseActive() {
 		return
 	}
 	m.flush()
@@ -290,7 +290,7 @@ func (m *Machine) Stop() { m.storage.recent.Forget() }
 // Status describes the machine and its group.
 func (m *Machine) Status() replication.Status {
 	s := m.status
-	s.Epoch, s.Standing, s.ReadyAt = m.storage.members.Epoch, m.standing > 0 && s.Leader == 0, m.notices.until
+	s.Epoch, s.Standing, s.ReadyAt = m.storage.members.Epoch, m.campaignTicksLeft > 0 && s.Leader == 0, m.notices.until
 	s.Pending = s.Pending || m.notices.due(m.now)
 	return s
 }

@@ -146,7 +146,7 @@ func TestSnapshot(t *testing.T) {
 		t.Fatalf("no snapshot arrived: first %d, %+v", p.log.First(), p.config)
 	}
 	_, _ = c.propose(l, "after")
-	c.run(2 * holdNotices)
+	c.run(2 * maxNoticeDelay)
 	c.converged()
 }
 
@@ -155,7 +155,7 @@ func TestEarlyAndLate(t *testing.T) {
 	c := quiet(t, 3)
 	c.latency = func() time.Duration { return -1 }
 	p := c.peer(1)
-	p.machine.stand()
+	p.machine.campaign()
 	check := func(rd replication.Ready) {
 		for _, out := range rd.Early {
 			switch b := bodyOf(out.Message); b.kind {
@@ -325,7 +325,7 @@ func TestAnyMessage(t *testing.T) {
 			}
 			if rapid.IntRange(0, 9).Draw(rt, "late") == 0 {
 				c.now += testPromise
-				p.machine.stand()
+				p.machine.campaign()
 				p.machine.transfer(base.ReplicaID(rapid.IntRange(0, 4).Draw(rt, "transfer")))
 				_, _ = p.machine.Propose(base.EntryCommand, []byte("x"))
 			}
@@ -461,9 +461,9 @@ func benchRound(b *testing.B, c *cluster) {
 	}
 }
 
-// TestRefusedMessages checks that what no sound replica sends is refused with an error
+// TestInvalidMessagesAreRejected checks that what no sound replica sends is refused with an error
 // and leaves the machine as it was.
-func TestRefusedMessages(t *testing.T) {
+func TestInvalidMessagesAreRejected(t *testing.T) {
 	c := quiet(t, 3)
 	l := c.elect(1)
 	_, _ = c.propose(l, "a")
@@ -604,8 +604,8 @@ func TestBrokenInvariant(t *testing.T) {
 	(&logger{rangeID: testRange, replica: 1}).Panicf("entry %d", 7)
 }
 
-// TestHeartbeatAfterACut has a heartbeat commit what an append of the same turn cut off.
-func TestHeartbeatAfterACut(t *testing.T) {
+// TestHeartbeatAfterTruncation has a heartbeat commit what an append of the same turn cut off.
+func TestHeartbeatAfterTruncation(t *testing.T) {
 	c := quiet(t, 3)
 	p, m := c.peer(2), c.peer(2).machine
 	step := func(from base.ReplicaID, kind pb.MessageType, term, commit uint64, entries ...base.Entry) {

@@ -18,17 +18,17 @@ type members struct {
 	replication.Configuration
 	changed   uint64       // where this term's latest change stands, at the leader
 	committed []base.Entry // changes that are not applied yet
-	// stranger is the last sender that is no member as far as this replica knows. It may be a new
+	// unknownSender is the last sender that is no member as far as this replica knows. It may be a new
 	// one.
-	stranger base.ReplicaDescriptor
+	unknownSender base.ReplicaDescriptor
 }
 
 // nodeOf returns the node of a replica; 0 if it is unknown.
 func (s *members) nodeOf(id base.ReplicaID) base.NodeID {
-	if node := s.NodeOf(id); node != 0 || id != s.stranger.Replica {
+	if node := s.NodeOf(id); node != 0 || id != s.unknownSender.Replica {
 		return node
 	}
-	return s.stranger.Node
+	return s.unknownSender.Node
 }
 
 // stays says whether a replica votes once the changes under way are done.
@@ -69,10 +69,10 @@ func (s *members) note(committed []base.Entry) bool {
 	return len(s.committed) > before
 }
 
-// remember has the commit index saved, because a change of members was committed. Replicas that
+// persistCommit has the commit index saved, because a change of members was committed. Replicas that
 // left the group may soon be gone for good, and with them the votes that a restarted replica would
 // need if it knew only the members before.
-func (m *Machine) remember(out *replication.Ready) {
+func (m *Machine) persistCommit(out *replication.Ready) {
 	if out.HardState.Term == 0 {
 		out.HardState = replication.HardState{Term: m.status.Term, Commit: m.status.Commit, Body: m.ballot.body}
 	}

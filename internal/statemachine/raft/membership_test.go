@@ -224,7 +224,7 @@ func ids(list []base.ReplicaDescriptor) (ids []base.ReplicaID) {
 
 // A group of one gets two more voters. The first one may have to forget at a restart that it needed
 // nobody: its log says so, also if its state is older.
-func TestSoleVoterThatGotOthersKeepsItsPromises(t *testing.T) {
+func TestFormerSoleVoterKeepsVoteLeaseAfterRestart(t *testing.T) {
 	c := quiet(t, 1)
 	l := c.elect(1)
 	before := *l

@@ -95,7 +95,7 @@ func FuzzDecode(f *testing.F) {
 }
 
 // Bodies of one turn must not show through one another: messages leave later.
-func TestBodiesStayAsTheyAre(t *testing.T) {
+func TestMessageBodiesAreNotOverwritten(t *testing.T) {
 	var e replication.Bodies
 	var all [][]byte
 	for i := range uint64(200) {

@@ -11,8 +11,8 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
-// holdNotices is how long a leader may keep to itself that more is committed.
-const holdNotices = 10 * time.Millisecond
+// maxNoticeDelay is how long a leader may keep to itself that more is committed.
+const maxNoticeDelay = 10 * time.Millisecond
 
 // notices are a leader's messages that say nothing but that more is committed. Mostly the next
 // entries follow soon and say so too. So a notice waits a moment for them, unless somebody waits
@@ -25,8 +25,8 @@ type notices struct {
 }
 
 type notice struct {
-	told uint64      // the commit index that the follower was told last
-	held *pb.Message // nil: none
+	sentCommit uint64      // the commit index that the follower was told last
+	held       *pb.Message // nil: none
 }
 
 // hold says whether a message to a follower stays here for now.
@@ -43,12 +43,12 @@ func (n *notices) hold(now clock.Mono, msg *pb.Message) bool {
 		n.to[msg.GetTo()] = f
 	}
 	f.held = nil // this one says as much
-	if len(msg.Entries) > 0 || msg.GetCommit() <= f.told || f.told < n.awaited {
-		f.told = max(f.told, msg.GetCommit())
+	if len(msg.Entries) > 0 || msg.GetCommit() <= f.sentCommit || f.sentCommit < n.awaited {
+		f.sentCommit = max(f.sentCommit, msg.GetCommit())
 		return false
 	}
 	if f.held = msg; n.until == 0 {
-		n.until = now.Add(holdNotices)
+		n.until = now.Add(maxNoticeDelay)
 	}
 	return true
 }
@@ -64,7 +64,7 @@ func (n *notices) release(now clock.Mono) (out []*pb.Message) {
 	for _, r := range slices.Sorted(maps.Keys(n.to)) {
 		if f := n.to[r]; f.held != nil {
 			out = append(out, f.held)
-			f.told, f.held = max(f.told, f.held.GetCommit()), nil
+			f.sentCommit, f.held = max(f.sentCommit, f.held.GetCommit()), nil
 		}
 	}
 	return out

@@ -10,10 +10,10 @@ import (
 
 // Followers hear that an entry is committed with the next one, or a moment later, or at once if
 // somebody waits for them.
-func TestFollowersHearOfCommits(t *testing.T) {
+func TestFollowersAreNotifiedOfCommits(t *testing.T) {
 	c := quiet(t, 3)
 	l := c.elect(1)
-	c.run(2 * holdNotices)
+	c.run(2 * maxNoticeDelay)
 	behind := func() int { return int(l.applied - c.peer(2).applied) }
 	write := func() {
 		_, _ = c.propose(l, fmt.Sprint(l.applied))
@@ -29,9 +29,9 @@ func TestFollowersHearOfCommits(t *testing.T) {
 	if n := behind(); n != 1 {
 		t.Fatalf("a follower is %d entries behind after another write", n)
 	}
-	c.run(2 * holdNotices)
+	c.run(2 * maxNoticeDelay)
 	if n := behind(); n != 0 {
-		t.Fatalf("a follower is still %d entries behind after %v", n, 2*holdNotices)
+		t.Fatalf("a follower is still %d entries behind after %v", n, 2*maxNoticeDelay)
 	}
 	write()
 	l.machine.Notice(c.clock(l), replication.Awaited{Index: l.applied + 1})

@@ -34,7 +34,7 @@ func (m *Machine) Ready(now clock.Mono) (out replication.Ready, ok bool) {
 		return out, len(out.Early) > 0
 	}
 	m.flush()
-	m.shown = m.status.Commit
+	m.readyCommit = m.status.Commit
 	rd := m.node.Ready()
 	m.convert.reset()
 	out = replication.Ready{
@@ -57,7 +57,7 @@ func (m *Machine) Ready(now clock.Mono) (out replication.Ready, ok bool) {
 	m.messages(&rd, &out)
 	m.release(&out)
 	if m.storage.members.note(out.Committed) {
-		m.remember(&out)
+		m.persistCommit(&out)
 	}
 	m.end(&out)
 	m.status.Pending = m.node.HasReady()
@@ -226,8 +226,8 @@ func (m *Machine) Applied(mark base.LogMark) {
 		_ = m.node.Step(m.applying[n].then)
 	}
 	m.applying = slices.Delete(m.applying, 0, n)
-	if m.summons != nil && !m.declines() {
-		_ = m.node.Step(m.summons)
+	if m.timeoutNow != nil && !m.declines() {
+		_ = m.node.Step(m.timeoutNow)
 	}
 	m.observe()
 }

@@ -74,7 +74,7 @@ func chaos(c *cluster, d time.Duration) {
 			case n < 5:
 				p.paused = c.now + time.Duration(rng.IntN(150))*time.Millisecond
 			case n < 8:
-				p.machine.stand()
+				p.machine.campaign()
 			case n < 10:
 				p.machine.transfer(base.ReplicaID(1 + rng.IntN(len(c.peers))))
 			case n < 20 && p.flushed.applied > p.log.First()+5 && p.flushed.applied <= p.log.Last():

@@ -23,7 +23,7 @@ func (m *Machine) Step(now clock.Mono, msg replication.Message) error {
 	m.at(now)
 	got := received{Message: &msg}
 	if msg.Protocol != base.ProtocolRaft || !got.decode(msg.Body) {
-		return got.refuse(fault.Invalid, "is none of raft's")
+		return got.errInvalid(fault.Invalid, "is none of raft's")
 	}
 	if err := m.check(&got); err != nil {
 		return err
@@ -33,7 +33,7 @@ func (m *Machine) Step(now clock.Mono, msg replication.Message) error {
 	}
 	m.flush()
 	if m.storage.members.NodeOf(msg.From) == 0 {
-		m.storage.members.stranger = base.ReplicaDescriptor{Replica: msg.From, Node: msg.Node}
+		m.storage.members.unknownSender = base.ReplicaDescriptor{Replica: msg.From, Node: msg.Node}
 	}
 	if got.kind == pb.MsgPreVote || got.kind == pb.MsgVote {
 		m.forgetLeader()
@@ -42,11 +42,11 @@ func (m *Machine) Step(now clock.Mono, msg replication.Message) error {
 	in := m.incoming(&got)
 	// it left the group
 	if err := m.node.Step(&in.message); err != nil && !errors.Is(err, etcdraft.ErrStepPeerNotFound) {
-		return got.refuse(fault.Invalid, err.Error())
+		return got.errInvalid(fault.Invalid, err.Error())
 	}
 	m.observe()
 	if got.kind == pb.MsgTimeoutNow && got.term == m.status.Term { // it does not stand yet
-		m.summons = &in.message
+		m.timeoutNow = &in.message
 	}
 	m.afterStep(&got)
 	return nil
@@ -57,11 +57,11 @@ func (m *Machine) Step(now clock.Mono, msg replication.Message) error {
 func (m *Machine) mustIgnore(msg *received) bool {
 	switch msg.kind {
 	case pb.MsgVote:
-		return m.withheld() || m.promised() && !msg.transfer
+		return m.withheld() || m.voteLeaseActive() && !msg.transfer
 	case pb.MsgPreVote:
-		return m.promised()
+		return m.voteLeaseActive()
 	case pb.MsgPreVoteResp:
-		return m.promised() && !msg.reject
+		return m.voteLeaseActive() && !msg.reject
 	case pb.MsgTimeoutNow:
 		return m.declines()
 	}
@@ -77,15 +77,15 @@ func (m *Machine) afterStep(msg *received) {
 	case pb.MsgApp, pb.MsgHeartbeat:
 		if m.status.Leader == msg.From && msg.round > 0 {
 			m.rounds.handled = max(m.rounds.handled, msg.round)
-			m.promises.until = m.now.Add(m.promises.length)
+			m.voteLease.until = m.now.Add(m.voteLease.length)
 			m.succession = succession{} // it lives, or another one leads
-			m.quiet = 0
+			m.deferredTicks = 0
 		}
 	case pb.MsgAppResp, pb.MsgHeartbeatResp:
 		// A refused append was handled too.
 		if m.status.IsLeader {
 			m.rounds.echo(msg.From, msg.round)
-			m.rounds.answered(msg.From, msg.declines)
+			m.rounds.setDeclined(msg.From, msg.declines)
 		}
 	}
 }
@@ -94,20 +94,20 @@ func (m *Machine) afterStep(msg *received) {
 func (m *Machine) check(msg *received) error {
 	switch {
 	case msg.Range != m.opts.Range:
-		return msg.refuse(fault.Invalid, "is for another range")
+		return msg.errInvalid(fault.Invalid, "is for another range")
 	case msg.To != m.opts.Replica:
-		return msg.refuse(fault.Invalid, "is for another replica")
+		return msg.errInvalid(fault.Invalid, "is for another replica")
 	case !validReplica(msg.From) || msg.From == m.opts.Replica:
-		return msg.refuse(fault.Invalid, "has no sound sender")
+		return msg.errInvalid(fault.Invalid, "has no sound sender")
 	case msg.Epoch < m.storage.members.Epoch && m.storage.members.NodeOf(msg.From) == 0:
 		// Members learn of a change at different times, and must reach each other meanwhile.
-		return msg.refuse(fault.Invalid, "comes from a former member")
+		return msg.errInvalid(fault.Invalid, "comes from a former member")
 	case msg.term == 0 || msg.term >= limit || msg.Prev.Term > msg.term && msg.kind != pb.MsgAppResp ||
 		msg.Prev.Term >= limit || msg.Prev.Index >= limit || msg.hint >= limit || msg.commit >= limit || msg.round < 0:
-		return msg.refuse(fault.Corrupt, "has a number out of bounds")
+		return msg.errInvalid(fault.Corrupt, "has a number out of bounds")
 	}
 	if len(msg.Entries) > 0 && msg.kind != pb.MsgApp || msg.Snapshot != nil && msg.kind != pb.MsgSnap {
-		return msg.refuse(fault.Corrupt, "carries what its type does not")
+		return msg.errInvalid(fault.Corrupt, "carries what its type does not")
 	}
 	switch msg.kind {
 	case pb.MsgApp, pb.MsgHeartbeat, pb.MsgSnap:
@@ -115,16 +115,16 @@ func (m *Machine) check(msg *received) error {
 	case pb.MsgAppResp:
 		if m.status.IsLeader && msg.term == m.status.Term &&
 			(msg.Prev.Index > m.status.LastIndex || msg.reject && msg.hint > msg.Prev.Index) {
-			return msg.refuse(fault.Corrupt, "acknowledges what was never sent")
+			return msg.errInvalid(fault.Corrupt, "acknowledges what was never sent")
 		}
 		fallthrough
 	case pb.MsgHeartbeatResp:
 		if m.status.IsLeader && msg.term == m.status.Term && msg.round > m.rounds.sent {
-			return msg.refuse(fault.Corrupt, "echoes a round that was never sent")
+			return msg.errInvalid(fault.Corrupt, "echoes a round that was never sent")
 		}
 	case pb.MsgVote, pb.MsgVoteResp, pb.MsgPreVote, pb.MsgPreVoteResp, pb.MsgTimeoutNow:
 	default:
-		return msg.refuse(fault.Invalid, "is of an unknown type")
+		return msg.errInvalid(fault.Invalid, "is of an unknown type")
 	}
 	return nil
 }
@@ -132,7 +132,7 @@ func (m *Machine) check(msg *received) error {
 // checkLeader checks messages that only a leader sends.
 func (m *Machine) checkLeader(msg *received) error {
 	if msg.term == m.status.Term && m.status.Leader != 0 && m.status.Leader != msg.From {
-		return msg.refuse(fault.Corrupt, "comes from a second leader of its term")
+		return msg.errInvalid(fault.Corrupt, "comes from a second leader of its term")
 	}
 	switch msg.kind {
 	case pb.MsgApp:
@@ -140,7 +140,7 @@ func (m *Machine) checkLeader(msg *received) error {
 	case pb.MsgHeartbeat:
 		// A leader names only entries that this replica saved and then acknowledged in the term.
 		if msg.term >= m.status.Term && msg.commit > m.logEnd.max {
-			msg.forgot(m.logEnd.max)
+			msg.panicLostLog(m.logEnd.max)
 		}
 	case pb.MsgSnap:
 		return msg.checkSnapshot()
@@ -148,10 +148,10 @@ func (m *Machine) checkLeader(msg *received) error {
 	return nil
 }
 
-// forgot panics, because entries that this replica had saved are lost. A log that lost its end
+// panicLostLog panics, because entries that this replica had saved are lost. A log that lost its end
 // looks like a shorter log, so only the leader can tell: it relies on those entries. It will not
 // send it again: the replica could neither go on nor say why.
-func (msg *received) forgot(last uint64) {
+func (msg *received) panicLostLog(last uint64) {
 	panic(fault.New(fault.Corrupt,
 		"raft, replica %d: it acknowledged index %d to replica %d, but its log ends at %d: the log's end is lost",
 		msg.To, msg.commit, msg.From, last).OnRange(msg.Range))
@@ -163,25 +163,25 @@ func (msg *received) checkEntries() error {
 		e := &msg.Entries[i]
 		if e.Index != msg.Prev.Index+1+uint64(i) || e.Term < term || e.Term == 0 || e.Term > msg.term ||
 			e.Index >= limit {
-			return msg.refuse(fault.Corrupt, "carries entries out of order")
+			return msg.errInvalid(fault.Corrupt, "carries entries out of order")
 		}
 		term = e.Term
 		switch e.Type {
 		case base.EntryCommand:
 			if len(e.Data) == 0 {
-				return msg.refuse(fault.Corrupt, "carries an empty command")
+				return msg.errInvalid(fault.Corrupt, "carries an empty command")
 			}
 		case base.EntryNoop:
 			if len(e.Data) != 0 {
-				return msg.refuse(fault.Corrupt, "carries a no-op with data")
+				return msg.errInvalid(fault.Corrupt, "carries a no-op with data")
 			}
 		case base.EntryConfiguration:
 			if err := new(replication.Change).Decode(e.Data); err != nil {
-				return msg.refuse(fault.Corrupt, "carries a change of members that does not parse")
+				return msg.errInvalid(fault.Corrupt, "carries a change of members that does not parse")
 			}
 		case base.EntryProtocolSwitch:
 		default:
-			return msg.refuse(fault.Corrupt, "carries an entry of an unknown type")
+			return msg.errInvalid(fault.Corrupt, "carries an entry of an unknown type")
 		}
 	}
 	return nil
@@ -190,20 +190,20 @@ func (msg *received) checkEntries() error {
 func (msg *received) checkSnapshot() error {
 	s := msg.Snapshot
 	if s == nil || s.Mark.Index == 0 || s.Mark.Index >= limit || s.Mark.Term == 0 || s.Mark.Term > msg.term {
-		return msg.refuse(fault.Corrupt, "carries no sound snapshot")
+		return msg.errInvalid(fault.Corrupt, "carries no sound snapshot")
 	}
 	if err := checkConfiguration(s.Config); err != nil || len(s.Config.Members) == 0 || s.Config.Epoch != msg.Epoch {
-		return msg.refuse(fault.Corrupt, "carries a snapshot without a sound configuration")
+		return msg.errInvalid(fault.Corrupt, "carries a snapshot without a sound configuration")
 	}
 	if !slices.ContainsFunc(s.Config.Members, func(r base.ReplicaDescriptor) bool { return r.Replica == msg.To }) {
-		return msg.refuse(fault.Invalid, "carries a snapshot of a group that this replica is no part of")
+		return msg.errInvalid(fault.Invalid, "carries a snapshot of a group that this replica is no part of")
 	}
 	return nil
 }
 
-func (msg *received) refuse(kind fault.Kind, why string) error {
+func (msg *received) errInvalid(kind fault.Kind, reason string) error {
 	return fault.New(kind, "message of type %d from replica %d to %d in term %d: %s",
-		msg.kind, msg.From, msg.To, msg.term, why).OnRange(msg.Range)
+		msg.kind, msg.From, msg.To, msg.term, reason).OnRange(msg.Range)
 }
 
 // incoming is an upstream message with room for the values that its fields point to.

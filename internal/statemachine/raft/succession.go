@@ -9,9 +9,9 @@ import "github.com/almanacdb/almanac/internal/core/base"
 // last as long as ever, because the host may be wrong: a leader that is alive corrects that with
 // its next message, and replicas that heard from it lately help nobody.
 
-// standingTicks is how long a replica that stands has until the next one in order does: longer
+// candidateSpacingTicks is how long a replica that stands has until the next one in order does: longer
 // than an election takes, and than the ticks of two replicas lie apart.
-const standingTicks = 2
+const candidateSpacingTicks = 2
 
 // succession is a follower's plan for replacing a leader whose process is gone.
 type succession struct {
@@ -26,12 +26,12 @@ func (m *Machine) leaderGone(id base.ReplicaID) {
 	}
 	m.succession.gone = id
 	_, place := m.rounds.order(m.succession.gone, 0)
-	m.succession.wait = place * standingTicks
+	m.succession.wait = place * candidateSpacingTicks
 }
 
 // order returns how many voters may succeed the leader that is gone, and how many of them
 // stand between after and this one; after 0: before this one.
-func (r *rounds) order(gone, after base.ReplicaID) (heirs, between int) {
+func (r *rounds) order(gone, after base.ReplicaID) (candidates, between int) {
 	for v := range r.voters.IDs() {
 		switch id := base.ReplicaID(v); {
 		case id == gone:
@@ -39,16 +39,16 @@ func (r *rounds) order(gone, after base.ReplicaID) (heirs, between int) {
 		case after < r.self && after < id && id < r.self, after > r.self && (id > after || id < r.self):
 			between++
 		}
-		heirs++
+		candidates++
 	}
-	return heirs, between
+	return candidates, between
 }
 
 // succeed stands for election when it is this replica's turn. It runs with every tick.
 func (m *Machine) succeed() {
 	s := &m.succession
 	switch {
-	case s.gone == 0 || m.promised():
+	case s.gone == 0 || m.voteLeaseActive():
 	case m.status.Leader != 0 && m.status.Leader != s.gone:
 		*s = succession{}
 	case s.wait > 0:
@@ -58,9 +58,9 @@ func (m *Machine) succeed() {
 		m.forgetLeader()
 		// All others have their turn before this one's next. Two that stood at the same
 		// time do not do so again.
-		heirs, place := m.rounds.order(m.succession.gone, 0)
-		s.wait = heirs*standingTicks + place
-		m.stand()
+		candidates, place := m.rounds.order(m.succession.gone, 0)
+		s.wait = candidates*candidateSpacingTicks + place
+		m.campaign()
 	}
 }
 
@@ -68,14 +68,14 @@ func (m *Machine) succeed() {
 func (m *Machine) yield(to base.ReplicaID) {
 	if s := &m.succession; s.gone != 0 {
 		_, between := m.rounds.order(s.gone, to)
-		s.wait = max(s.wait, (1+between)*standingTicks)
+		s.wait = max(s.wait, (1+between)*candidateSpacingTicks)
 	}
 }
 
 // forgetLeader makes upstream believe that there is no leader, if the leader is gone and
 // nothing binds this replica; else upstream would help nobody for some ticks more.
 func (m *Machine) forgetLeader() {
-	if s := &m.succession; s.gone != 0 && s.gone == m.status.Leader && !m.promised() {
+	if s := &m.succession; s.gone != 0 && s.gone == m.status.Leader && !m.voteLeaseActive() {
 		_ = m.node.ForgetLeader() // never fails without upstream's lease reads
 		m.observe()
 	}

@@ -35,7 +35,7 @@ func (c *cluster) successor(gone base.ReplicaID) (next *peer, took time.Duration
 
 // A leader that died is followed as soon as promises to it have run out, not earlier, and
 // without a vote that is split: whenever it died, and however the others' ticks lie.
-func TestADeadLeaderIsFollowedWhenPromisesEnd(t *testing.T) {
+func TestDeadLeaderIsReplacedWhenVoteLeasesExpire(t *testing.T) {
 	const seeds = 200
 	second, late := 0, 0
 	for seed := uint64(1); seed <= seeds; seed++ {
@@ -46,7 +46,7 @@ func TestADeadLeaderIsFollowedWhenPromisesEnd(t *testing.T) {
 		}
 		c.elect(1)
 		c.run(time.Second + time.Duration(c.rng.Int64N(int64(time.Second))))
-		promised := c.clock(c.peer(2)) - c.peer(2).machine.promises.until // below 0
+		promised := c.clock(c.peer(2)) - c.peer(2).machine.voteLease.until // below 0
 		term := c.peer(2).machine.Status().Term
 		next, took := c.successor(1)
 		if took < -time.Duration(promised) {
@@ -57,7 +57,7 @@ func TestADeadLeaderIsFollowedWhenPromisesEnd(t *testing.T) {
 			t.Logf("seed %d: replica %d leads term %d after %d, after %v", seed, next.id, got, term, took)
 			late++
 		}
-		if took > testPromise+4*standingTicks*testTick {
+		if took > testPromise+4*candidateSpacingTicks*testTick {
 			t.Errorf("seed %d: replica %d leads after %v", seed, next.id, took)
 		}
 		if next.id != 2 {
@@ -75,13 +75,13 @@ func TestADeadLeaderIsFollowedWhenPromisesEnd(t *testing.T) {
 }
 
 // Who is first may be dead too, or lack what is committed: then the next one leads.
-func TestTheNextInOrderStandsIfTheFirstCannotLead(t *testing.T) {
+func TestNextCandidateCampaignsIfFirstCannotLead(t *testing.T) {
 	t.Run("dead", func(t *testing.T) {
 		c := quiet(t, 5)
 		c.elect(1)
 		c.run(time.Second)
 		c.crash(c.peer(2))
-		if next, took := c.successor(1); next.id != 3 || took > testPromise+(standingTicks+2)*testTick {
+		if next, took := c.successor(1); next.id != 3 || took > testPromise+(candidateSpacingTicks+2)*testTick {
 			t.Errorf("replica %d leads after %v", next.id, took)
 		}
 	})
@@ -95,7 +95,7 @@ func TestTheNextInOrderStandsIfTheFirstCannotLead(t *testing.T) {
 			t.Fatal(err)
 		}
 		c.run(20 * time.Millisecond)
-		if next, took := c.successor(1); next.id != 3 || took > testPromise+3*standingTicks*testTick {
+		if next, took := c.successor(1); next.id != 3 || took > testPromise+3*candidateSpacingTicks*testTick {
 			t.Errorf("replica %d leads after %v", next.id, took)
 		}
 	})
@@ -103,7 +103,7 @@ func TestTheNextInOrderStandsIfTheFirstCannotLead(t *testing.T) {
 
 // A leader that is alive stays, whatever others are told of it, and wherever it is cut off
 // from some of them.
-func TestALeaderThatLivesStays(t *testing.T) {
+func TestLiveLeaderSurvivesFalsePeerGone(t *testing.T) {
 	for _, cut := range [][]base.ReplicaID{nil, {2}, {3}} {
 		c := quiet(t, 3)
 		l := c.elect(1)
@@ -125,7 +125,7 @@ func TestALeaderThatLivesStays(t *testing.T) {
 }
 
 // Without being told, silence alone tells, for a whole election timeout at least.
-func TestAnUntoldReplicaWaits(t *testing.T) {
+func TestFollowerWaitsElectionTimeoutWithoutPeerGone(t *testing.T) {
 	for seed := uint64(1); seed <= 20; seed++ {
 		cryptotest.SetGlobalRandom(t, seed)
 		c := newCluster(t, seed, 3).startAll()
@@ -144,7 +144,7 @@ func TestAnUntoldReplicaWaits(t *testing.T) {
 
 // Replicas that all restart elect a leader soon after the time for which they may have promised
 // something, and one alone leads at its first tick.
-func TestALeaderAfterARestartOfAll(t *testing.T) {
+func TestElectionAfterAllReplicasRestart(t *testing.T) {
 	for n, most := range map[int]time.Duration{1: 2 * testTick, 3: testPromise + testElection*testTick} {
 		c := quiet(t, n)
 		c.elect(1)
