@@ -81,16 +81,16 @@ func (c *Configuration) Read(r *codec.Reader) {
 // Decode reads the configuration of a chain. Errors are faults of kind Corrupt.
 func (c *Configuration) Decode(data []byte) error {
 	r := codec.NewReader(data)
-	if c.Read(&r); !r.Failed() && !c.chained() {
+	if c.Read(&r); !r.Failed() && !c.validChain() {
 		r.Fail("epoch %d has no head that serves, or members that no chain has", c.Epoch)
 	}
 	return r.End("a chain's configuration")
 }
 
-// chained says whether the members make a chain, whose first replica in the write path serves.
-func (c *Configuration) chained() bool {
+// validChain says whether the members make a chain, whose first replica in the write path serves.
+func (c *Configuration) validChain() bool {
 	head := slices.IndexFunc(c.Members, func(r base.ReplicaDescriptor) bool { return r.Role.Writes() })
-	return c.apart() && head >= 0 && c.Members[head].Role == base.RoleServing &&
+	return c.distinct() && head >= 0 && c.Members[head].Role == base.RoleServing &&
 		!slices.ContainsFunc(c.Members, func(r base.ReplicaDescriptor) bool { return !base.ProtocolChain.Has(r.Role) })
 }
 
@@ -142,7 +142,7 @@ func Next(d *base.RangeDescriptor, data []byte) (next Configuration, ok bool, er
 func (c *Configuration) After(x *Change) (next Configuration, ok bool) {
 	next = Configuration{Epoch: c.Epoch + 1, Members: x.Members}
 	switch {
-	case x.Epoch != c.Epoch || !next.sound():
+	case x.Epoch != c.Epoch || !next.validRaft():
 		return *c, false
 	case c.Joint():
 		return next, slices.Equal(x.Members, c.Settled())
@@ -176,14 +176,14 @@ func (c *Configuration) After(x *Change) (next Configuration, ok bool) {
 	return next, learners == 1
 }
 
-// sound says whether each replica and each node has one place, and some replicas vote in the end.
-func (c *Configuration) sound() bool {
-	return c.apart() && slices.ContainsFunc(c.Members, func(r base.ReplicaDescriptor) bool { return r.Role.Stays() }) &&
+// validRaft says whether each replica and each node has one place, and some replicas vote in the end.
+func (c *Configuration) validRaft() bool {
+	return c.distinct() && slices.ContainsFunc(c.Members, func(r base.ReplicaDescriptor) bool { return r.Role.Stays() }) &&
 		!slices.ContainsFunc(c.Members, func(r base.ReplicaDescriptor) bool { return !base.ProtocolRaft.Has(r.Role) })
 }
 
-// apart says whether each replica and each node has one place.
-func (c *Configuration) apart() bool {
+// distinct says whether each replica and each node has one place.
+func (c *Configuration) distinct() bool {
 	for i, r := range c.Members {
 		if r.Replica == 0 || slices.ContainsFunc(c.Members[:i], func(o base.ReplicaDescriptor) bool {
 			return o.Replica == r.Replica || o.Node == r.Node

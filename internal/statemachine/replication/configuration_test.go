@@ -122,7 +122,7 @@ func FuzzDecode(f *testing.F) {
 	})
 }
 
-func TestSealsEndTheLogOfTheRangeThatTheyName(t *testing.T) {
+func TestSealEndsLogOnlyIfEpochsMatch(t *testing.T) {
 	d := base.RangeDescriptor{
 		Protocol: base.ProtocolRaft, SpanEpoch: 3, ConfigEpoch: 4, Replicas: members(voter, voter),
 	}
