@@ -12,6 +12,7 @@ import (
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
+	"github.com/almanacdb/almanac/internal/test/memengine"
 )
 
 // slow is a snapshot in which each look takes a while.
@@ -35,7 +36,7 @@ func (s *slow) NewIter(lower, upper []byte) (storage.Iterator, error) {
 // all.
 func TestANodeRestsBetweenReads(t *testing.T) {
 	const r = 7
-	e := engine.NewMem(engine.MemOptions{})
+	e := memengine.New(memengine.Options{})
 	batch := e.NewBatch(false)
 	state := command.EncodeState(nil,
 		&command.State{Descriptor: base.RangeDescriptor{Range: r, Span: keys.KeyspaceSpan(base.DefaultKeyspace)}})

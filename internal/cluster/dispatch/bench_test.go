@@ -6,14 +6,14 @@ import (
 
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/clock"
-	"github.com/almanacdb/almanac/internal/disk/engine"
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
+	"github.com/almanacdb/almanac/internal/test/memengine"
 )
 
 // BenchmarkExtend moves one deadline of a session with 8,000 lanes.
 func BenchmarkExtend(b *testing.B) {
-	e, d := engine.NewMem(engine.MemOptions{}), New(Options{})
+	e, d := memengine.New(memengine.Options{}), New(Options{})
 	parts := make([]base.PartitionID, 8000)
 	for i := range parts {
 		parts[i] = base.PartitionID{Topic: 1, Partition: base.Partition(i)}
@@ -30,7 +30,7 @@ func BenchmarkExtend(b *testing.B) {
 
 // BenchmarkPump hands out nothing of one lane of 8,000 that may have something.
 func BenchmarkPump(b *testing.B) {
-	e, d := engine.NewMem(engine.MemOptions{}), New(Options{})
+	e, d := memengine.New(memengine.Options{}), New(Options{})
 	parts := make([]base.PartitionID, 8000)
 	for i := range parts {
 		parts[i] = base.PartitionID{Topic: 1, Partition: base.Partition(i)}

@@ -13,6 +13,7 @@ import (
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
+	"github.com/almanacdb/almanac/internal/test/memengine"
 )
 
 // fixture is a dispatcher with group 1 in some partitions, at clock 1000. The oracle's time goes
@@ -26,7 +27,7 @@ type fixture struct {
 }
 
 func newFixture(t *testing.T, o Options, p timeline.Policy) *fixture {
-	f := &fixture{t: t, e: engine.NewMem(engine.MemOptions{}), d: New(o), now: clock.Mono(time.Second), nowMS: 1000}
+	f := &fixture{t: t, e: memengine.New(memengine.Options{}), d: New(o), now: clock.Mono(time.Second), nowMS: 1000}
 	createGroup(t, f.e, 1, p, modelParts...)
 	return f
 }

@@ -16,6 +16,7 @@ import (
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
+	"github.com/almanacdb/almanac/internal/test/memengine"
 	"github.com/almanacdb/almanac/internal/test/property"
 )
 
@@ -94,7 +95,7 @@ type model struct {
 
 func newModel(t *rapid.T) *model {
 	m := &model{
-		t: t, e: engine.NewMem(engine.MemOptions{}), now: clock.Mono(time.Second), clockMS: 1000,
+		t: t, e: memengine.New(memengine.Options{}), now: clock.Mono(time.Second), clockMS: 1000,
 		events: make(map[base.PartitionID][]base.Position), keys: make(map[base.PartitionID]map[base.Position]string),
 		lanes: make(map[laneKey]*modelLane),
 		fresh: make(map[laneKey]bool),

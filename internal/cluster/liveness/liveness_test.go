@@ -12,7 +12,6 @@ import (
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/clock"
 	"github.com/almanacdb/almanac/internal/core/keys"
-	"github.com/almanacdb/almanac/internal/disk/engine"
 	"github.com/almanacdb/almanac/internal/disk/logstore"
 	"github.com/almanacdb/almanac/internal/network/transport"
 	"github.com/almanacdb/almanac/internal/network/wire"
@@ -21,6 +20,7 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 	"github.com/almanacdb/almanac/internal/statemachine/raft"
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
+	"github.com/almanacdb/almanac/internal/test/memengine"
 )
 
 type nowhere struct{}
@@ -35,7 +35,7 @@ type node struct {
 
 func newNode(t *testing.T, ranges int) *node {
 	n := &node{clock: clock.NewManual(1_800_000_000_000)}
-	logs, err := logstore.Open(engine.NewMem(engine.MemOptions{WAL: true}))
+	logs, err := logstore.Open(memengine.New(memengine.Options{WAL: true}))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -48,7 +48,7 @@ func newNode(t *testing.T, ranges int) *node {
 				return chain.New(chain.Options{Start: s})
 			},
 		},
-		Node: 1, Clock: n.clock, Log: logs, Engine: engine.NewMem(engine.MemOptions{}), Transport: nowhere{},
+		Node: 1, Clock: n.clock, Log: logs, Engine: memengine.New(memengine.Options{}), Transport: nowhere{},
 		Peers:  rpc.New(rpc.Options{Node: 1, Clock: n.clock, Transport: nowhere{}}),
 		Logger: slog.New(slog.DiscardHandler), Fatal: func(err error) { t.Fatal(err) },
 		After: func(_ time.Duration, f func()) { f() },

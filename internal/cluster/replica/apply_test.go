@@ -7,9 +7,9 @@ import (
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/core/keys"
-	"github.com/almanacdb/almanac/internal/disk/engine"
 	"github.com/almanacdb/almanac/internal/disk/statestore"
 	"github.com/almanacdb/almanac/internal/statemachine/command"
+	"github.com/almanacdb/almanac/internal/test/memengine"
 )
 
 // A replica stops its node at an entry that it does not know: the other replicas apply it.
@@ -57,7 +57,7 @@ func TestACrashDuringARestore(t *testing.T) {
 	}
 	// play applies entries to an engine, after those that its state already has, and returns what
 	// is there then.
-	play := func(e *engine.Mem, log [][]byte) (string, *command.State) {
+	play := func(e *memengine.Engine, log [][]byte) (string, *command.State) {
 		t.Helper()
 		g := newRig(t, userRange, func(o *Options) {
 			if st, err := statestore.StateIn(e, userRange); err == nil {
@@ -80,9 +80,9 @@ func TestACrashDuringARestore(t *testing.T) {
 		}
 		return found, g.r.state
 	}
-	want, _ := play(engine.NewMem(engine.MemOptions{}), log)
+	want, _ := play(memengine.New(memengine.Options{}), log)
 	for n := range len(log) + 1 {
-		e := engine.NewMem(engine.MemOptions{})
+		e := memengine.New(memengine.Options{})
 		_, before := play(e, log[:n])
 		after, lost := e.Crash(nil), n
 		if st, err := statestore.StateIn(after, userRange); err == nil {

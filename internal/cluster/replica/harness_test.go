@@ -16,7 +16,6 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/core/keys"
 	"github.com/almanacdb/almanac/internal/core/observe"
-	"github.com/almanacdb/almanac/internal/disk/engine"
 	"github.com/almanacdb/almanac/internal/disk/logstore"
 	"github.com/almanacdb/almanac/internal/disk/statestore"
 	"github.com/almanacdb/almanac/internal/network/wire"
@@ -24,6 +23,7 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
+	"github.com/almanacdb/almanac/internal/test/memengine"
 )
 
 // firstEntry is where logs begin in these tests: after (10, 5), as in a created range.
@@ -266,7 +266,7 @@ type rig struct {
 	m        *fakeMachine
 	leased   [2]clock.Mono // the node's lease: when the report was sent that it answers, and when it ends
 	env      *fakeEnv
-	eng      *engine.Mem
+	eng      *memengine.Engine
 	logs     *logstore.Store
 	failure  error  // what the state engine's commits fail with
 	applying func() // called before the state engine's commits are visible
@@ -295,8 +295,8 @@ func descriptor(id base.RangeID) base.RangeDescriptor {
 func newRig(t fatals, id base.RangeID, change ...func(*Options)) *rig {
 	t.Helper()
 	g := &rig{t: t, now: clock.Mono(time.Hour)}
-	g.eng = engine.NewMem(engine.MemOptions{Fail: func(op engine.Op) error {
-		if op == engine.OpCommit {
+	g.eng = memengine.New(memengine.Options{Fail: func(op memengine.Op) error {
+		if op == memengine.OpCommit {
 			if g.applying != nil {
 				g.applying()
 			}
@@ -305,7 +305,7 @@ func newRig(t fatals, id base.RangeID, change ...func(*Options)) *rig {
 		return nil
 	}})
 	var err error
-	g.logs, err = logstore.Open(engine.NewMem(engine.MemOptions{WAL: true}))
+	g.logs, err = logstore.Open(memengine.New(memengine.Options{WAL: true}))
 	g.must(err)
 	g.env = &fakeEnv{state: statestore.New(g.eng)}
 	g.m = &fakeMachine{self: 101, before: beforeFirst, handed: beforeFirst.Index, accept: true}

@@ -11,12 +11,12 @@ import (
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/clock"
 	"github.com/almanacdb/almanac/internal/core/fault"
-	"github.com/almanacdb/almanac/internal/disk/engine"
 	"github.com/almanacdb/almanac/internal/disk/logstore"
 	"github.com/almanacdb/almanac/internal/network/transport"
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
 	"github.com/almanacdb/almanac/internal/test/leaktest"
+	"github.com/almanacdb/almanac/internal/test/memengine"
 )
 
 // bench is a worker whose every act is noted, in order.
@@ -28,13 +28,13 @@ type bench struct {
 	c       *Committer
 	trace   []string
 	fatal   []error
-	fail    map[engine.Op]error
+	fail    map[memengine.Op]error
 	members []*fake
 }
 
 func newBench(t *testing.T, o Options) *bench {
-	b := &bench{t: t, clock: clock.NewManual(0), fail: make(map[engine.Op]error)}
-	mem := engine.NewMem(engine.MemOptions{WAL: true, Fail: func(op engine.Op) error {
+	b := &bench{t: t, clock: clock.NewManual(0), fail: make(map[memengine.Op]error)}
+	mem := memengine.New(memengine.Options{WAL: true, Fail: func(op memengine.Op) error {
 		b.note("%s", op)
 		return b.fail[op]
 	}})
@@ -366,7 +366,7 @@ func TestARangeThatLeftIsNotTold(t *testing.T) {
 }
 
 func TestFailedCommitEndsTheWorker(t *testing.T) {
-	for _, op := range []engine.Op{engine.OpCommit, engine.OpSync} {
+	for _, op := range []memengine.Op{memengine.OpCommit, memengine.OpSync} {
 		b := newBench(t, Options{})
 		b.add(1).saves(1)
 		b.add(2)
@@ -381,7 +381,7 @@ func TestFailedCommitEndsTheWorker(t *testing.T) {
 			"1 collect", "2 collect", "send to 9: 1/1", "1 finish", "2 finish", "commit", "sync", "fatal",
 			"refused 1 a",
 		}
-		if op == engine.OpCommit {
+		if op == memengine.OpCommit {
 			want = slices.Delete(want, 6, 7)
 		}
 		b.wants(want...) // nothing late left, nothing was told or delivered
@@ -681,7 +681,7 @@ func TestMailLeftBehindIsAnswered(t *testing.T) {
 	defer leaktest.None(t)
 	b := newBench(t, Options{})
 	b.add(1).saves(1)
-	b.fail[engine.OpCommit] = errors.New("no room")
+	b.fail[memengine.OpCommit] = errors.New("no room")
 	done := make(chan struct{})
 	b.w.box.post(mail{saved: &save{err: errors.New("no room")}})
 	b.post(1, "a")

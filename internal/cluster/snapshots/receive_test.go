@@ -9,20 +9,20 @@ import (
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/core/keys"
-	"github.com/almanacdb/almanac/internal/disk/engine"
 	"github.com/almanacdb/almanac/internal/disk/statestore"
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
+	"github.com/almanacdb/almanac/internal/test/memengine"
 )
 
 // Two nodes that each take themselves for the orderer may send a snapshot at once: the
 // second one's first file drops the first one's while a file of that is being written.
 func TestSnapshotsFromTwoSendersAtOnce(t *testing.T) {
-	states := statestore.New(engine.NewMem(engine.MemOptions{}))
+	states := statestore.New(memengine.New(memengine.Options{}))
 	book := arrivals{ranges: make(map[base.RangeID]*incoming)}
 	sst := func() []byte {
-		w := engine.NewMem(engine.MemOptions{}).NewSST()
+		w := memengine.New(memengine.Options{}).NewSST()
 		if err := w.Set(keys.User(1, []byte("k")), nil); err != nil {
 			t.Fatal(err)
 		}

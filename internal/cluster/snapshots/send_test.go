@@ -13,12 +13,12 @@ import (
 	"github.com/almanacdb/almanac/internal/core/clock"
 	"github.com/almanacdb/almanac/internal/core/keys"
 	"github.com/almanacdb/almanac/internal/core/observe"
-	"github.com/almanacdb/almanac/internal/disk/engine"
 	"github.com/almanacdb/almanac/internal/disk/statestore"
 	"github.com/almanacdb/almanac/internal/network/transport"
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
+	"github.com/almanacdb/almanac/internal/test/memengine"
 )
 
 const ranged = base.RangeID(7)
@@ -35,7 +35,7 @@ type pair struct {
 type half struct {
 	*pair
 	id        base.NodeID
-	engine    *engine.Mem
+	engine    *memengine.Engine
 	peers     *rpc.Peers
 	snapshots *Snapshots
 	ended     []bool            // SnapshotSent
@@ -86,7 +86,7 @@ func (p *pair) step() {
 func newPair() *pair {
 	p := &pair{clock: clock.NewManual(1), nodes: make(map[base.NodeID]*half)}
 	for id := base.NodeID(1); id <= 2; id++ {
-		h := &half{pair: p, id: id, engine: engine.NewMem(engine.MemOptions{})}
+		h := &half{pair: p, id: id, engine: memengine.New(memengine.Options{})}
 		h.peers = rpc.New(rpc.Options{Node: id, Clock: p.clock, Transport: h})
 		h.snapshots = New(Options{
 			Node: id, Clock: p.clock, States: statestore.New(h.engine), Peers: h.peers, Transport: h, After: p.after,

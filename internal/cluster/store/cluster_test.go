@@ -14,7 +14,6 @@ import (
 	"github.com/almanacdb/almanac/internal/core/clock"
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/core/keys"
-	"github.com/almanacdb/almanac/internal/disk/engine"
 	"github.com/almanacdb/almanac/internal/disk/logstore"
 	"github.com/almanacdb/almanac/internal/network/transport"
 	"github.com/almanacdb/almanac/internal/network/wire"
@@ -22,6 +21,7 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 	"github.com/almanacdb/almanac/internal/statemachine/raft"
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
+	"github.com/almanacdb/almanac/internal/test/memengine"
 	"github.com/almanacdb/almanac/internal/test/poll"
 )
 
@@ -85,7 +85,7 @@ func (p *port) run() {
 type member struct {
 	c          *cluster
 	id         base.NodeID
-	log, state *engine.Mem
+	log, state *memengine.Engine
 	store      *Store
 	peers      *rpc.Peers
 	port       *port
@@ -115,7 +115,7 @@ func newCluster(t *testing.T, n int, opts func(*Options)) *cluster {
 	c := &cluster{t: t, mesh: &mesh{ports: make(map[base.NodeID]*port), cut: make(map[[2]base.NodeID]bool)}, opts: opts}
 	for i := range n {
 		m := &member{c: c, id: base.NodeID(i + 1),
-			log: engine.NewMem(engine.MemOptions{WAL: true}), state: engine.NewMem(engine.MemOptions{})}
+			log: memengine.New(memengine.Options{WAL: true}), state: memengine.New(memengine.Options{})}
 		c.members = append(c.members, m)
 		m.start()
 	}

@@ -12,7 +12,6 @@ import (
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/clock"
 	"github.com/almanacdb/almanac/internal/core/keys"
-	"github.com/almanacdb/almanac/internal/disk/engine"
 	"github.com/almanacdb/almanac/internal/disk/logstore"
 	"github.com/almanacdb/almanac/internal/network/admission"
 	"github.com/almanacdb/almanac/internal/network/transport"
@@ -21,6 +20,7 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/raft"
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
+	"github.com/almanacdb/almanac/internal/test/memengine"
 )
 
 // still is a cluster of three nodes without goroutines or load, whose time passes when a test
@@ -57,7 +57,7 @@ func newStill(t testing.TB, ranges int, opts func(*Options)) *still {
 	for i := range c.nodes {
 		n := &stillNode{c: c, id: base.NodeID(i + 1)}
 		c.nodes[i] = n
-		logs, err := logstore.Open(engine.NewMem(engine.MemOptions{WAL: true}))
+		logs, err := logstore.Open(memengine.New(memengine.Options{WAL: true}))
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -67,7 +67,7 @@ func newStill(t testing.TB, ranges int, opts func(*Options)) *still {
 			Machines: Machines{base.ProtocolRaft: func(s replication.Start) (replica.Machine, error) {
 				return raft.New(raft.Options{Start: s})
 			}},
-			Node: n.id, Clock: c.clock, Log: logs, Engine: engine.NewMem(engine.MemOptions{}), Transport: n,
+			Node: n.id, Clock: c.clock, Log: logs, Engine: memengine.New(memengine.Options{}), Transport: n,
 			Peers:  n.peers,
 			Logger: slog.New(slog.DiscardHandler), Fatal: func(err error) { t.Fatal(err) },
 			After:       func(_ time.Duration, f func()) { f() },

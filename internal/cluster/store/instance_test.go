@@ -8,8 +8,8 @@ import (
 
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
-	"github.com/almanacdb/almanac/internal/disk/engine"
 	"github.com/almanacdb/almanac/internal/disk/logstore"
+	"github.com/almanacdb/almanac/internal/test/memengine"
 	"github.com/almanacdb/almanac/internal/test/poll"
 )
 
@@ -17,7 +17,7 @@ import (
 func (m *member) loseDisks() {
 	m.c.t.Helper()
 	m.crash()
-	m.log, m.state = engine.NewMem(engine.MemOptions{WAL: true}), engine.NewMem(engine.MemOptions{})
+	m.log, m.state = memengine.New(memengine.Options{WAL: true}), memengine.New(memengine.Options{})
 	m.instance++
 }
 
@@ -89,9 +89,9 @@ func TestLostStoreIsFound(t *testing.T) {
 			m := c.members[0]
 			m.stop()
 			if store == "log" {
-				m.log = engine.NewMem(engine.MemOptions{WAL: true})
+				m.log = memengine.New(memengine.Options{WAL: true})
 			} else {
-				m.state = engine.NewMem(engine.MemOptions{})
+				m.state = memengine.New(memengine.Options{})
 				logs, err := logstore.Open(m.log)
 				if err != nil {
 					t.Fatal(err)

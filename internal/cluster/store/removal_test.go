@@ -11,6 +11,7 @@ import (
 	"github.com/almanacdb/almanac/internal/core/keys"
 	"github.com/almanacdb/almanac/internal/disk/engine"
 	"github.com/almanacdb/almanac/internal/disk/logstore"
+	"github.com/almanacdb/almanac/internal/test/memengine"
 	"github.com/almanacdb/almanac/internal/test/poll"
 )
 
@@ -18,11 +19,11 @@ import (
 // or a flush of either store.
 type powerCut struct {
 	m       *member
-	survive func(int) int // see engine.Mem.Crash
+	survive func(int) int // see memengine.Engine.Crash
 
 	mu         sync.Mutex
 	left       int // steps until the cut; 0: there is none
-	log, state *engine.Mem
+	log, state *memengine.Engine
 }
 
 func (p *powerCut) step() {

@@ -11,6 +11,7 @@ import (
 	"github.com/almanacdb/almanac/internal/disk/engine"
 	"github.com/almanacdb/almanac/internal/disk/logstore"
 	"github.com/almanacdb/almanac/internal/statemachine/command"
+	"github.com/almanacdb/almanac/internal/test/memengine"
 	"github.com/almanacdb/almanac/internal/test/poll"
 )
 
@@ -42,7 +43,7 @@ func (b *gatedBatch) Commit(sync bool) error {
 // publishes that save into the log's handle.
 func TestAReplicaIsErasedAfterItsLastSave(t *testing.T) {
 	g := &gate{
-		Engine: engine.NewMem(engine.MemOptions{WAL: true}), reached: make(chan struct{}), open: make(chan struct{}),
+		Engine: memengine.New(memengine.Options{WAL: true}), reached: make(chan struct{}), open: make(chan struct{}),
 	}
 	c := newCluster(t, 1, func(o *Options) {
 		var err error

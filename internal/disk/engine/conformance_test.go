@@ -7,12 +7,13 @@ import (
 
 	"github.com/almanacdb/almanac/internal/disk/engine"
 	"github.com/almanacdb/almanac/internal/disk/engine/enginetest"
+	"github.com/almanacdb/almanac/internal/test/memengine"
 )
 
 func TestConformance(t *testing.T) {
 	t.Run("mem", func(t *testing.T) {
 		enginetest.Run(t, func(_ testing.TB, wal bool) *enginetest.Subject {
-			return mem(engine.NewMem(engine.MemOptions{WAL: wal}))
+			return mem(memengine.New(memengine.Options{WAL: wal}))
 		})
 	})
 	t.Run("pebble", func(t *testing.T) {
@@ -22,7 +23,7 @@ func TestConformance(t *testing.T) {
 	})
 }
 
-func mem(m *engine.Mem) *enginetest.Subject {
+func mem(m *memengine.Engine) *enginetest.Subject {
 	return &enginetest.Subject{Engine: m, Crash: func() *enginetest.Subject { return mem(m.Crash(nil)) }}
 }
 
@@ -38,4 +39,8 @@ func pebble(t testing.TB, fs *vfs.MemFS, wal bool) *enginetest.Subject {
 		}
 		return pebble(t, clone, wal)
 	}}
+}
+
+func init() {
+	engine.NewInMemory = func() engine.Engine { return memengine.New(memengine.Options{}) }
 }

@@ -5,7 +5,10 @@
 // keys defines.
 package engine
 
-import "github.com/almanacdb/almanac/internal/statemachine/storage"
+import (
+	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/statemachine/storage"
+)
 
 // KV is what all engines can do, and all that a log store needs: there a synced commit is durable
 // when it returns. Its methods are safe for concurrent use unless a comment says otherwise.
@@ -67,8 +70,8 @@ type Engine interface {
 	DiskUsage(lower, upper []byte) (uint64, error)
 }
 
-// scan is Scan for what has iterators.
-func scan(r storage.Reader, lower, upper []byte, visit func(key, value []byte) error) (err error) {
+// Scan is Scan for what has iterators.
+func Scan(r storage.Reader, lower, upper []byte, visit func(key, value []byte) error) (err error) {
 	it, err := r.NewIter(lower, upper)
 	if err != nil {
 		return err
@@ -119,3 +122,6 @@ type SSTWriter interface {
 	// Finish returns the file. Don't use the writer afterwards.
 	Finish() ([]byte, error)
 }
+
+// ErrBatchDone is the error for the use of a batch after Commit or Close.
+var ErrBatchDone = fault.New(fault.Internal, "batch used after it was committed or closed")

@@ -84,7 +84,7 @@ func (p *Pebble) checkOptions(dir, path string) error {
 		return fault.Wrap(fault.Internal, err, "cannot read %s", path)
 	}
 	if err := p.po.CheckCompatibility(dir, string(b)); err != nil {
-		return damaged(path, err)
+		return CorruptFile(path, err)
 	}
 	return nil
 }
@@ -185,3 +185,5 @@ func wholeLast(b []byte, at int) bool {
 	next := min(len(b), (at/smallestWritten+1)*smallestWritten)
 	return !zeros(b[at:next]) && !slices.ContainsFunc(slices.Collect(slices.Chunk(b[next:], smallestWritten)), zeros)
 }
+
+var castagnoli = crc32.MakeTable(crc32.Castagnoli)

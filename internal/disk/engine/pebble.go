@@ -62,7 +62,7 @@ func OpenPebble(dir string, opts Options) (Engine, error) {
 	if p.opts.FlushAge <= 0 {
 		p.opts.FlushAge = defaultFlushAge
 	}
-	p.fs, p.fsCloser = watchedFS(opts)
+	p.fs, p.fsCloser = WatchedFS(opts.FS, opts.Listener)
 	p.fs = patientFS{p.fs, p}
 	if !opts.WAL {
 		p.sieve = &sieve{}
@@ -82,7 +82,7 @@ func OpenPebble(dir string, opts Options) (Engine, error) {
 	}
 	if err != nil {
 		p.closeFS()
-		return nil, openErr(dir, err)
+		return nil, OpenError(dir, err)
 	}
 	return p, nil
 }
@@ -101,8 +101,8 @@ func (p *Pebble) prepare() error {
 	return p.err()
 }
 
-func openErr(dir string, err error) error {
-	f := fault.As(mapErr(err))
+func OpenError(dir string, err error) error {
+	f := fault.As(MapError(err))
 	if errors.Is(err, os.ErrNotExist) {
 		f = fault.New(fault.Corrupt, "a file is missing")
 	}
@@ -116,8 +116,8 @@ func (p *Pebble) closeFS() {
 	}
 }
 
-// mapErr converts Pebble's errors to faults.
-func mapErr(err error) error {
+// MapError converts Pebble's errors to faults.
+func MapError(err error) error {
 	if err == nil {
 		return nil // first, because f is an allocation, and this is the way of each put
 	}
@@ -128,7 +128,7 @@ func mapErr(err error) error {
 	case pebble.IsCorruptionError(err), strings.Contains(err.Error(), "object size mismatch"):
 		// Pebble does not report a sorted file with a wrong size as corruption.
 		if i := pebble.ExtractDataCorruptionInfo(err); i != nil {
-			return damaged(i.Path, err)
+			return CorruptFile(i.Path, err)
 		}
 		return fault.Wrap(fault.Corrupt, err, "stored data is damaged")
 	case errors.Is(err, syscall.ENOSPC), errors.Is(err, syscall.EDQUOT):
@@ -139,7 +139,7 @@ func mapErr(err error) error {
 	return fault.Wrap(fault.Internal, err, "storage error")
 }
 
-func damaged(path string, cause error) error {
+func CorruptFile(path string, cause error) error {
 	return fault.Wrap(fault.Corrupt, cause, "file %s is damaged", path)
 }
 
@@ -188,10 +188,10 @@ func get(r getter, key []byte) ([]byte, bool, error) {
 		if errors.Is(err, pebble.ErrNotFound) {
 			return nil, false, nil
 		}
-		return nil, false, mapErr(err)
+		return nil, false, MapError(err)
 	}
 	out := append(make([]byte, 0, len(v)), v...)
-	return out, true, mapErr(c.Close())
+	return out, true, MapError(c.Close())
 }
 
 // Get implements Engine.
@@ -214,7 +214,7 @@ func (p *Pebble) NewIter(lower, upper []byte) (storage.Iterator, error) {
 
 // Scan implements Engine.
 func (p *Pebble) Scan(lower, upper []byte, visit func(key, value []byte) error) error {
-	return scan(p, lower, upper, visit)
+	return Scan(p, lower, upper, visit)
 }
 
 // NewSnapshot implements Engine.
@@ -234,7 +234,7 @@ func (s *pebbleSnapshot) NewIter(lower, upper []byte) (storage.Iterator, error) 
 	return readIter(s.s, lower, upper)
 }
 
-func (s *pebbleSnapshot) Close() error { return mapErr(s.s.Close()) }
+func (s *pebbleSnapshot) Close() error { return MapError(s.s.Close()) }
 
 type closedSnapshot struct{}
 
@@ -250,7 +250,7 @@ func (p *Pebble) DurableGet(key []byte) ([]byte, bool, error) {
 	defer p.release()
 	if p.opts.WAL {
 		if p.unsynced.Swap(false) {
-			if err := mapErr(p.db.LogData(nil, pebble.Sync)); err != nil {
+			if err := MapError(p.db.LogData(nil, pebble.Sync)); err != nil {
 				return nil, false, err
 			}
 		}
@@ -264,7 +264,7 @@ func (p *Pebble) DurableGet(key []byte) ([]byte, bool, error) {
 		OnlyReadGuaranteedDurable: true, UseL6Filters: true,
 	})
 	if err != nil {
-		return nil, false, mapErr(err)
+		return nil, false, MapError(err)
 	}
 	var v []byte
 	ok := it.SeekPrefixGE(key)
@@ -275,7 +275,7 @@ func (p *Pebble) DurableGet(key []byte) ([]byte, bool, error) {
 		}
 	}
 	if err = errors.Join(err, it.Close()); err != nil {
-		return nil, false, mapErr(err)
+		return nil, false, MapError(err)
 	}
 	return v, ok, nil
 }
@@ -295,7 +295,7 @@ func (p *Pebble) Flush() error {
 	}
 	done, err := p.db.AsyncFlush()
 	if err != nil {
-		return mapErr(err)
+		return MapError(err)
 	}
 	select {
 	case <-done:
@@ -354,7 +354,7 @@ func (p *Pebble) DiskUsage(lower, upper []byte) (uint64, error) {
 		upper = []byte(strings.Repeat("\xff", 16))
 	}
 	n, err := p.db.EstimateDiskUsage(lower, upper)
-	return n, mapErr(err)
+	return n, MapError(err)
 }
 
 // Compact implements Engine.
@@ -372,7 +372,7 @@ func (p *Pebble) Compact(lower, upper []byte) error {
 		case <-ctx.Done():
 		}
 	}()
-	return mapErr(p.db.Compact(ctx, lower, upper, false))
+	return MapError(p.db.Compact(ctx, lower, upper, false))
 }
 
 // MemtableBytes returns the size of the memtables in memory.
@@ -395,5 +395,5 @@ func (p *Pebble) Close() error {
 	p.closed = true
 	err := p.db.Close()
 	p.closeFS()
-	return mapErr(err)
+	return MapError(err)
 }

@@ -32,7 +32,7 @@ func newIter(r iterSource, lower, upper []byte) (*pebbleIter, error) {
 	o := iterOptions(lower, upper)
 	it, err := r.NewIter(&o)
 	if err != nil {
-		return nil, mapErr(err)
+		return nil, MapError(err)
 	}
 	return &pebbleIter{Iterator: it}, nil
 }
@@ -47,10 +47,10 @@ func readIter(r iterSource, lower, upper []byte) (storage.Iterator, error) {
 
 func (it *pebbleIter) Value() ([]byte, error) {
 	v, err := it.ValueAndErr()
-	return v, mapErr(err)
+	return v, MapError(err)
 }
 
-func (it *pebbleIter) Error() error { return mapErr(it.Iterator.Error()) }
+func (it *pebbleIter) Error() error { return MapError(it.Iterator.Error()) }
 
 func (it *pebbleIter) Close() error {
 	if it.Iterator == nil {
@@ -65,7 +65,7 @@ func (it *pebbleIter) Close() error {
 	}
 	err := it.Iterator.Close()
 	it.Iterator = nil
-	return mapErr(err)
+	return MapError(err)
 }
 
 type pebbleBatch struct {
@@ -94,7 +94,7 @@ func (p *Pebble) NewBatch(indexed bool) Batch {
 
 func (b *pebbleBatch) Set(key, value []byte) error {
 	if b.b == nil {
-		return errBatchDone
+		return ErrBatchDone
 	}
 	if q := b.p.sequences.of(key, b.last); q != nil {
 		q.bytes.Add(int64(len(key) + len(value)))
@@ -103,22 +103,22 @@ func (b *pebbleBatch) Set(key, value []byte) error {
 	if b.p.sieve != nil {
 		b.sifted.add(key)
 	}
-	return mapErr(b.b.Set(key, value, nil))
+	return MapError(b.b.Set(key, value, nil))
 }
 
 func (b *pebbleBatch) Delete(key []byte) error {
 	if b.b == nil {
-		return errBatchDone
+		return ErrBatchDone
 	}
 	if b.p.sieve != nil {
 		b.sifted.add(key)
 	}
-	return mapErr(b.b.Delete(key, nil))
+	return MapError(b.b.Delete(key, nil))
 }
 
 func (b *pebbleBatch) DeleteRange(lower, upper []byte) error {
 	if b.b == nil {
-		return errBatchDone
+		return ErrBatchDone
 	}
 	if bytes.Compare(lower, upper) >= 0 {
 		return nil
@@ -126,12 +126,12 @@ func (b *pebbleBatch) DeleteRange(lower, upper []byte) error {
 	if b.p.sieve != nil {
 		b.sifted.addSpan(lower, upper)
 	}
-	return mapErr(b.b.DeleteRange(lower, upper, nil))
+	return MapError(b.b.DeleteRange(lower, upper, nil))
 }
 
 func (b *pebbleBatch) readable() error {
 	if b.b == nil {
-		return errBatchDone
+		return ErrBatchDone
 	}
 	if !b.indexed {
 		return fault.New(fault.Internal, "read through a batch that is not indexed")
@@ -188,7 +188,7 @@ func (b *pebbleBatch) iter(lower, upper []byte) (*pebbleIter, error) {
 			return it, nil
 		}
 		if err := it.Iterator.Close(); err != nil {
-			return nil, mapErr(err)
+			return nil, MapError(err)
 		}
 	}
 	it, err := newIter(b.b, lower, upper)
@@ -211,7 +211,7 @@ func (b *pebbleBatch) flushedIter(lower, upper []byte) (*pebbleIter, error) {
 	}
 	it, err := b.p.db.NewIter(&o)
 	if err != nil {
-		return nil, mapErr(err)
+		return nil, MapError(err)
 	}
 	return &pebbleIter{Iterator: it, b: b, flushed: true}, nil
 }
@@ -227,7 +227,7 @@ func (b *pebbleBatch) Empty() bool { return b.b == nil || b.b.Empty() }
 
 func (b *pebbleBatch) Commit(sync bool) error {
 	if b.b == nil {
-		return errBatchDone
+		return ErrBatchDone
 	}
 	defer b.Close()
 	if err := b.dropSpares(); err != nil {
@@ -255,12 +255,12 @@ func (p *Pebble) commit(b *pebble.Batch, sync bool) error {
 		return err
 	}
 	wo := pebble.NoSync
-	if sync && syncs {
+	if sync && Syncs {
 		wo = pebble.Sync
 	} else {
 		p.unsynced.Store(true)
 	}
-	err := mapErr(b.Commit(wo))
+	err := MapError(b.Commit(wo))
 	p.version.Add(1)
 	if err != nil {
 		p.fail(err)
@@ -275,7 +275,7 @@ func (b *pebbleBatch) dropSpares() error {
 	for _, spare := range []**pebbleIter{&b.spare, &b.flushed} {
 		if it := *spare; it != nil {
 			*spare = nil
-			err = cmp.Or(err, mapErr(it.Iterator.Close()))
+			err = cmp.Or(err, MapError(it.Iterator.Close()))
 		}
 	}
 	return err
@@ -287,7 +287,7 @@ func (b *pebbleBatch) Close() error {
 	}
 	err := b.dropSpares()
 	if cerr := b.b.Close(); err == nil {
-		err = mapErr(cerr)
+		err = MapError(cerr)
 	}
 	b.b = nil
 	return err

@@ -46,10 +46,10 @@ func (f patientFS) Create(path string, c vfs.DiskWriteCategory) (vfs.File, error
 	return f.FS.Create(path, c)
 }
 
-// watchedFS returns the file system of an engine: it tells the listener of slow operations and of a
+// WatchedFS returns the file system of an engine: it tells the listener of slow operations and of a
 // full disk, and its errors name the file. Close the closer after the engine, unless it is nil.
-func watchedFS(o Options) (vfs.FS, io.Closer) {
-	fs, closer, l := o.FS, io.Closer(nil), o.Listener
+func WatchedFS(fs vfs.FS, l Listener) (vfs.FS, io.Closer) {
+	var closer io.Closer
 	if fs == nil {
 		fs, closer = vfs.WithDiskHealthChecks(vfs.Default, slowDisk, nil, func(i vfs.DiskSlowInfo) {
 			if l.DiskSlow != nil {

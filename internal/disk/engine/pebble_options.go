@@ -42,8 +42,6 @@ type Options struct {
 	// FlushAge is how long a commit may stay in memory before a flush starts, if there is no
 	// write-ahead log. 0 means 3 s.
 	FlushAge time.Duration
-	// PartBytes is the size at which a journal begins another file. 0 means 4 MiB.
-	PartBytes int64
 	// FS is the file system. nil means the machine's, with a check for slow operations.
 	FS vfs.FS
 	// Fatal is called once if storage has failed so badly that the engine can promise nothing.
@@ -162,7 +160,7 @@ func (p *Pebble) listener(o Options) *pebble.EventListener {
 	l := o.Listener
 	return &pebble.EventListener{
 		BackgroundError: func(err error) {
-			err = mapErr(err)
+			err = MapError(err)
 			p.flushFailed.Store(true)
 			select {
 			case p.background <- err:
@@ -177,7 +175,7 @@ func (p *Pebble) listener(o Options) *pebble.EventListener {
 		},
 		DataCorruption: func(i pebble.DataCorruptionInfo) {
 			if l.Corruption != nil {
-				l.Corruption(damaged(i.Path, i.Details))
+				l.Corruption(CorruptFile(i.Path, i.Details))
 			}
 		},
 		FlushBegin: func(pebble.FlushInfo) { p.sequences.flushing() },
@@ -219,7 +217,7 @@ func (g pebbleLogger) Errorf(format string, args ...any) {
 }
 
 func (g pebbleLogger) Fatalf(format string, args ...any) {
-	err := mapErr(fmt.Errorf("storage failed: %w", firstErr(format, args)))
+	err := MapError(fmt.Errorf("storage failed: %w", firstErr(format, args)))
 	if g.l != nil {
 		g.l.Error(err.Error())
 	}

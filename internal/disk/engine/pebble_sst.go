@@ -1,6 +1,7 @@
 package engine
 
 import (
+	"bytes"
 	"cmp"
 	"context"
 	"errors"
@@ -59,7 +60,7 @@ func (o *fileObject) Finish() error { return cmp.Or(o.flush(), o.f.Sync()) }
 func (o *fileObject) Abort()        {}
 
 type pebbleSSTWriter struct {
-	order sstOrder
+	order SSTOrder
 	obj   *memObject // nil if the file is written to disk
 	w     *sstable.Writer
 }
@@ -75,24 +76,24 @@ func (p *Pebble) newTable(to objstorage.Writable) *sstable.Writer {
 }
 
 func (w *pebbleSSTWriter) Set(key, value []byte) error {
-	if err := w.order.set(key); err != nil {
+	if err := w.order.Set(key); err != nil {
 		return err
 	}
-	return mapErr(w.w.Set(key, value))
+	return MapError(w.w.Set(key, value))
 }
 
 func (w *pebbleSSTWriter) DeleteRange(lower, upper []byte) error {
-	if err := w.order.deleteRange(lower, upper); err != nil {
+	if err := w.order.DeleteRange(lower, upper); err != nil {
 		return err
 	}
-	return mapErr(w.w.DeleteRange(lower, upper))
+	return MapError(w.w.DeleteRange(lower, upper))
 }
 
 func (w *pebbleSSTWriter) Size() int { return int(w.w.Raw().EstimatedSize()) }
 
 func (w *pebbleSSTWriter) Finish() ([]byte, error) {
 	if err := w.w.Close(); err != nil {
-		return nil, mapErr(err)
+		return nil, MapError(err)
 	}
 	return w.obj.b, nil
 }
@@ -130,14 +131,14 @@ func (p *Pebble) stage(name string, write func(*fileObject) error) error {
 	path := p.fs.PathJoin(p.staging, name)
 	f, err := p.fs.Create(path, vfs.WriteCategoryUnspecified)
 	if err != nil {
-		return mapErr(err)
+		return MapError(err)
 	}
 	buf := pieces.Get().(*[]byte)
 	defer pieces.Put(buf)
 	err = write(&fileObject{f, (*buf)[:0]})
 	if err = errors.Join(err, f.Close()); err != nil {
 		p.fs.Remove(path)
-		return mapErr(err)
+		return MapError(err)
 	}
 	return nil
 }
@@ -171,7 +172,7 @@ func (p *Pebble) Ingest(_, _ []byte, names ...string) error {
 		}
 	}
 	if err := p.db.Ingest(context.Background(), paths); err != nil {
-		return mapErr(err)
+		return MapError(err)
 	}
 	p.version.Add(1)
 	if p.sieve != nil {
@@ -181,4 +182,27 @@ func (p *Pebble) Ingest(_, _ []byte, names ...string) error {
 		p.fs.Remove(path) // Pebble removes the files itself, except empty ones
 	}
 	return p.err()
+}
+
+// SSTOrder checks the order of keys and range deletes. Both engines use it.
+type SSTOrder struct {
+	lastKey, lastUpper []byte
+	any                bool
+}
+
+func (o *SSTOrder) Set(key []byte) error {
+	if o.any && bytes.Compare(key, o.lastKey) <= 0 {
+		return fault.New(fault.Internal, "sorted file: key %x is not above %x", key, o.lastKey)
+	}
+	o.any = true
+	o.lastKey = append(o.lastKey[:0], key...)
+	return nil
+}
+
+func (o *SSTOrder) DeleteRange(lower, upper []byte) error {
+	if bytes.Compare(lower, upper) >= 0 || bytes.Compare(lower, o.lastUpper) < 0 {
+		return fault.New(fault.Internal, "sorted file: range delete [%x, %x) is empty or out of order", lower, upper)
+	}
+	o.lastUpper = append(o.lastUpper[:0], upper...)
+	return nil
 }

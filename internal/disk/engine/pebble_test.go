@@ -530,7 +530,7 @@ func TestOpeningRemovesStagedFiles(t *testing.T) {
 
 func BenchmarkBatch(b *testing.B) {
 	for _, name := range []string{"mem", "pebble"} {
-		var e Engine = NewMem(MemOptions{})
+		var e Engine = NewInMemory()
 		if name == "pebble" {
 			e = mustOpenPebble(b, Options{FS: vfs.NewMem(), CacheBytes: 64 << 20})
 		}

@@ -2,4 +2,4 @@
 
 package engine
 
-const syncs = false
+const Syncs = false

@@ -2,6 +2,6 @@
 
 package engine
 
-// syncs says whether synced commits really sync. A build with the tag nosync turns that off, so
+// Syncs says whether synced commits really sync. A build with the tag nosync turns that off, so
 // that the tests of power cuts can show that they would notice.
-const syncs = true
+const Syncs = true

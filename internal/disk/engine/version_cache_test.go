@@ -198,7 +198,7 @@ func (w *headWorld) step(t *rapid.T) {
 func TestHeadsAreTheNewest(t *testing.T) {
 	property.Check(t, func(t *rapid.T) {
 		w := &headWorld{newest: map[string]string{}}
-		w.e = WithVersionCache(NewMem(MemOptions{}), rapid.SampledFrom([]int{32 * 600, 1 << 20}).Draw(t, "bytes"))
+		w.e = WithVersionCache(NewInMemory(), rapid.SampledFrom([]int{32 * 600, 1 << 20}).Draw(t, "bytes"))
 		for range rapid.IntRange(1, 60).Draw(t, "steps") {
 			w.step(t)
 		}
@@ -210,7 +210,7 @@ func TestHeadsAreTheNewest(t *testing.T) {
 
 // The cache returns heads and learns them from reads. It does not learn old versions.
 func TestHeadsAreUsed(t *testing.T) {
-	e := WithVersionCache(NewMem(MemOptions{}), 1<<20)
+	e := WithVersionCache(NewInMemory(), 1<<20)
 	put := func(at base.Timestamp, value string) {
 		t.Helper()
 		b := e.NewBatch(true)
@@ -256,7 +256,7 @@ func TestHeadsAreUsed(t *testing.T) {
 
 // Deletes and snapshots forget the heads of the keys that they touch, and no others.
 func TestOtherHeadsStay(t *testing.T) {
-	e := WithVersionCache(NewMem(MemOptions{}), 1<<20)
+	e := WithVersionCache(NewInMemory(), 1<<20)
 	change := func(f func(b Batch) error) {
 		t.Helper()
 		b := e.NewBatch(false)
@@ -309,7 +309,7 @@ func TestOtherHeadsStay(t *testing.T) {
 // The cache stays within its size and keeps heads that are used.
 func TestHeadsAreBounded(t *testing.T) {
 	const limit = 1 << 20
-	e := WithVersionCache(NewMem(MemOptions{}), limit)
+	e := WithVersionCache(NewInMemory(), limit)
 	h := e.(*headed).heads
 	hot := headPrefix("hot")
 	for i := range 100_000 {

@@ -13,12 +13,14 @@ import (
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/disk/engine"
+	"github.com/almanacdb/almanac/internal/disk/journal"
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
 	"github.com/almanacdb/almanac/internal/test/faultfs"
+	"github.com/almanacdb/almanac/internal/test/memengine"
 	"github.com/almanacdb/almanac/internal/test/property"
 )
 
-func newMem() *engine.Mem { return engine.NewMem(engine.MemOptions{WAL: true}) }
+func newMem() *memengine.Engine { return memengine.New(memengine.Options{WAL: true}) }
 
 func open(t testing.TB, e engine.KV) *Store {
 	t.Helper()
@@ -161,8 +163,8 @@ func TestHandlesChangeOnlyWithCommit(t *testing.T) {
 func TestFailedCommitLatches(t *testing.T) {
 	broken := false
 	ioErr := errors.New("input/output error")
-	m := engine.NewMem(engine.MemOptions{WAL: true, Fail: func(op engine.Op) error {
-		if broken && op == engine.OpSync {
+	m := memengine.New(memengine.Options{WAL: true, Fail: func(op memengine.Op) error {
+		if broken && op == memengine.OpSync {
 			return ioErr
 		}
 		return nil
@@ -248,7 +250,7 @@ func TestDamageIsReported(t *testing.T) {
 		v, _ := it.Value()
 		stored = append(stored, kv{bytes.Clone(it.Key()), bytes.Clone(v)})
 	}
-	read := func(m *engine.Mem) error {
+	read := func(m *memengine.Engine) error {
 		s, err := Open(m)
 		if err != nil {
 			return err
@@ -330,7 +332,7 @@ func TestModel(t *testing.T) {
 		testModel(t, func() (engine.KV, func() engine.KV) {
 			fs := vfs.NewCrashableMem()
 			openFS := func() engine.KV {
-				e, err := engine.OpenJournal("log", engine.Options{FS: faultfs.Cloneable(fs), PartBytes: 4000})
+				e, err := journal.Open("log", journal.Options{FS: faultfs.Cloneable(fs), PartBytes: 4000})
 				if err != nil {
 					t.Fatal(err)
 				}

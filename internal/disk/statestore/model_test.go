@@ -13,6 +13,7 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
+	"github.com/almanacdb/almanac/internal/test/memengine"
 )
 
 var steps = flag.Int("steps", 20_000, "how many steps TestRangesMatchModel takes")
@@ -56,7 +57,7 @@ func newSpace(t *testing.T, seed uint64) *space {
 		{Topic: 7, Span: keys.PartitionSpan(7, 0, 8)},
 	} {
 		d.Range, d.SpanEpoch, d.ConfigEpoch = base.RangeID(i+2), 1, 1
-		p := place(&command.State{Descriptor: d, FeatureLevel: 1}, engine.NewMem(engine.MemOptions{}))
+		p := place(&command.State{Descriptor: d, FeatureLevel: 1}, memengine.New(memengine.Options{}))
 		s.ranges = append(s.ranges, p)
 		b := p.e.NewBatch(false)
 		s.save(b, p)

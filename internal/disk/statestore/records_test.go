@@ -11,6 +11,7 @@ import (
 	"github.com/almanacdb/almanac/internal/disk/engine"
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
+	"github.com/almanacdb/almanac/internal/test/memengine"
 )
 
 func wholeKeyspace() *command.State {
@@ -75,7 +76,7 @@ func TestReplicasGiveTheSameRecords(t *testing.T) {
 // Records are cut into parts of about the size that was asked for, and a new record moves no cut
 // but those beside it.
 func TestCuts(t *testing.T) {
-	e := engine.NewMem(engine.MemOptions{})
+	e := memengine.New(memengine.Options{})
 	put := func(i int) {
 		t.Helper()
 		b := e.NewBatch(false)

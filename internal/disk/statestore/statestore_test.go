@@ -19,6 +19,7 @@ import (
 	"github.com/almanacdb/almanac/internal/disk/engine"
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
+	"github.com/almanacdb/almanac/internal/test/memengine"
 )
 
 // disk is an engine that can lose its power.
@@ -27,7 +28,7 @@ type disk struct {
 	crash func() *disk
 }
 
-func memDisk(m *engine.Mem) *disk {
+func memDisk(m *memengine.Engine) *disk {
 	return &disk{m, func() *disk { return memDisk(m.Crash(nil)) }}
 }
 
@@ -46,7 +47,7 @@ func pebbleDisk(t *testing.T, fs *vfs.MemFS) *disk {
 
 func forEachEngine(t *testing.T, f func(t *testing.T, open func() *disk)) {
 	t.Run("mem", func(t *testing.T) {
-		f(t, func() *disk { return memDisk(engine.NewMem(engine.MemOptions{})) })
+		f(t, func() *disk { return memDisk(memengine.New(memengine.Options{})) })
 	})
 	t.Run("pebble", func(t *testing.T) {
 		f(t, func() *disk { return pebbleDisk(t, vfs.NewCrashableMem()) })
@@ -302,7 +303,7 @@ func (it countedIter) Close() error {
 // A snapshot may be on its way for minutes. An iterator would keep the memtables of its time, and
 // no share of the memory counts those.
 func TestNoIteratorStaysOpenBetweenFiles(t *testing.T) {
-	e := &counter{Engine: engine.NewMem(engine.MemOptions{})}
+	e := &counter{Engine: memengine.New(memengine.Options{})}
 	fill(t, e, "x", 30)
 	write(t, e, func(b engine.Batch) { b.Set(keys.RangeState(7), state(7, 1, 1)) })
 	r, err := New(e).ReadSnapshot(7)
@@ -319,7 +320,7 @@ func TestNoIteratorStaysOpenBetweenFiles(t *testing.T) {
 }
 
 func TestRangeDeletesCoverTheSpanOnce(t *testing.T) {
-	e := engine.NewMem(engine.MemOptions{})
+	e := memengine.New(memengine.Options{})
 	fill(t, e, "x", 30)
 	write(t, e, func(b engine.Batch) { b.Set(keys.RangeState(7), state(7, 1, 1)) })
 	for _, limit := range []int{1, 500, FileBytes} {
@@ -352,7 +353,7 @@ func TestRangeDeletesCoverTheSpanOnce(t *testing.T) {
 }
 
 func TestInstallerRefusesWhatIsNotTheSnapshot(t *testing.T) {
-	e := engine.NewMem(engine.MemOptions{})
+	e := memengine.New(memengine.Options{})
 	fill(t, e, "x", 30)
 	write(t, e, func(b engine.Batch) { b.Set(keys.RangeState(7), state(7, 1, 1)) })
 	s := New(e)
@@ -408,8 +409,8 @@ func TestInstallerRefusesWhatIsNotTheSnapshot(t *testing.T) {
 
 func TestFailedIngestChangesNothing(t *testing.T) {
 	diskFull := false
-	e := engine.NewMem(engine.MemOptions{Fail: func(op engine.Op) error {
-		if diskFull && op == engine.OpIngest {
+	e := memengine.New(memengine.Options{Fail: func(op memengine.Op) error {
+		if diskFull && op == memengine.OpIngest {
 			return fault.New(fault.DiskFull, "no room")
 		}
 		return nil

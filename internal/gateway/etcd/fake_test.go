@@ -16,11 +16,11 @@ import (
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/clock"
 	"github.com/almanacdb/almanac/internal/core/fault"
-	"github.com/almanacdb/almanac/internal/disk/engine"
 	"github.com/almanacdb/almanac/internal/network/auth"
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 	"github.com/almanacdb/almanac/internal/statemachine/rbac"
+	"github.com/almanacdb/almanac/internal/test/memengine"
 )
 
 // fakeKeys is a keyspace with one replica: the real state machine on the in-memory engine, and

@@ -8,6 +8,7 @@ import (
 	"github.com/almanacdb/almanac/internal/core/clock"
 	"github.com/almanacdb/almanac/internal/network/transport"
 	"github.com/almanacdb/almanac/internal/network/transport/transporttest"
+	"github.com/almanacdb/almanac/internal/test/simnet"
 )
 
 // Each way to send messages passes the same suite.
@@ -24,7 +25,7 @@ func TestProxies(t *testing.T) {
 }
 
 // memory is a simulated network without faults.
-type memory struct{ *transport.Network }
+type memory struct{ *simnet.Network }
 
 func (m memory) Start(node base.NodeID, h transport.Handler) transport.Transport {
 	return m.Attach(node, h)
@@ -37,8 +38,8 @@ func (m memory) Flow() {
 
 func TestNetwork(t *testing.T) {
 	transporttest.Run(t, func(*testing.T) transporttest.Net {
-		n := transport.NewNetwork(rand.New(rand.NewPCG(1, 1)), clock.NewManual(0))
-		n.SetDefault(transport.Faults{Capacity: transporttest.Bound})
+		n := simnet.New(rand.New(rand.NewPCG(1, 1)), clock.NewManual(0))
+		n.SetDefault(simnet.Faults{Capacity: transporttest.Bound})
 		return memory{n}
 	})
 }

@@ -271,3 +271,12 @@ func TestBackoffGrowsToItsBound(t *testing.T) {
 		t.Errorf("waits end at %v", last)
 	}
 }
+
+// callLog is a Handler that keeps the ids of the calls that it gets.
+type callLog []uint64
+
+func (l *callLog) Receive(_ base.NodeID, msgs []wire.Message) {
+	for _, m := range msgs {
+		*l = append(*l, m.Call.ID)
+	}
+}

@@ -181,3 +181,6 @@ func (l *Listener) fill() {
 		l.Received = func(base.NodeID, Class, int, int) {}
 	}
 }
+
+// Rand is a source of random numbers, such as a generator of math/rand/v2 with a seed.
+type Rand interface{ Uint64() uint64 }

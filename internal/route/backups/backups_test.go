@@ -23,6 +23,7 @@ import (
 	"github.com/almanacdb/almanac/internal/route/backups"
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
+	"github.com/almanacdb/almanac/internal/test/memengine"
 	"github.com/almanacdb/almanac/internal/test/routertest"
 )
 
@@ -51,7 +52,7 @@ func begin(ctx context.Context, b *backups.Backups) (*backups.Snapshot, error) {
 // copied reads all that a moment has, in small chunks.
 func copied(t *testing.T, b *backups.Backups, m *backups.Snapshot) engine.Engine {
 	t.Helper()
-	to := engine.NewMem(engine.MemOptions{})
+	to := memengine.New(memengine.Options{})
 	batch := to.NewBatch(false)
 	for _, r := range m.Ranges {
 		for from := []byte(nil); ; {

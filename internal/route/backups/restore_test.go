@@ -8,11 +8,11 @@ import (
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/core/keys"
-	"github.com/almanacdb/almanac/internal/disk/engine"
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
+	"github.com/almanacdb/almanac/internal/test/memengine"
 )
 
 // A target says as of when it can come back, takes only its own records, and has its groups paused.
@@ -120,7 +120,7 @@ func TestTargetTranslatesKeyspacesOfGuards(t *testing.T) {
 // Group 1 is live and group 2 is deleted. Group 3 was being deleted: it has a cursor, but the
 // backup does not list it.
 func TestTargetDropsRecordsOfDeletedGroups(t *testing.T) {
-	store := engine.NewMem(engine.MemOptions{})
+	store := memengine.New(memengine.Options{})
 	view := store.NewBatch(true)
 	partitions := []base.PartitionID{{Topic: 7}}
 	for id := range base.GroupID(3) {

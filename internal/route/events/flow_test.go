@@ -38,6 +38,7 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/raft"
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
+	"github.com/almanacdb/almanac/internal/test/memengine"
 )
 
 // The flow suite runs what hands out events from end to end in one process: dispatchers,
@@ -252,7 +253,7 @@ func (gatewayNode) ClientAddress(base.NodeID) string { return "" }
 
 func newFlow(t *testing.T, seed uint64) *flowWorld {
 	w := &flowWorld{
-		rng: rand.New(rand.NewPCG(seed, 1)), e: engine.NewMem(engine.MemOptions{}), clock: clock.NewSystem(),
+		rng: rand.New(rand.NewPCG(seed, 1)), e: memengine.New(memengine.Options{}), clock: clock.NewSystem(),
 		there: make(chan wire.Message, 100_000), back: make(chan wire.Message, 100_000),
 		orderers: map[base.RangeID]*dispatch.Dispatcher{}, handled: map[string]int{}, excused: map[string]bool{},
 		conn: bufconn.Listen(1 << 20),
@@ -274,7 +275,7 @@ func newFlow(t *testing.T, seed uint64) *flowWorld {
 		Group: flowGroup, Start: timeline.Start{Rule: timeline.StartEarliest}, Partitions: parts,
 	}))
 	must(b.Commit(false))
-	logs, err := logstore.Open(engine.NewMem(engine.MemOptions{WAL: true}))
+	logs, err := logstore.Open(memengine.New(memengine.Options{WAL: true}))
 	must(err)
 	quiet := slog.New(slog.DiscardHandler)
 	w.peers = rpc.New(rpc.Options{Node: 1, Clock: w.clock, Transport: w})
@@ -282,7 +283,7 @@ func newFlow(t *testing.T, seed uint64) *flowWorld {
 		Machines: store.Machines{base.ProtocolRaft: func(s replication.Start) (replica.Machine, error) {
 			return raft.New(raft.Options{Start: s})
 		}},
-		Node: 1, Clock: w.clock, Peers: w.peers, Log: logs, Engine: engine.NewMem(engine.MemOptions{}),
+		Node: 1, Clock: w.clock, Peers: w.peers, Log: logs, Engine: memengine.New(memengine.Options{}),
 		Transport: w, Logger: quiet,
 		Fatal: func(err error) { t.Error(err) },
 	})

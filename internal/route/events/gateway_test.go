@@ -11,7 +11,6 @@ import (
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/clock"
 	"github.com/almanacdb/almanac/internal/core/keys"
-	"github.com/almanacdb/almanac/internal/disk/engine"
 	"github.com/almanacdb/almanac/internal/disk/logstore"
 	"github.com/almanacdb/almanac/internal/network/admission"
 	"github.com/almanacdb/almanac/internal/network/transport"
@@ -19,6 +18,7 @@ import (
 	"github.com/almanacdb/almanac/internal/route/router"
 	"github.com/almanacdb/almanac/internal/statemachine/raft"
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
+	"github.com/almanacdb/almanac/internal/test/memengine"
 )
 
 // wireTap is a transport that keeps the calls sent.
@@ -58,7 +58,7 @@ func newGateway(t *testing.T) (*Gateway, *wireTap, *clock.Manual) {
 
 func newGatedGateway(t *testing.T, gates *admission.RangeLimiter) (*Gateway, *wireTap, *clock.Manual) {
 	t.Helper()
-	logs, err := logstore.Open(engine.NewMem(engine.MemOptions{WAL: true}))
+	logs, err := logstore.Open(memengine.New(memengine.Options{WAL: true}))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -68,7 +68,7 @@ func newGatedGateway(t *testing.T, gates *admission.RangeLimiter) (*Gateway, *wi
 		Machines: store.Machines{base.ProtocolRaft: func(s replication.Start) (replica.Machine, error) {
 			return raft.New(raft.Options{Start: s})
 		}},
-		Node: 9, Clock: hand, Peers: peers, Log: logs, Engine: engine.NewMem(engine.MemOptions{}), Transport: tap,
+		Node: 9, Clock: hand, Peers: peers, Log: logs, Engine: memengine.New(memengine.Options{}), Transport: tap,
 		Logger: slog.New(slog.DiscardHandler), Fatal: func(err error) { t.Error(err) },
 	})
 	if err != nil {

@@ -20,7 +20,6 @@ import (
 	"github.com/almanacdb/almanac/internal/cluster/store"
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/clock"
-	"github.com/almanacdb/almanac/internal/disk/engine"
 	"github.com/almanacdb/almanac/internal/disk/logstore"
 	"github.com/almanacdb/almanac/internal/network/transport"
 	"github.com/almanacdb/almanac/internal/network/wire"
@@ -31,6 +30,7 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/chain"
 	"github.com/almanacdb/almanac/internal/statemachine/raft"
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
+	"github.com/almanacdb/almanac/internal/test/memengine"
 )
 
 var protocol = flag.String("protocol", "raft", "how topics replicate: raft or chain")
@@ -74,7 +74,7 @@ type packet struct {
 type node struct {
 	world      *world
 	id         base.NodeID
-	log, state *engine.Mem
+	log, state *memengine.Engine
 	member     *member // nil: down; guarded by world.mu
 	founded    bool    // its first replicas were created
 }
@@ -124,7 +124,7 @@ func newWorld(t testing.TB, nodes int, seed uint64) *world {
 	}
 	for i := range nodes {
 		w.nodes = append(w.nodes, &node{world: w, id: base.NodeID(i + 1),
-			log: engine.NewMem(engine.MemOptions{WAL: true}), state: engine.NewMem(engine.MemOptions{})})
+			log: memengine.New(memengine.Options{WAL: true}), state: memengine.New(memengine.Options{})})
 	}
 	for _, n := range w.nodes {
 		n.start()

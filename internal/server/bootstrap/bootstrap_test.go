@@ -25,6 +25,7 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 	"github.com/almanacdb/almanac/internal/test/leaktest"
+	"github.com/almanacdb/almanac/internal/test/memengine"
 	"github.com/almanacdb/almanac/internal/test/poll"
 )
 
@@ -94,7 +95,7 @@ func places(t *testing.T, n int) []*place {
 	for _, addr := range peers {
 		list = append(list, &place{
 			listen: addr, advertise: addr, joins: peers, path: t.TempDir(),
-			disk: engine.NewMem(engine.MemOptions{WAL: true}),
+			disk: memengine.New(memengine.Options{WAL: true}),
 		})
 	}
 	return list

@@ -11,9 +11,9 @@ import (
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/disk/datadir"
-	"github.com/almanacdb/almanac/internal/disk/engine"
 	"github.com/almanacdb/almanac/internal/disk/logstore"
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
+	"github.com/almanacdb/almanac/internal/test/memengine"
 )
 
 // One process of a node at a time is taken: a copy of a data directory must not vote beside the
@@ -114,7 +114,7 @@ func TestRenew(t *testing.T) {
 	for start := range uint64(2) {
 		empty := x.log
 		if start == 0 {
-			if empty, err = logstore.Open(engine.NewMem(engine.MemOptions{WAL: true})); err != nil {
+			if empty, err = logstore.Open(memengine.New(memengine.Options{WAL: true})); err != nil {
 				t.Fatal(err)
 			}
 			x.log = empty
@@ -125,7 +125,7 @@ func TestRenew(t *testing.T) {
 			t.Errorf("it was %+v and is %+v: %v", before, after, err)
 		}
 	}
-	if empty, err := logstore.Open(engine.NewMem(engine.MemOptions{WAL: true})); err != nil {
+	if empty, err := logstore.Open(memengine.New(memengine.Options{WAL: true})); err != nil {
 		t.Fatal(err)
 	} else if _, err := load(empty); fault.KindOf(err) != fault.Corrupt {
 		t.Errorf("the new store is lost too: %v", err)

@@ -20,6 +20,7 @@ import (
 	"github.com/almanacdb/almanac/internal/core/keys"
 	"github.com/almanacdb/almanac/internal/disk/datadir"
 	"github.com/almanacdb/almanac/internal/disk/engine"
+	"github.com/almanacdb/almanac/internal/disk/journal"
 	"github.com/almanacdb/almanac/internal/disk/logstore"
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
@@ -72,7 +73,7 @@ func openPair(d *datadir.Dir, full func()) (p pair, err error) {
 	if d.Outdated() {
 		p.log, err = engine.OpenPebble(d.OldLog(), engine.Options{WAL: true, Listener: l})
 	} else {
-		p.log, err = engine.OpenJournal(d.Log(), engine.Options{Listener: l})
+		p.log, err = journal.Open(d.Log(), journal.Options{Listener: l})
 	}
 	if err != nil {
 		return p, err

@@ -7,6 +7,7 @@ import (
 
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/disk/engine"
+	"github.com/almanacdb/almanac/internal/disk/journal"
 )
 
 // upgradeLog brings the log store of an earlier release to the current format.
@@ -36,16 +37,16 @@ func (s *stores) journalInUse() (bool, error) {
 	if err := s.dir.Upgrade(); err != nil {
 		return false, err
 	}
-	journal, err := engine.OpenJournal(s.dir.Log(), s.options("log"))
+	j, err := journal.Open(s.dir.Log(), s.journalOptions())
 	if err != nil {
 		return false, err
 	}
 	found := errors.New("found a record")
-	err = journal.Scan(nil, nil, func(_, _ []byte) error { return found })
+	err = j.Scan(nil, nil, func(_, _ []byte) error { return found })
 	if errors.Is(err, found) {
-		return true, journal.Close()
+		return true, j.Close()
 	}
-	return false, errors.Join(err, journal.Close())
+	return false, errors.Join(err, j.Close())
 }
 
 // convertLog copies the log store of a data directory of format 8 to a journal. If it is
@@ -60,7 +61,7 @@ func (s *stores) convertLog() error {
 	if err != nil {
 		return err
 	}
-	to, err := engine.OpenJournal(fresh, s.options("log"))
+	to, err := journal.Open(fresh, s.journalOptions())
 	if err == nil {
 		err = errors.Join(copyAll(from, to), to.Close())
 	}

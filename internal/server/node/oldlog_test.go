@@ -10,12 +10,13 @@ import (
 
 	"github.com/almanacdb/almanac/internal/disk/datadir"
 	"github.com/almanacdb/almanac/internal/disk/engine"
+	"github.com/almanacdb/almanac/internal/disk/journal"
 )
 
 // downgrade gives a stopped node's directory the log store of format 8.
 func downgrade(t *testing.T, dir string) {
 	t.Helper()
-	from, err := engine.OpenJournal(filepath.Join(dir, "journal"), engine.Options{})
+	from, err := journal.Open(filepath.Join(dir, "journal"), journal.Options{})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -85,7 +86,7 @@ func TestOldLogSurvivesStartWithoutIt(t *testing.T) {
 			}
 		},
 		"empty journal of the last release": func(t *testing.T, o Options) {
-			j, err := engine.OpenJournal(filepath.Join(o.DataDir, "journal"), engine.Options{})
+			j, err := journal.Open(filepath.Join(o.DataDir, "journal"), journal.Options{})
 			if err != nil {
 				t.Fatal(err)
 			}

@@ -11,6 +11,7 @@ import (
 	"github.com/almanacdb/almanac/internal/core/observe"
 	"github.com/almanacdb/almanac/internal/disk/datadir"
 	"github.com/almanacdb/almanac/internal/disk/engine"
+	"github.com/almanacdb/almanac/internal/disk/journal"
 	"github.com/almanacdb/almanac/internal/disk/logstore"
 	"github.com/almanacdb/almanac/internal/server/bootstrap"
 )
@@ -54,7 +55,7 @@ func (s *stores) try() (err error) {
 	if err := s.upgradeLog(); err != nil {
 		return err
 	}
-	if s.logs, err = engine.OpenJournal(s.dir.Log(), s.options("log")); err != nil {
+	if s.logs, err = journal.Open(s.dir.Log(), s.journalOptions()); err != nil {
 		return err
 	}
 	s.cache = engine.NewCache(s.memory.cache)
@@ -88,6 +89,12 @@ func (s *stores) options(store string) engine.Options {
 		s.adjust(store, &o)
 	}
 	return o
+}
+
+// journalOptions returns the options of the log store.
+func (s *stores) journalOptions() journal.Options {
+	o := s.options("log")
+	return journal.Options{FS: o.FS, Fatal: o.Fatal, Listener: o.Listener}
 }
 
 // unreadable adds the store's directory and a remedy to an error of reading a store at start; nil

@@ -6,6 +6,7 @@ import (
 
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/disk/engine"
+	"github.com/almanacdb/almanac/internal/test/memengine"
 )
 
 // The engine is fresh every 100 batches, so that its size stays out of the numbers.
@@ -23,7 +24,7 @@ func BenchmarkPublish100(b *testing.B) {
 			b.ReportAllocs()
 			for n := 0; b.Loop(); n++ {
 				if n%100 == 0 {
-					e = engine.NewMem(engine.MemOptions{})
+					e = memengine.New(memengine.Options{})
 				}
 				for i := range events {
 					if withID {
@@ -43,7 +44,7 @@ func BenchmarkPublish100(b *testing.B) {
 }
 
 func BenchmarkAck100InOrder(b *testing.B) {
-	e := engine.NewMem(engine.MemOptions{})
+	e := memengine.New(memengine.Options{})
 	setup := e.NewBatch(true)
 	createGroup1(b, setup, 100, StartEarliest)
 	var chunks [100][]base.Position
@@ -67,7 +68,7 @@ func BenchmarkAck100InOrder(b *testing.B) {
 }
 
 func BenchmarkScanDue100(b *testing.B) {
-	v := engine.NewMem(engine.MemOptions{}).NewBatch(true)
+	v := memengine.New(memengine.Options{}).NewBatch(true)
 	events := make([]NewEvent, 1000)
 	for i := range events {
 		events[i] = NewEvent{Payload: make([]byte, 256), OrderingKey: []byte("customer-1234")}

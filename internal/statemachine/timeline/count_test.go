@@ -10,6 +10,7 @@ import (
 
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/disk/engine"
+	"github.com/almanacdb/almanac/internal/test/memengine"
 )
 
 // checkCount compares counts with the model.
@@ -68,7 +69,7 @@ func (m *machine) judge(t *rapid.T, id base.PartitionID, e *Event, s *Step) {
 // counted is a partition with n events, one of each millisecond, of which due are due.
 func counted(t *testing.T, n, due int) engine.Engine {
 	t.Helper()
-	e := engine.NewMem(engine.MemOptions{})
+	e := memengine.New(memengine.Options{})
 	for from := 0; from < n; from += 1000 {
 		b := e.NewBatch(true)
 		p := Publish{Batches: []Batch{{Partition: testPartition, Events: make([]NewEvent, 1000)}}}
@@ -83,7 +84,7 @@ func counted(t *testing.T, n, due int) engine.Engine {
 		}
 	}
 	b := e.NewBatch(true) // the events fell due, and another partly fills the last thousand
-	for range 2 * milestoneEvery {
+	for range 2 * checkpointEvery {
 		p := Publish{
 			Batches: []Batch{
 				{Partition: testPartition, Events: []NewEvent{{DueMS: math.MaxInt32, Payload: make([]byte, 100)}}},
@@ -104,16 +105,16 @@ func TestMilestones(t *testing.T) {
 	const n, due = 20_000, 15_000
 	e := counted(t, n, due)
 	p := newPartition(testPartition)
-	last, total, err := p.milestoneBefore(e, &Stats{}, endOf(due))
+	last, total, err := p.checkpointBefore(e, &Stats{}, endOf(due))
 	if err != nil || last.DueMS != due || total.Events != due {
 		t.Fatalf("the last milestone is at %v with %+v, %v", last, total, err)
 	}
-	if at, before, err := p.milestoneBefore(e, &Stats{}, endOf(due-1)); err != nil || at.DueMS >= due ||
+	if at, before, err := p.checkpointBefore(e, &Stats{}, endOf(due-1)); err != nil || at.DueMS >= due ||
 		int64(before.Events) != at.DueMS {
 		t.Errorf("the one before is at %v with %+v, %v", at, before, err)
 	}
 	for states, want := range map[States]uint64{
-		Pending: n - due + 2*milestoneEvery, Due | Cancelled: due, Pending | Due | Cancelled: n + 2*milestoneEvery,
+		Pending: n - due + 2*checkpointEvery, Due | Cancelled: due, Pending | Due | Cancelled: n + 2*checkpointEvery,
 	} {
 		c := counter{
 			Count: &Count{Filter: Filter{States: states}}, r: e, sizes: e.DiskUsage, clockMS: due, left: 10,
@@ -127,16 +128,16 @@ func TestMilestones(t *testing.T) {
 
 // While nothing is pending, a milestone needs no look at any event.
 func TestMilestoneOfAll(t *testing.T) {
-	v := engine.NewMem(engine.MemOptions{}).NewBatch(true)
+	v := memengine.New(memengine.Options{}).NewBatch(true)
 	defer v.Close()
-	p := Publish{Batches: []Batch{{Partition: testPartition, Events: make([]NewEvent, milestoneEvery+9)}}}
+	p := Publish{Batches: []Batch{{Partition: testPartition, Events: make([]NewEvent, checkpointEvery+9)}}}
 	for range 2 {
 		if _, err := ApplyPublish(v, at(7000), at(7000), &base.TopicPolicy{}, &p); err != nil {
 			t.Fatal(err)
 		}
 	}
-	last, total, err := newPartition(testPartition).milestoneBefore(v, &Stats{}, endOf(7000))
-	if want := uint64(2 * (milestoneEvery + 9)); err != nil || last != (base.Position{DueMS: 7000, Seq: want - 1}) ||
+	last, total, err := newPartition(testPartition).checkpointBefore(v, &Stats{}, endOf(7000))
+	if want := uint64(2 * (checkpointEvery + 9)); err != nil || last != (base.Position{DueMS: 7000, Seq: want - 1}) ||
 		total.Events != want {
 		t.Errorf("%v, %+v, %v", last, total, err)
 	}

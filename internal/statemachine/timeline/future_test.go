@@ -7,7 +7,7 @@ import (
 	"pgregory.net/rapid"
 
 	"github.com/almanacdb/almanac/internal/core/base"
-	"github.com/almanacdb/almanac/internal/disk/engine"
+	"github.com/almanacdb/almanac/internal/test/memengine"
 )
 
 // checkList reads the events of all partitions page by page, with any filter, and finds some by
@@ -103,19 +103,19 @@ func (m *machine) checkFind(t *rapid.T, id base.PartitionID, mp *modelPartition)
 
 // A filter that selects few events ends its pages early, and still gets to the end.
 func TestListIsBounded(t *testing.T) {
-	v := engine.NewMem(engine.MemOptions{}).NewBatch(true)
+	v := memengine.New(memengine.Options{}).NewBatch(true)
 	defer v.Close()
-	p := Publish{Batches: []Batch{{Partition: testPartition, Events: make([]NewEvent, listScans+10)}}}
+	p := Publish{Batches: []Batch{{Partition: testPartition, Events: make([]NewEvent, maxListScans+10)}}}
 	for i := range p.Batches[0].Events {
 		p.Batches[0].Events[i].DueMS = int64(i + 1)
 	}
-	p.Batches[0].Events[listScans+5].MessageID = "x"
+	p.Batches[0].Events[maxListScans+5].MessageID = "x"
 	if _, err := ApplyPublish(v, 0, 1, &base.TopicPolicy{}, &p); err != nil {
 		t.Fatal(err)
 	}
 	l := List{Filter: Filter{States: Pending, IDPrefix: "x"}, Events: 10, Bytes: 1 << 20}
 	page, err := ReadPage(v, testPartition.Topic, testPartition.Partition, testPartition.Partition+1, 0, &l)
-	if err != nil || len(page.Events) != 0 || page.Next.DueMS != listScans {
+	if err != nil || len(page.Events) != 0 || page.Next.DueMS != maxListScans {
 		t.Fatalf("%+v, %v", page, err)
 	}
 	l.From = page.Next

@@ -15,6 +15,7 @@ import (
 	"github.com/almanacdb/almanac/internal/core/keys"
 	"github.com/almanacdb/almanac/internal/disk/engine"
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
+	"github.com/almanacdb/almanac/internal/test/memengine"
 	"github.com/almanacdb/almanac/internal/test/property"
 )
 
@@ -436,7 +437,7 @@ func wantSameEvent(t *rapid.T, got, want Event) {
 func TestModel(t *testing.T) {
 	manyMilestones(t)
 	property.Check(t, func(t *rapid.T) {
-		runModel(t, engine.NewMem(engine.MemOptions{}), 1, "")
+		runModel(t, memengine.New(memengine.Options{}), 1, "")
 	})
 }
 

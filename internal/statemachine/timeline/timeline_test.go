@@ -11,8 +11,8 @@ import (
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/core/keys"
-	"github.com/almanacdb/almanac/internal/disk/engine"
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
+	"github.com/almanacdb/almanac/internal/test/memengine"
 )
 
 // probe is a view that counts what a command costs and can fail one of its steps.
@@ -93,7 +93,7 @@ func (it *probeIter) Error() error { return it.err }
 
 // newView returns an empty range's view.
 func newView(tb testing.TB) storage.View {
-	b := engine.NewMem(engine.MemOptions{}).NewBatch(true)
+	b := memengine.New(memengine.Options{}).NewBatch(true)
 	tb.Cleanup(func() { b.Close() })
 	return strict{b}
 }

@@ -105,7 +105,8 @@ var outsideAllowed = map[string]string{
 	"internal/disk/archive os":                "the disk floor opens files",
 	"internal/disk/archive syscall":           "to know a full disk by its error",
 	"internal/disk/certs crypto/rand":         "keys are random",
-	"internal/disk/engine crypto/rand":        "clients must not be able to predict the salt of the journal",
+	"internal/disk/journal os":                "the disk layer opens files",
+	"internal/disk/journal crypto/rand":       "clients must not be able to predict the salt of the journal",
 	"internal/network/tlsconn net":            "it encrypts connections",
 }
 

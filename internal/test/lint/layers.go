@@ -53,6 +53,7 @@ var beside = map[string][]string{
 	"statemachine/allocator": {"catalogue", "replication"},
 	"statemachine/catalogue": {"timeline", "rbac"},
 
+	"disk/journal":    {"engine"},
 	"disk/logstore":   {"engine"},
 	"disk/statestore": {"engine"},
 	"disk/datadir":    {"engine"},
@@ -146,7 +147,7 @@ func under(dir, root string) bool { return dir == root || strings.HasPrefix(dir,
 // through them.
 var homes = map[string][]string{
 	"go.etcd.io/raft/v3":                {"internal/statemachine/raft"},
-	"github.com/cockroachdb/pebble":     {"internal/disk/engine"},
+	"github.com/cockroachdb/pebble":     {"internal/disk/engine", "internal/disk/journal"},
 	"go.etcd.io/etcd":                   {"internal/gateway/etcd", "internal/harness/workload"},
 	"github.com/spf13/cobra":            {"cmd/almanac", "internal/server/config"},
 	"github.com/knadh/koanf":            {"internal/server/config"},

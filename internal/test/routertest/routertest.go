@@ -36,6 +36,7 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 	"github.com/almanacdb/almanac/internal/statemachine/raft"
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
+	"github.com/almanacdb/almanac/internal/test/memengine"
 )
 
 var protocol = flag.String("protocol", "raft", "how the keys replicate: raft or chain")
@@ -172,7 +173,7 @@ func (c *Cluster) lease() {
 
 // start starts a node, which holds no replica yet.
 func (c *Cluster) start(t testing.TB, id base.NodeID, system base.RangeDescriptor) {
-	logs, err := logstore.Open(heldLog{engine.NewMem(engine.MemOptions{WAL: true}), &c.logs[id-1]})
+	logs, err := logstore.Open(heldLog{memengine.New(memengine.Options{WAL: true}), &c.logs[id-1]})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -192,7 +193,7 @@ func (c *Cluster) start(t testing.TB, id base.NodeID, system base.RangeDescripto
 		Tick:        20 * time.Millisecond,
 		Peers:       peers,
 		Log:         logs,
-		Engine:      engine.NewMem(engine.MemOptions{}),
+		Engine:      memengine.New(memengine.Options{}),
 		Transport:   net,
 		Logger:      slog.New(slog.DiscardHandler),
 		Fatal:       func(err error) { t.Errorf("node %d calls itself broken: %v", id, err) },

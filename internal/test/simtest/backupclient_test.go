@@ -9,12 +9,12 @@ import (
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/clock"
 	"github.com/almanacdb/almanac/internal/core/keys"
-	"github.com/almanacdb/almanac/internal/disk/engine"
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/route/backups"
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
+	"github.com/almanacdb/almanac/internal/test/memengine"
 )
 
 // backupClient makes one backup after another, reads what it has, and judges whether the cluster
@@ -29,7 +29,7 @@ type backupClient struct {
 	began  clock.Mono // when it was asked for
 	ended  clock.Mono // when the answer came
 	moment *backups.Snapshot
-	saved  *engine.Mem
+	saved  *memengine.Engine
 }
 
 func (c *backupClient) idle() bool     { return c.stopped }
@@ -84,7 +84,7 @@ func (c *backupClient) begin(within time.Duration) {
 			c.then(err)
 			return
 		}
-		c.ended, c.moment, c.saved = w.mono(), m, engine.NewMem(engine.MemOptions{})
+		c.ended, c.moment, c.saved = w.mono(), m, memengine.New(memengine.Options{})
 		w.tracef("backup at %v, with a pause of %v", m.At, m.Pause)
 		c.read(m.Ranges, nil)
 	})

@@ -6,7 +6,7 @@ import (
 	"time"
 
 	"github.com/almanacdb/almanac/internal/core/base"
-	"github.com/almanacdb/almanac/internal/disk/engine"
+	"github.com/almanacdb/almanac/internal/test/memengine"
 	"github.com/almanacdb/almanac/internal/test/tier"
 )
 
@@ -16,8 +16,8 @@ import (
 
 // freshDisks gives a node empty disks.
 func (n *node) freshDisks() {
-	n.log = engine.NewMem(engine.MemOptions{WAL: true, Fail: n.diskStep("log")})
-	n.state = engine.NewMem(engine.MemOptions{Fail: n.diskStep("state")})
+	n.log = memengine.New(memengine.Options{WAL: true, Fail: n.diskStep("log")})
+	n.state = memengine.New(memengine.Options{Fail: n.diskStep("state")})
 }
 
 // loseDisks is the fault.

@@ -8,23 +8,24 @@ import (
 	"github.com/almanacdb/almanac/internal/network/transport"
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
+	"github.com/almanacdb/almanac/internal/test/simnet"
 )
 
 // There are two networks, because classes have different faults. Over TCP no message arrives
 // twice and a class keeps its order, and calls rely on that. Replication works with any fault.
 
 func (w *World) buildNetwork() {
-	w.repl = transport.NewNetwork(rand.NewPCG(w.cfg.Seed, 2), w.now)
-	w.calls = transport.NewNetwork(rand.NewPCG(w.cfg.Seed, 3), w.now)
+	w.repl = simnet.New(rand.NewPCG(w.cfg.Seed, 2), w.now)
+	w.calls = simnet.New(rand.NewPCG(w.cfg.Seed, 3), w.now)
 	newest := make(map[[3]int]uint64) // sequence number of the newest message that arrived, by lane
-	w.repl.Trace(func(e transport.TraceEvent) {
+	w.repl.Trace(func(e simnet.TraceEvent) {
 		w.traceMessage(e)
 		switch lane := [3]int{int(e.From), int(e.To), int(e.Class)}; e.Kind {
-		case transport.TraceLost:
+		case simnet.TraceLost:
 			w.count.Lost++
-		case transport.TraceDuplicated:
+		case simnet.TraceDuplicated:
 			w.count.Duplicated++
-		case transport.TraceDelivered:
+		case simnet.TraceDelivered:
 			if e.Seq < newest[lane] {
 				w.count.Overtaken++
 			}
@@ -32,9 +33,9 @@ func (w *World) buildNetwork() {
 		}
 	})
 	w.lost = make(map[[2]base.NodeID]bool)
-	w.calls.Trace(func(e transport.TraceEvent) {
+	w.calls.Trace(func(e simnet.TraceEvent) {
 		w.traceMessage(e)
-		if e.Kind == transport.TraceLost {
+		if e.Kind == simnet.TraceLost {
 			w.peerLost(e.From, e.To)
 			w.peerLost(e.To, e.From)
 		}
@@ -73,7 +74,7 @@ func (w *World) peerGone(gone *node) {
 }
 
 func (w *World) goodNetwork() {
-	good := transport.Faults{Delay: 100 * time.Microsecond, Jitter: 600 * time.Microsecond}
+	good := simnet.Faults{Delay: 100 * time.Microsecond, Jitter: 600 * time.Microsecond}
 	w.repl.SetDefault(good)
 	w.calls.SetDefault(good)
 }
@@ -86,8 +87,8 @@ func (w *World) healNetwork() {
 
 // badNetwork makes every link delay and lose messages, and also repeat and reorder them where
 // that is allowed.
-func (w *World) badNetwork() transport.Faults {
-	f := transport.Faults{
+func (w *World) badNetwork() simnet.Faults {
+	f := simnet.Faults{
 		Delay:  w.between(100*time.Microsecond, 20*time.Millisecond),
 		Jitter: w.between(time.Millisecond, 60*time.Millisecond),
 		Loss:   w.rng.Float64() * 0.2,
@@ -112,7 +113,7 @@ func (w *World) cut(from, to base.NodeID) {
 // port connects a process to the networks.
 type port struct {
 	n           *node
-	repl, calls *transport.Endpoint
+	repl, calls *simnet.Endpoint
 }
 
 type handler struct{ n *node }

@@ -17,7 +17,6 @@ import (
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/clock"
 	"github.com/almanacdb/almanac/internal/core/observe"
-	"github.com/almanacdb/almanac/internal/disk/engine"
 	"github.com/almanacdb/almanac/internal/disk/logstore"
 	"github.com/almanacdb/almanac/internal/network/admission"
 	"github.com/almanacdb/almanac/internal/network/wire"
@@ -27,6 +26,7 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 	"github.com/almanacdb/almanac/internal/statemachine/raft"
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
+	"github.com/almanacdb/almanac/internal/test/memengine"
 )
 
 // These are the timings of every simulated cluster.
@@ -45,8 +45,8 @@ type node struct {
 	id       base.NodeID
 	instance base.InstanceID // rises when the disks are lost
 	clock    nodeClock
-	log      *engine.Mem // the disks
-	state    *engine.Mem
+	log      *memengine.Engine // the disks
+	state    *memengine.Engine
 
 	up      bool
 	leaves  bool // a user wants it removed
@@ -75,7 +75,7 @@ type node struct {
 
 	armed   int           // the process dies after this many points; 0 means never
 	armedAt string        // only points whose name begins with this count
-	survive func(int) int // how many unsynced commits of the log survive a death; see engine.Mem
+	survive func(int) int // how many unsynced commits of the log survive a death; see memengine.Engine
 	passed  *[]string     // if set, collects the names of the points that the process passes
 	failAt  string        // disk step that fails next, once; "any" for any, "" for none
 	failed  bool          // a disk failed in this life in a step after which the node must stop
@@ -102,8 +102,8 @@ func newNode(w *World, id base.NodeID) *node {
 }
 
 // diskStep returns the function that decides whether a step of an engine fails.
-func (n *node) diskStep(disk string) func(engine.Op) error {
-	return func(op engine.Op) error {
+func (n *node) diskStep(disk string) func(memengine.Op) error {
+	return func(op memengine.Op) error {
 		step := disk + " " + string(op)
 		n.point(step)
 		if !n.inside || n.failAt == "" || n.failAt != step && n.failAt != "any" {
@@ -112,15 +112,15 @@ func (n *node) diskStep(disk string) func(engine.Op) error {
 		n.failAt = ""
 		n.w.tracef("node %d: its %s disk fails at %s", n.id, disk, op)
 		switch op {
-		case engine.OpSync:
+		case memengine.OpSync:
 			n.w.count.SyncErrors++
-		case engine.OpStage: // part of a snapshot, which the sender repeats
+		case memengine.OpStage: // part of a snapshot, which the sender repeats
 			n.w.count.DiskErrors++
 			return errDisk
 		}
 		n.w.count.DiskErrors++
 		n.failed = true
-		if op == engine.OpFlush && n.store != nil {
+		if op == memengine.OpFlush && n.store != nil {
 			n.fatal(errDisk) // as Pebble does, whoever wanted the flush
 		}
 		return errDisk

@@ -17,9 +17,9 @@ import (
 
 	"github.com/almanacdb/almanac/internal/cluster/replica"
 	"github.com/almanacdb/almanac/internal/core/base"
-	"github.com/almanacdb/almanac/internal/network/transport"
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
+	"github.com/almanacdb/almanac/internal/test/simnet"
 	"github.com/almanacdb/almanac/internal/test/tier"
 )
 
@@ -366,7 +366,7 @@ var clusterCommands = map[string]func(*script, args) (string, error){
 	}),
 	"heal": func(s *script, _ args) (string, error) { s.w.healNetwork(); return "", nil },
 	"links": func(s *script, a args) (string, error) {
-		f := transport.Faults{
+		f := simnet.Faults{
 			Delay: a.duration("delay", 100*time.Microsecond), Jitter: a.duration("jitter", 600*time.Microsecond),
 			Loss: a.number("loss"),
 		}

@@ -11,8 +11,8 @@ import (
 	"time"
 
 	"github.com/almanacdb/almanac/internal/core/base"
-	"github.com/almanacdb/almanac/internal/network/transport"
 	"github.com/almanacdb/almanac/internal/network/wire"
+	"github.com/almanacdb/almanac/internal/test/simnet"
 )
 
 // trace computes a hash of everything that happens and keeps the last lines.
@@ -53,8 +53,8 @@ func (w *World) tracef(format string, args ...any) {
 }
 
 // traceMessage adds a step of a network to the hash. It adds a line only if all are wanted.
-func (w *World) traceMessage(e transport.TraceEvent) {
-	if e.Kind == transport.TraceDelivered {
+func (w *World) traceMessage(e simnet.TraceEvent) {
+	if e.Kind == simnet.TraceDelivered {
 		w.count.Messages++
 	}
 	if w.trace.to != nil {

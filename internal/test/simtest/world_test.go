@@ -11,11 +11,11 @@ import (
 	"github.com/almanacdb/almanac/internal/cluster/store"
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/clock"
-	"github.com/almanacdb/almanac/internal/network/transport"
 	"github.com/almanacdb/almanac/internal/statemachine/allocator"
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 	"github.com/almanacdb/almanac/internal/statemachine/raft"
 	"github.com/almanacdb/almanac/internal/test/lincheck"
+	"github.com/almanacdb/almanac/internal/test/simnet"
 )
 
 // Config says what to simulate.
@@ -50,8 +50,8 @@ type World struct {
 	cfg    Config
 	rng    *rand.Rand    // for decisions of the simulator
 	now    *clock.Manual // true time; nodes have their own clocks
-	repl   *transport.Network
-	calls  *transport.Network
+	repl   *simnet.Network
+	calls  *simnet.Network
 	lost   map[[2]base.NodeID]bool // pairs of nodes of which the first will soon hear that the connection broke
 	nodes  []*node
 	ranges []base.RangeDescriptor // as the replicas that know most describe them

@@ -1,4 +1,4 @@
-package transport
+package simnet
 
 import (
 	"math/rand/v2"
@@ -10,28 +10,20 @@ import (
 
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/clock"
+	"github.com/almanacdb/almanac/internal/network/transport"
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/test/property"
 )
 
-// callLog is a Handler that keeps the ids of the calls that it gets.
-type callLog []uint64
-
-func (l *callLog) Receive(_ base.NodeID, msgs []wire.Message) {
-	for _, m := range msgs {
-		*l = append(*l, m.Call.ID)
-	}
-}
-
 func newTestNetwork(seed uint64) (*Network, *clock.Manual) {
 	c := clock.NewManual(0)
-	return NewNetwork(rand.New(rand.NewPCG(seed, 1)), c), c
+	return New(rand.New(rand.NewPCG(seed, 1)), c), c
 }
 
 func sendCalls(t testing.TB, e *Endpoint, to base.NodeID, ids ...uint64) {
 	t.Helper()
 	for _, id := range ids {
-		if !e.Send(to, ClassCalls, call(id, "body")) {
+		if !e.Send(to, transport.ClassCalls, call(id, "body")) {
 			t.Fatalf("call %d refused", id)
 		}
 	}
@@ -141,7 +133,7 @@ func TestNetworkNodeDown(t *testing.T) {
 	a, b := n.Attach(1, &callLog{}), n.Attach(2, &before)
 	sendCalls(t, a, 2, 1)
 	n.Down(2)
-	if b.Send(1, ClassCalls, call(9, "")) {
+	if b.Send(1, transport.ClassCalls, call(9, "")) {
 		t.Error("a node that is down sent")
 	}
 	sendCalls(t, a, 2, 2)
@@ -151,7 +143,7 @@ func TestNetworkNodeDown(t *testing.T) {
 	if len(before) != 0 || !slices.Equal(after, callLog{3}) {
 		t.Errorf("before %v, after %v", before, after)
 	}
-	if b.Send(1, ClassCalls, call(9, "")) {
+	if b.Send(1, transport.ClassCalls, call(9, "")) {
 		t.Error("a node sent through its former endpoint")
 	}
 }
@@ -163,10 +155,10 @@ func TestNetworkCapacity(t *testing.T) {
 	a := n.Attach(1, &callLog{})
 	n.Attach(2, &got)
 	sendCalls(t, a, 2, 1, 2)
-	if a.Send(2, ClassCalls, call(3, "")) {
+	if a.Send(2, transport.ClassCalls, call(3, "")) {
 		t.Fatal("a third message was taken")
 	}
-	if !a.Send(2, ClassBulk, call(4, "")) {
+	if !a.Send(2, transport.ClassBulk, call(4, "")) {
 		t.Fatal("classes share their capacity")
 	}
 	n.Step()
@@ -191,7 +183,7 @@ func TestNetworkSharesNoMemory(t *testing.T) {
 	a := n.Attach(1, &callLog{})
 	n.Attach(2, &h)
 	m := call(1, "body")
-	a.Send(2, ClassCalls, m)
+	a.Send(2, transport.ClassCalls, m)
 	drain(n)
 	if !slices.Equal(h.got, []string{"body", "body"}) || string(m.Call.Body) != "body" {
 		t.Fatalf("got %q, the sender has %q", h.got, m.Call.Body)
@@ -205,7 +197,7 @@ func (r *relay) Receive(_ base.NodeID, msgs []wire.Message) {
 	for _, m := range msgs {
 		if id := m.Call.ID; id > 0 {
 			to := base.NodeID(id%5 + 1)
-			r.e.Send(to, Class(id%3), call(id-1, "x"), call(id/2, "y"))
+			r.e.Send(to, transport.Class(id%3), call(id-1, "x"), call(id/2, "y"))
 		}
 	}
 }
@@ -220,7 +212,7 @@ func traceOf(seed uint64) (lines []string) {
 		r := &relay{}
 		r.e = n.Attach(id, r)
 		if id > 1 {
-			r.e.Send(1, ClassCalls, call(30, ""))
+			r.e.Send(1, transport.ClassCalls, call(30, ""))
 		}
 	}
 	for i := 0; i < 3000 && n.Step(); i++ {
@@ -244,4 +236,17 @@ func TestSameSeedSameTrace(t *testing.T) {
 	if slices.Equal(traceOf(1), traceOf(2)) {
 		t.Fatal("the seed changes nothing")
 	}
+}
+
+// callLog is a Handler that keeps the ids of the calls that it gets.
+type callLog []uint64
+
+func (l *callLog) Receive(_ base.NodeID, msgs []wire.Message) {
+	for _, m := range msgs {
+		*l = append(*l, m.Call.ID)
+	}
+}
+
+func call(id uint64, body string) wire.Message {
+	return wire.Message{Call: &wire.Call{ID: id, Method: wire.MethodPropose, Body: []byte(body)}}
 }

@@ -1,4 +1,4 @@
-package engine
+package journal
 
 import (
 	"crypto/rand"
@@ -305,3 +305,8 @@ func (j *Journal) sync() error {
 	}
 	return nil
 }
+
+var castagnoli = crc32.MakeTable(crc32.Castagnoli)
+
+// pieceBytes is the size of one write to a file.
+const pieceBytes = 256 << 10

@@ -1,4 +1,4 @@
-package engine
+package journal
 
 import (
 	"bytes"
@@ -16,12 +16,13 @@ import (
 	"github.com/cockroachdb/pebble/v2/vfs/errorfs"
 
 	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/disk/engine"
 	"github.com/almanacdb/almanac/internal/test/faultfs"
 )
 
-func putSynced(t *testing.T, j KV, key string, value []byte) {
+func putSynced(t *testing.T, j engine.KV, key string, value []byte) {
 	t.Helper()
-	write(t, j, true, func(b Batch) error { return b.Set([]byte(key), value) })
+	write(t, j, true, func(b engine.Batch) error { return b.Set([]byte(key), value) })
 }
 
 func TestJournalDetectsLossOfNewestFile(t *testing.T) {
@@ -55,7 +56,7 @@ func TestJournalDetectsLossOfNewestFile(t *testing.T) {
 				putFile(t, fs, fs.PathBase(newest), content[:tc.keep])
 			}
 			for range 2 { // The first attempt must not destroy the evidence.
-				again, err := OpenJournal("log", Options{FS: fs})
+				again, err := Open("log", Options{FS: fs})
 				if err == nil {
 					defer again.Close()
 					t.Fatalf("the journal opened with %d of 7 keys", len(contents(t, again)))
@@ -120,7 +121,7 @@ func TestJournalSyncsBeforeRemovingObsoleteFiles(t *testing.T) {
 		}
 		return nil
 	})
-	if _, err := OpenJournal("log", Options{FS: noSync}); err == nil {
+	if _, err := Open("log", Options{FS: noSync}); err == nil {
 		t.Fatal("the journal opened without a sync")
 	}
 	if err := (&Journal{fs: fs}).syncDir("log"); err != nil { // A file system may commit removals at any time.
@@ -198,7 +199,7 @@ func TestJournalDetectsTruncationAfterKill(t *testing.T) {
 			t.Fatal(err)
 		}
 		putFile(t, killed, killed.PathBase(newest), content[:keep])
-		again, err := OpenJournal("log", Options{FS: killed})
+		again, err := Open("log", Options{FS: killed})
 		if err == nil {
 			again.Close()
 		}

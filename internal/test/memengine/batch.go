@@ -1,9 +1,10 @@
-package engine
+package memengine
 
 import (
 	"bytes"
 
 	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/disk/engine"
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
 )
 
@@ -12,7 +13,7 @@ import (
 // can simply swap the trees if nothing else has changed. If the engine has changed, the next
 // read builds merged again.
 type memBatch struct {
-	m       *Mem
+	m       *Engine
 	indexed bool
 	done    bool
 	ops     []op
@@ -24,13 +25,11 @@ type memBatch struct {
 }
 
 // NewBatch implements Engine.
-func (m *Mem) NewBatch(indexed bool) Batch { return &memBatch{m: m, indexed: indexed} }
-
-var errBatchDone = fault.New(fault.Internal, "batch used after it was committed or closed")
+func (m *Engine) NewBatch(indexed bool) engine.Batch { return &memBatch{m: m, indexed: indexed} }
 
 func (b *memBatch) add(o op) error {
 	if b.done {
-		return errBatchDone
+		return engine.ErrBatchDone
 	}
 	b.ops = append(b.ops, o)
 	return nil
@@ -57,7 +56,7 @@ func (b *memBatch) DeleteRange(lower, upper []byte) error {
 // view returns merged, brought up to date.
 func (b *memBatch) view() (*tree, error) {
 	if b.done {
-		return nil, errBatchDone
+		return nil, engine.ErrBatchDone
 	}
 	if !b.indexed {
 		return nil, fault.New(fault.Internal, "read through a batch that is not indexed")
@@ -121,7 +120,7 @@ func (b *memBatch) Empty() bool { return len(b.ops) == 0 }
 
 func (b *memBatch) Commit(sync bool) error {
 	if b.done {
-		return errBatchDone
+		return engine.ErrBatchDone
 	}
 	b.done = true
 	b.leave()

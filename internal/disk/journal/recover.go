@@ -1,4 +1,4 @@
-package engine
+package journal
 
 import (
 	"encoding/binary"
@@ -7,6 +7,7 @@ import (
 	"slices"
 
 	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/disk/engine"
 )
 
 // headName is the file that records the newest part, a length up to which it is durable, and the
@@ -137,14 +138,14 @@ func (j *Journal) extent(numbers []uint32, durable durableEnd) (first, last uint
 			err = checkTail(file, n, c)
 		}
 		if err != nil {
-			return 0, 0, damaged(j.path(n), err)
+			return 0, 0, engine.CorruptFile(j.path(n), err)
 		}
 		if c.size > 0 {
 			return c.first, n, nil
 		}
 		// A power cut can interrupt the start of the newest part, whose predecessor is durable.
 		if i < len(numbers)-1 || n > 1 && !slices.Contains(numbers, n-1) {
-			return 0, 0, damaged(j.path(n), fault.New(fault.Corrupt, "its first frame is broken"))
+			return 0, 0, engine.CorruptFile(j.path(n), fault.New(fault.Corrupt, "its first frame is broken"))
 		}
 	}
 	return 0, 0, nil
@@ -166,13 +167,13 @@ func (j *Journal) loadPart(number uint32) error {
 	c, err := readFrames(file, number, func(at int64, writes []byte) error { return j.apply(p, at, writes) })
 	switch {
 	case err != nil:
-		return damaged(path, err)
+		return engine.CorruptFile(path, err)
 	case c.size == 0:
-		return damaged(path, fault.New(fault.Corrupt, "its first frame is broken"))
+		return engine.CorruptFile(path, fault.New(fault.Corrupt, "its first frame is broken"))
 	case previous != nil && previous.size != c.previousSize:
 		err = fault.New(fault.Corrupt, "its commits end at %d, but were durable up to %d",
 			previous.size, c.previousSize)
-		return damaged(j.path(previous.number), err)
+		return engine.CorruptFile(j.path(previous.number), err)
 	}
 	p.size = c.size
 	return nil

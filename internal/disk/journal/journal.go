@@ -1,4 +1,6 @@
-package engine
+// Package journal is the engine of the log store: an append-only set of files with an index in
+// memory. One fsync makes a commit durable. To the journal, keys and values are only bytes.
+package journal
 
 import (
 	"cmp"
@@ -9,6 +11,7 @@ import (
 	"github.com/cockroachdb/pebble/v2/vfs"
 
 	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/disk/engine"
 )
 
 // Journal is the engine of a log store. It appends each commit to a file, and keeps keys in memory
@@ -63,11 +66,24 @@ type part struct {
 // weight is what a key and its value count.
 func (p place) weight() int64 { return int64(p.length) + 32 }
 
-var _ KV = (*Journal)(nil)
+var _ engine.KV = (*Journal)(nil)
 
-// OpenJournal opens the journal in a directory, and creates the directory if necessary. It fails
+// Options configure a journal.
+type Options struct {
+	// PartBytes is the size at which the journal starts a new file. The default is 4 MiB.
+	PartBytes int64
+	// FS is the file system. The default is the machine's, with a check for slow operations.
+	FS vfs.FS
+	// Fatal is called once after an unrecoverable storage error. The node must then stop (S6), and
+	// all writes return the error until it does. Fatal must not call the journal.
+	Fatal func(error)
+	// Listener is notified of disk problems.
+	Listener engine.Listener
+}
+
+// Open opens the journal in a directory, and creates the directory if necessary. It fails
 // with fault.Corrupt if files are damaged or missing.
-func OpenJournal(dir string, opts Options) (KV, error) {
+func Open(dir string, opts Options) (engine.KV, error) {
 	j := &Journal{
 		opts:    opts,
 		dir:     dir,
@@ -76,7 +92,7 @@ func OpenJournal(dir string, opts Options) (KV, error) {
 		tidying: make(chan struct{}, 1),
 		tidied:  make(chan struct{}),
 	}
-	j.fs, j.fsCloser = watchedFS(opts)
+	j.fs, j.fsCloser = engine.WatchedFS(opts.FS, opts.Listener)
 	err := j.fs.MkdirAll(dir, 0o750)
 	if err == nil {
 		err = j.open()
@@ -86,7 +102,7 @@ func OpenJournal(dir string, opts Options) (KV, error) {
 	}
 	if err != nil {
 		j.closeFiles()
-		return nil, openErr(dir, err)
+		return nil, engine.OpenError(dir, err)
 	}
 	go j.tidy()
 	j.tidyLater()
@@ -121,7 +137,7 @@ func (j *Journal) partOf(at place) *part { return j.parts[at.part-j.parts[0].num
 func (p *part) read(at place) ([]byte, error) {
 	v := make([]byte, at.length)
 	if _, err := p.file.ReadAt(v, int64(at.at)); err != nil && len(v) > 0 {
-		return nil, mapErr(err)
+		return nil, engine.MapError(err)
 	}
 	return v, nil
 }
@@ -195,7 +211,7 @@ func (j *Journal) closeFiles() error {
 			continue
 		}
 		if e := f.Close(); err == nil {
-			err = mapErr(e)
+			err = engine.MapError(e)
 		}
 	}
 	if j.fsCloser != nil {

@@ -1,4 +1,4 @@
-package engine
+package journal
 
 import (
 	"bytes"
@@ -18,6 +18,7 @@ import (
 	"pgregory.net/rapid"
 
 	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/disk/engine"
 	"github.com/almanacdb/almanac/internal/test/faultfs"
 	"github.com/almanacdb/almanac/internal/test/poll"
 	"github.com/almanacdb/almanac/internal/test/property"
@@ -36,14 +37,14 @@ func openTestJournal(t failer, fs vfs.FS, o Options) *Journal {
 	if mem, ok := fs.(*vfs.MemFS); ok {
 		o.FS = faultfs.Cloneable(mem)
 	}
-	j, err := OpenJournal("log", o)
+	j, err := Open("log", o)
 	if err != nil {
 		t.Fatal(err)
 	}
 	return j.(*Journal)
 }
 
-func contents(t failer, e KV) map[string]string {
+func contents(t failer, e engine.KV) map[string]string {
 	t.Helper()
 	got := map[string]string{}
 	if err := e.Scan(nil, nil, func(k, v []byte) error { got[string(k)] = string(v); return nil }); err != nil {
@@ -136,8 +137,8 @@ func TestJournalModel(t *testing.T) {
 				err := j.Scan(nil, nil, func(k, v []byte) error {
 					got[string(k)] = string(v)
 					if len(got)%4 == 1 {
-						write(rt, j, true, func(b Batch) error { return b.DeleteRange([]byte("10"), []byte("25")) })
-						write(rt, j, true, func(b Batch) error { return b.Set([]byte("11"), make([]byte, 3000)) })
+						write(rt, j, true, func(b engine.Batch) error { return b.DeleteRange([]byte("10"), []byte("25")) })
+						write(rt, j, true, func(b engine.Batch) error { return b.Set([]byte("11"), make([]byte, 3000)) })
 						maps.DeleteFunc(next, func(x, _ string) bool { return "10" <= x && x < "25" })
 						next["11"] = string(make([]byte, 3000))
 						states = []map[string]string{next}
@@ -194,7 +195,7 @@ func TestJournalModel(t *testing.T) {
 	})
 }
 
-func write(t failer, j KV, sync bool, do func(b Batch) error) {
+func write(t failer, j engine.KV, sync bool, do func(b engine.Batch) error) {
 	t.Helper()
 	b := j.NewBatch(false)
 	if err := errors.Join(do(b), b.Commit(sync)); err != nil {
@@ -227,11 +228,11 @@ func TestJournalLargeCommit(t *testing.T) {
 func TestJournalGivesFilesBack(t *testing.T) {
 	fs := vfs.NewMem()
 	j := openTestJournal(t, fs, Options{PartBytes: 64 << 10})
-	write(t, j, true, func(b Batch) error { return b.Set([]byte("a"), []byte("old")) })
+	write(t, j, true, func(b engine.Batch) error { return b.Set([]byte("a"), []byte("old")) })
 	key := func(i int) []byte { return fmt.Appendf(nil, "e%09d", i) }
 	value, keep := make([]byte, 1000), 100
 	for i := range 5000 {
-		write(t, j, i%10 == 0, func(b Batch) error {
+		write(t, j, i%10 == 0, func(b engine.Batch) error {
 			return errors.Join(b.Set(key(i), value), b.DeleteRange(key(0), key(i-keep)))
 		})
 	}
@@ -266,7 +267,7 @@ func TestJournalNoticesDamage(t *testing.T) {
 	want := map[string]string{}
 	for i := range 20 {
 		k, v := fmt.Sprint("k", i), strings.Repeat("v", 50)
-		write(t, j, true, func(b Batch) error { return b.Set([]byte(k), []byte(v)) })
+		write(t, j, true, func(b engine.Batch) error { return b.Set([]byte(k), []byte(v)) })
 		want[k] = v
 	}
 	if err := j.Close(); err != nil {
@@ -295,7 +296,7 @@ func TestJournalNoticesDamage(t *testing.T) {
 				}
 				putFile(t, damaged, n, b)
 			}
-			j, err := OpenJournal("log", Options{PartBytes: o.PartBytes, FS: damaged})
+			j, err := Open("log", Options{PartBytes: o.PartBytes, FS: damaged})
 			if err != nil {
 				if f := fault.As(err); f.Kind != fault.Corrupt || !strings.Contains(f.Error(), "log/") {
 					t.Fatalf("byte %d of %s: %v", i, name, err)
@@ -324,7 +325,7 @@ func TestJournalNoticesDamage(t *testing.T) {
 				putFile(t, damaged, n, b)
 			}
 		}
-		if j, err := OpenJournal("log", Options{PartBytes: o.PartBytes, FS: damaged}); err == nil {
+		if j, err := Open("log", Options{PartBytes: o.PartBytes, FS: damaged}); err == nil {
 			if got := contents(t, j); !maps.Equal(got, want) {
 				t.Errorf("without %s: %s", name, brief(got))
 			}

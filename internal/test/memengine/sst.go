@@ -1,4 +1,4 @@
-package engine
+package memengine
 
 import (
 	"bytes"
@@ -7,6 +7,7 @@ import (
 	"slices"
 
 	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/disk/engine"
 )
 
 // A file of the in-memory engine is a list of records in the order in which they were added,
@@ -20,36 +21,13 @@ const (
 
 var castagnoli = crc32.MakeTable(crc32.Castagnoli)
 
-// sstOrder checks the order of keys and range deletes. Both engines use it.
-type sstOrder struct {
-	lastKey, lastUpper []byte
-	any                bool
-}
-
-func (o *sstOrder) set(key []byte) error {
-	if o.any && bytes.Compare(key, o.lastKey) <= 0 {
-		return fault.New(fault.Internal, "sorted file: key %x is not above %x", key, o.lastKey)
-	}
-	o.any = true
-	o.lastKey = append(o.lastKey[:0], key...)
-	return nil
-}
-
-func (o *sstOrder) deleteRange(lower, upper []byte) error {
-	if bytes.Compare(lower, upper) >= 0 || bytes.Compare(lower, o.lastUpper) < 0 {
-		return fault.New(fault.Internal, "sorted file: range delete [%x, %x) is empty or out of order", lower, upper)
-	}
-	o.lastUpper = append(o.lastUpper[:0], upper...)
-	return nil
-}
-
 type memSSTWriter struct {
-	order sstOrder
+	order engine.SSTOrder
 	buf   []byte
 }
 
 // NewSST implements Engine.
-func (m *Mem) NewSST() SSTWriter { return &memSSTWriter{} }
+func (m *Engine) NewSST() engine.SSTWriter { return &memSSTWriter{} }
 
 func (w *memSSTWriter) add(tag byte, a, b []byte) {
 	w.buf = append(w.buf, tag)
@@ -60,7 +38,7 @@ func (w *memSSTWriter) add(tag byte, a, b []byte) {
 }
 
 func (w *memSSTWriter) Set(key, value []byte) error {
-	if err := w.order.set(key); err != nil {
+	if err := w.order.Set(key); err != nil {
 		return err
 	}
 	w.add(memFileSet, key, value)
@@ -68,7 +46,7 @@ func (w *memSSTWriter) Set(key, value []byte) error {
 }
 
 func (w *memSSTWriter) DeleteRange(lower, upper []byte) error {
-	if err := w.order.deleteRange(lower, upper); err != nil {
+	if err := w.order.DeleteRange(lower, upper); err != nil {
 		return err
 	}
 	w.add(memFileDeleteRange, lower, upper)
@@ -138,7 +116,7 @@ func parseMemFile(name string, b []byte) (*memFile, error) {
 }
 
 // Stage implements Engine.
-func (m *Mem) Stage(name string, sst []byte) error {
+func (m *Engine) Stage(name string, sst []byte) error {
 	f, err := parseMemFile(name, sst)
 	if err != nil {
 		return err
@@ -156,7 +134,7 @@ func (m *Mem) Stage(name string, sst []byte) error {
 }
 
 // StageSST implements Engine.
-func (m *Mem) StageSST(name string, write func(SSTWriter) error) error {
+func (m *Engine) StageSST(name string, write func(engine.SSTWriter) error) error {
 	w := m.NewSST()
 	err := write(w)
 	if err != nil {
@@ -170,7 +148,7 @@ func (m *Mem) StageSST(name string, write func(SSTWriter) error) error {
 }
 
 // Unstage implements Engine.
-func (m *Mem) Unstage(names ...string) {
+func (m *Engine) Unstage(names ...string) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	for _, n := range names {
@@ -181,7 +159,7 @@ func (m *Mem) Unstage(names ...string) {
 // Ingest implements Engine. It works as in Pebble: if the files touch no keys whose writes are
 // not durable yet, it makes the files durable before older commits to other keys. Otherwise it
 // first flushes everything.
-func (m *Mem) Ingest(_, _ []byte, names ...string) error {
+func (m *Engine) Ingest(_, _ []byte, names ...string) error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	if err := m.writable(); err != nil {
@@ -222,7 +200,7 @@ func (m *Mem) Ingest(_, _ []byte, names ...string) error {
 	return nil
 }
 
-func (m *Mem) touchesPending(files []*memFile) bool {
+func (m *Engine) touchesPending(files []*memFile) bool {
 	for _, ops := range m.pending {
 		for _, o := range ops {
 			for _, f := range files {

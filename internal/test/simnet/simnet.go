@@ -1,4 +1,6 @@
-package transport
+// Package simnet is a simulated network for tests. It delays, drops, duplicates and reorders
+// messages deterministically, on a manual clock.
+package simnet
 
 import (
 	"container/heap"
@@ -8,11 +10,9 @@ import (
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/clock"
 	"github.com/almanacdb/almanac/internal/core/invariant"
+	"github.com/almanacdb/almanac/internal/network/transport"
 	"github.com/almanacdb/almanac/internal/network/wire"
 )
-
-// Rand is a source of random numbers, such as a generator of math/rand/v2 with a seed.
-type Rand interface{ Uint64() uint64 }
 
 // Faults say how a link from one node to another fails. Probabilities are between 0 and 1 and
 // apply to each message.
@@ -30,7 +30,7 @@ type Faults struct {
 // and DeliverUntil. The same seed and the same calls lead to the same deliveries in the same
 // order. Every message is encoded and decoded.
 type Network struct {
-	rand     Rand
+	rand     transport.Rand
 	clock    *clock.Manual
 	nodes    map[base.NodeID]*Endpoint
 	defaults Faults
@@ -48,7 +48,7 @@ type route struct{ from, to base.NodeID }
 // lane is a class on a route. It keeps messages in order.
 type lane struct {
 	route
-	class Class
+	class transport.Class
 }
 
 type laneState struct {
@@ -56,8 +56,8 @@ type laneState struct {
 	count int        // number of messages under way
 }
 
-// NewNetwork returns a network without nodes. By default its links deliver after a nanosecond.
-func NewNetwork(rand Rand, c *clock.Manual) *Network {
+// New returns a network without nodes. By default its links deliver after a nanosecond.
+func New(rand transport.Rand, c *clock.Manual) *Network {
 	return &Network{
 		rand: rand, clock: c,
 		nodes:  make(map[base.NodeID]*Endpoint),
@@ -70,14 +70,14 @@ func NewNetwork(rand Rand, c *clock.Manual) *Network {
 type Endpoint struct {
 	net     *Network
 	node    base.NodeID
-	handler Handler
+	handler transport.Handler
 }
 
-var _ Transport = (*Endpoint)(nil)
+var _ transport.Transport = (*Endpoint)(nil)
 
 // Attach connects a node and returns its transport. If the node is connected already, it goes
 // down first.
-func (n *Network) Attach(node base.NodeID, h Handler) *Endpoint {
+func (n *Network) Attach(node base.NodeID, h transport.Handler) *Endpoint {
 	e := &Endpoint{net: n, node: node, handler: h}
 	n.nodes[node] = e
 	return e
@@ -128,13 +128,13 @@ func (n *Network) Heal() {
 
 // Send implements Transport. It does not report that a node is down or cut off: the messages
 // are lost.
-func (e *Endpoint) Send(to base.NodeID, class Class, msgs ...wire.Message) bool {
+func (e *Endpoint) Send(to base.NodeID, class transport.Class, msgs ...wire.Message) bool {
 	n := e.net
-	if n.nodes[e.node] != e || to == e.node || class >= classes {
+	if n.nodes[e.node] != e || to == e.node || class > transport.ClassBulk {
 		return false
 	}
 	for i := range msgs {
-		if wire.Size(&msgs[i]) > MaxMessage {
+		if wire.Size(&msgs[i]) > transport.MaxMessage {
 			return false
 		}
 	}

@@ -1,35 +1,16 @@
-package engine
+package memengine
 
 import (
 	"errors"
 	"fmt"
 	"testing"
+
+	"github.com/almanacdb/almanac/internal/disk/engine"
 )
-
-func mustSet(t *testing.T, e Engine, sync bool, kv ...string) {
-	t.Helper()
-	b := e.NewBatch(false)
-	for i := 0; i < len(kv); i += 2 {
-		if err := b.Set([]byte(kv[i]), []byte(kv[i+1])); err != nil {
-			t.Fatal(err)
-		}
-	}
-	if err := b.Commit(sync); err != nil {
-		t.Fatal(err)
-	}
-}
-
-func wantGet(t *testing.T, e Engine, key, want string) {
-	t.Helper()
-	v, ok, err := e.Get([]byte(key))
-	if err != nil || ok != (want != "") || string(v) != want {
-		t.Fatalf("get %q: %q, %v, %v; want %q", key, v, ok, err, want)
-	}
-}
 
 func TestMemCrashWithLog(t *testing.T) {
 	for survive := 0; survive <= 2; survive++ {
-		m := NewMem(MemOptions{WAL: true})
+		m := New(Options{WAL: true})
 		mustSet(t, m, true, "a", "1")
 		mustSet(t, m, false, "b", "1")
 		mustSet(t, m, false, "c", "1")
@@ -51,7 +32,7 @@ func TestMemCrashWithLog(t *testing.T) {
 }
 
 func TestMemSyncCoversOlderCommits(t *testing.T) {
-	m := NewMem(MemOptions{WAL: true})
+	m := New(Options{WAL: true})
 	mustSet(t, m, false, "a", "1")
 	mustSet(t, m, true, "b", "1")
 	m = m.Crash(nil)
@@ -62,7 +43,7 @@ func TestMemSyncCoversOlderCommits(t *testing.T) {
 func TestMemFailedSyncLatches(t *testing.T) {
 	broken := false
 	ioErr := errors.New("input/output error")
-	m := NewMem(MemOptions{WAL: true, Fail: func(op Op) error {
+	m := New(Options{WAL: true, Fail: func(op Op) error {
 		if broken && op == OpSync {
 			return ioErr
 		}
@@ -89,7 +70,7 @@ func TestMemFailedSyncLatches(t *testing.T) {
 // Otherwise it flushes them first.
 func TestMemIngestAheadOfOlderWrites(t *testing.T) {
 	for _, overlap := range []bool{false, true} {
-		m := NewMem(MemOptions{})
+		m := New(Options{})
 		key := "a"
 		if overlap {
 			key = "n"
@@ -120,7 +101,7 @@ func TestMemIngestAheadOfOlderWrites(t *testing.T) {
 }
 
 func BenchmarkMemApply(b *testing.B) {
-	m := NewMem(MemOptions{})
+	m := New(Options{})
 	key := make([]byte, 0, 32)
 	for i := 0; b.Loop(); i++ {
 		batch := m.NewBatch(true)
@@ -142,9 +123,9 @@ func BenchmarkMemApply(b *testing.B) {
 // An iterator over a batch shows what was there when it began, whatever the batch and the engine do
 // meanwhile.
 func TestMemIteratorsStand(t *testing.T) {
-	m := NewMem(MemOptions{})
+	m := New(Options{})
 	b := m.NewBatch(true)
-	set := func(b Batch, k string) {
+	set := func(b engine.Batch, k string) {
 		t.Helper()
 		if err := b.Set([]byte(k), []byte("1")); err != nil {
 			t.Fatal(err)
@@ -185,4 +166,25 @@ func TestMemIteratorsStand(t *testing.T) {
 	first("a")
 	second("ab")
 	last("abc")
+}
+
+func mustSet(t *testing.T, e engine.Engine, sync bool, kv ...string) {
+	t.Helper()
+	b := e.NewBatch(false)
+	for i := 0; i < len(kv); i += 2 {
+		if err := b.Set([]byte(kv[i]), []byte(kv[i+1])); err != nil {
+			t.Fatal(err)
+		}
+	}
+	if err := b.Commit(sync); err != nil {
+		t.Fatal(err)
+	}
+}
+
+func wantGet(t *testing.T, e engine.Engine, key, want string) {
+	t.Helper()
+	v, ok, err := e.Get([]byte(key))
+	if err != nil || ok != (want != "") || string(v) != want {
+		t.Fatalf("get %q: %q, %v, %v; want %q", key, v, ok, err, want)
+	}
 }

@@ -1,10 +1,11 @@
-package engine
+package journal
 
 import (
 	"sync"
 
 	"github.com/almanacdb/almanac/internal/core/codec"
 	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/disk/engine"
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
 )
 
@@ -21,8 +22,8 @@ const (
 // nothing returns a frame without writes.
 func nothing() []byte { return append(make([]byte, headerBytes), writeNothing) }
 
-// journalBatch is a frame in the making: space for its header, then writes.
-type journalBatch struct {
+// batch is a frame in the making: space for its header, then writes.
+type batch struct {
 	j     *Journal
 	frame *[]byte // nil once the batch is committed or closed
 }
@@ -33,15 +34,15 @@ var frames = sync.Pool{New: func() any { b := make([]byte, headerBytes, 4<<10); 
 const largestSpareFrame = 4 << 20
 
 // NewBatch implements KV. A journal has no indexed batches.
-func (j *Journal) NewBatch(indexed bool) Batch {
-	b := &journalBatch{j: j, frame: frames.Get().(*[]byte)}
+func (j *Journal) NewBatch(indexed bool) engine.Batch {
+	b := &batch{j: j, frame: frames.Get().(*[]byte)}
 	*b.frame = (*b.frame)[:headerBytes]
 	return b
 }
 
-func (b *journalBatch) add(write byte, strings ...[]byte) error {
+func (b *batch) add(write byte, strings ...[]byte) error {
 	if b.frame == nil {
-		return errBatchDone
+		return engine.ErrBatchDone
 	}
 	f := append(*b.frame, write)
 	for _, s := range strings {
@@ -51,30 +52,30 @@ func (b *journalBatch) add(write byte, strings ...[]byte) error {
 	return nil
 }
 
-func (b *journalBatch) Set(key, value []byte) error { return b.add(writeSet, key, value) }
-func (b *journalBatch) Delete(key []byte) error     { return b.add(writeDelete, key) }
-func (b *journalBatch) DeleteRange(lower, upper []byte) error {
+func (b *batch) Set(key, value []byte) error { return b.add(writeSet, key, value) }
+func (b *batch) Delete(key []byte) error     { return b.add(writeDelete, key) }
+func (b *batch) DeleteRange(lower, upper []byte) error {
 	return b.add(writeDeleteRange, lower, upper)
 }
-func (b *journalBatch) Empty() bool {
+func (b *batch) Empty() bool {
 	return b.frame == nil || len(*b.frame) == headerBytes
 }
-func (b *journalBatch) Get([]byte) ([]byte, bool, error)              { return nil, false, errNotIndexed }
-func (b *journalBatch) NewIter(_, _ []byte) (storage.Iterator, error) { return nil, errNotIndexed }
+func (b *batch) Get([]byte) ([]byte, bool, error)              { return nil, false, errNotIndexed }
+func (b *batch) NewIter(_, _ []byte) (storage.Iterator, error) { return nil, errNotIndexed }
 
 var errNotIndexed = fault.New(fault.Internal, "read through a batch that is not indexed")
 
-func (b *journalBatch) Commit(sync bool) error {
+func (b *batch) Commit(sync bool) error {
 	if b.frame == nil {
-		return errBatchDone
+		return engine.ErrBatchDone
 	}
 	defer b.Close()
 	b.j.writing.Lock()
 	defer b.j.writing.Unlock()
-	return b.j.commit(*b.frame, sync && syncs)
+	return b.j.commit(*b.frame, sync && engine.Syncs)
 }
 
-func (b *journalBatch) Close() error {
+func (b *batch) Close() error {
 	if b.frame != nil && cap(*b.frame) <= largestSpareFrame {
 		frames.Put(b.frame)
 	}
@@ -90,7 +91,7 @@ func (j *Journal) commit(frame []byte, sync bool) error {
 	}
 	err := j.write(frame, sync)
 	if err != nil {
-		j.failed = mapErr(err)
+		j.failed = engine.MapError(err)
 		if j.opts.Fatal != nil {
 			j.opts.Fatal(j.failed)
 		}

@@ -1,10 +1,11 @@
-package transport
+package simnet
 
 import (
 	"fmt"
 
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/clock"
+	"github.com/almanacdb/almanac/internal/network/transport"
 	"github.com/almanacdb/almanac/internal/network/wire"
 )
 
@@ -26,7 +27,7 @@ type TraceEvent struct {
 	Kind     TraceKind
 	Seq      uint64 // of the message; a duplicate has its own number
 	From, To base.NodeID
-	Class    Class
+	Class    transport.Class
 	Message  *wire.Message
 }
 

@@ -1,4 +1,4 @@
-package engine
+package journal
 
 import "bytes"
 
@@ -98,7 +98,7 @@ type kept struct {
 
 // move appends those again that were not changed meanwhile.
 func (j *Journal) move(p *part, list []kept) error {
-	b := j.NewBatch(false).(*journalBatch)
+	b := j.NewBatch(false).(*batch)
 	defer b.Close()
 	j.writing.Lock()
 	defer j.writing.Unlock()

@@ -1,4 +1,6 @@
-package engine
+// Package memengine is a storage engine in memory for tests. The simulator controls its flushes,
+// syncs and crashes (S5).
+package memengine
 
 import (
 	"bytes"
@@ -7,13 +9,14 @@ import (
 	"github.com/google/btree"
 
 	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/disk/engine"
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
 )
 
 // Op is a step of an in-memory engine that can fail.
 type Op string
 
-// These are the steps for which the engine calls MemOptions.Fail.
+// These are the steps for which the engine calls Options.Fail.
 const (
 	OpCommit Op = "commit" // any commit, before its writes are visible
 	OpSync   Op = "sync"   // a synced commit, when its writes are visible but not durable yet
@@ -22,8 +25,8 @@ const (
 	OpIngest Op = "ingest"
 )
 
-// MemOptions are the settings of an in-memory engine.
-type MemOptions struct {
+// Options are the settings of an in-memory engine.
+type Options struct {
 	// WAL gives the engine a write-ahead log, so that synced commits are durable. Without it
 	// only Flush and Ingest make anything durable.
 	WAL bool
@@ -33,10 +36,10 @@ type MemOptions struct {
 	Fail func(Op) error
 }
 
-// Mem is the in-memory engine. It has no goroutine. Only Commit, Flush and Ingest make data
+// Engine is the in-memory engine. It has no goroutine. Only Commit, Flush and Ingest make data
 // durable, and Crash returns the state that a power cut leaves.
-type Mem struct {
-	opts MemOptions
+type Engine struct {
+	opts Options
 
 	mu      sync.Mutex
 	version uint64 // number of changes to current
@@ -48,12 +51,12 @@ type Mem struct {
 	closed  bool
 }
 
-var _ Engine = (*Mem)(nil)
+var _ engine.Engine = (*Engine)(nil)
 
-// NewMem returns an empty in-memory engine.
-func NewMem(opts MemOptions) *Mem {
+// New returns an empty in-memory engine.
+func New(opts Options) *Engine {
 	t := newTree()
-	return &Mem{opts: opts, current: t, durable: t.Clone(), staged: map[string]*memFile{}}
+	return &Engine{opts: opts, current: t, durable: t.Clone(), staged: map[string]*memFile{}}
 }
 
 type item struct{ key, value []byte }
@@ -102,14 +105,14 @@ func getFrom(t *tree, key []byte) ([]byte, bool) {
 
 var errMemClosed = fault.New(fault.Stopped, "the in-memory engine is closed")
 
-func (m *Mem) fail(o Op) error {
+func (m *Engine) fail(o Op) error {
 	if m.opts.Fail == nil {
 		return nil
 	}
 	return m.opts.Fail(o)
 }
 
-func (m *Mem) writable() error {
+func (m *Engine) writable() error {
 	if m.closed {
 		return errMemClosed
 	}
@@ -117,7 +120,7 @@ func (m *Mem) writable() error {
 }
 
 // Get implements Engine.
-func (m *Mem) Get(key []byte) ([]byte, bool, error) {
+func (m *Engine) Get(key []byte) ([]byte, bool, error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	if m.closed {
@@ -128,7 +131,7 @@ func (m *Mem) Get(key []byte) ([]byte, bool, error) {
 }
 
 // NewIter implements Engine.
-func (m *Mem) NewIter(lower, upper []byte) (storage.Iterator, error) {
+func (m *Engine) NewIter(lower, upper []byte) (storage.Iterator, error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	if m.closed {
@@ -138,12 +141,12 @@ func (m *Mem) NewIter(lower, upper []byte) (storage.Iterator, error) {
 }
 
 // Scan implements Engine.
-func (m *Mem) Scan(lower, upper []byte, visit func(key, value []byte) error) error {
-	return scan(m, lower, upper, visit)
+func (m *Engine) Scan(lower, upper []byte, visit func(key, value []byte) error) error {
+	return engine.Scan(m, lower, upper, visit)
 }
 
 // NewSnapshot implements Engine.
-func (m *Mem) NewSnapshot() Snapshot {
+func (m *Engine) NewSnapshot() engine.Snapshot {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	return &memSnapshot{t: m.current.Clone()}
@@ -163,7 +166,7 @@ func (s *memSnapshot) NewIter(lower, upper []byte) (storage.Iterator, error) {
 func (s *memSnapshot) Close() error { return nil }
 
 // DurableGet implements Engine.
-func (m *Mem) DurableGet(key []byte) ([]byte, bool, error) {
+func (m *Engine) DurableGet(key []byte) ([]byte, bool, error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	if m.closed {
@@ -174,7 +177,7 @@ func (m *Mem) DurableGet(key []byte) ([]byte, bool, error) {
 }
 
 // Flush implements Engine.
-func (m *Mem) Flush() error {
+func (m *Engine) Flush() error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	if err := m.writable(); err != nil {
@@ -188,7 +191,7 @@ func (m *Mem) Flush() error {
 }
 
 // persist makes all commits durable.
-func (m *Mem) persist() {
+func (m *Engine) persist() {
 	if len(m.pending) == 0 {
 		return
 	}
@@ -197,7 +200,7 @@ func (m *Mem) persist() {
 
 // commit applies ops. If merged is not nil, it is the state of version base with ops applied,
 // and commit uses it if nothing else has changed since.
-func (m *Mem) commit(ops []op, merged *tree, base uint64, sync bool) error {
+func (m *Engine) commit(ops []op, merged *tree, base uint64, sync bool) error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	if err := m.writable(); err != nil {
@@ -233,7 +236,7 @@ func (m *Mem) commit(ops []op, merged *tree, base uint64, sync bool) error {
 }
 
 // DiskUsage implements Engine. It returns the exact size of keys and values.
-func (m *Mem) DiskUsage(lower, upper []byte) (uint64, error) {
+func (m *Engine) DiskUsage(lower, upper []byte) (uint64, error) {
 	it, err := m.NewIter(lower, upper)
 	if err != nil {
 		return 0, err
@@ -247,10 +250,10 @@ func (m *Mem) DiskUsage(lower, upper []byte) (uint64, error) {
 }
 
 // Compact implements Engine. Deletes free their memory at once.
-func (m *Mem) Compact(_, _ []byte) error { return nil }
+func (m *Engine) Compact(_, _ []byte) error { return nil }
 
 // Close implements Engine.
-func (m *Mem) Close() error {
+func (m *Engine) Close() error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	m.closed = true
@@ -261,17 +264,17 @@ func (m *Mem) Close() error {
 // now. If the engine has a write-ahead log, some of the n commits that were never synced may
 // have reached the disk: survive(n) returns how many, counted from the oldest. If survive is
 // nil, none did. Staged files are lost. The new engine has the same options and no failure.
-func (m *Mem) Crash(survive func(n int) int) *Mem {
+func (m *Engine) Crash(survive func(n int) int) *Engine {
 	c := m.CrashClone(survive)
 	m.Close()
 	return c
 }
 
 // CrashClone returns the same as Crash but leaves this engine running.
-func (m *Mem) CrashClone(survive func(n int) int) *Mem {
+func (m *Engine) CrashClone(survive func(n int) int) *Engine {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	c := &Mem{opts: m.opts, current: m.durable.Clone(), staged: map[string]*memFile{}}
+	c := &Engine{opts: m.opts, current: m.durable.Clone(), staged: map[string]*memFile{}}
 	if m.opts.WAL && survive != nil && len(m.pending) > 0 {
 		for _, ops := range m.pending[:min(survive(len(m.pending)), len(m.pending))] {
 			for _, o := range ops {
