@@ -170,7 +170,7 @@ func (c *chain) load(clients int, request func(int) workload.Request) workload.L
 }
 
 // keys returns requests on random ones of n keys.
-func (c *chain) keys(op workworkload.Op, n, size int, stores ...load.Store) func(int) workload.Request {
+func (c *chain) keys(op workload.Op, n, size int, stores ...workload.Store) func(int) workload.Request {
 	return workload.Keys{
 		Stores: stores, Op: op, Number: n, Values: workload.NewFiller(c.flags.seed, size), Timeout: time.Minute,
 	}.Request
