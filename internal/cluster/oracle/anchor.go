@@ -24,82 +24,82 @@ func msCeil(t base.Timestamp) int64 {
 	return ms
 }
 
-// pace is oracle time: a number of microseconds at an instant of monotonic time. It advances
+// slewedClock is oracle time: a number of microseconds at an instant of monotonic time. It advances
 // with monotonic time, but slightly slower or faster until debt is gone. It never goes back.
-type pace struct {
-	us   int64
-	at   clock.Mono
-	debt time.Duration // how far oracle time is ahead of the median, at the last measurement; negative if behind
-	slew int64         // change of speed in thousandths
+type slewedClock struct {
+	us     int64
+	at     clock.Mono
+	offset time.Duration // how far oracle time is ahead of the median, at the last measurement; negative if behind
+	slew   int64         // change of speed in thousandths
 }
 
-func (p *pace) elapsed(now clock.Mono) (run, paid time.Duration) {
+func (p *slewedClock) elapsed(now clock.Mono) (advanced, corrected time.Duration) {
 	d := max(0, now.Sub(p.at))
-	paid = min(d/1000*time.Duration(p.slew), p.debt.Abs())
-	if p.debt < 0 {
-		paid = -paid
+	corrected = min(d/1000*time.Duration(p.slew), p.offset.Abs())
+	if p.offset < 0 {
+		corrected = -corrected
 	}
-	return d - paid, paid
+	return d - corrected, corrected
 }
 
-func (p *pace) read(now clock.Mono) int64 {
-	run, _ := p.elapsed(now)
-	return p.us + run.Microseconds()
+func (p *slewedClock) read(now clock.Mono) int64 {
+	advanced, _ := p.elapsed(now)
+	return p.us + advanced.Microseconds()
 }
 
-func (p *pace) ms(now clock.Mono) int64 {
+func (p *slewedClock) ms(now clock.Mono) int64 {
 	return min(p.read(now)/1000, base.MaxTimestamp.Millis())
 }
 
-// settle adds the time since p.at to p.us. It keeps fractions of a microsecond for later.
-func (p *pace) settle(now clock.Mono) {
-	run, paid := p.elapsed(now)
-	p.us += run.Microseconds()
-	p.debt -= paid
-	p.at = now.Add(-(run % time.Microsecond))
+// advance adds the time since p.at to p.us. It keeps fractions of a microsecond for later.
+func (p *slewedClock) advance(now clock.Mono) {
+	advanced, corrected := p.elapsed(now)
+	p.us += advanced.Microseconds()
+	p.offset -= corrected
+	p.at = now.Add(-(advanced % time.Microsecond))
 }
 
-// steer makes p approach the median gradually. ahead is how far p is ahead of it.
-func (p *pace) steer(ahead time.Duration, now clock.Mono) {
-	p.settle(now)
-	p.debt = ahead
+// slewToward makes p approach the median gradually. ahead is how far p is ahead of it.
+func (p *slewedClock) slewToward(ahead time.Duration, now clock.Mono) {
+	p.advance(now)
+	p.offset = ahead
 }
 
 // raiseTo moves p forward to ms, never back. It returns the distance, which also becomes debt.
-func (p *pace) raiseTo(ms int64, now clock.Mono) time.Duration {
-	p.settle(now)
+func (p *slewedClock) raiseTo(ms int64, now clock.Mono) time.Duration {
+	p.advance(now)
 	gain := max(0, ms*1000-p.us)
 	if gain == 0 {
 		return 0
 	}
 	p.us, p.at = p.us+gain, now
-	p.debt += micros(gain)
+	p.offset += micros(gain)
 	return micros(gain)
 }
 
 // micros converts microseconds to a duration. It limits the result so that it cannot overflow.
 func micros(us int64) time.Duration {
-	const most = int64(never) / 4000
-	return time.Duration(max(-most, min(us, most))) * time.Microsecond
+	const maxMicros = int64(never) / 4000
+	return time.Duration(max(-maxMicros, min(us, maxMicros))) * time.Microsecond
 }
 
 // round collects the wall clocks of all voters once.
 type round struct {
-	voters []base.NodeID // in ascending order
-	clocks []sample      // of the voters, in the same order
-	open   bool
-	since  clock.Mono
-	next   clock.Mono    // when the next round starts
-	late   time.Duration // how far the last median may be behind, because answers travelled
+	voters   []base.NodeID // in ascending order
+	clocks   []sample      // of the voters, in the same order
+	open     bool
+	since    clock.Mono
+	next     clock.Mono    // when the next round starts
+	maxDelay time.Duration // how far the last median may be behind, because answers travelled
 }
 
 type sample struct {
-	told   bool
-	failed bool // the voter will not answer in this round
-	wallMS int64
-	at     clock.Mono
-	ahead  time.Duration // how far the voter's clock was ahead of the median in the last round that had both
-	known  bool          // ahead is set
+	responded bool
+	failed    bool // the voter will not answer in this round
+	wallMS    int64
+	at        clock.Mono
+	ahead     time.Duration // how far the voter's clock was ahead of the median in the last round that had both
+	known     bool          // ahead is set
 }
 
 func (r *round) setVoters(voters []base.NodeID) {
@@ -122,22 +122,22 @@ func (r *round) add(node base.NodeID, wallMS int64, now clock.Mono) {
 		return
 	}
 	s := &r.clocks[i]
-	s.told, s.at = true, now
+	s.responded, s.at = true, now
 	s.wallMS = max(0, min(wallMS, base.MaxTimestamp.Millis()))
 }
 
 // fail records that a voter will not answer a question that was asked at asked. It ignores
 // questions of earlier rounds.
-func (r *round) fail(node base.NodeID, asked clock.Mono) {
-	if i, ok := slices.BinarySearch(r.voters, node); ok && r.open && asked >= r.since {
+func (r *round) fail(node base.NodeID, sentAt clock.Mono) {
+	if i, ok := slices.BinarySearch(r.voters, node); ok && r.open && sentAt >= r.since {
 		r.clocks[i].failed = true
 	}
 }
 
-func (r *round) answers() int {
+func (r *round) responses() int {
 	n := 0
 	for i := range r.clocks {
-		if r.clocks[i].told {
+		if r.clocks[i].responded {
 			n++
 		}
 	}
@@ -147,7 +147,7 @@ func (r *round) answers() int {
 func (r *round) begin(now clock.Mono, every time.Duration) {
 	r.open, r.since, r.next = true, now, now.Add(every)
 	for i := range r.clocks {
-		r.clocks[i].told, r.clocks[i].failed = false, false
+		r.clocks[i].responded, r.clocks[i].failed = false, false
 	}
 }
 
@@ -156,11 +156,11 @@ func (r *round) begin(now clock.Mono, every time.Duration) {
 // oracle would ask unreachable voters again and again without a pause.
 func (r *round) complete() bool {
 	for i := range r.clocks {
-		if s := &r.clocks[i]; !s.told && !s.failed {
+		if s := &r.clocks[i]; !s.responded && !s.failed {
 			return false
 		}
 	}
-	return r.majority(r.answers())
+	return r.majority(r.responses())
 }
 
 func (r *round) majority(n int) bool { return n >= len(r.voters)/2+1 }
@@ -185,23 +185,23 @@ func (s *sample) estimate(now clock.Mono) int64 {
 // median returns the lower median of the voters' clocks now, in microseconds. It also records
 // how far each voter is from it. ok is false without a majority.
 func (r *round) median(now clock.Mono) (us int64, ok bool) {
-	var told []int64
-	r.late = 0
+	var estimates []int64
+	r.maxDelay = 0
 	for i := range r.clocks {
-		if s := &r.clocks[i]; s.told {
-			told = append(told, s.estimate(now))
-			r.late = max(r.late, s.at.Sub(r.since))
+		if s := &r.clocks[i]; s.responded {
+			estimates = append(estimates, s.estimate(now))
+			r.maxDelay = max(r.maxDelay, s.at.Sub(r.since))
 		}
 	}
-	if !r.majority(len(told)) {
+	if !r.majority(len(estimates)) {
 		return 0, false
 	}
-	slices.Sort(told)
-	us = told[(len(told)-1)/2]
+	slices.Sort(estimates)
+	us = estimates[(len(estimates)-1)/2]
 	for i := range r.clocks {
 		s := &r.clocks[i]
-		s.known = s.told
-		if s.told {
+		s.known = s.responded
+		if s.responded {
 			s.ahead = micros(s.estimate(now) - us)
 		}
 	}
@@ -229,54 +229,54 @@ func (o *Oracle) finishRound() (transfer base.NodeID) {
 	if !ok {
 		r.next = o.now
 		o.counters.RoundsFailed++
-		o.emit(Event{Kind: RoundFailed, Voters: r.answers()})
+		o.emit(Event{Kind: RoundFailed, Voters: r.responses()})
 		return 0
 	}
 	o.counters.Rounds++
 	if o.anchored {
-		o.measure(us)
+		o.correct(us)
 	} else {
 		o.anchored = true
-		o.time.us, o.time.at, o.time.debt = us, o.now, 0
-		o.late = o.round.late
-		o.emit(Event{Kind: Anchored, Voters: r.answers()})
+		o.time.us, o.time.at, o.time.offset = us, o.now, 0
+		o.maxLag = o.round.maxDelay
+		o.emit(Event{Kind: Anchored, Voters: r.responses()})
 	}
-	return o.handOver()
+	return o.chooseTransferTarget()
 }
 
-// worthAStep is how far behind oracle time must be to step forward. Running faster makes up for
+// minStep is how far behind oracle time must be to step forward. Running faster makes up for
 // less.
-const worthAStep = 10 * time.Millisecond
+const minStep = 10 * time.Millisecond
 
-// measure compares oracle time with the median us. If oracle time is ahead, it runs slower
+// correct compares oracle time with the median us. If oracle time is ahead, it runs slower
 // until it is not. If it is behind, it runs slightly faster, but never passes the median. It
 // steps forward by what it lost because answers travelled. It also does if more rounds, which
 // follow at once, confirm that it is behind by more than the maximum offset.
-func (o *Oracle) measure(us int64) {
+func (o *Oracle) correct(us int64) {
 	ahead := micros(o.time.read(o.now) - us)
-	if lost := min(-ahead, o.late); lost > worthAStep {
+	if lost := min(-ahead, o.maxLag); lost > minStep {
 		o.step(lost)
 		ahead += lost
 	}
-	o.late = min(o.late, o.round.late)
-	o.time.steer(ahead, o.now)
-	if ahead >= -o.offset() {
-		o.behind = 0
+	o.maxLag = min(o.maxLag, o.round.maxDelay)
+	o.time.slewToward(ahead, o.now)
+	if ahead >= -o.maxOffset() {
+		o.roundsBehind = 0
 		return
 	}
-	o.behind++
-	if o.behind < o.opt.StepRounds {
+	o.roundsBehind++
+	if o.roundsBehind < o.opt.StepRounds {
 		o.round.next = o.now
 		return
 	}
-	o.behind = 0
-	o.late = o.round.late
+	o.roundsBehind = 0
+	o.maxLag = o.round.maxDelay
 	o.step(-ahead)
 }
 
 // step moves oracle time forward.
 func (o *Oracle) step(by time.Duration) {
-	o.time.steer(0, o.now)
+	o.time.slewToward(0, o.now)
 	o.time.us += by.Microseconds()
 	o.proposed = o.bound // the bound under way is too low now
 	o.counters.Steps++
@@ -284,27 +284,27 @@ func (o *Oracle) step(by time.Duration) {
 	o.emit(Event{Kind: SteppedForward, By: by})
 }
 
-// handOver returns the voter whose clock is nearest to the median, if this node's clock is
+// chooseTransferTarget returns the voter whose clock is nearest to the median, if this node's clock is
 // outside the maximum offset and that voter's is inside. Otherwise it returns 0.
-func (o *Oracle) handOver() base.NodeID {
+func (o *Oracle) chooseTransferTarget() base.NodeID {
 	r := &o.round
 	i, ok := slices.BinarySearch(r.voters, o.self)
-	if o.handed || !ok || !r.clocks[i].known || r.clocks[i].ahead.Abs() <= o.offset() {
+	if o.transferRequested || !ok || !r.clocks[i].known || r.clocks[i].ahead.Abs() <= o.maxOffset() {
 		return 0
 	}
 	best := -1
 	for j, s := range r.clocks {
-		if s.known && s.ahead.Abs() <= o.offset() && (best < 0 || s.ahead.Abs() < r.clocks[best].ahead.Abs()) {
+		if s.known && s.ahead.Abs() <= o.maxOffset() && (best < 0 || s.ahead.Abs() < r.clocks[best].ahead.Abs()) {
 			best = j
 		}
 	}
 	if best < 0 {
 		return 0
 	}
-	o.handed = true
+	o.transferRequested = true
 	o.counters.Transfers++
 	o.emit(Event{Kind: HandedOver, Node: r.voters[best], By: r.clocks[i].ahead})
 	return r.voters[best]
 }
 
-func (o *Oracle) offset() time.Duration { return millis(o.opt.MaxClockOffsetMS) }
+func (o *Oracle) maxOffset() time.Duration { return millis(o.opt.MaxClockOffsetMS) }

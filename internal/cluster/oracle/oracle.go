@@ -104,15 +104,15 @@ type Oracle struct {
 	opt      Options
 	windowMS int64 // Options.Election in milliseconds
 
-	term     uint64 // 0 if this node does not lead the system range
-	self     base.NodeID
-	now      clock.Mono // latest time that a caller passed
-	time     pace
-	anchored bool
-	round    round
-	late     time.Duration // how far oracle time may be behind, because answers travelled when it was set
-	behind   int           // number of rounds in a row in which oracle time was too far behind
-	handed   bool
+	term              uint64 // 0 if this node does not lead the system range
+	self              base.NodeID
+	now               clock.Mono // latest time that a caller passed
+	time              slewedClock
+	anchored          bool
+	round             round
+	maxLag            time.Duration // how far oracle time may be behind, because answers travelled when it was set
+	roundsBehind      int           // number of rounds in a row in which oracle time was too far behind
+	transferRequested bool
 
 	ready   bool
 	readyAt clock.Mono     // when this node applied the first entry of its term
@@ -125,7 +125,7 @@ type Oracle struct {
 	proposedAt clock.Mono
 	latest     base.Timestamp // highest timestamp that this node has issued, in any term
 
-	retiring clock.Mono // until this time the bound stays near oracle time, see Retire
+	retiringUntil clock.Mono // until this time the bound stays near oracle time, see Retire
 
 	counters Counters
 	events   []Event
@@ -143,7 +143,7 @@ func (o *Oracle) Lead(term uint64, self base.NodeID, voters []base.NodeID, now c
 	o.StepDown()
 	o.observe(now)
 	o.term, o.self = term, self
-	o.time = pace{slew: int64(o.opt.SlewPerMille)}
+	o.time = slewedClock{slew: int64(o.opt.SlewPerMille)}
 	o.round = round{next: o.now}
 	o.SetVoters(voters)
 }
@@ -167,8 +167,8 @@ func (o *Oracle) Ready(bound base.Timestamp, now clock.Mono) {
 // applies an entry of a later term.
 func (o *Oracle) StepDown() {
 	o.term = 0
-	o.ready, o.waiting, o.serving, o.anchored, o.handed = false, false, false, false, false
-	o.behind, o.retiring, o.events = 0, 0, nil
+	o.ready, o.waiting, o.serving, o.anchored, o.transferRequested = false, false, false, false, false
+	o.roundsBehind, o.retiringUntil, o.events = 0, 0, nil
 	o.round = round{}
 }
 
@@ -183,10 +183,10 @@ func (o *Oracle) Sampled(node base.NodeID, wallMS int64, now clock.Mono) {
 
 // Failed reports that a voter will not answer a question that was asked at asked, because the
 // call failed. It may answer in the next round.
-func (o *Oracle) Failed(node base.NodeID, asked, now clock.Mono) {
+func (o *Oracle) Failed(node base.NodeID, sentAt, now clock.Mono) {
 	o.observe(now)
 	if o.term != 0 {
-		o.round.fail(node, asked)
+		o.round.fail(node, sentAt)
 	}
 }
 
@@ -245,13 +245,13 @@ func (o *Oracle) endWait() {
 // wait. Retire returns whether the bound is that near. Call it until it is.
 func (o *Oracle) Retire(now clock.Mono) (near bool) {
 	o.observe(now)
-	o.retiring = o.now.Add(o.opt.Election)
+	o.retiringUntil = o.now.Add(o.opt.Election)
 	return !o.serving || o.bound.Millis()-o.time.ms(o.now) <= o.aheadMS()
 }
 
 // aheadMS returns how far the persisted bound is ahead of oracle time, in milliseconds.
 func (o *Oracle) aheadMS() int64 {
-	if o.now < o.retiring {
+	if o.now < o.retiringUntil {
 		return max(o.windowMS/10, 1)
 	}
 	return o.windowMS
@@ -319,7 +319,7 @@ func (o *Oracle) Unavailable() error {
 			WithRemedy("ask the leader of the system range")
 	case Anchoring:
 		return fault.New(fault.Unavailable, "the oracle is anchoring: %d of %d voters told their clocks",
-			o.round.answers(), len(o.round.voters)).WithRemedy("retry within an election timeout")
+			o.round.responses(), len(o.round.voters)).WithRemedy("retry within an election timeout")
 	case Starting:
 		return fault.New(fault.Unavailable, "the oracle's node has not applied its first entry of the term").
 			WithRemedy("retry; if it lasts, the system range has no majority")

@@ -380,7 +380,7 @@ func TestLogicalOverflowSpillsBelowBound(t *testing.T) {
 }
 
 // A batch that does not fit below the bound uses no timestamps.
-func TestRefusedBatchUsesNothing(t *testing.T) {
+func TestRejectedBatchConsumesNoTimestamps(t *testing.T) {
 	o, now := anchored(t, base.TimestampAt(startMS)+10)
 	if _, err := o.Issue(11, now); fault.KindOf(err) != fault.Unavailable {
 		t.Fatalf("too large a batch: %v", err)
@@ -472,7 +472,7 @@ func TestMedian(t *testing.T) {
 }
 
 // Only samples of the open round and of voters count.
-func TestSamplesThatDoNotCount(t *testing.T) {
+func TestStaleAndNonVoterSamplesAreIgnored(t *testing.T) {
 	o := New(Options{Election: window})
 	now := clock.Mono(time.Second)
 	o.Lead(1, 1, []base.NodeID{1, 2, 3}, now)

@@ -10,7 +10,7 @@ import (
 
 // An oracle that retires brings its bound near within one window and continues to issue. If
 // leadership does not move after all, it returns to a whole window.
-func TestRetireBringsTheBoundNear(t *testing.T) {
+func TestRetireShortensTheBound(t *testing.T) {
 	const step = 10 * time.Millisecond
 	o := New(Options{})
 	now := clock.Mono(time.Hour)

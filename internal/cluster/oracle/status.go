@@ -139,8 +139,8 @@ func (o *Oracle) Status(now clock.Mono) Status {
 	o.observe(now)
 	s := Status{Phase: o.Phase(), Term: o.term, Latest: o.Latest(), Counted: o.counters}
 	if o.anchored {
-		_, paid := o.time.elapsed(o.now)
-		s.TimeMS, s.Ahead = o.time.ms(o.now), o.time.debt-paid
+		_, corrected := o.time.elapsed(o.now)
+		s.TimeMS, s.Ahead = o.time.ms(o.now), o.time.offset-corrected
 	}
 	if o.ready {
 		s.Bound = o.bound
@@ -148,7 +148,7 @@ func (o *Oracle) Status(now clock.Mono) Status {
 	for i, c := range o.round.clocks {
 		s.Clocks = append(s.Clocks, VoterClock{
 			Node: o.round.voters[i], Known: c.known, Ahead: c.ahead,
-			Outside: c.known && c.ahead.Abs() > o.offset(),
+			Outside: c.known && c.ahead.Abs() > o.maxOffset(),
 		})
 	}
 	return s

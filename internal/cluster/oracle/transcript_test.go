@@ -54,8 +54,8 @@ func TestTranscripts(t *testing.T) {
 					o.Sampled(base.NodeID(node), wall, now)
 				}
 			case "failed":
-				asked := clock.Mono(num(t, d, "asked") * int64(time.Millisecond))
-				o.Failed(base.NodeID(num(t, d, "node")), asked, now)
+				sentAt := clock.Mono(num(t, d, "asked") * int64(time.Millisecond))
+				o.Failed(base.NodeID(num(t, d, "node")), sentAt, now)
 			case "bound-applied":
 				o.BoundApplied(base.TimestampAt(num(t, d, "bound")), now)
 			case "issue":

@@ -47,7 +47,7 @@ func New(self *Self, joins []string, dial Dial, logger *slog.Logger) *Bootstrapp
 func (f *Bootstrapper) SetMember(m *Member) { f.member.Store(m) }
 
 // address is the peer address by which others know this node.
-func (f *Bootstrapper) address() string { return f.self.reached.Peer }
+func (f *Bootstrapper) address() string { return f.self.advertised.Peer }
 
 // founders returns the peer addresses that form the cluster, sorted: those of --join
 // and this node's own. The first decides.
@@ -108,12 +108,12 @@ func (f *Bootstrapper) decide(ctx context.Context, founders []string) (*Identity
 		return id, nil
 	}
 	nodes := make([]base.NodeDescriptor, len(founders))
-	answered := 0
+	responded := 0
 	for i, addr := range founders {
 		nodes[i] = base.NodeDescriptor{Peer: addr}
 		if addr == f.address() {
 			nodes[i] = f.self.Descriptor()
-			answered++
+			responded++
 			continue
 		}
 		rep, err := describeFounder(ctx, f.dial, addr)
@@ -128,10 +128,10 @@ func (f *Bootstrapper) decide(ctx context.Context, founders []string) (*Identity
 				addr, rep.Cluster).WithRemedy("wait a moment and see `almanac cluster status`")
 		}
 		nodes[i] = rep.Node
-		answered++
+		responded++
 	}
-	if answered <= len(founders)/2 {
-		return nil, noMajority(answered, len(founders))
+	if responded <= len(founders)/2 {
+		return nil, noMajority(responded, len(founders))
 	}
 	b, err := newBootstrap(nodes)
 	if err != nil {
@@ -143,8 +143,8 @@ func (f *Bootstrapper) decide(ctx context.Context, founders []string) (*Identity
 	return f.self.Identity(), nil
 }
 
-func noMajority(answered, of int) *fault.Error {
-	return fault.New(fault.Unavailable, "only %d of the %d nodes named in --join answer", answered, of).
+func noMajority(responded, of int) *fault.Error {
+	return fault.New(fault.Unavailable, "only %d of the %d nodes named in --join answer", responded, of).
 		WithRemedy("start the others, then run `almanac init` again")
 }
 
@@ -234,7 +234,7 @@ func (f *Bootstrapper) offer(_ context.Context, req *membership) (*struct{}, err
 
 // register gives a node its id. Placement decides, except about a founding instance that has missed
 // the offer: the system range may need it for its majority.
-func (f *Bootstrapper) register(ctx context.Context, n *newcomer) (*membership, error) {
+func (f *Bootstrapper) register(ctx context.Context, n *joinRequest) (*membership, error) {
 	id := f.self.Identity()
 	if id == nil {
 		return nil, fault.New(fault.Uninitialized, "node %s belongs to no cluster yet", f.address())
@@ -248,10 +248,10 @@ func (f *Bootstrapper) register(ctx context.Context, n *newcomer) (*membership, 
 	if m == nil {
 		return nil, fault.New(fault.Unavailable, "node %s is still starting", f.address())
 	}
-	if knows, level := max(n.Level, untoldLevel), m.Level(); knows < level {
+	if supported, level := max(n.Level, defaultLevel), m.Level(); supported < level {
 		return nil, fault.New(fault.Unimplemented,
 			"the cluster uses features of level %d, and the version of Almanac on node %s knows those up to %d",
-			level, n.Peer, knows).
+			level, n.Peer, supported).
 			WithRemedy("run a newer version on that node")
 	}
 	founder := func(k base.NodeDescriptor) bool { return k.Peer == n.Peer && k.Instance == n.Instance }

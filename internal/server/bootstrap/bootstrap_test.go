@@ -183,7 +183,7 @@ func wantFault(t *testing.T, err error, kind fault.Kind) *fault.Error {
 	return f
 }
 
-func TestDeciderThatCrashesBeforeItOffersKeepsItsDecision(t *testing.T) {
+func TestInitKeepsDecisionAfterCrashBeforeOffers(t *testing.T) {
 	three := places(t, 3)
 	// The decider persists the cluster and dies before it tells anyone.
 	before := []*process{three[0].start(t), three[1].start(t), three[2].start(t)}
@@ -193,7 +193,7 @@ func TestDeciderThatCrashesBeforeItOffersKeepsItsDecision(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	id := newIdentity(1, before[0].self.reached.Instance, b, nil)
+	id := newIdentity(1, before[0].self.advertised.Instance, b, nil)
 	if err := id.save(before[0].log, before[0].dir); err != nil {
 		t.Fatal(err)
 	}
@@ -208,7 +208,7 @@ func TestDeciderThatCrashesBeforeItOffersKeepsItsDecision(t *testing.T) {
 	members(t, b.Cluster, first, second, third)
 }
 
-func TestInitNamesTheDeciderThatDoesNotAnswer(t *testing.T) {
+func TestInitNamesUnresponsiveCoordinator(t *testing.T) {
 	three := places(t, 3)
 	_, _, err := three[1].start(t).Init(poll.Context(t, 20*time.Second))
 	if f := wantFault(t, err, fault.Unavailable); !strings.Contains(f.Text, three[0].listen) {
@@ -216,7 +216,7 @@ func TestInitNamesTheDeciderThatDoesNotAnswer(t *testing.T) {
 	}
 }
 
-func TestMemberOfAnotherClusterRefusesOffers(t *testing.T) {
+func TestMemberOfAnotherClusterRejectsOffers(t *testing.T) {
 	two := places(t, 2)
 	two[0].joins = nil
 	member := two[0].start(t)
@@ -244,7 +244,7 @@ func TestMemberOfAnotherClusterRefusesOffers(t *testing.T) {
 	}
 }
 
-func TestOffersThatDoNotAddUpAreRefused(t *testing.T) {
+func TestInconsistentOffersAreRejected(t *testing.T) {
 	two := places(t, 2)
 	x := two[0].start(t)
 	sound, err := newBootstrap([]base.NodeDescriptor{x.self.Descriptor(), {Peer: two[1].listen}})
@@ -278,7 +278,7 @@ func TestOffersThatDoNotAddUpAreRefused(t *testing.T) {
 }
 
 // One node under two addresses would count as two of a majority.
-func TestNodesUnderOtherAddressesAreRefused(t *testing.T) {
+func TestNodesUnderOtherAddressesAreRejected(t *testing.T) {
 	t.Run("decider", func(t *testing.T) {
 		p := places(t, 1)[0]
 		_, port, _ := strings.Cut(p.listen, ":")
@@ -316,7 +316,7 @@ func TestRegisteringNeedsAddresses(t *testing.T) {
 
 // A node whose version does not know what the cluster uses gets no place in it, and its process
 // ends.
-func TestOldVersionsGetNoPlace(t *testing.T) {
+func TestOldVersionsCannotJoin(t *testing.T) {
 	list := places(t, 2)
 	list[0].joins = nil
 	member := list[0].start(t)

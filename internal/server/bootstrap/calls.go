@@ -26,14 +26,14 @@ type describeReply struct {
 	System  base.RangeDescriptor `json:"system"` // the system range as the node last heard of it
 }
 
-// newcomer is a node that asks for its place in the cluster.
-type newcomer struct {
+// joinRequest is a node that asks for its place in the cluster.
+type joinRequest struct {
 	base.NodeDescriptor
-	Level uint32 `json:"level"` // the highest feature level that it supports; 0: untoldLevel at most
+	Level uint32 `json:"level"` // the highest feature level that it supports; 0: defaultLevel at most
 }
 
-// untoldLevel is the feature level of the last version that did not tell it when it registered.
-const untoldLevel = 2
+// defaultLevel is the feature level of the last version that did not tell it when it registered.
+const defaultLevel = 2
 
 // membership is a node's place in a cluster. A founder offers one, and a member that registers a
 // node answers with one.
@@ -44,8 +44,8 @@ type membership struct {
 	Closed    bool                  `json:"closed,omitempty"` // the cluster was formed with access on
 }
 
-// outcome carries an answer or a fault, so that a fault's kind and remedy survive.
-type outcome struct {
+// envelope carries an answer or a fault, so that a fault's kind and remedy survive.
+type envelope struct {
 	Fault *fault.Error    `json:"fault,omitempty"`
 	Body  json.RawMessage `json:"body,omitempty"`
 }
@@ -77,9 +77,9 @@ func method[Req, Rep any](name string, do func(context.Context, *Req) (*Rep, err
 			if err != nil {
 				f := *fault.As(err)
 				f.Text, f.Cause = f.Error(), nil
-				return wrapperspb.Bytes(encode(outcome{Fault: &f})), nil
+				return wrapperspb.Bytes(encode(envelope{Fault: &f})), nil
 			}
-			return wrapperspb.Bytes(encode(outcome{Body: encode(rep)})), nil
+			return wrapperspb.Bytes(encode(envelope{Body: encode(rep)})), nil
 		}}
 }
 
@@ -100,9 +100,9 @@ func decodeRequest[Req any](body []byte) (*Req, error) {
 	return req, nil
 }
 
-// decodeOutcome returns the answer or the fault that a peer sent.
-func decodeOutcome[Rep any](addr string, body []byte) (*Rep, error) {
-	var o outcome
+// decodeEnvelope returns the answer or the fault that a peer sent.
+func decodeEnvelope[Rep any](addr string, body []byte) (*Rep, error) {
+	var o envelope
 	rep := new(Rep)
 	err := json.Unmarshal(body, &o)
 	if err == nil && o.Fault != nil {
@@ -142,7 +142,7 @@ func call[Rep any](ctx context.Context, dial Dial, addr, name string, req any) (
 			WithRemedy("start the node there, and check --join and --advertise-peer; either all nodes have " +
 				"certificates of one CA (--certs), or none has")
 	}
-	return decodeOutcome[Rep](addr, out.Value)
+	return decodeEnvelope[Rep](addr, out.Value)
 }
 
 // invoke makes one attempt, on a connection of its own. Without passthrough, gRPC would ask a DNS

@@ -39,9 +39,9 @@ func FuzzDecodeFormation(f *testing.F) {
 	n := base.NodeDescriptor{Node: 3, Address: "a:1", Peer: "a:2"}
 	f.Add(encode(membership{Node: 3, Bootstrap: catalogue.Bootstrap{Nodes: []base.NodeDescriptor{n}}}))
 	f.Add(encode(n))
-	f.Add(encode(outcome{Fault: fault.New(fault.WrongCluster, "text").WithRemedy("remedy")}))
-	f.Add(encode(outcome{Body: encode(describeReply{Node: n})}))
-	f.Add(encode(outcome{Body: encode(membership{Node: 3, Known: []base.NodeDescriptor{n}})}))
+	f.Add(encode(envelope{Fault: fault.New(fault.WrongCluster, "text").WithRemedy("remedy")}))
+	f.Add(encode(envelope{Body: encode(describeReply{Node: n})}))
+	f.Add(encode(envelope{Body: encode(membership{Node: 3, Known: []base.NodeDescriptor{n}})}))
 	f.Fuzz(func(t *testing.T, body []byte) {
 		if req, err := decodeRequest[membership](body); err == nil {
 			_ = req.Bootstrap.Check()
@@ -50,9 +50,9 @@ func FuzzDecodeFormation(f *testing.F) {
 		}
 		_, _ = decodeRequest[base.NodeDescriptor](body)
 		for _, f := range []func() error{
-			func() error { _, err := decodeOutcome[describeReply]("a:1", body); return err },
-			func() error { _, err := decodeOutcome[base.ClusterID]("a:1", body); return err },
-			func() error { _, err := decodeOutcome[membership]("a:1", body); return err },
+			func() error { _, err := decodeEnvelope[describeReply]("a:1", body); return err },
+			func() error { _, err := decodeEnvelope[base.ClusterID]("a:1", body); return err },
+			func() error { _, err := decodeEnvelope[membership]("a:1", body); return err },
 		} {
 			if err := f(); err != nil && err.Error() == "" && fault.KindOf(err) == fault.Corrupt {
 				t.Error("an answer that does not parse has no text")

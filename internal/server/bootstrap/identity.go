@@ -122,9 +122,9 @@ func decodeIdentity(record []byte) (*Identity, error) {
 	catalogue.ReadBootstrap(&r, &id.Bootstrap)
 	id.Founded, id.Known = r.Bool(), codec.List(&r, codec.MinNode, (*codec.Reader).Node)
 	r.Range(&id.System)
-	for _, holds := range [...]*bool{&id.Closed, &id.FormedClosed} {
+	for _, flag := range [...]*bool{&id.Closed, &id.FormedClosed} {
 		if r.Len() > 0 {
-			if *holds = r.Bool(); r.Len() == 0 && !*holds {
+			if *flag = r.Bool(); r.Len() == 0 && !*flag {
 				r.Fail("it ends with something that does not hold")
 			}
 		}

@@ -18,7 +18,7 @@ import (
 
 // One process of a node at a time is taken: a copy of a data directory must not vote beside the
 // original.
-func TestAProcessOfTheSameNodeIsTakenOrRefused(t *testing.T) {
+func TestDirectoryAcceptsOneProcessPerNode(t *testing.T) {
 	was := base.Incarnation{Directory: 2, Starts: 5, Process: 77}
 	for name, c := range map[string]struct {
 		is        base.Incarnation
@@ -60,7 +60,7 @@ func TestAProcessOfTheSameNodeIsTakenOrRefused(t *testing.T) {
 
 // The copy beside the stores is written after the record in the log store. A record of an
 // earlier start is what a store leaves that lost its end.
-func TestALogStoreThatIsOlderThanTheCopyIsDamaged(t *testing.T) {
+func TestLogStoreOlderThanIdentityCopyIsCorrupt(t *testing.T) {
 	p := places(t, 1)[0]
 	first := p.start(t)
 	if err := first.self.FormAlone(); err != nil {

@@ -52,14 +52,14 @@ func (f *Bootstrapper) joinAt(ctx context.Context, addr string) error {
 func (f *Bootstrapper) Wait(ctx context.Context) error {
 	t := time.NewTicker(300 * time.Millisecond)
 	defer t.Stop()
-	silent := silence{began: time.Now(), told: make(map[string]bool), logger: f.logger}
+	unreachable := unreachableLog{began: time.Now(), logged: make(map[string]bool), logger: f.logger}
 	for f.self.Identity() == nil {
 		for _, addr := range f.founders() {
 			if addr == f.address() {
 				continue
 			}
 			rep, err := describeFounder(ctx, f.dial, addr)
-			silent.tell(addr, err)
+			unreachable.warnOnce(addr, err)
 			if err == nil && !rep.Cluster.IsZero() {
 				err := f.registerAt(ctx, addr)
 				if fault.KindOf(err) == fault.Unimplemented {
@@ -82,18 +82,18 @@ func (f *Bootstrapper) Wait(ctx context.Context) error {
 	return nil
 }
 
-// silence tells once of each node in --join that it cannot be asked. Nodes that start together get
+// unreachableLog tells once of each node in --join that it cannot be asked. Nodes that start together get
 // a moment to answer.
-type silence struct {
+type unreachableLog struct {
 	began  time.Time
-	told   map[string]bool
+	logged map[string]bool
 	logger *slog.Logger
 }
 
-func (s *silence) tell(addr string, err error) {
+func (s *unreachableLog) warnOnce(addr string, err error) {
 	if f := fault.As(err); f != nil &&
-		!s.told[addr] && (f.Kind == fault.Invalid || time.Since(s.began) > 2*time.Second) {
-		s.told[addr] = true
+		!s.logged[addr] && (f.Kind == fault.Invalid || time.Since(s.began) > 2*time.Second) {
+		s.logged[addr] = true
 		s.logger.Warn("waiting for a node in --join", "peer", addr, "err", f, "remedy", f.Remedy)
 	}
 }
@@ -101,7 +101,7 @@ func (s *silence) tell(addr string, err error) {
 func (f *Bootstrapper) registerAt(ctx context.Context, addr string) error {
 	ctx, cancel := context.WithTimeout(ctx, 5*time.Second)
 	defer cancel()
-	rep, err := call[membership](ctx, f.dial, addr, "Register", newcomer{f.self.Descriptor(), command.Level})
+	rep, err := call[membership](ctx, f.dial, addr, "Register", joinRequest{f.self.Descriptor(), command.Level})
 	if err != nil {
 		return err
 	}

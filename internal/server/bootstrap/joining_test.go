@@ -19,7 +19,7 @@ import (
 
 // A node that waits for others says soon if --join names a client port, or an address where nobody
 // listens.
-func TestWaitingNodeSaysWhatIsWrongWithJoin(t *testing.T) {
+func TestWaitLogsBadJoinAddresses(t *testing.T) {
 	client, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
 		t.Fatal(err)

@@ -14,11 +14,11 @@ import (
 // Self has a node's addresses and, once the node belongs to a cluster, its identity, which Self
 // keeps on disk. Safe for concurrent use once loaded.
 type Self struct {
-	logger  *slog.Logger
-	reached base.NodeDescriptor // as other nodes see it, without the fields of the identity
-	log     *logstore.Store
-	dir     *datadir.Dir
-	joined  chan struct{} // closed once the node has an identity
+	logger     *slog.Logger
+	advertised base.NodeDescriptor // as other nodes see it, without the fields of the identity
+	log        *logstore.Store
+	dir        *datadir.Dir
+	joined     chan struct{} // closed once the node has an identity
 
 	// FormsClosed says that a cluster which this node forms has access on.
 	FormsClosed bool
@@ -29,8 +29,8 @@ type Self struct {
 
 // NewSelf returns the Self of a process that has not read its data directory yet. reached has its
 // addresses, its version and the process's random number.
-func NewSelf(reached base.NodeDescriptor, logger *slog.Logger) *Self {
-	return &Self{reached: reached, logger: logger, joined: make(chan struct{})}
+func NewSelf(advertised base.NodeDescriptor, logger *slog.Logger) *Self {
+	return &Self{advertised: advertised, logger: logger, joined: make(chan struct{})}
 }
 
 // Load reads the node's identity from the log store, or from beside the stores if these are new,
@@ -47,7 +47,7 @@ func (s *Self) Load(log *logstore.Store, dir *datadir.Dir) error {
 	case id == nil && savedErr != nil:
 		return savedErr
 	case id == nil && saved == nil:
-		s.reached.Instance, err = instance(dir)
+		s.advertised.Instance, err = instance(dir)
 		return err
 	case id == nil && saved.Starts > 0:
 		return fault.New(fault.Corrupt,
@@ -62,7 +62,7 @@ func (s *Self) Load(log *logstore.Store, dir *datadir.Dir) error {
 			id.Starts, id.Directory, saved.Starts, saved.Directory)
 	}
 	id.Starts++
-	s.reached.Instance = id.Instance
+	s.advertised.Instance = id.Instance
 	if savedErr != nil {
 		s.logger.Warn("writing the copy of the node's identity anew", "err", savedErr)
 	}
@@ -81,7 +81,7 @@ func (s *Self) Joined() <-chan struct{} { return s.joined }
 
 // Descriptor returns the node's addresses, its id and the incarnation of this process.
 func (s *Self) Descriptor() base.NodeDescriptor {
-	d := s.reached
+	d := s.advertised
 	if id := s.Identity(); id != nil {
 		d.Node, d.Incarnation.Directory, d.Incarnation.Starts = id.Node, id.Directory, id.Starts
 	} else {
@@ -101,7 +101,7 @@ func (s *Self) FormAlone() error {
 
 // join makes the node a founder of a cluster.
 func (s *Self) join(m *membership) error {
-	id := newIdentity(m.Node, s.reached.Instance, m.Bootstrap, m.Known)
+	id := newIdentity(m.Node, s.advertised.Instance, m.Bootstrap, m.Known)
 	id.Closed, id.FormedClosed = m.Closed, m.Closed
 	return s.adopt(id)
 }
@@ -109,7 +109,7 @@ func (s *Self) join(m *membership) error {
 // joinLater is join for a node that was not there when the cluster was formed. Access may be on by
 // now.
 func (s *Self) joinLater(m *membership) error {
-	id := newIdentity(m.Node, s.reached.Instance, m.Bootstrap, m.Known)
+	id := newIdentity(m.Node, s.advertised.Instance, m.Bootstrap, m.Known)
 	id.Closed, id.FormedClosed = true, m.Closed
 	return s.adopt(id)
 }

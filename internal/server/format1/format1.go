@@ -34,7 +34,7 @@ func Convert(d *datadir.Dir, logger *slog.Logger) error {
 	case err != nil:
 		return err
 	case damaged:
-		return unready("data directory %s is marked as damaged: %s", d.Path(), what)
+		return needsOldRelease("data directory %s is marked as damaged: %s", d.Path(), what)
 	}
 	logger.Info("converting the data directory to a new format; this needs as much space again", "directory", d.Path(),
 		"from", datadir.First, "to", datadir.Format)
@@ -55,20 +55,20 @@ func Convert(d *datadir.Dir, logger *slog.Logger) error {
 	return nil
 }
 
-// unready is the error of a directory that only its own release can bring in order.
-func unready(format string, args ...any) *fault.Error {
+// needsOldRelease is the error of a directory that only its own release can bring in order.
+func needsOldRelease(format string, args ...any) *fault.Error {
 	return fault.New(fault.Invalid, format, args...).
 		WithRemedy("if the other nodes run with this version already, give this one an empty --data-dir; else start " +
 			"all nodes with the release of 2026-11-28 once more, stop the clients, and the nodes a few seconds later")
 }
 
-// pair has the engines of a directory's two stores.
-type pair struct {
+// storePair has the engines of a directory's two stores.
+type storePair struct {
 	log   engine.KV
 	state engine.Engine
 }
 
-func openPair(d *datadir.Dir, full func()) (p pair, err error) {
+func openPair(d *datadir.Dir, full func()) (p storePair, err error) {
 	l := engine.Listener{DiskFull: full}
 	if d.Outdated() {
 		p.log, err = engine.OpenPebble(d.OldLog(), engine.Options{WAL: true, Listener: l})
@@ -84,7 +84,7 @@ func openPair(d *datadir.Dir, full func()) (p pair, err error) {
 	return p, nil
 }
 
-func (p *pair) close() error { return errors.Join(p.log.Close(), p.state.Close()) }
+func (p *storePair) close() error { return errors.Join(p.log.Close(), p.state.Close()) }
 
 // convert writes to a new directory what another one has.
 func convert(from, to *datadir.Dir, full func()) error {
@@ -110,7 +110,7 @@ func convert(from, to *datadir.Dir, full func()) error {
 }
 
 type converter struct {
-	old     pair
+	old     storePair
 	log     *logstore.Store
 	state   engine.Engine
 	cluster base.ClusterID
@@ -176,26 +176,26 @@ type replica struct {
 
 // replicas returns those that have a log, and checks that all writes in it are applied.
 func (c *converter) replicas() (list []replica, err error) {
-	var now *replica
+	var current *replica
 	err = c.old.log.Scan([]byte{keyRange}, []byte{keyRange + 1}, func(key, value []byte) error {
 		rec, err := decodeLogRecord(key, value)
 		if err != nil {
 			return err
 		}
-		if now == nil || now.state.Descriptor.Range != rec.of {
+		if current == nil || current.state.Descriptor.Range != rec.rangeID {
 			list = append(list, replica{})
-			now = &list[len(list)-1]
-			if now.state, err = c.stateOf(rec.of); err != nil {
+			current = &list[len(list)-1]
+			if current.state, err = c.stateOf(rec.rangeID); err != nil {
 				return err
 			}
 		}
 		switch {
 		case rec.kind == recordHard:
-			now.term = rec.term
-		case rec.kind == recordEntry && rec.index > now.state.Applied.Index && rec.writes:
-			return unready("the log of range %d has a write at %d, but only %d is applied: the node was not stopped "+
+			current.term = rec.term
+		case rec.kind == recordEntry && rec.index > current.state.Applied.Index && rec.writes:
+			return needsOldRelease("the log of range %d has a write at %d, but only %d is applied: the node was not stopped "+
 				"in good order, or clients wrote until the end",
-				rec.of, rec.index, now.state.Applied.Index)
+				rec.rangeID, rec.index, current.state.Applied.Index)
 		}
 		return nil
 	})
@@ -208,7 +208,7 @@ func (c *converter) stateOf(r base.RangeID) (*command.State, error) {
 	value, ok, err := c.old.state.Get(keys.RangeState(r))
 	if err == nil && !ok {
 		if value, ok, err = c.old.log.Get(initialKey(r)); ok {
-			value, err = unsealed(initialKey(r), value)
+			value, err = verifyChecksum(initialKey(r), value)
 		}
 	}
 	if err == nil && !ok {

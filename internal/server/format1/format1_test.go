@@ -93,7 +93,7 @@ func TestConvert(t *testing.T) {
 }
 
 // A node that was killed has writes in its log that its state store lacks.
-func TestRefusesWhatIsNotApplied(t *testing.T) {
+func TestConvertRejectsUnappliedWrites(t *testing.T) {
 	d := written(t, noop, txn)
 	err := Convert(d, slog.New(slog.DiscardHandler))
 	if f := fault.As(err); fault.KindOf(err) != fault.Invalid || f.Remedy == "" || !d.Outdated() {

@@ -36,8 +36,8 @@ func initialKey(r base.RangeID) []byte {
 	return append(binary.BigEndian.AppendUint64([]byte{keyRange}, uint64(r)), recordInitial)
 }
 
-// unsealed returns a value of the log store without its checksum.
-func unsealed(key, value []byte) ([]byte, error) {
+// verifyChecksum returns a value of the log store without its checksum.
+func verifyChecksum(key, value []byte) ([]byte, error) {
 	castagnoli := crc32.MakeTable(crc32.Castagnoli)
 	if len(value) < checksumSize || binary.BigEndian.Uint32(value) != crc32.Update(crc32.Checksum(key, castagnoli),
 		castagnoli, value[checksumSize:]) {
@@ -48,9 +48,9 @@ func unsealed(key, value []byte) ([]byte, error) {
 
 // logRecord is what the conversion needs to know of a record about a range in the log store.
 type logRecord struct {
-	of   base.RangeID
-	kind byte
-	term uint64 // of a hard state
+	rangeID base.RangeID
+	kind    byte
+	term    uint64 // of a hard state
 
 	index  uint64 // of an entry
 	writes bool   // the entry may be a client's write
@@ -58,18 +58,18 @@ type logRecord struct {
 
 // Kinds of commands that no client can notice: without effect, to raise the clock, the oracle's
 // bound, and the feature level.
-var silentKinds = []byte{1, 4, 8, 9}
+var internalKinds = []byte{1, 4, 8, 9}
 
 const entryCommand = 1
 
 func decodeLogRecord(key, value []byte) (rec logRecord, err error) {
-	if value, err = unsealed(key, value); err != nil {
+	if value, err = verifyChecksum(key, value); err != nil {
 		return rec, err
 	}
 	k := codec.NewReader(key)
 	k.Byte()
 	if id := k.Take(8); id != nil {
-		rec.of = base.RangeID(binary.BigEndian.Uint64(id))
+		rec.rangeID = base.RangeID(binary.BigEndian.Uint64(id))
 	}
 	rec.kind = k.Byte()
 	v := codec.NewReader(value)
@@ -84,7 +84,7 @@ func decodeLogRecord(key, value []byte) (rec logRecord, err error) {
 		v.Uvarint() // its term
 		if isCommand {
 			v.Byte() // format of the command
-			rec.writes = !slices.Contains(silentKinds, v.Byte())
+			rec.writes = !slices.Contains(internalKinds, v.Byte())
 		}
 	}
 	if k.Failed() || v.Failed() {
@@ -115,7 +115,7 @@ func completeRange(cluster base.ClusterID, d *base.RangeDescriptor) {
 
 // decodeIdentity reads the node record, as it stands in the log store.
 func decodeIdentity(value []byte) (*bootstrap.Identity, error) {
-	value, err := unsealed(nodeKey, value)
+	value, err := verifyChecksum(nodeKey, value)
 	if err != nil {
 		return nil, err
 	}

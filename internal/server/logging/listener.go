@@ -13,10 +13,10 @@ import (
 // Listener returns functions that write a line for each event that a person should know of. Events
 // that may come in crowds get a line only now and then.
 func Listener(log *slog.Logger) observe.Listener {
-	cuts := seldom(3, time.Second)
-	crowds := seldom(0, 10*time.Second)
-	flushes, full := seldom(0, 10*time.Second), seldom(0, 10*time.Second) // a store tries again for as long as it takes
-	peers := seldom(10, time.Second)
+	cuts := rateLimited(3, time.Second)
+	rejections := rateLimited(0, 10*time.Second)
+	flushes, full := rateLimited(0, 10*time.Second), rateLimited(0, 10*time.Second) // a store tries again for as long as it takes
+	peers := rateLimited(10, time.Second)
 	return observe.Listener{
 		LeadershipWon: func(l observe.Leadership) { log.Info("leads range", "range", l.Range, "term", l.Term) },
 		LeadershipLost: func(l observe.Leadership) {
@@ -55,7 +55,7 @@ func Listener(log *slog.Logger) observe.Listener {
 			})
 		},
 		ConnectionRejected: func(c observe.Connections) {
-			crowds(c.Port, func() {
+			rejections(c.Port, func() {
 				log.Warn("connections were closed: they sent nothing, or there were too many",
 					"port", c.Port, "silent", c.Idle, "refused", c.Rejected, "open", c.Open, "limit", c.Limit)
 			})
@@ -95,17 +95,17 @@ func oracleFields(e observe.OracleEvent) (fields []any) {
 	return fields
 }
 
-// seldom returns a function that calls f unless it did so too lately for the same thing. The first
+// rateLimited returns a function that calls f unless it did so too lately for the same thing. The first
 // calls for a thing are free.
-func seldom(first int, interval time.Duration) func(thing string, f func()) {
+func rateLimited(first int, interval time.Duration) func(key string, f func()) {
 	var mu sync.Mutex
 	limits := make(map[string]*rate.Sometimes)
-	return func(thing string, f func()) {
+	return func(key string, f func()) {
 		mu.Lock()
-		limit := limits[thing]
+		limit := limits[key]
 		if limit == nil {
 			limit = &rate.Sometimes{First: first, Interval: interval}
-			limits[thing] = limit
+			limits[key] = limit
 		}
 		mu.Unlock()
 		limit.Do(f)

@@ -10,7 +10,7 @@ import (
 )
 
 // A crowd of connections gets one line for each port, so that it cannot fill the log.
-func TestCrowdsGetOneLine(t *testing.T) {
+func TestRejectedConnectionsLogOneLinePerPort(t *testing.T) {
 	var b bytes.Buffer
 	l := observe.Join(Listener(slog.New(slog.NewTextHandler(&b, nil))))
 	for i := range 100 {

@@ -10,9 +10,9 @@ import (
 	"time"
 )
 
-// waitingBytes limits the lines that wait to be written. The lines that are being written can
+// maxBufferedBytes limits the lines that wait to be written. The lines that are being written can
 // take as much again.
-const waitingBytes = 1 << 20
+const maxBufferedBytes = 1 << 20
 
 // Writer accepts lines without blocking. One goroutine writes them. It is safe for concurrent
 // use.
@@ -22,12 +22,12 @@ type Writer struct {
 	wake    chan struct{} // has a token if lines wait or closed is set
 	ended   chan struct{}
 
-	mu     sync.Mutex
-	lines  []byte // complete lines that wait
-	lost   uint64 // number of dropped lines that the log does not mention yet
-	tell   func(lost uint64)
-	closed bool
-	over   bool // the goroutine accepts no more lines
+	mu        sync.Mutex
+	lines     []byte // complete lines that wait
+	lost      uint64 // number of dropped lines that the log does not mention yet
+	onDropped func(lost uint64)
+	closed    bool
+	stopped   bool // the goroutine accepts no more lines
 }
 
 // New returns a Writer that writes to out. Close it.
@@ -42,7 +42,7 @@ func New(out io.Writer) *Writer {
 func (w *Writer) Tell(f func(lost uint64)) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	w.tell = f
+	w.onDropped = f
 }
 
 // Dropped returns the number of dropped lines.
@@ -53,28 +53,28 @@ func (w *Writer) Dropped() uint64 { return w.dropped.Load() }
 func (w *Writer) Write(p []byte) (int, error) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	if w.over || len(w.lines)+len(p) > waitingBytes {
+	if w.stopped || len(w.lines)+len(p) > maxBufferedBytes {
 		w.drop(p)
 		return len(p), nil
 	}
 	w.lines = append(w.lines, p...)
-	w.poke()
+	w.notify()
 	return len(p), nil
 }
 
 // Close waits until all lines are written, but not longer than patience.
-func (w *Writer) Close(patience time.Duration) {
+func (w *Writer) Close(timeout time.Duration) {
 	w.mu.Lock()
 	w.closed = true
 	w.mu.Unlock()
-	w.poke()
+	w.notify()
 	select {
 	case <-w.ended:
-	case <-time.After(patience):
+	case <-time.After(timeout):
 	}
 }
 
-func (w *Writer) poke() {
+func (w *Writer) notify() {
 	select {
 	case w.wake <- struct{}{}:
 	default:
@@ -91,27 +91,27 @@ func (w *Writer) drop(lines []byte) {
 func (w *Writer) run() {
 	defer close(w.ended)
 	var batch []byte
-	flowing := false // the last write succeeded
+	lastWriteOK := false // the last write succeeded
 	for range w.wake {
 		for {
 			var lost uint64
 			w.mu.Lock()
 			batch, w.lines = w.lines, batch[:0]
-			if flowing && w.tell != nil {
+			if lastWriteOK && w.onDropped != nil {
 				lost, w.lost = w.lost, 0
 			}
-			tell := w.tell
-			w.over = w.closed && len(batch) == 0 && lost == 0
-			over := w.over
+			onDropped := w.onDropped
+			w.stopped = w.closed && len(batch) == 0 && lost == 0
+			stopped := w.stopped
 			w.mu.Unlock()
-			if over {
+			if stopped {
 				return
 			}
 			if lost > 0 {
-				tell(lost) // there is room, because no lines wait
+				onDropped(lost) // there is room, because no lines wait
 			}
 			if len(batch) > 0 {
-				flowing = w.write(batch)
+				lastWriteOK = w.write(batch)
 			} else if lost == 0 {
 				break
 			}

@@ -69,7 +69,7 @@ func TestEveryLineIsWritten(t *testing.T) {
 
 // A reader that stops delays nobody. When it continues, it gets the lines that were kept, and
 // then the number of those that were not.
-func TestStuckReaderCostsLinesOnly(t *testing.T) {
+func TestStuckReaderDropsLinesWithoutBlocking(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var r reader
 		w := New(&r)
@@ -99,7 +99,7 @@ func TestStuckReaderCostsLinesOnly(t *testing.T) {
 	})
 }
 
-func TestCloseWaitsForAWhile(t *testing.T) {
+func TestCloseWaitsUntilTimeout(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var r reader
 		w := New(&r)
@@ -120,7 +120,7 @@ func TestCloseWaitsForAWhile(t *testing.T) {
 }
 
 // If the reader is gone, lines are dropped and counted until there is another one.
-func TestLinesThatFailAreCounted(t *testing.T) {
+func TestFailedWritesAreCountedAsDropped(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		r := reader{err: errors.New("broken pipe")}
 		w := New(&r)
