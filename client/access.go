@@ -16,7 +16,7 @@ type Access struct{ c *Client }
 func call[R any, P interface {
 	*R
 	proto.Message
-}](ctx context.Context, a *Access, k safety, method string, request proto.Message) (P, error) {
+}](ctx context.Context, a *Access, k retryClass, method string, request proto.Message) (P, error) {
 	response := P(new(R))
 	if err := a.c.unary(ctx, k, method, request, response); err != nil {
 		return nil, err
@@ -26,7 +26,7 @@ func call[R any, P interface {
 
 // WhoAmI returns the user that the client proves, and what he may do.
 func (a *Access) WhoAmI(ctx context.Context) (*almanacv1.WhoAmIResponse, error) {
-	return call[almanacv1.WhoAmIResponse](ctx, a, repeatable, almanacv1.Access_WhoAmI_FullMethodName,
+	return call[almanacv1.WhoAmIResponse](ctx, a, idempotent, almanacv1.Access_WhoAmI_FullMethodName,
 		&almanacv1.WhoAmIRequest{})
 }
 
@@ -42,13 +42,13 @@ func (a *Access) Login(
 
 // Check says whether a user may do something, and why.
 func (a *Access) Check(ctx context.Context, user, grant string) (*almanacv1.AccessCheckResponse, error) {
-	return call[almanacv1.AccessCheckResponse](ctx, a, repeatable, almanacv1.Access_Check_FullMethodName,
+	return call[almanacv1.AccessCheckResponse](ctx, a, idempotent, almanacv1.Access_Check_FullMethodName,
 		&almanacv1.AccessCheckRequest{User: user, Grant: grant})
 }
 
 // Set switches access on or off.
 func (a *Access) Set(ctx context.Context, on bool) (*almanacv1.AccessSetResponse, error) {
-	return call[almanacv1.AccessSetResponse](ctx, a, changes, almanacv1.Access_Set_FullMethodName,
+	return call[almanacv1.AccessSetResponse](ctx, a, nonIdempotent, almanacv1.Access_Set_FullMethodName,
 		&almanacv1.AccessSetRequest{On: on})
 }
 
@@ -56,23 +56,23 @@ func (a *Access) Set(ctx context.Context, on bool) (*almanacv1.AccessSetResponse
 func (a *Access) CreateUser(
 	ctx context.Context, r *almanacv1.CreateUserRequest,
 ) (*almanacv1.CreateUserResponse, error) {
-	return call[almanacv1.CreateUserResponse](ctx, a, changes, almanacv1.Access_CreateUser_FullMethodName, r)
+	return call[almanacv1.CreateUserResponse](ctx, a, nonIdempotent, almanacv1.Access_CreateUser_FullMethodName, r)
 }
 
 // AlterUser changes what a user may do.
 func (a *Access) AlterUser(ctx context.Context, r *almanacv1.AlterUserRequest) (*almanacv1.AlterUserResponse, error) {
-	return call[almanacv1.AlterUserResponse](ctx, a, changes, almanacv1.Access_AlterUser_FullMethodName, r)
+	return call[almanacv1.AlterUserResponse](ctx, a, nonIdempotent, almanacv1.Access_AlterUser_FullMethodName, r)
 }
 
 // DeleteUser deletes a user with all his tokens.
 func (a *Access) DeleteUser(ctx context.Context, name string) (*almanacv1.DeleteUserResponse, error) {
-	return call[almanacv1.DeleteUserResponse](ctx, a, changes, almanacv1.Access_DeleteUser_FullMethodName,
+	return call[almanacv1.DeleteUserResponse](ctx, a, nonIdempotent, almanacv1.Access_DeleteUser_FullMethodName,
 		&almanacv1.DeleteUserRequest{Name: name})
 }
 
 // ListUsers returns all users, by name.
 func (a *Access) ListUsers(ctx context.Context) ([]*almanacv1.User, error) {
-	r, err := call[almanacv1.ListUsersResponse](ctx, a, repeatable, almanacv1.Access_ListUsers_FullMethodName,
+	r, err := call[almanacv1.ListUsersResponse](ctx, a, idempotent, almanacv1.Access_ListUsers_FullMethodName,
 		&almanacv1.ListUsersRequest{})
 	return r.GetUsers(), err
 }
@@ -81,23 +81,23 @@ func (a *Access) ListUsers(ctx context.Context) ([]*almanacv1.User, error) {
 func (a *Access) CreateRole(
 	ctx context.Context, r *almanacv1.CreateRoleRequest,
 ) (*almanacv1.CreateRoleResponse, error) {
-	return call[almanacv1.CreateRoleResponse](ctx, a, changes, almanacv1.Access_CreateRole_FullMethodName, r)
+	return call[almanacv1.CreateRoleResponse](ctx, a, nonIdempotent, almanacv1.Access_CreateRole_FullMethodName, r)
 }
 
 // AlterRole changes what the users with a role may do.
 func (a *Access) AlterRole(ctx context.Context, r *almanacv1.AlterRoleRequest) (*almanacv1.AlterRoleResponse, error) {
-	return call[almanacv1.AlterRoleResponse](ctx, a, changes, almanacv1.Access_AlterRole_FullMethodName, r)
+	return call[almanacv1.AlterRoleResponse](ctx, a, nonIdempotent, almanacv1.Access_AlterRole_FullMethodName, r)
 }
 
 // DeleteRole deletes a role, and takes it from all users.
 func (a *Access) DeleteRole(ctx context.Context, name string) (*almanacv1.DeleteRoleResponse, error) {
-	return call[almanacv1.DeleteRoleResponse](ctx, a, changes, almanacv1.Access_DeleteRole_FullMethodName,
+	return call[almanacv1.DeleteRoleResponse](ctx, a, nonIdempotent, almanacv1.Access_DeleteRole_FullMethodName,
 		&almanacv1.DeleteRoleRequest{Name: name})
 }
 
 // ListRoles returns all roles, by name.
 func (a *Access) ListRoles(ctx context.Context) ([]*almanacv1.Role, error) {
-	r, err := call[almanacv1.ListRolesResponse](ctx, a, repeatable, almanacv1.Access_ListRoles_FullMethodName,
+	r, err := call[almanacv1.ListRolesResponse](ctx, a, idempotent, almanacv1.Access_ListRoles_FullMethodName,
 		&almanacv1.ListRolesRequest{})
 	return r.GetRoles(), err
 }
@@ -106,18 +106,18 @@ func (a *Access) ListRoles(ctx context.Context) ([]*almanacv1.Role, error) {
 func (a *Access) CreateToken(
 	ctx context.Context, r *almanacv1.CreateTokenRequest,
 ) (*almanacv1.CreateTokenResponse, error) {
-	return call[almanacv1.CreateTokenResponse](ctx, a, changes, almanacv1.Access_CreateToken_FullMethodName, r)
+	return call[almanacv1.CreateTokenResponse](ctx, a, nonIdempotent, almanacv1.Access_CreateToken_FullMethodName, r)
 }
 
 // DeleteToken ends a token.
 func (a *Access) DeleteToken(ctx context.Context, name string) (*almanacv1.DeleteTokenResponse, error) {
-	return call[almanacv1.DeleteTokenResponse](ctx, a, changes, almanacv1.Access_DeleteToken_FullMethodName,
+	return call[almanacv1.DeleteTokenResponse](ctx, a, nonIdempotent, almanacv1.Access_DeleteToken_FullMethodName,
 		&almanacv1.DeleteTokenRequest{Name: name})
 }
 
 // ListTokens returns all tokens, by name, without their secrets.
 func (a *Access) ListTokens(ctx context.Context) ([]*almanacv1.Token, error) {
-	r, err := call[almanacv1.ListTokensResponse](ctx, a, repeatable, almanacv1.Access_ListTokens_FullMethodName,
+	r, err := call[almanacv1.ListTokensResponse](ctx, a, idempotent, almanacv1.Access_ListTokens_FullMethodName,
 		&almanacv1.ListTokensRequest{})
 	return r.GetTokens(), err
 }

@@ -14,7 +14,7 @@ type Backups struct{ c *Client }
 // out the keyspaces and topics with some names.
 func (b *Backups) Begin(ctx context.Context, without ...string) (*almanacv1.BackupsBeginResponse, error) {
 	response := new(almanacv1.BackupsBeginResponse)
-	if err := b.c.unary(ctx, changes, almanacv1.Backups_Begin_FullMethodName,
+	if err := b.c.unary(ctx, nonIdempotent, almanacv1.Backups_Begin_FullMethodName,
 		&almanacv1.BackupsBeginRequest{Without: without}, response); err != nil {
 		return nil, err
 	}
@@ -39,13 +39,13 @@ func (b *Backups) Chunk(
 
 // End says that the moment is no longer needed.
 func (b *Backups) End(ctx context.Context, r *almanacv1.BackupsEndRequest) error {
-	return b.c.unary(ctx, repeatable, almanacv1.Backups_End_FullMethodName, r, new(almanacv1.BackupsEndResponse))
+	return b.c.unary(ctx, idempotent, almanacv1.Backups_End_FullMethodName, r, new(almanacv1.BackupsEndResponse))
 }
 
 // Load does a step of a restore. Each may be repeated.
 func (b *Backups) Load(ctx context.Context, r *almanacv1.BackupsLoadRequest) (*almanacv1.BackupsLoadResponse, error) {
 	response := new(almanacv1.BackupsLoadResponse)
-	if err := b.c.unary(ctx, harmless, almanacv1.Backups_Load_FullMethodName, r, response); err != nil {
+	if err := b.c.unary(ctx, rerunnable, almanacv1.Backups_Load_FullMethodName, r, response); err != nil {
 		return nil, err
 	}
 	return response, nil

@@ -16,7 +16,7 @@ import (
 
 // The client asks the node that has the records for a chunk, and only once, although that node
 // takes its time.
-func TestAChunkIsAskedForOnce(t *testing.T) {
+func TestBackupChunkIsNotHedged(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		first, second := clienttest.Start(), clienttest.Start()
 		defer first.Stop()

@@ -20,41 +20,41 @@ import (
 
 // The files in Options.Certs.
 const (
-	authorityFile = "ca.crt"
-	pairFile      = "tls.crt"
-	pairKeyFile   = "tls.key"
+	caFile   = "ca.crt"
+	certFile = "tls.crt"
+	keyFile  = "tls.key"
 )
 
-// proof encrypts connections to a server, and proves who the program is.
-type proof struct{ *server }
+// tlsCredentials encrypts connections to a server, and proves who the program is.
+type tlsCredentials struct{ *server }
 
 // ClientHandshake implements credentials.TransportCredentials. It reads the certificates anew for
 // each connection, so a program goes by new ones without a restart.
-func (p proof) ClientHandshake(
+func (p tlsCredentials) ClientHandshake(
 	ctx context.Context, authority string, raw net.Conn,
 ) (net.Conn, credentials.AuthInfo, error) {
-	conn, err := p.shake(ctx, authority, raw)
+	conn, err := p.handshake(ctx, authority, raw)
 	if err != nil {
-		last := p.dialed.Load()
-		p.dialed.Store(&dialed{err, last != nil && errors.Is(last.err, syscall.ECONNRESET)})
+		last := p.lastDial.Load()
+		p.lastDial.Store(&dialResult{err, last != nil && errors.Is(last.err, syscall.ECONNRESET)})
 		return nil, nil, err
 	}
-	if last := p.dialed.Load(); last == nil || alertOf(last.err) == nil { // it stands until a node sends something
-		p.dialed.Store(&dialed{})
+	if last := p.lastDial.Load(); last == nil || remoteAlert(last.err) == nil { // it stands until a node sends something
+		p.lastDial.Store(&dialResult{})
 	}
 	info := credentials.TLSInfo{
 		State:          conn.ConnectionState(),
 		CommonAuthInfo: credentials.CommonAuthInfo{SecurityLevel: credentials.PrivacyAndIntegrity},
 	}
-	return &proven{Conn: conn, server: p.server}, info, nil
+	return &tlsConn{Conn: conn, server: p.server}, info, nil
 }
 
-func (p proof) shake(ctx context.Context, authority string, raw net.Conn) (*tls.Conn, error) {
+func (p tlsCredentials) handshake(ctx context.Context, authority string, raw net.Conn) (*tls.Conn, error) {
 	c, err := tlsConfig(p.certs)
 	if err != nil {
 		return nil, &Error{Reason: ReasonInvalid,
 			Message: "the certificates in " + p.certs + " cannot be used: " + err.Error(),
-			Remedy:  "name a directory with " + authorityFile + ", " + pairFile + " and " + pairKeyFile + " (--certs)",
+			Remedy:  "name a directory with " + caFile + ", " + certFile + " and " + keyFile + " (--certs)",
 			cause:   err}
 	}
 	if c.ServerName, _, err = net.SplitHostPort(authority); err != nil {
@@ -65,42 +65,42 @@ func (p proof) shake(ctx context.Context, authority string, raw net.Conn) (*tls.
 }
 
 // ServerHandshake implements credentials.TransportCredentials. Clients have no use for it.
-func (p proof) ServerHandshake(net.Conn) (net.Conn, credentials.AuthInfo, error) {
+func (p tlsCredentials) ServerHandshake(net.Conn) (net.Conn, credentials.AuthInfo, error) {
 	return nil, nil, errors.New("a client accepts no connections")
 }
 
 // Info implements credentials.TransportCredentials.
-func (p proof) Info() credentials.ProtocolInfo {
+func (p tlsCredentials) Info() credentials.ProtocolInfo {
 	return credentials.ProtocolInfo{SecurityProtocol: "tls"}
 }
 
 // Clone implements credentials.TransportCredentials.
-func (p proof) Clone() credentials.TransportCredentials { return p }
+func (p tlsCredentials) Clone() credentials.TransportCredentials { return p }
 
 // OverrideServerName implements credentials.TransportCredentials. Its authority says what gRPC
 // would set here.
-func (p proof) OverrideServerName(string) error { return nil }
+func (p tlsCredentials) OverrideServerName(string) error { return nil }
 
-// proven is a connection with TLS. A node judges the client's certificate after the client's part
+// tlsConn is a connection with TLS. A node judges the client's certificate after the client's part
 // of the handshake, so a refusal comes in place of the first answer.
-type proven struct {
+type tlsConn struct {
 	*tls.Conn
-	server *server
-	judged bool // only the goroutine that reads uses it
+	server      *server
+	certChecked bool // only the goroutine that reads uses it
 }
 
 // Read implements net.Conn.
-func (c *proven) Read(b []byte) (int, error) {
+func (c *tlsConn) Read(b []byte) (int, error) {
 	n, err := c.Conn.Read(b)
-	if !c.judged && (n > 0 || alertOf(err) != nil) {
-		c.judged = true
-		c.server.dialed.Store(&dialed{err: err})
+	if !c.certChecked && (n > 0 || remoteAlert(err) != nil) {
+		c.certChecked = true
+		c.server.lastDial.Store(&dialResult{err: err})
 	}
 	return n, err
 }
 
-// alertOf returns why the other end has refused a connection with TLS; nil if it has not.
-func alertOf(err error) error {
+// remoteAlert returns why the other end has refused a connection with TLS; nil if it has not.
+func remoteAlert(err error) error {
 	if op := (*net.OpError)(nil); errors.As(err, &op) && op.Op == "remote error" {
 		return op.Err
 	}
@@ -108,16 +108,16 @@ func alertOf(err error) error {
 }
 
 func tlsConfig(dir string) (*tls.Config, error) {
-	authorities, err := readPEM(dir, authorityFile)
+	authorities, err := readPEM(dir, caFile)
 	if err != nil {
 		return nil, err
 	}
 	c := &tls.Config{MinVersion: tls.VersionTLS13, RootCAs: x509.NewCertPool(), NextProtos: []string{"h2"}}
 	if !c.RootCAs.AppendCertsFromPEM(authorities) {
-		return nil, errors.New(authorityFile + " has no certificate")
+		return nil, errors.New(caFile + " has no certificate")
 	}
-	cert, certErr := readPEM(dir, pairFile)
-	key, keyErr := readPEM(dir, pairKeyFile)
+	cert, certErr := readPEM(dir, certFile)
+	key, keyErr := readPEM(dir, keyFile)
 	if errors.Is(certErr, fs.ErrNotExist) && errors.Is(keyErr, fs.ErrNotExist) {
 		return c, nil // a token or a password may authenticate the client
 	}
@@ -138,22 +138,22 @@ func readPEM(dir, name string) ([]byte, error) {
 	return bytes.ReplaceAll(text, []byte("----------BEGIN"), []byte("-----\n-----BEGIN")), err
 }
 
-// explain adds to e why no connection with TLS came about; false if that has nothing to do with
+// explainTLS adds to e why no connection with TLS came about; false if that has nothing to do with
 // certificates.
-func (e *Error) explain(d *dialed, address, certs string) bool {
+func (e *Error) explainTLS(d *dialResult, address, certs string) bool {
 	err := d.err
 	var own *Error
 	var record tls.RecordHeaderError
 	var host x509.HostnameError
 	var foreign x509.UnknownAuthorityError
 	var invalid x509.CertificateInvalidError
-	alert := alertOf(err)
+	alert := remoteAlert(err)
 	switch {
 	case certs == "":
 		return false
 	case errors.As(err, &own):
 		e.Message, e.Remedy = own.Message, own.Remedy
-	case errors.As(err, &record) || errors.Is(err, syscall.ECONNRESET) && d.again:
+	case errors.As(err, &record) || errors.Is(err, syscall.ECONNRESET) && d.afterReset:
 		// one reset may come from a node that dies
 		e.Message = address + " does not encrypt connections"
 		e.Remedy = "leave out the certificates (--certs), or start the node with --certs"
@@ -161,13 +161,13 @@ func (e *Error) explain(d *dialed, address, certs string) bool {
 		e.Message = address + " proves that it is another host: " + host.Error()
 		e.Remedy = "use a host that the node's certificate names, or make one for this host: almanac cert node"
 	case errors.As(err, &foreign):
-		e.Message = address + " has a certificate of another CA than the one in " + filepath.Join(certs, authorityFile)
+		e.Message = address + " has a certificate of another CA than the one in " + filepath.Join(certs, caFile)
 		e.Remedy = "use the certificates of this cluster (--certs)"
 	case errors.As(err, &invalid):
 		e.Message = address + " has a certificate that does not count: " + invalid.Error()
 		e.Remedy = "check the clocks, and renew the node's certificate: almanac cert node"
-	case alert != nil && alert.Error() == tls.AlertError(noProtocol).Error():
-		e.otherPort(address)
+	case alert != nil && alert.Error() == tls.AlertError(alertNoProtocol).Error():
+		e.explainHTTPPort(address)
 	case alert != nil:
 		e.Message = address + " refuses the certificate in " + certs + ": " + alert.Error()
 		e.Remedy = "use a certificate of a user from the CA of this cluster (--certs): almanac cert user NAME " +
@@ -179,5 +179,5 @@ func (e *Error) explain(d *dialed, address, certs string) bool {
 	return true
 }
 
-// noProtocol is the alert of a port that does not speak what the client speaks.
-const noProtocol = 120
+// alertNoProtocol is the alert of a port that does not speak what the client speaks.
+const alertNoProtocol = 120

@@ -84,7 +84,7 @@ func TestCertificates(t *testing.T) {
 
 // A node that dies amid a handshake resets the connection, as one does that encrypts nothing. Only
 // the latter does so each time.
-func TestOneResetProvesNothing(t *testing.T) {
+func TestSingleResetIsNotReportedAsMissingTLS(t *testing.T) {
 	_, ada := authority(t)
 	l := listen(t)
 	go func() {
@@ -104,7 +104,7 @@ func TestOneResetProvesNothing(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		_, _, err = proof{s}.ClientHandshake(t.Context(), s.address, conn)
+		_, _, err = tlsCredentials{s}.ClientHandshake(t.Context(), s.address, conn)
 		if e := s.unreachable(t.Context()); err == nil || e.Reason != want {
 			t.Errorf("after %v: %v (%s), want %s", err, e, e.Reason, want)
 		}

@@ -82,8 +82,8 @@ type Options struct {
 	// DialOptions are used for every connection, after the client's own.
 	DialOptions []grpc.DialOption
 
-	pause  func(attempt int) time.Duration // replaced by tests
-	prover *prover
+	pause func(attempt int) time.Duration // replaced by tests
+	auth  *authenticator
 }
 
 // Client talks to one cluster. Close it after use.
@@ -97,16 +97,16 @@ type Client struct {
 	Access      *Access
 	Backups     *Backups
 
-	opts      Options
-	chosen    retryLimits
-	requests  *requests
-	routes    routes
-	spread    spread
-	ctx       context.Context // ends with the client
-	end       context.CancelFunc
-	following sync.Once
-	used      atomic.Pointer[server]
-	hedging   atomic.Bool // whether a read is asking a second server now
+	opts        Options
+	explicit    retryLimits
+	requests    *requestIDs
+	routes      routes
+	partitioner partitioner
+	ctx         context.Context // ends with the client
+	end         context.CancelFunc
+	following   sync.Once
+	used        atomic.Pointer[server]
+	hedging     atomic.Bool // whether a read is asking a second server now
 
 	mu        sync.Mutex
 	endpoints []*server          // from Options
@@ -140,8 +140,8 @@ func Open(ctx context.Context, opts Options) (*Client, error) {
 	if opts.pause == nil {
 		opts.pause = jitteredPause
 	}
-	opts.prover = &prover{token: opts.Token, user: opts.User, password: opts.Password}
-	c := &Client{opts: opts, chosen: chosen, requests: newRequests(), servers: make(map[string]*server)}
+	opts.auth = &authenticator{token: opts.Token, user: opts.User, password: opts.Password}
+	c := &Client{opts: opts, explicit: chosen, requests: newRequestIDs(), servers: make(map[string]*server)}
 	c.ctx, c.end = context.WithCancel(context.Background())
 	c.KV, c.Events, c.Cluster, c.Keyspaces = &KV{c: c}, &Events{c: c}, &Cluster{c: c}, &Keyspaces{c: c}
 	c.Groups, c.DeadLetters = &Groups{c: c}, &DeadLetters{c: c}
@@ -228,18 +228,18 @@ func (c *Client) hinted(e *Error) *server {
 // current returns the server in use for calls that no route leads elsewhere.
 func (c *Client) current() *server { return c.used.Load() }
 
-// leave makes later calls go elsewhere: around s, and to the next server if s is still the one in
+// failOver makes later calls go elsewhere: around s, and to the next server if s is still the one in
 // use.
-func (c *Client) leave(s *server) {
+func (c *Client) failOver(s *server) {
 	s.avoid()
-	if next := c.from(s); len(next) > 1 {
+	if next := c.candidates(s); len(next) > 1 {
 		c.used.CompareAndSwap(s, next[1])
 	}
 }
 
-// from returns first and then the other servers that the client may ask: the endpoints and the
+// candidates returns first and then the other servers that the client may ask: the endpoints and the
 // nodes that it has learned of, beginning after first.
-func (c *Client) from(first *server) []*server {
+func (c *Client) candidates(first *server) []*server {
 	c.mu.Lock()
 	all := append(c.endpoints[:len(c.endpoints):len(c.endpoints)], c.nodes...)
 	c.mu.Unlock()
@@ -257,22 +257,22 @@ func (c *Client) from(first *server) []*server {
 type server struct {
 	address  string
 	conn     *grpc.ClientConn
-	requests *requests
-	dialed   atomic.Pointer[dialed] // nil before the first attempt, or if DialOptions replace our dialer
+	requests *requestIDs
+	lastDial atomic.Pointer[dialResult] // nil before the first attempt, or if DialOptions replace our dialer
 	// the status with which something at the address answers over HTTP/1; 0: nothing does
-	http   atomic.Int32
-	certs  string // Options.Certs
-	prover *prover
+	http  atomic.Int32
+	certs string // Options.Certs
+	auth  *authenticator
 
-	pace       pace
+	load       readLoad
 	avoidUntil atomic.Int64 // no route leads here before; nanoseconds since 1970
 
 	opening sync.Mutex          // held while mux is replaced
 	mux     atomic.Pointer[mux] // if nil or broken, the next call opens a new one
 }
 
-func newServer(address string, requests *requests, opts Options) (*server, error) {
-	s := &server{address: address, requests: requests, certs: opts.Certs, prover: opts.prover}
+func newServer(address string, requests *requestIDs, opts Options) (*server, error) {
+	s := &server{address: address, requests: requests, certs: opts.Certs, auth: opts.auth}
 	options := append([]grpc.DialOption{
 		grpc.WithContextDialer(s.dial),
 		grpc.WithTransportCredentials(s.credentials()),
@@ -289,26 +289,26 @@ func newServer(address string, requests *requests, opts Options) (*server, error
 				ctx context.Context, method string, r, reply any, conn *grpc.ClientConn, call grpc.UnaryInvoker,
 				o ...grpc.CallOption,
 			) error {
-				ctx, err := opts.prover.proving(ctx, method, conn)
+				ctx, err := opts.auth.attachToken(ctx, method, conn)
 				if err != nil {
 					return err
 				}
-				return opts.prover.heard(method, call(telling(ctx, o), method, r, reply, conn, o...))
+				return opts.auth.observe(method, call(withRecvLimit(ctx, o), method, r, reply, conn, o...))
 			}),
 		grpc.WithChainStreamInterceptor(
 			func(
 				ctx context.Context, d *grpc.StreamDesc, conn *grpc.ClientConn, method string, open grpc.Streamer,
 				o ...grpc.CallOption,
 			) (grpc.ClientStream, error) {
-				ctx, err := opts.prover.proving(ctx, method, conn)
+				ctx, err := opts.auth.attachToken(ctx, method, conn)
 				if err != nil {
 					return nil, err
 				}
-				stream, err := open(telling(ctx, o), d, conn, method, o...)
+				stream, err := open(withRecvLimit(ctx, o), d, conn, method, o...)
 				if err != nil {
 					return nil, err
 				}
-				return opts.prover.watch(method, stream), nil
+				return opts.auth.watch(method, stream), nil
 			}),
 		grpc.WithDisableServiceConfig(),
 		grpc.WithDisableRetry(), // the client itself decides what to repeat
@@ -329,15 +329,15 @@ func (s *server) credentials() credentials.TransportCredentials {
 	if s.certs == "" {
 		return insecure.NewCredentials()
 	}
-	return proof{s}
+	return tlsCredentials{s}
 }
 
-// telling tells the server how large a message this client takes. The program may have changed that
+// withRecvLimit tells the server how large a message this client takes. The program may have changed that
 // by DialOptions.
-func telling(ctx context.Context, options []grpc.CallOption) context.Context {
+func withRecvLimit(ctx context.Context, options []grpc.CallOption) context.Context {
 	for _, o := range slices.Backward(options) {
-		if most, ok := o.(grpc.MaxRecvMsgSizeCallOption); ok {
-			return metadata.AppendToOutgoingContext(ctx, "almanac-max-receive-bytes", strconv.Itoa(most.MaxRecvMsgSize))
+		if limit, ok := o.(grpc.MaxRecvMsgSizeCallOption); ok {
+			return metadata.AppendToOutgoingContext(ctx, "almanac-max-receive-bytes", strconv.Itoa(limit.MaxRecvMsgSize))
 		}
 	}
 	return ctx

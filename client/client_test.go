@@ -118,7 +118,7 @@ func TestKV(t *testing.T) {
 }
 
 // What earlier releases had and later ones replaced goes on working.
-func TestDeprecated(t *testing.T) {
+func TestDeprecatedAPIStillWorks(t *testing.T) {
 	_, c := start(t)
 	ctx, k := t.Context(), []byte("k")
 	other := c.KV.In("other")
@@ -210,7 +210,7 @@ func TestRetryRules(t *testing.T) {
 
 // A definite error answers one attempt only: if an earlier one may have taken effect, the client
 // says so. An error that no attempt can pass holds for all.
-func TestDoubtStays(t *testing.T) {
+func TestUnknownOutcomeSurvivesLaterErrors(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		for _, test := range []struct {
 			then string
@@ -233,8 +233,8 @@ func TestDoubtStays(t *testing.T) {
 	})
 }
 
-// TestRetriesEnd checks that repeating stops after RetryFor with the last error.
-func TestRetriesEnd(t *testing.T) {
+// TestRetriesStopAfterRetryFor checks that repeating stops after RetryFor with the last error.
+func TestRetriesStopAfterRetryFor(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s, c := start(t)
 		c.opts.RetryFor = 20 * time.Millisecond
@@ -255,8 +255,8 @@ func TestRetriesEnd(t *testing.T) {
 	})
 }
 
-// TestFindsALivingNode checks that refused connections are no obstacle, not even for writes.
-func TestFindsALivingNode(t *testing.T) {
+// TestClientSkipsUnreachableEndpoints checks that refused connections are no obstacle, not even for writes.
+func TestClientSkipsUnreachableEndpoints(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := clienttest.Start()
 		defer s.Stop()
@@ -273,9 +273,9 @@ func TestFindsALivingNode(t *testing.T) {
 	})
 }
 
-// TestLeavesNodeThatHangs checks that a node that accepts calls and never answers delays only
+// TestClientFailsOverFromHungNode checks that a node that accepts calls and never answers delays only
 // one call.
-func TestLeavesNodeThatHangs(t *testing.T) {
+func TestClientFailsOverFromHungNode(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		frozen, well := clienttest.Start(), clienttest.Start()
 		defer frozen.Stop()
@@ -315,7 +315,7 @@ func TestFollowsLeaderHint(t *testing.T) {
 
 // If the connection breaks before the answer comes, the client repeats the call. A write takes
 // effect once, and gets the first answer.
-func TestLostConnection(t *testing.T) {
+func TestWriteIsRetriedIdempotentlyAfterLostConnection(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s, c := start(t)
 		var lose atomic.Int32
@@ -349,9 +349,9 @@ func TestLostConnection(t *testing.T) {
 	})
 }
 
-// TestDeadlineOfWrite checks the error of a write whose time ran out: it may have been done.
+// TestTimedOutWriteHasUnknownOutcome checks the error of a write whose time ran out: it may have been done.
 // The late answer must do no harm.
-func TestDeadlineOfWrite(t *testing.T) {
+func TestTimedOutWriteHasUnknownOutcome(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s, c := start(t)
 		release := make(chan struct{})
@@ -384,7 +384,7 @@ func TestDeadlineOfWrite(t *testing.T) {
 }
 
 // If the time of a call ends during an attempt, the error tells what was wrong with the one before.
-func TestDeadlineTellsTheFailureBefore(t *testing.T) {
+func TestDeadlineErrorIncludesPreviousFailure(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s, c := start(t)
 		var attempts atomic.Int32

@@ -17,22 +17,22 @@ type Cluster struct{ c *Client }
 // Init forms a new cluster. The endpoint in use becomes its first node.
 func (k *Cluster) Init(ctx context.Context) (*almanacv1.InitResponse, error) {
 	response := new(almanacv1.InitResponse)
-	return response, k.here(ctx, almanacv1.Cluster_Init_FullMethodName, &almanacv1.InitRequest{}, response)
+	return response, k.callCurrentNode(ctx, almanacv1.Cluster_Init_FullMethodName, &almanacv1.InitRequest{}, response)
 }
 
 // Join has the endpoint in use, which belongs to no cluster yet, join the cluster of the first peer
 // that answers. Peers are peer addresses of members.
 func (k *Cluster) Join(ctx context.Context, peers []string) (*almanacv1.JoinResponse, error) {
 	response := new(almanacv1.JoinResponse)
-	return response, k.here(ctx, almanacv1.Cluster_Join_FullMethodName, &almanacv1.JoinRequest{Peers: peers}, response)
+	return response, k.callCurrentNode(ctx, almanacv1.Cluster_Join_FullMethodName, &almanacv1.JoinRequest{Peers: peers}, response)
 }
 
-// here makes a call that concerns the node at the endpoint in use, and so is never repeated at
+// callCurrentNode makes a call that concerns the node at the endpoint in use, and so is never repeated at
 // another one: two nodes would form two clusters.
-func (k *Cluster) here(ctx context.Context, method string, request, response proto.Message) error {
+func (k *Cluster) callCurrentNode(ctx context.Context, method string, request, response proto.Message) error {
 	ctx, cancel := k.c.withTimeout(ctx)
 	defer cancel()
-	a := attempts{c: k.c, alone: true}
+	a := attempts{c: k.c, singleServer: true}
 	s, e := a.reach(ctx, k.c.current())
 	if e == nil {
 		e = s.unary(ctx, method, request, response)
@@ -40,7 +40,7 @@ func (k *Cluster) here(ctx context.Context, method string, request, response pro
 	if e == nil {
 		return nil
 	}
-	if e = admitDoubt(e); e.ambiguous() {
+	if e = markAmbiguous(e); e.ambiguous() {
 		return unknownOutcome(e, e)
 	}
 	return e
@@ -49,7 +49,7 @@ func (k *Cluster) here(ctx context.Context, method string, request, response pro
 // Status returns the state of the cluster and of the node that answers.
 func (k *Cluster) Status(ctx context.Context) (*almanacv1.StatusResponse, error) {
 	response := new(almanacv1.StatusResponse)
-	err := k.c.unary(ctx, repeatable, almanacv1.Cluster_Status_FullMethodName, &almanacv1.StatusRequest{}, response)
+	err := k.c.unary(ctx, idempotent, almanacv1.Cluster_Status_FullMethodName, &almanacv1.StatusRequest{}, response)
 	if err != nil {
 		return nil, err
 	}
@@ -60,7 +60,7 @@ func (k *Cluster) Status(ctx context.Context) (*almanacv1.StatusResponse, error)
 // at most once a second.
 func (k *Cluster) Overview(ctx context.Context) (*almanacv1.OverviewResponse, error) {
 	response := new(almanacv1.OverviewResponse)
-	err := k.c.unary(ctx, repeatable, almanacv1.Cluster_Overview_FullMethodName, &almanacv1.OverviewRequest{}, response)
+	err := k.c.unary(ctx, idempotent, almanacv1.Cluster_Overview_FullMethodName, &almanacv1.OverviewRequest{}, response)
 	if err != nil {
 		return nil, err
 	}
@@ -70,7 +70,7 @@ func (k *Cluster) Overview(ctx context.Context) (*almanacv1.OverviewResponse, er
 // Nodes returns all nodes, by id.
 func (k *Cluster) Nodes(ctx context.Context) ([]*almanacv1.Node, error) {
 	response := new(almanacv1.NodesResponse)
-	err := k.c.unary(ctx, repeatable, almanacv1.Cluster_Nodes_FullMethodName, &almanacv1.NodesRequest{}, response)
+	err := k.c.unary(ctx, idempotent, almanacv1.Cluster_Nodes_FullMethodName, &almanacv1.NodesRequest{}, response)
 	if err != nil {
 		return nil, err
 	}
@@ -84,7 +84,7 @@ func (k *Cluster) Ranges(ctx context.Context, keyspace, topic string) ([]*almana
 	request := &almanacv1.RangesRequest{Keyspace: keyspace, Topic: topic}
 	for {
 		response := new(almanacv1.RangesResponse)
-		if err := k.c.unary(ctx, repeatable, almanacv1.Cluster_Ranges_FullMethodName, request, response); err != nil {
+		if err := k.c.unary(ctx, idempotent, almanacv1.Cluster_Ranges_FullMethodName, request, response); err != nil {
 			return nil, err
 		}
 		list = append(list, response.GetRanges()...)
@@ -98,7 +98,7 @@ func (k *Cluster) Ranges(ctx context.Context, keyspace, topic string) ([]*almana
 func (k *Cluster) RangeOf(ctx context.Context, keyspace string, key []byte) (*almanacv1.RangeInfo, error) {
 	response := new(almanacv1.RangesResponse)
 	request := &almanacv1.RangesRequest{Keyspace: keyspace, Key: append([]byte{}, key...)} // nil asks for all ranges
-	err := k.c.unary(ctx, repeatable, almanacv1.Cluster_Ranges_FullMethodName, request, response)
+	err := k.c.unary(ctx, idempotent, almanacv1.Cluster_Ranges_FullMethodName, request, response)
 	if err != nil {
 		return nil, err
 	}
@@ -145,7 +145,7 @@ func (k *Cluster) Routes(ctx context.Context, keyspace string) (list []Route, er
 			})
 			return list, nil
 		}
-		if e = a.again(ctx, s, e); e != nil {
+		if e = a.handleFailure(ctx, s, e); e != nil {
 			return nil, e
 		}
 	}
@@ -154,7 +154,7 @@ func (k *Cluster) Routes(ctx context.Context, keyspace string) (list []Route, er
 // Split cuts a range in two, so that a new range starts at the key or partition of the request.
 func (k *Cluster) Split(ctx context.Context, request *almanacv1.SplitRequest) (*almanacv1.SplitResponse, error) {
 	response := new(almanacv1.SplitResponse)
-	if err := k.c.unary(ctx, changes, almanacv1.Cluster_Split_FullMethodName, request, response); err != nil {
+	if err := k.c.unary(ctx, nonIdempotent, almanacv1.Cluster_Split_FullMethodName, request, response); err != nil {
 		return nil, err
 	}
 	return response, nil
@@ -164,7 +164,7 @@ func (k *Cluster) Split(ctx context.Context, request *almanacv1.SplitRequest) (*
 // of ranges. It returns at once; Nodes shows the progress.
 func (k *Cluster) Drain(ctx context.Context, node uint64, onlyLeaders bool) (*almanacv1.Node, error) {
 	response := new(almanacv1.DrainResponse)
-	err := k.c.unary(ctx, changes, almanacv1.Cluster_Drain_FullMethodName,
+	err := k.c.unary(ctx, nonIdempotent, almanacv1.Cluster_Drain_FullMethodName,
 		&almanacv1.DrainRequest{NodeId: node, OnlyLeaders: onlyLeaders}, response)
 	return response.GetNode(), err
 }
@@ -172,7 +172,7 @@ func (k *Cluster) Drain(ctx context.Context, node uint64, onlyLeaders bool) (*al
 // Undrain ends a drain.
 func (k *Cluster) Undrain(ctx context.Context, node uint64) (*almanacv1.Node, error) {
 	response := new(almanacv1.UndrainResponse)
-	err := k.c.unary(ctx, changes, almanacv1.Cluster_Undrain_FullMethodName,
+	err := k.c.unary(ctx, nonIdempotent, almanacv1.Cluster_Undrain_FullMethodName,
 		&almanacv1.UndrainRequest{NodeId: node}, response)
 	return response.GetNode(), err
 }
@@ -180,7 +180,7 @@ func (k *Cluster) Undrain(ctx context.Context, node uint64) (*almanacv1.Node, er
 // Remove takes a drained or lost node out of the cluster for good.
 func (k *Cluster) Remove(ctx context.Context, node uint64) (*almanacv1.Node, error) {
 	response := new(almanacv1.RemoveResponse)
-	err := k.c.unary(ctx, changes, almanacv1.Cluster_Remove_FullMethodName,
+	err := k.c.unary(ctx, nonIdempotent, almanacv1.Cluster_Remove_FullMethodName,
 		&almanacv1.RemoveRequest{NodeId: node}, response)
 	return response.GetNode(), err
 }
@@ -190,7 +190,7 @@ func (k *Cluster) Remove(ctx context.Context, node uint64) (*almanacv1.Node, err
 // use node 0 only if any of them may leave.
 func (k *Cluster) Leave(ctx context.Context, node uint64) (*almanacv1.Node, error) {
 	response := new(almanacv1.LeaveResponse)
-	err := k.c.unary(ctx, changes, almanacv1.Cluster_Leave_FullMethodName,
+	err := k.c.unary(ctx, nonIdempotent, almanacv1.Cluster_Leave_FullMethodName,
 		&almanacv1.LeaveRequest{NodeId: node}, response)
 	return response.GetNode(), err
 }
@@ -199,7 +199,7 @@ func (k *Cluster) Leave(ctx context.Context, node uint64) (*almanacv1.Node, erro
 // operator that does it; Operators shows the progress.
 func (k *Cluster) Move(ctx context.Context, rangeID, from, to uint64) (operator uint64, err error) {
 	response := new(almanacv1.MoveResponse)
-	err = k.c.unary(ctx, changes, almanacv1.Cluster_Move_FullMethodName,
+	err = k.c.unary(ctx, nonIdempotent, almanacv1.Cluster_Move_FullMethodName,
 		&almanacv1.MoveRequest{RangeId: rangeID, From: from, To: to}, response)
 	return response.GetOperatorId(), err
 }
@@ -207,14 +207,14 @@ func (k *Cluster) Move(ctx context.Context, rangeID, from, to uint64) (operator 
 // TransferLeader has a node lead a range of which it has a replica, and returns when it does.
 func (k *Cluster) TransferLeader(ctx context.Context, rangeID, node uint64) error {
 	request := &almanacv1.TransferLeaderRequest{RangeId: rangeID, NodeId: node}
-	return k.c.unary(ctx, changes, almanacv1.Cluster_TransferLeader_FullMethodName, request,
+	return k.c.unary(ctx, nonIdempotent, almanacv1.Cluster_TransferLeader_FullMethodName, request,
 		new(almanacv1.TransferLeaderResponse))
 }
 
 // Operators returns what the cluster does with its ranges; with all, also what waits for its turn.
 func (k *Cluster) Operators(ctx context.Context, all bool) ([]*almanacv1.Operator, error) {
 	response := new(almanacv1.OperatorsResponse)
-	err := k.c.unary(ctx, repeatable, almanacv1.Cluster_Operators_FullMethodName,
+	err := k.c.unary(ctx, idempotent, almanacv1.Cluster_Operators_FullMethodName,
 		&almanacv1.OperatorsRequest{All: all}, response)
 	return response.GetOperators(), err
 }
@@ -222,7 +222,7 @@ func (k *Cluster) Operators(ctx context.Context, all bool) ([]*almanacv1.Operato
 // Locks returns locks of transactions that are being committed, the oldest first.
 func (k *Cluster) Locks(ctx context.Context, request *almanacv1.LocksRequest) (*almanacv1.LocksResponse, error) {
 	response := new(almanacv1.LocksResponse)
-	if err := k.c.unary(ctx, repeatable, almanacv1.Cluster_Locks_FullMethodName, request, response); err != nil {
+	if err := k.c.unary(ctx, idempotent, almanacv1.Cluster_Locks_FullMethodName, request, response); err != nil {
 		return nil, err
 	}
 	return response, nil
@@ -235,7 +235,7 @@ func (k *Cluster) Chains(
 ) (list []*almanacv1.Chain, err error) {
 	for request := (&almanacv1.ChainsRequest{RangeId: rangeID, Keyspace: keyspace, Topic: topic}); ; {
 		response := new(almanacv1.ChainsResponse)
-		if err := k.c.unary(ctx, repeatable, almanacv1.Cluster_Chains_FullMethodName, request, response); err != nil {
+		if err := k.c.unary(ctx, idempotent, almanacv1.Cluster_Chains_FullMethodName, request, response); err != nil {
 			return nil, err
 		}
 		list = append(list, response.GetChains()...)
@@ -251,27 +251,27 @@ func (k *Cluster) ChangeChain(
 	ctx context.Context, change *almanacv1.ChangeChainRequest,
 ) (*almanacv1.ChangeChainResponse, error) {
 	response := new(almanacv1.ChangeChainResponse)
-	return response, k.c.unary(ctx, changes, almanacv1.Cluster_ChangeChain_FullMethodName, change, response)
+	return response, k.c.unary(ctx, nonIdempotent, almanacv1.Cluster_ChangeChain_FullMethodName, change, response)
 }
 
 // CancelOperator ends a move that was ordered.
 func (k *Cluster) CancelOperator(ctx context.Context, id uint64) error {
 	request := &almanacv1.CancelOperatorRequest{Id: id}
-	return k.c.unary(ctx, changes, almanacv1.Cluster_CancelOperator_FullMethodName, request,
+	return k.c.unary(ctx, nonIdempotent, almanacv1.Cluster_CancelOperator_FullMethodName, request,
 		new(almanacv1.CancelOperatorResponse))
 }
 
 // Settings returns the settings that hold for all nodes, by name.
 func (k *Cluster) Settings(ctx context.Context) ([]*almanacv1.Setting, error) {
 	response := new(almanacv1.SettingsResponse)
-	err := k.c.unary(ctx, repeatable, almanacv1.Cluster_Settings_FullMethodName, &almanacv1.SettingsRequest{}, response)
+	err := k.c.unary(ctx, idempotent, almanacv1.Cluster_Settings_FullMethodName, &almanacv1.SettingsRequest{}, response)
 	return response.GetSettings(), err
 }
 
 // Set changes a setting for all nodes.
 func (k *Cluster) Set(ctx context.Context, name, value string) (*almanacv1.Setting, error) {
 	response := new(almanacv1.SetResponse)
-	err := k.c.unary(ctx, changes, almanacv1.Cluster_Set_FullMethodName,
+	err := k.c.unary(ctx, nonIdempotent, almanacv1.Cluster_Set_FullMethodName,
 		&almanacv1.SetRequest{Name: name, Value: value}, response)
 	return response.GetSetting(), err
 }

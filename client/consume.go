@@ -104,7 +104,7 @@ func (k *consumer) step(ctx context.Context) error {
 	}
 	// The batches that wait, and this one between its attempts, must not miss their deadlines.
 	waiting, _ := k.s.stillHeld(slices.Concat(k.batches...))
-	stop := k.s.hold(append(waiting, events...))
+	stop := k.s.keepExtending(append(waiting, events...))
 	defer stop()
 
 	returned := false
@@ -173,7 +173,7 @@ func outage(err error) bool {
 	case ReasonUnauthenticated:
 		return true // the client logs in again, or else the subscription ends too
 	}
-	return passes(e)
+	return transient(e)
 }
 
 // clusterDown reports whether a call that the function made outside its transaction met an outage.
@@ -243,7 +243,7 @@ func (s *Subscription) stillHeld(events []*Event) ([]*Event, error) {
 	return slices.DeleteFunc(slices.Clone(events), func(e *Event) bool {
 		d := s.inbox.held[e.id()]
 		return d == nil || &d.event != e
-	}), s.over()
+	}), s.endedErr()
 }
 
 // keepUnfinished stores batches for the next call of Consume. Their deadlines are not extended

@@ -15,7 +15,7 @@ import (
 )
 
 // errors.Is says that the caller's time ended, no matter where that was noticed first.
-func TestErrorsUnwrapToTheContexts(t *testing.T) {
+func TestErrorsMatchContextErrors(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		publish := func(ctx context.Context, c *Client) error {
 			_, err := c.Events.Publish(ctx, "t", NewEvent{})
@@ -94,7 +94,7 @@ func refuse(code codes.Code, reason string) func(*almanacv1.StreamCall) *almanac
 }
 
 // A server may notice it first, and report it in several ways.
-func TestServersErrorsUnwrapToTheContexts(t *testing.T) {
+func TestServerErrorsMatchContextErrors(t *testing.T) {
 	for reason, want := range map[string]error{
 		"deadline_exceeded": context.DeadlineExceeded, "cancelled": context.Canceled,
 	} {

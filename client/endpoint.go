@@ -21,10 +21,10 @@ const defaultPort = "7400"
 // parseEndpoint returns the address that an endpoint names. An endpoint is HOST or HOST:PORT,
 // and may have http:// or https:// in front and a slash at the end.
 func parseEndpoint(endpoint string) (string, *Error) {
-	bad := func(why string) (string, *Error) {
+	bad := func(problem string) (string, *Error) {
 		return "", &Error{
 			Reason:  ReasonInvalid,
-			Message: fmt.Sprintf("endpoint %q %s", endpoint, why),
+			Message: fmt.Sprintf("endpoint %q %s", endpoint, problem),
 			Remedy:  "write it as host:port, for example " + DefaultEndpoint,
 		}
 	}
@@ -79,17 +79,17 @@ func local(address string) bool {
 	return host == "localhost" || err == nil && ip.IsLoopback()
 }
 
-// dialed is the result of the last attempt to connect to a server.
-type dialed struct {
-	err   error
-	again bool // the attempt before was reset, too
+// dialResult is the result of the last attempt to connect to a server.
+type dialResult struct {
+	err        error
+	afterReset bool // the attempt before was reset, too
 }
 
 // dial connects to a server and remembers why it failed.
 func (s *server) dial(ctx context.Context, address string) (net.Conn, error) {
 	conn, err := connect(ctx, address)
 	if err != nil || s.certs == "" { // else the handshake has to succeed, too
-		s.dialed.Store(&dialed{err: err})
+		s.lastDial.Store(&dialResult{err: err})
 	}
 	if err != nil {
 		s.http.Store(0)
@@ -112,10 +112,10 @@ func (s *server) unreachable(ctx context.Context) *Error {
 		notSent:     true,
 		unreachable: true,
 	}
-	d := s.dialed.Load()
+	d := s.lastDial.Load()
 	switch {
 	case d == nil: // DialOptions replace our dialer
-	case d.err != nil && e.explain(d, s.address, s.certs):
+	case d.err != nil && e.explainTLS(d, s.address, s.certs):
 	case d.err != nil:
 		e.Message += ": " + dialReason(d.err)
 		e.cause = d.err
@@ -134,14 +134,14 @@ func (s *server) unreachable(ctx context.Context) *Error {
 			e.Message = s.address + " takes only encrypted connections"
 			e.Remedy = remedyCerts
 		default:
-			e.otherPort(s.address)
+			e.explainHTTPPort(s.address)
 		}
 	}
 	return e
 }
 
-// otherPort says that an address is the HTTP port of a node.
-func (e *Error) otherPort(address string) {
+// explainHTTPPort says that an address is the HTTP port of a node.
+func (e *Error) explainHTTPPort(address string) {
 	e.Reason, e.notSent = ReasonInvalid, false
 	e.Message = address + " speaks HTTP/1.1, as the HTTP port of a node does"
 	e.Remedy = "name the client address of the node, the one in --listen: port " + defaultPort + " by default"
@@ -167,8 +167,8 @@ func dialReason(err error) string {
 // speaksHTTP returns the status with which an HTTP/1 server at the address answers; 0 if there is
 // none.
 func (s *server) speaksHTTP(ctx context.Context) int {
-	const patience = 500 * time.Millisecond
-	ctx, cancel := context.WithTimeout(ctx, patience)
+	const timeout = 500 * time.Millisecond
+	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
 	conn, err := connect(ctx, s.address)
 	if err != nil {
@@ -181,11 +181,11 @@ func (s *server) speaksHTTP(ctx context.Context) int {
 		return 0
 	}
 	const head = 16 << 10
-	answer, err := http.ReadResponse(bufio.NewReader(io.LimitReader(conn, head)),
+	response, err := http.ReadResponse(bufio.NewReader(io.LimitReader(conn, head)),
 		&http.Request{Method: http.MethodHead})
 	if err != nil {
 		return 0
 	}
-	_ = answer.Body.Close() // it is empty
-	return answer.StatusCode
+	_ = response.Body.Close() // it is empty
+	return response.StatusCode
 }

@@ -13,7 +13,7 @@ import (
 	"github.com/almanacdb/almanac/client/clienttest"
 )
 
-func TestEndpointsAreUnderstood(t *testing.T) {
+func TestParseEndpointAcceptsValidForms(t *testing.T) {
 	for endpoint, want := range map[string]string{
 		"127.0.0.1:7400": "127.0.0.1:7400", "localhost:7400": "localhost:7400", "db-1.example:1": "db-1.example:1",
 		" a:1 ": "a:1", "http://a:1": "a:1", "HTTP://a:1/": "a:1", "a:1/": "a:1", "http://a": "a:7400",
@@ -26,7 +26,7 @@ func TestEndpointsAreUnderstood(t *testing.T) {
 	}
 }
 
-func TestOpenRefusesBadEndpoints(t *testing.T) {
+func TestOpenRejectsBadEndpoints(t *testing.T) {
 	for endpoint, why := range map[string]string{
 		"": "is empty", "http://": "is empty", "https://a:1": "encryption", "ftp://a:1": "scheme",
 		"unix:///a": "scheme",
@@ -83,7 +83,7 @@ func each(t *testing.T, c *Client, check func(what string, err error)) {
 	check("list", err)
 	_, err = c.Events.Publish(t.Context(), "t", NewEvent{})
 	check("publish", err)
-	_, err = c.Events.Publish(t.Context(), "t", NewEvent{Payload: make([]byte, manyBytes+1)})
+	_, err = c.Events.Publish(t.Context(), "t", NewEvent{Payload: make([]byte, maxStreamPublishBytes+1)})
 	check("large publish", err)
 	_, err = c.Events.Subscribe(t.Context(), SubscribeOptions{Topic: "t", Group: "g"})
 	check("subscribe", err)
@@ -92,7 +92,7 @@ func each(t *testing.T, c *Client, check func(what string, err error)) {
 }
 
 // If nothing listens at an address, the error says so soon and in our words.
-func TestNothingListens(t *testing.T) {
+func TestConnectionRefusedIsReportedQuickly(t *testing.T) {
 	address, other := closedPort(), closedPort()
 	// once returns a client that looks at each address once, however long a slow machine takes for
 	// that.
@@ -118,14 +118,14 @@ func TestNothingListens(t *testing.T) {
 
 // A node that encrypts tells clients that do not. To one that does, it may have just come back, and
 // the request is tried again.
-func TestANodeThatEncryptsComesBack(t *testing.T) {
+func TestTLSClientRetriesRestartedTLSNode(t *testing.T) {
 	node := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
 		w.WriteHeader(http.StatusUpgradeRequired)
 	}))
 	defer node.Close()
 	for certs, want := range map[string]Reason{"": ReasonInvalid, "certs": ReasonUnavailable} {
 		s := &server{address: node.Listener.Addr().String(), certs: certs}
-		s.dialed.Store(&dialed{}) // it has been reached before
+		s.lastDial.Store(&dialResult{}) // it has been reached before
 		if e := s.unreachable(t.Context()); e.Reason != want || e.notSent != (certs != "") {
 			t.Errorf("with certificates %q: %+v", certs, e)
 		}
@@ -133,7 +133,7 @@ func TestANodeThatEncryptsComesBack(t *testing.T) {
 }
 
 // The client gives up in time on a listener that sends nothing, as a frozen node does.
-func TestSilentListener(t *testing.T) {
+func TestConnectTimesOutOnUnresponsiveListener(t *testing.T) {
 	l := listen(t)
 	each(t, dialing(t, l.Addr().String()), func(what string, err error) {
 		wantReason(t, err, ReasonUnavailable)
@@ -168,7 +168,7 @@ func TestHTTPPortIsRecognised(t *testing.T) {
 }
 
 // The client reports the addresses once while it finds no node, and never if it finds one.
-func TestTryingIsToldOnce(t *testing.T) {
+func TestTryingIsCalledOnce(t *testing.T) {
 	var told [][]string
 	c := dialing(t, closedPort())
 	c.opts.ConnectFor, c.opts.RetryFor = 3*quietFor, time.Minute
@@ -181,12 +181,12 @@ func TestTryingIsToldOnce(t *testing.T) {
 }
 
 // If the first node accepts the connection and freezes, the first call loses only connectPause.
-func TestFirstConnectionGoesToWhoeverAnswers(t *testing.T) {
-	silent, well := listen(t), listen(t)
+func TestFirstConnectionUsesResponsiveEndpoint(t *testing.T) {
+	unresponsive, well := listen(t), listen(t)
 	s := clienttest.Start()
 	defer s.Stop()
 	s.Serve(well)
-	c := dialing(t, silent.Addr().String(), well.Addr().String())
+	c := dialing(t, unresponsive.Addr().String(), well.Addr().String())
 	c.opts.ConnectFor = time.Minute
 	began := time.Now()
 	must[uint64](t)(c.KV.Put(t.Context(), []byte("k"), nil))

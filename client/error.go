@@ -157,7 +157,7 @@ func withDetail(code codes.Code, message string, d *almanacv1.ErrorDetail) *Erro
 		Message: message,
 		Remedy:  d.GetRemedy(),
 
-		RetryAfter: duration(d.GetRetryAfterMs()), Refused: refusalOf(d.GetRefused()),
+		RetryAfter: duration(d.GetRetryAfterMs()), Refused: refusalFromProto(d.GetRefused()),
 		leader: d.GetLeaderAddress(),
 	}
 	if e.Reason == "" {
@@ -172,10 +172,10 @@ func withDetail(code codes.Code, message string, d *almanacv1.ErrorDetail) *Erro
 	return e
 }
 
-// blameDeadline marks the error of a write that a server gave up because the caller's time ran
+// attributeToDeadline marks the error of a write that a server gave up because the caller's time ran
 // out. A server gives up a little earlier than the caller, so that its answer arrives in time:
 // by a tenth of the caller's time, at most 100 ms.
-func (e *Error) blameDeadline(started, deadline time.Time) {
+func (e *Error) attributeToDeadline(started, deadline time.Time) {
 	if e == nil || e.Reason != ReasonUnknownOutcome || e.ended != nil || deadline.IsZero() {
 		return
 	}
@@ -219,9 +219,9 @@ func fromContext(err error) *Error {
 	return &Error{Reason: ReasonCancelled, Message: "the call was cancelled", cause: context.Canceled}
 }
 
-// gaveUp returns the error for a call whose time ended. It includes the last failure before
+// contextError returns the error for a call whose time ended. It includes the last failure before
 // that.
-func gaveUp(err error, last *Error) *Error {
+func contextError(err error, last *Error) *Error {
 	e := fromContext(err)
 	if last != nil && last.cause == context.Canceled { // by the same end
 		last = last.before

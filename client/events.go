@@ -150,9 +150,9 @@ func (e *Events) CreateTopic(ctx context.Context, name string, o TopicOptions) (
 	if o.DedupWindow != nil {
 		request.DedupWindowMs = new(wholeMillis(*o.DedupWindow))
 	}
-	k := changes
+	k := nonIdempotent
 	if o.IfNotExists {
-		k = harmless
+		k = rerunnable
 	}
 	response := new(almanacv1.CreateTopicResponse)
 	err := e.c.unary(ctx, k, almanacv1.Events_CreateTopic_FullMethodName, request, response)
@@ -167,7 +167,7 @@ func (e *Events) CreateTopic(ctx context.Context, name string, o TopicOptions) (
 // ListTopics returns all topics, by name.
 func (e *Events) ListTopics(ctx context.Context) ([]Topic, error) {
 	response := new(almanacv1.ListTopicsResponse)
-	err := e.c.unary(ctx, repeatable, almanacv1.Events_ListTopics_FullMethodName,
+	err := e.c.unary(ctx, idempotent, almanacv1.Events_ListTopics_FullMethodName,
 		&almanacv1.ListTopicsRequest{}, response)
 	if err != nil {
 		return nil, err
@@ -183,7 +183,7 @@ func (e *Events) ListTopics(ctx context.Context) ([]Topic, error) {
 func (e *Events) DescribeTopic(ctx context.Context, name string) (Topic, error) {
 	response := new(almanacv1.DescribeTopicResponse)
 	request := &almanacv1.DescribeTopicRequest{Name: name}
-	err := e.c.unary(ctx, repeatable, almanacv1.Events_DescribeTopic_FullMethodName, request, response)
+	err := e.c.unary(ctx, idempotent, almanacv1.Events_DescribeTopic_FullMethodName, request, response)
 	if err != nil {
 		return Topic{}, err
 	}
@@ -193,7 +193,7 @@ func (e *Events) DescribeTopic(ctx context.Context, name string) (Topic, error) 
 // AlterTopic changes the policy of a topic as far as the request says.
 func (e *Events) AlterTopic(ctx context.Context, request *almanacv1.AlterTopicRequest) (Topic, error) {
 	response := new(almanacv1.AlterTopicResponse)
-	if err := e.c.unary(ctx, changes, almanacv1.Events_AlterTopic_FullMethodName, request, response); err != nil {
+	if err := e.c.unary(ctx, nonIdempotent, almanacv1.Events_AlterTopic_FullMethodName, request, response); err != nil {
 		return Topic{}, err
 	}
 	return topic(response.GetTopic()), nil
@@ -202,7 +202,7 @@ func (e *Events) AlterTopic(ctx context.Context, request *almanacv1.AlterTopicRe
 // DeleteTopic deletes a topic with all its events and groups.
 func (e *Events) DeleteTopic(ctx context.Context, name string) error {
 	request := &almanacv1.DeleteTopicRequest{Name: name}
-	return e.c.unary(ctx, changes, almanacv1.Events_DeleteTopic_FullMethodName, request,
+	return e.c.unary(ctx, nonIdempotent, almanacv1.Events_DeleteTopic_FullMethodName, request,
 		new(almanacv1.DeleteTopicResponse))
 }
 
@@ -272,7 +272,7 @@ func (e *Events) publish(ctx context.Context, topic string, atomic bool, events 
 	}
 	e.c.followSoon()
 	a := attempts{
-		c: e.c, id: request.RequestId, began: time.Now(), in: place{topic: topic}, key: e.c.direct(request, size),
+		c: e.c, id: request.RequestId, began: time.Now(), in: place{topic: topic}, key: e.c.routePublish(request, size),
 	}
 	for {
 		s, failure := a.reach(ctx, a.server())
@@ -281,14 +281,14 @@ func (e *Events) publish(ctx context.Context, topic string, atomic bool, events 
 			response, failure = a.publish(ctx, s, request, size)
 		}
 		if failure == nil {
-			failure = settle(results, response.GetResults(), func(e *Error) { e.blameDeadline(a.began, deadline) })
-		} else if lost := admitDoubt(failure); lost.ambiguous() {
-			doubtRest(results, unknownOutcome(lost, lost))
+			failure = recordResults(results, response.GetResults(), func(e *Error) { e.attributeToDeadline(a.began, deadline) })
+		} else if lost := markAmbiguous(failure); lost.ambiguous() {
+			markOpenUnknown(results, unknownOutcome(lost, lost))
 		}
 		if failure == nil {
 			break
 		}
-		if e := a.again(ctx, s, failure); e != nil {
+		if e := a.handleFailure(ctx, s, failure); e != nil {
 			return results, failRest(results, e)
 		}
 	}
@@ -299,7 +299,7 @@ func (e *Events) publish(ctx context.Context, topic string, atomic bool, events 
 var errPending = &Error{Reason: ReasonUnavailable}
 
 // pending says whether another attempt may publish the event.
-func (p *Published) pending() bool { return p.Err != nil && repeatable.mayRepeat(p.Err) }
+func (p *Published) pending() bool { return p.Err != nil && idempotent.mayRetry(p.Err) }
 
 // open reports whether the event's partition has not decided it yet. Each attempt carries all
 // events, so it may publish an open one even if that is not the reason for the attempt.
@@ -307,8 +307,8 @@ func (p *Published) open() bool {
 	return p.Err != nil && (p.Outcome == 0 || p.pending())
 }
 
-// doubtRest stores e, which has ReasonUnknownOutcome, for the events that are open.
-func doubtRest(results []Published, e *Error) {
+// markOpenUnknown stores e, which has ReasonUnknownOutcome, for the events that are open.
+func markOpenUnknown(results []Published, e *Error) {
 	for i := range results {
 		if results[i].open() {
 			results[i].Outcome, results[i].Err = 0, e
@@ -342,25 +342,25 @@ func firstError(results []Published) error {
 	return nil
 }
 
-// Publishes larger than manyBytes use a call of their own. On the shared stream they would
+// Publishes larger than maxStreamPublishBytes use a call of their own. On the shared stream they would
 // delay other calls.
-const manyBytes = 64 << 10
+const maxStreamPublishBytes = 64 << 10
 
 // publish makes one attempt to publish events of so many bytes.
 func (a *attempts) publish(
 	ctx context.Context, s *server, request *almanacv1.PublishRequest, size int,
 ) (*almanacv1.PublishResponse, *Error) {
-	if size > manyBytes {
+	if size > maxStreamPublishBytes {
 		response := new(almanacv1.PublishResponse)
-		return response, a.unaryNamed(ctx, s, almanacv1.Events_Publish_FullMethodName, request, response)
+		return response, a.unaryWriteAttempt(ctx, s, almanacv1.Events_Publish_FullMethodName, request, response)
 	}
-	m, err := s.join()
+	m, err := s.openStream()
 	if err != nil {
 		return nil, err
 	}
 	deadline, _ := ctx.Deadline()
 	call := &almanacv1.StreamCall{Request: &almanacv1.StreamCall_Publish{Publish: request}}
-	reply, err := a.ask(ctx, s, m, deadline, call)
+	reply, err := a.streamAttempt(ctx, s, m, deadline, call)
 	if err != nil {
 		return nil, err
 	}
@@ -398,15 +398,15 @@ func eventBytes(e *almanacv1.NewEvent) int {
 	return n
 }
 
-// settle stores the answers to those events that are open. If some are pending still, it returns
+// recordResults stores the answers to those events that are open. If some are pending still, it returns
 // why.
-func settle(results []Published, answers []*almanacv1.Published, check func(*Error)) (why *Error) {
-	if len(answers) != len(results) {
-		why = &Error{Reason: ReasonUnknownOutcome, Message: "the server answered for another number of events"}
-		doubtRest(results, why)
-		return why
+func recordResults(results []Published, responses []*almanacv1.Published, check func(*Error)) (retryErr *Error) {
+	if len(responses) != len(results) {
+		retryErr = &Error{Reason: ReasonUnknownOutcome, Message: "the server answered for another number of events"}
+		markOpenUnknown(results, retryErr)
+		return retryErr
 	}
-	for i, p := range answers {
+	for i, p := range responses {
 		to := &results[i]
 		if !to.open() {
 			continue
@@ -421,14 +421,14 @@ func settle(results []Published, answers []*almanacv1.Published, check func(*Err
 		}
 		to.Err = fromProto(p.GetError())
 		check(to.Err)
-		if to.pending() && (why == nil || to.Err.Reason == ReasonUnknownOutcome) {
-			why = to.Err
+		if to.pending() && (retryErr == nil || to.Err.Reason == ReasonUnknownOutcome) {
+			retryErr = to.Err
 		}
 		if before.ambiguous() && to.open() && !to.Err.final() { // this error is about this attempt only
 			to.Outcome, to.Err = 0, unknownOutcome(before, to.Err)
 		}
 	}
-	return why
+	return retryErr
 }
 
 func (n *NewEvent) proto() *almanacv1.NewEvent {
@@ -468,27 +468,27 @@ func (p Position) proto() *almanacv1.Position {
 }
 
 // unary makes a unary call and repeats it where that is safe.
-func (c *Client) unary(ctx context.Context, k safety, method string, request, response proto.Message) error {
+func (c *Client) unary(ctx context.Context, k retryClass, method string, request, response proto.Message) error {
 	a := attempts{c: c, kind: k}
 	return a.unary(ctx, method, request, response)
 }
 
-// unaryOnce makes a unary write that takes effect once. id is the request's empty request ID.
-func (c *Client) unaryOnce(
+// unaryWriteWithRetries makes a unary write that takes effect once. id is the request's empty request ID.
+func (c *Client) unaryWriteWithRetries(
 	ctx context.Context, id *almanacv1.RequestId, method string, request, response proto.Message,
 ) error {
 	a := attempts{c: c, id: id}
 	return a.unary(ctx, method, request, response)
 }
 
-// unaryNamed makes one attempt of a write, and assigns its request ID before the first one.
-func (a *attempts) unaryNamed(ctx context.Context, s *server, method string, request, response proto.Message) *Error {
-	m, err := s.join()
+// unaryWriteAttempt makes one attempt of a write, and assigns its request ID before the first one.
+func (a *attempts) unaryWriteAttempt(ctx context.Context, s *server, method string, request, response proto.Message) *Error {
+	m, err := s.openStream()
 	if err != nil {
 		return err
 	}
 	deadline, _ := ctx.Deadline()
-	if err := a.c.requests.name(ctx, deadline, m, a.id); err != nil {
+	if err := a.c.requests.assign(ctx, deadline, m, a.id); err != nil {
 		return err
 	}
 	return s.unary(ctx, method, request, response)
@@ -507,16 +507,16 @@ func (a *attempts) unary(ctx context.Context, method string, request, response p
 		switch {
 		case e != nil:
 		case a.id != nil:
-			e = a.unaryNamed(ctx, s, method, request, response)
-		case a.kind == repeatable:
-			e = a.askUnary(ctx, s, method, request, response)
+			e = a.unaryWriteAttempt(ctx, s, method, request, response)
+		case a.kind == idempotent:
+			e = a.unaryReadAttempt(ctx, s, method, request, response)
 		default:
 			e = s.unary(ctx, method, request, response)
 		}
 		if e == nil {
 			return nil
 		}
-		if e = a.again(ctx, s, e); e != nil {
+		if e = a.handleFailure(ctx, s, e); e != nil {
 			return e
 		}
 	}

@@ -45,7 +45,7 @@ func TestTopics(t *testing.T) {
 }
 
 // The client repeats a publish until each event has an answer that stays. Each event is added once.
-func TestPublishesAreRepeated(t *testing.T) {
+func TestPublishRetriesIdempotently(t *testing.T) {
 	s, c := start(t)
 	seen := map[string]int{}
 	s.Faults.Publish = func(e *almanacv1.NewEvent) *almanacv1.Published {
@@ -76,7 +76,7 @@ func TestPublishesAreRepeated(t *testing.T) {
 
 // If the connection breaks before the answer comes, the client publishes again, on the stream or in
 // a call of its own. If that does not help, the outcome is unknown.
-func TestPublishUnsure(t *testing.T) {
+func TestPublishAfterLostResponse(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s, c := start(t)
 		var lose, calls atomic.Int32
@@ -88,10 +88,10 @@ func TestPublishUnsure(t *testing.T) {
 		}
 		s.Faults.Lose = func(*almanacv1.StreamCall) bool { return calls.Add(1) <= lose.Load() }
 		must[Topic](t)(c.Events.CreateTopic(t.Context(), "t", TopicOptions{Partitions: 1}))
-		much := make([]byte, manyBytes)
+		much := make([]byte, maxStreamPublishBytes)
 		for i, e := range []NewEvent{
-			{Payload: much[:manyBytes/2], Headers: []Header{{Name: "half", Value: much[:manyBytes/4]}}},
-			{Payload: much[:manyBytes/2], Headers: []Header{{Name: "all", Value: much[:manyBytes/2]}}},
+			{Payload: much[:maxStreamPublishBytes/2], Headers: []Header{{Name: "half", Value: much[:maxStreamPublishBytes/4]}}},
+			{Payload: much[:maxStreamPublishBytes/2], Headers: []Header{{Name: "all", Value: much[:maxStreamPublishBytes/2]}}},
 		} {
 			calls.Store(0)
 			lose.Store(1)
@@ -242,10 +242,10 @@ func TestFlushWaits(t *testing.T) {
 	})
 }
 
-// TestResume checks that a subscription survives the loss of its stream. Waiting events come
+// TestSubscriptionResumesAfterStreamLoss checks that a subscription survives the loss of its stream. Waiting events come
 // again, and the client repeats unanswered acks. The caller does not get events again that it
 // works on or has acked.
-func TestResume(t *testing.T) {
+func TestSubscriptionResumesAfterStreamLoss(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		server, c := start(t)
 		var lose atomic.Bool
@@ -324,9 +324,9 @@ func TestCloseConfirmsAfterLoss(t *testing.T) {
 	})
 }
 
-// TestAckAgain checks that the client repeats acks that fail for a passing reason, and that
+// TestAckIsRetriedAfterTransientError checks that the client repeats acks that fail for a passing reason, and that
 // another reason ends the subscription.
-func TestAckAgain(t *testing.T) {
+func TestAckIsRetriedAfterTransientError(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		server, c := start(t)
 		var acks atomic.Int32
@@ -380,8 +380,8 @@ func TestSubscribeFails(t *testing.T) {
 	})
 }
 
-// TestNotice checks that a caller that waits for events learns why none come.
-func TestNotice(t *testing.T) {
+// TestNextReportsServerNotice checks that a caller that waits for events learns why none come.
+func TestNextReportsServerNotice(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		server, c := start(t)
 		server.Faults.Notice = func() *almanacv1.Error {
@@ -399,8 +399,8 @@ func TestNotice(t *testing.T) {
 	})
 }
 
-// TestMembersShare checks that two members of a group get different events.
-func TestMembersShare(t *testing.T) {
+// TestGroupMembersShareEvents checks that two members of a group get different events.
+func TestGroupMembersShareEvents(t *testing.T) {
 	server, c := start(t)
 	publish(t, c, 100)
 	a, b := subscribe(t, c, 10), subscribe(t, c, 10)
@@ -460,9 +460,9 @@ func TestDueTime(t *testing.T) {
 	}
 }
 
-// TestSubscriptionOutlivesALostMajority checks that a subscription continues although, for a
+// TestSubscriptionSurvivesQuorumLoss checks that a subscription continues although, for a
 // while, no server can join the group again within the time of a request.
-func TestSubscriptionOutlivesALostMajority(t *testing.T) {
+func TestSubscriptionSurvivesQuorumLoss(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		server, c := start(t)
 		var opens atomic.Int32

@@ -99,7 +99,7 @@ func TestSlowMembersHandleEachEventOnce(t *testing.T) {
 
 // The client drops copies of events that the caller works on, that wait, or that are acked. It
 // neither loses nor doubles their credits.
-func TestCopiesAreDropped(t *testing.T) {
+func TestDuplicateDeliveriesAreDropped(t *testing.T) {
 	patient(t, func(t *testing.T, f *flow) {
 		const prefetch = 30
 		f.publish(10)
@@ -135,7 +135,7 @@ func TestCopiesAreDropped(t *testing.T) {
 }
 
 // An event that the caller took and gave up comes again. Its credit is free after its ack.
-func TestGivenUpEventComesAgain(t *testing.T) {
+func TestAbandonedEventIsRedelivered(t *testing.T) {
 	patient(t, func(t *testing.T, f *flow) {
 		f.publish(1)
 		s := subscribe(t, f.c, 2)
@@ -167,14 +167,14 @@ func TestCloseDoesNotWaitForAHungNode(t *testing.T) {
 		if err := s.Close(t.Context()); err != nil {
 			t.Fatal(err)
 		}
-		if d := time.Since(begin); d > farewell || f.server.Acked("t", "g") != 1 {
+		if d := time.Since(begin); d > closeTimeout || f.server.Acked("t", "g") != 1 {
 			t.Fatalf("closed after %v, with %d acked", d, f.server.Acked("t", "g"))
 		}
 	})
 }
 
 // A member whose application never asks for an event gets none, so others get them all.
-func TestAMemberThatAsksForNothingHoldsNothing(t *testing.T) {
+func TestSubscriptionPrefetchesOnlyAfterFirstNext(t *testing.T) {
 	patient(t, func(t *testing.T, f *flow) {
 		f.publish(5)
 		s := subscribe(t, f.c, 10)
@@ -187,7 +187,7 @@ func TestAMemberThatAsksForNothingHoldsNothing(t *testing.T) {
 }
 
 // An event that the application forgets takes up a place until its deadline, and not for ever.
-func TestForgottenEventsMakeRoom(t *testing.T) {
+func TestUnackedEventFreesCreditAtDeadline(t *testing.T) {
 	patient(t, func(t *testing.T, f *flow) {
 		f.publish(2)
 		s := subscribe(t, f.c, 2)
@@ -217,7 +217,7 @@ func TestForgottenEventsMakeRoom(t *testing.T) {
 }
 
 // What waits for an application that takes nothing goes to a member that asks, as at a node.
-func TestOthersGetWhatWaitsForAHungMember(t *testing.T) {
+func TestPrefetchedEventsOfHungMemberAreRedelivered(t *testing.T) {
 	patient(t, func(t *testing.T, f *flow) {
 		f.publish(10)
 		hung := subscribe(t, f.c, 10)

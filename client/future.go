@@ -100,7 +100,7 @@ type EventGroup struct {
 func (e *Events) Get(ctx context.Context, topic string, ref EventRef) (StoredEvent, []EventGroup, error) {
 	response := new(almanacv1.EventsGetResponse)
 	request := &almanacv1.EventsGetRequest{Topic: topic, Event: ref.proto()}
-	if err := e.c.unary(ctx, repeatable, almanacv1.Events_Get_FullMethodName, request, response); err != nil {
+	if err := e.c.unary(ctx, idempotent, almanacv1.Events_Get_FullMethodName, request, response); err != nil {
 		return StoredEvent{}, nil, err
 	}
 	var groups []EventGroup
@@ -155,7 +155,7 @@ func (e *Events) List(ctx context.Context, topic string, f EventFilter, limit in
 			yield(StoredEvent{}, e)
 			return
 		}
-		if e := e.c.resume(ctx, repeatable, func(s *server) (bool, *Error) { return s.list(ctx, r, yield) }); e != nil {
+		if e := e.c.resume(ctx, idempotent, func(s *server) (bool, *Error) { return s.list(ctx, r, yield) }); e != nil {
 			yield(StoredEvent{}, e)
 		}
 	}
@@ -223,7 +223,7 @@ func (e *Events) Cancel(ctx context.Context, topic string, refs ...EventRef) ([]
 		request.Events[i] = refs[i].proto()
 	}
 	response := new(almanacv1.EventsCancelResponse)
-	if err := e.c.unaryOnce(ctx, request.RequestId, almanacv1.Events_Cancel_FullMethodName, request,
+	if err := e.c.unaryWriteWithRetries(ctx, request.RequestId, almanacv1.Events_Cancel_FullMethodName, request,
 		response); err != nil {
 		return nil, err
 	}
@@ -239,7 +239,7 @@ func (e *Events) Cancel(ctx context.Context, topic string, refs ...EventRef) ([]
 func (e *Events) Reschedule(ctx context.Context, topic string, ref EventRef, to NewEvent) (EventChange, error) {
 	request, response := rescheduling(topic, &ref, &to), new(almanacv1.EventsRescheduleResponse)
 	request.RequestId = &almanacv1.RequestId{}
-	err := e.c.unaryOnce(ctx, request.RequestId, almanacv1.Events_Reschedule_FullMethodName, request, response)
+	err := e.c.unaryWriteWithRetries(ctx, request.RequestId, almanacv1.Events_Reschedule_FullMethodName, request, response)
 	return eventChange(response.GetResult()), err
 }
 
@@ -282,7 +282,7 @@ func (e *Events) Count(ctx context.Context, topic string, f EventFilter, o Count
 		Topic: topic, Filter: f.proto(), By: almanacv1.EventStep(o.By), TimeZone: o.TimeZone, Exact: o.Exact,
 	}
 	response := new(almanacv1.EventsCountResponse)
-	if err := e.c.unary(ctx, repeatable, almanacv1.Events_Count_FullMethodName, request, response); err != nil {
+	if err := e.c.unary(ctx, idempotent, almanacv1.Events_Count_FullMethodName, request, response); err != nil {
 		return nil, err
 	}
 	counts := make([]EventCount, len(response.GetCounts()))
@@ -319,9 +319,9 @@ func (e *Events) CancelWhere(
 	if e := checkText(r); e != nil {
 		return total, e
 	}
-	kind := harmless
+	kind := rerunnable
 	if o.DryRun {
-		kind = repeatable
+		kind = idempotent
 	}
 	failed := e.c.resume(ctx, kind, func(s *server) (bool, *Error) {
 		before := total

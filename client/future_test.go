@@ -12,7 +12,7 @@ import (
 	"github.com/almanacdb/almanac/client/clienttest"
 )
 
-func TestListGoesOnAtAnotherNode(t *testing.T) {
+func TestListResumesOnAnotherNode(t *testing.T) {
 	s, c := start(t)
 	if _, err := c.Events.CreateTopic(t.Context(), "t", TopicOptions{}); err != nil {
 		t.Fatal(err)

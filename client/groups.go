@@ -14,7 +14,7 @@ type Groups struct{ c *Client }
 // Create makes a group.
 func (g *Groups) Create(ctx context.Context, r *almanacv1.GroupsCreateRequest) (*almanacv1.Group, error) {
 	response := new(almanacv1.GroupsCreateResponse)
-	if err := g.c.unary(ctx, changes, almanacv1.Groups_Create_FullMethodName, r, response); err != nil {
+	if err := g.c.unary(ctx, nonIdempotent, almanacv1.Groups_Create_FullMethodName, r, response); err != nil {
 		return nil, err
 	}
 	return response.GetGroup(), nil
@@ -23,7 +23,7 @@ func (g *Groups) Create(ctx context.Context, r *almanacv1.GroupsCreateRequest) (
 // Alter changes the policy of a group.
 func (g *Groups) Alter(ctx context.Context, r *almanacv1.GroupsAlterRequest) (*almanacv1.Group, error) {
 	response := new(almanacv1.GroupsAlterResponse)
-	if err := g.c.unary(ctx, changes, almanacv1.Groups_Alter_FullMethodName, r, response); err != nil {
+	if err := g.c.unary(ctx, nonIdempotent, almanacv1.Groups_Alter_FullMethodName, r, response); err != nil {
 		return nil, err
 	}
 	return response.GetGroup(), nil
@@ -32,7 +32,7 @@ func (g *Groups) Alter(ctx context.Context, r *almanacv1.GroupsAlterRequest) (*a
 // List returns the groups of a topic, by name.
 func (g *Groups) List(ctx context.Context, topic string) ([]*almanacv1.Group, error) {
 	response := new(almanacv1.GroupsListResponse)
-	if err := g.c.unary(ctx, repeatable, almanacv1.Groups_List_FullMethodName,
+	if err := g.c.unary(ctx, idempotent, almanacv1.Groups_List_FullMethodName,
 		&almanacv1.GroupsListRequest{Topic: topic}, response); err != nil {
 		return nil, err
 	}
@@ -43,7 +43,7 @@ func (g *Groups) List(ctx context.Context, topic string) ([]*almanacv1.Group, er
 func (g *Groups) Describe(ctx context.Context, topic, group string) (*almanacv1.GroupsDescribeResponse, error) {
 	response := new(almanacv1.GroupsDescribeResponse)
 	request := &almanacv1.GroupsDescribeRequest{Topic: topic, Group: group}
-	if err := g.c.unary(ctx, repeatable, almanacv1.Groups_Describe_FullMethodName, request, response); err != nil {
+	if err := g.c.unary(ctx, idempotent, almanacv1.Groups_Describe_FullMethodName, request, response); err != nil {
 		return nil, err
 	}
 	return response, nil
@@ -54,7 +54,7 @@ func (g *Groups) Describe(ctx context.Context, topic, group string) (*almanacv1.
 func (g *Groups) LastHour(ctx context.Context, topic, group string) ([]*almanacv1.GroupMinute, error) {
 	response := new(almanacv1.GroupsLastHourResponse)
 	request := &almanacv1.GroupsLastHourRequest{Topic: topic, Group: group}
-	if err := g.c.unary(ctx, repeatable, almanacv1.Groups_LastHour_FullMethodName, request, response); err != nil {
+	if err := g.c.unary(ctx, idempotent, almanacv1.Groups_LastHour_FullMethodName, request, response); err != nil {
 		return nil, err
 	}
 	return response.GetMinutes(), nil
@@ -63,7 +63,7 @@ func (g *Groups) LastHour(ctx context.Context, topic, group string) ([]*almanacv
 // Reset has a group begin anew from another place, and says what that does in each partition.
 func (g *Groups) Reset(ctx context.Context, r *almanacv1.GroupsResetRequest) ([]*almanacv1.GroupReset, error) {
 	response := new(almanacv1.GroupsResetResponse)
-	if err := g.c.unary(ctx, changes, almanacv1.Groups_Reset_FullMethodName, r, response); err != nil {
+	if err := g.c.unary(ctx, nonIdempotent, almanacv1.Groups_Reset_FullMethodName, r, response); err != nil {
 		return nil, err
 	}
 	return response.GetPartitions(), nil
@@ -72,7 +72,7 @@ func (g *Groups) Reset(ctx context.Context, r *almanacv1.GroupsResetRequest) ([]
 // Delete deletes a group with its dead letters.
 func (g *Groups) Delete(ctx context.Context, topic, group string) error {
 	request := &almanacv1.GroupsDeleteRequest{Topic: topic, Group: group}
-	return g.c.unary(ctx, changes, almanacv1.Groups_Delete_FullMethodName, request, new(almanacv1.GroupsDeleteResponse))
+	return g.c.unary(ctx, nonIdempotent, almanacv1.Groups_Delete_FullMethodName, request, new(almanacv1.GroupsDeleteResponse))
 }
 
 // DeadLetters shows the events that a group gave up, and has the group try them again.
@@ -104,7 +104,7 @@ func (d *DeadLetters) List(
 			}
 			return true
 		}
-		failed := d.c.resume(ctx, repeatable, func(s *server) (bool, *Error) {
+		failed := d.c.resume(ctx, idempotent, func(s *server) (bool, *Error) {
 			before := n
 			_, e := streamed(ctx, almanacv1.NewDeadLettersClient(s.conn).List, r, take)
 			return n > before, e
@@ -118,7 +118,7 @@ func (d *DeadLetters) List(
 // Get returns the dead letter with a number in a partition.
 func (d *DeadLetters) Get(ctx context.Context, s *almanacv1.DeadLetterSelection) (*almanacv1.DeadLetter, error) {
 	response := new(almanacv1.DeadLettersGetResponse)
-	if err := d.c.unary(ctx, repeatable, almanacv1.DeadLetters_Get_FullMethodName,
+	if err := d.c.unary(ctx, idempotent, almanacv1.DeadLetters_Get_FullMethodName,
 		&almanacv1.DeadLettersGetRequest{Select: s}, response); err != nil {
 		return nil, err
 	}
@@ -132,10 +132,10 @@ func (d *DeadLetters) Redrive(
 	ctx context.Context, s *almanacv1.DeadLetterSelection, rate int, progress func(done uint64),
 ) error {
 	r := &almanacv1.DeadLettersRedriveRequest{Select: s, Rate: uint32(max(rate, 0))}
-	return d.c.counted(ctx, progress, func(s *server, told func(uint64)) *Error {
+	return d.c.resumeWithProgress(ctx, progress, func(s *server, report func(uint64)) *Error {
 		_, e := streamed(ctx, almanacv1.NewDeadLettersClient(s.conn).Redrive, r,
 			func(piece *almanacv1.DeadLettersRedriveResponse) bool {
-				told(piece.GetDone())
+				report(piece.GetDone())
 				return true
 			})
 		return e
@@ -145,10 +145,10 @@ func (d *DeadLetters) Redrive(
 // Purge forgets dead letters. It calls progress with the number so far.
 func (d *DeadLetters) Purge(ctx context.Context, s *almanacv1.DeadLetterSelection, progress func(done uint64)) error {
 	r := &almanacv1.DeadLettersPurgeRequest{Select: s}
-	return d.c.counted(ctx, progress, func(s *server, told func(uint64)) *Error {
+	return d.c.resumeWithProgress(ctx, progress, func(s *server, report func(uint64)) *Error {
 		_, e := streamed(ctx, almanacv1.NewDeadLettersClient(s.conn).Purge, r,
 			func(piece *almanacv1.DeadLettersPurgeResponse) bool {
-				told(piece.GetDone())
+				report(piece.GetDone())
 				return true
 			})
 		return e

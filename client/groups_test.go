@@ -47,7 +47,7 @@ func (m *morgue) Redrive(_ *almanacv1.DeadLettersRedriveRequest, stream almanacv
 
 // Lists and redrives of dead letters go on after failures, and neither repeat a letter nor count it
 // twice.
-func TestDeadLettersGoOn(t *testing.T) {
+func TestDeadLetterCallsResumeAfterFailure(t *testing.T) {
 	m := &morgue{}
 	c := openService(t, func(s *grpc.Server) { almanacv1.RegisterDeadLettersServer(s, m) })
 	var got []string

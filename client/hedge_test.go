@@ -38,7 +38,7 @@ func pair(t *testing.T) (c *Client, first, second *clienttest.Server, freeze cha
 
 // If an endpoint freezes, another one answers all reads under way, and later calls go there at
 // once.
-func TestReadsOutliveFrozenEndpoint(t *testing.T) {
+func TestHedgedReadsSurviveFrozenEndpoint(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c, _, second, freeze := pair(t)
 		close(freeze)
@@ -76,7 +76,7 @@ func TestReadsOutliveFrozenEndpoint(t *testing.T) {
 }
 
 // If an endpoint freezes, the client gives up its writes there and repeats them at another one.
-func TestWritesLeaveFrozenEndpoint(t *testing.T) {
+func TestWritesFailOverFromFrozenEndpoint(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c, _, second, freeze := pair(t)
 		close(freeze)
@@ -93,13 +93,13 @@ func TestWritesLeaveFrozenEndpoint(t *testing.T) {
 }
 
 // If all servers are slow, a write waits longer each time.
-func TestSlowWritesGetTheirAnswer(t *testing.T) {
+func TestWriteWaitsLongerOnEachSlowAttempt(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		network := clienttest.Network{"a:1": clienttest.Start(), "b:1": clienttest.Start()}
 		for _, s := range network {
 			defer s.Stop()
 			s.Faults.Call = func(*almanacv1.StreamCall) *almanacv1.StreamReply {
-				<-time.After(surrender*writePatience + writePatience/4)
+				<-time.After(writeStallIntervals*writeStallTimeout + writeStallTimeout/4)
 				return nil
 			}
 		}
@@ -112,7 +112,7 @@ func TestSlowWritesGetTheirAnswer(t *testing.T) {
 }
 
 // If all servers are slow, the client sends hardly any read twice: only one at a time.
-func TestSlowServersGetHardlyMoreReads(t *testing.T) {
+func TestHedgingIsLimitedToOneRead(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const reads = 100
 		c, _, second, freeze := pair(t)
@@ -125,7 +125,7 @@ func TestSlowServersGetHardlyMoreReads(t *testing.T) {
 			return nil
 		}
 		close(freeze)
-		ctx, cancel := context.WithTimeout(t.Context(), 4*readPatience)
+		ctx, cancel := context.WithTimeout(t.Context(), 4*hedgeDelay)
 		defer cancel()
 		var wg sync.WaitGroup
 		for range reads {
@@ -143,7 +143,7 @@ func TestSlowServersGetHardlyMoreReads(t *testing.T) {
 }
 
 // The first answer wins, even if it is the first server's, or an error that will not pass.
-func TestFirstAnswerWins(t *testing.T) {
+func TestHedgedReadUsesFirstResponse(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		first, second := clienttest.Start(), clienttest.Start()
 		defer first.Stop()

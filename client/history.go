@@ -25,7 +25,7 @@ func (kv *KV) History(ctx context.Context, key []byte) iter.Seq2[KeyVersion, err
 		r := &almanacv1.HistoryRequest{Keyspace: kv.keyspace, Key: key, Limit: 20} // most callers want a few
 		for {
 			response := new(almanacv1.HistoryResponse)
-			if err := kv.c.unary(ctx, repeatable, almanacv1.KV_History_FullMethodName, r, response); err != nil {
+			if err := kv.c.unary(ctx, idempotent, almanacv1.KV_History_FullMethodName, r, response); err != nil {
 				yield(KeyVersion{}, err)
 				return
 			}

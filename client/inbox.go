@@ -12,11 +12,11 @@ const defaultAckTimeout = 30 * time.Second
 
 // delivery is an event that waits in the inbox or that the application has taken.
 type delivery struct {
-	event   Event     // belongs to the application once it has taken it
-	takenAt time.Time // when the application took it; zero while it waits
-	dropped bool      // the application has or has acked another delivery of this event, so skip this one
-	place   bool      // it uses one of the stream's credits
-	attempt uint32    // of the latest delivery of this event
+	event      Event     // belongs to the application once it has taken it
+	takenAt    time.Time // when the application took it; zero while it waits
+	dropped    bool      // the application has or has acked another delivery of this event, so skip this one
+	usesCredit bool      // it uses one of the stream's credits
+	attempt    uint32    // of the latest delivery of this event
 	// extendedBy is the argument of the last Extend, or 0. Extend also moves takenAt, so that the
 	// deadline is always takenAt plus the inbox's timeout.
 	extendedBy time.Duration
@@ -27,14 +27,14 @@ type delivery struct {
 // Credits limit it: each delivery uses one from its arrival until it is acked or dropped. The
 // lock of the Subscription guards it.
 type inbox struct {
-	queue   []*delivery
-	held    map[eventID]*delivery // waiting or taken, and not acked
-	settled settledAcks
-	credit  uint32        // free credits to give back to the server
-	given   uint64        // number of events that the application took, on all streams
-	taken   uint64        // number of the stream's deliveries that the application took or that were dropped
-	told    uint64        // the value of taken that the server knows
-	timeout time.Duration // time to ack an event
+	queue    []*delivery
+	held     map[eventID]*delivery // waiting or taken, and not acked
+	settled  settledAcks
+	credit   uint32        // free credits to give back to the server
+	given    uint64        // number of events that the application took, on all streams
+	taken    uint64        // number of the stream's deliveries that the application took or that were dropped
+	reported uint64        // the value of taken that the server knows
+	timeout  time.Duration // time to ack an event
 }
 
 // restart drops the deliveries that wait, because the server delivers them again on the next
@@ -47,16 +47,16 @@ func (b *inbox) restart(now time.Time) {
 		if d.takenAt.IsZero() || b.overdue(d, now) {
 			delete(b.held, id)
 		}
-		d.place = false
+		d.usesCredit = false
 	}
-	b.credit, b.taken, b.told = 0, 0, 0
+	b.credit, b.taken, b.reported = 0, 0, 0
 }
 
-// tell returns the message that gives the free credits back, and says how many deliveries the
+// creditMessage returns the message that gives the free credits back, and says how many deliveries the
 // application has taken.
-func (b *inbox) tell() *almanacv1.SubscribeRequest {
+func (b *inbox) creditMessage() *almanacv1.SubscribeRequest {
 	m := &almanacv1.SubscribeCredit{Credits: b.credit, Taken: b.taken}
-	b.credit, b.told = 0, b.taken
+	b.credit, b.reported = 0, b.taken
 	return &almanacv1.SubscribeRequest{Request: &almanacv1.SubscribeRequest_Credit{Credit: m}}
 }
 
@@ -80,7 +80,7 @@ func (b *inbox) expire(now time.Time) {
 
 // arrive queues a delivery. acked says that an ack of the event is on its way to the server.
 func (b *inbox) arrive(d *delivery, acked bool) {
-	d.place, d.attempt = true, d.event.Attempt
+	d.usesCredit, d.attempt = true, d.event.Attempt
 	id := d.event.id()
 	h := b.held[id]
 	switch {
@@ -90,7 +90,7 @@ func (b *inbox) arrive(d *delivery, acked bool) {
 		d.dropped = true
 		// A delivery from an earlier stream uses no credit of this stream. Now it uses the
 		// credit of its copy.
-		d.place, h.place = h.place, true
+		d.usesCredit, h.usesCredit = h.usesCredit, true
 		h.attempt = max(h.attempt, d.attempt)
 	default: // the event is new, or the application did not ack it in time and may have given it up
 		if h != nil {
@@ -103,9 +103,9 @@ func (b *inbox) arrive(d *delivery, acked bool) {
 }
 
 func (b *inbox) free(d *delivery) {
-	if d.place {
+	if d.usesCredit {
 		b.credit++
-		d.place = false
+		d.usesCredit = false
 	}
 }
 

@@ -93,7 +93,7 @@ func (m *inboxModel) Settle(t *rapid.T) {
 
 func (m *inboxModel) Credit(*rapid.T) {
 	m.credits += int(m.b.credit)
-	m.b.credit, m.b.told = 0, m.b.taken
+	m.b.credit, m.b.reported = 0, m.b.taken
 }
 
 func (m *inboxModel) Pass(t *rapid.T) {
@@ -118,7 +118,7 @@ func (m *inboxModel) Check(t *rapid.T) {
 		seen[d] = true
 	}
 	for d := range seen {
-		if d.place {
+		if d.usesCredit {
 			places++
 		}
 	}

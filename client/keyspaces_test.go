@@ -26,7 +26,7 @@ func (f *forgetful) Create(
 
 // Making a keyspace that may exist is tried again; else the second try would find that of the
 // first.
-func TestKeyspaceThatMayExistIsTriedAgain(t *testing.T) {
+func TestCreateKeyspaceRetriesWithIfNotExists(t *testing.T) {
 	for _, mayExist := range []bool{true, false} {
 		c := openService(t, func(s *grpc.Server) { almanacv1.RegisterKeyspacesServer(s, &forgetful{}) })
 		_, err := c.Keyspaces.Create(t.Context(), &almanacv1.KeyspacesCreateRequest{Name: "k", IfNotExists: mayExist})

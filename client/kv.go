@@ -100,7 +100,7 @@ var putCalls = sync.Pool{New: func() any {
 // Get returns the current version of a key, or the version that options select. It returns nil
 // if the key does not exist.
 func (kv *KV) Get(ctx context.Context, key []byte, options ...ReadOption) (*KeyValue, error) {
-	o := together(options)
+	o := mergeReadOptions(options)
 	g := getCalls.Get().(*getCall)
 	r := &g.request
 	r.Keyspace, r.Key, r.SameKeyspace = kv.keyspace, key, o.snapshot
@@ -121,7 +121,7 @@ func (kv *KV) Range(ctx context.Context, span Span, options RangeOptions, read .
 	if options.Read != (ReadOption{}) {
 		read = append([]ReadOption{options.Read}, read...)
 	}
-	r, o := span.rangeRequest(options), together(read)
+	r, o := span.rangeRequest(options), mergeReadOptions(read)
 	r.Keyspace = kv.keyspace
 	r.Consistency, r.Revision, r.MaxStalenessMs, r.MaxVersionsBehind = o.consistency, o.revision, o.staleness, o.behind
 	r.FromNodeId, r.Explain = o.from.node(), o.info != nil
@@ -199,7 +199,7 @@ func (kv *KV) roundTrip(
 		var e *Error
 		m := s.live()
 		if m != nil {
-			reply, e = a.ask(ctx, s, m, deadline, call)
+			reply, e = a.streamAttempt(ctx, s, m, deadline, call)
 			if e == nil {
 				return reply, nil
 			}
@@ -214,11 +214,11 @@ func (kv *KV) roundTrip(
 		}
 		if m == nil {
 			if s, e = a.reach(ctx, s); e == nil {
-				m, e = s.join()
+				m, e = s.openStream()
 			}
 			c.followSoon()
 			if e == nil {
-				reply, e = a.ask(ctx, s, m, deadline, call)
+				reply, e = a.streamAttempt(ctx, s, m, deadline, call)
 			}
 			if e == nil {
 				return reply, nil
@@ -226,7 +226,7 @@ func (kv *KV) roundTrip(
 		}
 		a.reserves = call.GetTurn() != nil
 		a.began = deadline.Add(-time.Duration(call.TimeoutMs) * time.Millisecond)
-		if e = a.again(ctx, s, e); e != nil {
+		if e = a.handleFailure(ctx, s, e); e != nil {
 			return nil, e
 		}
 	}

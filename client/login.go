@@ -13,24 +13,24 @@ import (
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 )
 
-// prover gives calls the proof of who makes them: Options.Token, or that of a login, which it
+// authenticator gives calls the proof of who makes them: Options.Token, or that of a login, which it
 // renews in time.
-type prover struct {
+type authenticator struct {
 	token          string
 	user, password string
 
-	mu     sync.Mutex
-	login  string
-	began  time.Time // when the client logged in
-	renews time.Time // when it does so again: after four fifths of the time that the login counts
-	// refusal is why the password was refused. Calls at the same time share it, because the node
+	mu         sync.Mutex
+	login      string
+	loggedInAt time.Time // when the client logged in
+	renewAt    time.Time // when it does so again: after four fifths of the time that the login counts
+	// loginErr is why the password was refused. Calls at the same time share it, because the node
 	// makes those that guess wait.
-	refusal error
-	refused time.Time
+	loginErr   error
+	rejectedAt time.Time
 }
 
-// proving adds the proof to a call through conn.
-func (p *prover) proving(ctx context.Context, method string, conn *grpc.ClientConn) (context.Context, error) {
+// attachToken adds the proof to a call through conn.
+func (p *authenticator) attachToken(ctx context.Context, method string, conn *grpc.ClientConn) (context.Context, error) {
 	// earlier releases reject a login that carries an expired token
 	if method == almanacv1.Access_Login_FullMethodName {
 		return ctx, nil
@@ -38,7 +38,7 @@ func (p *prover) proving(ctx context.Context, method string, conn *grpc.ClientCo
 	token := p.token
 	if p.user != "" {
 		var err error
-		if token, err = p.loggedIn(ctx, conn); err != nil {
+		if token, err = p.loginToken(ctx, conn); err != nil {
 			return ctx, err
 		}
 	}
@@ -48,80 +48,80 @@ func (p *prover) proving(ctx context.Context, method string, conn *grpc.ClientCo
 	return metadata.AppendToOutgoingContext(ctx, "authorization", "Bearer "+token), nil
 }
 
-// loggedIn returns the proof of a login, and logs in if there is none that still counts for a
+// loginToken returns the proof of a login, and logs in if there is none that still counts for a
 // while.
-func (p *prover) loggedIn(ctx context.Context, conn *grpc.ClientConn) (string, error) {
+func (p *authenticator) loginToken(ctx context.Context, conn *grpc.ClientConn) (string, error) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	if p.login != "" && time.Now().Before(p.renews) {
+	if p.login != "" && time.Now().Before(p.renewAt) {
 		return p.login, nil
 	}
-	if p.refusal != nil && time.Since(p.refused) < time.Second {
-		return "", p.refusal
+	if p.loginErr != nil && time.Since(p.rejectedAt) < time.Second {
+		return "", p.loginErr
 	}
 	began := time.Now()
 	r, err := almanacv1.NewAccessClient(conn).Login(ctx, &almanacv1.LoginRequest{User: p.user, Password: p.password})
-	if code := status.Code(err); code == codes.Unauthenticated || code == codes.ResourceExhausted && p.refusal != nil {
+	if code := status.Code(err); code == codes.Unauthenticated || code == codes.ResourceExhausted && p.loginErr != nil {
 		if code == codes.Unauthenticated {
-			p.refusal = err
+			p.loginErr = err
 		}
-		p.refused = began
-		return "", p.refusal
+		p.rejectedAt = began
+		return "", p.loginErr
 	}
 	if err != nil {
 		return "", err
 	}
-	p.refusal = nil
-	p.login, p.began, p.renews = r.GetToken(), began, began.Add(time.Duration(r.GetLastsMs())*time.Millisecond*4/5)
+	p.loginErr = nil
+	p.login, p.loggedInAt, p.renewAt = r.GetToken(), began, began.Add(time.Duration(r.GetLastsMs())*time.Millisecond*4/5)
 	return p.login, nil
 }
 
-// beforeEnd calls f when the present login is to be renewed, with the time that it still counts
+// onRenewal calls f when the present login is to be renewed, with the time that it still counts
 // then.
-func (p *prover) beforeEnd(f func(left time.Duration)) {
+func (p *authenticator) onRenewal(f func(left time.Duration)) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if p.login != "" {
-		lasts := p.renews.Sub(p.began)
-		time.AfterFunc(time.Until(p.renews), func() { f(lasts / 4) })
+		lasts := p.renewAt.Sub(p.loggedInAt)
+		time.AfterFunc(time.Until(p.renewAt), func() { f(lasts / 4) })
 	}
 }
 
-// ended reports whether a stream failed because its login has expired or was revoked, so that a new
+// shouldRelogin reports whether a stream failed because its login has expired or was revoked, so that a new
 // login may be accepted. failures counts the streams that failed just before. If their new logins
 // were rejected too, another one will not help.
-func (p *prover) ended(e *Error, failures int) bool {
+func (p *authenticator) shouldRelogin(e *Error, failures int) bool {
 	if e.Reason != ReasonUnauthenticated || p.user == "" {
 		return false
 	}
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	return p.refusal == nil && (failures < 3 || time.Since(p.began) > time.Minute)
+	return p.loginErr == nil && (failures < 3 || time.Since(p.loggedInAt) > time.Minute)
 }
 
-// rejected reports whether the last login failed because of the password.
-func (p *prover) rejected() bool {
+// passwordRejected reports whether the last login failed because of the password.
+func (p *authenticator) passwordRejected() bool {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	return p.refusal != nil
+	return p.loginErr != nil
 }
 
-// heard forgets a login that a node no longer accepts, so that the next call logs in again.
-func (p *prover) heard(method string, err error) error {
+// observe forgets a login that a node no longer accepts, so that the next call logs in again.
+func (p *authenticator) observe(method string, err error) error {
 	if p.user != "" && method != almanacv1.Access_Login_FullMethodName && status.Code(err) == codes.Unauthenticated {
 		p.forget()
 	}
 	return err
 }
 
-func (p *prover) forget() {
+func (p *authenticator) forget() {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	p.login = ""
 }
 
 // watch applies heard to the error that ends a stream.
-func (p *prover) watch(method string, s grpc.ClientStream) grpc.ClientStream {
+func (p *authenticator) watch(method string, s grpc.ClientStream) grpc.ClientStream {
 	if p.user == "" {
 		return s
 	}
@@ -131,20 +131,20 @@ func (p *prover) watch(method string, s grpc.ClientStream) grpc.ClientStream {
 // loginStream is a stream that was opened with a login.
 type loginStream struct {
 	grpc.ClientStream
-	prover *prover
+	auth   *authenticator
 	method string
 }
 
 // RecvMsg implements grpc.ClientStream.
 func (s *loginStream) RecvMsg(m any) error {
-	return s.prover.heard(s.method, s.ClientStream.RecvMsg(m))
+	return s.auth.observe(s.method, s.ClientStream.RecvMsg(m))
 }
 
 // loginRejected replaces the shared stream after the node has rejected the login that it was opened
 // with. The calls in flight on it get a minute to finish.
 func (s *server) loginRejected(m *mux) {
-	if s.prover.user != "" && s.mux.CompareAndSwap(m, nil) {
-		s.prover.forget()
+	if s.auth.user != "" && s.mux.CompareAndSwap(m, nil) {
+		s.auth.forget()
 		time.AfterFunc(time.Minute, func() { m.fail(errClosed("the stream of an earlier login")) })
 	}
 }

@@ -47,7 +47,7 @@ func (d *doorkeeper) WhoAmI(ctx context.Context, _ *almanacv1.WhoAmIRequest) (*a
 func TestLogins(t *testing.T) {
 	d := &doorkeeper{}
 	c := openService(t, func(s *grpc.Server) { almanacv1.RegisterAccessServer(s, d) })
-	p := c.opts.prover
+	p := c.opts.auth
 	p.user, p.password = "ann", "right"
 	for range 3 {
 		if w, err := c.Access.WhoAmI(t.Context()); err != nil || w.GetUser() != "ann1" {
@@ -78,12 +78,12 @@ func TestIdleClientDoesNotRepeatWrongPassword(t *testing.T) {
 	d := &doorkeeper{}
 	c := openService(t, func(s *grpc.Server) { almanacv1.RegisterAccessServer(s, d) })
 	c.following.Do(func() {}) // the test follows the routes itself
-	p := c.opts.prover
+	p := c.opts.auth
 	p.user, p.password = "ann", "wrong"
 	if _, err := c.Access.WhoAmI(t.Context()); ReasonOf(err) != ReasonUnauthenticated {
 		t.Fatal(err)
 	}
-	p.refused = p.refused.Add(-time.Hour)
+	p.rejectedAt = p.rejectedAt.Add(-time.Hour)
 	ctx, cancel := context.WithTimeout(t.Context(), 100*time.Millisecond)
 	defer cancel()
 	c.follow(ctx)

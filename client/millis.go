@@ -10,12 +10,12 @@ import (
 // the past. For a time that milliseconds cannot hold it returns the largest number, which
 // servers refuse.
 func dueMillis(t time.Time) int64 {
-	const most = math.MaxInt64 / 1000
+	const maxSeconds = math.MaxInt64 / 1000
 	s := t.Unix() // UnixMilli would overflow
 	switch {
 	case s < 0:
 		return 1
-	case s >= most:
+	case s >= maxSeconds:
 		return math.MaxInt64
 	}
 	return max(1, s*1000+wholeMillis(time.Duration(t.Nanosecond())))

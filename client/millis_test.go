@@ -8,7 +8,7 @@ import (
 )
 
 // A time that milliseconds cannot hold stays far in the future and is never due at once.
-func TestDueTimesKeepTheirSide(t *testing.T) {
+func TestDueMillisDoesNotOverflow(t *testing.T) {
 	for name, c := range map[string]struct {
 		due  time.Time
 		want int64
@@ -78,7 +78,7 @@ func FuzzDueMillis(f *testing.F) {
 
 // The client refuses a publish with an impossible due time, and never publishes such an event
 // as due now.
-func TestPublishRefusesImpossibleTimes(t *testing.T) {
+func TestPublishRejectsInvalidTimes(t *testing.T) {
 	_, c := start(t)
 	must[Topic](t)(c.Events.CreateTopic(t.Context(), "t", TopicOptions{}))
 	for name, bad := range map[string]NewEvent{

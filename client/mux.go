@@ -34,21 +34,21 @@ const maxCallBytes = 16<<20 + 64<<10
 type mux struct {
 	stream   grpc.ClientStream
 	cancel   context.CancelFunc
-	requests *requests
+	requests *requestIDs
 	server   *server
-	pace     *pace         // of the server
+	load     *readLoad     // of the server
 	wake     chan struct{} // has a token if frames wait
 	ended    chan struct{} // closed once err is set
 	flights  sync.Pool     // those between two calls
 
-	mu      sync.Mutex
-	waiting []*frame
-	flying  map[uint64]*flight // by call id
-	lastID  uint64
-	sent    uint64 // number of frames given to the stream; frames are numbered from 1
-	frames  uint64 // number of frames begun
-	heard   uint64 // number of responses received
-	err     *Error // why the stream ended; nil while it lives
+	mu       sync.Mutex
+	waiting  []*frame
+	inFlight map[uint64]*flight // by call id
+	lastID   uint64
+	sent     uint64 // number of frames given to the stream; frames are numbered from 1
+	frames   uint64 // number of frames begun
+	received uint64 // number of responses received
+	err      *Error // why the stream ended; nil while it lives
 }
 
 // frame is an encoded StreamRequest.
@@ -59,13 +59,13 @@ type frame struct {
 
 // flight is a call under way. Between calls it belongs to the pool of its mux.
 type flight struct {
-	id    uint64
-	frame uint64
-	heard uint64        // value of mux.heard when the call began
-	done  chan struct{} // gets a token when reply or err is set
-	timer *time.Timer   // for the deadline or for patience; nil before its first use
-	reply *almanacv1.StreamReply
-	err   *Error
+	id              uint64
+	frame           uint64
+	receivedAtStart uint64        // value of mux.heard when the call began
+	done            chan struct{} // gets a token when reply or err is set
+	timer           *time.Timer   // for the deadline or for patience; nil before its first use
+	reply           *almanacv1.StreamReply
+	err             *Error
 }
 
 // alarm sets the timer of the flight and returns its channel.
@@ -78,8 +78,8 @@ func (f *flight) alarm(d time.Duration) <-chan time.Time {
 	return f.timer.C
 }
 
-// land resets the flight and returns it to the pool.
-func (m *mux) land(f *flight) {
+// release resets the flight and returns it to the pool.
+func (m *mux) release(f *flight) {
 	if f.timer != nil {
 		f.timer.Stop()
 	}
@@ -101,8 +101,8 @@ func openMux(s *server) (*mux, *Error) {
 		return nil, e
 	}
 	m := &mux{
-		stream: stream, cancel: cancel, requests: s.requests, server: s, pace: &s.pace,
-		wake: make(chan struct{}, 1), ended: make(chan struct{}), flying: make(map[uint64]*flight),
+		stream: stream, cancel: cancel, requests: s.requests, server: s, load: &s.load,
+		wake: make(chan struct{}, 1), ended: make(chan struct{}), inFlight: make(map[uint64]*flight),
 	}
 	go m.send(ctx)
 	go m.receive()
@@ -134,7 +134,7 @@ func (m *mux) begin(left time.Duration, call *almanacv1.StreamCall) (*flight, *E
 		call.TimeoutMs = max(1, left.Milliseconds())
 	}
 	if err := m.enqueue(f, call); err != nil {
-		m.land(f)
+		m.release(f)
 		return nil, err
 	}
 	return f, nil
@@ -144,13 +144,13 @@ func (m *mux) begin(left time.Duration, call *almanacv1.StreamCall) (*flight, *E
 // has passed or ctx ends. If patience is above 0 and passes first, wait returns underWay =
 // true, and the flight continues.
 func (m *mux) wait(
-	ctx context.Context, f *flight, left, patience time.Duration,
-) (reply *almanacv1.StreamReply, e *Error, underWay bool) {
+	ctx context.Context, f *flight, left, checkInterval time.Duration,
+) (reply *almanacv1.StreamReply, e *Error, inFlight bool) {
 	var alarm <-chan time.Time
-	impatient := patience > 0 && (left == 0 || patience < left)
+	checkFirst := checkInterval > 0 && (left == 0 || checkInterval < left)
 	switch {
-	case impatient:
-		alarm = f.alarm(patience)
+	case checkFirst:
+		alarm = f.alarm(checkInterval)
 	case left > 0:
 		alarm = f.alarm(left)
 	}
@@ -160,7 +160,7 @@ func (m *mux) wait(
 	case <-ctx.Done():
 		abandoned = m.abandon(f, ctx.Err())
 	case <-alarm:
-		if impatient {
+		if checkFirst {
 			return nil, nil, true
 		}
 		abandoned = m.abandon(f, context.DeadlineExceeded)
@@ -175,7 +175,7 @@ func (m *mux) wait(
 // outcome returns the reply or error of the flight and ends it.
 func (m *mux) outcome(f *flight) (*almanacv1.StreamReply, *Error) {
 	reply, err := f.reply, f.err
-	m.land(f)
+	m.release(f)
 	if err != nil {
 		return nil, err
 	}
@@ -189,24 +189,24 @@ func (m *mux) outcome(f *flight) (*almanacv1.StreamReply, *Error) {
 	return reply, nil
 }
 
-// silent says whether the server has sent no reply to any call since the flight began.
-func (m *mux) silent(f *flight) bool {
+// unresponsive says whether the server has sent no reply to any call since the flight began.
+func (m *mux) unresponsive(f *flight) bool {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	return m.heard == f.heard
+	return m.received == f.receivedAtStart
 }
 
 // abandon ends a call without waiting for its reply and returns the error for its caller. It
 // returns nil if the reply has arrived meanwhile.
-func (m *mux) abandon(f *flight, why error) error {
+func (m *mux) abandon(f *flight, cause error) error {
 	m.mu.Lock()
-	flying := m.flying[f.id] == f
+	flying := m.inFlight[f.id] == f
 	if flying {
-		delete(m.flying, f.id)
+		delete(m.inFlight, f.id)
 	}
 	m.mu.Unlock()
 	if flying {
-		return why
+		return cause
 	}
 	<-f.done
 	return nil
@@ -216,7 +216,7 @@ func (m *mux) abandon(f *flight, why error) error {
 func (m *mux) enqueue(f *flight, call *almanacv1.StreamCall) *Error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	if e := m.refusal(); e != nil {
+	if e := m.failureLocked(); e != nil {
 		return e
 	}
 	m.lastID++
@@ -252,9 +252,9 @@ func (m *mux) enqueue(f *flight, call *almanacv1.StreamCall) *Error {
 	}
 	into.bytes = encoded
 	into.calls++
-	m.pace.frame.Store(int64(into.calls))
-	f.id, f.frame, f.heard = call.Id, m.frames, m.heard
-	m.flying[f.id] = f
+	m.load.frame.Store(int64(into.calls))
+	f.id, f.frame, f.receivedAtStart = call.Id, m.frames, m.received
+	m.inFlight[f.id] = f
 	select {
 	case m.wake <- struct{}{}:
 	default:
@@ -269,8 +269,8 @@ func (m *mux) send(ctx context.Context) {
 		case <-ctx.Done():
 			return
 		}
-		for was := int64(-1); was != m.pace.frame.Load(); { // callers that are about to call can join the frame
-			was = m.pace.frame.Load()
+		for was := int64(-1); was != m.load.frame.Load(); { // callers that are about to call can join the frame
+			was = m.load.frame.Load()
 			runtime.Gosched()
 		}
 		for {
@@ -284,7 +284,7 @@ func (m *mux) send(ctx context.Context) {
 			m.waiting = m.waiting[1:]
 			if len(m.waiting) == 0 {
 				m.waiting = nil
-				m.pace.frame.Store(0)
+				m.load.frame.Store(0)
 			}
 			m.sent++
 			m.mu.Unlock()
@@ -302,7 +302,7 @@ func (m *mux) send(ctx context.Context) {
 }
 
 func (m *mux) receive() {
-	var landed []*flight
+	var completed []*flight
 	for {
 		response := new(almanacv1.StreamResponse)
 		if err := m.stream.RecvMsg(response); err != nil {
@@ -314,24 +314,24 @@ func (m *mux) receive() {
 			return
 		}
 		if ms := response.GetOracleMs(); ms != 0 {
-			m.requests.tell(ms)
+			m.requests.observeTime(ms)
 		}
-		landed = landed[:0]
+		completed = completed[:0]
 		m.mu.Lock()
-		m.heard++
+		m.received++
 		for _, reply := range response.GetReplies() {
-			f := m.flying[reply.GetId()]
+			f := m.inFlight[reply.GetId()]
 			if f == nil {
 				continue // its caller gave up
 			}
-			delete(m.flying, reply.GetId())
+			delete(m.inFlight, reply.GetId())
 			f.reply = reply
-			landed = append(landed, f)
+			completed = append(completed, f)
 		}
 		m.mu.Unlock()
-		for i, f := range landed { // without mu, which they need for their next calls
+		for i, f := range completed { // without mu, which they need for their next calls
 			f.done <- struct{}{}
-			landed[i] = nil
+			completed[i] = nil
 		}
 	}
 }
@@ -349,20 +349,20 @@ func (m *mux) fail(e *Error) {
 	}
 	m.err = e
 	close(m.ended)
-	refused := e.Reason == ReasonUninitialized || e.Reason == ReasonBusy && m.heard == 0
-	for id, f := range m.flying {
-		delete(m.flying, id)
+	rejected := e.Reason == ReasonUninitialized || e.Reason == ReasonBusy && m.received == 0
+	for id, f := range m.inFlight {
+		delete(m.inFlight, id)
 		c := *e
-		c.notSent = f.frame > m.sent || e.Reason == reasonStopped || refused
+		c.notSent = f.frame > m.sent || e.Reason == reasonStopped || rejected
 		c.lost = !c.notSent
-		if !refused && c.Reason != ReasonClosed && c.Reason != ReasonUnimplemented {
+		if !rejected && c.Reason != ReasonClosed && c.Reason != ReasonUnimplemented {
 			c.Reason = ReasonUnavailable // the error of the stream says nothing about a single call
 		}
 		f.err = &c
 		f.done <- struct{}{}
 	}
 	m.waiting = nil
-	m.pace.frame.Store(0)
+	m.load.frame.Store(0)
 }
 
 // failure returns the error for a call that cannot be sent because the stream has ended; nil while
@@ -370,11 +370,11 @@ func (m *mux) fail(e *Error) {
 func (m *mux) failure() *Error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	return m.refusal()
+	return m.failureLocked()
 }
 
-// refusal is failure for those who hold mu.
-func (m *mux) refusal() *Error {
+// failureLocked is failure for those who hold mu.
+func (m *mux) failureLocked() *Error {
 	if m.err == nil {
 		return nil
 	}
@@ -398,9 +398,9 @@ func (s *server) live() *mux {
 	}
 }
 
-// join returns the shared stream and opens it if necessary. The caller has connected to the
+// openStream returns the shared stream and opens it if necessary. The caller has connected to the
 // server before.
-func (s *server) join() (*mux, *Error) {
+func (s *server) openStream() (*mux, *Error) {
 	s.opening.Lock()
 	defer s.opening.Unlock()
 	if m := s.live(); m != nil {
@@ -409,7 +409,7 @@ func (s *server) join() (*mux, *Error) {
 	m, err := openMux(s)
 	if err == nil {
 		s.mux.Store(m)
-		s.prover.beforeEnd(func(left time.Duration) {
+		s.auth.onRenewal(func(left time.Duration) {
 			if s.mux.CompareAndSwap(m, nil) { // later calls open another stream, which proves the new login
 				time.AfterFunc(left/2, func() { m.fail(errClosed("the stream of an earlier login")) })
 			}

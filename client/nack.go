@@ -30,7 +30,7 @@ func (s *Subscription) Nack(o NackOptions, events ...*Event) error {
 	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if err := s.over(); err != nil {
+	if err := s.endedErr(); err != nil {
 		return err
 	}
 	for _, e := range events {
@@ -42,14 +42,14 @@ func (s *Subscription) Nack(o NackOptions, events ...*Event) error {
 		s.unsettled[id] = settling{attempt, true}
 		s.addNack(id, attempt, &o)
 	}
-	s.poke()
+	s.wakeSender()
 	return nil
 }
 
 // addNack adds an event to a nack with the same options. s.mu is held.
 func (s *Subscription) addNack(id eventID, attempt uint32, o *NackOptions) {
 	i := slices.IndexFunc(s.nacks, func(b ackBatch) bool {
-		return b.ackKey == id.ackKey && *b.nack == *o && len(b.positions) < ackPositions
+		return b.ackKey == id.ackKey && *b.nack == *o && len(b.positions) < maxAckPositions
 	})
 	if i < 0 {
 		i = len(s.nacks)
@@ -66,7 +66,7 @@ func (s *Subscription) outgoingNacks() (nacks []*almanacv1.SubscribeRequest) {
 	}
 	for _, b := range s.nacks {
 		s.lastAck++
-		s.flying[s.lastAck] = b
+		s.inFlight[s.lastAck] = b
 		nack := &almanacv1.Nack{
 			AckId:      s.lastAck,
 			Partition:  b.partition,
@@ -113,7 +113,7 @@ func (s *Subscription) Extend(by time.Duration, events ...*Event) error {
 	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if err := s.over(); err != nil {
+	if err := s.endedErr(); err != nil {
 		return err
 	}
 	now := time.Now()
@@ -124,7 +124,7 @@ func (s *Subscription) Extend(by time.Duration, events ...*Event) error {
 			s.extended = append(s.extended, extension{id, by})
 		}
 	}
-	s.poke()
+	s.wakeSender()
 	return nil
 }
 
@@ -145,7 +145,7 @@ func (s *Subscription) repeatExtension(id eventID, now time.Time) {
 	}
 	if left := d.takenAt.Add(s.inbox.timeout).Sub(now); left > s.inbox.timeout {
 		s.extended = append(s.extended, extension{id, left})
-		s.poke()
+		s.wakeSender()
 	}
 }
 
@@ -160,7 +160,7 @@ func (s *Subscription) outgoingExtensions() (requests []*almanacv1.SubscribeRequ
 	var last *almanacv1.SubscribeExtend
 	for _, e := range s.extended {
 		if last == nil || last.Partition != e.partition || last.ByMs != wholeMillis(e.by) ||
-			len(last.Positions) == ackPositions {
+			len(last.Positions) == maxAckPositions {
 			last = &almanacv1.SubscribeExtend{Partition: e.partition, ByMs: wholeMillis(e.by)}
 			requests = append(requests, &almanacv1.SubscribeRequest{
 				Request: &almanacv1.SubscribeRequest_Extend{Extend: last},

@@ -53,7 +53,7 @@ func TestOrderedGroup(t *testing.T) {
 
 // The cluster delivers an event again that the application has. Its ack is about the latest
 // delivery, or an ordered group would not take it.
-func TestAckNamesTheLatestDelivery(t *testing.T) {
+func TestAckRefersToLatestDelivery(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		server, c := start(t)
 		acks := make(chan []uint32, 10)

@@ -27,25 +27,25 @@ type Publisher struct {
 	topic  string
 	o      PublisherOptions
 
-	mu     sync.Mutex
-	lanes  []publisherLane // each has one request in flight
-	free   int             // the lane for events without a name
-	held   int             // bytes that wait or are in flight
-	untold int             // number of requests whose outcomes the callers do not know yet
-	failed error           // the first failure since the last Flush
-	less   chan struct{}   // closed and replaced when held or untold falls
+	mu               sync.Mutex
+	shards           []publisherShard // each has one request in flight
+	unkeyedShard     int              // the lane for events without a name
+	held             int              // bytes that wait or are in flight
+	pendingCallbacks int              // number of requests whose outcomes the callers do not know yet
+	failed           error            // the first failure since the last Flush
+	released         chan struct{}    // closed and replaced when held or untold falls
 }
 
-// publisherLane holds events that wait. The lock of the Publisher guards it.
-type publisherLane struct {
-	queue   []publishing
-	bytes   int
-	running bool          // run works for it
-	told    chan struct{} // closed once the callers know the outcomes of its last request; nil: there was none
-	full    chan struct{} // has a signal if there are enough events for a request
+// publisherShard holds events that wait. The lock of the Publisher guards it.
+type publisherShard struct {
+	queue         []queuedEvent
+	bytes         int
+	running       bool          // run works for it
+	callbacksDone chan struct{} // closed once the callers know the outcomes of its last request; nil: there was none
+	full          chan struct{} // has a signal if there are enough events for a request
 }
 
-type publishing struct {
+type queuedEvent struct {
 	event NewEvent
 	bytes int
 	done  func(Published)
@@ -56,10 +56,10 @@ func (e *Events) Publisher(topic string, o PublisherOptions) *Publisher {
 	o.Linger, o.BatchBytes = cmp.Or(o.Linger, 5*time.Millisecond), cmp.Or(o.BatchBytes, 512<<10)
 	o.InFlight, o.Buffer = cmp.Or(o.InFlight, 4), cmp.Or(o.Buffer, 16<<20)
 	p := &Publisher{
-		events: e, topic: topic, o: o, lanes: make([]publisherLane, max(o.InFlight, 1)), less: make(chan struct{}),
+		events: e, topic: topic, o: o, shards: make([]publisherShard, max(o.InFlight, 1)), released: make(chan struct{}),
 	}
-	for i := range p.lanes {
-		p.lanes[i].full = make(chan struct{}, 1)
+	for i := range p.shards {
+		p.shards[i].full = make(chan struct{}, 1)
 	}
 	return p
 }
@@ -74,12 +74,12 @@ func (p *Publisher) Publish(ctx context.Context, event NewEvent, done func(Publi
 		return e
 	}
 	size := eventBytes(proto)
-	if err := p.until(ctx, func() bool { return p.held == 0 || p.held+size <= p.o.Buffer }); err != nil {
+	if err := p.waitUntil(ctx, func() bool { return p.held == 0 || p.held+size <= p.o.Buffer }); err != nil {
 		return err
 	}
 	defer p.mu.Unlock()
-	l := p.lane(&event)
-	l.queue, l.bytes, p.held = append(l.queue, publishing{event, size, done}), l.bytes+size, p.held+size
+	l := p.shardFor(&event)
+	l.queue, l.bytes, p.held = append(l.queue, queuedEvent{event, size, done}), l.bytes+size, p.held+size
 	if !l.running {
 		l.running = true
 		go p.run(l)
@@ -93,10 +93,10 @@ func (p *Publisher) Publish(ctx context.Context, event NewEvent, done func(Publi
 	return nil
 }
 
-// until waits until a condition holds, and returns with p.mu held, unless it fails.
-func (p *Publisher) until(ctx context.Context, holds func() bool) error {
+// waitUntil waits until a condition holds, and returns with p.mu held, unless it fails.
+func (p *Publisher) waitUntil(ctx context.Context, holds func() bool) error {
 	for p.mu.Lock(); !holds(); p.mu.Lock() {
-		less := p.less
+		less := p.released
 		p.mu.Unlock()
 		select {
 		case <-less:
@@ -107,22 +107,22 @@ func (p *Publisher) until(ctx context.Context, holds func() bool) error {
 	return nil
 }
 
-// lane returns the lane for an event. Events without a name fill one lane after another. p.mu is
+// shardFor returns the lane for an event. Events without a name fill one lane after another. p.mu is
 // held.
-func (p *Publisher) lane(e *NewEvent) *publisherLane {
+func (p *Publisher) shardFor(e *NewEvent) *publisherShard {
 	if name := cmp.Or(string(e.OrderingKey), e.MessageID); name != "" {
 		h := fnv.New64a()
 		_, _ = h.Write([]byte(name)) // it never fails
-		return &p.lanes[h.Sum64()%uint64(len(p.lanes))]
+		return &p.shards[h.Sum64()%uint64(len(p.shards))]
 	}
-	if p.lanes[p.free].bytes >= p.o.BatchBytes {
-		p.free = (p.free + 1) % len(p.lanes)
+	if p.shards[p.unkeyedShard].bytes >= p.o.BatchBytes {
+		p.unkeyedShard = (p.unkeyedShard + 1) % len(p.shards)
 	}
-	return &p.lanes[p.free]
+	return &p.shards[p.unkeyedShard]
 }
 
 // run publishes the events of a lane until none wait.
-func (p *Publisher) run(l *publisherLane) {
+func (p *Publisher) run(l *publisherShard) {
 	linger := time.NewTimer(p.o.Linger)
 	defer linger.Stop()
 	select {
@@ -140,12 +140,12 @@ func (p *Publisher) run(l *publisherLane) {
 			size += batch[i].bytes
 			outcomes[i] = outcome{batch[i].done, results[i]}
 		}
-		before, told := l.told, make(chan struct{})
-		l.told = told
+		before, callbacksDone := l.callbacksDone, make(chan struct{})
+		l.callbacksDone = callbacksDone
 		p.mu.Lock()
 		p.failed = cmp.Or(p.failed, err)
-		p.untold++
-		p.fall(size)
+		p.pendingCallbacks++
+		p.release(size)
 		p.mu.Unlock()
 		// A caller that publishes again may have to wait for room, which the next requests make.
 		go func() {
@@ -154,40 +154,40 @@ func (p *Publisher) run(l *publisherLane) {
 			}
 			for _, o := range outcomes {
 				if o.done != nil {
-					o.done(o.of)
+					o.done(o.result)
 				}
 			}
-			close(told)
+			close(callbacksDone)
 			p.mu.Lock()
 			defer p.mu.Unlock()
-			p.untold--
-			p.fall(0)
+			p.pendingCallbacks--
+			p.release(0)
 		}()
 	}
 }
 
 // outcome is what a caller is to hear of an event.
 type outcome struct {
-	done func(Published)
-	of   Published
+	done   func(Published)
+	result Published
 }
 
-// fall gives room back, and wakes those that wait. p.mu is held.
-func (p *Publisher) fall(size int) {
+// release gives room back, and wakes those that wait. p.mu is held.
+func (p *Publisher) release(size int) {
 	p.held -= size
-	close(p.less)
-	p.less = make(chan struct{})
+	close(p.released)
+	p.released = make(chan struct{})
 }
 
-// publisherEvents is the most events in a request.
-const publisherEvents = 5000
+// maxBatchEvents is the most events in a request.
+const maxBatchEvents = 5000
 
 // take removes the events for the next request. If there are none, the lane's run ends.
-func (p *Publisher) take(l *publisherLane) (batch []publishing) {
+func (p *Publisher) take(l *publisherShard) (batch []queuedEvent) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	size, n := 0, 0
-	for ; n < min(len(l.queue), publisherEvents); n++ {
+	for ; n < min(len(l.queue), maxBatchEvents); n++ {
 		if size += l.queue[n].bytes; n > 0 && size > p.o.BatchBytes {
 			size -= l.queue[n].bytes
 			break
@@ -202,7 +202,7 @@ func (p *Publisher) take(l *publisherLane) (batch []publishing) {
 // Flush waits until the outcome of each event so far is known, and returns the first failure since
 // the last Flush. If ctx ends first, it fails with ReasonUnknownOutcome.
 func (p *Publisher) Flush(ctx context.Context) error {
-	if err := p.until(ctx, func() bool { return p.held == 0 && p.untold == 0 }); err != nil {
+	if err := p.waitUntil(ctx, func() bool { return p.held == 0 && p.pendingCallbacks == 0 }); err != nil {
 		return &Error{
 			Reason: ReasonUnknownOutcome, Message: err.Error() + " while events were still being published",
 			Remedy: "call Flush again: the Publisher continues in the background", cause: err,

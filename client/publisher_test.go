@@ -65,7 +65,7 @@ func TestPublisher(t *testing.T) {
 }
 
 // A caller whose time ends does not wait for room.
-func TestPublisherIsFull(t *testing.T) {
+func TestPublisherStopsBlockingWhenContextEnds(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s, c := start(t)
 		if _, err := c.Events.CreateTopic(t.Context(), "t", TopicOptions{}); err != nil {
@@ -93,7 +93,7 @@ func TestPublisherIsFull(t *testing.T) {
 }
 
 // An outcome may lead to the next event, however full the buffer is.
-func TestPublishWhenAnOutcomeIsKnown(t *testing.T) {
+func TestPublisherCallbackCanPublish(t *testing.T) {
 	_, c := start(t)
 	if _, err := c.Events.CreateTopic(t.Context(), "t", TopicOptions{Partitions: 1}); err != nil {
 		t.Fatal(err)

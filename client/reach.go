@@ -29,18 +29,18 @@ func (a *attempts) reach(ctx context.Context, first *server) (*server, *Error) {
 	if first.conn.GetState() == connectivity.Ready {
 		return first, nil
 	}
-	if a.lost.IsZero() {
-		a.lost = time.Now()
+	if a.unreachableSince.IsZero() {
+		a.unreachableSince = time.Now()
 	}
 	candidates := []*server{first}
-	if !a.alone {
-		candidates = a.c.from(first)
+	if !a.singleServer {
+		candidates = a.c.candidates(first)
 	}
-	within, cancel := context.WithDeadline(ctx, a.lost.Add(a.c.connectFor(ctx)))
+	within, cancel := context.WithDeadline(ctx, a.unreachableSince.Add(a.c.connectFor(ctx)))
 	defer cancel()
 	next := time.NewTimer(0) // rings when the next candidate may start
 	defer next.Stop()
-	quiet := time.NewTimer(time.Until(a.lost.Add(quietFor)))
+	quiet := time.NewTimer(time.Until(a.unreachableSince.Add(quietFor)))
 	defer quiet.Stop()
 	results := make(chan reached, len(candidates))
 	var failures []reached
@@ -54,10 +54,10 @@ func (a *attempts) reach(ctx context.Context, first *server) (*server, *Error) {
 				next.Reset(connectPause)
 			}
 		case <-quiet.C:
-			a.tell(candidates)
+			a.notifyTrying(candidates)
 		case r := <-results:
 			if r.err == nil {
-				a.lost, a.told = time.Time{}, false
+				a.unreachableSince, a.notified = time.Time{}, false
 				if r.server != first {
 					a.c.used.CompareAndSwap(first, r.server)
 				}
@@ -69,20 +69,20 @@ func (a *attempts) reach(ctx context.Context, first *server) (*server, *Error) {
 			}
 		}
 	}
-	e := nobody(failures)
+	e := joinDialErrors(failures)
 	if ctx.Err() != nil {
-		e = gaveUp(ctx.Err(), e)
+		e = contextError(ctx.Err(), e)
 		e.notSent = true
 	}
 	return first, e
 }
 
-// tell calls Options.Trying, once, with the addresses that reach tries.
-func (a *attempts) tell(candidates []*server) {
-	if a.told || a.c.opts.Trying == nil {
+// notifyTrying calls Options.Trying, once, with the addresses that reach tries.
+func (a *attempts) notifyTrying(candidates []*server) {
+	if a.notified || a.c.opts.Trying == nil {
 		return
 	}
-	a.told = true
+	a.notified = true
 	var addresses []string
 	for _, s := range candidates {
 		addresses = append(addresses, s.address)
@@ -90,9 +90,9 @@ func (a *attempts) tell(candidates []*server) {
 	a.c.opts.Trying(addresses)
 }
 
-// nobody joins the errors of all servers that reach tried. The call may be repeated, unless at
+// joinDialErrors joins the errors of all servers that reach tried. The call may be repeated, unless at
 // every address some other program listens.
-func nobody(failures []reached) *Error {
+func joinDialErrors(failures []reached) *Error {
 	e := *failures[0].err
 	messages := make([]string, len(failures))
 	for i, f := range failures {

@@ -90,8 +90,8 @@ type ReadInfo struct {
 // Explain fills in info once the read has succeeded.
 func Explain(info *ReadInfo) ReadOption { return ReadOption{info: info} }
 
-// together joins options. Of several that say the same thing, the last one counts.
-func together(options []ReadOption) (all ReadOption) {
+// mergeReadOptions joins options. Of several that say the same thing, the last one counts.
+func mergeReadOptions(options []ReadOption) (all ReadOption) {
 	for i := range options {
 		switch o := &options[i]; {
 		case o.info != nil:

@@ -7,21 +7,21 @@ import (
 	"time"
 )
 
-// readAgain is how long reads go around a node that failed one. Others can serve them meanwhile.
-const readAgain = time.Second
+// readAvoidFor is how long reads go around a node that failed one. Others can serve them meanwhile.
+const readAvoidFor = time.Second
 
-// pace is how busy a server is with reads that may go to several, and how long it takes.
-type pace struct {
-	reads atomic.Int64 // under way
-	took  atomic.Int64 // an average, in nanoseconds; 0: none has been answered
-	frame atomic.Int64 // number of calls in the frame that will be sent next
+// readLoad is how busy a server is with reads that may go to several, and how long it takes.
+type readLoad struct {
+	reads   atomic.Int64 // under way
+	latency atomic.Int64 // an average, in nanoseconds; 0: none has been answered
+	frame   atomic.Int64 // number of calls in the frame that will be sent next
 }
 
 // end notes that a read is over.
-func (p *pace) end(began time.Time) {
+func (p *readLoad) end(began time.Time) {
 	p.reads.Add(-1)
-	took := p.took.Load()
-	p.took.Store(max(1, took+(int64(time.Since(began))-took)/8))
+	took := p.latency.Load()
+	p.latency.Store(max(1, took+(int64(time.Since(began))-took)/8))
 }
 
 // server returns the node that a call about a key should go to, if the client knows it and is
@@ -31,7 +31,7 @@ func (r *routes) server(to ReadSource, in place, key []byte) *server {
 	case Leader:
 	case Auto:
 		if own := find(r.in(in), key); own != nil && len(own.readers) > 0 {
-			if s := idler(own.readers); s != nil {
+			if s := pickReader(own.readers); s != nil {
 				return s
 			}
 		}
@@ -50,28 +50,28 @@ func (r *routes) server(to ReadSource, in place, key []byte) *server {
 // frame costs the client and the server about as much as ten reads.
 const fewCalls = 32
 
-// idler returns the less busy of two random servers among the near ones: those that take at most
+// pickReader returns the less busy of two random servers among the near ones: those that take at most
 // twice as long as the fastest. If a small frame is about to leave to a near one, the read joins
 // it.
-func idler(all []*server) (best *server) {
+func pickReader(all []*server) (best *server) {
 	var few [8]*server
 	list, fastest := few[:0], int64(math.MaxInt64/2)
 	for _, s := range all {
-		if s.failedLately() || !s.ready() {
+		if s.failedRecently() || !s.ready() {
 			continue
 		}
 		list = append(list, s)
-		fastest = min(fastest, s.pace.took.Load())
+		fastest = min(fastest, s.load.latency.Load())
 	}
 	near := list[:0]
 	for _, s := range list {
-		if took := s.pace.took.Load(); took <= 2*fastest {
-			if n := s.pace.frame.Load(); n > 0 && n < fewCalls {
+		if took := s.load.latency.Load(); took <= 2*fastest {
+			if n := s.load.frame.Load(); n > 0 && n < fewCalls {
 				return s
 			}
 			near = append(near, s)
 		} else {
-			s.pace.took.Store(took - took/64) // so it gets another chance
+			s.load.latency.Store(took - took/64) // so it gets another chance
 		}
 	}
 	if len(near) == 0 {
@@ -80,15 +80,15 @@ func idler(all []*server) (best *server) {
 	i := rand.IntN(len(near))
 	best = near[i]
 	if len(near) > 1 {
-		if other := near[(i+1+rand.IntN(len(near)-1))%len(near)]; other.pace.reads.Load() < best.pace.reads.Load() {
+		if other := near[(i+1+rand.IntN(len(near)-1))%len(near)]; other.load.reads.Load() < best.load.reads.Load() {
 			best = other
 		}
 	}
 	return best
 }
 
-// failedLately says whether reads still go around the server.
-func (s *server) failedLately() bool {
+// failedRecently says whether reads still go around the server.
+func (s *server) failedRecently() bool {
 	until := s.avoidUntil.Load()
-	return until != 0 && time.Now().UnixNano() < until-int64(avoidFor-readAgain)
+	return until != 0 && time.Now().UnixNano() < until-int64(avoidFor-readAvoidFor)
 }

@@ -68,20 +68,20 @@ func TestReadsGoToAllReaders(t *testing.T) {
 		}
 		// Reads that come at the same time share a frame, until it has enough of them.
 		for _, s := range c.routes.table.Load().nodes { // they are equally near
-			s.pace.took.Store(1)
+			s.load.latency.Store(1)
 			s.avoidUntil.Store(0)
 		}
 		for id, s := range c.routes.table.Load().nodes {
-			s.pace.frame.Store(1)
+			s.load.frame.Store(1)
 			for range 100 {
 				if c.routes.server(Auto, place{}, []byte("k")) != s {
 					t.Fatalf("a read does not join the frame that is about to leave to node %d", id)
 				}
 			}
-			s.pace.frame.Store(fewCalls)
+			s.load.frame.Store(fewCalls)
 			for c.routes.server(Auto, place{}, []byte("k")) == s {
 			}
-			s.pace.frame.Store(0)
+			s.load.frame.Store(0)
 		}
 		second.Stop()
 		calls(get())
@@ -89,7 +89,7 @@ func TestReadsGoToAllReaders(t *testing.T) {
 }
 
 // A read that a frozen node has is answered by another one, also if the client repeats nothing.
-func TestReadsOutliveAFrozenReader(t *testing.T) {
+func TestHedgedReadSurvivesFrozenChainReplica(t *testing.T) {
 	c, first, _, freeze := pair(t)
 	first.NodeList = []*almanacv1.Node{{NodeId: 1, Address: "a:1"}, {NodeId: 2, Address: "b:1"}}
 	first.RouteList = []*almanacv1.Route{{RangeId: 3, Keyspace: "default", Leader: 1, Readers: []uint64{1, 2}}}
@@ -109,9 +109,9 @@ func TestReadsOutliveAFrozenReader(t *testing.T) {
 	}
 }
 
-func TestOptionsOfReads(t *testing.T) {
+func TestReadOptions(t *testing.T) {
 	var info ReadInfo
-	o := together([]ReadOption{Local(), Bounded(time.Second), ReadFrom(Node(3)), Explain(&info), {}})
+	o := mergeReadOptions([]ReadOption{Local(), Bounded(time.Second), ReadFrom(Node(3)), Explain(&info), {}})
 	if o.consistency != almanacv1.Consistency_CONSISTENCY_BOUNDED || o.staleness != 1000 ||
 		o.from.node() != 3 || o.info != &info {
 		t.Errorf("got %+v", o)

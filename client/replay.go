@@ -29,8 +29,8 @@ type ReplayOptions struct {
 	Gone func(time.Time)
 }
 
-// tell calls Gone, once.
-func (o *ReplayOptions) tell(goneMS int64) {
+// notifyGone calls Gone, once.
+func (o *ReplayOptions) notifyGone(goneMS int64) {
 	if goneMS > 0 && o.Gone != nil {
 		o.Gone(time.UnixMilli(goneMS))
 		o.Gone = nil
@@ -69,8 +69,8 @@ func (e *Events) Replay(ctx context.Context, topic string, o ReplayOptions) iter
 			yield(StoredEvent{}, e)
 			return
 		}
-		failed := e.c.resume(ctx, repeatable, func(s *server) (bool, *Error) {
-			further, e := s.replay(ctx, r, o.tell, yield)
+		failed := e.c.resume(ctx, idempotent, func(s *server) (bool, *Error) {
+			further, e := s.replay(ctx, r, o.notifyGone, yield)
 			if o.Token != nil {
 				*o.Token = bytes.Clone(r.Token)
 			}
@@ -113,15 +113,15 @@ func (g *Groups) Replay(
 	if e := checkText(r); e != nil {
 		return e
 	}
-	return g.c.counted(ctx, progress, func(s *server, told func(uint64)) *Error {
+	return g.c.resumeWithProgress(ctx, progress, func(s *server, report func(uint64)) *Error {
 		_, e := streamed(ctx, almanacv1.NewEventsClient(s.conn).Replay, r,
 			func(piece *almanacv1.EventsReplayResponse) bool {
-				o.tell(piece.GetGoneMs())
+				o.notifyGone(piece.GetGoneMs())
 				r.Token = piece.GetToken()
 				if o.Token != nil {
 					*o.Token = bytes.Clone(r.Token)
 				}
-				told(piece.GetDone())
+				report(piece.GetDone())
 				return len(r.Token) > 0
 			})
 		return e

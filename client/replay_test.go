@@ -14,7 +14,7 @@ import (
 )
 
 // A replay goes on at another node after a failure, and later with its token.
-func TestReplayGoesOn(t *testing.T) {
+func TestReplayResumes(t *testing.T) {
 	s, c := start(t)
 	if _, err := c.Events.CreateTopic(t.Context(), "t", TopicOptions{Partitions: 1}); err != nil {
 		t.Fatal(err)
@@ -54,7 +54,7 @@ func TestReplayGoesOn(t *testing.T) {
 
 // Who follows a topic gets what falls due from then on, each event once although each breaks the
 // stream.
-func TestFollowGoesOn(t *testing.T) {
+func TestFollowResumesAfterStreamLoss(t *testing.T) {
 	s, c := start(t)
 	if _, err := c.Events.CreateTopic(t.Context(), "t", TopicOptions{Partitions: 1}); err != nil {
 		t.Fatal(err)
@@ -83,7 +83,7 @@ func TestFollowGoesOn(t *testing.T) {
 }
 
 // A subscription gives an event again that it has acked, if somebody replayed it for the group.
-func TestReplayForASubscriber(t *testing.T) {
+func TestReplayRedeliversAckedEvent(t *testing.T) {
 	_, c := start(t)
 	if _, err := c.Events.CreateTopic(t.Context(), "t", TopicOptions{Partitions: 1}); err != nil {
 		t.Fatal(err)

@@ -9,11 +9,11 @@ import (
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 )
 
-// requests names the client's writes. The names begin with the cluster's time, which servers
+// requestIDs names the client's writes. The names begin with the cluster's time, which servers
 // tell.
-type requests struct {
-	told chan struct{} // closed once a server has told the time
-	old  chan struct{} // closed if the server is of a version that does not tell it
+type requestIDs struct {
+	timeKnown   chan struct{} // closed once a server has told the time
+	unsupported chan struct{} // closed if the server is of a version that does not tell it
 
 	mu     sync.Mutex
 	client uint64 // random
@@ -22,21 +22,21 @@ type requests struct {
 	at     time.Time
 }
 
-func newRequests() *requests {
-	return &requests{told: make(chan struct{}), old: make(chan struct{})}
+func newRequestIDs() *requestIDs {
+	return &requestIDs{timeKnown: make(chan struct{}), unsupported: make(chan struct{})}
 }
 
 // counterBits is the size of the counter in a number.
 const counterBits = 20
 
-// tell takes the time from a server. It may be behind what the client expected, because another
+// observeTime takes the time from a server. It may be behind what the client expected, because another
 // node tells the time now. Numbers that go on from there would have to wait for it, so they begin
 // anew under another name.
-func (r *requests) tell(ms int64) {
+func (r *requestIDs) observeTime(ms int64) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if r.ms == 0 {
-		close(r.told)
+		close(r.timeKnown)
 	}
 	r.ms, r.at = ms, time.Now()
 	if r.client == 0 || int64(r.number>>counterBits) > ms {
@@ -45,19 +45,19 @@ func (r *requests) tell(ms int64) {
 }
 
 // now returns a time that the cluster has surely reached. mu is held.
-func (r *requests) now() int64 {
+func (r *requestIDs) now() int64 {
 	age := time.Since(r.at)
 	return r.ms + (age - age/500).Milliseconds() // the clock here may be faster than the cluster's
 }
 
-// name names a write that has no name yet. If no server has told the time, it waits for the one
+// assign names a write that has no name yet. If no server has told the time, it waits for the one
 // at the other end of m.
-func (r *requests) name(ctx context.Context, deadline time.Time, m *mux, id *almanacv1.RequestId) *Error {
+func (r *requestIDs) assign(ctx context.Context, deadline time.Time, m *mux, id *almanacv1.RequestId) *Error {
 	if id.Number != 0 {
 		return nil
 	}
 	select {
-	case <-r.told:
+	case <-r.timeKnown:
 	default:
 		if !deadline.IsZero() {
 			var cancel context.CancelFunc
@@ -65,17 +65,17 @@ func (r *requests) name(ctx context.Context, deadline time.Time, m *mux, id *alm
 			defer cancel()
 		}
 		select {
-		case <-r.told:
+		case <-r.timeKnown:
 		case <-m.ended:
 			return m.failure()
-		case <-r.old:
+		case <-r.unsupported:
 			return &Error{
 				Reason:  ReasonUnimplemented,
 				Message: "the node's version does not tell the time that writes of this client need",
 				Remedy:  remedyOf(ReasonUnimplemented),
 			}
 		case <-ctx.Done():
-			e := gaveUp(ctx.Err(), &Error{
+			e := contextError(ctx.Err(), &Error{
 				Message: "the server does not know the cluster's time: since it started, range 1 has had no leader " +
 					"with a majority of its replicas",
 				Remedy: "see that a majority of the nodes runs: `almanac cluster status`",

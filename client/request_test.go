@@ -9,14 +9,14 @@ import (
 
 // The names of writes differ, and begin with the time that a server told last, even if that is
 // behind an earlier one.
-func TestNamesFollowTheClustersTime(t *testing.T) {
-	r := newRequests()
+func TestRequestIDsFollowClusterTime(t *testing.T) {
+	r := newRequestIDs()
 	seen := map[[2]uint64]bool{}
 	for _, ms := range []int64{5_000_000, 5_000_000, 4_000_000, 4_000_001, 9_000_000} {
-		r.tell(ms)
+		r.observeTime(ms)
 		for range 100 {
 			id := &almanacv1.RequestId{}
-			if e := r.name(t.Context(), time.Time{}, nil, id); e != nil {
+			if e := r.assign(t.Context(), time.Time{}, nil, id); e != nil {
 				t.Fatal(e)
 			}
 			name := [2]uint64{id.GetClientId(), id.GetNumber()}

@@ -13,23 +13,23 @@ import (
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 )
 
-// safety says when the client may repeat a call.
-type safety uint8
+// retryClass says when the client may repeat a call.
+type retryClass uint8
 
 const (
-	// repeatable calls are reads, and writes that have a name (request.go).
-	repeatable safety = iota
+	// idempotent calls are reads, and writes that have a name (request.go).
+	idempotent retryClass = iota
 	// unhedged calls change nothing, but are too expensive to send again while an attempt is in
 	// flight.
 	unhedged
-	// harmless calls are writes without a name that may be done twice, one after the other.
-	harmless
-	// changes have no name. The client repeats them only if it is certain that nothing was done.
-	changes
+	// rerunnable calls are writes without a name that may be done twice, one after the other.
+	rerunnable
+	// nonIdempotent have no name. The client repeats them only if it is certain that nothing was done.
+	nonIdempotent
 )
 
-// mayRepeat says whether the client may repeat a call that failed with e.
-func (k safety) mayRepeat(e *Error) bool {
+// mayRetry says whether the client may repeat a call that failed with e.
+func (k retryClass) mayRetry(e *Error) bool {
 	if e.Reason == ReasonDeadline || e.Reason == ReasonCancelled || e.Reason == ReasonClosed ||
 		e.Reason == ReasonUnauthenticated || e.ended != nil {
 		return false
@@ -41,13 +41,13 @@ func (k safety) mayRepeat(e *Error) bool {
 	case ReasonNotLeader, ReasonBusy, ReasonUninitialized:
 		return true
 	case ReasonUnavailable, ReasonUnknownOutcome, "range_not_found", "wrong_range", "restamp", "locked", reasonStopped:
-		return k != changes
+		return k != nonIdempotent
 	}
 	return false
 }
 
-// another says whether another endpoint might succeed.
-func another(e *Error) bool {
+// shouldFailOver says whether another endpoint might succeed.
+func shouldFailOver(e *Error) bool {
 	switch e.Reason {
 	case ReasonUnavailable, ReasonUninitialized, ReasonUnknownOutcome, "range_not_found", reasonStopped:
 		return true
@@ -57,28 +57,28 @@ func another(e *Error) bool {
 
 // attempts controls the attempts of one call.
 type attempts struct {
-	c     *Client
-	kind  safety
-	id    *almanacv1.RequestId // the name of a write; nil for other calls
-	doubt *Error               // why it is unknown whether an earlier attempt of the write took effect
-	began time.Time            // when the call began, or its last attempt
-	until time.Time            // no attempt starts after this time
-	n     int
-	why   *Error // of the last attempt's failure; nil for the first attempt
-	in    place
-	to    ReadSource // of the range that has the key
-	key   []byte     // nil: any node is asked
-	next  *server    // the server for the next attempt; nil means the endpoint in use
-	lost  time.Time  // since when no server can be reached; zero if one can
-	told  bool       // tell has been called
-	alone bool       // use only one server
+	c                *Client
+	kind             retryClass
+	id               *almanacv1.RequestId // the name of a write; nil for other calls
+	ambiguous        *Error               // why it is unknown whether an earlier attempt of the write took effect
+	began            time.Time            // when the call began, or its last attempt
+	until            time.Time            // no attempt starts after this time
+	n                int
+	lastErr          *Error // of the last attempt's failure; nil for the first attempt
+	in               place
+	to               ReadSource // of the range that has the key
+	key              []byte     // nil: any node is asked
+	next             *server    // the server for the next attempt; nil means the endpoint in use
+	unreachableSince time.Time  // since when no server can be reached; zero if one can
+	notified         bool       // tell has been called
+	singleServer     bool       // use only one server
 	// reserves is set if id names a transaction's reservation, which writes nothing.
 	reserves bool
 }
 
 // writes reports whether the call may change the state of the cluster.
 func (a *attempts) writes() bool {
-	return a.id != nil && !a.reserves || a.kind == harmless || a.kind == changes
+	return a.id != nil && !a.reserves || a.kind == rerunnable || a.kind == nonIdempotent
 }
 
 // expired returns the error of a call that must not be sent because its context is done or its
@@ -106,7 +106,7 @@ func neverStarted(err error) bool {
 
 // resume makes attempts of a call that goes on where the last one failed, until one returns nil.
 // further says that an attempt got anywhere.
-func (c *Client) resume(ctx context.Context, k safety, attempt func(*server) (further bool, e *Error)) *Error {
+func (c *Client) resume(ctx context.Context, k retryClass, attempt func(*server) (further bool, e *Error)) *Error {
 	a := attempts{c: c, kind: k}
 	for {
 		s, e := a.reach(ctx, a.server())
@@ -119,7 +119,7 @@ func (c *Client) resume(ctx context.Context, k safety, attempt func(*server) (fu
 				a.n = 0 // so the next failure is a new one
 			}
 		}
-		if e = a.again(ctx, s, e); e != nil {
+		if e = a.handleFailure(ctx, s, e); e != nil {
 			return e
 		}
 	}
@@ -159,13 +159,13 @@ func streamed[Request, Response any](
 	return got, e
 }
 
-// counted makes attempts of a call that goes on where the last one failed. attempt calls told with
+// resumeWithProgress makes attempts of a call that goes on where the last one failed. attempt calls told with
 // the number of events that it has changed so far. progress gets their sum.
-func (c *Client) counted(
-	ctx context.Context, progress func(done uint64), attempt func(s *server, told func(done uint64)) *Error,
+func (c *Client) resumeWithProgress(
+	ctx context.Context, progress func(done uint64), attempt func(s *server, report func(done uint64)) *Error,
 ) error {
 	total := uint64(0)
-	failed := c.resume(ctx, harmless, func(s *server) (bool, *Error) {
+	failed := c.resume(ctx, rerunnable, func(s *server) (bool, *Error) {
 		before := total
 		e := attempt(s, func(done uint64) {
 			total = before + done
@@ -200,43 +200,43 @@ func (a *attempts) server() *server {
 	return a.c.current()
 }
 
-// again decides what happens after a failure. To repeat the call it waits for a while and
+// handleFailure decides what happens after a failure. To repeat the call it waits for a while and
 // returns nil. Otherwise it returns the error for the caller.
-func (a *attempts) again(ctx context.Context, from *server, e *Error) *Error {
+func (a *attempts) handleFailure(ctx context.Context, from *server, e *Error) *Error {
 	if a.id != nil || a.writes() {
-		e = admitDoubt(e)
+		e = markAmbiguous(e)
 	}
 	if a.id != nil && e.Reason == ReasonUnknownOutcome {
 		a.id.Again = true
 	}
 	if a.writes() && e.ambiguous() {
-		a.doubt = e
+		a.ambiguous = e
 	}
-	if e = a.pause(ctx, from, e); e == nil || a.doubt == nil || e.final() {
+	if e = a.backOff(ctx, from, e); e == nil || a.ambiguous == nil || e.final() {
 		return e
 	}
-	return unknownOutcome(a.doubt, e)
+	return unknownOutcome(a.ambiguous, e)
 }
 
 // last says whether no attempt may follow this one.
 func (a *attempts) last() bool { return a.c.opts.RetryFor < 0 || a.n > 0 && time.Now().After(a.until) }
 
-// pause does what again says, without regard to earlier attempts.
-func (a *attempts) pause(ctx context.Context, from *server, e *Error) *Error {
+// backOff does what again says, without regard to earlier attempts.
+func (a *attempts) backOff(ctx context.Context, from *server, e *Error) *Error {
 	if deadline, ok := ctx.Deadline(); ok {
-		e.blameDeadline(a.began, deadline)
+		e.attributeToDeadline(a.began, deadline)
 	}
 	if errors.Is(e.cause, context.DeadlineExceeded) { // the node may hang, so later calls go elsewhere
-		a.c.leave(from)
+		a.c.failOver(from)
 	}
 	outlasts := outlastsServer(ctx, e)
-	if e.Reason == ReasonDeadline && e.Remedy == "" && a.why != nil && !outlasts {
-		return gaveUp(context.DeadlineExceeded, a.why) // time ended during an attempt, and the one before knows more
+	if e.Reason == ReasonDeadline && e.Remedy == "" && a.lastErr != nil && !outlasts {
+		return contextError(context.DeadlineExceeded, a.lastErr) // time ended during an attempt, and the one before knows more
 	}
-	if !a.kind.mayRepeat(e) && !outlasts || a.c.opts.RetryFor < 0 {
+	if !a.kind.mayRetry(e) && !outlasts || a.c.opts.RetryFor < 0 {
 		return e
 	}
-	a.why = e
+	a.lastErr = e
 	now := time.Now()
 	if a.n == 0 {
 		a.until = now.Add(a.c.retryFor(ctx))
@@ -244,8 +244,8 @@ func (a *attempts) pause(ctx context.Context, from *server, e *Error) *Error {
 	pause := a.c.opts.pause(a.n)
 	a.n++
 	hint := a.c.hinted(e)
-	if hint == nil && another(e) {
-		a.c.leave(from)
+	if hint == nil && shouldFailOver(e) {
+		a.c.failOver(from)
 	}
 	if hint != nil && hint != from && a.n <= 3 {
 		pause = 0 // follow the first hints at once, but not if two nodes name each other
@@ -253,11 +253,11 @@ func (a *attempts) pause(ctx context.Context, from *server, e *Error) *Error {
 	a.next = hint
 	until := a.until
 	if e.unreachable {
-		if by := a.lost.Add(a.c.connectFor(ctx)); by.Before(until) {
+		if by := a.unreachableSince.Add(a.c.connectFor(ctx)); by.Before(until) {
 			until = by
 		}
-		if now.Add(pause).After(a.lost.Add(quietFor)) {
-			a.tell(a.c.from(a.server()))
+		if now.Add(pause).After(a.unreachableSince.Add(quietFor)) {
+			a.notifyTrying(a.c.candidates(a.server()))
 		}
 	}
 	if now.Add(pause).After(until) {
@@ -266,18 +266,18 @@ func (a *attempts) pause(ctx context.Context, from *server, e *Error) *Error {
 	return sleep(ctx, pause, e)
 }
 
-const remedyDoubt = "the write may or may not have been done: read before repeating it"
+const remedyUnknownOutcome = "the write may or may not have been done: read before repeating it"
 
-// admitDoubt changes the error of a write to ReasonUnknownOutcome if its connection was lost after
+// markAmbiguous changes the error of a write to ReasonUnknownOutcome if its connection was lost after
 // it was sent.
-func admitDoubt(e *Error) *Error {
+func markAmbiguous(e *Error) *Error {
 	if e.notSent || !e.lost || e.Reason != ReasonUnavailable && e.Reason != ReasonInternal && e.Reason != ReasonClosed {
 		return e
 	}
 	return &Error{
 		Reason:  ReasonUnknownOutcome,
 		Message: "the connection was lost before the answer came: " + e.Message,
-		Remedy:  remedyDoubt,
+		Remedy:  remedyUnknownOutcome,
 		cause:   e,
 	}
 }
@@ -304,16 +304,16 @@ func (e *Error) final() bool {
 
 // unknownOutcome returns the error of a write that ended with last, after an attempt whose outcome
 // is unknown because of doubt. errors.Is finds the end of the context if last has it.
-func unknownOutcome(doubt, last *Error) *Error {
+func unknownOutcome(earlier, last *Error) *Error {
 	if last.Reason == ReasonUnknownOutcome {
 		return last
 	}
-	e := &Error{Reason: ReasonUnknownOutcome, Message: last.Message, Remedy: remedyDoubt, cause: last}
-	if !strings.Contains(last.Message, doubt.Message) && doubt.Reason == ReasonUnknownOutcome {
-		e.Message = doubt.Message + "; after that: " + last.Message
+	e := &Error{Reason: ReasonUnknownOutcome, Message: last.Message, Remedy: remedyUnknownOutcome, cause: last}
+	if !strings.Contains(last.Message, earlier.Message) && earlier.Reason == ReasonUnknownOutcome {
+		e.Message = earlier.Message + "; after that: " + last.Message
 	}
-	if doubt.Reason == ReasonUnknownOutcome && doubt.Remedy != "" {
-		e.Remedy = doubt.Remedy
+	if earlier.Reason == ReasonUnknownOutcome && earlier.Remedy != "" {
+		e.Remedy = earlier.Remedy
 	}
 	if last.Remedy != "" && last.Remedy != e.Remedy {
 		e.Remedy = last.Remedy + "; " + e.Remedy
@@ -324,7 +324,7 @@ func unknownOutcome(doubt, last *Error) *Error {
 // sleep waits for d. If ctx ends earlier, it returns an error that includes last.
 func sleep(ctx context.Context, d time.Duration, last *Error) *Error {
 	if ctx.Err() != nil {
-		return gaveUp(ctx.Err(), last)
+		return contextError(ctx.Err(), last)
 	}
 	if d <= 0 {
 		return nil
@@ -335,17 +335,17 @@ func sleep(ctx context.Context, d time.Duration, last *Error) *Error {
 	case <-t.C:
 		return nil
 	case <-ctx.Done():
-		return gaveUp(ctx.Err(), last)
+		return contextError(ctx.Err(), last)
 	}
 }
 
 // jitteredPause returns the pause before an attempt. The full pause grows from 10 ms to 1 s;
 // the result is a random time between half of it and all of it.
 func jitteredPause(attempt int) time.Duration {
-	const first, most = 10 * time.Millisecond, time.Second
-	d := most
+	const first, maxPause = 10 * time.Millisecond, time.Second
+	d := maxPause
 	if attempt < 7 {
-		d = min(first<<attempt, most)
+		d = min(first<<attempt, maxPause)
 	}
 	return d/2 + rand.N(d/2)
 }

@@ -14,8 +14,8 @@ import (
 )
 
 const (
-	// settled is how old a client gets before it follows the routes. A short program needs none.
-	settled = 200 * time.Millisecond
+	// followDelay is how old a client gets before it follows the routes. A short program needs none.
+	followDelay = 200 * time.Millisecond
 	// avoidFor is how long calls go around a node that was silent or failed them.
 	avoidFor = 30 * time.Second
 )
@@ -69,7 +69,7 @@ func find(list []route, key []byte) *route {
 // leader returns the node that orders a key, if the client knows it and is connected to it.
 func (r *routes) leader(in place, key []byte) *server {
 	to := find(r.in(in), key)
-	if !to.led() || !to.leader.ready() {
+	if !to.hasLeader() || !to.leader.ready() {
 		return nil
 	}
 	return to.leader
@@ -84,8 +84,8 @@ func (s *server) ready() bool {
 	return true
 }
 
-// led says whether the range has a leader that answers, as far as the client knows.
-func (r *route) led() bool { return r != nil && r.leader != nil && !r.leader.avoided() }
+// hasLeader says whether the range has a leader that answers, as far as the client knows.
+func (r *route) hasLeader() bool { return r != nil && r.leader != nil && !r.leader.avoided() }
 
 // avoid makes calls go around the server for a while.
 func (s *server) avoid() { s.avoidUntil.Store(time.Now().Add(avoidFor).UnixNano()) }
@@ -97,17 +97,17 @@ func (s *server) avoided() bool {
 
 // followSoon has the client follow the routes once it has settled.
 func (c *Client) followSoon() {
-	c.following.Do(func() { time.AfterFunc(settled, func() { c.follow(c.ctx) }) })
+	c.following.Do(func() { time.AfterFunc(followDelay, func() { c.follow(c.ctx) }) })
 }
 
 // follow keeps the routes up to date until ctx ends.
 func (c *Client) follow(ctx context.Context) {
 	for n := 0; ctx.Err() == nil; n++ {
-		if c.opts.prover.rejected() { // each wrong password also delays the user's other clients on this host
+		if c.opts.auth.passwordRejected() { // each wrong password also delays the user's other clients on this host
 			_ = sleep(ctx, time.Second, nil)
 			continue
 		}
-		a, began := attempts{c: c, told: true}, time.Now()
+		a, began := attempts{c: c, notified: true}, time.Now()
 		s, e := a.reach(ctx, c.current())
 		if e == nil {
 			e = s.followRoutes(ctx, "", func(known map[uint64]*almanacv1.Route, addresses map[uint64]string) bool {
@@ -115,14 +115,14 @@ func (c *Client) follow(ctx context.Context) {
 				return true
 			})
 			if e.Reason == ReasonUnimplemented { // as by versions before those that tell the time
-				close(c.requests.old)
+				close(c.requests.unsupported)
 				return
 			}
 			if e.Reason != ReasonUnauthenticated { // expired credentials are no failure of the node
-				c.leave(s)
+				c.failOver(s)
 			}
 		}
-		if time.Since(began) > lastingStream {
+		if time.Since(began) > stableStreamAge {
 			n = 0
 		}
 		_ = sleep(ctx, c.opts.pause(n), nil) // its error is that of ctx

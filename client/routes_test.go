@@ -54,7 +54,7 @@ func TestCallsFollowTheRoutes(t *testing.T) {
 		if a, _ := puts("m", "n"); a != 2 {
 			t.Errorf("the first node got %d calls", a)
 		}
-		if got := c.from(c.current()); len(got) != 3 {
+		if got := c.candidates(c.current()); len(got) != 3 {
 			t.Errorf("the client knows %d servers", len(got))
 		}
 		if list := must[[]Route](t)(c.Cluster.Routes(t.Context(), "")); len(list) != 3 ||
@@ -110,7 +110,7 @@ func TestPublishesFollowTheRoutes(t *testing.T) {
 		publish := func(n int, e NewEvent) {
 			t.Helper()
 			for range n {
-				c.spread.bytes = 0 // the last choice has expired
+				c.partitioner.bytes = 0 // the last choice has expired
 				must[[]Published](t)(c.Events.Publish(t.Context(), "t", e))
 			}
 		}

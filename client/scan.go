@@ -38,7 +38,7 @@ func (kv *KV) scan(ctx context.Context, span Span, o ScanOptions, snapshot bool)
 			SameKeyspace: snapshot,
 		}
 		r.Start, r.End = span.bounds()
-		e := kv.c.resume(ctx, repeatable, func(s *server) (bool, *Error) {
+		e := kv.c.resume(ctx, idempotent, func(s *server) (bool, *Error) {
 			found, e := s.scan(ctx, r, yield)
 			if found && len(r.End) > 0 && bytes.Compare(r.Start, r.End) >= 0 {
 				return true, nil // the attempt failed, but after the last key

@@ -43,7 +43,7 @@ func TestScan(t *testing.T) {
 	}
 }
 
-func TestBounds(t *testing.T) {
+func TestSpanBounds(t *testing.T) {
 	for _, test := range []struct {
 		span       Span
 		start, end string

@@ -12,11 +12,11 @@ import (
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 )
 
-// ackPositions is the largest number of positions in one ack.
-const ackPositions = 5000
+// maxAckPositions is the largest number of positions in one ack.
+const maxAckPositions = 5000
 
-// lastingStream is how long a stream must live before the next pause is short again.
-const lastingStream = 5 * time.Second
+// stableStreamAge is how long a stream must live before the next pause is short again.
+const stableStreamAge = 5 * time.Second
 
 // run keeps the subscription connected until the caller closes it or an error ends it.
 func (s *Subscription) run(ctx context.Context) {
@@ -36,17 +36,17 @@ func (s *Subscription) run(ctx context.Context) {
 		}
 		s.mu.Lock()
 		if ctx.Err() != nil {
-			e = gaveUp(ctx.Err(), cmp.Or(s.trouble, e))
+			e = contextError(ctx.Err(), cmp.Or(s.streamErr, e))
 		}
-		s.trouble = e
+		s.streamErr = e
 		s.mu.Unlock()
-		if time.Since(began) > lastingStream {
+		if time.Since(began) > stableStreamAge {
 			n = 0
 		}
 		if s.joinedBefore() {
 			e = s.resume(ctx, &a, server, e, n)
 		} else {
-			e = a.again(ctx, server, e)
+			e = a.handleFailure(ctx, server, e)
 		}
 		if e != nil {
 			s.fail(e)
@@ -75,20 +75,20 @@ func (s *Subscription) joinedBefore() bool {
 // resume waits before the next stream, or returns the error that ends the subscription.
 func (s *Subscription) resume(ctx context.Context, a *attempts, from *server, e *Error, n int) *Error {
 	broken := e.cause != nil && e.Reason == ReasonInternal // gRPC's own error for a lost stream
-	if !passes(e) && !broken && !s.c.opts.prover.ended(e, n) {
+	if !transient(e) && !broken && !s.c.opts.auth.shouldRelogin(e, n) {
 		return e
 	}
-	a.lost = time.Time{} // each stream gets the full time to find a node
+	a.unreachableSince = time.Time{} // each stream gets the full time to find a node
 	a.next = s.c.hinted(e)
-	if a.next == nil && (another(e) || broken) {
-		s.c.leave(from)
+	if a.next == nil && (shouldFailOver(e) || broken) {
+		s.c.failOver(from)
 	}
 	return sleep(ctx, s.c.opts.pause(n), e)
 }
 
-// passes says whether the server's error may pass. That includes an exceeded deadline: without
+// transient says whether the server's error may pass. That includes an exceeded deadline: without
 // a majority, a server stops trying to join or to ack after a while.
-func passes(e *Error) bool { return repeatable.mayRepeat(e) || e.Reason == ReasonDeadline }
+func transient(e *Error) bool { return idempotent.mayRetry(e) || e.Reason == ReasonDeadline }
 
 func (s *Subscription) fail(e *Error) {
 	s.mu.Lock()
@@ -128,7 +128,7 @@ func (s *Subscription) session(ctx context.Context, server *server) *Error {
 			Remedy:  "subscribe again to join the new one",
 		}
 	}
-	s.trouble = nil
+	s.streamErr = nil
 	if ms := opened.GetAckTimeoutMs(); ms > 0 {
 		s.inbox.timeout = time.Duration(ms) * time.Millisecond
 	}
@@ -141,7 +141,7 @@ func (s *Subscription) session(ctx context.Context, server *server) *Error {
 		defer close(sender)
 		s.send(ctx, stream)
 	}()
-	s.poke()
+	s.wakeSender()
 	e := s.receive(stream)
 	cancel()
 	<-sender
@@ -155,8 +155,8 @@ func (s *Subscription) restart() *almanacv1.SubscribeRequest {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.inbox.restart(time.Now())
-	for id, batch := range s.flying {
-		delete(s.flying, id)
+	for id, batch := range s.inFlight {
+		delete(s.inFlight, id)
 		s.sendAgain(batch, batch.positions)
 	}
 	clear(s.busy)
@@ -168,7 +168,7 @@ func (s *Subscription) restart() *almanacv1.SubscribeRequest {
 	if s.options.Start == Latest {
 		open.Start = almanacv1.StartRule_START_RULE_LATEST
 	}
-	if s.closing || !s.asks {
+	if s.closing || !s.started {
 		open.Credits = 0 // this stream only confirms acks, or nobody asks for events yet
 	}
 	return &almanacv1.SubscribeRequest{Request: &almanacv1.SubscribeRequest_Open{Open: open}}
@@ -176,20 +176,20 @@ func (s *Subscription) restart() *almanacv1.SubscribeRequest {
 
 type subscribeStream = almanacv1.Events_SubscribeClient
 
-// tellTaken is how often the client tells the server how many deliveries the application has
+// reportInterval is how often the client tells the server how many deliveries the application has
 // taken, if it has nothing else to send.
-const tellTaken = time.Second
+const reportInterval = time.Second
 
 // send sends acks and credits until the stream ends. Once the caller has closed the
 // subscription and everything is sent, it half-closes the stream.
 func (s *Subscription) send(ctx context.Context, stream subscribeStream) {
-	tell := time.NewTicker(tellTaken)
-	defer tell.Stop()
+	ticker := time.NewTicker(reportInterval)
+	defer ticker.Stop()
 	for {
 		ticked := false
 		select {
 		case <-s.wake:
-		case <-tell.C:
+		case <-ticker.C:
 			ticked = true
 		case <-ctx.Done():
 			return
@@ -211,15 +211,15 @@ func (s *Subscription) send(ctx context.Context, stream subscribeStream) {
 // outgoing returns the messages to send now. While an ack of a partition is in flight, later
 // acks of that partition wait, so slower commits make larger acks. tell says that it is time to
 // report how much the application has taken.
-func (s *Subscription) outgoing(tell bool) (requests []*almanacv1.SubscribeRequest, last bool) {
+func (s *Subscription) outgoing(report bool) (requests []*almanacv1.SubscribeRequest, last bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if tell {
+	if report {
 		s.inbox.expire(time.Now())
 	}
 	for key, positions := range s.waiting {
 		for len(positions) > 0 && (s.closing || s.busy[key] == 0 && !s.ackPause) {
-			n := min(len(positions), ackPositions)
+			n := min(len(positions), maxAckPositions)
 			s.lastAck++
 			attempts := make([]uint32, n)
 			for i, p := range positions[:n] {
@@ -236,7 +236,7 @@ func (s *Subscription) outgoing(tell bool) (requests []*almanacv1.SubscribeReque
 			requests = append(requests, &almanacv1.SubscribeRequest{Request: &almanacv1.SubscribeRequest_Acks{
 				Acks: &almanacv1.SubscribeAcks{Acks: []*almanacv1.Ack{ack}},
 			}})
-			s.flying[s.lastAck] = ackBatch{ackKey: key, positions: positions[:n:n], attempts: attempts}
+			s.inFlight[s.lastAck] = ackBatch{ackKey: key, positions: positions[:n:n], attempts: attempts}
 			s.busy[key]++
 			positions = positions[n:]
 		}
@@ -249,10 +249,10 @@ func (s *Subscription) outgoing(tell bool) (requests []*almanacv1.SubscribeReque
 	requests = append(requests, s.outgoingNacks()...)
 	if b := &s.inbox; s.closing { // what the application has not taken does not count as delivered
 		b.credit = 0
-		return append(requests, b.tell()), true
-	} else if b.credit > 0 || (tell || len(s.extended) > 0) && b.taken > b.told {
+		return append(requests, b.creditMessage()), true
+	} else if b.credit > 0 || (report || len(s.extended) > 0) && b.taken > b.reported {
 		// the server extends what it knows to be taken
-		requests = append(requests, b.tell())
+		requests = append(requests, b.creditMessage())
 	}
 	return append(requests, s.outgoingExtensions()...), false
 }
@@ -297,7 +297,7 @@ func (s *Subscription) deliver(events []*almanacv1.Delivery) {
 	defer s.mu.Unlock()
 	for _, e := range events {
 		d := &delivery{event: s.event(e, now)}
-		s.inbox.arrive(d, s.settles(&d.event))
+		s.inbox.arrive(d, s.alreadySettled(&d.event))
 		if d.dropped {
 			s.repeatExtension(d.event.id(), now)
 		}
@@ -305,9 +305,9 @@ func (s *Subscription) deliver(events []*almanacv1.Delivery) {
 	s.signal()
 }
 
-// settles says whether the application has settled an event that arrives. Its ack is about the
+// alreadySettled says whether the application has settled an event that arrives. Its ack is about the
 // latest delivery from now on. s.mu is held.
-func (s *Subscription) settles(e *Event) bool {
+func (s *Subscription) alreadySettled(e *Event) bool {
 	was, ok := s.unsettled[e.id()]
 	if ok && !was.nack && e.Attempt > was.attempt {
 		was.attempt = e.Attempt
@@ -334,21 +334,21 @@ func (s *Subscription) event(d *almanacv1.Delivery, now time.Time) Event {
 func (s *Subscription) settle(result *almanacv1.AckResult) *Error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	batch, ok := s.flying[result.GetAckId()]
+	batch, ok := s.inFlight[result.GetAckId()]
 	if !ok {
 		return nil
 	}
-	delete(s.flying, result.GetAckId())
+	delete(s.inFlight, result.GetAckId())
 	if batch.nack == nil {
 		s.busy[batch.ackKey]--
 	}
-	defer s.poke()
+	defer s.wakeSender()
 
 	outcomes := result.GetOutcomes()
 	switch {
 	case result.GetError() != nil:
 		s.sendAgain(batch, batch.positions)
-		if e := fromProto(result.GetError()); !passes(e) {
+		if e := fromProto(result.GetError()); !transient(e) {
 			return e
 		}
 		s.holdAcks()
@@ -376,7 +376,7 @@ func (s *Subscription) confirm(batch ackBatch, outcomes []almanacv1.AckOutcome) 
 	// reuses the array: acks that are sent again are copied
 	done := ackBatch{ackKey: batch.ackKey, positions: batch.positions[:0]}
 	for i, p := range batch.positions {
-		id, told := eventID{batch.ackKey, p}, settling{batch.attempts[i], batch.nack != nil}
+		id, sent := eventID{batch.ackKey, p}, settling{batch.attempts[i], batch.nack != nil}
 		switch outcomes[min(i, len(outcomes)-1)] {
 		case almanacv1.AckOutcome_ACK_OUTCOME_WINDOW_FULL:
 			if batch.nack == nil {
@@ -384,7 +384,7 @@ func (s *Subscription) confirm(batch ackBatch, outcomes []almanacv1.AckOutcome) 
 				continue
 			} // the group gets a nacked event again in any case
 		case almanacv1.AckOutcome_ACK_OUTCOME_EXPIRED:
-			if now := s.unsettled[id]; !told.nack && !now.nack && now.attempt > told.attempt {
+			if now := s.unsettled[id]; !sent.nack && !now.nack && now.attempt > sent.attempt {
 				again = append(again, p)
 				continue
 			} // else it comes again
@@ -394,7 +394,7 @@ func (s *Subscription) confirm(batch ackBatch, outcomes []almanacv1.AckOutcome) 
 				done.positions = append(done.positions, p)
 			}
 		}
-		if now := s.unsettled[id]; now == told || !now.nack && !told.nack {
+		if now := s.unsettled[id]; now == sent || !now.nack && !sent.nack {
 			delete(s.unsettled, id)
 		}
 	}
@@ -423,7 +423,7 @@ func (s *Subscription) holdAcks() {
 		s.mu.Lock()
 		defer s.mu.Unlock()
 		s.ackPause = false
-		s.poke()
+		s.wakeSender()
 	})
 	s.pauses++
 }

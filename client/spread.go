@@ -12,9 +12,9 @@ import (
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 )
 
-// spread chooses partitions for events without ordering key and message id. Publishes that come
+// partitioner chooses partitions for events without ordering key and message id. Publishes that come
 // together get the same one, so that they share messages and commands.
-type spread struct {
+type partitioner struct {
 	mu     sync.Mutex
 	number uint32 // of the partition, modulo the number of partitions of any topic
 	until  time.Time
@@ -24,37 +24,37 @@ type spread struct {
 const (
 	// A choice expires after this time or this many bytes. With 64 KiB, batches of events cost the
 	// nodes about a tenth more CPU than with 1 MiB. The time matters less.
-	spreadFor   = 200 * time.Millisecond
-	spreadBytes = 1 << 20
-	// spreadAmong is how many partitions choose looks at to find one whose leader answers.
-	spreadAmong = 16
+	stickyFor   = 200 * time.Millisecond
+	stickyBytes = 1 << 20
+	// maxPartitionProbes is how many partitions choose looks at to find one whose leader answers.
+	maxPartitionProbes = 16
 )
 
 // choose returns the partition for a publish of so many bytes to a topic with these ranges. The
 // client may not know them.
-func (s *spread) choose(ranges []route, bytes int) uint32 {
+func (s *partitioner) choose(ranges []route, bytes int) uint32 {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	now := time.Now()
 	expired := s.bytes <= 0 || now.After(s.until)
-	for range spreadAmong {
+	for range maxPartitionProbes {
 		if !expired {
-			if len(ranges) == 0 || find(ranges, partitionKey(ranges, s.number)).led() {
+			if len(ranges) == 0 || find(ranges, partitionKey(ranges, s.number)).hasLeader() {
 				break
 			}
 		}
-		s.number, s.until, s.bytes, expired = rand.Uint32(), now.Add(spreadFor), spreadBytes, false
+		s.number, s.until, s.bytes, expired = rand.Uint32(), now.Add(stickyFor), stickyBytes, false
 	}
 	s.bytes -= bytes
 	return s.number
 }
 
-// direct names a partition for those events of a request that may go to any, so that each attempt
+// routePublish names a partition for those events of a request that may go to any, so that each attempt
 // uses the same one. It returns the key of the first event's partition, whose leader should get the
 // request; nil if the client does not know the topic's ranges.
-func (c *Client) direct(r *almanacv1.PublishRequest, bytes int) []byte {
+func (c *Client) routePublish(r *almanacv1.PublishRequest, bytes int) []byte {
 	ranges := c.routes.in(place{topic: r.GetTopic()})
-	number := c.spread.choose(ranges, bytes)
+	number := c.partitioner.choose(ranges, bytes)
 	r.Partition = &number
 	if len(ranges) == 0 || len(r.GetEvents()) == 0 {
 		return nil

@@ -103,16 +103,16 @@ type Subscription struct {
 	nacks     []ackBatch          // to be sent
 	groupID   uint64              // of the group that the subscription joined; 0 if no node has reported it
 	extended  []extension         // to be sent
-	flying    map[uint64]ackBatch // by ack id
+	inFlight  map[uint64]ackBatch // by ack id
 	busy      map[ackKey]int      // number of acks in flight
 	lastAck   uint64
 	ackPause  bool // acks wait after one that failed
 	pauses    int  // number of such pauses in a row
 	settled   chan struct{}
-	asks      bool // the application has asked for an event, so the server may send some
+	started   bool // the application has asked for an event, so the server may send some
 	closing   bool
 	err       *Error // why the subscription ended; nil while it lives or if the caller closed it
-	trouble   *Error // why there is no stream now
+	streamErr *Error // why there is no stream now
 	notice    *Error // why the server delivers nothing, since the last delivery
 
 	unfinished [][]*Event // batches that Consume took and left behind when it returned or panicked
@@ -152,7 +152,7 @@ func (e *Events) Subscribe(ctx context.Context, o SubscribeOptions) (*Subscripti
 			settled: settledAcks{limit: max(1000, 4*o.Prefetch), highest: map[ackKey]Position{}},
 		},
 		unsettled: map[eventID]settling{},
-		waiting:   map[ackKey][]Position{}, flying: map[uint64]ackBatch{}, busy: map[ackKey]int{},
+		waiting:   map[ackKey][]Position{}, inFlight: map[uint64]ackBatch{}, busy: map[ackKey]int{},
 		settled: make(chan struct{}),
 	}
 	ctx, stop := e.c.withTimeout(ctx)
@@ -169,7 +169,7 @@ func (e *Events) Subscribe(ctx context.Context, o SubscribeOptions) (*Subscripti
 		<-s.done
 		s.mu.Lock()
 		defer s.mu.Unlock()
-		return nil, gaveUp(ctx.Err(), s.trouble)
+		return nil, contextError(ctx.Err(), s.streamErr)
 	}
 }
 
@@ -179,7 +179,7 @@ func (e *Events) Subscribe(ctx context.Context, o SubscribeOptions) (*Subscripti
 // lives.
 func (s *Subscription) Next(ctx context.Context) (*Event, error) {
 	for {
-		e, err := s.takeUp()
+		e, err := s.tryNext()
 		if e != nil || err != nil {
 			return e, err
 		}
@@ -187,17 +187,17 @@ func (s *Subscription) Next(ctx context.Context) (*Event, error) {
 		case <-s.arrived:
 		case <-s.closed:
 		case <-s.done:
-			if e, err := s.takeUp(); e != nil || err != nil {
+			if e, err := s.tryNext(); e != nil || err != nil {
 				return e, err
 			}
 			return nil, s.failure()
 		case <-ctx.Done():
 			s.mu.Lock()
 			defer s.mu.Unlock()
-			if s.trouble == nil {
-				return nil, gaveUp(ctx.Err(), s.notice)
+			if s.streamErr == nil {
+				return nil, contextError(ctx.Err(), s.notice)
 			}
-			return nil, gaveUp(ctx.Err(), s.trouble)
+			return nil, contextError(ctx.Err(), s.streamErr)
 		}
 	}
 }
@@ -213,15 +213,15 @@ func (s *Subscription) Notice() error {
 	return s.notice
 }
 
-// takeUp returns an event that waits, or nil.
-func (s *Subscription) takeUp() (*Event, error) {
+// tryNext returns an event that waits, or nil.
+func (s *Subscription) tryNext() (*Event, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.closing {
 		return nil, errClosed("the subscription")
 	}
-	if !s.asks {
-		s.asks = true
+	if !s.started {
+		s.started = true
 		s.inbox.credit += uint32(s.options.Prefetch)
 	}
 	e := s.inbox.next(time.Now())
@@ -239,7 +239,7 @@ func (s *Subscription) signal() {
 		}
 	}
 	if s.inbox.credit > 0 {
-		s.poke()
+		s.wakeSender()
 	}
 }
 
@@ -268,7 +268,7 @@ func (s *Subscription) NextBatch(ctx context.Context, limit int) ([]*Event, erro
 func (s *Subscription) Ack(events ...*Event) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if err := s.over(); err != nil {
+	if err := s.endedErr(); err != nil {
 		return err
 	}
 	for _, e := range events {
@@ -279,12 +279,12 @@ func (s *Subscription) Ack(events ...*Event) error {
 			s.waiting[id.ackKey] = append(s.waiting[id.ackKey], id.position)
 		}
 	}
-	s.poke()
+	s.wakeSender()
 	return nil
 }
 
-// over returns an error if nothing can be acked any more. s.mu is held.
-func (s *Subscription) over() error {
+// endedErr returns an error if nothing can be acked any more. s.mu is held.
+func (s *Subscription) endedErr() error {
 	switch {
 	case s.closing:
 		return errClosed("the subscription")
@@ -314,15 +314,15 @@ func (s *Subscription) Flush(ctx context.Context) error {
 			}
 		case <-ctx.Done():
 			if e := s.unconfirmed(); e != nil {
-				return unknownOutcome(e, gaveUp(ctx.Err(), e))
+				return unknownOutcome(e, contextError(ctx.Err(), e))
 			}
 		}
 	}
 }
 
-// farewell is how long Close waits for the server to confirm that it returned the remaining
+// closeTimeout is how long Close waits for the server to confirm that it returned the remaining
 // events to the group.
-const farewell = 250 * time.Millisecond
+const closeTimeout = 250 * time.Millisecond
 
 // Close leaves the group. Events that you have not acked return to the group at once. Close
 // waits until every ack is committed, and fails if ctx ends before.
@@ -332,15 +332,15 @@ func (s *Subscription) Close(ctx context.Context) error {
 		s.closing = true
 		close(s.closed)
 	}
-	s.poke()
+	s.wakeSender()
 	s.mu.Unlock()
 	// Ignore the result: the code after done reports acks that are still open.
 	_ = s.Flush(ctx)
 	s.mu.Lock()
-	connected := s.trouble == nil
+	connected := s.streamErr == nil
 	s.mu.Unlock()
 	if connected && ctx.Err() == nil {
-		t := time.NewTimer(farewell)
+		t := time.NewTimer(closeTimeout)
 		select {
 		case <-s.done:
 		case <-t.C:
@@ -352,15 +352,15 @@ func (s *Subscription) Close(ctx context.Context) error {
 	<-s.done
 	if e := s.unconfirmed(); e != nil {
 		if ctx.Err() != nil {
-			return unknownOutcome(e, gaveUp(ctx.Err(), e))
+			return unknownOutcome(e, contextError(ctx.Err(), e))
 		}
 		return e
 	}
 	return nil
 }
 
-// poke wakes the sender.
-func (s *Subscription) poke() {
+// wakeSender wakes the sender.
+func (s *Subscription) wakeSender() {
 	select {
 	case s.wake <- struct{}{}:
 	default:

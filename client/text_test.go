@@ -13,7 +13,7 @@ func TestInvalidTextIsAnInvalidArgument(t *testing.T) {
 	s, c := start(t)
 	ctx := t.Context()
 	const bad = "bad\xff"
-	large := make([]byte, manyBytes+1) // large publishes use another path
+	large := make([]byte, maxStreamPublishBytes+1) // large publishes use another path
 	publish := func(topic string, events ...NewEvent) func() error {
 		return func() error { _, err := c.Events.Publish(ctx, topic, events...); return err }
 	}

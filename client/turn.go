@@ -7,8 +7,8 @@ import (
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 )
 
-// turnAfter is how many attempts of a transaction others may spoil before it asks to go first.
-const turnAfter = 2
+// reserveAfter is how many attempts of a transaction others may spoil before it asks to go first.
+const reserveAfter = 2
 
 // LockForUpdate waits until nobody else may write the keys of the spans, and moves the
 // transaction's revision to that moment. It fails if somebody has changed what the transaction had
@@ -25,15 +25,15 @@ func (tx *Tx) LockForUpdate(ctx context.Context, spans ...Span) error {
 		start, end := s.bounds()
 		list = append(list, &almanacv1.RangeRequest{Keyspace: tx.keyspace, Key: start, End: end, ToEnd: len(end) == 0})
 	}
-	err := tx.takeTurn(transactional(ctx), list)
+	err := tx.reserve(transactional(ctx), list)
 	if err != nil {
 		tx.readFailed(err)
 	}
 	return err
 }
 
-// takeTurn asks that the transaction may go first.
-func (t *transaction) takeTurn(ctx context.Context, spans []*almanacv1.RangeRequest) error {
+// reserve asks that the transaction may go first.
+func (t *transaction) reserve(ctx context.Context, spans []*almanacv1.RangeRequest) error {
 	if len(spans) == 0 {
 		return nil
 	}
@@ -41,7 +41,7 @@ func (t *transaction) takeTurn(ctx context.Context, spans []*almanacv1.RangeRequ
 	if len(t.reads) > 0 {
 		r.Snapshot = t.snapshot
 	}
-	t.turn = append(t.turn, spans...)
+	t.reserved = append(t.reserved, spans...)
 	reply, err := t.c.KV.roundTrip(ctx, t.request, Auto, nil,
 		&almanacv1.StreamCall{Request: &almanacv1.StreamCall_Turn{Turn: r}})
 	if err == nil {
@@ -50,14 +50,14 @@ func (t *transaction) takeTurn(ctx context.Context, spans []*almanacv1.RangeRequ
 	return err
 }
 
-// endTurn lets the others go on. If the cluster does not hear of it, they do so after some seconds.
-func (t *transaction) endTurn() {
-	if len(t.turn) == 0 {
+// releaseReservation lets the others go on. If the cluster does not hear of it, they do so after some seconds.
+func (t *transaction) releaseReservation() {
+	if len(t.reserved) == 0 {
 		return
 	}
 	ctx, cancel := context.WithTimeout(context.Background(), time.Second)
 	defer cancel()
-	r := &almanacv1.TurnRequest{RequestId: t.request, First: t.first, Spans: t.turn, End: true}
+	r := &almanacv1.TurnRequest{RequestId: t.request, First: t.first, Spans: t.reserved, End: true}
 	_, _ = t.c.KV.roundTrip(ctx, t.request, Auto, nil,
 		&almanacv1.StreamCall{Request: &almanacv1.StreamCall_Turn{Turn: r}})
 }
@@ -68,7 +68,7 @@ func (t *transaction) endTurn() {
 func (t *transaction) touched(wide bool) []*almanacv1.RangeRequest {
 	all := t.reads
 	if wide {
-		all = append(all, t.cut...)
+		all = append(all, t.partialScans...)
 	}
 	for k := range t.writes {
 		if !t.known[k] {

@@ -24,21 +24,21 @@ type Tx struct {
 
 // transaction is what all Tx of a transaction share.
 type transaction struct {
-	c        *Client
-	snapshot uint64 // 0: nothing was read yet
-	reads    []*almanacv1.RangeRequest
-	cut      []*almanacv1.RangeRequest // the whole spans of scans that were stopped early
-	known    map[txKey]bool            // keys among the reads
-	writes   map[txKey]*almanacv1.TxnItem
-	acts     []txAct  // what is to be done to events
-	holds    []func() // end the extension of deadlines
-	wrong    *Error   // why it can't be committed; nil if it can
-	readErr  error    // of the last read that failed; see readFailed
-	ended    bool
+	c            *Client
+	snapshot     uint64 // 0: nothing was read yet
+	reads        []*almanacv1.RangeRequest
+	partialScans []*almanacv1.RangeRequest // the whole spans of scans that were stopped early
+	known        map[txKey]bool            // keys among the reads
+	writes       map[txKey]*almanacv1.TxnItem
+	eventOps     []txEventOp // what is to be done to events
+	holds        []func()    // end the extension of deadlines
+	invalid      *Error      // why it can't be committed; nil if it can
+	readErr      error       // of the last read that failed; see readFailed
+	ended        bool
 
-	request *almanacv1.RequestId      // with which it commits
-	first   *almanacv1.RequestId      // of the first attempt; nil: this is it
-	turn    []*almanacv1.RangeRequest // that only it may write for now
+	request  *almanacv1.RequestId      // with which it commits
+	first    *almanacv1.RequestId      // of the first attempt; nil: this is it
+	reserved []*almanacv1.RangeRequest // that only it may write for now
 }
 
 type txKey struct{ keyspace, key string }
@@ -71,8 +71,8 @@ func (c *Client) update(ctx context.Context, f func(*Tx) error) (uint64, error) 
 		if last != nil {
 			t.first = cmp.Or(last.first, last.request)
 		}
-		if n >= turnAfter {
-			_ = t.takeTurn(ctx, last.touched(n > turnAfter)) // if this fails, the transaction competes as before
+		if n >= reserveAfter {
+			_ = t.reserve(ctx, last.touched(n > reserveAfter)) // if this fails, the transaction competes as before
 		}
 		last = t
 		revision, err := t.run(ctx, f)
@@ -102,7 +102,7 @@ func (t *transaction) run(ctx context.Context, f func(*Tx) error) (uint64, error
 		for _, stop := range t.holds {
 			stop()
 		}
-		t.endTurn()
+		t.releaseReservation()
 	}()
 	if err := f(&Tx{transaction: t}); err != nil {
 		return 0, err
@@ -209,7 +209,7 @@ func (tx *Tx) Scan(ctx context.Context, span Span, o ScanOptions) iter.Seq2[KeyV
 			if yield(*kv, nil) {
 				return true
 			}
-			tx.cut = append(tx.cut, proto.CloneOf(read))
+			tx.partialScans = append(tx.partialScans, proto.CloneOf(read))
 			if o.Reverse { // the rest was not read
 				read.Key = []byte(key)
 			} else {
@@ -325,10 +325,10 @@ func (t *transaction) begin(ctx context.Context) (err error) {
 // commit does what the transaction has noted. One that changes nothing needs no commit: what it
 // read was true at its snapshot.
 func (t *transaction) commit(ctx context.Context) (uint64, error) {
-	if t.wrong != nil {
-		return 0, t.wrong
+	if t.invalid != nil {
+		return 0, t.invalid
 	}
-	if len(t.writes)+len(t.acts) == 0 {
+	if len(t.writes)+len(t.eventOps) == 0 {
 		return t.snapshot, nil
 	}
 	if err := ctx.Err(); err != nil {
@@ -344,8 +344,8 @@ func (t *transaction) commit(ctx context.Context) (uint64, error) {
 	if len(t.reads) > 0 {
 		r.Snapshot = t.snapshot
 	}
-	for i := range t.acts { // first, so that a refusal has their numbers
-		r.Items = append(r.Items, t.acts[i].item)
+	for i := range t.eventOps { // first, so that a refusal has their numbers
+		r.Items = append(r.Items, t.eventOps[i].item)
 	}
 	for _, k := range order {
 		r.Items = append(r.Items, t.writes[k])
@@ -360,8 +360,8 @@ func (t *transaction) commit(ctx context.Context) (uint64, error) {
 	if err != nil {
 		return 0, err
 	}
-	for i := range t.acts {
-		if a := &t.acts[i]; a.from != nil {
+	for i := range t.eventOps {
+		if a := &t.eventOps[i]; a.from != nil {
 			a.from.release(true, a.acked...)
 		}
 	}

@@ -12,7 +12,7 @@ import (
 )
 
 // Clients that add to counters at the same time lose nothing, although answers get lost.
-func TestUpdateIsAsIfAlone(t *testing.T) {
+func TestUpdateIsSerializable(t *testing.T) {
 	s, c := start(t)
 	var mu sync.Mutex
 	lost := 0
@@ -110,7 +110,7 @@ func TestTxSeesItsWrites(t *testing.T) {
 	}
 }
 
-func TestUpdateThatEndsOtherwise(t *testing.T) {
+func TestUpdateWithoutCommit(t *testing.T) {
 	_, c := start(t)
 	mistake := errors.New("no")
 	var after *Tx

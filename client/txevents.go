@@ -25,7 +25,7 @@ type Refusal struct {
 	LastSequence int64  // of the ordering key, if a published event expected another; -1 if the key has no event
 }
 
-func refusalOf(r *almanacv1.RefusedItem) *Refusal {
+func refusalFromProto(r *almanacv1.RefusedItem) *Refusal {
 	if r == nil {
 		return nil
 	}
@@ -42,8 +42,8 @@ func refusalOf(r *almanacv1.RefusedItem) *Refusal {
 	}
 }
 
-// txAct is one call of Publish, Cancel, Reschedule or Ack.
-type txAct struct {
+// txEventOp is one call of Publish, Cancel, Reschedule or Ack.
+type txEventOp struct {
 	item  *almanacv1.TxnItem
 	from  *Subscription // of acked
 	acked []*Event
@@ -63,8 +63,8 @@ func (tx *Tx) Publish(topic string, events ...NewEvent) error {
 			g.Keyspace = tx.keyspace
 		}
 	}
-	return tx.act(len(events), checkEvents(r),
-		txAct{item: &almanacv1.TxnItem{Item: &almanacv1.TxnItem_Publish{Publish: r}}})
+	return tx.addEventOp(len(events), checkEvents(r),
+		txEventOp{item: &almanacv1.TxnItem{Item: &almanacv1.TxnItem_Publish{Publish: r}}})
 }
 
 // Cancel cancels events with the transaction. If one is not pending, Update fails with
@@ -86,14 +86,14 @@ func (tx *Tx) cancel(topic string, refs []EventRef, ifPending bool) error {
 		r.Events[i] = refs[i].proto()
 	}
 	item := &almanacv1.TxnItem{Item: &almanacv1.TxnItem_Cancel{Cancel: r}, IfPending: ifPending}
-	return tx.act(len(refs), checkText(r), txAct{item: item})
+	return tx.addEventOp(len(refs), checkText(r), txEventOp{item: item})
 }
 
 // Reschedule moves a pending event with the transaction, as [Events.Reschedule] does. If the event
 // is not pending any more, Update fails with ReasonItemRefused.
 func (tx *Tx) Reschedule(topic string, ref EventRef, to NewEvent) error {
 	r := rescheduling(topic, &ref, &to)
-	return tx.act(1, checkText(r), txAct{item: &almanacv1.TxnItem{Item: &almanacv1.TxnItem_Reschedule{Reschedule: r}}})
+	return tx.addEventOp(1, checkText(r), txEventOp{item: &almanacv1.TxnItem{Item: &almanacv1.TxnItem_Reschedule{Reschedule: r}}})
 }
 
 // Ack acks events of a subscription with the transaction, and extends their deadlines until it
@@ -102,28 +102,28 @@ func (tx *Tx) Reschedule(topic string, ref EventRef, to NewEvent) error {
 func (tx *Tx) Ack(s *Subscription, events ...*Event) error {
 	events = slices.Clone(events)
 	r := &almanacv1.TxnAck{Topic: s.options.Topic, Group: s.options.Group}
-	wrong := s.toAck(r, events)
-	err := tx.act(len(events), wrong,
-		txAct{item: &almanacv1.TxnItem{Item: &almanacv1.TxnItem_Ack{Ack: r}}, from: s, acked: events})
+	invalid := s.toAck(r, events)
+	err := tx.addEventOp(len(events), invalid,
+		txEventOp{item: &almanacv1.TxnItem{Item: &almanacv1.TxnItem_Ack{Ack: r}}, from: s, acked: events})
 	if err == nil {
-		tx.holds = append(tx.holds, s.hold(events))
+		tx.holds = append(tx.holds, s.keepExtending(events))
 	}
 	return err
 }
 
-// act notes a call that is about so many events. wrong says why it can't be done; nil if it can.
-func (t *transaction) act(events int, wrong *Error, a txAct) error {
+// addEventOp notes a call that is about so many events. wrong says why it can't be done; nil if it can.
+func (t *transaction) addEventOp(events int, invalid *Error, a txEventOp) error {
 	switch {
 	case t.ended:
 		return errClosed("the transaction")
-	case wrong != nil:
-		if t.wrong == nil {
-			t.wrong = wrong
+	case invalid != nil:
+		if t.invalid == nil {
+			t.invalid = invalid
 		}
-		return wrong
+		return invalid
 	case events > 0:
 		a.item = proto.CloneOf(a.item)
-		t.acts = append(t.acts, a)
+		t.eventOps = append(t.eventOps, a)
 	}
 	return nil
 }
@@ -160,8 +160,8 @@ func (s *Subscription) toAck(r *almanacv1.TxnAck, events []*Event) *Error {
 	return nil
 }
 
-// hold extends the deadlines of events again and again, until the caller calls stop.
-func (s *Subscription) hold(events []*Event) (stop func()) {
+// keepExtending extends the deadlines of events again and again, until the caller calls stop.
+func (s *Subscription) keepExtending(events []*Event) (stop func()) {
 	s.mu.Lock()
 	timeout, now, late := s.inbox.timeout, time.Now(), false
 	for _, e := range events {

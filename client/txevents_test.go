@@ -43,7 +43,7 @@ func ids(t *testing.T, c *Client, topic string) string {
 }
 
 // A transaction changes keys and events, or nothing at all.
-func TestUpdateOfEvents(t *testing.T) {
+func TestUpdateChangesKeysAndEventsAtomically(t *testing.T) {
 	_, c := start(t)
 	topicWith(t, c, "reminders", time.Hour, "pay", "ship", "call")
 	payload := []byte("new")
@@ -80,7 +80,7 @@ func TestUpdateOfEvents(t *testing.T) {
 	}
 }
 
-func TestEventsThatATransactionCannotTake(t *testing.T) {
+func TestUpdateRejectsInvalidEventOperations(t *testing.T) {
 	_, c := start(t)
 	topicWith(t, c, "orders", 0, "1")
 	subs := map[string]*Subscription{}
@@ -134,7 +134,7 @@ func TestEventsThatATransactionCannotTake(t *testing.T) {
 
 // Each event has one effect, although members of the group die with events, answers of commits get
 // lost, and functions fail.
-func TestConsumeHasOneEffectForEachEvent(t *testing.T) {
+func TestConsumeCommitsEachEventExactlyOnce(t *testing.T) {
 	s, c := start(t)
 	const number = 200
 	var names []string
@@ -217,7 +217,7 @@ func value(kv *KeyValue) []byte {
 
 // Events that somebody else has settled are left out the next time, and those of a function that
 // fails come again.
-func TestConsumeLeavesOutWhatIsSettled(t *testing.T) {
+func TestConsumeOmitsSettledEvents(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s, c := start(t)
 		topicWith(t, c, "orders", 0, "a", "b", "c")
@@ -261,7 +261,7 @@ func TestConsumeLeavesOutWhatIsSettled(t *testing.T) {
 
 // While a function works, its events stay with the member. Afterwards their places are free for
 // others.
-func TestATransactionHoldsItsEvents(t *testing.T) {
+func TestTransactionExtendsAckDeadlines(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s, c := start(t)
 		s.AckTimeout = 300 * time.Millisecond

@@ -19,12 +19,12 @@ func transactional(ctx context.Context) context.Context {
 
 // retryFor returns how long the client retries a call with this context.
 func (c *Client) retryFor(ctx context.Context) time.Duration {
-	return c.retryLimit(ctx, c.opts.RetryFor, c.chosen.retryFor != 0)
+	return c.retryLimit(ctx, c.opts.RetryFor, c.explicit.retryFor != 0)
 }
 
 // connectFor returns how long a call with this context looks for a reachable node.
 func (c *Client) connectFor(ctx context.Context) time.Duration {
-	return c.retryLimit(ctx, c.opts.ConnectFor, c.chosen.connectFor > 0 || c.chosen.retryFor != 0)
+	return c.retryLimit(ctx, c.opts.ConnectFor, c.explicit.connectFor > 0 || c.explicit.retryFor != 0)
 }
 
 func (c *Client) retryLimit(ctx context.Context, limit time.Duration, chosen bool) time.Duration {

@@ -27,7 +27,7 @@ var allWrites = map[string]func(context.Context, *Client) error{
 	},
 	"publish": func(ctx context.Context, c *Client) error { return second(c.Events.Publish(ctx, "t", NewEvent{})) },
 	"large publish": func(ctx context.Context, c *Client) error {
-		return second(c.Events.Publish(ctx, "t", NewEvent{Payload: make([]byte, 2*manyBytes)}))
+		return second(c.Events.Publish(ctx, "t", NewEvent{Payload: make([]byte, 2*maxStreamPublishBytes)}))
 	},
 	"cancel": func(ctx context.Context, c *Client) error {
 		return second(c.Events.Cancel(ctx, "t", EventRef{MessageID: "e"}))

@@ -97,7 +97,7 @@ func (x deadLettersServer) take(r *almanacv1.DeadLetterSelection, dry, redrive b
 	g.letters = slices.DeleteFunc(g.letters, func(l *almanacv1.DeadLetter) bool { return slices.Contains(letters, l) })
 	for _, l := range letters {
 		if i, ok := g.t.search(l.GetEvent().GetPosition()); ok && redrive {
-			g.again(g.t.events[i])
+			g.redeliver(g.t.events[i])
 		}
 	}
 	g.t.wake()

@@ -65,7 +65,7 @@ func (p *progress) message(group string) *almanacv1.EventGroup {
 // find returns an event; nil if there is none.
 func (t *topic) find(ref *almanacv1.EventRef) *event {
 	if id := ref.GetMessageId(); id != "" {
-		return t.named(t.partitionOf(ref, 0), id)
+		return t.byMessageID(t.partitionOf(ref, 0), id)
 	}
 	i := slices.IndexFunc(t.events, func(e *event) bool {
 		return e.GetPartition() == ref.GetPartition() &&
@@ -108,7 +108,7 @@ func (s eventsServer) List(r *almanacv1.EventsListRequest, stream almanacv1.Even
 		return err
 	}
 	for i, e := range list {
-		if err := s.piece(e, i+1 == len(list), func(token []byte) error {
+		if err := s.sendListed(e, i+1 == len(list), func(token []byte) error {
 			return stream.Send(&almanacv1.EventsListResponse{Events: []*almanacv1.StoredEvent{e}, Token: token})
 		}); err != nil {
 			return err
@@ -117,8 +117,8 @@ func (s eventsServer) List(r *almanacv1.EventsListRequest, stream almanacv1.Even
 	return nil
 }
 
-// piece sends a piece of a list, which has one event.
-func (s *Server) piece(e *almanacv1.StoredEvent, last bool, send func(token []byte) error) error {
+// sendListed sends a piece of a list, which has one event.
+func (s *Server) sendListed(e *almanacv1.StoredEvent, last bool, send func(token []byte) error) error {
 	var token []byte
 	if !last {
 		token = fmt.Appendf(nil, "%d-%d", e.GetPosition().GetDueMs(), e.GetPosition().GetSequence())
@@ -171,7 +171,7 @@ func (s eventsServer) Replay(r *almanacv1.EventsReplayRequest, stream almanacv1.
 		return stream.Send(&almanacv1.EventsReplayResponse{Done: uint64(len(list))})
 	}
 	for i, e := range list {
-		if err := s.piece(e, i+1 == len(list), func(token []byte) error {
+		if err := s.sendListed(e, i+1 == len(list), func(token []byte) error {
 			return stream.Send(&almanacv1.EventsReplayResponse{Events: []*almanacv1.StoredEvent{e}, Token: token})
 		}); err != nil {
 			return err
@@ -216,7 +216,7 @@ func (s *Server) follow(r *almanacv1.EventsReplayRequest, stream almanacv1.Event
 			return err
 		}
 		for _, e := range list {
-			if err := s.piece(e, false, func(token []byte) error {
+			if err := s.sendListed(e, false, func(token []byte) error {
 				r.Token = token
 				return stream.Send(&almanacv1.EventsReplayResponse{Events: []*almanacv1.StoredEvent{e}, Token: token})
 			}); err != nil {
@@ -244,7 +244,7 @@ func (s *Server) replay(r *almanacv1.EventsReplayRequest, list []*almanacv1.Stor
 	}
 	for _, e := range list {
 		if i, ok := g.t.search(e.GetPosition()); ok {
-			g.again(g.t.events[i])
+			g.redeliver(g.t.events[i])
 		}
 	}
 	g.t.wake()
@@ -349,8 +349,8 @@ func (t *topic) reschedule(r *almanacv1.EventsRescheduleRequest) (*almanacv1.Eve
 	if r.Payload != nil {
 		to.Payload = r.GetPayload()
 	}
-	if why := t.refusal(to); why != nil {
-		return nil, withStatus(why)
+	if cause := t.validate(to); cause != nil {
+		return nil, withStatus(cause)
 	}
 	answer := t.move(e, to)
 	return &almanacv1.EventChange{Answer: answer, Partition: e.GetPartition(), Position: e.GetPosition()}, nil

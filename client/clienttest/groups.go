@@ -56,7 +56,7 @@ func (g *group) at(e *event) *progress {
 
 // fail records that the last delivery of an event failed. The group gets the event again after a
 // pause, or gives it up.
-func (g *group) fail(e *event, why *almanacv1.Nack) almanacv1.AckOutcome {
+func (g *group) fail(e *event, cause *almanacv1.Nack) almanacv1.AckOutcome {
 	p, policy, now := g.at(e), g.info.GetPolicy(), time.Now().UnixMilli()
 	p.holder, p.failed = nil, p.attempts
 	p.failures++
@@ -64,26 +64,26 @@ func (g *group) fail(e *event, why *almanacv1.Nack) almanacv1.AckOutcome {
 	for n := p.failures; n > 1 && pause < policy.GetBackoffMaxMs(); n-- {
 		pause *= 2
 	}
-	if pause = min(pause, policy.GetBackoffMaxMs()); why.GetDelayMs() > 0 {
-		pause = why.GetDelayMs()
+	if pause = min(pause, policy.GetBackoffMaxMs()); cause.GetDelayMs() > 0 {
+		pause = cause.GetDelayMs()
 	}
-	if p.nextMS = now + pause; why.GetError() != "" {
-		p.error = strings.ToValidUTF8(why.GetError()[:min(len(why.GetError()), 1024)], "")
+	if p.nextMS = now + pause; cause.GetError() != "" {
+		p.error = strings.ToValidUTF8(cause.GetError()[:min(len(cause.GetError()), 1024)], "")
 	}
 	switch {
-	case why.GetGiveUp():
-		return g.bury(e, almanacv1.DeadReason_DEAD_REASON_GIVEN_UP)
+	case cause.GetGiveUp():
+		return g.deadLetter(e, almanacv1.DeadReason_DEAD_REASON_GIVEN_UP)
 	case p.failures >= policy.GetMaxAttempts():
-		return g.bury(e, almanacv1.DeadReason_DEAD_REASON_ATTEMPTS)
+		return g.deadLetter(e, almanacv1.DeadReason_DEAD_REASON_ATTEMPTS)
 	case p.attempts-p.untaken >= policy.GetMaxDeliveries():
-		return g.bury(e, almanacv1.DeadReason_DEAD_REASON_DELIVERIES)
+		return g.deadLetter(e, almanacv1.DeadReason_DEAD_REASON_DELIVERIES)
 	}
 	p.standing = almanacv1.EventStanding_EVENT_STANDING_RETRYING
 	return almanacv1.AckOutcome_ACK_OUTCOME_RETRYING
 }
 
-// bury makes an event a dead letter.
-func (g *group) bury(e *event, why almanacv1.DeadReason) almanacv1.AckOutcome {
+// deadLetter makes an event a dead letter.
+func (g *group) deadLetter(e *event, cause almanacv1.DeadReason) almanacv1.AckOutcome {
 	p, partition := g.at(e), e.GetPartition()
 	p.holder, p.standing = nil, almanacv1.EventStanding_EVENT_STANDING_DEAD
 	g.letters = append(g.letters, &almanacv1.DeadLetter{
@@ -92,7 +92,7 @@ func (g *group) bury(e *event, why almanacv1.DeadReason) almanacv1.AckOutcome {
 		Event:      e.stored(),
 		Deliveries: p.attempts - p.untaken,
 		Failures:   p.failures,
-		Reason:     why,
+		Reason:     cause,
 		Error:      p.error,
 		DiedMs:     time.Now().UnixMilli(),
 	})
@@ -103,15 +103,15 @@ func (g *group) bury(e *event, why almanacv1.DeadReason) almanacv1.AckOutcome {
 	return almanacv1.AckOutcome_ACK_OUTCOME_DEAD
 }
 
-// again has the group get an event once more, unless it gets it anyway.
-func (g *group) again(e *event) {
+// redeliver has the group get an event once more, unless it gets it anyway.
+func (g *group) redeliver(e *event) {
 	if p := g.at(e); p.settled() && !e.cancelled {
 		*p = progress{standing: almanacv1.EventStanding_EVENT_STANDING_RETRYING, replayed: true}
 	}
 }
 
-// behind returns the position behind which a group begins.
-func (t *topic) behind(m *almanacv1.GroupStart) (*almanacv1.Position, error) {
+// startCursor returns the position behind which a group begins.
+func (t *topic) startCursor(m *almanacv1.GroupStart) (*almanacv1.Position, error) {
 	now, at := time.Now().UnixMilli(), m.GetPosition()
 	out := &almanacv1.Position{}
 	switch {
@@ -209,7 +209,7 @@ func (s *Server) newGroup(
 	if err != nil {
 		return nil, err
 	}
-	behind, err := t.behind(start)
+	behind, err := t.startCursor(start)
 	if err != nil {
 		return nil, err
 	}
@@ -376,7 +376,7 @@ func (x groupsServer) Reset(
 	if err != nil {
 		return nil, err
 	}
-	behind, err := g.t.behind(r.GetTo())
+	behind, err := g.t.startCursor(r.GetTo())
 	switch {
 	case err != nil:
 		return nil, err

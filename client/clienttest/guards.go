@@ -9,9 +9,9 @@ import (
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 )
 
-// decide evaluates the guards of events that are due. Whatever writes keys or looks at events calls
+// evaluateGuards evaluates the guards of events that are due. Whatever writes keys or looks at events calls
 // it before. mu is held.
-func (s *Server) decide() {
+func (s *Server) evaluateGuards() {
 	now := time.Now().UnixMilli()
 	for _, t := range s.topics {
 		t.open = slices.DeleteFunc(t.open, func(e *event) bool {

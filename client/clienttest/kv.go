@@ -62,7 +62,7 @@ func (s *Server) Stream(stream almanacv1.KV_StreamServer) error {
 			s.mu.Unlock()
 			for _, call := range r.GetCalls() {
 				working.Go(func() {
-					reply := s.answer(call)
+					reply := s.handleCall(call)
 					if s.Faults.Lose != nil && s.Faults.Lose(call) {
 						s.BreakStreams()
 						return
@@ -78,7 +78,7 @@ func (s *Server) Stream(stream almanacv1.KV_StreamServer) error {
 	}
 }
 
-func (s *Server) answer(call *almanacv1.StreamCall) *almanacv1.StreamReply {
+func (s *Server) handleCall(call *almanacv1.StreamCall) *almanacv1.StreamReply {
 	if s.Faults.Call != nil {
 		if reply := s.Faults.Call(call); reply != nil {
 			return reply
@@ -154,8 +154,8 @@ func (s *Server) keyCall(call *almanacv1.StreamCall) (*almanacv1.StreamReply, er
 			reply.Response = s.commit(r.Commit).Response
 		})
 	case *almanacv1.StreamCall_Txn:
-		_, wrong := checkTxn(r.Txn, 1)
-		return s.write(r.Txn.GetRequestId(), wrong, func(reply *almanacv1.StreamReply) {
+		_, invalidErr := checkTxn(r.Txn, 1)
+		return s.write(r.Txn.GetRequestId(), invalidErr, func(reply *almanacv1.StreamReply) {
 			k, decided := s.space(r.Txn.GetKeyspace()), branches{}
 			decided.decide(k, r.Txn, s.revision)
 			reply.Response = &almanacv1.StreamReply_Txn{Txn: k.run(r.Txn, decided, s.revision)}
@@ -167,13 +167,13 @@ func (s *Server) keyCall(call *almanacv1.StreamCall) (*almanacv1.StreamReply, er
 // write returns the reply to a write, which takes effect once, unless something is wrong with it.
 // mu is held.
 func (s *Server) write(
-	id *almanacv1.RequestId, wrong error, do func(*almanacv1.StreamReply),
+	id *almanacv1.RequestId, invalidErr error, do func(*almanacv1.StreamReply),
 ) (*almanacv1.StreamReply, error) {
-	if wrong != nil {
-		return nil, wrong
+	if invalidErr != nil {
+		return nil, invalidErr
 	}
 	first := once(s, id, 0, func() *almanacv1.StreamReply {
-		s.decide()
+		s.evaluateGuards()
 		s.revision++
 		reply := &almanacv1.StreamReply{}
 		do(reply)
@@ -224,36 +224,36 @@ func statusReply(err error) *almanacv1.StreamReply {
 
 // Get implements KV.
 func (s *Server) Get(_ context.Context, r *almanacv1.GetRequest) (*almanacv1.GetResponse, error) {
-	reply, err := s.alone(&almanacv1.StreamCall{Request: &almanacv1.StreamCall_Get{Get: r}})
+	reply, err := s.unaryCall(&almanacv1.StreamCall{Request: &almanacv1.StreamCall_Get{Get: r}})
 	return reply.GetGet(), err
 }
 
 // Range implements KV.
 func (s *Server) Range(_ context.Context, r *almanacv1.RangeRequest) (*almanacv1.RangeResponse, error) {
-	reply, err := s.alone(&almanacv1.StreamCall{Request: &almanacv1.StreamCall_Range{Range: r}})
+	reply, err := s.unaryCall(&almanacv1.StreamCall{Request: &almanacv1.StreamCall_Range{Range: r}})
 	return reply.GetRange(), err
 }
 
 // Put implements KV.
 func (s *Server) Put(_ context.Context, r *almanacv1.PutRequest) (*almanacv1.PutResponse, error) {
-	reply, err := s.alone(&almanacv1.StreamCall{Request: &almanacv1.StreamCall_Put{Put: r}})
+	reply, err := s.unaryCall(&almanacv1.StreamCall{Request: &almanacv1.StreamCall_Put{Put: r}})
 	return reply.GetPut(), err
 }
 
 // Delete implements KV.
 func (s *Server) Delete(_ context.Context, r *almanacv1.DeleteRequest) (*almanacv1.DeleteResponse, error) {
-	reply, err := s.alone(&almanacv1.StreamCall{Request: &almanacv1.StreamCall_Delete{Delete: r}})
+	reply, err := s.unaryCall(&almanacv1.StreamCall{Request: &almanacv1.StreamCall_Delete{Delete: r}})
 	return reply.GetDelete(), err
 }
 
 // Txn implements KV.
 func (s *Server) Txn(_ context.Context, r *almanacv1.TxnRequest) (*almanacv1.TxnResponse, error) {
-	reply, err := s.alone(&almanacv1.StreamCall{Request: &almanacv1.StreamCall_Txn{Txn: r}})
+	reply, err := s.unaryCall(&almanacv1.StreamCall{Request: &almanacv1.StreamCall_Txn{Txn: r}})
 	return reply.GetTxn(), err
 }
 
-// alone answers a call that did not come through the stream.
-func (s *Server) alone(call *almanacv1.StreamCall) (*almanacv1.StreamReply, error) {
+// unaryCall answers a call that did not come through the stream.
+func (s *Server) unaryCall(call *almanacv1.StreamCall) (*almanacv1.StreamReply, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	reply, err := s.keyCall(call)

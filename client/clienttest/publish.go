@@ -70,12 +70,12 @@ func (s *Server) Publish(_ context.Context, r *almanacv1.PublishRequest) (*alman
 	}
 	out := &almanacv1.PublishResponse{}
 	if r.GetAtomic() {
-		if err := t.together(r); err != nil {
+		if err := t.checkSinglePartition(r); err != nil {
 			return nil, err
 		}
 		// A repeated request is not judged anew: it finds its own events.
 		out.Results = once(s, r.GetRequestId(), len(r.GetEvents()), func() []*almanacv1.Published {
-			return t.judgeAll(r)
+			return t.checkAtomic(r)
 		})
 		if out.Results != nil {
 			return out, nil
@@ -97,8 +97,8 @@ func (s *Server) Publish(_ context.Context, r *almanacv1.PublishRequest) (*alman
 	return out, nil
 }
 
-// together refuses an atomic request whose events belong to several partitions.
-func (t *topic) together(r *almanacv1.PublishRequest) error {
+// checkSinglePartition refuses an atomic request whose events belong to several partitions.
+func (t *topic) checkSinglePartition(r *almanacv1.PublishRequest) error {
 	for _, e := range r.GetEvents() {
 		if t.partitionOf(e, r.GetPartition()) != t.partitionOf(r.GetEvents()[0], r.GetPartition()) {
 			return invalid("the request is atomic, and its events belong to several partitions")
@@ -107,40 +107,40 @@ func (t *topic) together(r *almanacv1.PublishRequest) error {
 	return nil
 }
 
-// judgeAll returns the answers to an atomic request if one of its events cannot be published, else
+// checkAtomic returns the answers to an atomic request if one of its events cannot be published, else
 // nil.
-func (t *topic) judgeAll(r *almanacv1.PublishRequest) (answers []*almanacv1.Published) {
+func (t *topic) checkAtomic(r *almanacv1.PublishRequest) (results []*almanacv1.Published) {
 	for i, e := range r.GetEvents() {
-		bad := t.judge(e, t.partitionOf(e, r.GetPartition()), true)
+		bad := t.check(e, t.partitionOf(e, r.GetPartition()), true)
 		if bad.GetError() == nil {
 			continue
 		}
-		why := Error(codes.Code(bad.GetError().GetCode()), bad.GetError().GetDetail().GetReason(),
+		cause := Error(codes.Code(bad.GetError().GetCode()), bad.GetError().GetDetail().GetReason(),
 			"another event of the request, which is atomic, could not be published")
 		for range r.GetEvents() {
-			answers = append(answers, refused(why))
+			results = append(results, rejected(cause))
 		}
-		answers[i] = bad
-		return answers
+		results[i] = bad
+		return results
 	}
 	return nil
 }
 
-func refused(why *almanacv1.Error) *almanacv1.Published {
-	return &almanacv1.Published{Outcome: almanacv1.PublishOutcome_PUBLISH_OUTCOME_REFUSED, Error: why}
+func rejected(cause *almanacv1.Error) *almanacv1.Published {
+	return &almanacv1.Published{Outcome: almanacv1.PublishOutcome_PUBLISH_OUTCOME_REFUSED, Error: cause}
 }
 
-// judge returns the answer to an event that is not published; nil if it can be. expects says
+// check returns the answer to an event that is not published; nil if it can be. expects says
 // whether to look at its expect_last.
-func (t *topic) judge(e *almanacv1.NewEvent, partition uint32, expects bool) *almanacv1.Published {
-	if why := t.refusal(e); why != nil {
-		return refused(why)
+func (t *topic) check(e *almanacv1.NewEvent, partition uint32, expects bool) *almanacv1.Published {
+	if cause := t.validate(e); cause != nil {
+		return rejected(cause)
 	}
-	if taken := t.named(partition, e.GetMessageId()); taken != nil && !e.GetReplace() {
-		return answer(taken, almanacv1.PublishOutcome_PUBLISH_OUTCOME_DUPLICATE)
+	if taken := t.byMessageID(partition, e.GetMessageId()); taken != nil && !e.GetReplace() {
+		return publishResult(taken, almanacv1.PublishOutcome_PUBLISH_OUTCOME_DUPLICATE)
 	}
-	if why := t.overQuota(e, partition); why != nil {
-		return refused(why)
+	if cause := t.overQuota(e, partition); cause != nil {
+		return rejected(cause)
 	}
 	if last := t.lastOf(partition, e.GetOrderingKey()); expects && e.ExpectLast != nil && e.GetExpectLast() != last {
 		return &almanacv1.Published{
@@ -153,10 +153,10 @@ func (t *topic) judge(e *almanacv1.NewEvent, partition uint32, expects bool) *al
 
 func (t *topic) publish(e *almanacv1.NewEvent, partition uint32, expects bool) *almanacv1.Published {
 	partition = t.partitionOf(e, partition)
-	no := t.judge(e, partition, expects)
+	no := t.check(e, partition, expects)
 	if no.GetOutcome() != almanacv1.PublishOutcome_PUBLISH_OUTCOME_DUPLICATE { // which costs nothing
-		if why := t.tooOften(e); why != nil {
-			return refused(why)
+		if cause := t.checkRate(e); cause != nil {
+			return rejected(cause)
 		}
 	}
 	if no != nil {
@@ -175,7 +175,7 @@ func (t *topic) publish(e *almanacv1.NewEvent, partition uint32, expects bool) *
 			Payload:     e.GetPayload(),
 		}}
 	outcome := almanacv1.PublishOutcome_PUBLISH_OUTCOME_PUBLISHED
-	if old := t.named(partition, e.GetMessageId()); old != nil && !old.gone && old.GetPosition().GetDueMs() > now {
+	if old := t.byMessageID(partition, e.GetMessageId()); old != nil && !old.gone && old.GetPosition().GetDueMs() > now {
 		outcome, published.handle, old.gone = almanacv1.PublishOutcome_PUBLISH_OUTCOME_REPLACED, old.handle, true
 		t.remove(old)
 	}
@@ -185,11 +185,11 @@ func (t *topic) publish(e *almanacv1.NewEvent, partition uint32, expects bool) *
 	if e.GetMessageId() != "" {
 		t.ids[messageID{partition, e.GetMessageId()}] = published
 	}
-	return answer(published, outcome)
+	return publishResult(published, outcome)
 }
 
-// named returns the event that has a message id; nil if the id is free.
-func (t *topic) named(partition uint32, id string) *event {
+// byMessageID returns the event that has a message id; nil if the id is free.
+func (t *topic) byMessageID(partition uint32, id string) *event {
 	e := t.ids[messageID{partition, id}]
 	if e == nil || max(e.freeMS, e.GetPosition().GetDueMs()) <= time.Now().UnixMilli() {
 		return nil
@@ -227,7 +227,7 @@ func (t *topic) lastOf(partition uint32, key []byte) int64 {
 	return last
 }
 
-func answer(e *event, outcome almanacv1.PublishOutcome) *almanacv1.Published {
+func publishResult(e *event, outcome almanacv1.PublishOutcome) *almanacv1.Published {
 	return &almanacv1.Published{
 		Partition: e.GetPartition(), Position: e.GetPosition(), Handle: e.handle, Outcome: outcome,
 		Duplicate: outcome == almanacv1.PublishOutcome_PUBLISH_OUTCOME_DUPLICATE,
@@ -237,21 +237,21 @@ func answer(e *event, outcome almanacv1.PublishOutcome) *almanacv1.Published {
 // maxDueAhead is the default of a node's limit on due times.
 const maxDueAhead = 100 * 366 * 24 * time.Hour
 
-// tooOften refuses an event if the topic gets more than its rates allow.
-func (t *topic) tooOften(e *almanacv1.NewEvent) *almanacv1.Error {
+// checkRate refuses an event if the topic gets more than its rates allow.
+func (t *topic) checkRate(e *almanacv1.NewEvent) *almanacv1.Error {
 	wait := max(t.passedEvents.wait(t.info.GetRateEvents()), t.passedBytes.wait(t.info.GetRateBytes()))
 	if wait > 0 {
-		why := Error(codes.ResourceExhausted, "rate_limited", "the topic gets more events than its limit allows")
-		why.Detail.RetryAfterMs = wait
-		return why
+		cause := Error(codes.ResourceExhausted, "rate_limited", "the topic gets more events than its limit allows")
+		cause.Detail.RetryAfterMs = wait
+		return cause
 	}
 	t.passedEvents.left--
 	t.passedBytes.left -= float64(contents(e))
 	return nil
 }
 
-// refusal says why the topic does not take an event, whatever events it has; nil if it does.
-func (t *topic) refusal(e *almanacv1.NewEvent) *almanacv1.Error {
+// validate says why the topic does not take an event, whatever events it has; nil if it does.
+func (t *topic) validate(e *almanacv1.NewEvent) *almanacv1.Error {
 	size, ahead := contents(e), max(e.GetDueMs()-time.Now().UnixMilli(), e.GetDelayMs())
 	problem := ""
 	switch {
@@ -326,10 +326,10 @@ func (b *bucket) wait(rate uint64) int64 {
 	if rate == 0 {
 		return 0
 	}
-	now, most := time.Now(), float64(rate)
-	b.left, b.at = min(most, b.left+most*now.Sub(b.at).Seconds()), now
+	now, capacity := time.Now(), float64(rate)
+	b.left, b.at = min(capacity, b.left+capacity*now.Sub(b.at).Seconds()), now
 	if b.left > 0 {
 		return 0
 	}
-	return 1 + int64(math.Ceil(-b.left/most*1000))
+	return 1 + int64(math.Ceil(-b.left/capacity*1000))
 }

@@ -68,15 +68,15 @@ type Server struct {
 	grpc     *grpc.Server
 	done     chan struct{} // closed when the server stops
 
-	mu       sync.Mutex
-	cut      chan struct{} // closed to break all streams
-	frames   int           // number of KV frames received
-	calls    int           // number of calls in them
-	revision uint64
-	spaces   map[string]keyspace
-	topics   map[string]*topic
-	lastID   uint64          // of topics and groups
-	answers  map[request]any // to writes that their client may try again
+	mu        sync.Mutex
+	cut       chan struct{} // closed to break all streams
+	frames    int           // number of KV frames received
+	calls     int           // number of calls in them
+	revision  uint64
+	spaces    map[string]keyspace
+	topics    map[string]*topic
+	lastID    uint64          // of topics and groups
+	responses map[request]any // to writes that their client may try again
 }
 
 // request names a write, or an event of a publish.
@@ -88,19 +88,19 @@ func once[T any](s *Server, id *almanacv1.RequestId, event int, f func() T) T {
 		return f()
 	}
 	r := request{id.GetClientId(), id.GetNumber(), uint64(event)}
-	if before, ok := s.answers[r].(T); ok {
+	if before, ok := s.responses[r].(T); ok {
 		return before
 	}
-	answer := f()
-	s.answers[r] = answer
-	return answer
+	response := f()
+	s.responses[r] = response
+	return response
 }
 
 // Start starts a server. Call Stop when you are done.
 func Start() *Server {
 	s := &Server{
 		listener: bufconn.Listen(1 << 20), done: make(chan struct{}), cut: make(chan struct{}),
-		revision: 1 << 60, spaces: map[string]keyspace{}, topics: map[string]*topic{}, answers: map[request]any{},
+		revision: 1 << 60, spaces: map[string]keyspace{}, topics: map[string]*topic{}, responses: map[request]any{},
 	}
 	s.grpc = grpc.NewServer(grpc.UnaryInterceptor(s.intercept), grpc.MaxRecvMsgSize(64<<20),
 		grpc.KeepaliveEnforcementPolicy(keepalive.EnforcementPolicy{

@@ -56,17 +56,17 @@ func (s *Server) Redeliver(topic, group string) {
 
 // session is a Subscribe stream.
 type session struct {
-	s       *Server
-	t       *topic
-	g       *group
-	credits uint32
-	tells   bool                  // the client reports what the application has taken
-	claimed []*event              // deliveries that were sent and not taken, in order
-	taken   uint64                // number of deliveries before claimed
-	movedMS int64                 // the application took something then, or the first of claimed came
-	hangs   bool                  // others got what waited for it, and it gets nothing until it takes something
-	held    []*almanacv1.Delivery // those that the client neither acked nor refused, in order
-	told    bool                  // the client knows that the group is paused
+	s             *Server
+	t             *topic
+	g             *group
+	credits       uint32
+	reportsTaken  bool                  // the client reports what the application has taken
+	claimed       []*event              // deliveries that were sent and not taken, in order
+	taken         uint64                // number of deliveries before claimed
+	movedMS       int64                 // the application took something then, or the first of claimed came
+	stalled       bool                  // others got what waited for it, and it gets nothing until it takes something
+	held          []*almanacv1.Delivery // those that the client neither acked nor refused, in order
+	pauseNotified bool                  // the client knows that the group is paused
 
 	sending sync.Mutex
 	stream  almanacv1.Events_SubscribeServer
@@ -133,24 +133,24 @@ func (s *Server) join(stream almanacv1.Events_SubscribeServer, open *almanacv1.S
 	if err != nil {
 		return nil, err
 	}
-	asked := &almanacv1.GroupPolicy{Mode: open.GetMode()}
-	proto.Merge(asked, open.GetPolicy())
-	if open.GetMode() != 0 && asked.GetMode() != open.GetMode() {
+	requested := &almanacv1.GroupPolicy{Mode: open.GetMode()}
+	proto.Merge(requested, open.GetPolicy())
+	if open.GetMode() != 0 && requested.GetMode() != open.GetMode() {
 		return nil, invalid("the mode is another than that of the policy")
 	}
 	g := t.groups[open.GetGroup()]
 	if g == nil {
 		start := &almanacv1.GroupStart{Rule: open.GetStart()}
-		if g, err = s.newGroup(t, open.GetGroup(), start, asked); err != nil {
+		if g, err = s.newGroup(t, open.GetGroup(), start, requested); err != nil {
 			return nil, err
 		}
 	}
-	asked.Paused = nil
-	if p, err := policy(g.info.GetPolicy(), asked); err != nil || !proto.Equal(p, g.info.GetPolicy()) {
+	requested.Paused = nil
+	if p, err := policy(g.info.GetPolicy(), requested); err != nil || !proto.Equal(p, g.info.GetPolicy()) {
 		return nil, invalid("the group has another policy")
 	}
 	g.members++
-	return &session{s: s, t: t, g: g, credits: open.GetCredits(), tells: open.GetTellsTaken(), stream: stream}, nil
+	return &session{s: s, t: t, g: g, credits: open.GetCredits(), reportsTaken: open.GetTellsTaken(), stream: stream}, nil
 }
 
 func (x *session) send(r *almanacv1.SubscribeResponse) error {
@@ -172,7 +172,7 @@ func (x *session) release() {
 		if slices.Contains(x.claimed, e) {
 			x.g.uncount(p)
 		} else if policy := x.g.info.GetPolicy(); p.attempts-p.untaken >= policy.GetMaxDeliveries() {
-			x.g.bury(e, almanacv1.DeadReason_DEAD_REASON_DELIVERIES)
+			x.g.deadLetter(e, almanacv1.DeadReason_DEAD_REASON_DELIVERIES)
 		}
 	}
 	x.t.wake()
@@ -187,10 +187,10 @@ func (g *group) uncount(p *progress) {
 	}
 }
 
-// passOn takes an event from a member whose application has, for as long as it has to ack an event,
+// reclaimStalled takes an event from a member whose application has, for as long as it has to ack an event,
 // neither taken one nor asked for more time, because x can have it. It returns when to look again,
 // or 0.
-func (x *session) passOn(p *progress, now int64) (soonest int64) {
+func (x *session) reclaimStalled(p *progress, now int64) (soonest int64) {
 	h := p.holder
 	if h == nil || h == x || p.untilMS > 0 {
 		return 0
@@ -198,8 +198,8 @@ func (x *session) passOn(p *progress, now int64) (soonest int64) {
 	if until := h.movedMS + x.g.info.GetPolicy().GetAckDeadlineMs(); until > now {
 		return until
 	}
-	if x.credits > 0 && !x.hangs {
-		h.hangs, p.holder = true, nil
+	if x.credits > 0 && !x.stalled {
+		h.stalled, p.holder = true, nil
 		p.untaken++ // h may take it yet, so the next delivery has another number
 	}
 	return 0
@@ -214,7 +214,7 @@ func (x *session) take() (r *almanacv1.SubscribeResponse, changed <-chan struct{
 		return nil, nil, nil, notFound("the group was deleted")
 	}
 	events, soonest := x.deliveries(time.Now().UnixMilli())
-	if paused := x.g.info.GetPolicy().GetPaused(); paused && !x.told {
+	if paused := x.g.info.GetPolicy().GetPaused(); paused && !x.pauseNotified {
 		r = &almanacv1.SubscribeResponse{
 			Response: &almanacv1.SubscribeResponse_Notice{
 				Notice: Error(codes.Unavailable, "unavailable", "the group is paused"),
@@ -225,7 +225,7 @@ func (x *session) take() (r *almanacv1.SubscribeResponse, changed <-chan struct{
 			Response: &almanacv1.SubscribeResponse_Deliveries{Deliveries: &almanacv1.Deliveries{Events: events}},
 		}
 	}
-	x.told = x.g.info.GetPolicy().GetPaused()
+	x.pauseNotified = x.g.info.GetPolicy().GetPaused()
 	if soonest != math.MaxInt64 {
 		next = time.After(time.Until(time.UnixMilli(soonest)))
 	}
@@ -235,7 +235,7 @@ func (x *session) take() (r *almanacv1.SubscribeResponse, changed <-chan struct{
 // deliveries returns events to deliver, and when there may be more.
 func (x *session) deliveries(now int64) (out []*almanacv1.Delivery, soonest int64) {
 	soonest = math.MaxInt64
-	x.s.decide()
+	x.s.evaluateGuards()
 	due := x.t.due()
 	if len(due) < len(x.t.events) {
 		soonest = x.t.events[len(due)].GetPosition().GetDueMs()
@@ -247,7 +247,7 @@ func (x *session) deliveries(now int64) (out []*almanacv1.Delivery, soonest int6
 		if p.holder != nil && p.untilMS > 0 && p.untilMS <= now {
 			x.g.fail(e, &almanacv1.Nack{Error: "no ack came before the deadline"})
 		}
-		if until := x.passOn(p, now); until > 0 {
+		if until := x.reclaimStalled(p, now); until > 0 {
 			soonest = min(soonest, until)
 		}
 		done := p.settled()
@@ -261,11 +261,11 @@ func (x *session) deliveries(now int64) (out []*almanacv1.Delivery, soonest int6
 			}
 		case p.nextMS > now:
 			soonest = min(soonest, p.nextMS)
-		case x.credits > 0 && !x.hangs && !policy.GetPaused():
+		case x.credits > 0 && !x.stalled && !policy.GetPaused():
 			out = append(out, x.deliver(e, p, now))
 		}
 	}
-	if !x.tells {
+	if !x.reportsTaken {
 		x.took(x.taken + uint64(len(x.claimed)))
 	}
 	return out, soonest
@@ -294,7 +294,7 @@ func (x *session) took(n uint64) {
 		}
 		x.claimed = x.claimed[1:]
 		x.taken++
-		x.movedMS, x.hangs = time.Now().UnixMilli(), false
+		x.movedMS, x.stalled = time.Now().UnixMilli(), false
 	}
 }
 
@@ -317,7 +317,7 @@ func (x *session) listen() error {
 		if c := r.GetCredit(); c != nil {
 			x.s.mu.Lock()
 			x.credits += c.GetCredits()
-			if x.tells {
+			if x.reportsTaken {
 				x.took(c.GetTaken())
 			}
 			x.t.wake()
@@ -463,7 +463,7 @@ func (x *session) extend(m *almanacv1.SubscribeExtend) {
 	x.s.mu.Lock()
 	defer x.s.mu.Unlock()
 	if m != nil {
-		x.movedMS, x.hangs = time.Now().UnixMilli(), false
+		x.movedMS, x.stalled = time.Now().UnixMilli(), false
 	}
 	for _, at := range m.GetPositions() {
 		if i, ok := x.t.search(at); ok {

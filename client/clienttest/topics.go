@@ -33,9 +33,11 @@ func (t *topic) wake() {
 	t.changed = make(chan struct{})
 }
 
-func invalid(why string) error { return StatusError(codes.InvalidArgument, "invalid_argument", why) }
+func invalid(cause string) error {
+	return StatusError(codes.InvalidArgument, "invalid_argument", cause)
+}
 
-func notFound(why string) error { return StatusError(codes.NotFound, "not_found", why) }
+func notFound(cause string) error { return StatusError(codes.NotFound, "not_found", cause) }
 
 // checkName refuses names of topics and groups that the cluster does not take.
 func checkName(name string) error {
@@ -116,7 +118,7 @@ func (s *Server) ListTopics(context.Context, *almanacv1.ListTopicsRequest) (*alm
 
 // topic returns a topic. s.mu is held.
 func (s *Server) topic(name string) (*topic, error) {
-	s.decide()
+	s.evaluateGuards()
 	if t := s.topics[name]; t != nil {
 		return t, nil
 	}

@@ -17,19 +17,19 @@ type transactionsServer struct {
 
 // Begin implements Transactions.
 func (t transactionsServer) Begin(_ context.Context, r *almanacv1.BeginRequest) (*almanacv1.BeginResponse, error) {
-	reply, err := t.s.alone(&almanacv1.StreamCall{Request: &almanacv1.StreamCall_Begin{Begin: r}})
+	reply, err := t.s.unaryCall(&almanacv1.StreamCall{Request: &almanacv1.StreamCall_Begin{Begin: r}})
 	return reply.GetBegin(), err
 }
 
 // Commit implements Transactions.
 func (t transactionsServer) Commit(_ context.Context, r *almanacv1.CommitRequest) (*almanacv1.CommitResponse, error) {
-	reply, err := t.s.alone(&almanacv1.StreamCall{Request: &almanacv1.StreamCall_Commit{Commit: r}})
+	reply, err := t.s.unaryCall(&almanacv1.StreamCall{Request: &almanacv1.StreamCall_Commit{Commit: r}})
 	return reply.GetCommit(), err
 }
 
 // Turn implements Transactions.
 func (t transactionsServer) Turn(_ context.Context, r *almanacv1.TurnRequest) (*almanacv1.TurnResponse, error) {
-	reply, err := t.s.alone(&almanacv1.StreamCall{Request: &almanacv1.StreamCall_Turn{Turn: r}})
+	reply, err := t.s.unaryCall(&almanacv1.StreamCall{Request: &almanacv1.StreamCall_Turn{Turn: r}})
 	return reply.GetTurn(), err
 }
 
@@ -101,11 +101,11 @@ func (s *Server) commit(r *almanacv1.CommitRequest) *almanacv1.StreamReply {
 	if changed := s.changed(r.GetReads(), r.GetSnapshot()); changed != nil {
 		return changed
 	}
-	acts, err := s.actsOf(r)
+	ops, err := s.allEventOps(r)
 	if err != nil {
 		return statusReply(err)
 	}
-	for _, a := range acts {
+	for _, a := range ops {
 		a.do()
 	}
 	for _, item := range r.GetItems() {

@@ -8,15 +8,15 @@ import (
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 )
 
-// act is what an item of a transaction does to one event. judge returns what the plain call answers
+// eventOp is what an item of a transaction does to one event. judge returns what the plain call answers
 // if it can't be done, else "".
-type act struct {
-	judge func() string
+type eventOp struct {
+	check func() string
 	do    func()
 }
 
-// acts returns what an item does to events.
-func (s *Server) acts(item *almanacv1.TxnItem) (list []act, err error) {
+// eventOps returns what an item does to events.
+func (s *Server) eventOps(item *almanacv1.TxnItem) (list []eventOp, err error) {
 	publish, cancel, move, ack := item.GetPublish(), item.GetCancel(), item.GetReschedule(), item.GetAck()
 	t, err := s.topic(publish.GetTopic() + cancel.GetTopic() + move.GetTopic() + ack.GetTopic())
 	if err != nil {
@@ -24,8 +24,8 @@ func (s *Server) acts(item *almanacv1.TxnItem) (list []act, err error) {
 	}
 	for _, e := range publish.GetEvents() {
 		partition := t.partitionOf(e, publish.GetPartition())
-		list = append(list, act{func() string {
-			no := t.judge(e, partition, true)
+		list = append(list, eventOp{func() string {
+			no := t.check(e, partition, true)
 			if no == nil || no.GetOutcome() == almanacv1.PublishOutcome_PUBLISH_OUTCOME_DUPLICATE {
 				return ""
 			}
@@ -36,10 +36,10 @@ func (s *Server) acts(item *almanacv1.TxnItem) (list []act, err error) {
 		if item.GetIfPending() && t.pending(ref) != "" {
 			continue
 		}
-		list = append(list, act{func() string { return t.pending(ref) }, func() { t.cancel(ref) }})
+		list = append(list, eventOp{func() string { return t.pending(ref) }, func() { t.cancel(ref) }})
 	}
 	if move != nil {
-		list = append(list, act{func() string { return t.pending(move.GetEvent()) }, func() { t.reschedule(move) }})
+		list = append(list, eventOp{func() string { return t.pending(move.GetEvent()) }, func() { t.reschedule(move) }})
 	}
 	if ack != nil {
 		g, err := s.group(ack.GetTopic(), ack.GetGroup())
@@ -55,7 +55,7 @@ func (s *Server) acts(item *almanacv1.TxnItem) (list []act, err error) {
 				if n := len(a.GetAttempts()); n > 0 {
 					one.Attempts = a.GetAttempts()[min(i, n-1):][:1]
 				}
-				list = append(list, act{func() string {
+				list = append(list, eventOp{func() string {
 					outcomes := x.settle(one, x.mayAck).GetOutcomes()
 					if len(outcomes) == 1 && outcomes[0] == almanacv1.AckOutcome_ACK_OUTCOME_DONE {
 						return ""
@@ -82,21 +82,21 @@ func (t *topic) pending(ref *almanacv1.EventRef) string {
 	return ""
 }
 
-// actsOf returns what a transaction does to events, or an error if that can't be done.
-func (s *Server) actsOf(r *almanacv1.CommitRequest) (all []act, err error) {
+// allEventOps returns what a transaction does to events, or an error if that can't be done.
+func (s *Server) allEventOps(r *almanacv1.CommitRequest) (all []eventOp, err error) {
 	for i, item := range r.GetItems() {
 		if item.GetPut() != nil || item.GetDelete() != nil {
 			continue
 		}
-		list, err := s.acts(item)
+		list, err := s.eventOps(item)
 		if err != nil {
 			return nil, err
 		}
 		for j, a := range list {
-			if answer := a.judge(); answer != "" {
-				why := Error(codes.FailedPrecondition, "item_refused", "an event can't be changed: "+answer)
-				why.Detail.Refused = &almanacv1.RefusedItem{Item: uint32(i), Event: uint32(j), Answer: answer}
-				return nil, withStatus(why)
+			if answer := a.check(); answer != "" {
+				cause := Error(codes.FailedPrecondition, "item_refused", "an event can't be changed: "+answer)
+				cause.Detail.Refused = &almanacv1.RefusedItem{Item: uint32(i), Event: uint32(j), Answer: answer}
+				return nil, withStatus(cause)
 			}
 		}
 		all = append(all, list...)
