@@ -226,7 +226,7 @@ func TestTopicCommands(t *testing.T) {
 }
 
 // Sizes, durations and lists are written the same way everywhere.
-func TestLimitsAsPeopleWriteThem(t *testing.T) {
+func TestTopicLimitsAcceptUnits(t *testing.T) {
 	s := newShell(t)
 	out := s.ok("topic", "create", "t", "--quota-bytes", "1GiB", "--retention-bytes", "2 GiB", "--rate-bytes", "1MB",
 		"--max-event-bytes", "1000", "--retention", "7 days", "-o", "json")
@@ -422,7 +422,7 @@ func TestClusterChains(t *testing.T) {
 }
 
 // The command waits until the new replica has its place in the chain.
-func TestAddToAChain(t *testing.T) {
+func TestChainAddWaitsForReplica(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := newShell(t)
 		s.server.ChainList = []*almanacv1.Chain{{RangeId: 3, Epoch: 9, Effective: true,

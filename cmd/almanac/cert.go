@@ -39,7 +39,7 @@ func newCertCommand(a *cli.App) *cobra.Command {
 			Use: "node HOST...", Short: "Make a certificate for a node, in a directory named as its first host",
 			Long: `Make a certificate for a node, in a directory below --certs that is named as the node's first host. Name all hosts and
 addresses by which clients and other nodes reach the node. A node that has ca.key makes its own.`,
-			Example: "almanac cert node db-1.example 10.0.0.1", Args: some("HOST"),
+			Example: "almanac cert node db-1.example 10.0.0.1", Args: atLeastOneArg("HOST"),
 			RunE: func(_ *cobra.Command, hosts []string) error {
 				d := dir()
 				to := filepath.Join(d.Path, hosts[0])
@@ -67,15 +67,15 @@ addresses by which clients and other nodes reach the node. A node that has ca.ke
 			Use:     "show FILE...",
 			Short:   "Show whose certificates are in files, and when they end",
 			Example: "almanac cert show certs/root/tls.crt",
-			Args:    some("FILE"),
+			Args:    atLeastOneArg("FILE"),
 			RunE:    func(_ *cobra.Command, files []string) error { return showCerts(a, files...) },
 		},
 	)
 	return cert
 }
 
-// some checks that a command gets one argument or more.
-func some(name string) cobra.PositionalArgs {
+// atLeastOneArg checks that a command gets one argument or more.
+func atLeastOneArg(name string) cobra.PositionalArgs {
 	return func(_ *cobra.Command, args []string) error {
 		if len(args) == 0 || slices.Contains(args, "") {
 			return cli.Usagef("argument %s is missing", name)
@@ -94,14 +94,14 @@ func showCerts(a *cli.App, files ...string) error {
 		for _, c := range list {
 			ends := c.NotAfter.UnixMilli()
 			records = append(records, (&cli.Record{}).Str("file", file).Str("subject", c.Subject.CommonName).
-				Texts("names", names(c), " ").Num("not_after_ms", ends).As("ends", cli.ClockText(ends, time.Local)))
+				Texts("names", subjectAltNames(c), " ").Num("not_after_ms", ends).As("ends", cli.ClockText(ends, time.Local)))
 		}
 	}
 	return a.List(records)
 }
 
-// names returns the hosts and addresses for which a certificate counts.
-func names(c *x509.Certificate) []string {
+// subjectAltNames returns the hosts and addresses for which a certificate counts.
+func subjectAltNames(c *x509.Certificate) []string {
 	list := append([]string{}, c.DNSNames...)
 	for _, ip := range c.IPAddresses {
 		list = append(list, ip.String())

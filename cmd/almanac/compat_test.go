@@ -24,7 +24,7 @@ import (
 var store = flag.String("store", "",
 	"store what this program promises, in place of checking that today's program keeps it")
 
-const promised = "../../internal/test/compat/testdata/commands.txt"
+const releasedInterface = "../../internal/test/compat/testdata/commands.txt"
 
 // TestPromises checks that the command line and HTTP still have what they had in the last release.
 func TestPromises(t *testing.T) {
@@ -54,12 +54,12 @@ func TestPromises(t *testing.T) {
 				t.Errorf("the session lacks the command%s", name)
 			}
 		}
-		if err := os.WriteFile(promised, []byte(strings.Join(now, "\n")+"\n"), 0o644); err != nil {
+		if err := os.WriteFile(releasedInterface, []byte(strings.Join(now, "\n")+"\n"), 0o644); err != nil {
 			t.Fatal(err)
 		}
 		return
 	}
-	before, err := compat.Read(promised)
+	before, err := compat.Read(releasedInterface)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -68,10 +68,10 @@ func TestPromises(t *testing.T) {
 	}
 }
 
-// TestPromisedSettings checks that the environment and the file still set what they set in the last
+// TestNodeSettingsStayCompatible checks that the environment and the file still set what they set in the last
 // release.
-func TestPromisedSettings(t *testing.T) {
-	before, err := compat.Read(promised)
+func TestNodeSettingsStayCompatible(t *testing.T) {
+	before, err := compat.Read(releasedInterface)
 	if err != nil {
 		t.Fatal(err)
 	}

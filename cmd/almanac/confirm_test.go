@@ -10,7 +10,7 @@ import (
 	"github.com/almanacdb/almanac/cmd/almanac/cli"
 )
 
-func TestDeletingMuchAsks(t *testing.T) {
+func TestBulkDeletesRequireConfirmation(t *testing.T) {
 	s := newShell(t)
 	for _, everything := range [][]string{{"kv", "del", "", "--prefix"}, {"kv", "del", "", ""}} {
 		s.ok("kv", "put", "a", "1")
@@ -46,7 +46,7 @@ func TestDeletingMuchAsks(t *testing.T) {
 	s.ok("kv", "del", "a/", "--prefix")
 }
 
-func TestMissingKeyIsSaidInATerminal(t *testing.T) {
+func TestGetReportsMissingKeyOnTerminal(t *testing.T) {
 	s := newShell(t)
 	if r := s.run("kv", "get", "a"); r != (result{}) {
 		t.Errorf("%+v", r)
@@ -57,7 +57,7 @@ func TestMissingKeyIsSaidInATerminal(t *testing.T) {
 	}
 }
 
-func TestLongValuesAndThoseWithNulsCanBePut(t *testing.T) {
+func TestPutAcceptsLongAndBinaryValues(t *testing.T) {
 	s := newShell(t)
 	long := strings.Repeat("\x00v\xff", 100_000)
 	if r := s.input(long, "kv", "put", "k", "-"); r.code != 0 {
@@ -74,7 +74,7 @@ func TestLongValuesAndThoseWithNulsCanBePut(t *testing.T) {
 	s.want(s.ok("kv", "get", "k", "--value-only"), "-5\n")
 }
 
-func TestResultsThatCannotBeWritten(t *testing.T) {
+func TestOutputWriteErrorsAreReported(t *testing.T) {
 	s := newShell(t)
 	full, err := os.OpenFile("/dev/full", os.O_WRONLY, 0)
 	if err != nil {

@@ -111,7 +111,7 @@ func (d *demo) run(ctx context.Context) error {
 	if d.exit {
 		return nil
 	}
-	d.say("The cluster stays up. Press Ctrl-C to stop it.")
+	d.printf("The cluster stays up. Press Ctrl-C to stop it.")
 	<-ctx.Done()
 	return nil
 }
@@ -138,11 +138,11 @@ func (d *demo) dial(ctx context.Context, o client.Options) (*client.Client, erro
 	return d.Dial(ctx, o)
 }
 
-func (d *demo) say(format string, args ...any) { fmt.Fprintf(d.Out, format+"\n", args...) }
+func (d *demo) printf(format string, args ...any) { fmt.Fprintf(d.Out, format+"\n", args...) }
 
 func (d *demo) title(format string, args ...any) {
 	d.step++
-	d.say("\n%d. %s", d.step, fmt.Sprintf(format, args...))
+	d.printf("\n%d. %s", d.step, fmt.Sprintf(format, args...))
 }
 
 func (d *demo) showLogs() {
@@ -153,7 +153,7 @@ func (d *demo) showLogs() {
 
 func (d *demo) tour(ctx context.Context) error {
 	for _, step := range []func(context.Context) error{
-		d.form, d.writeKeys, d.schedule, d.sell, d.kill, d.readBack, d.watchFire, d.split, d.replace,
+		d.form, d.writeKeys, d.schedule, d.commitFirstOrder, d.kill, d.readBack, d.watchFire, d.split, d.replace,
 	} {
 		if err := step(ctx); err != nil {
 			return err
@@ -165,23 +165,23 @@ func (d *demo) tour(ctx context.Context) error {
 	if d.exit {
 		return nil
 	}
-	d.say("\nTry it yourself, in another terminal:\n")
-	almanac := callable(d.binary, os.TempDir())
-	d.say("  export ALMANAC_ENDPOINTS=%s", d.cluster.Endpoints())
+	d.printf("\nTry it yourself, in another terminal:\n")
+	almanac := invocation(d.binary, os.TempDir())
+	d.printf("  export ALMANAC_ENDPOINTS=%s", d.cluster.Endpoints())
 	if d.secure {
-		d.say("  export ALMANAC_CERTS=%s", fault.Word(d.Certs))
+		d.printf("  export ALMANAC_CERTS=%s", fault.Word(d.Certs))
 	}
-	d.say("  %s kv put hello world", almanac)
-	d.say("  %s kv get hello", almanac)
-	d.say("  %s event publish reminders 'call back' --in 5s", almanac)
-	d.say("  %s event subscribe reminders --group me --count 1", almanac)
+	d.printf("  %s kv put hello world", almanac)
+	d.printf("  %s kv get hello", almanac)
+	d.printf("  %s event publish reminders 'call back' --in 5s", almanac)
+	d.printf("  %s event subscribe reminders --group me --count 1", almanac)
 	return nil
 }
 
-// callable returns the command with which the user can call this program from the current
+// invocation returns the command with which the user can call this program from the current
 // directory. "go run" removes the program when it ends, so in that case the command is "go run"
 // again.
-func callable(binary, temporary string) string {
+func invocation(binary, temporary string) string {
 	if under, err := filepath.Rel(temporary, binary); err == nil && strings.HasPrefix(under, "go-build") {
 		return "go run ./cmd/almanac"
 	}
@@ -209,26 +209,26 @@ func sameFile(a, b string) bool {
 func (d *demo) form(ctx context.Context) error {
 	d.title("Start %d nodes, each a process with its own data directory in %s", d.nodes, d.dir)
 	if d.cluster.Moved {
-		d.say("   Ports from 7400 on are taken, so free ones are used.")
+		d.printf("   Ports from 7400 on are taken, so free ones are used.")
 	}
 	if err := d.cluster.StartAll(); err != nil {
 		return err
 	}
 	for _, n := range d.cluster.Nodes {
-		d.say("   node at %s, pid %d", n.Address, n.PID())
+		d.printf("   node at %s, pid %d", n.Address, n.PID())
 	}
 	var err error
 	if d.client, err = d.cluster.Form(ctx, d.dial); err != nil {
 		return err
 	}
 	if d.nodes > 1 {
-		d.say("   almanac init: they form a cluster.")
+		d.printf("   almanac init: they form a cluster.")
 	}
 	started := time.Now()
 	if _, err := d.client.KV.Put(ctx, []byte("demo/ready"), nil); err != nil {
 		return err
 	}
-	d.say("   Leaders are elected and the first write is committed after %.1f s.", time.Since(started).Seconds())
+	d.printf("   Leaders are elected and the first write is committed after %.1f s.", time.Since(started).Seconds())
 	return nil
 }
 
@@ -239,13 +239,13 @@ func (d *demo) writeKeys(ctx context.Context) error {
 		if err != nil {
 			return err
 		}
-		d.say("   users/%s = balance %d   (revision %d, a timestamp)", user, 100*(i+1), rev)
+		d.printf("   users/%s = balance %d   (revision %d, a timestamp)", user, 100*(i+1), rev)
 	}
 	_, err := d.client.KV.PutIfAbsent(ctx, []byte("users/ada"), []byte("balance 0"))
 	if client.ReasonOf(err) != client.ReasonCompareFailed {
 		return fmt.Errorf("a put-if-absent of a key that exists answered %v", err)
 	}
-	d.say("   put-if-absent users/ada is refused: it exists")
+	d.printf("   put-if-absent users/ada is refused: it exists")
 	return nil
 }
 
@@ -270,7 +270,7 @@ func (d *demo) schedule(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	d.say("   first at %s, last at %s, spread over the topic's partitions",
+	d.printf("   first at %s, last at %s, spread over the topic's partitions",
 		clockTime(published[0].Position.DueMS), clockTime(published[demoEvents-1].Position.DueMS))
 	return nil
 }
@@ -305,15 +305,15 @@ func (d *demo) kill(ctx context.Context) error {
 	}
 	if d.nodes < 3 {
 		d.title("Kill the node at %s with kill -9 and start it again: what was acknowledged is on its disk", v.Address)
-		return d.whilePaying(ctx, v.Address, func() error {
+		return d.killDuringOrders(ctx, v.Address, func() error {
 			v.Kill()
 			return v.Start()
 		})
 	}
 	d.title("Kill the node at %s with kill -9: it leads ranges and issues the timestamps", v.Address)
-	return d.whilePaying(ctx, v.Address, func() error {
+	return d.killDuringOrders(ctx, v.Address, func() error {
 		v.Kill()
-		d.say("   pid is gone; the other nodes elect new leaders")
+		d.printf("   pid is gone; the other nodes elect new leaders")
 		return nil
 	})
 }
@@ -329,13 +329,13 @@ func (d *demo) readBack(ctx context.Context) error {
 		return fmt.Errorf("%d of 3 keys are there", len(r.KVs))
 	}
 	for _, kv := range r.KVs {
-		d.say("   %s = %s", kv.Key, kv.Value)
+		d.printf("   %s = %s", kv.Key, kv.Value)
 	}
 	rev, err := d.client.KV.Put(ctx, []byte("users/ada"), []byte("balance 90"))
 	if err != nil {
 		return err
 	}
-	d.say("   and a new write: users/ada = balance 90 (revision %d), %.1f s after the question",
+	d.printf("   and a new write: users/ada = balance 90 (revision %d), %.1f s after the question",
 		rev, time.Since(started).Seconds())
 	return nil
 }
@@ -360,7 +360,7 @@ func (d *demo) watchFire(ctx context.Context) error {
 		}
 		if !seen[string(ev.Payload)] {
 			seen[string(ev.Payload)] = true
-			d.say("   %s  %-12s due %s, %d ms late", ev.ReceivedAt.Format("15:04:05.000"), ev.Payload,
+			d.printf("   %s  %-12s due %s, %d ms late", ev.ReceivedAt.Format("15:04:05.000"), ev.Payload,
 				clockTime(ev.Position.DueMS), ev.Lateness().Milliseconds())
 		}
 	}
@@ -375,7 +375,7 @@ func (d *demo) split(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	d.say("   range %d gave them to range %d within %d ms, and no data moved",
+	d.printf("   range %d gave them to range %d within %d ms, and no data moved",
 		r.GetRangeId(), r.GetNewRangeId(), time.Since(started).Milliseconds())
 	return nil
 }
@@ -393,7 +393,7 @@ func (d *demo) replace(ctx context.Context) error {
 	if err := added.Start(); err != nil {
 		return err
 	}
-	d.say("   node at %s, pid %d, joins with an empty directory", added.Address, added.PID())
+	d.printf("   node at %s, pid %d, joins with an empty directory", added.Address, added.PID())
 	living := make(map[uint64]bool)
 	var ranges []*almanacv1.RangeInfo
 	if err := localcluster.Until(ctx, "the ranges to have all their replicas on living nodes", func() (bool, error) {
@@ -413,10 +413,10 @@ func (d *demo) replace(ctx context.Context) error {
 		return err
 	}
 	for _, r := range ranges {
-		d.say("   range %-2d of %-9s on nodes %v, led by %d",
+		d.printf("   range %-2d of %-9s on nodes %v, led by %d",
 			r.GetRangeId(), cmp.Or(r.GetKeyspace(), r.GetTopic()), r.GetReplicas(), r.GetLeader())
 	}
-	d.say("   Every range has all its replicas again. A node counts as lost after --down-after, here %v.",
+	d.printf("   Every range has all its replicas again. A node counts as lost after --down-after, here %v.",
 		demoDownAfter)
 	return nil
 }

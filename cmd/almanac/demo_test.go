@@ -16,19 +16,19 @@ func TestDemoNamesACommandThatWorks(t *testing.T) {
 		t.Fatal(err)
 	}
 	t.Setenv("PATH", "")
-	if got := callable("/tmp/go-build123/b001/exe/almanac", "/tmp"); got != "go run ./cmd/almanac" {
+	if got := invocation("/tmp/go-build123/b001/exe/almanac", "/tmp"); got != "go run ./cmd/almanac" {
 		t.Errorf("after go run: %s", got)
 	}
-	if got := callable(binary, "/tmp/other"); got != "'"+binary+"'" {
+	if got := invocation(binary, "/tmp/other"); got != "'"+binary+"'" {
 		t.Errorf("by its path: %s", got)
 	}
 	t.Setenv("PATH", filepath.Dir(binary))
-	if got := callable(binary, "/tmp/other"); got != "almanac" {
+	if got := invocation(binary, "/tmp/other"); got != "almanac" {
 		t.Errorf("found in PATH: %s", got)
 	}
 	t.Setenv("PATH", "")
 	t.Chdir(filepath.Dir(binary))
-	if got := callable(binary, "/tmp/other"); got != "./almanac" {
+	if got := invocation(binary, "/tmp/other"); got != "./almanac" {
 		t.Errorf("in the directory: %s", got)
 	}
 }

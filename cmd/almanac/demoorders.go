@@ -15,10 +15,10 @@ const (
 	demoOrders   = 500 // far more than a node can commit until it is killed
 )
 
-var errHalf = errors.New("half of order")
+var errPartialOrder = errors.New("half of order")
 
-// sell commits the first order.
-func (d *demo) sell(ctx context.Context) error {
+// commitFirstOrder commits the first order.
+func (d *demo) commitFirstOrder(ctx context.Context) error {
 	d.title("Commit an order: a key, a receipt and a reminder change together, or not at all")
 	if _, err := d.client.Events.CreateTopic(ctx, demoReceipts, client.TopicOptions{IfNotExists: true}); err != nil {
 		return err
@@ -35,7 +35,7 @@ func (d *demo) sell(ctx context.Context) error {
 	if err := d.pay(ctx, d.client, 1); err != nil {
 		return err
 	}
-	paid, err := d.paid(ctx, 1)
+	paid, err := d.checkOrder(ctx, 1)
 	if err == nil && !paid {
 		err = errors.New("a committed order is not paid")
 	}
@@ -57,8 +57,8 @@ func (d *demo) pay(ctx context.Context, c *client.Client, order int) error {
 	return err
 }
 
-// paid shows what became of an order, and fails if that is only half of it.
-func (d *demo) paid(ctx context.Context, order int) (bool, error) {
+// checkOrder shows what became of an order, and fails if that is only half of it.
+func (d *demo) checkOrder(ctx context.Context, order int) (bool, error) {
 	kv, err := d.client.KV.Get(ctx, fmt.Appendf(nil, "orders/%d", order))
 	if err != nil {
 		return false, err
@@ -76,18 +76,18 @@ func (d *demo) paid(ctx context.Context, order int) (bool, error) {
 	switch {
 	case err != nil:
 	case paid != receipt || paid == reminder:
-		err = fmt.Errorf("%w %d is done: paid %v, receipt %v, reminder %v", errHalf, order, paid, receipt, reminder)
+		err = fmt.Errorf("%w %d is done: paid %v, receipt %v, reminder %v", errPartialOrder, order, paid, receipt, reminder)
 	case paid:
-		d.say("   order %d is paid, its receipt is published, and the reminder to pay is cancelled", order)
+		d.printf("   order %d is paid, its receipt is published, and the reminder to pay is cancelled", order)
 	default:
-		d.say("   order %d is not paid, has no receipt, and the reminder to pay is still to come", order)
+		d.printf("   order %d is not paid, has no receipt, and the reminder to pay is still to come", order)
 	}
 	return paid, err
 }
 
-// whilePaying kills the node at an address while it commits one order after the other, and shows
+// killDuringOrders kills the node at an address while it commits one order after the other, and shows
 // what became of the one amid which it died.
-func (d *demo) whilePaying(ctx context.Context, address string, kill func() error) error {
+func (d *demo) killDuringOrders(ctx context.Context, address string, kill func() error) error {
 	c, err := d.dial(ctx, d.Options([]string{address}))
 	if err != nil {
 		return err
@@ -118,11 +118,11 @@ func (d *demo) whilePaying(ctx context.Context, address string, kill func() erro
 	}
 	stop()
 	<-ended
-	d.say("   It was committing orders, each with a receipt and a cancelled reminder. The last one:")
+	d.printf("   It was committing orders, each with a receipt and a cancelled reminder. The last one:")
 	// Another node may still be committing it, between one look and the next. A half that is there
 	// for good is a fault.
 	for end := time.Now().Add(5 * time.Second); ; {
-		if _, err = d.paid(ctx, order); !errors.Is(err, errHalf) || time.Now().After(end) {
+		if _, err = d.checkOrder(ctx, order); !errors.Is(err, errPartialOrder) || time.Now().After(end) {
 			return err
 		}
 		<-time.After(100 * time.Millisecond)

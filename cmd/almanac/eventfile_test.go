@@ -23,7 +23,7 @@ func utf16(t testing.TB, text string, order unicode.Endianness, mark unicode.BOM
 }
 
 // A file of events means the same however a program has saved it.
-func TestEventFilesAsProgramsSaveThem(t *testing.T) {
+func TestEventFileAcceptsCommonEncodings(t *testing.T) {
 	const clean = `{"payload":"für Ada","id":"a","at":"2100-01-01T00:00:00+00:00"}` + "\n" +
 		`{"payload":"two","id":"b","at":4102444800000}` + "\n"
 	windows := strings.ReplaceAll(clean, "\n", "\r\n")
@@ -80,7 +80,7 @@ func TestFilesWithoutEvents(t *testing.T) {
 
 // An import that ends at a bad line says how much of it is done. Where it says, it goes on without
 // doubling an event.
-func TestImportGoesOnAfterABadLine(t *testing.T) {
+func TestPublishFileResumesAfterBadLine(t *testing.T) {
 	s := newShell(t)
 	s.ok("topic", "create", "t")
 	const lines = 2500
@@ -108,7 +108,7 @@ func TestImportGoesOnAfterABadLine(t *testing.T) {
 	}
 }
 
-func TestNothingOfAnAtomicFileWithABadLineIsPublished(t *testing.T) {
+func TestAtomicPublishRejectsFileWithBadLine(t *testing.T) {
 	s := newShell(t)
 	s.ok("topic", "create", "t")
 	r := s.input(`{"payload":"x","key":"k","in":"1h"}`+"\nx\n", "event", "publish", "t", "--atomic", "--file", "-")

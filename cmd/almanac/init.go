@@ -25,7 +25,7 @@ decides, and it fails until a majority of them answers. Formed already, it says 
 				rec := &cli.Record{}
 				rec.Str("cluster_id", r.GetClusterId()).Named("cluster").Node("node_id", r.GetNodeId()).
 					Named("answered by node")
-				return a.Sheet(rec)
+				return a.Details(rec)
 			})
 		},
 	}

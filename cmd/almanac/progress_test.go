@@ -37,7 +37,7 @@ func (s *broken) RecvMsg(m any) error {
 
 // Long work shows in a terminal how far it is. If it stops half-way, it says what was done, and how
 // to go on.
-func TestLongWorkThatIsInterrupted(t *testing.T) {
+func TestInterruptedCommandReportsProgress(t *testing.T) {
 	s := newShell(t)
 	s.dial = append(s.dial, grpc.WithStreamInterceptor(func(
 		ctx context.Context, d *grpc.StreamDesc, c *grpc.ClientConn, method string, call grpc.Streamer,

@@ -21,7 +21,7 @@ func (u unread) Write(p []byte) (int, error) {
 }
 
 // A subscription whose output nobody reads ends after a signal.
-func TestSubscribeIntoAPipeThatNobodyReadsEnds(t *testing.T) {
+func TestSubscribeExitsOnSignalWithBlockedStdout(t *testing.T) {
 	s := newShell(t)
 	s.ok("topic", "create", "t", "--partitions", "1")
 	s.ok("event", "publish", "t", strings.Repeat("x", 1000), "--count", "500")
@@ -47,7 +47,7 @@ func TestSubscribeIntoAPipeThatNobodyReadsEnds(t *testing.T) {
 }
 
 // A command that waits for stdin ends after a signal.
-func TestWaitingForInputEnds(t *testing.T) {
+func TestStdinReadStopsOnSignal(t *testing.T) {
 	s := newShell(t)
 	s.terminal = true
 	s.ok("topic", "create", "t")

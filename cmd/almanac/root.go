@@ -69,7 +69,7 @@ Exit codes: 0 done, 1 error, 2 usage, 3 the deadline passed.`
 func run(ctx context.Context, a *cli.App, args []string) int {
 	code := a.Run(ctx, newRootCommand(a), args)
 	if log, ok := a.Err.(*logging.Writer); ok { // a node has run
-		log.Close(lastWords)
+		log.Close(logDrainTimeout)
 	}
 	return code
 }

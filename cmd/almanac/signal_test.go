@@ -29,7 +29,7 @@ func TestMain(m *testing.M) {
 	os.Exit(m.Run())
 }
 
-func TestTheSecondSignalEndsACommandAtOnce(t *testing.T) {
+func TestSecondSignalExitsImmediately(t *testing.T) {
 	if runtime.GOOS == "windows" {
 		t.Skip("Windows knows no SIGTERM")
 	}

@@ -58,7 +58,7 @@ which wins over the file.`,
 }
 
 func start(ctx context.Context, a *cli.App, c *config.Config) error {
-	lines := keepWriting(a)
+	lines := redirectStderr(a)
 	o := c.Node
 	o.Version = version
 	o.Logger = slog.New(logHandler(lines, c))
@@ -94,12 +94,12 @@ func start(ctx context.Context, a *cli.App, c *config.Config) error {
 	return failed
 }
 
-// keepWriting makes a log of a.err, and sends everything that the process writes to stderr through
+// redirectStderr makes a log of a.err, and sends everything that the process writes to stderr through
 // it. So a reader of stderr that stops or goes away can neither block the node nor end it.
-func keepWriting(a *cli.App) *logging.Writer {
+func redirectStderr(a *cli.App) *logging.Writer {
 	signal.Ignore(syscall.SIGPIPE)
 	if a.Err == os.Stderr {
-		a.Err = ownStderr()
+		a.Err = nonblockingStderr()
 	}
 	lines := logging.New(a.Err)
 	a.Err = lines
@@ -108,8 +108,8 @@ func keepWriting(a *cli.App) *logging.Writer {
 	return lines
 }
 
-// lastWords is how long the process waits at its end for the reader of its last lines.
-const lastWords = time.Second
+// logDrainTimeout is how long the process waits at its end for the reader of its last lines.
+const logDrainTimeout = time.Second
 
 func logHandler(to io.Writer, c *config.Config) slog.Handler {
 	o := &slog.HandlerOptions{Level: c.LogLevel}

@@ -6,10 +6,10 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// ownStderr returns the file for the log. If stderr is a pipe, it opens the pipe again without
+// nonblockingStderr returns the file for the log. If stderr is a pipe, it opens the pipe again without
 // blocking, for this process alone. Otherwise a panic or the dump on SIGQUIT, which Go writes
 // itself, could block forever if nobody reads.
-func ownStderr() *os.File {
+func nonblockingStderr() *os.File {
 	var st unix.Stat_t
 	if err := unix.Fstat(unix.Stderr, &st); err != nil || st.Mode&unix.S_IFMT != unix.S_IFIFO {
 		return os.Stderr

@@ -4,5 +4,5 @@ package main
 
 import "os"
 
-// ownStderr returns the file for the log.
-func ownStderr() *os.File { return os.Stderr }
+// nonblockingStderr returns the file for the log.
+func nonblockingStderr() *os.File { return os.Stderr }

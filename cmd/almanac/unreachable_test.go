@@ -16,7 +16,7 @@ import (
 
 // With nothing listening, a command says soon what it tries, and fails within 3 s in our
 // words, unless it is told how long to wait.
-func TestNothingListens(t *testing.T) {
+func TestUnreachableEndpointFailsFast(t *testing.T) {
 	address := unusedAddress(t)
 	refused := "no node answers at " + address + ": connection refused"
 	for _, test := range []struct {

@@ -43,7 +43,7 @@ func TestMissingFlagIsNamed(t *testing.T) {
 
 // Every command shows an example that it understands, and says which argument is missing,
 // with its own usage line and that example.
-func TestEveryCommandExplainsItself(t *testing.T) {
+func TestEveryCommandHasExampleAndUsage(t *testing.T) {
 	s := newShell(t)
 	seen := 0
 	walk(newRootCommand(&cli.App{}), func(cmd *cobra.Command) {
@@ -90,7 +90,7 @@ func TestEveryCommandExplainsItself(t *testing.T) {
 	}
 }
 
-func TestUsageErrorsSayWhatWasMeant(t *testing.T) {
+func TestUsageErrorsSuggestCorrections(t *testing.T) {
 	s := newShell(t)
 	for line, says := range map[string]string{
 		"kv put a":                        "argument VALUE is missing",

@@ -21,7 +21,7 @@ func buildVersion() string {
 	if info, ok := debug.ReadBuildInfo(); ok && info.Main.Version != "" && info.Main.Version != "(devel)" {
 		return info.Main.Version
 	}
-	if hash, at, ok := archived(archive); ok { // as Go names the version of a clone
+	if hash, at, ok := parseArchiveCommit(archive); ok { // as Go names the version of a clone
 		return fmt.Sprintf("v0.0.0-%s-%.12s", at.Format("20060102150405"), hash)
 	}
 	return "dev"
@@ -32,15 +32,15 @@ func buildVersion() string {
 //go:embed commit.txt
 var archive string
 
-func archived(text string) (hash string, at time.Time, ok bool) {
+func parseArchiveCommit(text string) (hash string, at time.Time, ok bool) {
 	hash, seconds, _ := strings.Cut(strings.TrimSpace(text), " ")
 	n, err := strconv.ParseInt(seconds, 10, 64)
 	return hash, time.Unix(n, 0).UTC(), err == nil
 }
 
-// source returns the commit from which the binary was built. It is empty if neither the build nor
+// buildCommit returns the commit from which the binary was built. It is empty if neither the build nor
 // an archive recorded it.
-func source() (commit, when string, modified bool) {
+func buildCommit() (commit, when string, modified bool) {
 	info, _ := debug.ReadBuildInfo()
 	if info == nil {
 		return
@@ -55,7 +55,7 @@ func source() (commit, when string, modified bool) {
 			modified = s.Value == "true"
 		}
 	}
-	if hash, at, ok := archived(archive); ok && commit == "" {
+	if hash, at, ok := parseArchiveCommit(archive); ok && commit == "" {
 		commit, when = hash, at.Format(time.RFC3339)
 	}
 	return commit, when, modified
@@ -63,7 +63,7 @@ func source() (commit, when string, modified bool) {
 
 // versionText returns everything that is known about the binary, in one line.
 func versionText() string {
-	commit, when, modified := source()
+	commit, when, modified := buildCommit()
 	text := "commit not recorded"
 	if commit != "" {
 		text = fmt.Sprintf("commit %.12s of %s", commit, when)
@@ -81,7 +81,7 @@ func newVersionCommand(a *cli.App) *cobra.Command {
 		Example: "almanac version",
 		Args:    cli.CheckArgs,
 		RunE: func(*cobra.Command, []string) error {
-			commit, when, modified := source()
+			commit, when, modified := buildCommit()
 			r := (&cli.Record{}).Str("version", version).Str("commit", commit).Str("commit_time", when).
 				Flag("modified", modified)
 			r.Str("go", runtime.Version()).Str("platform", runtime.GOOS+"/"+runtime.GOARCH)

@@ -8,11 +8,11 @@ import (
 // A binary knows its commit if git archive wrote it into commit.txt, and not if the file is as the
 // repository has it.
 func TestArchiveNamesItsCommit(t *testing.T) {
-	hash, at, ok := archived("d26528a4d81cc782a18a257f9f8baab972a5480b 1797833764\n")
+	hash, at, ok := parseArchiveCommit("d26528a4d81cc782a18a257f9f8baab972a5480b 1797833764\n")
 	if !ok || hash != "d26528a4d81cc782a18a257f9f8baab972a5480b" || at.Format(time.RFC3339) != "2026-12-21T06:16:04Z" {
 		t.Errorf("%s %s %v", hash, at, ok)
 	}
-	if hash, _, ok := archived("$Format:%H %ct$\n"); ok {
+	if hash, _, ok := parseArchiveCommit("$Format:%H %ct$\n"); ok {
 		t.Errorf("a clone's file names commit %s", hash)
 	}
 }

@@ -50,22 +50,22 @@ func newSetCommand(a *cli.App, name string, on bool, short string) *cobra.Comman
 					return err
 				}
 				return a.Emit(a.Out, (&cli.Record{}).Flag("on", on).Str("pending", r.GetPending()),
-					"access is "+name+but(r.GetPending()))
+					"access is "+name+pendingSuffix(r.GetPending()))
 			})
 		},
 	}
 }
 
-// but adds what nodes have yet to do, if there is anything.
-func but(pending string) string {
+// pendingSuffix adds what nodes have yet to do, if there is anything.
+func pendingSuffix(pending string) string {
 	if pending == "" {
 		return ""
 	}
 	return ", but " + pending
 }
 
-// warn prints what nodes have yet to do.
-func warn(a *cli.App, pending string) {
+// warnPending prints what nodes have yet to do.
+func warnPending(a *cli.App, pending string) {
 	if pending != "" {
 		fmt.Fprintf(a.Err, "the change is made, but %s\n", pending)
 	}
@@ -113,14 +113,14 @@ func NewWhoAmICommand(a *cli.App) *cobra.Command {
 					r.Shown("all")
 				}
 				r.Flag("on", w.GetOn()).Named("access is on")
-				return a.Sheet(ends(r, w.GetEndMs()))
+				return a.Details(addExpiry(r, w.GetEndMs()))
 			})
 		},
 	}
 }
 
-// ends adds when a proof ends.
-func ends(r *cli.Record, ms int64) *cli.Record {
+// addExpiry adds when a proof ends.
+func addExpiry(r *cli.Record, ms int64) *cli.Record {
 	text := "never"
 	if ms != 0 {
 		text = cli.ClockText(ms, cli.LocalZone())
@@ -146,6 +146,6 @@ func roleRecord(r *almanacv1.Role) *cli.Record {
 }
 
 func tokenRecord(t *almanacv1.Token) *cli.Record {
-	return ends((&cli.Record{}).Str("token", t.GetName()).Str("user", t.GetUser()), t.GetEndMs()).
+	return addExpiry((&cli.Record{}).Str("token", t.GetName()).Str("user", t.GetUser()), t.GetEndMs()).
 		Texts("grants", t.GetGrants(), " ")
 }

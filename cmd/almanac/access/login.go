@@ -13,7 +13,7 @@ import (
 // NewLoginCommand returns almanac login.
 func NewLoginCommand(a *cli.App) *cobra.Command {
 	var file string
-	var lasts time.Duration
+	var ttl time.Duration
 	cmd := &cobra.Command{
 		Use:   "login USER",
 		Short: "Print a token that proves a user for some time, for his password",
@@ -22,7 +22,7 @@ terminal. Other commands take the token with --token-file.`,
 		Example: "almanac login ann\nalmanac login ann --password-file password --for 8h",
 		Args:    cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {
-			if lasts != 0 && lasts < time.Second { // a login's expiry is in whole seconds
+			if ttl != 0 && ttl < time.Second { // a login's expiry is in whole seconds
 				return cli.Usage(errors.New("--for must be at least 1s"), "use a lifetime from 1s to 8h")
 			}
 			password, err := a.ReadPassword(cmd.Context(), file, "password of "+args[0])
@@ -30,15 +30,15 @@ terminal. Other commands take the token with --token-file.`,
 				return err
 			}
 			return a.With(cmd.Context(), func(c *client.Client) error {
-				token, counts, err := c.Access.Login(cmd.Context(), args[0], password, lasts)
+				token, lifetime, err := c.Access.Login(cmd.Context(), args[0], password, ttl)
 				if err != nil {
 					return err
 				}
-				return a.Emit(a.Out, (&cli.Record{}).Str("token", token).Num("lasts_ms", counts.Milliseconds()), token)
+				return a.Emit(a.Out, (&cli.Record{}).Str("token", token).Num("lasts_ms", lifetime.Milliseconds()), token)
 			})
 		},
 	}
 	cmd.Flags().StringVar(&file, "password-file", "", "read the password from this file, or from stdin if it is -")
-	cli.SpanVar(cmd.Flags(), &lasts, "for", time.Hour, "how long it counts, up to 8h")
+	cli.SpanVar(cmd.Flags(), &ttl, "for", time.Hour, "how long it counts, up to 8h")
 	return cmd
 }

@@ -57,7 +57,7 @@ func newUserAddCommand(a *cli.App) *cobra.Command {
 				if err != nil {
 					return err
 				}
-				warn(a, r.GetPending())
+				warnPending(a, r.GetPending())
 				return a.List([]*cli.Record{userRecord(r.GetUser())})
 			})
 		},
@@ -95,7 +95,7 @@ func newUserAlterCommand(a *cli.App) *cobra.Command {
 				if err != nil {
 					return err
 				}
-				warn(a, now.GetPending())
+				warnPending(a, now.GetPending())
 				return a.List([]*cli.Record{userRecord(now.GetUser())})
 			})
 		},
@@ -179,7 +179,7 @@ func newRoleAddCommand(a *cli.App) *cobra.Command {
 				if err != nil {
 					return err
 				}
-				warn(a, r.GetPending())
+				warnPending(a, r.GetPending())
 				return a.List([]*cli.Record{roleRecord(r.GetRole())})
 			})
 		},
@@ -201,7 +201,7 @@ func newRoleAlterCommand(a *cli.App) *cobra.Command {
 				if err != nil {
 					return err
 				}
-				warn(a, now.GetPending())
+				warnPending(a, now.GetPending())
 				return a.List([]*cli.Record{roleRecord(now.GetRole())})
 			})
 		},
@@ -236,7 +236,7 @@ func NewTokenCommand(a *cli.App) *cobra.Command {
 }
 
 func newTokenAddCommand(a *cli.App) *cobra.Command {
-	var lasts time.Duration
+	var ttl time.Duration
 	cmd := &cobra.Command{
 		Use:   "add TOKEN USER [GRANT...]",
 		Short: "Make a token, and print what its bearer sends",
@@ -248,24 +248,24 @@ and over HTTP it stands in a header: "Authorization: Bearer TOKEN".
 		Args:    cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			t := &almanacv1.Token{Name: args[0], User: args[1], Grants: args[2:]}
-			if lasts < 0 {
+			if ttl < 0 {
 				return cli.Usage(errors.New("--for must not be negative"),
 					"leave it out for a token that never expires")
 			}
-			if lasts > 0 {
-				t.EndMs = time.Now().Add(lasts).UnixMilli()
+			if ttl > 0 {
+				t.EndMs = time.Now().Add(ttl).UnixMilli()
 			}
 			return a.With(cmd.Context(), func(c *client.Client) error {
 				r, err := c.Access.CreateToken(cmd.Context(), &almanacv1.CreateTokenRequest{Token: t})
 				if err != nil {
 					return err
 				}
-				warn(a, r.GetPending())
+				warnPending(a, r.GetPending())
 				return a.Emit(a.Out, tokenRecord(r.GetToken()).Str("secret", r.GetSecret()), r.GetSecret())
 			})
 		},
 	}
-	cli.SpanVar(cmd.Flags(), &lasts, "for", 0, "how long it counts (default: until it is deleted)")
+	cli.SpanVar(cmd.Flags(), &ttl, "for", 0, "how long it counts (default: until it is deleted)")
 	return cmd
 }
 
@@ -286,7 +286,7 @@ func newDeleteCommand(
 				if err != nil {
 					return err
 				}
-				warn(a, pending)
+				warnPending(a, pending)
 				return a.Emit(a.Out, (&cli.Record{}).Str(what, args[0]).Flag("deleted", true), "deleted "+args[0])
 			})
 		},

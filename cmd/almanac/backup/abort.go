@@ -16,7 +16,7 @@ const abortTimeout = 10 * time.Minute
 
 // abortRestores discards the data of all unfinished restores.
 func abortRestores(ctx context.Context, a *cli.App, c *client.Client) error {
-	ctx, cancel := a.Allow(ctx, abortTimeout)
+	ctx, cancel := a.ExtendTimeout(ctx, abortTimeout)
 	defer cancel()
 	response, err := c.Backups.Load(ctx, &almanacv1.BackupsLoadRequest{Abort: true})
 	if err != nil {

@@ -19,7 +19,7 @@ import (
 )
 
 // chunks is how many the keyspace of a cluster has.
-const chunks = 3 * atOnce
+const chunks = 3 * maxConcurrency
 
 // cluster answers the calls of backups and restores for one keyspace, and notes how it is asked.
 type cluster struct {
@@ -89,11 +89,11 @@ func (c *cluster) run(t *testing.T, args ...string) (failure string) {
 }
 
 // Backups and restores leave the nodes time for other clients, unless they hurry.
-func TestHurry(t *testing.T) {
+func TestThrottlingOfBackupAndRestore(t *testing.T) {
 	for _, test := range []struct {
 		flag          string
 		hurried, most int
-	}{{"--hurry=false", 0, gently}, {"--hurry", chunks, atOnce}} {
+	}{{"--hurry=false", 0, throttledConcurrency}, {"--hurry", chunks, maxConcurrency}} {
 		synctest.Test(t, func(t *testing.T) {
 			var c cluster
 			dir := t.TempDir()
@@ -110,7 +110,7 @@ func TestHurry(t *testing.T) {
 
 // A node's ten tries take longer than a request may. The command waits for them, unless its user
 // has set a limit.
-func TestTheCommandWaitsForAMoment(t *testing.T) {
+func TestCreateWaitsForSnapshot(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := cluster{moment: 170 * time.Second}
 		if failure := c.run(t, "backup", "create", t.TempDir()); failure != "" {

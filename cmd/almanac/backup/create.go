@@ -35,7 +35,7 @@ func NewCommand(a *cli.App) *cobra.Command {
 }
 
 func newCreateCommand(a *cli.App) *cobra.Command {
-	var s saving
+	var s backupRun
 	cmd := &cobra.Command{
 		Use:   "create TO",
 		Short: "Save all keys and events as of one moment",
@@ -60,25 +60,25 @@ topic that it belongs to, so that the rest can be saved.`,
 			return a.With(cmd.Context(), func(c *client.Client) error { return s.create(cmd.Context(), a, c, to) })
 		},
 	}
-	cmd.Flags().StringArrayVar(&s.without, "without", nil,
+	cmd.Flags().StringArrayVar(&s.exclude, "without", nil,
 		"leave out the keyspace and the topic of this name; may be repeated")
-	cmd.Flags().BoolVar(&s.hurry, "hurry", false,
+	cmd.Flags().BoolVar(&s.noThrottle, "hurry", false,
 		"read as fast as the nodes can, even if that slows their clients down")
 	return cmd
 }
 
 // create makes a backup.
-func (s *saving) create(ctx context.Context, a *cli.App, c *client.Client, to *archive.Archive) error {
+func (s *backupRun) create(ctx context.Context, a *cli.App, c *client.Client, to *archive.Archive) error {
 	now := time.Now()
 	into, err := to.Begin(ctx, archive.Name(now, uint16(rand.Uint32())), now)
 	if err != nil {
 		return err
 	}
 	s.app, s.client, s.to, s.meter = a, c, into, cli.NewMeter(a)
-	for try := 1; ; try++ {
-		err = s.moment(ctx)
+	for attempt := 1; ; attempt++ {
+		err = s.saveSnapshot(ctx)
 		s.meter.Clear()
-		if !errors.As(err, new(lost)) || try == tries || ctx.Err() != nil {
+		if !errors.As(err, new(snapshotLostError)) || attempt == maxAttempts || ctx.Err() != nil {
 			break
 		}
 		fmt.Fprintf(a.Err, "%s; the backup begins again, and sends only what it has not sent yet\n", err)
@@ -95,50 +95,50 @@ func (s *saving) create(ctx context.Context, a *cli.App, c *client.Client, to *a
 }
 
 // warn reports what a later restore from this location might not expect.
-func (s *saving) warn() {
+func (s *backupRun) warn() {
 	if others := s.to.OtherClusters(s.manifest.Cluster); len(others) > 0 {
 		fmt.Fprintf(s.app.Err, "warning: this backup is of cluster %s, but the location also holds backups of %s; "+
 			"restore will need --backup NAME, so give each cluster its own location\n",
 			s.manifest.Cluster, cli.Printable([]byte(strings.Join(others, ", "))))
 	}
 	for i := range s.manifest.Omitted {
-		if o := &s.manifest.Omitted[i]; !slices.Contains(s.without, o.Keyspace+o.Topic) {
+		if o := &s.manifest.Omitted[i]; !slices.Contains(s.exclude, o.Keyspace+o.Topic) {
 			fmt.Fprintf(s.app.Err, "warning: the backup omits %s\n", o)
 		}
 	}
 }
 
 // omissions returns the keyspaces and topics that the backup excludes.
-func (s *saving) omissions(m *almanacv1.BackupsBeginResponse) (list []archive.Owner) {
+func (s *backupRun) omissions(m *almanacv1.BackupsBeginResponse) (list []archive.Owner) {
 	for _, o := range m.GetOmitted() {
 		list = append(list, archive.Owner{Keyspace: o.GetKeyspace(), Topic: o.GetTopic(), ID: o.GetId()})
 	}
 	if len(list) == 0 { // An older node does not report them, and a name may be of either kind.
-		for _, name := range s.without {
+		for _, name := range s.exclude {
 			list = append(list, archive.Owner{Keyspace: name}, archive.Owner{Topic: name})
 		}
 	}
 	return list
 }
 
-// tries is how many moments a backup saves at most, if nodes lose them.
-const tries = 5
+// maxAttempts is how many moments a backup saves at most, if nodes lose them.
+const maxAttempts = 5
 
-// lost is the error of a node that did not give what it had at the moment. Another moment may do.
-type lost struct{ error }
+// snapshotLostError is the error of a node that did not give what it had at the moment. Another moment may do.
+type snapshotLostError struct{ error }
 
-func (e lost) Unwrap() error { return e.error }
+func (e snapshotLostError) Unwrap() error { return e.error }
 
-// saving is a backup that is being made.
-type saving struct {
-	app      *cli.App
-	client   *client.Client
-	to       *archive.Saving
-	without  []string
-	hurry    bool
-	manifest archive.Manifest
-	pause    int64 // in ms
-	meter    interface {
+// backupRun is a backup that is being made.
+type backupRun struct {
+	app        *cli.App
+	client     *client.Client
+	to         *archive.Saving
+	exclude    []string
+	noThrottle bool
+	manifest   archive.Manifest
+	pause      int64 // in ms
+	meter      interface {
 		Show(n uint64, what string)
 		Clear()
 	}
@@ -147,23 +147,23 @@ type saving struct {
 	bytes uint64 // of records
 }
 
-// allTries is about how long a node looks for a moment if none of its tries finds one.
-const allTries = 3 * time.Minute
+// snapshotTimeout is about how long a node looks for a moment if none of its tries finds one.
+const snapshotTimeout = 3 * time.Minute
 
 // begin finds a moment.
-func (s *saving) begin(ctx context.Context) (*almanacv1.BackupsBeginResponse, error) {
-	ctx, cancel := s.app.Allow(ctx, allTries)
+func (s *backupRun) begin(ctx context.Context) (*almanacv1.BackupsBeginResponse, error) {
+	ctx, cancel := s.app.ExtendTimeout(ctx, snapshotTimeout)
 	defer cancel()
 	notice := time.AfterFunc(15*time.Second, func() {
 		fmt.Fprintln(s.app.Err,
 			"there was no moment yet at which all ranges were still; the node goes on looking for one")
 	})
 	defer notice.Stop()
-	return s.client.Backups.Begin(ctx, s.without...)
+	return s.client.Backups.Begin(ctx, s.exclude...)
 }
 
-// moment saves the cluster as of one moment.
-func (s *saving) moment(ctx context.Context) error {
+// saveSnapshot saves the cluster as of one moment.
+func (s *backupRun) saveSnapshot(ctx context.Context) error {
 	m, err := s.begin(ctx)
 	if err != nil {
 		return err
@@ -191,7 +191,7 @@ func (s *saving) moment(ctx context.Context) error {
 			Made: o.GetMade(), FormerIDs: o.GetFormerIds(),
 		})
 	}
-	for whole := false; !whole && err == nil; {
+	for finished := false; !finished && err == nil; {
 		s.bytes, s.manifest.Ranges = 0, make([]archive.Range, len(m.GetRanges()))
 		all, shared := errgroup.WithContext(ctx)
 		for _, ranges := range nodes { // all at once, because a node forgets the moment if nobody asks for it
@@ -205,14 +205,14 @@ func (s *saving) moment(ctx context.Context) error {
 			})
 		}
 		if err = all.Wait(); err == nil {
-			whole, err = s.to.Finish(ctx, &s.manifest, time.Now())
+			finished, err = s.to.Finish(ctx, &s.manifest, time.Now())
 		}
 	}
 	return err
 }
 
 // save saves the i-th range.
-func (s *saving) save(ctx context.Context, m *almanacv1.BackupsBeginResponse, i int) error {
+func (s *backupRun) save(ctx context.Context, m *almanacv1.BackupsBeginResponse, i int) error {
 	from, r := m.GetRanges()[i], &s.manifest.Ranges[i]
 	*r = archive.Range{
 		ID:        from.GetRangeId(),
@@ -234,32 +234,32 @@ func (s *saving) save(ctx context.Context, m *almanacv1.BackupsBeginResponse, i 
 		}
 		return nil
 	}
-	ask := &almanacv1.BackupsChunkRequest{Id: m.GetId(), NodeId: from.GetNodeId(), RangeId: r.ID, Hurry: s.hurry}
+	request := &almanacv1.BackupsChunkRequest{Id: m.GetId(), NodeId: from.GetNodeId(), RangeId: r.ID, Hurry: s.noThrottle}
 	for {
-		chunk, sum := s.to.Known(r.ID, ask.From)
-		ask.Known = sum
-		got, err := s.client.Backups.Chunk(ctx, ask)
+		chunk, sum := s.to.Known(r.ID, request.From)
+		request.Known = sum
+		got, err := s.client.Backups.Chunk(ctx, request)
 		if err != nil {
-			return lost{fmt.Errorf("node %d did not give the records of range %d: %w", ask.NodeId, r.ID, err)}
+			return snapshotLostError{fmt.Errorf("node %d did not give the records of range %d: %w", request.NodeId, r.ID, err)}
 		}
 		if !got.GetSame() {
 			if len(got.GetRecords()) == 0 {
 				return nil // there are none
 			}
-			if chunk, err = s.to.Put(ctx, r.ID, ask.From, got.GetRecords()); err != nil {
+			if chunk, err = s.to.Put(ctx, r.ID, request.From, got.GetRecords()); err != nil {
 				return err
 			}
 		}
 		r.Chunks = append(r.Chunks, chunk)
 		s.count(chunk.Bytes)
-		if ask.From = got.GetNext(); len(ask.From) == 0 {
+		if request.From = got.GetNext(); len(request.From) == 0 {
 			return nil
 		}
 	}
 }
 
 // count shows how far the backup is.
-func (s *saving) count(bytes int) {
+func (s *backupRun) count(bytes int) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.bytes += uint64(bytes)

@@ -43,7 +43,7 @@ func (k *guardedKeyspace) id() uint64 {
 
 // guardedKeyspaces returns the keyspaces that the backup knows, by each id that a guard may
 // contain.
-func (w *restoring) guardedKeyspaces(ctx context.Context) (map[uint64]*guardedKeyspace, error) {
+func (w *restoreRun) guardedKeyspaces(ctx context.Context) (map[uint64]*guardedKeyspace, error) {
 	list, err := w.client.Keyspaces.List(ctx)
 	if err != nil {
 		return nil, err
@@ -76,7 +76,7 @@ func (w *restoring) guardedKeyspaces(ctx context.Context) (map[uint64]*guardedKe
 }
 
 // mapKeyspaces gives each topic the translation of keyspace ids for its guards.
-func (w *restoring) mapKeyspaces() {
+func (w *restoreRun) mapKeyspaces() {
 	ids := make(map[uint64]uint64, len(w.keyspaces))
 	for old, k := range w.keyspaces {
 		ids[old] = k.id()
@@ -89,7 +89,7 @@ func (w *restoring) mapKeyspaces() {
 }
 
 // checkGuards warns about undecided guards that will not read the keyspace that they read before.
-func (w *restoring) checkGuards(ctx context.Context) (err error) {
+func (w *restoreRun) checkGuards(ctx context.Context) (err error) {
 	if w.keyspaces, err = w.guardedKeyspaces(ctx); err != nil {
 		return err
 	}
@@ -121,7 +121,7 @@ func (w *restoring) checkGuards(ctx context.Context) (err error) {
 }
 
 // checkGuarded checks one keyspace that undecided guards of a topic read.
-func (w *restoring) checkGuarded(ctx context.Context, topic *target, id uint64) error {
+func (w *restoreRun) checkGuarded(ctx context.Context, topic *target, id uint64) error {
 	switch k := w.keyspaces[id]; {
 	case k == nil && catalogue.IsNameRef(base.KeyspaceID(id)):
 		w.warn("guards in topic %q were waiting for their keyspace to be restored, and wait until it exists",
@@ -152,7 +152,7 @@ func (w *restoring) checkGuarded(ctx context.Context, topic *target, id uint64) 
 
 // checkFilled rejects a topic whose guards would read an empty keyspace in place of one that had
 // keys, or may have had them. Guards only wait for a keyspace that does not exist.
-func (w *restoring) checkFilled(ctx context.Context, topic *target, k *guardedKeyspace) error {
+func (w *restoreRun) checkFilled(ctx context.Context, topic *target, k *guardedKeyspace) error {
 	name := k.owner.Keyspace
 	if !k.omitted && !slices.ContainsFunc(w.backup.Of(k.owner), func(r *archive.Range) bool {
 		return len(r.Chunks) > 0
@@ -181,13 +181,13 @@ func (w *restoring) checkFilled(ctx context.Context, topic *target, k *guardedKe
 }
 
 // sameCluster reports whether the backup was taken from the cluster that it is restored into.
-func (w *restoring) sameCluster(ctx context.Context) (bool, error) {
+func (w *restoreRun) sameCluster(ctx context.Context) (bool, error) {
 	status, err := w.client.Cluster.Status(ctx)
 	return status.GetClusterId() == w.backup.Cluster, err
 }
 
 // scanGuards adds the keyspaces that undecided guards in a range of a topic read to used.
-func (w *restoring) scanGuards(ctx context.Context, r *archive.Range, used map[uint64]bool) error {
+func (w *restoreRun) scanGuards(ctx context.Context, r *archive.Range, used map[uint64]bool) error {
 	// The index of undecided guards is the last family of a range, so for most ranges the last
 	// chunk shows that there are none.
 	indexed := false

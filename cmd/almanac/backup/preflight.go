@@ -48,7 +48,7 @@ func chooseBackup(ctx context.Context, from *archive.Archive, name string) (*arc
 
 // check verifies that everything can be restored, before anything is changed. A dry run also reads
 // all chunks.
-func (w *restoring) check(ctx context.Context, dry bool) error {
+func (w *restoreRun) check(ctx context.Context, dry bool) error {
 	request := w.step(w.all()...)
 	if request.Check = true; w.users {
 		request.Users, request.Roles = w.backup.Users, w.backup.Roles
@@ -69,7 +69,7 @@ func (w *restoring) check(ctx context.Context, dry bool) error {
 }
 
 // checkChunks verifies that the chunks to load exist and, if read is set, that they are intact.
-func (w *restoring) checkChunks(ctx context.Context, read bool) error {
+func (w *restoreRun) checkChunks(ctx context.Context, read bool) error {
 	var needed []*archive.Chunk
 	for _, t := range w.targets {
 		for _, r := range t.parts {
@@ -82,7 +82,7 @@ func (w *restoring) checkChunks(ctx context.Context, read bool) error {
 		return err
 	}
 	reads, ctx := errgroup.WithContext(ctx)
-	reads.SetLimit(atOnce)
+	reads.SetLimit(maxConcurrency)
 	for _, c := range needed {
 		reads.Go(func() error {
 			_, err := w.from.Get(ctx, c)
@@ -94,7 +94,7 @@ func (w *restoring) checkChunks(ctx context.Context, read bool) error {
 
 // confirmErasure warns if the restore erases a history that the backup does not contain, and asks
 // for confirmation on a terminal.
-func (w *restoring) confirmErasure(skipPrompt bool) error {
+func (w *restoreRun) confirmErasure(skipPrompt bool) error {
 	for _, t := range w.targets {
 		if t.ErasesUntil == 0 {
 			continue
@@ -110,13 +110,13 @@ func (w *restoring) confirmErasure(skipPrompt bool) error {
 
 // warnOmitted names the keyspaces and topics that a restore of the entire backup does not bring
 // back.
-func (w *restoring) warnOmitted() {
+func (w *restoreRun) warnOmitted() {
 	for i := range w.backup.Omitted {
 		o := &w.backup.Omitted[i]
 		w.warn("%q was excluded from backup %s, so it is not restored", o.Keyspace+o.Topic, w.backup.Name)
 	}
 }
 
-func (w *restoring) warn(format string, args ...any) {
+func (w *restoreRun) warn(format string, args ...any) {
 	fmt.Fprintf(w.app.Err, "warning: %s\n", fmt.Sprintf(format, args...))
 }

@@ -16,20 +16,20 @@ import (
 	"github.com/almanacdb/almanac/internal/disk/archive"
 )
 
-// restore is a restore as the command line asks for it.
-type restore struct {
+// restoreFlags is a restore as the command line asks for it.
+type restoreFlags struct {
 	backup            string
 	keyspaces, topics []string
 	at                string
 	users             bool
 	resume, dry       bool
-	hurry             bool
+	noThrottle        bool
 	abort, yes        bool
 }
 
 // NewRestoreCommand returns almanac restore.
 func NewRestoreCommand(a *cli.App) *cobra.Command {
-	var r restore
+	var r restoreFlags
 	cmd := &cobra.Command{
 		Use:   "restore FROM",
 		Short: "Bring back what a backup has: all of it, or some keyspaces and topics",
@@ -74,7 +74,7 @@ it, run "almanac restore --abort" without FROM. That deletes the keyspaces and t
 	cmd.Flags().BoolVar(&r.users, "users", false,
 		"also restore users, roles and passwords, but no tokens; root is never changed")
 	cmd.Flags().BoolVar(&r.resume, "resume", false, "continue an interrupted restore of the same data")
-	cmd.Flags().BoolVar(&r.hurry, "hurry", false,
+	cmd.Flags().BoolVar(&r.noThrottle, "hurry", false,
 		"send more at a time; for a cluster that has no other clients, which would wait")
 	cmd.Flags().BoolVar(&r.dry, "dry-run", false, "check the cluster and read the backup, but change nothing")
 	cmd.Flags().BoolVar(&r.abort, "abort", false, "discard the data of all unfinished restores; takes no FROM")
@@ -83,12 +83,12 @@ it, run "almanac restore --abort" without FROM. That deletes the keyspaces and t
 }
 
 // checkArgs rejects anything beside --abort that would suggest a narrower or harmless effect.
-func (r *restore) checkArgs(cmd *cobra.Command, args []string) error {
+func (r *restoreFlags) checkArgs(cmd *cobra.Command, args []string) error {
 	if !r.abort {
 		return cli.CheckArgs(cmd, args)
 	}
-	restoreFlags := []string{"backup", "keyspace", "topic", "at", "users", "resume", "hurry", "dry-run"}
-	if len(args) > 0 || slices.ContainsFunc(restoreFlags, cmd.Flags().Changed) {
+	conflicting := []string{"backup", "keyspace", "topic", "at", "users", "resume", "hurry", "dry-run"}
+	if len(args) > 0 || slices.ContainsFunc(conflicting, cmd.Flags().Changed) {
 		return cli.Usage(
 			errors.New("--abort discards all unfinished restores, and takes neither FROM nor a restore's flags"),
 			"run: almanac restore --abort")
@@ -97,7 +97,7 @@ func (r *restore) checkArgs(cmd *cobra.Command, args []string) error {
 }
 
 // run restores from the backups at a location.
-func (r *restore) run(ctx context.Context, a *cli.App, location string) error {
+func (r *restoreFlags) run(ctx context.Context, a *cli.App, location string) error {
 	from, err := archive.Open(location)
 	if err != nil {
 		return err
@@ -108,15 +108,15 @@ func (r *restore) run(ctx context.Context, a *cli.App, location string) error {
 	}
 	targets, err := r.targets(m)
 	if err == nil && r.at != "" {
-		err = asOf(targets, r.at)
+		err = setRestoreRevision(targets, r.at)
 	}
 	if err != nil {
 		return err
 	}
 	return a.With(ctx, func(c *client.Client) error {
-		w := &restoring{
+		w := &restoreRun{
 			app: a, client: c, from: from, backup: m, targets: targets,
-			users: r.users, resume: r.resume, hurry: r.hurry, confirmed: r.yes, meter: cli.NewMeter(a),
+			users: r.users, resume: r.resume, noThrottle: r.noThrottle, confirmed: r.yes, meter: cli.NewMeter(a),
 		}
 		if err := w.check(ctx, r.dry); err != nil {
 			return err
@@ -131,17 +131,17 @@ func (r *restore) run(ctx context.Context, a *cli.App, location string) error {
 			err := w.run(ctx)
 			w.meter.Clear()
 			if err != nil {
-				return cli.Halfway(err,
+				return cli.Partial(err,
 					"run the command again with --resume to continue, or abandon it: almanac restore --abort")
 			}
 		}
 		if err := a.List(results(m, targets)); err != nil {
 			return err
 		}
-		if w.notes(); r.dry {
+		if w.printNotes(); r.dry {
 			return nil
 		}
-		return w.groups(ctx)
+		return w.showPausedGroups(ctx)
 	})
 }
 
@@ -152,15 +152,15 @@ type target struct {
 	parts []*archive.Range
 }
 
-func (t *target) what() string {
+func (t *target) kind() string {
 	if t.owner.Topic != "" {
 		return "topic"
 	}
 	return "keyspace"
 }
 
-// asOf has keyspaces come back as they were at a time or revision.
-func asOf(targets []target, when string) error {
+// setRestoreRevision has keyspaces come back as they were at a time or revision.
+func setRestoreRevision(targets []target, when string) error {
 	at, err := cli.ParseRevision(when)
 	if err != nil {
 		return err
@@ -179,7 +179,7 @@ func asOf(targets []target, when string) error {
 }
 
 // targets returns what is restored, and under which names.
-func (r *restore) targets(m *archive.Manifest) (list []target, err error) {
+func (r *restoreFlags) targets(m *archive.Manifest) (list []target, err error) {
 	add := func(o *archive.Owner, name string) {
 		t := &almanacv1.BackupTarget{Name: name, Revision: m.Revision, HasGroups: true, Owner: &almanacv1.BackupOwner{
 			Keyspace: o.Keyspace, Topic: o.Topic, Id: o.ID, Record: o.Record, Groups: o.Groups, Made: o.Made,
@@ -200,12 +200,12 @@ func (r *restore) targets(m *archive.Manifest) (list []target, err error) {
 		}
 		return list, nil
 	}
-	pick := func(asked []string, what string, name func(*archive.Owner) string) error {
-		for _, ask := range asked {
-			old, renamed := rename(ask, func(some string) bool {
+	pick := func(specs []string, what string, name func(*archive.Owner) string) error {
+		for _, spec := range specs {
+			old, renamed := rename(spec, func(some string) bool {
 				return slices.ContainsFunc(m.Owners, func(o archive.Owner) bool { return name(&o) == some })
 			})
-			if slices.ContainsFunc(list, func(t target) bool { return t.what() == what && t.Name == renamed }) {
+			if slices.ContainsFunc(list, func(t target) bool { return t.kind() == what && t.Name == renamed }) {
 				return cli.Usagef("two %ss cannot both be called %q", what, renamed)
 			}
 			has, found := []string{}, false
@@ -233,15 +233,15 @@ func (r *restore) targets(m *archive.Manifest) (list []target, err error) {
 }
 
 // rename reads OLD or OLD=NEW. Names may have a = too, so OLD is the longest one that is known.
-func rename(ask string, known func(string) bool) (old, renamed string) {
-	if known(ask) || !strings.Contains(ask, "=") {
-		return ask, ask
+func rename(spec string, known func(string) bool) (old, renamed string) {
+	if known(spec) || !strings.Contains(spec, "=") {
+		return spec, spec
 	}
-	at := strings.LastIndexByte(ask, '=')
-	for !known(ask[:at]) && strings.Contains(ask[:at], "=") {
-		at = strings.LastIndexByte(ask[:at], '=')
+	at := strings.LastIndexByte(spec, '=')
+	for !known(spec[:at]) && strings.Contains(spec[:at], "=") {
+		at = strings.LastIndexByte(spec[:at], '=')
 	}
-	return ask[:at], ask[at+1:]
+	return spec[:at], spec[at+1:]
 }
 
 // results shows what was restored, or would be.
@@ -254,7 +254,7 @@ func results(m *archive.Manifest, targets []target) []*cli.Record {
 				bytes += uint64(c.Bytes)
 			}
 		}
-		list[i] = (&cli.Record{}).Str("kind", t.what()).Str("name", t.Name).Str("backup", m.Name).
+		list[i] = (&cli.Record{}).Str("kind", t.kind()).Str("name", t.Name).Str("backup", m.Name).
 			Revision("revision", t.Revision).
 			Num("groups", int64(len(t.owner.Groups))).Num("bytes", int64(bytes)).As("size", cli.ByteCount(bytes))
 	}

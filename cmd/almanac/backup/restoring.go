@@ -18,16 +18,16 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 )
 
-// restoring is a restore under way.
-type restoring struct {
-	app     *cli.App
-	client  *client.Client
-	from    *archive.Archive
-	backup  *archive.Manifest
-	targets []target
-	users   bool
-	resume  bool
-	hurry   bool
+// restoreRun is a restore under way.
+type restoreRun struct {
+	app        *cli.App
+	client     *client.Client
+	from       *archive.Archive
+	backup     *archive.Manifest
+	targets    []target
+	users      bool
+	resume     bool
+	noThrottle bool
 	// confirmed is set by --yes.
 	confirmed bool
 
@@ -43,36 +43,36 @@ type restoring struct {
 }
 
 const (
-	// atOnce is how many targets are made at the same time, and how many chunks are under way.
-	atOnce = 8
-	// gently is how many of these chunks the cluster gets at the same time, unless the restore
+	// maxConcurrency is how many targets are made at the same time, and how many chunks are under way.
+	maxConcurrency = 8
+	// throttledConcurrency is how many of these chunks the cluster gets at the same time, unless the restore
 	// hurries. The workers of nodes store them one after another, and the requests of other clients
 	// wait behind them.
-	gently = 2
-	// perRange is the time that a step gets for each range that it is about, on top of the usual
+	throttledConcurrency = 2
+	// perRangeTimeout is the time that a step gets for each range that it is about, on top of the usual
 	// one.
-	perRange = 200 * time.Millisecond
+	perRangeTimeout = 200 * time.Millisecond
 )
 
-func (w *restoring) step(targets ...*almanacv1.BackupTarget) *almanacv1.BackupsLoadRequest {
+func (w *restoreRun) step(targets ...*almanacv1.BackupTarget) *almanacv1.BackupsLoadRequest {
 	return &almanacv1.BackupsLoadRequest{
 		Revision: w.backup.Revision, ClusterId: w.backup.Cluster, Resume: w.resume, Targets: targets,
 	}
 }
 
 // do does a step. There may be thousands of ranges to make or to open.
-func (w *restoring) do(ctx context.Context, step *almanacv1.BackupsLoadRequest) ([]*almanacv1.BackupTarget, error) {
+func (w *restoreRun) do(ctx context.Context, step *almanacv1.BackupsLoadRequest) ([]*almanacv1.BackupTarget, error) {
 	ranges := 0
 	for _, t := range step.Targets {
 		ranges += len(t.Ranges)
 	}
-	ctx, cancel := w.app.Allow(ctx, time.Duration(ranges)*perRange)
+	ctx, cancel := w.app.ExtendTimeout(ctx, time.Duration(ranges)*perRangeTimeout)
 	defer cancel()
 	done, err := w.client.Backups.Load(ctx, step)
 	return done.GetTargets(), err
 }
 
-func (w *restoring) all() (list []*almanacv1.BackupTarget) {
+func (w *restoreRun) all() (list []*almanacv1.BackupTarget) {
 	for i := range w.targets {
 		list = append(list, w.targets[i].BackupTarget)
 	}
@@ -80,7 +80,7 @@ func (w *restoring) all() (list []*almanacv1.BackupTarget) {
 }
 
 // run restores the targets.
-func (w *restoring) run(ctx context.Context) error {
+func (w *restoreRun) run(ctx context.Context) error {
 	if err := w.makeAll(ctx, "keyspace"); err != nil {
 		return err
 	}
@@ -93,9 +93,9 @@ func (w *restoring) run(ctx context.Context) error {
 		return err
 	}
 	if w.users { // before the names: an interrupted restore can be resumed until everything has its name
-		people := w.step()
-		people.Users, people.Roles = w.backup.Users, w.backup.Roles
-		if _, err := w.do(ctx, people); err != nil {
+		usersStep := w.step()
+		usersStep.Users, usersStep.Roles = w.backup.Users, w.backup.Roles
+		if _, err := w.do(ctx, usersStep); err != nil {
 			return err
 		}
 	}
@@ -106,11 +106,11 @@ func (w *restoring) run(ctx context.Context) error {
 }
 
 // makeAll creates all targets of one kind.
-func (w *restoring) makeAll(ctx context.Context, kind string) error {
+func (w *restoreRun) makeAll(ctx context.Context, kind string) error {
 	making, ctx := errgroup.WithContext(ctx)
-	making.SetLimit(atOnce)
+	making.SetLimit(maxConcurrency)
 	for i := range w.targets {
-		if t := &w.targets[i]; t.what() == kind {
+		if t := &w.targets[i]; t.kind() == kind {
 			making.Go(func() error { return w.make(ctx, t) })
 		}
 	}
@@ -118,10 +118,10 @@ func (w *restoring) makeAll(ctx context.Context, kind string) error {
 }
 
 // make makes an empty keyspace or topic for a target.
-func (w *restoring) make(ctx context.Context, t *target) error {
+func (w *restoreRun) make(ctx context.Context, t *target) error {
 	made, err := w.do(ctx, w.step(t.BackupTarget))
 	if err != nil {
-		return fmt.Errorf("%s %s: %w", t.what(), cli.Printable([]byte(t.Name)), err)
+		return fmt.Errorf("%s %s: %w", t.kind(), cli.Printable([]byte(t.Name)), err)
 	}
 	t.Id, t.Restore, t.Note = made[0].GetId(), made[0].GetRestore(), made[0].GetNote()
 	t.Complete = made[0].GetComplete()
@@ -133,12 +133,12 @@ func (w *restoring) make(ctx context.Context, t *target) error {
 }
 
 // load brings all records, those of several ranges and chunks at the same time.
-func (w *restoring) load(caller context.Context) error {
+func (w *restoreRun) load(caller context.Context) error {
 	work, ctx := errgroup.WithContext(caller)
-	work.SetLimit(atOnce)
-	places := make(chan struct{}, gently)
-	if w.hurry {
-		places = make(chan struct{}, atOnce)
+	work.SetLimit(maxConcurrency)
+	slots := make(chan struct{}, throttledConcurrency)
+	if w.noThrottle {
+		slots = make(chan struct{}, maxConcurrency)
 	}
 	for i, more := 0, true; more && ctx.Err() == nil; i++ { // the i-th chunk of each range, so that all nodes have work
 		more = false
@@ -147,7 +147,7 @@ func (w *restoring) load(caller context.Context) error {
 			for _, r := range t.parts {
 				if i < len(r.Chunks) && !t.Complete {
 					more = true
-					work.Go(func() error { return w.chunk(ctx, t, &r.Chunks[i], places) })
+					work.Go(func() error { return w.chunk(ctx, t, &r.Chunks[i], slots) })
 				}
 			}
 		}
@@ -156,14 +156,14 @@ func (w *restoring) load(caller context.Context) error {
 }
 
 // chunk brings the records of a chunk. It takes one of the places while the cluster works on them.
-func (w *restoring) chunk(ctx context.Context, t *target, c *archive.Chunk, places chan struct{}) error {
+func (w *restoreRun) chunk(ctx context.Context, t *target, c *archive.Chunk, slots chan struct{}) error {
 	records, err := w.from.Get(ctx, c)
 	if err != nil {
 		return err
 	}
-	places <- struct{}{}
+	slots <- struct{}{}
 	err = w.send(ctx, t, records)
-	if <-places; err != nil {
+	if <-slots; err != nil {
 		return err
 	}
 	w.mu.Lock()
@@ -174,7 +174,7 @@ func (w *restoring) chunk(ctx context.Context, t *target, c *archive.Chunk, plac
 }
 
 // send loads records. If they are too large for one request to the node, it splits them.
-func (w *restoring) send(ctx context.Context, t *target, records []byte) error {
+func (w *restoreRun) send(ctx context.Context, t *target, records []byte) error {
 	request := w.step(&almanacv1.BackupTarget{
 		Name: t.Name, Id: t.Id, Restore: t.Restore, Revision: t.Revision,
 		Owner: t.Owner, HasGroups: t.HasGroups, Keyspaces: t.Keyspaces,
@@ -190,7 +190,7 @@ func (w *restoring) send(ctx context.Context, t *target, records []byte) error {
 	}
 	if len(list) < 2 {
 		return fault.New(fault.TooLarge, "%s %q has a record of %s, which is too large for the node: %v",
-			t.what(), t.Name, cli.ByteCount(uint64(len(records))), tooLarge).
+			t.kind(), t.Name, cli.ByteCount(uint64(len(records))), tooLarge).
 			WithRemedy("restart the nodes with more --memory")
 	}
 	// The halves go in order, because a resumed restore checks only the last record of a request.
@@ -206,20 +206,20 @@ func (w *restoring) send(ctx context.Context, t *target, records []byte) error {
 	return nil
 }
 
-// notes says what is not as it was.
-func (w *restoring) notes() {
+// printNotes says what is not as it was.
+func (w *restoreRun) printNotes() {
 	for _, t := range w.targets {
 		if t.Complete {
 			fmt.Fprintf(w.app.Err, "%s %q was already restored by an earlier run, and stays as it is\n",
-				t.what(), t.Name)
+				t.kind(), t.Name)
 		} else if t.Note != "" {
-			fmt.Fprintf(w.app.Err, "%s; to change that: almanac %s alter %s\n", t.Note, t.what(), fault.Word(t.Name))
+			fmt.Fprintf(w.app.Err, "%s; to change that: almanac %s alter %s\n", t.Note, t.kind(), fault.Word(t.Name))
 		}
 	}
 }
 
-// groups shows how many events each restored group would get now, and how to go on.
-func (w *restoring) groups(ctx context.Context) error {
+// showPausedGroups shows how many events each restored group would get now, and how to go on.
+func (w *restoreRun) showPausedGroups(ctx context.Context) error {
 	var list []*cli.Record
 	for i := range w.targets {
 		t := &w.targets[i]

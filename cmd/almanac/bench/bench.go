@@ -38,9 +38,9 @@ type benchFlags struct {
 	conflicts       atomic.Int64 // of transactions, see workload.Keys
 	seed            uint64
 
-	counted bool // --count was given
-	keyed   bool // --keys was given, or events need keys
-	timed   bool // --duration was given
+	countSet    bool // --count was given
+	keyed       bool // --keys was given, or events need keys
+	durationSet bool // --duration was given
 }
 
 const benchHelp = `Make load and measure it. Results go to stdout, progress to stderr.
@@ -88,9 +88,9 @@ func newWorkCommand(
 		Short:   short,
 		Args:    cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			f.counted = cmd.Flags().Changed("count")
+			f.countSet = cmd.Flags().Changed("count")
 			f.keyed = cmd.Flags().Changed("keys") || f.ordered
-			f.timed = cmd.Flags().Changed("duration")
+			f.durationSet = cmd.Flags().Changed("duration")
 			if err := f.check(work); err != nil {
 				return err
 			}
@@ -98,7 +98,7 @@ func newWorkCommand(
 			if err != nil {
 				return err
 			}
-			return a.Sheet(r)
+			return a.Details(r)
 		},
 	}
 	f.register(cmd.Flags())
@@ -204,9 +204,9 @@ func (f *benchFlags) check(work string) error {
 		return cli.Usagef("--clients, --batch and --keys are at least 1, --size is not negative")
 	case work == "kv" && f.batch > f.keys:
 		return cli.Usagef("--batch is at most --keys: a transaction writes no key twice")
-	case f.counted && f.count < 1:
+	case f.countSet && f.count < 1:
 		return cli.Usagef("--count is at least 1")
-	case f.timed && f.duration <= 0, f.over <= 0, f.dueIn <= 0:
+	case f.durationSet && f.duration <= 0, f.over <= 0, f.dueIn <= 0:
 		return cli.Usagef("--duration, --over and --due-in are above 0")
 	case f.members < 1 || f.groups < 1:
 		return cli.Usagef("--groups and --members are at least 1")
@@ -224,7 +224,7 @@ func (f *benchFlags) check(work string) error {
 // given, and otherwise after the duration.
 func (f *benchFlags) load(count int64, request func(client int) workload.Request) workload.Load {
 	l := workload.Load{Clients: f.clients, Batch: f.batch, Rate: f.rate, Seed: f.seed, Count: count, Request: request}
-	if f.timed || !f.counted {
+	if f.durationSet || !f.countSet {
 		l.Duration = f.duration
 	}
 	return l

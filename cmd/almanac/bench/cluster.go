@@ -68,7 +68,7 @@ func startChain(ctx context.Context, a *cli.App, flags *chainFlags, n int) (_ *c
 		return nil, err
 	}
 	for _, protocol := range []string{byChain, byRaft} {
-		if protocol == byRaft && !raftHas(n) {
+		if protocol == byRaft && !raftSupports(n) {
 			continue
 		}
 		never := uint64(0)
@@ -95,8 +95,8 @@ func startChain(ctx context.Context, a *cli.App, flags *chainFlags, n int) (_ *c
 	})
 }
 
-// raftHas says whether a range can replicate by raft with n replicas.
-func raftHas(n int) bool { return wire.CheckReplicas(base.ProtocolRaft, n) == nil }
+// raftSupports says whether a range can replicate by raft with n replicas.
+func raftSupports(n int) bool { return wire.CheckReplicas(base.ProtocolRaft, n) == nil }
 
 // stop ends all processes and removes their data.
 func (c *chain) stop() {
@@ -217,12 +217,12 @@ func nodeCPU(ctx context.Context, address string) (time.Duration, error) {
 	if err != nil {
 		return 0, err
 	}
-	answer, err := http.DefaultClient.Do(request)
+	response, err := http.DefaultClient.Do(request)
 	if err != nil {
 		return 0, err
 	}
-	defer answer.Body.Close()
-	lines := bufio.NewScanner(answer.Body)
+	defer response.Body.Close()
+	lines := bufio.NewScanner(response.Body)
 	for lines.Scan() {
 		if value, ok := strings.CutPrefix(lines.Text(), "process_cpu_seconds_total "); ok {
 			seconds, err := strconv.ParseFloat(value, 64)

@@ -88,7 +88,7 @@ func benchEvent(ctx context.Context, a *cli.App, f *benchFlags) (*cli.Record, er
 	case "put":
 		t, err = l.Run(ctx, a.Err)
 	case "get":
-		if !f.counted {
+		if !f.countSet {
 			l.Count, l.Duration = 100_000, 0
 		}
 		if t, err = l.Run(ctx, a.Err); err == nil {
@@ -112,7 +112,7 @@ func benchConsume(ctx context.Context, a *cli.App, f *benchFlags) (*cli.Record, 
 	defer b.close()
 	defer b.remove(ctx)
 	l := f.load(f.count, nil)
-	if !f.counted {
+	if !f.countSet {
 		l.Count = 50_000
 	}
 	t, err := b.Handle(ctx, a.Keyspace, l, a.Err)
@@ -130,11 +130,11 @@ func benchTimer(ctx context.Context, a *cli.App, f *benchFlags) (*cli.Record, er
 	}
 	defer b.close()
 	if f.pending > 0 {
-		return b.pend(ctx)
+		return b.publishPending(ctx)
 	}
 	defer b.remove(ctx)
 	count := int64(10_000)
-	if f.counted {
+	if f.countSet {
 		count = f.count
 	}
 	l := f.load(count, nil)
@@ -146,8 +146,8 @@ func benchTimer(ctx context.Context, a *cli.App, f *benchFlags) (*cli.Record, er
 	return f.record("timer", fired.Tally).Num("early", fired.Early).Num("missing", fired.Missing), nil
 }
 
-// pend publishes events that stay pending, and reports the rate and the memory of the nodes.
-func (b *eventBench) pend(ctx context.Context) (*cli.Record, error) {
+// publishPending publishes events that stay pending, and reports the rate and the memory of the nodes.
+func (b *eventBench) publishPending(ctx context.Context) (*cli.Record, error) {
 	before, err := b.memory(ctx)
 	if err != nil {
 		return nil, err

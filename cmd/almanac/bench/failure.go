@@ -14,11 +14,11 @@ import (
 	"github.com/almanacdb/almanac/internal/harness/workload"
 )
 
-// sampleEvery is the time between two points of figure failure.
-const sampleEvery = 250 * time.Millisecond
+// sampleInterval is the time between two points of figure failure.
+const sampleInterval = 250 * time.Millisecond
 
-// pulse counts operations, and the longest time between two of them.
-type pulse struct {
+// gapMeter counts operations, and the longest time between two of them.
+type gapMeter struct {
 	done atomic.Int64
 
 	mu   sync.Mutex
@@ -26,7 +26,7 @@ type pulse struct {
 	gap  time.Duration
 }
 
-func (p *pulse) beat() {
+func (p *gapMeter) record() {
 	p.done.Add(1)
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -35,26 +35,26 @@ func (p *pulse) beat() {
 }
 
 // reset begins a new longest time.
-func (p *pulse) reset() {
+func (p *gapMeter) reset() {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	p.gap = 0
 }
 
-func (p *pulse) longest() time.Duration {
+func (p *gapMeter) longest() time.Duration {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	return max(p.gap, time.Since(p.last))
 }
 
 // counted has a pulse count the requests that succeed.
-func (p *pulse) counted(request func(int) workload.Request) func(int) workload.Request {
+func (p *gapMeter) counted(request func(int) workload.Request) func(int) workload.Request {
 	return func(i int) workload.Request {
 		send := request(i)
 		return func(ctx context.Context, random *rand.Rand, n int) (int, error) {
 			did, err := send(ctx, random, n)
 			if err == nil {
-				p.beat()
+				p.record()
 			}
 			return did, err
 		}
@@ -65,7 +65,7 @@ func (p *pulse) counted(request func(int) workload.Request) func(int) workload.R
 type outage struct {
 	*chain
 	began         time.Time
-	reads, writes pulse
+	reads, writes gapMeter
 	victim        uint64                          // the node that is killed
 	place         string                          // where it stood
 	killed        bool                            // it is down
@@ -102,14 +102,14 @@ func (c *chain) failure(ctx context.Context, size int) ([]*point, error) {
 // follow looks at the chain until ctx ends.
 func (o *outage) follow(ctx context.Context) {
 	for ctx.Err() == nil {
-		asked, cancel := context.WithTimeout(ctx, time.Second)
-		if now, err := o.state(asked); err == nil {
+		pollCtx, cancel := context.WithTimeout(ctx, time.Second)
+		if now, err := o.state(pollCtx); err == nil {
 			o.now.Store(now)
 		}
 		cancel()
 		select {
 		case <-ctx.Done():
-		case <-time.After(sampleEvery / 5):
+		case <-time.After(sampleInterval / 5):
 		}
 	}
 }
@@ -168,7 +168,7 @@ func (o *outage) role() string {
 func (o *outage) sample(ctx context.Context, holds func() bool) error {
 	ctx, cancel := context.WithTimeout(ctx, 2*time.Minute)
 	defer cancel()
-	tick := time.NewTicker(sampleEvery)
+	tick := time.NewTicker(sampleInterval)
 	defer tick.Stop()
 	var since time.Time
 	last, reads, writes := time.Now(), o.reads.done.Load(), o.writes.done.Load()

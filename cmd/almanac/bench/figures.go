@@ -19,8 +19,8 @@ const (
 	hotKeys   = 16   // that are read and written at the same time
 )
 
-// shares are the parts of all possible writes under which reads are measured.
-var shares = []float64{0, 0.25, 0.5, 0.75, 1}
+// writeShares are the parts of all possible writes under which reads are measured.
+var writeShares = []float64{0, 0.25, 0.5, 0.75, 1}
 
 // fill writes n keys of a keyspace, so that reads find them.
 func (c *chain) fill(ctx context.Context, keyspace string, n, size int) error {
@@ -75,7 +75,7 @@ func (c *chain) throughput(ctx context.Context, size int) (points []*point, err 
 	}
 	filled := ""
 	for _, step := range steps {
-		if step.keyspace == byRaft && !raftHas(len(c.readers)) {
+		if step.keyspace == byRaft && !raftSupports(len(c.readers)) {
 			continue
 		}
 		if filled != step.keyspace {
@@ -149,11 +149,11 @@ func (c *chain) mixed(ctx context.Context, size int) (points []*point, err error
 	if err != nil {
 		return nil, err
 	}
-	most := writePoint("write", n, done[0], cpu)
-	points = append(points, most)
-	for _, share := range shares {
-		alone := most.writeCPU
-		writes.Rate = share * most.writes
+	peak := writePoint("write", n, done[0], cpu)
+	points = append(points, peak)
+	for _, share := range writeShares {
+		alone := peak.writeCPU
+		writes.Rate = share * peak.writes
 		if share == 1 {
 			writes.Rate = 0 // as many as possible
 		} else if share > 0 {
@@ -225,13 +225,13 @@ func (c *chain) split(ctx context.Context, size int) (points []*point, err error
 	if err != nil {
 		return nil, err
 	}
-	most := done[0].PerSecond()
-	for _, share := range shares {
+	peak := done[0].PerSecond()
+	for _, share := range writeShares {
 		var clean, dirty atomic.Int64
 		loads := []workload.Load{
 			c.load(n, pathCounted(slices.Delete(slices.Clone(c.readers), tail, tail+1), &clean, &dirty)),
 		}
-		if writes.Rate = share * most; share == 1 {
+		if writes.Rate = share * peak; share == 1 {
 			writes.Rate = 0 // as many as possible
 		}
 		if share > 0 {

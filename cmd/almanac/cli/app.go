@@ -25,14 +25,14 @@ type App struct {
 	In       io.Reader
 	Out, Err io.Writer
 
-	Endpoints []string
-	Certs     string // directory with certificates; empty: connections are not encrypted
-	Keyspace  string // of the keys that commands read and write
-	output    string
-	Timeout   time.Duration
-	proof     proof
-	patient   bool // the user gave --request-timeout
-	trying    sync.Once
+	Endpoints   []string
+	Certs       string // directory with certificates; empty: connections are not encrypted
+	Keyspace    string // of the keys that commands read and write
+	output      string
+	Timeout     time.Duration
+	credentials credentials
+	timeoutSet  bool // the user gave --request-timeout
+	tryingOnce  sync.Once
 
 	// set by tests: treat stdin and stderr as a terminal
 	Terminal bool
@@ -49,10 +49,10 @@ func (a *App) Flags(root *cobra.Command) {
 	flags.StringVarP(&a.output, "output", "o", "text", "text or json")
 	SpanVar(flags, &a.Timeout, "request-timeout", 30*time.Second,
 		"the most time that one request may take; if given, also to find a node that answers")
-	a.proof.flags(root)
+	a.credentials.flags(root)
 	root.SetFlagErrorFunc(flagError)
 	root.PersistentPreRunE = func(cmd *cobra.Command, _ []string) error {
-		a.patient = cmd.Flags().Changed("request-timeout")
+		a.timeoutSet = cmd.Flags().Changed("request-timeout")
 		if a.output != "text" && a.output != "json" {
 			return Usagef("--output is text or json, not %q", a.output)
 		}
@@ -63,7 +63,7 @@ func (a *App) Flags(root *cobra.Command) {
 		if a.Certs, err = datadir.LocalPath(a.Certs); err != nil {
 			return Usage(fmt.Errorf("--certs: %w", err), "")
 		}
-		return a.prove(cmd)
+		return a.loadCredentials(cmd)
 	}
 }
 
@@ -76,14 +76,14 @@ func defaultEndpoints() []string {
 
 // Run executes one command line and returns its exit code.
 func (a *App) Run(ctx context.Context, root *cobra.Command, args []string) int {
-	a.In, a.Out = &input{from: a.In, ctx: ctx}, &results{to: a.Out, stop: ctx.Done()}
+	a.In, a.Out = &stdinReader{from: a.In, ctx: ctx}, &stdoutWriter{to: a.Out, stop: ctx.Done()}
 	root.SetIn(a.In)
 	root.SetOut(a.Out)
 	root.SetErr(a.Err)
 	root.SetArgs(args)
 	cmd, err := root.ExecuteContextC(ctx)
 	if err != nil {
-		a.report(cmd, err, a.JSON() || asksForJSON(args))
+		a.report(cmd, err, a.JSON() || requestsJSON(args))
 	}
 	return exitCode(err)
 }
@@ -91,8 +91,8 @@ func (a *App) Run(ctx context.Context, root *cobra.Command, args []string) int {
 // JSON says whether the user wants results as JSON.
 func (a *App) JSON() bool { return a.output == "json" }
 
-// asksForJSON looks for the output flag in a command line that could not be parsed.
-func asksForJSON(args []string) bool {
+// requestsJSON looks for the output flag in a command line that could not be parsed.
+func requestsJSON(args []string) bool {
 	for i, arg := range args {
 		switch arg {
 		case "--":
@@ -113,13 +113,13 @@ func (a *App) Open(ctx context.Context) (*client.Client, error) {
 	return a.Dial(ctx, a.Options(a.Endpoints))
 }
 
-// connectFor is how long a command looks for a node that answers, unless the user gives
+// connectTimeout is how long a command looks for a node that answers, unless the user gives
 // --request-timeout.
-const connectFor = 2500 * time.Millisecond
+const connectTimeout = 2500 * time.Millisecond
 
-// tellTrying prints, once, the addresses at which no node has answered yet.
-func (a *App) tellTrying(addresses []string) {
-	a.trying.Do(func() {
+// reportTrying prints, once, the addresses at which no node has answered yet.
+func (a *App) reportTrying(addresses []string) {
+	a.tryingOnce.Do(func() {
 		if a.JSON() {
 			line, _ := json.Marshal(map[string][]string{"trying": addresses}) // encoding strings never fails
 			fmt.Fprintf(a.Err, "%s\n", printable.JSON(line))
@@ -133,15 +133,15 @@ func (a *App) tellTrying(addresses []string) {
 func (a *App) Options(endpoints []string) client.Options {
 	o := client.Options{
 		Certs:      a.Certs,
-		Token:      a.proof.token,
-		User:       a.proof.user,
-		Password:   a.proof.password,
-		Insecure:   a.proof.insecure,
+		Token:      a.credentials.token,
+		User:       a.credentials.user,
+		Password:   a.credentials.password,
+		Insecure:   a.credentials.insecure,
 		Timeout:    a.Timeout,
-		ConnectFor: connectFor,
-		Trying:     a.tellTrying,
+		ConnectFor: connectTimeout,
+		Trying:     a.reportTrying,
 	}
-	if a.patient { // the last failure says more than that the time is over, so tries end a little earlier
+	if a.timeoutSet { // the last failure says more than that the time is over, so tries end a little earlier
 		o.ConnectFor = a.Timeout - a.Timeout/10
 		o.RetryFor = o.ConnectFor
 	}
@@ -153,9 +153,9 @@ func (a *App) Options(endpoints []string) client.Options {
 	return o
 }
 
-// Allow gives a request more time than usual, unless the user has given --request-timeout.
-func (a *App) Allow(ctx context.Context, more time.Duration) (context.Context, context.CancelFunc) {
-	if a.patient {
+// ExtendTimeout gives a request more time than usual, unless the user has given --request-timeout.
+func (a *App) ExtendTimeout(ctx context.Context, more time.Duration) (context.Context, context.CancelFunc) {
+	if a.timeoutSet {
 		more = 0
 	}
 	return context.WithTimeout(ctx, a.Timeout+more)

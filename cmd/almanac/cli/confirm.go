@@ -50,8 +50,8 @@ func (a *App) Confirm(yes, all bool, doing string) error {
 	return nil
 }
 
-// Watched says whether a person sees messages at once.
-func (a *App) Watched() bool { return a.Terminal || IsTerminal(a.Err) }
+// StderrIsTerminal says whether a person sees messages at once.
+func (a *App) StderrIsTerminal() bool { return a.Terminal || IsTerminal(a.Err) }
 
 // interactive says whether a person can see a question and answer it.
 func (a *App) interactive() bool {

@@ -28,7 +28,7 @@ func exitCode(err error) int {
 	switch {
 	case err == nil:
 		return ExitDone
-	case errors.As(err, new(usageError)) && !errors.As(err, new(halfDone)):
+	case errors.As(err, new(usageError)) && !errors.As(err, new(partialError)):
 		return ExitUsage
 	case client.ReasonOf(err) == client.ReasonDeadline, errors.Is(err, context.DeadlineExceeded):
 		return exitDeadline
@@ -44,7 +44,7 @@ type failure struct {
 
 	RetryAfterMS int64 `json:"retry_after_ms,omitempty"` // with rate_limited
 
-	manual []string // for usage errors: how to call the command
+	usage []string // for usage errors: how to call the command
 }
 
 func describe(cmd *cobra.Command, err error) failure {
@@ -72,20 +72,20 @@ func describe(cmd *cobra.Command, err error) failure {
 	default:
 		out = failure{Error: err.Error(), Reason: string(client.ReasonInternal)}
 	}
-	half := halfDone{}
+	half := partialError{}
 	partly := errors.As(err, &half)
 	switch {
 	case !errors.As(err, new(usageError)):
 	case partly:
 		out.Reason, out.Remedy = string(client.ReasonInvalid), UsageRemedy(err)
 	default:
-		out.Reason, out.Remedy, out.manual = "usage", UsageRemedy(err), manual(cmd)
+		out.Reason, out.Remedy, out.usage = "usage", UsageRemedy(err), usageLines(cmd)
 	}
 	if out.Remedy == "" || out.Remedy == client.RemedyUnreachable {
 		out.Remedy = remedies[out.Reason]
 	}
 	if partly {
-		out.Remedy = strings.TrimPrefix(out.Remedy+"; ", "; ") + cmp.Or(half.goOn,
+		out.Remedy = strings.TrimPrefix(out.Remedy+"; ", "; ") + cmp.Or(half.remedy,
 			"repeat the command: it goes on with what is left")
 	}
 	return out
@@ -105,8 +105,8 @@ var remedies = map[string]string{
 func (a *App) report(cmd *cobra.Command, err error, asJSON bool) {
 	f := describe(cmd, err)
 	if asJSON {
-		if f.manual != nil {
-			f.Remedy = strings.TrimPrefix(f.Remedy+"; "+strings.Join(f.manual, "; "), "; ")
+		if f.usage != nil {
+			f.Remedy = strings.TrimPrefix(f.Remedy+"; "+strings.Join(f.usage, "; "), "; ")
 		}
 		line, _ := json.Marshal(f) // encoding strings never fails
 		fmt.Fprintf(a.Err, "%s\n", printable.JSON(line))
@@ -116,7 +116,7 @@ func (a *App) report(cmd *cobra.Command, err error, asJSON bool) {
 	if f.Remedy != "" {
 		fmt.Fprintf(a.Err, "remedy: %s\n", f.Remedy)
 	}
-	for _, line := range f.manual {
+	for _, line := range f.usage {
 		fmt.Fprintln(a.Err, line)
 	}
 }

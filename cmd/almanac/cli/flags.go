@@ -13,8 +13,8 @@ func KeyspaceVar(flags *pflag.FlagSet, name *string) {
 		"keyspace of the keys; empty means default (env ALMANAC_KEYSPACE)")
 }
 
-// DomainFlags adds the flags that say where replicas and leaders are.
-func DomainFlags(flags *pflag.FlagSet, in, leaders *string) {
+// PlacementFlags adds the flags that say where replicas and leaders are.
+func PlacementFlags(flags *pflag.FlagSet, in, leaders *string) {
 	flags.StringVar(in, "in", "",
 		"keep all replicas on nodes with this locality label, such as region=eu; empty means anywhere")
 	flags.StringVar(leaders, "leaders-in", "", "prefer leaders on nodes with this locality label; empty means anywhere")

@@ -200,8 +200,8 @@ func Printable(v []byte) string {
 	return strconv.Quote(s)
 }
 
-// WordOf returns a value of an enumeration of the API as the command line writes it.
-func WordOf(value fmt.Stringer, prefix string) string {
+// EnumText returns a value of an enumeration of the API as the command line writes it.
+func EnumText(value fmt.Stringer, prefix string) string {
 	return strings.ToLower(strings.TrimPrefix(value.String(), prefix))
 }
 
@@ -233,17 +233,17 @@ func (a *App) List(records []*Record) error {
 		}
 	case len(records) == 0:
 	case IsTerminal(a.Out):
-		b.WriteString(drawn(records))
+		b.WriteString(borderedTable(records))
 		b.WriteByte('\n')
 	default:
-		aligned(&b, records)
+		writeAlignedTable(&b, records)
 	}
 	_, err := a.Out.Write(b.Bytes())
 	return err
 }
 
-// Sheet writes a result with many values, as a JSON line or with one value on each line.
-func (a *App) Sheet(r *Record) error {
+// Details writes a result with many values, as a JSON line or with one value on each line.
+func (a *App) Details(r *Record) error {
 	var b bytes.Buffer
 	if a.JSON() {
 		b.Write(r.appendJSON(nil))
@@ -286,8 +286,8 @@ func cells(r *Record) []string {
 	return texts
 }
 
-// aligned writes a table whose columns are aligned with spaces.
-func aligned(b io.Writer, records []*Record) {
+// writeAlignedTable writes a table whose columns are aligned with spaces.
+func writeAlignedTable(b io.Writer, records []*Record) {
 	w := tabwriter.NewWriter(b, 0, 0, 2, ' ', 0)
 	_, _ = w.Write([]byte(strings.Join(heads(records[0]), "\t") + "\n"))
 	for _, r := range records {
@@ -296,8 +296,8 @@ func aligned(b io.Writer, records []*Record) {
 	_ = w.Flush() // writing to a buffer never fails
 }
 
-// drawn returns a table with borders for a terminal.
-func drawn(records []*Record) string {
+// borderedTable returns a table with borders for a terminal.
+func borderedTable(records []*Record) string {
 	head := lipgloss.NewStyle().Bold(true).Padding(0, 1)
 	cell := lipgloss.NewStyle().Padding(0, 1)
 	t := table.New().Border(lipgloss.RoundedBorder()).Headers(heads(records[0])...).
@@ -319,9 +319,9 @@ func IsTerminal(stream any) bool { return terminal(stream) != nil }
 // terminal returns the terminal that a stream is; nil if it is none.
 func terminal(stream any) *os.File {
 	switch s := stream.(type) {
-	case *results:
+	case *stdoutWriter:
 		stream = s.to
-	case *input:
+	case *stdinReader:
 		stream = s.from
 	}
 	if f, ok := stream.(*os.File); ok && term.IsTerminal(f.Fd()) {

@@ -34,7 +34,7 @@ func TestPrintable(t *testing.T) {
 
 func TestTables(t *testing.T) {
 	records := []*Record{(&Record{}).Num("id", 1).Str("name", "first"), (&Record{}).Num("id", 22).Str("name", "x")}
-	table := drawn(records)
+	table := borderedTable(records)
 	for _, text := range []string{"ID", "NAME", "22", "first", "╭"} {
 		if !strings.Contains(table, text) {
 			t.Errorf("no %q in\n%s", text, table)
@@ -54,7 +54,7 @@ func TestByteCount(t *testing.T) {
 
 // What was not measured is null for programs, and a column without any value is not shown to
 // people.
-func TestWhatWasNotMeasured(t *testing.T) {
+func TestUnmeasuredValuesAreNullOrOmitted(t *testing.T) {
 	none := math.NaN()
 	records := []*Record{
 		(&Record{}).Float("reads", 12, 0).Float("writes", none, 0).Float("ms", none, 1),

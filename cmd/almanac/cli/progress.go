@@ -11,7 +11,7 @@ type meter struct{ to io.Writer }
 
 // NewMeter returns a meter that shows nothing if nobody would see it.
 func NewMeter(a *App) meter {
-	if a.JSON() || !a.Watched() {
+	if a.JSON() || !a.StderrIsTerminal() {
 		return meter{io.Discard}
 	}
 	return meter{a.Err}
@@ -22,21 +22,21 @@ func (m meter) Show(n uint64, what string) { fmt.Fprintf(m.to, "\r%d %s", n, wha
 // Clear removes the line, so that the result can take its place.
 func (m meter) Clear() { fmt.Fprint(m.to, "\r\x1b[K") }
 
-// halfDone is the error of work that was partly done.
-type halfDone struct {
+// partialError is the error of work that was partly done.
+type partialError struct {
 	error
-	goOn string
+	remedy string
 }
 
-func (e halfDone) Unwrap() error { return e.error }
+func (e partialError) Unwrap() error { return e.error }
 
-// Halfway returns the error of work that was partly done. goOn says how to do the rest. If it is
+// Partial returns the error of work that was partly done. remedy says how to do the rest. If it is
 // empty, the same command does it.
-func Halfway(err error, goOn string) error { return halfDone{err, goOn} }
+func Partial(err error, remedy string) error { return partialError{err, remedy} }
 
-// Tally runs work that tells how many events it has changed, and shows it. The record r gets their
+// RunWithCount runs work that tells how many events it has changed, and shows it. The record r gets their
 // number as done, also if the work stopped half-way.
-func (a *App) Tally(done string, r *Record, work func(progress func(uint64)) error) error {
+func (a *App) RunWithCount(done string, r *Record, work func(progress func(uint64)) error) error {
 	n, m := uint64(0), NewMeter(a)
 	err := work(func(so uint64) {
 		n = so

@@ -12,7 +12,7 @@ import (
 // so the terminal stays in its usual mode, and the last frame stays when the command ends.
 func (a *App) Frame(lines []string) error {
 	width, height := 80, 24
-	if r, ok := a.Out.(*results); ok {
+	if r, ok := a.Out.(*stdoutWriter); ok {
 		if f, ok := r.to.(*os.File); ok {
 			if w, h, err := term.GetSize(f.Fd()); err == nil {
 				width, height = w, h
@@ -41,6 +41,6 @@ func Lines(records []*Record) []string {
 		return nil
 	}
 	var b strings.Builder
-	aligned(&b, records)
+	writeAlignedTable(&b, records)
 	return strings.Split(strings.TrimSuffix(b.String(), "\n"), "\n")
 }

@@ -9,19 +9,19 @@ import (
 	"time"
 )
 
-// results writes to stdout. If nobody reads there, a write can block forever. So when the
+// stdoutWriter writes to stdout. If nobody reads there, a write can block forever. So when the
 // command is interrupted, the current write gets a little more time and is then abandoned.
-type results struct {
+type stdoutWriter struct {
 	to    io.Writer
 	stop  <-chan struct{}
 	stuck bool
 }
 
-// lastWrite is how long a write may take after the command was interrupted.
-const lastWrite = 300 * time.Millisecond
+// writeGraceTimeout is how long a write may take after the command was interrupted.
+const writeGraceTimeout = 300 * time.Millisecond
 
 // Write implements io.Writer.
-func (r *results) Write(p []byte) (int, error) {
+func (r *stdoutWriter) Write(p []byte) (int, error) {
 	if r.stuck {
 		return 0, outputError{errUnread}
 	}
@@ -36,7 +36,7 @@ func (r *results) Write(p []byte) (int, error) {
 	case <-r.stop:
 		select {
 		case err = <-done:
-		case <-time.After(lastWrite):
+		case <-time.After(writeGraceTimeout):
 			r.stuck, err = true, errUnread
 		}
 	}
@@ -46,15 +46,15 @@ func (r *results) Write(p []byte) (int, error) {
 	return len(p), nil
 }
 
-// input reads values and answers from stdin. If nobody writes there, a read can block forever.
+// stdinReader reads values and answers from stdin. If nobody writes there, a read can block forever.
 // So a read ends when the command is interrupted, and later reads fail.
-type input struct {
+type stdinReader struct {
 	from io.Reader
 	ctx  context.Context
 }
 
 // Read implements io.Reader.
-func (in *input) Read(p []byte) (int, error) {
+func (in *stdinReader) Read(p []byte) (int, error) {
 	if in.ctx.Err() != nil {
 		return 0, in.ctx.Err()
 	}

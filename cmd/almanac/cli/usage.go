@@ -99,7 +99,7 @@ func Group(cmd *cobra.Command, args []string) error {
 func commandsLike(cmd *cobra.Command, word string) []string {
 	var near []string
 	for _, c := range cmd.Commands() {
-		if c.IsAvailableCommand() && alike(word, c.Name()) {
+		if c.IsAvailableCommand() && similar(word, c.Name()) {
 			near = append(near, c.CommandPath())
 		}
 	}
@@ -108,7 +108,7 @@ func commandsLike(cmd *cobra.Command, word string) []string {
 	}
 	for _, g := range cmd.Root().Commands() {
 		for _, c := range g.Commands() {
-			if c.IsAvailableCommand() && g.Name() != "completion" && alike(word, c.Name()) {
+			if c.IsAvailableCommand() && g.Name() != "completion" && similar(word, c.Name()) {
 				near = append(near, c.CommandPath())
 			}
 		}
@@ -133,20 +133,20 @@ func flagError(cmd *cobra.Command, err error) error {
 	case errors.As(err, &unknown):
 		var near []string
 		cmd.Flags().VisitAll(func(f *pflag.Flag) {
-			if !f.Hidden && alike(unknown.GetSpecifiedName(), f.Name) {
+			if !f.Hidden && similar(unknown.GetSpecifiedName(), f.Name) {
 				near = append(near, "--"+f.Name)
 			}
 		})
 		return Usage(fmt.Errorf("there is no flag --%s", unknown.GetSpecifiedName()), didYouMean(near))
 	case errors.As(err, &invalid):
 		return Usagef("--%s %q can't be read: %w",
-			invalid.GetFlag().Name, invalid.GetValue(), plainer(invalid.Unwrap()))
+			invalid.GetFlag().Name, invalid.GetValue(), trimParserPrefix(invalid.Unwrap()))
 	}
 	return Usage(err, "")
 }
 
-// plainer removes the prefix of Go's parsers, such as strconv.ParseUint: parsing "x".
-func plainer(err error) error {
+// trimParserPrefix removes the prefix of Go's parsers, such as strconv.ParseUint: parsing "x".
+func trimParserPrefix(err error) error {
 	text := err.Error()
 	if strings.HasPrefix(text, "strconv.") {
 		return errors.New(text[strings.LastIndex(text, ": ")+2:])
@@ -161,9 +161,9 @@ func didYouMean(near []string) string {
 	return "did you mean " + strings.Join(near, " or ") + "?"
 }
 
-// alike says whether a word was probably meant to be name: it is the beginning of name, or one
+// similar says whether a word was probably meant to be name: it is the beginning of name, or one
 // or two letters are wrong.
-func alike(word, name string) bool {
+func similar(word, name string) bool {
 	if len(word) > 1 && strings.HasPrefix(name, word) {
 		return true
 	}
@@ -171,12 +171,12 @@ func alike(word, name string) bool {
 	if len(name) <= 3 {
 		wrong = 1
 	}
-	return edits([]rune(strings.ToLower(word)), []rune(name)) <= wrong
+	return editDistance([]rune(strings.ToLower(word)), []rune(name)) <= wrong
 }
 
-// edits returns how many letters must be inserted, deleted or replaced to turn a into b. Two
+// editDistance returns how many letters must be inserted, deleted or replaced to turn a into b. Two
 // neighbours that changed places count once.
-func edits(a, b []rune) int {
+func editDistance(a, b []rune) int {
 	var before, last []int
 	row := make([]int, len(b)+1)
 	for j := range row {
@@ -199,9 +199,9 @@ func edits(a, b []rune) int {
 	return row[len(b)]
 }
 
-// manual returns how to call a command: its usage line, its subcommands, and an
+// usageLines returns how to call a command: its usage line, its subcommands, and an
 // example.
-func manual(cmd *cobra.Command) []string {
+func usageLines(cmd *cobra.Command) []string {
 	var lines []string
 	if cmd.HasAvailableSubCommands() {
 		var names []string

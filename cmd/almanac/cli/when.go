@@ -11,7 +11,7 @@ import (
 	"github.com/almanacdb/almanac/internal/core/base"
 )
 
-const whenForms = `use RFC 3339, "2026-11-29 09:00", "29.11.2026 9:00", "Nov 29 9am", "09:00", "yesterday 9:00", "tomorrow 9:00", "monday 17:30", or milliseconds since 1970`
+const timeFormatsRemedy = `use RFC 3339, "2026-11-29 09:00", "29.11.2026 9:00", "Nov 29 9am", "09:00", "yesterday 9:00", "tomorrow 9:00", "monday 17:30", or milliseconds since 1970`
 
 // TimeParser is one of the functions below.
 type TimeParser func(s string, now time.Time, zone *time.Location) (time.Time, error)
@@ -56,7 +56,7 @@ func ParseDue(s string, now time.Time, zone *time.Location) (time.Time, error) {
 	}
 	y, m, d := now.In(zone).Date()
 	first := time.Date(y, m, d, 0, 0, 0, 0, zone)
-	if offsetBehind.MatchString(s) {
+	if trailingOffset.MatchString(s) {
 		first = now.AddDate(0, 0, -1)
 	}
 	if t.Before(first) {
@@ -92,9 +92,9 @@ func since1970(s string, t time.Time) (time.Time, error) {
 
 // calendar reads times.
 type calendar struct {
-	now     time.Time // without a day, a time of day before this has passed
-	zone    *time.Location
-	towards int // of days that come again it takes the next with 1, and the last with -1
+	now       time.Time // without a day, a time of day before this has passed
+	zone      *time.Location
+	direction int // of days that come again it takes the next with 1, and the last with -1
 }
 
 func (c calendar) time(s string) (time.Time, error) {
@@ -102,9 +102,9 @@ func (c calendar) time(s string) (time.Time, error) {
 		return fromEpoch(s, ms)
 	}
 	local := s
-	if m := offsetBehind.FindStringSubmatch(s); m != nil {
+	if m := trailingOffset.FindStringSubmatch(s); m != nil {
 		if local, c.zone = m[1], offsetZone(m[2]); c.zone == nil {
-			return time.Time{}, Usage(fmt.Errorf("no time zone has the offset of time %q", s), whenForms)
+			return time.Time{}, Usage(fmt.Errorf("no time zone has the offset of time %q", s), timeFormatsRemedy)
 		}
 	}
 	c.now = c.now.In(c.zone)
@@ -115,7 +115,7 @@ func (c calendar) time(s string) (time.Time, error) {
 	if c.zone == unknownZone {
 		return time.Time{}, errUnknownZone()
 	}
-	t, err := onClock(s, day, clock, c.zone)
+	t, err := resolveLocalTime(s, day, clock, c.zone)
 	if err != nil {
 		return t, err
 	}
@@ -124,13 +124,13 @@ func (c calendar) time(s string) (time.Time, error) {
 
 var (
 	dateBeforeT = regexp.MustCompile(`^(\d{4}-\d\d-\d\d)t`)
-	halfOfDay   = regexp.MustCompile(`(\d) ([ap]m)\b`)
+	amPMSuffix  = regexp.MustCompile(`(\d) ([ap]m)\b`)
 )
 
 // dayAndClock parses a day and a time of day. Without a day it means today.
 func (c calendar) dayAndClock(s string) (day, clock time.Time, err error) {
 	text := strings.Join(strings.Fields(strings.ReplaceAll(strings.ToLower(s), ", ", " ")), " ")
-	words := strings.Fields(halfOfDay.ReplaceAllString(dateBeforeT.ReplaceAllString(text, "$1 "), "$1$2"))
+	words := strings.Fields(amPMSuffix.ReplaceAllString(dateBeforeT.ReplaceAllString(text, "$1 "), "$1$2"))
 	at := slices.IndexFunc(words, func(w string) bool { clock, err = timeOfDay(w); return err == nil })
 	if at >= 0 {
 		words = slices.Delete(words, at, at+1)
@@ -141,7 +141,7 @@ func (c calendar) dayAndClock(s string) (day, clock time.Time, err error) {
 	case err != nil:
 		return day, clock, err
 	case day.IsZero() || at < 0 && dayText == "":
-		return day, clock, Usage(fmt.Errorf("time %q can't be read", s), whenForms)
+		return day, clock, Usage(fmt.Errorf("time %q can't be read", s), timeFormatsRemedy)
 	case at < 0:
 		return day, clock, Usage(fmt.Errorf("time %q names a day and no time of day", s),
 			fmt.Sprintf("write %q, or RFC 3339", dayText+" 09:00"))
@@ -206,17 +206,17 @@ func (c calendar) day(words []string) (time.Time, error) {
 
 // weekday returns the next day of the week with a name, or the last one.
 func (c calendar) weekday(text string, name time.Weekday) (time.Time, error) {
-	week := c.now.AddDate(0, 0, 7*c.towards)
+	week := c.now.AddDate(0, 0, 7*c.direction)
 	if c.now.Weekday() == name {
 		other := "in a week"
-		if c.towards < 0 {
+		if c.direction < 0 {
 			other = "a week ago"
 		}
 		return week, Usage(fmt.Errorf("%q is today, or %s", text, other),
 			fmt.Sprintf("say \"today\", or %s", week.Format(time.DateOnly)))
 	}
 	for week.Weekday() != name {
-		week = week.AddDate(0, 0, -c.towards)
+		week = week.AddDate(0, 0, -c.direction)
 	}
 	return week, nil
 }
@@ -227,8 +227,8 @@ func (c calendar) yearOf(date time.Time) time.Time {
 	today := time.Date(y, m, d, 0, 0, 0, 0, time.UTC)
 	if this := time.Date(y, date.Month(), date.Day(), 0, 0, 0, 0, time.UTC); this.Equal(today) {
 		return c.now
-	} else if this.Compare(today) == -c.towards {
-		y += c.towards
+	} else if this.Compare(today) == -c.direction {
+		y += c.direction
 	}
 	if in := time.Date(y, date.Month(), date.Day(), 0, 0, 0, 0, time.UTC); in.Day() == date.Day() {
 		return in
@@ -265,9 +265,9 @@ func dayOrMonthFirst(text string) (time.Time, error) {
 	)
 }
 
-// onClock returns the instant at which clocks in a zone show a day and a time of day. If clocks
+// resolveLocalTime returns the instant at which clocks in a zone show a day and a time of day. If clocks
 // change then, there may be no such instant, or two.
-func onClock(s string, day, clock time.Time, zone *time.Location) (time.Time, error) {
+func resolveLocalTime(s string, day, clock time.Time, zone *time.Location) (time.Time, error) {
 	y, m, d := day.Date()
 	shown := time.Date(y, m, d, clock.Hour(), clock.Minute(), clock.Second(), clock.Nanosecond(), time.UTC)
 	var found []time.Time

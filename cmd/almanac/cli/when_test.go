@@ -17,7 +17,7 @@ func zoneOf(t testing.TB, zone string) *time.Location {
 	return l
 }
 
-func TestTimesAsPeopleWriteThem(t *testing.T) {
+func TestParseWhenAcceptsCommonFormats(t *testing.T) {
 	berlin := zoneOf(t, "Europe/Berlin")
 	now := time.Date(2026, 11, 28, 13, 5, 0, 0, berlin) // a Saturday
 	for s, want := range map[string]string{
@@ -70,7 +70,7 @@ func TestTimesAsPeopleWriteThem(t *testing.T) {
 	}
 }
 
-func TestTimesThatMeanNothingOrTwoThingsAreRefused(t *testing.T) {
+func TestParseWhenRejectsInvalidAndAmbiguousTimes(t *testing.T) {
 	berlin := zoneOf(t, "Europe/Berlin")
 	now := time.Date(2026, 11, 28, 13, 5, 0, 0, berlin)
 	for s, says := range map[string]string{
@@ -105,7 +105,7 @@ func TestTimesThatMeanNothingOrTwoThingsAreRefused(t *testing.T) {
 	}
 }
 
-func TestTimesThatHavePassed(t *testing.T) {
+func TestParsingOfPastTimes(t *testing.T) {
 	berlin := zoneOf(t, "Europe/Berlin")
 	now := time.Date(2026, 11, 28, 13, 5, 0, 0, berlin) // a Saturday
 	for s, want := range map[string]string{

@@ -57,8 +57,8 @@ func LocalZone() *time.Location {
 	return zone
 }
 
-// offsetBehind finds an offset from UTC behind a time of day.
-var offsetBehind = regexp.MustCompile(`(?i)^(.*(?::\d\d(?:[.,]\d+)?|[ap]m))\s*(z|utc|gmt|[+-]\d\d(?::?\d\d)?)$`)
+// trailingOffset finds an offset from UTC behind a time of day.
+var trailingOffset = regexp.MustCompile(`(?i)^(.*(?::\d\d(?:[.,]\d+)?|[ap]m))\s*(z|utc|gmt|[+-]\d\d(?::?\d\d)?)$`)
 
 // offsetZone returns the time zone with an offset from UTC such as +05:30, +0530, +05 or Z; nil if
 // there is none.

@@ -34,7 +34,7 @@ orphan   its data was given up: recover or discard it with "almanac cluster chai
 		RunE: func(cmd *cobra.Command, args []string) (err error) {
 			id := uint64(0)
 			if len(args) > 0 {
-				if id, err = number("RANGE", args[0]); err != nil {
+				if id, err = parseID("RANGE", args[0]); err != nil {
 					return err
 				}
 			}
@@ -75,7 +75,7 @@ func newChainCommand(a *cli.App) *cobra.Command {
 }
 
 func newChainReorderCommand(a *cli.App) *cobra.Command {
-	var w cli.Waiting
+	var w cli.WaitFlags
 	cmd := &cobra.Command{
 		Use:     "reorder RANGE NODE...",
 		Example: "almanac cluster chain reorder 7 2 3 1",
@@ -90,7 +90,7 @@ func newChainReorderCommand(a *cli.App) *cobra.Command {
 		RunE: func(cmd *cobra.Command, args []string) (err error) {
 			order := &almanacv1.ChainOrder{NodeIds: make([]uint64, len(args)-1)}
 			for i := range order.NodeIds {
-				if order.NodeIds[i], err = number("NODE", args[i+1]); err != nil {
+				if order.NodeIds[i], err = parseID("NODE", args[i+1]); err != nil {
 					return err
 				}
 			}
@@ -103,7 +103,7 @@ func newChainReorderCommand(a *cli.App) *cobra.Command {
 }
 
 func newChainAddCommand(a *cli.App) *cobra.Command {
-	var w cli.Waiting
+	var w cli.WaitFlags
 	var at uint32
 	cmd := &cobra.Command{
 		Use:     "add RANGE NODE",
@@ -114,12 +114,12 @@ replicas as its keyspace or topic wants, it keeps one more from then on. The new
 the tail, unless --at says where it goes once it has all data: 1 makes it the head.`,
 		Args: cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {
-			node, err := number("NODE", args[1])
+			node, err := parseID("NODE", args[1])
 			if err != nil {
 				return err
 			}
 			change := &almanacv1.ChangeChainRequest{Change: &almanacv1.ChangeChainRequest_Add{Add: node}, AddAt: at}
-			if change.RangeId, err = number("RANGE", args[0]); err != nil {
+			if change.RangeId, err = parseID("RANGE", args[0]); err != nil {
 				return err
 			}
 			return a.With(cmd.Context(), func(c *client.Client) error {
@@ -134,7 +134,7 @@ the tail, unless --at says where it goes once it has all data: 1 makes it the he
 
 // extendChain gives a node a replica, and waits until it serves at its position.
 func extendChain(
-	ctx context.Context, a *cli.App, c *client.Client, w cli.Waiting, change *almanacv1.ChangeChainRequest,
+	ctx context.Context, a *cli.App, c *client.Client, w cli.WaitFlags, change *almanacv1.ChangeChainRequest,
 ) error {
 	done, err := c.Cluster.ChangeChain(ctx, change)
 	if err != nil {
@@ -160,13 +160,13 @@ func extendChain(
 	}); err != nil {
 		return err
 	}
-	return a.Sheet(changedRecord(chain))
+	return a.Details(changedRecord(chain))
 }
 
-// effective waits until the nodes of a chain have taken over its last change, and returns the chain
+// waitEffective waits until the nodes of a chain have taken over its last change, and returns the chain
 // as it is then.
-func effective(
-	ctx context.Context, a *cli.App, c *client.Client, w cli.Waiting, chain *almanacv1.Chain,
+func waitEffective(
+	ctx context.Context, a *cli.App, c *client.Client, w cli.WaitFlags, chain *almanacv1.Chain,
 ) (*almanacv1.Chain, error) {
 	err := w.Until(ctx, a, "see almanac cluster chains", func(ctx context.Context) (string, bool, error) {
 		if !chain.GetEffective() {
@@ -182,14 +182,14 @@ func effective(
 }
 
 func newChainRemoveCommand(a *cli.App) *cobra.Command {
-	var w cli.Waiting
+	var w cli.WaitFlags
 	cmd := &cobra.Command{
 		Use:     "remove RANGE NODE",
 		Example: "almanac cluster chain remove 7 4",
 		Short:   "Take the replica of a node out of a chain, which has one less from then on",
 		Args:    cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {
-			node, err := number("NODE", args[1])
+			node, err := parseID("NODE", args[1])
 			if err != nil {
 				return err
 			}
@@ -219,7 +219,7 @@ changes nothing and says what would be lost.`,
 				return cli.Usagef("--from is missing: name the node whose data to go on with; almanac cluster chains " +
 					"shows what each has")
 			}
-			return changeChain(cmd.Context(), a, cli.Waiting{Not: true}, args[0], &almanacv1.ChangeChainRequest{
+			return changeChain(cmd.Context(), a, cli.WaitFlags{NoWait: true}, args[0], &almanacv1.ChangeChainRequest{
 				Change: &almanacv1.ChangeChainRequest_Recover{Recover: from}, AcceptDataLoss: accept,
 			})
 		},
@@ -237,11 +237,11 @@ func newChainDiscardCommand(a *cli.App) *cobra.Command {
 		Short:   "Destroy what a node kept when the chain went on without its data",
 		Args:    cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {
-			node, err := number("NODE", args[1])
+			node, err := parseID("NODE", args[1])
 			if err != nil {
 				return err
 			}
-			return changeChain(cmd.Context(), a, cli.Waiting{Not: true}, args[0], &almanacv1.ChangeChainRequest{
+			return changeChain(cmd.Context(), a, cli.WaitFlags{NoWait: true}, args[0], &almanacv1.ChangeChainRequest{
 				Change: &almanacv1.ChangeChainRequest_Discard{Discard: node}, AcceptDataLoss: accept,
 			})
 		},
@@ -257,9 +257,9 @@ func acceptVar(cmd *cobra.Command, accept *bool) {
 // changeChain changes the chain of a range, waits until its nodes have taken that over, and shows
 // which nodes it has then.
 func changeChain(
-	ctx context.Context, a *cli.App, w cli.Waiting, id string, change *almanacv1.ChangeChainRequest,
+	ctx context.Context, a *cli.App, w cli.WaitFlags, id string, change *almanacv1.ChangeChainRequest,
 ) (err error) {
-	if change.RangeId, err = number("RANGE", id); err != nil {
+	if change.RangeId, err = parseID("RANGE", id); err != nil {
 		return err
 	}
 	return a.With(ctx, func(c *client.Client) error {
@@ -267,11 +267,11 @@ func changeChain(
 		if err != nil {
 			return err
 		}
-		chain, err := effective(ctx, a, c, w, done.GetChain())
+		chain, err := waitEffective(ctx, a, c, w, done.GetChain())
 		if err != nil {
 			return err
 		}
-		return a.Sheet(changedRecord(chain))
+		return a.Details(changedRecord(chain))
 	})
 }
 

@@ -43,7 +43,7 @@ func newStatusCommand(a *cli.App) *cobra.Command {
 				if err != nil {
 					return err
 				}
-				return a.Sheet(statusRecord(s))
+				return a.Details(statusRecord(s))
 			})
 		},
 	}
@@ -143,7 +143,7 @@ keyspace says when they go.`,
 					records[i] = r.Num("next_due_ms", g.GetNextDueMs()).As("next event due", next)
 				}
 				if len(args) > 0 && len(records) > 0 {
-					return a.Sheet(records[0].Texts("why", ranges[0].GetWhy(), "; "))
+					return a.Details(records[0].Texts("why", ranges[0].GetWhy(), "; "))
 				}
 				return a.List(records)
 			})
@@ -220,7 +220,7 @@ same replicas, and no data moves.`,
 				r := &cli.Record{}
 				r.Num("range_id", int64(s.GetRangeId())).Named("range").Num("new_range_id", int64(s.GetNewRangeId())).
 					Named("new range")
-				return a.Sheet(r.Bytes("start", s.GetStart()))
+				return a.Details(r.Bytes("start", s.GetStart()))
 			})
 		},
 	}

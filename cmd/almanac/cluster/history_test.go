@@ -2,7 +2,7 @@ package cluster
 
 import "testing"
 
-func TestHistoryAsPeopleTypeIt(t *testing.T) {
+func TestHistoryFlagParsing(t *testing.T) {
 	for typed, want := range map[string]history{
 		"auto": -1, " Forever ": 0, "10m": 600_000, "PT1H": 3_600_000, "2 Days": 172_800_000, "36H": 129_600_000,
 	} {

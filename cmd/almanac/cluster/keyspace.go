@@ -82,13 +82,13 @@ func (p *policy) flags(flags *pflag.FlagSet) {
 	flags.Var(&p.split, "split-size", "size above which a range splits by itself: 8MiB to 1GiB, or 0 for never")
 	flags.Uint32Var(&p.ranges, "ranges", 0, "cut it into so many ranges, which share all possible keys evenly")
 	flags.StringSliceVar(&p.at, "split-at", nil, "keys at which further ranges start")
-	cli.DomainFlags(flags, &p.in, &p.leaders)
+	cli.PlacementFlags(flags, &p.in, &p.leaders)
 	p.history = -1
 	flags.Var(&p.history, "history", "how long replaced versions of keys are kept: 10m or more, forever, or auto for "+
 		"a day and less if space is short")
 }
 
-func (p *policy) cuts() (cuts [][]byte) {
+func (p *policy) splitKeys() (cuts [][]byte) {
 	for _, key := range p.at {
 		if key = strings.TrimSpace(key); key != "" {
 			cuts = append(cuts, []byte(key))
@@ -106,7 +106,7 @@ func newKeyspaceCreateCommand(a *cli.App) *cobra.Command {
 		Example: "almanac keyspace create orders\nalmanac keyspace create orders --replicas 5 --split-at g,p",
 		Args:    cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {
-			request.Name, request.Replicas, request.Ranges, request.SplitAt = args[0], p.replicas, p.ranges, p.cuts()
+			request.Name, request.Replicas, request.Ranges, request.SplitAt = args[0], p.replicas, p.ranges, p.splitKeys()
 			request.SplitBytes = (*uint64)(cli.Given(cmd, "split-size", &p.split))
 			request.In, request.LeadersIn = p.in, p.leaders
 			request.HistoryMs = (*int64)(cli.Given(cmd, "history", &p.history))
@@ -132,7 +132,7 @@ func newKeyspaceCreateCommand(a *cli.App) *cobra.Command {
 
 func newKeyspaceAlterCommand(a *cli.App) *cobra.Command {
 	var p policy
-	var protocol cli.Passage
+	var protocol cli.ProtocolChange
 	cmd := &cobra.Command{
 		Use:     "alter KEYSPACE",
 		Short:   "Change the policy of a keyspace, or cut it into more ranges",
@@ -142,7 +142,7 @@ func newKeyspaceAlterCommand(a *cli.App) *cobra.Command {
 			request := &almanacv1.KeyspacesAlterRequest{
 				Name:       args[0],
 				Ranges:     p.ranges,
-				SplitAt:    p.cuts(),
+				SplitAt:    p.splitKeys(),
 				Replicas:   cli.Given(cmd, "replicas", &p.replicas),
 				SplitBytes: (*uint64)(cli.Given(cmd, "split-size", &p.split)),
 				In:         cli.Given(cmd, "in", &p.in),
@@ -156,11 +156,11 @@ func newKeyspaceAlterCommand(a *cli.App) *cobra.Command {
 					return err
 				}
 				if request.Protocol != nil {
-					at := func(k *almanacv1.Keyspace) cli.Passing {
-						return cli.Passing{Protocol: k.GetProtocol(), Ranges: k.GetRanges(), Left: k.GetRangesLeft()}
+					at := func(k *almanacv1.Keyspace) cli.ProtocolProgress {
+						return cli.ProtocolProgress{Protocol: k.GetProtocol(), Ranges: k.GetRanges(), Left: k.GetRangesLeft()}
 					}
 					return protocol.Show(cmd.Context(), a, "keyspace", args[0], at(k),
-						func(ctx context.Context) (cli.Passing, error) {
+						func(ctx context.Context) (cli.ProtocolProgress, error) {
 							k, err := c.Keyspaces.Describe(ctx, args[0])
 							return at(k), err
 						})

@@ -68,29 +68,29 @@ cluster, as it does on an empty directory if its --join names nobody but itself.
 				rec := &cli.Record{}
 				rec.Str("cluster_id", r.GetClusterId()).Named("cluster").Node("node_id", r.GetNodeId()).
 					Named("joined as node")
-				return a.Sheet(rec)
+				return a.Details(rec)
 			})
 		},
 	}
 }
 
-// drained shows how far a node is, until it has the state that is waited for. n is its state now,
+// waitForNodeState shows how far a node is, until it has the state that is waited for. n is its state now,
 // and look returns later ones.
-func drained(
-	ctx context.Context, a *cli.App, w cli.Waiting, n *almanacv1.Node, until allocator.State,
-	look func(context.Context) (*almanacv1.Node, error),
+func waitForNodeState(
+	ctx context.Context, a *cli.App, w cli.WaitFlags, n *almanacv1.Node, until allocator.State,
+	poll func(context.Context) (*almanacv1.Node, error),
 ) error {
-	asked := true // for n
+	fresh := true // for n
 	remedy := "see almanac cluster nodes; to stop it: almanac cluster undrain " + strconv.FormatUint(n.GetNodeId(), 10)
 	if err := w.Until(ctx, a, remedy, func(ctx context.Context) (string, bool, error) {
-		if !asked {
-			next, err := look(ctx)
+		if !fresh {
+			next, err := poll(ctx)
 			if err != nil {
 				return "", false, err
 			}
 			n = next
 		}
-		asked = false
+		fresh = false
 		return fmt.Sprintf("node %d still has %d replicas and leads %d ranges",
 			n.GetNodeId(), replicasLeft(n), n.GetLeaders()), n.GetState() == string(until), nil
 	}); err != nil {
@@ -98,7 +98,7 @@ func drained(
 	}
 	r := &cli.Record{}
 	r.Num("node_id", int64(n.GetNodeId())).Named("node").Str("state", n.GetState())
-	return a.Sheet(r.Num("replicas_left", int64(replicasLeft(n))).Num("leaders_left", int64(n.GetLeaders())))
+	return a.Details(r.Num("replicas_left", int64(replicasLeft(n))).Num("leaders_left", int64(n.GetLeaders())))
 }
 
 func replicasLeft(n *almanacv1.Node) uint32 { return max(n.GetRanges(), n.GetReplicas()) }
@@ -109,7 +109,7 @@ func newNodeCommand(
 ) *cobra.Command {
 	cmd.Args = cli.CheckArgs
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
-		id, err := number("NODE", args[0])
+		id, err := parseID("NODE", args[0])
 		if err != nil {
 			return err
 		}
@@ -119,7 +119,7 @@ func newNodeCommand(
 }
 
 func newDrainCommand(a *cli.App) *cobra.Command {
-	var w cli.Waiting
+	var w cli.WaitFlags
 	var leaders bool
 	cmd := newNodeCommand(a, &cobra.Command{
 		Use:     "drain NODE",
@@ -134,8 +134,8 @@ short piece of work on the machine.`,
 		if err != nil {
 			return err
 		}
-		return drained(ctx, a, w, n, allocator.Drained, func(ctx context.Context) (*almanacv1.Node, error) {
-			return nodeNow(ctx, c, id)
+		return waitForNodeState(ctx, a, w, n, allocator.Drained, func(ctx context.Context) (*almanacv1.Node, error) {
+			return drainingNode(ctx, c, id)
 		})
 	})
 	cmd.Flags().BoolVar(&leaders, "leaders", false, "only its leadership of ranges")
@@ -143,8 +143,8 @@ short piece of work on the machine.`,
 	return cmd
 }
 
-// nodeNow returns the state of a node that is being drained.
-func nodeNow(ctx context.Context, c *client.Client, id uint64) (*almanacv1.Node, error) {
+// drainingNode returns the state of a node that is being drained.
+func drainingNode(ctx context.Context, c *client.Client, id uint64) (*almanacv1.Node, error) {
 	nodes, err := c.Cluster.Nodes(ctx)
 	if err != nil {
 		return nil, err
@@ -170,7 +170,7 @@ func newUndrainCommand(a *cli.App) *cobra.Command {
 		if err != nil {
 			return err
 		}
-		return drained(ctx, a, cli.Waiting{Not: true}, n, "", nil)
+		return waitForNodeState(ctx, a, cli.WaitFlags{NoWait: true}, n, "", nil)
 	})
 }
 
@@ -187,12 +187,12 @@ process that comes back with its data ends with an error.`,
 		if err != nil {
 			return err
 		}
-		return drained(ctx, a, cli.Waiting{Not: true}, n, "", nil)
+		return waitForNodeState(ctx, a, cli.WaitFlags{NoWait: true}, n, "", nil)
 	})
 }
 
 func newLeaveCommand(a *cli.App) *cobra.Command {
-	var w cli.Waiting
+	var w cli.WaitFlags
 	cmd := &cobra.Command{
 		Use:     "leave",
 		Example: "almanac cluster leave --endpoints 127.0.0.1:7410",
@@ -210,7 +210,7 @@ code 0. If you interrupt the command, the node stays drained; the same command g
 					return err
 				}
 				id := n.GetNodeId()
-				return drained(cmd.Context(), a, w, n, allocator.Removed,
+				return waitForNodeState(cmd.Context(), a, w, n, allocator.Removed,
 					func(ctx context.Context) (*almanacv1.Node, error) { return c.Cluster.Leave(ctx, id) })
 			})
 		},

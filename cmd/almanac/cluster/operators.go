@@ -14,7 +14,7 @@ import (
 )
 
 func newMoveCommand(a *cli.App) *cobra.Command {
-	var w cli.Waiting
+	var w cli.WaitFlags
 	var from, to uint64
 	cmd := &cobra.Command{
 		Use:     "move RANGE --from NODE --to NODE",
@@ -22,7 +22,7 @@ func newMoveCommand(a *cli.App) *cobra.Command {
 		Short:   "Move a replica of a range to another node",
 		Args:    cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {
-			id, err := number("RANGE", args[0])
+			id, err := parseID("RANGE", args[0])
 			if err != nil {
 				return err
 			}
@@ -31,15 +31,15 @@ func newMoveCommand(a *cli.App) *cobra.Command {
 			}
 			return a.With(cmd.Context(), func(c *client.Client) error {
 				operator, err := c.Cluster.Move(cmd.Context(), id, from, to)
-				if err == nil && !w.Not {
-					err = moved(cmd.Context(), a, c, w, id, from, to)
+				if err == nil && !w.NoWait {
+					err = waitForMove(cmd.Context(), a, c, w, id, from, to)
 				}
 				if err != nil {
 					return err
 				}
 				r := &cli.Record{}
 				r.Num("operator_id", int64(operator)).Named("operator").Num("range_id", int64(id)).Named("range")
-				return a.Sheet(r.Num("from", int64(from)).Num("to", int64(to)))
+				return a.Details(r.Num("from", int64(from)).Num("to", int64(to)))
 			})
 		},
 	}
@@ -49,8 +49,8 @@ func newMoveCommand(a *cli.App) *cobra.Command {
 	return cmd
 }
 
-// moved waits until a replica has moved.
-func moved(ctx context.Context, a *cli.App, c *client.Client, w cli.Waiting, id, from, to uint64) error {
+// waitForMove waits until a replica has moved.
+func waitForMove(ctx context.Context, a *cli.App, c *client.Client, w cli.WaitFlags, id, from, to uint64) error {
 	remedy := fmt.Sprintf("see almanac cluster operators; to stop it: almanac cluster operators cancel %d", id)
 	return w.Until(ctx, a, remedy, func(ctx context.Context) (string, bool, error) {
 		operators, err := c.Cluster.Operators(ctx, true)
@@ -62,12 +62,12 @@ func moved(ctx context.Context, a *cli.App, c *client.Client, w cli.Waiting, id,
 				return fmt.Sprintf("range %d: %s", id, steps[step-1]), false, nil
 			}
 		}
-		return "", true, arrived(ctx, c, id, from, to)
+		return "", true, checkMoved(ctx, c, id, from, to)
 	})
 }
 
-// arrived says whether a move that has ended was done.
-func arrived(ctx context.Context, c *client.Client, id, from, to uint64) error {
+// checkMoved says whether a move that has ended was done.
+func checkMoved(ctx context.Context, c *client.Client, id, from, to uint64) error {
 	ranges, err := c.Cluster.Ranges(ctx, "", "")
 	if err != nil {
 		return err
@@ -90,11 +90,11 @@ func newTransferCommand(a *cli.App) *cobra.Command {
 		Short:   "Have another node lead a range",
 		Args:    cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {
-			id, err := number("RANGE", args[0])
+			id, err := parseID("RANGE", args[0])
 			if err != nil {
 				return err
 			}
-			node, err := number("NODE", args[1])
+			node, err := parseID("NODE", args[1])
 			if err != nil {
 				return err
 			}
@@ -103,7 +103,7 @@ func newTransferCommand(a *cli.App) *cobra.Command {
 					return err
 				}
 				r := &cli.Record{}
-				return a.Sheet(r.Num("range_id", int64(id)).Named("range").Node("leader", node))
+				return a.Details(r.Num("range_id", int64(id)).Named("range").Node("leader", node))
 			})
 		},
 	}
@@ -143,7 +143,7 @@ func newOperatorsCommand(a *cli.App) *cobra.Command {
 		Short:   "End a move that somebody ordered",
 		Args:    cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {
-			id, err := number("ID", args[0])
+			id, err := parseID("ID", args[0])
 			if err != nil {
 				return err
 			}
@@ -155,8 +155,8 @@ func newOperatorsCommand(a *cli.App) *cobra.Command {
 	return cmd
 }
 
-// number reads the id of a range, a node or an operator.
-func number(what, arg string) (uint64, error) {
+// parseID reads the id of a range, a node or an operator.
+func parseID(what, arg string) (uint64, error) {
 	id, err := strconv.ParseUint(arg, 10, 64)
 	if err != nil || id == 0 {
 		return 0, cli.Usagef("%s is a number above 0, not %q", what, arg)

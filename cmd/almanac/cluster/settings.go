@@ -73,7 +73,7 @@ func newSetCommand(a *cli.App) *cobra.Command {
 				if err != nil {
 					return err
 				}
-				return a.Sheet(settingRecord(s))
+				return a.Details(settingRecord(s))
 			})
 		},
 	}

@@ -5,7 +5,7 @@ import (
 )
 
 // Settings and keys are understood as people write them.
-func TestValuesForNodes(t *testing.T) {
+func TestSettingAndKeyNormalization(t *testing.T) {
 	for name, values := range map[string]map[string]string{
 		"split-size": {
 			"128MiB": "128", "1 GiB": "1024", "96": "96", "0": "0", "1000B": "1000b", "256Mi": "256", "64m": "64",
@@ -21,7 +21,7 @@ func TestValuesForNodes(t *testing.T) {
 		}
 	}
 	p := policy{at: []string{"g", " p", ""}}
-	if cuts := p.cuts(); len(cuts) != 2 || string(cuts[1]) != "p" {
+	if cuts := p.splitKeys(); len(cuts) != 2 || string(cuts[1]) != "p" {
 		t.Errorf("ranges begin at %q", cuts)
 	}
 }

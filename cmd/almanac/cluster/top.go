@@ -14,8 +14,8 @@ import (
 	"github.com/almanacdb/almanac/cmd/almanac/cli"
 )
 
-// topEvery is the time between two looks. Nodes have something new to show once a second.
-const topEvery = time.Second
+// refreshInterval is the time between two looks. Nodes have something new to show once a second.
+const refreshInterval = time.Second
 
 // NewTopCommand returns almanac top.
 func NewTopCommand(a *cli.App) *cobra.Command {
@@ -74,7 +74,7 @@ func top(
 ) error {
 	lines := a.JSON() || !cli.IsTerminal(a.Out)
 	var last *almanacv1.OverviewResponse
-	tick := time.NewTicker(topEvery)
+	tick := time.NewTicker(refreshInterval)
 	defer tick.Stop()
 	for shown := 1; ; shown++ {
 		now, err := c.Cluster.Overview(ctx)
@@ -106,14 +106,14 @@ func top(
 }
 
 // topLines returns a picture for a terminal. silent says why it is not of now.
-func topLines(o *almanacv1.OverviewResponse, silent error) []string {
+func topLines(o *almanacv1.OverviewResponse, refreshErr error) []string {
 	s := o.GetStatus()
 	lines := []string{
 		fmt.Sprintf("%s   nodes up: %d of %d   topics: %d",
 			cli.ClockText(o.GetMadeMs(), time.Local), s.GetNodesAlive(), s.GetNodesTotal(), o.GetTopicsTotal()), "",
 	}
-	if silent != nil {
-		lines = append(lines, "No node answers: "+cli.Printable([]byte(silent.Error())), "")
+	if refreshErr != nil {
+		lines = append(lines, "No node answers: "+cli.Printable([]byte(refreshErr.Error())), "")
 	}
 	if len(o.GetProblems()) == 0 {
 		lines = append(lines, "Nothing needs a person.")
@@ -159,7 +159,7 @@ func nodeRecords(o *almanacv1.OverviewResponse) (list []*cli.Record) {
 func groupRecords(o *almanacv1.OverviewResponse) (list []*cli.Record) {
 	for _, g := range o.GetGroups() {
 		r := (&cli.Record{}).Str("topic", g.GetTopic()).Str("group", g.GetGroup())
-		r.Str("state", cli.WordOf(g.GetState(), "GROUP_STATE_")).Num("lag", int64(g.GetLag()))
+		r.Str("state", cli.EnumText(g.GetState(), "GROUP_STATE_")).Num("lag", int64(g.GetLag()))
 		r.Num("oldest_ms", g.GetOldestMs()).
 			As("oldest waits", cli.SpanText(time.Duration(max(0, o.GetMadeMs()-g.GetOldestMs()))*time.Millisecond))
 		list = append(list, r.Num("retrying", int64(g.GetRetrying())).Num("dead", int64(g.GetDead())))

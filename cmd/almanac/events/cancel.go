@@ -97,25 +97,25 @@ func (f *cancelFlags) cancelMany(cmd *cobra.Command, a *cli.App, topic string) e
 		m.Clear()
 		r := (&cli.Record{}).Num("cancelled", int64(n.Cancelled)).Num("withdrawn", int64(n.Withdrawn)).
 			Num("handed_out", int64(n.HandedOut))
-		text := "cancelled " + events(n.Cancelled+n.Withdrawn)
+		text := "cancelled " + eventCount(n.Cancelled+n.Withdrawn)
 		if n.HandedOut > 0 {
-			text += fmt.Sprintf("; %s fell due meanwhile and may have been delivered", events(n.HandedOut))
+			text += fmt.Sprintf("; %s fell due meanwhile and may have been delivered", eventCount(n.HandedOut))
 		}
 		if f.dryRun {
 			r.Flag("dry_run", true)
-			text = events(n.Cancelled) + " would be cancelled"
+			text = eventCount(n.Cancelled) + " would be cancelled"
 		}
 		switch {
 		case err != nil && n == client.Cancels{}:
 			return err
 		case err != nil:
-			err = cli.Halfway(err, "")
+			err = cli.Partial(err, "")
 		}
 		return errors.Join(err, a.Emit(a.Out, r, text))
 	})
 }
 
-func events(n uint64) string {
+func eventCount(n uint64) string {
 	if n == 1 {
 		return "1 event"
 	}

@@ -25,7 +25,7 @@ every event.`,
 		Example: "almanac event count reminders --by hour --to 'tomorrow 23:59'",
 		Args:    cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {
-			filter, zone, err := f.filter(timesOf(state))
+			filter, zone, err := f.filter(parserForState(state))
 			if err == nil {
 				err = filterState(&filter, state)
 			}
@@ -60,8 +60,8 @@ every event.`,
 	return cmd
 }
 
-// timesOf returns the parser for times of the events of --state.
-func timesOf(state string) cli.TimeParser {
+// parserForState returns the parser for times of the events of --state.
+func parserForState(state string) cli.TimeParser {
 	if state == "due" {
 		return cli.ParsePast
 	}
@@ -84,9 +84,9 @@ func filterState(f *client.EventFilter, state string) error {
 
 // showCounts prints counts. A terminal gets a histogram.
 func showCounts(a *cli.App, counts []client.EventCount, step client.EventStep, zone *time.Location) error {
-	most := uint64(1)
+	maxCount := uint64(1)
 	for _, c := range counts {
-		most = max(most, c.Events)
+		maxCount = max(maxCount, c.Events)
 	}
 	const width = 50
 	layout := map[client.EventStep]string{
@@ -105,7 +105,7 @@ func showCounts(a *cli.App, counts []client.EventCount, step client.EventStep, z
 		r.Num("count", int64(c.Events)).Shown(fmt.Sprint(about, c.Events)).Num("bytes", int64(c.Bytes)).
 			Shown(about+cli.ByteCount(c.Bytes)).Flag("estimated", c.Estimated)
 		if step != client.AllTogether && !a.JSON() && cli.IsTerminal(a.Out) {
-			r.Column("", strings.Repeat("█", int((c.Events*width+most-1)/most)), &cli.Record{})
+			r.Column("", strings.Repeat("█", int((c.Events*width+maxCount-1)/maxCount)), &cli.Record{})
 		}
 		records[i] = r
 	}

@@ -116,7 +116,7 @@ func newLettersShowCommand(a *cli.App) *cobra.Command {
 				if err != nil {
 					return err
 				}
-				return a.Sheet(letterRecord(args[0], d))
+				return a.Details(letterRecord(args[0], d))
 			})
 		},
 	}
@@ -187,7 +187,7 @@ func (f *letterFlags) change(
 		return err
 	}
 	return a.With(cmd.Context(), func(c *client.Client) error {
-		return a.Tally(done, (&cli.Record{}).Str("topic", topic).Str("group", f.group),
+		return a.RunWithCount(done, (&cli.Record{}).Str("topic", topic).Str("group", f.group),
 			func(progress func(uint64)) error {
 				begun := false
 				err := do(c, s, func(n uint64) {
@@ -195,7 +195,7 @@ func (f *letterFlags) change(
 					progress(n)
 				})
 				if err != nil && begun {
-					return cli.Halfway(err, "")
+					return cli.Partial(err, "")
 				}
 				return err
 			})
@@ -214,7 +214,7 @@ func letterRecord(topic string, d *almanacv1.DeadLetter) *cli.Record {
 	return r.Bytes("payload", e.GetPayload())
 }
 
-func reasonText(r almanacv1.DeadReason) string { return cli.WordOf(r, "DEAD_REASON_") }
+func reasonText(r almanacv1.DeadReason) string { return cli.EnumText(r, "DEAD_REASON_") }
 
 func letterText(topic string, d *almanacv1.DeadLetter) string {
 	e := d.GetEvent()
@@ -223,5 +223,5 @@ func letterText(topic string, d *almanacv1.DeadLetter) string {
 	if d.GetError() != "" {
 		text += ": " + cli.Printable([]byte(d.GetError()))
 	}
-	return text + names(e.GetMessageId(), e.GetOrderingKey()) + " " + cli.Printable(e.GetPayload())
+	return text + idAndKeyText(e.GetMessageId(), e.GetOrderingKey()) + " " + cli.Printable(e.GetPayload())
 }

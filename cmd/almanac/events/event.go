@@ -58,8 +58,8 @@ func (f *whenFlags) event(cmd *cobra.Command) (e client.NewEvent, zone *time.Loc
 	return e, zone, err
 }
 
-// names returns an event's message id and ordering key as they follow its due time.
-func names(id string, key []byte) (text string) {
+// idAndKeyText returns an event's message id and ordering key as they follow its due time.
+func idAndKeyText(id string, key []byte) (text string) {
 	if id != "" {
 		text += " id=" + cli.Printable([]byte(id))
 	}

@@ -142,7 +142,7 @@ func (f *subscribeFlags) nackFailure(a *cli.App, s *client.Subscription, e *clie
 	record := (&cli.Record{}).Str("topic", e.Topic).Num("partition", int64(e.Partition))
 	record.Str("position", e.Position.String()).Str("id", e.MessageID).Str("nacked", failure)
 	text := fmt.Sprintf("nacked %s/%d %s%s: %s",
-		e.Topic, e.Partition, e.Position, names(e.MessageID, e.OrderingKey), cli.Printable([]byte(failure)))
+		e.Topic, e.Partition, e.Position, idAndKeyText(e.MessageID, e.OrderingKey), cli.Printable([]byte(failure)))
 	return a.Emit(a.Err, record, text)
 }
 
@@ -200,9 +200,9 @@ func checkCommand(command string) error {
 	return nil
 }
 
-func errCannotRun(why string) error {
+func errCannotRun(cause string) error {
 	return &client.Error{
-		Reason: client.ReasonInvalid, Message: "the shell cannot run the command of --exec: " + why,
+		Reason: client.ReasonInvalid, Message: "the shell cannot run the command of --exec: " + cause,
 		Remedy: "check that the program exists and is executable; outside PATH, give its path, such as ./handle",
 	}
 }

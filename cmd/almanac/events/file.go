@@ -50,8 +50,8 @@ func openEvents(name string, stdin io.Reader) (*eventFile, io.Closer, error) {
 	return f, from, err
 }
 
-// packed says by which first bytes to know a packed file.
-var packed = []struct{ begin, by, unpack string }{
+// compressedFormats says by which first bytes to know a packed file.
+var compressedFormats = []struct{ begin, by, unpack string }{
 	{"\x1f\x8b", "gzip", "gunzip -c"}, {"\x28\xb5\x2f\xfd", "zstd", "zstd -dc"}, {"BZh", "bzip2", "bunzip2 -c"},
 	{"\xfd7zXZ", "xz", "xz -dc"}, {"PK\x03\x04", "zip", "unzip -p"},
 }
@@ -65,7 +65,7 @@ func readEvents(from io.Reader) (*eventFile, error) {
 		return f, ignoreEOF(err)
 	}
 	begin, _ := f.raw.Peek(min(f.raw.Buffered(), 6))
-	for _, p := range packed {
+	for _, p := range compressedFormats {
 		if bytes.HasPrefix(begin, []byte(p.begin)) {
 			return nil, cli.Usage(fmt.Errorf("the file is packed with %s", p.by),
 				"unpack it: "+p.unpack+" FILE | almanac event publish TOPIC --file -")
@@ -102,8 +102,8 @@ func (f *eventFile) next() ([]byte, error) {
 	}
 }
 
-// waits says whether the next line has still to come, through a slow pipe.
-func (f *eventFile) waits() bool { return f.raw.Buffered() == 0 && f.text.Buffered() == 0 }
+// bufferEmpty says whether the next line has still to come, through a slow pipe.
+func (f *eventFile) bufferEmpty() bool { return f.raw.Buffered() == 0 && f.text.Buffered() == 0 }
 
 // eventLine is an event as JSON.
 type eventLine struct {
@@ -163,8 +163,8 @@ func decodeLine(line []byte) (l eventLine, err error) {
 	case errors.As(err, new(base64.CorruptInputError)):
 		return l, errors.New("payload_base64 is no base64")
 	case err != nil:
-		why := strings.TrimPrefix(err.Error(), "json: ")
-		return l, cli.Usage(fmt.Errorf("it is no JSON object of an event: %s", why),
+		cause := strings.TrimPrefix(err.Error(), "json: ")
+		return l, cli.Usage(fmt.Errorf("it is no JSON object of an event: %s", cause),
 			"an event has payload or payload_base64, id, key, at or in, headers, replace, expect_last, only_if")
 	}
 	if rest := bytes.TrimSpace(line[d.InputOffset():]); len(rest) > 0 {
@@ -210,8 +210,8 @@ func beginning(text []byte) string {
 }
 
 // parseEvent parses an event. The pattern holds for what the line does not say.
-func parseEvent(line []byte, pattern *client.NewEvent, zone *time.Location, keyspace string) (client.NewEvent, error) {
-	e := *pattern
+func parseEvent(line []byte, template *client.NewEvent, zone *time.Location, keyspace string) (client.NewEvent, error) {
+	e := *template
 	l, err := decodeLine(line)
 	switch {
 	case err != nil:

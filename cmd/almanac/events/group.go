@@ -179,7 +179,7 @@ func createGroup(
 	if err != nil {
 		return nil, err
 	}
-	tellGone(warn, began)
+	warnDeletedEvents(warn, began)
 	return g, nil
 }
 
@@ -264,7 +264,7 @@ func groupRecord(topic string, g *almanacv1.Group) *cli.Record {
 	p := g.GetPolicy()
 	span := func(ms int64) string { return cli.SpanText(time.Duration(ms) * time.Millisecond) }
 	r := (&cli.Record{}).Str("topic", topic).Str("group", g.GetName()).
-		Str("mode", cli.WordOf(p.GetMode(), "GROUP_MODE_"))
+		Str("mode", cli.EnumText(p.GetMode(), "GROUP_MODE_"))
 	r.Flag("paused", p.GetPaused())
 	r.Num("ack_deadline_ms", p.GetAckDeadlineMs()).As("ack deadline", span(p.GetAckDeadlineMs()))
 	r.Num("max_attempts", int64(p.GetMaxAttempts())).Num("max_deliveries", int64(p.GetMaxDeliveries()))
@@ -323,11 +323,11 @@ func progressRecord(topic, group string, p *almanacv1.GroupPartition) *cli.Recor
 	}
 	r.Num("in_flight", int64(p.GetInFlight())).Num("retrying", int64(p.GetRetrying())).Num("dead", int64(p.GetDead())).
 		Num("dropped", int64(p.GetDropped()))
-	return r.Str("state", cli.WordOf(p.GetState(), "GROUP_STATE_"))
+	return r.Str("state", cli.EnumText(p.GetState(), "GROUP_STATE_"))
 }
 
-// tellGone says whether a group was to begin where the topic has deleted events.
-func tellGone(to io.Writer, partitions []*almanacv1.GroupReset) {
+// warnDeletedEvents says whether a group was to begin where the topic has deleted events.
+func warnDeletedEvents(to io.Writer, partitions []*almanacv1.GroupReset) {
 	gone := int64(0)
 	for _, p := range partitions {
 		gone = max(gone, p.GetGoneMs())
@@ -377,7 +377,7 @@ skipped; with --dry-run nothing else happens.`,
 				if err != nil {
 					return err
 				}
-				tellGone(a.Err, partitions)
+				warnDeletedEvents(a.Err, partitions)
 				again, skipped := uint64(0), uint64(0)
 				for _, p := range partitions {
 					again, skipped = again+p.GetAgain(), skipped+p.GetSkipped()

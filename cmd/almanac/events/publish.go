@@ -22,8 +22,8 @@ import (
 
 // These are the limits of one publish request. The server allows much more.
 const (
-	publishEvents = 1000
-	publishBytes  = 4 << 20
+	maxPublishEvents = 1000
+	maxPublishBytes  = 4 << 20
 )
 
 // publishFlags are the flags of event publish.
@@ -67,12 +67,12 @@ almanac event publish reminders 'order 17 is not paid' --in 30m --only-if 'order
 almanac event publish reminders --file events.jsonl`,
 		Args: cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {
-			pattern, zone, err := f.pattern(cmd, a.Keyspace)
+			template, zone, err := f.template(cmd, a.Keyspace)
 			if err != nil {
 				return err
 			}
 			if len(args) == 2 {
-				if pattern.Payload, err = a.Content(args[1], "", "payload"); err != nil {
+				if template.Payload, err = a.Content(args[1], "", "payload"); err != nil {
 					return err
 				}
 			}
@@ -85,19 +85,19 @@ almanac event publish reminders --file events.jsonl`,
 				defer opened.Close()
 			}
 			return a.With(cmd.Context(), func(c *client.Client) error {
-				p := &publishing{
-					App:      a,
-					c:        c,
-					topic:    args[0],
-					keyspace: a.Keyspace,
-					zone:     zone,
-					atomic:   f.atomic,
-					lists:    f.file != "" || a.JSON(),
+				p := &publisher{
+					App:           a,
+					c:             c,
+					topic:         args[0],
+					keyspace:      a.Keyspace,
+					zone:          zone,
+					atomic:        f.atomic,
+					printRejected: f.file != "" || a.JSON(),
 				}
 				if f.file != "" {
-					return p.lines(cmd.Context(), file, f.fromLine, &pattern)
+					return p.lines(cmd.Context(), file, f.fromLine, &template)
 				}
-				return p.copies(cmd.Context(), &pattern, f.count, cmd.Flags().Changed("count"))
+				return p.copies(cmd.Context(), &template, f.count, cmd.Flags().Changed("count"))
 			})
 		},
 	}
@@ -118,8 +118,8 @@ almanac event publish reminders --file events.jsonl`,
 	return cmd
 }
 
-// pattern returns the event that the flags describe, and the time zone of --tz.
-func (f *publishFlags) pattern(cmd *cobra.Command, keyspace string) (client.NewEvent, *time.Location, error) {
+// template returns the event that the flags describe, and the time zone of --tz.
+func (f *publishFlags) template(cmd *cobra.Command, keyspace string) (client.NewEvent, *time.Location, error) {
 	e, zone, err := f.event(cmd)
 	if err != nil {
 		return e, nil, err
@@ -157,49 +157,49 @@ func eventWeight(e *client.NewEvent) int {
 	return timeline.Weight(contents, len(e.Headers))
 }
 
-// publishing sends events in batches, and prints what became of each.
-type publishing struct {
+// publisher sends events in batches, and prints what became of each.
+type publisher struct {
 	*cli.App
-	c      *client.Client
-	topic  string
-	zone   *time.Location
-	atomic bool
-	lists  bool // also the events that are refused
+	c             *client.Client
+	topic         string
+	zone          *time.Location
+	atomic        bool
+	printRejected bool // also the events that are refused
 
 	keyspace string // of guards in a file
 
-	batch   []client.NewEvent
-	from    []int // the lines of a file on which the events of the batch stand
-	bytes   int
-	in      int       // number of events that the topic has
-	refused error     // why the first event was refused that was
-	slowed  sync.Once // tells that the topic's limits slow the command down
-	dead    sync.Once // tells that an event has the id of a cancelled one
+	batch           []client.NewEvent
+	lineNumbers     []int // the lines of a file on which the events of the batch stand
+	bytes           int
+	published       int       // number of events that the topic has
+	firstRejection  error     // why the first event was refused that was
+	rateNotice      sync.Once // tells that the topic's limits slow the command down
+	cancelledNotice sync.Once // tells that an event has the id of a cancelled one
 }
 
 // add sends the batch if the event does not fit, and adds the event to the next one. line is where
 // it stands in a file.
-func (p *publishing) add(ctx context.Context, e client.NewEvent, line int) error {
+func (p *publisher) add(ctx context.Context, e client.NewEvent, line int) error {
 	size := eventWeight(&e)
-	if !p.atomic && (len(p.batch) == publishEvents || len(p.batch) > 0 && p.bytes+size > publishBytes) {
+	if !p.atomic && (len(p.batch) == maxPublishEvents || len(p.batch) > 0 && p.bytes+size > maxPublishBytes) {
 		if err := p.send(ctx); err != nil {
 			return err
 		}
 	}
-	p.batch, p.from, p.bytes = append(p.batch, e), append(p.from, line), p.bytes+size
+	p.batch, p.lineNumbers, p.bytes = append(p.batch, e), append(p.lineNumbers, line), p.bytes+size
 	return nil
 }
 
 // end sends what is left, and returns why an event was refused, if one was.
-func (p *publishing) end(ctx context.Context) error {
+func (p *publisher) end(ctx context.Context) error {
 	if err := p.send(ctx); err != nil {
 		return err
 	}
-	return p.refused
+	return p.firstRejection
 }
 
 // send publishes the batch. Its error is not about single events that were refused.
-func (p *publishing) send(ctx context.Context) error {
+func (p *publisher) send(ctx context.Context) error {
 	if len(p.batch) == 0 {
 		return nil
 	}
@@ -213,7 +213,7 @@ func (p *publishing) send(ctx context.Context) error {
 	for i := range results {
 		r := &results[i]
 		if r.Err == nil {
-			p.in++
+			p.published++
 		}
 		if p.batch[i].MessageID == "" {
 			twice = twice || failed != nil && r.Err == nil || client.ReasonOf(r.Err) == client.ReasonUnknownOutcome
@@ -221,12 +221,12 @@ func (p *publishing) send(ctx context.Context) error {
 		switch {
 		case r.Err != nil && r.Outcome == 0:
 			if failed == nil {
-				failed, next = r.Err, p.from[i]
+				failed, next = r.Err, p.lineNumbers[i]
 			}
 			continue
 		case r.Err != nil:
-			p.refused = cmp.Or(p.refused, error(r.Err))
-			if !p.lists {
+			p.firstRejection = cmp.Or(p.firstRejection, error(r.Err))
+			if !p.printRejected {
 				continue
 			}
 		}
@@ -234,15 +234,15 @@ func (p *publishing) send(ctx context.Context) error {
 			return err
 		}
 	}
-	p.batch, p.from, p.bytes = p.batch[:0], p.from[:0], 0
+	p.batch, p.lineNumbers, p.bytes = p.batch[:0], p.lineNumbers[:0], 0
 	if err := out.Flush(); failed == nil {
 		return err
 	}
-	return p.stopped(failed, next, twice)
+	return p.partialError(failed, next, twice)
 }
 
 // publish sends the batch, and again those of its events that the topic's limits did not let pass.
-func (p *publishing) publish(ctx context.Context) []client.Published {
+func (p *publisher) publish(ctx context.Context) []client.Published {
 	publish := p.c.Events.Publish
 	if p.atomic {
 		publish = p.c.Events.PublishAtomic
@@ -263,7 +263,7 @@ func (p *publishing) publish(ctx context.Context) []client.Published {
 		if len(late) > 1 {
 			wait = max(wait, time.Second) // by then a whole second's worth may pass at once
 		}
-		p.slowed.Do(func() { fmt.Fprintln(p.Err, "the topic's rate is limited: the command waits as long as it must") })
+		p.rateNotice.Do(func() { fmt.Fprintln(p.Err, "the topic's rate is limited: the command waits as long as it must") })
 		select {
 		case <-ctx.Done():
 		case <-time.After(wait):
@@ -276,22 +276,22 @@ func (p *publishing) publish(ctx context.Context) []client.Published {
 }
 
 // cancelled says which events have the id of one that was cancelled, so that neither ever comes.
-func (p *publishing) cancelled(ctx context.Context, results []client.Published) []bool {
-	var asking errgroup.Group
-	asking.SetLimit(64)
+func (p *publisher) cancelled(ctx context.Context, results []client.Published) []bool {
+	var lookups errgroup.Group
+	lookups.SetLimit(64)
 	cancelled := make([]bool, len(results))
 	for i, r := range results {
 		if r.Outcome != client.PublishDuplicate {
 			continue
 		}
-		asking.Go(func() error {
+		lookups.Go(func() error {
 			id := client.EventRef{MessageID: p.batch[i].MessageID, OrderingKey: p.batch[i].OrderingKey}
 			e, _, err := p.c.Events.Get(ctx, p.topic, id)
 			// what was due may have gone by retention
 			gone := client.ReasonOf(err) == client.ReasonNotFound && r.Position.DueMS > time.Now().UnixMilli()
 			cancelled[i] = gone || err == nil && e.State == client.EventCancelled
 			if cancelled[i] {
-				p.dead.Do(func() {
+				p.cancelledNotice.Do(func() {
 					fmt.Fprintf(p.Err, "event %s was cancelled, and its id stays taken: nothing was published; "+
 						"--replace publishes it all the same\n", cli.Printable([]byte(id.MessageID)))
 				})
@@ -299,11 +299,11 @@ func (p *publishing) cancelled(ctx context.Context, results []client.Published) 
 			return nil
 		})
 	}
-	_ = asking.Wait() // no call returns an error: an event of which nobody knows is printed as it is
+	_ = lookups.Wait() // no call returns an error: an event of which nobody knows is printed as it is
 	return cancelled
 }
 
-func (p *publishing) print(out io.Writer, e *client.NewEvent, result *client.Published, cancelled bool) error {
+func (p *publisher) print(out io.Writer, e *client.NewEvent, result *client.Published, cancelled bool) error {
 	r := (&cli.Record{}).Str("topic", p.topic).Num("partition", int64(result.Partition))
 	if result.Err != nil {
 		r.Str("id", e.MessageID).Str("outcome", result.Outcome.String())
@@ -317,7 +317,7 @@ func (p *publishing) print(out io.Writer, e *client.NewEvent, result *client.Pub
 	if cancelled {
 		r.Num("due_ms", 0).Str("outcome", result.Outcome.String()).Flag("cancelled", true)
 		return p.Emit(out, r, fmt.Sprintf("%s/%d %s of a cancelled event",
-			p.topic, result.Partition, result.Outcome)+names(e.MessageID, e.OrderingKey))
+			p.topic, result.Partition, result.Outcome)+idAndKeyText(e.MessageID, e.OrderingKey))
 	}
 	r.Num("due_ms", result.Position.DueMS).Str("outcome", result.Outcome.String())
 	text := fmt.Sprintf("%s/%d %s due %s",
@@ -329,12 +329,12 @@ func (p *publishing) print(out io.Writer, e *client.NewEvent, result *client.Pub
 }
 
 // copies publishes count events that are made from a pattern.
-func (p *publishing) copies(ctx context.Context, pattern *client.NewEvent, count int, numbered bool) error {
+func (p *publisher) copies(ctx context.Context, template *client.NewEvent, count int, numbered bool) error {
 	for i := range count {
-		e := *pattern
+		e := *template
 		if numbered {
 			suffix := "-" + strconv.Itoa(i+1)
-			e.Payload = append(pattern.Payload[:len(pattern.Payload):len(pattern.Payload)], suffix...)
+			e.Payload = append(template.Payload[:len(template.Payload):len(template.Payload)], suffix...)
 			if e.MessageID != "" {
 				e.MessageID += suffix
 			}
@@ -348,11 +348,11 @@ func (p *publishing) copies(ctx context.Context, pattern *client.NewEvent, count
 
 // lines publishes the events of a file, beginning with a line. Those that come slowly through a
 // pipe do not wait for each other.
-func (p *publishing) lines(ctx context.Context, file *eventFile, from int, pattern *client.NewEvent) error {
+func (p *publisher) lines(ctx context.Context, file *eventFile, from int, template *client.NewEvent) error {
 	for {
 		line, err := file.next()
 		if errors.Is(err, io.EOF) {
-			if p.in == 0 && len(p.batch) == 0 && p.refused == nil {
+			if p.published == 0 && len(p.batch) == 0 && p.firstRejection == nil {
 				fmt.Fprintln(p.Err, "the file has no events")
 			}
 			return p.end(ctx)
@@ -362,16 +362,16 @@ func (p *publishing) lines(ctx context.Context, file *eventFile, from int, patte
 		}
 		var e client.NewEvent
 		if err == nil {
-			e, err = parseEvent(line, pattern, p.zone, p.keyspace)
+			e, err = parseEvent(line, template, p.zone, p.keyspace)
 			err = atLine(file.line, err)
 		}
 		if err != nil {
-			return p.unread(ctx, err, file.line)
+			return p.stopAtBadLine(ctx, err, file.line)
 		}
 		if err := p.add(ctx, e, file.line); err != nil {
 			return err
 		}
-		if file.waits() && !p.atomic {
+		if file.bufferEmpty() && !p.atomic {
 			if err := p.send(ctx); err != nil {
 				return err
 			}
@@ -379,26 +379,26 @@ func (p *publishing) lines(ctx context.Context, file *eventFile, from int, patte
 	}
 }
 
-// unread ends the command at a line that cannot be read. It publishes the events before it, unless
+// stopAtBadLine ends the command at a line that cannot be read. It publishes the events before it, unless
 // they are atomic.
-func (p *publishing) unread(ctx context.Context, err error, line int) error {
+func (p *publisher) stopAtBadLine(ctx context.Context, err error, line int) error {
 	if !p.atomic {
 		if err := p.send(ctx); err != nil {
 			return err
 		}
 	}
-	return p.stopped(err, line, false)
+	return p.partialError(err, line, false)
 }
 
-// stopped returns an error that also says how many events of the file the topic has, and how to go
+// partialError returns an error that also says how many events of the file the topic has, and how to go
 // on with a line. twice says that events may come twice then.
-func (p *publishing) stopped(err error, line int, twice bool) error {
-	if line == 0 || p.in == 0 && !twice {
+func (p *publisher) partialError(err error, line int, twice bool) error {
+	if line == 0 || p.published == 0 && !twice {
 		return err
 	}
-	goOn := fmt.Sprintf("afterwards go on with --from-line %d", line)
+	remedy := fmt.Sprintf("afterwards go on with --from-line %d", line)
 	if twice {
-		goOn += "; events behind it that have no id may come twice"
+		remedy += "; events behind it that have no id may come twice"
 	}
-	return cli.Halfway(fmt.Errorf("%w; the topic has %s of the file", err, events(uint64(p.in))), goOn)
+	return cli.Partial(fmt.Errorf("%w; the topic has %s of the file", err, eventCount(uint64(p.published))), remedy)
 }

@@ -90,11 +90,11 @@ A replay that is interrupted prints a token, with which the same command goes on
 				if f.group == "" {
 					return replay(cmd, a, c, args[0], &f.o, zone)
 				}
-				err := a.Tally("replayed", (&cli.Record{}).Str("topic", args[0]).Str("group", f.group),
+				err := a.RunWithCount("replayed", (&cli.Record{}).Str("topic", args[0]).Str("group", f.group),
 					func(progress func(uint64)) error {
 						return c.Groups.Replay(cmd.Context(), args[0], f.group, f.o, f.rate, progress)
 					})
-				return interrupted(a, err, &f.o)
+				return printResumeToken(a, err, &f.o)
 			})
 		},
 	}
@@ -123,7 +123,7 @@ func replay(
 			err = out.Flush()
 		}
 		if err != nil {
-			return interrupted(a, errors.Join(err, out.Flush()), o)
+			return printResumeToken(a, errors.Join(err, out.Flush()), o)
 		}
 		n++
 	}
@@ -133,8 +133,8 @@ func replay(
 	return out.Flush()
 }
 
-// interrupted says how to go on with a replay that failed, and returns err.
-func interrupted(a *cli.App, err error, o *client.ReplayOptions) error {
+// printResumeToken says how to go on with a replay that failed, and returns err.
+func printResumeToken(a *cli.App, err error, o *client.ReplayOptions) error {
 	if err != nil && o.Token != nil && len(*o.Token) > 0 {
 		text := hex.EncodeToString(*o.Token)
 		_ = a.Emit(a.Err, (&cli.Record{}).Str("token", text), "go on with --token "+text)

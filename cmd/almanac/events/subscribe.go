@@ -22,7 +22,7 @@ type subscribeFlags struct {
 	count   int
 	timeout time.Duration
 	exec    string // the shell command that handles each event; empty to print the events
-	refuse  bool   // nack the events
+	nackAll bool   // nack the events
 	nack    client.NackOptions
 	start   *almanacv1.GroupStart
 	limits  policyFlags
@@ -69,9 +69,9 @@ almanac event subscribe jobs --group workers --exec ./handle-job`,
 				return cli.Usagef("--count is at least 1")
 			case cmd.Flags().Changed("timeout") && f.timeout <= 0:
 				return cli.Usagef("--timeout is above 0")
-			case f.refuse && cmd.Flags().Changed("exec"):
+			case f.nackAll && cmd.Flags().Changed("exec"):
 				return cli.Usagef("--nack and --exec cannot be combined: the command's exit status decides")
-			case !f.refuse && !cmd.Flags().Changed("exec") && f.nack != client.NackOptions{}:
+			case !f.nackAll && !cmd.Flags().Changed("exec") && f.nack != client.NackOptions{}:
 				return cli.Usagef("--nack-delay, --give-up and --error go with --nack or --exec")
 			case f.nack.Delay < 0:
 				return cli.Usagef("--nack-delay is not negative")
@@ -103,7 +103,7 @@ almanac event subscribe jobs --group workers --exec ./handle-job`,
 	f.limits.add(flags)
 	flags.StringVar(&f.exec, "exec", "",
 		"shell command to run for each event, with the payload on stdin; exit status 0 acks")
-	flags.BoolVar(&f.refuse, "nack", false, "refuse the events instead of acking them")
+	flags.BoolVar(&f.nackAll, "nack", false, "refuse the events instead of acking them")
 	cli.SpanVar(flags, &f.nack.Delay, "nack-delay", 0,
 		"with --nack or --exec: pause before the next delivery (default: as the group's policy says)")
 	flags.BoolVar(&f.nack.GiveUp, "give-up", false,
@@ -112,9 +112,9 @@ almanac event subscribe jobs --group workers --exec ./handle-job`,
 	return cmd
 }
 
-// stopPatience is how long a subscription that ends waits until its last acks are committed.
+// finalAckTimeout is how long a subscription that ends waits until its last acks are committed.
 // The cluster delivers events again if their acks are lost.
-const stopPatience = 5 * time.Second
+const finalAckTimeout = 5 * time.Second
 
 // subscribe prints and acks events until it has printed --count of them, or --timeout has
 // passed, or the command is interrupted.
@@ -136,11 +136,11 @@ func (f *subscribeFlags) subscribe(ctx context.Context, a *cli.App, c *client.Cl
 		received, err = f.drain(timed, a, s)
 	}
 	// The command's context may have ended, but the acks must still be committed.
-	patience := max(a.Timeout, time.Second)
+	timeout := max(a.Timeout, time.Second)
 	if ctx.Err() != nil {
-		patience = min(patience, stopPatience)
+		timeout = min(timeout, finalAckTimeout)
 	}
-	closing, cancel := context.WithTimeout(context.WithoutCancel(ctx), patience)
+	closing, cancel := context.WithTimeout(context.WithoutCancel(ctx), timeout)
 	defer cancel()
 	closeErr := s.Close(closing)
 	switch {
@@ -179,7 +179,7 @@ func (f *subscribeFlags) subscribe(ctx context.Context, a *cli.App, c *client.Cl
 func (f *subscribeFlags) join(
 	ctx context.Context, c *client.Client, topic string, warn io.Writer,
 ) (*client.Subscription, error) {
-	o := client.SubscribeOptions{Topic: topic, Group: f.group, Prefetch: min(f.count, publishEvents), Policy: f.policy}
+	o := client.SubscribeOptions{Topic: topic, Group: f.group, Prefetch: min(f.count, maxPublishEvents), Policy: f.policy}
 	if f.exec != "" {
 		o.Prefetch = 1 // events that wait behind a slow command could go to other members
 	}
@@ -222,7 +222,7 @@ func nextDue(ctx context.Context, c *client.Client, topic string) string {
 func (f *subscribeFlags) drain(ctx context.Context, a *cli.App, s *client.Subscription) (received int, _ error) {
 	out, count := bufio.NewWriter(a.Out), f.count
 	for count == 0 || received < count {
-		limit := publishEvents
+		limit := maxPublishEvents
 		if count > 0 {
 			limit = min(limit, count-received)
 		}
@@ -247,7 +247,7 @@ func (f *subscribeFlags) drain(ctx context.Context, a *cli.App, s *client.Subscr
 }
 
 func (f *subscribeFlags) settle(s *client.Subscription, events []*client.Event) error {
-	if f.refuse {
+	if f.nackAll {
 		return s.Nack(f.nack, events...)
 	}
 	return s.Ack(events...)
@@ -265,7 +265,7 @@ func eventText(e *client.Event) string {
 	late := e.ReceivedAt.UnixMilli() - e.Position.DueMS
 	text := fmt.Sprintf("%s/%d %s due %s %+dms",
 		e.Topic, e.Partition, e.Position, cli.ClockText(e.Position.DueMS, time.Local), late)
-	text += names(e.MessageID, e.OrderingKey)
+	text += idAndKeyText(e.MessageID, e.OrderingKey)
 	if e.Attempt > 1 {
 		text += " attempt=" + strconv.Itoa(int(e.Attempt))
 	}

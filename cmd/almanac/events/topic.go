@@ -68,7 +68,7 @@ func newTopicCreateCommand(a *cli.App) *cobra.Command {
 	flags.Uint32Var(&o.Partitions, "partitions", 8, "number of partitions, fixed for the topic's life")
 	flags.StringVar(&o.Protocol, "protocol", "raft", "how its ranges replicate: raft, or chain")
 	flags.Uint32Var(&o.Replicas, "replicas", 0, "replicas of each range (default: the cluster's)")
-	cli.DomainFlags(flags, &o.In, &o.LeadersIn)
+	cli.PlacementFlags(flags, &o.In, &o.LeadersIn)
 	l.flags(flags)
 	flags.BoolVar(&o.KeyIndex, "key-index", false,
 		"index events by ordering key, so that publishers can use --expect; fixed for the topic's life")
@@ -151,7 +151,7 @@ func newTopicAlterCommand(a *cli.App) *cobra.Command {
 	var replicas uint32
 	var in, leaders string
 	var l topicLimits
-	var protocol cli.Passage
+	var protocol cli.ProtocolChange
 	cmd := &cobra.Command{
 		Use:   "alter TOPIC",
 		Short: "Change the policy of a topic",
@@ -183,11 +183,11 @@ func newTopicAlterCommand(a *cli.App) *cobra.Command {
 					return err
 				}
 				if request.Protocol != nil {
-					at := func(t client.Topic) cli.Passing {
-						return cli.Passing{Protocol: t.Protocol, Ranges: t.Ranges, Left: t.RangesLeft}
+					at := func(t client.Topic) cli.ProtocolProgress {
+						return cli.ProtocolProgress{Protocol: t.Protocol, Ranges: t.Ranges, Left: t.RangesLeft}
 					}
 					return protocol.Show(cmd.Context(), a, "topic", args[0], at(t),
-						func(ctx context.Context) (cli.Passing, error) {
+						func(ctx context.Context) (cli.ProtocolProgress, error) {
 							t, err := c.Events.DescribeTopic(ctx, args[0])
 							return at(t), err
 						})
@@ -197,7 +197,7 @@ func newTopicAlterCommand(a *cli.App) *cobra.Command {
 		},
 	}
 	cmd.Flags().Uint32Var(&replicas, "replicas", 0, "replicas of each range; 0 means the cluster's default")
-	cli.DomainFlags(cmd.Flags(), &in, &leaders)
+	cli.PlacementFlags(cmd.Flags(), &in, &leaders)
 	l.flags(cmd.Flags())
 	protocol.Flags(cmd)
 	return cmd
@@ -231,7 +231,7 @@ func topicRecord(t client.Topic) *cli.Record {
 	r := &cli.Record{}
 	r.Str("topic", t.Name).Num("partitions", int64(t.Partitions)).Str("protocol", t.Protocol).
 		Num("replicas", int64(t.Replicas))
-	r.Column("kept", keptText(&t), (&cli.Record{}).Num("retention_ms", t.Retention.Milliseconds()).
+	r.Column("kept", retentionText(&t), (&cli.Record{}).Num("retention_ms", t.Retention.Milliseconds()).
 		Num("retention_bytes", int64(t.RetentionBytes)).Flag("retention_hard", t.RetentionHard))
 	r.Num("quota_bytes", int64(t.QuotaBytes)).As("quota", limitText(t.QuotaBytes, cli.ByteCount))
 	r.Column("rate", limitText(t.RateEvents,
@@ -248,8 +248,8 @@ func topicRecord(t client.Topic) *cli.Record {
 	return r.Num("bytes", int64(t.Bytes)).As("size", cli.ByteCount(t.Bytes))
 }
 
-// keptText says how long events are kept.
-func keptText(t *client.Topic) string {
+// retentionText says how long events are kept.
+func retentionText(t *client.Topic) string {
 	kept := "forever"
 	switch {
 	case t.Retention > 0 && t.RetentionBytes > 0:

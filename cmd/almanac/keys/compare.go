@@ -15,11 +15,11 @@ import (
 
 // comparison is what an if compares, and a guard.
 type comparison struct {
-	key    []byte
-	target string // exists, absent, value, version, create or mod
-	how    client.Relation
-	value  []byte
-	number uint64
+	key      []byte
+	target   string // exists, absent, value, version, create or mod
+	relation client.Relation
+	value    []byte
+	number   uint64
 }
 
 var relations = map[string]client.Relation{
@@ -48,7 +48,7 @@ func (p *parser) comparison() (c comparison, err error) {
 		return c, err
 	}
 	known := false
-	if c.how, known = relations[how.text]; !known {
+	if c.relation, known = relations[how.text]; !known {
 		return c, fmt.Errorf("column %d: a comparison is =, !=, < or >, not %q", how.column, how.text)
 	}
 	if c.target == "value" {
@@ -76,8 +76,8 @@ func (c *comparison) in(keyspace string) condition {
 // holds says whether the comparison holds for a key; kv is nil if that does not exist.
 func (c *comparison) holds(kv *client.KeyValue) bool {
 	relates := func(d int) bool {
-		return c.how == client.Equal && d == 0 || c.how == client.NotEqual && d != 0 || c.how == client.Less && d < 0 ||
-			c.how == client.Greater && d > 0
+		return c.relation == client.Equal && d == 0 || c.relation == client.NotEqual && d != 0 || c.relation == client.Less && d < 0 ||
+			c.relation == client.Greater && d > 0
 	}
 	switch c.target {
 	case "exists":
@@ -104,13 +104,13 @@ func (c *comparison) compare() client.Compare {
 	case "absent":
 		return client.CompareVersion(c.key, client.Equal, 0)
 	case "value":
-		return client.CompareValue(c.key, c.how, c.value)
+		return client.CompareValue(c.key, c.relation, c.value)
 	case "version":
-		return client.CompareVersion(c.key, c.how, int64(min(c.number, math.MaxInt64))) // no key reaches either version
+		return client.CompareVersion(c.key, c.relation, int64(min(c.number, math.MaxInt64))) // no key reaches either version
 	case "create":
-		return client.CompareCreated(c.key, c.how, c.number)
+		return client.CompareCreated(c.key, c.relation, c.number)
 	}
-	return client.CompareModified(c.key, c.how, c.number)
+	return client.CompareModified(c.key, c.relation, c.number)
 }
 
 // guard takes comparisons with an and between them, up to the end of the line.
@@ -124,7 +124,7 @@ func (p *parser) guard() (g client.Guard, err error) {
 			return g, nil
 		}
 		if !strings.EqualFold(p.words[0].text, "and") {
-			return g, p.wrong("between two comparisons stands and, not %q", p.words[0].text)
+			return g, p.errorf("between two comparisons stands and, not %q", p.words[0].text)
 		}
 		p.words = p.words[1:]
 	}

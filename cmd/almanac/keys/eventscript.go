@@ -36,7 +36,7 @@ func (p *parser) publish() error {
 	}
 	e.Payload, e.MessageID, e.OrderingKey = payload, o["id"].text, []byte(o["key"].text)
 	p.addEvent(func(tx *client.Tx) error { return tx.Publish(topic.text, e) })
-	return p.onceEvent(topic.text, o)
+	return p.checkEventUnchanged(topic.text, o)
 }
 
 // cancel takes TOPIC, options that name an event, and optionally "if pending".
@@ -62,7 +62,7 @@ func (p *parser) cancel() error {
 		cancel = (*client.Tx).CancelIfPending
 	}
 	p.addEvent(func(tx *client.Tx) error { return cancel(tx, topic.text, ref) })
-	return p.onceEvent(topic.text, o)
+	return p.checkEventUnchanged(topic.text, o)
 }
 
 // move takes TOPIC, and options that name an event and say where it goes.
@@ -81,7 +81,7 @@ func (p *parser) move() error {
 	}
 	if _, at := o["at"]; !at {
 		if _, in := o["in"]; !in {
-			return p.wrong("at TIME or in SPAN is missing")
+			return p.errorf("at TIME or in SPAN is missing")
 		}
 	}
 	to, err := o.event()
@@ -89,11 +89,11 @@ func (p *parser) move() error {
 		return err
 	}
 	p.addEvent(func(tx *client.Tx) error { return tx.Reschedule(topic.text, ref, to) })
-	return p.onceEvent(topic.text, o)
+	return p.checkEventUnchanged(topic.text, o)
 }
 
-// onceEvent refuses two statements about one event.
-func (p *parser) onceEvent(topic string, o options) error {
+// checkEventUnchanged refuses two statements about one event.
+func (p *parser) checkEventUnchanged(topic string, o options) error {
 	id, named := o["id"]
 	if !named {
 		return nil
@@ -102,7 +102,7 @@ func (p *parser) onceEvent(topic string, o options) error {
 	if key := o["key"].text; key != "" {
 		what += fmt.Sprintf(" with key %q", key)
 	}
-	return p.once(id.column, what, topic)
+	return p.checkUnchanged(id.column, what, topic)
 }
 
 func (p *parser) addEvent(do func(*client.Tx) error) {
@@ -126,7 +126,7 @@ func (p *parser) options(names ...string) (options, error) {
 		if known == "only" && len(p.words) > 0 && strings.EqualFold(p.words[0].text, "if") &&
 			slices.Contains(names, "only if") {
 			if p.words = p.words[1:]; len(p.words) == 0 {
-				return nil, p.wrong("the key is missing")
+				return nil, p.errorf("the key is missing")
 			}
 			return o, nil
 		}
@@ -171,14 +171,14 @@ func (o options) event() (e client.NewEvent, err error) {
 // ref returns the event that the options name.
 func (p *parser) ref(o options) (client.EventRef, error) {
 	if _, ok := o["id"]; !ok {
-		return client.EventRef{}, p.wrong("the event's id is missing")
+		return client.EventRef{}, p.errorf("the event's id is missing")
 	}
 	return client.EventRef{MessageID: o["id"].text, OrderingKey: []byte(o["key"].text)}, nil
 }
 
-// refused adds the line of the statement to the error of a transaction that could not change an
+// annotateRejection adds the line of the statement to the error of a transaction that could not change an
 // event.
-func (s *script) refused(held bool, err error) error {
+func (s *script) annotateRejection(held bool, err error) error {
 	var e *client.Error
 	if !errors.As(err, &e) || e.Refused == nil {
 		return err

@@ -34,7 +34,7 @@ keeps old versions is its --history: see almanac keyspace describe.`,
 						break
 					}
 				}
-				if len(records) == 0 && a.Watched() {
+				if len(records) == 0 && a.StderrIsTerminal() {
 					fmt.Fprintf(a.Err, "nothing is known of a key %s\n", cli.Printable([]byte(args[0])))
 				}
 				return a.List(records)

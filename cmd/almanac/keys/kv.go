@@ -70,7 +70,7 @@ func newGetCommand(a *cli.App) *cobra.Command {
 					}
 					kvs = result.KVs
 				}
-				if single && len(kvs) == 0 && a.Watched() {
+				if single && len(kvs) == 0 && a.StderrIsTerminal() {
 					fmt.Fprintf(a.Err, "there is no key %s\n", cli.Printable([]byte(args[0])))
 				}
 				return printKVs(a, kvs, keysOnly, valueOnly, info)
@@ -159,7 +159,7 @@ func printKVs(a *cli.App, kvs []client.KeyValue, keysOnly, valueOnly bool, info 
 		return nil
 	}
 	if info != nil && len(kvs) == 0 {
-		return a.List([]*cli.Record{explained(&cli.Record{}, info)})
+		return a.List([]*cli.Record{addReadInfo(&cli.Record{}, info)})
 	}
 	records := make([]*cli.Record, len(kvs))
 	for i, kv := range kvs {
@@ -168,7 +168,7 @@ func printKVs(a *cli.App, kvs []client.KeyValue, keysOnly, valueOnly bool, info 
 		} else {
 			records[i] = kvRecord(&kv, keysOnly)
 		}
-		explained(records[i], info)
+		addReadInfo(records[i], info)
 	}
 	return a.List(records)
 }

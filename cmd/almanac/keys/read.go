@@ -82,8 +82,8 @@ func ReadOption(s string) (client.ReadOption, error) {
 		"--consistency %q is unknown; use linearizable, at=REVISION, bounded=AGE, versions=N or local", s)
 }
 
-// explained adds how a read was served, if that was asked for.
-func explained(r *cli.Record, info *client.ReadInfo) *cli.Record {
+// addReadInfo adds how a read was served, if that was asked for.
+func addReadInfo(r *cli.Record, info *client.ReadInfo) *cli.Record {
 	if info == nil {
 		return r
 	}

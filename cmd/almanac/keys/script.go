@@ -52,7 +52,7 @@ func parse(content []byte, keyspace string) (*script, error) {
 			err = p.statement(s)
 		}
 		if err == nil && len(p.words) > 0 {
-			err = p.wrong("%q is too much", p.words[0].text)
+			err = p.errorf("%q is too much", p.words[0].text)
 		}
 		if err != nil {
 			return nil, fmt.Errorf("line %d, %w", p.line, err)
@@ -80,7 +80,7 @@ type word struct {
 	quoted bool
 }
 
-func (p *parser) wrong(format string, args ...any) error {
+func (p *parser) errorf(format string, args ...any) error {
 	column := p.end
 	if len(p.words) > 0 {
 		column = p.words[0].column
@@ -147,9 +147,9 @@ func firstWord(text string) (w word, n int, err error) {
 	return w, n, nil
 }
 
-// once refuses a statement that changes what another one has changed before. Most likely one of
+// checkUnchanged refuses a statement that changes what another one has changed before. Most likely one of
 // them has a typing error.
-func (p *parser) once(column int, what, of string) error {
+func (p *parser) checkUnchanged(column int, what, of string) error {
 	if of != "" {
 		what += " of " + of
 	}
@@ -164,20 +164,20 @@ func (p *parser) once(column int, what, of string) error {
 	return nil
 }
 
-// onceKey rejects a second change of a key, by whichever name the script calls the default
+// checkKeyUnchanged rejects a second change of a key, by whichever name the script calls the default
 // keyspace.
-func (p *parser) onceKey(column int, key string) error {
+func (p *parser) checkKeyUnchanged(column int, key string) error {
 	keyspace := p.keyspace
 	if keyspace == "default" {
 		keyspace = ""
 	}
-	return p.once(column, fmt.Sprintf("key %q", key), keyspace)
+	return p.checkUnchanged(column, fmt.Sprintf("key %q", key), keyspace)
 }
 
 // next takes the next word; what says what it should be.
 func (p *parser) next(what string) (word, error) {
 	if len(p.words) == 0 {
-		return word{}, p.wrong("%s is missing", what)
+		return word{}, p.errorf("%s is missing", what)
 	}
 	w := p.words[0]
 	p.words = p.words[1:]
@@ -192,7 +192,7 @@ func (p *parser) add(do func(context.Context, *client.Tx) ([]client.KeyValue, er
 // key takes a key, which is not empty.
 func (p *parser) key() ([]byte, error) {
 	if len(p.words) > 0 && p.words[0].text == "" {
-		return nil, p.wrong("the key is empty")
+		return nil, p.errorf("the key is empty")
 	}
 	w, err := p.next("the key")
 	return []byte(w.text), err
@@ -203,7 +203,7 @@ func (p *parser) value() ([]byte, error) {
 	if len(p.words) > 0 && !p.words[0].quoted && strings.HasPrefix(p.words[0].text, "@") {
 		b, err := os.ReadFile(p.words[0].text[1:])
 		if err != nil {
-			return nil, p.wrong("%v; put a value that begins with @ in quotes", err)
+			return nil, p.errorf("%v; put a value that begins with @ in quotes", err)
 		}
 		p.words = p.words[1:]
 		return b, nil
@@ -276,10 +276,10 @@ func (p *parser) statement(s *script) error {
 		p.add(func(_ context.Context, tx *client.Tx) ([]client.KeyValue, error) {
 			return nil, tx.WithKeyspace(keyspace).Put(key, value)
 		})
-		return p.onceKey(column, string(key))
+		return p.checkKeyUnchanged(column, string(key))
 	case "del":
 		if len(p.words) == 1 && p.words[0].text != "" {
-			if err := p.onceKey(column, p.words[0].text); err != nil {
+			if err := p.checkKeyUnchanged(column, p.words[0].text); err != nil {
 				return err
 			}
 		}

@@ -79,7 +79,7 @@ func TestScripts(t *testing.T) {
 }
 
 // Scripts change events, and say which line asks for what can't be done.
-func TestScriptsAboutEvents(t *testing.T) {
+func TestScriptEventStatements(t *testing.T) {
 	c := open(t)
 	if _, err := c.Events.CreateTopic(t.Context(), "reminders", client.TopicOptions{}); err != nil {
 		t.Fatal(err)
@@ -94,7 +94,7 @@ func TestScriptsAboutEvents(t *testing.T) {
 			_, held, err = s.run(t.Context(), tx)
 			return err
 		})
-		return s.refused(held, err)
+		return s.annotateRejection(held, err)
 	}
 	if err := run("PUBLISH reminders \"two words\" in 1h id pay-17\npublish reminders x id ship-17 key 17 at " +
 		"`2090-01-02 9:00`"); err != nil {
@@ -121,7 +121,7 @@ func TestScriptsAboutEvents(t *testing.T) {
 }
 
 // What an else does is another transaction, and keys with the same name in two keyspaces are two.
-func TestScriptsThatChangeEachOnce(t *testing.T) {
+func TestScriptDuplicateCheckIsPerBranchAndKeyspace(t *testing.T) {
 	for _, text := range []string{
 		"if a absent\nput a b\nelse\nput a c", "put a b\nin shop\nput a c", "del a prefix\nput a b",
 		"publish t p id a\npublish u p id a\npublish t p id a key x",
@@ -132,7 +132,7 @@ func TestScriptsThatChangeEachOnce(t *testing.T) {
 	}
 }
 
-func TestScriptsThatAreWrong(t *testing.T) {
+func TestScriptSyntaxErrors(t *testing.T) {
 	for text, want := range map[string]string{
 		"":                        "does nothing",
 		"# put a b":               "does nothing",

@@ -66,7 +66,7 @@ The exit code is 0 whether or not the conditions hold, unless you pass --exit-co
 					return err
 				})
 				if err != nil {
-					return s.refused(held, err)
+					return s.annotateRejection(held, err)
 				}
 				warnOfWipes(a, s.steps(held), revision)
 				if err := printTxn(a, s, held, revision, attempts, found); err != nil || held || !exitCode {

@@ -125,9 +125,9 @@ func prefixed(err error, source string) error {
 
 // Getenv returns the value of a variable. Files of variables add to it what no value is meant to
 // have: blanks, the carriage return of a Windows line, and quotes, which Docker keeps.
-func Getenv(name string) string { return bare(os.Getenv(name)) }
+func Getenv(name string) string { return trimEnvValue(os.Getenv(name)) }
 
-func bare(value string) string {
+func trimEnvValue(value string) string {
 	value = strings.TrimSpace(value)
 	for _, quote := range []string{`"`, "'"} {
 		if inner, ok := strings.CutPrefix(value, quote); ok && strings.HasSuffix(inner, quote) {
@@ -140,7 +140,7 @@ func bare(value string) string {
 // fromEnv converts a name such as ALMANAC_DATA_DIR to data-dir. An empty variable is as good as
 // none.
 func fromEnv(key, value string) (string, any) {
-	if value = bare(value); value == "" {
+	if value = trimEnvValue(value); value == "" {
 		return "", nil
 	}
 	return strings.ReplaceAll(strings.ToLower(strings.TrimPrefix(key, envPrefix)), "_", "-"), value

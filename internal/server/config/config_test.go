@@ -122,7 +122,7 @@ func TestTypesInAFile(t *testing.T) {
 	}
 }
 
-func TestRefusals(t *testing.T) {
+func TestLoadRejectsInvalidSettings(t *testing.T) {
 	for name, x := range map[string]struct {
 		file string
 		env  map[string]string
@@ -195,7 +195,7 @@ func TestParseBytes(t *testing.T) {
 
 // People, Windows, Docker and spreadsheets add blanks, carriage returns and quotes to settings.
 // They mean the same.
-func TestSettingsAsProgramsSaveThem(t *testing.T) {
+func TestLoadTrimsWhitespaceAndQuotes(t *testing.T) {
 	const file = "data-dir: /d\nlisten: 127.0.0.1:1\njoin: a:1, b:2\nlocality: region=eu, zone=a\ndown-after: 1d\n" +
 		"log-format: JSON\nmemory:\n"
 	encoded, err := unicode.UTF16(unicode.LittleEndian, unicode.UseBOM).NewEncoder().String(file)

@@ -57,9 +57,9 @@ var spanUnits = map[string]time.Duration{
 }
 
 var (
-	spanPart = regexp.MustCompile(`^([0-9]+\.?[0-9]*|\.[0-9]+) ?([a-zA-Zµ]*) ?`)
-	isoSpan  = regexp.MustCompile(`(?i)^P([0-9.]+[DW])*(T([0-9.]+[HMS])+)?$`)
-	clocked  = regexp.MustCompile(`^([0-9]+h)([0-5][0-9])$`)
+	spanPart        = regexp.MustCompile(`^([0-9]+\.?[0-9]*|\.[0-9]+) ?([a-zA-Zµ]*) ?`)
+	isoSpan         = regexp.MustCompile(`(?i)^P([0-9.]+[DW])*(T([0-9.]+[HMS])+)?$`)
+	hoursAndMinutes = regexp.MustCompile(`^([0-9]+h)([0-5][0-9])$`)
 )
 
 // ParseSpan parses a duration such as 90m, 1d12h, "90 s", "2 weeks", 1h30 or PT1H. A day has 24
@@ -74,7 +74,7 @@ func ParseSpan(s string) (time.Duration, error) {
 	if rest == "0" {
 		return 0, nil
 	}
-	rest = clocked.ReplaceAllString(rest, "${1}${2}m")
+	rest = hoursAndMinutes.ReplaceAllString(rest, "${1}${2}m")
 	total := time.Duration(0)
 	for first := true; rest != "" || first; first = false {
 		part := spanPart.FindStringSubmatch(rest)

@@ -5,7 +5,7 @@ import (
 	"time"
 )
 
-func TestDurationsAsPeopleWriteThem(t *testing.T) {
+func TestParseSpanAcceptsCommonFormats(t *testing.T) {
 	for s, want := range map[string]time.Duration{
 		"1d": 24 * time.Hour, "90m": 90 * time.Minute, "1d12h": 36 * time.Hour, "2w": 14 * 24 * time.Hour,
 		"1.5d":  36 * time.Hour,

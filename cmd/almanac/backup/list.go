@@ -22,7 +22,7 @@ func newListCommand(a *cli.App) *cobra.Command {
 		Example: "almanac backup list /mnt/backups",
 		Args:    cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {
-			n, err := show(cmd.Context(), a, args[0], func(*archive.Archive, string) error { return nil })
+			n, err := listBackups(cmd.Context(), a, args[0], func(*archive.Archive, string) error { return nil })
 			if err == nil && n == 0 && !a.JSON() {
 				fmt.Fprintf(a.Err, "there is no backup in %s\n", args[0])
 			}
@@ -40,7 +40,7 @@ func newVerifyCommand(a *cli.App) *cobra.Command {
 		RunE: func(cmd *cobra.Command, args []string) error {
 			meter, bytes := cli.NewMeter(a), uint64(0)
 			read := make(map[string]error) // by chunk, because backups share them
-			whole, err := show(cmd.Context(), a, args[0], func(from *archive.Archive, name string) error {
+			intact, err := listBackups(cmd.Context(), a, args[0], func(from *archive.Archive, name string) error {
 				defer meter.Clear()
 				m, err := from.Read(cmd.Context(), name)
 				if err != nil {
@@ -60,7 +60,7 @@ func newVerifyCommand(a *cli.App) *cobra.Command {
 				}
 				return nil
 			})
-			if err == nil && whole == 0 {
+			if err == nil && intact == 0 {
 				err = fault.New(fault.NotFound, "there is no backup in %s",
 					args[0]).WithRemedy("make one: almanac backup create %s", fault.Word(args[0]))
 			}
@@ -69,9 +69,9 @@ func newVerifyCommand(a *cli.App) *cobra.Command {
 	}
 }
 
-// show lists the backups whose names pass a check, and returns their number. The error names all
+// listBackups lists the backups whose names pass a check, and returns their number. The error names all
 // others.
-func show(ctx context.Context, a *cli.App, place string, check func(*archive.Archive, string) error) (int, error) {
+func listBackups(ctx context.Context, a *cli.App, place string, check func(*archive.Archive, string) error) (int, error) {
 	from, err := archive.Open(place)
 	if err != nil {
 		return 0, err

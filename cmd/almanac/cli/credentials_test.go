@@ -12,7 +12,7 @@ import (
 	"github.com/almanacdb/almanac/client"
 )
 
-func TestWhoMakesTheCalls(t *testing.T) {
+func TestCredentialFlags(t *testing.T) {
 	dir := t.TempDir()
 	for name, text := range map[string]string{
 		"token": "secret\n", "password": "pens\r\n", "log": "a warning\nsecret\n",

@@ -132,7 +132,7 @@ given.`,
 			"order-17/ --state all",
 		Args: cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {
-			filter, zone, err := f.filter(timesOf(state))
+			filter, zone, err := f.filter(parserForState(state))
 			if err != nil {
 				return err
 			}
@@ -185,9 +185,9 @@ is named by --id and --key. One without an id is named by --at-position and
 				r := storedRecord(args[0], &e)
 				texts, objects := make([]string, len(groups)), make([]*cli.Record, len(groups))
 				for i, g := range groups {
-					texts[i], objects[i] = standing(&g)
+					texts[i], objects[i] = groupStatus(&g)
 				}
-				return a.Sheet(r.Objects("groups", strings.Join(texts, ", "), objects))
+				return a.Details(r.Objects("groups", strings.Join(texts, ", "), objects))
 			})
 		},
 	}
@@ -195,8 +195,8 @@ is named by --id and --key. One without an id is named by --at-position and
 	return cmd
 }
 
-// standing says what became of an event in a group, as text and for programs.
-func standing(g *client.EventGroup) (text string, r *cli.Record) {
+// groupStatus says what became of an event in a group, as text and for programs.
+func groupStatus(g *client.EventGroup) (text string, r *cli.Record) {
 	text = cli.Printable([]byte(g.Group)) + " " + g.State
 	times := []struct {
 		name, label string
@@ -235,7 +235,7 @@ func storedText(topic string, e *client.StoredEvent, zone *time.Location) string
 	if e.State == client.EventCancelled || e.State == client.EventSkipped {
 		text += " " + string(e.State)
 	}
-	text += names(e.MessageID, e.OrderingKey)
+	text += idAndKeyText(e.MessageID, e.OrderingKey)
 	if len(e.OnlyIf.Compares) > 0 {
 		text += " only if " + cli.Printable([]byte(e.OnlyIf.String()))
 	} else if e.OnlyIfHidden {

@@ -34,9 +34,9 @@ func openTerminal(t *testing.T) (person, program *os.File) {
 	return person, program
 }
 
-func TestPasswordsAreAskedForInATerminal(t *testing.T) {
+func TestPasswordPromptOnTerminal(t *testing.T) {
 	person, program := openTerminal(t)
-	a := &App{In: &input{from: program, ctx: t.Context()}, Err: io.Discard}
+	a := &App{In: &stdinReader{from: program, ctx: t.Context()}, Err: io.Discard}
 	if _, err := person.WriteString("pens\n"); err != nil {
 		t.Fatal(err)
 	}

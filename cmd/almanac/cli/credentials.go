@@ -13,15 +13,15 @@ import (
 	"github.com/almanacdb/almanac/internal/server/config"
 )
 
-// proof is what proves who makes the calls, if not a certificate: a token, or a user's password.
-type proof struct {
+// credentials is what proves who makes the calls, if not a certificate: a token, or a user's password.
+type credentials struct {
 	tokenFile, passwordFile string
 
 	token, user, password string
 	insecure              bool // it may travel in clear text
 }
 
-func (p *proof) flags(root *cobra.Command) {
+func (p *credentials) flags(root *cobra.Command) {
 	flags := root.PersistentFlags()
 	flags.StringVar(&p.tokenFile, "token-file", config.Getenv("ALMANAC_TOKEN_FILE"),
 		"file with a token that proves who you are (env ALMANAC_TOKEN_FILE)")
@@ -30,11 +30,11 @@ func (p *proof) flags(root *cobra.Command) {
 	flags.BoolVar(&p.insecure, "insecure", false, "send tokens and passwords to other machines too, in clear text")
 }
 
-const fileWithToken = "name a file with the token that `almanac token add` or `almanac login` printed"
+const tokenFileRemedy = "name a file with the token that `almanac token add` or `almanac login` printed"
 
-// prove reads the proof that the flags name.
-func (a *App) prove(cmd *cobra.Command) (err error) {
-	p := &a.proof
+// loadCredentials reads the proof that the flags name.
+func (a *App) loadCredentials(cmd *cobra.Command) (err error) {
+	p := &a.credentials
 	switch {
 	case cmd.CommandPath() == "almanac login" && p.user == "":
 		// It needs no token, and may be replacing the token file.
@@ -54,15 +54,15 @@ func (a *App) prove(cmd *cobra.Command) (err error) {
 		}
 		b, err := os.ReadFile(path)
 		if err != nil {
-			return Usage(err, fileWithToken)
+			return Usage(err, tokenFileRemedy)
 		}
 		text, err := DecodeText(b)
 		if err != nil {
-			return Usage(fmt.Errorf("%s: %w", p.tokenFile, err), fileWithToken)
+			return Usage(fmt.Errorf("%s: %w", p.tokenFile, err), tokenFileRemedy)
 		}
 		words := strings.Fields(text)
 		if len(words) != 1 {
-			return Usage(fmt.Errorf("%s has %d words, and a token is one", p.tokenFile, len(words)), fileWithToken)
+			return Usage(fmt.Errorf("%s has %d words, and a token is one", p.tokenFile, len(words)), tokenFileRemedy)
 		}
 		p.token = words[0]
 	}
@@ -80,7 +80,7 @@ func (a *App) ReadPassword(ctx context.Context, file, what string) (string, erro
 		}
 		fmt.Fprintf(a.Err, "%s: ", what)
 		defer fmt.Fprintln(a.Err)
-		return ask(ctx, in)
+		return readHiddenLine(ctx, in)
 	}
 	b, err := a.Content("", file, "password")
 	if err != nil {
@@ -93,8 +93,8 @@ func (a *App) ReadPassword(ctx context.Context, file, what string) (string, erro
 	return strings.TrimRight(text, "\r\n"), nil // Editors end a file with a newline.
 }
 
-// ask reads a line that the terminal does not show. If ctx ends, the terminal is again as it was.
-func ask(ctx context.Context, in *os.File) (string, error) {
+// readHiddenLine reads a line that the terminal does not show. If ctx ends, the terminal is again as it was.
+func readHiddenLine(ctx context.Context, in *os.File) (string, error) {
 	before, err := term.GetState(in.Fd())
 	if err != nil {
 		return "", err
@@ -103,13 +103,13 @@ func ask(ctx context.Context, in *os.File) (string, error) {
 		line []byte
 		err  error
 	}
-	answered := make(chan answer, 1)
+	responses := make(chan answer, 1)
 	go func() {
 		line, err := term.ReadPassword(in.Fd())
-		answered <- answer{line, err}
+		responses <- answer{line, err}
 	}()
 	select {
-	case a := <-answered:
+	case a := <-responses:
 		return string(a.line), a.err
 	case <-ctx.Done():
 		return "", errors.Join(ctx.Err(), term.Restore(in.Fd(), before))
