@@ -65,7 +65,7 @@ func ApplyCancel(v storage.View, clock base.Timestamp, policy *base.TopicPolicy,
 		}
 	}
 	if len(due) > 0 {
-		if err := e.withdraw(due); err != nil {
+		if err := e.releaseGroups(due); err != nil {
 			return nil, fatal(err)
 		}
 	}
@@ -78,13 +78,13 @@ func (e *editor) cancel(ref *Ref) (c Changed, err error) {
 		return c, err
 	}
 	if c.Result == ResultNotFound {
-		return e.copied(higher(ev.Position, ref.Position))
+		return e.cancelDeleted(higher(ev.Position, ref.Position))
 	}
 	if size == 0 {
 		return c, nil
 	}
 	c = Changed{ResultCancelled, ev.Position}
-	if ev.open(e.clockMS) {
+	if ev.mutable(e.clockMS) {
 		return c, e.remove(&ev, size)
 	}
 	c.Result, ev.Flags = ResultDelivered, ev.Flags|FlagCancelled
@@ -92,14 +92,14 @@ func (e *editor) cancel(ref *Ref) (c Changed, err error) {
 	return c, e.v.Set(e.p.eventKey(ev.Position), e.value)
 }
 
-// copied answers the cancel of an event that the timeline does not have. If retention has deleted
+// cancelDeleted answers the cancel of an event that the timeline does not have. If retention has deleted
 // it, groups may still get the copy in their retry list or their dead letters.
-func (e *editor) copied(pos base.Position) (Changed, error) {
-	groups, err := e.p.living(e.v)
+func (e *editor) cancelDeleted(pos base.Position) (Changed, error) {
+	groups, err := e.p.liveGroups(e.v)
 	for i := 0; i < len(groups) && err == nil; i++ {
 		at, found, failed := e.p.copyOf(e.v, &groups[i], pos)
 		if found { // a repeated cancel must not find it, not even in the same command
-			return Changed{ResultDelivered, at}, e.withdraw([]base.Position{at})
+			return Changed{ResultDelivered, at}, e.releaseGroups([]base.Position{at})
 		}
 		err = failed
 	}
@@ -126,9 +126,9 @@ func (e *editor) changeable(ref *Ref) (ev Event, size int, c Changed, err error)
 	return Event{Position: pos}, 0, Changed{Result: ResultNotFound}, nil
 }
 
-// withdraw lets all groups go on without events that were due and are cancelled.
-func (e *editor) withdraw(cancelled []base.Position) error {
-	groups, err := e.p.living(e.v)
+// releaseGroups lets all groups go on without events that were due and are cancelled.
+func (e *editor) releaseGroups(cancelled []base.Position) error {
+	groups, err := e.p.liveGroups(e.v)
 	if err != nil {
 		return err
 	}
@@ -143,7 +143,7 @@ func (e *editor) withdraw(cancelled []base.Position) error {
 			}
 			_, listed, err := e.p.readRetry(e.v, g.Group, pos)
 			if err == nil && listed {
-				err = s.unlist(pos)
+				err = s.removeRetry(pos)
 			}
 			if err != nil {
 				return err

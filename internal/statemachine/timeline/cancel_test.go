@@ -101,8 +101,8 @@ func byPosition(p Published) Ref { return Ref{Position: p.Position} }
 // Nobody acks cancelled events. So the cursor of a new group passes them at once, and that of a
 // group behind a great many of them with the next sweeps. They are no lag, and retention may delete
 // them.
-func TestCancelledEventsHoldUpNoGroup(t *testing.T) {
-	const many = maxPassed + 5
+func TestCancelledEventsDoNotBlockCursors(t *testing.T) {
+	const many = maxSkipped + 5
 	v, limits := newView(t), base.TopicPolicy{RetentionMS: 1000}
 	c := &Cancel{Partition: testPartition}
 	for _, p := range publish(t, v, 100, make([]NewEvent, many)...) {
@@ -134,7 +134,7 @@ func TestCancelledEventsHoldUpNoGroup(t *testing.T) {
 }
 
 // What retention deleted is not found, also by a message id that is still taken.
-func TestCancelOfWhatRetentionDeleted(t *testing.T) {
+func TestCancelOfDeletedEventIsNotFound(t *testing.T) {
 	v, limits := newView(t), base.TopicPolicy{RetentionMS: 10, DedupWindowMS: 1_000_000}
 	p := &Publish{Batches: []Batch{{Partition: testPartition, Events: []NewEvent{{MessageID: "a"}}}}}
 	if _, err := ApplyPublish(v, at(100), at(100), &limits, p); err != nil {
@@ -156,7 +156,7 @@ func TestCancelOfWhatRetentionDeleted(t *testing.T) {
 
 // Retention deletes an event, and a group gets it again from its dead letters. A cancel takes back
 // the copy.
-func TestCancelTakesBackTheCopyOfAnOldEvent(t *testing.T) {
+func TestCancelReachesCopyInRetryList(t *testing.T) {
 	v := newView(t)
 	createGroup1(t, v, 100, StartEarliest)
 	limits := base.TopicPolicy{RetentionMS: 10}

@@ -55,18 +55,18 @@ func (m *modelPartition) remove(i int) {
 }
 
 func (m *modelPartition) cancel(clockMS int64, ref Ref) Changed {
-	i, answer := m.changeable(clockMS, ref)
+	i, result := m.changeable(clockMS, ref)
 	if i < 0 {
 		if id := m.ids[ref.MessageID]; id.free > clockMS {
 			ref.Position = id.now
 		}
 		copies := m.copies()
 		named := func(c located) bool { return c.now == ref.Position || c.handle == ref.Position }
-		if at := slices.IndexFunc(copies, named); at >= 0 && answer.Result == ResultNotFound {
+		if at := slices.IndexFunc(copies, named); at >= 0 && result.Result == ResultNotFound {
 			m.withdraw(clockMS, copies[at].now)
 			return Changed{ResultDelivered, copies[at].now}
 		}
-		return answer
+		return result
 	}
 	if pos := m.events[i].Position; pos.DueMS > clockMS {
 		m.remove(i)

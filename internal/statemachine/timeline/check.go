@@ -36,9 +36,9 @@ func (a *publisher) check(e *NewEvent, expects bool) *fault.Error {
 		return fault.New(fault.Invalid, "due time is after the end of time, %d ms since 1970", MaxDueMS).
 			WithRemedy("use milliseconds, and check that seconds or nanoseconds were not passed instead")
 	}
-	if horizon := a.policy.MaxHorizonMS; horizon > 0 && due-a.clockMS > horizon {
+	if maxDelay := a.policy.MaxHorizonMS; maxDelay > 0 && due-a.clockMS > maxDelay {
 		return fault.New(fault.Invalid, "due time is %d ms ahead, and the topic's limit is %d ms",
-			due-a.clockMS, horizon).
+			due-a.clockMS, maxDelay).
 			WithRemedy("publish it later, or raise max_horizon_ms")
 	}
 	if expects && e.Expects && !a.policy.KeyIndex {

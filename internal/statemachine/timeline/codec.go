@@ -24,10 +24,10 @@ const (
 	copiesFormat       = 1
 	retryFormatUntaken = 2 // with the number of deliveries that no application took
 
-	milestoneFormat = 1
+	checkpointFormat = 1
 
 	intentFormat = 1
-	markFormat   = 1
+	lockFormat   = 1
 	guardFormat  = 1
 	endedFormat  = 1
 
@@ -107,22 +107,22 @@ func decodeEvent(pos base.Position, value []byte) (Event, error) {
 	e.Payload = r.Bytes()
 	ReadOnlyIf(&r, &e)
 	if err := r.End("an event"); err != nil {
-		return Event{}, unread(err, "event at %v", pos)
+		return Event{}, decodeError(err, "event at %v", pos)
 	}
 	return e, nil
 }
 
-// unread returns the error of a record that does not parse. A record of an
+// decodeError returns the error of a record that does not parse. A record of an
 // unknown format is corrupt here: no node writes a later format before the feature level
 // allows it (K10).
-func unread(err error, format string, args ...any) error {
+func decodeError(err error, format string, args ...any) error {
 	return fault.Wrap(fault.Corrupt, err, format, args...)
 }
 
 // indexed says whether other records find an event, by its value.
 func indexed(policy *base.TopicPolicy, pos base.Position, value []byte) (bool, error) {
 	if _, err := eventFlags(pos, value); err != nil || len(value) < 3 {
-		return false, unread(err, "event at %v", pos)
+		return false, decodeError(err, "event at %v", pos)
 	}
 	return policy.KeyIndex || value[2] != 0, nil
 }
@@ -159,7 +159,7 @@ func decodeMeta(p base.PartitionID, value []byte) (Stats, error) {
 		Floor:   readPosition(&r),
 	}
 	if err := r.End("a partition's record"); err != nil {
-		return Stats{}, unread(err, "partition %v", p)
+		return Stats{}, decodeError(err, "partition %v", p)
 	}
 	return m, nil
 }
@@ -189,28 +189,28 @@ func ReadPublished(r *codec.Reader, p *Published) {
 	}
 }
 
-// appendAnswers appends the record of a part of a request: the answers to its events.
-func appendAnswers(b []byte, answers []Published) []byte {
+// appendPublishResults appends the record of a part of a request: the answers to its events.
+func appendPublishResults(b []byte, results []Published) []byte {
 	b = append(b, partFormat)
-	for i := range answers {
-		b = AppendPublished(b, &answers[i])
+	for i := range results {
+		b = AppendPublished(b, &results[i])
 	}
 	return b
 }
 
-// decodeAnswers appends the answers to n events in such a record.
-func decodeAnswers(p base.PartitionID, answers []Published, n int, value []byte) ([]Published, error) {
+// decodePublishResults appends the answers to n events in such a record.
+func decodePublishResults(p base.PartitionID, results []Published, n int, value []byte) ([]Published, error) {
 	r := codec.NewReader(value)
 	r.Format(partFormat, "a request's record")
 	for range n {
 		var a Published
 		ReadPublished(&r, &a)
-		answers = append(answers, a)
+		results = append(results, a)
 	}
 	if err := r.End("a request's record"); err != nil {
-		return nil, unread(err, "partition %v", p)
+		return nil, decodeError(err, "partition %v", p)
 	}
-	return answers, nil
+	return results, nil
 }
 
 // readPosition reads where an event stands: its due time is never negative.
@@ -245,7 +245,7 @@ func decodeGroup(p base.PartitionID, id base.GroupID, value []byte) (Group, erro
 		g.Policy = ReadPolicy(&r)
 	}
 	if err := r.End("a group's record"); err != nil {
-		return Group{}, unread(err, "group %d in partition %v", id, p)
+		return Group{}, decodeError(err, "group %d in partition %v", id, p)
 	}
 	return g, nil
 }

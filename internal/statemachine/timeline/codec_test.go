@@ -26,9 +26,9 @@ var records = map[string]func([]byte) error{
 	"flags":     func(b []byte) error { _, err := eventFlags(base.Position{}, b); return err },
 	"meta":      func(b []byte) error { _, err := decodeMeta(testPartition, b); return err },
 	"id":        func(b []byte) error { _, err := decodeID(testPartition, b); return err },
-	"request":   func(b []byte) error { _, err := decodeAnswers(testPartition, nil, 1, b); return err },
+	"request":   func(b []byte) error { _, err := decodePublishResults(testPartition, nil, 1, b); return err },
 	"group":     func(b []byte) error { _, err := decodeGroup(testPartition, 4, b); return err },
-	"milestone": func(b []byte) error { _, err := decodeMilestone(testPartition, b); return err },
+	"milestone": func(b []byte) error { _, err := decodeCheckpoint(testPartition, b); return err },
 	"retry":     func(b []byte) error { _, err := decodeRetry(testPartition, base.Position{}, b); return err },
 	"dead":      func(b []byte) error { _, err := decodeDead(testPartition, 4, b); return err },
 	"moved":     func(b []byte) error { _, err := decodeMoved(testPartition, b); return err },
@@ -74,7 +74,7 @@ func TestRecordsOnDisk(t *testing.T) {
 			appendMeta(nil, &Stats{
 				NextSeq: 3, Minute: 7, Buckets: 0x8001, Sum: Sum{2, 300, 1}, Gone: Sum{3, 4, 1}, Floor: pos(5, 9),
 			})},
-		{"request", "01" + "02" + "d00f" + "05" + "00", appendAnswers(nil, []Published{known(1000, 5)})},
+		{"request", "01" + "02" + "d00f" + "05" + "00", appendPublishResults(nil, []Published{known(1000, 5)})},
 		{"id", "01" + "ac02" + "0a" + "09" + "00",
 			appendID(nil, &takenID{freeMS: 300, located: located{pos(5, 9), pos(5, 9)}})},
 		{"id", "01" + "ac02" + "0a" + "09" + "010607",
@@ -85,7 +85,7 @@ func TestRecordsOnDisk(t *testing.T) {
 		{"group", "0100", appendGroup(nil, &Group{})}, // deleted
 		{"moved", "01" + "0a" + "09", appendMoved(nil, pos(5, 9))},
 		{"copies", "01" + "02" + "03" + "ac02", appendCopies(nil, []uint64{3, 300})},
-		{"milestone", "01" + "03" + "ac02" + "01", appendMilestone(nil, Sum{3, 300, 1})},
+		{"milestone", "01" + "03" + "ac02" + "01", appendCheckpoint(nil, Sum{3, 300, 1})},
 		{"retry", "01" + "03" + "02" + "ac02" + "05" + "0165" + "0176" + "01", appendRetry(nil, fullRetry())},
 		{"dead", "01" + "0a" + "09" + "03" + "02" + "01" + "ac02" + "0165" + "08" + "010000" + "01" + "00000000",
 			fullDead()},
@@ -115,7 +115,7 @@ func TestKeysOnDisk(t *testing.T) {
 		"27" + partition + "0104" + "02012c":                                bytes.Clone(p.deadKey(4, 300)),
 		"27" + partition + "0104" + "ff" + "0107":                           bytes.Clone(p.copiesKey(4, 7)),
 		"2b" + partition + "02012c":                                         bytes.Clone(p.minuteKey(300)),
-		"2c" + partition + "0000000000000005" + "0000000000000009":          bytes.Clone(p.milestoneKey(at)),
+		"2c" + partition + "0000000000000005" + "0000000000000009":          bytes.Clone(p.checkpointKey(at)),
 		"2d" + partition + "0103" + "6b6579" + "0107":                       bytes.Clone(p.keyedKey([]byte("key"), 7)),
 	} {
 		if got := hex.EncodeToString(key); got != want {
@@ -124,11 +124,11 @@ func TestKeysOnDisk(t *testing.T) {
 	}
 }
 
-func TestDamagedRecordsAreCorrupt(t *testing.T) {
+func TestDecodersReportMalformedRecordsAsCorrupt(t *testing.T) {
 	good := map[string][]byte{
 		"event":   appendEvent(nil, fullEvent()),
 		"meta":    appendMeta(nil, &Stats{NextSeq: 300, Sum: Sum{Events: 2, Bytes: 1 << 30}}),
-		"request": appendAnswers(nil, []Published{made(5, 9)}),
+		"request": appendPublishResults(nil, []Published{made(5, 9)}),
 		"id":      appendID(nil, &takenID{freeMS: 300, located: located{pos(5, 9), pos(3, 7)}}),
 		"group":   appendGroup(nil, fullGroup()),
 		"retry":   appendRetry(nil, fullRetry()),
@@ -170,7 +170,7 @@ func TestDamagedRecordsAreCorrupt(t *testing.T) {
 	}
 }
 
-func TestDecodersTakeAnyBytes(t *testing.T) {
+func TestDecodersSurviveArbitraryBytes(t *testing.T) {
 	property.Check(t, func(t *rapid.T) {
 		b := rapid.SliceOfN(rapid.Byte(), 0, 64).Draw(t, "bytes")
 		if len(b) > 0 && rapid.Bool().Draw(t, "known version") {

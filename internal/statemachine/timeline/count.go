@@ -30,9 +30,9 @@ type Step struct {
 }
 
 const (
-	// countScans is how many events a count looks at, over all its partitions, before it estimates
+	// maxCountScans is how many events a count looks at, over all its partitions, before it estimates
 	// the rest.
-	countScans = 200_000
+	maxCountScans = 200_000
 	// maxSteps bounds the answer to a Count.
 	maxSteps = 50_000
 )
@@ -47,7 +47,7 @@ func ReadCount(
 ) ([]Step, error) {
 	all := counter{Count: c, r: r, sizes: sizes, clockMS: clockMS, steps: make(steps)}
 	for p := from; p < to; p++ {
-		all.left = max(1, countScans/int(to-from))
+		all.left = max(1, maxCountScans/int(to-from))
 		all.p = newPartition(base.PartitionID{Topic: t, Partition: p})
 		if err := all.partition(); err != nil {
 			return nil, err
@@ -129,7 +129,7 @@ func (c *counter) partition() error {
 
 // upTo counts the events that stand at or before a position below the clock.
 func (c *counter) upTo(meta *Stats, pos base.Position) (total Step, err error) {
-	from, known, err := c.p.milestoneBefore(c.r, meta, pos)
+	from, known, err := c.p.checkpointBefore(c.r, meta, pos)
 	if err != nil {
 		return total, err
 	}
@@ -210,7 +210,7 @@ func (c *counter) scan(meta *Stats, after, upTo base.Position, add func(Step)) (
 			found++
 			s := Step{FromMS: w.at.DueMS, Events: 1, Bytes: uint64(len(value))}
 			if w.at.DueMS <= c.clockMS {
-				if err := groups.judge(w.at, value, &s); err != nil {
+				if err := groups.classify(w.at, value, &s); err != nil {
 					return err
 				}
 			}

@@ -16,28 +16,28 @@ import (
 // can be counted from the last milestone before it. The floor of a partition is like a milestone
 // that its record holds.
 
-// milestoneEvery is after how many new events a partition gets a milestone. Each looks at up to
+// checkpointEvery is after how many new events a partition gets a milestone. Each looks at up to
 // twice as many events that fell due, so that a partition catches up whose events were all
 // published long before.
-var milestoneEvery uint64 = 4096 // tests lower it
+var checkpointEvery uint64 = 4096 // tests lower it
 
-func (p *partition) milestoneKey(pos base.Position) []byte {
+func (p *partition) checkpointKey(pos base.Position) []byte {
 	p.buf = keys.AppendPosition(p.prefix(keys.FamilyMilestone), pos)
 	return p.buf
 }
 
-// milestone writes the next milestone, if events fell due since the last one.
-func (e *editor) milestone() error {
-	now, err := e.p.unmarked(e.v, endOf(e.clockMS))
+// writeNextCheckpoint writes the next milestone, if events fell due since the last one.
+func (e *editor) writeNextCheckpoint() error {
+	now, err := e.p.immutableUpTo(e.v, endOf(e.clockMS))
 	if err != nil {
 		return err
 	}
 	if _, pending, err := NextDue(e.v, e.p.id, e.clockMS); err != nil {
 		return err
 	} else if !pending && now == endOf(e.clockMS) { // then all events stand up to here, and later ones will not
-		return e.setMilestone(base.Position{DueMS: e.clockMS, Seq: e.meta.NextSeq - 1}, e.meta.ever())
+		return e.setCheckpoint(base.Position{DueMS: e.clockMS, Seq: e.meta.NextSeq - 1}, e.meta.cumulative())
 	}
-	from, total, err := e.p.milestoneBefore(e.v, &e.meta, now)
+	from, total, err := e.p.checkpointBefore(e.v, &e.meta, now)
 	if err != nil {
 		return err
 	}
@@ -46,7 +46,7 @@ func (e *editor) milestone() error {
 		return err
 	}
 	last := from
-	for n := 0; w.ok && n < 2*int(milestoneEvery); n++ {
+	for n := 0; w.ok && n < 2*int(checkpointEvery); n++ {
 		one, _, err := e.sumOf(w)
 		if err != nil {
 			_ = w.Close()
@@ -59,17 +59,17 @@ func (e *editor) milestone() error {
 	if err := w.Close(); err != nil || last == from {
 		return err
 	}
-	return e.setMilestone(last, total)
+	return e.setCheckpoint(last, total)
 }
 
-// lacksMilestone returns when a sweep should write a milestone, for events that fall due long after
+// nextCheckpointTime returns when a sweep should write a milestone, for events that fall due long after
 // the last publish; 0: never.
-func (p *partition) lacksMilestone(r storage.Reader, meta *Stats, clockMS int64) (atMS int64, err error) {
-	if meta.Events < 2*milestoneEvery {
+func (p *partition) nextCheckpointTime(r storage.Reader, meta *Stats, clockMS int64) (atMS int64, err error) {
+	if meta.Events < 2*checkpointEvery {
 		return 0, nil
 	}
-	last, total, err := p.milestoneBefore(r, meta, endOf(clockMS))
-	if err != nil || meta.ever().Events-total.Events < 2*milestoneEvery {
+	last, total, err := p.checkpointBefore(r, meta, endOf(clockMS))
+	if err != nil || meta.cumulative().Events-total.Events < 2*checkpointEvery {
 		return 0, err
 	}
 	w, err := p.events(r, last, endOf(math.MaxInt64))
@@ -82,9 +82,9 @@ func (p *partition) lacksMilestone(r storage.Reader, meta *Stats, clockMS int64)
 	return atMS, w.Close()
 }
 
-// ever returns the sum of all events that the partition has and had, but for those that were taken
+// cumulative returns the sum of all events that the partition has and had, but for those that were taken
 // back.
-func (s *Stats) ever() Sum {
+func (s *Stats) cumulative() Sum {
 	total := s.Gone
 	total.add(s.Sum)
 	return total
@@ -103,14 +103,14 @@ func (e *editor) sumOf(w *positions) (one Sum, value []byte, err error) {
 	return one, value, err
 }
 
-func (e *editor) setMilestone(at base.Position, total Sum) error {
-	e.value = appendMilestone(e.value[:0], total)
-	return e.v.Set(e.p.milestoneKey(at), e.value)
+func (e *editor) setCheckpoint(at base.Position, total Sum) error {
+	e.value = appendCheckpoint(e.value[:0], total)
+	return e.v.Set(e.p.checkpointKey(at), e.value)
 }
 
-// milestoneBefore returns the last milestone at or before a position, or the floor if there is
+// checkpointBefore returns the last milestone at or before a position, or the floor if there is
 // none.
-func (p *partition) milestoneBefore(
+func (p *partition) checkpointBefore(
 	r storage.Reader, meta *Stats, pos base.Position,
 ) (at base.Position, total Sum, err error) {
 	at, total = meta.Floor, meta.Gone
@@ -118,7 +118,7 @@ func (p *partition) milestoneBefore(
 		return at, total, nil
 	}
 	prefix := bytes.Clone(p.prefix(keys.FamilyMilestone))
-	it, err := r.NewIter(prefix, append(p.milestoneKey(pos), 0))
+	it, err := r.NewIter(prefix, append(p.checkpointKey(pos), 0))
 	if err != nil {
 		return at, total, err
 	}
@@ -126,12 +126,12 @@ func (p *partition) milestoneBefore(
 	if !it.Last() {
 		return at, total, it.Error()
 	}
-	return p.readMilestone(it, len(prefix))
+	return p.readCheckpoint(it, len(prefix))
 }
 
-// readMilestone reads the milestone that an iterator stands on. prefix is the length of its key
+// readCheckpoint reads the milestone that an iterator stands on. prefix is the length of its key
 // before the position.
-func (p *partition) readMilestone(it storage.Iterator, prefix int) (at base.Position, total Sum, err error) {
+func (p *partition) readCheckpoint(it storage.Iterator, prefix int) (at base.Position, total Sum, err error) {
 	at, rest, err := keys.DecodePosition(it.Key()[prefix:])
 	if err != nil || len(rest) > 0 {
 		return at, total, fault.New(fault.Corrupt, "key %x of partition %v holds no milestone", it.Key(), p.id)
@@ -140,18 +140,18 @@ func (p *partition) readMilestone(it storage.Iterator, prefix int) (at base.Posi
 	if err != nil {
 		return at, total, err
 	}
-	total, err = decodeMilestone(p.id, value)
+	total, err = decodeCheckpoint(p.id, value)
 	return at, total, err
 }
 
-func appendMilestone(b []byte, s Sum) []byte { return appendSum(append(b, milestoneFormat), s) }
+func appendCheckpoint(b []byte, s Sum) []byte { return appendSum(append(b, checkpointFormat), s) }
 
-func decodeMilestone(p base.PartitionID, value []byte) (Sum, error) {
+func decodeCheckpoint(p base.PartitionID, value []byte) (Sum, error) {
 	d := codec.NewReader(value)
-	d.Format(milestoneFormat, "a milestone")
+	d.Format(checkpointFormat, "a milestone")
 	s := readSum(&d)
 	if err := d.End("a milestone"); err != nil {
-		return Sum{}, unread(err, "partition %v", p)
+		return Sum{}, decodeError(err, "partition %v", p)
 	}
 	return s, nil
 }

@@ -33,9 +33,9 @@ type DeadLetter struct {
 	Event      Event
 }
 
-// bury writes a dead letter and removes the event from the retry list. value is the event's, as in
+// deadLetter writes a dead letter and removes the event from the retry list. value is the event's, as in
 // the timeline.
-func (s *settler) bury(e *Retry, reason DeadReason, event *Event, value []byte, listed bool) error {
+func (s *settler) deadLetter(e *Retry, reason DeadReason, event *Event, value []byte, listed bool) error {
 	d := DeadLetter{
 		Number:     s.g.NextDead,
 		Deliveries: e.Taken(),
@@ -61,7 +61,7 @@ func (s *settler) bury(e *Retry, reason DeadReason, event *Event, value []byte, 
 	if !listed || plant.On(plant.DeadUnsettled) {
 		return nil
 	}
-	return s.unlist(e.Position)
+	return s.removeRetry(e.Position)
 }
 
 // appendDead appends the record of a dead letter. event is the event's value as in the timeline.
@@ -91,7 +91,7 @@ func decodeDead(p base.PartitionID, number uint64, value []byte) (DeadLetter, er
 		d.Event, err = decodeEvent(pos, event)
 	}
 	if err != nil {
-		return DeadLetter{}, unread(err, "dead letter %d in partition %v", number, p)
+		return DeadLetter{}, decodeError(err, "dead letter %d in partition %v", number, p)
 	}
 	return d, nil
 }
@@ -109,15 +109,15 @@ func ReadDead(r storage.Reader, p base.PartitionID, g base.GroupID, number uint6
 // ScanDead calls fn with a group's dead letters from a number on, in order, until fn returns false.
 // They are the callee's to keep.
 func ScanDead(r storage.Reader, p base.PartitionID, g base.GroupID, from uint64, fn func(DeadLetter) bool) (err error) {
-	return newPartition(p).letters(r, g, from, func(number uint64, value []byte) (bool, error) {
+	return newPartition(p).scanDeadLetters(r, g, from, func(number uint64, value []byte) (bool, error) {
 		d, err := decodeDead(p, number, bytes.Clone(value))
 		return err == nil && fn(d), err
 	})
 }
 
-// letters calls fn with the records of a group's dead letters from a number on, until it returns
+// scanDeadLetters calls fn with the records of a group's dead letters from a number on, until it returns
 // false.
-func (p *partition) letters(
+func (p *partition) scanDeadLetters(
 	r storage.Reader, g base.GroupID, from uint64, fn func(number uint64, value []byte) (bool, error),
 ) (err error) {
 	lower := bytes.Clone(p.deadKey(g, from))
@@ -175,7 +175,7 @@ func ApplyDeadLetterOp(v storage.View, l *DeadLetterOp) (out []Outcome, retrying
 		}
 		var pos base.Position
 		if i < len(l.Numbers) {
-			out[i], pos, err = s.letter(l.Numbers[i], l.Redrive)
+			out[i], pos, err = s.redriveOrPurge(l.Numbers[i], l.Redrive)
 		} else {
 			pos = l.Replay[i-len(l.Numbers)]
 			out[i], err = s.replay(pos)
@@ -193,8 +193,8 @@ func ApplyDeadLetterOp(v storage.View, l *DeadLetterOp) (out []Outcome, retrying
 	return out, retrying, fatal(v.Set(p.groupKey(g.Group), appendGroup(nil, &s.g)))
 }
 
-// letter redrives or forgets one dead letter, and returns where its event is.
-func (s *settler) letter(number uint64, redrive bool) (Outcome, base.Position, error) {
+// redriveOrPurge redrives or forgets one dead letter, and returns where its event is.
+func (s *settler) redriveOrPurge(number uint64, redrive bool) (Outcome, base.Position, error) {
 	value, ok, err := s.v.Get(s.p.deadKey(s.g.Group, number))
 	if !ok || err != nil {
 		return NotFound, base.Position{}, err

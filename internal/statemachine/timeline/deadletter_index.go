@@ -39,7 +39,7 @@ func decodeCopies(p base.PartitionID, value []byte) ([]uint64, error) {
 	d.Format(copiesFormat, "the dead letters of an event")
 	numbers := codec.List(&d, 1, func(r *codec.Reader, n *uint64) { *n = r.Uvarint() })
 	if err := d.End("the dead letters of an event"); err != nil {
-		return nil, unread(err, "partition %v", p)
+		return nil, decodeError(err, "partition %v", p)
 	}
 	return numbers, nil
 }
@@ -127,7 +127,7 @@ func IndexDeadLetters(v storage.View, span base.Span) error {
 	return fatal(partitions(v, span, func(id base.PartitionID) error {
 		p := newPartition(id)
 		return p.groups(v, func(g Group) error {
-			return p.letters(v, g.Group, 0, func(number uint64, value []byte) (bool, error) {
+			return p.scanDeadLetters(v, g.Group, 0, func(number uint64, value []byte) (bool, error) {
 				d, err := decodeDead(id, number, bytes.Clone(value))
 				if err == nil {
 					err = p.indexCopy(v, g.Group, number, &d.Event, true)

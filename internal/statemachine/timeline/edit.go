@@ -32,8 +32,8 @@ func (e *editor) close() error {
 	if e.meta == e.before {
 		return nil
 	}
-	if e.meta.NextSeq/milestoneEvery != e.before.NextSeq/milestoneEvery {
-		if err := e.milestone(); err != nil {
+	if e.meta.NextSeq/checkpointEvery != e.before.NextSeq/checkpointEvery {
+		if err := e.writeNextCheckpoint(); err != nil {
 			return err
 		}
 	}

@@ -54,12 +54,12 @@ func Find(r storage.Reader, id base.PartitionID, clockMS int64, ref *Ref) (f Fou
 	if f.Event, err = decodeEvent(pos, value); err != nil {
 		return Found{}, false, err
 	}
-	groups, err := p.living(r)
+	groups, err := p.liveGroups(r)
 	if err != nil {
 		return Found{}, false, err
 	}
 	for i := range groups {
-		s, err := p.standing(r, &groups[i], pos)
+		s, err := p.deliveryState(r, &groups[i], pos)
 		if err != nil {
 			return Found{}, false, err
 		}
@@ -68,8 +68,8 @@ func Find(r storage.Reader, id base.PartitionID, clockMS int64, ref *Ref) (f Fou
 	return f, true, nil
 }
 
-// standing says what became of the event at pos in a group.
-func (p *partition) standing(r storage.Reader, g *Group, pos base.Position) (s GroupState, err error) {
+// deliveryState says what became of the event at pos in a group.
+func (p *partition) deliveryState(r storage.Reader, g *Group, pos base.Position) (s GroupState, err error) {
 	s = GroupState{Group: g.Group, DeliveryState: Unsettled}
 	settled := pos.Compare(g.Cursor) <= 0
 	if !settled && g.Acked > 0 {
@@ -143,13 +143,13 @@ func decodeMoved(p base.PartitionID, value []byte) (base.Position, error) {
 	d.Format(movedFormat, "where an event moved")
 	pos := readPosition(&d)
 	if err := d.End("where an event moved"); err != nil {
-		return base.Position{}, unread(err, "partition %v", p)
+		return base.Position{}, decodeError(err, "partition %v", p)
 	}
 	return pos, nil
 }
 
-// living returns the groups of the partition.
-func (p *partition) living(r storage.Reader) (groups []Group, err error) {
+// liveGroups returns the groups of the partition.
+func (p *partition) liveGroups(r storage.Reader) (groups []Group, err error) {
 	err = p.groups(r, func(g Group) error { groups = append(groups, g); return nil })
 	return groups, err
 }

@@ -44,12 +44,12 @@ func FuzzDecodeEvent(f *testing.F) {
 func FuzzDecodeRecords(f *testing.F) {
 	f.Add(appendMeta(nil, &Stats{NextSeq: 300, Sum: Sum{Events: 2, Bytes: 1 << 30}}))
 	f.Add(appendMeta(nil, &Stats{NextSeq: 300, Minute: 9}))
-	f.Add(appendAnswers(nil, []Published{made(5, 9)}))
-	f.Add(appendAnswers(nil, []Published{refused(fault.Invalid)}))
+	f.Add(appendPublishResults(nil, []Published{made(5, 9)}))
+	f.Add(appendPublishResults(nil, []Published{refused(fault.Invalid)}))
 	f.Add(appendID(nil, &takenID{freeMS: 300, located: located{pos(5, 9), pos(3, 7)}}))
 	f.Add(appendGroup(nil, fullGroup()))
 	f.Add(appendRetry(nil, fullRetry()))
-	f.Add(appendMilestone(nil, Sum{3, 300, 1}))
+	f.Add(appendCheckpoint(nil, Sum{3, 300, 1}))
 	f.Add(fullDead())
 	f.Add(appendMoved(nil, pos(5, 9)))
 	f.Add(appendCopies(nil, []uint64{3, 300}))
@@ -65,9 +65,9 @@ func FuzzDecodeRecords(f *testing.F) {
 		if wantCorrupt(t, err); err == nil {
 			same(appendMeta(nil, &m))
 		}
-		answers, err := decodeAnswers(testPartition, nil, 1, b)
+		results, err := decodePublishResults(testPartition, nil, 1, b)
 		if wantCorrupt(t, err); err == nil {
-			same(appendAnswers(nil, answers))
+			same(appendPublishResults(nil, results))
 		}
 		changes, err := decodeChanges(testPartition, 1, b)
 		if wantCorrupt(t, err); err == nil {
@@ -85,9 +85,9 @@ func FuzzDecodeRecords(f *testing.F) {
 		if wantCorrupt(t, err); err == nil {
 			same(appendRetry(nil, &e))
 		}
-		s, err := decodeMilestone(testPartition, b)
+		s, err := decodeCheckpoint(testPartition, b)
 		if wantCorrupt(t, err); err == nil {
-			same(appendMilestone(nil, s))
+			same(appendCheckpoint(nil, s))
 		}
 		to, err := decodeMoved(testPartition, b)
 		if wantCorrupt(t, err); err == nil {
@@ -116,12 +116,12 @@ func FuzzDecodeIntents(f *testing.F) {
 	}
 	drop := Item{Partition: testPartition, Cancel: &Ref{MessageID: "id"}}
 	f.Add(appendIntent(nil, &intent{
-		marks: [][]byte{{kindEvent, 1}},
-		items: []intended{{one, pos(5, 9)}, {ack, base.Position{}}, {move, pos(5, 9)}, {drop, pos(5, 9)}},
+		lockKeys: [][]byte{{kindEvent, 1}},
+		items:    []intentItem{{one, pos(5, 9)}, {ack, base.Position{}}, {move, pos(5, 9)}, {drop, pos(5, 9)}},
 	}))
-	f.Add(appendMark(nil, base.Attempt{Expires: 5, Random: 9}, true))
+	f.Add(appendLock(nil, base.Attempt{Expires: 5, Random: 9}, true))
 	f.Add(appendEnded(nil, 5, nil))
-	f.Add(appendEnded(nil, 0, one.refused(uint8(OutcomeRejected), fault.New(fault.TooLarge, "large"), "no")))
+	f.Add(appendEnded(nil, 0, one.rejection(uint8(OutcomeRejected), fault.New(fault.TooLarge, "large"), "no")))
 	f.Fuzz(func(t *testing.T, b []byte) {
 		same := func(again []byte) {
 			t.Helper()
@@ -135,13 +135,13 @@ func FuzzDecodeIntents(f *testing.F) {
 		if wantCorrupt(t, err); err == nil {
 			same(appendIntent(nil, &in))
 		}
-		of, void, err := decodeMark(b)
+		of, void, err := decodeLock(b)
 		if wantCorrupt(t, err); err == nil {
-			same(appendMark(nil, of, void))
+			same(appendLock(nil, of, void))
 		}
-		at, why, err := decodeEnded(testPartition, b)
+		at, cause, err := decodeEnded(testPartition, b)
 		if wantCorrupt(t, err); err == nil {
-			same(appendEnded(nil, at, why))
+			same(appendEnded(nil, at, cause))
 		}
 	})
 }

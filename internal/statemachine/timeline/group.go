@@ -108,7 +108,7 @@ func createGroup(v storage.View, clockMS int64, p *partition, c *CreateGroup) er
 	case !ok:
 		g = Group{Group: c.Group, Start: c.Start.Rule}
 		if g.Cursor, err = p.start(v, clockMS, &c.Start); err == nil && !c.Old {
-			g, err = p.pass(v, clockMS, g)
+			g, err = p.skipWithdrawn(v, clockMS, g)
 		}
 		if err != nil {
 			return err
@@ -122,9 +122,9 @@ func createGroup(v storage.View, clockMS int64, p *partition, c *CreateGroup) er
 	return v.Set(p.groupKey(c.Group), appendGroup(nil, &g))
 }
 
-// pass moves the cursor of a group over cancelled events, which nobody acks. It passes no more than
+// skipWithdrawn moves the cursor of a group over cancelled events, which nobody acks. It passes no more than
 // one command may.
-func (p *partition) pass(v storage.View, clockMS int64, g Group) (Group, error) {
+func (p *partition) skipWithdrawn(v storage.View, clockMS int64, g Group) (Group, error) {
 	s := settler{v: v, p: p, g: g, clockMS: clockMS, marks: &positions{}}
 	err := s.walk()
 	return s.g, err
@@ -202,7 +202,7 @@ func changeGroup(v storage.View, clockMS int64, p *partition, c *ChangeGroup) er
 		}
 	}
 	if !c.Delete && !c.Old {
-		if g, err = p.pass(v, clockMS, g); err != nil {
+		if g, err = p.skipWithdrawn(v, clockMS, g); err != nil {
 			return err
 		}
 	}

@@ -30,8 +30,8 @@ type Decision struct {
 // Undecided says that the event has a guard, and that nobody has evaluated it.
 func (e *Event) Undecided() bool { return len(e.OnlyIf) > 0 && e.Decided == 0 }
 
-// open says whether the event can still be cancelled, moved and replaced.
-func (e *Event) open(clockMS int64) bool { return e.Position.DueMS > clockMS || e.Undecided() }
+// mutable says whether the event can still be cancelled, moved and replaced.
+func (e *Event) mutable(clockMS int64) bool { return e.Position.DueMS > clockMS || e.Undecided() }
 
 // AppendOnlyIf appends the guard of an event, if it has one, and when that was evaluated. The
 // event's flags stand before it.
@@ -102,17 +102,17 @@ func NextGuard(r storage.Reader, id base.PartitionID, clockMS int64) (dueMS int6
 	return w.at.DueMS, w.ok, nil
 }
 
-// refuseDecision says why nobody can decide about the guard of an event; nil if somebody can. So a
+// validateDecision says why nobody can decide about the guard of an event; nil if somebody can. So a
 // guard is decided once.
-func (a *publisher) refuseDecision(it *Item) (*fault.Error, error) {
+func (a *publisher) validateDecision(it *Item) (*fault.Error, error) {
 	ev, _, ok, err := a.read(it.Decide.Position)
 	switch {
 	case err != nil:
 		return nil, err
 	case !ok:
-		return it.refused(uint8(ResultNotFound), nil, "there is no such event"), nil
+		return it.rejection(uint8(ResultNotFound), nil, "there is no such event"), nil
 	case !ev.Undecided() && !plant.On(plant.DecidesTwice), ev.Position.DueMS > a.clockMS:
-		return it.refused(uint8(ResultAlreadyCancelled), nil, "there is nothing to decide about the event"), nil
+		return it.rejection(uint8(ResultAlreadyCancelled), nil, "there is nothing to decide about the event"), nil
 	}
 	return nil, nil
 }
@@ -123,7 +123,7 @@ func (a *publisher) decide(ev *Event, size int, skip bool) error {
 		return err
 	}
 	a.meta.sub(a.sum(ev, size))
-	if ev.Decided = a.stamp; skip {
+	if ev.Decided = a.revision; skip {
 		ev.Flags |= FlagSkipped
 	}
 	a.value = appendEvent(a.value[:0], ev)

@@ -97,7 +97,7 @@ func TestGuardsAreDecidedOnce(t *testing.T) {
 
 // Until its guard is decided, an event is cancelled, moved and replaced as if it were pending, and
 // groups go on without it. Sums stay exact.
-func TestOpenEventsChange(t *testing.T) {
+func TestUndecidedEventsCanBeChanged(t *testing.T) {
 	id := Ref{MessageID: "r"}
 	for name, change := range map[string]func(storage.View) (ChangeResult, error){
 		"cancel": func(v storage.View) (ChangeResult, error) {

@@ -223,7 +223,7 @@ func decodeID(p base.PartitionID, value []byte) (takenID, error) {
 		r.Fail("it is free at %d ms", t.freeMS)
 	}
 	if err := r.End("a message id"); err != nil {
-		return takenID{}, unread(err, "partition %v", p)
+		return takenID{}, decodeError(err, "partition %v", p)
 	}
 	return t, nil
 }

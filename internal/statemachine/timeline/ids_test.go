@@ -23,7 +23,7 @@ func countIDs(t *testing.T, v storage.View) (n int) {
 }
 
 // Ids that are free again do not pile up, and a bucket that holds none is not searched.
-func TestFreeIDsAreForgotten(t *testing.T) {
+func TestExpiredMessageIDsAreDeleted(t *testing.T) {
 	v := newView(t)
 	const day = 24 * hourMS
 	for i := range int64(60) {
@@ -52,7 +52,7 @@ func TestFreeIDsAreForgotten(t *testing.T) {
 
 // Whatever the window, at any later moment an id that is taken is in one of the two buckets of its
 // level that are searched.
-func TestBuckets(t *testing.T) {
+func TestMessageIDIsInSearchedBucket(t *testing.T) {
 	const now = 20_000*24*hourMS + 12345
 	for _, ahead := range []int64{
 		1, shortestBucketMS, shortestBucketMS + 1, 7 * 24 * hourMS, 7*24*hourMS + 1, 365 * 24 * hourMS, MaxDueMS - now,

@@ -31,14 +31,14 @@ const (
 
 // intent is what an attempt will do in a partition.
 type intent struct {
-	by    base.Holder
-	marks [][]byte // their keys, without what all keys of the partition's intents begin with
-	items []intended
+	by       base.Holder
+	lockKeys [][]byte // their keys, without what all keys of the partition's intents begin with
+	items    []intentItem
 }
 
-// intended is an item with the event that it changes. No mark of an event's name is needed to find
+// intentItem is an item with the event that it changes. No mark of an event's name is needed to find
 // it again.
-type intended struct {
+type intentItem struct {
 	Item
 	at base.Position // of the pending event that is cancelled, moved or replaced; else zero
 }
@@ -55,24 +55,24 @@ func (p *partition) intentKey(of base.Attempt) []byte {
 
 // The keys of marks are the caller's to keep.
 
-func (p *partition) eventMark(pos base.Position) []byte {
+func (p *partition) eventLockKey(pos base.Position) []byte {
 	return bytes.Clone(keys.AppendPosition(p.intentPrefix(kindEvent), pos))
 }
 
-func (p *partition) ackMark(g base.GroupID, pos base.Position) []byte {
+func (p *partition) ackLockKey(g base.GroupID, pos base.Position) []byte {
 	return bytes.Clone(keys.AppendPosition(keys.AppendOrdered(p.intentPrefix(kindAck), uint64(g)), pos))
 }
 
-func (p *partition) keyMark(key []byte) []byte {
+func (p *partition) orderingLockKey(key []byte) []byte {
 	return append(bytes.Clone(p.intentPrefix(kindKey)), key...)
 }
 
-func (p *partition) idMark(id string) []byte {
+func (p *partition) idLockKey(id string) []byte {
 	return append(bytes.Clone(p.intentPrefix(kindMessageID)), id...)
 }
 
-// requestMark returns no mark for a request without a name: it has no other attempts.
-func (p *partition) requestMark(id base.RequestID) [][]byte {
+// requestLockKeys returns no mark for a request without a name: it has no other attempts.
+func (p *partition) requestLockKeys(id base.RequestID) [][]byte {
 	if id == (base.RequestID{}) {
 		return nil
 	}
@@ -81,34 +81,34 @@ func (p *partition) requestMark(id base.RequestID) [][]byte {
 
 // A mark's value is a format version, whether it still counts, and the attempt. A reset of a group
 // voids the marks of its acks.
-func appendMark(b []byte, of base.Attempt, void bool) []byte {
-	return codec.AppendAttempt(codec.AppendBool(append(b, markFormat), void), of)
+func appendLock(b []byte, of base.Attempt, void bool) []byte {
+	return codec.AppendAttempt(codec.AppendBool(append(b, lockFormat), void), of)
 }
 
-func decodeMark(value []byte) (of base.Attempt, void bool, err error) {
+func decodeLock(value []byte) (of base.Attempt, void bool, err error) {
 	r := codec.NewReader(value)
-	r.Format(markFormat, "a mark")
+	r.Format(lockFormat, "a mark")
 	void, of = r.Bool(), r.Attempt()
 	if err := r.End("a mark"); err != nil {
-		return of, false, unread(err, "a mark")
+		return of, false, decodeError(err, "a mark")
 	}
 	return of, void, nil
 }
 
-// mark reads a mark; ok is false if there is none, or it was voided.
-func (p *partition) mark(r storage.Reader, key []byte) (of base.Attempt, ok bool, err error) {
+// readLock reads a mark; ok is false if there is none, or it was voided.
+func (p *partition) readLock(r storage.Reader, key []byte) (of base.Attempt, ok bool, err error) {
 	value, ok, err := r.Get(key)
 	if !ok || err != nil {
 		return of, false, err
 	}
-	of, void, err := decodeMark(value)
+	of, void, err := decodeLock(value)
 	return of, err == nil && !void, err
 }
 
 // locked returns a fault of kind Locked if something with these keys of marks is marked.
 func (p *partition) locked(r storage.Reader, marks ...[]byte) error {
 	for _, key := range marks {
-		of, ok, err := p.mark(r, key)
+		of, ok, err := p.readLock(r, key)
 		if err != nil {
 			return err
 		}
@@ -128,13 +128,13 @@ func (p *partition) lockedBy(r storage.Reader, of base.Attempt) error {
 	if !ok {
 		return fault.New(fault.Corrupt, "partition %v has a mark without an intent", p.id)
 	}
-	return in.locks()
+	return in.lockedError()
 }
 
 // records returns how many records the intent has, with its marks.
-func (in *intent) records() uint64 { return 1 + uint64(len(in.marks)) }
+func (in *intent) records() uint64 { return 1 + uint64(len(in.lockKeys)) }
 
-func (in *intent) locks() error {
+func (in *intent) lockedError() error {
 	f := fault.New(fault.Locked, "an event is being changed by a transaction").WithRemedy("try again in a moment")
 	by := in.by.Clone()
 	f.Holder = &by
@@ -152,8 +152,8 @@ func (p *partition) readIntent(r storage.Reader, of base.Attempt) (in intent, ok
 
 func appendIntent(b []byte, in *intent) []byte {
 	b = codec.AppendHolder(append(b, intentFormat), &in.by)
-	b = codec.AppendList(b, in.marks, func(b []byte, key *[]byte) []byte { return codec.AppendBytes(b, *key) })
-	return codec.AppendList(b, in.items, func(b []byte, it *intended) []byte {
+	b = codec.AppendList(b, in.lockKeys, func(b []byte, key *[]byte) []byte { return codec.AppendBytes(b, *key) })
+	return codec.AppendList(b, in.items, func(b []byte, it *intentItem) []byte {
 		return AppendItem(codec.AppendPosition(b, it.at), &it.Item)
 	})
 }
@@ -163,13 +163,13 @@ func decodeIntent(p base.PartitionID, b []byte) (in intent, err error) {
 	r := codec.NewReader(b)
 	r.Format(intentFormat, "an intent")
 	r.Holder(&in.by)
-	in.marks = codec.List(&r, 2, func(r *codec.Reader, key *[]byte) { *key = r.Bytes() })
-	in.items = codec.List(&r, 5, func(r *codec.Reader, it *intended) {
+	in.lockKeys = codec.List(&r, 2, func(r *codec.Reader, key *[]byte) { *key = r.Bytes() })
+	in.items = codec.List(&r, 5, func(r *codec.Reader, it *intentItem) {
 		it.at = readPosition(r)
 		ReadItem(r, p, &it.Item)
 	})
 	if err := r.End("an intent"); err != nil {
-		return intent{}, unread(err, "partition %v", p)
+		return intent{}, decodeError(err, "partition %v", p)
 	}
 	return in, nil
 }
@@ -232,7 +232,7 @@ func Intended(r storage.Reader, spans []base.Span, at base.Timestamp) error {
 		var locked error
 		err := visitIntents(r, span, func(_ *partition, in *intent) (bool, error) {
 			if in.by.At <= at {
-				locked = in.locks()
+				locked = in.lockedError()
 			}
 			return locked == nil, nil
 		})
@@ -249,17 +249,17 @@ func Held(r storage.Reader, p base.PartitionID, g base.GroupID, pos base.Positio
 }
 
 func (p *partition) held(r storage.Reader, g base.GroupID, pos base.Position) (bool, error) {
-	_, marked, err := p.mark(r, p.eventMark(pos))
+	_, marked, err := p.readLock(r, p.eventLockKey(pos))
 	marked = marked && !plant.On(plant.ChangesPass)
 	if !marked && err == nil && !plant.On(plant.AcksPass) {
-		_, marked, err = p.mark(r, p.ackMark(g, pos))
+		_, marked, err = p.readLock(r, p.ackLockKey(g, pos))
 	}
 	return marked, err
 }
 
-// unmarked returns the last position up to another one before which no event can be cancelled or
+// immutableUpTo returns the last position up to another one before which no event can be cancelled or
 // moved any more: none is marked, and none waits for the decision about its guard.
-func (p *partition) unmarked(r storage.Reader, upTo base.Position) (base.Position, error) {
+func (p *partition) immutableUpTo(r storage.Reader, upTo base.Position) (base.Position, error) {
 	w, err := p.guards(r, base.Position{}, upTo)
 	if err != nil {
 		return upTo, err
@@ -293,9 +293,9 @@ func (p *partition) voidAcks(v storage.View, g base.GroupID) error {
 		var value []byte
 		var of base.Attempt
 		if value, err = it.Value(); err == nil {
-			of, _, err = decodeMark(value)
+			of, _, err = decodeLock(value)
 		}
-		marks[string(it.Key())] = appendMark(nil, of, true)
+		marks[string(it.Key())] = appendLock(nil, of, true)
 	}
 	closeInto(&err, it)
 	for key, value := range marks {

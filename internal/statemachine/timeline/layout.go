@@ -133,12 +133,12 @@ func newPositions(
 		return nil, err
 	}
 	w.it = it
-	w.settle(it.First())
+	w.decodeCurrent(it.First())
 	return w, nil
 }
 
-// settle decodes where the iterator stands after a move.
-func (w *positions) settle(valid bool) {
+// decodeCurrent decodes where the iterator stands after a move.
+func (w *positions) decodeCurrent(valid bool) {
 	if w.ok = valid; !valid {
 		w.err = w.it.Error()
 		return
@@ -156,7 +156,7 @@ func (w *positions) settle(valid bool) {
 // next moves to the next position.
 func (w *positions) next() {
 	if w.ok {
-		w.settle(w.it.Next())
+		w.decodeCurrent(w.it.Next())
 	}
 }
 
@@ -168,7 +168,7 @@ func (w *positions) seek(pos base.Position) {
 	}
 	if w.ok && w.at.Compare(pos) < 0 {
 		w.key = keys.AppendPosition(append(w.key[:0], w.prefix...), pos)
-		w.settle(w.it.SeekGE(w.key))
+		w.decodeCurrent(w.it.SeekGE(w.key))
 	}
 }
 

@@ -144,15 +144,15 @@ type Page struct {
 	GoneMS int64
 }
 
-// listScans is how many events a page looks at, over all its partitions. If a filter selects few of
+// maxListScans is how many events a page looks at, over all its partitions. If a filter selects few of
 // them, the page ends early.
-const listScans = 100_000
+const maxListScans = 100_000
 
 // ReadPage returns a page of the events of a topic's partitions [from, to). clockMS is the range's
 // clock.
 func ReadPage(r storage.Reader, t base.TopicID, from, to base.Partition, clockMS int64, l *List) (Page, error) {
-	page, asked := Page{Next: EndOfList}, *l
-	l = &asked
+	page, clamped := Page{Next: EndOfList}, *l
+	l = &clamped
 	l.Events, l.Bytes = min(max(l.Events, 1), MaxPageEvents), min(max(l.Bytes, 1), MaxPageBytes)
 	// The partition at which the last page ended has the most events here. It goes first, because
 	// the others are only read up to its end.
@@ -162,7 +162,7 @@ func ReadPage(r storage.Reader, t base.TopicID, from, to base.Partition, clockMS
 	}
 	for i := range n {
 		p := from + (first+i)%n
-		run, err := page.run(r, base.PartitionID{Topic: t, Partition: p}, clockMS, l, max(1, listScans/int(n)))
+		run, err := page.run(r, base.PartitionID{Topic: t, Partition: p}, clockMS, l, max(1, maxListScans/int(n)))
 		if err != nil {
 			return Page{}, err
 		}

@@ -13,15 +13,15 @@ import (
 func NextSweep(
 	r storage.Reader, id base.PartitionID, level uint32, policy *base.TopicPolicy, clockMS int64,
 ) (atMS int64, err error) {
-	l := look{r: r, p: newPartition(id), old: level < Level, policy: policy, clockMS: clockMS}
+	l := sweepProbe{r: r, p: newPartition(id), old: level < Level, policy: policy, clockMS: clockMS}
 	ok := false
 	if l.meta, ok, err = l.p.readMeta(r); !ok || err != nil {
 		return 0, err
 	}
-	if l.groups, err = l.p.living(r); err != nil {
+	if l.groups, err = l.p.liveGroups(r); err != nil {
 		return 0, err
 	}
-	for _, old := range []func() (int64, error){l.requests, l.ids, l.letters, l.cancelled, l.events, l.milestone} {
+	for _, old := range []func() (int64, error){l.requests, l.ids, l.deadLetters, l.cancelled, l.events, l.checkpoint} {
 		ms, err := old()
 		if err != nil {
 			return 0, err
@@ -33,9 +33,9 @@ func NextSweep(
 	return atMS, nil
 }
 
-// look is a look at a partition. Each of its methods returns when something of one kind can go; 0:
+// sweepProbe is a look at a partition. Each of its methods returns when something of one kind can go; 0:
 // there is nothing.
-type look struct {
+type sweepProbe struct {
 	r       storage.Reader
 	p       *partition
 	old     bool // see Sweep
@@ -46,10 +46,10 @@ type look struct {
 }
 
 // requests is for records of requests.
-func (l *look) requests() (int64, error) { return l.p.oldRequests(l.r) }
+func (l *sweepProbe) requests() (int64, error) { return l.p.oldRequests(l.r) }
 
 // ids is for buckets of message ids.
-func (l *look) ids() (atMS int64, err error) {
+func (l *sweepProbe) ids() (atMS int64, err error) {
 	err = l.meta.Buckets.each(func(level uint8) error {
 		suffix, err := firstUnder(l.r, append(l.p.prefix(keys.FamilyMessageID), level))
 		if suffix == nil || err != nil {
@@ -65,14 +65,14 @@ func (l *look) ids() (atMS int64, err error) {
 	return atMS, err
 }
 
-// letters is for dead letters.
-func (l *look) letters() (atMS int64, err error) {
+// deadLetters is for dead letters.
+func (l *sweepProbe) deadLetters() (atMS int64, err error) {
 	for i := range l.groups {
 		g := &l.groups[i]
 		if g.Policy.DeadRetentionMS == 0 || g.Dead == 0 {
 			continue
 		}
-		err := l.p.letters(l.r, g.Group, 0, func(number uint64, value []byte) (bool, error) {
+		err := l.p.scanDeadLetters(l.r, g.Group, 0, func(number uint64, value []byte) (bool, error) {
 			d, err := decodeDead(l.p.id, number, value)
 			if end := d.DiedMS + g.Policy.DeadRetentionMS; atMS == 0 || end < atMS {
 				atMS = end
@@ -87,7 +87,7 @@ func (l *look) letters() (atMS int64, err error) {
 }
 
 // cancelled is for events that a cursor stands before and nobody gets.
-func (l *look) cancelled() (atMS int64, err error) {
+func (l *sweepProbe) cancelled() (atMS int64, err error) {
 	for i := 0; i < len(l.groups) && !l.old; i++ {
 		next, err := l.p.events(l.r, l.groups[i].Cursor, endOf(l.clockMS))
 		if err != nil {
@@ -113,9 +113,9 @@ const maxSweepDelayMS = 10_000
 // events is for those that are too old or too many. If a group still needs the next one, it is up
 // to the group when they go. Some time is left in which further events become too old, so that they
 // go together.
-func (l *look) events() (atMS int64, err error) {
+func (l *sweepProbe) events() (atMS int64, err error) {
 	x := l.meta.expiry(l.policy, l.groups, l.clockMS)
-	if l.meta.Events == 0 || l.policy.RetentionMS == 0 && x.surplus == 0 {
+	if l.meta.Events == 0 || l.policy.RetentionMS == 0 && x.surplusBytes == 0 {
 		return 0, nil
 	}
 	first, err := l.p.events(l.r, l.meta.Floor, endOf(math.MaxInt64))
@@ -131,11 +131,13 @@ func (l *look) events() (atMS int64, err error) {
 			return 0, err
 		}
 	}
-	if x.surplus > 0 {
+	if x.surplusBytes > 0 {
 		return pos.DueMS, nil
 	}
 	return pos.DueMS + l.policy.RetentionMS + min(l.policy.RetentionMS/16, maxSweepDelayMS), nil
 }
 
-// milestone is for one that is missing.
-func (l *look) milestone() (int64, error) { return l.p.lacksMilestone(l.r, &l.meta, l.clockMS) }
+// checkpoint is for one that is missing.
+func (l *sweepProbe) checkpoint() (int64, error) {
+	return l.p.nextCheckpointTime(l.r, &l.meta, l.clockMS)
+}

@@ -62,7 +62,7 @@ func want(t *testing.T, err error, kind fault.Kind) {
 
 // Who was told that an event with an id is published can cancel it by that id, even if it is not
 // there yet.
-func TestIDsAreMarked(t *testing.T) {
+func TestPrepareLocksMessageIDs(t *testing.T) {
 	v := newView(t)
 	cancel := Item{Cancel: &Ref{MessageID: "r-17"}}
 	want(t, prepare(t, v, 1, 1, Item{Publish: &NewEvent{MessageID: "r-17", DueMS: 9000}}), 0)
@@ -72,7 +72,7 @@ func TestIDsAreMarked(t *testing.T) {
 }
 
 // Of two who want to publish the next event of an ordering key, one does.
-func TestOrderingKeysAreMarked(t *testing.T) {
+func TestPrepareLocksOrderingKeys(t *testing.T) {
 	v := newView(t)
 	next := Item{Publish: &NewEvent{OrderingKey: []byte("order 1"), DueMS: 9000, Expects: true, LastSeq: -1}}
 	want(t, prepare(t, v, 1, 1, next), 0)
@@ -82,7 +82,7 @@ func TestOrderingKeysAreMarked(t *testing.T) {
 }
 
 // Two attempts of a request do not publish its event twice.
-func TestRequestsAreMarked(t *testing.T) {
+func TestPrepareLocksRequestIDs(t *testing.T) {
 	v := newView(t)
 	event := Item{Publish: &NewEvent{DueMS: 9000}}
 	want(t, prepare(t, v, 1, 1, event), 0)
@@ -92,7 +92,7 @@ func TestRequestsAreMarked(t *testing.T) {
 
 // A client was told that there is no event to cancel. The same request, which arrives once more,
 // does not cancel one that came since.
-func TestRefusalsOfItemsStay(t *testing.T) {
+func TestItemRejectionAppliesToRetries(t *testing.T) {
 	v := newView(t)
 	cancel := Item{Cancel: &Ref{MessageID: "r-17"}}
 	want(t, prepare(t, v, 1, 1, cancel), fault.ItemRefused)
@@ -111,7 +111,7 @@ func resetGroup1(t *testing.T, v storage.View) {
 }
 
 // A group that is reset gets its events again, also one that a transaction was about to ack.
-func TestAResetVoidsAcksUnderWay(t *testing.T) {
+func TestResetVoidsPreparedAcks(t *testing.T) {
 	v := newView(t)
 	createGroup1(t, v, 0, StartEarliest)
 	p := publish(t, v, 900, NewEvent{DueMS: 900})[0].Position
@@ -127,7 +127,7 @@ func TestAResetVoidsAcksUnderWay(t *testing.T) {
 
 // After a reset, a transaction may ack an event while one from before the reset is about to. How
 // that ends does not matter to it.
-func TestAcksOfBeforeAResetLeaveLaterOnesAlone(t *testing.T) {
+func TestVoidedAckDoesNotAffectLaterAck(t *testing.T) {
 	for name, committed := range map[string]base.Timestamp{"committed": at(1001), "aborted": 0} {
 		t.Run(name, func(t *testing.T) {
 			v := newView(t)

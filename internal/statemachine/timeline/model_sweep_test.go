@@ -14,9 +14,9 @@ import (
 
 // manyMilestones lets partitions have many milestones, although a model has few events.
 func manyMilestones(t *testing.T) {
-	was := milestoneEvery
-	milestoneEvery = 3
-	t.Cleanup(func() { milestoneEvery = was })
+	was := checkpointEvery
+	checkpointEvery = 3
+	t.Cleanup(func() { checkpointEvery = was })
 }
 
 func (m *machine) sum(events []Event) (s Sum) {

@@ -23,8 +23,8 @@ type Move struct {
 // command raised it; stamp becomes the event's revision. An event that the topic does not take with
 // this due time or payload refuses the command (Invalid, TooLarge), and so does a transaction that
 // has marked it (Locked); every other error is fatal.
-func ApplyMove(v storage.View, clock, stamp base.Timestamp, policy *base.TopicPolicy, m *Move) (Changed, error) {
-	p := publisher{editor: editor{v: v, policy: policy, clockMS: clock.Millis()}, stamp: stamp}
+func ApplyMove(v storage.View, clock, revision base.Timestamp, policy *base.TopicPolicy, m *Move) (Changed, error) {
+	p := publisher{editor: editor{v: v, policy: policy, clockMS: clock.Millis()}, revision: revision}
 	if m.Marked {
 		if err := lockedFor(v, clock, []Item{{Partition: m.Partition, Move: m}}); err != nil {
 			return Changed{}, err
@@ -33,12 +33,12 @@ func ApplyMove(v storage.View, clock, stamp base.Timestamp, policy *base.TopicPo
 	if err := p.open(m.Partition); err != nil {
 		return Changed{}, fatal(err)
 	}
-	ev, size, answer, err := p.changeable(&m.Event)
+	ev, size, result, err := p.changeable(&m.Event)
 	if size == 0 || err != nil {
-		return answer, fatal(err)
+		return result, fatal(err)
 	}
-	if !ev.open(p.clockMS) {
-		if m.done(&ev) {
+	if !ev.mutable(p.clockMS) {
+		if m.alreadyApplied(&ev) {
 			return Changed{ResultMoved, ev.Position}, nil
 		}
 		return Changed{ResultDue, ev.Position}, nil
@@ -52,7 +52,7 @@ func ApplyMove(v storage.View, clock, stamp base.Timestamp, policy *base.TopicPo
 		return Changed{}, fatal(err)
 	}
 	if was.DueMS <= p.clockMS { // cursors waited for the decision about its guard
-		if err := p.withdraw([]base.Position{was}); err != nil {
+		if err := p.releaseGroups([]base.Position{was}); err != nil {
 			return Changed{}, fatal(err)
 		}
 	}
@@ -76,9 +76,9 @@ func (m *Move) apply(ev *Event) NewEvent {
 	return to
 }
 
-// done says whether an event is as the move wants it. Then this may be a repetition of a move whose
+// alreadyApplied says whether an event is as the move wants it. Then this may be a repetition of a move whose
 // answer got lost, and the event has fallen due since.
-func (m *Move) done(ev *Event) bool {
+func (m *Move) alreadyApplied(ev *Event) bool {
 	return m.DueMS == ev.Position.DueMS && (!m.Replace || bytes.Equal(m.Payload, ev.Payload))
 }
 
@@ -88,7 +88,7 @@ func (a *publisher) move(ev *Event, size int, to *NewEvent) error {
 		return err
 	}
 	due := dueMS(a.clockMS, to)
-	ev.Revision, ev.Payload = a.stamp, to.Payload
+	ev.Revision, ev.Payload = a.revision, to.Payload
 	if err := a.add(due, ev); err != nil || ev.MessageID == "" || plant.On(plant.MovedForgetsID) {
 		return err
 	}

@@ -8,7 +8,7 @@ import (
 
 // The answer to a move got lost, and the event has fallen due at its new time when the move is
 // repeated. The caller hears that it was moved. Another move comes too late.
-func TestAMoveThatIsRepeatedLate(t *testing.T) {
+func TestMoveRetriedAfterEventFallsDue(t *testing.T) {
 	v := newView(t)
 	policy := &base.TopicPolicy{}
 	p := &Publish{

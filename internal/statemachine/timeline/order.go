@@ -40,6 +40,6 @@ func ApplyOpenGroup(v storage.View, o *OpenGroup) error {
 
 // outdated says whether an ack is not about the latest delivery of an event. recorded is how many
 // deliveries the log knows of.
-func (s *settler) outdated(w *wanted, recorded uint32) bool {
-	return s.g.Policy.Mode == Ordered && w.attempt != recorded+1 && !s.sure
+func (s *settler) outdated(w *settlement, recorded uint32) bool {
+	return s.g.Policy.Mode == Ordered && w.attempt != recorded+1 && !s.prevalidated
 }

@@ -78,8 +78,8 @@ func (list outcomes) behind(pos base.Position) bool {
 	return slices.ContainsFunc(list, func(o outcome) bool { return o.cursor.Compare(pos) < 0 })
 }
 
-// judge adds what became of the event at a position to its step.
-func (list outcomes) judge(pos base.Position, value []byte, to *Step) error {
+// classify adds what became of the event at a position to its step.
+func (list outcomes) classify(pos base.Position, value []byte, to *Step) error {
 	waits, dead := false, false
 	for i := range list {
 		o := &list[i]

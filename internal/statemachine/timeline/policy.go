@@ -50,11 +50,11 @@ type Policy struct {
 
 // Limits of a policy.
 const (
-	maxWindow      = 1_000_000
-	maxPauseMS     = 365 * 24 * 3600 * 1000
-	minAckDeadline = 100
-	maxAckDeadline = 24 * 3600 * 1000
-	maxTries       = 1_000_000
+	maxWindow        = 1_000_000
+	maxPauseMS       = 365 * 24 * 3600 * 1000
+	minAckDeadline   = 100
+	maxAckDeadline   = 24 * 3600 * 1000
+	maxAttemptsLimit = 1_000_000
 
 	maxDeadRetention = 100 * 365 * 24 * 3600 * 1000
 	defaultWindow    = 10_000
@@ -92,8 +92,8 @@ func (p Policy) Check() error {
 func (p *Policy) limits() []limit {
 	return []limit{
 		{"the ack deadline in ms", p.AckDeadlineMS, minAckDeadline, maxAckDeadline},
-		{"max attempts", int64(p.MaxAttempts), 1, maxTries},
-		{"max deliveries", int64(p.MaxDeliveries), 1, maxTries},
+		{"max attempts", int64(p.MaxAttempts), 1, maxAttemptsLimit},
+		{"max deliveries", int64(p.MaxDeliveries), 1, maxAttemptsLimit},
 		{"the backoff in ms", p.BackoffMS, 1, maxPauseMS},
 		{"the longest backoff in ms", p.BackoffMaxMS, p.BackoffMS, maxPauseMS},
 		{"the window", int64(p.Window), 1, maxWindow},

@@ -14,31 +14,31 @@ import (
 // Preparation is what a transaction wants to do in partitions of a range. First ask Tried, then
 // Locked, then Refused, and then Mark.
 type Preparation struct {
-	view   storage.View
-	clock  base.Timestamp
-	policy *base.TopicPolicy
-	items  []Item  // by partition
-	about  []about // what they are about
+	view    storage.View
+	clock   base.Timestamp
+	policy  *base.TopicPolicy
+	items   []Item   // by partition
+	targets []target // what they are about
 }
 
-// about is what an item is about.
-type about struct {
-	event base.Position // that exists already, pending or due; else zero
-	open  bool          // the event can still be cancelled, moved and replaced
-	marks [][]byte      // keys of the marks of all else
+// target is what an item is about.
+type target struct {
+	event    base.Position // that exists already, pending or due; else zero
+	mutable  bool          // the event can still be cancelled, moved and replaced
+	lockKeys [][]byte      // keys of the marks of all else
 }
 
 // Prepare looks at what items are about, which are in their order by partition. clock is the
 // range's clock. Every error is fatal.
 func Prepare(v storage.View, clock base.Timestamp, policy *base.TopicPolicy, items []Item) (*Preparation, error) {
-	t := &Preparation{view: v, clock: clock, policy: policy, items: items, about: make([]about, len(items))}
+	t := &Preparation{view: v, clock: clock, policy: policy, items: items, targets: make([]target, len(items))}
 	var p *partition
 	for i := range items {
 		if p == nil || p.id != items[i].Partition {
 			p = newPartition(items[i].Partition)
 		}
 		var err error
-		if t.about[i], err = t.look(p, &items[i]); err != nil {
+		if t.targets[i], err = t.findTarget(p, &items[i]); err != nil {
 			return nil, fatal(err)
 		}
 	}
@@ -46,13 +46,13 @@ func Prepare(v storage.View, clock base.Timestamp, policy *base.TopicPolicy, ite
 }
 
 // each calls f for each partition with its items, and with what these are about.
-func (t *Preparation) each(f func(*partition, []Item, []about) error) error {
+func (t *Preparation) each(f func(*partition, []Item, []target) error) error {
 	for from := 0; from < len(t.items); {
 		to, id := from+1, t.items[from].Partition
 		for to < len(t.items) && t.items[to].Partition == id {
 			to++
 		}
-		if err := f(newPartition(id), t.items[from:to], t.about[from:to]); err != nil {
+		if err := f(newPartition(id), t.items[from:to], t.targets[from:to]); err != nil {
 			return err
 		}
 		from = to
@@ -66,14 +66,14 @@ func (t *Preparation) AlreadyApplied(id base.RequestID) (at base.Timestamp, err 
 	if id == (base.RequestID{}) {
 		return 0, nil
 	}
-	err = t.each(func(p *partition, _ []Item, _ []about) error {
+	err = t.each(func(p *partition, _ []Item, _ []target) error {
 		value, ok, err := t.view.Get(p.requestKey(&Part{Request: id}))
 		if !ok || at != 0 || err != nil {
 			return err
 		}
-		var why *fault.Error
-		if at, why, err = decodeEnded(p.id, value); why != nil {
-			return why
+		var cause *fault.Error
+		if at, cause, err = decodeEnded(p.id, value); cause != nil {
+			return cause
 		}
 		return err
 	})
@@ -83,12 +83,12 @@ func (t *Preparation) AlreadyApplied(id base.RequestID) (at base.Timestamp, err 
 // Locked returns a fault of kind Locked if another transaction has marked what one of the items is
 // about, or works for the same request.
 func (t *Preparation) Locked(id base.RequestID) error {
-	return t.each(func(p *partition, _ []Item, about []about) error {
-		if err := p.locked(t.view, p.requestMark(id)...); err != nil {
+	return t.each(func(p *partition, _ []Item, targets []target) error {
+		if err := p.locked(t.view, p.requestLockKeys(id)...); err != nil {
 			return err
 		}
-		for i := range about {
-			if err := p.locked(t.view, append(about[i].marks, p.eventMark(about[i].event))...); err != nil {
+		for i := range targets {
+			if err := p.locked(t.view, append(targets[i].lockKeys, p.eventLockKey(targets[i].event))...); err != nil {
 				return err
 			}
 		}
@@ -109,24 +109,24 @@ func lockedFor(v storage.View, clock base.Timestamp, items []Item) error {
 	return fatal(err)
 }
 
-// look finds out what an item is about.
-func (t *Preparation) look(p *partition, it *Item) (a about, err error) {
+// findTarget finds out what an item is about.
+func (t *Preparation) findTarget(p *partition, it *Item) (a target, err error) {
 	if it.Ack != nil {
 		if !plant.On(plant.AcksUnmarked) {
-			a.marks = [][]byte{p.ackMark(it.Ack.Group, it.Ack.Position)}
+			a.lockKeys = [][]byte{p.ackLockKey(it.Ack.Group, it.Ack.Position)}
 		}
 		return a, nil
 	}
 	if it.Decide != nil {
-		a.event, a.open = it.Decide.Position, true
+		a.event, a.mutable = it.Decide.Position, true
 		return a, nil
 	}
 	name := func(id string, key []byte) {
 		if id != "" && !plant.On(plant.IDsUnmarked) {
-			a.marks = append(a.marks, p.idMark(id))
+			a.lockKeys = append(a.lockKeys, p.idLockKey(id))
 		}
 		if len(key) > 0 && !plant.On(plant.KeysUnmarked) {
-			a.marks = append(a.marks, p.keyMark(key))
+			a.lockKeys = append(a.lockKeys, p.orderingLockKey(key))
 		}
 	}
 	ref, key := it.ref()
@@ -140,9 +140,9 @@ func (t *Preparation) look(p *partition, it *Item) (a about, err error) {
 	}
 	ev, err := decodeEvent(pos, value)
 	name(ev.MessageID, ev.OrderingKey)
-	a.event, a.open = pos, ev.open(t.clock.Millis())
+	a.event, a.mutable = pos, ev.mutable(t.clock.Millis())
 	if it.IfPending && ev.Flags&FlagCancelled != 0 {
-		a.open = false
+		a.mutable = false
 	}
 	return a, err
 }
@@ -164,11 +164,11 @@ func (it *Item) ref() (ref *Ref, key []byte) {
 // attempts of the request.
 func (t *Preparation) Rejected(id base.RequestID) error {
 	named := id != (base.RequestID{})
-	return t.each(func(p *partition, items []Item, about []about) error {
-		if err := once(items, about); err != nil {
+	return t.each(func(p *partition, items []Item, targets []target) error {
+		if err := rejectDuplicateTargets(items, targets); err != nil {
 			return err
 		}
-		f, err := t.judge(p, items)
+		f, err := t.validatePartition(p, items)
 		if err != nil || f == nil {
 			return fatal(err)
 		}
@@ -181,11 +181,11 @@ func (t *Preparation) Rejected(id base.RequestID) error {
 	})
 }
 
-// once refuses two items about one event, which name it differently.
-func once(items []Item, about []about) error {
+// rejectDuplicateTargets refuses two items about one event, which name it differently.
+func rejectDuplicateTargets(items []Item, targets []target) error {
 	seen := make(map[base.Position]uint32)
 	for i := range items {
-		if at := about[i].event; at != (base.Position{}) {
+		if at := targets[i].event; at != (base.Position{}) {
 			if before, twice := seen[at]; twice {
 				return fault.New(fault.Invalid, "items %d and %d of the transaction are about one event",
 					before, items[i].Index)
@@ -196,9 +196,9 @@ func once(items []Item, about []about) error {
 	return nil
 }
 
-// judge says why the first item of a partition that cannot be done is refused, by the code of the
+// validatePartition says why the first item of a partition that cannot be done is refused, by the code of the
 // plain commands. It writes nothing.
-func (t *Preparation) judge(p *partition, items []Item) (*fault.Error, error) {
+func (t *Preparation) validatePartition(p *partition, items []Item) (*fault.Error, error) {
 	a := publisher{editor: editor{v: readOnly{t.view}, policy: t.policy, clockMS: t.clock.Millis()}}
 	if err := a.open(p.id); err != nil {
 		return nil, err
@@ -215,11 +215,11 @@ func (t *Preparation) judge(p *partition, items []Item) (*fault.Error, error) {
 		var err error
 		switch {
 		case it.Publish != nil:
-			f, err = a.refusePublish(it)
+			f, err = a.validatePublish(it)
 		case it.Decide != nil:
-			f, err = a.refuseDecision(it)
+			f, err = a.validateDecision(it)
 		case it.Ack == nil && !it.IfPending:
-			f, err = a.refuseChange(it)
+			f, err = a.validateChange(it)
 		}
 		if f != nil || err != nil {
 			return f, err
@@ -228,7 +228,7 @@ func (t *Preparation) judge(p *partition, items []Item) (*fault.Error, error) {
 	if plant.On(plant.AcksUnjudged) {
 		return nil, nil
 	}
-	return refuseAcks(a.v, p.id, a.clockMS, items)
+	return validateAcks(a.v, p.id, a.clockMS, items)
 }
 
 func published(items []Item) (events []NewEvent) {
@@ -240,64 +240,64 @@ func published(items []Item) (events []NewEvent) {
 	return events
 }
 
-func (a *publisher) refusePublish(it *Item) (*fault.Error, error) {
-	j, err := a.judge(it.Publish, true)
+func (a *publisher) validatePublish(it *Item) (*fault.Error, error) {
+	j, err := a.evaluate(it.Publish, true)
 	switch {
 	case err != nil:
 		return nil, err
-	case j.answer.Rejection != nil:
-		f := it.refused(uint8(j.answer.Outcome), j.answer.Rejection, "the event is not published")
-		f.Item.LastSeq = j.answer.LastSeq
+	case j.result.Rejection != nil:
+		f := it.rejection(uint8(j.result.Outcome), j.result.Rejection, "the event is not published")
+		f.Item.LastSeq = j.result.LastSeq
 		return f, nil
-	case j.answer.Outcome == 0:
-		a.foresee(it.Publish, &j)
+	case j.result.Outcome == 0:
+		a.reserve(it.Publish, &j)
 	}
 	return nil, nil
 }
 
-func (a *publisher) refuseChange(it *Item) (*fault.Error, error) {
+func (a *publisher) validateChange(it *Item) (*fault.Error, error) {
 	ref, _ := it.ref()
 	ev, size, c, err := a.changeable(ref)
 	if err != nil {
 		return nil, err
 	}
-	if size > 0 && !ev.open(a.clockMS) {
+	if size > 0 && !ev.mutable(a.clockMS) {
 		c.Result = ResultDue
 	}
 	switch c.Result {
 	case ResultNotFound:
-		return it.refused(uint8(c.Result), nil, "there is no such event"), nil
+		return it.rejection(uint8(c.Result), nil, "there is no such event"), nil
 	case ResultAlreadyCancelled:
-		return it.refused(uint8(c.Result), nil, "the event was cancelled before"), nil
+		return it.rejection(uint8(c.Result), nil, "the event was cancelled before"), nil
 	case ResultDue:
-		return it.refused(uint8(c.Result), nil, "the event is due, so it stays"), nil
+		return it.rejection(uint8(c.Result), nil, "the event is due, so it stays"), nil
 	}
 	if it.Move != nil {
 		moved := it.Move.apply(&ev)
 		if f := a.check(&moved, false); f != nil {
-			return it.refused(0, f, "the event is not moved"), nil
+			return it.rejection(0, f, "the event is not moved"), nil
 		}
 	}
 	return nil, nil
 }
 
-// refuseAcks judges the acks of each group at once, as a plain settle does.
-func refuseAcks(v storage.View, id base.PartitionID, clockMS int64, items []Item) (*fault.Error, error) {
+// validateAcks judges the acks of each group at once, as a plain settle does.
+func validateAcks(v storage.View, id base.PartitionID, clockMS int64, items []Item) (*fault.Error, error) {
 	for _, batch := range acksOf(id, items) {
 		out := make([]Outcome, batch.Len())
 		if err := settleBatch(v, clockMS, &Settle{}, &batch.SettleBatch, out); err != nil {
 			return nil, err
 		}
 		for i, o := range out {
-			if text := ackRefusals[o]; text != "" {
-				return batch.items[i].refused(uint8(o), nil, text), nil
+			if text := ackRejections[o]; text != "" {
+				return batch.items[i].rejection(uint8(o), nil, text), nil
 			}
 		}
 	}
 	return nil, nil
 }
 
-var ackRefusals = map[Outcome]string{
+var ackRejections = map[Outcome]string{
 	Already:  "the event was settled before",
 	NotFound: "there is no such due event, or no such group",
 	Full:     "the group's window of acks has no room",
@@ -332,14 +332,14 @@ func acksOf(id base.PartitionID, items []Item) (list []*ackBatch) {
 	return list
 }
 
-// refused returns the fault of an item that cannot be done. answer is that of the plain command,
+// rejection returns the fault of an item that cannot be done. answer is that of the plain command,
 // and why may be nil.
-func (it *Item) refused(answer uint8, why *fault.Error, text string) *fault.Error {
+func (it *Item) rejection(result uint8, cause *fault.Error, text string) *fault.Error {
 	f := fault.New(fault.ItemRefused, "%s", text)
-	f.Item = &fault.Item{Index: it.Index, Result: answer}
-	if why != nil {
-		f.Text += ": " + why.Text
-		f.Remedy, f.Item.Reason = why.Remedy, why.Kind
+	f.Item = &fault.Item{Index: it.Index, Result: result}
+	if cause != nil {
+		f.Text += ": " + cause.Text
+		f.Remedy, f.Item.Reason = cause.Remedy, cause.Kind
 	}
 	return f
 }
@@ -347,33 +347,33 @@ func (it *Item) refused(answer uint8, why *fault.Error, text string) *fault.Erro
 // Mark writes the intents of a transaction, and returns the number of their records. Every error is
 // fatal.
 func (t *Preparation) Mark(by base.Holder) (records uint64, err error) {
-	err = t.each(func(p *partition, items []Item, about []about) error {
-		in := intent{by: by, items: make([]intended, len(items))}
+	err = t.each(func(p *partition, items []Item, targets []target) error {
+		in := intent{by: by, items: make([]intentItem, len(items))}
 		in.by.Key = p.logical
 		var marks [][]byte
 		if !plant.On(plant.AttemptsUnmarked) {
-			marks = p.requestMark(by.Request)
+			marks = p.requestLockKeys(by.Request)
 		}
 		shared := len(p.prefix(keys.FamilyIntent))
 		for i := range items {
-			at := about[i].event
-			in.items[i].Item, marks = items[i], append(marks, about[i].marks...)
-			if !about[i].open {
+			at := targets[i].event
+			in.items[i].Item, marks = items[i], append(marks, targets[i].lockKeys...)
+			if !targets[i].mutable {
 				continue // a late replacement is a new event, and a late cancel does nothing
 			}
 			in.items[i].at = at
 			if !plant.On(plant.EventsUnmarked) {
-				marks = append(marks, p.eventMark(at))
+				marks = append(marks, p.eventLockKey(at))
 			}
 		}
 		slices.SortFunc(marks, bytes.Compare)
 		marks = slices.CompactFunc(marks, bytes.Equal)
-		value := appendMark(nil, by.Attempt, false)
+		value := appendLock(nil, by.Attempt, false)
 		for _, key := range marks {
 			if err := t.view.Set(key, value); err != nil {
 				return err
 			}
-			in.marks = append(in.marks, key[shared:])
+			in.lockKeys = append(in.lockKeys, key[shared:])
 		}
 		records += in.records()
 		return t.view.Set(p.intentKey(by.Attempt), appendIntent(nil, &in))

@@ -9,7 +9,7 @@ import (
 
 // Attempts of one request keep each other out of a partition. Requests without a name have nothing
 // to do with each other.
-func TestAttemptsOfARequestMeet(t *testing.T) {
+func TestPrepareExcludesOtherAttemptsOfSameRequest(t *testing.T) {
 	named := base.RequestID{Client: 1, Number: base.RequestNumberAt(1000)}
 	for _, x := range []struct {
 		name          string

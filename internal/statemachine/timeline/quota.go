@@ -10,9 +10,9 @@ import (
 
 // quota is a partition's share of its topic's quota.
 type quota struct {
-	share uint64 // in bytes; 0: there is none
-	dead  uint64 // bytes of the dead letters
-	ahead int64  // by which the events of a part that were judged and are not published yet make the partition larger
+	share    uint64 // in bytes; 0: there is none
+	dead     uint64 // bytes of the dead letters
+	reserved int64  // by which the events of a part that were judged and are not published yet make the partition larger
 }
 
 func (a *publisher) openQuota() error {
@@ -20,7 +20,7 @@ func (a *publisher) openQuota() error {
 	if a.quota.share == 0 {
 		return nil
 	}
-	groups, err := a.p.living(a.v)
+	groups, err := a.p.liveGroups(a.v)
 	a.quota.dead = deadBytes(groups)
 	return err
 }
@@ -36,10 +36,10 @@ func (a *publisher) growth(e *NewEvent, taken *takenID) (int64, error) {
 	return n - int64(len(value)), err
 }
 
-// foresee notes an event that was judged and will be published, so that those behind it are judged
+// reserve notes an event that was judged and will be published, so that those behind it are judged
 // rightly.
-func (a *publisher) foresee(e *NewEvent, j *judgement) {
-	a.quota.ahead += j.growth
+func (a *publisher) reserve(e *NewEvent, j *evaluation) {
+	a.quota.reserved += j.growth
 	if j.taken.freeMS != 0 {
 		j.taken.replaced = true
 		a.taken[e.MessageID] = j.taken
@@ -50,7 +50,7 @@ func (a *publisher) foresee(e *NewEvent, j *judgement) {
 // nil if it has.
 func (a *publisher) overQuota(growth int64) *fault.Error {
 	q := &a.quota
-	if growth <= 0 && !a.old || int64(a.meta.Bytes+q.dead)+q.ahead+growth <= int64(q.share) {
+	if growth <= 0 && !a.old || int64(a.meta.Bytes+q.dead)+q.reserved+growth <= int64(q.share) {
 		return nil
 	}
 	return fault.New(fault.QuotaExceeded,
@@ -100,11 +100,11 @@ func (f *Forecast) Known(part *Part) (ok bool, err error) {
 // that one may be under way.
 func (f *Forecast) Accepts(events []NewEvent) (n, bytes int, err error) {
 	for i := range events {
-		j, err := f.a.judge(&events[i], true)
-		if err != nil || j.answer.Outcome == OutcomeRejected {
+		j, err := f.a.evaluate(&events[i], true)
+		if err != nil || j.result.Outcome == OutcomeRejected {
 			return 0, 0, err
 		}
-		if j.answer.Outcome != OutcomeDuplicate {
+		if j.result.Outcome != OutcomeDuplicate {
 			n, bytes = n+1, bytes+events[i].Contents()
 		}
 	}

@@ -11,7 +11,7 @@ import (
 // request. A partition that is too full already takes smaller ones.
 func TestQuotaOfAnEventThatReplacesAnother(t *testing.T) {
 	v, limits := newView(t), base.TopicPolicy{QuotaBytes: 3000}
-	send := func(atomic bool, sizes ...int) (answers []PublishOutcome) {
+	send := func(atomic bool, sizes ...int) (results []PublishOutcome) {
 		t.Helper()
 		b := Batch{Partition: testPartition, Parts: []Part{{Events: uint32(len(sizes)), Atomic: atomic}}}
 		for i, n := range sizes {
@@ -24,11 +24,11 @@ func TestQuotaOfAnEventThatReplacesAnother(t *testing.T) {
 			t.Fatal(err)
 		}
 		for _, p := range res {
-			if answers = append(answers, p.Outcome); p.Rejection != nil && p.Rejection.Kind != fault.QuotaExceeded {
+			if results = append(results, p.Outcome); p.Rejection != nil && p.Rejection.Kind != fault.QuotaExceeded {
 				t.Error(p.Rejection)
 			}
 		}
-		return answers
+		return results
 	}
 	want := func(got []PublishOutcome, each ...PublishOutcome) {
 		t.Helper()

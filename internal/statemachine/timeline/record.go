@@ -28,7 +28,7 @@ func CheckRecord(p base.PartitionID, f keys.Family, suffix, value []byte) error 
 			return bad
 		case f == keys.FamilyGuard:
 		case f == keys.FamilyMilestone:
-			_, err = decodeMilestone(p, value)
+			_, err = decodeCheckpoint(p, value)
 		default:
 			_, err = decodeEvent(at, value)
 		}
@@ -68,7 +68,7 @@ func CheckRecord(p base.PartitionID, f keys.Family, suffix, value []byte) error 
 		d.Format(keyedFormat, "an entry of the key index")
 		d.Uvarint()
 		if err := d.End("an entry of the key index"); err != nil {
-			return unread(err, "partition %v", p)
+			return decodeError(err, "partition %v", p)
 		}
 		return nil
 	}
@@ -131,7 +131,7 @@ func checkRequest(p base.PartitionID, suffix, value []byte, bad error) error {
 	if events == 0 && len(value) > 1 { // a transaction's; an empty part of a publish has no answers
 		_, _, err = decodeEnded(p, value)
 	} else {
-		_, err = decodeAnswers(p, nil, int(events), value)
+		_, err = decodePublishResults(p, nil, int(events), value)
 	}
 	return err
 }

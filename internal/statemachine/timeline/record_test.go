@@ -58,8 +58,8 @@ func FuzzCheckRecord(f *testing.F) {
 	add(keys.FamilyRetry, p.retryKey(4, pos(5, 9)), appendRetry(nil, fullRetry()))
 	add(keys.FamilyDead, p.deadKey(4, 5), fullDead())
 	add(keys.FamilyDead, p.copiesKey(4, 5), appendCopies(nil, []uint64{3, 300}))
-	add(keys.FamilyRequest, p.requestKey(&Part{Events: 1}), appendAnswers(nil, []Published{made(5, 9)}))
-	add(keys.FamilyMilestone, p.milestoneKey(pos(5, 9)), appendMilestone(nil, Sum{3, 300, 1}))
+	add(keys.FamilyRequest, p.requestKey(&Part{Events: 1}), appendPublishResults(nil, []Published{made(5, 9)}))
+	add(keys.FamilyMilestone, p.checkpointKey(pos(5, 9)), appendCheckpoint(nil, Sum{3, 300, 1}))
 	add(keys.FamilyKeyIndex, p.keyedKey([]byte("k"), 5), appendKeyed(nil, 9))
 	add(keys.FamilyKeyIndex, p.keyedKey([]byte("k"), 5), []byte{keyedFormat + 1, 9})
 	f.Fuzz(func(t *testing.T, family byte, suffix, value []byte) {
@@ -70,7 +70,7 @@ func FuzzCheckRecord(f *testing.F) {
 }
 
 // What only transactions and guards write comes back too, and so does what looks like it.
-func TestRecordsOfTransactions(t *testing.T) {
+func TestCheckRecordAcceptsTransactionRecords(t *testing.T) {
 	p := newPartition(testPartition)
 	prefix := len(p.metaKey())
 	request := bytes.Clone(p.requestKey(&Part{Request: base.RequestID{Client: 1, Number: 2}})[prefix:])
@@ -92,7 +92,7 @@ func TestRecordsOfTransactions(t *testing.T) {
 }
 
 // Each seed is a record as it is on disk, and none may be of another family or lack its end.
-func TestForeignRecords(t *testing.T) {
+func TestCheckRecordRejectsForeignAndTruncatedRecords(t *testing.T) {
 	p := newPartition(testPartition)
 	suffix, value := bytes.Clone(p.eventKey(pos(5, 9))[len(p.metaKey()):]), appendEvent(nil, fullEvent())
 	for what, err := range map[string]error{

@@ -11,7 +11,7 @@ import (
 
 // A partition keeps the records of requests for some minutes. While it gets any, they do not pile
 // up.
-func TestOldRequestsAreForgotten(t *testing.T) {
+func TestOldRequestRecordsAreDeleted(t *testing.T) {
 	v := newView(t)
 	records := func() (n int) {
 		it, err := v.NewIter(keys.FamilySpan(keys.FamilyRequest, base.PointSpan(keys.Partition(testPartition))))
@@ -62,7 +62,7 @@ func (d *deletions) DeleteRange(lower, upper []byte) error {
 
 // A partition without old records deletes none: each deletion of a span slows reads down for a
 // while.
-func TestNothingOldIsNotDeleted(t *testing.T) {
+func TestCleanupWithoutOldRecordsWritesNoRangeDelete(t *testing.T) {
 	v := &deletions{View: newView(t)}
 	for i := range int64(20) {
 		publish(t, v, (1000+i)*minuteMS, NewEvent{MessageID: fmt.Sprint(i)})

@@ -52,22 +52,22 @@ func (e *Ending) In(span base.Span) (ended []Ended, records uint64, err error) {
 }
 
 func (e *Ending) end(p *partition, in *intent, done *Ended) error {
-	acks, err := e.unmark(p, in)
+	acks, err := e.unlock(p, in)
 	if err != nil || e.Committed == 0 {
 		return err
 	}
-	a := publisher{editor: editor{v: e.View, policy: e.Policy, clockMS: e.Clock.Millis()}, stamp: e.Committed}
+	a := publisher{editor: editor{v: e.View, policy: e.Policy, clockMS: e.Clock.Millis()}, revision: e.Committed}
 	if err := a.open(p.id); err != nil {
 		return err
 	}
 	if err := a.changes(in.items, done); err != nil {
 		return err
 	}
-	done.Guarded = slices.ContainsFunc(in.items, func(it intended) bool {
+	done.Guarded = slices.ContainsFunc(in.items, func(it intentItem) bool {
 		return it.Move != nil || it.Publish != nil && len(it.Publish.OnlyIf) > 0
 	})
 	for i := range acks {
-		b, err := settleSure(e.View, a.clockMS, &acks[i].SettleBatch)
+		b, err := settlePrepared(e.View, a.clockMS, &acks[i].SettleBatch)
 		if err != nil {
 			return err
 		}
@@ -79,10 +79,10 @@ func (e *Ending) end(p *partition, in *intent, done *Ended) error {
 	return e.View.Set(p.requestKey(&Part{Request: in.by.Request}), appendEnded(nil, e.Committed, nil))
 }
 
-// unmark removes an intent with its marks, and returns its acks, but for those whose group was
+// unlock removes an intent with its marks, and returns its acks, but for those whose group was
 // reset or deleted since. After a reset, another transaction may ack the same event, and then the
 // mark is its.
-func (e *Ending) unmark(p *partition, in *intent) ([]*ackBatch, error) {
+func (e *Ending) unlock(p *partition, in *intent) ([]*ackBatch, error) {
 	var acks []Item
 	var others map[string]bool // marks of other attempts
 	for i := range in.items {
@@ -90,8 +90,8 @@ func (e *Ending) unmark(p *partition, in *intent) ([]*ackBatch, error) {
 		if it.Ack == nil {
 			continue
 		}
-		key := p.ackMark(it.Ack.Group, it.Ack.Position)
-		of, counts, err := p.mark(e.View, key)
+		key := p.ackLockKey(it.Ack.Group, it.Ack.Position)
+		of, counts, err := p.readLock(e.View, key)
 		switch {
 		case err != nil:
 			return nil, err
@@ -105,7 +105,7 @@ func (e *Ending) unmark(p *partition, in *intent) ([]*ackBatch, error) {
 		}
 	}
 	prefix := bytes.Clone(p.prefix(keys.FamilyIntent))
-	for _, mark := range in.marks {
+	for _, mark := range in.lockKeys {
 		key := append(prefix[:len(prefix):len(prefix)], mark...)
 		if others[string(key)] {
 			continue
@@ -118,7 +118,7 @@ func (e *Ending) unmark(p *partition, in *intent) ([]*ackBatch, error) {
 }
 
 // changes publishes, cancels and moves events, and notes which are new or have moved.
-func (a *publisher) changes(items []intended, done *Ended) (err error) {
+func (a *publisher) changes(items []intentItem, done *Ended) (err error) {
 	old, sizes := make([]Event, len(items)), make([]int, len(items)) // the events that are taken out
 	var named []NewEvent
 	var due []base.Position
@@ -196,15 +196,15 @@ func (a *publisher) changes(items []intended, done *Ended) (err error) {
 	if err := a.close(); err != nil || len(due) == 0 && !decided {
 		return err
 	}
-	return a.withdraw(due) // cursors may have waited for them
+	return a.releaseGroups(due) // cursors may have waited for them
 }
 
 // place writes an event anew, where a transaction wants it. A delay counts from the commit.
 func (a *publisher) place(ev *Event, to *NewEvent) error {
 	if to.DueMS == 0 && to.DelayMS > 0 {
-		to.DueMS = min(a.stamp.Millis()+min(to.DelayMS, MaxDueMS), MaxDueMS)
+		to.DueMS = min(a.revision.Millis()+min(to.DelayMS, MaxDueMS), MaxDueMS)
 	}
-	ev.Revision, ev.Payload = a.stamp, to.Payload
+	ev.Revision, ev.Payload = a.revision, to.Payload
 	due := dueMS(a.clockMS, to)
 	if err := a.add(due, ev); err != nil || ev.MessageID == "" {
 		return err
@@ -216,8 +216,8 @@ func (a *publisher) place(ev *Event, to *NewEvent) error {
 	return nil
 }
 
-// settleSure settles acks that were judged before, and returns those that had an effect.
-func settleSure(v storage.View, clockMS int64, b *SettleBatch) (done SettleBatch, err error) {
+// settlePrepared settles acks that were judged before, and returns those that had an effect.
+func settlePrepared(v storage.View, clockMS int64, b *SettleBatch) (done SettleBatch, err error) {
 	done = *b
 	done.Acks = nil
 	p := newPartition(b.Partition)
@@ -225,7 +225,7 @@ func settleSure(v storage.View, clockMS int64, b *SettleBatch) (done SettleBatch
 	if err != nil || !ok || g.Deleted() {
 		return done, err
 	}
-	s := settler{v: v, p: p, g: g, clockMS: clockMS, sure: true, marks: &positions{}}
+	s := settler{v: v, p: p, g: g, clockMS: clockMS, prevalidated: true, marks: &positions{}}
 	out := make([]Outcome, len(b.Acks))
 	if err := s.settle(b, out); err != nil {
 		return done, err
@@ -240,20 +240,20 @@ func settleSure(v storage.View, clockMS int64, b *SettleBatch) (done SettleBatch
 
 // appendEnded appends the record of a request that took effect in a transaction, or was refused for
 // an item.
-func appendEnded(b []byte, at base.Timestamp, why *fault.Error) []byte {
-	return codec.AppendFault(codec.AppendNumbers(append(b, endedFormat), uint64(at)), why)
+func appendEnded(b []byte, at base.Timestamp, cause *fault.Error) []byte {
+	return codec.AppendFault(codec.AppendNumbers(append(b, endedFormat), uint64(at)), cause)
 }
 
 // decodeEnded returns when the request took effect, or why it was refused.
-func decodeEnded(p base.PartitionID, value []byte) (at base.Timestamp, why *fault.Error, err error) {
+func decodeEnded(p base.PartitionID, value []byte) (at base.Timestamp, cause *fault.Error, err error) {
 	r := codec.NewReader(value)
 	r.Format(endedFormat, "the record of a transaction's request")
-	at, why = base.Timestamp(r.Uvarint()), r.Fault()
-	if (at == 0) != (why != nil) {
-		r.Fail("it took effect at %d, and has the fault %v", at, why)
+	at, cause = base.Timestamp(r.Uvarint()), r.Fault()
+	if (at == 0) != (cause != nil) {
+		r.Fail("it took effect at %d, and has the fault %v", at, cause)
 	}
 	if err := r.End("the record of a transaction's request"); err != nil {
-		return 0, nil, unread(err, "partition %v", p)
+		return 0, nil, decodeError(err, "partition %v", p)
 	}
-	return at, why, nil
+	return at, cause, nil
 }

@@ -16,9 +16,9 @@ import (
 
 // expiry says which events are too old, or too many.
 type expiry struct {
-	beforeMS int64  // those that fell due up to then are too old
-	surplus  uint64 // so many bytes are too many
-	gone     Sum    // events that went earlier
+	beforeMS     int64  // those that fell due up to then are too old
+	surplusBytes uint64 // so many bytes are too many
+	gone         Sum    // events that went earlier
 }
 
 func (m *Stats) expiry(policy *base.TopicPolicy, groups []Group, clockMS int64) expiry {
@@ -27,7 +27,7 @@ func (m *Stats) expiry(policy *base.TopicPolicy, groups []Group, clockMS int64) 
 		x.beforeMS = clockMS - policy.RetentionMS
 	}
 	if share, used := policy.Share(policy.RetentionBytes), m.used(groups); share > 0 && used > share {
-		x.surplus = used - share
+		x.surplusBytes = used - share
 	}
 	return x
 }
@@ -43,37 +43,37 @@ func deadBytes(groups []Group) (n uint64) {
 	return n
 }
 
-// takes says whether the event at a position may go. before is the sum of all events that stood
+// covers says whether the event at a position may go. before is the sum of all events that stood
 // before it.
-func (x *expiry) takes(pos base.Position, before Sum) bool {
-	return pos.DueMS <= x.beforeMS || before.Bytes-x.gone.Bytes < x.surplus
+func (x *expiry) covers(pos base.Position, before Sum) bool {
+	return pos.DueMS <= x.beforeMS || before.Bytes-x.gone.Bytes < x.surplusBytes
 }
 
 // retain deletes the events that are too old or too many.
 func (s *sweeper) retain(groups []Group) error {
 	x := s.meta.expiry(s.policy, groups, s.clockMS)
-	if x.beforeMS <= 0 && x.surplus == 0 {
+	if x.beforeMS <= 0 && x.surplusBytes == 0 {
 		return nil
 	}
 	unneeded, err := s.p.unneeded(s.v, &s.meta, groups, s.clockMS)
 	if err != nil {
 		return err
 	}
-	settled, err := s.p.unmarked(s.v, endOf(s.clockMS))
+	settled, err := s.p.immutableUpTo(s.v, endOf(s.clockMS))
 	if err != nil {
 		return err
 	}
 	if unneeded.Compare(settled) > 0 {
 		unneeded = settled
 	}
-	at, total, err := s.leap(&x, unneeded)
+	at, total, err := s.skipByCheckpoints(&x, unneeded)
 	if err != nil {
 		return err
 	}
 	if s.policy.RetentionHard {
 		unneeded = settled
 	}
-	if at, total, err = s.step(&x, at, total, unneeded); err != nil || at == s.meta.Floor {
+	if at, total, err = s.skipByEvents(&x, at, total, unneeded); err != nil || at == s.meta.Floor {
 		return err
 	}
 	if s.policy.RetentionHard {
@@ -83,43 +83,43 @@ func (s *sweeper) retain(groups []Group) error {
 			}
 		}
 	}
-	return s.raise(at, total)
+	return s.raiseFloor(at, total)
 }
 
-// leap returns the last milestone up to which all events may go without a look at each.
-func (s *sweeper) leap(x *expiry, limit base.Position) (at base.Position, total Sum, err error) {
+// skipByCheckpoints returns the last milestone up to which all events may go without a look at each.
+func (s *sweeper) skipByCheckpoints(x *expiry, limit base.Position) (at base.Position, total Sum, err error) {
 	at, total = s.meta.Floor, s.meta.Gone
 	if limit.Compare(at) <= 0 {
 		return at, total, nil
 	}
 	prefix := len(s.p.prefix(keys.FamilyMilestone))
-	lower := append(bytes.Clone(s.p.milestoneKey(at)), 0)
-	it, err := s.v.NewIter(lower, append(s.p.milestoneKey(limit), 0))
+	lower := append(bytes.Clone(s.p.checkpointKey(at)), 0)
+	it, err := s.v.NewIter(lower, append(s.p.checkpointKey(limit), 0))
 	if err != nil {
 		return at, total, err
 	}
 	defer closeInto(&err, it)
-	for ok := it.First(); ok && !s.spent(); ok = it.Next() {
-		pos, sum, err := s.p.readMilestone(it, prefix)
+	for ok := it.First(); ok && !s.budgetSpent(); ok = it.Next() {
+		pos, sum, err := s.p.readCheckpoint(it, prefix)
 		if err != nil {
 			return at, total, err
 		}
-		if sum.Indexed != total.Indexed || pos.DueMS > x.beforeMS && sum.Bytes-x.gone.Bytes > x.surplus {
+		if sum.Indexed != total.Indexed || pos.DueMS > x.beforeMS && sum.Bytes-x.gone.Bytes > x.surplusBytes {
 			break
 		}
 		at, total = pos, sum
-		s.read(0)
+		s.charge(0)
 	}
 	return at, total, it.Error()
 }
 
-// step goes on event by event, and deletes the records that find them.
-func (s *sweeper) step(x *expiry, from base.Position, total Sum, limit base.Position) (base.Position, Sum, error) {
+// skipByEvents goes on event by event, and deletes the records that find them.
+func (s *sweeper) skipByEvents(x *expiry, from base.Position, total Sum, limit base.Position) (base.Position, Sum, error) {
 	w, err := s.p.events(s.v, from, limit)
 	if err != nil {
 		return from, total, err
 	}
-	for ; w.ok && !s.spent() && x.takes(w.at, total); w.next() {
+	for ; w.ok && !s.budgetSpent() && x.covers(w.at, total); w.next() {
 		one, value, err := s.sumOf(w)
 		if err == nil && one.Indexed > 0 {
 			var ev Event
@@ -131,24 +131,24 @@ func (s *sweeper) step(x *expiry, from base.Position, total Sum, limit base.Posi
 			_ = w.Close()
 			return from, total, err
 		}
-		s.read(len(value))
+		s.charge(len(value))
 		total.add(one)
 		from = w.at
 	}
 	return from, total, w.Close()
 }
 
-// raise deletes all events up to a position. total is the sum of those that ever stood there.
-func (s *sweeper) raise(to base.Position, total Sum) error {
-	for _, key := range []func(base.Position) []byte{s.p.eventKey, s.p.milestoneKey} {
+// raiseFloor deletes all events up to a position. total is the sum of those that ever stood there.
+func (s *sweeper) raiseFloor(to base.Position, total Sum) error {
+	for _, key := range []func(base.Position) []byte{s.p.eventKey, s.p.checkpointKey} {
 		lower := append(bytes.Clone(key(s.meta.Floor)), 0)
 		if err := s.v.DeleteRange(lower, append(key(to), 0)); err != nil {
 			return err
 		}
 	}
-	s.did.Freed = total
-	s.did.Freed.sub(s.meta.Gone)
-	s.meta.sub(s.did.Freed)
+	s.result.Freed = total
+	s.result.Freed.sub(s.meta.Gone)
+	s.meta.sub(s.result.Freed)
 	s.meta.Gone, s.meta.Floor = total, to
 	return nil
 }
@@ -173,8 +173,8 @@ func (s *sweeper) overtake(g *Group, to base.Position) error {
 	if t.g == *g {
 		return nil
 	}
-	s.did.Dropped += t.g.Dropped - g.Dropped
-	s.did.Overtaken = append(s.did.Overtaken, g.Group)
+	s.result.Dropped += t.g.Dropped - g.Dropped
+	s.result.Overtaken = append(s.result.Overtaken, g.Group)
 	*g = t.g
 	return s.v.Set(s.p.groupKey(g.Group), appendGroup(nil, g))
 }
@@ -186,7 +186,7 @@ func (s *settler) dropRetries(after, upTo base.Position) error {
 		return err
 	}
 	for ; w.ok; w.next() {
-		if err := s.unlist(w.at); err != nil {
+		if err := s.removeRetry(w.at); err != nil {
 			_ = w.Close()
 			return err
 		}

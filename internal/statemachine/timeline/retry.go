@@ -44,7 +44,7 @@ func RetriedEvent(
 // fail records the failure of the first delivery left. entry is the event's in the retry list, if
 // it is listed. An event that has used up its attempts goes to the dead letters.
 func (s *settler) fail(entry Retry, listed bool) (Outcome, error) {
-	f := s.wanted[0].failure
+	f := s.pending[0].failure
 	value, ok, err := s.v.Get(s.p.eventKey(entry.Position))
 	if err != nil {
 		return 0, err
@@ -65,7 +65,7 @@ func (s *settler) fail(entry Retry, listed bool) (Outcome, error) {
 	reason := entry.add(&s.g.Policy, f, s.clockMS)
 	switch {
 	case reason != 0:
-		if err := s.bury(&entry, reason, &e, value, listed); err != nil || plant.On(plant.DeadUnsettled) {
+		if err := s.deadLetter(&entry, reason, &e, value, listed); err != nil || plant.On(plant.DeadUnsettled) {
 			return Full, err
 		}
 		return Dead, nil
@@ -80,8 +80,8 @@ func (s *settler) fail(entry Retry, listed bool) (Outcome, error) {
 	return Retrying, s.v.Set(s.p.retryKey(s.g.Group, entry.Position), appendRetry(nil, &entry))
 }
 
-// unlist removes an event from the retry list.
-func (s *settler) unlist(pos base.Position) error {
+// removeRetry removes an event from the retry list.
+func (s *settler) removeRetry(pos base.Position) error {
 	if s.g.Retrying == 0 {
 		return fault.New(fault.Corrupt, "group %d has more entries to retry in partition %v than it counts",
 			s.g.Group, s.p.id)
@@ -213,7 +213,7 @@ func decodeRetry(p base.PartitionID, pos base.Position, value []byte) (Retry, er
 		r.Fail("it waits until %d ms", e.NotBeforeMS)
 	}
 	if err := r.End("an event to retry"); err != nil {
-		return Retry{}, unread(err, "retry of %v in partition %v", pos, p)
+		return Retry{}, decodeError(err, "retry of %v in partition %v", pos, p)
 	}
 	return e, nil
 }

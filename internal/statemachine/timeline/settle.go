@@ -130,45 +130,45 @@ func settleBatch(v storage.View, clockMS int64, of *Settle, b *SettleBatch, out 
 	}
 	known := ok && !g.Deleted()
 	if !known || b.Generation != g.Generation && !plant.On(plant.GenerationIgnored) {
-		why := Expired
+		cause := Expired
 		if !known {
-			why = NotFound
+			cause = NotFound
 		}
 		for i := range out {
-			out[i] = why
+			out[i] = cause
 		}
 		return nil
 	}
-	s := settler{v: v, p: p, g: g, clockMS: clockMS, old: of.Old, held: of.Marked, marks: &positions{}}
+	s := settler{v: v, p: p, g: g, clockMS: clockMS, old: of.Old, mayHaveLocks: of.Marked, marks: &positions{}}
 	return s.settle(b, out)
 }
 
 // settle settles a batch, and writes the group's record if that has changed.
 func (s *settler) settle(b *SettleBatch, out []Outcome) error {
 	before := s.g
-	s.wanted = make([]wanted, 0, len(out))
+	s.pending = make([]settlement, 0, len(out))
 	for i, pos := range b.Acks {
-		if err := s.want(wanted{pos: pos, attempt: b.attempt(i), out: &out[i]}); err != nil {
+		if err := s.enqueue(settlement{pos: pos, attempt: b.attempt(i), out: &out[i]}); err != nil {
 			return err
 		}
 	}
 	for i := range b.Failures {
 		f := &b.Failures[i]
-		if err := s.want(wanted{pos: f.Position, failure: f, out: &out[len(b.Acks)+i]}); err != nil {
+		if err := s.enqueue(settlement{pos: f.Position, failure: f, out: &out[len(b.Acks)+i]}); err != nil {
 			return err
 		}
 	}
-	if err := s.below(); err != nil {
+	if err := s.settleBelowCursor(); err != nil {
 		return err
 	}
-	if err := s.above(); err != nil || s.g == before {
+	if err := s.settleAboveCursor(); err != nil || s.g == before {
 		return err
 	}
 	return s.v.Set(s.p.groupKey(s.g.Group), appendGroup(nil, &s.g))
 }
 
-// wanted is one delivery to settle, with the place of its outcome.
-type wanted struct {
+// settlement is one delivery to settle, with the place of its outcome.
+type settlement struct {
 	pos     base.Position
 	failure *Failure // nil: it is acked
 	attempt uint32   // of an ack
@@ -179,25 +179,25 @@ type wanted struct {
 // front as they are answered; events and marks, those above the cursor when the command
 // began, are walked alongside.
 type settler struct {
-	v       storage.View
-	p       *partition
-	g       Group
-	clockMS int64
-	old     bool // see Settle
-	held    bool // transactions may hold events
-	sure    bool // the acks were judged before, by the preparation of a transaction
-	wanted  []wanted
-	events  *positions
-	marks   *positions // empty if the group had none
+	v            storage.View
+	p            *partition
+	g            Group
+	clockMS      int64
+	old          bool // see Settle
+	mayHaveLocks bool // transactions may hold events
+	prevalidated bool // the acks were judged before, by the preparation of a transaction
+	pending      []settlement
+	events       *positions
+	marks        *positions // empty if the group had none
 }
 
-// want takes up a delivery, unless its event is not due yet, or a transaction has marked it.
-func (s *settler) want(w wanted) error {
+// enqueue takes up a delivery, unless its event is not due yet, or a transaction has marked it.
+func (s *settler) enqueue(w settlement) error {
 	if w.pos.DueMS > s.clockMS {
 		*w.out = NotFound
 		return nil
 	}
-	if s.held {
+	if s.mayHaveLocks {
 		held, err := s.p.held(s.v, s.g.Group, w.pos)
 		if err != nil {
 			return err
@@ -207,28 +207,28 @@ func (s *settler) want(w wanted) error {
 			return nil
 		}
 	}
-	s.wanted = append(s.wanted, w)
+	s.pending = append(s.pending, w)
 	return nil
 }
 
-// below answers the deliveries of events at or below the cursor. It brings them all into timeline
+// settleBelowCursor answers the deliveries of events at or below the cursor. It brings them all into timeline
 // order before. Of equal positions the first in the command stays first: it wins.
-func (s *settler) below() error {
-	inOrder := func(a, b wanted) int { return a.pos.Compare(b.pos) }
-	if !slices.IsSortedFunc(s.wanted, inOrder) {
-		slices.SortStableFunc(s.wanted, inOrder)
+func (s *settler) settleBelowCursor() error {
+	inOrder := func(a, b settlement) int { return a.pos.Compare(b.pos) }
+	if !slices.IsSortedFunc(s.pending, inOrder) {
+		slices.SortStableFunc(s.pending, inOrder)
 	}
-	for len(s.wanted) > 0 && s.wanted[0].pos.Compare(s.g.Cursor) <= 0 {
-		if err := s.again(); err != nil {
+	for len(s.pending) > 0 && s.pending[0].pos.Compare(s.g.Cursor) <= 0 {
+		if err := s.settlePassed(); err != nil {
 			return err
 		}
 	}
 	return nil
 }
 
-// above settles the rest.
-func (s *settler) above() error {
-	if len(s.wanted) == 0 {
+// settleAboveCursor settles the rest.
+func (s *settler) settleAboveCursor() error {
+	if len(s.pending) == 0 {
 		return nil
 	}
 	return s.walk()
@@ -257,14 +257,14 @@ func (s *settler) walk() (err error) {
 // the first that is not. Marks are deleted as the cursor passes them, and none is
 // written for an event that it passes at once.
 func (s *settler) advance() error {
-	for cancelled := 0; s.events.ok && cancelled < maxPassed; s.events.next() {
+	for cancelled := 0; s.events.ok && cancelled < maxSkipped; s.events.next() {
 		pos := s.events.at
-		s.missing(pos)
+		s.finishMissing(pos)
 		settled, err := s.unmark(pos)
 		if err != nil {
 			return err
 		}
-		if settled, err = s.take(pos, settled); err != nil {
+		if settled, err = s.settleAt(pos, settled); err != nil {
 			return err
 		}
 		if !settled {
@@ -302,25 +302,25 @@ func (s *settler) unmark(pos base.Position) (found bool, err error) {
 // markRest answers the deliveries above the cursor: it marks those that name an event not yet
 // settled, lowest positions first, while the window has room.
 func (s *settler) markRest() error {
-	for len(s.wanted) > 0 {
-		pos := s.wanted[0].pos
+	for len(s.pending) > 0 {
+		pos := s.pending[0].pos
 		s.events.seek(pos)
 		if s.events.err != nil {
 			return s.events.err
 		}
 		if !s.events.ok || s.events.at != pos {
-			s.answer(NotFound)
+			s.finishFirst(NotFound)
 			continue
 		}
 		before, err := s.marked(pos)
 		if err != nil {
 			return err
 		}
-		if !before && s.g.Acked >= s.g.Policy.Window && !s.sure {
-			s.answer(Full)
+		if !before && s.g.Acked >= s.g.Policy.Window && !s.prevalidated {
+			s.finishFirst(Full)
 			continue
 		}
-		settled, err := s.take(pos, before)
+		settled, err := s.settleAt(pos, before)
 		if err != nil {
 			return err
 		}
@@ -335,25 +335,25 @@ func (s *settler) markRest() error {
 	return nil
 }
 
-// answer takes the first of the deliveries left and answers it.
-func (s *settler) answer(o Outcome) {
-	*s.wanted[0].out = o
-	s.wanted = s.wanted[1:]
+// finishFirst takes the first of the deliveries left and answers it.
+func (s *settler) finishFirst(o Outcome) {
+	*s.pending[0].out = o
+	s.pending = s.pending[1:]
 }
 
-// take answers the deliveries of pos, which stand at the front of wanted. It takes and returns
+// settleAt answers the deliveries of pos, which stand at the front of wanted. It takes and returns
 // whether the cursor may pass the event.
-func (s *settler) take(pos base.Position, settled bool) (bool, error) {
-	for len(s.wanted) > 0 && s.wanted[0].pos == pos {
+func (s *settler) settleAt(pos base.Position, settled bool) (bool, error) {
+	for len(s.pending) > 0 && s.pending[0].pos == pos {
 		switch {
 		case settled:
-			if err := s.again(); err != nil {
+			if err := s.settlePassed(); err != nil {
 				return false, err
 			}
-		case s.wanted[0].failure == nil && s.outdated(&s.wanted[0], 0):
-			s.answer(Expired)
-		case s.wanted[0].failure == nil:
-			s.answer(Done)
+		case s.pending[0].failure == nil && s.outdated(&s.pending[0], 0):
+			s.finishFirst(Expired)
+		case s.pending[0].failure == nil:
+			s.finishFirst(Done)
 			settled = true
 		default:
 			o, err := s.fail(Retry{Position: pos}, false)
@@ -361,18 +361,18 @@ func (s *settler) take(pos base.Position, settled bool) (bool, error) {
 				return false, err
 			}
 			settled = o != Full
-			s.answer(o)
+			s.finishFirst(o)
 		}
 	}
 	return settled, nil
 }
 
-// again answers the first of the deliveries left, whose event the cursor may pass already: it is
+// settlePassed answers the first of the deliveries left, whose event the cursor may pass already: it is
 // settled, or in the retry list.
-func (s *settler) again() error {
-	w := s.wanted[0]
+func (s *settler) settlePassed() error {
+	w := s.pending[0]
 	if s.g.Retrying == 0 {
-		s.answer(Already)
+		s.finishFirst(Already)
 		return nil
 	}
 	entry, listed, err := s.p.readRetry(s.v, s.g.Group, w.pos)
@@ -386,21 +386,21 @@ func (s *settler) again() error {
 		outcome = Expired
 	case w.failure == nil:
 		outcome = Done
-		err = s.unlist(w.pos)
+		err = s.removeRetry(w.pos)
 	case w.failure.Attempt > entry.Deliveries && w.failure.Kind != FailureAside:
 		outcome, err = s.fail(entry, true)
 	}
 	if err != nil {
 		return err
 	}
-	s.answer(outcome)
+	s.finishFirst(outcome)
 	return nil
 }
 
-// missing answers the deliveries below pos, where the walk found no event.
-func (s *settler) missing(pos base.Position) {
-	for len(s.wanted) > 0 && s.wanted[0].pos.Compare(pos) < 0 {
-		s.answer(NotFound)
+// finishMissing answers the deliveries below pos, where the walk found no event.
+func (s *settler) finishMissing(pos base.Position) {
+	for len(s.pending) > 0 && s.pending[0].pos.Compare(pos) < 0 {
+		s.finishFirst(NotFound)
 	}
 }
 
@@ -410,9 +410,9 @@ func (s *settler) marked(pos base.Position) (bool, error) {
 	return s.marks.ok && s.marks.at == pos, s.marks.err
 }
 
-// maxPassed is how many cancelled events one command passes. Of the others it passes no more than
+// maxSkipped is how many cancelled events one command passes. Of the others it passes no more than
 // it settles and the window holds.
-const maxPassed = 10_000
+const maxSkipped = 10_000
 
 // withdrawn says whether a walk over events is at one that no subscriber gets. A cursor passes
 // such an event without an ack.

@@ -28,19 +28,19 @@ type Swept struct {
 
 // These bound the events that one Sweep reads.
 const (
-	sweptEvents = 10_000
-	sweptBytes  = 8 << 20
+	maxSweepEvents = 10_000
+	maxSweepBytes  = 8 << 20
 )
 
 // ApplySweep carries out s and answers for each partition. clock is the range's clock after this
 // command raised it. Every error is fatal.
 func ApplySweep(v storage.View, clock base.Timestamp, policy *base.TopicPolicy, s *Sweep) ([]Swept, error) {
-	a := sweeper{editor: editor{v: v, policy: policy, clockMS: clock.Millis()}, events: sweptEvents, bytes: sweptBytes}
+	a := sweeper{editor: editor{v: v, policy: policy, clockMS: clock.Millis()}, events: maxSweepEvents, bytes: maxSweepBytes}
 	out := make([]Swept, len(s.Partitions))
 	a.old = s.Old
 	for i, id := range s.Partitions {
-		a.did = &out[i]
-		a.did.Partition = id
+		a.result = &out[i]
+		a.result.Partition = id
 		if err := a.partition(id); err != nil {
 			return nil, fatal(err)
 		}
@@ -53,66 +53,66 @@ type sweeper struct {
 	editor
 	old           bool // see Sweep
 	events, bytes int  // that it may still read
-	did           *Swept
+	result        *Swept
 }
 
-// spent says whether the command has read enough.
-func (s *sweeper) spent() bool { return s.events <= 0 || s.bytes <= 0 }
+// budgetSpent says whether the command has read enough.
+func (s *sweeper) budgetSpent() bool { return s.events <= 0 || s.bytes <= 0 }
 
-// read counts a record that was read.
-func (s *sweeper) read(size int) { s.events, s.bytes = s.events-1, s.bytes-size }
+// charge counts a record that was read.
+func (s *sweeper) charge(size int) { s.events, s.bytes = s.events-1, s.bytes-size }
 
 func (s *sweeper) partition(id base.PartitionID) error {
-	if err := s.open(id); err != nil || s.spent() {
-		s.did.More = true
+	if err := s.open(id); err != nil || s.budgetSpent() {
+		s.result.More = true
 		return err
 	}
-	if err := s.forget(); err != nil {
+	if err := s.expireDedupRecords(); err != nil {
 		return err
 	}
-	groups, err := s.p.living(s.v)
+	groups, err := s.p.liveGroups(s.v)
 	if err != nil {
 		return err
 	}
 	for i := range groups {
-		if err := s.letters(&groups[i]); err != nil {
+		if err := s.expireDeadLetters(&groups[i]); err != nil {
 			return err
 		}
-		if err := s.pass(&groups[i]); err != nil {
+		if err := s.skipWithdrawn(&groups[i]); err != nil {
 			return err
 		}
 	}
 	if err := s.retain(groups); err != nil {
 		return err
 	}
-	if at, err := s.p.lacksMilestone(s.v, &s.meta, s.clockMS); err != nil {
+	if at, err := s.p.nextCheckpointTime(s.v, &s.meta, s.clockMS); err != nil {
 		return err
 	} else if at != 0 && at <= s.clockMS {
-		if err := s.milestone(); err != nil {
+		if err := s.writeNextCheckpoint(); err != nil {
 			return err
 		}
-		s.read(0)
+		s.charge(0)
 	}
-	s.did.Floor, s.did.More = s.meta.Floor, s.spent()
+	s.result.Floor, s.result.More = s.meta.Floor, s.budgetSpent()
 	return s.close()
 }
 
-// letters deletes the dead letters of a group that are too old.
-func (s *sweeper) letters(g *Group) error {
+// expireDeadLetters deletes the dead letters of a group that are too old.
+func (s *sweeper) expireDeadLetters(g *Group) error {
 	if g.Policy.DeadRetentionMS == 0 || g.Dead == 0 {
 		return nil
 	}
 	var old []uint64
 	size := uint64(0)
-	err := s.p.letters(s.v, g.Group, 0, func(number uint64, value []byte) (bool, error) {
+	err := s.p.scanDeadLetters(s.v, g.Group, 0, func(number uint64, value []byte) (bool, error) {
 		d, err := decodeDead(s.p.id, number, value)
-		if err != nil || d.DiedMS+g.Policy.DeadRetentionMS > s.clockMS || s.spent() {
+		if err != nil || d.DiedMS+g.Policy.DeadRetentionMS > s.clockMS || s.budgetSpent() {
 			return false, err
 		}
 		if err := s.p.indexCopy(s.v, g.Group, number, &d.Event, false); err != nil {
 			return false, err
 		}
-		s.read(len(value))
+		s.charge(len(value))
 		old, size = append(old, number), size+uint64(len(value))
 		return true, nil
 	})
@@ -124,21 +124,21 @@ func (s *sweeper) letters(g *Group) error {
 		return err
 	}
 	g.Dead, g.DeadBytes = g.Dead-uint64(len(old)), g.DeadBytes-size
-	s.did.DeadLetters += uint64(len(old))
+	s.result.DeadLetters += uint64(len(old))
 	return s.v.Set(s.p.groupKey(g.Group), appendGroup(nil, g))
 }
 
-// pass moves the cursor of a group on, if the command that cancelled the next events left them to
+// skipWithdrawn moves the cursor of a group on, if the command that cancelled the next events left them to
 // others.
-func (s *sweeper) pass(g *Group) error {
-	if s.old || s.spent() {
+func (s *sweeper) skipWithdrawn(g *Group) error {
+	if s.old || s.budgetSpent() {
 		return nil
 	}
-	moved, err := s.p.pass(s.v, s.clockMS, *g)
+	moved, err := s.p.skipWithdrawn(s.v, s.clockMS, *g)
 	if err != nil || moved == *g {
 		return err
 	}
-	s.events -= maxPassed
+	s.events -= maxSkipped
 	*g = moved
 	return s.v.Set(s.p.groupKey(g.Group), appendGroup(nil, g))
 }
@@ -150,9 +150,9 @@ const (
 	keptMinutes = 6
 )
 
-// forget deletes the records of old requests and the message ids that are free again, once a
+// expireDedupRecords deletes the records of old requests and the message ids that are free again, once a
 // minute.
-func (e *editor) forget() error {
+func (e *editor) expireDedupRecords() error {
 	last, minute := e.meta.Minute, uint64(e.clockMS/minuteMS)
 	if minute <= last {
 		return nil
