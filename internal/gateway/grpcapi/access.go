@@ -7,18 +7,31 @@ import (
 	"crypto/sha256"
 	"maps"
 	"slices"
+	"time"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/network/auth"
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 	"github.com/almanacdb/almanac/internal/statemachine/rbac"
 )
 
+// accounts reads and changes users, roles and tokens, and logs users in. The Access and Backups
+// services share it with the etcd and HTTP gateways.
+type accounts struct {
+	catalogue Catalogue
+	node      Node
+	guard     *auth.Authorizer
+	passwords *passwords
+	now       func() time.Time
+}
+
 // accessServer is the Access service.
 type accessServer struct {
-	*Server
 	almanacv1.UnsafeAccessServer
+	*errorEncoder
+	*accounts
 }
 
 // WhoAmI implements almanacv1.AccessServer.
@@ -67,11 +80,13 @@ func (s *accessServer) change(
 }
 
 // Access returns who may do what.
-func (s *Server) Access(ctx context.Context) (*rbac.Snapshot, error) { return s.catalogue.Access(ctx) }
+func (s *accounts) Access(ctx context.Context) (*rbac.Snapshot, error) {
+	return s.catalogue.Access(ctx)
+}
 
 // ChangeAccess changes who may do what. f adds the changes to what is there. It is called again if
 // somebody else was quicker. The result says which nodes do not go by the change yet.
-func (s *Server) ChangeAccess(
+func (s *accounts) ChangeAccess(
 	ctx context.Context, f func(*rbac.Snapshot, *wire.ChangeAccess) error,
 ) (pending string, err error) {
 	for {
@@ -105,7 +120,7 @@ func (s *Server) ChangeAccess(
 
 // keeps refuses a change that its caller could not take back, so that nobody locks the cluster for
 // good. Whoever switches access on can do it as root, if root has a password.
-func (s *Server) keeps(ctx context.Context, book *rbac.Snapshot, to *wire.ChangeAccess) error {
+func (s *accounts) keeps(ctx context.Context, book *rbac.Snapshot, to *wire.ChangeAccess) error {
 	if !to.Rules.On {
 		return nil
 	}

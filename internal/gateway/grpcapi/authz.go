@@ -301,7 +301,7 @@ func tooDeep() error {
 }
 
 // judge judges a call that has come within a stream.
-func (s *Server) judge(ctx context.Context, method string, request any) error {
+func (s *kvServer) judge(ctx context.Context, method string, request any) error {
 	return s.guard.Authorize(ctx, method, rules[method], request)
 }
 
@@ -321,7 +321,7 @@ func seen[T any](ctx context.Context, g *auth.Authorizer, all []T, need func(*T)
 
 // visible returns the key at which a range begins or ends, or nothing if the caller may not read
 // it.
-func (s *Server) visible(ctx context.Context, keyspace string, bound []byte) []byte {
+func (s *clusterServer) visible(ctx context.Context, keyspace string, bound []byte) []byte {
 	if keyspace == "" || len(bound) == 0 || s.guard.May(ctx, onKey(rbac.Read, keyspace, bound)) {
 		return bound // that of a topic's range is a partition
 	}
@@ -331,7 +331,7 @@ func (s *Server) visible(ctx context.Context, keyspace string, bound []byte) []b
 // visibleRoutes returns the routes that the caller may know. Ends of ranges are keys, so he gets
 // the part that he may read or write of a range whose ends he may not read. Calls about other keys
 // go through any node, and take longer.
-func (s *Server) visibleRoutes(ctx context.Context, all []*almanacv1.Route) (list []*almanacv1.Route) {
+func (s *clusterServer) visibleRoutes(ctx context.Context, all []*almanacv1.Route) (list []*almanacv1.Route) {
 	c, err := s.guard.Caller(ctx)
 	if err != nil {
 		return nil
@@ -348,7 +348,7 @@ func (s *Server) visibleRoutes(ctx context.Context, all []*almanacv1.Route) (lis
 }
 
 // visibleRoute returns what the caller may know of a route; nil if that is nothing.
-func (s *Server) visibleRoute(ctx context.Context, c *rbac.Caller, r *almanacv1.Route) *almanacv1.Route {
+func (s *clusterServer) visibleRoute(ctx context.Context, c *rbac.Caller, r *almanacv1.Route) *almanacv1.Route {
 	see := rbac.OnKeyspace(rbac.See, r.Keyspace)
 	if r.Topic != "" {
 		see = rbac.OnTopic(rbac.See, r.Topic)

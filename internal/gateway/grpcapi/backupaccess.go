@@ -64,7 +64,7 @@ func (s *backupsServer) restoreAccess(ctx context.Context, r *almanacv1.BackupsL
 		return restoreUsers(b, to, users)
 	}
 	if !r.Check {
-		_, err := s.ChangeAccess(ctx, add)
+		_, err := s.accounts.ChangeAccess(ctx, add)
 		return err
 	}
 	book, err := s.catalogue.Access(ctx)
@@ -76,7 +76,7 @@ func (s *backupsServer) restoreAccess(ctx context.Context, r *almanacv1.BackupsL
 	if err := add(book, to); err != nil {
 		return err
 	}
-	return s.keeps(ctx, book, to)
+	return s.accounts.keeps(ctx, book, to)
 }
 
 // restoreUsers adds the users of a backup to a change. It never changes root, who belongs to the

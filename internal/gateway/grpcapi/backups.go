@@ -16,8 +16,12 @@ import (
 
 // backupsServer is the Backups service.
 type backupsServer struct {
-	*Server
 	almanacv1.UnsafeBackupsServer
+	*errorEncoder
+	accounts  *accounts
+	backups   Backups
+	catalogue Catalogue
+	cluster   base.ClusterID
 }
 
 // chunkBytes is the average size of a chunk.

@@ -19,7 +19,7 @@ func (s *clusterServer) Chains(ctx context.Context, r *almanacv1.ChainsRequest) 
 	ask, of := &wire.PlacementRequest{Chain: base.RangeID(r.RangeId)}, catalogue.RangesSpan()
 	var keyspace base.KeyspaceID
 	if r.Keyspace != "" {
-		k, err := s.keyspaceNamed(ctx, r.Keyspace)
+		k, err := keyspaceNamed(ctx, s.catalogue, r.Keyspace)
 		if err != nil {
 			return nil, s.status(err)
 		}
@@ -27,7 +27,7 @@ func (s *clusterServer) Chains(ctx context.Context, r *almanacv1.ChainsRequest) 
 	}
 	var topic base.TopicID
 	if r.Topic != "" {
-		t, err := s.topicNamed(ctx, r.Topic)
+		t, err := topicNamed(ctx, s.events, r.Topic)
 		if err != nil {
 			return nil, s.status(err)
 		}

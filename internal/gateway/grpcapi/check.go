@@ -14,30 +14,30 @@ import (
 	"github.com/almanacdb/almanac/internal/network/wire"
 )
 
-func (s *Server) checkKey(key []byte) error {
+func (l *Limits) checkKey(key []byte) error {
 	if len(key) == 0 {
 		return fault.New(fault.Invalid, "the key is empty").WithRemedy("name a key")
 	}
-	return s.checkKeySize(key)
+	return l.checkKeySize(key)
 }
 
-func (s *Server) checkKeySize(key []byte) error {
-	if len(key) > s.limits.KeyBytes {
-		return fault.New(fault.TooLarge, "a key of %d bytes is above the limit of %d", len(key), s.limits.KeyBytes).
+func (l *Limits) checkKeySize(key []byte) error {
+	if len(key) > l.KeyBytes {
+		return fault.New(fault.TooLarge, "a key of %d bytes is above the limit of %d", len(key), l.KeyBytes).
 			WithRemedy("use a shorter key, and put the rest into the value")
 	}
 	return nil
 }
 
-func (s *Server) checkBytes(n int) error {
-	if n > s.limits.RequestBytes {
-		return fault.New(fault.TooLarge, "a request of %d bytes is above the limit of %d", n, s.limits.RequestBytes).
+func (l *Limits) checkBytes(n int) error {
+	if n > l.RequestBytes {
+		return fault.New(fault.TooLarge, "a request of %d bytes is above the limit of %d", n, l.RequestBytes).
 			WithRemedy("split it")
 	}
 	return nil
 }
 
-func (s *Server) checkRequest(r proto.Message) error { return s.checkBytes(proto.Size(r)) }
+func (l *Limits) checkRequest(r proto.Message) error { return l.checkBytes(proto.Size(r)) }
 
 // spanned is a request that selects a span of keys.
 type spanned interface {
@@ -55,7 +55,7 @@ func (s space) span(r spanned) (base.Span, error) {
 		if len(bound) == s.limits.KeyBytes+1 && bound[len(bound)-1] == 0 {
 			continue
 		}
-		if err := s.checkKeySize(bound); err != nil {
+		if err := s.limits.checkKeySize(bound); err != nil {
 			return base.Span{}, err
 		}
 	}
@@ -64,7 +64,7 @@ func (s space) span(r spanned) (base.Span, error) {
 		return base.Span{}, err
 	}
 	if in.IsPoint() {
-		return s.point(in.Start), s.checkKeySize(in.Start)
+		return s.point(in.Start), s.limits.checkKeySize(in.Start)
 	}
 	return keys.UserSpan(s.id, in.Start, in.End), nil
 }

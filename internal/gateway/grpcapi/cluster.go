@@ -4,10 +4,8 @@ import (
 	"bytes"
 	"cmp"
 	"context"
-	"runtime"
 	"slices"
 	"strconv"
-	"time"
 
 	"google.golang.org/protobuf/proto"
 
@@ -15,24 +13,48 @@ import (
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/core/keys"
+	"github.com/almanacdb/almanac/internal/gateway/apimsg"
+	"github.com/almanacdb/almanac/internal/gateway/diagnosis"
+	"github.com/almanacdb/almanac/internal/network/auth"
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 )
 
 // clusterServer is the Cluster service.
 type clusterServer struct {
-	*Server
 	almanacv1.UnsafeClusterServer
+	*errorEncoder
+	*keyResolver
+	events    Topics
+	catalogue Catalogue
+	node      Node
+	formation Bootstrapper
+	guard     *auth.Authorizer
+	inspector *diagnosis.Inspector
+	stopping  context.Context
+	table     routeTable
 }
 
 // Init implements almanacv1.ClusterServer.
 func (s *clusterServer) Init(ctx context.Context, _ *almanacv1.InitRequest) (*almanacv1.InitResponse, error) {
-	return initCluster(ctx, s.formation, s.Server)
+	return initCluster(ctx, s.formation, s.errorEncoder)
 }
 
 // Join implements almanacv1.ClusterServer.
 func (s *clusterServer) Join(ctx context.Context, r *almanacv1.JoinRequest) (*almanacv1.JoinResponse, error) {
-	return joinCluster(ctx, s.formation, r, s.Server)
+	return joinCluster(ctx, s.formation, r, s.errorEncoder)
+}
+
+// Status implements almanacv1.ClusterServer.
+func (s *clusterServer) Status(ctx context.Context, _ *almanacv1.StatusRequest) (*almanacv1.StatusResponse, error) {
+	return s.inspector.Status(ctx), nil
+}
+
+// Overview implements almanacv1.ClusterServer.
+func (s *clusterServer) Overview(
+	ctx context.Context, _ *almanacv1.OverviewRequest,
+) (*almanacv1.OverviewResponse, error) {
+	return s.inspector.Overview(ctx), nil
 }
 
 // Nodes implements almanacv1.ClusterServer.
@@ -43,11 +65,12 @@ func (s *clusterServer) Nodes(ctx context.Context, r *almanacv1.NodesRequest) (*
 	}
 	resp := &almanacv1.NodesResponse{}
 	for i := range reply.Reports {
-		resp.Nodes = append(resp.Nodes, nodeInfo(&reply.Reports[i]))
+		resp.Nodes = append(resp.Nodes, apimsg.Node(&reply.Reports[i]))
 	}
 	slices.SortFunc(resp.Nodes, func(a, b *almanacv1.Node) int { return cmp.Compare(a.NodeId, b.NodeId) })
 	resp.Total = uint32(len(resp.Nodes))
-	resp.Nodes = first(behind(resp.Nodes, r.After, func(n **almanacv1.Node) uint64 { return (*n).NodeId }), r.Limit)
+	resp.Nodes = apimsg.First(behind(resp.Nodes, r.After, func(n **almanacv1.Node) uint64 { return (*n).NodeId }),
+		r.Limit)
 	return resp, nil
 }
 
@@ -62,7 +85,7 @@ func (s *clusterServer) Ranges(ctx context.Context, r *almanacv1.RangesRequest) 
 	}
 	var keyspace base.KeyspaceID
 	if r.Keyspace != "" || r.Key != nil {
-		k, err := s.keyspaceNamed(ctx, cmp.Or(r.Keyspace, "default"))
+		k, err := keyspaceNamed(ctx, s.catalogue, cmp.Or(r.Keyspace, "default"))
 		if err != nil {
 			return nil, s.status(err)
 		}
@@ -153,7 +176,7 @@ const (
 	rangesAtOnce = 4096
 	// rangesBytes is how much they take. The other half of what a client takes has room for the
 	// rest of the message.
-	rangesBytes = defaultTakes / 2
+	rangesBytes = apimsg.DefaultRecvLimit / 2
 )
 
 // Split implements almanacv1.ClusterServer.
@@ -187,7 +210,7 @@ func (s *clusterServer) splitKey(ctx context.Context, r *almanacv1.SplitRequest)
 			return nil, fault.New(fault.Invalid, "a split names a topic, and a key or keyspace too").
 				WithRemedy("name a key, or a topic and a partition")
 		}
-		t, err := s.topicNamed(ctx, r.Topic)
+		t, err := topicNamed(ctx, s.events, r.Topic)
 		if err != nil {
 			return nil, err
 		}
@@ -202,7 +225,7 @@ func (s *clusterServer) splitKey(ctx context.Context, r *almanacv1.SplitRequest)
 	if err != nil {
 		return nil, err
 	}
-	return keys.User(in.id, r.Key), s.checkKey(r.Key)
+	return keys.User(in.id, r.Key), s.limits.checkKey(r.Key)
 }
 
 // view is the state of the cluster, from the catalogue and from placement's reports.
@@ -232,7 +255,7 @@ type ordered struct {
 
 // view returns the ranges whose records are in a span, where they are, and to whom they belong.
 // Unless limit is 0, it returns at most so many.
-func (s *Server) view(ctx context.Context, records base.Span, limit int64) (*view, error) {
+func (s *clusterServer) view(ctx context.Context, records base.Span, limit int64) (*view, error) {
 	v := &view{orderer: make(map[base.RangeID]ordered)}
 	var err error
 	if v.ranges, err = s.catalogue.Ranges(ctx, records, limit); err != nil {
@@ -255,7 +278,7 @@ func (s *Server) view(ctx context.Context, records base.Span, limit int64) (*vie
 	return v, err
 }
 
-func (s *Server) owners(ctx context.Context) (o owners, err error) {
+func (s *clusterServer) owners(ctx context.Context) (o owners, err error) {
 	topics, err := s.events.Topics(ctx)
 	if err != nil {
 		return o, err
@@ -274,8 +297,8 @@ func (s *Server) owners(ctx context.Context) (o owners, err error) {
 	return o, nil
 }
 
-func (s *Server) keyspaceNamed(ctx context.Context, name string) (*catalogue.Keyspace, error) {
-	all, err := s.catalogue.Keyspaces(ctx)
+func keyspaceNamed(ctx context.Context, c Catalogue, name string) (*catalogue.Keyspace, error) {
+	all, err := c.Keyspaces(ctx)
 	if err != nil {
 		return nil, err
 	}
@@ -381,17 +404,4 @@ func keyBound(bound []byte, ks base.KeyspaceID) []byte {
 		return nil
 	}
 	return key
-}
-
-// nodeStatus converts the status of a node.
-func nodeStatus(n Node) *almanacv1.NodeStatus {
-	if n == nil {
-		return &almanacv1.NodeStatus{Goroutines: uint32(runtime.NumGoroutine())}
-	}
-	st := n.Status()
-	return &almanacv1.NodeStatus{
-		NodeId: uint64(st.ID), Version: st.Version, UptimeMs: int64(st.Uptime / time.Millisecond),
-		RssBytes: st.RSSBytes, HeapBytes: st.HeapBytes, DiskBytes: st.DiskBytes,
-		Goroutines: uint32(runtime.NumGoroutine()), Recoveries: st.Recovered,
-	}
 }

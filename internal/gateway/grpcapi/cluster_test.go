@@ -14,6 +14,7 @@ import (
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/core/keys"
+	"github.com/almanacdb/almanac/internal/gateway/apimsg"
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/statemachine/allocator"
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
@@ -128,7 +129,7 @@ func rangesByPage(t *testing.T, digits int) {
 	}
 	c, seen := almanacv1.NewClusterClient(serve(t, r, Limits{})), 0
 	for ask := (&almanacv1.RangesRequest{Keyspace: "default"}); seen == 0 || len(ask.Page) > 0; {
-		answer, err := c.Ranges(testContext(t), ask, grpc.MaxCallRecvMsgSize(defaultTakes))
+		answer, err := c.Ranges(testContext(t), ask, grpc.MaxCallRecvMsgSize(apimsg.DefaultRecvLimit))
 		if err != nil || len(answer.Ranges) > rangesAtOnce {
 			t.Fatalf("%d ranges in an answer, %v", len(answer.GetRanges()), err)
 		}
@@ -246,20 +247,6 @@ func TestStatusSaysWhatIsWrong(t *testing.T) {
 		st.Node.NodeId != 1 {
 		t.Fatal(st, err)
 	}
-	if s, _ := oracleState(0, r.broken); s != almanacv1.OracleState_ORACLE_STATE_UNAVAILABLE {
-		t.Errorf("without a leader the oracle is %s", s)
-	}
-}
-
-func TestEnumerate(t *testing.T) {
-	for want, ids := range map[string][]uint64{
-		"node 3 has": {3}, "nodes 1 and 3 have": {3, 1}, "nodes 1, 2 and 3 have": {1, 2, 3},
-		"nodes 1, 2, 3, 4, 5 and 2 more have": {1, 2, 3, 4, 5, 6, 7},
-	} {
-		if got := enumerate("node", "has", "have", ids); got != want {
-			t.Errorf("got %q, want %q", got, want)
-		}
-	}
 }
 
 // forming makes a cluster at once.
@@ -299,49 +286,6 @@ func TestUninitialized(t *testing.T) {
 	if r, err := cluster.Join(ctx, &almanacv1.JoinRequest{Peers: []string{"there:7401"}}); err != nil ||
 		r.ClusterId != testCluster.String() || r.NodeId != 4 {
 		t.Error(r, err)
-	}
-}
-
-// A range that kept a majority gets new replicas; another one is lost, and the status says so.
-func TestLostRangesAreNamed(t *testing.T) {
-	on := func(id base.RangeID, instances ...base.InstanceID) *base.RangeDescriptor {
-		d := &base.RangeDescriptor{Range: id}
-		for i, instance := range instances {
-			d.Replicas = append(d.Replicas,
-				base.ReplicaDescriptor{Node: base.NodeID(i + 1), Instance: instance, Role: base.RoleVoter})
-		}
-		return d
-	}
-	say := func(ranges ...*base.RangeDescriptor) string {
-		s := &allocator.Survey{}
-		for _, d := range ranges {
-			s.FindLost(d, func(n base.NodeID) (base.InstanceID, bool) { return base.InstanceID(n), true })
-		}
-		text := ""
-		for _, p := range lostRanges(s) {
-			text += p.Text + "\n"
-		}
-		return text
-	}
-	if got := say(on(4, 1, 2, 3), on(5, 1)); got != "" {
-		t.Errorf("nothing is lost, and it says %q", got)
-	}
-	joint := on(8, 9, 2, 3) // its third replica does not count before the first two agree
-	joint.Replicas[2].Role = base.RoleIncoming
-	if got := say(joint); !strings.Contains(got, "range 8 is lost") {
-		t.Errorf("half of the old voters are lost, and it says %q", got)
-	}
-	got := say(on(4, 1, 2, 9), on(5, 1, 9, 9), on(6, 9), on(7, 1, 2, 3))
-	for _, want := range []string{
-		"nodes 1, 2 and 3 have lost", "range 4 is about to get new replicas", "ranges 5 and 6 are lost for good",
-	} {
-		if !strings.Contains(got, want) {
-			t.Errorf("%q does not say %q", got, want)
-		}
-	}
-	own := NodeStatus{System: *on(1, 9), Nodes: []base.NodeDescriptor{{Node: 1, Instance: 1}}}
-	if got := lostRanges(lostSystem(own)); len(got) != 1 || !strings.Contains(got[0].Text, "range 1 is lost") {
-		t.Errorf("the system range is lost, and it says %v", got)
 	}
 }
 

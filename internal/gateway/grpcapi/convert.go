@@ -10,21 +10,27 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 )
 
+// keyResolver resolves keyspace names, so that user keys can be validated and encoded.
+type keyResolver struct {
+	keys   Keys
+	limits *Limits
+}
+
 // space converts requests for a keyspace.
 type space struct {
-	*Server
+	*keyResolver
 	id base.KeyspaceID
 }
 
 // in returns the keyspace of a request, by name. An empty name means the default one.
-func (s *Server) in(ctx context.Context, name string) (space, error) {
+func (s *keyResolver) in(ctx context.Context, name string) (space, error) {
 	id, err := s.keys.Keyspace(ctx, name)
 	return space{s, id}, err
 }
 
 // inAt is in for a read that must find the keyspace that had the name at a snapshot. It fails with
 // a conflict if the keyspace is newer. With snapshot 0 any keyspace matches.
-func (s *Server) inAt(ctx context.Context, name string, snapshot uint64) (space, error) {
+func (s *keyResolver) inAt(ctx context.Context, name string, snapshot uint64) (space, error) {
 	id, since, err := s.keys.KeyspaceSince(ctx, name)
 	if err == nil && snapshot != 0 && uint64(since) > snapshot {
 		err = fault.New(fault.Conflict, "keyspace %q was created at revision %d, after the snapshot at revision %d",
@@ -61,10 +67,10 @@ func (s space) rangeOp(r *almanacv1.RangeRequest) (mvcc.Op, error) {
 
 // putOp converts a put without its conditions.
 func (s space) putOp(r *almanacv1.PutRequest) (mvcc.Op, error) {
-	if err := s.checkKey(r.Key); err != nil {
+	if err := s.limits.checkKey(r.Key); err != nil {
 		return mvcc.Op{}, err
 	}
-	if err := s.checkBytes(len(r.Key) + len(r.Value)); err != nil {
+	if err := s.limits.checkBytes(len(r.Key) + len(r.Value)); err != nil {
 		return mvcc.Op{}, err
 	}
 	if r.Lease != 0 {

@@ -6,6 +6,7 @@ import (
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/gateway/apimsg"
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
@@ -18,7 +19,9 @@ func (s *eventsServer) Count(
 	return resp, s.status(err)
 }
 
-func (s *Server) count(ctx context.Context, r *almanacv1.EventsCountRequest) (*almanacv1.EventsCountResponse, error) {
+func (s *eventsServer) count(
+	ctx context.Context, r *almanacv1.EventsCountRequest,
+) (*almanacv1.EventsCountResponse, error) {
 	if err := catalogue.CheckName("topic", r.Topic); err != nil {
 		return nil, err
 	}
@@ -67,15 +70,9 @@ func (s *Server) count(ctx context.Context, r *almanacv1.EventsCountRequest) (*a
 	}
 	resp := &almanacv1.EventsCountResponse{Counts: make([]*almanacv1.EventCount, len(steps))}
 	for i := range steps {
-		resp.Counts[i] = eventCount(&steps[i])
+		resp.Counts[i] = apimsg.EventCount(&steps[i])
 	}
 	return resp, nil
-}
-
-func eventCount(s *timeline.Step) *almanacv1.EventCount {
-	return &almanacv1.EventCount{
-		StartMs: s.FromMS, Count: s.Events, Bytes: s.Bytes, Estimated: s.Estimated, Waiting: s.Waiting, Dead: s.Dead,
-	}
 }
 
 // hourIn returns the longest step in ms, up to an hour, whose multiples since 1970 are the

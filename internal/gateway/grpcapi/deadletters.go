@@ -6,14 +6,18 @@ import (
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/network/admission"
 	"github.com/almanacdb/almanac/internal/route/events"
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
 // deadLettersServer is the DeadLetters service.
 type deadLettersServer struct {
-	*Server
 	almanacv1.UnsafeDeadLettersServer
+	*errorEncoder
+	groups   Groups
+	intake   *admission.MemoryLimiter
+	stopping context.Context
 }
 
 // List implements almanacv1.DeadLettersServer.

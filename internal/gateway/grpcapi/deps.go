@@ -5,6 +5,7 @@ import (
 	"time"
 
 	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/gateway/subscriber"
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/route/backups"
 	"github.com/almanacdb/almanac/internal/route/events"
@@ -64,7 +65,7 @@ type Events interface {
 	RangeOf(ctx context.Context, p base.PartitionID) (base.RangeID, error)
 	// WithTxnItems calls commit with what some acts are to partitions, in their order.
 	WithTxnItems(ctx context.Context, by base.RequestID, acts []events.Op, commit func([]timeline.Item) error) error
-	Subscribe(ctx context.Context, topic, group string, as events.NewGroup) (Subscription, error)
+	Subscribe(ctx context.Context, topic, group string, as events.NewGroup) (subscriber.Subscription, error)
 }
 
 // Groups is the part of the node's gateway for events that the services Groups and DeadLetters use.
@@ -157,43 +158,18 @@ type Catalogue interface {
 	Access(ctx context.Context) (*rbac.Snapshot, error)
 }
 
-// Subscription is a member of a group.
-type Subscription interface {
-	Topic() catalogue.Topic
-	Group() catalogue.Group
-	// Grant allows Next to return n more deliveries.
-	Grant(n int)
-	// SetDemand allows Next to return n deliveries in all, and no more. It is for clients that ask
-	// anew each time, in place of Grant.
-	SetDemand(n int)
-	// Next waits for at least one delivery and returns as many as the credits allow. It returns
-	// none when Pause has changed.
-	Next(ctx context.Context) ([]wire.Delivery, error)
-	// Pause says why the group gets nothing new of some partition.
-	Pause() wire.Pause
-	// Taken says that the client's application has taken the next n deliveries that Next
-	// returned. From then on the time to ack them runs.
-	Taken(n int)
-	// AssumeTaken says that the client does not tell what its application takes. So the time to ack
-	// runs as soon as Next returns a delivery.
-	AssumeTaken()
-	// Extend asks for more time to ack deliveries of a partition.
-	Extend(p base.Partition, positions []base.Position, by time.Duration)
-	// Close returns all unacked deliveries to the group at once. Those that the application has not
-	// taken don't count.
-	Close()
-}
-
 // EventsOf returns the node's gateway for events as the Events service uses it.
 func EventsOf(g *events.Gateway) Events { return eventsOf{g} }
 
 type eventsOf struct{ *events.Gateway }
 
 // Subscribe implements Events.
-func (e eventsOf) Subscribe(ctx context.Context, topic, group string, as events.NewGroup) (Subscription, error) {
+func (e eventsOf) Subscribe(
+	ctx context.Context, topic, group string, as events.NewGroup,
+) (subscriber.Subscription, error) {
 	s, err := e.Gateway.Subscribe(ctx, topic, group, as)
 	if err != nil {
-		return nil, err // the interface must not hold a nil *Subscription
+		return nil, err // the interface must not hold a nil *subscriber.Subscription
 	}
 	return s, nil
 }

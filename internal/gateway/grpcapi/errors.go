@@ -13,6 +13,9 @@ import (
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/gateway/apimsg"
+	"github.com/almanacdb/almanac/internal/network/auth"
+	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 )
 
 // statusCodes maps the kinds of faults to codes of gRPC. Programs should use the reason
@@ -86,10 +89,21 @@ func remedy(f *fault.Error) string {
 	return f.Remedy
 }
 
+// errorEncoder converts errors to gRPC statuses, and adds routing hints for the client. A nil
+// encoder adds no hints; nodes without a cluster use one.
+type errorEncoder struct {
+	keyspaces interface{ KeyspaceName(base.KeyspaceID) string }
+	topics    interface {
+		KnownTopic(base.TopicID) catalogue.Topic
+	}
+	addresses  interface{ ClientAddress(base.NodeID) string }
+	authorizer *auth.Authorizer
+}
+
 // message converts an error for use inside a message. The text may quote bytes from a client
 // that are not UTF-8, so message replaces those. s is nil on a node without a cluster.
-func (s *Server) message(err error) *almanacv1.Error {
-	f := asFault(err)
+func (s *errorEncoder) message(err error) *almanacv1.Error {
+	f := apimsg.AsFault(err)
 	detail := &almanacv1.ErrorDetail{
 		Reason: f.Kind.String(), Remedy: strings.ToValidUTF8(remedy(f), "\uFFFD"), RangeId: uint64(f.Range),
 		RetryAfterMs: f.RetryAfterMS,
@@ -98,7 +112,8 @@ func (s *Server) message(err error) *almanacv1.Error {
 	if errors.As(err, &r) {
 		detail.Refused = r.item
 	}
-	if s != nil && s.guard.Open() { // else the ends of ranges are keys, which the caller may not be allowed to read
+	// else the ends of ranges are keys, which the caller may not be allowed to read
+	if s != nil && s.authorizer.Open() {
 		for i := range f.Routes {
 			r := s.route(&f.Routes[i])
 			if r.RangeId == detail.RangeId {
@@ -108,7 +123,7 @@ func (s *Server) message(err error) *almanacv1.Error {
 		}
 	}
 	if s != nil && f.Leader != 0 {
-		detail.LeaderAddress = s.node.ClientAddress(f.Leader)
+		detail.LeaderAddress = s.addresses.ClientAddress(f.Leader)
 	}
 	return &almanacv1.Error{
 		Code: int32(codeOf(f.Kind)), Message: strings.ToValidUTF8(f.Error(), "\uFFFD"), Detail: detail,
@@ -116,14 +131,14 @@ func (s *Server) message(err error) *almanacv1.Error {
 }
 
 // route converts a descriptor, as far as this node remembers names.
-func (s *Server) route(d *base.RangeDescriptor) *almanacv1.Route {
+func (s *errorEncoder) route(d *base.RangeDescriptor) *almanacv1.Route {
 	r := &almanacv1.Route{RangeId: uint64(d.Range), SpanEpoch: d.SpanEpoch, ConfigEpoch: d.ConfigEpoch}
 	if d.Topic != 0 {
-		t := s.events.KnownTopic(d.Topic)
+		t := s.topics.KnownTopic(d.Topic)
 		r.Topic, r.Partitions = t.Name, t.Partitions
 		r.Start, r.End = partitionBound(d.Span.Start, &t, d.Topic), partitionBound(d.Span.End, &t, d.Topic)
 	} else {
-		r.Keyspace = s.keys.KeyspaceName(d.Keyspace)
+		r.Keyspace = s.keyspaces.KeyspaceName(d.Keyspace)
 		r.Start, r.End = keyBound(d.Span.Start, d.Keyspace), keyBound(d.Span.End, d.Keyspace)
 	}
 	for _, replica := range d.Replicas {
@@ -166,7 +181,7 @@ func brief(text string, bytes int) string {
 
 // status converts an error into the status of a call. It leaves nil and errors that already are
 // a status unchanged.
-func (s *Server) status(err error) error {
+func (s *errorEncoder) status(err error) error {
 	if err == nil {
 		return nil
 	}
@@ -183,20 +198,5 @@ func (s *Server) status(err error) error {
 	return st.Err()
 }
 
-// asFault returns err as a fault. If err is only the end of a context, the caller gave up or
-// ran out of time.
-func asFault(err error) *fault.Error {
-	var f *fault.Error
-	switch {
-	case errors.As(err, &f):
-		return f
-	case errors.Is(err, context.Canceled):
-		return fault.Wrap(fault.Cancelled, err, "the caller went away")
-	case errors.Is(err, context.DeadlineExceeded):
-		return fault.Wrap(fault.Deadline, err, "the caller's time ran out")
-	}
-	return fault.As(err)
-}
-
 // Status converts an error into the status of a call.
-func (s *Server) Status(_ context.Context, err error) error { return s.status(err) }
+func (s *errorEncoder) Status(_ context.Context, err error) error { return s.status(err) }

@@ -79,7 +79,7 @@ func TestErrorsNameRanges(t *testing.T) {
 }
 
 func TestForeignErrors(t *testing.T) {
-	a := (*Server)(nil)
+	a := (*errorEncoder)(nil)
 	for _, c := range []struct {
 		err  error
 		want fault.Kind

@@ -13,6 +13,10 @@ import (
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/gateway/diagnosis"
+	"github.com/almanacdb/almanac/internal/gateway/subscriber"
+	"github.com/almanacdb/almanac/internal/network/admission"
+	"github.com/almanacdb/almanac/internal/network/auth"
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/route/events"
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
@@ -20,10 +24,29 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
+// eventValidator validates, authorizes and converts changes to events. The Events and Transactions
+// services share it.
+type eventValidator struct {
+	*keyResolver
+	future    Timeline
+	catalogue Catalogue
+	guard     *auth.Authorizer
+	now       func() time.Time // the wall clock, to reject due times that are too far ahead
+}
+
 // eventsServer is the Events service.
 type eventsServer struct {
-	*Server
 	almanacv1.UnsafeEventsServer
+	*errorEncoder
+	*eventValidator
+	events      Events
+	groups      Groups
+	node        Node
+	intake      *admission.MemoryLimiter
+	stopping    context.Context
+	subscribers subscriber.Options
+	receivers   receivers
+	tails       tails
 }
 
 // defaultPartitions is the number of partitions if the user gives none.
@@ -64,8 +87,10 @@ func (s *eventsServer) CreateTopic(
 		return nil, s.status(err)
 	}
 	// the topic exists, so don't fail if its size is unknown
-	v, _ := s.survey(ctx, catalogue.RangesOf(made.Topic.Span()))
-	return &almanacv1.CreateTopicResponse{Topic: v.topic(made.Topic), Created: made.Created, Pending: made.Pending}, nil
+	v, _ := diagnosis.SurveyRanges(ctx, s.catalogue, catalogue.RangesOf(made.Topic.Span()))
+	return &almanacv1.CreateTopicResponse{
+		Topic: topicInfo(v, made.Topic), Created: made.Created, Pending: made.Pending,
+	}, nil
 }
 
 // checkTopic refuses requests that placement would refuse.
@@ -109,12 +134,12 @@ func (s *eventsServer) ListTopics(
 	if len(list) == 0 {
 		return resp, nil
 	}
-	v, err := s.survey(ctx, catalogue.RangesSpan())
+	v, err := diagnosis.SurveyRanges(ctx, s.catalogue, catalogue.RangesSpan())
 	if err != nil {
 		return nil, s.status(err)
 	}
 	for i := range list {
-		resp.Topics = append(resp.Topics, v.topic(&list[i]))
+		resp.Topics = append(resp.Topics, topicInfo(v, &list[i]))
 	}
 	return resp, nil
 }
@@ -123,15 +148,15 @@ func (s *eventsServer) ListTopics(
 func (s *eventsServer) DescribeTopic(
 	ctx context.Context, r *almanacv1.DescribeTopicRequest,
 ) (*almanacv1.DescribeTopicResponse, error) {
-	t, err := s.topicNamed(ctx, r.Name)
+	t, err := topicNamed(ctx, s.events, r.Name)
 	if err != nil {
 		return nil, s.status(err)
 	}
-	v, err := s.survey(ctx, catalogue.RangesOf(t.Span()))
+	v, err := diagnosis.SurveyRanges(ctx, s.catalogue, catalogue.RangesOf(t.Span()))
 	if err != nil {
 		return nil, s.status(err)
 	}
-	return &almanacv1.DescribeTopicResponse{Topic: v.topic(&t)}, nil
+	return &almanacv1.DescribeTopicResponse{Topic: topicInfo(v, &t)}, nil
 }
 
 // AlterTopic implements almanacv1.EventsServer.
@@ -158,18 +183,18 @@ func (s *eventsServer) AlterTopic(
 	if err != nil {
 		return nil, s.status(err)
 	}
-	v, err := s.survey(ctx, catalogue.RangesOf(t.Span()))
+	v, err := diagnosis.SurveyRanges(ctx, s.catalogue, catalogue.RangesOf(t.Span()))
 	if err != nil {
 		return nil, s.status(err)
 	}
-	return &almanacv1.AlterTopicResponse{Topic: v.topic(&t)}, nil
+	return &almanacv1.AlterTopicResponse{Topic: topicInfo(v, &t)}, nil
 }
 
-func (s *Server) topicNamed(ctx context.Context, name string) (catalogue.Topic, error) {
+func topicNamed(ctx context.Context, topics Topics, name string) (catalogue.Topic, error) {
 	if err := catalogue.CheckName("topic", name); err != nil {
 		return catalogue.Topic{}, err
 	}
-	return s.events.Topic(ctx, name)
+	return topics.Topic(ctx, name)
 }
 
 // DeleteTopic implements almanacv1.EventsServer.
@@ -198,7 +223,7 @@ func target(replicas, nodes int) uint32 {
 }
 
 // topic describes a topic. If v is nil, only its policy is known.
-func (v *survey) topic(t *catalogue.Topic) *almanacv1.Topic {
+func topicInfo(v *diagnosis.Survey, t *catalogue.Topic) *almanacv1.Topic {
 	l := &t.Limits
 	to := &almanacv1.Topic{
 		Name:           t.Name,
@@ -223,7 +248,7 @@ func (v *survey) topic(t *catalogue.Topic) *almanacv1.Topic {
 		return to
 	}
 	sum := v.Of(0, t.ID)
-	to.Replicas, to.Ranges, to.RangesLeft, to.Bytes = target(t.Replicas, len(v.nodes)), sum.Ranges, sum.Left, sum.Bytes
+	to.Replicas, to.Ranges, to.RangesLeft, to.Bytes = target(t.Replicas, len(v.Nodes)), sum.Ranges, sum.Left, sum.Bytes
 	return to
 }
 
@@ -233,13 +258,13 @@ func (s *eventsServer) Publish(ctx context.Context, r *almanacv1.PublishRequest)
 	return resp, s.status(err)
 }
 
-func (s *Server) publish(ctx context.Context, r *almanacv1.PublishRequest) (*almanacv1.PublishResponse, error) {
+func (s *eventsServer) publish(ctx context.Context, r *almanacv1.PublishRequest) (*almanacv1.PublishResponse, error) {
 	b, err := s.batch(ctx, r)
 	if err != nil {
 		return nil, err
 	}
 	if len(b.Events) == 0 {
-		_, err := s.topicNamed(ctx, r.Topic)
+		_, err := topicNamed(ctx, s.events, r.Topic)
 		return &almanacv1.PublishResponse{}, err
 	}
 	results, err := s.events.Publish(ctx, b)
@@ -248,7 +273,7 @@ func (s *Server) publish(ctx context.Context, r *almanacv1.PublishRequest) (*alm
 
 // beginPublish publishes without waiting. It later calls done once with the answer; done must
 // not block. If it returns false, the caller must use publish.
-func (s *Server) beginPublish(
+func (s *eventsServer) beginPublish(
 	ctx context.Context, timeout time.Duration, r *almanacv1.PublishRequest,
 	done func(*almanacv1.PublishResponse, error),
 ) bool {
@@ -271,7 +296,7 @@ const (
 )
 
 // batch checks and converts a request.
-func (s *Server) batch(ctx context.Context, r *almanacv1.PublishRequest) (b events.Batch, err error) {
+func (s *eventsServer) batch(ctx context.Context, r *almanacv1.PublishRequest) (b events.Batch, err error) {
 	b = events.Batch{Topic: r.Topic, Partition: r.Partition, Atomic: r.Atomic}
 	if err := s.newEvents(ctx, r, &b); err != nil {
 		return b, err
@@ -287,7 +312,7 @@ func (s *Server) batch(ctx context.Context, r *almanacv1.PublishRequest) (b even
 }
 
 // published returns the answer to a publish request of count events.
-func (s *Server) published(count int, results []events.Published, err error) (*almanacv1.PublishResponse, error) {
+func (s *eventsServer) published(count int, results []events.Published, err error) (*almanacv1.PublishResponse, error) {
 	if err != nil {
 		return nil, err
 	}
@@ -317,7 +342,7 @@ func (s *Server) published(count int, results []events.Published, err error) (*a
 
 // newEvents checks and converts the events of a request. An invalid one is refused alone, unless
 // the batch is atomic.
-func (s *Server) newEvents(ctx context.Context, r *almanacv1.PublishRequest, b *events.Batch) error {
+func (s *eventValidator) newEvents(ctx context.Context, r *almanacv1.PublishRequest, b *events.Batch) error {
 	if err := catalogue.CheckName("topic", r.Topic); err != nil {
 		return err
 	}
@@ -326,7 +351,7 @@ func (s *Server) newEvents(ctx context.Context, r *almanacv1.PublishRequest, b *
 			n, s.limits.PublishEvents).
 			WithRemedy("publish them in several requests")
 	}
-	if err := s.checkRequest(r); err != nil {
+	if err := s.limits.checkRequest(r); err != nil {
 		return err
 	}
 	latest := s.now().Add(s.limits.DueAhead).UnixMilli()
@@ -342,7 +367,7 @@ func (s *Server) newEvents(ctx context.Context, r *almanacv1.PublishRequest, b *
 				to.Headers[j] = timeline.Header{Name: h.GetName(), Value: h.GetValue()}
 			}
 		}
-		err := s.checkEvent(e, latest)
+		err := s.limits.checkEvent(e, latest)
 		if err == nil && e.GetOnlyIf() != nil {
 			to.OnlyIf, err = s.onlyIf(ctx, e.OnlyIf)
 		}
@@ -363,26 +388,26 @@ func (s *Server) newEvents(ctx context.Context, r *almanacv1.PublishRequest, b *
 }
 
 // checkEvent refuses an event that the topic could never accept.
-func (s *Server) checkEvent(e *almanacv1.NewEvent, latestMS int64) *fault.Error {
+func (l *Limits) checkEvent(e *almanacv1.NewEvent, latestMS int64) *fault.Error {
 	above := func(what string, n, limit int) *fault.Error {
 		return fault.New(fault.TooLarge, "%s of %d bytes is above the limit of %d", what, n, limit)
 	}
 	due, delay := e.GetDueMs(), e.GetDelayMs()
 	switch {
-	case len(e.GetPayload()) > s.limits.PayloadBytes:
-		return above("a payload", len(e.GetPayload()), s.limits.PayloadBytes).
+	case len(e.GetPayload()) > l.PayloadBytes:
+		return above("a payload", len(e.GetPayload()), l.PayloadBytes).
 			WithRemedy("store what it says elsewhere, and publish where")
-	case headerBytes(e) > s.limits.PayloadBytes:
-		return above("headers", headerBytes(e), s.limits.PayloadBytes).
+	case headerBytes(e) > l.PayloadBytes:
+		return above("headers", headerBytes(e), l.PayloadBytes).
 			WithRemedy("store what they say elsewhere, and publish where")
 	case due != 0 && delay != 0:
 		return fault.New(fault.Invalid, "due_ms and delay_ms are both set").WithRemedy("set one of them")
 	case due < 0 || delay < 0:
 		return fault.New(fault.Invalid, "due_ms or delay_ms is negative").WithRemedy("leave both 0 to publish at once")
 	case due > latestMS:
-		return tooFar("due_ms", due, latestMS, s.limits.DueAhead)
-	case delay > s.limits.DueAhead.Milliseconds():
-		return tooFar("delay_ms", delay, s.limits.DueAhead.Milliseconds(), s.limits.DueAhead)
+		return tooFar("due_ms", due, latestMS, l.DueAhead)
+	case delay > l.DueAhead.Milliseconds():
+		return tooFar("delay_ms", delay, l.DueAhead.Milliseconds(), l.DueAhead)
 	}
 	return nil
 }
@@ -408,15 +433,3 @@ func headerBytes(e *almanacv1.NewEvent) int {
 }
 
 const year = 365 * 24 * time.Hour
-
-func position(p *almanacv1.Position) base.Position {
-	return base.Position{DueMS: p.GetDueMs(), Seq: p.GetSequence()}
-}
-
-func positions(from []*almanacv1.Position) []base.Position {
-	to := make([]base.Position, len(from))
-	for i, p := range from {
-		to[i] = position(p)
-	}
-	return to
-}

@@ -21,7 +21,7 @@ func TestPublishRefusesWhatCanNeverBe(t *testing.T) {
 	}
 	s := New(with(&routes{publish: publish},
 		Options{Node: node{}, Limits: Limits{PayloadBytes: 10, PublishEvents: 2, RequestBytes: 3000}}))
-	e := &eventsServer{Server: s}
+	e := s.events
 	century := time.Now().AddDate(101, 0, 0).UnixMilli()
 	for name, c := range map[string]struct {
 		event *almanacv1.NewEvent
@@ -65,7 +65,7 @@ func TestPublishRefusesWhatCanNeverBe(t *testing.T) {
 	_, err = e.Publish(t.Context(), &almanacv1.PublishRequest{Topic: "nowhere"})
 	wantReason(t, err, fault.NotFound)
 	var b events.Batch
-	if err := s.newEvents(t.Context(),
+	if err := s.events.newEvents(t.Context(),
 		&almanacv1.PublishRequest{Topic: "orders", Events: []*almanacv1.NewEvent{{}, {DueMs: -1}}}, &b); err != nil ||
 		b.Rejected[0] != nil || b.Rejected[1].Kind != fault.Invalid {
 		t.Errorf("one bad event of two: %v, %v", b.Rejected, err)

@@ -18,6 +18,8 @@ import (
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/gateway/diagnosis"
+	"github.com/almanacdb/almanac/internal/gateway/subscriber"
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/route/events"
 	"github.com/almanacdb/almanac/internal/statemachine/allocator"
@@ -40,7 +42,7 @@ type routes struct {
 	create    func(wire.CreateTopic) (*wire.PlacementReply, error)
 	publish   func(string, []timeline.NewEvent) ([]events.Published, error)
 	ack       func(context.Context, []timeline.SettleBatch) ([]timeline.Outcome, error)
-	subscribe func(topic, group string, start timeline.StartRule) (Subscription, error)
+	subscribe func(topic, group string, start timeline.StartRule) (subscriber.Subscription, error)
 	acts      []events.Op // of the last transaction
 	ranges    []base.RangeDescriptor
 	reports   []wire.NodeReport
@@ -178,7 +180,9 @@ func (r *routes) RangeOf(_ context.Context, p base.PartitionID) (base.RangeID, e
 	return base.RangeID(10 + p.Partition/2), nil
 }
 
-func (r *routes) Subscribe(_ context.Context, topic, group string, as events.NewGroup) (Subscription, error) {
+func (r *routes) Subscribe(
+	_ context.Context, topic, group string, as events.NewGroup,
+) (subscriber.Subscription, error) {
 	return r.subscribe(topic, group, as.Start.Rule)
 }
 
@@ -320,8 +324,8 @@ func with(r *routes, o Options) Options {
 // node is a Node.
 type node struct{ oracle base.NodeID }
 
-func (node) Status() NodeStatus {
-	return NodeStatus{ID: 1, Version: "v1", Uptime: 3 * time.Second, RSSBytes: 7}
+func (node) Status() diagnosis.NodeStatus {
+	return diagnosis.NodeStatus{ID: 1, Version: "v1", Uptime: 3 * time.Second, RSSBytes: 7}
 }
 
 func (node) ClientAddress(n base.NodeID) string {

@@ -105,7 +105,7 @@ func FuzzStreamCall(f *testing.F) {
 			return
 		}
 		call.TimeoutMs = 0
-		kv := &kvServer{Server: New(with(refusing(t), Options{Cluster: testCluster, Node: node{}}))}
+		kv := New(with(refusing(t), Options{Cluster: testCluster, Node: node{}})).kv
 		reply := kv.answer(t.Context(), (&admission.MemoryLimiter{}).Begin(), call)
 		if r := reply.GetError().GetDetail().GetReason(); reply.GetError() != nil && r == fault.Internal.String() {
 			t.Errorf("%v: got %v", call, reply.GetError())
@@ -130,7 +130,7 @@ func FuzzPublish(f *testing.F) {
 		if proto.Unmarshal(b, r) != nil || len(r.Events) == 0 {
 			return
 		}
-		events := &eventsServer{Server: New(with(refusing(t), Options{Cluster: testCluster, Node: node{}}))}
+		events := New(with(refusing(t), Options{Cluster: testCluster, Node: node{}})).events
 		if _, err := events.Publish(t.Context(), r); err == nil || detail(t, err).Reason == fault.Internal.String() {
 			t.Errorf("%v: got %v", r, err)
 		}

@@ -8,6 +8,7 @@ import (
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/gateway/apimsg"
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/route/events"
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
@@ -16,8 +17,11 @@ import (
 
 // groupsServer is the Groups service.
 type groupsServer struct {
-	*Server
 	almanacv1.UnsafeGroupsServer
+	*errorEncoder
+	groups    Groups
+	catalogue Catalogue
+	node      Node
 }
 
 // Create implements almanacv1.GroupsServer.
@@ -83,29 +87,11 @@ func (s *groupsServer) Describe(
 		resp.Partitions = append(resp.Partitions, &almanacv1.GroupPartition{
 			Partition: uint32(p.Partition), Cursor: &almanacv1.Position{DueMs: g.Cursor.DueMS, Sequence: g.Cursor.Seq},
 			Lag: p.Lag, LagMore: p.More, OldestMs: p.OldestMS, Retrying: g.Retrying, Dead: g.Dead,
-			InFlight: p.Dispatch.InFlight, State: groupState(p),
+			InFlight: p.Dispatch.InFlight, State: apimsg.GroupState(p),
 			Dropped: g.Dropped,
 		})
 	}
 	return resp, nil
-}
-
-func groupState(p *events.Progress) almanacv1.GroupState {
-	switch {
-	case p.Group.Policy.Paused:
-		return almanacv1.GroupState_GROUP_STATE_PAUSED
-	case p.Dispatch.Members == 0:
-		return almanacv1.GroupState_GROUP_STATE_NO_MEMBERS
-	}
-	switch p.Dispatch.Pause {
-	case wire.WindowFull:
-		return almanacv1.GroupState_GROUP_STATE_WINDOW_FULL
-	case wire.RetryFull:
-		return almanacv1.GroupState_GROUP_STATE_RETRY_FULL
-	case wire.MemoryFull:
-		return almanacv1.GroupState_GROUP_STATE_MEMORY
-	}
-	return almanacv1.GroupState_GROUP_STATE_RUNNING
 }
 
 // Reset implements almanacv1.GroupsServer.

@@ -8,6 +8,7 @@ import (
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/gateway/apimsg"
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
@@ -18,13 +19,13 @@ func TestNacksAreChecked(t *testing.T) {
 		"too few":         {Positions: append(two, two...), Attempts: []uint32{1, 2}},
 		"attempt 0":       {Positions: two, Attempts: []uint32{1, 0}},
 		"negative delay":  {Positions: two, Attempts: []uint32{1}, DelayMs: -1},
-		"delay of a year": {Positions: two, Attempts: []uint32{1}, DelayMs: maxNackDelayMS + 1},
+		"delay of a year": {Positions: two, Attempts: []uint32{1}, DelayMs: apimsg.MaxNackDelayMS + 1},
 	} {
-		if _, err := failuresOf(m); fault.KindOf(err) != fault.Invalid {
+		if _, err := apimsg.Failures(m); fault.KindOf(err) != fault.Invalid {
 			t.Errorf("%s: %v", name, err)
 		}
 	}
-	got, err := failuresOf(&almanacv1.Nack{Positions: two, Attempts: []uint32{3}, GiveUp: true, Error: "bad"})
+	got, err := apimsg.Failures(&almanacv1.Nack{Positions: two, Attempts: []uint32{3}, GiveUp: true, Error: "bad"})
 	want := timeline.Failure{Position: base.Position{DueMS: 2}, Kind: timeline.FailureGiveUp, Attempt: 3, Error: "bad"}
 	if err != nil || len(got) != 2 || got[1] != want {
 		t.Errorf("got %+v, %v", got, err)
@@ -78,11 +79,9 @@ func (r resets) Reset(
 }
 
 func TestResetBelowTheOldestEvent(t *testing.T) {
-	s := &groupsServer{
-		Server: New(Options{
-			Groups: resets{effect: timeline.ResetEffect{Cursor: base.Position{DueMS: 7, Seq: 3}, Again: 2}},
-		}),
-	}
+	s := New(Options{
+		Groups: resets{effect: timeline.ResetEffect{Cursor: base.Position{DueMS: 7, Seq: 3}, Again: 2}},
+	}).groups
 	for at, want := range map[int64]int64{0: 7, 5: 7, 8: 0} {
 		got, err := s.Reset(t.Context(), &almanacv1.GroupsResetRequest{To: &almanacv1.GroupStart{AtMs: at}})
 		if err != nil || got.Partitions[0].GoneMs != want || got.Partitions[0].Again != 2 {

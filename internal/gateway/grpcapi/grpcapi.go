@@ -13,6 +13,8 @@ import (
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/gateway/diagnosis"
+	"github.com/almanacdb/almanac/internal/gateway/subscriber"
 	"github.com/almanacdb/almanac/internal/network/admission"
 	"github.com/almanacdb/almanac/internal/network/auth"
 	"github.com/almanacdb/almanac/internal/network/wire"
@@ -20,41 +22,12 @@ import (
 
 // Node describes this node. It is safe for concurrent use.
 type Node interface {
-	// Status describes this node's process.
-	Status() NodeStatus
+	diagnosis.Node
 	// ClientAddress returns the client address of a node, or "" if it is unknown.
 	ClientAddress(base.NodeID) string
-	// OracleNode returns the leader of the system range, or 0 if this node knows none.
-	OracleNode() base.NodeID
-	// OracleTime returns a time that the oracle has reached, in ms since 1970; 0 if this node knows
-	// none yet.
-	OracleTime() int64
-	// Stats asks a node, which may be this one, what it does.
-	Stats(context.Context, base.NodeID) (*wire.Stats, error)
-	// GroupHour asks a node what a group did there in the last hour. Without a name, it is all
-	// groups of the topic.
+	// GroupHour returns a group's activity on a node during the last hour. An empty group name
+	// selects all groups of the topic.
 	GroupHour(context.Context, base.NodeID, *wire.GroupHourRequest) (*wire.GroupHour, error)
-	// Problems asks a node what it finds wrong with itself.
-	Problems(context.Context, base.NodeID) ([]string, error)
-	// Locks asks a node for locks of transactions in the ranges that it leads.
-	Locks(context.Context, base.NodeID, *wire.LocksRequest) (*wire.Locks, error)
-	// Parts asks a node what the ranges that it leads know of transactions.
-	Parts(context.Context, base.NodeID, *wire.PartsRequest) (*wire.Parts, error)
-}
-
-// NodeStatus describes the process of a node. Unknown values are zero.
-type NodeStatus struct {
-	ID        base.NodeID
-	Version   string // of the binary
-	Uptime    time.Duration
-	RSSBytes  uint64 // resident memory
-	HeapBytes uint64 // heap in use
-	DiskBytes uint64 // size of the stores in the data directory
-	Recovered uint64 // transactions of silent nodes that this one has ended
-	// System is the system range, and Nodes are the cluster's nodes, as this node last heard of
-	// them.
-	System base.RangeDescriptor
-	Nodes  []base.NodeDescriptor
 }
 
 // Bootstrapper gives a node its cluster. Both methods return that and the node's id, also if the
@@ -124,60 +97,102 @@ type Options struct {
 
 // Server serves the API on a node that belongs to a cluster. It is safe for concurrent use.
 type Server struct {
-	keys      Keys
-	events    Events
-	future    Timeline
-	groups    Groups
-	backups   Backups
-	catalogue Catalogue
-	cluster   base.ClusterID
-	node      Node
-	formation Bootstrapper
-	limits    Limits
-	intake    *admission.MemoryLimiter
-	guard     *auth.Authorizer
-	table     routeTable
-	overviews overviews
-	passwords *passwords
-	patience  time.Duration // of overviews for counts
-	receivers receivers
-	tails     tails
-	now       func() time.Time // wall clock, to refuse due times that are too far ahead
+	*errorEncoder
+	*accounts
+	limits *Limits
+	stop   context.CancelCauseFunc
 
-	largeEventDelay time.Duration
-
-	stopping context.Context // ends when Stop is called
-	stop     context.CancelFunc
+	kv           *kvServer
+	transactions *transactionsServer
+	events       *eventsServer
+	cluster      *clusterServer
+	keyspaces    *keyspacesServer
+	groups       *groupsServer
+	deadLetters  *deadLettersServer
+	backups      *backupsServer
+	access       *accessServer
 }
 
-// New returns a server.
+// New returns a server. Each service receives only the dependencies that it uses.
 func New(o Options) *Server {
 	o.Limits.setDefaults()
-	s := &Server{
-		keys:      o.Keys,
-		events:    o.Events,
-		future:    o.Timeline,
-		groups:    o.Groups,
-		backups:   o.Backups,
-		catalogue: o.Catalogue,
-		cluster:   o.Cluster,
-		node:      o.Node,
-		formation: o.Bootstrapper,
-		limits:    o.Limits,
-		passwords: newPasswords(),
-		intake:    o.MemoryLimiter,
-		guard:     o.Authorizer,
-		now:       time.Now,
+	if o.Authorizer == nil {
+		o.Authorizer = auth.New(auth.Options{})
 	}
-	if s.guard == nil {
-		s.guard = auth.New(auth.Options{})
+	if o.MemoryLimiter == nil {
+		o.MemoryLimiter = &admission.MemoryLimiter{}
 	}
-	if s.intake == nil {
-		s.intake = &admission.MemoryLimiter{}
+	stopping, stop := context.WithCancelCause(context.Background())
+	errs := &errorEncoder{keyspaces: o.Keys, topics: o.Events, addresses: o.Node, authorizer: o.Authorizer}
+	resolver := &keyResolver{keys: o.Keys, limits: &o.Limits}
+	validator := &eventValidator{
+		keyResolver: resolver, future: o.Timeline, catalogue: o.Catalogue, guard: o.Authorizer, now: time.Now,
 	}
-	s.patience = countsPatience
-	s.largeEventDelay = cmp.Or(o.LargeEventDelay, defaultLargeEventDelay)
-	s.stopping, s.stop = context.WithCancel(context.Background())
+	s := &Server{errorEncoder: errs, limits: &o.Limits, stop: stop}
+	s.accounts = &accounts{
+		catalogue: o.Catalogue, node: o.Node, guard: o.Authorizer, passwords: newPasswords(), now: time.Now,
+	}
+	s.transactions = &transactionsServer{
+		errorEncoder: errs, keyResolver: resolver, validator: validator, events: o.Events, catalogue: o.Catalogue,
+	}
+	s.events = &eventsServer{
+		errorEncoder:   errs,
+		eventValidator: validator,
+		events:         o.Events,
+		groups:         o.Groups,
+		node:           o.Node,
+		intake:         o.MemoryLimiter,
+		stopping:       stopping,
+	}
+	s.events.subscribers = subscriber.Options{
+		Events:          o.Events,
+		Message:         errs.message,
+		Stopping:        stopping,
+		MaxCredits:      o.Limits.Credits,
+		MaxPendingAcks:  o.Limits.AckedEvents,
+		LargeEventDelay: cmp.Or(o.LargeEventDelay, subscriber.DefaultLargeEventDelay),
+	}
+	s.kv = &kvServer{
+		errorEncoder: errs,
+		keyResolver:  resolver,
+		guard:        o.Authorizer,
+		intake:       o.MemoryLimiter,
+		stopping:     stopping,
+		oracle:       o.Node,
+		publisher:    s.events,
+		txns:         s.transactions,
+	}
+	s.cluster = &clusterServer{
+		errorEncoder: errs,
+		keyResolver:  resolver,
+		events:       o.Events,
+		catalogue:    o.Catalogue,
+		node:         o.Node,
+		formation:    o.Bootstrapper,
+		guard:        o.Authorizer,
+		stopping:     stopping,
+	}
+	s.cluster.inspector = &diagnosis.Inspector{
+		Cluster:   o.Cluster,
+		Node:      o.Node,
+		Catalogue: o.Catalogue,
+		Topics:    o.Events,
+		Groups:    o.Groups,
+		Timeline:  o.Timeline,
+		Now:       time.Now,
+		Stopping:  stopping,
+	}
+	s.keyspaces = &keyspacesServer{
+		errorEncoder: errs, keys: o.Keys, catalogue: o.Catalogue, guard: o.Authorizer, limits: &o.Limits,
+	}
+	s.groups = &groupsServer{errorEncoder: errs, groups: o.Groups, catalogue: o.Catalogue, node: o.Node}
+	s.deadLetters = &deadLettersServer{
+		errorEncoder: errs, groups: o.Groups, intake: o.MemoryLimiter, stopping: stopping,
+	}
+	s.backups = &backupsServer{
+		errorEncoder: errs, accounts: s.accounts, backups: o.Backups, catalogue: o.Catalogue, cluster: o.Cluster,
+	}
+	s.access = &accessServer{errorEncoder: errs, accounts: s.accounts}
 	return s
 }
 
@@ -185,8 +200,8 @@ func New(o Options) *Server {
 // and acks that the server has received. Then the streams end with the status Stopped, which
 // tells clients that the server did nothing else.
 func (s *Server) Stop() {
-	s.stop()
-	s.receivers.end()
+	s.stop(errStopping())
+	s.events.receivers.end()
 }
 
 func errStopping() error { return fault.New(fault.Stopped, "the node is shutting down") }
@@ -197,13 +212,13 @@ func (s *Server) Register(r grpc.ServiceRegistrar) {
 		ServiceRegistrar: r, Authorizer: s.guard, Rules: rules, AuditFields: auditFields, Status: s.Status,
 	}
 	r = fitting{r, s.status}
-	almanacv1.RegisterKVServer(r, &kvServer{Server: s})
-	almanacv1.RegisterTransactionsServer(r, &transactionsServer{Server: s})
-	almanacv1.RegisterEventsServer(r, &eventsServer{Server: s})
-	almanacv1.RegisterClusterServer(r, &clusterServer{Server: s})
-	almanacv1.RegisterKeyspacesServer(r, &keyspacesServer{Server: s})
-	almanacv1.RegisterGroupsServer(r, &groupsServer{Server: s})
-	almanacv1.RegisterDeadLettersServer(r, &deadLettersServer{Server: s})
-	almanacv1.RegisterBackupsServer(r, &backupsServer{Server: s})
-	almanacv1.RegisterAccessServer(r, &accessServer{Server: s})
+	almanacv1.RegisterKVServer(r, s.kv)
+	almanacv1.RegisterTransactionsServer(r, s.transactions)
+	almanacv1.RegisterEventsServer(r, s.events)
+	almanacv1.RegisterClusterServer(r, s.cluster)
+	almanacv1.RegisterKeyspacesServer(r, s.keyspaces)
+	almanacv1.RegisterGroupsServer(r, s.groups)
+	almanacv1.RegisterDeadLettersServer(r, s.deadLetters)
+	almanacv1.RegisterBackupsServer(r, s.backups)
+	almanacv1.RegisterAccessServer(r, s.access)
 }

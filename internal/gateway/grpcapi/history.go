@@ -31,7 +31,7 @@ func (s *kvServer) history(ctx context.Context, r *almanacv1.HistoryRequest) (*a
 	if err != nil {
 		return nil, err
 	}
-	if err := s.checkKey(r.Key); err != nil {
+	if err := s.limits.checkKey(r.Key); err != nil {
 		return nil, err
 	}
 	if r.Limit > mostVersions {

@@ -11,6 +11,8 @@ import (
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/core/keys"
+	"github.com/almanacdb/almanac/internal/gateway/diagnosis"
+	"github.com/almanacdb/almanac/internal/network/auth"
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 	"github.com/almanacdb/almanac/internal/statemachine/rbac"
@@ -18,8 +20,12 @@ import (
 
 // keyspacesServer is the Keyspaces service.
 type keyspacesServer struct {
-	*Server
 	almanacv1.UnsafeKeyspacesServer
+	*errorEncoder
+	keys      Keys
+	catalogue Catalogue
+	guard     *auth.Authorizer
+	limits    *Limits
 }
 
 // Create implements almanacv1.KeyspacesServer.
@@ -122,7 +128,7 @@ func (s *keyspacesServer) List(
 	if err != nil {
 		return nil, s.status(err)
 	}
-	v, err := s.survey(ctx, catalogue.RangesSpan())
+	v, err := diagnosis.SurveyRanges(ctx, s.catalogue, catalogue.RangesSpan())
 	if err != nil {
 		return nil, s.status(err)
 	}
@@ -130,7 +136,7 @@ func (s *keyspacesServer) List(
 	list, total := listed(r, all, func(k *catalogue.Keyspace) string { return k.Name })
 	resp := &almanacv1.KeyspacesListResponse{Total: total}
 	for i := range list {
-		resp.Keyspaces = append(resp.Keyspaces, v.keyspace(&list[i]))
+		resp.Keyspaces = append(resp.Keyspaces, keyspaceInfo(v, &list[i]))
 	}
 	return resp, nil
 }
@@ -158,28 +164,28 @@ func (s *keyspacesServer) Compact(
 	return &almanacv1.KeyspacesCompactResponse{Revision: cmp.Or(r.Revision, uint64(now))}, s.status(err)
 }
 
-func (s *Server) describe(ctx context.Context, name string) (*almanacv1.Keyspace, error) {
+func (s *keyspacesServer) describe(ctx context.Context, name string) (*almanacv1.Keyspace, error) {
 	if err := catalogue.CheckName("keyspace", name); err != nil {
 		return nil, err
 	}
-	k, err := s.keyspaceNamed(ctx, name)
+	k, err := keyspaceNamed(ctx, s.catalogue, name)
 	if err != nil {
 		return nil, err
 	}
-	v, err := s.survey(ctx, catalogue.RangesOf(keys.KeyspaceSpan(k.ID)))
+	v, err := diagnosis.SurveyRanges(ctx, s.catalogue, catalogue.RangesOf(keys.KeyspaceSpan(k.ID)))
 	if err != nil {
 		return nil, err
 	}
-	return v.keyspace(k), nil
+	return keyspaceInfo(v, k), nil
 }
 
-func (v *survey) keyspace(k *catalogue.Keyspace) *almanacv1.Keyspace {
+func keyspaceInfo(v *diagnosis.Survey, k *catalogue.Keyspace) *almanacv1.Keyspace {
 	sum := v.Of(k.ID, 0)
 	return &almanacv1.Keyspace{
 		Name:           k.Name,
 		KeyspaceId:     uint64(k.ID),
 		Protocol:       k.Protocol.String(),
-		Replicas:       target(k.Replicas, len(v.nodes)),
+		Replicas:       target(k.Replicas, len(v.Nodes)),
 		SplitBytes:     k.SplitBytes,
 		In:             k.In,
 		LeadersIn:      k.LeadersIn,
@@ -194,7 +200,7 @@ func (v *survey) keyspace(k *catalogue.Keyspace) *almanacv1.Keyspace {
 
 // cuts returns the keys at which ranges should start besides the first one: those that a request
 // names, or those that share all possible keys evenly among n ranges.
-func (s *Server) cuts(n uint32, at [][]byte) ([][]byte, error) {
+func (s *keyspacesServer) cuts(n uint32, at [][]byte) ([][]byte, error) {
 	switch {
 	case n > 0 && len(at) > 0:
 		return nil, fault.New(fault.Invalid, "ranges and split_at are both set").WithRemedy("set one of them")
@@ -204,7 +210,7 @@ func (s *Server) cuts(n uint32, at [][]byte) ([][]byte, error) {
 	}
 	cuts := slices.SortedFunc(slices.Values(at), bytes.Compare)
 	for _, key := range cuts {
-		if err := s.checkKey(key); err != nil {
+		if err := s.limits.checkKey(key); err != nil {
 			return nil, err
 		}
 	}

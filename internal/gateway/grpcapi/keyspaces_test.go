@@ -89,7 +89,7 @@ func TestCuts(t *testing.T) {
 	for n, want := range map[uint32]string{
 		0: `[]`, 1: `[]`, 2: `["\x80"]`, 3: `["UU" "\xaa\xaa"]`, 4: `["@" "\x80" "\xc0"]`,
 	} {
-		if cuts, err := s.cuts(n, nil); err != nil || fmt.Sprintf("%q", cuts) != want {
+		if cuts, err := s.keyspaces.cuts(n, nil); err != nil || fmt.Sprintf("%q", cuts) != want {
 			t.Errorf("%d ranges: %q, %v; not %s", n, cuts, err, want)
 		}
 	}

@@ -7,6 +7,8 @@ import (
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/network/admission"
+	"github.com/almanacdb/almanac/internal/network/auth"
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 )
@@ -15,8 +17,16 @@ import (
 // missing methods when the API grows. Its unexported methods do the work and return faults.
 // Unary calls and the stream share them.
 type kvServer struct {
-	*Server
 	almanacv1.UnsafeKVServer
+	*errorEncoder
+	*keyResolver
+	oracle   interface{ OracleTime() int64 }
+	guard    *auth.Authorizer
+	intake   *admission.MemoryLimiter
+	stopping context.Context
+	// A KV stream also multiplexes publishes and transactions.
+	publisher *eventsServer
+	txns      *transactionsServer
 }
 
 // Get implements almanacv1.KVServer.
@@ -54,7 +64,7 @@ func (s *kvServer) get(ctx context.Context, r *almanacv1.GetRequest) (*almanacv1
 	if err != nil {
 		return nil, err
 	}
-	if err := s.checkKey(r.Key); err != nil {
+	if err := s.limits.checkKey(r.Key); err != nil {
 		return nil, err
 	}
 	ask, err := readRequest(r)
@@ -84,14 +94,14 @@ func (s *kvServer) beginGet(
 	ctx context.Context, timeout time.Duration, r *almanacv1.GetRequest, done func(*almanacv1.GetResponse, error),
 ) bool {
 	id, known := s.keys.KnownKeyspace(r.Keyspace)
-	if !known || s.checkKey(r.Key) != nil {
+	if !known || s.limits.checkKey(r.Key) != nil {
 		return false
 	}
 	ask, err := readRequest(r)
 	if err != nil || !ask.Newest || ask.From != 0 || ask.Explain {
 		return false
 	}
-	ask.Reads = []wire.Read{{Span: space{s.Server, id}.point(r.Key)}}
+	ask.Reads = []wire.Read{{Span: space{s.keyResolver, id}.point(r.Key)}}
 	return s.keys.BeginRead(ctx, timeout, ask, func(reply wire.ReadReply, err error) {
 		done(getResponse(nil, &reply, err))
 	})
@@ -164,7 +174,7 @@ func (s *kvServer) beginPut(
 	if !known {
 		return false
 	}
-	txn, by, err := space{s.Server, id}.putTxn(r)
+	txn, by, err := space{s.keyResolver, id}.putTxn(r)
 	if err != nil {
 		return false
 	}
@@ -253,7 +263,7 @@ func (s *kvServer) txn(ctx context.Context, r *almanacv1.TxnRequest) (*almanacv1
 	if err != nil {
 		return nil, err
 	}
-	if err := s.checkRequest(r); err != nil {
+	if err := s.limits.checkRequest(r); err != nil {
 		return nil, err
 	}
 	txn, err := in.txnOf(r, 1)

@@ -138,7 +138,7 @@ func TestExplainedReads(t *testing.T) {
 }
 
 func TestSpans(t *testing.T) {
-	s := space{New(with(&routes{}, Options{Node: node{}})), base.DefaultKeyspace}
+	s := space{New(with(&routes{}, Options{Node: node{}})).kv.keyResolver, base.DefaultKeyspace}
 	end := keys.KeyspaceSpan(base.DefaultKeyspace).End
 	for _, c := range []struct {
 		r          *almanacv1.RangeRequest

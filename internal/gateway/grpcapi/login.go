@@ -77,7 +77,7 @@ func (p *passwords) turn(ctx context.Context) (done func(), err error) {
 }
 
 // HashPassword returns what a user's record has of a password.
-func (s *Server) HashPassword(ctx context.Context, password string) ([]byte, error) {
+func (s *accounts) HashPassword(ctx context.Context, password string) ([]byte, error) {
 	return s.passwords.hash(ctx, password)
 }
 
@@ -172,12 +172,12 @@ func (s *accessServer) Login(ctx context.Context, r *almanacv1.LoginRequest) (*a
 }
 
 // LogInForAnHour is LogIn for clients that cannot say how long it should last.
-func (s *Server) LogInForAnHour(ctx context.Context, user, password string) (string, error) {
+func (s *accounts) LogInForAnHour(ctx context.Context, user, password string) (string, error) {
 	return s.LogIn(ctx, user, password, loginLasts)
 }
 
 // LogIn returns a token that proves a user for some time, if the password is his.
-func (s *Server) LogIn(ctx context.Context, user, password string, lasts time.Duration) (string, error) {
+func (s *accounts) LogIn(ctx context.Context, user, password string, lasts time.Duration) (string, error) {
 	token, err := s.logIn(ctx, user, password, lasts)
 	method, ok := grpc.Method(ctx)
 	if !ok { // over HTTP
@@ -187,7 +187,7 @@ func (s *Server) LogIn(ctx context.Context, user, password string, lasts time.Du
 	return token, err
 }
 
-func (s *Server) logIn(ctx context.Context, user, password string, lasts time.Duration) (string, error) {
+func (s *accounts) logIn(ctx context.Context, user, password string, lasts time.Duration) (string, error) {
 	book, err := s.loginRecords(ctx, user)
 	if err != nil {
 		return "", err
@@ -210,7 +210,7 @@ func (s *Server) logIn(ctx context.Context, user, password string, lasts time.Du
 // loginRecords returns the records against which to check a password. While access control is
 // enabled, it uses the node's own copy: root can then log in without a quorum, and an
 // unauthenticated caller cannot make the cluster read all records.
-func (s *Server) loginRecords(ctx context.Context, user string) (*rbac.Snapshot, error) {
+func (s *accounts) loginRecords(ctx context.Context, user string) (*rbac.Snapshot, error) {
 	if s.guard.Open() {
 		return s.catalogue.Access(ctx)
 	}
@@ -220,7 +220,7 @@ func (s *Server) loginRecords(ctx context.Context, user string) (*rbac.Snapshot,
 // loginSecrets returns the secrets for auth.Sign, and adds a new one to the cluster's if that is
 // due. The old secret signs until all nodes know the new one, so a renewal that fails does no harm:
 // the next login tries again.
-func (s *Server) loginSecrets(ctx context.Context, rules rbac.Rules, now int64) ([]rbac.Secret, error) {
+func (s *accounts) loginSecrets(ctx context.Context, rules rbac.Rules, now int64) ([]rbac.Secret, error) {
 	old := rules.Secrets
 	if len(old) > 0 && now-old[0].MadeMS <= secretLasts.Milliseconds() {
 		return old, nil

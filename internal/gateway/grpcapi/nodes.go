@@ -6,6 +6,7 @@ import (
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/gateway/apimsg"
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/statemachine/allocator"
 )
@@ -55,18 +56,8 @@ func (s *clusterServer) orderNode(ctx context.Context, id uint64, do wire.NodeVe
 	}
 	for i := range reply.Reports {
 		if r := &reply.Reports[i]; uint64(r.Node.Node) == id {
-			return nodeInfo(r), nil
+			return apimsg.Node(r), nil
 		}
 	}
 	return &almanacv1.Node{NodeId: id, State: string(allocator.Removed)}, nil
-}
-
-func nodeInfo(r *wire.NodeReport) *almanacv1.Node {
-	return &almanacv1.Node{
-		NodeId: uint64(r.Node.Node), Address: r.Node.Address, PeerAddress: r.Node.Peer, HttpAddress: r.Node.HTTP,
-		Version: r.Node.Version, Locality: string(r.Locality), Alive: r.Alive, State: string(r.Status.State),
-		Ranges: r.Status.Ranges, Learners: r.Status.Learners, Leaders: r.Status.Leaders,
-		Replicas: r.Status.Replicas, Bytes: r.Status.Bytes, FreeBytes: r.Heartbeat.Capacity.DiskFree,
-		Heads: r.Status.Heads, Tails: r.Status.Tails, DiskBytes: r.Heartbeat.Capacity.DiskTotal,
-	}
 }

@@ -19,7 +19,7 @@ import (
 )
 
 // onlyIf checks the guard of a new event, and returns it as the event carries it.
-func (s *Server) onlyIf(ctx context.Context, r *almanacv1.Guard) ([]byte, *fault.Error) {
+func (s *eventValidator) onlyIf(ctx context.Context, r *almanacv1.Guard) ([]byte, *fault.Error) {
 	switch n := len(r.GetCompares()); {
 	case n == 0:
 		return nil, fault.New(fault.Invalid, "the guard compares nothing").
@@ -32,7 +32,7 @@ func (s *Server) onlyIf(ctx context.Context, r *almanacv1.Guard) ([]byte, *fault
 	if err != nil {
 		return nil, fault.As(err)
 	}
-	g, in := mvcc.Guard{Keyspace: id, Compares: make([]mvcc.Compare, len(r.GetCompares()))}, space{s, id}
+	g, in := mvcc.Guard{Keyspace: id, Compares: make([]mvcc.Compare, len(r.GetCompares()))}, space{s.keyResolver, id}
 	for i, c := range r.GetCompares() {
 		if g.Compares[i], err = in.compare(c); err != nil {
 			return nil, fault.As(err)
@@ -62,7 +62,7 @@ func publishing(r *almanacv1.PublishRequest) ([]rbac.Grant, error) {
 
 // storedEvents describes events with their guards. A guard contains keys and values, so it is empty
 // unless the caller may read all of its keys.
-func (s *Server) storedEvents(ctx context.Context, found ...timeline.Listed) ([]*almanacv1.StoredEvent, error) {
+func (s *eventsServer) storedEvents(ctx context.Context, found ...timeline.Listed) ([]*almanacv1.StoredEvent, error) {
 	list, names := make([]*almanacv1.StoredEvent, len(found)), make(map[base.KeyspaceID]string)
 	for i := range found {
 		list[i] = storedEvent(&found[i])
@@ -105,7 +105,7 @@ func readNeeds(keyspace string, compares []mvcc.Compare) []rbac.Grant {
 // authorizeMove denies rescheduling an event to a caller who may not read the keys of its guard. A
 // move chooses when the guard is evaluated, so it needs what publishing the guard needs. method is
 // for the audit log.
-func (s *Server) authorizeMove(ctx context.Context, method, topic string, ref *events.Ref) error {
+func (s *eventValidator) authorizeMove(ctx context.Context, method, topic string, ref *events.Ref) error {
 	if s.guard.Open() {
 		return nil
 	}
@@ -132,7 +132,7 @@ func (s *Server) authorizeMove(ctx context.Context, method, topic string, ref *e
 
 // nameOf returns the name of the keyspace that a guard with this id reads, or else describes the
 // id.
-func (s *Server) nameOf(ctx context.Context, id base.KeyspaceID) (string, error) {
+func (s *eventValidator) nameOf(ctx context.Context, id base.KeyspaceID) (string, error) {
 	if name := s.keys.KeyspaceName(id); name != "" {
 		return name, nil
 	}

@@ -6,6 +6,7 @@ import (
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/gateway/apimsg"
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 )
@@ -45,7 +46,7 @@ func (s *clusterServer) Operators(
 		}
 	}
 	resp.Total = uint32(len(resp.Operators))
-	resp.Operators = first(resp.Operators, r.Limit)
+	resp.Operators = apimsg.First(resp.Operators, r.Limit)
 	return resp, nil
 }
 

@@ -16,6 +16,7 @@ import (
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/core/keys"
+	"github.com/almanacdb/almanac/internal/gateway/diagnosis"
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/route/events"
 	"github.com/almanacdb/almanac/internal/statemachine/allocator"
@@ -106,13 +107,13 @@ func overviewed(t *testing.T, patience ...time.Duration) (*watched, almanacv1.Cl
 	o := with(w.routes, Options{Cluster: testCluster, Node: w, Timeline: w, Groups: groupsOf{asked: &w.asked}})
 	o.Catalogue = w
 	s := New(o)
-	s.patience = time.Minute
+	s.cluster.inspector.CountsWait = time.Minute
 	if len(patience) > 0 {
-		s.patience = patience[0]
+		s.cluster.inspector.CountsWait = patience[0]
 	}
 	var moved atomic.Int64
 	begun := time.Now()
-	s.now = func() time.Time { return begun.Add(time.Duration(moved.Load())) }
+	s.cluster.inspector.Now = func() time.Time { return begun.Add(time.Duration(moved.Load())) }
 	return w, almanacv1.NewClusterClient(dial(t, s)), func(d time.Duration) { moved.Add(int64(d)) }
 }
 
@@ -230,7 +231,8 @@ func TestOverviewIsBounded(t *testing.T) {
 		f.Groups = append(f.Groups, wire.GroupLag{Topic: name, Group: "g", Lag: 5, OldestMS: int64(4000 - i)})
 	}
 	r, err := c.Overview(testContext(t), &almanacv1.OverviewRequest{})
-	if err != nil || r.TopicsTotal != 1001 || len(r.Topics) != overviewTopics || len(r.Groups) != overviewGroups {
+	if err != nil || r.TopicsTotal != 1001 || len(r.Topics) != diagnosis.MaxOverviewTopics ||
+		len(r.Groups) != diagnosis.MaxOverviewGroups {
 		t.Fatalf("%d of %d topics, %d groups, %v", len(r.GetTopics()), r.GetTopicsTotal(), len(r.GetGroups()), err)
 	}
 	if r.Groups[0].Topic != "t999" || !strings.HasPrefix(r.Topics[0].Name, "t9") {
@@ -264,12 +266,14 @@ func TestLargeClustersHaveSmallAnswers(t *testing.T) {
 	}
 	begun := w.asked.Load()
 	o, err := c.Overview(testContext(t), &almanacv1.OverviewRequest{})
-	if err != nil || proto.Size(o) > most || len(o.Nodes) != overviewNodes || o.Nodes[0].Node.NodeId != 2 ||
+	if err != nil || proto.Size(o) > most || len(o.Nodes) != diagnosis.MaxOverviewNodes ||
+		o.Nodes[0].Node.NodeId != 2 ||
 		o.Status.NodesTotal != 1000 {
 		t.Errorf("an overview of %d bytes with %d nodes, %v", proto.Size(o), len(o.GetNodes()), err)
 	}
 	more := func(p *almanacv1.Problem) bool { return strings.Contains(p.Text, "more problems") }
-	if n := len(o.GetProblems()); n > overviewProblems+1+overviewGroups || !slices.ContainsFunc(o.Problems, more) {
+	if n := len(o.GetProblems()); n > diagnosis.MaxOverviewProblems+1+diagnosis.MaxOverviewGroups ||
+		!slices.ContainsFunc(o.Problems, more) {
 		t.Errorf("%d problems", n)
 	}
 	if asked := w.asked.Load() - begun; asked > 500+60 { // living nodes, parts of the ranges, topics
@@ -304,32 +308,6 @@ func TestProblemsNameThings(t *testing.T) {
 	} {
 		if got[text] != want {
 			t.Errorf("the problem that %s… names %q, want %s", text, got[text], want)
-		}
-	}
-}
-
-// A node that was asked a moment earlier than others, or that is down, keeps its place in the
-// charts.
-func TestChartsAddUp(t *testing.T) {
-	of := func(step int64, points ...uint64) *wire.Stats {
-		return &wire.Stats{
-			Step: step, Series: []wire.Series{
-				{Metric: "m", Points: points}, {Metric: "late", Worst: true, Points: points},
-			},
-		}
-	}
-	for name, x := range map[string]struct {
-		nodes map[base.NodeID]*wire.Stats
-		want  string
-	}{
-		"alike":       {map[base.NodeID]*wire.Stats{1: of(50, 10, 20), 2: of(50, 30)}, "[1 5] [0.01 0.03]"},
-		"asked early": {map[base.NodeID]*wire.Stats{1: of(50, 10, 20, 70), 2: of(49, 30)}, "[1 5] [0.01 0.03]"},
-		"down": {map[base.NodeID]*wire.Stats{1: of(50, 10, 20), 2: of(47, 30)},
-			"[3 0 1 2] [0.03 0 0.01 0.02]"},
-		"down for long": {map[base.NodeID]*wire.Stats{1: of(500, 10), 2: of(47, 30)}, "[1] [0.01]"},
-	} {
-		if got := charts(x.nodes, x.nodes[1].Step); fmt.Sprint(got[0].Points, got[1].Points) != x.want {
-			t.Errorf("%s: %v %v, want %s", name, got[0].Points, got[1].Points, x.want)
 		}
 	}
 }

@@ -5,7 +5,7 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/almanacdb/almanac/internal/core/plant"
+	"github.com/almanacdb/almanac/internal/gateway/apimsg"
 )
 
 // listRequest asks for a part of a list of things with names.
@@ -26,7 +26,7 @@ func listed[T any](r listRequest, list []T, name func(*T) string) (page []T, tot
 	if r.GetAfter() != "" {
 		page = behind(page, r.GetAfter(), name)
 	}
-	return first(page, r.GetLimit()), total
+	return apimsg.First(page, r.GetLimit()), total
 }
 
 // behind returns the part of a sorted list after a key, which may be gone.
@@ -36,12 +36,4 @@ func behind[T any, K cmp.Ordered](list []T, key K, of func(*T) K) []T {
 		i++
 	}
 	return list[i:]
-}
-
-// first returns the beginning of a list, at most so many; 0 means all.
-func first[T any](list []T, most uint32) []T {
-	if most == 0 || plant.On(plant.ListsUnbounded) {
-		return list
-	}
-	return list[:min(len(list), int(most))]
 }

@@ -9,6 +9,7 @@ import (
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/codec"
 	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/gateway/apimsg"
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/route/events"
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
@@ -21,7 +22,7 @@ func (s *eventsServer) Get(ctx context.Context, r *almanacv1.EventsGetRequest) (
 	return resp, s.status(err)
 }
 
-func (s *Server) get(ctx context.Context, r *almanacv1.EventsGetRequest) (*almanacv1.EventsGetResponse, error) {
+func (s *eventsServer) get(ctx context.Context, r *almanacv1.EventsGetRequest) (*almanacv1.EventsGetResponse, error) {
 	if err := catalogue.CheckName("topic", r.Topic); err != nil {
 		return nil, err
 	}
@@ -78,7 +79,7 @@ func eventRef(r *almanacv1.EventRef) (ref events.Ref, err error) {
 			WithRemedy("use the position that publish answered")
 	}
 	return events.Ref{
-		Ref:         timeline.Ref{MessageID: r.GetMessageId(), Position: position(r.GetHandle())},
+		Ref:         timeline.Ref{MessageID: r.GetMessageId(), Position: apimsg.Position(r.GetHandle())},
 		OrderingKey: r.GetOrderingKey(), Partition: base.Partition(r.GetPartition()),
 	}, nil
 }
@@ -112,7 +113,7 @@ func (s *eventsServer) List(r *almanacv1.EventsListRequest, stream almanacv1.Eve
 }
 
 // untilStopped runs a call that answers with a stream, and ends it when the server stops.
-func (s *Server) untilStopped(ctx context.Context, run func(context.Context) error) error {
+func (s *eventsServer) untilStopped(ctx context.Context, run func(context.Context) error) error {
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
 	defer context.AfterFunc(s.stopping, func() { cancel(errStopping()) })()
@@ -123,7 +124,7 @@ func (s *Server) untilStopped(ctx context.Context, run func(context.Context) err
 	return s.status(err)
 }
 
-func (s *Server) list(
+func (s *eventsServer) list(
 	ctx context.Context, r *almanacv1.EventsListRequest, send func(*almanacv1.EventsListResponse) error,
 ) error {
 	if err := catalogue.CheckName("topic", r.Topic); err != nil {
@@ -212,7 +213,7 @@ func (s *eventsServer) Cancel(
 	return resp, s.status(err)
 }
 
-func (s *Server) cancel(
+func (s *eventsServer) cancel(
 	ctx context.Context, r *almanacv1.EventsCancelRequest,
 ) (*almanacv1.EventsCancelResponse, error) {
 	refs, err := s.cancelled(r)
@@ -235,7 +236,7 @@ func (s *Server) cancel(
 }
 
 // cancelled checks a request and returns the events that it names.
-func (s *Server) cancelled(r *almanacv1.EventsCancelRequest) ([]events.Ref, error) {
+func (s *eventValidator) cancelled(r *almanacv1.EventsCancelRequest) ([]events.Ref, error) {
 	if err := catalogue.CheckName("topic", r.Topic); err != nil {
 		return nil, err
 	}
@@ -263,7 +264,7 @@ func (s *eventsServer) CancelWhere(
 	})
 }
 
-func (s *Server) cancelWhere(
+func (s *eventsServer) cancelWhere(
 	ctx context.Context, r *almanacv1.EventsCancelWhereRequest, send func(*almanacv1.EventsCancelWhereResponse) error,
 ) error {
 	if err := catalogue.CheckName("topic", r.Topic); err != nil {
@@ -313,7 +314,7 @@ func (s *eventsServer) Reschedule(
 	return resp, s.status(err)
 }
 
-func (s *Server) reschedule(
+func (s *eventsServer) reschedule(
 	ctx context.Context, r *almanacv1.EventsRescheduleRequest,
 ) (*almanacv1.EventsRescheduleResponse, error) {
 	ref, to, err := s.moved(r)
@@ -335,7 +336,7 @@ func (s *Server) reschedule(
 }
 
 // moved checks a request and returns the event that it names, and where that goes.
-func (s *Server) moved(r *almanacv1.EventsRescheduleRequest) (ref events.Ref, to timeline.Move, err error) {
+func (s *eventValidator) moved(r *almanacv1.EventsRescheduleRequest) (ref events.Ref, to timeline.Move, err error) {
 	if err = catalogue.CheckName("topic", r.Topic); err != nil {
 		return ref, to, err
 	}
@@ -343,7 +344,7 @@ func (s *Server) moved(r *almanacv1.EventsRescheduleRequest) (ref events.Ref, to
 		return ref, to, err
 	}
 	as := &almanacv1.NewEvent{DueMs: r.DueMs, DelayMs: r.DelayMs, Payload: r.Payload}
-	if err := s.checkEvent(as, s.now().Add(s.limits.DueAhead).UnixMilli()); err != nil {
+	if err := s.limits.checkEvent(as, s.now().Add(s.limits.DueAhead).UnixMilli()); err != nil {
 		return ref, to, err
 	}
 	return ref, timeline.Move{DueMS: r.DueMs, DelayMS: r.DelayMs, Payload: r.Payload, Replace: r.Payload != nil}, nil

@@ -12,7 +12,7 @@ import (
 )
 
 // why says in sentences why the replicas of a range are where they are, and what will become of it.
-func (s *Server) why(ctx context.Context, v *view, d *base.RangeDescriptor) ([]string, error) {
+func (s *clusterServer) why(ctx context.Context, v *view, d *base.RangeDescriptor) ([]string, error) {
 	reply, err := s.catalogue.CallPlacement(ctx, &wire.PlacementRequest{Operators: true})
 	if err != nil {
 		return nil, err

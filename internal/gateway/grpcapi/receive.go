@@ -9,6 +9,8 @@ import (
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/gateway/apimsg"
+	"github.com/almanacdb/almanac/internal/gateway/subscriber"
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/route/events"
 	"github.com/almanacdb/almanac/internal/statemachine/rbac"
@@ -38,7 +40,7 @@ type receivers struct {
 }
 
 type receiver struct {
-	Subscription
+	subscriber.Subscription
 	expire *time.Timer // ends it while it is idle
 }
 
@@ -114,14 +116,14 @@ func (s *eventsServer) Receive(ctx context.Context, r *almanacv1.ReceiveRequest)
 	return resp, s.status(err)
 }
 
-func (s *Server) receive(ctx context.Context, r *almanacv1.ReceiveRequest) (*almanacv1.ReceiveResponse, error) {
+func (s *eventsServer) receive(ctx context.Context, r *almanacv1.ReceiveRequest) (*almanacv1.ReceiveResponse, error) {
 	most, wait := int(max(r.Max, 1)), receiveWait
 	if r.WaitMs != nil {
 		wait = time.Duration(*r.WaitMs) * time.Millisecond
 	}
-	if most > deliveriesCount || wait < 0 || wait > longestWait {
+	if most > apimsg.MaxDeliveries || wait < 0 || wait > longestWait {
 		return nil, fault.New(fault.Invalid, "nobody can wait %v for %d events at once", wait, most).
-			WithRemedy("ask for up to %d events, and wait up to %v", deliveriesCount, longestWait)
+			WithRemedy("ask for up to %d events, and wait up to %v", apimsg.MaxDeliveries, longestWait)
 	}
 	m := membership{r.Topic, r.Group}
 	member := s.receivers.take(m)
@@ -149,13 +151,13 @@ func (s *Server) receive(ctx context.Context, r *almanacv1.ReceiveRequest) (*alm
 }
 
 // collect waits for deliveries to a member. Those that it returns are with the client from then on.
-func (s *Server) collect(
+func (s *eventsServer) collect(
 	ctx context.Context, member *receiver, most int, wait time.Duration,
 ) (batch []wire.Delivery, err error) {
 	member.SetDemand(most)
 	defer member.SetDemand(0)
 	size, until := 0, time.Now().Add(wait)
-	for len(batch) < most && size < deliveriesBytes {
+	for len(batch) < most && size < apimsg.MaxDeliveryBytes {
 		waiting, cancel := context.WithDeadline(ctx, until)
 		unwatch := context.AfterFunc(s.stopping, cancel)
 		more, err := member.Next(waiting)
@@ -184,7 +186,7 @@ func (s *Server) collect(
 
 // received returns the answer with deliveries. Each has an id.
 func received(batch []wire.Delivery, to base.GroupID) *almanacv1.ReceiveResponse {
-	list := deliveries(batch).GetDeliveries().GetEvents()
+	list := apimsg.Deliveries(batch).GetDeliveries().GetEvents()
 	for i := range list {
 		list[i].Id = idOf(&batch[i], to).String()
 	}

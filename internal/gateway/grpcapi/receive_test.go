@@ -47,7 +47,7 @@ func TestReceive(t *testing.T) {
 		}
 		ask := &almanacv1.ReceiveRequest{Topic: "orders", Group: "g", Max: 3}
 		for _, want := range []int{3, 2, 0} { // the last answer comes when the time to wait is over
-			got, err := s.receive(t.Context(), ask)
+			got, err := s.events.receive(t.Context(), ask)
 			if err != nil || len(got.Events) != want || sub.credit != 0 {
 				t.Fatalf("got %v, %v, and %d credits are left; want %d events", got, err, sub.credit, want)
 			}
@@ -64,7 +64,7 @@ func TestReceive(t *testing.T) {
 		for _, bad := range []*almanacv1.ReceiveRequest{
 			{Max: 1001}, {WaitMs: new(int64(-1))}, {WaitMs: new(int64(60_001))},
 		} {
-			if _, err := s.receive(t.Context(), bad); fault.KindOf(err) != fault.Invalid {
+			if _, err := s.events.receive(t.Context(), bad); fault.KindOf(err) != fault.Invalid {
 				t.Errorf("%v: %v", bad, err)
 			}
 		}
@@ -78,7 +78,7 @@ func TestStopEndsReceive(t *testing.T) {
 		s, _ := member(t, sub)
 		ended := make(chan error)
 		go func() {
-			_, err := s.receive(t.Context(), &almanacv1.ReceiveRequest{Topic: "orders", Group: "g"})
+			_, err := s.events.receive(t.Context(), &almanacv1.ReceiveRequest{Topic: "orders", Group: "g"})
 			ended <- err
 		}()
 		synctest.Wait()
@@ -102,7 +102,7 @@ func TestSettle(t *testing.T) {
 	}
 	id := func(d wire.Delivery, group base.GroupID) string { return idOf(&d, group).String() }
 	good := id(due(1, 1), 9)
-	resp, err := s.settle(t.Context(),
+	resp, err := s.events.settle(t.Context(),
 		&almanacv1.SettleRequest{Topic: "orders", Group: "g", Settlements: []*almanacv1.Settlement{
 			{Id: good}, {Id: "made up"}, {Id: id(due(2, 2), 9), Error: new("no"), DelayMs: new(int64(5))},
 			{Id: id(due(1, 3), 10)}, {Id: id(due(1, 4), 9)}, {Id: "C" + good[1:]},
@@ -127,11 +127,12 @@ func TestSettle(t *testing.T) {
 	}
 	for _, of := range []*almanacv1.SettleRequest{{Topic: "other", Group: "g"}, {Topic: "orders", Group: "h"}} {
 		of.Settlements = []*almanacv1.Settlement{{Id: good}}
-		if resp, err := s.settle(t.Context(), of); err != nil || resp.Results[0].Error == nil || len(settled) != 2 {
+		if resp, err := s.events.settle(t.Context(), of); err != nil || resp.Results[0].Error == nil ||
+			len(settled) != 2 {
 			t.Errorf("as a member of %s of %s: %v, %v", of.Group, of.Topic, resp, err)
 		}
 	}
-	if _, err := s.settle(t.Context(),
+	if _, err := s.events.settle(t.Context(),
 		&almanacv1.SettleRequest{Topic: "orders", Group: "none"}); fault.KindOf(err) != fault.NotFound {
 		t.Error(err)
 	}

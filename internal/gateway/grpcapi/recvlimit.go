@@ -2,48 +2,13 @@ package grpcapi
 
 import (
 	"context"
-	"math"
 	"slices"
-	"strconv"
 
 	"google.golang.org/grpc"
-	"google.golang.org/grpc/metadata"
 	"google.golang.org/protobuf/proto"
 
-	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/gateway/apimsg"
 )
-
-// A client of gRPC refuses messages above its own limit, which the server does not see. So the
-// server cuts what it can cut into messages below the default limit. An answer that cannot be cut
-// goes to clients that may have raised their limit, unless they say in this header how many bytes
-// they take. Then the server refuses a larger answer with a sentence that helps, and other calls on
-// the same stream go on.
-const takesHeader = "almanac-max-receive-bytes"
-
-// defaultTakes is the largest message that clients of gRPC take by default, in bytes.
-const defaultTakes = 4 << 20
-
-// takes returns the size of the largest message that a client says it takes, and at least the
-// default. said is false if it has not said anything.
-func takes(ctx context.Context) (bytes int, said bool, err error) {
-	values := metadata.ValueFromIncomingContext(ctx, takesHeader)
-	if len(values) == 0 {
-		return math.MaxInt, false, nil
-	}
-	n, err := strconv.Atoi(values[0])
-	if err != nil || n < 0 {
-		return 0, false, fault.New(fault.Invalid, "the header %s is %q", takesHeader, values[0]).
-			WithRemedy("set it to a number of bytes, or leave it out")
-	}
-	return max(n, defaultTakes), true, nil
-}
-
-// tooLarge is the fault of an answer that its client would not take.
-func tooLarge(what string, size, takes int) *fault.Error {
-	return fault.New(fault.TooLarge, "%s has %d bytes, and the client takes messages of %d", what, size, takes).
-		WithRemedy("raise the client's maximum size of a received message (in Go: grpc.MaxCallRecvMsgSize) and its "+
-			"header %s", takesHeader)
-}
 
 // fitting registers services. It refuses the answers of unary calls, and the messages of streams
 // that only the server sends, if the client says that it does not take them. Other streams see to
@@ -72,7 +37,7 @@ func (f fitting) unary(handle grpc.MethodHandler) grpc.MethodHandler {
 	return func(
 		service any, ctx context.Context, receive func(any) error, around grpc.UnaryServerInterceptor,
 	) (any, error) {
-		most, said, err := takes(ctx)
+		most, said, err := apimsg.RecvLimit(ctx)
 		if err != nil {
 			return nil, f.status(err)
 		}
@@ -86,7 +51,7 @@ func (f fitting) unary(handle grpc.MethodHandler) grpc.MethodHandler {
 
 func (f fitting) stream(handle grpc.StreamHandler) grpc.StreamHandler {
 	return func(service any, s grpc.ServerStream) error {
-		most, said, err := takes(s.Context())
+		most, said, err := apimsg.RecvLimit(s.Context())
 		if err != nil {
 			return f.status(err)
 		}
@@ -99,7 +64,7 @@ func (f fitting) stream(handle grpc.StreamHandler) grpc.StreamHandler {
 
 func (f fitting) check(reply any, most int) error {
 	if size := proto.Size(reply.(proto.Message)); size > most {
-		return f.status(tooLarge("the call was carried out, but its answer", size, most))
+		return f.status(apimsg.TooLarge("the call was carried out, but its answer", size, most))
 	}
 	return nil
 }

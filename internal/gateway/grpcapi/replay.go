@@ -17,7 +17,7 @@ func (s *eventsServer) Replay(r *almanacv1.EventsReplayRequest, stream almanacv1
 	return s.untilStopped(stream.Context(), func(ctx context.Context) error { return s.replay(ctx, r, stream.Send) })
 }
 
-func (s *Server) replay(
+func (s *eventsServer) replay(
 	ctx context.Context, r *almanacv1.EventsReplayRequest, send func(*almanacv1.EventsReplayResponse) error,
 ) error {
 	what, from, err := replayOf(r)

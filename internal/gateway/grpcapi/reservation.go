@@ -16,8 +16,8 @@ func (s *transactionsServer) Turn(ctx context.Context, r *almanacv1.TurnRequest)
 	return resp, s.status(err)
 }
 
-func (s *Server) turn(ctx context.Context, r *almanacv1.TurnRequest) (*almanacv1.TurnResponse, error) {
-	if err := s.checkRequest(r); err != nil {
+func (s *transactionsServer) turn(ctx context.Context, r *almanacv1.TurnRequest) (*almanacv1.TurnResponse, error) {
+	if err := s.limits.checkRequest(r); err != nil {
 		return nil, err
 	}
 	turn, err := s.turnOf(ctx, r)
@@ -32,7 +32,7 @@ func (s *Server) turn(ctx context.Context, r *almanacv1.TurnRequest) (*almanacv1
 }
 
 // turnOf converts a request for a turn.
-func (s *Server) turnOf(ctx context.Context, r *almanacv1.TurnRequest) (*txn.Reservation, error) {
+func (s *transactionsServer) turnOf(ctx context.Context, r *almanacv1.TurnRequest) (*txn.Reservation, error) {
 	by, err := tryOf(r.GetRequestId())
 	if err != nil {
 		return nil, err

@@ -36,7 +36,7 @@ type routeTable struct {
 }
 
 // look returns the table, which the caller must not change.
-func (t *routeTable) look(ctx context.Context, s *Server) ([]*almanacv1.Route, []*almanacv1.Node, error) {
+func (t *routeTable) look(ctx context.Context, s *clusterServer) ([]*almanacv1.Route, []*almanacv1.Node, error) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if time.Since(t.seen) < max(routesEvery/2, time.Duration(len(t.routes))*routeTakes) {
@@ -94,7 +94,7 @@ func (s *clusterServer) Routes(r *almanacv1.RoutesRequest, stream almanacv1.Clus
 	tick := time.NewTicker(routesEvery)
 	defer tick.Stop()
 	for {
-		routes, nodes, err := s.table.look(stream.Context(), s.Server)
+		routes, nodes, err := s.table.look(stream.Context(), s)
 		if err != nil && follower.nodes == nil {
 			return s.status(err)
 		}

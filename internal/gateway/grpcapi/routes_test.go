@@ -29,8 +29,8 @@ func TestRoutesAreFollowed(t *testing.T) {
 	f := follower{known: make(map[uint64]*almanacv1.Route)}
 	follow := func() (got []*almanacv1.RoutesResponse) {
 		t.Helper()
-		s.table.seen = time.Time{}
-		list, nodes, err := s.table.look(t.Context(), s)
+		s.cluster.table.seen = time.Time{}
+		list, nodes, err := s.cluster.table.look(t.Context(), s.cluster)
 		if err == nil {
 			err = f.tell(list, nodes, func(m *almanacv1.RoutesResponse) error { got = append(got, m); return nil })
 		}
@@ -105,11 +105,11 @@ func TestAFailedLookAtRoutesIsShared(t *testing.T) {
 	s := New(with(r, Options{Node: node{}}))
 	gone, leave := context.WithCancel(t.Context())
 	leave()
-	if _, _, err := s.table.look(gone, s); err == nil || !s.table.seen.IsZero() {
+	if _, _, err := s.cluster.table.look(gone, s.cluster); err == nil || !s.cluster.table.seen.IsZero() {
 		t.Errorf("what a caller gets that has gone holds for others: %v", err)
 	}
 	for range 2 {
-		if _, _, err := s.table.look(t.Context(), s); err == nil {
+		if _, _, err := s.cluster.table.look(t.Context(), s.cluster); err == nil {
 			t.Error("a look succeeded, or was made again at once")
 		}
 		r.broken = nil

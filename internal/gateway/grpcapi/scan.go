@@ -10,6 +10,7 @@ import (
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/core/keys"
+	"github.com/almanacdb/almanac/internal/gateway/apimsg"
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 )
 
@@ -67,7 +68,7 @@ func (s *kvServer) scanAll(
 		for c := range chunks {
 			// A chunk ends with the key that reaches its size. If that makes it too large for some
 			// clients, the key gets a message of its own.
-			if last := len(c.kvs) - 1; last > 0 && c.size() > defaultTakes {
+			if last := len(c.kvs) - 1; last > 0 && c.size() > apimsg.DefaultRecvLimit {
 				if err := send(piece{c.at, c.kvs[:last]}.response()); err != nil {
 					return err
 				}

@@ -12,6 +12,7 @@ import (
 	"github.com/almanacdb/almanac/internal/core/codec"
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/core/plant"
+	"github.com/almanacdb/almanac/internal/gateway/apimsg"
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
@@ -58,13 +59,13 @@ func (s *eventsServer) Settle(ctx context.Context, r *almanacv1.SettleRequest) (
 	return resp, s.status(err)
 }
 
-func (s *Server) settle(ctx context.Context, r *almanacv1.SettleRequest) (*almanacv1.SettleResponse, error) {
+func (s *eventsServer) settle(ctx context.Context, r *almanacv1.SettleRequest) (*almanacv1.SettleResponse, error) {
 	if n := len(r.Settlements); n > s.limits.PublishEvents {
 		return nil, fault.New(fault.TooLarge, "%d events in one request are above the limit of %d",
 			n, s.limits.PublishEvents).
 			WithRemedy("settle them in several requests")
 	}
-	topic, err := s.topicNamed(ctx, r.Topic)
+	topic, err := topicNamed(ctx, s.events, r.Topic)
 	if err != nil {
 		return nil, err
 	}
@@ -93,7 +94,7 @@ func (s *Server) settle(ctx context.Context, r *almanacv1.SettleRequest) (*alman
 			if err != nil {
 				resp.Results[at].Error = s.message(err)
 			} else {
-				resp.Results[at].Outcome = outcomeOf[outcomes[i]]
+				resp.Results[at].Outcome = apimsg.AckOutcomes[outcomes[i]]
 			}
 		}
 	}
@@ -138,7 +139,7 @@ func (x *settling) add(i int, m *almanacv1.Settlement) error {
 	}
 	if lane.refused {
 		at := &almanacv1.Position{DueMs: id.position.DueMS, Sequence: id.position.Seq}
-		failures, err := failuresOf(&almanacv1.Nack{
+		failures, err := apimsg.Failures(&almanacv1.Nack{
 			Positions: []*almanacv1.Position{at},
 			Attempts:  []uint32{id.attempt},
 			DelayMs:   m.GetDelayMs(),

@@ -14,6 +14,7 @@ import (
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/core/plant"
+	"github.com/almanacdb/almanac/internal/gateway/apimsg"
 	"github.com/almanacdb/almanac/internal/network/admission"
 	"github.com/almanacdb/almanac/internal/route/router"
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
@@ -70,7 +71,7 @@ type reply struct {
 
 // Stream implements almanacv1.KVServer.
 func (s *kvServer) Stream(stream almanacv1.KV_StreamServer) error {
-	most, _, err := takes(stream.Context())
+	most, _, err := apimsg.RecvLimit(stream.Context())
 	if err != nil {
 		return s.status(err)
 	}
@@ -110,7 +111,7 @@ func (s *kvServer) Stream(stream almanacv1.KV_StreamServer) error {
 
 // tell tells the client the oracle's time, for its request ids, and returns when to do so again.
 func (k *kvStream) tell() time.Duration {
-	now := k.kv.node.OracleTime()
+	now := k.kv.oracle.OracleTime()
 	if now == 0 { // the node has just started, or the system range has no leader
 		return 50 * time.Millisecond
 	}
@@ -196,7 +197,7 @@ func (k *kvStream) release() {
 
 // admit waits until there is room for another call. mu is held.
 func (k *kvStream) admit(weight int) error {
-	limits := &k.kv.limits
+	limits := k.kv.limits
 	for k.err == nil && !k.ending &&
 		k.calls > 0 && (k.calls >= limits.StreamCalls || k.bytes+weight > limits.StreamBytes) {
 		if k.holding {
@@ -242,7 +243,7 @@ func (k *kvStream) begin(ctx context.Context, call *almanacv1.StreamCall) bool {
 			k.complete(call, admitted, &almanacv1.StreamReply{Response: &almanacv1.StreamReply_Put{Put: resp}}, err)
 		})
 	case *almanacv1.StreamCall_Publish:
-		begun = k.kv.beginPublish(ctx, timeout, r.Publish, func(resp *almanacv1.PublishResponse, err error) {
+		begun = k.kv.publisher.beginPublish(ctx, timeout, r.Publish, func(resp *almanacv1.PublishResponse, err error) {
 			k.complete(call, admitted, &almanacv1.StreamReply{Response: &almanacv1.StreamReply_Publish{Publish: resp}},
 				err)
 		})
@@ -304,7 +305,7 @@ func (k *kvStream) queue(call *almanacv1.StreamCall, admitted *admission.Call, m
 	own := replyWeight(m)
 	if own > k.most {
 		m.Response = &almanacv1.StreamReply_Error{
-			Error: k.kv.message(tooLarge("the call was carried out, but its answer", own, k.most)),
+			Error: k.kv.message(apimsg.TooLarge("the call was carried out, but its answer", own, k.most)),
 		}
 		own = replyWeight(m)
 	}
@@ -445,19 +446,19 @@ func (s *kvServer) answer(
 		reply.Response = &almanacv1.StreamReply_Txn{Txn: resp}
 	case *almanacv1.StreamCall_Begin:
 		var resp *almanacv1.BeginResponse
-		resp, err = s.Server.begin(ctx)
+		resp, err = s.txns.begin(ctx)
 		reply.Response = &almanacv1.StreamReply_Begin{Begin: resp}
 	case *almanacv1.StreamCall_Commit:
 		var resp *almanacv1.CommitResponse
-		resp, err = s.commitTxn(ctx, r.Commit)
+		resp, err = s.txns.commitTxn(ctx, r.Commit)
 		reply.Response = &almanacv1.StreamReply_Commit{Commit: resp}
 	case *almanacv1.StreamCall_Turn:
 		var resp *almanacv1.TurnResponse
-		resp, err = s.turn(ctx, r.Turn)
+		resp, err = s.txns.turn(ctx, r.Turn)
 		reply.Response = &almanacv1.StreamReply_Turn{Turn: resp}
 	case *almanacv1.StreamCall_Publish:
 		var resp *almanacv1.PublishResponse
-		resp, err = s.publish(ctx, r.Publish)
+		resp, err = s.publisher.publish(ctx, r.Publish)
 		reply.Response = &almanacv1.StreamReply_Publish{Publish: resp}
 	}
 	if err != nil {

@@ -11,6 +11,7 @@ import (
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/gateway/subscriber"
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
@@ -109,7 +110,7 @@ func openSubscriptionAs(t *testing.T, r *routes, l Limits, open *almanacv1.Subsc
 }
 
 func withSubscription(sub *subscription) *routes {
-	return &routes{subscribe: func(topic, group string, start timeline.StartRule) (Subscription, error) {
+	return &routes{subscribe: func(topic, group string, start timeline.StartRule) (subscriber.Subscription, error) {
 		if topic != "orders" || group != "g" || start != timeline.StartEarliest {
 			return nil, fault.New(fault.Internal, "asked for %s, %s, %d", topic, group, start)
 		}
@@ -323,7 +324,7 @@ func TestSubscribeFailures(t *testing.T) {
 	wantReason(t, open(t, &routes{}, &almanacv1.SubscribeRequest{Request: &almanacv1.SubscribeRequest_Open{
 		Open: &almanacv1.SubscribeOpen{Topic: "orders", Group: "g", Start: 7},
 	}}), fault.Invalid)
-	unknown := &routes{subscribe: func(topic, _ string, _ timeline.StartRule) (Subscription, error) {
+	unknown := &routes{subscribe: func(topic, _ string, _ timeline.StartRule) (subscriber.Subscription, error) {
 		return nil, catalogue.UnknownTopic(topic)
 	}}
 	err := open(t, unknown, &almanacv1.SubscribeRequest{Request: &almanacv1.SubscribeRequest_Open{
@@ -352,24 +353,6 @@ func TestSubscribeFailures(t *testing.T) {
 		wantReason(t, err, fault.Invalid)
 		<-sub.closed
 	})
-}
-
-func TestDeliveriesAreCutBySizeAndCount(t *testing.T) {
-	small := make([]wire.Delivery, deliveriesCount+1)
-	if n := deliveriesIn(small); n != deliveriesCount {
-		t.Errorf("%d small ones in a message", n)
-	}
-	big := []wire.Delivery{
-		{Event: timeline.Event{Payload: make([]byte, 2*deliveriesBytes)}},
-		{Event: timeline.Event{Payload: make([]byte, deliveriesBytes/2)}},
-		{Event: timeline.Event{Headers: []timeline.Header{{Value: make([]byte, deliveriesBytes/2)}}}},
-	}
-	if n := deliveriesIn(big); n != 1 {
-		t.Errorf("%d deliveries with one above the size", n)
-	}
-	if n := deliveriesIn(big[1:]); n != 1 {
-		t.Errorf("%d deliveries, two are above the size", n)
-	}
 }
 
 func taken(credits uint32, n uint64) *almanacv1.SubscribeRequest {

@@ -50,7 +50,7 @@ type look struct {
 var errEnough = errors.New("the client has as many events as it wants")
 
 // follow sends what falls due until ctx ends, or with errEnough.
-func (s *Server) follow(
+func (s *eventsServer) follow(
 	ctx context.Context, topic string, from events.Mark, what events.Replay,
 	send func(*almanacv1.EventsReplayResponse) error,
 ) error {
@@ -111,7 +111,7 @@ func (s *Server) follow(
 
 // lookAt calls found with what has fallen due in a topic since a mark. It holds memory only
 // meanwhile.
-func (s *Server) lookAt(
+func (s *eventsServer) lookAt(
 	ctx context.Context, topic string, from events.Mark, what events.Replay,
 	found func([]timeline.Listed, events.Mark) error,
 ) error {
@@ -125,7 +125,7 @@ func (s *Server) lookAt(
 }
 
 // share calls found with what a client wants of a look that others get too.
-func (s *Server) share(
+func (s *eventsServer) share(
 	l *look, from events.Mark, what *events.Replay, found func([]timeline.Listed, events.Mark) error,
 ) error {
 	next := l.next
@@ -153,7 +153,7 @@ func (s *Server) share(
 }
 
 // join has a client follow a topic with others from a mark on, until it calls leave.
-func (s *Server) join(topic string, from events.Mark) (t *tail, leave func()) {
+func (s *eventsServer) join(topic string, from events.Mark) (t *tail, leave func()) {
 	s.tails.mu.Lock()
 	defer s.tails.mu.Unlock()
 	if t = s.tails.each[from.Topic]; t == nil {
@@ -189,7 +189,7 @@ func (t *tails) remove(id base.TopicID, ended *tail) {
 }
 
 // watch looks at a topic until ctx ends or a look fails.
-func (s *Server) watch(ctx context.Context, topic string, t *tail) {
+func (s *eventsServer) watch(ctx context.Context, topic string, t *tail) {
 	tell := func(l look) {
 		l.over = make(chan struct{})
 		close(t.last.Swap(&l).over)

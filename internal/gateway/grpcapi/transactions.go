@@ -14,8 +14,12 @@ import (
 
 // transactionsServer is the Transactions service.
 type transactionsServer struct {
-	*Server
 	almanacv1.UnsafeTransactionsServer
+	*errorEncoder
+	*keyResolver
+	validator *eventValidator
+	events    Events
+	catalogue Catalogue
 }
 
 // Begin implements almanacv1.TransactionsServer.
@@ -32,17 +36,19 @@ func (s *transactionsServer) Commit(
 	return resp, s.status(err)
 }
 
-func (s *Server) begin(ctx context.Context) (*almanacv1.BeginResponse, error) {
+func (s *transactionsServer) begin(ctx context.Context) (*almanacv1.BeginResponse, error) {
 	snapshot, err := s.catalogue.FreshTimestamp(ctx)
 	return &almanacv1.BeginResponse{Snapshot: uint64(snapshot)}, err
 }
 
-func (s *Server) commitTxn(ctx context.Context, r *almanacv1.CommitRequest) (*almanacv1.CommitResponse, error) {
+func (s *transactionsServer) commitTxn(
+	ctx context.Context, r *almanacv1.CommitRequest,
+) (*almanacv1.CommitResponse, error) {
 	by, err := tryOf(r.RequestId)
 	if err != nil {
 		return nil, err
 	}
-	if err := s.checkRequest(r); err != nil {
+	if err := s.limits.checkRequest(r); err != nil {
 		return nil, err
 	}
 	u, acts, err := s.updateOf(ctx, r)
@@ -81,7 +87,7 @@ func undecidable(cause error) error {
 }
 
 // updateOf converts a transaction: what it does to keys, and to events.
-func (s *Server) updateOf(ctx context.Context, r *almanacv1.CommitRequest) (*mvcc.Update, []act, error) {
+func (s *transactionsServer) updateOf(ctx context.Context, r *almanacv1.CommitRequest) (*mvcc.Update, []act, error) {
 	if len(r.Items) == 0 {
 		return nil, nil, fault.New(fault.Invalid, "the transaction changes nothing").
 			WithRemedy("what was read at its snapshot needs no commit")
@@ -129,14 +135,14 @@ func (s *Server) updateOf(ctx context.Context, r *almanacv1.CommitRequest) (*mvc
 }
 
 // spans returns the logical spans that requests select.
-func (s *Server) spans(ctx context.Context, all []*almanacv1.RangeRequest) ([]base.Span, error) {
+func (s *transactionsServer) spans(ctx context.Context, all []*almanacv1.RangeRequest) ([]base.Span, error) {
 	return s.readSet(ctx, all, 0)
 }
 
 // readSet returns the logical spans that a transaction has read at a snapshot. It fails with a
 // conflict if one of their keyspaces was recreated since, because validation would then check keys
 // other than those that were read.
-func (s *Server) readSet(
+func (s *transactionsServer) readSet(
 	ctx context.Context, all []*almanacv1.RangeRequest, snapshot base.Timestamp,
 ) ([]base.Span, error) {
 	list := make([]base.Span, len(all))
@@ -157,7 +163,7 @@ var errMisplaced = fault.New(fault.Invalid,
 	WithRemedy("read the key at the snapshot, and name the transaction")
 
 // write converts an item that writes a key.
-func (s *Server) write(ctx context.Context, item *almanacv1.TxnItem) (w mvcc.Write, err error) {
+func (s *transactionsServer) write(ctx context.Context, item *almanacv1.TxnItem) (w mvcc.Write, err error) {
 	keyspace := ""
 	switch o := item.GetItem().(type) {
 	case *almanacv1.TxnItem_Put:
@@ -182,7 +188,7 @@ func (s *Server) write(ctx context.Context, item *almanacv1.TxnItem) (w mvcc.Wri
 	}
 	in, err := s.in(ctx, keyspace)
 	if err == nil {
-		err = s.checkKey(w.Key)
+		err = s.limits.checkKey(w.Key)
 	}
 	w.Key = keys.User(in.id, w.Key)
 	return w, err

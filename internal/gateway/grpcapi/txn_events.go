@@ -10,6 +10,7 @@ import (
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/gateway/apimsg"
 	"github.com/almanacdb/almanac/internal/route/events"
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
@@ -23,7 +24,7 @@ type act struct {
 }
 
 // act converts an item that is about events.
-func (s *Server) act(ctx context.Context, number int, item *almanacv1.TxnItem) (a act, err error) {
+func (s *transactionsServer) act(ctx context.Context, number int, item *almanacv1.TxnItem) (a act, err error) {
 	if cmp.Or(item.GetPublish().GetRequestId(), item.GetCancel().GetRequestId(),
 		item.GetReschedule().GetRequestId()) != nil {
 		return a, errMisplaced
@@ -33,21 +34,21 @@ func (s *Server) act(ctx context.Context, number int, item *almanacv1.TxnItem) (
 	case *almanacv1.TxnItem_Publish:
 		r := o.Publish
 		b := events.Batch{Atomic: true}
-		err = s.newEvents(ctx, r, &b)
+		err = s.validator.newEvents(ctx, r, &b)
 		a.Op = events.Op{Topic: r.GetTopic(), Publish: b.Events, Partition: r.Partition}
 		a.name = func(n uint8) string { return almanacv1.PublishOutcome(n).String() }
 	case *almanacv1.TxnItem_Cancel:
 		a.Topic, a.name, a.IfPending = o.Cancel.GetTopic(), eventAnswer, item.GetIfPending()
-		a.Cancel, err = s.cancelled(o.Cancel)
+		a.Cancel, err = s.validator.cancelled(o.Cancel)
 	case *almanacv1.TxnItem_Reschedule:
 		a.Topic, a.name, a.Move = o.Reschedule.GetTopic(), eventAnswer, new(events.Ref)
-		*a.Move, a.To, err = s.moved(o.Reschedule)
+		*a.Move, a.To, err = s.validator.moved(o.Reschedule)
 		if err == nil {
-			err = s.authorizeMove(ctx, almanacv1.Transactions_Commit_FullMethodName, a.Topic, a.Move)
+			err = s.validator.authorizeMove(ctx, almanacv1.Transactions_Commit_FullMethodName, a.Topic, a.Move)
 		}
 	case *almanacv1.TxnItem_Ack:
 		a.Topic, a.Group, a.GroupID = o.Ack.GetTopic(), o.Ack.GetGroup(), base.GroupID(o.Ack.GetGroupId())
-		a.name = func(n uint8) string { return outcomeOf[timeline.Outcome(n)].String() }
+		a.name = func(n uint8) string { return apimsg.AckOutcomes[timeline.Outcome(n)].String() }
 		a.Ack, err = acked(o.Ack)
 	default:
 		return a, fault.New(fault.Invalid, "an item of the transaction has nothing that this version knows")
@@ -91,11 +92,11 @@ func acked(r *almanacv1.TxnAck) (list []events.Acked, err error) {
 		if m.GetUpTo() != nil {
 			return nil, fault.New(fault.Invalid, "an ack in a transaction has up_to").WithRemedy("name the positions")
 		}
-		if err := checkAttempts(m); err != nil {
+		if err := apimsg.CheckAttempts(m); err != nil {
 			return nil, err
 		}
 		for i, p := range m.GetPositions() {
-			one := timeline.Ack{Generation: m.GetGeneration(), Position: position(p)}
+			one := timeline.Ack{Generation: m.GetGeneration(), Position: apimsg.Position(p)}
 			if n := len(m.GetAttempts()); n > 0 {
 				one.Attempt = m.GetAttempts()[min(i, n-1)]
 			}

@@ -6,7 +6,6 @@ import (
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/internal/core/fault"
-	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
@@ -68,19 +67,5 @@ func TestAckUpTo(t *testing.T) {
 	s.send(acks(both))
 	if e := s.results(1)[9].GetError(); e.GetDetail().GetReason() != "invalid_argument" {
 		t.Errorf("an ack with positions and up_to got %v", e)
-	}
-}
-
-// A stream remembers only as many deliveries as it may.
-func TestHeldDeliveriesAreBounded(t *testing.T) {
-	h := held{limit: 3}
-	for seq := range uint64(5) {
-		d := delivery(seq)
-		h.add([]wire.Delivery{d})
-	}
-	if b := h.upTo(&almanacv1.Ack{
-		Partition: 1, UpTo: &almanacv1.Position{DueMs: 100, Sequence: 4},
-	}); len(b.Acks) != 3 || b.Acks[0].Seq != 2 || h.n != 0 {
-		t.Fatalf("an ack is about %v, and %d are left", b.Acks, h.n)
 	}
 }

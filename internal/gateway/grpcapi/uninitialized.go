@@ -8,6 +8,7 @@ import (
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/gateway/diagnosis"
 	"github.com/almanacdb/almanac/internal/network/auth"
 )
 
@@ -81,13 +82,15 @@ func (u *Uninitialized) fault() *fault.Error {
 func (u *Uninitialized) Reject(any, grpc.ServerStream) error {
 	f := u.fault()
 	f.Text += "; " + f.Remedy
-	return (*Server)(nil).status(f)
+	return (*errorEncoder)(nil).status(f)
 }
 
 // Status converts an error into the status of a call.
-func (u *Uninitialized) Status(_ context.Context, err error) error { return (*Server)(nil).status(err) }
+func (u *Uninitialized) Status(_ context.Context, err error) error {
+	return (*errorEncoder)(nil).status(err)
+}
 
-func (u *Uninitialized) refusal() error { return (*Server)(nil).status(u.fault()) }
+func (u *Uninitialized) refusal() error { return (*errorEncoder)(nil).status(u.fault()) }
 
 // lonelyCluster has the methods of the Cluster service that a node without a cluster answers.
 type lonelyCluster struct {
@@ -109,7 +112,7 @@ func (c *lonelyCluster) Join(ctx context.Context, r *almanacv1.JoinRequest) (*al
 func (c *lonelyCluster) Status(context.Context, *almanacv1.StatusRequest) (*almanacv1.StatusResponse, error) {
 	f := c.u.fault()
 	return &almanacv1.StatusResponse{
-		Node: nodeStatus(c.u.Node), Problems: []string{f.Text + "; " + f.Remedy},
+		Node: diagnosis.StatusOf(c.u.Node), Problems: []string{f.Text + "; " + f.Remedy},
 	}, nil
 }
 
@@ -121,7 +124,7 @@ func (c *lonelyCluster) Overview(
 	return &almanacv1.OverviewResponse{Status: status, Problems: []*almanacv1.Problem{{Text: status.Problems[0]}}}, err
 }
 
-func initCluster(ctx context.Context, f Bootstrapper, s *Server) (*almanacv1.InitResponse, error) {
+func initCluster(ctx context.Context, f Bootstrapper, s *errorEncoder) (*almanacv1.InitResponse, error) {
 	cluster, node, err := f.Init(ctx)
 	if err != nil {
 		return nil, s.status(err)
@@ -130,7 +133,7 @@ func initCluster(ctx context.Context, f Bootstrapper, s *Server) (*almanacv1.Ini
 }
 
 func joinCluster(
-	ctx context.Context, f Bootstrapper, r *almanacv1.JoinRequest, s *Server,
+	ctx context.Context, f Bootstrapper, r *almanacv1.JoinRequest, s *errorEncoder,
 ) (*almanacv1.JoinResponse, error) {
 	cluster, node, err := f.Join(ctx, r.Peers)
 	if err != nil {

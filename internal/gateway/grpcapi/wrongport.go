@@ -12,5 +12,5 @@ import (
 func WrongPort(address string) grpc.StreamHandler {
 	f := fault.New(fault.Unimplemented, "this is the peer port of a node; clients use %s", address).
 		WithRemedy("name %s, the client address", address)
-	return func(any, grpc.ServerStream) error { return (*Server)(nil).status(f) }
+	return func(any, grpc.ServerStream) error { return (*errorEncoder)(nil).status(f) }
 }

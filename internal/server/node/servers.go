@@ -14,7 +14,7 @@ import (
 	"github.com/almanacdb/almanac/internal/core/observe"
 	"github.com/almanacdb/almanac/internal/gateway/admin"
 	"github.com/almanacdb/almanac/internal/gateway/etcd"
-	gateway "github.com/almanacdb/almanac/internal/gateway/grpcapi"
+	"github.com/almanacdb/almanac/internal/gateway/grpcapi"
 	"github.com/almanacdb/almanac/internal/gateway/httpapi"
 	"github.com/almanacdb/almanac/internal/network/admission"
 	"github.com/almanacdb/almanac/internal/network/auth"
@@ -27,7 +27,7 @@ type servers struct {
 	client  *grpc.Server
 	web     *httpapi.Server
 	peer    *grpc.Server
-	gateway *gateway.Server
+	gateway *grpcapi.Server
 	health  *admin.Checks
 	waits   *admission.Waits
 }
@@ -51,11 +51,11 @@ func newServers(m *member) *servers {
 			Server: s.client, MemoryLimiter: intake, Status: status, Unary: n.admin.Unary, Waits: s.waits,
 		}
 	}
-	s.gateway = gateway.New(gateway.Options{
+	s.gateway = grpcapi.New(grpcapi.Options{
 		Authorizer:      m.guard,
 		MemoryLimiter:   intake,
 		Keys:            m.txns.Keys(),
-		Events:          gateway.EventsOf(m.events),
+		Events:          grpcapi.EventsOf(m.events),
 		Timeline:        m.events,
 		Groups:          events.Groups{Gateway: m.events},
 		Backups:         m.backups,
@@ -64,7 +64,7 @@ func newServers(m *member) *servers {
 		Node:            status{m},
 		Bootstrapper:    n.formation,
 		LargeEventDelay: n.opts.LargeEventDelay,
-		Limits: gateway.Limits{
+		Limits: grpcapi.Limits{
 			KeyBytes: l.KeyBytes, RequestBytes: l.BatchBytes, PayloadBytes: l.PayloadBytes,
 			PublishEvents: l.BatchEvents, DueAhead: l.DueAhead,
 		},
@@ -99,7 +99,7 @@ type waiting struct {
 }
 
 func (n *Node) wait() {
-	api := gateway.NewUninitialized(n.formation, n.Address())
+	api := grpcapi.NewUninitialized(n.formation, n.Address())
 	api.Authorizer = auth.New(auth.Options{Mono: func() clock.Mono { return 0 }, Validity: 1, Audit: n.audit.log})
 	if n.self.FormsClosed { // there are no records yet, and root needs none
 		api.Authorizer.Install(rbac.NewSnapshot(rbac.Rules{On: true}, nil, nil, nil), 0)
@@ -188,6 +188,6 @@ func peerServerOptions(clients string) []grpc.ServerOption {
 		grpc.ConnectionTimeout(5 * time.Second),
 		grpc.MaxRecvMsgSize(1 << 20),
 		grpc.MaxHeaderListSize(16 << 10),
-		grpc.UnknownServiceHandler(gateway.WrongPort(clients)),
+		grpc.UnknownServiceHandler(grpcapi.WrongPort(clients)),
 	}
 }

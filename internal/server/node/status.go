@@ -6,8 +6,8 @@ import (
 	"time"
 
 	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/gateway/diagnosis"
 	"github.com/almanacdb/almanac/internal/gateway/etcd"
-	gateway "github.com/almanacdb/almanac/internal/gateway/grpcapi"
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 )
@@ -16,8 +16,8 @@ import (
 type status struct{ *member }
 
 // Status implements the gateway's Node.
-func (s status) Status() gateway.NodeStatus {
-	st := gateway.NodeStatus{
+func (s status) Status() diagnosis.NodeStatus {
+	st := diagnosis.NodeStatus{
 		ID:        s.store.Node(),
 		Version:   s.node.opts.Version,
 		Uptime:    time.Since(s.node.started),

@@ -78,6 +78,10 @@ var beside = map[string][]string{
 	"route/txn":     {"router"},
 	"route/backups": {"router", "events"},
 
+	"gateway/diagnosis":  {"apimsg"},
+	"gateway/subscriber": {"apimsg"},
+	"gateway/grpcapi":    {"apimsg", "diagnosis", "subscriber"},
+
 	"server/format1": {"bootstrap"},
 	"server/node":    {"bootstrap", "format1", "logging"},
 	"server/config":  {"node"},

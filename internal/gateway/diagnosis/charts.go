@@ -1,4 +1,4 @@
-package grpcapi
+package diagnosis
 
 import (
 	"maps"

@@ -1,4 +1,4 @@
-package grpcapi
+package subscriber
 
 import (
 	"context"
@@ -12,36 +12,37 @@ import (
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/gateway/apimsg"
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// largest is what a subscriber's client takes. An event cannot be cut, and a client that gets one
+// SizeLimit is what a subscriber's client takes. An event cannot be cut, and a client that gets one
 // above its limit ends the stream. If it has not said what it takes, the server tries with the
 // first large event. It sends nothing else meanwhile, so that no other event is lost with the
 // stream, and remembers the result for the connection.
-type largest struct {
+type SizeLimit struct {
 	bytes   int          // it takes messages of this size
 	said    bool         // the client said so, and that it takes none above
 	refuses *atomic.Bool // the client has ended a stream at a message above that
 }
 
-// defaultLargeEventDelay is the default of Options.LargeEventDelay.
-const defaultLargeEventDelay = time.Second
+// DefaultLargeEventDelay is the default of Options.LargeEventDelay.
+const DefaultLargeEventDelay = time.Second
 
 // limited is the address of a connection that remembers something for the gateway.
 type limited interface{ Limited() *atomic.Bool }
 
-func largestOf(ctx context.Context) (largest, error) {
-	l := largest{refuses: new(atomic.Bool)}
+func SizeLimitOf(ctx context.Context) (SizeLimit, error) {
+	l := SizeLimit{refuses: new(atomic.Bool)}
 	if p, ok := peer.FromContext(ctx); ok {
 		if c, ok := p.Addr.(limited); ok {
 			l.refuses = c.Limited()
 		}
 	}
 	var err error
-	if l.bytes, l.said, err = takes(ctx); !l.said {
-		l.bytes = defaultTakes
+	if l.bytes, l.said, err = apimsg.RecvLimit(ctx); !l.said {
+		l.bytes = apimsg.DefaultRecvLimit
 	}
 	return l, err
 }
@@ -49,10 +50,10 @@ func largestOf(ctx context.Context) (largest, error) {
 // sendOne sends a message with a single delivery, or refuses the delivery for a client that would
 // not take it.
 func (c *subscriber) sendOne(ctx context.Context, d *wire.Delivery) error {
-	m := deliveries([]wire.Delivery{*d})
+	m := apimsg.Deliveries([]wire.Delivery{*d})
 	size := proto.Size(m)
 	if size > c.takes.bytes && (c.takes.said || c.takes.refuses.Load()) {
-		return c.refuse(ctx, d, tooLarge("an event", size, c.takes.bytes))
+		return c.refuse(ctx, d, apimsg.TooLarge("an event", size, c.takes.bytes))
 	}
 	c.used(1)
 	c.held.add([]wire.Delivery{*d})
@@ -62,7 +63,7 @@ func (c *subscriber) sendOne(ctx context.Context, d *wire.Delivery) error {
 	}
 	if err == nil {
 		select {
-		case <-time.After(c.server.largeEventDelay):
+		case <-time.After(c.LargeEventDelay):
 			c.takes.bytes = math.MaxInt
 			return nil
 		case <-ctx.Done():
@@ -71,7 +72,7 @@ func (c *subscriber) sendOne(ctx context.Context, d *wire.Delivery) error {
 	// The client broke the stream off, and has neither acked nor refused the event.
 	if errors.Is(c.stream.Context().Err(), context.Canceled) && c.held.has(d) {
 		c.takes.refuses.Store(true)
-		c.failed(ctx, d, tooLarge("the client ended its stream at an event that", size, c.takes.bytes))
+		c.failed(ctx, d, apimsg.TooLarge("the client ended its stream at an event that", size, c.takes.bytes))
 	}
 	return err
 }
@@ -81,7 +82,7 @@ func (c *subscriber) refuse(ctx context.Context, d *wire.Delivery, why *fault.Er
 	c.failed(ctx, d, why)
 	c.skipped()
 	return c.send(&almanacv1.SubscribeResponse{
-		Response: &almanacv1.SubscribeResponse_Notice{Notice: c.server.message(why)},
+		Response: &almanacv1.SubscribeResponse_Notice{Notice: c.Message(why)},
 	})
 }
 
@@ -91,7 +92,7 @@ func (c *subscriber) failed(ctx context.Context, d *wire.Delivery, why *fault.Er
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), 5*time.Second)
 	defer cancel()
 	// If this fails, the delivery counts as lost, and the event comes again.
-	_, _ = c.server.events.Settle(ctx, []timeline.SettleBatch{{
+	_, _ = c.Events.Settle(ctx, []timeline.SettleBatch{{
 		Partition: d.Partition, Group: c.sub.Group().ID, Generation: d.Generation,
 		Failures: []timeline.Failure{{
 			Position: d.Event.Position,

@@ -1,23 +1,19 @@
-package grpcapi
+package subscriber
 
 import (
 	"context"
-	"slices"
-	"strings"
 	"sync"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/gateway/apimsg"
 	"github.com/almanacdb/almanac/internal/network/coalesce"
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
 // proposalEvents is about how many events one proposal acks.
 const proposalEvents = 20_000
-
-// maxNackDelayMS is the longest pause that a nack may ask for: 365 days.
-const maxNackDelayMS = 365 * 24 * 3600 * 1000
 
 // acker commits the acks of a subscriber. While it proposes acks of a range, later acks for
 // that range wait, and the next proposal takes them all. The number of events whose acks are
@@ -69,7 +65,7 @@ func (a *acker) finish() {
 // ack accepts an ack. The answer goes to the client later. It returns an error if the stream is
 // broken.
 func (a *acker) ack(m *almanacv1.Ack) error {
-	if err := checkAttempts(m); err != nil {
+	if err := apimsg.CheckAttempts(m); err != nil {
 		return a.refuse(m.GetAckId(), err)
 	}
 	one := ack{id: m.GetAckId(), upTo: m.GetUpTo() != nil}
@@ -81,59 +77,22 @@ func (a *acker) ack(m *almanacv1.Ack) error {
 		one.batch = a.to.held.upTo(m)
 	} else {
 		one.batch = timeline.SettleBatch{
-			Generation: m.GetGeneration(), Acks: positions(m.GetPositions()), Attempts: m.GetAttempts(),
+			Generation: m.GetGeneration(), Acks: apimsg.Positions(m.GetPositions()), Attempts: m.GetAttempts(),
 		}
 		a.to.held.remove(m.GetPartition(), one.batch.Acks)
 	}
 	return a.add(one, m.GetPartition())
 }
 
-func checkAttempts(m *almanacv1.Ack) error {
-	if n := len(m.GetAttempts()); n > 1 && n != len(m.GetPositions()) {
-		return fault.New(fault.Invalid, "an ack of %d deliveries names %d attempts", len(m.GetPositions()), n).
-			WithRemedy("repeat the attempt that came with each delivery")
-	}
-	return nil
-}
-
 // nack does the same for a nack.
 func (a *acker) nack(m *almanacv1.Nack) error {
-	failures, err := failuresOf(m)
+	failures, err := apimsg.Failures(m)
 	if err != nil {
 		return a.refuse(m.GetAckId(), err)
 	}
-	a.to.held.remove(m.GetPartition(), positions(m.GetPositions()))
+	a.to.held.remove(m.GetPartition(), apimsg.Positions(m.GetPositions()))
 	return a.add(ack{id: m.GetAckId(), batch: timeline.SettleBatch{Generation: m.GetGeneration(), Failures: failures}},
 		m.GetPartition())
-}
-
-func failuresOf(m *almanacv1.Nack) ([]timeline.Failure, error) {
-	positions, attempts := m.GetPositions(), m.GetAttempts()
-	if len(attempts) != 1 && len(attempts) != len(positions) || slices.Contains(attempts, 0) {
-		return nil, fault.New(fault.Invalid, "a nack of %d deliveries names %d attempts, or attempt 0",
-			len(positions), len(attempts)).
-			WithRemedy("repeat the attempt that came with each delivery")
-	}
-	if d := m.GetDelayMs(); d < 0 || d > maxNackDelayMS {
-		return nil, fault.New(fault.Invalid, "the delay of a nack is %d ms, but must be between 0 and %d",
-			d, maxNackDelayMS)
-	}
-	kind := timeline.FailureNack
-	if m.GetGiveUp() {
-		kind = timeline.FailureGiveUp
-	}
-	why := strings.ToValidUTF8(m.GetError()[:min(len(m.GetError()), timeline.MaxFailureError)], "")
-	failures := make([]timeline.Failure, len(positions))
-	for i, p := range positions {
-		failures[i] = timeline.Failure{
-			Position: position(p),
-			Kind:     kind,
-			Attempt:  attempts[min(i, len(attempts)-1)],
-			DelayMS:  m.GetDelayMs(),
-			Error:    why,
-		}
-	}
-	return failures, nil
 }
 
 // add accepts an ack or a nack. It sets partition and group.
@@ -145,14 +104,14 @@ func (a *acker) add(one ack, partition uint32) error {
 	}
 	one.batch.Partition = base.PartitionID{Topic: topic.ID, Partition: base.Partition(partition)}
 	one.batch.Group = a.to.sub.Group().ID
-	where, err := a.to.server.events.RangeOf(a.ctx, one.batch.Partition)
+	where, err := a.to.Events.RangeOf(a.ctx, one.batch.Partition)
 	if err != nil {
 		a.unsettled(&one, nil)
 		return a.refuse(one.id, err)
 	}
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	for !a.closed && a.ctx.Err() == nil && a.held > 0 && a.held+one.weight() > a.to.server.limits.AckedEvents {
+	for !a.closed && a.ctx.Err() == nil && a.held > 0 && a.held+one.weight() > a.to.MaxPendingAcks {
 		a.room.Wait()
 	}
 	if a.closed || a.ctx.Err() != nil {
@@ -174,7 +133,7 @@ func (a *acker) unsettled(one *ack, outcomes []timeline.Outcome) {
 
 // refuse answers an ack with an error, without proposing it.
 func (a *acker) refuse(id uint64, err error) error {
-	return a.answer([]*almanacv1.AckResult{{AckId: id, Error: a.to.server.message(err)}})
+	return a.answer([]*almanacv1.AckResult{{AckId: id, Error: a.to.Message(err)}})
 }
 
 // commit proposes the acks of a range until none wait.
@@ -206,12 +165,12 @@ func (a *acker) propose(batch []ack) []*almanacv1.AckResult {
 	var failed *almanacv1.Error
 	if events > 0 {
 		var err error
-		outcomes, err = a.to.server.events.Settle(a.ctx, bodies)
+		outcomes, err = a.to.Events.Settle(a.ctx, bodies)
 		if err == nil && len(outcomes) != events {
 			err = fault.New(fault.Internal, "%d acks got %d answers", events, len(outcomes))
 		}
 		if err != nil {
-			failed = a.to.server.message(err)
+			failed = a.to.Message(err)
 		}
 	}
 	results := make([]*almanacv1.AckResult, len(batch))
@@ -243,19 +202,9 @@ func ackOutcomes(from []timeline.Outcome) []almanacv1.AckOutcome {
 	}
 	to := make([]almanacv1.AckOutcome, len(from))
 	for i, o := range from {
-		to[i] = outcomeOf[o]
+		to[i] = apimsg.AckOutcomes[o]
 	}
 	return to
-}
-
-var outcomeOf = map[timeline.Outcome]almanacv1.AckOutcome{
-	timeline.Done:     almanacv1.AckOutcome_ACK_OUTCOME_DONE,
-	timeline.Already:  almanacv1.AckOutcome_ACK_OUTCOME_ALREADY,
-	timeline.NotFound: almanacv1.AckOutcome_ACK_OUTCOME_NOT_FOUND,
-	timeline.Full:     almanacv1.AckOutcome_ACK_OUTCOME_WINDOW_FULL,
-	timeline.Expired:  almanacv1.AckOutcome_ACK_OUTCOME_EXPIRED,
-	timeline.Retrying: almanacv1.AckOutcome_ACK_OUTCOME_RETRYING,
-	timeline.Dead:     almanacv1.AckOutcome_ACK_OUTCOME_DEAD,
 }
 
 // answer sends answers to the client.

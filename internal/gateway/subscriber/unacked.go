@@ -1,4 +1,4 @@
-package grpcapi
+package subscriber
 
 import (
 	"slices"
@@ -6,6 +6,7 @@ import (
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/gateway/apimsg"
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
@@ -107,7 +108,7 @@ func (h *held) keep(partition uint32, list []heldEvent, before int) {
 func (h *held) upTo(m *almanacv1.Ack) timeline.SettleBatch {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	list, last := h.partitions[base.Partition(m.GetPartition())], position(m.GetUpTo())
+	list, last := h.partitions[base.Partition(m.GetPartition())], apimsg.Position(m.GetUpTo())
 	end := indexOf(list, last) + 1
 	if end == 0 {
 		return timeline.SettleBatch{

@@ -1,4 +1,4 @@
-package grpcapi
+package diagnosis
 
 import (
 	"context"
@@ -11,6 +11,7 @@ import (
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/gateway/apimsg"
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/statemachine/allocator"
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
@@ -21,13 +22,13 @@ import (
 // the cluster does not.
 const statusTimeout = 2 * time.Second
 
-// Status implements almanacv1.ClusterServer.
-func (s *clusterServer) Status(ctx context.Context, _ *almanacv1.StatusRequest) (*almanacv1.StatusResponse, error) {
+// Status returns the state of the cluster and its problems.
+func (s *Inspector) Status(ctx context.Context) *almanacv1.StatusResponse {
 	state := s.inspect(ctx)
 	for _, p := range state.groupProblems() {
 		state.status.Problems = append(state.status.Problems, p.Text)
 	}
-	return state.status, nil
+	return state.status
 }
 
 // inspection is the state of the cluster. Status and Overview are both made from one, so that they
@@ -35,7 +36,7 @@ func (s *clusterServer) Status(ctx context.Context, _ *almanacv1.StatusRequest) 
 type inspection struct {
 	status   *almanacv1.StatusResponse
 	problems []wire.Problem // of nodes and ranges; status has their texts
-	found    *survey        // nil if the catalogue cannot be read; then the fields below are empty
+	found    *Survey        // nil if the catalogue cannot be read; then the fields below are empty
 
 	figures []*wire.Stats // by the index in found.nodes; nil for a node that is down or failed
 	failed  []error       // by the same index
@@ -44,7 +45,7 @@ type inspection struct {
 }
 
 // inspect collects the state of the cluster within statusTimeout.
-func (s *clusterServer) inspect(ctx context.Context) *inspection {
+func (s *Inspector) inspect(ctx context.Context) *inspection {
 	ctx, cancel := context.WithTimeout(ctx, statusTimeout)
 	defer cancel()
 	var revision base.Timestamp
@@ -52,34 +53,34 @@ func (s *clusterServer) inspect(ctx context.Context) *inspection {
 	fetched := make(chan struct{})
 	go func() {
 		defer close(fetched)
-		revision, stampErr = s.catalogue.FreshTimestamp(ctx)
+		revision, stampErr = s.Catalogue.FreshTimestamp(ctx)
 	}()
-	found, viewErr := s.survey(ctx, catalogue.RangesSpan())
+	found, viewErr := SurveyRanges(ctx, s.Catalogue, catalogue.RangesSpan())
 	var unmended *wire.PlacementReply
 	if viewErr == nil {
-		unmended, viewErr = s.catalogue.CallPlacement(ctx, &wire.PlacementRequest{Problems: true})
+		unmended, viewErr = s.Catalogue.CallPlacement(ctx, &wire.PlacementRequest{Problems: true})
 	}
 	<-fetched
 	resp := &almanacv1.StatusResponse{
-		ClusterId: s.cluster.String(), Revision: uint64(revision), Node: nodeStatus(s.node),
-		OracleNodeId: uint64(s.node.OracleNode()),
+		ClusterId: s.Cluster.String(), Revision: uint64(revision), Node: StatusOf(s.Node),
+		OracleNodeId: uint64(s.Node.OracleNode()),
 	}
 	state := &inspection{status: resp}
 	var groups sync.WaitGroup
 	var problems []wire.Problem
-	resp.Oracle, problems = oracleState(s.node.OracleNode(), stampErr)
+	resp.Oracle, problems = oracleState(s.Node.OracleNode(), stampErr)
 	if viewErr != nil {
 		f := fault.As(viewErr)
 		text := "the catalogue cannot be read: " + f.Error()
 		if f.Remedy != "" {
 			text += "; " + f.Remedy
 		}
-		problems = append(append(problems, wire.Problem{Text: text}), lostRanges(lostSystem(s.node.Status()))...)
+		problems = append(append(problems, wire.Problem{Text: text}), lostRanges(lostSystem(s.Node.Status()))...)
 		found = nil
 	} else {
 		state.found = found
 		groups.Go(func() { s.inspectGroups(ctx, state) })
-		problems = slices.Concat(problems, found.judge(resp), unmended.Problems, s.oldLocks(ctx, found.nodes))
+		problems = slices.Concat(problems, found.judge(resp), unmended.Problems, s.oldLocks(ctx, found.Nodes))
 	}
 	problems = append(problems, s.ownProblems(ctx, found)...)
 	for i := range problems {
@@ -93,20 +94,20 @@ func (s *clusterServer) inspect(ctx context.Context) *inspection {
 
 // ownProblems asks each node what it finds wrong with itself; only this one if found is nil. It
 // leaves out nodes that don't answer: they are down, or of a version that can't tell.
-func (s *clusterServer) ownProblems(ctx context.Context, found *survey) (problems []wire.Problem) {
-	asked := []base.NodeID{s.node.Status().ID}
+func (s *Inspector) ownProblems(ctx context.Context, found *Survey) (problems []wire.Problem) {
+	asked := []base.NodeID{s.Node.Status().ID}
 	if found != nil {
 		asked = asked[:0]
-		for i := range found.nodes {
-			if found.nodes[i].Alive {
-				asked = append(asked, found.nodes[i].Node.Node)
+		for i := range found.Nodes {
+			if found.Nodes[i].Alive {
+				asked = append(asked, found.Nodes[i].Node.Node)
 			}
 		}
 	}
 	told := make([][]string, len(asked))
 	var asks sync.WaitGroup
 	for i, id := range asked {
-		asks.Go(func() { told[i], _ = s.node.Problems(ctx, id) })
+		asks.Go(func() { told[i], _ = s.Node.Problems(ctx, id) })
 	}
 	asks.Wait()
 	for i, texts := range told {
@@ -131,22 +132,22 @@ func oracleState(leader base.NodeID, err error) (almanacv1.OracleState, []wire.P
 		"the system range has no leader that this node knows, so nothing is written and nothing fires: %v", err)}}
 }
 
-// survey is the state of some ranges and of all nodes, from placement.
-type survey struct {
+// Survey is the state of some ranges and of all nodes, from placement.
+type Survey struct {
 	allocator.Survey
-	nodes []wire.NodeReport
+	Nodes []wire.NodeReport
 }
 
-// survey sums up the ranges whose records are in a span. It asks for a part at a time, so that
-// placement can answer others in between.
-func (s *Server) survey(ctx context.Context, of base.Span) (*survey, error) {
-	reply, err := s.catalogue.CallPlacement(ctx, &wire.PlacementRequest{Reports: true})
+// SurveyRanges sums up the ranges whose records are in a span. It asks for a part at a time, so
+// that placement can answer others in between.
+func SurveyRanges(ctx context.Context, c Catalogue, of base.Span) (*Survey, error) {
+	reply, err := c.CallPlacement(ctx, &wire.PlacementRequest{Reports: true})
 	if err != nil {
 		return nil, err
 	}
-	all := &survey{nodes: reply.Reports}
+	all := &Survey{Nodes: reply.Reports}
 	for {
-		reply, err := s.catalogue.CallPlacement(ctx, &wire.PlacementRequest{Survey: true, Of: of})
+		reply, err := c.CallPlacement(ctx, &wire.PlacementRequest{Survey: true, Of: of})
 		if err != nil {
 			return nil, err
 		}
@@ -159,17 +160,17 @@ func (s *Server) survey(ctx context.Context, of base.Span) (*survey, error) {
 }
 
 // judge counts nodes and ranges, and returns their problems.
-func (v *survey) judge(resp *almanacv1.StatusResponse) (problems []wire.Problem) {
+func (v *Survey) judge(resp *almanacv1.StatusResponse) (problems []wire.Problem) {
 	var down, scarce []base.NodeID
-	for i := range v.nodes {
+	for i := range v.Nodes {
 		resp.NodesTotal++
-		if !v.nodes[i].Alive {
-			down = append(down, v.nodes[i].Node.Node)
+		if !v.Nodes[i].Alive {
+			down = append(down, v.Nodes[i].Node.Node)
 			continue
 		}
 		resp.NodesAlive++
-		if v.nodes[i].Heartbeat.Capacity.Scarce() {
-			scarce = append(scarce, v.nodes[i].Node.Node)
+		if v.Nodes[i].Heartbeat.Capacity.Scarce() {
+			scarce = append(scarce, v.Nodes[i].Node.Node)
 		}
 	}
 	resp.Ranges, resp.RangesWithoutLeader, resp.RangesBelowTarget = v.Ranges, v.Leaderless.Count, v.Below.Count
@@ -178,10 +179,10 @@ func (v *survey) judge(resp *almanacv1.StatusResponse) (problems []wire.Problem)
 		if v.Touched > 0 {
 			text += fmt.Sprintf("; %d of %d ranges have replicas there", v.Touched, v.Ranges)
 		}
-		problems = append(problems, wire.Problem{Text: text, Nodes: first(down, enumerated)})
+		problems = append(problems, wire.Problem{Text: text, Nodes: apimsg.First(down, enumerated)})
 	}
 	if len(scarce) > 0 {
-		problems = append(problems, wire.Problem{Nodes: first(scarce, enumerated),
+		problems = append(problems, wire.Problem{Nodes: apimsg.First(scarce, enumerated),
 			Text: enumerate("node", "has", "have", scarce) +
 				" no space to spare on the disk; ranges led there take no new data; free space there"})
 	}
@@ -223,13 +224,13 @@ func lostSystem(own NodeStatus) *allocator.Survey {
 // lostRanges describes the replicas that were lost with the stores of their nodes.
 func lostRanges(s *allocator.Survey) (problems []wire.Problem) {
 	if s.Replaced.Count > 0 {
-		problems = append(problems, wire.Problem{Nodes: first(s.LostOn, enumerated), Ranges: s.Replaced.First,
+		problems = append(problems, wire.Problem{Nodes: apimsg.First(s.LostOn, enumerated), Ranges: s.Replaced.First,
 			Text: fmt.Sprintf(
 				"%s lost stores; %s about to get new replicas in place of the lost ones",
 				enumerate("node", "has", "have", s.LostOn), ranges(s.Replaced, "is", "are"))})
 	}
 	if s.Lost.Count > 0 {
-		problems = append(problems, wire.Problem{Nodes: first(s.LostOn, enumerated), Ranges: s.Lost.First,
+		problems = append(problems, wire.Problem{Nodes: apimsg.First(s.LostOn, enumerated), Ranges: s.Lost.First,
 			Text: fmt.Sprintf(
 				"%s lost for good, because half of the replicas or more were in the stores that %s lost; "+
 					"what those held is in the directories that were set aside; restore the cluster from a copy, or "+
@@ -251,7 +252,7 @@ const enumerated = 5
 // first few of many ids.
 func enumerate[ID ~uint64](what, has, have string, ids []ID) string {
 	slices.Sort(ids)
-	return enumerateSome(what, has, have, first(ids, enumerated), len(ids))
+	return enumerateSome(what, has, have, apimsg.First(ids, enumerated), len(ids))
 }
 
 // enumerateSome is enumerate for n ids, of which only the first few are known.

@@ -1,4 +1,4 @@
-package grpcapi
+package diagnosis
 
 import (
 	"cmp"
@@ -14,6 +14,7 @@ import (
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/core/plant"
+	"github.com/almanacdb/almanac/internal/gateway/apimsg"
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/route/events"
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
@@ -23,12 +24,12 @@ import (
 const (
 	// overviewLasts is how long everybody gets the same overview.
 	overviewLasts = time.Second
-	// overviewGroups and overviewTopics are how many an overview has.
-	overviewGroups = 20
-	overviewTopics = 8
-	// overviewNodes and overviewProblems too, in a cluster with very many.
-	overviewNodes    = 200
-	overviewProblems = 200
+	// MaxOverviewGroups and MaxOverviewTopics are how many an overview has.
+	MaxOverviewGroups = 20
+	MaxOverviewTopics = 8
+	// MaxOverviewNodes and MaxOverviewProblems too, in a cluster with very many.
+	MaxOverviewNodes    = 200
+	MaxOverviewProblems = 200
 	// overviewAsks is how many questions about them are under way at once.
 	overviewAsks = 8
 	// surveyRest and countsRest are how many times longer than it took to look at all ranges, and
@@ -68,32 +69,30 @@ type topicCounts struct {
 	failed       error           // the rest is missing
 }
 
-// Overview implements almanacv1.ClusterServer.
-func (s *clusterServer) Overview(
-	ctx context.Context, _ *almanacv1.OverviewRequest,
-) (*almanacv1.OverviewResponse, error) {
+// Overview returns the data of the dashboard. Concurrent and frequent callers share one result.
+func (s *Inspector) Overview(ctx context.Context) *almanacv1.OverviewResponse {
 	o := &s.overviews
 	o.mu.Lock()
 	defer o.mu.Unlock()
-	if !s.now().Before(o.until) || plant.On(plant.OverviewForEach) {
+	if !s.Now().Before(o.until) || plant.On(plant.OverviewForEach) {
 		ctx, cancel := context.WithCancel(context.WithoutCancel(ctx)) // others get it too
 		defer cancel()
-		defer context.AfterFunc(s.stopping, cancel)()
+		defer context.AfterFunc(s.Stopping, cancel)()
 		rest := time.Duration(0)
 		o.last, rest = s.overview(ctx, o)
-		o.until = s.now().Add(max(rest, overviewLasts))
+		o.until = s.Now().Add(max(rest, overviewLasts))
 	}
-	return o.last, nil
+	return o.last
 }
 
 // overview makes an overview, and says how long it should last at least. o.mu is held.
-func (s *clusterServer) overview(ctx context.Context, o *overviews) (*almanacv1.OverviewResponse, time.Duration) {
-	begun := s.now()
+func (s *Inspector) overview(ctx context.Context, o *overviews) (*almanacv1.OverviewResponse, time.Duration) {
+	begun := s.Now()
 	state := s.inspect(ctx)
 	status, problems, found := state.status, state.problems, state.found
-	rest := surveyRest * s.now().Sub(begun)
-	resp := &almanacv1.OverviewResponse{MadeMs: s.node.OracleTime(), Status: status}
-	for i := range first(problems, overviewProblems) {
+	rest := surveyRest * s.Now().Sub(begun)
+	resp := &almanacv1.OverviewResponse{MadeMs: s.Node.OracleTime(), Status: status}
+	for i := range apimsg.First(problems, MaxOverviewProblems) {
 		p := &almanacv1.Problem{Text: problems[i].Text}
 		for _, n := range problems[i].Nodes {
 			p.NodeIds = append(p.NodeIds, uint64(n))
@@ -103,7 +102,7 @@ func (s *clusterServer) overview(ctx context.Context, o *overviews) (*almanacv1.
 		}
 		resp.Problems = append(resp.Problems, p)
 	}
-	status.Problems = first(status.Problems, overviewProblems)
+	status.Problems = apimsg.First(status.Problems, MaxOverviewProblems)
 	if more := len(problems) - len(resp.Problems); more > 0 {
 		resp.Problems = append(resp.Problems, &almanacv1.Problem{
 			Text: fmt.Sprintf("there are %d more problems; almanac cluster status lists them", more),
@@ -126,7 +125,7 @@ func (s *clusterServer) overview(ctx context.Context, o *overviews) (*almanacv1.
 
 // sentence returns an error with its remedy.
 func sentence(err error) string {
-	if f := asFault(err); f.Remedy != "" {
+	if f := apimsg.AsFault(err); f.Remedy != "" {
 		return f.Error() + "; " + f.Remedy
 	}
 	return err.Error()
@@ -136,8 +135,8 @@ func sentence(err error) string {
 type groupName struct{ topic, group string }
 
 // inspectGroups asks the nodes for their statistics, and finds the groups that are furthest behind.
-func (s *clusterServer) inspectGroups(ctx context.Context, state *inspection) {
-	nodes := state.found.nodes
+func (s *Inspector) inspectGroups(ctx context.Context, state *inspection) {
+	nodes := state.found.Nodes
 	state.figures, state.failed = make([]*wire.Stats, len(nodes)), make([]error, len(nodes))
 	var asked sync.WaitGroup
 	for i := range nodes {
@@ -145,7 +144,7 @@ func (s *clusterServer) inspectGroups(ctx context.Context, state *inspection) {
 			continue
 		}
 		asked.Go(func() {
-			if f, err := s.node.Stats(ctx, nodes[i].Node.Node); err != nil {
+			if f, err := s.Node.Stats(ctx, nodes[i].Node.Node); err != nil {
 				state.failed[i] = err
 			} else {
 				state.figures[i] = f
@@ -175,8 +174,8 @@ func (o *overviews) addNodes(state *inspection, resp *almanacv1.OverviewResponse
 	known, end := make(map[base.NodeID]*wire.Stats), int64(0)
 	var silent []base.NodeID
 	var why error // of one of them
-	for i := range found.nodes {
-		id, n := found.nodes[i].Node.Node, &almanacv1.NodeOverview{Node: nodeInfo(&found.nodes[i])}
+	for i := range found.Nodes {
+		id, n := found.Nodes[i].Node.Node, &almanacv1.NodeOverview{Node: apimsg.Node(&found.Nodes[i])}
 		resp.Nodes = append(resp.Nodes, n)
 		f := told[i]
 		if failed[i] != nil {
@@ -198,19 +197,19 @@ func (o *overviews) addNodes(state *inspection, resp *almanacv1.OverviewResponse
 	}
 	byID := func(a, b *almanacv1.NodeOverview) int { return cmp.Compare(a.Node.NodeId, b.Node.NodeId) }
 	slices.SortFunc(resp.Nodes, byID)
-	if len(resp.Nodes) > overviewNodes {
+	if len(resp.Nodes) > MaxOverviewNodes {
 		silent := slices.DeleteFunc(slices.Clone(resp.Nodes), func(n *almanacv1.NodeOverview) bool {
 			return n.Node.Alive
 		})
 		others := slices.DeleteFunc(resp.Nodes, func(n *almanacv1.NodeOverview) bool { return !n.Node.Alive })
-		resp.Nodes = append(silent, others...)[:overviewNodes]
+		resp.Nodes = append(silent, others...)[:MaxOverviewNodes]
 		slices.SortFunc(resp.Nodes, byID)
 	}
 	o.figures, resp.Series = known, charts(known, end)
 }
 
 // furthest returns the groups that are furthest behind, with their states.
-func (s *clusterServer) furthest(
+func (s *Inspector) furthest(
 	ctx context.Context, lags map[groupName]timeline.Backlog,
 ) (groups []*almanacv1.GroupOverview) {
 	for name, b := range lags {
@@ -228,14 +227,14 @@ func (s *clusterServer) furthest(
 	slices.SortFunc(groups, func(a, b *almanacv1.GroupOverview) int {
 		return cmp.Or(cmp.Compare(a.OldestMs, b.OldestMs), cmp.Compare(a.Topic, b.Topic), cmp.Compare(a.Group, b.Group))
 	})
-	groups = groups[:min(overviewGroups, len(groups))]
+	groups = groups[:min(MaxOverviewGroups, len(groups))]
 	var asks errgroup.Group
 	asks.SetLimit(overviewAsks)
 	for _, g := range groups {
 		asks.Go(func() error {
-			if _, parts, err := s.groups.Describe(ctx, g.Topic, g.Group); err == nil { // else its state is not known
+			if _, parts, err := s.Groups.Describe(ctx, g.Topic, g.Group); err == nil { // else its state is not known
 				for i := range parts {
-					g.State = worse(g.State, groupState(&parts[i]))
+					g.State = worse(g.State, apimsg.GroupState(&parts[i]))
 				}
 			}
 			return nil
@@ -292,11 +291,11 @@ func worse(a, b almanacv1.GroupState) almanacv1.GroupState {
 }
 
 // countTopics chooses topics and counts their events, unless the last counts still hold.
-func (s *clusterServer) countTopics(
-	ctx context.Context, o *overviews, found *survey, lags map[groupName]timeline.Backlog,
+func (s *Inspector) countTopics(
+	ctx context.Context, o *overviews, found *Survey, lags map[groupName]timeline.Backlog,
 	resp *almanacv1.OverviewResponse,
 ) error {
-	all, err := s.events.Topics(ctx)
+	all, err := s.Topics.Topics(ctx)
 	if err != nil {
 		return err
 	}
@@ -312,10 +311,10 @@ func (s *clusterServer) countTopics(
 			cmp.Compare(a.Name, b.Name))
 	})
 	var names []string
-	for _, t := range all[:min(overviewTopics, len(all))] {
+	for _, t := range all[:min(MaxOverviewTopics, len(all))] {
 		names = append(names, t.Name)
 	}
-	if o.coming == nil && (!s.now().Before(o.counts.until) || !slices.Equal(names, o.counts.topics)) {
+	if o.coming == nil && (!s.Now().Before(o.counts.until) || !slices.Equal(names, o.counts.topics)) {
 		coming := make(chan counts, 1)
 		o.coming = coming
 		go func() { coming <- s.countEach(names) }()
@@ -324,7 +323,7 @@ func (s *clusterServer) countTopics(
 		select {
 		case o.counts = <-o.coming:
 			o.coming = nil
-		case <-time.After(s.patience):
+		case <-time.After(cmp.Or(s.CountsWait, countsPatience)):
 		}
 	}
 	var due, pending []timeline.Step
@@ -340,7 +339,9 @@ func (s *clusterServer) countTopics(
 			resp.Missing = append(resp.Missing,
 				fmt.Sprintf("what is to come in topic %s is missing: %s", name, sentence(c.failed)))
 		}
-		t := &almanacv1.TopicOverview{Name: name, Pending: eventCount(&c.all), Hours: c.hours[:], NextDueMs: c.nextMS}
+		t := &almanacv1.TopicOverview{
+			Name: name, Pending: apimsg.EventCount(&c.all), Hours: c.hours[:], NextDueMs: c.nextMS,
+		}
 		var sum timeline.Backlog
 		for name, b := range lags {
 			if name.topic == t.Name {
@@ -353,19 +354,19 @@ func (s *clusterServer) countTopics(
 	}
 	minute := func(ms int64) int64 { return ms }
 	for _, step := range timeline.Join(due, minute) {
-		resp.Due = append(resp.Due, eventCount(&step))
+		resp.Due = append(resp.Due, apimsg.EventCount(&step))
 	}
 	for _, step := range timeline.Join(pending, minute) {
-		resp.Pending = append(resp.Pending, eventCount(&step))
+		resp.Pending = append(resp.Pending, apimsg.EventCount(&step))
 	}
 	return nil
 }
 
 // countEach counts the events of some topics. One that fails holds up no other.
-func (s *clusterServer) countEach(topics []string) counts {
-	ctx, cancel := context.WithTimeout(s.stopping, countsTimeout)
+func (s *Inspector) countEach(topics []string) counts {
+	ctx, cancel := context.WithTimeout(s.Stopping, countsTimeout)
 	defer cancel()
-	begun, all := s.now(), counts{topics: topics, each: make([]*topicCounts, len(topics))}
+	begun, all := s.Now(), counts{topics: topics, each: make([]*topicCounts, len(topics))}
 	var asked sync.WaitGroup
 	for i, name := range topics {
 		all.each[i] = &topicCounts{}
@@ -373,14 +374,14 @@ func (s *clusterServer) countEach(topics []string) counts {
 	}
 	asked.Wait()
 	if !slices.ContainsFunc(all.each, func(c *topicCounts) bool { return c.failed != nil }) {
-		all.until = s.now().Add(countsRest * s.now().Sub(begun))
+		all.until = s.Now().Add(countsRest * s.Now().Sub(begun))
 	}
 	return all
 }
 
-func (s *clusterServer) countTopic(ctx context.Context, topic string, c *topicCounts) error {
+func (s *Inspector) countTopic(ctx context.Context, topic string, c *topicCounts) error {
 	const minute, hour = int64(time.Minute / time.Millisecond), int64(time.Hour / time.Millisecond)
-	now := s.node.OracleTime()
+	now := s.Node.OracleTime()
 	first := now - now%hour
 	var all, hours []timeline.Step
 	for _, ask := range []struct {
@@ -401,7 +402,7 @@ func (s *clusterServer) countTopic(ctx context.Context, topic string, c *topicCo
 		}},
 	} {
 		var err error
-		if *ask.to, err = s.future.Count(ctx, topic, &ask.Count); err != nil {
+		if *ask.to, err = s.Timeline.Count(ctx, topic, &ask.Count); err != nil {
 			return err
 		}
 	}
@@ -412,7 +413,7 @@ func (s *clusterServer) countTopic(ctx context.Context, topic string, c *topicCo
 		c.hours[max(0, (h.FromMS-first)/hour)] += h.Events
 	}
 	next := timeline.List{Filter: timeline.Filter{States: timeline.Pending}, Events: 1, Bare: true}
-	return s.future.List(ctx, topic, nil, events.Mark{}, next, func(list []timeline.Listed, _ events.Mark) error {
+	return s.Timeline.List(ctx, topic, nil, events.Mark{}, next, func(list []timeline.Listed, _ events.Mark) error {
 		for i := range list {
 			c.nextMS = list[i].Event.Position.DueMS
 		}

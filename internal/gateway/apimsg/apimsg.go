@@ -1,0 +1,46 @@
+// Package apimsg converts between internal types and the messages of the almanac.v1 API, and
+// defines the size limits of those messages. It has no state.
+package apimsg
+
+import (
+	"context"
+	"errors"
+
+	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/core/plant"
+	"github.com/almanacdb/almanac/internal/network/wire"
+)
+
+func Node(r *wire.NodeReport) *almanacv1.Node {
+	return &almanacv1.Node{
+		NodeId: uint64(r.Node.Node), Address: r.Node.Address, PeerAddress: r.Node.Peer, HttpAddress: r.Node.HTTP,
+		Version: r.Node.Version, Locality: string(r.Locality), Alive: r.Alive, State: string(r.Status.State),
+		Ranges: r.Status.Ranges, Learners: r.Status.Learners, Leaders: r.Status.Leaders,
+		Replicas: r.Status.Replicas, Bytes: r.Status.Bytes, FreeBytes: r.Heartbeat.Capacity.DiskFree,
+		Heads: r.Status.Heads, Tails: r.Status.Tails, DiskBytes: r.Heartbeat.Capacity.DiskTotal,
+	}
+}
+
+// AsFault returns err as a fault. If err is only the end of a context, the caller gave up or
+// ran out of time.
+func AsFault(err error) *fault.Error {
+	var f *fault.Error
+	switch {
+	case errors.As(err, &f):
+		return f
+	case errors.Is(err, context.Canceled):
+		return fault.Wrap(fault.Cancelled, err, "the caller went away")
+	case errors.Is(err, context.DeadlineExceeded):
+		return fault.Wrap(fault.Deadline, err, "the caller's time ran out")
+	}
+	return fault.As(err)
+}
+
+// First returns the beginning of a list, at most so many; 0 means all.
+func First[T any](list []T, most uint32) []T {
+	if most == 0 || plant.On(plant.ListsUnbounded) {
+		return list
+	}
+	return list[:min(len(list), int(most))]
+}

@@ -1,0 +1,132 @@
+package apimsg
+
+import (
+	"slices"
+	"strings"
+
+	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/network/wire"
+	"github.com/almanacdb/almanac/internal/route/events"
+	"github.com/almanacdb/almanac/internal/statemachine/timeline"
+)
+
+// These are the limits of a message of deliveries.
+const (
+	MaxDeliveries    = 1000
+	MaxDeliveryBytes = 1 << 20
+)
+
+func Deliveries(batch []wire.Delivery) *almanacv1.SubscribeResponse {
+	all := make([]struct {
+		delivery almanacv1.Delivery
+		position almanacv1.Position
+	}, len(batch))
+	list := make([]*almanacv1.Delivery, len(batch))
+	for i := range batch {
+		from, to, at := &batch[i], &all[i].delivery, &all[i].position
+		at.DueMs, at.Sequence = from.Event.Position.DueMS, from.Event.Position.Seq
+		to.Partition, to.Position, to.Attempt = uint32(from.Partition.Partition), at, from.Attempt
+		to.Generation, to.Failures, to.DeadlineMs, to.Replayed = from.Generation, from.Failures, from.DeadlineMS,
+			from.Replayed
+		to.MessageId, to.OrderingKey, to.Payload = from.Event.MessageID, from.Event.OrderingKey, from.Event.Payload
+		if n := len(from.Event.Headers); n > 0 {
+			to.Headers = make([]*almanacv1.Header, n)
+			for j := range from.Event.Headers {
+				h := &from.Event.Headers[j]
+				to.Headers[j] = &almanacv1.Header{Name: h.Name, Value: h.Value}
+			}
+		}
+		list[i] = to
+	}
+	return &almanacv1.SubscribeResponse{Response: &almanacv1.SubscribeResponse_Deliveries{
+		Deliveries: &almanacv1.Deliveries{Events: list},
+	}}
+}
+
+// MaxNackDelayMS is the longest pause that a nack may ask for: 365 days.
+const MaxNackDelayMS = 365 * 24 * 3600 * 1000
+
+func CheckAttempts(m *almanacv1.Ack) error {
+	if n := len(m.GetAttempts()); n > 1 && n != len(m.GetPositions()) {
+		return fault.New(fault.Invalid, "an ack of %d deliveries names %d attempts", len(m.GetPositions()), n).
+			WithRemedy("repeat the attempt that came with each delivery")
+	}
+	return nil
+}
+
+func Failures(m *almanacv1.Nack) ([]timeline.Failure, error) {
+	positions, attempts := m.GetPositions(), m.GetAttempts()
+	if len(attempts) != 1 && len(attempts) != len(positions) || slices.Contains(attempts, 0) {
+		return nil, fault.New(fault.Invalid, "a nack of %d deliveries names %d attempts, or attempt 0",
+			len(positions), len(attempts)).
+			WithRemedy("repeat the attempt that came with each delivery")
+	}
+	if d := m.GetDelayMs(); d < 0 || d > MaxNackDelayMS {
+		return nil, fault.New(fault.Invalid, "the delay of a nack is %d ms, but must be between 0 and %d",
+			d, MaxNackDelayMS)
+	}
+	kind := timeline.FailureNack
+	if m.GetGiveUp() {
+		kind = timeline.FailureGiveUp
+	}
+	why := strings.ToValidUTF8(m.GetError()[:min(len(m.GetError()), timeline.MaxFailureError)], "")
+	failures := make([]timeline.Failure, len(positions))
+	for i, p := range positions {
+		failures[i] = timeline.Failure{
+			Position: Position(p),
+			Kind:     kind,
+			Attempt:  attempts[min(i, len(attempts)-1)],
+			DelayMS:  m.GetDelayMs(),
+			Error:    why,
+		}
+	}
+	return failures, nil
+}
+
+var AckOutcomes = map[timeline.Outcome]almanacv1.AckOutcome{
+	timeline.Done:     almanacv1.AckOutcome_ACK_OUTCOME_DONE,
+	timeline.Already:  almanacv1.AckOutcome_ACK_OUTCOME_ALREADY,
+	timeline.NotFound: almanacv1.AckOutcome_ACK_OUTCOME_NOT_FOUND,
+	timeline.Full:     almanacv1.AckOutcome_ACK_OUTCOME_WINDOW_FULL,
+	timeline.Expired:  almanacv1.AckOutcome_ACK_OUTCOME_EXPIRED,
+	timeline.Retrying: almanacv1.AckOutcome_ACK_OUTCOME_RETRYING,
+	timeline.Dead:     almanacv1.AckOutcome_ACK_OUTCOME_DEAD,
+}
+
+func Position(p *almanacv1.Position) base.Position {
+	return base.Position{DueMS: p.GetDueMs(), Seq: p.GetSequence()}
+}
+
+func Positions(from []*almanacv1.Position) []base.Position {
+	to := make([]base.Position, len(from))
+	for i, p := range from {
+		to[i] = Position(p)
+	}
+	return to
+}
+
+func EventCount(s *timeline.Step) *almanacv1.EventCount {
+	return &almanacv1.EventCount{
+		StartMs: s.FromMS, Count: s.Events, Bytes: s.Bytes, Estimated: s.Estimated, Waiting: s.Waiting, Dead: s.Dead,
+	}
+}
+
+func GroupState(p *events.Progress) almanacv1.GroupState {
+	switch {
+	case p.Group.Policy.Paused:
+		return almanacv1.GroupState_GROUP_STATE_PAUSED
+	case p.Dispatch.Members == 0:
+		return almanacv1.GroupState_GROUP_STATE_NO_MEMBERS
+	}
+	switch p.Dispatch.Pause {
+	case wire.WindowFull:
+		return almanacv1.GroupState_GROUP_STATE_WINDOW_FULL
+	case wire.RetryFull:
+		return almanacv1.GroupState_GROUP_STATE_RETRY_FULL
+	case wire.MemoryFull:
+		return almanacv1.GroupState_GROUP_STATE_MEMORY
+	}
+	return almanacv1.GroupState_GROUP_STATE_RUNNING
+}

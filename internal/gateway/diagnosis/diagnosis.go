@@ -1,0 +1,108 @@
+// Package diagnosis finds out what is wrong with a cluster. It collects the reports of placement
+// and of all nodes, and turns them into the problems and figures that `almanac cluster status` and
+// the dashboard show. It changes nothing.
+package diagnosis
+
+import (
+	"context"
+	"runtime"
+	"time"
+
+	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/network/wire"
+	"github.com/almanacdb/almanac/internal/route/events"
+	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
+	"github.com/almanacdb/almanac/internal/statemachine/timeline"
+)
+
+// Inspector inspects the cluster from one node. Set its fields before the first call. It is safe
+// for concurrent use.
+type Inspector struct {
+	Cluster   base.ClusterID
+	Node      Node
+	Catalogue Catalogue
+	Topics    Topics
+	Groups    Groups
+	Timeline  Timeline
+	Now       func() time.Time
+	// Stopping ends when the node shuts down. It cancels the work that callers share.
+	Stopping context.Context
+	// CountsWait is how long Overview waits for event counts. Zero selects the default.
+	CountsWait time.Duration
+
+	overviews overviews
+}
+
+// Node describes this node and queries the others. It is safe for concurrent use.
+type Node interface {
+	// Status describes this node's process.
+	Status() NodeStatus
+	// OracleNode returns the leader of the system range, or 0 if this node knows none.
+	OracleNode() base.NodeID
+	// OracleTime returns a time that the oracle has reached, in Unix milliseconds, or 0 if this
+	// node knows none yet.
+	OracleTime() int64
+	// Stats returns the recent activity of a node, which may be this one.
+	Stats(context.Context, base.NodeID) (*wire.Stats, error)
+	// Problems returns the problems that a node has detected in itself.
+	Problems(context.Context, base.NodeID) ([]string, error)
+	// Locks returns the transaction locks in the ranges that a node leads.
+	Locks(context.Context, base.NodeID, *wire.LocksRequest) (*wire.Locks, error)
+	// Parts returns the transaction records in the ranges that a node leads.
+	Parts(context.Context, base.NodeID, *wire.PartsRequest) (*wire.Parts, error)
+}
+
+// Catalogue gives access to the system range.
+type Catalogue interface {
+	RangeAt(ctx context.Context, key []byte) (base.RangeDescriptor, error)
+	CallPlacement(ctx context.Context, req *wire.PlacementRequest) (*wire.PlacementReply, error)
+	FreshTimestamp(ctx context.Context) (base.Timestamp, error)
+}
+
+// Topics lists the topics.
+type Topics interface {
+	Topics(ctx context.Context) ([]catalogue.Topic, error)
+}
+
+// Groups reports the progress of consumer groups.
+type Groups interface {
+	Describe(ctx context.Context, topic, name string) (catalogue.Group, []events.Progress, error)
+}
+
+// Timeline counts and lists the events of a topic.
+type Timeline interface {
+	Count(ctx context.Context, topic string, c *timeline.Count) ([]timeline.Step, error)
+	List(
+		ctx context.Context, topic string, only *base.Partition, from events.Mark, l timeline.List,
+		found func([]timeline.Listed, events.Mark) error,
+	) error
+}
+
+// NodeStatus describes the process of a node. Unknown values are zero.
+type NodeStatus struct {
+	ID        base.NodeID
+	Version   string // of the binary
+	Uptime    time.Duration
+	RSSBytes  uint64 // resident memory
+	HeapBytes uint64 // heap in use
+	DiskBytes uint64 // size of the stores in the data directory
+	Recovered uint64 // transactions of silent nodes that this one has ended
+	// System is the system range, and Nodes are the cluster's nodes, as this node last heard of
+	// them.
+	System base.RangeDescriptor
+	Nodes  []base.NodeDescriptor
+}
+
+// StatusOf converts the status of a node.
+func StatusOf(n Node) *almanacv1.NodeStatus {
+	if n == nil {
+		return &almanacv1.NodeStatus{Goroutines: uint32(runtime.NumGoroutine())}
+	}
+	st := n.Status()
+	return &almanacv1.NodeStatus{
+		NodeId: uint64(st.ID), Version: st.Version, UptimeMs: int64(st.Uptime / time.Millisecond),
+		RssBytes: st.RSSBytes, HeapBytes: st.HeapBytes, DiskBytes: st.DiskBytes,
+		Goroutines: uint32(runtime.NumGoroutine()), Recoveries: st.Recovered,
+	}
+}
