@@ -17,13 +17,13 @@ import (
 // applier applies the committed entries of a replica to the state store, in their order. It parks
 // at an entry that this node cannot apply yet, and goes on in a later turn.
 type applier struct {
-	r     *Replica
-	queue []base.Entry // committed and not applied yet
-	split split        // the one that the present batch applies
-	tries mvcc.RangeRequestLog
+	r          *Replica
+	queue      []base.Entry // committed and not applied yet
+	split      split        // the one that the present batch applies
+	requestLog mvcc.RangeRequestLog
 
-	savesBegun uint64 // the replica's when it parked at a change of members; 0: it has not
-	loadsFrom  uint64 // the entry with which a restore began that a crash may still undo; 0: there is none
+	savesBegun   uint64 // the replica's when it parked at a change of members; 0: it has not
+	restoreStart uint64 // the entry with which a restore began that a crash may still undo; 0: there is none
 }
 
 func (a *applier) add(committed []base.Entry) {
@@ -37,14 +37,14 @@ func (a *applier) add(committed []base.Entry) {
 // drop forgets the queue, and what its head waits for.
 func (a *applier) drop() { a.queue, a.savesBegun = nil, 0 }
 
-// answer is a proposal with its result, given once the batch is visible.
-type answer struct {
+// response is a proposal with its result, given once the batch is visible.
+type response struct {
 	p      *Proposal
 	result command.Result
 }
 
-// alone says whether an entry has a batch of its own, because what follows it relies on it.
-func alone(e base.Entry) bool {
+// needsOwnBatch says whether an entry has a batch of its own, because what follows it relies on it.
+func needsOwnBatch(e base.Entry) bool {
 	kind := kindOf(e)
 	return e.Type == base.EntryConfiguration || e.Type == base.EntryProtocolSwitch || kind == command.KindSplit ||
 		kind == command.KindLoad
@@ -56,12 +56,12 @@ func (a *applier) run(now clock.Mono) {
 		a.drop() // it is void
 	}
 	for len(a.queue) > 0 && !a.r.broken {
-		n := slices.IndexFunc(a.queue, alone)
+		n := slices.IndexFunc(a.queue, needsOwnBatch)
 		switch {
 		case n < 0:
 			n = len(a.queue)
 		case n == 0:
-			if e := &a.queue[0]; e.Type == base.EntryConfiguration && !a.remembers() ||
+			if e := &a.queue[0]; e.Type == base.EntryConfiguration && !a.commitIndexDurable() ||
 				isSplit(*e) && !a.claimSplit(e) {
 				return // parked
 			}
@@ -72,7 +72,7 @@ func (a *applier) run(now clock.Mono) {
 		a.batch(now, entries)
 		if a.r.state.Next != 0 {
 			a.drop()
-			if !a.r.life.durable {
+			if !a.r.switching.durable {
 				a.r.opts.ProtocolSwitcher.Flush(a.r.id)
 			}
 		}
@@ -85,10 +85,10 @@ func (a *applier) batch(now clock.Mono, entries []base.Entry) {
 	r, loading := a.r, a.r.state.Restoring()
 	batch := r.opts.Engine.NewBatch(true)
 	defer batch.Close()
-	answers, err := a.applyTo(batch, entries)
+	responses, err := a.applyTo(batch, entries)
 	if err != nil {
 		r.fatal(err)
-		for _, a := range answers {
+		for _, a := range responses {
 			a.p.Reject(unknownOutcome(r.id))
 		}
 		return
@@ -100,28 +100,28 @@ func (a *applier) batch(now clock.Mono, entries []base.Entry) {
 	}
 	switch restoring := r.state.Restoring(); {
 	case restoring && !loading:
-		a.loadsFrom = r.state.Applied.Index
+		a.restoreStart = r.state.Applied.Index
 	case loading && !restoring:
-		r.opened(now)
+		r.restoreFinished(now)
 	}
-	if o := r.orderer; o != nil && o.events != nil {
-		o.judgeCancels()
+	if l := r.leader; l != nil && l.events != nil {
+		l.refineCancelResults()
 	}
-	for _, a := range answers {
-		r.answer(now, a)
+	for _, a := range responses {
+		r.respond(now, a)
 	}
-	if r.orderer != nil {
-		r.orderer.applied(now)
+	if r.leader != nil {
+		r.leader.applied(now)
 	}
 	r.machine.Applied(r.state.Applied)
 }
 
-// recordRoom is enough for most state records, in bytes.
-const recordRoom = 256
+// stateRecordCapacity is enough for most state records, in bytes.
+const stateRecordCapacity = 256
 
 // applyTo applies entries to a batch and commits it. It returns the proposals among them, also
 // with an error.
-func (a *applier) applyTo(batch engine.Batch, entries []base.Entry) (answers []answer, err error) {
+func (a *applier) applyTo(batch engine.Batch, entries []base.Entry) (responses []response, err error) {
 	r := a.r
 	for i := range entries {
 		e := &entries[i]
@@ -129,21 +129,21 @@ func (a *applier) applyTo(batch engine.Batch, entries []base.Entry) (answers []a
 			panic(fmt.Sprintf("invariant violated: range %d applies entry %d after %d",
 				r.id, e.Index, r.state.Applied.Index))
 		}
-		if err := a.apply(batch, e, &answers); err != nil {
-			return answers, err
+		if err := a.apply(batch, e, &responses); err != nil {
+			return responses, err
 		}
 	}
-	err = batch.Set(keys.RangeState(r.id), command.EncodeState(make([]byte, 0, recordRoom), r.state))
+	err = batch.Set(keys.RangeState(r.id), command.EncodeState(make([]byte, 0, stateRecordCapacity), r.state))
 	if err == nil {
 		err = batch.Commit(false)
 	}
 	if err != nil {
-		return answers, fmt.Errorf("range %d cannot write its state: %w", r.id, err)
+		return responses, fmt.Errorf("range %d cannot write its state: %w", r.id, err)
 	}
-	return answers, nil
+	return responses, nil
 }
 
-func (a *applier) apply(batch engine.Batch, e *base.Entry, answers *[]answer) error {
+func (a *applier) apply(batch engine.Batch, e *base.Entry, responses *[]response) error {
 	r := a.r
 	mark := base.LogMark{Index: e.Index, Term: e.Term}
 	var p *Proposal
@@ -151,17 +151,17 @@ func (a *applier) apply(batch engine.Batch, e *base.Entry, answers *[]answer) er
 		p = r.appended.take(mark, r.notLeader)
 	}
 	if e.Term > r.state.Applied.Term {
-		r.appended.outdate(e.Term, r.notLeader())
+		r.appended.rejectOlderTerms(e.Term, r.notLeader())
 	}
 	switch e.Type {
 	case base.EntryCommand:
-		l := command.Local{Respond: p != nil, RequestLog: a.tries, TxnTable: &r.book, Loader: a}
-		if o := r.orderer; o != nil && o.events != nil {
-			l.Effects = &o.effects
+		local := command.Local{Respond: p != nil, RequestLog: a.requestLog, TxnTable: &r.txnTable, Loader: a}
+		if l := r.leader; l != nil && l.events != nil {
+			local.Effects = &l.effects
 		}
-		result, err := command.Apply(batch, r.state, e.Data, l)
+		result, err := command.Apply(batch, r.state, e.Data, local)
 		if p != nil {
-			*answers = append(*answers, answer{p, result})
+			*responses = append(*responses, response{p, result})
 		}
 		if err == nil && result.Split != nil {
 			err = a.splitOff(batch, result.Split)
@@ -175,7 +175,7 @@ func (a *applier) apply(batch engine.Batch, e *base.Entry, answers *[]answer) er
 			return fmt.Errorf("range %d cannot apply entry %d: %w", r.id, e.Index, err)
 		}
 		if p != nil {
-			*answers = append(*answers, answer{p, result})
+			*responses = append(*responses, response{p, result})
 		}
 	case base.EntryProtocolSwitch:
 		result, err := a.seal(e)
@@ -183,7 +183,7 @@ func (a *applier) apply(batch engine.Batch, e *base.Entry, answers *[]answer) er
 			return fmt.Errorf("range %d cannot apply entry %d: %w", r.id, e.Index, err)
 		}
 		if p != nil {
-			*answers = append(*answers, answer{p, result})
+			*responses = append(*responses, response{p, result})
 		}
 	default:
 		if p != nil {
@@ -205,15 +205,15 @@ func (a *applier) apply(batch engine.Batch, e *base.Entry, answers *[]answer) er
 // describes them, and after a crash the replica loads them again.
 func (a *applier) Load(records []command.Record) error {
 	r := a.r
-	if a.loadsFrom > 0 { // a replay from before that entry would take the range for one in use
+	if a.restoreStart > 0 { // a replay from before that entry would take the range for one in use
 		durable, err := r.env.DurableApplied(r.id)
-		if err == nil && durable < a.loadsFrom {
+		if err == nil && durable < a.restoreStart {
 			err = r.opts.Engine.Flush()
 		}
 		if err != nil {
 			return err
 		}
-		a.loadsFrom = 0
+		a.restoreStart = 0
 	}
 	return statestore.Load(r.opts.Engine, r.id, records)
 }

@@ -35,7 +35,7 @@ func TestUnknownEntriesStopTheNode(t *testing.T) {
 }
 
 // Wherever a crash interrupts a restore, the replica ends with the same records and the same state.
-func TestACrashDuringARestore(t *testing.T) {
+func TestRestoreSurvivesCrashAtAnyPoint(t *testing.T) {
 	span := descriptor(userRange).Span
 	load := func(at base.Timestamp, l *command.Load) []byte {
 		l.Restore, l.Span = command.Restore{Name: 1100, Backup: 1000, Until: 1000}, span

@@ -16,7 +16,7 @@ type SnapshotRequest struct {
 }
 
 // Reject implements Item.
-func (q *SnapshotRequest) Reject(why error) { q.Done(why) }
+func (q *SnapshotRequest) Reject(cause error) { q.Done(cause) }
 
 // Deadline implements Item.
 func (q *SnapshotRequest) Deadline() clock.Mono { return 0 } // it never waits

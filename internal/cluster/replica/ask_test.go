@@ -10,7 +10,7 @@ import (
 
 // A replica that was never here gets a snapshot from whoever it asks. One that was lost with its
 // node's stores gets none: it has forgotten what it promised.
-func TestSnapshotAsk(t *testing.T) {
+func TestSnapshotRequestIsServedOnlyForCurrentInstance(t *testing.T) {
 	g := newRig(t, userRange)
 	ask := func(of base.ReplicaID, instance base.InstanceID) (err error) {
 		done := 0

@@ -18,7 +18,7 @@ func (g *rig) cancel(id string) timeline.ChangeResult {
 	return g.do(env, 0).result.Changes[0].Result
 }
 
-func TestE8TheOrdererKnowsWhatItHasHandedOut(t *testing.T) {
+func TestE8CancelDistinguishesWithdrawnFromDelivered(t *testing.T) {
 	g := subscribed(t)
 	g.anchored(1000)
 	want := func(id string, want timeline.ChangeResult) {

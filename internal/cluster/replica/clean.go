@@ -19,18 +19,18 @@ import (
 // replica's state was surely the newest. Everyone may ask it.
 type Clean struct {
 	// lease returns the node's lease, and when the report was sent that it answers.
-	lease  func() (sent, until clock.Mono)
-	steady clock.Steady
-	suffix atomic.Pointer[suffix]       // only the replica's worker changes it
-	newest atomic.Int64                 // a clock.Mono: what was committed then is applied; 0: nobody has asked
-	missed atomic.Pointer[base.LogMark] // up to where a read waited in vain; nil: none did
+	lease   func() (sent, until clock.Mono)
+	steady  clock.Steady
+	suffix  atomic.Pointer[suffix]       // only the replica's worker changes it
+	freshAt atomic.Int64                 // a clock.Mono: what was committed then is applied; 0: nobody has asked
+	missed  atomic.Pointer[base.LogMark] // up to where a read waited in vain; nil: none did
 }
 
 // suffix is immutable; nil for a replica that must ask another one in any case.
 type suffix struct {
-	after   clock.Mono // a lease counts if it answers a later report; 0: none counts
-	unknown uint64     // the entries up to this index may touch any key; 0: there are none
-	dirty   []dirty    // the others that are not applied, in the order of the log
+	leaseAfter  clock.Mono // a lease counts if it answers a later report; 0: none counts
+	unknownUpTo uint64     // the entries up to this index may touch any key; 0: there are none
+	dirty       []dirty    // the others that are not applied, in the order of the log
 }
 
 // dirty is what an entry may change.
@@ -53,7 +53,7 @@ func (c *Clean) Lacks(now func() clock.Mono, read base.Span) (writes uint32, kno
 	at := now()              // before the lease, which looks at what that found out about the clock
 	sent, until := c.lease() // before the suffix: a later lease may answer for a later epoch
 	s := c.suffix.Load()
-	if s == nil || s.after == 0 || sent <= s.after || at >= until || s.unknown != 0 {
+	if s == nil || s.leaseAfter == 0 || sent <= s.leaseAfter || at >= until || s.unknownUpTo != 0 {
 		return 0, false
 	}
 	for i := range s.dirty {
@@ -71,8 +71,8 @@ func (c *Clean) Lacks(now func() clock.Mono, read base.Span) (writes uint32, kno
 // NewestAt notes that the replica has applied what was committed at a time: when it sent the
 // question up to where it had to.
 func (c *Clean) NewestAt(t clock.Mono) {
-	for was := c.newest.Load(); was < int64(t) && !c.newest.CompareAndSwap(was, int64(t)); {
-		was = c.newest.Load()
+	for was := c.freshAt.Load(); was < int64(t) && !c.freshAt.CompareAndSwap(was, int64(t)); {
+		was = c.freshAt.Load()
 	}
 }
 
@@ -93,7 +93,7 @@ func (v *Visible) Behind() bool {
 // Age returns how long ago the replica's state was surely the newest; false if nobody has asked
 // yet, or if the clock can't tell.
 func (c *Clean) Age(now clock.Mono) (time.Duration, bool) {
-	at := clock.Mono(c.newest.Load())
+	at := clock.Mono(c.freshAt.Load())
 	return now.Sub(at), at != 0 && c.steady.Since(at)
 }
 
@@ -115,17 +115,17 @@ func (c *Clean) accept(st *replication.Status, applied uint64, entries []base.En
 	case !st.Active:
 		c.suffix.Store(nil)
 	case s == nil: // what the log holds already may touch anything
-		next := suffix{after: st.LeaseAfter, unknown: st.LastIndex}
+		next := suffix{leaseAfter: st.LeaseAfter, unknownUpTo: st.LastIndex}
 		if len(entries) > 0 {
-			next.unknown = max(next.unknown, entries[len(entries)-1].Index)
+			next.unknownUpTo = max(next.unknownUpTo, entries[len(entries)-1].Index)
 		}
-		if next.unknown <= applied {
-			next.unknown = 0
+		if next.unknownUpTo <= applied {
+			next.unknownUpTo = 0
 		}
 		c.suffix.Store(&next)
-	case len(entries) > 0 || s.after != st.LeaseAfter:
+	case len(entries) > 0 || s.leaseAfter != st.LeaseAfter:
 		next := *s
-		next.after = st.LeaseAfter
+		next.leaseAfter = st.LeaseAfter
 		next.add(entries)
 		c.suffix.Store(&next)
 	}
@@ -136,7 +136,7 @@ func (s *suffix) add(entries []base.Entry) {
 		return
 	}
 	from, n := entries[0].Index, len(s.dirty)
-	s.unknown = min(s.unknown, from-1)
+	s.unknownUpTo = min(s.unknownUpTo, from-1)
 	for n > 0 && s.dirty[n-1].index >= from {
 		n--
 	}
@@ -166,12 +166,12 @@ func touched(e *base.Entry) dirty {
 // prune forgets the entries that are applied. Call it once others see their effects.
 func (c *Clean) prune(applied uint64) {
 	s := c.suffix.Load()
-	if s == nil || s.unknown == 0 && (len(s.dirty) == 0 || s.dirty[0].index > applied) {
+	if s == nil || s.unknownUpTo == 0 && (len(s.dirty) == 0 || s.dirty[0].index > applied) {
 		return
 	}
 	next := *s
-	if next.unknown <= applied {
-		next.unknown = 0
+	if next.unknownUpTo <= applied {
+		next.unknownUpTo = 0
 	}
 	n := 0
 	for n < len(next.dirty) && next.dirty[n].index <= applied {

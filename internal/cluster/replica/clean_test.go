@@ -62,14 +62,14 @@ func TestReadsAreCleanUnlessAnUnappliedEntryTouchesTheKey(t *testing.T) {
 func TestAKeyIsCleanOnceItsWriteIsVisible(t *testing.T) {
 	g := chained(t)
 	g.append(base.EntryCommand, stamped(put("a", "value"), 100))
-	asked := false
+	confirming := false
 	g.applying = func() {
-		if asked = true; g.clean("a") {
+		if confirming = true; g.clean("a") {
 			t.Error("a is clean before its new value is visible")
 		}
 	}
-	if g.commit(); !asked || !g.clean("a") {
-		t.Errorf("the write is applied: %v; a is clean: %v", asked, g.clean("a"))
+	if g.commit(); !confirming || !g.clean("a") {
+		t.Errorf("the write is applied: %v; a is clean: %v", confirming, g.clean("a"))
 	}
 }
 
@@ -99,7 +99,7 @@ func TestReplacedEntriesLeaveKeysClean(t *testing.T) {
 }
 
 // A replica that begins to take part does not know what the entries touch that it holds already.
-func TestOldEntriesMayTouchEverything(t *testing.T) {
+func TestCleanTreatsPreexistingEntriesAsDirty(t *testing.T) {
 	g := newRig(t, userRange)
 	g.serve()
 	g.append(base.EntryCommand, stamped(put("a", "value"), 100))
@@ -119,7 +119,7 @@ func TestOldEntriesMayTouchEverything(t *testing.T) {
 	}
 }
 
-func TestCleanReadsEnd(t *testing.T) {
+func TestCleanReadsStopWhenNoLongerSafe(t *testing.T) {
 	g := chained(t)
 	if read := base.PointSpan(key("a")); !g.allows(g.leased[1]-1, read) || g.allows(g.leased[1], read) {
 		t.Error("the permission does not end with the lease")
@@ -150,7 +150,7 @@ func TestCleanReadsEnd(t *testing.T) {
 }
 
 // A read may allow that writes of its keys are missing, but not that a split is.
-func TestReadsThatMayLackWrites(t *testing.T) {
+func TestCleanAllowsBoundedNumberOfMissingWrites(t *testing.T) {
 	g := chained(t)
 	for i := range 3 {
 		g.append(base.EntryCommand, stamped(put("a", "value"), base.Timestamp(100+i)))
@@ -186,7 +186,7 @@ func TestCleanReadsAllocateNothing(t *testing.T) {
 	}
 }
 
-func TestAgeCountsFromTheLatestQuestion(t *testing.T) {
+func TestCleanAgeCountsFromLatestReadIndexRequest(t *testing.T) {
 	var c Clean
 	if _, known := c.Age(10); known {
 		t.Error("nobody has asked, and the age is known")

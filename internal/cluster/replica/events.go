@@ -30,62 +30,62 @@ func partitionsOf(d *base.RangeDescriptor) []base.PartitionID {
 	return parts
 }
 
-// unreadable stops the node, because events would be late for ever.
-func (o *orderer) unreadable(err error) {
-	o.r.fatal(fmt.Errorf("range %d cannot read its timelines: %w", o.r.id, err))
+// failTimelineRead stops the node, because events would be late for ever.
+func (l *leaderState) failTimelineRead(err error) {
+	l.r.fatal(fmt.Errorf("range %d cannot read its timelines: %w", l.r.id, err))
 }
 
 func milliseconds(n int64) time.Duration { return time.Duration(n) * time.Millisecond }
 
 // oracleTime returns a time that the oracle has surely reached, in ms since 1970, and how long ago.
-func (o *orderer) oracleTime(now clock.Mono) (ms int64, ago time.Duration) {
-	if anchorMS, received, ok := o.r.env.OracleAnchor(); ok {
+func (l *leaderState) oracleTime(now clock.Mono) (ms int64, ago time.Duration) {
+	if anchorMS, received, ok := l.r.env.OracleAnchor(); ok {
 		age := now.Sub(received)
 		age -= age / 500 // no oracle is slower than this (T2)
 		ms, ago = anchorMS+age.Milliseconds(), age%time.Millisecond
 	}
-	if clockMS := o.r.state.Clock.Millis(); ms < clockMS && now >= o.firing.passed {
+	if clockMS := l.r.state.Clock.Millis(); ms < clockMS && now >= l.firing.clockPassedAt {
 		return clockMS, 0
 	}
 	return ms, ago
 }
 
-// handOutWake returns when the next event that waits for its time may be handed out.
-func (o *orderer) handOutWake(now clock.Mono) clock.Mono {
-	if o.events == nil || o.splitting() {
+// nextDispatchAt returns when the next event that waits for its time may be handed out.
+func (l *leaderState) nextDispatchAt(now clock.Mono) clock.Mono {
+	if l.events == nil || l.splitting() {
 		return 0
 	}
-	return o.wakeAt(now, o.events.NextReady())
+	return l.wakeAt(now, l.events.NextReady())
 }
 
 // wakeAt returns when it is a time of the oracle, in ms since 1970; 0: never.
-func (o *orderer) wakeAt(now clock.Mono, ms int64) clock.Mono {
+func (l *leaderState) wakeAt(now clock.Mono, ms int64) clock.Mono {
 	if ms == 0 {
 		return 0
 	}
-	reached, ago := o.oracleTime(now)
-	if pause := until(reached, ms, o.r.opts.Dispatch.TimerResolution); pause > 0 {
+	reached, ago := l.oracleTime(now)
+	if pause := timerDelay(reached, ms, l.r.opts.Dispatch.TimerResolution); pause > 0 {
 		return now.Add(pause - ago + pause/499) // as oracleTime counts
 	}
 	return now.Add(time.Millisecond) // something else is missing
 }
 
-// report tells the log which deliveries failed without word from their members, and which groups
+// proposeDispatchReports tells the log which deliveries failed without word from their members, and which groups
 // are to be opened.
-func (o *orderer) report() {
-	if o.splitting() || o.r.holds() {
+func (l *leaderState) proposeDispatchReports() {
+	if l.splitting() || l.r.holds() {
 		return
 	}
-	if opening := o.events.Opening(); opening != nil {
-		events := o.events
-		o.order(command.Header{Kind: command.KindOpenGroup}, opening, 0, func(res command.Result, err error) {
+	if opening := l.events.Opening(); opening != nil {
+		events := l.events
+		l.proposeInternal(command.Header{Kind: command.KindOpenGroup}, opening, 0, func(res command.Result, err error) {
 			events.Opened(opening, res.Outcome(err) == nil)
 		})
 	}
-	sparing := o.r.state.FeatureLevel >= command.TakenLevel || o.r.opts.Features.Level() >= command.TakenLevel
-	for s := o.events.Reports(sparing); s != nil; s = o.events.Reports(sparing) {
-		events := o.events
-		o.order(command.Timely(s), s, 0, func(res command.Result, err error) {
+	reportUntaken := l.r.state.FeatureLevel >= command.TakenLevel || l.r.opts.Features.Level() >= command.TakenLevel
+	for s := l.events.Reports(reportUntaken); s != nil; s = l.events.Reports(reportUntaken) {
+		events := l.events
+		l.proposeInternal(command.Timely(s), s, 0, func(res command.Result, err error) {
 			if res.Outcome(err) != nil {
 				res.Outcomes = nil
 			}
@@ -94,45 +94,45 @@ func (o *orderer) report() {
 	}
 }
 
-// handOut hands out the events that are due, if this replica surely still orders (E7). True
+// dispatchDue hands out the events that are due, if this replica surely still orders (E7). True
 // means that more is ready.
-func (o *orderer) handOut(now clock.Mono) bool {
-	if o.events == nil || o.splitting() {
+func (l *leaderState) dispatchDue(now clock.Mono) bool {
+	if l.events == nil || l.splitting() {
 		return false
 	}
-	err := o.firing.lookForDue()
+	err := l.firing.refreshDue()
 	if err == nil {
-		err = o.guards.work()
+		err = l.guards.work()
 	}
 	more := false
-	if err == nil && !o.events.Idle() {
-		asked := false
-		nowMS, _ := o.oracleTime(now)
-		o.events.Marked = o.r.state.Locks > 0
-		more, err = o.events.Pump(now, o.r.opts.Engine, o.r.state.Clock.Millis(), nowMS, func() bool {
-			asked = true
-			return o.confirmHandOut(now)
-		}, o.r.emit)
-		if !asked {
-			o.handOutSince = 0 // an old round says nothing about the next batch
+	if err == nil && !l.events.Idle() {
+		confirming := false
+		nowMS, _ := l.oracleTime(now)
+		l.events.Marked = l.r.state.Locks > 0
+		more, err = l.events.Pump(now, l.r.opts.Engine, l.r.state.Clock.Millis(), nowMS, func() bool {
+			confirming = true
+			return l.confirmDispatch(now)
+		}, l.r.emit)
+		if !confirming {
+			l.dispatchConfirmSince = 0 // an old round says nothing about the next batch
 		}
 	}
 	if err != nil {
-		o.unreadable(err)
+		l.failTimelineRead(err)
 		return false
 	}
 	return more
 }
 
-// confirmHandOut says whether this replica surely ordered since the present batch was ready.
-func (o *orderer) confirmHandOut(now clock.Mono) bool {
-	if o.handOutSince == 0 {
-		o.handOutSince = now
+// confirmDispatch says whether this replica surely ordered since the present batch was ready.
+func (l *leaderState) confirmDispatch(now clock.Mono) bool {
+	if l.dispatchConfirmSince == 0 {
+		l.dispatchConfirmSince = now
 	}
-	if !o.r.machine.Confirm(now, o.handOutSince, false) {
+	if !l.r.machine.Confirm(now, l.dispatchConfirmSince, false) {
 		return false
 	}
-	o.handOutSince = 0
+	l.dispatchConfirmSince = 0
 	return true
 }
 
@@ -146,40 +146,40 @@ type SessionOpen struct {
 }
 
 // Reject implements Item.
-func (s *SessionOpen) Reject(why error) { s.Done(wire.SessionOpened{}, why) }
+func (s *SessionOpen) Reject(cause error) { s.Done(wire.SessionOpened{}, cause) }
 
 // Deadline implements Item: the gateway asks again by itself.
 func (s *SessionOpen) Deadline() clock.Mono { return 0 }
 
 func (s *SessionOpen) deliver(r *Replica, now clock.Mono) {
-	o := r.ordering(s)
+	l := r.leaderFor(s)
 	switch {
-	case o == nil:
-	case o.events == nil:
+	case l == nil:
+	case l.events == nil:
 		s.Reject(fault.New(fault.Invalid, "range %d holds no events", r.id).OnRange(r.id))
-	case o.splitting():
+	case l.splitting():
 		r.hold(s)
 	default:
-		s.Done(o.refreshSession(now, s))
+		s.Done(l.refreshSession(now, s))
 	}
 }
 
-func (o *orderer) refreshSession(now clock.Mono, s *SessionOpen) (wire.SessionOpened, error) {
+func (l *leaderState) refreshSession(now clock.Mono, s *SessionOpen) (wire.SessionOpened, error) {
 	m := &s.Request
 	id := dispatch.SessionID{Gateway: s.Gateway, ID: m.Session}
 	if !m.Refresh {
-		if err := o.openLanes(now, id, m); err != nil {
+		if err := l.openPartitions(now, id, m); err != nil {
 			return wire.SessionOpened{}, err
 		}
-		o.report() // an ordered group waits for that
+		l.proposeDispatchReports() // an ordered group waits for that
 	}
-	next, ok := o.events.Refresh(now, id, dispatch.SessionUpdate{
+	next, ok := l.events.Refresh(now, id, dispatch.SessionUpdate{
 		Granted: m.Granted, Taken: m.Taken, Heartbeat: m.Heartbeat, Returned: m.Returned, Extended: m.Extended,
 	})
 	if !ok {
-		return wire.SessionOpened{}, fault.New(fault.NotFound, "the session is not open").OnRange(o.r.id)
+		return wire.SessionOpened{}, fault.New(fault.NotFound, "the session is not open").OnRange(l.r.id)
 	}
-	return wire.SessionOpened{Next: next, Pause: o.events.Pause(id)}, nil
+	return wire.SessionOpened{Next: next, Pause: l.events.Pause(id)}, nil
 }
 
 // DeliveryStatuses asks how the members of a group get on in some partitions, or which groups'
@@ -191,43 +191,43 @@ type DeliveryStatuses struct {
 }
 
 // Reject implements Item.
-func (s *DeliveryStatuses) Reject(why error) { s.Done(wire.DeliveryStatuses{}, why) }
+func (s *DeliveryStatuses) Reject(cause error) { s.Done(wire.DeliveryStatuses{}, cause) }
 
 // Deadline implements Item.
 func (s *DeliveryStatuses) Deadline() clock.Mono { return s.Until }
 
 func (s *DeliveryStatuses) deliver(r *Replica, now clock.Mono) {
-	o := r.ordering(s)
+	l := r.leaderFor(s)
 	switch {
-	case o == nil:
-	case o.events == nil || s.Request.From >= s.Request.To || !r.state.Descriptor.Span.Contains(s.Request.Span()):
+	case l == nil:
+	case l.events == nil || s.Request.From >= s.Request.To || !r.state.Descriptor.Span.Contains(s.Request.Span()):
 		s.Reject(fault.New(fault.WrongRange, "range %d does not hold these partitions", r.id).OnRange(r.id))
-	case o.splitting():
+	case l.splitting():
 		r.hold(s)
 	default:
 		var m wire.DeliveryStatuses
 		if s.Request.Find != nil {
-			nowMS, _ := o.oracleTime(now)
-			m.Flights = o.events.Flights(now, nowMS,
+			nowMS, _ := l.oracleTime(now)
+			m.Flights = l.events.Flights(now, nowMS,
 				base.PartitionID{Topic: s.Request.Topic, Partition: s.Request.From}, s.Request.Find.Position)
 		}
 		for p := s.Request.From; p < s.Request.To; p++ {
 			m.Partitions = append(m.Partitions,
-				o.events.DeliveryStatus(base.PartitionID{Topic: s.Request.Topic, Partition: p}, s.Request.Status))
+				l.events.DeliveryStatus(base.PartitionID{Topic: s.Request.Topic, Partition: p}, s.Request.Status))
 		}
 		s.Done(m, nil)
 	}
 }
 
-func (o *orderer) openLanes(now clock.Mono, id dispatch.SessionID, m *wire.SessionOpen) error {
+func (l *leaderState) openPartitions(now clock.Mono, id dispatch.SessionID, m *wire.SessionOpen) error {
 	parts := make([]base.PartitionID, len(m.Partitions))
 	for i, p := range m.Partitions {
 		parts[i] = base.PartitionID{Topic: m.Topic, Partition: p}
-		if !o.r.state.Descriptor.Span.ContainsKey(keys.Partition(parts[i])) {
-			return fault.New(fault.WrongRange, "partition %v is not in range %d", parts[i], o.r.id).OnRange(o.r.id)
+		if !l.r.state.Descriptor.Span.ContainsKey(keys.Partition(parts[i])) {
+			return fault.New(fault.WrongRange, "partition %v is not in range %d", parts[i], l.r.id).OnRange(l.r.id)
 		}
 	}
-	return o.events.Open(now, o.r.opts.Engine, id, parts, m.Group)
+	return l.events.Open(now, l.r.opts.Engine, id, parts, m.Group)
 }
 
 // SessionReturn gives deliveries back to their groups that could not be sent.
@@ -238,8 +238,8 @@ type SessionReturn struct {
 }
 
 func (s SessionReturn) deliver(r *Replica, _ clock.Mono) {
-	if o := r.orderer; o != nil && o.events != nil {
-		o.events.Return(s.Session, s.Numbers)
+	if l := r.leader; l != nil && l.events != nil {
+		l.events.Return(s.Session, s.Numbers)
 	}
 }
 
@@ -252,8 +252,8 @@ type SessionClose struct {
 }
 
 func (s SessionClose) deliver(r *Replica, _ clock.Mono) {
-	if o := r.orderer; o != nil && o.events != nil {
-		o.events.Close(s.Session, s.Returned, s.Taken)
-		o.report() // an ordered group waits for that
+	if l := r.leader; l != nil && l.events != nil {
+		l.events.Close(s.Session, s.Returned, s.Taken)
+		l.proposeDispatchReports() // an ordered group waits for that
 	}
 }

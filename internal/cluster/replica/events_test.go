@@ -51,7 +51,7 @@ func (g *rig) sleep(d time.Duration) (turns int) {
 	return turns
 }
 
-func TestE2TheTimerAsksShortlyBeforeSomethingFallsDueByTheLastOracleTime(t *testing.T) {
+func TestE2TimerFetchesTimestampShortlyBeforeDueTime(t *testing.T) {
 	g := pending(t, 3000)
 	from := g.now
 	g.sleep(1900 * time.Millisecond)
@@ -98,13 +98,13 @@ func TestE2TimersHaveAResolution(t *testing.T) {
 	for _, x := range []struct{ now, at, pause int64 }{
 		{1100, 1101, 400}, {1100, 1500, 400}, {1100, 1501, 900}, {1500, 1500, 0}, {1600, 1400, 0}, {1600, 1501, 400},
 	} {
-		if got := until(x.now, x.at, 500*time.Millisecond).Milliseconds(); got != x.pause {
+		if got := timerDelay(x.now, x.at, 500*time.Millisecond).Milliseconds(); got != x.pause {
 			t.Errorf("at %d, the timer for %d rings after %d ms, not %d", x.now, x.at, got, x.pause)
 		}
 	}
 }
 
-func TestE2AdvancesAreApart(t *testing.T) {
+func TestE2AdvancesKeepMinimumInterval(t *testing.T) {
 	g := pending(t, 2000)
 	g.do(publish("f", 2001), base.TimestampAt(1001))
 	g.sleep(2 * time.Second)
@@ -169,21 +169,21 @@ func TestE2AHungLogGetsFewAdvances(t *testing.T) {
 
 // An advance of an earlier term may get lost. Its end must not be taken for that of this term's
 // advance.
-func TestE2AnAdvanceOfAnEarlierTermSaysNothingOfTheOneInFlight(t *testing.T) {
+func TestE2AdvanceOfEarlierTermDoesNotCompleteCurrentOne(t *testing.T) {
 	g := pending(t, 2000)
 	committed := g.m.st.Commit
-	publishes := func(stamp int64) {
+	publishes := func(ts int64) {
 		g.t.Helper()
 		for range 4 {
 			p, _ := proposal(publish("", 9000))
 			g.turn(p)
-			g.grant(base.TimestampAt(stamp))
-			stamp++
+			g.grant(base.TimestampAt(ts))
+			ts++
 		}
 		g.sleep(time.Second)
 		g.anchored(2000)
 		g.grant(base.TimestampAt(2000))
-		if g.r.orderer.firing.reach <= g.r.state.Clock {
+		if g.r.leader.firing.advanceTarget <= g.r.state.Clock {
 			t.Fatal("no advance is in flight")
 		}
 	}
@@ -195,12 +195,12 @@ func TestE2AnAdvanceOfAnEarlierTermSaysNothingOfTheOneInFlight(t *testing.T) {
 	g.serve()
 	publishes(1020)
 	g.m.commitTo(lost)
-	if g.turn(); g.r.orderer.firing.reach <= g.r.state.Clock || g.m.st.LastIndex <= lost {
+	if g.turn(); g.r.leader.firing.advanceTarget <= g.r.state.Clock || g.m.st.LastIndex <= lost {
 		t.Error("the end of an earlier term's advance was taken for the present one's")
 	}
 }
 
-func TestE2AnAdvanceThatIsNotAppendedIsTriedAgain(t *testing.T) {
+func TestE2UnappendedAdvanceIsRetried(t *testing.T) {
 	g := pending(t, 2000)
 	g.sleep(time.Second)
 	g.anchored(2000)
@@ -215,7 +215,7 @@ func TestE2AnAdvanceThatIsNotAppendedIsTriedAgain(t *testing.T) {
 	}
 }
 
-func TestE2AFailingOracleFiresNothingAndIsAskedAtMostEvery10ms(t *testing.T) {
+func TestE2OracleFailureFiresNothingAndBacksOff(t *testing.T) {
 	g := pending(t, 2000)
 	g.sleep(2 * time.Second)
 	last, from, tries := g.m.st.LastIndex, g.now, 0
@@ -226,7 +226,7 @@ func TestE2AFailingOracleFiresNothingAndIsAskedAtMostEvery10ms(t *testing.T) {
 		}
 		before := g.now
 		g.sleep(200 * time.Millisecond)
-		if gap := g.now.Sub(before); gap > stampRetryMax {
+		if gap := g.now.Sub(before); gap > maxFetchBackoff {
 			t.Fatalf("waits %v", gap)
 		}
 	}
@@ -257,7 +257,7 @@ func TestE2FarDueTimesDoNotOverflow(t *testing.T) {
 	}
 }
 
-func TestE11WithoutAnyOracleTimeTheTimerAsksAtOnce(t *testing.T) {
+func TestE11TimerFetchesImmediatelyWithoutOracleTime(t *testing.T) {
 	g := pending(t, 2000)
 	g.env.anchorMS = 0
 	g.m.follow(102, 99)
@@ -304,7 +304,7 @@ func (g *rig) deliveries() (ids []string) {
 
 // A leader that tried to hand over has no lease for the rest of its term. It hands out events all
 // the same, after a round.
-func TestE7NothingIsHandedOutWithoutALeaseOrARound(t *testing.T) {
+func TestE7DispatchNeedsLeaseOrQuorumRound(t *testing.T) {
 	g := subscribed(t)
 	rounds := len(g.m.rounds)
 	g.m.confirmed = g.now // of an earlier round
@@ -331,7 +331,7 @@ func TestE7NothingIsHandedOutWithoutALeaseOrARound(t *testing.T) {
 	}
 }
 
-func TestE7NotYetDueIsNotHandedOut(t *testing.T) {
+func TestE7EventIsNotDeliveredBeforeDue(t *testing.T) {
 	g := subscribed(t)
 	g.m.lease = true
 	g.do(publish("later", 5000), base.TimestampAt(1002))
@@ -353,7 +353,7 @@ func TestE7NotYetDueIsNotHandedOut(t *testing.T) {
 
 // The range's clock passes an event before its time, so that the event can go out in the
 // millisecond in which it falls due.
-func TestE2TheClockRunsAheadAndHandOutWaits(t *testing.T) {
+func TestE2RangeClockRunsAheadAndDispatchWaits(t *testing.T) {
 	g := subscribed(t)
 	g.m.lease = true
 	g.do(publish("first", 5000), base.TimestampAt(1002))
@@ -397,14 +397,14 @@ func TestE2TheClockRunsAheadAndHandOutWaits(t *testing.T) {
 }
 
 // The lead follows the time that advances take.
-func TestE2TheLeadIsAsLongAsAdvancesTake(t *testing.T) {
+func TestE2LeadTracksAdvanceLatency(t *testing.T) {
 	f, now := firing{leadMS: firstLeadMS}, clock.Mono(time.Hour)
 	for _, x := range []struct {
 		took time.Duration
 		want int64
 	}{{100 * time.Microsecond, 9}, {8 * time.Millisecond, 18}, {time.Minute, MaxLeadMS}, {0, MaxLeadMS - 1}} {
-		f.began, f.timed = now, 7
-		if f.applied(now.Add(time.Minute), 6); f.timed == 0 {
+		f.measureStart, f.measuredAdvance = now, 7
+		if f.applied(now.Add(time.Minute), 6); f.measuredAdvance == 0 {
 			t.Fatal("what is applied before the advance counts")
 		}
 		if f.applied(now.Add(x.took), 7); f.leadMS != x.want {
@@ -413,7 +413,7 @@ func TestE2TheLeadIsAsLongAsAdvancesTake(t *testing.T) {
 		now = now.Add(time.Hour)
 	}
 	for range MaxLeadMS {
-		f.began, f.timed = now, 7
+		f.measureStart, f.measuredAdvance = now, 7
 		f.applied(now, 7)
 	}
 	if f.leadMS != 2 {
@@ -448,7 +448,7 @@ func TestE7SessionsEndAtStepDownAndAtAStop(t *testing.T) {
 	}
 }
 
-func TestE7AnAckOfAnEarlierOrderersDeliveryCounts(t *testing.T) {
+func TestE7AckOfEarlierLeadersDeliveryCounts(t *testing.T) {
 	g := subscribed(t)
 	g.m.lease = true
 	g.open(1, 1)
@@ -500,7 +500,7 @@ func TestE7ASessionThatComesEarlyIsHeld(t *testing.T) {
 
 // The range's clock stands still while nothing happens. So a nack brings a time with it, and its
 // event waits from then on.
-func TestE2ARefusedEventWaitsAlsoInAnIdleRange(t *testing.T) {
+func TestE2NackedEventWaitsInIdleRange(t *testing.T) {
 	g := subscribed(t)
 	g.m.lease = true
 	g.open(1, 1)

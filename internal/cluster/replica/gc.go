@@ -27,7 +27,7 @@ type Collect struct {
 }
 
 // Reject implements Item.
-func (c *Collect) Reject(why error) { c.Done(why) }
+func (c *Collect) Reject(cause error) { c.Done(cause) }
 
 // Deadline implements Item.
 func (c *Collect) Deadline() clock.Mono { return 0 }

@@ -24,7 +24,7 @@ func (g *rig) collect(limit base.Timestamp) (c *Collect, err *error) {
 }
 
 // S1: the state record says what a collection has left.
-func TestACollectionIsOneBatchWithItsStateRecord(t *testing.T) {
+func TestGCCommitsDeletesWithStateRecord(t *testing.T) {
 	g := newRig(t, userRange)
 	told := int64(0)
 	g.r.opts.Observe = observe.Join(observe.Listener{Collected: func(bytes int64) { told += bytes }})
@@ -45,7 +45,7 @@ func TestACollectionIsOneBatchWithItsStateRecord(t *testing.T) {
 
 // K8: a snapshot may bring back versions that a pass has deleted. If the pass went on, it would
 // delete the tombstone that hides them.
-func TestAPassEndsWithASnapshot(t *testing.T) {
+func TestGCPassIsAbortedBySnapshot(t *testing.T) {
 	g := newRig(t, userRange)
 	g.m.follow(102, 99, put("a", "1"))
 	g.commit()

@@ -17,8 +17,8 @@ type Retire struct{ notice }
 
 func (Retire) deliver(r *Replica, now clock.Mono) {
 	r.machine.Notice(now, replication.Retire{})
-	if o := r.orderer; o != nil && o.oracle != nil {
-		o.oracle.oracle.Retire(now)
+	if l := r.leader; l != nil && l.oracle != nil {
+		l.oracle.oracle.Retire(now)
 	}
 }
 
@@ -48,8 +48,8 @@ func (t Transfer) deliver(r *Replica, now clock.Mono) {
 	if !r.status.IsLeader || r.status.Successor != 0 {
 		return
 	}
-	if o := r.orderer; t.Prepared && o != nil && o.oracle != nil && !o.oracle.oracle.Retire(now) {
-		o.oracle.leaving = &t
+	if l := r.leader; t.Prepared && l != nil && l.oracle != nil && !l.oracle.oracle.Retire(now) {
+		l.oracle.pendingTransfer = &t
 		return
 	}
 	r.machine.Notice(now, replication.HandOver{To: t.To})

@@ -112,7 +112,7 @@ func TestNothingFiresDuringAHandover(t *testing.T) {
 	}
 }
 
-func TestAReplicaWhoseNodeStopsTakesNoOrderership(t *testing.T) {
+func TestRetiringReplicaDeclinesLeadership(t *testing.T) {
 	g := newRig(t, userRange)
 	if g.turn(Retire{}); !slices.Contains(g.m.notices, replication.Notice(replication.Retire{})) {
 		t.Error("it would take over")
@@ -147,7 +147,7 @@ func TestRequestsWaitForAnElection(t *testing.T) {
 
 // The oracle moves once its successor would hardly have to wait for the bound. Nobody has to ask
 // again.
-func TestAPreparedHandoverOfTheOracle(t *testing.T) {
+func TestPreparedHandoverMovesOracleWhenReady(t *testing.T) {
 	g := issuing(t)
 	g.turn(Transfer{To: 102, Prepared: true})
 	if g.m.st.Successor != 0 {
@@ -163,7 +163,7 @@ func TestAPreparedHandoverOfTheOracle(t *testing.T) {
 }
 
 // A message makes the replica lead, and a request comes in the same turn.
-func TestARequestRightBehindAnElectionIsServed(t *testing.T) {
+func TestRequestInSameIterationAsElectionIsServed(t *testing.T) {
 	g := newRig(t, userRange)
 	write, written := proposal(put("a", "1"))
 	g.m.lead()

@@ -528,12 +528,12 @@ func ack(group base.GroupID, p base.Position) []byte {
 }
 
 // do orders a command, stamped at the given time, and commits it.
-func (g *rig) do(env []byte, stamp base.Timestamp) *outcome {
+func (g *rig) do(env []byte, ts base.Timestamp) *outcome {
 	g.t.Helper()
 	p, o := proposal(env)
 	g.turn(p)
 	if h, _ := command.DecodeHeader(env); h.Kind.NeedsTimestamp() || h.Timed {
-		g.grant(stamp)
+		g.grant(ts)
 	}
 	g.commit()
 	if o.done != 1 || o.err != nil || o.result.Rejection != nil {

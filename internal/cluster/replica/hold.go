@@ -29,64 +29,64 @@ type Hold struct {
 }
 
 // Reject implements Item.
-func (h *Hold) Reject(why error) { h.Done(base.Span{}, why) }
+func (h *Hold) Reject(cause error) { h.Done(base.Span{}, cause) }
 
 // Deadline implements Item.
 func (h *Hold) Deadline() clock.Mono { return h.Until }
 
 func (h *Hold) deliver(r *Replica, now clock.Mono) {
-	o := r.ordering(h)
+	l := r.leaderFor(h)
 	switch {
-	case o == nil:
+	case l == nil:
 	case r.state.Restoring():
 		h.Reject(fault.New(fault.Unavailable, "range %d is being restored from a backup", r.id).OnRange(r.id))
 	case r.holds():
 		h.Reject(fault.New(fault.Busy, "range %d is held already, for a handover or another backup",
 			r.id).OnRange(r.id))
 	default:
-		o.appendLazy()
-		o.hold = &hold{Hold: h, since: now, ends: now.Add(h.Last)} // this turn looks whether the range is still
-		o.unstamped = o.holdBack(o.unstamped)
+		l.appendLazy()
+		l.hold = &backupHold{Hold: h, since: now, ends: now.Add(h.Last)} // this turn looks whether the range is still
+		l.awaitingTimestamp = l.dropPrewrites(l.awaitingTimestamp)
 	}
 }
 
-// hold is a Hold that lasts.
-type hold struct {
+// backupHold is a Hold that lasts.
+type backupHold struct {
 	*Hold
-	since clock.Mono
-	ends  clock.Mono
-	still bool // and the answer was given
+	since   clock.Mono
+	ends    clock.Mono
+	drained bool // and the answer was given
 }
 
-// answerHold answers a Hold once the range is still.
-func (o *orderer) answerHold() {
-	h, r := o.hold, o.r
-	if h == nil || h.still || r.state.Applied.Index < r.machine.Status().LastIndex &&
+// respondToHold answers a Hold once the range is still.
+func (l *leaderState) respondToHold() {
+	h, r := l.hold, l.r
+	if h == nil || h.drained || r.state.Applied.Index < r.machine.Status().LastIndex &&
 		!plant.On(plant.SavedBeforeStill) ||
 		r.state.Locks > 0 && !plant.On(plant.LockSaved) {
 		return
 	}
-	h.still = true
+	h.drained = true
 	h.Done(r.state.Descriptor.Span, nil)
 }
 
 // holdEnds returns when the hold ends by itself; 0: there is none.
-func (o *orderer) holdEnds() clock.Mono {
-	if o.hold == nil {
+func (l *leaderState) holdEnds() clock.Mono {
+	if l.hold == nil {
 		return 0
 	}
-	return o.hold.ends
+	return l.hold.ends
 }
 
 // endHold lets the requests go on that a backup has held.
-func (o *orderer) endHold(now clock.Mono) {
-	h := o.hold
-	o.hold = nil
-	if !h.still {
+func (l *leaderState) endHold(now clock.Mono) {
+	h := l.hold
+	l.hold = nil
+	if !h.drained {
 		h.Reject(fault.New(fault.Busy, "range %d was not still in time: a transaction or a slow disk has held it up",
-			o.r.id).OnRange(o.r.id))
+			l.r.id).OnRange(l.r.id))
 	}
-	o.r.deliverHeld(now)
+	l.r.deliverHeld(now)
 }
 
 // Release ends the hold of a backup. If At is set, the node has taken its snapshot. Then the answer
@@ -99,48 +99,48 @@ type Release struct {
 }
 
 func (q *Release) deliver(r *Replica, now clock.Mono) {
-	o := r.orderer
-	held := o != nil && o.hold != nil && o.hold.Backup == q.Backup && o.hold.still
-	if o == nil || !held && !plant.On(plant.HoldOutlived) {
+	l := r.leader
+	held := l != nil && l.hold != nil && l.hold.Backup == q.Backup && l.hold.drained
+	if l == nil || !held && !plant.On(plant.HoldOutlived) {
 		q.Reject(fault.New(fault.Busy, "range %d was not held long enough for a backup", r.id).OnRange(r.id))
 		return
 	}
 	if held {
-		q.Lasted = now.Sub(o.hold.since)
+		q.Lasted = now.Sub(l.hold.since)
 	}
 	if q.At == 0 || plant.On(plant.HolderUnconfirmed) {
 		q.Done(wire.ReadIndexReply{}, nil)
 	} else {
-		o.promise(now, &q.ReadIndex)
+		l.admitRead(now, &q.ReadIndex)
 	}
 	if held {
-		o.endHold(now)
+		l.endHold(now)
 	}
 }
 
-// passes says whether a command of this kind is appended although the range is held.
-func (r *Replica) passes(k command.Kind) bool {
+// bypassesHold says whether a command of this kind is appended although the range is held.
+func (r *Replica) bypassesHold(k command.Kind) bool {
 	if r.state.Restoring() {
 		return r.status.Successor == 0 && k.Loads()
 	}
 	return r.status.Successor == 0 && (k.Unlocks() || k == command.KindSettle && plant.On(plant.SettleNotHeld))
 }
 
-// refusesPart refuses a part of a transaction during a backup, because the others may have locked
+// rejectPrewrite refuses a part of a transaction during a backup, because the others may have locked
 // their keys already, and would keep their ranges from becoming still. It returns false for other
 // commands.
-func (o *orderer) refusesPart(p *Proposal) bool {
-	refuses := o.hold != nil && p.prepares
-	if refuses {
-		o.forget(p)
+func (l *leaderState) rejectPrewrite(p *Proposal) bool {
+	rejected := l.hold != nil && p.isPrewrite
+	if rejected {
+		l.endTimestampRetry(p)
 		p.Reject(fault.New(fault.Locked, "range %d is held for a moment, for a backup",
-			o.r.id).OnRange(o.r.id).WithRemedy("try again"))
+			l.r.id).OnRange(l.r.id).WithRemedy("try again"))
 	}
-	return refuses
+	return rejected
 }
 
-// holdBack returns the writes that wait for the end of a hold, of those that wait for a timestamp
+// dropPrewrites returns the writes that wait for the end of a hold, of those that wait for a timestamp
 // or have got one.
-func (o *orderer) holdBack(writes []*Proposal) []*Proposal {
-	return slices.DeleteFunc(writes, o.refusesPart)
+func (l *leaderState) dropPrewrites(writes []*Proposal) []*Proposal {
+	return slices.DeleteFunc(writes, l.rejectPrewrite)
 }

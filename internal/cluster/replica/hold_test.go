@@ -105,7 +105,7 @@ func TestAHeldRangeWaitsForTransactions(t *testing.T) {
 }
 
 // A hold ends by itself, and with the term. Then the node's snapshot counts for nothing.
-func TestAHoldThatHasEnded(t *testing.T) {
+func TestReleaseFailsAfterHoldEnded(t *testing.T) {
 	for name, end := range map[string]func(*rig){
 		"its time is over": func(g *rig) { g.tick(300 * time.Millisecond) },
 		"another one orders": func(g *rig) {
@@ -135,7 +135,7 @@ func TestAHoldThatHasEnded(t *testing.T) {
 
 // A replica that no longer orders may not know it. So it confirms that it did after the moment was
 // issued.
-func TestAHolderIsConfirmed(t *testing.T) {
+func TestReleaseConfirmsLeadership(t *testing.T) {
 	g := newRig(t, userRange)
 	g.serve()
 	g.held()
@@ -151,7 +151,7 @@ func TestAHolderIsConfirmed(t *testing.T) {
 
 // Reads go on during a hold, also behind a write that needs another stamp: transactions read before
 // they unlock.
-func TestReadsGoOnDuringAHold(t *testing.T) {
+func TestReadsContinueDuringHold(t *testing.T) {
 	g := newRig(t, userRange)
 	g.serve()
 	g.m.lease = true

@@ -7,21 +7,21 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 )
 
-// underWay are the commands that this orderer has appended and not applied yet, in the order of the
+// inFlightCommands are the commands that this orderer has appended and not applied yet, in the order of the
 // log. By them it knows which reads need not wait for the end of the log.
-type underWay []appendedCommand
+type inFlightCommands []appendedCommand
 
 type appendedCommand struct {
 	dirty
 	envelope []byte // nil once it is known what the command may change
 }
 
-func (u *underWay) add(index uint64, envelope []byte) {
+func (u *inFlightCommands) add(index uint64, envelope []byte) {
 	*u = append(*u, appendedCommand{dirty{index: index}, envelope})
 }
 
 // prune forgets the commands that are applied.
-func (u *underWay) prune(applied uint64) {
+func (u *inFlightCommands) prune(applied uint64) {
 	n := 0
 	for n < len(*u) && (*u)[n].index <= applied {
 		n++
@@ -50,14 +50,14 @@ func overlap(a, b []base.Span) bool {
 	return slices.ContainsFunc(a, func(s base.Span) bool { return slices.ContainsFunc(b, s.Overlaps) })
 }
 
-// maxJudged bounds how many commands are looked at for a read.
-const maxJudged = 256
+// maxScannedCommands bounds how many commands are looked at for a read.
+const maxScannedCommands = 256
 
-// upTo returns the last entry of the log that a read of some spans must see, if applied is what the
+// readIndex returns the last entry of the log that a read of some spans must see, if applied is what the
 // orderer has applied and last the end of its log. Entries that it did not append as commands, such
 // as changes of members, may change anything, and so may what it does not know.
-func (u underWay) upTo(applied, last uint64, read []base.Span) uint64 {
-	if len(read) == 0 || last-applied > maxJudged {
+func (u inFlightCommands) readIndex(applied, last uint64, read []base.Span) uint64 {
+	if len(read) == 0 || last-applied > maxScannedCommands {
 		return last
 	}
 	for i := len(u) - 1; last > applied; i, last = i-1, last-1 {

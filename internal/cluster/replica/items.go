@@ -48,7 +48,7 @@ func (m *Message) deliver(r *Replica, now clock.Mono) {
 
 // step gives a replica's machine a message of this life.
 func step(r *Replica, now clock.Mono, m replication.Message) error {
-	if life := r.opts.Log.ProtocolEpoch(); life != nil && m.Epoch < life.Epoch && !plant.On(plant.OldLife) {
+	if epoch := r.opts.Log.ProtocolEpoch(); epoch != nil && m.Epoch < epoch.Epoch && !plant.On(plant.OldLife) {
 		return fault.New(fault.Conflict, "it is from before the range changed its protocol")
 	}
 	return r.machine.Step(now, m)
@@ -68,9 +68,9 @@ type Configure struct {
 
 func (c Configure) deliver(r *Replica, now clock.Mono) {
 	_, member := c.Configuration.Member(r.state.Replica)
-	if member && r.life.durable && r.life.next == nil && c.Protocol == r.state.Next &&
+	if member && r.switching.durable && r.switching.next == nil && c.Protocol == r.state.Next &&
 		c.Configuration.Epoch > r.state.Descriptor.ConfigEpoch {
-		r.life.succeed(&logstore.ProtocolEpoch{Protocol: c.Protocol, Configuration: c.Configuration})
+		r.switching.prepareNext(&logstore.ProtocolEpoch{Protocol: c.Protocol, Configuration: c.Configuration})
 		return
 	}
 	r.machine.Notice(now, replication.Configure{Configuration: c.Configuration})
@@ -89,18 +89,18 @@ func (f Fence) deliver(r *Replica, now clock.Mono) {
 
 // expire refuses the requests whose deadline passed, and returns the others in the same
 // slice.
-func expire[T Item](list []T, now clock.Mono, why func(T) *fault.Error) []T {
+func expire[T Item](list []T, now clock.Mono, cause func(T) *fault.Error) []T {
 	return slices.DeleteFunc(list, func(q T) bool {
 		late := q.Deadline() != 0 && q.Deadline() <= now
 		if late {
-			q.Reject(why(q))
+			q.Reject(cause(q))
 		}
 		return late
 	})
 }
 
-func refuseAll[T Item](list []T, why error) {
+func rejectAll[T Item](list []T, cause error) {
 	for _, q := range list {
-		q.Reject(why)
+		q.Reject(cause)
 	}
 }

@@ -11,7 +11,7 @@ import (
 
 // An outcome for which nobody waits goes into the log with the next write, or before a read that
 // looks at its keys, or after a moment.
-func TestLazyOutcomes(t *testing.T) {
+func TestLazyCommandIsAppendedOnWriteReadOrTimeout(t *testing.T) {
 	read := func(k string) func(*rig) {
 		return func(g *rig) {
 			b, o := barrier(base.TimestampAt(700))
@@ -31,7 +31,7 @@ func TestLazyOutcomes(t *testing.T) {
 		"a read of another key": {meet: read("b"), appended: 0},
 		"a read of its key":     {meet: read("a"), appended: 1},
 		"a moment passes": {meet: func(g *rig) {
-			g.now = g.now.Add(lazyWait)
+			g.now = g.now.Add(maxLazyDelay)
 			g.r.Notify(g.now)
 		}, appended: 1},
 		"a backup holds the range": {meet: func(g *rig) {
@@ -75,7 +75,7 @@ func TestLazyOutcomes(t *testing.T) {
 }
 
 // Who stops ordering tells the senders of outcomes, and they look for the next orderer.
-func TestLazyOutcomesOfAnEndedTerm(t *testing.T) {
+func TestLazyCommandsAreRejectedAtStepDown(t *testing.T) {
 	g := newRig(t, userRange)
 	g.serve()
 	env, err := command.Encode(command.Header{Kind: command.KindResolve, SpanEpoch: 1, Lazy: true},

@@ -10,7 +10,7 @@ import (
 
 // A later level changed what a cancel does. While some nodes lack it, cancels do what they did
 // before; then the range gets the level first (K10).
-func TestAChangedCommandNeedsNoLevelAndBringsIt(t *testing.T) {
+func TestChangedCommandRaisesFeatureLevelOnceSupported(t *testing.T) {
 	g := newRig(t, topicRange)
 	g.r.state.FeatureLevel, g.r.opts.Features = timeline.Level-1, &Features{}
 	g.serve()

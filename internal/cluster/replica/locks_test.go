@@ -21,7 +21,7 @@ func (g *rig) lockKeys(a, z string) {
 	})
 	g.must(err)
 	g.do(env, 500)
-	if v := g.r.Visible(); v.Locks != 2 || v.Settled != 499 || !g.r.book.Needed() {
+	if v := g.r.Visible(); v.Locks != 2 || v.Settled != 499 || !g.r.txnTable.Needed() {
 		g.t.Fatalf("%d locks, settled up to %d", v.Locks, v.Settled)
 	}
 }
@@ -41,7 +41,7 @@ func TestKeysThatGetLockedAreNotClean(t *testing.T) {
 }
 
 // A replica that starts knows which transactions have locks in its range.
-func TestTheLockBookOutlivesARestart(t *testing.T) {
+func TestTxnTableIsRebuiltAfterRestart(t *testing.T) {
 	g := newRig(t, userRange)
 	g.serve()
 	g.lockKeys("a", "z")
@@ -53,7 +53,7 @@ func TestTheLockBookOutlivesARestart(t *testing.T) {
 }
 
 // After a split, the locks behind it are those of the new range.
-func TestTheLockBookIsSplit(t *testing.T) {
+func TestTxnTableIsRebuiltAfterSplit(t *testing.T) {
 	g := newRig(t, userRange)
 	g.serve()
 	g.lockKeys("a", "z")
@@ -68,13 +68,13 @@ func TestTheLockBookIsSplit(t *testing.T) {
 		}})
 	g.must(err)
 	g.do(env, 0)
-	if v := g.r.Visible(); v.Locks != 0 || v.Settled != 600 || g.r.book.Needed() || g.value("a") != "1" {
+	if v := g.r.Visible(); v.Locks != 0 || v.Settled != 600 || g.r.txnTable.Needed() || g.value("a") != "1" {
 		t.Errorf("%d locks are left, settled up to %d, and a is %q", v.Locks, v.Settled, g.value("a"))
 	}
 }
 
 // A snapshot brings other locks, or none.
-func TestTheLockBookComesWithASnapshot(t *testing.T) {
+func TestTxnTableIsRebuiltAfterSnapshot(t *testing.T) {
 	g := newRig(t, userRange)
 	g.serve()
 	g.lockKeys("a", "z")
@@ -90,14 +90,14 @@ func TestTheLockBookComesWithASnapshot(t *testing.T) {
 	}
 	g.m.follow(102, g.m.st.LastIndex)
 	g.turn(s)
-	if v := g.r.Visible(); f.installed != 1 || v.Locks != 0 || v.Settled != 900 || g.r.book.Needed() {
+	if v := g.r.Visible(); f.installed != 1 || v.Locks != 0 || v.Settled != 900 || g.r.txnTable.Needed() {
 		t.Errorf("installed %d times; %d locks, settled up to %d", f.installed, v.Locks, v.Settled)
 	}
 }
 
 // A write whose timestamp is below a commit that stands in the log before it gets another one at
 // once. Else it would be refused when it is applied, and go through the log twice.
-func TestWritesGetStampsAboveCommits(t *testing.T) {
+func TestWritesGetTimestampsAboveEarlierCommits(t *testing.T) {
 	g := newRig(t, userRange)
 	g.serve()
 	p, o := proposal(put("a", "1"))

@@ -87,7 +87,7 @@ func TestWritesWaitForLocks(t *testing.T) {
 
 // A write waits while another transaction has the turn, which ends when that has taken effect. A
 // new orderer knows nothing of who waits.
-func TestWritesWaitForTurns(t *testing.T) {
+func TestWritesWaitForReservations(t *testing.T) {
 	g := newRig(t, userRange)
 	g.serve()
 	g.anchored(500)
@@ -117,7 +117,7 @@ func TestWritesWaitForTurns(t *testing.T) {
 
 // A part of a transaction that rests on keys that have changed since is refused for good although
 // another one has the turn, so that its client can begin anew and ask for a turn.
-func TestOutdatedPartsWaitForNoTurn(t *testing.T) {
+func TestStalePrewriteDoesNotWaitForReservation(t *testing.T) {
 	g := newRig(t, userRange)
 	g.serve()
 	g.anchored(500)
@@ -144,18 +144,18 @@ func TestOutdatedPartsWaitForNoTurn(t *testing.T) {
 }
 
 // Nobody waits for longer than his time, nor more than so many commands.
-func TestWaitsAreBounded(t *testing.T) {
+func TestLockWaitQueueIsBoundedInTimeAndLength(t *testing.T) {
 	g := newRig(t, userRange)
 	g.serve()
 	g.lockKeys("a", "z")
 	var last *outcome
-	for i := range maxParked + 1 {
+	for i := range maxLockWaiters + 1 {
 		p, o := proposal(put("a", "put"))
 		p.Until = g.now.Add(time.Second)
 		g.turn(p)
 		g.grant(base.Timestamp(600 + i))
 		g.commit()
-		if last = o; i < maxParked && o.done != 0 {
+		if last = o; i < maxLockWaiters && o.done != 0 {
 			t.Fatalf("put %d: %v", i, o)
 		}
 	}
@@ -182,7 +182,7 @@ func TestEventsOfOneRangeAreOneCommand(t *testing.T) {
 	})
 	again := append([]byte(nil), env...)
 	a := g.do(env, base.TimestampAt(501)).result.Responses[0]
-	if !a.Done || a.At != base.TimestampAt(501) || g.r.Visible().Locks != 0 || g.r.book.Needed() {
+	if !a.Done || a.At != base.TimestampAt(501) || g.r.Visible().Locks != 0 || g.r.txnTable.Needed() {
 		t.Errorf("answered %+v; %d locks are left", a, g.r.Visible().Locks)
 	}
 	if b := g.do(again, base.TimestampAt(502)).result.Responses[0]; !b.Done || b.At != a.At {

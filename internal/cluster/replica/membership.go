@@ -20,13 +20,13 @@ type ChangeMembers struct {
 }
 
 // Reject implements Item.
-func (c *ChangeMembers) Reject(why error) { c.Done(why) }
+func (c *ChangeMembers) Reject(cause error) { c.Done(cause) }
 
 // Deadline implements Item.
 func (c *ChangeMembers) Deadline() clock.Mono { return c.Until }
 
 func (c *ChangeMembers) deliver(r *Replica, _ clock.Mono) {
-	if r.ordering(c) == nil {
+	if r.leaderFor(c) == nil {
 		return
 	}
 	d := &r.state.Descriptor
@@ -48,20 +48,20 @@ func (c *ChangeMembers) deliver(r *Replica, _ clock.Mono) {
 	}})
 }
 
-// settleMembers ends a joint configuration, whoever began it. If this replica leaves the group, it
+// leaveJointConfig ends a joint configuration, whoever began it. If this replica leaves the group, it
 // hands over first, and its successor ends it.
-func (o *orderer) settleMembers(now clock.Mono) {
-	d := &o.r.state.Descriptor
+func (l *leaderState) leaveJointConfig(now clock.Mono) {
+	d := &l.r.state.Descriptor
 	c := replication.ConfigurationOf(d)
-	if !c.Joint() || o.r.holds() {
+	if !c.Joint() || l.r.holds() {
 		return
 	}
-	if own, _ := d.ReplicaOn(o.r.opts.Node); !own.Role.Stays() {
-		Transfer{Prepared: true}.deliver(o.r, now)
+	if own, _ := d.ReplicaOn(l.r.opts.Node); !own.Role.Stays() {
+		Transfer{Prepared: true}.deliver(l.r, now)
 		return
 	}
-	settle := replication.Change{Epoch: c.Epoch, Members: c.Settled()}
-	_, _ = o.r.machine.Propose(base.EntryConfiguration, settle.Append(nil)) // refused while it is under way
+	change := replication.Change{Epoch: c.Epoch, Members: c.Settled()}
+	_, _ = l.r.machine.Propose(base.EntryConfiguration, change.Append(nil)) // refused while it is under way
 }
 
 // changeMembers applies a change of members, or refuses it because it is void.
@@ -81,10 +81,10 @@ func (a *applier) changeMembers(e *base.Entry) (command.Result, error) {
 	return command.Result{}, nil
 }
 
-// remembers says whether the commit index that includes the entry at the head of the queue is
+// commitIndexDurable says whether the commit index that includes the entry at the head of the queue is
 // durable. Placement destroys a former member once the others have applied the change, and after a
 // restart they must not wait for its vote.
-func (a *applier) remembers() bool {
+func (a *applier) commitIndexDurable() bool {
 	if a.savesBegun == 0 {
 		a.savesBegun = a.r.savesBegun
 	}

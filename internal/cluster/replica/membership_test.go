@@ -49,9 +49,9 @@ func TestMembersChange(t *testing.T) {
 	if before.ConfigEpoch != 1 || len(before.Replicas) != 3 {
 		t.Errorf("what others read was changed: %+v", before)
 	}
-	reused, refused := g.change([]base.ReplicaDescriptor{{Node: 5, Replica: 104, Role: base.RoleLearner}})
-	if g.turn(reused); refused.done != 1 || refused.kind() != fault.Invalid {
-		t.Errorf("an id was given to two replicas: %v", refused)
+	reused, rejectedEvents := g.change([]base.ReplicaDescriptor{{Node: 5, Replica: 104, Role: base.RoleLearner}})
+	if g.turn(reused); rejectedEvents.done != 1 || rejectedEvents.kind() != fault.Invalid {
+		t.Errorf("an id was given to two replicas: %v", rejectedEvents)
 	}
 }
 
@@ -88,7 +88,7 @@ func TestAChainsConfigurationIsApplied(t *testing.T) {
 
 // Once others know of the change, former members may be destroyed. So a replica does not show it
 // before it would remember it after a crash.
-func TestMembersChangeOnceThatIsRemembered(t *testing.T) {
+func TestMembershipChangeWaitsForDurableCommitIndex(t *testing.T) {
 	g := newRig(t, userRange)
 	g.m.telling = true
 	g.serve()

@@ -21,7 +21,7 @@ type TimestampRequest struct {
 }
 
 // Reject implements Item.
-func (q *TimestampRequest) Reject(why error) { q.Done(0, why) }
+func (q *TimestampRequest) Reject(cause error) { q.Done(0, cause) }
 
 // Deadline implements Item.
 func (q *TimestampRequest) Deadline() clock.Mono { return q.Until }
@@ -31,8 +31,8 @@ func (q *TimestampRequest) deliver(r *Replica, now clock.Mono) {
 		q.Reject(fault.New(fault.Invalid, "range %d has no oracle", r.id))
 		return
 	}
-	if o := r.ordering(q); o != nil {
-		o.oracle.request(now, q)
+	if l := r.leaderFor(q); l != nil {
+		l.oracle.request(now, q)
 	}
 }
 
@@ -47,10 +47,10 @@ type ClockSample struct {
 }
 
 func (s ClockSample) deliver(r *Replica, now clock.Mono) {
-	if r.orderer == nil || r.orderer.oracle == nil {
+	if r.leader == nil || r.leader.oracle == nil {
 		return
 	}
-	role := r.orderer.oracle
+	role := r.leader.oracle
 	if s.Failed {
 		role.oracle.Failed(s.Node, s.Asked, now)
 	} else {
@@ -61,41 +61,41 @@ func (s ClockSample) deliver(r *Replica, now clock.Mono) {
 
 // oracleRole runs the oracle at the orderer of the system range.
 type oracleRole struct {
-	o       *orderer
-	oracle  *oracle.Oracle
-	status  *oracle.Status      // as of the last tick
-	waiting []*TimestampRequest // until the oracle issues and this replica surely still orders
-	bound   base.Timestamp      // the last one that the oracle was told of
-	epoch   uint64              // of the configuration whose voters the oracle asks
-	leaving *Transfer           // waits until the oracle's successor would hardly have to wait
+	leader          *leaderState
+	oracle          *oracle.Oracle
+	status          *oracle.Status      // as of the last tick
+	waiting         []*TimestampRequest // until the oracle issues and this replica surely still orders
+	bound           base.Timestamp      // the last one that the oracle was told of
+	epoch           uint64              // of the configuration whose voters the oracle asks
+	pendingTransfer *Transfer           // waits until the oracle's successor would hardly have to wait
 }
 
-func newOracleRole(o *orderer, now clock.Mono) *oracleRole {
-	r := o.r
-	role := &oracleRole{o: o, oracle: r.opts.Oracle, bound: r.state.Bound, epoch: r.state.Descriptor.ConfigEpoch}
+func newOracleRole(l *leaderState, now clock.Mono) *oracleRole {
+	r := l.r
+	role := &oracleRole{leader: l, oracle: r.opts.Oracle, bound: r.state.Bound, epoch: r.state.Descriptor.ConfigEpoch}
 	role.oracle.Lead(r.status.Term, r.opts.Node, voters(&r.state.Descriptor), now)
 	role.oracle.Ready(r.state.Bound, now)
 	role.step(now)
-	role.show(now)
+	role.publishStatus(now)
 	return role
 }
 
-func (w *oracleRole) end(why error) {
+func (w *oracleRole) end(cause error) {
 	w.oracle.StepDown()
-	refuseAll(w.waiting, why)
+	rejectAll(w.waiting, cause)
 }
 
 // tick hands over once that is prepared.
 func (w *oracleRole) tick(now clock.Mono) {
-	w.show(now)
-	if t := w.leaving; t != nil {
-		w.leaving = nil
-		t.deliver(w.o.r, now)
+	w.publishStatus(now)
+	if t := w.pendingTransfer; t != nil {
+		w.pendingTransfer = nil
+		t.deliver(w.leader.r, now)
 	}
 }
 
-// show makes the oracle's status visible to other goroutines.
-func (w *oracleRole) show(now clock.Mono) {
+// publishStatus makes the oracle's status visible to other goroutines.
+func (w *oracleRole) publishStatus(now clock.Mono) {
 	st := w.oracle.Status(now)
 	w.status = &st
 }
@@ -112,7 +112,7 @@ func voters(d *base.RangeDescriptor) (nodes []base.NodeID) {
 
 // boundApplied tells the oracle how far ahead its bound is persisted.
 func (w *oracleRole) boundApplied(now clock.Mono) {
-	if bound := w.o.r.state.Bound; bound > w.bound {
+	if bound := w.leader.r.state.Bound; bound > w.bound {
 		w.bound = bound
 		w.oracle.BoundApplied(bound, now)
 	}
@@ -120,7 +120,7 @@ func (w *oracleRole) boundApplied(now clock.Mono) {
 
 // step carries out the oracle's wishes.
 func (w *oracleRole) step(now clock.Mono) {
-	r := w.o.r
+	r := w.leader.r
 	if d := &r.state.Descriptor; d.ConfigEpoch != w.epoch {
 		w.epoch = d.ConfigEpoch
 		w.oracle.SetVoters(voters(d))
@@ -134,7 +134,7 @@ func (w *oracleRole) step(now clock.Mono) {
 		r.env.Samples(r.id, nodes)
 	}
 	if fx.Bound != 0 {
-		w.o.order(command.Header{Kind: command.KindSetBound}, &command.SetBound{Bound: fx.Bound}, 0,
+		w.leader.proposeInternal(command.Header{Kind: command.KindSetBound}, &command.SetBound{Bound: fx.Bound}, 0,
 			func(command.Result, error) {})
 	}
 	if fx.Transfer != 0 {
@@ -153,9 +153,9 @@ func (w *oracleRole) step(now clock.Mono) {
 func (w *oracleRole) request(now clock.Mono, q *TimestampRequest) {
 	q.since = now
 	switch {
-	case (w.o.r.machine.Confirm(now, now, false) || plant.On(plant.OracleWithoutLease)) && w.issue(now, q):
-	case len(w.waiting) >= w.o.r.opts.MaxQueued:
-		q.Reject(w.o.r.busy())
+	case (w.leader.r.machine.Confirm(now, now, false) || plant.On(plant.OracleWithoutLease)) && w.issue(now, q):
+	case len(w.waiting) >= w.leader.r.opts.MaxQueued:
+		q.Reject(w.leader.r.busy())
 	default:
 		w.waiting = append(w.waiting, q)
 	}
@@ -174,10 +174,10 @@ func (w *oracleRole) issue(now clock.Mono, q *TimestampRequest) bool {
 	return true
 }
 
-// answer answers the requests that waited, in their order.
-func (w *oracleRole) answer(now clock.Mono) {
+// serveWaiting answers the requests that waited, in their order.
+func (w *oracleRole) serveWaiting(now clock.Mono) {
 	n := 0
-	for n < len(w.waiting) && w.o.r.machine.Confirm(now, w.waiting[n].since, false) && w.issue(now, w.waiting[n]) {
+	for n < len(w.waiting) && w.leader.r.machine.Confirm(now, w.waiting[n].since, false) && w.issue(now, w.waiting[n]) {
 		n++
 	}
 	clear(w.waiting[:n])
@@ -190,6 +190,6 @@ func (w *oracleRole) expire(now clock.Mono) {
 		if err := w.oracle.Unavailable(); err != nil {
 			return fault.As(err)
 		}
-		return w.o.r.noMajority()
+		return w.leader.r.noQuorum()
 	})
 }

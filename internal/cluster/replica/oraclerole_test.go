@@ -44,7 +44,7 @@ func issuing(t *testing.T) *rig {
 	return g
 }
 
-func TestT1StampsAreIssuedUnderTheLease(t *testing.T) {
+func TestT1TimestampsAreIssuedUnderLease(t *testing.T) {
 	g := issuing(t)
 	g.m.lease = true
 	q, o := stampRequest(3)
@@ -80,7 +80,7 @@ func TestT1WithoutALeaseARoundBegunAfterTheRequestConfirms(t *testing.T) {
 	}
 }
 
-func TestT1NoStampsWhileNotServing(t *testing.T) {
+func TestT1NoTimestampsWhileNotServing(t *testing.T) {
 	g := newRig(t, base.SystemRange)
 	q, o := stampRequest(1)
 	if g.turn(q); o.kind() != fault.NotLeader {
@@ -174,7 +174,7 @@ func TestT3TheOracleStepsDownBeforeEntriesOfALaterTermAreApplied(t *testing.T) {
 	}
 }
 
-func TestT1QueuedStampRequestsAreBoundedAndAnsweredAtAStop(t *testing.T) {
+func TestT1QueuedTimestampRequestsAreBoundedAndRejectedAtStop(t *testing.T) {
 	g := issuing(t)
 	var outs []*outcome
 	for range 100 {
@@ -201,7 +201,7 @@ func TestT1QueuedStampRequestsAreBoundedAndAnsweredAtAStop(t *testing.T) {
 	}
 }
 
-func TestT2OnlyAnOrdererSamplesClocks(t *testing.T) {
+func TestT2OnlyLeaderSamplesClocks(t *testing.T) {
 	g := newRig(t, base.SystemRange)
 	g.turn(sampled()...)
 	if g.env.samples != 0 || g.r.Wake(g.now) != clock.Mono(0) {
@@ -217,7 +217,7 @@ func TestT2OnlyAnOrdererSamplesClocks(t *testing.T) {
 }
 
 // A dead voter's clock is not waited for; a silent one's is, for one election timeout.
-func TestT2OnlyAVoterThatMayAnswerIsWaitedFor(t *testing.T) {
+func TestT2OracleWaitsOnlyForVotersThatMayRespond(t *testing.T) {
 	for _, dead := range []bool{true, false} {
 		g := newRig(t, base.SystemRange)
 		g.serve()
@@ -235,7 +235,7 @@ func TestT2OnlyAVoterThatMayAnswerIsWaitedFor(t *testing.T) {
 }
 
 // Who follows a leader on a node that is gone may stand.
-func TestTheMachineIsToldThatALeaderIsGone(t *testing.T) {
+func TestPeerGoneIsForwardedToMachine(t *testing.T) {
 	g := newRig(t, base.DefaultRange)
 	g.turn(PeerGone{Node: 2}, PeerGone{Node: 9})
 	rep, _ := g.r.state.Descriptor.ReplicaOn(2)
@@ -246,7 +246,7 @@ func TestTheMachineIsToldThatALeaderIsGone(t *testing.T) {
 
 // T2: the oracle asks those who vote now, not those who voted when its term began. Else, once these
 // are gone, it never has a majority of clocks again.
-func TestTheOracleAsksTheVotersOfNow(t *testing.T) {
+func TestOracleSamplesCurrentVoters(t *testing.T) {
 	g := issuing(t)
 	learner := []base.ReplicaDescriptor{{Node: 4, Replica: 104, Role: base.RoleLearner}}
 	for _, roles := range [][]base.Role{nil, {base.RoleVoter, base.RoleOutgoing, base.RoleVoter, base.RoleIncoming}} {
@@ -260,11 +260,11 @@ func TestTheOracleAsksTheVotersOfNow(t *testing.T) {
 	for range 3 {
 		g.tick(time.Second)
 	}
-	var asked []base.NodeID
+	var confirming []base.NodeID
 	for _, c := range g.r.Visible().Oracle.Clocks {
-		asked = append(asked, c.Node)
+		confirming = append(confirming, c.Node)
 	}
-	if want := []base.NodeID{1, 3, 4}; !slices.Equal(asked, want) {
-		t.Errorf("the oracle asks %v, not %v", asked, want)
+	if want := []base.NodeID{1, 3, 4}; !slices.Equal(confirming, want) {
+		t.Errorf("the oracle asks %v, not %v", confirming, want)
 	}
 }

@@ -12,123 +12,123 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 )
 
-// orderer is all that a replica has only while it orders its range. It is made when the
+// leaderState is all that a replica has only while it orders its range. It is made when the
 // first entry of the term is applied (K3, K4) and dropped when the term ends, so nothing of
 // one term reaches into the next. Writes that were appended outlive it: see appendedWrites.
-type orderer struct {
+type leaderState struct {
 	r *Replica
 
-	asks      asks
-	unstamped []*Proposal    // no timestamp was asked for yet
-	restamped int            // writes that need another timestamp and are not appended yet
-	lastStamp base.Timestamp // highest stamp appended in this term, or applied before it
-	lastTime  base.Timestamp // of the last command that needed only a time
-	promised  base.Timestamp // highest timestamp at which a read was allowed in this term
-	lastSplit uint64         // index of the last split appended in this term
-	beganMS   int64          // the range's clock when the term began here
+	fetches           timestampFetches
+	awaitingTimestamp []*Proposal    // no timestamp was asked for yet
+	timestampRetries  int            // writes that need another timestamp and are not appended yet
+	lastTimestamp     base.Timestamp // highest stamp appended in this term, or applied before it
+	lastTime          base.Timestamp // of the last command that needed only a time
+	readWatermark     base.Timestamp // highest timestamp at which a read was allowed in this term
+	lastSplit         uint64         // index of the last split appended in this term
+	beganMS           int64          // the range's clock when the term began here
 
-	lazy     lazy
-	underWay underWay
-	reads    reads
-	firing   firing
-	guards   guards
-	sweeps   sweeps
-	rates    rates
-	origins  origins
-	turns    reservation.Table
-	parked   []parked             // the oldest first
-	events   *dispatch.Dispatcher // on a topic's range
-	oracle   *oracleRole          // on the system range
+	lazy         lazyQueue
+	inFlight     inFlightCommands
+	reads        pendingReads
+	firing       firing
+	guards       guards
+	sweeps       sweeps
+	rates        rates
+	origins      origins
+	reservations reservation.Table
+	lockWaiters  []lockWaiter         // the oldest first
+	events       *dispatch.Dispatcher // on a topic's range
+	oracle       *oracleRole          // on the system range
 
-	hold       *hold // for a backup; nil: there is none
-	forgetting bool  // a Sweep of transactions is not answered yet
+	hold             *backupHold // for a backup; nil: there is none
+	sweepingAttempts bool        // a Sweep of transactions is not answered yet
 
 	effects command.Effects // of the entries that are being applied
-	// handOutSince is when hand-out first asked whether this replica still orders, for the
+	// dispatchConfirmSince is when hand-out first asked whether this replica still orders, for the
 	// batch that waits for the answer; 0: none does.
-	handOutSince clock.Mono
+	dispatchConfirmSince clock.Mono
 }
 
-// startOrdering makes the orderer of the term whose first entry was just applied. Nothing is
+// startLeading makes the orderer of the term whose first entry was just applied. Nothing is
 // promised yet: later fetches of timestamps exceed every promise of earlier terms (K4).
-func (r *Replica) startOrdering(now clock.Mono) {
-	o := &orderer{r: r, lastStamp: r.state.LastTimestamp, beganMS: r.state.Clock.Millis()}
-	o.sweeps.o, o.guards.o = o, o
+func (r *Replica) startLeading(now clock.Mono) {
+	l := &leaderState{r: r, lastTimestamp: r.state.LastTimestamp, beganMS: r.state.Clock.Millis()}
+	l.sweeps.leader, l.guards.leader = l, l
 	// an earlier orderer may have been ahead
-	o.firing = firing{o: o, leadMS: firstLeadMS, passed: now.Add(milliseconds(MaxLeadMS + 1))}
+	l.firing = firing{leader: l, leadMS: firstLeadMS, clockPassedAt: now.Add(milliseconds(MaxLeadMS + 1))}
 	if len(r.partitions) > 0 {
-		o.events = dispatch.New(r.opts.Dispatch)
+		l.events = dispatch.New(r.opts.Dispatch)
 	}
-	r.orderer = o
+	r.leader = l
 	if r.opts.Oracle != nil {
-		o.oracle = newOracleRole(o, now)
+		l.oracle = newOracleRole(l, now)
 	}
 	r.deliverHeld(now)
 }
 
-// opened begins anew with what a backup has brought, as after a snapshot.
-func (r *Replica) opened(now clock.Mono) {
-	r.applier.tries = r.opts.RequestLog.Above(r.state.LastTimestamp)
-	if o := r.orderer; o != nil {
-		o.end(r.notLeader())
-		r.startOrdering(now) // no stamp that was asked for before counts any more
+// restoreFinished begins anew with what a backup has brought, as after a snapshot.
+func (r *Replica) restoreFinished(now clock.Mono) {
+	r.applier.requestLog = r.opts.RequestLog.Above(r.state.LastTimestamp)
+	if l := r.leader; l != nil {
+		l.end(r.notLeader())
+		r.startLeading(now) // no stamp that was asked for before counts any more
 	}
 }
 
 // end refuses all requests that only this orderer could have served.
-func (o *orderer) end(why *fault.Error) {
-	refuseAll(o.unstamped, why)
-	for _, a := range o.asks.underWay {
-		refuseAll(a.writes, why)
-		refuseAll(a.reads, why)
+func (l *leaderState) end(cause *fault.Error) {
+	rejectAll(l.awaitingTimestamp, cause)
+	for _, a := range l.fetches.inFlight {
+		rejectAll(a.writes, cause)
+		rejectAll(a.reads, cause)
 	}
-	refuseAll(o.reads.unstamped, why)
-	refuseAll(o.reads.blocked, why)
-	refuseAll(o.reads.unconfirmed, why)
-	o.turns.Close(why)
-	refuseAll(o.parked, why)
-	refuseAll(o.lazy.list, why)
-	if o.hold != nil && !o.hold.still {
-		o.hold.Reject(why)
+	rejectAll(l.reads.awaitingTimestamp, cause)
+	rejectAll(l.reads.blocked, cause)
+	rejectAll(l.reads.unconfirmed, cause)
+	l.reservations.Close(cause)
+	rejectAll(l.lockWaiters, cause)
+	rejectAll(l.lazy.list, cause)
+	if l.hold != nil && !l.hold.drained {
+		l.hold.Reject(cause)
 	}
-	if o.events != nil {
-		o.events.EndAll(why, o.r.emit)
+	if l.events != nil {
+		l.events.EndAll(cause, l.r.emit)
 	}
-	if o.oracle != nil {
-		o.oracle.end(why)
+	if l.oracle != nil {
+		l.oracle.end(cause)
 	}
 }
 
-// stopOrdering drops the orderer. Its writes stay among the appended writes, because they may still
+// stopLeading drops the orderer. Its writes stay among the appended writes, because they may still
 // be committed (K3).
-func (r *Replica) stopOrdering(why *fault.Error) {
-	held, o := r.held, r.orderer
-	r.held, r.orderer = nil, nil
-	refuseAll(held, why)
-	if o != nil {
-		o.end(why)
+func (r *Replica) stopLeading(cause *fault.Error) {
+	held, l := r.held, r.leader
+	r.held, r.leader = nil, nil
+	rejectAll(held, cause)
+	if l != nil {
+		l.end(cause)
 	}
 }
 
-// ordering returns the orderer for a request that needs one; nil if the request was refused
+// leaderFor returns the orderer for a request that needs one; nil if the request was refused
 // because another replica orders, or held because this one can't serve yet.
-func (r *Replica) ordering(q Item) *orderer {
+func (r *Replica) leaderFor(q Item) *leaderState {
 	if !r.status.IsLeader { // a message of this turn may have changed that
-		if now := r.life.status(); !now.IsLeader && !now.Standing {
+		if now := r.switching.status(); !now.IsLeader && !now.Standing {
 			q.Reject(r.notLeader())
 			return nil
 		}
 	}
-	if r.orderer == nil {
+	if r.leader == nil {
 		r.hold(q)
 	}
-	return r.orderer
+	return r.leader
 }
 
 // holds says whether this replica holds the requests that need an entry in the log: another one is
 // about to order, a backup is being made, or the range is being restored from one.
 func (r *Replica) holds() bool {
-	return r.status.Successor != 0 || r.orderer != nil && r.orderer.hold != nil || r.state.Restoring()
+	return r.status.Successor != 0 || r.leader != nil && r.leader.hold != nil || r.state.Restoring()
 }
 
 // hold keeps a request until this replica can serve it, or until another one can: then it is
@@ -164,105 +164,105 @@ func (r *Replica) notReady(Item) *fault.Error {
 	return fault.New(fault.Deadline, "range %d has a new leader that is not ready yet", r.id).OnRange(r.id)
 }
 
-// stirred says whether something waits for a lease, or for the time.
-func (o *orderer) stirred() bool {
-	return o.oracle != nil || o.guards.told || !o.turns.Empty() || o.events != nil && o.events.Sessions() > 0 ||
-		o.reads.len() > 0 || o.wantsStamps()
+// hasWork says whether something waits for a lease, or for the time.
+func (l *leaderState) hasWork() bool {
+	return l.oracle != nil || l.guards.notified || !l.reservations.Empty() || l.events != nil && l.events.Sessions() > 0 ||
+		l.reads.len() > 0 || l.shouldFetch()
 }
 
 // tick follows the time: sessions that fell silent, and the oracle's status and its move.
-func (o *orderer) tick(now clock.Mono) {
-	o.origins.tick(now)
-	o.settleMembers(now)
-	o.endOld(now)
-	o.turns.Expire(now)
-	o.unpark(now)
-	if o.events != nil {
-		o.events.Expire(now, o.r.emit)
-		o.report()
-		o.guards.tick()
+func (l *leaderState) tick(now clock.Mono) {
+	l.origins.tick(now)
+	l.leaveJointConfig(now)
+	l.recoverStaleTxns(now)
+	l.reservations.Expire(now)
+	l.resumeLockWaiters(now)
+	if l.events != nil {
+		l.events.Expire(now, l.r.emit)
+		l.proposeDispatchReports()
+		l.guards.tick()
 	}
-	if o.oracle != nil {
-		o.oracle.tick(now)
+	if l.oracle != nil {
+		l.oracle.tick(now)
 	}
 }
 
 // expire refuses the requests whose callers stopped waiting.
-func (o *orderer) expire(now clock.Mono) {
-	noMajority := func(*ReadIndex) *fault.Error { return o.r.noMajority() }
-	noStamp := func(*ReadIndex) *fault.Error { return o.noStamp() }
-	o.unstamped = expire(o.unstamped, now, o.giveUp)
-	o.parked = expire(o.parked, now, func(w parked) *fault.Error { return w.why })
-	o.reads.unstamped = expire(o.reads.unstamped, now, noStamp)
-	o.reads.blocked = expire(o.reads.blocked, now, noMajority)
-	o.reads.unconfirmed = expire(o.reads.unconfirmed, now, noMajority)
-	for i := range o.asks.underWay {
-		a := &o.asks.underWay[i]
-		a.reads = expire(a.reads, now, noStamp)
-		a.writes = expire(a.writes, now, o.giveUp)
+func (l *leaderState) expire(now clock.Mono) {
+	noQuorum := func(*ReadIndex) *fault.Error { return l.r.noQuorum() }
+	noTimestamp := func(*ReadIndex) *fault.Error { return l.noTimestamp() }
+	l.awaitingTimestamp = expire(l.awaitingTimestamp, now, l.expireWrite)
+	l.lockWaiters = expire(l.lockWaiters, now, func(w lockWaiter) *fault.Error { return w.conflict })
+	l.reads.awaitingTimestamp = expire(l.reads.awaitingTimestamp, now, noTimestamp)
+	l.reads.blocked = expire(l.reads.blocked, now, noQuorum)
+	l.reads.unconfirmed = expire(l.reads.unconfirmed, now, noQuorum)
+	for i := range l.fetches.inFlight {
+		a := &l.fetches.inFlight[i]
+		a.reads = expire(a.reads, now, noTimestamp)
+		a.writes = expire(a.writes, now, l.expireWrite)
 	}
-	if o.oracle != nil {
-		o.oracle.expire(now)
+	if l.oracle != nil {
+		l.oracle.expire(now)
 	}
 }
 
 // work serves the requests that this turn unblocked and hands out events that are due. True
 // means that there is more to do at once.
-func (o *orderer) work(now clock.Mono) bool {
-	o.answerHold()
-	o.answerReads(now)
-	if o.oracle != nil {
-		o.oracle.answer(now)
+func (l *leaderState) work(now clock.Mono) bool {
+	l.respondToHold()
+	l.resumeReads(now)
+	if l.oracle != nil {
+		l.oracle.serveWaiting(now)
 	}
-	return o.handOut(now) || o.sweeps.work(now) || o.wantsStamps()
+	return l.dispatchDue(now) || l.sweeps.work(now) || l.shouldFetch()
 }
 
 // applied takes note of a batch that has become visible.
-func (o *orderer) applied(now clock.Mono) {
-	o.underWay.prune(o.r.state.Applied.Index)
-	o.unpark(now)
-	if o.oracle != nil {
-		o.oracle.boundApplied(now)
+func (l *leaderState) applied(now clock.Mono) {
+	l.inFlight.prune(l.r.state.Applied.Index)
+	l.resumeLockWaiters(now)
+	if l.oracle != nil {
+		l.oracle.boundApplied(now)
 	}
-	if o.events == nil {
+	if l.events == nil {
 		return
 	}
-	o.firing.applied(now, o.r.state.Clock)
-	fx := &o.effects
+	l.firing.applied(now, l.r.state.Clock)
+	fx := &l.effects
 	defer fx.Reset()
 	for i := range fx.Groups {
 		c := &fx.Groups[i]
-		if err := o.events.Changed(o.r.opts.Engine, c); err != nil {
-			o.r.fatal(fmt.Errorf("range %d cannot read group %d: %w", o.r.id, c.Group, err))
+		if err := l.events.Changed(l.r.opts.Engine, c); err != nil {
+			l.r.fatal(fmt.Errorf("range %d cannot read group %d: %w", l.r.id, c.Group, err))
 			return
 		}
 	}
-	o.cancelled()
+	l.forwardCancels()
 	for _, p := range fx.Released {
-		if err := o.events.Released(o.r.opts.Engine, p); err != nil {
-			o.r.fatal(fmt.Errorf("range %d cannot read the groups of partition %v: %w", o.r.id, p, err))
+		if err := l.events.Released(l.r.opts.Engine, p); err != nil {
+			l.r.fatal(fmt.Errorf("range %d cannot read the groups of partition %v: %w", l.r.id, p, err))
 			return
 		}
-		o.guards.gone()
+		l.guards.noteRemoved()
 	}
-	o.sweeps.applied(now)
+	l.sweeps.applied(now)
 	if fx.Acked+fx.Failed+fx.Dead > 0 {
-		o.r.opts.Observe.Settled(observe.Settled{Acked: fx.Acked, Failed: fx.Failed, Dead: fx.Dead})
+		l.r.opts.Observe.Settled(observe.Settled{Acked: fx.Acked, Failed: fx.Failed, Dead: fx.Dead})
 	}
 	// Events of transactions count when they are published. Those of plain commands have been
 	// counted.
-	o.rates.events.left -= float64(fx.Committed)
-	o.rates.bytes.left -= float64(fx.CommittedBytes)
+	l.rates.events.tokens -= float64(fx.Committed)
+	l.rates.bytes.tokens -= float64(fx.CommittedBytes)
 	if fx.OverQuota > 0 {
-		o.r.opts.Observe.EventsRejected(observe.Rejected{By: observe.Quota, Events: fx.OverQuota})
+		l.r.opts.Observe.EventsRejected(observe.Rejected{By: observe.Quota, Events: fx.OverQuota})
 	}
 	for _, e := range fx.Published {
 		if e.Due {
-			o.events.Raised(e.Partition)
+			l.events.Raised(e.Partition)
 		}
-		o.firing.comes(e.Partition, e.PendingMS)
+		l.firing.notePending(e.Partition, e.PendingMS)
 		if e.Guarded {
-			o.guards.come()
+			l.guards.noteAdded()
 		}
 	}
 }

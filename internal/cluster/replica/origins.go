@@ -11,13 +11,13 @@ import (
 type origins struct {
 	shares base.Shares // in the last whole minute
 	counts [base.MaxChain]int
-	all    int
+	total  int
 	epoch  uint64 // of the replicas that are counted
 	since  clock.Mono
 }
 
-// fewWrites is how many commands a minute say nothing about where a range belongs.
-const fewWrites = 60
+// minWritesPerMinute is how many commands a minute say nothing about where a range belongs.
+const minWritesPerMinute = 60
 
 // count takes note of a command that came through a node.
 func (o *origins) count(d *base.RangeDescriptor, from base.NodeID) {
@@ -27,7 +27,7 @@ func (o *origins) count(d *base.RangeDescriptor, from base.NodeID) {
 	if from == 0 {
 		return
 	}
-	o.all++
+	o.total++
 	for i, r := range d.Replicas {
 		if r.Node == from && i < len(o.counts) {
 			o.counts[i]++
@@ -41,9 +41,9 @@ func (o *origins) tick(now clock.Mono) {
 		return
 	}
 	next := origins{epoch: o.epoch, since: now}
-	if o.all >= fewWrites {
+	if o.total >= minWritesPerMinute {
 		for i, n := range o.counts {
-			next.shares[i] = uint8(100 * n / o.all)
+			next.shares[i] = uint8(100 * n / o.total)
 		}
 	}
 	*o = next

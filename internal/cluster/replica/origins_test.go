@@ -9,7 +9,7 @@ import (
 )
 
 // Shares are those of a whole minute with enough writes, for the replicas as they are now.
-func TestOrigins(t *testing.T) {
+func TestOriginsComputeWriteSharesPerMinute(t *testing.T) {
 	d := &base.RangeDescriptor{ConfigEpoch: 7, Replicas: []base.ReplicaDescriptor{{Node: 4}, {Node: 5}, {Node: 6}}}
 	var o origins
 	now := clock.Mono(time.Hour)

@@ -25,13 +25,13 @@ type ProtocolSwitcher interface {
 	Machine(st *command.State, hs replication.HardState) (Machine, error)
 }
 
-// succession is a replica's passage from one life to the next.
-type succession struct {
-	r       *Replica
-	sealing uint64                  // the term in which this replica, as the orderer, ended the log; 0: it did not
-	durable bool                    // a crash does not undo that the end is applied
-	next    *logstore.ProtocolEpoch // that is being saved; nil: none
-	save    uint64                  // the number of that save; 0: it did not begin
+// switchState is a replica's passage from one life to the next.
+type switchState struct {
+	r        *Replica
+	sealTerm uint64                  // the term in which this replica, as the orderer, ended the log; 0: it did not
+	durable  bool                    // a crash does not undo that the end is applied
+	next     *logstore.ProtocolEpoch // that is being saved; nil: none
+	save     uint64                  // the number of that save; 0: it did not begin
 }
 
 // Seal asks a range's orderer to end the log, so that the range can go on by another protocol, or
@@ -43,17 +43,17 @@ type Seal struct {
 }
 
 // Reject implements Item.
-func (s *Seal) Reject(why error) { s.Done(why) }
+func (s *Seal) Reject(cause error) { s.Done(cause) }
 
 // Deadline implements Item.
 func (s *Seal) Deadline() clock.Mono { return s.Until }
 
 func (s *Seal) deliver(r *Replica, _ clock.Mono) {
-	if r.ordering(s) == nil {
+	if r.leaderFor(s) == nil {
 		return
 	}
 	if !s.Seal.Ends(&r.state.Descriptor) {
-		s.Reject(goesOn(r.id))
+		s.Reject(sealRejected(r.id))
 		return
 	}
 	mark, err := r.machine.Propose(base.EntryProtocolSwitch, s.Seal.Append(nil))
@@ -64,23 +64,23 @@ func (s *Seal) deliver(r *Replica, _ clock.Mono) {
 	r.appended.add(mark, &Proposal{Until: s.Until, Done: func(res command.Result, err error) {
 		s.Done(res.Outcome(err))
 	}})
-	r.life.sealing = mark.Term
-	r.stopOrdering(r.notLeader()) // those who ask again are held
+	r.switching.sealTerm = mark.Term
+	r.stopLeading(r.notLeader()) // those who ask again are held
 }
 
-func goesOn(r base.RangeID) *fault.Error {
+func sealRejected(r base.RangeID) *fault.Error {
 	return fault.New(fault.CompareFailed, "range %d has changed, or has the protocol already", r).OnRange(r)
 }
 
-// ends says whether the log has ended, or will once its last entry is committed. Then the replica
+// sealed says whether the log has ended, or will once its last entry is committed. Then the replica
 // serves nothing.
-func (s *succession) ends() bool {
-	return s.r.state.Next != 0 || s.sealing != 0 && s.sealing == s.r.status.Term
+func (s *switchState) sealed() bool {
+	return s.r.state.Next != 0 || s.sealTerm != 0 && s.sealTerm == s.r.status.Term
 }
 
 // status returns that of the machine. At the end of the log, others may go on without this replica:
 // it orders nothing any more, and holds requests for the next orderer.
-func (s *succession) status() replication.Status {
+func (s *switchState) status() replication.Status {
 	st := s.r.machine.Status()
 	if s.r.state.Next != 0 {
 		st.LeaseAfter, st.IsLeader, st.Standing = 0, false, st.IsLeader || st.Standing
@@ -95,43 +95,43 @@ func (a *applier) seal(e *base.Entry) (command.Result, error) {
 		return command.Result{}, err
 	}
 	if !s.Ends(&a.r.state.Descriptor) {
-		a.r.life.sealing = 0
-		return command.Result{Rejection: goesOn(a.r.id)}, nil
+		a.r.switching.sealTerm = 0
+		return command.Result{Rejection: sealRejected(a.r.id)}, nil
 	}
 	r := a.r
 	r.state.Next = s.To
-	r.life.durable = s.To == base.NoProtocol // else the log goes, from which a crash would bring back the end
+	r.switching.durable = s.To == base.NoProtocol // else the log goes, from which a crash would bring back the end
 	if r.status.IsLeader {
 		r.opts.Observe.LeadershipLost(observe.Leadership{Range: r.id, Term: r.status.Term, Leader: r.opts.Node})
 	}
-	r.status = r.life.status()
+	r.status = r.switching.status()
 	return command.Result{}, nil
 }
 
 // Flushed says that all is durable that the replica had applied when it asked for that.
 type Flushed struct{ notice }
 
-func (Flushed) deliver(r *Replica, _ clock.Mono) { r.life.durable = r.state.Next != 0 }
+func (Flushed) deliver(r *Replica, _ clock.Mono) { r.switching.durable = r.state.Next != 0 }
 
-// succeed makes way for the life that a record describes. Its log must be saved before it begins.
-func (s *succession) succeed(life *logstore.ProtocolEpoch) {
+// prepareNext makes way for the life that a record describes. Its log must be saved before it begins.
+func (s *switchState) prepareNext(epoch *logstore.ProtocolEpoch) {
 	r, at := s.r, s.r.state.Applied
 	r.machine.Stop()
-	r.machine = resting{replication.Status{
+	r.machine = idleMachine{replication.Status{
 		Epoch:     r.state.Descriptor.ConfigEpoch,
 		Term:      r.status.Term,
-		Standing:  life.Members[0].Replica == r.state.Replica,
+		Standing:  epoch.Members[0].Replica == r.state.Replica,
 		LastIndex: at.Index,
 		LastTerm:  at.Term,
 		Commit:    at.Index,
 		Applied:   at.Index,
 	}}
 	r.status = s.status()
-	s.next = life
+	s.next = epoch
 }
 
 // saveNext saves the beginning of the next life, once.
-func (s *succession) saveNext(t *scheduler.Iteration) {
+func (s *switchState) saveNext(t *scheduler.Iteration) {
 	if s.save != 0 {
 		return
 	}
@@ -145,53 +145,53 @@ func (s *succession) saveNext(t *scheduler.Iteration) {
 }
 
 // hardState returns that with which the next life begins. All earlier terms are below its epoch.
-func (s *succession) hardState() replication.HardState {
+func (s *switchState) hardState() replication.HardState {
 	return replication.HardState{Term: s.next.Epoch - 1, Commit: s.r.state.Applied.Index}
 }
 
 // begin starts the next life's machine. Its first member orders, if it can.
-func (s *succession) begin(now clock.Mono) {
-	r, life := s.r, s.next
+func (s *switchState) begin(now clock.Mono) {
+	r, epoch := s.r, s.next
 	state := *r.state // others read the published descriptor, which must not change
-	Begin(&state, life)
+	Begin(&state, epoch)
 	m, err := r.opts.ProtocolSwitcher.Machine(&state, s.hardState())
 	if err != nil {
 		r.fatal(err)
 		return
 	}
 	r.state, r.machine, r.trunc = &state, m, truncation{}
-	*s = succession{r: r}
-	m.Notice(now, replication.Configure{Configuration: life.Configuration})
-	if life.Members[0].Replica == state.Replica {
+	*s = switchState{r: r}
+	m.Notice(now, replication.Configure{Configuration: epoch.Configuration})
+	if epoch.Members[0].Replica == state.Replica {
 		m.Notice(now, replication.Stand{})
 	}
 }
 
 // Begin makes a life that of a replica's state, if it is later than the state.
-func Begin(st *command.State, life *logstore.ProtocolEpoch) {
-	if life == nil || life.Epoch <= st.Descriptor.ConfigEpoch {
+func Begin(st *command.State, epoch *logstore.ProtocolEpoch) {
+	if epoch == nil || epoch.Epoch <= st.Descriptor.ConfigEpoch {
 		return
 	}
-	st.Next, st.Descriptor.Protocol = 0, life.Protocol
-	life.Install(&st.Descriptor)
+	st.Next, st.Descriptor.Protocol = 0, epoch.Protocol
+	epoch.Install(&st.Descriptor)
 }
 
-// resting is the machine of a replica between two lives. It does nothing.
-type resting struct{ status replication.Status }
+// idleMachine is the machine of a replica between two lives. It does nothing.
+type idleMachine struct{ status replication.Status }
 
-func (resting) Step(clock.Mono, replication.Message) error {
+func (idleMachine) Step(clock.Mono, replication.Message) error {
 	return fault.New(fault.Unavailable, "the range is about to change its protocol")
 }
-func (resting) Notice(clock.Mono, replication.Notice) {}
-func (resting) Propose(base.EntryType, []byte) (base.LogMark, error) {
+func (idleMachine) Notice(clock.Mono, replication.Notice) {}
+func (idleMachine) Propose(base.EntryType, []byte) (base.LogMark, error) {
 	return base.LogMark{}, fault.New(fault.NotLeader, "the range is about to change its protocol")
 }
-func (resting) Ready(clock.Mono) (replication.Ready, bool) { return replication.Ready{}, false }
-func (resting) Saved(clock.Mono)                           {}
-func (resting) Applied(base.LogMark)                       {}
-func (resting) Confirm(clock.Mono, clock.Mono, bool) bool  { return false }
-func (resting) Reads(clock.Mono, clock.Mono) replication.Reads {
+func (idleMachine) Ready(clock.Mono) (replication.Ready, bool) { return replication.Ready{}, false }
+func (idleMachine) Saved(clock.Mono)                           {}
+func (idleMachine) Applied(base.LogMark)                       {}
+func (idleMachine) Confirm(clock.Mono, clock.Mono, bool) bool  { return false }
+func (idleMachine) Reads(clock.Mono, clock.Mono) replication.Reads {
 	return replication.Reads{Way: replication.ReadLater}
 }
-func (m resting) Status() replication.Status { return m.status }
-func (resting) Stop()                        {}
+func (m idleMachine) Status() replication.Status { return m.status }
+func (idleMachine) Stop()                        {}

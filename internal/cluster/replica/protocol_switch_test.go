@@ -49,7 +49,7 @@ func (g *rig) end(to base.Protocol) *outcome {
 
 // From the end of the log on, a replica serves nothing. It goes on with the record of the next
 // life, and then serves what came meanwhile.
-func TestARangeGoesOnByAnotherProtocol(t *testing.T) {
+func TestProtocolSwitchHoldsRequestsAndResumes(t *testing.T) {
 	g, lives := newLives(t)
 	g.serve()
 	ended := g.end(base.ProtocolChain)
@@ -72,13 +72,13 @@ func TestARangeGoesOnByAnotherProtocol(t *testing.T) {
 	record := replication.ConfigurationOf(v.Descriptor)
 	record.Epoch, record.Term = 40, 40
 	old := Configure{Protocol: base.ProtocolRaft, Configuration: record}
-	if g.turn(old); lives.next != nil || g.r.life.next != nil {
+	if g.turn(old); lives.next != nil || g.r.switching.next != nil {
 		t.Fatal("a record of the life that ends began another one")
 	}
 	g.turn(Configure{Protocol: base.ProtocolChain, Configuration: record})
-	if life := g.r.opts.Log.ProtocolEpoch(); lives.next != nil || life == nil || life.Epoch != 40 ||
+	if epoch := g.r.opts.Log.ProtocolEpoch(); lives.next != nil || epoch == nil || epoch.Epoch != 40 ||
 		g.r.opts.Log.First() != end+1 {
-		t.Fatalf("the next life is not saved before it begins: %+v", life)
+		t.Fatalf("the next life is not saved before it begins: %+v", epoch)
 	}
 	g.saved()
 	if d := lives.state.Descriptor; d.Protocol != base.ProtocolChain || d.ConfigEpoch != 40 ||
@@ -97,7 +97,7 @@ func TestARangeGoesOnByAnotherProtocol(t *testing.T) {
 }
 
 // A range that changes before its log ends goes on.
-func TestAVoidEnd(t *testing.T) {
+func TestStaleSealIsRejected(t *testing.T) {
 	g, lives := newLives(t)
 	g.serve()
 	change, changed := g.change([]base.ReplicaDescriptor{{Node: 4, Replica: 104, Role: base.RoleLearner}})
@@ -131,7 +131,7 @@ func (g *rig) goOnAsChain() {
 
 // A message may come when the range has changed its protocol twice, and then says nothing that
 // still holds.
-func TestMessagesOfEarlierLives(t *testing.T) {
+func TestMessagesOfEarlierProtocolEpochsAreRejected(t *testing.T) {
 	g, _ := newLives(t)
 	g.serve()
 	g.goOnAsChain()
@@ -146,7 +146,7 @@ func TestMessagesOfEarlierLives(t *testing.T) {
 
 // A range may change its protocol again and again, so the machines of earlier lives must not stay
 // in memory.
-func TestMachinesOfEarlierLivesGo(t *testing.T) {
+func TestMachinesOfEarlierProtocolEpochsAreFreed(t *testing.T) {
 	g, lives := newLives(t)
 	g.serve()
 	first := weak.Make(g.m)

@@ -298,7 +298,7 @@ func TestK3K4RandomEvents(t *testing.T) {
 
 // Versions that reads at T saw stay as they were: what a replica's engine shows at T when
 // it has applied up to the mark is what it shows at the end.
-func TestInvariant11AReadAtTGivesTheSameAnswerLater(t *testing.T) {
+func TestInvariant11ReadAtTimestampIsRepeatable(t *testing.T) {
 	property.Check(t, func(rt *rapid.T) {
 		g := newRig(rt, userRange)
 		g.serve()

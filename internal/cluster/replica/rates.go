@@ -15,34 +15,34 @@ import (
 // rates hold publishes to the topic's limits. Each orderer has its partitions' share of them, and
 // lets pass what a second allows at once.
 type rates struct {
-	events, bytes bucket
+	events, bytes tokenBucket
 }
 
-// bucket is what may pass now. An event that is larger than what is left may pass too, and the next
+// tokenBucket is what may pass now. An event that is larger than what is left may pass too, and the next
 // ones wait for longer.
-type bucket struct {
-	left float64
-	at   clock.Mono
+type tokenBucket struct {
+	tokens float64
+	at     clock.Mono
 }
 
 // wait returns for how many ms nothing may pass. rate is what may pass in a second; 0: there is no
 // limit.
-func (b *bucket) wait(now clock.Mono, rate float64) int64 {
+func (b *tokenBucket) wait(now clock.Mono, rate float64) int64 {
 	if rate == 0 {
 		return 0
 	}
-	b.left, b.at = min(rate, b.left+rate*now.Sub(b.at).Seconds()), now
-	if b.left > 0 {
+	b.tokens, b.at = min(rate, b.tokens+rate*now.Sub(b.at).Seconds()), now
+	if b.tokens > 0 {
 		return 0
 	}
-	return 1 + int64(math.Ceil(-b.left/rate*1000))
+	return 1 + int64(math.Ceil(-b.tokens/rate*1000))
 }
 
-// limit marks the events of a publish that come too fast, so that only these are refused. An atomic
+// limitPublish marks the events of a publish that come too fast, so that only these are refused. An atomic
 // part passes as one. Events that the topic will not take, because it has them already for example,
 // cost nothing and pass.
-func (o *orderer) limit(now clock.Mono, p *Proposal) error {
-	policy := &o.r.state.Policy
+func (l *leaderState) limitPublish(now clock.Mono, p *Proposal) error {
+	policy := &l.r.state.Policy
 	if policy.RateEvents == 0 && policy.RateBytes == 0 {
 		return nil
 	}
@@ -50,53 +50,53 @@ func (o *orderer) limit(now clock.Mono, p *Proposal) error {
 	if err != nil {
 		return err
 	}
-	refused := 0
+	rejectedEvents := 0
 	pass := func(f *timeline.Forecast, events []timeline.NewEvent) error {
 		n, bytes, err := f.Accepts(events)
 		if err != nil || n == 0 {
 			return err
 		}
-		if wait := o.rateWait(now); wait > 0 {
+		if wait := l.rateWait(now); wait > 0 {
 			for i := range events {
 				events[i] = timeline.NewEvent{RetryAfterMS: wait}
 			}
-			refused += len(events)
+			rejectedEvents += len(events)
 			return nil
 		}
-		o.rates.events.left -= float64(n)
-		o.rates.bytes.left -= float64(bytes)
+		l.rates.events.tokens -= float64(n)
+		l.rates.bytes.tokens -= float64(bytes)
 		f.Pass(events)
 		return nil
 	}
 	batches := c.Body.(*timeline.Publish).Batches
 	for i := range batches {
-		if err := eachPart(o.r.opts.Engine, o.r.state, &batches[i], pass); err != nil {
+		if err := eachPart(l.r.opts.Engine, l.r.state, &batches[i], pass); err != nil {
 			return err
 		}
 	}
-	if refused == 0 {
+	if rejectedEvents == 0 {
 		return nil
 	}
-	o.r.opts.Observe.EventsRejected(observe.Rejected{By: observe.Rate, Events: refused})
+	l.r.opts.Observe.EventsRejected(observe.Rejected{By: observe.Rate, Events: rejectedEvents})
 	p.Envelope, err = command.Encode(c.Header, c.Body)
 	return err
 }
 
 // rateWait returns for how many ms the topic's limits let no event pass.
-func (o *orderer) rateWait(now clock.Mono) int64 {
-	policy := &o.r.state.Policy
-	share := float64(len(o.r.partitions)) / float64(max(1, policy.Partitions))
-	return max(o.rates.events.wait(now, float64(policy.RateEvents)*share),
-		o.rates.bytes.wait(now, float64(policy.RateBytes)*share))
+func (l *leaderState) rateWait(now clock.Mono) int64 {
+	policy := &l.r.state.Policy
+	share := float64(len(l.r.partitions)) / float64(max(1, policy.Partitions))
+	return max(l.rates.events.wait(now, float64(policy.RateEvents)*share),
+		l.rates.bytes.wait(now, float64(policy.RateBytes)*share))
 }
 
-// limitPart refuses a part of a transaction that publishes events while none may pass. Its events
+// limitPrewrite refuses a part of a transaction that publishes events while none may pass. Its events
 // count once they are published, because the transaction may still be given up.
-func (o *orderer) limitPart(now clock.Mono, p *Proposal) error {
-	if policy := &o.r.state.Policy; policy.RateEvents == 0 && policy.RateBytes == 0 {
+func (l *leaderState) limitPrewrite(now clock.Mono, p *Proposal) error {
+	if policy := &l.r.state.Policy; policy.RateEvents == 0 && policy.RateBytes == 0 {
 		return nil
 	}
-	wait := o.rateWait(now)
+	wait := l.rateWait(now)
 	if wait == 0 {
 		return nil
 	}
@@ -108,7 +108,7 @@ func (o *orderer) limitPart(now clock.Mono, p *Proposal) error {
 	if !slices.ContainsFunc(items, func(it timeline.Item) bool { return it.Publish != nil }) {
 		return nil
 	}
-	o.r.opts.Observe.EventsRejected(observe.Rejected{By: observe.Rate, Events: len(items)})
+	l.r.opts.Observe.EventsRejected(observe.Rejected{By: observe.Rate, Events: len(items)})
 	return timeline.RateLimited(wait)
 }
 
@@ -122,25 +122,25 @@ func eachPart(
 		return err
 	}
 	events := b.Events
-	take := func(n, atOnce int) error {
-		for ; n > 0; n -= atOnce {
-			if err := pass(f, events[:atOnce]); err != nil {
+	take := func(n, groupSize int) error {
+		for ; n > 0; n -= groupSize {
+			if err := pass(f, events[:groupSize]); err != nil {
 				return err
 			}
-			events = events[atOnce:]
+			events = events[groupSize:]
 		}
 		return nil
 	}
 	for i := range b.Parts {
-		n, atOnce := int(b.Parts[i].Events), 1
+		n, groupSize := int(b.Parts[i].Events), 1
 		if b.Parts[i].Atomic {
-			atOnce = n
+			groupSize = n
 		}
 		if known, err := f.Known(&b.Parts[i]); err != nil {
 			return err
 		} else if known {
 			events = events[n:]
-		} else if err := take(n, atOnce); err != nil {
+		} else if err := take(n, groupSize); err != nil {
 			return err
 		}
 	}

@@ -16,12 +16,12 @@ import (
 
 // A range lets pass its share of what a second allows, refuses the other events one by one, and
 // says when to come again.
-func TestRatesRefuseSingleEvents(t *testing.T) {
+func TestRateLimitRejectsIndividualEvents(t *testing.T) {
 	g := newRig(t, topicRange, func(o *Options) { o.State.Policy.RateEvents, o.State.Policy.Partitions = 20, 4 })
 	g.serve()
 	g.anchored(1000)
 	ms := int64(1000)
-	send := func(n int, atomic bool) (refused int, wait int64) {
+	send := func(n int, atomic bool) (rejectedEvents int, wait int64) {
 		batch := timeline.Batch{Partition: base.PartitionID{Topic: topic}, Events: make([]timeline.NewEvent, n)}
 		if atomic {
 			batch.Parts = []timeline.Part{{Events: uint32(n), Atomic: true}}
@@ -42,23 +42,23 @@ func TestRatesRefuseSingleEvents(t *testing.T) {
 				if a.Rejection.Kind != fault.RateLimited {
 					t.Fatal(a.Rejection)
 				}
-				refused, wait = refused+1, a.Rejection.RetryAfterMS
+				rejectedEvents, wait = rejectedEvents+1, a.Rejection.RetryAfterMS
 			}
 		}
-		return refused, wait
+		return rejectedEvents, wait
 	}
-	if refused, wait := send(15, false); refused != 5 || wait < 1 || wait > 100 {
-		t.Errorf("%d of 15 are refused for %d ms, want 5", refused, wait)
+	if rejectedEvents, wait := send(15, false); rejectedEvents != 5 || wait < 1 || wait > 100 {
+		t.Errorf("%d of 15 are refused for %d ms, want 5", rejectedEvents, wait)
 	}
 	g.now = g.now.Add(time.Second)
-	if refused, _ := send(15, true); refused != 0 {
-		t.Errorf("%d of an atomic part are refused", refused)
+	if rejectedEvents, _ := send(15, true); rejectedEvents != 0 {
+		t.Errorf("%d of an atomic part are refused", rejectedEvents)
 	}
-	if refused, wait := send(1, false); refused != 1 || wait < 400 || wait > 600 {
-		t.Errorf("%d of 1 are refused for %d ms, want about 500", refused, wait)
+	if rejectedEvents, wait := send(1, false); rejectedEvents != 1 || wait < 400 || wait > 600 {
+		t.Errorf("%d of 1 are refused for %d ms, want about 500", rejectedEvents, wait)
 	}
 	g.now = g.now.Add(600 * time.Millisecond)
-	if refused, _ := send(1, false); refused != 0 {
+	if rejectedEvents, _ := send(1, false); rejectedEvents != 0 {
 		t.Error("the range still refuses events when the time has passed")
 	}
 }
@@ -66,7 +66,7 @@ func TestRatesRefuseSingleEvents(t *testing.T) {
 // Events that the topic does not take use up nothing of its rate: those that it has already, that
 // it refuses, and that an earlier try of the request published. So an import that is repeated gets
 // on.
-func TestRatesCountWhatTheTopicTakes(t *testing.T) {
+func TestRateLimitCountsOnlyAcceptedEvents(t *testing.T) {
 	const perSecond = 10
 	with := func(n int, f func(i int) timeline.NewEvent) []timeline.NewEvent {
 		events := make([]timeline.NewEvent, n)

@@ -32,7 +32,7 @@ type ReadIndex struct {
 }
 
 // Reject implements Item.
-func (b *ReadIndex) Reject(why error) { b.Done(wire.ReadIndexReply{}, why) }
+func (b *ReadIndex) Reject(cause error) { b.Done(wire.ReadIndexReply{}, cause) }
 
 // Deadline implements Item.
 func (b *ReadIndex) Deadline() clock.Mono { return b.Until }
@@ -42,15 +42,15 @@ func (b *ReadIndex) deliver(r *Replica, now clock.Mono) {
 		r.deliverNewest(now, b)
 		return
 	}
-	o := r.ordering(b)
+	l := r.leaderFor(b)
 	switch {
-	case o == nil:
-	case o.reads.len() >= r.opts.MaxQueued, b.Apply && len(r.waits) >= r.opts.MaxQueued:
+	case l == nil:
+	case l.reads.len() >= r.opts.MaxQueued, b.Apply && len(r.waits) >= r.opts.MaxQueued:
 		b.Reject(r.busy())
 	case b.At == 0:
-		o.reads.unstamped = append(o.reads.unstamped, b)
+		l.reads.awaitingTimestamp = append(l.reads.awaitingTimestamp, b)
 	default:
-		o.promise(now, b)
+		l.admitRead(now, b)
 	}
 }
 
@@ -67,13 +67,13 @@ func (r *Replica) deliverNewest(now clock.Mono, b *ReadIndex) {
 // serveNewest answers a read of the newest versions, or refuses it with the name of the node
 // that serves it; false if neither can be done yet.
 func (r *Replica) serveNewest(now clock.Mono, b *ReadIndex) bool {
-	if r.life.ends() {
+	if r.switching.sealed() {
 		return false
 	}
 	switch reads := r.machine.Reads(now, b.since); reads.Way {
 	case replication.ReadHere:
 		b.reply.Mark = base.LogMark{Index: reads.Index, Term: r.status.Term}
-		r.allow(b)
+		r.completeReadIndex(b)
 	case replication.ReadElsewhere, replication.ReadClean:
 		if r.status.Commits != 0 { // Visible says whom to ask, and it does not lead
 			b.Reject(r.notLeader())
@@ -93,59 +93,61 @@ func (r *Replica) readNewest(now clock.Mono) {
 	r.newest = slices.DeleteFunc(r.newest, func(b *ReadIndex) bool { return r.serveNewest(now, b) })
 }
 
-// reads are the barriers that the orderer has not answered yet.
-type reads struct {
-	unstamped   []*ReadIndex // need a fresh timestamp
-	blocked     []*ReadIndex // wait until a restamped write is appended
-	unconfirmed []*ReadIndex // promised; it is not sure yet that this replica still ordered then
+// pendingReads are the barriers that the orderer has not answered yet.
+type pendingReads struct {
+	awaitingTimestamp []*ReadIndex // need a fresh timestamp
+	blocked           []*ReadIndex // wait until a restamped write is appended
+	unconfirmed       []*ReadIndex // promised; it is not sure yet that this replica still ordered then
 }
 
-func (q *reads) len() int { return len(q.unstamped) + len(q.blocked) + len(q.unconfirmed) }
+func (q *pendingReads) len() int {
+	return len(q.awaitingTimestamp) + len(q.blocked) + len(q.unconfirmed)
+}
 
-// promise allows a read at b.At: no write gets a stamp at or below it any more, and
+// admitRead allows a read at b.At: no write gets a stamp at or below it any more, and
 // all that have one, and change what is read, stand at or before the returned index (K4).
-func (o *orderer) promise(now clock.Mono, b *ReadIndex) {
-	if o.restamped > 0 && !o.r.holds() { // a held write gets its stamp later, and transactions need reads to end
-		o.reads.blocked = append(o.reads.blocked, b)
+func (l *leaderState) admitRead(now clock.Mono, b *ReadIndex) {
+	if l.timestampRetries > 0 && !l.r.holds() { // a held write gets its stamp later, and transactions need reads to end
+		l.reads.blocked = append(l.reads.blocked, b)
 		return
 	}
-	if o.lazy.change(b.Spans) {
-		o.appendLazy()
+	if l.lazy.affects(b.Spans) {
+		l.appendLazy()
 	}
-	o.promised = max(o.promised, b.At)
-	last := o.underWay.upTo(o.r.state.Applied.Index, o.r.machine.Status().LastIndex, b.Spans)
+	l.readWatermark = max(l.readWatermark, b.At)
+	last := l.inFlight.readIndex(l.r.state.Applied.Index, l.r.machine.Status().LastIndex, b.Spans)
 	if plant.On(plant.ReadsAtCommit) {
-		last = o.r.machine.Status().Commit
+		last = l.r.machine.Status().Commit
 	}
-	b.reply = wire.ReadIndexReply{At: b.At, Mark: base.LogMark{Index: last, Term: o.r.status.Term}}
+	b.reply = wire.ReadIndexReply{At: b.At, Mark: base.LogMark{Index: last, Term: l.r.status.Term}}
 	b.since = now
-	if o.r.machine.Confirm(now, now, false) {
-		o.r.allow(b)
+	if l.r.machine.Confirm(now, now, false) {
+		l.r.completeReadIndex(b)
 		return
 	}
-	o.reads.unconfirmed = append(o.reads.unconfirmed, b)
+	l.reads.unconfirmed = append(l.reads.unconfirmed, b)
 }
 
-// answerReads answers the reads that this turn unblocked.
-func (o *orderer) answerReads(now clock.Mono) {
-	if len(o.reads.blocked) > 0 && (o.restamped == 0 || o.r.holds()) {
-		blocked := o.reads.blocked
-		o.reads.blocked = nil
+// resumeReads answers the reads that this turn unblocked.
+func (l *leaderState) resumeReads(now clock.Mono) {
+	if len(l.reads.blocked) > 0 && (l.timestampRetries == 0 || l.r.holds()) {
+		blocked := l.reads.blocked
+		l.reads.blocked = nil
 		for _, b := range blocked {
-			o.promise(now, b)
+			l.admitRead(now, b)
 		}
 	}
-	o.reads.unconfirmed = slices.DeleteFunc(o.reads.unconfirmed, func(b *ReadIndex) bool {
-		confirmed := o.r.machine.Confirm(now, b.since, false)
+	l.reads.unconfirmed = slices.DeleteFunc(l.reads.unconfirmed, func(b *ReadIndex) bool {
+		confirmed := l.r.machine.Confirm(now, b.since, false)
 		if confirmed {
-			o.r.allow(b)
+			l.r.completeReadIndex(b)
 		}
 		return confirmed
 	})
 }
 
-// allow answers a confirmed barrier, after the entries below it if it asked for that.
-func (r *Replica) allow(b *ReadIndex) {
+// completeReadIndex answers a confirmed barrier, after the entries below it if it asked for that.
+func (r *Replica) completeReadIndex(b *ReadIndex) {
 	if !b.Apply { // another replica does
 		r.machine.Notice(b.since, replication.Awaited{Index: b.reply.Mark.Index})
 	}
@@ -168,14 +170,14 @@ type Wait struct {
 }
 
 // Reject implements Item.
-func (w *Wait) Reject(why error) { w.Done(why) }
+func (w *Wait) Reject(cause error) { w.Done(cause) }
 
 // Deadline implements Item.
 func (w *Wait) Deadline() clock.Mono { return w.Until }
 
 func (w *Wait) deliver(r *Replica, _ clock.Mono) {
 	switch {
-	case r.answerWait(w):
+	case r.completeWait(w):
 	case len(r.waits) >= r.opts.MaxQueued:
 		w.Reject(r.busy())
 	default:
@@ -183,7 +185,7 @@ func (w *Wait) deliver(r *Replica, _ clock.Mono) {
 	}
 }
 
-func (r *Replica) answerWait(w *Wait) bool {
+func (r *Replica) completeWait(w *Wait) bool {
 	switch {
 	case r.state.Applied.Index >= w.Mark.Index:
 		w.Done(nil)
@@ -195,7 +197,7 @@ func (r *Replica) answerWait(w *Wait) bool {
 	return true
 }
 
-func (r *Replica) noMajority() *fault.Error {
+func (r *Replica) noQuorum() *fault.Error {
 	return fault.New(fault.Deadline, "no majority of range %d answered in time", r.id).
 		OnRange(r.id).WithRemedy("see `almanac cluster ranges` and bring its nodes back")
 }

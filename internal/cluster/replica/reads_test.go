@@ -27,7 +27,7 @@ func TestK4NothingIsServedBeforeTheFirstEntryOfTheTermIsApplied(t *testing.T) {
 	}
 }
 
-func TestK4ABarrierCountsAllThatWasAppended(t *testing.T) {
+func TestK4ReadIndexCoversAppendedEntries(t *testing.T) {
 	g := newRig(t, userRange)
 	g.serve()
 	g.m.lease = true
@@ -83,7 +83,7 @@ func TestK4AReadWaitsForNoWritesOfOtherKeys(t *testing.T) {
 	waits("a key beside a change of members", last, z)
 }
 
-func TestK4APromisedWriteIsRestampedAndLaterPromisesWait(t *testing.T) {
+func TestK4WriteBelowWatermarkIsRetriedAndBlocksLaterReads(t *testing.T) {
 	g := newRig(t, userRange)
 	g.serve()
 	g.m.lease = true
@@ -115,7 +115,7 @@ func TestK4APromisedWriteIsRestampedAndLaterPromisesWait(t *testing.T) {
 	}
 }
 
-func TestK4PromisesThatWaitGoOnWhenTheRestampedWriteIsGone(t *testing.T) {
+func TestK4BlockedReadsResumeWhenRetriedWriteIsGone(t *testing.T) {
 	cases := []struct {
 		name string
 		end  func(g *rig)
@@ -145,14 +145,14 @@ func TestK4PromisesThatWaitGoOnWhenTheRestampedWriteIsGone(t *testing.T) {
 				t.Fatalf("%v", read)
 			}
 			c.end(g)
-			if o.done != 1 || o.err == nil || read.done != 1 || read.err != nil || g.r.orderer.restamped != 0 {
-				t.Errorf("write %v, read %v, behind %d", o, read, g.r.orderer.restamped)
+			if o.done != 1 || o.err == nil || read.done != 1 || read.err != nil || g.r.leader.timestampRetries != 0 {
+				t.Errorf("write %v, read %v, behind %d", o, read, g.r.leader.timestampRetries)
 			}
 		})
 	}
 }
 
-func TestK4WithoutALeaseARoundBegunAfterThePromiseConfirms(t *testing.T) {
+func TestK4WithoutLeaseOnlyLaterQuorumRoundConfirmsRead(t *testing.T) {
 	g := newRig(t, userRange)
 	g.serve()
 	rounds := len(g.m.rounds)
@@ -205,7 +205,7 @@ func TestK4StepDownFailsQueuedReads(t *testing.T) {
 	}
 }
 
-func TestK4NewestCountsAllThatWasAcknowledged(t *testing.T) {
+func TestK4NewestReadCoversAcknowledgedWrites(t *testing.T) {
 	g := newRig(t, userRange)
 	g.serve()
 	g.m.lease = true
@@ -221,7 +221,7 @@ func TestK4NewestCountsAllThatWasAcknowledged(t *testing.T) {
 	}
 }
 
-func TestK4WaitsAreAnsweredWhenAppliedOrWhenTheTermIsOver(t *testing.T) {
+func TestK4WaitCompletesOnApplyOrNewTerm(t *testing.T) {
 	g := newRig(t, userRange)
 	g.m.follow(102, 99, put("a", "1"), put("b", "1"))
 	g.turn()
@@ -246,7 +246,7 @@ func TestK4WaitsAreAnsweredWhenAppliedOrWhenTheTermIsOver(t *testing.T) {
 	}
 }
 
-func TestK4ABarrierWithApplyIsAnsweredWhenApplied(t *testing.T) {
+func TestK4ReadIndexWithApplyWaitsUntilApplied(t *testing.T) {
 	g := newRig(t, userRange)
 	g.serve()
 	g.m.lease = true
@@ -268,7 +268,7 @@ func TestK4ABarrierWithApplyIsAnsweredWhenApplied(t *testing.T) {
 
 // Who is told to read after a snapshot was installed finds its state shown: the horizon,
 // and the stamp at which a read of the newest versions is made.
-func TestK4AReadThatASnapshotAnswersSeesItsState(t *testing.T) {
+func TestK4ReadUnblockedBySnapshotSeesItsState(t *testing.T) {
 	g := newRig(t, userRange)
 	g.m.follow(102, 99)
 	g.turn()
@@ -284,7 +284,7 @@ func TestK4AReadThatASnapshotAnswersSeesItsState(t *testing.T) {
 	}
 }
 
-func TestWritesOfAnotherKindNeedNoStamp(t *testing.T) {
+func TestOtherCommandKindsNeedNoTimestamp(t *testing.T) {
 	g := newRig(t, userRange)
 	g.serve()
 	env, err := command.Encode(command.Header{Kind: command.KindRaiseFeature, SpanEpoch: 1},

@@ -138,12 +138,12 @@ type Replica struct {
 	machine    Machine
 	env        Env
 
-	status  replication.Status
-	orderer *orderer // while this replica orders and has applied its first entry of the term
-	held    []Item   // requests for an orderer that can't serve yet, or is handing over
+	status replication.Status
+	leader *leaderState // while this replica orders and has applied its first entry of the term
+	held   []Item       // requests for an orderer that can't serve yet, or is handing over
 
 	applier  applier
-	book     twophase.TxnTable // of the transactions that have locks here
+	txnTable twophase.TxnTable // of the transactions that have locks here
 	appended appendedWrites    // whose fate is not known yet
 	newest   []*ReadIndex      // reads of the newest versions that can't be served yet
 	waits    []*Wait           // until entries are applied
@@ -152,13 +152,13 @@ type Replica struct {
 	savesBegun, savesEnded uint64
 	unsaved                unsaved
 
-	life    succession
-	snap    snapshots
-	trunc   truncation
-	ticks   uint64
-	visible atomic.Pointer[Visible]
-	clean   Clean
-	size    atomic.Pointer[size]
+	switching switchState
+	snap      snapshots
+	trunc     truncation
+	ticks     uint64
+	visible   atomic.Pointer[Visible]
+	clean     Clean
+	size      atomic.Pointer[size]
 	// broken says that its storage failed. The state in memory is ahead of the store then, so the
 	// replica answers nothing from it any more.
 	broken bool
@@ -174,10 +174,10 @@ func New(o Options) *Replica {
 	r.opts.Machine = nil // another life has another one
 	r.partitions = partitionsOf(&o.State.Descriptor)
 	r.applier.r, r.unsaved.share, r.clean.lease, r.clean.steady = r, o.Unsaved, o.Lease, o.Steady
-	r.applier.tries = o.RequestLog.Above(r.state.LastTimestamp)
+	r.applier.requestLog = o.RequestLog.Above(r.state.LastTimestamp)
 	r.status = r.machine.Status()
-	r.life = succession{r: r, durable: r.state.Next != 0}
-	r.readBook()
+	r.switching = switchState{r: r, durable: r.state.Next != 0}
+	r.rebuildTxnTable()
 	r.publish()
 	return r
 }
@@ -216,13 +216,13 @@ func (r *Replica) Deliver(now clock.Mono, item scheduler.Item) bool {
 	}
 	item.(Item).deliver(r, now)
 	_, message := item.(*Message) // most are heartbeats and their answers
-	return !message || r.stirred()
+	return !message || r.hasWork()
 }
 
-// stirred says whether the replica may have something to do after a tick or a message. Idle ranges
+// hasWork says whether the replica may have something to do after a tick or a message. Idle ranges
 // mostly have not.
-func (r *Replica) stirred() bool {
-	return r.machine.Status().Pending || r.trunc.due || r.orderer != nil && r.orderer.stirred() ||
+func (r *Replica) hasWork() bool {
+	return r.machine.Status().Pending || r.trunc.due || r.leader != nil && r.leader.hasWork() ||
 		len(r.held)+len(r.newest)+len(r.waits)+len(r.applier.queue) > 0
 }
 
@@ -235,31 +235,31 @@ func (r *Replica) Tick(now clock.Mono) bool {
 	r.ticks++
 	r.machine.Notice(now, replication.Tick{})
 	if r.status.Active { // an idle replica hears in no other way that it may serve reads at once
-		r.status.LeaseAfter = r.life.status().LeaseAfter
+		r.status.LeaseAfter = r.switching.status().LeaseAfter
 		r.clean.accept(&r.status, r.state.Applied.Index, nil)
 	}
 	r.expire(now)
-	if r.orderer != nil {
-		r.orderer.tick(now)
+	if r.leader != nil {
+		r.leader.tick(now)
 	}
-	r.trunc.due = r.ticks%8 == 0 && r.trunc.worthIt(r)
-	return r.stirred()
+	r.trunc.due = r.ticks%8 == 0 && r.trunc.worthwhile(r)
+	return r.hasWork()
 }
 
 // Quiescent implements scheduler.Resident.
 func (r *Replica) Quiescent() bool {
-	return !r.broken && r.machine.Status().Quiescent && len(r.appended.list) == 0 && !r.trunc.worthIt(r) &&
-		(r.orderer == nil || len(r.orderer.asks.underWay) == 0 && r.book.Empty() && r.orderer.turns.Empty())
+	return !r.broken && r.machine.Status().Quiescent && len(r.appended.list) == 0 && !r.trunc.worthwhile(r) &&
+		(r.leader == nil || len(r.leader.fetches.inFlight) == 0 && r.txnTable.Empty() && r.leader.reservations.Empty())
 }
 
 // expire refuses the requests whose callers stopped waiting.
 func (r *Replica) expire(now clock.Mono) {
 	r.held = expire(r.held, now, r.notReady)
 	r.appended.expire(now, r.id)
-	r.newest = expire(r.newest, now, func(*ReadIndex) *fault.Error { return r.noMajority() })
-	r.waits = expire(r.waits, now, func(*Wait) *fault.Error { return r.noMajority() })
-	if r.orderer != nil {
-		r.orderer.expire(now)
+	r.newest = expire(r.newest, now, func(*ReadIndex) *fault.Error { return r.noQuorum() })
+	r.waits = expire(r.waits, now, func(*Wait) *fault.Error { return r.noQuorum() })
+	if r.leader != nil {
+		r.leader.expire(now)
 	}
 }
 
@@ -268,14 +268,14 @@ func (r *Replica) Wake(now clock.Mono) clock.Mono {
 	if r.broken {
 		return 0
 	}
-	o := r.orderer
-	if o == nil {
+	l := r.leader
+	if l == nil {
 		return r.status.ReadyAt
 	}
-	at := earliest(r.status.ReadyAt, o.holdEnds(), o.lazy.ends, o.firing.wake(), o.handOutWake(now), o.sweeps.wake(now),
-		o.asks.retryAt)
-	if o.oracle != nil {
-		at = earliest(at, o.oracle.oracle.NextWake(now))
+	at := earliest(r.status.ReadyAt, l.holdEnds(), l.lazy.deadline, l.firing.wake(), l.nextDispatchAt(now), l.sweeps.wake(now),
+		l.fetches.retryAt)
+	if l.oracle != nil {
+		at = earliest(at, l.oracle.oracle.NextWake(now))
 	}
 	return at
 }
@@ -292,20 +292,20 @@ func earliest(times ...clock.Mono) clock.Mono {
 
 // Notify implements scheduler.Resident.
 func (r *Replica) Notify(now clock.Mono) {
-	o := r.orderer
-	if o == nil {
+	l := r.leader
+	if l == nil {
 		return
 	}
-	if o.oracle != nil {
-		o.oracle.step(now)
+	if l.oracle != nil {
+		l.oracle.step(now)
 	}
-	if ends := o.holdEnds(); ends != 0 && ends <= now {
-		o.endHold(now)
+	if ends := l.holdEnds(); ends != 0 && ends <= now {
+		l.endHold(now)
 	}
-	if o.lazy.ends != 0 && o.lazy.ends <= now {
-		o.appendLazy()
+	if l.lazy.deadline != 0 && l.lazy.deadline <= now {
+		l.appendLazy()
 	}
-	o.firing.ring(now)
+	l.firing.checkTimer(now)
 }
 
 // Collect implements scheduler.Resident.
@@ -314,12 +314,12 @@ func (r *Replica) Collect(now clock.Mono, t *scheduler.Iteration) {
 		return
 	}
 	r.noteRole(now)
-	if r.life.next != nil {
-		r.life.saveNext(t)
+	if r.switching.next != nil {
+		r.switching.saveNext(t)
 		return
 	}
-	if r.orderer != nil {
-		r.orderer.ask(now)
+	if r.leader != nil {
+		r.leader.fetchTimestamps(now)
 	}
 	if r.trunc.due {
 		r.trunc.due = false
@@ -384,8 +384,8 @@ func (r *Replica) Saved(now clock.Mono) {
 	r.unsaved.end()
 	switch {
 	case r.broken:
-	case r.life.save != 0 && r.savesEnded == r.life.save:
-		r.life.begin(now)
+	case r.switching.save != 0 && r.savesEnded == r.switching.save:
+		r.switching.begin(now)
 	default:
 		r.machine.Saved(now)
 	}
@@ -406,9 +406,9 @@ func (r *Replica) Finish(now clock.Mono) bool {
 		return false
 	}
 	r.noteRole(now)
-	more := r.orderer != nil && r.orderer.work(now)
+	more := r.leader != nil && r.leader.work(now)
 	r.readNewest(now)
-	r.waits = slices.DeleteFunc(r.waits, r.answerWait)
+	r.waits = slices.DeleteFunc(r.waits, r.completeWait)
 	r.publish()
 	return more || r.machine.Status().Pending
 }
@@ -416,10 +416,10 @@ func (r *Replica) Finish(now clock.Mono) bool {
 // noteRole follows changes of term and orderership.
 func (r *Replica) noteRole(now clock.Mono) {
 	was := r.status
-	r.status = r.life.status()
+	r.status = r.switching.status()
 	began := r.status.IsLeader && (!was.IsLeader || was.Term != r.status.Term)
 	if was.IsLeader && (began || !r.status.IsLeader) {
-		r.stopOrdering(r.notLeader())
+		r.stopLeading(r.notLeader())
 		r.opts.Observe.LeadershipLost(observe.Leadership{Range: r.id, Term: r.status.Term, Leader: r.leaderNode()})
 	}
 	if began {
@@ -427,23 +427,23 @@ func (r *Replica) noteRole(now clock.Mono) {
 	}
 	switch {
 	case !r.status.IsLeader && !r.status.Standing && len(r.held) > 0: // another replica was elected, or none
-		refuseAll(r.held, r.notLeader())
+		rejectAll(r.held, r.notLeader())
 		r.held = nil
 	case !r.status.IsLeader:
-	case r.orderer == nil && !r.life.ends() && r.status.TermStart > 0 && r.state.Applied.Index >= r.status.TermStart:
-		r.startOrdering(now)
-	case r.orderer != nil && was.Successor != 0 && r.status.Successor == 0:
+	case r.leader == nil && !r.switching.sealed() && r.status.TermStart > 0 && r.state.Applied.Index >= r.status.TermStart:
+		r.startLeading(now)
+	case r.leader != nil && was.Successor != 0 && r.status.Successor == 0:
 		r.deliverHeld(now) // no replica took over
 	}
 }
 
 // Stop implements scheduler.Resident.
 func (r *Replica) Stop() {
-	why := fault.New(fault.Stopped, "range %d was stopped on this node", r.id).OnRange(r.id)
-	r.stopOrdering(why)
-	r.appended.doubt(math.MaxUint64, r.id)
-	refuseAll(r.newest, why)
-	refuseAll(r.waits, why)
+	cause := fault.New(fault.Stopped, "range %d was stopped on this node", r.id).OnRange(r.id)
+	r.stopLeading(cause)
+	r.appended.failAmbiguous(math.MaxUint64, r.id)
+	rejectAll(r.newest, cause)
+	rejectAll(r.waits, cause)
 	r.newest, r.waits = nil, nil
 	r.snap.drop()
 	r.unsaved.drop()

@@ -27,24 +27,24 @@ type size struct {
 	spanEpoch   uint64
 	applied     uint64
 	at          clock.Mono
-	lasts       time.Duration // unless something else is applied
+	ttl         time.Duration // unless something else is applied
 }
 
 const (
-	// sizeLasts is how long an estimate lasts while the range changes. An engine takes some
+	// minSizeTTL is how long an estimate lasts while the range changes. An engine takes some
 	// microseconds for each one.
-	sizeLasts = 10 * time.Second
-	// sizeLastsMost is how long it lasts if nothing was written for long. What an engine does by
+	minSizeTTL = 10 * time.Second
+	// maxSizeTTL is how long it lasts if nothing was written for long. What an engine does by
 	// itself changes sizes, too.
-	sizeLastsMost = 5 * time.Minute
+	maxSizeTTL = 5 * time.Minute
 )
 
 // until returns when the engine is to be asked again.
 func (s *size) until(applied uint64) clock.Mono {
 	if applied != s.applied {
-		return s.at.Add(sizeLasts)
+		return s.at.Add(minSizeTTL)
 	}
-	return s.at.Add(s.lasts)
+	return s.at.Add(s.ttl)
 }
 
 // Size returns the size of the range. It may be a little old. Any goroutine may call it.
@@ -53,12 +53,12 @@ func (r *Replica) Size(now clock.Mono) Size {
 	d, applied := v.Descriptor, v.Applied.Index
 	s := r.size.Load()
 	if s == nil || s.spanEpoch != d.SpanEpoch || now >= s.until(applied) {
-		lasts := sizeLasts
+		ttl := minSizeTTL
 		if s != nil && s.applied == applied {
-			lasts = min(2*s.lasts, sizeLastsMost)
+			ttl = min(2*s.ttl, maxSizeTTL)
 		}
-		s = &size{spanEpoch: d.SpanEpoch, applied: applied, at: now, lasts: lasts}
-		s.bytes, _ = used(r.opts.Engine, d.Span)
+		s = &size{spanEpoch: d.SpanEpoch, applied: applied, at: now, ttl: ttl}
+		s.bytes, _ = diskUsage(r.opts.Engine, d.Span)
 		if d.Topic != 0 {
 			s.live, _ = timeline.LiveBytes(r.opts.Engine, d.Span)
 		}
@@ -71,17 +71,17 @@ func (r *Replica) Size(now clock.Mono) Size {
 	return Size{Bytes: s.bytes, Live: live, Until: s.until(applied)}
 }
 
-// doubtful is an estimate that may come from neighbours alone: an engine counts whole blocks of its
+// minReliableEstimate is an estimate that may come from neighbours alone: an engine counts whole blocks of its
 // files.
-const doubtful = 1 << 20
+const minReliableEstimate = 1 << 20
 
-// used estimates how many bytes the data of a span uses on disk.
-func used(e engine.Engine, span base.Span) (uint64, error) {
+// diskUsage estimates how many bytes the data of a span uses on disk.
+func diskUsage(e engine.Engine, span base.Span) (uint64, error) {
 	total := uint64(0)
 	for _, f := range keys.SpanFamilies {
 		lower, upper := keys.FamilySpan(f, span)
 		n, err := e.DiskUsage(lower, upper)
-		if err == nil && n > 0 && n < doubtful {
+		if err == nil && n > 0 && n < minReliableEstimate {
 			var some bool
 			if some, err = hasKeys(e, lower, upper); !some {
 				n = 0

@@ -12,18 +12,18 @@ import (
 	"github.com/almanacdb/almanac/internal/disk/engine"
 )
 
-// TestSizeIsAskedForNowAndThen checks that an estimate lasts for a while, but not for ever.
-func TestSizeIsAskedForNowAndThen(t *testing.T) {
+// TestSizeEstimateIsCachedAndExpires checks that an estimate lasts for a while, but not for ever.
+func TestSizeEstimateIsCachedAndExpires(t *testing.T) {
 	g := newRig(t, userRange)
 	empty := g.r.Size(g.now)
 	b := g.eng.NewBatch(true)
 	defer b.Close()
 	g.must(b.Set(keys.AppendVersion(nil, key("a"), 1), make([]byte, 1000)))
 	g.must(b.Commit(false))
-	if n := g.r.Size(g.now.Add(sizeLasts - time.Millisecond)); n != empty {
+	if n := g.r.Size(g.now.Add(minSizeTTL - time.Millisecond)); n != empty {
 		t.Errorf("%+v, not the %+v of a moment ago", n, empty)
 	}
-	if n := g.r.Size(g.now.Add(sizeLasts)); n.Bytes < empty.Bytes+1000 {
+	if n := g.r.Size(g.now.Add(minSizeTTL)); n.Bytes < empty.Bytes+1000 {
 		t.Errorf("%d bytes later, with 1000 more than %d", n.Bytes, empty.Bytes)
 	}
 }
@@ -45,35 +45,35 @@ func TestEmptyRangeHasNoSize(t *testing.T) {
 	if err := errors.Join(b.Commit(false), e.Flush()); err != nil {
 		t.Fatal(err)
 	}
-	if n, err := used(e, base.Span{Start: []byte("b"), End: []byte("c")}); n != 0 || err != nil {
+	if n, err := diskUsage(e, base.Span{Start: []byte("b"), End: []byte("c")}); n != 0 || err != nil {
 		t.Errorf("an empty range uses %d bytes, %v", n, err)
 	}
-	if n, err := used(e, base.Span{Start: []byte("a"), End: []byte("b")}); n == 0 || err != nil {
+	if n, err := diskUsage(e, base.Span{Start: []byte("a"), End: []byte("b")}); n == 0 || err != nil {
 		t.Errorf("a key uses %d bytes, %v", n, err)
 	}
 }
 
-// TestSizesOfRangesAtRestLastLonger checks that the engine is asked less and less often about a
+// TestSizeOfIdleRangeIsCachedLonger checks that the engine is asked less and less often about a
 // range, until something is written.
-func TestSizesOfRangesAtRestLastLonger(t *testing.T) {
+func TestSizeOfIdleRangeIsCachedLonger(t *testing.T) {
 	g := newRig(t, userRange)
 	g.serve()
-	asked, hour := 0, g.now.Add(time.Hour)
+	confirming, hour := 0, g.now.Add(time.Hour)
 	for at := g.now; at < hour; at = g.r.Size(at).Until {
-		asked++
+		confirming++
 	}
-	if asked < 12 || asked > 20 {
-		t.Errorf("asked %d times in an hour", asked)
+	if confirming < 12 || confirming > 20 {
+		t.Errorf("asked %d times in an hour", confirming)
 	}
 	g.append(base.EntryCommand, stamped(put("a", "value"), 100))
 	g.commit()
-	if until := g.r.Size(hour).Until; until > hour.Add(sizeLasts) {
+	if until := g.r.Size(hour).Until; until > hour.Add(minSizeTTL) {
 		t.Errorf("after a write, the size lasts for %v", until.Sub(hour))
 	}
 }
 
-// TestNodeHearsOfServing checks that the node need not ask which ranges it serves.
-func TestNodeHearsOfServing(t *testing.T) {
+// TestNodeIsNotifiedWhenServingChanges checks that the node need not ask which ranges it serves.
+func TestNodeIsNotifiedWhenServingChanges(t *testing.T) {
 	g := newRig(t, userRange)
 	g.turn()
 	if g.env.served != 0 {

@@ -96,40 +96,40 @@ func (r *Replica) install(t *scheduler.Iteration, meta *replication.SnapshotMeta
 		r.fatal(fmt.Errorf("range %d cannot install a snapshot: %w", r.id, err))
 		return
 	}
-	if err := r.deleteLost(st.Descriptor.Span); err != nil {
+	if err := r.deleteSplitOffData(st.Descriptor.Span); err != nil {
 		r.fatal(fmt.Errorf("range %d cannot delete what a split took away: %w", r.id, err))
 		return
 	}
 	r.state = &st
 	r.applier.drop() // the snapshot holds all that came before it
-	r.applier.tries = r.opts.RequestLog.Above(st.LastTimestamp)
+	r.applier.requestLog = r.opts.RequestLog.Above(st.LastTimestamp)
 	if !plant.On(plant.BookOfBefore) {
-		r.readBook()
+		r.rebuildTxnTable()
 	}
 	t.Batch.Reset(r.opts.Log, meta.Mark)
 	t.MustSync()
-	r.trunc, r.life = truncation{}, succession{r: r, durable: st.Next != 0}
+	r.trunc, r.switching = truncation{}, switchState{r: r, durable: st.Next != 0}
 	r.partitions = partitionsOf(&st.Descriptor)
-	r.appended.doubt(meta.Mark.Index, r.id)
-	r.appended.outdate(meta.Mark.Term, r.notLeader())
+	r.appended.failAmbiguous(meta.Mark.Index, r.id)
+	r.appended.rejectOlderTerms(meta.Mark.Term, r.notLeader())
 	r.publish() // before any waiting read is told to go on
 	r.opts.Observe.SnapshotInstalled(observe.Snapshot{Range: r.id, Index: meta.Mark.Index, To: r.state.Replica})
 }
 
-// deleteLost deletes the data behind the end of the span that a snapshot brought. The snapshot
+// deleteSplitOffData deletes the data behind the end of the span that a snapshot brought. The snapshot
 // holds a split that was not applied here, and the new range's replica, if this node has one,
 // begins with a snapshot of its own. It cannot begin before this one is published.
 //
 // A crash before the next flush brings the data back. Then it takes space, and nobody reads it: a
 // range that owns it later begins here with a snapshot, which deletes the whole span first.
-func (r *Replica) deleteLost(now base.Span) error {
+func (r *Replica) deleteSplitOffData(span base.Span) error {
 	was := r.state.Descriptor.Span
-	if len(now.End) == 0 || len(was.End) > 0 && bytes.Compare(now.End, was.End) >= 0 {
+	if len(span.End) == 0 || len(was.End) > 0 && bytes.Compare(span.End, was.End) >= 0 {
 		return nil
 	}
 	batch := r.opts.Engine.NewBatch(false)
 	defer batch.Close()
-	if err := statestore.DeleteSpan(batch, base.Span{Start: now.End, End: was.End}); err != nil {
+	if err := statestore.DeleteSpan(batch, base.Span{Start: span.End, End: was.End}); err != nil {
 		return err
 	}
 	return batch.Commit(false)

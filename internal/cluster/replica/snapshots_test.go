@@ -236,7 +236,7 @@ func TestS2ASnapshotThatDoesNotMatchIsDropped(t *testing.T) {
 
 // Two snapshots may arrive in one turn. The one that the machine accepted is installed, not the
 // last one.
-func TestS2OfTwoSnapshotsInATurnTheMachinesIsInstalled(t *testing.T) {
+func TestS2AcceptedOneOfTwoSnapshotsIsInstalled(t *testing.T) {
 	g := newRig(t, userRange)
 	g.m.follow(102, 99)
 	g.turn()
@@ -269,7 +269,7 @@ func TestS2AnInstallThatFailsStopsTheNode(t *testing.T) {
 	}
 }
 
-func TestAStopDropsWhatIsStaged(t *testing.T) {
+func TestStopDropsStagedSnapshot(t *testing.T) {
 	g := newRig(t, userRange)
 	mark := base.LogMark{Index: 40, Term: 6}
 	s, f := g.arrived(mark, mark)
@@ -286,7 +286,7 @@ func TestAStopDropsWhatIsStaged(t *testing.T) {
 
 // A snapshot may come while the replica waits for a save before it applies a change of members. It
 // ends that wait, and the next change waits for its own save.
-func TestMembersChangeOnceThatIsRememberedAfterASnapshot(t *testing.T) {
+func TestMembershipChangeWaitsForDurableCommitIndexAfterSnapshot(t *testing.T) {
 	g := newRig(t, userRange)
 	g.m.telling = true
 	g.m.follow(102, 99)

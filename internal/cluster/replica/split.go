@@ -83,23 +83,23 @@ func (a *applier) endSplit(now clock.Mono) {
 	r.env.EndSplit(s.right, s.first, r.status.IsLeader)
 	r.partitions = partitionsOf(&r.state.Descriptor)
 	if !plant.On(plant.BookUnsplit) {
-		r.readBook()
+		r.rebuildTxnTable()
 	}
-	if o := r.orderer; o != nil {
-		o.firing.pending, o.sweeps.at = nil, nil
+	if l := r.leader; l != nil {
+		l.firing.pending, l.sweeps.at = nil, nil
 		r.deliverHeld(now)
 	}
 }
 
 // splitting says whether a split is appended here and not applied yet.
-func (o *orderer) splitting() bool {
-	return o.r.state.Applied.Index < o.lastSplit && !plant.On(plant.SplitServed)
+func (l *leaderState) splitting() bool {
+	return l.r.state.Applied.Index < l.lastSplit && !plant.On(plant.SplitServed)
 }
 
 // beginSplit ends all hand-out, as a change of orderer does (E7).
-func (o *orderer) beginSplit(at base.LogMark) {
-	o.lastSplit = at.Index
-	if o.events != nil && !plant.On(plant.SplitServed) {
-		o.events.EndAll(fault.New(fault.Unavailable, "range %d is being split", o.r.id).OnRange(o.r.id), o.r.emit)
+func (l *leaderState) beginSplit(at base.LogMark) {
+	l.lastSplit = at.Index
+	if l.events != nil && !plant.On(plant.SplitServed) {
+		l.events.EndAll(fault.New(fault.Unavailable, "range %d is being split", l.r.id).OnRange(l.r.id), l.r.emit)
 	}
 }

@@ -21,7 +21,7 @@ func splitAt(key []byte) []byte {
 }
 
 // While the node cannot apply a split, nothing behind it is applied. Then everything is.
-func TestAParkedSplitIsAppliedLater(t *testing.T) {
+func TestBlockedSplitIsAppliedLater(t *testing.T) {
 	g := newRig(t, userRange)
 	g.serve()
 	before := g.r.Visible()
@@ -103,7 +103,7 @@ func TestASplitRaisesTheFeatureLevel(t *testing.T) {
 
 // While a majority is missing, a split whose range must raise its feature level first is answered
 // at its deadline, like any other command.
-func TestACommandThatRaisesTheFeatureLevelEndsInTime(t *testing.T) {
+func TestFeatureLevelRaiseHonorsDeadline(t *testing.T) {
 	g := newRig(t, userRange)
 	g.r.state.FeatureLevel = 0
 	g.serve()
@@ -118,7 +118,7 @@ func TestACommandThatRaisesTheFeatureLevelEndsInTime(t *testing.T) {
 
 // Another replica may order the new range before the old one's orderer has applied the split, so
 // nothing is handed out meanwhile (R2).
-func TestNothingIsHandedOutDuringASplit(t *testing.T) {
+func TestNothingIsDeliveredDuringSplit(t *testing.T) {
 	g := newRig(t, topicRange)
 	g.serve()
 	g.m.lease = true
@@ -160,7 +160,7 @@ func stamped(env []byte, at base.Timestamp) []byte {
 }
 
 // A snapshot that holds a split takes the data of the new range away with it.
-func TestASnapshotAfterASplitDeletesWhatWasLost(t *testing.T) {
+func TestSnapshotAfterSplitDeletesSplitOffData(t *testing.T) {
 	g := newRig(t, userRange)
 	g.serve()
 	g.do(put("a", "1"), 500)

@@ -15,10 +15,10 @@ import (
 // partition, it returns an error of kind Invalid.
 func (r *Replica) SplitKey() ([]byte, error) {
 	d := r.Visible().Descriptor
-	m := &middle{r: r, span: d.Span}
+	m := &splitKeySearch{r: r, span: d.Span}
 	total := m.before(d.Span.End)
 	m.half = total / 2
-	m.off = m.half
+	m.distance = m.half
 	if d.Topic != 0 {
 		m.searchPartitions()
 	} else {
@@ -27,7 +27,7 @@ func (r *Replica) SplitKey() ([]byte, error) {
 	if m.err != nil {
 		return nil, m.err
 	}
-	if m.key == nil || m.off > total*3/8 {
+	if m.key == nil || m.distance > total*3/8 {
 		what := "key"
 		if d.Topic != 0 {
 			what = "partition"
@@ -38,19 +38,19 @@ func (r *Replica) SplitKey() ([]byte, error) {
 	return m.key, nil
 }
 
-// middle is a search for the key that has half of a range's bytes before it.
-type middle struct {
-	r    *Replica
-	span base.Span
-	half uint64
-	key  []byte // the best one so far
-	off  uint64 // how many bytes it is away from half
-	err  error
+// splitKeySearch is a search for the key that has half of a range's bytes before it.
+type splitKeySearch struct {
+	r        *Replica
+	span     base.Span
+	half     uint64
+	key      []byte // the best one so far
+	distance uint64 // how many bytes it is away from half
+	err      error
 }
 
 // before returns the bytes of the range before a key.
-func (m *middle) before(key []byte) uint64 {
-	n, err := used(m.r.opts.Engine, base.Span{Start: m.span.Start, End: key})
+func (m *splitKeySearch) before(key []byte) uint64 {
+	n, err := diskUsage(m.r.opts.Engine, base.Span{Start: m.span.Start, End: key})
 	if err != nil {
 		m.err = err
 	}
@@ -58,7 +58,7 @@ func (m *middle) before(key []byte) uint64 {
 }
 
 // reaches says whether half of the bytes are before a key. It remembers the best key.
-func (m *middle) reaches(key []byte) bool {
+func (m *splitKeySearch) reaches(key []byte) bool {
 	if bytes.Compare(key, m.span.Start) <= 0 {
 		return false
 	}
@@ -66,13 +66,13 @@ func (m *middle) reaches(key []byte) bool {
 		return true
 	}
 	n := m.before(key)
-	if off := max(n, m.half) - min(n, m.half); off < m.off {
-		m.key, m.off = key, off
+	if off := max(n, m.half) - min(n, m.half); off < m.distance {
+		m.key, m.distance = key, off
 	}
 	return n >= m.half
 }
 
-func (m *middle) searchPartitions() {
+func (m *splitKeySearch) searchPartitions() {
 	first, err := keys.DecodePartition(m.span.Start)
 	if err != nil {
 		m.err = err
@@ -90,12 +90,12 @@ func (m *middle) searchPartitions() {
 	})
 }
 
-// longestMiddle is how long a key may get by which a range is divided. Every node has it in memory.
-const longestMiddle = 512
+// maxSplitKeyBytes is how long a key may get by which a range is divided. Every node has it in memory.
+const maxSplitKeyBytes = 512
 
 // searchKeys finds the key byte by byte, so that it gets no longer than necessary.
-func (m *middle) searchKeys(key []byte) {
-	for m.off > m.half/8 && m.err == nil && len(key) < longestMiddle {
+func (m *splitKeySearch) searchKeys(key []byte) {
+	for m.distance > m.half/8 && m.err == nil && len(key) < maxSplitKeyBytes {
 		next := sort.Search(256, func(b int) bool { return m.reaches(append(bytes.Clone(key), byte(b))) })
 		if next == 0 {
 			return // one key has the middle

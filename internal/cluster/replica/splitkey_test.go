@@ -13,7 +13,7 @@ import (
 )
 
 // The middle divides the bytes of a range in halves, as far as logical keys and partitions allow.
-func TestMiddle(t *testing.T) {
+func TestSplitKeyHalvesRange(t *testing.T) {
 	type piece struct {
 		logical []byte
 		bytes   int
@@ -82,7 +82,7 @@ func TestMiddle(t *testing.T) {
 }
 
 // Pebble's estimates are good enough.
-func TestMiddleOfFiles(t *testing.T) {
+func TestSplitKeyWithPebbleEstimates(t *testing.T) {
 	eng, err := engine.OpenPebble(t.TempDir(), engine.Options{})
 	if err != nil {
 		t.Fatal(err)

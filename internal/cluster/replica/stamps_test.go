@@ -12,7 +12,7 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 )
 
-func TestK3NoStampIsAskedForBeforeTheFirstEntryOfTheTermIsApplied(t *testing.T) {
+func TestK3NoFetchBeforeFirstEntryOfTermIsApplied(t *testing.T) {
 	g := newRig(t, userRange)
 	g.m.lead()
 	g.turn()
@@ -28,7 +28,7 @@ func TestK3NoStampIsAskedForBeforeTheFirstEntryOfTheTermIsApplied(t *testing.T) 
 	}
 }
 
-func TestK3AStampAskedForBeforeARequestCameIsNotUsedForIt(t *testing.T) {
+func TestK3RequestDoesNotUseEarlierFetch(t *testing.T) {
 	g := newRig(t, userRange)
 	g.serve()
 	p1, o1 := proposal(put("a", "1"))
@@ -52,7 +52,7 @@ func TestK3AStampAskedForBeforeARequestCameIsNotUsedForIt(t *testing.T) {
 	}
 }
 
-func TestK3StampsOfAnEarlierTermAreNotUsed(t *testing.T) {
+func TestK3TimestampsOfEarlierTermAreNotUsed(t *testing.T) {
 	g := newRig(t, userRange)
 	g.serve()
 	p, o := proposal(put("a", "1"))
@@ -80,7 +80,7 @@ func TestK3StampsOfAnEarlierTermAreNotUsed(t *testing.T) {
 
 // An answer with stamps may arrive after the replica that asked was removed and the range got
 // another one on this node.
-func TestK3StampsAskedForByAnEarlierReplicaOfTheRangeAreNotUsed(t *testing.T) {
+func TestK3TimestampsOfEarlierReplicaAreNotUsed(t *testing.T) {
 	removed, made := newRig(t, userRange), newRig(t, userRange)
 	for _, g := range []*rig{removed, made} {
 		g.serve()
@@ -94,7 +94,7 @@ func TestK3StampsAskedForByAnEarlierReplicaOfTheRangeAreNotUsed(t *testing.T) {
 	}
 }
 
-func TestK3StampsRiseInTheLogWhenGrantsComeOutOfOrder(t *testing.T) {
+func TestK3TimestampsIncreaseDespiteReorderedGrants(t *testing.T) {
 	g := newRig(t, userRange)
 	g.serve()
 	var outs []*outcome
@@ -180,7 +180,7 @@ func TestAStreamOfAcksDoesNotKeepAPublishOrANewGroupFromItsTimestamp(t *testing.
 	}
 }
 
-func TestAWriteThatWaitedForTheDiskSaysSo(t *testing.T) {
+func TestWriteTimeoutReportsSlowDisk(t *testing.T) {
 	g := newRig(t, userRange)
 	g.serve()
 	g.m.telling = true
@@ -208,7 +208,7 @@ func refusedAtApply(g *rig, o *outcome, p *Proposal) {
 
 // A write whose stamp apply refused becomes a new entry. The old one in memory must not change,
 // because followers are fed from there.
-func TestK3AStampRefusedAtApplyIsTriedAgain(t *testing.T) {
+func TestK3TimestampRejectedAtApplyIsRetried(t *testing.T) {
 	g := newRig(t, userRange)
 	g.serve()
 	p, o := proposal(put("a", "1"))
@@ -229,7 +229,7 @@ func TestK3AStampRefusedAtApplyIsTriedAgain(t *testing.T) {
 	}
 }
 
-func TestK3AStampRefusedAtApplyIsNotTriedAgainByWhoNoLongerOrders(t *testing.T) {
+func TestK3TimestampRejectedAtApplyIsNotRetriedAfterStepDown(t *testing.T) {
 	g := newRig(t, userRange)
 	g.serve()
 	p, o := proposal(put("a", "1"))
@@ -246,7 +246,7 @@ func TestK3AStampRefusedAtApplyIsNotTriedAgainByWhoNoLongerOrders(t *testing.T) 
 	}
 }
 
-func TestK3AnswersFollowWhatIsAppliedAtTheIndex(t *testing.T) {
+func TestK3ResultDependsOnEntryAppliedAtIndex(t *testing.T) {
 	cases := []struct {
 		name string
 		end  func(g *rig)
@@ -309,7 +309,7 @@ func TestK3AnswersFollowWhatIsAppliedAtTheIndex(t *testing.T) {
 
 // Nobody may ever write to the range again, so a write cannot wait for what is applied at its
 // index.
-func TestK3AWriteIsRefusedOnceALaterTermIsCommittedBelowIt(t *testing.T) {
+func TestK3WriteIsRejectedOnceLaterTermCommitsBelowIt(t *testing.T) {
 	for name, end := range map[string]func(g *rig){
 		"applied": func(g *rig) { g.commit() },
 		"in a snapshot": func(g *rig) {
@@ -339,7 +339,7 @@ func TestK3AWriteIsRefusedOnceALaterTermIsCommittedBelowIt(t *testing.T) {
 	}
 }
 
-func TestK10WhatWasNotAppendedIsDefinitelyNotDone(t *testing.T) {
+func TestK10UnappendedWriteFailsDefinitely(t *testing.T) {
 	cases := []struct {
 		name string
 		end  func(g *rig)
@@ -384,7 +384,7 @@ func TestK10WhatWasNotAppendedIsDefinitelyNotDone(t *testing.T) {
 	}
 }
 
-func TestGrantsThatFailAreAskedForAgainALittleLater(t *testing.T) {
+func TestFailedFetchIsRetriedWithBackoff(t *testing.T) {
 	g := newRig(t, userRange)
 	g.serve()
 	p, o := proposal(put("a", "1"))
@@ -407,7 +407,7 @@ func TestGrantsThatFailAreAskedForAgainALittleLater(t *testing.T) {
 		gaps = append(gaps, g.now.Sub(at))
 	}
 	for i, gap := range gaps {
-		if gap < stampRetryMin || gap > stampRetryMax+time.Millisecond || i > 0 && gap < gaps[i-1]-time.Millisecond {
+		if gap < minFetchBackoff || gap > maxFetchBackoff+time.Millisecond || i > 0 && gap < gaps[i-1]-time.Millisecond {
 			t.Errorf("gaps between attempts: %v", gaps)
 			break
 		}
@@ -459,7 +459,7 @@ func waitFor(mark base.LogMark) (*Wait, *outcome) {
 }
 
 // The memory of a replica whose state store failed is ahead of its disk.
-func TestABrokenReplicaAnswersNothingFromItsMemory(t *testing.T) {
+func TestBrokenReplicaServesNothingFromMemory(t *testing.T) {
 	g := newRig(t, userRange)
 	g.serve()
 	g.m.lease = true

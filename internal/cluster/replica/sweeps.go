@@ -13,45 +13,45 @@ import (
 // sweeps are the orderer's plan of when it looks at each partition for what can be removed (E10). A
 // partition that does not change is looked at only when something in it becomes old.
 type sweeps struct {
-	o      *orderer
-	at     []int64 // oracle ms of the next look at each partition; 0: none is planned; nil: nothing is planned yet
-	next   int64   // no look is planned before; 0: none is
-	policy uint64  // version of the topic's policy that the plan is for
-	flying bool    // a Sweep is not answered yet
+	leader   *leaderState
+	at       []int64 // oracle ms of the next look at each partition; 0: none is planned; nil: nothing is planned yet
+	next     int64   // no look is planned before; 0: none is
+	policy   uint64  // version of the topic's policy that the plan is for
+	inFlight bool    // a Sweep is not answered yet
 }
 
 const (
-	// maxLooks bounds the partitions that one turn looks at, and one Sweep sweeps.
-	maxLooks = 64
+	// maxPartitionsPerSweep bounds the partitions that one turn looks at, and one Sweep sweeps.
+	maxPartitionsPerSweep = 64
 	// minSweepMS is the least time between two looks at a partition.
 	minSweepMS = 1000
-	// sweepMS is how long after a change the orderer looks at a partition.
-	sweepMS = 60_000
+	// sweepDelayMS is how long after a change the orderer looks at a partition.
+	sweepDelayMS = 60_000
 )
 
-// rest says that no Sweep can be ordered now.
-func (s *sweeps) rest() bool {
-	return s.o.events == nil || s.flying || s.o.splitting() || s.o.r.holds()
+// blocked says that no Sweep can be ordered now.
+func (s *sweeps) blocked() bool {
+	return s.leader.events == nil || s.inFlight || s.leader.splitting() || s.leader.r.holds()
 }
 
 func (s *sweeps) wake(now clock.Mono) clock.Mono {
-	if s.rest() {
+	if s.blocked() {
 		return 0
 	}
-	return s.o.wakeAt(now, s.next)
+	return s.leader.wakeAt(now, s.next)
 }
 
 // work looks at the partitions whose time has come, and orders a Sweep of those that need one. True
 // means that there is more to do at once.
 func (s *sweeps) work(now clock.Mono) bool {
-	if s.rest() {
+	if s.blocked() {
 		return false
 	}
-	o := s.o
-	nowMS, _ := o.oracleTime(now)
-	if policy := o.r.state.Policy.Version; s.at == nil || s.policy != policy {
+	l := s.leader
+	nowMS, _ := l.oracleTime(now)
+	if policy := l.r.state.Policy.Version; s.at == nil || s.policy != policy {
 		s.policy, s.next = policy, nowMS+minSweepMS
-		s.at = make([]int64, len(o.r.partitions))
+		s.at = make([]int64, len(l.r.partitions))
 		for i := range s.at {
 			s.at[i] = s.next
 		}
@@ -59,27 +59,27 @@ func (s *sweeps) work(now clock.Mono) bool {
 	if s.next == 0 || nowMS < s.next {
 		return false
 	}
-	sweep, err := s.look(nowMS)
+	sweep, err := s.checkPartitions(nowMS)
 	if err != nil {
-		o.r.fatal(fmt.Errorf("range %d cannot read its timelines: %w", o.r.id, err))
+		l.r.fatal(fmt.Errorf("range %d cannot read its timelines: %w", l.r.id, err))
 		return false
 	}
 	if len(sweep.Partitions) > 0 {
-		s.flying = true
-		o.order(command.Header{Kind: command.KindSweep, Timed: true}, sweep, 0, func(command.Result, error) {
-			s.flying = false
+		s.inFlight = true
+		l.proposeInternal(command.Header{Kind: command.KindSweep, Timed: true}, sweep, 0, func(command.Result, error) {
+			s.inFlight = false
 		})
 	}
 	return s.next != 0 && s.next <= nowMS
 }
 
-// look finds partitions to sweep, and plans the next look at all of them.
-func (s *sweeps) look(nowMS int64) (*timeline.Sweep, error) {
-	r, found, looks := s.o.r, &timeline.Sweep{}, 0
+// checkPartitions finds partitions to sweep, and plans the next look at all of them.
+func (s *sweeps) checkPartitions(nowMS int64) (*timeline.Sweep, error) {
+	r, found, checked := s.leader.r, &timeline.Sweep{}, 0
 	s.next = 0
 	for i, at := range s.at {
-		if at != 0 && at <= nowMS && looks < maxLooks {
-			looks++
+		if at != 0 && at <= nowMS && checked < maxPartitionsPerSweep {
+			checked++
 			id := r.partitions[i]
 			next, err := timeline.NextSweep(r.opts.Engine, id, r.state.FeatureLevel, &r.state.Policy, nowMS)
 			if err != nil {
@@ -109,15 +109,15 @@ func (s *sweeps) applied(now clock.Mono) {
 	if s.at == nil {
 		return
 	}
-	o := s.o
-	fx := &o.effects
-	nowMS, _ := o.oracleTime(now)
-	index := func(p base.PartitionID) int { return int(p.Partition - o.r.partitions[0].Partition) }
-	soon := nowMS + sweepMS
-	if p := &o.r.state.Policy; p.RetentionBytes > 0 {
+	l := s.leader
+	fx := &l.effects
+	nowMS, _ := l.oracleTime(now)
+	index := func(p base.PartitionID) int { return int(p.Partition - l.r.partitions[0].Partition) }
+	soon := nowMS + sweepDelayMS
+	if p := &l.r.state.Policy; p.RetentionBytes > 0 {
 		soon = nowMS + minSweepMS
 	} else if p.RetentionMS > 0 {
-		soon = nowMS + min(sweepMS, max(minSweepMS, p.RetentionMS/16))
+		soon = nowMS + min(sweepDelayMS, max(minSweepMS, p.RetentionMS/16))
 	}
 	for i := range fx.Published {
 		s.plan(index(fx.Published[i].Partition), soon)
@@ -126,7 +126,7 @@ func (s *sweeps) applied(now clock.Mono) {
 		s.plan(index(fx.Groups[i].Partition), soon)
 	}
 	for i := range fx.Swept {
-		o.r.opts.Observe.Swept(observe.Swept{Bytes: fx.Swept[i].Freed.Bytes, Dropped: fx.Swept[i].Dropped})
+		l.r.opts.Observe.Swept(observe.Swept{Bytes: fx.Swept[i].Freed.Bytes, Dropped: fx.Swept[i].Dropped})
 		if fx.Swept[i].More {
 			s.plan(index(fx.Swept[i].Partition), nowMS)
 		}

@@ -10,7 +10,7 @@ import (
 
 // An old event goes although nothing else happens in its range. After that nothing wakes the range
 // any more.
-func TestE10AnIdleRangeIsSweptAndRests(t *testing.T) {
+func TestE10IdleRangeIsSweptThenQuiesces(t *testing.T) {
 	g := newRig(t, topicRange, func(o *Options) { o.State.Policy.RetentionMS = 100_000 })
 	g.serve()
 	g.anchored(1000)
@@ -43,15 +43,15 @@ func TestE10AnIdleRangeIsSweptAndRests(t *testing.T) {
 }
 
 // A partition that changes all the time is looked at only now and then.
-func TestE10LooksAreRare(t *testing.T) {
+func TestE10BusyPartitionIsCheckedRarely(t *testing.T) {
 	g := newRig(t, topicRange)
 	g.serve()
 	g.anchored(1000)
 	for ms := int64(1000); ms < 100_000; ms += 1000 {
 		g.now = g.now.Add(time.Second)
 		g.do(publish("", ms), base.TimestampAt(ms))
-		s := &g.r.orderer.sweeps
-		if ms > 3000 && s.at[0] < s.next || ms > 3000 && s.at[0] > ms+sweepMS+2*minSweepMS {
+		s := &g.r.leader.sweeps
+		if ms > 3000 && s.at[0] < s.next || ms > 3000 && s.at[0] > ms+sweepDelayMS+2*minSweepMS {
 			t.Fatalf("at %d ms the plan is %+v", ms, s)
 		}
 	}

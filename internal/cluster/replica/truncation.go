@@ -26,9 +26,9 @@ func (t *truncation) grew(entries []base.Entry) (bytes int) {
 	return bytes
 }
 
-// keeps returns how many entries and bytes of the log stay. There are more while a member is out of
+// retained returns how many entries and bytes of the log stay. There are more while a member is out of
 // a chain, so that it can come back without a snapshot.
-func (t *truncation) keeps(r *Replica) (entries uint64, bytes int) {
+func (t *truncation) retained(r *Replica) (entries uint64, bytes int) {
 	out := func(d base.ReplicaDescriptor) bool { return d.Role == base.RoleOut || d.Role == base.RoleSyncing }
 	if slices.ContainsFunc(r.state.Descriptor.Replicas, out) {
 		return 16 * r.opts.KeepEntries, 16 * truncateBytes
@@ -36,9 +36,9 @@ func (t *truncation) keeps(r *Replica) (entries uint64, bytes int) {
 	return r.opts.KeepEntries, truncateBytes
 }
 
-// worthIt says whether the replica's log is long enough for a truncation.
-func (t *truncation) worthIt(r *Replica) bool {
-	entries, bytes := t.keeps(r)
+// worthwhile says whether the replica's log is long enough for a truncation.
+func (t *truncation) worthwhile(r *Replica) bool {
+	entries, bytes := t.retained(r)
 	return r.state.Applied.Index+1 >= r.opts.Log.First()+2*entries || t.bytes >= 2*bytes
 }
 
@@ -46,17 +46,17 @@ func (t *truncation) worthIt(r *Replica) bool {
 // flushed (S1), and not so many that a follower a little behind would need a snapshot. While a
 // snapshot is being sent, the log that continues it is kept. The truncation needs no sync of its
 // own, because a log that kept too much is harmless.
-func (t *truncation) truncate(r *Replica, turn *scheduler.Iteration) {
+func (t *truncation) truncate(r *Replica, iter *scheduler.Iteration) {
 	log, applied := r.opts.Log, r.state.Applied.Index
 	first := log.First()
 	held := applied + 1 - first
-	if applied < first || applied > log.Last() || r.snap.sending || !t.worthIt(r) {
+	if applied < first || applied > log.Last() || r.snap.sending || !t.worthwhile(r) {
 		return
 	}
-	keep, most := t.keeps(r)
-	if t.bytes >= 2*most {
+	keep, keepBytes := t.retained(r)
+	if t.bytes >= 2*keepBytes {
 		// Large entries: keep about that many bytes of them.
-		keep = min(keep, held*uint64(most)/uint64(t.bytes))
+		keep = min(keep, held*uint64(keepBytes)/uint64(t.bytes))
 	}
 	to, err := r.env.DurableApplied(r.id)
 	if err != nil {
@@ -78,5 +78,5 @@ func (t *truncation) truncate(r *Replica, turn *scheduler.Iteration) {
 		return
 	}
 	t.bytes -= int(uint64(t.bytes) * (to + 1 - first) / (log.Last() + 1 - first))
-	turn.Batch.Truncate(log, base.LogMark{Index: to, Term: term})
+	iter.Batch.Truncate(log, base.LogMark{Index: to, Term: term})
 }

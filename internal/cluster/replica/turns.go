@@ -18,14 +18,14 @@ type Reservation struct {
 }
 
 // Reject implements Item.
-func (t *Reservation) Reject(why error) { t.Done(why) }
+func (t *Reservation) Reject(cause error) { t.Done(cause) }
 
 // Deadline implements Item.
 func (t *Reservation) Deadline() clock.Mono { return t.Until }
 
 func (t *Reservation) deliver(r *Replica, now clock.Mono) {
-	o := r.ordering(t)
-	if o == nil {
+	l := r.leaderFor(t)
+	if l == nil {
 		return
 	}
 	for _, s := range t.Request.Spans {
@@ -35,30 +35,30 @@ func (t *Reservation) deliver(r *Replica, now clock.Mono) {
 		}
 	}
 	if len(t.Request.Spans) == 0 {
-		o.turns.End(now, t.Request.First)
+		l.reservations.End(now, t.Request.First)
 		t.Done(nil)
 	} else {
-		o.turns.Take(now, reservation.Waiter{
+		l.reservations.Take(now, reservation.Waiter{
 			Reservation: reservation.Reservation(t.Request), Until: t.Until, Done: t.Done,
 		})
 	}
-	o.unpark(now)
+	l.resumeLockWaiters(now)
 }
 
-// endTurn lets others write the keys of a transaction that took effect in one command. Its client
+// releaseReservation lets others write the keys of a transaction that took effect in one command. Its client
 // need not say so.
-func (o *orderer) endTurn(now clock.Mono, p *Proposal) {
-	if o.turns.Empty() {
+func (l *leaderState) releaseReservation(now clock.Mono, p *Proposal) {
+	if l.reservations.Empty() {
 		return
 	}
 	if h, err := command.DecodeHeader(p.Envelope); err == nil && h.Kind == command.KindUpdate {
-		o.turns.Done(now, h.Request)
+		l.reservations.Done(now, h.Request)
 	}
 }
 
-// allow returns an error if another transaction has the turn on what a write changes.
-func (o *orderer) allow(now clock.Mono, p *Proposal) error {
-	if o.turns.Empty() || p.splits {
+// checkReservations returns an error if another transaction has the turn on what a write changes.
+func (l *leaderState) checkReservations(now clock.Mono, p *Proposal) error {
+	if l.reservations.Empty() || p.isSplit {
 		return nil
 	}
 	h, err := command.DecodeHeader(p.Envelope)
@@ -69,22 +69,22 @@ func (o *orderer) allow(now clock.Mono, p *Proposal) error {
 	if err != nil {
 		return err
 	}
-	why := o.turns.Allow(now, h.Request, writes)
-	if why != nil && p.prepares && o.outdated(p) {
+	cause := l.reservations.Allow(now, h.Request, writes)
+	if cause != nil && p.isPrewrite && l.readSetChanged(p) {
 		return nil
 	}
-	return why
+	return cause
 }
 
-// outdated says whether a part of a transaction rests on keys that have changed since its client
+// readSetChanged says whether a part of a transaction rests on keys that have changed since its client
 // read them. Such a part cannot wait for turns here, and need not: once it is refused for good, its
 // client begins anew, and may ask for a turn itself.
-func (o *orderer) outdated(p *Proposal) bool {
+func (l *leaderState) readSetChanged(p *Proposal) bool {
 	c, err := command.Decode(p.Envelope)
 	if err != nil {
 		return false
 	}
 	part := c.Body.(*twophase.Prewrite)
-	changed, err := (&mvcc.Update{Snapshot: part.Snapshot, Reads: part.Reads}).Outdated(o.r.opts.Engine)
+	changed, err := (&mvcc.Update{Snapshot: part.Snapshot, Reads: part.Reads}).Outdated(l.r.opts.Engine)
 	return err == nil && changed
 }

@@ -12,9 +12,9 @@ import (
 // and appends of the orderer. All replicas of a node take room for them from one share of its
 // memory. So a slow disk makes writes busy and delays replication, but does not fill the memory.
 type unsaved struct {
-	share  *admission.Pool
-	coming int   // bytes that no save contains yet
-	saving []int // bytes in each save under way, oldest first
+	share     *admission.Pool
+	unbatched int   // bytes that no save contains yet
+	saving    []int // bytes in each save under way, oldest first
 }
 
 // Arrive returns the item for a message from another replica. Its entries take their room in the
@@ -42,7 +42,7 @@ type arrival struct {
 func (a *arrival) Reject(error) { a.share.Put(a.size) }
 
 func (a *arrival) deliver(r *Replica, now clock.Mono) {
-	r.unsaved.coming += a.size
+	r.unsaved.unbatched += a.size
 	a.Message.deliver(r, now)
 }
 
@@ -50,7 +50,7 @@ func (a *arrival) deliver(r *Replica, now clock.Mono) {
 func (u *unsaved) take(n int) bool {
 	ok := u.share.Take(n)
 	if ok {
-		u.coming += n
+		u.unbatched += n
 	}
 	return ok
 }
@@ -59,11 +59,11 @@ func (u *unsaved) take(n int) bool {
 // want it.
 func (u *unsaved) begin(save bool) {
 	if save {
-		u.saving = append(u.saving, u.coming)
+		u.saving = append(u.saving, u.unbatched)
 	} else {
-		u.share.Put(u.coming)
+		u.share.Put(u.unbatched)
 	}
-	u.coming = 0
+	u.unbatched = 0
 }
 
 // end notes that the oldest save ended.

@@ -18,12 +18,12 @@ func TestUnsavedEntriesAreBounded(t *testing.T) {
 	if pool.Used() != 0 {
 		t.Fatalf("%d bytes are taken for nothing", pool.Used())
 	}
-	stamp := base.TimestampAt(1000)
+	ts := base.TimestampAt(1000)
 	write := func() *outcome {
-		stamp++
+		ts++
 		p, o := proposal(put("a", "v"))
 		g.turn(p)
-		g.grant(stamp)
+		g.grant(ts)
 		return o
 	}
 	begun, busy := 0, (*outcome)(nil)

@@ -97,7 +97,7 @@ func (r *Replica) publish() {
 		IsLeader:      r.status.IsLeader,
 		Fenced:        r.status.Fenced,
 		Commits:       r.state.Descriptor.NodeOf(r.status.Commits),
-		Serving:       r.orderer != nil,
+		Serving:       r.leader != nil,
 		Unanswered:    len(r.appended.list),
 		Clean:         &r.clean,
 	}
@@ -105,27 +105,27 @@ func (r *Replica) publish() {
 		v.Place = Place{
 			st.Epoch, st.Role, st.Active, st.Effective, st.Saved, st.WaitsFor, st.Since, base.Shares{}, st.EntrySize,
 		}
-		if r.orderer != nil {
-			v.Place.Writes = r.orderer.origins.shares
+		if r.leader != nil {
+			v.Place.Writes = r.leader.origins.shares
 		}
 	}
-	if r.life.durable {
+	if r.switching.durable {
 		v.Next = r.state.Next
 	}
-	v.Locks, v.Settled = r.state.Locks, r.book.Settled(v.LastTimestamp)
+	v.Locks, v.Settled = r.state.Locks, r.txnTable.Settled(v.LastTimestamp)
 	v.Loading, v.Gaps = r.state.Restoring(), r.state.Gaps
-	v.Closing, v.Closed = r.state.Closing, r.state.Closing && !r.book.Needed()
+	v.Closing, v.Closed = r.state.Closing, r.state.Closing && !r.txnTable.Needed()
 	if live, counted := r.state.LiveBytes(); counted {
 		v.Live, v.Counted = uint64(max(0, live)), true
 	}
 	v.Old, v.OldCounted = r.state.OldBytes()
-	if o := r.orderer; o != nil {
-		v.NextDueMS, v.LockWaiters = o.firing.nextDue, len(o.parked)
-		if o.events != nil {
-			v.Sessions, v.Dispatch = o.events.Sessions(), o.events.Load()
+	if l := r.leader; l != nil {
+		v.NextDueMS, v.LockWaiters = l.firing.nextDue, len(l.lockWaiters)
+		if l.events != nil {
+			v.Sessions, v.Dispatch = l.events.Sessions(), l.events.Load()
 		}
-		if o.oracle != nil {
-			v.Oracle = o.oracle.status
+		if l.oracle != nil {
+			v.Oracle = l.oracle.status
 		}
 	}
 	old := r.visible.Load()

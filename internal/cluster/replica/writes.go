@@ -25,16 +25,16 @@ type Proposal struct {
 	// had no effect.
 	Done func(command.Result, error)
 
-	stamped    bool
-	timed      bool // it needs a time of the oracle, but no stamp
-	splits     bool // the range
-	prepares   bool // a transaction over several ranges
-	restamped  bool
-	savesBegun uint64 // the replica's when it came
+	needsTimestamp    bool
+	needsTime         bool // it needs a time of the oracle, but no stamp
+	isSplit           bool // the range
+	isPrewrite        bool // a transaction over several ranges
+	retryingTimestamp bool
+	savesBegun        uint64 // the replica's when it came
 }
 
 // Reject implements Item.
-func (p *Proposal) Reject(why error) { p.Done(command.Result{}, why) }
+func (p *Proposal) Reject(cause error) { p.Done(command.Result{}, cause) }
 
 // Deadline implements Item.
 func (p *Proposal) Deadline() clock.Mono { return p.Until }
@@ -45,47 +45,47 @@ func (p *Proposal) deliver(r *Replica, now clock.Mono) {
 		p.Reject(err)
 		return
 	}
-	p.stamped, p.timed, p.splits, p.savesBegun = h.Kind.NeedsTimestamp(), h.Timed, h.Kind == command.KindSplit,
+	p.needsTimestamp, p.needsTime, p.isSplit, p.savesBegun = h.Kind.NeedsTimestamp(), h.Timed, h.Kind == command.KindSplit,
 		r.savesBegun
-	p.prepares = h.Kind == command.KindPrewrite
-	o := r.ordering(p)
+	p.isPrewrite = h.Kind == command.KindPrewrite
+	l := r.leaderFor(p)
 	switch {
-	case o == nil:
+	case l == nil:
 	case r.state.Restoring() && !h.Kind.Loads():
 		// A restore can outlast any deadline, and a write that timed out here would have an unknown
 		// outcome.
 		p.Reject(command.RestoringError(r.id))
-	case r.holds() && !r.passes(h.Kind):
-		if !o.refusesPart(p) {
+	case r.holds() && !r.bypassesHold(h.Kind):
+		if !l.rejectPrewrite(p) {
 			r.hold(p)
 		}
-	case len(o.unstamped) >= r.opts.MaxQueued:
+	case len(l.awaitingTimestamp) >= r.opts.MaxQueued:
 		p.Reject(r.busy())
 	case h.Kind.Level(r.opts.Features.Level()) > r.state.FeatureLevel:
-		o.raise(now, h.Kind.Level(r.opts.Features.Level()), p)
-	case h.Kind == command.KindPublish || p.prepares:
-		limit := o.limit
-		if p.prepares {
-			limit = o.limitPart
+		l.raiseFeatureLevel(now, h.Kind.Level(r.opts.Features.Level()), p)
+	case h.Kind == command.KindPublish || p.isPrewrite:
+		limit := l.limitPublish
+		if p.isPrewrite {
+			limit = l.limitPrewrite
 		}
 		if err := limit(now, p); err != nil {
 			p.Reject(err)
 			return
 		}
-		o.unstamped = append(o.unstamped, p)
-	case p.stamped || p.timed:
-		o.unstamped = append(o.unstamped, p)
-	case h.Lazy && o.mayWait():
-		o.lazy.add(now, p)
+		l.awaitingTimestamp = append(l.awaitingTimestamp, p)
+	case p.needsTimestamp || p.needsTime:
+		l.awaitingTimestamp = append(l.awaitingTimestamp, p)
+	case h.Lazy && l.mayDeferLazy():
+		l.lazy.add(now, p)
 	default:
-		o.appendLazy()
-		o.appendUnstamped(p)
+		l.appendLazy()
+		l.appendWithoutTimestamp(p)
 	}
 }
 
-// raise raises the range's feature level for a command that needs it (K10), and then delivers that.
-func (o *orderer) raise(now clock.Mono, level uint32, p *Proposal) {
-	r := o.r
+// raiseFeatureLevel raises the range's feature level for a command that needs it (K10), and then delivers that.
+func (l *leaderState) raiseFeatureLevel(now clock.Mono, level uint32, p *Proposal) {
+	r := l.r
 	if all := r.opts.Features.Level(); all < level {
 		p.Reject(fault.New(fault.Unavailable,
 			"not every node of the cluster is known to support this: it needs feature level %d, and they have %d",
@@ -93,7 +93,7 @@ func (o *orderer) raise(now clock.Mono, level uint32, p *Proposal) {
 			OnRange(r.id).WithRemedy("try again in a moment; if it stays so, run this version on all nodes"))
 		return
 	}
-	o.order(command.Header{Kind: command.KindRaiseFeature}, &command.RaiseFeature{Level: level}, p.Until,
+	l.proposeInternal(command.Header{Kind: command.KindRaiseFeature}, &command.RaiseFeature{Level: level}, p.Until,
 		func(res command.Result, err error) {
 			if res.Outcome(err) != nil {
 				p.Reject(fault.New(fault.Unavailable, "range %d could not raise its feature level to %d",
@@ -112,89 +112,89 @@ func (r *Replica) busy() *fault.Error {
 // append puts a proposal into the log. The caller has checked in this turn that the stamp is above
 // promised and above every stamp appended before (K4). A command that needs only a time gets the
 // stamp as that.
-func (o *orderer) append(p *Proposal, stamp base.Timestamp) {
-	o.forget(p)
-	if p.stamped {
-		command.SetTimestamp(p.Envelope, stamp)
+func (l *leaderState) append(p *Proposal, ts base.Timestamp) {
+	l.endTimestampRetry(p)
+	if p.needsTimestamp {
+		command.SetTimestamp(p.Envelope, ts)
 	}
-	if p.timed && !plant.On(plant.ClockStands) {
-		command.SetTime(p.Envelope, stamp)
-		o.lastTime = stamp
+	if p.needsTime && !plant.On(plant.ClockStands) {
+		command.SetTime(p.Envelope, ts)
+		l.lastTime = ts
 	}
-	if !o.r.unsaved.take(len(p.Envelope)) {
-		p.Reject(fault.New(fault.Busy, "node %d has too much to save", o.r.opts.Node).OnRange(o.r.id).
+	if !l.r.unsaved.take(len(p.Envelope)) {
+		p.Reject(fault.New(fault.Busy, "node %d has too much to save", l.r.opts.Node).OnRange(l.r.id).
 			WithRemedy("back off and try again; if it lasts, the disk of that node is slow"))
 		return
 	}
-	mark, err := o.r.machine.Propose(base.EntryCommand, p.Envelope)
+	mark, err := l.r.machine.Propose(base.EntryCommand, p.Envelope)
 	if err != nil {
-		p.Reject(fault.As(err).OnRange(o.r.id))
+		p.Reject(fault.As(err).OnRange(l.r.id))
 		return
 	}
-	if p.stamped {
-		o.lastStamp = stamp
+	if p.needsTimestamp {
+		l.lastTimestamp = ts
 	}
-	if p.splits {
-		o.beginSplit(mark)
+	if p.isSplit {
+		l.beginSplit(mark)
 	}
-	o.origins.count(&o.r.state.Descriptor, p.From)
-	o.underWay.add(mark.Index, p.Envelope)
-	o.r.appended.add(mark, p)
+	l.origins.count(&l.r.state.Descriptor, p.From)
+	l.inFlight.add(mark.Index, p.Envelope)
+	l.r.appended.add(mark, p)
 }
 
-// order appends a command of the orderer's own, which carries no stamp. If until is not 0, done
+// proposeInternal appends a command of the orderer's own, which carries no stamp. If until is not 0, done
 // hears by then that the outcome is unknown.
-func (o *orderer) order(h command.Header, body any, until clock.Mono, done func(command.Result, error)) {
+func (l *leaderState) proposeInternal(h command.Header, body any, until clock.Mono, done func(command.Result, error)) {
 	env, err := command.Encode(h, body)
 	if err != nil {
 		panic(fmt.Sprintf("invariant violated: a command of the orderer's own does not encode: %v", err))
 	}
-	p := &Proposal{Envelope: env, Until: until, Done: done, timed: h.Timed, savesBegun: o.r.savesBegun}
+	p := &Proposal{Envelope: env, Until: until, Done: done, needsTime: h.Timed, savesBegun: l.r.savesBegun}
 	if h.Timed {
-		o.unstamped = append(o.unstamped, p)
+		l.awaitingTimestamp = append(l.awaitingTimestamp, p)
 		return
 	}
-	o.append(p, 0)
+	l.append(p, 0)
 }
 
-// stampable says whether a write may carry the stamp (K4). One far below the range's clock won't
+// timestampUsable says whether a write may carry the stamp (K4). One far below the range's clock won't
 // do: the write may be a later try, and the versions by which it would find the first may have been
 // collected (K8).
-func (o *orderer) stampable(stamp base.Timestamp) bool {
-	late := max(o.lastTime, o.r.state.Clock).Millis() - stamp.Millis()
+func (l *leaderState) timestampUsable(ts base.Timestamp) bool {
+	late := max(l.lastTime, l.r.state.Clock).Millis() - ts.Millis()
 	return late <= (command.HistoryKept-command.RequestWindow).Milliseconds() &&
-		(stamp > o.promised || plant.On(plant.PromisedIgnored)) &&
-		(stamp > o.lastStamp || plant.On(plant.StampUnchecked))
+		(ts > l.readWatermark || plant.On(plant.PromisedIgnored)) &&
+		(ts > l.lastTimestamp || plant.On(plant.StampUnchecked))
 }
 
-// restamp queues a write for another timestamp. Later promises wait until it is appended, so
+// retryTimestamp queues a write for another timestamp. Later promises wait until it is appended, so
 // that reads can't overtake it for ever.
-func (o *orderer) restamp(p *Proposal) {
-	if !p.restamped {
-		p.restamped = true
-		o.restamped++
+func (l *leaderState) retryTimestamp(p *Proposal) {
+	if !p.retryingTimestamp {
+		p.retryingTimestamp = true
+		l.timestampRetries++
 	}
-	o.unstamped = append(o.unstamped, p)
+	l.awaitingTimestamp = append(l.awaitingTimestamp, p)
 }
 
-// forget ends the wait of promises for a write that was restamped.
-func (o *orderer) forget(p *Proposal) {
-	if p.restamped {
-		p.restamped = false
-		o.restamped--
+// endTimestampRetry ends the wait of promises for a write that was restamped.
+func (l *leaderState) endTimestampRetry(p *Proposal) {
+	if p.retryingTimestamp {
+		p.retryingTimestamp = false
+		l.timestampRetries--
 	}
 }
 
-// giveUp forgets a write whose caller stopped waiting before it was appended, and says why it
+// expireWrite forgets a write whose caller stopped waiting before it was appended, and says why it
 // was not.
-func (o *orderer) giveUp(p *Proposal) *fault.Error {
-	o.forget(p)
-	if !o.waitsForSave(p) {
-		return o.noStamp()
+func (l *leaderState) expireWrite(p *Proposal) *fault.Error {
+	l.endTimestampRetry(p)
+	if !l.waitsForSave(p) {
+		return l.noTimestamp()
 	}
 	return fault.New(fault.Deadline, "the disk of node %d did not save in time what range %d appended before",
-		o.r.opts.Node, o.r.id).
-		OnRange(o.r.id).WithRemedy("look at the disk of that node: it is slow or overloaded")
+		l.r.opts.Node, l.r.id).
+		OnRange(l.r.id).WithRemedy("look at the disk of that node: it is slow or overloaded")
 }
 
 // appendedWrite is a proposal that stands in the log at mark.
@@ -219,7 +219,7 @@ func (a *appendedWrites) add(mark base.LogMark, p *Proposal) {
 	a.list = slices.Insert(a.list, i, appendedWrite{p, mark})
 }
 
-// upTo says whether a write waits for the entry at index or for one before it.
+// readIndex says whether a write waits for the entry at index or for one before it.
 func (a *appendedWrites) upTo(index uint64) bool {
 	return len(a.list) > 0 && a.list[0].mark.Index <= index
 }
@@ -227,7 +227,7 @@ func (a *appendedWrites) upTo(index uint64) bool {
 // take removes and returns the proposal that became the entry at mark; nil if there is none.
 // Proposals that stood at its index in another term, or below, are refused: another entry
 // took their place.
-func (a *appendedWrites) take(mark base.LogMark, why func() *fault.Error) *Proposal {
+func (a *appendedWrites) take(mark base.LogMark, cause func() *fault.Error) *Proposal {
 	for a.upTo(mark.Index) {
 		w := a.list[0]
 		a.list[0] = appendedWrite{}
@@ -235,26 +235,26 @@ func (a *appendedWrites) take(mark base.LogMark, why func() *fault.Error) *Propo
 		if w.mark == mark {
 			return w.Proposal
 		}
-		w.Reject(why())
+		w.Reject(cause())
 	}
 	return nil
 }
 
-// outdate refuses the writes of earlier terms than term, of which an entry was committed: who
+// rejectOlderTerms refuses the writes of earlier terms than term, of which an entry was committed: who
 // orders from now on has that entry, and behind it none of theirs. Nobody might ever write at their
 // index.
-func (a *appendedWrites) outdate(term uint64, why error) {
+func (a *appendedWrites) rejectOlderTerms(term uint64, cause error) {
 	a.list = slices.DeleteFunc(a.list, func(w appendedWrite) bool {
 		old := w.mark.Term < term
 		if old {
-			w.Reject(why)
+			w.Reject(cause)
 		}
 		return old
 	})
 }
 
-// doubt answers the writes up to index that their outcome is unknown.
-func (a *appendedWrites) doubt(index uint64, r base.RangeID) {
+// failAmbiguous answers the writes up to index that their outcome is unknown.
+func (a *appendedWrites) failAmbiguous(index uint64, r base.RangeID) {
 	for a.upTo(index) {
 		w := a.list[0]
 		a.list = a.list[1:]
@@ -274,15 +274,15 @@ func unknownOutcome(r base.RangeID) *fault.Error {
 		OnRange(r).WithRemedy("read the key back before trying again")
 }
 
-// answer gives the proposer the result of its command.
-func (r *Replica) answer(now clock.Mono, a answer) {
-	f, o := a.result.Rejection, r.orderer
+// respond gives the proposer the result of its command.
+func (r *Replica) respond(now clock.Mono, a response) {
+	f, l := a.result.Rejection, r.leader
 	switch {
-	case o == nil:
+	case l == nil:
 	case f == nil:
-		o.endTurn(now, a.p)
+		l.releaseReservation(now, a.p)
 	case f.Kind == fault.Locked:
-		if f = o.park(now, a.p, f); f == nil {
+		if f = l.enqueueLockWaiter(now, a.p, f); f == nil {
 			return
 		}
 		a.result.Rejection = f
@@ -290,7 +290,7 @@ func (r *Replica) answer(now clock.Mono, a answer) {
 		// Nothing but the applied index changed, so the write may be tried again (K3), as
 		// another entry: followers may still be sent the one that was refused.
 		a.p.Envelope = bytes.Clone(a.p.Envelope)
-		o.restamp(a.p)
+		l.retryTimestamp(a.p)
 		return
 	}
 	a.p.Done(a.result, nil)

@@ -12,12 +12,12 @@ import (
 // at its index, not by what is appended there: another replica may still hold it, come to
 // order and commit it.
 func TestWriteOfEarlierTermWaitsForItsIndex(t *testing.T) {
-	why := func() *fault.Error { return fault.NotLeaderOf(7, 2) }
-	setUp := func() (q *appendedWrites, early, late, behind *Proposal, answers map[*Proposal]error) {
-		answers = make(map[*Proposal]error)
+	cause := func() *fault.Error { return fault.NotLeaderOf(7, 2) }
+	setUp := func() (q *appendedWrites, early, late, behind *Proposal, responses map[*Proposal]error) {
+		responses = make(map[*Proposal]error)
 		propose := func() *Proposal {
 			p := new(Proposal)
-			p.Done = func(_ command.Result, err error) { answers[p] = err }
+			p.Done = func(_ command.Result, err error) { responses[p] = err }
 			return p
 		}
 		q = &appendedWrites{}
@@ -25,28 +25,28 @@ func TestWriteOfEarlierTermWaitsForItsIndex(t *testing.T) {
 		q.add(base.LogMark{Index: 12, Term: 2}, early)
 		q.add(base.LogMark{Index: 13, Term: 2}, behind)
 		q.add(base.LogMark{Index: 12, Term: 4}, late)
-		if len(answers) != 0 {
-			t.Fatalf("answered at once: %v", answers)
+		if len(responses) != 0 {
+			t.Fatalf("answered at once: %v", responses)
 		}
-		return q, early, late, behind, answers
+		return q, early, late, behind, responses
 	}
 
-	q, early, late, behind, answers := setUp()
-	if p := q.take(base.LogMark{Index: 12, Term: 2}, why); p != early {
+	q, early, late, behind, responses := setUp()
+	if p := q.take(base.LogMark{Index: 12, Term: 2}, cause); p != early {
 		t.Errorf("the write that was committed after all is not found, but %p", p)
 	}
-	if p := q.take(base.LogMark{Index: 13, Term: 2}, why); p != behind || answers[late] == nil {
-		t.Errorf("the one behind it is not found, but %p; the later one was answered %v", p, answers[late])
+	if p := q.take(base.LogMark{Index: 13, Term: 2}, cause); p != behind || responses[late] == nil {
+		t.Errorf("the one behind it is not found, but %p; the later one was answered %v", p, responses[late])
 	}
 
-	q, early, late, behind, answers = setUp()
-	if p := q.take(base.LogMark{Index: 12, Term: 4}, why); p != late || answers[early] == nil {
-		t.Errorf("the later write is not found, but %p; the early one was answered %v", p, answers[early])
+	q, early, late, behind, responses = setUp()
+	if p := q.take(base.LogMark{Index: 12, Term: 4}, cause); p != late || responses[early] == nil {
+		t.Errorf("the later write is not found, but %p; the early one was answered %v", p, responses[early])
 	}
-	if answers[behind] != nil {
-		t.Errorf("what waits above what is applied was answered: %v", answers[behind])
+	if responses[behind] != nil {
+		t.Errorf("what waits above what is applied was answered: %v", responses[behind])
 	}
-	if p := q.take(base.LogMark{Index: 13, Term: 4}, why); p != nil || answers[behind] == nil {
-		t.Errorf("%p; the one that another took the place of was answered %v", p, answers[behind])
+	if p := q.take(base.LogMark{Index: 13, Term: 4}, cause); p != nil || responses[behind] == nil {
+		t.Errorf("%p; the one that another took the place of was answered %v", p, responses[behind])
 	}
 }

@@ -23,8 +23,8 @@ type Protocol struct {
 }
 
 const (
-	tick  = 10 * time.Millisecond
-	first = 10 // all logs begin behind this index
+	tick      = 10 * time.Millisecond
+	baseIndex = 10 // all logs begin behind this index
 )
 
 // Run plays groups of three replicas through random schedules, with messages that get lost, come
@@ -41,7 +41,7 @@ func Run(t *testing.T, p Protocol) {
 				g.config.Members = append(g.config.Members,
 					base.ReplicaDescriptor{Replica: id, Node: base.NodeID(id), Role: p.Role})
 				g.peers = append(g.peers, &peer{
-					id: id, applied: first, log: log{term: 5}, hard: replication.HardState{Term: 5, Commit: first},
+					id: id, applied: baseIndex, log: log{term: 5}, hard: replication.HardState{Term: 5, Commit: baseIndex},
 				})
 			}
 			for _, p := range g.peers {
@@ -50,11 +50,11 @@ func Run(t *testing.T, p Protocol) {
 			g.configure()
 			g.run(2000, true)
 			g.run(1000, false)
-			reads, end := g.reads, g.answered
+			reads, end := g.reads, g.acknowledged
 			g.run(500, false)
-			if g.answered < end+10 || g.reads == reads {
+			if g.acknowledged < end+10 || g.reads == reads {
 				t.Fatalf("without faults, %d writes and %d reads were answered in half a second",
-					g.answered-end, g.reads-reads)
+					g.acknowledged-end, g.reads-reads)
 			}
 		})
 	}
@@ -70,10 +70,10 @@ type group struct {
 	peers    []*peer
 	flights  []flight
 
-	entries  []base.Entry // that anyone applied, by index
-	proposed map[base.LogMark]string
-	answered uint64 // the highest index whose proposer was answered
-	reads    int    // that were answered
+	entries      []base.Entry // that anyone applied, by index
+	proposed     map[base.LogMark]string
+	acknowledged uint64 // the highest index whose proposer was answered
+	reads        int    // that were answered
 }
 
 type flight struct {
@@ -83,24 +83,24 @@ type flight struct {
 
 // peer is a replica with its host. What it applied is durable at once.
 type peer struct {
-	id      base.ReplicaID
-	machine replica.Machine // nil while it is down
-	log     log
-	hard    replication.HardState
-	saves   []replication.Ready
-	applied uint64
-	mine    map[base.LogMark]bool // proposed since it started
-	asks    []ask
+	id       base.ReplicaID
+	machine  replica.Machine // nil while it is down
+	log      log
+	hard     replication.HardState
+	saves    []replication.Ready
+	applied  uint64
+	proposed map[base.LogMark]bool // proposed since it started
+	reads    []pendingRead
 }
 
-// ask is a read that waits for a word of the machine.
-type ask struct {
-	since clock.Mono
-	must  uint64 // it has to see so much
-	last  uint64 // the end of the log then, if it is confirmed by the orderer; 0: a read of the newest versions
+// pendingRead is a read that waits for a word of the machine.
+type pendingRead struct {
+	since     clock.Mono
+	minIndex  uint64 // it has to see so much
+	lastIndex uint64 // the end of the log then, if it is confirmed by the orderer; 0: a read of the newest versions
 }
 
-func (g *group) start(p *peer, again bool) {
+func (g *group) start(p *peer, restarted bool) {
 	p.hard.Commit = max(p.applied, min(p.hard.Commit, p.log.Last()))
 	m, err := g.protocol.New(replication.Start{
 		Range:         1,
@@ -111,13 +111,13 @@ func (g *group) start(p *peer, again bool) {
 		Log:           &p.log,
 		Tick:          tick,
 		ElectionTicks: 10,
-		Restarted:     again,
+		Restarted:     restarted,
 		Started:       g.now,
 	})
 	if err != nil {
 		g.Fatal(err)
 	}
-	p.machine, p.mine = m, make(map[base.LogMark]bool)
+	p.machine, p.proposed = m, make(map[base.LogMark]bool)
 }
 
 // configure writes the record that a chain needs after a start. Other protocols ignore it.
@@ -151,7 +151,7 @@ func (g *group) run(ms int, faults bool) {
 			case p.machine == nil:
 			case faults && g.rng.IntN(1000) == 0:
 				p.machine.Stop()
-				p.machine, p.saves, p.asks = nil, nil, nil
+				p.machine, p.saves, p.reads = nil, nil, nil
 			default:
 				g.work(p, faults)
 			}
@@ -168,15 +168,15 @@ func (g *group) work(p *peer, faults bool) {
 			if g.proposed[mark] != "" {
 				g.Fatalf("%+v was given out twice", mark)
 			}
-			g.proposed[mark], p.mine[mark] = data, true
+			g.proposed[mark], p.proposed[mark] = data, true
 		}
 	}
-	if g.rng.IntN(20) == 0 && len(p.asks) < 10 {
-		a := ask{since: g.now, must: g.answered}
+	if g.rng.IntN(20) == 0 && len(p.reads) < 10 {
+		a := pendingRead{since: g.now, minIndex: g.acknowledged}
 		if st.IsLeader && st.Applied >= st.TermStart && g.rng.IntN(2) == 0 {
-			a.last = m.Status().LastIndex
+			a.lastIndex = m.Status().LastIndex
 		}
-		p.asks = append(p.asks, a)
+		p.reads = append(p.reads, a)
 	}
 	if rd, ok := m.Ready(g.now); ok {
 		g.send(rd.Early, faults)
@@ -198,26 +198,26 @@ func (g *group) work(p *peer, faults bool) {
 		g.send(rd.Late, faults)
 		m.Saved(g.now)
 	}
-	p.asks = slices.DeleteFunc(p.asks, func(a ask) bool { return g.answer(p, a) })
+	p.reads = slices.DeleteFunc(p.reads, func(a pendingRead) bool { return g.checkRead(p, a) })
 }
 
-// answer judges what a machine says of a read, and returns false if that has to wait.
-func (g *group) answer(p *peer, a ask) bool {
+// checkRead judges what a machine says of a read, and returns false if that has to wait.
+func (g *group) checkRead(p *peer, a pendingRead) bool {
 	m := p.machine
-	if a.last != 0 {
+	if a.lastIndex != 0 {
 		if m.Status().IsLeader && !m.Confirm(g.now, a.since, g.rng.IntN(2) == 0) {
 			return false
 		}
-		if m.Status().IsLeader && a.last < a.must {
-			g.Fatalf("replica %d is confirmed with a log up to %d, and %d was answered before", p.id, a.last, a.must)
+		if m.Status().IsLeader && a.lastIndex < a.minIndex {
+			g.Fatalf("replica %d is confirmed with a log up to %d, and %d was answered before", p.id, a.lastIndex, a.minIndex)
 		}
 		return true
 	}
 	reads := m.Reads(g.now, a.since)
 	if reads.Way == replication.ReadHere {
 		g.reads++
-		if reads.Index < a.must {
-			g.Fatalf("replica %d reads at %d, and %d was answered before", p.id, reads.Index, a.must)
+		if reads.Index < a.minIndex {
+			g.Fatalf("replica %d reads at %d, and %d was answered before", p.id, reads.Index, a.minIndex)
 		}
 	}
 	return reads.Way != replication.ReadLater
@@ -229,7 +229,7 @@ func (g *group) apply(p *peer, list []base.Entry) {
 			g.Fatalf("replica %d applies %d after %d, and saved %d", p.id, e.Index, p.applied, p.log.Last())
 		}
 		p.applied = e.Index
-		if n := int(e.Index - first - 1); n == len(g.entries) {
+		if n := int(e.Index - baseIndex - 1); n == len(g.entries) {
 			g.entries = append(g.entries, e)
 		} else if was := g.entries[n]; was.Term != e.Term || string(was.Data) != string(e.Data) {
 			g.Fatalf("replica %d applies %+v, another one %+v", p.id, e, was)
@@ -238,8 +238,8 @@ func (g *group) apply(p *peer, list []base.Entry) {
 		if e.Type == base.EntryCommand && g.proposed[mark] != string(e.Data) {
 			g.Fatalf("at %+v stands %q, proposed was %q", mark, e.Data, g.proposed[mark])
 		}
-		if p.mine[mark] {
-			g.answered = max(g.answered, e.Index)
+		if p.proposed[mark] {
+			g.acknowledged = max(g.acknowledged, e.Index)
 		}
 	}
 	if n := len(list); n > 0 {
@@ -284,27 +284,27 @@ type log struct {
 }
 
 // First implements replication.Log.
-func (l *log) First() uint64 { return first + 1 }
+func (l *log) First() uint64 { return baseIndex + 1 }
 
 // Last implements replication.Log.
-func (l *log) Last() uint64 { return first + uint64(len(l.entries)) }
+func (l *log) Last() uint64 { return baseIndex + uint64(len(l.entries)) }
 
 // Term implements replication.Log.
 func (l *log) Term(i uint64) (uint64, error) {
-	if i == first {
+	if i == baseIndex {
 		return l.term, nil
 	}
-	return l.entries[i-first-1].Term, nil
+	return l.entries[i-baseIndex-1].Term, nil
 }
 
 // Entries implements replication.Log.
 func (l *log) Entries(lo, hi uint64, _ int) ([]base.Entry, error) {
-	return slices.Clone(l.entries[lo-first-1 : hi-first-1]), nil
+	return slices.Clone(l.entries[lo-baseIndex-1 : hi-baseIndex-1]), nil
 }
 
 func (l *log) save(list []base.Entry) {
 	if len(list) > 0 {
-		n := list[0].Index - first - 1
+		n := list[0].Index - baseIndex - 1
 		l.entries = append(l.entries[:n:n], list...)
 	}
 }
