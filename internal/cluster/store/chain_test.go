@@ -163,7 +163,7 @@ func TestReadsAreCounted(t *testing.T) {
 // A node that stops is needed until it knows the record without its replica. An answer to a fence
 // is not enough: another placement may not have heard it, and would wait for the end of the node's
 // lease.
-func TestLeavingAChain(t *testing.T) {
+func TestHandOverWaitsForRecordWithoutReplica(t *testing.T) {
 	c := newChain(t)
 	c.put("a", "1")
 	leaves := c.members[1]
@@ -201,7 +201,7 @@ func TestPlacementStaysUntilChainsAreLeft(t *testing.T) {
 			t.Fatal("placement moved before the chain went on without the node")
 		}
 	}
-	attempt := oraclePrepares
+	attempt := oraclePrepareAttempts
 	poll.True(t, "placement to move in the end", func() bool {
 		attempt++
 		leaves.store.HandOver(attempt)

@@ -17,7 +17,7 @@ type ChangeSet struct {
 	ranges map[base.RangeID]bool
 }
 
-func newNews() ChangeSet {
+func newChangeSet() ChangeSet {
 	return ChangeSet{Urgent: make(chan struct{}, 1), ranges: make(map[base.RangeID]bool)}
 }
 
@@ -44,4 +44,4 @@ func (n *ChangeSet) Take() []base.RangeID {
 }
 
 // Changes returns what has changed among the node's replicas.
-func (s *Store) Changes() *ChangeSet { return &s.spans.news }
+func (s *Store) Changes() *ChangeSet { return &s.spans.changes }

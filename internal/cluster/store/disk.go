@@ -17,11 +17,11 @@ import (
 //
 // The system range is left out: without it nothing could be read, and it hardly grows.
 type Disk struct {
-	node    base.NodeID
-	observe *observe.Listener
-	free    func()                      // gives up space that is only kept for backups
-	scarce  atomic.Pointer[fault.Error] // nil while there is space to spare
-	full    atomic.Bool                 // followers stand still
+	node        base.NodeID
+	observe     *observe.Listener
+	dropBackups func()                      // gives up space that is only kept for backups
+	scarce      atomic.Pointer[fault.Error] // nil while there is space to spare
+	full        atomic.Bool                 // followers stand still
 }
 
 // Set takes the space that the disk has left now.
@@ -39,7 +39,7 @@ func (d *Disk) Set(c allocator.Capacity) {
 		d.observe.DiskScarce(observe.Space{Scarce: f != nil, Free: c.DiskFree, Reserve: c.Reserve()})
 	}
 	if old == nil && f != nil || full && !wasFull { // only then, so that a node without space can still be saved
-		d.free()
+		d.dropBackups()
 	}
 }
 

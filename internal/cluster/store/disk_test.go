@@ -48,7 +48,7 @@ func TestLeaderWithoutSpaceTakesNoNewData(t *testing.T) {
 }
 
 // A follower whose disk is all but full stands still, and catches up when it has space.
-func TestFollowerWithoutSpaceStandsStill(t *testing.T) {
+func TestFollowerWithoutSpaceStopsReplicating(t *testing.T) {
 	c := newCluster(t, 3, nil)
 	c.found()
 	c.put("a", "1")

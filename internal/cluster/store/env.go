@@ -13,23 +13,23 @@ import (
 type env struct{ store *Store }
 
 func (e env) Timestamps(r base.RangeID, n int, token uint64) {
-	e.store.stamps.FetchTimestamps(n, func(first base.Timestamp, err error) {
+	e.store.oracle.FetchTimestamps(n, func(first base.Timestamp, err error) {
 		e.store.Respond(r, replica.TimestampGrant{Token: token, First: first, Err: err})
 	})
 }
 
-func (e env) OracleAnchor() (ms int64, at clock.Mono, ok bool) { return e.store.stamps.OracleAnchor() }
+func (e env) OracleAnchor() (ms int64, at clock.Mono, ok bool) { return e.store.oracle.OracleAnchor() }
 
 func (e env) Samples(r base.RangeID, nodes []base.NodeID) {
 	o := &e.store.opts
-	asked := o.Clock.Mono()
+	requestedAt := o.Clock.Mono()
 	for _, n := range nodes {
 		o.Peers.Call(n, wire.MethodClockSample, r, nil, o.Oracle.Election, func(body []byte, err error) {
 			var m wire.ClockSampleReply
 			if err == nil {
 				err = m.Decode(body)
 			}
-			_ = e.store.Post(r, replica.ClockSample{Node: n, WallMS: m.WallMS, Failed: err != nil, Asked: asked})
+			_ = e.store.Post(r, replica.ClockSample{Node: n, WallMS: m.WallMS, Failed: err != nil, Asked: requestedAt})
 		})
 	}
 }
@@ -56,11 +56,11 @@ func (e env) Recover(h *base.Holder) { e.store.opts.Recover(h) }
 
 func (e env) Decide(r base.RangeID) { e.store.opts.Decide(r) }
 
-func (e env) Changed(r base.RangeID, serving bool) { e.store.spans.news.add(r, serving) }
+func (e env) Changed(r base.RangeID, serving bool) { e.store.spans.changes.add(r, serving) }
 
 func (e env) Fatal(err error) { e.store.opts.Fatal(err) }
 
-// holder is the set of replicas as snapshots see it. It implements snapshots.Store.
-type holder struct{ *Store }
+// snapshotStore is the set of replicas as snapshots see it. It implements snapshots.Store.
+type snapshotStore struct{ *Store }
 
-func (h holder) DiskScarce(r base.RangeID) error { return h.disk.Scarce(r) }
+func (h snapshotStore) DiskScarce(r base.RangeID) error { return h.disk.Scarce(r) }

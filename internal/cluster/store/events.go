@@ -17,14 +17,14 @@ import (
 
 // ReadEvents answers a question about events from one snapshot of a local replica, which has
 // applied as far as a barrier said.
-func (s *Store) ReadEvents(r base.RangeID, ask *wire.EventRead) (*wire.EventReadReply, error) {
+func (s *Store) ReadEvents(r base.RangeID, req *wire.EventRead) (*wire.EventReadReply, error) {
 	snapshot := s.opts.Engine.NewSnapshot()
 	defer snapshot.Close()
-	reply, err := readEvents(snapshot, s.opts.Engine.DiskUsage, r, ask)
+	reply, err := readEvents(snapshot, s.opts.Engine.DiskUsage, r, req)
 	if fault.KindOf(err) == fault.Corrupt {
 		s.opts.Fatal(err) // nothing that this node stores is to be trusted (S6)
 	}
-	return reply, s.redirect(err, r, ask.Span())
+	return reply, s.redirect(err, r, req.Span())
 }
 
 // Survey says how many events of a topic's range are pending, and how far its groups are behind, as
@@ -55,45 +55,45 @@ func stateOf(snapshot storage.Reader, r base.RangeID) (*command.State, error) {
 }
 
 func readEvents(
-	snapshot storage.Reader, sizes timeline.Sizes, r base.RangeID, ask *wire.EventRead,
+	snapshot storage.Reader, sizes timeline.Sizes, r base.RangeID, req *wire.EventRead,
 ) (*wire.EventReadReply, error) {
 	st, err := stateOf(snapshot, r)
 	if err != nil {
 		return nil, err
 	}
-	if ask.From >= ask.To || !st.Descriptor.Span.Contains(ask.Span()) {
+	if req.From >= req.To || !st.Descriptor.Span.Contains(req.Span()) {
 		return nil, fault.New(fault.WrongRange, "range %d does not own all the partitions asked for", r).OnRange(r)
 	}
 	if st.Locks > 0 { // a transaction may be committed whose effects are not here yet
-		if err := timeline.Intended(snapshot, []base.Span{ask.Span()}, cmp.Or(ask.At, base.MaxTimestamp)); err != nil {
+		if err := timeline.Intended(snapshot, []base.Span{req.Span()}, cmp.Or(req.At, base.MaxTimestamp)); err != nil {
 			return nil, err
 		}
 	}
 	reply, clockMS := new(wire.EventReadReply), st.Clock.Millis()
 	switch {
-	case ask.Find != nil:
-		found, ok, err := timeline.Find(snapshot, base.PartitionID{Topic: ask.Topic, Partition: ask.From},
-			clockMS, ask.Find)
+	case req.Find != nil:
+		found, ok, err := timeline.Find(snapshot, base.PartitionID{Topic: req.Topic, Partition: req.From},
+			clockMS, req.Find)
 		if ok {
 			reply.Found = &found
 		}
 		return reply, err
-	case ask.List != nil:
-		page, err := timeline.ReadPage(snapshot, ask.Topic, ask.From, ask.To, clockMS, ask.List)
+	case req.List != nil:
+		page, err := timeline.ReadPage(snapshot, req.Topic, req.From, req.To, clockMS, req.List)
 		reply.Page = &page
 		return reply, err
-	case ask.Count != nil:
-		reply.Steps, err = timeline.ReadCount(snapshot, sizes, ask.Topic, ask.From, ask.To, clockMS, ask.Count)
+	case req.Count != nil:
+		reply.Steps, err = timeline.ReadCount(snapshot, sizes, req.Topic, req.From, req.To, clockMS, req.Count)
 		return reply, err
-	case ask.DeadLetters != nil:
-		id, l := base.PartitionID{Topic: ask.Topic, Partition: ask.From}, ask.DeadLetters
+	case req.DeadLetters != nil:
+		id, l := base.PartitionID{Topic: req.Topic, Partition: req.From}, req.DeadLetters
 		page, err := timeline.ReadDeadLetters(snapshot, id, l.Group, l.From, l.Limit)
 		reply.DeadLetters = &page
 		return reply, err
-	case ask.Reset != nil:
-		for p := ask.From; p < ask.To; p++ {
-			e, ok, err := timeline.ReadReset(snapshot, base.PartitionID{Topic: ask.Topic, Partition: p}, ask.Status,
-				clockMS, ask.Reset)
+	case req.Reset != nil:
+		for p := req.From; p < req.To; p++ {
+			e, ok, err := timeline.ReadReset(snapshot, base.PartitionID{Topic: req.Topic, Partition: p}, req.Status,
+				clockMS, req.Reset)
 			if err != nil {
 				return nil, err
 			}
@@ -102,10 +102,10 @@ func readEvents(
 			}
 		}
 		return reply, nil
-	case ask.Status != 0:
-		for p := ask.From; p < ask.To; p++ {
-			s, ok, err := timeline.Status(snapshot, base.PartitionID{Topic: ask.Topic, Partition: p},
-				ask.Status, clockMS)
+	case req.Status != 0:
+		for p := req.From; p < req.To; p++ {
+			s, ok, err := timeline.Status(snapshot, base.PartitionID{Topic: req.Topic, Partition: p},
+				req.Status, clockMS)
 			if err != nil {
 				return nil, err
 			}
@@ -121,23 +121,23 @@ func readEvents(
 
 // readEvents answers a node without a replica.
 func (h handlers) readEvents(_ base.NodeID, c *wire.Call, done rpc.Done) {
-	ask := new(wire.EventRead)
-	if err := ask.Decode(c.Body); err != nil {
+	req := new(wire.EventRead)
+	if err := req.Decode(c.Body); err != nil {
 		done(nil, err)
 		return
 	}
 	h.store.Allow(c.Range, h.store.Node(), replica.ReadIndex{
-		At: ask.At, Newest: ask.At == 0, Until: h.peers.Deadline(c),
+		At: req.At, Newest: req.At == 0, Until: h.peers.Deadline(c),
 	}, func(_ base.Timestamp, err error) {
 		if err != nil {
-			done(nil, h.store.redirect(err, c.Range, ask.Span()))
+			done(nil, h.store.redirect(err, c.Range, req.Span()))
 			return
 		}
-		h.answerRead(c, ask.Scans(), done, func(room func(int) error) ([]byte, error) {
-			if err := room(2 * timeline.MaxPageBytes); err != nil { // as it is read, and encoded
+		h.serveRead(c, req.Scans(), done, func(reserve func(int) error) ([]byte, error) {
+			if err := reserve(2 * timeline.MaxPageBytes); err != nil { // as it is read, and encoded
 				return nil, err
 			}
-			reply, err := h.store.ReadEvents(c.Range, ask)
+			reply, err := h.store.ReadEvents(c.Range, req)
 			if err != nil {
 				return nil, err
 			}

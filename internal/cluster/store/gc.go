@@ -42,17 +42,17 @@ func (c *Collect) setDefaults() {
 type collector struct {
 	s *Store
 
-	mu     sync.Mutex // held during a step
-	closed bool
-	looked clock.Mono
-	pass   *pass          // nil if no pass is in progress
-	queue  []base.RangeID // ranges that the current round has yet to consider
-	last   map[base.RangeID]passed
+	mu          sync.Mutex // held during a step
+	closed      bool
+	lastRoundAt clock.Mono
+	pass        *pass          // nil if no pass is in progress
+	queue       []base.RangeID // ranges that the current round has yet to consider
+	last        map[base.RangeID]passRecord
 }
 
-// passed is what the last pass over a range has left: versions between its limit and the range's
+// passRecord is what the last pass over a range has left: versions between its limit and the range's
 // clock.
-type passed struct {
+type passRecord struct {
 	limit, clock base.Timestamp
 	at           clock.Mono
 }
@@ -60,29 +60,29 @@ type passed struct {
 // pass is a walk through the versions of a range, in pieces. Each piece sees the store at one
 // moment.
 type pass struct {
-	of    *replica.Visible // when the pass began
-	limit base.Timestamp
-	left  base.Span // what is left of the range, the present piece included
-	over  bool      // nothing is
-	walk  *mvcc.Collection
-	freed int64      // bytes deleted in the present piece
-	empty *base.Span // an earlier piece whose disk space is yet to be freed
-	old   int64      // bytes of the old versions in earlier pieces
+	initial   *replica.Visible // when the pass began
+	limit     base.Timestamp
+	remaining base.Span // what is left of the range, the present piece included
+	finished  bool      // nothing is
+	walk      *mvcc.Collection
+	freed     int64      // bytes deleted in the present piece
+	toCompact *base.Span // an earlier piece whose disk space is yet to be freed
+	old       int64      // bytes of the old versions in earlier pieces
 }
 
-// look begins a round over all ranges, unless one is in progress or the last one began recently.
+// beginRound begins a round over all ranges, unless one is in progress or the last one began recently.
 // Each range gets at most one pass per round, so ranges with many writes cannot starve the others.
-func (c *collector) look() {
+func (c *collector) beginRound() {
 	if !c.mu.TryLock() {
 		return
 	}
 	defer c.mu.Unlock()
 	now := c.s.opts.Clock.Coarse()
-	if c.closed || c.pass != nil || c.looked != 0 && now < c.looked.Add(c.s.opts.Collect.Every) {
+	if c.closed || c.pass != nil || c.lastRoundAt != 0 && now < c.lastRoundAt.Add(c.s.opts.Collect.Every) {
 		return
 	}
-	c.looked = now
-	maps.DeleteFunc(c.last, func(r base.RangeID, _ passed) bool { return c.s.spans.get(r) == nil })
+	c.lastRoundAt = now
+	maps.DeleteFunc(c.last, func(r base.RangeID, _ passRecord) bool { return c.s.spans.get(r) == nil })
 	for _, rep := range c.s.spans.all() {
 		if rep.Visible().Descriptor.Topic == 0 {
 			c.queue = append(c.queue, rep.Range())
@@ -99,8 +99,8 @@ func (c *collector) beginNextPass() {
 		if c.queue = c.queue[1:]; rep == nil {
 			continue
 		}
-		if v := rep.Visible(); v.Next == 0 && c.worthIt(now, rep, v) {
-			c.pass = &pass{of: v, limit: c.limit(now, v), left: v.Descriptor.Span}
+		if v := rep.Visible(); v.Next == 0 && c.worthwhile(now, rep, v) {
+			c.pass = &pass{initial: v, limit: c.limit(now, v), remaining: v.Descriptor.Span}
 			c.s.opts.After(c.s.opts.Collect.Pause, func() { c.step(nil) })
 			return
 		}
@@ -120,16 +120,16 @@ func (c *collector) limit(now clock.Mono, v *replica.Visible) base.Timestamp {
 
 // oracleMS returns about the time of the oracle; 0 if it is unknown.
 func (c *collector) oracleMS(now clock.Mono) int64 {
-	ms, at, ok := c.s.stamps.OracleAnchor()
+	ms, at, ok := c.s.oracle.OracleAnchor()
 	if !ok {
 		return 0
 	}
 	return ms + now.Sub(at).Milliseconds()
 }
 
-// worthIt says whether a range has many old versions, and enough of them can go. If it is unknown
+// worthwhile says whether a range has many old versions, and enough of them can go. If it is unknown
 // how many it has, a pass counts them.
-func (c *collector) worthIt(now clock.Mono, rep *replica.Replica, v *replica.Visible) bool {
+func (c *collector) worthwhile(now clock.Mono, rep *replica.Replica, v *replica.Visible) bool {
 	least := c.s.opts.Collect.Least
 	if !v.OldCounted {
 		return rep.Size(now).Bytes >= uint64(least)
@@ -142,8 +142,8 @@ func (c *collector) worthIt(now clock.Mono, rep *replica.Replica, v *replica.Vis
 		c.raiseClock(now, v)
 	}
 	// What is left below the horizon may be too little to be a quarter, and goes all the same.
-	rest := limit == v.GCThreshold && now.Sub(last.at) >= command.HistoryKept
-	return limit > last.limit && (rest || limit-last.limit >= (last.clock-last.limit)/4)
+	remainder := limit == v.GCThreshold && now.Sub(last.at) >= command.HistoryKept
+	return limit > last.limit && (remainder || limit-last.limit >= (last.clock-last.limit)/4)
 }
 
 // raiseClock raises the clock of a range without writes once all that is below its horizon is old
@@ -166,9 +166,9 @@ func (c *collector) step(err error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if err == nil && !c.closed {
-		err = c.free()
+		err = c.compactPiece()
 	}
-	if err == nil && !c.closed && !c.pass.over {
+	if err == nil && !c.closed && !c.pass.finished {
 		if err = c.walk(); err == nil {
 			return
 		}
@@ -178,9 +178,9 @@ func (c *collector) step(err error) {
 	}
 	p := c.pass
 	if err != nil {
-		c.s.opts.Logger.Debug("cannot collect the old versions of a range", "range", p.of.Descriptor.Range, "err", err)
+		c.s.opts.Logger.Debug("cannot collect the old versions of a range", "range", p.initial.Descriptor.Range, "err", err)
 	} else {
-		c.last[p.of.Descriptor.Range] = passed{p.limit, p.of.Clock, c.s.opts.Clock.Coarse()}
+		c.last[p.initial.Descriptor.Range] = passRecord{p.limit, p.initial.Clock, c.s.opts.Clock.Coarse()}
 	}
 	c.end()
 	c.beginNextPass()
@@ -191,7 +191,7 @@ func (c *collector) step(err error) {
 func (c *collector) walk() (err error) {
 	p, o := c.pass, &c.s.opts
 	if p.walk == nil {
-		if p.walk, err = mvcc.Collect(o.Engine, p.left, p.limit); err != nil {
+		if p.walk, err = mvcc.Collect(o.Engine, p.remaining, p.limit); err != nil {
 			return err
 		}
 	}
@@ -206,42 +206,42 @@ func (c *collector) walk() (err error) {
 	if next, between := p.walk.Rest(); !more || between && p.walk.Bytes >= o.Collect.Piece {
 		p.endPiece(next)
 	}
-	item := &replica.Collect{Of: p.of.Descriptor, Garbage: garbage, Done: func(err error) {
+	item := &replica.Collect{Of: p.initial.Descriptor, Garbage: garbage, Done: func(err error) {
 		o.After(o.Collect.Pause, func() { c.step(err) })
 	}}
-	p.over = !more
-	if p.over && !p.of.OldCounted {
-		item.Counted, item.Missing = true, p.old-p.of.Old // or a little more, because of writes during the pass
+	p.finished = !more
+	if p.finished && !p.initial.OldCounted {
+		item.Counted, item.Missing = true, p.old-p.initial.Old // or a little more, because of writes during the pass
 	}
 	if len(garbage.Keys) == 0 && !item.Counted {
 		item.Done(nil)
 		return nil
 	}
-	c.s.Submit(p.of.Descriptor.Range, item)
+	c.s.Submit(p.initial.Descriptor.Range, item)
 	return nil
 }
 
 // endPiece ends the present piece. The next one begins at a key.
 func (p *pass) endPiece(next []byte) {
 	if p.freed >= p.walk.Bytes/8 && p.freed > 0 {
-		p.empty = &base.Span{Start: p.left.Start, End: next}
+		p.toCompact = &base.Span{Start: p.remaining.Start, End: next}
 		if next == nil {
-			p.empty.End = p.left.End
+			p.toCompact.End = p.remaining.End
 		}
 	}
 	p.old += p.walk.Old
 	p.walk.Close()
-	p.walk, p.freed, p.left.Start = nil, 0, next
+	p.walk, p.freed, p.remaining.Start = nil, 0, next
 }
 
-// free returns the disk space of the last piece. That may take a minute, so close does not wait for
+// compactPiece returns the disk space of the last piece. That may take a minute, so close does not wait for
 // it.
-func (c *collector) free() error {
-	span := c.pass.empty
+func (c *collector) compactPiece() error {
+	span := c.pass.toCompact
 	if span == nil {
 		return nil
 	}
-	c.pass.empty = nil
+	c.pass.toCompact = nil
 	c.mu.Unlock()
 	defer c.mu.Lock()
 	return c.s.opts.Engine.Compact(keys.FamilySpan(keys.FamilyVersion, *span))

@@ -51,7 +51,7 @@ func (c *cluster) compactRange(d base.RangeDescriptor, at base.Timestamp) {
 
 // K8: once the horizon has passed old versions, every replica deletes them, also if nobody writes
 // any more.
-func TestOldVersionsGo(t *testing.T) {
+func TestGCDeletesOldVersionsOnEveryReplica(t *testing.T) {
 	keepHistory(t, 300*time.Millisecond)
 	c := newCluster(t, 3, func(o *Options) {
 		o.Collect = Collect{Every: time.Millisecond, Least: 1, Looks: 7, Piece: 200}
@@ -64,11 +64,11 @@ func TestOldVersionsGo(t *testing.T) {
 	c.compact(last)
 	span := keys.KeyspaceSpan(base.DefaultKeyspace)
 	for _, m := range c.members { // as if a pass had ended just below the horizon
-		m.store.old.mu.Lock()
-		m.store.old.last[base.DefaultRange] = passed{
+		m.store.gc.mu.Lock()
+		m.store.gc.last[base.DefaultRange] = passRecord{
 			limit: last - 1, clock: last + base.TimestampAt(time.Hour.Milliseconds()),
 		}
-		m.store.old.mu.Unlock()
+		m.store.gc.mu.Unlock()
 	}
 	for _, m := range c.members {
 		poll.True(t, "the end of all old versions", func() bool {
@@ -135,7 +135,7 @@ func TestOldVersionsAreCounted(t *testing.T) {
 
 // Whenever the power is cut, the keys are as they were written, deleted ones stay deleted, and the
 // state record knows what is left.
-func TestPowerCutsAmidCollections(t *testing.T) {
+func TestGCSurvivesPowerCuts(t *testing.T) {
 	keepHistory(t, time.Millisecond)
 	c := newCluster(t, 1, func(o *Options) {
 		o.Collect = Collect{Every: time.Millisecond, Least: 1, Looks: 2, Piece: 200}
@@ -192,7 +192,7 @@ func (c *cluster) remove(k string) base.Timestamp {
 
 // One key that is overwritten again and again takes little disk space, as long as the horizon
 // follows.
-func TestAKeyThatIsOverwrittenForEverStaysSmall(t *testing.T) {
+func TestGCBoundsSizeOfOverwrittenKey(t *testing.T) {
 	keepHistory(t, time.Millisecond)
 	disk, err := engine.OpenPebble("db", engine.Options{FS: vfs.NewMem(), MemtableBytes: 1 << 20})
 	if err != nil {
@@ -229,7 +229,7 @@ func TestAKeyThatIsOverwrittenForEverStaysSmall(t *testing.T) {
 }
 
 // K8: the newest versions of when a read began may be gone once the horizon has passed them.
-func TestAReadOfNewestVersionsBeginsAnewWhenTheHorizonPassesIt(t *testing.T) {
+func TestNewestReadRestartsWhenGCThresholdPassesIt(t *testing.T) {
 	c := newCluster(t, 1, nil)
 	c.found()
 	c.put("a", "1")
@@ -258,7 +258,7 @@ func TestAReplicaCollectsByItsOwnClock(t *testing.T) {
 		poll.True(t, "the horizon", func() bool { return m.store.Replica(base.DefaultRange).GCThreshold == last })
 		poll.True(t, "a time of the oracle", func() bool { return m.stamps(1) > last })
 		v := m.store.Replica(base.DefaultRange)
-		if limit := m.store.old.limit(m.Mono().Add(time.Hour), v); limit >= last {
+		if limit := m.store.gc.limit(m.Mono().Add(time.Hour), v); limit >= last {
 			t.Errorf("node %d is at %v, and would collect up to %v", m.id, v.Clock, limit)
 		}
 	}
@@ -297,16 +297,16 @@ func TestCollectorVisitsEveryRangeInOneRound(t *testing.T) {
 		poll.True(t, "the range's clock to pass its old version", func() bool {
 			c.put(k+" later", "")
 			v := s.Replica(c.owner(k).Range)
-			return s.old.limit(0, v) == v.GCThreshold
+			return s.gc.limit(0, v) == v.GCThreshold
 		})
 	}
 	poll.True(t, "the collector to be idle", func() bool {
-		s.old.mu.Lock()
-		defer s.old.mu.Unlock()
-		if s.old.pass != nil {
+		s.gc.mu.Lock()
+		defer s.gc.mu.Unlock()
+		if s.gc.pass != nil {
 			return false
 		}
-		s.old.looked = 0 // Exactly one more round is due.
+		s.gc.lastRoundAt = 0 // Exactly one more round is due.
 		return true
 	})
 	poll.True(t, "the old versions of all ranges to be collected", func() bool {

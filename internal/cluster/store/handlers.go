@@ -27,11 +27,11 @@ func (h handlers) register() {
 	p := h.peers
 	p.HandleReplication(h.replicated)
 	p.Handle(wire.MethodPropose, h.propose)
-	p.Handle(wire.MethodReadIndex, h.barrier)
+	p.Handle(wire.MethodReadIndex, h.readIndex)
 	p.Handle(wire.MethodRead, h.read)
 	p.Handle(wire.MethodEventRead, h.readEvents)
-	p.Handle(wire.MethodDeliveryStatuses, h.handOuts)
-	p.Handle(wire.MethodTimestamps, h.stamps)
+	p.Handle(wire.MethodDeliveryStatuses, h.deliveryStatuses)
+	p.Handle(wire.MethodTimestamps, h.timestamps)
 	p.Handle(wire.MethodClockSample, h.clockSample)
 	p.Handle(wire.MethodReplicaCreate, h.create)
 	p.Handle(wire.MethodReplicaRemove, h.remove)
@@ -41,9 +41,9 @@ func (h handlers) register() {
 	p.Handle(wire.MethodEndRanges, h.endRanges)
 	p.Handle(wire.MethodLocks, h.locks)
 	p.Handle(wire.MethodParts, h.parts)
-	p.Handle(wire.MethodSplitKey, h.middle)
-	p.Handle(wire.MethodSnapshotRequest, h.snapshotAsk)
-	p.Handle(wire.MethodReservation, h.turn)
+	p.Handle(wire.MethodSplitKey, h.splitKey)
+	p.Handle(wire.MethodSnapshotRequest, h.snapshotRequest)
+	p.Handle(wire.MethodReservation, h.reservation)
 	p.Handle(wire.MethodSessionOpen, h.openSession)
 	p.Handle(wire.MethodSessionClose, h.closeSession)
 }
@@ -65,7 +65,7 @@ func (h handlers) replicated(m *replication.Message) {
 	if err := h.store.Post(m.Range, item); err != nil {
 		item.Reject(err)
 		if fault.KindOf(err) == fault.RangeNotFound {
-			h.notHere(m)
+			h.missingReplica(m)
 		}
 	}
 }
@@ -81,7 +81,7 @@ func (h handlers) propose(from base.NodeID, c *wire.Call, done rpc.Done) {
 	})
 }
 
-func (h handlers) barrier(_ base.NodeID, c *wire.Call, done rpc.Done) {
+func (h handlers) readIndex(_ base.NodeID, c *wire.Call, done rpc.Done) {
 	var m wire.ReadIndex
 	if err := m.Decode(c.Body); err != nil {
 		done(nil, err)
@@ -98,14 +98,14 @@ func (h handlers) read(_ base.NodeID, c *wire.Call, done rpc.Done) {
 		done(nil, err)
 		return
 	}
-	v, path, orderer := h.store.Replica(c.Range), wire.ReadPath(0), h.store.Node()
+	v, path, leader := h.store.Replica(c.Range), wire.ReadPath(0), h.store.Node()
 	read := func(at base.Timestamp, err error) {
 		if err != nil {
 			done(nil, err)
 			return
 		}
-		h.answerRead(c, m.Scans(), done, func(room func(int) error) ([]byte, error) {
-			reply, err := h.store.Serve(room, c.Range, &m, at, path)
+		h.serveRead(c, m.Scans(), done, func(reserve func(int) error) ([]byte, error) {
+			reply, err := h.store.Serve(reserve, c.Range, &m, at, path)
 			if err != nil {
 				return nil, err
 			}
@@ -118,14 +118,14 @@ func (h handlers) read(_ base.NodeID, c *wire.Call, done rpc.Done) {
 			return
 		}
 		if m.From != 0 {
-			orderer = cmp.Or(v.Leader, orderer)
+			leader = cmp.Or(v.Leader, leader)
 		}
 	}
-	h.store.Allow(c.Range, orderer,
+	h.store.Allow(c.Range, leader,
 		replica.ReadIndex{At: m.At, Newest: m.Newest, Spans: m.Spans(), Until: h.peers.Deadline(c)}, read)
 }
 
-func (h handlers) stamps(_ base.NodeID, c *wire.Call, done rpc.Done) {
+func (h handlers) timestamps(_ base.NodeID, c *wire.Call, done rpc.Done) {
 	var m wire.Timestamps
 	if err := m.Decode(c.Body); err != nil {
 		done(nil, err)
@@ -183,8 +183,8 @@ func (h handlers) fence(_ base.NodeID, c *wire.Call, done rpc.Done) {
 	h.awaitFence(c.Range, m.Epoch, h.peers.Deadline(c), done)
 }
 
-// fencedAgain is the time between two looks whether a fence is durable.
-const fencedAgain = 2 * time.Millisecond
+// fencePollInterval is the time between two looks whether a fence is durable.
+const fencePollInterval = 2 * time.Millisecond
 
 func (h handlers) awaitFence(id base.RangeID, epoch uint64, until clock.Mono, done rpc.Done) {
 	switch v := h.store.Replica(id); {
@@ -196,7 +196,7 @@ func (h handlers) awaitFence(id base.RangeID, epoch uint64, until clock.Mono, do
 		done(nil, fault.New(fault.Busy, "the replica of range %d still takes part in epoch %d",
 			id, epoch).OnRange(id).WithRemedy("ask again"))
 	default:
-		h.store.opts.After(fencedAgain, func() { h.awaitFence(id, epoch, until, done) })
+		h.store.opts.After(fencePollInterval, func() { h.awaitFence(id, epoch, until, done) })
 	}
 }
 
@@ -218,7 +218,7 @@ func (h handlers) seal(_ base.NodeID, c *wire.Call, done rpc.Done) {
 	h.store.Submit(c.Range, item)
 }
 
-func (h handlers) middle(_ base.NodeID, c *wire.Call, done rpc.Done) {
+func (h handlers) splitKey(_ base.NodeID, c *wire.Call, done rpc.Done) {
 	rep := h.store.spans.get(c.Range)
 	if rep == nil {
 		done(nil, scheduler.NotHosted(c.Range))
@@ -227,7 +227,7 @@ func (h handlers) middle(_ base.NodeID, c *wire.Call, done rpc.Done) {
 	h.store.opts.After(0, func() { done(rep.SplitKey()) })
 }
 
-func (h handlers) snapshotAsk(_ base.NodeID, c *wire.Call, done rpc.Done) {
+func (h handlers) snapshotRequest(_ base.NodeID, c *wire.Call, done rpc.Done) {
 	item := &replica.SnapshotRequest{Done: func(err error) { done(nil, err) }}
 	if err := item.Decode(c.Body); err != nil {
 		done(nil, err)
@@ -236,7 +236,7 @@ func (h handlers) snapshotAsk(_ base.NodeID, c *wire.Call, done rpc.Done) {
 	h.store.Submit(c.Range, item)
 }
 
-func (h handlers) turn(_ base.NodeID, c *wire.Call, done rpc.Done) {
+func (h handlers) reservation(_ base.NodeID, c *wire.Call, done rpc.Done) {
 	item := &replica.Reservation{Until: h.peers.Deadline(c)}
 	item.Done = func(err error) { done(nil, h.store.redirect(err, c.Range, item.Request.Spans...)) }
 	if err := item.Request.Decode(c.Body); err != nil {
@@ -246,7 +246,7 @@ func (h handlers) turn(_ base.NodeID, c *wire.Call, done rpc.Done) {
 	h.store.Submit(c.Range, item)
 }
 
-func (h handlers) handOuts(_ base.NodeID, c *wire.Call, done rpc.Done) {
+func (h handlers) deliveryStatuses(_ base.NodeID, c *wire.Call, done rpc.Done) {
 	item := &replica.DeliveryStatuses{Until: h.peers.Deadline(c)}
 	item.Done = func(m wire.DeliveryStatuses, err error) {
 		if err != nil {

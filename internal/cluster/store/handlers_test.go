@@ -13,7 +13,7 @@ import (
 
 // A command that this version does not know would stop every replica that applies it, so
 // an orderer never appends it.
-func TestUnknownCommandsAreNotOrdered(t *testing.T) {
+func TestUnknownCommandsAreNotAppended(t *testing.T) {
 	c := newCluster(t, 1, nil)
 	c.found()
 	c.put("a", "1")

@@ -27,11 +27,11 @@ func TestHandOver(t *testing.T) {
 	for i := range 8 {
 		load.Go(func() {
 			for n := 0; ctx.Err() == nil; n++ {
-				answered := make(chan error, 1)
+				onResult := make(chan error, 1)
 				leaves.store.Propose(0, base.DefaultRange, putEnvelope(t, fmt.Sprint(i), fmt.Sprint(n)),
 					leaves.store.Clock().Mono().Add(patience),
-					func(_ command.Result, err error) { answered <- err })
-				switch err := <-answered; {
+					func(_ command.Result, err error) { onResult <- err })
+				switch err := <-onResult; {
 				case err == nil:
 					mu.Lock()
 					done++

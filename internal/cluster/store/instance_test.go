@@ -80,7 +80,7 @@ func TestALostReplicaIsReplaced(t *testing.T) {
 }
 
 // One store without the other is damage.
-func TestLostStoreIsFound(t *testing.T) {
+func TestLostStoreIsDetected(t *testing.T) {
 	for _, store := range []string{"log", "state"} {
 		t.Run(store, func(t *testing.T) {
 			c := newCluster(t, 1, nil)

@@ -22,9 +22,9 @@ type lease struct {
 	steady clock.Steady
 }
 
-// present returns the lease; nil if there is none, or if the clock did not go on since it began.
+// current returns the lease; nil if there is none, or if the clock did not go on since it began.
 // Read the clock before.
-func (l *lease) present() *Lease {
+func (l *lease) current() *Lease {
 	if last := l.last.Load(); last != nil && l.steady.Since(last.Sent) {
 		return last
 	}
@@ -34,7 +34,7 @@ func (l *lease) present() *Lease {
 // of returns the lease as far as it covers a range, for effect.Start.
 func (l *lease) of(r base.RangeID) func() (sent, until clock.Mono) {
 	return func() (sent, until clock.Mono) {
-		if last := l.present(); last != nil && !slices.Contains(last.Except, r) {
+		if last := l.current(); last != nil && !slices.Contains(last.Except, r) {
 			return last.Sent, last.Until
 		}
 		return 0, 0

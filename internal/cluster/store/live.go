@@ -12,16 +12,16 @@ import (
 // countTimeout bounds the command that ends a count of live bytes.
 const countTimeout = 5 * time.Second
 
-// census counts the live bytes of ranges that this node orders, one range at a time, in the
+// liveCounter counts the live bytes of ranges that this node orders, one range at a time, in the
 // background. They are unknown in a new range and after a split.
-type census struct {
+type liveCounter struct {
 	busy   sync.Mutex // held during a count
 	closed atomic.Bool
 }
 
 // begin counts the live bytes of a range, unless another count is under way. If it fails, the next
 // call begins anew.
-func (c *census) begin(s *Store, r base.RangeID) {
+func (c *liveCounter) begin(s *Store, r base.RangeID) {
 	if !c.busy.TryLock() {
 		return
 	}
@@ -41,7 +41,7 @@ func (c *census) begin(s *Store, r base.RangeID) {
 }
 
 // close ends the count under way and allows no more.
-func (c *census) close() {
+func (c *liveCounter) close() {
 	c.closed.Store(true)
 	c.busy.Lock()
 }

@@ -11,15 +11,15 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
-// lives lets replicas pass from one protocol to the next. It implements replica.Lives.
-type lives struct {
+// protocolSwitcher lets replicas pass from one protocol to the next. It implements replica.Lives.
+type protocolSwitcher struct {
 	*Store
 	flushing sync.Mutex // held during a flush
 	closed   bool
 }
 
 // Flush implements replica.Lives. A full disk only delays it.
-func (l *lives) Flush(r base.RangeID) {
+func (l *protocolSwitcher) Flush(r base.RangeID) {
 	l.opts.After(0, func() {
 		l.flushing.Lock()
 		defer l.flushing.Unlock()
@@ -37,12 +37,12 @@ func (l *lives) Flush(r base.RangeID) {
 	})
 }
 
-func (l *lives) Machine(st *command.State, hs replication.HardState) (replica.Machine, error) {
+func (l *protocolSwitcher) Machine(st *command.State, hs replication.HardState) (replica.Machine, error) {
 	return l.machine(st, hs, false)
 }
 
 // machine returns the machine of a replica, by the protocol of its range.
-func (l *lives) machine(st *command.State, hs replication.HardState, restarted bool) (replica.Machine, error) {
+func (l *protocolSwitcher) machine(st *command.State, hs replication.HardState, restarted bool) (replica.Machine, error) {
 	d, o := &st.Descriptor, &l.opts
 	newMachine, err := o.Machines.of(d)
 	if err != nil {
@@ -65,7 +65,7 @@ func (l *lives) machine(st *command.State, hs replication.HardState, restarted b
 }
 
 // close waits for the flush under way and allows no more.
-func (l *lives) close() {
+func (l *protocolSwitcher) close() {
 	l.flushing.Lock()
 	defer l.flushing.Unlock()
 	l.closed = true

@@ -10,44 +10,44 @@ import (
 
 // locks answers which locks transactions have in the ranges that this node orders.
 func (h handlers) locks(_ base.NodeID, c *wire.Call, done rpc.Done) {
-	ask := new(wire.LocksRequest)
-	if err := ask.Decode(c.Body); err != nil {
+	req := new(wire.LocksRequest)
+	if err := req.Decode(c.Body); err != nil {
 		done(nil, err)
 		return
 	}
 	h.store.opts.After(0, func() {
-		found := oldest{limit: int(ask.Limit)}
-		for _, span := range ask.Spans {
+		found := oldestLocks{limit: int(req.Limit)}
+		for _, span := range req.Spans {
 			for _, rep := range h.store.spans.in(span) {
 				v := rep.Visible()
-				if !v.Serving || v.Locks == 0 || v.Settled+1 >= ask.Before ||
-					ask.Range != 0 && v.Descriptor.Range != ask.Range {
+				if !v.Serving || v.Locks == 0 || v.Settled+1 >= req.Before ||
+					req.Range != 0 && v.Descriptor.Range != req.Range {
 					continue
 				}
-				if err := found.visit(h.store, v.Descriptor, ask); err != nil {
+				if err := found.visit(h.store, v.Descriptor, req); err != nil {
 					done(nil, err)
 					return
 				}
 			}
 		}
-		found.cut()
+		found.trim()
 		done(found.Append(nil), nil)
 	})
 }
 
-// oldest collects locks, and keeps only the oldest ones.
-type oldest struct {
+// oldestLocks collects locks, and keeps only the oldest ones.
+type oldestLocks struct {
 	wire.Locks
 	limit int
 }
 
-func (o *oldest) visit(s *Store, d *base.RangeDescriptor, ask *wire.LocksRequest) error {
+func (o *oldestLocks) visit(s *Store, d *base.RangeDescriptor, req *wire.LocksRequest) error {
 	add := func(kind wire.LockKind, by *base.Holder) bool {
-		if by.At < ask.Before {
+		if by.At < req.Before {
 			o.Total++
 			if o.List = append(o.List, wire.Lock{Range: d.Range, Kind: kind, Holder: by.Clone()}); len(
 				o.List) >= 2*o.limit {
-				o.cut()
+				o.trim()
 			}
 		}
 		return true
@@ -62,19 +62,19 @@ func (o *oldest) visit(s *Store, d *base.RangeDescriptor, ask *wire.LocksRequest
 	})
 }
 
-func (o *oldest) cut() { o.List = wire.Oldest(o.List, o.limit) }
+func (o *oldestLocks) trim() { o.List = wire.Oldest(o.List, o.limit) }
 
 // parts answers what the ranges that this node orders know of parts of transactions.
 func (h handlers) parts(_ base.NodeID, c *wire.Call, done rpc.Done) {
-	ask := new(wire.PartsRequest)
-	if err := ask.Decode(c.Body); err != nil {
+	req := new(wire.PartsRequest)
+	if err := req.Decode(c.Body); err != nil {
 		done(nil, err)
 		return
 	}
 	h.store.opts.After(0, func() {
-		told := wire.Parts{List: make([]wire.Part, len(ask.Parts))}
-		for i := range ask.Parts {
-			p := &ask.Parts[i]
+		reply := wire.Parts{List: make([]wire.Part, len(req.Parts))}
+		for i := range req.Parts {
+			p := &req.Parts[i]
 			for _, rep := range h.store.spans.in(base.PointSpan(p.Anchor)) {
 				v := rep.Visible()
 				if !v.Serving {
@@ -85,9 +85,9 @@ func (h handlers) parts(_ base.NodeID, c *wire.Call, done rpc.Done) {
 					done(nil, err)
 					return
 				}
-				told.List[i] = wire.Part{Range: v.Descriptor.Range, State: rec.State, Parts: rec.Parts}
+				reply.List[i] = wire.Part{Range: v.Descriptor.Range, State: rec.State, Parts: rec.Parts}
 			}
 		}
-		done(told.Append(nil), nil)
+		done(reply.Append(nil), nil)
 	})
 }

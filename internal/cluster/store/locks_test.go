@@ -13,14 +13,14 @@ import (
 
 // A node tells the oldest locks in its ranges and what they know of transactions, and that question
 // changes nothing.
-func TestLocksAreTold(t *testing.T) {
+func TestLocksHandlerReportsOldestLocks(t *testing.T) {
 	c := newCluster(t, 1, nil)
 	c.found()
 	leader := c.leader(base.DefaultRange)
-	call := func(m wire.Method, ask, reply wire.Body) {
+	call := func(m wire.Method, req, reply wire.Body) {
 		t.Helper()
 		b, err := await(t, func(done func([]byte, error)) {
-			leader.peers.Call(leader.id, m, 0, ask.Append(nil), patience, done)
+			leader.peers.Call(leader.id, m, 0, req.Append(nil), patience, done)
 		})
 		if err == nil {
 			err = reply.Decode(b)
@@ -66,15 +66,15 @@ func TestLocksAreTold(t *testing.T) {
 		t.Errorf("range 9 has %d locks", none.Total)
 	}
 	for range 2 { // the second time, the first question would show
-		var told wire.Parts
+		var reply wire.Parts
 		call(wire.MethodParts, &wire.PartsRequest{
 			Parts: []twophase.Probe{
 				{Attempt: all.List[0].Attempt, Anchor: key("a")}, {Attempt: all.List[0].Attempt, Anchor: key("x")},
 			},
-		}, &told)
-		if p := told.List; len(p) != 2 || p[0].State != twophase.Prepared || len(p[0].Parts) != 2 ||
+		}, &reply)
+		if p := reply.List; len(p) != 2 || p[0].State != twophase.Prepared || len(p[0].Parts) != 2 ||
 			p[1].Range != base.DefaultRange || p[1].State != 0 {
-			t.Errorf("%+v", told)
+			t.Errorf("%+v", reply)
 		}
 	}
 }

@@ -30,7 +30,7 @@ func (s *Store) add(st *command.State, hs replication.HardState, restarted bool)
 
 func (s *Store) newReplica(st *command.State, hs replication.HardState, restarted bool) (*replica.Replica, error) {
 	d := &st.Descriptor
-	m, err := s.lives.machine(st, hs, restarted)
+	m, err := s.switcher.machine(st, hs, restarted)
 	if err != nil {
 		return nil, err
 	}
@@ -41,12 +41,12 @@ func (s *Store) newReplica(st *command.State, hs replication.HardState, restarte
 		Log:              s.opts.Log.Log(d.Range),
 		Engine:           s.opts.Engine,
 		Env:              env{s},
-		ProtocolSwitcher: &s.lives,
+		ProtocolSwitcher: &s.switcher,
 		Lease:            s.lease.of(d.Range),
 		Steady:           s.opts.Steady,
 		Dispatch:         s.opts.Dispatch,
 		Features:         &s.features,
-		RequestLog:       &s.tries[home(d.Range, len(s.tries))],
+		RequestLog:       &s.requestLogs[workerIndex(d.Range, len(s.requestLogs))],
 		Logger:           s.opts.Logger,
 		Observe:          s.opts.Observe,
 		KeepEntries:      cmp.Or(s.opts.KeepEntries, keepEntries(s.spans.count())),
@@ -96,7 +96,7 @@ func (s *Store) CreateReplica(d base.RangeDescriptor, asOf base.Timestamp) error
 	}
 	v := s.Replica(d.Range)
 	if v != nil && v.Next == d.Protocol || d.Protocol == base.ProtocolChain && (v != nil || !command.First(&d)) {
-		return holder{s}.follow(&d, own)
+		return snapshotStore{s}.follow(&d, own)
 	}
 	if !command.First(&d) {
 		return fault.New(fault.Invalid, "range %d has changed since it was made: a new replica of it needs a snapshot",
@@ -154,7 +154,7 @@ func (s *Store) CreateReplica(d base.RangeDescriptor, asOf base.Timestamp) error
 
 // follow has this node's replica of a chain install a record. If the replica is new, it begins with
 // a snapshot of the tail, and installs the next record that comes.
-func (s holder) follow(d *base.RangeDescriptor, own base.ReplicaDescriptor) error {
+func (s snapshotStore) follow(d *base.RangeDescriptor, own base.ReplicaDescriptor) error {
 	if v := s.Replica(d.Range); v != nil && v.Replica == own.Replica {
 		return s.Post(d.Range, replica.Configure{Protocol: d.Protocol, Configuration: replication.ConfigurationOf(d)})
 	}
@@ -166,10 +166,10 @@ func (s holder) follow(d *base.RangeDescriptor, own base.ReplicaDescriptor) erro
 	if err := s.mayBegin(d.Range, own.Replica); err != nil {
 		return err
 	}
-	ask := wire.SnapshotRequest{Replica: own.Replica, Instance: s.opts.Instance}
+	req := wire.SnapshotRequest{Replica: own.Replica, Instance: s.opts.Instance}
 	for _, r := range slices.Backward(d.Replicas) {
 		if r.Role == base.RoleServing {
-			s.opts.Peers.Call(r.Node, wire.MethodSnapshotRequest, d.Range, ask.Append(nil), s.opts.ElectionTimeout(),
+			s.opts.Peers.Call(r.Node, wire.MethodSnapshotRequest, d.Range, req.Append(nil), s.opts.ElectionTimeout(),
 				func([]byte, error) {})
 			break
 		}

@@ -14,48 +14,48 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
-// early keeps what other replicas say to those that are not here yet. Mostly a split makes such a
+// pendingMessages keeps what other replicas say to those that are not here yet. Mostly a split makes such a
 // replica a moment later. It then answers the request for its vote at once, so that the new range
 // has a leader within round trips.
-type early struct {
+type pendingMessages struct {
 	mu     sync.Mutex
-	ranges map[base.RangeID]earlyMessage
+	ranges map[base.RangeID]pendingMessage
 }
 
-// earlyMessage is the last message for a range.
-type earlyMessage struct {
+// pendingMessage is the last message for a range.
+type pendingMessage struct {
 	message *replication.Message // nil if it had entries, which take memory and come again
 	at      clock.Mono
 	since   clock.Mono // when the first one came, or when the node last asked for a snapshot
 }
 
 const (
-	// maxEarly bounds the ranges in early.
-	maxEarly = 1024
-	// silence is how many times as long as a message counts the next one may take. Those who stand
+	// maxPendingRanges bounds the ranges in early.
+	maxPendingRanges = 1024
+	// maxGapFactor is how many times as long as a message counts the next one may take. Those who stand
 	// for election in vain ask again after up to two election timeouts.
-	silence = 4
+	maxGapFactor = 4
 )
 
 // keep keeps a message for so long. It returns true if messages have come for longer than that.
-func (e *early) keep(now clock.Mono, m *replication.Message, long time.Duration) (overdue bool) {
+func (e *pendingMessages) keep(now clock.Mono, m *replication.Message, ttl time.Duration) (overdue bool) {
 	e.mu.Lock()
 	defer e.mu.Unlock()
 	last, known := e.ranges[m.Range]
-	if !known && len(e.ranges) >= maxEarly {
+	if !known && len(e.ranges) >= maxPendingRanges {
 		for r, old := range e.ranges {
-			if old.at.Add(silence*long) < now {
+			if old.at.Add(maxGapFactor*ttl) < now {
 				delete(e.ranges, r)
 			}
 		}
-		if len(e.ranges) >= maxEarly {
+		if len(e.ranges) >= maxPendingRanges {
 			return false
 		}
 	}
-	if !known || last.at.Add(silence*long) < now {
+	if !known || last.at.Add(maxGapFactor*ttl) < now {
 		last.since = now
 	}
-	if overdue = last.since.Add(long) < now; overdue {
+	if overdue = last.since.Add(ttl) < now; overdue {
 		last.since = now
 	}
 	last.message, last.at = m, now
@@ -67,27 +67,27 @@ func (e *early) keep(now clock.Mono, m *replication.Message, long time.Duration)
 }
 
 // take returns the message for a range that came within the time long; nil if there is none.
-func (e *early) take(now clock.Mono, r base.RangeID, long time.Duration) *replication.Message {
+func (e *pendingMessages) take(now clock.Mono, r base.RangeID, ttl time.Duration) *replication.Message {
 	e.mu.Lock()
 	defer e.mu.Unlock()
 	last, ok := e.ranges[r]
 	delete(e.ranges, r)
-	if !ok || last.at.Add(long) < now {
+	if !ok || last.at.Add(ttl) < now {
 		return nil
 	}
 	return last.message
 }
 
-// notHere takes a message for a replica that is not here. If no split makes it soon, the range
+// missingReplica takes a message for a replica that is not here. If no split makes it soon, the range
 // lacks a replica: the split was part of a snapshot, or the order to create the range came too
 // late. Then the node asks the sender for a snapshot, from which the replica begins.
-func (h handlers) notHere(m *replication.Message) {
+func (h handlers) missingReplica(m *replication.Message) {
 	s := h.store
-	if !s.early.keep(s.opts.Clock.Mono(), m, s.opts.ElectionTimeout()) || s.mayBegin(m.Range, m.To) != nil {
+	if !s.pending.keep(s.opts.Clock.Mono(), m, s.opts.ElectionTimeout()) || s.mayBegin(m.Range, m.To) != nil {
 		return
 	}
-	ask := wire.SnapshotRequest{Replica: m.To, Instance: s.opts.Instance}
-	s.opts.Peers.Call(m.Node, wire.MethodSnapshotRequest, m.Range, ask.Append(nil), s.opts.ElectionTimeout(),
+	req := wire.SnapshotRequest{Replica: m.To, Instance: s.opts.Instance}
+	s.opts.Peers.Call(m.Node, wire.MethodSnapshotRequest, m.Range, req.Append(nil), s.opts.ElectionTimeout(),
 		func([]byte, error) {})
 }
 
@@ -101,7 +101,7 @@ func (s *Store) mayBegin(r base.RangeID, id base.ReplicaID) error {
 }
 
 // Expect implements snapshots.Store.
-func (h holder) Expect(st *command.State, to base.ReplicaID) error {
+func (h snapshotStore) Expect(st *command.State, to base.ReplicaID) error {
 	r := st.Descriptor.Range
 	if err := h.claimFor(st, to); err != nil {
 		return err
@@ -110,7 +110,7 @@ func (h holder) Expect(st *command.State, to base.ReplicaID) error {
 	return nil
 }
 
-func (h holder) claimFor(st *command.State, id base.ReplicaID) error {
+func (h snapshotStore) claimFor(st *command.State, id base.ReplicaID) error {
 	d := &st.Descriptor
 	own, err := h.own(d)
 	if err != nil {
@@ -131,7 +131,7 @@ func (h holder) claimFor(st *command.State, id base.ReplicaID) error {
 }
 
 // Begin implements snapshots.Store.
-func (h holder) Begin(st *command.State, id base.ReplicaID, files replica.Installer) {
+func (h snapshotStore) Begin(st *command.State, id base.ReplicaID, files replica.Installer) {
 	if h.Replica(st.Descriptor.Range) != nil || h.claimFor(st, id) != nil {
 		files.Abort()
 		return
@@ -151,7 +151,7 @@ func (h holder) Begin(st *command.State, id base.ReplicaID, files replica.Instal
 
 // prepareLog makes the log of a claimed range exist before its state does. A state without a log
 // would mean after a crash that the log store was lost.
-func (h holder) prepareLog(r base.RangeID) error {
+func (h snapshotStore) prepareLog(r base.RangeID) error {
 	log := h.opts.Log.Log(r)
 	if log.Exists() {
 		return nil

@@ -30,14 +30,14 @@ func (s *Store) Propose(
 	if r == base.SystemRange { // of the cluster itself, and few
 		held = nil
 	}
-	size := proposalForms*len(env) + proposalBytes
+	size := proposalCopies*len(env) + proposalOverheadBytes
 	if !held.Take(size) {
 		done(command.Result{}, fault.New(fault.Busy, "the memory of node %d that is for proposals is used up",
 			s.opts.Node).OnRange(r).
 			WithRemedy("back off and try again, or give the node more memory with --memory"))
 		return
 	}
-	answered := func(res command.Result, err error) {
+	onResult := func(res command.Result, err error) {
 		held.Put(size)
 		if res.Outcome(err) != nil {
 			reads, writes, _ := command.Touches(env)
@@ -49,16 +49,16 @@ func (s *Store) Propose(
 		}
 		done(res, err)
 	}
-	s.Submit(r, &replica.Proposal{Envelope: env, From: from, Until: deadline, Done: answered})
+	s.Submit(r, &replica.Proposal{Envelope: env, From: from, Until: deadline, Done: onResult})
 }
 
 // maxCommand is the greatest length of a command. It leaves room for the rest of the message that
 // takes the command to a follower.
 const maxCommand = transport.MaxMessage - 64<<10
 
-// proposalForms is how many times a command is in memory until it is applied: as it came,
+// proposalCopies is how many times a command is in memory until it is applied: as it came,
 // in the batch for the log, and in the frames to two followers.
-const proposalForms = 4
+const proposalCopies = 4
 
-// proposalBytes is about the memory that a proposal takes besides its command.
-const proposalBytes = 1 << 10
+// proposalOverheadBytes is about the memory that a proposal takes besides its command.
+const proposalOverheadBytes = 1 << 10

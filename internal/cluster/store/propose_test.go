@@ -15,7 +15,7 @@ import (
 )
 
 // Followers could never get a command that no message carries.
-func TestACommandThatIsTooLongForAMessageIsRefusedAtOnce(t *testing.T) {
+func TestOversizedCommandIsRejectedImmediately(t *testing.T) {
 	c := newCluster(t, 1, nil)
 	_, err := await(t, func(done func(command.Result, error)) {
 		c.members[0].store.Propose(0, base.DefaultRange, make([]byte, transport.MaxMessage), 0, done)
@@ -26,7 +26,7 @@ func TestACommandThatIsTooLongForAMessageIsRefusedAtOnce(t *testing.T) {
 }
 
 // Answers above what one message may carry reach the caller, of writes and of reads.
-func TestAnswersOfManyMegabytesTravel(t *testing.T) {
+func TestLargeResponsesReachCaller(t *testing.T) {
 	c := newCluster(t, 3, nil)
 	c.found()
 	const n, size = 32, 1_000_000

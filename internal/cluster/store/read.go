@@ -17,26 +17,26 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
 )
 
-// lagPatience is how long a read waits for a replica that lags, at most. A healthy one hears within
+// maxLagWait is how long a read waits for a replica that lags, at most. A healthy one hears within
 // a few milliseconds what is committed, and with the next heartbeat of the leader if that message
 // got lost.
-const lagPatience = 300 * time.Millisecond
+const maxLagWait = 300 * time.Millisecond
 
 // Allow gets a barrier from the node that knows it, which is the range's orderer or, for the newest
 // versions, whoever learns first what is committed. It calls done once the local replica has
 // applied up to there. If that takes too long, the replica counts as behind, and the next try
 // should go to another one.
 func (s *Store) Allow(
-	r base.RangeID, orderer base.NodeID, b replica.ReadIndex, done func(at base.Timestamp, err error),
+	r base.RangeID, leader base.NodeID, b replica.ReadIndex, done func(at base.Timestamp, err error),
 ) {
 	v, sent := s.Replica(r), s.opts.Clock.Coarse()
 	if b.Newest && v != nil && v.Commits != 0 {
-		orderer = v.Commits
-		s.reads.asked.Add(1)
+		leader = v.Commits
+		s.reads.tailQueries.Add(1)
 	}
-	if orderer == s.opts.Node {
+	if leader == s.opts.Node {
 		b.Apply, b.Done = true, func(reply wire.ReadIndexReply, err error) {
-			applied(v, sent, err)
+			noteFresh(v, sent, err)
 			done(reply.At, err)
 		}
 		s.Submit(r, &b)
@@ -46,7 +46,7 @@ func (s *Store) Allow(
 		b.Spans = nil // the orderer may not know them
 	}
 	body := (&wire.ReadIndex{At: b.At, Newest: b.Newest, Spans: b.Spans}).Append(nil)
-	s.opts.Peers.Call(orderer, wire.MethodReadIndex, r, body, b.Until.Sub(s.opts.Clock.Mono()),
+	s.opts.Peers.Call(leader, wire.MethodReadIndex, r, body, b.Until.Sub(s.opts.Clock.Mono()),
 		func(body []byte, err error) {
 			var m wire.ReadIndexReply
 			if err == nil {
@@ -57,7 +57,7 @@ func (s *Store) Allow(
 				return
 			}
 			now := s.opts.Clock.Mono()
-			until := now.Add(min(lagPatience, b.Until.Sub(now)/3)) // so there is time for another replica
+			until := now.Add(min(maxLagWait, b.Until.Sub(now)/3)) // so there is time for another replica
 			s.Submit(r, &replica.Wait{Mark: m.Mark, Until: until, Done: func(err error) {
 				if v != nil && fault.KindOf(err) == fault.Deadline {
 					v.Clean.Missed(m.Mark)
@@ -65,15 +65,15 @@ func (s *Store) Allow(
 						r, s.opts.Node).OnRange(r).
 						WithRemedy("read through another node, or try again")
 				}
-				applied(v, sent, err)
+				noteFresh(v, sent, err)
 				done(m.At, err)
 			}})
 		})
 }
 
-// applied notes that a replica has applied up to where a barrier of this time said, unless that
+// noteFresh notes that a replica has applied up to where a barrier of this time said, unless that
 // failed.
-func applied(v *replica.Visible, sent clock.Mono, err error) {
+func noteFresh(v *replica.Visible, sent clock.Mono, err error) {
 	if err == nil && v != nil {
 		v.Clean.NewestAt(sent)
 	}
@@ -82,7 +82,7 @@ func applied(v *replica.Visible, sent clock.Mono, err error) {
 // Serve evaluates a read on the local replica, as ReadLocal does, and says how if it is asked to.
 // The path is that of replica.Visible.AtOnce.
 func (s *Store) Serve(
-	room func(bytes int) error, r base.RangeID, m *wire.ReadRequest, at base.Timestamp, path wire.ReadPath,
+	reserve func(bytes int) error, r base.RangeID, m *wire.ReadRequest, at base.Timestamp, path wire.ReadPath,
 ) (wire.ReadReply, error) {
 	var info *wire.ReadInfo
 	if v := s.Replica(r); v != nil {
@@ -92,7 +92,7 @@ func (s *Store) Serve(
 			info.Node = s.opts.Node
 		}
 	}
-	reply, err := s.readLocal(room, r, m.Reads, at, m.Local)
+	reply, err := s.readLocal(reserve, r, m.Reads, at, m.Local)
 	if err == nil {
 		s.reads.served[path].Add(1)
 	}
@@ -105,17 +105,17 @@ func (s *Store) Serve(
 // goroutine, because versions at or below at do not change any more. ReadLocal calls room, unless
 // that is nil, before the answer grows by so many bytes, and ends with its error.
 func (s *Store) ReadLocal(
-	room func(bytes int) error, r base.RangeID, reads []wire.Read, at base.Timestamp,
+	reserve func(bytes int) error, r base.RangeID, reads []wire.Read, at base.Timestamp,
 ) (wire.ReadReply, error) {
-	return s.readLocal(room, r, reads, at, false)
+	return s.readLocal(reserve, r, reads, at, false)
 }
 
 // readLocal is ReadLocal, and says whether the read takes what is final here (K9) instead of the
 // newest versions.
 func (s *Store) readLocal(
-	room func(bytes int) error, r base.RangeID, reads []wire.Read, at base.Timestamp, local bool,
+	reserve func(bytes int) error, r base.RangeID, reads []wire.Read, at base.Timestamp, local bool,
 ) (wire.ReadReply, error) {
-	reply, err := s.evaluate(room, r, reads, at, local)
+	reply, err := s.evaluate(reserve, r, reads, at, local)
 	if err != nil {
 		err = s.redirect(err, r, (&wire.ReadRequest{Reads: reads}).Spans()...)
 	}
@@ -123,7 +123,7 @@ func (s *Store) readLocal(
 }
 
 func (s *Store) evaluate(
-	room func(bytes int) error, r base.RangeID, reads []wire.Read, at base.Timestamp, local bool,
+	reserve func(bytes int) error, r base.RangeID, reads []wire.Read, at base.Timestamp, local bool,
 ) (wire.ReadReply, error) {
 	v := s.Replica(r)
 	if v == nil {
@@ -138,7 +138,7 @@ func (s *Store) evaluate(
 	}
 	from := storage.Reader(s.opts.Engine)
 	if v.Locks != 0 {
-		end, err := s.passLocks(v, reads, at, local, &from, &reply)
+		end, err := s.checkLocks(v, reads, at, local, &from, &reply)
 		if err != nil {
 			return reply, err
 		}
@@ -149,8 +149,8 @@ func (s *Store) evaluate(
 			return reply, fault.New(fault.WrongRange, "range %d does not own all the keys asked for", r).OnRange(r)
 		}
 		o := reads[i].Options
-		if asked := cmp.Or(o.At, at); asked != 0 && asked < v.GCThreshold {
-			return reply, Compacted(asked, v.GCThreshold)
+		if readAt := cmp.Or(o.At, at); readAt != 0 && readAt < v.GCThreshold {
+			return reply, Compacted(readAt, v.GCThreshold)
 		}
 		if gap, ok := v.Gaps.Around(cmp.Or(o.At, at)); ok {
 			return reply, fault.New(fault.Compacted,
@@ -159,7 +159,7 @@ func (s *Store) evaluate(
 				WithRemedy("read at revision %d or earlier, or at %d or later", gap.After, gap.Before)
 		}
 		o.At = cmp.Or(o.At, reply.At)
-		res, err := mvcc.Range(from, reads[i].Span, o, room)
+		res, err := mvcc.Range(from, reads[i].Span, o, reserve)
 		if fault.KindOf(err) == fault.Corrupt {
 			s.opts.Fatal(err) // nothing that this node stores is to be trusted (S6)
 		}
@@ -180,20 +180,20 @@ func (s *Store) evaluate(
 			r).OnRange(r)
 	}
 	for i := range reads {
-		if asked := cmp.Or(reads[i].Options.At, at); asked != 0 && asked < v.GCThreshold {
-			return wire.ReadReply{}, Compacted(asked, v.GCThreshold)
+		if readAt := cmp.Or(reads[i].Options.At, at); readAt != 0 && readAt < v.GCThreshold {
+			return wire.ReadReply{}, Compacted(readAt, v.GCThreshold)
 		}
 	}
 	if before.GCThreshold < v.GCThreshold && reply.At < v.GCThreshold {
-		return s.evaluate(room, r, reads, at, local) // the newest versions of then may be gone
+		return s.evaluate(reserve, r, reads, at, local) // the newest versions of then may be gone
 	}
 	return reply, nil
 }
 
-// passLocks looks whether transactions that are being committed have locked what is read. One whose
-// lock is above the timestamp of the read commits above it too. passLocks may change where and at
+// checkLocks looks whether transactions that are being committed have locked what is read. One whose
+// lock is above the timestamp of the read commits above it too. checkLocks may change where and at
 // which timestamp the versions are to be read.
-func (s *Store) passLocks(
+func (s *Store) checkLocks(
 	v *replica.Visible, reads []wire.Read, at base.Timestamp, local bool, from *storage.Reader, reply *wire.ReadReply,
 ) (end func(), err error) {
 	end = func() {}
@@ -230,7 +230,7 @@ func (s *Store) passLocks(
 }
 
 // Compacted is the error of a read below the history horizon.
-func Compacted(at, horizon base.Timestamp) *fault.Error {
-	return fault.New(fault.Compacted, "revision %d is below the history horizon %d", at, horizon).
+func Compacted(at, threshold base.Timestamp) *fault.Error {
+	return fault.New(fault.Compacted, "revision %d is below the history horizon %d", at, threshold).
 		WithRemedy("read at a later revision")
 }

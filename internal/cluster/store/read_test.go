@@ -30,7 +30,7 @@ func (e interrupted) NewIter(lower, upper []byte) (storage.Iterator, error) {
 
 // K8, R2: what a read found is not answered if the horizon passed it, or the range was split or
 // destroyed, while it read.
-func TestAReadThatWasOvertakenIsNotAnswered(t *testing.T) {
+func TestReadFailsAfterConcurrentGCSplitOrRemoval(t *testing.T) {
 	c := newCluster(t, 1, nil)
 	c.found()
 	first := c.put("a", "1")
@@ -76,7 +76,7 @@ func TestAReadThatWasOvertakenIsNotAnswered(t *testing.T) {
 }
 
 // A follower serves reads that may be old by itself, if its state was the newest not too long ago.
-func TestBoundedReadsNeedNobodyForAWhile(t *testing.T) {
+func TestBoundedReadIsServedLocallyWhileFresh(t *testing.T) {
 	c := newCluster(t, 3, nil)
 	c.found()
 	c.put("a", "1")

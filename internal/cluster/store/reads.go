@@ -16,18 +16,18 @@ type Reads struct {
 
 // reads counts them. Clean reads are the reason to have chains, so counting takes no lock.
 type reads struct {
-	served [wire.ReadPaths]atomic.Uint64
-	asked  atomic.Uint64
+	served      [wire.ReadPaths]atomic.Uint64
+	tailQueries atomic.Uint64
 }
 
 // Reads returns how the replicas have served reads since the node began.
 func (s *Store) Reads() Reads {
-	r := Reads{Asked: s.reads.asked.Load()}
+	r := Reads{Asked: s.reads.tailQueries.Load()}
 	for p := range r.Served {
 		r.Served[p] = s.reads.served[p].Load()
 	}
 	now := s.opts.Clock.Mono()
-	if l := s.lease.present(); l != nil {
+	if l := s.lease.current(); l != nil {
 		r.Lease = max(0, l.Until.Sub(now))
 	}
 	return r

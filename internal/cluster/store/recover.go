@@ -31,7 +31,7 @@ func (s *Store) recover() error {
 	if err := found.addFirstStates(); err != nil {
 		return err
 	}
-	if err := found.lostHalf(); err != nil {
+	if err := found.checkBothStores(); err != nil {
 		return err
 	}
 	// Reopen in the order of range ids, so that a simulator can repeat the start.
@@ -175,10 +175,10 @@ func (s *Store) reopen(st *command.State) (*replica.Replica, error) {
 	return s.newReplica(st, rec.HardState, !plant.On(plant.SplitForgetsPromise) || st.Applied != command.FirstMark)
 }
 
-// lostHalf refuses a start without a part of a store. One half of a replica alone is no damage if
+// checkBothStores refuses a start without a part of a store. One half of a replica alone is no damage if
 // it is new (S3): a crash may take the log of a range that was just split off, or its state, which
 // the replay of the split makes anew.
-func (l *leftovers) lostHalf() error {
+func (l *leftovers) checkBothStores() error {
 	tombstones, err := l.log.Tombstones()
 	if err != nil {
 		return err

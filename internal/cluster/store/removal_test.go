@@ -220,7 +220,7 @@ func chainRemoval(t *testing.T, step int, survive func(int) int) (cut bool) {
 
 // A build that deleted the state of a replica first could leave its log, with the span from before
 // a split.
-func TestTheLogOfARemovedReplicaSaysNothing(t *testing.T) {
+func TestRecoveryIgnoresLogOfRemovedReplica(t *testing.T) {
 	c := newCluster(t, 1, nil)
 	c.found()
 	c.put("z", "1")

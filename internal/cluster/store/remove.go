@@ -32,7 +32,7 @@ func (s *Store) RemoveReplica(r base.RangeID, id base.ReplicaID) error {
 	rep := s.spans.get(r)
 	if rep == nil || rep.Visible().Replica != id {
 		defer s.spans.release(r)
-		return s.refuseLater(r, id)
+		return s.tombstoneAbsent(r, id)
 	}
 	// What is deleted must not be the span from before the last split: another range owns a part of
 	// it now. So the replica first applies all splits that it had applied before a crash, and the
@@ -76,9 +76,9 @@ func (s *Store) RemoveReplica(r base.RangeID, id base.ReplicaID) error {
 	return <-ended
 }
 
-// refuseLater writes the tombstone of a replica that is not here, so that a late order does not
+// tombstoneAbsent writes the tombstone of a replica that is not here, so that a late order does not
 // make it.
-func (s *Store) refuseLater(r base.RangeID, id base.ReplicaID) error {
+func (s *Store) tombstoneAbsent(r base.RangeID, id base.ReplicaID) error {
 	t := logstore.Tombstone{Range: r, Replica: id}
 	if gone, err := s.opts.Log.HasTombstone(t); gone || err != nil {
 		return err
@@ -145,14 +145,14 @@ func (s *Store) Removed(n int) ([]wire.ReplicaRemove, error) {
 		return nil, err
 	}
 	from := 0
-	if last := s.named.Load(); last != nil {
+	if last := s.lastReported.Load(); last != nil {
 		from = max(0, slices.IndexFunc(list, func(t logstore.Tombstone) bool { return t.Compare(*last) > 0 }))
 	}
 	var removed []wire.ReplicaRemove
 	for i := range min(n, len(list)) {
 		t := list[(from+i)%len(list)]
 		removed = append(removed, wire.ReplicaRemove{Range: t.Range, Replica: t.Replica})
-		s.named.Store(&t)
+		s.lastReported.Store(&t)
 	}
 	return removed, nil
 }

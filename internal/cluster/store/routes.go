@@ -14,13 +14,13 @@ const maxRoutes = 16
 
 // redirect completes an error that sends its caller elsewhere with the ranges that this node knows:
 // the asked one, and those here that hold any of the asked keys (R5).
-func (s *Store) redirect(err error, asked base.RangeID, spans ...base.Span) error {
+func (s *Store) redirect(err error, target base.RangeID, spans ...base.Span) error {
 	switch fault.KindOf(err) {
 	case fault.NotLeader, fault.RangeNotFound, fault.WrongRange:
 	default:
 		return err
 	}
-	known := s.spans.known(asked, spans)
+	known := s.spans.known(target, spans)
 	if len(known) == 0 {
 		return err
 	}

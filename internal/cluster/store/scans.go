@@ -17,12 +17,12 @@ import (
 // While a scan runs, the engine holds a block of each of its levels for it, and the memtables that
 // are flushed meanwhile. A block is at least as large as a value. No share counts that memory, so
 // the number of scans bounds it.
-func (s *Store) BeginScan(ctx context.Context, r base.RangeID, patience time.Duration) (end func(), err error) {
+func (s *Store) BeginScan(ctx context.Context, r base.RangeID, maxWait time.Duration) (end func(), err error) {
 	if r == base.SystemRange {
 		return func() {}, nil
 	}
 	if !s.scans.TryAcquire(1) {
-		ctx, cancel := context.WithTimeout(ctx, patience)
+		ctx, cancel := context.WithTimeout(ctx, maxWait)
 		defer cancel()
 		if s.scans.Acquire(ctx, 1) != nil {
 			return nil, fault.New(fault.Busy,
@@ -34,11 +34,11 @@ func (s *Store) BeginScan(ctx context.Context, r base.RangeID, patience time.Dur
 	return func() { s.scans.Release(1) }, nil
 }
 
-// answerRead answers another node's call with what read returns. It leaves the caller's goroutine.
+// serveRead answers another node's call with what read returns. It leaves the caller's goroutine.
 // A read that scans waits for at most half of the call's time, so that the other node hears why it
 // failed.
-func (h handlers) answerRead(
-	c *wire.Call, scans bool, done rpc.Done, read func(room func(bytes int) error) ([]byte, error),
+func (h handlers) serveRead(
+	c *wire.Call, scans bool, done rpc.Done, read func(reserve func(bytes int) error) ([]byte, error),
 ) {
 	h.store.opts.After(0, func() {
 		if scans {

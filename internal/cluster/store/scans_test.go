@@ -19,9 +19,9 @@ func TestScansOfOtherNodesWait(t *testing.T) {
 	c.put("a", "1")
 	m := c.leader(base.DefaultRange)
 	read := func(r base.RangeID, span base.Span, within time.Duration) error {
-		ask := wire.ReadRequest{Local: true, Reads: []wire.Read{{Span: span}}}
+		req := wire.ReadRequest{Local: true, Reads: []wire.Read{{Span: span}}}
 		_, err := await(t, func(done func([]byte, error)) {
-			m.peers.Call(1, wire.MethodRead, r, ask.Append(nil), within, done)
+			m.peers.Call(1, wire.MethodRead, r, req.Append(nil), within, done)
 		})
 		return err
 	}

@@ -24,7 +24,7 @@ type spanTable struct {
 	// replays says up to where replicas apply entries again that they had applied before a crash.
 	replays map[base.RangeID]uint64
 	closed  bool // it takes no more claims
-	news    ChangeSet
+	changes ChangeSet
 }
 
 // claim reserves a range on this node.
@@ -64,7 +64,7 @@ func (t *spanTable) in(s base.Span) []*replica.Replica {
 
 // over returns the replicas that own a key in s. mu is held.
 func (t *spanTable) over(s base.Span) []*replica.Replica {
-	from, _ := t.place(s.Start)
+	from, _ := t.search(s.Start)
 	if from > 0 && spanOf(t.ordered[from-1]).Overlaps(s) {
 		from--
 	}
@@ -75,8 +75,8 @@ func (t *spanTable) over(s base.Span) []*replica.Replica {
 	return t.ordered[from:to]
 }
 
-// place returns where a replica whose span starts at a key stands in ordered, or would stand.
-func (t *spanTable) place(start []byte) (int, bool) {
+// search returns where a replica whose span starts at a key stands in ordered, or would stand.
+func (t *spanTable) search(start []byte) (int, bool) {
 	return slices.BinarySearchFunc(t.ordered, start, func(rep *replica.Replica, start []byte) int {
 		return bytes.Compare(spanOf(rep).Start, start)
 	})
@@ -124,8 +124,8 @@ func (t *spanTable) begins(d *base.RangeDescriptor) {
 	t.claims[d.Range] = claim{t.claims[d.Range].spans, d}
 }
 
-// takesMail says whether a range has a replica here, or gets one in a moment.
-func (t *spanTable) takesMail(r base.RangeID) bool {
+// acceptsItems says whether a range has a replica here, or gets one in a moment.
+func (t *spanTable) acceptsItems(r base.RangeID) bool {
 	t.mu.RLock()
 	defer t.mu.RUnlock()
 	return t.ranges[r] != nil || t.claims[r].begins != nil
@@ -148,9 +148,9 @@ func (t *spanTable) add(rep *replica.Replica) {
 	if v := rep.Visible(); v.Applied.Index < v.Commit {
 		t.replays[rep.Range()] = v.Commit
 	}
-	i, _ := t.place(spanOf(rep).Start)
+	i, _ := t.search(spanOf(rep).Start)
 	t.ordered = slices.Insert(t.ordered, i, rep)
-	t.news.add(rep.Range(), false)
+	t.changes.add(rep.Range(), false)
 }
 
 // replaying says whether a replica may yet learn that it was split before a crash.
@@ -168,7 +168,7 @@ func (t *spanTable) remove(r base.RangeID) {
 	delete(t.ranges, r)
 	delete(t.replays, r)
 	t.ordered = slices.DeleteFunc(t.ordered, func(other *replica.Replica) bool { return other == rep })
-	t.news.add(r, false)
+	t.changes.add(r, false)
 }
 
 // close refuses all claims from now on. It returns false if it was called before.

@@ -9,7 +9,7 @@ import (
 )
 
 // Nobody gets a claim on keys that another range owns on this node, or is about to.
-func TestClaims(t *testing.T) {
+func TestClaimRejectsOverlappingSpans(t *testing.T) {
 	c := newCluster(t, 1, nil)
 	span := func(from, to string) base.Span {
 		return keys.UserSpan(base.DefaultKeyspace, []byte(from), []byte(to))

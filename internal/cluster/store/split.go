@@ -69,7 +69,7 @@ func (s *Store) begin(st *command.State, lead bool) {
 		s.opts.Observe.ReplicaCreated(observe.Replica{
 			Range: r, Replica: v.Replica, Index: v.Applied.Index, Term: v.Term,
 		})
-		if m := s.early.take(now, r, s.opts.ElectionTimeout()); m != nil {
+		if m := s.pending.take(now, r, s.opts.ElectionTimeout()); m != nil {
 			_ = s.Post(r, (*replica.Message)(m))
 		}
 	})

@@ -155,16 +155,16 @@ func after(d time.Duration, f func()) {
 
 // Store is a node's set of replicas. Safe for concurrent use.
 type Store struct {
-	opts      Options
-	state     *statestore.Store
-	workers   []*scheduler.Worker
-	tries     []mvcc.RequestLog // of the workers' ranges
-	commits   *scheduler.Committer
-	stamps    *oracleclient.Fetcher
-	sessions  *sessions.Sessions
-	snapshots *snapshots.Snapshots
-	backups   *backups.Backups
-	disk      *Disk
+	opts        Options
+	state       *statestore.Store
+	workers     []*scheduler.Worker
+	requestLogs []mvcc.RequestLog // of the workers' ranges
+	commits     *scheduler.Committer
+	oracle      *oracleclient.Fetcher
+	sessions    *sessions.Sessions
+	snapshots   *snapshots.Snapshots
+	backups     *backups.Backups
+	disk        *Disk
 
 	begun    clock.Mono // about when the process started
 	started  atomic.Bool
@@ -173,12 +173,12 @@ type Store struct {
 	reads    reads
 	scans    *semaphore.Weighted
 
-	spans  spanTable
-	early  early
-	named  atomic.Pointer[logstore.Tombstone] // the last one that Removed returned
-	census census
-	old    collector
-	lives  lives
+	spans        spanTable
+	pending      pendingMessages
+	lastReported atomic.Pointer[logstore.Tombstone] // the last one that Removed returned
+	liveCounter  liveCounter
+	gc           collector
+	switcher     protocolSwitcher
 }
 
 // Open brings back every replica that the node holds. Nothing runs before Start.
@@ -195,17 +195,17 @@ func Open(o Options) (*Store, error) {
 			ranges:  make(map[base.RangeID]*replica.Replica),
 			claims:  make(map[base.RangeID]claim),
 			replays: make(map[base.RangeID]uint64),
-			news:    newNews(),
+			changes: newChangeSet(),
 		},
-		disk:  &Disk{node: o.Node, observe: o.Observe},
-		begun: o.Clock.Mono(),
-		early: early{ranges: make(map[base.RangeID]earlyMessage)},
-		lease: lease{steady: o.Steady},
-		scans: semaphore.NewWeighted(int64(cmp.Or(o.Limits.Scans, math.MaxInt))),
+		disk:    &Disk{node: o.Node, observe: o.Observe},
+		begun:   o.Clock.Mono(),
+		pending: pendingMessages{ranges: make(map[base.RangeID]pendingMessage)},
+		lease:   lease{steady: o.Steady},
+		scans:   semaphore.NewWeighted(int64(cmp.Or(o.Limits.Scans, math.MaxInt))),
 	}
-	s.lives.Store = s
-	s.old = collector{s: s, last: make(map[base.RangeID]passed)}
-	s.stamps = oracleclient.New(oracleclient.Options{
+	s.switcher.Store = s
+	s.gc = collector{s: s, last: make(map[base.RangeID]passRecord)}
+	s.oracle = oracleclient.New(oracleclient.Options{
 		Node: o.Node, Clock: o.Clock, Peers: o.Peers, SystemNodes: o.SystemNodes,
 		Leader: func() base.NodeID {
 			if v := s.Replica(base.SystemRange); v != nil {
@@ -218,14 +218,14 @@ func Open(o Options) (*Store, error) {
 	s.snapshots = snapshots.New(snapshots.Options{
 		Node: o.Node, Clock: o.Clock, States: s.state, Peers: o.Peers, Transport: o.Transport, Memory: o.Snapshots,
 		After: o.After, Logger: o.Logger, Observe: o.Observe,
-	}, holder{s})
+	}, snapshotStore{s})
 	s.backups = backups.New(backups.Options{
 		Node: o.Node, Clock: o.Clock, Engine: o.Engine, Peers: o.Peers, After: o.After, Spare: o.Spare,
 	}, s)
-	s.disk.free = s.backups.DropAll
+	s.disk.dropBackups = s.backups.DropAll
 	s.commits = scheduler.NewCommitter(o.Transport, o.Fatal)
-	s.tries = make([]mvcc.RequestLog, 1+o.Workers)
-	for range s.tries {
+	s.requestLogs = make([]mvcc.RequestLog, 1+o.Workers)
+	for range s.requestLogs {
 		s.workers = append(s.workers, scheduler.NewWorker(scheduler.Options{
 			Clock: o.Clock, Tick: o.Tick, Log: o.Log, Committer: s.commits, Transport: o.Transport,
 			Mailbox: o.Limits.Mailbox, Fatal: s.panicked,
@@ -264,7 +264,7 @@ func (s *Store) Learn(c Cluster) {
 	s.snapshots.Limit(c.SnapshotRate)
 	s.snapshots.Tidy() // placement's answers come every second
 	s.backups.Tidy()
-	s.old.look()
+	s.gc.beginRound()
 	if c.Lease != nil {
 		s.lease.last.Store(c.Lease)
 	}
@@ -284,9 +284,9 @@ func (s *Store) Close() error {
 	if !s.spans.close() {
 		return nil
 	}
-	s.census.close()
-	s.old.close()
-	s.lives.close()
+	s.liveCounter.close()
+	s.gc.close()
+	s.switcher.close()
 	if s.started.Load() {
 		for _, w := range s.workers {
 			w.Close()
@@ -304,23 +304,25 @@ func (s *Store) Node() base.NodeID { return s.opts.Node }
 func (s *Store) Clock() clock.Clock { return s.opts.Clock }
 
 // Timestamps returns the fetcher of timestamps that all parts of the node share.
-func (s *Store) Timestamps() *oracleclient.Fetcher { return s.stamps }
+func (s *Store) Timestamps() *oracleclient.Fetcher { return s.oracle }
 
-// home returns the number of the worker that owns a range, of so many. The system range has the
+// workerIndex returns the number of the worker that owns a range, of so many. The system range has the
 // first to itself: the oracle answers every write and read of the cluster, and must not wait for
 // another range's sync.
-func home(r base.RangeID, workers int) int {
+func workerIndex(r base.RangeID, workers int) int {
 	if r == base.SystemRange {
 		return 0
 	}
 	return 1 + int(uint64(r)%uint64(workers-1))
 }
 
-func (s *Store) worker(r base.RangeID) *scheduler.Worker { return s.workers[home(r, len(s.workers))] }
+func (s *Store) worker(r base.RangeID) *scheduler.Worker {
+	return s.workers[workerIndex(r, len(s.workers))]
+}
 
 // Post hands an item to a range's replica.
 func (s *Store) Post(r base.RangeID, item replica.Item) error {
-	if !s.spans.takesMail(r) {
+	if !s.spans.acceptsItems(r) {
 		return scheduler.NotHosted(r)
 	}
 	if !s.worker(r).Post(r, item) {
@@ -372,7 +374,7 @@ func (s *Store) Size(r base.RangeID) replica.Size {
 	size := rep.Size(s.opts.Clock.Coarse())
 	// one that is being restored would refuse the count
 	if v := rep.Visible(); v.Serving && !v.Counted && !v.Loading && v.Descriptor.Topic == 0 {
-		s.census.begin(s, r)
+		s.liveCounter.begin(s, r)
 		size.Until = 0 // another count may be under way
 	}
 	return size
@@ -388,9 +390,9 @@ func (s *Store) panicked(err error) {
 	s.opts.Fatal(err)
 }
 
-// oraclePrepares is the number of attempts, 50 ms apart, that let the oracle prepare its
+// oraclePrepareAttempts is the number of attempts, 50 ms apart, that let the oracle prepare its
 // move: a little more than an election timeout.
-const oraclePrepares = 25
+const oraclePrepareAttempts = 25
 
 // HandOver has every range that this node orders taken over by another replica, and none given to
 // it any more. It returns how many ranges still need this node, which could do without: those that
@@ -404,16 +406,16 @@ func (s *Store) HandOver(attempt int) int {
 			n++
 		}
 	}
-	places := n > 0 && attempt < oraclePrepares // another placement would first wait for the reports of all nodes
+	keepPlacement := n > 0 && attempt < oraclePrepareAttempts // another placement would first wait for the reports of all nodes
 	for _, v := range replicas {
 		if !elsewhere(v, s.opts.Node, base.RoleVoter) {
 			continue
 		}
 		_ = s.Post(v.Descriptor.Range, replica.Retire{})
-		if places && v.Descriptor.Range == base.SystemRange {
+		if keepPlacement && v.Descriptor.Range == base.SystemRange {
 			continue
 		}
-		_ = s.Post(v.Descriptor.Range, replica.Transfer{Prepared: attempt < oraclePrepares})
+		_ = s.Post(v.Descriptor.Range, replica.Transfer{Prepared: attempt < oraclePrepareAttempts})
 		if v.IsLeader || v.Leader == 0 || v.Unanswered > 0 {
 			n++
 		}

@@ -93,7 +93,7 @@ func TestThreeNodes(t *testing.T) {
 
 // A command that does not parse must not reach the log, where it would stop every
 // replica.
-func TestDamagedCommandIsRefused(t *testing.T) {
+func TestCorruptCommandIsRejected(t *testing.T) {
 	c := newCluster(t, 1, nil)
 	c.found()
 	env := putEnvelope(t, "a", "1")
@@ -189,7 +189,7 @@ func TestRestartRecovers(t *testing.T) {
 }
 
 // One node at a time loses its power while writes go on; nothing acknowledged is lost.
-func TestCrashesInTurn(t *testing.T) {
+func TestRollingCrashesLoseNoAcknowledgedWrite(t *testing.T) {
 	c := newCluster(t, 3, nil)
 	c.found()
 	for i := range 6 {
@@ -252,7 +252,7 @@ func TestRemoveReplica(t *testing.T) {
 
 // A tombstone may go once the catalogue names its range no more: orders that were made
 // before are refused from then on.
-func TestForgottenRemovalsRefuseOlderOrders(t *testing.T) {
+func TestForgetRejectsOlderCreateRequests(t *testing.T) {
 	c := newCluster(t, 1, nil)
 	c.found()
 	c.put("a", "1")
@@ -291,7 +291,7 @@ func TestForgottenRemovalsRefuseOlderOrders(t *testing.T) {
 
 // Removals from ranges that live on stay on record. They must not keep those of dropped ranges from
 // being named.
-func TestEachRemovalIsNamedInTurn(t *testing.T) {
+func TestRemovedListsTombstonesRoundRobin(t *testing.T) {
 	c := newCluster(t, 1, nil)
 	s, named := c.members[0].store, make(map[base.RangeID]int)
 	for r := range base.RangeID(10) {
@@ -316,7 +316,7 @@ func TestEachRemovalIsNamedInTurn(t *testing.T) {
 }
 
 // What a crash left half destroyed is destroyed at the next start (S3).
-func TestTombstoneIsCarriedOutAtStart(t *testing.T) {
+func TestRecoveryFinishesInterruptedRemoval(t *testing.T) {
 	c := newCluster(t, 1, nil)
 	c.found()
 	c.put("a", "1")
@@ -492,7 +492,7 @@ func TestAppendedAndNotCommittedIsUnknown(t *testing.T) {
 }
 
 // Closing answers who waits: what was appended is unknown, what was not is not done.
-func TestCloseAnswersWaiters(t *testing.T) {
+func TestCloseFailsPendingWrites(t *testing.T) {
 	c := newCluster(t, 2, nil)
 	c.create(descriptor(base.SystemRange, base.SystemKeyspace, 1))
 	c.create(descriptor(base.DefaultRange, base.DefaultKeyspace, 1, 2))
