@@ -14,7 +14,7 @@ type save struct {
 	batch  *logstore.Batch
 	sync   bool
 	late   outbox
-	tell   []Replica
+	notify []Replica
 	err    error // why the write failed
 }
 
@@ -38,10 +38,10 @@ type Committer struct {
 	failed error // first error of the log store; after it, nothing is written or sent any more (S6)
 }
 
-// maxLate is how many messages may wait for saves before those of further turns are dropped. While
+// maxLateMessages is how many messages may wait for saves before those of further turns are dropped. While
 // a sync hangs, other nodes go on asking, and each question leaves an answer here. They ask again,
 // as if it had been lost on the way.
-const maxLate = 1 << 16
+const maxLateMessages = 1 << 16
 
 // NewCommitter returns a committer. It uses t to send the messages that waited for a save. It
 // calls fatal once if the log store fails, and then the node must stop. Call Run or Commit.
@@ -59,7 +59,7 @@ func (c *Committer) submit(s *save) {
 		c.release(s)
 		return
 	}
-	if c.late >= maxLate {
+	if c.late >= maxLateMessages {
 		s.late = outbox{}
 	}
 	c.late += s.late.size()
@@ -143,7 +143,7 @@ func (c *Committer) Run() {
 	defer close(c.done)
 	for {
 		<-c.signal
-		c.guarded()
+		c.commitRecovering()
 		c.mu.Lock()
 		end := c.closed && len(c.queue) == 0
 		c.mu.Unlock()
@@ -153,8 +153,8 @@ func (c *Committer) Run() {
 	}
 }
 
-// guarded calls Commit and treats a panic of the log store as an error.
-func (c *Committer) guarded() {
+// commitRecovering calls Commit and treats a panic of the log store as an error.
+func (c *Committer) commitRecovering() {
 	defer func() {
 		if cause := recover(); cause != nil && c.failed == nil {
 			c.failed = fault.New(fault.Internal, "the log store can't go on: %v", cause)

@@ -12,8 +12,8 @@ type mail struct {
 	item  Item
 	run   func(*Worker) // set if the mail is for the worker
 	saved *save         // set if the mail is from the committer
-	// answer says that the replica has asked for this item.
-	answer bool
+	// isResponse says that the replica has asked for this item.
+	isResponse bool
 }
 
 // mailbox is the bounded inbox of a worker. Any goroutine may post, and the worker empties it.
@@ -35,7 +35,7 @@ func newMailbox(limit int) *mailbox {
 // them.
 func (b *mailbox) post(m mail) bool {
 	b.mu.Lock()
-	if b.closed || (m.run == nil && m.saved == nil && !m.answer && len(b.items) >= b.limit) {
+	if b.closed || (m.run == nil && m.saved == nil && !m.isResponse && len(b.items) >= b.limit) {
 		b.mu.Unlock()
 		return false
 	}

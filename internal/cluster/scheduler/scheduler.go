@@ -27,7 +27,7 @@ import (
 
 // Item is mail for the replica of a range. If its sender waits for an answer, Refuse tells it
 // that nothing was done.
-type Item interface{ Reject(why error) }
+type Item interface{ Reject(cause error) }
 
 // Replica is the replica of a range, as its worker uses it. Only the worker that owns it calls
 // its methods, in the order of a turn.
@@ -70,7 +70,7 @@ func (t *Iteration) MustSync() { t.save.sync = true }
 
 // NotifySaved requests a call of r.Saved when the turn's batch is durable. If the batch needs no
 // sync, the call comes when all earlier ones are durable.
-func (t *Iteration) NotifySaved(r Replica) { t.save.tell = append(t.save.tell, r) }
+func (t *Iteration) NotifySaved(r Replica) { t.save.notify = append(t.save.notify, r) }
 
 // SendEarly sends a message without waiting for the save.
 func (t *Iteration) SendEarly(to base.NodeID, m *replication.Message) { t.early.add(to, m) }
@@ -124,19 +124,19 @@ type Options struct {
 // Worker owns replicas and runs their turns. Only residents that have something to do take part
 // in a turn, after mail, a tick, a wake-up, or the end of a save.
 type Worker struct {
-	opts     Options
-	box      *mailbox
-	members  map[base.RangeID]*member
-	timers   *clock.Wheel[timer]
-	active   []*member // take part in this turn
-	spare    []*member
-	turn     Iteration
-	begun    uint64       // number of saves given to the committer
-	ended    uint64       // number of those that the committer has completed
-	settling []settling   // in order
-	running  base.RangeID // range whose replica is being called; 0 if none is
-	failed   bool
-	done     chan struct{}
+	opts        Options
+	box         *mailbox
+	members     map[base.RangeID]*member
+	timers      *clock.Wheel[timer]
+	active      []*member // take part in this turn
+	spare       []*member
+	iteration   Iteration
+	begun       uint64       // number of saves given to the committer
+	ended       uint64       // number of those that the committer has completed
+	saveWaiters []saveWaiter // in order
+	running     base.RangeID // range whose replica is being called; 0 if none is
+	failed      bool
+	done        chan struct{}
 }
 
 // NewWorker returns a worker without residents. Call Run or Turn.
@@ -164,7 +164,7 @@ func (w *Worker) Post(r base.RangeID, item Item) bool {
 // Respond sends a replica the answer to something that it has asked for. It works even if the
 // mailbox is full, because a replica limits how much it asks for and waits without a deadline.
 func (w *Worker) Respond(r base.RangeID, item Item) bool {
-	return w.box.post(mail{rng: r, item: item, answer: true})
+	return w.box.post(mail{rng: r, item: item, isResponse: true})
 }
 
 // Do runs f in the worker's next turn, before items that are posted later.
@@ -193,8 +193,8 @@ func (w *Worker) Remove(id base.RangeID) {
 	m.Stop()
 }
 
-// settling is a function that waits for saves.
-type settling struct {
+// saveWaiter is a function that waits for saves.
+type saveWaiter struct {
 	after uint64 // run the function when this many saves have ended
 	f     func(error)
 }
@@ -202,14 +202,14 @@ type settling struct {
 // AfterSaves calls f once, in a turn, when everything is written and published that was given
 // to the committer before. If that fails, f gets an error. Call it through Do.
 func (w *Worker) AfterSaves(f func(error)) {
-	w.settling = append(w.settling, settling{w.begun, f})
-	w.settle()
+	w.saveWaiters = append(w.saveWaiters, saveWaiter{w.begun, f})
+	w.runSaveWaiters()
 }
 
-func (w *Worker) settle() {
-	for len(w.settling) > 0 && w.settling[0].after <= w.ended {
-		f := w.settling[0].f
-		w.settling = w.settling[1:]
+func (w *Worker) runSaveWaiters() {
+	for len(w.saveWaiters) > 0 && w.saveWaiters[0].after <= w.ended {
+		f := w.saveWaiters[0].f
+		w.saveWaiters = w.saveWaiters[1:]
 		f(nil)
 	}
 }
@@ -233,14 +233,14 @@ func (w *Worker) Iterate() bool {
 	now := w.opts.Clock.Mono()
 	for _, m := range mails {
 		if w.failed {
-			w.leave(m)
+			w.drainMail(m)
 		} else if m.saved != nil {
 			w.saved(now, m.saved)
 		} else if m.run != nil {
 			m.run(w)
 		} else if r, ok := w.members[m.rng]; ok {
 			w.running = m.rng
-			w.rouse(r, now)
+			w.resumeTicks(r, now)
 			if r.Deliver(now, m.item) {
 				w.activate(r)
 			}
@@ -252,27 +252,27 @@ func (w *Worker) Iterate() bool {
 	if w.failed {
 		return false
 	}
-	w.ring(now)
+	w.fireTimers(now)
 	if len(w.active) == 0 {
 		return w.box.pending()
 	}
-	w.turn.Batch = w.opts.Log.NewBatch()
+	w.iteration.Batch = w.opts.Log.NewBatch()
 	for _, r := range w.active {
 		w.running = r.Range()
-		r.Collect(now, &w.turn)
+		r.Collect(now, &w.iteration)
 	}
 	w.running = 0
-	w.turn.early.flush(w.opts.Transport)
+	w.iteration.early.flush(w.opts.Transport)
 	w.submit()
 	return w.finish(now)
 }
 
 // submit gives the turn's data to the committer.
 func (w *Worker) submit() {
-	t := &w.turn
+	t := &w.iteration
 	s := t.save
 	t.save = save{}
-	if t.Batch.Empty() && len(s.tell) == 0 && len(s.late.nodes) == 0 {
+	if t.Batch.Empty() && len(s.notify) == 0 && len(s.late.nodes) == 0 {
 		t.Batch.Close()
 		return
 	}
@@ -289,24 +289,24 @@ func (w *Worker) saved(now clock.Mono, s *save) {
 		return
 	}
 	s.batch.Publish()
-	for _, r := range s.tell {
+	for _, r := range s.notify {
 		if m := w.members[r.Range()]; m != nil && m.Replica == r {
 			w.running = r.Range()
-			w.rouse(m, now)
+			w.resumeTicks(m, now)
 			r.Saved(now)
 			w.running = 0
 			w.activate(m)
 		}
 	}
 	w.ended++
-	w.settle()
+	w.runSaveWaiters()
 }
 
-// guarded calls Turn and handles panics. A replica panics if it cannot continue, for example
+// iterateRecovering calls Turn and handles panics. A replica panics if it cannot continue, for example
 // because it cannot read its log. That ends the node, because the other replicas may have
 // completed only half of their turn. So nothing of the turn is saved or sent. A simulator calls
 // Turn itself and gets the panic.
-func (w *Worker) guarded() (again bool) {
+func (w *Worker) iterateRecovering() (again bool) {
 	defer func() {
 		if cause := recover(); cause != nil {
 			again = false
@@ -318,8 +318,8 @@ func (w *Worker) guarded() (again bool) {
 
 // panicked ends the worker after a panic.
 func (w *Worker) panicked(cause any) {
-	if w.turn.Batch != nil && !w.turn.Batch.FinalizedBatch() {
-		w.turn.Batch.Close()
+	if w.iteration.Batch != nil && !w.iteration.Batch.FinalizedBatch() {
+		w.iteration.Batch.Close()
 	}
 	where := "a worker"
 	if w.running != 0 {
@@ -372,7 +372,7 @@ func (w *Worker) Run() {
 	timer := time.NewTimer(0)
 	defer timer.Stop()
 	for {
-		if w.guarded() {
+		if w.iterateRecovering() {
 			continue
 		}
 		w.box.mu.Lock()
@@ -394,18 +394,18 @@ func (w *Worker) Run() {
 func (w *Worker) stopAll() {
 	w.box.close()
 	for _, m := range w.box.drain() {
-		w.leave(m)
+		w.drainMail(m)
 	}
 	for _, id := range slices.Sorted(maps.Keys(w.members)) {
 		w.stop(id)
 	}
-	for _, s := range w.settling {
+	for _, s := range w.saveWaiters {
 		s.f(fault.New(fault.Stopped, "the worker stopped before its saves were done"))
 	}
 }
 
-// leave answers mail that is too late for a turn.
-func (w *Worker) leave(m mail) {
+// drainMail answers mail that is too late for a turn.
+func (w *Worker) drainMail(m mail) {
 	if m.run != nil {
 		m.run(w)
 	} else if m.saved == nil {

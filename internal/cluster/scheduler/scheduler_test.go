@@ -56,7 +56,7 @@ type item struct {
 	text string
 }
 
-func (i item) Reject(why error) { i.b.note("refused %d %s", fault.As(why).Range, i.text) }
+func (i item) Reject(cause error) { i.b.note("refused %d %s", fault.As(cause).Range, i.text) }
 
 // post mails an item to a range.
 func (b *bench) post(r base.RangeID, text any) bool {
@@ -164,7 +164,7 @@ func (f *fake) saves(index uint64) {
 	}
 }
 
-func TestTurnOrder(t *testing.T) {
+func TestIterationRunsStepsInOrder(t *testing.T) {
 	b := newBench(t, Options{})
 	b.add(2).saves(1)
 	b.add(1).saves(1)
@@ -200,7 +200,7 @@ func TestTurnOrder(t *testing.T) {
 	}
 }
 
-func TestTurnWithoutSync(t *testing.T) {
+func TestIterationWithoutSync(t *testing.T) {
 	b := newBench(t, Options{})
 	f := b.add(1)
 	f.quiet = true
@@ -221,7 +221,7 @@ func TestTurnWithoutSync(t *testing.T) {
 }
 
 // While one sync is under way turns go on; all that they want saved shares the next.
-func TestTurnsShareASync(t *testing.T) {
+func TestIterationsShareOneSync(t *testing.T) {
 	b := newBench(t, Options{})
 	other := NewWorker(b.w.opts)
 	f, g := b.add(1), &fake{b: b, id: 2}
@@ -250,7 +250,7 @@ func TestTurnsShareASync(t *testing.T) {
 }
 
 // What is sent late with nothing to save still waits for the saves before it.
-func TestLateWithoutASave(t *testing.T) {
+func TestLateMessageWaitsForEarlierSaves(t *testing.T) {
 	b := newBench(t, Options{})
 	f := b.add(1)
 	f.quiet = true
@@ -295,9 +295,9 @@ func TestLateMessagesAreBounded(t *testing.T) {
 		b.post(1, "a")
 		b.w.Iterate()
 		for range 10 {
-			answer(maxLate / 4)
+			answer(maxLateMessages / 4)
 		}
-		if n := sent(); n != maxLate {
+		if n := sent(); n != maxLateMessages {
 			t.Errorf("%d messages waited", n)
 		}
 	}
@@ -333,7 +333,7 @@ func TestAfterSaves(t *testing.T) {
 }
 
 // With nothing under way, what writes nothing waits for nothing.
-func TestLateWithNothingUnderWay(t *testing.T) {
+func TestLateMessageIsSentImmediatelyWhenIdle(t *testing.T) {
 	b := newBench(t, Options{})
 	f := b.add(1)
 	f.quiet = true
@@ -353,7 +353,7 @@ func TestLateWithNothingUnderWay(t *testing.T) {
 	b.wants("1 saved")
 }
 
-func TestARangeThatLeftIsNotTold(t *testing.T) {
+func TestRemovedReplicaIsNotNotifiedOfSave(t *testing.T) {
 	b := newBench(t, Options{})
 	b.add(1).saves(1)
 	b.w.Iterate()
@@ -399,11 +399,11 @@ func TestFailedCommitEndsTheWorker(t *testing.T) {
 
 // A replica that finds its log damaged panics with the error; the kind tells the node that
 // its disk is to blame.
-func TestPanicOverDamageIsCorrupt(t *testing.T) {
+func TestPanicKeepsCorruptKind(t *testing.T) {
 	b := newBench(t, Options{})
 	b.add(7)
 	b.w.Do(func(*Worker) { panic(fault.New(fault.Corrupt, "entry 9 is missing")) })
-	if b.w.guarded(); len(b.fatal) != 1 || fault.KindOf(b.fatal[0]) != fault.Corrupt {
+	if b.w.iterateRecovering(); len(b.fatal) != 1 || fault.KindOf(b.fatal[0]) != fault.Corrupt {
 		t.Fatalf("told %v", b.fatal)
 	}
 }
@@ -420,7 +420,7 @@ func TestPanicIsFatalAndNamesTheRange(t *testing.T) {
 			b.post(6, "a")
 			b.post(7, "b")
 			b.clock.Advance(time.Second)
-			if b.w.guarded() || !b.w.Failed() {
+			if b.w.iterateRecovering() || !b.w.Failed() {
 				t.Fatal("goes on after a replica panicked")
 			}
 			if len(b.fatal) != 1 {
@@ -447,10 +447,10 @@ func TestPanicIsFatalAndNamesTheRange(t *testing.T) {
 	}
 }
 
-func TestPanicOfTheWorkersOwnMail(t *testing.T) {
+func TestPanicInDoIsFatal(t *testing.T) {
 	b := newBench(t, Options{})
 	b.w.Do(func(*Worker) { panic("nobody's fault") })
-	b.w.guarded()
+	b.w.iterateRecovering()
 	if len(b.fatal) != 1 || !strings.Contains(b.fatal[0].Error(), "a worker can't go on: nobody's fault") {
 		t.Fatalf("told %v", b.fatal)
 	}
@@ -477,7 +477,7 @@ func TestTicksAreNotCaughtUp(t *testing.T) {
 }
 
 // An idle resident costs a turn nothing, however many there are, and no turn ticks them all.
-func TestATurnTouchesOnlyActiveResidents(t *testing.T) {
+func TestIterationTouchesOnlyActiveReplicas(t *testing.T) {
 	const many = 4000
 	b := newBench(t, Options{})
 	for i := range many {
@@ -513,7 +513,7 @@ func TestATurnTouchesOnlyActiveResidents(t *testing.T) {
 	}
 }
 
-func TestIdleResidentTakesNoPartAfterATick(t *testing.T) {
+func TestTickDoesNotActivateIdleReplica(t *testing.T) {
 	b := newBench(t, Options{})
 	b.add(1).idle = true
 	b.add(2)
@@ -524,7 +524,7 @@ func TestIdleResidentTakesNoPartAfterATick(t *testing.T) {
 }
 
 // A resident that rests ticks less often, until it gets something.
-func TestResidentsRest(t *testing.T) {
+func TestQuiescentReplicaTicksLessOften(t *testing.T) {
 	b := newBench(t, Options{})
 	f := b.add(1)
 	f.idle, f.rests, f.quiet = true, true, true
@@ -542,7 +542,7 @@ func TestResidentsRest(t *testing.T) {
 		b.trace = nil
 		return n
 	}
-	if n := ticks(1 + 3*restTicks); n != 4 {
+	if n := ticks(1 + 3*quiescentTickIntervals); n != 4 {
 		t.Errorf("%d ticks at rest", n)
 	}
 	f.rests = false
@@ -553,7 +553,7 @@ func TestResidentsRest(t *testing.T) {
 	}
 }
 
-func TestWakes(t *testing.T) {
+func TestWakeSchedulesNotify(t *testing.T) {
 	b := newBench(t, Options{})
 	f := b.add(1)
 	f.quiet = true
@@ -593,7 +593,7 @@ func TestWakes(t *testing.T) {
 	b.wants("1 tick")
 }
 
-func TestFinishAsksForAnotherTurn(t *testing.T) {
+func TestFinishRequestsAnotherIteration(t *testing.T) {
 	b := newBench(t, Options{})
 	f := b.add(1)
 	b.add(2)
@@ -677,7 +677,7 @@ func TestRunAndClose(t *testing.T) {
 
 // Whoever got mail in is answered, even if the worker never reads it in a turn: Close
 // may come between, or the log may fail.
-func TestMailLeftBehindIsAnswered(t *testing.T) {
+func TestUnprocessedMailIsRejected(t *testing.T) {
 	defer leaktest.None(t)
 	b := newBench(t, Options{})
 	b.add(1).saves(1)

@@ -9,12 +9,12 @@ import (
 // member is a resident, and what its worker knows about it.
 type member struct {
 	Replica
-	active bool          // it takes part in the turn
-	rests  bool          // its next tick is far
-	phase  time.Duration // its ticks come this long after each multiple of the tick interval
-	tick   clock.Handle  // timer of its next tick
-	wake   clock.Handle  // timer of its next wake-up; 0 if there is none
-	wakeAt clock.Mono
+	active    bool          // it takes part in the turn
+	quiescent bool          // its next tick is far
+	phase     time.Duration // its ticks come this long after each multiple of the tick interval
+	tick      clock.Handle  // timer of its next tick
+	wake      clock.Handle  // timer of its next wake-up; 0 if there is none
+	wakeAt    clock.Mono
 }
 
 // timer is an item in the worker's wheel: a tick of a resident, or else its wake-up.
@@ -28,16 +28,16 @@ const (
 	// Residents tick in groups, one after the other, so that no turn becomes long because all of
 	// them tick in it. Members of a group share a turn, and messages to other nodes.
 	tickGroups = 10
-	// groupFill is how many residents a group gets before the next group gets some. So a few
+	// tickGroupSize is how many residents a group gets before the next group gets some. So a few
 	// residents form a single group.
-	groupFill = 256
-	// restTicks is how many tick intervals lie between the ticks of a resident that rests.
-	restTicks = 100
+	tickGroupSize = 256
+	// quiescentTickIntervals is how many tick intervals lie between the ticks of a resident that rests.
+	quiescentTickIntervals = 100
 )
 
 // nextPhase returns when the next resident to be added should tick.
 func (w *Worker) nextPhase() time.Duration {
-	group := len(w.members) / groupFill % tickGroups
+	group := len(w.members) / tickGroupSize % tickGroups
 	return w.opts.Tick / tickGroups * time.Duration(group)
 }
 
@@ -45,16 +45,16 @@ func (w *Worker) nextPhase() time.Duration {
 func (w *Worker) setTick(m *member, now clock.Mono) {
 	since := (time.Duration(now) - m.phase) % w.opts.Tick
 	next := w.opts.Tick - since
-	if m.rests {
-		next += (restTicks - 1) * w.opts.Tick
+	if m.quiescent {
+		next += (quiescentTickIntervals - 1) * w.opts.Tick
 	}
 	m.tick = w.timers.Add(now.Add(next), timer{m, true})
 }
 
-// rouse gives a resident its ticks back. Call it before the resident gets anything.
-func (w *Worker) rouse(m *member, now clock.Mono) {
-	if m.rests {
-		m.rests = false
+// resumeTicks gives a resident its ticks back. Call it before the resident gets anything.
+func (w *Worker) resumeTicks(m *member, now clock.Mono) {
+	if m.quiescent {
+		m.quiescent = false
 		w.timers.Cancel(m.tick)
 		w.setTick(m, now)
 	}
@@ -72,19 +72,19 @@ func (w *Worker) setWake(m *member, at clock.Mono) {
 	}
 }
 
-// ring ticks and wakes the residents whose time has come.
-func (w *Worker) ring(now clock.Mono) {
+// fireTimers ticks and wakes the residents whose time has come.
+func (w *Worker) fireTimers(now clock.Mono) {
 	w.timers.Advance(now, func(t timer) {
 		w.running = t.Range()
 		if t.ticks {
 			if t.Tick(now) {
 				w.activate(t.member)
 			}
-			t.rests = !t.active && t.Quiescent()
+			t.quiescent = !t.active && t.Quiescent()
 			w.setTick(t.member, now)
 			return
 		}
-		w.rouse(t.member, now)
+		w.resumeTicks(t.member, now)
 		t.wake, t.wakeAt = 0, 0
 		t.Notify(now)
 		w.activate(t.member)
