@@ -18,11 +18,11 @@ import (
 const (
 	// MaxDuration is how long a turn lasts at most. Its transaction may have left.
 	MaxDuration = 3 * time.Second
-	// most is the largest number of turns that a range has or that wait there.
-	most = 1000
-	// seniority is how much earlier than a transaction a write must have begun to ignore its
+	// maxReservations is the largest number of turns that a range has or that wait there.
+	maxReservations = 1000
+	// seniorityMargin is how much earlier than a transaction a write must have begun to ignore its
 	// reservation. It allows for the error in the time that clients put into request ids.
-	seniority = time.Second
+	seniorityMargin = time.Second
 )
 
 // Reservation is what a transaction wants a turn for.
@@ -44,12 +44,12 @@ type Waiter struct {
 
 // Table are the turns of a range. The zero Turns is ready for use.
 type Table struct {
-	had     []turn
-	waiting []Waiter
-	lost    []turn // that older transactions have taken away. Those who had them do not know
+	granted   []grant
+	waiting   []Waiter
+	preempted []grant // that older transactions have taken away. Those who had them do not know
 }
 
-type turn struct {
+type grant struct {
 	Reservation
 	until clock.Mono
 }
@@ -65,59 +65,59 @@ func byAge(a, b base.RequestID) int {
 }
 
 // Empty says whether nobody has a turn and nobody waits for one.
-func (t *Table) Empty() bool { return len(t.had)+len(t.waiting)+len(t.lost) == 0 }
+func (t *Table) Empty() bool { return len(t.granted)+len(t.waiting)+len(t.preempted) == 0 }
 
 // Take gives a transaction its turn as soon as no older one has it on any of the keys. It takes
 // younger ones' away, so no two transactions wait for each other.
 func (t *Table) Take(now clock.Mono, w Waiter) {
-	if len(t.waiting) >= most {
+	if len(t.waiting) >= maxReservations {
 		w.Done(fault.New(fault.Busy, "too many transactions wait for their turn").WithRemedy("back off and try again"))
 		return
 	}
 	t.waiting = append(t.waiting, w)
-	t.next(now)
+	t.grantWaiters(now)
 }
 
-// next gives turns to those that wait, the oldest first. What an older one takes away may let a
+// grantWaiters gives turns to those that wait, the oldest first. What an older one takes away may let a
 // younger one go on.
-func (t *Table) next(now clock.Mono) {
+func (t *Table) grantWaiters(now clock.Mono) {
 	slices.SortStableFunc(t.waiting, func(a, b Waiter) int { return byAge(a.First, b.First) })
 	t.waiting = slices.DeleteFunc(t.waiting, func(w Waiter) bool {
-		had := t.take(now, &w.Reservation)
-		if had {
+		granted := t.tryGrant(now, &w.Reservation)
+		if granted {
 			w.Done(nil)
 		}
-		return had
+		return granted
 	})
 }
 
-func (t *Table) take(now clock.Mono, a *Reservation) bool {
-	other := func(h *turn) bool { return h.until > now && h.First != a.First && overlap(h.Spans, a.Spans) }
-	if len(t.had) >= most || slices.ContainsFunc(t.had, func(h turn) bool {
+func (t *Table) tryGrant(now clock.Mono, a *Reservation) bool {
+	other := func(h *grant) bool { return h.until > now && h.First != a.First && overlap(h.Spans, a.Spans) }
+	if len(t.granted) >= maxReservations || slices.ContainsFunc(t.granted, func(h grant) bool {
 		return other(&h) && byAge(h.First, a.First) < 0
 	}) {
 		return false
 	}
-	t.forget(func(h *turn) bool { return h.First == a.First })
-	t.had = slices.DeleteFunc(t.had, func(h turn) bool {
+	t.forgetPreempted(func(h *grant) bool { return h.First == a.First })
+	t.granted = slices.DeleteFunc(t.granted, func(h grant) bool {
 		if other(&h) {
-			t.lost = append(t.lost, h)
+			t.preempted = append(t.preempted, h)
 			return true
 		}
 		return h.First == a.First && h.Request != a.Request // of an earlier attempt
 	})
-	t.had = append(t.had, turn{*a, now.Add(MaxDuration)})
+	t.granted = append(t.granted, grant{*a, now.Add(MaxDuration)})
 	return true
 }
 
 // End gives back all turns of a transaction.
 func (t *Table) End(now clock.Mono, first base.RequestID) {
-	t.end(now, func(h *turn) bool { return h.First == first })
+	t.end(now, func(h *grant) bool { return h.First == first })
 }
 
 // Done ends the turns of an attempt that has taken effect.
 func (t *Table) Done(now clock.Mono, request base.RequestID) {
-	t.end(now, func(h *turn) bool { return h.Request == request })
+	t.end(now, func(h *grant) bool { return h.Request == request })
 }
 
 // Expire ends turns that have lasted too long, and refuses those whose time to wait is over.
@@ -125,8 +125,8 @@ func (t *Table) Expire(now clock.Mono) {
 	if t.Empty() {
 		return
 	}
-	t.end(now, func(h *turn) bool { return h.until <= now })
-	t.refuse(func(w *Waiter) error {
+	t.end(now, func(h *grant) bool { return h.until <= now })
+	t.rejectWaiters(func(w *Waiter) error {
 		if w.Until > now {
 			return nil
 		}
@@ -135,14 +135,14 @@ func (t *Table) Expire(now clock.Mono) {
 }
 
 // Close refuses all that wait.
-func (t *Table) Close(why error) {
-	t.had, t.lost = nil, nil
-	t.refuse(func(*Waiter) error { return why })
+func (t *Table) Close(cause error) {
+	t.granted, t.preempted = nil, nil
+	t.rejectWaiters(func(*Waiter) error { return cause })
 }
 
-func (t *Table) refuse(why func(*Waiter) error) {
+func (t *Table) rejectWaiters(cause func(*Waiter) error) {
 	t.waiting = slices.DeleteFunc(t.waiting, func(w Waiter) bool {
-		err := why(&w)
+		err := cause(&w)
 		if err != nil {
 			w.Done(err)
 		}
@@ -150,16 +150,16 @@ func (t *Table) refuse(why func(*Waiter) error) {
 	})
 }
 
-func (t *Table) forget(over func(*turn) bool) {
-	t.lost = slices.DeleteFunc(t.lost, func(h turn) bool { return over(&h) })
+func (t *Table) forgetPreempted(matches func(*grant) bool) {
+	t.preempted = slices.DeleteFunc(t.preempted, func(h grant) bool { return matches(&h) })
 }
 
 // end ends turns, and gives those that waited theirs.
-func (t *Table) end(now clock.Mono, over func(*turn) bool) {
-	t.forget(over)
-	before := len(t.had)
-	if t.had = slices.DeleteFunc(t.had, func(h turn) bool { return over(&h) }); len(t.had) < before {
-		t.next(now)
+func (t *Table) end(now clock.Mono, matches func(*grant) bool) {
+	t.forgetPreempted(matches)
+	before := len(t.granted)
+	if t.granted = slices.DeleteFunc(t.granted, func(h grant) bool { return matches(&h) }); len(t.granted) < before {
+		t.grantWaiters(now)
 	}
 }
 
@@ -168,11 +168,11 @@ func (t *Table) end(now clock.Mono, over func(*turn) bool) {
 // another range.
 func (t *Table) Allow(now clock.Mono, request base.RequestID, writes []base.Span) error {
 	var first base.RequestID // of a transaction that has lost its turn
-	if i := slices.IndexFunc(t.lost, func(h turn) bool { return h.Request == request }); i >= 0 {
-		first = t.lost[i].First
+	if i := slices.IndexFunc(t.preempted, func(h grant) bool { return h.Request == request }); i >= 0 {
+		first = t.preempted[i].First
 	}
-	for i := range t.had {
-		h := &t.had[i]
+	for i := range t.granted {
+		h := &t.granted[i]
 		if h.Request == request || h.until <= now || Older(first, h.First) || senior(request, h.First) {
 			continue
 		}
@@ -187,7 +187,7 @@ func (t *Table) Allow(now clock.Mono, request base.RequestID, writes []base.Span
 // senior reports whether a write began long before a transaction. Such a write is not blocked, or a
 // queue of reservations that never empties would starve all writes that reserve nothing.
 func senior(write, first base.RequestID) bool {
-	return write != base.RequestID{} && first.Since().Millis()-write.Since().Millis() > seniority.Milliseconds()
+	return write != base.RequestID{} && first.Since().Millis()-write.Since().Millis() > seniorityMargin.Milliseconds()
 }
 
 // touches says whether a span overlaps one of a list, which is in order.

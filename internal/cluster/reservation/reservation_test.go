@@ -18,7 +18,7 @@ func point(k byte) base.Span { return base.PointSpan([]byte{'a' + k}) }
 
 // Transactions take turns and wait for others, in any order: only one has the turn on a key, who
 // waits hears so once, nobody waits for a younger one, and when all are over nobody is left.
-func TestTurns(t *testing.T) {
+func TestReservationsAreExclusiveUnderRandomOrder(t *testing.T) {
 	property.Check(t, func(rt *rapid.T) {
 		const clients, keys = 5, 6
 		var ts Table
@@ -77,7 +77,7 @@ func TestTurns(t *testing.T) {
 					if a.answers == 1 {
 						continue
 					}
-					older := slices.ContainsFunc(ts.had, func(h turn) bool {
+					older := slices.ContainsFunc(ts.granted, func(h grant) bool {
 						return h.First.Number < a.First.Number && overlap(h.Spans, a.Spans)
 					})
 					if !older {
@@ -87,7 +87,7 @@ func TestTurns(t *testing.T) {
 				for k := range byte(keys) {
 					free := writes(&ask{}, k)
 					lost := func(a *ask) bool {
-						return slices.ContainsFunc(ts.lost, func(h turn) bool { return h.Request == a.Request })
+						return slices.ContainsFunc(ts.preempted, func(h grant) bool { return h.Request == a.Request })
 					}
 					if can := slices.DeleteFunc(slices.Clone(last), func(a *ask) bool {
 						return a == nil || lost(a) || !writes(a, k)
@@ -113,7 +113,7 @@ func TestTurns(t *testing.T) {
 // Transactions ask several ranges for their turn, one after another, and then write in all of them.
 // All get through although no turn expires: one that lost a turn to an older transaction does not
 // know that, and must not wait for a younger one, which waits for it elsewhere.
-func TestNoCycles(t *testing.T) {
+func TestReservationsDoNotDeadlockAcrossRanges(t *testing.T) {
 	property.Check(t, func(rt *rapid.T) {
 		ranges, left := make([]Table, 2), 4
 		type transaction struct {
@@ -156,18 +156,18 @@ func TestNoCycles(t *testing.T) {
 func TestLimits(t *testing.T) {
 	var ts Table
 	var last error
-	for i := range uint64(2*most + 1) {
+	for i := range uint64(2*maxReservations + 1) {
 		a := Reservation{
 			First: base.RequestID{Number: 1 + i}, Request: base.RequestID{Number: 1 + i},
 			Spans: []base.Span{{Start: fmt.Append(nil, i), End: fmt.Append(nil, i, "!")}},
 		}
 		ts.Take(0, Waiter{Reservation: a, Until: 1, Done: func(err error) { last = err }})
 	}
-	if fault.KindOf(last) != fault.Busy || len(ts.had) != most || len(ts.waiting) != most {
-		t.Errorf("%d have a turn and %d wait, after %v", len(ts.had), len(ts.waiting), last)
+	if fault.KindOf(last) != fault.Busy || len(ts.granted) != maxReservations || len(ts.waiting) != maxReservations {
+		t.Errorf("%d have a turn and %d wait, after %v", len(ts.granted), len(ts.waiting), last)
 	}
-	why := fault.New(fault.NotLeader, "another one orders")
-	if ts.Close(why); last != why || !ts.Empty() {
+	cause := fault.New(fault.NotLeader, "another one orders")
+	if ts.Close(cause); last != cause || !ts.Empty() {
 		t.Errorf("who waited heard %v", last)
 	}
 }

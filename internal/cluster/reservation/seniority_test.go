@@ -7,7 +7,7 @@ import (
 )
 
 // A key that is reserved without a break must not starve a write that reserves nothing.
-func TestTurnsAllowWriteThatIsMuchOlder(t *testing.T) {
+func TestAllowAdmitsMuchOlderWrite(t *testing.T) {
 	begunAt := func(ms int64) base.RequestID {
 		return base.RequestID{Client: uint64(ms), Number: base.RequestNumberAt(ms)}
 	}
