@@ -35,8 +35,8 @@ type Fetcher struct {
 
 	mu       sync.Mutex
 	hint     base.NodeID // the node that answered last, or was named as the oracle's
-	named    base.NodeID // the node that the last failure named, to be asked next; 0: none
-	tried    int         // failures in a row, to go round the candidates
+	redirect base.NodeID // the node that the last failure named, to be asked next; 0: none
+	failures int         // failures in a row, to go round the candidates
 	stale    base.NodeID // Options.Leader named this node, and it did not answer; 0: none
 	anchorMS int64       // the last oracle time seen here
 	anchorAt clock.Mono
@@ -77,18 +77,18 @@ func (f *Fetcher) FetchTimestamps(n int, done func(first base.Timestamp, err err
 // OracleAnchor returns the last oracle time that this node saw, in ms since 1970, and when it
 // came. It returns false if the node has seen none, and has one fetched.
 func (f *Fetcher) OracleAnchor() (ms int64, at clock.Mono, ok bool) {
-	f.reached(func(int64) { ms, at, ok = f.anchorMS, f.anchorAt, true })
+	f.withOracleTime(func(int64) { ms, at, ok = f.anchorMS, f.anchorAt, true })
 	return ms, at, ok
 }
 
-// anchorLife is how long an anchor serves for the numbers of requests. Clocks drift, and the next
+// anchorTTL is how long an anchor serves for the numbers of requests. Clocks drift, and the next
 // oracle may be behind.
-const anchorLife = 10 * time.Second
+const anchorTTL = 10 * time.Second
 
 // NewRequest names a write that is tried for the first time now. It returns the zero RequestID if
 // this node has seen no oracle time yet.
 func (f *Fetcher) NewRequest() (id base.RequestID) {
-	f.reached(func(ms int64) {
+	f.withOracleTime(func(ms int64) {
 		f.number = max(f.number+1, base.RequestNumberAt(ms))
 		id = base.RequestID{Client: f.client, Number: f.number}
 	})
@@ -98,22 +98,22 @@ func (f *Fetcher) NewRequest() (id base.RequestID) {
 // OracleTime returns a time that the oracle has surely reached, in ms since 1970. It returns 0 if
 // this node has seen no oracle time yet.
 func (f *Fetcher) OracleTime() (now int64) {
-	f.reached(func(ms int64) { now = ms })
+	f.withOracleTime(func(ms int64) { now = ms })
 	return now
 }
 
-// reached calls use with a time that the oracle has surely reached, if there is one. mu is held
+// withOracleTime calls use with a time that the oracle has surely reached, if there is one. mu is held
 // then. If the last oracle time is old, or there is none, reached fetches another one for later.
-func (f *Fetcher) reached(use func(ms int64)) {
+func (f *Fetcher) withOracleTime(use func(ms int64)) {
 	now := f.opts.Clock.Coarse()
 	f.mu.Lock()
 	age := max(0, now.Sub(f.anchorAt))
-	renew := (f.anchorMS == 0 || age > anchorLife) && (f.renewed == 0 || now.Sub(f.renewed) > fetchTimeout)
+	renew := (f.anchorMS == 0 || age > anchorTTL) && (f.renewed == 0 || now.Sub(f.renewed) > fetchTimeout)
 	if renew {
 		f.renewed = now
 	}
 	if f.anchorMS != 0 {
-		use(f.anchorMS + surely(age).Milliseconds())
+		use(f.anchorMS + minOracleElapsed(age).Milliseconds())
 	}
 	f.mu.Unlock()
 	if renew {
@@ -137,7 +137,7 @@ func (f *Fetcher) fetch() {
 	m, began := wire.Timestamps{N: uint32(total)}, f.opts.Clock.Mono()
 	f.opts.Peers.Call(to, wire.MethodTimestamps, base.SystemRange, m.Append(nil), fetchTimeout,
 		func(body []byte, err error) {
-			first, err := f.learn(to, began, body, err)
+			first, err := f.handleResponse(to, began, body, err)
 			for _, r := range batch {
 				r.done(first, err)
 				if err == nil {
@@ -150,28 +150,28 @@ func (f *Fetcher) fetch() {
 
 // candidate returns the node most likely to run the oracle. mu is held.
 func (f *Fetcher) candidate() base.NodeID {
-	if to := f.named; to != 0 && f.tried%3 != 0 {
-		f.named = 0 // not again, unless it is named again
+	if to := f.redirect; to != 0 && f.failures%3 != 0 {
+		f.redirect = 0 // not again, unless it is named again
 		return to
 	}
-	if f.tried%2 == 0 {
+	if f.failures%2 == 0 {
 		if to := f.opts.Leader(); to != 0 && to != f.stale {
 			return to
 		}
 	}
 	nodes := f.opts.SystemNodes()
 	switch {
-	case f.hint != 0 && f.tried%2 == 0:
+	case f.hint != 0 && f.failures%2 == 0:
 		return f.hint
 	case len(nodes) > 0:
-		return nodes[f.tried%len(nodes)]
+		return nodes[f.failures%len(nodes)]
 	}
 	return f.opts.Node
 }
 
-// learn takes the answer of a node: timestamps, or a failure that may name the oracle's node. began
+// handleResponse takes the answer of a node: timestamps, or a failure that may name the oracle's node. began
 // is when it was asked.
-func (f *Fetcher) learn(from base.NodeID, began clock.Mono, body []byte, err error) (first base.Timestamp, _ error) {
+func (f *Fetcher) handleResponse(from base.NodeID, began clock.Mono, body []byte, err error) (first base.Timestamp, _ error) {
 	var m wire.TimestampsReply
 	if err == nil {
 		err = m.Decode(body)
@@ -179,17 +179,17 @@ func (f *Fetcher) learn(from base.NodeID, began clock.Mono, body []byte, err err
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	if err != nil {
-		f.tried++
-		f.named = 0
+		f.failures++
+		f.redirect = 0
 		if from == f.opts.Leader() { // a replica that has left its range does not hear of later leaders
 			f.stale = from
 		}
 		if leader := fault.As(err).Leader; leader != 0 {
-			f.hint, f.named = leader, leader
+			f.hint, f.redirect = leader, leader
 		}
 		return 0, err
 	}
-	f.tried, f.hint, f.named = 0, from, 0
+	f.failures, f.hint, f.redirect = 0, from, 0
 	if from == f.stale {
 		f.stale = 0
 	}
@@ -207,14 +207,14 @@ func (f *Fetcher) learn(from base.NodeID, began clock.Mono, body []byte, err err
 func (f *Fetcher) anchor(ms int64, began clock.Mono) {
 	now := f.opts.Clock.Mono()
 	ahead := func(at clock.Mono) time.Duration { // of ms
-		return time.Duration(f.anchorMS-ms)*time.Millisecond + surely(at.Sub(f.anchorAt))
+		return time.Duration(f.anchorMS-ms)*time.Millisecond + minOracleElapsed(at.Sub(f.anchorAt))
 	}
-	if f.anchorMS == 0 || ms-f.anchorMS > anchorLife.Milliseconds() ||
+	if f.anchorMS == 0 || ms-f.anchorMS > anchorTTL.Milliseconds() ||
 		ahead(now) <= 0 || ahead(began) > time.Millisecond {
 		f.anchorMS, f.anchorAt = ms, now
 	}
 }
 
-// surely returns how far the oracle has got while a node's clock went on for d. No oracle is slower
+// minOracleElapsed returns how far the oracle has got while a node's clock went on for d. No oracle is slower
 // (T2), and no clock so much faster.
-func surely(d time.Duration) time.Duration { return d - d/500 }
+func minOracleElapsed(d time.Duration) time.Duration { return d - d/500 }

@@ -15,7 +15,7 @@ import (
 )
 
 // The node that a failure names as the oracle's is asked next, once: it may not know better.
-func TestTheNamedNodeIsAskedNext(t *testing.T) {
+func TestFetcherFollowsRedirectOnce(t *testing.T) {
 	f := New(Options{
 		Node: 1, Leader: func() base.NodeID { return 0 },
 		SystemNodes: func() []base.NodeID { return []base.NodeID{1, 2, 3} },
@@ -26,7 +26,7 @@ func TestTheNamedNodeIsAskedNext(t *testing.T) {
 		fault.NotLeaderOf(base.SystemRange, 0), fault.NotLeaderOf(base.SystemRange, 2),
 		fault.NotLeaderOf(base.SystemRange, 2),
 	} {
-		_, _ = f.learn(1, 0, nil, err)
+		_, _ = f.handleResponse(1, 0, nil, err)
 		asked = append(asked, f.candidate())
 	}
 	if want := []base.NodeID{3, 3, 1, 2, 2}; !slices.Equal(asked, want) {
@@ -36,7 +36,7 @@ func TestTheNamedNodeIsAskedNext(t *testing.T) {
 
 // The replica here may have left the range, and then it names an old leader for ever. That costs
 // one failure, not one for each fetch.
-func TestAnOldLeaderIsAskedOnce(t *testing.T) {
+func TestFetcherTriesStaleLeaderOnlyOnce(t *testing.T) {
 	f := New(Options{
 		Node: 1, Clock: clock.NewManual(0), Leader: func() base.NodeID { return 2 },
 		SystemNodes: func() []base.NodeID { return []base.NodeID{3, 4, 5} },
@@ -44,12 +44,12 @@ func TestAnOldLeaderIsAskedOnce(t *testing.T) {
 	if to := f.candidate(); to != 2 {
 		t.Fatalf("asks node %d first", to)
 	}
-	_, _ = f.learn(2, 0, nil, fault.NotLeaderOf(base.SystemRange, 3))
+	_, _ = f.handleResponse(2, 0, nil, fault.NotLeaderOf(base.SystemRange, 3))
 	for range 3 {
 		if to := f.candidate(); to != 3 {
 			t.Errorf("asks node %d, not the oracle's", to)
 		}
-		if _, err := f.learn(3, 0, (&wire.TimestampsReply{First: 1 << 30}).Append(nil), nil); err != nil {
+		if _, err := f.handleResponse(3, 0, (&wire.TimestampsReply{First: 1 << 30}).Append(nil), nil); err != nil {
 			t.Fatal(err)
 		}
 	}
@@ -105,7 +105,7 @@ func TestRequestsShareTheNextFetch(t *testing.T) {
 
 // An orderer without an oracle time would hand out no failed event again. It only asks for the time
 // that the node knows.
-func TestWhoAsksForTheTimeHasItFetched(t *testing.T) {
+func TestMissingOracleTimeTriggersFetch(t *testing.T) {
 	w, hand := &wires{}, clock.NewManual(1e12)
 	f := New(Options{
 		Node: 1, Clock: hand, Peers: rpc.New(rpc.Options{Node: 1, Clock: hand, Transport: w}),
@@ -118,7 +118,7 @@ func TestWhoAsksForTheTimeHasItFetched(t *testing.T) {
 
 // An answer that took long tells less than an earlier one. But if the oracle is behind what a node
 // knew, another one has taken over.
-func TestTheAnchorThatTellsMostStays(t *testing.T) {
+func TestFetcherKeepsTightestAnchor(t *testing.T) {
 	hand := clock.NewManual(1e12)
 	f := New(Options{Clock: hand})
 	oracle := func() int64 { return hand.Mono().Sub(0).Milliseconds() }
@@ -145,7 +145,7 @@ func TestTheAnchorThatTellsMostStays(t *testing.T) {
 
 // Request ids differ from those of all processes, and begin with a time that the oracle has surely
 // reached, however old the last timestamp is.
-func TestNewRequests(t *testing.T) {
+func TestNewRequestIDsAreUniqueAndNotInFuture(t *testing.T) {
 	w, hand := &wires{}, clock.NewManual(1e12)
 	peers := rpc.New(rpc.Options{Node: 1, Clock: hand, Transport: w})
 	f := New(Options{
