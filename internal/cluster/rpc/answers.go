@@ -17,23 +17,23 @@ import (
 // this size, as bulk, so that it does not delay urgent messages.
 const partSize = 1 << 20
 
-// waitingAnswers is how many bytes of answers may wait for room in the transport's queues.
+// maxQueuedResponseBytes is how many bytes of answers may wait for room in the transport's queues.
 // One alone may be larger.
-const waitingAnswers = 64 << 20
+const maxQueuedResponseBytes = 64 << 20
 
-// answerBytes is about the memory that an answer takes besides its body.
-const answerBytes = 512
+// responseOverheadBytes is about the memory that an answer takes besides its body.
+const responseOverheadBytes = 512
 
-// answers are the answers that the transport did not take. They are offered again until their
+// responseQueue are the answers that the transport did not take. They are offered again until their
 // callers wait no longer.
-type answers struct {
+type responseQueue struct {
 	mu    sync.Mutex
-	list  []*answer
+	list  []*response
 	bytes int
 }
 
-// answer is an answer on its way to its caller.
-type answer struct {
+// response is an answer on its way to its caller.
+type response struct {
 	to    base.NodeID
 	class transport.Class
 	msgs  []wire.Message
@@ -46,7 +46,7 @@ func (p *Peers) replier(to base.NodeID, c *wire.Call) Done {
 	id, method, until := c.ID, c.Method, p.Deadline(c) // the call's body is not kept
 	return func(body []byte, err error) {
 		if err == nil && len(body) > wire.MaxBody {
-			err = noAnswer(method, len(body))
+			err = responseTooLarge(method, len(body))
 		}
 		r := &wire.Reply{ID: id, Body: body}
 		if err != nil {
@@ -54,15 +54,15 @@ func (p *Peers) replier(to base.NodeID, c *wire.Call) Done {
 		}
 		class, msgs := inParts(r)
 		if !p.opts.Transport.Send(to, class, msgs...) {
-			p.answers.keep(&answer{to: to, class: class, msgs: msgs, bytes: answerBytes + len(r.Body), until: until})
+			p.responses.keep(&response{to: to, class: class, msgs: msgs, bytes: responseOverheadBytes + len(r.Body), until: until})
 		}
 	}
 }
 
-// noAnswer is the error of a call whose answer is longer than any may be.
-func noAnswer(m wire.Method, bytes int) *fault.Error {
+// responseTooLarge is the error of a call whose answer is longer than any may be.
+func responseTooLarge(m wire.Method, bytes int) *fault.Error {
 	kind, done := fault.TooLarge, ""
-	if changes(m) {
+	if mutates(m) {
 		kind, done = fault.UnknownOutcome, "what was asked for was done, but "
 	}
 	return fault.New(kind, "%sthe answer of %d bytes is above the limit of %d", done, bytes, wire.MaxBody).
@@ -84,21 +84,21 @@ func inParts(r *wire.Reply) (transport.Class, []wire.Message) {
 }
 
 // keep keeps an answer, if there is room. Else its caller hears that its time is over.
-func (b *answers) keep(a *answer) {
+func (b *responseQueue) keep(a *response) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	if b.bytes > 0 && b.bytes+a.bytes > waitingAnswers {
+	if b.bytes > 0 && b.bytes+a.bytes > maxQueuedResponseBytes {
 		return
 	}
 	b.list = append(b.list, a)
 	b.bytes += a.bytes
 }
 
-// again offers the answers that wait to the transport.
-func (b *answers) again(t transport.Transport, now clock.Mono) {
+// resend offers the answers that wait to the transport.
+func (b *responseQueue) resend(t transport.Transport, now clock.Mono) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	b.list = slices.DeleteFunc(b.list, func(a *answer) bool {
+	b.list = slices.DeleteFunc(b.list, func(a *response) bool {
 		over := a.until != 0 && a.until.Add(callGrace) <= now
 		if !over && !t.Send(a.to, a.class, a.msgs...) {
 			return false
@@ -108,8 +108,8 @@ func (b *answers) again(t transport.Transport, now clock.Mono) {
 	})
 }
 
-// partWait is how long the next part of an answer may take.
-const partWait = 5 * time.Second
+// partTimeout is how long the next part of an answer may take.
+const partTimeout = 5 * time.Second
 
 // parts are the parts of a long answer that have come.
 type parts struct {
@@ -145,12 +145,12 @@ func (p *Peers) part(from base.NodeID, m *wire.Reply) {
 	var err error
 	switch x := &c.parts; {
 	case x.total == 0 && !x.begin(p.opts.Responses, m.Total):
-		err = c.noRoom(p.opts.Node, m.Total)
+		err = c.noMemory(p.opts.Node, m.Total)
 	case m.Offset != uint64(len(x.body)) || m.Total != x.total:
 		err = c.lost("answered, and a part of its answer was lost")
 	default:
 		x.body = append(x.body, m.Body...)
-		c.until = max(c.until, p.opts.Clock.Coarse().Add(partWait))
+		c.until = max(c.until, p.opts.Clock.Coarse().Add(partTimeout))
 		if uint64(len(x.body)) < x.total {
 			b.mu.Unlock()
 			return
@@ -165,10 +165,10 @@ func (p *Peers) part(from base.NodeID, m *wire.Reply) {
 	c.end(c.parts.body, nil)
 }
 
-// noRoom is the error of a call whose answer finds no memory here.
-func (c *call) noRoom(here base.NodeID, bytes uint64) *fault.Error {
+// noMemory is the error of a call whose answer finds no memory here.
+func (c *call) noMemory(here base.NodeID, bytes uint64) *fault.Error {
 	const text = "node %d has no memory for the answer of %d MiB"
-	if changes(c.method) {
+	if mutates(c.method) {
 		return fault.New(fault.UnknownOutcome, "what was asked for was done, but "+text, here, bytes>>20).
 			WithRemedy("read back what you need, and ask for smaller answers")
 	}

@@ -31,7 +31,7 @@ func partsOf(t *testing.T, id uint64, body []byte) []wire.Message {
 	return msgs
 }
 
-func TestALongAnswerComesInParts(t *testing.T) {
+func TestLargeResponseArrivesInParts(t *testing.T) {
 	c := newCaller(clock.NewManual(1e12))
 	var got []byte
 	c.Call(2, wire.MethodRead, 2, nil, time.Second, func(body []byte, err error) {
@@ -56,7 +56,7 @@ func TestALongAnswerComesInParts(t *testing.T) {
 	}
 }
 
-func TestALongAnswerThatDoesNotComeWholeIsNone(t *testing.T) {
+func TestIncompleteResponseFailsCall(t *testing.T) {
 	for what, come := range map[string]func(c *caller, from base.NodeID, msgs []wire.Message){
 		"a part is lost": func(c *caller, from base.NodeID, msgs []wire.Message) {
 			c.Receive(from, msgs[:1])
@@ -65,7 +65,7 @@ func TestALongAnswerThatDoesNotComeWholeIsNone(t *testing.T) {
 		"its first part is lost": func(c *caller, from base.NodeID, msgs []wire.Message) { c.Receive(from, msgs[1:]) },
 		"the rest does not come": func(c *caller, from base.NodeID, msgs []wire.Message) {
 			c.Receive(from, msgs[:1])
-			c.clock.Advance(partWait + time.Second)
+			c.clock.Advance(partTimeout + time.Second)
 			c.Expire()
 		},
 		"its node goes away": func(c *caller, from base.NodeID, msgs []wire.Message) {
@@ -97,7 +97,7 @@ func TestALongAnswerThatDoesNotComeWholeIsNone(t *testing.T) {
 }
 
 // What the transport has no room for now is offered again, for as long as its caller waits.
-func TestAnswersThatFindNoRoomAreSentLater(t *testing.T) {
+func TestResponseIsResentWhenTransportIsFull(t *testing.T) {
 	c := newCaller(clock.NewManual(1e12))
 	c.out.refuse = true
 	for id, body := range map[uint64][]byte{1: []byte("short"), 2: long()} {
@@ -115,34 +115,34 @@ func TestAnswersThatFindNoRoomAreSentLater(t *testing.T) {
 		t.Errorf("bytes of answers that came: %v", came)
 	}
 	c.out.replies = nil
-	if c.Expire(); len(c.out.replies) != 0 || c.Peers.answers.bytes != 0 || len(c.Peers.answers.list) != 0 {
-		t.Errorf("then came %d more; %d bytes wait", len(c.out.replies), c.Peers.answers.bytes)
+	if c.Expire(); len(c.out.replies) != 0 || c.Peers.responses.bytes != 0 || len(c.Peers.responses.list) != 0 {
+		t.Errorf("then came %d more; %d bytes wait", len(c.out.replies), c.Peers.responses.bytes)
 	}
 }
 
-func TestAnswersThatWaitAreBounded(t *testing.T) {
+func TestResponseQueueIsBounded(t *testing.T) {
 	c := newCaller(clock.NewManual(1e12))
 	c.out.refuse = true
-	body := make([]byte, waitingAnswers/4-answerBytes)
+	body := make([]byte, maxQueuedResponseBytes/4-responseOverheadBytes)
 	for id := range uint64(100) {
 		c.replier(2, &wire.Call{ID: id, TimeoutMS: 1000})(body, nil)
 	}
-	if n := len(c.Peers.answers.list); n != 4 {
+	if n := len(c.Peers.responses.list); n != 4 {
 		t.Errorf("%d answers wait", n)
 	}
 	c.clock.Advance(time.Hour)
 	c.Expire()
-	for id := range uint64(2 * waitingAnswers / answerBytes) {
+	for id := range uint64(2 * maxQueuedResponseBytes / responseOverheadBytes) {
 		c.replier(2, &wire.Call{ID: id, TimeoutMS: 1000})(nil, nil)
 	}
-	if n := len(c.Peers.answers.list); n > waitingAnswers/answerBytes {
+	if n := len(c.Peers.responses.list); n > maxQueuedResponseBytes/responseOverheadBytes {
 		t.Errorf("%d answers without a body wait", n)
 	}
 }
 
 // A command that no message can carry is refused before it is appended: it would never reach a
 // follower.
-func TestARequestThatIsTooLongForAMessageIsRefusedAtOnce(t *testing.T) {
+func TestOversizedRequestIsRejectedImmediately(t *testing.T) {
 	c := newCaller(clock.NewManual(1e12))
 	c.Call(2, wire.MethodPropose, 2, make([]byte, transport.MaxMessage), time.Second, func(_ []byte, err error) {
 		c.answers = append(c.answers, err)

@@ -93,20 +93,20 @@ func (b *calls) reply(from base.NodeID, m *wire.Reply) {
 	c.end(m.Body, nil)
 }
 
-// changes says whether a method changes the cluster's data.
-func changes(m wire.Method) bool { return m == wire.MethodPropose || m == wire.MethodPlacement }
+// mutates says whether a method changes the cluster's data.
+func mutates(m wire.Method) bool { return m == wire.MethodPropose || m == wire.MethodPlacement }
 
 // lost is the error of a call that was sent and got no answer.
-func (c *call) lost(why string) *fault.Error {
+func (c *call) lost(reason string) *fault.Error {
 	switch c.method {
 	case wire.MethodPropose:
-		return fault.New(fault.UnknownOutcome, "node %d %s; the write may or may not take effect", c.to, why).
+		return fault.New(fault.UnknownOutcome, "node %d %s; the write may or may not take effect", c.to, reason).
 			WithRemedy("read the key back before trying again")
 	case wire.MethodPlacement:
-		return fault.New(fault.UnknownOutcome, "node %d %s; the change may or may not have been made", c.to, why).
+		return fault.New(fault.UnknownOutcome, "node %d %s; the change may or may not have been made", c.to, reason).
 			WithRemedy("look whether it was made before trying again")
 	}
-	return fault.New(fault.Unavailable, "node %d %s", c.to, why)
+	return fault.New(fault.Unavailable, "node %d %s", c.to, reason)
 }
 
 // expire ends the calls whose deadline has come.

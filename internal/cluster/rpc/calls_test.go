@@ -73,7 +73,7 @@ func (c *caller) wants(t *testing.T, kinds ...fault.Kind) {
 	c.answers = nil
 }
 
-func TestCallsAreAnsweredOnce(t *testing.T) {
+func TestCallsCompleteOnce(t *testing.T) {
 	c := newCaller(clock.NewManual(1e12))
 	id := c.ask(2, wire.MethodRead, time.Second)
 	c.wants(t)
@@ -122,7 +122,7 @@ func TestPeerLost(t *testing.T) {
 
 // What stood in the queue of a link that failed was never sent; nothing is said of what else
 // is under way.
-func TestUnsent(t *testing.T) {
+func TestUnsentFailsOnlyDroppedCalls(t *testing.T) {
 	c := newCaller(clock.NewManual(1e12))
 	left := c.ask(2, wire.MethodPropose, time.Second)
 	c.ask(2, wire.MethodPropose, time.Second)
@@ -155,7 +155,7 @@ func TestACallQueuedAfterItsLinkFailedIsNotCalledUnsent(t *testing.T) {
 }
 
 // What was never sent was not done, a write neither.
-func TestRefusedSendIsDefinite(t *testing.T) {
+func TestRejectedSendIsDefiniteFailure(t *testing.T) {
 	c := newCaller(clock.NewManual(1e12))
 	c.out.refuse = true
 	c.ask(2, wire.MethodPropose, time.Second)
@@ -173,7 +173,7 @@ func TestReplyOfAnotherNodeIsIgnored(t *testing.T) {
 
 // A restarted node must not take an answer to its earlier life's call, or deliveries to
 // its earlier life's session, for its own.
-func TestNumbersOfEarlierLivesAreNotUsedAgain(t *testing.T) {
+func TestCallIDsAreNotReusedAfterRestart(t *testing.T) {
 	hand := clock.NewManual(1e12)
 	first := newCaller(hand)
 	var calls, sessions []uint64
@@ -196,7 +196,7 @@ func TestNumbersOfEarlierLivesAreNotUsedAgain(t *testing.T) {
 	second.wants(t)
 }
 
-func TestCloseAnswersCalls(t *testing.T) {
+func TestCloseFailsPendingCalls(t *testing.T) {
 	c := newCaller(clock.NewManual(1e12))
 	c.ask(2, wire.MethodRead, time.Hour)
 	c.Close()
@@ -207,7 +207,7 @@ func TestCloseAnswersCalls(t *testing.T) {
 
 // Answered calls are not kept until their deadline, and neither is what their callers hold. A
 // call that is under way still ends at its deadline.
-func TestAnsweredCallsAreCleared(t *testing.T) {
+func TestCompletedCallsAreCleared(t *testing.T) {
 	c := newCaller(clock.NewManual(1e12))
 	waiting := c.ask(2, wire.MethodReadIndex, time.Second)
 	const n = 10240

@@ -43,7 +43,7 @@ type Peers struct {
 	handlers  [256]Handler // by method
 	replicate func(*replication.Message)
 	calls     calls
-	answers   answers
+	responses responseQueue
 	stop      chan struct{}
 }
 
@@ -87,7 +87,7 @@ func (p *Peers) run() {
 func (p *Peers) Expire() {
 	now := p.opts.Clock.Mono()
 	p.calls.expire(now)
-	p.answers.again(p.opts.Transport, now)
+	p.responses.resend(p.opts.Transport, now)
 }
 
 // Close ends all calls under way; later ones fail. Call it once.
