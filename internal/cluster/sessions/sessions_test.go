@@ -34,7 +34,7 @@ func (s *sink) End(*fault.Error)                           { s.ended = true }
 
 // Deliveries reach the sink of their session, on the orderer's own node and on another. What
 // cannot get there goes back to the orderer.
-func TestDeliveries(t *testing.T) {
+func TestDeliveriesReachSinkOrReturnToLeader(t *testing.T) {
 	out := &line{}
 	open := func(node base.NodeID) (*Sessions, *rpc.Peers) {
 		p := rpc.New(rpc.Options{Node: node, Clock: clock.NewManual(1e12), Transport: out})
