@@ -24,11 +24,11 @@ type arrivals struct {
 
 // incoming is a snapshot that is being received. It implements replica.Installer.
 type incoming struct {
-	id    uint64
-	from  base.NodeID
-	mark  base.LogMark
-	heard clock.Mono     // when the last file came; the book's mu guards it
-	state *command.State // nil until the last file has come; the book's mu guards it
+	id         uint64
+	from       base.NodeID
+	mark       base.LogMark
+	lastFileAt clock.Mono     // when the last file came; the book's mu guards it
+	state      *command.State // nil until the last file has come; the book's mu guards it
 
 	adding sync.Mutex // a sender that gave up on a file may begin again while it is staged
 	files  *statestore.Installer
@@ -66,7 +66,7 @@ func (b *arrivals) begin(now clock.Mono, states *statestore.Store, from base.Nod
 		b.ranges[m.Range] = in
 	}
 	if in != nil {
-		in.heard = now
+		in.lastFileAt = now
 	}
 	b.mu.Unlock()
 	if stale != nil {
@@ -91,14 +91,14 @@ func (b *arrivals) drop(which func(base.RangeID, *incoming) bool) {
 	}
 }
 
-// abandoned is how long after its last file a snapshot counts as given up: longer than a sender
+// abandonTimeout is how long after its last file a snapshot counts as given up: longer than a sender
 // repeats a file.
-const abandoned = 2 * fileTries * (fileTimeout + tryFileAgain)
+const abandonTimeout = 2 * maxFileAttempts * (fileTimeout + fileRetryDelay)
 
 // Tidy deletes the files of snapshots whose senders have fallen silent. Call it now and then.
 func (s *Snapshots) Tidy() {
 	now := s.opts.Clock.Mono()
-	s.incoming.drop(func(_ base.RangeID, in *incoming) bool { return in.heard.Add(abandoned) < now })
+	s.incoming.drop(func(_ base.RangeID, in *incoming) bool { return in.lastFileAt.Add(abandonTimeout) < now })
 }
 
 // take takes a complete snapshot from the book; nil if it is not here.

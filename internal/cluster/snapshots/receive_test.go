@@ -55,7 +55,7 @@ func TestSnapshotsFromTwoSendersAtOnce(t *testing.T) {
 
 // A sender dies amid a snapshot, or the receiver refuses a file because its disk is full. What has
 // come of the snapshot goes.
-func TestHalfASnapshotIsDeleted(t *testing.T) {
+func TestPartialSnapshotIsDeleted(t *testing.T) {
 	for _, full := range []bool{false, true} {
 		p := newPair()
 		from, to := p.nodes[1], p.nodes[2]
@@ -92,7 +92,7 @@ func TestHalfASnapshotIsDeleted(t *testing.T) {
 				p.step()
 			}
 		} else {
-			p.clock.Advance(abandoned + time.Second)
+			p.clock.Advance(abandonTimeout + time.Second)
 			to.snapshots.Tidy()
 		}
 		if len(to.snapshots.incoming.ranges) != 0 || half.files.Add(statestore.File{}) == nil {

@@ -42,14 +42,14 @@ type sending struct {
 	message   replication.Message
 	reader    *statestore.SnapshotReader
 	id        uint64
-	tries     int // of the file under way
+	attempts  int // of the file under way
 }
 
 // A file whose call fails is sent again, so that a snapshot of many gigabytes outlives a broken
 // connection.
 const (
-	fileTries    = 10
-	tryFileAgain = time.Second
+	maxFileAttempts = 10
+	fileRetryDelay  = time.Second
 )
 
 // next sends the next file. The answer sends the one after it.
@@ -66,7 +66,7 @@ func (t *sending) next() {
 	if f.Seq == 0 || f.Last {
 		body.State = t.reader.State()
 	}
-	t.tries = 0
+	t.attempts = 0
 	b, o := body.Append(nil), &t.snapshots.opts
 	o.After(t.snapshots.sent.take(o.Clock.Mono(), len(b)), func() { t.send(b, f.Last) })
 }
@@ -74,11 +74,11 @@ func (t *sending) next() {
 // send sends an encoded file.
 func (t *sending) send(file []byte, last bool) {
 	o := &t.snapshots.opts
-	t.tries++
+	t.attempts++
 	o.Peers.CallBulk(t.to, wire.MethodSnapshotFile, t.message.Range, file, fileTimeout, func(_ []byte, err error) {
 		switch {
-		case fault.KindOf(err) == fault.Unavailable && t.tries < fileTries:
-			o.After(tryFileAgain, func() { t.send(file, last) })
+		case fault.KindOf(err) == fault.Unavailable && t.attempts < maxFileAttempts:
+			o.After(fileRetryDelay, func() { t.send(file, last) })
 		case err != nil || last:
 			o.After(0, func() { t.finish(err) })
 		default:

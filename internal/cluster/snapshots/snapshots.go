@@ -58,7 +58,7 @@ type Snapshots struct {
 	last     atomic.Uint64 // number of a snapshot sent
 	incoming arrivals
 
-	sent, received pace
+	sent, received rateLimiter
 }
 
 // fileTimeout bounds how long one file of a snapshot may take.
