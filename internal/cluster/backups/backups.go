@@ -45,14 +45,14 @@ type Store interface {
 
 // Backups has what the node keeps for backups under way. Safe for concurrent use.
 type Backups struct {
-	opts  Options
-	store Store
-	pace  pace
+	opts     Options
+	store    Store
+	throttle throttle
 
-	mu      sync.Mutex
-	made    map[uint64]*backup // by number
-	reading sync.WaitGroup     // questions under way
-	buffers sync.Pool          // of *[]byte, for records on their way into an answer
+	mu       sync.Mutex
+	attempts map[uint64]*backup // by number
+	reading  sync.WaitGroup     // questions under way
+	buffers  sync.Pool          // of *[]byte, for records on their way into an answer
 }
 
 // backup is a try of a backup.
@@ -61,16 +61,16 @@ type backup struct {
 	snapshot engine.Snapshot
 	used     clock.Mono // when somebody last asked for it
 	readers  int
-	over     bool // the last reader closes the snapshot
+	dropped  bool // the last reader closes the snapshot
 }
 
-// keptFor is how long a snapshot stays after the last question for it. It keeps old data on the
+// snapshotIdleTimeout is how long a snapshot stays after the last question for it. It keeps old data on the
 // disk.
-const keptFor = time.Minute
+const snapshotIdleTimeout = time.Minute
 
 // New returns Backups, which answer other nodes from now on.
 func New(o Options, of Store) *Backups {
-	b := &Backups{opts: o, store: of, made: make(map[uint64]*backup)}
+	b := &Backups{opts: o, store: of, attempts: make(map[uint64]*backup)}
 	o.Peers.Handle(wire.MethodBackupHold, b.hold)
 	o.Peers.Handle(wire.MethodBackupTake, b.take)
 	o.Peers.Handle(wire.MethodBackupRead, b.read)
@@ -85,21 +85,21 @@ func (b *Backups) hold(_ base.NodeID, c *wire.Call, done rpc.Done) {
 		done(nil, err)
 		return
 	}
-	held := b.ordered(m.Exclude)
+	held := b.ledRanges(m.Exclude)
 	if m.LastMS == 0 {
 		done(held.Append(nil), nil)
 		return
 	}
-	made := &backup{used: b.opts.Clock.Mono()}
+	attempt := &backup{used: b.opts.Clock.Mono()}
 	for i := range held.Ranges {
-		made.ranges = append(made.ranges, held.Ranges[i].Range)
+		attempt.ranges = append(attempt.ranges, held.Ranges[i].Range)
 	}
 	b.mu.Lock()
-	b.made[m.Backup] = made
+	b.attempts[m.Backup] = attempt
 	b.mu.Unlock()
 	last := time.Duration(m.LastMS) * time.Millisecond
 	until := b.opts.Clock.Mono().Add(last)
-	each(len(held.Ranges), func(i int, one func(error)) {
+	fanOut(len(held.Ranges), func(i int, one func(error)) {
 		r := &held.Ranges[i]
 		b.store.Submit(r.Range, &replica.Hold{Backup: m.Backup, Last: last, Until: until,
 			Done: func(span base.Span, err error) {
@@ -111,11 +111,11 @@ func (b *Backups) hold(_ base.NodeID, c *wire.Call, done rpc.Done) {
 	}, func(error) { done(held.Append(nil), nil) })
 }
 
-// ordered returns the ranges that this node orders, but for those in some spans.
-func (b *Backups) ordered(without []base.Span) *wire.BackupHeld {
+// ledRanges returns the ranges that this node orders, but for those in some spans.
+func (b *Backups) ledRanges(exclude []base.Span) *wire.BackupHeld {
 	all := new(wire.BackupHeld)
 	for _, v := range b.store.Replicas() {
-		if v.Serving && !wire.Within(without, v.Descriptor) {
+		if v.Serving && !wire.Within(exclude, v.Descriptor) {
 			r := wire.HeldRange{Range: v.Descriptor.Range, Span: v.Descriptor.Span}
 			if v.Loading { // no hold would be of use
 				r.Reason = fmt.Sprintf("range %d is being restored from a backup", r.Range)
@@ -126,8 +126,8 @@ func (b *Backups) ordered(without []base.Span) *wire.BackupHeld {
 	return all
 }
 
-// each does a thing for each of n, and calls done once with an error if there was one.
-func each(n int, do func(i int, one func(error)), done func(error)) {
+// fanOut does a thing for each of n, and calls done once with an error if there was one.
+func fanOut(n int, do func(i int, one func(error)), done func(error)) {
 	var mu sync.Mutex
 	var first error
 	left := n + 1
@@ -157,25 +157,25 @@ func (b *Backups) take(_ base.NodeID, c *wire.Call, done rpc.Done) {
 		done(nil, err)
 		return
 	}
-	made, err := b.use(m.Backup)
+	attempt, err := b.use(m.Backup)
 	if err != nil {
 		done(nil, err)
 		return
 	}
 	b.mu.Lock()
-	if made.snapshot == nil { // else the call came twice
-		made.snapshot = b.opts.Engine.NewSnapshot()
+	if attempt.snapshot == nil { // else the call came twice
+		attempt.snapshot = b.opts.Engine.NewSnapshot()
 	}
 	b.mu.Unlock()
-	b.release(m.Backup, made.ranges, m.At, b.opts.Peers.Deadline(c), func(lasted time.Duration, err error) {
+	b.release(m.Backup, attempt.ranges, m.At, b.opts.Peers.Deadline(c), func(lasted time.Duration, err error) {
 		b.opts.After(0, func() { // off the worker's goroutine
 			taken := wire.BackupTaken{Pause: lasted}
-			for i := 0; i < len(made.ranges) && err == nil; i++ {
+			for i := 0; i < len(attempt.ranges) && err == nil; i++ {
 				var saved wire.SavedRange
-				saved, err = describe(made.snapshot, made.ranges[i])
+				saved, err = describe(attempt.snapshot, attempt.ranges[i])
 				taken.Ranges = append(taken.Ranges, saved)
 			}
-			b.leave(made)
+			b.leave(attempt)
 			if err != nil {
 				b.drop(m.Backup)
 				done(nil, err)
@@ -210,7 +210,7 @@ func (b *Backups) release(
 	done func(lasted time.Duration, err error),
 ) {
 	all := make([]replica.Release, len(ranges))
-	each(len(ranges), func(i int, one func(error)) {
+	fanOut(len(ranges), func(i int, one func(error)) {
 		q := &all[i]
 		q.Backup, q.At, q.Until, q.Done = number, at, until, func(_ wire.ReadIndexReply, err error) { one(err) }
 		b.store.Submit(ranges[i], q)
@@ -227,32 +227,32 @@ func (b *Backups) release(
 func (b *Backups) read(_ base.NodeID, c *wire.Call, done rpc.Done) {
 	var m wire.BackupRead
 	err := m.Decode(c.Body)
-	var made *backup
+	var attempt *backup
 	if err == nil {
-		made, err = b.use(m.Backup)
+		attempt, err = b.use(m.Backup)
 	}
-	if err == nil && made.snapshot == nil {
-		b.leave(made)
+	if err == nil && attempt.snapshot == nil {
+		b.leave(attempt)
 		err = fault.New(fault.Invalid, "node %d has not taken its snapshot for this backup yet", b.opts.Node)
 	}
 	if err != nil {
 		done(nil, err)
 		return
 	}
-	var rest time.Duration
+	var delay time.Duration
 	if !m.NoThrottle {
-		rest = b.pace.rest(b.opts.Clock.Mono())
+		delay = b.throttle.delay(b.opts.Clock.Mono())
 	}
-	b.opts.After(rest, func() {
-		defer b.leave(made)
+	b.opts.After(delay, func() {
+		defer b.leave(attempt)
 		began := b.opts.Clock.Mono()
-		body, same, err := b.records(made.snapshot, c.Range, &m)
+		body, same, err := b.records(attempt.snapshot, c.Range, &m)
 		now := b.opts.Clock.Mono()
 		work := now.Sub(began)
 		if !same {
 			work *= sentCost
 		}
-		b.pace.tire(now, work, b.opts.Spare())
+		b.throttle.charge(now, work, b.opts.Spare())
 		done(body, err)
 	})
 }
@@ -299,53 +299,53 @@ func (b *Backups) end(_ base.NodeID, c *wire.Call, done rpc.Done) {
 func (b *Backups) use(number uint64) (*backup, error) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	made := b.made[number]
-	if made == nil {
+	attempt := b.attempts[number]
+	if attempt == nil {
 		return nil, fault.New(fault.NotFound, "node %d has no snapshot for this backup any more: it has restarted, "+
 			"its disk has run low, or nobody asked for a minute",
 			b.opts.Node).WithRemedy("make a new backup")
 	}
-	made.readers++
-	made.used = b.opts.Clock.Mono()
+	attempt.readers++
+	attempt.used = b.opts.Clock.Mono()
 	b.reading.Add(1)
-	return made, nil
+	return attempt, nil
 }
 
-func (b *Backups) leave(made *backup) {
+func (b *Backups) leave(attempt *backup) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	made.readers--
-	made.close()
+	attempt.readers--
+	attempt.close()
 	b.reading.Done()
 }
 
 // close closes the snapshot of a backup that nobody needs any more. mu is held.
-func (made *backup) close() {
-	if made.over && made.readers == 0 && made.snapshot != nil {
-		_ = made.snapshot.Close()
-		made.snapshot = nil
+func (attempt *backup) close() {
+	if attempt.dropped && attempt.readers == 0 && attempt.snapshot != nil {
+		_ = attempt.snapshot.Close()
+		attempt.snapshot = nil
 	}
 }
 
 func (b *Backups) drop(number uint64) {
 	b.mu.Lock()
-	made := b.made[number]
-	delete(b.made, number)
-	held := made != nil && made.snapshot == nil
-	if made != nil {
-		made.over = true
-		made.close()
+	attempt := b.attempts[number]
+	delete(b.attempts, number)
+	held := attempt != nil && attempt.snapshot == nil
+	if attempt != nil {
+		attempt.dropped = true
+		attempt.close()
 	}
 	b.mu.Unlock()
 	if held {
-		b.release(number, made.ranges, 0, 0, func(time.Duration, error) {})
+		b.release(number, attempt.ranges, 0, 0, func(time.Duration, error) {})
 	}
 }
 
 // Tidy drops the snapshots that nobody has asked for lately.
 func (b *Backups) Tidy() {
-	before := b.opts.Clock.Coarse().Add(-keptFor)
-	b.dropIf(func(made *backup) bool { return made.used <= before && made.readers == 0 })
+	before := b.opts.Clock.Coarse().Add(-snapshotIdleTimeout)
+	b.dropIf(func(attempt *backup) bool { return attempt.used <= before && attempt.readers == 0 })
 }
 
 // DropAll drops all snapshots, so that the engine can free what was deleted since they were taken.
@@ -359,11 +359,11 @@ func (b *Backups) Close() {
 	b.DropAll()
 }
 
-func (b *Backups) dropIf(goes func(*backup) bool) {
+func (b *Backups) dropIf(shouldDrop func(*backup) bool) {
 	b.mu.Lock()
 	var old []uint64
-	for number, made := range b.made {
-		if goes(made) {
+	for number, attempt := range b.attempts {
+		if shouldDrop(attempt) {
 			old = append(old, number)
 		}
 	}

@@ -34,7 +34,7 @@ func (s *slow) NewIter(lower, upper []byte) (storage.Iterator, error) {
 // A node that reads for a backup leaves time to its clients: the more, the longer reading takes and
 // the fewer processors are idle. But no caller waits in vain, and one that hurries does not wait at
 // all.
-func TestANodeRestsBetweenReads(t *testing.T) {
+func TestBackupReadsAreThrottled(t *testing.T) {
 	const r = 7
 	e := memengine.New(memengine.Options{})
 	batch := e.NewBatch(false)
@@ -50,7 +50,7 @@ func TestANodeRestsBetweenReads(t *testing.T) {
 	from := &slow{e.NewSnapshot(), now, 0}
 	var rested time.Duration
 	var spare float64
-	b := &Backups{made: map[uint64]*backup{1: {snapshot: from}},
+	b := &Backups{attempts: map[uint64]*backup{1: {snapshot: from}},
 		opts: Options{Clock: now, Spare: func() float64 { return spare }, After: func(d time.Duration, f func()) {
 			rested = d
 			now.Advance(d)
@@ -72,7 +72,7 @@ func TestANodeRestsBetweenReads(t *testing.T) {
 		{want: 500 * ms, takes: ms, ask: wire.BackupRead{Known: nothing[:]}}, // nothing is sent
 		{want: 100 * ms, takes: time.Minute},
 		{ask: wire.BackupRead{NoThrottle: true}},
-		{want: longestRest},
+		{want: maxPause},
 		{},
 	} {
 		now.Advance(step.pause)
