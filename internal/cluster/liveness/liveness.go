@@ -26,18 +26,18 @@ type Reporter struct {
 	Capacity func() allocator.Capacity
 	Stopping bool // the node ends soon
 
-	describe map[base.RangeID]bool      // ranges that placement wants to know about
-	knows    base.Timestamp             // of the last answer
-	number   uint64                     // of the last heartbeat
-	sent     clock.Mono                 // when the last heartbeat was begun
-	told     map[base.RangeID]told      // what placement knows after it; nil: the next one is full
-	again    *clock.Wheel[base.RangeID] // when to look at replicas that seem to rest
+	describe      map[base.RangeID]bool            // ranges that placement wants to know about
+	catalogueAsOf base.Timestamp                   // of the last answer
+	number        uint64                           // of the last heartbeat
+	sent          clock.Mono                       // when the last heartbeat was begun
+	reported      map[base.RangeID]reportedReplica // what placement knows after it; nil: the next one is full
+	recheck       *clock.Wheel[base.RangeID]       // when to look at replicas that seem to rest
 }
 
-// told is what placement knows of a replica.
-type told struct {
+// reportedReplica is what placement knows of a replica.
+type reportedReplica struct {
 	allocator.Replica
-	again clock.Handle
+	recheck clock.Handle
 }
 
 // Report returns the next heartbeat. After a full one, it has only what has changed, and costs
@@ -48,19 +48,19 @@ func (r *Reporter) Report() *wire.Heartbeat {
 	r.sent = r.Store.Clock().Mono()
 	b := &wire.Heartbeat{
 		Node:     catalogue.Node{NodeDescriptor: r.Node(), Locality: r.Locality, Level: command.Level},
-		Knows:    r.knows,
+		Knows:    r.catalogueAsOf,
 		Number:   r.number,
-		Full:     r.told == nil,
+		Full:     r.reported == nil,
 		Capacity: r.Capacity(),
 		Stopping: r.Stopping,
 	}
 	b.Removed, _ = r.Store.Removed(wire.MaxRemoved) // after an error, the next heartbeat has them
 	for _, id := range r.due() {
-		was, known := r.told[id]
-		r.again.Cancel(was.again)
+		was, known := r.reported[id]
+		r.recheck.Cancel(was.recheck)
 		v := r.Store.Replica(id)
 		if v == nil {
-			if delete(r.told, id); known {
+			if delete(r.reported, id); known {
 				b.Gone = append(b.Gone, id)
 			}
 			continue
@@ -99,7 +99,7 @@ func (r *Reporter) Report() *wire.Heartbeat {
 			now.WaitedMS = uint64(max(0, r.sent.Sub(v.Place.Since).Milliseconds()))
 			size.Until = 0
 		}
-		r.told[id] = told{now, r.again.Add(size.Until, id)}
+		r.reported[id] = reportedReplica{now, r.recheck.Add(size.Until, id)}
 		if !known || was.Replica != now {
 			b.Replicas = append(b.Replicas, now)
 		}
@@ -114,13 +114,13 @@ func (r *Reporter) Report() *wire.Heartbeat {
 // due returns the ranges that the next heartbeat may have to name, by id.
 func (r *Reporter) due() []base.RangeID {
 	list := r.Store.Changes().Take()
-	if r.told == nil {
-		r.told, r.again = make(map[base.RangeID]told), clock.NewWheel[base.RangeID](time.Millisecond, r.sent)
+	if r.reported == nil {
+		r.reported, r.recheck = make(map[base.RangeID]reportedReplica), clock.NewWheel[base.RangeID](time.Millisecond, r.sent)
 		for _, v := range r.Store.Replicas() {
 			list = append(list, v.Descriptor.Range)
 		}
 	}
-	r.again.Advance(r.sent, func(id base.RangeID) { list = append(list, id) })
+	r.recheck.Advance(r.sent, func(id base.RangeID) { list = append(list, id) })
 	list = slices.AppendSeq(list, maps.Keys(r.describe))
 	slices.Sort(list)
 	return slices.Compact(list)
@@ -129,9 +129,9 @@ func (r *Reporter) due() []base.RangeID {
 // Execute makes the changes of an answer to a heartbeat.
 func (r *Reporter) Execute(reply *wire.HeartbeatReply) error {
 	if reply.Resend {
-		r.told = nil
+		r.reported = nil
 	}
-	r.knows = reply.AsOf
+	r.catalogueAsOf = reply.AsOf
 	cluster := store.Cluster{Level: reply.Level, SnapshotRate: reply.SnapshotRate}
 	if reply.Lease {
 		cluster.Lease = &store.Lease{

@@ -127,9 +127,9 @@ func (n *node) remove(t *testing.T, id base.RangeID) {
 	}
 }
 
-// TestRangesAtRestCostReportsNothing checks that a report looks only at replicas that changed, or
+// TestReportSkipsIdleRanges checks that a report looks only at replicas that changed, or
 // whose sizes are old.
-func TestRangesAtRestCostReportsNothing(t *testing.T) {
+func TestReportSkipsIdleRanges(t *testing.T) {
 	const ranges = 50
 	n := newNode(t, ranges)
 	if b := n.Report(); !b.Full || len(b.Replicas) != ranges {
@@ -155,7 +155,7 @@ func TestRangesAtRestCostReportsNothing(t *testing.T) {
 
 // An order to create a range whose keys another one here still owns is in vain, and no failure:
 // placement asks again.
-func TestOrdersThatComeTooEarly(t *testing.T) {
+func TestExecuteIgnoresPrematureCreate(t *testing.T) {
 	n := newNode(t, 1)
 	d := *n.Store.Replica(10).Descriptor
 	d.Range = 30
@@ -168,7 +168,7 @@ func TestOrdersThatComeTooEarly(t *testing.T) {
 // A replica that is about to save its first epoch of a chain does not say that it takes no part in
 // it: placement would leave it out, and grant its node a lease. That is so in a new chain, and in
 // one that a split makes.
-func TestAReplicaThatBeginsAnEpochSeemsToHaveNoPartInTheOneBefore(t *testing.T) {
+func TestReportOmitsChainEpochUntilSaved(t *testing.T) {
 	n := newNode(t, 0)
 	n.Store.Learn(store.Cluster{Level: command.Level})
 	d := base.RangeDescriptor{
@@ -178,7 +178,7 @@ func TestAReplicaThatBeginsAnEpochSeemsToHaveNoPartInTheOneBefore(t *testing.T) 
 		Replicas: []base.ReplicaDescriptor{{Node: 1, Replica: 1, Role: base.RoleServing}},
 	}
 	says := func(id base.RangeID) allocator.Replica {
-		n.told = nil
+		n.reported = nil
 		for _, r := range n.Report().Replicas {
 			if r.Range == id {
 				return r
