@@ -4,7 +4,7 @@ import "testing"
 
 // Two replicas that are about to be three again must both be there until the third one votes. So
 // the range has two voters.
-func TestVotersDuringAChange(t *testing.T) {
+func TestVotersDuringJointConfiguration(t *testing.T) {
 	for _, test := range []struct {
 		roles []Role
 		want  int

@@ -57,7 +57,7 @@ func (c *System) Both() (now Mono, ahead time.Duration) {
 // Ahead returns how far wall time is ahead of monotonic time, for Compare.
 func (c *System) Ahead() time.Duration {
 	_, ahead := c.Both()
-	if was := time.Duration(c.ahead.Load()); (ahead - was).Abs() > unnoticed {
+	if was := time.Duration(c.ahead.Load()); (ahead - was).Abs() > leapTolerance {
 		_, again := c.Both()
 		ahead = max(ahead, again) // the thread may have lost its processor between the two clocks
 	}

@@ -25,15 +25,15 @@ type Leaps struct {
 	last  atomic.Int64 // monotonic time of the last leap
 }
 
-// unnoticed is how far wall time may leap, in all, before it counts. It must be far less than what
+// leapTolerance is how far wall time may leap, in all, before it counts. It must be far less than what
 // promises last longer than the leases that rely on them.
-const unnoticed = 10 * time.Millisecond
+const leapTolerance = 10 * time.Millisecond
 
 // Compare takes how far wall time is ahead of monotonic time, and the monotonic time right after
 // that was read.
 func (l *Leaps) Compare(ahead time.Duration, now Mono) {
 	switch was := l.ahead.Load(); {
-	case int64(ahead)-was > int64(unnoticed):
+	case int64(ahead)-was > int64(leapTolerance):
 		for last := l.last.Load(); last < int64(now) && !l.last.CompareAndSwap(last, int64(now)); {
 			last = l.last.Load()
 		}

@@ -5,7 +5,7 @@ import (
 	"time"
 )
 
-func TestLeaps(t *testing.T) {
+func TestLeapsDetectsWallClockJumps(t *testing.T) {
 	var l Leaps
 	now, ahead := Mono(time.Second), time.Hour
 	l.Compare(ahead, now)

@@ -232,7 +232,7 @@ func TestWheelReusesMemory(t *testing.T) {
 	}
 }
 
-func TestManualMovesOnlyWhenTold(t *testing.T) {
+func TestManualMovesOnlyWhenAdvanced(t *testing.T) {
 	c := NewManual(1000)
 	m := c.Mono()
 	c.StepWall(-300 * time.Millisecond)

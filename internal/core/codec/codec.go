@@ -205,9 +205,9 @@ func Make[T any](r *Reader, size int) []T {
 	return make([]T, n)
 }
 
-// preallocated is how many elements of a list get memory before they are read; a longer
+// maxPreallocated is how many elements of a list get memory before they are read; a longer
 // list grows as it parses.
-const preallocated = 1024
+const maxPreallocated = 1024
 
 // List reads a list whose elements take at least size bytes each; an empty one is nil.
 func List[T any](r *Reader, size int, one func(*Reader, *T)) []T {
@@ -215,7 +215,7 @@ func List[T any](r *Reader, size int, one func(*Reader, *T)) []T {
 	if n == 0 {
 		return nil
 	}
-	list := make([]T, 0, min(n, preallocated))
+	list := make([]T, 0, min(n, maxPreallocated))
 	for ; n > 0 && r.err == nil; n-- {
 		list = append(list, *new(T))
 		one(r, &list[len(list)-1])

@@ -145,7 +145,7 @@ func FuzzReader(f *testing.F) {
 	})
 }
 
-func TestRefused(t *testing.T) {
+func TestReaderRejectsInvalidEncodings(t *testing.T) {
 	huge := binary.AppendUvarint(nil, 1<<62)
 	for name, tt := range map[string]struct {
 		input []byte
@@ -171,10 +171,10 @@ func TestRefused(t *testing.T) {
 
 // A count that its bytes could hold, but whose first element does not parse, must not
 // allocate for all of them.
-func TestListsGrow(t *testing.T) {
+func TestListAllocatesAsItParses(t *testing.T) {
 	r := NewReader(append(binary.AppendUvarint(nil, 1<<20), bytes.Repeat([]byte{0xff}, 1<<20)...))
 	list := List(&r, 1, func(r *Reader, n *uint64) { *n = r.Uvarint() })
-	if !r.Failed() || cap(list) > preallocated {
+	if !r.Failed() || cap(list) > maxPreallocated {
 		t.Errorf("allocated %d elements", cap(list))
 	}
 }

@@ -2,7 +2,7 @@ package fault
 
 import "testing"
 
-func TestWord(t *testing.T) {
+func TestWordQuotesForShell(t *testing.T) {
 	for text, want := range map[string]string{
 		"s3://büro/a_b-1.0": "s3://büro/a_b-1.0", "": "''", "a b": "'a b'", "$(reboot)": "'$(reboot)'",
 		"it's": `'it'\''s'`, "~": "'~'",

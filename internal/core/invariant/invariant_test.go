@@ -14,7 +14,7 @@ func TestCheck(t *testing.T) {
 }
 
 // The form for the hottest paths must not allocate while the invariant holds.
-func TestGuardedViolatedIsFree(t *testing.T) {
+func TestGuardedViolatedDoesNotAllocate(t *testing.T) {
 	applied, commit := uint64(1<<40), uint64(1<<41)
 	if n := testing.AllocsPerRun(100, func() {
 		applied++

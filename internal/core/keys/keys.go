@@ -182,13 +182,13 @@ func appendEscaped(b, s []byte) []byte {
 	}
 }
 
-// spare is the room that a new key gets for escaped bytes and a suffix.
-const spare = 20
+// spareCapacity is the room that a new key gets for escaped bytes and a suffix.
+const spareCapacity = 20
 
 // AppendPrefix appends the part of a physical key before its suffix: family, logical key and
 // terminator.
 func AppendPrefix(b []byte, f Family, logical []byte) []byte {
-	b = slices.Grow(b, 1+len(logical)+2+spare) // in one piece, as a rule
+	b = slices.Grow(b, 1+len(logical)+2+spareCapacity) // in one piece, as a rule
 	b = appendEscaped(append(b, byte(f)), logical)
 	return append(b, 0, 1)
 }
@@ -265,7 +265,7 @@ func Decode(k []byte) (f Family, logical, suffix []byte, err error) {
 
 // FamilySpan returns the physical keys [lower, upper) of a logical span in a family.
 func FamilySpan(f Family, s base.Span) (lower, upper []byte) {
-	b := make([]byte, 0, 2+len(s.Start)+len(s.End)+spare)
+	b := make([]byte, 0, 2+len(s.Start)+len(s.End)+spareCapacity)
 	b = appendEscaped(append(b, byte(f)), s.Start)
 	n := len(b)
 	if len(s.End) == 0 {

@@ -223,7 +223,7 @@ func TestRangeState(t *testing.T) {
 }
 
 // No input makes a decoder panic, and every accepted input encodes to the same bytes.
-func TestDecodersTakeAnyBytes(t *testing.T) {
+func TestDecodersHandleArbitraryBytes(t *testing.T) {
 	property.Check(t, func(t *rapid.T) {
 		b := rapid.OneOf(
 			rapid.SliceOf(rapid.Byte()),

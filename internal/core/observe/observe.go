@@ -298,14 +298,14 @@ func Join(all ...Listener) *Listener {
 
 // join returns a function that calls one function of each Listener, where it is set.
 func join[E any](all []Listener, of func(*Listener) func(E)) func(E) {
-	var told []func(E)
+	var callbacks []func(E)
 	for i := range all {
 		if f := of(&all[i]); f != nil {
-			told = append(told, f)
+			callbacks = append(callbacks, f)
 		}
 	}
 	return func(e E) {
-		for _, f := range told {
+		for _, f := range callbacks {
 			f(e)
 		}
 	}

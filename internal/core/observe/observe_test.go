@@ -9,7 +9,7 @@ import (
 )
 
 // Join sets every function, also one that was added since, and each tells all listeners.
-func TestJoinTellsEverybody(t *testing.T) {
+func TestJoinNotifiesAllListeners(t *testing.T) {
 	l := reflect.ValueOf(Listener{}).Type()
 	for i := range l.NumField() {
 		var order []int
@@ -35,7 +35,7 @@ func TestJoinTellsEverybody(t *testing.T) {
 	}
 }
 
-func TestTellingDoesNotAllocate(t *testing.T) {
+func TestJoinedListenerDoesNotAllocate(t *testing.T) {
 	won := base.RangeID(0)
 	l := Join(Listener{LeadershipWon: func(l Leadership) { won = l.Range }})
 	if n := testing.AllocsPerRun(100, func() {

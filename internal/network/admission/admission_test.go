@@ -22,7 +22,7 @@ import (
 
 // Invariant 10: a share is never exceeded, except by a single request that needs more than three
 // quarters of it.
-func TestPoolHolds(t *testing.T) {
+func TestPoolEnforcesLimit(t *testing.T) {
 	p := NewPool(100)
 	if !p.Take(60) || p.Take(50) || !p.Take(40) || p.Take(1) {
 		t.Fatalf("60 + 40 of 100 fit, nothing else: %d used", p.Used())
@@ -45,7 +45,7 @@ func TestPoolHolds(t *testing.T) {
 	}
 }
 
-func TestPoolHoldsUnderContention(t *testing.T) {
+func TestPoolEnforcesLimitUnderContention(t *testing.T) {
 	p := NewPool(1000)
 	var wg sync.WaitGroup
 	for range 8 {
@@ -68,7 +68,7 @@ func TestPoolHoldsUnderContention(t *testing.T) {
 
 // However many requests come, none is let in after waiting longer than the patience, and the
 // others are refused by then.
-func TestGatesBoundTheWait(t *testing.T) {
+func TestRangeLimiterBoundsWait(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		refused := 0
 		g := &RangeLimiter{MaxInFlight: 2, MaxWaiting: 3, MaxWait: time.Second, OnReject: func() { refused++ }}
@@ -121,7 +121,7 @@ func TestGatesBoundTheWait(t *testing.T) {
 
 // A range whose orderer changes answers nobody for a moment. The gates must wait for that,
 // unless it lasts.
-func TestGatesWaitForARangeThatStandsStill(t *testing.T) {
+func TestRangeLimiterWaitsForStalledRange(t *testing.T) {
 	for _, tc := range []struct {
 		name    string
 		answers time.Duration // when the range answers the first request; 0: never
@@ -156,7 +156,7 @@ func TestGatesWaitForARangeThatStandsStill(t *testing.T) {
 	}
 }
 
-func TestGatesLetTheCallerGo(t *testing.T) {
+func TestRangeLimiterHonorsCancellation(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		g := &RangeLimiter{MaxInFlight: 1, MaxWaiting: 1, MaxWait: time.Hour}
 		_ = g.Enter(context.Background(), 1)
@@ -215,7 +215,7 @@ func serve(
 
 // For clients, a unary method behind a Registrar works as usual. Its calls take memory from the
 // share and return it.
-func TestUnaryCallsHoldAndReturn(t *testing.T) {
+func TestUnaryCallsReserveAndReleaseMemory(t *testing.T) {
 	in := &MemoryLimiter{Bytes: NewPool(1 << 20), Streams: NewPool(1 << 20)}
 	around := make(chan string, 1000)
 	impl := &kv{hold: make(chan struct{})}
@@ -267,7 +267,7 @@ func TestUnaryCallsHoldAndReturn(t *testing.T) {
 
 // The calls of one stream use at most three quarters of the share together and leave the rest
 // to others.
-func TestStreamsHoldTheirPart(t *testing.T) {
+func TestMemoryLimiterCapsCallsOfOneStream(t *testing.T) {
 	in := &MemoryLimiter{Bytes: NewPool(1000)}
 	stream := in.Part()
 	first, second, other := stream.Begin(), stream.Begin(), in.Begin()
@@ -291,7 +291,7 @@ func TestStreamsHoldTheirPart(t *testing.T) {
 	}
 }
 
-func TestCallsWithoutAnIntakeAreUnbounded(t *testing.T) {
+func TestCallsWithoutMemoryLimiterAreUnbounded(t *testing.T) {
 	c := (&MemoryLimiter{}).Begin()
 	if err := errors.Join(c.Hold(1<<40), Hold(context.Background(), 1<<40)); err != nil {
 		t.Fatal(err)

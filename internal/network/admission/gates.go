@@ -27,14 +27,14 @@ type RangeLimiter struct {
 	OnReject func()
 
 	mu     sync.Mutex
-	ranges map[base.RangeID]*gate
+	ranges map[base.RangeID]*rangeQueue
 }
 
-// gate is the gate of one range. It exists while requests are inside.
-type gate struct {
-	inside int
-	left   uint64    // number of requests that have left
-	queue  list.List // of chan struct{}; closing one lets its request in
+// rangeQueue is the gate of one range. It exists while requests are inside.
+type rangeQueue struct {
+	inFlight  int
+	completed uint64    // number of requests that have left
+	queue     list.List // of chan struct{}; closing one lets its request in
 }
 
 // Enter waits until a request may go to a range. If it returns nil, the caller must call Leave.
@@ -44,20 +44,20 @@ func (g *RangeLimiter) Enter(ctx context.Context, r base.RangeID) error {
 		return nil
 	}
 	g.mu.Lock()
-	q := g.of(r)
-	if q.inside < g.MaxInFlight {
-		q.inside++
+	q := g.queueOf(r)
+	if q.inFlight < g.MaxInFlight {
+		q.inFlight++
 		g.mu.Unlock()
 		return nil
 	}
 	if q.queue.Len() >= g.MaxWaiting {
 		g.mu.Unlock()
-		return g.refuse(r)
+		return g.reject(r)
 	}
-	turn := make(chan struct{})
-	place := q.queue.PushBack(turn)
+	admitted := make(chan struct{})
+	place := q.queue.PushBack(admitted)
 	g.mu.Unlock()
-	return g.wait(ctx, r, q, place, turn)
+	return g.wait(ctx, r, q, place, admitted)
 }
 
 // TryEnter does the same as Enter without waiting. It returns false if the request would have
@@ -68,52 +68,52 @@ func (g *RangeLimiter) TryEnter(r base.RangeID) bool {
 	}
 	g.mu.Lock()
 	defer g.mu.Unlock()
-	q := g.of(r)
-	if q.inside >= g.MaxInFlight {
+	q := g.queueOf(r)
+	if q.inFlight >= g.MaxInFlight {
 		return false
 	}
-	q.inside++
+	q.inFlight++
 	return true
 }
 
-// of returns the gate of a range. mu is held, and the caller must then enter or wait.
-func (g *RangeLimiter) of(r base.RangeID) *gate {
+// queueOf returns the gate of a range. mu is held, and the caller must then enter or wait.
+func (g *RangeLimiter) queueOf(r base.RangeID) *rangeQueue {
 	q := g.ranges[r]
 	if q == nil {
 		if g.ranges == nil {
-			g.ranges = make(map[base.RangeID]*gate)
+			g.ranges = make(map[base.RangeID]*rangeQueue)
 		}
-		q = &gate{}
+		q = &rangeQueue{}
 		g.ranges[r] = q
 	}
 	return q
 }
 
 func (g *RangeLimiter) wait(
-	ctx context.Context, r base.RangeID, q *gate, place *list.Element, turn chan struct{},
+	ctx context.Context, r base.RangeID, q *rangeQueue, place *list.Element, admitted chan struct{},
 ) error {
-	const looks = 4 // how often it checks for progress within Patience
-	look := time.NewTicker(max(1, g.MaxWait/looks))
-	defer look.Stop()
-	left, stood := g.left(q), time.Duration(0)
-	for spent := 0; spent < looks && ctx.Err() == nil; {
+	const checks = 4 // how often it checks for progress within Patience
+	ticker := time.NewTicker(max(1, g.MaxWait/checks))
+	defer ticker.Stop()
+	completed, stalled := g.completedCount(q), time.Duration(0)
+	for spent := 0; spent < checks && ctx.Err() == nil; {
 		select {
-		case <-turn:
+		case <-admitted:
 			return nil
-		case <-look.C:
+		case <-ticker.C:
 		case <-ctx.Done():
 		}
-		if now := g.left(q); now != left || stood >= g.StallGrace {
-			left = now
+		if now := g.completedCount(q); now != completed || stalled >= g.StallGrace {
+			completed = now
 			spent++
 		} else {
-			stood += g.MaxWait / looks
+			stalled += g.MaxWait / checks
 		}
 	}
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	select {
-	case <-turn: // let in meanwhile
+	case <-admitted: // let in meanwhile
 		return nil
 	default:
 	}
@@ -121,17 +121,17 @@ func (g *RangeLimiter) wait(
 	if ctx.Err() == context.Canceled {
 		return fault.Wrap(fault.Cancelled, ctx.Err(), "the caller went away")
 	}
-	return g.refuse(r)
+	return g.reject(r)
 }
 
-// left returns the number of requests that have left a range.
-func (g *RangeLimiter) left(q *gate) uint64 {
+// completedCount returns the number of requests that have left a range.
+func (g *RangeLimiter) completedCount(q *rangeQueue) uint64 {
 	g.mu.Lock()
 	defer g.mu.Unlock()
-	return q.left
+	return q.completed
 }
 
-func (g *RangeLimiter) refuse(r base.RangeID) error {
+func (g *RangeLimiter) reject(r base.RangeID) error {
 	if g.OnReject != nil {
 		g.OnReject()
 	}
@@ -147,13 +147,13 @@ func (g *RangeLimiter) Leave(r base.RangeID) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	q := g.ranges[r]
-	q.left++
+	q.completed++
 	if next := q.queue.Front(); next != nil {
 		q.queue.Remove(next)
 		close(next.Value.(chan struct{}))
 		return
 	}
-	if q.inside--; q.inside == 0 {
+	if q.inFlight--; q.inFlight == 0 {
 		delete(g.ranges, r)
 	}
 }

@@ -31,12 +31,12 @@ func (in *MemoryLimiter) Part() *MemoryLimiter {
 	if in.Bytes == nil {
 		return in
 	}
-	return &MemoryLimiter{Bytes: in.Bytes, Streams: in.Streams, OnReject: in.OnReject, part: NewPool(most(in.Bytes))}
+	return &MemoryLimiter{Bytes: in.Bytes, Streams: in.Streams, OnReject: in.OnReject, part: NewPool(maxCallBytes(in.Bytes))}
 }
 
-// most returns how much of a share one call, or all calls of a stream, may use. Large answers
+// maxCallBytes returns how much of a share one call, or all calls of a stream, may use. Large answers
 // still fit, and other calls still have room.
-func most(p *Pool) int64 { return p.Limit() / 4 * 3 }
+func maxCallBytes(p *Pool) int64 { return p.Limit() / 4 * 3 }
 
 // Call is the memory that one call uses. It is safe for concurrent use until Leave.
 type Call struct {
@@ -53,9 +53,9 @@ func (in *MemoryLimiter) Enter() (*Call, error) {
 	return c, nil
 }
 
-// begun returns how many calls of a connection may be waiting for their message. Together they
+// maxWaitingCalls returns how many calls of a connection may be waiting for their message. Together they
 // use at most a quarter of the share.
-func (in *MemoryLimiter) begun() int {
+func (in *MemoryLimiter) maxWaitingCalls() int {
 	if in.Bytes == nil {
 		return math.MaxInt
 	}
@@ -72,10 +72,10 @@ func (c *Call) Hold(n int) error {
 		return nil
 	}
 	p := c.in.Bytes
-	if c.held.Add(int64(n)) > most(p) {
+	if c.held.Add(int64(n)) > maxCallBytes(p) {
 		c.held.Add(-int64(n))
 		return fault.New(fault.TooLarge,
-			"the request and its answer take more than the %d MiB that this node's --memory allows one", most(p)>>20).
+			"the request and its answer take more than the %d MiB that this node's --memory allows one", maxCallBytes(p)>>20).
 			WithRemedy("read with a limit, page by page, write in smaller batches, or give the node more memory")
 	}
 	if !c.in.part.Take(n) {
@@ -115,8 +115,8 @@ func With(ctx context.Context, c *Call) context.Context { return context.WithVal
 // Hold takes n more bytes for the call in ctx, and n bytes for sending them to the client. It
 // does nothing if there is no call.
 func Hold(ctx context.Context, n int) error {
-	if room := Room(ctx); room != nil {
-		return room(n)
+	if hold := Room(ctx); hold != nil {
+		return hold(n)
 	}
 	return nil
 }

@@ -67,7 +67,7 @@ func (r *Registrar) unary(method string, handle grpc.MethodHandler) grpc.StreamH
 		}
 		defer call.Leave()
 		receive := func(m any) error {
-			if err := r.Waits.receive(s, r.MemoryLimiter.begun(), m); err != nil {
+			if err := r.Waits.receive(s, r.MemoryLimiter.maxWaitingCalls(), m); err != nil {
 				if fault.KindOf(err) == fault.Busy {
 					return r.Status(s.Context(), err)
 				}
@@ -88,7 +88,7 @@ func (r *Registrar) unary(method string, handle grpc.MethodHandler) grpc.StreamH
 
 func (r *Registrar) stream(handle grpc.StreamHandler) grpc.StreamHandler {
 	return func(impl any, s grpc.ServerStream) error {
-		leave, err := r.join(s.Context())
+		leave, err := r.countStream(s.Context())
 		if err != nil {
 			return r.Status(s.Context(), err)
 		}
@@ -106,19 +106,19 @@ func (r *Registrar) stream(handle grpc.StreamHandler) grpc.StreamHandler {
 	}
 }
 
-// join counts a stream of a connection. One connection may use at most a quarter of the memory
+// countStream counts a stream of a connection. One connection may use at most a quarter of the memory
 // for streams. The error is Busy. Otherwise the caller must call leave.
-func (r *Registrar) join(ctx context.Context) (leave func(), err error) {
+func (r *Registrar) countStream(ctx context.Context) (leave func(), err error) {
 	p, ok := peer.FromContext(ctx)
 	if !ok || r.MemoryLimiter.Streams == nil {
 		return func() {}, nil
 	}
-	most := max(int(r.MemoryLimiter.Streams.Limit())/streamBytes/4, 1)
+	maxStreams := max(int(r.MemoryLimiter.Streams.Limit())/streamBytes/4, 1)
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	if r.streams[p.Addr] >= most {
+	if r.streams[p.Addr] >= maxStreams {
 		return nil, fault.New(fault.Busy,
-			"the connection has %d streams, which is all that this node's --memory allows one", most).
+			"the connection has %d streams, which is all that this node's --memory allows one", maxStreams).
 			WithRemedy("close streams, use more connections, or give the node more memory")
 	}
 	if r.streams == nil {

@@ -27,7 +27,7 @@ type Waits struct {
 	Now func() time.Time
 
 	mu      sync.Mutex
-	first   wait // head of a ring
+	ring    wait // head of a ring
 	pressed atomic.Bool
 }
 
@@ -44,7 +44,7 @@ type wait struct {
 	next, prev *wait
 	client     Cutter
 	reason     string
-	calm       bool         // it uses little memory, so Pressed does not apply
+	lowMemory  bool         // it uses little memory, so Pressed does not apply
 	since      atomic.Int64 // last progress, in ns since 1970
 }
 
@@ -66,10 +66,10 @@ func (w *Waits) begin(ctx context.Context, x *wait, reason string) {
 	x.since.Store(w.Now().UnixNano())
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	if w.first.next == nil {
-		w.first.next, w.first.prev = &w.first, &w.first
+	if w.ring.next == nil {
+		w.ring.next, w.ring.prev = &w.ring, &w.ring
 	}
-	x.prev, x.next = w.first.prev, &w.first
+	x.prev, x.next = w.ring.prev, &w.ring
 	x.prev.next, x.next.prev = x, x
 }
 
@@ -96,22 +96,22 @@ func (w *Waits) Press() {
 // Sweep closes the connections of clients for which this node has waited too long.
 func (w *Waits) Sweep() {
 	now := w.Now()
-	calm := now.Add(-w.MaxWait).UnixNano()
-	before := calm
+	maxWaitCutoff := now.Add(-w.MaxWait).UnixNano()
+	cutoff := maxWaitCutoff
 	if w.pressed.Swap(false) {
-		before = now.Add(-w.Pressed).UnixNano()
+		cutoff = now.Add(-w.Pressed).UnixNano()
 	}
-	for client, reason := range w.overdue(before, calm) {
+	for client, reason := range w.overdue(cutoff, maxWaitCutoff) {
 		client.Cut(reason)
 	}
 }
 
-func (w *Waits) overdue(before, calm int64) map[Cutter]string {
+func (w *Waits) overdue(cutoff, maxWaitCutoff int64) map[Cutter]string {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	var found map[Cutter]string
-	for x := w.first.next; x != nil && x != &w.first; x = x.next {
-		if since := x.since.Load(); since < calm || since < before && !x.calm {
+	for x := w.ring.next; x != nil && x != &w.ring; x = x.next {
+		if since := x.since.Load(); since < maxWaitCutoff || since < cutoff && !x.lowMemory {
 			if found == nil {
 				found = make(map[Cutter]string)
 			}
@@ -123,18 +123,18 @@ func (w *Waits) overdue(before, calm int64) map[Cutter]string {
 
 // receive waits for the message of a unary call. At most `most` calls of a connection may wait
 // at the same time. The error is Busy, or the reason why no message came.
-func (w *Waits) receive(s grpc.ServerStream, most int, m any) error {
+func (w *Waits) receive(s grpc.ServerStream, maxWaiting int, m any) error {
 	if w == nil {
 		return s.RecvMsg(m)
 	}
-	x := wait{calm: true}
+	x := wait{lowMemory: true}
 	w.begin(s.Context(), &x, "it sent no message for a call that it began")
 	if x.client != nil {
 		begun := x.client.Begun()
 		defer begun.Add(-1)
-		if begun.Add(1) > int64(most) {
+		if begun.Add(1) > int64(maxWaiting) {
 			w.end(&x)
-			return fault.New(fault.Busy, "the connection has begun %d calls and not sent their messages", most).
+			return fault.New(fault.Busy, "the connection has begun %d calls and not sent their messages", maxWaiting).
 				WithRemedy("send a call's message with it")
 		}
 	}

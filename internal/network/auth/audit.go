@@ -13,12 +13,12 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/rbac"
 )
 
-// refused tells the audit that a call was refused, if err says that its caller may not make it.
-func (g *Authorizer) refused(ctx context.Context, method string, needs []rbac.Grant, err error) {
-	if g.opts.Audit == nil || !refuses(err) {
+// auditDenial tells the audit that a call was refused, if err says that its caller may not make it.
+func (g *Authorizer) auditDenial(ctx context.Context, method string, needs []rbac.Grant, err error) {
+	if g.opts.Audit == nil || !isDenial(err) {
 		return
 	}
-	e := g.entry(ctx, method, audit.Refused)
+	e := g.newAuditEntry(ctx, method, audit.Refused)
 	if c, err := g.Authenticate(ctx); err == nil {
 		if i := slices.IndexFunc(needs, func(need rbac.Grant) bool { return c.May(need) != nil }); i >= 0 {
 			e.Needs = needs[i].String()
@@ -39,7 +39,7 @@ func (g *Authorizer) BeginAudit(ctx context.Context, method string, needs []rbac
 	if g.opts.Audit == nil || !Audited(needs) {
 		return nil
 	}
-	return &AuditedCall{g.opts.Audit, g.entry(ctx, method, audit.Done)}
+	return &AuditedCall{g.opts.Audit, g.newAuditEntry(ctx, method, audit.Done)}
 }
 
 // Audited reports whether the audit log records the authorized calls that need these grants.
@@ -70,8 +70,8 @@ func (g *Authorizer) LoggedIn(ctx context.Context, method, user string, err erro
 	if g.opts.Audit == nil {
 		return
 	}
-	e := g.entry(ctx, method, audit.Done)
-	if refuses(err) {
+	e := g.newAuditEntry(ctx, method, audit.Done)
+	if isDenial(err) {
 		e.Outcome = audit.Refused
 	} else if err != nil {
 		e.Outcome = audit.Failed
@@ -80,19 +80,19 @@ func (g *Authorizer) LoggedIn(ctx context.Context, method, user string, err erro
 	g.opts.Audit.Add(e)
 }
 
-// refuses says whether an error is about who the caller is.
-func refuses(err error) bool {
+// isDenial says whether an error is about who the caller is.
+func isDenial(err error) bool {
 	kind := fault.KindOf(err)
 	return kind == fault.PermissionDenied || kind == fault.Unauthenticated || kind == fault.RateLimited
 }
 
-// entry says who makes a call, and what became of it.
-func (g *Authorizer) entry(ctx context.Context, method, outcome string) audit.Entry {
+// newAuditEntry says who makes a call, and what became of it.
+func (g *Authorizer) newAuditEntry(ctx context.Context, method, outcome string) audit.Entry {
 	e := audit.Entry{Method: method, Outcome: outcome}
 	if c, err := g.Authenticate(ctx); err == nil {
 		e.User, e.Proof = c.User, c.Credential
 	} else {
-		e.User, e.Proof = rejectedCredentials(visitorOf(ctx))
+		e.User, e.Proof = rejectedCredentials(credentialsOf(ctx))
 	}
 	if p, ok := peer.FromContext(ctx); ok {
 		if from, err := netip.ParseAddrPort(p.Addr.String()); err == nil {
@@ -104,10 +104,10 @@ func (g *Authorizer) entry(ctx context.Context, method, outcome string) audit.En
 
 // rejectedCredentials describes credentials that do not authenticate their caller. Only a
 // certificate still identifies a user then, because the handshake has verified it.
-func rejectedCredentials(v *visitor) (user, proof string) {
+func rejectedCredentials(v *credentials) (user, credential string) {
 	switch {
 	case v.token == "":
-		return v.name, "certificate"
+		return v.commonName, "certificate"
 	case isLogin(v.token):
 		return "", "invalid login"
 	}

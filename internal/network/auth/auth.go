@@ -43,13 +43,13 @@ type Authorizer struct {
 	opts    Options
 	open    atomic.Bool   // everybody may do everything
 	known   chan struct{} // closed once rights has records, complete or root's only
-	rights  atomic.Pointer[rights]
+	state   atomic.Pointer[accessState]
 	watches watchSet
 }
 
-// rights are what this node knows about who may do what.
-type rights struct {
-	book    *rbac.Snapshot
+// accessState are what this node knows about who may do what.
+type accessState struct {
+	records *rbac.Snapshot
 	until   atomic.Int64 // a clock.Mono: from then on only root's rights count
 	callers sync.Map     // *rbac.Caller, by what proves him
 	// rootOnly is set if book holds only root's records, which were saved before the node
@@ -61,7 +61,7 @@ type rights struct {
 // closed.
 func New(o Options) *Authorizer {
 	g := &Authorizer{opts: o, known: make(chan struct{})}
-	g.rights.Store(&rights{book: rbac.NewSnapshot(rbac.Rules{}, nil, nil, nil)})
+	g.state.Store(&accessState{records: rbac.NewSnapshot(rbac.Rules{}, nil, nil, nil)})
 	if !o.Closed {
 		close(g.known)
 		g.open.Store(true)
@@ -74,8 +74,8 @@ func (g *Authorizer) Known() (change uint64, known bool) {
 	if !g.hasRecords() {
 		return 0, false
 	}
-	r := g.rights.Load()
-	return r.book.Rules.Changes, !r.rootOnly
+	r := g.state.Load()
+	return r.records.Rules.Changes, !r.rootOnly
 }
 
 // hasRecords reports whether calls can be checked without waiting for records.
@@ -93,16 +93,16 @@ func (g *Authorizer) hasRecords() bool {
 // with Install.
 func (g *Authorizer) InstallRoot(b *rbac.Snapshot) {
 	if !g.hasRecords() {
-		g.rights.Store(&rights{book: b, rootOnly: true})
+		g.state.Store(&accessState{records: b, rootOnly: true})
 		close(g.known)
 	}
 }
 
 // Install goes by other rights from now on. They were the latest ones after the time asked.
-func (g *Authorizer) Install(b *rbac.Snapshot, asked clock.Mono) {
-	r := &rights{book: b}
-	r.until.Store(int64(asked.Add(g.opts.Validity)))
-	g.rights.Store(r)
+func (g *Authorizer) Install(b *rbac.Snapshot, requestedAt clock.Mono) {
+	r := &accessState{records: b}
+	r.until.Store(int64(requestedAt.Add(g.opts.Validity)))
+	g.state.Store(r)
 	g.open.Store(!b.Rules.On)
 	if !g.hasRecords() {
 		close(g.known)
@@ -111,9 +111,9 @@ func (g *Authorizer) Install(b *rbac.Snapshot, asked clock.Mono) {
 }
 
 // Confirm says that the rights of a change were the latest ones after the time asked.
-func (g *Authorizer) Confirm(change uint64, asked clock.Mono) {
-	if r := g.rights.Load(); r.book.Rules.Changes == change && !r.rootOnly {
-		r.until.Store(int64(asked.Add(g.opts.Validity)))
+func (g *Authorizer) Confirm(change uint64, requestedAt clock.Mono) {
+	if r := g.state.Load(); r.records.Rules.Changes == change && !r.rootOnly {
+		r.until.Store(int64(requestedAt.Add(g.opts.Validity)))
 	}
 }
 
@@ -122,29 +122,29 @@ func (g *Authorizer) Open() bool { return g.open.Load() }
 
 // Authenticate returns who makes a call, whether access is on or not.
 func (g *Authorizer) Authenticate(ctx context.Context) (*rbac.Caller, error) {
-	return g.who(g.rights.Load(), visitorOf(ctx))
+	return g.authenticate(g.state.Load(), credentialsOf(ctx))
 }
 
 // Keeps says whether the caller could still administer the cluster, for as long as he likes, if
 // these were the records.
 func (g *Authorizer) Keeps(ctx context.Context, b *rbac.Snapshot) bool {
-	v := visitorOf(ctx)
+	v := credentialsOf(ctx)
 	if isLogin(v.token) { // it ends, but he can log in again
-		c, err := g.loggedIn(g.rights.Load().book, v.token)
+		c, err := g.verifyLogin(g.state.Load().records, v.token)
 		return err == nil && b.Users[c.User] != nil && len(b.Users[c.User].Password) > 0 &&
 			b.Permissions(c.User).Allow(rbac.OnCluster(rbac.Admin))
 	}
-	c, err := g.who(&rights{book: b}, v)
+	c, err := g.authenticate(&accessState{records: b}, v)
 	return err == nil && c.EndMS == 0 && c.May(rbac.OnCluster(rbac.Admin)) == nil
 }
 
-// found is what the guard has found out about who makes some calls.
-type found struct {
+// authResult is what the guard has found out about who makes some calls.
+type authResult struct {
 	caller *rbac.Caller
 	err    error
 }
 
-type foundKey struct{}
+type authResultKey struct{}
 
 // Found returns a context for calls that have arrived together, so that the guard finds out only
 // once who makes them.
@@ -153,13 +153,13 @@ func (g *Authorizer) Found(ctx context.Context) context.Context {
 	if c == nil && err == nil && !g.opts.Encrypted {
 		return ctx
 	}
-	return context.WithValue(ctx, foundKey{}, &found{c, err})
+	return context.WithValue(ctx, authResultKey{}, &authResult{c, err})
 }
 
 // Caller returns who makes a call; nil while access is off, because then everybody may do
 // everything.
 func (g *Authorizer) Caller(ctx context.Context) (*rbac.Caller, error) {
-	if f, ok := ctx.Value(foundKey{}).(*found); ok {
+	if f, ok := ctx.Value(authResultKey{}).(*authResult); ok {
 		return f.caller, f.err
 	}
 	if g.open.Load() {
@@ -169,23 +169,23 @@ func (g *Authorizer) Caller(ctx context.Context) (*rbac.Caller, error) {
 	if err != nil {
 		return nil, err
 	}
-	if !r.book.Rules.On {
+	if !r.records.Rules.On {
 		return nil, g.requireCertificate(ctx)
 	}
-	v := visitorOf(ctx)
-	if last := v.last.Load(); last != nil && last.by == r {
-		return last.caller, g.valid(r, last.caller)
+	v := credentialsOf(ctx)
+	if last := v.cached.Load(); last != nil && last.state == r {
+		return last.caller, g.checkCaller(r, last.caller)
 	}
-	c, err := g.who(r, v)
+	c, err := g.authenticate(r, v)
 	if err != nil {
-		return nil, cmp.Or(g.stale(r), err) // newer records may know the credentials
+		return nil, cmp.Or(g.checkStale(r), err) // newer records may know the credentials
 	}
-	v.last.Store(&judged{r, c})
-	return c, g.valid(r, c)
+	v.cached.Store(&cachedAuth{r, c})
+	return c, g.checkCaller(r, c)
 }
 
 // await returns the records, and waits for them if the node has just started.
-func (g *Authorizer) await(ctx context.Context) (*rights, error) {
+func (g *Authorizer) await(ctx context.Context) (*accessState, error) {
 	if !g.hasRecords() { // checked first, because waiting takes a lock that all calls would share
 		select {
 		case <-g.known:
@@ -194,7 +194,7 @@ func (g *Authorizer) await(ctx context.Context) (*rights, error) {
 				WithRemedy("try again in a moment; if it stays so, see that a majority of the nodes runs")
 		}
 	}
-	return g.rights.Load(), nil
+	return g.state.Load(), nil
 }
 
 // Records returns the records against which this node checks the credentials of a user. It needs no
@@ -202,12 +202,12 @@ func (g *Authorizer) await(ctx context.Context) (*rights, error) {
 func (g *Authorizer) Records(ctx context.Context, user string) (*rbac.Snapshot, error) {
 	r, err := g.await(ctx)
 	if err == nil && user != rbac.Root {
-		err = g.stale(r)
+		err = g.checkStale(r)
 	}
 	if err != nil {
 		return nil, err
 	}
-	return r.book, nil
+	return r.records, nil
 }
 
 // requireCertificate rejects a TLS connection without a client certificate. While access control is
@@ -220,20 +220,20 @@ func (g *Authorizer) requireCertificate(ctx context.Context) error {
 		WithRemedy("connect with a user's certificate: --certs DIR")
 }
 
-// valid refuses callers whose proof has ended, and all but root if this node has not heard of the
+// checkCaller refuses callers whose proof has ended, and all but root if this node has not heard of the
 // rights for too long.
-func (g *Authorizer) valid(r *rights, c *rbac.Caller) error {
+func (g *Authorizer) checkCaller(r *accessState, c *rbac.Caller) error {
 	if c.EndMS != 0 && g.opts.OracleMS() >= c.EndMS {
 		return fault.New(fault.Unauthenticated, "the proof of user %s has ended", c.User).WithRemedy("use a new token")
 	}
 	if c.User == rbac.Root {
 		return nil
 	}
-	return g.stale(r)
+	return g.checkStale(r)
 }
 
-// stale returns an error if the records may have changed without this node's knowledge.
-func (g *Authorizer) stale(r *rights) error {
+// checkStale returns an error if the records may have changed without this node's knowledge.
+func (g *Authorizer) checkStale(r *accessState) error {
 	if r.rootOnly || g.opts.Mono() >= clock.Mono(r.until.Load()) && !plant.On(plant.RightsStale) {
 		return fault.New(fault.Unavailable, "this node has not heard for too long who may do what").
 			WithRemedy("see that a majority of the nodes runs: almanac cluster status; until then only root can use it")
@@ -246,12 +246,12 @@ func (g *Authorizer) Authorize(ctx context.Context, method string, rule Rule, re
 	if g.open.Load() && g.requireCertificate(ctx) == nil {
 		return nil
 	}
-	_, err := g.judge(ctx, method, rule, request)
+	_, err := g.authorize(ctx, method, rule, request)
 	return err
 }
 
-// judge is Judge. It also returns what the call needs, unless nobody wants to know that.
-func (g *Authorizer) judge(ctx context.Context, method string, rule Rule, request any) (needs []rbac.Grant, err error) {
+// authorize is Judge. It also returns what the call needs, unless nobody wants to know that.
+func (g *Authorizer) authorize(ctx context.Context, method string, rule Rule, request any) (needs []rbac.Grant, err error) {
 	c, rejected := g.Caller(ctx)
 	if c == nil && rejected == nil && g.opts.Audit == nil {
 		return nil, nil
@@ -261,7 +261,7 @@ func (g *Authorizer) judge(ctx context.Context, method string, rule Rule, reques
 	case errors.Is(err, errPublic):
 		return nil, nil
 	case rejected != nil:
-		g.refused(ctx, method, nil, rejected)
+		g.auditDenial(ctx, method, nil, rejected)
 		return nil, rejected
 	case c == nil:
 		return needs, nil // the call itself will say what is wrong with the request
@@ -270,12 +270,12 @@ func (g *Authorizer) judge(ctx context.Context, method string, rule Rule, reques
 	case err == nil:
 		err = c.May(needs...)
 	}
-	g.refused(ctx, method, needs, err)
+	g.auditDenial(ctx, method, needs, err)
 	return needs, err
 }
 
-// allow says why the caller lacks one of some grants; nil if he has them all.
-func (g *Authorizer) allow(ctx context.Context, needs []rbac.Grant) error {
+// checkGrants says why the caller lacks one of some grants; nil if he has them all.
+func (g *Authorizer) checkGrants(ctx context.Context, needs []rbac.Grant) error {
 	c, err := g.Caller(ctx)
 	if err != nil || c == nil {
 		return err
@@ -285,5 +285,5 @@ func (g *Authorizer) allow(ctx context.Context, needs []rbac.Grant) error {
 
 // May says whether the caller has a grant, for answers that show only what he may see.
 func (g *Authorizer) May(ctx context.Context, need rbac.Grant) bool {
-	return g.allow(ctx, []rbac.Grant{need}) == nil
+	return g.checkGrants(ctx, []rbac.Grant{need}) == nil
 }

@@ -31,8 +31,8 @@ func newWorld(closed bool) *world {
 	return w
 }
 
-// book returns the records of a user ann who may read a, and of root's token.
-func book(t *testing.T, change uint64, on bool) *rbac.Snapshot {
+// records returns the records of a user ann who may read a, and of root's token.
+func records(t *testing.T, change uint64, on bool) *rbac.Snapshot {
 	t.Helper()
 	grants, err := rbac.ParseAll([]string{"read:shop/a"})
 	if err != nil {
@@ -65,13 +65,13 @@ func (w *world) wants(t *testing.T, token string, kind fault.Kind) {
 	}
 }
 
-func TestOpenUntilAccessIsOn(t *testing.T) {
+func TestAuthorizerIsOpenUntilAccessControlIsEnabled(t *testing.T) {
 	w := newWorld(false)
 	w.wants(t, "", 0)
 	w.wants(t, "bad", 0)
-	w.Install(book(t, 1, false), w.mono)
+	w.Install(records(t, 1, false), w.mono)
 	w.wants(t, "", 0)
-	w.Install(book(t, 2, true), w.mono)
+	w.Install(records(t, 2, true), w.mono)
 	w.wants(t, "", fault.Unauthenticated)
 	w.wants(t, "bad", fault.Unauthenticated)
 	w.wants(t, "ann", 0)
@@ -82,9 +82,9 @@ func TestOpenUntilAccessIsOn(t *testing.T) {
 	}
 }
 
-func TestProofEnds(t *testing.T) {
+func TestExpiredCredentialsAreRejected(t *testing.T) {
 	w := newWorld(false)
-	w.Install(book(t, 1, true), w.mono)
+	w.Install(records(t, 1, true), w.mono)
 	w.wants(t, "ann", 0)
 	w.ms = 2000
 	w.wants(t, "ann", fault.Unauthenticated)
@@ -92,9 +92,9 @@ func TestProofEnds(t *testing.T) {
 }
 
 // A node that hears nothing may go by rights that were taken away.
-func TestOldRightsCountForRootAlone(t *testing.T) {
+func TestStalePermissionsAdmitOnlyRoot(t *testing.T) {
 	w := newWorld(false)
-	w.Install(book(t, 1, true), w.mono)
+	w.Install(records(t, 1, true), w.mono)
 	w.mono = w.mono.Add(time.Minute - 1)
 	w.wants(t, "ann", 0)
 	w.Confirm(7, w.mono) // another change
@@ -106,17 +106,17 @@ func TestOldRightsCountForRootAlone(t *testing.T) {
 }
 
 // A node whose cluster was closed answers nobody before it has heard of the rights again.
-func TestClosedSinceBefore(t *testing.T) {
+func TestRestartedNodeWaitsForPermissions(t *testing.T) {
 	w := newWorld(true)
 	ctx, cancel := context.WithCancel(showing("root"))
 	cancel()
 	if err := w.Authorize(ctx, "call", Always(readsA), nil); fault.KindOf(err) != fault.Unavailable {
 		t.Error(err)
 	}
-	judged := make(chan error)
-	go func() { judged <- w.Authorize(showing("bad"), "call", Always(readsA), nil) }()
-	w.Install(book(t, 1, true), w.mono)
-	if err := <-judged; fault.KindOf(err) != fault.Unauthenticated {
+	authorized := make(chan error)
+	go func() { authorized <- w.Authorize(showing("bad"), "call", Always(readsA), nil) }()
+	w.Install(records(t, 1, true), w.mono)
+	if err := <-authorized; fault.KindOf(err) != fault.Unauthenticated {
 		t.Error(err)
 	}
 }
@@ -137,8 +137,8 @@ func BenchmarkOpen(b *testing.B) {
 	}
 }
 
-// BenchmarkJudge judges calls of a user with 200 grants, each of which finds out anew who makes it.
-func BenchmarkJudge(b *testing.B) {
+// BenchmarkAuthorize judges calls of a user with 200 grants, each of which finds out anew who makes it.
+func BenchmarkAuthorize(b *testing.B) {
 	var grants []rbac.Grant
 	for i := range 200 {
 		grants = append(grants, rbac.OnKeys(rbac.Read, "shop", base.PointSpan(fmt.Appendf(nil, "orders/%03d", i))))

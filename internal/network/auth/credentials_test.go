@@ -24,7 +24,7 @@ func (certifiedAddr) CertificateMade() time.Time { return time.UnixMilli(1) }
 
 func TestCallerCacheSeparatesNamesFromTokens(t *testing.T) {
 	w := newWorld(false)
-	b := book(t, 1, true)
+	b := records(t, 1, true)
 	b.Users["token x"] = &rbac.User{Name: "token x", Grants: []rbac.Grant{readsA}}
 	w.Install(b, w.mono)
 	ctx := peer.NewContext(t.Context(), &peer.Peer{Addr: certifiedAddr{name: "token x"}})
@@ -35,7 +35,7 @@ func TestCallerCacheSeparatesNamesFromTokens(t *testing.T) {
 }
 
 // The goroutine that calls AuthorizeStreams is also the one that installs the records.
-func TestJudgeStreamsDoesNotWaitForRecords(t *testing.T) {
+func TestAuthorizeStreamsDoesNotWaitForRecords(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		w := newWorld(true)
 		result := make(chan error)
@@ -45,7 +45,7 @@ func TestJudgeStreamsDoesNotWaitForRecords(t *testing.T) {
 		}()
 		synctest.Wait()
 		w.AuthorizeStreams()
-		w.Install(book(t, 1, true), w.mono)
+		w.Install(records(t, 1, true), w.mono)
 		if err := <-result; err != nil {
 			t.Error(err)
 		}
@@ -56,7 +56,7 @@ func TestWatchEndsWithCredentials(t *testing.T) {
 	w := newWorld(false)
 	anonymous, anonymousDone := w.Watch(t.Context(), "call", readsA)
 	ann, annDone := w.Watch(showing("ann"), "call", readsA)
-	w.Install(book(t, 1, true), w.mono)
+	w.Install(records(t, 1, true), w.mono)
 	if anonymous.Err() == nil || ann.Err() != nil {
 		t.Errorf("after access control was enabled: anonymous %v, ann %v", anonymous.Err(), ann.Err())
 	}
@@ -77,11 +77,11 @@ func TestAuthenticatedAdmitsAnonymousOnlyWithGrants(t *testing.T) {
 			t.Errorf("got %v, want kind %v", err, kind)
 		}
 	}
-	w.Install(book(t, 1, true), w.mono)
+	w.Install(records(t, 1, true), w.mono)
 	wants(showing("ann"), 0)
 	wants(showing("bad"), fault.Unauthenticated)
 	wants(t.Context(), fault.Unauthenticated)
-	b := book(t, 2, true)
+	b := records(t, 2, true)
 	b.Users[rbac.Anonymous] = &rbac.User{Name: rbac.Anonymous, Grants: []rbac.Grant{readsA}}
 	w.Install(b, w.mono)
 	wants(t.Context(), 0)
@@ -89,7 +89,7 @@ func TestAuthenticatedAdmitsAnonymousOnlyWithGrants(t *testing.T) {
 
 func TestSignUsesPreviousSecretUntilNodesKnowTheNewOne(t *testing.T) {
 	w := newWorld(false)
-	lagging, renewed := book(t, 1, true), book(t, 2, true)
+	lagging, renewed := records(t, 1, true), records(t, 2, true)
 	lagging.Rules.Secrets = []rbac.Secret{{MadeMS: 1, Key: [32]byte{1}}}
 	renewed.Rules.Secrets = []rbac.Secret{{MadeMS: w.ms, Key: [32]byte{2}}, lagging.Rules.Secrets[0]}
 	w.Install(lagging, w.mono)
@@ -104,7 +104,7 @@ func TestSignUsesPreviousSecretUntilNodesKnowTheNewOne(t *testing.T) {
 
 func TestInstallRootAdmitsOnlyRoot(t *testing.T) {
 	w := newWorld(true)
-	w.InstallRoot(book(t, 1, true).RootOnly())
+	w.InstallRoot(records(t, 1, true).RootOnly())
 	w.Confirm(1, w.mono)
 	w.wants(t, "root", 0)
 	w.wants(t, "ann", fault.Unavailable)
@@ -112,7 +112,7 @@ func TestInstallRootAdmitsOnlyRoot(t *testing.T) {
 	if _, known := w.Known(); known {
 		t.Error("the guard reports saved records as current")
 	}
-	w.Install(book(t, 1, true), w.mono)
-	w.InstallRoot(book(t, 1, true).RootOnly())
+	w.Install(records(t, 1, true), w.mono)
+	w.InstallRoot(records(t, 1, true).RootOnly())
 	w.wants(t, "ann", 0)
 }

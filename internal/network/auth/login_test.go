@@ -11,10 +11,10 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/rbac"
 )
 
-func TestLoginsCountUntilSomethingEndsThem(t *testing.T) {
+func TestLoginIsValidUntilExpiredOrRevoked(t *testing.T) {
 	w := newWorld(false)
 	at := func(change uint64, alter func(*rbac.User, *rbac.Rules)) *rbac.Snapshot {
-		b := book(t, change, true)
+		b := records(t, change, true)
 		b.Rules.Secrets = []rbac.Secret{{MadeMS: 1, Key: [32]byte{1}}}
 		b.Users["ann"].Password = []byte("hash")
 		if alter != nil {
@@ -42,7 +42,7 @@ func TestLoginsCountUntilSomethingEndsThem(t *testing.T) {
 		"another password": at(2, func(u *rbac.User, _ *rbac.Rules) { u.Password = []byte("other") }),
 		"revoked":          at(2, func(u *rbac.User, _ *rbac.Rules) { u.Since = 2 }),
 		"another cluster":  at(2, func(_ *rbac.User, r *rbac.Rules) { r.Secrets[0].Key[0] = 2 }),
-		"deleted":          book(t, 2, true),
+		"deleted":          records(t, 2, true),
 	} {
 		t.Run(name, func(t *testing.T) {
 			w.Install(b, w.mono)

@@ -82,20 +82,20 @@ func (r *Registrar) unary(method string, handle grpc.MethodHandler) grpc.MethodH
 	) (any, error) {
 		return handle(service, ctx, receive,
 			func(ctx context.Context, request any, info *grpc.UnaryServerInfo, do grpc.UnaryHandler) (any, error) {
-				judged := func(ctx context.Context, request any) (any, error) {
-					needs, err := r.Authorizer.judge(ctx, method, rule, request)
+				authorized := func(ctx context.Context, request any) (any, error) {
+					needs, err := r.Authorizer.authorize(ctx, method, rule, request)
 					if err != nil {
 						return nil, r.Status(ctx, err)
 					}
 					audited := r.Authorizer.BeginAudit(ctx, method, needs)
-					answer, err := do(ctx, request)
+					response, err := do(ctx, request)
 					audited.End(request, fields, err)
-					return answer, err
+					return response, err
 				}
 				if around == nil {
-					return judged(ctx, request)
+					return authorized(ctx, request)
 				}
-				return around(ctx, request, info, judged)
+				return around(ctx, request, info, authorized)
 			})
 	}
 }
@@ -106,8 +106,8 @@ func (r *Registrar) stream(method string, handle grpc.StreamHandler) grpc.Stream
 		w := r.Authorizer.newWatch(s.Context(), method)
 		defer w.close()
 		err := handle(service, &stream{ServerStream: s, registrar: r, rule: rule, watch: w})
-		if err != nil && w.refused() != nil {
-			return r.Status(s.Context(), w.refused())
+		if err != nil && w.denied() != nil {
+			return r.Status(s.Context(), w.denied())
 		}
 		return err
 	}
@@ -135,7 +135,7 @@ func (s *stream) RecvMsg(m any) error {
 		s.opened = true
 		s.watch.require(s.rule(s.watch.ctx, m))
 	}
-	if err := s.watch.refused(); err != nil {
+	if err := s.watch.denied(); err != nil {
 		return s.registrar.Status(s.watch.ctx, err)
 	}
 	return nil

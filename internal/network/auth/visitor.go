@@ -14,24 +14,24 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/rbac"
 )
 
-// visitor is what a call or stream shows about who makes it.
-type visitor struct {
-	token string // empty: none
-	name  string // the common name of the connection's certificate; empty: there is none
-	made  int64  // when that was made, in ms since 1970
-	last  atomic.Pointer[judged]
+// credentials is what a call or stream shows about who makes it.
+type credentials struct {
+	token      string // empty: none
+	commonName string // the common name of the connection's certificate; empty: there is none
+	issuedMS   int64  // when that was made, in ms since 1970
+	cached     atomic.Pointer[cachedAuth]
 }
 
-// judged is what the guard found out about a visitor.
-type judged struct {
-	by     *rights
+// cachedAuth is what the guard found out about a visitor.
+type cachedAuth struct {
+	state  *accessState
 	caller *rbac.Caller
 }
 
-type visitorKey struct{}
+type credentialsKey struct{}
 
-// named is the address of a connection whose client has proved a name by a certificate.
-type named interface {
+// certificateHolder is the address of a connection whose client has proved a name by a certificate.
+type certificateHolder interface {
 	CommonName() string
 	CertificateMade() time.Time
 }
@@ -43,21 +43,21 @@ func lacksCertificate(ctx context.Context) bool {
 		return false
 	}
 	c, ok := p.Addr.(interface {
-		named
+		certificateHolder
 		Encrypted() bool
 	})
 	return ok && c.Encrypted() && c.CertificateMade().IsZero()
 }
 
-// visitorOf returns the visitor who makes a call. A stream remembers him for the calls in it.
-func visitorOf(ctx context.Context) *visitor {
-	if v, ok := ctx.Value(visitorKey{}).(*visitor); ok {
+// credentialsOf returns the visitor who makes a call. A stream remembers him for the calls in it.
+func credentialsOf(ctx context.Context) *credentials {
+	if v, ok := ctx.Value(credentialsKey{}).(*credentials); ok {
 		return v
 	}
-	v := &visitor{token: Token(ctx)}
+	v := &credentials{token: Token(ctx)}
 	if p, ok := peer.FromContext(ctx); ok {
-		if c, ok := p.Addr.(named); ok {
-			v.name, v.made = c.CommonName(), c.CertificateMade().UnixMilli()
+		if c, ok := p.Addr.(certificateHolder); ok {
+			v.commonName, v.issuedMS = c.CommonName(), c.CertificateMade().UnixMilli()
 		}
 	}
 	return v
@@ -91,43 +91,43 @@ func bearer(value string) string {
 
 // WithHeader returns a context with the proof that a request over HTTP shows.
 func WithHeader(ctx context.Context, h http.Header) context.Context {
-	proof := h.Get("Authorization")
-	if c, err := (&http.Request{Header: h}).Cookie(SessionCookie); bearer(proof) == "" && err == nil {
-		proof = "Bearer " + c.Value
+	header := h.Get("Authorization")
+	if c, err := (&http.Request{Header: h}).Cookie(SessionCookie); bearer(header) == "" && err == nil {
+		header = "Bearer " + c.Value
 	}
-	if proof == "" {
+	if header == "" {
 		return ctx
 	}
-	return metadata.NewIncomingContext(ctx, metadata.Pairs("authorization", proof))
+	return metadata.NewIncomingContext(ctx, metadata.Pairs("authorization", header))
 }
 
 // SessionCookie is the name of the cookie in which a browser has the proof of a login.
 const SessionCookie = "almanac-session"
 
-// credentials is the key of a cached caller. At most one field is set.
-type credentials struct{ token, name string }
+// callerKey is the key of a cached caller. At most one field is set.
+type callerKey struct{ token, name string }
 
-// who returns who a visitor is: a token counts first, then a certificate.
-func (g *Authorizer) who(r *rights, v *visitor) (*rbac.Caller, error) {
-	proof := credentials{name: v.name}
+// authenticate returns who a visitor is: a token counts first, then a certificate.
+func (g *Authorizer) authenticate(r *accessState, v *credentials) (*rbac.Caller, error) {
+	key := callerKey{name: v.commonName}
 	if v.token != "" {
-		proof = credentials{token: v.token}
+		key = callerKey{token: v.token}
 	}
 	if isLogin(v.token) {
-		return g.loggedIn(r.book, v.token)
+		return g.verifyLogin(r.records, v.token)
 	}
-	if v.token == "" && v.name != "" {
-		if err := r.book.Certified(v.name, v.made); err != nil {
+	if v.token == "" && v.commonName != "" {
+		if err := r.records.Certified(v.commonName, v.issuedMS); err != nil {
 			return nil, err
 		}
 	}
-	if c, ok := r.callers.Load(proof); ok {
+	if c, ok := r.callers.Load(key); ok {
 		return c.(*rbac.Caller), nil
 	}
 	c := &rbac.Caller{User: rbac.Anonymous}
 	switch {
 	case v.token != "":
-		t, err := r.book.Bearer(sha256.Sum256([]byte(v.token)))
+		t, err := r.records.Bearer(sha256.Sum256([]byte(v.token)))
 		if err != nil {
 			return nil, err
 		}
@@ -135,12 +135,12 @@ func (g *Authorizer) who(r *rights, v *visitor) (*rbac.Caller, error) {
 		if len(t.Grants) > 0 {
 			c.Only = rbac.NewPermissions(t.Grants...)
 		}
-	case v.name != "":
-		c.User, c.Credential = v.name, "certificate"
+	case v.commonName != "":
+		c.User, c.Credential = v.commonName, "certificate"
 	}
-	c.Permissions = r.book.Permissions(c.User)
-	if v.token != "" || r.book.Users[c.User] != nil || c.User == rbac.Root || c.User == rbac.Anonymous {
-		r.callers.Store(proof, c) // there are no more of these than records
+	c.Permissions = r.records.Permissions(c.User)
+	if v.token != "" || r.records.Users[c.User] != nil || c.User == rbac.Root || c.User == rbac.Anonymous {
+		r.callers.Store(key, c) // there are no more of these than records
 	}
 	return c, nil
 }

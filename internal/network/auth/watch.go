@@ -12,15 +12,15 @@ import (
 
 // watch cancels a stream or a waiting call when its caller loses permission for it.
 type watch struct {
-	guard  *Authorizer
-	method string
-	ctx    context.Context
-	cancel context.CancelCauseFunc
+	authorizer *Authorizer
+	method     string
+	ctx        context.Context
+	cancel     context.CancelCauseFunc
 
 	mu            sync.Mutex
 	needs         []rbac.Grant
 	authenticated bool // the rule is Authenticated
-	refusal       error
+	denial        error
 }
 
 // watchSet holds the watches of the calls in progress.
@@ -39,13 +39,13 @@ func (g *Authorizer) Watch(
 	w.require(needs, nil)
 	return w.ctx, func() error {
 		w.close()
-		return w.refused()
+		return w.denied()
 	}
 }
 
 func (g *Authorizer) newWatch(ctx context.Context, method string) *watch {
-	w := &watch{guard: g, method: method}
-	w.ctx, w.cancel = context.WithCancelCause(context.WithValue(ctx, visitorKey{}, visitorOf(ctx)))
+	w := &watch{authorizer: g, method: method}
+	w.ctx, w.cancel = context.WithCancelCause(context.WithValue(ctx, credentialsKey{}, credentialsOf(ctx)))
 	g.watches.mu.Lock()
 	defer g.watches.mu.Unlock()
 	if g.watches.all == nil {
@@ -56,9 +56,9 @@ func (g *Authorizer) newWatch(ctx context.Context, method string) *watch {
 }
 
 func (w *watch) close() {
-	w.guard.watches.mu.Lock()
-	delete(w.guard.watches.all, w)
-	w.guard.watches.mu.Unlock()
+	w.authorizer.watches.mu.Lock()
+	delete(w.authorizer.watches.all, w)
+	w.authorizer.watches.mu.Unlock()
 	w.cancel(nil)
 }
 
@@ -66,7 +66,7 @@ func (w *watch) close() {
 func (w *watch) require(needs []rbac.Grant, err error) {
 	w.mu.Lock()
 	if w.authenticated = errors.Is(err, errAuthenticated); !w.authenticated {
-		w.needs, w.refusal = needs, err
+		w.needs, w.denial = needs, err
 	}
 	w.mu.Unlock()
 	w.check()
@@ -77,25 +77,25 @@ func (w *watch) require(needs []rbac.Grant, err error) {
 func (w *watch) check() {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	if w.refusal == nil && (w.authenticated || len(w.needs) > 0) {
-		c, err := w.guard.Caller(w.ctx)
+	if w.denial == nil && (w.authenticated || len(w.needs) > 0) {
+		c, err := w.authorizer.Caller(w.ctx)
 		if err == nil && c != nil {
 			if err = c.May(w.needs...); err == nil && w.authenticated {
 				err = c.Admitted()
 			}
 		}
-		w.refusal = err
-		w.guard.refused(w.ctx, w.method, w.needs, err)
+		w.denial = err
+		w.authorizer.auditDenial(w.ctx, w.method, w.needs, err)
 	}
-	if w.refusal != nil {
-		w.cancel(w.refusal)
+	if w.denial != nil {
+		w.cancel(w.denial)
 	}
 }
 
-func (w *watch) refused() error {
+func (w *watch) denied() error {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	return w.refusal
+	return w.denial
 }
 
 // AuthorizeStreams ends the streams and waiting calls whose callers have lost permission for them.

@@ -28,10 +28,10 @@ type Queue[K comparable, T any] struct {
 	Limit int
 
 	mu   sync.Mutex
-	keys map[K]line[T] // those with a sender
+	keys map[K]keyQueue[T] // those with a sender
 }
 
-type line[T any] struct {
+type keyQueue[T any] struct {
 	senders int
 	waiting []T
 }
@@ -48,7 +48,7 @@ func (q *Queue[K, T]) Add(key K, item T) bool {
 		l.senders++
 	}
 	if q.keys == nil {
-		q.keys = make(map[K]line[T])
+		q.keys = make(map[K]keyQueue[T])
 	}
 	q.keys[key] = l
 	return send

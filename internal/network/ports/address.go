@@ -13,7 +13,7 @@ import (
 
 // CheckAddress checks that the address that a flag gives has the form HOST:PORT. An
 // address that other nodes are told must name both.
-func CheckAddress(flag, addr string, told bool) error {
+func CheckAddress(flag, addr string, advertised bool) error {
 	host, port, err := net.SplitHostPort(addr)
 	if err != nil {
 		return fault.Wrap(fault.Invalid, err, "--%s %q", flag, addr).WithRemedy("write it as HOST:PORT")
@@ -23,7 +23,7 @@ func CheckAddress(flag, addr string, told bool) error {
 	case err != nil:
 		return fault.New(fault.Invalid, "--%s %q: %q is not a port",
 			flag, addr, port).WithRemedy("use a number up to 65535")
-	case told && (host == "" || n == 0):
+	case advertised && (host == "" || n == 0):
 		return fault.New(fault.Invalid, "--%s %q names no host or no port", flag, addr).
 			WithRemedy("write HOST:PORT as the other nodes reach it")
 	case strings.ContainsAny(host, " /\t\n"):
@@ -56,13 +56,13 @@ func listen(flag, addr string) (*net.TCPListener, error) {
 		WithRemedy("use an address of this machine, and a port that this user may open")
 }
 
-// reachable returns the address that others are told: the one that the operator asked for,
+// advertisedAddress returns the address that others are told: the one that the operator asked for,
 // else the host of the listening flag, as it was written, and the port that was bound. A
 // node that listens on all of its addresses does not know which of them others use. If it
 // joins other nodes, the operator must say; a lone node gives its machine's name.
-func reachable(flag, asked, listening string, bound net.Addr, joins bool) (string, error) {
-	if asked != "" {
-		return asked, nil
+func advertisedAddress(flag, configured, listening string, bound net.Addr, joins bool) (string, error) {
+	if configured != "" {
+		return configured, nil
 	}
 	host, _, err := net.SplitHostPort(listening)
 	if err != nil {

@@ -6,7 +6,7 @@ import (
 	"testing"
 )
 
-func TestOthersAreToldTheNameThatAFlagGives(t *testing.T) {
+func TestAdvertisedAddressKeepsHostOfFlag(t *testing.T) {
 	machine, err := os.Hostname()
 	if err != nil {
 		t.Fatal(err)
@@ -28,7 +28,7 @@ func TestOthersAreToldTheNameThatAFlagGives(t *testing.T) {
 		{"", "0.0.0.0:7401", true, ""},
 		{"", ":7401", true, ""},
 	} {
-		got, err := reachable("advertise-peer", c.asked, c.listening, bound, c.joins)
+		got, err := advertisedAddress("advertise-peer", c.asked, c.listening, bound, c.joins)
 		if got != c.want || (err != nil) != (c.want == "") {
 			t.Errorf("%+v: %q, %v", c, got, err)
 		}

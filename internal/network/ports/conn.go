@@ -11,20 +11,20 @@ import (
 
 // conn is one accepted connection.
 type conn struct {
-	net.Conn              // with TLS once that has begun
-	tcp      *net.TCPConn // below it
-	port     *Port
-	remote   *remote
-	first    []byte        // speaks has read them, and the server has not
-	place    *list.Element // in port.silent; nil once it has spoken or was closed
-	closed   bool
+	net.Conn                // with TLS once that has begun
+	tcp        *net.TCPConn // below it
+	port       *Port
+	remote     *remote
+	prefetched []byte        // speaks has read them, and the server has not
+	idleEntry  *list.Element // in port.silent; nil once it has spoken or was closed
+	closed     bool
 }
 
 // Read implements net.Conn.
 func (c *conn) Read(to []byte) (int, error) {
-	if len(c.first) > 0 {
-		n := copy(to, c.first)
-		c.first = c.first[n:]
+	if len(c.prefetched) > 0 {
+		n := copy(to, c.prefetched)
+		c.prefetched = c.prefetched[n:]
 		return n, nil
 	}
 	return c.Conn.Read(to)
@@ -36,7 +36,7 @@ func (c *conn) Close() error {
 	if !c.closed {
 		c.closed = true
 		c.port.open--
-		c.port.forget(c)
+		c.port.removeIdle(c)
 	}
 	c.port.mu.Unlock()
 	return c.Conn.Close()
@@ -45,12 +45,12 @@ func (c *conn) Close() error {
 // NetConn returns the socket, as that of a tls.Conn does.
 func (c *conn) NetConn() net.Conn { return c.tcp }
 
-// hurry ends the wait for a connection's first bytes.
-func (c *conn) hurry() { _ = c.tcp.SetReadDeadline(time.Unix(1, 0)) }
+// interruptRead ends the wait for a connection's first bytes.
+func (c *conn) interruptRead() { _ = c.tcp.SetReadDeadline(time.Unix(1, 0)) }
 
-// waits waits until there is something to read, returns the first byte, and leaves it there; false
+// peekFirstByte waits until there is something to read, returns the first byte, and leaves it there; false
 // if the connection ends before, or its time is over.
-func (c *conn) waits() (first byte, ok bool) {
+func (c *conn) peekFirstByte() (first byte, ok bool) {
 	raw, err := c.tcp.SyscallConn()
 	if err != nil {
 		return 0, false
@@ -70,7 +70,7 @@ type remote struct {
 	net.Addr
 	conn    *conn
 	name    string    // in the client's certificate
-	made    time.Time // when that was made
+	issued  time.Time // when that was made
 	begun   atomic.Int64
 	limited atomic.Bool
 }
@@ -79,7 +79,7 @@ type remote struct {
 func (r *remote) CommonName() string { return r.name }
 
 // CertificateMade returns when the certificate of the other end was made.
-func (r *remote) CertificateMade() time.Time { return r.made }
+func (r *remote) CertificateMade() time.Time { return r.issued }
 
 // Encrypted says whether the connection has TLS.
 func (r *remote) Encrypted() bool { return r.conn.Conn != net.Conn(r.conn.tcp) }

@@ -101,7 +101,7 @@ func asks(t *testing.T, p *Port, believes certs.Dir, own *certs.Dir) (string, er
 	return string(b), err
 }
 
-func TestWhoOpensWhichPort(t *testing.T) {
+func TestPortsAcceptOnlyMatchingCertificates(t *testing.T) {
 	node := authority(t)
 	p := sealed(t, node, false)
 	ada, stranger := user(t, node, "ada"), authority(t)
@@ -131,7 +131,7 @@ func TestWhoOpensWhichPort(t *testing.T) {
 }
 
 // A client that does not encrypt hears what to do. A node that takes both kinds serves it.
-func TestClearTextAtAnEncryptedPort(t *testing.T) {
+func TestEncryptedPortHandlesPlaintextClients(t *testing.T) {
 	node := authority(t)
 	p := sealed(t, node, false)
 	says := func(p *Port, text string) string {

@@ -10,7 +10,7 @@ import (
 
 // What begins as a peer's connection goes to the transport, anything else to gRPC, whole;
 // a silent connection keeps nobody waiting and is closed with the listener.
-func TestPeerPortSorts(t *testing.T) {
+func TestPeerPortSeparatesTransportFromGRPC(t *testing.T) {
 	port, _ := bind(t, 10)
 	toTransport := make(chan string, 1)
 	p := port.PeerListener(func(c net.Conn) {

@@ -16,9 +16,9 @@ import (
 	"github.com/almanacdb/almanac/internal/network/transport"
 )
 
-// speakWithin is how long a connection may take to send its first bytes. Before that, the node
+// firstBytesTimeout is how long a connection may take to send its first bytes. Before that, the node
 // spends no server's memory on it, such as 64 KiB of buffers.
-const speakWithin = 5 * time.Second
+const firstBytesTimeout = 5 * time.Second
 
 // Port is an address that a node holds from its start to its end; several servers use it,
 // one after another. It bounds how many connections are open, and how long one may be
@@ -27,20 +27,20 @@ const speakWithin = 5 * time.Second
 type Port struct {
 	Address string // as clients and other nodes know it
 
-	name     string // for the log
-	limit    int
-	refusal  []byte // the port sends it on a connection that it refuses
-	listener *observe.Listener
-	tcp      *net.TCPListener
-	seal     *tlsconn.Layer // nil: connections are not encrypted
-	asks     tlsconn.ClientAuth
-	protocol string // as TLS calls what the port speaks
+	name       string // for the log
+	limit      int
+	rejection  []byte // the port sends it on a connection that it refuses
+	listener   *observe.Listener
+	tcp        *net.TCPListener
+	tls        *tlsconn.Layer // nil: connections are not encrypted
+	clientAuth tlsconn.ClientAuth
+	protocol   string // as TLS calls what the port speaks
 
-	mu     sync.Mutex
-	open   int
-	silent list.List // of *conn, the longest silent first
+	mu   sync.Mutex
+	open int
+	idle list.List // of *conn, the longest silent first
 
-	refusals, silences, cuts atomic.Int64 // since the node began
+	rejections, idleClosures, cuts atomic.Int64 // since the node began
 }
 
 // Close gives the port up: the machine refuses connections from now on, and a server that
@@ -62,15 +62,15 @@ func (p *Port) Local() bool { return p.tcp.Addr().(*net.TCPAddr).IP.IsLoopback()
 func (p *Port) Limit() int { return p.limit }
 
 // Listener returns the listener for the next server. The server before must have closed its own.
-func (p *Port) Listener() net.Listener { return p.use(nil) }
+func (p *Port) Listener() net.Listener { return p.newListener(nil) }
 
 // PeerListener is a Listener for gRPC on the peer port. Connections that begin as those of
 // another node's transport go to peers instead, on a goroutine of their own.
-func (p *Port) PeerListener(peers func(net.Conn)) net.Listener { return p.use(peers) }
+func (p *Port) PeerListener(peers func(net.Conn)) net.Listener { return p.newListener(peers) }
 
-func (p *Port) use(peers func(net.Conn)) *use {
+func (p *Port) newListener(peers func(net.Conn)) *portListener {
 	_ = p.tcp.SetDeadline(time.Time{}) // a closed port shows when the server accepts
-	u := &use{port: p, peers: peers, heard: make(chan net.Conn), failed: make(chan error, 1), done: make(chan struct{})}
+	u := &portListener{port: p, peers: peers, ready: make(chan net.Conn), failed: make(chan error, 1), done: make(chan struct{})}
 	u.work.Go(u.accept)
 	return u
 }
@@ -82,39 +82,39 @@ func (p *Port) admit(tcp *net.TCPConn) *conn {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if p.open >= p.limit {
-		longest := p.silent.Front()
+		longest := p.idle.Front()
 		if longest == nil {
 			return nil
 		}
 		c := longest.Value.(*conn)
-		p.forget(c)
-		c.hurry() // its goroutine closes it
+		p.removeIdle(c)
+		c.interruptRead() // its goroutine closes it
 	}
 	p.open++
-	c.place = p.silent.PushBack(c)
-	_ = tcp.SetReadDeadline(time.Now().Add(speakWithin)) // if this fails, reading fails too
+	c.idleEntry = p.idle.PushBack(c)
+	_ = tcp.SetReadDeadline(time.Now().Add(firstBytesTimeout)) // if this fails, reading fails too
 	return c
 }
 
-// forget takes a connection from the silent ones. mu is held.
-func (p *Port) forget(c *conn) {
-	if c.place != nil {
-		p.silent.Remove(c.place)
-		c.place = nil
+// removeIdle takes a connection from the silent ones. mu is held.
+func (p *Port) removeIdle(c *conn) {
+	if c.idleEntry != nil {
+		p.idle.Remove(c.idleEntry)
+		c.idleEntry = nil
 	}
 }
 
-func (p *Port) refuse(tcp *net.TCPConn) {
+func (p *Port) reject(tcp *net.TCPConn) {
 	_ = tcp.SetWriteDeadline(time.Now().Add(time.Second))
-	_, _ = tcp.Write(p.refusal) // fits into what the system buffers
+	_, _ = tcp.Write(p.rejection) // fits into what the system buffers
 	_ = tcp.Close()
-	p.refusals.Add(1)
+	p.rejections.Add(1)
 	p.report()
 }
 
 func (p *Port) report() {
 	p.listener.ConnectionRejected(observe.Connections{
-		Port: p.name, Idle: p.silences.Load(), Rejected: p.refusals.Load(), Open: p.count(), Limit: p.limit,
+		Port: p.name, Idle: p.idleClosures.Load(), Rejected: p.rejections.Load(), Open: p.count(), Limit: p.limit,
 	})
 }
 
@@ -125,11 +125,11 @@ func (p *Port) count() int {
 	return p.open
 }
 
-// use is one server's use of a port. Closing it ends the accepting, not the port.
-type use struct {
+// portListener is one server's use of a port. Closing it ends the accepting, not the port.
+type portListener struct {
 	port    *Port
 	peers   func(net.Conn) // nil: no other node's transport connects here
-	heard   chan net.Conn
+	ready   chan net.Conn
 	failed  chan error // why accepting ended
 	closing sync.Once
 	done    chan struct{}
@@ -137,12 +137,12 @@ type use struct {
 }
 
 // Addr implements net.Listener.
-func (u *use) Addr() net.Addr { return u.port.tcp.Addr() }
+func (u *portListener) Addr() net.Addr { return u.port.tcp.Addr() }
 
 // Accept implements net.Listener: it returns connections that have spoken.
-func (u *use) Accept() (net.Conn, error) {
+func (u *portListener) Accept() (net.Conn, error) {
 	select {
-	case c := <-u.heard:
+	case c := <-u.ready:
 		return c, nil
 	case err := <-u.failed:
 		u.failed <- err
@@ -152,14 +152,14 @@ func (u *use) Accept() (net.Conn, error) {
 
 // Close implements net.Listener. It closes the silent connections, and waits until peers
 // has returned from those that it was given.
-func (u *use) Close() error {
+func (u *portListener) Close() error {
 	var err error
 	u.closing.Do(func() {
 		close(u.done)
 		err = u.port.tcp.SetDeadline(time.Unix(1, 0))
 		u.port.mu.Lock()
-		for e := u.port.silent.Front(); e != nil; e = e.Next() {
-			e.Value.(*conn).hurry()
+		for e := u.port.idle.Front(); e != nil; e = e.Next() {
+			e.Value.(*conn).interruptRead()
 		}
 		u.port.mu.Unlock()
 		u.work.Wait()
@@ -168,11 +168,11 @@ func (u *use) Close() error {
 }
 
 // accept takes connections until the listener closes or breaks for good.
-func (u *use) accept() {
+func (u *portListener) accept() {
 	for wait := time.Duration(0); ; {
 		tcp, err := u.port.tcp.AcceptTCP()
 		if err != nil {
-			if temporary(err) && u.pause(&wait) {
+			if temporary(err) && u.backOff(&wait) {
 				continue
 			}
 			u.failed <- err
@@ -180,9 +180,9 @@ func (u *use) accept() {
 		}
 		wait = 0
 		if c := u.port.admit(tcp); c != nil {
-			u.work.Go(func() { u.hear(c) })
+			u.work.Go(func() { u.dispatch(c) })
 		} else {
-			u.port.refuse(tcp)
+			u.port.reject(tcp)
 		}
 	}
 }
@@ -196,8 +196,8 @@ func temporary(err error) bool {
 		func(e error) bool { return errors.Is(err, e) })
 }
 
-// pause waits a little longer each time; false once the listener is closed.
-func (u *use) pause(wait *time.Duration) bool {
+// backOff waits a little longer each time; false once the listener is closed.
+func (u *portListener) backOff(wait *time.Duration) bool {
 	*wait = min(max(2*(*wait), 5*time.Millisecond), time.Second)
 	select {
 	case <-time.After(*wait):
@@ -207,25 +207,25 @@ func (u *use) pause(wait *time.Duration) bool {
 	}
 }
 
-// hear hands a connection on once it has spoken, and closes it if it does not.
-func (u *use) hear(c *conn) {
+// dispatch hands a connection on once it has spoken, and closes it if it does not.
+func (u *portListener) dispatch(c *conn) {
 	if err := u.port.encrypt(c); err != nil {
 		c.remote.Cut(err.Error())
 		return
 	}
-	peer, ok := u.speaks(c)
+	peer, ok := u.awaitFirstBytes(c)
 	if !ok {
 		_ = c.Close()
 		select {
 		case <-u.done:
 		default:
-			u.port.silences.Add(1)
+			u.port.idleClosures.Add(1)
 			u.port.report()
 		}
 		return
 	}
 	u.port.mu.Lock()
-	u.port.forget(c)
+	u.port.removeIdle(c)
 	u.port.mu.Unlock()
 	_ = c.SetReadDeadline(time.Time{})
 	if peer {
@@ -233,26 +233,26 @@ func (u *use) hear(c *conn) {
 		return
 	}
 	select {
-	case u.heard <- c:
+	case u.ready <- c:
 	case <-u.done:
 		_ = c.Close()
 	}
 }
 
-// speaks waits for the first bytes of a connection, which its server reads again. peer says that
+// awaitFirstBytes waits for the first bytes of a connection, which its server reads again. peer says that
 // they are those of another node's transport.
-func (u *use) speaks(c *conn) (peer, ok bool) {
+func (u *portListener) awaitFirstBytes(c *conn) (peer, ok bool) {
 	switch {
 	case u.peers != nil:
-		c.first = make([]byte, len(transport.Preface))
+		c.prefetched = make([]byte, len(transport.Preface))
 	case c.Conn == c.tcp:
-		_, ok = c.waits()
+		_, ok = c.peekFirstByte()
 		return false, ok
 	default:
-		c.first = make([]byte, 1)
+		c.prefetched = make([]byte, 1)
 	}
-	if _, err := io.ReadFull(c.Conn, c.first); err != nil {
+	if _, err := io.ReadFull(c.Conn, c.prefetched); err != nil {
 		return false, false
 	}
-	return u.peers != nil && transport.Begins(c.first), true
+	return u.peers != nil && transport.Begins(c.prefetched), true
 }

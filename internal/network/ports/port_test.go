@@ -51,7 +51,7 @@ func bind(t *testing.T, limit int) (*Port, *told) {
 	}
 	l := &told{}
 	p := &Port{
-		name: "client", limit: limit, refusal: []byte("full"), tcp: tcp,
+		name: "client", limit: limit, rejection: []byte("full"), tcp: tcp,
 		listener: observe.Join(observe.Listener{ConnectionRejected: l.hear}),
 	}
 	t.Cleanup(func() { _ = p.Close() })
@@ -114,7 +114,7 @@ func ended(t *testing.T, c net.Conn) string {
 	return string(b)
 }
 
-func TestQuietConnectionMakesRoom(t *testing.T) {
+func TestPortEvictsIdleConnectionAtLimit(t *testing.T) {
 	addr, l, log := bounded(t, 3)
 	spoken := dialTo(t, addr)
 	if !echoes(spoken) {
@@ -139,7 +139,7 @@ func TestQuietConnectionMakesRoom(t *testing.T) {
 	log.wait(t, observe.Connections{Port: "client", Idle: 1, Open: 3, Limit: 3})
 }
 
-func TestConnectionsAboveTheLimitAreRefused(t *testing.T) {
+func TestPortRejectsConnectionsAboveLimit(t *testing.T) {
 	addr, _, log := bounded(t, 2)
 	one, two := dialTo(t, addr), dialTo(t, addr)
 	if !echoes(one) || !echoes(two) {
@@ -159,11 +159,11 @@ func TestConnectionsAboveTheLimitAreRefused(t *testing.T) {
 	})
 }
 
-func TestQuietConnectionIsClosed(t *testing.T) {
+func TestPortClosesIdleConnection(t *testing.T) {
 	addr, l, log := bounded(t, 10)
 	began := time.Now()
 	_ = ended(t, dialTo(t, addr))
-	if took := time.Since(began); took < speakWithin {
+	if took := time.Since(began); took < firstBytesTimeout {
 		t.Errorf("closed after %v", took)
 	}
 	log.wait(t, observe.Connections{Port: "client", Idle: 1, Limit: 10})
@@ -186,7 +186,7 @@ func TestConnectionsLeaveFilesForTheStores(t *testing.T) {
 		t.Errorf("%d of %d files are for connections, %d of them for clients", sum, spare, p.Client.limit)
 	}
 	for _, x := range [][4]int{{1 << 20, 10_000, 1000, 1000}, {412, 289, 41, 41}, {1948, 1366, 194, 194}} {
-		clients, peers, web := share(x[0], 10_000)
+		clients, peers, web := divideFiles(x[0], 10_000)
 		if clients != x[1] || peers != x[2] || web != x[3] {
 			t.Errorf("of %d files: %d, %d, %d", x[0], clients, peers, web)
 		}

@@ -39,27 +39,27 @@ const (
 
 // Open binds all three ports or none.
 func Open(o Options) (*Ports, error) {
-	asked, spare := cmp.Or(o.Connections, defaultConnections), engine.SpareFiles(2)
-	clients, peers, web := share(spare, asked)
+	requested, spare := cmp.Or(o.Connections, defaultConnections), engine.SpareFiles(2)
+	clients, peers, web := divideFiles(spare, requested)
 	remedy := "raise --max-connections"
-	if clients < asked {
+	if clients < requested {
 		remedy = "raise the node's limit of open files"
 	}
 	p := &Ports{
 		Client: &Port{
-			name: "client", limit: clients, asks: tlsconn.Users, protocol: "h2",
-			refusal: goAway(fmt.Sprintf("the node has its %d client connections; close some, or %s", clients, remedy)),
+			name: "client", limit: clients, clientAuth: tlsconn.Users, protocol: "h2",
+			rejection: goAway(fmt.Sprintf("the node has its %d client connections; close some, or %s", clients, remedy)),
 		},
 		Peer: &Port{
-			name:     "peer",
-			limit:    peers,
-			asks:     tlsconn.Nodes,
-			protocol: "h2",
-			refusal:  goAway(fmt.Sprintf("the node has its %d peer connections", peers)),
+			name:       "peer",
+			limit:      peers,
+			clientAuth: tlsconn.Nodes,
+			protocol:   "h2",
+			rejection:  goAway(fmt.Sprintf("the node has its %d peer connections", peers)),
 		},
 		HTTP: &Port{
-			name: "http", limit: web, asks: tlsconn.AnyClient, protocol: "http/1.1",
-			refusal: []byte("HTTP/1.1 503 Service Unavailable\r\nConnection: close\r\nContent-Length: 24\r\n\r\ntoo " +
+			name: "http", limit: web, clientAuth: tlsconn.AnyClient, protocol: "http/1.1",
+			rejection: []byte("HTTP/1.1 503 Service Unavailable\r\nConnection: close\r\nContent-Length: 24\r\n\r\ntoo " +
 				"many connections now"),
 		},
 	}
@@ -76,7 +76,7 @@ func Open(o Options) (*Ports, error) {
 		b.port.listener = o.Observe
 		var err error
 		if b.port.tcp, err = listen(b.flag, b.addr); err == nil {
-			b.port.Address, err = reachable(b.advertise, b.others, b.addr, b.port.tcp.Addr(), b.joins)
+			b.port.Address, err = advertisedAddress(b.advertise, b.others, b.addr, b.port.tcp.Addr(), b.joins)
 		}
 		if err != nil {
 			_ = p.Close() // err says more
@@ -88,13 +88,13 @@ func Open(o Options) (*Ports, error) {
 
 // EnableTLS has all ports encrypt their connections from now on. Call it before they have
 // listeners.
-func (p *Ports) EnableTLS(s *tlsconn.Layer) { p.Client.seal, p.Peer.seal, p.HTTP.seal = s, s, s }
+func (p *Ports) EnableTLS(s *tlsconn.Layer) { p.Client.tls, p.Peer.tls, p.HTTP.tls = s, s, s }
 
-// share divides the files that the stores leave among the connections of the three ports. A tenth
+// divideFiles divides the files that the stores leave among the connections of the three ports. A tenth
 // is for connections to other nodes.
-func share(spare, asked int) (clients, peers, web int) {
+func divideFiles(spare, requested int) (clients, peers, web int) {
 	peers, web = min(peerConnections, spare/10), min(httpConnections, spare/10)
-	return min(asked, spare-spare/10-peers-web), peers, web
+	return min(requested, spare-spare/10-peers-web), peers, web
 }
 
 // Close gives the ports up.

@@ -66,17 +66,17 @@ func New(dir certs.Dir, both bool) (*Layer, error) {
 // Conn is a connection with TLS whose other end has proved who it is.
 type Conn struct {
 	*tls.Conn
-	seal *Layer
-	by   *certs.Set // what the proof was checked with. mu of seal guards it
+	layer        *Layer
+	verifiedWith *certs.Set // what the proof was checked with. mu of seal guards it
 	// expires is when the other end's certificate chain expires; zero if it has shown none.
 	expires time.Time
 }
 
 // Close implements net.Conn.
 func (c *Conn) Close() error {
-	c.seal.mu.Lock()
-	delete(c.seal.open, c)
-	c.seal.mu.Unlock()
+	c.layer.mu.Lock()
+	delete(c.layer.open, c)
+	c.layer.mu.Unlock()
 	return c.Conn.Close()
 }
 
@@ -92,15 +92,15 @@ func (c *Conn) Credential() (name string, made time.Time) {
 // Accept encrypts a connection that somebody has opened to this node. protocol is the one that the
 // port speaks, by its name in TLS. The deadline of conn bounds the handshake. If that fails, the
 // caller closes conn.
-func (s *Layer) Accept(conn net.Conn, asks ClientAuth, protocol string) (*Conn, error) {
+func (s *Layer) Accept(conn net.Conn, clientAuth ClientAuth, protocol string) (*Conn, error) {
 	set := s.set.Load()
 	c := s.config(set, protocol)
 	c.ClientCAs, c.ClientAuth = set.Pool(), tls.RequireAndVerifyClientCert
-	if asks == AnyClient || asks == Users && s.ChecksUsers != nil && s.ChecksUsers() {
+	if clientAuth == AnyClient || clientAuth == Users && s.ChecksUsers != nil && s.ChecksUsers() {
 		c.ClientAuth = tls.VerifyClientCertIfGiven
 	}
-	c.VerifyConnection = func(state tls.ConnectionState) error { return asks.check(state.PeerCertificates) }
-	return s.shake(context.Background(), set, tls.Server(conn, c))
+	c.VerifyConnection = func(state tls.ConnectionState) error { return clientAuth.check(state.PeerCertificates) }
+	return s.handshake(context.Background(), set, tls.Server(conn, c))
 }
 
 // check refuses users where nodes belong, and the reverse.
@@ -121,7 +121,7 @@ func (a ClientAuth) check(chain []*x509.Certificate) error {
 // Dial connects to another node.
 func (s *Layer) Dial(ctx context.Context, addr string) (net.Conn, error) {
 	conn, err := s.dial(ctx, addr)
-	if s.Both && inClear(err) {
+	if s.Both && isPlaintextPeer(err) {
 		return transport.Dial(ctx, addr)
 	}
 	if err != nil {
@@ -143,11 +143,11 @@ func (s *Layer) dial(ctx context.Context, addr string) (*Conn, error) {
 	c := s.config(set, "h2")
 	c.RootCAs, c.ServerName = set.Pool(), host
 	c.VerifyConnection = func(state tls.ConnectionState) error { return Nodes.check(state.PeerCertificates) }
-	sealed, err := s.shake(ctx, set, tls.Client(conn, c))
+	encrypted, err := s.handshake(ctx, set, tls.Client(conn, c))
 	if err != nil {
 		_ = conn.Close()
 	}
-	if inClear(err) {
+	if isPlaintextPeer(err) {
 		return nil, fault.Wrap(fault.Unavailable, err, "the node at %s does not encrypt", addr).
 			WithRemedy("start it with --certs; until all nodes have that, also with --insecure")
 	}
@@ -162,20 +162,20 @@ func (s *Layer) dial(ctx context.Context, addr string) (*Conn, error) {
 			addr).
 			WithRemedy("set the clock; if it is right, give that node a new certificate")
 	}
-	return sealed, err
+	return encrypted, err
 }
 
-// expired is what the other end says if this node's certificate has ended or not begun by its time:
+// alertExpired is what the other end says if this node's certificate has ended or not begun by its time:
 // certificate_expired in RFC 8446.
-const expired tls.AlertError = 45
+const alertExpired tls.AlertError = 45
 
 // Read implements net.Conn. With TLS 1.3, the other end refuses a certificate only after the
 // handshake.
 func (c *Conn) Read(b []byte) (int, error) {
 	n, err := c.Conn.Read(b)
-	var said *net.OpError
+	var opErr *net.OpError
 	// crypto/tls does not export its type
-	if errors.As(err, &said) && said.Op == "remote error" && said.Err.Error() == expired.Error() {
+	if errors.As(err, &opErr) && opErr.Op == "remote error" && opErr.Err.Error() == alertExpired.Error() {
 		err = fault.Wrap(fault.Unavailable, err, "for the node at %s, this node's certificate has ended or not "+
 			"begun: the clock of this machine was wrong when it made the certificate, or is now",
 			c.RemoteAddr()).WithRemedy("set the clock, and start the node again")
@@ -183,8 +183,8 @@ func (c *Conn) Read(b []byte) (int, error) {
 	return n, err
 }
 
-// inClear says that a handshake failed because the other end speaks no TLS.
-func inClear(err error) bool {
+// isPlaintextPeer says that a handshake failed because the other end speaks no TLS.
+func isPlaintextPeer(err error) bool {
 	var record tls.RecordHeaderError
 	return errors.As(err, &record)
 }
@@ -196,8 +196,8 @@ func (s *Layer) config(set *certs.Set, protocol string) *tls.Config {
 	}
 }
 
-func (s *Layer) shake(ctx context.Context, by *certs.Set, t *tls.Conn) (*Conn, error) {
-	c := &Conn{Conn: t, seal: s, by: by}
+func (s *Layer) handshake(ctx context.Context, set *certs.Set, t *tls.Conn) (*Conn, error) {
+	c := &Conn{Conn: t, layer: s, verifiedWith: set}
 	if err := t.HandshakeContext(ctx); err != nil {
 		return nil, err
 	}
@@ -215,19 +215,19 @@ func (s *Layer) Reload() error {
 	set, err := s.dir.Reload(s.set.Load())
 	now := s.dir.Now()
 	s.set.Store(set)
-	var gone []*Conn
+	var untrusted []*Conn
 	s.mu.Lock()
 	for c := range s.open {
-		if c.by == set {
+		if c.verifiedWith == set {
 			continue
 		}
-		c.by = set
+		c.verifiedWith = set
 		if chain := c.ConnectionState().PeerCertificates; len(chain) > 0 && set.Verify(chain, now) != nil {
-			gone = append(gone, c)
+			untrusted = append(untrusted, c)
 		}
 	}
 	s.mu.Unlock()
-	for _, c := range gone {
+	for _, c := range untrusted {
 		_ = c.NetConn().Close()
 	}
 	return err

@@ -82,7 +82,7 @@ func echoes(c net.Conn) error {
 	return err
 }
 
-func TestANodeBelievesOnlyTheHostThatItDialled(t *testing.T) {
+func TestDialVerifiesHostOfPeer(t *testing.T) {
 	ours := authority(t, "127.0.0.1")
 	elsewhere := certs.Dir{Path: t.TempDir(), Now: time.Now}
 	if err := ours.NewNode(elsewhere.Path, "other.example"); err != nil {
@@ -132,7 +132,7 @@ func TestErrorsNameAWrongClock(t *testing.T) {
 }
 
 // While a cluster begins to encrypt, its nodes also talk to those that don't yet.
-func TestANodeThatTakesBothDialsAsThePeerCan(t *testing.T) {
+func TestDialFallsBackToPlaintextInMixedMode(t *testing.T) {
 	c, err := open(t, authority(t, "127.0.0.1"), true).Dial(t.Context(), serve(t, nil))
 	if err != nil {
 		t.Fatal(err)
@@ -145,7 +145,7 @@ func TestANodeThatTakesBothDialsAsThePeerCan(t *testing.T) {
 
 // A cluster changes its CA without a stop: connections end only once the CA that they rely on is
 // taken out. Files that are wrong change nothing.
-func TestAuthoritiesChange(t *testing.T) {
+func TestReloadRotatesCAsWithoutDowntime(t *testing.T) {
 	before, after := authority(t, "127.0.0.1"), authority(t, "127.0.0.1")
 	s := open(t, before, false)
 	old, err := s.Dial(t.Context(), serve(t, s))

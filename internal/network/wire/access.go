@@ -16,11 +16,11 @@ import (
 // PermissionsValidity is how long a node goes by the rights that it knows, from a report on whose
 // answer says that they are the latest ones. Placement counts it in full, and the node a tenth
 // less, because their clocks may differ.
-var PermissionsValidity, _ = time.ParseDuration(rightsLast)
+var PermissionsValidity, _ = time.ParseDuration(permissionsValidity)
 
-// rightsLast can be set by the linker, so that tests with real processes need not wait for a
+// permissionsValidity can be set by the linker, so that tests with real processes need not wait for a
 // minute.
-var rightsLast = "1m"
+var permissionsValidity = "1m"
 
 // ChangeAccess changes records that say who may do what, unless others have changed since the
 // caller read them.
@@ -44,24 +44,24 @@ func (x *ChangeAccess) AddUser(b *rbac.Snapshot, u *rbac.User) error {
 		u.SinceMS = max(u.SinceMS, was.SinceMS)
 	}
 	x.PutUser(u)
-	return room(b.Users, "user", u.Name)
+	return checkCanAdd(b.Users, "user", u.Name)
 }
 
 // AddRole makes a role.
 func (x *ChangeAccess) AddRole(b *rbac.Snapshot, r *rbac.Role) error {
 	x.PutRole(r)
-	return room(b.Roles, "role", r.Name)
+	return checkCanAdd(b.Roles, "role", r.Name)
 }
 
 // AddToken makes a token.
 func (x *ChangeAccess) AddToken(b *rbac.Snapshot, t *rbac.Token) error {
 	t.Made = x.Rules.Changes
 	x.Put = append(x.Put, catalogue.Record{Key: catalogue.TokenKey(t.Name), Value: catalogue.TokenTable.Encode(t)})
-	return room(b.Tokens, "token", t.Name)
+	return checkCanAdd(b.Tokens, "token", t.Name)
 }
 
-// room refuses something new if there is one with that name, or too many.
-func room[T any](all map[string]*T, what, name string) error {
+// checkCanAdd refuses something new if there is one with that name, or too many.
+func checkCanAdd[T any](all map[string]*T, what, name string) error {
 	if all[name] != nil {
 		return fault.New(fault.AlreadyExists, "%s %q exists already",
 			what, name).WithRemedy("use another name, or alter or delete that one")

@@ -8,7 +8,7 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/rbac"
 )
 
-func TestAClusterIsFullOfUsers(t *testing.T) {
+func TestAddUserEnforcesMaxUsers(t *testing.T) {
 	b := rbac.NewSnapshot(rbac.Rules{}, nil, nil, nil)
 	for i := range rbac.MaxUsers {
 		if err := (&ChangeAccess{}).AddUser(b, &rbac.User{Name: strconv.Itoa(i)}); err != nil {

@@ -188,7 +188,7 @@ func TestBodiesRoundTrip(t *testing.T) {
 }
 
 // Nodes of a released version know nothing after the extensions.
-func TestSessionOpenOfARelease(t *testing.T) {
+func TestSessionOpenIsCompatibleWithReleases(t *testing.T) {
 	released := []byte{2, 1, 1, 3, 4, 5, 1, 6, 0, 0}
 	var o SessionOpen
 	if err := o.Decode(released); err != nil || o.Heartbeat != 0 || o.Taken != 6 {
@@ -201,7 +201,7 @@ func TestSessionOpenOfARelease(t *testing.T) {
 
 // Nodes of a released version close sessions without telling what the application took, and
 // understand nothing else.
-func TestSessionCloseOfARelease(t *testing.T) {
+func TestSessionCloseIsCompatibleWithReleases(t *testing.T) {
 	released := []byte{2, 1, 5, 6, 1}
 	var c SessionClose
 	if err := c.Decode(released); err != nil || c.Taken != AllTaken || !c.Left {
@@ -212,7 +212,7 @@ func TestSessionCloseOfARelease(t *testing.T) {
 	}
 }
 
-func TestDamagedBodies(t *testing.T) {
+func TestDecodeHandlesCorruptBodies(t *testing.T) {
 	for name, gen := range bodyGens() {
 		t.Run(name, property.MakeCheck(func(t *rapid.T) {
 			body := gen.Draw(t, "body")

@@ -81,18 +81,18 @@ func (x *EventRead) Append(b []byte) []byte {
 func (x *EventRead) Decode(b []byte) error {
 	d := codec.NewReader(b)
 	x.Topic, x.From, x.To = base.TopicID(d.Uvarint()), base.Partition(d.Uint32()), base.Partition(d.Uint32())
-	x.Find = some(&d, func(d *codec.Reader, f *timeline.Ref) { f.MessageID, f.Position = d.Text(), d.Position() })
-	x.List = some(&d, func(d *codec.Reader, l *timeline.List) {
-		l.Filter, l.From = filter(d), place(d)
+	x.Find = readSome(&d, func(d *codec.Reader, f *timeline.Ref) { f.MessageID, f.Position = d.Text(), d.Position() })
+	x.List = readSome(&d, func(d *codec.Reader, l *timeline.List) {
+		l.Filter, l.From = readFilter(d), readPlace(d)
 		l.Events, l.Bytes, l.Bare = int(d.Varint()), int(d.Varint()), d.Bool()
 	})
-	x.Count = some(&d, func(d *codec.Reader, c *timeline.Count) {
-		c.Filter, c.StepMS = filter(d), d.Varint()
+	x.Count = readSome(&d, func(d *codec.Reader, c *timeline.Count) {
+		c.Filter, c.StepMS = readFilter(d), d.Varint()
 		readFlags(d, &c.Exact, &c.Outcomes)
 	})
 	x.Status = base.GroupID(d.Uvarint())
-	x.Reset = some(&d, func(d *codec.Reader, s *timeline.Start) { *s = timeline.ReadStart(d) })
-	x.DeadLetters = some(&d, func(d *codec.Reader, l *DeadLetters) {
+	x.Reset = readSome(&d, func(d *codec.Reader, s *timeline.Start) { *s = timeline.ReadStart(d) })
+	x.DeadLetters = readSome(&d, func(d *codec.Reader, l *DeadLetters) {
 		l.Group, l.From, l.Limit = base.GroupID(d.Uvarint()), d.Uvarint(), int(d.Varint())
 	})
 	if d.Len() > 0 {
@@ -115,9 +115,9 @@ func (x *EventReadReply) Append(b []byte) []byte {
 		return binary.AppendVarint(appendPlace(codec.AppendList(b, p.Events, appendListed), p.Next), p.GoneMS)
 	})
 	b = codec.AppendList(b, x.Steps, func(b []byte, s *timeline.Step) []byte {
-		judged := s.Waiting|s.Dead != 0
-		b = append(codec.AppendNumbers(binary.AppendVarint(b, s.FromMS), s.Events, s.Bytes), flags(s.Estimated, judged))
-		if judged {
+		hasOutcomes := s.Waiting|s.Dead != 0
+		b = append(codec.AppendNumbers(binary.AppendVarint(b, s.FromMS), s.Events, s.Bytes), flags(s.Estimated, hasOutcomes))
+		if hasOutcomes {
 			b = codec.AppendNumbers(b, s.Waiting, s.Dead)
 		}
 		return b
@@ -128,27 +128,27 @@ func (x *EventReadReply) Append(b []byte) []byte {
 	})
 	return appendSome(codec.AppendList(b, x.Status, appendStatus), x.DeadLetters,
 		func(b []byte, p *timeline.DeadLetterPage) []byte {
-			return binary.AppendUvarint(codec.AppendList(b, p.DeadLetters, appendLetter), p.Next)
+			return binary.AppendUvarint(codec.AppendList(b, p.DeadLetters, appendDeadLetter), p.Next)
 		})
 }
 
 // Decode implements Body.
 func (x *EventReadReply) Decode(b []byte) error {
 	d := codec.NewReader(b)
-	x.Found = some(&d, func(d *codec.Reader, f *timeline.Found) {
+	x.Found = readSome(&d, func(d *codec.Reader, f *timeline.Found) {
 		decodeListed(d, &f.Listed)
 		f.Groups = codec.List(d, 4, func(d *codec.Reader, g *timeline.GroupState) {
 			g.Group, g.DeliveryState, g.Failures, g.NextMS = base.GroupID(d.Uvarint()),
 				timeline.DeliveryState(d.Byte()), d.Uint32(), d.Varint()
 		})
 	})
-	x.Page = some(&d, func(d *codec.Reader, p *timeline.Page) {
-		p.Events, p.Next, p.GoneMS = codec.List(d, 12, decodeListed), place(d), d.Varint()
+	x.Page = readSome(&d, func(d *codec.Reader, p *timeline.Page) {
+		p.Events, p.Next, p.GoneMS = codec.List(d, 12, decodeListed), readPlace(d), d.Varint()
 	})
 	x.Steps = codec.List(&d, 4, func(d *codec.Reader, s *timeline.Step) {
 		s.FromMS, s.Events, s.Bytes = d.Varint(), d.Uvarint(), d.Uvarint()
-		judged := false
-		if readFlags(d, &s.Estimated, &judged); judged {
+		hasOutcomes := false
+		if readFlags(d, &s.Estimated, &hasOutcomes); hasOutcomes {
 			if s.Waiting, s.Dead = d.Uvarint(), d.Uvarint(); s.Waiting|s.Dead == 0 {
 				d.Fail("a count has empty outcomes")
 			}
@@ -158,8 +158,8 @@ func (x *EventReadReply) Decode(b []byte) error {
 		e.Partition, e.Cursor, e.Again, e.Skipped = base.Partition(d.Uint32()), d.Position(), d.Uvarint(), d.Uvarint()
 	})
 	x.Status = codec.List(&d, 20, readStatus)
-	x.DeadLetters = some(&d, func(d *codec.Reader, p *timeline.DeadLetterPage) {
-		p.DeadLetters, p.Next = codec.List(d, 16, readLetter), d.Uvarint()
+	x.DeadLetters = readSome(&d, func(d *codec.Reader, p *timeline.DeadLetterPage) {
+		p.DeadLetters, p.Next = codec.List(d, 16, readDeadLetter), d.Uvarint()
 	})
 	return d.End("EventReadReply")
 }
@@ -192,8 +192,8 @@ func appendSome[T any](b []byte, x *T, one func([]byte, *T) []byte) []byte {
 	return b
 }
 
-// some reads a value that may be missing.
-func some[T any](d *codec.Reader, one func(*codec.Reader, *T)) *T {
+// readSome reads a value that may be missing.
+func readSome[T any](d *codec.Reader, one func(*codec.Reader, *T)) *T {
 	if !d.Bool() {
 		return nil
 	}
@@ -216,7 +216,7 @@ func appendFilter(b []byte, f *timeline.Filter) []byte {
 	return timeline.AppendHeaders(b, f.Headers)
 }
 
-func filter(d *codec.Reader) timeline.Filter {
+func readFilter(d *codec.Reader) timeline.Filter {
 	return timeline.Filter{
 		States: timeline.States(d.Byte()), FromMS: d.Varint(), ToMS: d.Varint(),
 		IDPrefix: d.Text(), OrderingKey: d.Bytes(), Headers: timeline.ReadHeaders(d),
@@ -227,7 +227,7 @@ func appendPlace(b []byte, p timeline.Place) []byte {
 	return codec.AppendNumbers(binary.AppendVarint(b, p.DueMS), uint64(p.Partition), p.Seq)
 }
 
-func place(d *codec.Reader) timeline.Place {
+func readPlace(d *codec.Reader) timeline.Place {
 	return timeline.Place{DueMS: d.Varint(), Partition: base.Partition(d.Uint32()), Seq: d.Uvarint()}
 }
 

@@ -16,7 +16,7 @@ var level4 = []string{"RangeOptions.Changed"}
 
 // What nodes say to each other has the same form in all that speak one version of the peer
 // protocol.
-func TestBodiesAreAsEver(t *testing.T) {
+func TestBodyEncodingsAreStable(t *testing.T) {
 	encodings := map[string][]byte{}
 	for name, gen := range bodyGens() {
 		b := fresh(gen.Example(0))
@@ -41,7 +41,7 @@ func TestBodiesAreAsEver(t *testing.T) {
 }
 
 // Earlier versions know no spans, and get none.
-func TestABarrierOfAllKeysIsAsItWas(t *testing.T) {
+func TestReadIndexWithoutSpansKeepsOldEncoding(t *testing.T) {
 	if b := (&ReadIndex{At: 2, Newest: true}).Append(nil); string(b) != "\x02\x01" {
 		t.Errorf("it is % x", b)
 	}

@@ -26,12 +26,12 @@ func readStatus(d *codec.Reader, s *timeline.GroupStatus) {
 	g.Policy, s.Lag, s.More, s.OldestMS = timeline.ReadPolicy(d), d.Uvarint(), d.Bool(), d.Varint()
 }
 
-func appendLetter(b []byte, l *timeline.DeadLetter) []byte {
+func appendDeadLetter(b []byte, l *timeline.DeadLetter) []byte {
 	b = append(codec.AppendNumbers(b, l.Number, uint64(l.Deliveries), uint64(l.Failures)), byte(l.Reason))
 	return appendEvent(codec.AppendBytes(binary.AppendVarint(b, l.DiedMS), l.Error), &l.Event)
 }
 
-func readLetter(d *codec.Reader, l *timeline.DeadLetter) {
+func readDeadLetter(d *codec.Reader, l *timeline.DeadLetter) {
 	l.Number, l.Deliveries, l.Failures, l.Reason = d.Uvarint(), d.Uint32(), d.Uint32(), timeline.DeadReason(d.Byte())
 	l.DiedMS, l.Error = d.Varint(), d.Text()
 	decodeEvent(d, &l.Event)

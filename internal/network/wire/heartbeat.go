@@ -88,12 +88,12 @@ func (x *Heartbeat) append(b []byte) []byte {
 func (x *Heartbeat) Decode(b []byte) error {
 	d := codec.NewReader(b)
 	x.read(&d)
-	x.Permissions = readRights(&d)
+	x.Permissions = readPermissionsVersion(&d)
 	return d.End("Heartbeat")
 }
 
-// readRights reads the end of a message, if there is one.
-func readRights(d *codec.Reader) uint64 {
+// readPermissionsVersion reads the end of a message, if there is one.
+func readPermissionsVersion(d *codec.Reader) uint64 {
 	if d.Len() == 0 {
 		return 0
 	}
@@ -120,7 +120,7 @@ func (x *Heartbeat) read(d *codec.Reader) {
 // The flags of a replica. The numbers of flagChain follow the others, so that only replicas of
 // chains send them.
 const (
-	flagOrderer = 1 << iota
+	flagLeader = 1 << iota
 	flagActive
 	flagEffective
 	flagChain
@@ -162,7 +162,7 @@ func decodeReplica(d *codec.Reader, r *allocator.Replica) {
 	if flags >= flagHistory<<1 {
 		d.Fail("a replica has the unknown flags %#x", flags)
 	}
-	r.IsLeader, r.Active, r.Effective = flags&flagOrderer != 0, flags&flagActive != 0, flags&flagEffective != 0
+	r.IsLeader, r.Active, r.Effective = flags&flagLeader != 0, flags&flagActive != 0, flags&flagEffective != 0
 	r.Range = base.RangeID(d.Uvarint())
 	r.Replica = base.ReplicaID(d.Uvarint())
 	r.Leader = base.ReplicaID(d.Uvarint())
@@ -238,7 +238,7 @@ func (x *HeartbeatReply) Decode(b []byte) error {
 	x.Level, x.SnapshotRate, x.Lease = d.Uint32(), d.Uvarint(), d.Bool()
 	if d.Len() > 0 {
 		x.Except = codec.List(&d, 1, readRangeID)
-		if x.Permissions = readRights(&d); len(x.Except) == 0 && x.Permissions == 0 {
+		if x.Permissions = readPermissionsVersion(&d); len(x.Except) == 0 && x.Permissions == 0 {
 			d.Fail("a lease has an empty list of exceptions")
 		}
 	}

@@ -348,7 +348,7 @@ func (x *PlacementRequest) Append(b []byte) []byte {
 // Decode implements Body.
 func (x *PlacementRequest) Decode(b []byte) error {
 	d := codec.NewReader(b)
-	switch ask := d.Byte(); ask {
+	switch kind := d.Byte(); kind {
 	case adminCreateTopic:
 		x.CreateTopic = &CreateTopic{Name: d.Text(), Partitions: d.Uint32(), Protocol: base.Protocol(d.Byte()),
 			Replicas: int(d.Varint()), IfNotExists: d.Bool()}
@@ -416,7 +416,7 @@ func (x *PlacementRequest) Decode(b []byte) error {
 	case adminDeleteKeyspace:
 		x.DeleteKeyspace = &DeleteKeyspace{Name: d.Text()}
 	default:
-		d.Fail("%d is no request to placement", ask)
+		d.Fail("%d is no request to placement", kind)
 	}
 	return d.End("PlacementRequest")
 }
@@ -444,13 +444,13 @@ func (x *PlacementReply) Append(b []byte) []byte {
 	})
 	b = appendOptional(b, x.Survey, appendSurvey)
 	b = codec.AppendList(appendOptional(b, x.Bootstrap, catalogue.AppendBootstrap), x.Chains, appendChain)
-	return x.appendEnd(codec.AppendBytes(codec.AppendBytes(b, x.Next), x.Loses))
+	return x.appendTrailer(codec.AppendBytes(codec.AppendBytes(b, x.Next), x.Loses))
 }
 
-// appendEnd ends the reply with the history of the keyspace and the old bytes of the survey, and
+// appendTrailer ends the reply with the history of the keyspace and the old bytes of the survey, and
 // then with what the problems name. Each part is there only if it or the next one says something:
 // versions below command.HistoryLevel and command.NamesLevel know none.
-func (x *PlacementReply) appendEnd(b []byte) []byte {
+func (x *PlacementReply) appendTrailer(b []byte) []byte {
 	end, some := b, int64(0)
 	if x.Keyspace != nil {
 		end = binary.AppendVarint(binary.AppendVarint(end, int64(x.Keyspace.History)), x.Keyspace.SinceMS)
@@ -462,7 +462,7 @@ func (x *PlacementReply) appendEnd(b []byte) []byte {
 		}
 	}
 	switch {
-	case slices.ContainsFunc(x.Problems, Problem.names):
+	case slices.ContainsFunc(x.Problems, Problem.hasIDs):
 		for i := range x.Problems {
 			end = codec.AppendList(codec.AppendList(end, x.Problems[i].Nodes, appendNodeID), x.Problems[i].Ranges,
 				appendRangeID)
@@ -474,7 +474,7 @@ func (x *PlacementReply) appendEnd(b []byte) []byte {
 	return b
 }
 
-func (x *PlacementReply) readEnd(d *codec.Reader) {
+func (x *PlacementReply) readTrailer(d *codec.Reader) {
 	if d.Len() == 0 {
 		return
 	}
@@ -495,12 +495,12 @@ func (x *PlacementReply) readEnd(d *codec.Reader) {
 	for i := range x.Problems {
 		x.Problems[i].Nodes, x.Problems[i].Ranges = codec.List(d, 1, readNodeID), codec.List(d, 1, readRangeID)
 	}
-	if !slices.ContainsFunc(x.Problems, Problem.names) {
+	if !slices.ContainsFunc(x.Problems, Problem.hasIDs) {
 		d.Fail("a reply has an empty end")
 	}
 }
 
-func (p Problem) names() bool { return len(p.Nodes)+len(p.Ranges) > 0 }
+func (p Problem) hasIDs() bool { return len(p.Nodes)+len(p.Ranges) > 0 }
 
 func appendNodeID(b []byte, n *base.NodeID) []byte { return binary.AppendUvarint(b, uint64(*n)) }
 
@@ -531,7 +531,7 @@ func (x *PlacementReply) Decode(b []byte) error {
 	x.Survey = readOptional(&d, readSurvey)
 	x.Bootstrap = readOptional(&d, catalogue.ReadBootstrap)
 	x.Chains, x.Next, x.Loses = codec.List(&d, 8, readChain), d.Bytes(), d.Text()
-	x.readEnd(&d)
+	x.readTrailer(&d)
 	return d.End("PlacementReply")
 }
 

@@ -92,11 +92,11 @@ func (x *ReadRequest) Append(b []byte) []byte {
 	b = codec.AppendList(b, x.Reads, func(b []byte, r *Read) []byte {
 		return mvcc.AppendRangeOptions(codec.AppendSpan(b, r.Span), &r.Options)
 	})
-	if slices.ContainsFunc(x.Reads, asksVersions) { // only nodes of command.HistoryLevel know that
+	if slices.ContainsFunc(x.Reads, usesVersionOptions) { // only nodes of command.HistoryLevel know that
 		for i := range x.Reads {
 			o := &x.Reads[i].Options
 			some := o.Writer != (base.RequestID{})
-			b = append(b, codec.Flag(ofHistory, o.History)|codec.Flag(ofWriter, some)|codec.Flag(ofChanged, o.Changed))
+			b = append(b, codec.Flag(optionHistory, o.History)|codec.Flag(optionWriter, some)|codec.Flag(optionChanged, o.Changed))
 			if some {
 				b = codec.AppendRequest(b, o.Writer)
 			}
@@ -107,12 +107,12 @@ func (x *ReadRequest) Append(b []byte) []byte {
 
 // Flags of a read, for options that commands never have. On the wire; never renumber.
 const (
-	ofHistory = 1 << iota
-	ofWriter
-	ofChanged // from command.ChangedLevel on
+	optionHistory = 1 << iota
+	optionWriter
+	optionChanged // from command.ChangedLevel on
 )
 
-func asksVersions(r Read) bool {
+func usesVersionOptions(r Read) bool {
 	return r.Options.History || r.Options.Changed || r.Options.Writer != (base.RequestID{})
 }
 
@@ -131,14 +131,14 @@ func (x *ReadRequest) Decode(b []byte) error {
 	if d.Len() > 0 {
 		for i := range x.Reads {
 			o, flags := &x.Reads[i].Options, d.Byte()
-			if o.History, o.Changed = flags&ofHistory != 0, flags&ofChanged != 0; flags&ofWriter != 0 {
+			if o.History, o.Changed = flags&optionHistory != 0, flags&optionChanged != 0; flags&optionWriter != 0 {
 				o.Writer = d.Request()
 			}
-			if flags >= ofChanged<<1 || flags&ofWriter != 0 && o.Writer == (base.RequestID{}) {
+			if flags >= optionChanged<<1 || flags&optionWriter != 0 && o.Writer == (base.RequestID{}) {
 				d.Fail("a read has flags %#x, and looks for the request %v", flags, o.Writer)
 			}
 		}
-		if !slices.ContainsFunc(x.Reads, asksVersions) {
+		if !slices.ContainsFunc(x.Reads, usesVersionOptions) {
 			d.Fail("it asks for no history, and says so")
 		}
 	}

@@ -133,7 +133,7 @@ func wantCorrupt(t *rapid.T, err error) {
 	}
 }
 
-func TestDamagedFramesAreCorrupt(t *testing.T) {
+func TestModifiedFramesAreReportedCorrupt(t *testing.T) {
 	property.Check(t, func(t *rapid.T) {
 		msgs := rapid.SliceOfN(messageGen, 1, 3).Draw(t, "messages")
 		frame := AppendFrame(nil, msgs)

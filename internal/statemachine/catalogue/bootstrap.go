@@ -15,11 +15,11 @@ type Bootstrap struct {
 
 // Check says whether a cluster can be formed with b; it may come from the network.
 func (b *Bootstrap) Check() error {
-	sound := !b.Cluster.IsZero() && len(b.Nodes) > 0
+	valid := !b.Cluster.IsZero() && len(b.Nodes) > 0
 	for i, n := range b.Nodes {
-		sound = sound && n.Node == base.NodeID(i+1) && n.Peer != ""
+		valid = valid && n.Node == base.NodeID(i+1) && n.Peer != ""
 	}
-	if !sound {
+	if !valid {
 		return fault.New(fault.Invalid,
 			"what a cluster is to be formed with names no cluster, or its nodes are not numbered from 1").
 			WithRemedy("run the same release on all nodes")

@@ -13,13 +13,13 @@ import (
 // Table encodes the records of one table: the version of its format, then the fields. On
 // disk. To change a record, raise its table's version and read the one before too.
 type Table[T any] struct {
-	format byte
-	what   string
-	append func([]byte, *T) []byte
-	read   func(*codec.Reader, *T)
-	// added is the number of bytes that empty fields at the end take. Records of the format before
+	format      byte
+	description string
+	append      func([]byte, *T) []byte
+	read        func(*codec.Reader, *T)
+	// addedBytes is the number of bytes that empty fields at the end take. Records of the format before
 	// lack these fields. 0: there is no such format.
-	added int
+	addedBytes int
 }
 
 // The tables.
@@ -27,7 +27,7 @@ var (
 	ClusterTable     = Table[Cluster]{1, "the cluster's record", appendCluster, readCluster, 0}
 	CounterTable     = Table[Counters]{1, "the record of counters", appendCounters, readCounters, 0}
 	KeyspaceTable    = Table[Keyspace]{3, "a keyspace's record", appendKeyspace, readKeyspace, 2}
-	GCThresholdTable = Table[GCThreshold]{1, "a keyspace's horizon", appendHorizon, readHorizon, 0}
+	GCThresholdTable = Table[GCThreshold]{1, "a keyspace's horizon", appendGCThreshold, readGCThreshold, 0}
 	NodeTable        = Table[Node]{2, "a node's record", AppendNode, ReadNode, 2}
 	RangeTable       = Table[base.RangeDescriptor]{1, "a range's record", codec.AppendRange, (*codec.Reader).Range, 0}
 	TopicTable       = Table[Topic]{3, "a topic's record", AppendTopic, ReadTopic, 0}
@@ -49,13 +49,13 @@ func (t *Table[T]) Encode(record *T) []byte { return t.append([]byte{t.format}, 
 // or Unimplemented for an unknown format version.
 func (t *Table[T]) Decode(value []byte) (T, error) {
 	var record T
-	if t.added > 0 && len(value) > 0 && value[0] == t.format-1 {
-		value = slices.Concat([]byte{t.format}, value[1:], make([]byte, t.added))
+	if t.addedBytes > 0 && len(value) > 0 && value[0] == t.format-1 {
+		value = slices.Concat([]byte{t.format}, value[1:], make([]byte, t.addedBytes))
 	}
 	r := codec.NewReader(value)
-	r.Format(t.format, t.what)
+	r.Format(t.format, t.description)
 	t.read(&r, &record)
-	return record, r.End(t.what)
+	return record, r.End(t.description)
 }
 
 func appendCluster(b []byte, c *Cluster) []byte { return append(b, c.ID[:]...) }
@@ -113,12 +113,12 @@ func readKeyspace(r *codec.Reader, k *Keyspace) {
 		return
 	}
 	k.History = History(r.Varint())
-	some := k.History != HistoryForever
+	nonEmpty := k.History != HistoryForever
 	if r.Len() > 0 {
 		k.SinceMS = int64(r.Uvarint())
-		some = k.SinceMS != 0
+		nonEmpty = k.SinceMS != 0
 	}
-	if !some {
+	if !nonEmpty {
 		r.Fail("the keyspace has an empty history")
 	}
 }
@@ -162,9 +162,9 @@ func readDeletion(r *codec.Reader, d *Deletion) {
 	d.Keyspace, d.Topic = base.KeyspaceID(r.Uvarint()), base.TopicID(r.Uvarint())
 }
 
-func appendHorizon(b []byte, h *GCThreshold) []byte { return binary.AppendUvarint(b, uint64(h.At)) }
+func appendGCThreshold(b []byte, h *GCThreshold) []byte { return binary.AppendUvarint(b, uint64(h.At)) }
 
-func readHorizon(r *codec.Reader, h *GCThreshold) { h.At = base.Timestamp(r.Uvarint()) }
+func readGCThreshold(r *codec.Reader, h *GCThreshold) { h.At = base.Timestamp(r.Uvarint()) }
 
 // AppendTopic appends a topic, as it stands in its record and in messages.
 func AppendTopic(b []byte, t *Topic) []byte {

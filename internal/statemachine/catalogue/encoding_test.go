@@ -95,12 +95,12 @@ func roundTrip[T any](t *testing.T, table *Table[T], b []byte) {
 	fuzztest.Bounded(t, len(b), func() { x, err = table.Decode(b) })
 	if err != nil {
 		if k := fault.KindOf(err); k != fault.Corrupt && k != fault.Unimplemented {
-			t.Errorf("%s: got %v", table.what, err)
+			t.Errorf("%s: got %v", table.description, err)
 		}
 		return
 	}
 	if again := table.Encode(&x); string(again) != string(b) && b[0] == table.format {
-		t.Errorf("%s: %x is %+v, which is encoded as %x", table.what, b, x, again)
+		t.Errorf("%s: %x is %+v, which is encoded as %x", table.description, b, x, again)
 	}
 }
 
@@ -151,7 +151,7 @@ func FuzzDecode(f *testing.F) {
 }
 
 // Records of the format before lack the last fields, which are empty then.
-func TestOldRecords(t *testing.T) {
+func TestDecodeReadsPreviousFormat(t *testing.T) {
 	node := Node{NodeDescriptor: base.NodeDescriptor{Node: 1, Address: "a:1", Peer: "a:2", Instance: 7}}
 	wantOld(t, &NodeTable, node)
 	wantOld(t, &KeyspaceTable, Keyspace{
@@ -162,7 +162,7 @@ func TestOldRecords(t *testing.T) {
 func wantOld[T comparable](t *testing.T, table *Table[T], want T) {
 	t.Helper()
 	old := table.Encode(&want)
-	old = old[:len(old)-table.added]
+	old = old[:len(old)-table.addedBytes]
 	old[0]--
 	if got, err := table.Decode(old); err != nil || got != want {
 		t.Errorf("got %+v, %v; want %+v", got, err, want)

@@ -18,12 +18,12 @@ const (
 	HistoryAuto History = -1
 	// MinHistory is the shortest history, in ms: reads that take long must end within it.
 	MinHistory History = 10 * 60 * 1000
-	// mostHistory is the longest, in ms: about 1000 years.
-	mostHistory History = 1 << 45
+	// maxHistory is the longest, in ms: about 1000 years.
+	maxHistory History = 1 << 45
 )
 
-// begins returns the time from which on a history has all versions, in ms since 1970.
-func (h History) begins(nowMS int64) int64 {
+// startMS returns the time from which on a history has all versions, in ms since 1970.
+func (h History) startMS(nowMS int64) int64 {
 	switch h {
 	case HistoryForever:
 		return 0
@@ -36,18 +36,18 @@ func (h History) begins(nowMS int64) int64 {
 // Alter gives a keyspace another history. A range may yet apply a horizon that the one before
 // allowed, however late: so a longer history is complete only from where that one began.
 func (k *Keyspace) Alter(h History, nowMS int64) {
-	since := max(k.SinceMS, k.History.begins(nowMS))
-	if k.History, k.SinceMS = h, since; since <= h.begins(nowMS) {
+	since := max(k.SinceMS, k.History.startMS(nowMS))
+	if k.History, k.SinceMS = h, since; since <= h.startMS(nowMS) {
 		k.SinceMS = 0
 	}
 }
 
 // Check refuses histories that no keyspace can have.
 func (h History) Check() error {
-	if h == HistoryForever || h == HistoryAuto || h >= MinHistory && h <= mostHistory {
+	if h == HistoryForever || h == HistoryAuto || h >= MinHistory && h <= maxHistory {
 		return nil
 	}
 	return fault.New(fault.Invalid, "a keyspace can't keep its history for %v",
-		time.Duration(min(max(h, -mostHistory), mostHistory))*time.Millisecond).
+		time.Duration(min(max(h, -maxHistory), maxHistory))*time.Millisecond).
 		WithRemedy("use 10 minutes or more, auto or forever")
 }

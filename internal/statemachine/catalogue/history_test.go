@@ -4,7 +4,7 @@ import "testing"
 
 // A keyspace with a longer history than before says from when on it is complete: earlier versions
 // may be on their way out. That is over once the new history no longer reaches back to them.
-func TestALongerHistoryBegins(t *testing.T) {
+func TestAlterRecordsStartOfLongerHistory(t *testing.T) {
 	const minute, hour, now = 60 * 1000, 60 * 60 * 1000, 1_800_000_000_000
 	k := Keyspace{History: HistoryAuto}
 	for _, x := range []struct {

@@ -37,10 +37,10 @@ type Memory struct {
 	RangeChanged func(was, is *base.RangeDescriptor)
 
 	// The records by their ids.
-	nodes  map[base.NodeID]*Node
-	ranges map[base.RangeID]*base.RangeDescriptor
-	topics map[base.TopicID]*Topic
-	spaces map[base.KeyspaceID]*Keyspace
+	nodes     map[base.NodeID]*Node
+	ranges    map[base.RangeID]*base.RangeDescriptor
+	topics    map[base.TopicID]*Topic
+	keyspaces map[base.KeyspaceID]*Keyspace
 
 	counters Rows[Counters]   // one
 	rules    Rows[rbac.Rules] // one, or none
@@ -67,7 +67,7 @@ func NewMemory() *Memory {
 	}
 	m.nodes, m.Nodes.changed = index(func(n *Node) base.NodeID { return n.Node })
 	m.topics, m.Topics.changed = index(func(t *Topic) base.TopicID { return t.ID })
-	m.spaces, m.Keyspaces.changed = index(func(k *Keyspace) base.KeyspaceID { return k.ID })
+	m.keyspaces, m.Keyspaces.changed = index(func(k *Keyspace) base.KeyspaceID { return k.ID })
 	m.counters.changed = func(_, is *Counters) { m.Counters = *is }
 	m.rules.changed = func(_, is *rbac.Rules) { m.Rules = *is }
 	ranges, changed := index(func(d *base.RangeDescriptor) base.RangeID { return d.Range })
@@ -104,7 +104,7 @@ func (m *Memory) Range(id base.RangeID) *base.RangeDescriptor { return m.ranges[
 func (m *Memory) Topic(id base.TopicID) *Topic { return m.topics[id] }
 
 // Keyspace returns a keyspace by its id, or nil.
-func (m *Memory) Keyspace(id base.KeyspaceID) *Keyspace { return m.spaces[id] }
+func (m *Memory) Keyspace(id base.KeyspaceID) *Keyspace { return m.keyspaces[id] }
 
 // Deleting says whether a user has ordered a deletion that is not done yet.
 func (m *Memory) Deleting(d Deletion) bool { return m.Deletions.Get(DeletionKey(d)) != nil }
@@ -205,7 +205,7 @@ func (r *Rows[T]) put(key, value []byte) error {
 		return err
 	}
 	was, _ := r.tree.ReplaceOrInsert(row[T]{string(key), &record})
-	r.note(was.record, &record)
+	r.notifyChanged(was.record, &record)
 	return nil
 }
 
@@ -217,11 +217,11 @@ func (r *Rows[T]) delete(s base.Span) {
 	})
 	for _, x := range gone {
 		r.tree.Delete(x)
-		r.note(x.record, nil)
+		r.notifyChanged(x.record, nil)
 	}
 }
 
-func (r *Rows[T]) note(was, is *T) {
+func (r *Rows[T]) notifyChanged(was, is *T) {
 	if r.changed != nil {
 		r.changed(was, is)
 	}

@@ -7,7 +7,7 @@ import (
 )
 
 // What was put and deleted in the system range is what the copy in memory has.
-func TestMemory(t *testing.T) {
+func TestMemoryMirrorsPutsAndDeletes(t *testing.T) {
 	m := NewMemory()
 	b := Bootstrap{Cluster: base.ClusterID{1}, Nodes: []base.NodeDescriptor{{Node: 1, Peer: "a"}, {Node: 2, Peer: "b"}}}
 	for _, r := range b.Records() {

@@ -12,19 +12,19 @@ import (
 // Records are ordinary keys of the system keyspace: a table's name, a slash,
 // the record's own key. Table says how values are encoded.
 const (
-	tableCluster  = "cluster"   // the one Cluster record
-	tableCounters = "counters"  // the one Counters record
-	tableNode     = "node/"     // by node id
-	tableKeyspace = "keyspace/" // by name
-	tableHorizon  = "horizon/"  // by keyspace id
-	tableTopic    = "topic/"    // by name
-	tableGroup    = "group/"    // by topic id, then name
-	tableRange    = "range/"    // by the span's end, so that a seek finds a key's range
-	tableDropped  = "dropped/"  // by range id, until all its replicas are destroyed
-	tableMove     = "move/"     // by range id, until it is done or cannot be done
-	tableSetting  = "setting/"  // by name
-	tableDrain    = "drain/"    // by node id, until the drain is taken back or the node is removed
-	tableDeletion = "deletion/" // by keyspace id, then topic id, until the deletion is done
+	tableCluster     = "cluster"   // the one Cluster record
+	tableCounters    = "counters"  // the one Counters record
+	tableNode        = "node/"     // by node id
+	tableKeyspace    = "keyspace/" // by name
+	tableGCThreshold = "horizon/"  // by keyspace id
+	tableTopic       = "topic/"    // by name
+	tableGroup       = "group/"    // by topic id, then name
+	tableRange       = "range/"    // by the span's end, so that a seek finds a key's range
+	tableDropped     = "dropped/"  // by range id, until all its replicas are destroyed
+	tableMove        = "move/"     // by range id, until it is done or cannot be done
+	tableSetting     = "setting/"  // by name
+	tableDrain       = "drain/"    // by node id, until the drain is taken back or the node is removed
+	tableDeletion    = "deletion/" // by keyspace id, then topic id, until the deletion is done
 
 	// Who may do what. The prefix stands before all four tables.
 	prefixAccess = "access/"
@@ -173,7 +173,7 @@ func KeyspaceKey(name string) []byte { return systemKey(tableKeyspace + name) }
 func KeyspacesSpan() base.Span { return tableSpan(tableKeyspace) }
 
 // GCThresholdKey returns the key of a keyspace's horizon.
-func GCThresholdKey(ks base.KeyspaceID) []byte { return orderedID(tableHorizon, uint64(ks)) }
+func GCThresholdKey(ks base.KeyspaceID) []byte { return orderedID(tableGCThreshold, uint64(ks)) }
 
 // TopicKey returns the key of a topic's record.
 func TopicKey(name string) []byte { return systemKey(tableTopic + name) }

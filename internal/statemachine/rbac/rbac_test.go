@@ -62,7 +62,7 @@ func checkModel(t *rapid.T) {
 }
 
 // Grants together must cover the whole span of a call.
-func TestGrantsAddUp(t *testing.T) { property.Check(t, checkModel) }
+func TestPermissionsCombineGrants(t *testing.T) { property.Check(t, checkModel) }
 
 func FuzzGrantsAddUp(f *testing.F) { f.Fuzz(rapid.MakeFuzz(checkModel)) }
 
@@ -90,7 +90,7 @@ func TestParse(t *testing.T) {
 	}
 }
 
-func TestBadGrants(t *testing.T) {
+func TestParseRejectsInvalidGrants(t *testing.T) {
 	for text, why := range map[string]string{
 		"write:shop/[m,a)": "not above its start",
 		"write:shop/[a,a)": "not above its start",
@@ -141,7 +141,7 @@ func FuzzParse(f *testing.F) {
 	})
 }
 
-func TestBadRecords(t *testing.T) {
+func TestInvalidRecordsAreRejected(t *testing.T) {
 	many := make([]Grant, MaxGrants+1)
 	for what, err := range map[string]error{
 		"a user named node":     (&User{Name: "node"}).Check(),
@@ -169,7 +169,7 @@ func grantsOf(t *testing.T, texts ...string) []Grant {
 	return list
 }
 
-func TestBook(t *testing.T) {
+func TestSnapshot(t *testing.T) {
 	hash := func(n byte) (h [32]byte) { h[0] = n; return h }
 	b := NewSnapshot(Rules{On: true, Changes: 9},
 		[]*User{{Name: "ann", Grants: grantsOf(t, "read:shop/a/*"), Roles: []string{"staff", "gone"}, Since: 4}},

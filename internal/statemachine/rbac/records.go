@@ -23,8 +23,8 @@ const (
 	Root = "root"
 	// Anonymous is the user of callers who prove nothing. He may do nothing unless he has a record.
 	Anonymous = "anonymous"
-	// node is the name by which nodes prove themselves to each other.
-	node = "node"
+	// nodeName is the name by which nodes prove themselves to each other.
+	nodeName = "node"
 )
 
 // Rules is the record that says whether rights are looked at, and how often users, roles, tokens
@@ -79,7 +79,7 @@ type Token struct {
 
 // Check refuses users that no cluster can have.
 func (u *User) Check() error {
-	if u.Name == node {
+	if u.Name == nodeName {
 		return fault.New(fault.Invalid, "no user can be called %q: nodes prove themselves to each other by that name",
 			u.Name).
 			WithRemedy("use another name")
@@ -209,7 +209,7 @@ func (b *Snapshot) Permissions(user string) *Permissions {
 }
 
 // Explain says whether a user may do something, and why.
-func (b *Snapshot) Explain(user string, need Grant) (allowed bool, because string) {
+func (b *Snapshot) Explain(user string, need Grant) (allowed bool, reason string) {
 	u := b.Users[user]
 	switch {
 	case user == Root:

@@ -96,51 +96,51 @@ func suggest(a Action, keyspace, keys, meaning string) string {
 
 // Parse reads a grant that is written as String writes it.
 func Parse(text string) (Grant, error) {
-	verb, on, some := strings.Cut(text, ":")
+	verb, target, hasTarget := strings.Cut(text, ":")
 	g := Grant{Action: Action(max(0, slices.Index(actions[:], verb)))}
-	refuse := func(remedy, why string) (Grant, error) {
-		return Grant{}, fault.New(fault.Invalid, "%q is no grant: %s", text, why).WithRemedy("%s", remedy)
+	reject := func(remedy, reason string) (Grant, error) {
+		return Grant{}, fault.New(fault.Invalid, "%q is no grant: %s", text, reason).WithRemedy("%s", remedy)
 	}
 	switch {
 	case text == "":
-		return refuse(exampleGrants, "it is empty")
+		return reject(exampleGrants, "it is empty")
 	case g.Action == 0 || g.Action >= See:
-		return refuse("use read, write, publish, subscribe, manage, view or admin", "it begins with no action")
+		return reject("use read, write, publish, subscribe, manage, view or admin", "it begins with no action")
 	case g.Action.onCluster():
-		if some {
-			return refuse("write only "+verb, "it is on the whole cluster")
+		if hasTarget {
+			return reject("write only "+verb, "it is on the whole cluster")
 		}
 		return g, nil
-	case on == "":
-		return refuse(exampleGrants, "it says not on what")
+	case target == "":
+		return reject(exampleGrants, "it says not on what")
 	}
-	keyspace, keys, slash := strings.Cut(on, "/")
+	keyspace, keys, slash := strings.Cut(target, "/")
 	switch {
 	case g.Action != Manage && !g.Action.onKeys() && slash:
-		return refuse("write it like "+verb+":mail or "+verb+":mail-*", "topics have no slash in their names")
-	case g.Action.onKeys() && !slash && strings.ContainsAny(on, special[1:]):
-		return refuse(suggest(g.Action, "default", on, "for the keyspace default; each keyspace needs its own grant"),
+		return reject("write it like "+verb+":mail or "+verb+":mail-*", "topics have no slash in their names")
+	case g.Action.onKeys() && !slash && strings.ContainsAny(target, special[1:]):
+		return reject(suggest(g.Action, "default", target, "for the keyspace default; each keyspace needs its own grant"),
 			"it names no keyspace")
 	case g.Action.onKeys() && !slash:
-		return refuse(suggest(g.Action, on, "*", "for all keys of that keyspace"), "it names a keyspace and no keys")
+		return reject(suggest(g.Action, target, "*", "for all keys of that keyspace"), "it names a keyspace and no keys")
 	case g.Action.onKeys() && keyspace == "":
-		return refuse(suggest(g.Action, "default", on, "for the keyspace default, if the keys begin with a slash"),
+		return reject(suggest(g.Action, "default", target, "for the keyspace default, if the keys begin with a slash"),
 			"it names no keyspace")
 	case slash && keyspace == "": // the grant would be on topics
-		return refuse(suggest(g.Action, "default", "*", "for the keyspace default"), "it names no keyspace")
+		return reject(suggest(g.Action, "default", "*", "for the keyspace default"), "it names no keyspace")
 	case slash && strings.Contains(keyspace, "*"):
-		return refuse("use one grant for each keyspace, like "+verb+":shop/*", "keyspace names take no wildcards")
+		return reject("use one grant for each keyspace, like "+verb+":shop/*", "keyspace names take no wildcards")
 	case g.Action == Manage && slash && keys != "*":
-		return refuse(suggest(Manage, keyspace, "*", "to manage all of it"), "a keyspace is managed as a whole")
+		return reject(suggest(Manage, keyspace, "*", "to manage all of it"), "a keyspace is managed as a whole")
 	case slash:
 		name, err := unescape(keyspace)
 		if err != nil {
 			return Grant{}, err
 		}
-		g.Keyspace, on = string(name), keys
+		g.Keyspace, target = string(name), keys
 	}
 	var err error
-	g.Span, err = span(on)
+	g.Span, err = span(target)
 	return g, err
 }
 
