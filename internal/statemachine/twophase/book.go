@@ -12,19 +12,22 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// TxnTable is what a replica keeps in memory of the attempts in its range: those that have locks
-// there, or a record that others may need. Commands keep it up to date. Rebuild reads it from the
-// store, after a start, a split and a snapshot. Nothing that a command does depends on it.
+// TxnTable is a replica's in-memory index of the transaction attempts in its range: those that hold
+// locks there, and those whose primary record other ranges may still need. Applying a command keeps
+// the table up to date, and Rebuild reads it from the state store after a restart, a split or a
+// snapshot. The result of a command never depends on the table.
 type TxnTable struct {
-	entries   map[base.Attempt]*txnEntry
-	lowest    base.Timestamp // below all locks; 0: unknown
-	nextSweep base.Timestamp // the first attempt whose abort need not be remembered expires then; 0: none is
+	entries map[base.Attempt]*txnEntry
+	lowest  base.Timestamp // cached minimum timestamp of all locks; 0 if it must be recomputed
+	// nextSweep is the earliest expiry of an aborted attempt, after which a Sweep can delete its
+	// record. It is 0 if there is no such record.
+	nextSweep base.Timestamp
 }
 
 type txnEntry struct {
 	base.Holder
 	locks  int
-	record bool // the primary's
+	record bool // the range holds the primary record of the attempt
 }
 
 func (b *TxnTable) entry(id base.Attempt) *txnEntry {
@@ -39,7 +42,7 @@ func (b *TxnTable) entry(id base.Attempt) *txnEntry {
 	return h
 }
 
-// lock notes that an attempt has n more locks here.
+// lock records that an attempt has acquired n more locks in the range.
 func (b *TxnTable) lock(by *base.Holder, n int) {
 	if b == nil {
 		return
@@ -52,7 +55,7 @@ func (b *TxnTable) lock(by *base.Holder, n int) {
 	h.locks += n
 }
 
-// unlock notes that n locks of an attempt are gone.
+// unlock records that an attempt has released n locks.
 func (b *TxnTable) unlock(of base.Attempt, n int) {
 	if b == nil || n == 0 {
 		return
@@ -71,7 +74,8 @@ func (b *TxnTable) dropIfUnused(h *txnEntry) {
 	}
 }
 
-// record notes the record of a part; one without a state is gone.
+// record updates the table after the transaction record of a part has changed. A record with a zero
+// State means that the record was deleted.
 func (b *TxnTable) record(of base.Attempt, anchor []byte, rec *Record) {
 	if b == nil {
 		return
@@ -90,7 +94,7 @@ func (b *TxnTable) record(of base.Attempt, anchor []byte, rec *Record) {
 	}
 }
 
-// Rebuild reads the book of a range.
+// Rebuild resets the table from the locks, event intents and transaction records stored in span.
 func (b *TxnTable) Rebuild(r storage.Reader, span base.Span) error {
 	*b = TxnTable{}
 	if err := mvcc.VisitLocks(r, span, func(l *mvcc.Lock) bool { b.lock(&l.Holder, 1); return true }); err != nil {
@@ -105,8 +109,8 @@ func (b *TxnTable) Rebuild(r storage.Reader, span base.Span) error {
 	return visit(r, span, b.record)
 }
 
-// Older returns who has been here since before a timestamp, the oldest first. A holder without a
-// Key has no lock here any more, but the primary's record is still to be finished.
+// Older returns the attempts that were prepared in this range before a timestamp, oldest first. A
+// holder without a Key has no locks left here, but its primary record still has to be cleaned up.
 func (b *TxnTable) Older(than base.Timestamp) []base.Holder {
 	var old []base.Holder
 	for h := range maps.Values(b.entries) {
@@ -120,8 +124,9 @@ func (b *TxnTable) Older(than base.Timestamp) []base.Holder {
 	return old
 }
 
-// Settled returns the timestamp up to which nothing will be written in the range any more, given
-// its last stamp.
+// Settled returns the range's closed timestamp: nothing will be written at or below it any more.
+// last is the highest timestamp that the range has applied. The result is lower if the range has
+// locks, because their transactions may still commit at the timestamp of the lock.
 func (b *TxnTable) Settled(last base.Timestamp) base.Timestamp {
 	if plant.On(plant.SettledIsLast) {
 		return last
@@ -137,24 +142,26 @@ func (b *TxnTable) Settled(last base.Timestamp) base.Timestamp {
 	return min(last, b.lowest-1)
 }
 
-// resetSweep forgets which aborts are remembered. The Sweep then notes those that stay.
+// resetSweep clears nextSweep. The Sweep command then reports the abort records that it keeps,
+// which recomputes the value.
 func (b *TxnTable) resetSweep() {
 	if b != nil {
 		b.nextSweep = 0
 	}
 }
 
-// Holds says whether an attempt has locks here.
+// Holds reports whether an attempt holds locks in the range.
 func (b *TxnTable) Holds(id base.Attempt) bool {
 	h := b.entries[id]
 	return h != nil && h.locks > 0
 }
 
-// Sweeps says whether a Sweep would remove something at this time.
+// Sweeps reports whether a Sweep would delete an expired abort record at the given range clock.
 func (b *TxnTable) Sweeps(clock base.Timestamp) bool { return b.nextSweep != 0 && clock > b.nextSweep }
 
-// Needed says whether a transaction has locks here, or may ask for the outcome.
+// Needed reports whether a transaction still depends on the range, because it holds locks here or
+// because its outcome is recorded here.
 func (b *TxnTable) Needed() bool { return len(b.entries) > 0 }
 
-// Empty says whether there is nothing to end and nothing to sweep.
+// Empty reports whether there is no attempt to resolve and no abort record to sweep.
 func (b *TxnTable) Empty() bool { return len(b.entries) == 0 && b.nextSweep == 0 }

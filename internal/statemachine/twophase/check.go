@@ -8,22 +8,23 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 )
 
-// Check validates the reads of a transaction: no key in Reads may have a version after Snapshot and
-// up to At. It has no answer. It fails with Conflict if there is such a version, and with Compacted
-// if the snapshot is below the GC threshold.
+// Check validates the read set of a transaction: no key in Reads may have a version after Snapshot
+// and up to At. It returns no data. It fails with Conflict if there is such a version, and with
+// Compacted if the snapshot is below the GC threshold.
 //
-// Tombstones count. A conflict is final for the request, so a delayed attempt with a later commit
-// timestamp must find it too, even if the key has been deleted again by then.
+// Tombstones count as versions. A conflict is final for the request, so a delayed attempt with a
+// later commit timestamp must find it too, even if the key has been deleted again by then.
 type Check struct {
 	Reads        []base.Span
 	Snapshot, At base.Timestamp
 }
 
-// Queries returns the two reads that validate a span of one range. The host runs them at c.At and
-// passes the results to Verify. The second one fails if the history of the snapshot is gone.
+// Queries returns the two reads that validate a span of one range. The caller runs them at c.At and
+// passes the results to Verify. The second read fails if the snapshot is below the GC threshold.
 //
 // legacy is for clusters below command.ChangedLevel, whose nodes cannot search for tombstones. The
-// reads then compare the keys at both timestamps, which misses a key that was created and deleted.
+// reads then compare the keys at both timestamps, which misses a key that was created and deleted
+// in between.
 func (c *Check) Queries(span base.Span, legacy bool) (now, then mvcc.Op) {
 	now, then = mvcc.Op{Kind: mvcc.OpRange, Span: span}, mvcc.Op{Kind: mvcc.OpRange, Span: span}
 	if legacy || plant.On(plant.TombstonesUnchecked) {
@@ -33,7 +34,7 @@ func (c *Check) Queries(span base.Span, legacy bool) (now, then mvcc.Op) {
 	}
 	now.Range = mvcc.RangeOptions{Changed: true, MinMod: c.Snapshot + 1}
 	then.Span, then.Range = base.PointSpan(span.Start), now.Range
-	then.Range.At = c.Snapshot // so it finds nothing
+	then.Range.At = c.Snapshot // matches no version; only checks the GC threshold
 	return now, then
 }
 
@@ -45,10 +46,10 @@ func (c *Check) Verify(span base.Span, now, then mvcc.RangeResult) error {
 	if now.Count == then.Count {
 		return nil
 	}
-	what := "a key from %q on was deleted"
+	what := "a key in the span starting at %q was deleted"
 	if span.IsPoint() {
 		what = "key %q was deleted"
 	}
 	return fault.New(fault.Conflict, what+" after the transaction had read it at revision %d",
-		keys.UserKey(span.Start), uint64(c.Snapshot)).WithRemedy("run the transaction again")
+		keys.UserKey(span.Start), uint64(c.Snapshot)).WithRemedy("retry the transaction")
 }

@@ -11,65 +11,73 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// Message is a step that a Coordinator or a Recovery wants done. Its host has it done until there
-// is an answer, or until no time is left, and calls Answer with that. The order of answers does not
-// matter, and an answer may be missing.
+// Message is a request that a Coordinator or a Recovery asks its host (package txn) to send. The
+// host retries it until it gets a response or times out, and then calls HandleResponse. Responses
+// may arrive in any order, or not at all.
 type Message struct {
-	// Body is one of these:
-	//   - *Prewrite and *Probe, for the range that holds the anchor;
-	//   - *Outcome, for all ranges that hold its spans, the one with the anchor first. Only that
-	//     one gets the anchor, and its answer is the message's;
-	//   - *Check, which any node can do.
+	// Body is one of the following:
+	//   - *Prewrite or *Probe, sent to the range that holds the part's anchor key.
+	//   - *Outcome, sent to every range that holds one of its spans, starting with the range that
+	//     holds the anchor. Only that range receives the anchor, and its response is the response
+	//     to the message.
+	//   - *Check, which any node can execute.
 	Body any
-	// Decides says that the outcome holds only if the primary's record agrees. If it does not, the
-	// ranges behind the first one hear nothing. All other outcomes are facts, and a part that was
-	// split must hear of them everywhere: the range with its anchor may have forgotten the attempt,
-	// because it has heard already.
+	// Decides marks an outcome that is only a proposal to the primary record. If the record already
+	// holds the opposite outcome, the host must not forward the proposal to further ranges.
+	//
+	// Any other outcome is already decided and must reach every range of a part that was split,
+	// whatever the first range responds: that range may have resolved the attempt earlier and
+	// deleted its record.
 	Decides bool
-	// Lazy says that nobody waits for the answer: the client has its own.
+	// Lazy is set if the client already has its result, so the message may be delayed for batching.
 	Lazy bool
 	part int
 	step step
 }
 
-// step is what a machine waits for.
+// step is the phase of a Coordinator or a Recovery, named after the responses that it waits for.
 type step uint8
 
 const (
-	preparing step = iota // answers of all parts
-	checking              // that what was read has not changed
-	deciding              // the primary's record
-	resolving             // that all parts know the outcome
+	preparing step = iota // waiting for the prewrites; in a Recovery, for the probe of the primary
+	checking              // validating the read set; in a Recovery, probing the other parts
+	deciding              // waiting for the primary to record the outcome
+	resolving             // waiting for all parts to apply the outcome
 	ended
 )
 
-// Verdict is what a client may be told after an attempt.
+// Verdict is the result of one commit attempt, as it may be reported to the client.
 type Verdict struct {
-	Committed base.Timestamp // 0: it has not, or nobody knows
-	Cause     error          // if it has not committed
+	Committed base.Timestamp // the commit timestamp; 0 if the attempt failed or its outcome is unknown
+	Cause     error          // the error, if Committed is 0
 	Final     bool           // no other attempt of the request can commit either
-	Ambiguous bool           // the attempt may have committed, or still do so
+	Ambiguous bool           // the attempt may have committed, or may still commit
 }
 
-// Coordinator tries once to commit a transaction that writes several ranges, or reads elsewhere
-// than it writes.
+// Coordinator runs one attempt of a Percolator-style two-phase commit, for a transaction that
+// writes to several ranges or reads from ranges that it does not write.
 //
-// Each part gets a Prewrite, and the highest of their stamps is the commit timestamp. If all that
-// was read is also written, the attempt is committed once all parts are prepared: whoever finds
-// them so commits it too. Otherwise the primary's record decides, after the other reads were
-// repeated at the commit timestamp.
+// It sends a Prewrite to each part. The commit timestamp is the highest timestamp among the
+// responses. If the transaction writes every key that it read, the attempt is a parallel commit: it
+// is committed as soon as all parts are prepared, and a Recovery that finds them all prepared
+// commits it too. Otherwise the coordinator validates the remaining reads at the commit timestamp,
+// and the primary record decides the outcome.
 type Coordinator struct {
 	outcome
-	prewrites  []Prewrite
-	check      Check
-	missing    int   // answers to Prewrites
-	mayCommit  bool  // others can commit the attempt. Once they have, its record may be gone, as if it had been aborted
-	abortCause error // the attempt is given up
+	prewrites []Prewrite
+	check     Check
+	missing   int // prewrites that have not been acknowledged
+	// mayCommit is set if a recovery or a duplicated message can commit the attempt without this
+	// coordinator noticing. The primary record may be deleted after such a commit, which looks the
+	// same as an abort, so the verdict of a failed attempt is then ambiguous.
+	mayCommit  bool
+	abortCause error // why the coordinator aborts the attempt
 	verdict    *Verdict
 }
 
-// NewCoordinator returns a coordinator for writes in the order of their keys, and items by
-// partition, one list for each range, and the spans that the client read at a snapshot.
+// NewCoordinator returns the coordinator of one attempt. writes and items each have one list per
+// range; writes are sorted by key, and items by partition. reads are the spans that the client read
+// at snapshot.
 func NewCoordinator(
 	id base.Attempt, snapshot base.Timestamp, reads []base.Span, writes [][]mvcc.Write, items [][]timeline.Item,
 ) *Coordinator {
@@ -78,7 +86,7 @@ func NewCoordinator(
 	for _, list := range writes {
 		c.prewrites = append(c.prewrites, Prewrite{Attempt: id, Snapshot: snapshot, Writes: list})
 	}
-	for _, list := range items { // all partitions stand behind all keys
+	for _, list := range items { // partition keys sort after all user keys
 		c.prewrites = append(c.prewrites, Prewrite{Attempt: id, Snapshot: snapshot, Items: list})
 	}
 	for i := range c.prewrites {
@@ -93,8 +101,8 @@ func NewCoordinator(
 	return c
 }
 
-// divideRead divides what the client read: the Prewrites check the keys that they lock, and everything
-// between these is read again.
+// divideRead distributes the validation of a span that the client read. Each Prewrite validates the
+// keys that it locks, and the Check validates the gaps between those keys.
 func (c *Coordinator) divideRead(span base.Span) {
 	for i := range c.prewrites {
 		p := &c.prewrites[i]
@@ -114,14 +122,14 @@ func (c *Coordinator) divideRead(span base.Span) {
 	c.addToCheck(span)
 }
 
-// addToCheck notes a span to be read again, unless it is empty.
+// addToCheck adds a span to those that are validated at the commit timestamp, unless it is empty.
 func (c *Coordinator) addToCheck(span base.Span) {
 	if len(span.End) == 0 || bytes.Compare(span.Start, span.End) < 0 {
 		c.check.Reads = append(c.check.Reads, span)
 	}
 }
 
-// Begin returns the first messages.
+// Begin returns the first messages to send: one Prewrite for each part.
 func (c *Coordinator) Begin() (send []Message) {
 	for i := range c.prewrites {
 		send = append(send, Message{Body: &c.prewrites[i], part: i})
@@ -129,16 +137,16 @@ func (c *Coordinator) Begin() (send []Message) {
 	return send
 }
 
-// Verdict returns what the client may be told; nil if that is not known yet. It does not change any
-// more, but there may be more to send.
+// Verdict returns the result for the client, or nil if it is not known yet. Once set, the verdict
+// never changes, but the coordinator may still have messages to send.
 func (c *Coordinator) Verdict() *Verdict { return c.verdict }
 
-// Ended says whether the coordinator has nothing more to do than to let the primary forget the
-// attempt.
+// Ended reports whether the coordinator is finished, apart from the last message, which lets the
+// primary delete its record.
 func (c *Coordinator) Ended() bool { return c.step == ended }
 
-// HandleResponse takes the answer to a message and returns the next ones. An error says that there
-// is none, or why a Prewrite was refused.
+// HandleResponse processes the response to a message and returns the messages to send next. err is
+// set if no response arrived, or if a Prewrite or a Check was rejected.
 func (c *Coordinator) HandleResponse(m Message, a Response, err error) []Message {
 	send := c.advance(m, a, err)
 	for i := range send {
@@ -149,7 +157,7 @@ func (c *Coordinator) HandleResponse(m Message, a Response, err error) []Message
 
 func (c *Coordinator) advance(m Message, a Response, err error) []Message {
 	if m.step != c.step {
-		return nil // it comes too late to matter
+		return nil // a late response from an earlier phase
 	}
 	switch c.step {
 	case preparing:
@@ -158,7 +166,7 @@ func (c *Coordinator) advance(m Message, a Response, err error) []Message {
 		if err != nil {
 			return c.abort(err)
 		}
-		c.mayCommit = true // the message may arrive twice
+		c.mayCommit = true // a duplicate of the commit message may take effect unnoticed
 		return c.decide(c.at)
 	case deciding:
 		return c.decided(a, err)
@@ -168,8 +176,9 @@ func (c *Coordinator) advance(m Message, a Response, err error) []Message {
 	return nil
 }
 
-// reportIfEnded tells why an attempt has failed only when its locks are gone, so that the next one
-// does not meet them.
+// reportIfEnded sets the verdict of a failed attempt once the coordinator has ended, and returns
+// send unchanged. Waiting until the locks are released keeps the next attempt from running into
+// them.
 func (c *Coordinator) reportIfEnded(send []Message) []Message {
 	if c.step == ended {
 		c.setVerdict(Verdict{Cause: c.abortCause, Ambiguous: c.mayCommit})
@@ -185,11 +194,11 @@ func (c *Coordinator) prepared(part int, a Response, err error) []Message {
 		return c.abort(err)
 	case a.Done:
 		if c.setVerdict(Verdict{Committed: a.At}); len(c.parts) == 1 {
-			c.step = ended // nothing is prepared anywhere
+			c.step = ended // no part is prepared, so there is nothing to clean up
 			return nil
 		}
 		return c.abort(nil)
-	case a.State == Committed: // somebody has recovered this attempt
+	case a.State == Committed: // a recovery has already committed this attempt
 		c.setVerdict(Verdict{Committed: a.At})
 		return c.conclude(a.At, noPart)
 	case a.State != Prepared:
@@ -205,7 +214,7 @@ func (c *Coordinator) prepared(part int, a Response, err error) []Message {
 		return nil
 	}
 	if c.prewrites[0].Implicit {
-		c.setVerdict(Verdict{Committed: c.at}) // nothing can undo it any more
+		c.setVerdict(Verdict{Committed: c.at}) // parallel commit: the attempt can no longer abort
 		return c.decide(c.at)
 	}
 	if plant.On(plant.ReadsNotRepeated) {
@@ -215,8 +224,9 @@ func (c *Coordinator) prepared(part int, a Response, err error) []Message {
 	return []Message{{Body: &c.check, step: checking}}
 }
 
-// handleRejection aborts an attempt of which a part will never be prepared. Nobody can commit it, so the
-// primary need not be asked, and the range that refused has nothing to undo.
+// handleRejection aborts an attempt after a range has definitely rejected one of its parts. That
+// part will never be prepared, so no recovery can commit the attempt. The primary therefore does
+// not have to decide, and the rejecting range has nothing to undo.
 func (c *Coordinator) handleRejection(part int, cause error) []Message {
 	c.abortCause, c.mayCommit = cause, false
 	if Final(cause) {
@@ -225,7 +235,7 @@ func (c *Coordinator) handleRejection(part int, cause error) []Message {
 	return c.reportIfEnded(c.conclude(0, part))
 }
 
-// abort has the primary abort the attempt, unless somebody has committed it.
+// abort asks the primary to abort the attempt. This has no effect if a recovery has committed it.
 func (c *Coordinator) abort(cause error) []Message {
 	c.abortCause = cause
 	return c.decide(0)
@@ -234,14 +244,18 @@ func (c *Coordinator) abort(cause error) []Message {
 func (c *Coordinator) decided(a Response, err error) []Message {
 	implicit := c.at != 0 && c.prewrites[0].Implicit
 	switch {
-	case err != nil: // those who meet the locks find out
+	case err != nil: // the primary did not respond; recovery will resolve the locks
 		c.step = ended
-		c.setVerdict(Verdict{Cause: orElse(c.abortCause, err), Final: Final(c.abortCause), Ambiguous: c.mayCommit && !Final(c.abortCause)})
+		c.setVerdict(Verdict{
+			Cause:     orElse(c.abortCause, err),
+			Final:     Final(c.abortCause),
+			Ambiguous: c.mayCommit && !Final(c.abortCause),
+		})
 		return nil
 	case a.State == Committed:
 		c.setVerdict(Verdict{Committed: a.At})
 		return c.decidedAs(a.At)
-	case implicit: // somebody has committed and finished it, and its record is gone
+	case implicit: // a recovery finished the parallel commit and deleted the record
 		return c.conclude(c.at, primary)
 	}
 	if plant.On(plant.AbortedIsCommitted) && c.at != 0 {
@@ -254,7 +268,7 @@ func (c *Coordinator) decided(a Response, err error) []Message {
 	return c.reportIfEnded(c.decidedAs(0))
 }
 
-var errAborted = fault.New(fault.Unavailable, "another node has given up the attempt to commit")
+var errAborted = fault.New(fault.Unavailable, "another node has aborted the commit attempt")
 
 func orElse(err, other error) error {
 	if err == nil {
@@ -263,16 +277,16 @@ func orElse(err, other error) error {
 	return err
 }
 
-// setVerdict notes what the client is told, once.
+// setVerdict sets the result for the client. Only the first call has an effect.
 func (c *Coordinator) setVerdict(v Verdict) {
 	if c.verdict == nil {
 		c.verdict = &v
 	}
 }
 
-// Final says whether a refusal holds for all attempts of a request. A part looks for earlier ones
-// before it refuses so. A range that was deleted has forgotten them: then nobody answers, and the
-// error names no range.
+// Final reports whether a rejection applies to every attempt of the request. A range returns such
+// an error only after it has searched for earlier attempts. A deleted range cannot search, so
+// NotFound is final only if it comes from a range, which then puts its ID into the error.
 func Final(cause error) bool {
 	switch fault.KindOf(cause) {
 	case fault.Conflict, fault.Compacted, fault.FutureRevision, fault.Invalid, fault.TooLarge, fault.ItemRefused:
@@ -285,18 +299,19 @@ func Final(cause error) bool {
 	return false
 }
 
-// outcome is how both machines end: the primary's record decides, then all other parts hear of it,
-// and then nobody needs the record of a committed attempt any more.
+// outcome is the second phase of the commit, shared by Coordinator and Recovery. First the primary
+// record decides. Then all other parts are resolved. Finally, if the attempt committed, the primary
+// record is deleted.
 type outcome struct {
 	id          base.Attempt
 	parts       []Part
-	at          base.Timestamp // at which the attempt commits; 0: it is aborted
+	at          base.Timestamp // the commit timestamp; 0 means abort
 	step        step
-	pending     int // parts that have not answered
+	pending     int // parts that have not acknowledged the outcome
 	unconfirmed bool
 }
 
-// decide has the primary's record become an outcome.
+// decide asks the primary to record an outcome: commit at the timestamp, or abort if it is 0.
 func (o *outcome) decide(at base.Timestamp) []Message {
 	o.step, o.at = deciding, at
 	send := []Message{o.message(0)}
@@ -306,7 +321,7 @@ func (o *outcome) decide(at base.Timestamp) []Message {
 	return send
 }
 
-// message brings the outcome to a part.
+// message returns the message that delivers the outcome to a part.
 func (o *outcome) message(part int) Message {
 	p := o.parts[part]
 	hull := base.Span{Start: p.First, End: base.PointSpan(p.Last).End}
@@ -318,8 +333,9 @@ func (o *outcome) message(part int) Message {
 	}
 }
 
-// decidedAs goes on from the primary's answer to a decision. If that was another one, ranges that
-// were split from the primary's have not heard of it.
+// decidedAs continues with the outcome that the primary has recorded. If that differs from the
+// proposed outcome, the primary part is resolved again: the proposal was not forwarded to ranges
+// that were split off from the primary's range.
 func (o *outcome) decidedAs(at base.Timestamp) []Message {
 	if (at != 0) != (o.at != 0) {
 		return o.conclude(at, noPart)
@@ -327,13 +343,13 @@ func (o *outcome) decidedAs(at base.Timestamp) []Message {
 	return o.conclude(at, primary)
 }
 
-// Parts that need not hear how the attempt ended.
+// Values for the except argument of conclude, which is the index of the part to skip.
 const (
 	noPart  = -1
 	primary = 0
 )
 
-// conclude tells all parts but one how the attempt ended.
+// conclude sends the decided outcome to all parts except one.
 func (o *outcome) conclude(at base.Timestamp, except int) (send []Message) {
 	o.step, o.at = resolving, at
 	for i := range o.parts {
@@ -347,7 +363,7 @@ func (o *outcome) conclude(at base.Timestamp, except int) (send []Message) {
 	return send
 }
 
-// handleResolved counts a part that knows the outcome, or does not answer.
+// handleResolved counts a part that has applied the outcome, or has failed to respond.
 func (o *outcome) handleResolved(err error) []Message {
 	o.unconfirmed = o.unconfirmed || err != nil
 	if o.pending--; o.pending > 0 {
@@ -356,8 +372,9 @@ func (o *outcome) handleResolved(err error) []Message {
 	return o.releaseRecord()
 }
 
-// releaseRecord lets the primary forget a committed attempt. If a part has not answered, others still need
-// the record.
+// releaseRecord ends the attempt. If it committed, the returned message lets the primary delete its
+// record. The record is kept if a part has not acknowledged the outcome, because recovery will need
+// it to resolve that part.
 func (o *outcome) releaseRecord() []Message {
 	o.step = ended
 	if o.at == 0 || o.unconfirmed {

@@ -5,14 +5,14 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 )
 
-// This file has the decisions that a host of the state machines makes. They are here so that the
-// random walk runs the same code as package txn.
+// This file contains decisions that belong to the host of a Coordinator or Recovery, which is
+// package txn. They are defined here so that the randomized test (TestWalk) runs the same code.
 
 // Gone reports whether an error means that no range holds the keys any more. A range that still
-// exists names itself in its errors.
+// exists puts its ID into its errors.
 func Gone(err error) bool { return fault.KindOf(err) == fault.NotFound && fault.As(err).Range == 0 }
 
-// ResponseOf returns the answer to one message from the result of its command. A deleted range
+// ResponseOf extracts the response to one message from the result of its command. A deleted range
 // counts as having aborted the attempt.
 func ResponseOf(responses []Response, err error) (Response, error) {
 	switch {
@@ -48,8 +48,8 @@ func (o *Outcome) Within(in base.Span) (own Outcome, rest []base.Span) {
 	return own, rest
 }
 
-// Next returns the outcome for the remaining spans after a range has answered. It returns false if
-// no span remains, or if the outcome was a decision that the primary's record overruled.
+// Next returns the outcome for the remaining spans after a range has responded. It returns false if
+// no span remains, or if the outcome was a proposal that the primary record overruled.
 func (o *Outcome) Next(rest []base.Span, decides bool, a Response) (Outcome, bool) {
 	next := *o
 	next.Anchor, next.Spans = nil, rest
@@ -58,7 +58,7 @@ func (o *Outcome) Next(rest []base.Span, decides bool, a Response) (Outcome, boo
 }
 
 // Ends reports whether a failed attempt ends its request, so that the client may be told that
-// nothing was written. doubt is set if any attempt of the request may have committed.
+// nothing was written. ambiguous is set if any attempt of the request may have committed.
 func (v *Verdict) Ends(ambiguous bool) bool {
 	kind := fault.KindOf(v.Cause)
 	return v.Final || !ambiguous && (kind == fault.NotFound || kind == fault.TooLarge)

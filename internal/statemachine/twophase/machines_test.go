@@ -107,8 +107,8 @@ func (w *world) send(m interface {
 	}
 }
 
-// An attempt is committed in all of its ranges or in none, whatever gets lost and whoever recovers
-// it. Its client is told nothing else.
+// An attempt commits in all of its ranges or in none, whichever messages are lost and whichever
+// node recovers it. The client's verdict matches that outcome.
 func TestCommitIsAtomicAcrossParts(t *testing.T) {
 	ends := map[string]int{}
 	for seed := range uint64(30_000) {
@@ -189,8 +189,8 @@ func TestCommitIsAtomicAcrossParts(t *testing.T) {
 	}
 }
 
-// A span that was read is repeated but for the keys that are written, because the attempt has
-// locked these itself.
+// The Check validates a span that was read except for the written keys, which the attempt has
+// locked itself.
 func TestCheckExcludesWrittenKeys(t *testing.T) {
 	write := func(keys ...string) (list []mvcc.Write) {
 		for _, k := range keys {
@@ -211,8 +211,7 @@ func TestCheckExcludesWrittenKeys(t *testing.T) {
 	}
 }
 
-// Only messages for which nobody waits are lazy: the client has its answer, and it is that all is
-// done.
+// A message is lazy only if the client has already been told that the transaction committed.
 func TestCoordinatorMarksMessagesLazyAfterCommit(t *testing.T) {
 	for name, c := range map[string]struct {
 		reads  []base.Span

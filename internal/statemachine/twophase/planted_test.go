@@ -6,8 +6,8 @@ import (
 	"github.com/almanacdb/almanac/internal/core/plant"
 )
 
-// The walks find each of these mistakes. The first 52 are those of the protocol's model, in its
-// order.
+// The random walks must detect each of these injected bugs. The first 52 are those of the
+// protocol's model, in the same order.
 func TestPlanted(t *testing.T) {
 	if !plant.Built {
 		t.Skip("needs the build tag plant")

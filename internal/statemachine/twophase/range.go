@@ -13,25 +13,26 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// MaxLocks is how many locks a range may have. A part that needs more waits until others are done.
+// MaxLocks is the maximum number of locks in one range. A prewrite that would exceed it is rejected
+// as Busy, and can be retried after other transactions have finished.
 const MaxLocks = 1 << 16
 
-// Range is the range that a command changes.
+// Range is the state of the range to which a two-phase commit command is applied.
 type Range struct {
-	mvcc.Commit   // how writes are done there
+	mvcc.Commit   // parameters for writing keys
 	View          storage.View
 	Span          base.Span
 	Clock         base.Timestamp
 	LastTimestamp *base.Timestamp
-	Locks         *uint64           // their number
-	Policy        *base.TopicPolicy // of the range's topic; nil: it has keys
-	Ended         []timeline.Ended  // what a Resolve did to events
-	TxnTable      *TxnTable         // of the replica; nil: it has none
+	Locks         *uint64           // number of key locks and event intent records in the range
+	Policy        *base.TopicPolicy // policy of the range's topic; nil if the range holds keys
+	Ended         []timeline.Ended  // output: the effects of resolved transactions on events
+	TxnTable      *TxnTable         // the replica's index of attempts; may be nil
 }
 
-// Apply prepares a part. The order of its checks matters. An answer that is final for the request
-// may come only after the search for locks: until then, another attempt of the request may be
-// prepared here, and be committed later.
+// Apply prepares a part. The order of its checks matters. A rejection that is final for the request
+// may be returned only after the check for locks, because a lock may belong to another attempt of
+// the same request that will still commit.
 func (p *Prewrite) Apply(r *Range) (Response, error) {
 	part := p.Part()
 	if err := p.check(r.Policy != nil, part.First); err != nil {
@@ -59,9 +60,10 @@ func (p *Prewrite) Apply(r *Range) (Response, error) {
 		!(plant.On(plant.ExpiryByStamp) && r.At <= p.Attempt.Expires):
 		return Response{Record: Record{State: Aborted}}, nil
 	case *r.Locks+uint64(len(p.Writes)+len(p.Items)) > MaxLocks:
-		return Response{}, fault.New(fault.Busy, "transactions have %d locks in this range, and may have %d",
+		return Response{}, fault.New(fault.Busy,
+			"transactions hold %d locks in this range, and this one would exceed the limit of %d",
 			*r.Locks, MaxLocks).
-			WithRemedy("back off and try again, or change less in a transaction")
+			WithRemedy("retry with backoff, or write fewer keys in one transaction")
 	}
 	by := base.Holder{
 		Attempt: p.Attempt,
@@ -78,7 +80,7 @@ func (p *Prewrite) Apply(r *Range) (Response, error) {
 	}
 	*r.Locks += n
 	r.TxnTable.lock(&by, int(n))
-	if p.onePhase() && r.Request != (base.RequestID{}) { // later messages find what the request did
+	if p.onePhase() && r.Request != (base.RequestID{}) { // the request ID deduplicates retries
 		done := Outcome{
 			Attempt:   p.Attempt,
 			Committed: r.At,
@@ -90,16 +92,18 @@ func (p *Prewrite) Apply(r *Range) (Response, error) {
 	return r.write(part.First, p.Attempt, rec)
 }
 
-// onePhase says whether the attempt is committed once this part is prepared, because it has no other.
-// Keys alone need no Prewrite.
+// onePhase reports whether the part is the whole transaction and contains events, so that the
+// prewrite can commit it immediately. A transaction on the keys of one range needs no Prewrite at
+// all.
 func (p *Prewrite) onePhase() bool { return p.Implicit && len(p.Parts) == 1 && len(p.Items) > 0 }
 
-// contents are what a part changes.
+// contents is the write set of a part: either keys or event operations.
 type contents interface {
-	// alreadyApplied returns when an earlier attempt of the request took effect; 0 if none did.
+	// alreadyApplied returns the commit timestamp of an earlier attempt of the request, or 0 if
+	// none took effect.
 	alreadyApplied(*Range) (base.Timestamp, error)
-	// lock refuses the part, or locks all that it changes. It returns the number of records that
-	// this takes.
+	// lock validates the part and locks everything that it changes. It returns the number of lock
+	// records written, or an error that rejects the part.
 	lock(r *Range, by base.Holder) (uint64, error)
 }
 
@@ -138,43 +142,43 @@ func (p partitioned) lock(r *Range, by base.Holder) (uint64, error) {
 	return p.Mark(by)
 }
 
-// check refuses a part that no coordinator makes.
+// check rejects a malformed part. A correct coordinator never sends one.
 func (p *Prewrite) check(partitions bool, anchor []byte) error {
 	if partitions != (len(p.Items) > 0) {
-		return fault.New(fault.Invalid, "a part of a transaction writes keys in a topic, or publishes in a keyspace")
+		return fault.New(fault.Invalid, "a prewrite must not write keys in a topic or events in a keyspace")
 	}
 	byPartition := func(a, b timeline.Item) int {
 		return cmp.Or(cmp.Compare(a.Partition.Topic, b.Partition.Topic),
 			cmp.Compare(a.Partition.Partition, b.Partition.Partition))
 	}
 	if !slices.IsSortedFunc(p.Items, byPartition) {
-		return fault.New(fault.Invalid, "a part of a transaction does not have its items by partition")
+		return fault.New(fault.Invalid, "the event operations of a prewrite must be sorted by partition")
 	}
 	for i := range max(0, len(p.Writes)-1) {
 		if bytes.Compare(p.Writes[i].Key, p.Writes[i+1].Key) >= 0 {
-			return fault.New(fault.Invalid, "a part of a transaction does not write its keys in their order, each once")
+			return fault.New(fault.Invalid, "the keys of a prewrite must be sorted and unique")
 		}
 	}
 	if primary := bytes.Equal(anchor, p.Primary); primary != (len(p.Parts) > 0) || p.Implicit && !primary {
-		return fault.New(fault.Invalid, "the primary part of a transaction lists the others, and no other part does")
+		return fault.New(fault.Invalid, "the primary prewrite, and no other, must list the transaction's parts")
 	}
 	return nil
 }
 
-// write sets the record of a part and answers it.
+// write stores the transaction record of a part and returns it as the response.
 func (r *Range) write(anchor []byte, of base.Attempt, rec Record) (Response, error) {
 	r.TxnTable.record(of, anchor, &rec)
 	return Response{Record: rec}, r.View.Set(recordKey(anchor, of), appendRecord(nil, &rec))
 }
 
-// drop removes the record of a part.
+// drop deletes the transaction record of a part.
 func (r *Range) drop(anchor []byte, of base.Attempt) error {
 	r.TxnTable.record(of, anchor, &Record{})
 	return r.View.Delete(recordKey(anchor, of))
 }
 
-// abortMissingPart answers that a part was aborted, of which there is no record. It leaves one for as long as
-// a late message could still prepare the part.
+// abortMissingPart reports a part that has no record as aborted. Unless the attempt has expired, it
+// also stores an abort record, so that a delayed prewrite cannot prepare the part afterwards.
 func (r *Range) abortMissingPart(anchor []byte, of base.Attempt) (Response, error) {
 	rec := Record{State: Aborted}
 	if r.Clock > of.Expires || plant.On(plant.ProbeLeavesNothing) {
@@ -183,8 +187,8 @@ func (r *Range) abortMissingPart(anchor []byte, of base.Attempt) (Response, erro
 	return r.write(anchor, of, rec)
 }
 
-// Apply answers the record of a part. If there is none, it sees to it that the part is never
-// prepared.
+// Apply returns the transaction record of a part. If there is none, it aborts the part, so that it
+// can never be prepared.
 func (q *Probe) Apply(r *Range) (Response, error) {
 	rec, err := read(r.View, q.Anchor, q.Attempt)
 	if err == nil && rec.State == 0 {
@@ -193,15 +197,15 @@ func (q *Probe) Apply(r *Range) (Response, error) {
 	return Response{Record: rec}, err
 }
 
-// Inspect returns what a range knows of the part. Unlike Apply, it changes nothing: the part may
-// still be prepared.
+// Inspect returns the transaction record of the part, or a zero Record if there is none. Unlike
+// Apply it changes nothing, so the part may still be prepared later.
 func (q *Probe) Inspect(r storage.Reader) (Record, error) { return read(r, q.Anchor, q.Attempt) }
 
-// Apply lets outcomes take effect, and answers each.
+// Apply applies each outcome to the range, and returns one response for each.
 func (s *Resolve) Apply(r *Range) ([]Response, error) {
 	for i := range s.Outcomes {
 		if s.Outcomes[i].Committed > base.MaxTimestamp {
-			return nil, fault.New(fault.Invalid, "a transaction was committed above the highest timestamp")
+			return nil, fault.New(fault.Invalid, "a transaction's commit timestamp exceeds the maximum timestamp")
 		}
 	}
 	responses := make([]Response, len(s.Outcomes))
@@ -227,11 +231,11 @@ func (o *Outcome) apply(r *Range) (Response, error) {
 	switch {
 	case err != nil:
 		return Response{}, err
-	case rec.State == 0: // it was aborted and swept, or committed and dropped
+	case rec.State == 0: // never prepared, or the record was already deleted
 		return r.abortMissingPart(o.Anchor, o.Attempt)
 	case rec.State != Prepared && rec.State != want.State, rec.State == Prepared && want.At != 0 && want.At < rec.At:
 		return Response{Record: rec}, nil
-	case rec.State == Committed: // a repeated message cannot change when
+	case rec.State == Committed: // a duplicate message cannot change the commit timestamp
 		o.Committed = rec.At
 	}
 	if err := o.unlock(r); err != nil {
@@ -244,14 +248,15 @@ func (o *Outcome) apply(r *Range) (Response, error) {
 	switch {
 	case rec.State == Committed && (!rec.Primary || o.Last || plant.On(plant.PrimaryDroppedEarly)),
 		rec.State == Aborted && plant.On(plant.AbortForgotten):
-		return Response{Record: rec}, r.drop(o.Anchor, o.Attempt) // the versions name the request from now on
+		return Response{Record: rec}, r.drop(o.Anchor, o.Attempt) // the new versions carry the request ID
 	case was.State == rec.State:
 		return Response{Record: rec}, nil
 	}
 	return r.write(o.Anchor, o.Attempt, rec)
 }
 
-// unlock ends the locks of the attempt.
+// unlock resolves the attempt's locks: it turns them into versions if the attempt committed, and
+// deletes them otherwise.
 func (o *Outcome) unlock(r *Range) error {
 	c := r.Commit
 	c.At = o.Committed
@@ -269,7 +274,7 @@ func (o *Outcome) unlock(r *Range) error {
 	return nil
 }
 
-// end ends the locks of an attempt in a span, and returns how many these were.
+// end resolves the locks or event intents of an attempt in a span, and returns their number.
 func (r *Range) end(span base.Span, o *Outcome, c mvcc.Commit) (uint64, error) {
 	if r.Policy == nil {
 		return mvcc.Unlock(r.View, span, o.Attempt, o.Committed != 0, c)
@@ -280,7 +285,7 @@ func (r *Range) end(span base.Span, o *Outcome, c mvcc.Commit) (uint64, error) {
 	return n, err
 }
 
-// Apply removes the records of aborted parts that can no longer be prepared.
+// Apply deletes the abort records of attempts that have expired, and so can no longer be prepared.
 func (*Sweep) Apply(r *Range) error {
 	type record struct {
 		of     base.Attempt
@@ -301,8 +306,9 @@ func (*Sweep) Apply(r *Range) error {
 	return err
 }
 
-// Apply says whether transactions still need the range: by a lock, or by a record from which others
-// learn the outcome. The caller has closed the range.
+// Apply reports, in Response.Left, whether transactions still depend on the range: it has locks, or
+// a record from which other ranges learn an outcome. The caller has already marked the range as
+// closed.
 func (*Close) Apply(r *Range) (Response, error) {
 	a := Response{Left: *r.Locks > 0 && !plant.On(plant.DestroyedLocked)}
 	err := visit(r.View, r.Span, func(_ base.Attempt, _ []byte, rec *Record) {

@@ -111,8 +111,8 @@ func outcome(id base.Attempt, at base.Timestamp, anchor string) *twophase.Resolv
 	}
 }
 
-// A range has so many locks, and no more. Who needs others may try again once some transactions are
-// over.
+// A range holds at most MaxLocks locks. A prewrite that needs more can be retried after other
+// transactions have finished.
 func TestPrewriteEnforcesMaxLocks(t *testing.T) {
 	r := newReplica(t)
 	const each = twophase.MaxLocks / 8
@@ -129,7 +129,8 @@ func TestPrewriteEnforcesMaxLocks(t *testing.T) {
 		}
 	}
 	if res := lock(9); fault.KindOf(res.Outcome(nil)) != fault.Busy ||
-		!strings.Contains(res.Rejection.Text, "65536 locks in this range, and may have 65536") {
+		!strings.Contains(res.Rejection.Text,
+			"65536 locks in this range, and this one would exceed the limit of 65536") {
 		t.Errorf("with %d locks: %v", r.state.Locks, res.Rejection)
 	}
 	r.apply(command.KindResolve, 0, &twophase.Resolve{Outcomes: []twophase.Outcome{{
@@ -187,7 +188,7 @@ func TestPartIsPreparedAndCommitted(t *testing.T) {
 	}
 }
 
-// What is refused, and in which order.
+// The reasons for rejecting a prewrite are checked in a fixed order.
 func TestPrewriteRejectionOrder(t *testing.T) {
 	reads := func(p *twophase.Prewrite, at base.Timestamp) *twophase.Prewrite {
 		p.Snapshot, p.Reads = at, []base.Span{base.PointSpan(p.Writes[0].Key)}
@@ -244,7 +245,7 @@ func TestPrewriteRejectionOrder(t *testing.T) {
 	}
 }
 
-// A record of an abort stays until the attempt has expired.
+// An abort record is kept until the attempt has expired.
 func TestSweepKeepsAbortRecordUntilExpiry(t *testing.T) {
 	r := newReplica(t)
 	probe := &twophase.Probe{Attempt: first, Anchor: key("m")}
@@ -277,8 +278,8 @@ func TestSweepKeepsAbortRecordUntilExpiry(t *testing.T) {
 	}
 }
 
-// Both sides of a split count their locks, and later writes of a locked key are refused without a
-// trace.
+// Both halves of a split count their own locks, and later writes of a locked key are rejected
+// without leaving a trace.
 func TestSplitDividesLocks(t *testing.T) {
 	r := newReplica(t)
 	r.apply(command.KindPrewrite, 7, part(first, "a", "b", "m"))

@@ -11,12 +11,13 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
 )
 
-// A record stands under the anchor of its part, so that a split leaves it with that key.
+// recordKey returns the storage key of a part's transaction record. It is derived from the part's
+// anchor key, so that after a split the record is in the same range as that key.
 func recordKey(anchor []byte, of base.Attempt) []byte {
 	return codec.AppendAttempt(keys.AppendPrefix(nil, keys.FamilyTxn, anchor), of)
 }
 
-// Flags of a record. On disk; never renumber.
+// Flags of a transaction record. They are stored on disk and must never be renumbered.
 const (
 	recordPrimary = 1 << iota
 	recordImplicit
@@ -36,9 +37,9 @@ func decodeRecord(b []byte) (r Record, err error) {
 	r.At, r.Parts = base.Timestamp(d.Uvarint()), ReadParts(&d)
 	if r.State < Prepared || r.State > Aborted || flags&^(recordPrimary|recordImplicit) != 0 ||
 		r.Primary != (len(r.Parts) > 0) {
-		d.Fail("it has state %d, flags %#x and %d parts", r.State, flags, len(r.Parts))
+		d.Fail("invalid combination of state %d, flags %#x and %d parts", r.State, flags, len(r.Parts))
 	}
-	return r, d.End("the record of a transaction")
+	return r, d.End("a transaction record")
 }
 
 // AppendParts appends the parts of an attempt.
@@ -54,14 +55,16 @@ func ReadParts(r *codec.Reader) []Part {
 	if n == 0 {
 		return nil
 	}
-	parts := make([]Part, 0, min(n, 128)) // most transactions have few. codec.List would take r to the heap
+	// The initial capacity is small because most transactions have few parts. codec.List is not
+	// used because it would make r escape to the heap.
+	parts := make([]Part, 0, min(n, 128))
 	for ; n > 0 && !r.Failed(); n-- {
 		parts = append(parts, Part{First: r.Bytes(), Last: r.Bytes()})
 	}
 	return parts
 }
 
-// read returns the record of a part; one without a state if there is none.
+// read returns the transaction record of a part, or a zero Record if there is none.
 func read(r storage.Reader, anchor []byte, of base.Attempt) (Record, error) {
 	value, ok, err := r.Get(recordKey(anchor, of))
 	if err != nil || !ok {
@@ -70,7 +73,7 @@ func read(r storage.Reader, anchor []byte, of base.Attempt) (Record, error) {
 	return decodeRecord(value)
 }
 
-// visit calls f for the records in a span.
+// visit calls f for each transaction record in a span.
 func visit(r storage.Reader, span base.Span, f func(of base.Attempt, anchor []byte, rec *Record)) (err error) {
 	it, err := r.NewIter(keys.FamilySpan(keys.FamilyTxn, span))
 	if err != nil {
@@ -92,11 +95,11 @@ func visit(r storage.Reader, span base.Span, f func(of base.Attempt, anchor []by
 		}
 		_, anchor, suffix, err := keys.Decode(it.Key())
 		if err != nil {
-			return fault.Wrap(fault.Corrupt, err, "a transaction's key does not parse")
+			return fault.Wrap(fault.Corrupt, err, "cannot decode the key of a transaction record")
 		}
 		d := codec.NewReader(suffix)
 		of := d.Attempt()
-		if err := d.End("a transaction's key"); err != nil {
+		if err := d.End("the key of a transaction record"); err != nil {
 			return err
 		}
 		f(of, bytes.Clone(anchor), &rec)

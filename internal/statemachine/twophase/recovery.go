@@ -2,14 +2,14 @@ package twophase
 
 import "github.com/almanacdb/almanac/internal/core/base"
 
-// Recovery ends an attempt whose coordinator is silent. Any number of nodes may do so at the same
-// time, and the coordinator may still be alive: the primary's record changes once, and all go by
-// it.
+// Recovery commits or aborts an attempt whose coordinator is unresponsive. Any number of nodes may
+// recover the same attempt concurrently, and the coordinator may still be alive. This is safe
+// because the primary record changes state only once, and all of them follow that record.
 type Recovery struct {
 	outcome
-	from         Part // that has the lock which led here
+	from         Part // the part whose lock triggered the recovery
 	primary      []byte
-	missing      int // answers to Probes
+	missing      int // probes that have not returned yet
 	unresponsive bool
 }
 
@@ -20,24 +20,25 @@ func NewRecovery(h *base.Holder) *Recovery {
 	return r
 }
 
-// Begin returns the first message.
+// Begin returns the first message to send, which probes the primary record.
 func (r *Recovery) Begin() []Message {
 	return []Message{{Body: &Probe{Attempt: r.id, Anchor: r.primary}}}
 }
 
-// Ended says whether there is nothing more to wait for, and at which timestamp the attempt is
-// committed; 0: it is aborted, or nobody knows yet.
+// Ended returns the commit timestamp and reports whether the recovery is over. The timestamp is 0
+// if the attempt was aborted or its outcome is still unknown.
 func (r *Recovery) Ended() (at base.Timestamp, over bool) { return r.at, r.step == ended }
 
-// Unresponsive says that the recovery has ended without an outcome, because a range did not answer.
+// Unresponsive reports whether the recovery ended without an outcome because a range did not
+// respond.
 func (r *Recovery) Unresponsive() bool { return r.unresponsive }
 
-// HandleResponse takes the answer to a message and returns the next ones. An error says that there
-// is none: then the recovery ends, and another one has to follow.
+// HandleResponse processes the response to a message and returns the messages to send next. err is
+// set if no response arrived. The recovery then ends, and a later recovery has to finish the work.
 func (r *Recovery) HandleResponse(m Message, a Response, err error) []Message {
 	switch {
 	case m.step != r.step:
-		return nil // it comes too late to matter
+		return nil // a late response from an earlier phase
 	case r.step == resolving:
 		return r.handleResolved(err)
 	case err != nil:
@@ -55,8 +56,9 @@ func (r *Recovery) HandleResponse(m Message, a Response, err error) []Message {
 	return nil
 }
 
-// handlePrimary goes on from the primary's record. If that is committed or aborted, the ranges that have
-// the primary's keys since a split may not have heard of it.
+// handlePrimary continues from the state of the primary record. If the outcome is already decided,
+// it is sent to all parts, including the primary part: ranges that were split off from the
+// primary's range may not have received it.
 func (r *Recovery) handlePrimary(a Response) []Message {
 	if r.parts = a.Parts; len(r.parts) == 0 { // the primary was never prepared
 		r.parts = []Part{r.from}
@@ -66,7 +68,7 @@ func (r *Recovery) handlePrimary(a Response) []Message {
 		return r.conclude(a.At, noPart)
 	case a.State != Prepared:
 		return r.conclude(0, noPart)
-	case !a.Implicit: // only its coordinator knows whether what it read has changed
+	case !a.Implicit: // abort: only the coordinator knows whether the read set is still valid
 		return r.decide(0)
 	case len(r.parts) == 1:
 		return r.decide(a.At)
@@ -79,7 +81,8 @@ func (r *Recovery) handlePrimary(a Response) []Message {
 	return send
 }
 
-// handleSecondary takes the record of another part. An attempt is committed if all its parts are prepared.
+// handleSecondary processes the record of a part other than the primary, during the recovery of a
+// parallel commit. The attempt is committed if all of its parts are prepared.
 func (r *Recovery) handleSecondary(a Response) []Message {
 	switch a.State {
 	case Prepared:

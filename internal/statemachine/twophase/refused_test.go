@@ -8,9 +8,9 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 )
 
-// A range that has refused its part hears nothing more of the attempt, and the client hears why,
-// without doubt. If an earlier message may still prepare the part, the range has to hear that the
-// attempt is aborted.
+// A range that has rejected its prewrite receives no further message about the attempt, and the
+// client gets a definite error. If an earlier message may still prepare the part, the range must be
+// told that the attempt is aborted.
 func TestCoordinatorHandlesRejectedPrewrite(t *testing.T) {
 	for name, c := range map[string]struct {
 		keys  string // each in another range. The last one refuses

@@ -1,8 +1,13 @@
-// Package twophase commits transactions that write keys of several ranges. It has what a range does
-// with each command of the protocol, and the records that it keeps: first every range that is
-// written prepares its part and locks the keys, then the range with the lowest key, the primary,
-// records the outcome, and the others take it over. The package is pure. It knows neither how
-// commands travel nor who sends them.
+// Package twophase implements Percolator-style two-phase commit, with a parallel-commit fast path,
+// for transactions that span several ranges.
+//
+// In the first phase, each range that the transaction writes prepares its part by validating and
+// locking the keys (Prewrite). In the second phase, the range with the lowest key, the primary,
+// records the outcome, and the other ranges then resolve their locks accordingly (Resolve).
+//
+// The package contains the commands as a range applies them, the records that it stores, and the
+// Coordinator and Recovery state machines. It is deterministic and does no I/O of its own: package
+// txn sends the messages. DESIGN.md explains the protocol.
 package twophase
 
 import (
@@ -12,27 +17,30 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// Part is what an attempt writes in one range: its lowest and its highest logical key. The lowest
-// is the part's anchor, under which the range keeps the record of the attempt. The part with the
-// lowest anchor is the primary.
+// Part describes the writes of a commit attempt in one range by their lowest and highest logical
+// key. The lowest key is the part's anchor, under which the range stores the part's transaction
+// record. The part with the lowest anchor is the primary.
 type Part struct{ First, Last []byte }
 
-// Prewrite prepares a part of an attempt: it locks the keys that the part writes, or marks what it
-// is about in partitions. A range has either keys or partitions, and so has a part. The stamp is
-// the lowest timestamp at which the attempt may commit.
+// Prewrite is the first phase of the commit for one part. It locks the keys that the part writes
+// or, in a topic, marks the events that it changes. A part contains either keys or events, as a
+// range does. The timestamp of the command is the lowest at which the attempt may commit.
 type Prewrite struct {
 	Attempt  base.Attempt
-	Primary  []byte         // the anchor of the primary
-	Snapshot base.Timestamp // at which the client read; 0: it read nothing
-	// those reads that lie within the keys that this part writes. The others are repeated later
-	Reads    []base.Span
-	Writes   []mvcc.Write    // in the order of their keys
-	Items    []timeline.Item // by partition
-	Implicit bool            // of the primary: the attempt is committed once all parts are prepared
-	Parts    []Part          // of the primary: all parts, itself first; else none
+	Primary  []byte         // anchor key of the primary part
+	Snapshot base.Timestamp // the client's read timestamp; 0 if it read nothing
+	// Reads are the keys of the read set that this part also writes. The coordinator validates the
+	// rest of the read set later, with a Check.
+	Reads  []base.Span
+	Writes []mvcc.Write    // sorted by key
+	Items  []timeline.Item // sorted by partition
+	// Implicit selects a parallel commit: the attempt is committed as soon as all parts are
+	// prepared. It is set only on the primary.
+	Implicit bool
+	Parts    []Part // all parts, starting with the primary; set only on the primary
 }
 
-// Anchor returns the anchor of the part.
+// Anchor returns the lowest key of the part, under which its transaction record is stored.
 func (p *Prewrite) Anchor() []byte { return p.Part().First }
 
 // Part returns the lowest and the highest logical key of the part.
@@ -43,7 +51,7 @@ func (p *Prewrite) Part() Part {
 	return Part{First: p.Writes[0].Key, Last: p.Writes[len(p.Writes)-1].Key}
 }
 
-// Size returns how many bytes the part writes, about.
+// Size returns the approximate number of bytes that the part writes.
 func (p *Prewrite) Size() (n int) {
 	for i := range p.Writes {
 		n += len(p.Writes[i].Key) + len(p.Writes[i].Value)
@@ -56,33 +64,38 @@ func (p *Prewrite) Size() (n int) {
 	return n
 }
 
-// Resolve brings outcomes of attempts to a range.
+// Resolve is the second phase of the commit. It delivers the outcomes of one or more attempts to a
+// range.
 type Resolve struct{ Outcomes []Outcome }
 
-// Outcome is how an attempt ended.
+// Outcome is the decision to commit or abort an attempt.
 type Outcome struct {
-	Attempt   base.Attempt
-	Anchor    []byte         // of the part whose record is in the range; nil: the range has only locks of the attempt
-	Committed base.Timestamp // 0: aborted
-	Spans     []base.Span    // where the range may have locks of the attempt
-	Last      bool           // nobody needs the primary's record any more
+	Attempt base.Attempt
+	// Anchor locates the transaction record of the part in this range. It is nil if the range holds
+	// only locks of the attempt, which happens after a split.
+	Anchor    []byte
+	Committed base.Timestamp // the commit timestamp; 0 means abort
+	Spans     []base.Span    // where the range may hold locks of the attempt
+	Last      bool           // all parts are resolved, so the primary record can be deleted
 }
 
-// Probe asks for the record of a part. If there is none, the attempt can no longer be prepared
-// there.
+// Probe requests the transaction record of a part. If there is none, the probe aborts the part, so
+// that the attempt can no longer be prepared there.
 type Probe struct {
 	Attempt base.Attempt
 	Anchor  []byte
 }
 
-// Sweep removes records that only keep late messages out, once these are refused anyway.
+// Sweep deletes the abort records of expired attempts. Those records exist only to reject delayed
+// prewrites, and a prewrite of an expired attempt is rejected anyway.
 type Sweep struct{}
 
-// Close lets a range, and all that split from it, refuse new writes for good. What is prepared
-// there can still be resolved.
+// Close makes a range, and any range later split off from it, reject new writes permanently. Parts
+// that are already prepared there can still be resolved.
 type Close struct{}
 
-// State is what a record says about an attempt. On disk; never renumber.
+// State is the state of a transaction record. The values are stored on disk and must never be
+// renumbered.
 type State uint8
 
 const (
@@ -91,23 +104,25 @@ const (
 	Aborted
 )
 
-// Record is what a range knows of a part.
+// Record is the transaction record that a range stores for one part of an attempt.
 type Record struct {
 	State    State
-	At       base.Timestamp // of a prepared part: its stamp; of a committed attempt: its commit timestamp
+	At       base.Timestamp // the prewrite timestamp if prepared; the commit timestamp if committed
 	Primary  bool
-	Implicit bool   // see Prewrite
-	Parts    []Part // of the primary
+	Implicit bool   // the attempt is a parallel commit; see Prewrite.Implicit
+	Parts    []Part // all parts of the attempt; set only on the primary
 }
 
-// Response is the answer to a Prewrite, to a Probe, to each outcome of a Resolve, and to a Close.
+// Response is a range's response to a Prewrite, a Probe, a Close, or one outcome of a Resolve.
 type Response struct {
-	Record // as it stands after the command. Aborted also stands for a part that came too late to be prepared
-	// of a Prewrite: the request took effect At this timestamp, by an earlier attempt or at once.
-	// The part is not prepared
+	// Record is the part's record after the command. Its state is also Aborted if a prewrite
+	// arrived after the attempt had expired.
+	Record
+	// Done is set after a Prewrite if the request has taken effect at timestamp At, either through
+	// an earlier attempt or through a one-phase commit. The part is then not prepared.
 	Done bool
-	// of a Prewrite that ended with an error: the part is not prepared, and no message is under way
-	// that could still do so
+	// Never is set by the host after a failed Prewrite if the part is not prepared and no message
+	// that could still prepare it is in flight.
 	Never bool
-	Left  bool // of a Close: transactions still need the range
+	Left  bool // after a Close: transactions still depend on the range
 }

@@ -25,11 +25,11 @@ var (
 	walkSeed = flag.Uint64("walk", 0, "the first walk; with -walks 1 it is shown step by step")
 )
 
-// A walk plays transactions on a few ranges in a random order of steps, with the real commands and
-// the real machines. Messages get lost, come twice and overtake each other. Coordinators die,
-// clients try again through others, ranges split, restart, get new leaders and lose their history,
-// and a keyspace is deleted. In the end the versions of the keys must explain what each client was
-// told.
+// A walk runs transactions on a few ranges in a random order of steps, with the real commands and
+// the real Coordinator and Recovery. Messages are lost, duplicated and reordered. Coordinators
+// crash, and clients retry through other coordinators. Ranges split, restart, change leaders and
+// compact their history, and a keyspace is deleted. At the end, the versions of the keys must
+// explain every response that a client received.
 func TestWalk(t *testing.T) {
 	broken, count := take(*walkSeed, uint64(*walks))
 	if len(broken) > 0 {
