@@ -23,7 +23,7 @@ func (o *oneKey) Set(key, value []byte) error {
 	return nil
 }
 
-// Replicas apply every put, so what one allocates counts three times.
+// Every replica applies every put, so each allocation in a put is paid three times.
 func TestPutsShareTheirMemory(t *testing.T) {
 	at, tries := base.TimestampAt(1), new(RequestLog)
 	txn := &Txn{Then: []Op{put("a", string(make([]byte, 256)))}}
@@ -47,7 +47,8 @@ func TestPutsShareTheirMemory(t *testing.T) {
 	}
 }
 
-// An answer for another node is encoded into memory of its size, and not copied as it grows.
+// A result for another node is encoded into a buffer of the right size, and is not copied
+// repeatedly as it grows.
 func TestLargeResultIsEncodedInOneAllocation(t *testing.T) {
 	kvs := make([]KeyValue, 100)
 	for i := range kvs {

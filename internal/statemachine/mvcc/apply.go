@@ -11,33 +11,35 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
 )
 
-// Commit says how a transaction is committed.
+// Commit holds the parameters with which a transaction is applied.
 type Commit struct {
-	At          base.Timestamp  // the commit timestamp, above that of every version in the view
-	GCThreshold base.Timestamp  // reads below it are refused
-	Respond     bool            // a client waits for the result
-	Live        *int64          // Apply adds by how much it changes LiveBytes; nil: nobody counts them
-	Old         *int64          // the same of OldBytes
-	RequestLog  RangeRequestLog // what is known of other tries of the range's requests
-	// what the transaction may read and write, if others may have locks in the range; else nil
+	At          base.Timestamp  // the commit timestamp, higher than that of every version in the view
+	GCThreshold base.Timestamp  // reads below this timestamp are rejected
+	Respond     bool            // a client is waiting for the result
+	Live        *int64          // if not nil, Apply adds the change in LiveBytes to it
+	Old         *int64          // if not nil, Apply adds the change in OldBytes to it
+	RequestLog  RangeRequestLog // recently applied request IDs, which speed up deduplication
+	// Touches lists the spans that the transaction may read or write, which are checked for locks.
+	// It is nil if the range has no locks.
 	Touches []base.Span
-	Closed  bool // the range takes no new writes
+	Closed  bool // the range rejects new writes
 	base.RequestAttempt
 }
 
-// Apply evaluates a transaction at its commit timestamp. All compares, nested ones included, see
-// the state before the transaction; operations see what earlier ones wrote.
+// Apply evaluates a transaction at its commit timestamp. All compares, including nested ones, see
+// the state before the transaction. Operations see the writes of earlier operations.
 //
-// If another try of the request took effect, Apply changes nothing and returns the answer that this
-// try got, or would have got. The timestamp that Apply returns is that of the effect, also with an
-// error: an answer that read history may be Compacted by now.
+// If another attempt of the request has already taken effect, Apply changes nothing and returns the
+// result of that attempt. The returned timestamp is the one at which the request took effect. That
+// also holds if there is an error: recomputing a result that read old versions may fail with
+// Compacted.
 //
-// Without c.Answer, Apply skips range reads and previous versions, which only a client needs,
-// and the result holds Succeeded alone.
+// Unless c.Respond is set, Apply skips range reads and previous versions, which only a client
+// needs, and the result contains only Succeeded.
 //
-// A fault of kind Invalid, NotFound, Compacted or FutureRevision refuses the
-// transaction, which changes no key. Any other error is of storage or corruption; the
-// view is then to be dropped.
+// An error of kind Invalid, NotFound, Locked, Compacted or FutureRevision rejects the transaction,
+// which then changes no key. Any other error is a storage failure or corruption, after which the
+// view must be discarded.
 func Apply(v storage.View, txn *Txn, c Commit) (*TxnResult, base.Timestamp, error) {
 	a := c.applier(v)
 	defer a.end()
@@ -48,7 +50,9 @@ func Apply(v storage.View, txn *Txn, c Commit) (*TxnResult, base.Timestamp, erro
 		}
 		c.RequestLog.add(c.Request, c.At)
 	}
-	if a.read.redo == 0 && (c.Touches != nil || c.Closed) { // without a trace, because it may be tried again
+	// A rejection for a lock or a closed range leaves no trace of the request, because the request
+	// may be retried and must not be mistaken for a duplicate.
+	if a.read.redo == 0 && (c.Touches != nil || c.Closed) {
 		if err := a.checkWritable(); err != nil {
 			if c.IsRetry && plant.On(plant.LockLeavesTrace) {
 				_ = a.leaveTrace(txn)
@@ -65,28 +69,28 @@ func Apply(v storage.View, txn *Txn, c Commit) (*TxnResult, base.Timestamp, erro
 	return res, a.At, err
 }
 
-// applier is one application of a transaction.
+// applier holds the state for applying one transaction.
 type applier struct {
 	Commit
 	view     storage.View
 	read     reader
-	wrote    bool    // this try or the earlier one that it repeats
-	newest   newest  // of the key that the request was last looked for in
-	branches []bool  // whether the compares held, for each transaction in running order
-	first    [1]bool // room for branches: most transactions contain no other
-	key, val []byte  // buffers
+	wrote    bool    // this attempt, or the earlier attempt that it replays, wrote a key
+	newest   newest  // newest version of the key that was last searched for the request ID
+	branches []bool  // the outcome of the compares of each nested transaction, in execution order
+	first    [1]bool // initial storage for branches; most transactions have no nested ones
+	key, val []byte  // reusable buffers
 }
 
-// applier returns an applier for one command. end gives it back.
+// applier returns an applier for one command. The caller must release it with end.
 func (c *Commit) applier(v storage.View) *applier {
 	a := c.RequestLog.applier()
 	a.Commit, a.view, a.read.r = *c, v, v
 	return a
 }
 
-// checkWritable refuses a transaction that meets a lock of another one, or a closed range. Locks come
-// first: who is refused for good must know that none of his other attempts can be committed any
-// more.
+// checkWritable rejects a transaction that runs into another transaction's lock, or whose range is
+// closed. Locks are checked first: the rejection by a closed range is final, so it may be returned
+// only when no other attempt of the request can still commit.
 func (a *applier) checkWritable() error {
 	if err := Locked(a.view, a.Touches, base.MaxTimestamp); err != nil && !plant.On(plant.LocksIgnored) {
 		return err
@@ -97,10 +101,11 @@ func (a *applier) checkWritable() error {
 	return nil
 }
 
-// maxReusedBuffer is the size of the largest buffer that the next application gets.
+// maxReusedBuffer is the size in bytes of the largest buffer that an applier keeps for the next
+// command.
 const maxReusedBuffer = 64 << 10
 
-// end forgets all but the buffers.
+// end resets the applier for the next command, keeping only its buffers.
 func (a *applier) end() {
 	reused := applier{key: a.key, val: a.val}
 	reused.read.buf = a.read.buf
@@ -121,8 +126,8 @@ func (a *applier) evaluate(txn *Txn) (*TxnResult, error) {
 	return res, nil
 }
 
-// decide chooses the branch of txn and of those nested in it, and checks the operations
-// there. It writes nothing.
+// decide chooses the branch of txn and of its nested transactions, and validates the operations in
+// the chosen branches. It writes nothing.
 func (a *applier) decide(txn *Txn, depth int) error {
 	if depth > MaxDepth {
 		return errTooDeep()
@@ -141,7 +146,7 @@ func (a *applier) decide(txn *Txn, depth int) error {
 	return nil
 }
 
-// Branch returns the operations to run if the compares held, or else the others.
+// Branch returns Then if the compares succeeded, and Else otherwise.
 func (t *Txn) Branch(succeeded bool) []Op {
 	if succeeded {
 		return t.Then
@@ -149,7 +154,7 @@ func (t *Txn) Branch(succeeded bool) []Op {
 	return t.Else
 }
 
-// check refuses an operation that cannot be done.
+// check returns an error if an operation cannot be executed.
 func (a *applier) check(op *Op, depth int) error {
 	if err := op.wellFormed(); err != nil {
 		return err
@@ -173,23 +178,23 @@ func (a *applier) check(op *Op, depth int) error {
 }
 
 func errNoKeyToKeep() error {
-	return fault.New(fault.NotFound, "a put keeps the value or lease of a key that does not exist")
+	return fault.New(fault.NotFound, "a put cannot keep the current value or lease, because the key does not exist")
 }
 
-// CheckAt refuses a read at a timestamp below the history horizon (fault.Compacted) or
-// above newest (fault.FutureRevision). A timestamp of 0 asks for the newest version
-// and always passes.
+// CheckAt rejects a read timestamp that is below the GC threshold (fault.Compacted) or above newest
+// (fault.FutureRevision). A timestamp of 0 requests the newest version and is always accepted.
 func CheckAt(at, gcThreshold, newest base.Timestamp) error {
 	switch {
 	case at == 0:
 		return nil
 	case at < gcThreshold:
-		return fault.New(fault.Compacted, "timestamp %d is below the history horizon %d", uint64(at), uint64(gcThreshold)).
-			WithRemedy("read at %d or later", uint64(gcThreshold))
+		return fault.New(fault.Compacted, "revision %d has been compacted; the oldest readable revision is %d",
+			uint64(at), uint64(gcThreshold)).
+			WithRemedy("read at revision %d or later", uint64(gcThreshold))
 	case at > newest:
-		return fault.New(fault.FutureRevision, "timestamp %d is above the newest issued, %d",
+		return fault.New(fault.FutureRevision, "revision %d has not been issued yet; the newest is %d",
 			uint64(at), uint64(newest)).
-			WithRemedy("read without a timestamp, or at one that an earlier answer returned")
+			WithRemedy("read without a revision, or use one that a read or write returned")
 	}
 	return nil
 }
@@ -205,8 +210,8 @@ func (a *applier) holdAll(cs []Compare) (bool, error) {
 	return true, nil
 }
 
-// holds evaluates a compare. visit calls a function with the version of each key in its span, until
-// that returns false.
+// holds evaluates a compare. visit must call its argument with the visible version of each key in
+// the compare's span, until that returns false.
 func (c *Compare) holds(visit func(func(*KeyValue) bool) error) (bool, error) {
 	any, ok := false, true
 	err := visit(func(kv *KeyValue) bool {
@@ -219,7 +224,7 @@ func (c *Compare) holds(visit func(func(*KeyValue) bool) error) (bool, error) {
 	return ok, err
 }
 
-// matches says whether one version of a key relates to the operand.
+// matches reports whether one version of a key satisfies the compare.
 func (c *Compare) matches(kv *KeyValue) bool {
 	var d int
 	switch c.Target {
@@ -249,7 +254,7 @@ func (c *Compare) matches(kv *KeyValue) bool {
 	return false
 }
 
-// run runs the operations that decide chose.
+// run executes the operations of the branches that decide chose.
 func (a *applier) run(txn *Txn, res *TxnResult) error {
 	res.Succeeded = a.branches[0]
 	a.branches = a.branches[1:]
@@ -319,7 +324,7 @@ func (a *applier) put(op *Op, out *OpResult) error {
 	return a.write(a.key, a.val, len(op.Span.Start)+len(kv.Value)-size, size)
 }
 
-// previous returns the version that a put replaces, as get does.
+// previous returns the version that a put replaces, with the same results as reader.get.
 func (a *applier) previous(key []byte, value bool) (kv KeyValue, size int, err error) {
 	if n := &a.newest; !value && !a.wrote && n.key != nil && bytes.Equal(n.key, key) {
 		return n.kv, n.size, nil
@@ -327,7 +332,8 @@ func (a *applier) previous(key []byte, value bool) (kv KeyValue, size int, err e
 	return a.read.get(key, a.At, value)
 }
 
-// write writes a version, unless an earlier try has written it. It adds so many live and old bytes.
+// write stores a version, unless this is the replay of an attempt that has already stored it. live
+// and old are the resulting changes in live and old bytes.
 func (a *applier) write(key, value []byte, live, old int) error {
 	a.wrote = true
 	if a.read.redo != 0 {

@@ -11,8 +11,8 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
 )
 
-// Whatever stands late in a transaction, nested or not, is refused before the first
-// write.
+// An invalid operation rejects the transaction before the first write, even if it comes last or is
+// nested.
 func TestApplyRejectsBeforeFirstWrite(t *testing.T) {
 	deep := &Txn{}
 	for range MaxDepth {
@@ -77,8 +77,8 @@ func TestGCThresholdAndCommitTimestampAreReadable(t *testing.T) {
 	}
 }
 
-// Validate keeps double writes out; should one arrive all the same, the last write of
-// the command wins and the state stays readable.
+// Validate rejects duplicate writes of a key. If one is applied anyway, the command's last write
+// wins and the state stays readable.
 func TestLastWriteAtOneTimestampWins(t *testing.T) {
 	v := newView()
 	del := Op{Kind: OpDelete, Span: span("", "")}
@@ -89,7 +89,8 @@ func TestLastWriteAtOneTimestampWins(t *testing.T) {
 	}
 }
 
-// A read asks for room for what it returns: for a value only if it is in the answer.
+// A read reserves memory only for the data that it returns, so a value counts only if it is in the
+// result.
 func TestRangeReservesMemoryOnlyForResult(t *testing.T) {
 	v := newView()
 	const value = 1 << 20
@@ -218,7 +219,7 @@ func (it *failingIter) Value() ([]byte, error) {
 
 func (it *failingIter) Close() error { return errors.Join(it.f.step(), it.Iterator.Close()) }
 
-// No storage error is swallowed or turned into a refusal.
+// No storage error is swallowed or turned into a rejection.
 func TestStorageErrorsSurface(t *testing.T) {
 	txn := &Txn{
 		Compares: []Compare{{Span: point("a"), Relation: Greater}, {Span: span("a", "c"), Relation: Greater}},

@@ -10,7 +10,7 @@ import (
 
 func BenchmarkPutApply(b *testing.B) { benchmarkPutApply(b, false) }
 
-// A request costs no more than the bytes that it adds to a version.
+// A request ID should cost no more than the bytes that it adds to a version.
 func BenchmarkPutApplyRequest(b *testing.B) { benchmarkPutApply(b, true) }
 
 func benchmarkPutApply(b *testing.B, requests bool) {

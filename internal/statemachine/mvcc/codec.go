@@ -8,10 +8,10 @@ import (
 	"github.com/almanacdb/almanac/internal/core/codec"
 )
 
-// Commands and messages between nodes carry options and results in the same encoding.
+// Log commands and messages between nodes use the same encoding for read options and results.
 
-// Most reads set few options: a byte of flags, then the options that are set. On disk;
-// never renumber.
+// Read options are encoded as a byte of these flags, followed by only the options that are set,
+// because most reads set few. The flags are stored on disk and must never be renumbered.
 const (
 	optionCountOnly = 1 << iota
 	optionKeysOnly
@@ -53,7 +53,7 @@ func AppendRangeOptions(b []byte, o *RangeOptions) []byte {
 	return b
 }
 
-// ReadRangeOptions reads the options of a read into o, which is zero.
+// ReadRangeOptions decodes the options of a read into o, which must be zero.
 func ReadRangeOptions(r *codec.Reader, o *RangeOptions) {
 	flags := r.Byte()
 	o.CountOnly = flags&optionCountOnly != 0
@@ -77,11 +77,11 @@ func ReadRangeOptions(r *codec.Reader, o *RangeOptions) {
 	}
 	o.Reverse = flags&optionReverse != 0
 	if o.flags() != flags {
-		r.Fail("a read has options %#x and says %#x", o.flags(), flags)
+		r.Fail("the options of a read require flags %#x, but the encoded flags are %#x", o.flags(), flags)
 	}
 }
 
-// MinRangeResult is the fewest bytes that a RangeResult takes.
+// MinRangeResult is the minimum size of an encoded RangeResult, in bytes.
 const MinRangeResult = 3
 
 // AppendRangeResult appends the result of a read.
@@ -99,9 +99,9 @@ func ReadRangeResult(r *codec.Reader, res *RangeResult) {
 func AppendKeyValues(b []byte, kvs []KeyValue) []byte {
 	size := 0
 	for i := range kvs {
-		size += len(kvs[i].Key) + len(kvs[i].Value) + 4*binary.MaxVarintLen64 // the numbers are seldom longer
+		size += len(kvs[i].Key) + len(kvs[i].Value) + 4*binary.MaxVarintLen64 // an estimate; rarely exceeded
 	}
-	b = slices.Grow(b, size) // else a large answer would be copied many times
+	b = slices.Grow(b, size) // avoids copying a large result repeatedly as it grows
 	return codec.AppendList(b, kvs, func(b []byte, kv *KeyValue) []byte {
 		b = codec.AppendBytes(codec.AppendBytes(b, kv.Key), kv.Value)
 		b = codec.AppendNumbers(b, uint64(kv.CreateRevision), uint64(kv.ModRevision))
@@ -109,7 +109,8 @@ func AppendKeyValues(b []byte, kvs []KeyValue) []byte {
 	})
 }
 
-// ReadKeyValues reads versions of keys, whose bytes alias the Reader's; nil if there are none.
+// ReadKeyValues decodes versions of keys, or returns nil if there are none. Keys and values alias
+// the Reader's input.
 func ReadKeyValues(r *codec.Reader) []KeyValue {
 	return codec.List(r, 6, func(r *codec.Reader, kv *KeyValue) {
 		kv.Key, kv.Value = r.Bytes(), r.Bytes()

@@ -11,22 +11,22 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
 )
 
-// Collection walks through the versions of a span and finds those that no read at or above a limit
-// can see (K8). These are all below the newest one at or below the limit, and that one too if it is
-// a tombstone.
+// Collection is one pass of MVCC garbage collection over a span. It finds the versions that no read
+// at or above a limit can see (K8). For each key, take the newest version at or below the limit:
+// all older versions are garbage, and so is that version itself if it is a tombstone.
 type Collection struct {
 	it    storage.Iterator
 	limit base.Timestamp
-	ok    bool // it stands at the next version
+	ok    bool // the iterator is positioned at a version that has not been examined
 
-	prefix    []byte // of the present key
-	size      int    // of that key
-	newest    bool   // its next version is its newest
-	covered   bool   // a version at or below the limit was found, so all further ones are garbage
-	tombstone []byte // this version, if it is a tombstone that is yet to go
+	prefix    []byte // physical prefix of the current key
+	size      int    // length of the current logical key
+	newest    bool   // the next version is the newest of its key
+	covered   bool   // a version at or below the limit was seen, so all older ones are garbage
+	tombstone []byte // physical key of that version, if it is a tombstone still to be deleted
 
-	Bytes int64 // of all versions so far
-	Old   int64 // of the old versions among them, garbage included
+	Bytes int64 // total size of the versions examined so far
+	Old   int64 // size of the superseded versions and tombstones among them, including garbage
 }
 
 // Garbage is a list of versions to delete.
@@ -35,8 +35,8 @@ type Garbage struct {
 	Bytes int64
 }
 
-// Collect returns the Collection of a span, which sees the reader's contents as of now. The caller
-// closes it.
+// Collect starts a garbage collection pass over a span. The pass sees the reader's contents at the
+// time of the call. The caller must close it.
 func Collect(r storage.Reader, span base.Span, limit base.Timestamp) (*Collection, error) {
 	it, err := r.NewIter(keys.FamilySpan(keys.FamilyVersion, span))
 	if err != nil {
@@ -45,14 +45,16 @@ func Collect(r storage.Reader, span base.Span, limit base.Timestamp) (*Collectio
 	return &Collection{it: it, limit: limit, ok: it.First()}, nil
 }
 
-// Close ends the walk.
+// Close releases the iterator of the pass.
 func (c *Collection) Close() error { return c.it.Close() }
 
-// Next looks at up to so many versions, and returns the garbage among them. It ends early where a
-// key does, if that is past half of the way. more is false at the end of the span.
+// Next examines up to maxVersions versions, and returns the garbage among them. Once it has
+// examined half of that number, it stops at the next key boundary. more is false at the end of the
+// span.
 //
-// The tombstone of a key comes after all its other garbage. Else a crash between two batches of
-// deletes could leave an older version without it, and the deleted value would be back.
+// The tombstone of a key is returned after all of that key's other garbage. Otherwise a crash
+// between two batches of deletes could remove the tombstone but leave an older version, which would
+// resurrect the deleted value.
 func (c *Collection) Next(maxVersions int) (g Garbage, more bool, err error) {
 	for n := 1; c.ok; n++ {
 		if err := c.classify(&g); err != nil {
@@ -71,8 +73,8 @@ func (c *Collection) Next(maxVersions int) (g Garbage, more bool, err error) {
 	return g, c.ok, c.it.Error()
 }
 
-// Rest returns the logical key at which the walk goes on; false if that is amid the versions of
-// one, or if the walk is over.
+// Rest returns the logical key at which the pass would continue. ok is false if the pass has
+// finished, or has stopped between two versions of the same key.
 func (c *Collection) Rest() (key []byte, ok bool) {
 	if !c.ok || bytes.HasPrefix(c.it.Key(), c.prefix) {
 		return nil, false
@@ -81,20 +83,20 @@ func (c *Collection) Rest() (key []byte, ok bool) {
 	return bytes.Clone(key), err == nil
 }
 
-// classify judges the version at which the iterator stands.
+// classify adds the iterator's current version to the byte counts, and to g if it is garbage.
 func (c *Collection) classify(g *Garbage) error {
 	k := c.it.Key()
 	n := keys.Split(k)
 	if !bytes.Equal(k[:n], c.prefix) {
 		_, key, _, err := keys.Decode(k)
 		if err != nil {
-			return fault.Wrap(fault.Corrupt, err, "a version's key does not parse")
+			return fault.Wrap(fault.Corrupt, err, "cannot decode the key of an MVCC version")
 		}
 		c.prefix, c.size, c.newest, c.covered = append(c.prefix[:0], k[:n]...), len(key), true, false
 	}
 	at, err := keys.VersionTimestamp(k[n:])
 	if err != nil {
-		return fault.Wrap(fault.Corrupt, err, "a version's key does not parse")
+		return fault.Wrap(fault.Corrupt, err, "cannot decode the key of an MVCC version")
 	}
 	value, err := c.it.Value()
 	if err != nil {
@@ -132,8 +134,9 @@ func (g *Garbage) add(key []byte, size int64) {
 	g.Bytes += size
 }
 
-// Lasting returns an iterator over those versions of another one that a Collection with this limit
-// leaves. Only First and Next may move it. Its lower bound is that of a key, or such a version.
+// Lasting wraps an iterator over versions so that it skips those that a Collection with the same
+// limit would delete. The result may be moved only with First and Next. The lower bound of versions
+// must be the start of a key, or a version that is not garbage.
 func Lasting(versions storage.Iterator, limit base.Timestamp) storage.Iterator {
 	return &lasting{Iterator: versions, limit: limit}
 }
@@ -141,7 +144,7 @@ func Lasting(versions storage.Iterator, limit base.Timestamp) storage.Iterator {
 type lasting struct {
 	storage.Iterator
 	limit  base.Timestamp
-	covers bool // this version is at or below the limit, so the others of its key are garbage
+	covers bool // the current version is at or below the limit, so older ones are garbage
 	err    error
 }
 
@@ -159,12 +162,13 @@ func (l *lasting) Next() bool {
 // Error implements storage.Iterator.
 func (l *lasting) Error() error { return cmp.Or(l.err, l.Iterator.Error()) }
 
-// skipGarbage passes tombstones that are garbage, with the versions below them.
+// skipGarbage advances past tombstones that are garbage, and past the older versions that they
+// hide.
 func (l *lasting) skipGarbage(ok bool) bool {
 	for ; ok; ok = l.NextPrefix() {
 		at, err := keys.VersionTimestamp(l.Key()[keys.Split(l.Key()):])
 		if err != nil {
-			l.err = fault.Wrap(fault.Corrupt, err, "a version's key does not parse")
+			l.err = fault.Wrap(fault.Corrupt, err, "cannot decode the key of an MVCC version")
 			return false
 		}
 		if l.covers = at <= l.limit; !l.covers {
@@ -182,8 +186,8 @@ func (l *lasting) skipGarbage(ok bool) bool {
 	return false
 }
 
-// OldBytes returns the bytes of the old versions in a span: of those that a newer one has replaced,
-// and of tombstones. A version has the bytes of its key and value, as in LiveBytes.
+// OldBytes returns the total size of the superseded versions and tombstones in a span. As in
+// LiveBytes, the size of a version is the length of its key plus that of its value.
 func OldBytes(r storage.Reader, span base.Span) (int64, error) {
 	c, err := Collect(r, span, 0)
 	if err != nil {

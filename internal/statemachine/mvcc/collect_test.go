@@ -11,9 +11,9 @@ import (
 	"github.com/almanacdb/almanac/internal/test/property"
 )
 
-// Whatever the history, and wherever a crash ends a pass, all reads at or above the limit give the
-// answer that they would have given without a collection, and so do all later transactions. A whole
-// pass leaves nothing that a second one would find, and just what Lasting shows.
+// For any history, and wherever a crash interrupts a pass, garbage collection changes no read at or
+// above the limit and no later transaction. A complete pass leaves nothing for a second pass to
+// delete, and leaves exactly the versions that Lasting returns.
 func TestCollectionChangesNoRead(t *testing.T) {
 	property.Check(t, func(t *rapid.T) {
 		v, m := newView(), model{}

@@ -9,30 +9,32 @@ import (
 	"github.com/almanacdb/almanac/internal/core/plant"
 )
 
-// A transaction whose keys are in several ranges can't be evaluated by one of them. A gateway does
-// so: it finds out which operations run, and has their writes committed. The answer is the one that
-// a single range would give.
+// A transaction whose keys are in several ranges cannot be evaluated by any one of them. A gateway
+// evaluates it instead, with the code in this file: it determines which operations run, and commits
+// their writes as an Update. The result is the same as a single range would return.
 
-// Reads does reads of kind OpRange. Those without a timestamp of their own are all at the same one.
+// Reads executes operations of kind OpRange. All operations that do not specify a timestamp are
+// read at the same snapshot.
 type Reads func([]Op) ([]RangeResult, error)
 
-// Evaluation is what a transaction does, by the state that its compares found.
+// Evaluation holds the operations that a transaction executes, given the state that its compares
+// saw.
 type Evaluation struct {
 	Result  *TxnResult
 	steps   []step
-	readSet []base.Span // whose keys decided so
+	readSet []base.Span // the spans whose contents decided the branches
 	seen    map[*Compare][]KeyValue
 }
 
-// step is an operation that runs, and where its result goes.
+// step is an operation in a chosen branch, with the place for its result.
 type step struct {
 	*Op
 	result *OpResult
 	done   bool
 }
 
-// Evaluate finds out which operations of a valid transaction run. It reads the keys of all compares
-// at once, and nothing if there are none.
+// Evaluate determines which operations of a valid transaction run. It reads the keys of all
+// compares in a single call of read, and reads nothing if there are no compares.
 func Evaluate(t *Txn, read Reads) (*Evaluation, error) {
 	e := &Evaluation{}
 	if cs := t.compares(nil); len(cs) > 0 {
@@ -57,7 +59,7 @@ func readOp(span base.Span, values bool) Op {
 	return Op{Kind: OpRange, Span: span, Range: RangeOptions{KeysOnly: !values}}
 }
 
-// compares adds the compares of a transaction and of those nested in it.
+// compares appends the compares of t and of its nested transactions to list.
 func (t *Txn) compares(list []*Compare) []*Compare {
 	for i := range t.Compares {
 		list = append(list, &t.Compares[i])
@@ -72,7 +74,8 @@ func (t *Txn) compares(list []*Compare) []*Compare {
 	return list
 }
 
-// run notes the operations that run, and returns the result that they will fill.
+// run appends the operations of the chosen branches to e.steps, and returns the result that they
+// will fill in.
 func (e *Evaluation) run(t *Txn) *TxnResult {
 	res := &TxnResult{Succeeded: e.holdAll(t.Compares)}
 	ops := t.Branch(res.Succeeded)
@@ -99,7 +102,7 @@ func (e *Evaluation) holdAll(cs []Compare) bool {
 			}
 			return nil
 		})
-		if !ok { // whatever the others say
+		if !ok { // one failed compare decides the branch, so only its span must be validated
 			e.readSet = append(e.readSet, c.Span)
 			return false
 		}
@@ -110,10 +113,12 @@ func (e *Evaluation) holdAll(cs []Compare) bool {
 	return true
 }
 
-// Update returns the writes of the transaction, and the reads on which they rest; no writes if it
-// only reads. It reads what these need at the timestamp of the compares, and what the transaction
-// itself reads at earlier ones: whatever refuses the transaction does so before anything is
-// written.
+// Update returns the writes of the transaction and the read set on which they depend. A read-only
+// transaction has no writes.
+//
+// Update reads the data that the writes need at the snapshot of the compares. It also executes the
+// transaction's reads at explicit revisions, so that any error that rejects the transaction occurs
+// before anything is written.
 func (e *Evaluation) Update(read Reads) (*Update, error) {
 	u := &Update{Reads: e.readSet}
 	found, err := e.find(read)
@@ -153,7 +158,7 @@ func (e *Evaluation) Update(read Reads) (*Update, error) {
 		case OpDelete:
 			for _, kv := range was {
 				if covered(kv.Key, deleted) {
-					continue // an earlier delete of this transaction has it
+					continue // an earlier operation of this transaction already deletes it
 				}
 				s.result.Deleted++
 				if s.PrevKV {
@@ -170,7 +175,8 @@ func (e *Evaluation) Update(read Reads) (*Update, error) {
 	return u, nil
 }
 
-// find reads what the writes of each step need; nil if that is nothing.
+// find reads the existing keys that each step needs to compute its writes. An entry is nil if the
+// step needs none.
 func (e *Evaluation) find(read Reads) ([]*RangeResult, error) {
 	found := make([]*RangeResult, len(e.steps))
 	var reads, counts []Op
@@ -184,7 +190,7 @@ func (e *Evaluation) find(read Reads) ([]*RangeResult, error) {
 			counts = append(counts, Op{Kind: OpRange, Span: s.Span, Range: RangeOptions{CountOnly: true}})
 		}
 	}
-	if len(counts) > 0 { // a node must not read millions of keys only to find that they are too many
+	if len(counts) > 0 { // count first, to avoid loading millions of keys only to reject the delete
 		res, err := read(counts)
 		if err != nil {
 			return nil, err
@@ -209,15 +215,17 @@ func (e *Evaluation) find(read Reads) ([]*RangeResult, error) {
 
 func errTooMany(keys int64) error {
 	return fault.New(fault.TooLarge,
-		"the transaction would write %d keys of several ranges, and may write %d; nothing was done", keys, MaxOps).
-		WithRemedy("delete a part of the keys at a time")
+		"the transaction would write %d keys across several ranges, but the limit is %d; nothing was written",
+		keys, MaxOps).
+		WithRemedy("delete the keys in smaller batches")
 }
 
-// Finish does the reads of the transaction. They are at its commit timestamp, unless it writes a
-// part of their keys later: before is the timestamp below, at which these are read.
+// Finish executes the remaining reads of the transaction at its commit timestamp. A read must not
+// see the writes of later operations in the same transaction, so such keys are read at before, the
+// timestamp just below the commit timestamp.
 func (e *Evaluation) Finish(before base.Timestamp, read Reads) error {
 	var ops []Op
-	ends := make([]int, len(e.steps)) // in ops, of the parts of each step
+	ends := make([]int, len(e.steps)) // for each step, the end index of its reads in ops
 	for i := range e.steps {
 		if s := &e.steps[i]; s.Kind == OpRange && !s.done {
 			ops = e.appendRead(ops, i, before)
@@ -245,9 +253,10 @@ func (e *Evaluation) Finish(before base.Timestamp, read Reads) error {
 	return nil
 }
 
-// appendRead adds the read of a step. If earlier steps write some of its keys and later ones
-// others, it has several parts: each key is written once at most, so it is as after the transaction
-// if an earlier step writes it, and else as before.
+// appendRead appends the reads for the step at index at. If earlier steps write some keys of its
+// span and later steps write others, the read is divided into parts. A transaction writes each key
+// at most once, so a key that an earlier step writes is read as of the commit, and any other key as
+// of before.
 func (e *Evaluation) appendRead(ops []Op, at int, before base.Timestamp) []Op {
 	read := *e.steps[at].Op
 	if read.Range.At != 0 || len(e.written(e.steps[at+1:], read.Span)) == 0 {
@@ -283,7 +292,7 @@ func (e *Evaluation) appendRead(ops []Op, at int, before base.Timestamp) []Op {
 	return ops
 }
 
-// written returns, in the order of their starts, what steps write in a span.
+// written returns the spans that steps write and that overlap in, sorted by start key.
 func (*Evaluation) written(steps []step, in base.Span) (spans []base.Span) {
 	for i := range steps {
 		if s := &steps[i]; s.Kind != OpRange && !empty(s.Span) && s.Span.Overlaps(in) {

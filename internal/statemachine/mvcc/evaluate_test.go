@@ -50,8 +50,7 @@ func outside(v *strictView, txn *Txn, at base.Timestamp) (*TxnResult, error) {
 	return e.Result, e.Finish(at-1, reads(at))
 }
 
-// A transaction that a gateway evaluates has the effects and the answer that it has in a single
-// range.
+// A transaction that a gateway evaluates has the same effects and result as in a single range.
 func TestEvaluateMatchesSingleRangeTxn(t *testing.T) {
 	property.Check(t, func(t *rapid.T) {
 		one, several := newView(), newView()
@@ -80,7 +79,7 @@ func TestEvaluateMatchesSingleRangeTxn(t *testing.T) {
 	})
 }
 
-// A transaction that finds more keys than it may write is refused before it reads them.
+// A transaction that would write too many keys is rejected before it reads them.
 func TestEvaluateRejectsOversizedDelete(t *testing.T) {
 	read := func(ops []Op) ([]RangeResult, error) {
 		if !ops[0].Range.CountOnly {

@@ -56,7 +56,7 @@ func FuzzDecodeLock(f *testing.F) {
 	})
 }
 
-// Guards stand in events, which come from the state store and from other nodes.
+// Guards are stored in events, which come from the state store and from other nodes.
 func FuzzDecodeGuard(f *testing.F) {
 	key := keys.User(7, []byte("orders/17"))
 	for _, cs := range [][]Compare{

@@ -8,21 +8,21 @@ import (
 	"github.com/almanacdb/almanac/internal/core/keys"
 )
 
-// Guard is a condition on keys of one keyspace, which an event carries: groups get it only if all
-// compares hold when it is due.
+// Guard is a condition on keys of one keyspace that is attached to an event. The event is delivered
+// to consumer groups only if all compares hold when it is due.
 type Guard struct {
 	Keyspace base.KeyspaceID
-	Compares []Compare // of single keys, or of spans that end before another key of the keyspace
+	Compares []Compare // each on a single key, or on a span with an explicit end key
 }
 
-// MaxGuardCompares is the most compares of a guard.
+// MaxGuardCompares is the maximum number of compares in a guard.
 const MaxGuardCompares = 16
 
 const guardFormat = 1
 
-// Append appends a guard as it stands in events: a format version, the keyspace, and of each
-// compare the user's key, the end of a span or nothing, target, relation and operand. The keyspace
-// always takes 8 bytes, so that MoveGuard can replace it.
+// Append appends the encoding in which events store a guard: a format version, the keyspace ID, and
+// for each compare the user key, the end key (empty for a single key), target, relation and
+// operand. The keyspace ID always takes 8 bytes, so that MoveGuard can replace it in place.
 func (g *Guard) Append(b []byte) []byte {
 	b = binary.BigEndian.AppendUint64(append(b, guardFormat), uint64(g.Keyspace))
 	return codec.AppendList(b, g.Compares, func(b []byte, c *Compare) []byte {
@@ -50,12 +50,12 @@ func DecodeGuard(b []byte) (*Guard, error) {
 		key, end := r.Bytes(), r.Bytes()
 		if c.Span = base.PointSpan(keys.User(g.Keyspace, key)); len(end) > 0 {
 			if c.Span = keys.UserSpan(g.Keyspace, key, end); c.Span.IsPoint() {
-				r.Fail("a compare has a span for one key")
+				r.Fail("a compare encodes a single key as a span")
 			}
 		}
 		if c.Target, c.Relation = Target(r.Byte()), Relation(r.Byte()); c.Target > TargetLease ||
 			c.Relation > NotEqual {
-			r.Fail("a compare has target %d and relation %d", c.Target, c.Relation)
+			r.Fail("a compare has an unknown target (%d) or relation (%d)", c.Target, c.Relation)
 		}
 		if c.Target == TargetValue {
 			c.Value = r.Bytes()
@@ -64,14 +64,15 @@ func DecodeGuard(b []byte) (*Guard, error) {
 		}
 	})
 	if n := len(g.Compares); n == 0 || n > MaxGuardCompares {
-		r.Fail("a guard has %d compares", n)
+		r.Fail("invalid number of compares: %d", n)
 	}
 	return g, r.End("a guard")
 }
 
-// MoveGuard has a guard that Append appended look at another keyspace. Its length stays.
+// MoveGuard changes the keyspace ID of an encoded guard in place, to the ID that the function to
+// returns for it.
 func MoveGuard(b []byte, to func(base.KeyspaceID) base.KeyspaceID) {
-	const at = 1 // behind the format version
+	const at = 1 // offset of the keyspace ID, after the format version
 	if len(b) >= at+8 {
 		binary.BigEndian.PutUint64(b[at:], uint64(to(base.KeyspaceID(binary.BigEndian.Uint64(b[at:])))))
 	}

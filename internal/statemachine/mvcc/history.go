@@ -6,9 +6,9 @@ import (
 	"github.com/almanacdb/almanac/internal/core/keys"
 )
 
-// history returns the versions of a key at or below o.At, the newest first. One that says that the
-// key was deleted has a revision and nothing else. The answer has at least one version, and ends at
-// o.Limit of them, or once it has about o.Bytes.
+// history returns the versions of a key at or below o.At, newest first. A deletion is returned as
+// an entry with only Key and ModRevision set. The result is cut off after o.Limit versions or about
+// o.Bytes bytes, but never before its first version.
 func (r *reader) history(key []byte, o *RangeOptions) (res RangeResult, err error) {
 	at := o.At
 	if at == 0 {
@@ -24,7 +24,7 @@ func (r *reader) history(key []byte, o *RangeOptions) (res RangeResult, err erro
 	for ok := it.First(); ok; ok = it.Next() {
 		ts, err := keys.VersionTimestamp(it.Key()[len(upper):])
 		if err != nil {
-			return RangeResult{}, fault.Wrap(fault.Corrupt, err, "a version's key does not parse")
+			return RangeResult{}, fault.Wrap(fault.Corrupt, err, "cannot decode the key of an MVCC version")
 		}
 		value, err := it.Value()
 		if err != nil {
@@ -38,9 +38,9 @@ func (r *reader) history(key []byte, o *RangeOptions) (res RangeResult, err erro
 		last := len(res.KVs) - 1
 		switch {
 		case live && kv.ModRevision != ts:
-			continue // a request left its trace here, and the version that it kept comes next
+			continue // a request's trace, which only repeats the next older version
 		case !live && last >= 0 && res.KVs[last].Version == 0:
-			res.KVs[last].ModRevision = ts // the key was deleted here already
+			res.KVs[last].ModRevision = ts // consecutive tombstones: report the oldest
 			continue
 		case !live:
 			kv.ModRevision = ts

@@ -12,8 +12,8 @@ import (
 	"github.com/almanacdb/almanac/internal/test/property"
 )
 
-// TestHistoryHasEachWrite compares the versions of a key with what was written. Later tries of
-// requests leave traces, which are no versions, and so are deletes of what was deleted already.
+// TestHistoryHasEachWrite compares the history of a key with the writes that were made. The history
+// must omit the traces that retries leave, and deletes of a key that was already deleted.
 func TestHistoryHasEachWrite(t *testing.T) {
 	property.Check(t, func(t *rapid.T) {
 		v, tries := newView(), new(RequestLog).Above(0)

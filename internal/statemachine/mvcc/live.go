@@ -5,9 +5,9 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
 )
 
-// LiveBytes returns the bytes of the keys in a span and of their newest values. Older versions and
-// deleted keys do not count. It reads the whole span. It stops early if more returns false, which
-// it calls after each key.
+// LiveBytes returns the total size of the keys in a span and of their newest values. Older versions
+// and deleted keys do not count. It scans the whole span, calling more after each key, and stops
+// early if more returns false.
 func LiveBytes(r storage.Reader, span base.Span, more func() bool) (n int64, err error) {
 	read := reader{r: r}
 	err = read.visit(span, base.MaxTimestamp, func(kv *KeyValue) bool {

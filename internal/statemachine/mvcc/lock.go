@@ -11,10 +11,11 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
 )
 
-// A key may be locked by an attempt to commit a transaction over several ranges. The lock's record
-// has the write that takes effect if the attempt is committed. A key has one lock at most.
+// The prewrite of a two-phase commit locks the keys that it will write. The lock record is a write
+// intent: it contains the write that takes effect if the attempt commits. A key has at most one
+// lock.
 
-// Lock is the lock of a key, with what its holder will write there.
+// Lock is the lock on a key, together with the write that its holder intends.
 type Lock struct {
 	base.Holder
 	Value  []byte
@@ -22,7 +23,7 @@ type Lock struct {
 	Trace  bool // see Write
 }
 
-// Flags of a lock. On disk; never renumber.
+// Flags of a lock record. They are stored on disk and must never be renumbered.
 const (
 	lockDeletes = 1 << iota
 	lockTraces
@@ -30,30 +31,30 @@ const (
 
 func appendLock(b []byte, l *Lock) []byte {
 	holder := l.Holder
-	holder.Key = nil // the record stands under it
+	holder.Key = nil // omitted because it is part of the record's storage key
 	b = append(b, codec.Flag(lockDeletes, l.Delete)|codec.Flag(lockTraces, l.Trace))
 	return append(codec.AppendHolder(b, &holder), l.Value...)
 }
 
-// decodeLock reads the record of a lock, which l aliases.
+// decodeLock decodes a lock record into l, which then aliases b.
 func decodeLock(b []byte, l *Lock) error {
 	r := codec.NewReader(b)
 	flags := r.Byte()
 	r.Holder(&l.Holder)
 	l.Delete, l.Trace, l.Value = flags == lockDeletes, flags == lockTraces, r.Take(uint64(r.Len()))
 	if flags > lockTraces || flags != 0 && len(l.Value) > 0 || l.Key != nil {
-		r.Fail("it has flags %#x, the key %q and %d bytes of a value", flags, l.Key, len(l.Value))
+		r.Fail("invalid combination of flags %#x, key %q and a value of %d bytes", flags, l.Key, len(l.Value))
 	}
 	return r.End("a lock")
 }
 
-// VisitLocks calls f for the locks in a span, in the order of their keys, until it returns false. A
-// lock is valid until f returns.
+// VisitLocks calls f for each lock in a span, in key order, until f returns false. The lock is
+// valid only until f returns.
 func VisitLocks(r storage.Reader, span base.Span, f func(*Lock) bool) (err error) {
 	if empty(span) {
 		return nil
 	}
-	if span.IsPoint() { // most are, and an iterator costs several times as much
+	if span.IsPoint() { // the common case; a Get is several times cheaper than an iterator
 		value, ok, err := r.Get(keys.AppendPrefix(nil, keys.FamilyLock, span.Start))
 		if err != nil || !ok {
 			return err
@@ -81,7 +82,7 @@ func VisitLocks(r storage.Reader, span base.Span, f func(*Lock) bool) (err error
 			return err
 		}
 		if _, l.Key, _, err = keys.Decode(it.Key()); err != nil {
-			return fault.Wrap(fault.Corrupt, err, "a lock's key does not parse")
+			return fault.Wrap(fault.Corrupt, err, "cannot decode the key of a lock record")
 		}
 		if !f(&l) {
 			return nil
@@ -90,8 +91,8 @@ func VisitLocks(r storage.Reader, span base.Span, f func(*Lock) bool) (err error
 	return it.Error()
 }
 
-// Locked returns a fault of kind Locked that names the holder of the first lock in these spans
-// whose attempt may commit at or below a timestamp; nil if there is none.
+// Locked returns an error of kind Locked if the spans contain a lock whose transaction may commit
+// at or below at. The error identifies the holder of the first such lock.
 func Locked(r storage.Reader, spans []base.Span, at base.Timestamp) error {
 	for _, span := range spans {
 		var by *base.Holder
@@ -106,8 +107,8 @@ func Locked(r storage.Reader, spans []base.Span, at base.Timestamp) error {
 			return err
 		}
 		if by != nil {
-			f := fault.New(fault.Locked, "key %q is being changed by another transaction",
-				keys.UserKey(by.Key)).WithRemedy("try again in a moment")
+			f := fault.New(fault.Locked, "key %q is locked by another transaction",
+				keys.UserKey(by.Key)).WithRemedy("retry shortly")
 			f.Holder = by
 			return f
 		}
@@ -121,7 +122,8 @@ func CountLocks(r storage.Reader, span base.Span) (n uint64, err error) {
 	return n, err
 }
 
-// AlreadyApplied returns the timestamp at which an earlier try did an update; 0 if none did.
+// AlreadyApplied returns the timestamp at which an earlier attempt of the request committed the
+// update, or 0 if none did.
 func AlreadyApplied(v storage.View, u *Update, c Commit) (base.Timestamp, error) {
 	if plant.On(plant.PartForgotten) {
 		return 0, nil
@@ -131,8 +133,8 @@ func AlreadyApplied(v storage.View, u *Update, c Commit) (base.Timestamp, error)
 	return a.alreadyApplied(u)
 }
 
-// LockUpdate refuses an update for the same reasons as ApplyUpdate. If there is none, it locks the
-// keys instead of writing them. by says for whom; its Key does not matter.
+// LockUpdate validates an update in the same way as ApplyUpdate, but then locks the keys instead of
+// writing them. by is the holder of the locks; its Key field is ignored.
 func LockUpdate(v storage.View, u *Update, by base.Holder, c Commit) error {
 	a := c.applier(v)
 	defer a.end()
@@ -150,9 +152,10 @@ func LockUpdate(v storage.View, u *Update, by base.Holder, c Commit) error {
 	return nil
 }
 
-// Unlock ends the locks that an attempt has in a span, and returns how many these were. With
-// committed, their writes take effect at c.At, each in the name of its request, as those of an
-// update do. It passes over locks whose attempt cannot commit that early.
+// Unlock releases the locks that an attempt holds in a span, and returns their number. If committed
+// is set, the write in each lock becomes a version at c.At that carries the request ID, as with
+// ApplyUpdate. Locks with a timestamp above c.At are then left in place, because the attempt cannot
+// have committed that early.
 func Unlock(v storage.View, span base.Span, of base.Attempt, committed bool, c Commit) (n uint64, err error) {
 	var locks []Lock
 	err = VisitLocks(v, span, func(l *Lock) bool {
@@ -181,7 +184,7 @@ func Unlock(v storage.View, span base.Span, of base.Attempt, committed bool, c C
 	return uint64(len(locks)), nil
 }
 
-// commitLock lets the write of a lock take effect.
+// commitLock writes the version that a lock holds as its intent.
 func commitLock(v storage.View, l *Lock, c Commit) error {
 	if plant.On(plant.ResolveUnnamed) {
 		c.Request = base.RequestID{}

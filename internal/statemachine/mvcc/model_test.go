@@ -287,9 +287,9 @@ func show(v any) string {
 	return fmt.Sprintf("%q", v)
 }
 
-// Random histories of transactions give the same answers and leave the same versions
-// as the naive model; replicas that skip the answer end with the same bytes; and a read
-// at a timestamp gives the same answer for ever (invariant 11).
+// Random histories of transactions return the same results and leave the same versions as a naive
+// model. Replicas that skip computing the result end with the same bytes, and a read at a fixed
+// timestamp always returns the same result (invariant 11).
 func TestHistoriesMatchModel(t *testing.T) {
 	property.Check(t, func(t *rapid.T) {
 		v, silent, m := newView(), newView(), model{}

@@ -1,10 +1,12 @@
-// Package mvcc is the keys half of the state machine: multi-version keys, reads at a
-// timestamp, and transactions of compare → then / else evaluated when applied. It is
-// pure: it reads and writes through the view it is given, and time comes with the
-// command. All keys here are logical keys.
+// Package mvcc implements multi-version concurrency control (MVCC) for the keys of a range:
+// versioned keys, snapshot reads at a timestamp, transaction locks, and compare/then/else
+// transactions that are evaluated when their command is applied. It is deterministic: it reads and
+// writes only through the view that it is given, and takes the time from the command. All keys in
+// its API are logical keys.
 //
-// It also finds the versions that nobody can read any more. A replica may delete them at any
-// time: no read at or above the limit, and no command that is still to come, gives another answer.
+// The package also finds the versions that MVCC garbage collection can delete. A replica may delete
+// them at any time, because that changes neither a read at or above the collection limit nor the
+// result of any future command.
 package mvcc
 
 import "github.com/almanacdb/almanac/internal/core/base"
@@ -15,7 +17,7 @@ type KeyValue struct {
 	Value          []byte
 	CreateRevision base.Timestamp // commit timestamp of the key's creation
 	ModRevision    base.Timestamp // commit timestamp of this version
-	Version        int64          // 1 at creation, one more with each write
+	Version        int64          // 1 at creation, incremented by each write
 	Lease          int64          // 0 means none
 }
 
@@ -35,7 +37,8 @@ func DecodeValues[T any](kvs []KeyValue, decode func(value []byte) (T, error)) (
 	return list, nil
 }
 
-// Target is the property of a key that a Compare looks at. On disk; never renumber.
+// Target is the property of a key that a Compare tests. The values are stored on disk and must
+// never be renumbered.
 type Target uint8
 
 // Targets, as in the etcd API.
@@ -47,7 +50,8 @@ const (
 	TargetLease
 )
 
-// Relation is how a Compare compares. On disk; never renumber.
+// Relation is the comparison operator of a Compare. The values are stored on disk and must never be
+// renumbered.
 type Relation uint8
 
 // Relations, as in the etcd API.
@@ -58,9 +62,9 @@ const (
 	NotEqual
 )
 
-// Compare holds when every key in Span relates to the operand. A span without keys, be
-// it a point or wider, compares as one key with version, revisions and lease 0, and
-// fails a value compare, as in etcd.
+// Compare is a condition that holds if every key in Span satisfies the relation with the operand.
+// As in etcd, a span that contains no keys is treated as one key whose version, revisions and lease
+// are 0, and it fails any compare of the value.
 type Compare struct {
 	Span     base.Span
 	Target   Target
@@ -69,31 +73,31 @@ type Compare struct {
 	Value    []byte // operand of TargetValue
 }
 
-// OpKind is the kind of an Op. On disk; never renumber.
+// OpKind is the kind of an Op. The values are stored on disk and must never be renumbered.
 type OpKind uint8
 
 // Operations.
 const (
 	OpRange OpKind = iota + 1
 	OpPut
-	OpDelete // every key in the span
+	OpDelete // deletes every key in the span
 	OpTxn
 )
 
 // Op is one operation of a transaction.
 type Op struct {
 	Kind        OpKind
-	Span        base.Span    // all but OpTxn; a point for OpPut
+	Span        base.Span    // all kinds except OpTxn; a single key for OpPut
 	Range       RangeOptions // OpRange
 	Value       []byte       // OpPut
 	Lease       int64        // OpPut
 	IgnoreValue bool         // OpPut: keep the current value; the key must exist
 	IgnoreLease bool         // OpPut: keep the current lease; the key must exist
-	PrevKV      bool         // OpPut, OpDelete: return the versions before
+	PrevKV      bool         // OpPut, OpDelete: return the previous versions
 	Txn         *Txn         // OpTxn
 }
 
-// Txn is compare → then / else on one range.
+// Txn is an etcd-style transaction: it executes Then if all Compares hold, and Else otherwise.
 type Txn struct {
 	Compares   []Compare
 	Then, Else []Op
@@ -109,8 +113,8 @@ func OneOp(op Op) *Txn {
 	return &one.txn
 }
 
-// Any says whether match returns true for an operation of either branch, or of a transaction
-// nested in it.
+// Any reports whether match returns true for any operation in either branch, including those of
+// nested transactions.
 func (t *Txn) Any(match func(*Op) bool) bool {
 	for _, branch := range [...][]Op{t.Then, t.Else} {
 		for i := range branch {
@@ -122,7 +126,8 @@ func (t *Txn) Any(match func(*Op) bool) bool {
 	return false
 }
 
-// SortTarget is the property that a range read sorts by. On disk; never renumber.
+// SortTarget is the property that a range read sorts by. The values are stored on disk and must
+// never be renumbered.
 type SortTarget uint8
 
 // Sort targets, as in the etcd API.
@@ -134,7 +139,7 @@ const (
 	SortValue
 )
 
-// SortOrder is the direction of a sort. On disk; never renumber.
+// SortOrder is the direction of a sort. The values are stored on disk and must never be renumbered.
 type SortOrder uint8
 
 // Sort orders, as in the etcd API. SortNone is key order.
@@ -144,51 +149,51 @@ const (
 	SortDescend
 )
 
-// RangeOptions refine a range read.
+// RangeOptions are the options of a range read.
 type RangeOptions struct {
-	At        base.Timestamp // 0: the newest version (in a command: as of this command)
-	Limit     int64          // 0: all
+	At        base.Timestamp // read timestamp; 0 means the newest version, or a command's own timestamp
+	Limit     int64          // maximum number of keys; 0 means no limit
 	CountOnly bool
 	KeysOnly  bool
 	Sort      SortTarget
 	Order     SortOrder
-	// Of a scan, which reads a span piece by piece: the answer ends once it has about so many
-	// bytes. Count is the number of keys up to there then, and More says that some are left. 0: no
-	// scan.
+	// Bytes, if not 0, makes the read one chunk of a scan. The result ends once it holds about this
+	// many bytes. Count is then the number of keys up to that point, and More reports whether keys
+	// remain.
 	Bytes   int64
-	Reverse bool // a scan begins with the last key
-	// The span is one key, and the answer has its versions. Commands never have this option.
+	Reverse bool // scan from the last key to the first
+	// History returns the versions of a single key. It is never set in a log command.
 	History bool
-	// Writer asks only for a key in the span that this request wrote. The answer has that key and
-	// the revision at which it did, or nothing. Commands never have this option.
+	// Writer searches the span for a key that this request wrote. The result has that key and the
+	// revision of the write, or is empty. It is never set in a log command.
 	Writer base.RequestID
-	// Changed asks only for the first key in the span that has a version between MinMod and At,
-	// tombstones included. The result has that key and the timestamp of the version, or nothing.
-	// Commands never have this option.
+	// Changed searches for the first key in the span that has a version between MinMod and At,
+	// including tombstones. The result has that key and the timestamp of the version, or is empty.
+	// It is never set in a log command.
 	Changed bool
 	// Revision filters; 0 means no bound. They apply before Limit and do not change
 	// Count, as in etcd.
 	MinMod, MaxMod, MinCreate, MaxCreate base.Timestamp
 }
 
-// RangeResult answers a range read.
+// RangeResult is the result of a range read.
 type RangeResult struct {
 	KVs   []KeyValue
-	Count int64 // keys in the span at that timestamp, whatever the limit
+	Count int64 // number of keys in the span at the read timestamp, regardless of the limit
 	More  bool
 }
 
-// OpResult answers one Op, by the same Kind.
+// OpResult is the result of one Op, and has the same Kind.
 type OpResult struct {
 	Kind    OpKind
 	Range   RangeResult // OpRange
-	Prev    []KeyValue  // OpPut (none or one), OpDelete, if PrevKV was asked
+	Prev    []KeyValue  // OpPut (at most one) and OpDelete, if PrevKV was set
 	Deleted int64       // OpDelete
 	Txn     *TxnResult  // OpTxn
 }
 
-// TxnResult answers a Txn.
+// TxnResult is the result of a Txn.
 type TxnResult struct {
-	Succeeded bool // the compares held, so Then was done
+	Succeeded bool // the compares held, so Then was executed
 	Ops       []OpResult
 }

@@ -1,28 +1,28 @@
 package mvcc
 
-// A span may lie in several ranges. Then each of them reads its part, and Merge makes the answer of
-// the whole.
+// A span may lie in several ranges. Each range then reads its part of the span, and Merge combines
+// the results.
 
-// InOrder says that a limit keeps the first keys only, so that the parts after them need only be
-// counted.
+// InOrder reports whether the read returns only the first Limit keys in key order. Once the limit
+// is reached, the remaining parts only have to be counted.
 func (o *RangeOptions) InOrder() bool { return o.Limit > 0 && !o.CountOnly && !o.sorted() }
 
-// Part returns the options for one part. If the read is InOrder, found is the number of keys that
-// the parts before it have given.
+// Part returns the options for reading one part of the span. If the read is InOrder, found is the
+// number of keys that the preceding parts have returned.
 func (o *RangeOptions) Part(found int64) RangeOptions {
 	part := *o
 	switch {
 	case !o.InOrder():
-		part.KeysOnly = o.KeysOnly && !(o.sorted() && o.Sort == SortValue) // Merge sorts by the values
+		part.KeysOnly = o.KeysOnly && !(o.sorted() && o.Sort == SortValue) // Merge needs the values to sort
 	case found < o.Limit:
 		part.Limit -= found
 	default:
-		part.Limit, part.KeysOnly = 1, true // one key shows that there are more
+		part.Limit, part.KeysOnly = 1, true // one key is enough to set More
 	}
 	return part
 }
 
-// Merge returns the result of a read from those of its parts, which are in key order.
+// Merge combines the results of the parts of a read, which must be in key order.
 func (o *RangeOptions) Merge(parts []RangeResult) RangeResult {
 	var all RangeResult
 	n := 0

@@ -9,14 +9,14 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
 )
 
-// Range reads the keys of a span as of o.At (0: the newest versions). The caller has checked
-// o.At against the history horizon and the clock, and owns the answer. Count is the number of
-// keys in the span, whatever the filters and the limit. Range copies only the values that it
-// returns. Without a sort, o.Limit bounds the size of the answer; a sort holds every matching key
-// in memory, and its value too if it sorts by values.
+// Range reads the keys of a span at o.At, or their newest versions if o.At is 0. The caller must
+// have checked o.At against the GC threshold and the clock, and owns the result. Count is the
+// number of keys in the span, regardless of the filters and the limit.
 //
-// Before the answer grows, Range asks room, unless it is nil, for so many bytes more, and ends with
-// room's error. Other errors are of storage, or fault.Corrupt.
+// Range copies only the values that it returns. Without a sort, o.Limit bounds its memory use. A
+// sort holds every matching key in memory, and also the values if it sorts by value. If reserve is
+// not nil, Range calls it with the number of additional bytes before the result grows, and stops if
+// it returns an error. Any other error is a storage failure or fault.Corrupt.
 func Range(r storage.Reader, span base.Span, o RangeOptions, reserve func(bytes int) error) (RangeResult, error) {
 	rd := reader{r: r, reserveBytes: reserve}
 	switch {
@@ -38,7 +38,8 @@ func oneVersion(key []byte, at base.Timestamp, err error) (RangeResult, error) {
 	return RangeResult{KVs: []KeyValue{{Key: key, ModRevision: at}}, Count: 1}, nil
 }
 
-// keyOverhead is about the memory that a key in an answer takes besides its bytes.
+// keyOverhead is the approximate memory, in bytes, that an entry of a result needs in addition to
+// its key and value.
 const keyOverhead = 96
 
 func (r *reader) rangeRead(span base.Span, o *RangeOptions) (RangeResult, error) {
@@ -74,7 +75,7 @@ func (r *reader) rangeRead(span base.Span, o *RangeOptions) (RangeResult, error)
 			}
 			bytes += int64(size)
 			if res.KVs == nil && o.Bytes > 0 {
-				res.KVs = make([]KeyValue, 0, o.Bytes/int64(size)+1) // as if all were like the first
+				res.KVs = make([]KeyValue, 0, o.Bytes/int64(size)+1) // assume that all entries have this size
 			}
 			res.KVs = append(res.KVs, r.clone(kv, values))
 		}
@@ -111,7 +112,7 @@ func (r *reader) rangeRead(span base.Span, o *RangeOptions) (RangeResult, error)
 	return res, nil
 }
 
-// reserve asks for room in the answer.
+// reserve accounts for more memory in the result.
 func (r *reader) reserve(bytes int) error {
 	if r.reserveBytes == nil {
 		return nil
@@ -119,7 +120,7 @@ func (r *reader) reserve(bytes int) error {
 	return r.reserveBytes(bytes)
 }
 
-// fetch adds the value to a key that was read without.
+// fetch loads the value of a key that was read without its value.
 func (r *reader) fetch(kv *KeyValue, at base.Timestamp) error {
 	var full error
 	err := r.visitPoint(kv.Key, at, func(k *KeyValue) bool {
@@ -134,12 +135,12 @@ func (r *reader) fetch(kv *KeyValue, at base.Timestamp) error {
 	return full
 }
 
-// sorted says whether the answer's order differs from key order.
+// sorted reports whether the order of the result differs from key order.
 func (o *RangeOptions) sorted() bool {
 	return !o.CountOnly && (o.Order == SortDescend || o.Order == SortAscend && o.Sort != SortKey)
 }
 
-// admits says whether a key passes the revision filters.
+// admits reports whether a key passes the revision filters.
 func (o *RangeOptions) admits(kv *KeyValue) bool {
 	return (o.MinMod == 0 || kv.ModRevision >= o.MinMod) &&
 		(o.MaxMod == 0 || kv.ModRevision <= o.MaxMod) &&
@@ -147,7 +148,7 @@ func (o *RangeOptions) admits(kv *KeyValue) bool {
 		(o.MaxCreate == 0 || kv.CreateRevision <= o.MaxCreate)
 }
 
-// sort orders keys by the options' target; equal ones stay in key order.
+// sort sorts keys by the options' sort target. Keys that compare equal stay in key order.
 func (o *RangeOptions) sort(kvs []KeyValue) {
 	slices.SortStableFunc(kvs, func(a, b KeyValue) int {
 		c := 0

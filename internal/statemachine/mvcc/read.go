@@ -9,34 +9,37 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
 )
 
-// reader reads keys at a timestamp. Its buffer is reused from read to read.
+// reader reads keys at a timestamp. It reuses its buffer across reads.
 type reader struct {
 	r            storage.Reader
 	buf          []byte
 	reserveBytes func(bytes int) error // see Range
 
-	shared []byte // see keep
+	shared []byte // backing memory for the copies that clone makes
 
-	// While a transaction that was committed before is evaluated again, redo is its commit
-	// timestamp, and its versions are hidden but for those of the spans that it has redone.
+	// redo is set while an already committed transaction is replayed to recompute its result. It is
+	// that transaction's commit timestamp. Versions at this timestamp are hidden, except in the
+	// spans in redone, whose writes the replay has already passed.
 	redo   base.Timestamp
 	redone []base.Span
 }
 
-// hides says whether the version of a logical key at ts is still to be redone.
+// hides reports whether the version of a key at ts belongs to a write that the replay has not
+// reached yet.
 func (r *reader) hides(key []byte, ts base.Timestamp) bool {
 	return r.redo != 0 && ts == r.redo && !covered(key, r.redone)
 }
 
-// redid shows the versions in a span that was hidden until the transaction had written it again.
+// redid records that the replay has passed a write, which makes that write's versions in span
+// visible.
 func (r *reader) redid(span base.Span) {
 	if r.redo != 0 {
 		r.redone = append(r.redone, span)
 	}
 }
 
-// visit calls f, in key order, with the version of each key in span that a read at a
-// timestamp sees, until f returns false. The version is valid until f returns.
+// visit calls f, in key order, with the version of each key in span that is visible at the
+// timestamp, until f returns false. The version is valid only until f returns.
 func (r *reader) visit(span base.Span, at base.Timestamp, f func(*KeyValue) bool) error {
 	switch {
 	case span.IsPoint():
@@ -49,7 +52,7 @@ func (r *reader) visit(span base.Span, at base.Timestamp, f func(*KeyValue) bool
 
 func empty(s base.Span) bool { return len(s.End) != 0 && bytes.Compare(s.Start, s.End) >= 0 }
 
-// visitPoint is visit of one key.
+// visitPoint implements visit for a single key.
 func (r *reader) visitPoint(key []byte, at base.Timestamp, f func(*KeyValue) bool) error {
 	if r.hides(key, at) {
 		at--
@@ -64,8 +67,9 @@ func (r *reader) visitPoint(key []byte, at base.Timestamp, f func(*KeyValue) boo
 	return err
 }
 
-// versions returns the bounds of a key's versions at or below a timestamp, until the next read.
-// upper is as long as the prefix of all versions.
+// versions returns the iterator bounds for the versions of a key at or below a timestamp. The
+// bounds are valid until the next read. upper has the same length as the prefix that all versions
+// of the key share.
 func (r *reader) versions(key []byte, at base.Timestamp) (lower, upper []byte) {
 	r.buf = keys.AppendVersion(r.buf[:0], key, at)
 	n := len(r.buf)
@@ -74,10 +78,10 @@ func (r *reader) versions(key []byte, at base.Timestamp) (lower, upper []byte) {
 	return r.buf[:n:n], r.buf[n:]
 }
 
-// find returns the suffix and the value on disk of the newest version of a key at or below a
-// timestamp, be it a tombstone; no suffix if there is none. The newest version of all is often
-// known; else it takes a single seek that a filter can answer. The caller closes the iterator, if
-// there is one, when it no longer needs suffix and value.
+// find returns the key suffix and the encoded value of the newest version of a key at or below a
+// timestamp, which may be a tombstone. suffix is nil if there is no such version. The version cache
+// often has the result; otherwise it takes a prefix seek, which can use a Bloom filter. If the
+// returned iterator is not nil, the caller must close it once it no longer needs suffix and value.
 func (r *reader) find(key []byte, at base.Timestamp) (suffix, value []byte, it storage.Iterator, err error) {
 	seek, upper := r.versions(key, at)
 	n, prefix := len(seek), len(upper)
@@ -92,7 +96,7 @@ func (r *reader) find(key []byte, at base.Timestamp) (suffix, value []byte, it s
 	}
 	first := seek
 	if ticket != (storage.HeadTicket{}) {
-		first = seek[:prefix] // the newest, to be learned
+		first = seek[:prefix] // seek to the newest version first, to fill the cache
 	}
 	it, err = r.r.NewIter(first, upper)
 	if err != nil {
@@ -113,18 +117,18 @@ func (r *reader) find(key []byte, at base.Timestamp) (suffix, value []byte, it s
 		if len(first) < n {
 			heads.Learn(ticket, seek[:prefix], k[prefix:], value)
 			if first = seek; bytes.Compare(k, seek) < 0 {
-				continue // newer than the version at the timestamp
+				continue // that version is too new for this read; seek again
 			}
 		}
 		return k[prefix:], value, it, nil
 	}
 }
 
-// visitVersion gives f a stored version of a key, unless it is a tombstone.
+// visitVersion decodes a stored version and passes it to f, unless it is a tombstone.
 func visitVersion(key, suffix, value []byte, f func(*KeyValue) bool) error {
 	ts, err := keys.VersionTimestamp(suffix)
 	if err != nil {
-		return fault.Wrap(fault.Corrupt, err, "a version's key does not parse")
+		return fault.Wrap(fault.Corrupt, err, "cannot decode the key of an MVCC version")
 	}
 	kv := KeyValue{Key: key}
 	if live, err := decodeVersion(value, ts, &kv); err != nil || !live {
@@ -134,7 +138,7 @@ func visitVersion(key, suffix, value []byte, f func(*KeyValue) bool) error {
 	return nil
 }
 
-// visitSpan is visit of a span with any number of keys.
+// visitSpan implements visit for a span with any number of keys.
 func (r *reader) visitSpan(span base.Span, at base.Timestamp, f func(*KeyValue) bool) (err error) {
 	it, err := r.r.NewIter(keys.FamilySpan(keys.FamilyVersion, span))
 	if err != nil {
@@ -147,18 +151,18 @@ func (r *reader) visitSpan(span base.Span, at base.Timestamp, f func(*KeyValue) 
 		prefix := keys.Split(k)
 		ts, err := keys.VersionTimestamp(k[prefix:])
 		if err != nil {
-			return fault.Wrap(fault.Corrupt, err, "a version's key does not parse")
+			return fault.Wrap(fault.Corrupt, err, "cannot decode the key of an MVCC version")
 		}
 		hidden := false
 		if ts == r.redo {
 			_, key, _, err := keys.Decode(k)
 			if err != nil {
-				return fault.Wrap(fault.Corrupt, err, "a version's key does not parse")
+				return fault.Wrap(fault.Corrupt, err, "cannot decode the key of an MVCC version")
 			}
 			hidden = r.hides(key, ts)
 		}
 		if ts > at || hidden {
-			// Lands on the version that the read sees, or on the next key.
+			// The seek lands on the version that is visible to the read, or on the next key.
 			r.buf = keys.AppendVersionSuffix(append(r.buf[:0], k[:prefix]...), min(at, ts-1))
 			ok = it.SeekGE(r.buf)
 			continue
@@ -173,7 +177,7 @@ func (r *reader) visitSpan(span base.Span, at base.Timestamp, f func(*KeyValue) 
 		}
 		if live {
 			if _, kv.Key, _, err = keys.Decode(k); err != nil {
-				return fault.Wrap(fault.Corrupt, err, "a version's key does not parse")
+				return fault.Wrap(fault.Corrupt, err, "cannot decode the key of an MVCC version")
 			}
 			if !f(&kv) {
 				return nil
@@ -184,7 +188,7 @@ func (r *reader) visitSpan(span base.Span, at base.Timestamp, f func(*KeyValue) 
 	return it.Error()
 }
 
-// visitBack is visit from the last key to the first. It is for reads outside transactions.
+// visitBack is like visit, but in descending key order. It is only for reads outside transactions.
 func (r *reader) visitBack(span base.Span, at base.Timestamp, f func(*KeyValue) bool) (err error) {
 	it, err := r.r.NewIter(keys.FamilySpan(keys.FamilyVersion, span))
 	if err != nil {
@@ -197,7 +201,7 @@ func (r *reader) visitBack(span base.Span, at base.Timestamp, f func(*KeyValue) 
 		prefix = append(prefix[:0], k[:keys.Split(k)]...)
 		r.buf = keys.AppendVersionSuffix(append(r.buf[:0], prefix...), at)
 		if !it.SeekGE(r.buf) || !bytes.HasPrefix(it.Key(), prefix) {
-			continue // no version is that old
+			continue // the key has no version at or below the timestamp
 		}
 		value, err := it.Value()
 		if err != nil {
@@ -205,7 +209,7 @@ func (r *reader) visitBack(span base.Span, at base.Timestamp, f func(*KeyValue) 
 		}
 		_, key, suffix, err := keys.Decode(it.Key())
 		if err != nil {
-			return fault.Wrap(fault.Corrupt, err, "a version's key does not parse")
+			return fault.Wrap(fault.Corrupt, err, "cannot decode the key of an MVCC version")
 		}
 		more := true
 		if err := visitVersion(key, suffix, value, func(kv *KeyValue) bool { more = f(kv); return more }); err != nil ||
@@ -216,15 +220,15 @@ func (r *reader) visitBack(span base.Span, at base.Timestamp, f func(*KeyValue) 
 	return it.Error()
 }
 
-// closeIter closes it and reports a failure to close, unless there was one before.
+// closeIter closes the iterator and stores any error in *err, unless that is already set.
 func closeIter(it storage.Iterator, err *error) {
 	if e := it.Close(); *err == nil {
 		*err = e
 	}
 }
 
-// get reads one key; the value is copied only on demand, and nil otherwise. The
-// result's key is the caller's. size is that of key and value, and 0 if there is no such key.
+// get reads one key. It copies the value only if value is set, and leaves it nil otherwise. kv.Key
+// aliases the key argument. size is the length of key plus value, or 0 if the key does not exist.
 func (r *reader) get(key []byte, at base.Timestamp, value bool) (kv KeyValue, size int, err error) {
 	err = r.visitPoint(key, at, func(k *KeyValue) bool {
 		kv, size = *k, k.size()
@@ -238,11 +242,13 @@ func (r *reader) get(key []byte, at base.Timestamp, value bool) (kv KeyValue, si
 	return kv, size, err
 }
 
-// maxSharedBuffer is the size of the largest piece of memory that keys and values of an answer share.
+// maxSharedBuffer is the maximum size, in bytes, of a buffer that several keys and values of a
+// result share.
 const maxSharedBuffer = 32 << 10
 
-// clone copies a version that a visit lent. It leaves the value out unless value is set. The copies
-// of an answer share memory. A small answer takes little more than its bytes.
+// clone copies a version that is valid only during a visit. It omits the value unless value is set.
+// The copies for one result share buffers, which start small and double, so that a small result
+// wastes little memory.
 func (r *reader) clone(kv *KeyValue, value bool) KeyValue {
 	c, n := *kv, len(kv.Key)
 	size := n

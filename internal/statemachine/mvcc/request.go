@@ -8,17 +8,20 @@ import (
 	"github.com/almanacdb/almanac/internal/core/keys"
 )
 
-// All tries of a request have one effect and one answer (K10). Each version names the request that
-// wrote it, so a try finds an earlier one among the versions of the keys that it may write. It is
-// then evaluated again, on the state below that version, and writes nothing.
+// This file deduplicates retries, so that all attempts of a request have one effect and one result
+// (K10). Every version stores the ID of the request that wrote it. An attempt therefore finds an
+// earlier one by searching the versions of the keys that it may write. If it finds one, it replays
+// the transaction on the state just before that version to recompute the result, and writes
+// nothing.
 //
-// A try that changes nothing leaves no version, and may be evaluated anew: nobody got its answer,
-// or else there would be no further try. This is not so for a later try. Somebody takes its answer,
-// while an earlier one may still be on its way and change something. So a later try leaves a trace
-// in any case.
+// A first attempt that changes nothing leaves no version, and a retry may safely evaluate the
+// request again: the client cannot have received the first result, or it would not have retried. A
+// retry that changes nothing is different. The client accepts its result, while the first attempt
+// may still be in flight and write something later. A retry therefore always leaves a trace: a
+// version that repeats the key's current state and carries the request ID.
 
-// findEarlier looks for another try of the request that took effect. If there is one, the
-// transaction will be evaluated as it was then.
+// findEarlier searches for another attempt of the request that has taken effect. If there is one,
+// it sets up the applier to replay the transaction at that attempt's timestamp.
 func (a *applier) findEarlier(txn *Txn) (err error) {
 	var at base.Timestamp
 	txn.Any(func(op *Op) bool {
@@ -36,8 +39,9 @@ func (a *applier) findEarlier(txn *Txn) (err error) {
 	return err
 }
 
-// writtenKey returns the timestamp of the version of a key that the request wrote; 0 if there is
-// none. The newest version decides, unless others wrote the key since the request was first tried.
+// writtenKey returns the timestamp of the version of a key that the request wrote, or 0 if there is
+// none. Reading the newest version is enough, unless another request has written the key since this
+// request's first attempt.
 func (a *applier) writtenKey(key base.Span) (base.Timestamp, error) {
 	n := &a.newest
 	*n = newest{key: key.Start}
@@ -57,13 +61,13 @@ func (a *applier) writtenKey(key base.Span) (base.Timestamp, error) {
 	return a.writtenSpan(key)
 }
 
-// newest is the newest version of a key.
+// newest caches the newest version of a key.
 type newest struct {
-	key  []byte         // nil: none was read
-	at   base.Timestamp // 0: the key was never written
+	key  []byte         // nil if no key has been read
+	at   base.Timestamp // 0 if the key has no version
 	by   base.RequestID
 	kv   KeyValue // without the value
-	size int      // of key and value; 0: there is no such key, or it was deleted
+	size int      // length of key plus value; 0 if the key does not exist or was deleted
 }
 
 func (n *newest) set(suffix, value []byte) (err error) {
@@ -78,7 +82,7 @@ func (n *newest) set(suffix, value []byte) (err error) {
 	return err
 }
 
-// writtenSpan is writtenKey for all keys of a span.
+// writtenSpan is like writtenKey, but searches all keys of a span.
 func (a *applier) writtenSpan(span base.Span) (at base.Timestamp, err error) {
 	if a.RequestLog.first(a.Request) {
 		return 0, nil
@@ -87,7 +91,8 @@ func (a *applier) writtenSpan(span base.Span) (at base.Timestamp, err error) {
 	return at, err
 }
 
-// writtenBy returns a key in a span that a request wrote, and when; nil if there is none.
+// writtenBy returns a key in span that the request wrote, with the timestamp of that write. The key
+// is nil if there is none.
 func (r *reader) writtenBy(span base.Span, id base.RequestID) (key []byte, at base.Timestamp, err error) {
 	if empty(span) {
 		return nil, 0, nil
@@ -102,7 +107,7 @@ func (r *reader) writtenBy(span base.Span, id base.RequestID) (key []byte, at ba
 		k := it.Key()
 		at, err := keys.VersionTimestamp(k[keys.Split(k):])
 		if err != nil {
-			return nil, 0, fault.Wrap(fault.Corrupt, err, "a version's key does not parse")
+			return nil, 0, fault.Wrap(fault.Corrupt, err, "cannot decode the key of an MVCC version")
 		}
 		if at < since {
 			ok = it.NextPrefix()
@@ -121,8 +126,8 @@ func (r *reader) writtenBy(span base.Span, id base.RequestID) (key []byte, at ba
 	return nil, 0, it.Error()
 }
 
-// leaveTrace writes the first key that the transaction may write once more, as it is, in the name
-// of the request.
+// leaveTrace records that the request was executed, by writing a trace on the first key that the
+// transaction may write.
 func (a *applier) leaveTrace(txn *Txn) error {
 	if key := txn.FirstWrite(); key != nil {
 		return a.trace(key)
@@ -130,7 +135,8 @@ func (a *applier) leaveTrace(txn *Txn) error {
 	return nil
 }
 
-// trace writes a key once more, as it is, in the name of the request.
+// trace writes a version that repeats the key's current state and carries the request ID. Reads see
+// no change, but other attempts of the request find the version.
 func (a *applier) trace(key []byte) error {
 	kv, size, err := a.read.get(key, a.At, true)
 	if err != nil {
@@ -146,7 +152,7 @@ func (a *applier) trace(key []byte) error {
 	return a.set(a.key, a.val, size)
 }
 
-// FirstWrite returns the first key that a transaction may write; nil if it only reads.
+// FirstWrite returns the first key that the transaction may write, or nil if it is read-only.
 func (t *Txn) FirstWrite() (key []byte) {
 	t.Any(func(op *Op) bool {
 		if op.Kind == OpPut || op.Kind == OpDelete && !empty(op.Span) {

@@ -39,8 +39,8 @@ func (q *request) try(m model, at base.Timestamp, again bool) model {
 	return after
 }
 
-// Whatever comes between its tries, and in whatever order they come, a request has one effect and
-// one answer. Run more steps with -rapid.checks: 50,000 make about a million.
+// A request has one effect and one result, whatever the order of its attempts and whatever happens
+// between them. Use -rapid.checks to run more steps: 50,000 checks make about a million.
 func TestRepeatedRequestsMatchModel(t *testing.T) {
 	var steps, repeats, traces, first atomic.Int64
 	defer func(n int) { maxLoggedRequests = n }(maxLoggedRequests)

@@ -8,7 +8,7 @@ import (
 	"github.com/almanacdb/almanac/internal/core/base"
 )
 
-// A scan in pieces of any size, in both directions, returns what one read does.
+// A scan in chunks of any size, in either direction, returns the same keys as a single read.
 func TestScan(t *testing.T) {
 	v := newView()
 	for i := range 200 {

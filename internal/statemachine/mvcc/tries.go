@@ -2,38 +2,41 @@ package mvcc
 
 import "github.com/almanacdb/almanac/internal/core/base"
 
-// RequestLog remembers which requests some ranges applied lately. Nearly every request is tried
-// once, and Tries knows that without a search. The search is slow for keys that many clients write:
-// it reads all versions since the request was made. Each part of a publish counts as a request.
+// RequestLog remembers the request IDs that a set of ranges has applied recently. Nearly every
+// request has only one attempt, and the log can confirm that without searching the versions for an
+// earlier attempt. That search is slow on frequently written keys, because it reads every version
+// since the request was created. Each part of a publish counts as a separate request.
 type RequestLog struct {
 	current, previous requestSet
-	forgotten         base.Timestamp // all requests that were applied at later timestamps are remembered
+	forgotten         base.Timestamp // the log has every request that was applied after this timestamp
 
-	// applier is the applier of all transactions of these ranges, one after the other, so that each
-	// need not allocate its own.
+	// applier is reused for all transactions of these ranges, which are applied one at a time. That
+	// avoids an allocation per transaction.
 	applier applier
 }
 
-// requestSet are requests with the highest timestamp at which one of them was applied.
+// requestSet is a set of request IDs, with the highest timestamp at which any of them was applied.
 type requestSet struct {
 	applied map[base.RequestID]struct{}
 	last    base.Timestamp
 }
 
-// maxLoggedRequests bounds the requests in each of the two sets. Together they take about 1.5 MB.
+// maxLoggedRequests is the maximum size of each of the two sets of a RequestLog. Together they take
+// about 1.5 MB.
 var maxLoggedRequests = 1 << 15 // tests lower it
 
-// Above returns what t knows of a range whose commands above a timestamp are all applied through
-// the result.
+// Above returns the view of the log for one range. The caller guarantees that all of the range's
+// commands with a timestamp above at are applied with that view.
 func (t *RequestLog) Above(at base.Timestamp) RangeRequestLog { return RangeRequestLog{t, at} }
 
-// RangeRequestLog is what Tries knows of a range. The zero RangeRequestLog knows nothing.
+// RangeRequestLog is the view of a RequestLog for one range. The zero value is valid, and treats
+// every request as possibly applied before.
 type RangeRequestLog struct {
 	all   *RequestLog
 	above base.Timestamp
 }
 
-// applier returns an applier that nobody uses.
+// applier returns an unused applier.
 func (r RangeRequestLog) applier() *applier {
 	if r.all == nil {
 		return new(applier)
@@ -41,7 +44,7 @@ func (r RangeRequestLog) applier() *applier {
 	return &r.all.applier
 }
 
-// first says that no try of a request was applied. False means that one may have been.
+// first reports whether it is certain that no attempt of the request has been applied.
 func (r RangeRequestLog) first(id base.RequestID) bool {
 	if r.all == nil || id.Since() <= r.above {
 		return false
@@ -52,15 +55,15 @@ func (r RangeRequestLog) first(id base.RequestID) bool {
 	return !young && !old && id.Since() > t.forgotten
 }
 
-// New takes note of a try that is applied, and says whether it surely is the first one of its
-// request.
+// New records an attempt that is being applied, and reports whether it is certainly the first
+// attempt of its request.
 func (r RangeRequestLog) New(id base.RequestID, at base.Timestamp) bool {
 	first := r.first(id)
 	r.add(id, at)
 	return first
 }
 
-// add takes note of a try that is applied.
+// add records an attempt that is being applied.
 func (r RangeRequestLog) add(id base.RequestID, at base.Timestamp) {
 	if r.all == nil {
 		return

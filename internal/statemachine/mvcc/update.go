@@ -10,12 +10,12 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
 )
 
-// Update is a set of writes that rest on what their client read before. It is done if nothing that
-// was read has changed since.
+// Update is the commit of an optimistic transaction: a set of writes, and the read set on which
+// they depend. It is applied only if nothing in the read set has changed since the snapshot.
 type Update struct {
-	Snapshot base.Timestamp // at which the client read; 0: it read nothing
+	Snapshot base.Timestamp // the client's read timestamp; 0 if it read nothing
 	Reads    []base.Span
-	Writes   []Write // each of another key
+	Writes   []Write // at most one for each key
 }
 
 // Write puts or deletes a key.
@@ -23,16 +23,17 @@ type Write struct {
 	Key    []byte
 	Value  []byte
 	Delete bool
-	// Trace leaves the key as it is, and only records that the request was executed (K10).
+	// Trace leaves the key unchanged, and only records that the request was executed (K10).
 	Trace bool
 }
 
-// ApplyUpdate does an update at its commit timestamp and returns that, or the one at which an
-// earlier try did it.
+// ApplyUpdate validates and applies an update. It returns the commit timestamp, which is that of an
+// earlier attempt if one has already taken effect.
 //
-// A fault of kind Conflict, Compacted or FutureRevision refuses it, for all later tries too:
-// versions above the snapshot stay as long as the horizon is not above it. Any other error is of
-// storage or corruption; the view is then to be dropped.
+// An error of kind Conflict, Compacted or FutureRevision rejects the update, and all later attempts
+// too: a conflicting version is kept until the GC threshold passes the snapshot. Locked and
+// NotFound report a locked key and a closed range. Any other error is a storage failure or
+// corruption, after which the view must be discarded.
 func ApplyUpdate(v storage.View, u *Update, c Commit) (base.Timestamp, error) {
 	a := c.applier(v)
 	defer a.end()
@@ -58,8 +59,9 @@ func ApplyUpdate(v storage.View, u *Update, c Commit) (base.Timestamp, error) {
 	return c.At, nil
 }
 
-// alreadyApplied returns the timestamp at which an earlier try did the update; 0 if none did. Each write
-// leaves the name of the request, deletes of keys that do not exist included, so one key tells.
+// alreadyApplied returns the timestamp at which an earlier attempt committed the update, or 0 if
+// none did. Checking one key is enough, because every write stores the request ID, even the delete
+// of a key that does not exist.
 func (a *applier) alreadyApplied(u *Update) (base.Timestamp, error) {
 	if a.Request == (base.RequestID{}) || plant.On(plant.RequestsForgotten) {
 		return 0, nil
@@ -67,7 +69,8 @@ func (a *applier) alreadyApplied(u *Update) (base.Timestamp, error) {
 	return a.writtenKey(base.PointSpan(u.Writes[0].Key))
 }
 
-// admit says why an update cannot be done; nil if it can.
+// admit checks an update against locks, a closed range and its read set. It returns nil if the
+// update can be applied.
 func (a *applier) admit(u *Update) error {
 	if err := a.checkWritable(); err != nil && !plant.On(plant.LocksLast) {
 		return err
@@ -92,14 +95,15 @@ func (a *applier) admit(u *Update) error {
 	return nil
 }
 
-// Conflict returns the error of a transaction that read a key at a snapshot before it changed.
+// Conflict returns the error for a transaction that read a key at snapshot, when the key has a
+// newer version at changed.
 func Conflict(key []byte, changed, snapshot base.Timestamp) error {
 	return fault.New(fault.Conflict, "key %q was written at revision %d, after the transaction had read it at %d",
 		keys.UserKey(key), uint64(changed), uint64(snapshot)).
 		WithRemedy("read the key again, and retry the transaction")
 }
 
-// setOrDelete does one write of an update.
+// setOrDelete applies one write of an update.
 func (a *applier) setOrDelete(w *Write) error {
 	if w.Trace {
 		return a.trace(w.Key)
@@ -115,8 +119,8 @@ func (a *applier) setOrDelete(w *Write) error {
 	return a.write(a.key, a.val, -size, size+len(w.Key))
 }
 
-// Outdated says whether a key that the client read has changed since, so that the update can never
-// be done.
+// Outdated reports whether a key in the read set has changed since the snapshot, so that the update
+// can never commit.
 func (u *Update) Outdated(r storage.Reader) (bool, error) {
 	in := reader{r: r}
 	for _, span := range u.Reads {
@@ -157,14 +161,14 @@ func (r *reader) changed(span base.Span, since, upTo base.Timestamp) (key []byte
 			at, err = keys.VersionTimestamp(suffix)
 		}
 		if err != nil {
-			return nil, 0, fault.Wrap(fault.Corrupt, err, "a version's key does not parse")
+			return nil, 0, fault.Wrap(fault.Corrupt, err, "cannot decode the key of an MVCC version")
 		}
 		switch {
 		case at > upTo: // the seek finds an older version of this key, or the next key
 			r.buf = keys.AppendVersion(r.buf[:0], logical, upTo)
 			ok = it.SeekGE(r.buf)
 		case at > since:
-			return bytes.Clone(logical), at, nil // it may be a part of the iterator's key
+			return bytes.Clone(logical), at, nil // logical may alias the iterator's key
 		default:
 			ok = it.NextPrefix()
 		}
@@ -172,17 +176,17 @@ func (r *reader) changed(span base.Span, since, upTo base.Timestamp) (key []byte
 	return nil, 0, it.Error()
 }
 
-// ValidateUpdate refuses an update that can never be done as it stands, with a fault of kind
-// Invalid or TooLarge.
+// ValidateUpdate rejects an update that is malformed or too large, with an error of kind Invalid or
+// TooLarge.
 func ValidateUpdate(u *Update) error {
 	if max(len(u.Reads), len(u.Writes)) > MaxOps {
-		return fault.New(fault.TooLarge, "a transaction has %d reads and %d writes, and may have %d of each",
+		return fault.New(fault.TooLarge, "the transaction has %d reads and %d writes, but the limit is %d of each",
 			len(u.Reads), len(u.Writes), MaxOps).
-			WithRemedy("do it in several transactions")
+			WithRemedy("split it into several transactions")
 	}
 	if len(u.Reads) > 0 && u.Snapshot == 0 {
-		return fault.New(fault.Invalid, "the transaction has read keys and names no snapshot").
-			WithRemedy("name the one that Begin returned")
+		return fault.New(fault.Invalid, "a transaction that has read keys must specify its snapshot revision").
+			WithRemedy("specify the revision that Begin returned")
 	}
 	seen := make(map[string]struct{}, len(u.Writes))
 	for i := range u.Writes {

@@ -13,8 +13,8 @@ import (
 	"github.com/almanacdb/almanac/internal/test/property"
 )
 
-// An update is done exactly if nobody has written what it read since its snapshot, however often it
-// is tried, and whatever comes between its tries. It is done once.
+// An update commits if and only if its read set has not changed since its snapshot. It commits only
+// once, however often it is retried and whatever happens between the attempts.
 func TestUpdateValidatesReadSet(t *testing.T) {
 	keysOf := func(t *rapid.T, label string, least int) (list []string) {
 		return rapid.SliceOfNDistinct(rapid.SampledFrom([]string{"a", "b", "c", "d"}), least, 3, rapid.ID[string]).
@@ -100,9 +100,9 @@ func TestUpdateValidatesReadSet(t *testing.T) {
 func TestValidateUpdateRejectsInvalidUpdates(t *testing.T) {
 	key := keys.User(base.DefaultKeyspace, []byte("k"))
 	for want, u := range map[string]*Update{
-		"writes a key twice": {Writes: []Write{{Key: key}, {Key: key, Delete: true}}},
-		"names no snapshot":  {Reads: []base.Span{base.PointSpan(key)}, Writes: []Write{{Key: key}}},
-		"8193 reads":         {Snapshot: 1, Reads: make([]base.Span, MaxOps+1), Writes: []Write{{Key: key}}},
+		"writes a key twice":        {Writes: []Write{{Key: key}, {Key: key, Delete: true}}},
+		"must specify its snapshot": {Reads: []base.Span{base.PointSpan(key)}, Writes: []Write{{Key: key}}},
+		"8193 reads":                {Snapshot: 1, Reads: make([]base.Span, MaxOps+1), Writes: []Write{{Key: key}}},
 	} {
 		if err := ValidateUpdate(u); err == nil || !strings.Contains(err.Error(), want) {
 			t.Errorf("%v does not say %q", err, want)
@@ -117,8 +117,7 @@ func TestValidateUpdateRejectsInvalidUpdates(t *testing.T) {
 	}
 }
 
-// Whoever is refused learns which key has changed, also if it was one of many that the transaction
-// had read.
+// A conflict error names the key that changed, even if the transaction read many keys.
 func TestConflictsNameTheKey(t *testing.T) {
 	v, key := newView(), keys.User(base.DefaultKeyspace, []byte("seen"))
 	write := []Write{{Key: key}}

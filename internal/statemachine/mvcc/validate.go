@@ -8,18 +8,18 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 )
 
-// Bounds on a transaction, nested ones included. Faces may set lower ones.
+// Limits on the nesting depth of a transaction and on its total number of compares and operations,
+// including nested ones. Gateways may enforce lower limits.
 const (
 	MaxDepth = 16
 	MaxOps   = 8192
 )
 
-// Validate refuses, with a fault of kind Invalid or TooLarge, a transaction that can
-// never be applied as it stands: malformed operations, nesting or size above the
-// bounds, and a key that two puts, or a put and a delete, of operations that may run
-// together would write. Deletes may overlap each other, and the two branches of one
-// transaction never run together. The rule is etcd's, applied whatever the order of the
-// operations.
+// Validate rejects a transaction that can never be applied, with an error of kind Invalid or
+// TooLarge. It checks for malformed operations, for nesting or size above the limits, and for a key
+// that two puts, or a put and a delete, could write in the same execution. Deletes may overlap each
+// other, and the two branches of a transaction never run together. This is etcd's duplicate key
+// rule, applied regardless of the order of the operations.
 func Validate(txn *Txn) error {
 	n := 0
 	if err := txn.validate(1, &n); err != nil {
@@ -34,11 +34,12 @@ func (t *Txn) validate(depth int, n *int) error {
 		return errTooDeep()
 	}
 	if *n += len(t.Compares) + len(t.Then) + len(t.Else); *n > MaxOps {
-		return fault.New(fault.TooLarge, "a transaction has more than %d compares and operations", MaxOps)
+		return fault.New(fault.TooLarge, "a transaction must not have more than %d compares and operations", MaxOps)
 	}
 	for i := range t.Compares {
 		if c := &t.Compares[i]; c.Target > TargetLease || c.Relation > NotEqual {
-			return fault.New(fault.Invalid, "a compare has target %d and relation %d", c.Target, c.Relation)
+			return fault.New(fault.Invalid, "a compare has an unknown target (%d) or relation (%d)",
+				c.Target, c.Relation)
 		}
 	}
 	for _, ops := range [][]Op{t.Then, t.Else} {
@@ -58,30 +59,30 @@ func (t *Txn) validate(depth int, n *int) error {
 }
 
 func errTooDeep() error {
-	return fault.New(fault.Invalid, "transactions are nested more than %d deep", MaxDepth)
+	return fault.New(fault.Invalid, "transactions must not be nested more than %d deep", MaxDepth)
 }
 
-// wellFormed checks an operation by itself, without the operations nested in it.
+// wellFormed validates a single operation, but not the operations nested in it.
 func (op *Op) wellFormed() error {
 	switch op.Kind {
 	case OpRange:
 		if op.Range.Sort > SortValue || op.Range.Order > SortDescend {
-			return fault.New(fault.Invalid, "a range read sorts by target %d in order %d",
+			return fault.New(fault.Invalid, "a range read has an unknown sort target (%d) or sort order (%d)",
 				op.Range.Sort, op.Range.Order)
 		}
 	case OpPut:
 		switch {
 		case !op.Span.IsPoint():
-			return fault.New(fault.Invalid, "a put names a span instead of a key")
+			return fault.New(fault.Invalid, "a put must specify a single key, not a span")
 		case op.IgnoreValue && len(op.Value) > 0:
-			return fault.New(fault.Invalid, "a put keeps the current value and brings one")
+			return fault.New(fault.Invalid, "a put that keeps the current value must not also specify a value")
 		case op.IgnoreLease && op.Lease != 0:
-			return fault.New(fault.Invalid, "a put keeps the current lease and brings one")
+			return fault.New(fault.Invalid, "a put that keeps the current lease must not also specify a lease")
 		}
 	case OpDelete:
 	case OpTxn:
 		if op.Txn == nil {
-			return fault.New(fault.Invalid, "a nested transaction is missing")
+			return fault.New(fault.Invalid, "an operation of kind transaction must contain a nested transaction")
 		}
 	default:
 		return fault.New(fault.Invalid, "an operation has the unknown kind %d", op.Kind)
@@ -95,7 +96,8 @@ type writeSet struct {
 	dels []base.Span
 }
 
-// writes returns the write set of both branches, after checking each by itself.
+// writes returns the combined write set of both branches, after checking each branch for duplicate
+// keys.
 func (t *Txn) writes() (writeSet, error) {
 	all, err := branchWrites(t.Then)
 	if err != nil {
@@ -109,7 +111,7 @@ func (t *Txn) writes() (writeSet, error) {
 	return all, nil
 }
 
-// branchWrites returns the write set of ops; it refuses two that collide.
+// branchWrites returns the write set of ops, or an error if two operations write the same key.
 func branchWrites(ops []Op) (writeSet, error) {
 	var all writeSet
 	for i := range ops {

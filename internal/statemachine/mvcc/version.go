@@ -10,19 +10,24 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 )
 
-// A version's value on disk is a flags byte, then, if flagged, the request that wrote it; a
-// tombstone ends there. Else follow, as varints, the time since creation (so that a new key costs
-// one byte), the version count, the lease if flagged, how long ago the version before was written
-// if flagged, and then the user's value as it is. The commit timestamp stands in the key.
+// The stored value of a version consists of the following, in order. The commit timestamp is part
+// of the key.
+//  1. A byte of flags.
+//  2. If flagRequest is set, the ID of the request that wrote it. A tombstone ends here.
+//  3. ModRevision minus CreateRevision, as a varint, which takes one byte for a new key.
+//  4. The version count, as a varint.
+//  5. If flagLease is set, the lease, as a varint.
+//  6. If flagKept is set, the commit timestamp minus ModRevision, as a varint.
+//  7. The user's value, unchanged.
 const (
 	flagTombstone = 1 << iota
 	flagLease
-	flagRequest // 16 bytes: client and number
-	flagKept    // a request left its trace here and kept the version before (see applier.trace)
+	flagRequest // a 16-byte request ID follows: client and number
+	flagKept    // the version is a trace, which repeats the previous version; see applier.trace
 )
 
-// appendVersion appends the value on disk of a live version that request by, if any, commits at a
-// timestamp. kv.CreateRevision is at or below kv.ModRevision, which is at or below the timestamp.
+// appendVersion appends the stored value of a live version that is committed at timestamp at. by is
+// the request that writes it, or zero. It requires kv.CreateRevision <= kv.ModRevision <= at.
 func appendVersion(b []byte, kv *KeyValue, at base.Timestamp, by base.RequestID) []byte {
 	b = slices.Grow(b, 1+16+4*binary.MaxVarintLen64+len(kv.Value))
 	kept := at - kv.ModRevision
@@ -38,7 +43,7 @@ func appendVersion(b []byte, kv *KeyValue, at base.Timestamp, by base.RequestID)
 	return append(b, kv.Value...)
 }
 
-// appendTombstone appends the value on disk of a tombstone.
+// appendTombstone appends the stored value of a tombstone.
 func appendTombstone(b []byte, by base.RequestID) []byte { return appendWriter(b, flagTombstone, by) }
 
 func appendWriter(b []byte, flags byte, by base.RequestID) []byte {
@@ -48,7 +53,7 @@ func appendWriter(b []byte, flags byte, by base.RequestID) []byte {
 	return codec.AppendRequest(append(b, flags|flagRequest), by)
 }
 
-// writerOf returns the request that wrote a version, given its value on disk; zero if none did.
+// writerOf returns the request ID in the stored value of a version, or zero if it has none.
 func writerOf(b []byte) (by base.RequestID) {
 	r := codec.NewReader(b)
 	if r.Byte()&flagRequest != 0 {
@@ -57,13 +62,13 @@ func writerOf(b []byte) (by base.RequestID) {
 	return by
 }
 
-// decodeVersion reads a version's value on disk, committed at ts, into all of kv but
-// its key; kv.Value aliases b. live is false for a tombstone.
+// decodeVersion decodes the stored value of a version that was committed at ts. It sets all fields
+// of kv except Key, and kv.Value aliases b. live is false for a tombstone.
 func decodeVersion(b []byte, ts base.Timestamp, kv *KeyValue) (live bool, err error) {
 	r := codec.NewReader(b)
 	flags := r.Byte()
 	if flags&flagRequest != 0 && r.Request() == (base.RequestID{}) {
-		r.Fail("it names no request")
+		r.Fail("the request ID is flagged as present but is zero")
 	}
 	if flags&^flagRequest == flagTombstone && r.Len() == 0 && !r.Failed() {
 		return false, nil
@@ -87,8 +92,8 @@ func decodeVersion(b []byte, ts base.Timestamp, kv *KeyValue) (live bool, err er
 	return true, nil
 }
 
-// CheckVersion returns an error if a value on disk is none of a version that was committed at a
-// timestamp.
+// CheckVersion returns an error unless value is a valid encoding of a version committed at the
+// given timestamp.
 func CheckVersion(value []byte, at base.Timestamp) error {
 	_, err := decodeVersion(value, at, new(KeyValue))
 	return err
@@ -98,5 +103,5 @@ func corruptVersion(b []byte) error {
 	if len(b) > 32 {
 		b = b[:32]
 	}
-	return fault.New(fault.Corrupt, "a version's value does not parse: %x", b)
+	return fault.New(fault.Corrupt, "cannot decode the value of an MVCC version: %x", b)
 }
