@@ -12,16 +12,16 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/twophase"
 )
 
-// application holds the arguments of a kind's apply.
+// application holds the arguments that the apply function of every command kind receives.
 type application struct {
-	Header // the command's
+	Header // the header of the command
 	Local
 	view  storage.View
-	state *State      // with the clock as this command raised it
-	spans []base.Span // that the command may read or write, if the range has locks; else nil
+	state *State      // the range's state; the command has already advanced its clock
+	spans []base.Span // the spans that the command may touch; nil if the range has no locks
 }
 
-// commit says how the command's writes of keys are done.
+// commit returns the MVCC parameters for the command's writes.
 func (a *application) commit() mvcc.Commit {
 	st := a.state
 	return mvcc.Commit{
@@ -37,29 +37,31 @@ func (a *application) commit() mvcc.Commit {
 	}
 }
 
-// Local is what the replica that applies a command wants, and what it knows. It does not change the
-// state.
+// Local holds the inputs of Apply that are specific to one replica. They never affect the
+// replicated state.
 type Local struct {
-	Respond    bool                 // a client waits for the result
-	Effects    *Effects             // Apply adds the command's effects; nil: they are not wanted
-	RequestLog mvcc.RangeRequestLog // what is known of tries of the range's requests
-	TxnTable   *twophase.TxnTable   // Apply keeps it up to date; nil: the replica has none
-	Loader     Loader               // nil: records of a backup go through the view
+	Respond    bool                 // a client is waiting for the result
+	Effects    *Effects             // if not nil, Apply adds the command's effects to it
+	RequestLog mvcc.RangeRequestLog // recently applied request IDs, which speed up deduplication
+	TxnTable   *twophase.TxnTable   // if not nil, Apply keeps it up to date
+	Loader     Loader               // if nil, restored records are written through the view
 }
 
-// Loader stores records of a backup, which are in the order of their keys, beside the view that a
-// command is applied to.
+// Loader stores the records of a backup directly in the engine, bypassing the view to which the
+// command is applied. The records are sorted by key.
 type Loader interface{ Load([]Record) error }
 
-// Apply applies one command to a range: to its keys and events through v, and to st.
-// The caller sets st.Applied. Without l.Answer, Apply skips reads that only a client needs,
-// and the result lacks them; the state is the same to the byte.
+// Apply applies one command to a range: to its keys and events through v, and to st. The caller
+// sets st.Applied. Unless l.Respond is set, Apply skips the reads that only a client needs and
+// omits them from the result. The resulting state is byte-for-byte the same either way.
 //
-// A command that is fenced off (wrong range, no stamp, a stamp at or below the last)
-// changes nothing. One whose body is refused changes the clock and the last stamp only.
-// Both yield Result.Refusal. After an error v and st are to be dropped and the replica
-// must stop: its storage failed, the command is corrupt, or, with kind Unimplemented, a
-// later version wrote it, and going on without it would let the replicas differ (K10).
+// A command that is fenced off (wrong range, missing timestamp, or a timestamp at or below the last
+// one) changes nothing. A command whose body is rejected changes only the clock and the last
+// timestamp. Both cases set Result.Rejection.
+//
+// If Apply returns an error, v and st must be discarded and the replica must stop. Either its
+// storage has failed, or the command is corrupt, or a newer version wrote it (kind Unimplemented).
+// Skipping the command would make the replicas diverge (K12).
 func Apply(v storage.View, st *State, env []byte, l Local) (Result, error) {
 	c, err := Decode(env)
 	if err != nil {
@@ -97,55 +99,58 @@ func Apply(v storage.View, st *State, env []byte, l Local) (Result, error) {
 }
 
 func reject(st *State, f *fault.Error) Result {
-	own := *f // a fault may be shared
+	own := *f // copy, because the error value may be shared
 	return Result{Rejection: own.OnRange(st.Descriptor.Range), Clock: st.Clock}
 }
 
-// fence returns why a command may have no effect at all; nil if it may.
+// fence runs the checks that reject a command before it changes anything, even the range clock. It
+// returns nil if the command may be applied.
 func fence(st *State, c *Command) *fault.Error {
 	if c.Timestamp > base.MaxTimestamp || c.Time > base.MaxTimestamp {
-		return fault.New(fault.Invalid, "a command's stamp or time is above the highest timestamp")
+		return fault.New(fault.Invalid, "a command's timestamp or time exceeds the maximum timestamp")
 	}
 	if f := checkSpan(&st.Descriptor, c); f != nil && !plant.On(plant.SpanUnchecked) {
 		return f
 	}
 	switch {
 	case c.Timed && c.Time == 0 && !plant.On(plant.ClockStands):
-		return fault.New(fault.Invalid, "a command of kind %v got no time from its orderer", c.Kind)
+		return fault.New(fault.Invalid, "a command of kind %v requires a time, but the leader did not set one", c.Kind)
 	case !c.Kind.NeedsTimestamp():
 		if c.Timestamp != 0 {
-			return fault.New(fault.Invalid, "a command of kind %v has a stamp, which this kind does not carry", c.Kind)
+			return fault.New(fault.Invalid, "a command of kind %v must not have a timestamp", c.Kind)
 		}
-		if c.Kind == KindCancel { // it has no stamp, and the range's clock removes the records of old requests
+		if c.Kind == KindCancel { // has no timestamp, so its deduplication records expire by the range clock
 			return expired(c.Request, st.Clock)
 		}
 	case c.Timestamp == 0:
-		return fault.New(fault.Invalid, "a command of kind %v has no stamp", c.Kind)
+		return fault.New(fault.Invalid, "a command of kind %v must have a timestamp", c.Kind)
 	case c.Timestamp <= st.LastTimestamp && !plant.On(plant.ApplyUnchecked):
-		return fault.New(fault.Restamp, "stamp %d is not above the range's last, %d",
+		return fault.New(fault.Restamp, "commit timestamp %d must be higher than the range's last timestamp, %d",
 			uint64(c.Timestamp), uint64(st.LastTimestamp))
 	}
 	return checkRequestTime(c.Request, c.Timestamp)
 }
 
-// checkSpan returns why a command is not for the span that the range has now; nil if it is.
+// checkSpan returns a WrongRange error if a command was built for another span epoch, or touches
+// keys outside the range.
 func checkSpan(r *base.RangeDescriptor, c *Command) *fault.Error {
 	if c.SpanEpoch != r.SpanEpoch && (c.SpanEpoch != 0 || !c.Kind.row().internal) {
-		return fault.New(fault.WrongRange, "range %d is at span epoch %d, the command at %d",
+		return fault.New(fault.WrongRange,
+			"stale route: range %d is at span epoch %d, but the command was built for epoch %d",
 			r.Range, r.SpanEpoch, c.SpanEpoch)
 	}
 	for _, list := range [2][]base.Span{c.Reads, c.Writes} {
 		for _, s := range list {
 			if !r.Span.Contains(s) {
-				return fault.New(fault.WrongRange, "range %d does not own all that the command touches", r.Range)
+				return fault.New(fault.WrongRange, "the command touches keys outside range %d", r.Range)
 			}
 		}
 	}
 	return nil
 }
 
-// isRejection says whether a fault of this kind from a body means that the body was
-// refused without effect. The others speak of this replica alone.
+// isRejection reports whether an error of this kind means that the command's body was rejected
+// without effect, identically on all replicas. Any other kind is a failure of this replica alone.
 func isRejection(k fault.Kind) bool {
 	switch k {
 	case fault.Invalid, fault.NotFound, fault.AlreadyExists, fault.CompareFailed, fault.Conflict, fault.TooLarge,

@@ -63,7 +63,7 @@ func dump(t fataler, r storage.Reader) []string {
 	return out
 }
 
-// What is fenced off changes nothing at all.
+// A command that is fenced off changes no state at all.
 func TestFencedCommandChangesNothing(t *testing.T) {
 	wide := &mvcc.Txn{Then: []mvcc.Op{{Kind: mvcc.OpRange, Span: keys.KeyspaceSpan(base.DefaultKeyspace)}}}
 	elseOutside := putTxn("a", "1")
@@ -122,7 +122,7 @@ func TestFencedCommandChangesNothing(t *testing.T) {
 	}
 }
 
-// What the orderer makes itself is for its range as it is.
+// Commands that the leader proposes itself apply to the range's current span.
 func TestLeaderCommandsNeedNoSpanEpoch(t *testing.T) {
 	for _, env := range [][]byte{
 		mustEncode(t, Header{Kind: KindAdvance, Time: 200}, nil),
@@ -134,7 +134,8 @@ func TestLeaderCommandsNeedNoSpanEpoch(t *testing.T) {
 	}
 }
 
-// A replica can't go on without a command that a later version wrote: the others apply it.
+// A replica must not skip a command that a newer version wrote, because the other replicas apply
+// it.
 func TestUnknownCommandsAreFatal(t *testing.T) {
 	for name, patch := range map[string]func(env []byte){
 		"kind":    func(env []byte) { env[offKind] = byte(len(kinds)) },
@@ -154,7 +155,7 @@ func TestUnknownCommandsAreFatal(t *testing.T) {
 	}
 }
 
-// Who raises the clock and the last stamp, and who does not (E2, T3).
+// Only some kinds of command advance the range clock and the last timestamp (E2, T3).
 func TestApplyRaisesClockAndLastTimestamp(t *testing.T) {
 	tests := map[string]struct {
 		h                Header
@@ -270,7 +271,7 @@ func TestBoundAndFeatureOnlyRise(t *testing.T) {
 	}
 }
 
-// An old version stops instead of skipping what it does not know, in a log and at its start.
+// An old version stops at a feature level that it does not support, both in the log and at startup.
 func TestUnknownFeatureLevelIsFatal(t *testing.T) {
 	st := newState()
 	_, err := Apply(newView(), st,
@@ -284,7 +285,7 @@ func TestUnknownFeatureLevelIsFatal(t *testing.T) {
 	}
 }
 
-// Events reach package timeline with the clock as raised.
+// Package timeline sees the range clock after the command has advanced it.
 func TestEventsAreDelegated(t *testing.T) {
 	v, st := newView(), newState()
 	id := base.PartitionID{Topic: 4, Partition: 1}
@@ -323,8 +324,8 @@ func TestEventsAreDelegated(t *testing.T) {
 	}
 }
 
-// A range finds the dead letters of an event from feature level 3 on, also those that it wrote
-// before.
+// From feature level 3, a range can look up the dead letters of an event, including those that it
+// wrote at an earlier level.
 func TestRaiseFeatureIndexesDeadLetters(t *testing.T) {
 	v, st := newView(), newState()
 	id := base.PartitionID{Topic: 4, Partition: 1}
@@ -410,8 +411,8 @@ func drawRangeCommand(t *rapid.T, now base.Timestamp) []byte {
 	return mustEncode(t, h, body)
 }
 
-// The same log makes the same state to the byte, whether a replica answers or not, and
-// the same refusals; and Apply leaves the envelope as it was.
+// The same log produces byte-identical state and the same rejections, whether or not a replica
+// computes results. Apply does not modify the envelope.
 func TestReplicasAgree(t *testing.T) {
 	property.Check(t, func(t *rapid.T) {
 		v1, v2 := newView(), newView()
@@ -441,7 +442,7 @@ func TestReplicasAgree(t *testing.T) {
 	})
 }
 
-// No bytes make Apply panic, nor a damaged command write before it fails.
+// No input makes Apply panic, and a corrupt command fails before it writes anything.
 func TestApplyTakesAnyBytes(t *testing.T) {
 	property.Check(t, func(t *rapid.T) {
 		env := drawRangeCommand(t, 200)
@@ -466,7 +467,7 @@ type brokenView struct {
 
 func (b brokenView) NewIter(_, _ []byte) (storage.Iterator, error) { return nil, b.err }
 
-// What befell this replica alone is never taken for a refusal that all replicas share.
+// A failure of one replica is never mistaken for a rejection, which all replicas would share.
 func TestLocalFailuresAreFatal(t *testing.T) {
 	env := mustEncode(t, Header{Kind: KindTxn, SpanEpoch: 3, Timestamp: 200}, putTxn("a", "1"))
 	for _, err := range []error{
@@ -481,7 +482,7 @@ func TestLocalFailuresAreFatal(t *testing.T) {
 	}
 }
 
-// A refusal never writes to a fault that its maker may share.
+// Building a rejection never modifies the original error, which may be shared.
 func TestRejectionIsACopy(t *testing.T) {
 	shared := fault.New(fault.Invalid, "shared")
 	if got := reject(newState(), shared); got.Rejection.Range != 5 || shared.Range != 0 {

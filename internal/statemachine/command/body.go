@@ -8,15 +8,15 @@ import (
 	"github.com/almanacdb/almanac/internal/core/keys"
 )
 
-// parts are the parts of an envelope that come from the body.
+// parts holds the sections of an envelope that are derived from the command's body.
 type parts struct {
 	reads, writes []base.Span
 	body          []byte
-	tail          []byte // the end of the body, if that is long: it is copied once
+	tail          []byte // a long suffix of the body, kept separate so that it is copied only once
 	err           error
 }
 
-// size is the most bytes that the parts take in an envelope.
+// size returns an upper bound on the encoded size of the parts, in bytes.
 func (p *parts) size() int {
 	n := len(p.body) + len(p.tail)
 	for _, list := range [][]base.Span{p.reads, p.writes} {
@@ -27,31 +27,30 @@ func (p *parts) size() int {
 	return n
 }
 
-// partition lists a partition among the writes; the body does not repeat it.
+// partition adds a partition to the envelope's write list. The body does not repeat it.
 func (p *parts) partition(id base.PartitionID) {
 	p.writes = append(p.writes, base.PointSpan(keys.Partition(id)))
 }
 
-// bodyDecoder reads the body of a command. The parts of the body use up the lists of the
-// envelope, in order.
+// bodyDecoder decodes the body of a command. The body does not contain its keys and spans, so the
+// decoder consumes them in order from the envelope's read and write lists.
 type bodyDecoder struct {
 	codec.Reader
 	reads, writes []base.Span
 }
 
-// finish returns why the body does not parse; nil if it was read whole and has used up the
-// lists.
+// finish returns an error unless the whole body was decoded and both span lists were consumed.
 func (d *bodyDecoder) finish() error {
 	if len(d.reads) != 0 || len(d.writes) != 0 {
-		d.Fail("it lists spans that its body does not use")
+		d.Fail("the envelope lists more spans than the body uses")
 	}
 	return d.End("a command")
 }
 
-// next takes the first span of a list.
+// next removes and returns the first span of a list.
 func (d *bodyDecoder) next(list *[]base.Span) base.Span {
 	if len(*list) == 0 {
-		d.Fail("its body uses spans that it does not list")
+		d.Fail("the body uses more spans than the envelope lists")
 		return base.Span{}
 	}
 	s := (*list)[0]
@@ -59,7 +58,7 @@ func (d *bodyDecoder) next(list *[]base.Span) base.Span {
 	return s
 }
 
-// partition reads the next of the writes as a partition.
+// partition consumes the next span of the write list, which must be a partition.
 func (d *bodyDecoder) partition() base.PartitionID {
 	s := d.next(&d.writes)
 	if d.Failed() {
@@ -67,7 +66,7 @@ func (d *bodyDecoder) partition() base.PartitionID {
 	}
 	id, err := keys.DecodePartition(s.Start)
 	if err != nil || !s.IsPoint() {
-		d.Fail("it names what is no partition")
+		d.Fail("a span in the write list is not a partition key")
 	}
 	return id
 }

@@ -87,7 +87,7 @@ func TestListsAreDerivedFromEveryBranch(t *testing.T) {
 	}
 }
 
-// Key bytes stand in the lists alone.
+// Keys are encoded only in the envelope's span lists, and not again in the body.
 func TestKeysAreWrittenOnce(t *testing.T) {
 	key := bytes.Repeat([]byte("k"), 1000)
 	env := mustEncode(t, Header{Kind: KindTxn}, &mvcc.Txn{
@@ -208,7 +208,8 @@ func TestStateRoundTrip(t *testing.T) {
 	})
 }
 
-// A later version's fields may stand anywhere and outlive this version's rewrite.
+// Fields written by a newer version may appear anywhere in the record, and survive a rewrite by
+// this version.
 func TestUnknownFieldsSurvive(t *testing.T) {
 	st := &State{Descriptor: base.RangeDescriptor{Range: 7}, Replica: 3}
 	later := []byte{120, 3, 'n', 'e', 'w', 0xc8, 1, 0}
@@ -362,7 +363,7 @@ func TestDecodersTakeAnyBytes(t *testing.T) {
 	})
 }
 
-// A command that is cut short, or longer than it says, is never taken.
+// A command that is truncated, or has trailing bytes, is never accepted.
 func TestDecodeRejectsTruncatedOrPaddedCommands(t *testing.T) {
 	property.Check(t, func(t *rapid.T) {
 		k := drawKind(t)
@@ -385,8 +386,8 @@ func TestDecodeRejectsTruncatedOrPaddedCommands(t *testing.T) {
 	})
 }
 
-// A count or length far above what follows allocates nothing for it; nor is a point
-// taken that is none.
+// A count or length far larger than the remaining input causes no large allocation. A span that is
+// falsely encoded as a single key is rejected.
 func TestDecodeRejectsCorruptCounts(t *testing.T) {
 	huge := binary.AppendUvarint(nil, 1<<62)
 	empty := mustEncode(t, Header{Kind: KindTxn}, &mvcc.Txn{})

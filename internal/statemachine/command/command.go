@@ -1,6 +1,7 @@
-// Package command is a range's deterministic state machine: the envelope every
-// command travels in, the range's state record, and Apply. It is pure; keys are
-// delegated to mvcc, events to timeline, and transactions over several ranges to twophase.
+// Package command is the deterministic replicated state machine of a range. It defines the
+// envelope, which is the encoding of a command in the log, the range's state record, and Apply. It
+// does no I/O of its own. It delegates keys to mvcc, events to timeline, and transactions over
+// several ranges to twophase.
 package command
 
 import (
@@ -11,80 +12,85 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/twophase"
 )
 
-// Header is the fixed part of the envelope (K10).
+// Header is the fixed-size part at the start of every encoded command.
 type Header struct {
 	Kind    Kind
-	Version uint8 // of the command's semantics
-	// of a transaction, a cancel or a move; the parts of a publish have their own in the body
+	Version uint8 // version of the command's semantics
+	// RequestAttempt identifies the request of a transaction, a cancel or a move, for deduplication
+	// (K10). A publish carries one request ID for each of its parts in the body instead.
 	base.RequestAttempt
-	SpanEpoch uint64 // of the range as the proposer knows it; 0 in the orderer's own commands
-	Timed     bool   // the orderer sets Time, from an oracle fetch that began after the command came
-	// nobody waits for it, so the orderer may append it a moment later, with another command
+	SpanEpoch uint64 // the range's span epoch as the proposer knows it; 0 in the leader's own commands
+	Timed     bool   // the leader must set Time from an oracle fetch that starts after the command arrives
+	// Lazy is set if no client waits for the command, so the leader may delay it briefly and append
+	// it together with another one.
 	Lazy      bool
-	Timestamp base.Timestamp // commit timestamp, set by the orderer; 0: unstamped
-	Time      base.Timestamp // raises the clock; 0: none
+	Timestamp base.Timestamp // the commit timestamp, set by the leader; 0 if the kind has none
+	Time      base.Timestamp // advances the range clock; 0 if unset
 }
 
-// Command is a decoded envelope. Reads and Writes list the keys and spans that any
-// branch may read and may write; Encode derives them from the body.
+// Command is a decoded envelope. Reads and Writes list the keys and spans that any branch of the
+// command may read or write. Encode derives them from the body.
 type Command struct {
 	Header
 	Reads  []base.Span
 	Writes []base.Span
-	Body   any // a pointer to the type in the kind's row; nil if the kind has no body
+	Body   any // a pointer to the body type of the kind (see kinds); nil if it has no body
 }
 
-// State is a range's replicated state beside its keys, with the last entry that this replica has
-// applied and what it knows of its own store. Each batch of changes also writes it, as the range's
-// state record.
+// State is the replicated state of a range apart from its keys and events. It also holds this
+// replica's last applied entry and statistics about its local store. Every batch of applied
+// commands writes it, as the range's state record.
 type State struct {
-	Descriptor    base.RangeDescriptor // range id, span, epochs, protocol, replicas
+	Descriptor    base.RangeDescriptor // range ID, span, epochs, protocol, replicas
 	Replica       base.ReplicaID       // this replica
 	Applied       base.LogMark         // last applied entry
-	LastTimestamp base.Timestamp       // highest stamp applied (K3)
-	Clock         base.Timestamp       // highest stamp or time applied (E2)
-	GCThreshold   base.Timestamp       // reads below it are refused (K8)
-	Bound         base.Timestamp       // oracle's persisted bound; system range only (T3)
+	LastTimestamp base.Timestamp       // highest commit timestamp applied (K3)
+	Clock         base.Timestamp       // the range clock: highest timestamp or time applied (E2)
+	GCThreshold   base.Timestamp       // reads below this timestamp are rejected (K8)
+	Bound         base.Timestamp       // upper bound of issued timestamps; system range only (T3)
 	FeatureLevel  uint32
-	Policy        base.TopicPolicy // of the range's topic, if it has one
-	Live          int64            // changes with mvcc.LiveBytes; see CountLive
-	LiveEpoch     uint64           // the span epoch at which Live equals mvcc.LiveBytes
-	// Next is the protocol by which the range goes on. The replica applies nothing more before
-	// that. 0: the range goes on as it is.
+	Policy        base.TopicPolicy // policy of the range's topic, if it has one
+	Live          int64            // tracks changes in mvcc.LiveBytes; see CountLive
+	LiveEpoch     uint64           // Live is exact only if this is the current span epoch
+	// Next is the replication protocol that the range is switching to, or 0 if it is not switching.
+	// The replica applies no further entries until the switch is complete.
 	Next base.Protocol
-	// Old changes with mvcc.OldBytes of this replica's store, and OldEpoch is the span epoch at
-	// which it equals that. Replicas differ in both, because each collects old versions by itself
-	// (K8).
+	// Old tracks changes in mvcc.OldBytes of this replica's store, and is exact only if OldEpoch is
+	// the current span epoch. Both fields can differ between replicas, because each replica runs
+	// MVCC garbage collection independently (K8).
 	Old      int64
 	OldEpoch uint64
-	// Locks is the number of keys here that transactions over several ranges have locked, and
-	// Closing says that the range takes no new writes, because its keyspace is being deleted.
+	// Locks is the number of key locks and event intent records that two-phase commits hold in the
+	// range. Closing is set if the range rejects new writes because its keyspace or topic is being
+	// deleted.
 	Locks   uint64
 	Closing bool
-	// Loading is the restore that the range is part of: it takes hardly anything but Loads. Zero:
-	// none. Gaps are what earlier ones have left out; nil: nothing.
+	// Loading is the restore in progress, or zero if there is none. During a restore the range
+	// accepts almost no commands except Load. Gaps are the periods of history that earlier restores
+	// left out, or nil if there are none.
 	Loading Restore
 	Gaps    *Gaps
-	Unknown []byte // fields that a later version wrote, preserved
+	Unknown []byte // fields written by a newer version, preserved verbatim
 }
 
-// Result is the result of a command. At most one of the answers is set, by the command's
-// kind.
+// Result is the result of applying a command. At most one of the fields from Txn onwards is set,
+// depending on the command's kind.
 type Result struct {
-	// Rejection is set when the command had no effect but the applied index: Restamp,
-	// WrongRange, or the reason why its body was refused (for example Compacted).
+	// Rejection is set if the command was rejected and changed no keys or events. It is Restamp,
+	// WrongRange, or the error of the command's body, such as Compacted.
 	Rejection *fault.Error
-	Timestamp base.Timestamp // the commit timestamp, if stamped
+	Timestamp base.Timestamp // the commit timestamp, if the command has one
 	Clock     base.Timestamp // the range's clock after the command
 	Txn       *mvcc.TxnResult
 	Published []timeline.Published
-	Outcomes  []timeline.Outcome    // of a Settle or Letters, in the order of its parts
-	Changes   []timeline.Changed    // of a cancel or a move
+	Outcomes  []timeline.Outcome    // for a Settle or a DeadLetterOp, in the order of its entries
+	Changes   []timeline.Changed    // for a cancel or a move
 	Split     *base.RangeDescriptor // the new range
-	Responses []twophase.Response   // about transactions over several ranges: one for each outcome, or a single one
+	Responses []twophase.Response   // for two-phase commit: one per outcome of a Resolve, otherwise one
 }
 
-// Outcome returns why a command had no effect: err, or else its refusal; nil if it had.
+// Outcome returns err if it is not nil, and otherwise the command's rejection. It returns nil if
+// the command took effect.
 func (r *Result) Outcome(err error) error {
 	if err == nil && r.Rejection != nil {
 		return r.Rejection

@@ -6,47 +6,47 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// Effects lists the changes by applied commands for the orderer of a range, which follows
-// up. Apply adds to it; a refused command has no effects.
+// Effects collects the changes to events that the leader of a range must act on, for example by
+// dispatching events or arming a timer. Apply appends to it. A rejected command has no effects.
 type Effects struct {
 	Published []NewEvents
 	Groups    []GroupChange
 	Cancelled []Cancelled
 	Swept     []timeline.Swept
-	// something may be over that kept events from groups: a transaction, or the wait for a decision
-	// about a guard
+	// Released lists partitions in which delivery may no longer be blocked, because a transaction
+	// has finished or an event no longer waits for its guard.
 	Released  []base.PartitionID
-	OverQuota int // events that were refused
-	// Committed and CommittedBytes are the events that transactions over several ranges published.
-	// A topic's rate counts them now.
+	OverQuota int // number of events rejected because of a quota
+	// Committed and CommittedBytes are the number and size of the events that transactions have
+	// published. They count against the topic's rate limit at this point.
 	Committed, CommittedBytes int
-	// Acked, Failed and Dead are how many events groups acked, are to try again after a failure,
-	// and gave up.
+	// Acked, Failed and Dead are the numbers of events that consumer groups have acked, will retry
+	// after a failure, and have moved to the dead-letter queue.
 	Acked, Failed, Dead int
 }
 
-// GroupChange says what happened to events of a group in a partition.
+// GroupChange describes changes to the delivery state of a consumer group in one partition.
 type GroupChange struct {
 	Partition base.PartitionID
 	Group     base.GroupID
-	Settled   []base.Position // acked or dead, by this command or an earlier one
-	Retrying  []base.Position // their entries in the retry list are new or changed
-	Gone      base.Position   // retention deleted all events up to here before the group had settled them; else zero
+	Settled   []base.Position // acked or dead-lettered, by this command or an earlier one
+	Retrying  []base.Position // added to the retry list, or updated there
+	Gone      base.Position   // if not zero, retention deleted unsettled events up to this position
 }
 
-// Cancelled says what became of the events of a partition that were to be cancelled. The orderer
-// corrects the answers in place, because only it knows which events it has handed out.
+// Cancelled holds the results of cancelling events in one partition. The leader corrects the
+// results in place, because only the leader knows which events it has already delivered.
 type Cancelled struct {
 	Partition base.PartitionID
 	Changes   []timeline.Changed
 }
 
-// NewEvents says that a partition got events.
+// NewEvents reports that events were added to a partition.
 type NewEvents struct {
 	Partition base.PartitionID
-	Due       bool  // some are due
-	PendingMS int64 // when the first of the others falls due; 0 if all are due
-	Guarded   bool  // some have guards
+	Due       bool  // some of them are already due
+	PendingMS int64 // earliest due time of the pending ones; 0 if all are due
+	Guarded   bool  // some of them have guards
 }
 
 func (n *NewEvents) add(dueMS, clockMS int64) {
@@ -57,7 +57,7 @@ func (n *NewEvents) add(dueMS, clockMS int64) {
 	}
 }
 
-// Reset forgets all effects and keeps the memory for the next ones.
+// Reset clears all effects, and keeps the allocated memory for reuse.
 func (fx *Effects) Reset() {
 	clear(fx.Published)
 	clear(fx.Groups)
@@ -68,7 +68,7 @@ func (fx *Effects) Reset() {
 	fx.Released = fx.Released[:0]
 }
 
-// ended notes what transactions did that are over.
+// ended records the effects of resolved transactions on events.
 func (fx *Effects) ended(list []timeline.Ended, clockMS int64) {
 	for i := range list {
 		e := &list[i]
@@ -110,13 +110,16 @@ func (fx *Effects) published(p *timeline.Publish, responses []timeline.Published
 			}
 		}
 		responses = responses[len(b.Events):]
-		if fx.Published = append(fx.Published, events); replaced { // it may have been due, with a guard
+		// A replaced event may have been blocking delivery, if it was due and waiting for its
+		// guard.
+		if fx.Published = append(fx.Published, events); replaced {
 			fx.Released = append(fx.Released, b.Partition)
 		}
 	}
 }
 
-// settled keeps the settled positions in the slices of the command's body.
+// settled records the effects of a Settle. To avoid an allocation, it stores the settled positions
+// in the Acks slices of the command's body, overwriting them.
 func (fx *Effects) settled(s *timeline.Settle, outcomes []timeline.Outcome) {
 	for i := range s.Batches {
 		b := &s.Batches[i]

@@ -9,8 +9,7 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// An orderer learns from Apply alone which events fall due later and which ones an ack
-// settled.
+// The leader learns from Apply alone which events fall due later and which ones an ack has settled.
 func TestEffects(t *testing.T) {
 	v, st := newView(), newState()
 	p0, p1 := base.PartitionID{Topic: 4}, base.PartitionID{Topic: 4, Partition: 1}

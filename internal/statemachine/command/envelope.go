@@ -9,9 +9,10 @@ import (
 	"github.com/almanacdb/almanac/internal/core/plant"
 )
 
-// An envelope is a header at fixed offsets, so that the orderer patches stamp and time
-// in place, then the read list, the write list, and the body. A body does not repeat
-// the keys and spans of the lists: its parts use them in order.
+// An envelope is the encoding of a command. It consists of a header, the read list, the write list
+// and the body. The header fields are at fixed offsets, so that the leader can set the timestamp
+// and the time in place. The body does not repeat the keys and spans in the lists, but refers to
+// them in order.
 const (
 	envelopeFormat = 1
 
@@ -27,7 +28,7 @@ const (
 	headerSize   = 44
 )
 
-// These are the flags of a header.
+// Flags of the header.
 const (
 	flagRetry = 1
 	flagTimed = 2
@@ -37,12 +38,12 @@ const (
 // maxVersion is the newest version of any command's semantics that this binary knows.
 const maxVersion = 0
 
-// Encode returns the envelope of a command. body is a pointer to the type that h.Kind names;
-// Encode derives the lists from it. It refuses with fault.Invalid a kind or version that this
-// binary does not know, and a body of another type.
+// Encode returns the envelope of a command. body must be a pointer to the body type of h.Kind, and
+// Encode derives the read and write lists from it. It fails with fault.Invalid for a kind or
+// version that this binary does not know, and for a body of the wrong type.
 func Encode(h Header, body any) ([]byte, error) {
 	if !h.known() {
-		return nil, fault.New(fault.Invalid, "command kind %d version %d is not known", h.Kind, h.Version)
+		return nil, fault.New(fault.Invalid, "unknown command kind %d or version %d", h.Kind, h.Version)
 	}
 	p, ok := h.Kind.row().encode(body)
 	if !ok {
@@ -88,14 +89,15 @@ func SetTime(env []byte, t base.Timestamp) {
 	binary.LittleEndian.PutUint64(env[offTime:], uint64(t))
 }
 
-// DecodeHeader reads an envelope's header. An unknown format version is a fault of
-// kind Unimplemented, anything that does not parse one of kind Corrupt.
+// DecodeHeader decodes the header of an envelope. It fails with Unimplemented for an unknown format
+// version, and with Corrupt for a malformed header.
 func DecodeHeader(env []byte) (Header, error) {
 	if len(env) > 0 && env[offFormat] != envelopeFormat {
 		return Header{}, codec.UnknownFormat(env[offFormat], envelopeFormat, "a command")
 	}
 	if len(env) < headerSize || env[offFlags]&^(flagRetry|flagTimed|flagLazy) != 0 {
-		return Header{}, fault.New(fault.Corrupt, "a command's header does not parse")
+		return Header{}, fault.New(fault.Corrupt,
+			"cannot decode a command's header: it is truncated or has unknown flags")
 	}
 	return Header{
 		Kind:    Kind(env[offKind]),
@@ -129,8 +131,8 @@ func Touches(env []byte) (reads, writes []base.Span, err error) {
 	return reads, writes, nil
 }
 
-// Changes returns the keys and spans where reads may find something else once a command is applied.
-// all says that they may do so anywhere in the range.
+// Changes returns the keys and spans in which applying the command may change the result of a read.
+// all is set if that may happen anywhere in the range.
 func Changes(env []byte) (writes []base.Span, all bool) {
 	h, err := DecodeHeader(env)
 	if err != nil || h.Kind == KindSplit {
@@ -143,10 +145,11 @@ func Changes(env []byte) (writes []base.Span, all bool) {
 	return writes, err != nil
 }
 
-// Decode reads an envelope. The command aliases env. A kind or version that this binary
-// does not know is a fault of kind Unimplemented, and so is an unknown format version;
-// any other failure is one of kind Corrupt. An orderer decodes a command of another node
-// before it appends it, because Apply takes a corrupt command for a broken replica.
+// Decode decodes an envelope. The command aliases env. Decode fails with Unimplemented for a kind,
+// version or format that this binary does not know, and with Corrupt otherwise.
+//
+// The leader decodes a command from another node before appending it to the log, because a corrupt
+// command in the log would stop every replica that applies it.
 func Decode(env []byte) (*Command, error) {
 	h, err := DecodeHeader(env)
 	if err != nil {
@@ -154,9 +157,9 @@ func Decode(env []byte) (*Command, error) {
 	}
 	if !h.known() {
 		return nil, fault.New(fault.Unimplemented,
-			"a command of kind %d version %d was written by a later version of Almanac; this one does not know it",
+			"cannot decode a command of kind %d version %d: it was written by a newer version of Almanac",
 			h.Kind, h.Version).
-			WithRemedy("run that version, or a later one, on this node")
+			WithRemedy("upgrade this node to that version or a later one")
 	}
 	d := codec.NewReader(env[headerSize:])
 	c := &Command{Header: h}
@@ -168,5 +171,5 @@ func Decode(env []byte) (*Command, error) {
 	return c, nil
 }
 
-// known says whether this binary can encode, decode and apply such a command.
+// known reports whether this binary can encode, decode and apply a command with this header.
 func (h *Header) known() bool { return h.Kind.known() && h.Version <= maxVersion }

@@ -9,14 +9,15 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// The bodies of package timeline. Partitions stand in the write list.
+// This file encodes, decodes and applies publish commands. Their partitions are stored in the
+// envelope's write list.
 
 func encodePublish(pub *timeline.Publish) (p parts) {
 	size := binary.MaxVarintLen32
 	for i := range pub.Batches {
 		size += 2*binary.MaxVarintLen32 + maxPartBytes*len(pub.Batches[i].Parts)
 		for j := range pub.Batches[i].Events {
-			size += pub.Batches[i].Events[j].Weight() // no less than AppendNewEvent appends
+			size += pub.Batches[i].Events[j].Weight() // an upper bound on the encoded size
 		}
 	}
 	p.body = make([]byte, 0, size)
@@ -37,7 +38,7 @@ func encodePublish(pub *timeline.Publish) (p parts) {
 	return p
 }
 
-// maxPartBytes is the most bytes that a part takes.
+// maxPartBytes is the maximum encoded size of a timeline.Part.
 const maxPartBytes = 16 + 2*binary.MaxVarintLen32 + 1
 
 func appendPart(b []byte, part *timeline.Part) []byte {
@@ -45,7 +46,8 @@ func appendPart(b []byte, part *timeline.Part) []byte {
 	return codec.AppendBool(b, part.Atomic)
 }
 
-// parts reads the parts of a batch, which cover its events.
+// parts decodes the parts of a batch, which assign its events to requests. If there are any, they
+// must cover all of its events.
 func (d *bodyDecoder) parts(batch *timeline.Batch) {
 	batch.Parts = codec.List(&d.Reader, 19, func(r *codec.Reader, p *timeline.Part) {
 		*p = timeline.Part{Request: r.Request(), First: r.Uint32(), Events: r.Uint32(), Atomic: r.Bool()}
@@ -55,7 +57,7 @@ func (d *bodyDecoder) parts(batch *timeline.Batch) {
 		n += uint64(p.Events)
 	}
 	if len(batch.Parts) > 0 && n != uint64(len(batch.Events)) {
-		d.Fail("the parts of a batch have %d events, and the batch has %d", n, len(batch.Events))
+		d.Fail("the parts of a batch cover %d events, but the batch has %d", n, len(batch.Events))
 	}
 }
 
@@ -69,14 +71,14 @@ func decodePublish(d bodyDecoder) (*timeline.Publish, error) {
 			timeline.ReadNewEvent(&d.Reader, &batch.Events[j])
 		}
 	}
-	if d.Len() > 0 { // some events belong to requests
+	if d.Len() > 0 { // the optional request IDs follow
 		none := true
 		for i := range p.Batches {
 			d.parts(&p.Batches[i])
 			none = none && len(p.Batches[i].Parts) == 0
 		}
 		if none {
-			d.Fail("it has a list of requests without any")
+			d.Fail("the list of request IDs is present but empty")
 		}
 	}
 	return p, d.finish()
@@ -101,8 +103,9 @@ func applyPublish(a application, p *timeline.Publish) (res Result, err error) {
 	return res, err
 }
 
-// partID returns a name for a part, of which each request may have several. If two get the same
-// name, the second one is looked for in vain.
+// partID derives an ID for the RequestLog from one part of a publish, because a request may have
+// several parts. A hash collision is harmless: it only causes an unnecessary search for an earlier
+// attempt.
 func partID(p base.Partition, part *timeline.Part) base.RequestID {
 	name := part.Request
 	name.Client += (uint64(p)<<32 | uint64(part.First)) * 0x9e3779b97f4a7c15

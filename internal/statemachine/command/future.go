@@ -5,7 +5,7 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// The bodies that change what was published.
+// This file encodes, decodes and applies the commands that cancel and reschedule published events.
 
 func encodeCancel(c *timeline.Cancel) (p parts) {
 	p.partition(c.Partition)
@@ -23,7 +23,7 @@ func decodeCancel(d bodyDecoder) (*timeline.Cancel, error) {
 	}
 	if d.Len() > 0 {
 		if c.First = d.Uint32(); c.First == 0 {
-			d.Fail("the index of the first event is present and 0")
+			d.Fail("the index of the first event must be omitted if it is 0")
 		}
 	}
 	return c, d.finish()
@@ -60,10 +60,10 @@ func applyMove(a application, m *timeline.Move) (res Result, err error) {
 	res.Changes, err = timeline.ChangeOnce(a.view, m.Partition, part, func() ([]timeline.Changed, error) {
 		c, err := timeline.ApplyMove(a.view, a.state.Clock, a.Timestamp, &a.state.Policy, m)
 		if err == nil && a.Effects != nil && c.Result == timeline.ResultMoved {
-			moved := NewEvents{Partition: m.Partition, Guarded: true} // perhaps
+			moved := NewEvents{Partition: m.Partition, Guarded: true} // assume that it has a guard
 			moved.add(c.Position.DueMS, a.state.Clock.Millis())
 			a.Effects.Published = append(a.Effects.Published, moved)
-			a.Effects.Released = append(a.Effects.Released, m.Partition) // it may have been due, with a guard
+			a.Effects.Released = append(a.Effects.Released, m.Partition) // it may have been due and awaiting its guard
 		}
 		return []timeline.Changed{c}, err
 	})

@@ -8,15 +8,15 @@ import (
 	"github.com/almanacdb/almanac/internal/core/plant"
 )
 
-// Gap is a time of which a range knows nothing, because it was restored: the timestamps between
-// both.
+// Gap is a period that is missing from the history of a restored range. It covers the timestamps
+// strictly between After and Before.
 type Gap struct{ After, Before base.Timestamp }
 
-// Gaps are the gaps of a range, the earliest first: one for each restore that its history
-// remembers. Nobody changes them in place.
+// Gaps lists the gaps in a range's history, earliest first: one for each restore that the retained
+// history reaches back to. A list is never modified in place.
 type Gaps []Gap
 
-// Around returns the gap that a timestamp is in.
+// Around returns the gap that contains a timestamp, if there is one.
 func (g *Gaps) Around(at base.Timestamp) (gap Gap, ok bool) {
 	if g == nil || plant.On(plant.GapReadable) {
 		return Gap{}, false
@@ -28,7 +28,8 @@ func (g *Gaps) Around(at base.Timestamp) (gap Gap, ok bool) {
 	return (*g)[i], true
 }
 
-// End returns the end of the last gap: from then on the range knows everything. 0: it has none.
+// End returns the end of the last gap, from which the range's history is complete. It returns 0 if
+// there are no gaps.
 func (g *Gaps) End() base.Timestamp {
 	if g == nil {
 		return 0
@@ -36,7 +37,7 @@ func (g *Gaps) End() base.Timestamp {
 	return (*g)[len(*g)-1].Before
 }
 
-// List returns the gaps.
+// List returns the gaps. The receiver may be nil.
 func (g *Gaps) List() Gaps {
 	if g == nil {
 		return nil
@@ -44,8 +45,8 @@ func (g *Gaps) List() Gaps {
 	return *g
 }
 
-// with returns gaps of a backup with that of a restore. Nobody can read what lies below the
-// horizon, so its gaps are forgotten.
+// with returns the gaps of a backup followed by last, the gap that restoring it creates. It drops
+// gaps below the GC threshold, where reads are rejected anyway, and gaps that begin within last.
 func (g Gaps) with(last Gap, gcThreshold base.Timestamp) *Gaps {
 	all := Gaps{}
 	for _, gap := range g {

@@ -10,10 +10,10 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// The bodies of commands about groups.
+// This file encodes, decodes and applies the commands for consumer groups and retention.
 
-// Timely returns the header of a Settle. The pause before an event is delivered again begins at the
-// time of the command, so one with failures needs a time of the oracle.
+// Timely returns the header for a Settle command. The redelivery delay of a failed event starts at
+// the command's time, so a Settle that contains failures requests a time from the oracle.
 func Timely(s *timeline.Settle) Header {
 	h := Header{Kind: KindSettle}
 	for i := range s.Batches {
@@ -70,7 +70,7 @@ func readAttempt(r *codec.Reader, n *uint32) { *n = r.Uint32() }
 
 func applySettle(a application, s *timeline.Settle) (res Result, err error) {
 	if !a.Timed && Timely(s).Timed {
-		return res, fault.New(fault.Invalid, "a command settles failures and asks for no time")
+		return res, fault.New(fault.Invalid, "a command that settles failed deliveries must carry a time")
 	}
 	s.Old, s.Marked = a.legacyEvents(), a.state.Locks > 0
 	res.Outcomes, err = timeline.ApplySettle(a.view, a.state.Clock, s)
@@ -174,7 +174,7 @@ func applyOpenGroup(a application, o *timeline.OpenGroup) (Result, error) {
 	return Result{}, err
 }
 
-// changed notes the effects of a command about a group as a whole.
+// changed records the effects of a command that creates, resets or deletes a consumer group.
 func (a application) changed(g base.GroupID, partitions []base.PartitionID, err error) (Result, error) {
 	if err == nil && a.Effects != nil {
 		for _, p := range partitions {
@@ -196,7 +196,7 @@ func decodeSweep(d bodyDecoder) (*timeline.Sweep, error) {
 
 func applySweep(a application, s *timeline.Sweep) (Result, error) {
 	if !a.Timed {
-		return Result{}, fault.New(fault.Invalid, "a sweep asks for no time")
+		return Result{}, fault.New(fault.Invalid, "a retention sweep must carry a time")
 	}
 	s.Old = a.legacyEvents()
 	swept, err := timeline.ApplySweep(a.view, a.state.Clock, &a.state.Policy, s)
@@ -206,7 +206,7 @@ func applySweep(a application, s *timeline.Sweep) (Result, error) {
 	return Result{}, err
 }
 
-// each lists partitions among the writes, behind their number in the body.
+// each adds partitions to the envelope's write list, and appends their number to the body.
 func (p *parts) each(partitions []base.PartitionID) {
 	p.body = binary.AppendUvarint(p.body, uint64(len(partitions)))
 	for _, id := range partitions {
@@ -214,10 +214,10 @@ func (p *parts) each(partitions []base.PartitionID) {
 	}
 }
 
-// each reads the rest of the writes as partitions.
+// each consumes the rest of the write list as partitions.
 func (d *bodyDecoder) each() (partitions []base.PartitionID) {
 	if n := d.Uvarint(); n != uint64(len(d.writes)) {
-		d.Fail("it is for %d partitions and lists %d", n, len(d.writes))
+		d.Fail("the body declares %d partitions, but the envelope lists %d", n, len(d.writes))
 		return nil
 	}
 	for len(d.writes) > 0 && !d.Failed() {

@@ -6,16 +6,16 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/twophase"
 )
 
-// Kind is the kind of a command. On disk; never renumber.
+// Kind is the kind of a command. The values are stored on disk and must never be renumbered.
 type Kind uint8
 
-// Kinds of command. To add one, give it a number here, a row in kinds, and the three
-// functions that the row names.
+// Command kinds. To add one, give it a number here, add a row to the kinds table, and write its
+// encode, decode and apply functions.
 const (
 	KindNoop           Kind = 1
 	KindTxn            Kind = 2
 	KindPublish        Kind = 3
-	KindAdvance        Kind = 4 // carries only a time (E2)
+	KindAdvance        Kind = 4 // only advances the range clock (E2)
 	KindSettle         Kind = 5
 	KindCreateGroup    Kind = 6
 	KindSetGCThreshold Kind = 7
@@ -30,7 +30,7 @@ const (
 	KindCountLive      Kind = 16
 	KindOpenGroup      Kind = 17
 	KindSweep          Kind = 18
-	KindSettleSparing  Kind = 19 // a KindSettle with timeline.FailureUntaken
+	KindSettleSparing  Kind = 19 // a KindSettle that contains timeline.FailureUntaken
 	KindUpdate         Kind = 20
 	KindPrewrite       Kind = 21
 	KindResolve        Kind = 22
@@ -40,29 +40,29 @@ const (
 	KindLoad           Kind = 35
 )
 
-// kind is all that this package knows of one kind of command.
+// kind describes one kind of command. It is a row of the kinds table.
 type kind struct {
 	name           string
-	needsTimestamp bool   // the orderer gives it a commit timestamp (K3)
-	raisesClock    bool   // its stamp and time raise the range's clock (E2)
-	gated          bool   // it is a client's write, which waits for its turn at the range's gate
-	unlocks        bool   // it goes on while a backup holds the range, because transactions end by it
-	loads          bool   // ranges take it also while they are being restored from a backup
-	internal       bool   // the orderer makes it too, for its range as it is: it needs no span epoch
-	level          uint32 // the range's feature level that it needs
-	changedAt      uint32 // the feature level that changed what it does; below that it does what it did
+	needsTimestamp bool   // the leader assigns it a commit timestamp (K3)
+	raisesClock    bool   // its timestamp and time advance the range clock (E2)
+	gated          bool   // it is a client write, subject to the range's admission control
+	unlocks        bool   // it finishes transactions, so it is allowed while a backup pauses the range
+	loads          bool   // it is allowed while the range is being restored from a backup
+	internal       bool   // the leader also proposes it for its own range, without a span epoch
+	level          uint32 // the minimum feature level of the range
+	changedAt      uint32 // the feature level from which it has new semantics
 
-	// grows says whether a command with this body stores something new, so that it needs
-	// space on the disk; nil if none does.
+	// grows reports whether a command with this body stores new data, and so needs free disk space.
+	// It is nil if the kind never does.
 	grows func(body any) bool
 
-	// Its body: a pointer to a type of its own, or nil.
-	encode func(body any) (p parts, ok bool) // ok is false for a body of another type
+	// These functions handle the body, which is a pointer to the kind's body type, or nil.
+	encode func(body any) (p parts, ok bool) // ok is false if body has the wrong type
 	decode func(bodyDecoder) (any, error)
 	apply  func(application, any) (Result, error)
 }
 
-// kinds is indexed by Kind. A row without a name is of no kind.
+// kinds is indexed by Kind. A row without a name is an unused kind number.
 var kinds = [...]kind{
 	KindNoop:    withoutBody(kind{name: "no-op"}),
 	KindAdvance: withoutBody(kind{name: "advance", raisesClock: true, internal: true}),
@@ -84,7 +84,9 @@ var kinds = [...]kind{
 		encodeSettle, decodeSettle, applySettle),
 	KindDeadLetters: withBody(kind{name: "change of dead letters"},
 		encodeDeadLetterOp, decodeDeadLetterOp, applyDeadLetterOp),
-	KindCreateGroup: withBody(kind{name: "group creation", needsTimestamp: true, raisesClock: true, changedAt: timeline.Level},
+	KindCreateGroup: withBody(kind{
+		name: "group creation", needsTimestamp: true, raisesClock: true, changedAt: timeline.Level,
+	},
 		encodeCreateGroup, decodeCreateGroup, applyCreateGroup),
 	KindChangeGroup: withBody(kind{name: "change of a group", raisesClock: true, changedAt: timeline.Level},
 		encodeChangeGroup, decodeChangeGroup, applyChangeGroup),
@@ -92,7 +94,7 @@ var kinds = [...]kind{
 		encodeOpenGroup, decodeOpenGroup, applyOpenGroup),
 	KindSetGCThreshold: withBody(kind{name: "horizon", raisesClock: true},
 		encodeSetGCThreshold, decodeSetGCThreshold, applySetGCThreshold),
-	KindSetBound: withBody(kind{name: "oracle bound", internal: true}, // neither stamp nor time (T3)
+	KindSetBound: withBody(kind{name: "oracle bound", internal: true}, // has neither timestamp nor time (T3)
 		encodeSetBound, decodeSetBound, applySetBound),
 	KindRaiseFeature: withBody(kind{name: "feature level", raisesClock: true, internal: true, loads: true},
 		encodeRaiseFeature, decodeRaiseFeature, applyRaiseFeature),
@@ -100,13 +102,14 @@ var kinds = [...]kind{
 	KindCountLive: withBody(kind{name: "count of live bytes", level: 1}, encodeCountLive, decodeCountLive,
 		applyCountLive),
 	KindSetPolicy: withBody(kind{name: "topic policy", loads: true}, encodeSetPolicy, decodeSetPolicy, applySetPolicy),
-	KindSweep:     withBody(kind{name: "sweep", raisesClock: true, internal: true}, encodeSweep, decodeSweep, applySweep),
+	KindSweep: withBody(kind{name: "sweep", raisesClock: true, internal: true}, encodeSweep, decodeSweep,
+		applySweep),
 	KindCancel: withBody(kind{name: "cancel", gated: true, changedAt: timeline.Level}, encodeCancel, decodeCancel,
 		applyCancel),
 	KindMove: withBody(kind{name: "move", needsTimestamp: true, raisesClock: true, gated: true, grows: always},
 		encodeMove, decodeMove, applyMove),
-	// No part waits at the gate of its range, because another one may hold locks already: the
-	// coordinator takes a place for the attempt.
+	// A prewrite bypasses admission control, because other parts of its transaction may already
+	// hold locks. The coordinator acquires one admission slot for the whole transaction instead.
 	KindPrewrite: withBody(kind{
 		name: "preparation of a transaction", needsTimestamp: true, raisesClock: true, grows: prewriteGrows,
 		level: TwophaseLevel, changedAt: CancelIfPendingLevel,
@@ -115,9 +118,13 @@ var kinds = [...]kind{
 		decodeResolve, applyResolve),
 	KindProbe: withBody(kind{name: "question about a transaction", unlocks: true, level: TwophaseLevel}, encodeProbe,
 		decodeProbe, applyProbe),
-	KindSweepAttempts: withBody(kind{name: "sweep of transactions", raisesClock: true, internal: true, level: TwophaseLevel},
+	KindSweepAttempts: withBody(kind{
+		name: "sweep of transactions", raisesClock: true, internal: true, level: TwophaseLevel,
+	},
 		encodeNothing[twophase.Sweep], decodeNothing[twophase.Sweep], applySweepAttempts),
-	KindLoad: withBody(kind{name: "restored records", raisesClock: true, loads: true, level: LoadLevel, grows: loadGrows},
+	KindLoad: withBody(kind{
+		name: "restored records", raisesClock: true, loads: true, level: LoadLevel, grows: loadGrows,
+	},
 		encodeLoad, decodeLoad, applyLoad),
 	KindClose: withBody(kind{name: "closing", loads: true, level: TwophaseLevel}, encodeNothing[twophase.Close],
 		decodeNothing[twophase.Close], applyClose),
@@ -139,7 +146,7 @@ func withBody[T any](
 	return k
 }
 
-// withoutBody completes the row of a kind that does no more than raise the clock.
+// withoutBody completes the row of a kind that has no body, and at most advances the range clock.
 func withoutBody(k kind) kind {
 	k.encode = func(body any) (parts, bool) { return parts{}, body == nil }
 	k.decode = func(d bodyDecoder) (any, error) { return nil, d.finish() }
@@ -147,7 +154,7 @@ func withoutBody(k kind) kind {
 	return k
 }
 
-// row returns the row of a kind; an empty one if the kind is unknown.
+// row returns the row of a kind, or an empty row if the kind is unknown.
 func (k Kind) row() *kind {
 	if int(k) >= len(kinds) {
 		k = 0
@@ -157,7 +164,7 @@ func (k Kind) row() *kind {
 
 func (k Kind) known() bool { return k.row().name != "" }
 
-// String returns the kind in words.
+// String returns a human-readable name of the kind.
 func (k Kind) String() string {
 	if !k.known() {
 		return "unknown command"
@@ -165,21 +172,21 @@ func (k Kind) String() string {
 	return k.row().name
 }
 
-// NeedsTimestamp says whether commands of this kind carry a commit timestamp (K3).
+// NeedsTimestamp reports whether commands of this kind carry a commit timestamp (K3).
 func (k Kind) NeedsTimestamp() bool { return k.row().needsTimestamp }
 
-// Gated says whether commands of this kind are clients' writes, which wait for their turn
-// at a range's gate.
+// Gated reports whether commands of this kind are client writes, which are subject to the range's
+// admission control.
 func (k Kind) Gated() bool { return k.row().gated }
 
-// Unlocks says whether transactions over several ranges end by commands of this kind.
+// Unlocks reports whether commands of this kind serve to finish a two-phase commit.
 func (k Kind) Unlocks() bool { return k.row().unlocks }
 
-// Loads says whether a range takes commands of this kind while it is being restored from a backup.
+// Loads reports whether a range accepts commands of this kind while it is being restored from a
+// backup.
 func (k Kind) Loads() bool { return k.row().loads }
 
-// Grows says whether an encoded command stores something new, so that it needs space on
-// the disk.
+// Grows reports whether an encoded command stores new data, and so needs free disk space.
 func Grows(env []byte) bool {
 	h, err := DecodeHeader(env)
 	if err != nil || h.Kind.row().grows == nil {

@@ -7,7 +7,7 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// What stands in a nested branch counts, and so do events; what frees space does not.
+// Puts in nested branches and published events need disk space. Commands that free space do not.
 func TestGrows(t *testing.T) {
 	put, del := mvcc.Op{Kind: mvcc.OpPut, Span: point("a")}, mvcc.Op{Kind: mvcc.OpDelete, Span: point("a")}
 	nested := mvcc.Op{Kind: mvcc.OpTxn, Txn: &mvcc.Txn{Else: []mvcc.Op{put}}}

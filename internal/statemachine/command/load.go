@@ -12,32 +12,33 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
 )
 
-// Restore is a restore from a backup, as ranges know it. Name is a timestamp that was fetched for
-// it, so nothing that arrives late, or comes from an earlier restore, does harm. The backup shows
-// the moment Backup, and keys come back as of Until, which may be earlier.
+// Restore identifies a restore from a backup. Name is a timestamp fetched for this restore, by
+// which ranges recognize and ignore delayed commands and those of earlier restores. Backup is the
+// backup timestamp. Until is the point in time to which keys are restored, which may be earlier.
 type Restore struct{ Name, Backup, Until base.Timestamp }
 
-// sameContents says whether a restore brings the same as another one.
+// sameContents reports whether two restores produce the same data.
 func (r Restore) sameContents(other Restore) bool {
 	return r != (Restore{}) && r.Backup == other.Backup && r.Until == other.Until
 }
 
-// Load brings a range records from a backup, as they stand on disk. The first Load empties the
-// range. From then on the range takes hardly anything else, and nobody reads it, until the last one
-// opens it.
+// Load is the command that writes records from a backup into a range, in their on-disk encoding.
+// The first Load (Begins) clears the range. The range then serves no reads and rejects almost all
+// other commands, until the last Load (Opens) reopens it.
 //
-// If the restore goes on where an interrupted one has stopped, it Resumes. Then the first Load
-// leaves what that one has brought, and one with records only looks whether they are there.
+// Resumes continues an interrupted restore. With it, the first Load keeps the data that has already
+// been restored, and a Load with records only checks whether they are present.
 type Load struct {
 	Restore Restore
-	Span    base.Span // has all records; that of the range, if it begins or opens
+	Span    base.Span // contains all records; the whole range if Begins or Opens is set
 	Begins  bool
 	Resumes bool
-	Records []byte // from Pack
-	Loose   bool   // Records are as AppendRecord makes them, in any order, as earlier versions sent them
+	Records []byte // compressed by Pack
+	Loose   bool   // Records is uncompressed and unsorted, as older versions sent it
 	Opens   bool
-	// GCThreshold and Gaps say what a range lacks that opens, besides the time from Restore.Until
-	// to the command's: versions below the horizon, and what the backup lacked already.
+	// GCThreshold and Gaps are used with Opens, and describe the history that the restored range
+	// lacks: the versions below the threshold, and the gaps that the backup already had. The period
+	// from Restore.Until to the command's time becomes a further gap.
 	GCThreshold base.Timestamp
 	Gaps        Gaps
 }
@@ -63,7 +64,7 @@ func decodeLoad(d bodyDecoder) (*Load, error) {
 	l := &Load{Span: d.next(&d.writes)}
 	flags := d.Byte()
 	if flags >= loadPacked<<1 {
-		d.Fail("it loads records in an unknown way, %d", flags)
+		d.Fail("the load command has unknown flags %d", flags)
 	}
 	l.Begins, l.Resumes, l.Opens = flags&loadBegins != 0, flags&loadResumes != 0, flags&loadOpens != 0
 	if l.Restore = readRestore(&d.Reader); l.Opens {
@@ -71,7 +72,7 @@ func decodeLoad(d bodyDecoder) (*Load, error) {
 	}
 	l.Records = d.Bytes()
 	if l.Loose = flags&loadPacked == 0 && len(l.Records) > 0; flags&loadPacked != 0 && len(l.Records) == 0 {
-		d.Fail("it has packed no records")
+		d.Fail("the load command is flagged as compressed but has no records")
 	}
 	return l, d.finish()
 }
@@ -79,7 +80,8 @@ func decodeLoad(d bodyDecoder) (*Load, error) {
 func applyLoad(a application, l *Load) (Result, error) {
 	st := a.state
 	if l.Opens && max(l.Restore.Until, l.GCThreshold) >= a.Time {
-		return Result{}, fault.New(fault.FutureRevision, "a range is to open at %d with what is from %d",
+		return Result{}, fault.New(fault.FutureRevision,
+			"cannot open a restored range at timestamp %d: its data, as of timestamp %d, must be older",
 			a.Time, l.Restore.Until)
 	}
 	if l.Begins {
@@ -89,16 +91,17 @@ func applyLoad(a application, l *Load) (Result, error) {
 	}
 	switch {
 	case st.Restoring() && st.Loading == l.Restore:
-	case st.restored(l.Restore) && (l.Opens || l.Resumes): // an earlier try did it
+	case st.restored(l.Restore) && (l.Opens || l.Resumes): // a retry of a restore that has finished
 		return Result{}, nil
 	default:
 		return Result{}, fault.New(fault.Conflict,
-			"range %d does not take part in this restore: it is over, or another one has begun", st.Descriptor.Range)
+			"this restore is no longer active on range %d: it has finished, or another restore has started",
+			st.Descriptor.Range)
 	}
 	if err := a.load(l); err != nil || !l.Opens {
 		return Result{}, err
 	}
-	if forgetful, ok := a.view.(storage.Forgetter); ok { // a reader that was late may have found some of the records
+	if forgetful, ok := a.view.(storage.Forgetter); ok { // a late read may have cached a partial state
 		forgetful.Forget(keys.FamilySpan(keys.FamilyVersion, st.Descriptor.Span))
 	}
 	st.Loading, st.LastTimestamp, st.GCThreshold = Restore{}, max(st.LastTimestamp, a.Time), max(st.GCThreshold,
@@ -108,7 +111,8 @@ func applyLoad(a application, l *Load) (Result, error) {
 	return Result{}, nil
 }
 
-// begin has the range take part in a restore, unless that comes too late.
+// begin starts a restore in the range. It does nothing if the range has already started this
+// restore or a newer one.
 func (a *application) begin(l *Load) error {
 	st := a.state
 	if l.Restore.Name <= max(st.Loading.Name, st.Gaps.End()) {
@@ -123,7 +127,7 @@ func (a *application) begin(l *Load) error {
 			return err
 		}
 	}
-	st.Loading = l.Restore // whoever was interrupted may still be sending, but under another name
+	st.Loading = l.Restore // the new Name fences off commands of the interrupted restore
 	return nil
 }
 
@@ -143,19 +147,19 @@ func loadGrows(body any) bool {
 	return !l.Begins || !l.Opens || len(l.Records) > 0
 }
 
-// Restoring says whether the range is part of a restore that is under way.
+// Restoring reports whether a restore of the range is in progress.
 func (st *State) Restoring() bool { return st.Loading != (Restore{}) }
 
-// restored says whether the range was opened with what a restore brings.
+// restored reports whether the range's last completed restore was to the same point in time as r.
 func (st *State) restored(r Restore) bool {
 	return !st.Restoring() && st.Gaps != nil && (*st.Gaps)[len(*st.Gaps)-1].After == r.Until
 }
 
-// load writes the records of a Load, or looks whether they are there.
+// load writes the records of a Load. If l.Resumes is set, it only checks that they are present.
 func (a *application) load(l *Load) error {
 	records, err := l.unpack()
-	if err != nil { // all replicas find the same
-		return fault.Wrap(fault.Invalid, err, "what a command loads is damaged")
+	if err != nil { // deterministic, so it is a rejection and not a failure of this replica
+		return fault.Wrap(fault.Invalid, err, "the backup records in a load command are corrupt")
 	}
 	if !l.Resumes && a.Loader != nil {
 		return a.Loader.Load(records)
@@ -167,14 +171,14 @@ func (a *application) load(l *Load) error {
 		}
 		var there bool
 		if _, there, err = a.view.Get(records[i].Key); err == nil && !there {
-			err = fault.New(fault.NotFound, "a record of the backup is not there yet")
+			err = fault.New(fault.NotFound, "a record of the backup has not been restored yet")
 		}
 	}
 	return err
 }
 
-// clearRange deletes what an interrupted restore has left, and the history of keys that are all deleted.
-// It refuses to delete anything else.
+// clearRange deletes the leftovers of an interrupted restore, or the history of a range whose keys
+// have all been deleted. It fails if the range contains live data.
 func (a *application) clearRange() error {
 	st := a.state
 	if !st.Restoring() {
@@ -183,15 +187,19 @@ func (a *application) clearRange() error {
 			return err
 		}
 		if used {
-			return fault.New(fault.AlreadyExists, "there are keys or events already where a backup is to be restored").
-				WithRemedy("restore it under another name, or delete what is there; if a restore was interrupted, go " +
-					"on with --resume")
+			return fault.New(fault.AlreadyExists,
+				"cannot restore the backup: the target already contains keys or events").
+				WithRemedy(
+					"restore it under another name, or delete the existing data; if a restore was interrupted, " +
+						"continue it with --resume")
 		}
 	}
 	for _, f := range keys.LastingFamilies {
 		lower, upper := keys.FamilySpan(f, st.Descriptor.Span)
 		some, err := hasKeys(a.view, lower, upper)
-		if some { // else the engine would look for what is deleted whenever it stores records there
+		// Skip an unnecessary range deletion, which the engine would have to check whenever it
+		// stores records in that span.
+		if some {
 			err = a.view.DeleteRange(lower, upper)
 		}
 		if err != nil {
@@ -201,7 +209,7 @@ func (a *application) clearRange() error {
 	return nil
 }
 
-// used says whether the range has keys, or partitions with events.
+// used reports whether the range contains live keys, locks, or partitions with events.
 func (a *application) used() (bool, error) {
 	span := a.state.Descriptor.Span
 	keysLeft, err := mvcc.Range(a.view, span, mvcc.RangeOptions{Limit: 1, KeysOnly: true}, nil)

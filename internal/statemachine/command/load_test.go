@@ -12,8 +12,8 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 )
 
-// A range that is restored takes nothing but what belongs to the restore, and then goes on with the
-// past of the backup.
+// A range that is being restored accepts only the commands of the restore. Afterwards it continues
+// with the history from the backup.
 func TestLoad(t *testing.T) {
 	view, st := newView(), newState()
 	st.FeatureLevel = Level
@@ -113,8 +113,7 @@ func (l *loader) Load(records []Record) error {
 	return nil
 }
 
-// Records reach the store in the order of their keys. Those that nobody can store are refused, by
-// all replicas alike.
+// Records reach the store in key order. All replicas reject invalid records in the same way.
 func TestLoadOrdersAndValidatesRecords(t *testing.T) {
 	record := func(key, value string) []byte {
 		return AppendRecord(nil, keys.AppendVersion(nil, point(key).Start, 1000), []byte(value))
@@ -152,7 +151,7 @@ func TestLoadOrdersAndValidatesRecords(t *testing.T) {
 	}
 }
 
-// Whatever somebody has changed in a backup gives an error.
+// Corrupt backup records must produce an error.
 func FuzzRecords(f *testing.F) {
 	user := keys.User(base.DefaultKeyspace, []byte("k"))
 	f.Add(AppendRecord(nil, keys.AppendVersion(nil, user, 1000), []byte{0, 0, 1, 'v'}))

@@ -6,10 +6,10 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 )
 
-// SetPolicy tells a range the policy of its topic. It has no effect if the range knows a later
-// version. So it may be repeated.
+// SetPolicy is the command that sets the topic policy of a range. It has no effect unless the
+// policy's version is newer than the range's, so it is idempotent.
 type SetPolicy struct {
-	Span   base.Span // of partitions in the range
+	Span   base.Span // a span of partitions within the range
 	Policy base.TopicPolicy
 }
 
@@ -25,7 +25,8 @@ func decodeSetPolicy(d bodyDecoder) (*SetPolicy, error) {
 
 func applySetPolicy(a application, s *SetPolicy) (Result, error) {
 	if a.state.Descriptor.Topic == 0 {
-		return Result{}, fault.New(fault.Invalid, "range %d belongs to no topic", a.state.Descriptor.Range)
+		return Result{}, fault.New(fault.Invalid,
+			"cannot set a topic policy on range %d, which does not belong to a topic", a.state.Descriptor.Range)
 	}
 	if s.Policy.Version > a.state.Policy.Version {
 		a.state.Policy = s.Policy

@@ -14,47 +14,47 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// AppendRecord appends a record to those of a backup.
+// AppendRecord appends one key-value record to the encoded records of a backup.
 func AppendRecord(b, key, value []byte) []byte {
 	return codec.AppendBytes(codec.AppendBytes(b, key), value)
 }
 
-// Record is a record as it stands on disk. Logical is the part of its key that says to whom it
-// belongs.
+// Record is a key-value pair in its on-disk encoding. Logical is the logical key within Key, which
+// determines the range that owns the record.
 type Record struct{ Key, Logical, Value []byte }
 
-// Check returns an error if a record is none that a range writes.
+// Check returns an error unless the record is one that a range could have written.
 func (r *Record) Check() error {
 	f, logical, suffix, err := keys.Decode(r.Key)
 	if err != nil {
-		return fault.Wrap(fault.Corrupt, err, "a record of a backup")
+		return fault.Wrap(fault.Corrupt, err, "cannot decode the key of a backup record")
 	}
 	if f == keys.FamilyVersion {
 		at, err := keys.VersionTimestamp(suffix)
 		if err != nil || at == 0 || at > base.MaxTimestamp {
-			return fault.New(fault.Corrupt, "a backup has no versions with keys such as %x", r.Key)
+			return fault.New(fault.Corrupt, "the backup record with key %x has an invalid version timestamp", r.Key)
 		}
 		return mvcc.CheckVersion(r.Value, at)
 	}
 	p, err := keys.DecodePartition(logical)
 	if err != nil {
-		return fault.Wrap(fault.Corrupt, err, "a record of a backup")
+		return fault.Wrap(fault.Corrupt, err, "cannot decode the partition of a backup record")
 	}
 	return timeline.CheckRecord(p, f, suffix, r.Value)
 }
 
-// Records returns the records that AppendRecord has appended to b. They alias b, except for the
+// Records decodes the records that AppendRecord has appended to b. They alias b, except for their
 // logical keys.
 func Records(b []byte) ([]Record, error) {
 	var list []Record
 	for d := codec.NewReader(b); d.Len() > 0; {
 		r := Record{Key: d.Bytes(), Value: d.Bytes()}
 		if d.Failed() {
-			return nil, d.End("the records of a backup")
+			return nil, d.End("the list of backup records")
 		}
 		f, logical, _, err := keys.Decode(r.Key)
 		if err != nil || !slices.Contains(keys.LastingFamilies, f) {
-			return nil, fault.New(fault.Corrupt, "a backup has no records with keys such as %x", r.Key)
+			return nil, fault.New(fault.Corrupt, "a backup record has the invalid key %x", r.Key)
 		}
 		r.Logical = logical
 		list = append(list, r)
@@ -62,13 +62,14 @@ func Records(b []byte) ([]Record, error) {
 	return list, nil
 }
 
-// Pack compresses records from AppendRecord for a Load. They are in the order of their keys.
+// Pack compresses the output of AppendRecord for a Load. The records must be sorted by key.
 func Pack(records []byte) []byte { return s2.Encode(nil, records) }
 
-// maxUnpacked bounds the records of a Load, so that a damaged one takes no more memory.
+// maxUnpacked limits the decompressed size of the records in a Load, in bytes, so that a corrupt
+// command cannot exhaust memory.
 const maxUnpacked = 64 << 20
 
-// unpack returns the records of a Load, in the order of their keys.
+// unpack decompresses and validates the records of a Load, and returns them sorted by key.
 func (l *Load) unpack() ([]Record, error) {
 	b := l.Records
 	if len(b) > 0 && !l.Loose {
@@ -92,10 +93,12 @@ func (l *Load) unpack() ([]Record, error) {
 	}
 	for i := range records {
 		if !l.Span.ContainsKey(records[i].Logical) {
-			return nil, fault.New(fault.Corrupt, "key %x is not in the span", records[i].Key)
+			return nil, fault.New(fault.Corrupt, "the backup record with key %x is outside the span being restored",
+				records[i].Key)
 		}
 		if i > 0 && bytes.Compare(records[i-1].Key, records[i].Key) >= 0 {
-			return nil, fault.New(fault.Corrupt, "key %x does not stand behind %x", records[i].Key, records[i-1].Key)
+			return nil, fault.New(fault.Corrupt, "backup records are out of order: key %x must sort after %x",
+				records[i].Key, records[i-1].Key)
 		}
 	}
 	return records, nil

@@ -14,8 +14,8 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// Each try of a request is answered as of the first one's stamp. What can no longer be judged is
-// refused, by the stamp and the number alone.
+// Every attempt of a request gets the result as of the first attempt's timestamp. A request that is
+// too old to deduplicate is rejected, based only on the timestamp and the request ID.
 func TestApplyDeduplicatesRequests(t *testing.T) {
 	const minute = int64(time.Minute / time.Millisecond)
 	id := base.RequestID{Client: 7, Number: base.RequestNumberAt(100 * minute)}
@@ -51,7 +51,7 @@ func TestApplyDeduplicatesRequests(t *testing.T) {
 	}
 }
 
-// K8, K10: a collection of old versions leaves those by which a later try finds an earlier one.
+// Garbage collection keeps the versions that a retry needs to find an earlier attempt (K8, K10).
 func TestRetryIsDeduplicatedAfterGC(t *testing.T) {
 	const minute = 60_000
 	v, st := newView(), newState()
@@ -88,8 +88,8 @@ func TestRetryIsDeduplicatedAfterGC(t *testing.T) {
 	}
 }
 
-// An answer that read history which was compacted since is lost, and nobody is told that nothing
-// was done.
+// If a result depended on history that has since been compacted, a retry cannot recompute it. The
+// client must then not be told that the request had no effect.
 func TestRetryAfterCompactionReportsUnknownOutcome(t *testing.T) {
 	v, st := newView(), newState()
 	txn := putTxn("a", "1")
@@ -122,7 +122,8 @@ func (s *searches) Get(key []byte) ([]byte, bool, error) {
 	return s.View.Get(key)
 }
 
-// A publish that is surely new is not searched for. Later tries find it, also in the same command.
+// A publish that is certainly a first attempt skips the search for earlier attempts. Retries still
+// find it, even within the same command.
 func TestNewPublishesAreNotSearchedFor(t *testing.T) {
 	v, st := &searches{View: newView()}, newState()
 	st.Descriptor.Span, st.Descriptor.Topic = keys.PartitionSpan(9, 0, 4), 9

@@ -11,8 +11,8 @@ import (
 
 const resultFormat = 1
 
-// EncodeResult appends a result, as it travels to the replica that proposed for
-// another. A refusal's cause stays behind.
+// EncodeResult appends the encoding in which the leader returns a result to the node that forwarded
+// the command. The Cause of a rejection is not encoded.
 func EncodeResult(b []byte, r *Result) []byte {
 	b = append(b, resultFormat)
 	b = codec.AppendFault(b, r.Rejection)
@@ -29,8 +29,8 @@ func EncodeResult(b []byte, r *Result) []byte {
 	return appendResponses(appendSplit(timeline.AppendChanges(b, r.Changes), r.Split), r.Responses)
 }
 
-// DecodeResult reads a result that EncodeResult appended. The result aliases b. Errors are
-// faults of kind Corrupt, or Unimplemented for an unknown format version.
+// DecodeResult decodes a result that EncodeResult appended. The result aliases b. Errors are of
+// kind Corrupt, or Unimplemented for an unknown format version.
 func DecodeResult(b []byte) (*Result, error) {
 	d := codec.NewReader(b)
 	d.Format(resultFormat, "a result")
@@ -81,7 +81,8 @@ func readTxnResult(d *codec.Reader, depth int) *mvcc.TxnResult {
 	r := &mvcc.TxnResult{Succeeded: d.Bool()}
 	n := d.Count(2)
 	if n > 0 {
-		// A result is far larger in memory than on the wire: the list grows as it parses.
+		// A decoded result is far larger than its encoding, so do not trust n for the allocation.
+		// Let the list grow while decoding.
 		r.Ops = make([]mvcc.OpResult, 0, min(n, 64))
 	}
 	for range n {

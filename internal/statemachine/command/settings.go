@@ -9,8 +9,8 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// SetGCThreshold fences reads of Span below Horizon (K8), if they are not fenced off already; Span
-// is the range's own.
+// SetGCThreshold is the command that raises the GC threshold of a range, below which reads are
+// rejected (K8). It never lowers the threshold. Span must be exactly the range's span.
 type SetGCThreshold struct {
 	Span        base.Span
 	GCThreshold base.Timestamp
@@ -28,17 +28,18 @@ func decodeSetGCThreshold(d bodyDecoder) (*SetGCThreshold, error) {
 func applySetGCThreshold(a application, h *SetGCThreshold) (Result, error) {
 	st, own := a.state, a.state.Descriptor.Span
 	if !bytes.Equal(h.Span.Start, own.Start) || !bytes.Equal(h.Span.End, own.End) {
-		return Result{}, fault.New(fault.WrongRange, "a horizon is for another span than the range's")
+		return Result{}, fault.New(fault.WrongRange, "the span of the new GC threshold does not match the range's span")
 	}
 	if h.GCThreshold > st.Clock {
-		return Result{}, fault.New(fault.FutureRevision, "horizon %d is above the range's clock, %d",
+		return Result{}, fault.New(fault.FutureRevision, "the GC threshold %d must not be above the range clock, %d",
 			uint64(h.GCThreshold), uint64(st.Clock))
 	}
 	st.GCThreshold = max(st.GCThreshold, h.GCThreshold)
 	return Result{}, nil
 }
 
-// SetBound raises the oracle's persisted bound (T3).
+// SetBound is the command that raises the persisted upper bound of the timestamps that the oracle
+// may issue (T3).
 type SetBound struct {
 	Bound base.Timestamp
 }
@@ -57,7 +58,7 @@ func applySetBound(a application, b *SetBound) (Result, error) {
 	return Result{}, nil
 }
 
-// RaiseFeature raises the range's feature level.
+// RaiseFeature is the command that raises the range's feature level.
 type RaiseFeature struct {
 	Level uint32
 }
@@ -82,5 +83,6 @@ func applyRaiseFeature(a application, r *RaiseFeature) (res Result, err error) {
 	return res, err
 }
 
-// legacyEvents says whether commands about events do what they did before timeline.Level.
+// legacyEvents reports whether the range is below timeline.Level, so that commands on events keep
+// their old semantics.
 func (a application) legacyEvents() bool { return a.state.FeatureLevel < timeline.Level }

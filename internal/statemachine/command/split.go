@@ -14,20 +14,21 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// Split cuts a range in two (R2). The range keeps its keys below Key. The others go to the new
-// range Right, which has the same replicas. No data moves.
+// Split is the command that splits a range in two (R2). The range keeps the keys below Key. The
+// other keys go to the new range Right, which has the same replicas. No data is moved.
 type Split struct {
 	Key         []byte // logical key
 	Right       base.RangeID
-	ConfigEpoch uint64 // of the range as the proposer knows it; its span epoch is in the header
+	ConfigEpoch uint64 // the range's configuration epoch as the proposer knows it
 }
 
-// FirstMark is the place before the first entry in the log of every new range. It is above zero, so
-// that nobody takes a range's first state for an empty log (S3).
+// FirstMark is the log position just before the first entry of every new range. It is above zero,
+// so that the initial state of a range cannot be mistaken for an empty log (S3).
 var FirstMark = base.LogMark{Index: 10, Term: base.FirstEpoch - 1}
 
-// First says whether a range is as it was made. Nobody has written to it that a new replica would
-// have to learn from others.
+// First reports whether a range still has the span and the configuration with which it was created.
+// A new replica of such a range can start from the initial state, and needs no data from other
+// replicas.
 func First(d *base.RangeDescriptor) bool {
 	return d.SpanEpoch <= 1 && (d.ConfigEpoch <= 1 || d.ConfigEpoch == base.FirstEpoch && d.Term == d.ConfigEpoch)
 }
@@ -41,7 +42,7 @@ func encodeSplit(s *Split) parts {
 func decodeSplit(d bodyDecoder) (*Split, error) {
 	key := d.next(&d.writes)
 	if !d.Failed() && !key.IsPoint() {
-		d.Fail("it splits at a span instead of a key")
+		d.Fail("the split point must be a single key, not a span")
 	}
 	s := &Split{Key: key.Start, Right: base.RangeID(d.Uvarint()), ConfigEpoch: d.Uvarint()}
 	return s, d.finish()
@@ -52,7 +53,7 @@ func applySplit(a application, s *Split) (Result, error) {
 	if err := s.check(left); err != nil {
 		return Result{}, err
 	}
-	key := bytes.Clone(s.Key) // the command's bytes belong to the log
+	key := bytes.Clone(s.Key) // copy, because the command's bytes belong to the log
 	right := *left
 	if a.state.Locks > 0 {
 		n, err := countLocks(a.view, base.Span{Start: left.Span.Start, End: s.Key})
@@ -65,34 +66,36 @@ func applySplit(a application, s *Split) (Result, error) {
 	right.Span.Start, left.Span.End = key, key
 	left.SpanEpoch++
 	right.SpanEpoch = left.SpanEpoch
-	if right.Protocol == base.ProtocolChain { // which begins with a record of its own, and its head with a term
+	if right.Protocol == base.ProtocolChain { // a new chain starts with its own configuration epoch and term
 		right.ConfigEpoch++
 		right.Term = right.ConfigEpoch
 	}
 	return Result{Split: &right}, nil
 }
 
-// check says why a range cannot be split so; nil if it can. The fence has checked that the range
-// owns the key.
+// check returns an error if the split is not allowed on the range. fence has already checked that
+// the range holds the split key.
 func (s *Split) check(r *base.RangeDescriptor) error {
 	switch {
 	case r.Keyspace == base.SystemKeyspace:
 		return fault.New(fault.Invalid, "the system range cannot be split")
 	case s.Right == 0 || s.Right == r.Range:
-		return fault.New(fault.Invalid, "range %d cannot give its keys to range %d", r.Range, s.Right)
+		return fault.New(fault.Invalid, "cannot split range %d: %d is not a valid ID for the new range",
+			r.Range, s.Right)
 	case s.ConfigEpoch != r.ConfigEpoch:
-		return fault.New(fault.WrongRange, "range %d is at configuration epoch %d, the split at %d",
+		return fault.New(fault.WrongRange,
+			"range %d is at configuration epoch %d, but the split was planned for epoch %d",
 			r.Range, r.ConfigEpoch, s.ConfigEpoch)
 	case slices.ContainsFunc(r.Replicas, func(rep base.ReplicaDescriptor) bool { return rep.Role.Joint() }):
-		return fault.New(fault.Busy, "the members of range %d are being changed",
-			r.Range).WithRemedy("try again in a moment")
+		return fault.New(fault.Busy, "cannot split range %d while its replicas are being changed",
+			r.Range).WithRemedy("retry shortly")
 	case r.Orphaned():
 		return fault.New(fault.Invalid,
-			"a node keeps data of range %d that was given up, and both parts of the range would need its place",
+			"cannot split range %d: a node holds an orphaned replica of it, which would overlap both halves",
 			r.Range).
 			WithRemedy("recover or discard it first: see almanac cluster chains")
 	case bytes.Equal(s.Key, r.Span.Start):
-		return fault.New(fault.Invalid, "range %d starts at this key already", r.Range)
+		return fault.New(fault.Invalid, "range %d already starts at this key", r.Range)
 	}
 	if r.Topic != 0 {
 		if _, err := keys.DecodePartition(s.Key); err != nil {
@@ -102,8 +105,7 @@ func (s *Split) check(r *base.RangeDescriptor) error {
 	return nil
 }
 
-// countLocks returns the number of records by which transactions lock keys, and mark what they
-// change in partitions.
+// countLocks returns the number of key locks and event intent records in a span.
 func countLocks(r storage.Reader, span base.Span) (uint64, error) {
 	locks, err := mvcc.CountLocks(r, span)
 	if err != nil {
@@ -113,9 +115,10 @@ func countLocks(r storage.Reader, span base.Span) (uint64, error) {
 	return locks + intents, err
 }
 
-// Inherit returns the first state of a range that was split off from st. The new range has
-// everything but the span and the log in common with the old one: its clock, last stamp and horizon
-// stay above or at all that its keys have seen. r has the keys of both.
+// Inherit returns the initial state of a range that was split off from st. The new range inherits
+// everything except the descriptor, the log position and the lock count. In particular, its clock,
+// last timestamp and GC threshold do not go backwards for any of its keys. r must contain the keys
+// of both ranges.
 func (st *State) Inherit(r storage.Reader, right *base.RangeDescriptor) (*State, error) {
 	first := *st
 	first.Descriptor, first.Applied = *right, FirstMark

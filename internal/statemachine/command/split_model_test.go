@@ -55,8 +55,8 @@ func (r *ranges) apply(t *rapid.T, key []byte, h Header, body any) Result {
 	return res
 }
 
-// Ranges that split at random give the same answers, and hold the same data in the end, as a range
-// that never does.
+// Ranges that split at random return the same results, and end with the same data, as a range that
+// never splits.
 func TestSplitsChangeNoResult(t *testing.T) {
 	const parts = 6
 	partition := func(t *rapid.T) base.PartitionID {

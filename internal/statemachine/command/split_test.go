@@ -11,8 +11,8 @@ import (
 
 func userKey(k string) []byte { return keys.User(base.DefaultKeyspace, []byte(k)) }
 
-// Both sides together own what the range owned, at a higher span epoch, and the new one begins
-// where the old one stands.
+// The two halves together cover the original span, at a higher span epoch, and the new range starts
+// from the state of the old one.
 func TestSplit(t *testing.T) {
 	v, st := newView(), newState()
 	d := &st.Descriptor
@@ -51,8 +51,8 @@ func TestSplit(t *testing.T) {
 	}
 }
 
-// The new chain has the same replicas. Its head begins a term, and so its record has an epoch of
-// its own.
+// The new chain has the same replicas. Its head starts a new term, so its chain record gets its own
+// epoch.
 func TestSplitAChain(t *testing.T) {
 	st := newState()
 	st.Descriptor.Protocol, st.Descriptor.ConfigEpoch, st.Descriptor.Term = base.ProtocolChain, 9, 7
@@ -116,8 +116,8 @@ func TestSplitRejectsInvalidRequests(t *testing.T) {
 	}
 }
 
-// A keyspace that is being deleted takes no new writes anywhere, also where a range has just been
-// split off.
+// A keyspace that is being deleted rejects new writes in all of its ranges, including one that has
+// just been split off.
 func TestSplitInheritsClosing(t *testing.T) {
 	st := &State{
 		Descriptor: base.RangeDescriptor{Range: 2, Span: keys.KeyspaceSpan(base.DefaultKeyspace)}, Closing: true,

@@ -9,8 +9,9 @@ import (
 	"github.com/almanacdb/almanac/internal/core/codec"
 )
 
-// A state record is a format version and fields, each a tag, a length and that many
-// bytes. A field whose value is zero is left out. Tags are on disk; never renumber.
+// A state record consists of a format version and a sequence of fields, each encoded as tag, length
+// and value. Fields with a zero value are omitted. The tags are stored on disk and must never be
+// renumbered.
 const (
 	stateFormat = 1
 
@@ -76,9 +77,9 @@ func appendField(b []byte, tag byte, n uint64) []byte {
 	return append(append(b, tag, byte(l)), v[:l]...)
 }
 
-// DecodeState reads a state record; nothing aliases b. Fields that this binary does not
-// know are kept in Unknown as they are. Errors are faults of kind Corrupt, or
-// Unimplemented for an unknown format version or feature level.
+// DecodeState decodes a state record. The result does not alias b. Fields that this binary does not
+// know are preserved in Unknown. Errors are of kind Corrupt, or Unimplemented for an unknown format
+// version or feature level.
 func DecodeState(b []byte) (*State, error) {
 	d := codec.NewReader(bytes.Clone(b))
 	d.Format(stateFormat, "a state record")
@@ -91,7 +92,7 @@ func DecodeState(b []byte) (*State, error) {
 		case tag > lastTag:
 			st.Unknown = codec.AppendBytes(binary.AppendUvarint(st.Unknown, tag), value)
 		case tag == 0 || seen&(1<<tag) != 0:
-			d.Fail("it has field %d twice, or a field 0", tag)
+			d.Fail("field tag %d is zero or occurs twice", tag)
 		default:
 			seen |= 1 << tag
 			if err := st.setField(tag, value); err != nil {
@@ -100,7 +101,7 @@ func DecodeState(b []byte) (*State, error) {
 		}
 	}
 	if seen&(1<<tagDescriptor) == 0 {
-		d.Fail("it has no range descriptor")
+		d.Fail("the range descriptor is missing")
 	}
 	if err := d.End("a state record"); err != nil {
 		return nil, err
@@ -154,13 +155,13 @@ func (st *State) setField(tag uint64, value []byte) error {
 		if gaps := Gaps(codec.List(&d, 2, ReadGap)); len(gaps) > 0 {
 			st.Gaps = &gaps
 		} else {
-			d.Fail("it lists no gaps")
+			d.Fail("the list of gaps is present but empty")
 		}
 	}
 	return d.End("a field of a state record")
 }
 
-// appendSized appends the output of f after its length.
+// appendSized appends the output of f, prefixed with its length.
 func appendSized(b []byte, f func([]byte) []byte) []byte {
 	start := len(b)
 	b = f(b)

@@ -14,7 +14,7 @@ import (
 
 func encodePrewrite(w *twophase.Prewrite) (p parts) {
 	if len(w.Writes)+len(w.Items) == 0 {
-		p.err = fault.New(fault.Invalid, "a part of a transaction changes nothing")
+		p.err = fault.New(fault.Invalid, "a prewrite must write at least one key or event")
 		return p
 	}
 	p.reads = w.Reads
@@ -30,7 +30,7 @@ func encodePrewrite(w *twophase.Prewrite) (p parts) {
 	return p
 }
 
-// items appends the items of each partition behind their number.
+// items appends event operations as one length-prefixed list for each partition.
 func (p *parts) items(items []timeline.Item) {
 	for from := 0; from < len(items); {
 		to, id := from, items[from].Partition
@@ -43,13 +43,13 @@ func (p *parts) items(items []timeline.Item) {
 	}
 }
 
-// items reads the items of all partitions that are left of the list.
+// items decodes the event operations of every partition that remains in the write list.
 func (d *bodyDecoder) items() (items []timeline.Item) {
 	for len(d.writes) > 0 && !d.Failed() {
 		id := d.partition()
 		list := codec.List(&d.Reader, 5, func(r *codec.Reader, it *timeline.Item) { timeline.ReadItem(r, id, it) })
 		if n := len(items); len(list) == 0 || n > 0 && items[n-1].Partition == id {
-			d.Fail("it has items of partition %v twice, or none", id)
+			d.Fail("the list of operations for partition %v is empty or occurs twice", id)
 		}
 		items = append(items, list...)
 	}
@@ -59,7 +59,7 @@ func (d *bodyDecoder) items() (items []timeline.Item) {
 func decodePrewrite(d bodyDecoder) (*twophase.Prewrite, error) {
 	w := &twophase.Prewrite{Attempt: d.Attempt(), Primary: d.Bytes(), Snapshot: base.Timestamp(d.Uvarint())}
 	if reads := d.Uvarint(); !d.Failed() && reads != uint64(len(d.reads)) {
-		d.Fail("it has %d reads and lists %d", reads, len(d.reads))
+		d.Fail("the body declares %d reads, but the envelope lists %d", reads, len(d.reads))
 	}
 	w.Implicit, w.Parts = d.Bool(), twophase.ReadParts(&d.Reader)
 	items := d.Bool()
@@ -70,7 +70,7 @@ func decodePrewrite(d bodyDecoder) (*twophase.Prewrite, error) {
 	if !items {
 		w.Writes = d.keyWrites()
 	} else if w.Items = d.items(); len(w.Items) == 0 {
-		d.Fail("it changes nothing")
+		d.Fail("the prewrite has no event operations")
 	}
 	return w, d.finish()
 }
@@ -82,14 +82,14 @@ func prewriteGrows(body any) bool {
 	})
 }
 
-// Kinds of write. On disk; never renumber.
+// Kinds of write. The values are stored on disk and must never be renumbered.
 const (
 	writePut = iota
 	writeDelete
-	writeTrace // from TraceLevel on
+	writeTrace // requires TraceLevel
 )
 
-// keyWrites appends writes of single keys, at least one.
+// keyWrites appends writes of single keys. There must be at least one.
 func (p *parts) keyWrites(writes []mvcc.Write) {
 	for i := range writes {
 		w := &writes[i]
@@ -105,15 +105,15 @@ func (p *parts) keyWrites(writes []mvcc.Write) {
 	}
 }
 
-// keyWrites reads a write for each span that is left of the list.
+// keyWrites decodes one write for each span that remains in the write list.
 func (d *bodyDecoder) keyWrites() (writes []mvcc.Write) {
 	if len(d.writes) == 0 {
-		d.Fail("it writes nothing")
+		d.Fail("the write list is empty")
 	}
 	for len(d.writes) > 0 && !d.Failed() {
 		key := d.next(&d.writes)
 		if !key.IsPoint() {
-			d.Fail("it writes a span instead of a key")
+			d.Fail("a write must specify a single key, not a span")
 		}
 		kind := d.Byte()
 		w := mvcc.Write{Key: key.Start, Delete: kind == writeDelete, Trace: kind == writeTrace}
@@ -127,7 +127,8 @@ func (d *bodyDecoder) keyWrites() (writes []mvcc.Write) {
 	return writes
 }
 
-// An outcome lists its anchor, if it has one, and then its spans among the writes.
+// Flags of an encoded outcome. The envelope's write list holds the outcome's anchor, if it has one,
+// followed by its spans.
 const (
 	outcomeAnchor = 1 << iota
 	outcomeLast
@@ -149,8 +150,8 @@ func encodeResolve(r *twophase.Resolve) (p parts) {
 	return p
 }
 
-// CommitsUpTo returns the highest timestamp at which an encoded command lets transactions take
-// effect; 0 if it does not.
+// CommitsUpTo returns the highest commit timestamp in an encoded Resolve command. It returns 0 for
+// other commands, and if no outcome is a commit.
 func CommitsUpTo(env []byte) (at base.Timestamp) {
 	if h, err := DecodeHeader(env); err != nil || h.Kind != KindResolve {
 		return 0
@@ -171,7 +172,7 @@ func decodeResolve(d bodyDecoder) (*twophase.Resolve, error) {
 		o.Attempt = r.Attempt()
 		flags := r.Byte()
 		if flags&^(outcomeAnchor|outcomeLast) != 0 {
-			r.Fail("an outcome has flags %#x", flags)
+			r.Fail("a transaction outcome has unknown flags %#x", flags)
 		}
 		if o.Last = flags&outcomeLast != 0; flags&outcomeAnchor != 0 {
 			o.Anchor = d.key()
@@ -180,7 +181,7 @@ func decodeResolve(d bodyDecoder) (*twophase.Resolve, error) {
 		if n := r.Uvarint(); n <= uint64(len(d.writes)) {
 			o.Spans, d.writes = d.writes[:n:n], d.writes[n:]
 		} else {
-			r.Fail("it has spans that it does not list")
+			r.Fail("the body uses more spans than the envelope lists")
 		}
 		if len(o.Spans) == 0 {
 			o.Spans = nil
@@ -189,11 +190,11 @@ func decodeResolve(d bodyDecoder) (*twophase.Resolve, error) {
 	return r, d.finish()
 }
 
-// key takes the next of the writes, which is a key. It is never nil.
+// key consumes the next span of the write list, which must be a single key. It never returns nil.
 func (d *bodyDecoder) key() []byte {
 	s := d.next(&d.writes)
 	if !d.Failed() && !s.IsPoint() {
-		d.Fail("it names a span instead of a key")
+		d.Fail("the anchor must be a single key, not a span")
 	}
 	if s.Start == nil {
 		return []byte{}
@@ -214,7 +215,7 @@ func encodeNothing[T any](*T) parts { return parts{} }
 
 func decodeNothing[T any](d bodyDecoder) (*T, error) { return new(T), d.finish() }
 
-// Flags of an answer. On the wire; never renumber.
+// Flags of an encoded twophase.Response. They are sent between nodes and must never be renumbered.
 const (
 	responsePrimary = 1 << iota
 	responseImplicit
@@ -222,8 +223,8 @@ const (
 	responseLeft
 )
 
-// appendResponses appends the answers to a command about transactions over several ranges. Other
-// results end before them.
+// appendResponses appends the responses to a two-phase commit command. The list is the optional
+// last field of a result, and is omitted for other commands.
 func appendResponses(b []byte, responses []twophase.Response) []byte {
 	if len(responses) == 0 {
 		return b
@@ -243,19 +244,19 @@ func readResponses(d *codec.Reader) []twophase.Response {
 		a.State = twophase.State(d.Byte())
 		flags := d.Byte()
 		if flags >= responseLeft<<1 {
-			d.Fail("an answer has flags %#x", flags)
+			d.Fail("a two-phase commit response has unknown flags %#x", flags)
 		}
 		a.Primary, a.Implicit = flags&responsePrimary != 0, flags&responseImplicit != 0
 		a.Done, a.Left = flags&responseDone != 0, flags&responseLeft != 0
 		a.At, a.Parts = base.Timestamp(d.Uvarint()), twophase.ReadParts(d)
 	})
 	if len(responses) == 0 {
-		d.Fail("it ends with an empty list of answers")
+		d.Fail("the list of two-phase commit responses is present but empty")
 	}
 	return responses
 }
 
-// transactions returns what the commands about transactions over several ranges need of the range.
+// transactions returns the view of the range that the two-phase commit commands operate on.
 func (a application) transactions() *twophase.Range {
 	st := a.state
 	r := &twophase.Range{

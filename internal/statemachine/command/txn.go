@@ -8,7 +8,7 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 )
 
-// Flags of a put. On disk; never renumber.
+// Flags of a put. They are stored on disk and must never be renumbered.
 const (
 	putIgnoreValue = 1 << iota
 	putIgnoreLease
@@ -35,7 +35,8 @@ func applyTxn(a application, t *mvcc.Txn) (res Result, err error) {
 	res.Txn, res.Timestamp, err = mvcc.Apply(a.view, t, a.commit())
 	if res.Timestamp != a.Timestamp && fault.KindOf(err) == fault.Compacted {
 		return Result{
-			Rejection: fault.Wrap(fault.UnknownOutcome, err, "an earlier try was done at %d, and its answer is lost",
+			Rejection: fault.Wrap(fault.UnknownOutcome, err,
+				"an earlier attempt committed at revision %d, but its result is no longer available",
 				uint64(res.Timestamp)),
 		}, nil
 	}
@@ -45,7 +46,7 @@ func applyTxn(a application, t *mvcc.Txn) (res Result, err error) {
 // txn appends a transaction: compares, then branch, else branch.
 func (p *parts) txn(t *mvcc.Txn, depth int) {
 	if depth > mvcc.MaxDepth {
-		p.err = fault.New(fault.Invalid, "transactions are nested more than %d deep", mvcc.MaxDepth)
+		p.err = fault.New(fault.Invalid, "transactions must not be nested more than %d deep", mvcc.MaxDepth)
 		return
 	}
 	p.body = binary.AppendUvarint(p.body, uint64(len(t.Compares)))
@@ -75,7 +76,7 @@ func (p *parts) op(op *mvcc.Op, depth int) {
 		p.body = mvcc.AppendRangeOptions(p.body, &op.Range)
 	case mvcc.OpPut:
 		if !op.Span.IsPoint() {
-			p.err = fault.New(fault.Invalid, "a put names a span instead of a key")
+			p.err = fault.New(fault.Invalid, "a put must specify a single key, not a span")
 			return
 		}
 		p.writes = append(p.writes, op.Span)
@@ -89,7 +90,7 @@ func (p *parts) op(op *mvcc.Op, depth int) {
 		p.body = codec.AppendBool(p.body, op.PrevKV)
 	case mvcc.OpTxn:
 		if op.Txn == nil {
-			p.err = fault.New(fault.Invalid, "a nested transaction is missing")
+			p.err = fault.New(fault.Invalid, "an operation of kind transaction must contain a nested transaction")
 			return
 		}
 		p.txn(op.Txn, depth+1)
@@ -124,7 +125,8 @@ func (d *bodyDecoder) ops(depth int) []mvcc.Op {
 	if n == 0 {
 		return nil
 	}
-	// An operation is far larger in memory than on disk: the list grows as it parses.
+	// A decoded operation is far larger than its encoding, so do not trust n for the allocation.
+	// Let the list grow while decoding.
 	ops := make([]mvcc.Op, 0, min(n, 64))
 	for range n {
 		if d.Failed() {
@@ -151,7 +153,7 @@ func (d *bodyDecoder) op(depth int) mvcc.Op {
 			op.Lease = d.Varint()
 		}
 		if putFlags(&op) != flags || !d.Failed() && !op.Span.IsPoint() {
-			d.Fail("a put has flags %#x, or puts a span", flags)
+			d.Fail("a put has invalid flags (%#x), or specifies a span instead of a key", flags)
 		}
 		op.Value = d.Bytes()
 	case mvcc.OpDelete:

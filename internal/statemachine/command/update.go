@@ -11,7 +11,7 @@ import (
 
 func encodeUpdate(u *mvcc.Update) (p parts) {
 	if len(u.Writes) == 0 {
-		p.err = fault.New(fault.Invalid, "an update writes nothing")
+		p.err = fault.New(fault.Invalid, "an update must write at least one key")
 	}
 	p.reads = u.Reads
 	p.body = codec.AppendNumbers(p.body, uint64(u.Snapshot), uint64(len(u.Reads)), uint64(len(u.Writes)))
@@ -23,7 +23,8 @@ func decodeUpdate(d bodyDecoder) (*mvcc.Update, error) {
 	u := &mvcc.Update{Snapshot: base.Timestamp(d.Uvarint())}
 	if reads, writes := d.Uvarint(), d.Uvarint(); !d.Failed() &&
 		(reads != uint64(len(d.reads)) || writes != uint64(len(d.writes))) {
-		d.Fail("an update of %d reads and %d writes lists %d and %d", reads, writes, len(d.reads), len(d.writes))
+		d.Fail("the body declares %d reads and %d writes, but the envelope lists %d and %d",
+			reads, writes, len(d.reads), len(d.writes))
 	}
 	if d.Failed() {
 		return nil, d.finish()
