@@ -1,22 +1,22 @@
-// Package storage defines how a state machine reads and writes its range: as one ordered map of
-// physical keys. The engines implement it.
+// Package storage defines the interfaces through which a state machine reads and writes its range,
+// as one ordered map of physical keys. The storage engines implement them.
 package storage
 
-// Iterator walks physical keys in order, within the bounds it was made with. Key and
-// Value are valid until the next move.
+// Iterator iterates over physical keys in order, within the bounds that it was created with. The
+// results of Key and Value are valid until the iterator moves.
 type Iterator interface {
 	First() bool
 	Last() bool
 	SeekGE(key []byte) bool
 	SeekLT(key []byte) bool
-	// SeekPrefixGE seeks to the first key at or after key that shares key's prefix
-	// (keys.Split); it may use a filter. Only Next may follow it, within that prefix. key
-	// lies within the bounds.
+	// SeekPrefixGE moves to the first key at or after key that has the same prefix (see
+	// keys.Split). It may use a Bloom filter. key must lie within the iterator's bounds. Only Next
+	// may follow it, and only within that prefix.
 	SeekPrefixGE(key []byte) bool
 	Next() bool
 	Prev() bool
-	// NextPrefix moves to the first key with another prefix (keys.Split). It needs an
-	// upper bound that is nil or a whole prefix.
+	// NextPrefix moves to the first key with a different prefix (see keys.Split). The iterator's
+	// upper bound must be nil or a complete prefix.
 	NextPrefix() bool
 	Valid() bool
 	Key() []byte
@@ -27,34 +27,39 @@ type Iterator interface {
 
 // Reader reads physical keys.
 type Reader interface {
-	// Get returns the value of key, owned by the caller; ok is false if there is none.
+	// Get returns the value of key, which the caller owns. ok is false if the key does not exist.
 	Get(key []byte) (value []byte, ok bool, err error)
-	// NewIter returns an iterator over [lower, upper); nil means unbounded. It sees
-	// the reader's contents as of now, writes made through a View so far included.
+	// NewIter returns an iterator over [lower, upper), where nil means unbounded. The iterator sees
+	// the reader's contents at the time of the call, including earlier writes through a View.
 	NewIter(lower, upper []byte) (Iterator, error)
 }
 
-// VersionCache is a Reader that may know the head of a prefix, the first key under it, without
-// looking for it.
+// VersionCache is an optional interface of a Reader. It caches the first physical key under a
+// prefix, called the head, which for an MVCC key is its newest version. A hit saves a seek.
 type VersionCache interface {
-	// Head returns what follows the prefix in its first key, and that key's value. They are
-	// shared and must not be changed. If ok is false, t lets Learn take what is found.
+	// Head returns the suffix and the value of the first key under prefix. Both are shared and must
+	// not be modified. On a cache miss ok is false, and the caller can pass t to Learn after it has
+	// read the key from the store.
 	Head(prefix []byte) (suffix, value []byte, t HeadTicket, ok bool)
-	// Learn is told the head that a read found which began after t was given.
+	// Learn offers the cache the first key under prefix. The read that found it must have started
+	// after Head returned t.
 	Learn(t HeadTicket, prefix, suffix, value []byte)
 }
 
-// Forgetter is a View that knows heads. It has to forget them where keys were stored beside it.
+// Forgetter is an optional interface of a View that has a VersionCache. The cache must be
+// invalidated wherever keys were stored without going through the view.
 type Forgetter interface {
-	// Forget forgets the heads of the prefixes that have keys in [lower, upper).
+	// Forget invalidates the cache entries of all prefixes that have keys in [lower, upper).
 	Forget(lower, upper []byte)
 }
 
-// HeadTicket is a moment in the history of a reader's contents; the zero ticket is none.
+// HeadTicket identifies the state of a reader at the time of a cache miss, so that Learn can
+// discard a result that a later write has made stale. The zero ticket means that the result cannot
+// be cached.
 type HeadTicket struct{ Moment uint64 }
 
-// View is a state machine's window on its range: it reads its own writes. Keys and
-// values are copied, or consumed before the call returns.
+// View gives a state machine read and write access to its range. Reads see the view's own writes.
+// Keys and values are copied or consumed before a call returns, so the caller may reuse them.
 type View interface {
 	Reader
 	Set(key, value []byte) error
