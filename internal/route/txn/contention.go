@@ -11,18 +11,19 @@ import (
 
 const (
 	// reserveAfter is the number of conflicts after which a node reserves the keys of a transaction
-	// that it evaluates. Clients use the same number.
+	// that it evaluates itself. The Go client uses the same number.
 	reserveAfter = 2
 	// firstPause is the first delay of an exponential backoff that ends at maxPause.
 	firstPause = 2 * time.Millisecond
 )
 
 // contend runs a transaction that this node evaluates, and retries it after conflicts until ctx
-// ends. It returns the error of the last attempt. attempt returns the spans that it read or wrote
-// if it conflicted, and retry is set.
+// ends. It returns the error of the last attempt. After a conflict, attempt sets retry and returns
+// the spans that it read or wrote.
 //
-// Retrying alone makes no progress on keys that are written more often than an attempt takes, so
-// contend reserves them. id names the reservation. An attempt that writes keys must commit with it.
+// Optimistic retries alone never succeed on keys that are written at shorter intervals than an
+// attempt takes, so contend reserves those keys. id identifies the reservation, and an attempt that
+// writes keys must commit with that request ID.
 func (t *Transactions) contend(
 	ctx context.Context, r Ranges, id base.RequestID, attempt func() (touched []base.Span, retry bool, err error),
 ) error {

@@ -91,7 +91,7 @@ func (u *unreadableKey) Range(
 	return u.Ranges.Range(ctx, reads, at)
 }
 
-// The first guard looks at a healthy range first, as the others do, and then at a key that cannot
+// The first guard reads a healthy range first, as the other guards do, and then a key that cannot
 // be read.
 func TestDecidePassesGuardThatFails(t *testing.T) {
 	locked := fault.New(fault.Locked, `key "secret" is locked`)

@@ -34,8 +34,8 @@ func refusedItem(t *testing.T, err error, index uint32, answer uint8) {
 	}
 }
 
-// One transaction writes keys, publishes, cancels, moves and acks in several partitions. If one
-// thing cannot be done, nothing is.
+// One transaction writes keys, and publishes, cancels, moves and acks events in several partitions.
+// If one operation fails, none takes effect.
 func TestCommitIsAtomicOverKeysAndEvents(t *testing.T) {
 	c := routertest.New(t, "m")
 	commit := func(items []timeline.Item, writes ...mvcc.Write) error {
@@ -114,8 +114,8 @@ func TestCommitIsAtomicOverKeysAndEvents(t *testing.T) {
 	}
 }
 
-// While a node of the cluster may not know transactions with events, nobody begins one. Plain
-// writes go on.
+// Transactions with events are rejected while some node may not support them. Plain writes still
+// work.
 func TestCommitRejectsEventsBelowFeatureLevel(t *testing.T) {
 	c := routertest.NewAt(t, command.TwophaseLevel-1, "m")
 	u := &mvcc.Update{Writes: []mvcc.Write{put("a", "1")}}

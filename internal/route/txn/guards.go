@@ -16,34 +16,37 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// An event may have a guard: compares that decide, once the event is due, whether groups get it.
-// The node that orders the event's range decides, in transactions: each evaluates the guards of
-// many events at a snapshot, and commits what becomes of the events if nothing has changed that the
-// guards look at. So a write that was acknowledged before the event was due always counts.
+// An event may have a guard: a condition on keys that decides, once the event is due, whether it is
+// delivered to consumer groups. The leader of the event's range decides guards in transactions.
+// Each transaction evaluates the guards of many events at a snapshot, and commits the decisions
+// only if the keys that they read have not changed. A guard therefore always sees a write that was
+// acknowledged before the event was due.
 
-// maxDecisions is how many guards one transaction decides at most.
+// maxDecisions is the maximum number of guards that one transaction decides.
 const maxDecisions = 256
 
-// decideTimeout is how long one transaction may take. Guards on other keys wait meanwhile.
+// decideTimeout limits the duration of one transaction, because guards on other keys wait for it.
 const decideTimeout = 2 * time.Second
 
-// Decide has this node decide about all events of a range whose guards are due. It does not wait
-// for the end, and may be called by a worker. What cannot be decided is left to the next call.
+// Decide starts evaluating the guards of all due events in a range. It does not block, so a worker
+// may call it. Guards that cannot be decided are left for the next call.
 func (t *Transactions) Decide(r base.RangeID) {
 	t.mu.Lock()
 	_, runs := t.deciding[r]
-	t.deciding[r] = runs // if true, guards may have fallen due that the present run has not seen
+	t.deciding[r] = runs // true requests another pass: the running one may miss new guards
 	t.mu.Unlock()
 	if !runs {
 		t.wait(func(ranges Ranges) { t.decideAll(ranges, r) })
 	}
 }
 
-// Guarding returns the id of a keyspace whose keys guards of new events may look at.
+// Guarding returns the ID of the keyspace that the guard of a new event will read. It fails unless
+// all nodes support guards.
 func (k Keys) Guarding(ctx context.Context, name string) (base.KeyspaceID, error) {
 	if k.txns.store.Level() < command.GuardLevel {
-		return 0, fault.New(fault.Unavailable, "not every node of the cluster is known to support events with guards").
-			WithRemedy("try again in a moment; if it stays so, run this version on all nodes")
+		return 0, fault.New(fault.Unavailable,
+			"events with guards are not available until all nodes report that they support them").
+			WithRemedy("retry shortly; if the error persists, upgrade all nodes to this version")
 	}
 	return k.Keyspace(ctx, name)
 }
@@ -76,15 +79,15 @@ type decider struct {
 	ranges  Ranges
 	rangeID base.RangeID
 	dueMS   int64 // later events belong to the next pass
-	batch   int   // the most events in the next transaction
+	batch   int   // maximum number of events in the next transaction
 
-	successors map[base.KeyspaceID]base.KeyspaceID // of deleted keyspaces; see followRestores
+	successors map[base.KeyspaceID]base.KeyspaceID // replacements of deleted keyspaces; see followRestores
 
-	// These guards wait for the next pass.
-	unreadable []base.Span      // all that look at these keys
-	failing    map[string]bool  // all with one of these encodings
-	postponed  map[eventID]bool // those of these events
-	cause      error            // of the last failure
+	// The following fields select the guards that are postponed to the next pass.
+	unreadable []base.Span      // guards that read any of these spans
+	failing    map[string]bool  // guards whose encoding is in this set
+	postponed  map[eventID]bool // guards of these events
+	cause      error            // the error of the last failure
 }
 
 type eventID struct {
@@ -114,7 +117,7 @@ func (d *decider) run() (progress bool) {
 	}
 }
 
-// recordFailure records a failure for Undecided.
+// recordFailure stores the error of a failed transaction, which Undecided reports.
 func (d *decider) recordFailure(err error) {
 	d.cause = err
 	d.mu.Lock()
@@ -122,8 +125,8 @@ func (d *decider) recordFailure(err error) {
 	d.stalled[d.rangeID] = err
 }
 
-// postpone keeps the guards that caused a failure out of this pass. If the error does not tell
-// which they are, it bisects the batch. It returns false if no other guard can succeed either.
+// postpone excludes the guards that caused a failure from this pass. If the error does not identify
+// them, it halves the batch. It returns false if no other guard can succeed either.
 func (d *decider) postpone(list []guarded, cause *fault.Error) bool {
 	down := cause.Kind == fault.Deadline || cause.Kind == fault.Unavailable
 	if cause.Kind == fault.Stopped || down && (cause.Range == d.rangeID || cause.Range == base.SystemRange) {
@@ -144,7 +147,7 @@ func (d *decider) postpone(list []guarded, cause *fault.Error) bool {
 	d.batch = max(1, len(list)/2)
 	switch e := &list[0]; {
 	case len(list) > 1:
-	case cause.Kind == fault.Locked || cause.Kind == fault.ItemRefused: // another transaction changes the event
+	case cause.Kind == fault.Locked || cause.Kind == fault.ItemRefused: // another transaction is changing the event
 		d.postponed[eventID{e.Partition, e.Position}] = true
 	default:
 		d.failing[string(e.OnlyIf)] = true
@@ -152,7 +155,8 @@ func (d *decider) postpone(list []guarded, cause *fault.Error) bool {
 	return true
 }
 
-// spanOf returns the span of a range, if this node knows that the range holds a part of a span.
+// spanOf returns the span of range id, if the route cache shows that the range overlaps the span
+// in.
 func (d *decider) spanOf(id base.RangeID, in base.Span) (base.Span, bool) {
 	for key := in.Start; len(key) > 0 && in.ContainsKey(key); {
 		rt, ok := d.router.Known(key)
@@ -167,7 +171,8 @@ func (d *decider) spanOf(id base.RangeID, in base.Span) (base.Span, bool) {
 	return base.Span{}, false
 }
 
-// next returns events of this pass whose guards look first at the same range of keys.
+// next returns the next batch of this pass: events whose guards have their first compare in the
+// same range.
 func (d *decider) next() (list []guarded, err error) {
 	var at base.RangeID
 	err = d.store.OpenEvents(d.rangeID, func(e store.OpenEvent) bool {
@@ -197,7 +202,7 @@ func (d *decider) next() (list []guarded, err error) {
 	return list, err
 }
 
-// maxCounted is how many undecided guards of a range Undecided counts.
+// maxCounted is the number of overdue guards per range at which Undecided stops counting.
 const maxCounted = 1000
 
 // Undecided describes the guards of one range that are overdue.
@@ -205,11 +210,12 @@ type Undecided struct {
 	Range  base.RangeID
 	Topic  base.TopicID
 	Count  int           // at most maxCounted
-	Waited time.Duration // by the oldest counted event, since it fell due
-	Cause  error         // of the last failure; nil if the node is only behind
+	Waited time.Duration // time since the oldest counted event fell due
+	Cause  error         // the last failure; nil if the node is merely lagging
 }
 
-// Describe returns the sentence for the cluster's status. topic is the name of the topic.
+// Describe returns a sentence about the overdue guards for the cluster status. topic is the name of
+// the topic.
 func (u *Undecided) Describe(topic string) string {
 	subject := fmt.Sprintf("the guards of %d events are", u.Count)
 	switch u.Count {
@@ -220,8 +226,8 @@ func (u *Undecided) Describe(topic string) string {
 	}
 	text := fmt.Sprintf("%s overdue in topic %s (range %d), undecided for up to %v, and no group receives such events",
 		subject, topic, u.Range, u.Waited.Round(time.Second))
-	// The text of the error may name a key, which the reader of the status may not be allowed to
-	// see.
+	// The text of the error is omitted because it may contain a key, which the reader of the status
+	// may not have permission to see.
 	switch f := fault.As(u.Cause); {
 	case f == nil:
 		return text + ": the node decides guards more slowly than they fall due"
@@ -249,7 +255,7 @@ func (t *Transactions) Undecided(atLeast time.Duration) (list []Undecided) {
 	nowMS := t.store.Timestamps().OracleTime()
 	for _, r := range slices.Sorted(maps.Keys(causes)) {
 		u := Undecided{Range: r, Cause: causes[r]}
-		// An error of the store is the cause that the decider has recorded.
+		// A store error can be ignored here: the decider has already recorded it as the cause.
 		_ = t.store.OpenEvents(r, func(e store.OpenEvent) bool {
 			if waited := time.Duration(nowMS-e.Position.DueMS) * time.Millisecond; waited >= atLeast {
 				u.Topic, u.Count, u.Waited = e.Partition.Topic, u.Count+1, max(u.Waited, waited)
@@ -269,7 +275,8 @@ type guarded struct {
 	*mvcc.Guard
 }
 
-// decide evaluates the guards of some events, and commits what follows for them.
+// decide evaluates the guards of a batch of events, and commits the decision to deliver or skip
+// each event.
 func (d *decider) decide(list []guarded) error {
 	ctx, cancel := context.WithTimeout(context.Background(), decideTimeout)
 	defer cancel()
@@ -279,7 +286,9 @@ func (d *decider) decide(list []guarded) error {
 	if err != nil {
 		return err
 	}
-	var id base.RequestID // of the reservation. Decisions write no keys, so their commits need not use it
+	// id identifies the key reservation. Decisions write no keys, so their commits do not need to
+	// carry it.
+	var id base.RequestID
 	if !d.router.NameRequest(&id) {
 		return fault.New(fault.Unavailable, "the node has not received a timestamp yet").OnRange(base.SystemRange)
 	}
@@ -294,7 +303,8 @@ func (d *decider) decide(list []guarded) error {
 	})
 }
 
-// decisions evaluates guards, and returns the decisions with the reads that they depend on.
+// decisions evaluates guards. It returns the read set, as an Update without writes, and one
+// decision for each event.
 func (s *snapshot) decisions(list []guarded, gone map[base.KeyspaceID]bool) (*mvcc.Update, []timeline.Item, error) {
 	txn := &mvcc.Txn{Then: make([]mvcc.Op, len(list))} // one nested transaction for each guard
 	for i := range list {
@@ -318,8 +328,9 @@ func (s *snapshot) decisions(list []guarded, gone map[base.KeyspaceID]bool) (*mv
 	return u, items, nil
 }
 
-// deletedKeyspaces returns the keyspaces of guards that were deleted. They count as if they had no keys. Their
-// ids are never used again, so this stays so.
+// deletedKeyspaces returns the keyspaces that the guards read but that have been deleted. A deleted
+// keyspace is treated as empty. That needs no validation at commit, because keyspace IDs are never
+// reused.
 func (d *decider) deletedKeyspaces(ctx context.Context, list []guarded) (map[base.KeyspaceID]bool, error) {
 	gone := make(map[base.KeyspaceID]bool)
 	for i := range list {
@@ -341,11 +352,11 @@ func (d *decider) deletedKeyspaces(ctx context.Context, list []guarded) (map[bas
 }
 
 func keyspaceOf(span base.Span) base.KeyspaceID {
-	id, _, _ := keys.DecodeUser(span.Start) // what a guard looks at is in a keyspace
+	id, _, _ := keys.DecodeUser(span.Start) // guards read only user keys, so decoding cannot fail
 	return id
 }
 
-// readExcept reads as if some keyspaces had no keys.
+// readExcept executes reads, treating the keyspaces in gone as empty.
 func (s *snapshot) readExcept(gone map[base.KeyspaceID]bool, ops []mvcc.Op) ([]mvcc.RangeResult, error) {
 	results := make([]mvcc.RangeResult, len(ops))
 	var there []mvcc.Op

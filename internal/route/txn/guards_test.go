@@ -52,8 +52,8 @@ func decided(t *testing.T, c *routertest.Cluster, p base.Partition, id string) t
 	}
 }
 
-// Payments race with reminders that are due. A payment that was committed before the guard was
-// evaluated keeps the reminder from groups, and no other does.
+// Payments race with reminder events that are due. A reminder is skipped if and only if its payment
+// committed before the guard was evaluated.
 func TestGuardSeesConcurrentWrites(t *testing.T) {
 	c := routertest.New(t, "m")
 	const orders = 300
@@ -111,8 +111,7 @@ func TestGuardIsDecidedOnce(t *testing.T) {
 	}
 }
 
-// A keyspace that was deleted counts as one without keys. Guards on other keyspaces do not wait for
-// it.
+// A deleted keyspace is treated as empty. Guards on other keyspaces do not wait for it.
 func TestGuardTreatsDeletedKeyspaceAsEmpty(t *testing.T) {
 	c := routertest.New(t, "m")
 	const deleted = base.KeyspaceID(300)

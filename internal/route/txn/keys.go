@@ -9,33 +9,35 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// Keys is what clients may do with keys, whichever ranges have them.
+// Keys provides the key-value operations of clients. It extends the router with transactions that
+// span several ranges.
 type Keys struct {
 	*router.Router
 	txns *Transactions
 }
 
-// Keys returns what clients may do with keys.
+// Keys returns the key-value operations of this node.
 func (t *Transactions) Keys() Keys { return Keys{t.router, t} }
 
-// Commit does an update of keys and events.
+// Commit atomically commits writes of keys and operations on events. See Transactions.Commit.
 func (k Keys) Commit(
 	ctx context.Context, by base.RequestAttempt, u *mvcc.Update, items []timeline.Item,
 ) (base.Timestamp, error) {
 	return k.txns.Commit(ctx, by, u, items)
 }
 
-// Txn does a transaction of compares and operations.
+// Txn executes a compare/then/else transaction. See Transactions.Txn.
 func (k Keys) Txn(ctx context.Context, by base.RequestAttempt, txn *mvcc.Txn) (*mvcc.TxnResult, base.Timestamp, error) {
 	return k.txns.Txn(ctx, by, txn)
 }
 
-// Reserve lets a transaction go first.
+// Reserve reserves keys for a transaction, which blocks other writers of those keys. See
+// Transactions.ReserveAndValidate.
 func (k Keys) Reserve(ctx context.Context, t *Reservation) (base.Timestamp, error) {
 	return k.txns.ReserveAndValidate(ctx, t)
 }
 
-// ReleaseReservation lets the others go on.
+// ReleaseReservation releases the reserved keys of a transaction, which unblocks other writers.
 func (k Keys) ReleaseReservation(ctx context.Context, t *Reservation) error {
 	return k.txns.ReleaseReservation(ctx, t)
 }

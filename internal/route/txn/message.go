@@ -20,11 +20,12 @@ type machine interface {
 	HandleResponse(m twophase.Message, a twophase.Response, err error) []twophase.Message
 }
 
-// runMachine sends the messages of a machine and brings it the answers. It calls after once after
-// each of them, and says whether that was the last one; after must not block.
+// runMachine drives a Coordinator or a Recovery: it sends the messages and feeds back the
+// responses. It calls after once per response, with last set if no message is outstanding. after
+// must not block.
 func (t *Transactions) runMachine(m machine, by base.RequestAttempt, after func(last bool)) {
 	var mu sync.Mutex
-	open := 0 // messages without an answer
+	open := 0 // messages still waiting for a response
 	var send func([]twophase.Message)
 	send = func(all []twophase.Message) {
 		for _, msg := range all {
@@ -35,7 +36,7 @@ func (t *Transactions) runMachine(m machine, by base.RequestAttempt, after func(
 				after(open == 0)
 				mu.Unlock()
 				if len(next) > 0 {
-					t.run.Background(func() { send(next) }) // this goroutine may be a worker's
+					t.run.Background(func() { send(next) }) // do not hold up a worker's goroutine
 				}
 			})
 		}
@@ -45,7 +46,7 @@ func (t *Transactions) runMachine(m machine, by base.RequestAttempt, after func(
 	send(first)
 }
 
-// send has one message done.
+// send executes one message of the commit protocol, and calls done with the response.
 func (t *Transactions) send(m twophase.Message, by base.RequestAttempt, done func(twophase.Response, error)) {
 	switch b := m.Body.(type) {
 	case *twophase.Prewrite:
@@ -72,14 +73,14 @@ func (t *Transactions) send(m twophase.Message, by base.RequestAttempt, done fun
 	}
 }
 
-// lookUp has the router find the range of a key.
+// lookUp makes the router load the route of a key into its cache, and then calls done.
 func (t *Transactions) lookUp(key []byte, done func(error)) {
 	q := &lookup{done: done}
 	q.Task, q.Span = q, base.PointSpan(key)
 	t.router.Begin(context.Background(), messageTimeout, &q.Request)
 }
 
-// lookup is a request that ends once its range is found.
+// lookup is a router request that sends nothing and succeeds as soon as its range is found.
 type lookup struct {
 	router.Request
 	done func(error)
@@ -91,7 +92,7 @@ func (*lookup) Send(q *router.Request) { q.HandleResponse(nil) }
 // Done implements router.Task.
 func (l *lookup) Done(err error) { l.done(err) }
 
-// proposal is a command on its way to the range that holds a key.
+// proposal is a router request that proposes a command to the range that holds a key.
 type proposal struct {
 	router.Request
 	router    *router.Router
@@ -99,11 +100,13 @@ type proposal struct {
 	body      func(*router.Route) any
 	timeout   time.Duration
 	result    command.Result
-	ambiguous bool // a try got no answer, and may still have an effect
+	ambiguous bool // an attempt got no response, and may still take effect
 	done      func(command.Result, error)
 }
 
-func (t *Transactions) newProposal(key []byte, limit time.Duration, h command.Header, body func(*router.Route) any) *proposal {
+func (t *Transactions) newProposal(
+	key []byte, limit time.Duration, h command.Header, body func(*router.Route) any,
+) *proposal {
 	o := &proposal{router: t.router, header: h, body: body, timeout: limit}
 	o.Task, o.Span, o.Writes, o.Repeatable = o, base.PointSpan(key), true, true
 	return o
@@ -134,44 +137,45 @@ func (o *proposal) Done(err error) {
 	o.done(o.result, nil)
 }
 
-// mayTakeEffect says whether a try may still have an effect, although the order has ended with an error.
-// Other errors than UnknownOutcome only rule that out for the last try.
+// mayTakeEffect reports whether the command may still take effect although the proposal failed with
+// err. An error other than UnknownOutcome rules that out only for the last attempt.
 func (o *proposal) mayTakeEffect(err error) bool {
 	return fault.KindOf(err) == fault.UnknownOutcome || o.ambiguous
 }
 
-// hull returns the smallest span with all keys that are written. They are in order.
+// hull returns the smallest span that contains all written keys. writes must be sorted by key.
 func hull(writes []mvcc.Write) base.Span {
 	return base.Span{Start: writes[0].Key, End: base.PointSpan(writes[len(writes)-1].Key).End}
 }
 
-// check validates the reads of a transaction in all their ranges at once.
+// check validates the read set of a transaction, querying all of its ranges in parallel.
 func (t *Transactions) check(c *twophase.Check, done func(twophase.Response, error)) {
 	requests := t.checkRequests(c)
 	var mu sync.Mutex
 	left := len(requests)
 	for _, req := range requests {
-		t.router.BeginReadAt(context.Background(), messageTimeout, req, maxLockRetries, func(reply wire.ReadReply, err error) {
-			if err == nil {
-				err = verifyReply(c, req, reply)
-			}
-			mu.Lock()
-			left--
-			over := left == 0 || err != nil && left > 0
-			if err != nil {
-				left = 0 // the others no longer matter
-			}
-			mu.Unlock()
-			if over {
-				done(twophase.Response{}, err)
-			}
-		})
+		t.router.BeginReadAt(context.Background(), messageTimeout, req, maxLockRetries,
+			func(reply wire.ReadReply, err error) {
+				if err == nil {
+					err = verifyReply(c, req, reply)
+				}
+				mu.Lock()
+				left--
+				over := left == 0 || err != nil && left > 0
+				if err != nil {
+					left = 0 // ignore the remaining responses
+				}
+				mu.Unlock()
+				if over {
+					done(twophase.Response{}, err)
+				}
+			})
 	}
 }
 
-// checkRequests returns the queries of a check, grouped by range.
+// checkRequests returns the read requests that validate a read set, one for each range.
 func (t *Transactions) checkRequests(c *twophase.Check) (requests []wire.ReadRequest) {
-	at := make(map[base.RangeID]int) // in asks
+	at := make(map[base.RangeID]int) // index into requests
 	legacy := t.store.Level() < command.ChangedLevel
 	for _, left := range c.Reads {
 		for more := true; more; {
@@ -182,7 +186,7 @@ func (t *Transactions) checkRequests(c *twophase.Check) (requests []wire.ReadReq
 					part.End, left.Start = rt.Desc.Span.End, rt.Desc.Span.End
 				}
 			} else {
-				more = false // the router looks, and says so if there are several
+				more = false // no cached route; the router fails the read if it spans ranges
 			}
 			i, ok := at[id]
 			if !ok || id == 0 {
@@ -197,7 +201,8 @@ func (t *Transactions) checkRequests(c *twophase.Check) (requests []wire.ReadReq
 	return requests
 }
 
-// verifyReply returns a Conflict if the reply to one of asks shows that a span has changed.
+// verifyReply returns a Conflict if the reply to one of the checkRequests shows that a span has
+// changed.
 func verifyReply(c *twophase.Check, req wire.ReadRequest, reply wire.ReadReply) error {
 	for i := 0; i < len(reply.Results); i += 2 {
 		if err := c.Verify(req.Reads[i].Span, reply.Results[i], reply.Results[i+1]); err != nil {

@@ -15,9 +15,9 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// Txn does a transaction of compares and operations, and returns its commit timestamp. If one range
-// has all its keys, that range evaluates it, in one log entry. Otherwise this node does so, as
-// OneShot says.
+// Txn executes a compare/then/else transaction and returns its result and commit timestamp. If all
+// of its keys are in one range, that range evaluates it in a single log entry. Otherwise this node
+// evaluates it with OneShot.
 func (t *Transactions) Txn(
 	ctx context.Context, by base.RequestAttempt, txn *mvcc.Txn,
 ) (*mvcc.TxnResult, base.Timestamp, error) {
@@ -25,7 +25,7 @@ func (t *Transactions) Txn(
 		if err := t.router.CheckRequest(ctx, by.Request); err != nil {
 			return nil, 0, err
 		}
-		t.router.NameRequest(&by.Request) // the node knows the time by now
+		t.router.NameRequest(&by.Request) // succeeds, because CheckRequest fetched a timestamp
 	}
 	res, at, err := t.router.Txn(ctx, by, txn)
 	if err == nil || !errors.Is(err, fault.New(fault.CrossRange, "")) || t.store.Level() < command.TwophaseLevel {
@@ -37,22 +37,24 @@ func (t *Transactions) Txn(
 	return t.OneShot(ctx, nodeRanges{t}, by, txn)
 }
 
-// Ranges is what a transaction that a node evaluates needs of the ranges that have its keys. The
-// simulator has its own.
+// Ranges is the access to ranges that a node needs to evaluate a transaction itself. The simulator
+// supplies its own implementation.
 type Ranges interface {
-	// Range does reads at one timestamp and returns that. 0 means a fresh one.
+	// Range executes reads at one timestamp and returns that timestamp. If at is 0, it uses a fresh
+	// one.
 	Range(ctx context.Context, reads []mvcc.Op, at base.Timestamp) ([]mvcc.RangeResult, base.Timestamp, error)
-	// Keyspaces returns all keyspaces that there are.
+	// Keyspaces returns all existing keyspaces.
 	Keyspaces(ctx context.Context) ([]catalogue.Keyspace, error)
-	// Commit does an update of keys and events, and returns its commit timestamp.
+	// Commit atomically commits writes of keys and operations on events, and returns the commit
+	// timestamp.
 	Commit(ctx context.Context, by base.RequestAttempt, u *mvcc.Update, items []timeline.Item) (base.Timestamp, error)
-	// Reserve waits until other transactions may no longer write the spans of a turn.
+	// Reserve blocks until the spans are reserved, so that other transactions cannot write them.
 	Reserve(ctx context.Context, reservation *Reservation) error
-	// Pause waits before the next evaluation. It returns false if no time is left.
+	// Pause waits before the next evaluation. It returns false if ctx ends first.
 	Pause(ctx context.Context, d time.Duration) bool
 }
 
-// nodeRanges is the ranges as this node reaches them.
+// nodeRanges implements Ranges with this node's router.
 type nodeRanges struct{ *Transactions }
 
 // Range implements Ranges.
@@ -80,11 +82,12 @@ func (h nodeRanges) Pause(ctx context.Context, d time.Duration) bool {
 	}
 }
 
-// OneShot executes a transaction of compares and operations whose keys are in several ranges. It
-// evaluates the transaction at a snapshot, and commits the resulting writes if nothing that it read
-// has changed. Otherwise it evaluates the transaction again.
+// OneShot executes a compare/then/else transaction whose keys are in several ranges. It uses
+// optimistic concurrency control: it evaluates the transaction at a snapshot, and commits the
+// resulting writes if the read set has not changed. Otherwise it evaluates the transaction again.
 //
-// The request takes effect once, however many gateways execute it (K10). DESIGN.md explains why.
+// The request takes effect at most once, however many gateways execute it (K10). DESIGN.md explains
+// why.
 func (t *Transactions) OneShot(
 	ctx context.Context, r Ranges, by base.RequestAttempt, txn *mvcc.Txn,
 ) (*mvcc.TxnResult, base.Timestamp, error) {
@@ -101,7 +104,7 @@ func (t *Transactions) OneShot(
 	}
 	if err != nil && by.IsRetry && !x.found && fault.KindOf(err) != fault.UnknownOutcome {
 		err = fault.Wrap(fault.UnknownOutcome, err, "an earlier attempt of the transaction may have taken effect").
-			WithRemedy("retry with the same request id, or read the keys that it writes")
+			WithRemedy("retry with the same request ID, or read the keys to check whether they were written")
 	}
 	return x.result, x.at, err
 }
@@ -112,23 +115,24 @@ type oneShot struct {
 	ctx    context.Context
 	by     base.RequestAttempt
 	txn    *mvcc.Txn
-	legacy bool // other gateways may commit an attempt without looking for this one
+	legacy bool // some gateways are too old to search for other attempts before they commit
 
-	found  bool // the request has taken effect, so an error is true for all its attempts
+	found  bool // the request has taken effect, so an error is definite for all its attempts
 	result *mvcc.TxnResult
 	at     base.Timestamp
 }
 
-// commitAttempt evaluates the transaction at a fresh snapshot and commits it. See contend for its
-// results.
+// commitAttempt evaluates the transaction at a fresh snapshot and commits it. Its results are those
+// that contend expects of an attempt.
 func (x *oneShot) commitAttempt() (touched []base.Span, retry bool, err error) {
 	s := &snapshot{r: x.r, ctx: x.ctx}
 	if !plant.On(plant.TriesAnew) {
 		s.search = searches(x.txn, x.by.Request)
 	}
-	if x.by.IsRetry { // by itself, because the transaction's own reads may fail
+	if x.by.IsRetry { // search in a separate read, because the transaction's own reads may fail
 		if _, err = s.read(nil); err == nil && x.legacy {
-			err = fault.New(fault.Unavailable, "retries over several ranges need this version on all nodes")
+			err = fault.New(fault.Unavailable,
+				"retrying a transaction over several ranges requires this version on all nodes")
 		}
 	}
 	var e *mvcc.Evaluation
@@ -143,8 +147,9 @@ func (x *oneShot) commitAttempt() (touched []base.Span, retry bool, err error) {
 		return nil, s.compacted, err
 	case err == nil && len(u.Writes) > 0:
 	case x.by.IsRetry && !plant.On(plant.TraceOmitted):
-		// The client will learn that nothing was written, so a delayed attempt must not write
-		// either.
+		// The client will be told that nothing was written, so a delayed attempt must not write
+		// either. Commit a trace: an unchanged version with the request ID, which that attempt will
+		// find.
 		u = &mvcc.Update{Reads: base.Union(s.spans), Writes: []mvcc.Write{{Key: x.txn.FirstWrite(), Trace: true}}}
 	case err != nil:
 		return nil, false, err
@@ -171,7 +176,8 @@ func (x *oneShot) commitAttempt() (touched []base.Span, retry bool, err error) {
 	return nil, false, err
 }
 
-// replay computes the result of the attempt that took effect at a timestamp, on whichever gateway.
+// replay recomputes the result of the attempt that committed at the given timestamp, possibly
+// through another gateway.
 func (x *oneShot) replay(at base.Timestamp) error {
 	x.found = true
 	s := &snapshot{r: x.r, ctx: x.ctx, at: at - 1}
@@ -179,7 +185,7 @@ func (x *oneShot) replay(at base.Timestamp) error {
 	switch {
 	case s.failed:
 		return resultLost(err, at)
-	case err != nil: // that attempt was rejected, and left only a trace
+	case err != nil: // that attempt was rejected, and wrote only a trace
 		return err
 	}
 	s.at = at
@@ -187,8 +193,8 @@ func (x *oneShot) replay(at base.Timestamp) error {
 	return err
 }
 
-// searches returns reads that find a version written by a request, in all that any branch may
-// write.
+// searches returns reads that look for a version written by the request, in every span that any
+// branch of the transaction may write.
 func searches(txn *mvcc.Txn, id base.RequestID) (ops []mvcc.Op) {
 	txn.Any(func(op *mvcc.Op) bool {
 		if op.Kind == mvcc.OpPut || op.Kind == mvcc.OpDelete {
@@ -199,19 +205,21 @@ func searches(txn *mvcc.Txn, id base.RequestID) (ops []mvcc.Op) {
 	return ops
 }
 
-// snapshot reads keys at one timestamp: a fresh one, unless it has one already.
+// snapshot reads keys at a single timestamp. If at is 0, the first read sets it to a fresh
+// timestamp.
 type snapshot struct {
 	r   Ranges
 	ctx context.Context
 	at  base.Timestamp
-	// search is sent with the first read, which saves a round trip. If it finds a version, executed
-	// is the timestamp of that version, and the read fails with errExecuted.
+	// search looks for another attempt of the request. It is sent with the first read to save a
+	// round trip. If it finds a version, executed is set to that version's timestamp, and the read
+	// fails with errExecuted.
 	search   []mvcc.Op
 	executed base.Timestamp
 
-	spans     []base.Span // that were read at the snapshot
+	spans     []base.Span // the read set
 	failed    bool        // a read failed
-	compacted bool        // it failed because the GC threshold passed the snapshot
+	compacted bool        // the read failed because the GC threshold passed the snapshot
 }
 
 var errExecuted = errors.New("another attempt of the request has taken effect")
@@ -223,7 +231,8 @@ func (s *snapshot) read(ops []mvcc.Op) ([]mvcc.RangeResult, error) {
 			s.spans = append(s.spans, ops[i].Span)
 		case s.at != 0 && own > s.at:
 			s.failed = true
-			return nil, fault.New(fault.FutureRevision, "revision %d is above the transaction's own, %d",
+			return nil, fault.New(fault.FutureRevision,
+				"revision %d is newer than the transaction's snapshot revision %d",
 				uint64(own), uint64(s.at)).
 				WithRemedy("use a revision that a read or write returned")
 		}
@@ -246,25 +255,27 @@ func (s *snapshot) read(ops []mvcc.Op) ([]mvcc.RangeResult, error) {
 	return results[:len(ops)], nil
 }
 
-// evaluate finds out what a transaction does, and what it writes.
+// evaluate chooses the branches of a transaction at the snapshot, and computes its writes.
 func (s *snapshot) evaluate(txn *mvcc.Txn) (*mvcc.Evaluation, *mvcc.Update, error) {
 	e, err := mvcc.Evaluate(txn, s.read)
 	if err != nil {
 		return nil, nil, err
 	}
 	u, err := e.Update(s.read)
-	s.search = nil // if nothing was read, all attempts write the same keys, and the ranges deduplicate them
+	// Skip the search if nothing was read. All attempts then write the same keys, so the ranges
+	// deduplicate them.
+	s.search = nil
 	return e, u, err
 }
 
-// finish does the reads of a transaction. If it wrote something, that was at the snapshot, and
-// before is the timestamp below.
+// finish executes the read operations of a transaction to complete its result. If the transaction
+// wrote keys, s.at is its commit timestamp and before is s.at-1. Otherwise before is 0.
 func (s *snapshot) finish(e *mvcc.Evaluation, before base.Timestamp) (*mvcc.TxnResult, base.Timestamp, error) {
 	err := e.Finish(before, s.read)
 	switch {
 	case err != nil && before != 0:
 		return nil, 0, resultLost(err, s.at)
-	case err == nil && s.at == 0: // the transaction does nothing, but its answer needs a revision
+	case err == nil && s.at == 0: // an empty transaction still needs a revision in its response
 		_, s.at, err = s.r.Range(s.ctx, nil, 0)
 	}
 	if err != nil {
@@ -274,7 +285,8 @@ func (s *snapshot) finish(e *mvcc.Evaluation, before base.Timestamp) (*mvcc.TxnR
 }
 
 func resultLost(cause error, at base.Timestamp) error {
-	return fault.Wrap(fault.UnknownOutcome, cause, "the transaction was done at revision %d, and its answer is lost",
+	return fault.Wrap(fault.UnknownOutcome, cause,
+		"the transaction committed at revision %d, but its result could not be read",
 		uint64(at)).
-		WithRemedy("read at that revision what you need of it")
+		WithRemedy("read the keys that you need at that revision")
 }

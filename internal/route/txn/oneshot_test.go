@@ -53,8 +53,8 @@ func (r *raced) Reserve(ctx context.Context, reservation *txn.Reservation) error
 
 func (r *raced) Pause(ctx context.Context, _ time.Duration) bool { return ctx.Err() == nil }
 
-// A delete over several ranges deletes what is there when it takes effect, and not what it found
-// first.
+// A delete over several ranges deletes the keys that exist when it commits, not only those that it
+// found at first.
 func TestOneShotDeleteIncludesConcurrentInserts(t *testing.T) {
 	c := routertest.New(t, "m")
 	for _, k := range []string{"k1", "p1"} {
@@ -94,7 +94,7 @@ func (f *forgetful) Range(
 	return f.raced.Range(ctx, reads, at)
 }
 
-// If the history of its snapshot goes meanwhile, a transaction that only reads begins anew.
+// A read-only transaction restarts if its snapshot is compacted while it runs.
 func TestOneShotRestartsAfterCompaction(t *testing.T) {
 	f := &forgetful{raced: raced{Cluster: routertest.New(t, "m")}}
 	req := &mvcc.Txn{Compares: []mvcc.Compare{is("a", "1")}, Else: []mvcc.Op{{Kind: mvcc.OpRange, Span: point("z")}}}
@@ -108,7 +108,7 @@ func TestOneShotRestartsAfterCompaction(t *testing.T) {
 	}
 }
 
-// A later try gets the answer that the first one got, although the keys have changed since.
+// A retry gets the result of the first attempt, even though the keys have changed since.
 func TestOneShotRetryReturnsOriginalResult(t *testing.T) {
 	c := routertest.New(t, "m")
 	if _, _, err := c.Txns[0].Txn(t.Context(), base.RequestAttempt{}, mvcc.OneOp(set("a", "1"))); err != nil {
@@ -141,7 +141,7 @@ func TestOneShotRetryReturnsOriginalResult(t *testing.T) {
 	}
 }
 
-// A delete of too many keys does nothing, and says what to do.
+// A delete of too many keys has no effect, and its error suggests a remedy.
 func TestOneShotRejectsOversizedDelete(t *testing.T) {
 	c := routertest.New(t, "m")
 	for from := 0; from <= mvcc.MaxOps; from += mvcc.MaxOps / 2 {

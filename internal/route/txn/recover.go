@@ -12,19 +12,23 @@ import (
 )
 
 const (
-	// maxRecoveries is how many transactions of others a node ends at the same time. The others
-	// have to wait.
+	// maxRecoveries is the maximum number of recoveries that a node runs concurrently. Further
+	// transactions are recovered later.
 	maxRecoveries = 256
-	// livenessTimeout is how long a coordinator may take to say that it is alive.
+	// livenessTimeout is how long a coordinator has to confirm that it is still working on an
+	// attempt.
 	livenessTimeout = 500 * time.Millisecond
-	// livenessInterval is how long that holds.
+	// livenessInterval is how long that confirmation is trusted before the coordinator is asked
+	// again.
 	livenessInterval = 250 * time.Millisecond
 )
 
-// Recover ends the transaction that holds a lock, unless its coordinator still works on it: it
-// finds out whether that is committed, or decides so, and tells all ranges. It does not wait for
-// the end, and may be called by a worker. A recovery that gets no answer leaves the rest to the
-// next one.
+// Recover commits or aborts the transaction that holds a lock, unless its coordinator is still
+// working on it. It reads the outcome from the primary, or decides it there, and then resolves the
+// locks in all ranges.
+//
+// Recover does not block, so a worker may call it. If a range does not respond, a later call has to
+// finish the recovery.
 func (t *Transactions) Recover(h *base.Holder) {
 	t.mu.Lock()
 	_, known := t.recoveries[h.Attempt]
@@ -55,8 +59,8 @@ func (t *Transactions) Recover(h *base.Holder) {
 	})
 }
 
-// recover plays a recovery, and calls done at its end. That is when the primary has forgotten the
-// attempt: before that, its range would have it recovered once more.
+// recover runs a recovery and then calls done. It waits until the primary has deleted the attempt's
+// record, because until then the primary's range would trigger another recovery.
 func (t *Transactions) recover(h *base.Holder, done func()) {
 	m, reported, over := twophase.NewRecovery(h), false, false
 	t.runMachine(m, base.RequestAttempt{}, func(last bool) {
@@ -82,10 +86,11 @@ func (t *Transactions) recover(h *base.Holder, done func()) {
 	})
 }
 
-// Recovered returns how many transactions this node has ended whose coordinators were silent.
+// Recovered returns the number of transactions that this node has committed or aborted on behalf of
+// an unresponsive coordinator.
 func (t *Transactions) Recovered() uint64 { return t.recovered.Load() }
 
-// setCoordinating notes whether this node coordinates an attempt.
+// setCoordinating records whether this node is currently coordinating an attempt.
 func (t *Transactions) setCoordinating(attempt base.Attempt, active bool) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -96,7 +101,8 @@ func (t *Transactions) setCoordinating(attempt base.Attempt, active bool) {
 	}
 }
 
-// handleCoordinates answers another node that has waited for an attempt.
+// handleCoordinates serves the liveness check of a node that is about to recover an attempt. It
+// succeeds only if this node is still coordinating the attempt.
 func (t *Transactions) handleCoordinates(_ base.NodeID, c *wire.Call, done rpc.Done) {
 	var req wire.Coordinates
 	if err := req.Decode(c.Body); err != nil {
@@ -107,7 +113,7 @@ func (t *Transactions) handleCoordinates(_ base.NodeID, c *wire.Call, done rpc.D
 	_, own := t.coordinating[req.Attempt]
 	t.mu.Unlock()
 	if !own {
-		done(nil, fault.New(fault.NotFound, "node %d does not work on this transaction", t.store.Node()))
+		done(nil, fault.New(fault.NotFound, "node %d is not coordinating this transaction", t.store.Node()))
 		return
 	}
 	done(nil, nil)

@@ -12,27 +12,29 @@ import (
 )
 
 const (
-	// maxResolvesInFlight is how many commands with outcomes are under way to a range. Those that come
-	// meanwhile share the next one.
+	// maxResolvesInFlight is the maximum number of Resolve commands in flight to one range.
+	// Outcomes that arrive while the limit is reached are batched into the next command.
 	maxResolvesInFlight = 4
-	// maxResolveBatch is how many outcomes share a command at most.
+	// maxResolveBatch is the maximum number of outcomes in one Resolve command.
 	maxResolveBatch = 32
-	// cleanupInterval is how long the last word to a primary may wait, for which nobody waits. All that
-	// wait end at the same time, so they share commands.
+	// cleanupInterval is the interval at which the messages that delete primary records are sent.
+	// No client waits for them, so they are delayed to the next multiple of the interval and
+	// batched.
 	cleanupInterval = 50 * time.Millisecond
 )
 
-// resolution is an outcome on its way to the ranges that hold its spans, one after another. The first
-// one has the anchor. If it decides, and knows another outcome, the others hear nothing.
+// resolution delivers an outcome to the ranges that hold its spans, one range after another,
+// starting with the range that holds the anchor. If decides is set and the primary record already
+// holds the opposite outcome, delivery stops after that first range.
 type resolution struct {
 	twophase.Outcome
 	decides bool
-	lazy    bool // nobody waits for the answer
+	lazy    bool // no client waits for the response
 	done    func(twophase.Response, error)
-	rest    []base.Span // behind the range that gets the outcome now
+	rest    []base.Span // the spans beyond the range that currently receives the outcome
 }
 
-// resolve brings an outcome to its ranges.
+// resolve delivers an outcome to its ranges.
 func (t *Transactions) resolve(e *resolution) {
 	if e.Last {
 		now := time.Duration(t.store.Clock().Coarse())
@@ -42,11 +44,11 @@ func (t *Transactions) resolve(e *resolution) {
 	t.enqueueResolution(e)
 }
 
-// enqueueResolution has an outcome go with the next command to its range.
+// enqueueResolution adds an outcome to the next Resolve command for its range.
 func (t *Transactions) enqueueResolution(e *resolution) {
 	rt, ok := t.router.Known(e.First())
 	if !ok {
-		t.sendResolve([]*resolution{e}, func() {}) // the router looks
+		t.sendResolve([]*resolution{e}, func() {}) // no cached route: send it alone
 		return
 	}
 	if t.resolutions.Add(rt.Desc.Range, e) {
@@ -54,15 +56,16 @@ func (t *Transactions) enqueueResolution(e *resolution) {
 	}
 }
 
-// sendNextResolve sends a range the outcomes that wait, until there are none.
+// sendNextResolve sends the queued outcomes of a range, batch by batch, until the queue is empty.
 func (t *Transactions) sendNextResolve(to base.RangeID) {
 	if list := t.resolutions.Take(to); list != nil {
 		t.sendResolve(list, func() { t.run.Background(func() { t.sendNextResolve(to) }) })
 	}
 }
 
-// sendResolve has the range of the first outcome take over all that it has keys of, in one command. The
-// others begin anew: the range was split.
+// sendResolve sends one Resolve command to the range of the first outcome in list. The command
+// contains every outcome that starts in that range. Any others are enqueued again, because the
+// range has been split since they were batched.
 func (t *Transactions) sendResolve(list []*resolution, over func()) {
 	var sent, others []*resolution
 	lazy := !slices.ContainsFunc(list, func(e *resolution) bool { return !e.lazy })
@@ -83,11 +86,11 @@ func (t *Transactions) sendResolve(list []*resolution, over func()) {
 		})
 	o.begin(func(res command.Result, err error) {
 		over()
-		if sent == nil || twophase.Gone(err) { // only the range of the first was looked for
+		if sent == nil || twophase.Gone(err) { // the error applies only to the first outcome's key
 			sent, others = list[:1], list[1:]
 		}
 		if err == nil && len(res.Responses) != len(sent) {
-			err = fault.New(fault.Corrupt, "a range gave %d answers to %d outcomes of transactions",
+			err = fault.New(fault.Corrupt, "a range returned %d responses for %d transaction outcomes",
 				len(res.Responses), len(sent))
 		}
 		for i, e := range sent {
@@ -103,7 +106,8 @@ func (t *Transactions) sendResolve(list []*resolution, over func()) {
 	})
 }
 
-// handleResolved takes the answer of a range, and goes on with the next one.
+// handleResolved processes one range's response, and forwards the outcome to the next range if
+// spans remain.
 func (t *Transactions) handleResolved(e *resolution, res command.Result, err error) {
 	a, err := twophase.ResponseOf(res.Responses, err)
 	rest, more := e.Next(e.rest, e.decides, a)

@@ -12,8 +12,8 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 )
 
-// followRestores redirects the guards whose keyspace is gone to the keyspace that was restored in
-// its place. It fails if a guard has to wait for such a keyspace, and postpones those guards.
+// followRestores redirects guards whose keyspace was deleted to the keyspace that was restored in
+// its place. If that keyspace does not exist yet, it postpones the guards and returns an error.
 func (d *decider) followRestores(ctx context.Context, list []guarded, gone map[base.KeyspaceID]bool) error {
 	results, _, err := d.ranges.Range(ctx, router.SuccessorReads(), 0)
 	if err != nil {
@@ -34,10 +34,12 @@ func (d *decider) followRestores(ctx context.Context, list []guarded, gone map[b
 	return err
 }
 
-// errAwaitsKeyspace is the cause of guards that were restored before their keyspace.
+// errAwaitsKeyspace is reported for guards whose topic was restored before the keyspace that they
+// read.
 var errAwaitsKeyspace = fault.New(fault.NotFound, "the keyspace of restored guards does not exist yet")
 
-// redirect returns the guard on the successor of its keyspace, if this pass knows of one.
+// redirect returns a copy of the guard that reads the successor of its keyspace. It returns g
+// itself if this pass knows of no successor.
 func (d *decider) redirect(g *mvcc.Guard) *mvcc.Guard {
 	successor, ok := d.successors[g.Keyspace]
 	if !ok {
@@ -45,6 +47,6 @@ func (d *decider) redirect(g *mvcc.Guard) *mvcc.Guard {
 	}
 	encoded := g.Append(nil)
 	mvcc.MoveGuard(encoded, func(base.KeyspaceID) base.KeyspaceID { return successor })
-	moved, _ := mvcc.DecodeGuard(encoded) // g was decoded from the same bytes, apart from the id
+	moved, _ := mvcc.DecodeGuard(encoded) // cannot fail: only the keyspace ID has changed
 	return moved
 }

@@ -12,19 +12,22 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/twophase"
 )
 
-// Reservation asks that a transaction may go first.
+// Reservation is a transaction's request for priority on a set of keys. It keeps a transaction from
+// starving under contention: other writers of those keys wait until the transaction has finished.
 type Reservation struct {
-	// Request names the present attempt, which will commit with it. First names the first one, and
-	// so says how old the transaction is.
+	// First is the request ID of the transaction's first attempt, which determines its age for
+	// wound-wait. Request is the ID with which the current attempt will commit.
 	First, Request base.RequestID
-	Spans          []base.Span // that only the transaction may write from now on
-	// Snapshot and Reads are what it has read already; 0 and nil: nothing.
+	Spans          []base.Span // the spans that only this transaction may write
+	// Snapshot and Reads are the read timestamp and the read set so far. Both are zero if the
+	// transaction has read nothing.
 	Snapshot base.Timestamp
 	Reads    []base.Span
 }
 
-// ReserveAndValidate waits until the transaction has the turn on all its spans, for some seconds.
-// It returns a newer snapshot, or a Conflict if somebody has changed what was read.
+// ReserveAndValidate blocks until all spans are reserved; the reservation expires after a few
+// seconds. It then returns a fresh snapshot timestamp, or a Conflict if the read set has changed
+// since the old snapshot.
 func (t *Transactions) ReserveAndValidate(ctx context.Context, reservation *Reservation) (base.Timestamp, error) {
 	ctx, cancel := t.router.Bound(ctx)
 	defer cancel()
@@ -36,16 +39,17 @@ func (t *Transactions) ReserveAndValidate(ctx context.Context, reservation *Rese
 		return at, err
 	}
 	checked := make(chan error, 1)
-	t.check(&twophase.Check{Reads: reservation.Reads, Snapshot: reservation.Snapshot, At: at}, func(_ twophase.Response, err error) {
-		checked <- err
-	})
+	t.check(&twophase.Check{Reads: reservation.Reads, Snapshot: reservation.Snapshot, At: at},
+		func(_ twophase.Response, err error) {
+			checked <- err
+		})
 	select {
 	case err := <-checked:
 		return at, err
 	case <-ctx.Done():
 		return 0, fault.Wrap(fault.Deadline, ctx.Err(),
-			"it could not be found out in time whether somebody changed what the transaction had read").
-			WithRemedy("try it again")
+			"timed out while checking whether the keys that the transaction read have changed").
+			WithRemedy("retry the transaction")
 	}
 }
 
@@ -75,19 +79,19 @@ func (t *Transactions) awaitReservation(ctx context.Context, reservation *Reserv
 
 func reservationError(ctx context.Context) error {
 	if ctx.Err() == context.Canceled {
-		return fault.Wrap(fault.Cancelled, ctx.Err(), "the caller went away")
+		return fault.Wrap(fault.Cancelled, ctx.Err(), "the caller cancelled the request")
 	}
 	return fault.Wrap(fault.Deadline, ctx.Err(), "the leaders of the transaction's keys did not respond in time").
 		WithRemedy("retry the transaction")
 }
 
-// BeginReserve is Reserve without waiting. It calls done once, on a goroutine that must not block.
+// BeginReserve is the asynchronous form of Reserve. It calls done once, and done must not block.
 func (t *Transactions) BeginReserve(timeout time.Duration, reservation *Reservation, done func(error)) {
 	t.beginReservation(context.Background(), timeout, reservation, false, done)
 }
 
-// beginReservation reserves or releases spans at the leaders of their ranges, one range after another. All
-// transactions use key order.
+// beginReservation reserves or releases spans at the leaders of their ranges, one range after
+// another. All transactions visit the ranges in key order.
 func (t *Transactions) beginReservation(
 	ctx context.Context, timeout time.Duration, reservation *Reservation, release bool, done func(error),
 ) {
@@ -110,19 +114,20 @@ func (t *Transactions) beginReservation(
 				done(err)
 				return
 			}
-			t.run.Background(func() { next(q.rest) }) // this goroutine may be a worker's
+			t.run.Background(func() { next(q.rest) }) // do not hold up a worker's goroutine
 		}
 		t.router.Begin(ctx, max(timeout, router.ShortestBegun), &q.Request)
 	}
 	next(base.Union(reservation.Spans))
 }
 
-// reservationRequest reserves or releases those spans that are in the range of the first one.
+// reservationRequest is a router request that reserves or releases spans in one range: the range in
+// which the first span starts.
 type reservationRequest struct {
 	router.Request
 	router      *router.Router
 	reservation *Reservation
-	spans, rest []base.Span // rest is in later ranges
+	spans, rest []base.Span // rest is the part of spans that lies in later ranges
 	release     bool
 	done        func(error)
 }
@@ -139,7 +144,8 @@ func (r *reservationRequest) Send(q *router.Request) {
 // Done implements router.Task.
 func (r *reservationRequest) Done(err error) { r.done(err) }
 
-// splitSpans returns the parts of spans below a key and from it on. An empty key stands behind all others.
+// splitSpans divides spans into the parts below the key at and the parts at or above it. An empty
+// key is greater than all other keys.
 func splitSpans(spans []base.Span, at []byte) (below, from []base.Span) {
 	for _, s := range spans {
 		switch {

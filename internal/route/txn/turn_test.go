@@ -15,8 +15,8 @@ import (
 	"github.com/almanacdb/almanac/internal/test/routertest"
 )
 
-// A transaction that reads keys of two ranges for a while, and writes one, is done at the first try
-// once it has the turn, although others write these keys all the time.
+// A slow transaction that reads keys of two ranges and writes one commits at its first attempt once
+// it has reserved them, although other clients write those keys continuously.
 func TestReservationPreventsStarvation(t *testing.T) {
 	c := routertest.New(t, "m")
 	stop, cancel := context.WithCancel(t.Context())
@@ -59,7 +59,7 @@ func TestReservationPreventsStarvation(t *testing.T) {
 	}
 }
 
-// A turn that comes too late for what was read says so.
+// A reservation fails with a conflict if the read set has already changed.
 func TestReservationReportsStaleReads(t *testing.T) {
 	c := routertest.New(t, "m")
 	at, _ := read(t, c, 0, 0, "a", "z")
@@ -93,8 +93,8 @@ func TestReservationReportsStaleReads(t *testing.T) {
 	}
 }
 
-// If more writes wait for a transaction than a range has room for, the others try again until it is
-// over, or hear how many there are.
+// If the lock wait queue of a range is full, further writes are retried until the transaction
+// finishes, or fail with an error that states the length of the queue.
 func TestWritesRetryWhenLockWaitQueueIsFull(t *testing.T) {
 	c := routertest.New(t, "m")
 	var by base.RequestAttempt

@@ -1,7 +1,7 @@
-// Package txn commits transactions whose keys are in several ranges, and ends those whose
-// coordinator is silent. It hosts the machines of package twophase: it gives them time, randomness
-// and other tries, and each message to a range is a request of the router. It does not know the
-// APIs of the gateways.
+// Package txn commits transactions whose keys are in several ranges, and recovers transactions
+// whose coordinator is unresponsive. It runs the two-phase commit state machines of package
+// twophase, and supplies their timers, randomness and retries. Each message to a range is sent as a
+// router request. The package is independent of the client-facing APIs.
 package txn
 
 import (
@@ -35,11 +35,11 @@ type Options struct {
 	Router *router.Router
 	Store  *store.Store
 	Peers  *rpc.Peers
-	// Number returns 64 random bits, which name an attempt.
+	// Number returns 64 random bits, from which the ID of an attempt is made.
 	Number  func() uint64
-	Observe *observe.Listener // nil: nobody listens
-	// Waiting runs work that waits for ranges, and does not hold up the caller. nil: on a
-	// goroutine. The simulator has its own.
+	Observe *observe.Listener // receives metrics events; may be nil
+	// Waiting runs work that blocks on ranges, without blocking the caller. If it is nil, the work
+	// runs on a new goroutine. The simulator supplies its own.
 	Waiting func(work func(Ranges))
 }
 
@@ -52,19 +52,19 @@ type Transactions struct {
 	number   func() uint64
 	listener *observe.Listener
 	wait     func(work func(Ranges)) // see Options.Waiting
-	// resolutions wait for the next command to their range.
+	// resolutions queues outcomes by range, so that they are batched into Resolve commands.
 	resolutions coalesce.Queue[base.RangeID, *resolution]
 
-	recovered atomic.Uint64 // recoveries that ended a transaction
+	recovered atomic.Uint64 // number of recoveries that committed or aborted a transaction
 
 	mu           sync.Mutex
-	recoveries   map[base.Attempt]struct{} // under way
-	coordinating map[base.Attempt]struct{} // that this node coordinates
-	deciding     map[base.RangeID]bool     // see Decide
-	stalled      map[base.RangeID]error    // why guards of a range were last postponed
+	recoveries   map[base.Attempt]struct{} // recoveries in progress
+	coordinating map[base.Attempt]struct{} // attempts that this node is coordinating
+	deciding     map[base.RangeID]bool     // ranges with a running pass over their guards; see Decide
+	stalled      map[base.RangeID]error    // the error that last postponed guards of a range
 }
 
-// New returns the transactions of a node.
+// New returns the transaction service of a node.
 func New(o Options) *Transactions {
 	if o.Observe == nil {
 		o.Observe = observe.Join()
@@ -86,32 +86,35 @@ func New(o Options) *Transactions {
 		t.wait = func(work func(Ranges)) { go work(nodeRanges{t}) }
 	}
 	o.Peers.Handle(wire.MethodCoordinates, t.handleCoordinates)
-	t.resolutions.Senders, t.resolutions.Limit, t.resolutions.Weigh = maxResolvesInFlight, maxResolveBatch, func(*resolution) int { return 1 }
+	t.resolutions.Senders, t.resolutions.Limit, t.resolutions.Weigh = maxResolvesInFlight, maxResolveBatch,
+		func(*resolution) int { return 1 }
 	return t
 }
 
 const (
-	// MaxRanges is the largest number of ranges that one transaction writes.
+	// MaxRanges is the maximum number of ranges that one transaction may write.
 	MaxRanges = 128
-	// attemptLifetime is how long after its begin an attempt can be prepared.
+	// attemptLifetime is how long after the start of an attempt a range still accepts its prewrite.
 	attemptLifetime = 10 * time.Second
-	// messageTimeout is how long a range may take for a message.
+	// messageTimeout is how long a range has to respond to a message.
 	messageTimeout = 2 * time.Second
-	// minPrewriteRate is how many bytes a range prepares in a second at least. So a large part has more
-	// time.
+	// minPrewriteRate is the assumed minimum throughput of a prewrite, in bytes per second. It
+	// extends the timeout for large parts.
 	minPrewriteRate = 1 << 20
-	// maxPause bounds the pause between two attempts.
+	// maxPause caps the backoff between two attempts.
 	maxPause = 250 * time.Millisecond
-	// maxLockRetries is how often a coordinator, which holds locks, looks at a lock of another one before it
-	// gives up its own. Else two could wait for each other.
+	// maxLockRetries is how many times read validation may run into another transaction's lock
+	// before the coordinator aborts and releases its own locks. Without this limit two coordinators
+	// could deadlock.
 	maxLockRetries = 3
 )
 
-// Commit does an update and returns its commit timestamp. If all its keys are in one range, that is
-// one log entry. It is tried again until its time is over, and takes effect once (K10).
+// Commit atomically commits an update and returns its commit timestamp. If all keys are in one
+// range, this takes a single log entry; otherwise it takes a two-phase commit. Failed attempts are
+// retried until the deadline, and the request takes effect at most once (K10).
 //
-// items are what it does to events. One that cannot be done refuses all, with a fault of kind
-// ItemRefused.
+// items are the transaction's operations on events. If one of them cannot be executed, the whole
+// transaction is rejected with an error of kind ItemRefused.
 func (t *Transactions) Commit(
 	ctx context.Context, by base.RequestAttempt, u *mvcc.Update, items []timeline.Item,
 ) (at base.Timestamp, err error) {
@@ -128,8 +131,8 @@ func (t *Transactions) Commit(
 	if g, unknown := x.group(); len(items) == 0 && (g.singleRange || unknown != nil) {
 		at, err = t.router.Commit(ctx, by, u)
 		several = fault.KindOf(err) == fault.CrossRange
-		// After an attempt with an unknown outcome, only the same request id makes it safe to
-		// continue.
+		// The range was split after an attempt with an unknown outcome. Continuing with a two-phase
+		// commit is safe only under the same request ID, so the caller must have supplied one.
 		if err != nil && !several && by.Request != (base.RequestID{}) &&
 			errors.Is(err, fault.New(fault.CrossRange, "")) {
 			several, x.by.IsRetry, x.ambiguous = true, true, true
@@ -145,18 +148,19 @@ func (t *Transactions) Commit(
 }
 
 var errTooOld = fault.New(fault.Unimplemented,
-	"nodes of this cluster run a version that does not know events in transactions").
+	"some nodes run a version that does not support events in transactions").
 	WithRemedy("upgrade all nodes")
 
-// commit does the update in several ranges. Only here does it wait at a gate, before anything is
-// locked: those inside may wait for its locks.
+// commit commits an update that spans several ranges. It passes admission control once, before it
+// takes any lock. Queueing for admission later could deadlock, because admitted requests may be
+// waiting for its locks.
 func (x *transaction) commit(ctx context.Context) (base.Timestamp, error) {
 	t := x.Transactions
 	if !t.router.NameRequest(&x.by.Request) {
 		if err := t.router.CheckRequest(ctx, x.by.Request); err != nil {
 			return 0, err
 		}
-		t.router.NameRequest(&x.by.Request) // the node knows the time by now
+		t.router.NameRequest(&x.by.Request) // succeeds, because CheckRequest fetched a timestamp
 	}
 	ctx, cancel := t.router.Bound(ctx)
 	defer cancel()
@@ -181,7 +185,7 @@ func (x *transaction) commit(ctx context.Context) (base.Timestamp, error) {
 	}
 }
 
-// endOf returns how a transaction ended.
+// endOf classifies the result of a transaction for metrics.
 func endOf(err error) observe.End {
 	switch fault.KindOf(err) {
 	case 0:
@@ -195,13 +199,13 @@ func endOf(err error) observe.End {
 }
 
 func tooManyRanges(ranges int) error {
-	return fault.New(fault.TooLarge, "the transaction writes keys of %d ranges, and may write those of %d",
+	return fault.New(fault.TooLarge, "the transaction writes to %d ranges, but the limit is %d",
 		ranges, MaxRanges).
-		WithRemedy("do it in several transactions")
+		WithRemedy("split it into several transactions")
 }
 
-// Begin begins an update that has a request id, and takes no place at a gate. done is called once,
-// within timeout, on a goroutine that must not be blocked.
+// Begin is the asynchronous form of Commit. It requires a request ID and bypasses admission
+// control. done is called once, within timeout, and must not block.
 func (t *Transactions) Begin(
 	timeout time.Duration, by base.RequestAttempt, u *mvcc.Update, items []timeline.Item,
 	done func(base.Timestamp, error),
@@ -214,23 +218,23 @@ func (t *Transactions) begin(x *transaction, timeout time.Duration, done func(ba
 	x.commitAttempt()
 }
 
-// transaction is one request. Its attempts follow one another.
+// transaction is the state of one commit request. Its attempts run one after another.
 type transaction struct {
 	*Transactions
-	ctx      context.Context // of its caller
+	ctx      context.Context // the caller's context
 	by       base.RequestAttempt
 	snapshot base.Timestamp
 	reads    []base.Span
-	writes   []mvcc.Write    // in the order of their keys
-	items    []timeline.Item // by partition
+	writes   []mvcc.Write    // sorted by key
+	items    []timeline.Item // sorted by partition
 	deadline clock.Mono
 	done     func(base.Timestamp, error)
 
 	mu        sync.Mutex
-	attempts  int   // that were given up
-	inFlight  bool  // an attempt is under way
-	lastErr   error // why the last one did not commit
-	ambiguous bool  // one may have committed, or still do so
+	attempts  int   // number of failed attempts
+	inFlight  bool  // an attempt is in progress
+	lastErr   error // the error of the last failed attempt
+	ambiguous bool  // an earlier attempt may have committed, or may still commit
 }
 
 func (t *Transactions) newTransaction(
@@ -257,7 +261,8 @@ func (t *Transactions) newTransaction(
 	return x
 }
 
-// first returns the lowest key that the transaction changes. Partitions stand behind all keys.
+// first returns the lowest key that the transaction changes. Partition keys sort after all user
+// keys.
 func (x *transaction) first() []byte {
 	if len(x.writes) > 0 {
 		return x.writes[0].Key
@@ -265,15 +270,15 @@ func (x *transaction) first() []byte {
 	return keys.Partition(x.items[0].Partition)
 }
 
-// grouped is what a transaction changes, one list for each range.
+// grouped is the write set of a transaction, with one list for each range.
 type grouped struct {
 	writes      [][]mvcc.Write
 	items       [][]timeline.Item
-	singleRange bool // one range has all keys, those that were read included, and there are no items
+	singleRange bool // one range holds both the read set and the write set, and there are no events
 }
 
-// group sorts what the transaction changes by range, as far as this node knows. If the range of a
-// key is unknown, it returns that key.
+// group divides the write set by range, according to the route cache. If a key has no cached route,
+// it returns that key as unknown.
 func (x *transaction) group() (g grouped, unknown []byte) {
 	if g.writes, unknown = groupBy(x, x.writes, func(w *mvcc.Write) []byte { return w.Key }); unknown != nil {
 		return g, unknown
@@ -290,7 +295,7 @@ func (x *transaction) group() (g grouped, unknown []byte) {
 	return g, nil
 }
 
-// groupBy cuts a list where another range begins.
+// groupBy splits a sorted list at range boundaries.
 func groupBy[T any](x *transaction, list []T, key func(*T) []byte) (groups [][]T, unknown []byte) {
 	var rt *router.Route
 	from := 0
@@ -307,7 +312,7 @@ func groupBy[T any](x *transaction, list []T, key func(*T) []byte) (groups [][]T
 	return groups, nil
 }
 
-// commitAttempt tries once to commit.
+// commitAttempt starts one attempt, as a one-phase or a two-phase commit.
 func (x *transaction) commitAttempt() {
 	switch g, unknown := x.group(); {
 	case unknown != nil:
@@ -327,11 +332,12 @@ func (x *transaction) commitAttempt() {
 	}
 }
 
-// commitOnePhase has the one range that holds all keys do the update.
+// commitOnePhase commits the update with a single command to the range that holds all of its keys.
 func (x *transaction) commitOnePhase() {
 	x.markInFlight()
 	u := &mvcc.Update{Snapshot: x.snapshot, Reads: x.reads, Writes: x.writes}
-	o := x.newProposal(x.writes[0].Key, x.timeLeft(), command.Header{Kind: command.KindUpdate, RequestAttempt: x.requestAttempt()},
+	o := x.newProposal(x.writes[0].Key, x.timeLeft(),
+		command.Header{Kind: command.KindUpdate, RequestAttempt: x.requestAttempt()},
 		func(*router.Route) any { return u })
 	o.Span = hull(x.writes)
 	for _, read := range x.reads {
@@ -348,22 +354,23 @@ func (x *transaction) commitOnePhase() {
 	})
 }
 
-// requestAttempt names the request in a command.
+// requestAttempt returns the request ID and the retry flag for the commands of the current attempt.
 func (x *transaction) requestAttempt() base.RequestAttempt {
 	return base.RequestAttempt{Request: x.by.Request, IsRetry: x.by.IsRetry || x.attemptCount() > 1}
 }
 
-// attemptCount returns how many attempts there were, with the present one.
+// attemptCount returns the number of attempts so far, including the current one.
 func (x *transaction) attemptCount() int {
 	x.mu.Lock()
 	defer x.mu.Unlock()
 	return 1 + x.attempts
 }
 
-// commitTwoPhase plays the coordinator of one attempt.
+// commitTwoPhase runs the coordinator of one two-phase commit attempt.
 func (x *transaction) commitTwoPhase(g grouped) {
 	x.markInFlight()
-	id := base.NewAttempt(base.TimestampAt(x.store.Timestamps().OracleTime()+attemptLifetime.Milliseconds()), x.store.Node(),
+	id := base.NewAttempt(base.TimestampAt(x.store.Timestamps().OracleTime()+attemptLifetime.Milliseconds()),
+		x.store.Node(),
 		x.number())
 	m, reported := twophase.NewCoordinator(id, x.snapshot, x.reads, g.writes, g.items), false
 	x.setCoordinating(id, true)
@@ -384,14 +391,15 @@ func (x *transaction) commitTwoPhase(g grouped) {
 	})
 }
 
-// markInFlight notes that an attempt is under way.
+// markInFlight records that an attempt is in progress.
 func (x *transaction) markInFlight() {
 	x.mu.Lock()
 	defer x.mu.Unlock()
 	x.inFlight = true
 }
 
-// failed takes note of an attempt that did not commit, and begins the next one after a pause.
+// failed handles an attempt that did not commit. It ends the request if the failure is final or the
+// deadline is too close, and otherwise schedules the next attempt with exponential backoff.
 func (x *transaction) failed(v twophase.Verdict) {
 	x.mu.Lock()
 	d := min(2*time.Millisecond<<min(x.attempts, 8), maxPause)
@@ -405,7 +413,7 @@ func (x *transaction) failed(v twophase.Verdict) {
 		return
 	}
 	if h := cause.Holder; h != nil && h.Request == x.by.Request {
-		x.Recover(h) // it is an earlier try, whose coordinator may be silent
+		x.Recover(h) // the lock is from an earlier attempt, whose coordinator may have died
 	}
 	d = max(d/4+x.run.Random(d), time.Duration(cause.RetryAfterMS)*time.Millisecond)
 	if x.ctx.Err() != nil || x.deadline.Sub(x.store.Clock().Mono()) <= d {
@@ -415,25 +423,26 @@ func (x *transaction) failed(v twophase.Verdict) {
 	x.run.AfterFunc(d, x.commitAttempt)
 }
 
-// timeLeft is how long a request to a range may take at most.
+// timeLeft returns the timeout for a request to a range.
 func (x *transaction) timeLeft() time.Duration {
 	return max(router.ShortestBegun, x.deadline.Sub(x.store.Clock().Mono()))
 }
 
-// timeoutError is the error of a transaction whose time is over, or whose caller has left.
+// timeoutError returns the error for a transaction whose deadline has expired or whose caller has
+// cancelled it.
 func (x *transaction) timeoutError() error {
 	x.mu.Lock()
 	defer x.mu.Unlock()
 	switch {
 	case x.inFlight || x.ambiguous:
 		return fault.Wrap(fault.UnknownOutcome, x.lastErr,
-			"the transaction could not be ended in time; it may or may not take effect").
-			WithRemedy("try it again with the same request id, or read what it should have written")
+			"the transaction did not finish in time; it may or may not take effect").
+			WithRemedy("retry with the same request ID, or read the keys to check whether they were written")
 	case x.ctx.Err() == context.Canceled:
-		return fault.Wrap(fault.Cancelled, x.ctx.Err(), "the caller went away")
+		return fault.Wrap(fault.Cancelled, x.ctx.Err(), "the caller cancelled the request")
 	case x.lastErr == nil:
-		return fault.New(fault.Deadline, "the ranges of the transaction could not be looked up in time").
-			WithRemedy("try it again")
+		return fault.New(fault.Deadline, "timed out while looking up the ranges of the transaction").
+			WithRemedy("retry the transaction")
 	}
-	return x.lastErr // nothing was done
+	return x.lastErr // no attempt took effect
 }

@@ -49,7 +49,7 @@ func read(t *testing.T, c *routertest.Cluster, node int, at base.Timestamp, name
 	return reply.At, values
 }
 
-// A transaction may write keys in so many ranges, and no more. Nothing is done then.
+// A transaction that writes more than MaxRanges ranges is rejected without effect.
 func TestCommitEnforcesMaxRanges(t *testing.T) {
 	var cuts []string
 	var writes []mvcc.Write
@@ -61,7 +61,7 @@ func TestCommitEnforcesMaxRanges(t *testing.T) {
 	}
 	c := routertest.New(t, cuts...)
 	_, err := c.Txns[0].Commit(t.Context(), base.RequestAttempt{}, &mvcc.Update{Writes: writes}, nil)
-	if fault.KindOf(err) != fault.TooLarge || !strings.Contains(err.Error(), "129 ranges, and may write those of 128") {
+	if fault.KindOf(err) != fault.TooLarge || !strings.Contains(err.Error(), "129 ranges, but the limit is 128") {
 		t.Errorf("writes in %d ranges: %v", len(writes), err)
 	}
 	if _, values := read(t, c, 1, 0, "000", "128"); values[0]+values[1] != 0 {
@@ -76,8 +76,8 @@ func TestCommitEnforcesMaxRanges(t *testing.T) {
 	}
 }
 
-// Transfers between accounts in several ranges happen as if they were alone, whoever coordinates
-// them, and what all accounts have together never changes.
+// Transfers between accounts in several ranges are serializable, whichever node coordinates them,
+// and the total balance never changes.
 func TestTransfers(t *testing.T) {
 	c := routertest.New(t, "d", "h", "p")
 	accounts := []string{"a", "b", "e", "k", "z"}
@@ -124,8 +124,8 @@ func TestTransfers(t *testing.T) {
 	}
 }
 
-// Two transactions that each read what the other writes can't both happen, also if the keys did not
-// exist.
+// Two transactions that each read what the other writes cannot both commit, even if the keys did
+// not exist.
 func TestCommitPreventsWriteSkew(t *testing.T) {
 	c := routertest.New(t, "m")
 	all := base.Span{Start: logical("a"), End: logical("zz")}
@@ -152,7 +152,7 @@ func TestCommitPreventsWriteSkew(t *testing.T) {
 	}
 }
 
-// A request takes effect once, in whatever form its tries come.
+// A request takes effect once, whichever commit path its attempts take.
 func TestCommitIsIdempotent(t *testing.T) {
 	c := routertest.New(t, "m")
 	_, _ = read(t, c, 0, 0, "a")
@@ -176,8 +176,8 @@ func TestCommitIsIdempotent(t *testing.T) {
 	}
 }
 
-// When a coordinator dies, those who wait for its locks go on within seconds, and nothing is half
-// done.
+// When a coordinator crashes, requests that wait for its locks continue within seconds, and no
+// transaction is partially applied.
 func TestRecoveryAfterCoordinatorCrash(t *testing.T) {
 	for name, implicit := range map[string]bool{"prepared everywhere": true, "not decided": false} {
 		t.Run(name, func(t *testing.T) {
@@ -224,8 +224,8 @@ func TestRecoveryAfterCoordinatorCrash(t *testing.T) {
 	}
 }
 
-// A coordinator that is alive keeps its locks while a range is slow to prepare its part. A large
-// part has more time.
+// A live coordinator keeps its locks while a range is slow to prepare its part. A large part gets a
+// longer timeout.
 func TestRecoveryDoesNotAbortLiveCoordinator(t *testing.T) {
 	c := routertest.New(t, "d", "h")
 	_, _ = read(t, c, 1, 0, "a", "z")
@@ -258,9 +258,9 @@ func TestRecoveryDoesNotAbortLiveCoordinator(t *testing.T) {
 	}
 }
 
-// A part is split while its transaction commits. The range with its anchor has heard so and has
-// forgotten the transaction, and the sender is dead. Whoever goes on must tell the range behind it
-// all the same.
+// A part is split while its transaction commits. The range with the anchor has resolved the
+// transaction and deleted its record, and the sender has crashed. Recovery must still deliver the
+// outcome to the range that was split off.
 func TestRecoveryResolvesPartSplitDuringCommit(t *testing.T) {
 	c := routertest.New(t, "m")
 	at, _ := read(t, c, 0, 0, "a")
