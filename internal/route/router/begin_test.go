@@ -80,8 +80,8 @@ func (p *played) commit(n int, at base.Timestamp) {
 	})
 }
 
-// A begun transaction goes to the leader at once, holds its place in the range's gate until
-// it is answered, and is answered once.
+// An asynchronous transaction is sent to the leader immediately, holds its admission slot until the
+// response arrives, and completes exactly once.
 func TestBeginTxnCompletesOnce(t *testing.T) {
 	bubble(t, func(t *testing.T, p *played) {
 		p.into(1)
@@ -106,7 +106,7 @@ func TestBeginTxnCompletesOnce(t *testing.T) {
 	})
 }
 
-// Where nothing was done the transaction is tried again elsewhere.
+// If an attempt certainly had no effect, the transaction is retried on another node.
 func TestBeginTxnRetriesSafeErrors(t *testing.T) {
 	bubble(t, func(t *testing.T, p *played) {
 		p.into(1)
@@ -122,9 +122,9 @@ func TestBeginTxnRetriesSafeErrors(t *testing.T) {
 	})
 }
 
-// A node that does not answer may be frozen. The others still take it for the leader, until they
-// elect the next one. Meanwhile no try waits for it, but if it was only slow, it gets the request
-// in the end.
+// A node that does not respond may be hung, and the other replicas name it as the leader until they
+// elect a new one. No attempt waits for it meanwhile, but if it was only slow, it eventually gets
+// the request.
 func TestRouterAvoidsUnresponsiveNode(t *testing.T) {
 	bubble(t, func(t *testing.T, p *played) {
 		hand := p.r.store.Clock().(*clock.Manual)
@@ -151,8 +151,8 @@ func TestRouterAvoidsUnresponsiveNode(t *testing.T) {
 	})
 }
 
-// A transaction is tried again as well if something may have been done, with its request id. From
-// then on only what apply says tells the caller what was done (K10).
+// A transaction is also retried after an unknown outcome, with the same request ID. From then on,
+// only a result from the state machine gives the caller a definite outcome (K10).
 func TestRouterRetriesUnknownOutcome(t *testing.T) {
 	for name, x := range map[string]struct {
 		last *fault.Error // how the second try fails
@@ -194,8 +194,8 @@ func TestRouterRetriesUnknownOutcome(t *testing.T) {
 	}
 }
 
-// On a node that stops, requests end in time although their range does not answer. Their clients
-// try again elsewhere.
+// On a node that is shutting down, requests end in time even if their range does not respond. Their
+// clients retry on another node.
 func TestRequestsEndOnShutdown(t *testing.T) {
 	bubble(t, func(t *testing.T, p *played) {
 		p.r.EndWithin(300 * time.Millisecond)
@@ -217,7 +217,7 @@ func TestRequestsEndOnShutdown(t *testing.T) {
 	})
 }
 
-// Where there is no replica to read, the orderer's node reads.
+// A node without a local replica forwards the read to the leader.
 func TestBeginReadForwardsToLeader(t *testing.T) {
 	bubble(t, func(t *testing.T, p *played) {
 		req := wire.ReadRequest{
@@ -248,8 +248,8 @@ type judged struct {
 func (judged) Send(*Request) {}
 func (j judged) Done(error)  { *j.order = append(*j.order, j.i) }
 
-// Reads that were begun go on together once their barrier is there, after those that wait
-// were told.
+// Asynchronous reads resume together once their read index arrives, after the synchronous reads
+// have been woken.
 func TestAsyncReadsResumeTogether(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		r, _, _ := newRouter(t)
@@ -270,8 +270,8 @@ func TestAsyncReadsResumeTogether(t *testing.T) {
 	})
 }
 
-// Who waits for a transaction hears of it once it is answered, or hears at once that the
-// outcome is unknown once it goes away.
+// Txn returns when the response arrives. If the caller cancels first, it immediately reports an
+// unknown outcome.
 func TestTxnReturnsOnResponseOrCancellation(t *testing.T) {
 	bubble(t, func(t *testing.T, p *played) {
 		key := keys.Partition(base.PartitionID{Topic: 1})
@@ -305,8 +305,8 @@ func TestTxnReturnsOnResponseOrCancellation(t *testing.T) {
 	})
 }
 
-// A command carries the span epoch of the route that it was planned with. When a range refuses it
-// for that, the next try is planned with the route that the catalogue has now.
+// A command carries the span epoch of its route. If the range rejects that epoch, the next attempt
+// uses the current route from the catalogue.
 func TestCommandsCarryTheSpanEpoch(t *testing.T) {
 	bubble(t, func(t *testing.T, p *played) {
 		epoch := func(n int) uint64 {
@@ -346,8 +346,8 @@ func TestCommandsCarryTheSpanEpoch(t *testing.T) {
 	})
 }
 
-// What the answering node knows of the ranges is enough for the next try: nobody reads the
-// catalogue (R5).
+// The descriptors in a routing error are enough for the next attempt, so the catalogue is not read
+// (R5).
 func TestRouterLearnsRoutesFromError(t *testing.T) {
 	bubble(t, func(t *testing.T, p *played) {
 		at := func(n base.Partition) string {
@@ -372,7 +372,7 @@ func TestRouterLearnsRoutesFromError(t *testing.T) {
 	})
 }
 
-// A request of an unknown range is begun with a look at the catalogue.
+// An asynchronous request without a cached route starts with a catalogue lookup.
 func TestBeginLooksUpUnknownRoute(t *testing.T) {
 	bubble(t, func(t *testing.T, p *played) {
 		rt, _ := p.r.Known(keys.Partition(base.PartitionID{Topic: 1}))
@@ -392,7 +392,7 @@ func TestBeginLooksUpUnknownRoute(t *testing.T) {
 	})
 }
 
-// A request that meets a lock comes again to the same node, until the transaction is over.
+// A request that runs into a lock is retried on the same node until the transaction has finished.
 func TestRequestsWaitForLocks(t *testing.T) {
 	bubble(t, func(t *testing.T, p *played) {
 		locked := fault.New(fault.Locked, "a transaction has locked the key")

@@ -7,20 +7,21 @@ import (
 	"github.com/almanacdb/almanac/internal/core/clock"
 )
 
-// shutdown is when a node that stops gives up its requests.
+// shutdown holds the deadline by which a stopping node abandons its requests.
 type shutdown struct {
 	clock clock.Clock
-	at    atomic.Int64 // clock.Mono; 0: the node does not stop
+	at    atomic.Int64 // a clock.Mono; 0 unless the node is shutting down
 }
 
-// EndWithin ends all requests that begin from now on within so much time, because the node stops
-// then. A range may have no orderer any more, if other nodes stop too. Clients try again elsewhere.
+// EndWithin announces that the node will stop after d, and limits all later requests to that
+// deadline. If other nodes stop too, a range may have no leader, and its requests would otherwise
+// delay the shutdown. Clients retry on another node.
 func (e *shutdown) EndWithin(d time.Duration) { e.at.Store(int64(e.clock.Mono().Add(d))) }
 
-// stopping says whether the node stops.
+// stopping reports whether the node is shutting down.
 func (e *shutdown) stopping() bool { return e.at.Load() != 0 }
 
-// timeout shortens a timeout if the node stops earlier.
+// timeout shortens d so that it ends no later than the shutdown deadline.
 func (e *shutdown) timeout(d time.Duration) time.Duration {
 	if !e.stopping() {
 		return d

@@ -10,9 +10,9 @@ import (
 	"github.com/almanacdb/almanac/internal/network/wire"
 )
 
-// ReadEvents answers a question about events of one range, linearizably. The local replica answers
-// if there is one that keeps up, else the leader's node. WrongRange says that several ranges hold
-// the partitions.
+// ReadEvents executes a linearizable query on the events of one range. The local replica serves it
+// if there is one and it is not lagging; otherwise the leader does. ReadEvents fails with
+// WrongRange if the partitions are in several ranges.
 func (r *Router) ReadEvents(ctx context.Context, req *wire.EventRead) (*wire.EventReadReply, error) {
 	timeout, attempt := r.opts.Timeout, r.opts.Attempt
 	if req.Count != nil && req.Count.Exact {
@@ -28,7 +28,9 @@ func (r *Router) ReadEvents(ctx context.Context, req *wire.EventRead) (*wire.Eve
 			q.handleError(err)
 			return
 		}
-		q.state.Store(waiting) // for this transaction, and not for those that come after it
+		// The read met a lock. Pin it to a timestamp, so that it waits for this transaction but not
+		// for later ones.
+		q.state.Store(waiting)
 		r.store.Timestamps().FetchTimestamps(1, func(at base.Timestamp, failed error) {
 			q.step(func() {
 				if failed == nil {
@@ -55,7 +57,7 @@ func (r *Router) ReadEvents(ctx context.Context, req *wire.EventRead) (*wire.Eve
 				})
 			return
 		}
-		until := min(q.deadline, r.store.Clock().Mono().Add(r.opts.Attempt)) // the leader's node may be frozen
+		until := min(q.deadline, r.store.Clock().Mono().Add(r.opts.Attempt)) // the leader may be hung
 		r.allow(q, replica.ReadIndex{At: req.At, Newest: req.At == 0}, until, func(_ base.Timestamp, err error) {
 			q.step(func() {
 				if err != nil {
@@ -70,7 +72,7 @@ func (r *Router) ReadEvents(ctx context.Context, req *wire.EventRead) (*wire.Eve
 	return reply, err
 }
 
-// serveEvents reads the local replica.
+// serveEvents executes an event query on the local replica.
 func (r *Router) serveEvents(q *Request, req *wire.EventRead) (*wire.EventReadReply, error) {
 	if req.Scans() {
 		end, err := r.store.BeginScan(q.ctx, q.route.Desc.Range, q.Left())
@@ -82,11 +84,12 @@ func (r *Router) serveEvents(q *Request, req *wire.EventRead) (*wire.EventReadRe
 	return r.store.ReadEvents(q.route.Desc.Range, req)
 }
 
-// exactCountTimeout is the most time that a count may take which looks at every event.
+// exactCountTimeout is the timeout of an exact count, which scans every event.
 const exactCountTimeout = time.Minute
 
-// DeliveryStatuses asks the orderer of one range how the members of a group get on, or which
-// members have an event. WrongRange says that several ranges hold the partitions.
+// DeliveryStatuses asks the leader of one range for the progress of a consumer group's members, or
+// for the members to which an event is currently delivered. It fails with WrongRange if the
+// partitions are in several ranges.
 func (r *Router) DeliveryStatuses(ctx context.Context, req *wire.EventRead) (reply wire.DeliveryStatuses, err error) {
 	ctx, cancel := r.Bound(ctx)
 	defer cancel()

@@ -2,5 +2,5 @@ package router
 
 import "github.com/almanacdb/almanac/internal/core/base"
 
-// CatalogueChanged is what the answer to a heartbeat tells.
+// CatalogueChanged invalidates the keyspace cache, as the reply to a heartbeat would.
 func (r *Router) CatalogueChanged(at base.Timestamp) { r.invalidate(at) }

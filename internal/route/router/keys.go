@@ -16,11 +16,13 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 )
 
-// Range does reads at one timestamp and returns it. A read with its own Range.At is exact at that
-// timestamp, the others at `at`. If at is 0, they are linearizable at a fresh timestamp; if local
-// is set too, they use the timestamp up to which the local replica has applied (K9). A timestamp
-// that the oracle has not issued is a FutureRevision (K5). A local read at the timestamp of an
-// earlier one asks no other node: the replica has applied that far already.
+// Range executes reads at one timestamp and returns that timestamp. A read that sets its own
+// Range.At is executed at exactly that timestamp, and the others at `at`.
+//
+// If at is 0, the reads are linearizable and use a fresh timestamp. If local is also set, they use
+// the last timestamp that the local replica has applied instead (K9). A local read at the timestamp
+// of an earlier local read contacts no other node, because the replica has already applied that
+// far. A timestamp that the oracle has not issued fails with FutureRevision (K5).
 func (r *Router) Range(
 	ctx context.Context, ops []mvcc.Op, at base.Timestamp, local bool,
 ) ([]mvcc.RangeResult, base.Timestamp, error) {
@@ -37,8 +39,8 @@ func (r *Router) Range(
 		into = append(into, i)
 	}
 	if len(reads) == 0 || (newest != 0 && at == 0) {
-		// A fresh timestamp is above all that were issued before. So a timestamp above it has not
-		// been issued.
+		// A fresh timestamp is higher than all timestamps issued before it, so any higher timestamp
+		// lies in the future.
 		fresh, err := r.FreshTimestamp(ctx)
 		if err != nil {
 			return nil, 0, err
@@ -71,14 +73,15 @@ func (r *Router) Range(
 	return results, reply.At, nil
 }
 
-// futureRevision is the error of a revision that the oracle has not issued.
+// futureRevision returns the error for a revision that the oracle has not issued yet.
 func futureRevision(revision, newest base.Timestamp) *fault.Error {
 	return fault.New(fault.FutureRevision, "revision %d has not been issued yet; the newest is %d", revision, newest).
 		WithRemedy("use a revision that a read or write returned")
 }
 
-// readLocalAt reads the state of the nearest replica at a timestamp. If the reply's At is below the
-// timestamp, the replica has not applied that far: the timestamp came from another one.
+// readLocalAt reads the nearest replica at a timestamp, without a read index. If the reply's At is
+// below that timestamp, the replica has not applied that far, which happens if the timestamp came
+// from another replica. The caller must then discard the reply.
 func (r *Router) readLocalAt(ctx context.Context, reads []wire.Read, at base.Timestamp) (wire.ReadReply, error) {
 	reads = slices.Clone(reads)
 	for i := range reads {
@@ -91,7 +94,7 @@ func empty(s base.Span) bool {
 	return len(s.End) > 0 && bytes.Compare(s.End, s.Start) <= 0
 }
 
-// FreshTimestamp fetches a timestamp above all issued before the call.
+// FreshTimestamp fetches a timestamp that is higher than all timestamps issued before the call.
 func (r *Router) FreshTimestamp(ctx context.Context) (base.Timestamp, error) {
 	var fresh base.Timestamp
 	err := r.do(ctx, &Request{Span: r.opts.System().Span, Task: Attempt(func(q *Request) {
@@ -105,9 +108,9 @@ func (r *Router) FreshTimestamp(ctx context.Context) (base.Timestamp, error) {
 	return fresh, err
 }
 
-// Compact raises a keyspace's history horizon, to a fresh timestamp if at is 0. It returns that
-// timestamp once every range of the keyspace has applied the horizon, and a record says so (K8).
-// After a failure it may be repeated.
+// Compact raises the GC threshold of a keyspace to at, or to a fresh timestamp if at is 0. It
+// returns the fresh timestamp once every range of the keyspace has applied the threshold and the
+// catalogue has recorded it (K8). It is safe to retry after a failure.
 func (r *Router) Compact(ctx context.Context, ks base.KeyspaceID, at base.Timestamp) (base.Timestamp, error) {
 	fresh, err := r.FreshTimestamp(ctx)
 	if err != nil {
@@ -124,15 +127,15 @@ func (r *Router) Compact(ctx context.Context, ks base.KeyspaceID, at base.Timest
 	}
 	if err == nil && (at <= known.At || at < begins) {
 		err = fault.New(fault.Compacted,
-			"history begins at %s, revision %d, so there is none below revision %d to give up",
+			"history is already compacted up to %s, revision %d, so there is nothing to compact below revision %d",
 			time.UnixMilli(begins.Millis()).UTC().Format("2006-01-02T15:04:05.000Z"), begins, at).
-			WithRemedy("name a later time")
+			WithRemedy("specify a later time or revision")
 	}
 	if err != nil {
 		return fresh, err
 	}
-	// The command brings the clock of each range to the timestamp first, so that the horizon is not
-	// above it.
+	// The command carries the fresh timestamp, which first advances each range's clock. A range
+	// rejects a GC threshold above its clock.
 	raise := command.Header{Kind: command.KindSetGCThreshold, Time: fresh}
 	err = r.ProposeEach(ctx, keys.KeyspaceSpan(ks), raise, true, func(part base.Span) any {
 		return &command.SetGCThreshold{Span: part, GCThreshold: at}
@@ -140,12 +143,15 @@ func (r *Router) Compact(ctx context.Context, ks base.KeyspaceID, at base.Timest
 	if err == nil {
 		err = r.raiseRecordedThreshold(ctx, key, known, at)
 	}
-	return fresh, fault.Partial(err, "the history of some ranges may be compacted", "repeat the compaction")
+	return fresh, fault.Partial(err, "the history of some ranges may be compacted", "retry the compaction")
 }
 
-// lowestGCThreshold returns the lowest horizon of the ranges that hold a span, or one that is not above at:
-// policies raise that of each range by itself.
-func (r *Router) lowestGCThreshold(ctx context.Context, span base.Span, at base.Timestamp) (lowest base.Timestamp, err error) {
+// lowestGCThreshold returns the lowest GC threshold among the ranges of a span. It stops early at
+// the first threshold that is not above at. The thresholds can differ, because the keyspace's
+// history policy raises each range's threshold separately.
+func (r *Router) lowestGCThreshold(
+	ctx context.Context, span base.Span, at base.Timestamp,
+) (lowest base.Timestamp, err error) {
 	ctx, cancel := r.Bound(ctx)
 	defer cancel()
 	parts, err := r.cut(ctx, span)
@@ -161,8 +167,11 @@ func (r *Router) lowestGCThreshold(ctx context.Context, span base.Span, at base.
 	return lowest, err
 }
 
-// raiseRecordedThreshold raises a keyspace's recorded horizon, unless another compaction has raised it further.
-func (r *Router) raiseRecordedThreshold(ctx context.Context, key []byte, known catalogue.GCThreshold, at base.Timestamp) error {
+// raiseRecordedThreshold raises a keyspace's GC threshold in the catalogue with a compare-and-swap,
+// unless another compaction has already raised it further.
+func (r *Router) raiseRecordedThreshold(
+	ctx context.Context, key []byte, known catalogue.GCThreshold, at base.Timestamp,
+) error {
 	for known.At < at {
 		span, now := base.PointSpan(key), catalogue.GCThreshold{At: at}
 		same := mvcc.Compare{
@@ -172,7 +181,7 @@ func (r *Router) raiseRecordedThreshold(ctx context.Context, key []byte, known c
 			Value:    catalogue.GCThresholdTable.Encode(&known),
 		}
 		if known.At == 0 {
-			same = mvcc.Compare{Span: span, Target: mvcc.TargetVersion, Relation: mvcc.Equal} // there is none yet
+			same = mvcc.Compare{Span: span, Target: mvcc.TargetVersion, Relation: mvcc.Equal} // no record yet
 		}
 		res, _, err := r.Txn(ctx, base.RequestAttempt{}, &mvcc.Txn{
 			Compares: []mvcc.Compare{same},

@@ -11,23 +11,24 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 )
 
-// keyspaceNames finds keyspaces by name. It remembers their ids until the catalogue changes. An id is never
-// used again, so an outdated one does no harm: no range has its keys.
+// keyspaceNames resolves keyspace names to IDs, and caches them until the catalogue changes. A
+// stale entry is harmless: IDs are never reused, so no range holds keys of a deleted keyspace's ID.
 type keyspaceNames struct {
 	router *Router
 
 	mu     sync.RWMutex
-	asOf   base.Timestamp // when the catalogue last changed, as far as this node knows
+	asOf   base.Timestamp // time of the latest catalogue change that this node knows of
 	byName map[string]namedKeyspace
 }
 
-// namedKeyspace is the keyspace that has a name.
+// namedKeyspace is a cache entry: the keyspace to which a name currently refers.
 type namedKeyspace struct {
 	id    base.KeyspaceID
-	since base.Timestamp // when it got the name
+	since base.Timestamp // when the keyspace got this name
 }
 
-// invalidate forgets all if the catalogue has changed.
+// invalidate clears the cache if asOf, the time of the latest catalogue change, is newer than the
+// cache.
 func (c *keyspaceNames) invalidate(asOf base.Timestamp) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -36,8 +37,8 @@ func (c *keyspaceNames) invalidate(asOf base.Timestamp) {
 	}
 }
 
-// KnownKeyspace returns the id of a keyspace if this node remembers it. An empty name means the
-// default keyspace.
+// KnownKeyspace returns the ID of a keyspace if it is cached. An empty name means the default
+// keyspace.
 func (c *keyspaceNames) KnownKeyspace(name string) (base.KeyspaceID, bool) {
 	k, ok := c.cached(name)
 	return k.id, ok
@@ -53,7 +54,7 @@ func (c *keyspaceNames) cached(name string) (namedKeyspace, bool) {
 	return k, ok
 }
 
-// KeyspaceName returns the name of a keyspace, or "" if this node does not remember it.
+// KeyspaceName returns the name of a keyspace, or "" if it is not cached.
 func (c *keyspaceNames) KeyspaceName(id base.KeyspaceID) string {
 	switch id {
 	case base.DefaultKeyspace:
@@ -71,14 +72,15 @@ func (c *keyspaceNames) KeyspaceName(id base.KeyspaceID) string {
 	return ""
 }
 
-// Keyspace returns the id of a keyspace that users may read and write.
+// Keyspace returns the ID of the named keyspace. It rejects the system keyspace, which users may
+// not access.
 func (c *keyspaceNames) Keyspace(ctx context.Context, name string) (base.KeyspaceID, error) {
 	id, _, err := c.KeyspaceSince(ctx, name)
 	return id, err
 }
 
-// KeyspaceSince is Keyspace, and also returns when the keyspace got its name. At earlier timestamps
-// the name meant another keyspace, or none.
+// KeyspaceSince is like Keyspace, but also returns the timestamp at which the keyspace got its
+// name. At earlier timestamps the name referred to another keyspace, or to none.
 func (c *keyspaceNames) KeyspaceSince(ctx context.Context, name string) (base.KeyspaceID, base.Timestamp, error) {
 	if k, ok := c.cached(name); ok {
 		return k.id, k.since, nil
@@ -94,21 +96,23 @@ func (c *keyspaceNames) KeyspaceSince(ctx context.Context, name string) (base.Ke
 		return 0, 0, catalogue.UnknownKeyspace(name)
 	case list[0].ID == base.SystemKeyspace:
 		return 0, 0, fault.New(fault.Invalid,
-			"the keyspace %q holds the catalogue, which only Almanac reads and writes", name).
+			"the keyspace %q is reserved for Almanac's internal catalogue and cannot be accessed", name).
 			WithRemedy("use another keyspace: almanac keyspace list")
 	}
 	return list[0].ID, kvs[0].CreateRevision, nil
 }
 
-// Keyspaces returns all keyspaces, by name.
+// Keyspaces returns all keyspaces, sorted by name.
 func (c *keyspaceNames) Keyspaces(ctx context.Context) ([]catalogue.Keyspace, error) {
 	all, _, err := c.load(ctx, catalogue.KeyspacesSpan(), true)
 	return all, err
 }
 
-// load reads keyspaces and their records from the catalogue. It caches those that users may read
-// and write, unless the catalogue changes meanwhile.
-func (c *keyspaceNames) load(ctx context.Context, span base.Span, mustExist bool) ([]catalogue.Keyspace, []mvcc.KeyValue, error) {
+// load reads keyspaces from the catalogue, and returns them both decoded and as raw records. It
+// caches all except the system keyspace, unless the cache was invalidated during the read.
+func (c *keyspaceNames) load(
+	ctx context.Context, span base.Span, mustExist bool,
+) ([]catalogue.Keyspace, []mvcc.KeyValue, error) {
 	c.mu.RLock()
 	asOf := c.asOf
 	c.mu.RUnlock()

@@ -11,8 +11,8 @@ import (
 	"github.com/almanacdb/almanac/internal/test/routertest"
 )
 
-// A name is looked up again once the catalogue has changed, so that it finds the keyspace that
-// bears it now. Keys of a deleted keyspace have no range.
+// A name is looked up again after the catalogue has changed, so that it resolves to the keyspace
+// that currently has it. Keys of a deleted keyspace have no range.
 func TestKeyspaceCacheFollowsCatalogue(t *testing.T) {
 	r := routertest.New(t).Routers[1]
 	made := func(name string, id base.KeyspaceID) base.Timestamp {
@@ -60,7 +60,8 @@ func TestKeyspaceCacheFollowsCatalogue(t *testing.T) {
 	}
 }
 
-// The catalogue tells of one range or of a keyspace's ranges without reading all others.
+// One range, or the ranges of one keyspace, can be read from the catalogue without reading all
+// others.
 func TestRangesReadsOnlyRequestedDescriptors(t *testing.T) {
 	c := routertest.New(t, "g", "m")
 	r := c.Routers[1]

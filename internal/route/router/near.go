@@ -9,14 +9,14 @@ import (
 	"github.com/almanacdb/almanac/internal/network/wire"
 )
 
-// latencyTracker remembers how soon other nodes answered reads, so that reads go to the nearest one.
+// latencyTracker tracks the read latency of other nodes, so that reads go to the nearest one.
 type latencyTracker struct {
 	mu    sync.Mutex
-	times map[base.NodeID]time.Duration // an average, which falls slowly while a node is not asked
+	times map[base.NodeID]time.Duration // moving average; decays while a node is not chosen
 }
 
-// pick returns the nearest other node than this one whose replica serves a read without the
-// orderer; 0: none does.
+// pick returns the lowest-latency node, other than this one, whose replica can serve the read
+// without the leader. It returns 0 if there is none.
 func (n *latencyTracker) pick(this base.NodeID, d *base.RangeDescriptor, req *wire.ReadRequest) (nearest base.NodeID) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -26,7 +26,7 @@ func (n *latencyTracker) pick(this base.NodeID, d *base.RangeDescriptor, req *wi
 			continue
 		}
 		if req.Newest && r.Role.Newest() || (req.Local || req.Age > 0) && r.Role.Reads() {
-			n.times[r.Node] -= n.times[r.Node] / 64 // so it gets another chance
+			n.times[r.Node] -= n.times[r.Node] / 64 // decay, so that slow nodes are eventually retried
 			if nearest == 0 || n.times[r.Node] < n.times[nearest] {
 				nearest = r.Node
 			}
@@ -35,7 +35,7 @@ func (n *latencyTracker) pick(this base.NodeID, d *base.RangeDescriptor, req *wi
 	return nearest
 }
 
-// recordLatency notes how long a node took. A silent one seems far away.
+// recordLatency adds a sample to a node's moving average. An unreachable node counts as one second.
 func (n *latencyTracker) recordLatency(by base.NodeID, took time.Duration, err error) {
 	if fault.KindOf(err) == fault.Unavailable {
 		took = time.Second

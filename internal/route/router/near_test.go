@@ -9,8 +9,8 @@ import (
 	"github.com/almanacdb/almanac/internal/network/wire"
 )
 
-// Reads go to the node that answers soonest, around one that is silent, and back once it may be
-// well again.
+// Reads go to the node with the lowest latency, avoid an unresponsive node, and return to it once
+// it may have recovered.
 func TestReadsGoToTheNearestNode(t *testing.T) {
 	n := latencyTracker{times: make(map[base.NodeID]time.Duration)}
 	d := &base.RangeDescriptor{

@@ -11,11 +11,11 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 )
 
-// maxParallelReads is how many ranges one read asks at the same time.
+// maxParallelReads is the maximum number of concurrent requests in one call of each.
 const maxParallelReads = 16
 
-// readParts reads spans that several ranges hold, all at one timestamp: a fresh one if the request
-// names none.
+// readParts reads spans that lie in several ranges, all at one timestamp. It uses a fresh timestamp
+// if the request specifies none.
 func (r *Router) readParts(ctx context.Context, req wire.ReadRequest) (wire.ReadReply, error) {
 	if req.At == 0 {
 		fresh, err := r.FreshTimestamp(ctx)
@@ -34,8 +34,8 @@ func (r *Router) readParts(ctx context.Context, req wire.ReadRequest) (wire.Read
 	})
 }
 
-// readSpan reads a span whole if one range holds it, and else its parts. A part may turn out to be
-// in several ranges in its turn.
+// readSpan reads a span directly if one range holds it. Otherwise it divides the span at range
+// boundaries and recurses, because a part may itself turn out to lie in several ranges.
 func (r *Router) readSpan(
 	ctx context.Context, read wire.Read, at base.Timestamp, from base.NodeID,
 ) (mvcc.RangeResult, error) {
@@ -70,7 +70,8 @@ func (r *Router) readSpan(
 	return read.Options.Merge(results), nil
 }
 
-// each calls f for 0 to n-1, for some at the same time, and returns the first error.
+// each calls f for 0 to n-1, with at most maxParallelReads calls running concurrently, and returns
+// the first error.
 func each(ctx context.Context, n int, f func(ctx context.Context, i int) error) error {
 	group, ctx := errgroup.WithContext(ctx)
 	group.SetLimit(maxParallelReads)
@@ -80,7 +81,7 @@ func each(ctx context.Context, n int, f func(ctx context.Context, i int) error) 
 	return group.Wait()
 }
 
-// cut cuts a span where its ranges end, as far as this node knows.
+// cut divides a span at the range boundaries that this node knows of.
 func (r *Router) cut(ctx context.Context, span base.Span) (parts []base.Span, err error) {
 	for {
 		rt, err := r.Lookup(ctx, span.Start)

@@ -28,7 +28,8 @@ func letters() (list []string) {
 	return list
 }
 
-// A read over ranges is at one timestamp, whatever its consistency, and a limit counts all keys.
+// A read over several ranges uses one timestamp, whatever its consistency level, and a read with a
+// limit still counts all keys.
 func TestReadsOverRanges(t *testing.T) {
 	c := routertest.New(t, letters()...)
 	var last base.Timestamp
@@ -83,8 +84,8 @@ func TestTxnRejectsMultipleRanges(t *testing.T) {
 	}
 }
 
-// A compaction that failed half-way may be repeated. Only a horizon that the whole keyspace has
-// reached refuses one (K8).
+// A compaction that failed halfway can be retried. It is rejected only if the whole keyspace has
+// already reached that GC threshold (K8).
 func TestCompactionOverRanges(t *testing.T) {
 	c := routertest.New(t, letters()...)
 	r := c.Routers[1]
@@ -97,7 +98,8 @@ func TestCompactionOverRanges(t *testing.T) {
 		stamps = append(stamps, at)
 	}
 	mustExist := base.Span{Start: c.Ranges[0].Span.Start, End: c.Ranges[4].Span.End} // where an earlier try came to
-	err := r.ProposeEach(t.Context(), mustExist, command.Header{Kind: command.KindSetGCThreshold, Time: stamps[2]}, true,
+	err := r.ProposeEach(t.Context(), mustExist,
+		command.Header{Kind: command.KindSetGCThreshold, Time: stamps[2]}, true,
 		func(part base.Span) any {
 			return &command.SetGCThreshold{Span: part, GCThreshold: stamps[1]}
 		})
@@ -122,8 +124,8 @@ func TestCompactionOverRanges(t *testing.T) {
 	}
 }
 
-// A command for each of many ranges may take longer than one request, as long as each range answers
-// in time.
+// A command for each of many ranges may take longer than the request timeout, as long as each range
+// responds in time.
 func TestProposeEachHasPerRangeTimeout(t *testing.T) {
 	t.Parallel()
 	const timeout = 2 * time.Second
@@ -145,8 +147,9 @@ func TestProposeEachHasPerRangeTimeout(t *testing.T) {
 	}
 }
 
-// The policy of a keyspace raises the horizon of each range by itself. A compaction to a time below
-// all of them would free nothing, so it is refused, with the time at which history begins (K8).
+// A keyspace's history policy raises the GC threshold of each range separately. A compaction below
+// all of those thresholds would free nothing, so it is rejected with the time at which history
+// begins (K8).
 func TestCompactRejectsTimestampBelowPolicyThreshold(t *testing.T) {
 	c := routertest.New(t, "m")
 	r := c.Routers[0]
@@ -179,7 +182,7 @@ func TestCompactRejectsTimestampBelowPolicyThreshold(t *testing.T) {
 	}
 }
 
-// A read of the newest versions never fails because somebody compacts history meanwhile (K8).
+// A read of the newest versions never fails because of a concurrent compaction (K8).
 func TestReadsDuringCompactions(t *testing.T) {
 	c := routertest.New(t, "m")
 	if _, _, err := c.Routers[0].Txn(t.Context(), base.RequestAttempt{}, mvcc.OneOp(put("a", "1"))); err != nil {
@@ -217,8 +220,8 @@ func TestReadsDuringCompactions(t *testing.T) {
 	readers.Wait()
 }
 
-// All parts of a read are from one moment, while a writer counts up in the first range and then in
-// the last one.
+// All parts of a read see the same snapshot, while a writer increments a counter in the first range
+// and then in the last one.
 func TestReadsOverRangesSeeOneSnapshot(t *testing.T) {
 	c := routertest.New(t, letters()...)
 	var writer sync.WaitGroup
@@ -252,8 +255,8 @@ func TestReadsOverRangesSeeOneSnapshot(t *testing.T) {
 	}
 }
 
-// A read from a node is served there, through any other one, or is refused with the nodes that
-// could.
+// A read that names a node is served by that node, through any gateway. If the node has no replica,
+// the error lists the nodes that do.
 func TestReadIsServedByRequestedNode(t *testing.T) {
 	c := routertest.New(t, "m") // node 1 has the keys up to m, node 2 the others
 	for _, k := range []string{"a", "z"} {

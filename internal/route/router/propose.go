@@ -13,17 +13,17 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 )
 
-// ShortestBegun is the shortest timeout of a begun request: the store looks at the deadlines of
-// its calls with every tick only.
+// ShortestBegun is the minimum timeout of an asynchronous request (see Begin). Such a request
+// relies on the store's deadlines, which the store checks only once per tick.
 const ShortestBegun = time.Second
 
-// proposal is a Task that has a command ordered.
+// proposal is a Task that proposes a command to the leader of a range.
 type proposal struct {
 	Request
 	header command.Header
 	body   any
 	result command.Result
-	done   func(*mvcc.TxnResult, base.Timestamp, error) // of a transaction that was begun
+	done   func(*mvcc.TxnResult, base.Timestamp, error) // callback of BeginTxn
 }
 
 func newProposal(span base.Span, h command.Header, body any) *proposal {
@@ -47,7 +47,8 @@ func (p *proposal) ordered(res command.Result, err error) {
 	p.HandleResponse(Verdict(res, err))
 }
 
-// Verdict returns the outcome of a command for Request.Answer.
+// Verdict converts the result of a command into the error to pass to Request.HandleResponse. It
+// marks a rejection by the state machine as final for the request, unless a retry could succeed.
 func Verdict(res command.Result, err error) error {
 	if err = res.Outcome(err); res.Rejection == nil || safeToRetry(err) || res.Rejection.Kind == fault.Locked ||
 		res.Rejection.Kind == fault.Busy {
@@ -65,9 +66,9 @@ func (p *proposal) Done(err error) {
 	p.done(p.result.Txn, p.result.Timestamp, nil)
 }
 
-// Order has a command ordered in one try of a request. The command carries the span epoch of the
-// route that the try was planned with: a range whose span changed since refuses it. done is
-// called once, within timeout, on a goroutine that must not be blocked.
+// Order proposes a command to the range's leader, as one attempt of a request. The command carries
+// the span epoch of the attempt's route, so the range rejects it if its span has changed since.
+// done is called once, within timeout, and must not block.
 func (r *Router) Order(
 	q *Request, timeout time.Duration, h command.Header, body any, done func(command.Result, error),
 ) {
@@ -96,13 +97,13 @@ func (r *Router) Order(
 	})
 }
 
-// Call asks the orderer of a request's range, in one try of the request.
+// Call sends an RPC to the leader of the request's range, as one attempt of the request.
 func (r *Router) Call(q *Request, m wire.Method, body []byte, done func([]byte, error)) {
 	r.peers.Call(q.Leader(), m, q.Route().Desc.Range, body, q.Left(), done)
 }
 
-// Propose has a command ordered that does no harm when done twice: it is tried again even if its
-// outcome is unknown. WrongRange says that several ranges hold the span.
+// Propose proposes an idempotent command, and retries it even if the outcome of an attempt is
+// unknown. It fails with WrongRange if the span lies in several ranges.
 func (r *Router) Propose(ctx context.Context, span base.Span, h command.Header, body any) (command.Result, error) {
 	p := newProposal(span, h, body)
 	p.Repeatable = true
@@ -112,9 +113,10 @@ func (r *Router) Propose(ctx context.Context, span base.Span, h command.Header, 
 	return p.result, nil
 }
 
-// ProposeEach has a command ordered by each range that holds a part of a span, one after another.
-// body makes the command for the part in one range. Repeatable commands do no harm when done twice.
-// The router's timeout holds for each range, because there may be thousands.
+// ProposeEach proposes a command to each range that overlaps a span, one range after another. body
+// builds the command for the part of the span in one range. Set repeatable if the command is
+// idempotent. The router's timeout applies to each range separately, because there may be
+// thousands.
 func (r *Router) ProposeEach(
 	ctx context.Context, span base.Span, h command.Header, repeatable bool, body func(part base.Span) any,
 ) error {
@@ -143,15 +145,17 @@ func (r *Router) ProposeEach(
 	return nil
 }
 
-// Txn commits a transaction in one log entry and returns its commit timestamp. If an outcome is
-// unknown, the transaction is tried again (K10); a client may do so too, and then names it in by.
+// Txn commits a transaction in one log entry and returns its result and commit timestamp. It
+// retries after an unknown outcome, which is safe because the range deduplicates by request ID
+// (K10). A client that retries passes its request ID in by.
 func (r *Router) Txn(
 	ctx context.Context, by base.RequestAttempt, txn *mvcc.Txn,
 ) (*mvcc.TxnResult, base.Timestamp, error) {
 	p, ok := r.newTxn(by, txn)
 	if !ok {
 		if !hullOf(txn).nonEmpty {
-			return nil, 0, fault.New(fault.Invalid, "the transaction touches no key").WithRemedy("name at least one")
+			return nil, 0, fault.New(fault.Invalid, "the transaction does not read or write any key").
+				WithRemedy("specify at least one key")
 		}
 		if err := r.CheckRequest(ctx, by.Request); err != nil {
 			return nil, 0, err
@@ -164,8 +168,8 @@ func (r *Router) Txn(
 	return p.result.Txn, p.result.Timestamp, nil
 }
 
-// Commit does an update in one log entry and returns its commit timestamp. It is tried again as Txn
-// is.
+// Commit commits an update in one log entry and returns its commit timestamp. It retries in the
+// same way as Txn.
 func (r *Router) Commit(ctx context.Context, by base.RequestAttempt, u *mvcc.Update) (base.Timestamp, error) {
 	if !r.NameRequest(&by.Request) {
 		if err := r.CheckRequest(ctx, by.Request); err != nil {
@@ -181,18 +185,18 @@ func (r *Router) Commit(ctx context.Context, by base.RequestAttempt, u *mvcc.Upd
 	}
 	p := newIdempotent(command.KindUpdate, by, u, &h)
 	if err := r.commit(ctx, p); err != nil {
-		return 0, err // the command may still be under way
+		return 0, err // do not read p.result: the command may still be in flight
 	}
 	return p.result.Timestamp, nil
 }
 
-// commit has a command with a request id ordered.
+// commit proposes a command that has a request ID, and waits for the result.
 func (r *Router) commit(ctx context.Context, p *proposal) error {
 	timeout := r.timeout(r.opts.Timeout)
 	if at, ok := ctx.Deadline(); ok {
 		timeout = min(timeout, withCallerMargin(time.Until(at)))
 	}
-	if timeout < ShortestBegun { // else the store's own deadlines do, without a timer
+	if timeout < ShortestBegun { // longer timeouts need no timer: the store enforces them
 		var cancel context.CancelFunc
 		ctx, cancel = context.WithTimeout(ctx, timeout)
 		defer cancel()
@@ -200,9 +204,9 @@ func (r *Router) commit(ctx context.Context, p *proposal) error {
 	return r.await(ctx, timeout, &p.Request)
 }
 
-// BeginTxn begins a transaction. done is called once, within timeout, which is not below
-// ShortestBegun, on a goroutine that must not be blocked. False means that nothing was begun:
-// Txn can do it.
+// BeginTxn is the asynchronous form of Txn. done is called once, within timeout, and must not
+// block. timeout must be at least ShortestBegun. If BeginTxn returns false, it has started nothing,
+// and the caller should fall back to Txn.
 func (r *Router) BeginTxn(
 	ctx context.Context, timeout time.Duration, by base.RequestAttempt, txn *mvcc.Txn,
 	done func(*mvcc.TxnResult, base.Timestamp, error),
@@ -215,8 +219,8 @@ func (r *Router) BeginTxn(
 	return r.Begin(ctx, timeout, &p.Request)
 }
 
-// newTxn returns a transaction to be ordered, which has a request id: that of its client, or a new
-// one. ok is false if it touches no key, or CheckRequest must come first.
+// newTxn returns the proposal for a transaction, with the client's request ID or a newly generated
+// one. ok is false if the transaction touches no key, or if CheckRequest must be called first.
 func (r *Router) newTxn(by base.RequestAttempt, txn *mvcc.Txn) (p *proposal, ok bool) {
 	h := hullOf(txn)
 	if !h.nonEmpty || !r.NameRequest(&by.Request) {
@@ -225,7 +229,8 @@ func (r *Router) newTxn(by base.RequestAttempt, txn *mvcc.Txn) (p *proposal, ok 
 	return newIdempotent(command.KindTxn, by, txn, &h), true
 }
 
-// newIdempotent returns a command for the range that holds a hull. It has a request id.
+// newIdempotent returns a proposal for the range that holds h. The command has a request ID, so it
+// is safe to retry.
 func newIdempotent(k command.Kind, by base.RequestAttempt, body any, h *hull) *proposal {
 	p := newProposal(h.span, command.Header{Kind: k, RequestAttempt: by}, body)
 	p.Repeatable, p.Last = true, h.last
@@ -235,14 +240,16 @@ func newIdempotent(k command.Kind, by base.RequestAttempt, body any, h *hull) *p
 	return p
 }
 
-var errEarlierAttempt = fault.New(fault.UnknownOutcome, "an earlier try of the write may or may not take effect")
+var errEarlierAttempt = fault.New(fault.UnknownOutcome, "an earlier attempt of the write may or may not take effect")
 
-// maxRequestTimeLead is how far a client's idea of the oracle's time may be ahead: a new oracle may begin
-// behind the last one. Such a request is tried until the oracle has reached its time.
+// maxRequestTimeLead is how far the time in a request ID may be ahead of the oracle. Some lead is
+// legitimate, because a new oracle may start behind the previous one. Such a request is retried
+// until the oracle has caught up.
 const maxRequestTimeLead = 5 * time.Second
 
-// NameRequest names a write that its client has not named. It returns false if this node does not
-// know that the time of the request is near: CheckRequest asks.
+// NameRequest generates a request ID if the client supplied none. It returns false if this node's
+// estimate of the oracle's time is not sufficient to generate the ID, or to confirm that the time
+// in the ID is not too far ahead. The caller must then call CheckRequest, which asks the oracle.
 func (r *Router) NameRequest(id *base.RequestID) bool {
 	if *id == (base.RequestID{}) {
 		*id = r.store.Timestamps().NewRequest()
@@ -251,19 +258,19 @@ func (r *Router) NameRequest(id *base.RequestID) bool {
 	return id.Since().Millis() <= r.store.Timestamps().OracleTime()+maxRequestTimeLead.Milliseconds()
 }
 
-// CheckRequest refuses a request that begins with a time that the oracle will not reach soon.
-// Afterwards NameRequest returns true.
+// CheckRequest fetches a timestamp, and rejects a request ID whose embedded time is too far ahead
+// of it. After CheckRequest has succeeded, NameRequest returns true.
 func (r *Router) CheckRequest(ctx context.Context, id base.RequestID) error {
 	fresh, err := r.FreshTimestamp(ctx)
 	if err == nil && id.Since().Millis() > fresh.Millis()+maxRequestTimeLead.Milliseconds() {
-		err = fault.New(fault.Invalid, "the request's number begins with the time %d ms, and the oracle is at %d ms",
+		err = fault.New(fault.Invalid, "the time in the request ID, %d ms, is ahead of the cluster's time, %d ms",
 			id.Since().Millis(), fresh.Millis()).
-			WithRemedy("begin request numbers with a time that a server told")
+			WithRemedy("generate request IDs from a time that a server returned")
 	}
 	return err
 }
 
-// Join returns the smallest span that holds two.
+// Join returns the smallest span that contains both a and b.
 func Join(a, b base.Span) base.Span {
 	if bytes.Compare(b.Start, a.Start) < 0 {
 		a.Start = b.Start
@@ -274,14 +281,14 @@ func Join(a, b base.Span) base.Span {
 	return a
 }
 
-// hull grows to the smallest span that holds all that was added.
+// hull accumulates the smallest span that contains all spans added to it.
 type hull struct {
 	span     base.Span
-	last     []byte // the last key that was named
+	last     []byte // the highest key that the request explicitly names
 	nonEmpty bool
 }
 
-// add adds a span that names a key.
+// add extends the hull to contain s. named is the key by which the request refers to that span.
 func (h *hull) add(s base.Span, named []byte) {
 	if h.nonEmpty {
 		s = Join(h.span, s)

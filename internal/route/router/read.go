@@ -14,22 +14,22 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 )
 
-// readTask is a Task that reads one range: through the local replica if there is one that keeps
-// up, else through another node's.
+// readTask is a Task that reads from one range. It uses the local replica if there is one and it is
+// not lagging, and a remote replica otherwise.
 type readTask struct {
 	Request
 	req          wire.ReadRequest
-	mustExist    bool          // there must be records: none yet is a reason to try again
+	mustExist    bool          // an empty result means that the catalogue is not written yet; retry
 	path         wire.ReadPath // see replica.Visible.AtOnce
 	reply        wire.ReadReply
-	done         func(wire.ReadReply, error) // of a read that was begun
-	ownTimestamp bool                        // ask.At is of the read itself: see locked
-	final        *finalReplica               // of earlier reads at the same timestamp; nil if there are none
+	done         func(wire.ReadReply, error) // callback of an asynchronous read
+	ownTimestamp bool                        // req.At was chosen by retryAtFixedTimestamp, not by the caller
+	final        *finalReplica               // shared with earlier reads at the same timestamp; may be nil
 }
 
-// finalReplica names a local replica whose state up to a timestamp no longer changes in a span, because a
-// barrier has allowed a read of that (K4). Later reads of parts of it, at that timestamp, need no
-// barrier.
+// finalReplica identifies a local replica that has already obtained a read index for a span at some
+// timestamp (K4). Its state in that span can no longer change at or below the timestamp, so later
+// reads within the span at the same timestamp need no read index.
 type finalReplica struct {
 	id        base.RangeID
 	replica   base.ReplicaID
@@ -49,13 +49,14 @@ func newReadTask(req wire.ReadRequest) *readTask {
 	return t
 }
 
-// Read reads spans, all at one timestamp. If several ranges hold them, the read is linearizable
-// unless it is at a given timestamp. One that the oracle has not issued is a FutureRevision (K5).
+// Read reads spans, all at one timestamp. If they lie in several ranges, the read is always
+// linearizable unless it specifies a timestamp. A timestamp that the oracle has not issued fails
+// with FutureRevision (K5).
 func (r *Router) Read(ctx context.Context, req wire.ReadRequest) (wire.ReadReply, error) {
 	if all := r.store.Level(); req.Reads[0].Options.History && all < command.HistoryLevel {
 		return wire.ReadReply{}, fault.New(fault.Unavailable,
-			"not every node of the cluster is known to list the versions of keys").
-			WithRemedy("try again in a moment; if it stays so, run this version on all nodes")
+			"key history is not available until all nodes report that they support it").
+			WithRemedy("retry shortly; if the error persists, upgrade all nodes to this version")
 	}
 	if req.At != 0 {
 		fresh, err := r.FreshTimestamp(ctx)
@@ -69,7 +70,7 @@ func (r *Router) Read(ctx context.Context, req wire.ReadRequest) (wire.ReadReply
 	return r.read(ctx, req)
 }
 
-// read is Read for timestamps that were issued.
+// read is like Read, but assumes that the oracle has already issued the requested timestamp.
 func (r *Router) read(ctx context.Context, req wire.ReadRequest) (wire.ReadReply, error) {
 	ctx, cancel := r.Bound(ctx)
 	defer cancel()
@@ -84,14 +85,16 @@ func (r *Router) read(ctx context.Context, req wire.ReadRequest) (wire.ReadReply
 	}
 }
 
-// overtakenByGC says that a read failed because the horizon of history has passed the fresh timestamp
-// that it got (K8). It begins anew, at a later one.
+// overtakenByGC reports whether a read of the latest versions failed because the GC threshold
+// passed the fresh timestamp that was chosen for it (K8). Such a read is restarted at a later
+// timestamp.
 func overtakenByGC(req *wire.ReadRequest, err error) bool {
 	return fault.KindOf(err) == fault.Compacted && req.At == 0 &&
 		!slices.ContainsFunc(req.Reads, func(r wire.Read) bool { return r.Options.At != 0 })
 }
 
-// await does a read of one range, in one go. WrongRange says that several ranges hold its spans.
+// await executes the read on a single range and waits for the reply. It fails with WrongRange if
+// the spans lie in several ranges.
 func (t *readTask) await(ctx context.Context, r *Router) (wire.ReadReply, error) {
 	t.Gated = true
 	if err := r.Do(ctx, &t.Request); err != nil {
@@ -100,14 +103,14 @@ func (t *readTask) await(ctx context.Context, r *Router) (wire.ReadReply, error)
 	return t.reply, nil
 }
 
-// BeginRead begins a read of the newest versions, from any node. done is called once, within
-// timeout, on a goroutine that does other reads too. False means that nothing was begun: Read can
-// do it.
+// BeginRead starts an asynchronous read of the latest versions, which any node may serve. done is
+// called once, within timeout, on a goroutine that also serves other reads. If BeginRead returns
+// false, it has started nothing, and the caller should fall back to Read.
 func (r *Router) BeginRead(
 	ctx context.Context, timeout time.Duration, req wire.ReadRequest, done func(wire.ReadReply, error),
 ) bool {
-	// The read may wait for a barrier that is under way, and then for its own. No timer watches
-	// it, so there must be time for both.
+	// The read may have to wait for a read index request that is already in flight, and then for
+	// its own. No timer enforces its deadline, so the timeout must be long enough for both.
 	if withCallerMargin(timeout) < 2*r.opts.Attempt+ShortestBegun/2 {
 		return false
 	}
@@ -116,11 +119,12 @@ func (r *Router) BeginRead(
 	return r.Begin(ctx, timeout, &t.Request)
 }
 
-// BeginReadAt begins a read of one range at a timestamp that was issued. It ends as Locked after it
-// has found a lock so many times. done is called once, within timeout, which is not below
-// ShortestBegun, on a goroutine that must not be blocked.
+// BeginReadAt starts an asynchronous read of one range, at a timestamp that the oracle has already
+// issued. The read fails with Locked once it has run into a lock maxLockRetries times. done is
+// called once, within timeout, and must not block. timeout must be at least ShortestBegun.
 func (r *Router) BeginReadAt(
-	ctx context.Context, timeout time.Duration, req wire.ReadRequest, maxLockRetries int, done func(wire.ReadReply, error),
+	ctx context.Context, timeout time.Duration, req wire.ReadRequest, maxLockRetries int,
+	done func(wire.ReadReply, error),
 ) {
 	t := newReadTask(req)
 	t.MaxLockRetries, t.done = maxLockRetries, done
@@ -144,7 +148,7 @@ func (t *readTask) Send(*Request) {
 		t.serveLocal(0, nil)
 	case v.Behind() && t.Only == 0:
 		t.serveRemote()
-	case t.req.At != 0: // no other read can use its barrier
+	case t.req.At != 0: // a read at its own timestamp cannot share a read index
 		r.allow(&t.Request, replica.ReadIndex{At: t.req.At, Spans: t.req.Spans()}, t.deadline,
 			func(at base.Timestamp, err error) {
 				t.step(func() {
@@ -159,15 +163,15 @@ func (t *readTask) Send(*Request) {
 	}
 }
 
-// orphaned says whether the data of the local replica was given up, so that not even old versions
-// are read there.
+// orphaned reports whether the range has abandoned the data of the local replica. Such a replica
+// must not serve even stale reads.
 func (t *readTask) orphaned() bool {
 	own, _ := t.route.Desc.ReplicaOn(t.router.store.Node())
 	return own.Role == base.RoleOrphan
 }
 
-// serveLocal reads the local replica once a barrier allows it. The caller's goroutine does so if it
-// waits.
+// serveLocal reads from the local replica after the read index has been applied; err is set if that
+// failed. For a synchronous request it runs on the caller's goroutine.
 func (t *readTask) serveLocal(at base.Timestamp, err error) {
 	if err == nil {
 		t.reply, err = t.serve(at)
@@ -175,8 +179,8 @@ func (t *readTask) serveLocal(at base.Timestamp, err error) {
 	t.handleResult(err)
 }
 
-// serve reads the local replica. A read that was begun must not wait for other scans. It need not:
-// such reads share few goroutines.
+// serve reads from the local replica. Only synchronous scans wait for a scan slot. Asynchronous
+// reads must not block, and need no such limit because they share a small number of goroutines.
 func (t *readTask) serve(at base.Timestamp) (wire.ReadReply, error) {
 	s, id := t.router.store, t.route.Desc.Range
 	if t.steps != nil && t.req.Scans() {
@@ -189,7 +193,7 @@ func (t *readTask) serve(at base.Timestamp) (wire.ReadReply, error) {
 	return s.Serve(admission.Room(t.ctx), id, &t.req, at, t.path)
 }
 
-// handleResult judges the answer.
+// handleResult processes the result of one attempt, and retries or finishes the read.
 func (t *readTask) handleResult(err error) {
 	if err == nil && t.mustExist && len(t.reply.Results[0].KVs) == 0 {
 		err = noCatalogue()
@@ -207,8 +211,8 @@ func (t *readTask) handleResult(err error) {
 	t.handleError(err)
 }
 
-// retryAtFixedTimestamp has a read that met a lock go on at a fresh timestamp. So it waits for that transaction,
-// and not for those that come after it.
+// retryAtFixedTimestamp pins a read that ran into a lock to a fresh timestamp, and then retries it.
+// The read therefore waits for the transaction that holds the lock, but not for later ones.
 func (t *readTask) retryAtFixedTimestamp(cause error) {
 	t.state.Store(waiting)
 	t.router.store.Timestamps().FetchTimestamps(1, func(at base.Timestamp, err error) {
@@ -221,8 +225,9 @@ func (t *readTask) retryAtFixedTimestamp(cause error) {
 	})
 }
 
-// serveRemote has another node serve the read: the one that must, else the nearest whose replica can
-// without the orderer, else the orderer's.
+// serveRemote forwards the read to another node. That is the node named in the request if there is
+// one, otherwise the nearest replica that can serve the read without the leader, otherwise the
+// leader.
 func (t *readTask) serveRemote() {
 	r, req, began := t.router, t.req, t.router.store.Clock().Coarse()
 	if req.From == 0 && t.attempt == 0 {
@@ -241,7 +246,7 @@ func (t *readTask) serveRemote() {
 		})
 }
 
-// handleRemoteReply takes another node's answer.
+// handleRemoteReply accounts for the memory of another node's reply, and decodes it.
 func (t *readTask) handleRemoteReply(b []byte, err error) {
 	if err == nil {
 		if err = admission.Hold(t.ctx, len(b)); err == nil {
@@ -260,14 +265,15 @@ func (t *readTask) Done(err error) {
 	t.done(t.reply, nil)
 }
 
-// readIndexKey is the key by which reads share a barrier: their range and the kind of timestamp that
-// they need.
+// readIndexKey identifies the reads that can share a read index request: those on the same range
+// that need the same kind of timestamp.
 type readIndexKey struct {
 	id     base.RangeID
 	newest bool
 }
 
-// shareReadIndex asks for a barrier, or lets the read share the next one if one is under way.
+// shareReadIndex requests a read index for t. If a request for the range is already in flight, t
+// joins the batch for the next one.
 func (r *Router) shareReadIndex(t *readTask) {
 	b := readIndexKey{t.route.Desc.Range, t.req.Newest}
 	if r.readIndexes.Add(b, t) {
@@ -275,7 +281,8 @@ func (r *Router) shareReadIndex(t *readTask) {
 	}
 }
 
-// requestReadIndex asks for one barrier for all reads of a batch: each arrived before it (T4, K4).
+// requestReadIndex requests one read index for a whole batch of reads. That is linearizable because
+// every read in the batch arrived before the request is sent (T4, K4).
 func (r *Router) requestReadIndex(b readIndexKey, batch []*readTask) {
 	var latest clock.Mono
 	var spans []base.Span
@@ -288,7 +295,8 @@ func (r *Router) requestReadIndex(b readIndexKey, batch []*readTask) {
 	latest = min(latest, r.store.Clock().Mono().Add(r.opts.Attempt))
 	r.allow(&batch[0].Request, replica.ReadIndex{Newest: b.newest, Spans: spans}, latest,
 		func(at base.Timestamp, err error) {
-			// This goroutine is a worker's or a connection's: others go on from here.
+			// This callback runs on the goroutine of a worker or a connection, so all further work
+			// is passed to other goroutines.
 			if next := r.readIndexes.Take(b); next != nil {
 				r.opts.Background(func() { r.requestReadIndex(b, next) })
 			}
@@ -296,8 +304,9 @@ func (r *Router) requestReadIndex(b readIndexKey, batch []*readTask) {
 		})
 }
 
-// allowed lets the reads of a batch go on: each on the goroutine that waits for it, the others
-// one after another. It uses up the slice.
+// allowed resumes a batch of reads after its read index request has completed. Each synchronous
+// read continues on its caller's goroutine, and the asynchronous reads run one after another in the
+// background. allowed overwrites batch.
 func (r *Router) allowed(batch []*readTask, at base.Timestamp, err error) {
 	begun := batch[:0]
 	for _, t := range batch {
@@ -318,7 +327,8 @@ func (r *Router) allowed(batch []*readTask, at base.Timestamp, err error) {
 	}
 }
 
-// allow calls done once the local replica may serve a read of the request.
+// allow obtains a read index from the leader, and calls done once the local replica has applied it
+// and may serve the read.
 func (r *Router) allow(t *Request, b replica.ReadIndex, deadline clock.Mono, done func(base.Timestamp, error)) {
 	b.Until = deadline
 	r.store.Allow(t.route.Desc.Range, t.Leader(), b, done)

@@ -14,64 +14,68 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 )
 
-// Request is one request on its way to a range. A try finds the range by key, passes its gate
-// and sends; the answer ends the request or leads to another try, which starts again at the
-// key. So a range that has moved or split costs the request a try, not an error.
+// Request is a request to one range, with its retry state. Each attempt finds the range by key,
+// passes admission control and sends. The response either ends the request or causes another
+// attempt, which starts from the key again. A range that has moved or split therefore costs a retry
+// instead of causing an error.
 //
-// A request that was begun needs no goroutine: each step runs where the answer or the timer
-// before it arrives. A request of Do runs its steps on the goroutine that waits for it.
+// An asynchronous request (Begin) has no goroutine of its own: each step runs on the goroutine that
+// delivered the preceding response or timer. A synchronous request (Do) runs its steps on the
+// caller's goroutine.
 type Request struct {
-	Span base.Span // one range must hold it whole
+	Span base.Span // must lie entirely within one range
 	Task Task
-	// Gated requests take their turn at the range's gate, and keep their place until the end.
+	// Gated subjects the request to the range's admission control. It keeps its slot until it ends.
 	Gated bool
-	// Writes says that a try may have had an effect although its answer is missing.
+	// Writes is set if an attempt may take effect even when its response is lost.
 	Writes bool
-	// Repeatable requests do no harm when done twice, so they are tried again even then.
+	// Repeatable is set if the request is idempotent, so that it is retried even after an unknown
+	// outcome.
 	Repeatable bool
-	// Last is the last key that a transaction names: if several ranges hold the span, it ends as
-	// CrossRange, and package txn can do it. Other requests have none. They get WrongRange, and
-	// their callers cut them anew.
+	// Last is the highest key that a transaction names, and nil for other requests. It selects the
+	// error for a Span that lies in several ranges. A transaction fails with CrossRange, and
+	// package txn takes over. Any other request fails with WrongRange, and its caller divides it by
+	// range.
 	Last []byte
-	// Only is the node whose replica must serve the request; 0: any.
+	// Only is the node whose replica must serve the request, or 0 if any node may.
 	Only base.NodeID
-	// MaxLockRetries is how often transactions may hold up the request before it ends as Locked or
-	// Busy; 0: until its time is over.
+	// MaxLockRetries is how many times other transactions may block the request before it fails
+	// with Locked or Busy. If it is 0, the request is retried until its deadline.
 	MaxLockRetries int
 
 	router   *Router
 	ctx      context.Context
 	deadline clock.Mono
-	steps    chan func() // of Do; nil: begun
-	over     bool        // of Do
-	err      error       // of Do, once over is set
+	steps    chan func() // steps for Do to run on the caller's goroutine; nil if asynchronous
+	over     bool        // tells Do that the request has ended
+	err      error       // the result of Do, once over is set
 
-	route        *Route      // nil: not found yet
-	target       base.NodeID // by the last try
-	sentAt       clock.Mono  // when that try began
-	unresponsive base.NodeID // the last that let a try run out of time
-	avoidUntil   clock.Mono  // until then it is passed over
+	route        *Route      // nil until the range has been found
+	target       base.NodeID // the node that the last attempt was sent to
+	sentAt       clock.Mono  // when the last attempt was sent
+	unresponsive base.NodeID // the last node on which an attempt timed out
+	avoidUntil   clock.Mono  // attempts skip the unresponsive node until this time
 	attempt      int
-	lockRetries  int          // how often it found a lock
-	lockAt       clock.Mono   // when it found the first
-	fresh        bool         // the routes were looked up for this try
-	admittedTo   base.RangeID // whose gate was passed; 0: none
-	lastErr      error        // why the last try had no effect
-	ambiguous    error        // why it is unknown whether an earlier try has one; nil: none has
+	lockRetries  int          // how many attempts ran into a lock
+	lockAt       clock.Mono   // when the first of them did
+	fresh        bool         // the route was read from the catalogue for this attempt
+	admittedTo   base.RangeID // the range whose admission slot the request holds; 0 if none
+	lastErr      error        // the error that caused the last retry
+	ambiguous    error        // why an earlier attempt's outcome is unknown; nil if there is none
 	state        atomic.Int32
-	expiry       atomic.Pointer[Timer] // of a begun request that takes long
+	expiry       atomic.Pointer[Timer] // deadline timer of an asynchronous request; see Watch
 }
 
-// Task sends the tries of a request to its range.
+// Task sends the attempts of a request to its range.
 type Task interface {
-	// Send sends one try, to q.Orderer() of q.Route(), and has q.Answer called with its
-	// outcome, once. It must not block.
+	// Send sends one attempt to q.Leader() for the range q.Route(), and arranges for
+	// q.HandleResponse to be called exactly once with the outcome. It must not block.
 	Send(q *Request)
-	// Done ends a request that was begun. It is called once and must not block.
+	// Done receives the result of an asynchronous request. It is called once and must not block.
 	Done(err error)
 }
 
-// Attempt is a Task for Do.
+// Attempt adapts a function to a Task for synchronous requests (Do), which do not use Done.
 type Attempt func(q *Request)
 
 // Send implements Task.
@@ -80,20 +84,21 @@ func (t Attempt) Send(q *Request) { t(q) }
 // Done implements Task.
 func (Attempt) Done(error) {}
 
-// States of a request. They decide whether the answer or the end of its time comes first.
+// States of a request. Atomic transitions between them decide the race between a response and the
+// deadline.
 const (
-	running int32 = iota // a step runs, or a timer will start the next one
-	waiting              // for an answer, and nothing that could have an effect was sent
-	sent                 // for an answer, which alone knows the effect
+	running int32 = iota // a step is running, or a timer will start the next one
+	waiting              // waiting for a response; nothing that could take effect has been sent
+	sent                 // waiting for the response to a write that may take effect
 	expired
 )
 
-// Route returns the range that this try is for.
+// Route returns the route of the current attempt.
 func (q *Request) Route() *Route { return q.route }
 
-// Leader returns the node that this try is for. One that let a try run out of time may be frozen.
-// It is passed over for a while, in which the others mostly elect the next leader: else it would
-// use up another try's time.
+// Leader returns the node to which the current attempt should be sent. A node on which an attempt
+// timed out may be hung, so it is skipped for a while rather than allowed to use up another
+// timeout. The other replicas usually elect a new leader in that time.
 func (q *Request) Leader() base.NodeID {
 	q.target = q.router.pickLeader(q.route, q.attempt)
 	if q.target == q.unresponsive && q.sentAt < q.avoidUntil {
@@ -102,14 +107,15 @@ func (q *Request) Leader() base.NodeID {
 	return q.target
 }
 
-// Left returns how long this try may take, so that its answer still arrives in time.
+// Left returns the time available for the current attempt: the time until the deadline, minus a
+// margin for the response to arrive.
 func (q *Request) Left() time.Duration {
 	return withResponseMargin(q.deadline.Sub(q.router.store.Clock().Coarse()))
 }
 
-// AttemptTimeout returns how long this try of a write may take. If the write is repeatable, it
-// leaves time for another try. Few writes should need one: a range that is slow under load must not
-// get each twice.
+// AttemptTimeout returns the timeout for the current attempt of a write. For an idempotent write it
+// leaves time for a retry. The timeout is still generous, because a range that is slow under load
+// must not receive every write twice.
 func (q *Request) AttemptTimeout() time.Duration {
 	left := q.Left()
 	if !q.Repeatable {
@@ -118,8 +124,9 @@ func (q *Request) AttemptTimeout() time.Duration {
 	return max(left/2, min(left, q.router.opts.Attempt))
 }
 
-// Sent notes that the try leaves now and may have an effect from now on. False means that its
-// caller has left, so it must not be sent. Tasks that only read need not call it.
+// Sent records that the attempt is about to be sent and may take effect from this point. It returns
+// false if the request has already been cancelled or has timed out, in which case the attempt must
+// not be sent. Read-only tasks do not have to call it.
 func (q *Request) Sent() bool {
 	if !q.Writes {
 		return q.state.Load() == waiting
@@ -127,7 +134,8 @@ func (q *Request) Sent() bool {
 	return q.state.CompareAndSwap(waiting, sent)
 }
 
-// HandleResponse ends a try. Errors that rule out any effect lead to another one.
+// HandleResponse ends the current attempt with its outcome. The request is retried if the error
+// makes that safe.
 func (q *Request) HandleResponse(err error) {
 	if q.steps != nil {
 		q.steps <- func() { q.handleError(err) }
@@ -136,7 +144,8 @@ func (q *Request) HandleResponse(err error) {
 	}
 }
 
-// step runs the step that an answer leads to.
+// step runs f, the continuation after a response: on the caller's goroutine for a synchronous
+// request, and immediately for an asynchronous one that has not expired.
 func (q *Request) step(f func()) {
 	if q.steps != nil {
 		q.steps <- f
@@ -145,12 +154,13 @@ func (q *Request) step(f func()) {
 	}
 }
 
-// resume says whether a begun request goes on: its time may have ended meanwhile.
+// resume reports whether an asynchronous request may continue. It returns false if the request has
+// timed out in the meantime.
 func (q *Request) resume() bool { return q.state.Swap(running) != expired }
 
-// Begin begins a request; its task's Done is called within timeout, which is at least
-// ShortestBegun. False means that nothing was begun, because the first try would have to wait
-// at the gate: Do can do it.
+// Begin starts an asynchronous request. The task's Done is called within timeout, which must be at
+// least ShortestBegun. Begin returns false, and starts nothing, if the first attempt would have to
+// queue for admission. The caller should then fall back to Do.
 func (r *Router) Begin(ctx context.Context, timeout time.Duration, q *Request) bool {
 	rt, ok := r.Known(q.Span.Start)
 	ok = ok && rt.Desc.Span.Contains(q.Span)
@@ -163,7 +173,7 @@ func (r *Router) Begin(ctx context.Context, timeout time.Duration, q *Request) b
 		q.Watch()
 	}
 	if !ok {
-		q.startAttempt() // which looks the range up
+		q.startAttempt() // looks up the range first
 		return true
 	}
 	if q.route = rt; q.Gated {
@@ -173,13 +183,13 @@ func (r *Router) Begin(ctx context.Context, timeout time.Duration, q *Request) b
 	return true
 }
 
-// Do returns when a request is over. Its context is one of Bound.
+// Do executes a request and blocks until it ends. ctx must have a deadline; see Bound.
 func (r *Router) Do(ctx context.Context, q *Request) error {
 	at, _ := ctx.Deadline()
 	return r.await(ctx, time.Until(at), q)
 }
 
-// do is Do for any context.
+// do is like Do, but applies the router's timeout to ctx first.
 func (r *Router) do(ctx context.Context, q *Request) error {
 	ctx, cancel := r.Bound(ctx)
 	defer cancel()
@@ -201,14 +211,15 @@ func (r *Router) await(ctx context.Context, timeout time.Duration, q *Request) e
 	return q.err
 }
 
-// abandon ends a request whose caller has left or has no time left.
+// abandon ends a synchronous request whose context was cancelled or has expired.
 func (q *Request) abandon() {
 	if q.state.CompareAndSwap(waiting, expired) || q.state.Load() != sent {
 		q.finish(q.timeoutError())
 		return
 	}
 	if q.ctx.Err() == context.DeadlineExceeded {
-		// The replica's own deadline comes a little earlier, and its answer says more.
+		// The replica's own deadline is slightly earlier and its error is more specific, so wait
+		// briefly for that response.
 		t := time.NewTimer(2 * time.Millisecond)
 		defer t.Stop()
 		select {
@@ -221,7 +232,7 @@ func (q *Request) abandon() {
 	q.finish(q.noResponseError())
 }
 
-// startAttempt begins a try: it finds the range by key and passes its gate.
+// startAttempt finds the range by key, passes admission control and sends the next attempt.
 func (q *Request) startAttempt() {
 	r := q.router
 	if r.store.Clock().Mono() >= q.deadline {
@@ -244,7 +255,7 @@ func (q *Request) startAttempt() {
 	q.route, q.fresh = rt, false
 	if err := q.enter(rt.Desc.Range); err != nil {
 		if q.steps == nil {
-			q.retry(err) // nobody can wait at the gate for it
+			q.retry(err) // an asynchronous request cannot queue for admission
 		} else {
 			q.finish(err)
 		}
@@ -259,10 +270,10 @@ func (q *Request) send() {
 	q.Task.Send(q)
 }
 
-// failMultiRange ends a request whose span several ranges hold.
+// failMultiRange ends a request whose span lies in several ranges.
 func (q *Request) failMultiRange(rt *Route) {
 	if q.Last == nil {
-		q.finish(fault.New(fault.WrongRange, "several ranges hold what the request touches"))
+		q.finish(fault.New(fault.WrongRange, "the keys of the request are in more than one range"))
 		return
 	}
 	far := q.Last
@@ -277,14 +288,14 @@ func (q *Request) failMultiRange(rt *Route) {
 	q.finish(crossRange(q.Span.Start, rt, far, other))
 }
 
-// serves says whether a node has a replica of a range that serves reads.
+// serves reports whether a node has a replica of the range that serves reads.
 func serves(rt *Route, node base.NodeID) bool {
 	own, ok := rt.Desc.ReplicaOn(node)
 	return ok && own.Role.Reads()
 }
 
-// failWrongNode ends a request that only a node may serve that can't, by a route that was looked up
-// after it came.
+// failWrongNode ends a request that is restricted to a node without a readable replica. The cached
+// route may be stale, so it first repeats the attempt with a route from the catalogue.
 func (q *Request) failWrongNode(rt *Route) {
 	if !q.fresh {
 		q.lookUp(q.Span.Start)
@@ -301,17 +312,18 @@ func (q *Request) failWrongNode(rt *Route) {
 		WithRemedy("read from one of these nodes: %s", strings.Join(others, ", ")))
 }
 
-// crossRange is the error of a transaction that touches keys of two ranges.
+// crossRange returns the error for a transaction that touches keys of two ranges.
 func crossRange(a []byte, in *Route, b []byte, other *Route) *fault.Error {
-	f := fault.New(fault.CrossRange, "key %q is in range %d, and key %q in range %d: nodes of an earlier version "+
-		"can't write both in one transaction",
+	f := fault.New(fault.CrossRange,
+		"key %q is in range %d, and key %q in range %d: some nodes run an older version that "+
+			"does not support transactions over several ranges",
 		userKey(a), in.Desc.Range, userKey(b), other.Desc.Range).
-		WithRemedy("run this version on all nodes, or write the keys of each range by themselves")
+		WithRemedy("upgrade all nodes to this version, or use a separate transaction for each range")
 	f.Routes = []base.RangeDescriptor{in.Desc, other.Desc}
 	return f
 }
 
-// userKey returns a key as its user knows it.
+// userKey strips the keyspace prefix from a logical key, for use in error messages.
 func userKey(logical []byte) []byte {
 	if _, key, err := keys.DecodeUser(logical); err == nil {
 		return key
@@ -319,7 +331,7 @@ func userKey(logical []byte) []byte {
 	return logical
 }
 
-// enter passes the gate of a range, unless the request is inside.
+// enter acquires an admission slot of a range, unless the request already holds one for that range.
 func (q *Request) enter(id base.RangeID) error {
 	limiter := q.router.limiter
 	if !q.Gated || q.admittedTo == id {
@@ -331,7 +343,7 @@ func (q *Request) enter(id base.RangeID) error {
 			return err
 		}
 	} else if !limiter.TryEnter(id) {
-		return fault.New(fault.Busy, "range %d gets more requests than it can answer", id).OnRange(id)
+		return fault.New(fault.Busy, "range %d is overloaded: too many requests are in flight", id).OnRange(id)
 	}
 	q.admittedTo = id
 	return nil
@@ -344,14 +356,16 @@ func (q *Request) exit() {
 	}
 }
 
-// finalError is the error of a command that was refused when it was applied. It holds for all tries of
-// its request, earlier ones included (K10).
+// finalError wraps a rejection that the state machine returned when it applied a command. The
+// rejection holds for all attempts of the request, including earlier ones with an unknown outcome
+// (K10).
 type finalError struct{ error }
 
-// Unwrap returns the refusal.
+// Unwrap returns the rejection.
 func (v finalError) Unwrap() error { return v.error }
 
-// handleError decides by a try's error whether the request is done.
+// handleError decides from the outcome of an attempt whether to finish or retry the request. err is
+// nil if the attempt succeeded.
 func (q *Request) handleError(err error) {
 	q.state.Store(running)
 	if final, ok := err.(finalError); ok {
@@ -375,7 +389,8 @@ func (q *Request) handleError(err error) {
 		q.finish(nil)
 	case blockedByTxn(err) && q.lockRetries+1 != q.MaxLockRetries:
 		q.retryAfterLock(err)
-	case safeToRetry(err), kind == fault.Deadline && (!q.Writes || q.Repeatable), kind == fault.UnknownOutcome && q.Repeatable:
+	case safeToRetry(err), kind == fault.Deadline && (!q.Writes || q.Repeatable), kind == fault.UnknownOutcome &&
+		q.Repeatable:
 		q.learn(err)
 		q.retry(err)
 	default:
@@ -383,20 +398,20 @@ func (q *Request) handleError(err error) {
 	}
 }
 
-// maxPause bounds the pause between two tries. So a request that waits for a failover adds at
-// most half of it.
+// maxPause caps the backoff between two attempts. On average, backoff therefore adds about half of
+// this to the latency of a request that waits for a failover.
 const maxPause = 100 * time.Millisecond
 
-// retry begins another try. The second one follows at once if the error has corrected the cache;
-// else there is a pause, which grows.
+// retry schedules another attempt with exponential backoff. The first retry is immediate if the
+// error has corrected the route cache.
 func (q *Request) retry(cause error) {
 	d, atOnce := 5*time.Millisecond<<min(q.attempt, 6), q.attempt == 0 && correctsRoute(cause)
 	q.attempt++
 	q.scheduleAttempt(d, atOnce, cause)
 }
 
-// retryAfterLock begins another try at the same place, when the transaction whose lock it met is
-// probably over. Most take two rounds of replication.
+// retryAfterLock schedules another attempt on the same node, for a time when the transaction that
+// holds the lock has probably finished. Most transactions take two rounds of replication.
 func (q *Request) retryAfterLock(cause error) {
 	d := 2 * time.Millisecond << min(q.lockRetries, 6)
 	if q.lockRetries++; q.lockRetries == 1 {
@@ -405,7 +420,8 @@ func (q *Request) retryAfterLock(cause error) {
 	q.scheduleAttempt(d, false, cause)
 }
 
-// scheduleAttempt begins another try at once, or after about so long.
+// scheduleAttempt starts another attempt, immediately if atOnce is set and otherwise after d with
+// random jitter.
 func (q *Request) scheduleAttempt(d time.Duration, atOnce bool, cause error) {
 	q.lastErr = cause
 	d = min(d, maxPause)
@@ -426,16 +442,16 @@ func (q *Request) scheduleAttempt(d time.Duration, atOnce bool, cause error) {
 	}
 }
 
-// correctsRoute says that another try goes elsewhere, because the error names the leader or the route
-// was dropped.
+// correctsRoute reports whether the next attempt will go to a different node or range, because the
+// error names the leader or invalidates the cached route.
 func correctsRoute(err error) bool {
 	f := fault.As(err)
 	return f.Kind == fault.WrongRange || f.Kind == fault.RangeNotFound || f.Kind == fault.NotLeader && f.Leader != 0
 }
 
-// Watch arms a timer that ends a begun request when its time is over. A request that is tried
-// again has one. The first try of most requests needs none, because its answer is sure to come in
-// time; a task that cannot promise that calls Watch.
+// Watch arms a timer that ends an asynchronous request at its deadline. Every retried request has
+// such a timer. The first attempt usually needs none, because its response is guaranteed to arrive
+// in time. A task that cannot guarantee that must call Watch.
 func (q *Request) Watch() {
 	if q.steps != nil || q.expiry.Load() != nil {
 		return
@@ -479,7 +495,8 @@ func (q *Request) end(err error) {
 	}
 }
 
-// timeoutError is the error of a request that had no effect until its time ran out.
+// timeoutError returns the error for a request that timed out or was cancelled without taking
+// effect.
 func (q *Request) timeoutError() error {
 	if q.router.stopping() && q.ctx.Err() != context.Canceled {
 		return fault.Wrap(fault.Stopped, q.lastErr, "the node is shutting down")
@@ -492,7 +509,7 @@ func (q *Request) timeoutError() error {
 
 func timeoutError(ctx context.Context, id base.RangeID, last error) error {
 	if ctx.Err() == context.Canceled {
-		return fault.Wrap(fault.Cancelled, ctx.Err(), "the caller went away")
+		return fault.Wrap(fault.Cancelled, ctx.Err(), "the caller cancelled the request")
 	}
 	var f *fault.Error
 	switch cause := fault.KindOf(last); {
@@ -501,38 +518,40 @@ func timeoutError(ctx context.Context, id base.RangeID, last error) error {
 	case cause == fault.Unavailable && fault.As(last).Remedy == command.RestoringRemedy:
 		return fault.Wrap(fault.Deadline, last, "the request timed out").OnRange(id).WithRemedy(command.RestoringRemedy)
 	case id == 0:
-		f = fault.New(fault.Deadline, "the range could not be looked up in time")
+		f = fault.New(fault.Deadline, "timed out while looking up the range")
 	case last != nil && (cause == fault.NotLeader || cause == fault.Unavailable):
-		f = fault.New(fault.Deadline, "range %d has no leader with a majority of its replicas", id)
+		f = fault.New(fault.Deadline, "range %d has no leader that can reach a majority of its replicas", id)
 	default:
-		f = fault.New(fault.Deadline, "range %d did not answer in time", id)
+		f = fault.New(fault.Deadline, "range %d did not respond in time", id)
 	}
-	f = f.OnRange(id).WithRemedy("see `almanac cluster ranges` and bring its nodes back")
+	f = f.OnRange(id).
+		WithRemedy("find the range's nodes with `almanac cluster ranges`, and restart those that are down")
 	if last != nil {
 		f.Cause = last
 	}
 	return f
 }
 
-// noResponseError is the error of a write that was sent and not answered in time.
+// noResponseError returns the error for a write that was sent but got no response in time.
 func (q *Request) noResponseError() error {
 	id := q.route.Desc.Range
 	cause := q.ctx.Err()
 	if cause == nil {
 		cause = context.DeadlineExceeded
 	}
-	return fault.Wrap(fault.UnknownOutcome, cause, "no answer from range %d; the write may or may not take effect",
+	return fault.Wrap(fault.UnknownOutcome, cause, "no response from range %d; the write may or may not take effect",
 		id).OnRange(id)
 }
 
-// blockedByTxn says that transactions hold up a request: it met a lock or a turn, or even the line of those
-// that wait for their end is full.
+// blockedByTxn reports whether other transactions block the request: it ran into a lock or a key
+// reservation, or the lock wait queue is full.
 func blockedByTxn(err error) bool {
 	kind := fault.KindOf(err)
 	return kind == fault.Locked || kind == fault.Busy && fault.As(err).RetryAfterMS > 0
 }
 
-// safeToRetry says that an error rules out any effect, and that another try may succeed.
+// safeToRetry reports whether an error guarantees that the attempt had no effect, and a retry may
+// succeed.
 func safeToRetry(err error) bool {
 	switch fault.KindOf(err) {
 	case fault.NotLeader, fault.RangeNotFound, fault.WrongRange, fault.Restamp, fault.Unavailable, fault.Stopped:

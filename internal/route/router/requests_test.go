@@ -10,9 +10,9 @@ import (
 	"github.com/almanacdb/almanac/internal/test/routertest"
 )
 
-// A client's tries have one effect and one answer, whichever nodes it asks (K10). Its request
-// number begins with a time at most 5 minutes ago. If the oracle has not quite reached it, the try
-// waits.
+// All attempts of a client's request have one effect and one result, whichever nodes receive them
+// (K10). The time in the request ID must be at most 5 minutes old. If the oracle has not quite
+// reached that time, the attempt waits.
 func TestClientRetriesAreIdempotent(t *testing.T) {
 	c := routertest.New(t, "m")
 	now, err := c.Routers[0].FreshTimestamp(t.Context())

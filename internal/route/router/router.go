@@ -1,6 +1,6 @@
-// Package router brings requests from any node to the right range. It finds the range, asks its
-// leader, corrects its cache if that was wrong, and repeats requests where that is safe (K10, R5).
-// It does not know the APIs of the gateways.
+// Package router routes requests from any node to the range that holds their keys. It looks up the
+// range, sends the request to its leader, corrects the route cache when it is stale, and retries
+// where that is safe (K10, R5). The package is independent of the client-facing APIs.
 package router
 
 import (
@@ -22,24 +22,26 @@ type Options struct {
 	Peers *rpc.Peers
 	// System returns the system range's descriptor.
 	System func() base.RangeDescriptor
-	// Timeout bounds a request whose context has no nearer deadline. Default 5 s.
+	// Timeout is the timeout of a request whose context has no earlier deadline. The default is 5
+	// s.
 	Timeout time.Duration
-	// Attempt bounds one try of a request that is safe to try again. Default 1 s.
+	// Attempt is the timeout of one attempt of a request that is safe to retry. The default is 1 s.
 	Attempt time.Duration
-	Observe *observe.Listener // nil: nobody listens
-	// RangeLimiter limit how many requests of clients each range serves at a time; nil: no limit.
+	Observe *observe.Listener // receives metrics events; may be nil
+	// RangeLimiter limits the number of concurrent client requests per range. If it is nil, there
+	// is no limit.
 	RangeLimiter *admission.RangeLimiter
 	Runtime
 }
 
-// Runtime is what begun requests need of the Go runtime, which is the default. A simulator has its
-// own.
+// Runtime provides the timers, goroutines and randomness that asynchronous requests use. The
+// default is the Go runtime, and the simulator supplies a deterministic one.
 type Runtime struct {
-	// AfterFunc runs f after a while, unless the timer is stopped before.
+	// AfterFunc runs f after d, unless the timer is stopped first.
 	AfterFunc func(d time.Duration, f func()) Timer
-	// Background runs f without holding up the caller.
+	// Background runs f without blocking the caller.
 	Background func(f func())
-	// Random returns a duration from 0 up to d.
+	// Random returns a random duration in [0, d).
 	Random func(d time.Duration) time.Duration
 }
 
@@ -98,11 +100,11 @@ func New(o Options) *Router {
 	return r
 }
 
-// Runtime returns what begun requests need, for those that begin several.
+// Runtime returns the router's Runtime, for callers that build on asynchronous requests.
 func (r *Router) Runtime() *Runtime { return &r.opts.Runtime }
 
-// Enter takes a place at the gate of the range that holds a key, for a request that is no single
-// Request. The caller gives it back.
+// Enter acquires an admission slot of the range that holds key, for an operation that consists of
+// several Requests. The caller must call leave to release the slot.
 func (r *Router) Enter(ctx context.Context, key []byte) (leave func(), err error) {
 	rt, err := r.Lookup(ctx, key)
 	if err == nil {
@@ -114,13 +116,15 @@ func (r *Router) Enter(ctx context.Context, key []byte) (leave func(), err error
 	return func() { r.limiter.Leave(rt.Desc.Range) }, nil
 }
 
-// Bound gives ctx the router's timeout, or a nearer deadline.
+// Bound returns a context with the router's timeout, or with a deadline just before that of ctx if
+// that is earlier.
 func (r *Router) Bound(ctx context.Context) (context.Context, context.CancelFunc) {
 	return within(ctx, r.timeout(r.opts.Timeout))
 }
 
-// within gives ctx a timeout, or a deadline a little before its own if that is nearer: so a
-// caller that waits until its deadline still hears the reason.
+// within returns a context with the given timeout, or with a deadline slightly before that of ctx
+// if that is earlier. The margin lets a caller receive the specific error before its own deadline
+// expires.
 func within(ctx context.Context, timeout time.Duration) (context.Context, context.CancelFunc) {
 	if at, ok := ctx.Deadline(); ok {
 		timeout = min(timeout, withCallerMargin(time.Until(at)))
@@ -128,10 +132,11 @@ func within(ctx context.Context, timeout time.Duration) (context.Context, contex
 	return context.WithTimeout(ctx, timeout)
 }
 
-// withCallerMargin shortens a caller's timeout so that the answer arrives in time.
+// withCallerMargin shortens a caller's timeout so that the response reaches the caller in time.
 func withCallerMargin(d time.Duration) time.Duration { return d - min(d/10, 100*time.Millisecond) }
 
-// withResponseMargin shortens the timeout of one try so that its answer arrives in time.
+// withResponseMargin shortens the timeout of one attempt so that its response arrives before the
+// request's deadline.
 func withResponseMargin(d time.Duration) time.Duration {
 	return max(time.Millisecond, d-min(d/10, 50*time.Millisecond))
 }

@@ -145,8 +145,8 @@ func TestLearnCorrectsRouteCache(t *testing.T) {
 	}
 }
 
-// Of ranges that overlap, the one with the highest span epoch is right. What a split has left to an
-// older one is its part around the key that it was asked for.
+// Of two overlapping descriptors, the one with the higher span epoch wins. The older one is trimmed
+// to its remaining part around the key that was looked up.
 func TestRouteCacheKeepsNewerRoutes(t *testing.T) {
 	at := func(epoch, config uint64, d base.RangeDescriptor) base.RangeDescriptor {
 		d.SpanEpoch, d.ConfigEpoch = epoch, config
@@ -210,7 +210,7 @@ func TestRouteCacheDemotesUnresponsiveNode(t *testing.T) {
 	}
 }
 
-// However wrong the hint, every replica is asked in the end, soon.
+// Even with a wrong leader hint, every replica is contacted within a few attempts.
 func TestRetriesReachEveryReplica(t *testing.T) {
 	r, _, _ := newRouter(t)
 	for _, nodes := range [][]base.NodeID{{1}, {1, 2}, {1, 2, 3}, {1, 2, 3, 4, 5}} {
@@ -232,7 +232,7 @@ func TestRetriesReachEveryReplica(t *testing.T) {
 	}
 }
 
-// Only errors which say that nothing was done are tried again.
+// Only errors that rule out any effect are retried.
 func TestOnlySafeErrorsAreRetried(t *testing.T) {
 	again := []fault.Kind{
 		fault.NotLeader, fault.RangeNotFound, fault.WrongRange, fault.Restamp, fault.Unavailable, fault.Stopped,
@@ -247,8 +247,8 @@ func TestOnlySafeErrorsAreRetried(t *testing.T) {
 	}
 }
 
-// A read waits for a barrier that was asked for after it came, and shares it with all
-// that came meanwhile.
+// A read waits for a read index that was requested after the read arrived, and shares it with all
+// reads that arrived in the meantime.
 func TestReadsShareReadIndexRequests(t *testing.T) { synctest.Test(t, barriersAreShared) }
 
 func barriersAreShared(t *testing.T) {
@@ -324,19 +324,19 @@ func TestHull(t *testing.T) {
 	}
 }
 
-// Who ran out of time hears what stood in the way: a range without a leader only if that was
-// the last answer.
+// A timeout error names its cause. It reports a range without a leader only if the last response
+// indicated that.
 func TestTimeoutErrorNamesCause(t *testing.T) {
 	for _, tc := range []struct {
 		id   base.RangeID
 		last error
 		want string
 	}{
-		{0, fault.New(fault.Unavailable, "away"), "the range could not be looked up in time"},
-		{5, fault.NotLeaderOf(5, 0), "range 5 has no leader with a majority of its replicas"},
-		{5, fault.New(fault.Unavailable, "away"), "range 5 has no leader with a majority of its replicas"},
-		{5, fault.New(fault.Restamp, "late"), "range 5 did not answer in time"},
-		{5, nil, "range 5 did not answer in time"},
+		{0, fault.New(fault.Unavailable, "away"), "timed out while looking up the range"},
+		{5, fault.NotLeaderOf(5, 0), "range 5 has no leader that can reach a majority of its replicas"},
+		{5, fault.New(fault.Unavailable, "away"), "range 5 has no leader that can reach a majority of its replicas"},
+		{5, fault.New(fault.Restamp, "late"), "range 5 did not respond in time"},
+		{5, nil, "range 5 did not respond in time"},
 	} {
 		err := timeoutError(t.Context(), tc.id, tc.last)
 		if fault.KindOf(err) != fault.Deadline || !strings.Contains(err.Error(), tc.want) ||

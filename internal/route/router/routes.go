@@ -16,17 +16,17 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 )
 
-// Route is a range as the gateway last knew it, with its leader at that time.
+// Route is a cached range descriptor, together with the last known leader of the range.
 type Route struct {
 	Desc   base.RangeDescriptor
-	Leader base.NodeID // 0: unknown
+	Leader base.NodeID // 0 if unknown
 }
 
-// routeCache keeps routes by span. They may be old; the replica that a request asks corrects
-// them (R5).
+// routeCache caches routes by span. An entry may be stale; the replica that receives a misrouted
+// request returns the correction (R5).
 type routeCache struct {
 	mu     sync.RWMutex
-	routes []*Route // by start of span; spans do not overlap
+	routes []*Route // sorted by start key; the spans do not overlap
 }
 
 func (c *routeCache) search(key []byte) (int, bool) {
@@ -50,9 +50,10 @@ func (c *routeCache) get(key []byte) (*Route, bool) {
 	return c.routes[i], true
 }
 
-// put remembers a range that holds key, and the node that probably leads it; 0: unknown. If a newer
-// range owns a part of its span, put leaves that out: the descriptor is from before a split or a
-// merge.
+// put caches the descriptor of a range that holds key, with its probable leader (0 if unknown). If
+// a newer cached range owns part of the span, the descriptor predates a split or a merge. put then
+// trims the span to the remaining part around key, or ignores the descriptor if the newer range
+// owns key itself.
 func (c *routeCache) put(d base.RangeDescriptor, leader base.NodeID, key []byte) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -79,14 +80,14 @@ func (c *routeCache) put(d base.RangeDescriptor, leader base.NodeID, key []byte)
 	c.routes = slices.Insert(c.routes, i, &Route{Desc: d, Leader: leader})
 }
 
-// newer says whether a is later than b, which shares keys with it: successive owners of a key have
-// rising span epochs.
+// newer reports whether descriptor a is more recent than the overlapping descriptor b. Successive
+// owners of a key have increasing span epochs.
 func newer(a, b *base.RangeDescriptor) bool {
 	return a.SpanEpoch > b.SpanEpoch ||
 		a.SpanEpoch == b.SpanEpoch && a.Range == b.Range && a.ConfigEpoch > b.ConfigEpoch
 }
 
-// setLeader remembers the leader of a range.
+// setLeader updates the cached leader of a range.
 func (c *routeCache) setLeader(id base.RangeID, leader base.NodeID) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -97,7 +98,7 @@ func (c *routeCache) setLeader(id base.RangeID, leader base.NodeID) {
 	}
 }
 
-// after returns the node of the replica that is listed after a node's.
+// after returns the node of the next replica in the descriptor's list, wrapping around at the end.
 func (r *Route) after(node base.NodeID) base.NodeID {
 	list := r.Desc.Replicas
 	if i := slices.IndexFunc(list, func(d base.ReplicaDescriptor) bool { return d.Node == node }); i >= 0 {
@@ -106,8 +107,9 @@ func (r *Route) after(node base.NodeID) base.NodeID {
 	return node
 }
 
-// markUnresponsive notes that a node did not answer. If requests asked it first, they ask the next
-// replica first from now on: the node may be frozen, and the others know the leader.
+// markUnresponsive records that a node did not respond. If that node was the first choice for the
+// range, the next replica becomes the first choice: the node may be hung, and the other replicas
+// know the leader.
 func (c *routeCache) markUnresponsive(id base.RangeID, node base.NodeID) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -120,7 +122,7 @@ func (c *routeCache) markUnresponsive(id base.RangeID, node base.NodeID) {
 	}
 }
 
-// drop forgets a range, unless the cache has heard of a later span of it.
+// drop removes a route, unless the cache already has a later span epoch of that range.
 func (c *routeCache) drop(rt *Route) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -129,14 +131,14 @@ func (c *routeCache) drop(rt *Route) {
 	})
 }
 
-// dropSpan forgets the ranges that lie in a span.
+// dropSpan removes the routes of all ranges that lie within a span.
 func (c *routeCache) dropSpan(s base.Span) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.routes = slices.DeleteFunc(c.routes, func(r *Route) bool { return s.Contains(r.Desc.Span) })
 }
 
-// Known returns the range that holds key as this node last knew it.
+// Known returns the cached route of the range that holds key. It never contacts another node.
 func (r *Router) Known(key []byte) (*Route, bool) {
 	rt, ok := r.routes.get(key)
 	if ok && rt.Desc.Range != base.SystemRange {
@@ -149,8 +151,8 @@ func (r *Router) Known(key []byte) (*Route, bool) {
 	return rt, ok
 }
 
-// Lookup returns the range that holds key, from the cache or the catalogue. Its context is one of
-// Bound.
+// Lookup returns the route of the range that holds key, from the cache or else from the catalogue.
+// ctx must have a deadline; see Bound.
 func (r *Router) Lookup(ctx context.Context, key []byte) (*Route, error) {
 	if rt, ok := r.Known(key); ok {
 		return rt, nil
@@ -160,17 +162,18 @@ func (r *Router) Lookup(ctx context.Context, key []byte) (*Route, error) {
 	return q.route, err
 }
 
-// Remember corrects the cache with a range's descriptor.
+// Remember adds a range descriptor to the route cache.
 func (r *Router) Remember(d base.RangeDescriptor) { r.routes.put(d, 0, d.Span.Start) }
 
-// Forget drops the ranges that lie in a span from the cache.
+// Forget removes the routes of all ranges that lie within a span from the cache.
 func (r *Router) Forget(s base.Span) { r.routes.dropSpan(s) }
 
-// lookupOptions is how many ranges a look at the catalogue reads: a request for several of them needs one
-// look.
+// lookupOptions makes a catalogue lookup prefetch the following ranges too, so that a request over
+// several adjacent ranges needs only one lookup.
 var lookupOptions = mvcc.RangeOptions{Limit: 16}
 
-// lookUp reads the range that holds key from the catalogue, and goes on with the try.
+// lookUp reads the descriptor of the range that holds key from the catalogue, and then continues
+// the attempt.
 func (q *Request) lookUp(key []byte) {
 	q.state.Store(waiting)
 	read := newReadTask(wire.ReadRequest{
@@ -189,7 +192,7 @@ func (q *Request) lookUp(key []byte) {
 	invariant.Check(begun, "the system range's route is always known")
 }
 
-// lookedUp goes on once the catalogue has answered.
+// lookedUp continues the request after a catalogue lookup.
 func (q *Request) lookedUp(err error) {
 	q.state.Store(running)
 	switch {
@@ -203,7 +206,8 @@ func (q *Request) lookedUp(err error) {
 	}
 }
 
-// cacheDescriptors remembers the ranges of some records. The first one holds key, or found says why none does.
+// cacheDescriptors adds range descriptors from the catalogue to the route cache. The first one
+// should hold key. If none does, the returned error explains why.
 func (r *Router) cacheDescriptors(key []byte, kvs []mvcc.KeyValue) error {
 	holds := false
 	for i := range kvs {
@@ -222,23 +226,26 @@ func (r *Router) cacheDescriptors(key []byte, kvs []mvcc.KeyValue) error {
 	}
 	if p, err := keys.DecodePartition(key); err == nil {
 		return fault.New(fault.NotFound, "topic %d was deleted: no range holds its partition %d", p.Topic, p.Partition).
-			WithRemedy("look whether a topic of its name exists now: almanac topic list")
+			WithRemedy("check whether the topic has been recreated: almanac topic list")
 	}
 	if ks, _, err := keys.DecodeUser(key); err == nil && ks > base.DefaultKeyspace {
-		return fault.New(fault.NotFound, "the keyspace was deleted a moment ago").
-			WithRemedy("try again if another one has its name now: almanac keyspace list")
+		return fault.New(fault.NotFound, "the keyspace was just deleted").
+			WithRemedy("retry if a keyspace with the same name has been created since: almanac keyspace list")
 	}
-	// The other keyspaces are covered whole, once the first leader has written the catalogue.
+	// The system and default keyspaces are always fully covered by ranges, once the cluster's first
+	// leader has written the catalogue.
 	return noCatalogue()
 }
 
 func noCatalogue() *fault.Error {
-	return fault.New(fault.Unavailable, "the cluster is being formed: its catalogue of ranges is not written yet").
-		OnRange(base.SystemRange).WithRemedy("try again in a moment")
+	return fault.New(fault.Unavailable,
+		"the cluster is still initializing: its catalogue of ranges has not been written yet").
+		OnRange(base.SystemRange).WithRemedy("retry shortly")
 }
 
-// pickLeader returns the node that an attempt asks: the leader that the local replica knows, else
-// the one that the cache knows, else a replica, another one with each attempt.
+// pickLeader returns the node to which an attempt is sent. It prefers the leader that the local
+// replica knows, and then the cached leader. Without such a hint, and on most retries, it cycles
+// through the replicas.
 func (r *Router) pickLeader(rt *Route, attempt int) base.NodeID {
 	if attempt == 0 || attempt%3 == 1 {
 		if v := r.store.Replica(rt.Desc.Range); v != nil && v.Leader != 0 {
@@ -251,15 +258,16 @@ func (r *Router) pickLeader(rt *Route, attempt int) base.NodeID {
 	if len(rt.Desc.Replicas) == 0 {
 		return r.store.Node()
 	}
-	// Every third attempt follows a hint; the others ask all replicas in turn.
+	// Every third attempt follows a leader hint, and the others visit the replicas round-robin.
 	round := attempt - (attempt+1)/3
 	return rt.Desc.Replicas[round%len(rt.Desc.Replicas)].Node
 }
 
-// Leader returns the node that orders a range, as far as this node knows.
+// Leader returns the presumed leader of a range.
 func (r *Router) Leader(rt *Route) base.NodeID { return r.pickLeader(rt, 0) }
 
-// learn corrects the cache with what the node that was asked knows (R5).
+// learn corrects the route cache with the descriptors and the leader hint that an error carries
+// (R5).
 func (q *Request) learn(err error) {
 	f, cache := fault.As(err), &q.router.routes
 	for _, d := range f.Routes {

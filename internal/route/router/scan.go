@@ -10,17 +10,17 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 )
 
-// scan reads a span piece by piece, all as of one timestamp.
+// scan reads a span in chunks, all at one timestamp.
 type scan struct {
 	*Router
 	options mvcc.RangeOptions
 	found   func(at base.Timestamp, kvs []mvcc.KeyValue) error
-	final   finalReplica // of the range that is being read
+	final   finalReplica // lets later chunks of the same range skip the read index
 }
 
-// Scan reads a span of any size, as of o.At; 0 means now. It calls found first without keys, and
-// then with one piece after another. Each has about o.Bytes, and a time limit of its own. An error
-// of found ends the scan.
+// Scan reads a span of any size at timestamp o.At, or at a fresh timestamp if that is 0. It calls
+// found once without keys to report the timestamp, and then once for each chunk. A chunk has about
+// o.Bytes bytes and its own timeout. If found returns an error, the scan stops.
 func (r *Router) Scan(
 	ctx context.Context, span base.Span, o mvcc.RangeOptions, found func(base.Timestamp, []mvcc.KeyValue) error,
 ) error {
@@ -58,7 +58,7 @@ func (s *scan) span(ctx context.Context, span base.Span) error {
 	return nil
 }
 
-// part scans a span that one range held a moment ago.
+// part scans a span that lies in one range according to the route cache.
 func (s *scan) part(ctx context.Context, part base.Span) error {
 	for {
 		bounded, cancel := s.Bound(ctx)

@@ -12,7 +12,8 @@ import (
 	"github.com/almanacdb/almanac/internal/test/routertest"
 )
 
-// A scan of many ranges returns each key once, as of its revision, whatever is written meanwhile.
+// A scan of many ranges returns each key once, as of the scan's revision, despite concurrent
+// writes.
 func TestScanOverRanges(t *testing.T) {
 	c := routertest.New(t, letters()...)
 	write := func(value string) {
@@ -61,8 +62,8 @@ func TestScanOverRanges(t *testing.T) {
 	}
 }
 
-// All pieces of a scan are as of one timestamp, also where a write below that is still being saved
-// when the first piece is read.
+// All chunks of a scan are read at one timestamp, even if a write below that timestamp is still
+// being persisted when the first chunk is read.
 func TestScanWaitsForInFlightWrites(t *testing.T) {
 	c := routertest.New(t, "m")
 	write := func(k, value string) base.Timestamp {

@@ -10,14 +10,15 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 )
 
-// SplitAt has a range start at each of some logical keys, which are in order. After a failure it
-// may be repeated.
+// SplitAt splits ranges so that a range starts at each of the given logical keys, which must be
+// sorted. It is safe to retry after a failure.
 //
-// A range splits once at a time, and that takes as long as an election. So the key in the middle
-// comes first, then those in the middle of both halves at the same time, and so on.
+// A range can run only one split at a time, and a split takes as long as an election. SplitAt
+// therefore bisects: it splits at the middle key first, then at the middle keys of both halves in
+// parallel, and so on.
 func (r *Router) SplitAt(ctx context.Context, keys [][]byte) error {
 	for step := 1 << bits.Len(uint(len(keys))) >> 1; step > 0; step /= 2 {
-		odd := (len(keys)/step + 1) / 2 // multiples of step, among the numbers of the keys
+		odd := (len(keys)/step + 1) / 2 // number of odd multiples of step in 1..len(keys)
 		if err := each(ctx, odd, func(ctx context.Context, i int) error {
 			return r.splitAt(ctx, keys[(2*i+1)*step-1])
 		}); err != nil {
@@ -27,18 +28,19 @@ func (r *Router) SplitAt(ctx context.Context, keys [][]byte) error {
 	return nil
 }
 
-// splitAt splits a range, unless one starts at the key already.
+// splitAt splits the range that holds key, unless a range already starts at that key.
 func (r *Router) splitAt(ctx context.Context, key []byte) error {
 	d, err := r.RangeAt(ctx, key)
 	if err != nil || bytes.Equal(d.Span.Start, key) {
 		return err
 	}
-	// if there is no range, placement says why
+	// If no range holds the key, placement returns an error that explains why.
 	_, err = r.CallPlacement(ctx, &wire.PlacementRequest{Split: &wire.Split{Key: key, SpanEpoch: d.SpanEpoch}})
 	return err
 }
 
-// RangeAt returns the range that owns a logical key, by the catalogue. Its id is 0 if none does.
+// RangeAt reads the descriptor of the range that holds a logical key from the catalogue. The range
+// ID in the result is 0 if there is no such range.
 func (r *Router) RangeAt(ctx context.Context, key []byte) (d base.RangeDescriptor, err error) {
 	list, err := r.Ranges(ctx, catalogue.RangesAfter(key), 1)
 	if len(list) > 0 && list[0].Span.ContainsKey(key) {

@@ -8,8 +8,9 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 )
 
-// Successors maps ids that guards may contain, but that no keyspace has, to the keyspaces that
-// those guards read: the ids of deleted keyspaces that were restored, and name references.
+// Successors returns, for each keyspace ID that an event guard may contain but that no existing
+// keyspace has, the keyspace that the guard reads instead. Such an ID is either that of a deleted
+// keyspace that has been restored, or a reference by name (catalogue.NameRef).
 func (r *Router) Successors(ctx context.Context) (map[base.KeyspaceID]base.KeyspaceID, error) {
 	results, _, err := r.Range(ctx, SuccessorReads(), 0, false)
 	if err != nil {
@@ -18,7 +19,7 @@ func (r *Router) Successors(ctx context.Context) (map[base.KeyspaceID]base.Keysp
 	return DecodeSuccessors(results)
 }
 
-// SuccessorReads returns the reads of the catalogue that Successors makes at one timestamp.
+// SuccessorReads returns the catalogue reads that Successors executes at one timestamp.
 func SuccessorReads() []mvcc.Op {
 	return []mvcc.Op{
 		{Kind: mvcc.OpRange, Span: catalogue.KeyspacesSpan()},

@@ -12,7 +12,7 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/rbac"
 )
 
-// Record reads one record of a table; ok is false if there is none.
+// Record reads one record of a catalogue table. ok is false if the record does not exist.
 func Record[T any](ctx context.Context, r *Router, table *catalogue.Table[T], key []byte) (t T, ok bool, err error) {
 	list, err := Records(ctx, r, table, base.PointSpan(key), false)
 	if err != nil || len(list) == 0 {
@@ -21,13 +21,18 @@ func Record[T any](ctx context.Context, r *Router, table *catalogue.Table[T], ke
 	return list[0], true, nil
 }
 
-// Records reads the records of a table in a span, linearizably. If there must be some, it waits for
-// the first one: the catalogue may not be written yet.
-func Records[T any](ctx context.Context, r *Router, table *catalogue.Table[T], span base.Span, mustExist bool) ([]T, error) {
+// Records executes a linearizable read of the records of a catalogue table in a span. If mustExist
+// is set, it retries until there is at least one record, because a new cluster may not have written
+// its catalogue yet.
+func Records[T any](
+	ctx context.Context, r *Router, table *catalogue.Table[T], span base.Span, mustExist bool,
+) ([]T, error) {
 	return records(ctx, r, table, wire.Read{Span: span}, mustExist)
 }
 
-func records[T any](ctx context.Context, r *Router, table *catalogue.Table[T], read wire.Read, mustExist bool) ([]T, error) {
+func records[T any](
+	ctx context.Context, r *Router, table *catalogue.Table[T], read wire.Read, mustExist bool,
+) ([]T, error) {
 	kvs, err := r.encodedRecords(ctx, read, mustExist)
 	if err != nil {
 		return nil, err
@@ -35,7 +40,7 @@ func records[T any](ctx context.Context, r *Router, table *catalogue.Table[T], r
 	return mvcc.DecodeValues(kvs, table.Decode)
 }
 
-// encodedRecords reads records of the catalogue with their revisions. See Records.
+// encodedRecords is like Records, but returns the records undecoded and with their revisions.
 func (r *Router) encodedRecords(ctx context.Context, read wire.Read, mustExist bool) ([]mvcc.KeyValue, error) {
 	t := newReadTask(wire.ReadRequest{Newest: true, Reads: []wire.Read{read}})
 	t.mustExist = mustExist
@@ -45,7 +50,8 @@ func (r *Router) encodedRecords(ctx context.Context, read wire.Read, mustExist b
 	return t.reply.Results[0].KVs, nil
 }
 
-// actionableCause returns the error behind a missed deadline if it tells the user what to do.
+// actionableCause returns the cause of a timeout if that cause has a remedy for the user, and err
+// otherwise.
 func actionableCause(err error) error {
 	if f := fault.As(err); f.Kind == fault.Deadline && f.Cause != nil {
 		if cause := fault.As(f.Cause); cause.Remedy != "" {
@@ -55,15 +61,15 @@ func actionableCause(err error) error {
 	return err
 }
 
-// Ranges returns the range descriptors whose records are in a span, such as catalogue.RangesOf
-// returns, and at most limit of them unless that is 0. If the span has all records, it waits until
-// there are some.
+// Ranges returns the range descriptors in a span of the catalogue, such as one from
+// catalogue.RangesOf. It returns at most limit descriptors, unless limit is 0. If the span covers
+// the whole range table, it waits until the table is not empty.
 func (r *Router) Ranges(ctx context.Context, in base.Span, limit int64) ([]base.RangeDescriptor, error) {
 	read := wire.Read{Span: in, Options: mvcc.RangeOptions{Limit: limit}}
 	return records(ctx, r, &catalogue.RangeTable, read, in.Contains(catalogue.RangesSpan()))
 }
 
-// Access reads who may do what, linearizably.
+// Access returns the users, roles and permissions, using a linearizable read of the catalogue.
 func (r *Router) Access(ctx context.Context) (*rbac.Snapshot, error) {
 	t := newReadTask(wire.ReadRequest{Newest: true, Reads: []wire.Read{{Span: catalogue.AccessSpan()}}})
 	if err := r.do(ctx, &t.Request); err != nil {
@@ -78,18 +84,18 @@ func (r *Router) Access(ctx context.Context) (*rbac.Snapshot, error) {
 	return all.AccessSnapshot(), nil
 }
 
-// placementTimeout bounds a change of the catalogue whose context has no nearer deadline:
-// new ranges must elect leaders.
+// placementTimeout is the timeout of a catalogue change whose context has no earlier deadline. It
+// is long because new ranges must elect leaders.
 const placementTimeout = 15 * time.Second
 
-// CallPlacement sends a request to placement. A change that may have been made is tried again
-// only if a second time changes nothing more.
+// CallPlacement sends a request to the placement service. After an unknown outcome, it retries only
+// if the request is idempotent.
 func (r *Router) CallPlacement(ctx context.Context, req *wire.PlacementRequest) (*wire.PlacementReply, error) {
-	// A node that has just started knows no level yet. Then placement waits, or refuses the
-	// request.
+	// A node that has just started does not know the cluster's feature level yet. It then leaves
+	// the check to placement, which waits or rejects the request.
 	if what, level := req.Newer(); r.store.Level() > 0 && r.store.Level() < level {
-		return nil, fault.New(fault.Unavailable, "not every node of the cluster is known to support %s", what).
-			WithRemedy("try again in a moment; if it stays so, run this version on all nodes")
+		return nil, fault.New(fault.Unavailable, "not all nodes have reported that they support %s", what).
+			WithRemedy("retry shortly; if the error persists, upgrade all nodes to this version")
 	}
 	timeout := placementTimeout
 	if req.ChangeAccess != nil {
@@ -103,7 +109,7 @@ func (r *Router) CallPlacement(ctx context.Context, req *wire.PlacementRequest) 
 	})
 	if err != nil {
 		if f := fault.As(err); f.Kind == fault.UnknownOutcome && f.Remedy == "" {
-			return nil, f.WithRemedy("look whether the change was made before trying again")
+			return nil, f.WithRemedy("check whether the change took effect before you retry")
 		}
 		return nil, err
 	}
@@ -111,7 +117,7 @@ func (r *Router) CallPlacement(ctx context.Context, req *wire.PlacementRequest) 
 	return reply, reply.Decode(body)
 }
 
-// Heartbeat reports to placement and returns its answer.
+// Heartbeat sends this node's heartbeat to placement and returns the reply.
 func (r *Router) Heartbeat(ctx context.Context, h *wire.Heartbeat) (*wire.HeartbeatReply, error) {
 	body, err := r.callSystem(ctx, r.opts.Timeout, wire.MethodHeartbeat, h.Append(nil), &Request{})
 	if err != nil {
@@ -122,15 +128,16 @@ func (r *Router) Heartbeat(ctx context.Context, h *wire.Heartbeat) (*wire.Heartb
 		return nil, err
 	}
 	r.invalidate(reply.AsOf)
-	for _, d := range reply.Create { // they are newer than what this node has
+	for _, d := range reply.Create { // these descriptors are newer than the cached ones
 		r.Remember(d)
 	}
 	return reply, nil
 }
 
-// callSystem calls a method at the leader of the system range. The node may have frozen, so it
-// gets a report only for as long as one attempt may take, and a change, whose outcome would be
-// unknown then, only once it has proved that it leads.
+// callSystem calls a method on the leader of the system range, which may be hung. A heartbeat is
+// therefore limited to the timeout of one attempt. A placement request is sent only after the node
+// has confirmed its leadership with a read index, because a change sent to a hung node would have
+// an unknown outcome.
 func (r *Router) callSystem(
 	ctx context.Context, timeout time.Duration, m wire.Method, body []byte, q *Request,
 ) (reply []byte, err error) {

@@ -12,8 +12,8 @@ import (
 	"github.com/almanacdb/almanac/internal/network/wire"
 )
 
-// A change of the catalogue that placement did not answer may have been made; a question
-// that it did not answer changed nothing.
+// If placement does not respond, a catalogue change has an unknown outcome, whereas a read-only
+// request has changed nothing.
 func TestCallPlacementWithoutResponse(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		r, tap, _ := newRouter(t)
@@ -50,7 +50,7 @@ func TestCallPlacementWithoutResponse(t *testing.T) {
 	})
 }
 
-// Placement's own reason for why nothing was done reaches the caller whose time ran out.
+// A caller that times out receives placement's own reason for rejecting the request.
 func TestCallPlacementReportsCauseOnTimeout(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		r, tap, _ := newRouter(t)
