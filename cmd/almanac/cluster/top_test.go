@@ -18,7 +18,7 @@ func seen() *almanacv1.OverviewResponse {
 		}, Missing: []string{"what node 2 does is missing"},
 		Nodes: []*almanacv1.NodeOverview{
 			{Node: &almanacv1.Node{NodeId: 1, Alive: true, State: "up", Bytes: 3 << 20},
-				Now: map[string]float64{"almanac_writes_total": 5, "almanac_reads_total": 2.5}, WaitFlags: 4},
+				Now: map[string]float64{"almanac_writes_total": 5, "almanac_reads_total": 2.5}, Waiting: 4},
 			{Node: &almanacv1.Node{NodeId: 2, State: "down", Bytes: 9 << 20}},
 		},
 		Groups: []*almanacv1.GroupOverview{
