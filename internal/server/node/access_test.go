@@ -44,7 +44,7 @@ const (
 	denied   = client.Reason("permission_denied")
 )
 
-func TestRightsHoldOverEachWayIn(t *testing.T) {
+func TestPermissionsApplyToEveryAPI(t *testing.T) {
 	t.Parallel()
 	o := testOptions(t.TempDir())
 	o.HTTPAPI = true

@@ -13,11 +13,11 @@ import (
 
 // A founding node that is away when the cluster is formed keeps its place. When it comes, it gets
 // new replicas instead of those that never began.
-func TestAFounderThatIsAwayKeepsItsPlace(t *testing.T) {
+func TestAbsentFounderKeepsItsNodeID(t *testing.T) {
 	t.Parallel()
 	options := joined(t, 3)
 	nodes := startAll(t, options[:2])
-	if _, _, err := nodes[0].formation.Init(poll.Context(t, 20*time.Second)); err != nil {
+	if _, _, err := nodes[0].bootstrapper.Init(poll.Context(t, 20*time.Second)); err != nil {
 		t.Fatal(err)
 	}
 	put(t, connect(t, nodes...), "a", "1")

@@ -8,7 +8,7 @@ import (
 )
 
 // The kernel's uptime counts the time that the machine slept.
-func TestTheNodesClockIsTheKernelsUptime(t *testing.T) {
+func TestClockMatchesKernelUptime(t *testing.T) {
 	now := sinceBoot()
 	if now == nil {
 		t.Fatal("this machine tells no time since its boot")

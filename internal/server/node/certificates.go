@@ -91,7 +91,7 @@ func (n *Node) encrypt() error {
 	n.reportCerts(renewErr)
 	s.ChecksUsers = n.admin.Judges
 	n.ports.EnableTLS(s)
-	n.seal, n.dial = s, s.Dial
+	n.tls, n.dial = s, s.Dial
 	return nil
 }
 
@@ -132,13 +132,13 @@ func (n *Node) hosts() []string {
 	return slices.Compact(hosts)
 }
 
-// lookEvery is how often a node looks at the files with its certificates.
-const lookEvery = 10 * time.Second
+// certCheckInterval is how often a node looks at the files with its certificates.
+const certCheckInterval = 10 * time.Second
 
-// followCerts has the node go by what its operator changes about certificates, until ctx ends.
-func (n *Node) followCerts(ctx context.Context) {
+// watchCerts has the node go by what its operator changes about certificates, until ctx ends.
+func (n *Node) watchCerts(ctx context.Context) {
 	var warned []string
-	every(ctx, lookEvery, func() {
+	every(ctx, certCheckInterval, func() {
 		n.reloadCerts()
 		warnings := n.warnings(n.now())
 		for _, w := range warnings {
@@ -154,7 +154,7 @@ func (n *Node) followCerts(ctx context.Context) {
 // even if the renewal fails, because ca.crt may have revoked a CA.
 func (n *Node) reloadCerts() {
 	renewErr := n.renew(n.certs())
-	n.reportCerts(renewErr, n.seal.Reload())
+	n.reportCerts(renewErr, n.tls.Reload())
 }
 
 // reportCerts replaces the problems with certificate files that the log and cluster status report.
@@ -174,22 +174,22 @@ func (n *Node) reportCerts(errs ...error) {
 	n.certProblems.Store(&problems)
 }
 
-// warnBefore is how long before its end a certificate is a problem that people hear of.
-const warnBefore = 30 * 24 * time.Hour
+// certExpiryWarning is how long before its end a certificate is a problem that people hear of.
+const certExpiryWarning = 30 * 24 * time.Hour
 
 // warnings says what is to be done about the node's certificate and encryption.
 func (n *Node) warnings(now time.Time) (list []string) {
-	if n.seal == nil {
+	if n.tls == nil {
 		return nil
 	}
 	if problems := n.certProblems.Load(); problems != nil {
 		list = append(list, *problems...)
 	}
-	if n.seal.Expiry().Sub(now) <= warnBefore {
+	if n.tls.Expiry().Sub(now) <= certExpiryWarning {
 		list = append(list, fmt.Sprintf(
 			"the certificate of the node at %s, or its CA, expires on %s: give the node a new one with almanac "+
 				"cert node",
-			n.PeerAddress(), n.seal.Expiry().Format(time.DateOnly)))
+			n.PeerAddress(), n.tls.Expiry().Format(time.DateOnly)))
 	}
 	if n.opts.Insecure {
 		list = append(list, fmt.Sprintf("the node at %s also takes connections without encryption: once all nodes "+
@@ -199,21 +199,21 @@ func (n *Node) warnings(now time.Time) (list []string) {
 	return list
 }
 
-// certificateEnds returns when the node's certificate ends; the zero time if it has none.
-func (n *Node) certificateEnds() time.Time {
-	if n.seal == nil {
+// certificateExpiry returns when the node's certificate ends; the zero time if it has none.
+func (n *Node) certificateExpiry() time.Time {
+	if n.tls == nil {
 		return time.Time{}
 	}
-	return n.seal.Expiry()
+	return n.tls.Expiry()
 }
 
 // Encrypts says whether the node's connections are encrypted.
-func (n *Node) Encrypts() bool { return n.seal != nil }
+func (n *Node) Encrypts() bool { return n.tls != nil }
 
 // RootCerts returns the directory with the certificate of root, if this node encrypts and has it.
 func (n *Node) RootCerts() string {
 	path := filepath.Join(n.opts.certs().Path, certs.Root)
-	if _, err := os.Stat(path); n.seal == nil || err != nil {
+	if _, err := os.Stat(path); n.tls == nil || err != nil {
 		return ""
 	}
 	return path

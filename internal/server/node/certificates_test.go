@@ -66,7 +66,7 @@ func connectAs(t *testing.T, dir string, nodes ...*Node) *client.Client {
 	return c
 }
 
-func TestWhoEncrypts(t *testing.T) {
+func TestOptionsDecideWhetherNodeUsesTLS(t *testing.T) {
 	for _, x := range []struct {
 		set  func(*Options)
 		want bool
@@ -129,7 +129,7 @@ func TestEncryptedCluster(t *testing.T) {
 }
 
 // A node that other machines reach needs certificates, unless it is a cluster of its own.
-func TestCertificatesAreMissing(t *testing.T) {
+func TestReachableNodeRequiresCertificates(t *testing.T) {
 	t.Parallel()
 	o := testOptions(t.TempDir())
 	o.Peer, o.Join = "0.0.0.0:0", []string{"127.0.0.1:1"}
@@ -141,7 +141,7 @@ func TestCertificatesAreMissing(t *testing.T) {
 }
 
 // A node alone needs nothing from its operator: it makes what it and root need.
-func TestANodeAloneMakesItsCertificates(t *testing.T) {
+func TestSingleNodeCreatesItsCertificates(t *testing.T) {
 	n := &Node{opts: testOptions(t.TempDir())}
 	n.opts.setDefaults()
 	var err error
@@ -198,7 +198,7 @@ func writes(t *testing.T, c *client.Client) (end func()) {
 }
 
 // The CA of a cluster changes under load, as docs/operating/security.md describes it, and no program notices.
-func TestANewAuthorityUnderLoad(t *testing.T) {
+func TestCARotationUnderLoad(t *testing.T) {
 	t.Parallel()
 	before, after := newAuthority(t), newAuthority(t)
 	var nodes []*Node
@@ -249,7 +249,7 @@ func TestANewAuthorityUnderLoad(t *testing.T) {
 			step.node(n.opts.Certs)
 			// the node does so every 10 s
 			poll.Until(t, 20*time.Second, step.what, func(context.Context) error {
-				return errors.Join(n.renew(n.certs()), n.seal.Reload())
+				return errors.Join(n.renew(n.certs()), n.tls.Reload())
 			})
 		}
 		put(t, root, "a", step.what)
@@ -264,7 +264,7 @@ func TestANewAuthorityUnderLoad(t *testing.T) {
 
 // A cluster without certificates gets them without a stop: nodes take both kinds of connections
 // until all of them encrypt.
-func TestAnOpenClusterCloses(t *testing.T) {
+func TestTLSCanBeEnabledWithoutDowntime(t *testing.T) {
 	t.Parallel()
 	ca := newAuthority(t)
 	options := joined(t, 3)
@@ -324,7 +324,7 @@ func TestAnOpenClusterCloses(t *testing.T) {
 
 // A node that comes with another CA, without one, or with a clock that is far off does not get into
 // a cluster, and its log names what is wrong.
-func TestAStrangerDoesNotJoin(t *testing.T) {
+func TestUntrustedNodeCannotJoin(t *testing.T) {
 	t.Parallel()
 	ca := newAuthority(t)
 	o := testOptions(t.TempDir())
@@ -414,7 +414,7 @@ func TestCertificatesAreRevoked(t *testing.T) {
 }
 
 // A node goes by the oracle's time once it knows that: a clock that is wrong ends no certificate.
-func TestCertificatesGoByTheOraclesTime(t *testing.T) {
+func TestCertificateValidityUsesOracleTime(t *testing.T) {
 	t.Parallel()
 	ca := newAuthority(t)
 	o := testOptions(t.TempDir())

@@ -20,7 +20,7 @@ import (
 
 // The server for tests of other programs answers their clients like a node, however the topic
 // replicates there.
-func TestServerInMemoryAnswersLikeANode(t *testing.T) {
+func TestInMemoryServerBehavesLikeANode(t *testing.T) {
 	t.Parallel()
 	s := clienttest.Start()
 	t.Cleanup(s.Stop)

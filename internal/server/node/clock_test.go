@@ -10,10 +10,10 @@ import (
 )
 
 // The part of the clock that Go keeps stands still while the machine sleeps; the clock does not.
-func TestTheNodesClockGoesOnWhileTheMachineSleeps(t *testing.T) {
+func TestClockAdvancesDuringSuspend(t *testing.T) {
 	asleep, set := time.Duration(0), time.Duration(0)
 	awake := clock.NewSystem()
-	c := newSleepless(awake, func() (clock.Mono, time.Duration) {
+	c := newSuspendAwareClock(awake, func() (clock.Mono, time.Duration) {
 		now, ahead := awake.Both()
 		return now, ahead + asleep + set
 	}, func() time.Duration { return time.Duration(awake.Coarse()) + asleep })
@@ -38,7 +38,7 @@ func TestTheNodesClockGoesOnWhileTheMachineSleeps(t *testing.T) {
 }
 
 // Time never goes back, whoever reads it, and whatever processor a thread loses between two clocks.
-func TestTheNodesClockNeverGoesBack(t *testing.T) {
+func TestClockNeverGoesBackward(t *testing.T) {
 	c := newClock()
 	var latest atomic.Int64
 	var wg sync.WaitGroup

@@ -26,10 +26,10 @@ func (f *failure) set(err error) {
 }
 
 // finish ends the node although nothing is wrong with it.
-func (f *failure) finish(why string) {
+func (f *failure) finish(reason string) {
 	var none error
 	if f.first.CompareAndSwap(nil, &none) {
-		f.logger.Info("the node ends", "why", why)
+		f.logger.Info("the node ends", "why", reason)
 		f.errs <- nil
 	}
 }

@@ -14,43 +14,43 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 )
 
-// figures tell other nodes, and this one, what this node does.
-type figures struct {
+// statsServer tell other nodes, and this one, what this node does.
+type statsServer struct {
 	*member
-	surveys *events.Surveys
-	telling sync.WaitGroup // answers that are being made
+	surveys  *events.Surveys
+	inFlight sync.WaitGroup // answers that are being made
 
-	mu   sync.Mutex
-	body []byte    // the last answer
-	made time.Time // at its end
+	mu      sync.Mutex
+	body    []byte    // the last answer
+	builtAt time.Time // at its end
 }
 
 const (
-	// figuresLast is how long others get the same figures.
-	figuresLast = 500 * time.Millisecond
-	// figuresGroups is of how many groups they tell.
-	figuresGroups = 200
-	// figuresWait is how long this node waits for those of another one.
-	figuresWait = time.Second
+	// statsTTL is how long others get the same figures.
+	statsTTL = 500 * time.Millisecond
+	// maxStatsGroups is of how many groups they tell.
+	maxStatsGroups = 200
+	// statsTimeout is how long this node waits for those of another one.
+	statsTimeout = time.Second
 	// guardsOverdue is how long after its event fell due an undecided guard becomes a problem.
 	guardsOverdue = 10 * time.Second
 )
 
-func newFigures(m *member) *figures {
-	f := &figures{member: m, surveys: events.NewSurveys(m.events)}
+func newStatsServer(m *member) *statsServer {
+	f := &statsServer{member: m, surveys: events.NewSurveys(m.events)}
 	m.peers.Handle(wire.MethodStats, func(_ base.NodeID, _ *wire.Call, done rpc.Done) {
-		f.telling.Go(func() { done(f.tell(), nil) })
+		f.inFlight.Go(func() { done(f.encodedStats(), nil) })
 	})
 	m.peers.Handle(wire.MethodGroupHour, func(_ base.NodeID, c *wire.Call, done rpc.Done) {
-		ask := &wire.GroupHourRequest{}
-		if err := ask.Decode(c.Body); err != nil {
+		req := &wire.GroupHourRequest{}
+		if err := req.Decode(c.Body); err != nil {
 			done(nil, err)
 			return
 		}
-		done(m.node.admin.GroupHour(ask).Append(nil), nil)
+		done(m.node.admin.GroupHour(req).Append(nil), nil)
 	})
 	m.peers.Handle(wire.MethodProblems, func(_ base.NodeID, _ *wire.Call, done rpc.Done) {
-		f.telling.Go(func() {
+		f.inFlight.Go(func() {
 			done((&wire.Problems{Texts: append(m.problems(), m.undecidedGuards()...)}).Append(nil), nil)
 		})
 	})
@@ -63,7 +63,7 @@ func (m *member) undecidedGuards() (problems []string) {
 	if len(list) == 0 {
 		return nil
 	}
-	ctx, cancel := context.WithTimeout(context.Background(), figuresWait/2)
+	ctx, cancel := context.WithTimeout(context.Background(), statsTimeout/2)
 	defer cancel()
 	topics, _ := m.events.Topics(ctx) // without the catalogue, the problems name topics by ID
 	for _, u := range list {
@@ -77,7 +77,7 @@ func (m *member) undecidedGuards() (problems []string) {
 }
 
 // sample adds to the charts of this node until ctx ends.
-func (f *figures) sample(ctx context.Context) {
+func (f *statsServer) sample(ctx context.Context) {
 	for next := time.Duration(0); ; next = f.node.admin.Sample() {
 		select {
 		case <-ctx.Done():
@@ -87,62 +87,62 @@ func (f *figures) sample(ctx context.Context) {
 	}
 }
 
-// tell returns the figures of this node, encoded. Those who ask at about the same time get the same
+// encodedStats returns the figures of this node, encoded. Those who ask at about the same time get the same
 // ones.
-func (f *figures) tell() []byte {
+func (f *statsServer) encodedStats() []byte {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	if time.Since(f.made) < figuresLast {
+	if time.Since(f.builtAt) < statsTTL {
 		return f.body
 	}
-	ctx, cancel := context.WithTimeout(context.Background(), figuresWait)
+	ctx, cancel := context.WithTimeout(context.Background(), statsTimeout)
 	defer cancel()
 	x := &wire.Stats{}
 	x.Step, x.Series = f.node.admin.Series()
-	_, groups := f.surveys.Backlogs(ctx, figuresGroups)
+	_, groups := f.surveys.Backlogs(ctx, maxStatsGroups)
 	for _, g := range groups {
 		x.Groups = append(x.Groups, wire.GroupLag{
 			Topic: g.Topic, Group: g.Group, Lag: g.Lag, Retrying: g.Retrying, Dead: g.Dead, OldestMS: g.OldestMS,
 		})
 	}
-	f.body, f.made = x.Append(nil), time.Now()
+	f.body, f.builtAt = x.Append(nil), time.Now()
 	return f.body
 }
 
 // Stats implements the gateway's Node.
 func (s status) Stats(ctx context.Context, of base.NodeID) (*wire.Stats, error) {
 	x := &wire.Stats{}
-	return x, s.ask(ctx, of, wire.MethodStats, nil, x)
+	return x, s.callNode(ctx, of, wire.MethodStats, nil, x)
 }
 
 // GroupHour implements the gateway's Node.
 func (s status) GroupHour(ctx context.Context, at base.NodeID, of *wire.GroupHourRequest) (*wire.GroupHour, error) {
 	x := &wire.GroupHour{}
-	return x, s.ask(ctx, at, wire.MethodGroupHour, of.Append(nil), x)
+	return x, s.callNode(ctx, at, wire.MethodGroupHour, of.Append(nil), x)
 }
 
 // Locks implements the gateway's Node.
 func (s status) Locks(ctx context.Context, at base.NodeID, of *wire.LocksRequest) (*wire.Locks, error) {
 	x := &wire.Locks{}
-	return x, s.ask(ctx, at, wire.MethodLocks, of.Append(nil), x)
+	return x, s.callNode(ctx, at, wire.MethodLocks, of.Append(nil), x)
 }
 
 // Parts implements the gateway's Node.
 func (s status) Parts(ctx context.Context, at base.NodeID, of *wire.PartsRequest) (*wire.Parts, error) {
 	x := &wire.Parts{}
-	return x, s.ask(ctx, at, wire.MethodParts, of.Append(nil), x)
+	return x, s.callNode(ctx, at, wire.MethodParts, of.Append(nil), x)
 }
 
-// ask asks a node for figures or locks, and waits for the answer.
-func (s status) ask(ctx context.Context, node base.NodeID, m wire.Method, body []byte, to wire.Body) error {
-	type answer struct {
+// callNode asks a node for figures or locks, and waits for the answer.
+func (s status) callNode(ctx context.Context, node base.NodeID, m wire.Method, body []byte, to wire.Body) error {
+	type response struct {
 		body []byte
 		err  error
 	}
-	answered := make(chan answer, 1)
-	s.peers.Call(node, m, 0, body, figuresWait, func(body []byte, err error) { answered <- answer{body, err} })
+	responses := make(chan response, 1)
+	s.peers.Call(node, m, 0, body, statsTimeout, func(body []byte, err error) { responses <- response{body, err} })
 	select {
-	case a := <-answered:
+	case a := <-responses:
 		if a.err != nil {
 			return a.err
 		}

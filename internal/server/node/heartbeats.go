@@ -14,9 +14,9 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 )
 
-// heartbeatEvery is the time between heartbeats. In a large cluster it is a millisecond for each
+// heartbeatInterval is the time between heartbeats. In a large cluster it is a millisecond for each
 // node, so that placement hears a thousand a second at most.
-const heartbeatEvery = 300 * time.Millisecond
+const heartbeatInterval = 300 * time.Millisecond
 
 // savedRootDelay is how long a restarted node waits for the current access records before it
 // authenticates root by the saved ones, which lack the revocations made while the node was down.
@@ -40,13 +40,13 @@ func newHeartbeats(m *member) *heartbeats {
 
 // run reports until ctx ends.
 func (h *heartbeats) run(ctx context.Context) {
-	every(ctx, heartbeatEvery/6, func() {
+	every(ctx, heartbeatInterval/6, func() {
 		if err := h.beat(ctx); err != nil && ctx.Err() == nil {
 			h.node.opts.Logger.Debug("no heartbeat was answered", "err", err)
 		}
 		select {
 		case <-ctx.Done():
-		case <-time.After(max(heartbeatEvery, time.Duration(len(h.directory.List()))*time.Millisecond)):
+		case <-time.After(max(heartbeatInterval, time.Duration(len(h.directory.List()))*time.Millisecond)):
 		case <-h.store.Changes().Urgent: // placement should know at once
 		}
 	})
@@ -56,8 +56,8 @@ func (h *heartbeats) beat(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, 2*time.Second)
 	defer cancel()
 	h.reporter.Stopping = h.stopping.Load()
-	asked, report := h.clock.Mono(), h.reporter.Report()
-	report.Permissions, _ = h.guard.Known()
+	sentAt, report := h.clock.Mono(), h.reporter.Report()
+	report.Permissions, _ = h.authorizer.Known()
 	reply, err := h.router.Heartbeat(ctx, report)
 	system := h.systemRange()
 	if err == nil && reply.Expelled {
@@ -71,16 +71,16 @@ func (h *heartbeats) beat(ctx context.Context) error {
 		}
 		h.learn(reply.Nodes)
 		system = reply.System
-		if err := h.heed(ctx, reply.Permissions, asked); err != nil { // the next heartbeat tries again
+		if err := h.syncPermissions(ctx, reply.Permissions, sentAt); err != nil { // the next heartbeat tries again
 			h.node.opts.Logger.Warn("cannot read who may do what", "err", err)
 		}
 	}
 	if err != nil {
 		h.fallBackToRoot()
 	}
-	h.guard.AuthorizeStreams()
-	if h.node.seal != nil {
-		h.node.seal.CloseExpired()
+	h.authorizer.AuthorizeStreams()
+	if h.node.tls != nil {
+		h.node.tls.CloseExpired()
 	}
 	if err := errors.Join(err, h.node.self.Remember(h.directory.List(), &system)); err != nil {
 		return err
@@ -94,29 +94,29 @@ func (h *heartbeats) beat(ctx context.Context) error {
 	return nil
 }
 
-// heed goes by the latest change of who may do what, which placement has told in answer to a
+// syncPermissions goes by the latest change of who may do what, which placement has told in answer to a
 // question. 0: it knows of none, or was not sure.
-func (h *heartbeats) heed(ctx context.Context, change uint64, asked clock.Mono) error {
-	now, known := h.guard.Known()
+func (h *heartbeats) syncPermissions(ctx context.Context, change uint64, sentAt clock.Mono) error {
+	now, known := h.authorizer.Known()
 	if known && change <= now {
-		h.guard.Confirm(change, asked)
+		h.authorizer.Confirm(change, sentAt)
 		return nil
 	}
-	book, err := h.router.Access(ctx)
+	snapshot, err := h.router.Access(ctx)
 	if err != nil {
 		return err
 	}
-	if book.Rules.On { // before anybody relies on it: a restart must not forget it
-		if err := h.node.self.SaveRoot(book); err != nil { // a full disk must not delay a revocation
+	if snapshot.Rules.On { // before anybody relies on it: a restart must not forget it
+		if err := h.node.self.SaveRoot(snapshot); err != nil { // a full disk must not delay a revocation
 			h.node.opts.Logger.Warn("cannot save root's credentials; after a restart, root will need a quorum",
 				"err", err)
 		}
 		err = h.node.self.SetClosed(true)
 	}
 	if err == nil {
-		h.guard.Install(book, asked)
+		h.authorizer.Install(snapshot, sentAt)
 	}
-	if err == nil && !book.Rules.On {
+	if err == nil && !snapshot.Rules.On {
 		err = h.node.self.SetClosed(false)
 	}
 	return err
@@ -125,30 +125,30 @@ func (h *heartbeats) heed(ctx context.Context, change uint64, asked clock.Mono) 
 // fallBackToRoot lets root use a restarted node that cannot reach placement, as root can use a node
 // that lost contact while running.
 func (h *heartbeats) fallBackToRoot() {
-	if _, known := h.guard.Known(); known || h.fellBack || h.clock.Mono().Sub(h.started) < savedRootDelay {
+	if _, known := h.authorizer.Known(); known || h.fellBack || h.clock.Mono().Sub(h.started) < savedRootDelay {
 		return
 	}
 	h.fellBack = true
-	book, err := h.node.self.SavedRoot()
+	snapshot, err := h.node.self.SavedRoot()
 	if err != nil {
 		h.node.opts.Logger.Warn("cannot authenticate root without a quorum", "err", err)
-	} else if book != nil {
-		h.guard.InstallRoot(book)
+	} else if snapshot != nil {
+		h.authorizer.InstallRoot(snapshot)
 	}
 }
 
 // expelled ends the process, because the node was removed from its cluster. If it has no replicas
 // any more, it was drained before, and nothing is wrong.
 func (h *heartbeats) expelled() {
-	why := fmt.Sprintf("node %d was removed from the cluster", h.store.Node())
+	reason := fmt.Sprintf("node %d was removed from the cluster", h.store.Node())
 	if len(h.store.Replicas()) > 0 {
-		h.node.stores.refused(why)
+		h.node.stores.failRejected(reason)
 		return
 	}
-	if err := h.node.stores.dir.MarkRefused(why); err != nil {
+	if err := h.node.stores.dir.MarkRefused(reason); err != nil {
 		h.node.opts.Logger.Error("cannot note that this node has left its cluster", "err", err)
 	}
-	h.node.failure.finish(why)
+	h.node.failure.finish(reason)
 }
 
 // learn keeps the nodes' addresses, and connects anew to the nodes that moved.

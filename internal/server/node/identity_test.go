@@ -14,14 +14,14 @@ import (
 	"github.com/almanacdb/almanac/internal/test/tier"
 )
 
-func TestAnotherProcessIsEndedOnlyWhenItLasts(t *testing.T) {
-	var w twin
+func TestDuplicateNodeIsReportedOnlyIfItPersists(t *testing.T) {
+	var w duplicateDetector
 	now := time.Now()
 	for _, c := range []struct {
 		after time.Duration
 		want  bool
 	}{{0, false}, {4, false}, {8, false}, {11, true}, {30, false}, {34, false}, {38, false}, {42, true}} {
-		if got := w.lasts(now.Add(c.after * time.Second)); got != c.want {
+		if got := w.persists(now.Add(c.after * time.Second)); got != c.want {
 			t.Errorf("after %d s: %v", c.after, got)
 		}
 	}
@@ -97,7 +97,7 @@ func failed(t *testing.T, n *Node) *fault.Error {
 }
 
 // A node with an older copy of its data has forgotten votes and acknowledged writes.
-func TestAnOldCopyOfADataDirectoryIsRefused(t *testing.T) {
+func TestStaleDataDirectoryIsRejected(t *testing.T) {
 	t.Parallel()
 	options, nodes := three(t)
 	c := connect(t, nodes...)
@@ -139,7 +139,7 @@ func TestAnOldCopyOfADataDirectoryIsRefused(t *testing.T) {
 
 // Two processes with the same data would vote twice, and acknowledge writes that the other one
 // lacks.
-func TestACopiedDataDirectoryRunsOnce(t *testing.T) {
+func TestOnlyOneCopyOfADataDirectoryRuns(t *testing.T) {
 	t.Parallel()
 	options, nodes := three(t)
 	c := connect(t, nodes...)
@@ -220,7 +220,7 @@ func TestNodesFormAClusterByName(t *testing.T) {
 		}
 	}
 	nodes := startAll(t, options)
-	if _, _, err := nodes[1].formation.Init(poll.Context(t, 20*time.Second)); err != nil {
+	if _, _, err := nodes[1].bootstrapper.Init(poll.Context(t, 20*time.Second)); err != nil {
 		t.Fatal(err)
 	}
 	members(t, nodes)

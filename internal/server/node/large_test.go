@@ -21,7 +21,7 @@ import (
 
 // gRPC's clients take messages of 4 MiB, unless their program raises that. So keys and events that
 // fit into such messages reach all of them, whatever else is in the same answer.
-func TestAnswersAreCutForClientsWithDefaults(t *testing.T) {
+func TestResponsesFitDefaultGRPCLimit(t *testing.T) {
 	t.Parallel()
 	o := testOptions(t.TempDir())
 	o.Memory = 1 << 30 // for large chunks
@@ -70,7 +70,7 @@ func TestAnswersAreCutForClientsWithDefaults(t *testing.T) {
 }
 
 // An event above its client's limit ends one stream. Then the server knows, and other events go on.
-func TestAnEventThatIsTooLargeForItsClient(t *testing.T) {
+func TestOversizedEventDoesNotBlockOthers(t *testing.T) {
 	t.Parallel()
 	o := testOptions(t.TempDir())
 	o.LargeEventDelay = time.Hour // otherwise a slow client would seem to accept the event
@@ -163,7 +163,7 @@ func takeEvents(
 
 // A client that says what it takes learns what to change, and the calls beside it on the same
 // stream go on.
-func TestAnAnswerThatIsTooLargeForItsClient(t *testing.T) {
+func TestOversizedResponseFailsOnlyItsCall(t *testing.T) {
 	t.Parallel()
 	n := start(t, testOptions(t.TempDir()))
 	c := connect(t, n)

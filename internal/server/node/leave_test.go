@@ -17,7 +17,7 @@ func TestANodeThatStopsLeavesItsChains(t *testing.T) {
 	leaves := memberOf(nodes[1])
 	nodes[1].cancel() // as Stop begins
 	poll.Until(t, 20*time.Second, "the chain goes on without a node that stops", func(ctx context.Context) error {
-		leaves.handOver(ctx)
+		leaves.transferLeaderships(ctx)
 		chains, err := c.Cluster.Chains(ctx, 0, "k", "")
 		if err != nil {
 			return err
@@ -32,7 +32,7 @@ func TestANodeThatStopsLeavesItsChains(t *testing.T) {
 	})
 	bounded, cancel := leaves.router.Bound(t.Context())
 	defer cancel()
-	if at, _ := bounded.Deadline(); time.Until(at) > handsOver+answersLast {
+	if at, _ := bounded.Deadline(); time.Until(at) > transferTimeout+requestGrace {
 		t.Errorf("requests may take %v and hold up the end of the node", time.Until(at))
 	}
 	if _, err := c.WithKeyspace("k").Put(poll.Context(t, 20*time.Second), []byte("a"), []byte("1")); err != nil {

@@ -36,7 +36,7 @@ func TestNodeKeepsItsDataOverRestarts(t *testing.T) {
 	}
 }
 
-func TestStartRefuses(t *testing.T) {
+func TestStartRejectsUnusableConfiguration(t *testing.T) {
 	t.Parallel()
 	n := start(t, testOptions(t.TempDir()))
 	file := filepath.Join(t.TempDir(), "file")
@@ -129,7 +129,7 @@ func TestEventsWaitForCoarseTimers(t *testing.T) {
 	}
 }
 
-func TestAdvertisedAddressesAreToldToOthers(t *testing.T) {
+func TestAdvertisedAddressesAreReported(t *testing.T) {
 	t.Parallel()
 	o := testOptions(t.TempDir())
 	o.Listen, o.Peer = freeAddresses(t, 1)[0], freeAddresses(t, 1)[0]
@@ -154,7 +154,7 @@ func TestNodeIsFoundAgainAfterItsPortsChanged(t *testing.T) {
 	t.Parallel()
 	options := joined(t, 3)
 	nodes := startAll(t, options)
-	if _, _, err := nodes[0].formation.Init(poll.Context(t, 20*time.Second)); err != nil {
+	if _, _, err := nodes[0].bootstrapper.Init(poll.Context(t, 20*time.Second)); err != nil {
 		t.Fatal(err)
 	}
 	members(t, nodes)
@@ -181,7 +181,7 @@ func TestNodeIsFoundAgainAfterItsPortsChanged(t *testing.T) {
 }
 
 // A subscription never ends by itself; Stop must not wait for it beyond its context.
-func TestStopCutsOffWhatDoesNotEnd(t *testing.T) {
+func TestStopCancelsOpenSubscriptions(t *testing.T) {
 	t.Parallel()
 	n := start(t, testOptions(t.TempDir()))
 	conn, err := grpc.NewClient(n.Address(), grpc.WithTransportCredentials(insecure.NewCredentials()))
@@ -230,7 +230,7 @@ func TestStopOfAWaitingNode(t *testing.T) {
 func TestHealthChecksAgree(t *testing.T) {
 	t.Parallel()
 	nodes := startAll(t, joined(t, 3))
-	if _, _, err := nodes[0].formation.Init(poll.Context(t, 20*time.Second)); err != nil {
+	if _, _, err := nodes[0].bootstrapper.Init(poll.Context(t, 20*time.Second)); err != nil {
 		t.Fatal(err)
 	}
 	members(t, nodes)

@@ -37,29 +37,29 @@ import (
 
 // member has the parts of a node that run while it belongs to a cluster.
 type member struct {
-	node      *Node
-	clock     *sleepless
-	directory *bootstrap.Directory
-	transport *transport.Links
-	peers     *rpc.Peers
-	store     *store.Store
-	placement *placement.Placement
-	router    *router.Router
-	txns      *txn.Transactions
-	events    *events.Gateway
-	backups   *backups.Backups
-	guard     *auth.Authorizer
-	figures   *figures
-	servers   *servers
-	stopping  atomic.Bool // placement should take this node's replicas out of their chains
-	silence   func()      // ends the heartbeats
+	node           *Node
+	clock          *suspendAwareClock
+	directory      *bootstrap.Directory
+	transport      *transport.Links
+	peers          *rpc.Peers
+	store          *store.Store
+	placement      *placement.Placement
+	router         *router.Router
+	txns           *txn.Transactions
+	events         *events.Gateway
+	backups        *backups.Backups
+	authorizer     *auth.Authorizer
+	stats          *statsServer
+	servers        *servers
+	stopping       atomic.Bool // placement should take this node's replicas out of their chains
+	stopHeartbeats func()      // ends the heartbeats
 }
 
 // newMember makes the parts of a member, each after those that it uses. Before start, no message
 // arrives and no goroutine of the store runs.
 func newMember(n *Node) (m *member, err error) {
 	id := n.self.Identity()
-	m = &member{node: n, clock: newClock(), silence: func() {}}
+	m = &member{node: n, clock: newClock(), stopHeartbeats: func() {}}
 	m.directory = bootstrap.NewDirectory(id.Bootstrap.Nodes, id.Known, []base.NodeDescriptor{n.self.Descriptor()})
 	// The transport comes first, because the peers and the store send through it.
 	m.transport, err = transport.NewLinks(transport.Options{
@@ -107,19 +107,19 @@ func newMember(n *Node) (m *member, err error) {
 	m.txns = txn.New(txn.Options{
 		Router: m.router, Store: m.store, Peers: m.peers, Number: rand.Uint64, Observe: n.listener,
 	})
-	m.events = events.New(events.Options{Router: m.router, Store: m.store, Peers: m.peers, Deliveries: n.memory.pushed})
+	m.events = events.New(events.Options{Router: m.router, Store: m.store, Peers: m.peers, Deliveries: n.memory.subscriptions})
 	m.backups = backups.New(backups.Options{
 		Router: m.router, Store: m.store, Peers: m.peers, Events: m.events, Number: rand.Uint64,
 	})
-	m.guard = auth.New(auth.Options{
+	m.authorizer = auth.New(auth.Options{
 		Mono:      m.clock.Mono,
 		OracleMS:  func() int64 { return cmp.Or(m.store.Timestamps().OracleTime(), m.clock.WallMS()) },
 		Validity:  wire.PermissionsValidity * 9 / 10,
 		Closed:    id.Closed,
-		Encrypted: n.seal != nil,
+		Encrypted: n.tls != nil,
 		Audit:     n.audit.log,
 	})
-	m.figures = newFigures(m)
+	m.stats = newStatsServer(m)
 	m.servers = newServers(m)
 	return m, nil
 }
@@ -127,7 +127,7 @@ func newMember(n *Node) (m *member, err error) {
 // start begins to serve.
 func (m *member) start(ctx context.Context) error {
 	n := m.node
-	n.formation.SetMember(&bootstrap.Member{Directory: m.directory, Register: m.register, Level: m.store.Level})
+	n.bootstrapper.SetMember(&bootstrap.Member{Directory: m.directory, Register: m.register, Level: m.store.Level})
 	// Messages wait in the workers' mailboxes until the store starts. The other way round,
 	// replicas would ask for votes that cannot arrive.
 	n.serveOn(m.servers.peer, n.ports.Peer.PeerListener(m.transport.Serve))
@@ -135,10 +135,10 @@ func (m *member) start(ctx context.Context) error {
 	m.store.Start()
 	m.placement.Start()
 	// The first replicas exist before anybody asks this node for them.
-	if err := m.found(); err != nil {
+	if err := m.createInitialReplicas(); err != nil {
 		return err
 	}
-	n.admin.SetAuthorizer(m.guard)
+	n.admin.SetAuthorizer(m.authorizer)
 	n.admin.SetMember(struct {
 		*store.Store
 		*oracleclient.Fetcher
@@ -146,17 +146,17 @@ func (m *member) start(ctx context.Context) error {
 	}{m.store, m.store.Timestamps(), events.NewSurveys(m.events)})
 	h := newHeartbeats(m)
 	// placement must hear of this node while it stops
-	beating, silence := context.WithCancel(context.WithoutCancel(ctx))
-	m.silence = silence
+	beating, stopHeartbeats := context.WithCancel(context.WithoutCancel(ctx))
+	m.stopHeartbeats = stopHeartbeats
 	n.work.Go(func() { h.run(beating) })
 	n.work.Go(func() { h.watchDisk(ctx) })
-	n.work.Go(func() { m.figures.sample(ctx) })
-	n.work.Go(func() { n.formation.FindMoved(ctx, h.learn) })
+	n.work.Go(func() { m.stats.sample(ctx) })
+	n.work.Go(func() { n.bootstrapper.FindMoved(ctx, h.learn) })
 	n.work.Go(func() { m.servers.sweep(ctx) })
 	n.work.Go(func() { m.events.RestoreLostCursors(ctx) })
 	// Clients come last, because all parts that answer them run now.
 	n.serveOn(m.servers.client, n.ports.Client.Listener())
-	n.serveWeb(m.servers.web)
+	n.serveHTTPAPI(m.servers.web)
 	id := n.self.Identity()
 	n.opts.Logger.Info("serving", "node", id.Node, "cluster", id.Bootstrap.Cluster.String(), "address", n.Address())
 	return nil
@@ -167,16 +167,16 @@ func (m *member) start(ctx context.Context) error {
 // node still serves clients, so that their requests find the new leaders.
 func (m *member) stop(ctx context.Context) {
 	m.servers.health.Shutdown()
-	told := m.handOver(ctx)
+	lingered := m.transferLeaderships(ctx)
 	m.servers.gateway.Stop()
 	_ = m.node.ports.Client.Close() // a client that connects now is refused, and tries another node
 	stopServer(ctx, m.servers.client)
 	m.servers.web.Stop(ctx)
 	select {
 	case <-ctx.Done():
-	case <-told:
+	case <-lingered:
 	}
-	m.silence()
+	m.stopHeartbeats()
 	m.placement.Close()
 	m.peers.Close() // before the store, so that no snapshot on its way holds the state store
 	if err := m.store.Close(); err != nil {
@@ -184,39 +184,39 @@ func (m *member) stop(ctx context.Context) {
 	}
 	m.transport.Close()
 	m.servers.peer.Stop()
-	m.figures.telling.Wait() // they read the state store
+	m.stats.inFlight.Wait() // they read the state store
 }
 
-// peersLearn is how long a node still runs after it has given its ranges away, to tell senders of
+// lingerAfterTransfer is how long a node still runs after it has given its ranges away, to tell senders of
 // requests the new leaders. If it ended at once, a sender could not know whether the node had
 // carried out its request.
-const peersLearn = 250 * time.Millisecond
+const lingerAfterTransfer = 250 * time.Millisecond
 
 const (
-	// handsOver is how long a node tries to give its ranges away. It cannot if all nodes stop.
-	handsOver = 2 * time.Second
-	// answersLast is how long requests may still take after that.
-	answersLast = 500 * time.Millisecond
+	// transferTimeout is how long a node tries to give its ranges away. It cannot if all nodes stop.
+	transferTimeout = 2 * time.Second
+	// requestGrace is how long requests may still take after that.
+	requestGrace = 500 * time.Millisecond
 )
 
-// handOver gives the leadership of this node's ranges to other nodes, and has its replicas leave
+// transferLeaderships gives the leadership of this node's ranges to other nodes, and has its replicas leave
 // their chains, as far as that works in time. The channel delivers once the peers know the new
 // leaders.
-func (m *member) handOver(ctx context.Context) (told <-chan time.Time) {
-	ctx, cancel := context.WithTimeout(ctx, handsOver)
+func (m *member) transferLeaderships(ctx context.Context) (lingered <-chan time.Time) {
+	ctx, cancel := context.WithTimeout(ctx, transferTimeout)
 	defer cancel()
 	m.stopping.Store(true)
-	m.router.EndWithin(handsOver + answersLast)
-	told = time.After(0)
+	m.router.EndWithin(transferTimeout + requestGrace)
+	lingered = time.After(0)
 	for attempt := 0; m.store.HandOver(attempt) > 0; attempt++ {
 		select {
 		case <-ctx.Done():
 			return time.After(0)
 		case <-time.After(50 * time.Millisecond):
 		}
-		told = time.After(peersLearn)
+		lingered = time.After(lingerAfterTransfer)
 	}
-	return told
+	return lingered
 }
 
 // receiver passes messages from the transport to the peers, which are made after it.
@@ -236,10 +236,10 @@ func (m *member) transportListener() transport.Listener {
 			m.peers.Lost(to)
 		}
 	}
-	var twin twin
-	l.Refused = func(by base.NodeID, why error) {
-		if kind := fault.KindOf(why); kind == fault.Invalid || kind == fault.Unavailable && twin.lasts(time.Now()) {
-			m.node.stores.refused(why.Error())
+	var duplicate duplicateDetector
+	l.Refused = func(by base.NodeID, cause error) {
+		if kind := fault.KindOf(cause); kind == fault.Invalid || kind == fault.Unavailable && duplicate.persists(time.Now()) {
+			m.node.stores.failRejected(cause.Error())
 		}
 	}
 	l.Unsent = func(to base.NodeID, msgs []wire.Message) { m.peers.Unsent(to, msgs) }
@@ -251,14 +251,14 @@ func (m *member) transportListener() transport.Listener {
 	return l
 }
 
-// twin notices that another process keeps being this node. For a moment that is normal:
+// duplicateDetector notices that another process keeps being this node. For a moment that is normal:
 // after a restart other nodes may not have seen the end of the process before.
-type twin struct {
+type duplicateDetector struct {
 	mu          sync.Mutex
 	first, last time.Time // of the reports by other nodes that came without a pause
 }
 
-func (t *twin) lasts(now time.Time) bool {
+func (t *duplicateDetector) persists(now time.Time) bool {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if now.Sub(t.last) > 5*time.Second {
@@ -291,8 +291,8 @@ func (m *member) openStore(id *bootstrap.Identity) (err error) {
 		Oracle:        oracle.Options{MaxClockOffsetMS: o.MaxClockOffset.Milliseconds()},
 		Logger:        o.Logger,
 		Observe:       n.listener,
-		Dispatch:      dispatch.Options{Memory: n.memory.handout, TimerResolution: o.TimerResolution},
-		Limits:        store.Limits{VersionCacheBytes: int(n.memory.heads), Scans: n.memory.scans},
+		Dispatch:      dispatch.Options{Memory: n.memory.dispatch, TimerResolution: o.TimerResolution},
+		Limits:        store.Limits{VersionCacheBytes: int(n.memory.versionCache), Scans: n.memory.scans},
 		Machines:      store.Machines{base.ProtocolRaft: n.raft, base.ProtocolChain: n.chain},
 		Proposals:     n.memory.proposals,
 		Unsaved:       n.memory.unsaved,
@@ -301,9 +301,9 @@ func (m *member) openStore(id *bootstrap.Identity) (err error) {
 		Recover:       func(h *base.Holder) { m.txns.Recover(h) },
 		Decide:        func(r base.RangeID) { m.txns.Decide(r) },
 		SystemNodes:   func() []base.NodeID { return systemNodes(m.systemRange()) },
-		Spare:         newProcessors().Spare,
+		Spare:         newCPUMonitor().Spare,
 		Fatal:         n.failure.set,
-		LogDamaged:    func(err error) { s.damaged("log", unreadable(s.dir.Log(), err)) },
+		LogDamaged:    func(err error) { s.onCorruption("log", unreadable(s.dir.Log(), err)) },
 	})
 	return unreadable(s.dir.Path(), err)
 }
@@ -311,7 +311,7 @@ func (m *member) openStore(id *bootstrap.Identity) (err error) {
 // raft makes the machine of a replica whose range replicates by raft.
 func (n *Node) raft(s replication.Start) (replica.Machine, error) {
 	return raft.New(raft.Options{
-		Start: s, Cache: n.memory.recent, MaxInflightBytes: int(n.memory.inflight), Logger: n.opts.Logger,
+		Start: s, Cache: n.memory.entryCache, MaxInflightBytes: int(n.memory.inflight), Logger: n.opts.Logger,
 	})
 }
 
@@ -339,8 +339,8 @@ func systemNodes(d base.RangeDescriptor) []base.NodeID {
 	return nodes
 }
 
-// found creates the replicas that the cluster was formed with, once.
-func (m *member) found() error {
+// createInitialReplicas creates the replicas that the cluster was formed with, once.
+func (m *member) createInitialReplicas() error {
 	id := m.node.self.Identity()
 	if id.Founded {
 		return nil

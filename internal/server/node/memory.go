@@ -41,21 +41,21 @@ import (
 // M, because Go exceeds it while many requests come at once, less the part that C holds if the
 // binary was built with cgo. The program itself, about 26 MiB of mapped file, comes on top.
 type memory struct {
-	budget    int64
-	cache     int64
-	memtables memtables
-	requests  *admission.Pool
-	proposals *admission.Pool
-	pushed    *admission.Pool // to subscribers
-	streams   *admission.Pool
-	snapshots *admission.Pool
-	queue     int64 // one of them
-	unsaved   *admission.Pool
-	recent    *admission.Pool
-	handout   *admission.Pool
-	inflight  int64 // of one range, to one follower; they lie in its queue
-	heads     int64
-	scans     int // that run at a time
+	budget        int64
+	cache         int64
+	memtables     memtables
+	requests      *admission.Pool
+	proposals     *admission.Pool
+	subscriptions *admission.Pool // to subscribers
+	streams       *admission.Pool
+	snapshots     *admission.Pool
+	queue         int64 // one of them
+	unsaved       *admission.Pool
+	entryCache    *admission.Pool
+	dispatch      *admission.Pool
+	inflight      int64 // of one range, to one follower; they lie in its queue
+	versionCache  int64
+	scans         int // that run at a time
 }
 
 // memtables is the size of the state store's memtables, and how many of them may be in memory
@@ -69,13 +69,13 @@ type memtables struct {
 // holds a few MiB while it runs.
 const scanBudget = 64 << 20
 
-func shareOut(m int64) *memory {
+func divideBudget(m int64) *memory {
 	return &memory{
 		budget: m, cache: m / 4, memtables: memtables{min(m/32, 32<<20), 3},
 		requests: admission.NewPool(m / 8), proposals: admission.NewPool(m / 16),
-		pushed: admission.NewPool(m / 16), streams: admission.NewPool(m / 32), snapshots: admission.NewPool(m / 16),
-		queue: m / 64, inflight: max(min(m/64, 16<<20), 1<<20), heads: m / 32, scans: max(int(m/scanBudget), 2),
-		unsaved: admission.NewPool(m / 32), recent: admission.NewPool(m / 64), handout: admission.NewPool(m / 64),
+		subscriptions: admission.NewPool(m / 16), streams: admission.NewPool(m / 32), snapshots: admission.NewPool(m / 16),
+		queue: m / 64, inflight: max(min(m/64, 16<<20), 1<<20), versionCache: m / 32, scans: max(int(m/scanBudget), 2),
+		unsaved: admission.NewPool(m / 32), entryCache: admission.NewPool(m / 64), dispatch: admission.NewPool(m / 64),
 	}
 }
 
@@ -94,7 +94,7 @@ func (m *memory) allMemtables() int64 { return m.memtables.bytes * int64(m.memta
 func (m *memory) parts(s *stores) []admin.MemoryPart {
 	list := []admin.MemoryPart{
 		{Name: "block_cache", Budget: m.cache}, {Name: "memtables", Budget: m.allMemtables()},
-		{Name: "queues", Budget: m.queue}, {Name: "heads", Budget: m.heads},
+		{Name: "queues", Budget: m.queue}, {Name: "heads", Budget: m.versionCache},
 	}
 	if s.cache != nil {
 		list[0].Used, list[0].Counted = s.cache.Size(), true
@@ -106,8 +106,8 @@ func (m *memory) parts(s *stores) []admin.MemoryPart {
 		name string
 		pool *admission.Pool
 	}{
-		{"requests", m.requests}, {"proposals", m.proposals}, {"subscriptions", m.pushed}, {"streams", m.streams},
-		{"snapshots", m.snapshots}, {"unsaved", m.unsaved}, {"logs", m.recent}, {"handout", m.handout},
+		{"requests", m.requests}, {"proposals", m.proposals}, {"subscriptions", m.subscriptions}, {"streams", m.streams},
+		{"snapshots", m.snapshots}, {"unsaved", m.unsaved}, {"logs", m.entryCache}, {"handout", m.dispatch},
 	} {
 		list = append(list, admin.MemoryPart{Name: p.name, Budget: p.pool.Limit(), Used: p.pool.Used(), Counted: true})
 	}
@@ -115,21 +115,21 @@ func (m *memory) parts(s *stores) []admin.MemoryPart {
 }
 
 const (
-	tendEvery  = time.Second
-	quietFor   = 20       // seconds in a row: bursts that return sooner find their memory, and memtables are flushed
-	quietBytes = 4 << 20  // allocated in one of them at most
-	returnAt   = 16 << 20 // less is not worth returning
+	heapCheckInterval = time.Second
+	quietChecks       = 20       // seconds in a row: bursts that return sooner find their memory, and memtables are flushed
+	quietBytes        = 4 << 20  // allocated in one of them at most
+	minReleaseBytes   = 16 << 20 // less is not worth returning
 )
 
-// tendHeap sets how much garbage Go lets pile up, unless GOGC says it, and gives memory back to the
+// manageHeap sets how much garbage Go lets pile up, unless GOGC says it, and gives memory back to the
 // machine once a load is over, until ctx ends. The runtime alone waits for a collection, which
 // comes late when little is allocated, and then keeps memory that it may need again.
-func (m *memory) tendHeap(ctx context.Context) {
+func (m *memory) manageHeap(ctx context.Context) {
 	before, quiet, percent := heap{}, 0, 0
-	told := os.Getenv("GOGC") != ""
-	every(ctx, tendEvery, func() {
+	gogcSet := os.Getenv("GOGC") != ""
+	every(ctx, heapCheckInterval, func() {
 		now := heapState()
-		if p := gcPercent(now.live, uint64(m.budget/32)); !told && p != percent {
+		if p := gcPercent(now.live, uint64(m.budget/32)); !gogcSet && p != percent {
 			percent = p
 			debug.SetGCPercent(p)
 		}
@@ -139,7 +139,7 @@ func (m *memory) tendHeap(ctx context.Context) {
 			quiet = 0
 		}
 		before = now
-		if quiet == quietFor || quiet > quietFor && now.idle+now.garbage() > returnAt {
+		if quiet == quietChecks || quiet > quietChecks && now.idle+now.garbage() > minReleaseBytes {
 			debug.FreeOSMemory()
 		}
 	})
@@ -149,8 +149,8 @@ func (m *memory) tendHeap(ctx context.Context) {
 // process that holds little would spend its time on collections. With more, each allocation would
 // touch memory that was not used lately: the machine has to find a page for it, which costs up to
 // 16 µs under a hypervisor, far more than to collect garbage and use its pages again.
-func gcPercent(live, room uint64) int {
-	return 100 * int(min(max(room/max(live, 1), 1), 8))
+func gcPercent(live, headroom uint64) int {
+	return 100 * int(min(max(headroom/max(live, 1), 1), 8))
 }
 
 // heap is the memory of the Go runtime, in bytes.

@@ -12,7 +12,7 @@ import (
 
 // A node that holds little lets garbage pile up to its room, but never to more than eight times
 // what is live; one that holds much to as much as that.
-func TestGarbageIsCollectedByWhatIsLive(t *testing.T) {
+func TestGCPercentDependsOnLiveHeap(t *testing.T) {
 	const mib = 1 << 20
 	for _, test := range []struct{ live, room, percent int }{
 		{0, 16, 800}, {1, 16, 800}, {4, 16, 400}, {9, 16, 100}, {16, 16, 100}, {500, 16, 100},
@@ -73,7 +73,7 @@ func TestScansWaitForEachOther(t *testing.T) {
 
 // A node that has no room for another client's stream has done nothing of what the client sent on
 // it. So that is no reason to doubt.
-func TestAClientWithoutRoomForItsStreamHearsBusy(t *testing.T) {
+func TestStreamBeyondMemoryBudgetIsRejectedAsBusy(t *testing.T) {
 	t.Parallel()
 	n := start(t, testOptions(t.TempDir()))
 	put(t, connect(t, n), "k", "v")

@@ -37,12 +37,12 @@ type Node struct {
 	listener *observe.Listener
 	audit    auditor
 
-	ports     *ports.Ports
-	seal      *tlsconn.Layer // nil: connections are not encrypted
-	dial      bootstrap.Dial // connects to other nodes
-	stores    stores
-	self      *bootstrap.Self
-	formation *bootstrap.Bootstrapper
+	ports        *ports.Ports
+	tls          *tlsconn.Layer // nil: connections are not encrypted
+	dial         bootstrap.Dial // connects to other nodes
+	stores       stores
+	self         *bootstrap.Self
+	bootstrapper *bootstrap.Bootstrapper
 
 	// certProblems describes what the last check found wrong with the certificate files.
 	certProblems atomic.Pointer[[]string]
@@ -63,7 +63,7 @@ func Start(o Options) (*Node, error) {
 		return nil, err
 	}
 	o.setDefaults()
-	n := &Node{opts: o, started: time.Now(), memory: shareOut(o.Memory), failure: newFailure(o.Logger)}
+	n := &Node{opts: o, started: time.Now(), memory: divideBudget(o.Memory), failure: newFailure(o.Logger)}
 	n.memory.limitGo()
 	var pages http.Handler
 	if o.HTTPAPI { // they are its clients
@@ -81,7 +81,7 @@ func Start(o Options) (*Node, error) {
 		Failed:          n.failure.get,
 		LogDropped:      o.LogDropped,
 		AuditLost:       n.audit.lost,
-		CertificateEnds: n.certificateEnds,
+		CertificateEnds: n.certificateExpiry,
 	})
 	n.audit.open(o.Audit, o.Logger)
 	n.listener = observe.Join(logging.Listener(o.Logger), n.admin.Listener())
@@ -112,10 +112,10 @@ func (n *Node) open() (err error) {
 	if err != nil {
 		return err
 	}
-	if most := n.ports.Client.Limit(); most < o.Limits.Connections {
+	if limit := n.ports.Client.Limit(); limit < o.Limits.Connections {
 		o.Logger.Warn("the limit of open files leaves room for fewer client connections than --max-connections; "+
 			"raise it, by ulimit -n or LimitNOFILE",
-			"connections", most, "asked", o.Limits.Connections)
+			"connections", limit, "asked", o.Limits.Connections)
 	}
 	// The stores need Self, which reads its identity in them; Self needs the addresses.
 	n.self = bootstrap.NewSelf(base.NodeDescriptor{
@@ -132,7 +132,7 @@ func (n *Node) open() (err error) {
 	if err := n.encrypt(); err != nil {
 		return err
 	}
-	n.formation = bootstrap.New(n.self, o.Join, n.dial, o.Logger)
+	n.bootstrapper = bootstrap.New(n.self, o.Join, n.dial, o.Logger)
 	return nil
 }
 
@@ -145,12 +145,12 @@ func (n *Node) begin(ctx context.Context) error {
 	// Health and metrics are there from the first moment to the last.
 	http := n.ports.HTTP.Listener()
 	n.work.Go(func() { _ = n.admin.HTTPServer().Serve(http) }) // ends when the server is closed
-	n.work.Go(func() { n.memory.tendHeap(ctx) })
+	n.work.Go(func() { n.memory.manageHeap(ctx) })
 	if n.audit.log != nil {
 		n.work.Go(func() { every(ctx, time.Minute, n.audit.log.Repeat) })
 	}
-	if n.seal != nil {
-		n.work.Go(func() { n.followCerts(ctx) })
+	if n.tls != nil {
+		n.work.Go(func() { n.watchCerts(ctx) })
 	}
 	if n.self.Identity() == nil && len(n.opts.Join) > 0 {
 		n.wait()
@@ -168,7 +168,7 @@ func (n *Node) begin(ctx context.Context) error {
 // join turns a waiting node into a member.
 func (n *Node) join(ctx context.Context) {
 	n.opts.Logger.Info("waiting to be formed into a cluster", "command", "almanac init --endpoints "+n.Address())
-	err := n.formation.Wait(ctx)
+	err := n.bootstrapper.Wait(ctx)
 	if ctx.Err() != nil {
 		return
 	}

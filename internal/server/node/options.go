@@ -145,11 +145,11 @@ func (o *Options) Validate() error {
 		{"listen", o.Listen}, {"peer", o.Peer}, {"http", o.HTTP}, {"advertise", o.Advertise},
 		{"advertise-peer", o.AdvertisePeer},
 	} {
-		told := a.flag == "advertise" || a.flag == "advertise-peer"
-		if told && a.addr == "" {
+		advertised := a.flag == "advertise" || a.flag == "advertise-peer"
+		if advertised && a.addr == "" {
 			continue
 		}
-		if err := ports.CheckAddress(a.flag, a.addr, told); err != nil {
+		if err := ports.CheckAddress(a.flag, a.addr, advertised); err != nil {
 			return err
 		}
 	}

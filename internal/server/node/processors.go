@@ -8,9 +8,9 @@ import (
 	"github.com/prometheus/procfs"
 )
 
-// processors knows how much processor time the node could have besides what it uses. Safe for
+// cpuMonitor knows how much processor time the node could have besides what it uses. Safe for
 // concurrent use.
-type processors struct {
+type cpuMonitor struct {
 	mu    sync.Mutex
 	last  usage
 	spare float64
@@ -23,7 +23,7 @@ type usage struct {
 	own  float64 // used by this process
 }
 
-func newProcessors() *processors { return &processors{spare: 1} }
+func newCPUMonitor() *cpuMonitor { return &cpuMonitor{spare: 1} }
 
 // readUsage fails on other systems than Linux.
 func readUsage() (usage, error) {
@@ -47,16 +47,16 @@ func readUsage() (usage, error) {
 	return u, err
 }
 
-// usageGrain is the shortest time over which usage says something, because the kernel counts it in
+// minUsageInterval is the shortest time over which usage says something, because the kernel counts it in
 // ticks of 10 ms.
-const usageGrain = 200 * time.Millisecond
+const minUsageInterval = 200 * time.Millisecond
 
 // Spare returns how many processors were idle lately, as far as the node may use them: in a
 // container it may have fewer than the machine. Where the system does not tell, one counts as idle.
-func (p *processors) Spare() float64 {
+func (p *cpuMonitor) Spare() float64 {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	if time.Since(p.last.at) < usageGrain {
+	if time.Since(p.last.at) < minUsageInterval {
 		return p.spare
 	}
 	if now, err := readUsage(); err == nil {

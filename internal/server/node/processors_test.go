@@ -6,7 +6,7 @@ import (
 	"time"
 )
 
-func TestSpareProcessors(t *testing.T) {
+func TestSpareCPUs(t *testing.T) {
 	before := usage{at: time.Unix(100, 0), idle: 500, own: 50}
 	for _, x := range []struct {
 		what      string

@@ -23,8 +23,8 @@ func (s *stores) open(path string) (err error) {
 	if s.dir, err = datadir.Open(path); err != nil {
 		return err
 	}
-	if why, refused, err := s.dir.Refused(); err != nil || refused {
-		return errors.Join(err, refusedDirectory(s.dir.Path(), why))
+	if reason, refused, err := s.dir.Refused(); err != nil || refused {
+		return errors.Join(err, rejectedDirectoryError(s.dir.Path(), reason))
 	}
 	if s.dir.Outdated() {
 		if err := format1.Convert(s.dir, s.logger); err != nil {
@@ -39,34 +39,34 @@ func (s *stores) open(path string) (err error) {
 		if err := s.repairable(fault.New(fault.Corrupt, "marked as damaged: %s", what)); err != nil {
 			return err
 		}
-		if err := s.setAside(what); err != nil {
+		if err := s.quarantine(what); err != nil {
 			return err
 		}
 	}
-	if err = s.try(); fault.KindOf(err) == fault.Corrupt {
+	if err = s.openEngines(); fault.KindOf(err) == fault.Corrupt {
 		err = s.repair(err)
 	}
 	return err
 }
 
 // repair sets damaged stores aside and opens new ones. The node is another instance from then on.
-func (s *stores) repair(why error) error {
-	if err := s.repairable(why); err != nil {
+func (s *stores) repair(cause error) error {
+	if err := s.repairable(cause); err != nil {
 		return err
 	}
 	if err := s.closeEngines(); err != nil {
 		s.logger.Warn("closing a damaged store", "err", err)
 	}
-	if err := s.dir.MarkCorrupt(why.Error(), time.Now()); err != nil {
+	if err := s.dir.MarkCorrupt(cause.Error(), time.Now()); err != nil {
 		return err
 	}
-	if err := s.setAside(why.Error()); err != nil {
+	if err := s.quarantine(cause.Error()); err != nil {
 		return err
 	}
-	return s.try()
+	return s.openEngines()
 }
 
-func (s *stores) setAside(what string) error {
+func (s *stores) quarantine(what string) error {
 	aside, err := s.dir.Quarantine(time.Now())
 	if err == nil {
 		err = bootstrap.Renew(s.dir)
@@ -85,12 +85,12 @@ func (s *stores) setAside(what string) error {
 }
 
 // repairable returns nil if other nodes can repair the damage. Otherwise the error says why not.
-func (s *stores) repairable(damage error) error {
-	f := fault.As(damage)
+func (s *stores) repairable(corruption error) error {
+	f := fault.As(corruption)
 	id, err := bootstrap.SavedIdentity(s.dir)
 	switch {
 	case err != nil:
-		return fault.Wrap(f.Kind, damage, "who this node is cannot be read beside its stores either: %v", err).
+		return fault.Wrap(f.Kind, corruption, "who this node is cannot be read beside its stores either: %v", err).
 			WithRemedy("%s", fault.As(err).Remedy)
 	case id == nil:
 		return f
@@ -103,34 +103,34 @@ func (s *stores) repairable(damage error) error {
 		}
 	}
 	if nodes = max(nodes, len(id.Bootstrap.Nodes)); catalogue.DefaultReplicas(nodes) == 1 {
-		return fault.Wrap(f.Kind, damage,
+		return fault.Wrap(f.Kind, corruption,
 			"with %d nodes there is one replica of everything, and nothing to repair this one from", nodes).
 			WithRemedy(remedy, s.dir.Path())
 	}
 	if _, ok := id.System.ReplicaOn(id.Node); ok && len(id.System.Replicas) == 1 {
-		return fault.Wrap(f.Kind, damage,
+		return fault.Wrap(f.Kind, corruption,
 			"this node holds the only replica of the system range, so there is nothing to repair it from").
 			WithRemedy(remedy, s.dir.Path())
 	}
 	return nil
 }
 
-// damaged ends the node because a file of a store failed its checksum while it was read or
+// onCorruption ends the node because a file of a store failed its checksum while it was read or
 // compacted, or a replica's log lost its end. The next start repairs the damage if it can.
-func (s *stores) damaged(store string, err error) {
+func (s *stores) onCorruption(store string, err error) {
 	s.listener.Corrupted(observe.StoreError{Store: store, Err: err})
 	err = fault.Wrap(fault.Corrupt, err, "the %s store is damaged", store)
 	s.mu.Lock()
 	opening := s.opening
 	if opening {
-		s.damage = err
+		s.corruption = err
 	}
 	s.mu.Unlock()
 	if opening {
 		return
 	}
-	if why := s.repairable(err); why != nil {
-		s.fail(why)
+	if repairErr := s.repairable(err); repairErr != nil {
+		s.fail(repairErr)
 		return
 	}
 	if merr := s.dir.MarkCorrupt(err.Error(), time.Now()); merr != nil {
@@ -141,18 +141,18 @@ func (s *stores) damaged(store string, err error) {
 			"other nodes"))
 }
 
-// refused ends the node because its data directory is an old one, or a copy: it lacks writes and
+// failRejected ends the node because its data directory is an old one, or a copy: it lacks writes and
 // votes that the node has acknowledged since. A restart would not heal that, so refused leaves a
 // note in the directory.
-func (s *stores) refused(why string) {
-	if err := s.dir.MarkRefused(why); err != nil {
+func (s *stores) failRejected(reason string) {
+	if err := s.dir.MarkRefused(reason); err != nil {
 		s.logger.Error("cannot note that the cluster refuses this data directory", "err", err)
 	}
-	s.fail(refusedDirectory(s.dir.Path(), why))
+	s.fail(rejectedDirectoryError(s.dir.Path(), reason))
 }
 
-// refusedDirectory returns the error for a data directory that the cluster refuses.
-func refusedDirectory(path, why string) error {
-	return fault.New(fault.Invalid, "the cluster refuses data directory %s: %s", path, why).
+// rejectedDirectoryError returns the error for a data directory that the cluster refuses.
+func rejectedDirectoryError(path, reason string) error {
+	return fault.New(fault.Invalid, "the cluster refuses data directory %s: %s", path, reason).
 		WithRemedy("give this node an empty --data-dir: it joins as a new node, with replicas from the others")
 }

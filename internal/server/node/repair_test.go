@@ -35,7 +35,7 @@ func three(t *testing.T, changes ...func(*Options)) ([]Options, []*Node) {
 		}
 	}
 	nodes := startAll(t, options)
-	if _, _, err := nodes[0].formation.Init(poll.Context(t, 20*time.Second)); err != nil {
+	if _, _, err := nodes[0].bootstrapper.Init(poll.Context(t, 20*time.Second)); err != nil {
 		t.Fatal(err)
 	}
 	members(t, nodes)
@@ -135,7 +135,7 @@ func aside(t *testing.T, dir string) []string {
 
 // A node with a damaged store starts, sets both stores aside, and gets new replicas in place of
 // those that it lost. It is still the node that it was.
-func TestDamagedNodeGetsNewReplicas(t *testing.T) {
+func TestCorruptNodeGetsNewReplicas(t *testing.T) {
 	tier.Long(t)
 	t.Parallel()
 	options, nodes := three(t)
@@ -190,7 +190,7 @@ func TestDamagedNodeGetsNewReplicas(t *testing.T) {
 
 // While a node has not got its new replicas, the status says so, and others answer requests through
 // it. Two nodes of three that lose their stores take the ranges with them, and that is said too.
-func TestLostReplicasAreNamed(t *testing.T) {
+func TestStatusReportsLostReplicas(t *testing.T) {
 	t.Parallel()
 	options, nodes := three(t)
 	put(t, connect(t, nodes...), "a", "1")
@@ -226,12 +226,12 @@ func TestLostReplicasAreNamed(t *testing.T) {
 }
 
 // Damage that shows at run time ends the node; its next start repairs it.
-func TestDamageAtRunTimeIsRepairedByTheNextStart(t *testing.T) {
+func TestCorruptionAtRunTimeIsRepairedOnRestart(t *testing.T) {
 	t.Parallel()
 	options, nodes := three(t)
 	c := connect(t, nodes...)
 	put(t, c, "a", "1")
-	nodes[1].stores.damaged("state", fault.New(fault.Corrupt, "file 000007.sst is damaged"))
+	nodes[1].stores.onCorruption("state", fault.New(fault.Corrupt, "file 000007.sst is damaged"))
 	err := <-nodes[1].Failed()
 	if f := wantFault(t, err, fault.Corrupt); !strings.Contains(f.Error(),
 		"the state store is damaged: file 000007.sst is damaged") {

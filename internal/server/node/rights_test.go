@@ -10,7 +10,7 @@ import (
 )
 
 // What is acknowledged holds on every node at once.
-func TestRightsChangeOnAllNodes(t *testing.T) {
+func TestPermissionChangesApplyOnAllNodes(t *testing.T) {
 	t.Parallel()
 	options := joined(t, 3)
 	var nodes []*Node

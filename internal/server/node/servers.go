@@ -41,19 +41,19 @@ func newServers(m *member) *servers {
 		health: n.admin.Checks(),
 		waits:  &admission.Waits{Now: time.Now, MaxWait: o.ClientTimeout, Pressed: min(o.ClientTimeout, 5*time.Second)},
 	}
-	intake := &admission.MemoryLimiter{Bytes: n.memory.requests, Streams: n.memory.streams, OnReject: func() {
+	limiter := &admission.MemoryLimiter{Bytes: n.memory.requests, Streams: n.memory.streams, OnReject: func() {
 		s.waits.Press()
 		n.listener.Busy(observe.Memory)
 	}}
 	// admitting registers services whose calls come out of the intake.
 	admitting := func(status func(context.Context, error) error) grpc.ServiceRegistrar {
 		return &admission.Registrar{
-			Server: s.client, MemoryLimiter: intake, Status: status, Unary: n.admin.Unary, Waits: s.waits,
+			Server: s.client, MemoryLimiter: limiter, Status: status, Unary: n.admin.Unary, Waits: s.waits,
 		}
 	}
 	s.gateway = grpcapi.New(grpcapi.Options{
-		Authorizer:      m.guard,
-		MemoryLimiter:   intake,
+		Authorizer:      m.authorizer,
+		MemoryLimiter:   limiter,
 		Keys:            m.txns.Keys(),
 		Events:          grpcapi.EventsOf(m.events),
 		Timeline:        m.events,
@@ -62,7 +62,7 @@ func newServers(m *member) *servers {
 		Catalogue:       m.router,
 		Cluster:         n.self.Identity().Bootstrap.Cluster,
 		Node:            status{m},
-		Bootstrapper:    n.formation,
+		Bootstrapper:    n.bootstrapper,
 		LargeEventDelay: n.opts.LargeEventDelay,
 		Limits: grpcapi.Limits{
 			KeyBytes: l.KeyBytes, RequestBytes: l.BatchBytes, PayloadBytes: l.PayloadBytes,
@@ -70,17 +70,17 @@ func newServers(m *member) *servers {
 		},
 	})
 	s.gateway.Register(admitting(s.gateway.Status))
-	s.web = n.newWeb(httpapi.Options{
-		Node: n.self.Identity().Node, MemoryLimiter: intake, Status: s.gateway.Status,
+	s.web = n.newHTTPAPI(httpapi.Options{
+		Node: n.self.Identity().Node, MemoryLimiter: limiter, Status: s.gateway.Status,
 		RequestBytes: s.gateway.Limits().RequestBytes, PayloadBytes: s.gateway.Limits().PayloadBytes,
 	})
 	s.gateway.Register(s.web)
 	etcd.New(m.txns.Keys(), etcdStatus{m}, etcd.Options{
-		Authorizer: m.guard, Access: s.gateway, Timeout: -1, MaxKey: l.KeyBytes, MaxRequest: l.EtcdBytes,
+		Authorizer: m.authorizer, Access: s.gateway, Timeout: -1, MaxKey: l.KeyBytes, MaxRequest: l.EtcdBytes,
 	}).Register(admitting(etcd.StatusOf))
 	healthpb.RegisterHealthServer(s.client, s.health)
 	reflection.Register(s.client)
-	n.formation.Register(s.peer)
+	n.bootstrapper.Register(s.peer)
 	m.transport.Register(s.peer)
 	return s
 }
@@ -99,7 +99,7 @@ type waiting struct {
 }
 
 func (n *Node) wait() {
-	api := grpcapi.NewUninitialized(n.formation, n.Address())
+	api := grpcapi.NewUninitialized(n.bootstrapper, n.Address())
 	api.Authorizer = auth.New(auth.Options{Mono: func() clock.Mono { return 0 }, Validity: 1, Audit: n.audit.log})
 	if n.self.FormsClosed { // there are no records yet, and root needs none
 		api.Authorizer.Install(rbac.NewSnapshot(rbac.Rules{On: true}, nil, nil, nil), 0)
@@ -107,18 +107,18 @@ func (n *Node) wait() {
 	w := &waiting{
 		client: grpc.NewServer(append(clientServerOptions(), grpc.UnknownServiceHandler(api.Reject))...),
 		peer:   grpc.NewServer(peerServerOptions(n.Address())...),
-		web: n.newWeb(httpapi.Options{
+		web: n.newHTTPAPI(httpapi.Options{
 			MemoryLimiter: &admission.MemoryLimiter{Bytes: n.memory.requests}, Status: api.Status,
 		}),
 	}
 	api.Register(w.client)
 	api.Register(w.web)
-	n.formation.Register(w.peer)
+	n.bootstrapper.Register(w.peer)
 	n.mu.Lock()
 	n.waiting = w
 	n.mu.Unlock()
 	n.serveOn(w.client, n.ports.Client.Listener())
-	n.serveWeb(w.web)
+	n.serveHTTPAPI(w.web)
 	n.serveOn(w.peer, n.ports.Peer.PeerListener(func(c net.Conn) { _ = c.Close() })) // members try again
 }
 
@@ -131,16 +131,16 @@ func (w *waiting) stop() {
 	stopServer(ctx, w.peer)
 }
 
-// newWeb returns a server of the API over HTTP, still without services.
-func (n *Node) newWeb(o httpapi.Options) *httpapi.Server {
+// newHTTPAPI returns a server of the API over HTTP, still without services.
+func (n *Node) newHTTPAPI(o httpapi.Options) *httpapi.Server {
 	o.Unary, o.Local, o.Streams, o.MaxWait = n.admin.Unary, n.ports.HTTP.Local(), n.ports.HTTP.Limit()/2,
 		n.opts.ClientTimeout
 	o.Authenticates = n.admin.Judges
 	return httpapi.New(o)
 }
 
-// serveWeb has a server answer clients at the HTTP address, if they may use the API there.
-func (n *Node) serveWeb(s *httpapi.Server) {
+// serveHTTPAPI has a server answer clients at the HTTP address, if they may use the API there.
+func (n *Node) serveHTTPAPI(s *httpapi.Server) {
 	if n.opts.HTTPAPI {
 		n.admin.SetAPI(s)
 	}

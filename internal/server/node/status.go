@@ -50,7 +50,7 @@ func (m *member) problems() []string {
 // Problems implements the gateway's Node.
 func (s status) Problems(ctx context.Context, of base.NodeID) ([]string, error) {
 	x := &wire.Problems{}
-	err := s.ask(ctx, of, wire.MethodProblems, nil, x)
+	err := s.callNode(ctx, of, wire.MethodProblems, nil, x)
 	return x.Texts, err
 }
 

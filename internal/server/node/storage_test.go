@@ -114,7 +114,7 @@ func TestStateStoreThatCannotFlushLosesNothing(t *testing.T) {
 }
 
 // S6: damage that a read finds is refused to the reader by file, and ends the node.
-func TestNodeStopsWhenAReadFindsDamage(t *testing.T) {
+func TestNodeStopsWhenAReadFindsCorruption(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
 	n := start(t, testOptions(dir))

@@ -34,22 +34,22 @@ type stores struct {
 
 	mu sync.Mutex
 	// While the stores are being opened, damage has the error that a store reported meanwhile.
-	opening bool
-	damage  error
+	opening    bool
+	corruption error
 }
 
-// try opens the stores on disk and reads the node's identity. It also returns an error if a store
+// openEngines opens the stores on disk and reads the node's identity. It also returns an error if a store
 // reports damage in the background meanwhile.
-func (s *stores) try() (err error) {
+func (s *stores) openEngines() (err error) {
 	s.mu.Lock()
-	s.opening, s.damage = true, nil
+	s.opening, s.corruption = true, nil
 	s.mu.Unlock()
 	defer func() {
 		s.mu.Lock()
 		defer s.mu.Unlock()
 		s.opening = false
 		if err == nil {
-			err = s.damage
+			err = s.corruption
 		}
 	}()
 	if err := s.upgradeLog(); err != nil {
@@ -82,7 +82,7 @@ func (s *stores) options(store string) engine.Options {
 		},
 		DiskFull:        func() { s.listener.DiskFull(store) },
 		BackgroundError: func(err error) { s.listener.FlushFailed(observe.StoreError{Store: store, Err: err}) },
-		Corruption:      func(err error) { s.damaged(store, err) },
+		Corruption:      func(err error) { s.onCorruption(store, err) },
 		Flushed:         func() { s.listener.Flushed(store) },
 	}
 	if s.adjust != nil {

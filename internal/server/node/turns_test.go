@@ -15,7 +15,7 @@ import (
 )
 
 // A transaction that reads 2,000 keys is done soon, although 32 writers change them all the time.
-func TestALargeTransactionGetsItsTurn(t *testing.T) {
+func TestLargeTransactionDoesNotStarve(t *testing.T) {
 	n := start(t, testOptions(t.TempDir()))
 	defer stop(n)
 	c := connect(t, n)
