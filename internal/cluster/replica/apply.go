@@ -14,16 +14,21 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 )
 
-// applier applies the committed entries of a replica to the state store, in their order. It parks
-// at an entry that this node cannot apply yet, and goes on in a later turn.
+// applier applies a replica's committed entries to the state store in log order. If this node
+// cannot apply an entry yet (a split or a membership change), the applier stops there and resumes
+// in a later worker iteration.
 type applier struct {
 	r          *Replica
-	queue      []base.Entry // committed and not applied yet
-	split      split        // the one that the present batch applies
+	queue      []base.Entry // committed entries that have not been applied yet
+	split      split        // the split that the current batch applies, if any
 	requestLog mvcc.RangeRequestLog
 
-	savesBegun   uint64 // the replica's when it parked at a change of members; 0: it has not
-	restoreStart uint64 // the entry with which a restore began that a crash may still undo; 0: there is none
+	// savesBegun is the value of Replica.savesBegun when the applier stopped at a membership
+	// change, or 0 if it is not waiting at one. See commitIndexDurable.
+	savesBegun uint64
+	// restoreStart is the index of the entry that began a restore, for as long as that entry may
+	// not be flushed to the state store. Otherwise it is 0. See Load.
+	restoreStart uint64
 }
 
 func (a *applier) add(committed []base.Entry) {
@@ -31,29 +36,32 @@ func (a *applier) add(committed []base.Entry) {
 		a.queue = committed
 		return
 	}
-	a.queue = append(slices.Clip(a.queue), committed...) // the machine owns what lies behind
+	// Clip forces a copy, because the slice's spare capacity belongs to the replication protocol.
+	a.queue = append(slices.Clip(a.queue), committed...)
 }
 
-// drop forgets the queue, and what its head waits for.
+// drop discards the queued entries and cancels any wait for a log write.
 func (a *applier) drop() { a.queue, a.savesBegun = nil, 0 }
 
-// response is a proposal with its result, given once the batch is visible.
+// response pairs a proposal with its result. The proposer receives the result only after the batch
+// is visible to readers.
 type response struct {
 	p      *Proposal
 	result command.Result
 }
 
-// needsOwnBatch says whether an entry has a batch of its own, because what follows it relies on it.
+// needsOwnBatch reports whether an entry must be applied in a batch of its own, because later
+// entries depend on its effects.
 func needsOwnBatch(e base.Entry) bool {
 	kind := kindOf(e)
 	return e.Type == base.EntryConfiguration || e.Type == base.EntryProtocolSwitch || kind == command.KindSplit ||
 		kind == command.KindLoad
 }
 
-// run applies the queue.
+// run applies queued entries until the queue is empty or an entry has to wait.
 func (a *applier) run(now clock.Mono) {
 	if a.r.state.Next != 0 {
-		a.drop() // it is void
+		a.drop() // entries after the seal (the log's final entry) are never applied
 	}
 	for len(a.queue) > 0 && !a.r.broken {
 		n := slices.IndexFunc(a.queue, needsOwnBatch)
@@ -63,7 +71,7 @@ func (a *applier) run(now clock.Mono) {
 		case n == 0:
 			if e := &a.queue[0]; e.Type == base.EntryConfiguration && !a.commitIndexDurable() ||
 				isSplit(*e) && !a.claimSplit(e) {
-				return // parked
+				return // retry this entry in a later iteration
 			}
 			n = 1
 		}
@@ -79,8 +87,8 @@ func (a *applier) run(now clock.Mono) {
 	}
 }
 
-// batch evaluates entries in one batch, together with the state record that describes them (S1),
-// then answers their proposers.
+// batch applies entries in one engine batch, together with the range's updated state record (S1),
+// and then responds to their proposers.
 func (a *applier) batch(now clock.Mono, entries []base.Entry) {
 	r, loading := a.r, a.r.state.Restoring()
 	batch := r.opts.Engine.NewBatch(true)
@@ -93,7 +101,7 @@ func (a *applier) batch(now clock.Mono, entries []base.Entry) {
 		}
 		return
 	}
-	// Publish before answering, so that a client always reads its own write.
+	// Publish the new state before responding, so that a client always reads its own write.
 	r.publish()
 	if a.split.right != 0 {
 		a.endSplit(now)
@@ -116,11 +124,13 @@ func (a *applier) batch(now clock.Mono, entries []base.Entry) {
 	r.machine.Applied(r.state.Applied)
 }
 
-// stateRecordCapacity is enough for most state records, in bytes.
+// stateRecordCapacity is the initial buffer size, in bytes, for encoding a state record. Most
+// records fit.
 const stateRecordCapacity = 256
 
-// applyTo applies entries to a batch and commits it. It returns the proposals among them, also
-// with an error.
+// applyTo applies entries to a batch and commits it. It returns the results for the entries that
+// this replica proposed. On error it returns those collected so far, so that the caller can fail
+// them.
 func (a *applier) applyTo(batch engine.Batch, entries []base.Entry) (responses []response, err error) {
 	r := a.r
 	for i := range entries {
@@ -191,21 +201,25 @@ func (a *applier) apply(batch engine.Batch, e *base.Entry, responses *[]response
 		}
 		if e.Type != base.EntryNoop {
 			return fault.New(fault.Unimplemented,
-				"range %d cannot apply entry %d: it is of type %d, which a later version of Almanac wrote and this "+
-					"one does not know", r.id, e.Index, e.Type).
-				OnRange(r.id).WithRemedy("run that version, or a later one, on this node")
+				"range %d cannot apply entry %d: its type %d was written by a later version of Almanac and is "+
+					"unknown to this version", r.id, e.Index, e.Type).
+				OnRange(r.id).WithRemedy("upgrade this node to that version or a later one")
 		}
 	}
 	r.state.Applied = mark
 	return nil
 }
 
-// Load implements command.Loader. Nobody reads the records yet, so they go around the batch and the
-// memtables, and compactions have nothing to merge. They are durable before the state that
-// describes them, and after a crash the replica loads them again.
+// Load implements command.Loader. It ingests a backup's records as SSTables, bypassing the batch
+// and the memtables, so compactions have nothing to merge. This is safe because the range serves no
+// reads during a restore. The records become durable before the state record that counts them;
+// after a crash, log replay ingests them again.
 func (a *applier) Load(records []command.Record) error {
 	r := a.r
-	if a.restoreStart > 0 { // a replay from before that entry would take the range for one in use
+	// Flush the entry that began the restore before ingesting anything. If a crash caused that
+	// entry to be replayed, it would find the ingested records and conclude that the range is in
+	// use.
+	if a.restoreStart > 0 {
 		durable, err := r.env.DurableApplied(r.id)
 		if err == nil && durable < a.restoreStart {
 			err = r.opts.Engine.Flush()

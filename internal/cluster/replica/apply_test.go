@@ -12,7 +12,8 @@ import (
 	"github.com/almanacdb/almanac/internal/test/memengine"
 )
 
-// A replica stops its node at an entry that it does not know: the other replicas apply it.
+// A replica stops its node at an entry that it does not understand. Skipping the entry would make
+// it diverge from the replicas that apply it.
 func TestUnknownEntriesStopTheNode(t *testing.T) {
 	later := put("a", "1")
 	later[1] = 200 // the kind of command

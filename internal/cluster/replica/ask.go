@@ -8,8 +8,9 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
-// SnapshotRequest comes from a replica that never had a state. It forgot no vote and no entry, so
-// the state of any replica will do.
+// SnapshotRequest asks for a snapshot on behalf of a replica that has never had any state. Such a
+// replica cannot have lost a vote or an acknowledged entry, so any replica of the range may send
+// the snapshot, not only the leader.
 type SnapshotRequest struct {
 	wire.SnapshotRequest
 	Done func(error) // called once, on the worker; it must not block
@@ -19,26 +20,31 @@ type SnapshotRequest struct {
 func (q *SnapshotRequest) Reject(cause error) { q.Done(cause) }
 
 // Deadline implements Item.
-func (q *SnapshotRequest) Deadline() clock.Mono { return 0 } // it never waits
+func (q *SnapshotRequest) Deadline() clock.Mono { return 0 } // it is handled immediately
 
 func (q *SnapshotRequest) deliver(r *Replica, _ clock.Mono) {
 	config := replication.ConfigurationOf(&r.state.Descriptor)
 	to, ok := config.Member(q.Replica)
 	if !ok || to.Instance != q.Instance || to.Replica == r.state.Replica {
-		q.Reject(fault.New(fault.Invalid, "range %d has no other replica %d at that instance",
+		q.Reject(fault.New(fault.Invalid, "range %d has no other replica with ID %d on the requesting node instance",
 			r.id, q.Replica).OnRange(r.id))
 		return
 	}
 	if r.snap.sending || !r.sendState(to) {
-		q.Reject(fault.New(fault.Busy, "range %d has no room for another snapshot now", r.id).OnRange(r.id))
+		q.Reject(fault.New(fault.Busy,
+			"range %d cannot send another snapshot now: one is in progress, or snapshot memory is exhausted",
+			r.id).OnRange(r.id))
 		return
 	}
 	q.Done(nil)
 }
 
-// sendState sends a snapshot to a replica that has no state. It returns false if there is no room.
-// The message has no body, so that no machine takes it: the receiver's store alone does. The engine
-// is exactly at the applied mark, as nothing is applied before this returns.
+// sendState sends a snapshot to a replica that has no state. It returns false if the node has no
+// memory for another snapshot.
+//
+// The accompanying message has no body, so only the receiver's store acts on it, never a
+// replication protocol. The snapshot matches the applied mark exactly, because the worker applies
+// nothing until sendState returns.
 func (r *Replica) sendState(to base.ReplicaDescriptor) bool {
 	r.snap.sending = r.env.SendSnapshot(replication.Outgoing{Node: to.Node, Message: replication.Message{
 		Range:    r.id,

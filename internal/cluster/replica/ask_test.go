@@ -8,8 +8,9 @@ import (
 	"github.com/almanacdb/almanac/internal/network/wire"
 )
 
-// A replica that was never here gets a snapshot from whoever it asks. One that was lost with its
-// node's stores gets none: it has forgotten what it promised.
+// A replica that has never had state gets a snapshot from any replica that it asks. A replica that
+// was lost with its node's stores gets none, because it has forgotten its votes and
+// acknowledgements.
 func TestSnapshotRequestIsServedOnlyForCurrentInstance(t *testing.T) {
 	g := newRig(t, userRange)
 	ask := func(of base.ReplicaID, instance base.InstanceID) (err error) {

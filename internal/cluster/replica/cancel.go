@@ -8,9 +8,10 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// refineCancelResults corrects the answers to cancels of events that were due (E8). An event that fell due
-// in this term, and that this orderer has not handed out, is withdrawn: no member has it, and none
-// will get it.
+// refineCancelResults corrects the results of cancelling events that were already due (E8). The
+// state machine reports all of them as delivered, because deliveries are not in the log. If an
+// event fell due in this term and this leader has not delivered it, no group member has it or will
+// get it, so the result becomes withdrawn.
 func (l *leaderState) refineCancelResults() {
 	for _, c := range l.effects.Cancelled {
 		for i := range c.Changes {
@@ -24,12 +25,13 @@ func (l *leaderState) refineCancelResults() {
 	}
 }
 
-// forwardCancels tells the dispatcher which events that were due nobody gets any more.
+// forwardCancels notifies the dispatcher of due events that were just cancelled, so that it does
+// not deliver them.
 func (l *leaderState) forwardCancels() {
 	for _, c := range l.effects.Cancelled {
 		var due []base.Position
 		for _, e := range c.Changes {
-			// nobody had decided about its guard
+			// An event that is due but whose guard is undecided is cancelled as if it were pending.
 			open := e.Result == timeline.ResultCancelled && e.Position.DueMS <= l.r.state.Clock.Millis()
 			if e.Result == timeline.ResultDelivered || e.Result == timeline.ResultWithdrawn || open {
 				due = append(due, e.Position)

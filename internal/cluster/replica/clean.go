@@ -13,45 +13,66 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
-// Clean says for which keys a replica may serve the newest versions at once, from its store as it
-// is. A replica that took part in every write knows each entry that might be committed: it accepted
-// them all, and those that it has not applied are in its suffix. Clean also remembers when the
-// replica's state was surely the newest. Everyone may ask it.
+// Clean tracks which keys are clean, in the sense of CRAQ (chain replication with apportioned
+// queries): a replica can serve the newest version of a clean key from its local store without
+// contacting another node.
+//
+// A chain replica accepts every entry before the entry can commit, so it knows all entries that
+// might be committed. Those that it has accepted but not applied form its suffix. The keys that the
+// suffix writes are dirty, and all others are clean.
+//
+// Clean also records when the replica was last known to be up to date, for bounded-staleness reads.
+// It is safe for concurrent use.
 type Clean struct {
-	// lease returns the node's lease, and when the report was sent that it answers.
-	lease   func() (sent, until clock.Mono)
-	steady  clock.Steady
-	suffix  atomic.Pointer[suffix]       // only the replica's worker changes it
-	freshAt atomic.Int64                 // a clock.Mono: what was committed then is applied; 0: nobody has asked
-	missed  atomic.Pointer[base.LogMark] // up to where a read waited in vain; nil: none did
+	// lease returns when the node sent the heartbeat that earned its current lease, and when that
+	// lease expires.
+	lease  func() (sent, until clock.Mono)
+	steady clock.Steady
+	suffix atomic.Pointer[suffix] // written only by the replica's worker
+	// freshAt is a clock.Mono. The replica has applied everything that was committed at that time.
+	// It is 0 until the first read index request completes.
+	freshAt atomic.Int64
+	// missed is the log position that a read last timed out waiting for, or nil.
+	missed atomic.Pointer[base.LogMark]
 }
 
-// suffix is immutable; nil for a replica that must ask another one in any case.
+// suffix describes the entries that a replica has accepted but not applied. It is immutable. A
+// replica that cannot serve clean reads has a nil suffix.
 type suffix struct {
-	leaseAfter  clock.Mono // a lease counts if it answers a later report; 0: none counts
-	unknownUpTo uint64     // the entries up to this index may touch any key; 0: there are none
-	dirty       []dirty    // the others that are not applied, in the order of the log
+	// leaseAfter restricts which leases are usable: only one granted for a heartbeat sent after
+	// this time. If it is 0, no lease is usable.
+	leaseAfter clock.Mono
+	// unknownUpTo is the last index of the entries whose write sets are unknown, and which may
+	// therefore write any key. It is 0 if there are none.
+	unknownUpTo uint64
+	// dirty holds the write sets of the remaining unapplied entries, in log order.
+	dirty []dirty
 }
 
-// dirty is what an entry may change.
+// dirty is the write set of one log entry.
 type dirty struct {
 	index  uint64
-	all    bool // anything that a read of the range finds
+	all    bool // the entry may affect any read of the range
 	writes []base.Span
 }
 
-// Allows says whether the replica may serve a read within a span now, if that may lack so many
-// writes. The clock is the node's.
+// Allows reports whether the replica may serve a read of a span from its local store now, given
+// that the read tolerates missing up to behind writes. now reads the node's clock.
 func (c *Clean) Allows(now func() clock.Mono, read base.Span, behind uint32) bool {
 	writes, known := c.Lacks(now, read)
 	return known && (writes <= behind || plant.On(plant.TailUnasked)) || behind > 0 && plant.On(plant.MissingUncounted)
 }
 
-// Lacks returns how many writes within a span might be committed and are not applied here; false if
-// the replica can't tell.
+// Lacks returns the number of writes to a span that might be committed but have not been applied
+// here. known is false if the replica cannot determine that, for example because the node has no
+// valid lease.
 func (c *Clean) Lacks(now func() clock.Mono, read base.Span) (writes uint32, known bool) {
-	at := now()              // before the lease, which looks at what that found out about the clock
-	sent, until := c.lease() // before the suffix: a later lease may answer for a later epoch
+	// Read the clock before the lease: reading the clock detects pauses, which invalidate the
+	// lease.
+	at := now()
+	// Read the lease before the suffix: a lease read afterwards could belong to a later epoch than
+	// the suffix.
+	sent, until := c.lease()
 	s := c.suffix.Load()
 	if s == nil || s.leaseAfter == 0 || sent <= s.leaseAfter || at >= until || s.unknownUpTo != 0 {
 		return 0, false
@@ -59,7 +80,7 @@ func (c *Clean) Lacks(now func() clock.Mono, read base.Span) (writes uint32, kno
 	for i := range s.dirty {
 		d := &s.dirty[i]
 		if d.all {
-			return 0, false // the range may own other keys already
+			return 0, false // the range's span may already have changed
 		}
 		if slices.ContainsFunc(d.writes, read.Overlaps) {
 			writes++
@@ -68,20 +89,20 @@ func (c *Clean) Lacks(now func() clock.Mono, read base.Span) (writes uint32, kno
 	return writes, true
 }
 
-// NewestAt notes that the replica has applied what was committed at a time: when it sent the
-// question up to where it had to.
+// NewestAt records that the replica has applied everything that was committed at time t. The caller
+// passes the time at which it sent the read index request.
 func (c *Clean) NewestAt(t clock.Mono) {
 	for was := c.freshAt.Load(); was < int64(t) && !c.freshAt.CompareAndSwap(was, int64(t)); {
 		was = c.freshAt.Load()
 	}
 }
 
-// Missed notes that a read waited in vain until the replica had applied up to a mark.
+// Missed records that a read timed out while waiting for the replica to apply up to mark.
 func (c *Clean) Missed(mark base.LogMark) { c.missed.Store(&mark) }
 
-// Behind says whether the replica still lacks entries for which a read waited in vain, so that
-// another one should serve the next. That is never so of the orderer. In a later term, nobody may
-// ever commit what was missing.
+// Behind reports whether the replica still lacks the entries that an earlier read timed out waiting
+// for, in which case another replica should serve the next read. It is false on the leader. It is
+// also false once the term has advanced, because the missing entries may then never commit.
 func (v *Visible) Behind() bool {
 	if v.Clean == nil {
 		return false
@@ -90,8 +111,8 @@ func (v *Visible) Behind() bool {
 	return m != nil && v.Applied.Index < m.Index && v.Term <= m.Term && !v.IsLeader
 }
 
-// Age returns how long ago the replica's state was surely the newest; false if nobody has asked
-// yet, or if the clock can't tell.
+// Age returns how long ago the replica was last known to be up to date. It returns false if no read
+// index request has completed yet, or if the clock is unreliable because the node was paused.
 func (c *Clean) Age(now clock.Mono) (time.Duration, bool) {
 	at := clock.Mono(c.freshAt.Load())
 	return now.Sub(at), at != 0 && c.steady.Since(at)
@@ -106,15 +127,16 @@ func (c *Clean) Dirty() int {
 	return 0
 }
 
-// accept notes entries before they are saved, because others may commit them as soon as the save
-// ends. They replace all from the first one's index on.
+// accept marks the keys of newly accepted entries as dirty. It must run before the entries are
+// written to the log, because other replicas may commit them as soon as that write completes. The
+// entries replace any recorded at or above the first one's index.
 func (c *Clean) accept(st *replication.Status, applied uint64, entries []base.Entry) {
 	s := c.suffix.Load()
 	switch {
-	case !st.Active && s == nil: // always, if the protocol does not serve such reads
+	case !st.Active && s == nil: // always the case for protocols without clean reads
 	case !st.Active:
 		c.suffix.Store(nil)
-	case s == nil: // what the log holds already may touch anything
+	case s == nil: // the write sets of the entries already in the log are unknown
 		next := suffix{leaseAfter: st.LeaseAfter, unknownUpTo: st.LastIndex}
 		if len(entries) > 0 {
 			next.unknownUpTo = max(next.unknownUpTo, entries[len(entries)-1].Index)
@@ -141,7 +163,7 @@ func (s *suffix) add(entries []base.Entry) {
 		n--
 	}
 	if n < len(s.dirty) {
-		s.dirty = s.dirty[:n:n] // readers may hold what lies behind
+		s.dirty = s.dirty[:n:n] // copy on the next append: readers may hold the old tail
 	}
 	for i := range entries {
 		if d := touched(&entries[i]); d.all || len(d.writes) > 0 {
@@ -150,7 +172,7 @@ func (s *suffix) add(entries []base.Entry) {
 	}
 }
 
-// touched returns what an entry may change.
+// touched returns the write set of an entry.
 func touched(e *base.Entry) dirty {
 	d := dirty{index: e.Index}
 	switch e.Type {
@@ -163,7 +185,8 @@ func touched(e *base.Entry) dirty {
 	return d
 }
 
-// prune forgets the entries that are applied. Call it once others see their effects.
+// prune removes applied entries from the suffix. Call it only after their effects are visible to
+// readers.
 func (c *Clean) prune(applied uint64) {
 	s := c.suffix.Load()
 	if s == nil || s.unknownUpTo == 0 && (len(s.dirty) == 0 || s.dirty[0].index > applied) {
@@ -181,8 +204,8 @@ func (c *Clean) prune(applied uint64) {
 	c.suffix.Store(&next)
 }
 
-// AtOnce says how the replica serves a read as its store is, without asking another one; 0: it
-// can't. The clock is the node's.
+// AtOnce returns the read path by which the replica can serve a read from its local store without
+// contacting another replica, or 0 if it cannot. now reads the node's clock.
 func (v *Visible) AtOnce(now func() clock.Mono, m *wire.ReadRequest) wire.ReadPath {
 	switch {
 	case m.Local:
@@ -199,7 +222,8 @@ func (v *Visible) AtOnce(now func() clock.Mono, m *wire.ReadRequest) wire.ReadPa
 	return 0
 }
 
-// Asked says whom the replica asked before a read that it does not serve at once.
+// Asked returns the read path of a read that needs a read index: it comes from either the chain's
+// tail or the leader.
 func (v *Visible) Asked(m *wire.ReadRequest) wire.ReadPath {
 	if m.Newest && v.Commits != 0 {
 		return wire.PathTail
@@ -207,8 +231,8 @@ func (v *Visible) Asked(m *wire.ReadRequest) wire.ReadPath {
 	return wire.PathLeader
 }
 
-// Explain says how the replica serves a read now, by the path that AtOnce or Asked returned. The
-// caller fills in the node.
+// Explain describes how the replica serves a read and how stale the result may be. path is the
+// result of AtOnce or Asked. The caller fills in the node.
 func (v *Visible) Explain(now func() clock.Mono, m *wire.ReadRequest, path wire.ReadPath) *wire.ReadInfo {
 	info := &wire.ReadInfo{Path: path, Epoch: max(v.Descriptor.ConfigEpoch, v.Place.Epoch)}
 	if path == wire.PathTail || path == wire.PathLeader {
@@ -219,7 +243,7 @@ func (v *Visible) Explain(now func() clock.Mono, m *wire.ReadRequest, path wire.
 		info.Behind, known = v.Clean.Lacks(now, m.Reads[0].Span)
 	}
 	if known && info.Behind == 0 {
-		return info // it is the newest state
+		return info // the read is not stale
 	}
 	if info.Age, known = v.Clean.Age(now()); !known {
 		info.Age = -1

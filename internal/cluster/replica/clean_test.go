@@ -58,7 +58,8 @@ func TestReadsAreCleanUnlessAnUnappliedEntryTouchesTheKey(t *testing.T) {
 	}
 }
 
-// Others read while a replica applies a write. The key is clean only once they see the new value.
+// Reads run concurrently with applying a write, so the key becomes clean only once the new value is
+// visible.
 func TestAKeyIsCleanOnceItsWriteIsVisible(t *testing.T) {
 	g := chained(t)
 	g.append(base.EntryCommand, stamped(put("a", "value"), 100))
@@ -73,7 +74,7 @@ func TestAKeyIsCleanOnceItsWriteIsVisible(t *testing.T) {
 	}
 }
 
-// A split moves keys away, and nobody may read them here while it is under way.
+// A split moves keys to another range, so no key is clean while a split is unapplied.
 func TestNothingIsCleanDuringASplit(t *testing.T) {
 	g := chained(t)
 	env, err := command.Encode(command.Header{Kind: command.KindSplit, SpanEpoch: 1},
@@ -85,8 +86,7 @@ func TestNothingIsCleanDuringASplit(t *testing.T) {
 	}
 }
 
-// What another head ordered replaces entries that were not committed, and they touch nothing any
-// more.
+// Entries from a new head replace uncommitted ones, whose keys then become clean again.
 func TestReplacedEntriesLeaveKeysClean(t *testing.T) {
 	g := chained(t)
 	keep := g.m.st.LastIndex
@@ -98,7 +98,7 @@ func TestReplacedEntriesLeaveKeysClean(t *testing.T) {
 	}
 }
 
-// A replica that begins to take part does not know what the entries touch that it holds already.
+// A replica that joins an epoch does not know the write sets of the entries already in its log.
 func TestCleanTreatsPreexistingEntriesAsDirty(t *testing.T) {
 	g := newRig(t, userRange)
 	g.serve()
@@ -149,7 +149,7 @@ func TestCleanReadsStopWhenNoLongerSafe(t *testing.T) {
 	}
 }
 
-// A read may allow that writes of its keys are missing, but not that a split is.
+// A read may tolerate missing writes to its keys, but never a missing split.
 func TestCleanAllowsBoundedNumberOfMissingWrites(t *testing.T) {
 	g := chained(t)
 	for i := range 3 {
@@ -170,7 +170,7 @@ func TestCleanAllowsBoundedNumberOfMissingWrites(t *testing.T) {
 	}
 }
 
-// Clean reads are the reason to have chains, so what they cost counts.
+// Clean reads are the purpose of chain replication, so their cost matters.
 func TestCleanReadsAllocateNothing(t *testing.T) {
 	g := chained(t)
 	g.append(base.EntryCommand, stamped(put("b", "value"), 100))
@@ -198,8 +198,8 @@ func TestCleanAgeCountsFromLatestReadIndexRequest(t *testing.T) {
 	}
 }
 
-// What a replica gets that lacks data counts as repair, and the writes that pass through it later
-// do not.
+// Entries that a replica receives to catch up count as repair traffic. Later writes that pass
+// through it do not.
 func TestRepairsByTheLogAreCounted(t *testing.T) {
 	repaired := 0
 	g := newRig(t, userRange, func(o *Options) {

@@ -30,18 +30,20 @@ func partitionsOf(d *base.RangeDescriptor) []base.PartitionID {
 	return parts
 }
 
-// failTimelineRead stops the node, because events would be late for ever.
+// failTimelineRead stops the node after a timeline read error. If the node kept running, the
+// range's events would never be delivered.
 func (l *leaderState) failTimelineRead(err error) {
 	l.r.fatal(fmt.Errorf("range %d cannot read its timelines: %w", l.r.id, err))
 }
 
 func milliseconds(n int64) time.Duration { return time.Duration(n) * time.Millisecond }
 
-// oracleTime returns a time that the oracle has surely reached, in ms since 1970, and how long ago.
+// oracleTime returns a lower bound on the oracle's current time, in ms since 1970. ago is how long
+// ago, at least, the oracle reached that millisecond.
 func (l *leaderState) oracleTime(now clock.Mono) (ms int64, ago time.Duration) {
 	if anchorMS, received, ok := l.r.env.OracleAnchor(); ok {
 		age := now.Sub(received)
-		age -= age / 500 // no oracle is slower than this (T2)
+		age -= age / 500 // allow for 0.2% drift, the most by which the oracle runs slow (T2)
 		ms, ago = anchorMS+age.Milliseconds(), age%time.Millisecond
 	}
 	if clockMS := l.r.state.Clock.Millis(); ms < clockMS && now >= l.firing.clockPassedAt {
@@ -50,7 +52,8 @@ func (l *leaderState) oracleTime(now clock.Mono) (ms int64, ago time.Duration) {
 	return ms, ago
 }
 
-// nextDispatchAt returns when the next event that waits for its time may be handed out.
+// nextDispatchAt returns when the next event that is only waiting for its time can be delivered, or
+// 0 if there is none.
 func (l *leaderState) nextDispatchAt(now clock.Mono) clock.Mono {
 	if l.events == nil || l.splitting() {
 		return 0
@@ -58,20 +61,22 @@ func (l *leaderState) nextDispatchAt(now clock.Mono) clock.Mono {
 	return l.wakeAt(now, l.events.NextReady())
 }
 
-// wakeAt returns when it is a time of the oracle, in ms since 1970; 0: never.
+// wakeAt converts an oracle time, in ms since 1970, to the local monotonic time at which to wake
+// up. It maps 0 (never) to 0.
 func (l *leaderState) wakeAt(now clock.Mono, ms int64) clock.Mono {
 	if ms == 0 {
 		return 0
 	}
 	reached, ago := l.oracleTime(now)
 	if pause := timerDelay(reached, ms, l.r.opts.Dispatch.TimerResolution); pause > 0 {
-		return now.Add(pause - ago + pause/499) // as oracleTime counts
+		return now.Add(pause - ago + pause/499) // compensate for the drift that oracleTime allows for
 	}
-	return now.Add(time.Millisecond) // something else is missing
+	return now.Add(time.Millisecond) // the time has passed, but the work is blocked: poll
 }
 
-// proposeDispatchReports tells the log which deliveries failed without word from their members, and which groups
-// are to be opened.
+// proposeDispatchReports proposes the commands that the dispatcher needs: one that opens ordered
+// consumer groups under this leader, and others that record failed deliveries for which the group
+// member sent no nack.
 func (l *leaderState) proposeDispatchReports() {
 	if l.splitting() || l.r.holds() {
 		return
@@ -94,8 +99,8 @@ func (l *leaderState) proposeDispatchReports() {
 	}
 }
 
-// dispatchDue hands out the events that are due, if this replica surely still orders (E7). True
-// means that more is ready.
+// dispatchDue delivers the events that are due, once leadership is confirmed (E7). It returns true
+// if more events are ready.
 func (l *leaderState) dispatchDue(now clock.Mono) bool {
 	if l.events == nil || l.splitting() {
 		return false
@@ -114,7 +119,7 @@ func (l *leaderState) dispatchDue(now clock.Mono) bool {
 			return l.confirmDispatch(now)
 		}, l.r.emit)
 		if !confirming {
-			l.dispatchConfirmSince = 0 // an old round says nothing about the next batch
+			l.dispatchConfirmSince = 0 // the next batch needs a confirmation of its own
 		}
 	}
 	if err != nil {
@@ -124,7 +129,8 @@ func (l *leaderState) dispatchDue(now clock.Mono) bool {
 	return more
 }
 
-// confirmDispatch says whether this replica surely ordered since the present batch was ready.
+// confirmDispatch reports whether this replica has been confirmed as leader at some point since the
+// current batch of deliveries became ready.
 func (l *leaderState) confirmDispatch(now clock.Mono) bool {
 	if l.dispatchConfirmSince == 0 {
 		l.dispatchConfirmSince = now
@@ -138,17 +144,17 @@ func (l *leaderState) confirmDispatch(now clock.Mono) bool {
 
 func (r *Replica) emit(out dispatch.Batch) { r.env.SendSession(r.id, out) }
 
-// SessionOpen opens or refreshes a gateway's hand-out session.
+// SessionOpen opens or refreshes a gateway's delivery session.
 type SessionOpen struct {
 	Gateway base.NodeID
 	Request wire.SessionOpen
-	Done    func(wire.SessionOpened, error) // on the worker, must not block
+	Done    func(wire.SessionOpened, error) // called on the worker; must not block
 }
 
 // Reject implements Item.
 func (s *SessionOpen) Reject(cause error) { s.Done(wire.SessionOpened{}, cause) }
 
-// Deadline implements Item: the gateway asks again by itself.
+// Deadline implements Item. The request has no deadline, because the gateway retries on its own.
 func (s *SessionOpen) Deadline() clock.Mono { return 0 }
 
 func (s *SessionOpen) deliver(r *Replica, now clock.Mono) {
@@ -171,7 +177,7 @@ func (l *leaderState) refreshSession(now clock.Mono, s *SessionOpen) (wire.Sessi
 		if err := l.openPartitions(now, id, m); err != nil {
 			return wire.SessionOpened{}, err
 		}
-		l.proposeDispatchReports() // an ordered group waits for that
+		l.proposeDispatchReports() // an ordered group delivers nothing until it is opened in the log
 	}
 	next, ok := l.events.Refresh(now, id, dispatch.SessionUpdate{
 		Granted: m.Granted, Taken: m.Taken, Heartbeat: m.Heartbeat, Returned: m.Returned, Extended: m.Extended,
@@ -182,12 +188,12 @@ func (l *leaderState) refreshSession(now clock.Mono, s *SessionOpen) (wire.Sessi
 	return wire.SessionOpened{Next: next, Pause: l.events.Pause(id)}, nil
 }
 
-// DeliveryStatuses asks how the members of a group get on in some partitions, or which groups'
-// members have an event.
+// DeliveryStatuses requests the leader's in-memory delivery state: a consumer group's progress in
+// some partitions and, optionally, the in-flight deliveries of one event.
 type DeliveryStatuses struct {
 	Request wire.EventRead
-	Until   clock.Mono                         // ends the wait; 0 means never
-	Done    func(wire.DeliveryStatuses, error) // on the worker, must not block
+	Until   clock.Mono                         // deadline; 0 means none
+	Done    func(wire.DeliveryStatuses, error) // called on the worker; must not block
 }
 
 // Reject implements Item.
@@ -230,7 +236,8 @@ func (l *leaderState) openPartitions(now clock.Mono, id dispatch.SessionID, m *w
 	return l.events.Open(now, l.r.opts.Engine, id, parts, m.Group)
 }
 
-// SessionReturn gives deliveries back to their groups that could not be sent.
+// SessionReturn returns deliveries that could not be sent to the gateway, so that their consumer
+// groups can deliver them again.
 type SessionReturn struct {
 	notice
 	Session dispatch.SessionID
@@ -243,17 +250,17 @@ func (s SessionReturn) deliver(r *Replica, _ clock.Mono) {
 	}
 }
 
-// SessionClose closes a hand-out session.
+// SessionClose closes a delivery session.
 type SessionClose struct {
 	notice
 	Session  dispatch.SessionID
-	Returned []wire.Numbers // these never reached the member
-	Taken    uint64         // the application has taken all deliveries below this number
+	Returned []wire.Numbers // deliveries that never reached the group member
+	Taken    uint64         // the application has received all deliveries below this number
 }
 
 func (s SessionClose) deliver(r *Replica, _ clock.Mono) {
 	if l := r.leader; l != nil && l.events != nil {
 		l.events.Close(s.Session, s.Returned, s.Taken)
-		l.proposeDispatchReports() // an ordered group waits for that
+		l.proposeDispatchReports() // an ordered group is blocked until the failed deliveries are in the log
 	}
 }

@@ -85,7 +85,7 @@ func TestE2TimerFetchesTimestampShortlyBeforeDueTime(t *testing.T) {
 	}
 }
 
-// Coarse timers ring at whole multiples of their resolution, behind the due time.
+// Timers fire at the first multiple of their resolution that is not before the due time.
 func TestE2TimersHaveAResolution(t *testing.T) {
 	g := newRig(t, topicRange, func(o *Options) { o.Dispatch.TimerResolution = 500 * time.Millisecond })
 	g.serve()
@@ -118,8 +118,8 @@ func TestE2AdvancesKeepMinimumInterval(t *testing.T) {
 	}
 }
 
-// While the log saves slowly, one advance follows the other, so that the next save contains a
-// recent one. But each brings something new: an event that no advance under way reaches.
+// While log writes are slow, the leader keeps proposing advances, so that the next log write
+// contains a recent one. Each advance must cover an event that no in-flight advance covers.
 func TestE2AdvancesFollowWhileSavesAreSlow(t *testing.T) {
 	g := newRig(t, topicRange)
 	g.serve()
@@ -148,7 +148,7 @@ func TestE2AdvancesFollowWhileSavesAreSlow(t *testing.T) {
 	}
 }
 
-// A log that hangs gets fewer and fewer advances.
+// While the log hangs, the interval between advances grows.
 func TestE2AHungLogGetsFewAdvances(t *testing.T) {
 	g := newRig(t, topicRange)
 	g.serve()
@@ -167,8 +167,8 @@ func TestE2AHungLogGetsFewAdvances(t *testing.T) {
 	}
 }
 
-// An advance of an earlier term may get lost. Its end must not be taken for that of this term's
-// advance.
+// An advance from an earlier term may be lost. Its completion must not be mistaken for that of the
+// current term's advance.
 func TestE2AdvanceOfEarlierTermDoesNotCompleteCurrentOne(t *testing.T) {
 	g := pending(t, 2000)
 	committed := g.m.st.Commit
@@ -302,8 +302,8 @@ func (g *rig) deliveries() (ids []string) {
 	return ids
 }
 
-// A leader that tried to hand over has no lease for the rest of its term. It hands out events all
-// the same, after a round.
+// A leader that has attempted a leadership transfer has no lease for the rest of its term. It still
+// delivers events, after a quorum round.
 func TestE7DispatchNeedsLeaseOrQuorumRound(t *testing.T) {
 	g := subscribed(t)
 	rounds := len(g.m.rounds)
@@ -351,7 +351,7 @@ func TestE7EventIsNotDeliveredBeforeDue(t *testing.T) {
 	}
 }
 
-// The range's clock passes an event before its time, so that the event can go out in the
+// The range clock passes an event's due time early, so that the event can be delivered in the
 // millisecond in which it falls due.
 func TestE2RangeClockRunsAheadAndDispatchWaits(t *testing.T) {
 	g := subscribed(t)
@@ -396,7 +396,7 @@ func TestE2RangeClockRunsAheadAndDispatchWaits(t *testing.T) {
 	}
 }
 
-// The lead follows the time that advances take.
+// The range clock's lead over the oracle adapts to the latency of advances.
 func TestE2LeadTracksAdvanceLatency(t *testing.T) {
 	f, now := firing{leadMS: firstLeadMS}, clock.Mono(time.Hour)
 	for _, x := range []struct {
@@ -498,8 +498,8 @@ func TestE7ASessionThatComesEarlyIsHeld(t *testing.T) {
 	}
 }
 
-// The range's clock stands still while nothing happens. So a nack brings a time with it, and its
-// event waits from then on.
+// The clock of an idle range does not advance. A nack therefore carries the current time, from
+// which the event's retry delay is counted.
 func TestE2NackedEventWaitsInIdleRange(t *testing.T) {
 	g := subscribed(t)
 	g.m.lease = true

@@ -11,31 +11,45 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// firing makes events fall due: the orderer's one timer for the range (E2, E11). It brings the
-// range's clock past an event a little before its time, so that the event only needs to be handed
-// out then.
+// firing is the leader's single timer for all pending events of a range (E2, E11). An event becomes
+// due when the replicated range clock reaches its due time. Shortly before that time, firing
+// fetches a timestamp and proposes an advance: a command that only raises the range clock, slightly
+// ahead of the oracle. Replication is then finished by the due time, and only delivery remains.
+//
+// All due times here are oracle times in ms since 1970.
 type firing struct {
-	leader             *leaderState
-	pending            []int64        // ms of the first pending event of each partition; 0: it has none; nil: not looked up yet
-	nextDue            int64          // the least of them; 0: nothing is pending
-	needsTimestamp     bool           // a timestamp is wanted for an advance
-	fetching           bool           // it has been asked for
-	lastAdvanceAt      clock.Mono     // when the last advance was appended
-	advanceTarget      base.Timestamp // the time of that advance; it is under way while the range's clock is below
-	nextDueAfterTarget int64          // ms of the first pending event above reach; 0: there is none; -1: not looked up yet
-	leadMS             int64          // how far ahead of the oracle the next advance brings the clock
-	measureStart       clock.Mono     // when the timer rang for the advance that is being timed
-	measuredAdvance    base.Timestamp // the time of that advance; 0: it is not appended yet
-	clockPassedAt      clock.Mono     // by then, the oracle has surely passed the range's clock
+	leader *leaderState
+	// pending holds the due time of each partition's first pending event, or 0 if the partition has
+	// none. It is nil until it has been loaded from the store.
+	pending        []int64
+	nextDue        int64      // earliest time in pending; 0 if no event is pending
+	needsTimestamp bool       // the next timestamp fetch must include one for an advance
+	fetching       bool       // that fetch is in flight
+	lastAdvanceAt  clock.Mono // when the last advance was appended
+	// advanceTarget is the time that the last advance carries. That advance is in flight while the
+	// range clock is below it.
+	advanceTarget base.Timestamp
+	// nextDueAfterTarget is the due time of the first pending event after advanceTarget. It is 0 if
+	// there is none, and -1 if it has not been looked up yet.
+	nextDueAfterTarget int64
+	leadMS             int64 // how far ahead of the oracle the next advance sets the range clock
+	// measureStart is when the timer fired for the advance whose latency is being measured.
+	measureStart clock.Mono
+	// measuredAdvance is the time that this advance carries, or 0 if it has not been appended yet.
+	measuredAdvance base.Timestamp
+	// clockPassedAt is the local time by which the oracle is guaranteed to have caught up with the
+	// range clock.
+	clockPassedAt clock.Mono
 }
 
 const (
 	firstLeadMS = 10
-	// MaxLeadMS bounds how far the clock of a range is ahead of the oracle.
+	// MaxLeadMS is the most by which a range clock may run ahead of the oracle, in milliseconds.
 	MaxLeadMS = 50
 )
 
-// applied fits the lead to the time that an advance took, once the range's clock has reached it.
+// applied adapts leadMS to about twice the latency of the measured advance, once the range clock
+// has reached that advance's time.
 func (f *firing) applied(now clock.Mono, reached base.Timestamp) {
 	if f.measuredAdvance != 0 && f.measuredAdvance <= reached {
 		f.leadMS = min(max(2*now.Sub(f.measureStart).Milliseconds()+2, f.leadMS-1), MaxLeadMS)
@@ -43,9 +57,10 @@ func (f *firing) applied(now clock.Mono, reached base.Timestamp) {
 	}
 }
 
-// advanceInterval returns how long to wait from one advance to the next: half of the lead. So the next one
-// finds the last one applied, unless saves are slow. Then it follows nevertheless, because it may
-// still share the next save. If saves hang, the pauses become longer.
+// advanceInterval returns the minimum time between two advances, which is half of leadMS. The
+// previous advance is then normally applied before the next one is proposed. If log writes are
+// slow, the next advance is proposed anyway, because it can still join the next group commit. If
+// log writes hang, the interval grows.
 func (f *firing) advanceInterval() time.Duration {
 	pause := milliseconds(f.leadMS) / 2
 	if f.measuredAdvance != 0 {
@@ -54,21 +69,24 @@ func (f *firing) advanceInterval() time.Duration {
 	return pause
 }
 
-// wake returns when to ask for the time, to bring the range's clock past the first pending event.
+// wake returns when to fetch the timestamp for the next advance, or 0 if no advance is needed or
+// possible now.
 func (f *firing) wake() clock.Mono {
 	due := f.nextUncovered()
-	if f.leader.r.holds() || f.leader.splitting() || due == 0 || f.needsTimestamp || f.fetching || f.leader.fetches.retryAt != 0 {
+	if f.leader.r.holds() || f.leader.splitting() || due == 0 || f.needsTimestamp || f.fetching ||
+		f.leader.fetches.retryAt != 0 {
 		return 0
 	}
-	at := clock.Mono(1) // no oracle time is known yet: ask for it at once
+	at := clock.Mono(1) // if this node has seen no oracle time yet, fetch immediately
 	if ms, received, ok := f.leader.r.env.OracleAnchor(); ok {
 		at = received.Add(timerDelay(ms, due, f.leader.r.opts.Dispatch.TimerResolution) - milliseconds(f.leadMS))
 	}
 	return max(at, f.lastAdvanceAt.Add(f.advanceInterval()), 1)
 }
 
-// nextUncovered returns when the first pending event falls due that no advance under way reaches, in ms
-// since 1970. It returns 0 if there is none, and -1 if that is not looked up yet.
+// nextUncovered returns the due time, in ms since 1970, of the first pending event that no
+// in-flight advance will make due. It returns 0 if there is none, and -1 if it has not been looked
+// up yet.
 func (f *firing) nextUncovered() int64 {
 	if f.advanceTarget > f.leader.r.state.Clock {
 		return f.nextDueAfterTarget
@@ -76,7 +94,7 @@ func (f *firing) nextUncovered() int64 {
 	return f.nextDue
 }
 
-// checkTimer has the oracle asked for the time if the timer for the next advance has rung.
+// checkTimer requests a timestamp for the next advance if the timer has expired.
 func (f *firing) checkTimer(now clock.Mono) {
 	expired := func() bool {
 		at := f.wake()
@@ -96,29 +114,32 @@ func (f *firing) checkTimer(now clock.Mono) {
 	}
 }
 
-// advance proposes to raise the range's clock a little above t, the time of the oracle, if an event
-// is due by then.
+// advance proposes raising the range clock to leadMS past the oracle time t, provided that this
+// makes an event due.
 func (f *firing) advance(now clock.Mono, t base.Timestamp) {
 	t = min(t+base.TimestampAt(f.leadMS), base.MaxTimestamp)
 	if plant.On(plant.FiresEarly) {
 		t += base.TimestampAt(2000)
 	}
 	if due := f.nextUncovered(); due == 0 || t.Millis() < due {
-		return // the timer is set anew from the oracle time just seen
+		return // too early: wake recomputes the timer from the oracle time just fetched
 	}
 	before := f.advanceTarget
-	f.lastAdvanceAt, f.advanceTarget, f.nextDueAfterTarget, f.clockPassedAt = now, t, -1, now.Add(milliseconds(f.leadMS+1))
+	f.lastAdvanceAt, f.advanceTarget, f.nextDueAfterTarget, f.clockPassedAt = now, t, -1,
+		now.Add(milliseconds(f.leadMS+1))
 	if f.measuredAdvance == 0 {
 		f.measuredAdvance = t
 	}
-	f.leader.proposeInternal(command.Header{Kind: command.KindAdvance, Time: t}, nil, 0, func(_ command.Result, err error) {
-		if err != nil { // it was not appended
-			f.advanceTarget, f.measuredAdvance = before, 0
-		}
-	})
+	f.leader.proposeInternal(command.Header{Kind: command.KindAdvance, Time: t}, nil, 0,
+		func(_ command.Result, err error) {
+			if err != nil { // the advance was not appended
+				f.advanceTarget, f.measuredAdvance = before, 0
+			}
+		})
 }
 
-// notePending notes that a partition has a pending event; dueMS is 0 if there is none.
+// notePending records that a partition has a new pending event due at dueMS. It ignores a dueMS of
+// 0.
 func (f *firing) notePending(p base.PartitionID, dueMS int64) {
 	if dueMS == 0 || f.pending == nil {
 		return
@@ -130,7 +151,7 @@ func (f *firing) notePending(p base.PartitionID, dueMS int64) {
 	}
 }
 
-// earlier returns the earlier of two times, of which 0 means never.
+// earlier returns the earlier of two times, where 0 means never.
 func earlier(a, b int64) int64 {
 	if a == 0 || b != 0 && b < a {
 		return b
@@ -138,12 +159,12 @@ func earlier(a, b int64) int64 {
 	return a
 }
 
-// refreshDue finds the partitions whose first pending event has fallen due, and seeks their next
-// ones.
+// refreshDue finds the partitions whose first pending event has become due, notifies the
+// dispatcher, and looks up the next pending event of each.
 func (f *firing) refreshDue() error {
 	clockMS := f.leader.r.state.Clock.Millis()
 	if f.pending == nil {
-		f.pending = slices.Repeat([]int64{-1}, len(f.leader.r.partitions)) // as if all had fallen due
+		f.pending = slices.Repeat([]int64{-1}, len(f.leader.r.partitions)) // makes the loop load every partition
 	} else if f.nextDue == 0 || clockMS < f.nextDue {
 		return nil
 	}
@@ -166,7 +187,8 @@ func (f *firing) refreshDue() error {
 	return nil
 }
 
-// findNextAfterTarget finds the first pending event above the reach of the advances under way.
+// findNextAfterTarget looks up the first pending event that is due after the time of the last
+// advance.
 func (f *firing) findNextAfterTarget() error {
 	reachMS := f.advanceTarget.Millis()
 	f.nextDueAfterTarget = 0
@@ -186,10 +208,10 @@ func (f *firing) findNextAfterTarget() error {
 	return nil
 }
 
-// timerDelay returns how long after nowMS a timer for atMS rings. Both are times of the oracle, in ms
-// since 1970. Timers ring at multiples of the resolution, so those of many ranges ring together,
-// and none early. The longest pause is about a day, so that a time far off, or long past, does not
-// overflow the clock.
+// timerDelay returns how long after nowMS a timer for atMS should fire. Both are oracle times in ms
+// since 1970. The firing time is rounded up to a multiple of the resolution, so that the timers of
+// many ranges fire together and none fires early. The delay is clamped between zero and about a
+// day, so that extreme times cannot overflow the clock.
 func timerDelay(nowMS, atMS int64, resolution time.Duration) time.Duration {
 	step := max(1, resolution.Milliseconds())
 	atMS = min(atMS, nowMS+(24*time.Hour).Milliseconds())

@@ -12,15 +12,17 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 )
 
-// Collect deletes versions that nobody can read any more from this replica's store (K8). It is no
-// command: each replica collects by itself, up to a time that its own state has left behind.
+// Collect is one step of MVCC garbage collection (K8): it deletes versions that can no longer be
+// read from this replica's store. It is not a replicated command. Each replica collects garbage
+// independently, up to a timestamp derived from its own applied state.
 type Collect struct {
-	// Of is the descriptor that the replica had published when the pass began. It has another one
-	// after each snapshot, split and change of protocol. Then the store may hold versions again
-	// that the pass has deleted, so the pass is over.
+	// Of is the descriptor that the replica had published when the GC pass began. Every snapshot,
+	// split and protocol change replaces that pointer. The store may then again contain versions
+	// that the pass has already deleted, so the replica rejects the step and the pass ends.
 	Of      *base.RangeDescriptor
 	Garbage mvcc.Garbage
-	// Counted says that the pass has found out what State.Old was short of.
+	// Counted is set if the pass has counted the range's old versions. Missing is then the number
+	// of bytes to add to State.Old.
 	Counted bool
 	Missing int64
 	Done    func(error) // called once, on the worker; it must not block
@@ -34,7 +36,7 @@ func (c *Collect) Deadline() clock.Mono { return 0 }
 
 func (c *Collect) deliver(r *Replica, _ clock.Mono) {
 	if c.Of != &r.state.Descriptor && !plant.On(plant.PassOutlivesSnapshot) || r.state.Next != 0 {
-		c.Reject(fault.New(fault.Unavailable, "range %d has changed since the collection of its old versions began",
+		c.Reject(fault.New(fault.Unavailable, "range %d has changed since this garbage collection pass began",
 			r.id).OnRange(r.id))
 		return
 	}
@@ -46,12 +48,13 @@ func (c *Collect) deliver(r *Replica, _ clock.Mono) {
 	c.Done(nil)
 }
 
-// commit deletes the garbage together with the state record that says what is left (S1).
+// commit deletes the garbage and updates the state record's count of old bytes in one batch (S1).
 func (c *Collect) commit(r *Replica) error {
 	if c.Counted {
 		r.state.Old, r.state.OldEpoch = r.state.Old+c.Missing, r.state.Descriptor.SpanEpoch
 	}
-	r.state.Old = max(0, r.state.Old-c.Garbage.Bytes) // a binary that did not count may have run for a while
+	// The count can be too low if the node previously ran a release that did not maintain it.
+	r.state.Old = max(0, r.state.Old-c.Garbage.Bytes)
 	batch := r.opts.Engine.NewBatch(false)
 	defer batch.Close()
 	for _, key := range c.Garbage.Keys {

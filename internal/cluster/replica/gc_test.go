@@ -23,7 +23,7 @@ func (g *rig) collect(limit base.Timestamp) (c *Collect, err *error) {
 	return &Collect{Of: d, Garbage: garbage, Done: func(e error) { *err = e }}, err
 }
 
-// S1: the state record says what a collection has left.
+// S1: the state record reflects what remains after a garbage collection step.
 func TestGCCommitsDeletesWithStateRecord(t *testing.T) {
 	g := newRig(t, userRange)
 	told := int64(0)
@@ -43,7 +43,7 @@ func TestGCCommitsDeletesWithStateRecord(t *testing.T) {
 	}
 }
 
-// K8: a snapshot may bring back versions that a pass has deleted. If the pass went on, it would
+// K8: a snapshot may restore versions that a GC pass has deleted. If the pass continued, it would
 // delete the tombstone that hides them.
 func TestGCPassIsAbortedBySnapshot(t *testing.T) {
 	g := newRig(t, userRange)

@@ -2,24 +2,26 @@ package replica
 
 import "github.com/almanacdb/almanac/internal/statemachine/timeline"
 
-// guards has the node decide about events that are due and have a guard. The node reads which ones
-// there are, and goes on until none is left.
+// guards notifies the node when the range has due events whose guards (conditions on keys, E9) are
+// undecided. The node then reads those events from the store and evaluates their guards until none
+// is left.
 type guards struct {
 	leader *leaderState
-	// firstMS is when the first event falls due whose guard is not decided, in ms since 1970. 0:
-	// there is none.
+	// firstMS is the earliest due time, in ms since 1970, of an event with an undecided guard, or 0
+	// if there is none.
 	firstMS  int64
 	known    bool // firstMS is up to date
-	notified bool // the node knows that some are due
+	notified bool // the node has been notified that guards are due
 }
 
-// noteAdded says that events with guards may have come.
+// noteAdded invalidates firstMS because events with guards may have been published.
 func (g *guards) noteAdded() { g.known = false }
 
-// noteRemoved says that some may have been decided, cancelled or moved.
+// noteRemoved invalidates firstMS because events with guards may have been decided, cancelled or
+// rescheduled.
 func (g *guards) noteRemoved() { g.known = g.known && g.firstMS == 0 }
 
-// work tells the node if guards are due.
+// work calls Env.Decide if an event with an undecided guard is due.
 func (g *guards) work() error {
 	if !g.known {
 		g.firstMS, g.known = 0, true
@@ -31,14 +33,16 @@ func (g *guards) work() error {
 			g.firstMS = earlier(g.firstMS, due)
 		}
 	}
-	if due := g.firstMS != 0 && g.firstMS <= g.leader.r.state.Clock.Millis(); due && !g.notified && !g.leader.r.holds() {
+	if due := g.firstMS != 0 && g.firstMS <= g.leader.r.state.Clock.Millis(); due && !g.notified &&
+		!g.leader.r.holds() {
 		g.notified = true
 		g.leader.r.env.Decide(g.leader.r.id)
 	}
 	return nil
 }
 
-// tick tells the node again if guards are still due: it may have failed to decide.
+// tick makes work notify the node again if guards are still due, because the previous evaluation
+// may have failed.
 func (g *guards) tick() {
 	if g.notified {
 		g.notified, g.known = false, false

@@ -6,13 +6,14 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
-// A planned change of orderer costs no request an error. The machine hands over only to a
-// replica that can take over at once, and the orderer holds the writes that come meanwhile. When
-// the other replica has taken over they are refused with its name, and nothing was done; if it
-// does not take over, they are appended here.
+// A handover is a planned leadership transfer, and causes no client-visible errors. The replication
+// protocol transfers leadership only to a replica that can take over immediately, and the leader
+// holds the writes that arrive in the meantime. If the transfer succeeds, the held writes are
+// rejected, without effect, with a redirect to the new leader. If it fails, this replica appends
+// them.
 
-// Retire says that the node is about to stop: the replica takes orderership no more, and the oracle
-// prepares its move.
+// Retire notifies the replica that its node is about to stop. The replica no longer accepts
+// leadership and, if it runs the oracle, prepares the oracle for a handover.
 type Retire struct{ notice }
 
 func (Retire) deliver(r *Replica, now clock.Mono) {
@@ -22,7 +23,7 @@ func (Retire) deliver(r *Replica, now clock.Mono) {
 	}
 }
 
-// PeerGone says that a node's process no longer runs, as far as this node can see.
+// PeerGone notifies the replica that another node's process appears to have exited.
 type PeerGone struct {
 	notice
 	Node base.NodeID
@@ -34,13 +35,14 @@ func (p PeerGone) deliver(r *Replica, now clock.Mono) {
 	}
 }
 
-// Transfer asks the orderer to hand over to a replica that can take over now. If there is
-// none, nothing happens: ask again.
+// Transfer asks the leader to transfer leadership to a replica that can take over immediately. If
+// there is no such replica, nothing happens and the sender must retry.
 type Transfer struct {
 	notice
-	To base.ReplicaID // 0: any
-	// Prepared leaves the oracle where it is until its successor would hardly have to wait,
-	// which takes an election timeout at most.
+	To base.ReplicaID // the new leader; 0 means any suitable replica
+	// Prepared delays a transfer of the system range until the oracle's persisted bound is close to
+	// the current time, so that the next oracle barely has to wait for it (T3). This takes at most
+	// one election timeout.
 	Prepared bool
 }
 
@@ -53,5 +55,5 @@ func (t Transfer) deliver(r *Replica, now clock.Mono) {
 		return
 	}
 	r.machine.Notice(now, replication.HandOver{To: t.To})
-	r.status.Successor = r.machine.Status().Successor // from now on writes are held
+	r.status.Successor = r.machine.Status().Successor // start holding writes immediately
 }

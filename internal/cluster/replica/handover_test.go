@@ -20,7 +20,8 @@ func (g *rig) handingOver() {
 	}
 }
 
-// Nothing was done for a write that came during a handover: it goes to whoever took over.
+// A write that arrives during a leadership transfer has no effect, and is redirected to the new
+// leader.
 func TestAWriteDuringAHandoverGoesToTheSuccessor(t *testing.T) {
 	ack, err := command.Encode(command.Header{Kind: command.KindSettle, SpanEpoch: 1}, &timeline.Settle{})
 	if err != nil {
@@ -81,7 +82,7 @@ func TestAHandoverThatFailsLosesNoWrite(t *testing.T) {
 	}
 }
 
-// A second request to hand over must not disturb the one under way.
+// A second transfer request must not disturb the transfer in progress.
 func TestOneHandoverAtATime(t *testing.T) {
 	g := newRig(t, userRange)
 	g.serve()
@@ -92,8 +93,8 @@ func TestOneHandoverAtATime(t *testing.T) {
 	}
 }
 
-// Nothing falls due while nothing can be appended: asking for the time again and again
-// would be in vain.
+// No advance can be appended during a leadership transfer, so the timer must not keep fetching
+// timestamps.
 func TestNothingFiresDuringAHandover(t *testing.T) {
 	g := subscribed(t)
 	g.do(publish("later", 5000), base.TimestampAt(1002))
@@ -119,8 +120,8 @@ func TestRetiringReplicaDeclinesLeadership(t *testing.T) {
 	}
 }
 
-// A replica that stands for election serves the requests that come meanwhile, if it wins. Else they
-// go to the winner.
+// A candidate holds requests during its election. It serves them if it wins, and otherwise
+// redirects them to the winner.
 func TestRequestsWaitForAnElection(t *testing.T) {
 	for _, winner := range []base.ReplicaID{101, 102, 0} {
 		g := newRig(t, userRange)
@@ -145,8 +146,8 @@ func TestRequestsWaitForAnElection(t *testing.T) {
 	}
 }
 
-// The oracle moves once its successor would hardly have to wait for the bound. Nobody has to ask
-// again.
+// The oracle moves once its successor would barely have to wait for the persisted bound. The
+// transfer request does not have to be repeated.
 func TestPreparedHandoverMovesOracleWhenReady(t *testing.T) {
 	g := issuing(t)
 	g.turn(Transfer{To: 102, Prepared: true})
@@ -162,7 +163,7 @@ func TestPreparedHandoverMovesOracleWhenReady(t *testing.T) {
 	}
 }
 
-// A message makes the replica lead, and a request comes in the same turn.
+// A message makes the replica leader, and a request arrives in the same worker iteration.
 func TestRequestInSameIterationAsElectionIsServed(t *testing.T) {
 	g := newRig(t, userRange)
 	write, written := proposal(put("a", "1"))

@@ -12,19 +12,22 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 )
 
-// A backup shows all ranges as of one moment (S7). First every orderer holds its range: requests
-// wait as in a handover, and only what ends transactions goes on. Once all ranges are still the
-// oracle issues the moment. Then each node takes a snapshot of its engine, and each of its orderers
-// confirms that the hold has lasted and that it still orders.
+// A backup is a consistent snapshot of all ranges at one timestamp (S7). It is taken in three
+// steps:
+//   1. Every leader holds its range. Writes wait as they do during a leadership transfer, and only
+//      commands that finish transactions proceed.
+//   2. Once all ranges have drained, the oracle issues the backup timestamp.
+//   3. Each node takes an engine snapshot, and each of its leaders confirms that its hold has not
+//      expired and that it is still the leader.
 
-// Hold asks the orderer to hold its range for a backup. The answer comes once the range is still:
-// its whole log is applied, and no transaction has locks there.
+// Hold asks the leader to pause writes to its range for a backup. It completes once the range has
+// drained: the whole log is applied, and no transaction holds locks in the range.
 type Hold struct {
-	Backup uint64        // the number of the backup's try, which no other has
-	Last   time.Duration // the hold ends by itself after this time
-	Until  clock.Mono    // ends the wait; 0 means never
-	// Done is called once, on the worker; it must not block. It gets the span of the range that is
-	// still.
+	Backup uint64        // unique ID of the backup attempt
+	Last   time.Duration // the hold expires after this duration
+	Until  clock.Mono    // deadline; 0 means none
+	// Done receives the span of the drained range. It is called once, on the worker, and must not
+	// block.
 	Done func(base.Span, error)
 }
 
@@ -45,20 +48,21 @@ func (h *Hold) deliver(r *Replica, now clock.Mono) {
 			r.id).OnRange(r.id))
 	default:
 		l.appendLazy()
-		l.hold = &backupHold{Hold: h, since: now, ends: now.Add(h.Last)} // this turn looks whether the range is still
+		// respondToHold checks later in this iteration whether the range has already drained.
+		l.hold = &backupHold{Hold: h, since: now, ends: now.Add(h.Last)}
 		l.awaitingTimestamp = l.dropPrewrites(l.awaitingTimestamp)
 	}
 }
 
-// backupHold is a Hold that lasts.
+// backupHold is the leader's state for an active Hold.
 type backupHold struct {
 	*Hold
 	since   clock.Mono
 	ends    clock.Mono
-	drained bool // and the answer was given
+	drained bool // the range has drained and Done has been called
 }
 
-// respondToHold answers a Hold once the range is still.
+// respondToHold completes the active Hold once the range has drained.
 func (l *leaderState) respondToHold() {
 	h, r := l.hold, l.r
 	if h == nil || h.drained || r.state.Applied.Index < r.machine.Status().LastIndex &&
@@ -70,7 +74,7 @@ func (l *leaderState) respondToHold() {
 	h.Done(r.state.Descriptor.Span, nil)
 }
 
-// holdEnds returns when the hold ends by itself; 0: there is none.
+// holdEnds returns when the active hold expires, or 0 if there is none.
 func (l *leaderState) holdEnds() clock.Mono {
 	if l.hold == nil {
 		return 0
@@ -78,31 +82,33 @@ func (l *leaderState) holdEnds() clock.Mono {
 	return l.hold.ends
 }
 
-// endHold lets the requests go on that a backup has held.
+// endHold ends the backup hold and resumes the held requests.
 func (l *leaderState) endHold(now clock.Mono) {
 	h := l.hold
 	l.hold = nil
 	if !h.drained {
-		h.Reject(fault.New(fault.Busy, "range %d was not still in time: a transaction or a slow disk has held it up",
+		h.Reject(fault.New(fault.Busy, "range %d did not finish its in-flight writes in time for the backup: an open "+
+			"transaction or a slow disk delayed it",
 			l.r.id).OnRange(l.r.id))
 	}
 	l.r.deliverHeld(now)
 }
 
-// Release ends the hold of a backup. If At is set, the node has taken its snapshot. Then the answer
-// is nil only if the hold has lasted until now, and if this replica surely still orders. All later
-// writes get stamps above At, as after a read.
+// Release ends a backup's hold. If At is set, the node has taken its engine snapshot for that
+// backup timestamp. Release then succeeds only if the hold is still active and this replica
+// confirms its leadership. As for a read at At, all later writes get higher timestamps.
 type Release struct {
 	ReadIndex
 	Backup uint64
-	Lasted time.Duration // set before the answer: for so long the range was held
+	Lasted time.Duration // how long the range was held; set before Done is called
 }
 
 func (q *Release) deliver(r *Replica, now clock.Mono) {
 	l := r.leader
 	held := l != nil && l.hold != nil && l.hold.Backup == q.Backup && l.hold.drained
 	if l == nil || !held && !plant.On(plant.HoldOutlived) {
-		q.Reject(fault.New(fault.Busy, "range %d was not held long enough for a backup", r.id).OnRange(r.id))
+		q.Reject(fault.New(fault.Busy, "the backup's hold on range %d ended before the snapshot was taken",
+			r.id).OnRange(r.id))
 		return
 	}
 	if held {
@@ -118,7 +124,8 @@ func (q *Release) deliver(r *Replica, now clock.Mono) {
 	}
 }
 
-// bypassesHold says whether a command of this kind is appended although the range is held.
+// bypassesHold reports whether a command of this kind is appended even though the range is holding
+// writes.
 func (r *Replica) bypassesHold(k command.Kind) bool {
 	if r.state.Restoring() {
 		return r.status.Successor == 0 && k.Loads()
@@ -126,21 +133,21 @@ func (r *Replica) bypassesHold(k command.Kind) bool {
 	return r.status.Successor == 0 && (k.Unlocks() || k == command.KindSettle && plant.On(plant.SettleNotHeld))
 }
 
-// rejectPrewrite refuses a part of a transaction during a backup, because the others may have locked
-// their keys already, and would keep their ranges from becoming still. It returns false for other
-// commands.
+// rejectPrewrite rejects p and returns true if p is a prewrite and the range is held for a backup.
+// A prewrite must not wait for the hold: its transaction may already hold locks in other ranges,
+// which would keep those ranges from draining.
 func (l *leaderState) rejectPrewrite(p *Proposal) bool {
 	rejected := l.hold != nil && p.isPrewrite
 	if rejected {
 		l.endTimestampRetry(p)
-		p.Reject(fault.New(fault.Locked, "range %d is held for a moment, for a backup",
-			l.r.id).OnRange(l.r.id).WithRemedy("try again"))
+		p.Reject(fault.New(fault.Locked, "writes to range %d are briefly paused for a backup",
+			l.r.id).OnRange(l.r.id).WithRemedy("retry the request"))
 	}
 	return rejected
 }
 
-// dropPrewrites returns the writes that wait for the end of a hold, of those that wait for a timestamp
-// or have got one.
+// dropPrewrites rejects the prewrites among writes if the range is held for a backup, and returns
+// the remaining writes, which can safely wait.
 func (l *leaderState) dropPrewrites(writes []*Proposal) []*Proposal {
 	return slices.DeleteFunc(writes, l.rejectPrewrite)
 }

@@ -29,8 +29,8 @@ func release(at base.Timestamp) (*Release, *outcome) {
 	return &Release{ReadIndex: *b, Backup: 1}, o
 }
 
-// What was appended before a hold is part of the backup, and what comes during it is not, also if
-// it had its stamp before (S7).
+// Writes appended before a hold are part of the backup. Writes during the hold are not, even if
+// they already had a timestamp (S7).
 func TestARangeIsHeldUntilItsSnapshotIsTaken(t *testing.T) {
 	g := newRig(t, userRange)
 	g.serve()
@@ -71,7 +71,8 @@ func TestARangeIsHeldUntilItsSnapshotIsTaken(t *testing.T) {
 	}
 }
 
-// A range with locks is not still. The transaction can end, and no other begins.
+// A range with locks has not drained. The transaction that holds them can finish, but no new one
+// can begin.
 func TestAHeldRangeWaitsForTransactions(t *testing.T) {
 	g := newRig(t, userRange)
 	g.serve()
@@ -104,7 +105,7 @@ func TestAHeldRangeWaitsForTransactions(t *testing.T) {
 	}
 }
 
-// A hold ends by itself, and with the term. Then the node's snapshot counts for nothing.
+// A hold ends when it expires or when the term ends. The node's snapshot is then invalid.
 func TestReleaseFailsAfterHoldEnded(t *testing.T) {
 	for name, end := range map[string]func(*rig){
 		"its time is over": func(g *rig) { g.tick(300 * time.Millisecond) },
@@ -133,8 +134,8 @@ func TestReleaseFailsAfterHoldEnded(t *testing.T) {
 	}
 }
 
-// A replica that no longer orders may not know it. So it confirms that it did after the moment was
-// issued.
+// A deposed leader may not know that it was deposed, so it must confirm its leadership after the
+// backup timestamp was issued.
 func TestReleaseConfirmsLeadership(t *testing.T) {
 	g := newRig(t, userRange)
 	g.serve()
@@ -149,8 +150,8 @@ func TestReleaseConfirmsLeadership(t *testing.T) {
 	}
 }
 
-// Reads go on during a hold, also behind a write that needs another stamp: transactions read before
-// they unlock.
+// Reads continue during a hold, even if a write is waiting for a new timestamp, because
+// transactions read before they release their locks.
 func TestReadsContinueDuringHold(t *testing.T) {
 	g := newRig(t, userRange)
 	g.serve()
@@ -166,8 +167,8 @@ func TestReadsContinueDuringHold(t *testing.T) {
 	}
 }
 
-// An ack that came after the moment of a backup is not part of it: the keys that its consumer wrote
-// before are not either.
+// An ack that arrives after the backup timestamp must not be in the backup, because the keys that
+// its consumer wrote just before are not in it either.
 func TestAcksWaitForABackup(t *testing.T) {
 	g := newRig(t, topicRange)
 	g.serve()

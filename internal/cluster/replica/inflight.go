@@ -7,20 +7,21 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 )
 
-// inFlightCommands are the commands that this orderer has appended and not applied yet, in the order of the
-// log. By them it knows which reads need not wait for the end of the log.
+// inFlightCommands lists the commands that this leader has appended but not yet applied, in log
+// order. The leader uses their write sets to let a read wait only for the entries that affect it,
+// instead of for the whole log.
 type inFlightCommands []appendedCommand
 
 type appendedCommand struct {
 	dirty
-	envelope []byte // nil once it is known what the command may change
+	envelope []byte // the encoded command; nil once its write set has been decoded
 }
 
 func (u *inFlightCommands) add(index uint64, envelope []byte) {
 	*u = append(*u, appendedCommand{dirty{index: index}, envelope})
 }
 
-// prune forgets the commands that are applied.
+// prune removes the commands that have been applied.
 func (u *inFlightCommands) prune(applied uint64) {
 	n := 0
 	for n < len(*u) && (*u)[n].index <= applied {
@@ -30,7 +31,8 @@ func (u *inFlightCommands) prune(applied uint64) {
 	*u = (*u)[n:]
 }
 
-// changes says whether a read of some spans may find something else once the command is applied.
+// changes reports whether the command may affect a read of the given spans. It decodes the write
+// set on first use.
 func (c *appendedCommand) changes(read []base.Span) bool {
 	if c.envelope != nil {
 		c.all = true
@@ -45,17 +47,19 @@ func (c *appendedCommand) changes(read []base.Span) bool {
 	return c.all || overlap(c.writes, read)
 }
 
-// overlap says whether some keys are in both lists.
+// overlap reports whether any span in a overlaps any span in b.
 func overlap(a, b []base.Span) bool {
 	return slices.ContainsFunc(a, func(s base.Span) bool { return slices.ContainsFunc(b, s.Overlaps) })
 }
 
-// maxScannedCommands bounds how many commands are looked at for a read.
+// maxScannedCommands limits how many in-flight commands are examined for one read. If there are
+// more, the read waits for all of them.
 const maxScannedCommands = 256
 
-// readIndex returns the last entry of the log that a read of some spans must see, if applied is what the
-// orderer has applied and last the end of its log. Entries that it did not append as commands, such
-// as changes of members, may change anything, and so may what it does not know.
+// readIndex returns the index of the last entry that may affect a read of the given spans. applied
+// is the leader's applied index, and last is the last index of its log. Entries that are not in u,
+// such as membership changes, and commands with an unknown write set are assumed to affect every
+// read.
 func (u inFlightCommands) readIndex(applied, last uint64, read []base.Span) uint64 {
 	if len(read) == 0 || last-applied > maxScannedCommands {
 		return last

@@ -12,17 +12,18 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
-// Item is mail that a worker hands to its replica: a request, an answer to a request of the
-// replica's own, or news of the node. Refuse answers a request: nothing was done for it.
+// Item is anything that a worker delivers to a replica from its mailbox: a request, a response to
+// one of the replica's own requests, or a notification from the node. Reject completes a request
+// with an error.
 type Item interface {
 	scheduler.Item
-	// Deadline returns when the caller stops waiting; 0: never.
+	// Deadline returns when the caller stops waiting, or 0 if it waits indefinitely.
 	Deadline() clock.Mono
-	// deliver is called in a turn of the worker that owns r.
+	// deliver handles the item. It runs on the worker that owns r.
 	deliver(r *Replica, now clock.Mono)
 }
 
-// notice is embedded in items that nobody waits for.
+// notice is embedded in items whose sender expects no response.
 type notice struct{}
 
 // Reject implements Item.
@@ -34,7 +35,8 @@ func (notice) Deadline() clock.Mono { return 0 }
 // Message is a message from another replica of the range.
 type Message replication.Message
 
-// Reject implements Item: a message that is lost is sent again.
+// Reject implements Item. It drops the message, because the replication protocol resends lost
+// messages.
 func (m *Message) Reject(error) {}
 
 // Deadline implements Item.
@@ -42,24 +44,26 @@ func (m *Message) Deadline() clock.Mono { return 0 }
 
 func (m *Message) deliver(r *Replica, now clock.Mono) {
 	if err := step(r, now, replication.Message(*m)); err != nil {
-		r.opts.Logger.Debug("replication message refused", "range", r.id, "from", m.From, "err", err)
+		r.opts.Logger.Debug("replication message rejected", "range", r.id, "from", m.From, "err", err)
 	}
 }
 
-// step gives a replica's machine a message of this life.
+// step passes a message to the replica's replication protocol, unless the message predates the
+// range's last protocol change.
 func step(r *Replica, now clock.Mono, m replication.Message) error {
 	if epoch := r.opts.Log.ProtocolEpoch(); epoch != nil && m.Epoch < epoch.Epoch && !plant.On(plant.OldLife) {
-		return fault.New(fault.Conflict, "it is from before the range changed its protocol")
+		return fault.New(fault.Conflict, "the message predates the range's last change of replication protocol")
 	}
 	return r.machine.Step(now, m)
 }
 
-// Campaign asks the replica to order, if no other one does.
+// Campaign asks the replica to try to become leader, unless the range already has one.
 type Campaign struct{ notice }
 
 func (Campaign) deliver(r *Replica, now clock.Mono) { r.machine.Notice(now, replication.Stand{}) }
 
-// Configure tells the replica of the record of its range.
+// Configure gives the replica its range's protocol and membership as recorded by placement. If the
+// replica is waiting for a protocol change, this starts the new protocol.
 type Configure struct {
 	notice
 	Protocol      base.Protocol
@@ -76,8 +80,8 @@ func (c Configure) deliver(r *Replica, now clock.Mono) {
 	r.machine.Notice(now, replication.Configure{Configuration: c.Configuration})
 }
 
-// Fence asks the replica to take no part in the chain of an epoch, nor in earlier ones. Visible
-// says when that is sure.
+// Fence asks a chain replica to stop participating in the given epoch and all earlier ones.
+// Visible.Place shows when the fence is durable.
 type Fence struct {
 	notice
 	Epoch uint64
@@ -87,8 +91,7 @@ func (f Fence) deliver(r *Replica, now clock.Mono) {
 	r.machine.Notice(now, replication.Fence{Epoch: f.Epoch})
 }
 
-// expire refuses the requests whose deadline passed, and returns the others in the same
-// slice.
+// expire rejects the requests whose deadline has passed and returns the others, reusing the slice.
 func expire[T Item](list []T, now clock.Mono, cause func(T) *fault.Error) []T {
 	return slices.DeleteFunc(list, func(q T) bool {
 		late := q.Deadline() != 0 && q.Deadline() <= now

@@ -9,16 +9,16 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 )
 
-// lazyQueue are commands for which nobody waits: the outcomes of transactions whose clients know them.
-// They are appended before the next write, or before a read that looks at their keys, so they need
-// no message and no save of their own. Else the next transaction of a client would wait until the
-// outcome of its last one is saved.
+// lazyQueue defers commands that no client is waiting for: those that resolve transactions whose
+// clients already know the outcome. They are appended just before the next write, or before a read
+// of their keys, so they need no replication message or log write of their own. Otherwise a
+// client's next transaction would queue behind the log write that resolves its previous one.
 type lazyQueue struct {
 	list     []*Proposal
-	deadline clock.Mono // when they are appended in any case; 0: there are none
+	deadline clock.Mono // when the commands are appended at the latest; 0 if the queue is empty
 }
 
-// maxLazyDelay is how long a lazy command waits for another one at most.
+// maxLazyDelay is the longest time for which a lazy command is deferred.
 const maxLazyDelay = 5 * time.Millisecond
 
 func (l *lazyQueue) add(now clock.Mono, p *Proposal) {
@@ -28,7 +28,8 @@ func (l *lazyQueue) add(now clock.Mono, p *Proposal) {
 	l.list = append(l.list, p)
 }
 
-// affects says whether a read of some spans may find something else once the commands are applied.
+// affects reports whether any deferred command may affect a read of the given spans. An empty list
+// means all keys.
 func (l *lazyQueue) affects(read []base.Span) bool {
 	return slices.ContainsFunc(l.list, func(p *Proposal) bool {
 		writes, all := command.Changes(p.Envelope)
@@ -36,13 +37,14 @@ func (l *lazyQueue) affects(read []base.Span) bool {
 	})
 }
 
-// mayDeferLazy says whether lazy commands may wait: no write waits for their keys, and no consumer for
-// their events.
+// mayDeferLazy reports whether lazy commands may be deferred. They may not if the range is holding
+// writes, if a write is waiting for a lock, or if the range stores events, for which consumers may
+// be waiting.
 func (l *leaderState) mayDeferLazy() bool {
 	return !l.r.holds() && len(l.lockWaiters) == 0 && l.events == nil
 }
 
-// appendLazy appends all commands that wait for another one.
+// appendLazy appends all deferred commands.
 func (l *leaderState) appendLazy() {
 	list := l.lazy.list
 	l.lazy = lazyQueue{}
@@ -51,8 +53,9 @@ func (l *leaderState) appendLazy() {
 	}
 }
 
-// appendWithoutTimestamp appends a command without a stamp. Writes behind outcomes of transactions get
-// higher stamps than these, or they would be refused when they are applied.
+// appendWithoutTimestamp appends a command that needs no timestamp from the oracle. If the command
+// commits transactions, it raises lastTimestamp to their highest commit timestamp: a later write
+// with a lower timestamp would be rejected when applied.
 func (l *leaderState) appendWithoutTimestamp(p *Proposal) {
 	l.append(p, 0)
 	l.lastTimestamp = max(l.lastTimestamp, command.CommitsUpTo(p.Envelope))

@@ -9,8 +9,8 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/twophase"
 )
 
-// An outcome for which nobody waits goes into the log with the next write, or before a read that
-// looks at its keys, or after a moment.
+// A deferred transaction outcome is appended with the next write, before a read of its keys, or
+// after a short delay.
 func TestLazyCommandIsAppendedOnWriteReadOrTimeout(t *testing.T) {
 	read := func(k string) func(*rig) {
 		return func(g *rig) {
@@ -74,7 +74,8 @@ func TestLazyCommandIsAppendedOnWriteReadOrTimeout(t *testing.T) {
 	}
 }
 
-// Who stops ordering tells the senders of outcomes, and they look for the next orderer.
+// A leader that steps down rejects its deferred commands, so that their senders retry at the new
+// leader.
 func TestLazyCommandsAreRejectedAtStepDown(t *testing.T) {
 	g := newRig(t, userRange)
 	g.serve()

@@ -8,8 +8,8 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// A later level changed what a cancel does. While some nodes lack it, cancels do what they did
-// before; then the range gets the level first (K10).
+// A later feature level changed the meaning of a cancel. Until all nodes support that level,
+// cancels keep the old behaviour. After that, a cancel first raises the range's level (K12).
 func TestChangedCommandRaisesFeatureLevelOnceSupported(t *testing.T) {
 	g := newRig(t, topicRange)
 	g.r.state.FeatureLevel, g.r.opts.Features = timeline.Level-1, &Features{}

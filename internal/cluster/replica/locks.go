@@ -10,12 +10,13 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/twophase"
 )
 
-// lockRecoveryDelay is how long a transaction over several ranges may have locks until the orderer has it
-// ended, if its coordinator does not say that it is alive.
+// lockRecoveryDelay is how long a two-phase transaction may hold locks before the leader starts
+// recovery for it. Recovery finishes the transaction unless its coordinator reports that it is
+// alive.
 const lockRecoveryDelay = 500 * time.Millisecond
 
-// rebuildTxnTable reads which transactions have locks or records in the range, after the replica got its
-// state from elsewhere.
+// rebuildTxnTable reloads from the store which transactions have locks or records in the range. It
+// runs whenever the replica's state is replaced: at startup, after a snapshot and after a split.
 func (r *Replica) rebuildTxnTable() {
 	r.txnTable = twophase.TxnTable{}
 	if r.state.FeatureLevel < command.TwophaseLevel {
@@ -26,8 +27,8 @@ func (r *Replica) rebuildTxnTable() {
 	}
 }
 
-// recoverStaleTxns has transactions ended that are here for long, and forgets those that were aborted long
-// ago.
+// recoverStaleTxns starts recovery for transactions that have held locks for too long, and proposes
+// deleting the records of transactions that were aborted long ago.
 func (l *leaderState) recoverStaleTxns(now clock.Mono) {
 	r := l.r
 	if r.txnTable.Empty() {

@@ -26,8 +26,8 @@ func (g *rig) lockKeys(a, z string) {
 	}
 }
 
-// A chain's replica does not serve keys that a transaction may have locked, even before it has
-// applied that.
+// A chain replica does not serve clean reads of keys that a transaction may have locked, even
+// before it has applied the prewrite.
 func TestKeysThatGetLockedAreNotClean(t *testing.T) {
 	g := chained(t)
 	env, err := command.Encode(command.Header{Kind: command.KindPrewrite, SpanEpoch: 1, Timestamp: 100},
@@ -52,7 +52,7 @@ func TestTxnTableIsRebuiltAfterRestart(t *testing.T) {
 	}
 }
 
-// After a split, the locks behind it are those of the new range.
+// After a split, the locks at and above the split key belong to the new range.
 func TestTxnTableIsRebuiltAfterSplit(t *testing.T) {
 	g := newRig(t, userRange)
 	g.serve()
@@ -73,7 +73,7 @@ func TestTxnTableIsRebuiltAfterSplit(t *testing.T) {
 	}
 }
 
-// A snapshot brings other locks, or none.
+// A snapshot replaces the range's locks with its own, which may be none.
 func TestTxnTableIsRebuiltAfterSnapshot(t *testing.T) {
 	g := newRig(t, userRange)
 	g.serve()
@@ -95,8 +95,8 @@ func TestTxnTableIsRebuiltAfterSnapshot(t *testing.T) {
 	}
 }
 
-// A write whose timestamp is below a commit that stands in the log before it gets another one at
-// once. Else it would be refused when it is applied, and go through the log twice.
+// A write whose timestamp is below that of an earlier commit in the log gets a new timestamp before
+// it is appended. Otherwise it would be rejected when applied, and pass through the log twice.
 func TestWritesGetTimestampsAboveEarlierCommits(t *testing.T) {
 	g := newRig(t, userRange)
 	g.serve()

@@ -12,36 +12,40 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 )
 
-// maxLockWaiters is how many commands may be parked in a range. Others are refused as busy, and their
-// routers try again after a pause.
+// maxLockWaiters is the capacity of a range's lock wait queue. Further commands are rejected as
+// busy, and their routers retry after a delay.
 const maxLockWaiters = 128
 
-// queueFullRetryDelay is how long routers wait at least before they try a command again that found no place.
+// queueFullRetryDelay is the minimum time that a router waits before retrying a command that found
+// the lock wait queue full.
 const queueFullRetryDelay = 2 * time.Millisecond
 
-// lockWaiter is a command that met a lock of a transaction, or the turn of one. The orderer takes it up
-// again when that transaction is over, the oldest command first. Then it is judged as if it had
-// just come, so no safety rests on this.
+// lockWaiter is an entry in the lock wait queue: a command that conflicted with a transaction's
+// lock or key reservation. When that transaction finishes, the leader proposes the waiting commands
+// again, oldest first. They pass through all checks again, so safety does not depend on the queue.
 //
-// It holds nothing. Only a part of a transaction may belong to one with locks elsewhere, and then
-// it waits for a younger transaction alone. So no two wait for each other.
+// Deadlocks are prevented by wait-die. A waiting command holds no locks itself. Only a prewrite can
+// belong to a transaction that holds locks in other ranges, and a prewrite waits only for a younger
+// transaction.
 type lockWaiter struct {
 	*Proposal
 	request  base.RequestID
 	writes   []base.Span
 	since    clock.Mono
-	conflict *fault.Error // names the holder of the lock; nobody if it met a turn
+	conflict *fault.Error // Holder identifies the lock's owner, and is nil for a reservation
 }
 
-// enqueueLockWaiter keeps a command that was refused, and had no effect. If it does not wait here, park returns
-// why.
+// enqueueLockWaiter adds a command that was rejected without effect to the lock wait queue, and
+// returns nil. If the command must not wait or the queue is full, it returns the error for the
+// proposer.
 func (l *leaderState) enqueueLockWaiter(now clock.Mono, p *Proposal, cause *fault.Error) *fault.Error {
 	h, err := command.DecodeHeader(p.Envelope)
 	if err != nil || !mayWaitForLock(&h, cause) {
 		return cause
 	}
 	if len(l.lockWaiters) >= maxLockWaiters {
-		full := fault.New(fault.Busy, "%d writes wait for transactions in range %d, which is the most",
+		full := fault.New(fault.Busy,
+			"the lock wait queue is full: %d writes are already waiting for transactions in range %d",
 			maxLockWaiters, l.r.id).
 			OnRange(l.r.id).WithRemedy("write these keys less often, or from fewer clients")
 		full.RetryAfterMS = queueFullRetryDelay.Milliseconds()
@@ -59,14 +63,15 @@ func (l *leaderState) enqueueLockWaiter(now clock.Mono, p *Proposal, cause *faul
 	return nil
 }
 
-// mayWaitForLock says whether a command that met a lock or a turn may wait for its end.
+// mayWaitForLock reports whether a command that was rejected with cause may join the lock wait
+// queue. See lockWaiter for the wait-die rule.
 func mayWaitForLock(h *command.Header, cause *fault.Error) bool {
 	if cause.Kind != fault.Locked {
 		return false
 	}
 	switch holder := cause.Holder; h.Kind {
 	case command.KindTxn, command.KindUpdate:
-		// else an earlier try of it has the lock
+		// A request must not wait for a lock that an earlier attempt of the same request holds.
 		return holder == nil || holder.Request != h.Request || h.Request == (base.RequestID{})
 	case command.KindPrewrite:
 		return holder != nil && reservation.Older(h.Request, holder.Request)
@@ -74,7 +79,8 @@ func mayWaitForLock(h *command.Header, cause *fault.Error) bool {
 	return false
 }
 
-// resumeLockWaiters takes up the commands that need not wait any more.
+// resumeLockWaiters requeues the waiting commands whose conflicting lock or reservation has been
+// released.
 func (l *leaderState) resumeLockWaiters(now clock.Mono) {
 	if len(l.lockWaiters) == 0 {
 		return
@@ -88,7 +94,9 @@ func (l *leaderState) resumeLockWaiters(now clock.Mono) {
 		} else if l.reservations.Allow(now, w.request, w.writes) != nil {
 			return false
 		}
-		w.Envelope = bytes.Clone(w.Envelope) // followers may still be sent the entry that was refused
+		// Copy the command before it gets a new timestamp: the rejected entry may still be sent to
+		// followers.
+		w.Envelope = bytes.Clone(w.Envelope)
 		w.savesBegun = l.r.savesBegun
 		l.awaitingTimestamp = append(l.awaitingTimestamp, w.Proposal)
 		return true

@@ -35,9 +35,9 @@ func (g *rig) resolve(id base.Attempt, at base.Timestamp, a, z string) {
 	}}), 0)
 }
 
-// A write that meets a lock waits at the orderer, and is done when the lock is gone. So does a part
-// of a transaction that is older than the one with the lock. A younger one is refused, because it
-// may hold locks that the other one waits for.
+// A write that conflicts with a lock waits at the leader, and succeeds once the lock is released.
+// So does the prewrite of a transaction that is older than the lock's owner. A younger one is
+// rejected (wait-die), because it may hold locks that the owner is waiting for.
 func TestWritesWaitForLocks(t *testing.T) {
 	g := newRig(t, userRange)
 	g.serve()
@@ -85,8 +85,8 @@ func TestWritesWaitForLocks(t *testing.T) {
 	}
 }
 
-// A write waits while another transaction has the turn, which ends when that has taken effect. A
-// new orderer knows nothing of who waits.
+// A write waits while another transaction has reserved its keys, until that transaction commits.
+// The wait queue does not survive a change of leader.
 func TestWritesWaitForReservations(t *testing.T) {
 	g := newRig(t, userRange)
 	g.serve()
@@ -115,8 +115,8 @@ func TestWritesWaitForReservations(t *testing.T) {
 	}
 }
 
-// A part of a transaction that rests on keys that have changed since is refused for good although
-// another one has the turn, so that its client can begin anew and ask for a turn.
+// A prewrite whose read set has changed is rejected permanently, even while another transaction has
+// reserved the keys. Its client can then restart and make its own reservation.
 func TestStalePrewriteDoesNotWaitForReservation(t *testing.T) {
 	g := newRig(t, userRange)
 	g.serve()
@@ -143,7 +143,7 @@ func TestStalePrewriteDoesNotWaitForReservation(t *testing.T) {
 	}
 }
 
-// Nobody waits for longer than his time, nor more than so many commands.
+// No command waits beyond its deadline, and the queue's length is limited.
 func TestLockWaitQueueIsBoundedInTimeAndLength(t *testing.T) {
 	g := newRig(t, userRange)
 	g.serve()
@@ -168,8 +168,8 @@ func TestLockWaitQueueIsBoundedInTimeAndLength(t *testing.T) {
 	}
 }
 
-// A transaction that is about events of one range alone is one command. If that comes again, it
-// finds what it did.
+// A transaction that involves only events of one range is a single command. A retry of that command
+// is deduplicated.
 func TestEventsOfOneRangeAreOneCommand(t *testing.T) {
 	g := newRig(t, topicRange)
 	g.serve()

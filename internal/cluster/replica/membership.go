@@ -11,11 +11,11 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
-// ChangeMembers asks a range's orderer to change its members. The answer is nil once the change is
-// applied; until then the change may be void, because another one came before it.
+// ChangeMembers asks a range's leader to change the range's membership. Done receives nil once the
+// change has been applied. The change fails if a competing change is applied first.
 type ChangeMembers struct {
 	Change replication.Change
-	Until  clock.Mono  // ends the wait; 0 means never
+	Until  clock.Mono  // deadline; 0 means none
 	Done   func(error) // called once, on the worker; it must not block
 }
 
@@ -34,7 +34,8 @@ func (c *ChangeMembers) deliver(r *Replica, _ clock.Mono) {
 		_, member := d.ReplicaOn(m.Node)
 		return !member && m.Replica < d.NextReplica && !plant.On(plant.ReplicaReused)
 	}) {
-		c.Reject(fault.New(fault.Invalid, "range %d has had a replica with the id of a new one; the next id is %d",
+		c.Reject(fault.New(fault.Invalid,
+			"a new replica of range %d must not reuse a replica ID: the next unused ID is %d",
 			r.id, d.NextReplica).OnRange(r.id))
 		return
 	}
@@ -48,8 +49,9 @@ func (c *ChangeMembers) deliver(r *Replica, _ clock.Mono) {
 	}})
 }
 
-// leaveJointConfig ends a joint configuration, whoever began it. If this replica leaves the group, it
-// hands over first, and its successor ends it.
+// leaveJointConfig proposes the transition out of a joint configuration, regardless of which leader
+// entered it. If this replica is being removed, it transfers leadership instead, and its successor
+// proposes the transition.
 func (l *leaderState) leaveJointConfig(now clock.Mono) {
 	d := &l.r.state.Descriptor
 	c := replication.ConfigurationOf(d)
@@ -61,10 +63,13 @@ func (l *leaderState) leaveJointConfig(now clock.Mono) {
 		return
 	}
 	change := replication.Change{Epoch: c.Epoch, Members: c.Settled()}
-	_, _ = l.r.machine.Propose(base.EntryConfiguration, change.Append(nil)) // refused while it is under way
+	// The error is ignored: Propose fails while an earlier proposal of this change is still in
+	// flight.
+	_, _ = l.r.machine.Propose(base.EntryConfiguration, change.Append(nil))
 }
 
-// changeMembers applies a change of members, or refuses it because it is void.
+// changeMembers applies a membership change, or rejects it if the configuration has changed since
+// it was proposed.
 func (a *applier) changeMembers(e *base.Entry) (command.Result, error) {
 	next, ok, err := replication.Next(&a.r.state.Descriptor, e.Data)
 	if err != nil {
@@ -72,18 +77,20 @@ func (a *applier) changeMembers(e *base.Entry) (command.Result, error) {
 	}
 	if !ok {
 		return command.Result{
-			Rejection: fault.New(fault.CompareFailed, "the members of range %d changed before", a.r.id).OnRange(a.r.id),
+			Rejection: fault.New(fault.CompareFailed, "the membership of range %d was changed concurrently",
+				a.r.id).OnRange(a.r.id),
 		}, nil
 	}
-	state := *a.r.state // others read the published descriptor, which must not change
+	state := *a.r.state // copy on write: other goroutines read the published descriptor
 	next.Install(&state.Descriptor)
 	a.r.state = &state
 	return command.Result{}, nil
 }
 
-// commitIndexDurable says whether the commit index that includes the entry at the head of the queue is
-// durable. Placement destroys a former member once the others have applied the change, and after a
-// restart they must not wait for its vote.
+// commitIndexDurable reports whether a commit index that covers the membership change at the head
+// of the queue has been written to the log store. The change must not be applied earlier. Placement
+// destroys a removed replica once the others have applied the change, and if they forgot the change
+// in a crash, they would wait for that replica's vote.
 func (a *applier) commitIndexDurable() bool {
 	if a.savesBegun == 0 {
 		a.savesBegun = a.r.savesBegun

@@ -55,8 +55,7 @@ func TestMembersChange(t *testing.T) {
 	}
 }
 
-// A chain's configuration entry says what its members are. The state record learns it with the
-// entry.
+// Applying a chain's configuration entry updates the members in the state record.
 func TestAChainsConfigurationIsApplied(t *testing.T) {
 	g := newRig(t, userRange, func(o *Options) {
 		d := &o.State.Descriptor
@@ -86,8 +85,8 @@ func TestAChainsConfigurationIsApplied(t *testing.T) {
 	}
 }
 
-// Once others know of the change, former members may be destroyed. So a replica does not show it
-// before it would remember it after a crash.
+// Removed replicas may be destroyed once a membership change is reported. A replica therefore
+// publishes the change only when it would survive a crash.
 func TestMembershipChangeWaitsForDurableCommitIndex(t *testing.T) {
 	g := newRig(t, userRange)
 	g.m.telling = true
@@ -107,7 +106,8 @@ func TestMembershipChangeWaitsForDurableCommitIndex(t *testing.T) {
 	}
 }
 
-// Whoever leads a joint configuration ends it, and hands over before if it is to leave.
+// Any leader of a joint configuration leaves it. A leader that is being removed transfers
+// leadership first.
 func TestJointConfigurationEnds(t *testing.T) {
 	for _, leaves := range []bool{false, true} {
 		g := newRig(t, userRange)

@@ -10,12 +10,12 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 )
 
-// TimestampRequest asks the oracle for N consecutive timestamps. It waits while the oracle is
-// about to begin: that takes a moment, and less than asking again.
+// TimestampRequest asks the oracle for N consecutive timestamps. If the oracle is still starting
+// up, the request waits instead of failing, because startup is quicker than a retry.
 type TimestampRequest struct {
 	N     int
-	Until clock.Mono                            // ends the wait; 0 means never
-	Done  func(first base.Timestamp, err error) // on the worker; must not block
+	Until clock.Mono                            // deadline; 0 means none
+	Done  func(first base.Timestamp, err error) // called on the worker; must not block
 
 	since clock.Mono
 }
@@ -36,14 +36,14 @@ func (q *TimestampRequest) deliver(r *Replica, now clock.Mono) {
 	}
 }
 
-// ClockSample is a voter's wall clock, which counts as of its receipt, or that the call
-// for it failed.
+// ClockSample is the result of reading a voter's wall clock for the oracle (T2). The oracle treats
+// the reading as taken when it is received.
 type ClockSample struct {
 	notice
 	Node   base.NodeID
 	WallMS int64
-	Failed bool       // the request that was made at Asked gets no answer
-	Asked  clock.Mono // by the node's clock, once Env.Samples was called
+	Failed bool       // the request failed, so WallMS is not set
+	Asked  clock.Mono // local time at which Env.Samples sent the request
 }
 
 func (s ClockSample) deliver(r *Replica, now clock.Mono) {
@@ -59,15 +59,15 @@ func (s ClockSample) deliver(r *Replica, now clock.Mono) {
 	role.step(now)
 }
 
-// oracleRole runs the oracle at the orderer of the system range.
+// oracleRole runs the timestamp oracle on the leader of the system range.
 type oracleRole struct {
 	leader          *leaderState
 	oracle          *oracle.Oracle
 	status          *oracle.Status      // as of the last tick
-	waiting         []*TimestampRequest // until the oracle issues and this replica surely still orders
-	bound           base.Timestamp      // the last one that the oracle was told of
-	epoch           uint64              // of the configuration whose voters the oracle asks
-	pendingTransfer *Transfer           // waits until the oracle's successor would hardly have to wait
+	waiting         []*TimestampRequest // waiting for the oracle to be ready or for leadership confirmation
+	bound           base.Timestamp      // the last persisted bound reported to the oracle
+	epoch           uint64              // configuration epoch of the oracle's current set of voters
+	pendingTransfer *Transfer           // a leadership transfer that is waiting for the oracle to prepare
 }
 
 func newOracleRole(l *leaderState, now clock.Mono) *oracleRole {
@@ -85,7 +85,7 @@ func (w *oracleRole) end(cause error) {
 	rejectAll(w.waiting, cause)
 }
 
-// tick hands over once that is prepared.
+// tick publishes the oracle's status and retries a pending leadership transfer.
 func (w *oracleRole) tick(now clock.Mono) {
 	w.publishStatus(now)
 	if t := w.pendingTransfer; t != nil {
@@ -94,13 +94,14 @@ func (w *oracleRole) tick(now clock.Mono) {
 	}
 }
 
-// publishStatus makes the oracle's status visible to other goroutines.
+// publishStatus captures the oracle's status for Visible.
 func (w *oracleRole) publishStatus(now clock.Mono) {
 	st := w.oracle.Status(now)
 	w.status = &st
 }
 
-// voters returns the nodes whose replicas vote once all changes under way are done.
+// voters returns the nodes whose replicas will be voters once any membership change in progress
+// completes.
 func voters(d *base.RangeDescriptor) (nodes []base.NodeID) {
 	for _, rep := range d.Replicas {
 		if rep.Role.Stays() {
@@ -110,7 +111,7 @@ func voters(d *base.RangeDescriptor) (nodes []base.NodeID) {
 	return nodes
 }
 
-// boundApplied tells the oracle how far ahead its bound is persisted.
+// boundApplied notifies the oracle when a higher timestamp bound has been persisted (T3).
 func (w *oracleRole) boundApplied(now clock.Mono) {
 	if bound := w.leader.r.state.Bound; bound > w.bound {
 		w.bound = bound
@@ -118,7 +119,8 @@ func (w *oracleRole) boundApplied(now clock.Mono) {
 	}
 }
 
-// step carries out the oracle's wishes.
+// step ticks the oracle and performs the actions that it requests: sampling clocks, persisting a
+// new bound, or transferring leadership.
 func (w *oracleRole) step(now clock.Mono) {
 	r := w.leader.r
 	if d := &r.state.Descriptor; d.ConfigEpoch != w.epoch {
@@ -139,7 +141,8 @@ func (w *oracleRole) step(now clock.Mono) {
 	}
 	if fx.Transfer != 0 {
 		if rep, ok := r.state.Descriptor.ReplicaOn(fx.Transfer); ok {
-			r.opts.Logger.Warn("this node's clock is off; handing the oracle over", "to", fx.Transfer)
+			r.opts.Logger.Warn("this node's clock is skewed; transferring the timestamp oracle to another node", "to",
+				fx.Transfer)
 			Transfer{To: rep.Replica}.deliver(r, now)
 		}
 	}
@@ -148,8 +151,8 @@ func (w *oracleRole) step(now clock.Mono) {
 	}
 }
 
-// request answers if this replica surely orders: under its lease, or after a quorum round
-// that began after the request arrived (T1).
+// request issues timestamps immediately if this replica holds the leader lease. Otherwise it queues
+// the request until a quorum round that began after the request arrived confirms leadership (T1).
 func (w *oracleRole) request(now clock.Mono, q *TimestampRequest) {
 	q.since = now
 	switch {
@@ -161,20 +164,21 @@ func (w *oracleRole) request(now clock.Mono, q *TimestampRequest) {
 	}
 }
 
-// issue answers a request; false if the oracle can't yet.
+// issue completes a request with timestamps. It returns false if the oracle cannot issue them yet.
 func (w *oracleRole) issue(now clock.Mono, q *TimestampRequest) bool {
 	if w.oracle.Phase() != oracle.Issuing {
 		return false
 	}
 	first, err := w.oracle.Issue(q.N, now)
-	if fault.KindOf(err) == fault.Unavailable { // its bound is not persisted
+	if fault.KindOf(err) == fault.Unavailable { // a high enough bound has not been persisted yet
 		return false
 	}
 	q.Done(first, err)
 	return true
 }
 
-// serveWaiting answers the requests that waited, in their order.
+// serveWaiting completes queued requests in arrival order, and stops at the first one that must
+// keep waiting.
 func (w *oracleRole) serveWaiting(now clock.Mono) {
 	n := 0
 	for n < len(w.waiting) && w.leader.r.machine.Confirm(now, w.waiting[n].since, false) && w.issue(now, w.waiting[n]) {
@@ -184,7 +188,7 @@ func (w *oracleRole) serveWaiting(now clock.Mono) {
 	w.waiting = w.waiting[n:]
 }
 
-// expire refuses requests whose callers stopped waiting.
+// expire rejects the queued requests whose deadline has passed.
 func (w *oracleRole) expire(now clock.Mono) {
 	w.waiting = expire(w.waiting, now, func(*TimestampRequest) *fault.Error {
 		if err := w.oracle.Unavailable(); err != nil {

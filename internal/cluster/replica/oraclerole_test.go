@@ -57,7 +57,8 @@ func TestT1TimestampsAreIssuedUnderLease(t *testing.T) {
 	}
 }
 
-// Without a lease, only a round that began after the request proves that the oracle still leads.
+// Without a lease, only a quorum round that began after the request confirms that the oracle is
+// still on the leader.
 func TestT1WithoutALeaseARoundBegunAfterTheRequestConfirms(t *testing.T) {
 	g := issuing(t)
 	rounds := len(g.m.rounds)
@@ -216,7 +217,8 @@ func TestT2OnlyLeaderSamplesClocks(t *testing.T) {
 	}
 }
 
-// A dead voter's clock is not waited for; a silent one's is, for one election timeout.
+// The oracle does not wait for the clock of a voter that is known to be down. It waits one election
+// timeout for an unresponsive one.
 func TestT2OracleWaitsOnlyForVotersThatMayRespond(t *testing.T) {
 	for _, dead := range []bool{true, false} {
 		g := newRig(t, base.SystemRange)
@@ -234,7 +236,7 @@ func TestT2OracleWaitsOnlyForVotersThatMayRespond(t *testing.T) {
 	}
 }
 
-// Who follows a leader on a node that is gone may stand.
+// A follower may campaign once it learns that its leader's node has exited.
 func TestPeerGoneIsForwardedToMachine(t *testing.T) {
 	g := newRig(t, base.DefaultRange)
 	g.turn(PeerGone{Node: 2}, PeerGone{Node: 9})
@@ -244,8 +246,8 @@ func TestPeerGoneIsForwardedToMachine(t *testing.T) {
 	}
 }
 
-// T2: the oracle asks those who vote now, not those who voted when its term began. Else, once these
-// are gone, it never has a majority of clocks again.
+// T2: the oracle samples the current voters, not those at the start of its term. Otherwise it could
+// never sample a majority again once those had been replaced.
 func TestOracleSamplesCurrentVoters(t *testing.T) {
 	g := issuing(t)
 	learner := []base.ReplicaDescriptor{{Node: 4, Replica: 104, Role: base.RoleLearner}}

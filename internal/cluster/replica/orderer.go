@@ -12,20 +12,29 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 )
 
-// leaderState is all that a replica has only while it orders its range. It is made when the
-// first entry of the term is applied (K3, K4) and dropped when the term ends, so nothing of
-// one term reaches into the next. Writes that were appended outlive it: see appendedWrites.
+// leaderState holds the state that a replica has only while it is the leader of its range (the Raft
+// leader or the head of a chain). It is created when the first entry of the term is applied (K3,
+// K4) and discarded when the term ends, so no state leaks from one term into the next. Only writes
+// that have already been appended outlive it: see appendedWrites.
 type leaderState struct {
 	r *Replica
 
-	fetches           timestampFetches
-	awaitingTimestamp []*Proposal    // no timestamp was asked for yet
-	timestampRetries  int            // writes that need another timestamp and are not appended yet
-	lastTimestamp     base.Timestamp // highest stamp appended in this term, or applied before it
-	lastTime          base.Timestamp // of the last command that needed only a time
-	readWatermark     base.Timestamp // highest timestamp at which a read was allowed in this term
-	lastSplit         uint64         // index of the last split appended in this term
-	beganMS           int64          // the range's clock when the term began here
+	fetches timestampFetches
+	// awaitingTimestamp holds the writes that are not part of a timestamp fetch yet.
+	awaitingTimestamp []*Proposal
+	// timestampRetries counts the writes whose timestamp was too low and that have not been
+	// appended with a new one yet. New reads wait while it is nonzero.
+	timestampRetries int
+	// lastTimestamp is the highest write timestamp appended in this term or applied before it.
+	lastTimestamp base.Timestamp
+	// lastTime is the oracle time of the last appended command that carries a time but no write
+	// timestamp.
+	lastTime base.Timestamp
+	// readWatermark is the highest timestamp at which a read was admitted in this term. Every later
+	// write must have a higher timestamp (K4).
+	readWatermark base.Timestamp
+	lastSplit     uint64 // index of the last split appended in this term
+	beganMS       int64  // the range clock, in ms, when this replica began to serve the term
 
 	lazy         lazyQueue
 	inFlight     inFlightCommands
@@ -36,25 +45,26 @@ type leaderState struct {
 	rates        rates
 	origins      origins
 	reservations reservation.Table
-	lockWaiters  []lockWaiter         // the oldest first
-	events       *dispatch.Dispatcher // on a topic's range
-	oracle       *oracleRole          // on the system range
+	lockWaiters  []lockWaiter         // the lock wait queue, oldest request first
+	events       *dispatch.Dispatcher // nil unless the range belongs to a topic
+	oracle       *oracleRole          // nil unless this is the system range
 
-	hold             *backupHold // for a backup; nil: there is none
-	sweepingAttempts bool        // a Sweep of transactions is not answered yet
+	hold             *backupHold // the active backup hold, or nil
+	sweepingAttempts bool        // a KindSweepAttempts command is in flight
 
-	effects command.Effects // of the entries that are being applied
-	// dispatchConfirmSince is when hand-out first asked whether this replica still orders, for the
-	// batch that waits for the answer; 0: none does.
+	effects command.Effects // side effects of the entries that are being applied
+	// dispatchConfirmSince is when the current batch of deliveries first requested leadership
+	// confirmation, or 0 if no batch is waiting for one.
 	dispatchConfirmSince clock.Mono
 }
 
-// startLeading makes the orderer of the term whose first entry was just applied. Nothing is
-// promised yet: later fetches of timestamps exceed every promise of earlier terms (K4).
+// startLeading creates the leader state after the first entry of the term has been applied. The
+// read watermark can start at zero, because any timestamp fetched from now on is above the
+// watermarks of all earlier terms (K4).
 func (r *Replica) startLeading(now clock.Mono) {
 	l := &leaderState{r: r, lastTimestamp: r.state.LastTimestamp, beganMS: r.state.Clock.Millis()}
 	l.sweeps.leader, l.guards.leader = l, l
-	// an earlier orderer may have been ahead
+	// The previous leader may have set the range clock up to MaxLeadMS ahead of the oracle.
 	l.firing = firing{leader: l, leadMS: firstLeadMS, clockPassedAt: now.Add(milliseconds(MaxLeadMS + 1))}
 	if len(r.partitions) > 0 {
 		l.events = dispatch.New(r.opts.Dispatch)
@@ -66,16 +76,17 @@ func (r *Replica) startLeading(now clock.Mono) {
 	r.deliverHeld(now)
 }
 
-// restoreFinished begins anew with what a backup has brought, as after a snapshot.
+// restoreFinished resets the in-memory state after a restore from a backup has replaced the range's
+// data, as after a snapshot.
 func (r *Replica) restoreFinished(now clock.Mono) {
 	r.applier.requestLog = r.opts.RequestLog.Above(r.state.LastTimestamp)
 	if l := r.leader; l != nil {
 		l.end(r.notLeader())
-		r.startLeading(now) // no stamp that was asked for before counts any more
+		r.startLeading(now) // also invalidates the timestamp fetches in flight
 	}
 }
 
-// end refuses all requests that only this orderer could have served.
+// end rejects all requests that are queued in the leader state, and ends its delivery sessions.
 func (l *leaderState) end(cause *fault.Error) {
 	rejectAll(l.awaitingTimestamp, cause)
 	for _, a := range l.fetches.inFlight {
@@ -99,8 +110,8 @@ func (l *leaderState) end(cause *fault.Error) {
 	}
 }
 
-// stopLeading drops the orderer. Its writes stay among the appended writes, because they may still
-// be committed (K3).
+// stopLeading discards the leader state and rejects the requests that have not been appended.
+// Appended writes keep waiting in r.appended, because they may still commit (K3).
 func (r *Replica) stopLeading(cause *fault.Error) {
 	held, l := r.held, r.leader
 	r.held, r.leader = nil, nil
@@ -110,10 +121,12 @@ func (r *Replica) stopLeading(cause *fault.Error) {
 	}
 }
 
-// leaderFor returns the orderer for a request that needs one; nil if the request was refused
-// because another replica orders, or held because this one can't serve yet.
+// leaderFor returns the leader state for a request that only the leader can serve. If it returns
+// nil, it has taken care of the request: it has either rejected it because this replica is not the
+// leader, or held it because this replica is campaigning or is not ready to serve yet.
 func (r *Replica) leaderFor(q Item) *leaderState {
-	if !r.status.IsLeader { // a message of this turn may have changed that
+	// r.status may be stale, because a message earlier in this iteration may have changed the role.
+	if !r.status.IsLeader {
 		if now := r.switching.status(); !now.IsLeader && !now.Standing {
 			q.Reject(r.notLeader())
 			return nil
@@ -125,14 +138,14 @@ func (r *Replica) leaderFor(q Item) *leaderState {
 	return r.leader
 }
 
-// holds says whether this replica holds the requests that need an entry in the log: another one is
-// about to order, a backup is being made, or the range is being restored from one.
+// holds reports whether this replica is holding requests that need a log entry. It does so during a
+// leadership transfer, a backup hold and a restore.
 func (r *Replica) holds() bool {
 	return r.status.Successor != 0 || r.leader != nil && r.leader.hold != nil || r.state.Restoring()
 }
 
-// hold keeps a request until this replica can serve it, or until another one can: then it is
-// refused, and nothing was done.
+// hold queues a request until this replica can serve it. If another replica becomes leader instead,
+// the request is rejected without effect.
 func (r *Replica) hold(q Item) {
 	if len(r.held) >= r.opts.MaxQueued {
 		q.Reject(r.busy())
@@ -141,7 +154,7 @@ func (r *Replica) hold(q Item) {
 	r.held = append(r.held, q)
 }
 
-// deliverHeld takes up the requests that were held.
+// deliverHeld delivers the held requests again.
 func (r *Replica) deliverHeld(now clock.Mono) {
 	held := r.held
 	r.held = nil
@@ -150,27 +163,31 @@ func (r *Replica) deliverHeld(now clock.Mono) {
 	}
 }
 
-// notReady says why a request was held until its deadline.
+// notReady returns the error for a request whose deadline passed while it was held.
 func (r *Replica) notReady(Item) *fault.Error {
 	switch {
 	case r.status.Successor != 0:
-		return fault.New(fault.Deadline, "range %d is being handed over to another replica", r.id).OnRange(r.id)
+		return fault.New(fault.Deadline, "the leadership of range %d is being transferred to another replica",
+			r.id).OnRange(r.id)
 	case r.state.Restoring():
 		return fault.New(fault.Deadline, "range %d is being restored from a backup", r.id).OnRange(r.id).
 			WithRemedy(command.RestoringRemedy)
 	case r.holds():
-		return fault.New(fault.Deadline, "range %d is held for a backup", r.id).OnRange(r.id)
+		return fault.New(fault.Deadline, "writes to range %d are paused for a backup", r.id).OnRange(r.id)
 	}
 	return fault.New(fault.Deadline, "range %d has a new leader that is not ready yet", r.id).OnRange(r.id)
 }
 
-// hasWork says whether something waits for a lease, or for the time.
+// hasWork reports whether anything on the leader is waiting for leadership confirmation, a
+// timestamp or a timeout, and may therefore progress after a tick or a message.
 func (l *leaderState) hasWork() bool {
-	return l.oracle != nil || l.guards.notified || !l.reservations.Empty() || l.events != nil && l.events.Sessions() > 0 ||
+	return l.oracle != nil || l.guards.notified || !l.reservations.Empty() ||
+		l.events != nil && l.events.Sessions() > 0 ||
 		l.reads.len() > 0 || l.shouldFetch()
 }
 
-// tick follows the time: sessions that fell silent, and the oracle's status and its move.
+// tick does the leader's periodic work, such as expiring reservations and idle sessions and
+// recovering abandoned transactions.
 func (l *leaderState) tick(now clock.Mono) {
 	l.origins.tick(now)
 	l.leaveJointConfig(now)
@@ -187,7 +204,7 @@ func (l *leaderState) tick(now clock.Mono) {
 	}
 }
 
-// expire refuses the requests whose callers stopped waiting.
+// expire rejects the leader's queued requests whose deadline has passed.
 func (l *leaderState) expire(now clock.Mono) {
 	noQuorum := func(*ReadIndex) *fault.Error { return l.r.noQuorum() }
 	noTimestamp := func(*ReadIndex) *fault.Error { return l.noTimestamp() }
@@ -206,8 +223,8 @@ func (l *leaderState) expire(now clock.Mono) {
 	}
 }
 
-// work serves the requests that this turn unblocked and hands out events that are due. True
-// means that there is more to do at once.
+// work serves the requests that this iteration has unblocked, and delivers events that are due. It
+// returns true if another iteration should follow immediately.
 func (l *leaderState) work(now clock.Mono) bool {
 	l.respondToHold()
 	l.resumeReads(now)
@@ -217,7 +234,8 @@ func (l *leaderState) work(now clock.Mono) bool {
 	return l.dispatchDue(now) || l.sweeps.work(now) || l.shouldFetch()
 }
 
-// applied takes note of a batch that has become visible.
+// applied updates the leader's in-memory state after a batch of entries has been applied and
+// published.
 func (l *leaderState) applied(now clock.Mono) {
 	l.inFlight.prune(l.r.state.Applied.Index)
 	l.resumeLockWaiters(now)
@@ -249,8 +267,8 @@ func (l *leaderState) applied(now clock.Mono) {
 	if fx.Acked+fx.Failed+fx.Dead > 0 {
 		l.r.opts.Observe.Settled(observe.Settled{Acked: fx.Acked, Failed: fx.Failed, Dead: fx.Dead})
 	}
-	// Events of transactions count when they are published. Those of plain commands have been
-	// counted.
+	// Charge the rate limit for events that transactions have just committed. Plain publishes were
+	// already charged before they were proposed.
 	l.rates.events.tokens -= float64(fx.Committed)
 	l.rates.bytes.tokens -= float64(fx.CommittedBytes)
 	if fx.OverQuota > 0 {

@@ -7,19 +7,22 @@ import (
 	"github.com/almanacdb/almanac/internal/core/clock"
 )
 
-// origins counts through which nodes the writes of a range come to its orderer.
+// origins measures what share of a range's writes enters the cluster through each replica's node.
+// Placement uses the shares to position the head of a chain.
 type origins struct {
-	shares base.Shares // in the last whole minute
+	shares base.Shares // percentages for the last full minute
 	counts [base.MaxChain]int
 	total  int
-	epoch  uint64 // of the replicas that are counted
+	epoch  uint64 // configuration epoch of the replica list that counts is indexed by
 	since  clock.Mono
 }
 
-// minWritesPerMinute is how many commands a minute say nothing about where a range belongs.
+// minWritesPerMinute is the smallest sample that is meaningful for placement. With fewer writes,
+// all shares are reported as zero.
 const minWritesPerMinute = 60
 
-// count takes note of a command that came through a node.
+// count records a command that a client sent through node from. Internal commands (from is 0) are
+// ignored.
 func (o *origins) count(d *base.RangeDescriptor, from base.NodeID) {
 	if o.epoch != d.ConfigEpoch {
 		*o = origins{epoch: d.ConfigEpoch, since: o.since}
@@ -35,7 +38,7 @@ func (o *origins) count(d *base.RangeDescriptor, from base.NodeID) {
 	}
 }
 
-// tick ends a minute.
+// tick computes the shares and restarts the counters once per minute.
 func (o *origins) tick(now clock.Mono) {
 	if now.Sub(o.since) < time.Minute {
 		return

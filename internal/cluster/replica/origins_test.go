@@ -8,7 +8,7 @@ import (
 	"github.com/almanacdb/almanac/internal/core/clock"
 )
 
-// Shares are those of a whole minute with enough writes, for the replicas as they are now.
+// Shares cover a full minute with enough writes, and refer to the current list of replicas.
 func TestOriginsComputeWriteSharesPerMinute(t *testing.T) {
 	d := &base.RangeDescriptor{ConfigEpoch: 7, Replicas: []base.ReplicaDescriptor{{Node: 4}, {Node: 5}, {Node: 6}}}
 	var o origins

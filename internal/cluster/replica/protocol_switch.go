@@ -11,34 +11,40 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
-// A range changes its protocol in three steps. The orderer ends the log with a seal, and every
-// replica that applies it stops there. Once that is durable, the replica says so. Placement then
-// writes a record of those that did, and each begins another life with it: an empty log, another
-// machine, the same state. Requests that come meanwhile wait.
+// A range switches its replication protocol in three steps (C7):
+//   1. The leader appends a seal, the final entry of the log. A replica applies nothing after it.
+//   2. Each replica flushes its state and then reports to placement that it has applied the seal.
+//   3. Placement records a configuration of the replicas that have reported. Each of them starts a
+//      new protocol epoch with the same state, an empty log and a new Machine.
+//
+// Requests that arrive in the meantime are held.
 
-// ProtocolSwitcher makes what a replica needs to pass from one protocol to the next.
+// ProtocolSwitcher provides the node services that a replica needs to switch its replication
+// protocol.
 type ProtocolSwitcher interface {
-	// Flush makes all that the replica has applied durable. A Flushed follows.
+	// Flush asynchronously makes the replica's applied state durable, and then sends the replica a
+	// Flushed item.
 	Flush(r base.RangeID)
-	// Machine returns the machine of a replica that begins a life, by the protocol of the state's
+	// Machine creates the Machine for a new protocol epoch, using the protocol named in the state's
 	// descriptor.
 	Machine(st *command.State, hs replication.HardState) (Machine, error)
 }
 
-// switchState is a replica's passage from one life to the next.
+// switchState tracks a replica's progress through a switch of replication protocol.
 type switchState struct {
 	r        *Replica
-	sealTerm uint64                  // the term in which this replica, as the orderer, ended the log; 0: it did not
-	durable  bool                    // a crash does not undo that the end is applied
-	next     *logstore.ProtocolEpoch // that is being saved; nil: none
-	save     uint64                  // the number of that save; 0: it did not begin
+	sealTerm uint64                  // the term in which this replica appended the seal; 0 if it did not
+	durable  bool                    // the applied seal survives a crash
+	next     *logstore.ProtocolEpoch // the new protocol epoch while it is being written to the log store
+	save     uint64                  // sequence number of that log write; 0 until it has begun
 }
 
-// Seal asks a range's orderer to end the log, so that the range can go on by another protocol, or
-// so that its owner can be deleted. The answer is nil once the seal is applied.
+// Seal asks a range's leader to append the final entry of the log, either to switch the range to
+// another replication protocol or so that its keyspace or topic can be deleted. Done receives nil
+// once the seal has been applied.
 type Seal struct {
 	Seal  replication.Seal
-	Until clock.Mono  // ends the wait; 0 means never
+	Until clock.Mono  // deadline; 0 means none
 	Done  func(error) // called once, on the worker; it must not block
 }
 
@@ -65,21 +71,23 @@ func (s *Seal) deliver(r *Replica, _ clock.Mono) {
 		s.Done(res.Outcome(err))
 	}})
 	r.switching.sealTerm = mark.Term
-	r.stopLeading(r.notLeader()) // those who ask again are held
+	r.stopLeading(r.notLeader()) // when the rejected requests are retried, they are held
 }
 
 func sealRejected(r base.RangeID) *fault.Error {
-	return fault.New(fault.CompareFailed, "range %d has changed, or has the protocol already", r).OnRange(r)
+	return fault.New(fault.CompareFailed,
+		"range %d has changed since the request was made, or already uses the requested protocol", r).OnRange(r)
 }
 
-// sealed says whether the log has ended, or will once its last entry is committed. Then the replica
-// serves nothing.
+// sealed reports whether a seal has been applied, or has been appended by this replica in the
+// current term. A sealed replica serves no requests.
 func (s *switchState) sealed() bool {
 	return s.r.state.Next != 0 || s.sealTerm != 0 && s.sealTerm == s.r.status.Term
 }
 
-// status returns that of the machine. At the end of the log, others may go on without this replica:
-// it orders nothing any more, and holds requests for the next orderer.
+// status returns the replication protocol's status, adjusted for an applied seal. The other
+// replicas may then continue without this one, so it no longer counts as leader and has no lease. A
+// former leader is shown as campaigning, which makes it hold requests instead of rejecting them.
 func (s *switchState) status() replication.Status {
 	st := s.r.machine.Status()
 	if s.r.state.Next != 0 {
@@ -88,7 +96,7 @@ func (s *switchState) status() replication.Status {
 	return st
 }
 
-// seal applies the end of the log, or refuses it because the range has changed.
+// seal applies a seal entry, or rejects it if the range has changed since it was proposed.
 func (a *applier) seal(e *base.Entry) (command.Result, error) {
 	var s replication.Seal
 	if err := s.Decode(e.Data); err != nil {
@@ -100,7 +108,9 @@ func (a *applier) seal(e *base.Entry) (command.Result, error) {
 	}
 	r := a.r
 	r.state.Next = s.To
-	r.switching.durable = s.To == base.NoProtocol // else the log goes, from which a crash would bring back the end
+	// A protocol switch discards the log, so the seal is durable only after a flush of the state
+	// store. Without a next protocol the log is kept, and replay restores the seal after a crash.
+	r.switching.durable = s.To == base.NoProtocol
 	if r.status.IsLeader {
 		r.opts.Observe.LeadershipLost(observe.Leadership{Range: r.id, Term: r.status.Term, Leader: r.opts.Node})
 	}
@@ -108,12 +118,13 @@ func (a *applier) seal(e *base.Entry) (command.Result, error) {
 	return command.Result{}, nil
 }
 
-// Flushed says that all is durable that the replica had applied when it asked for that.
+// Flushed notifies the replica that a flush requested with ProtocolSwitcher.Flush has completed.
 type Flushed struct{ notice }
 
 func (Flushed) deliver(r *Replica, _ clock.Mono) { r.switching.durable = r.state.Next != 0 }
 
-// prepareNext makes way for the life that a record describes. Its log must be saved before it begins.
+// prepareNext stops the old protocol and installs an idleMachine. The new protocol starts only
+// after saveNext has made its epoch durable.
 func (s *switchState) prepareNext(epoch *logstore.ProtocolEpoch) {
 	r, at := s.r, s.r.state.Applied
 	r.machine.Stop()
@@ -130,7 +141,7 @@ func (s *switchState) prepareNext(epoch *logstore.ProtocolEpoch) {
 	s.next = epoch
 }
 
-// saveNext saves the beginning of the next life, once.
+// saveNext writes the new protocol epoch to the log store, unless that write has already begun.
 func (s *switchState) saveNext(t *scheduler.Iteration) {
 	if s.save != 0 {
 		return
@@ -144,15 +155,17 @@ func (s *switchState) saveNext(t *scheduler.Iteration) {
 	s.save = r.savesBegun
 }
 
-// hardState returns that with which the next life begins. All earlier terms are below its epoch.
+// hardState returns the initial hard state of the new protocol epoch. Its term is at least as high
+// as all earlier terms, because they are all below the new epoch number.
 func (s *switchState) hardState() replication.HardState {
 	return replication.HardState{Term: s.next.Epoch - 1, Commit: s.r.state.Applied.Index}
 }
 
-// begin starts the next life's machine. Its first member orders, if it can.
+// begin starts the new protocol. The first member of the new configuration campaigns for
+// leadership.
 func (s *switchState) begin(now clock.Mono) {
 	r, epoch := s.r, s.next
-	state := *r.state // others read the published descriptor, which must not change
+	state := *r.state // copy on write: other goroutines read the published descriptor
 	Begin(&state, epoch)
 	m, err := r.opts.ProtocolSwitcher.Machine(&state, s.hardState())
 	if err != nil {
@@ -167,7 +180,8 @@ func (s *switchState) begin(now clock.Mono) {
 	}
 }
 
-// Begin makes a life that of a replica's state, if it is later than the state.
+// Begin installs the protocol and membership of a protocol epoch in a replica's state. It does
+// nothing if epoch is nil or not newer than the state's configuration.
 func Begin(st *command.State, epoch *logstore.ProtocolEpoch) {
 	if epoch == nil || epoch.Epoch <= st.Descriptor.ConfigEpoch {
 		return
@@ -176,15 +190,16 @@ func Begin(st *command.State, epoch *logstore.ProtocolEpoch) {
 	epoch.Install(&st.Descriptor)
 }
 
-// idleMachine is the machine of a replica between two lives. It does nothing.
+// idleMachine is the no-op Machine of a replica whose old protocol has stopped and whose new one
+// has not started yet.
 type idleMachine struct{ status replication.Status }
 
 func (idleMachine) Step(clock.Mono, replication.Message) error {
-	return fault.New(fault.Unavailable, "the range is about to change its protocol")
+	return fault.New(fault.Unavailable, "the range is changing its replication protocol")
 }
 func (idleMachine) Notice(clock.Mono, replication.Notice) {}
 func (idleMachine) Propose(base.EntryType, []byte) (base.LogMark, error) {
-	return base.LogMark{}, fault.New(fault.NotLeader, "the range is about to change its protocol")
+	return base.LogMark{}, fault.New(fault.NotLeader, "the range is changing its replication protocol")
 }
 func (idleMachine) Ready(clock.Mono) (replication.Ready, bool) { return replication.Ready{}, false }
 func (idleMachine) Saved(clock.Mono)                           {}

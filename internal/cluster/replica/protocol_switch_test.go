@@ -47,8 +47,8 @@ func (g *rig) end(to base.Protocol) *outcome {
 	return o
 }
 
-// From the end of the log on, a replica serves nothing. It goes on with the record of the next
-// life, and then serves what came meanwhile.
+// A replica serves nothing after the seal. Once it receives the record of the new protocol epoch,
+// it serves the requests that it has held.
 func TestProtocolSwitchHoldsRequestsAndResumes(t *testing.T) {
 	g, lives := newLives(t)
 	g.serve()
@@ -96,7 +96,7 @@ func TestProtocolSwitchHoldsRequestsAndResumes(t *testing.T) {
 	}
 }
 
-// A range that changes before its log ends goes on.
+// A seal has no effect if the range changes before the seal is applied.
 func TestStaleSealIsRejected(t *testing.T) {
 	g, lives := newLives(t)
 	g.serve()
@@ -129,8 +129,8 @@ func (g *rig) goOnAsChain() {
 	g.saved()
 }
 
-// A message may come when the range has changed its protocol twice, and then says nothing that
-// still holds.
+// A delayed message may arrive after the range has switched protocols twice, and must then be
+// ignored.
 func TestMessagesOfEarlierProtocolEpochsAreRejected(t *testing.T) {
 	g, _ := newLives(t)
 	g.serve()
@@ -144,7 +144,7 @@ func TestMessagesOfEarlierProtocolEpochsAreRejected(t *testing.T) {
 	}
 }
 
-// A range may change its protocol again and again, so the machines of earlier lives must not stay
+// A range may switch protocols any number of times, so the machines of earlier epochs must not stay
 // in memory.
 func TestMachinesOfEarlierProtocolEpochsAreFreed(t *testing.T) {
 	g, lives := newLives(t)

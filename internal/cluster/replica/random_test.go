@@ -296,8 +296,8 @@ func TestK3K4RandomEvents(t *testing.T) {
 	})
 }
 
-// Versions that reads at T saw stay as they were: what a replica's engine shows at T when
-// it has applied up to the mark is what it shows at the end.
+// A read at T is repeatable: what a replica's engine shows at T once it has applied up to the read
+// index is also what it shows at the end of the test.
 func TestInvariant11ReadAtTimestampIsRepeatable(t *testing.T) {
 	property.Check(t, func(rt *rapid.T) {
 		g := newRig(rt, userRange)

@@ -12,21 +12,21 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/twophase"
 )
 
-// rates hold publishes to the topic's limits. Each orderer has its partitions' share of them, and
-// lets pass what a second allows at once.
+// rates enforces a topic's publish rate limits with token buckets. Each leader gets a share of the
+// limits in proportion to its range's partitions, and allows a burst of one second's worth.
 type rates struct {
 	events, bytes tokenBucket
 }
 
-// tokenBucket is what may pass now. An event that is larger than what is left may pass too, and the next
-// ones wait for longer.
+// tokenBucket is a token bucket that can go into debt. An event is admitted whenever the balance is
+// positive, even if it costs more than the balance. Later events then wait longer.
 type tokenBucket struct {
 	tokens float64
 	at     clock.Mono
 }
 
-// wait returns for how many ms nothing may pass. rate is what may pass in a second; 0: there is no
-// limit.
+// wait refills the bucket and returns the number of milliseconds until its balance is positive.
+// rate is in tokens per second; 0 means unlimited.
 func (b *tokenBucket) wait(now clock.Mono, rate float64) int64 {
 	if rate == 0 {
 		return 0
@@ -38,9 +38,9 @@ func (b *tokenBucket) wait(now clock.Mono, rate float64) int64 {
 	return 1 + int64(math.Ceil(-b.tokens/rate*1000))
 }
 
-// limitPublish marks the events of a publish that come too fast, so that only these are refused. An atomic
-// part passes as one. Events that the topic will not take, because it has them already for example,
-// cost nothing and pass.
+// limitPublish applies the rate limits to a publish command. It marks the events that exceed them,
+// so that only those are rejected. An atomic part is admitted or rejected as a whole. Events that
+// the topic would not store anyway, such as duplicates, cost no tokens and are left unmarked.
 func (l *leaderState) limitPublish(now clock.Mono, p *Proposal) error {
 	policy := &l.r.state.Policy
 	if policy.RateEvents == 0 && policy.RateBytes == 0 {
@@ -82,7 +82,7 @@ func (l *leaderState) limitPublish(now clock.Mono, p *Proposal) error {
 	return err
 }
 
-// rateWait returns for how many ms the topic's limits let no event pass.
+// rateWait returns the number of milliseconds until the topic's rate limits admit another event.
 func (l *leaderState) rateWait(now clock.Mono) int64 {
 	policy := &l.r.state.Policy
 	share := float64(len(l.r.partitions)) / float64(max(1, policy.Partitions))
@@ -90,8 +90,8 @@ func (l *leaderState) rateWait(now clock.Mono) int64 {
 		l.rates.bytes.wait(now, float64(policy.RateBytes)*share))
 }
 
-// limitPrewrite refuses a part of a transaction that publishes events while none may pass. Its events
-// count once they are published, because the transaction may still be given up.
+// limitPrewrite rejects a prewrite that publishes events while the rate limit is exhausted. It
+// takes no tokens, because the transaction may still abort; the events are charged when it commits.
 func (l *leaderState) limitPrewrite(now clock.Mono, p *Proposal) error {
 	if policy := &l.r.state.Policy; policy.RateEvents == 0 && policy.RateBytes == 0 {
 		return nil
@@ -112,8 +112,8 @@ func (l *leaderState) limitPrewrite(now clock.Mono, p *Proposal) error {
 	return timeline.RateLimited(wait)
 }
 
-// eachPart calls pass with the events of a batch: with those of each atomic part together, and with
-// others one by one. It leaves out parts that an earlier try published.
+// eachPart calls pass for the events of a batch: once for all events of an atomic part, and once
+// per event otherwise. It skips parts that an earlier attempt of the request has already published.
 func eachPart(
 	r storage.Reader, st *command.State, b *timeline.Batch, pass func(*timeline.Forecast, []timeline.NewEvent) error,
 ) error {

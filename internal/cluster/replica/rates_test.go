@@ -14,8 +14,8 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/twophase"
 )
 
-// A range lets pass its share of what a second allows, refuses the other events one by one, and
-// says when to come again.
+// A range admits its share of one second's rate, rejects the remaining events individually, and
+// reports when to retry.
 func TestRateLimitRejectsIndividualEvents(t *testing.T) {
 	g := newRig(t, topicRange, func(o *Options) { o.State.Policy.RateEvents, o.State.Policy.Partitions = 20, 4 })
 	g.serve()
@@ -63,9 +63,9 @@ func TestRateLimitRejectsIndividualEvents(t *testing.T) {
 	}
 }
 
-// Events that the topic does not take use up nothing of its rate: those that it has already, that
-// it refuses, and that an earlier try of the request published. So an import that is repeated gets
-// on.
+// Events that the topic does not store consume none of its rate: duplicates, rejected events, and
+// events that an earlier attempt of the request published. A repeated import therefore makes
+// progress.
 func TestRateLimitCountsOnlyAcceptedEvents(t *testing.T) {
 	const perSecond = 10
 	with := func(n int, f func(i int) timeline.NewEvent) []timeline.NewEvent {
@@ -129,8 +129,8 @@ func TestRateLimitCountsOnlyAcceptedEvents(t *testing.T) {
 	}
 }
 
-// Events that a transaction publishes count once it is committed. While none may pass, a part that
-// publishes is refused, and others are not.
+// Events that a transaction publishes are charged when it commits. While the limit is exhausted,
+// prewrites that publish are rejected, and other prewrites are not.
 func TestRatesCountEventsOfTransactions(t *testing.T) {
 	g := newRig(t, topicRange, func(o *Options) { o.State.Policy.RateEvents, o.State.Policy.Partitions = 20, 4 })
 	g.serve()

@@ -11,19 +11,20 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
-// ReadIndex asks up to where a replica must apply before it may serve a linearizable read: the
-// orderer for a read at a timestamp (K4), any replica for one of the newest versions.
+// ReadIndex requests the log index up to which a replica must apply before it serves a linearizable
+// read. A read at a timestamp must send it to the leader (K4). A read of the newest versions may
+// send it to any replica, which serves or redirects it.
 type ReadIndex struct {
-	// At is the read's timestamp; 0 asks for a fresh one.
+	// At is the read timestamp. If it is 0, the leader fetches a fresh one.
 	At base.Timestamp
-	// Newest asks for no timestamp: the read takes the newest versions of one range.
+	// Newest requests a read of the newest versions in one range, which needs no timestamp.
 	Newest bool
-	// Spans are the keys that the read looks at, if it has a timestamp. It then waits for no writes
-	// of others; none means all keys.
+	// Spans are the keys of a read at a timestamp. The read does not wait for writes to other keys.
+	// An empty list means all keys.
 	Spans []base.Span
-	// Apply asks to be answered only when this replica has applied up to the mark.
+	// Apply delays Done until this replica has applied up to the read index.
 	Apply bool
-	Until clock.Mono // ends the wait; 0 means never
+	Until clock.Mono // deadline; 0 means none
 	// Done is called once, on the worker; it must not block.
 	Done func(wire.ReadIndexReply, error)
 
@@ -64,8 +65,8 @@ func (r *Replica) deliverNewest(now clock.Mono, b *ReadIndex) {
 	}
 }
 
-// serveNewest answers a read of the newest versions, or refuses it with the name of the node
-// that serves it; false if neither can be done yet.
+// serveNewest completes a read index request for the newest versions, or redirects it to the node
+// that can serve it. It returns false if the request has to wait.
 func (r *Replica) serveNewest(now clock.Mono, b *ReadIndex) bool {
 	if r.switching.sealed() {
 		return false
@@ -75,7 +76,9 @@ func (r *Replica) serveNewest(now clock.Mono, b *ReadIndex) bool {
 		b.reply.Mark = base.LogMark{Index: reads.Index, Term: r.status.Term}
 		r.completeReadIndex(b)
 	case replication.ReadElsewhere, replication.ReadClean:
-		if r.status.Commits != 0 { // Visible says whom to ask, and it does not lead
+		// In a chain the tail provides the read index, and callers find it in Visible.Commits. Do
+		// not name it in the error, because it is not the leader.
+		if r.status.Commits != 0 {
 			b.Reject(r.notLeader())
 			return true
 		}
@@ -88,26 +91,30 @@ func (r *Replica) serveNewest(now clock.Mono, b *ReadIndex) bool {
 	return true
 }
 
-// readNewest serves the reads of the newest versions that waited.
+// readNewest retries the queued read index requests for the newest versions.
 func (r *Replica) readNewest(now clock.Mono) {
 	r.newest = slices.DeleteFunc(r.newest, func(b *ReadIndex) bool { return r.serveNewest(now, b) })
 }
 
-// pendingReads are the barriers that the orderer has not answered yet.
+// pendingReads holds the read index requests that are queued at the leader.
 type pendingReads struct {
 	awaitingTimestamp []*ReadIndex // need a fresh timestamp
-	blocked           []*ReadIndex // wait until a restamped write is appended
-	unconfirmed       []*ReadIndex // promised; it is not sure yet that this replica still ordered then
+	blocked           []*ReadIndex // wait until the writes with a timestamp retry are appended
+	unconfirmed       []*ReadIndex // admitted, but waiting for leadership confirmation
 }
 
 func (q *pendingReads) len() int {
 	return len(q.awaitingTimestamp) + len(q.blocked) + len(q.unconfirmed)
 }
 
-// admitRead allows a read at b.At: no write gets a stamp at or below it any more, and
-// all that have one, and change what is read, stand at or before the returned index (K4).
+// admitRead admits a read at timestamp b.At (K4). In one step, it raises the read watermark, so
+// that no later write gets a timestamp at or below b.At, and chooses a read index that covers every
+// appended write that may affect the read. The request completes once leadership is confirmed.
 func (l *leaderState) admitRead(now clock.Mono, b *ReadIndex) {
-	if l.timestampRetries > 0 && !l.r.holds() { // a held write gets its stamp later, and transactions need reads to end
+	// Let writes that are retrying their timestamp go first, so that reads cannot starve them. A
+	// hold is the exception: held writes get their timestamps only afterwards, and transactions
+	// need reads in order to finish.
+	if l.timestampRetries > 0 && !l.r.holds() {
 		l.reads.blocked = append(l.reads.blocked, b)
 		return
 	}
@@ -128,7 +135,7 @@ func (l *leaderState) admitRead(now clock.Mono, b *ReadIndex) {
 	l.reads.unconfirmed = append(l.reads.unconfirmed, b)
 }
 
-// resumeReads answers the reads that this turn unblocked.
+// resumeReads admits or completes the queued reads that this iteration has unblocked.
 func (l *leaderState) resumeReads(now clock.Mono) {
 	if len(l.reads.blocked) > 0 && (l.timestampRetries == 0 || l.r.holds()) {
 		blocked := l.reads.blocked
@@ -146,9 +153,10 @@ func (l *leaderState) resumeReads(now clock.Mono) {
 	})
 }
 
-// completeReadIndex answers a confirmed barrier, after the entries below it if it asked for that.
+// completeReadIndex responds to a confirmed read index request. If b.Apply is set, it first waits
+// until this replica has applied up to the read index.
 func (r *Replica) completeReadIndex(b *ReadIndex) {
-	if !b.Apply { // another replica does
+	if !b.Apply { // another replica serves the read, and needs the commit index soon
 		r.machine.Notice(b.since, replication.Awaited{Index: b.reply.Mark.Index})
 	}
 	if !b.Apply || r.state.Applied.Index >= b.reply.Mark.Index {
@@ -160,12 +168,12 @@ func (r *Replica) completeReadIndex(b *ReadIndex) {
 	}})
 }
 
-// Wait asks any replica to say when it has applied up to Mark.Index.
+// Wait asks any replica to respond once it has applied up to Mark.Index.
 type Wait struct {
 	Mark  base.LogMark
-	Until clock.Mono // ends the wait; 0 means never
-	// Done is called once, on the worker; it must not block. NotLeader means that a
-	// higher term is known: ask the orderer again.
+	Until clock.Mono // deadline; 0 means none
+	// Done is called once, on the worker; it must not block. A NotLeader error means that a higher
+	// term has begun, and the caller must request a new read index from the leader.
 	Done func(error)
 }
 
@@ -198,6 +206,6 @@ func (r *Replica) completeWait(w *Wait) bool {
 }
 
 func (r *Replica) noQuorum() *fault.Error {
-	return fault.New(fault.Deadline, "no majority of range %d answered in time", r.id).
-		OnRange(r.id).WithRemedy("see `almanac cluster ranges` and bring its nodes back")
+	return fault.New(fault.Deadline, "no majority of the replicas of range %d responded in time", r.id).
+		OnRange(r.id).WithRemedy("find the range's nodes with `almanac cluster ranges` and bring them back online")
 }

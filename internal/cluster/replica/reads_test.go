@@ -43,8 +43,7 @@ func TestK4ReadIndexCoversAppendedEntries(t *testing.T) {
 	}
 }
 
-// A read waits for the writes that may change what it finds, and for entries of which nobody knows
-// that.
+// A read waits only for writes that may affect it, and for entries whose write sets are unknown.
 func TestK4AReadWaitsForNoWritesOfOtherKeys(t *testing.T) {
 	g := newRig(t, userRange)
 	g.serve()
@@ -266,8 +265,8 @@ func TestK4ReadIndexWithApplyWaitsUntilApplied(t *testing.T) {
 	}
 }
 
-// Who is told to read after a snapshot was installed finds its state shown: the horizon,
-// and the stamp at which a read of the newest versions is made.
+// A read that a snapshot unblocks must see the snapshot's published state, including the GC
+// threshold and the timestamp for reads of the newest versions.
 func TestK4ReadUnblockedBySnapshotSeesItsState(t *testing.T) {
 	g := newRig(t, userRange)
 	g.m.follow(102, 99)

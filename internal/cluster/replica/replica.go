@@ -1,7 +1,10 @@
-// Package replica is one replica of one range: it joins the machine that keeps the
-// range's logs equal to the state machine that applies them, orders commands and reads
-// while it is the orderer, fires events, hands them out, and runs the oracle on the
-// system range. A replica is owned by one worker and does nothing but in its turns.
+// Package replica implements one replica of one range. It connects the replication protocol (Raft
+// or chain replication) to the state machine that applies the log. On the leader, it also assigns
+// timestamps to writes, serves read index requests, fires and delivers events and, for the system
+// range, runs the timestamp oracle.
+//
+// One scheduler worker owns each replica and drives it; the replica has no goroutine of its own. In
+// this package, a save is one asynchronous write of a worker iteration's data to the log store.
 package replica
 
 import (
@@ -28,73 +31,82 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/twophase"
 )
 
-// Machine keeps the logs of a range's replicas equal, by one protocol; nothing else in this
-// package knows which. It is pure, and only the worker that owns the replica calls it.
+// Machine is a replication protocol, such as Raft, that keeps the logs of a range's replicas
+// identical. The rest of this package is independent of the protocol. A Machine performs no I/O,
+// and only the worker that owns the replica calls it.
 type Machine interface {
-	// Step takes a message of another replica. After an error nothing has changed: the
-	// message is of another configuration epoch, or no sound replica sent it.
+	// Step handles a message from another replica. An error means that the message was ignored,
+	// because it belongs to another configuration epoch or no correct replica could have sent it.
 	Step(now clock.Mono, m replication.Message) error
-	// Notice takes news from the host.
+	// Notice handles a local event from the host, such as a tick or a request to transfer
+	// leadership.
 	Notice(now clock.Mono, n replication.Notice)
-	// Propose appends an entry at the orderer and returns where it stands. After an error
-	// (NotLeader, Busy) nothing was appended. The caller must not change data any more.
+	// Propose appends an entry on the leader and returns its index and term. On error (NotLeader or
+	// Busy), nothing was appended. The caller must not modify data afterwards.
 	Propose(t base.EntryType, data []byte) (base.LogMark, error)
-	// Ready returns the work that has come up since the last call; false if there is none. The
-	// host may call it again before earlier saves end.
+	// Ready returns the work that has accumulated since the last call: entries to save, messages to
+	// send and entries to apply. It returns false if there is none. The host may call it again
+	// before earlier saves complete.
 	Ready(now clock.Mono) (replication.Ready, bool)
-	// Saved says that the oldest save under way is durable.
+	// Saved reports that the oldest in-flight save is durable.
 	Saved(now clock.Mono)
-	// Applied says that the state machine holds everything up to mark. It may come after later
-	// calls of Ready, and in parts.
+	// Applied reports that the state machine has applied all entries up to mark. The host may
+	// report the entries of one Ready in several calls, and after later calls of Ready.
 	Applied(mark base.LogMark)
-	// Confirm says whether this replica surely ordered at some instant at or after since: by
-	// its lease, or by a round of messages that began then or later and that the group
-	// answered. byRound leaves the lease out. If neither holds a round is under way: ask again
-	// after the next Step.
+	// Confirm reports whether this replica is known to have been the leader at some instant at or
+	// after since. The evidence is either the leader lease or a quorum round that began at or after
+	// since. If byRound is set, the lease is not used. Without such evidence, a round is in
+	// progress, and the caller should call again after the next Step.
 	Confirm(now, since clock.Mono, byRound bool) bool
-	// Reads says how this replica serves a read of the newest versions that came at since.
+	// Reads returns how this replica must serve a read of the newest versions that arrived at time
+	// since.
 	Reads(now, since clock.Mono) replication.Reads
 	Status() replication.Status
-	// Stop returns the memory that the machine took from shares of the node. It is the last call.
+	// Stop returns the machine's memory to the node's pools. No other call may follow it.
 	Stop()
 }
 
-// Env gives a replica the services of its node. Calls return at once; answers come back as
-// mailbox items.
+// Env gives a replica access to the services of its node. Its methods do not block; results arrive
+// later as mailbox items.
 type Env interface {
-	// Timestamps asks the oracle for n timestamps; a TimestampGrant with the token follows.
+	// Timestamps requests n timestamps from the oracle. The result arrives as a TimestampGrant with
+	// the same token.
 	Timestamps(r base.RangeID, n int, token uint64)
-	// OracleAnchor returns the last oracle time seen here and when it was received.
+	// OracleAnchor returns the last oracle time that this node has seen, and when it was received.
 	OracleAnchor() (ms int64, at clock.Mono, ok bool)
-	// Samples asks the nodes for their wall clocks; ClockSamples follow.
+	// Samples requests the wall clocks of the given nodes. The results arrive as ClockSample items.
 	Samples(r base.RangeID, nodes []base.NodeID)
 	// SendSession sends deliveries to a gateway.
 	SendSession(r base.RangeID, out dispatch.Batch)
-	// SendSnapshot streams a snapshot of the range as of now, then the message; a
-	// SnapshotSent follows. False says that there is no room for another one now, and none
-	// follows. Called within the worker's turn, before it applies anything.
+	// SendSnapshot streams a snapshot of the range's current state, followed by the message. The
+	// result arrives as a SnapshotSent. If the node has no memory for another snapshot, it returns
+	// false and no SnapshotSent follows. The replica calls it in a worker iteration before applying
+	// any entries.
 	SendSnapshot(out replication.Outgoing) bool
-	// DurableApplied returns the applied index that a crash would leave.
+	// DurableApplied returns the highest applied index that would survive a crash.
 	DurableApplied(r base.RangeID) (uint64, error)
-	// ClaimSplit reserves the range that a split of this one makes, on this node and until
-	// EndSplit. ok is false while something else changes that range or its keys here: ask again in
-	// a later turn. removed says that this node's replica of it was removed before it began.
+	// ClaimSplit reserves, on this node and until EndSplit, the new range that splitting r creates.
+	// ok is false while another operation has claimed that range or its keys; retry in a later
+	// iteration. removed is true if this node's replica of the new range was removed before it was
+	// ever created.
 	ClaimSplit(r base.RangeID, s *command.Split) (removed, ok bool)
-	// EndSplit lets the new range's replica begin with a state that is in the engine; nil: there is
-	// none. It stands for election at once if lead is set.
+	// EndSplit releases the claim and starts the new range's replica from first, a state that is
+	// already in the engine. If first is nil, no replica is started. If lead is set, the replica
+	// campaigns immediately.
 	EndSplit(right base.RangeID, first *command.State, lead bool)
-	// Recover has a transaction ended that has held a lock here for long.
+	// Recover starts recovery of a transaction that has held a lock in this range for too long.
 	Recover(*base.Holder)
-	// Decide has the guards evaluated of events that are due here.
+	// Decide starts evaluating the guards of the range's due events.
 	Decide(base.RangeID)
-	// Changed says that Visible returns something else from now on, and whether this replica began
-	// or ceased to serve.
+	// Changed reports that the replica has published a new Visible. serving is true for changes
+	// that placement needs promptly: the replica started or stopped serving as leader, or its
+	// progress in a chain or a protocol switch changed.
 	Changed(r base.RangeID, serving bool)
-	// Fatal stops the node: its state can't be trusted to go on.
+	// Fatal stops the node, because its state can no longer be trusted.
 	Fatal(err error)
 }
 
-// Installer is a received snapshot, staged and checked.
+// Installer is a received snapshot whose files have been staged and verified.
 type Installer interface {
 	// Install makes the snapshot and the state record visible and durable, atomically.
 	Install(stateRecord []byte) error
@@ -111,44 +123,47 @@ type Options struct {
 	Engine           engine.Engine
 	Env              Env
 	ProtocolSwitcher ProtocolSwitcher
-	Lease            func() (sent, until clock.Mono) // see replication.Start
+	Lease            func() (sent, until clock.Mono) // returns the node's lease; see replication.Start
 	Steady           clock.Steady
-	Oracle           *oracle.Oracle // on the system range, else nil
+	Oracle           *oracle.Oracle // nil except on the system range
 	Dispatch         dispatch.Options
-	Features         *Features        // of the node
-	RequestLog       *mvcc.RequestLog // of the replica's worker; nil: earlier tries are always looked for
-	Logger           *slog.Logger
-	Observe          *observe.Listener
+	Features         *Features // shared by all replicas of the node
+	// RequestLog is shared by the replicas of one worker, and speeds up request deduplication. If
+	// it is nil, every request searches the store for an earlier attempt.
+	RequestLog *mvcc.RequestLog
+	Logger     *slog.Logger
+	Observe    *observe.Listener
 	// KeepEntries is how many applied entries stay in the log for slow followers.
 	KeepEntries uint64
-	// Unsaved is the share of the node's memory for entries that no log has saved yet. Nil: no
-	// limit.
+	// Unsaved is the node's memory pool for entries that have not been written to a log yet. Nil
+	// means no limit.
 	Unsaved *admission.Pool
-	// MaxQueued bounds requests that wait for a timestamp or for the first entry of
-	// the term.
+	// MaxQueued limits the length of each queue of waiting requests, such as those waiting for a
+	// timestamp or for the first entry of the term.
 	MaxQueued int
 }
 
-// Replica implements scheduler.Resident.
+// Replica is one replica of a range. It implements scheduler.Replica.
 type Replica struct {
 	opts       Options
 	id         base.RangeID
 	state      *command.State
-	partitions []base.PartitionID // of a topic's range
+	partitions []base.PartitionID // empty unless the range belongs to a topic
 	machine    Machine
 	env        Env
 
 	status replication.Status
-	leader *leaderState // while this replica orders and has applied its first entry of the term
-	held   []Item       // requests for an orderer that can't serve yet, or is handing over
+	leader *leaderState // nil unless this replica leads and has applied its term's first entry
+	held   []Item       // requests that wait until the leader can serve them; see hold
 
 	applier  applier
-	txnTable twophase.TxnTable // of the transactions that have locks here
-	appended appendedWrites    // whose fate is not known yet
-	newest   []*ReadIndex      // reads of the newest versions that can't be served yet
-	waits    []*Wait           // until entries are applied
-	token    uint64            // of the latest request for timestamps
-	// How many saves this replica began and saw end; the others are under way.
+	txnTable twophase.TxnTable // the transactions that hold locks in this range
+	appended appendedWrites    // writes that are in the log but whose outcome is not known yet
+	newest   []*ReadIndex      // reads of the newest versions that cannot be served yet
+	waits    []*Wait           // requests that wait for entries to be applied
+	token    uint64            // identifies the most recent timestamp fetch
+	// savesBegun and savesEnded count the log writes that this replica has started and that have
+	// completed. The difference is the number in flight.
 	savesBegun, savesEnded uint64
 	unsaved                unsaved
 
@@ -159,8 +174,8 @@ type Replica struct {
 	visible   atomic.Pointer[Visible]
 	clean     Clean
 	size      atomic.Pointer[size]
-	// broken says that its storage failed. The state in memory is ahead of the store then, so the
-	// replica answers nothing from it any more.
+	// broken is set after a storage failure. The in-memory state may then be ahead of the store, so
+	// the replica serves no more requests.
 	broken bool
 }
 
@@ -171,7 +186,7 @@ func New(o Options) *Replica {
 	o.KeepEntries = cmp.Or(o.KeepEntries, 4096)
 	o.MaxQueued = cmp.Or(o.MaxQueued, 16384)
 	r := &Replica{opts: o, id: o.State.Descriptor.Range, state: o.State, machine: o.Machine, env: o.Env}
-	r.opts.Machine = nil // another life has another one
+	r.opts.Machine = nil // do not keep the machine alive after a protocol switch replaces it
 	r.partitions = partitionsOf(&o.State.Descriptor)
 	r.applier.r, r.unsaved.share, r.clean.lease, r.clean.steady = r, o.Unsaved, o.Lease, o.Steady
 	r.applier.requestLog = o.RequestLog.Above(r.state.LastTimestamp)
@@ -182,7 +197,7 @@ func New(o Options) *Replica {
 	return r
 }
 
-// Range implements scheduler.Resident.
+// Range implements scheduler.Replica.
 func (r *Replica) Range() base.RangeID { return r.id }
 
 func (r *Replica) leaderNode() base.NodeID {
@@ -192,7 +207,8 @@ func (r *Replica) leaderNode() base.NodeID {
 	return r.state.Descriptor.NodeOf(r.status.Leader)
 }
 
-// notLeader names the node that orders, or that was asked to.
+// notLeader returns a NotLeader error that names the leader's node or, during a leadership
+// transfer, the successor's.
 func (r *Replica) notLeader() *fault.Error {
 	node := r.leaderNode()
 	if node == 0 {
@@ -201,32 +217,32 @@ func (r *Replica) notLeader() *fault.Error {
 	return fault.NotLeaderOf(r.id, node)
 }
 
-// fatal ends the node, and this replica's part in it at once (S6).
+// fatal marks this replica as broken immediately and stops the node (S6).
 func (r *Replica) fatal(err error) {
 	r.broken = true
 	r.env.Fatal(err)
 }
 
-// Deliver implements scheduler.Resident. It takes Items only.
+// Deliver implements scheduler.Replica. The item must implement this package's Item.
 func (r *Replica) Deliver(now clock.Mono, item scheduler.Item) bool {
 	if r.broken {
 		item.Reject(fault.New(fault.Stopped, "the storage of range %d failed on this node", r.id).OnRange(r.id).
-			WithRemedy("see the log of the node"))
+			WithRemedy("check the node's log for the cause"))
 		return false
 	}
 	item.(Item).deliver(r, now)
-	_, message := item.(*Message) // most are heartbeats and their answers
+	_, message := item.(*Message) // most messages are heartbeats or their responses, and create no work
 	return !message || r.hasWork()
 }
 
-// hasWork says whether the replica may have something to do after a tick or a message. Idle ranges
-// mostly have not.
+// hasWork reports whether the replica may have work to do after a tick or a message. For an idle
+// range it is usually false, so the worker can skip the replica.
 func (r *Replica) hasWork() bool {
 	return r.machine.Status().Pending || r.trunc.due || r.leader != nil && r.leader.hasWork() ||
 		len(r.held)+len(r.newest)+len(r.waits)+len(r.applier.queue) > 0
 }
 
-// Tick implements scheduler.Resident.
+// Tick implements scheduler.Replica.
 func (r *Replica) Tick(now clock.Mono) bool {
 	if r.broken {
 		r.expire(now)
@@ -234,7 +250,9 @@ func (r *Replica) Tick(now clock.Mono) bool {
 	}
 	r.ticks++
 	r.machine.Notice(now, replication.Tick{})
-	if r.status.Active { // an idle replica hears in no other way that it may serve reads at once
+	// An idle chain replica takes part in no iterations, so it can only learn here that it may
+	// serve clean reads.
+	if r.status.Active {
 		r.status.LeaseAfter = r.switching.status().LeaseAfter
 		r.clean.accept(&r.status, r.state.Applied.Index, nil)
 	}
@@ -246,13 +264,13 @@ func (r *Replica) Tick(now clock.Mono) bool {
 	return r.hasWork()
 }
 
-// Quiescent implements scheduler.Resident.
+// Quiescent implements scheduler.Replica.
 func (r *Replica) Quiescent() bool {
 	return !r.broken && r.machine.Status().Quiescent && len(r.appended.list) == 0 && !r.trunc.worthwhile(r) &&
 		(r.leader == nil || len(r.leader.fetches.inFlight) == 0 && r.txnTable.Empty() && r.leader.reservations.Empty())
 }
 
-// expire refuses the requests whose callers stopped waiting.
+// expire rejects the queued requests whose deadline has passed.
 func (r *Replica) expire(now clock.Mono) {
 	r.held = expire(r.held, now, r.notReady)
 	r.appended.expire(now, r.id)
@@ -263,7 +281,7 @@ func (r *Replica) expire(now clock.Mono) {
 	}
 }
 
-// Wake implements scheduler.Resident.
+// Wake implements scheduler.Replica.
 func (r *Replica) Wake(now clock.Mono) clock.Mono {
 	if r.broken {
 		return 0
@@ -272,7 +290,8 @@ func (r *Replica) Wake(now clock.Mono) clock.Mono {
 	if l == nil {
 		return r.status.ReadyAt
 	}
-	at := earliest(r.status.ReadyAt, l.holdEnds(), l.lazy.deadline, l.firing.wake(), l.nextDispatchAt(now), l.sweeps.wake(now),
+	at := earliest(r.status.ReadyAt, l.holdEnds(), l.lazy.deadline, l.firing.wake(), l.nextDispatchAt(now),
+		l.sweeps.wake(now),
 		l.fetches.retryAt)
 	if l.oracle != nil {
 		at = earliest(at, l.oracle.oracle.NextWake(now))
@@ -290,7 +309,7 @@ func earliest(times ...clock.Mono) clock.Mono {
 	return first
 }
 
-// Notify implements scheduler.Resident.
+// Notify implements scheduler.Replica.
 func (r *Replica) Notify(now clock.Mono) {
 	l := r.leader
 	if l == nil {
@@ -308,7 +327,7 @@ func (r *Replica) Notify(now clock.Mono) {
 	l.firing.checkTimer(now)
 }
 
-// Collect implements scheduler.Resident.
+// Collect implements scheduler.Replica.
 func (r *Replica) Collect(now clock.Mono, t *scheduler.Iteration) {
 	if r.broken {
 		return
@@ -343,7 +362,7 @@ func (r *Replica) Collect(now clock.Mono, t *scheduler.Iteration) {
 	if n := len(rd.Committed); n > 0 && plant.On(plant.SuffixPrunedEarly) {
 		r.clean.prune(rd.Committed[n-1].Index)
 	}
-	r.snap.drop() // a snapshot that arrived and that the machine did not want
+	r.snap.drop() // discard a received snapshot that the replication protocol did not accept
 	if len(rd.Entries) > 0 {
 		t.Batch.Append(r.opts.Log, rd.Entries)
 		bytes := r.trunc.grew(rd.Entries)
@@ -378,7 +397,7 @@ func (r *Replica) send(now clock.Mono, t *scheduler.Iteration, rd *replication.R
 	}
 }
 
-// Saved implements scheduler.Resident.
+// Saved implements scheduler.Replica.
 func (r *Replica) Saved(now clock.Mono) {
 	r.savesEnded++
 	r.unsaved.end()
@@ -396,7 +415,7 @@ func (r *Replica) Saved(now clock.Mono) {
 	}
 }
 
-// Finish implements scheduler.Resident.
+// Finish implements scheduler.Replica.
 func (r *Replica) Finish(now clock.Mono) bool {
 	if r.broken {
 		return false
@@ -413,7 +432,8 @@ func (r *Replica) Finish(now clock.Mono) bool {
 	return more || r.machine.Status().Pending
 }
 
-// noteRole follows changes of term and orderership.
+// noteRole refreshes r.status, and creates or discards the leader state if the term or the role has
+// changed.
 func (r *Replica) noteRole(now clock.Mono) {
 	was := r.status
 	r.status = r.switching.status()
@@ -426,18 +446,19 @@ func (r *Replica) noteRole(now clock.Mono) {
 		r.opts.Observe.LeadershipWon(observe.Leadership{Range: r.id, Term: r.status.Term, Leader: r.opts.Node})
 	}
 	switch {
-	case !r.status.IsLeader && !r.status.Standing && len(r.held) > 0: // another replica was elected, or none
+	case !r.status.IsLeader && !r.status.Standing && len(r.held) > 0: // this replica did not win the election
 		rejectAll(r.held, r.notLeader())
 		r.held = nil
 	case !r.status.IsLeader:
-	case r.leader == nil && !r.switching.sealed() && r.status.TermStart > 0 && r.state.Applied.Index >= r.status.TermStart:
+	case r.leader == nil && !r.switching.sealed() && r.status.TermStart > 0 &&
+		r.state.Applied.Index >= r.status.TermStart:
 		r.startLeading(now)
 	case r.leader != nil && was.Successor != 0 && r.status.Successor == 0:
-		r.deliverHeld(now) // no replica took over
+		r.deliverHeld(now) // the leadership transfer failed
 	}
 }
 
-// Stop implements scheduler.Resident.
+// Stop implements scheduler.Replica.
 func (r *Replica) Stop() {
 	cause := fault.New(fault.Stopped, "range %d was stopped on this node", r.id).OnRange(r.id)
 	r.stopLeading(cause)

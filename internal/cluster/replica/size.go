@@ -11,35 +11,36 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// Size says how much data a range has.
+// Size describes how much data a range has.
 type Size struct {
-	Bytes uint64 // estimate of the disk space that it uses on this node
-	// Live is the bytes of its keys and their newest values, or of its events; 0 while they are
-	// unknown.
+	Bytes uint64 // estimated disk usage on this node
+	// Live is the size in bytes of the range's keys and their newest values, or of its events. It
+	// is 0 while unknown.
 	Live uint64
-	// Until is when the size may differ, even if the replica looks the same.
+	// Until is when the estimate expires. After that the size may change even if the replica's
+	// Visible has not.
 	Until clock.Mono
 }
 
-// size is an estimate that lasts for a while.
+// size is a cached size estimate.
 type size struct {
 	bytes, live uint64
 	spanEpoch   uint64
 	applied     uint64
 	at          clock.Mono
-	ttl         time.Duration // unless something else is applied
+	ttl         time.Duration // how long the estimate is valid if no further entry is applied
 }
 
 const (
-	// minSizeTTL is how long an estimate lasts while the range changes. An engine takes some
-	// microseconds for each one.
+	// minSizeTTL is how long an estimate is cached while the range is being written. Each estimate
+	// costs the engine several microseconds.
 	minSizeTTL = 10 * time.Second
-	// maxSizeTTL is how long it lasts if nothing was written for long. What an engine does by
-	// itself changes sizes, too.
+	// maxSizeTTL is how long an estimate is cached for a range that has long been idle. It must
+	// still expire, because the engine's background work also changes sizes.
 	maxSizeTTL = 5 * time.Minute
 )
 
-// until returns when the engine is to be asked again.
+// until returns when the estimate expires, given the replica's current applied index.
 func (s *size) until(applied uint64) clock.Mono {
 	if applied != s.applied {
 		return s.at.Add(minSizeTTL)
@@ -47,7 +48,7 @@ func (s *size) until(applied uint64) clock.Mono {
 	return s.at.Add(s.ttl)
 }
 
-// Size returns the size of the range. It may be a little old. Any goroutine may call it.
+// Size returns the size of the range, possibly from a cached estimate. Any goroutine may call it.
 func (r *Replica) Size(now clock.Mono) Size {
 	v := r.Visible()
 	d, applied := v.Descriptor, v.Applied.Index
@@ -71,11 +72,11 @@ func (r *Replica) Size(now clock.Mono) Size {
 	return Size{Bytes: s.bytes, Live: live, Until: s.until(applied)}
 }
 
-// minReliableEstimate is an estimate that may come from neighbours alone: an engine counts whole blocks of its
-// files.
+// minReliableEstimate is the size in bytes below which an estimate may consist entirely of
+// neighbouring ranges' data, because the engine counts whole SSTable blocks.
 const minReliableEstimate = 1 << 20
 
-// diskUsage estimates how many bytes the data of a span uses on disk.
+// diskUsage estimates how many bytes the data of a span occupies on disk.
 func diskUsage(e engine.Engine, span base.Span) (uint64, error) {
 	total := uint64(0)
 	for _, f := range keys.SpanFamilies {

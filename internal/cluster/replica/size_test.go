@@ -12,7 +12,7 @@ import (
 	"github.com/almanacdb/almanac/internal/disk/engine"
 )
 
-// TestSizeEstimateIsCachedAndExpires checks that an estimate lasts for a while, but not for ever.
+// TestSizeEstimateIsCachedAndExpires checks that an estimate is reused for a limited time.
 func TestSizeEstimateIsCachedAndExpires(t *testing.T) {
 	g := newRig(t, userRange)
 	empty := g.r.Size(g.now)
@@ -53,8 +53,8 @@ func TestEmptyRangeHasNoSize(t *testing.T) {
 	}
 }
 
-// TestSizeOfIdleRangeIsCachedLonger checks that the engine is asked less and less often about a
-// range, until something is written.
+// TestSizeOfIdleRangeIsCachedLonger checks that an idle range's size is estimated less and less
+// often, until the range is written.
 func TestSizeOfIdleRangeIsCachedLonger(t *testing.T) {
 	g := newRig(t, userRange)
 	g.serve()
@@ -72,7 +72,8 @@ func TestSizeOfIdleRangeIsCachedLonger(t *testing.T) {
 	}
 }
 
-// TestNodeIsNotifiedWhenServingChanges checks that the node need not ask which ranges it serves.
+// TestNodeIsNotifiedWhenServingChanges checks that the node does not have to poll for which ranges
+// it serves.
 func TestNodeIsNotifiedWhenServingChanges(t *testing.T) {
 	g := newRig(t, userRange)
 	g.turn()

@@ -14,8 +14,8 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
-// SnapshotArrived hands a received snapshot to its replica: the replication message
-// that announces it, the sender's state record, and the staged files.
+// SnapshotArrived delivers a received snapshot to its replica. It contains the replication message
+// that announces the snapshot, the sender's state record and the staged files.
 type SnapshotArrived struct {
 	notice
 	Message replication.Message
@@ -23,7 +23,7 @@ type SnapshotArrived struct {
 	Files   Installer
 }
 
-// SnapshotSent says how sending a snapshot ended.
+// SnapshotSent reports whether a snapshot was sent successfully.
 type SnapshotSent struct {
 	notice
 	To base.ReplicaID
@@ -35,7 +35,7 @@ func (s SnapshotSent) deliver(r *Replica, now clock.Mono) {
 	r.machine.Notice(now, replication.SnapshotSent{To: s.To, OK: s.OK})
 }
 
-// snapshots tracks the snapshot under way in either direction.
+// snapshots tracks the replica's outgoing and incoming snapshot.
 type snapshots struct {
 	sending bool
 	arrived *SnapshotArrived
@@ -49,8 +49,8 @@ func (s *snapshots) drop() {
 }
 
 func (r *Replica) sendSnapshot(now clock.Mono, out *replication.Outgoing) {
-	// The store is exactly at the applied mark here, because a turn collects its messages before
-	// it applies entries.
+	// The store is exactly at the applied mark here, because a worker iteration collects messages
+	// before it applies entries.
 	out.Message.Snapshot.Mark = r.state.Applied
 	if r.snap.sending || !r.env.SendSnapshot(*out) {
 		r.machine.Notice(now, replication.SnapshotSent{To: out.Message.To})
@@ -69,8 +69,8 @@ func (s *SnapshotArrived) deliver(r *Replica, now clock.Mono) {
 		return
 	}
 	if r.snap.arrived != nil {
-		// The machine may have taken the one that came earlier in this turn, whose files
-		// are then needed. The sender tries again.
+		// Another snapshot arrived earlier in this iteration. The replication protocol may have
+		// accepted it, so its files must be kept. Drop this one; its sender will retry.
 		s.Files.Abort()
 		return
 	}
@@ -80,13 +80,14 @@ func (s *SnapshotArrived) deliver(r *Replica, now clock.Mono) {
 	}
 }
 
-// install makes a snapshot this replica's state: the files and the state record in one
-// durable ingest, then the log is reset, in the same commit as the turn's entries and
-// before them (S2, S3).
+// install replaces this replica's state with a received snapshot (S2, S3). It ingests the files and
+// the state record in one atomic, durable step. It then resets the log, in the same log write as
+// this iteration's entries and ahead of them.
 func (r *Replica) install(t *scheduler.Iteration, meta *replication.SnapshotMeta) {
 	s := r.snap.arrived
 	if s == nil || s.Message.Snapshot.Mark != meta.Mark {
-		r.fatal(fmt.Errorf("range %d: the machine took a snapshot at %v that is not here", r.id, meta.Mark))
+		r.fatal(fmt.Errorf("range %d: the replication protocol accepted a snapshot at %v whose files are not staged",
+			r.id, meta.Mark))
 		return
 	}
 	r.snap.arrived = nil
@@ -97,11 +98,11 @@ func (r *Replica) install(t *scheduler.Iteration, meta *replication.SnapshotMeta
 		return
 	}
 	if err := r.deleteSplitOffData(st.Descriptor.Span); err != nil {
-		r.fatal(fmt.Errorf("range %d cannot delete what a split took away: %w", r.id, err))
+		r.fatal(fmt.Errorf("range %d cannot delete the data that a split moved to another range: %w", r.id, err))
 		return
 	}
 	r.state = &st
-	r.applier.drop() // the snapshot holds all that came before it
+	r.applier.drop() // the snapshot supersedes all queued entries
 	r.applier.requestLog = r.opts.RequestLog.Above(st.LastTimestamp)
 	if !plant.On(plant.BookOfBefore) {
 		r.rebuildTxnTable()
@@ -112,16 +113,18 @@ func (r *Replica) install(t *scheduler.Iteration, meta *replication.SnapshotMeta
 	r.partitions = partitionsOf(&st.Descriptor)
 	r.appended.failAmbiguous(meta.Mark.Index, r.id)
 	r.appended.rejectOlderTerms(meta.Mark.Term, r.notLeader())
-	r.publish() // before any waiting read is told to go on
+	r.publish() // must precede the completion of any waiting read
 	r.opts.Observe.SnapshotInstalled(observe.Snapshot{Range: r.id, Index: meta.Mark.Index, To: r.state.Replica})
 }
 
-// deleteSplitOffData deletes the data behind the end of the span that a snapshot brought. The snapshot
-// holds a split that was not applied here, and the new range's replica, if this node has one,
-// begins with a snapshot of its own. It cannot begin before this one is published.
+// deleteSplitOffData deletes the data between the end of the snapshot's span and the end of the
+// replica's previous span. Such data exists if the snapshot includes a split that this replica
+// never applied. If this node has a replica of the new range, that replica starts from its own
+// snapshot, and cannot start until this replica has published its narrower span.
 //
-// A crash before the next flush brings the data back. Then it takes space, and nobody reads it: a
-// range that owns it later begins here with a snapshot, which deletes the whole span first.
+// A crash before the next flush restores the deleted data. It then wastes space but is never read:
+// any range that later owns those keys on this node starts from a snapshot, which first deletes its
+// whole span.
 func (r *Replica) deleteSplitOffData(span base.Span) error {
 	was := r.state.Descriptor.Span
 	if len(span.End) == 0 || len(was.End) > 0 && bytes.Compare(span.End, was.End) >= 0 {

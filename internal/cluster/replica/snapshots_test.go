@@ -99,7 +99,7 @@ func TestS1ALogIsTruncatedOnlyBelowWhatIsDurable(t *testing.T) {
 	}
 }
 
-// The next replica of a chain gets its entries from this one alone.
+// The next replica in a chain can get its entries only from this one.
 func TestTheLogKeepsWhatTheNextReplicaMayNeed(t *testing.T) {
 	g := newRig(t, userRange)
 	g.serve()
@@ -112,7 +112,7 @@ func TestTheLogKeepsWhatTheNextReplicaMayNeed(t *testing.T) {
 	}
 }
 
-// A member that is out of its chain needs no snapshot when it comes back.
+// A replica that has left its chain can rejoin without a snapshot.
 func TestTheLogIsKeptForAMemberThatIsOut(t *testing.T) {
 	g := newRig(t, userRange)
 	g.serve()
@@ -234,8 +234,8 @@ func TestS2ASnapshotThatDoesNotMatchIsDropped(t *testing.T) {
 	}
 }
 
-// Two snapshots may arrive in one turn. The one that the machine accepted is installed, not the
-// last one.
+// If two snapshots arrive in one worker iteration, the one that the replication protocol accepted
+// is installed, not the later one.
 func TestS2AcceptedOneOfTwoSnapshotsIsInstalled(t *testing.T) {
 	g := newRig(t, userRange)
 	g.m.follow(102, 99)
@@ -284,8 +284,8 @@ func TestStopDropsStagedSnapshot(t *testing.T) {
 	}
 }
 
-// A snapshot may come while the replica waits for a save before it applies a change of members. It
-// ends that wait, and the next change waits for its own save.
+// A snapshot may arrive while a membership change is waiting for a log write. The snapshot ends
+// that wait, and the next change waits for its own log write.
 func TestMembershipChangeWaitsForDurableCommitIndexAfterSnapshot(t *testing.T) {
 	g := newRig(t, userRange)
 	g.m.telling = true

@@ -11,22 +11,24 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 )
 
-// Splits (R2, R4). One batch narrows this range and writes the first state of the new one. The new
-// range's replica then begins on its own worker. From the turn in which the orderer appends a split
-// until it applies it, the new range may already have another orderer elsewhere. Reads and writes
-// need no care: both have a place in the log, and behind the split they find the new span. Hand-out
-// has none, so it stands still.
+// A split (R2, R4) narrows this range and writes the initial state of the new range in one batch.
+// The new range's replica then starts on its own worker.
+//
+// Between the leader appending a split and applying it, the new range may already have a leader on
+// another node. Reads and writes are safe, because both are ordered by the log, and those after the
+// split see the new span. Event delivery is not ordered by the log, so it is suspended during that
+// window.
 
-// split is a split that the applier is applying.
+// split describes the split that the applier is currently applying.
 type split struct {
-	right   base.RangeID   // claimed on this node; 0: there is no split
-	removed bool           // this node's replica of the new range was removed already
-	first   *command.State // with which that replica begins; nil: there is none
+	right   base.RangeID   // the new range, claimed on this node; 0 if there is no split
+	removed bool           // this node's replica of the new range has already been removed
+	first   *command.State // initial state of the new range's replica; nil if none is created
 }
 
 func isSplit(e base.Entry) bool { return kindOf(e) == command.KindSplit }
 
-// kindOf returns the kind of an entry's command; 0 if it has none.
+// kindOf returns the kind of an entry's command, or 0 if the entry is not a valid command.
 func kindOf(e base.Entry) command.Kind {
 	if e.Type != base.EntryCommand {
 		return 0
@@ -38,17 +40,18 @@ func kindOf(e base.Entry) command.Kind {
 	return h.Kind
 }
 
-// claimSplit reserves the new range on this node. False: something else changes it here now.
+// claimSplit reserves the new range on this node. It returns false if another operation currently
+// has a conflicting claim.
 func (a *applier) claimSplit(e *base.Entry) bool {
 	c, err := command.Decode(e.Data)
 	if err != nil {
-		return true // the entry does not apply, and that is told then
+		return true // applying the entry reports the error
 	}
 	body := c.Body.(*command.Split)
 	removed, ok := a.r.env.ClaimSplit(a.r.id, body)
 	if ok {
 		a.split = split{right: body.Right, removed: removed}
-		// Others read the published descriptor, which a split must not change.
+		// Copy on write: other goroutines read the published descriptor.
 		state := *a.r.state
 		a.r.state = &state
 	}
@@ -65,7 +68,9 @@ func (a *applier) splitOff(batch engine.Batch, right *base.RangeDescriptor) erro
 	if err != nil {
 		return err
 	}
-	if here && !plant.On(plant.SplitOverwrites) { // this is a replay, and the new range has gone on since
+	// If the new range already has a state record, the split is being replayed after a crash. Keep
+	// that record, because the new range may have advanced since.
+	if here && !plant.On(plant.SplitOverwrites) {
 		a.split.first, err = command.DecodeState(record)
 		return err
 	}
@@ -75,8 +80,8 @@ func (a *applier) splitOff(batch engine.Batch, right *base.RangeDescriptor) erro
 	return batch.Set(key, command.EncodeState(nil, a.split.first))
 }
 
-// endSplit lets the new range begin, once the batch is visible. It is led from here if this range
-// is.
+// endSplit starts the new range's replica once the batch is visible. If this replica is the leader,
+// the new one campaigns immediately.
 func (a *applier) endSplit(now clock.Mono) {
 	r, s := a.r, a.split
 	a.split = split{}
@@ -91,12 +96,13 @@ func (a *applier) endSplit(now clock.Mono) {
 	}
 }
 
-// splitting says whether a split is appended here and not applied yet.
+// splitting reports whether this leader has appended a split that it has not applied yet.
 func (l *leaderState) splitting() bool {
 	return l.r.state.Applied.Index < l.lastSplit && !plant.On(plant.SplitServed)
 }
 
-// beginSplit ends all hand-out, as a change of orderer does (E7).
+// beginSplit records an appended split and ends all delivery sessions, as a change of leader does
+// (E7).
 func (l *leaderState) beginSplit(at base.LogMark) {
 	l.lastSplit = at.Index
 	if l.events != nil && !plant.On(plant.SplitServed) {

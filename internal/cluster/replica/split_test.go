@@ -20,7 +20,7 @@ func splitAt(key []byte) []byte {
 	return env
 }
 
-// While the node cannot apply a split, nothing behind it is applied. Then everything is.
+// While the node cannot apply a split, it applies no later entry. Afterwards it applies them all.
 func TestBlockedSplitIsAppliedLater(t *testing.T) {
 	g := newRig(t, userRange)
 	g.serve()
@@ -51,7 +51,7 @@ func TestBlockedSplitIsAppliedLater(t *testing.T) {
 	}
 }
 
-// A crash may take the left side back to before a split, and not the right side.
+// A crash may roll the left range back to before a split without rolling back the right range.
 func TestAReplayedSplitOverwritesNothing(t *testing.T) {
 	g := newRig(t, userRange)
 	later := &command.State{Descriptor: descriptor(20), Replica: 101, Applied: base.LogMark{Index: 99, Term: 9}}
@@ -65,7 +65,8 @@ func TestAReplayedSplitOverwritesNothing(t *testing.T) {
 	}
 }
 
-// If this node's replica of the new range was removed before the split, only its data goes.
+// If this node's replica of the new range was removed before the split, the split only deletes its
+// data.
 func TestASplitOfARemovedReplicaDeletesItsData(t *testing.T) {
 	g := newRig(t, userRange)
 	g.serve()
@@ -81,7 +82,7 @@ func TestASplitOfARemovedReplicaDeletesItsData(t *testing.T) {
 	}
 }
 
-// A range's first split raises its feature level, as soon as all nodes support that (K10).
+// A range's first split raises its feature level, as soon as all nodes support that level (K12).
 func TestASplitRaisesTheFeatureLevel(t *testing.T) {
 	g := newRig(t, userRange)
 	g.r.state.FeatureLevel, g.r.opts.Features = 0, &Features{}
@@ -101,8 +102,8 @@ func TestASplitRaisesTheFeatureLevel(t *testing.T) {
 	}
 }
 
-// While a majority is missing, a split whose range must raise its feature level first is answered
-// at its deadline, like any other command.
+// Without a quorum, a split that must first raise the feature level fails at its deadline, like any
+// other command.
 func TestFeatureLevelRaiseHonorsDeadline(t *testing.T) {
 	g := newRig(t, userRange)
 	g.r.state.FeatureLevel = 0
@@ -116,8 +117,8 @@ func TestFeatureLevelRaiseHonorsDeadline(t *testing.T) {
 	}
 }
 
-// Another replica may order the new range before the old one's orderer has applied the split, so
-// nothing is handed out meanwhile (R2).
+// The new range may have another leader before the old range's leader has applied the split, so no
+// events are delivered in the meantime (R2).
 func TestNothingIsDeliveredDuringSplit(t *testing.T) {
 	g := newRig(t, topicRange)
 	g.serve()
@@ -159,7 +160,7 @@ func stamped(env []byte, at base.Timestamp) []byte {
 	return env
 }
 
-// A snapshot that holds a split takes the data of the new range away with it.
+// Installing a snapshot that includes a split deletes the data that now belongs to the new range.
 func TestSnapshotAfterSplitDeletesSplitOffData(t *testing.T) {
 	g := newRig(t, userRange)
 	g.serve()

@@ -9,10 +9,12 @@ import (
 	"github.com/almanacdb/almanac/internal/core/keys"
 )
 
-// SplitKey returns the key where a split halves the bytes of the range. Keys are divided between
-// logical keys, and a topic between partitions. Middle reads no data, only the engine's estimates.
-// It may take milliseconds, so don't call it in a turn. If almost all bytes belong to one key or
-// partition, it returns an error of kind Invalid.
+// SplitKey returns a key that divides the range into two halves of about equal size. It splits a
+// keyspace between user keys, and a topic between partitions. If almost all bytes belong to one key
+// or partition, it returns an error of kind Invalid.
+//
+// SplitKey uses only the engine's size estimates, but can still take milliseconds, so do not call
+// it on a worker.
 func (r *Replica) SplitKey() ([]byte, error) {
 	d := r.Visible().Descriptor
 	m := &splitKeySearch{r: r, span: d.Span}
@@ -38,17 +40,17 @@ func (r *Replica) SplitKey() ([]byte, error) {
 	return m.key, nil
 }
 
-// splitKeySearch is a search for the key that has half of a range's bytes before it.
+// splitKeySearch is a binary search for the key that has half of a range's bytes before it.
 type splitKeySearch struct {
 	r        *Replica
 	span     base.Span
 	half     uint64
-	key      []byte // the best one so far
-	distance uint64 // how many bytes it is away from half
+	key      []byte // the best candidate so far
+	distance uint64 // how far that candidate is from an even split, in bytes
 	err      error
 }
 
-// before returns the bytes of the range before a key.
+// before estimates how many bytes of the range precede key.
 func (m *splitKeySearch) before(key []byte) uint64 {
 	n, err := diskUsage(m.r.opts.Engine, base.Span{Start: m.span.Start, End: key})
 	if err != nil {
@@ -57,7 +59,8 @@ func (m *splitKeySearch) before(key []byte) uint64 {
 	return n
 }
 
-// reaches says whether half of the bytes are before a key. It remembers the best key.
+// reaches reports whether at least half of the range's bytes precede key. It also records key if it
+// is the best candidate so far.
 func (m *splitKeySearch) reaches(key []byte) bool {
 	if bytes.Compare(key, m.span.Start) <= 0 {
 		return false
@@ -90,15 +93,17 @@ func (m *splitKeySearch) searchPartitions() {
 	})
 }
 
-// maxSplitKeyBytes is how long a key may get by which a range is divided. Every node has it in memory.
+// maxSplitKeyBytes limits the length of a split key, because every node keeps range boundaries in
+// memory.
 const maxSplitKeyBytes = 512
 
-// searchKeys finds the key byte by byte, so that it gets no longer than necessary.
+// searchKeys extends the prefix key one byte at a time, so that the split key is no longer than
+// necessary.
 func (m *splitKeySearch) searchKeys(key []byte) {
 	for m.distance > m.half/8 && m.err == nil && len(key) < maxSplitKeyBytes {
 		next := sort.Search(256, func(b int) bool { return m.reaches(append(bytes.Clone(key), byte(b))) })
 		if next == 0 {
-			return // one key has the middle
+			return // the midpoint lies within the data of a single key
 		}
 		key = append(key, byte(next-1))
 	}

@@ -12,7 +12,7 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 )
 
-// The middle divides the bytes of a range in halves, as far as logical keys and partitions allow.
+// The split key halves the bytes of a range, as closely as key and partition boundaries allow.
 func TestSplitKeyHalvesRange(t *testing.T) {
 	type piece struct {
 		logical []byte
@@ -81,7 +81,7 @@ func TestSplitKeyHalvesRange(t *testing.T) {
 	}
 }
 
-// Pebble's estimates are good enough.
+// Pebble's size estimates are accurate enough to choose a split key.
 func TestSplitKeyWithPebbleEstimates(t *testing.T) {
 	eng, err := engine.OpenPebble(t.TempDir(), engine.Options{})
 	if err != nil {

@@ -10,7 +10,8 @@ import (
 	"github.com/almanacdb/almanac/internal/core/plant"
 )
 
-// TimestampGrant answers Env.Stamps: n timestamps from First on, or why there are none.
+// TimestampGrant is the response to Env.Timestamps: either the requested number of consecutive
+// timestamps, starting at First, or an error.
 type TimestampGrant struct {
 	notice
 	Token uint64
@@ -24,8 +25,9 @@ func (g TimestampGrant) deliver(r *Replica, now clock.Mono) {
 	}
 }
 
-// timestampFetch is one request for timestamps under way, with all that it is for. The first
-// timestamp is the reads' and the advance's, so that the writes' are above it.
+// timestampFetch is one in-flight request to the oracle, with the reads, writes and clock advance
+// that are waiting for it. The reads and the advance share the first timestamp, so that the writes
+// get higher ones.
 type timestampFetch struct {
 	token   uint64
 	reads   []*ReadIndex
@@ -41,39 +43,43 @@ func (a *timestampFetch) size() int {
 	return n
 }
 
-// timestampFetches are the requests for timestamps under way, oldest first.
+// timestampFetches holds the in-flight fetches, oldest first, and the backoff state after a
+// failure.
 type timestampFetches struct {
 	inFlight []timestampFetch
-	retryAt  clock.Mono // after a failure: none is made before then
+	retryAt  clock.Mono // earliest time for the next fetch after a failure; otherwise 0
 	backoff  time.Duration
 	lastErr  error
 }
 
 const (
-	// maxFetches bounds the requests for timestamps that a range has under way.
+	// maxFetches limits the number of in-flight timestamp fetches per range.
 	maxFetches = 4
 
 	minFetchBackoff = 10 * time.Millisecond
 	maxFetchBackoff = 100 * time.Millisecond
 )
 
-// shouldFetch says whether something waits for a timestamp and may be asked for.
+// shouldFetch reports whether a request needs a timestamp and a fetch may start now.
 func (l *leaderState) shouldFetch() bool {
 	return len(l.fetches.inFlight) < maxFetches && l.fetches.retryAt == 0 &&
 		(l.writesReadyToFetch() || len(l.reads.awaitingTimestamp) > 0 || l.firing.needsTimestamp)
 }
 
-// writesReadyToFetch says whether writes may ask now. While a save is under way they wait, so
-// that all that come meanwhile share the next request, append, message and sync: fewer,
-// larger batches carry a load with less work. Yet the oldest write waits for no more than
-// the saves under way when it came and one more, because commands without a timestamp, such
-// as acks, may keep a save under way for ever. None asks while writes are held: nothing could be
-// appended.
+// writesReadyToFetch reports whether the queued writes may fetch their timestamps now.
+//
+// Writes wait while a log write is in flight, so that all that arrive meanwhile share the next
+// fetch, append, replication message and fsync. This wait is bounded: the oldest write waits only
+// for the log writes that were in flight when it arrived, plus one more. Without the bound, a
+// stream of commands that need no timestamp, such as acks, could starve it.
+//
+// No write fetches a timestamp during a hold, because it could not be appended.
 func (l *leaderState) writesReadyToFetch() bool {
 	return len(l.awaitingTimestamp) > 0 && !l.r.holds() && !l.waitsForSave(l.awaitingTimestamp[0])
 }
 
-// waitsForSave says whether a write without a timestamp waits for saves before it may ask.
+// waitsForSave reports whether a write must wait for in-flight log writes before it fetches a
+// timestamp. See writesReadyToFetch.
 func (l *leaderState) waitsForSave(p *Proposal) bool {
 	if l.r.savesEnded == l.r.savesBegun {
 		return false
@@ -81,8 +87,8 @@ func (l *leaderState) waitsForSave(p *Proposal) bool {
 	return l.r.savesEnded <= p.savesBegun || plant.On(plant.AcksStarve)
 }
 
-// fetchTimestamps asks for the timestamps that this turn's requests need. They have all arrived, so the
-// fetch begins after them (K3, T4).
+// fetchTimestamps starts one fetch for all queued requests that need a timestamp. It runs after the
+// mailbox has been drained, so the fetch begins after all of those requests arrived (K3, T4).
 func (l *leaderState) fetchTimestamps(now clock.Mono) {
 	s := &l.fetches
 	if s.retryAt != 0 && s.retryAt <= now {
@@ -91,8 +97,8 @@ func (l *leaderState) fetchTimestamps(now clock.Mono) {
 	if !l.shouldFetch() {
 		return
 	}
-	// Tokens are above those of earlier terms and of an earlier replica of the range on this
-	// node, because their grants may still come.
+	// Derive the token from the clock, so that it exceeds the tokens of earlier terms and of any
+	// earlier replica of this range on this node. Their grants may still arrive.
 	l.r.token = max(l.r.token+1, uint64(now))
 	a := timestampFetch{token: l.r.token, reads: l.reads.awaitingTimestamp, advance: l.firing.needsTimestamp}
 	l.reads.awaitingTimestamp, l.firing.needsTimestamp = nil, false
@@ -109,7 +115,7 @@ func (l *leaderState) fetchTimestamps(now clock.Mono) {
 func (l *leaderState) granted(now clock.Mono, g TimestampGrant) {
 	i := slices.IndexFunc(l.fetches.inFlight, func(a timestampFetch) bool { return a.token == g.Token })
 	if i < 0 {
-		return // an earlier term asked
+		return // the fetch belongs to an earlier term
 	}
 	a := l.fetches.inFlight[i]
 	l.fetches.inFlight = slices.Delete(l.fetches.inFlight, i, i+1)
@@ -132,12 +138,12 @@ func (l *leaderState) granted(now clock.Mono, g TimestampGrant) {
 		}
 		next++
 	}
-	if l.r.holds() { // who appends them stamps them
+	if l.r.holds() { // these writes fetch new timestamps after the hold
 		l.awaitingTimestamp = append(l.dropPrewrites(a.writes), l.awaitingTimestamp...)
 		return
 	}
 	if len(a.writes) > 0 {
-		l.appendLazy() // before the stamps of the writes are compared with theirs
+		l.appendLazy() // may raise lastTimestamp, so it must precede the checks below
 	}
 	for _, p := range a.writes {
 		switch cause := l.checkReservations(now, p); {
@@ -155,7 +161,8 @@ func (l *leaderState) granted(now clock.Mono, g TimestampGrant) {
 	}
 }
 
-// retryFetch puts the requests of an ask that failed back, to ask again a little later.
+// retryFetch requeues the requests of a failed fetch and schedules a retry with exponential
+// backoff.
 func (l *leaderState) retryFetch(now clock.Mono, a timestampFetch, err error) {
 	s := &l.fetches
 	s.lastErr = err
@@ -166,13 +173,14 @@ func (l *leaderState) retryFetch(now clock.Mono, a timestampFetch, err error) {
 	l.firing.needsTimestamp = l.firing.needsTimestamp || a.advance
 }
 
-// noTimestamp says why a request got no timestamp.
+// noTimestamp returns the error for a request whose deadline passed while it waited for a
+// timestamp.
 func (l *leaderState) noTimestamp() *fault.Error {
-	cause := "the oracle did not answer"
+	cause := "the oracle did not respond"
 	if l.fetches.lastErr != nil {
 		cause = l.fetches.lastErr.Error()
 	}
-	return fault.New(fault.Deadline, "no timestamp could be had for range %d: %s", l.r.id, cause).
+	return fault.New(fault.Deadline, "cannot get a timestamp for range %d: %s", l.r.id, cause).
 		OnRange(base.SystemRange).WithRemedy(
-		"see `almanac cluster status`: the system range needs a majority of its replicas")
+		"check `almanac cluster status`: the system range needs a majority of its replicas")
 }

@@ -78,8 +78,8 @@ func TestK3TimestampsOfEarlierTermAreNotUsed(t *testing.T) {
 	}
 }
 
-// An answer with stamps may arrive after the replica that asked was removed and the range got
-// another one on this node.
+// A timestamp grant may arrive after the replica that requested it has been replaced by another
+// replica of the range on this node.
 func TestK3TimestampsOfEarlierReplicaAreNotUsed(t *testing.T) {
 	removed, made := newRig(t, userRange), newRig(t, userRange)
 	for _, g := range []*rig{removed, made} {
@@ -147,7 +147,8 @@ func TestWritesThatComeDuringASaveShareTheNextRequest(t *testing.T) {
 	}
 }
 
-// What needs no timestamp is appended as it comes, and may keep a save under way for ever.
+// Commands that need no timestamp are appended as they arrive, and can keep a log write in flight
+// indefinitely.
 func TestAStreamOfAcksDoesNotKeepAPublishOrANewGroupFromItsTimestamp(t *testing.T) {
 	for name, env := range map[string][]byte{"a publish": publish("e", 0), "a new group": createGroup(9)} {
 		g := newRig(t, topicRange)
@@ -206,8 +207,8 @@ func refusedAtApply(g *rig, o *outcome, p *Proposal) {
 	g.r.state.LastTimestamp = 150
 }
 
-// A write whose stamp apply refused becomes a new entry. The old one in memory must not change,
-// because followers are fed from there.
+// A write whose timestamp was rejected when applied becomes a new entry. The old entry must not
+// change in memory, because it is still being sent to followers.
 func TestK3TimestampRejectedAtApplyIsRetried(t *testing.T) {
 	g := newRig(t, userRange)
 	g.serve()
@@ -307,7 +308,7 @@ func TestK3ResultDependsOnEntryAppliedAtIndex(t *testing.T) {
 	}
 }
 
-// Nobody may ever write to the range again, so a write cannot wait for what is applied at its
+// The range may never be written again, so a write cannot wait for an entry to be applied at its
 // index.
 func TestK3WriteIsRejectedOnceLaterTermCommitsBelowIt(t *testing.T) {
 	for name, end := range map[string]func(g *rig){
@@ -407,7 +408,8 @@ func TestFailedFetchIsRetriedWithBackoff(t *testing.T) {
 		gaps = append(gaps, g.now.Sub(at))
 	}
 	for i, gap := range gaps {
-		if gap < minFetchBackoff || gap > maxFetchBackoff+time.Millisecond || i > 0 && gap < gaps[i-1]-time.Millisecond {
+		if gap < minFetchBackoff || gap > maxFetchBackoff+time.Millisecond ||
+			i > 0 && gap < gaps[i-1]-time.Millisecond {
 			t.Errorf("gaps between attempts: %v", gaps)
 			break
 		}
@@ -458,7 +460,7 @@ func waitFor(mark base.LogMark) (*Wait, *outcome) {
 	return &Wait{Mark: mark, Done: func(err error) { o.done++; o.err = err }}, o
 }
 
-// The memory of a replica whose state store failed is ahead of its disk.
+// After a state store failure, a replica's in-memory state is ahead of its disk.
 func TestBrokenReplicaServesNothingFromMemory(t *testing.T) {
 	g := newRig(t, userRange)
 	g.serve()

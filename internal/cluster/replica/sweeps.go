@@ -10,26 +10,30 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// sweeps are the orderer's plan of when it looks at each partition for what can be removed (E10). A
-// partition that does not change is looked at only when something in it becomes old.
+// sweeps schedules the leader's retention checks (E10). A check finds out whether a partition has
+// data to remove; if so, the leader proposes a Sweep command. An unchanged partition is checked
+// only when its next item expires.
 type sweeps struct {
-	leader   *leaderState
-	at       []int64 // oracle ms of the next look at each partition; 0: none is planned; nil: nothing is planned yet
-	next     int64   // no look is planned before; 0: none is
-	policy   uint64  // version of the topic's policy that the plan is for
-	inFlight bool    // a Sweep is not answered yet
+	leader *leaderState
+	// at holds the oracle time, in ms, of each partition's next check, or 0 if none is scheduled.
+	// It is nil until the first schedule is built.
+	at       []int64
+	next     int64  // no check is scheduled before this time; 0 if none is scheduled
+	policy   uint64 // version of the topic policy that the schedule is based on
+	inFlight bool   // a Sweep command is in flight
 }
 
 const (
-	// maxPartitionsPerSweep bounds the partitions that one turn looks at, and one Sweep sweeps.
+	// maxPartitionsPerSweep limits the partitions that one worker iteration checks, and therefore
+	// those in one Sweep command.
 	maxPartitionsPerSweep = 64
-	// minSweepMS is the least time between two looks at a partition.
+	// minSweepMS is the minimum interval between two checks of a partition.
 	minSweepMS = 1000
-	// sweepDelayMS is how long after a change the orderer looks at a partition.
+	// sweepDelayMS is the longest delay between a change to a partition and its next check.
 	sweepDelayMS = 60_000
 )
 
-// blocked says that no Sweep can be ordered now.
+// blocked reports whether the leader cannot propose a Sweep now.
 func (s *sweeps) blocked() bool {
 	return s.leader.events == nil || s.inFlight || s.leader.splitting() || s.leader.r.holds()
 }
@@ -41,8 +45,8 @@ func (s *sweeps) wake(now clock.Mono) clock.Mono {
 	return s.leader.wakeAt(now, s.next)
 }
 
-// work looks at the partitions whose time has come, and orders a Sweep of those that need one. True
-// means that there is more to do at once.
+// work runs the retention checks that are due, and proposes a Sweep for the partitions that need
+// one. It returns true if more checks are due.
 func (s *sweeps) work(now clock.Mono) bool {
 	if s.blocked() {
 		return false
@@ -73,7 +77,8 @@ func (s *sweeps) work(now clock.Mono) bool {
 	return s.next != 0 && s.next <= nowMS
 }
 
-// checkPartitions finds partitions to sweep, and plans the next look at all of them.
+// checkPartitions runs the checks that are due, reschedules them, and returns the partitions that
+// need sweeping.
 func (s *sweeps) checkPartitions(nowMS int64) (*timeline.Sweep, error) {
 	r, found, checked := s.leader.r, &timeline.Sweep{}, 0
 	s.next = 0
@@ -98,13 +103,13 @@ func (s *sweeps) checkPartitions(nowMS int64) (*timeline.Sweep, error) {
 	return found, nil
 }
 
-// plan looks at a partition at some time, or before.
+// plan schedules a check of partition i for atMS, unless an earlier one is already scheduled.
 func (s *sweeps) plan(i int, atMS int64) {
 	s.at[i], s.next = earlier(s.at[i], atMS), earlier(s.next, atMS)
 }
 
-// applied plans looks at the partitions that commands have changed, and goes on where a Sweep left
-// something.
+// applied schedules checks of the partitions that the applied commands changed. If a Sweep left
+// work undone in a partition, that partition is checked again immediately.
 func (s *sweeps) applied(now clock.Mono) {
 	if s.at == nil {
 		return

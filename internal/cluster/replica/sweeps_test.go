@@ -8,8 +8,8 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// An old event goes although nothing else happens in its range. After that nothing wakes the range
-// any more.
+// Retention removes an old event even if its range is idle. Afterwards the range schedules no more
+// wake-ups.
 func TestE10IdleRangeIsSweptThenQuiesces(t *testing.T) {
 	g := newRig(t, topicRange, func(o *Options) { o.State.Policy.RetentionMS = 100_000 })
 	g.serve()
@@ -42,7 +42,7 @@ func TestE10IdleRangeIsSweptThenQuiesces(t *testing.T) {
 	}
 }
 
-// A partition that changes all the time is looked at only now and then.
+// A partition that changes constantly is still checked only periodically.
 func TestE10BusyPartitionIsCheckedRarely(t *testing.T) {
 	g := newRig(t, topicRange)
 	g.serve()

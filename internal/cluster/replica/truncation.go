@@ -8,16 +8,17 @@ import (
 	"github.com/almanacdb/almanac/internal/core/plant"
 )
 
-// truncation decides when a log gives up its oldest entries.
+// truncation decides when to discard the oldest entries of a replica's log.
 type truncation struct {
-	bytes int  // appended since the last truncation, roughly
-	due   bool // in this turn
+	bytes int  // approximate size of the appended entries that have not been truncated
+	due   bool // truncate in the current iteration
 }
 
-// truncateBytes is how much log is let grow before a truncation is considered.
+// truncateBytes is roughly how many bytes of log a size-triggered truncation retains. It triggers
+// at twice this size.
 const truncateBytes = 4 << 20
 
-// grew counts new entries, and returns their size in bytes.
+// grew accounts for newly appended entries and returns their size in bytes.
 func (t *truncation) grew(entries []base.Entry) (bytes int) {
 	for i := range entries {
 		bytes += entries[i].Size()
@@ -26,8 +27,8 @@ func (t *truncation) grew(entries []base.Entry) (bytes int) {
 	return bytes
 }
 
-// retained returns how many entries and bytes of the log stay. There are more while a member is out of
-// a chain, so that it can come back without a snapshot.
+// retained returns how many entries and bytes of the log to keep. The limits are higher while a
+// chain replica is out of the chain or catching up, so that it can rejoin without a snapshot.
 func (t *truncation) retained(r *Replica) (entries uint64, bytes int) {
 	out := func(d base.ReplicaDescriptor) bool { return d.Role == base.RoleOut || d.Role == base.RoleSyncing }
 	if slices.ContainsFunc(r.state.Descriptor.Replicas, out) {
@@ -36,16 +37,16 @@ func (t *truncation) retained(r *Replica) (entries uint64, bytes int) {
 	return r.opts.KeepEntries, truncateBytes
 }
 
-// worthwhile says whether the replica's log is long enough for a truncation.
+// worthwhile reports whether the log has grown to twice the retained size, and should be truncated.
 func (t *truncation) worthwhile(r *Replica) bool {
 	entries, bytes := t.retained(r)
 	return r.state.Applied.Index+1 >= r.opts.Log.First()+2*entries || t.bytes >= 2*bytes
 }
 
-// truncate drops the oldest entries of the log: only entries that the state store has durably
-// flushed (S1), and not so many that a follower a little behind would need a snapshot. While a
-// snapshot is being sent, the log that continues it is kept. The truncation needs no sync of its
-// own, because a log that kept too much is harmless.
+// truncate discards the oldest entries of the log. It discards only entries whose effects the state
+// store has flushed (S1), and keeps enough for a slightly lagging follower to catch up without a
+// snapshot. It does nothing while a snapshot is being sent, because the receiver needs the entries
+// that follow it. Truncation needs no fsync, since losing it in a crash only leaves a longer log.
 func (t *truncation) truncate(r *Replica, iter *scheduler.Iteration) {
 	log, applied := r.opts.Log, r.state.Applied.Index
 	first := log.First()
@@ -55,19 +56,19 @@ func (t *truncation) truncate(r *Replica, iter *scheduler.Iteration) {
 	}
 	keep, keepBytes := t.retained(r)
 	if t.bytes >= 2*keepBytes {
-		// Large entries: keep about that many bytes of them.
+		// The entries are large, so keep only about keepBytes of them.
 		keep = min(keep, held*uint64(keepBytes)/uint64(t.bytes))
 	}
 	to, err := r.env.DurableApplied(r.id)
 	if err != nil {
-		r.opts.Logger.Warn("cannot read what is durable", "range", r.id, "err", err)
+		r.opts.Logger.Warn("cannot read the durable applied index", "range", r.id, "err", err)
 		return
 	}
 	if applied-keep < to || plant.On(plant.TruncatedTooFar) {
 		to = applied - keep
 	}
 	if keep := r.status.Keep; keep > 0 {
-		to = min(to, keep-1) // the next replica of a chain may still need the rest
+		to = min(to, keep-1) // the next replica in the chain may still need the later entries
 	}
 	if to < first {
 		return

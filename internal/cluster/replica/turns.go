@@ -10,11 +10,12 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/twophase"
 )
 
-// Reservation gives a transaction the turn on keys of the range, or takes it back.
+// Reservation reserves keys of the range for a transaction, which blocks other writers of those
+// keys (see package reservation). A request without spans releases the transaction's reservations.
 type Reservation struct {
 	Request wire.Reservation
-	Until   clock.Mono  // ends the wait; 0 means never
-	Done    func(error) // on the worker, must not block
+	Until   clock.Mono  // deadline; 0 means none
+	Done    func(error) // called on the worker; must not block
 }
 
 // Reject implements Item.
@@ -30,7 +31,8 @@ func (t *Reservation) deliver(r *Replica, now clock.Mono) {
 	}
 	for _, s := range t.Request.Spans {
 		if !r.state.Descriptor.Span.Contains(s) {
-			t.Reject(fault.New(fault.WrongRange, "range %d does not hold all these keys", r.id).OnRange(r.id))
+			t.Reject(fault.New(fault.WrongRange, "range %d does not contain all of the keys to reserve",
+				r.id).OnRange(r.id))
 			return
 		}
 	}
@@ -45,8 +47,8 @@ func (t *Reservation) deliver(r *Replica, now clock.Mono) {
 	l.resumeLockWaiters(now)
 }
 
-// releaseReservation lets others write the keys of a transaction that took effect in one command. Its client
-// need not say so.
+// releaseReservation releases the reservations of a transaction that has just committed in one
+// phase, so that its client does not have to.
 func (l *leaderState) releaseReservation(now clock.Mono, p *Proposal) {
 	if l.reservations.Empty() {
 		return
@@ -56,7 +58,7 @@ func (l *leaderState) releaseReservation(now clock.Mono, p *Proposal) {
 	}
 }
 
-// checkReservations returns an error if another transaction has the turn on what a write changes.
+// checkReservations returns an error if another transaction has reserved a key that p writes.
 func (l *leaderState) checkReservations(now clock.Mono, p *Proposal) error {
 	if l.reservations.Empty() || p.isSplit {
 		return nil
@@ -76,9 +78,9 @@ func (l *leaderState) checkReservations(now clock.Mono, p *Proposal) error {
 	return cause
 }
 
-// readSetChanged says whether a part of a transaction rests on keys that have changed since its client
-// read them. Such a part cannot wait for turns here, and need not: once it is refused for good, its
-// client begins anew, and may ask for a turn itself.
+// readSetChanged reports whether a key in a prewrite's read set has changed since the client read
+// it. Such a prewrite is allowed past reservations, because applying it will reject it permanently
+// anyway. Its client then restarts the transaction and can make its own reservation.
 func (l *leaderState) readSetChanged(p *Proposal) bool {
 	c, err := command.Decode(p.Envelope)
 	if err != nil {

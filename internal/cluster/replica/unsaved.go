@@ -8,18 +8,20 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
-// unsaved counts the entries that came to a replica and that its log has not saved yet: proposals,
-// and appends of the orderer. All replicas of a node take room for them from one share of its
-// memory. So a slow disk makes writes busy and delays replication, but does not fill the memory.
+// unsaved accounts for the memory of entries that a replica has received but not yet written to its
+// log: local proposals, and entries replicated by the leader. All replicas of a node draw on one
+// memory pool. A slow disk therefore causes backpressure on writes and replication instead of
+// exhausting memory.
 type unsaved struct {
 	share     *admission.Pool
-	unbatched int   // bytes that no save contains yet
-	saving    []int // bytes in each save under way, oldest first
+	unbatched int   // bytes that are not part of a log write yet
+	saving    []int // bytes in each in-flight log write, oldest first
 }
 
-// Arrive returns the item for a message from another replica. Its entries take their room in the
-// share now, because they may wait long for a worker that waits for the disk. False says that there
-// is none: the message counts as lost. The share is that of Options.Unsaved.
+// Arrive wraps a message from another replica as an Item. It reserves memory for the message's
+// entries from share (Options.Unsaved) immediately, because they may wait a long time for a worker
+// that is blocked on the disk. If the pool is exhausted, it returns false, and the caller must drop
+// the message.
 func Arrive(m *replication.Message, share *admission.Pool) (Item, bool) {
 	if len(m.Entries) == 0 {
 		return (*Message)(m), true
@@ -31,7 +33,7 @@ func Arrive(m *replication.Message, share *admission.Pool) (Item, bool) {
 	return &arrival{(*Message)(m), share, size}, share.Take(size)
 }
 
-// arrival is a message whose entries have room in the share.
+// arrival is a message for whose entries memory has been reserved.
 type arrival struct {
 	*Message
 	share *admission.Pool
@@ -46,7 +48,7 @@ func (a *arrival) deliver(r *Replica, now clock.Mono) {
 	a.Message.deliver(r, now)
 }
 
-// take returns false if there is no room for n bytes.
+// take reserves n bytes. It returns false if the pool is exhausted.
 func (u *unsaved) take(n int) bool {
 	ok := u.share.Take(n)
 	if ok {
@@ -55,8 +57,8 @@ func (u *unsaved) take(n int) bool {
 	return ok
 }
 
-// begin notes that a save begins, which contains all that came. Without a save, the machine did not
-// want it.
+// begin assigns all unbatched bytes to the log write that is starting. If save is false, the
+// replication protocol discarded those entries, and their memory is released.
 func (u *unsaved) begin(save bool) {
 	if save {
 		u.saving = append(u.saving, u.unbatched)
@@ -66,13 +68,13 @@ func (u *unsaved) begin(save bool) {
 	u.unbatched = 0
 }
 
-// end notes that the oldest save ended.
+// end releases the memory of the oldest log write, which has completed.
 func (u *unsaved) end() {
 	u.share.Put(u.saving[0])
 	u.saving = slices.Delete(u.saving, 0, 1)
 }
 
-// drop returns all room, because the replica stops.
+// drop releases all of the replica's memory when it stops.
 func (u *unsaved) drop() {
 	u.begin(true)
 	for len(u.saving) > 0 {

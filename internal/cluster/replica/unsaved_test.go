@@ -9,7 +9,8 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
-// TestUnsavedEntriesAreBounded lets entries arrive while the log saves nothing.
+// TestUnsavedEntriesAreBounded checks the memory limit when entries arrive while log writes are
+// stalled.
 func TestUnsavedEntriesAreBounded(t *testing.T) {
 	pool := admission.NewPool(500)
 	g := newRig(t, userRange, func(o *Options) { o.Unsaved = pool })

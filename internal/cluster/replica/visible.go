@@ -10,7 +10,7 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
-// Visible describes a replica to other goroutines. It is immutable.
+// Visible is an immutable view of a replica's state, published for other goroutines.
 type Visible struct {
 	Descriptor    *base.RangeDescriptor
 	Replica       base.ReplicaID
@@ -22,55 +22,57 @@ type Visible struct {
 	Clock         base.Timestamp
 	GCThreshold   base.Timestamp
 	Leader        base.NodeID // 0 if unknown
-	Level         uint32      // its feature level
+	Level         uint32      // the range's feature level
 	IsLeader      bool
 	Serving       bool
-	Fenced        bool        // it applies nothing more for now: reads go to another node
-	Commits       base.NodeID // knows up to where reads of the newest versions must wait; 0: the Leader does
+	Fenced        bool        // a chain replica that applies nothing for now; send reads elsewhere
+	Commits       base.NodeID // the node that provides read indexes for the newest versions; 0 means Leader
 	Place         Place
-	Oracle        *oracle.Status // on the system range's orderer
-	NextDueMS     int64          // 0 if nothing is pending, or this is not the orderer
+	Oracle        *oracle.Status // set only on the leader of the system range
+	NextDueMS     int64          // next due time of an event; 0 if none is pending or this is not the leader
 	Sessions      int
-	Dispatch      dispatch.Load // of the orderer
-	Unanswered    int           // writes that were appended here and whose fate is not known yet
-	// Live is the bytes of its keys and of their newest values, if they are Counted.
+	Dispatch      dispatch.Load // set only on the leader
+	Unanswered    int           // writes appended by this replica whose outcome is not known yet
+	// Live is the size in bytes of the range's keys and their newest values. It is valid only if
+	// Counted is set.
 	Live    uint64
 	Counted bool
-	// Old is the bytes of the versions in this store that newer ones have replaced, if they are
-	// counted.
+	// Old is the size in bytes of the superseded versions in this replica's store. It is valid only
+	// if OldCounted is set.
 	Old         int64
 	OldCounted  bool
-	Locks       uint64         // of transactions over several ranges, on its keys
-	LockWaiters int            // commands that wait here for such a transaction, or for one that goes first
-	Settled     base.Timestamp // what is committed up to here is applied here, and no longer changes
-	Loading     bool           // it is being restored from a backup, and nobody reads it
-	Gaps        *command.Gaps  // reads of these times are refused
-	Closing     bool           // it takes no new writes, because its keyspace is being deleted
-	Closed      bool           // and no transaction needs it any more
-	Clean       *Clean         // changes without another Visible
-	// Next is the protocol by which the range goes on. This replica waits for that, and a crash
-	// does not undo it. 0: it does not.
+	Locks       uint64         // number of locks that two-phase transactions hold in the range
+	LockWaiters int            // commands that are waiting for a lock or a key reservation
+	Settled     base.Timestamp // data at or below this timestamp is applied here and final
+	Loading     bool           // the range is being restored from a backup and serves no reads
+	Gaps        *command.Gaps  // timestamps between a backup and its restore, which cannot be read
+	Closing     bool           // the keyspace is being deleted, so new writes are rejected
+	Closed      bool           // Closing is set, and no transaction needs the range any more
+	Clean       *Clean         // unlike the other fields, its contents change in place
+	// Next is the protocol that the range is switching to. It is set once this replica has durably
+	// applied the seal and is waiting for the switch, and is 0 otherwise.
 	Next base.Protocol
 }
 
-// Place is what a replica knows of its place in a chain; zero with other protocols.
+// Place describes a replica's position and progress in a chain. It is zero for other protocols.
 type Place struct {
-	Epoch     uint64    // of the latest record or fence that it took
-	Role      base.Role // in that record
-	Active    bool      // it takes part in that epoch
-	Effective bool      // it has applied the configuration of that epoch
-	Saved     uint64    // the end of the log that is durable
-	// the neighbour that owes it an answer since Since, or itself if its disk saves nothing; 0:
-	// none
+	Epoch     uint64    // epoch of the latest chain record or fence that the replica accepted
+	Role      base.Role // the replica's role in that record
+	Active    bool      // the replica participates in that epoch
+	Effective bool      // the replica has applied that epoch's configuration entry
+	Saved     uint64    // index of the last durable log entry
+	// WaitsFor is the neighbour whose response this replica has been awaiting since the time Since,
+	// or the replica itself if its disk is stalled. It is 0 if the replica is not waiting.
 	WaitsFor  base.ReplicaID
 	Since     clock.Mono
-	Writes    base.Shares // of the head's writes
-	EntrySize uint64      // the average of the log's entries, in bytes
+	Writes    base.Shares // on the head, the share of writes arriving through each replica's node
+	EntrySize uint64      // average size of a log entry, in bytes
 }
 
-// Epoch returns the latest epoch of the range's configuration that the replica has begun. The
-// descriptor of a new chain names the one that it is about to begin: until that is saved, nobody
-// may think that the replica takes no part in it.
+// Epoch returns the latest configuration epoch that the replica has started. For a chain this can
+// be lower than the descriptor's epoch, because a new chain's descriptor names an epoch that the
+// replica has not saved yet. Reporting that epoch too early would make placement conclude that the
+// replica does not participate in it.
 func (v *Visible) Epoch() uint64 {
 	if chained := v.Fenced || v.Place.Role != 0; chained && !plant.On(plant.EpochNotBegun) {
 		return v.Place.Epoch
@@ -78,7 +80,7 @@ func (v *Visible) Epoch() uint64 {
 	return max(v.Descriptor.ConfigEpoch, v.Place.Epoch)
 }
 
-// Visible describes the replica as of its last turn.
+// Visible returns the replica's state as of its last worker iteration. Any goroutine may call it.
 func (r *Replica) Visible() *Visible { return r.visible.Load() }
 
 func (r *Replica) publish() {
@@ -132,14 +134,16 @@ func (r *Replica) publish() {
 	if old != nil && *old == v {
 		return
 	}
-	r.opts.Features.Raise(v.Level) // ranges use only what all nodes support
-	changed := v                   // only this copy is allocated
+	r.opts.Features.Raise(v.Level) // a range reaches a level only once all nodes support it
+	changed := v                   // copy, so that v escapes to the heap only when something changed
 	r.visible.Store(&changed)
 	r.clean.prune(v.Applied.Index)
 	if old != nil {
 		if d := old.Descriptor; d.SpanEpoch != v.Descriptor.SpanEpoch || d.ConfigEpoch != v.Descriptor.ConfigEpoch ||
 			r.state.Next != 0 {
-			r.machine.Notice(0, replication.Awaited{Index: v.Applied.Index}) // others have something to do too
+			// The other replicas must act on this change too, so send them the commit index
+			// promptly.
+			r.machine.Notice(0, replication.Awaited{Index: v.Applied.Index})
 		}
 		r.env.Changed(r.id, old.Serving != v.Serving || old.Next != v.Next || old.Place.Epoch != v.Place.Epoch ||
 			old.Place.Active != v.Place.Active || old.Place.Effective != v.Place.Effective)

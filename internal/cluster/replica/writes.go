@@ -12,25 +12,25 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 )
 
-// Proposal asks a range to order a command.
+// Proposal asks a range's leader to replicate and apply a command.
 type Proposal struct {
-	// Envelope is the encoded command, unstamped; the replica owns it from then on.
+	// Envelope is the encoded command, without a timestamp. The replica takes ownership of it.
 	Envelope []byte
-	// From is the node through which a client sent the command; 0 if no client did.
+	// From is the node that received the command from a client, or 0 for an internal command.
 	From base.NodeID
-	// Until ends the wait; 0 means never. If the command was not appended by then, the
-	// answer is that nothing was done; else that its outcome is unknown.
+	// Until is the deadline; 0 means none. If it passes before the command is appended, Done
+	// receives a definite error. If it passes afterwards, the outcome is unknown.
 	Until clock.Mono
-	// Done is called once, on the worker; it must not block. A Result with a Refusal
-	// had no effect.
+	// Done is called once, on the worker; it must not block. A Result with a Rejection means that
+	// the command had no effect.
 	Done func(command.Result, error)
 
 	needsTimestamp    bool
-	needsTime         bool // it needs a time of the oracle, but no stamp
-	isSplit           bool // the range
-	isPrewrite        bool // a transaction over several ranges
+	needsTime         bool // the command needs the oracle's time, but no write timestamp
+	isSplit           bool
+	isPrewrite        bool
 	retryingTimestamp bool
-	savesBegun        uint64 // the replica's when it came
+	savesBegun        uint64 // the value of Replica.savesBegun when the proposal arrived
 }
 
 // Reject implements Item.
@@ -45,15 +45,16 @@ func (p *Proposal) deliver(r *Replica, now clock.Mono) {
 		p.Reject(err)
 		return
 	}
-	p.needsTimestamp, p.needsTime, p.isSplit, p.savesBegun = h.Kind.NeedsTimestamp(), h.Timed, h.Kind == command.KindSplit,
+	p.needsTimestamp, p.needsTime, p.isSplit, p.savesBegun = h.Kind.NeedsTimestamp(), h.Timed,
+		h.Kind == command.KindSplit,
 		r.savesBegun
 	p.isPrewrite = h.Kind == command.KindPrewrite
 	l := r.leaderFor(p)
 	switch {
 	case l == nil:
 	case r.state.Restoring() && !h.Kind.Loads():
-		// A restore can outlast any deadline, and a write that timed out here would have an unknown
-		// outcome.
+		// Reject the write instead of holding it: a restore can outlast any deadline, and a write
+		// that timed out here would have an unknown outcome.
 		p.Reject(command.RestoringError(r.id))
 	case r.holds() && !r.bypassesHold(h.Kind):
 		if !l.rejectPrewrite(p) {
@@ -83,21 +84,23 @@ func (p *Proposal) deliver(r *Replica, now clock.Mono) {
 	}
 }
 
-// raiseFeatureLevel raises the range's feature level for a command that needs it (K10), and then delivers that.
+// raiseFeatureLevel raises the range's feature level to the one that p needs (K12), and then
+// delivers p again.
 func (l *leaderState) raiseFeatureLevel(now clock.Mono, level uint32, p *Proposal) {
 	r := l.r
 	if all := r.opts.Features.Level(); all < level {
 		p.Reject(fault.New(fault.Unavailable,
-			"not every node of the cluster is known to support this: it needs feature level %d, and they have %d",
+			"not every node of the cluster is known to support this operation: it needs feature level %d, but the "+
+				"cluster is at level %d",
 			level, all).
-			OnRange(r.id).WithRemedy("try again in a moment; if it stays so, run this version on all nodes"))
+			OnRange(r.id).WithRemedy("retry shortly; if the error persists, upgrade all nodes to this version"))
 		return
 	}
 	l.proposeInternal(command.Header{Kind: command.KindRaiseFeature}, &command.RaiseFeature{Level: level}, p.Until,
 		func(res command.Result, err error) {
 			if res.Outcome(err) != nil {
 				p.Reject(fault.New(fault.Unavailable, "range %d could not raise its feature level to %d",
-					r.id, level).OnRange(r.id).WithRemedy("try again"))
+					r.id, level).OnRange(r.id).WithRemedy("retry the request"))
 				return
 			}
 			p.deliver(r, now)
@@ -106,12 +109,12 @@ func (l *leaderState) raiseFeatureLevel(now clock.Mono, level uint32, p *Proposa
 
 func (r *Replica) busy() *fault.Error {
 	return fault.New(fault.Busy, "range %d has too many requests waiting", r.id).
-		OnRange(r.id).WithRemedy("slow down and try again")
+		OnRange(r.id).WithRemedy("back off and retry")
 }
 
-// append puts a proposal into the log. The caller has checked in this turn that the stamp is above
-// promised and above every stamp appended before (K4). A command that needs only a time gets the
-// stamp as that.
+// append appends a proposal to the log with timestamp ts. The caller must have checked, in this
+// iteration, that ts is above the read watermark and above every timestamp appended so far (K4). A
+// command that needs only a time carries ts as that time.
 func (l *leaderState) append(p *Proposal, ts base.Timestamp) {
 	l.endTimestampRetry(p)
 	if p.needsTimestamp {
@@ -122,8 +125,9 @@ func (l *leaderState) append(p *Proposal, ts base.Timestamp) {
 		l.lastTime = ts
 	}
 	if !l.r.unsaved.take(len(p.Envelope)) {
-		p.Reject(fault.New(fault.Busy, "node %d has too much to save", l.r.opts.Node).OnRange(l.r.id).
-			WithRemedy("back off and try again; if it lasts, the disk of that node is slow"))
+		p.Reject(fault.New(fault.Busy, "node %d has too much data waiting to be written to its log",
+			l.r.opts.Node).OnRange(l.r.id).
+			WithRemedy("back off and retry; if the error persists, check whether that node's disk is slow"))
 		return
 	}
 	mark, err := l.r.machine.Propose(base.EntryCommand, p.Envelope)
@@ -142,12 +146,12 @@ func (l *leaderState) append(p *Proposal, ts base.Timestamp) {
 	l.r.appended.add(mark, p)
 }
 
-// proposeInternal appends a command of the orderer's own, which carries no stamp. If until is not 0, done
-// hears by then that the outcome is unknown.
+// proposeInternal proposes a command that the leader itself originates and that needs no write
+// timestamp. until is the deadline, as in Proposal; 0 means none.
 func (l *leaderState) proposeInternal(h command.Header, body any, until clock.Mono, done func(command.Result, error)) {
 	env, err := command.Encode(h, body)
 	if err != nil {
-		panic(fmt.Sprintf("invariant violated: a command of the orderer's own does not encode: %v", err))
+		panic(fmt.Sprintf("invariant violated: the leader cannot encode an internal command: %v", err))
 	}
 	p := &Proposal{Envelope: env, Until: until, Done: done, needsTime: h.Timed, savesBegun: l.r.savesBegun}
 	if h.Timed {
@@ -157,9 +161,10 @@ func (l *leaderState) proposeInternal(h command.Header, body any, until clock.Mo
 	l.append(p, 0)
 }
 
-// timestampUsable says whether a write may carry the stamp (K4). One far below the range's clock won't
-// do: the write may be a later try, and the versions by which it would find the first may have been
-// collected (K8).
+// timestampUsable reports whether a write may be appended with timestamp ts. The timestamp must be
+// above the read watermark and the last write (K4). It must also not be far below the range clock:
+// the write may be a retry, and garbage collection may have removed the versions needed to
+// deduplicate it (K8).
 func (l *leaderState) timestampUsable(ts base.Timestamp) bool {
 	late := max(l.lastTime, l.r.state.Clock).Millis() - ts.Millis()
 	return late <= (command.HistoryKept-command.RequestWindow).Milliseconds() &&
@@ -167,8 +172,8 @@ func (l *leaderState) timestampUsable(ts base.Timestamp) bool {
 		(ts > l.lastTimestamp || plant.On(plant.StampUnchecked))
 }
 
-// retryTimestamp queues a write for another timestamp. Later promises wait until it is appended, so
-// that reads can't overtake it for ever.
+// retryTimestamp queues a write for a new timestamp. New reads wait until the write is appended, so
+// that they cannot starve it by raising the read watermark again and again.
 func (l *leaderState) retryTimestamp(p *Proposal) {
 	if !p.retryingTimestamp {
 		p.retryingTimestamp = true
@@ -177,7 +182,7 @@ func (l *leaderState) retryTimestamp(p *Proposal) {
 	l.awaitingTimestamp = append(l.awaitingTimestamp, p)
 }
 
-// endTimestampRetry ends the wait of promises for a write that was restamped.
+// endTimestampRetry stops p from blocking reads, if it was queued by retryTimestamp.
 func (l *leaderState) endTimestampRetry(p *Proposal) {
 	if p.retryingTimestamp {
 		p.retryingTimestamp = false
@@ -185,32 +190,35 @@ func (l *leaderState) endTimestampRetry(p *Proposal) {
 	}
 }
 
-// expireWrite forgets a write whose caller stopped waiting before it was appended, and says why it
-// was not.
+// expireWrite cleans up after a write whose deadline passed before it was appended, and returns an
+// error that names the cause.
 func (l *leaderState) expireWrite(p *Proposal) *fault.Error {
 	l.endTimestampRetry(p)
 	if !l.waitsForSave(p) {
 		return l.noTimestamp()
 	}
-	return fault.New(fault.Deadline, "the disk of node %d did not save in time what range %d appended before",
+	return fault.New(fault.Deadline,
+		"timed out waiting for the disk of node %d to persist earlier log entries of range %d",
 		l.r.opts.Node, l.r.id).
-		OnRange(l.r.id).WithRemedy("look at the disk of that node: it is slow or overloaded")
+		OnRange(l.r.id).WithRemedy("check that node's disk: it is slow or overloaded")
 }
 
-// appendedWrite is a proposal that stands in the log at mark.
+// appendedWrite is a proposal that was appended to the log at mark.
 type appendedWrite struct {
 	*Proposal
 	mark base.LogMark
 }
 
-// appendedWrites are the writes whose fate is not known yet, by index. They outlive the term
-// in which they were appended.
+// appendedWrites holds the appended writes whose outcome is not known yet, sorted by log index.
+// They outlive the term in which they were appended.
 type appendedWrites struct{ list []appendedWrite }
 
-// add notes a write that was appended at mark. One of an earlier term may stand at the same
-// index or above: this orderer's log does not hold it, but until an entry is committed there,
-// a replica that holds it may still come to order. So it is answered only when the entry at
-// its index is applied, or one of a later term (K3).
+// add records a write that was appended at mark.
+//
+// The list may still contain a write from an earlier term at the same or a higher index. That write
+// is no longer in this leader's log, but it cannot be failed yet: until an entry commits at its
+// index, a replica that has it may become leader and commit it. It completes only when the entry at
+// its index, or an entry of a later term, is applied (K3).
 func (a *appendedWrites) add(mark base.LogMark, p *Proposal) {
 	i := len(a.list)
 	for i > 0 && a.list[i-1].mark.Index > mark.Index {
@@ -219,14 +227,14 @@ func (a *appendedWrites) add(mark base.LogMark, p *Proposal) {
 	a.list = slices.Insert(a.list, i, appendedWrite{p, mark})
 }
 
-// readIndex says whether a write waits for the entry at index or for one before it.
+// upTo reports whether any write is waiting for an entry at or below index.
 func (a *appendedWrites) upTo(index uint64) bool {
 	return len(a.list) > 0 && a.list[0].mark.Index <= index
 }
 
-// take removes and returns the proposal that became the entry at mark; nil if there is none.
-// Proposals that stood at its index in another term, or below, are refused: another entry
-// took their place.
+// take removes and returns the proposal that became the entry at mark, or nil if there is none. It
+// rejects the proposals ahead of it at the same or a lower index, because other entries have
+// replaced them.
 func (a *appendedWrites) take(mark base.LogMark, cause func() *fault.Error) *Proposal {
 	for a.upTo(mark.Index) {
 		w := a.list[0]
@@ -240,9 +248,10 @@ func (a *appendedWrites) take(mark base.LogMark, cause func() *fault.Error) *Pro
 	return nil
 }
 
-// rejectOlderTerms refuses the writes of earlier terms than term, of which an entry was committed: who
-// orders from now on has that entry, and behind it none of theirs. Nobody might ever write at their
-// index.
+// rejectOlderTerms rejects all writes from terms before term, after an entry of term has committed.
+// Every future leader has that entry, and no entry of an earlier term can follow it, so these
+// writes can never commit. Waiting for their indexes instead could take indefinitely if the range
+// gets no more writes.
 func (a *appendedWrites) rejectOlderTerms(term uint64, cause error) {
 	a.list = slices.DeleteFunc(a.list, func(w appendedWrite) bool {
 		old := w.mark.Term < term
@@ -253,7 +262,7 @@ func (a *appendedWrites) rejectOlderTerms(term uint64, cause error) {
 	})
 }
 
-// failAmbiguous answers the writes up to index that their outcome is unknown.
+// failAmbiguous completes the writes at or below index with an unknown outcome.
 func (a *appendedWrites) failAmbiguous(index uint64, r base.RangeID) {
 	for a.upTo(index) {
 		w := a.list[0]
@@ -262,7 +271,7 @@ func (a *appendedWrites) failAmbiguous(index uint64, r base.RangeID) {
 	}
 }
 
-// expire answers the writes whose callers stopped waiting.
+// expire completes the writes whose deadline has passed with an unknown outcome.
 func (a *appendedWrites) expire(now clock.Mono, r base.RangeID) {
 	a.list = expire(a.list, now, func(appendedWrite) *fault.Error { return unknownOutcome(r) })
 }
@@ -271,10 +280,11 @@ func unknownOutcome(r base.RangeID) *fault.Error {
 	return fault.New(fault.UnknownOutcome,
 		"range %d did not commit the write in time (is a majority of its replicas alive?); it may or may not "+
 			"take effect", r).
-		OnRange(r).WithRemedy("read the key back before trying again")
+		OnRange(r).WithRemedy("read the key to check whether the write took effect before retrying")
 }
 
-// respond gives the proposer the result of its command.
+// respond returns an applied command's result to its proposer. On the leader, a command that was
+// rejected because of a lock or a stale timestamp may be queued for a retry instead.
 func (r *Replica) respond(now clock.Mono, a response) {
 	f, l := a.result.Rejection, r.leader
 	switch {
@@ -287,8 +297,8 @@ func (r *Replica) respond(now clock.Mono, a response) {
 		}
 		a.result.Rejection = f
 	case f.Kind == fault.Restamp:
-		// Nothing but the applied index changed, so the write may be tried again (K3), as
-		// another entry: followers may still be sent the one that was refused.
+		// The rejected entry changed only the applied index, so the write can be retried as a new
+		// entry (K3). Copy it first, because the rejected entry may still be sent to followers.
 		a.p.Envelope = bytes.Clone(a.p.Envelope)
 		l.retryTimestamp(a.p)
 		return

@@ -8,9 +8,9 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 )
 
-// A write of an earlier term that this orderer's log lost is answered by what is applied
-// at its index, not by what is appended there: another replica may still hold it, come to
-// order and commit it.
+// If a write from an earlier term is no longer in this leader's log, its result depends on the
+// entry that is applied at its index, not on the one appended there. Another replica may still have
+// the write, become leader and commit it.
 func TestWriteOfEarlierTermWaitsForItsIndex(t *testing.T) {
 	cause := func() *fault.Error { return fault.NotLeaderOf(7, 2) }
 	setUp := func() (q *appendedWrites, early, late, behind *Proposal, responses map[*Proposal]error) {

@@ -1,5 +1,5 @@
-// Package machinetest tests the machines that replicate a range's log, whatever their protocol, by
-// replica.Machine alone. To test another one, call Run with a Protocol that makes it.
+// Package machinetest is a conformance suite for replication protocols. It uses only the
+// replica.Machine interface. To test a new protocol, call Run with a Protocol that constructs it.
 package machinetest
 
 import (
@@ -16,21 +16,23 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
-// Protocol says how to make machines.
+// Protocol describes the replication protocol under test.
 type Protocol struct {
 	New  func(replication.Start) (replica.Machine, error)
-	Role base.Role // of every replica, all the time
+	Role base.Role // the role of every replica throughout the test
 }
 
 const (
 	tick      = 10 * time.Millisecond
-	baseIndex = 10 // all logs begin behind this index
+	baseIndex = 10 // the first entry of every log follows this index
 )
 
-// Run plays groups of three replicas through random schedules, with messages that get lost, come
-// twice or late, and crashes. Then it lets them rest, and demands that they go on. All must apply
-// the same entries, each where its proposer was told, and only what they have saved. Reads must see
-// every write that was answered before they began.
+// Run drives three replicas through random schedules with crashes and with lost, duplicated and
+// delayed messages. It then stops injecting faults and requires progress.
+//
+// It checks that all replicas apply the same entries, that each entry has the index and term that
+// Propose returned, and that a replica applies only entries that it has saved. Every read must see
+// all writes that were acknowledged before it began.
 func Run(t *testing.T, p Protocol) {
 	for seed := range uint64(10) {
 		t.Run(fmt.Sprint(seed), func(t *testing.T) {
@@ -41,7 +43,10 @@ func Run(t *testing.T, p Protocol) {
 				g.config.Members = append(g.config.Members,
 					base.ReplicaDescriptor{Replica: id, Node: base.NodeID(id), Role: p.Role})
 				g.peers = append(g.peers, &peer{
-					id: id, applied: baseIndex, log: log{term: 5}, hard: replication.HardState{Term: 5, Commit: baseIndex},
+					id:      id,
+					applied: baseIndex,
+					log:     log{term: 5},
+					hard:    replication.HardState{Term: 5, Commit: baseIndex},
 				})
 			}
 			for _, p := range g.peers {
@@ -53,27 +58,27 @@ func Run(t *testing.T, p Protocol) {
 			reads, end := g.reads, g.acknowledged
 			g.run(500, false)
 			if g.acknowledged < end+10 || g.reads == reads {
-				t.Fatalf("without faults, %d writes and %d reads were answered in half a second",
+				t.Fatalf("without faults, only %d writes and %d reads completed in half a second",
 					g.acknowledged-end, g.reads-reads)
 			}
 		})
 	}
 }
 
-// group is three replicas, with a network and a time that all share.
+// group is three replicas that share a simulated network and clock.
 type group struct {
 	*testing.T
 	protocol Protocol
 	rng      *rand.Rand
 	now      clock.Mono
-	config   replication.Configuration // as placement last wrote it
+	config   replication.Configuration // the latest configuration, as placement would record it
 	peers    []*peer
 	flights  []flight
 
-	entries      []base.Entry // that anyone applied, by index
+	entries      []base.Entry // the entries that any replica has applied, in log order
 	proposed     map[base.LogMark]string
-	acknowledged uint64 // the highest index whose proposer was answered
-	reads        int    // that were answered
+	acknowledged uint64 // the highest index acknowledged to its proposer
+	reads        int    // number of completed reads
 }
 
 type flight struct {
@@ -81,23 +86,25 @@ type flight struct {
 	msg replication.Message
 }
 
-// peer is a replica with its host. What it applied is durable at once.
+// peer is a replica together with its simulated host. Applied entries are durable immediately.
 type peer struct {
 	id       base.ReplicaID
-	machine  replica.Machine // nil while it is down
+	machine  replica.Machine // nil while the replica is down
 	log      log
 	hard     replication.HardState
 	saves    []replication.Ready
 	applied  uint64
-	proposed map[base.LogMark]bool // proposed since it started
+	proposed map[base.LogMark]bool // entries that this replica has proposed since its last start
 	reads    []pendingRead
 }
 
-// pendingRead is a read that waits for a word of the machine.
+// pendingRead is a read that is waiting for the protocol to admit it.
 type pendingRead struct {
-	since     clock.Mono
-	minIndex  uint64 // it has to see so much
-	lastIndex uint64 // the end of the log then, if it is confirmed by the orderer; 0: a read of the newest versions
+	since    clock.Mono
+	minIndex uint64 // the read must see all entries up to this index
+	// lastIndex is the leader's last log index when the read arrived, for a read that uses Confirm.
+	// It is 0 for a read of the newest versions, which uses Reads.
+	lastIndex uint64
 }
 
 func (g *group) start(p *peer, restarted bool) {
@@ -120,7 +127,8 @@ func (g *group) start(p *peer, restarted bool) {
 	p.machine, p.proposed = m, make(map[base.LogMark]bool)
 }
 
-// configure writes the record that a chain needs after a start. Other protocols ignore it.
+// configure announces a new configuration epoch, which a chain needs after a replica starts. Other
+// protocols ignore it.
 func (g *group) configure() {
 	g.config.Epoch++
 	g.config.Term = g.config.Epoch
@@ -135,7 +143,7 @@ func (g *group) notice(n replication.Notice) {
 	}
 }
 
-// run lets milliseconds pass.
+// run simulates ms milliseconds, optionally with fault injection.
 func (g *group) run(ms int, faults bool) {
 	for i := range ms {
 		g.now = g.now.Add(time.Millisecond)
@@ -166,7 +174,7 @@ func (g *group) work(p *peer, faults bool) {
 		data := fmt.Sprint(p.id, " at ", g.now)
 		if mark, err := m.Propose(base.EntryCommand, []byte(data)); err == nil {
 			if g.proposed[mark] != "" {
-				g.Fatalf("%+v was given out twice", mark)
+				g.Fatalf("Propose returned %+v twice", mark)
 			}
 			g.proposed[mark], p.proposed[mark] = data, true
 		}
@@ -181,7 +189,7 @@ func (g *group) work(p *peer, faults bool) {
 	if rd, ok := m.Ready(g.now); ok {
 		g.send(rd.Early, faults)
 		if rd.Snapshot != nil {
-			g.Fatal("a snapshot, although no log was truncated")
+			g.Fatal("the protocol asked to install a snapshot, although no log was truncated")
 		}
 		if rd.Save {
 			p.saves = append(p.saves, rd)
@@ -201,7 +209,8 @@ func (g *group) work(p *peer, faults bool) {
 	p.reads = slices.DeleteFunc(p.reads, func(a pendingRead) bool { return g.checkRead(p, a) })
 }
 
-// checkRead judges what a machine says of a read, and returns false if that has to wait.
+// checkRead asks the protocol to admit a read, and fails the test if the read would miss an
+// acknowledged write. It returns false if the read has to keep waiting.
 func (g *group) checkRead(p *peer, a pendingRead) bool {
 	m := p.machine
 	if a.lastIndex != 0 {
@@ -209,7 +218,8 @@ func (g *group) checkRead(p *peer, a pendingRead) bool {
 			return false
 		}
 		if m.Status().IsLeader && a.lastIndex < a.minIndex {
-			g.Fatalf("replica %d is confirmed with a log up to %d, and %d was answered before", p.id, a.lastIndex, a.minIndex)
+			g.Fatalf("replica %d is confirmed as leader with a log that ends at %d, but index %d was already "+
+				"acknowledged", p.id, a.lastIndex, a.minIndex)
 		}
 		return true
 	}
@@ -217,7 +227,8 @@ func (g *group) checkRead(p *peer, a pendingRead) bool {
 	if reads.Way == replication.ReadHere {
 		g.reads++
 		if reads.Index < a.minIndex {
-			g.Fatalf("replica %d reads at %d, and %d was answered before", p.id, reads.Index, a.minIndex)
+			g.Fatalf("replica %d reads at index %d, but index %d was already acknowledged",
+				p.id, reads.Index, a.minIndex)
 		}
 	}
 	return reads.Way != replication.ReadLater
@@ -226,17 +237,18 @@ func (g *group) checkRead(p *peer, a pendingRead) bool {
 func (g *group) apply(p *peer, list []base.Entry) {
 	for _, e := range list {
 		if e.Index != p.applied+1 || e.Index > p.log.Last() {
-			g.Fatalf("replica %d applies %d after %d, and saved %d", p.id, e.Index, p.applied, p.log.Last())
+			g.Fatalf("replica %d applies index %d, but its applied index is %d and its saved log ends at %d",
+				p.id, e.Index, p.applied, p.log.Last())
 		}
 		p.applied = e.Index
 		if n := int(e.Index - baseIndex - 1); n == len(g.entries) {
 			g.entries = append(g.entries, e)
 		} else if was := g.entries[n]; was.Term != e.Term || string(was.Data) != string(e.Data) {
-			g.Fatalf("replica %d applies %+v, another one %+v", p.id, e, was)
+			g.Fatalf("replica %d applies %+v, but another replica applied %+v", p.id, e, was)
 		}
 		mark := base.LogMark{Index: e.Index, Term: e.Term}
 		if e.Type == base.EntryCommand && g.proposed[mark] != string(e.Data) {
-			g.Fatalf("at %+v stands %q, proposed was %q", mark, e.Data, g.proposed[mark])
+			g.Fatalf("the entry at %+v is %q, but %q was proposed", mark, e.Data, g.proposed[mark])
 		}
 		if p.proposed[mark] {
 			g.acknowledged = max(g.acknowledged, e.Index)
@@ -251,7 +263,7 @@ func (g *group) send(list []replication.Outgoing, faults bool) {
 	for _, out := range list {
 		copies := 1
 		if r := g.rng.IntN(20); faults && r < 2 {
-			copies = 2 * r // it gets lost, or comes twice
+			copies = 2 * r // drop or duplicate the message
 		}
 		for range copies {
 			late := 1
@@ -272,14 +284,14 @@ func (g *group) deliver() {
 			g.flights = append(g.flights, f)
 		} else if p.machine != nil {
 			f.msg.Node = base.NodeID(f.msg.From)
-			_ = p.machine.Step(g.now, f.msg) // it may be of another epoch
+			_ = p.machine.Step(g.now, f.msg) // messages from another epoch are expected to fail
 		}
 	}
 }
 
-// log is a log in memory that begins behind first.
+// log is an in-memory log whose first entry follows baseIndex.
 type log struct {
-	term    uint64 // at first
+	term    uint64 // the term at baseIndex
 	entries []base.Entry
 }
 
